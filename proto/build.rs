@@ -7,38 +7,41 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 23] = [
+const SERVED_FILES: [&str; 23] = [
     "job", "attempt", "ledger", "jobs", "event", "nodes", "cluster", "agents", "peers", "error",
     "security", "queues", "copies", "policies", "planning", "step", "secrets", "supplies",
     "service", "services", "views", "messages", "pods",
 ];
 
-/// What no master serves, so that masters do not describe it either.
-const APART: [&str; 2] = ["berth/v1/input.proto", "berth/v1/tasks.proto"];
+/// Protocols that masters do not serve, and that are therefore left out of their reflection data.
+const UNSERVED_FILES: [&str; 2] = ["berth/v1/input.proto", "berth/v1/tasks.proto"];
 
 /// Responses that grow with the cluster. Server stubs take them as `rpc::Encoded`.
-const LARGE: [&str; 3] = ["ListJobsResponse", "ListNodesResponse", "Overview"];
+const LARGE_RESPONSES: [&str; 3] = ["ListJobsResponse", "ListNodesResponse", "Overview"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=berth");
-    let files = FILES.map(|name| format!("berth/v1/{name}.proto"));
+    let files = SERVED_FILES.map(|name| format!("berth/v1/{name}.proto"));
     let descriptors = protox::compile(&files, ["."])?;
-    let out = PathBuf::from(env::var("OUT_DIR")?);
-    fs::write(out.join("descriptor.bin"), descriptors.encode_to_vec())?;
-    let all = protox::compile(files.iter().map(String::as_str).chain(APART), ["."])?;
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    fs::write(out_dir.join("descriptor.bin"), descriptors.encode_to_vec())?;
+    let all_descriptors = protox::compile(
+        files.iter().map(String::as_str).chain(UNSERVED_FILES),
+        ["."],
+    )?;
     let (mut code, mut messages) = (String::new(), BTreeSet::new());
-    for service in all.file.iter().flat_map(|file| &file.service) {
+    for service in all_descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
             let [request, response] = [method.input_type(), method.output_type()]
                 .map(|name| name.replace(".berth.v1.", "v1::"));
             if !method.client_streaming() && !method.server_streaming() {
-                code += &unary(service.name(), method.name(), &request, &response);
+                code += &unary_constant(service.name(), method.name(), &request, &response);
             }
             messages.extend([request, response]);
         }
     }
     code.extend(messages.iter().map(|name| format!("wire!({name});\n")));
-    fs::write(out.join("rpc.rs"), code)?;
+    fs::write(out_dir.join("rpc.rs"), code)?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
@@ -46,8 +49,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".berth.v1.SubmitRequest.spec")
         .boxed(".berth.v1.SubmitRequest.versioned")
         .codec_path("crate::rpc::Codec")
-        .compile_fds(all)?;
-    let file = out.join("berth.v1.rs");
+        .compile_fds(all_descriptors)?;
+    let file = out_dir.join("berth.v1.rs");
     fs::write(&file, with_encoded_responses(&fs::read_to_string(&file)?))?;
     Ok(())
 }
@@ -59,7 +62,7 @@ fn with_encoded_responses(stubs: &str) -> String {
             .lines()
             .next()
             .is_some_and(|line| line.ends_with("_server {"));
-        let names = LARGE.iter().filter(|_| is_server);
+        let names = LARGE_RESPONSES.iter().filter(|_| is_server);
         names.fold(module.to_owned(), |code, name| {
             code.replace(&format!("super::{name}"), "crate::rpc::Encoded")
         })
@@ -67,8 +70,8 @@ fn with_encoded_responses(stubs: &str) -> String {
     modules.collect()
 }
 
-/// The constant of a unary method in `rpc`, such as `JOBS_GET_LEDGER`.
-fn unary(service: &str, method: &str, request: &str, response: &str) -> String {
+/// Generates the constant of a unary method in `rpc`, such as `JOBS_GET_LEDGER`.
+fn unary_constant(service: &str, method: &str, request: &str, response: &str) -> String {
     let mut name = service.to_uppercase();
     for letter in method.chars() {
         name.extend(letter.is_uppercase().then_some('_'));

@@ -21,49 +21,51 @@ use std::path::PathBuf;
 
 use berth_frontend::values;
 use berth_slurm_commands::SlurmAction;
-use berth_tls::MAX_USES;
+use berth_tls::MAX_TOKEN_USES;
 use clap::{Args, Parser, Subcommand};
 
-pub(crate) use bench::{Bench, BenchRun, BenchSubmit, BenchWhat};
-pub(crate) use berth_frontend::context::Global;
-pub(crate) use berth_frontend::whatif::WhatIf;
-pub(crate) use berth_ui::Ui;
-pub(crate) use forward::Forward;
-pub(crate) use inspect::{Events, Jobs, Logs, Report, Since};
-pub(crate) use job_data::{Fetch, Secret, SecretAction};
-pub(crate) use local::{Dev, Doctor, Down, Up};
-pub(crate) use pmix::Pmix;
-pub(crate) use policy::{PolicyAction, Why};
-pub(crate) use queue::{QueueAction, QueueSet};
+pub(crate) use bench::{BenchArgs, BenchCommand, BenchRunArgs, BenchSubmitArgs};
+pub(crate) use berth_frontend::context::GlobalArgs;
+pub(crate) use berth_frontend::whatif::WhatIfArgs;
+pub(crate) use berth_ui::UiArgs;
+pub(crate) use forward::ForwardArgs;
+pub(crate) use inspect::{EventsArgs, EventsSince, JobsArgs, LogsArgs, ReportArgs};
+pub(crate) use job_data::{FetchArgs, SecretAction, SecretArgs};
+pub(crate) use local::{DevArgs, DoctorArgs, DownArgs, UpArgs};
+pub(crate) use pmix::PmixArgs;
+pub(crate) use policy::{PolicySubcommand, ReasonArgs};
+pub(crate) use queue::{QueueAction, QueueSetArgs};
 pub(crate) use reservation::ReservationAction;
-pub(crate) use service::{Gateway, Key, KeyAction};
-pub(crate) use site::{ConfigAction, QosAction, SiteCommand, SiteFile, TeamAction, TeamSet};
-pub(crate) use update::Update;
-pub(crate) use values::{is_unlimited, time_limit};
-pub(crate) use watch::{Demo, NotifyAction, Wait};
+pub(crate) use service::{GatewayArgs, KeyAction, KeyArgs};
+pub(crate) use site::{
+    ConfigAction, QosAction, SiteCommand, SiteFileArgs, TeamAction, TeamSetArgs,
+};
+pub(crate) use update::UpdateArgs;
+pub(crate) use values::{is_unlimited, parse_time_limit};
+pub(crate) use watch::{DemoArgs, NotifyAction, WaitArgs};
 
-use self::values::duration;
+use self::values::parse_duration;
 
-/// What the process was asked to do.
+/// The parsed command line.
 pub(crate) enum Invocation {
     Berth(Box<Cli>),
     /// One of Slurm's commands, with its arguments.
-    Slurm(&'static str, Global, Vec<OsString>),
+    Slurm(&'static str, GlobalArgs, Vec<OsString>),
 }
 
 /// Parses the process's arguments, or prints help or a usage error and exits.
 pub(crate) fn parse() -> Invocation {
     let arguments = || std::env::args_os().skip(1);
-    if let Some(name) = berth_slurm_commands::called_as() {
-        return Invocation::Slurm(name, Global::usual(), arguments().collect());
+    if let Some(name) = berth_slurm_commands::invoked_as() {
+        return Invocation::Slurm(name, GlobalArgs::defaults(), arguments().collect());
     }
-    crate::complete::answer_shell();
+    crate::complete::complete_if_requested();
     let error = match Cli::try_parse() {
         Ok(cli) => return Invocation::Berth(Box::new(cli)),
         Err(error) => error,
     };
     let words: Option<Vec<String>> = arguments().map(|word| word.into_string().ok()).collect();
-    if let Some((global, words)) = words.and_then(|words| sbatch::as_slurm(words, &error)) {
+    if let Some((global, words)) = words.and_then(|words| sbatch::route_to_slurm(words, &error)) {
         return Invocation::Slurm(
             "sbatch",
             global,
@@ -86,7 +88,7 @@ pub(crate) fn parse() -> Invocation {
 pub(crate) struct Cli {
     /// How to reach the cluster and how to show the answer.
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalArgs,
     /// What to do.
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -97,15 +99,15 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Submit a job file or a batch script with #SBATCH lines
     #[command(visible_alias = "sbatch")]
-    Submit(Submit),
+    Submit(SubmitArgs),
     /// Run a command as a job, stream its output and return its exit code
     #[command(visible_alias = "srun")]
-    Run(Run),
+    Run(RunArgs),
     /// Check a job file without submitting it
-    Validate(Validate),
+    Validate(ValidateArgs),
     /// List running and pending jobs
     #[command(visible_alias = "squeue")]
-    Jobs(Jobs),
+    Jobs(JobsArgs),
     /// Show a job's state, attempts, tasks and checkpoints
     #[command(visible_aliases = ["show", "describe"])]
     Job {
@@ -119,10 +121,10 @@ pub(crate) enum Command {
     ///
     /// It has the job's files, environment and GPUs.
     #[command(visible_alias = "exec")]
-    Shell(Shell),
+    Shell(ShellArgs),
     /// Forward a local port to a job, for Jupyter or TensorBoard
     #[command(visible_alias = "port-forward")]
-    Forward(Forward),
+    Forward(ForwardArgs),
     /// List the framework launchers, such as torchrun and ray
     Launchers {
         /// What to do instead
@@ -144,17 +146,17 @@ pub(crate) enum Command {
     Pmi,
     /// Start this worker's Open MPI ranks under a PMIx server
     #[command(hide = true)]
-    Pmix(Pmix),
+    Pmix(PmixArgs),
     /// Show or follow a job's output
-    Logs(Logs),
+    Logs(LogsArgs),
     /// Download the result files listed in a job's `download` key
-    Fetch(Fetch),
+    Fetch(FetchArgs),
     /// Manage secrets, such as passwords and tokens, for your jobs
-    Secret(Secret),
+    Secret(SecretArgs),
     /// Wait until jobs finish or services are ready
     ///
     /// Exits with the code of the first job that did not succeed.
-    Wait(Wait),
+    Wait(WaitArgs),
     /// Show the training metrics that a job has reported
     Metrics {
         /// Job id or name
@@ -169,34 +171,34 @@ pub(crate) enum Command {
     },
     /// Open the web UI in a browser
     #[command(visible_alias = "dashboard")]
-    Ui(Ui),
+    Ui(UiArgs),
     /// Monitor GPUs, jobs and ranks live in the terminal
     Top,
     /// List inference services with their replicas and addresses
     Services,
     /// Manage API keys for your services
-    Key(Key),
+    Key(KeyArgs),
     /// Run an HTTP gateway that load-balances requests across service replicas
-    Gateway(Gateway),
+    Gateway(GatewayArgs),
     /// Cancel jobs
     #[command(visible_alias = "scancel")]
-    Cancel(Cancel),
+    Cancel(CancelArgs),
     /// Keep pending jobs from starting
     Hold {
         /// Which.
         #[command(flatten)]
-        jobs: Several,
+        jobs: JobIdsArgs,
         /// As an admin: let the job's owner release the hold, too
         #[arg(long)]
         for_owner: bool,
     },
     /// Let held jobs start
-    Release(Several),
+    Release(JobIdsArgs),
     /// Stop and requeue running jobs, or resubmit failed ones
     Requeue {
         /// Which.
         #[command(flatten)]
-        jobs: Several,
+        jobs: JobIdsArgs,
         /// Hold the requeued jobs until `berth release`
         #[arg(long)]
         hold: bool,
@@ -217,7 +219,7 @@ pub(crate) enum Command {
         /// Job id or name
         id: String,
         /// New limit per attempt, such as 12h or `none`; +2h extends the current limit
-        #[arg(value_parser = values::new_limit)]
+        #[arg(value_parser = values::parse_new_time_limit)]
         limit: berth_types::NewTimeLimit,
         /// Do not ask for confirmation if the job is already past the new limit and will be stopped
         #[arg(short, long)]
@@ -229,9 +231,9 @@ pub(crate) enum Command {
         id: String,
     },
     /// Change the number of a job's workers or a service's replicas
-    Scale(Scale),
+    Scale(ScaleArgs),
     /// Change a job's priority, name, time limit, queue or dependencies
-    Update(Update),
+    Update(UpdateArgs),
     /// Explain why a job is pending and what would let it start
     Why {
         /// Job id, id prefix or name
@@ -244,10 +246,10 @@ pub(crate) enum Command {
     #[command(visible_alias = "sinfo")]
     Nodes,
     /// Show a node, or quarantine, return or fence nodes
-    Node(Node),
+    Node(NodeArgs),
     /// Stop scheduling on nodes, and let their running jobs finish
     #[command(visible_alias = "cordon")]
-    Drain(Drain),
+    Drain(DrainArgs),
     /// Return drained nodes to service
     #[command(visible_alias = "uncordon")]
     Undrain {
@@ -282,19 +284,19 @@ pub(crate) enum Command {
     Policy {
         /// What to do; without it `show`.
         #[command(subcommand)]
-        action: Option<PolicyAction>,
+        action: Option<PolicySubcommand>,
     },
     /// Show or follow the cluster's event log
-    Events(Events),
+    Events(EventsArgs),
     /// Show the cluster at a glance: jobs, nodes, GPUs in use, masters
     Status,
     /// Run health checks on the cluster and its nodes, and suggest fixes
-    Doctor(Doctor),
+    Doctor(DoctorArgs),
     /// Report GPU-hours and utilisation by queue or team, and by user
     #[command(visible_alias = "accounting")]
-    Report(Report),
+    Report(ReportArgs),
     /// List, add, remove or replace masters (the control plane)
-    Masters(Masters),
+    Masters(MastersArgs),
     /// Back up the cluster state to a file
     ///
     /// The backup has jobs, queues, nodes and settings, but no checkpoints.
@@ -306,14 +308,14 @@ pub(crate) enum Command {
         data_dir: Option<PathBuf>,
     },
     /// Create a master's data directory for a new cluster from a backup
-    Restore(Restore),
+    Restore(RestoreArgs),
     /// Simulate how a change, such as more nodes, affects wait and completion times
     ///
     /// The cluster itself is not changed.
     #[command(name = "what-if")]
-    WhatIf(WhatIf),
+    WhatIf(WhatIfArgs),
     /// Create a cluster's certificate authority and first admin certificate
-    Init(Init),
+    Init(InitArgs),
     /// Create join tokens and metrics tokens
     Token {
         /// What to do.
@@ -321,7 +323,7 @@ pub(crate) enum Command {
         action: TokenAction,
     },
     /// Join a cluster: exchange a token for a TLS certificate
-    Join(Join),
+    Join(JoinArgs),
     /// Show, list, revoke, renew or issue TLS certificates
     Cert {
         /// What to do.
@@ -331,15 +333,15 @@ pub(crate) enum Command {
     /// Start a local cluster in the background
     ///
     /// Each daemon has a folder in --dir with its `config.toml`, `log` and `data`.
-    Up(Up),
+    Up(UpArgs),
     /// Stop a cluster that `berth up` started
-    Down(Down),
+    Down(DownArgs),
     /// Run one master and one node in the foreground, until Ctrl-C
-    Dev(Dev),
+    Dev(DevArgs),
     /// Open the web UI on a cluster of simulated nodes and jobs, until Ctrl-C
-    Demo(Demo),
+    Demo(DemoArgs),
     /// Benchmark job submission and execution
-    Bench(Bench),
+    Bench(BenchArgs),
     /// Print the JSON Schema of job files
     Schema,
     /// Print a shell completion script
@@ -357,14 +359,14 @@ pub(crate) enum Command {
 
 /// `berth submit`.
 #[derive(Debug, Args)]
-pub(crate) struct Submit {
+pub(crate) struct SubmitArgs {
     /// Job file (.toml, .yaml or .yml), batch script, or `-` for standard input
     pub(crate) file: PathBuf,
     /// Override a key of the job file, such as gpus=2 or env.LR=0.1; list indices start at 0: groups.0.workers=8
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
     #[command(flatten)]
-    pub(crate) accounting: site::Accounting,
+    pub(crate) accounting: site::AccountingArgs,
     /// Wait until the job finishes and return its exit code; for a service, wait until it is ready
     #[arg(long)]
     pub(crate) wait: bool,
@@ -387,7 +389,7 @@ pub(crate) struct Submit {
 
 /// `berth run`.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// Name of the job [default: the program's]
     #[arg(long)]
     pub(crate) name: Option<String>,
@@ -410,7 +412,7 @@ pub(crate) struct Run {
     #[arg(short, long, visible_alias = "partition", conflicts_with = "job")]
     pub(crate) queue: Option<String>,
     #[command(flatten)]
-    pub(crate) accounting: site::Accounting,
+    pub(crate) accounting: site::AccountingArgs,
     /// Start the program with a launcher, such as torchrun or ray: `berth launchers` lists them
     #[arg(long, value_name = "NAME", conflicts_with_all = ["job", "pty"])]
     pub(crate) launcher: Option<String>,
@@ -445,7 +447,7 @@ pub(crate) struct Run {
 
 /// `berth shell`.
 #[derive(Debug, Args)]
-pub(crate) struct Shell {
+pub(crate) struct ShellArgs {
     /// Job id or name
     pub(crate) id: String,
     /// Rank of the worker
@@ -468,7 +470,7 @@ pub(crate) enum LaunchersAction {
 
 /// `berth validate`.
 #[derive(Debug, Args)]
-pub(crate) struct Validate {
+pub(crate) struct ValidateArgs {
     /// Job file, or `-` for standard input
     pub(crate) file: PathBuf,
     /// Override a key of the job file
@@ -478,7 +480,7 @@ pub(crate) struct Validate {
 
 /// `berth cancel`.
 #[derive(Debug, Args)]
-pub(crate) struct Cancel {
+pub(crate) struct CancelArgs {
     /// Job ids, or array elements such as `7_3` or `7_[3-9]`
     #[arg(required = true)]
     pub(crate) ids: Vec<String>,
@@ -489,7 +491,7 @@ pub(crate) struct Cancel {
 
 /// `berth hold` and its like.
 #[derive(Debug, Args)]
-pub(crate) struct Several {
+pub(crate) struct JobIdsArgs {
     /// Job ids or names
     #[arg(required = true)]
     pub(crate) ids: Vec<String>,
@@ -497,11 +499,11 @@ pub(crate) struct Several {
 
 /// `berth scale`.
 #[derive(Debug, Args)]
-pub(crate) struct Scale {
+pub(crate) struct ScaleArgs {
     /// Full job id, or job name
     pub(crate) id: String,
     /// How many workers, or replicas of a service, such as `4` or `2-8`
-    #[arg(value_parser = workers)]
+    #[arg(value_parser = parse_workers)]
     pub(crate) workers: std::ops::RangeInclusive<u32>,
     /// Which group of workers, if the job file has several
     #[arg(long, value_name = "NAME")]
@@ -511,7 +513,7 @@ pub(crate) struct Scale {
 /// `berth node`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, arg_required_else_help = true)]
-pub(crate) struct Node {
+pub(crate) struct NodeArgs {
     /// What to do.
     #[command(subcommand)]
     pub(crate) action: Option<NodeAction>,
@@ -578,7 +580,7 @@ pub(crate) enum NodeAction {
 
 /// `berth drain`.
 #[derive(Debug, Args)]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     /// Node names, or ranges such as `n[1-3]`
     #[arg(required = true)]
     pub(crate) nodes: Vec<String>,
@@ -595,7 +597,7 @@ pub(crate) struct Drain {
 
 /// `berth masters`.
 #[derive(Debug, Args)]
-pub(crate) struct Masters {
+pub(crate) struct MastersArgs {
     /// What to do.
     #[command(subcommand)]
     pub(crate) action: Option<MastersAction>,
@@ -641,7 +643,7 @@ pub(crate) enum MastersAction {
 
 /// `berth restore`.
 #[derive(Debug, Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// Backup file, from `berth backup`
     pub(crate) file: PathBuf,
     /// Data directory to create; must be empty if it exists
@@ -668,7 +670,7 @@ pub(crate) struct Restore {
 
 /// `berth init`.
 #[derive(Debug, Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// Directory for the cluster's certificate authority; keep it secret
     #[arg(value_name = "DIR")]
     pub(crate) dir: PathBuf,
@@ -681,31 +683,31 @@ pub(crate) struct Init {
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenAction {
     /// Create a token with which a user, node or other component joins the cluster (admins only)
-    Create(TokenCreate),
+    Create(TokenCreateArgs),
     /// Create a bearer token that can only scrape metrics, for Prometheus
-    Metrics(TokenMetrics),
+    Metrics(TokenMetricsArgs),
 }
 
 /// `berth token create`.
 #[derive(Debug, Args)]
-pub(crate) struct TokenCreate {
+pub(crate) struct TokenCreateArgs {
     /// Role: admin, submitter, viewer, node, master, gateway, page (a shared web UI) or bridge (the Kubernetes bridge)
     #[arg(long)]
-    pub(crate) role: berth_types::Role,
+    pub(crate) role: berth_types::AccessRole,
     /// Who may join: a user name, a node name or prefix such as `gpu-*`, or a master id
     #[arg(long)]
     pub(crate) name: String,
     /// How long the token is valid, at most a week
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration, default_value = "1h")]
     pub(crate) valid_for: std::time::Duration,
     /// How many nodes may join with it
-    #[arg(long, default_value_t = 1, value_parser = uses)]
+    #[arg(long, default_value_t = 1, value_parser = parse_uses)]
     pub(crate) uses: u32,
 }
 
 /// `berth token metrics`.
 #[derive(Debug, Args)]
-pub(crate) struct TokenMetrics {
+pub(crate) struct TokenMetricsArgs {
     /// Name of the token; replaces any token of that name
     pub(crate) name: String,
     /// The `tls_dir` of this master or agent; the token's hash is stored in the file `metrics-tokens` there
@@ -716,7 +718,7 @@ pub(crate) struct TokenMetrics {
 
 /// `berth join`.
 #[derive(Debug, Args)]
-pub(crate) struct Join {
+pub(crate) struct JoinArgs {
     /// The token, or `-` to read it from standard input [env: BERTH_TOKEN]
     #[arg(long)]
     pub(crate) token: Option<String>,
@@ -735,7 +737,7 @@ pub(crate) enum CertAction {
     /// Revoke all certificates of an identity and close its connections (admins only)
     Revoke {
         /// Role of the identity
-        role: berth_types::Role,
+        role: berth_types::AccessRole,
         /// Name of the identity
         name: String,
         /// Revoke an identity that `berth cert list` does not show, such as one from `berth init` or `berth cert issue`
@@ -751,21 +753,24 @@ pub(crate) enum CertAction {
         authority: PathBuf,
         /// Role in the certificate
         #[arg(long)]
-        role: berth_types::Role,
+        role: berth_types::AccessRole,
         /// Name in the certificate
         #[arg(long)]
         name: String,
     },
 }
 
-/// The master takes none for one, as where nothing is said.
-fn uses(text: &str) -> Result<u32, String> {
-    let uses = text.parse().ok().filter(|n| (1..=MAX_USES).contains(n));
-    uses.ok_or_else(|| format!("give a number from 1 to {MAX_USES}"))
+/// Parses `--uses`. Rejects 0, which the master would treat as unset, that is as 1.
+fn parse_uses(text: &str) -> Result<u32, String> {
+    let uses = text
+        .parse()
+        .ok()
+        .filter(|n| (1..=MAX_TOKEN_USES).contains(n));
+    uses.ok_or_else(|| format!("give a number from 1 to {MAX_TOKEN_USES}"))
 }
 
-/// `4`, or `2-8`. Which numbers make sense is the cluster's to say.
-fn workers(text: &str) -> Result<std::ops::RangeInclusive<u32>, String> {
+/// Parses `4` or `2-8`. The cluster validates the numbers.
+fn parse_workers(text: &str) -> Result<std::ops::RangeInclusive<u32>, String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (min.trim().parse(), max.trim().parse()) {
         (Ok(min), Ok(max)) => Ok(min..=max),

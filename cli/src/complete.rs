@@ -1,37 +1,34 @@
-//! What a shell offers when Tab is pressed: besides commands and flags, the jobs, nodes and queues of the cluster.
+//! Shell completion for commands and flags, and for the cluster's jobs, nodes and queues.
 //!
-//! The script of `berth completion SHELL` calls `berth` itself for that, with `BERTH_COMPLETE` set.
+//! The script from `berth completion SHELL` gets its candidates by calling `berth` with `BERTH_COMPLETE` set.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use berth_job::summary::state_word;
+use berth_job::summary::state_name;
 use berth_types::JobFilter;
 use clap::{Command, CommandFactory};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
 
-use crate::args::{Cli, Global};
+use crate::args::{Cli, GlobalArgs};
 use crate::console::printable;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::show::Format;
+use crate::context::CommandContext;
+use crate::failure::CliError;
+use crate::show::OutputFormat;
 
 /// Set by the shell's script.
-const VARIABLE: &str = "BERTH_COMPLETE";
+const COMPLETE_VARIABLE: &str = "BERTH_COMPLETE";
 /// A shell that hangs is worse than one that offers nothing.
-const PATIENCE: Duration = Duration::from_millis(1_500);
-/// Most jobs that are offered.
-const MOST: u32 = 200;
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
+const MAX_JOBS: u32 = 200;
 
-/// What an argument names.
+/// The kind of cluster object that an argument names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    /// A job that is not over.
-    LiveJob,
-    /// Any job.
+enum CompletionKind {
+    UnfinishedJob,
     Job,
     Node,
     Queue,
@@ -39,36 +36,35 @@ enum Kind {
     Qos,
 }
 
-/// What to offer for an argument of a command, by their names.
-fn kind(command: &str, argument: &str) -> Option<Kind> {
+fn argument_kind(command: &str, argument: &str) -> Option<CompletionKind> {
     Some(match (command, argument) {
         ("cancel" | "hold" | "release" | "requeue" | "update", "ids")
-        | ("scale" | "limit" | "shell" | "forward", "id") => Kind::LiveJob,
+        | ("scale" | "limit" | "shell" | "forward", "id") => CompletionKind::UnfinishedJob,
         ("job" | "logs" | "fetch" | "why" | "workflow", "id") | ("events" | "explain", "job") => {
-            Kind::Job
+            CompletionKind::Job
         }
         (
             "drain" | "undrain" | "fence" | "quarantine" | "return" | "reboot" | "remove",
             "nodes",
         )
-        | ("node", "name") => Kind::Node,
-        ("jobs" | "canary", "queue") | ("set" | "delete", "name") => Kind::Queue,
+        | ("node", "name") => CompletionKind::Node,
+        ("jobs" | "canary", "queue") | ("set" | "delete", "name") => CompletionKind::Queue,
         ("submit" | "run" | "set" | "delete", "team" | "parent") | ("update", "account") => {
-            Kind::Team
+            CompletionKind::Team
         }
-        (_, "qos" | "default_qos" | "limits_qos") => Kind::Qos,
+        (_, "qos" | "default_qos" | "limits_qos") => CompletionKind::Qos,
         _ => return None,
     })
 }
 
-/// Answers a shell and ends, if a shell asks.
-pub(crate) fn answer_shell() {
-    CompleteEnv::with_factory(|| with_names(Cli::command()))
-        .var(VARIABLE)
+/// Prints completions and exits, if the process was started by a completion script.
+pub(crate) fn complete_if_requested() {
+    CompleteEnv::with_factory(|| with_completers(Cli::command()))
+        .var(COMPLETE_VARIABLE)
         .complete();
 }
 
-/// The script that makes a shell ask. `program` is how this one was called.
+/// Returns the completion script for `shell`, which calls `program`.
 pub(crate) fn script(shell: Shell, program: &str) -> std::io::Result<Vec<u8>> {
     let name = shell.to_string();
     let shells = Shells::builtins();
@@ -76,47 +72,47 @@ pub(crate) fn script(shell: Shell, program: &str) -> std::io::Result<Vec<u8>> {
         std::io::Error::other(format!("there is no completion for {name}; bash has one"))
     })?;
     let mut script = Vec::new();
-    shell.write_registration(VARIABLE, "berth", "berth", program, &mut script)?;
+    shell.write_registration(COMPLETE_VARIABLE, "berth", "berth", program, &mut script)?;
     Ok(script)
 }
 
-fn with_names(command: Command) -> Command {
+fn with_completers(command: Command) -> Command {
     let name = command.get_name().to_owned();
-    let command = command.mut_args(|arg| match kind(&name, arg.get_id().as_str()) {
+    let command = command.mut_args(|arg| match argument_kind(&name, arg.get_id().as_str()) {
         Some(kind) => {
-            let offer = move |typed: &OsStr| offer(kind, typed);
-            arg.add(ArgValueCompleter::new(offer))
+            let completer = move |prefix: &OsStr| complete(kind, prefix);
+            arg.add(ArgValueCompleter::new(completer))
         }
         None => arg,
     });
-    command.mut_subcommands(with_names)
+    command.mut_subcommands(with_completers)
 }
 
-/// Nothing if the cluster does not answer in time.
-fn offer(kind: Kind, typed: &OsStr) -> Vec<CompletionCandidate> {
+/// Returns no candidates if the cluster does not answer in time.
+fn complete(kind: CompletionKind, prefix: &OsStr) -> Vec<CompletionCandidate> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let (Some(typed), Ok(runtime)) = (typed.to_str(), runtime) else {
+    let (Some(prefix), Ok(runtime)) = (prefix.to_str(), runtime) else {
         return Vec::new();
     };
     let found = runtime.block_on(async {
-        let asked = tokio::time::timeout(PATIENCE, ask(kind, typed));
-        asked.await.ok().and_then(Result::ok)
+        let query = tokio::time::timeout(QUERY_TIMEOUT, query_cluster(kind, prefix));
+        query.await.ok().and_then(Result::ok)
     });
     runtime.shutdown_background();
-    candidates(found.unwrap_or_default(), typed)
+    candidates(found.unwrap_or_default(), prefix)
 }
 
-/// Names, and what to say of each.
-type Found = Vec<(String, String)>;
+type NamesWithHelp = Vec<(String, String)>;
 
-/// Names come from other people, and the shell runs the line that they end up in: those that it would read as more than a
-/// word are left out.
-fn candidates(found: Found, typed: &str) -> Vec<CompletionCandidate> {
-    let is_word = |c: char| c.is_alphanumeric() || "._-+@:,%".contains(c);
-    let is_offered =
-        |name: &str| name.starts_with(typed) && !name.starts_with('-') && name.chars().all(is_word);
+/// Drops names that a shell would read as more than a plain word: other users choose them, and the shell executes the
+/// completed line.
+fn candidates(found: NamesWithHelp, prefix: &str) -> Vec<CompletionCandidate> {
+    let is_safe = |c: char| c.is_alphanumeric() || "._-+@:,%".contains(c);
+    let is_offered = |name: &str| {
+        name.starts_with(prefix) && !name.starts_with('-') && name.chars().all(is_safe)
+    };
     let found = found.into_iter().filter(|(name, _)| is_offered(name));
     found
         .enumerate()
@@ -128,14 +124,14 @@ fn candidates(found: Found, typed: &str) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-async fn ask(kind: Kind, typed: &str) -> Result<Found, Failure> {
+async fn query_cluster(kind: CompletionKind, prefix: &str) -> Result<NamesWithHelp, CliError> {
     let line = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     let line: Vec<String> = line.collect();
-    let client = Context::new(cluster_of(&line)).client()?;
+    let client = CommandContext::new(connection_flags(&line)).client()?;
     match kind {
-        Kind::LiveJob | Kind::Job => {
-            let is_number = typed.chars().all(|c| c.is_ascii_digit());
-            let text = (!typed.is_empty()).then(|| typed.to_owned());
+        CompletionKind::UnfinishedJob | CompletionKind::Job => {
+            let is_number = prefix.chars().all(|c| c.is_ascii_digit());
+            let text = (!prefix.is_empty()).then(|| prefix.to_owned());
             let (id_prefix, name_prefix) = if is_number {
                 (text, None)
             } else {
@@ -144,8 +140,8 @@ async fn ask(kind: Kind, typed: &str) -> Result<Found, Failure> {
             let filter = JobFilter {
                 id_prefix,
                 name_prefix,
-                finished: kind == Kind::Job,
-                limit: MOST,
+                finished: kind == CompletionKind::Job,
+                limit: MAX_JOBS,
                 ..JobFilter::default()
             };
             let (jobs, _) = client.list(&filter).await?;
@@ -154,55 +150,55 @@ async fn ask(kind: Kind, typed: &str) -> Result<Found, Failure> {
                 *names.entry(&job.spec.name).or_default() += 1;
             }
             let ids = jobs.iter().map(|job| {
-                let help = format!("{}, {}", job.spec.name, state_word(job.state));
+                let help = format!("{}, {}", job.spec.name, state_name(job.state));
                 (job.id.to_string(), help)
             });
-            // A name of several jobs names none of them.
+            // A name that several jobs share is ambiguous.
             let names = names.iter().filter(|(_, count)| **count == 1);
             Ok(ids
                 .chain(names.map(|(name, _)| ((*name).to_owned(), String::new())))
                 .collect())
         }
-        Kind::Node => {
+        CompletionKind::Node => {
             let nodes = client.nodes().await?.into_iter();
             Ok(nodes
                 .map(|n| (n.spec.name.clone(), n.reason.clone()))
                 .collect())
         }
-        Kind::Team => {
+        CompletionKind::Team => {
             let teams = client.teams().await?.into_iter();
             Ok(teams.map(|team| (team.name, String::new())).collect())
         }
-        Kind::Qos => {
+        CompletionKind::Qos => {
             let names = client.config().await?.0.qos.into_keys();
             Ok(names.map(|name| (name, String::new())).collect())
         }
-        Kind::Queue => {
+        CompletionKind::Queue => {
             let queues = client.queues().await?.into_iter();
             Ok(queues.map(|q| (q.name, String::new())).collect())
         }
     }
 }
 
-/// Which cluster the line names so far.
-fn cluster_of(line: &[String]) -> Global {
+/// Extracts the flags that select a cluster from the incomplete command line.
+fn connection_flags(line: &[String]) -> GlobalArgs {
     let value = |flag: &str| {
-        line.iter().enumerate().find_map(|(at, word)| {
+        line.iter().enumerate().find_map(|(index, word)| {
             let rest = word.strip_prefix(flag)?;
             match rest.strip_prefix('=') {
                 Some(value) => Some(value.to_owned()),
-                None if rest.is_empty() => line.get(at + 1).cloned(),
+                None if rest.is_empty() => line.get(index + 1).cloned(),
                 None => None,
             }
         })
     };
-    Global {
+    GlobalArgs {
         addr: value("--addr"),
         dir: value("--dir").map(Into::into),
         tls_dir: value("--tls-dir").map(Into::into),
-        output: Format::default(),
+        output: OutputFormat::default(),
         no_heading: false,
-        timeout: PATIENCE,
+        timeout: QUERY_TIMEOUT,
     }
 }
 
@@ -210,28 +206,36 @@ fn cluster_of(line: &[String]) -> Global {
 mod tests {
     use super::*;
 
-    /// Arguments of all commands that something is offered for.
-    fn offered(command: &Command, found: &mut Vec<(String, Kind)>) {
+    /// Collects the arguments of all commands that complete to cluster objects.
+    fn collect_completable(command: &Command, found: &mut Vec<(String, CompletionKind)>) {
         let name = command.get_name();
         for arg in command.get_arguments() {
-            if let Some(kind) = kind(name, arg.get_id().as_str()) {
+            if let Some(kind) = argument_kind(name, arg.get_id().as_str()) {
                 found.push((name.to_owned(), kind));
             }
         }
-        command.get_subcommands().for_each(|c| offered(c, found));
+        command
+            .get_subcommands()
+            .for_each(|c| collect_completable(c, found));
     }
 
     #[test]
     fn jobs_nodes_and_queues_are_offered() {
         let mut found = Vec::new();
-        offered(&Cli::command(), &mut found);
+        collect_completable(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
-        let counts = [Kind::LiveJob, Kind::Job, Kind::Node, Kind::Queue].map(count);
+        let counts = [
+            CompletionKind::UnfinishedJob,
+            CompletionKind::Job,
+            CompletionKind::Node,
+            CompletionKind::Queue,
+        ]
+        .map(count);
         assert_eq!(counts, [9, 7, 8, 4], "{found:?}");
     }
 
     #[test]
-    fn a_name_that_a_shell_would_run_is_not_offered() {
+    fn names_with_shell_syntax_are_not_offered() {
         let found = [
             "train",
             "$(reboot)",
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_on_the_line_is_asked() {
+    fn connection_flags_are_read_from_the_line() {
         let line = [
             "berth",
             "--",
@@ -258,14 +262,14 @@ mod tests {
             "--addr=a:1",
             "job",
         ];
-        let global = cluster_of(&line.map(str::to_owned));
+        let global = connection_flags(&line.map(str::to_owned));
         assert_eq!(global.dir.as_deref(), Some("/tmp/x".as_ref()));
         assert_eq!(global.addr.as_deref(), Some("a:1"));
         assert_eq!(global.tls_dir, None);
     }
 
     #[test]
-    fn shells_ask_this_program() {
+    fn completion_script_calls_the_given_binary() {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let script = String::from_utf8(script(shell, "/opt/b/berth").unwrap()).unwrap();
             assert!(script.contains("/opt/b/berth"), "{shell}: {script}");

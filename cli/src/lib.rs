@@ -33,9 +33,9 @@ pub fn run() -> ExitCode {
                 args::Invocation::Slurm(name, global, words) => {
                     Ok(runtime.block_on(berth_slurm_commands::run(name, global, words)))
                 }
-                args::Invocation::Berth(cli) => run_own(&runtime, *cli),
+                args::Invocation::Berth(cli) => run_native(&runtime, *cli),
             };
-            // Whatever still runs has no business left.
+            // Do not wait for background tasks.
             runtime.shutdown_background();
             result
         }
@@ -43,19 +43,19 @@ pub fn run() -> ExitCode {
     };
     match result {
         Ok(code) => ExitCode::from(code),
-        Err(failure) => {
-            if !matches!(failure, failure::Failure::OutputClosed) {
+        Err(error) => {
+            if !matches!(error, failure::CliError::OutputClosed) {
                 let stderr = std::io::stderr();
                 let colour = console::may_colour(stderr.is_terminal());
-                failure.print(&mut stderr.lock(), colour);
+                error.print(&mut stderr.lock(), colour);
             }
-            ExitCode::from(failure.exit_code())
+            ExitCode::from(error.exit_code())
         }
     }
 }
 
 /// Not inlined, so that Slurm's commands do not pay for its large frame.
 #[inline(never)]
-fn run_own(runtime: &tokio::runtime::Runtime, cli: args::Cli) -> Result<u8, failure::Failure> {
+fn run_native(runtime: &tokio::runtime::Runtime, cli: args::Cli) -> Result<u8, failure::CliError> {
     runtime.block_on(commands::run(cli))
 }

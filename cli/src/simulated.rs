@@ -1,4 +1,5 @@
-//! Nodes, jobs and requests that are made up, for a real master. They take only each other's work, and say what they are.
+//! Simulated nodes, jobs and requests that drive a real master for `berth demo`. They are marked as simulated, and such
+//! jobs and nodes are matched only with each other.
 
 mod jobs;
 mod node;
@@ -7,44 +8,47 @@ mod task;
 use berth_types::QueueChange;
 use std::time::Duration;
 
-use berth_client::address::Address;
+use berth_client::address::ClusterAddress;
 use berth_proto::channel::CONNECT_TIMEOUT;
 use tokio::task::JoinSet;
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// The users of made-up jobs.
-const TEAMS: [&str; 4] = ["vision", "language", "speech", "robotics"];
-/// The label of made-up nodes, and the program of made-up jobs.
-const MARK: &str = "simulated";
+const DEMO_USERS: [&str; 4] = ["vision", "language", "speech", "robotics"];
+/// The label of simulated nodes, and the program name of simulated jobs.
+const MARKER: &str = "simulated";
 const NODES_PER_CONNECTION: u32 = 100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// From 0 to 1, the same for the same numbers (SplitMix64).
-fn chance(of: u64, what: u64) -> f64 {
-    let mixed = of
+/// Hashes `seed` and `salt` to a number in `0.0..1.0` (SplitMix64).
+fn pseudo_random(seed: u64, salt: u64) -> f64 {
+    let mixed = seed
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        .wrapping_add(what << 32 | what);
+        .wrapping_add(salt << 32 | salt);
     let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     ((mixed ^ mixed >> 31) >> 11) as f64 / (1u64 << 53) as f64
 }
 
-async fn start(address: &Address, nodes: u32, jobs: u32) -> Result<(), Failure> {
-    let (client, mut all) = (address.client(TIMEOUT)?, JoinSet::new());
-    let every = Duration::from_secs((nodes / 300).clamp(1, 30).into());
+async fn start(address: &ClusterAddress, nodes: u32, jobs: u32) -> Result<(), CliError> {
+    let (client, mut node_tasks) = (address.client(TIMEOUT)?, JoinSet::new());
+    let interval = Duration::from_secs((nodes / 300).clamp(1, 30).into());
     for first in (0..nodes).step_by(NODES_PER_CONNECTION as usize) {
         let channel = client
             .dialler()
             .connect(&address.masters[0], CONNECT_TIMEOUT)
             .await;
-        let channel = channel.map_err(|error| Failure::local(error.to_string(), "try again"))?;
-        for number in first..nodes.min(first + NODES_PER_CONNECTION) {
-            all.spawn(node::run(channel.clone(), node::spec(number, nodes), every));
+        let channel = channel.map_err(|error| CliError::local(error.to_string(), "try again"))?;
+        for index in first..nodes.min(first + NODES_PER_CONNECTION) {
+            node_tasks.spawn(node::run(
+                channel.clone(),
+                node::spec(index, nodes),
+                interval,
+            ));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // The first jobs would be refused as too large. One of those that are ready is the real node.
+    // Wait for most nodes, or the first jobs would be rejected as too large. The count includes the one real node.
     while client.status().await?.nodes.ready <= nodes - nodes / 10 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -55,11 +59,11 @@ async fn start(address: &Address, nodes: u32, jobs: u32) -> Result<(), Failure> 
         };
         client.set_queue(queue, &change).await?;
     }
-    jobs::keep_coming(&client, nodes, jobs).await
+    jobs::submit_continuously(&client, nodes, jobs).await
 }
 
-/// Keeps about so many jobs unfinished, until something fails.
-pub(crate) async fn run(address: Address, nodes: u32, jobs: u32) -> Failure {
-    let ended = start(&address, nodes, jobs).await.err();
-    ended.unwrap_or_else(|| Failure::local("the simulated jobs have ended", "start it again"))
+/// Runs `nodes` nodes and keeps about `jobs` jobs unfinished. Returns only on error.
+pub(crate) async fn run(address: ClusterAddress, nodes: u32, jobs: u32) -> CliError {
+    let error = start(&address, nodes, jobs).await.err();
+    error.unwrap_or_else(|| CliError::local("the simulated jobs have ended", "start it again"))
 }

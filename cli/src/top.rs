@@ -1,4 +1,4 @@
-//! `berth top`: what it asks the cluster, and what its keys do.
+//! `berth top`: polls the cluster and handles key presses.
 
 mod frame;
 
@@ -7,29 +7,29 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_client::logs::copy;
-use berth_client::overview_cache::Tiles;
+use berth_client::overview_cache::OverviewCache;
 use berth_proto::v1::LogsRequest;
 use berth_types::{JobFilter, JobId, JobState, JobView};
 use tokio::sync::mpsc;
 
-use self::frame::Frame;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::process::asked_to_end;
+use self::frame::FrameLayout;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::process::shutdown_signal;
 use crate::show::cluster;
 use crate::step::terminal;
 
-const EVERY: Duration = Duration::from_secs(1);
-/// Of those that run, and of those that wait.
-const MOST_JOBS: u32 = 200;
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The limit applies separately to running and to pending jobs.
+const MAX_JOBS: u32 = 200;
 const TAIL_BYTES: u64 = 8 << 10;
-/// To the other screen without a cursor, and back.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// Switches to the alternate screen and hides the cursor.
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 
-/// What is shown of the chosen job.
+/// The details shown for the selected job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Pane {
+enum DetailPane {
     #[default]
     Ranks,
     Why,
@@ -37,52 +37,54 @@ enum Pane {
 }
 
 #[derive(Default)]
-struct Top {
-    tiles: Tiles,
+struct TopState {
+    tiles: OverviewCache,
     jobs: Vec<JobView>,
-    /// By id, so that a key never means a job that has moved into its row.
-    chosen: Option<JobId>,
-    pane: Pane,
-    lines: Vec<String>,
+    /// An id rather than a row, so that a key never acts on another job that has moved into the row.
+    selected: Option<JobId>,
+    pane: DetailPane,
+    detail_lines: Vec<String>,
     first_node: usize,
     only_mine: bool,
     /// The job that `y` cancels.
-    asked: Option<JobId>,
-    said: String,
+    pending_cancel: Option<JobId>,
+    status: String,
 }
 
-impl Top {
-    async fn look(&mut self, client: &Client, user: &str) -> Result<(), Failure> {
+impl TopState {
+    async fn refresh(&mut self, client: &Client, user: &str) -> Result<(), CliError> {
         self.tiles.refresh(client).await?;
         let filter = |states: &[JobState]| JobFilter {
             states: states.to_vec(),
             user: self.only_mine.then(|| user.to_owned()),
-            in_turn: states == [JobState::Pending],
-            limit: MOST_JOBS,
+            in_queue_order: states == [JobState::Pending],
+            limit: MAX_JOBS,
             ..JobFilter::default()
         };
-        let (placed, waiting) = (filter(&JobState::PLACED), filter(&[JobState::Pending]));
+        let (placed, pending) = (filter(&JobState::PLACED), filter(&[JobState::Pending]));
         self.jobs = client.list(&placed).await?.0;
-        self.jobs.extend(client.list(&waiting).await?.0);
-        self.chosen = self.chosen.or(self.jobs.first().map(|job| job.id));
-        let lines = self.about_chosen(client).await;
-        self.lines = lines.unwrap_or_else(|failure| vec![failure.to_string()]);
+        self.jobs.extend(client.list(&pending).await?.0);
+        self.selected = self.selected.or(self.jobs.first().map(|job| job.id));
+        let lines = self.fetch_details(client).await;
+        self.detail_lines = lines.unwrap_or_else(|error| vec![error.to_string()]);
         Ok(())
     }
 
-    async fn about_chosen(&self, client: &Client) -> Result<Vec<String>, Failure> {
-        let Some(id) = self.chosen else {
+    async fn fetch_details(&self, client: &Client) -> Result<Vec<String>, CliError> {
+        let Some(id) = self.selected else {
             return Ok(vec![
                 "no running or pending jobs; `berth run` starts one".to_owned(),
             ]);
         };
-        let job = client.with_tasks(client.job(id).await?).await?;
+        let job = client.resolve_replica(client.job(id).await?).await?;
         let text = match self.pane {
-            Pane::Ranks if job.attempt.is_some() => {
-                frame::ranks(&job, &client.curves(job.id).await?, &self.tiles)
+            DetailPane::Ranks if job.attempt.is_some() => {
+                frame::rank_table(&job, &client.job_metrics(job.id).await?, &self.tiles)
             }
-            Pane::Ranks | Pane::Why => cluster::why(&client.why(id).await?).text,
-            Pane::Logs => {
+            DetailPane::Ranks | DetailPane::Why => {
+                cluster::why_pending(&client.why_pending(id).await?).text
+            }
+            DetailPane::Logs => {
                 let (mut output, tail_bytes) = (Vec::new(), Some(TAIL_BYTES));
                 let request = LogsRequest {
                     job: job.id.0,
@@ -93,37 +95,40 @@ impl Top {
                 String::from_utf8_lossy(&output).into_owned()
             }
         };
-        // A progress bar writes over its line.
+        // Progress bars overwrite their line, so keep only the text after the last carriage return.
         let last = |line: &str| line.rsplit('\r').next().unwrap_or_default().to_owned();
         Ok(text.lines().map(last).collect())
     }
 
-    fn choose(&mut self, by: isize) {
-        let at = self.jobs.iter().position(|job| Some(job.id) == self.chosen);
-        let at = at.map_or(0, |at| at.saturating_add_signed(by));
-        self.chosen = self.jobs.get(at).or(self.jobs.last()).map(|job| job.id);
+    fn move_selection(&mut self, offset: isize) {
+        let index = self
+            .jobs
+            .iter()
+            .position(|job| Some(job.id) == self.selected);
+        let index = index.map_or(0, |index| index.saturating_add_signed(offset));
+        self.selected = self.jobs.get(index).or(self.jobs.last()).map(|job| job.id);
     }
 
-    /// False to end.
-    async fn press(&mut self, key: u8, client: &Client, user: &str) -> bool {
-        self.said.clear();
-        match (key, self.asked.take()) {
+    /// Returns false to quit.
+    async fn handle_key(&mut self, key: u8, client: &Client, user: &str) -> bool {
+        self.status.clear();
+        match (key, self.pending_cancel.take()) {
             (b'q' | 3 | 4, _) => return false,
             (b'y', Some(id)) => {
-                self.said = client
+                self.status = client
                     .cancel(id, user)
                     .await
                     .unwrap_or_else(|error| error.to_string());
             }
             (_, Some(_)) => {}
-            (b'j', _) => self.choose(1),
-            (b'k', _) => self.choose(-1),
-            (b'r' | b'\r', _) => self.pane = Pane::Ranks,
-            (b'w', _) => self.pane = Pane::Why,
-            (b'l', _) => self.pane = Pane::Logs,
-            (b'm', _) => (self.only_mine, self.chosen) = (!self.only_mine, None),
-            (b'n', _) => self.first_node += Frame::here().node_count(),
-            (b'c', _) => self.asked = self.chosen,
+            (b'j', _) => self.move_selection(1),
+            (b'k', _) => self.move_selection(-1),
+            (b'r' | b'\r', _) => self.pane = DetailPane::Ranks,
+            (b'w', _) => self.pane = DetailPane::Why,
+            (b'l', _) => self.pane = DetailPane::Logs,
+            (b'm', _) => (self.only_mine, self.selected) = (!self.only_mine, None),
+            (b'n', _) => self.first_node += FrameLayout::for_terminal().nodes_per_page(),
+            (b'c', _) => self.pending_cancel = self.selected,
             _ => {}
         }
         if self.first_node >= self.tiles.nodes.len() {
@@ -133,10 +138,10 @@ impl Top {
     }
 }
 
-/// Arrows are `j` and `k`; other sequences are nothing.
-fn keys() -> mpsc::Receiver<u8> {
-    let (tell, keys) = mpsc::channel(64);
-    // It may wait in a read for ever, and ends with the process.
+/// Maps the down and up arrows to `j` and `k`, and other escape sequences to an unbound key.
+fn spawn_key_reader() -> mpsc::Receiver<u8> {
+    let (sender, keys) = mpsc::channel(64);
+    // The thread is detached, because it may block in a read for ever.
     std::thread::spawn(move || {
         let mut chunk = [0; 64];
         while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
@@ -146,7 +151,7 @@ fn keys() -> mpsc::Receiver<u8> {
                 [0x1b, ..] => &b" "[..],
                 plain => plain,
             };
-            typed.iter().for_each(|key| _ = tell.blocking_send(*key));
+            typed.iter().for_each(|key| _ = sender.blocking_send(*key));
         }
     });
     keys
@@ -157,48 +162,56 @@ fn write(text: &str) -> std::io::Result<()> {
     out.write_all(text.as_bytes()).and_then(|()| out.flush())
 }
 
-async fn converse(top: &mut Top, client: &Client, user: &str) -> Outcome {
-    let (mut keys, mut is_due) = (keys(), false);
+async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResult {
+    let (mut keys, mut is_due) = (spawn_key_reader(), false);
     loop {
-        let lines = Frame::here().lines(top).join("\x1b[K\r\n");
+        let lines = FrameLayout::for_terminal().render(top).join("\x1b[K\r\n");
         write(&format!("\x1b[H{lines}\x1b[K\x1b[J"))?;
-        let look = async {
-            tokio::time::sleep(if is_due { Duration::ZERO } else { EVERY }).await;
-            top.look(client, user).await
+        let refresh = async {
+            tokio::time::sleep(if is_due {
+                Duration::ZERO
+            } else {
+                REFRESH_INTERVAL
+            })
+            .await;
+            top.refresh(client, user).await
         };
-        // A key does not wait for a cluster that is silent.
+        // Keys stay responsive while the cluster does not answer.
         let key = tokio::select! {
             key = keys.recv() => Ok(key.unwrap_or(b'q')),
-            looked = look => Err(looked),
+            refreshed = refresh => Err(refreshed),
         };
         is_due = key.is_ok();
         match key {
-            Ok(key) if !top.press(key, client, user).await => return Ok(0),
-            Err(Err(failure)) => top.said = format!("not up to date: {failure}"),
-            Err(Ok(())) if top.said.starts_with("not up") => top.said.clear(),
+            Ok(key) if !top.handle_key(key, client, user).await => return Ok(0),
+            Err(Err(error)) => top.status = format!("not up to date: {error}"),
+            Err(Ok(())) if top.status.starts_with("not up") => top.status.clear(),
             _ => {}
         }
     }
 }
 
-/// Without a terminal it prints once.
-pub(crate) async fn run(context: &Context) -> Outcome {
+/// Runs `berth top`. Without a terminal, prints a single frame.
+pub(crate) async fn run(context: &CommandContext) -> CliResult {
     let (client, user, mut top) = (
-        context.address()?.client(5 * EVERY)?,
+        context.address()?.client(5 * REFRESH_INTERVAL)?,
         context.user(),
-        Top::default(),
+        TopState::default(),
     );
-    top.look(&client, &user).await?;
-    let Some(_raw) = terminal::is_here().then(terminal::Raw::begin).flatten() else {
-        write(&(Frame::PLAIN.lines(&top).join("\n") + "\n"))?;
+    top.refresh(&client, &user).await?;
+    let Some(_raw) = terminal::is_interactive()
+        .then(terminal::RawModeGuard::enable)
+        .flatten()
+    else {
+        write(&(FrameLayout::PLAIN.render(&top).join("\n") + "\n"))?;
         return Ok(0);
     };
-    let asked = asked_to_end()?;
-    write(ENTER)?;
+    let shutdown = shutdown_signal()?;
+    write(ENTER_ALT_SCREEN)?;
     let outcome = tokio::select! {
-        outcome = converse(&mut top, &client, &user) => outcome,
-        code = asked => Ok(code),
+        outcome = event_loop(&mut top, &client, &user) => outcome,
+        code = shutdown => Ok(code),
     };
-    write(LEAVE)?;
+    write(LEAVE_ALT_SCREEN)?;
     outcome
 }

@@ -1,27 +1,28 @@
-//! Where the masters are: from flags, the environment, a local cluster's directory, the user's or the site's file, or the default.
+//! Finds the masters' addresses in flags, the environment, a local cluster's directory, or the user's or the site's
+//! configuration file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_config::suggest;
+use berth_config::closest_match;
 use berth_proto::channel;
 use berth_tls::Dialler;
 use serde_json::Value;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::local_cluster::Cluster;
+use crate::local_cluster::LocalClusterFile;
 
-/// Where `berth dev` listens, and who says nothing else asks.
-pub const DEFAULT: &str = "127.0.0.1:7600";
+/// The address on which `berth dev` listens, used when no other is configured.
+pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7600";
 /// Names the masters for all users of a host, also where the environment is cleared.
 const SITE_CONFIG: &str = "/etc/berth/client.toml";
 /// Keys of both configuration files.
-const KEYS: &[&str] = &["addresses", "dir", "tls_dir"];
+const CONFIG_KEYS: &[&str] = &["addresses", "dir", "tls_dir"];
 
 /// Everything that may name the masters.
 #[derive(Clone, Debug, Default)]
-pub struct Sources {
+pub struct AddressSources {
     /// `--addr`.
     pub addr: Option<String>,
     /// `--dir`.
@@ -33,96 +34,99 @@ pub struct Sources {
     /// `BERTH_DIR`.
     pub env_dir: Option<PathBuf>,
     /// The user's configuration file, which need not exist.
-    pub config: Option<PathBuf>,
+    pub user_config: Option<PathBuf>,
     /// The site's configuration file, which need not exist.
     pub site_config: Option<PathBuf>,
 }
 
-/// The masters, and the local cluster's directory if it is one.
+/// The masters to call, and the credentials to call them with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
-    /// `host:port` of each.
+pub struct ClusterAddress {
+    /// The `host:port` of each master.
     pub masters: Vec<String>,
-    /// Directory of the local cluster.
+    /// The cluster's directory, if it is a local cluster.
     pub dir: Option<PathBuf>,
-    /// Directory of the certificate to show them.
+    /// The directory of the client certificate.
     pub tls_dir: Option<PathBuf>,
-    /// True if the user named none. `berth bench` then starts its own cluster, and leaves the site's alone.
-    pub default: bool,
+    /// True if the user named no masters. `berth bench` then starts its own cluster, and leaves the site's alone.
+    pub is_default: bool,
 }
 
-/// What a configuration file says.
+/// The contents of a configuration file.
 #[derive(Default)]
-struct Config {
-    address: Option<Address>,
+struct ClientConfig {
+    address: Option<ClusterAddress>,
     tls_dir: Option<PathBuf>,
 }
 
-impl Address {
+impl ClusterAddress {
     /// A client of these masters, whose calls give up after `timeout`. Masters on other hosts need a certificate.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
         let client = Client::new(self.masters.clone(), timeout);
-        // No certificate is shown at a Unix socket.
-        let is_at_socket = self.masters.iter().all(|master| channel::is_socket(master));
+        // Unix sockets need no certificate.
+        let is_at_socket = self
+            .masters
+            .iter()
+            .all(|master| channel::is_unix_socket(master));
         if let Some(dir) = self.tls_dir.as_deref().filter(|_| !is_at_socket) {
-            return Ok(client.with(Dialler::from_dir(dir)?));
+            return Ok(client.with_dialler(Dialler::from_dir(dir)?));
         }
         let is_remote =
-            |master: &&String| !channel::is_loopback(master) && !channel::is_socket(master);
+            |master: &&String| !channel::is_loopback(master) && !channel::is_unix_socket(master);
         match self.masters.iter().find(is_remote) {
             None => Ok(client),
-            Some(other) => Err(Error::invalid(
-                format!("{other} is on another host, and you have no certificate"),
+            Some(remote) => Err(Error::invalid(
+                format!("{remote} is on another host, and you have no certificate"),
                 "get one with `berth join --token TOKEN`, then name its directory with --tls-dir or BERTH_TLS_DIR",
             )),
         }
     }
 }
 
-impl Sources {
-    /// What a front end was told by flags, and what the environment of this process says.
-    pub fn of_process(
+impl AddressSources {
+    pub fn from_flags_and_env(
         addr: Option<String>,
         dir: Option<PathBuf>,
         tls_dir: Option<PathBuf>,
     ) -> Self {
-        let set = |name: &str| std::env::var(name).ok().filter(|v| !v.trim().is_empty());
-        let config_home = set("XDG_CONFIG_HOME")
+        let env_var = |name: &str| std::env::var(name).ok().filter(|v| !v.trim().is_empty());
+        let config_home = env_var("XDG_CONFIG_HOME")
             .map(PathBuf::from)
             .or_else(|| std::env::home_dir().map(|home| home.join(".config")));
         Self {
             addr,
             dir,
             tls_dir: tls_dir
-                .or_else(|| set("BERTH_TLS_DIR").map(PathBuf::from))
+                .or_else(|| env_var("BERTH_TLS_DIR").map(PathBuf::from))
                 .map(|dir| absolute(&dir)),
-            env_addr: set("BERTH_ADDR"),
-            env_dir: set("BERTH_DIR").map(PathBuf::from),
-            config: config_home.map(|c| c.join("berth/config.toml")),
+            env_addr: env_var("BERTH_ADDR"),
+            env_dir: env_var("BERTH_DIR").map(PathBuf::from),
+            user_config: config_home.map(|c| c.join("berth/config.toml")),
             site_config: Some(SITE_CONFIG.into()),
         }
     }
 
-    /// The directory of the local cluster that is meant, if one is.
+    /// Returns the directory of the selected local cluster, if any.
     pub fn directory(&self) -> Option<PathBuf> {
         self.dir.clone().or_else(|| self.env_dir.clone())
     }
 
-    /// Finds the masters: a flag before the environment before the user's file before the site's before the default.
-    pub fn resolve(&self) -> Result<Address, Error> {
-        let mut address = self.masters()?;
-        // The processes of a local cluster are on this host and have no authority.
+    /// Finds the masters. The order of precedence is flags, environment, user's file, site's file, default.
+    pub fn resolve(&self) -> Result<ClusterAddress, Error> {
+        let mut address = self.find_masters()?;
+        // A local cluster runs on this host, and has no certificate authority.
         let local = self.addr.is_none() && address.dir.is_some();
         if !local {
-            let listed = || self.listed(&address);
-            address.tls_dir = self.tls_dir.clone().or_else(listed);
+            let configured = || self.configured_tls_dir(&address);
+            address.tls_dir = self.tls_dir.clone().or_else(configured);
         }
         Ok(address)
     }
 
-    /// The certificate that goes with a configuration file's masters, if these are some of them or on another host.
-    fn listed(&self, address: &Address) -> Option<PathBuf> {
-        let [user, site] = [&self.config, &self.site_config]
+    /// Returns the configured certificate directory, if each master in `address` is listed in the configuration file or
+    /// is remote.
+    fn configured_tls_dir(&self, address: &ClusterAddress) -> Option<PathBuf> {
+        let [user, site] = [&self.user_config, &self.site_config]
             .map(|path| read_config(path.as_deref()).unwrap_or_default());
         let (listed, tls_dir) = match user.address {
             Some(listed) => (listed, user.tls_dir),
@@ -134,8 +138,8 @@ impl Sources {
                 )
             }
         };
-        let known = |m: &String| listed.masters.contains(m) || !channel::is_loopback(m);
-        tls_dir.filter(|_| address.masters.iter().all(known))
+        let is_covered = |m: &String| listed.masters.contains(m) || !channel::is_loopback(m);
+        tls_dir.filter(|_| address.masters.iter().all(is_covered))
     }
 
     /// `--tls-dir`, or else `BERTH_TLS_DIR`.
@@ -143,17 +147,17 @@ impl Sources {
         self.tls_dir.clone()
     }
 
-    /// Where a person's certificate lies if nothing is said: beside the configuration file.
+    /// Returns the default directory of a user's certificate, next to their configuration file.
     pub fn personal_tls_dir(&self) -> Result<PathBuf, Error> {
-        let config = self.config.as_deref().and_then(Path::parent);
+        let config = self.user_config.as_deref().and_then(Path::parent);
         config
             .map(|dir| dir.join("tls"))
             .ok_or_else(|| Error::invalid("there is no home directory", "give --tls-dir DIR"))
     }
 
-    /// Writes the configuration file if there is none; where it is, then.
+    /// Writes the user's configuration file unless it exists. Returns the path if it was written.
     pub fn create_config(&self, text: &str) -> Result<Option<PathBuf>, Error> {
-        let Some(path) = self.config.as_deref().filter(|path| !path.exists()) else {
+        let Some(path) = self.user_config.as_deref().filter(|path| !path.exists()) else {
             return Ok(None);
         };
         if let Some(dir) = path.parent() {
@@ -163,9 +167,9 @@ impl Sources {
         Ok(Some(path.to_owned()))
     }
 
-    fn masters(&self) -> Result<Address, Error> {
+    fn find_masters(&self) -> Result<ClusterAddress, Error> {
         if let Some(addr) = &self.addr {
-            // A directory beside it tells which processes the masters are.
+            // A directory given with the address identifies the masters' processes.
             return from_list(addr, "--addr", self.directory());
         }
         if let Some(dir) = &self.dir {
@@ -177,24 +181,24 @@ impl Sources {
         if let Some(dir) = &self.env_dir {
             return from_dir(dir);
         }
-        if let Some(address) = read_config(self.config.as_deref())?.address {
+        if let Some(address) = read_config(self.user_config.as_deref())?.address {
             return Ok(address);
         }
         let site = read_config(self.site_config.as_deref())?.address;
-        Ok(Address {
-            default: true,
-            ..site.map_or_else(|| from_list(DEFAULT, "the default", None), Ok)?
+        Ok(ClusterAddress {
+            is_default: true,
+            ..site.map_or_else(|| from_list(DEFAULT_ADDRESS, "the default", None), Ok)?
         })
     }
 }
 
-/// As it may stand in a configuration, which is read from other directories, too.
+/// Makes a path absolute, so that it can be stored in a configuration file that is read from other directories.
 pub fn absolute(path: &Path) -> PathBuf {
-    // Fails only for an empty path, or without a working directory; whoever uses it then says so.
+    // This fails only for an empty path or without a working directory, and using the path then reports the error.
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<Address, Error> {
+fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<ClusterAddress, Error> {
     let parts = list.split(',').map(str::trim).filter(|p| !p.is_empty());
     let masters: Vec<String> = parts
         .map(|p| {
@@ -216,17 +220,17 @@ fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<Address, 
             "give host:port, several with commas between",
         ));
     }
-    Ok(Address {
+    Ok(ClusterAddress {
         masters,
         dir,
         tls_dir: None,
-        default: false,
+        is_default: false,
     })
 }
 
 fn is_address(text: &str) -> bool {
     let host_and_port = text.rsplit_once(':');
-    berth_proto::channel::is_socket(text)
+    berth_proto::channel::is_unix_socket(text)
         || host_and_port.is_some_and(|(host, port)| {
             !host.is_empty()
                 && !host.contains(['/', ' ', '@'])
@@ -234,46 +238,49 @@ fn is_address(text: &str) -> bool {
         })
 }
 
-fn from_dir(dir: &Path) -> Result<Address, Error> {
-    let cluster = Cluster::load(dir)?;
-    Ok(Address {
+fn from_dir(dir: &Path) -> Result<ClusterAddress, Error> {
+    let cluster = LocalClusterFile::load(dir)?;
+    Ok(ClusterAddress {
         masters: cluster.masters.iter().map(|m| m.address.clone()).collect(),
         dir: Some(dir.to_path_buf()),
         tls_dir: None,
-        default: false,
+        is_default: false,
     })
 }
 
-/// A file that does not exist says nothing.
-fn read_config(path: Option<&Path>) -> Result<Config, Error> {
-    // Also a file in a directory that is closed to this user.
+/// Reads a configuration file. A missing file counts as empty.
+fn read_config(path: Option<&Path>) -> Result<ClientConfig, Error> {
+    // `exists` is also false for a file in a directory that this user cannot enter.
     let Some(path) = path.filter(|path| path.exists()) else {
-        return Ok(Config::default());
+        return Ok(ClientConfig::default());
     };
     let text = std::fs::read_to_string(path).map_err(|e| Error::file(path, e))?;
-    let wrong = |what: String, hint: String| {
-        Err(Error::invalid(format!("{}: {what}", path.display()), hint))
+    let invalid = |message: String, hint: String| {
+        Err(Error::invalid(
+            format!("{}: {message}", path.display()),
+            hint,
+        ))
     };
     let table: serde_json::Map<String, Value> = match toml::from_str(&text) {
         Ok(table) => table,
-        Err(e) => return wrong(e.to_string(), String::new()),
+        Err(e) => return invalid(e.to_string(), String::new()),
     };
-    if let Some(key) = table.keys().find(|k| !KEYS.contains(&k.as_str())) {
-        // The daemons' files call them `masters`.
+    if let Some(key) = table.keys().find(|k| !CONFIG_KEYS.contains(&k.as_str())) {
+        // The daemons' configuration files call this key `masters`.
         let hint = (key == "masters")
             .then_some("addresses")
-            .or_else(|| nearest(key, KEYS.iter().copied()))
-            .map_or(format!("known keys: {}", KEYS.join(", ")), |n| {
+            .or_else(|| closest_match(key, CONFIG_KEYS.iter().copied()))
+            .map_or(format!("known keys: {}", CONFIG_KEYS.join(", ")), |n| {
                 format!("did you mean `{n}`?")
             });
-        return wrong(format!("unknown key `{key}`"), hint);
+        return invalid(format!("unknown key `{key}`"), hint);
     }
     let source = path.display().to_string();
     let tls_dir = match table.get("tls_dir") {
         None => None,
         Some(Value::String(dir)) => Some(PathBuf::from(dir)),
         Some(_) => {
-            return wrong(
+            return invalid(
                 "`tls_dir` is not a string".into(),
                 "tls_dir = \"/path\"".into(),
             );
@@ -287,13 +294,13 @@ fn read_config(path: Option<&Path>) -> Result<Config, Error> {
         (None, Some(Value::String(dir))) => Some(from_dir(Path::new(dir))?),
         (None, None) => None,
         _ => {
-            return wrong(
+            return invalid(
                 "`addresses` or `dir` is of the wrong type".into(),
                 "addresses = [\"host:port\"] or dir = \"/path\"".into(),
             );
         }
     };
-    Ok(Config { address, tls_dir })
+    Ok(ClientConfig { address, tls_dir })
 }
 
 #[cfg(test)]
@@ -301,20 +308,20 @@ mod tests {
     use super::*;
     use crate::local_cluster::tests::example;
 
-    fn masters(sources: &Sources) -> Vec<String> {
+    fn masters(sources: &AddressSources) -> Vec<String> {
         sources.resolve().unwrap().masters
     }
 
     #[test]
-    fn a_flag_beats_the_environment_beats_the_file_beats_the_default() {
+    fn precedence_is_flag_then_environment_then_file_then_default() {
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.toml");
         std::fs::write(&config, "addresses = [\"file:1\"]").unwrap();
-        let mut sources = Sources {
+        let mut sources = AddressSources {
             addr: Some("flag:1, flag:2".into()),
             env_addr: Some("env:1".into()),
-            config: Some(config.clone()),
-            ..Sources::default()
+            user_config: Some(config.clone()),
+            ..AddressSources::default()
         };
         assert_eq!(masters(&sources), ["flag:1", "flag:2"]);
         sources.addr = None;
@@ -322,12 +329,12 @@ mod tests {
         sources.env_addr = None;
         assert_eq!(masters(&sources), ["file:1"]);
         std::fs::remove_file(&config).unwrap();
-        assert_eq!(masters(&sources), [DEFAULT]);
-        assert!(sources.resolve().unwrap().default);
+        assert_eq!(masters(&sources), [DEFAULT_ADDRESS]);
+        assert!(sources.resolve().unwrap().is_default);
     }
 
     #[test]
-    fn a_certificate_goes_with_the_masters_that_ask_for_it() {
+    fn certificate_is_used_only_for_masters_that_need_it() {
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.toml");
         std::fs::write(
@@ -336,11 +343,11 @@ mod tests {
         )
         .unwrap();
         let resolve = |addr: Option<&str>, tls_dir: Option<&str>| {
-            let sources = Sources {
+            let sources = AddressSources {
                 addr: addr.map(str::to_owned),
                 tls_dir: tls_dir.map(PathBuf::from),
-                config: Some(config.clone()),
-                ..Sources::default()
+                user_config: Some(config.clone()),
+                ..AddressSources::default()
             };
             sources.resolve().unwrap().tls_dir
         };
@@ -353,31 +360,31 @@ mod tests {
         assert_eq!(resolve(Some("127.0.0.1:7600"), Some("/flag")), dir("/flag"));
         let cluster = tempfile::tempdir().unwrap();
         example().save(cluster.path()).unwrap();
-        let local = Sources {
+        let local = AddressSources {
             dir: Some(cluster.path().into()),
             tls_dir: dir("/env"),
-            ..Sources::default()
+            ..AddressSources::default()
         };
         assert_eq!(local.resolve().unwrap().tls_dir, None);
     }
 
     #[test]
-    fn the_site_names_the_masters_and_each_user_has_their_own_certificate() {
+    fn site_config_names_the_masters_and_each_user_has_a_certificate() {
         let home = tempfile::tempdir().unwrap();
         let [user, site, tls] =
             ["config.toml", "site.toml", "tls"].map(|name| home.path().join(name));
         std::fs::write(&site, "\u{feff}addresses = ['site:1']\r\n").unwrap();
-        let sources = Sources {
-            config: Some(user.clone()),
+        let sources = AddressSources {
+            user_config: Some(user.clone()),
             site_config: Some(site.clone()),
-            ..Sources::default()
+            ..AddressSources::default()
         };
         let found = || {
             let address = sources.resolve().unwrap();
             (address.masters.concat(), address.tls_dir)
         };
         assert_eq!(found(), ("site:1".into(), None));
-        assert!(sources.resolve().unwrap().default);
+        assert!(sources.resolve().unwrap().is_default);
         std::fs::create_dir(&tls).unwrap();
         assert_eq!(found(), ("site:1".into(), Some(tls)));
         std::fs::write(&user, "tls_dir = '/mine'").unwrap();
@@ -393,21 +400,21 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_s_directory_is_absolute() {
+    fn tls_dir_is_made_absolute() {
         let here = std::env::current_dir().unwrap();
         assert_eq!(
-            Sources::of_process(None, None, Some("./tls".into())).tls_dir(),
+            AddressSources::from_flags_and_env(None, None, Some("./tls".into())).tls_dir(),
             Some(here.join("tls"))
         );
     }
 
     #[test]
-    fn a_directory_names_its_own_masters() {
+    fn cluster_directory_names_its_masters() {
         let dir = tempfile::tempdir().unwrap();
-        let mut sources = Sources {
+        let mut sources = AddressSources {
             dir: Some(dir.path().into()),
             env_addr: Some("env:1".into()),
-            ..Sources::default()
+            ..AddressSources::default()
         };
         let missing = sources.resolve().unwrap_err();
         assert!(missing.to_string().contains("no cluster"), "{missing}");
@@ -423,27 +430,27 @@ mod tests {
     #[test]
     fn malformed_addresses_are_refused() {
         for addr in ["", "host", "host:0", ":7600", "host:99999", "a/b:1", ","] {
-            let sources = Sources {
+            let sources = AddressSources {
                 addr: Some(addr.into()),
-                ..Sources::default()
+                ..AddressSources::default()
             };
             assert!(sources.resolve().is_err(), "{addr}");
         }
-        let sources = Sources {
+        let sources = AddressSources {
             addr: Some("http://[::1]:7600/".into()),
-            ..Sources::default()
+            ..AddressSources::default()
         };
         assert_eq!(masters(&sources), ["[::1]:7600"]);
     }
 
     #[test]
-    fn a_slip_in_the_configuration_file_is_named() {
+    fn misspelt_config_key_gets_a_suggestion() {
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.toml");
         std::fs::write(&config, "adresses = []").unwrap();
-        let sources = Sources {
-            config: Some(config),
-            ..Sources::default()
+        let sources = AddressSources {
+            user_config: Some(config),
+            ..AddressSources::default()
         };
         let error = sources.resolve().unwrap_err();
         assert!(

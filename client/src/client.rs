@@ -1,7 +1,7 @@
-//! Calls to whichever master answers.
+//! The cluster client, which fails over between masters.
 //!
-//! Every call here may be repeated: reads change nothing, a submission carries its key, and the others say what is to
-//! hold afterwards. So a call that got no answer is simply made again, at the next master.
+//! Every call is idempotent: reads change nothing, a submission carries its key, and the others state a desired
+//! outcome. A call without a response is therefore simply retried at the next master.
 
 use std::any::Any;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use berth_proto::v1::jobs_client::JobsClient;
-use berth_proto::{FOR_HEADER, MAX_ANSWER_BYTES, channel, from_status};
+use berth_proto::{MAX_RESPONSE_BYTES, ON_BEHALF_OF_HEADER, channel, from_status};
 use berth_tls::Dialler;
 use berth_types::ErrorKind;
 use futures_util::StreamExt;
@@ -23,51 +23,54 @@ use tonic::{Response, Status};
 
 use crate::error::Error;
 
-/// How long one master may take before the next is asked. Less if there is no time for that: each gets its turn.
+/// The longest wait for one master before the next is tried. It is shortened if needed to try every master.
 const TRY_TIMEOUT: Duration = Duration::from_secs(6);
-/// The least that a master gets, however little time is left.
+/// The shortest wait for one master, however little time is left.
 const MIN_TRY_TIMEOUT: Duration = Duration::from_millis(100);
-/// A master that does not take a connection within this time may be off, and the next is dialled as well.
+/// A master that accepts no connection within this time may be down, so the next is dialled in parallel.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// How long a cluster of which no process answers at all is taken for one that is just starting.
+/// How long to keep trying if no master responds at all, in case the cluster is just starting.
 const NO_MASTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// First and longest pause after all masters were tried in vain.
-pub(crate) const PAUSE: (Duration, Duration) =
+/// The first and longest pause after all masters have failed.
+pub(crate) const RETRY_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(100));
 
-/// Longest pause of a client that waits out an outage. All running steps do, and must not swamp masters that return.
-const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
+/// The longest pause while waiting out an outage. All running steps wait, and must not swamp the masters when they
+/// return.
+const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(3);
 
-/// No master takes a connection, for this reason.
+/// No master accepted a connection. Holds the last error.
 struct NoConnection(String);
 
-/// A connection, and for whom calls on it are made.
+/// A connection, and the user on whose behalf its calls are made.
 #[derive(Clone)]
-pub(crate) struct Channel(Connection, Option<http::HeaderValue>);
+pub(crate) struct MasterChannel(Connection, Option<http::HeaderValue>);
 
-type Call = http::Request<tonic::body::Body>;
+type HttpRequest = http::Request<tonic::body::Body>;
 
-impl Service<Call> for Channel {
-    type Response = <Connection as Service<Call>>::Response;
-    type Error = <Connection as Service<Call>>::Error;
-    type Future = <Connection as Service<Call>>::Future;
+impl Service<HttpRequest> for MasterChannel {
+    type Response = <Connection as Service<HttpRequest>>::Response;
+    type Error = <Connection as Service<HttpRequest>>::Error;
+    type Future = <Connection as Service<HttpRequest>>::Future;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.0.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Call) -> Self::Future {
-        if let Some(person) = &self.1 {
-            request.headers_mut().insert(FOR_HEADER, person.clone());
+    fn call(&mut self, mut request: HttpRequest) -> Self::Future {
+        if let Some(user) = &self.1 {
+            request
+                .headers_mut()
+                .insert(ON_BEHALF_OF_HEADER, user.clone());
         }
         self.0.call(request)
     }
 }
 
 /// The response of any method.
-pub(crate) struct Answer(Box<dyn Any + Send + Sync>);
+pub(crate) struct AnyResponse(Box<dyn Any + Send + Sync>);
 
-impl Answer {
+impl AnyResponse {
     pub(crate) fn new<T: Any + Send + Sync>(response: T) -> Self {
         Self(Box::new(response))
     }
@@ -81,38 +84,39 @@ impl Answer {
 }
 
 /// Makes one attempt of a call.
-type Attempt<'a> = Box<dyn FnMut(Channel) -> BoxFuture<'a, Result<Answer, Status>> + Send + 'a>;
+type CallAttempt<'a> =
+    Box<dyn FnMut(MasterChannel) -> BoxFuture<'a, Result<AnyResponse, Status>> + Send + 'a>;
 
 /// A client of one cluster. Tasks and threads may share it.
 pub struct Client {
     addresses: Vec<String>,
     dialler: Dialler,
     channels: Mutex<Vec<Option<Connection>>>,
-    /// For whom it calls, if it is a page's.
-    person: Option<http::HeaderValue>,
+    /// The user to act for, as the web UI does.
+    on_behalf_of: Option<http::HeaderValue>,
     /// The master that answered last.
     current: AtomicUsize,
     timeout: Duration,
-    /// The cluster has at least this version.
+    /// A lower bound on the cluster version.
     pub(crate) version: AtomicU32,
-    /// Set once calls wait for as long as masters are away. It is told of a long wait.
-    waits: OnceLock<fn(&Error)>,
-    has_told_wait: AtomicBool,
+    /// If set, calls wait out master outages, and this is called once when a wait grows long.
+    outage_hook: OnceLock<fn(&Error)>,
+    has_reported_outage: AtomicBool,
     has_waited: AtomicBool,
     /// Held while dialling, so that the links of a step share one connection.
-    dialling: tokio::sync::Mutex<()>,
-    /// Names the leader, for when no master of `addresses` is left.
+    dial_lock: tokio::sync::Mutex<()>,
+    /// A file with the leader's address, for when no master in `addresses` is left.
     leader_file: Option<PathBuf>,
 }
 
 impl Client {
-    /// True if its masters are on this machine.
+    /// True if the masters are on this machine.
     pub fn is_on_loopback(&self) -> bool {
-        let starts = ["127.", "localhost", "[::1]"];
-        self.addresses.iter().any(|own| {
-            starts
+        let prefixes = ["127.", "localhost", "[::1]"];
+        self.addresses.iter().any(|address| {
+            prefixes
                 .iter()
-                .any(|start| own.trim_start_matches("http://").starts_with(start))
+                .any(|prefix| address.trim_start_matches("http://").starts_with(prefix))
         })
     }
 
@@ -122,33 +126,33 @@ impl Client {
             channels: Mutex::new(vec![None; addresses.len()]),
             addresses,
             dialler: Dialler::plain(),
-            person: None,
+            on_behalf_of: None,
             current: AtomicUsize::new(0),
             timeout,
             version: AtomicU32::new(1),
-            waits: OnceLock::new(),
-            has_told_wait: AtomicBool::new(false),
+            outage_hook: OnceLock::new(),
+            has_reported_outage: AtomicBool::new(false),
             has_waited: AtomicBool::new(false),
-            dialling: tokio::sync::Mutex::default(),
+            dial_lock: tokio::sync::Mutex::default(),
             leader_file: None,
         }
     }
 
-    /// The same with a certificate.
-    pub fn with(mut self, dialler: Dialler) -> Self {
+    /// Sets the dialler, and with it the client certificate.
+    pub fn with_dialler(mut self, dialler: Dialler) -> Self {
         self.dialler = dialler;
         self
     }
 
-    /// Also dials the address in this file if no master answers: a job may outlive the masters that it was told of.
+    /// Also dials the address in this file if no master responds: a job may outlive the masters that it started with.
     pub fn with_leader_file(mut self, file: Option<PathBuf>) -> Self {
         self.leader_file = file;
         self
     }
 
-    /// From now on calls wait for as long as masters are away. `tell` hears once of a call that outlasts the timeout.
-    pub fn wait_for_masters(&self, tell: fn(&Error)) {
-        self.waits.get_or_init(|| tell);
+    /// Makes later calls wait out master outages. `on_outage` is called once, when a call outlasts the timeout.
+    pub fn wait_for_masters(&self, on_outage: fn(&Error)) {
+        self.outage_hook.get_or_init(|| on_outage);
     }
 
     /// True if a call has [waited](Self::wait_for_masters) for masters.
@@ -156,29 +160,28 @@ impl Client {
         self.has_waited.load(Ordering::Relaxed)
     }
 
-    /// One like it that calls for this person, which the web UI may do, and an admin to submit a job.
-    pub fn for_person(&self, name: &str) -> Result<Self, Error> {
-        let person = name
+    /// Returns a client that acts on behalf of a user. The web UI may do that, and so may an admin who submits a job.
+    pub fn for_user(&self, name: &str) -> Result<Self, Error> {
+        let user = name
             .parse()
             .map_err(|_| Error::invalid("this is no name", "sign in as somebody else"))?;
         Ok(Self {
             channels: Mutex::new(self.channels().clone()),
             current: AtomicUsize::new(self.current.load(Ordering::Relaxed)),
-            person: Some(person),
-            ..Self::new(self.addresses.clone(), self.timeout).with(self.dialler())
+            on_behalf_of: Some(user),
+            ..Self::new(self.addresses.clone(), self.timeout).with_dialler(self.dialler())
         })
     }
 
-    /// How it dials.
     pub fn dialler(&self) -> Dialler {
         self.dialler.clone()
     }
 
-    /// A connection to the current master or, if there is none yet, to the first that takes one. Nothing is remembered of
-    /// those that do not: they may be back for the next command.
-    async fn connect(&self, within: Duration) -> Result<(usize, Connection), NoConnection> {
-        let _turn = match self.waits.get() {
-            Some(_) => Some(self.dialling.lock().await),
+    /// Returns the connection to the current master or, if there is none, to the first that accepts one. Failures are
+    /// not remembered, since a master may be back for the next command.
+    async fn connect(&self, timeout: Duration) -> Result<(usize, Connection), NoConnection> {
+        let _guard = match self.outage_hook.get() {
+            Some(_) => Some(self.dial_lock.lock().await),
             None => None,
         };
         let first = self.current.load(Ordering::Relaxed);
@@ -186,11 +189,11 @@ impl Client {
             return Ok((first, channel));
         }
         let masters = self.addresses.len();
-        let mut next = (0..masters).map(|turn| (first + turn) % masters);
+        let mut next = (0..masters).map(|offset| (first + offset) % masters);
         let mut dials = FuturesUnordered::new();
-        let (mut last, mut left) = (String::new(), masters);
-        let end = tokio::time::sleep(within);
-        tokio::pin!(end);
+        let (mut last_error, mut left) = (String::new(), masters);
+        let deadline = tokio::time::sleep(timeout);
+        tokio::pin!(deadline);
         while left > 0 {
             if let Some(master) = next.next() {
                 let address = &self.addresses[master];
@@ -211,18 +214,18 @@ impl Client {
                         return Ok((master, channel));
                     }
                     Err(error) => {
-                        last = berth_tls::why(&error);
+                        last_error = berth_tls::describe_failure(&error);
                         left -= 1;
                     }
                 },
                 () = tokio::time::sleep(HEAD_START), if !is_last => {}
-                () = &mut end => return Err(NoConnection("no answer".to_owned())),
+                () = &mut deadline => return Err(NoConnection("no answer".to_owned())),
             }
         }
-        Err(NoConnection(last))
+        Err(NoConnection(last_error))
     }
 
-    /// Puts a connection to the leader that the file names in the place of the master that is asked next.
+    /// Dials the leader in `leader_file`, and uses that connection for the next try.
     async fn dial_leader(&self) -> Option<()> {
         let address = std::fs::read_to_string(self.leader_file.as_ref()?).ok();
         let address = address.filter(|address| !self.addresses.contains(address))?;
@@ -235,8 +238,9 @@ impl Client {
         Some(())
     }
 
-    /// A master is of no use now. Of several calls that find this out, only the first moves on to the next.
-    fn leave(&self, master: usize) {
+    /// Drops the connection to a failed master. If several calls notice the failure, only the first advances to the
+    /// next master.
+    fn fail_over(&self, master: usize) {
         self.channels()[master] = None;
         let next = (master + 1) % self.addresses.len();
         let _ = self
@@ -266,44 +270,52 @@ impl Client {
     /// Opens a stream at one master after the other until one answers.
     pub(crate) fn call<'a, T, F>(
         &'a self,
-        mut make: impl FnMut(Channel) -> F + Send + 'a,
+        mut make: impl FnMut(MasterChannel) -> F + Send + 'a,
     ) -> BoxFuture<'a, Result<T, Error>>
     where
         T: Any + Send + Sync,
         F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        let erase = |response: Response<T>| Answer::new(response.into_inner());
-        let answer = self.retry(Box::new(move |channel| {
+        let erase = |response: Response<T>| AnyResponse::new(response.into_inner());
+        let response = self.retry(Box::new(move |channel| {
             Box::pin(make(channel).map_ok(erase))
         }));
-        Box::pin(answer.map_ok(Answer::into_inner))
+        Box::pin(response.map_ok(AnyResponse::into_inner))
     }
 
-    /// Boxed, because an `async fn` is compiled again in every crate that awaits it.
-    pub(crate) fn retry<'a>(&'a self, make: Attempt<'a>) -> BoxFuture<'a, Result<Answer, Error>> {
+    /// Retries a call across masters. Boxed, because an `async fn` is compiled again in every crate that awaits it.
+    pub(crate) fn retry<'a>(
+        &'a self,
+        make: CallAttempt<'a>,
+    ) -> BoxFuture<'a, Result<AnyResponse, Error>> {
         Box::pin(self.call_through_outages(make))
     }
 
-    async fn call_through_outages(&self, mut make: Attempt<'_>) -> Result<Answer, Error> {
+    async fn call_through_outages(&self, mut make: CallAttempt<'_>) -> Result<AnyResponse, Error> {
         let start = Instant::now();
         loop {
-            let (error, tell) = match (self.call_in_time(&mut make).await, self.waits.get()) {
-                (Err(error), Some(tell)) if error.is_outage() => (error, tell),
+            let (error, on_outage) = match (
+                self.call_with_timeout(&mut make).await,
+                self.outage_hook.get(),
+            ) {
+                (Err(error), Some(on_outage)) if error.is_outage() => (error, on_outage),
                 (result, _) => return result,
             };
             self.has_waited.store(true, Ordering::Relaxed);
-            if start.elapsed() >= self.timeout && !self.has_told_wait.swap(true, Ordering::Relaxed)
+            if start.elapsed() >= self.timeout
+                && !self.has_reported_outage.swap(true, Ordering::Relaxed)
             {
-                tell(&error);
+                on_outage(&error);
             }
-            tokio::time::sleep((start.elapsed() / 4).clamp(PAUSE.1, OUTAGE_PAUSE)).await;
+            tokio::time::sleep((start.elapsed() / 4).clamp(RETRY_BACKOFF.1, MAX_OUTAGE_BACKOFF))
+                .await;
         }
     }
 
-    /// The error to give if this client's certificate has expired, which no master would let in.
-    fn own_expiry(&self) -> Option<berth_types::ApiError> {
+    /// Returns an error if this client's certificate has expired, since no master would accept it.
+    fn expired_certificate_error(&self) -> Option<berth_types::ApiError> {
         let leaf = self.dialler.leaf()?;
-        (leaf.until_ms <= berth_tls::now_ms()).then(|| {
+        (leaf.not_after_ms <= berth_tls::now_ms()).then(|| {
             berth_types::ApiError::new(
                 ErrorKind::Unauthenticated,
                 "CERTIFICATE_EXPIRED",
@@ -313,51 +325,55 @@ impl Client {
         })
     }
 
-    async fn call_in_time(&self, make: &mut Attempt<'_>) -> Result<Answer, Error> {
+    async fn call_with_timeout(&self, make: &mut CallAttempt<'_>) -> Result<AnyResponse, Error> {
         self.check_addresses()?;
         let start = Instant::now();
-        let mut pause = PAUSE.0;
-        // A master that says that it cannot answer now is a sign of life.
+        let mut pause = RETRY_BACKOFF.0;
+        // Even an "unavailable" response shows that a master is alive.
         let mut alive = false;
         loop {
-            let mut last = String::new();
-            let mut refusal = None;
+            let mut last_error = String::new();
+            let mut api_error = None;
             for left in (1..=u32::try_from(self.addresses.len()).unwrap_or(1)).rev() {
                 let remaining = || self.timeout.saturating_sub(start.elapsed());
                 let (master, channel) = match self.connect(remaining().max(MIN_TRY_TIMEOUT)).await {
                     Ok(connected) => connected,
-                    Err(NoConnection(why)) => {
-                        // All of them were tried.
-                        last = why;
+                    Err(NoConnection(reason)) => {
+                        // `connect` has already tried every master.
+                        last_error = reason;
                         break;
                     }
                 };
-                let turn = (remaining() / left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
-                match tokio::time::timeout(turn, make(Channel(channel, self.person.clone()))).await
+                let budget = (remaining() / left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
+                match tokio::time::timeout(
+                    budget,
+                    make(MasterChannel(channel, self.on_behalf_of.clone())),
+                )
+                .await
                 {
-                    Ok(Ok(answer)) => return Ok(answer),
+                    Ok(Ok(response)) => return Ok(response),
                     Ok(Err(status)) => {
                         let error = from_status(&status);
                         // The leader has answered, so another connection would not help.
-                        let is_node =
-                            self.waits.get().is_some() && error.reason == "NODE_UNREACHABLE";
-                        if is_node || error.kind != ErrorKind::Unavailable {
+                        let is_node_down =
+                            self.outage_hook.get().is_some() && error.reason == "NODE_UNREACHABLE";
+                        if is_node_down || error.kind != ErrorKind::Unavailable {
                             return Err(error.into());
                         }
-                        last = error.message.clone();
+                        last_error = error.message.clone();
                         if !status.details().is_empty() {
                             alive = true;
-                            refusal = Some(error);
+                            api_error = Some(error);
                         }
                     }
                     Err(_) => {
                         alive = true;
-                        last = format!("no answer within {:.1} s", turn.as_secs_f64());
+                        last_error = format!("no answer within {:.1} s", budget.as_secs_f64());
                     }
                 }
-                self.leave(master);
+                self.fail_over(master);
             }
-            if !alive && let Some(expired) = self.own_expiry() {
+            if !alive && let Some(expired) = self.expired_certificate_error() {
                 return Err(expired.into());
             }
             self.dial_leader().await;
@@ -366,21 +382,21 @@ impl Client {
             } else {
                 self.timeout.min(NO_MASTER_TIMEOUT)
             };
-            if self.waits.get().is_some() || start.elapsed() + pause > limit {
+            if self.outage_hook.get().is_some() || start.elapsed() + pause > limit {
                 let addresses = self.addresses.clone();
                 let unreachable = Error::Unreachable {
                     addresses,
-                    last,
+                    last_error,
                     alive,
                 };
-                return Err(refusal.map_or(unreachable, Error::from));
+                return Err(api_error.map_or(unreachable, Error::from));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(RETRY_BACKOFF.1);
         }
     }
 }
 
-pub(crate) fn jobs(channel: Channel) -> JobsClient<Channel> {
-    JobsClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+pub(crate) fn jobs_stub(channel: MasterChannel) -> JobsClient<MasterChannel> {
+    JobsClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

@@ -1,72 +1,55 @@
-//! What can go wrong for a client.
+//! The client's error type.
 
 use std::path::PathBuf;
 
 use berth_tls::TlsError;
 use berth_types::{ApiError, ErrorKind};
 
-/// Why a client could not do what it was asked. A `hint` says what to do, and is empty if nothing is known.
+/// A failed client operation. A `hint` tells the user what to do, and may be empty.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A master refused the call.
     #[error("{0}")]
     Api(Box<ApiError>),
     /// No master answered.
-    #[error("no master answers at {}: {last}", addresses.join(", "))]
+    #[error("no master answers at {}: {last_error}", addresses.join(", "))]
     Unreachable {
-        /// Those that were tried.
+        /// The masters that were tried.
         addresses: Vec<String>,
-        /// What the last of them said.
-        last: String,
-        /// True if one of them is there but cannot answer.
+        last_error: String,
+        /// True if a master is running but cannot serve the call.
         alive: bool,
     },
-    /// A name means nothing, or several things.
-    #[error("{what}")]
-    NotFound {
-        /// The name, and what it could mean.
-        what: String,
-        /// How to find the right one.
-        hint: String,
-    },
-    /// The caller asks for something that makes no sense.
-    #[error("{what}")]
-    Invalid {
-        /// The value at fault.
-        what: String,
-        /// What would be right.
-        hint: String,
-    },
+    /// A name matches nothing, or is ambiguous.
+    #[error("{message}")]
+    NotFound { message: String, hint: String },
+    /// The caller's input is invalid.
+    #[error("{message}")]
+    Invalid { message: String, hint: String },
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
         /// The file, or the directory that was to hold it.
         path: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// Other input or output failed, that of the caller's sink included.
+    /// Any other I/O error, including one from the caller's sink.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// Anything else.
-    #[error("{what}")]
-    Failed {
-        /// What happened.
-        what: String,
-        /// What to do about it.
-        hint: String,
-    },
+    /// Any other failure.
+    #[error("{message}")]
+    Failed { message: String, hint: String },
 }
 
 impl Error {
-    pub(crate) fn failed(what: impl Into<String>, hint: impl Into<String>) -> Self {
-        let (what, hint) = (what.into(), hint.into());
-        Self::Failed { what, hint }
+    pub(crate) fn failed(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        let (message, hint) = (message.into(), hint.into());
+        Self::Failed { message, hint }
     }
 
-    pub(crate) fn invalid(what: impl Into<String>, hint: impl Into<String>) -> Self {
-        let (what, hint) = (what.into(), hint.into());
-        Self::Invalid { what, hint }
+    pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        let (message, hint) = (message.into(), hint.into());
+        Self::Invalid { message, hint }
     }
 
     pub(crate) fn file(path: impl Into<PathBuf>, source: std::io::Error) -> Self {
@@ -74,13 +57,13 @@ impl Error {
         Self::File { path, source }
     }
 
-    /// True if the call has reached no leader, or the leader not the node.
+    /// True if the call reached no leader, or the leader could not reach the node.
     pub(crate) fn is_outage(&self) -> bool {
-        matches!(self, Self::Unreachable { .. }) || self.is_refusal(ErrorKind::Unavailable)
+        matches!(self, Self::Unreachable { .. }) || self.is_api_error(ErrorKind::Unavailable)
     }
 
     /// True if a master refused the call with an error of this kind.
-    pub fn is_refusal(&self, kind: ErrorKind) -> bool {
+    pub fn is_api_error(&self, kind: ErrorKind) -> bool {
         matches!(self, Self::Api(error) if error.kind == kind)
     }
 }
@@ -106,9 +89,9 @@ impl From<TlsError> for Error {
     fn from(error: TlsError) -> Self {
         match error {
             TlsError::Call(error) => Error::Api(error),
-            TlsError::Connect { address, why } => Error::Unreachable {
+            TlsError::Connect { address, reason } => Error::Unreachable {
                 addresses: vec![address],
-                last: why,
+                last_error: reason,
                 alive: false,
             },
             TlsError::Token(_) => {
@@ -117,9 +100,9 @@ impl From<TlsError> for Error {
             }
             other => {
                 let source = std::error::Error::source(&other);
-                let why = source.map(|s| format!(": {s}")).unwrap_or_default();
+                let reason = source.map(|s| format!(": {s}")).unwrap_or_default();
                 Error::failed(
-                    format!("{other}{why}"),
+                    format!("{other}{reason}"),
                     "docs/operate/security.md explains the files",
                 )
             }

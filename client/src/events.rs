@@ -1,9 +1,9 @@
-//! Events of a cluster: where those of a time begin, and all that follow, whichever master leads.
+//! Follows the cluster's events across leader changes, and finds events by time.
 
 use std::time::Duration;
 
 use berth_proto::v1;
-use berth_types::{Event, JobId};
+use berth_types::{ClusterEvent, JobId};
 use tonic::Streaming;
 
 use crate::client::Client;
@@ -12,7 +12,7 @@ use crate::error::Error;
 /// Pause before a stream that broke is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
 
-/// Events as they happen, each once.
+/// A stream that delivers each event once, and reconnects when it breaks.
 #[derive(Debug)]
 pub struct EventStream {
     next_seq: u64,
@@ -21,7 +21,8 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// From a sequence number on (0: from the first call of [`Self::next`] on), of one job or of all.
+    /// Streams the events of one job or of all, starting at `from_seq`. With 0, it starts at the first call of
+    /// [`Self::next`].
     pub fn new(from_seq: u64, job: Option<JobId>) -> Self {
         Self {
             next_seq: from_seq,
@@ -31,7 +32,7 @@ impl EventStream {
     }
 
     /// Waits for the next event.
-    pub async fn next(&mut self, client: &Client) -> Result<Event, Error> {
+    pub async fn next(&mut self, client: &Client) -> Result<ClusterEvent, Error> {
         loop {
             let stream = match &mut self.stream {
                 Some(stream) => stream,
@@ -41,7 +42,7 @@ impl EventStream {
             };
             if let Ok(Some(event)) = stream.message().await {
                 self.next_seq = event.seq + 1;
-                return Ok(Event::try_from(event)?);
+                return Ok(ClusterEvent::try_from(event)?);
             }
             // A stream that ends or breaks has lost its master; the next one goes on where it ended.
             self.stream = None;
@@ -51,7 +52,7 @@ impl EventStream {
 }
 
 /// The time of the oldest event that masters still have, if they have dropped older ones.
-pub async fn kept_since_ms(client: &Client) -> Result<Option<u64>, Error> {
+pub async fn retained_since_ms(client: &Client) -> Result<Option<u64>, Error> {
     let (events, _) = client.events(1, 1).await?;
     Ok(events
         .first()
@@ -59,27 +60,27 @@ pub async fn kept_since_ms(client: &Client) -> Result<Option<u64>, Error> {
         .map(|event| event.at_ms))
 }
 
-/// The number of the first event that is not older than this time; at least 1.
-pub async fn first_since(client: &Client, at_ms: u64) -> Result<u64, Error> {
-    // Events are in the order of their time: the last one that is too old is found by halves.
-    let (mut old, mut step) = (0, 1);
-    while is_older(client, old + step, at_ms).await? {
-        old += step;
+/// Returns the sequence number of the first event at or after `at_ms`, which is at least 1.
+pub async fn first_seq_since(client: &Client, at_ms: u64) -> Result<u64, Error> {
+    // Events are ordered by time: search exponentially for a bound, then bisect.
+    let (mut low, mut step) = (0, 1);
+    while is_older(client, low + step, at_ms).await? {
+        low += step;
         step *= 2;
     }
-    let mut new = old + step;
-    while new - old > 1 {
-        let middle = old + (new - old) / 2;
+    let mut high = low + step;
+    while high - low > 1 {
+        let middle = low + (high - low) / 2;
         match is_older(client, middle, at_ms).await? {
-            true => old = middle,
-            false => new = middle,
+            true => low = middle,
+            false => high = middle,
         }
     }
-    Ok(new)
+    Ok(high)
 }
 
-/// True if the first event from this number on happened before the time.
-async fn is_older(client: &Client, number: u64, at_ms: u64) -> Result<bool, Error> {
-    let (events, _) = client.events(number, 1).await?;
+/// True if the first event from `seq` onwards happened before `at_ms`.
+async fn is_older(client: &Client, seq: u64, at_ms: u64) -> Result<bool, Error> {
+    let (events, _) = client.events(seq, 1).await?;
     Ok(events.first().is_some_and(|event| event.at_ms < at_ms))
 }

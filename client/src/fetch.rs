@@ -1,4 +1,5 @@
-//! A job's results, from its nodes to here. A file arrives whole or not at all, and replaces none unasked.
+//! Downloads a job's results from its nodes. Each file arrives whole or not at all, and replaces a local one only on
+//! request.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,108 +15,108 @@ use crate::error::Error;
 use crate::lookup::is_hidden;
 use crate::rerun::later_runs;
 
-/// Begins the name of a directory with files that are on their way.
-const STAGED: &str = ".berth-fetch-";
+/// The name prefix of the temporary directories into which files are downloaded.
+const STAGING_PREFIX: &str = ".berth-fetch-";
 
-/// The files of one node that have arrived whole, in a new directory.
-struct Received {
-    staged: tempfile::TempDir,
+/// The files received in full from one node, in a staging directory.
+struct StagedFiles {
+    staging: tempfile::TempDir,
     names: Vec<PathBuf>,
-    /// Why these are not all.
-    fault: Option<Error>,
+    /// The error that cut the transfer short.
+    error: Option<Error>,
 }
 
-impl Received {
-    /// Takes out the files that are older than their job. They are as they were uploaded, and give way to what an attempt wrote.
+impl StagedFiles {
+    /// Removes and returns the files that predate the job. They are unchanged from the upload, so files that an attempt
+    /// wrote take precedence.
     fn take_uploaded(&mut self, job: &JobView) -> Vec<PathBuf> {
         let is_uploaded = |name: &mut PathBuf| {
-            let found = self.staged.path().join(name).metadata();
-            found.is_ok_and(|found| found.mtime().unsigned_abs() <= job.submitted_ms / 1_000)
+            let metadata = self.staging.path().join(name).metadata();
+            metadata
+                .is_ok_and(|metadata| metadata.mtime().unsigned_abs() <= job.submitted_ms / 1_000)
         };
         self.names.extract_if(.., is_uploaded).collect()
     }
 }
 
-/// What is fetched, and where to.
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// The directory; elements of an array get one each below it.
-    pub to: PathBuf,
-    /// The worker whose node is asked; all nodes without it.
+pub struct FetchOptions {
+    /// The destination directory. Each array element gets a subdirectory.
+    pub dest: PathBuf,
+    /// The worker whose node to fetch from; `None` for all nodes.
     pub rank: Option<u32>,
-    /// Files that are here with another content are replaced.
+    /// Whether to overwrite local files whose content differs.
     pub force: bool,
 }
 
-/// What has arrived.
 #[derive(Debug, Default)]
-pub struct Fetched {
-    /// Where the files lie now.
+pub struct FetchSummary {
+    /// The local paths of the fetched files.
     pub files: BTreeSet<PathBuf>,
-    /// Of all of them together.
+    /// The total size of `files`.
     pub bytes: u64,
-    /// How often something was [`Missed`].
+    /// The number of misses that were reported.
     pub missed: usize,
-    /// What there is to say of earlier attempts.
+    /// Messages for the user about earlier attempts.
     pub notes: Vec<String>,
 }
 
-/// What was not fetched, while the rest was.
+/// A part of the results that could not be fetched. The fetch continues without it.
 #[derive(Debug)]
-pub enum Missed {
+pub enum FetchMiss {
     /// An element of an array, such as `7_3`.
     Element(String, Error),
     /// Files of the node of this rank.
     Worker(u32, Error),
-    /// A file that this rank has with another content than a rank before it.
+    /// A file whose content on this rank differs from that on an earlier rank.
     Differs(u32, PathBuf),
-    /// A file that is here with another content.
+    /// A file that already exists locally with different content.
     Exists(PathBuf),
 }
 
-/// A fetch that is under way.
-struct Fetch<'a, F> {
-    options: &'a Options,
-    fetched: Fetched,
+struct FetchState<'a, F> {
+    options: &'a FetchOptions,
+    summary: FetchSummary,
     on_missed: F,
-    /// The array whose number the directories of elements have.
+    /// The array whose id prefixes the directories of its elements.
     array: Option<JobId>,
-    /// Files of the job at hand that come last, by rank.
+    /// The current job's unchanged uploaded files by rank, which are installed last.
     uploaded: Vec<(u32, tempfile::TempDir, Vec<PathBuf>)>,
-    /// Where files belong that have arrived, whether they could be put there or not.
-    met: BTreeSet<PathBuf>,
+    /// The destinations of all received files, whether or not they could be installed.
+    seen_paths: BTreeSet<PathBuf>,
 }
 
-/// Brings the files here that a job names in `download`.
+/// Downloads the files that match a job's `download` patterns.
 pub async fn fetch(
     client: &Client,
     job: &JobView,
-    options: &Options,
-    on_missed: impl FnMut(Missed),
-) -> Result<Fetched, Error> {
+    options: &FetchOptions,
+    on_missed: impl FnMut(FetchMiss),
+) -> Result<FetchSummary, Error> {
     let patterns = job
         .spec
         .setup
         .as_ref()
-        .map(|setup| setup.download.join(", "))
+        .map(|environment| environment.download.join(", "))
         .unwrap_or_default();
-    // Of another's job nothing is known here, and the master says so.
+    // Another user's patterns are hidden, so leave the rejection to the master.
     if patterns.is_empty() && !is_hidden(job) {
         return Err(Error::invalid(
             format!("job {} names no files to bring back", job.id),
             "add download = [\"out/**\"] to its job file",
         ));
     }
-    let mut fetch = Fetch {
+    let mut fetch = FetchState {
         options,
-        fetched: Fetched::default(),
+        summary: FetchSummary::default(),
         on_missed,
-        array: (job.spec.array.as_ref().map(|_| job.id)).or(job.element.map(|of| of.array)),
+        array: (job.spec.array.as_ref().map(|_| job.id))
+            .or(job.element.map(|element| element.array)),
         uploaded: Vec::new(),
-        met: BTreeSet::new(),
+        seen_paths: BTreeSet::new(),
     };
     match &job.spec.array {
-        None => of_job(client, job, &options.to, &mut fetch).await?,
+        None => fetch_job(client, job, &options.dest, &mut fetch).await?,
         Some(array) => {
             let later = match job.state {
                 JobState::Completed => Vec::new(),
@@ -125,25 +126,25 @@ pub async fn fetch(
                 let name = format!("{}_{index}", job.id);
                 let element = async {
                     let element = newest_run(client, job, &later, index).await?;
-                    of_job(client, &element, &options.to.join(&name), &mut fetch).await
+                    fetch_job(client, &element, &options.dest.join(&name), &mut fetch).await
                 };
                 if let Err(error) = element.await {
-                    fetch.miss(Missed::Element(name, error));
+                    fetch.record_miss(FetchMiss::Element(name, error));
                 }
             }
         }
     }
-    let fetched = fetch.fetched;
-    if fetched.files.is_empty() && fetched.missed == 0 {
+    let summary = fetch.summary;
+    if summary.files.is_empty() && summary.missed == 0 {
         return Err(Error::failed(
             format!("no file of job {} matches {patterns}", job.id),
-            fetched
+            summary
                 .notes
                 .first()
                 .map_or("patterns start at its working directory", String::as_str),
         ));
     }
-    Ok(fetched)
+    Ok(summary)
 }
 
 /// The element of the newest run that has completed it, or else of the newest that has started it.
@@ -162,7 +163,7 @@ async fn newest_run(
         match client.job(id).await {
             Ok(job) if job.state == JobState::Completed => return Ok(job),
             Ok(job) if job.started_ms.is_some() => _ = started.get_or_insert(job),
-            Err(error) if !error.is_refusal(ErrorKind::NotFound) => return Err(error),
+            Err(error) if !error.is_api_error(ErrorKind::NotFound) => return Err(error),
             _ => {}
         }
     }
@@ -172,11 +173,11 @@ async fn newest_run(
     }
 }
 
-async fn of_job(
+async fn fetch_job(
     client: &Client,
     job: &JobView,
-    to: &Path,
-    fetch: &mut Fetch<'_, impl FnMut(Missed)>,
+    dest: &Path,
+    fetch: &mut FetchState<'_, impl FnMut(FetchMiss)>,
 ) -> Result<(), Error> {
     let nodes: Vec<NodeId> = match (&job.attempt, job.past.last()) {
         (Some(attempt), _) => attempt
@@ -194,38 +195,38 @@ async fn of_job(
     };
     fetch.uploaded.clear();
     let mut seen = BTreeSet::new();
-    let ranks = ranks_to_ask(&nodes, fetch.options.rank, &mut seen);
+    let ranks = ranks_to_fetch(&nodes, fetch.options.rank, &mut seen);
     for &rank in &ranks {
-        let mut received = match receive(client, (job.id, None, rank), to).await {
+        let mut received = match receive(client, (job.id, None, rank), dest).await {
             Err(error) if ranks.len() > 1 => {
-                fetch.miss(Missed::Worker(rank, error));
+                fetch.record_miss(FetchMiss::Worker(rank, error));
                 continue;
             }
             received => received?,
         };
-        match received.fault.take() {
+        match received.error.take() {
             Some(error) if received.names.is_empty() && ranks.len() == 1 => return Err(error),
             Some(error) => {
-                fetch.miss(Missed::Worker(rank, error));
+                fetch.record_miss(FetchMiss::Worker(rank, error));
             }
             None => {}
         }
-        (received.names).retain(|name| !is_fetched_before(name, fetch.array));
+        (received.names).retain(|name| !is_fetched_copy(name, fetch.array));
         let uploaded = received.take_uploaded(job);
         for name in received.names {
-            let (new, path) = (received.staged.path().join(&name), to.join(name));
+            let (source, path) = (received.staging.path().join(&name), dest.join(name));
             fetch
-                .place(&new, &path, rank)
+                .install(&source, &path, rank)
                 .map_err(|e| Error::file(path, e))?;
         }
-        fetch.uploaded.push((rank, received.staged, uploaded));
+        fetch.uploaded.push((rank, received.staging, uploaded));
     }
-    let earlier = of_earlier_attempts(client, job, (to, seen), fetch).await;
-    fetch.place_uploaded(to).and(earlier)
+    let earlier = fetch_earlier_attempts(client, job, (dest, seen), fetch).await;
+    fetch.install_uploaded(dest).and(earlier)
 }
 
-/// One for each node that is not `seen` yet.
-fn ranks_to_ask(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>) -> Vec<u32> {
+/// Returns one rank for each node that is not `seen` yet.
+fn ranks_to_fetch(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>) -> Vec<u32> {
     let ranks = (0..)
         .zip(nodes)
         .filter(|(rank, _)| only.is_none_or(|only| only == *rank));
@@ -235,59 +236,62 @@ fn ranks_to_ask(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>
             .map(|(rank, _)| rank),
     );
     match only {
-        // The master says that there is no such worker.
+        // Let the master report that there is no such worker.
         Some(rank) if seen.is_empty() => vec![rank],
         _ => ranks,
     }
 }
 
-/// An upload is a directory of each node, so what a job wrote before it moved has stayed behind.
-async fn of_earlier_attempts(
+/// Fetches from the nodes of earlier attempts. Each node has its own copy of an upload, so files that a job wrote
+/// before it moved stay behind.
+async fn fetch_earlier_attempts(
     client: &Client,
     job: &JobView,
-    (to, mut seen): (&Path, BTreeSet<NodeId>),
-    fetch: &mut Fetch<'_, impl FnMut(Missed)>,
+    (dest, mut seen): (&Path, BTreeSet<NodeId>),
+    fetch: &mut FetchState<'_, impl FnMut(FetchMiss)>,
 ) -> Result<(), Error> {
     let has_upload = job
         .spec
         .setup
         .as_ref()
-        .is_some_and(|setup| setup.upload.is_some());
+        .is_some_and(|environment| environment.upload.is_some());
     for past in job.past.iter().rev().filter(|_| has_upload) {
-        let of = format!("attempt {} of job {}", past.epoch, job.id);
-        for rank in ranks_to_ask(&past.nodes, fetch.options.rank, &mut seen) {
-            let (fault, received) =
-                match receive(client, (job.id, Some(past.epoch), rank), to).await {
-                    Ok(mut received) => (received.fault.take(), Some(received)),
+        let attempt = format!("attempt {} of job {}", past.epoch, job.id);
+        for rank in ranks_to_fetch(&past.nodes, fetch.options.rank, &mut seen) {
+            let (error, received) =
+                match receive(client, (job.id, Some(past.epoch), rank), dest).await {
+                    Ok(mut received) => (received.error.take(), Some(received)),
                     Err(error) => (Some(error), None),
                 };
-            let notes = &mut fetch.fetched.notes;
+            let notes = &mut fetch.summary.notes;
             notes.extend(
-                fault.map(|error| format!("what worker {rank} wrote in {of} is missing: {error}")),
+                error.map(|error| {
+                    format!("what worker {rank} wrote in {attempt} is missing: {error}")
+                }),
             );
             let Some(mut received) = received else {
                 continue;
             };
             let uploaded = received.take_uploaded(job);
-            let Received { staged, names, .. } = received;
-            let aside = to.join(format!("attempt-{}", past.epoch));
+            let StagedFiles { staging, names, .. } = received;
+            let aside = dest.join(format!("attempt-{}", past.epoch));
             let mut has_older = false;
             for name in names {
-                let (new, mut path) = (staged.path().join(&name), to.join(&name));
-                if fetch.fetched.files.contains(&path) && !are_equal(&new, &path)? {
+                let (source, mut path) = (staging.path().join(&name), dest.join(&name));
+                if fetch.summary.files.contains(&path) && !files_are_equal(&source, &path)? {
                     (path, has_older) = (aside.join(name), true);
                 }
                 fetch
-                    .place(&new, &path, rank)
+                    .install(&source, &path, rank)
                     .map_err(|e| Error::file(path, e))?;
             }
-            fetch.uploaded.push((rank, staged, uploaded));
+            fetch.uploaded.push((rank, staging, uploaded));
             let note = format!(
-                "{} has the files of {of} that a later one wrote anew",
+                "{} has the files of {attempt} that a later one wrote anew",
                 aside.display()
             );
-            if has_older && !fetch.fetched.notes.contains(&note) {
-                fetch.fetched.notes.push(note);
+            if has_older && !fetch.summary.notes.contains(&note) {
+                fetch.summary.notes.push(note);
             }
         }
     }
@@ -295,49 +299,49 @@ async fn of_earlier_attempts(
 }
 
 /// True for a copy that a fetch has made in a working directory which the nodes share.
-fn is_fetched_before(name: &Path, array: Option<JobId>) -> bool {
+fn is_fetched_copy(name: &Path, array: Option<JobId>) -> bool {
     let element = array.map(|array| format!("{array}_"));
     let dirs = name.parent().into_iter().flatten();
     dirs.filter_map(|dir| dir.to_str()).any(|dir| {
-        let index = element.as_ref().and_then(|start| dir.strip_prefix(start));
-        dir.starts_with(STAGED) || index.is_some_and(|index| index.parse::<u32>().is_ok())
+        let index = element.as_ref().and_then(|prefix| dir.strip_prefix(prefix));
+        dir.starts_with(STAGING_PREFIX) || index.is_some_and(|index| index.parse::<u32>().is_ok())
     })
 }
 
-impl<F: FnMut(Missed)> Fetch<'_, F> {
-    fn miss(&mut self, missed: Missed) {
-        self.fetched.missed += 1;
+impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
+    fn record_miss(&mut self, missed: FetchMiss) {
+        self.summary.missed += 1;
         (self.on_missed)(missed);
     }
 
-    fn place_uploaded(&mut self, to: &Path) -> Result<(), Error> {
-        let written = std::mem::take(&mut self.met);
-        for (rank, staged, names) in std::mem::take(&mut self.uploaded) {
+    fn install_uploaded(&mut self, dest: &Path) -> Result<(), Error> {
+        let written = std::mem::take(&mut self.seen_paths);
+        for (rank, staging, names) in std::mem::take(&mut self.uploaded) {
             for name in names {
-                let (new, path) = (staged.path().join(&name), to.join(name));
+                let (source, path) = (staging.path().join(&name), dest.join(name));
                 if !written.contains(&path) {
-                    (self.place(&new, &path, rank)).map_err(|e| Error::file(path, e))?;
+                    (self.install(&source, &path, rank)).map_err(|e| Error::file(path, e))?;
                 }
             }
         }
         Ok(())
     }
 
-    fn place(&mut self, new: &Path, path: &Path, rank: u32) -> io::Result<()> {
-        self.met.insert(path.to_owned());
-        let (bytes, is_fetched) = (new.metadata()?.len(), self.fetched.files.contains(path));
+    fn install(&mut self, source: &Path, path: &Path, rank: u32) -> io::Result<()> {
+        self.seen_paths.insert(path.to_owned());
+        let (bytes, is_fetched) = (source.metadata()?.len(), self.summary.files.contains(path));
         if !path.exists() || self.options.force && !is_fetched {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
             // A directory on the way may be a link to another disk.
-            fs::rename(new, path).or_else(|_| fs::copy(new, path).map(drop))?;
-        } else if !are_equal(new, path)? {
-            self.miss(match is_fetched {
-                true => Missed::Differs(rank, path.to_owned()),
-                false => Missed::Exists(path.to_owned()),
+            fs::rename(source, path).or_else(|_| fs::copy(source, path).map(drop))?;
+        } else if !files_are_equal(source, path)? {
+            self.record_miss(match is_fetched {
+                true => FetchMiss::Differs(rank, path.to_owned()),
+                false => FetchMiss::Exists(path.to_owned()),
             });
             return Ok(());
         }
-        self.fetched.bytes += if self.fetched.files.insert(path.to_owned()) {
+        self.summary.bytes += if self.summary.files.insert(path.to_owned()) {
             bytes
         } else {
             0
@@ -346,27 +350,27 @@ impl<F: FnMut(Missed)> Fetch<'_, F> {
     }
 }
 
-fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
-    let (mut one, mut other) = (
-        BufReader::new(File::open(one)?),
-        BufReader::new(File::open(other)?),
+fn files_are_equal(left: &Path, right: &Path) -> io::Result<bool> {
+    let (mut left, mut right) = (
+        BufReader::new(File::open(left)?),
+        BufReader::new(File::open(right)?),
     );
     loop {
-        let (a, b) = (one.fill_buf()?, other.fill_buf()?);
-        let both = a.len().min(b.len());
-        if both == 0 || a[..both] != b[..both] {
+        let (a, b) = (left.fill_buf()?, right.fill_buf()?);
+        let common = a.len().min(b.len());
+        if common == 0 || a[..common] != b[..common] {
             return Ok(a == b);
         }
-        one.consume(both);
-        other.consume(both);
+        left.consume(common);
+        right.consume(common);
     }
 }
 
 async fn receive(
     client: &Client,
     (job, epoch, rank): (JobId, Option<Epoch>, u32),
-    to: &Path,
-) -> Result<Received, Error> {
+    dest: &Path,
+) -> Result<StagedFiles, Error> {
     let request = v1::LogsRequest {
         job: job.0,
         rank,
@@ -375,18 +379,18 @@ async fn receive(
         ..v1::LogsRequest::default()
     };
     let mut chunks = client.logs(&request).await?;
-    let staged = fs::create_dir_all(to)
-        .and_then(|()| tempfile::TempDir::with_prefix_in(STAGED, to))
-        .map_err(|e| Error::file(to, e))?;
-    let ((mut reader, mut writer), dir) = (io::pipe()?, staged.path().to_owned());
+    let staging = fs::create_dir_all(dest)
+        .and_then(|()| tempfile::TempDir::with_prefix_in(STAGING_PREFIX, dest))
+        .map_err(|e| Error::file(dest, e))?;
+    let ((mut reader, mut writer), dir) = (io::pipe()?, staging.path().to_owned());
     let unpacked = tokio::task::spawn_blocking(move || {
         let mut names = Vec::new();
-        // The node's last word comes behind the archive's end.
-        let done = unpack(&mut reader, &dir, &mut names)
+        // Drain the stream, because the node's final status follows the end of the archive.
+        let result = unpack(&mut reader, &dir, &mut names)
             .and_then(|()| io::copy(&mut reader, &mut io::sink()));
-        (names, done.err())
+        (names, result.err())
     });
-    let of_node = loop {
+    let node_error = loop {
         match chunks.message().await {
             Ok(Some(chunk)) if writer.write_all(&chunk.data).is_ok() => {}
             Ok(_) => break None,
@@ -394,16 +398,16 @@ async fn receive(
         }
     };
     drop(writer);
-    let (names, of_disk) = unpacked.await.map_err(io::Error::other)?;
-    let fault = of_node.or(of_disk.map(|e| Error::file(to, e)));
-    Ok(Received {
-        staged,
+    let (names, disk_error) = unpacked.await.map_err(io::Error::other)?;
+    let error = node_error.or(disk_error.map(|e| Error::file(dest, e)));
+    Ok(StagedFiles {
+        staging,
         names,
-        fault,
+        error,
     })
 }
 
-/// Regular files below the directory, and nothing else that a node might send.
+/// Extracts regular files below `dir`, and ignores anything else that a node might send.
 fn unpack(archive: impl io::Read, dir: &Path, names: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;

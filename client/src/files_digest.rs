@@ -9,41 +9,45 @@ use std::path::{Path, PathBuf};
 use berth_types::JobSpec;
 use sha2::{Digest, Sha256};
 
-use crate::upload::Listing;
+use crate::upload::UploadListing;
 
 /// Extensions of code and weights. Other files in a directory may be the service's own output.
-const INPUTS: &str = "py sh js mjs ts so jar jinja safetensors gguf pt pth bin onnx ckpt pkl joblib h5 keras pb pbtxt plan engine";
+const INPUT_EXTENSIONS: &str = "py sh js mjs ts so jar jinja safetensors gguf pt pth bin onnx ckpt pkl joblib h5 keras pb pbtxt plan engine";
 /// Extensions of configuration files, which count only in a directory that the job names: others may be job files.
-const CONFIGURATION: &str = "json yaml yml toml";
+const CONFIG_EXTENSIONS: &str = "json yaml yml toml";
 /// Extensions of files that do not count even if the job names them.
-const OUTPUTS: &str = "log out err pid jsonl db sqlite";
+const OUTPUT_EXTENSIONS: &str = "log out err pid jsonl db sqlite";
 /// Levels of subdirectories that are read, apart from Python packages.
 const MAX_DEPTH: usize = 2;
-/// Entries that are read below one directory.
+/// The maximum number of entries scanned below one directory.
 const MAX_ENTRIES: usize = 10_000;
 
 /// The digest for a service that is submitted from `job_file`, which itself does not count. `None` if its upload cannot be read.
-pub fn of(spec: &JobSpec, job_file: &Path) -> Option<u64> {
+pub fn service_digest(spec: &JobSpec, job_file: &Path) -> Option<u64> {
     let job_file = job_file.canonicalize().unwrap_or_default();
     let (mut hasher, mut files) = (Sha256::new(), BTreeSet::new());
     let mut work_dir = PathBuf::new();
-    if let Some(upload) = spec.setup.as_ref().and_then(|setup| setup.upload.as_ref()) {
-        Listing::of(upload.directory.as_ref())
+    if let Some(upload) = spec
+        .setup
+        .as_ref()
+        .and_then(|environment| environment.upload.as_ref())
+    {
+        UploadListing::scan(upload.directory.as_ref())
             .ok()?
             .hash_without(&job_file, &mut hasher)
             .ok()?;
     } else {
         work_dir.extend(spec.origin.as_ref().map(|origin| &origin.directory));
         work_dir.push(&spec.work_dir);
-        collect_inputs(&work_dir, &[INPUTS], &mut files);
+        collect_inputs(&work_dir, &[INPUT_EXTENSIONS], &mut files);
     }
     let named = named_paths(spec)
         .into_iter()
         .map(|word| work_dir.join(word));
     for path in named.filter(|path| path.is_absolute() && path.parent().is_some()) {
         if path.is_dir() {
-            collect_inputs(&path, &[INPUTS, CONFIGURATION], &mut files);
-        } else if path.is_file() && !has_extension(&path, OUTPUTS) {
+            collect_inputs(&path, &[INPUT_EXTENSIONS, CONFIG_EXTENSIONS], &mut files);
+        } else if path.is_file() && !has_extension(&path, OUTPUT_EXTENSIONS) {
             files.insert(path);
         }
     }
@@ -67,7 +71,7 @@ pub fn of(spec: &JobSpec, job_file: &Path) -> Option<u64> {
 /// The words of a job's commands, variables, datasets and mounts, except the targets of redirections.
 fn named_paths(spec: &JobSpec) -> BTreeSet<&str> {
     let commands = spec.groups.iter().flat_map(|group| &group.command);
-    let images = spec.setup.iter().flat_map(|setup| &setup.image);
+    let images = spec.setup.iter().flat_map(|environment| &environment.image);
     let mounts = images
         .flat_map(|image| &image.mounts)
         .map(|mount| &mount.source);
@@ -89,7 +93,7 @@ fn named_paths(spec: &JobSpec) -> BTreeSet<&str> {
 
 fn has_extension(path: &Path, extensions: &str) -> bool {
     path.extension()
-        .is_some_and(|found| extensions.split(' ').any(|listed| found == listed))
+        .is_some_and(|extension| extensions.split(' ').any(|listed| extension == listed))
 }
 
 /// Adds the files with these extensions below `root`, the shallow ones first.
@@ -130,12 +134,12 @@ fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::{GroupSpec, Setup, Upload};
+    use berth_types::{DirectoryUpload, GroupSpec, JobEnvironment};
 
     use super::*;
 
     #[test]
-    fn code_and_weights_count_and_the_job_file_and_output_do_not() {
+    fn digest_covers_code_and_weights_but_not_the_job_file_or_output() {
         let dir = tempfile::tempdir().unwrap();
         let directory = dir.path().to_str().unwrap().to_owned();
         let command =
@@ -148,19 +152,21 @@ mod tests {
             }],
             ..JobSpec::default()
         };
-        let upload = Some(Upload {
+        let upload = Some(DirectoryUpload {
             directory,
-            ..Upload::default()
+            ..DirectoryUpload::default()
         });
         let uploaded = JobSpec {
-            setup: Some(Arc::new(Setup {
+            setup: Some(Arc::new(JobEnvironment {
                 upload,
-                ..Setup::default()
+                ..JobEnvironment::default()
             })),
             ..shared.clone()
         };
-        let digests =
-            || [&shared, &uploaded].map(|spec| of(spec, &dir.path().join("chat.toml")).unwrap());
+        let digests = || {
+            [&shared, &uploaded]
+                .map(|spec| service_digest(spec, &dir.path().join("chat.toml")).unwrap())
+        };
         for (name, counts) in [
             ("chat.toml", [false, false]),
             ("app.py", [true, true]),
@@ -176,7 +182,7 @@ mod tests {
             let before = digests();
             std::fs::write(&path, "edited").unwrap();
             assert_eq!(
-                [0, 1].map(|at| digests()[at] != before[at]),
+                [0, 1].map(|index| digests()[index] != before[index]),
                 counts,
                 "{name}"
             );

@@ -1,4 +1,4 @@
-//! The elements of an array, each as it ends.
+//! Yields the elements of a job array as they finish.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,71 +10,73 @@ use tonic::Streaming;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Without news for so long, the stream may have lost its master.
-const SILENCE: Duration = Duration::from_secs(60);
+/// An event stream that is idle for this long may have lost its master.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Of one array.
 #[derive(Debug)]
-pub struct Ends {
+pub struct FinishedElements {
     array: JobId,
-    /// Elements that were not told yet.
-    open: BTreeSet<JobId>,
-    /// Those of them that may have ended.
-    due: BTreeSet<JobId>,
+    /// The elements that have not been returned yet.
+    remaining: BTreeSet<JobId>,
+    /// The remaining elements that may have ended.
+    to_check: BTreeSet<JobId>,
     events: Option<Streaming<Event>>,
-    is_over: bool,
+    has_array_ended: bool,
 }
 
-impl Ends {
-    /// None is told yet.
-    pub fn of(array: &JobView) -> Self {
-        let count = array.spec.array.as_ref().map_or(0, |own| own.len());
-        let ids = (1..=u64::from(count)).map(|at| JobId(array.id.0 + at));
+impl FinishedElements {
+    pub fn new(array: &JobView) -> Self {
+        let count = array.spec.array.as_ref().map_or(0, |spec| spec.len());
+        let ids = (1..=u64::from(count)).map(|offset| JobId(array.id.0 + offset));
         Self {
             array: array.id,
-            open: ids.collect(),
-            due: BTreeSet::new(),
+            remaining: ids.collect(),
+            to_check: BTreeSet::new(),
             events: None,
-            is_over: false,
+            has_array_ended: false,
         }
     }
 
-    /// `None` after the last. Those that were cancelled before they became jobs are left out.
+    /// Returns the next finished element, or `None` after the last. Skips elements that were cancelled before they
+    /// became jobs.
     pub async fn next(&mut self, client: &Client) -> Result<Option<JobView>, Error> {
         loop {
-            while let Some(id) = self.due.pop_first() {
+            while let Some(id) = self.to_check.pop_first() {
                 match client.job(id).await {
                     Ok(job) if job.state.is_final() => {
-                        self.open.remove(&id);
+                        self.remaining.remove(&id);
                         return Ok(Some(job));
                     }
-                    Err(error) if !error.is_refusal(ErrorKind::NotFound) => return Err(error),
+                    Err(error) if !error.is_api_error(ErrorKind::NotFound) => return Err(error),
                     _ => {}
                 }
             }
-            if self.is_over || self.open.is_empty() {
+            if self.has_array_ended || self.remaining.is_empty() {
                 return Ok(None);
             }
-            self.listen(client).await?;
+            self.wait_for_event(client).await?;
         }
     }
 
-    async fn listen(&mut self, client: &Client) -> Result<(), Error> {
+    async fn wait_for_event(&mut self, client: &Client) -> Result<(), Error> {
         let Some(events) = &mut self.events else {
-            // Opened before the look, so that nothing happens in between unseen.
+            // Watch before reading the array, so that no event in between is missed.
             self.events = Some(client.watch(0, None).await?);
             let array = client.job(self.array).await?;
-            let made = array.array.map_or(0, |own| own.jobs);
-            self.due
-                .extend(self.open.range(..=JobId(self.array.0 + u64::from(made))));
-            self.is_over = array.state.is_final();
+            let created = array.array.map_or(0, |view| view.jobs);
+            self.to_check.extend(
+                self.remaining
+                    .range(..=JobId(self.array.0 + u64::from(created))),
+            );
+            self.has_array_ended = array.state.is_final();
             return Ok(());
         };
-        match tokio::time::timeout(SILENCE, events.message()).await {
+        match tokio::time::timeout(IDLE_TIMEOUT, events.message()).await {
             Ok(Ok(Some(event))) if event.job != Some(self.array.0) => {
                 let is_start = ["job.started", "job.running"].contains(&&*event.kind);
                 let id = event.job.map(JobId).filter(|_| !is_start);
-                self.due.extend(id.filter(|id| self.open.contains(id)));
+                self.to_check
+                    .extend(id.filter(|id| self.remaining.contains(id)));
             }
             _ => self.events = None,
         }

@@ -1,4 +1,4 @@
-//! Following one job until it is over.
+//! Follows a job and its output until the job ends.
 
 use std::convert::Infallible;
 use std::sync::Mutex;
@@ -12,58 +12,57 @@ use tonic::Streaming;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::logs::{Notice, Sink, copy, never_started, of_attempt};
-use crate::workers::{self, Labelled, MAX_FOLLOWED};
+use crate::logs::{OutputNotice, OutputSink, attempt_request, copy, never_started};
+use crate::workers::{self, LabelledSink, MAX_FOLLOWED};
 
-/// Without news for this long the job is looked at anyway: the stream may have lost its master.
+/// The job is polled after this long without events, since the stream may have lost its master.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How often output that is not there yet is asked for again while nothing happens.
+/// The interval between requests for output that does not exist yet.
 const LOGS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// The same right after submission, and for how many times.
+/// The shorter interval used for the first `EARLY_TRIES` requests after submission.
 const EARLY_RETRY_INTERVAL: Duration = Duration::from_millis(3);
 const EARLY_TRIES: u32 = 10;
-/// Every job's first attempt.
-const FIRST: Epoch = Epoch(1);
-/// How long output may stay away after its attempt has ended.
+const FIRST_EPOCH: Epoch = Epoch(1);
+/// How often missing output is requested again after its attempt has ended.
 const MAX_LATE_TRIES: u32 = 100;
 
-/// Whose output is shown.
+/// The workers whose output is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whose {
-    /// That of rank 0, as it is.
+pub enum OutputRanks {
+    /// Only rank 0, unlabelled.
     First,
-    /// That of every worker, with its rank before each line.
+    /// Every worker, with each line prefixed by its rank.
     All,
 }
 
-/// Waits until the job is over; a sink gets the output of each attempt meanwhile.
-pub async fn to_the_end(
+/// Waits until the job ends, copying the output of each attempt to `sink`.
+pub async fn follow_to_end(
     client: &Client,
     id: JobId,
-    mut sink: Option<&mut impl Sink>,
-    whose: Whose,
+    mut sink: Option<&mut impl OutputSink>,
+    ranks: OutputRanks,
 ) -> Result<JobView, Error> {
     let mut shown = Epoch(0);
     if let Some(sink) = sink.as_deref_mut()
-        && whose == Whose::First
-        && copy_at_once(client, id, sink).await?
+        && ranks == OutputRanks::First
+        && copy_eagerly(client, id, sink).await?
     {
-        shown = FIRST;
+        shown = FIRST_EPOCH;
     }
-    // Opened before the first look, so that nothing happens in between unseen.
-    let mut changes = Changes::open(client, id).await?;
+    // Watch before reading the job, so that no event in between is missed.
+    let mut watcher = JobWatcher::open(client, id).await?;
     loop {
         let job = client.job(id).await?;
         if let Some(sink) = sink.as_deref_mut()
             && let Some(epoch) = next_attempt(&job, shown)
         {
             if shown > Epoch(0) || epoch > Epoch(1) {
-                sink.notice(Notice::NextAttempt(id, epoch));
+                sink.notice(OutputNotice::NextAttempt(id, epoch));
             }
-            // What a lost node has of it is not waited for.
+            // Do not wait for output on a lost node.
             tokio::select! {
-                copied = copy_workers(client, &job, epoch, sink, whose) => copied?,
-                lost = is_lost(client, id, epoch) => lost.map(|()| sink.notice(Notice::NodeLost(id, epoch)))?,
+                copied = copy_workers(client, &job, epoch, sink, ranks) => copied?,
+                lost = wait_for_node_loss(client, id, epoch) => lost.map(|()| sink.notice(OutputNotice::NodeLost(id, epoch)))?,
             }
             shown = epoch;
             continue;
@@ -71,11 +70,12 @@ pub async fn to_the_end(
         if job.state.is_final() {
             return Ok(job);
         }
-        changes.wait(client, id).await?;
+        watcher.wait(client, id).await?;
     }
 }
 
-/// What the owner of a job must act on, if there is anything: its GPUs are idle, or it was held without their asking.
+/// Returns a warning for the job's owner if its GPUs are idle, it is being evicted, or it was held without their
+/// asking.
 pub fn warning(job: &JobView) -> Option<String> {
     let (id, text) = (job.id, &job.reason_text);
     let is_evicted = |attempt: &Attempt| {
@@ -97,28 +97,33 @@ pub fn warning(job: &JobView) -> Option<String> {
     }
 }
 
-/// Tells each new [`warning`]. Never ends.
-pub async fn warn(client: &Client, id: JobId, tell: impl Fn(&str)) -> Infallible {
-    let mut told = None;
+/// Reports each new [`warning`]. Never returns.
+pub async fn watch_warnings(client: &Client, id: JobId, on_warning: impl Fn(&str)) -> Infallible {
+    let mut previous = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if let Ok(job) = client.job(id).await {
-            let now = warning(&job);
-            now.iter()
-                .filter(|_| now != told)
-                .for_each(|text| tell(text));
-            told = now;
+            let current = warning(&job);
+            current
+                .iter()
+                .filter(|_| current != previous)
+                .for_each(|text| on_warning(text));
+            previous = current;
         }
     }
 }
 
 /// On an idle cluster a job starts within milliseconds: asking for its output right away, a few times, shows the first
-/// line sooner than asking for news first. True if the output of the first attempt was shown.
-async fn copy_at_once(client: &Client, id: JobId, sink: &mut impl Sink) -> Result<bool, Error> {
+/// line sooner than waiting for events. True if the output of the first attempt was shown.
+async fn copy_eagerly(
+    client: &Client,
+    id: JobId,
+    sink: &mut impl OutputSink,
+) -> Result<bool, Error> {
     for _ in 0..EARLY_TRIES {
         let copied = tokio::select! {
-            copied = copy(client, of_attempt(id, FIRST, 0), sink) => copied,
-            lost = is_lost(client, id, FIRST) => lost.map(|()| sink.notice(Notice::NodeLost(id, FIRST))),
+            copied = copy(client, attempt_request(id, FIRST_EPOCH, 0), sink) => copied,
+            lost = wait_for_node_loss(client, id, FIRST_EPOCH) => lost.map(|()| sink.notice(OutputNotice::NodeLost(id, FIRST_EPOCH))),
         };
         match copied {
             Ok(()) => return Ok(true),
@@ -138,7 +143,7 @@ fn next_attempt(job: &JobView, shown: Epoch) -> Option<Epoch> {
 }
 
 /// Returns once the attempt has ended because its node was lost.
-async fn is_lost(client: &Client, id: JobId, epoch: Epoch) -> Result<(), Error> {
+async fn wait_for_node_loss(client: &Client, id: JobId, epoch: Epoch) -> Result<(), Error> {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let job = client.job(id).await?;
@@ -153,15 +158,15 @@ async fn copy_workers(
     client: &Client,
     job: &JobView,
     epoch: Epoch,
-    sink: &mut impl Sink,
-    whose: Whose,
+    sink: &mut impl OutputSink,
+    ranks: OutputRanks,
 ) -> Result<(), Error> {
-    let workers = workers::with_output(job, epoch);
-    if whose == Whose::First || workers == 1 {
+    let workers = workers::count_with_output(job, epoch);
+    if ranks == OutputRanks::First || workers == 1 {
         return copy_attempt(client, job.id, (epoch, 0), sink).await;
     }
     if workers > MAX_FOLLOWED {
-        sink.notice(Notice::TooMany(job.id, workers));
+        sink.notice(OutputNotice::TooManyWorkers(job.id, workers));
     }
     let sink = &Mutex::new(sink);
     let copy = |rank| async move {
@@ -169,7 +174,7 @@ async fn copy_workers(
             client,
             job.id,
             (epoch, rank),
-            &mut Labelled::new(sink, rank),
+            &mut LabelledSink::new(sink, rank),
         )
         .await
     };
@@ -183,27 +188,27 @@ async fn copy_attempt(
     client: &Client,
     id: JobId,
     (epoch, rank): (Epoch, u32),
-    sink: &mut impl Sink,
+    sink: &mut impl OutputSink,
 ) -> Result<(), Error> {
-    let mut late = 0;
+    let mut late_tries = 0;
     loop {
-        match copy(client, of_attempt(id, epoch, rank), sink).await {
+        match copy(client, attempt_request(id, epoch, rank), sink).await {
             Ok(()) => return Ok(()),
             Err(Error::Api(error)) if is_transient(error.kind) => {
                 let job = client.job(id).await?;
-                if let Some(why) = never_started(&job, epoch) {
-                    // The end of the job tells why, too.
+                if let Some(reason) = never_started(&job, epoch) {
+                    // If the job has ended, its final status gives the reason.
                     if !job.state.is_final() {
-                        sink.notice(Notice::NeverStarted(why));
+                        sink.notice(OutputNotice::NeverStarted(reason));
                     }
                     return Ok(());
                 }
                 let current = job.attempt.as_ref().is_some_and(|a| a.epoch == epoch);
                 if job.state.is_final() || !current {
-                    late += 1;
+                    late_tries += 1;
                 }
-                if late > MAX_LATE_TRIES {
-                    sink.notice(Notice::NoOutput(id, epoch, *error));
+                if late_tries > MAX_LATE_TRIES {
+                    sink.notice(OutputNotice::NoOutput(id, epoch, *error));
                     return Ok(());
                 }
                 tokio::time::sleep(LOGS_RETRY_INTERVAL).await;
@@ -221,28 +226,28 @@ fn is_transient(kind: ErrorKind) -> bool {
     )
 }
 
-/// Tells when it is worth looking at the job again.
-struct Changes {
+/// Waits for events that make it worth polling a job again.
+struct JobWatcher {
     stream: Option<Streaming<Event>>,
 }
 
-impl Changes {
+impl JobWatcher {
     async fn open(client: &Client, id: JobId) -> Result<Self, Error> {
         Ok(Self {
             stream: Some(client.watch(0, Some(id)).await?),
         })
     }
 
-    /// Returns when something happened to the job, or when a look is due.
+    /// Returns when the job has an event, or when a poll is due.
     async fn wait(&mut self, client: &Client, id: JobId) -> Result<(), Error> {
         let Some(stream) = &mut self.stream else {
-            // Open first, look then: the caller looks right after.
+            // Return after reopening, so that the caller polls for anything missed.
             self.stream = Some(client.watch(0, Some(id)).await?);
             return Ok(());
         };
         match tokio::time::timeout(POLL_INTERVAL, stream.message()).await {
             Ok(Ok(Some(_))) => {
-                // One look for everything that has come by now.
+                // Drain the queued events, since one poll covers them all.
                 while let Some(Ok(Some(_))) = stream.message().now_or_never() {}
             }
             Ok(Ok(None) | Err(_)) => {
@@ -262,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_attempt_s_output_is_left_out() {
+    fn next_attempt_skips_no_attempt() {
         let past = |epoch| PastAttempt {
             epoch: Epoch(epoch),
             started_ms: 0,
@@ -271,7 +276,7 @@ mod tests {
             nodes: Vec::new(),
             resumed_step: None,
             usage: None,
-            beside: None,
+            shared_with: None,
             gpus: Vec::new(),
             workers: 0,
         };

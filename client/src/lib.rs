@@ -1,10 +1,12 @@
-//! The client of a cluster, for every front end. It prints nothing and asks nobody: output, notices and progress go to its caller.
+//! The cluster client that every front end uses. It never prints or prompts: output, notices and progress go to its
+//! caller.
 //!
-//! Owns: where the masters are ([`address`]), calls that outlive a master ([`Client`]), which job a name means ([`lookup`]),
-//! following ([`events`], [`logs`], [`follow`]), [`attach`]ing to running tasks, [`upload`]s and [`fetch`]ing results.
+//! Owns: finding the masters ([`address`]), calls with failover ([`Client`]), resolving job names ([`lookup`]),
+//! following jobs ([`events`], [`logs`], [`follow`]), [`attach`]ing to running tasks, [`upload`]s and [`fetch`]ing
+//! results.
 //! Must not know: job files, terminals, command lines; how masters decide, store or replicate anything.
 //!
-//! Uploads and fetching read and write files on the thread that calls them.
+//! Uploads and fetches do blocking file I/O on the calling thread.
 //!
 //! Start reading at [`Client`].
 
@@ -33,6 +35,6 @@ mod unary;
 pub mod upload;
 pub mod workers;
 
-pub use calls::Listing;
+pub use calls::JobListing;
 pub use client::Client;
 pub use error::Error;

@@ -1,4 +1,4 @@
-//! `cluster.toml`, which says what a cluster on this machine consists of, and where its masters listen.
+//! `cluster.toml`, which lists the masters and agents of a cluster on this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -6,14 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
-/// What a local cluster consists of; `cluster.toml` in its directory.
+/// The contents of `cluster.toml` in a local cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cluster {
-    /// Its masters.
+pub struct LocalClusterFile {
     #[serde(default)]
     pub masters: Vec<MasterEntry>,
-    /// Its agents.
     #[serde(default)]
     pub agents: Vec<AgentEntry>,
 }
@@ -22,7 +20,6 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MasterEntry {
-    /// Its id.
     pub id: u64,
     /// `host:port`.
     pub address: String,
@@ -32,22 +29,20 @@ pub struct MasterEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentEntry {
-    /// Its node's name.
+    /// The name of the agent's node.
     pub name: String,
 }
 
-/// Where a cluster's own file lies.
 pub fn cluster_file(dir: &Path) -> PathBuf {
     dir.join("cluster.toml")
 }
 
-impl Cluster {
+impl LocalClusterFile {
     /// True if `dir` holds a cluster.
     pub fn exists(dir: &Path) -> bool {
         cluster_file(dir).exists()
     }
 
-    /// Reads what the cluster in `dir` consists of.
     pub fn load(dir: &Path) -> Result<Self, Error> {
         let path = cluster_file(dir);
         let text = std::fs::read_to_string(&path).map_err(|e| match e.kind() {
@@ -60,11 +55,11 @@ impl Cluster {
         toml::from_str(&text).map_err(|e| Error::failed(format!("{}: {e}", path.display()), ""))
     }
 
-    /// Writes it, so that a reader sees the old or the new file and never half of one.
+    /// Writes the file atomically, so that readers never see a partial one.
     pub fn save(&self, dir: &Path) -> Result<(), Error> {
         let text = toml::to_string(self).map_err(|e| Error::failed(e.to_string(), ""))?;
         let path = cluster_file(dir);
-        berth_host::replace(&path, text.as_bytes()).map_err(|e| Error::file(&path, e))
+        berth_host::write_atomically(&path, text.as_bytes()).map_err(|e| Error::file(&path, e))
     }
 }
 
@@ -72,8 +67,8 @@ impl Cluster {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn example() -> Cluster {
-        Cluster {
+    pub(crate) fn example() -> LocalClusterFile {
+        LocalClusterFile {
             masters: vec![MasterEntry {
                 id: 1,
                 address: "127.0.0.1:7001".into(),
@@ -83,11 +78,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cluster_is_read_as_it_was_written() {
+    fn cluster_file_round_trips() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(!Cluster::exists(dir.path()));
+        assert!(!LocalClusterFile::exists(dir.path()));
         example().save(dir.path()).unwrap();
-        assert_eq!(Cluster::load(dir.path()).unwrap(), example());
+        assert_eq!(LocalClusterFile::load(dir.path()).unwrap(), example());
         let files = std::fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(files, 1, "no half-written file is left");
     }

@@ -1,4 +1,4 @@
-//! Output of tasks.
+//! Streams the output of tasks, and resumes after a broken connection.
 
 use std::time::Duration;
 
@@ -11,45 +11,46 @@ use crate::error::Error;
 
 /// Pause before a stream that broke is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
-/// How often a stream that broke without bringing anything is opened again.
+/// How often in a row a stream is reopened after breaking without delivering data.
 const MAX_IDLE_BREAKS: u32 = 25;
-/// How much of a file's end is read first to find its last lines, and how much at most: a progress bar may be one long line.
+/// The size of the first read from a file's end. It grows up to `MAX_TAIL_BYTES`, since a progress bar may be one long
+/// line.
 const FIRST_TAIL_BYTES: u64 = 64 << 10;
 const MAX_TAIL_BYTES: u64 = 32 << 20;
 
-/// Where output goes.
-pub trait Sink {
-    /// Takes a piece of standard output or standard error. An error ends the copying.
+/// A destination for task output.
+pub trait OutputSink {
+    /// Writes a chunk of stdout or stderr. An error stops the copy.
     fn write(&mut self, stderr: bool, data: &[u8]) -> std::io::Result<()>;
 
-    /// Learns why output pauses, is missing, or begins anew.
-    fn notice(&mut self, _notice: Notice) {}
+    /// Receives the reason why output pauses, is missing, or restarts.
+    fn notice(&mut self, _notice: OutputNotice) {}
 }
 
-impl<S: Sink> Sink for &mut S {
+impl<S: OutputSink> OutputSink for &mut S {
     fn write(&mut self, stderr: bool, data: &[u8]) -> std::io::Result<()> {
         (**self).write(stderr, data)
     }
 
-    fn notice(&mut self, notice: Notice) {
+    fn notice(&mut self, notice: OutputNotice) {
         (**self).notice(notice);
     }
 }
 
-/// Keeps both streams as they come.
-impl Sink for Vec<u8> {
+/// Collects both streams, interleaved.
+impl OutputSink for Vec<u8> {
     fn write(&mut self, _stderr: bool, data: &[u8]) -> std::io::Result<()> {
         self.extend(data);
         Ok(())
     }
 }
 
-/// What a reader of output should know, and is no part of it.
+/// An out-of-band message for the reader of a job's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
+pub enum OutputNotice {
     /// The stream broke for this reason, and is opened again.
     Paused(ApiError),
-    /// What follows is of a later attempt.
+    /// The following output is from a later attempt.
     NextAttempt(JobId, Epoch),
     /// The rest of an attempt's output is on a lost node.
     NodeLost(JobId, Epoch),
@@ -57,11 +58,11 @@ pub enum Notice {
     NeverStarted(String),
     /// An attempt is over, and its output cannot be read for this reason.
     NoOutput(JobId, Epoch, ApiError),
-    /// Of so many workers, only [`MAX_FOLLOWED`](crate::workers::MAX_FOLLOWED) are followed.
-    TooMany(JobId, u32),
+    /// The job has this many workers, but only [`MAX_FOLLOWED`](crate::workers::MAX_FOLLOWED) are followed.
+    TooManyWorkers(JobId, u32),
 }
 
-/// That an attempt has no output because its program never started, and why that was.
+/// Returns an explanation if an attempt has no output because its program never started.
 pub fn never_started(job: &JobView, epoch: Epoch) -> Option<String> {
     let past = job.past.iter().find(|past| past.epoch == epoch);
     let current = job.attempt.iter().find(|attempt| attempt.epoch == epoch);
@@ -71,9 +72,9 @@ pub fn never_started(job: &JobView, epoch: Epoch) -> Option<String> {
             AttemptPhase::Stopping(end) => Some(end),
             AttemptPhase::Starting | AttemptPhase::Running => None,
         });
-    let why = match end? {
+    let message = match end? {
         AttemptEnd::NotStarted { reason } => reason,
-        // A shell has these codes, too, but then there is no reason.
+        // A shell also exits with these codes, but then `reason` is empty.
         AttemptEnd::Failed {
             code: -1 | 126 | 127,
             reason,
@@ -83,12 +84,12 @@ pub fn never_started(job: &JobView, epoch: Epoch) -> Option<String> {
     };
     let id = job.id;
     Some(format!(
-        "attempt {epoch} of job {id} printed nothing, because its program never started: {why}"
+        "attempt {epoch} of job {id} printed nothing, because its program never started: {message}"
     ))
 }
 
 /// A request for the output of one rank of an attempt, from its start to its end.
-pub(crate) fn of_attempt(job: JobId, attempt: Epoch, rank: u32) -> LogsRequest {
+pub(crate) fn attempt_request(job: JobId, attempt: Epoch, rank: u32) -> LogsRequest {
     LogsRequest {
         job: job.0,
         attempt: Some(attempt.0),
@@ -104,15 +105,15 @@ pub(crate) fn of_attempt(job: JobId, attempt: Epoch, rank: u32) -> LogsRequest {
 pub async fn copy(
     client: &Client,
     mut request: LogsRequest,
-    sink: &mut impl Sink,
+    sink: &mut impl OutputSink,
 ) -> Result<(), Error> {
-    let mut seen = Seen::default();
+    let mut progress = CopyProgress::default();
     let start = request.offset;
     let mut idle_breaks = 0;
     loop {
         let mut stream = client.logs(&request).await?;
-        let mut brought = false;
-        let broken = loop {
+        let mut got_data = false;
+        let error = loop {
             match stream.message().await {
                 Ok(Some(chunk)) => {
                     if let Some(source) = &chunk.source
@@ -121,9 +122,9 @@ pub async fn copy(
                         // After a break the output goes on in the same attempt, even if a newer one has started.
                         request.attempt = Some(source.attempt);
                     }
-                    let (stderr, data) = seen.new_part(&chunk);
+                    let (stderr, data) = progress.new_part(&chunk);
                     if !data.is_empty() {
-                        brought = true;
+                        got_data = true;
                         sink.write(stderr, data)?;
                     }
                 }
@@ -131,16 +132,16 @@ pub async fn copy(
                 Err(status) => break from_status(&status),
             }
         };
-        idle_breaks = if brought { 0 } else { idle_breaks + 1 };
-        if broken.kind != ErrorKind::Unavailable || idle_breaks > MAX_IDLE_BREAKS {
-            return Err(broken.into());
+        idle_breaks = if got_data { 0 } else { idle_breaks + 1 };
+        if error.kind != ErrorKind::Unavailable || idle_breaks > MAX_IDLE_BREAKS {
+            return Err(error.into());
         }
         if idle_breaks == 1 {
-            sink.notice(Notice::Paused(broken));
+            sink.notice(OutputNotice::Paused(error));
         }
         tokio::time::sleep(REOPEN_AFTER).await;
         request.tail_bytes = None;
-        request.offset = seen.resume_at().max(start);
+        request.offset = progress.resume_offset().max(start);
     }
 }
 
@@ -149,17 +150,17 @@ pub async fn copy_last_lines(
     client: &Client,
     mut request: LogsRequest,
     lines: u64,
-    sink: &(impl Sink + Clone),
+    sink: &(impl OutputSink + Clone),
 ) -> Result<(), Error> {
-    let wanted = LogStream::try_from(request.stream).unwrap_or_default();
+    let requested = LogStream::try_from(request.stream).unwrap_or_default();
     let both = [LogStream::Stdout, LogStream::Stderr];
     let mut copies = Vec::new();
     for stream in both {
-        if wanted != stream && wanted != LogStream::Unspecified {
+        if requested != stream && requested != LogStream::Unspecified {
             continue;
         }
         request.stream = stream.into();
-        request.offset = last_lines(client, &mut request, lines).await?;
+        request.offset = last_lines_offset(client, &mut request, lines).await?;
         let mut sink = sink.clone();
         copies.push(async move { copy(client, request, &mut sink).await });
     }
@@ -167,8 +168,12 @@ pub async fn copy_last_lines(
     Ok(())
 }
 
-/// Where the last lines of a file begin. Notes in the request which attempt that is.
-async fn last_lines(client: &Client, request: &mut LogsRequest, lines: u64) -> Result<u64, Error> {
+/// Returns the offset of a file's last lines, and pins `request` to the attempt that was read.
+async fn last_lines_offset(
+    client: &Client,
+    request: &mut LogsRequest,
+    lines: u64,
+) -> Result<u64, Error> {
     let mut bytes = FIRST_TAIL_BYTES;
     loop {
         let end = LogsRequest {
@@ -190,39 +195,39 @@ async fn last_lines(client: &Client, request: &mut LogsRequest, lines: u64) -> R
             }
         }
         let start = start.unwrap_or(0);
-        match begin(&data, lines) {
-            Some(at) => return Ok(start + at as u64),
+        match last_lines_start(&data, lines) {
+            Some(index) => return Ok(start + index as u64),
             None if start == 0 || bytes >= MAX_TAIL_BYTES => return Ok(start),
             None => bytes *= 8,
         }
     }
 }
 
-/// Where the last lines of a text begin, if all of them are in it. A line that is not finished counts.
-fn begin(text: &[u8], lines: u64) -> Option<usize> {
+/// Returns where the last `lines` lines start, if `text` contains them all. An unterminated line counts.
+fn last_lines_start(text: &[u8], lines: u64) -> Option<usize> {
     let Some(before) = lines.checked_sub(1) else {
         return Some(text.len());
     };
     let body = text.strip_suffix(b"\n").unwrap_or(text);
     let mut ends = body.iter().enumerate().rev().filter(|(_, b)| **b == b'\n');
     let end = ends.nth(usize::try_from(before).unwrap_or(usize::MAX));
-    end.map(|(at, _)| at + 1)
+    end.map(|(index, _)| index + 1)
 }
 
 /// How far each of the two files has been copied.
 #[derive(Debug, Default)]
-struct Seen {
-    /// Next byte wanted of standard output and of standard error, once something of it was seen.
+struct CopyProgress {
+    /// The next expected offsets of stdout and stderr; `None` until that stream has delivered data.
     next: [Option<u64>; 2],
 }
 
-impl Seen {
+impl CopyProgress {
     /// The part of a chunk that was not copied yet.
     fn new_part<'c>(&mut self, chunk: &'c LogChunk) -> (bool, &'c [u8]) {
         let stderr = chunk.stream == i32::from(LogStream::Stderr);
         let next = &mut self.next[usize::from(stderr)];
-        let known = next.map_or(0, |n| n.saturating_sub(chunk.offset));
-        let skip = usize::try_from(known)
+        let copied = next.map_or(0, |n| n.saturating_sub(chunk.offset));
+        let skip = usize::try_from(copied)
             .unwrap_or(usize::MAX)
             .min(chunk.data.len());
         if !chunk.data.is_empty() {
@@ -232,11 +237,11 @@ impl Seen {
         (stderr, &chunk.data[skip..])
     }
 
-    /// Where to go on, in both files at once.
-    fn resume_at(&self) -> u64 {
+    /// Returns the offset from which to resume both files.
+    fn resume_offset(&self) -> u64 {
         match self.next {
             [Some(a), Some(b)] => a.min(b),
-            // Of the other one nothing was seen, so all of it is still wanted.
+            // A file that has delivered nothing must be read from its start.
             _ => 0,
         }
     }
@@ -257,45 +262,45 @@ mod tests {
 
     #[test]
     fn nothing_is_shown_twice_after_a_break() {
-        let mut seen = Seen::default();
+        let mut progress = CopyProgress::default();
         let mut text = String::new();
-        let mut take = |seen: &mut Seen, c: &LogChunk| {
-            let (_, data) = seen.new_part(c);
+        let mut take = |progress: &mut CopyProgress, c: &LogChunk| {
+            let (_, data) = progress.new_part(c);
             text.push_str(std::str::from_utf8(data).unwrap());
         };
-        take(&mut seen, &chunk(LogStream::Stdout, 0, "hello "));
-        take(&mut seen, &chunk(LogStream::Stderr, 0, "oops"));
-        assert_eq!(seen.resume_at(), 4);
-        take(&mut seen, &chunk(LogStream::Stdout, 4, "o world"));
-        take(&mut seen, &chunk(LogStream::Stderr, 4, "!"));
-        take(&mut seen, &chunk(LogStream::Stdout, 0, "hello"));
+        take(&mut progress, &chunk(LogStream::Stdout, 0, "hello "));
+        take(&mut progress, &chunk(LogStream::Stderr, 0, "oops"));
+        assert_eq!(progress.resume_offset(), 4);
+        take(&mut progress, &chunk(LogStream::Stdout, 4, "o world"));
+        take(&mut progress, &chunk(LogStream::Stderr, 4, "!"));
+        take(&mut progress, &chunk(LogStream::Stdout, 0, "hello"));
         assert_eq!(text, "hello oopsworld!");
     }
 
     #[test]
-    fn the_last_lines_are_found() {
+    fn last_lines_are_found() {
         for (text, lines, expected) in [
             ("a\nb\nc\n", 2, Some("b\nc\n")),
             ("a\nb\nc", 2, Some("b\nc")),
             ("a\nb\nc\n", 0, Some("")),
             ("a\n\n\n", 1, Some("\n")),
-            // The first one may have begun before.
+            // The first line may have begun before the text.
             ("a\nb\nc\n", 3, None),
             ("", 1, None),
         ] {
-            let found = begin(text.as_bytes(), lines).map(|at| &text[at..]);
+            let found = last_lines_start(text.as_bytes(), lines).map(|index| &text[index..]);
             assert_eq!(found, expected, "{lines} of {text:?}");
         }
     }
 
     #[test]
-    fn with_only_one_file_seen_the_other_starts_at_its_start() {
-        let mut seen = Seen::default();
-        seen.new_part(&chunk(LogStream::Stdout, 100, "tail"));
-        assert_eq!(seen.resume_at(), 0);
+    fn resume_starts_at_zero_until_both_files_are_seen() {
+        let mut progress = CopyProgress::default();
+        progress.new_part(&chunk(LogStream::Stdout, 100, "tail"));
+        assert_eq!(progress.resume_offset(), 0);
         let (_, data) = {
             let c = chunk(LogStream::Stdout, 0, "x");
-            let part = seen.new_part(&c);
+            let part = progress.new_part(&c);
             (part.0, part.1.len())
         };
         assert_eq!(data, 0);

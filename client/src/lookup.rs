@@ -1,19 +1,20 @@
-//! Which job a text means: an id, the start of one, a name, or an element of an array.
+//! Resolves a job from an id, an id prefix, a name or an array element, and lists jobs across pages.
 
 use std::collections::BTreeSet;
 
-use berth_types::{ErrorKind, Indices, JobFilter, JobId, JobView, MAX_PAGE};
+use berth_types::{ErrorKind, IndexRanges, JobFilter, JobId, JobView, MAX_PAGE_SIZE};
 use futures_util::future::BoxFuture;
 
 use crate::client::Client;
 use crate::error::Error;
 
-/// How many candidates are named when an id is ambiguous, and how many are looked at for the one whose name is exactly that.
-const CANDIDATES: usize = 8;
-const LOOKED_AT: u32 = 200;
+/// The number of candidates that an ambiguity error lists.
+const MAX_LISTED_CANDIDATES: usize = 8;
+/// The number of prefix matches that are searched for an exact name.
+const SEARCH_LIMIT: u32 = 200;
 
-/// The array and the elements that `7_3` or `7_[3-9]` means.
-pub fn elements(text: &str) -> Option<(JobId, Indices)> {
+/// Parses `7_3` or `7_[3-9]` into an array id and indices.
+pub fn parse_elements(text: &str) -> Option<(JobId, IndexRanges)> {
     let (array, indices) = text.split_once('_')?;
     let indices = indices
         .strip_prefix('[')
@@ -21,18 +22,17 @@ pub fn elements(text: &str) -> Option<(JobId, Indices)> {
     Some((JobId(array.parse().ok()?), indices.parse().ok()?))
 }
 
-/// One element of an array.
 async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobView, Error> {
     let job = client.job(array).await?;
     let Some(spec) = &job.spec.array else {
         return Err(Error::NotFound {
-            what: format!("job {array} is not an array"),
+            message: format!("job {array} is not an array"),
             hint: format!("`berth job {array}` shows it"),
         });
     };
     let Some(position) = spec.indices.position(index) else {
         return Err(Error::NotFound {
-            what: format!("array {array} has no element {index}"),
+            message: format!("array {array} has no element {index}"),
             hint: format!("its elements are {}", spec.indices),
         });
     };
@@ -41,7 +41,7 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
         .as_ref()
         .is_some_and(|array| position < array.jobs);
     let never_started = || Error::NotFound {
-        what: format!("element {index} of array {array} was cancelled before it started"),
+        message: format!("element {index} of array {array} was cancelled before it started"),
         hint: format!(
             "`berth job {array}` shows the array; after its end, `berth requeue {array}` runs what did not complete"
         ),
@@ -55,33 +55,33 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
     }
 }
 
-/// The id that a text means; what is a number is not looked up.
-pub async fn id_of(client: &Client, text: &str) -> Result<JobId, Error> {
+/// Resolves a job's id. A number is returned without a lookup.
+pub async fn resolve_id(client: &Client, text: &str) -> Result<JobId, Error> {
     match text.parse::<u64>() {
         Ok(number) => Ok(JobId(number)),
         Err(_) => Ok(find(client, text).await?.id),
     }
 }
 
-/// True for the job of another, of which the masters show only an outline.
+/// True for another user's job, of which the masters show only an outline.
 pub fn is_hidden(job: &JobView) -> bool {
     job.spec.launcher.is_none()
         && !job.spec.has_roles()
         && job.spec.groups.iter().all(|group| group.command.is_empty())
 }
 
-/// The job that an id, the start of one, or a name means.
+/// Finds a job by id, id prefix or name.
 pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobView, Error>> {
     Box::pin(async move {
-        if let Some((array, indices)) = elements(text)
-            && let (Some(index), 1) = (indices.at(0), indices.len())
+        if let Some((array, indices)) = parse_elements(text)
+            && let (Some(index), 1) = (indices.index_at(0), indices.len())
         {
             return find_element(client, array, index).await;
         }
         let number = text.parse::<u64>().ok();
         if let Some(number) = number {
             match client.job(JobId(number)).await {
-                Err(error) if error.is_refusal(ErrorKind::NotFound) => {}
+                Err(error) if error.is_api_error(ErrorKind::NotFound) => {}
                 other => return other,
             }
         }
@@ -90,14 +90,14 @@ pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobVi
                 id_prefix,
                 name_prefix,
                 finished: true,
-                limit: LOOKED_AT,
+                limit: SEARCH_LIMIT,
                 ..JobFilter::default()
             };
             client.list(&filter).await
         };
         let (mut jobs, more) = list(None, Some(text.to_owned())).await?;
         let mut more = more.is_some();
-        // A number may be a name, too, and a whole name is worth more than the start of an id.
+        // A number may also be a name, and an exact name beats an id prefix.
         if number.is_some() && !jobs.iter().any(|job| job.spec.name == text) {
             let (by_id, more_by_id) = list(Some(text.to_owned()), None).await?;
             jobs.retain(|job| by_id.iter().all(|other| other.id != job.id));
@@ -108,13 +108,15 @@ pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobVi
     })
 }
 
-/// Of one service, whose every update is another job. What is over counts only if nothing else is there.
+/// Returns the newest job if all are versions of one service, whose every update is a new job. Ended jobs count only if
+/// all have ended.
 fn newest_version(jobs: &[JobView]) -> Option<JobId> {
-    let are_over = jobs.iter().all(|job| job.state.is_final());
-    let mut all = jobs.iter().filter(|job| are_over || !job.state.is_final());
-    let newest = all.clone().max_by_key(|job| job.id)?;
-    let name = berth_types::ServiceName::of(&newest.spec);
-    all.all(|job| job.service.is_some() && berth_types::ServiceName::of(&job.spec) == name)
+    let all_ended = jobs.iter().all(|job| job.state.is_final());
+    let mut versions = jobs.iter().filter(|job| all_ended || !job.state.is_final());
+    let newest = versions.clone().max_by_key(|job| job.id)?;
+    let name = berth_types::ServiceName::from_spec(&newest.spec);
+    versions
+        .all(|job| job.service.is_some() && berth_types::ServiceName::from_spec(&job.spec) == name)
         .then_some(newest.id)
 }
 
@@ -128,12 +130,12 @@ fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Err
     }
     match jobs.len() {
         0 => Err(Error::NotFound {
-            what: format!("there is no job `{text}`"),
+            message: format!("there is no job `{text}`"),
             hint: "`berth jobs --all` lists all of them".into(),
         }),
         1 => Ok(jobs.remove(0)),
-        several => {
-            let named = jobs.iter().take(CANDIDATES);
+        count => {
+            let named = jobs.iter().take(MAX_LISTED_CANDIDATES);
             let names: Vec<String> = named
                 .map(|j| {
                     format!(
@@ -143,10 +145,10 @@ fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Err
                     )
                 })
                 .collect();
-            let more = more || several > CANDIDATES;
+            let more = more || count > MAX_LISTED_CANDIDATES;
             let and_more = if more { ", …" } else { "" };
             Err(Error::NotFound {
-                what: format!(
+                message: format!(
                     "`{text}` matches several jobs: {}{and_more}",
                     names.join(", ")
                 ),
@@ -156,33 +158,32 @@ fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Err
     }
 }
 
-/// The teams whose jobs are wanted; all jobs by default. Masters have no such filter, so the client applies it.
+/// Selects jobs by team; the default selects all. Masters have no such filter, so the client applies it.
 #[derive(Debug, Default)]
-pub struct Teams(Option<BTreeSet<String>>);
+pub struct TeamFilter(Option<BTreeSet<String>>);
 
-impl Teams {
+impl TeamFilter {
     /// A team and the teams below it.
-    pub async fn below(client: &Client, name: &str) -> Result<Self, Error> {
+    pub async fn subtree(client: &Client, name: &str) -> Result<Self, Error> {
         let (config, _) = client.config().await?;
         if !config.teams.contains_key(name) {
             return Err(Error::NotFound {
-                what: format!("there is no team `{name}`"),
+                message: format!("there is no team `{name}`"),
                 hint: "`berth teams` lists them".into(),
             });
         }
-        let is_below = |team: &&String| config.lineage(team).any(|(above, _)| above == name);
+        let is_below = |team: &&String| config.lineage(team).any(|(ancestor, _)| ancestor == name);
         Ok(Self(Some(
             config.teams.keys().filter(is_below).cloned().collect(),
         )))
     }
 
-    /// True if no job is left out.
-    pub fn are_all(&self) -> bool {
+    pub fn matches_all(&self) -> bool {
         self.0.is_none()
     }
 
-    fn have(&self, job: &JobView) -> bool {
-        let team = job.spec.booked(|booking| &booking.account);
+    fn matches(&self, job: &JobView) -> bool {
+        let team = job.spec.accounting_field(|accounting| &accounting.account);
         self.0.as_ref().is_none_or(|names| names.contains(team))
     }
 
@@ -192,18 +193,20 @@ impl Teams {
         client: &Client,
         filter: &JobFilter,
     ) -> Result<(Vec<JobView>, Option<u64>), Error> {
-        if self.are_all() {
+        if self.matches_all() {
             return client.list(filter).await;
         }
         let mut scan = JobFilter {
-            limit: MAX_PAGE,
+            limit: MAX_PAGE_SIZE,
             ..filter.clone()
         };
         loop {
             let (mut jobs, next) = client.list(&scan).await?;
-            let mut wanted = (0..scan.limit).zip(&jobs).filter(|(_, job)| self.have(job));
-            let Some((surplus_at, _)) = wanted.nth(filter.limit.max(1) as usize) else {
-                jobs.retain(|job| self.have(job));
+            let mut matching = (0..scan.limit)
+                .zip(&jobs)
+                .filter(|(_, job)| self.matches(job));
+            let Some((surplus_at, _)) = matching.nth(filter.limit.max(1) as usize) else {
+                jobs.retain(|job| self.matches(job));
                 return Ok((jobs, next));
             };
             // Only a master can make the token that continues at this job.
@@ -212,46 +215,50 @@ impl Teams {
     }
 }
 
-/// As many jobs as the filter's limit says, over several pages if need be.
-pub async fn page(
+/// Lists up to `filter.limit` jobs, over several pages if necessary.
+pub async fn list_up_to_limit(
     client: &Client,
     filter: &JobFilter,
 ) -> Result<(Vec<JobView>, Option<u64>), Error> {
-    page_of(client, filter, &Teams::default()).await
+    list_for_teams(client, filter, &TeamFilter::default()).await
 }
 
-/// As [`page`], of the jobs of these teams.
-pub async fn page_of(
+/// Like [`list_up_to_limit`], but only for the jobs of these teams.
+pub async fn list_for_teams(
     client: &Client,
     filter: &JobFilter,
-    teams: &Teams,
+    teams: &TeamFilter,
 ) -> Result<(Vec<JobView>, Option<u64>), Error> {
     let mut filter = filter.clone();
-    let mut left = filter.limit;
-    let (mut all, is_from_start) = (Vec::new(), filter.page_token.is_none());
+    let mut remaining = filter.limit;
+    let (mut listed, is_from_start) = (Vec::new(), filter.page_token.is_none());
     let next = loop {
-        filter.limit = left.clamp(1, MAX_PAGE);
+        filter.limit = remaining.clamp(1, MAX_PAGE_SIZE);
         let (jobs, next) = teams.list(client, &filter).await?;
-        left = left.saturating_sub(u32::try_from(jobs.len()).unwrap_or(u32::MAX));
-        all.extend(jobs);
-        if left == 0 || next.is_none() {
+        remaining = remaining.saturating_sub(u32::try_from(jobs.len()).unwrap_or(u32::MAX));
+        listed.extend(jobs);
+        if remaining == 0 || next.is_none() {
             break next;
         }
         filter.page_token = next;
     };
-    if filter.in_turn && filter.page_token.is_some() {
-        // The order of the queue changes between two pages, so jobs come twice or not at all. The order of ids stays.
+    if filter.in_queue_order && filter.page_token.is_some() {
+        // Queue order can change between pages, which duplicates or drops jobs. Id order is stable, and fills the gaps.
         let mut seen = BTreeSet::new();
-        all.retain(|job| seen.insert(job.id));
+        listed.retain(|job| seen.insert(job.id));
         if is_from_start && next.is_none() {
-            (filter.in_turn, filter.finished, filter.page_token) = (false, false, None);
-            filter.limit = MAX_PAGE;
+            (filter.in_queue_order, filter.finished, filter.page_token) = (false, false, None);
+            filter.limit = MAX_PAGE_SIZE;
             let by_id = client.list_all(&filter, false).await?.jobs.into_iter();
-            let by_id = by_id.filter(|job| teams.have(job));
-            all.extend(by_id.filter(|job| seen.insert(job.id)).take(left as usize));
+            let by_id = by_id.filter(|job| teams.matches(job));
+            listed.extend(
+                by_id
+                    .filter(|job| seen.insert(job.id))
+                    .take(remaining as usize),
+            );
         }
     }
-    Ok((all, next))
+    Ok((listed, next))
 }
 
 #[cfg(test)]
@@ -274,7 +281,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_unique_start_is_enough_and_an_ambiguous_one_names_the_candidates() {
+    fn unique_prefix_matches_and_ambiguous_prefix_lists_candidates() {
         assert_eq!(
             choose("4", vec![job(42, "a")], false).unwrap().id,
             JobId(42)
@@ -284,12 +291,12 @@ pub(crate) mod tests {
         // A number is a name, too.
         let year = choose("2024", vec![job(20_241, "a"), job(7, "2024")], false);
         assert_eq!(year.unwrap().id, JobId(7));
-        let several = choose("4", vec![job(42, "a"), job(43, "b")], true).unwrap_err();
+        let count = choose("4", vec![job(42, "a"), job(43, "b")], true).unwrap_err();
         assert_eq!(
-            several.to_string(),
+            count.to_string(),
             "`4` matches several jobs: 42 (a), 43 (b), …"
         );
-        assert!(matches!(several, Error::NotFound { .. }));
+        assert!(matches!(count, Error::NotFound { .. }));
         let none = choose("9", Vec::new(), false).unwrap_err();
         assert!(none.to_string().contains("no job `9`"));
     }

@@ -6,18 +6,17 @@ use berth_types::{JobSpec, NodeView};
 
 use crate::{Client, Error};
 
-/// True for a loopback address.
-pub fn is_address(name: &str) -> bool {
+pub fn is_loopback_address(name: &str) -> bool {
     name.parse::<IpAddr>()
         .is_ok_and(|address| address.is_loopback())
 }
 
 /// Replaces each loopback address by the name of its node. An address that nodes share stands only for the caller's own node.
-pub fn rename(nodes: &[NodeView], names: &mut [String]) {
+pub fn replace_addresses(nodes: &[NodeView], names: &mut [String]) {
     let caller = std::env::var("BERTH_NODE_NAME").unwrap_or_default();
     let specs = || nodes.iter().map(|node| &node.spec);
     for name in names {
-        if !is_address(name) || specs().any(|node| node.name == *name) {
+        if !is_loopback_address(name) || specs().any(|node| node.name == *name) {
             continue;
         }
         let matches = Vec::from_iter(specs().filter(|node| node.address == *name));
@@ -30,10 +29,10 @@ pub fn rename(nodes: &[NodeView], names: &mut [String]) {
     }
 }
 
-/// As [`rename`], with a call only if there is an address.
+/// Like [`replace_addresses`], but fetches the nodes, and only if a name is an address.
 pub async fn resolve(client: &Client, names: &mut [String]) -> Result<(), Error> {
-    if names.iter().any(|name| is_address(name)) {
-        rename(&client.nodes().await?, names);
+    if names.iter().any(|name| is_loopback_address(name)) {
+        replace_addresses(&client.nodes().await?, names);
     }
     Ok(())
 }

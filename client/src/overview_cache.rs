@@ -1,4 +1,4 @@
-//! A copy of the cluster's GPUs that is kept up to date by what has changed.
+//! A local copy of the cluster's GPU overview, updated incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,53 +7,54 @@ use berth_proto::v1::{GetOverviewRequest, JobName, NodeTiles, Overview};
 use crate::client::Client;
 use crate::error::Error;
 
-/// Nodes whose readings are fetched each time, in turn.
-const READ_AT_ONCE: u32 = 250;
+/// The number of nodes whose readings each refresh fetches, round-robin.
+const NODES_PER_REFRESH: u32 = 250;
 
-/// All nodes.
 #[derive(Debug, Default)]
-pub struct Tiles {
-    /// By id, each with the [`Self::serial`] at which it has last changed.
+pub struct OverviewCache {
+    /// Nodes by id, each with the [`Self::serial`] of its last change.
     pub nodes: BTreeMap<u32, (u64, NodeTiles)>,
-    /// At least those that hold GPUs.
+    /// Job names by id. Includes at least the jobs that hold GPUs.
     pub jobs: BTreeMap<u64, JobName>,
-    /// The last answer, without its nodes and jobs.
+    /// The last response, without its nodes and jobs.
     pub last: Overview,
     /// Counts the refreshes.
     pub serial: u64,
-    next_read: u32,
+    next_node: u32,
 }
 
-impl Tiles {
-    /// Asks the leader once.
+impl OverviewCache {
+    /// Fetches and applies the changes since the last refresh.
     pub async fn refresh(&mut self, client: &Client) -> Result<(), Error> {
         let request = GetOverviewRequest {
             changed_after: self.last.version,
-            more: READ_AT_ONCE,
-            more_from: self.next_read,
+            more: NODES_PER_REFRESH,
+            more_from: self.next_node,
         };
-        let mut news = client.overview(request).await?;
+        let mut update = client.overview(request).await?;
         self.serial += 1;
-        if news.whole {
+        if update.whole {
             self.nodes.clear();
         }
-        for node in std::mem::take(&mut news.nodes) {
+        for node in std::mem::take(&mut update.nodes) {
             if self
                 .nodes
                 .get(&node.id)
-                .is_none_or(|(_, known)| *known != node)
+                .is_none_or(|(_, cached)| *cached != node)
             {
                 self.nodes.insert(node.id, (self.serial, node));
             }
         }
-        self.jobs.append(&mut news.jobs);
-        self.last = news;
-        let mut later = self.nodes.range(self.next_read..);
-        self.next_read = later.nth(READ_AT_ONCE as usize).map_or(0, |(id, _)| *id);
+        self.jobs.append(&mut update.jobs);
+        self.last = update;
+        let mut later = self.nodes.range(self.next_node..);
+        self.next_node = later
+            .nth(NODES_PER_REFRESH as usize)
+            .map_or(0, |(id, _)| *id);
         if self.jobs.len() as u64 > 2 * self.last.running + 1_000 {
             let gpus = self.nodes.values().flat_map(|(_, node)| &node.gpus);
-            let held = BTreeSet::from_iter(gpus.flat_map(|gpu| &gpu.jobs));
-            self.jobs.retain(|id, _| held.contains(id));
+            let allocated = BTreeSet::from_iter(gpus.flat_map(|gpu| &gpu.jobs));
+            self.jobs.retain(|id, _| allocated.contains(id));
         }
         Ok(())
     }

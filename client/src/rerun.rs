@@ -1,20 +1,21 @@
-//! A job that has not ended well, submitted once more as the masters have kept it.
+//! Resubmits an unsuccessful job from the spec that the masters have stored.
 
-use berth_types::HeldFor;
+use berth_types::AllocationKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::inheritance::Inheritance;
+use berth_types::inheritance::CheckpointInheritance;
 use berth_types::{
-    Dependency, Indices, JobFilter, JobId, JobSpec, JobState, JobView, MAX_PAGE, When,
+    DependencyKind, IndexRanges, JobDependency, JobFilter, JobId, JobSpec, JobState, JobView,
+    MAX_PAGE_SIZE,
 };
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::lookup::page;
+use crate::lookup::list_up_to_limit;
 
-/// How masters refuse a submission on behalf of another user.
-const NOT_FOR_OWNER: [&str; 5] = [
+/// The error reasons with which masters reject a submission on behalf of another user.
+const ON_BEHALF_REJECTIONS: [&str; 5] = [
     "UNIMPLEMENTED",
     "ROLE",
     "NAME",
@@ -25,19 +26,18 @@ const NOT_FOR_OWNER: [&str; 5] = [
 /// `ID-SUBMIT_TIME_MS` of the job or array that a requeued job continues.
 const REQUEUE_OF: &str = "BERTH_REQUEUE_OF";
 
-/// How a job is submitted again.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Rerun {
-    /// It waits until it is released.
+pub struct RerunOptions {
+    /// Whether the new job is held until released.
     pub held: bool,
-    /// It does not go on from its checkpoints.
+    /// Whether to start from scratch instead of resuming from checkpoints.
     pub fresh: bool,
 }
 
 fn check_requeueable(job: &JobView) -> Result<(), Error> {
-    let what = if job.state == JobState::Completed {
+    let message = if job.state == JobState::Completed {
         format!("job {} has completed", job.id)
-    } else if job.spec.is_lost() {
+    } else if job.spec.is_orphan_stub() {
         format!(
             "the command of job {} was lost in a restore, or is not shown to you",
             job.id
@@ -46,7 +46,7 @@ fn check_requeueable(job: &JobView) -> Result<(), Error> {
         .spec
         .batch
         .as_ref()
-        .is_some_and(|batch| batch.held_for == HeldFor::Script)
+        .is_some_and(|batch| batch.held_for == AllocationKind::Script)
     {
         format!(
             "job {} is a batch job that has ended, and its script is no longer stored",
@@ -56,18 +56,18 @@ fn check_requeueable(job: &JobView) -> Result<(), Error> {
         return Ok(());
     };
     Err(Error::invalid(
-        what,
+        message,
         "`berth submit` runs its file once more",
     ))
 }
 
-/// Submits a finished job again, an element as an array of that one, and of an array the elements that did not complete. Returns
-/// the new job, and its spec. `again` has the successors of jobs that it may come after.
-pub async fn submit_again(
+/// Resubmits a finished job, and returns the new id and spec. An element becomes a one-element array, and an array
+/// keeps only its incomplete elements. `resubmitted` maps dependencies that were also resubmitted to their new ids.
+pub async fn resubmit(
     client: &Client,
     job: &JobView,
-    Rerun { held, fresh }: Rerun,
-    again: &BTreeMap<JobId, JobId>,
+    RerunOptions { held, fresh }: RerunOptions,
+    resubmitted: &BTreeMap<JobId, JobId>,
 ) -> Result<(JobId, JobSpec), Error> {
     check_requeueable(job)?;
     let mut spec = match job.element {
@@ -75,45 +75,51 @@ pub async fn submit_again(
         None => job.spec.as_submitted(),
     };
     if let Some(array) = &mut spec.array {
-        array.part_of = Some(array.whole(job.element.map_or(job.id, |element| element.array)));
+        array.part_of = Some(array.identity(job.element.map_or(job.id, |element| element.array)));
         array.indices = match job.element {
-            Some(element) => Indices::of_numbers([element.index]),
-            None => unfinished(client, job, &array.indices).await?,
+            Some(element) => IndexRanges::from_sorted([element.index]),
+            None => unfinished_indices(client, job, &array.indices).await?,
         };
     }
     let from_jobs = match fresh {
         true => Vec::new(),
-        false => sources(client, job, &spec).await?,
+        false => checkpoint_sources(client, job, &spec).await?,
     };
     spec.checkpoint.inherits = (!from_jobs.is_empty()).then(|| {
-        Arc::new(Inheritance {
+        Arc::new(CheckpointInheritance {
             from_jobs,
-            ..Inheritance::default()
+            ..CheckpointInheritance::default()
         })
     });
     set_first_run(&mut spec, job, fresh);
     let starts = &mut spec.starts;
     (starts.held, starts.begin_ms, starts.workflow) = (held, 0, String::new());
-    // If it has run, what it came after was met. Unless that runs again, too, it is not waited for once more.
+    // If the job has run, its dependencies were met. Keep only those that are being rerun too.
     starts
         .after
-        .retain(|before| job.started_ms.is_none() || again.contains_key(&before.job));
-    for before in &mut starts.after {
-        before.job = again.get(&before.job).copied().unwrap_or(before.job);
-        if before.when == When::Each {
-            before.when = When::Ok;
+        .retain(|dependency| job.started_ms.is_none() || resubmitted.contains_key(&dependency.job));
+    for dependency in &mut starts.after {
+        dependency.job = resubmitted
+            .get(&dependency.job)
+            .copied()
+            .unwrap_or(dependency.job);
+        if dependency.when == DependencyKind::Each {
+            dependency.when = DependencyKind::Ok;
         }
     }
     let mut after = Vec::new();
-    for before in &starts.after {
-        let jobs = match before.when {
-            When::Ok => successors(client, before.job).await?,
-            _ => vec![before.job],
+    for dependency in &starts.after {
+        let jobs = match dependency.when {
+            DependencyKind::Ok => replacement_runs(client, dependency.job).await?,
+            _ => vec![dependency.job],
         };
-        after.extend(jobs.into_iter().map(|job| Dependency { job, ..*before }));
+        after.extend(
+            jobs.into_iter()
+                .map(|job| JobDependency { job, ..*dependency }),
+        );
     }
     starts.after = after;
-    // Whoever gave it input has gone.
+    // The process that supplied its input is gone.
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {
         (origin.input, origin.terminal) = (None, None);
     }
@@ -128,15 +134,15 @@ fn set_first_run(spec: &mut JobSpec, ended: &JobView, fresh: bool) {
         let id = spec
             .array
             .as_ref()
-            .map_or(ended.id, |array| array.whole(ended.id).id);
+            .map_or(ended.id, |array| array.identity(ended.id).id);
         spec.env
             .entry(REQUEUE_OF.to_owned())
             .or_insert_with(|| format!("{id}-{}", ended.submitted_ms));
     }
 }
 
-/// Masters give a job to the name in the caller's certificate, so an admin calls on behalf of the owner. Without a certificate they
-/// keep the user that an admin's job names.
+/// Submits under the original owner's name. Masters take the owner from the caller's certificate, so an admin calls on
+/// the owner's behalf. Without a certificate, they keep the user in an admin's spec.
 async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Result<JobId, Error> {
     let owner = &spec.user;
     let certificate = client.dialler().leaf();
@@ -144,12 +150,12 @@ async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Resul
         return Ok(client.submit_new(spec).await?.0);
     }
     // Masters that lack this call would ignore for whom the job is submitted.
-    let answer = match client.caller().await {
-        Ok(_) => client.for_person(owner)?.submit_new(spec).await,
+    let result = match client.caller().await {
+        Ok(_) => client.for_user(owner)?.submit_new(spec).await,
         Err(error) => Err(error),
     };
-    match answer {
-        Err(Error::Api(mut error)) if NOT_FOR_OWNER.contains(&error.reason.as_str()) => {
+    match result {
+        Err(Error::Api(mut error)) if ON_BEHALF_REJECTIONS.contains(&error.reason.as_str()) => {
             error.message = format!(
                 "job {ended} cannot be resubmitted as its owner {owner}: {}",
                 error.message
@@ -159,12 +165,16 @@ async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Resul
             );
             Err(Error::Api(error))
         }
-        answer => Ok(answer?.0),
+        result => Ok(result?.0),
     }
 }
 
 /// The jobs with the newest checkpoints: this one or a later run of it, or of an array the latest such run of each element.
-async fn sources(client: &Client, job: &JobView, spec: &JobSpec) -> Result<Vec<JobId>, Error> {
+async fn checkpoint_sources(
+    client: &Client,
+    job: &JobView,
+    spec: &JobSpec,
+) -> Result<Vec<JobId>, Error> {
     let Some(array) = &spec.array else {
         let last = last_run(client, job).await?;
         return Ok(Vec::from_iter(
@@ -175,7 +185,7 @@ async fn sources(client: &Client, job: &JobView, spec: &JobSpec) -> Result<Vec<J
         .job(job.element.map_or(job.id, |element| element.array))
         .await?;
     let mut newest = BTreeMap::new();
-    let mut note = |run: &JobView| {
+    let mut record = |run: &JobView| {
         if let Some(element) = run
             .element
             .filter(|element| array.indices.position(element.index).is_some())
@@ -195,7 +205,11 @@ async fn sources(client: &Client, job: &JobView, spec: &JobSpec) -> Result<Vec<J
             limit: u32::MAX,
             ..JobFilter::default()
         };
-        page(client, &filter).await?.0.iter().for_each(&mut note);
+        list_up_to_limit(client, &filter)
+            .await?
+            .0
+            .iter()
+            .for_each(&mut record);
     }
     // Elements that were cancelled before they started have no record of what they had inherited.
     for source in first
@@ -205,97 +219,102 @@ async fn sources(client: &Client, job: &JobView, spec: &JobSpec) -> Result<Vec<J
         .iter()
         .flat_map(|inherits| &inherits.from_jobs)
     {
-        note(&client.job(*source).await?);
+        record(&client.job(*source).await?);
     }
     Ok(newest.into_values().collect())
 }
 
-/// The last of the jobs that went on from this one. Going on from an earlier one would write over its work.
+/// Returns the last job in the chain that resumed from this one. Resuming from an earlier one would overwrite its work.
 async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
     let mut last = job.clone();
     if job.checkpoints.is_empty() {
         return Ok(last);
     }
-    let mut heirs = later_jobs(client, job, |later| {
+    let mut successors = later_jobs(client, job, |later| {
         later.spec.checkpoint.inherits.is_some()
     })
     .await?;
-    heirs.sort_by_key(|heir| heir.id);
-    for heir in heirs {
-        if heir
+    successors.sort_by_key(|successor| successor.id);
+    for successor in successors {
+        if successor
             .spec
             .checkpoint
             .inherits
             .as_ref()
             .is_some_and(|inherits| inherits.from_jobs == [last.id])
         {
-            last = heir;
+            last = successor;
         }
     }
-    let (id, heir) = (job.id, last.id);
+    let (id, successor) = (job.id, last.id);
     match last.state {
         JobState::Completed => Err(Error::invalid(
-            format!("job {id} went on as job {heir}, which has completed"),
+            format!("job {id} went on as job {successor}, which has completed"),
             "--fresh runs it once more",
         )),
         state if state.is_final() => Ok(last),
         _ => Err(Error::invalid(
-            format!("job {id} goes on as job {heir} already"),
+            format!("job {id} goes on as job {successor} already"),
             "wait for its end, or cancel it",
         )),
     }
 }
 
-/// What has to complete in place of this job: the runs that are under way, if it is an array and they have all that is left of it.
-async fn successors(client: &Client, id: JobId) -> Result<Vec<JobId>, Error> {
+/// Returns the jobs to depend on in place of `id`: an array's running reruns if they cover all its incomplete elements,
+/// and otherwise `id` itself.
+async fn replacement_runs(client: &Client, id: JobId) -> Result<Vec<JobId>, Error> {
     let job = client.job(id).await.ok();
     let job = job.filter(|job| job.state.is_final() && job.state != JobState::Completed);
     let Some((job, array)) = (job.as_ref()).and_then(|job| Some((job, job.spec.array.as_ref()?)))
     else {
         return Ok(vec![id]);
     };
-    let (mut covered, mut open) = (completed(client, id).await?, Vec::new());
+    let (mut covered, mut running) = (completed_indices(client, id).await?, Vec::new());
     for run in later_runs(client, job).await? {
         if run.state.is_final() {
-            covered.extend(completed(client, run.id).await?);
+            covered.extend(completed_indices(client, run.id).await?);
         } else {
             covered.extend(run.spec.array.iter().flat_map(|part| part.indices.iter()));
-            open.push(run.id);
+            running.push(run.id);
         }
     }
-    let is_whole = array.indices.iter().all(|index| covered.contains(&index));
-    Ok(if is_whole { open } else { vec![id] })
+    let is_covered = array.indices.iter().all(|index| covered.contains(&index));
+    Ok(if is_covered { running } else { vec![id] })
 }
 
 /// The elements that neither the array nor a later run of it has completed.
-async fn unfinished(client: &Client, array: &JobView, all: &Indices) -> Result<Indices, Error> {
-    let mut done = all_completed(client, array).await?;
+async fn unfinished_indices(
+    client: &Client,
+    array: &JobView,
+    indices: &IndexRanges,
+) -> Result<IndexRanges, Error> {
+    let mut done = verified_completed(client, array).await?;
     let later = later_runs(client, array).await?;
     for run in &later {
         if !run.state.is_final() {
-            let what = format!("array {} runs elements of it again already", run.id);
-            return Err(Error::invalid(what, "wait for its end, or cancel it"));
+            let message = format!("array {} runs elements of it again already", run.id);
+            return Err(Error::invalid(message, "wait for its end, or cancel it"));
         }
-        done.extend(all_completed(client, run).await?);
+        done.extend(verified_completed(client, run).await?);
     }
-    let left = Indices::of_numbers(all.iter().filter(|index| !done.contains(index)));
+    let remaining = IndexRanges::from_sorted(indices.iter().filter(|index| !done.contains(index)));
     match later.first() {
-        Some(last) if left.at(0).is_none() => {
+        Some(last) if remaining.index_at(0).is_none() => {
             let (id, last) = (array.id, last.id);
-            let what =
+            let message =
                 format!("all elements of array {id} have completed, the last in array {last}");
             Err(Error::invalid(
-                what,
+                message,
                 "`berth submit` runs its file once more",
             ))
         }
-        _ => Ok(left),
+        _ => Ok(remaining),
     }
 }
 
-/// Fails if the history lacks some of them, which would run again.
-async fn all_completed(client: &Client, array: &JobView) -> Result<BTreeSet<u32>, Error> {
-    let done = completed(client, array.id).await?;
+/// Returns the completed indices. Fails if the history lacks some, since those would run again.
+async fn verified_completed(client: &Client, array: &JobView) -> Result<BTreeSet<u32>, Error> {
+    let done = completed_indices(client, array.id).await?;
     let count = array
         .array
         .as_ref()
@@ -310,7 +329,7 @@ async fn all_completed(client: &Client, array: &JobView) -> Result<BTreeSet<u32>
     Ok(done)
 }
 
-async fn completed(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error> {
+async fn completed_indices(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error> {
     let filter = JobFilter {
         array: Some(array),
         states: vec![JobState::Completed],
@@ -318,38 +337,38 @@ async fn completed(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error
         limit: u32::MAX,
         ..JobFilter::default()
     };
-    let (jobs, _) = page(client, &filter).await?;
+    let (jobs, _) = list_up_to_limit(client, &filter).await?;
     let index = |job: &JobView| Some(job.element?.index);
     Ok(jobs.iter().filter_map(index).collect())
 }
 
-/// Arrays that were submitted after this one as parts of the same whole, the newest first.
+/// Returns the later reruns of the same original array, newest first.
 pub(crate) async fn later_runs(client: &Client, array: &JobView) -> Result<Vec<JobView>, Error> {
-    let whole = |job: &JobView| Some(job.spec.array.as_ref()?.whole(job.id).id);
-    later_jobs(client, array, |job| whole(job) == whole(array)).await
+    let original = |job: &JobView| Some(job.spec.array.as_ref()?.identity(job.id).id);
+    later_jobs(client, array, |job| original(job) == original(array)).await
 }
 
-/// Later jobs of the same name that pass a test.
+/// Returns the later jobs of the same name that satisfy `predicate`.
 async fn later_jobs(
     client: &Client,
     first: &JobView,
-    passes: impl Fn(&JobView) -> bool,
+    predicate: impl Fn(&JobView) -> bool,
 ) -> Result<Vec<JobView>, Error> {
     let mut filter = JobFilter {
         name_prefix: Some(first.spec.name.clone()),
         finished: true,
-        limit: MAX_PAGE,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
     let mut runs = Vec::new();
     loop {
         let (jobs, next) = client.list(&filter).await?;
-        let is_passed = jobs
+        let reached_first = jobs
             .iter()
             .any(|job| job.id == first.id && job.state.is_final());
-        let is_later_run = |job: &JobView| job.id > first.id && passes(job);
+        let is_later_run = |job: &JobView| job.id > first.id && predicate(job);
         runs.extend(jobs.into_iter().filter(is_later_run));
-        if is_passed || next.is_none() {
+        if reached_first || next.is_none() {
             return Ok(runs);
         }
         filter.page_token = next;

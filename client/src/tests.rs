@@ -1,3 +1,4 @@
+//! Tests of failover, timeouts and version checks against fake masters.
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex};
@@ -18,13 +19,13 @@ use tonic::{Request, Response, Status, async_trait};
 use crate::{Client, Error};
 
 /// A cluster whose first answer to each removal is lost.
-struct Forgetful {
+struct LossyCluster {
     members: Mutex<Vec<u64>>,
     version: u32,
 }
 
 #[async_trait]
-impl Cluster for Forgetful {
+impl Cluster for LossyCluster {
     type SnapshotStream = Empty<Result<v1::SnapshotChunk, Status>>;
 
     async fn members(
@@ -96,15 +97,15 @@ impl Cluster for Forgetful {
     }
 }
 
-/// Refuses calls about jobs for these reasons, the last first.
+/// Rejects each job call with the next of these reasons, last first.
 #[derive(Clone)]
-struct Refusing(Arc<Mutex<Vec<&'static str>>>);
+struct RejectingJobs(Arc<Mutex<Vec<&'static str>>>);
 
-impl tonic::server::NamedService for Refusing {
+impl tonic::server::NamedService for RejectingJobs {
     const NAME: &'static str = "berth.v1.Jobs";
 }
 
-impl Service<http::Request<Body>> for Refusing {
+impl Service<http::Request<Body>> for RejectingJobs {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Ready<Result<Self::Response, Infallible>>;
@@ -120,15 +121,15 @@ impl Service<http::Request<Body>> for Refusing {
     }
 }
 
-/// A cluster of 0.1.0.
-async fn served() -> String {
-    served_with(4, None).await
+/// Serves a 0.1.0 cluster, and returns its address.
+async fn serve_old_cluster() -> String {
+    serve_cluster(4, None).await
 }
 
-async fn served_with(version: u32, jobs: Option<Refusing>) -> String {
+async fn serve_cluster(version: u32, jobs: Option<RejectingJobs>) -> String {
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = incoming.local_addr().unwrap().to_string();
-    let cluster = ClusterServer::new(Forgetful {
+    let cluster = ClusterServer::new(LossyCluster {
         members: Mutex::new(vec![1, 2, 3]),
         version,
     });
@@ -140,17 +141,18 @@ async fn served_with(version: u32, jobs: Option<Refusing>) -> String {
     address
 }
 
-/// Takes no connection and refuses none, as a machine that is off. The sockets have to be kept.
-async fn off() -> (String, Vec<tokio::net::TcpStream>, tokio::net::TcpListener) {
+/// Returns an address that neither accepts nor refuses connections, like a machine that is off. The caller must keep
+/// the sockets alive.
+async fn blackholed_master() -> (String, Vec<tokio::net::TcpStream>, tokio::net::TcpListener) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(0).unwrap();
     let address = listener.local_addr().unwrap();
     let mut queue = Vec::new();
-    let moment = Duration::from_millis(100);
-    // Until its queue is full, from which nobody takes anything.
+    let timeout = Duration::from_millis(100);
+    // Fill the accept queue, which nobody drains.
     while let Ok(stream) =
-        tokio::time::timeout(moment, tokio::net::TcpStream::connect(address)).await
+        tokio::time::timeout(timeout, tokio::net::TcpStream::connect(address)).await
     {
         queue.push(stream.unwrap());
     }
@@ -158,21 +160,21 @@ async fn off() -> (String, Vec<tokio::net::TcpStream>, tokio::net::TcpListener) 
 }
 
 #[tokio::test]
-async fn masters_that_are_off_are_not_waited_for_one_after_the_other() {
+async fn unreachable_masters_are_dialled_in_parallel() {
     let mut machines = Vec::new();
     for _ in 0..7 {
-        machines.push(off().await);
+        machines.push(blackholed_master().await);
     }
-    let mut addresses: Vec<String> = machines.iter().map(|off| off.0.clone()).collect();
-    addresses.push(served().await);
-    // Dialled one after the other, they would take all the time there is.
+    let mut addresses: Vec<String> = machines.iter().map(|machine| machine.0.clone()).collect();
+    addresses.push(serve_old_cluster().await);
+    // Dialling them in sequence would use up the whole timeout.
     let client = Client::new(addresses, Duration::from_secs(6));
     assert_eq!(client.masters().await.unwrap().len(), 3);
 }
 
 #[tokio::test]
-async fn nobody_takes_longer_than_there_is_time() {
-    // Connections are taken by the system, and nobody answers on them.
+async fn frozen_masters_share_one_timeout() {
+    // The kernel accepts the connections, but nothing responds.
     let frozen = [
         tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
         tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
@@ -190,31 +192,31 @@ async fn nobody_takes_longer_than_there_is_time() {
 }
 
 #[tokio::test]
-async fn a_master_is_removed_though_the_answer_went_with_it() {
-    let client = Client::new(vec![served().await], Duration::from_secs(10));
+async fn master_removal_succeeds_despite_a_lost_response() {
+    let client = Client::new(vec![serve_old_cluster().await], Duration::from_secs(10));
     let removed = client.remove_master(2).await.unwrap();
     assert_eq!(removed, "master 2 is removed");
     let unknown = client.remove_master(2).await.unwrap_err();
-    assert!(unknown.is_refusal(ErrorKind::NotFound), "{unknown}");
+    assert!(unknown.is_api_error(ErrorKind::NotFound), "{unknown}");
 }
 
 #[tokio::test]
-async fn old_masters_get_no_job_that_they_would_cut_short() {
-    let client = Client::new(vec![served().await], Duration::from_secs(10));
-    let with_setup = JobSpec {
+async fn old_masters_get_no_job_with_unknown_fields() {
+    let client = Client::new(vec![serve_old_cluster().await], Duration::from_secs(10));
+    let with_environment = JobSpec {
         setup: Some(Arc::default()),
         ..JobSpec::default()
     };
-    for (spec, is_kept_back) in [(with_setup, true), (JobSpec::default(), false)] {
-        let told = client.submit_new(&spec).await.unwrap_err().to_string();
-        assert_eq!(told.contains("too old"), is_kept_back, "{told}");
+    for (spec, is_withheld) in [(with_environment, true), (JobSpec::default(), false)] {
+        let message = client.submit_new(&spec).await.unwrap_err().to_string();
+        assert_eq!(message.contains("too old"), is_withheld, "{message}");
     }
 }
 
 #[tokio::test]
-async fn a_job_goes_again_without_its_version_only_to_a_cluster_that_has_it() {
+async fn submission_is_retried_unversioned_only_on_an_upgraded_cluster() {
     let mut spec = JobSpec {
-        booking: Some(Arc::default()),
+        accounting: Some(Arc::default()),
         ..JobSpec::default()
     };
     // A value to fill in must not lower the version that the job needs.
@@ -225,11 +227,11 @@ async fn a_job_goes_again_without_its_version_only_to_a_cluster_that_has_it() {
         (RELEASE_0_3, "CLUSTER_NOT_UPGRADED", "SECOND_CALL"),
         (RELEASE_0_3 - 1, "MALFORMED_REQUEST", "too old"),
     ] {
-        let jobs = Refusing(Arc::new(Mutex::new(vec!["SECOND_CALL", first])));
-        let address = served_with(version, Some(jobs)).await;
+        let jobs = RejectingJobs(Arc::new(Mutex::new(vec!["SECOND_CALL", first])));
+        let address = serve_cluster(version, Some(jobs)).await;
         let client = Client::new(vec![address], Duration::from_secs(10));
-        let told = client.submit_new(&spec).await.unwrap_err().to_string();
-        assert!(told.contains(expected), "{version}, {first}: {told}");
+        let message = client.submit_new(&spec).await.unwrap_err().to_string();
+        assert!(message.contains(expected), "{version}, {first}: {message}");
     }
 }
 
@@ -237,18 +239,24 @@ async fn a_job_goes_again_without_its_version_only_to_a_cluster_that_has_it() {
 async fn threads_share_a_client_whose_first_master_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let gone = format!("unix:{}/gone.sock", dir.path().display());
-    let addresses = vec![gone, served().await];
+    let addresses = vec![gone, serve_old_cluster().await];
     let client = Arc::new(Client::new(addresses, Duration::from_secs(30)));
     let call = |_| {
         let client = client.clone();
         tokio::spawn(async move {
-            // No jobs are served, so these end at once; a server could not spawn them if they were bound to a thread.
+            // No jobs are served, so these calls fail at once. They check that the futures are `Send`, so that a server
+            // can spawn them.
             assert!(crate::lookup::find(&client, "train").await.is_err());
-            let (id, mut sink) = (berth_types::JobId(1), Discard);
+            let (id, mut sink) = (berth_types::JobId(1), NullSink);
             assert!(
-                crate::follow::to_the_end(&client, id, Some(&mut sink), crate::follow::Whose::All)
-                    .await
-                    .is_err()
+                crate::follow::follow_to_end(
+                    &client,
+                    id,
+                    Some(&mut sink),
+                    crate::follow::OutputRanks::All
+                )
+                .await
+                .is_err()
             );
             let (step, _handle) =
                 crate::attach::StepConnection::new(v1::AttachTo::default(), v1::StepOf::default());
@@ -261,16 +269,16 @@ async fn threads_share_a_client_whose_first_master_is_gone() {
     }
 }
 
-struct Discard;
+struct NullSink;
 
-impl crate::logs::Sink for Discard {
+impl crate::logs::OutputSink for NullSink {
     fn write(&mut self, _: bool, _: &[u8]) -> std::io::Result<()> {
         Ok(())
     }
 }
 
 #[tokio::test]
-async fn a_client_without_masters_says_so() {
+async fn client_without_masters_returns_an_error() {
     let client = Client::new(Vec::new(), Duration::from_secs(1));
     assert!(matches!(client.status().await, Err(Error::Invalid { .. })));
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_proto::MAX_ANSWER_BYTES;
+use berth_proto::MAX_RESPONSE_BYTES;
 use berth_proto::rpc::{Unary, Wire};
 use futures_util::future::{BoxFuture, TryFutureExt};
 use tonic::client::Grpc;
@@ -10,7 +10,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status};
 
-use crate::client::{Answer, Channel, Client};
+use crate::client::{AnyResponse, Client, MasterChannel};
 use crate::error::Error;
 
 impl Client {
@@ -20,17 +20,17 @@ impl Client {
         method: Unary<Q, A>,
         request: Q,
     ) -> impl Future<Output = Result<A, Error>> {
-        let codec = Erased(|buffer| Ok(Answer::new(A::read(buffer)?)));
-        self.erased(method.path, Arc::new(request), codec)
-            .map_ok(Answer::into_inner)
+        let codec = ErasedCodec(|buffer| Ok(AnyResponse::new(A::read(buffer)?)));
+        self.unary_erased(method.path, Arc::new(request), codec)
+            .map_ok(AnyResponse::into_inner)
     }
 
-    fn erased(
+    fn unary_erased(
         &self,
         path: &'static str,
         request: Arc<dyn Wire>,
-        codec: Erased,
-    ) -> BoxFuture<'_, Result<Answer, Error>> {
+        codec: ErasedCodec,
+    ) -> BoxFuture<'_, Result<AnyResponse, Error>> {
         self.retry(Box::new(move |channel| {
             Box::pin(send(channel, path, Arc::clone(&request), codec))
         }))
@@ -38,31 +38,31 @@ impl Client {
 }
 
 async fn send(
-    channel: Channel,
+    channel: MasterChannel,
     path: &'static str,
     request: Arc<dyn Wire>,
-    codec: Erased,
-) -> Result<Answer, Status> {
-    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+    codec: ErasedCodec,
+) -> Result<AnyResponse, Status> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
-    let answer = grpc.unary(
+    let response = grpc.unary(
         Request::new(AnyRequest(request)),
         PathAndQuery::from_static(path),
         codec,
     );
-    Ok(answer.await?.into_inner())
+    Ok(response.await?.into_inner())
 }
 
 struct AnyRequest(Arc<dyn Wire>);
 
 /// Encodes any request, and decodes the response with this function.
 #[derive(Clone, Copy)]
-struct Erased(fn(&mut DecodeBuf<'_>) -> Result<Answer, Status>);
+struct ErasedCodec(fn(&mut DecodeBuf<'_>) -> Result<AnyResponse, Status>);
 
-impl Codec for Erased {
+impl Codec for ErasedCodec {
     type Encode = AnyRequest;
-    type Decode = Answer;
+    type Decode = AnyResponse;
     type Encoder = Self;
     type Decoder = Self;
 
@@ -75,7 +75,7 @@ impl Codec for Erased {
     }
 }
 
-impl Encoder for Erased {
+impl Encoder for ErasedCodec {
     type Item = AnyRequest;
     type Error = Status;
 
@@ -84,11 +84,11 @@ impl Encoder for Erased {
     }
 }
 
-impl Decoder for Erased {
-    type Item = Answer;
+impl Decoder for ErasedCodec {
+    type Item = AnyResponse;
     type Error = Status;
 
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Answer>, Status> {
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<AnyResponse>, Status> {
         self.0(buffer).map(Some)
     }
 }

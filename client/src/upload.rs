@@ -1,6 +1,6 @@
-//! A directory that travels with a job: listed, packed, and sent as far as the masters lack it.
+//! Uploads a job's directory: lists it, packs it, and sends the chunks that the masters lack.
 //!
-//! The archive is cut where its content says so. A changed file then changes the chunks around it and no others.
+//! The archive is split by content-defined chunking, so a changed file changes only the chunks around it.
 
 mod forced_includes;
 
@@ -10,9 +10,9 @@ use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use berth_proto::chunk::{MAX_ASKED, MAX_UPLOAD_BYTES};
+use berth_proto::chunk::{MAX_QUERY_CHUNKS, MAX_UPLOAD_BYTES};
 use berth_proto::{CHUNK_BYTES, v1};
-use berth_types::Upload;
+use berth_types::DirectoryUpload;
 use berth_types::job_inputs::hex;
 use fastcdc::v2020::StreamCDC;
 use ignore::WalkBuilder;
@@ -22,23 +22,22 @@ use crate::client::Client;
 use crate::error::Error;
 
 const MAX_FILES: usize = 200_000;
-/// Smallest and usual size of a chunk.
-const CUT_BYTES: (u32, u32) = (64 << 10, 256 << 10);
-/// The hint for an upload that is too large.
-pub const LESS: &str =
+/// The minimum and average chunk size.
+const CDC_BYTES: (u32, u32) = (64 << 10, 256 << 10);
+pub const TOO_LARGE_HINT: &str =
     "leave files out in .berthignore, which is written like .gitignore; `datasets` is for data";
 
-/// What is to travel, in a stable order.
+/// The files of an upload, in a stable order.
 #[derive(Debug)]
-pub struct Listing {
-    /// The directory, without links in its path.
+pub struct UploadListing {
+    /// The canonical path of the directory.
     pub root: PathBuf,
-    /// Below the root, with the size of files.
+    /// Paths relative to the root, with a size for regular files.
     entries: Vec<(PathBuf, Option<u64>)>,
-    /// Of all files together.
+    /// The total size of the files.
     pub bytes: u64,
-    /// Where the copy will differ from what its owner may expect.
-    pub notes: Vec<String>,
+    /// Ways in which the uploaded copy may differ from what the user expects.
+    pub warnings: Vec<String>,
 }
 
 fn too_large() -> Error {
@@ -47,11 +46,11 @@ fn too_large() -> Error {
             "an upload has at most {} GiB and {MAX_FILES} files",
             MAX_UPLOAD_BYTES >> 30
         ),
-        LESS,
+        TOO_LARGE_HINT,
     )
 }
 
-fn unread(error: &ignore::Error) -> Error {
+fn walk_error(error: &ignore::Error) -> Error {
     Error::invalid(
         format!("upload: {error}"),
         "fix it, or leave it out in .berthignore",
@@ -62,7 +61,7 @@ fn repository_of(dir: &Path) -> Option<&Path> {
     dir.ancestors().find(|dir| dir.join(".git").exists())
 }
 
-/// The directories above whose rules count: those of the same repository.
+/// Yields the ancestors whose ignore rules apply: those in the same repository.
 fn rule_dirs(root: &Path) -> impl Iterator<Item = &Path> {
     let top = repository_of(root).unwrap_or(root);
     root.ancestors()
@@ -70,17 +69,17 @@ fn rule_dirs(root: &Path) -> impl Iterator<Item = &Path> {
         .take_while(move |dir| dir.starts_with(top))
 }
 
-/// The walk passes over rules that it cannot read, and one of them might have kept a password at home.
-fn check_rules(dir: &Path) -> Result<(), Error> {
+/// Fails on an unreadable ignore file. The walk would skip it silently, and might then upload a password.
+fn check_ignore_files(dir: &Path) -> Result<(), Error> {
     for file in [".gitignore", ".berthignore"].map(|name| dir.join(name)) {
         match std::fs::read(&file) {
             Ok(text) if text.contains(&0) || str::from_utf8(&text).is_err() => {
-                let what = format!(
+                let message = format!(
                     "upload: {} is not UTF-8, so its rules would not count",
                     file.display()
                 );
                 return Err(Error::invalid(
-                    what,
+                    message,
                     "save it as UTF-8; PowerShell's `>` writes UTF-16",
                 ));
             }
@@ -91,9 +90,9 @@ fn check_rules(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-impl Listing {
+impl UploadListing {
     /// Walks a directory by its `.gitignore` and `.berthignore`. It stops as soon as it has found too much for an upload.
-    pub fn of(root: &Path) -> Result<Self, Error> {
+    pub fn scan(root: &Path) -> Result<Self, Error> {
         let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
             return Err(Error::invalid(
                 format!("upload: {} is not a directory", root.display()),
@@ -115,41 +114,41 @@ impl Listing {
             root,
             entries: Vec::new(),
             bytes: 0,
-            notes: Vec::new(),
+            warnings: Vec::new(),
         };
-        rule_dirs(&listing.root).try_for_each(check_rules)?;
+        rule_dirs(&listing.root).try_for_each(check_ignore_files)?;
         for entry in walk.build() {
-            let entry = entry.map_err(|e| unread(&e))?;
+            let entry = entry.map_err(|e| walk_error(&e))?;
             if entry.file_type().is_some_and(|kind| kind.is_dir()) {
-                check_rules(entry.path())?;
+                check_ignore_files(entry.path())?;
             }
-            entry.error().map_or(Ok(()), |e| Err(unread(e)))?;
-            let found = entry.metadata().map_err(|e| unread(&e))?;
+            entry.error().map_or(Ok(()), |e| Err(walk_error(e)))?;
+            let metadata = entry.metadata().map_err(|e| walk_error(&e))?;
             if entry.depth() > 0 {
-                listing.add(entry.path(), &found);
+                listing.add_entry(entry.path(), &metadata);
             }
             if listing.check_size().is_err() {
                 return Ok(listing);
             }
         }
-        listing.add_exceptions()?;
-        listing.note_links();
-        forced_includes::note_submodules(&listing.root, &mut listing.notes);
+        listing.add_forced_includes()?;
+        listing.warn_dangling_links();
+        forced_includes::warn_empty_submodules(&listing.root, &mut listing.warnings);
         Ok(listing)
     }
 
-    fn add(&mut self, path: &Path, found: &Metadata) {
+    fn add_entry(&mut self, path: &Path, metadata: &Metadata) {
         let name = path.strip_prefix(&self.root).unwrap_or(path);
-        if found.is_file() || found.is_dir() || found.is_symlink() {
-            let size = found.is_file().then_some(found.len());
+        if metadata.is_file() || metadata.is_dir() || metadata.is_symlink() {
+            let size = metadata.is_file().then_some(metadata.len());
             self.bytes += size.unwrap_or(0);
             self.entries.push((name.to_owned(), size));
         }
     }
 
-    fn note_links(&mut self) {
-        let is_listed = |to: PathBuf| {
-            let name = to.strip_prefix(&self.root).ok();
+    fn warn_dangling_links(&mut self) {
+        let is_listed = |target: PathBuf| {
+            let name = target.strip_prefix(&self.root).ok();
             name.is_some_and(|name| {
                 name == Path::new("")
                     || self
@@ -160,9 +159,9 @@ impl Listing {
         };
         let links = self.entries.iter().filter(|(_, size)| size.is_none());
         let links = links.map(|(name, _)| (name, self.root.join(name)));
-        let lost = links
+        let dangling = links
             .filter(|(_, path)| path.is_symlink() && !path.canonicalize().is_ok_and(is_listed));
-        let notes: Vec<String> = lost
+        let warnings: Vec<String> = dangling
             .map(|(name, _)| {
                 format!(
                     "{} is uploaded as a symbolic link, without its target",
@@ -170,25 +169,25 @@ impl Listing {
                 )
             })
             .collect();
-        self.notes.extend(notes);
+        self.warnings.extend(warnings);
     }
 
-    /// With the directories that lead to them.
-    fn add_exceptions(&mut self) -> Result<(), Error> {
+    /// Adds the files that are included despite `.gitignore`, with their parent directories.
+    fn add_forced_includes(&mut self) -> Result<(), Error> {
         let listed: BTreeSet<&Path> = self
             .entries
             .iter()
             .map(|(name, _)| name.as_path())
             .collect();
-        let files = forced_includes::of(&self.root, &listed, MAX_FILES + 1, &mut self.notes);
+        let files = forced_includes::find(&self.root, &listed, MAX_FILES + 1, &mut self.warnings);
         let names = files.iter().flat_map(|file| file.ancestors());
         let names = names.filter(|name| *name != Path::new("") && !listed.contains(name));
         let paths: BTreeSet<PathBuf> = names.map(|name| self.root.join(name)).collect();
         for path in paths {
-            let found = path
+            let metadata = path
                 .symlink_metadata()
                 .map_err(|e| Error::file(path.clone(), e))?;
-            self.add(&path, &found);
+            self.add_entry(&path, &metadata);
         }
         self.entries.sort_unstable();
         Ok(())
@@ -233,7 +232,7 @@ impl Listing {
         let mut archive = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
         for (name, _) in &self.entries {
             let path = self.root.join(name);
-            add(&mut archive, &self.root, name).map_err(|e| Error::file(path, e))?;
+            append_entry(&mut archive, &self.root, name).map_err(|e| Error::file(path, e))?;
         }
         let mut file = archive
             .into_inner()?
@@ -244,7 +243,8 @@ impl Listing {
     }
 }
 
-/// What a link says in the copy. One that names the directory itself would lead back to the original.
+/// Returns a link's target for the copy. An absolute target inside `root` is made relative, or it would lead back to
+/// the original.
 fn link_target(root: &Path, name: &Path) -> io::Result<PathBuf> {
     let target = root.join(name).read_link()?;
     let real = root
@@ -254,27 +254,31 @@ fn link_target(root: &Path, name: &Path) -> io::Result<PathBuf> {
         .filter(|_| target.is_absolute());
     Ok(
         match real.as_ref().and_then(|real| real.strip_prefix(root).ok()) {
-            Some(below) => PathBuf::from_iter(name.components().skip(1).map(|_| ".."))
+            Some(relative) => PathBuf::from_iter(name.components().skip(1).map(|_| ".."))
                 .join(".")
-                .join(below),
+                .join(relative),
             None => target,
         },
     )
 }
 
-fn add(archive: &mut tar::Builder<impl io::Write>, root: &Path, name: &Path) -> io::Result<()> {
+fn append_entry(
+    archive: &mut tar::Builder<impl io::Write>,
+    root: &Path,
+    name: &Path,
+) -> io::Result<()> {
     let path = &root.join(name);
-    let (found, mut header) = (path.symlink_metadata()?, tar::Header::new_gnu());
-    header.set_metadata_in_mode(&found, tar::HeaderMode::Deterministic);
-    if found.is_symlink() {
+    let (metadata, mut header) = (path.symlink_metadata()?, tar::Header::new_gnu());
+    header.set_metadata_in_mode(&metadata, tar::HeaderMode::Deterministic);
+    if metadata.is_symlink() {
         return archive.append_link(&mut header, name, link_target(root, name)?);
-    } else if found.is_dir() {
+    } else if metadata.is_dir() {
         return archive.append_data(&mut header, name, io::empty());
     }
-    // For `make`, and for programs that refuse keys which others may read.
-    header.set_mtime(found.mtime().try_into().unwrap_or(0));
-    header.set_mode(found.mode() & 0o777);
-    let mut data = File::open(path)?.take(found.len());
+    // Keep the mtime for `make`, and the mode for programs that refuse keys which others can read.
+    header.set_mtime(metadata.mtime().try_into().unwrap_or(0));
+    header.set_mode(metadata.mode() & 0o777);
+    let mut data = File::open(path)?.take(metadata.len());
     archive.append_data(&mut header, name, &mut data)?;
     match data.limit() {
         0 => Ok(()),
@@ -282,13 +286,13 @@ fn add(archive: &mut tar::Builder<impl io::Write>, root: &Path, name: &Path) -> 
     }
 }
 
-/// Sends what the masters lack of a listing, and writes into `upload` how they know it. Returns the bytes that were sent;
-/// `progress` is told those so far, and all.
+/// Sends the chunks that the masters lack, and stores the archive's hashes and size in `upload`. Returns the bytes
+/// sent. `progress` receives the bytes sent so far, and the total.
 pub async fn send(
     client: &Client,
     user: &str,
-    listing: &Listing,
-    upload: &mut Upload,
+    listing: &UploadListing,
+    upload: &mut DirectoryUpload,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<u64, Error> {
     listing.check_size()?;
@@ -297,32 +301,34 @@ pub async fn send(
     if upload.bytes > MAX_UPLOAD_BYTES {
         return Err(too_large());
     }
-    let (mut whole, mut index, mut places) = (Sha256::new(), Vec::new(), BTreeMap::new());
-    for chunk in StreamCDC::new(&archive, CUT_BYTES.0, CUT_BYTES.1, CHUNK_BYTES as u32) {
+    let (mut hasher, mut index, mut ranges) = (Sha256::new(), Vec::new(), BTreeMap::new());
+    for chunk in StreamCDC::new(&archive, CDC_BYTES.0, CDC_BYTES.1, CHUNK_BYTES as u32) {
         let chunk = chunk.map_err(io::Error::from)?;
         let hash = Sha256::digest(&chunk.data);
-        whole.update(&chunk.data);
+        hasher.update(&chunk.data);
         index.extend(hash);
-        places.insert(hex(&hash), (chunk.offset, chunk.length));
+        ranges.insert(hex(&hash), (chunk.offset, chunk.length));
     }
-    (upload.sha256, upload.index) = (hex(&whole.finalize()), hex(&Sha256::digest(&index)));
+    (upload.sha256, upload.index) = (hex(&hasher.finalize()), hex(&Sha256::digest(&index)));
     let mut missing = Vec::new();
-    for names in Vec::from_iter(places.keys().chain([&upload.index]).cloned()).chunks(MAX_ASKED) {
-        let answer = client
+    for names in
+        Vec::from_iter(ranges.keys().chain([&upload.index]).cloned()).chunks(MAX_QUERY_CHUNKS)
+    {
+        let response = client
             .missing_chunks(v1::ChunkNames {
                 user: user.to_owned(),
                 sha256: names.to_vec(),
             })
             .await?;
         missing.extend(
-            answer
+            response
                 .sha256
                 .iter()
-                .filter_map(|name| places.get(name).copied()),
+                .filter_map(|name| ranges.get(name).copied()),
         );
     }
     let total: u64 = missing.iter().map(|(_, length)| *length as u64).sum();
-    let (mut batch, mut done) = (Vec::new(), 0);
+    let (mut batch, mut sent) = (Vec::new(), 0);
     let put = |data| {
         client.put_chunks(v1::Chunks {
             user: user.to_owned(),
@@ -332,13 +338,13 @@ pub async fn send(
     for (offset, length) in missing {
         let mut data = vec![0; length];
         archive.read_exact_at(&mut data, offset)?;
-        // Small requests, so that each is in time on a slow line.
+        // Keep requests small, so that none times out on a slow link.
         if batch.iter().map(bytes::Bytes::len).sum::<usize>() + length > CHUNK_BYTES {
             put(std::mem::take(&mut batch)).await?;
-            progress(done, total);
+            progress(sent, total);
         }
         batch.push(data.into());
-        done += length as u64;
+        sent += length as u64;
     }
     batch.push(index.into());
     put(batch).await?;

@@ -1,14 +1,14 @@
-//! Standard error and the person at the terminal: remarks, questions, and text that is safe to show.
+//! Terminal interaction: diagnostics on stderr, confirmation prompts, and sanitising of untrusted text.
 
 use std::io::{IsTerminal, Write};
 
-/// A remark on standard error, so that the answer itself stays clean.
+/// Prints a message on stderr, so that stdout stays clean.
 pub fn note(text: &str) {
     // Nothing is left to do if standard error is closed.
     let _ = writeln!(std::io::stderr().lock(), "{}", printable_lines(text));
 }
 
-/// The same on a line of its own, while a program has the terminal.
+/// Prints a message on its own line of stderr while the terminal is in raw mode.
 pub fn note_in_raw_mode(text: &str) {
     let _ = write!(
         std::io::stderr().lock(),
@@ -17,8 +17,8 @@ pub fn note_in_raw_mode(text: &str) {
     );
 }
 
-/// Asks at the terminal. False if there is none.
-pub fn agrees(question: &str) -> std::io::Result<bool> {
+/// Asks a yes/no question. Returns false if stdin is not a terminal.
+pub fn confirm(question: &str) -> std::io::Result<bool> {
     let (stdin, mut answer) = (std::io::stdin(), String::new());
     if stdin.is_terminal() {
         write!(std::io::stderr(), "{question} [y/N] ")?;
@@ -27,7 +27,8 @@ pub fn agrees(question: &str) -> std::io::Result<bool> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// Text from others must not move the cursor, change colours, break a line, or turn its direction.
+/// Sanitises untrusted text, so that it cannot move the cursor, change colours, break a line or change the text
+/// direction.
 pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
@@ -47,21 +48,21 @@ pub fn printable(text: &str) -> String {
     shown
 }
 
-/// The same for text of several lines.
+/// Like `printable`, but keeps line breaks.
 pub fn printable_lines(text: &str) -> String {
     let parts = text.split('\n').map(printable);
     parts.collect::<Vec<_>>().join("\n")
 }
 
-/// True if escape sequences for colours are welcome.
+/// True if colour escapes may be used: at a terminal, unless `NO_COLOR` is set.
 pub fn may_colour(terminal: bool) -> bool {
     terminal && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
 }
 
-/// Writes output of one program as it is.
-pub fn write_output(data: &[u8], error: bool) {
-    // Nobody is told if nobody reads.
-    let _ = match error {
+/// Writes a program's output unchanged.
+pub fn write_output(data: &[u8], is_stderr: bool) {
+    // Errors are ignored, because the reader may have gone.
+    let _ = match is_stderr {
         true => std::io::stderr().write_all(data),
         false => {
             let mut out = std::io::stdout().lock();
@@ -73,7 +74,7 @@ pub fn write_output(data: &[u8], error: bool) {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn what_reorders_or_breaks_a_line_is_written_out() {
+    fn printable_escapes_bidi_and_line_separators() {
         let shown = super::printable("a\u{202e}b\u{2028}c\x1b[2J שלום");
         assert_eq!(shown, "a\\u{202e}b\\u{2028}c\u{fffd}[2J שלום");
     }

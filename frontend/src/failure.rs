@@ -1,29 +1,28 @@
-//! What can go wrong in a command, what a person is told about it, and the exit code that a script sees.
+//! Command errors: their messages, hints and exit codes.
 
 use std::path::PathBuf;
 
-use berth_types::{ApiError, ErrorKind, Fault};
+use berth_types::{ApiError, ErrorKind, ValidationError};
 use thiserror::Error;
 
 use crate::console::printable_lines;
 
 /// Exit codes of `berth` itself. With `submit --wait` the job's own code is passed on; see `docs/reference/cli.md`.
 pub mod exit {
-    /// The command failed.
     pub const FAILED: u8 = 1;
-    /// Wrong usage, or a job file with faults.
+    /// Usage error, or an invalid job file.
     pub const USAGE: u8 = 2;
-    /// What was named does not exist.
+    /// The job, node or other object does not exist.
     pub const NOT_FOUND: u8 = 3;
-    /// No master could be reached, or none led, for as long as the command waits.
+    /// No master was reachable, or there was no leader, within the timeout.
     pub(crate) const UNAVAILABLE: u8 = 69;
-    /// Berth is at fault.
+    /// Internal error in Berth.
     pub(crate) const INTERNAL: u8 = 70;
-    /// The master does not know the caller, or does not let it do this.
+    /// Not authenticated, or permission denied.
     pub(crate) const NOT_PERMITTED: u8 = 77;
-    /// The job was over its time limit, as with `timeout`.
+    /// The job exceeded its time limit. `timeout` uses the same code.
     pub const TIMED_OUT: u8 = 124;
-    /// The job ended without a code of its own: its node was lost, or it could not start now.
+    /// The job has no exit code: its node was lost, or it had to start immediately and could not.
     pub const NO_CODE: u8 = 125;
     /// The job's program could not be started.
     pub const NOT_STARTED: u8 = 126;
@@ -31,11 +30,11 @@ pub mod exit {
     pub(crate) const HUNG_UP: u8 = 129;
     /// Interrupted with Ctrl-C while waiting.
     pub const INTERRUPTED: u8 = 130;
-    /// The job was cancelled: as if ended by SIGTERM. Also of `berth up`, `dev` and `bench` when they are.
+    /// The job was cancelled (128 + SIGTERM). `berth up`, `dev` and `bench` also exit with this code on SIGTERM.
     pub const CANCELLED: u8 = 143;
 }
 
-/// What `berth exit-codes` prints; the tables in `docs/reference/cli.md` are generated from it.
+/// The output of `berth exit-codes`; the tables in `docs/reference/cli.md` are generated from it.
 pub const EXIT_CODES: &str = "\
 0    success
 1    the command failed
@@ -56,106 +55,86 @@ N    the job's own exit code, or 128+n if it was killed by signal n
 143  the job was cancelled
 ";
 
-/// The outcome of a command: its exit code.
-pub type Outcome = Result<u8, Failure>;
+/// The result of a command. `Ok` holds the exit code.
+pub type CliResult = Result<u8, CliError>;
 
-/// A command that failed.
+/// An error that ends a command.
 #[derive(Debug, Error)]
-pub enum Failure {
+pub enum CliError {
     /// A master refused the call.
     #[error("{0}")]
     Api(Box<ApiError>),
     /// No master answered.
-    #[error("no master answers at {}: {last}", addresses.join(", "))]
+    #[error("no master answers at {}: {last_error}", addresses.join(", "))]
     Unreachable {
-        /// What was tried.
         addresses: Vec<String>,
-        /// What the last of them said.
-        last: String,
-        /// True if one of them is there but cannot answer.
-        alive: bool,
+        /// The error from the last address tried.
+        last_error: String,
+        /// True if a master is reachable but cannot serve the call.
+        any_reachable: bool,
     },
-    /// A job file with faults.
-    #[error("{file}: {}", count(faults))]
+    /// A job file failed validation.
+    #[error("{file}: {}", error_count(errors))]
     JobFile {
-        /// Which.
         file: String,
-        /// All of them.
-        faults: Vec<Fault>,
+        errors: Vec<ValidationError>,
     },
-    /// Something named by the user does not exist, or is ambiguous.
-    #[error("{what}")]
-    Named {
-        /// What is wrong.
-        what: String,
-        /// What to do.
-        hint: String,
-    },
-    /// The command line asks for something that makes no sense.
-    #[error("{what}")]
-    Usage {
-        /// What is wrong.
-        what: String,
-        /// What to do.
-        hint: String,
-    },
+    /// An object named by the user does not exist, or the name is ambiguous.
+    #[error("{message}")]
+    NotFound { message: String, hint: String },
+    /// The command line is invalid.
+    #[error("{message}")]
+    Usage { message: String, hint: String },
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
-        /// Which.
         path: PathBuf,
-        /// Why.
         source: std::io::Error,
     },
-    /// Something on this machine went wrong.
-    #[error("{what}")]
+    /// An operation on this machine failed.
+    #[error("{message}")]
     Local {
-        /// What.
-        what: String,
-        /// What to do; empty if nothing is known.
+        message: String,
+        /// Empty if no remedy is known.
         hint: String,
     },
-    /// The reader of our output is gone, as with `berth jobs | head -1`.
+    /// The output pipe was closed by its reader, as with `berth jobs | head -1`.
     #[error("the output was closed")]
     OutputClosed,
 }
 
-fn count(faults: &[Fault]) -> String {
-    match faults.len() {
+fn error_count(errors: &[ValidationError]) -> String {
+    match errors.len() {
         1 => "1 error".into(),
         n => format!("{n} errors"),
     }
 }
 
-impl Failure {
-    /// Something on this machine went wrong.
-    pub fn local(what: impl Into<String>, hint: impl Into<String>) -> Self {
-        Failure::Local {
-            what: what.into(),
+impl CliError {
+    pub fn local(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        CliError::Local {
+            message: message.into(),
             hint: hint.into(),
         }
     }
 
-    /// The command line makes no sense.
-    pub fn usage(what: impl Into<String>, hint: impl Into<String>) -> Self {
-        Failure::Usage {
-            what: what.into(),
+    pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        CliError::Usage {
+            message: message.into(),
             hint: hint.into(),
         }
     }
 
-    /// A file could not be read or written.
     pub fn file(path: impl Into<PathBuf>, source: std::io::Error) -> Self {
-        Failure::File {
+        CliError::File {
             path: path.into(),
             source,
         }
     }
 
-    /// The code to exit with.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Failure::Api(error) => match error.kind {
+            CliError::Api(error) => match error.kind {
                 ErrorKind::NotFound => exit::NOT_FOUND,
                 ErrorKind::Unavailable => exit::UNAVAILABLE,
                 ErrorKind::Internal => exit::INTERNAL,
@@ -165,41 +144,43 @@ impl Failure {
                 | ErrorKind::ResourceExhausted => exit::FAILED,
                 ErrorKind::Unauthenticated | ErrorKind::PermissionDenied => exit::NOT_PERMITTED,
             },
-            Failure::Unreachable { .. } => exit::UNAVAILABLE,
-            Failure::JobFile { .. } | Failure::Usage { .. } => exit::USAGE,
-            Failure::Named { .. } => exit::NOT_FOUND,
-            Failure::File { .. } | Failure::Local { .. } => exit::FAILED,
-            Failure::OutputClosed => 0,
+            CliError::Unreachable { .. } => exit::UNAVAILABLE,
+            CliError::JobFile { .. } | CliError::Usage { .. } => exit::USAGE,
+            CliError::NotFound { .. } => exit::NOT_FOUND,
+            CliError::File { .. } | CliError::Local { .. } => exit::FAILED,
+            CliError::OutputClosed => 0,
         }
     }
 
-    /// What to do about it; empty if nothing is known.
+    /// Returns a suggested remedy, or an empty string if none is known.
     pub fn hint(&self) -> String {
         match self {
-            Failure::Api(error) => error.hint.clone(),
-            Failure::Unreachable { alive: true, .. } => {
+            CliError::Api(error) => error.hint.clone(),
+            CliError::Unreachable { any_reachable: true, .. } => {
                 "the cluster has no leader: a majority of the masters (a quorum) must be running and reach each other; \
                  after a start, the election takes a few seconds; docs/operate/repairs.md covers a lost quorum"
                     .into()
             }
-            Failure::Unreachable { .. } => {
+            CliError::Unreachable { .. } => {
                 "start a cluster with `berth up --dir DIR` or `berth dev`, or name its masters with --addr or BERTH_ADDR".into()
             }
-            Failure::JobFile { .. } => "docs/reference/job-file.md explains every key; `berth schema` prints the schema".into(),
-            Failure::Named { hint, .. } | Failure::Usage { hint, .. } | Failure::Local { hint, .. } => hint.clone(),
-            Failure::File { .. } | Failure::OutputClosed => String::new(),
+            CliError::JobFile { .. } => "docs/reference/job-file.md explains every key; `berth schema` prints the schema".into(),
+            CliError::NotFound { hint, .. } | CliError::Usage { hint, .. } | CliError::Local { hint, .. } => hint.clone(),
+            CliError::File { .. } | CliError::OutputClosed => String::new(),
         }
     }
 
-    /// One line for each thing at fault, if there are several.
+    /// Returns one line for each validation error or invalid field.
     pub fn details(&self) -> Vec<String> {
         match self {
-            Failure::JobFile { faults, .. } => faults.iter().map(ToString::to_string).collect(),
-            // One field is named in the message already.
-            Failure::Api(error) if error.fields.len() > 1 => error
+            CliError::JobFile { errors, .. } => errors.iter().map(ToString::to_string).collect(),
+            // A single invalid field is already named in the message.
+            CliError::Api(error) if error.fields.len() > 1 => error
                 .fields
                 .iter()
-                .map(|(field, what, hint)| Fault::new(field, what, hint).to_string())
+                .map(|(field, message, hint)| {
+                    ValidationError::new(field, message, hint).to_string()
+                })
                 .collect(),
             _ => Vec::new(),
         }
@@ -207,73 +188,73 @@ impl Failure {
 
     /// Writes `error: …`, the details and `hint: …`.
     pub fn print(&self, err: &mut impl std::io::Write, colour: bool) {
-        let (red, cyan, plain) = if colour {
+        let (red, cyan, reset) = if colour {
             ("\x1b[1;31m", "\x1b[36m", "\x1b[0m")
         } else {
             ("", "", "")
         };
-        // Nothing is left to do if standard error is closed as well.
+        // Write errors are ignored: there is nowhere left to report them.
         let details = self.details();
         let message = match self {
-            Failure::Api(e) if !details.is_empty() => {
+            CliError::Api(e) if !details.is_empty() => {
                 format!("{} fields are invalid", e.fields.len())
             }
             other => other.to_string(),
         };
-        // Names in it are other people's.
+        // The message may contain names chosen by other users, so it is sanitised.
         let message = printable_lines(&message);
-        let _ = writeln!(err, "{red}error:{plain} {message}");
+        let _ = writeln!(err, "{red}error:{reset} {message}");
         for line in details {
             let _ = writeln!(err, "  {}", printable_lines(&line));
         }
         let hint = printable_lines(&self.hint());
         if !hint.is_empty() {
-            let _ = writeln!(err, "{cyan}hint:{plain} {hint}");
+            let _ = writeln!(err, "{cyan}hint:{reset} {hint}");
         }
     }
 }
 
-impl From<ApiError> for Failure {
+impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
-        Failure::Api(Box::new(error))
+        CliError::Api(Box::new(error))
     }
 }
 
-impl From<berth_client::Error> for Failure {
+impl From<berth_client::Error> for CliError {
     fn from(error: berth_client::Error) -> Self {
         use berth_client::Error;
         match error {
-            Error::Api(error) => Failure::Api(error),
+            Error::Api(error) => CliError::Api(error),
             Error::Unreachable {
                 addresses,
-                last,
-                alive,
-            } => Failure::Unreachable {
+                last_error,
+                alive: any_reachable,
+            } => CliError::Unreachable {
                 addresses,
-                last,
-                alive,
+                last_error,
+                any_reachable,
             },
-            Error::NotFound { what, hint } => Failure::Named { what, hint },
-            Error::Invalid { what, hint } => Failure::Usage { what, hint },
-            Error::File { path, source } => Failure::File { path, source },
+            Error::NotFound { message, hint } => CliError::NotFound { message, hint },
+            Error::Invalid { message, hint } => CliError::Usage { message, hint },
+            Error::File { path, source } => CliError::File { path, source },
             Error::Io(error) => error.into(),
-            Error::Failed { what, hint } => Failure::Local { what, hint },
+            Error::Failed { message, hint } => CliError::Local { message, hint },
         }
     }
 }
 
-impl From<berth_tls::TlsError> for Failure {
+impl From<berth_tls::TlsError> for CliError {
     fn from(error: berth_tls::TlsError) -> Self {
         berth_client::Error::from(error).into()
     }
 }
 
-impl From<std::io::Error> for Failure {
+impl From<std::io::Error> for CliError {
     fn from(error: std::io::Error) -> Self {
         if error.kind() == std::io::ErrorKind::BrokenPipe {
-            Failure::OutputClosed
+            CliError::OutputClosed
         } else {
-            Failure::local(error.to_string(), "")
+            CliError::local(error.to_string(), "")
         }
     }
 }
@@ -282,19 +263,19 @@ impl From<std::io::Error> for Failure {
 mod tests {
     use super::*;
 
-    fn printed(failure: &Failure) -> String {
+    fn printed(failure: &CliError) -> String {
         let mut out = Vec::new();
         failure.print(&mut out, false);
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn faults_are_listed_between_error_and_hint() {
-        let failure = Failure::JobFile {
+    fn validation_errors_are_listed_between_message_and_hint() {
+        let failure = CliError::JobFile {
             file: "a.toml".into(),
-            faults: vec![
-                Fault::new("nmae", "unknown key", "did you mean `name`?"),
-                Fault::new("gpus", "-1 is negative", ""),
+            errors: vec![
+                ValidationError::new("nmae", "unknown key", "did you mean `name`?"),
+                ValidationError::new("gpus", "-1 is negative", ""),
             ],
         };
         assert_eq!(
@@ -306,14 +287,14 @@ mod tests {
     }
 
     #[test]
-    fn a_master_s_error_keeps_its_hint_and_class() {
+    fn api_error_keeps_its_hint_and_kind() {
         let error = ApiError::new(
             ErrorKind::NotFound,
             "JOB_NOT_FOUND",
             "there is no job 7",
             "look at `berth jobs`",
         );
-        let failure = Failure::from(error);
+        let failure = CliError::from(error);
         assert_eq!(
             printed(&failure),
             "error: there is no job 7\nhint: look at `berth jobs`\n"
@@ -322,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_pipe_is_no_error() {
+    fn closed_pipe_exits_with_zero() {
         let closed = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-        assert_eq!(Failure::from(closed).exit_code(), 0);
+        assert_eq!(CliError::from(closed).exit_code(), 0);
     }
 }

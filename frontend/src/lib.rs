@@ -1,10 +1,12 @@
-//! What the front ends in the `berth` binary share: its own commands, Slurm's commands and the web UI's server.
+//! Code shared by the front ends in the `berth` binary: the native commands, the Slurm commands and the web UI's
+//! server.
 //!
-//! Owns: the global flags and the cluster that they name ([`context`]), errors and exit codes ([`failure`]), tables and JSON ([`show`]),
-//! the driver of [`step`]s, the [`pmi`] and [`pmix`] servers, and what job files may read of this host ([`submitter`]).
-//! Must not know: which commands there are; how masters decide, store or replicate anything.
+//! Owns: the global flags and the cluster connection ([`context`]), errors and exit codes ([`failure`]), tables and
+//! JSON ([`show`]), the [`step`] driver, the [`pmi`] and [`pmix`] servers, and job files' access to the submitting host
+//! ([`submitter`]).
+//! Must not know: which commands exist; how masters decide, store or replicate anything.
 //!
-//! Start reading at [`context::Context`].
+//! Start reading at [`context::CommandContext`].
 
 pub mod backup;
 pub mod console;

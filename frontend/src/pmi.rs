@@ -1,6 +1,8 @@
-//! The server for both versions of MPICH's process management interface: for `srun --mpi=pmi2` and for the launcher `pmi`.
+//! A server for MPICH's process management interface (PMI-1 and PMI-2), used by `srun --mpi=pmi2` and the `pmi`
+//! launcher.
 //!
-//! The first has lines of `name=value` with spaces between them. The second has `name=value;` behind a length of six characters.
+//! A PMI-1 message is a line of space-separated `name=value` pairs. A PMI-2 message is a six-character length followed
+//! by `name=value;` pairs.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,34 +11,36 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use berth_proto::v1::{TaskPlan, from_tasks};
 
 /// Serves the tasks of a step on one node, or all tasks of a gang.
-pub struct Server {
+pub struct PmiServer {
     /// The name of the key-value space.
     pub name: String,
-    /// Tasks on all nodes, and on this one.
+    /// The number of tasks on all nodes.
     pub size: usize,
-    local: usize,
+    local_size: usize,
     /// Carries fences and aborts to the step's caller. A gang has one server, and needs none.
     upstream: Option<fn(from_tasks::Kind)>,
-    tables: Mutex<Tables>,
+    state: Mutex<PmiState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Tables {
-    all: HashMap<String, String>,
-    of_node: HashMap<String, String>,
-    /// What was put here since the last fence: each key and value ends with NUL.
-    new: String,
+struct PmiState {
+    job_values: HashMap<String, String>,
+    node_values: HashMap<String, String>,
+    /// Keys and values put on this node since the last fence, each terminated by NUL.
+    pending_puts: String,
     waiting: usize,
-    fences: u64,
+    completed_fences: u64,
 }
 
-/// Which ranks share a node, in MPICH's notation: from which node, on how many, so many each.
-fn mapping(nodes_by_rank: &[u32]) -> String {
+/// Describes which ranks share a node, in MPICH's notation: blocks of (first node, node count, ranks per node).
+fn process_mapping(nodes_by_rank: &[u32]) -> String {
     let mut blocks: Vec<(u32, u32, usize)> = Vec::new();
     for run in nodes_by_rank.chunk_by(u32::eq) {
         match blocks.last_mut() {
-            Some((first, nodes, each)) if *first + *nodes == run[0] && *each == run.len() => {
+            Some((first, nodes, ranks_per_node))
+                if *first + *nodes == run[0] && *ranks_per_node == run.len() =>
+            {
                 *nodes += 1
             }
             _ => blocks.push((run[0], 1, run.len())),
@@ -44,147 +48,152 @@ fn mapping(nodes_by_rank: &[u32]) -> String {
     }
     let blocks = blocks
         .iter()
-        .map(|(first, nodes, each)| format!(",({first},{nodes},{each})"));
+        .map(|(first, nodes, ranks_per_node)| format!(",({first},{nodes},{ranks_per_node})"));
     format!("(vector{})", blocks.collect::<String>())
 }
 
-impl Server {
+impl PmiServer {
     /// A server for all `size` ranks of a gang.
-    pub fn of_gang(size: usize) -> Self {
+    pub fn for_gang(size: usize) -> Self {
         Self {
             name: "berth".to_owned(),
             size,
-            local: size,
+            local_size: size,
             upstream: None,
-            tables: Mutex::default(),
+            state: Mutex::default(),
             changed: Condvar::new(),
         }
     }
 
     /// A server for one host of a step, which reaches the others through `upstream`.
-    pub fn of_step(plan: &TaskPlan, upstream: fn(from_tasks::Kind)) -> Self {
+    pub fn for_step(plan: &TaskPlan, upstream: fn(from_tasks::Kind)) -> Self {
         let size = plan.nodes_by_rank.len();
-        let all = [
-            ("PMI_process_mapping", mapping(&plan.nodes_by_rank)),
+        let job_values = [
+            ("PMI_process_mapping", process_mapping(&plan.nodes_by_rank)),
             ("universeSize", size.to_string()),
         ];
         Self {
             name: format!("{}.{}", plan.job, plan.step),
             size,
-            local: plan.tasks.len(),
+            local_size: plan.tasks.len(),
             upstream: Some(upstream),
-            tables: Mutex::new(Tables {
-                all: all.map(|(key, value)| (key.to_owned(), value)).into(),
-                ..Tables::default()
+            state: Mutex::new(PmiState {
+                job_values: job_values
+                    .map(|(key, value)| (key.to_owned(), value))
+                    .into(),
+                ..PmiState::default()
             }),
             changed: Condvar::new(),
         }
     }
 
-    fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, PmiState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn put(&self, key: &str, value: &str) {
-        let mut tables = self.tables();
-        tables.all.insert(key.to_owned(), value.to_owned());
-        tables.new.extend([key, "\0", value, "\0"]);
+        let mut state = self.state();
+        state.job_values.insert(key.to_owned(), value.to_owned());
+        state.pending_puts.extend([key, "\0", value, "\0"]);
     }
 
     fn fence(&self) {
-        let mut tables = self.tables();
-        let before = tables.fences;
-        tables.waiting += 1;
-        if tables.waiting == self.local {
-            tables.waiting = 0;
-            let new = std::mem::take(&mut tables.new);
+        let mut state = self.state();
+        let before = state.completed_fences;
+        state.waiting += 1;
+        if state.waiting == self.local_size {
+            state.waiting = 0;
+            let pending_puts = std::mem::take(&mut state.pending_puts);
             match self.upstream {
-                Some(tell) => tell(from_tasks::Kind::Fence(new.into())),
+                Some(send) => send(from_tasks::Kind::Fence(pending_puts.into())),
                 None => {
-                    tables.fences += 1;
+                    state.completed_fences += 1;
                     self.changed.notify_all();
                 }
             }
         }
         drop(
             self.changed
-                .wait_while(tables, |tables| tables.fences == before),
+                .wait_while(state, |state| state.completed_fences == before),
         );
     }
 
     /// Ends a barrier, with the data that all hosts have put.
     pub fn release(&self, data: &[u8]) {
-        let (text, mut tables) = (String::from_utf8_lossy(data), self.tables());
+        let (text, mut state) = (String::from_utf8_lossy(data), self.state());
         let words = Vec::from_iter(text.split_terminator('\0').map(str::to_owned));
-        tables.all.extend(
+        state.job_values.extend(
             words
                 .as_chunks()
                 .0
                 .iter()
                 .map(|[key, value]| (key.clone(), value.clone())),
         );
-        tables.fences += 1;
+        state.completed_fences += 1;
         self.changed.notify_all();
     }
 
-    /// Until the task closes its side.
+    /// Serves one task until it closes the connection.
     pub fn serve(&self, rank: u32, mut stream: impl Read + Write + Copy) -> Option<()> {
-        let mut from = BufReader::new(stream);
+        let mut reader = BufReader::new(stream);
         loop {
             let mut line = String::new();
-            from.read_line(&mut line).ok().filter(|bytes| *bytes > 0)?;
-            let answer = self.first_version(&line)? + "\n";
-            stream.write_all(answer.as_bytes()).ok()?;
-            if answer.starts_with("cmd=response_to_init rc=0 pmi_version=2") {
+            reader
+                .read_line(&mut line)
+                .ok()
+                .filter(|bytes| *bytes > 0)?;
+            let response = self.handle_pmi1(&line)? + "\n";
+            stream.write_all(response.as_bytes()).ok()?;
+            if response.starts_with("cmd=response_to_init rc=0 pmi_version=2") {
                 break;
             }
         }
         loop {
             let mut length = [0; 6];
-            from.read_exact(&mut length).ok()?;
+            reader.read_exact(&mut length).ok()?;
             let mut text = vec![0; std::str::from_utf8(&length).ok()?.trim().parse().ok()?];
-            from.read_exact(&mut text).ok()?;
-            let answer = self.second_version(rank, &String::from_utf8_lossy(&text))?;
+            reader.read_exact(&mut text).ok()?;
+            let response = self.handle_pmi2(rank, &String::from_utf8_lossy(&text))?;
             stream
-                .write_all(format!("{:<6}{answer}", answer.len()).as_bytes())
+                .write_all(format!("{:<6}{response}", response.len()).as_bytes())
                 .ok()?;
         }
     }
 
-    fn first_version(&self, line: &str) -> Option<String> {
-        let said = |name: &str| {
+    fn handle_pmi1(&self, line: &str) -> Option<String> {
+        let field = |name: &str| {
             line.split_whitespace()
                 .find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
         };
         let is_gang = self.upstream.is_none();
-        Some(match said("cmd")? {
+        Some(match field("cmd")? {
             "initack" => format!(
                 "cmd=initack rc=0\ncmd=set size={}\ncmd=set rank={}\ncmd=set debug=0",
                 self.size,
-                said("pmiid")?
+                field("pmiid")?
             ),
-            // The second version needs to know which ranks share a node.
+            // Gangs get PMI-1, because PMI-2 needs to know which ranks share a node.
             "init" if is_gang => {
                 "cmd=response_to_init rc=0 pmi_version=1 pmi_subversion=1".to_owned()
             }
             "init" => format!(
                 "cmd=response_to_init rc=0 pmi_version={} pmi_subversion={}",
-                said("pmi_version")?,
-                said("pmi_subversion")?
+                field("pmi_version")?,
+                field("pmi_subversion")?
             ),
             "get_maxes" => {
                 // The limits of MPICH's own server, and of Slurm's.
-                let bytes = if is_gang { 4_096 } else { 1_024 };
-                format!("cmd=maxes rc=0 kvsname_max=256 keylen_max=64 vallen_max={bytes}")
+                let max_value_bytes = if is_gang { 4_096 } else { 1_024 };
+                format!("cmd=maxes rc=0 kvsname_max=256 keylen_max=64 vallen_max={max_value_bytes}")
             }
             "get_appnum" => "cmd=appnum rc=0 appnum=0".to_owned(),
             "get_my_kvsname" => format!("cmd=my_kvsname rc=0 kvsname={}", self.name),
             "get_universe_size" => format!("cmd=universe_size rc=0 size={}", self.size),
             "put" => {
-                self.put(said("key")?, said("value")?);
+                self.put(field("key")?, field("value")?);
                 "cmd=put_result rc=0".to_owned()
             }
-            "get" => match self.tables().all.get(said("key")?) {
+            "get" => match self.state().job_values.get(field("key")?) {
                 Some(value) => format!("cmd=get_result rc=0 value={value}"),
                 None => "cmd=get_result rc=1".to_owned(),
             },
@@ -199,63 +208,65 @@ impl Server {
                 }
                 "cmd=finalize_ack rc=0".to_owned()
             }
-            "abort" => return self.abort(said("exitcode")),
+            "abort" => return self.abort(field("exitcode")),
             other => format!("cmd={other}_result rc=-1 msg=not_supported"),
         })
     }
 
-    fn second_version(&self, rank: u32, text: &str) -> Option<String> {
-        // `;;` stands for `;` in a value, which goes back as it came.
+    fn handle_pmi2(&self, rank: u32, text: &str) -> Option<String> {
+        // `;;` escapes `;` in a value. The escape is restored in the response.
         let text = text.replace(";;", "\u{1}");
-        let said = |name: &str| {
+        let field = |name: &str| {
             text.split(';')
                 .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
         };
-        let found = |value: Option<&String>| {
+        let lookup_response = |value: Option<&String>| {
             value.map_or("rc=0;found=FALSE;".to_owned(), |value| {
                 format!("rc=0;found=TRUE;value={value};")
             })
         };
-        let command = said("cmd")?;
-        let mut answer = "rc=0;".to_owned();
+        let command = field("cmd")?;
+        let mut response = "rc=0;".to_owned();
         match command {
             "fullinit" => {
-                answer += &format!(
+                response += &format!(
                     "pmi-version=2;pmi-subversion=0;rank={rank};size={};appnum=0;debugged=FALSE;pmiverbose=FALSE;",
                     self.size
                 )
             }
-            "job-getid" => answer += &format!("jobid={};", self.name),
-            "kvs-put" => self.put(said("key")?, said("value")?),
+            "job-getid" => response += &format!("jobid={};", self.name),
+            "kvs-put" => self.put(field("key")?, field("value")?),
             "kvs-fence" => self.fence(),
-            "kvs-get" | "info-getjobattr" => answer = found(self.tables().all.get(said("key")?)),
+            "kvs-get" | "info-getjobattr" => {
+                response = lookup_response(self.state().job_values.get(field("key")?))
+            }
             "info-putnodeattr" => {
-                self.tables()
-                    .of_node
-                    .insert(said("key")?.to_owned(), said("value")?.to_owned());
+                self.state()
+                    .node_values
+                    .insert(field("key")?.to_owned(), field("value")?.to_owned());
                 self.changed.notify_all();
             }
             "info-getnodeattr" => {
-                let (key, waits) = (said("key")?, said("wait") == Some("TRUE"));
-                let tables = self
+                let (key, should_wait) = (field("key")?, field("wait") == Some("TRUE"));
+                let state = self
                     .changed
-                    .wait_while(self.tables(), |tables| {
-                        waits && !tables.of_node.contains_key(key)
+                    .wait_while(self.state(), |state| {
+                        should_wait && !state.node_values.contains_key(key)
                     })
                     .ok()?;
-                answer = found(tables.of_node.get(key));
+                response = lookup_response(state.node_values.get(key));
             }
             "finalize" => {}
             "abort" => return self.abort(None),
-            _ => answer = "rc=-1;errmsg=not supported;".to_owned(),
+            _ => response = "rc=-1;errmsg=not supported;".to_owned(),
         }
-        let thread = said("thrid")
+        let thread = field("thrid")
             .map(|id| format!("thrid={id};"))
             .unwrap_or_default();
-        Some(format!("cmd={command}-response;{thread}{answer}").replace('\u{1}', ";;"))
+        Some(format!("cmd={command}-response;{thread}{response}").replace('\u{1}', ";;"))
     }
 
-    /// Without a caller to tell, the task ends by itself, and its gang with it.
+    /// Forwards an abort upstream. Without an upstream, the task exits by itself, which ends its gang.
     fn abort(&self, code: Option<&str>) -> Option<String> {
         self.upstream?(from_tasks::Kind::Abort(
             code.and_then(|code| code.parse().ok()).unwrap_or(1),
@@ -266,34 +277,40 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
-    use super::Server;
+    use super::PmiServer;
 
     #[test]
-    fn the_ranks_of_a_gang_find_each_other_and_leave_together() {
-        let server = Server::of_gang(2);
-        let ask = |line: &str| server.first_version(line).unwrap();
-        assert!(ask("cmd=initack pmiid=1").contains("cmd=set size=2\ncmd=set rank=1\n"));
-        assert!(ask("cmd=put kvsname=berth key=P0 value=tcp#10.0.0.1$5").contains("rc=0"));
+    fn gang_ranks_exchange_values_and_finalize_together() {
+        let server = PmiServer::for_gang(2);
+        let request = |line: &str| server.handle_pmi1(line).unwrap();
+        assert!(request("cmd=initack pmiid=1").contains("cmd=set size=2\ncmd=set rank=1\n"));
+        assert!(request("cmd=put kvsname=berth key=P0 value=tcp#10.0.0.1$5").contains("rc=0"));
         for line in ["cmd=barrier_in", "cmd=finalize"] {
             std::thread::scope(|scope| {
-                let first = scope.spawn(|| ask(line));
-                while server.tables().waiting == 0 {
+                let first = scope.spawn(|| request(line));
+                while server.state().waiting == 0 {
                     assert!(!first.is_finished(), "{line}");
                     std::thread::yield_now();
                 }
-                assert_eq!(ask(line), first.join().unwrap());
+                assert_eq!(request(line), first.join().unwrap());
             });
         }
-        assert!(ask("cmd=get kvsname=berth key=P0").ends_with("value=tcp#10.0.0.1$5"));
-        assert!(ask("cmd=get kvsname=berth key=P1").contains("rc=1"));
-        assert!(ask("cmd=spawn nprocs=2").contains("rc=-1"));
-        assert_eq!(server.first_version("cmd=abort exitcode=3"), None);
-        assert_eq!(server.first_version("nonsense"), None);
+        assert!(request("cmd=get kvsname=berth key=P0").ends_with("value=tcp#10.0.0.1$5"));
+        assert!(request("cmd=get kvsname=berth key=P1").contains("rc=1"));
+        assert!(request("cmd=spawn nprocs=2").contains("rc=-1"));
+        assert_eq!(server.handle_pmi1("cmd=abort exitcode=3"), None);
+        assert_eq!(server.handle_pmi1("nonsense"), None);
     }
 
     #[test]
-    fn ranks_are_mapped_as_mpich_reads_it() {
-        assert_eq!(super::mapping(&[0, 0, 1, 1, 2]), "(vector,(0,2,2),(2,1,1))");
-        assert_eq!(super::mapping(&[0, 1, 0, 1]), "(vector,(0,2,1),(0,2,1))");
+    fn process_mapping_uses_mpich_notation() {
+        assert_eq!(
+            super::process_mapping(&[0, 0, 1, 1, 2]),
+            "(vector,(0,2,2),(2,1,1))"
+        );
+        assert_eq!(
+            super::process_mapping(&[0, 1, 0, 1]),
+            "(vector,(0,2,1),(0,2,1))"
+        );
     }
 }

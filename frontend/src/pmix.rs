@@ -1,38 +1,39 @@
-//! The PMIx server of `berth pmix` and `srun --mpi=pmix`, and what it is told about a job.
+//! The PMIx server of `berth pmix` and `srun --mpi=pmix`, and the attributes that describe a job to it.
 
 pub mod library;
 
-use library::Value;
+use library::PmixValue;
 
-/// Each worker is a host to MPI, also where several share a node: ranks share memory only if they have one server.
-fn host(worker: usize) -> String {
+/// MPI sees each worker as a separate host, even if several share a node: ranks share memory only if they use the same
+/// server.
+fn host_name(worker: usize) -> String {
     format!("worker{worker}")
 }
 
-/// Of the server on one host.
-pub fn settings(worker: usize, dir: &str) -> [(&'static str, Value); 3] {
+pub fn server_attributes(worker: usize, dir: &str) -> [(&'static str, PmixValue); 3] {
     [
-        ("pmix.hname", Value::text(host(worker))),
-        ("pmix.srvr.tmpdir", Value::text(dir)),
-        ("pmix.sys.tmpdir", Value::text(dir)),
+        ("pmix.hname", PmixValue::text(host_name(worker))),
+        ("pmix.srvr.tmpdir", PmixValue::text(dir)),
+        ("pmix.sys.tmpdir", PmixValue::text(dir)),
     ]
 }
 
-/// The library derives all else from these. `ranks` are by host.
-pub fn description(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static str, Value)> {
-    let listed = |ranks: &Vec<u32>| Vec::from_iter(ranks.iter().map(u32::to_string));
+/// Returns the attributes from which the library derives all others. `ranks` is indexed by host.
+pub fn job_attributes(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static str, PmixValue)> {
+    let to_strings = |ranks: &Vec<u32>| Vec::from_iter(ranks.iter().map(u32::to_string));
     let size = ranks.iter().flatten().max().map_or(0, |last| last + 1);
-    let hosts = Vec::from_iter((0..ranks.len()).map(host)).join(",");
-    let places = Vec::from_iter(ranks.iter().map(|ranks| listed(ranks).join(","))).join(";");
-    let sizes = ["pmix.univ.size", "pmix.job.size", "pmix.max.size"];
-    let mut all = Vec::from(sizes.map(|key| (key, Value::Number(size))));
-    all.extend([
-        ("pmix.jobid", Value::text(job)),
-        ("pmix.appnum", Value::Number(0)),
-        ("pmix.tmpdir", Value::text(dir)),
-        ("pmix.nsdir", Value::text(dir)),
-        ("pmix.nmap", Value::text(format!("raw:{hosts}"))),
-        ("pmix.pmap", Value::text(format!("raw:{places}"))),
+    let hosts = Vec::from_iter((0..ranks.len()).map(host_name)).join(",");
+    let process_map =
+        Vec::from_iter(ranks.iter().map(|ranks| to_strings(ranks).join(","))).join(";");
+    let size_keys = ["pmix.univ.size", "pmix.job.size", "pmix.max.size"];
+    let mut attributes = Vec::from(size_keys.map(|key| (key, PmixValue::Number(size))));
+    attributes.extend([
+        ("pmix.jobid", PmixValue::text(job)),
+        ("pmix.appnum", PmixValue::Number(0)),
+        ("pmix.tmpdir", PmixValue::text(dir)),
+        ("pmix.nsdir", PmixValue::text(dir)),
+        ("pmix.nmap", PmixValue::text(format!("raw:{hosts}"))),
+        ("pmix.pmap", PmixValue::text(format!("raw:{process_map}"))),
     ]);
-    all
+    attributes
 }

@@ -1,14 +1,14 @@
-//! This process: the signals that end it, and the binaries installed beside it.
+//! Termination signals, and lookup of the binaries installed beside this one.
 
 use std::path::PathBuf;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::failure::{Failure, exit};
+use crate::failure::{CliError, exit};
 
-/// From now on a wish that this process ends (Ctrl-C, SIGTERM, a closed terminal) does not end it by itself. The future
-/// returns when there is one, with the code to end with.
-pub fn asked_to_end() -> Result<impl Future<Output = u8>, Failure> {
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which then no longer end the process. The future resolves to the
+/// exit code for the first signal received.
+pub fn shutdown_signal() -> Result<impl Future<Output = u8>, CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
@@ -21,21 +21,21 @@ pub fn asked_to_end() -> Result<impl Future<Output = u8>, Failure> {
     })
 }
 
-/// Finds a program beside this one, or in `PATH`.
-pub fn find_program(name: &str) -> Result<PathBuf, Failure> {
-    let beside = std::env::current_exe().ok().and_then(|exe| {
-        // Through symbolic links: an installed `berth` may be a link to where the others are.
+/// Finds a binary in the directory of the current executable, or in `PATH`.
+pub fn find_binary(name: &str) -> Result<PathBuf, CliError> {
+    let sibling = std::env::current_exe().ok().and_then(|exe| {
+        // An installed `berth` may be a symbolic link into the directory of the other binaries.
         let exe = exe.canonicalize().unwrap_or(exe);
         Some(exe.parent()?.join(name))
     });
     let path = std::env::var_os("PATH").unwrap_or_default();
     let in_path = std::env::split_paths(&path).map(|dir| dir.join(name));
-    beside
+    sibling
         .into_iter()
         .chain(in_path)
         .find(|p| p.is_file())
         .ok_or_else(|| {
-            Failure::local(
+            CliError::local(
                 format!("`{name}` is neither beside `berth` nor in PATH"),
                 "install it from the same packages as `berth`, or build it with `cargo build --bins`",
             )

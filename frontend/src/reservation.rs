@@ -1,21 +1,21 @@
 //! The running jobs that overlap a reservation, for `berth reservation` and `scontrol`.
 
 use berth_client::{Client, Error};
-use berth_job::summary::{current_nodes, label, node_name};
-use berth_types::units::counted;
-use berth_types::{JobFilter, JobView, Window, hostlist};
+use berth_job::summary::{current_nodes, display_id, node_name};
+use berth_types::units::pluralise;
+use berth_types::{JobFilter, JobView, NodeReservation, hostlist};
 
 use crate::show::time::rfc3339;
 
-const MAX_NAMED: usize = 20;
+const MAX_LISTED_JOBS: usize = 20;
 
-/// All jobs that have nodes.
+/// Lists all jobs that have nodes allocated.
 pub async fn placed_jobs(client: &Client) -> Result<Vec<JobView>, Error> {
     Ok(client.list_all(&JobFilter::placed(), true).await?.jobs)
 }
 
 /// Names the jobs that may still run on reserved nodes when the reservation begins.
-pub fn overlap_warnings(reservation: &Window, jobs: &[JobView]) -> Vec<String> {
+pub fn overlap_warnings(reservation: &NodeReservation, jobs: &[JobView]) -> Vec<String> {
     let mut overlaps = jobs.iter().filter_map(|job| {
         let until = match reservation.overlap_until_ms(job)? {
             u64::MAX => "has no time limit".to_owned(),
@@ -29,16 +29,16 @@ pub fn overlap_warnings(reservation: &Window, jobs: &[JobView]) -> Vec<String> {
         (!nodes.is_empty()).then(|| {
             format!(
                 "job {} of {} overlaps the reservation on {nodes}: it {until}",
-                label(job),
+                display_id(job),
                 job.spec.user
             )
         })
     });
-    let mut warnings = Vec::from_iter(overlaps.by_ref().take(MAX_NAMED));
+    let mut warnings = Vec::from_iter(overlaps.by_ref().take(MAX_LISTED_JOBS));
     if let more @ 1.. = overlaps.count() {
         warnings.push(format!(
             "the reservation overlaps {}",
-            counted(more, "more job")
+            pluralise(more, "more job")
         ));
     }
     warnings

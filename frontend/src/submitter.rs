@@ -1,4 +1,4 @@
-//! What the reader of job files is told of this host.
+//! Gives the job-file reader access to the submitting host: its files, environment and launchers.
 
 #[cfg(test)]
 mod proptests;
@@ -7,26 +7,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use berth_job::jobfile::{self, Document, Submitter};
-use berth_job::launchers::Launchers;
-use berth_job::{Files, NoFiles};
-use berth_types::Workflow;
+use berth_job::jobfile::{self, JobDocument, SubmitterContext};
+use berth_job::launchers::LauncherRegistry;
+use berth_job::{NoFiles, SubmitterFiles};
+use berth_types::WorkflowSpec;
 use jiff::tz::TimeZone;
 use uuid::Uuid;
 
 use crate::context::user_name;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// Where an operator's own launchers are.
-const SITE_LAUNCHERS: &str = "/etc/berth/launchers";
+const SITE_LAUNCHERS_DIR: &str = "/etc/berth/launchers";
 
-/// The files of this host.
+/// The local file system.
 pub struct LocalFiles;
 
-impl Files for LocalFiles {
+impl SubmitterFiles for LocalFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
         berth_job::jobfile::decode(&berth_host::read_small(path)?)
-            .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+            .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 
     fn list(&self, directory: &Path) -> Vec<PathBuf> {
@@ -38,56 +37,61 @@ impl Files for LocalFiles {
         path.exists()
     }
 
-    /// The host's own rules are kept up to date; a container may have none.
+    /// Prefers the host's time zone database, which is kept up to date. A container may have none.
     fn time_zone(&self, name: &str) -> Option<TimeZone> {
         TimeZone::get(name).ok().or_else(|| NoFiles.time_zone(name))
     }
 }
 
-/// The user's own, the site's, and those that come with Berth.
-pub fn launchers() -> Launchers {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let home = set("XDG_CONFIG_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(Path::new(&set("HOME")?).join(".config")));
-    let own = home.map(|home| home.join("berth/launchers"));
-    Launchers::new(own.into_iter().chain([SITE_LAUNCHERS.into()]).collect())
+/// Returns the user's launchers, the site's, and the built-in ones.
+pub fn launchers() -> LauncherRegistry {
+    let env_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+    let home = env_var("XDG_CONFIG_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(Path::new(&env_var("HOME")?).join(".config")));
+    let user_dir = home.map(|home| home.join("berth/launchers"));
+    LauncherRegistry::new(
+        user_dir
+            .into_iter()
+            .chain([SITE_LAUNCHERS_DIR.into()])
+            .collect(),
+    )
 }
 
-/// What faults call the document that `berth run` makes.
+/// The file name that error messages use for the document built by `berth run`.
 pub const COMMAND_LINE: &str = "command line";
 
 /// Reads the jobs of a parsed job file for this host and user, with `--set` applied.
 pub fn read_document(
-    mut document: Document,
-    set: &[String],
+    mut document: JobDocument,
+    overrides: &[String],
     file: &str,
     (job_name, key): (String, Option<Uuid>),
     directory: PathBuf,
-) -> Result<Workflow, Failure> {
-    let wrong = |faults| Failure::JobFile {
+) -> Result<WorkflowSpec, CliError> {
+    let invalid = |errors| CliError::JobFile {
         file: file.to_owned(),
-        faults,
+        errors,
     };
-    let mut faults = Vec::new();
-    for assignment in set {
-        faults.extend(jobfile::set(&mut document, assignment).err());
+    let mut errors = Vec::new();
+    for assignment in overrides {
+        errors.extend(jobfile::apply_override(&mut document, assignment).err());
     }
-    if !faults.is_empty() {
-        return Err(wrong(faults));
+    if !errors.is_empty() {
+        return Err(invalid(errors));
     }
-    let submitter = Submitter {
+    let submitter = SubmitterContext {
         user: user_name(),
         job_name,
         directory,
         now: SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default(),
-        variable: &|name| std::env::var(name).ok(),
-        // Whoever submits the same again under the same key has to come to the same.
-        secret: key.unwrap_or_else(Uuid::now_v7).to_string(),
+        env_var: &|name| std::env::var(name).ok(),
+        // A resubmission with the same idempotency key must produce the same spec.
+        secret_seed: key.unwrap_or_else(Uuid::now_v7).to_string(),
         launchers: launchers(),
         files: &LocalFiles,
         from_shell: file == COMMAND_LINE,
     };
-    jobfile::read_all(&document, &submitter).map_err(wrong)
+    jobfile::read_all(&document, &submitter).map_err(invalid)
 }

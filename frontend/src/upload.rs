@@ -1,75 +1,76 @@
-//! Uploads as their user sees them: what travels, a question if that is much, and the progress.
+//! The user interface of uploads: a summary of the files, a confirmation if they are large, and a progress bar.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_client::Client;
-use berth_client::upload::{LESS, Listing};
-use berth_types::{JobSpec, Upload};
+use berth_client::upload::{TOO_LARGE_HINT, UploadListing};
+use berth_types::{DirectoryUpload, JobSpec};
 
-use crate::console::{agrees, note};
-use crate::failure::Failure;
-use crate::show::progress::Progress;
-use crate::show::time::bytes;
+use crate::console::{confirm, note};
+use crate::failure::CliError;
+use crate::show::progress::ProgressLine;
+use crate::show::time::bytes_text;
 
-/// More is seldom meant: it is data, or a virtual environment.
-const ASK_ABOVE_BYTES: u64 = 100 << 20;
+/// A larger upload is rarely intended: it tends to include data or a virtual environment.
+const CONFIRM_ABOVE_BYTES: u64 = 100 << 20;
 
-/// Largest files that are shown.
-const SHOWN: usize = 3;
+const LARGEST_FILES_SHOWN: usize = 3;
 
-/// The job's upload, if it has one.
-pub fn of(spec: &JobSpec) -> Option<&Upload> {
+pub fn for_job(spec: &JobSpec) -> Option<&DirectoryUpload> {
     spec.setup.as_ref()?.upload.as_ref()
 }
 
-/// Says what would be sent.
-pub fn show<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Result<(), Failure> {
+/// Prints what would be uploaded.
+pub fn preview<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Result<(), CliError> {
     let directories: BTreeSet<_> = specs
-        .filter_map(of)
+        .filter_map(for_job)
         .map(|upload| &upload.directory)
         .collect();
     directories
         .into_iter()
-        .try_for_each(|directory| list(directory).map(drop))
+        .try_for_each(|directory| list_and_summarise(directory).map(drop))
 }
 
-/// Sends the uploads of these jobs, and writes into them what was sent.
+/// Sends the jobs' uploads and records the results in their specs.
 pub async fn send<'a>(
     client: &Client,
     specs: impl IntoIterator<Item = &'a mut JobSpec>,
-    yes: bool,
-) -> Result<(), Failure> {
-    let mut sent: BTreeMap<(String, String), Upload> = BTreeMap::new();
+    assume_yes: bool,
+) -> Result<(), CliError> {
+    let mut sent: BTreeMap<(String, String), DirectoryUpload> = BTreeMap::new();
     for spec in specs {
         let Some(upload) = spec
             .setup
             .as_mut()
-            .and_then(|setup| Arc::make_mut(setup).upload.as_mut())
+            .and_then(|environment| Arc::make_mut(environment).upload.as_mut())
         else {
             continue;
         };
         let key = (spec.user.clone(), upload.directory.clone());
-        if let Some(before) = sent.get(&key) {
-            upload.clone_from(before);
+        if let Some(previous) = sent.get(&key) {
+            upload.clone_from(previous);
             continue;
         }
-        let listing = list(&upload.directory)?;
-        if listing.bytes > ASK_ABOVE_BYTES && !yes && !agrees("send it?")? {
-            return Err(Failure::usage(
-                format!("the upload has more than {}", bytes(ASK_ABOVE_BYTES)),
-                format!("add --yes, or {LESS}"),
+        let listing = list_and_summarise(&upload.directory)?;
+        if listing.bytes > CONFIRM_ABOVE_BYTES && !assume_yes && !confirm("send it?")? {
+            return Err(CliError::usage(
+                format!(
+                    "the upload has more than {}",
+                    bytes_text(CONFIRM_ABOVE_BYTES)
+                ),
+                format!("add --yes, or {TOO_LARGE_HINT}"),
             ));
         }
-        let bar = Progress::of_bytes("upload");
-        let progress = move |done, total| bar.at(done, total);
+        let bar = ProgressLine::for_bytes("upload");
+        let progress = move |done, total| bar.update(done, total);
         note(
             &match berth_client::upload::send(client, &spec.user, &listing, upload, progress)
                 .await?
             {
                 0 => "the masters have all of it already".to_owned(),
-                total => format!("sent {}", bytes(total)),
+                total => format!("sent {}", bytes_text(total)),
             },
         );
         sent.insert(key, upload.clone());
@@ -77,10 +78,10 @@ pub async fn send<'a>(
     Ok(())
 }
 
-/// Lists a directory and says what is in it, also if that is too much.
-fn list(directory: &str) -> Result<Listing, Failure> {
-    let listing = Listing::of(directory.as_ref())?;
-    for text in &listing.notes {
+/// Lists a directory and prints a summary, even if it then fails the size check.
+fn list_and_summarise(directory: &str) -> Result<UploadListing, CliError> {
+    let listing = UploadListing::scan(directory.as_ref())?;
+    for text in &listing.warnings {
         note(&format!("note: {text}"));
     }
     let mut files = Vec::from_iter(listing.files().map(|(name, size)| (Reverse(size), name)));
@@ -90,10 +91,10 @@ fn list(directory: &str) -> Result<Listing, Failure> {
         "upload of {}: {} {noun}, {}",
         listing.root.display(),
         files.len(),
-        bytes(listing.bytes)
+        bytes_text(listing.bytes)
     ));
-    for (size, name) in files.iter().take(SHOWN) {
-        note(&format!("{:>11}  {}", bytes(size.0), name.display()));
+    for (size, name) in files.iter().take(LARGEST_FILES_SHOWN) {
+        note(&format!("{:>11}  {}", bytes_text(size.0), name.display()));
     }
     listing.check_size()?;
     Ok(listing)

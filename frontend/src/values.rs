@@ -1,19 +1,19 @@
-//! Values that flags of several commands take.
+//! Parsers for flag values that several commands share.
 
 use berth_job::jobfile::{duration_ms, is_minutes_or_months};
 use berth_types::NewTimeLimit;
 use berth_types::hostlist;
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 
 /// Parses a duration with a unit.
-pub fn duration(text: &str) -> Result<std::time::Duration, String> {
-    refuse_months(text)?;
+pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
+    reject_months(text)?;
     humantime::parse_duration(text).map_err(|e| format!("{e}; give a unit, such as 2s"))
 }
 
-/// The parser of durations takes `5M` for five months.
-pub fn refuse_months(text: &str) -> Result<(), String> {
+/// Rejects the ambiguous unit `M`: `humantime` would read `5M` as five months.
+pub fn reject_months(text: &str) -> Result<(), String> {
     match is_minutes_or_months(text.trim()) {
         true => Err("`M` may mean minutes or months: write `m`, or give days".to_owned()),
         false => Ok(()),
@@ -25,32 +25,34 @@ pub fn is_unlimited(text: &str) -> bool {
     ["none", "unlimited", "infinite"].contains(&text.to_lowercase().as_str())
 }
 
-/// Milliseconds of a time limit as job files have it; 0 for `none`.
-pub fn time_limit(text: &str) -> Result<u64, String> {
+/// Parses a time limit in job-file syntax into milliseconds. `none` gives 0.
+pub fn parse_time_limit(text: &str) -> Result<u64, String> {
     match is_unlimited(text) {
         true => Ok(0),
-        false => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),
+        false => {
+            duration_ms(text).map_err(|(message, hint)| format!("{message}; {hint}, or `none`"))
+        }
     }
 }
 
 /// Parses a time limit, or `+` and an extension.
-pub fn new_limit(text: &str) -> Result<NewTimeLimit, String> {
+pub fn parse_new_time_limit(text: &str) -> Result<NewTimeLimit, String> {
     match text.strip_prefix('+') {
-        Some(more) => time_limit(more).map(NewTimeLimit::More),
-        None => time_limit(text).map(NewTimeLimit::Whole),
+        Some(extension) => parse_time_limit(extension).map(NewTimeLimit::Increase),
+        None => parse_time_limit(text).map(NewTimeLimit::Total),
     }
 }
 
-/// Most names that one written list may stand for.
+/// The maximum number of names that one host list may expand to.
 const MAX_NAMES: usize = 65_536;
 
-/// The names that these lists stand for.
-pub fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
+/// Expands host lists such as `n[1-3]` into names.
+pub fn expand_hostlists(lists: &[String]) -> Result<Vec<String>, CliError> {
     let mut names = Vec::new();
     for list in lists {
-        names.extend(hostlist::unfold(list, MAX_NAMES).map_err(|why| {
-            Failure::usage(
-                format!("`{list}` is not a valid node list: {why}"),
+        names.extend(hostlist::unfold(list, MAX_NAMES).map_err(|reason| {
+            CliError::usage(
+                format!("`{list}` is not a valid node list: {reason}"),
                 "such as n1, n[1-3] or n[1-3,7],login",
             )
         })?);
@@ -58,12 +60,12 @@ pub fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-/// As [`names_in`], with node names for loopback addresses.
-pub async fn nodes_in(
+/// Like [`expand_hostlists`], but also resolves loopback addresses to node names.
+pub async fn resolve_nodes(
     client: &berth_client::Client,
     lists: &[String],
-) -> Result<Vec<String>, Failure> {
-    let mut names = names_in(lists)?;
+) -> Result<Vec<String>, CliError> {
+    let mut names = expand_hostlists(lists)?;
     berth_client::node_names::resolve(client, &mut names).await?;
     Ok(names)
 }

@@ -1,4 +1,4 @@
-//! A what-if question, and the simulator's command that answers it from a snapshot of the cluster.
+//! The arguments of `berth what-if`, and the simulator command that evaluates them on a snapshot of the cluster.
 
 use std::path::PathBuf;
 
@@ -9,16 +9,15 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::backup;
-use crate::failure::Failure;
-use crate::process::find_program;
-use crate::values::names_in;
+use crate::failure::CliError;
+use crate::process::find_binary;
+use crate::values::expand_hostlists;
 
-/// The simulator's binary.
-pub const SIMULATOR: &str = "berth-sim";
+pub const SIMULATOR_BINARY: &str = "berth-sim";
 
 /// `berth what-if`.
 #[derive(Debug, Default, Args)]
-pub struct WhatIf {
+pub struct WhatIfArgs {
     /// Add nodes like those of a pool: a pool's name, a class such as `a100x8`, or a node's name
     #[arg(long, value_name = "POOL=COUNT")]
     pub add_nodes: Vec<String>,
@@ -51,28 +50,28 @@ pub struct WhatIf {
     pub limit: u32,
 }
 
-/// The simulator's command, and the directory with the files that it reads.
-pub async fn simulator(
+/// Builds the simulator command. The returned directory holds its input files, and must outlive it.
+pub async fn simulator_command(
     client: Option<&Client>,
-    args: &WhatIf,
+    args: &WhatIfArgs,
     jobs: &[JobSpec],
     output: &str,
-) -> Result<(Command, TempDir), Failure> {
-    let program = find_program(SIMULATOR)?;
-    // Only its owner reads it: a snapshot holds the environment of every job.
+) -> Result<(Command, TempDir), CliError> {
+    let program = find_binary(SIMULATOR_BINARY)?;
+    // The directory must be private to its owner: a snapshot contains the environment of every job.
     let scratch = tempfile::Builder::new()
         .prefix("berth-what-if-")
         .tempdir()
-        .map_err(|e| Failure::file(std::env::temp_dir(), e))?;
+        .map_err(|e| CliError::file(std::env::temp_dir(), e))?;
     let mut command = Command::new(&program);
     command.arg("what-if").args(["--output", output]);
     command.arg("--limit").arg(args.limit.to_string());
-    let own = scratch.path().join("snapshot");
+    let snapshot = scratch.path().join("snapshot");
     command
         .arg("--snapshot")
-        .arg(args.backup.as_ref().unwrap_or(&own));
+        .arg(args.backup.as_ref().unwrap_or(&snapshot));
     if let Some(client) = client {
-        backup::save(client, &own).await?;
+        backup::save(client, &snapshot).await?;
         let policy = client.policy().await?.configured;
         if !policy.is_empty() {
             command.args(["--current-policy", &policy]);
@@ -84,7 +83,7 @@ pub async fn simulator(
     for value in &args.replicas {
         command.args(["--replicas", value]);
     }
-    for name in names_in(&args.drain)? {
+    for name in expand_hostlists(&args.drain)? {
         command.arg(format!("--drain={name}"));
     }
     let options = [
@@ -98,10 +97,10 @@ pub async fn simulator(
             command.arg(format!("{name}={value}"));
         }
     }
-    for (number, job) in jobs.iter().enumerate() {
-        let file = scratch.path().join(format!("job-{number}.json"));
+    for (index, job) in jobs.iter().enumerate() {
+        let file = scratch.path().join(format!("job-{index}.json"));
         let text = serde_json::to_vec(job).map_err(std::io::Error::other)?;
-        std::fs::write(&file, text).map_err(|e| Failure::file(&file, e))?;
+        std::fs::write(&file, text).map_err(|e| CliError::file(&file, e))?;
         command.arg("--submit-spec").arg(file);
     }
     command.kill_on_drop(true);

@@ -1,15 +1,16 @@
-//! The gateway beside nginx, in turns and with the same back end: `make bench-gateway`.
+//! Benchmarks the gateway against nginx, in alternating rounds with the same backend. Run it with `make bench-gateway`.
 //!
-//! Each proxy is one process with one thread. This program is the load, the back end and, started again, the gateway.
+//! Each proxy is a single-threaded process. This binary is the load generator and the backend, and re-executes itself
+//! as the gateway.
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // a benchmark prints, and fails as tests do
 
 use std::net::SocketAddr;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use berth_gateway::{Gateway, Options};
-use berth_types::Routes;
-use berth_types::gateway::{Endpoint, Route};
+use berth_gateway::{Gateway, GatewayConfig};
+use berth_types::GatewayRoutes;
+use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
@@ -18,8 +19,8 @@ const ROUNDS: usize = 5;
 const REQUESTS: usize = 32_000;
 const CLIENTS: usize = 16;
 const STREAMS: usize = 1_000;
-/// Every message of the load and of the back end ends with this, and has it nowhere else.
-const END: u8 = b'}';
+/// The last byte of every request and response, which occurs nowhere else in them.
+const TERMINATOR: u8 = b'}';
 
 type Connection = BufReader<TcpStream>;
 
@@ -35,25 +36,25 @@ fn any_port() -> (SocketAddr, TcpListener) {
     (listener.local_addr().unwrap(), listener)
 }
 
-async fn be_gateway(address: SocketAddr, back_end: String) {
-    let gateway = Gateway::new(Options {
+async fn run_gateway(address: SocketAddr, backend: String) {
+    let gateway = Gateway::new(GatewayConfig {
         listen: address,
         tls: None,
-        keys: false,
+        require_keys: false,
     });
-    let route = Route {
+    let route = ServiceRoute {
         service: berth_types::ServiceName {
             user: "ada".into(),
             name: "chat".into(),
         },
         within_ms: 1_000,
-        endpoints: vec![Endpoint {
-            address: back_end,
-            ..Endpoint::default()
+        endpoints: vec![ReplicaEndpoint {
+            address: backend,
+            ..ReplicaEndpoint::default()
         }],
-        ..Route::default()
+        ..ServiceRoute::default()
     };
-    gateway.route(Routes {
+    gateway.set_routes(GatewayRoutes {
         routes: vec![route],
         keys: Vec::new(),
     });
@@ -62,14 +63,14 @@ async fn be_gateway(address: SocketAddr, back_end: String) {
         .await;
 }
 
-async fn answer(stream: TcpStream) -> std::io::Result<()> {
+async fn serve_backend(stream: TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let (mut stream, mut request) = (BufReader::new(stream), Vec::new());
-    let whole = format!(
+    let response = format!(
         "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 500\r\n\r\n{{{:498}}}",
         ""
     );
-    while stream.read_until(END, &mut request).await? > 0 {
+    while stream.read_until(TERMINATOR, &mut request).await? > 0 {
         if request.ends_with(b"true}") {
             stream
                 .write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
@@ -81,15 +82,15 @@ async fn answer(stream: TcpStream) -> std::io::Result<()> {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
-        stream.write_all(whole.as_bytes()).await?;
+        stream.write_all(response.as_bytes()).await?;
         request.clear();
     }
     Ok(())
 }
 
-fn request(streams: bool) -> String {
+fn request(streaming: bool) -> String {
     let body = format!(
-        r#"{{"model":"chat","prompt":"{:400}","stream":{streams}}}"#,
+        r#"{{"model":"chat","prompt":"{:400}","stream":{streaming}}}"#,
         ""
     );
     format!(
@@ -109,25 +110,28 @@ async fn connect(address: SocketAddr) -> Connection {
     panic!("nothing listens at {address}");
 }
 
-/// Microseconds of each of so many requests, one after the other.
-async fn ask(address: SocketAddr, count: usize) -> Vec<f64> {
-    let (mut connection, request, mut answer, mut times) = (
+/// Sends `count` sequential requests, and returns their latencies in microseconds.
+async fn time_requests(address: SocketAddr, count: usize) -> Vec<f64> {
+    let (mut connection, request, mut response, mut times) = (
         connect(address).await,
         request(false),
         Vec::new(),
         Vec::new(),
     );
     for _ in 0..count {
-        let began = Instant::now();
+        let started = Instant::now();
         connection.write_all(request.as_bytes()).await.unwrap();
-        answer.clear();
-        connection.read_until(END, &mut answer).await.unwrap();
+        response.clear();
+        connection
+            .read_until(TERMINATOR, &mut response)
+            .await
+            .unwrap();
         assert!(
-            answer.starts_with(b"HTTP/1.1 200"),
+            response.starts_with(b"HTTP/1.1 200"),
             "{}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
-        times.push(began.elapsed().as_secs_f64() * 1e6);
+        times.push(started.elapsed().as_secs_f64() * 1e6);
     }
     times
 }
@@ -137,35 +141,36 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-struct Proxy(Child, SocketAddr);
+struct ProxyProcess(Child, SocketAddr);
 
-impl Drop for Proxy {
+impl Drop for ProxyProcess {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
-impl Proxy {
-    fn number(&self, file: &str, at: usize) -> f64 {
+impl ProxyProcess {
+    fn proc_field(&self, file: &str, index: usize) -> f64 {
         let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.0.id())).unwrap();
-        text.split(' ').nth(at).unwrap().parse().unwrap()
+        text.split(' ').nth(index).unwrap().parse().unwrap()
     }
 
-    /// Microseconds of CPU for a request, and from a request to its answer.
-    async fn turn(&self) -> [f64; 2] {
-        let cpu_us = || (self.number("stat", 13) + self.number("stat", 14)) * 1e4;
+    /// Returns CPU time per request and median latency, both in microseconds.
+    async fn measure(&self) -> [f64; 2] {
+        // `utime` plus `stime`, in ticks of 10 ms.
+        let cpu_us = || (self.proc_field("stat", 13) + self.proc_field("stat", 14)) * 1e4;
         let before = cpu_us();
-        JoinSet::from_iter((0..CLIENTS).map(|_| ask(self.1, REQUESTS / CLIENTS)))
+        JoinSet::from_iter((0..CLIENTS).map(|_| time_requests(self.1, REQUESTS / CLIENTS)))
             .join_all()
             .await;
         [
             (cpu_us() - before) / REQUESTS as f64,
-            median(ask(self.1, 2_000).await),
+            median(time_requests(self.1, 2_000).await),
         ]
     }
 
-    /// MiB after 5, 15 and 30 seconds of streams.
-    async fn memory(&self) -> String {
+    /// Returns resident memory in MiB after 5, 15 and 30 seconds of streaming.
+    async fn measure_memory(&self) -> String {
         let mut streams = JoinSet::new();
         for _ in 0..STREAMS {
             let mut connection = connect(self.1).await;
@@ -181,25 +186,25 @@ impl Proxy {
                 {}
             });
         }
-        let mut all = Vec::new();
+        let mut samples = Vec::new();
         for seconds in [5, 10, 15] {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
-            all.push(format!("{:.1}", self.number("statm", 1) * 4.0 / 1024.0));
+            samples.push(format!("{:.1}", self.proc_field("statm", 1) * 4.0 / 1024.0));
         }
         assert!(streams.try_join_next().is_none(), "a stream has ended");
-        all.join(", ")
+        samples.join(", ")
     }
 }
 
-fn nginx(back_end: SocketAddr) -> Proxy {
+fn start_nginx(backend: SocketAddr) -> ProxyProcess {
     let (address, dir) = (any_port().0, concat!(env!("CARGO_TARGET_TMPDIR"), "/nginx"));
-    let places = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+    let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {dir};"))
         .concat();
     let settings = format!(
         "user root root; daemon off; master_process off; pid {dir}/pid; events {{ worker_connections 8192; }}
-        http {{ {places} access_log off; keepalive_requests 1000000;
-            upstream chat {{ least_conn; server {back_end}; keepalive 64; keepalive_requests 1000000; }}
+        http {{ {temp_paths} access_log off; keepalive_requests 1000000;
+            upstream chat {{ least_conn; server {backend}; keepalive 64; keepalive_requests 1000000; }}
             server {{ listen {address} backlog=4096; location / {{
                 proxy_pass http://chat; proxy_http_version 1.1; proxy_set_header Connection ''; proxy_buffering off;
                 proxy_set_header X-Forwarded-For $remote_addr; proxy_set_header X-Forwarded-Proto $scheme; }} }} }}"
@@ -209,7 +214,7 @@ fn nginx(back_end: SocketAddr) -> Proxy {
     let child = Command::new("nginx")
         .args(["-e", "stderr", "-c", &format!("{dir}/conf")])
         .spawn();
-    Proxy(
+    ProxyProcess(
         child.expect("nginx is missing; hint: make bench-gateway"),
         address,
     )
@@ -218,46 +223,51 @@ fn nginx(back_end: SocketAddr) -> Proxy {
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let arguments = Vec::from_iter(std::env::args());
-    if let [_, role, address, back_end] = &arguments[..]
+    if let [_, role, address, backend] = &arguments[..]
         && role == "gateway"
     {
-        return be_gateway(address.parse().unwrap(), back_end.clone()).await;
+        return run_gateway(address.parse().unwrap(), backend.clone()).await;
     }
-    let (back_end, listener) = any_port();
+    let (backend, listener) = any_port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream));
+            tokio::spawn(serve_backend(stream));
         }
     });
     let address = any_port().0;
-    let own = Command::new(&arguments[0])
-        .args(["gateway", &address.to_string(), &back_end.to_string()])
+    let gateway = Command::new(&arguments[0])
+        .args(["gateway", &address.to_string(), &backend.to_string()])
         .spawn();
-    let proxies = [Proxy(own.unwrap(), address), nginx(back_end)];
-    let mut turns = [Vec::new(), Vec::new()];
+    let proxies = [
+        ProxyProcess(gateway.unwrap(), address),
+        start_nginx(backend),
+    ];
+    let mut rounds = [Vec::new(), Vec::new()];
     for _ in 0..ROUNDS {
-        let direct_us = median(ask(back_end, 2_000).await);
-        for (proxy, turns) in proxies.iter().zip(&mut turns) {
-            let [cpu_us, took_us] = proxy.turn().await;
-            turns.push([cpu_us, took_us - direct_us]);
+        let direct_us = median(time_requests(backend, 2_000).await);
+        for (proxy, rounds) in proxies.iter().zip(&mut rounds) {
+            let [cpu_us, latency_us] = proxy.measure().await;
+            rounds.push([cpu_us, latency_us - direct_us]);
         }
     }
-    let figure = |of: usize, at: usize| median(turns[of].iter().map(|turn| turn[at]).collect());
+    let metric = |proxy: usize, index: usize| {
+        median(rounds[proxy].iter().map(|round| round[index]).collect())
+    };
     println!("| | gateway | nginx | ratio |\n| --- | --- | --- | --- |");
-    for (at, what) in ["CPU for a request, µs", "added at the median, µs"]
+    for (index, label) in ["CPU for a request, µs", "added at the median, µs"]
         .into_iter()
         .enumerate()
     {
         println!(
-            "| {what} | {:.0} | {:.0} | {:.2} |",
-            figure(0, at),
-            figure(1, at),
-            figure(0, at) / figure(1, at)
+            "| {label} | {:.0} | {:.0} | {:.2} |",
+            metric(0, index),
+            metric(1, index),
+            metric(0, index) / metric(1, index)
         );
     }
     println!(
         "| MiB after 5, 15 and 30 s of {STREAMS} streams | {} | {} | |",
-        proxies[0].memory().await,
-        proxies[1].memory().await
+        proxies[0].measure_memory().await,
+        proxies[1].measure_memory().await
     );
 }

@@ -1,4 +1,4 @@
-//! Who calls: the API key of a request, which goes no further than the gateway.
+//! Authenticates requests by API key. Keys are never forwarded to replicas.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -8,10 +8,10 @@ use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 
 use crate::cors::is_local;
-use crate::error::Refusal;
+use crate::error::GatewayError;
 use crate::replica::lock;
 use crate::server::Gateway;
-use crate::table::{Caller, Table};
+use crate::table::{CallerKey, RoutingTable};
 
 static KEY_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("berth-key"),
@@ -20,54 +20,58 @@ static KEY_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("api-key"),
 ];
 
-fn unauthorised(message: impl Into<String>) -> Refusal {
-    Refusal::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
+fn unauthorised(message: impl Into<String>) -> GatewayError {
+    GatewayError::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
 }
 
-fn no_key() -> Refusal {
+fn missing_key() -> GatewayError {
     unauthorised(
         "send a key of the service's owner as `Authorization: Bearer KEY`; the owner makes one with `berth key create NAME --service SERVICE`",
     )
 }
 
-fn key_in(table: &Table, value: &HeaderValue) -> Option<Arc<AccessKey>> {
+fn key_from_header(table: &RoutingTable, value: &HeaderValue) -> Option<Arc<AccessKey>> {
     table.key(value.to_str().ok()?.rsplit(' ').next()?)
 }
 
 impl Gateway {
-    /// Removes every header that has one of Berth's keys.
-    pub(crate) async fn caller(
+    /// Identifies the caller, and removes every header that contains a Berth key.
+    pub(crate) async fn authenticate(
         &self,
         headers: &mut HeaderMap,
-        came: Instant,
-    ) -> Result<Caller, Refusal> {
-        if !self.options.asks_for_keys() {
-            // A page in a browser can call this machine, also under a name of its own.
+        arrived: Instant,
+    ) -> Result<CallerKey, GatewayError> {
+        if !self.options.requires_keys() {
+            // A web page can reach loopback too, even under its own host name (DNS rebinding).
             let is_foreign = |name| headers.get(name).is_some_and(|value| !is_local(value));
             if is_foreign(HOST) || is_foreign(ORIGIN) {
                 let message = "without keys, this gateway serves only requests addressed to localhost; behind a proxy, start it with --keys";
-                return Err(Refusal::new(StatusCode::FORBIDDEN, "not_local", message));
+                return Err(GatewayError::new(
+                    StatusCode::FORBIDDEN,
+                    "not_local",
+                    message,
+                ));
             }
-            return Ok(Caller(None));
+            return Ok(CallerKey(None));
         }
-        let given = || KEY_HEADERS.iter().flat_map(|name| headers.get_all(name));
-        let count = given().count();
+        let values = || KEY_HEADERS.iter().flat_map(|name| headers.get_all(name));
+        let count = values().count();
         if count == 0 {
-            return Err(no_key());
+            return Err(missing_key());
         }
-        let find = |table: &Table| {
-            given()
-                .find_map(|value| key_in(table, value))
-                .ok_or_else(no_key)
+        let find = |table: &RoutingTable| {
+            values()
+                .find_map(|value| key_from_header(table, value))
+                .ok_or_else(missing_key)
         };
-        let key = self.look_up(came, find).await?;
+        let key = self.look_up(arrived, find).await?;
         let table = lock(&self.table);
         for name in &KEY_HEADERS {
             if count == 1
                 || headers
                     .get_all(name)
                     .iter()
-                    .any(|value| key_in(&table, value).is_some())
+                    .any(|value| key_from_header(&table, value).is_some())
             {
                 headers.remove(name);
             }
@@ -80,7 +84,7 @@ impl Gateway {
                 "the key `{}` has expired; ask {} for a new one",
                 key.name, key.user
             ))),
-            false => Ok(Caller(Some(key))),
+            false => Ok(CallerKey(Some(key))),
         }
     }
 }

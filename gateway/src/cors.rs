@@ -1,4 +1,4 @@
-//! What pages in a browser may call (CORS, in the Fetch Standard).
+//! Cross-origin resource sharing (CORS), as defined in the Fetch Standard.
 
 use axum::body::Body;
 use hyper::header::{
@@ -22,24 +22,24 @@ pub(crate) fn is_local(value: &HeaderValue) -> bool {
     })
 }
 
-/// The answer to a browser that asks first. It sends no key with that, so no replica is woken for it.
+/// Answers a CORS preflight request. Preflights carry no key, so they must not wake a replica.
 pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response<Body>> {
-    let asked = |name| request.headers().get(name).cloned();
+    let header = |name| request.headers().get(name).cloned();
     let method =
-        asked(ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
+        header(ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method);
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from(3_600));
     headers.extend(
-        asked(ACCESS_CONTROL_REQUEST_HEADERS).map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names)),
+        header(ACCESS_CONTROL_REQUEST_HEADERS).map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names)),
     );
     Some(response)
 }
 
-/// Lets the page read an answer, unless the replica has its own rule.
-pub(crate) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
+/// Lets `origin` read the response, unless the replica set its own CORS policy.
+pub(crate) fn allow_origin(headers: &mut HeaderMap, origin: HeaderValue) {
     if !headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.append(VARY, HeaderValue::from_static("origin"));

@@ -1,4 +1,4 @@
-//! What the gateway answers itself: its metrics, and where the replicas are. With a key, only its owner's.
+//! The gateway's built-in endpoints: health, metrics and replica addresses. A key sees only its owner's services.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -19,80 +19,90 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use serde_json::json;
 
-use crate::error::{Refusal, json};
+use crate::error::{GatewayError, json_response};
 use crate::replica::lock;
-use crate::service::{self, ENDS, Service};
-use crate::table::{Caller, Table};
+use crate::service::{self, RoutedService, VERDICT_LABELS};
+use crate::table::{CallerKey, RoutingTable};
 
 /// Answered without a key, for a balancer in front of several gateways.
-pub(crate) const HEALTH: &str = "/health";
+pub(crate) const HEALTH_PATH: &str = "/health";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-type Shared = State<Arc<Mutex<Table>>>;
+type SharedTable = State<Arc<Mutex<RoutingTable>>>;
 
-pub(crate) fn not_found() -> Refusal {
+pub(crate) fn not_found() -> GatewayError {
     let message = "call /services/USER/NAME/PATH, or name a `model` in a JSON body; there are also /v1/models, /metrics, /targets and /health";
-    Refusal::new(StatusCode::NOT_FOUND, "not_found", message)
+    GatewayError::new(StatusCode::NOT_FOUND, "not_found", message)
 }
 
-pub(crate) fn router(table: Arc<Mutex<Table>>) -> Router {
+pub(crate) fn router(table: Arc<Mutex<RoutingTable>>) -> Router {
     let router = Router::new()
-        .route(HEALTH, get(async || "ok\n"))
+        .route(HEALTH_PATH, get(async || "ok\n"))
         .route("/v1/models", get(crate::models::list))
-        .route("/v1/models/{*model}", get(crate::models::one))
+        .route("/v1/models/{*model}", get(crate::models::retrieve))
         .route("/metrics", get(metrics))
         .route("/targets", get(targets));
-    (router.fallback(async || not_found().response())).with_state(table)
+    (router.fallback(async || not_found().into_http_response())).with_state(table)
 }
 
-/// Replicas ask for no key, so whoever knows their addresses could get around the scope or the expiry of one.
-fn services(table: &Mutex<Table>, caller: &Caller) -> Result<Vec<Arc<Service>>, Refusal> {
+/// Rejects restricted keys. Replicas do not check keys, so their addresses would let a caller bypass a key's scope or
+/// expiry.
+fn visible_services(
+    table: &Mutex<RoutingTable>,
+    caller: &CallerKey,
+) -> Result<Vec<Arc<RoutedService>>, GatewayError> {
     if caller.0.as_ref().is_some_and(|key| key.is_restricted()) {
         let message = "this takes a key without a scope or an expiry";
-        return Err(Refusal::new(
+        return Err(GatewayError::new(
             StatusCode::FORBIDDEN,
             "restricted_key",
             message,
         ));
     }
-    Ok(lock(table).of(caller).cloned().collect())
+    Ok(lock(table).visible_to(caller).cloned().collect())
 }
 
 /// The ready replicas, as Prometheus' `http_sd_configs` reads them.
-async fn targets(State(table): Shared, Extension(caller): Extension<Caller>) -> Response<Body> {
-    services(&table, &caller).map_or_else(Refusal::response, |services| {
-        let mut all = Vec::new();
+async fn targets(
+    State(table): SharedTable,
+    Extension(caller): Extension<CallerKey>,
+) -> Response<Body> {
+    visible_services(&table, &caller).map_or_else(GatewayError::into_http_response, |services| {
+        let mut targets = Vec::new();
         for service in services {
             let state = lock(&service.state);
-            all.extend(state.balancer.route().endpoints.iter().map(|endpoint| {
+            targets.extend(state.balancer.route().endpoints.iter().map(|endpoint| {
                 let labels = json!({ "user": service.name.user, "service": service.name.name, "replica": endpoint.job.to_string() });
                 json!({ "targets": [endpoint.address], "labels": labels })
             }));
         }
-        json(&all.into())
+        json_response(&targets.into())
     })
 }
 
-async fn metrics(State(table): Shared, Extension(caller): Extension<Caller>) -> Response<Body> {
-    services(&table, &caller).map_or_else(Refusal::response, |services| {
+async fn metrics(
+    State(table): SharedTable,
+    Extension(caller): Extension<CallerKey>,
+) -> Response<Body> {
+    visible_services(&table, &caller).map_or_else(GatewayError::into_http_response, |services| {
         let (mut registry, mut text) = (Registry::default(), String::new());
-        registry.register_collector(Box::new(Metrics(services)));
-        // Writing to a text does not fail.
+        registry.register_collector(Box::new(ServiceCollector(services)));
+        // Writing to a `String` cannot fail.
         let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
         ([(CONTENT_TYPE, OPEN_METRICS)], text).into_response()
     })
 }
 
-struct Metrics(Vec<Arc<Service>>);
+struct ServiceCollector(Vec<Arc<RoutedService>>);
 
-impl fmt::Debug for Metrics {
+impl fmt::Debug for ServiceCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "metrics of {} services", self.0.len())
     }
 }
 
-/// The encoder escapes nothing.
-fn labels(service: &Service) -> Vec<(&'static str, String)> {
+/// Escapes the label values, because the encoder does not.
+fn labels(service: &RoutedService) -> Vec<(&'static str, String)> {
     let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
     vec![
         ("user", escaped(&service.name.user)),
@@ -100,9 +110,13 @@ fn labels(service: &Service) -> Vec<(&'static str, String)> {
     ]
 }
 
-type Gauge = (&'static str, &'static str, fn(&service::State) -> u32);
+type GaugeSpec = (
+    &'static str,
+    &'static str,
+    fn(&service::RoutingState) -> u32,
+);
 
-const GAUGES: [Gauge; 4] = [
+const GAUGES: [GaugeSpec; 4] = [
     (
         "berth_gateway_held_requests",
         "Requests that wait for a replica",
@@ -125,14 +139,14 @@ const GAUGES: [Gauge; 4] = [
     ),
 ];
 
-const REQUESTS: (&str, &str) = (
+const REQUEST_COUNTER: (&str, &str) = (
     "berth_gateway_requests",
     "Requests that ended `in_time`, `late` or `failed`, or whose client `left`",
 );
 
-type Timing = (&'static str, &'static str, fn(&Service) -> &Histogram);
+type HistogramSpec = (&'static str, &'static str, fn(&RoutedService) -> &Histogram);
 
-const TIMINGS: [Timing; 2] = [
+const HISTOGRAMS: [HistogramSpec; 2] = [
     (
         "berth_gateway_first_byte_seconds",
         "Time from a request's arrival to the first byte of the response body",
@@ -145,36 +159,44 @@ const TIMINGS: [Timing; 2] = [
     ),
 ];
 
-/// Each metric's served name with any label of its own, and its help. docs/reference/metrics.md is generated from this.
+/// Returns each metric's exported name, with any extra label, and its help text. docs/reference/metrics.md is generated
+/// from this.
 pub fn metric_reference() -> Vec<(String, &'static str)> {
-    let mut all = vec![(format!("{}_total{{end}}", REQUESTS.0), REQUESTS.1)];
-    all.extend(TIMINGS.map(|(name, help, _)| (name.to_owned(), help)));
-    all.extend(GAUGES.map(|(name, help, _)| (name.to_owned(), help)));
-    all
+    let mut entries = vec![(
+        format!("{}_total{{end}}", REQUEST_COUNTER.0),
+        REQUEST_COUNTER.1,
+    )];
+    entries.extend(HISTOGRAMS.map(|(name, help, _)| (name.to_owned(), help)));
+    entries.extend(GAUGES.map(|(name, help, _)| (name.to_owned(), help)));
+    entries
 }
 
-impl Collector for Metrics {
+impl Collector for ServiceCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut family =
-            encoder.encode_descriptor(REQUESTS.0, REQUESTS.1, None, MetricType::Counter)?;
+        let mut family = encoder.encode_descriptor(
+            REQUEST_COUNTER.0,
+            REQUEST_COUNTER.1,
+            None,
+            MetricType::Counter,
+        )?;
         for service in &self.0 {
-            let ended = lock(&service.state).ended;
-            for (end, count) in ENDS.into_iter().zip(ended) {
+            let ended = lock(&service.state).verdict_counts;
+            for (end, count) in VERDICT_LABELS.into_iter().zip(ended) {
                 let labels = [labels(service), vec![("end", end.to_owned())]].concat();
                 ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }
-        for (name, help, of) in GAUGES {
+        for (name, help, read) in GAUGES {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for service in &self.0 {
-                let value = i64::from(of(&lock(&service.state)));
+                let value = i64::from(read(&lock(&service.state)));
                 ConstGauge::new(value).encode(family.encode_family(&labels(service))?)?;
             }
         }
-        for (name, help, of) in TIMINGS {
+        for (name, help, read) in HISTOGRAMS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for service in &self.0 {
-                of(service).encode(family.encode_family(&labels(service))?)?;
+                read(service).encode(family.encode_family(&labels(service))?)?;
             }
         }
         Ok(())

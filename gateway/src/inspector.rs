@@ -1,6 +1,7 @@
-//! What the body of a successful response shows as it passes: its first token, an error within it, its id, and its tokens.
+//! Inspects a successful response body for its first token, embedded errors, ids and token usage.
 //!
-//! The body is never changed or held back. Formats: OpenAI's chat, completions and Responses API, Anthropic's messages, and Ollama's.
+//! The body is never changed or delayed. The supported formats are OpenAI's chat, completions and Responses APIs,
+//! Anthropic's messages, and Ollama's.
 
 use std::sync::LazyLock;
 
@@ -8,16 +9,17 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use memchr::memmem;
 use serde_json::Value;
 
-use crate::affinity::is_id;
+use crate::affinity::looks_like_id;
 
-/// Bytes that are kept of a body's end, which is more than a statement of usage or an error has.
+/// Bytes kept from the end of a body, enough for a usage report or an error.
 const TAIL_BYTES: usize = 2_048;
-/// Bytes of a body's start that may have its id.
+/// Bytes searched for ids at the start of a body.
 const HEAD_BYTES: usize = 512;
-/// An event of more bytes is taken for the first token. Opening events repeat the request's instructions and tools.
-const MOST_EVENT_BYTES: usize = 256 << 10;
+/// A larger event is assumed to be the first token. The limit is high because opening events repeat the request's
+/// instructions and tools.
+const MAX_EVENT_BYTES: usize = 256 << 10;
 /// Events that servers send before they have generated anything.
-const OPENING: [&str; 8] = [
+const OPENING_EVENTS: [&str; 8] = [
     "response.created",
     "response.queued",
     "response.in_progress",
@@ -37,7 +39,7 @@ const ID_FIELDS: [&[u8]; 7] = [
     b"\"request_id",
     b"\"session_id",
 ];
-/// Fields with the tokens of the prompt, and of the output.
+/// Field names under which servers report token counts.
 const INPUT_FIELDS: [&[u8]; 3] = [
     b"\"prompt_tokens\"",
     b"\"input_tokens\"",
@@ -49,7 +51,7 @@ const OUTPUT_FIELDS: [&[u8]; 3] = [
     b"\"eval_count\"",
 ];
 /// How a stream reports an error after its status was 200.
-const ERRORS: [&[u8]; 5] = [
+const ERROR_MARKERS: [&[u8]; 5] = [
     b"data: {\"error\"",
     b"data:{\"error\"",
     b"event: error",
@@ -58,33 +60,30 @@ const ERRORS: [&[u8]; 5] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Format {
-    /// Server-sent events.
-    Events,
-    /// A JSON value on each line.
-    Lines,
+enum BodyFormat {
+    ServerSentEvents,
+    JsonLines,
     Json,
     Other,
 }
 
-/// What a whole body has shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
-    /// Of the prompt and of the output.
+pub(crate) struct ResponseSummary {
+    /// Input and output token counts.
     pub(crate) tokens: Option<(u64, u64)>,
-    /// The stream has ended in an error; `Some(true)` if that is the client's mistake.
+    /// `Some` if the stream ended in an error, with `true` for a client error.
     pub(crate) error: Option<bool>,
-    /// The last event of a stream has passed.
+    /// Whether the final `[DONE]` event was seen.
     pub(crate) is_done: bool,
 }
 
-pub(crate) struct Reply {
-    format: Format,
+pub(crate) struct ResponseInspector {
+    format: BodyFormat,
     has_begun: bool,
-    /// Before the first token of a stream, the line that is not complete yet.
+    /// The incomplete line, buffered only until a stream's first token.
     line: Vec<u8>,
     tail: Vec<u8>,
-    /// Of the prompt and of the output, as stated before the tail.
+    /// Input and output token counts from data that has left `tail`.
     tokens: [Option<u64>; 2],
 }
 
@@ -97,7 +96,8 @@ fn value_after(rest: &[u8]) -> Option<&[u8]> {
     )
 }
 
-/// The last number that one of these fields has. Within a JSON string, their quotes would be escaped.
+/// Returns the last numeric value of one of `fields`. Text inside a JSON string cannot match, because its quotes are
+/// escaped.
 fn last_number(text: &[u8], fields: &[&[u8]]) -> Option<u64> {
     fields.iter().find_map(|field| {
         let value = value_after(&text[memmem::rfind(text, field)? + field.len()..])?;
@@ -109,14 +109,17 @@ fn last_number(text: &[u8], fields: &[&[u8]]) -> Option<u64> {
     })
 }
 
-/// The ids at the start of a body. Those of completions are left out, since no request refers to one.
+/// Finds the ids at the start of a body, except completion ids, which no request refers to.
 pub(crate) fn ids(data: &[u8]) -> impl Iterator<Item = &[u8]> {
     let head = &data[..data.len().min(HEAD_BYTES)];
-    memchr::memchr_iter(b'"', head).filter_map(move |at| {
-        ID_FIELDS.iter().find(|field| head[..at].ends_with(field))?;
-        let value = value_after(&head[at + 1..])?.strip_prefix(b"\"")?;
+    memchr::memchr_iter(b'"', head).filter_map(move |offset| {
+        ID_FIELDS
+            .iter()
+            .find(|field| head[..offset].ends_with(field))?;
+        let value = value_after(&head[offset + 1..])?.strip_prefix(b"\"")?;
         let id = &value[..memchr::memchr(b'"', value)?];
-        (is_id(id) && !id.starts_with(b"chatcmpl") && !id.starts_with(b"cmpl")).then_some(id)
+        (looks_like_id(id) && !id.starts_with(b"chatcmpl") && !id.starts_with(b"cmpl"))
+            .then_some(id)
     })
 }
 
@@ -126,7 +129,7 @@ pub(crate) fn mcp_session(data: &[u8]) -> Option<&[u8]> {
     let line = url.split(|byte| b"\r\n".contains(byte)).next()?;
     line.rsplit(|byte| *byte == b'=')
         .next()
-        .filter(|id| is_id(id))
+        .filter(|id| looks_like_id(id))
 }
 
 /// True for a chunk of a chat completion that only names the role.
@@ -134,7 +137,7 @@ fn is_role_only(event: &Value) -> bool {
     let is_empty = |value: &Value| {
         value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty)
     };
-    let says_nothing = |choice: &Value| {
+    let has_no_content = |choice: &Value| {
         let delta = choice["delta"].as_object();
         choice["finish_reason"].is_null()
             && delta.is_some_and(|delta| {
@@ -143,20 +146,20 @@ fn is_role_only(event: &Value) -> bool {
                     .all(|(name, value)| name == "role" || is_empty(value))
             })
     };
-    (event["choices"].as_array()).is_some_and(|choices| choices.iter().all(says_nothing))
+    (event["choices"].as_array()).is_some_and(|choices| choices.iter().all(has_no_content))
 }
 
-impl Reply {
+impl ResponseInspector {
     pub(crate) fn new(headers: &HeaderMap) -> Self {
-        let kind = headers
+        let content_type = headers
             .get(CONTENT_TYPE)
-            .map_or(&[][..], |kind| kind.as_bytes());
-        let format = match kind {
-            _ if headers.contains_key(CONTENT_ENCODING) => Format::Other,
-            _ if kind.starts_with(b"text/event-stream") => Format::Events,
-            _ if kind.starts_with(b"application/x-ndjson") => Format::Lines,
-            _ if kind.starts_with(b"application/json") => Format::Json,
-            _ => Format::Other,
+            .map_or(&[][..], |value| value.as_bytes());
+        let format = match content_type {
+            _ if headers.contains_key(CONTENT_ENCODING) => BodyFormat::Other,
+            _ if content_type.starts_with(b"text/event-stream") => BodyFormat::ServerSentEvents,
+            _ if content_type.starts_with(b"application/x-ndjson") => BodyFormat::JsonLines,
+            _ if content_type.starts_with(b"application/json") => BodyFormat::Json,
+            _ => BodyFormat::Other,
         };
         Self {
             format,
@@ -168,7 +171,10 @@ impl Reply {
     }
 
     pub(crate) fn is_stream(&self) -> bool {
-        matches!(self.format, Format::Events | Format::Lines)
+        matches!(
+            self.format,
+            BodyFormat::ServerSentEvents | BodyFormat::JsonLines
+        )
     }
 
     pub(crate) fn has_begun(&self) -> bool {
@@ -177,28 +183,30 @@ impl Reply {
 
     /// True while the next data may have the response's id.
     pub(crate) fn may_have_id(&self) -> bool {
-        !self.has_begun && self.format != Format::Other
+        !self.has_begun && self.format != BodyFormat::Other
     }
 
-    /// Takes the next data. True if it has the first token, or is the first of a body without events.
-    pub(crate) fn take(&mut self, data: &[u8]) -> bool {
-        if self.format != Format::Other {
+    /// Processes the next chunk. Returns true if it contains the first token, or is the first chunk of a body without
+    /// events.
+    pub(crate) fn feed(&mut self, data: &[u8]) -> bool {
+        if self.format != BodyFormat::Other {
             for piece in data.chunks(TAIL_BYTES) {
                 if self.tail.len() + piece.len() > 2 * TAIL_BYTES {
-                    self.tokens = self.stated_tokens();
+                    self.tokens = self.reported_usage();
                     self.tail.drain(..self.tail.len() - TAIL_BYTES);
                 }
                 self.tail.extend_from_slice(piece);
             }
         }
-        let begins = !self.has_begun && (self.format != Format::Events || self.has_token(data));
+        let begins = !self.has_begun
+            && (self.format != BodyFormat::ServerSentEvents || self.scan_for_token(data));
         if begins {
             (self.has_begun, self.line) = (true, Vec::new());
         }
         begins
     }
 
-    fn has_token(&mut self, data: &[u8]) -> bool {
+    fn scan_for_token(&mut self, data: &[u8]) -> bool {
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(piece);
             if !piece.ends_with(b"\n") {
@@ -211,19 +219,23 @@ impl Reply {
             let event: Value = serde_json::from_slice(event).unwrap_or_default();
             let is_opening = event["type"]
                 .as_str()
-                .is_some_and(|kind| OPENING.contains(&kind));
+                .is_some_and(|kind| OPENING_EVENTS.contains(&kind));
             if !is_opening && !is_role_only(&event) {
                 return true;
             }
         }
-        self.line.len() > MOST_EVENT_BYTES
+        self.line.len() > MAX_EVENT_BYTES
     }
 
-    /// The newest counts so far. Those outside a statement of usage, as of a tokenizer's endpoint, are no work that was done.
-    fn stated_tokens(&self) -> [Option<u64>; 2] {
-        static STARTS: LazyLock<[memmem::Finder<'_>; 2]> =
+    /// Returns the latest token counts. Counts outside a usage report, such as a tokenizer endpoint's, do not represent
+    /// work and are ignored.
+    fn reported_usage(&self) -> [Option<u64>; 2] {
+        static USAGE_MARKERS: LazyLock<[memmem::Finder<'_>; 2]> =
             LazyLock::new(|| ["\"usage\"", "\"prompt_eval_count\""].map(memmem::Finder::new));
-        let Some(from) = STARTS.iter().find_map(|start| start.find(&self.tail)) else {
+        let Some(from) = USAGE_MARKERS
+            .iter()
+            .find_map(|marker| marker.find(&self.tail))
+        else {
             return self.tokens;
         };
         let [input, output] =
@@ -231,19 +243,22 @@ impl Reply {
         [input.or(self.tokens[0]), output.or(self.tokens[1])]
     }
 
-    pub(crate) fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> ResponseSummary {
         let tail = &self.tail[..];
         if tail.is_empty() {
-            return Summary::default();
+            return ResponseSummary::default();
         }
-        let [input, output] = self.stated_tokens();
-        let error = (ERRORS.iter().filter(|_| self.format == Format::Events))
-            .find_map(|sign| memmem::find(tail, sign));
-        let is_invalid = |at: usize| {
-            last_number(&tail[at..], &[b"\"code\""]).is_some_and(|code| (400..500).contains(&code))
-                || memmem::find(&tail[at..], b"invalid_request").is_some()
+        let [input, output] = self.reported_usage();
+        let error = (ERROR_MARKERS
+            .iter()
+            .filter(|_| self.format == BodyFormat::ServerSentEvents))
+        .find_map(|marker| memmem::find(tail, marker));
+        let is_invalid = |offset: usize| {
+            last_number(&tail[offset..], &[b"\"code\""])
+                .is_some_and(|code| (400..500).contains(&code))
+                || memmem::find(&tail[offset..], b"invalid_request").is_some()
         };
-        Summary {
+        ResponseSummary {
             // Embeddings generate nothing.
             tokens: input.map(|input| (input, output.unwrap_or(0))),
             error: error.map(is_invalid),
@@ -256,16 +271,16 @@ impl Reply {
 mod tests {
     use super::*;
 
-    /// How many bytes it takes until the first token, when they come one by one, and the summary.
-    fn read(kind: &'static str, body: &str) -> (Option<usize>, Summary) {
-        let mut reply = Reply::new(&HeaderMap::from_iter([(
+    /// Feeds `body` byte by byte. Returns the offset at which the first token is detected, and the summary.
+    fn inspect(content_type: &'static str, body: &str) -> (Option<usize>, ResponseSummary) {
+        let mut inspector = ResponseInspector::new(&HeaderMap::from_iter([(
             CONTENT_TYPE,
-            kind.parse().unwrap(),
+            content_type.parse().unwrap(),
         )]));
-        let firsts = Vec::from_iter(body.bytes().map(|byte| reply.take(&[byte])));
+        let firsts = Vec::from_iter(body.bytes().map(|byte| inspector.feed(&[byte])));
         (
             firsts.iter().position(|is_first| *is_first),
-            reply.summary(),
+            inspector.summary(),
         )
     }
 
@@ -276,21 +291,21 @@ mod tests {
             "event: response.created\r\ndata: {\"type\":\"response.created\"}\r\n\r\n",
             "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\",\"content\":\"\"},\"finish_reason\":null}]}\n\n",
         ] {
-            assert_eq!(read("text/event-stream", opening).0, None, "{opening}");
+            assert_eq!(inspect("text/event-stream", opening).0, None, "{opening}");
             for token in [
                 "data: {\"choices\":[{\"delta\":{\"reasoning\":\"x\"}}]}\n",
                 "data: plain\n",
             ] {
                 let body = format!("{opening}{token}\ndata: [DONE]\n\n");
-                let first = read("text/event-stream; charset=utf-8", &body).0;
+                let first = inspect("text/event-stream; charset=utf-8", &body).0;
                 assert_eq!(first, Some(opening.len() + token.len() - 1), "{body}");
             }
         }
-        assert_eq!(read("application/json", "{}").0, Some(0));
+        assert_eq!(inspect("application/json", "{}").0, Some(0));
     }
 
     #[test]
-    fn tokens_are_counted_only_as_the_server_states_them() {
+    fn token_counts_come_only_from_reported_usage() {
         let long = "data: {\"choices\":[{\"text\":\"\\\"prompt_tokens\\\": 9\"}]}\n\n".repeat(200);
         let start = "data: {\"type\":\"message_start\",\"message\":{\"usage\":{\"input_tokens\":7,\"output_tokens\":1}}}\n\n";
         for (body, tokens) in [
@@ -306,33 +321,41 @@ mod tests {
                 Some((7, 5)),
             ),
         ] {
-            assert_eq!(read("text/event-stream", &body).1.tokens, tokens);
+            assert_eq!(inspect("text/event-stream", &body).1.tokens, tokens);
         }
         let embedding = r#"{"data":[],"usage":{"prompt_tokens":3,"total_tokens":3}}"#;
-        assert_eq!(read("application/json", embedding).1.tokens, Some((3, 0)));
+        assert_eq!(
+            inspect("application/json", embedding).1.tokens,
+            Some((3, 0))
+        );
         let early = format!(
             r#"{{"usage":{{"prompt_tokens":3}},"ids":{:?}}}"#,
             [1; 9_000]
         );
-        assert_eq!(read("application/json", &early).1.tokens, Some((3, 0)));
+        assert_eq!(inspect("application/json", &early).1.tokens, Some((3, 0)));
         assert_eq!(
-            read("application/json", r#"{"input_tokens":3}"#).1.tokens,
+            inspect("application/json", r#"{"input_tokens":3}"#)
+                .1
+                .tokens,
             None
         );
     }
 
     #[test]
-    fn an_error_within_a_stream_is_the_servers_unless_its_code_says_otherwise() {
+    fn stream_error_is_server_fault_unless_code_is_4xx() {
         for (code, is_invalid) in [(500, false), (400, true)] {
             let body = format!(
                 "data: {{\"error\": {{\"message\": \"no\", \"code\": {code}}}}}\n\ndata: [DONE]\n\n"
             );
-            assert_eq!(read("text/event-stream", &body).1.error, Some(is_invalid));
+            assert_eq!(
+                inspect("text/event-stream", &body).1.error,
+                Some(is_invalid)
+            );
         }
     }
 
     #[test]
-    fn ids_are_found_by_the_names_of_their_fields() {
+    fn ids_are_found_by_field_name() {
         let body = br#"{"id":"chatcmpl-12345678","model_id":"llama-3-8b","response":{"id": "resp_1234"},"event_id":"0a1b2c3d4e"}"#;
         assert_eq!(
             Vec::from_iter(ids(body)),

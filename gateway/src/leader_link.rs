@@ -1,31 +1,32 @@
-//! The gateway's word with the leader: its counts for the routes, one call at a time.
+//! Sends the gateway's counters to the leader and receives routes in return, one call at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_api::GatewayReport;
 use berth_client::Client;
-use berth_host::service::{self, Watchdog};
+use berth_host::service::{self, ServiceWatchdog};
 
-use crate::listener::Listener;
+use crate::listener::HandoverListener;
 use crate::replica::lock;
 use crate::server::Gateway;
 
-/// Between two reports, and the same while a request waits.
-const EVERY: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(100));
+/// The normal report interval, and the shorter one used while requests are queued.
+const REPORT_INTERVALS: (Duration, Duration) =
+    (Duration::from_millis(400), Duration::from_millis(100));
 
-/// Serves until `end` and the last answer. `tell` gets what an operator should know.
+/// Serves until `shutdown` completes and all requests are answered. `log` receives messages for the operator.
 pub async fn run(
     gateway: Arc<Gateway>,
-    listener: Listener,
+    listener: HandoverListener,
     (client, url): (&Client, &str),
-    end: impl Future<Output = ()>,
-    tell: impl Fn(&str),
+    shutdown: impl Future<Output = ()>,
+    log: impl Fn(&str),
 ) {
     let (id, mut serial) = (uuid::Uuid::now_v7().as_u64_pair().1, 0);
     let (mut usage, mut usage_serial) = (Vec::new(), 0);
     // A batch of usage is repeated until a leader has answered it.
-    let mut next = |is_last, was_answered| {
+    let mut next_report = |is_last, was_answered| {
         serial += 1;
         if was_answered {
             (usage, usage_serial) = (lock(&gateway.table).take_usage(), serial);
@@ -42,53 +43,58 @@ pub async fn run(
     };
     let mut was_answered = true;
     let link = async {
-        let mut trouble = None;
+        let mut last_error = None;
         loop {
-            let report = next(false, std::mem::take(&mut was_answered));
-            let answer = client
+            let report = next_report(false, std::mem::take(&mut was_answered));
+            let result = client
                 .route(&report)
                 .await
-                .map(|routes| gateway.route(routes));
-            let now = answer.err().map(|error| error.to_string());
-            match (&trouble, &now) {
-                (None, Some(why)) => tell(&format!(
-                    "no leader answers, so the last known routes stay in use: {why}"
+                .map(|routes| gateway.set_routes(routes));
+            let error = result.err().map(|error| error.to_string());
+            match (&last_error, &error) {
+                (None, Some(reason)) => log(&format!(
+                    "no leader answers, so the last known routes stay in use: {reason}"
                 )),
-                (Some(_), None) => tell("a leader answers"),
+                (Some(_), None) => log("a leader answers"),
                 _ => {}
             }
-            (was_answered, trouble) = (now.is_none(), now);
-            let holds = report.counts.iter().any(|counts| counts.held > 0);
+            (was_answered, last_error) = (error.is_none(), error);
+            let has_queued = report.counts.iter().any(|counts| counts.held > 0);
             let _ = tokio::time::timeout(
-                if holds { EVERY.1 } else { EVERY.0 },
-                gateway.urgent.notified(),
+                if has_queued {
+                    REPORT_INTERVALS.1
+                } else {
+                    REPORT_INTERVALS.0
+                },
+                gateway.report_now.notified(),
             )
             .await;
         }
     };
-    // Without a service manager there is nobody to tell.
-    let _ = service::ready("serving");
-    let end = async {
-        end.await;
-        service::stopping();
+    // There may be no service manager to notify.
+    let _ = service::notify_ready("serving");
+    let shutdown = async {
+        shutdown.await;
+        service::notify_stopping();
     };
     tokio::select! {
-        () = Arc::clone(&gateway).serve(listener, end) => {}
+        () = Arc::clone(&gateway).serve(listener, shutdown) => {}
         () = link => {}
         () = feed_watchdog() => {}
     }
-    // Otherwise the leader forgets it after a while.
+    // Sign off on a best-effort basis. Failing that, the leader expires this gateway after a while.
     if !was_answered {
-        let _ = tokio::time::timeout(EVERY.0, client.route(&next(false, false))).await;
+        let _ = tokio::time::timeout(REPORT_INTERVALS.0, client.route(&next_report(false, false)))
+            .await;
     }
-    let _ = tokio::time::timeout(EVERY.0, client.route(&next(true, true))).await;
+    let _ = tokio::time::timeout(REPORT_INTERVALS.0, client.route(&next_report(true, true))).await;
 }
 
-/// Apart from the reports: without a leader, one call takes as long as the service manager waits.
+/// Runs separately from the report loop, because without a leader one call can last as long as the watchdog timeout.
 async fn feed_watchdog() {
-    let mut watchdog = Watchdog::of_service_manager();
+    let mut watchdog = ServiceWatchdog::from_env();
     loop {
-        watchdog.turned();
-        tokio::time::sleep(EVERY.0).await;
+        watchdog.feed();
+        tokio::time::sleep(REPORT_INTERVALS.0).await;
     }
 }

@@ -1,10 +1,12 @@
-//! The gateway: one address in front of the replicas of all services.
+//! The gateway: a reverse proxy with one address for the replicas of all services.
 //!
-//! Owns: who may call, which service a request is for, its way to a replica and back, and what routing needs to know of both. It
-//! stores nothing, and goes on with its last routes while no leader answers.
-//! Must not know: which replica is best, which `berth-routing` decides; how many replicas there should be; anything of jobs.
+//! Owns: authentication, resolving a request's service, proxying, and extracting routing information from requests and
+//! responses. It stores nothing, and keeps using its last routes while no leader answers.
 //!
-//! Start reading at `door` (what becomes of a request), then `proxy` and `service`. `link` talks to the leader.
+//! Must not know: which replica is best (`berth-routing` decides that), how many replicas there should be, or anything
+//! about jobs.
+//!
+//! Start reading at `handler`, then `proxy` and `service`. `leader_link` talks to the leader.
 
 mod affinity;
 mod auth;
@@ -26,6 +28,6 @@ mod table;
 
 pub use endpoints::metric_reference;
 pub use leader_link::run;
-pub use listener::Listener;
-pub use server::{Gateway, Options};
-pub use table::hash_of_key;
+pub use listener::HandoverListener;
+pub use server::{Gateway, GatewayConfig};
+pub use table::hash_key;

@@ -30,18 +30,18 @@ const IF_STOPPING: u8 = b's';
 const TAKEN: u8 = b't';
 /// A successor may be started right after the signal that stops its predecessor, and be faster than that.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
-/// Tries to get an address that is in use, and the pause between them.
-const TRIES: (u32, Duration) = (3, Duration::from_millis(50));
+/// The number of attempts to bind an address in use, and the delay between them.
+const BIND_RETRY: (u32, Duration) = (3, Duration::from_millis(50));
 
-/// Where a gateway accepts connections.
+/// A listening socket that can be passed from one gateway process to the next.
 #[derive(Debug)]
-pub struct Listener {
+pub struct HandoverListener {
     pub(crate) socket: TcpListener,
     /// The gateway that still accepts on the same socket.
     predecessor: Option<UnixStream>,
 }
 
-impl From<TcpListener> for Listener {
+impl From<TcpListener> for HandoverListener {
     fn from(socket: TcpListener) -> Self {
         Self {
             socket,
@@ -64,7 +64,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// `None` unless it listens at that address.
+/// Returns `None` unless `socket` is bound to `address`.
 fn adopt(socket: OwnedFd, address: SocketAddr) -> Option<TcpListener> {
     let socket = std::net::TcpListener::from(socket);
     socket.set_nonblocking(true).ok()?;
@@ -73,13 +73,13 @@ fn adopt(socket: OwnedFd, address: SocketAddr) -> Option<TcpListener> {
         .filter(|socket| socket.local_addr().ok() == Some(address))
 }
 
-/// True if the peer is root or has this account.
+/// Returns true if the peer runs as root or as this process's user.
 fn is_trusted(stream: &UnixStream) -> bool {
     (stream.peer_cred())
         .is_ok_and(|peer| [0, rustix::process::geteuid().as_raw()].contains(&peer.uid()))
 }
 
-async fn ask_predecessor(address: SocketAddr, request: u8) -> Option<Listener> {
+async fn request_handover(address: SocketAddr, request: u8) -> Option<HandoverListener> {
     let mut stream = UnixStream::connect(control_path(address)).await.ok()?;
     // Any account can take an abstract name.
     if !is_trusted(&stream) {
@@ -102,49 +102,48 @@ async fn ask_predecessor(address: SocketAddr, request: u8) -> Option<Listener> {
         stream.async_io(Interest::READABLE, receive),
     );
     let socket = received.await.ok()?.ok()??;
-    Some(Listener {
+    Some(HandoverListener {
         socket: adopt(socket, address)?,
         predecessor: Some(stream),
     })
 }
 
-impl Listener {
-    /// Listens at an address. If a gateway of this account does so already, takes over from it: from one that is stopping, or with
-    /// `replaces` from any. `name` tells the listeners of one process apart.
+impl HandoverListener {
+    /// Listens on `address`. If a gateway of the same user already does, takes over its socket, provided that it is
+    /// stopping or `replace` is set. `name` distinguishes the listeners of one process.
     ///
     /// # Errors
-    /// If the address cannot be had.
-    pub async fn open(name: &str, address: SocketAddr, replaces: bool) -> io::Result<Self> {
-        if let Some(socket) = service::stored_socket(name).and_then(|socket| adopt(socket, address))
+    /// Fails if the address can be neither bound nor taken over.
+    pub async fn open(name: &str, address: SocketAddr, replace: bool) -> io::Result<Self> {
+        if let Some(socket) =
+            service::take_stored_socket(name).and_then(|socket| adopt(socket, address))
         {
             return Ok(socket.into());
         }
-        service::forget_socket(name);
+        service::remove_socket(name);
         let mut tries = 1;
         let listener = loop {
             match bind(address) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && tries < TRIES.0 => tries += 1,
+                Err(error) if error.kind() == ErrorKind::AddrInUse && tries < BIND_RETRY.0 => {
+                    tries += 1
+                }
                 bound => break Self::from(bound?),
             }
-            let request = if replaces { REPLACE } else { IF_STOPPING };
-            if let Some(listener) = ask_predecessor(address, request).await {
+            let request = if replace { REPLACE } else { IF_STOPPING };
+            if let Some(listener) = request_handover(address, request).await {
                 break listener;
             }
-            tokio::time::sleep(TRIES.1).await;
+            tokio::time::sleep(BIND_RETRY.1).await;
         };
         service::store_socket(name, listener.socket.as_fd());
         Ok(listener)
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// If the kernel does not tell.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
-    /// Leaves the connections to a predecessor until `ready`, or until that has gone.
+    /// Lets the predecessor keep accepting connections until `ready` completes or the predecessor exits.
     pub(crate) async fn take_over(&mut self, ready: impl Future<Output = ()>) {
         let Some(mut predecessor) = self.predecessor.take() else {
             return;
@@ -158,8 +157,8 @@ impl Listener {
         let _ = timeout(SIGNAL_DELAY, predecessor.read_u8()).await;
     }
 
-    /// Ends when a successor has taken the socket over.
-    pub(crate) async fn handed_over(&self, mut stopping: watch::Receiver<bool>) {
+    /// Completes when a successor has taken over the socket.
+    pub(crate) async fn wait_for_successor(&self, mut stopping: watch::Receiver<bool>) {
         let control =
             (self.address()).and_then(|address| UnixListener::bind(control_path(address)));
         let Ok(control) = control else {
@@ -167,7 +166,7 @@ impl Listener {
         };
         loop {
             let Ok((mut successor, _)) = control.accept().await else {
-                tokio::time::sleep(TRIES.1).await;
+                tokio::time::sleep(BIND_RETRY.1).await;
                 continue;
             };
             if self.offer(&mut successor, &mut stopping).await.is_some() {

@@ -1,4 +1,5 @@
-//! `/v1/models`: every name that leads to one service, with what its replicas say of the model, such as `max_model_len`.
+//! `/v1/models`: lists every name that resolves to exactly one service, with its replicas' model metadata, such as
+//! `max_model_len`.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,45 +13,47 @@ use hyper::{Request, Response};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::error::{Refusal, json};
-use crate::replica::{Replica, lock};
-use crate::service::Service;
-use crate::table::{Caller, Table};
+use crate::error::{GatewayError, json_response};
+use crate::replica::{ConnectionPool, lock};
+use crate::service::RoutedService;
+use crate::table::{CallerKey, RoutingTable};
 
-/// A replica is asked again after so long.
-const FRESH: Duration = Duration::from_secs(10);
-/// A replica that takes longer does not delay the list.
-const PATIENCE: Duration = Duration::from_secs(1);
-const MOST_BYTES: usize = 4 << 20;
+const CACHE_TTL: Duration = Duration::from_secs(10);
+/// Keeps a slow replica from delaying the list.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_LIST_BYTES: usize = 4 << 20;
 
-type Shared = State<Arc<Mutex<Table>>>;
+type SharedTable = State<Arc<Mutex<RoutingTable>>>;
 
-/// The entries of a replica's own list. They outlast the replica, for a service that has scaled to zero.
+/// The entries of a replica's `/v1/models`. They outlive the replica, so that a service scaled to zero still has them.
 #[derive(Default)]
-pub(crate) struct Cards {
-    asked: Option<Instant>,
+pub(crate) struct ModelCardCache {
+    fetched_at: Option<Instant>,
     entries: Arc<Vec<Value>>,
 }
 
-async fn ask(replica: &Replica) -> Option<Vec<Value>> {
+async fn fetch_cards(replica: &ConnectionPool) -> Option<Vec<Value>> {
     let request = Request::get("/v1/models").header(HOST, &replica.address);
     let request = request.body(Either::Left(Full::default())).ok()?;
     let mut connection = replica.connect(false).await.ok()?;
     let body = connection.send(request).await.ok()?.into_body();
-    let body = Limited::new(body, MOST_BYTES).collect().await.ok()?;
+    let body = Limited::new(body, MAX_LIST_BYTES).collect().await.ok()?;
     let mut list: Value = serde_json::from_slice(&body.to_bytes()).ok()?;
     Some(std::mem::take(list.get_mut("data")?.as_array_mut()?))
 }
 
-async fn cards_of(service: &Service) -> Arc<Vec<Value>> {
-    let mut cards = service.cards.lock().await;
+async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
+    let mut cards = service.model_cards.lock().await;
     let replica = {
         let state = lock(&service.state);
         (state.ready_replica()).filter(|_| !state.balancer.route().models.is_empty())
     };
-    if let Some(replica) = replica.filter(|_| cards.asked.is_none_or(|at| at.elapsed() >= FRESH)) {
-        cards.asked = Some(Instant::now());
-        if let Ok(Some(entries)) = tokio::time::timeout(PATIENCE, ask(&replica)).await {
+    if let Some(replica) =
+        replica.filter(|_| cards.fetched_at.is_none_or(|at| at.elapsed() >= CACHE_TTL))
+    {
+        cards.fetched_at = Some(Instant::now());
+        if let Ok(Some(entries)) = tokio::time::timeout(FETCH_TIMEOUT, fetch_cards(&replica)).await
+        {
             cards.entries = Arc::new(entries);
         }
     }
@@ -58,9 +61,9 @@ async fn cards_of(service: &Service) -> Arc<Vec<Value>> {
 }
 
 /// The service's own name stands for its first model.
-fn entry(id: &str, service: &Service, cards: &[Value]) -> Value {
+fn model_entry(id: &str, service: &RoutedService, cards: &[Value]) -> Value {
     let card = (cards.iter().find(|card| card["id"] == id))
-        .or(cards.first().filter(|_| service.is_called(id)));
+        .or(cards.first().filter(|_| service.has_name(id)));
     let mut entry = card
         .filter(|card| card.is_object())
         .cloned()
@@ -72,42 +75,42 @@ fn entry(id: &str, service: &Service, cards: &[Value]) -> Value {
 }
 
 pub(crate) async fn list(
-    State(table): Shared,
-    Extension(caller): Extension<Caller>,
+    State(table): SharedTable,
+    Extension(caller): Extension<CallerKey>,
 ) -> Response<Body> {
-    let services = Vec::from_iter(lock(&table).of(&caller).cloned());
-    let asked = services
+    let services = Vec::from_iter(lock(&table).visible_to(&caller).cloned());
+    let fetches = services
         .into_iter()
-        .map(|service| async move { (cards_of(&service).await, service) });
-    let mut services = JoinSet::from_iter(asked).join_all().await;
-    services.sort_by(|one, other| one.1.name.cmp(&other.1.name));
+        .map(|service| async move { (cached_cards(&service).await, service) });
+    let mut services = JoinSet::from_iter(fetches).join_all().await;
+    services.sort_by(|a, b| a.1.name.cmp(&b.1.name));
     let mut data = Vec::new();
     for (cards, service) in services {
-        let leads_here = |id: &String| {
-            let found = lock(&table).serving(&caller, Some(id));
+        let resolves_here = |id: &String| {
+            let found = lock(&table).find_by_model(&caller, Some(id));
             found.is_ok_and(|found| Arc::ptr_eq(&found, &service))
         };
         let names = [service.name.name.clone(), service.name.to_string()];
-        let name = names.into_iter().find(leads_here);
+        let name = names.into_iter().find(resolves_here);
         let mut listed = lock(&service.state).balancer.route().models.clone();
-        listed.retain(|id| Some(id) != name.as_ref() && leads_here(id));
+        listed.retain(|id| Some(id) != name.as_ref() && resolves_here(id));
         data.extend(
             name.iter()
                 .chain(&listed)
-                .map(|id| entry(id, &service, &cards)),
+                .map(|id| model_entry(id, &service, &cards)),
         );
     }
-    json(&json!({ "object": "list", "data": data }))
+    json_response(&json!({ "object": "list", "data": data }))
 }
 
-pub(crate) async fn one(
-    State(table): Shared,
-    Extension(caller): Extension<Caller>,
+pub(crate) async fn retrieve(
+    State(table): SharedTable,
+    Extension(caller): Extension<CallerKey>,
     Path(id): Path<String>,
 ) -> Response<Body> {
-    let found = lock(&table).serving(&caller, Some(&id));
+    let found = lock(&table).find_by_model(&caller, Some(&id));
     match found {
-        Ok(service) => json(&entry(&id, &service, &cards_of(&service).await)),
-        Err(refusal) => Refusal::response(refusal),
+        Ok(service) => json_response(&model_entry(&id, &service, &cached_cards(&service).await)),
+        Err(error) => GatewayError::into_http_response(error),
     }
 }

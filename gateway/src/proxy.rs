@@ -1,8 +1,8 @@
-//! A request's way to a replica, and the head of its response's way back.
+//! Forwards a request to a replica, and prepares the response head for the client.
 
 use std::time::{Duration, Instant};
 
-use berth_routing::Outcome;
+use berth_routing::ReplicaOutcome;
 use berth_types::JobId;
 use bytes::Bytes;
 use http_body_util::{Either, Full, LengthLimitError, Limited};
@@ -15,34 +15,33 @@ use hyper::{Request, Response, StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
 
 use crate::affinity;
-use crate::error::Refusal;
-use crate::handler::Answer;
-use crate::payload::Payload;
-use crate::relay::Relayed;
-use crate::service::Visit;
+use crate::error::GatewayError;
+use crate::handler::GatewayResponse;
+use crate::payload::RequestPayload;
+use crate::relay::RelayBody;
+use crate::service::ActiveRequest;
 
-/// A replica that sends nothing for so long is given up.
-pub(crate) const SILENCE: Duration = Duration::from_secs(900);
+/// A request fails if its replica sends nothing for this long.
+pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_secs(900);
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
-/// The body of a request: in memory, or as it comes.
-pub(crate) type Sent = Either<Full<Bytes>, Limited<Incoming>>;
+/// A buffered or streamed request body.
+pub(crate) type UpstreamBody = Either<Full<Bytes>, Limited<Incoming>>;
 
-/// A request that is about to be sent.
-pub(crate) struct Outgoing {
-    pub(crate) request: Request<Sent>,
-    pub(crate) payload: Payload,
-    /// The service's name, if that is how the request names its model.
+pub(crate) struct UpstreamRequest {
+    pub(crate) request: Request<UpstreamBody>,
+    pub(crate) payload: RequestPayload,
+    /// The service's name, if the request uses it as the model name.
     pub(crate) alias: Option<String>,
-    /// The replica in its cookie.
-    pub(crate) named_replica: Option<JobId>,
-    /// After a 404 it goes to the next replica.
+    /// The replica named in the affinity cookie.
+    pub(crate) cookie_replica: Option<JobId>,
+    /// Whether to try the next replica after a 404.
     pub(crate) is_follow_up: bool,
 }
 
-/// Drops what concerns one connection alone (RFC 9110, section 7.6.1), unless that is about to change its protocol.
+/// Removes hop-by-hop headers (RFC 9110, section 7.6.1), except those needed for a protocol upgrade.
 fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
     // Most messages have none, and one pass is cheaper than a lookup for each.
     let is_hop = |name: &HeaderName| {
@@ -59,8 +58,8 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
         return;
     }
     headers.remove(UPGRADE);
-    let named = headers.remove(CONNECTION);
-    let names = named
+    let connection = headers.remove(CONNECTION);
+    let names = connection
         .iter()
         .filter_map(|names| names.to_str().ok())
         .flat_map(|names| names.split(','));
@@ -74,30 +73,30 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
     headers.remove("keep-alive");
 }
 
-/// HTTP/2 has a line for each, and HTTP/1.1 one for all (RFC 9113, section 8.2.3).
+/// HTTP/2 may split cookies over several headers, but HTTP/1.1 needs a single one (RFC 9113, section 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    let all = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes));
-    if all.len() > 1
-        && let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..]))
+    let cookies = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes));
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
         headers.insert(COOKIE, joined);
     }
 }
 
-/// Sends it, and passes the response on.
+/// Sends the request to a replica and relays the response.
 pub(crate) async fn forward(
-    mut visit: Visit,
-    mut outgoing: Box<Outgoing>,
+    mut active: ActiveRequest,
+    mut outgoing: Box<UpstreamRequest>,
     prefix: &str,
-) -> Result<Answer, Refusal> {
+) -> Result<GatewayResponse, GatewayError> {
     let request = &mut outgoing.request;
-    let is_socket = (request.headers().get(UPGRADE))
+    let is_websocket = (request.headers().get(UPGRADE))
         .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    let upgrade = is_socket.then(|| hyper::upgrade::on(&mut *request));
+    let upgrade = is_websocket.then(|| hyper::upgrade::on(&mut *request));
     let is_grpc = request.version() == Version::HTTP_2
         && (request.headers().get(CONTENT_TYPE))
             .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    drop_hop_headers(request.headers_mut(), is_socket);
+    drop_hop_headers(request.headers_mut(), is_websocket);
     request.headers_mut().remove(EXPECT);
     if !is_grpc {
         request.headers_mut().remove(TE);
@@ -107,54 +106,56 @@ pub(crate) async fn forward(
     let host = (request.headers().get(HOST))
         .filter(|_| !prefix.is_empty())
         .cloned();
-    let (may_create, named) = (!request.method().is_safe(), outgoing.named_replica);
-    let is_browser = named.is_some()
-        || affinity::wants_page(request.headers())
+    let (may_create, pinned) = (!request.method().is_safe(), outgoing.cookie_replica);
+    let is_browser = pinned.is_some()
+        || affinity::accepts_html(request.headers())
         || affinity::is_gradio(request.headers());
-    let mut response = send(&mut visit, outgoing, is_grpc).await?;
+    let mut response = send(&mut active, outgoing, is_grpc).await?;
     let status = response.status();
     let upgrade = upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
     let headers = response.headers_mut();
     drop_hop_headers(headers, upgrade.is_some());
     if status.is_redirection() && !prefix.is_empty() {
-        keep_below(headers, host.as_ref(), prefix);
+        rewrite_location(headers, host.as_ref(), prefix);
     }
-    visit.remember(
+    active.pin_ids(
         headers
             .get(&affinity::MCP_SESSION)
             .map(HeaderValue::as_bytes)
             .into_iter(),
     );
     // A server that sets a cookie keeps a session.
-    if let Some(replica) = (visit.replica.as_ref()).filter(|replica| Some(replica.job) != named)
+    if let Some(replica) = (active.replica.as_ref()).filter(|replica| Some(replica.job) != pinned)
         && (is_browser || headers.contains_key(SET_COOKIE))
-        && let Some(cookie) = affinity::cookie(&visit.service.name, replica.job)
+        && let Some(cookie) = affinity::cookie(&active.service.name, replica.job)
     {
         headers.append(SET_COOKIE, cookie);
     }
     *response.version_mut() = Version::HTTP_11;
-    let Some(ours) = upgrade else {
+    let Some(client) = upgrade else {
         let (head, body) = response.into_parts();
-        let body = Either::Left(Relayed::new(&head, body, visit, may_create));
+        let body = Either::Left(RelayBody::new(&head, body, active, may_create));
         return Ok(Response::from_parts(head, body));
     };
-    let theirs = hyper::upgrade::on(&mut response);
-    visit.first_byte();
-    visit.respond(false);
-    visit.outcome = Outcome::Served;
+    let upstream = hyper::upgrade::on(&mut response);
+    active.record_first_byte();
+    active.record_response(false);
+    active.outcome = ReplicaOutcome::Served;
     tokio::spawn(async move {
-        if let Ok((ours, theirs)) = tokio::try_join!(ours, theirs) {
-            let _ =
-                tokio::io::copy_bidirectional(&mut TokioIo::new(ours), &mut TokioIo::new(theirs))
-                    .await;
+        if let Ok((client, upstream)) = tokio::try_join!(client, upstream) {
+            let _ = tokio::io::copy_bidirectional(
+                &mut TokioIo::new(client),
+                &mut TokioIo::new(upstream),
+            )
+            .await;
         }
-        drop(visit);
+        drop(active);
     });
     Ok(response.map(|_| Either::Right(axum::body::Body::empty())))
 }
 
-/// Gives the model this name, in the body or else in the query.
-fn rename(request: &mut Request<Sent>, payload: &Payload, name: &str) {
+/// Replaces the model name in the body, or else in the query string.
+fn rename_model(request: &mut Request<UpstreamBody>, payload: &RequestPayload, name: &str) {
     if let Some(model) = &payload.model {
         *request.body_mut() = Either::Left(Full::new(model.renamed(&payload.bytes, name)));
         request.headers_mut().remove(CONTENT_LENGTH);
@@ -176,7 +177,7 @@ fn rename(request: &mut Request<Sent>, payload: &Payload, name: &str) {
     }
 }
 
-fn copy_of(request: &Request<Sent>) -> Option<Request<Sent>> {
+fn try_clone_request(request: &Request<UpstreamBody>) -> Option<Request<UpstreamBody>> {
     let Either::Left(body) = request.body() else {
         return None;
     };
@@ -188,27 +189,27 @@ fn copy_of(request: &Request<Sent>) -> Option<Request<Sent>> {
     Some(copy)
 }
 
-/// Sends it to one replica after another for as long as none can have begun with it.
+/// Sends the request, retrying only as long as no replica can have started on it.
 async fn send(
-    visit: &mut Visit,
-    outgoing: Box<Outgoing>,
+    active: &mut ActiveRequest,
+    outgoing: Box<UpstreamRequest>,
     is_grpc: bool,
-) -> Result<Response<Incoming>, Refusal> {
+) -> Result<Response<Incoming>, GatewayError> {
     let (mut request, alias, mut is_renamed) = (outgoing.request, outgoing.alias.as_deref(), false);
     loop {
-        let (replica, name) = visit.place(alias).await?;
-        let (mut connection, is_new) = match replica.reuse(is_grpc, Instant::now()).await {
+        let (replica, name) = active.await_replica(alias).await?;
+        let (mut connection, is_new) = match replica.take_idle(is_grpc, Instant::now()).await {
             Some(connection) => (connection, false),
             None if let Ok(connection) = Box::pin(replica.connect(is_grpc)).await => {
                 (connection, true)
             }
             None => {
-                visit.retry(true);
+                active.retry(true);
                 continue;
             }
         };
         if let Some(name) = name.as_deref().or(alias.filter(|_| is_renamed)) {
-            rename(&mut request, &outgoing.payload, name);
+            rename_model(&mut request, &outgoing.payload, name);
             is_renamed = true;
         }
         if is_grpc
@@ -223,52 +224,53 @@ async fn send(
         }
         let copy = outgoing
             .is_follow_up
-            .then(|| copy_of(&request).map(Box::new))
+            .then(|| try_clone_request(&request).map(Box::new))
             .flatten();
-        let Ok(sent) = tokio::time::timeout(SILENCE, connection.send(request)).await else {
-            visit.outcome = Outcome::Failed;
+        let Ok(result) = tokio::time::timeout(REPLICA_TIMEOUT, connection.send(request)).await
+        else {
+            active.outcome = ReplicaOutcome::Failed;
             let message = format!("replica {} does not answer", replica.job);
-            return Err(Refusal::new(
+            return Err(GatewayError::new(
                 StatusCode::GATEWAY_TIMEOUT,
                 "replica_silent",
                 message,
             ));
         };
-        request = match (sent, copy) {
+        request = match (result, copy) {
             (Ok(response), Some(copy))
-                if response.status() == StatusCode::NOT_FOUND && visit.ask_another() =>
+                if response.status() == StatusCode::NOT_FOUND && active.try_next_replica() =>
             {
                 *copy
             }
             (Ok(response), _) => {
-                visit.connection = Some(connection);
+                active.connection = Some(connection);
                 return Ok(response);
             }
             (Err(mut error), _) => {
                 let Some(request) = error.take_message() else {
-                    return Err(broken(visit, replica.job, &error.into_error()));
+                    return Err(connection_error(active, replica.job, &error.into_error()));
                 };
-                visit.retry(is_new);
+                active.retry(is_new);
                 request
             }
         };
     }
 }
 
-fn broken(visit: &mut Visit, job: JobId, error: &hyper::Error) -> Refusal {
-    // A body that breaks off is the client's doing.
-    visit.outcome = if error.is_user() {
-        Outcome::Invalid
+fn connection_error(active: &mut ActiveRequest, job: JobId, error: &hyper::Error) -> GatewayError {
+    // A truncated request body is the client's fault.
+    active.outcome = if error.is_user() {
+        ReplicaOutcome::Invalid
     } else {
-        Outcome::Failed
+        ReplicaOutcome::Failed
     };
     match std::error::Error::source(error).is_some_and(|cause| cause.is::<LengthLimitError>()) {
-        true => Refusal::new(
+        true => GatewayError::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "body_too_large",
             "the body is too large",
         ),
-        false => Refusal::new(
+        false => GatewayError::new(
             StatusCode::BAD_GATEWAY,
             "replica_failed",
             format!(
@@ -278,9 +280,10 @@ fn broken(visit: &mut Visit, job: JobId, error: &hyper::Error) -> Refusal {
     }
 }
 
-/// A server that does not know of the prefix would send its clients out of the service.
-fn keep_below(headers: &mut HeaderMap, host: Option<&HeaderValue>, prefix: &str) {
-    let below = headers.get(LOCATION).and_then(|location| {
+/// Adds the service's path prefix to a redirect. A server unaware of the prefix would redirect clients out of the
+/// service.
+fn rewrite_location(headers: &mut HeaderMap, host: Option<&HeaderValue>, prefix: &str) {
+    let rewritten = headers.get(LOCATION).and_then(|location| {
         let location = location.to_str().ok()?;
         let path = match location.split_once("://") {
             Some((_, rest)) if !location.starts_with('/') => {
@@ -294,7 +297,7 @@ fn keep_below(headers: &mut HeaderMap, host: Option<&HeaderValue>, prefix: &str)
             .ok()
             .filter(|_| is_outside)
     });
-    if let Some(below) = below {
-        headers.insert(LOCATION, below);
+    if let Some(rewritten) = rewritten {
+        headers.insert(LOCATION, rewritten);
     }
 }

@@ -1,80 +1,85 @@
-//! The body of a response on its way to the client, frame by frame, and what it shows of the request's outcome.
+//! Relays a response body to the client frame by frame, and derives the request's outcome from it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use berth_routing::Outcome;
+use berth_routing::ReplicaOutcome;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::http::response::Parts;
 use tokio::time::Sleep;
 
-use crate::inspector::{self, Reply};
-use crate::proxy::SILENCE;
-use crate::service::Visit;
+use crate::inspector::{self, ResponseInspector};
+use crate::proxy::REPLICA_TIMEOUT;
+use crate::service::ActiveRequest;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// gRPC reports errors with HTTP's 200, in trailers or in the headers of a response without a body.
-fn grpc_outcome(headers: &HeaderMap) -> Option<Outcome> {
+fn grpc_outcome(headers: &HeaderMap) -> Option<ReplicaOutcome> {
     Some(match headers.get(&GRPC_STATUS)?.as_bytes() {
-        b"0" => Outcome::Served,
-        b"2" | b"13" | b"15" => Outcome::Failed,
-        b"14" => Outcome::Unavailable,
-        b"8" => Outcome::Throttled,
-        b"1" | b"4" => Outcome::Abandoned,
-        _ => Outcome::Invalid,
+        b"0" => ReplicaOutcome::Served,
+        b"2" | b"13" | b"15" => ReplicaOutcome::Failed,
+        b"14" => ReplicaOutcome::Unavailable,
+        b"8" => ReplicaOutcome::Throttled,
+        b"1" | b"4" => ReplicaOutcome::Abandoned,
+        _ => ReplicaOutcome::Invalid,
     })
 }
 
-fn outcome(head: &Parts) -> Outcome {
+fn status_outcome(head: &Parts) -> ReplicaOutcome {
     match head.status.as_u16() {
-        429 => Outcome::Throttled,
-        503 => Outcome::Unavailable,
+        429 => ReplicaOutcome::Throttled,
+        503 => ReplicaOutcome::Unavailable,
         // llama.cpp's answer to an endpoint that it was not started with.
-        400..500 | 501 => Outcome::Invalid,
-        500.. => Outcome::Failed,
-        _ => grpc_outcome(&head.headers).unwrap_or(Outcome::Served),
+        400..500 | 501 => ReplicaOutcome::Invalid,
+        500.. => ReplicaOutcome::Failed,
+        _ => grpc_outcome(&head.headers).unwrap_or(ReplicaOutcome::Served),
     }
 }
 
-/// Dropping it before its end closes the connection to the replica.
-pub(crate) struct Relayed {
+/// A response body being relayed. Dropping it early closes the connection to the replica.
+pub(crate) struct RelayBody {
     body: Incoming,
-    visit: Visit,
-    /// While the response is a success.
-    reply: Option<Reply>,
+    active: ActiveRequest,
+    /// `None` for an error response, and once the outcome is recorded.
+    inspector: Option<ResponseInspector>,
     /// The request may have created something that later ones refer to.
     may_create: bool,
     is_stream: bool,
     has_data: bool,
-    /// Made when it first has to wait.
-    silence: Option<Pin<Box<Sleep>>>,
-    /// A frame has come since that was set.
-    has_spoken: bool,
+    /// Created when the body first has to wait.
+    idle_timer: Option<Pin<Box<Sleep>>>,
+    /// Whether a frame has arrived since `idle_timer` was last set.
+    saw_frame: bool,
 }
 
-impl Relayed {
-    pub(crate) fn new(head: &Parts, body: Incoming, mut visit: Visit, may_create: bool) -> Self {
-        let reply = match outcome(head) {
-            Outcome::Served => Some(Reply::new(&head.headers)),
+impl RelayBody {
+    pub(crate) fn new(
+        head: &Parts,
+        body: Incoming,
+        mut active: ActiveRequest,
+        may_create: bool,
+    ) -> Self {
+        let inspector = match status_outcome(head) {
+            ReplicaOutcome::Served => Some(ResponseInspector::new(&head.headers)),
             error => {
-                visit.outcome = error;
+                active.outcome = error;
                 None
             }
         };
         let mut relayed = Self {
-            is_stream: reply.as_ref().is_some_and(Reply::is_stream),
+            is_stream: inspector.as_ref().is_some_and(ResponseInspector::is_stream),
             body,
-            visit,
-            reply,
+            active,
+            inspector,
             may_create,
             has_data: false,
-            silence: None,
-            has_spoken: false,
+            idle_timer: None,
+            saw_frame: false,
         };
         if relayed.body.is_end_stream() {
             relayed.finish(None);
@@ -82,89 +87,97 @@ impl Relayed {
         relayed
     }
 
-    fn take(&mut self, data: &[u8]) {
-        let Some(reply) = &mut self.reply else {
+    fn observe(&mut self, data: &[u8]) {
+        let Some(inspector) = &mut self.inspector else {
             return;
         };
         if !std::mem::replace(&mut self.has_data, true) {
-            self.visit.first_byte();
-            self.visit
-                .remember(inspector::mcp_session(data).into_iter());
+            self.active.record_first_byte();
+            self.active
+                .pin_ids(inspector::mcp_session(data).into_iter());
         }
-        if self.may_create && reply.may_have_id() {
-            self.visit.remember(inspector::ids(data));
+        if self.may_create && inspector.may_have_id() {
+            self.active.pin_ids(inspector::ids(data));
         }
-        if reply.take(data) {
-            self.visit.respond(self.is_stream);
+        if inspector.feed(data) {
+            self.active.record_response(self.is_stream);
         }
     }
 
-    /// Clients close a stream at its last event, so this also judges a body that is dropped before its end.
-    fn settle(&mut self, outcome: Outcome) {
-        let Some(reply) = self.reply.take() else {
+    /// Also runs when the body is dropped early, because clients close a stream at its last event.
+    fn record_outcome(&mut self, outcome: ReplicaOutcome) {
+        let Some(inspector) = self.inspector.take() else {
             return;
         };
-        let summary = reply.summary();
+        let summary = inspector.summary();
         // A stored response states its usage whenever it is retrieved.
-        self.visit.tokens = summary.tokens.filter(|_| self.may_create);
-        self.visit.outcome = match summary.error {
-            Some(true) => Outcome::Invalid,
-            Some(false) => Outcome::Failed,
-            None if outcome == Outcome::Abandoned && summary.is_done => Outcome::Served,
+        self.active.tokens = summary.tokens.filter(|_| self.may_create);
+        self.active.outcome = match summary.error {
+            Some(true) => ReplicaOutcome::Invalid,
+            Some(false) => ReplicaOutcome::Failed,
+            None if outcome == ReplicaOutcome::Abandoned && summary.is_done => {
+                ReplicaOutcome::Served
+            }
             None => outcome,
         };
-        if self.visit.outcome == Outcome::Served && !reply.has_begun() {
-            self.visit.respond(self.is_stream);
+        if self.active.outcome == ReplicaOutcome::Served && !inspector.has_begun() {
+            self.active.record_response(self.is_stream);
         }
     }
 
     fn finish(&mut self, trailers: Option<&HeaderMap>) {
-        self.visit.is_whole = true;
-        self.settle(trailers.and_then(grpc_outcome).unwrap_or(Outcome::Served));
+        self.active.is_complete = true;
+        self.record_outcome(
+            trailers
+                .and_then(grpc_outcome)
+                .unwrap_or(ReplicaOutcome::Served),
+        );
     }
 
-    /// Looks once in each such time, so that a frame costs no timer.
-    fn is_silent(&mut self, context: &mut Context<'_>) -> bool {
-        let silence = self
-            .silence
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(SILENCE)));
-        while silence.as_mut().poll(context).is_ready() {
-            if !std::mem::take(&mut self.has_spoken) {
+    /// Checks for activity once per timeout period, which avoids resetting the timer for every frame.
+    fn has_timed_out(&mut self, context: &mut Context<'_>) -> bool {
+        let idle_timer = self
+            .idle_timer
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLICA_TIMEOUT)));
+        while idle_timer.as_mut().poll(context).is_ready() {
+            if !std::mem::take(&mut self.saw_frame) {
                 return true;
             }
-            silence
+            idle_timer
                 .as_mut()
-                .reset(tokio::time::Instant::now() + SILENCE);
+                .reset(tokio::time::Instant::now() + REPLICA_TIMEOUT);
         }
         false
     }
 }
 
-impl Drop for Relayed {
+impl Drop for RelayBody {
     fn drop(&mut self) {
-        self.settle(Outcome::Abandoned);
+        self.record_outcome(ReplicaOutcome::Abandoned);
     }
 }
 
-impl Body for Relayed {
+impl Body for RelayBody {
     type Data = Bytes;
-    type Error = Error;
+    type Error = BoxError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = match Pin::new(&mut self.body).poll_frame(context) {
-            Poll::Ready(frame) => frame.map(|frame| frame.map_err(Error::from)),
-            Poll::Pending if self.is_silent(context) => Some(Err("the replica timed out".into())),
+            Poll::Ready(frame) => frame.map(|frame| frame.map_err(BoxError::from)),
+            Poll::Pending if self.has_timed_out(context) => {
+                Some(Err("the replica timed out".into()))
+            }
             Poll::Pending => return Poll::Pending,
         };
-        self.has_spoken = true;
+        self.saw_frame = true;
         match &frame {
-            Some(Err(_)) => self.settle(Outcome::Failed),
+            Some(Err(_)) => self.record_outcome(ReplicaOutcome::Failed),
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
-                    self.take(data);
+                    self.observe(data);
                 }
                 if !frame.is_data() || self.body.is_end_stream() {
                     self.finish(frame.trailers_ref());

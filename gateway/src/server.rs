@@ -1,4 +1,4 @@
-//! Connections of clients.
+//! Accepts and serves client connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use axum::{Extension, Router};
 use berth_api::GatewayReport;
 use berth_tls::PublicAcceptor;
-use berth_types::Routes;
+use berth_types::GatewayRoutes;
 use hyper::header::HeaderValue;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -18,209 +18,231 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::endpoints;
-use crate::error::Refusal;
-use crate::handler::ALL_BODIES_BYTES;
-use crate::listener::Listener;
+use crate::error::GatewayError;
+use crate::handler::MAX_BUFFERED_BYTES;
+use crate::listener::HandoverListener;
 use crate::replica::lock;
 use crate::service::micros;
-use crate::table::{Caller, Table};
+use crate::table::{CallerKey, RoutingTable};
 
 /// Further clients wait in the kernel's queue.
-const MOST_CONNECTIONS: usize = 30_000;
-/// Of all headers of a request.
-const MOST_HEADER_BYTES: usize = 64 << 10;
-/// For a handshake, and for the headers of the next request.
-const PATIENCE: Duration = Duration::from_secs(75);
+const MAX_CONNECTIONS: usize = 30_000;
+/// The limit for all headers of a request together.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// The time allowed for a TLS handshake, and for the next request's headers.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(75);
 /// Longest wait for newer routes before a service or a key counts as unknown.
-const NEWS_WITHIN: Duration = Duration::from_secs(1);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait of a request for the first routes after a start.
-const ROUTES_WITHIN: Duration = Duration::from_secs(5);
-/// Between two looks at the open requests of a gateway that stops.
-const DRAIN_EVERY: Duration = Duration::from_millis(50);
+const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How a gateway is reached.
-pub struct Options {
-    /// Where it listens.
+pub struct GatewayConfig {
     pub listen: SocketAddr,
-    /// What it shows its clients.
+    /// `None` serves plain HTTP.
     pub tls: Option<PublicAcceptor>,
-    /// Asks for keys on loopback, too.
-    pub keys: bool,
+    /// Requires API keys even on a loopback address.
+    pub require_keys: bool,
 }
 
-impl Options {
-    pub(crate) fn asks_for_keys(&self) -> bool {
-        self.keys || !self.listen.ip().is_loopback()
+impl GatewayConfig {
+    pub(crate) fn requires_keys(&self) -> bool {
+        self.require_keys || !self.listen.ip().is_loopback()
     }
 }
 
-/// Passes requests on, by the routes that it was given last.
+/// Forwards requests according to the latest routes from the leader.
 pub struct Gateway {
-    pub(crate) options: Options,
-    pub(crate) table: Arc<Mutex<Table>>,
-    pub(crate) pages: Router,
-    pub(crate) bodies: Arc<Semaphore>,
-    /// A request waits for a replica.
-    pub(crate) urgent: Arc<Notify>,
-    /// When the last report was made.
-    reported: Mutex<Instant>,
-    /// When the report was made that the routes answer; `None` until a leader has answered.
-    as_of: watch::Sender<Option<Instant>>,
+    pub(crate) options: GatewayConfig,
+    pub(crate) table: Arc<Mutex<RoutingTable>>,
+    pub(crate) builtin_router: Router,
+    /// One permit per byte of buffered request body.
+    pub(crate) body_budget: Arc<Semaphore>,
+    /// Triggers an immediate report when a request is waiting for a replica.
+    pub(crate) report_now: Arc<Notify>,
+    reported_at: Mutex<Instant>,
+    /// The time of the report that the current routes answered. `None` until a leader has answered.
+    routes_as_of: watch::Sender<Option<Instant>>,
     stopping: watch::Sender<bool>,
 }
 
 impl Gateway {
-    /// One that knows no service yet.
-    pub fn new(options: Options) -> Arc<Self> {
+    /// Creates a gateway without routes.
+    pub fn new(options: GatewayConfig) -> Arc<Self> {
         let table = Arc::default();
         Arc::new(Self {
             options,
-            pages: endpoints::router(Arc::clone(&table)),
+            builtin_router: endpoints::router(Arc::clone(&table)),
             table,
-            bodies: Arc::new(Semaphore::new(ALL_BODIES_BYTES)),
-            urgent: Arc::default(),
-            reported: Mutex::new(Instant::now()),
-            as_of: watch::Sender::new(None),
+            body_budget: Arc::new(Semaphore::new(MAX_BUFFERED_BYTES)),
+            report_now: Arc::default(),
+            reported_at: Mutex::new(Instant::now()),
+            routes_as_of: watch::Sender::new(None),
             stopping: watch::Sender::new(false),
         })
     }
 
-    /// Requests go there from now on; those that are open stay where they are.
-    pub fn route(&self, routes: Routes) {
-        lock(&self.table).update(routes, &self.urgent);
-        self.as_of.send_replace(Some(*lock(&self.reported)));
+    /// Replaces the routes. In-flight requests stay on their replicas.
+    pub fn set_routes(&self, routes: GatewayRoutes) {
+        lock(&self.table).update(routes, &self.report_now);
+        self.routes_as_of
+            .send_replace(Some(*lock(&self.reported_at)));
     }
 
-    async fn has_routes(&self) {
-        let _ = self.as_of.subscribe().wait_for(Option::is_some).await;
+    async fn routes_received(&self) {
+        let _ = self
+            .routes_as_of
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await;
     }
 
-    fn check_routes(&self) -> Result<(), Refusal> {
+    fn check_routes(&self) -> Result<(), GatewayError> {
         let message = "this gateway has not heard from the masters yet";
-        (self.as_of.borrow().map(drop)).ok_or_else(|| Refusal::unavailable("no_leader", message))
+        (self.routes_as_of.borrow().map(drop))
+            .ok_or_else(|| GatewayError::unavailable("no_leader", message))
     }
 
-    pub(crate) async fn await_routes(&self, came: Instant) -> Result<(), Refusal> {
-        if self.as_of.borrow().is_some() {
+    pub(crate) async fn await_routes(&self, arrived: Instant) -> Result<(), GatewayError> {
+        if self.routes_as_of.borrow().is_some() {
             return Ok(());
         }
         let _ = Box::pin(tokio::time::timeout_at(
-            (came + ROUTES_WITHIN).into(),
-            self.has_routes(),
+            (arrived + FIRST_ROUTES_TIMEOUT).into(),
+            self.routes_received(),
         ))
         .await;
         self.check_routes()
     }
 
     /// Tells a load balancer in front whether to send requests here.
-    pub(crate) fn check_health(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_health(&self) -> Result<(), GatewayError> {
         match *self.stopping.borrow() {
-            true => Err(Refusal::unavailable("stopping", "this gateway is draining")),
+            true => Err(GatewayError::unavailable(
+                "stopping",
+                "this gateway is draining",
+            )),
             false => self.check_routes(),
         }
     }
 
-    /// What is not found may be newer than the routes, so it is looked for again in the first that were asked for after `came`.
-    /// Those are not asked for sooner, or any stranger could keep the leader busy.
+    /// Runs `find` on the routing table. A missing entry may be newer than the routes, so a miss is retried with the
+    /// first routes requested after `arrived`. A miss does not trigger that request, or any client could keep the
+    /// leader busy.
     pub(crate) async fn look_up<T>(
         &self,
-        came: Instant,
-        mut find: impl FnMut(&Table) -> Result<T, Refusal>,
-    ) -> Result<T, Refusal> {
+        arrived: Instant,
+        mut find: impl FnMut(&RoutingTable) -> Result<T, GatewayError>,
+    ) -> Result<T, GatewayError> {
         if let Ok(found) = find(&lock(&self.table)) {
             return Ok(found);
         }
-        let mut as_of = self.as_of.subscribe();
-        let newer = async move { as_of.wait_for(|asked| *asked >= Some(came)).await.is_ok() };
-        let _ = Box::pin(tokio::time::timeout_at((came + NEWS_WITHIN).into(), newer)).await;
+        let mut as_of = self.routes_as_of.subscribe();
+        let newer = async move {
+            as_of
+                .wait_for(|requested| *requested >= Some(arrived))
+                .await
+                .is_ok()
+        };
+        let _ = Box::pin(tokio::time::timeout_at(
+            (arrived + REFRESH_TIMEOUT).into(),
+            newer,
+        ))
+        .await;
         find(&lock(&self.table))
     }
 
-    /// What it has counted since the last time, and the replicas that it holds.
+    /// Returns the counters since the last report, and the replicas still in use.
     pub fn report(&self) -> GatewayReport {
-        *lock(&self.reported) = Instant::now();
+        *lock(&self.reported_at) = Instant::now();
         let mut report = GatewayReport::default();
         lock(&self.table).report(&mut report);
         report
     }
 
-    /// Shows the metrics and targets of all users to whoever reaches this listener, until a successor takes it over.
-    pub async fn serve_pages(&self, mut listener: Listener) {
-        listener.take_over(self.has_routes()).await;
+    /// Serves all users' metrics and targets without authentication, until a successor takes over the listener.
+    pub async fn serve_metrics(&self, mut listener: HandoverListener) {
+        listener.take_over(self.routes_received()).await;
         let socket = listener.socket.as_fd().try_clone_to_owned();
         let Ok(socket) = socket.and_then(|socket| TcpListener::from_std(socket.into())) else {
             return;
         };
         tokio::select! {
-            _ = axum::serve(socket, self.pages.clone().layer(Extension(Caller(None)))) => {}
-            () = listener.handed_over(self.stopping.subscribe()) => {}
+            _ = axum::serve(socket, self.builtin_router.clone().layer(Extension(CallerKey(None)))) => {}
+            () = listener.wait_for_successor(self.stopping.subscribe()) => {}
         }
     }
 
-    /// Ends once no request is open that came before `time`.
-    async fn drained(&self, time: Option<Instant>) {
-        let is_before = |came| time.is_none_or(|time| came <= micros(time));
+    /// Waits for the requests that arrived by `cutoff` to end, or for all requests if it is `None`.
+    async fn drained(&self, cutoff: Option<Instant>) {
+        let is_before = |arrived| cutoff.is_none_or(|cutoff| arrived <= micros(cutoff));
         while { lock(&self.table).oldest_request() }.is_some_and(is_before) {
-            tokio::time::sleep(DRAIN_EVERY).await;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
-    /// Accepts connections until a successor takes the listener over, or until `end` and the end of the requests that are open then.
-    /// Returns when every request is answered and every WebSocket is closed.
-    pub async fn serve(self: Arc<Self>, mut listener: Listener, end: impl Future<Output = ()>) {
-        let (room, ending) = (
-            Arc::new(Semaphore::new(MOST_CONNECTIONS)),
+    /// Accepts connections until a successor takes over the listener, or until `shutdown` completes and the requests in
+    /// flight at that time end. Returns when every request is answered and every WebSocket is closed.
+    pub async fn serve(
+        self: Arc<Self>,
+        mut listener: HandoverListener,
+        shutdown: impl Future<Output = ()>,
+    ) {
+        let (permits, closing) = (
+            Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             watch::Sender::new(false),
         );
-        let mut end = std::pin::pin!(end);
+        let mut shutdown = std::pin::pin!(shutdown);
         tokio::select! {
-            () = listener.take_over(self.has_routes()) => {}
-            () = &mut end => return,
+            () = listener.take_over(self.routes_received()) => {}
+            () = &mut shutdown => return,
         }
         let accept = async {
-            while let Ok(permit) = Arc::clone(&room).acquire_owned().await {
+            while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
                 let Ok((stream, peer)) = listener.socket.accept().await else {
-                    // Out of files, most likely.
+                    // Most likely out of file descriptors.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 };
-                self.spawn(stream, peer, ending.subscribe(), permit);
+                self.spawn_connection(stream, peer, closing.subscribe(), permit);
             }
         };
         let stop = async {
-            end.await;
+            shutdown.await;
             self.stopping.send_replace(true);
             self.drained(Some(Instant::now())).await;
         };
         tokio::select! {
             () = accept => {}
             () = stop => {}
-            () = listener.handed_over(self.stopping.subscribe()) => {}
+            () = listener.wait_for_successor(self.stopping.subscribe()) => {}
         }
         drop(listener);
-        ending.send_replace(true);
-        ending.closed().await;
+        closing.send_replace(true);
+        closing.closed().await;
         self.drained(None).await;
     }
 
     /// Serves a connection. Neither generic nor async, so that the request path is compiled in this crate and with its optimisation.
-    fn spawn(
+    fn spawn_connection(
         self: &Arc<Self>,
         stream: TcpStream,
         peer: SocketAddr,
-        ending: watch::Receiver<bool>,
+        closing: watch::Receiver<bool>,
         permit: OwnedSemaphorePermit,
     ) {
         let _ = stream.set_nodelay(true);
         let gateway = Arc::clone(self);
         tokio::spawn(async move {
             match &gateway.options.tls {
-                None => gateway.converse(stream, peer, ending).await,
+                None => gateway.serve_connection(stream, peer, closing).await,
                 Some(tls) => {
                     if let Ok(Ok(stream)) =
-                        Box::pin(tokio::time::timeout(PATIENCE, tls.accept(stream))).await
+                        Box::pin(tokio::time::timeout(CLIENT_TIMEOUT, tls.accept(stream))).await
                     {
-                        gateway.converse(Box::new(stream), peer, ending).await;
+                        gateway
+                            .serve_connection(Box::new(stream), peer, closing)
+                            .await;
                     }
                 }
             }
@@ -228,11 +250,11 @@ impl Gateway {
         });
     }
 
-    async fn converse(
+    async fn serve_connection(
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         peer: SocketAddr,
-        mut ending: watch::Receiver<bool>,
+        mut closing: watch::Receiver<bool>,
     ) {
         let client = HeaderValue::from_str(&peer.ip().to_canonical().to_string())
             .unwrap_or(HeaderValue::from_static(""));
@@ -240,34 +262,34 @@ impl Gateway {
         let service = hyper::service::service_fn(|request| {
             first_request.notify_one();
             // The future is large. hyper would move it several times, and keep its memory for the connection's life.
-            let answer = Box::pin(Arc::clone(self).answer(request, client.clone()));
-            async move { Ok::<_, Infallible>(answer.await) }
+            let response = Box::pin(Arc::clone(self).handle(request, client.clone()));
+            async move { Ok::<_, Infallible>(response.await) }
         });
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .http1()
             .timer(TokioTimer::new())
-            .header_read_timeout(PATIENCE)
+            .header_read_timeout(CLIENT_TIMEOUT)
             // Responses come in small pieces, which are cheaper to copy than to gather.
             .writev(false)
-            .max_buf_size(MOST_HEADER_BYTES);
+            .max_buf_size(MAX_HEADER_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())
-            .keep_alive_interval(PATIENCE)
-            .max_header_list_size(MOST_HEADER_BYTES as u32);
+            .keep_alive_interval(CLIENT_TIMEOUT)
+            .max_header_list_size(MAX_HEADER_BYTES as u32);
         let mut connection =
             std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
-        // What goes wrong here is the client's to tell.
+        // Connection errors are left to the client to report.
         tokio::select! {
             biased;
             _ = connection.as_mut() => return,
-            _ = ending.changed() => {}
+            _ = closing.changed() => {}
         }
         // A shutdown would drop a connection whose first request is still on its way.
         tokio::select! {
             _ = connection.as_mut() => return,
-            _ = Box::pin(tokio::time::timeout(NEWS_WITHIN, first_request.notified())) => {}
+            _ = Box::pin(tokio::time::timeout(REFRESH_TIMEOUT, first_request.notified())) => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;

@@ -1,6 +1,6 @@
 //! One service: its balancer, the connections to its replicas, and the requests that wait for the balancer's decision.
 //!
-//! Every request is ended in the balancer when its [`Visit`] is dropped, so no count can leak, however the request ends.
+//! Every request is ended in the balancer when its [`ActiveRequest`] is dropped, so no count can leak, however the request ends.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -8,90 +8,91 @@ use std::time::{Duration, Instant};
 
 use berth_api::GatewayReport;
 use berth_routing::{
-    Attempt, Balancer, Call, Decision, MAX_QUEUED, Micros, Outcome, Rejected, Ticket,
+    LoadBalancer, MAX_QUEUED, Micros, RejectReason, ReplicaAttempt, ReplicaOutcome, RequestInfo,
+    RequestTicket, RoutingDecision,
 };
-use berth_types::gateway::{Counts, KeyUsage, Route, TokenCounts};
+use berth_types::gateway::{KeyUsage, RequestCounts, ServiceRoute, TokenCounts};
 use berth_types::{AccessKey, ServiceName};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::Notify;
 
-use crate::error::Refusal;
-use crate::replica::{Connection, Replica, lock};
+use crate::error::GatewayError;
+use crate::replica::{ConnectionPool, ReplicaConnection, lock};
 
-/// Queued requests let time pass for the balancer so often.
-const TICK: Duration = Duration::from_millis(250);
+/// How often queued requests advance the balancer's clock.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// By [`berth_routing::End`].
-pub(crate) const ENDS: [&str; 4] = ["in_time", "late", "failed", "left"];
+/// Metric labels, indexed by [`berth_routing::LatencyVerdict`].
+pub(crate) const VERDICT_LABELS: [&str; 4] = ["in_time", "late", "failed", "left"];
 
-/// The balancers' time.
+/// Converts `time` to the load balancers' clock.
 pub(crate) fn micros(time: Instant) -> Micros {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     time.saturating_duration_since(*START).as_micros() as Micros
 }
 
 #[derive(Default)]
-pub(crate) struct State {
-    pub(crate) balancer: Balancer,
-    replicas: BTreeMap<Attempt, Arc<Replica>>,
-    waiting: BTreeMap<Ticket, Arc<Notify>>,
-    ticked: Micros,
-    /// By [`ENDS`], since the start.
-    pub(crate) ended: [u64; 4],
-    /// By the name of the key, since it was last taken.
+pub(crate) struct RoutingState {
+    pub(crate) balancer: LoadBalancer,
+    replicas: BTreeMap<ReplicaAttempt, Arc<ConnectionPool>>,
+    waiters: BTreeMap<RequestTicket, Arc<Notify>>,
+    ticked_at: Micros,
+    /// Finished requests since start-up, indexed like [`VERDICT_LABELS`].
+    pub(crate) verdict_counts: [u64; 4],
+    /// Unreported token usage by API key name.
     usage: BTreeMap<String, TokenCounts>,
 }
 
-impl State {
-    /// To be called after anything that may have made room.
-    fn wake(&mut self) {
+impl RoutingState {
+    /// Wakes the requests that have left the queue. Call this after anything that may free capacity.
+    fn wake_decided(&mut self) {
         for ticket in self.balancer.take_decided() {
-            if let Some(waiting) = self.waiting.remove(&ticket) {
-                waiting.notify_one();
+            if let Some(waiter) = self.waiters.remove(&ticket) {
+                waiter.notify_one();
             }
         }
     }
 
-    pub(crate) fn ready_replica(&self) -> Option<Arc<Replica>> {
+    pub(crate) fn ready_replica(&self) -> Option<Arc<ConnectionPool>> {
         let newest = self.balancer.route().endpoints.last()?;
         self.replicas.get(&(newest.job, newest.epoch)).cloned()
     }
 }
 
-pub(crate) struct Service {
+pub(crate) struct RoutedService {
     pub(crate) name: ServiceName,
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<RoutingState>,
     pub(crate) first_byte: Histogram,
     pub(crate) latency: Histogram,
-    pub(crate) cards: tokio::sync::Mutex<crate::models::Cards>,
-    /// Has the leader told at once.
-    urgent: Arc<Notify>,
+    pub(crate) model_cards: tokio::sync::Mutex<crate::models::ModelCardCache>,
+    /// Triggers an immediate report to the leader.
+    report_now: Arc<Notify>,
 }
 
-impl Service {
-    pub(crate) fn new(name: ServiceName, urgent: Arc<Notify>) -> Self {
+impl RoutedService {
+    pub(crate) fn new(name: ServiceName, report_now: Arc<Notify>) -> Self {
         let histogram = || Histogram::new(exponential_buckets(0.005, 2.0, 17));
         Self {
             name,
             state: Mutex::default(),
             first_byte: histogram(),
             latency: histogram(),
-            cards: tokio::sync::Mutex::default(),
-            urgent,
+            model_cards: tokio::sync::Mutex::default(),
+            report_now,
         }
     }
 
-    pub(crate) fn update(&self, route: Route) {
+    pub(crate) fn update(&self, route: ServiceRoute) {
         let mut state = lock(&self.state);
         for endpoint in &route.endpoints {
             let replica = state.replicas.entry((endpoint.job, endpoint.epoch));
-            replica.or_insert_with(|| Arc::new(Replica::new(endpoint)));
+            replica.or_insert_with(|| Arc::new(ConnectionPool::new(endpoint)));
         }
         state.balancer.update(micros(Instant::now()), route);
-        state.wake();
+        state.wake_decided();
     }
 
-    pub(crate) fn lists(&self, model: &str) -> bool {
+    pub(crate) fn lists_model(&self, model: &str) -> bool {
         let state = lock(&self.state);
         state
             .balancer
@@ -101,26 +102,26 @@ impl Service {
             .any(|listed| listed == model)
     }
 
-    /// True for a name of the service itself, which replicas may not know.
-    pub(crate) fn is_called(&self, model: &str) -> bool {
+    /// Returns true if `model` is the service's `NAME` or `USER/NAME`, which replicas may not recognise.
+    pub(crate) fn has_name(&self, model: &str) -> bool {
         let name = &self.name;
         model == name.name || model.split_once('/') == Some((&name.user, &name.name))
     }
 
-    /// Adds what is new since the last time, and the replicas that it holds.
+    /// Adds the counters since the last report, and the replicas still in use.
     pub(crate) fn report(&self, report: &mut GatewayReport) {
-        let (mut state, now, before) = (lock(&self.state), Instant::now(), report.holds.len());
+        let (mut state, now, offset) = (lock(&self.state), Instant::now(), report.holds.len());
         let counts = state.balancer.report(micros(now), &mut report.holds);
-        state.wake();
-        let held = report.holds[before..]
+        state.wake_decided();
+        let in_use = report.holds[offset..]
             .iter()
-            .map(|one| (one.job, one.epoch));
-        let held = held.filter_map(|attempt| Some((attempt, state.replicas.remove(&attempt)?)));
-        state.replicas = held.collect();
+            .map(|endpoint| (endpoint.job, endpoint.epoch));
+        let in_use = in_use.filter_map(|attempt| Some((attempt, state.replicas.remove(&attempt)?)));
+        state.replicas = in_use.collect();
         (state.replicas.values()).for_each(|replica| replica.close_idle(now));
         report
             .counts
-            .extend((counts != Counts::default()).then(|| Counts {
+            .extend((counts != RequestCounts::default()).then(|| RequestCounts {
                 service: self.name.clone(),
                 ..counts
             }));
@@ -139,78 +140,85 @@ impl Service {
         })
     }
 
-    fn refusal(&self, why: Rejected) -> Refusal {
+    fn rejection_error(&self, reason: RejectReason) -> GatewayError {
         let (name, short) = (&self.name, &self.name.name);
-        let (code, what) = match why {
-            Rejected::QueueFull => (
+        let (code, message) = match reason {
+            RejectReason::QueueFull => (
                 "too_many_waiting",
                 format!("{MAX_QUEUED} requests wait for a replica of {name}"),
             ),
-            Rejected::NoReplica => ("no_replica", format!("no replica of {name} is ready")),
-            Rejected::Overloaded => (
+            RejectReason::NoReplica => ("no_replica", format!("no replica of {name} is ready")),
+            RejectReason::Overloaded => (
                 "overloaded",
                 format!("the replicas of {name} have stayed busy"),
             ),
         };
-        Refusal::unavailable(code, format!("{what}; `berth why {short}` tells why"))
+        GatewayError::unavailable(code, format!("{message}; `berth why {short}` tells why"))
     }
 }
 
 /// One request, from its arrival to the end of its response.
-pub(crate) struct Visit {
-    pub(crate) service: Arc<Service>,
+pub(crate) struct ActiveRequest {
+    pub(crate) service: Arc<RoutedService>,
     key: Option<Arc<AccessKey>>,
-    ticket: Ticket,
-    came: Instant,
-    /// As far as it is known.
-    decision: Decision,
-    pub(crate) replica: Option<Arc<Replica>>,
-    /// Serves the next request if this one is answered to its end.
-    pub(crate) connection: Option<Connection>,
-    pub(crate) is_whole: bool,
-    pub(crate) outcome: Outcome,
-    /// Of the prompt and of the output, as the response has stated them.
+    ticket: RequestTicket,
+    arrived: Instant,
+    /// The balancer's last observed decision.
+    decision: RoutingDecision,
+    pub(crate) replica: Option<Arc<ConnectionPool>>,
+    /// Returned to the pool if the response completes.
+    pub(crate) connection: Option<ReplicaConnection>,
+    pub(crate) is_complete: bool,
+    pub(crate) outcome: ReplicaOutcome,
+    /// Input and output token counts, as reported in the response.
     pub(crate) tokens: Option<(u64, u64)>,
 }
 
-impl Visit {
-    pub(crate) fn new(service: Arc<Service>, key: Option<Arc<AccessKey>>, call: Call) -> Self {
-        let (came, mut state) = (Instant::now(), lock(&service.state));
-        let (ticket, decision) = state.balancer.arrive(micros(came), call);
-        state.wake();
+impl ActiveRequest {
+    pub(crate) fn new(
+        service: Arc<RoutedService>,
+        key: Option<Arc<AccessKey>>,
+        info: RequestInfo,
+    ) -> Self {
+        let (arrived, mut state) = (Instant::now(), lock(&service.state));
+        let (ticket, decision) = state.balancer.arrive(micros(arrived), info);
+        state.wake_decided();
         if state.balancer.queued() == 1 && state.balancer.route().endpoints.is_empty() {
-            service.urgent.notify_one();
+            service.report_now.notify_one();
         }
         drop(state);
         Self {
             service,
             key,
             ticket,
-            came,
+            arrived,
             decision,
             replica: None,
             connection: None,
-            is_whole: false,
-            outcome: Outcome::Abandoned,
+            is_complete: false,
+            outcome: ReplicaOutcome::Abandoned,
             tokens: None,
         }
     }
 
-    /// Waits for a replica. With an `alias`, also returns the replica's name for that model, if it has another.
-    pub(crate) async fn place(
+    /// Waits for a replica. With an `alias`, also returns the replica's name for that model, if it differs.
+    pub(crate) async fn await_replica(
         &mut self,
         alias: Option<&str>,
-    ) -> Result<(Arc<Replica>, Option<String>), Refusal> {
+    ) -> Result<(Arc<ConnectionPool>, Option<String>), GatewayError> {
         loop {
             match self.decision {
-                Decision::Queued => self.decision = Box::pin(self.wait()).await,
-                Decision::Reject(why) => return Err(self.service.refusal(why)),
-                Decision::Send(attempt) => {
+                RoutingDecision::Queued => self.decision = Box::pin(self.await_decision()).await,
+                RoutingDecision::Reject(reason) => {
+                    return Err(self.service.rejection_error(reason));
+                }
+                RoutingDecision::Send(attempt) => {
                     let state = lock(&self.service.state);
                     let replica = state.replicas.get(&attempt).cloned();
-                    let replica =
-                        replica.ok_or_else(|| self.service.refusal(Rejected::NoReplica))?;
-                    let name = alias.and_then(|alias| state.balancer.rename(self.ticket, alias));
+                    let replica = replica
+                        .ok_or_else(|| self.service.rejection_error(RejectReason::NoReplica))?;
+                    let name = alias
+                        .and_then(|alias| state.balancer.replica_model_name(self.ticket, alias));
                     self.replica = Some(Arc::clone(&replica));
                     return Ok((replica, name.map(str::to_owned)));
                 }
@@ -218,78 +226,80 @@ impl Visit {
         }
     }
 
-    async fn wait(&self) -> Decision {
+    async fn await_decision(&self) -> RoutingDecision {
         let decided = Arc::new(Notify::new());
         loop {
             {
                 let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
-                if now >= state.ticked + TICK.as_micros() as Micros / 2 {
-                    state.ticked = now;
+                if now >= state.ticked_at + TICK_INTERVAL.as_micros() as Micros / 2 {
+                    state.ticked_at = now;
                     state.balancer.tick(now);
-                    state.wake();
+                    state.wake_decided();
                 }
                 match state.balancer.decision(self.ticket) {
-                    Decision::Queued => state.waiting.insert(self.ticket, Arc::clone(&decided)),
+                    RoutingDecision::Queued => {
+                        state.waiters.insert(self.ticket, Arc::clone(&decided))
+                    }
                     decision => return decision,
                 };
             }
-            let _ = tokio::time::timeout(TICK, decided.notified()).await;
+            let _ = tokio::time::timeout(TICK_INTERVAL, decided.notified()).await;
         }
     }
 
-    /// Nothing of the request has reached its replica.
+    /// Reroutes the request. Call this only if none of it reached the replica.
     pub(crate) fn retry(&mut self, is_unreachable: bool) {
         let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
         self.decision = state.balancer.retry(now, self.ticket, is_unreachable);
         self.replica = None;
-        state.wake();
+        state.wake_decided();
     }
 
-    /// Its replica does not have the state that it refers to. False if there is no other to ask.
-    pub(crate) fn ask_another(&mut self) -> bool {
+    /// Reroutes a follow-up request whose replica lacks its state. Returns false if there is no other replica to try.
+    pub(crate) fn try_next_replica(&mut self) -> bool {
         let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
-        let Some(decision) = state.balancer.ask_another(now, self.ticket) else {
+        let Some(decision) = state.balancer.try_next_replica(now, self.ticket) else {
             return false;
         };
         (self.decision, self.replica, self.connection) = (decision, None, None);
-        state.wake();
+        state.wake_decided();
         true
     }
 
-    /// Later requests with one of these ids go to the same replica.
-    pub(crate) fn remember<'i>(&self, ids: impl Iterator<Item = &'i [u8]>) {
+    /// Routes later requests that mention one of `ids` to this request's replica.
+    pub(crate) fn pin_ids<'i>(&self, ids: impl Iterator<Item = &'i [u8]>) {
         for id in ids.map(crate::affinity::hash) {
-            lock(&self.service.state).balancer.remember(self.ticket, id);
+            lock(&self.service.state).balancer.pin_id(self.ticket, id);
         }
     }
 
-    pub(crate) fn first_byte(&self) {
-        (self.service.first_byte).observe(self.came.elapsed().as_secs_f64());
+    pub(crate) fn record_first_byte(&self) {
+        (self.service.first_byte).observe(self.arrived.elapsed().as_secs_f64());
     }
 
-    /// The first token of a stream has come, or the first byte of any other successful response.
-    pub(crate) fn respond(&self, is_stream: bool) {
+    /// Records the first token of a stream, or the first byte of any other successful response.
+    pub(crate) fn record_response(&self, is_stream: bool) {
         let (mut state, now) = (lock(&self.service.state), micros(Instant::now()));
-        if let Some(latency) = state.balancer.respond(now, self.ticket, is_stream) {
+        if let Some(latency) = state.balancer.record_response(now, self.ticket, is_stream) {
             self.service.latency.observe(latency as f64 / 1e6);
         }
-        state.wake();
+        state.wake_decided();
     }
 }
 
-impl Drop for Visit {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
         let now = Instant::now();
         if let Some((replica, connection)) = self.replica.as_ref().zip(self.connection.take())
-            && self.is_whole
+            && self.is_complete
         {
-            replica.put_back(connection, now);
+            replica.release(connection, now);
         }
         let mut state = lock(&self.service.state);
-        let end = state.balancer.end(micros(now), self.ticket, self.outcome);
-        state.ended[end as usize] += 1;
-        state.waiting.remove(&self.ticket);
-        state.wake();
+        let verdict = state.balancer.end(micros(now), self.ticket, self.outcome);
+        state.verdict_counts[verdict as usize] += 1;
+        state.waiters.remove(&self.ticket);
+        state.wake_decided();
         if self.replica.is_some() {
             let (input, output) = self.tokens.unwrap_or_default();
             let tokens = TokenCounts {

@@ -1,24 +1,24 @@
-//! All services and keys, as the leader has told them last.
+//! The routing table: all services and API keys, as last received from the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_api::GatewayReport;
-use berth_types::gateway::{KeyUsage, Route};
-use berth_types::{AccessKey, Routes};
+use berth_types::gateway::{KeyUsage, ServiceRoute};
+use berth_types::{AccessKey, GatewayRoutes};
 use hyper::StatusCode;
 use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 
-use crate::error::Refusal;
+use crate::error::GatewayError;
 use crate::replica::lock;
-use crate::service::Service;
+use crate::service::RoutedService;
 
-/// Names that a refusal lists.
-const MOST_NAMED: usize = 10;
+/// Limits the service names in an error message.
+const MAX_LISTED_NAMES: usize = 10;
 
-/// What masters keep of a key.
-pub fn hash_of_key(key: &str) -> String {
+/// Returns an API key's SHA-256 in hex, which masters store instead of the key.
+pub fn hash_key(key: &str) -> String {
     let digits = Sha256::digest(key)
         .into_iter()
         .flat_map(|byte| [byte >> 4, byte & 15]);
@@ -27,115 +27,121 @@ pub fn hash_of_key(key: &str) -> String {
         .collect()
 }
 
-/// The API key of a request; `None` where no key is asked for.
+/// A request's API key, or `None` if keys are not required.
 #[derive(Clone, Default)]
-pub(crate) struct Caller(pub(crate) Option<Arc<AccessKey>>);
+pub(crate) struct CallerKey(pub(crate) Option<Arc<AccessKey>>);
 
-impl Caller {
-    fn may_call(&self, service: &Service) -> bool {
-        self.0.as_ref().is_none_or(|key| key.opens(&service.name))
+impl CallerKey {
+    fn may_call(&self, service: &RoutedService) -> bool {
+        self.0
+            .as_ref()
+            .is_none_or(|key| key.grants_access(&service.name))
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Table {
-    /// By user and name.
-    services: BTreeMap<String, BTreeMap<String, Arc<Service>>>,
-    /// Services that are over, with requests that are still open.
-    gone: Vec<Arc<Service>>,
-    /// By their hashes.
+pub(crate) struct RoutingTable {
+    /// Keyed by user, then by service name.
+    services: BTreeMap<String, BTreeMap<String, Arc<RoutedService>>>,
+    /// Removed services that still have requests in flight or unreported usage.
+    removed: Vec<Arc<RoutedService>>,
+    /// Keyed by hash.
     keys: BTreeMap<String, Arc<AccessKey>>,
 }
 
-impl Table {
-    pub(crate) fn update(&mut self, all: Routes, urgent: &Arc<Notify>) {
-        let mut before = std::mem::take(&mut self.services);
-        for route in all.routes {
+impl RoutingTable {
+    pub(crate) fn update(&mut self, routes: GatewayRoutes, report_now: &Arc<Notify>) {
+        let mut previous = std::mem::take(&mut self.services);
+        for route in routes.routes {
             let name = route.service.clone();
-            let known = before
+            let existing = previous
                 .get_mut(&name.user)
-                .and_then(|own| own.remove(&name.name));
-            let service =
-                known.unwrap_or_else(|| Arc::new(Service::new(name.clone(), Arc::clone(urgent))));
+                .and_then(|by_name| by_name.remove(&name.name));
+            let service = existing.unwrap_or_else(|| {
+                Arc::new(RoutedService::new(name.clone(), Arc::clone(report_now)))
+            });
             service.update(route);
             self.services
                 .entry(name.user)
                 .or_default()
                 .insert(name.name, service);
         }
-        self.gone
+        self.removed
             .retain(|service| Arc::strong_count(service) > 1 || service.has_usage());
-        for service in before.into_values().flat_map(BTreeMap::into_values) {
-            service.update(Route::default());
-            self.gone.push(service);
+        for service in previous.into_values().flat_map(BTreeMap::into_values) {
+            service.update(ServiceRoute::default());
+            self.removed.push(service);
         }
-        self.keys = (all
+        self.keys = (routes
             .keys
             .into_iter()
             .map(|key| (key.sha256.clone(), Arc::new(key))))
         .collect();
     }
 
-    /// Also the services that are over.
-    fn all(&self) -> impl Iterator<Item = &Arc<Service>> {
+    /// Includes removed services.
+    fn all_services(&self) -> impl Iterator<Item = &Arc<RoutedService>> {
         self.services
             .values()
             .flat_map(BTreeMap::values)
-            .chain(&self.gone)
+            .chain(&self.removed)
     }
 
     pub(crate) fn report(&self, report: &mut GatewayReport) {
-        self.all().for_each(|service| service.report(report));
+        self.all_services()
+            .for_each(|service| service.report(report));
     }
 
     pub(crate) fn take_usage(&self) -> Vec<KeyUsage> {
-        self.all()
+        self.all_services()
             .flat_map(|service| service.take_usage())
             .collect()
     }
 
-    /// When the oldest request arrived that is not over.
+    /// Returns the arrival time of the oldest unfinished request.
     pub(crate) fn oldest_request(&self) -> Option<berth_routing::Micros> {
         let oldest = self
-            .all()
-            .filter_map(|service| lock(&service.state).balancer.oldest());
+            .all_services()
+            .filter_map(|service| lock(&service.state).balancer.oldest_arrival());
         oldest.min()
     }
 
     pub(crate) fn key(&self, secret: &str) -> Option<Arc<AccessKey>> {
-        self.keys.get(&hash_of_key(secret)).cloned()
+        self.keys.get(&hash_key(secret)).cloned()
     }
 
-    /// The services that a caller may use.
-    pub(crate) fn of<'t>(&'t self, caller: &'t Caller) -> impl Iterator<Item = &'t Arc<Service>> {
+    pub(crate) fn visible_to<'t>(
+        &'t self,
+        caller: &'t CallerKey,
+    ) -> impl Iterator<Item = &'t Arc<RoutedService>> {
         let users = (self.services.iter())
             .filter(|(user, _)| caller.0.as_ref().is_none_or(|key| key.user == **user));
         (users.flat_map(|(_, services)| services.values()))
             .filter(|service| caller.may_call(service))
     }
 
-    fn unknown(&self, caller: &Caller, code: &'static str, what: &str) -> Refusal {
-        let message = match names(self.of(caller)) {
-            names if names.is_empty() => format!("{what}: there is no service"),
-            names => format!("{what}; available: {names}"),
+    fn not_found(&self, caller: &CallerKey, code: &'static str, problem: &str) -> GatewayError {
+        let message = match join_names(self.visible_to(caller)) {
+            names if names.is_empty() => format!("{problem}: there is no service"),
+            names => format!("{problem}; available: {names}"),
         };
-        Refusal::new(StatusCode::NOT_FOUND, code, message)
+        GatewayError::new(StatusCode::NOT_FOUND, code, message)
     }
 
-    /// A service that a key does not open is as unknown as one that is not there.
-    pub(crate) fn named(
+    /// A service that the key cannot access gives the same error as one that does not exist.
+    pub(crate) fn find_by_name(
         &self,
-        caller: &Caller,
+        caller: &CallerKey,
         user: &str,
         name: &str,
-    ) -> Result<Arc<Service>, Refusal> {
+    ) -> Result<Arc<RoutedService>, GatewayError> {
         let found = self
             .services
             .get(user)
             .and_then(|services| services.get(name));
         let found = found.filter(|service| caller.may_call(service)).cloned();
         found.ok_or_else(|| {
-            self.unknown(
+            self.not_found(
                 caller,
                 "service_not_found",
                 &format!("no service {user}/{name}"),
@@ -143,43 +149,43 @@ impl Table {
         })
     }
 
-    /// The service that has given out one of these ids.
-    pub(crate) fn holding(&self, caller: &Caller, ids: &[u64]) -> Option<Arc<Service>> {
+    /// Finds the service that issued one of `ids`.
+    pub(crate) fn find_by_id(&self, caller: &CallerKey, ids: &[u64]) -> Option<Arc<RoutedService>> {
         (self
-            .of(caller)
-            .find(|service| lock(&service.state).balancer.knows(ids)))
+            .visible_to(caller)
+            .find(|service| lock(&service.state).balancer.knows_any_id(ids)))
         .cloned()
     }
 
-    /// The service that `model` means.
-    pub(crate) fn serving(
+    /// Resolves `model` to exactly one service. Service names take precedence over listed models.
+    pub(crate) fn find_by_model(
         &self,
-        caller: &Caller,
+        caller: &CallerKey,
         model: Option<&str>,
-    ) -> Result<Arc<Service>, Refusal> {
-        let matching = |is_meant: fn(&Service, &str) -> bool| {
-            (self.of(caller))
-                .filter(move |service| model.is_none_or(|model| is_meant(service, model)))
+    ) -> Result<Arc<RoutedService>, GatewayError> {
+        let matching = |matches: fn(&RoutedService, &str) -> bool| {
+            (self.visible_to(caller))
+                .filter(move |service| model.is_none_or(|model| matches(service, model)))
         };
-        let is_meant = match matching(Service::is_called).next() {
-            Some(_) => Service::is_called,
-            None => Service::lists,
+        let matches = match matching(RoutedService::has_name).next() {
+            Some(_) => RoutedService::has_name,
+            None => RoutedService::lists_model,
         };
-        let mut found = matching(is_meant);
+        let mut found = matching(matches);
         match (found.next(), found.next()) {
             (Some(service), None) => Ok(Arc::clone(service)),
             (None, _) => {
-                let what = format!(
+                let problem = format!(
                     "no service has the model `{}`; one that lists no models is at /services/USER/NAME/v1",
                     model.unwrap_or_default()
                 );
-                Err(self.unknown(caller, "model_not_found", &what))
+                Err(self.not_found(caller, "model_not_found", &problem))
             }
             (Some(_), Some(_)) => {
-                let names = names(matching(is_meant));
+                let names = join_names(matching(matches));
                 let message =
                     format!("set `model` to one of {names}, or call /services/USER/NAME/v1");
-                Err(Refusal::new(
+                Err(GatewayError::new(
                     StatusCode::BAD_REQUEST,
                     "model_ambiguous",
                     message,
@@ -189,10 +195,10 @@ impl Table {
     }
 }
 
-fn names<'t>(services: impl Iterator<Item = &'t Arc<Service>>) -> String {
+fn join_names<'t>(services: impl Iterator<Item = &'t Arc<RoutedService>>) -> String {
     Vec::from_iter(
         services
-            .take(MOST_NAMED)
+            .take(MAX_LISTED_NAMES)
             .map(|service| service.name.to_string()),
     )
     .join(", ")

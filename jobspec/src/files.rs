@@ -1,35 +1,32 @@
-//! The submitter's files, as far as a job file refers to them.
+//! Access to the submitter's files that a job file refers to.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-/// What a front end lets the reader see of the submitter's files.
-pub trait Files {
-    /// The text of a file.
-    ///
-    /// # Errors
-    /// If it is missing, cannot be read, or is not UTF-8.
+/// Read-only file system access, which a front end provides to the job file reader.
+pub trait SubmitterFiles {
+    /// Reads a UTF-8 file.
     fn read(&self, path: &Path) -> io::Result<String>;
 
-    /// The paths in a directory, in any order; none if it cannot be read.
+    /// Lists a directory in any order. Returns an empty list if it cannot be read.
     fn list(&self, directory: &Path) -> Vec<PathBuf>;
 
-    /// True if there is a file or a directory.
     fn exists(&self, path: &Path) -> bool;
 
-    /// The rules of a zone such as `Europe/Berlin`. Those that come with Berth are as old as its build.
+    /// Looks up a zone such as `Europe/Berlin`. The default uses the bundled database, which is only as recent as the
+    /// build.
     fn time_zone(&self, name: &str) -> Option<TimeZone> {
         TimeZoneDatabase::bundled().get(name).ok()
     }
 }
 
-/// For a front end that gets a job file and nothing else.
+/// An empty file system, for front ends that receive only the job file.
 #[derive(Clone, Copy, Debug)]
 pub struct NoFiles;
 
-impl Files for NoFiles {
+impl SubmitterFiles for NoFiles {
     fn read(&self, _: &Path) -> io::Result<String> {
         Err(io::ErrorKind::NotFound.into())
     }

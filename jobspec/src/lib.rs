@@ -1,9 +1,10 @@
-//! The job as its user writes and reads it, for every front end. PURE: files come in through [`Files`]; variables and the
-//! clock through [`jobfile::Submitter`].
+//! The user-facing formats of jobs, shared by all front ends.
 //!
-//! Owns: job files ([`jobfile`]), [`launchers`], the [`site`] file, times as people write them ([`timestamp`]), and what scripts see of specs and
-//! jobs ([`json`], [`yaml`]).
-//! Must not know: the wire, masters, terminals, or which front end asks.
+//! This crate reads job files ([`jobfile`]), [`launchers`], the [`site`] file and timestamps ([`timestamp`]), and
+//! renders specs and jobs for scripts ([`json`], [`yaml`]).
+//!
+//! PURE: files come in through [`SubmitterFiles`], and variables and the clock through [`jobfile::SubmitterContext`].
+//! Must not know: the wire protocol, masters, terminals, or which front end calls it.
 //!
 //! Start reading at [`jobfile::read`].
 
@@ -17,4 +18,4 @@ pub mod timestamp;
 pub mod usage;
 pub mod yaml;
 
-pub use files::{Files, NoFiles};
+pub use files::{NoFiles, SubmitterFiles};

@@ -1,14 +1,14 @@
-//! What every view says of a job: its state in a word, its size, its nodes, and how it ended.
+//! Facts about a job that all front ends display: its state, size, nodes and outcome.
 
 use std::collections::BTreeSet;
 
 use berth_types::{
-    AttemptEnd, CheckpointPlaces, CheckpointRecord, JobId, JobState, JobView, NodeId, Outcome,
-    TaskPhase, TaskRecord, When,
+    AttemptEnd, CheckpointLocations, CheckpointRecord, DependencyKind, FinalOutcome, JobId,
+    JobState, JobView, NodeId, TaskPhase, TaskRecord,
 };
 
-/// The state in one word; also what `--state` takes.
-pub fn state_word(state: JobState) -> &'static str {
+/// The state's name, as displayed and as `--state` accepts it.
+pub fn state_name(state: JobState) -> &'static str {
     match state {
         JobState::Pending => "pending",
         JobState::Starting => "starting",
@@ -37,9 +37,9 @@ pub fn state_code(state: JobState) -> &'static str {
     }
 }
 
-/// The state that a word or Slurm's short form names.
-pub fn state_from(text: &str) -> Option<JobState> {
-    let all = [
+/// Parses a state's name, or Slurm's short form.
+pub fn parse_state(text: &str) -> Option<JobState> {
+    let states = [
         JobState::Pending,
         JobState::Starting,
         JobState::Running,
@@ -51,12 +51,13 @@ pub fn state_from(text: &str) -> Option<JobState> {
         JobState::TimedOut,
     ];
     let text = text.to_lowercase().replace('-', "_");
-    all.into_iter()
-        .find(|&s| state_word(s) == text || state_code(s).to_lowercase() == text)
+    states
+        .into_iter()
+        .find(|&state| state_name(state) == text || state_code(state).to_lowercase() == text)
 }
 
-/// The id as people name it: `7`, or `7_3` for an element of an array.
-pub fn label(job: &JobView) -> String {
+/// The job ID as users write it: `7`, or `7_3` for an array element.
+pub fn display_id(job: &JobView) -> String {
     match job.element {
         Some(element) => element.to_string(),
         None => job.id.to_string(),
@@ -70,18 +71,19 @@ fn current_workers(job: &JobView) -> impl Iterator<Item = &TaskRecord> {
     tasks.filter(move |task| !runs_pods || !matches!(task.phase, TaskPhase::Ended { .. }))
 }
 
-/// Nodes of the current attempt.
 pub fn current_nodes(job: &JobView) -> BTreeSet<NodeId> {
-    current_workers(job).map(|t| t.placement.node).collect()
+    current_workers(job)
+        .map(|task| task.placement.node)
+        .collect()
 }
 
-/// A node's name, or one made of its id if the view has none.
+/// A node's name, or `node-ID` if the view lacks it.
 pub fn node_name(job: &JobView, node: NodeId) -> String {
     let name = job.node_names.get(&node).cloned();
     name.unwrap_or_else(|| format!("node-{node}"))
 }
 
-/// How long the newest attempt has run, or did.
+/// The elapsed time of the latest attempt, or of a whole array or service.
 pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
     match (&job.attempt, job.past.last()) {
         (Some(attempt), _) => {
@@ -97,7 +99,7 @@ pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
     }
 }
 
-/// GPUs held by the current attempt, or asked for at least.
+/// The GPUs allocated to the current attempt, or else the minimum requested.
 pub fn milligpu(job: &JobView) -> u64 {
     match &job.attempt {
         Some(_) => current_workers(job)
@@ -105,18 +107,18 @@ pub fn milligpu(job: &JobView) -> u64 {
             .sum(),
         None => {
             let groups = job.spec.groups.iter();
-            let each = groups.map(|g| {
-                u64::from(job.spec.gpus_of(g, g.min_workers))
-                    * u64::from(g.resources.milligpu.min(berth_types::MILLI))
-                    + u64::from(g.min_workers) * u64::from(g.resources.slice_milligpu)
+            let per_group = groups.map(|group| {
+                u64::from(job.spec.total_gpus(group, group.min_workers))
+                    * u64::from(group.resources.milligpu.min(berth_types::MILLI))
+                    + u64::from(group.min_workers) * u64::from(group.resources.slice_milligpu)
             });
             let service = job.service.as_ref().filter(|_| !job.state.is_final());
-            each.sum::<u64>() * service.map_or(1, |service| service.replicas.len() as u64)
+            per_group.sum::<u64>() * service.map_or(1, |service| service.replicas.len() as u64)
         }
     }
 }
 
-/// Tasks of the current attempt, or the least that are asked for.
+/// The size of the current attempt, or else the minimum requested.
 pub fn workers(job: &JobView) -> usize {
     match &job.attempt {
         Some(attempt) => attempt.size(),
@@ -125,28 +127,31 @@ pub fn workers(job: &JobView) -> usize {
 }
 
 /// How a job ended, in a few words.
-pub fn outcome_text(outcome: &Outcome) -> String {
+pub fn outcome_text(outcome: &FinalOutcome) -> String {
     match outcome {
-        Outcome::Completed => "completed".into(),
-        Outcome::Failed { code: -1 } => "could not start".into(),
-        Outcome::Failed { code: 0 } => "failed without an exit code".into(),
-        Outcome::Failed { code } if (129..=192).contains(code) => {
+        FinalOutcome::Completed => "completed".into(),
+        FinalOutcome::Failed { code: -1 } => "could not start".into(),
+        FinalOutcome::Failed { code: 0 } => "failed without an exit code".into(),
+        FinalOutcome::Failed { code } if (129..=192).contains(code) => {
             format!("exit code {code}, signal {}", code - 128)
         }
-        Outcome::Failed { code } => format!("exit code {code}"),
-        Outcome::Cancelled => "cancelled".into(),
-        Outcome::TimedOut => "over its time limit".into(),
-        Outcome::NodeLost => "node lost".into(),
-        Outcome::Rejected => "could not start now".into(),
+        FinalOutcome::Failed { code } => format!("exit code {code}"),
+        FinalOutcome::Cancelled => "cancelled".into(),
+        FinalOutcome::TimedOut => "over its time limit".into(),
+        FinalOutcome::NodeLost => "node lost".into(),
+        FinalOutcome::Rejected => "could not start now".into(),
     }
 }
 
-/// True for a job that never ran because no other failed, or that came after one of `needless`. Its workflow has not failed by that.
-pub fn was_needless(job: &JobView, needless: &BTreeSet<JobId>) -> bool {
+/// True for a job that never ran because the failure that it waited for did not happen, or because it depends on a job
+/// in `skipped`. Such a job does not fail its workflow.
+pub fn was_skipped(job: &JobView, skipped: &BTreeSet<JobId>) -> bool {
     let mut after = job.spec.starts.after.iter();
-    job.outcome == Some(Outcome::Cancelled)
+    job.outcome == Some(FinalOutcome::Cancelled)
         && job.started_ms.is_none()
-        && after.any(|d| d.when == When::Failed || needless.contains(&d.job))
+        && after.any(|dependency| {
+            dependency.when == DependencyKind::Failed || skipped.contains(&dependency.job)
+        })
 }
 
 /// How an attempt ended, in a few words.
@@ -162,7 +167,7 @@ pub fn end_text(job: &JobView, end: &AttemptEnd) -> String {
             };
             let text = format!(
                 "{noun} {rank}: {}",
-                outcome_text(&Outcome::Failed { code: *code })
+                outcome_text(&FinalOutcome::Failed { code: *code })
             );
             if reason.is_empty() {
                 text
@@ -180,12 +185,14 @@ pub fn end_text(job: &JobView, end: &AttemptEnd) -> String {
     }
 }
 
-/// Where a checkpoint lies; nowhere if its job saves where every node reaches it.
-pub fn places_of(job: &JobView, c: &CheckpointRecord) -> CheckpointPlaces {
-    let is_meant = |p: &&CheckpointPlaces| (p.epoch, p.step) == (c.epoch, c.step);
-    job.places
+/// The nodes that store a checkpoint. Empty if the job writes checkpoints to shared storage.
+pub fn checkpoint_locations(job: &JobView, checkpoint: &CheckpointRecord) -> CheckpointLocations {
+    let is_match = |entry: &&CheckpointLocations| {
+        (entry.epoch, entry.step) == (checkpoint.epoch, checkpoint.step)
+    };
+    job.checkpoint_locations
         .iter()
-        .find(is_meant)
+        .find(is_match)
         .cloned()
         .unwrap_or_default()
 }

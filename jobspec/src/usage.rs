@@ -1,34 +1,36 @@
-//! What a job has used over its attempts, and what a better request would have been.
+//! Sums a job's resource usage over its attempts, and suggests better resource requests.
 
 use berth_types::slurm_job::SCRIPT_STEP;
-use berth_types::{HostUsage, JobView, MILLI, Outcome, PastAttempt, Resources, Usage};
+use berth_types::{
+    FinalOutcome, HostUsage, JobView, MILLI, MeasuredUsage, PastAttempt, WorkerResources,
+};
 
-/// A shorter run is mostly its start.
-const TELLING_MS: u64 = 5_000;
-/// A peak may have lain between two readings.
+/// Shorter runs get no advice, since start-up dominates them.
+const MIN_RUNTIME_MS: u64 = 5_000;
+/// The margin on peak memory, since the true peak may fall between two samples.
 const HEADROOM: f64 = 1.25;
-/// Below this, GPUs count as mostly idle.
-const MOSTLY_IDLE: f64 = 0.5;
+/// Below this utilisation, GPUs count as mostly idle.
+const IDLE_UTILISATION: f64 = 0.5;
 const GIB: f64 = (1u64 << 30) as f64;
-/// The figure in which the Python package tells how much of a step DistributedDataParallel waits for other ranks.
-const NETWORK_SHARE: &str = "ddp_network_share";
+/// The metric in which the Python package reports the share of a step that DistributedDataParallel spends waiting for
+/// other ranks.
+const NETWORK_SHARE_METRIC: &str = "ddp_network_share";
 
-/// A key of the job file that should have had another value.
+/// A suggested change to one job file key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Advice {
-    /// The key.
+pub struct RequestAdvice {
     pub key: &'static str,
-    /// As it is written in TOML.
+    /// The suggested value, in TOML syntax.
     pub value: String,
-    /// What was seen.
-    pub because: String,
+    /// The observation behind the suggestion.
+    pub reason: String,
 }
 
-/// Of all attempts that the view has; `None` if nothing was measured.
-pub fn total(job: &JobView) -> Option<Usage> {
+/// Sums the usage of all attempts in the view. Returns `None` if nothing was measured.
+pub fn total(job: &JobView) -> Option<MeasuredUsage> {
     let past = job.past.iter().map(|past| &past.usage);
-    let all = past.chain(job.attempt.iter().map(|attempt| &attempt.usage));
-    let mut total = all
+    let usages = past.chain(job.attempt.iter().map(|attempt| &attempt.usage));
+    let mut total = usages
         .flatten()
         .map(|usage| **usage)
         .reduce(|mut sum, usage| {
@@ -47,7 +49,7 @@ pub fn total(job: &JobView) -> Option<Usage> {
     Some(total)
 }
 
-/// True if the tasks of a step on one worker could together have needed more than this, or if a step's end was never reported.
+/// True if the tasks of a step on one worker could together have needed more than `bytes`, or if a step's end was never reported.
 fn steps_may_exceed(job: &JobView, bytes: f64) -> bool {
     job.steps.iter().any(|step| {
         let tasks = step.tasks.div_ceil((step.workers.len() as u32).max(1));
@@ -57,32 +59,36 @@ fn steps_may_exceed(job: &JobView, bytes: f64) -> bool {
     })
 }
 
-fn gib(bytes: u64) -> String {
+fn gib_with_headroom(bytes: u64) -> String {
     format!("\"{}GiB\"", (bytes as f64 * HEADROOM / GIB).ceil().max(1.0))
 }
 
-/// For a job of one group that has done its work, or part of it. What has failed may not have come to its peak.
-pub fn advice(job: &JobView) -> Vec<Advice> {
-    let mut all = for_resources(job);
-    all.extend(for_network(job));
-    all
+/// Suggests better requests. Resource advice needs a single-group job that completed or timed out, since a failed job
+/// may not have reached its peak.
+pub fn advice(job: &JobView) -> Vec<RequestAdvice> {
+    let mut suggestions = resource_advice(job);
+    suggestions.extend(network_advice(job));
+    suggestions
 }
 
-/// Also for one that still runs.
-fn for_network(job: &JobView) -> Option<Advice> {
-    let share = job.figures.get(NETWORK_SHARE)?.value();
-    (share > 0.5 && job.spec.gradient_compression.is_none()).then(|| Advice {
+/// Suggests gradient compression. Unlike the other advice, this also applies to running jobs.
+fn network_advice(job: &JobView) -> Option<RequestAdvice> {
+    let share = job.metrics.get(NETWORK_SHARE_METRIC)?.value();
+    (share > 0.5 && job.spec.gradient_compression.is_none()).then(|| RequestAdvice {
         key: "gradient_compression",
         value: "\"fp16\"".to_owned(),
-        because: format!(
+        reason: format!(
             "{:.0} % of a step was waiting for gradients; compression changes numerical results",
             100.0 * share
         ),
     })
 }
 
-fn for_resources(job: &JobView) -> Vec<Advice> {
-    let has_worked = matches!(job.outcome, Some(Outcome::Completed | Outcome::TimedOut));
+fn resource_advice(job: &JobView) -> Vec<RequestAdvice> {
+    let has_worked = matches!(
+        job.outcome,
+        Some(FinalOutcome::Completed | FinalOutcome::TimedOut)
+    );
     let ([group], Some(last), Some(used), true) = (
         job.spec.groups.as_slice(),
         job.past.last(),
@@ -91,89 +97,88 @@ fn for_resources(job: &JobView) -> Vec<Advice> {
     ) else {
         return Vec::new();
     };
-    let ran_ms = last.ended_ms.saturating_sub(last.started_ms);
-    if ran_ms < TELLING_MS {
+    let runtime_ms = last.ended_ms.saturating_sub(last.started_ms);
+    if runtime_ms < MIN_RUNTIME_MS {
         return Vec::new();
     }
-    let asked = &group.resources;
-    let mut all = Vec::from_iter(for_gpus(job, asked, last, &used));
-    let mut say = |key, value: String, because: String| {
-        all.push(Advice {
-            key,
-            value,
-            because,
-        })
-    };
+    let requested = &group.resources;
+    let mut suggestions = Vec::from_iter(gpu_advice(job, requested, last, &used));
+    let mut suggest =
+        |key, value: String, reason: String| suggestions.push(RequestAdvice { key, value, reason });
     // Workers may differ, as rank 0 often does, and only the mean is known.
-    if let Some(cpus) = used.cpus().filter(|_| !asked.cpus_by_gpus) {
-        let enough = (2.0 * cpus).ceil().max(1.0);
-        if enough * f64::from(MILLI) < f64::from(asked.millicpu) {
-            say(
+    if let Some(cpus) = used.cpus().filter(|_| !requested.cpus_by_gpus) {
+        let needed = (2.0 * cpus).ceil().max(1.0);
+        if needed * f64::from(MILLI) < f64::from(requested.millicpu) {
+            suggest(
                 "cpus",
-                enough.to_string(),
+                needed.to_string(),
                 format!("a worker used {cpus:.1} CPUs on average"),
             );
         }
     }
     let peak = used.mem_peak_bytes as f64;
-    let enough = (peak * HEADROOM).max(GIB);
-    if peak > 0.0 && 2.0 * enough <= asked.mem_bytes as f64 && !steps_may_exceed(job, enough) {
-        say(
+    let needed = (peak * HEADROOM).max(GIB);
+    if peak > 0.0 && 2.0 * needed <= requested.mem_bytes as f64 && !steps_may_exceed(job, needed) {
+        suggest(
             "memory",
-            gib(used.mem_peak_bytes),
+            gib_with_headroom(used.mem_peak_bytes),
             format!(
                 "a worker had at most {} MiB",
                 used.mem_peak_bytes.div_ceil(1 << 20)
             ),
         );
     }
-    let is_whole = job.outcome == Some(Outcome::Completed) && job.past.len() == 1;
-    let minutes = (2 * ran_ms).div_ceil(60_000).max(10);
-    if is_whole && 2 * minutes * 60_000 <= job.spec.time_limit_ms {
-        let because = format!(
+    let is_single_run = job.outcome == Some(FinalOutcome::Completed) && job.past.len() == 1;
+    let minutes = (2 * runtime_ms).div_ceil(60_000).max(10);
+    if is_single_run && 2 * minutes * 60_000 <= job.spec.time_limit_ms {
+        let reason = format!(
             "it ran for {}, and a short limit helps backfill",
-            berth_types::units::duration(ran_ms)
+            berth_types::units::approx_duration(runtime_ms)
         );
-        say("time_limit", format!("\"{minutes}m\""), because);
+        suggest("time_limit", format!("\"{minutes}m\""), reason);
     }
-    all
+    suggestions
 }
 
-fn for_gpus(job: &JobView, asked: &Resources, last: &PastAttempt, used: &Usage) -> Option<Advice> {
+fn gpu_advice(
+    job: &JobView,
+    requested: &WorkerResources,
+    last: &PastAttempt,
+    used: &MeasuredUsage,
+) -> Option<RequestAdvice> {
     let workers = (last.nodes.len() as u32).max(1);
-    let (gpus, ran_ms) = (
-        asked.devices() * workers,
+    let (gpus, runtime_ms) = (
+        requested.devices() * workers,
         last.ended_ms.saturating_sub(last.started_ms),
     );
-    // GPUs that were read for a part of the time may have worked in the rest.
-    let was_read = 2 * last.usage.as_ref()?.read_ms >= ran_ms * u64::from(gpus);
-    let busy = used.utilisation().filter(|_| was_read)?;
-    let (percent, needed) = ((100.0 * busy).round(), used.busy_gpus.div_ceil(workers));
-    let has_room = used.gpu_mem_peak_bytes.saturating_mul(2) < used.gpu_mem_total_bytes;
-    let lacks_cpus = used
+    // GPUs that were sampled for only part of the run may have been busy in the rest.
+    let is_well_sampled = 2 * last.usage.as_ref()?.read_ms >= runtime_ms * u64::from(gpus);
+    let utilisation = used.utilisation().filter(|_| is_well_sampled)?;
+    let (percent, needed) = (
+        (100.0 * utilisation).round(),
+        used.busy_gpus.div_ceil(workers),
+    );
+    let has_spare_memory = used.gpu_mem_peak_bytes.saturating_mul(2) < used.gpu_mem_total_bytes;
+    let is_cpu_bound = used
         .cpu_utilisation()
         .is_some_and(|share| (0.9..1.1).contains(&share));
-    let (key, value, because) = if needed < asked.devices() {
-        let because = match used.busy_gpus {
+    let (key, value, reason) = if needed < requested.devices() {
+        let reason = match used.busy_gpus {
             0 => "no kernel was seen".to_owned(),
             busy => format!("no kernel was seen on {} of its {gpus} GPUs", gpus - busy),
         };
-        ("gpus", needed.to_string(), because)
-    } else if busy >= MOSTLY_IDLE {
+        ("gpus", needed.to_string(), reason)
+    } else if utilisation >= IDLE_UTILISATION {
         return None;
-    } else if lacks_cpus {
-        let because = format!("all its CPUs were busy, and GPU utilisation was {percent} %");
-        ("cpus", (2.0 * used.cpus()?).round().to_string(), because)
-    } else if has_room && asked.milligpu >= MILLI && job.spec.share_gpus.is_none() {
-        let because =
+    } else if is_cpu_bound {
+        let reason = format!("all its CPUs were busy, and GPU utilisation was {percent} %");
+        ("cpus", (2.0 * used.cpus()?).round().to_string(), reason)
+    } else if has_spare_memory && requested.milligpu >= MILLI && job.spec.share_gpus.is_none() {
+        let reason =
             format!("GPU utilisation was {percent} %, with over half of the GPU memory free");
-        ("share_gpus", "true".to_owned(), because)
+        ("share_gpus", "true".to_owned(), reason)
     } else {
         return None;
     };
-    Some(Advice {
-        key,
-        value,
-        because,
-    })
+    Some(RequestAdvice { key, value, reason })
 }

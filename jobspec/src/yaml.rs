@@ -1,6 +1,7 @@
-//! The JSON view as YAML, and which bare words YAML takes for something other than a text.
+//! Writes JSON values as YAML, and determines which plain scalars YAML reads as something other than a string.
 //!
-//! Scripts match these lines, so their layout is a promise: it is libyaml's, and no maintained library writes that.
+//! Scripts match the output line by line, so the layout must stay stable. It is libyaml's, which no maintained library
+//! reproduces.
 
 use std::fmt::Write;
 
@@ -9,30 +10,31 @@ use serde_json::{Number, Value};
 /// Longer keys need a `?` before them.
 const MAX_SIMPLE_KEY_BYTES: usize = 128;
 
-/// A document in block style, without a marker before it.
+/// Formats a document in block style, without a leading `---`.
 pub fn to_string(value: &Value) -> String {
     let mut out = String::new();
     write_value(&mut out, value, 0);
     out
 }
 
-/// The null, flag or number that a bare word is by YAML 1.2. `007` is a text, and so is what JSON has no number for.
-pub(crate) fn literal(text: &str) -> Option<Value> {
+/// Resolves a plain scalar to a null, boolean or number by YAML 1.2. Returns `None` for strings, which include `007`
+/// and numbers that JSON cannot represent.
+pub(crate) fn parse_plain_scalar(text: &str) -> Option<Value> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
         "true" | "True" | "TRUE" => Some(true.into()),
         "false" | "False" | "FALSE" => Some(false.into()),
         _ if has_leading_zero(text) => None,
         _ => {
-            let whole = whole(text).and_then(Number::from_i128);
-            whole
+            let integer = parse_integer(text).and_then(Number::from_i128);
+            integer
                 .or_else(|| Number::from_f64(text.parse().ok()?))
                 .map(Value::Number)
         }
     }
 }
 
-fn whole(text: &str) -> Option<i128> {
+fn parse_integer(text: &str) -> Option<i128> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (radix, digits) = match unsigned.split_at_checked(2) {
         Some(("0x", digits)) => (16, digits),
@@ -55,7 +57,7 @@ fn has_leading_zero(text: &str) -> bool {
     digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Goes on in the line that is begun, and ends the last one.
+/// Writes `value` starting on the current line, and ends with a newline.
 fn write_value(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Object(table) if !table.is_empty() => {
@@ -71,7 +73,7 @@ fn write_value(out: &mut String, value: &Value, indent: usize) {
                 write_value(out, item, indent + 2);
             }
         }
-        Value::String(text) if is_block(text) => write_block(out, text, indent.max(2)),
+        Value::String(text) if fits_block_scalar(text) => write_block(out, text, indent.max(2)),
         Value::String(text) => {
             write_inline(out, text);
             out.push('\n');
@@ -84,7 +86,7 @@ fn write_value(out: &mut String, value: &Value, indent: usize) {
 }
 
 fn write_entry(out: &mut String, key: &str, value: &Value, indent: usize) {
-    if key.len() > MAX_SIMPLE_KEY_BYTES || key.contains(is_break) {
+    if key.len() > MAX_SIMPLE_KEY_BYTES || key.contains(is_line_break) {
         out.push_str("? ");
         write_value(out, &key.into(), indent + 2);
         pad(out, indent);
@@ -92,7 +94,7 @@ fn write_entry(out: &mut String, key: &str, value: &Value, indent: usize) {
         return write_value(out, value, indent + 2);
     }
     write_inline(out, key);
-    let below = match value {
+    let child_indent = match value {
         Value::Object(table) if !table.is_empty() => indent + 2,
         Value::Array(items) if !items.is_empty() => indent,
         _ => {
@@ -101,24 +103,24 @@ fn write_entry(out: &mut String, key: &str, value: &Value, indent: usize) {
         }
     };
     out.push_str(":\n");
-    pad(out, below);
-    write_value(out, value, below);
+    pad(out, child_indent);
+    write_value(out, value, child_indent);
 }
 
 fn pad(out: &mut String, spaces: usize) {
     out.extend(std::iter::repeat_n(' ', spaces));
 }
 
-fn is_break(c: char) -> bool {
+fn is_line_break(c: char) -> bool {
     matches!(c, '\n' | '\r' | '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 
 fn needs_escape(c: char) -> bool {
-    c.is_control() || is_break(c) || matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+    c.is_control() || is_line_break(c) || matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
-/// True for several lines that survive being written as they are.
-fn is_block(text: &str) -> bool {
+/// True for multi-line text that a literal block scalar preserves exactly.
+fn fits_block_scalar(text: &str) -> bool {
     let is_intact = |line: &str| !line.ends_with(' ') && !line.contains(needs_escape);
     text.contains('\n') && text.split('\n').all(is_intact)
 }
@@ -146,7 +148,7 @@ fn write_inline(out: &mut String, text: &str) {
         text.chars().for_each(|c| write_escaped(out, c));
         out.push('"');
     } else if needs_quotes(text) {
-        // Writing to a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "'{}'", text.replace('\'', "''"));
     } else {
         out.push_str(text);
@@ -155,7 +157,7 @@ fn write_inline(out: &mut String, text: &str) {
 
 fn needs_quotes(text: &str) -> bool {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let is_number = whole(text).is_some()
+    let is_number = parse_integer(text).is_some()
         || has_leading_zero(text)
         || matches!(unsigned, ".inf" | ".Inf" | ".INF")
         || matches!(text, ".nan" | ".NaN" | ".NAN");
@@ -165,7 +167,7 @@ fn needs_quotes(text: &str) -> bool {
             .any(|start| text.starts_with(start))
         || matches!(text, "-" | "?");
     let has_syntax = text.contains(": ") || text.contains(" #") || text.ends_with([':', ' ']);
-    literal(text).is_some() || is_number || begins_as_syntax || has_syntax
+    parse_plain_scalar(text).is_some() || is_number || begins_as_syntax || has_syntax
 }
 
 fn write_escaped(out: &mut String, c: char) {
@@ -197,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_is_that_of_libyaml() {
+    fn layout_matches_libyaml() {
         let value = json!({
             "empty": { "list": [], "table": {}, "text": "" },
             "groups": [{ "command": ["sh", "-c", "a\n\n  b\n"], "gpus": 0.5, "within": null }, [1, [2]]],

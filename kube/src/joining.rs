@@ -1,4 +1,4 @@
-//! How the chart's agents get their certificates, with no secret in their pods' spec.
+//! Issues certificates to the Helm chart's agents, without a secret in their pod spec.
 //!
 //! An agent's pod creates a CertificateSigningRequest. The API server records in it the requester's service account and the Node of
 //! the requester's pod, neither of which the requester can choose. The registrar has the masters sign the key for that Node's name.
@@ -7,8 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use berth_client::{Client, Error};
-use berth_tls::{AUTHORITY, AUTHORITY_KEY, Authority, KeyRequest};
-use berth_types::{CertificateView, ErrorKind, NodeView, Role};
+use berth_tls::{CA_FILE, CA_KEY_FILE, CertAuthority, KeyRequest};
+use berth_types::{AccessRole, CertificateView, ErrorKind, NodeView};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest as Request, CertificateSigningRequestCondition as Condition,
@@ -20,26 +20,26 @@ use pem::Pem;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::{PAUSE, TIMEOUT};
+use crate::{CALL_TIMEOUT, RETRY_DELAY};
 
 /// Where the API server records the Node of the pod that a token is bound to.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
-/// The label by which the chart's agents differ from those on hosts.
-const IN_POD: (&str, &str) = ("agent", "pod");
+const NODE_NAME_KEY: &str = "authentication.kubernetes.io/node-name";
+/// The label that distinguishes the chart's agents from agents installed on hosts.
+const POD_AGENT_LABEL: (&str, &str) = ("agent", "pod");
 
 /// Creates a Secret with a new certificate authority, unless the Secret exists.
 pub(crate) async fn create_authority(kube: kube::Client, name: String) -> Result<()> {
-    let authority = Authority::generate(berth_tls::now_ms())?;
+    let authority = CertAuthority::generate(berth_tls::now_ms())?;
     let key = pem::encode(&Pem::new("PRIVATE KEY", authority.key_der()));
     let mut secret = Secret::default();
     secret.metadata.name = Some(name);
     let files = [
-        (AUTHORITY.into(), chain_pem(authority.certificates())),
-        (AUTHORITY_KEY.into(), key),
+        (CA_FILE.into(), chain_pem(authority.certificates())),
+        (CA_KEY_FILE.into(), key),
     ];
     secret.string_data = Some(files.into());
     let api = Api::<Secret>::default_namespaced(kube);
-    match timeout(TIMEOUT, api.create(&PostParams::default(), &secret)).await? {
+    match timeout(CALL_TIMEOUT, api.create(&PostParams::default(), &secret)).await? {
         Ok(_) => tracing::info!("created the certificate authority"),
         Err(kube::Error::Api(status)) if status.code == 409 => tracing::info!("the Secret exists"),
         Err(error) => return Err(error.into()),
@@ -53,12 +53,12 @@ fn chain_pem<'c>(certificates: impl Iterator<Item = &'c [u8]>) -> String {
 }
 
 /// The condition that has ended a request without a certificate.
-fn refusal(request: &Request) -> Option<&Condition> {
+fn failure_condition(request: &Request) -> Option<&Condition> {
     let mut conditions = request.status.as_ref()?.conditions.iter().flatten();
     conditions.find(|condition| matches!(condition.type_.as_str(), "Denied" | "Failed"))
 }
 
-fn chain(request: &Request) -> Option<&ByteString> {
+fn issued_chain(request: &Request) -> Option<&ByteString> {
     request.status.as_ref()?.certificate.as_ref()
 }
 
@@ -73,27 +73,27 @@ pub(crate) async fn join(kube: kube::Client, signer: String, dir: &Path) -> Resu
     let usages = ["digital signature", "client auth", "server auth"];
     request.spec.usages = Some(usages.map(String::from).into());
     let api = Api::<Request>::all(kube);
-    request = timeout(TIMEOUT, api.create(&PostParams::default(), &request)).await??;
-    let (name, mut pause) = (request.name_any(), PAUSE);
+    request = timeout(CALL_TIMEOUT, api.create(&PostParams::default(), &request)).await??;
+    let (name, mut pause) = (request.name_any(), RETRY_DELAY);
     tracing::info!(request = name, "waits for the registrar");
     let blocks = loop {
-        if let Some(chain) = chain(&request) {
+        if let Some(chain) = issued_chain(&request) {
             break pem::parse_many(&chain.0)?;
         }
-        if let Some(refusal) = refusal(&request) {
-            bail!("{}", refusal.message.as_ref().unwrap_or(&refusal.type_));
+        if let Some(failure) = failure_condition(&request) {
+            bail!("{}", failure.message.as_ref().unwrap_or(&failure.type_));
         }
         sleep(pause).await;
-        pause = TIMEOUT.min(pause.mul_f32(1.1));
-        request = timeout(TIMEOUT, api.get(&name)).await??;
+        pause = CALL_TIMEOUT.min(pause.mul_f32(1.1));
+        request = timeout(CALL_TIMEOUT, api.get(&name)).await??;
     };
     let mut blocks = blocks.into_iter().map(Pem::into_contents);
     let leaf = blocks.next().context("the answer is empty")?;
     Ok(key.save_chain(dir, leaf, blocks.collect())?)
 }
 
-/// Answers the requests to one signer.
-pub(crate) struct Registrar {
+/// Approves or denies the CertificateSigningRequests for one signer.
+pub(crate) struct AgentRegistrar {
     pub(crate) api: Api<Request>,
     pub(crate) berth: Client,
     pub(crate) signer: String,
@@ -101,37 +101,39 @@ pub(crate) struct Registrar {
     pub(crate) account: String,
 }
 
-impl Registrar {
-    /// Never returns: what has failed is tried again.
+impl AgentRegistrar {
+    /// Polls for requests forever, retrying after errors.
     pub(crate) async fn run(self) -> Result<()> {
         tracing::info!(self.signer, "answers signing requests");
         loop {
-            if let Err(error) = self.answer_all().await {
+            if let Err(error) = self.process_pending().await {
                 tracing::warn!("agents cannot join: {error:#}");
             }
-            sleep(2 * PAUSE).await;
+            sleep(2 * RETRY_DELAY).await;
         }
     }
 
-    async fn answer_all(&self) -> Result<()> {
+    async fn process_pending(&self) -> Result<()> {
         let filter = ListParams::default().fields(&format!("spec.signerName={}", self.signer));
-        let mut open = timeout(TIMEOUT, self.api.list(&filter)).await??.items;
-        open.retain(|request| chain(request).is_none() && refusal(request).is_none());
-        if open.is_empty() {
+        let mut pending = timeout(CALL_TIMEOUT, self.api.list(&filter)).await??.items;
+        pending.retain(|request| {
+            issued_chain(request).is_none() && failure_condition(request).is_none()
+        });
+        if pending.is_empty() {
             return Ok(());
         }
         let nodes = self.berth.nodes().await?;
         let certificates = self.berth.certificates().await?;
-        for request in &open {
+        for request in &pending {
             let node = self.entitled_node(request, &nodes, &certificates);
-            if let Err(error) = self.answer(request, node).await {
+            if let Err(error) = self.sign_or_deny(request, node).await {
                 tracing::warn!(request = request.name_any(), "not answered: {error:#}");
             }
         }
         Ok(())
     }
 
-    /// The name that a request may get a certificate for, or why there is none.
+    /// Returns the node name that a request may get a certificate for, or the reason to deny it.
     fn entitled_node<'r>(
         &self,
         request: &'r Request,
@@ -142,17 +144,21 @@ impl Registrar {
             return Err(format!("only {} may join", self.account));
         }
         let name = (request.spec.extra.as_ref())
-            .and_then(|extra| extra.get(NODE_NAME)?.first())
+            .and_then(|extra| extra.get(NODE_NAME_KEY)?.first())
             .ok_or("the requester's token is not bound to a pod on a Node")?;
         let node = nodes.iter().find(|node| node.spec.name == *name);
-        let label = node.map(|node| node.spec.labels.get(IN_POD.0).map(String::as_str));
-        if label.is_some_and(|label| label != Some(IN_POD.1)) {
+        let label = node.map(|node| node.spec.labels.get(POD_AGENT_LABEL.0).map(String::as_str));
+        if label.is_some_and(|label| label != Some(POD_AGENT_LABEL.1)) {
             return Err(format!(
                 "node {name} has an agent on its host; hint: keep it with `kubectl label node {name} berth/agent=host`, or uninstall it and run `berth node remove {name}`"
             ));
         }
-        let mut revoked = certificates.iter().filter(|known| known.revoked);
-        if revoked.any(|known| known.identity.role == Role::Node && known.identity.name == *name) {
+        let mut revoked = certificates
+            .iter()
+            .filter(|certificate| certificate.revoked);
+        if revoked.any(|certificate| {
+            certificate.identity.role == AccessRole::Node && certificate.identity.name == *name
+        }) {
             return Err(format!(
                 "the certificate of node {name} is revoked; hint: to readmit it, run `berth join` once, anywhere, with a new token for that name"
             ));
@@ -160,25 +166,27 @@ impl Registrar {
         Ok(name)
     }
 
-    async fn answer(&self, request: &Request, node: Result<&str, String>) -> Result<()> {
+    async fn sign_or_deny(&self, request: &Request, node: Result<&str, String>) -> Result<()> {
         let node = match node {
             Ok(node) => node,
-            Err(why) => return self.decide(request, "Denied", &why).await,
+            Err(reason) => return self.set_approval(request, "Denied", &reason).await,
         };
         let der = pem::parse(&request.spec.request.0)?.into_contents();
         let chain = match self.berth.certify_node(node, der).await {
             Err(Error::Api(error)) if error.kind == ErrorKind::InvalidArgument => {
-                return self.decide(request, "Denied", &error.to_string()).await;
+                return self
+                    .set_approval(request, "Denied", &error.to_string())
+                    .await;
             }
             chain => chain_pem(chain?.iter().map(Vec::as_slice)),
         };
         let message = format!("joins as node {node}");
-        self.decide(request, "Approved", &message).await?;
+        self.set_approval(request, "Approved", &message).await?;
         let status = json!({ "certificate": ByteString(chain.into()) });
         self.patch(request, "status", status).await
     }
 
-    async fn decide(&self, request: &Request, verdict: &str, message: &str) -> Result<()> {
+    async fn set_approval(&self, request: &Request, verdict: &str, message: &str) -> Result<()> {
         tracing::info!(request = request.name_any(), verdict, "{message}");
         let condition =
             json!({ "type": verdict, "status": "True", "reason": "Berth", "message": message });
@@ -186,11 +194,18 @@ impl Registrar {
         self.patch(request, "approval", status).await
     }
 
-    async fn patch(&self, request: &Request, part: &str, status: serde_json::Value) -> Result<()> {
+    async fn patch(
+        &self,
+        request: &Request,
+        subresource: &str,
+        status: serde_json::Value,
+    ) -> Result<()> {
         let (name, params) = (request.name_any(), PatchParams::default());
         let patch = Patch::Merge(json!({ "status": status }));
-        let call = self.api.patch_subresource(part, &name, &params, &patch);
-        timeout(TIMEOUT, call).await??;
+        let call = self
+            .api
+            .patch_subresource(subresource, &name, &params, &patch);
+        timeout(CALL_TIMEOUT, call).await??;
         Ok(())
     }
 }

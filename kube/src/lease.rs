@@ -1,4 +1,5 @@
-//! One bridge works at a time. It pauses while it cannot renew the lease, and stops once another has taken over.
+//! Leader election among bridges. The leader pauses while it cannot renew the Lease, and stops once another bridge has
+//! taken over.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,18 +11,19 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, PostParams};
 use tokio::time::{sleep, timeout};
 
-pub(crate) struct Lease {
+pub(crate) struct BridgeLease {
     api: Api<api::Lease>,
     name: String,
     holder: String,
     duration: Duration,
-    /// Its version, and since when. No clock of another host is trusted.
-    seen: (Option<String>, Instant),
-    /// Until when it is this bridge's for certain.
-    pub(crate) ends: Rc<Cell<Instant>>,
+    /// The Lease's resource version, and the local time at which it was first seen. Other hosts' clocks are not
+    /// trusted.
+    last_observed: (Option<String>, Instant),
+    /// The time until which this bridge is certain to hold the Lease.
+    pub(crate) valid_until: Rc<Cell<Instant>>,
 }
 
-impl Lease {
+impl BridgeLease {
     pub(crate) fn new(kube: &kube::Client, name: String, duration: Duration) -> Self {
         let host = std::env::var("HOSTNAME").unwrap_or_else(|_| "berth-kube".into());
         Self {
@@ -29,19 +31,23 @@ impl Lease {
             name,
             holder: format!("{host}_{}", uuid::Uuid::now_v7()),
             duration,
-            seen: (None, Instant::now()),
-            ends: Rc::new(Instant::now().into()),
+            last_observed: (None, Instant::now()),
+            valid_until: Rc::new(Instant::now().into()),
         }
     }
 
-    /// Takes or renews it again and again, until it is this bridge's or another's.
-    pub(crate) async fn until(&mut self, is_held: bool) {
+    /// Keeps acquiring or renewing the Lease. Returns once this bridge holds it (`is_held`), or once another does
+    /// (`!is_held`).
+    pub(crate) async fn poll_until(&mut self, is_held: bool) {
         loop {
-            match timeout(crate::TIMEOUT, self.take()).await {
-                Ok(Ok(found)) if found == is_held => return,
+            match timeout(crate::CALL_TIMEOUT, self.try_acquire()).await {
+                Ok(Ok(acquired)) if acquired == is_held => return,
                 Ok(Err(kube::Error::Api(status))) if status.code == 409 => {}
                 Ok(Err(error)) => {
-                    tracing::warn!("cannot take the lease: {}", crate::writes::words(&error))
+                    tracing::warn!(
+                        "cannot take the lease: {}",
+                        crate::writes::error_message(&error)
+                    )
                 }
                 Ok(Ok(_)) | Err(_) => {}
             }
@@ -49,11 +55,11 @@ impl Lease {
         }
     }
 
-    async fn take(&mut self) -> kube::Result<bool> {
-        let began = Instant::now();
+    async fn try_acquire(&mut self) -> kube::Result<bool> {
+        let started = Instant::now();
         let mut lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
-        if self.seen.0 != lease.metadata.resource_version {
-            self.seen = (lease.metadata.resource_version.clone(), Instant::now());
+        if self.last_observed.0 != lease.metadata.resource_version {
+            self.last_observed = (lease.metadata.resource_version.clone(), Instant::now());
         }
         let (spec, now) = (
             lease.spec.get_or_insert_default(),
@@ -64,8 +70,9 @@ impl Lease {
             .replace(self.holder.clone())
             .unwrap_or_default();
         if holder != self.holder {
-            let lasts = spec.lease_duration_seconds.unwrap_or(0).unsigned_abs();
-            if !holder.is_empty() && self.seen.1.elapsed().as_secs() < lasts.into() {
+            let duration_secs = spec.lease_duration_seconds.unwrap_or(0).unsigned_abs();
+            if !holder.is_empty() && self.last_observed.1.elapsed().as_secs() < duration_secs.into()
+            {
                 return Ok(false);
             }
             spec.acquire_time.clone_from(&now);
@@ -84,11 +91,11 @@ impl Lease {
             }
             None => self.api.create(&PostParams::default(), &lease).await?,
         };
-        self.ends.set(began + self.duration);
+        self.valid_until.set(started + self.duration);
         Ok(true)
     }
 
-    /// Spares the next bridge the wait, if the API server answers.
+    /// Releases the Lease on a best-effort basis, so that the next bridge need not wait for it to expire.
     pub(crate) async fn release(&self) {
         let release = async {
             let mut lease = self.api.get(&self.name).await.ok()?;
@@ -97,12 +104,12 @@ impl Lease {
                 .as_mut()?
                 .holder_identity
                 .take()
-                .filter(|own| *own == self.holder)?;
+                .filter(|holder| *holder == self.holder)?;
             self.api
                 .replace(&self.name, &PostParams::default(), &lease)
                 .await
                 .ok()
         };
-        let _ = timeout(2 * crate::PAUSE, release).await;
+        let _ = timeout(2 * crate::RETRY_DELAY, release).await;
     }
 }

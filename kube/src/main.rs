@@ -1,4 +1,5 @@
-//! `berth-kube`: the shell around [`berth_pods::Bridge`]. It watches Kubernetes, asks the leader, and makes the calls that follow.
+//! `berth-kube`: the I/O shell around [`berth_pods::Bridge`]. It watches Kubernetes, polls the leader, and makes the
+//! calls that the bridge decides on.
 
 mod joining;
 mod lease;
@@ -14,21 +15,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use berth_client::address::{Address, Sources};
-use berth_pods::Settings;
-use berth_types::Layer;
+use berth_client::address::{AddressSources, ClusterAddress};
+use berth_pods::BridgeSettings;
+use berth_types::TopologyLayer;
 use berth_types::pods::PodQuery;
 use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-use crate::metrics::Metrics;
+use crate::metrics::BridgeMetrics;
 
-/// For one call, to either side.
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// Before a call that has failed is made again.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The timeout for one call to Kubernetes or to the masters.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Schedules Kubernetes' pods on a cluster of Berth. It finds Kubernetes as kubectl does, or from inside a pod.
 #[derive(Parser)]
@@ -46,25 +46,25 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
     /// The schedulerName of Berth's pods; may be repeated
-    #[arg(long, value_name = "NAME", default_values_t = Settings::default().scheduler_names)]
+    #[arg(long, value_name = "NAME", default_values_t = BridgeSettings::default().scheduler_names)]
     scheduler_name: Vec<String>,
     /// The extended resource that counts whole GPUs; may be repeated
-    #[arg(long, value_name = "NAME", default_values_t = Settings::default().gpu_resources)]
+    #[arg(long, value_name = "NAME", default_values_t = BridgeSettings::default().gpu_resources)]
     gpu_resource: Vec<String>,
     /// The DeviceClass of whole GPUs
-    #[arg(long, value_name = "NAME", default_value_t = Settings::default().device_class)]
+    #[arg(long, value_name = "NAME", default_value_t = BridgeSettings::default().device_class)]
     device_class: String,
     /// The DRA driver that publishes them
-    #[arg(long, value_name = "NAME", default_value_t = Settings::default().driver)]
+    #[arg(long, value_name = "NAME", default_value_t = BridgeSettings::default().driver)]
     driver: String,
     /// A node label that names a topology domain, such as rack=example.org/rack; precedes the built-in ones; may be repeated
-    #[arg(long, value_name = "LAYER=LABEL", value_parser = topology_label)]
-    topology_label: Vec<(Layer, String)>,
+    #[arg(long, value_name = "LAYER=LABEL", value_parser = parse_topology_label)]
+    topology_label: Vec<(TopologyLayer, String)>,
     /// A pod label that names Berth's queue, such as kai.scheduler/queue; may be repeated
     #[arg(long, value_name = "KEY")]
     queue_label: Vec<String>,
     /// A gang is evicted if a bound pod has not started after this long; 0 for no limit
-    #[arg(long, value_name = "TIME", default_value_t = Duration::from_millis(Settings::default().start_timeout_ms).into())]
+    #[arg(long, value_name = "TIME", default_value_t = Duration::from_millis(BridgeSettings::default().start_timeout_ms).into())]
     start_timeout: humantime::Duration,
     /// Count MIG instances and time-sliced replicas against GPU limits [default: true unless the cluster began before 0.5.0]
     #[arg(long, value_name = "BOOL")]
@@ -114,33 +114,43 @@ enum Command {
     },
 }
 
-fn topology_label(text: &str) -> Result<(Layer, String), String> {
+fn parse_topology_label(text: &str) -> Result<(TopologyLayer, String), String> {
     let (name, label) = text.split_once('=').unwrap_or_default();
-    match Layer::ALL.into_iter().find(|layer| layer.name() == name) {
+    match TopologyLayer::ALL
+        .into_iter()
+        .find(|layer| layer.name() == name)
+    {
         Some(layer) if !label.is_empty() => Ok((layer, label.to_owned())),
         _ => Err(format!(
             "LAYER is one of {}, and LABEL a label's key",
-            Layer::ALL.map(|layer| layer.name()).join(", ")
+            TopologyLayer::ALL.map(|layer| layer.name()).join(", ")
         )),
     }
 }
 
 impl Args {
-    fn address(&self) -> Result<Address> {
-        let sources =
-            Sources::of_process(self.addr.clone(), self.dir.clone(), self.tls_dir.clone());
+    fn address(&self) -> Result<ClusterAddress> {
+        let sources = AddressSources::from_flags_and_env(
+            self.addr.clone(),
+            self.dir.clone(),
+            self.tls_dir.clone(),
+        );
         sources.resolve().map_err(with_hint)
     }
 
-    fn settings(self, cluster: String) -> Settings {
-        Settings {
+    fn into_settings(self, cluster: String) -> BridgeSettings {
+        BridgeSettings {
             cluster,
             scheduler_names: self.scheduler_name,
             gpu_resources: self.gpu_resource,
             device_class: self.device_class,
             driver: self.driver,
             start_timeout_ms: self.start_timeout.as_millis().try_into().unwrap_or(0),
-            topology_labels: [self.topology_label, Settings::default().topology_labels].concat(),
+            topology_labels: [
+                self.topology_label,
+                BridgeSettings::default().topology_labels,
+            ]
+            .concat(),
             queue_labels: self.queue_label,
             charge_gpu_slices: self.charge_gpu_slices,
             reserve_min_resources: self.reserve_min_resources,
@@ -151,7 +161,7 @@ impl Args {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    // Errors of calls are told where they are handled.
+    // Silence the `kube` crate: failed calls are logged where they are handled.
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info,kube=off".into());
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -170,7 +180,9 @@ async fn main() -> ExitCode {
 fn with_hint(error: berth_client::Error) -> anyhow::Error {
     use berth_client::Error::{Api, Failed, Invalid, NotFound, Unreachable};
     match &error {
-        Api(own) if !own.hint.is_empty() => anyhow!("{error}; hint: {}", own.hint),
+        Api(api_error) if !api_error.hint.is_empty() => {
+            anyhow!("{error}; hint: {}", api_error.hint)
+        }
         Failed { hint, .. } | Invalid { hint, .. } | NotFound { hint, .. } => {
             anyhow!("{error}; hint: {hint}")
         }
@@ -188,27 +200,27 @@ async fn serve(mut args: Args) -> Result<()> {
         "--lease-duration: give a time from 1s to 1h"
     );
     let address = args.address()?;
-    let berth = address.client(TIMEOUT).map_err(with_hint)?;
+    let berth = address.client(CALL_TIMEOUT).map_err(with_hint)?;
     if args.forget {
         return forget(&berth).await.map_err(with_hint);
     }
-    let (kube, metrics) = (kubernetes().await?, Metrics::default());
+    let (kube, metrics) = (kube_client().await?, BridgeMetrics::default());
     if let Some(address) = args.metrics {
         metrics.serve(address).await?;
     }
-    let mut lease = lease::Lease::new(&kube, args.lease.clone(), args.lease_duration);
-    let ends = std::rc::Rc::clone(&lease.ends);
-    keep_fresh(&berth, address);
+    let mut lease = lease::BridgeLease::new(&kube, args.lease.clone(), args.lease_duration);
+    let lease_deadline = std::rc::Rc::clone(&lease.valid_until);
+    spawn_certificate_renewal(&berth, address);
     let work = async {
-        let settings = args.settings(cluster_of(&kube).await?);
+        let settings = args.into_settings(cluster_id(&kube).await?);
         loop {
             tracing::info!("waits for the lease");
-            lease.until(true).await;
+            lease.poll_until(true).await;
             tracing::info!("holds the lease");
             metrics.leader.set(1);
             tokio::select! {
-                () = lease.until(false) => tracing::warn!("another bridge has taken the lease"),
-                error = run::run(&kube, &berth, settings.clone(), &ends, &metrics) => return Err(error),
+                () = lease.poll_until(false) => tracing::warn!("another bridge has taken the lease"),
+                error = run::run(&kube, &berth, settings.clone(), &lease_deadline, &metrics) => return Err(error),
             }
             metrics.leader.set(0);
             metrics.set_counts(None);
@@ -220,7 +232,7 @@ async fn serve(mut args: Args) -> Result<()> {
 }
 
 async fn run_command(command: Command, args: &Args) -> Result<()> {
-    let kube = kubernetes().await?;
+    let kube = kube_client().await?;
     match command {
         Command::Init { secret } => joining::create_authority(kube, secret).await,
         Command::Join { signer, into } => {
@@ -228,9 +240,9 @@ async fn run_command(command: Command, args: &Args) -> Result<()> {
         }
         Command::Registrar { signer, account } => {
             let address = args.address()?;
-            let berth = address.client(TIMEOUT).map_err(with_hint)?;
-            keep_fresh(&berth, address);
-            let registrar = joining::Registrar {
+            let berth = address.client(CALL_TIMEOUT).map_err(with_hint)?;
+            spawn_certificate_renewal(&berth, address);
+            let registrar = joining::AgentRegistrar {
                 account: format!(
                     "system:serviceaccount:{}:{account}",
                     kube.default_namespace()
@@ -244,7 +256,7 @@ async fn run_command(command: Command, args: &Args) -> Result<()> {
     }
 }
 
-/// `None` if a signal has ended the work.
+/// Runs `work`. Returns `None` if SIGTERM or SIGINT interrupts it.
 async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<Option<()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -254,39 +266,41 @@ async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<Option<(
     }
 }
 
-fn keep_fresh(berth: &berth_client::Client, address: Address) {
+fn spawn_certificate_renewal(berth: &berth_client::Client, address: ClusterAddress) {
     tracing::info!(masters = address.masters.join(","), "connects");
     let masters = move || address.masters.clone();
-    tokio::spawn(berth_tls::keep_fresh(berth.dialler(), masters));
+    tokio::spawn(berth_tls::renew_forever(berth.dialler(), masters));
 }
 
-async fn kubernetes() -> Result<kube::Client> {
+async fn kube_client() -> Result<kube::Client> {
     let mut config = kube::Config::infer()
         .await
         .map_err(|error| anyhow!("{error}; hint: set KUBECONFIG, or run in a pod"))?;
     tracing::info!(kubernetes = %config.cluster_url, "starts");
-    // A write is decided anew, not repeated.
+    // The bridge decides again after a failed write, so the client must not retry it.
     config.default_retry = false;
     Ok(kube::Client::try_from(config)?)
 }
 
-/// Kubernetes has no id of its own, and this namespace lasts as long as it does.
-async fn cluster_of(kube: &kube::Client) -> Result<String> {
+/// Returns the UID of `kube-system`. A Kubernetes cluster has no ID, but this namespace lasts as long as the cluster.
+async fn cluster_id(kube: &kube::Client) -> Result<String> {
     let api = kube::Api::<Namespace>::all(kube.clone());
     loop {
-        match tokio::time::timeout(TIMEOUT, api.get("kube-system")).await {
-            Ok(Ok(own)) => return own.metadata.uid.context("kube-system has no UID"),
-            Ok(Err(error)) => tracing::warn!("cannot ask Kubernetes: {}", writes::words(&error)),
+        match tokio::time::timeout(CALL_TIMEOUT, api.get("kube-system")).await {
+            Ok(Ok(namespace)) => return namespace.metadata.uid.context("kube-system has no UID"),
+            Ok(Err(error)) => {
+                tracing::warn!("cannot ask Kubernetes: {}", writes::error_message(&error))
+            }
             Err(_) => tracing::warn!("Kubernetes does not answer"),
         }
-        tokio::time::sleep(2 * PAUSE).await;
+        tokio::time::sleep(2 * RETRY_DELAY).await;
     }
 }
 
 async fn forget(berth: &berth_client::Client) -> Result<(), berth_client::Error> {
-    // A job may have been placed meanwhile.
+    // Repeat, since a job may have been placed in the meantime.
     for _ in 0..3 {
-        for report in berth_pods::forget(&berth.list_pods(PodQuery::default()).await?) {
+        for report in berth_pods::removal_reports(&berth.list_pods(PodQuery::default()).await?) {
             berth.report_pods(&report).await?;
         }
     }

@@ -1,4 +1,4 @@
-//! `/metrics` and `/healthz`. They name no user, pod or node, so they need no credentials.
+//! Serves `/metrics` and `/healthz`. Neither names a user, pod or node, so they need no credentials.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use berth_pods::{Counts, Kind, Outcome};
+use berth_pods::{BridgeStats, CallOutcome, ObjectKind};
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -16,10 +16,10 @@ use tokio::net::TcpListener;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-type Counters<const LABELS: usize> = Family<[(&'static str, String); LABELS], Counter>;
-type Count = (&'static str, &'static str, fn(&Counts) -> usize);
+type CounterFamily<const LABELS: usize> = Family<[(&'static str, String); LABELS], Counter>;
+type BridgeGauge = (&'static str, &'static str, fn(&BridgeStats) -> usize);
 
-const COUNTS: [Count; 4] = [
+const GAUGES: [BridgeGauge; 4] = [
     (
         "pending_pods",
         "Berth's pods that wait for a node",
@@ -38,39 +38,39 @@ const COUNTS: [Count; 4] = [
     ),
 ];
 
-/// Clones share their values.
+/// The bridge's Prometheus metrics. Clones share their values.
 #[derive(Clone, Default)]
-pub(crate) struct Metrics {
+pub(crate) struct BridgeMetrics {
     pub(crate) leader: Gauge,
     pub(crate) rounds: Counter,
     pub(crate) master_errors: Counter,
-    writes: Counters<2>,
-    watch_errors: Counters<1>,
-    counts: [Gauge; COUNTS.len()],
+    writes: CounterFamily<2>,
+    watch_errors: CounterFamily<1>,
+    counts: [Gauge; GAUGES.len()],
 }
 
-impl Metrics {
-    /// `None` for a bridge that stands by.
-    pub(crate) fn set_counts(&self, counts: Option<&Counts>) {
-        for (gauge, (_, _, read)) in self.counts.iter().zip(COUNTS) {
+impl BridgeMetrics {
+    /// Updates the gauges. A standby bridge passes `None`, which zeroes them.
+    pub(crate) fn set_counts(&self, counts: Option<&BridgeStats>) {
+        for (gauge, (_, _, read)) in self.counts.iter().zip(GAUGES) {
             gauge.set(counts.map_or(0, read) as i64);
         }
     }
 
-    pub(crate) fn on_write(&self, verb: berth_pods::Verb, outcome: &Outcome) {
+    pub(crate) fn record_call(&self, verb: berth_pods::ApiVerb, outcome: &CallOutcome) {
         let outcome = match outcome {
-            Outcome::Done | Outcome::Found(_) => "done",
-            Outcome::Conflict => "conflict",
-            Outcome::Missing => "missing",
-            Outcome::Refused(_) => "refused",
-            Outcome::Failed(_) => "failed",
-            Outcome::Lost => "lost",
+            CallOutcome::Done | CallOutcome::Found(_) => "done",
+            CallOutcome::Conflict => "conflict",
+            CallOutcome::Missing => "missing",
+            CallOutcome::Refused(_) => "refused",
+            CallOutcome::Failed(_) => "failed",
+            CallOutcome::Lost => "lost",
         };
         let labels = [("verb", format!("{verb:?}")), ("outcome", outcome.into())];
         self.writes.get_or_create(&labels).inc();
     }
 
-    pub(crate) fn watch_errors(&self, kind: Kind) -> Counter {
+    pub(crate) fn watch_errors(&self, kind: ObjectKind) -> Counter {
         let (group, plural, _) = kind.resource();
         let resource = format!("{plural}.{group}").trim_end_matches('.').to_owned();
         (self.watch_errors).get_or_create_owned(&[("resource", resource)])
@@ -82,16 +82,16 @@ impl Metrics {
             .with_context(|| format!("--metrics: cannot listen on {address}"))?;
         let registry = Arc::new(self.clone().registry());
         let metrics = move || {
-            let mut page = String::new();
+            let mut body = String::new();
             // Writing to a string cannot fail.
-            let _ = text::encode(&mut page, &registry);
-            std::future::ready(([(CONTENT_TYPE, OPEN_METRICS)], page))
+            let _ = text::encode(&mut body, &registry);
+            std::future::ready(([(CONTENT_TYPE, OPEN_METRICS)], body))
         };
-        let pages = axum::Router::new()
+        let router = axum::Router::new()
             .route("/metrics", get(metrics))
             .route("/healthz", get("ok\n"));
         tokio::spawn(async {
-            if let Err(error) = berth_tls::serve_pages(listener, None, pages).await {
+            if let Err(error) = berth_tls::serve_monitoring(listener, None, router).await {
                 tracing::warn!(%error, "metrics are no longer served");
             }
         });
@@ -121,7 +121,7 @@ impl Metrics {
             "Failed or forbidden lists and watches",
             self.watch_errors,
         );
-        for (gauge, (name, help, _)) in self.counts.into_iter().zip(COUNTS) {
+        for (gauge, (name, help, _)) in self.counts.into_iter().zip(GAUGES) {
             registry.register(name, help, gauge);
         }
         registry

@@ -1,4 +1,4 @@
-//! The loop of the bridge that holds the lease.
+//! The main loop of the bridge that holds the Lease.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -6,32 +6,33 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use berth_client::{Client, Error};
-use berth_pods::{Bridge, Kind, Outcome, Settings, Write};
+use berth_pods::{ApiCall, Bridge, BridgeSettings, CallOutcome, ObjectKind};
 use berth_types::ErrorKind;
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::metrics::Metrics;
-use crate::watches::{Seen, watch};
-use crate::writes::Writer;
+use crate::metrics::BridgeMetrics;
+use crate::watches::{WatchEvent, watch};
+use crate::writes::ApiCaller;
 
-/// Between two questions to the leader: while something happens, and otherwise.
-const EVERY: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(200));
-/// Submissions that may share a flush of the log.
-const SUBMISSIONS: usize = 64;
+/// The intervals between polls of the leader: when busy, and when idle.
+const POLL_INTERVALS: (Duration, Duration) =
+    (Duration::from_millis(25), Duration::from_millis(200));
+/// Concurrent submissions can share one flush of the Raft log.
+const MAX_CONCURRENT_SUBMISSIONS: usize = 64;
 
-/// Returns only if a task of its own has died.
+/// Runs the bridge. Returns only if one of its background tasks has died.
 pub(crate) async fn run(
     kube: &kube::Client,
     berth: &Client,
-    settings: Settings,
-    lease_ends: &Cell<std::time::Instant>,
-    metrics: &Metrics,
+    settings: BridgeSettings,
+    lease_deadline: &Cell<std::time::Instant>,
+    metrics: &BridgeMetrics,
 ) -> anyhow::Error {
-    let (sender, mut news) = mpsc::channel(1_024);
-    let mut watches = JoinSet::from_iter(Kind::ALL.map(|kind| {
+    let (sender, mut events) = mpsc::channel(1_024);
+    let mut watches = JoinSet::from_iter(ObjectKind::ALL.map(|kind| {
         watch(
             kube.clone(),
             kind,
@@ -39,94 +40,105 @@ pub(crate) async fn run(
             metrics.watch_errors(kind),
         )
     }));
-    let mut shell = Shell::new(kube, settings);
-    let mut unlisted = BTreeSet::from(Kind::ALL);
-    let (mut due, mut trouble) = (Instant::now(), Some(String::new()));
+    let mut runner = BridgeRunner::new(kube, settings);
+    let mut unlisted = BTreeSet::from(ObjectKind::ALL);
+    let (mut next_round, mut last_error) = (Instant::now(), Some(String::new()));
     loop {
         tokio::select! {
-            Some((kind, seen)) = news.recv() => {
-                if matches!(seen, Seen::ListEnds) {
+            Some((kind, event)) = events.recv() => {
+                if matches!(event, WatchEvent::ListFinished) {
                     unlisted.remove(&kind);
                 }
-                shell.take(kind, seen);
-                if trouble.is_none() {
-                    due = due.min(Instant::now() + EVERY.0);
+                runner.on_watch_event(kind, event);
+                if last_error.is_none() {
+                    next_round = next_round.min(Instant::now() + POLL_INTERVALS.0);
                 }
                 continue;
             }
-            Some(done) = shell.writes.join_next() => {
-                let (write, outcome) = match done {
-                    Ok(done) => done,
+            Some(result) = runner.writes.join_next() => {
+                let (write, outcome) = match result {
+                    Ok(result) => result,
                     Err(error) => return error.into(),
                 };
-                metrics.on_write(write.verb, &outcome);
-                shell.bridge.on_outcome(write, outcome);
+                metrics.record_call(write.verb, &outcome);
+                runner.bridge.on_outcome(write, outcome);
                 continue;
             }
             _ = watches.join_next() => return anyhow::anyhow!("a watch has ended"),
-            () = sleep_until(due), if unlisted.is_empty() => {}
+            () = sleep_until(next_round), if unlisted.is_empty() => {}
         }
-        if lease_ends.get() <= std::time::Instant::now() {
-            due = Instant::now() + EVERY.1;
+        if lease_deadline.get() <= std::time::Instant::now() {
+            next_round = Instant::now() + POLL_INTERVALS.1;
             continue;
         }
-        let (pause, now) = match shell.turn(berth).await {
+        let (pause, round_error) = match runner.run_round(berth).await {
             Ok(is_busy) => {
                 metrics.rounds.inc();
-                metrics.set_counts(Some(&shell.bridge.counts()));
-                (if is_busy { EVERY.0 } else { EVERY.1 }, None)
+                metrics.set_counts(Some(&runner.bridge.stats()));
+                (
+                    if is_busy {
+                        POLL_INTERVALS.0
+                    } else {
+                        POLL_INTERVALS.1
+                    },
+                    None,
+                )
             }
             Err(error) => {
                 metrics.master_errors.inc();
-                shell.bridge.look_again();
-                (crate::PAUSE, Some(crate::with_hint(error).to_string()))
+                runner.bridge.resync();
+                (
+                    crate::RETRY_DELAY,
+                    Some(crate::with_hint(error).to_string()),
+                )
             }
         };
-        match &now {
-            _ if now == trouble => {}
-            Some(why) => tracing::warn!("pods wait for the masters: {why}"),
+        match &round_error {
+            _ if round_error == last_error => {}
+            Some(reason) => tracing::warn!("pods wait for the masters: {reason}"),
             None => tracing::info!("schedules pods"),
         }
-        (due, trouble) = (Instant::now() + pause, now);
+        (next_round, last_error) = (Instant::now() + pause, round_error);
     }
 }
 
-struct Shell {
+struct BridgeRunner {
     bridge: Bridge,
-    writer: Arc<Writer>,
-    writes: JoinSet<(Write, Outcome)>,
+    writer: Arc<ApiCaller>,
+    writes: JoinSet<(ApiCall, CallOutcome)>,
     now_ms: u64,
 }
 
-impl Shell {
-    fn new(kube: &kube::Client, settings: Settings) -> Self {
+impl BridgeRunner {
+    fn new(kube: &kube::Client, settings: BridgeSettings) -> Self {
         Self {
             bridge: Bridge::new(settings),
-            writer: Writer::new(kube.clone()),
+            writer: ApiCaller::new(kube.clone()),
             writes: JoinSet::new(),
             now_ms: 0,
         }
     }
 
-    fn take(&mut self, kind: Kind, seen: Seen) {
-        match seen {
-            Seen::ListBegins => self.bridge.begin_list(kind),
-            Seen::ListEnds => self.bridge.end_list(kind),
-            Seen::Object(object, exists) => self.bridge.on_object(kind, &object, exists),
+    fn on_watch_event(&mut self, kind: ObjectKind, event: WatchEvent) {
+        match event {
+            WatchEvent::ListStarted => self.bridge.begin_list(kind),
+            WatchEvent::ListFinished => self.bridge.end_list(kind),
+            WatchEvent::Object(object, exists) => self.bridge.on_object(kind, &object, exists),
         }
     }
 
-    /// True if the masters were told something.
-    async fn turn(&mut self, berth: &Client) -> Result<bool, Error> {
+    /// Polls the leader, decides, and executes the decision. Returns true if anything was reported or submitted.
+    async fn run_round(&mut self, berth: &Client) -> Result<bool, Error> {
         let work = berth.list_pods(self.bridge.query()).await?;
-        // Timers go on, slowly, after the clock was set back.
-        let date = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.now_ms = (date.as_millis() as u64).max(self.now_ms + EVERY.0.as_millis() as u64);
+        // Keep timers advancing, slowly, if the clock is set back.
+        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.now_ms =
+            (since_epoch.as_millis() as u64).max(self.now_ms + POLL_INTERVALS.0.as_millis() as u64);
         let decision = self.bridge.decide(self.now_ms, work);
         for report in &decision.reports {
             if let Err(error) = berth.report_pods(report).await {
                 (decision.writes.into_iter())
-                    .for_each(|write| self.bridge.on_outcome(write, Outcome::Lost));
+                    .for_each(|write| self.bridge.on_outcome(write, CallOutcome::Lost));
                 return Err(error);
             }
         }
@@ -135,12 +147,12 @@ impl Shell {
         }
         let calls = stream::iter(&decision.submissions)
             .map(|spec| async move { (spec, berth.submit_pods(spec).await) });
-        let mut answers = calls.buffered(SUBMISSIONS);
-        while let Some((spec, answer)) = answers.next().await {
-            match answer {
+        let mut responses = calls.buffered(MAX_CONCURRENT_SUBMISSIONS);
+        while let Some((spec, response)) = responses.next().await {
+            match response {
                 Ok(job) => tracing::debug!(%job, spec.name, spec.queue, "submitted"),
                 Err(Error::Api(error)) if error.kind != ErrorKind::Unavailable => {
-                    self.bridge.on_refused(spec, &error)
+                    self.bridge.on_rejected(spec, &error)
                 }
                 Err(error) => return Err(error),
             }

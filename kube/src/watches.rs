@@ -1,8 +1,8 @@
-//! One watch for each kind. A kind that Kubernetes does not have is empty until somebody installs it.
+//! Runs one watch per object kind. A kind that the cluster does not serve counts as empty until it is installed.
 
 use std::time::Duration;
 
-use berth_pods::Kind;
+use berth_pods::ObjectKind;
 use futures_util::StreamExt;
 use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::watcher::{self, Event, watcher};
@@ -12,26 +12,26 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::SendError;
 use tokio::time::{sleep, timeout};
 
-use crate::writes::words;
+use crate::writes::error_message;
 
-/// Between two looks for a kind that is not there.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+/// The interval between checks for a kind that is not installed.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Between two attempts to list an optional kind that is forbidden.
-const ASK_AGAIN: Duration = Duration::from_secs(60);
+/// The longest delay between attempts to list an optional kind that is forbidden.
+const MAX_FORBIDDEN_BACKOFF: Duration = Duration::from_secs(60);
 
-pub(crate) enum Seen {
-    ListBegins,
-    ListEnds,
-    /// And whether it still exists.
+pub(crate) enum WatchEvent {
+    ListStarted,
+    ListFinished,
+    /// An object, and whether it still exists.
     Object(Value, bool),
 }
 
-type News = (Kind, Seen);
+type WatchMessage = (ObjectKind, WatchEvent);
 
-/// The preferred version of the group that has the kind.
-async fn discover(kube: &kube::Client, kind: Kind) -> kube::Result<Option<ApiResource>> {
-    let (group, plural, only) = kind.resource();
+/// Finds the most preferred API version that serves `kind`.
+async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<ApiResource>> {
+    let (group, plural, required) = kind.resource();
     let resource = |version: &str, api_version: &str| ApiResource {
         group: group.into(),
         version: version.into(),
@@ -45,28 +45,30 @@ async fn discover(kube: &kube::Client, kind: Kind) -> kube::Result<Option<ApiRes
     let groups = kube.list_api_groups().await?.groups;
     let versions = groups
         .into_iter()
-        .find(|own| own.name == group)
-        .map(|own| own.versions);
-    for own in versions.unwrap_or_default() {
-        if only.is_some_and(|only| only != own.version) {
+        .find(|api_group| api_group.name == group)
+        .map(|api_group| api_group.versions);
+    for version in versions.unwrap_or_default() {
+        if required.is_some_and(|required| required != version.version) {
             continue;
         }
-        let served = kube.list_api_group_resources(&own.group_version).await?;
-        if served.resources.iter().any(|own| own.name == plural) {
-            return Ok(Some(resource(&own.version, &own.group_version)));
+        let served = kube
+            .list_api_group_resources(&version.group_version)
+            .await?;
+        if served.resources.iter().any(|entry| entry.name == plural) {
+            return Ok(Some(resource(&version.version, &version.group_version)));
         }
     }
     Ok(None)
 }
 
-fn seen(mut object: DynamicObject, exists: bool) -> Seen {
+fn object_event(mut object: DynamicObject, exists: bool) -> WatchEvent {
     object.metadata.managed_fields = None;
     object.data["metadata"] = serde_json::to_value(object.metadata).unwrap_or_default();
-    Seen::Object(object.data, exists)
+    WatchEvent::Object(object.data, exists)
 }
 
-/// Roles that were written for earlier releases lack these kinds, and pods must still start.
-fn is_optional(kind: Kind) -> bool {
+/// True for kinds that RBAC roles written for earlier releases do not allow. Pods must start without them.
+fn is_optional(kind: ObjectKind) -> bool {
     let (group, plural, _) = kind.resource();
     matches!(
         group,
@@ -74,52 +76,60 @@ fn is_optional(kind: Kind) -> bool {
     ) || plural == "resourceclaimtemplates"
 }
 
-/// Until nobody listens.
+/// Sends the events for `kind` until the receiver is dropped.
 pub(crate) async fn watch(
     kube: kube::Client,
-    kind: Kind,
-    news: Sender<News>,
+    kind: ObjectKind,
+    sender: Sender<WatchMessage>,
     errors: Counter,
-) -> Result<(), SendError<News>> {
+) -> Result<(), SendError<WatchMessage>> {
     let mut is_empty = false;
     loop {
-        match timeout(crate::TIMEOUT, discover(&kube, kind)).await {
+        match timeout(crate::CALL_TIMEOUT, discover(&kube, kind)).await {
             Ok(Ok(Some(resource))) => {
                 is_empty = false;
-                follow(Api::all_with(kube.clone(), &resource), kind, &news, &errors).await?;
+                forward_events(
+                    Api::all_with(kube.clone(), &resource),
+                    kind,
+                    &sender,
+                    &errors,
+                )
+                .await?;
             }
             _ if is_empty => {}
             Ok(Ok(None)) => {
                 is_empty = true;
-                news.send((kind, Seen::ListBegins)).await?;
-                news.send((kind, Seen::ListEnds)).await?;
+                sender.send((kind, WatchEvent::ListStarted)).await?;
+                sender.send((kind, WatchEvent::ListFinished)).await?;
             }
-            Ok(Err(error)) => tracing::warn!(?kind, "cannot ask Kubernetes: {}", words(&error)),
+            Ok(Err(error)) => {
+                tracing::warn!(?kind, "cannot ask Kubernetes: {}", error_message(&error))
+            }
             Err(_) => tracing::warn!(?kind, "Kubernetes does not answer"),
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(DISCOVERY_INTERVAL).await;
     }
 }
 
-/// Until the kind is removed. A watch that has expired begins with a new list.
-async fn follow(
+/// Forwards events until the kind is uninstalled. An expired watch restarts with a new list.
+async fn forward_events(
     api: Api<DynamicObject>,
-    kind: Kind,
-    news: &Sender<News>,
+    kind: ObjectKind,
+    sender: &Sender<WatchMessage>,
     errors: &Counter,
-) -> Result<(), SendError<News>> {
+) -> Result<(), SendError<WatchMessage>> {
     use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
-    // A connection that has died in silence is noticed when its watch should have ended.
+    // The timeout detects a connection that has died silently.
     let (mut events, mut failures) = (
         watcher(api, watcher::Config::default().timeout(60)).boxed(),
         0,
     );
     while let Some(event) = events.next().await {
-        let seen = match event {
-            Ok(Event::Init) => Seen::ListBegins,
-            Ok(Event::InitDone) => Seen::ListEnds,
-            Ok(Event::Apply(object) | Event::InitApply(object)) => seen(object, true),
-            Ok(Event::Delete(object)) => seen(object, false),
+        let event = match event {
+            Ok(Event::Init) => WatchEvent::ListStarted,
+            Ok(Event::InitDone) => WatchEvent::ListFinished,
+            Ok(Event::Apply(object) | Event::InitApply(object)) => object_event(object, true),
+            Ok(Event::Delete(object)) => object_event(object, false),
             Err(InitialListFailed(kube::Error::Api(status)))
                 if status.code == 403 && is_optional(kind) =>
             {
@@ -129,40 +139,40 @@ async fn follow(
                     status.message
                 );
                 errors.inc();
-                news.send((kind, Seen::ListEnds)).await?;
+                sender.send((kind, WatchEvent::ListFinished)).await?;
                 // An API server that has just started does not know the role yet.
                 failures += 1;
-                sleep(ASK_AGAIN.min(failures * crate::PAUSE)).await;
+                sleep(MAX_FORBIDDEN_BACKOFF.min(failures * crate::RETRY_DELAY)).await;
                 continue;
             }
             Err(error) => {
-                let why = match error {
-                    InitialListFailed(kube::Error::Api(own))
-                    | WatchStartFailed(kube::Error::Api(own))
-                    | WatchFailed(kube::Error::Api(own))
-                        if own.code == 404 =>
+                let reason = match error {
+                    InitialListFailed(kube::Error::Api(status))
+                    | WatchStartFailed(kube::Error::Api(status))
+                    | WatchFailed(kube::Error::Api(status))
+                        if status.code == 404 =>
                     {
                         break;
                     }
-                    InitialListFailed(own) | WatchStartFailed(own) | WatchFailed(own) => {
-                        words(&own)
+                    InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => {
+                        error_message(&error)
                     }
                     other => other.to_string(),
                 };
                 tracing::warn!(
                     ?kind,
-                    "a watch has failed, and no pod starts before each kind was listed: {why}"
+                    "a watch has failed, and no pod starts before each kind was listed: {reason}"
                 );
                 errors.inc();
                 failures += 1;
-                sleep(LOOK_AGAIN.min(failures * crate::PAUSE / 2)).await;
+                sleep(DISCOVERY_INTERVAL.min(failures * crate::RETRY_DELAY / 2)).await;
                 continue;
             }
         };
-        if !matches!(seen, Seen::ListBegins) {
+        if !matches!(event, WatchEvent::ListStarted) {
             failures = 0;
         }
-        news.send((kind, seen)).await?;
+        sender.send((kind, event)).await?;
     }
     Ok(())
 }

@@ -1,10 +1,9 @@
-//! What reading 8 GPUs once a second costs, and whether calls that hang delay anything.
+//! Measures the cost of reading 8 GPUs once per second, and whether hanging NVML calls delay heartbeats.
 //!
-//! `cargo run --release -p berth-agent --example telemetry_cost`
-//!
-//! A real agent with its probe on the library with scenarios, and a master that answers each message. First everything
-//! is well; then every call on one GPU hangs; then every call on all of them. Prints the share of a core and the memory
-//! of the agent and its probe, and the times between two heartbeats as the master sees them.
+//! `cargo run --release -p berth-agent --example telemetry_cost`\n
+//! Runs a real agent against the fake NVML library and a stub master, in three phases: no call hangs, all calls on one
+//! GPU hang, and all calls hang. Prints the CPU share and memory of the agent and its probe, and the heartbeat
+//! intervals that the master sees.
 
 #![allow(clippy::print_stdout)]
 
@@ -16,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use berth_agent_protocol::Directive;
-use berth_fake_nvml::Stage;
-use berth_fake_nvml::scenario::{Hang, Scenario};
+use berth_fake_nvml::ScenarioPlayer;
+use berth_fake_nvml::scenario::{HangingCall, NvmlScenario};
 use berth_proto::v1;
 use berth_proto::v1::agents_server::{Agents, AgentsServer};
 use berth_proto::v1::master_message::Kind;
@@ -29,7 +28,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-/// What `/proc` counts in.
+/// Unit of the CPU times in `/proc`.
 const TICKS_PER_S: f64 = 100.0;
 
 #[derive(Parser)]
@@ -45,13 +44,13 @@ struct Arguments {
     agent: Option<PathBuf>,
 }
 
-/// When messages came.
-type Beats = Arc<Mutex<Vec<Instant>>>;
+/// Arrival times of the agent's messages.
+type Heartbeats = Arc<Mutex<Vec<Instant>>>;
 
-struct Master(Beats);
+struct StubMaster(Heartbeats);
 
 #[tonic::async_trait]
-impl Agents for Master {
+impl Agents for StubMaster {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<v1::MasterMessage, Status>> + Send>>;
 
     async fn session(
@@ -59,12 +58,12 @@ impl Agents for Master {
         request: Request<Streaming<v1::AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let (out, messages) = mpsc::channel(64);
-        let beats = Arc::clone(&self.0);
+        let heartbeats = Arc::clone(&self.0);
         let mut stream = request.into_inner();
         tokio::spawn(async move {
             while let Some(Ok(_)) = stream.next().await {
-                if let Ok(mut beats) = beats.lock() {
-                    beats.push(Instant::now());
+                if let Ok(mut heartbeats) = heartbeats.lock() {
+                    heartbeats.push(Instant::now());
                 }
                 let directive = Directive {
                     cluster_id: 7,
@@ -83,14 +82,14 @@ impl Agents for Master {
     }
 }
 
-/// A process that is ended with this.
-struct Agent {
+/// Stops the agent and its keeper when dropped.
+struct AgentProcess {
     child: Child,
     program: PathBuf,
     data: PathBuf,
 }
 
-impl Drop for Agent {
+impl Drop for AgentProcess {
     fn drop(&mut self) {
         if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
             let _ = kill_process(pid, Signal::TERM);
@@ -114,18 +113,18 @@ fn main() -> Result<()> {
 
 async fn measure(arguments: &Arguments) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut stage = Stage::new(dir.path());
-    let mut scenario = Scenario::healthy(arguments.gpus);
-    stage.play(&scenario)?;
+    let mut nvml = ScenarioPlayer::new(dir.path());
+    let mut scenario = NvmlScenario::healthy(arguments.gpus);
+    nvml.play(&scenario)?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    let beats = Beats::default();
-    let service = AgentsServer::new(Master(Arc::clone(&beats)));
+    let heartbeats = Heartbeats::default();
+    let service = AgentsServer::new(StubMaster(Arc::clone(&heartbeats)));
     let serving = tonic::transport::Server::builder()
         .add_service(service)
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(serving);
-    let agent = start(arguments, dir.path(), &stage, &address.to_string())?;
+    let agent = start_agent(arguments, dir.path(), &nvml, &address.to_string())?;
     // The start itself is not measured.
     tokio::time::sleep(Duration::from_secs(5)).await;
     println!(
@@ -136,30 +135,35 @@ async fn measure(arguments: &Arguments) -> Result<()> {
         "| calls | agent, of a core | probe, of a core | agent and probe RSS | heartbeats | median | longest |"
     );
     println!("| --- | --- | --- | --- | --- | --- | --- |");
-    row("all return", arguments, &agent, &beats).await?;
-    let hang = |gpu| Hang {
+    measure_phase("all return", arguments, &agent, &heartbeats).await?;
+    let hang = |gpu| HangingCall {
         call: "*".into(),
         gpu,
         from: 0.0,
         until: None,
     };
     scenario.hang = vec![hang(Some(arguments.gpus / 2))];
-    stage.play(&scenario)?;
-    row("all on one GPU hang", arguments, &agent, &beats).await?;
+    nvml.play(&scenario)?;
+    measure_phase("all on one GPU hang", arguments, &agent, &heartbeats).await?;
     scenario.hang = vec![hang(None)];
-    stage.play(&scenario)?;
-    row("all on all GPUs hang", arguments, &agent, &beats).await
+    nvml.play(&scenario)?;
+    measure_phase("all on all GPUs hang", arguments, &agent, &heartbeats).await
 }
 
-fn start(arguments: &Arguments, dir: &Path, stage: &Stage, master: &str) -> Result<Agent> {
-    let beside = std::env::current_exe()?
+fn start_agent(
+    arguments: &Arguments,
+    dir: &Path,
+    nvml: &ScenarioPlayer,
+    master: &str,
+) -> Result<AgentProcess> {
+    let default_path = std::env::current_exe()?
         .parent()
         .and_then(Path::parent)
         .map(|target| target.join("berth-agent"));
     let program = arguments
         .agent
         .clone()
-        .or(beside)
+        .or(default_path)
         .context("no agent's program")?;
     if !program.is_file() {
         bail!(
@@ -167,7 +171,7 @@ fn start(arguments: &Arguments, dir: &Path, stage: &Stage, master: &str) -> Resu
             program.display()
         );
     }
-    let library = berth_fake_nvml::library().map_err(anyhow::Error::msg)?;
+    let library = berth_fake_nvml::library_path().map_err(anyhow::Error::msg)?;
     let data = dir.join("data");
     let config = format!(
         "accounts = 'agent'\nname = \"n1\"\nmasters = [{master:?}]\ndata_dir = {data:?}\ngpus = \"auto\"\nmetrics = \"127.0.0.1:0\"\n[telemetry]\nlibrary = {library:?}\n"
@@ -177,29 +181,34 @@ fn start(arguments: &Arguments, dir: &Path, stage: &Stage, master: &str) -> Resu
     let child = Command::new(&program)
         .arg("--config")
         .arg(&path)
-        .env("FAKE_NVML_SCENARIO", stage.file())
+        .env("FAKE_NVML_SCENARIO", nvml.file())
         .env("BERTH_LOG", "warn")
         .stderr(std::fs::File::create(dir.join("agent.log"))?)
         .spawn()?;
-    Ok(Agent {
+    Ok(AgentProcess {
         child,
         program,
         data,
     })
 }
 
-/// Measures for a while and prints a line.
-async fn row(name: &str, arguments: &Arguments, agent: &Agent, beats: &Beats) -> Result<()> {
+/// Measures one phase and prints its table row.
+async fn measure_phase(
+    name: &str,
+    arguments: &Arguments,
+    agent: &AgentProcess,
+    heartbeats: &Heartbeats,
+) -> Result<()> {
     let pid = agent.child.id();
-    let (own, began) = (cpu_s(pid)?, Instant::now());
-    let mut probes = Probes::default();
-    if let Ok(mut beats) = beats.lock() {
-        beats.clear();
+    let (initial_cpu_s, began) = (cpu_s(pid)?, Instant::now());
+    let mut probes = ProbeCpuTracker::default();
+    if let Ok(mut heartbeats) = heartbeats.lock() {
+        heartbeats.clear();
     }
     let mut rss = 0;
     while began.elapsed() < Duration::from_secs(arguments.seconds) {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        probes.look(pid);
+        probes.sample(pid);
         rss = rss.max(
             rss_kib(pid)
                 + probes
@@ -213,12 +222,15 @@ async fn row(name: &str, arguments: &Arguments, agent: &Agent, beats: &Beats) ->
         bail!("no probe has read the GPUs");
     }
     let seconds = began.elapsed().as_secs_f64();
-    let agent_share = (cpu_s(pid)? - own) / seconds;
+    let agent_share = (cpu_s(pid)? - initial_cpu_s) / seconds;
     let probe_share = probes.spent_s() / seconds;
-    let times = beats.lock().map(|beats| beats.clone()).unwrap_or_default();
+    let times = heartbeats
+        .lock()
+        .map(|heartbeats| heartbeats.clone())
+        .unwrap_or_default();
     let mut gaps: Vec<Duration> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     gaps.sort();
-    let (Some(middle), Some(longest)) = (gaps.get(gaps.len() / 2), gaps.last()) else {
+    let (Some(median), Some(longest)) = (gaps.get(gaps.len() / 2), gaps.last()) else {
         bail!("no heartbeats came");
     };
     println!(
@@ -227,50 +239,50 @@ async fn row(name: &str, arguments: &Arguments, agent: &Agent, beats: &Beats) ->
         probe_share * 100.0,
         rss as f64 / 1024.0,
         gaps.len() + 1,
-        middle.as_millis(),
+        median.as_millis(),
         longest.as_millis(),
     );
     Ok(())
 }
 
-/// The probes of an agent, also those that were replaced meanwhile.
+/// Sums the CPU time of an agent's probe processes, including those that were replaced.
 #[derive(Default)]
-struct Probes {
-    /// Those that are there: what each had used when it was first seen, and now.
+struct ProbeCpuTracker {
+    /// Live probes, as `(pid, (initial CPU seconds, current CPU seconds))`.
     alive: Vec<(u32, (f64, f64))>,
     ended_s: f64,
 }
 
-impl Probes {
-    fn look(&mut self, agent: u32) {
+impl ProbeCpuTracker {
+    fn sample(&mut self, agent: u32) {
         // Not every kernel lists a process's children.
         let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let there: Vec<u32> = processes
+        let pids: Vec<u32> = processes
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .filter(|pid| is_probe(*pid) && is_child(*pid, agent))
             .collect();
         let first = self.alive.is_empty() && self.ended_s == 0.0;
-        for pid in &there {
+        for pid in &pids {
             let Ok(now) = cpu_s(*pid) else { continue };
-            match self.alive.iter_mut().find(|(known, _)| known == pid) {
+            match self.alive.iter_mut().find(|(tracked, _)| tracked == pid) {
                 Some((_, (_, used))) => *used = now,
-                // One that was there before has used something before; a new one counts from its start.
+                // Exclude CPU time from before this phase. A new probe counts from zero.
                 None => self
                     .alive
                     .push((*pid, (if first { now } else { 0.0 }, now))),
             }
         }
-        let ended = self.alive.extract_if(.., |(pid, _)| !there.contains(pid));
+        let ended = self.alive.extract_if(.., |(pid, _)| !pids.contains(pid));
         self.ended_s += ended.map(|(_, (before, used))| used - before).sum::<f64>();
     }
 
     fn spent_s(&self) -> f64 {
-        let now: f64 = self
+        let alive_s: f64 = self
             .alive
             .iter()
             .map(|(_, (before, used))| used - before)
             .sum();
-        now + self.ended_s
+        alive_s + self.ended_s
     }
 }
 
@@ -285,7 +297,7 @@ fn is_probe(pid: u32) -> bool {
         .any(|word| word == b"nvml-probe")
 }
 
-/// With its children that have ended, such as checks of the driver.
+/// CPU seconds of a process, including its exited children, such as driver checks.
 fn cpu_s(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit_once(") ").context("no fields")?.1.split(' ');

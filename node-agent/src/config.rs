@@ -1,5 +1,5 @@
-//! The agent's configuration: one TOML file. Unknown keys are faults with the nearest name, and every fault of a file
-//! is told at once.
+//! The agent's TOML configuration. All errors in a file are reported together, and an unknown key is an error that
+//! suggests the nearest valid name.
 //!
 //! `deploy/debian/agent.toml` shows every key with its default.
 
@@ -15,100 +15,89 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_accounts::Rules;
-use berth_config::{Document, Section};
+use berth_accounts::AccountRules;
+use berth_config::{ConfigDocument, ConfigSection};
 use berth_proto::channel;
-use berth_types::Counts;
+use berth_types::ResourceCounts;
 use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
-use berth_types::{Admission, Fault, GpuInfo, MILLI, NodeSpec};
+use berth_types::{GpuInfo, MILLI, NodeAdmission, NodeSpec, ValidationError};
 
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 use crate::layout::MAX_SOCKET_PATH;
-pub use copies::CopyKeys;
-pub use disk::Disk;
-pub use health::Health;
-pub use host::{Cgroup, Hooks, IsolationKeys, RunAs};
-pub use store::StoreKeys;
-pub use telemetry::Telemetry;
-pub(crate) use telemetry::dialled;
+pub use copies::CopyConfig;
+pub use disk::DiskConfig;
+pub use health::HealthTestConfig;
+pub use host::{CgroupConfig, HooksConfig, IsolationConfig, RunAs};
+pub use store::CacheConfig;
+pub use telemetry::TelemetryConfig;
+pub(crate) use telemetry::join_host_port;
 
-/// Most GPUs of one node; their index is a `u16` and every view carries them.
+/// Limit per node: GPU indices are `u16`, and every cluster snapshot lists the GPUs.
 const MAX_GPUS: usize = 1_024;
-/// Most CPUs that a file may claim.
+/// Upper bound for the `cpus` key.
 const MAX_CPUS: f64 = 65_536.0;
-/// Most directories of forgotten tasks that are kept.
-const MAX_TASKS: u64 = 1_000_000;
+/// Upper bound for the `keep_tasks` key.
+const MAX_KEPT_TASKS: u64 = 1_000_000;
 
-/// A checked configuration.
+/// A validated agent configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
-    /// Where it was read.
+pub struct DaemonConfig {
+    /// The file that the configuration was loaded from.
     pub file: Option<PathBuf>,
     /// `host:port` of the masters.
     pub masters: Vec<String>,
-    /// Where everything lies.
     pub data_dir: PathBuf,
-    /// Where this node's certificate lies (`ca.pem` and `identity.pem`): connections to masters are authenticated and
+    /// Directory with this node's `ca.pem` and `identity.pem`. If set, connections to masters are authenticated and
     /// encrypted.
     pub tls_dir: Option<PathBuf>,
-    /// What the node offers.
+    /// The node's identity and resources, as registered with the masters.
     pub node: NodeSpec,
-    /// Longest silence towards the leader.
+    /// Maximum interval between messages to the leader.
     pub heartbeat: Duration,
-    /// For `fence` jobs, until a leader names one.
+    /// Lease duration for `fence` jobs, until a leader sets one.
     pub lease: Duration,
-    /// A master that is silent for so long is given up.
+    /// The agent disconnects from a master that is silent for this long.
     pub silence: Duration,
-    /// Directories of forgotten tasks that are kept.
+    /// Number of finished tasks whose directories are retained.
     pub keep_tasks: usize,
-    /// How long they are kept.
+    /// Retention time for the directories of finished tasks.
     pub keep_for: Duration,
-    /// A terminal in a task is closed after so long without use.
+    /// Idle timeout for terminals opened in a task.
     pub idle: Duration,
     /// Where metrics are served, if anywhere. Loopback only, unless there is a `tls_dir`.
     pub metrics: Option<SocketAddr>,
-    /// How GPUs are read from a driver, if they are.
-    pub telemetry: Option<Telemetry>,
+    /// GPU telemetry settings; `None` unless GPUs are discovered from a driver.
+    pub telemetry: Option<TelemetryConfig>,
     /// Where sysfs is mounted.
     pub sysfs: PathBuf,
-    /// How tasks are isolated.
-    pub isolation: IsolationKeys,
-    /// Programs of the operator.
-    pub hooks: Hooks,
-    /// Tests before something is used again.
-    pub health: Health,
-    /// How checkpoints are copied from node to node.
-    pub copies: CopyKeys,
-    /// Room without which the node takes no new tasks.
-    pub disk: Disk,
-    /// Most memory of all standbys together; 0 for none.
+    pub isolation: IsolationConfig,
+    pub hooks: HooksConfig,
+    pub health: HealthTestConfig,
+    pub copies: CopyConfig,
+    pub disk: DiskConfig,
+    /// Memory limit for all standbys together; 0 disables them.
     pub standby_bytes: u64,
-    /// Under which account tasks run.
+    /// The account that tasks run under.
     pub accounts: RunAs,
     /// Without certificates: masters and other nodes must run under the agent's own account.
     pub private: bool,
-    /// From a job's user to an account.
-    pub account_rules: Rules,
-    /// Images, uploads and datasets.
-    pub store: StoreKeys,
+    /// Maps a job's user to a local account.
+    pub account_rules: AccountRules,
+    pub store: CacheConfig,
 }
 
-/// What the host has, for the keys that a file leaves out.
+/// Properties of the host, used for keys that the file omits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
-    /// Its name.
+pub struct HostDefaults {
     pub name: String,
-    /// Its CPUs.
     pub cpus: u32,
-    /// Its memory.
     pub mem_bytes: u64,
 }
 
-impl Host {
-    /// Asks the system.
+impl HostDefaults {
     pub fn detect() -> Self {
-        let line = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let kib = line("/proc/meminfo")
+        let read_file = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+        let kib = read_file("/proc/meminfo")
             .lines()
             .find_map(|l| {
                 l.strip_prefix("MemTotal:")?
@@ -119,7 +108,7 @@ impl Host {
             })
             .unwrap_or(1u64 << 20);
         Self {
-            name: line("/proc/sys/kernel/hostname").trim().to_owned(),
+            name: read_file("/proc/sys/kernel/hostname").trim().to_owned(),
             cpus: std::thread::available_parallelism()
                 .map_or(1, |n| u32::try_from(n.get()).unwrap_or(1)),
             mem_bytes: kib << 10,
@@ -127,14 +116,11 @@ impl Host {
     }
 }
 
-impl Config {
-    /// Reads and checks a file.
-    ///
-    /// # Errors
-    /// Every fault of it.
-    pub fn load(path: &Path, host: &Host) -> Result<Self, Vec<Fault>> {
-        let fault = |e: String| vec![Fault::new(path.display().to_string(), e, "")];
-        let text = std::fs::read_to_string(path).map_err(|e| fault(e.to_string()))?;
+impl DaemonConfig {
+    /// Reads and validates a file, returning all of its errors on failure.
+    pub fn load(path: &Path, host: &HostDefaults) -> Result<Self, Vec<ValidationError>> {
+        let file_error = |e: String| vec![ValidationError::new(path.display().to_string(), e, "")];
+        let text = std::fs::read_to_string(path).map_err(|e| file_error(e.to_string()))?;
         let config = Self::parse(&text, host)?;
         Ok(Self {
             file: Some(path.to_owned()),
@@ -142,41 +128,38 @@ impl Config {
         })
     }
 
-    /// Checks a text.
-    ///
-    /// # Errors
-    /// Every fault of it.
-    pub fn parse(text: &str, host: &Host) -> Result<Self, Vec<Fault>> {
-        let document = Document::parse(text).map_err(|e| {
-            vec![Fault::new(
+    /// Parses and validates TOML text, returning all of its errors on failure.
+    pub fn parse(text: &str, host: &HostDefaults) -> Result<Self, Vec<ValidationError>> {
+        let document = ConfigDocument::parse(text).map_err(|e| {
+            vec![ValidationError::new(
                 "file",
                 e.to_string().trim(),
                 "see the TOML syntax",
             )]
         })?;
-        let config = document.read(|root| Some(read(root, host)));
-        config.map_err(|faults| faults.into_iter().map(|found| found.fault).collect())
+        let config = document.read(|root| Some(read_config(root, host)));
+        config.map_err(|errors| errors.into_iter().map(|located| located.error).collect())
     }
 }
 
-fn read(root: &mut Section<'_>, host: &Host) -> Config {
-    let from_driver = root.says("gpus", "auto");
+fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfig {
+    let from_driver = root.take_if_equals("gpus", "auto");
     let tls_dir = root.text("tls_dir").map(PathBuf::from);
     let mut node = read_node(root, host, tls_dir.is_some());
     let metrics = telemetry::read_metrics(root, &node.address, tls_dir.is_some());
-    node.metrics = telemetry::told_address(metrics, &node.address);
+    node.metrics = telemetry::advertised_address(metrics, &node.address);
     let masters = read_masters(root, tls_dir.is_some());
     let data_dir = read_data_dir(root);
     let isolation = host::read_isolation(root, &data_dir, host.mem_bytes);
     if node.mem_bytes == host.mem_bytes {
         node.mem_bytes = isolation.offered_mem_bytes(host.mem_bytes);
     }
-    let config = Config {
+    let config = DaemonConfig {
         file: None,
         masters,
         accounts: RunAs::read(root, "accounts"),
         private: root.flag("private").unwrap_or(false),
-        account_rules: Rules::read(root),
+        account_rules: AccountRules::read(root),
         store: store::read(root, &data_dir),
         isolation,
         copies: copies::read(root, &data_dir, tls_dir.is_some()),
@@ -189,7 +172,9 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
         silence: root
             .duration("silence")
             .unwrap_or(Duration::from_millis(2_500)),
-        keep_tasks: root.count("keep_tasks", 0..=MAX_TASKS).unwrap_or(2_000) as usize,
+        keep_tasks: root
+            .count("keep_tasks", 0..=MAX_KEPT_TASKS)
+            .unwrap_or(2_000) as usize,
         keep_for: root
             .duration("keep_for")
             .unwrap_or(Duration::from_secs(7 * 24 * 3600)),
@@ -199,7 +184,7 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
         metrics,
         telemetry: telemetry::read(root, from_driver),
         sysfs: root
-            .absolute("sysfs")
+            .absolute_path("sysfs")
             .unwrap_or_else(|| "/sys".into())
             .into(),
         hooks: host::read_hooks(root),
@@ -207,10 +192,10 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
         disk: disk::read(root),
     };
     if config.heartbeat < Duration::from_millis(10) {
-        root.fault("heartbeat", "shorter than 10 ms", "1s is usual");
+        root.add_error("heartbeat", "shorter than 10 ms", "1s is usual");
     }
     if config.silence < config.heartbeat * 2 {
-        root.fault(
+        root.add_error(
             "silence",
             "shorter than two heartbeats",
             "2.5 heartbeats are usual",
@@ -219,58 +204,58 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
     config
 }
 
-fn read_data_dir(root: &mut Section<'_>) -> PathBuf {
+fn read_data_dir(root: &mut ConfigSection<'_>) -> PathBuf {
     let hint = "an absolute directory of this agent alone";
-    let Some(dir) = root.required("data_dir", hint, Section::text) else {
+    let Some(dir) = root.required("data_dir", hint, ConfigSection::text) else {
         return PathBuf::new();
     };
     let path = PathBuf::from(&dir);
-    let socket = Layout::new(&path).keeper_socket();
+    let socket = DataLayout::new(&path).keeper_socket();
     let length = socket.as_os_str().len();
     if !path.is_absolute() {
-        root.fault(
+        root.add_error(
             "data_dir",
             format!("`{dir}` is not absolute"),
             "start with `/`",
         );
     } else if length > MAX_SOCKET_PATH {
-        let what = format!("{} would be {length} bytes long", socket.display());
+        let message = format!("{} would be {length} bytes long", socket.display());
         let hint =
             format!("a Unix socket's path has at most {MAX_SOCKET_PATH}: use a shorter directory");
-        root.fault("data_dir", what, &hint);
+        root.add_error("data_dir", message, &hint);
     }
     path
 }
 
-fn read_masters(root: &mut Section<'_>, tls: bool) -> Vec<String> {
+fn read_masters(root: &mut ConfigSection<'_>, tls: bool) -> Vec<String> {
     let hint = "give a list such as [\"127.0.0.1:7401\"]";
-    let masters = root.required("masters", hint, Section::texts);
+    let masters = root.required("masters", hint, ConfigSection::texts);
     if masters.as_ref().is_some_and(Vec::is_empty) {
-        root.fault("masters", "no master", hint);
+        root.add_error("masters", "no master", hint);
     }
     let masters = masters.unwrap_or_default();
     for (i, master) in masters.iter().enumerate() {
-        let fine = master.rsplit_once(':').is_some_and(|(host, port)| {
+        let is_valid = master.rsplit_once(':').is_some_and(|(host, port)| {
             !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0)
         });
-        if !fine {
-            let what = format!("`{master}` is no `host:port`");
-            root.fault(&format!("masters[{i}]"), what, "such as 127.0.0.1:7401");
+        if !is_valid {
+            let message = format!("`{master}` is no `host:port`");
+            root.add_error(&format!("masters[{i}]"), message, "such as 127.0.0.1:7401");
         } else if !tls && !channel::is_loopback(master) {
-            let what = format!("`{master}` is not a loopback address");
-            root.fault(&format!("masters[{i}]"), what, channel::NEEDS_TLS);
+            let message = format!("`{master}` is not a loopback address");
+            root.add_error(&format!("masters[{i}]"), message, channel::NEEDS_TLS_HINT);
         }
     }
     masters
 }
 
-fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {
+fn read_node(root: &mut ConfigSection<'_>, host: &HostDefaults, tls: bool) -> NodeSpec {
     let name = root.text("name").unwrap_or_else(|| host.name.clone());
     if name.is_empty()
         || name.len() > 128
         || name.contains(|c: char| c.is_control() || c == '/' || c == ',')
     {
-        root.fault(
+        root.add_error(
             "name",
             format!("`{name}` is no name"),
             "up to 128 letters, digits, `-`, `_` and `.`",
@@ -278,20 +263,20 @@ fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {
     }
     let address = root.text("address").unwrap_or_else(|| "127.0.0.1".into());
     if !tls && !channel::is_loopback(&address) {
-        let what = format!("`{address}` is not a loopback address");
-        root.fault("address", what, channel::NEEDS_TLS);
+        let message = format!("`{address}` is not a loopback address");
+        root.add_error("address", message, channel::NEEDS_TLS_HINT);
     }
     let (port_first, port_count) = read_ports(root);
     let cpus = root.number("cpus", 0.0..=MAX_CPUS);
     if cpus == Some(0.0) {
-        root.fault("cpus", "no CPU", "a number such as 8 or 0.5");
+        root.add_error("cpus", "no CPU", "a number such as 8 or 0.5");
     }
     let mem_bytes = root.bytes_or_count("memory").unwrap_or(host.mem_bytes);
     let gpus = read_gpus(root, &name);
     NodeSpec {
         name,
         address,
-        labels: root.named_texts("labels"),
+        labels: root.text_map("labels"),
         rack: root.text("rack").unwrap_or_default(),
         millicpu: (cpus.unwrap_or(host.cpus.into()) * f64::from(MILLI)).round() as u32,
         mem_bytes,
@@ -301,21 +286,21 @@ fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {
         port_count,
         agent_version: env!("CARGO_PKG_VERSION").into(),
         metrics: String::new(),
-        admission: Admission {
+        admission: NodeAdmission {
             only_pods: root.flag("only_pods").unwrap_or(false),
-            ..Admission::default()
+            ..NodeAdmission::default()
         },
-        counted: read_counted(root),
+        counted: read_counted_resources(root),
     }
 }
 
-/// `scratch`, `bandwidth` and `[custom_resources]`.
-fn read_counted(root: &mut Section<'_>) -> Counts {
-    let mut amounts = root.named_counts("custom_resources");
+/// Reads `scratch`, `bandwidth` and `[custom_resources]`.
+fn read_counted_resources(root: &mut ConfigSection<'_>) -> ResourceCounts {
+    let mut amounts = root.count_map("custom_resources");
     for name in [SCRATCH, BANDWIDTH] {
         if amounts.contains_key(name) {
             let key = format!("custom_resources.{name}");
-            root.fault(
+            root.add_error(
                 &key,
                 "is no custom resource",
                 format!("use the key `{name}`"),
@@ -325,43 +310,44 @@ fn read_counted(root: &mut Section<'_>) -> Counts {
     let gigabits = root.number(BANDWIDTH, 0.0..=1e6).unwrap_or(0.0);
     amounts.insert(BANDWIDTH.into(), (gigabits * 1e3).round() as u64);
     amounts.insert(SCRATCH.into(), root.bytes(SCRATCH).unwrap_or(0));
-    Counts::from_iter(amounts)
+    ResourceCounts::from_iter(amounts)
 }
 
-fn read_ports(root: &mut Section<'_>) -> (u16, u16) {
+fn read_ports(root: &mut ConfigSection<'_>) -> (u16, u16) {
     let text = root.text("ports").unwrap_or_else(|| "20000-20999".into());
     let hint = "a range such as \"20000-20999\", within 1024-65535";
-    let ports = parse::ports(&text).map_err(|what| (what, hint.to_owned()));
-    root.checked("ports", ports).unwrap_or_default()
+    let ports = parse::port_range(&text).map_err(|message| (message, hint.to_owned()));
+    root.ok_or_report("ports", ports).unwrap_or_default()
 }
 
-fn read_gpus(root: &mut Section<'_>, node: &str) -> Vec<GpuInfo> {
+fn read_gpus(root: &mut ConfigSection<'_>, node: &str) -> Vec<GpuInfo> {
     let mut gpus: Vec<GpuInfo> = Vec::new();
     for mut entry in root.tables("gpus") {
-        let model = entry.required("model", "such as \"a100\"", Section::filled);
-        let mem_bytes = entry.required("memory", "such as \"80GiB\"", Section::bytes_or_count);
+        let model = entry.required("model", "such as \"a100\"", ConfigSection::non_empty_text);
+        let mem_bytes =
+            entry.required("memory", "such as \"80GiB\"", ConfigSection::bytes_or_count);
         let count = entry.count("count", 0..=MAX_GPUS as u64).unwrap_or(1);
         let nvlink = entry.count("nvlink_group", 0..=u64::from(u16::MAX) / 2);
         let numa = entry.count("numa", 0..=u64::from(u16::MAX)).unwrap_or(0);
         for _ in 0..count {
             let index = gpus.len();
-            // Each GPU without NVLink gets a number of its own, far from those that are given.
-            let own = u64::from(u16::MAX) - index as u64;
+            // Each GPU without NVLink gets a group to itself, numbered far from the configured groups.
+            let solo_group = u64::from(u16::MAX) - index as u64;
             gpus.push(GpuInfo {
                 uuid: format!("SIM-{node}-{index}"),
                 model: model.clone().unwrap_or_default(),
                 mem_bytes: mem_bytes.unwrap_or(0),
-                nvlink_group: u16::try_from(nvlink.unwrap_or(own)).unwrap_or(u16::MAX),
+                nvlink_group: u16::try_from(nvlink.unwrap_or(solo_group)).unwrap_or(u16::MAX),
                 numa: u16::try_from(numa).unwrap_or(0),
             });
         }
     }
     if gpus.len() > MAX_GPUS {
-        let (what, hint) = (
+        let (message, hint) = (
             format!("{} GPUs", gpus.len()),
             format!("at most {MAX_GPUS}"),
         );
-        root.fault("gpus", what, hint);
+        root.add_error("gpus", message, hint);
         gpus.truncate(MAX_GPUS);
     }
     gpus

@@ -1,53 +1,58 @@
-//! The agent at a user's files. It touches them with that account's rights, so that a link leads nowhere that the user could not go.
+//! Accesses a user's files with that user's permissions, so that a symlink cannot lead the agent anywhere the user
+//! could not go.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use berth_types::Account;
+use berth_types::UnixAccount;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid, getgroups};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use crate::exec_setup::Ids;
+use crate::exec_setup::AccountIds;
 
-/// Gives the thread its own ids back.
-struct Own(Ids);
+/// Restores the thread's original ids when dropped.
+struct RestoreIdsGuard(AccountIds);
 
-impl Drop for Own {
+impl Drop for RestoreIdsGuard {
     fn drop(&mut self) {
-        let back = set_thread_res_uid(None, self.0.uid, None)
+        let restored = set_thread_res_uid(None, self.0.uid, None)
             .and_then(|()| set_thread_res_gid(None, self.0.gid, None))
             .and_then(|()| set_thread_groups(&self.0.groups));
-        if back.is_err() {
-            // The thread would do others' work as this user. Tasks outlive the agent.
+        if restored.is_err() {
+            // Otherwise the thread would go on to do unrelated work as this user. Tasks survive the abort.
             std::process::abort();
         }
     }
 }
 
-/// Does something with the account's effective ids, on this thread alone. `work` must start no thread and no process.
-pub(crate) fn acting<T>(account: Option<&Account>, work: impl FnOnce() -> T) -> io::Result<T> {
+/// Runs `work` with the account's effective ids, on this thread only. `work` must not start a thread or process.
+pub(crate) fn as_account<T>(
+    account: Option<&UnixAccount>,
+    work: impl FnOnce() -> T,
+) -> io::Result<T> {
     let Some(account) = account else {
         return Ok(work());
     };
-    let theirs = Ids::of(account)?;
-    let own = Ids {
+    let user_ids = AccountIds::from_account(account)?;
+    let agent_ids = AccountIds {
         uid: geteuid(),
         gid: getegid(),
         groups: getgroups()?,
     };
-    set_thread_groups(&theirs.groups)?;
-    let _own = Own(own);
-    set_thread_res_gid(None, theirs.gid, None)?;
-    set_thread_res_uid(None, theirs.uid, None)?;
+    set_thread_groups(&user_ids.groups)?;
+    let _guard = RestoreIdsGuard(agent_ids);
+    set_thread_res_gid(None, user_ids.gid, None)?;
+    set_thread_res_uid(None, user_ids.uid, None)?;
     Ok(work())
 }
 
-/// Opens a regular file for reading. A pipe would block, and `/proc/self/fd` leads to the agent's own files.
-pub(crate) fn open_plain(path: &Path) -> io::Result<File> {
-    regular(open_by(
+/// Opens a regular file for reading. Rejects pipes, which would block, and links through `/proc/self/fd`, which lead to
+/// the agent's own files.
+pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
+    require_regular(open_restricted(
         path,
         OFlags::RDONLY,
         0,
@@ -55,14 +60,19 @@ pub(crate) fn open_plain(path: &Path) -> io::Result<File> {
     )?)
 }
 
-/// The same for a canonical path, which must not have got a link since.
+/// Opens a regular file by its canonical path, and fails if a symlink has since appeared in it.
 pub(crate) fn open_canonical(path: &Path) -> io::Result<File> {
-    regular(open_by(path, OFlags::RDONLY, 0, ResolveFlags::NO_SYMLINKS)?)
+    require_regular(open_restricted(
+        path,
+        OFlags::RDONLY,
+        0,
+        ResolveFlags::NO_SYMLINKS,
+    )?)
 }
 
-/// Opens a file for appending, or makes it.
+/// Opens a file for appending, creating it if needed.
 pub(crate) fn append_to(path: &Path, mode: u32) -> io::Result<File> {
-    open_by(
+    open_restricted(
         path,
         OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND,
         mode,
@@ -70,13 +80,13 @@ pub(crate) fn append_to(path: &Path, mode: u32) -> io::Result<File> {
     )
 }
 
-fn open_by(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -> io::Result<File> {
+fn open_restricted(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -> io::Result<File> {
     let (flags, mode) = (
         flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC,
         Mode::from_raw_mode(mode),
     );
     Ok(File::from(match openat2(CWD, path, flags, mode, links) {
-        // Before Linux 5.6, or behind a filter of that time.
+        // `openat2` is unavailable before Linux 5.6, and under system call filters of that age.
         Err(Errno::NOSYS | Errno::PERM) => {
             let real = path
                 .canonicalize()
@@ -92,14 +102,14 @@ fn open_by(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -> io::Re
     }))
 }
 
-fn regular(file: File) -> io::Result<File> {
+fn require_regular(file: File) -> io::Result<File> {
     match file.metadata()?.is_file() {
         true => Ok(file),
         false => Err(io::Error::other("it is no regular file")),
     }
 }
 
-/// The beginning of a regular file as text.
-pub(crate) fn read_plain(path: &Path, most_bytes: u64) -> io::Result<String> {
-    io::read_to_string(io::Read::take(open_plain(path)?, most_bytes))
+/// Reads up to `max_bytes` of a regular file as text.
+pub(crate) fn read_regular(path: &Path, max_bytes: u64) -> io::Result<String> {
+    io::read_to_string(io::Read::take(open_regular(path)?, max_bytes))
 }

@@ -1,46 +1,45 @@
-//! Where everything lies below an agent's data directory.
+//! The layout of an agent's data directory, `D`.
 //!
 //! ```text
 //! D/agent.lock                         held while an agent runs
 //! D/fence                              newest directive seen
-//! D/masters                            where leaders said that masters listen
+//! D/masters                            master addresses announced by leaders
 //! D/leader                             the leader's address, rewritten while there is one
-//! D/gpus.json                          numbers of the GPUs that a driver listed
+//! D/gpus.json                          stable indices of the discovered GPUs
 //! D/task.sock                          BERTH_SOCKET
 //! D/keeper/{lock,pid,sock,records,log,cgroup} the keeper
 //! D/keeper/ward                        the guard of `fence` tasks
-//! D/s/[UID/]ID{,.gpus}                 steps: programs beside running tasks
+//! D/s/[UID/]ID{,.gpus}                 step sockets
 //! D/s/[UID/]_JOB                       standbys
 //! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input.sock}
-//! D/tasks/JOB/EPOCH/RANK.json          what was set up for the task
+//! D/tasks/JOB/EPOCH/RANK.json          the task's manifest
 //! D/tasks/JOB/work-HASH/               the upload
-//! D/cover                              is there once tasks have run under accounts
-//! D/checkpoints/JOB/epoch-EPOCH/       where the job file names no directory
+//! D/cover                              exists once tasks have run under user accounts
+//! D/checkpoints/JOB/epoch-EPOCH/       default checkpoint directory
 //! ```
 
 use std::path::{Path, PathBuf};
 
 use berth_types::{Epoch, JobId, TaskKey};
 
-/// Longest path of a Unix socket on Linux, without the closing zero.
+/// Longest path of a Unix socket on Linux, without the terminating NUL.
 pub const MAX_SOCKET_PATH: usize = 107;
 
-/// In a task's directory: where the host of its standard input listens.
+/// The socket of a task's stdin host, in the task's directory.
 pub const INPUT_SOCKET: &str = ".input.sock";
 
-/// Paths of one agent.
+/// Builds paths within an agent's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct DataLayout {
     root: PathBuf,
 }
 
-impl Layout {
-    /// Below this directory, which should be absolute and without links, so that tasks are recognised by it.
+impl DataLayout {
+    /// `root` should be canonical, because task processes are recognised by paths under it.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
-    /// The data directory itself.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -50,33 +49,33 @@ impl Layout {
         self.root.join("agent.lock")
     }
 
-    /// Asks the agent to empty the node.
-    pub(crate) fn shutdown(&self) -> PathBuf {
+    /// Written by `berth-agent shutdown` to ask the agent to empty the node.
+    pub(crate) fn shutdown_marker(&self) -> PathBuf {
         self.root.join("shutdown")
     }
 
-    /// The agent's answer to that.
-    pub(crate) fn vacated(&self) -> PathBuf {
+    /// Written by the agent once the node is empty.
+    pub(crate) fn vacated_marker(&self) -> PathBuf {
         self.root.join("vacated")
     }
 
     /// The newest directive seen.
-    pub fn fence(&self) -> PathBuf {
+    pub fn fence_file(&self) -> PathBuf {
         self.root.join("fence")
     }
 
-    /// Where leaders said that masters listen.
-    pub fn masters(&self) -> PathBuf {
+    /// The master addresses that leaders have announced.
+    pub fn masters_file(&self) -> PathBuf {
         self.root.join("masters")
     }
 
-    /// The GPUs that a driver listed, in the order of their numbers.
-    pub fn gpus(&self) -> PathBuf {
+    /// The discovered GPUs, in index order.
+    pub fn gpus_file(&self) -> PathBuf {
         self.root.join("gpus.json")
     }
 
     /// Berth's Python package for tasks that lack it.
-    pub fn python(&self) -> PathBuf {
+    pub fn python_dir(&self) -> PathBuf {
         self.root.join("python")
     }
 
@@ -86,40 +85,38 @@ impl Layout {
             .join(if in_image { "slurm/image" } else { "slurm/bin" })
     }
 
-    /// Where tasks report to.
+    /// The socket that tasks report to.
     pub fn task_socket(&self) -> PathBuf {
         self.root.join("task.sock")
     }
 
-    /// The keeper's directory.
     pub fn keeper_dir(&self) -> PathBuf {
         self.root.join("keeper")
     }
 
-    /// Where the keeper listens.
     pub fn keeper_socket(&self) -> PathBuf {
         self.keeper_dir().join("sock")
     }
 
-    /// Where the guard of `fence` tasks hears of their lease. No longer than the keeper's, whose length is checked.
+    /// The guard's socket for lease renewals. The path is no longer than `keeper_socket`, whose length is validated.
     pub fn guard_socket(&self) -> PathBuf {
         self.keeper_dir().join("ward")
     }
 
-    /// Where steps listen: those of this account, or of the agent's own.
-    pub fn steps(&self, uid: Option<u32>) -> PathBuf {
+    /// The directory of an account's step sockets; `None` means the agent's account.
+    pub fn steps_dir(&self, uid: Option<u32>) -> PathBuf {
         self.root
             .join(uid.map_or("s".to_owned(), |uid| format!("s/{uid}")))
     }
 
-    /// Where one step listens. Without an account no longer than the keeper's, whose length is checked.
+    /// A step's socket. Without an account, the path is no longer than `keeper_socket`, whose length is validated.
     pub fn step_socket(&self, uid: Option<u32>, id: &str) -> PathBuf {
-        self.steps(uid).join(id)
+        self.steps_dir(uid).join(id)
     }
 
-    /// Where a job's standby listens. No longer than a step's, and of a name that none has.
+    /// A job's standby socket. The name is no longer than a step ID, and cannot collide with one.
     pub fn standby_socket(&self, uid: Option<u32>, job: JobId) -> PathBuf {
-        self.steps(uid).join(format!("_{:x}", job.0))
+        self.steps_dir(uid).join(format!("_{:x}", job.0))
     }
 
     /// Locked while a keeper runs.
@@ -127,63 +124,59 @@ impl Layout {
         self.keeper_dir().join("lock")
     }
 
-    /// The keeper's process id, for people and scripts.
+    /// The keeper's PID file, for operators and scripts.
     pub fn keeper_pid(&self) -> PathBuf {
         self.keeper_dir().join("pid")
     }
 
-    /// The keeper's records.
-    pub fn keeper_records(&self) -> PathBuf {
+    pub fn keeper_journal(&self) -> PathBuf {
         self.keeper_dir().join("records")
     }
 
-    /// The control group that the keeper used last.
-    pub fn keeper_group(&self) -> PathBuf {
+    /// Holds the path of the parent cgroup that the keeper last used.
+    pub fn keeper_cgroup_file(&self) -> PathBuf {
         self.keeper_dir().join("cgroup")
     }
 
-    /// What the keeper prints.
     pub fn keeper_log(&self) -> PathBuf {
         self.keeper_dir().join("log")
     }
 
-    /// A file that nobody may open.
-    pub fn cover(&self) -> PathBuf {
+    /// An inaccessible file. Its existence shows that tasks have run under user accounts.
+    pub fn cover_file(&self) -> PathBuf {
         self.root.join("cover")
     }
 
     /// The checkpoints of jobs that name no directory.
-    pub fn checkpoints(&self) -> PathBuf {
+    pub fn checkpoints_dir(&self) -> PathBuf {
         self.root.join("checkpoints")
     }
 
-    /// All tasks' directories.
-    pub fn tasks(&self) -> PathBuf {
+    pub fn tasks_dir(&self) -> PathBuf {
         self.root.join("tasks")
     }
 
-    /// All attempts of a job.
+    /// The parent of a job's attempt directories.
     pub fn job_dir(&self, job: JobId) -> PathBuf {
-        self.tasks().join(job.to_string())
+        self.tasks_dir().join(job.to_string())
     }
 
-    /// One task's directory.
     pub fn task_dir(&self, key: TaskKey) -> PathBuf {
         let relative = format!("{}/{}/{}", key.job, key.epoch, key.rank);
-        self.tasks().join(relative)
+        self.tasks_dir().join(relative)
     }
 
     /// Where an epoch's checkpoints go: below `base` if the job names one.
     pub fn checkpoint_dir(&self, base: &str, job: JobId, epoch: Epoch) -> PathBuf {
-        let own = format!("epoch-{epoch}");
+        let epoch_dir = format!("epoch-{epoch}");
         if base.is_empty() {
-            return self.checkpoints().join(format!("{job}/{own}"));
+            return self.checkpoints_dir().join(format!("{job}/{epoch_dir}"));
         }
         let base = Path::new(base);
-        if base.file_name().is_some_and(|name| *name == *own) {
+        if base.file_name().is_some_and(|name| *name == *epoch_dir) {
             base.to_path_buf()
         } else {
-            base.join(job.to_string()).join(own)
+            base.join(job.to_string()).join(epoch_dir)
         }
     }
 }
@@ -193,8 +186,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_directory_that_fits_the_keepers_socket_fits_all() {
-        let layout = Layout::new("/d");
+    fn keeper_socket_has_longest_path() {
+        let layout = DataLayout::new("/d");
         let length = |path: PathBuf| path.as_os_str().len();
         let checked = length(layout.keeper_socket());
         assert!(length(layout.guard_socket()) <= checked);
@@ -203,7 +196,7 @@ mod tests {
 
     #[test]
     fn each_epoch_has_its_own_checkpoint_directory() {
-        let layout = Layout::new("/d");
+        let layout = DataLayout::new("/d");
         let dir = |base| layout.checkpoint_dir(base, JobId(7), Epoch(2));
         assert_eq!(dir(""), Path::new("/d/checkpoints/7/epoch-2"));
         assert_eq!(dir("/nfs/ck"), Path::new("/nfs/ck/7/epoch-2"));

@@ -1,20 +1,20 @@
-//! The agent daemon and its keeper: the shell around `berth-agent-core` that touches the real machine.
+//! The node agent and its keeper: the I/O shell around `berth-agent-core`.
 //!
-//! Owns processes, files, sockets, clocks and the stream to a master. Must not know: what any of it means; every
-//! decision is `berth-agent-core`'s.
+//! This crate owns processes, files, sockets, clocks and the stream to a master. Every decision is left to
+//! `berth-agent-core`.
 //!
 //! Start reading at [`keeper`] (the parent of all tasks, which outlives the agent), then [`daemon`] (the event loop).
 //!
-//! | folder | has |
+//! | module | contents |
 //! | --- | --- |
 //! | `daemon` | the event loop |
 //! | `link` | the stream to the leader |
-//! | `launch` | from an order to a request to the keeper: the pure plan, and what is prepared for it |
-//! | `entry`, `cgroup` | what happens between fork and exec |
+//! | `launch` | task preparation, and planning of the keeper's spawn request |
+//! | `exec_setup`, `cgroup` | process setup between fork and exec |
 //! | `task` | directories, logs and socket of tasks |
 //! | `attach`, `step` | callers' connections to tasks; the processes that host steps, terminals and standard input |
 //! | `checkpoint`, `cache` | checkpoints and their copies; uploads, images and datasets |
-//! | `gpu`, `health`, `doctor`, `metrics` | what the node knows of itself |
+//! | `gpu`, `health`, `doctor`, `metrics` | node monitoring and diagnostics |
 
 mod attach;
 mod blocking;

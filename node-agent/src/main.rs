@@ -1,15 +1,15 @@
-//! `berth-agent`: the node's daemon, its keeper, and the way to end a keeper.
+//! The `berth-agent` binary: the node daemon, with subcommands for the keeper and other helper processes.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use berth_agent::config::{Config, Host};
+use berth_agent::config::{DaemonConfig, HostDefaults};
 use berth_agent::exec_setup;
-use berth_agent::gpu::location::Location;
+use berth_agent::gpu::location::DriverLocation;
 use berth_agent::gpu::probe;
-use berth_agent::keeper::confinement::Groups;
+use berth_agent::keeper::confinement::CgroupMode;
 use berth_agent::keeper::{guard, server, stop};
 use berth_agent::{shutdown, step};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -95,7 +95,7 @@ enum Command {
         command: Vec<String>,
     },
     /// Become a batch script with its login environment, limits and input; started by the keeper.
-    Script(exec_setup::script::Options),
+    Script(exec_setup::script::ScriptOptions),
     /// Measure what an account adds to the start of a process; started by `berth bench run`.
     StartCost {
         /// The account.
@@ -109,7 +109,7 @@ enum Command {
         listen: bool,
     },
     /// Hold a program beside a task, or a task at a terminal; started by the keeper.
-    Step(step::Options),
+    Step(step::StepHostOptions),
     /// Read the GPUs through NVIDIA's library or AMD's files, and print lines of JSON; started by the agent.
     NvmlProbe {
         /// Time between two readings.
@@ -133,8 +133,8 @@ enum Command {
     },
 }
 
-/// The shell's code for a program that cannot be run.
-const NOT_RUN: u8 = 126;
+/// The shell's exit code for a program that cannot be executed.
+const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 fn main() -> ExitCode {
     berth_agent::inherited::close_on_exec();
@@ -144,7 +144,7 @@ fn main() -> ExitCode {
     match run(arguments) {
         Ok(code) => code,
         Err(error) => {
-            say(&format!("error: {error:#}"));
+            print_stderr(&format!("error: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -153,25 +153,27 @@ fn main() -> ExitCode {
 fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Some(Command::Keeper { dir, cgroup }) => {
-            server::run(&dir, &Groups::from(cgroup.as_str()))?;
+            server::run(&dir, &CgroupMode::from(cgroup.as_str()))?;
         }
         Some(Command::Guard { dir }) => guard::run(&dir),
         Some(Command::KeeperStop { dir, grace }) => match stop::stop(&dir, grace)? {
-            stop::Stopped::Keeper => say("keeper and tasks ended"),
-            stop::Stopped::Orphans(0) => say("no keeper runs and no task is left"),
-            stop::Stopped::Orphans(n) => {
-                say(&format!("no keeper runs; ended {n} processes of its tasks"))
+            stop::KeeperStopOutcome::Keeper => print_stderr("keeper and tasks ended"),
+            stop::KeeperStopOutcome::Orphans(0) => {
+                print_stderr("no keeper runs and no task is left")
+            }
+            stop::KeeperStopOutcome::Orphans(n) => {
+                print_stderr(&format!("no keeper runs; ended {n} processes of its tasks"))
             }
         },
         Some(Command::Enter { command }) => {
             let Err(error) = exec_setup::trampoline::run(&command);
-            say(&format!("berth: {error}"));
-            return Ok(ExitCode::from(NOT_RUN));
+            print_stderr(&format!("berth: {error}"));
+            return Ok(ExitCode::from(EXIT_NOT_EXECUTABLE));
         }
         Some(Command::Script(options)) => {
             let Err(error) = exec_setup::script::run(&options);
-            say(&format!("berth: {error}"));
-            return Ok(ExitCode::from(NOT_RUN));
+            print_stderr(&format!("berth: {error}"));
+            return Ok(ExitCode::from(EXIT_NOT_EXECUTABLE));
         }
         Some(Command::StartCost { account }) => serde_json::to_writer(
             std::io::stdout(),
@@ -182,7 +184,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             timeout,
             cancel,
         }) => shut_down(&config, timeout, cancel)?,
-        Some(Command::Doctor { report: true, .. }) => berth_agent::doctor::report()?,
+        Some(Command::Doctor { report: true, .. }) => berth_agent::doctor::print_hardware_report()?,
         Some(Command::Doctor { gpus, offered, .. }) => berth_agent::doctor::run(gpus, offered)?,
         Some(Command::Input { listen: true }) => step::input::listen()?,
         Some(Command::Input { listen: false }) => step::input::serve()?,
@@ -194,23 +196,23 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             tasks_dir,
             without,
             only,
-        }) => probe::run(probe::Options {
+        }) => probe::run(probe::ProbeOptions {
             interval,
-            library: (library.or_else(|| Location::find(Path::new("/")).library()))
+            library: (library.or_else(|| DriverLocation::find(Path::new("/")).library()))
                 .map(PathBuf::into_os_string),
             sysfs,
             tasks_dir: tasks_dir.map(PathBuf::into_os_string),
             without,
             only,
         }),
-        None => return serve(&arguments),
+        None => return run_daemon(&arguments),
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn shut_down(config: &Path, timeout: Duration, cancel: bool) -> Result<()> {
-    // Tasks must be asked to save even if somebody has broken the file since the agent started.
-    let loaded = Config::load(config, &Host::detect());
+    // Tasks must get the chance to checkpoint even if the file has become invalid since the agent started.
+    let loaded = DaemonConfig::load(config, &HostDefaults::detect());
     let dir = match loaded {
         Ok(config) => config.data_dir,
         Err(_) if config == Path::new("/etc/berth/agent.toml") => "/var/lib/berth-agent".into(),
@@ -226,12 +228,12 @@ fn shut_down(config: &Path, timeout: Duration, cancel: bool) -> Result<()> {
     Ok(())
 }
 
-fn serve(arguments: &Arguments) -> Result<ExitCode> {
-    let config = match Config::load(&arguments.config, &Host::detect()) {
+fn run_daemon(arguments: &Arguments) -> Result<ExitCode> {
+    let config = match DaemonConfig::load(&arguments.config, &HostDefaults::detect()) {
         Ok(config) => config,
-        Err(faults) => {
-            for fault in faults {
-                say(&format!("error: {}: {fault}", arguments.config.display()));
+        Err(errors) => {
+            for error in errors {
+                print_stderr(&format!("error: {}: {error}", arguments.config.display()));
             }
             return Ok(ExitCode::from(2));
         }
@@ -249,7 +251,7 @@ fn serve(arguments: &Arguments) -> Result<ExitCode> {
             }
         };
         let cpus = f64::from(node.millicpu) / 1_000.0;
-        say(&format!(
+        print_stderr(&format!(
             "{} is valid: node {} at {} offers {cpus} {}, {:.1} GiB of memory and {gpus}",
             arguments.config.display(),
             node.name,
@@ -266,7 +268,7 @@ fn serve(arguments: &Arguments) -> Result<ExitCode> {
         .build()
         .context("start the runtime")?;
     let result = runtime.block_on(berth_agent::daemon::run(config, program));
-    // What still hashes or reads may be left behind.
+    // Do not wait for blocking work that is still hashing or reading.
     runtime.shutdown_background();
     result?;
     Ok(ExitCode::SUCCESS)
@@ -285,8 +287,8 @@ fn log_to_stderr(format: LogFormat) {
     }
 }
 
-/// User-facing words on stderr.
+/// Prints a message for the user, bypassing the log.
 #[allow(clippy::print_stderr)]
-fn say(text: &str) {
+fn print_stderr(text: &str) {
     eprintln!("{text}");
 }

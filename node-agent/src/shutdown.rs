@@ -1,7 +1,7 @@
-//! `berth-agent shutdown`: empties the node while its agent, its mounts and the network are still there.
+//! `berth-agent shutdown`: empties the node while its agent, mounts and network are still up.
 //!
-//! The agent cannot tell the machine's shutdown from its own restart, so a unit that only a shutdown stops runs this command. They talk
-//! through two files, which name the boot so that they mean nothing after it.
+//! The agent cannot distinguish a machine shutdown from its own restart, so this command is run by a unit that only a
+//! shutdown stops. The two communicate through marker files, which hold the boot ID and so expire at reboot.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,77 +10,78 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::keeper::server::KeeperError;
 use crate::keeper::stop;
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between SIGTERM and SIGKILL for tasks that no agent has stopped.
 const GRACE: Duration = Duration::from_secs(30);
-/// Other nodes begin to fetch a last checkpoint within so long.
+/// Time for other nodes to start fetching a final checkpoint.
 const LINGER: Duration = Duration::from_secs(3);
 
 pub(crate) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-fn is_set(file: &Path) -> bool {
+fn is_marker_set(file: &Path) -> bool {
     std::fs::read_to_string(file).is_ok_and(|boot| boot == boot_id())
 }
 
-fn has_agent(layout: &Layout) -> bool {
+fn is_agent_running(layout: &DataLayout) -> bool {
     let lock = std::fs::File::open(layout.agent_lock());
     lock.is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared).is_err())
 }
 
-/// Has the agent empty the node, for so long at most. Then ends the keeper with whatever is left.
-///
-/// # Errors
-/// If the directory cannot be written, or processes do not end.
-pub fn run(dir: &Path, limit: Duration) -> Result<(), KeeperError> {
+/// Asks the agent to empty the node, and waits up to `timeout`. If the node is not empty by then, stops the keeper and
+/// the remaining tasks.
+pub fn run(dir: &Path, timeout: Duration) -> Result<(), KeeperError> {
     if !dir.exists() {
         return Ok(());
     }
-    let (layout, deadline) = (Layout::new(dir), Instant::now() + limit);
+    let (layout, deadline) = (DataLayout::new(dir), Instant::now() + timeout);
     cancel(dir);
-    // On a full disk the tasks still get their signal.
-    if std::fs::write(layout.shutdown(), boot_id()).is_ok() {
-        while has_agent(&layout) && !is_set(&layout.vacated()) && Instant::now() < deadline {
-            std::thread::sleep(LOOK_EVERY);
+    // If a full disk prevents the write, the tasks are still signalled below.
+    if std::fs::write(layout.shutdown_marker(), boot_id()).is_ok() {
+        while is_agent_running(&layout)
+            && !is_marker_set(&layout.vacated_marker())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
-    match is_set(&layout.vacated()) {
+    match is_marker_set(&layout.vacated_marker()) {
         true => Ok(()),
         false => stop::stop(dir, GRACE).map(drop),
     }
 }
 
-/// The machine does not shut down, or no longer.
+/// Withdraws any shutdown request.
 pub fn cancel(dir: &Path) {
-    let layout = Layout::new(dir);
-    for file in [layout.shutdown(), layout.vacated()] {
-        // Usually there is none.
+    let layout = DataLayout::new(dir);
+    for file in [layout.shutdown_marker(), layout.vacated_marker()] {
+        // The file usually does not exist.
         let _ = std::fs::remove_file(file);
     }
 }
 
-/// The agent's side.
+/// The agent's side of the shutdown handshake.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct ShutdownWatcher {
     /// When a task or a reader of checkpoints was last seen during a shutdown.
     busy_at: Option<Instant>,
 }
 
-impl Watch {
-    /// True if the machine shuts down. Tells the command once the node has been empty for a moment.
-    pub(crate) fn look(&mut self, layout: &Layout, is_empty: bool) -> bool {
-        if !is_set(&layout.shutdown()) {
+impl ShutdownWatcher {
+    /// Returns whether a shutdown is requested. Writes the `vacated` marker once the node has been idle for `LINGER`.
+    pub(crate) fn poll(&mut self, layout: &DataLayout, is_idle: bool) -> bool {
+        if !is_marker_set(&layout.shutdown_marker()) {
             self.busy_at = None;
             return false;
         }
-        if !is_empty {
+        if !is_idle {
             self.busy_at = Some(Instant::now());
         } else if self.busy_at.is_none_or(|at| at.elapsed() >= LINGER)
-            && !is_set(&layout.vacated())
-            && let Err(error) = std::fs::write(layout.vacated(), boot_id())
+            && !is_marker_set(&layout.vacated_marker())
+            && let Err(error) = std::fs::write(layout.vacated_marker(), boot_id())
         {
             tracing::warn!(%error, "cannot tell that the node is empty");
         }

@@ -1,9 +1,9 @@
-//! One gang on a large cluster: from its submission until every node has been told what to run, until the log has that all
-//! its workers run, and until it has their ends.
+//! Times the three phases of one large gang: from submission until every node has its launch directive, until the log
+//! shows all workers running, and until it shows them ended.
 //!
-//! `cargo bench -p berth-policy --bench gang` prints a line for each size. The master is the real one on a disk that takes no
-//! time, so these are the times of its event loop and of the thread that plans. A leader that is busy for longer than an election
-//! timeout in one step is replaced, so the longest step is told, too.
+//! `cargo bench -p berth-policy --bench gang` prints one line per size. The master is the real one with an instant
+//! disk, so the times are those of its event loop and its planning thread. The longest single step is reported too,
+//! because a leader that blocks for an election timeout is replaced.
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -23,11 +23,11 @@ use berth_planner::{PlanLimits, Planner};
 use berth_replica::Bootstrap;
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
-    GpuInfo, GroupSpec, JobSpec, MasterId, MasterInfo, NodeSpec, Resources, TaskExit,
-    TaskInventory, TaskKey,
+    GpuInfo, GroupSpec, JobSpec, MasterId, MasterInfo, NodeSpec, TaskExit, TaskInventory, TaskKey,
+    WorkerResources,
 };
 
-const GPUS: u16 = 8;
+const GPUS_PER_NODE: u16 = 8;
 /// Workers, and the nodes that they share evenly.
 const SIZES: [(u32, u32); 5] = [
     (512, 64),
@@ -36,29 +36,28 @@ const SIZES: [(u32, u32); 5] = [
     (8_192, 1_024),
     (16_384, 2_048),
 ];
-/// Each size is measured so often; the median is told.
-const ROUNDS: usize = 5;
+/// Runs per size, of which the median is reported.
+const REPETITIONS: usize = 5;
 
-/// What one part of a gang's life took.
 #[derive(Clone, Copy, Debug, Default)]
-struct Took {
+struct PhaseTimings {
     planning: Duration,
-    deciding: Duration,
+    event_loop: Duration,
     longest_step: Duration,
 }
 
-struct Master {
+struct BenchMaster {
     replica: Replica,
     now_ms: u64,
     policy: Box<dyn Policy>,
     planner: Planner,
     inputs: VecDeque<Input>,
-    /// Tasks that nodes were told to run, by session.
-    told: BTreeMap<u64, Vec<TaskKey>>,
-    took: Took,
+    /// Launched tasks by agent session.
+    launched: BTreeMap<u64, Vec<TaskKey>>,
+    timings: PhaseTimings,
 }
 
-impl Master {
+impl BenchMaster {
     fn new(nodes: u32) -> Self {
         let masters = vec![(MasterId(1), MasterInfo::default())];
         let config = ReplicaConfig {
@@ -78,24 +77,24 @@ impl Master {
             policy: by_name("best-fit").expect("it ships"),
             planner: Planner::new(),
             inputs: VecDeque::new(),
-            told: BTreeMap::new(),
-            took: Took::default(),
+            launched: BTreeMap::new(),
+            timings: PhaseTimings::default(),
         };
-        master.carry_out(effects);
+        master.apply_effects(effects);
         while !master.replica.is_serving() {
             master.tick();
         }
         for session in 1..=u64::from(nodes) {
             master.inputs.push_back(Input::AgentConnected {
                 session,
-                spec: Arc::new(node(session)),
+                spec: Arc::new(node_spec(session)),
                 incarnation: 1,
                 cluster_id: 0,
                 inventory: AgentReport {
                     full_inventory: true,
                     events: Vec::new(),
                 },
-                most_tasks: MAX_TASKS,
+                max_tasks: MAX_TASKS,
                 machine: 0,
             });
         }
@@ -108,49 +107,51 @@ impl Master {
     fn tick(&mut self) {
         self.now_ms += 20;
         self.inputs.push_back(Input::Tick);
-        self.settle();
+        self.drain_inputs();
     }
 
-    /// Does all that is due, one input at a time: nothing is saved by sharing entries.
-    fn settle(&mut self) {
+    /// Processes inputs one at a time, so that none benefits from sharing a log entry.
+    fn drain_inputs(&mut self) {
         while let Some(input) = self.inputs.pop_front() {
             let mut effects = Vec::new();
-            let begun = Instant::now();
+            let started = Instant::now();
             self.replica.step(self.now_ms, input, &mut effects);
-            let step = begun.elapsed();
-            self.took.deciding += step;
-            self.took.longest_step = self.took.longest_step.max(step);
-            self.carry_out(effects);
+            let step = started.elapsed();
+            self.timings.event_loop += step;
+            self.timings.longest_step = self.timings.longest_step.max(step);
+            self.apply_effects(effects);
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Persist(batch) => self.inputs.push_back(Input::Persisted(batch.number)),
                 Effect::AskPolicy { round, view } => {
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     let limits = PlanLimits::default();
                     let plan = self.planner.decide(&mut *self.policy, &view, &limits);
-                    self.took.planning += begun.elapsed();
+                    self.timings.planning += started.elapsed();
                     let plan = Some(Box::new(plan));
                     self.inputs.push_back(Input::PolicyAnswer { round, plan });
                 }
-                Effect::SendAgent { session, directive } => self.hear(session, &directive),
+                Effect::SendAgent { session, directive } => {
+                    self.record_launches(session, &directive)
+                }
                 Effect::Stopped(reason) => panic!("the replica stopped: {reason}"),
                 _ => {}
             }
         }
     }
 
-    fn hear(&mut self, session: u64, directive: &Directive) {
+    fn record_launches(&mut self, session: u64, directive: &Directive) {
         let keys = directive.launch.iter().map(|launch| launch.key);
-        self.told.entry(session).or_default().extend(keys);
+        self.launched.entry(session).or_default().extend(keys);
     }
 
-    /// Every node says this of all its tasks, each by itself.
-    fn report(&mut self, inventory: &TaskInventory) {
-        for (session, tasks) in &self.told {
+    /// Has every node report `inventory` for all of its tasks, in a separate message per node.
+    fn report_all(&mut self, inventory: &TaskInventory) {
+        for (session, tasks) in &self.launched {
             let events = tasks
                 .iter()
                 .map(|key| TaskEvent::State(*key, inventory.clone()));
@@ -162,15 +163,15 @@ impl Master {
             self.inputs
                 .push_back(Input::AgentReport { session, report });
         }
-        self.settle();
+        self.drain_inputs();
     }
 
-    fn take(&mut self) -> Took {
-        std::mem::take(&mut self.took)
+    fn take_timings(&mut self) -> PhaseTimings {
+        std::mem::take(&mut self.timings)
     }
 }
 
-fn node(number: u64) -> NodeSpec {
+fn node_spec(number: u64) -> NodeSpec {
     let gpu = |gpu: u16| GpuInfo {
         uuid: format!("GPU-{number}-{gpu}"),
         model: "h100".into(),
@@ -184,26 +185,26 @@ fn node(number: u64) -> NodeSpec {
         rack: format!("r{}", number / 32),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: (0..GPUS).map(gpu).collect(),
+        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
         port_first: 20_000,
         port_count: 1_000,
         ..NodeSpec::default()
     }
 }
 
-/// With as much environment as a job may have, but for a little.
-fn gang(workers: u32) -> JobSpec {
+/// Returns a gang whose environment is just under the size limit.
+fn gang_spec(workers: u32) -> JobSpec {
     let group = GroupSpec {
         name: "worker".into(),
         command: vec!["python3".into(), "train.py".into()],
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 1_000,
             millicpu: 4_000,
             mem_bytes: 16 << 30,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()
@@ -217,28 +218,32 @@ fn gang(workers: u32) -> JobSpec {
     }
 }
 
-/// Placed and told; known to run; ended.
-fn measure(workers: u32, nodes: u32) -> [Took; 3] {
-    let mut master = Master::new(nodes);
-    master.take();
+/// Returns the timings of the launch, running and exit phases.
+fn measure(workers: u32, nodes: u32) -> [PhaseTimings; 3] {
+    let mut master = BenchMaster::new(nodes);
+    master.take_timings();
     let key = u128::from(master.now_ms) << 80 | 7 << 76 | 2 << 62;
-    let spec = Arc::new(gang(workers));
+    let spec = Arc::new(gang_spec(workers));
     let request = Request::Submit { key, spec };
     master.inputs.push_back(Input::Request { id: 1, request });
-    let told = |master: &Master| master.told.values().map(Vec::len).sum::<usize>();
+    let launched = |master: &BenchMaster| master.launched.values().map(Vec::len).sum::<usize>();
     for _ in 0..100 {
         master.tick();
-        if told(&master) > 0 {
+        if launched(&master) > 0 {
             break;
         }
     }
-    assert_eq!(told(&master), workers as usize, "every worker is launched");
-    let placed = master.take();
-    master.report(&TaskInventory::Running {
+    assert_eq!(
+        launched(&master),
+        workers as usize,
+        "every worker is launched"
+    );
+    let placed = master.take_timings();
+    master.report_all(&TaskInventory::Running {
         since_ms: master.now_ms,
     });
-    let running = master.take();
-    master.report(&TaskInventory::Ended(TaskExit {
+    let running = master.take_timings();
+    master.report_all(&TaskInventory::Ended(TaskExit {
         code: 0,
         at_ms: master.now_ms,
         reason: String::new(),
@@ -246,32 +251,36 @@ fn measure(workers: u32, nodes: u32) -> [Took; 3] {
         usage: None,
     }));
     assert_eq!(master.replica.state().finished, 1, "the job has completed");
-    [placed, running, master.take()]
+    [placed, running, master.take_timings()]
 }
 
-fn median(mut all: Vec<Duration>) -> f64 {
-    all.sort_unstable();
-    all[all.len() / 2].as_secs_f64() * 1_000.0
+fn median_ms(mut samples: Vec<Duration>) -> f64 {
+    samples.sort_unstable();
+    samples[samples.len() / 2].as_secs_f64() * 1_000.0
 }
 
 fn main() {
     println!("milliseconds; in brackets the longest step of the event loop");
     println!("workers on nodes | planned | placed and told | known to run | ended");
     for (workers, nodes) in SIZES {
-        let rounds: Vec<[Took; 3]> = (0..ROUNDS).map(|_| measure(workers, nodes)).collect();
-        let of = |part: usize, time: fn(&Took) -> Duration| {
-            median(rounds.iter().map(|round| time(&round[part])).collect())
+        let runs: Vec<[PhaseTimings; 3]> =
+            (0..REPETITIONS).map(|_| measure(workers, nodes)).collect();
+        let phase_median = |phase: usize, time: fn(&PhaseTimings) -> Duration| {
+            median_ms(runs.iter().map(|run| time(&run[phase])).collect())
         };
-        let both = |part: usize| {
-            let (sum, longest) = (of(part, |t| t.deciding), of(part, |t| t.longest_step));
+        let format_phase = |phase: usize| {
+            let (sum, longest) = (
+                phase_median(phase, |t| t.event_loop),
+                phase_median(phase, |t| t.longest_step),
+            );
             format!("{sum:.1} ({longest:.1})")
         };
-        let planned = of(0, |t| t.planning);
+        let planned = phase_median(0, |t| t.planning);
         println!(
             "{workers} on {nodes} | {planned:.1} | {} | {} | {}",
-            both(0),
-            both(1),
-            both(2)
+            format_phase(0),
+            format_phase(1),
+            format_phase(2)
         );
     }
 }

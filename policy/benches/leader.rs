@@ -1,9 +1,9 @@
 //! A warm leader in steady state: the time from the report of a job's end to the plan that starts the next job.
 //!
 //! `cargo bench -p berth-policy --bench leader -- [NODES WAITING SECONDS]`. In each second, 40 jobs end, as many arrive, and users read
-//! as often. The replica and the rounds share a thread here; reviews and reads have their own, as in a master. Disks and networks take no time.
+//! as often. The replica and the rounds share a thread here; background passes and reads have their own, as in a master. Disks and networks take no time.
 //!
-//! With one number, it compares a leader with so many teams with one that has none.
+//! Given a single number, it compares a leader that has that many teams with one that has none.
 
 #![expect(
     clippy::disallowed_methods,
@@ -23,24 +23,24 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use berth_api::Request;
-use berth_planner::{LARGE_CLUSTER, Plan, Planner, Reviewer};
-use berth_replica::Read;
+use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Plan, Planner};
+use berth_replica::PreparedRead;
 use berth_types::JobFilter;
-use busy::{Busy, default_policy};
-use reviews::Reviews;
+use busy::{BusyLeader, default_policy};
+use reviews::BackgroundThread;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const GAP: Duration = Duration::from_millis(25);
+const JOB_END_INTERVAL: Duration = Duration::from_millis(25);
 
 fn main() {
-    match Vec::from_iter(std::env::args().filter_map(|word| word.parse().ok()))[..] {
-        [nodes, waiting, seconds] => measure(nodes, waiting, seconds),
+    match Vec::from_iter(std::env::args().filter_map(|arg| arg.parse().ok()))[..] {
+        [nodes, pending, seconds] => measure(nodes, pending, seconds),
         [teams] => teams::measure(teams),
         _ => {
-            for (nodes, waiting) in [(100, 1_000), (10_000, 100_000), (10_000, 1_000_000)] {
-                measure(nodes, waiting, 30);
+            for (nodes, pending) in [(100, 1_000), (10_000, 100_000), (10_000, 1_000_000)] {
+                measure(nodes, pending, 30);
             }
         }
     }
@@ -56,8 +56,8 @@ fn resident_bytes() -> u64 {
         * 4_096
 }
 
-/// In turns: the status, a page of the queue, and a page of one user's jobs.
-fn read(number: u32) -> Request {
+/// Cycles through the status, a page of the queue, and a page of one user's jobs.
+fn read_request(number: u32) -> Request {
     let page = JobFilter {
         limit: 100,
         ..JobFilter::default()
@@ -65,7 +65,7 @@ fn read(number: u32) -> Request {
     match number % 3 {
         0 => Request::Status,
         1 => Request::ListJobs(JobFilter {
-            in_turn: true,
+            in_queue_order: true,
             ..page
         }),
         _ => Request::ListJobs(JobFilter {
@@ -75,60 +75,67 @@ fn read(number: u32) -> Request {
     }
 }
 
-fn measure(nodes: u64, waiting: u64, seconds: u64) {
-    let mut busy = Busy::new(nodes, Planner::with_reviews(LARGE_CLUSTER));
-    let reviews =
-        Reviews::start(Reviewer::new(default_policy()), busy.limits.clone()).expect("a thread");
-    busy.warm_up(waiting as usize, |planner, view| {
-        reviews.exchange(planner, view)
+fn measure(nodes: u64, pending: u64, seconds: u64) {
+    let mut cluster = BusyLeader::new(nodes, Planner::with_background_passes(LARGE_CLUSTER_SIZE));
+    let background = BackgroundThread::start(
+        BackgroundPlanner::new(default_policy()),
+        cluster.limits.clone(),
+    )
+    .expect("a thread");
+    cluster.warm_up(pending as usize, |planner, view| {
+        background.exchange(planner, view)
     });
     println!(
         "{nodes} nodes, {} jobs running, {} waiting",
-        busy.replica.state().active.len(),
-        busy.replica.state().pending.len()
+        cluster.replica.state().active.len(),
+        cluster.replica.state().pending.len()
     );
-    let (reader, reads) = channel::<Read>();
+    let (reader, reads) = channel::<PreparedRead>();
     std::thread::spawn(|| {
         reads
             .into_iter()
             .for_each(|read| assert!(read.answer().is_ok()))
     });
-    let (mut times, mut verdicts) = (Vec::new(), Vec::new());
-    let (began, ends) = (
+    let (mut latencies, mut verdicts) = (Vec::new(), Vec::new());
+    let (started, ends) = (
         Instant::now(),
-        (seconds * 1_000 / GAP.as_millis() as u64) as u32,
+        (seconds * 1_000 / JOB_END_INTERVAL.as_millis() as u64) as u32,
     );
     for number in 0..ends {
-        // Counted from when the job ends, so that a leader that falls behind shows.
-        let due = began + GAP * number;
+        // Latency counts from the job's scheduled end, so that it includes any lag of the leader.
+        let due = started + JOB_END_INTERVAL * number;
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        busy.end_one();
-        busy.submit();
-        busy.call(read(number));
-        busy.tick(GAP.as_millis() as u64);
-        let mut first = None;
-        let mut look = |plan: &Plan| {
-            first = first.or((plan.stats.starts > 0).then(|| due.elapsed()));
+        cluster.end_random_job();
+        cluster.submit();
+        cluster.call(read_request(number));
+        cluster.tick(JOB_END_INTERVAL.as_millis() as u64);
+        let mut latency = None;
+        let mut on_plan = |plan: &Plan| {
+            latency = latency.or((plan.stats.starts > 0).then(|| due.elapsed()));
             verdicts.extend(plan.verdict.as_ref().map(|verdict| verdict.fallback));
         };
-        while busy
-            .round(|planner, view| reviews.exchange(planner, view), &mut look)
+        while cluster
+            .round(
+                |planner, view| background.exchange(planner, view),
+                &mut on_plan,
+            )
             .is_some()
         {}
-        busy.reads
+        cluster
+            .reads
             .drain(..)
             .for_each(|read| reader.send(read).expect("it runs"));
-        times.extend(first);
+        latencies.extend(latency);
     }
-    times.sort_unstable();
-    let [median, tail] = [50, 99].map(|percent| times[times.len() * percent / 100]);
+    latencies.sort_unstable();
+    let [median, p99] = [50, 99].map(|percent| latencies[latencies.len() * percent / 100]);
     let (state, fallbacks) = (
-        busy.replica.state(),
+        cluster.replica.state(),
         Vec::from_iter(verdicts.iter().flatten()),
     );
     println!(
-        "  {} of {ends} ends let a job start: median {median:.1?}, 99th percentile {tail:.1?}",
-        times.len()
+        "  {} of {ends} ends let a job start: median {median:.1?}, 99th percentile {p99:.1?}",
+        latencies.len()
     );
     println!(
         "  learned policy: {:?}, {} comparisons, fallbacks: {fallbacks:?}",

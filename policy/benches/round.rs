@@ -1,37 +1,39 @@
 //! Planning rounds at the sizes that Berth is designed for: the policy and the planner together, on one core, and on two where the
 //! learned policy is live.
 //!
-//! `cargo bench -p berth-policy` prints the time of one round for each case. The figures that matter are in the names:
-//! a full cluster of 1,000 nodes with 10,000 pending jobs is to take less than 200 ms under `best-fit`, one of 10,000
-//! nodes with 100,000 less than 1 s.
+//! `cargo bench -p berth-policy` prints the time of one round for each case. The targets are:
+//! a full cluster of 1,000 nodes with 10,000 pending jobs in less than 200 ms under `best-fit`, one of 10,000
+//! nodes with 100,000 in less than 1 s.
 
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_baselines::by_name;
-use berth_planner::estimate::{Configuration, Insight, Insights, Record, Speed};
-use berth_planner::policy::{Policy, View};
+use berth_planner::estimate::{
+    JobEstimate, JobEstimates, JobSpeed, TrainingHistory, WorkerConfiguration,
+};
+use berth_planner::policy::{ClusterSnapshot, Policy};
 use berth_planner::{PlanLimits, decide};
-use berth_policy::guard::{Both, Guard};
+use berth_policy::guard::{JoinFn, PolicyGuard};
 use berth_state::{Job, Node, State};
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec,
-    PolicyMode, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
+    PolicyMode, Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 use criterion::{Criterion, criterion_group, criterion_main};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-const GPUS: u16 = 8;
+const GPUS_PER_NODE: u16 = 8;
 const NOW_MS: u64 = 10_000_000;
 
-/// What the pending jobs ask for.
+/// The distribution of the pending jobs' requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Queue {
+enum QueueMix {
     /// A few dozen shapes, as in published traces.
     Mixed,
-    /// No two ask for the same.
+    /// Requests vary in their CPUs, so that few jobs share a shape.
     Distinct,
     /// One CPU each.
     Trivial,
@@ -39,12 +41,12 @@ enum Queue {
 
 /// A cluster and its queue.
 #[derive(Clone, Copy)]
-struct Case {
+struct BenchCase {
     nodes: u32,
     pending: u64,
     /// True if one-GPU jobs fill every GPU.
     full: bool,
-    queue: Queue,
+    queue: QueueMix,
 }
 
 fn node_spec(id: u32) -> NodeSpec {
@@ -61,7 +63,7 @@ fn node_spec(id: u32) -> NodeSpec {
         rack: format!("r{}", id / 32),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: (0..GPUS).map(gpu).collect(),
+        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
         port_first: 20_000,
         port_count: 1_000,
         ..NodeSpec::default()
@@ -69,10 +71,10 @@ fn node_spec(id: u32) -> NodeSpec {
 }
 
 /// Sizes as in published traces: mostly one GPU, a tail of gangs, some elastic, some fractional, half with estimates.
-fn job_spec(case: Case, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
-    let dice = rng.next_u32() % 16;
-    let (workers, milligpu): (u32, u32) = match dice {
-        _ if case.queue == Queue::Trivial => (1, 0),
+fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
+    let roll = rng.next_u32() % 16;
+    let (workers, milligpu): (u32, u32) = match roll {
+        _ if case.queue == QueueMix::Trivial => (1, 0),
         0..=6 => (1, 1_000),
         7 => (1, 500),
         8..=9 => (1, 2_000),
@@ -82,7 +84,7 @@ fn job_spec(case: Case, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
         _ => (16, 8_000),
     };
     let mut cpus = 1_000 * milligpu.div_ceil(1_000).max(1);
-    if case.queue == Queue::Distinct {
+    if case.queue == QueueMix::Distinct {
         cpus += u32::try_from(index).unwrap_or(0) % 900;
     }
     let group = GroupSpec {
@@ -90,9 +92,9 @@ fn job_spec(case: Case, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
         command: vec!["train".to_owned()],
         min_workers: workers,
         max_workers: workers
-            + u32::from(case.queue != Queue::Trivial && rng.next_u32().is_multiple_of(8)),
+            + u32::from(case.queue != QueueMix::Trivial && rng.next_u32().is_multiple_of(8)),
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu,
             millicpu: cpus,
             mem_bytes: u64::from(cpus) << 20,
@@ -102,7 +104,7 @@ fn job_spec(case: Case, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
                 Vec::new()
             },
             gpu_mem_bytes: 0,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -120,7 +122,7 @@ fn job_spec(case: Case, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
     }
 }
 
-fn running(id: u64, node: u32, gpu: u16) -> Job {
+fn running_job(id: u64, node: u32, gpu: u16) -> Job {
     let spec = JobSpec {
         groups: vec![GroupSpec {
             name: "worker".to_owned(),
@@ -128,10 +130,10 @@ fn running(id: u64, node: u32, gpu: u16) -> Job {
             min_workers: 1,
             max_workers: 1,
             gang: true,
-            resources: Resources {
+            resources: WorkerResources {
                 milligpu: 1_000,
                 millicpu: 1_000,
-                ..Resources::default()
+                ..WorkerResources::default()
             },
             node_labels: Default::default(),
             ..GroupSpec::default()
@@ -169,50 +171,50 @@ fn running(id: u64, node: u32, gpu: u16) -> Job {
         placed_because: String::new(),
         ports: Vec::new(),
         usage: None,
-        beside: None,
+        shared_with: None,
         generation: None,
     }));
     job
 }
 
-fn view(case: Case) -> View {
+fn build_view(case: BenchCase) -> ClusterSnapshot {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let mut state = State::new();
     for id in 1..=case.nodes {
         let node = Node::new(NodeId(id), Arc::new(node_spec(id)), 1, 0);
         state.nodes.insert(NodeId(id), Arc::new(node));
     }
-    let mut next = 1;
+    let mut next_id = 1;
     if case.full {
         for node in 1..=case.nodes {
-            for gpu in 0..GPUS {
+            for gpu in 0..GPUS_PER_NODE {
                 state
                     .jobs
-                    .insert(JobId(next), Arc::new(running(next, node, gpu)));
-                next += 1;
+                    .insert(JobId(next_id), Arc::new(running_job(next_id, node, gpu)));
+                next_id += 1;
             }
         }
     }
     for index in 0..case.pending {
         let spec = job_spec(case, index, &mut rng);
-        let job = Job::new(JobId(next), Arc::new(spec), 0);
-        state.jobs.insert(JobId(next), Arc::new(job));
-        next += 1;
+        let job = Job::new(JobId(next_id), Arc::new(spec), 0);
+        state.jobs.insert(JobId(next_id), Arc::new(job));
+        next_id += 1;
     }
     state.rebuild_derived();
-    View {
+    ClusterSnapshot {
         round: 1,
         seed: 1,
         now_ms: NOW_MS,
         state,
-        insights: Insights::new(),
+        estimates: JobEstimates::new(),
         pools: Arc::default(),
         telemetry: Default::default(),
     }
 }
 
-fn measure(bench: &mut Criterion, name: &str, policy: &str, case: Case, limits: &PlanLimits) {
-    let view = view(case);
+fn measure(bench: &mut Criterion, name: &str, policy: &str, case: BenchCase, limits: &PlanLimits) {
+    let view = build_view(case);
     let mut policy = by_name(policy).expect("it is listed");
     let plan = decide(&mut *policy, &view, limits);
     let name = format!(
@@ -224,9 +226,9 @@ fn measure(bench: &mut Criterion, name: &str, policy: &str, case: Case, limits: 
     });
 }
 
-fn mixed(nodes: u32, pending: u64, full: bool) -> Case {
-    let queue = Queue::Mixed;
-    Case {
+fn mixed(nodes: u32, pending: u64, full: bool) -> BenchCase {
+    let queue = QueueMix::Mixed;
+    BenchCase {
         nodes,
         pending,
         full,
@@ -234,7 +236,7 @@ fn mixed(nodes: u32, pending: u64, full: bool) -> Case {
     }
 }
 
-/// Every policy at the sizes that count.
+/// Benchmarks each policy at the target cluster sizes.
 fn rounds(bench: &mut Criterion) {
     let limits = PlanLimits::default();
     let cases = [
@@ -283,11 +285,11 @@ fn scaling(bench: &mut Criterion) {
     }
 }
 
-/// Queues at the ends of what can come.
+/// Benchmarks best-case and worst-case queues.
 fn extremes(bench: &mut Criterion) {
     let limits = PlanLimits::default();
-    let trivial = Case {
-        queue: Queue::Trivial,
+    let trivial = BenchCase {
+        queue: QueueMix::Trivial,
         ..mixed(1, 50, false)
     };
     measure(
@@ -301,39 +303,46 @@ fn extremes(bench: &mut Criterion) {
         ("1,000 nodes, 10,000", 1_000, 10_000),
         ("10,000 nodes, 100,000", 10_000, 100_000),
     ] {
-        let distinct = Case {
-            queue: Queue::Distinct,
+        let distinct = BenchCase {
+            queue: QueueMix::Distinct,
             ..mixed(nodes, pending, true)
         };
         let name = format!("best-fit: full, all shapes distinct, {name} pending");
         measure(bench, &name, "best-fit", distinct, &limits);
     }
-    let all = PlanLimits {
+    let unlimited = PlanLimits {
         max_starts: usize::MAX,
         ..limits
     };
     let name = "best-fit: empty, no limit of starts, 1,000 nodes, 10,000 pending";
-    measure(bench, name, "best-fit", mixed(1_000, 10_000, false), &all);
+    measure(
+        bench,
+        name,
+        "best-fit",
+        mixed(1_000, 10_000, false),
+        &unlimited,
+    );
 }
 
-/// What the eight workers of a job do, on one of ten kinds of GPUs.
+/// A speed model that grows sublinearly with workers, and linearly with the number in the GPU model's name.
 #[derive(Debug)]
-struct Concave;
+struct ConcaveSpeed;
 
-impl Speed for Concave {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
+impl JobSpeed for ConcaveSpeed {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let kind: f64 = configuration.gpu_model.get(1..)?.parse().ok()?;
         Some((1.0 + kind) * f64::from(configuration.workers).powf(0.77))
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         self.goodput(configuration)
     }
 }
 
-/// Jobs that may have 1 to 64 GPUs of any of ten kinds, and have one; how fast they are and how much is left is known.
-fn elastic(nodes: u32) -> View {
-    let mut view = view(Case {
+/// Builds a cluster with ten GPU kinds, and on each node a one-GPU job that may grow to 64. Speeds and remaining work
+/// are known.
+fn elastic_cluster(nodes: u32) -> ClusterSnapshot {
+    let mut view = build_view(BenchCase {
         pending: 0,
         ..mixed(nodes, 0, false)
     });
@@ -344,49 +353,49 @@ fn elastic(nodes: u32) -> View {
         }
         let node = Node::new(NodeId(id), Arc::new(spec), 1, 0);
         view.state.nodes.insert(NodeId(id), Arc::new(node));
-        let mut job = running(id.into(), id, 0);
+        let mut job = running_job(id.into(), id, 0);
         let mut spec = (*job.spec).clone();
         spec.groups[0].max_workers = 64;
         job.spec = Arc::new(spec);
-        let record = Record {
+        let record = TrainingHistory {
             total: Some(f64::from(id % 97 + 1) * 10_000.0),
-            ..Record::default()
+            ..TrainingHistory::default()
         };
-        let insight = Insight {
-            speed: Some(Arc::new(Concave)),
+        let estimate = JobEstimate {
+            speed: Some(Arc::new(ConcaveSpeed)),
             restart_ms: 30_000,
-            record: Some(Arc::new(record)),
-            ..Insight::default()
+            history: Some(Arc::new(record)),
+            ..JobEstimate::default()
         };
-        view.insights.insert(job.id, Arc::new(insight));
+        view.estimates.insert(job.id, Arc::new(estimate));
         view.state.jobs.insert(job.id, Arc::new(job));
     }
     view.state.rebuild_derived();
     view
 }
 
-/// Policies that share out GPUs among jobs that run.
+/// Benchmarks the policies that reallocate GPUs among running jobs.
 #[expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::print_stdout,
     reason = "threads as in a master, and times in pairs, which are not criterion's"
 )]
-fn sharing(bench: &mut Criterion) {
+fn reallocation(bench: &mut Criterion) {
     let limits = PlanLimits::default();
     let by_name = |name| by_name(name).expect("it is listed");
     for nodes in [100, 1_000] {
-        let mut view = elastic(nodes);
-        // As in a master that has it live: both are asked, and the learned one is watched.
+        let mut view = elastic_cluster(nodes);
+        // As in a master in live mode, both policies run, and the guard checks the learned one.
         let rollout = Arc::make_mut(&mut view.state.rollout);
         rollout.stage.mode = PolicyMode::Live;
-        let both: Both = Box::new(|one, other| {
+        let join: JoinFn = Box::new(|first, second| {
             std::thread::scope(|scope| {
-                scope.spawn(one);
-                other();
+                scope.spawn(first);
+                second();
             });
         });
-        let mut live = Guard::new(by_name("flow"), Box::new(|| 0), both, u64::MAX);
+        let mut live = PolicyGuard::new(by_name("flow"), Box::new(|| 0), join, u64::MAX);
         for name in ["flow", "learned"] {
             let mut policy = by_name(name);
             let mut decide_again = || {
@@ -402,17 +411,17 @@ fn sharing(bench: &mut Criterion) {
         let pairs = (0..20_000 / nodes).map(|_| {
             view.now_ms += 60_000;
             let time = |policy: &mut dyn Policy| {
-                let began = std::time::Instant::now();
+                let started = std::time::Instant::now();
                 black_box(decide(policy, black_box(&view), &limits));
-                began.elapsed().as_secs_f64() * 1e3
+                started.elapsed().as_secs_f64() * 1e3
             };
             (time(&mut *flow), time(&mut live))
         });
         let pairs: Vec<(f64, f64)> = pairs.collect();
-        let median = |of: fn(&(f64, f64)) -> f64| {
-            let mut all: Vec<f64> = pairs.iter().map(of).collect();
-            all.sort_by(f64::total_cmp);
-            all[all.len() / 2]
+        let median = |metric: fn(&(f64, f64)) -> f64| {
+            let mut values: Vec<f64> = pairs.iter().map(metric).collect();
+            values.sort_by(f64::total_cmp);
+            values[values.len() / 2]
         };
         println!(
             "flow, learned live: {nodes} jobs on {nodes} nodes: {:.1} ms, {:.2} times as long as without (medians of {} pairs)",
@@ -429,6 +438,6 @@ criterion_group! {
         .sample_size(10)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = rounds, scaling, extremes, sharing
+    targets = rounds, scaling, extremes, reallocation
 }
 criterion_main!(benches);

@@ -1,81 +1,84 @@
-//! Which jobs have come, changed or ended from one view to the next.
+//! Detects the jobs that arrived, changed or ended between two cluster snapshots.
 //!
-//! The state's events say when a job began and ended, so this sees in a master exactly what it sees in a simulation.
+//! Start and end times come from the state's events, so the result is the same in a master and in a simulation.
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::View;
-use berth_planner::{Job, JobEvent, Table};
+use berth_planner::policy::ClusterSnapshot;
+use berth_planner::{Job, JobEvent, TrackedMap};
 use berth_types::JobId;
 use imbl::ordmap::DiffItem;
 
 use crate::duration;
 
-/// Remembers the view before.
 #[derive(Clone, Debug, Default)]
-pub struct Changes {
-    /// Shared with that view.
-    jobs: Table<JobId, Job>,
-    /// The first event that was not seen yet.
+pub struct JobChangeTracker {
+    /// The previous snapshot's jobs, structurally shared with that snapshot.
+    jobs: TrackedMap<JobId, Job>,
+    /// Sequence number of the first unread event.
     next_event: u64,
 }
 
-/// What has become of one job.
+/// The change to one job between two snapshots.
 #[derive(Clone, Copy, Debug)]
-pub enum Change<'a> {
-    /// It is new, or its record is another one.
-    Is(&'a Job),
-    /// It runs on as before, and has only reported progress or another checkpoint.
-    Reported(&'a Job),
-    /// It is gone, after it has run for so long. That is not known of one that ended while another master led.
+pub enum JobDelta<'a> {
+    /// The job is new, or its record has changed.
+    Updated(&'a Job),
+    /// The job is still running, and has only reported progress or a checkpoint.
+    Progressed(&'a Job),
+    /// The job is gone. Carries its runtime in milliseconds, which is unknown if it ended under another leader.
     Ended(&'a Job, Option<u64>),
-    /// Before `Ended`: it has completed after so long, in the very attempt that this record has.
+    /// Precedes `Ended` if the job completed in the attempt that this record holds. Carries the runtime in
+    /// milliseconds.
     Completed(&'a Job, u64),
 }
 
-/// What the events between two views say of a job.
+/// A job's start and end, according to the events between two snapshots.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct JobLifecycle {
     started_ms: Option<u64>,
     ended_ms: Option<u64>,
     has_completed: bool,
 }
 
-impl Changes {
-    /// Tells what is different in this view, at the cost of that alone.
-    pub fn observe(&mut self, view: &View, mut tell: impl FnMut(Change<'_>)) {
-        let jobs = std::mem::replace(&mut self.jobs, view.state.jobs.clone());
-        let seen = self.read_events(view);
-        for item in jobs.diff(&view.state.jobs) {
+impl JobChangeTracker {
+    /// Calls `emit` for each change since the last call, in time proportional to the number of changes.
+    pub fn observe(&mut self, view: &ClusterSnapshot, mut emit: impl FnMut(JobDelta<'_>)) {
+        let previous = std::mem::replace(&mut self.jobs, view.state.jobs.clone());
+        let lifecycles = self.read_events(view);
+        for item in previous.diff(&view.state.jobs) {
             let change = match item {
-                DiffItem::Update { old, new } if has_only_reported(old.1, new.1) => {
-                    Change::Reported(new.1)
+                DiffItem::Update { old, new } if is_progress_only(old.1, new.1) => {
+                    JobDelta::Progressed(new.1)
                 }
-                DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => Change::Is(job),
+                DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => {
+                    JobDelta::Updated(job)
+                }
                 DiffItem::Remove(id, job) => {
-                    let seen = seen.get(id).copied().unwrap_or_default();
-                    let ran_ms = ran_ms(job, &seen).filter(|ran_ms| *ran_ms > 0);
-                    if let Some(ran_ms) =
-                        ran_ms.filter(|_| seen.has_completed && seen.started_ms.is_none())
+                    let lifecycle = lifecycles.get(id).copied().unwrap_or_default();
+                    let runtime_ms =
+                        runtime_ms(job, &lifecycle).filter(|runtime_ms| *runtime_ms > 0);
+                    if let Some(runtime_ms) = runtime_ms
+                        .filter(|_| lifecycle.has_completed && lifecycle.started_ms.is_none())
                     {
-                        tell(Change::Completed(job, ran_ms));
+                        emit(JobDelta::Completed(job, runtime_ms));
                     }
-                    Change::Ended(job, ran_ms)
+                    JobDelta::Ended(job, runtime_ms)
                 }
             };
-            tell(change);
+            emit(change);
         }
     }
 
-    fn read_events(&mut self, view: &View) -> BTreeMap<JobId, Seen> {
-        let mut seen: BTreeMap<JobId, Seen> = BTreeMap::new();
-        let new = view.state.events.iter().rev();
-        for event in new.take_while(|event| event.seq >= self.next_event) {
+    fn read_events(&mut self, view: &ClusterSnapshot) -> BTreeMap<JobId, JobLifecycle> {
+        let mut lifecycles: BTreeMap<JobId, JobLifecycle> = BTreeMap::new();
+        let newest_first = view.state.events.iter().rev();
+        for event in newest_first.take_while(|event| event.seq >= self.next_event) {
             let Some(job) = event.job else { continue };
-            match JobEvent::of(event) {
-                // From the newest to the oldest: the last start is the one that counts.
+            match JobEvent::from_event(event) {
+                // Events are read newest first, so this keeps the latest start.
                 Some(JobEvent::Started) => {
-                    let started_ms = &mut seen.entry(job).or_default().started_ms;
+                    let started_ms = &mut lifecycles.entry(job).or_default().started_ms;
                     started_ms.get_or_insert(event.at_ms);
                 }
                 Some(
@@ -84,32 +87,33 @@ impl Changes {
                     | JobEvent::Cancelled
                     | JobEvent::TimedOut),
                 ) => {
-                    let seen = seen.entry(job).or_default();
-                    (seen.ended_ms, seen.has_completed) =
+                    let lifecycle = lifecycles.entry(job).or_default();
+                    (lifecycle.ended_ms, lifecycle.has_completed) =
                         (Some(event.at_ms), end == JobEvent::Completed);
                 }
                 Some(JobEvent::Importing) | None => {}
             }
         }
         self.next_event = view.state.next_event;
-        seen
+        lifecycles
     }
 }
 
-fn has_only_reported(old: &Job, new: &Job) -> bool {
+fn is_progress_only(old: &Job, new: &Job) -> bool {
     new.attempt.is_some()
         && old.progress.is_some()
         && old.progress != new.progress
         && old.checkpoints.is_empty() == new.checkpoints.is_empty()
-        && !new.saves_on_own_schedule()
-        && (&old.spec, &old.saving, &old.attempt) == (&new.spec, &new.saving, &new.attempt)
+        && !new.ignores_checkpoint_requests()
+        && (&old.spec, &old.checkpointing, &old.attempt)
+            == (&new.spec, &new.checkpointing, &new.attempt)
         && old.resumes_badly() == new.resumes_badly()
 }
 
-/// How long a job ran that is gone now, over all its attempts, if its end was seen; 0 if it never started.
-fn ran_ms(job: &Job, seen: &Seen) -> Option<u64> {
-    let ended_ms = seen.ended_ms?;
-    let last_ms = match (&job.attempt, seen.started_ms) {
+/// Returns an ended job's runtime over all attempts: 0 if it never started, and `None` if its end was not observed.
+fn runtime_ms(job: &Job, lifecycle: &JobLifecycle) -> Option<u64> {
+    let ended_ms = lifecycle.ended_ms?;
+    let last_ms = match (&job.attempt, lifecycle.started_ms) {
         (None, Some(started_ms)) => ended_ms.saturating_sub(started_ms),
         _ => 0,
     };

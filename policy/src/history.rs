@@ -1,32 +1,33 @@
-//! Durations predicted from jobs that ended: of the same user, under like names, of the same size.
+//! Predicts runtimes from finished jobs with the same user, a similar name or the same size.
 //!
 //! Source: the rolling estimate of QSSF (Hu et al., "Characterization and prediction of deep learning workloads in
-//! large-scale GPU datacenters", SC 2021, section 4.2.2): the durations of a user's earlier jobs of like names, with
-//! weights that decay. Its second part, gradient-boosted trees over job attributes, is left out.
+//! large-scale GPU datacenters", SC 2021, section 4.2.2), a decaying average over a user's similarly named jobs. QSSF's
+//! second part, gradient-boosted trees over job attributes, is omitted.
 //!
-//! A policy that owns a [`History`] shows it every [`View`]. It is kept by the leader only: after a change of leader it learns anew.
+//! A policy must pass every [`ClusterSnapshot`] to its [`RuntimeHistory`]. The history is not replicated, so a new leader starts
+//! afresh.
 //!
-//! Deviations: names are alike if they are equal once digits and what separates them are dropped; the paper clusters
-//! them by edit distance. Failed and cancelled jobs count, as in the paper's own code.
+//! Deviations: names are similar if they are equal without digits and their separators, whereas the paper clusters them
+//! by edit distance. Failed and cancelled jobs count, as in the paper's own code.
 
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
-use berth_planner::policy::View;
+use berth_planner::policy::ClusterSnapshot;
 use berth_types::JobId;
 
-use crate::changes::{Change, Changes};
+use crate::changes::{JobChangeTracker, JobDelta};
 use crate::duration;
 
-/// Weight of a new duration against all before it, once there are some.
-const NEWEST: f64 = 0.1;
+/// Weight of a new runtime in the moving average, after the first few samples.
+const EWMA_WEIGHT: f64 = 0.1;
 
-/// Most kinds of jobs remembered; the half that was not met for longest is forgotten then.
-const MAX_KINDS: usize = 65_536;
+/// Beyond this many keys, the least recently updated half is dropped.
+const MAX_KEYS: usize = 65_536;
 
-/// What jobs can have in common, the most telling first.
+/// Attributes that jobs can share, the most predictive first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum SimilarityKey {
     UserNameSize(String, String, u64),
     UserName(String, String),
     Name(String),
@@ -36,92 +37,90 @@ enum Kind {
     Any,
 }
 
-/// A mean with decaying weights.
 #[derive(Clone, Copy, Debug, Default)]
-struct Mean {
+struct MovingAverage {
     ms: f64,
     count: u32,
-    /// When it was met last, in ended jobs.
-    met: u64,
+    /// The value of `ended_jobs` at the last update.
+    last_update: u64,
 }
 
-/// Durations of jobs that ended, by what jobs have in common.
+/// Average runtimes of finished jobs, by shared attributes.
 #[derive(Clone, Debug, Default)]
-pub struct History {
-    means: BTreeMap<Kind, Mean>,
-    ended: u64,
-    changes: Changes,
+pub struct RuntimeHistory {
+    means: BTreeMap<SimilarityKey, MovingAverage>,
+    ended_jobs: u64,
+    changes: JobChangeTracker,
 }
 
-impl History {
-    /// Learns from what ended since the last view. Returns the jobs that are gone.
-    pub fn observe(&mut self, view: &View) -> Vec<JobId> {
-        let (mut changes, mut gone) = (std::mem::take(&mut self.changes), Vec::new());
+impl RuntimeHistory {
+    /// Learns from the jobs that have ended since the previous snapshot, and returns their ids.
+    pub fn observe(&mut self, view: &ClusterSnapshot) -> Vec<JobId> {
+        let (mut changes, mut ended) = (std::mem::take(&mut self.changes), Vec::new());
         changes.observe(view, |change| {
-            if let Change::Ended(job, ran_ms) = change {
-                gone.push(job.id);
-                if let Some(ran_ms) = ran_ms {
-                    self.learn(job, ran_ms);
+            if let JobDelta::Ended(job, runtime_ms) = change {
+                ended.push(job.id);
+                if let Some(runtime_ms) = runtime_ms {
+                    self.learn(job, runtime_ms);
                 }
             }
         });
         self.changes = changes;
-        gone
+        ended
     }
 
-    /// Learns from a job that ended after it had run for so long.
-    pub fn learn(&mut self, job: &Job, ran_ms: u64) {
-        self.ended += 1;
-        for kind in kinds(job) {
-            let mean = self.means.entry(kind).or_default();
+    /// Records the runtime of a finished job.
+    pub fn learn(&mut self, job: &Job, runtime_ms: u64) {
+        self.ended_jobs += 1;
+        for key in similarity_keys(job) {
+            let mean = self.means.entry(key).or_default();
             mean.count = mean.count.saturating_add(1);
-            let weight = NEWEST.max(1.0 / f64::from(mean.count));
-            mean.ms += weight * (ran_ms as f64 - mean.ms);
-            mean.met = self.ended;
+            let weight = EWMA_WEIGHT.max(1.0 / f64::from(mean.count));
+            mean.ms += weight * (runtime_ms as f64 - mean.ms);
+            mean.last_update = self.ended_jobs;
         }
-        if self.means.len() > MAX_KINDS {
-            let mut met: Vec<u64> = self.means.values().map(|mean| mean.met).collect();
-            met.sort_unstable();
-            let oldest = met[met.len() / 2];
-            self.means.retain(|_, mean| mean.met > oldest);
+        if self.means.len() > MAX_KEYS {
+            let mut updates: Vec<u64> = self.means.values().map(|mean| mean.last_update).collect();
+            updates.sort_unstable();
+            let cutoff = updates[updates.len() / 2];
+            self.means.retain(|_, mean| mean.last_update > cutoff);
         }
     }
 
-    /// How long a job will run, by the most telling thing that it has in common with jobs that ended; `None` before
-    /// the first one.
+    /// Predicts a runtime from the most predictive key that has samples. Returns `None` until any job has finished.
     pub fn predict_ms(&self, job: &Job) -> Option<u64> {
-        let mean = kinds(job)
+        let mean = similarity_keys(job)
             .into_iter()
-            .find_map(|kind| self.means.get(&kind))?;
+            .find_map(|key| self.means.get(&key))?;
         Some(mean.ms.max(1.0) as u64)
     }
 
-    /// The same, by jobs of the same user and like names alone.
-    pub fn predict_alike_ms(&self, job: &Job) -> Option<u64> {
-        let alike = kinds(job).into_iter().take(2);
-        let mean = alike.filter_map(|kind| self.means.get(&kind)).next()?;
+    /// Predicts a runtime only from the same user's similarly named jobs.
+    pub fn predict_by_name_ms(&self, job: &Job) -> Option<u64> {
+        let keys = similarity_keys(job).into_iter().take(2);
+        let mean = keys.filter_map(|key| self.means.get(&key)).next()?;
         Some(mean.ms.max(1.0) as u64)
     }
 }
 
-fn kinds(job: &Job) -> [Kind; 7] {
+fn similarity_keys(job: &Job) -> [SimilarityKey; 7] {
     let spec = &job.spec;
     let (user, queue) = (spec.user.clone(), spec.queue.clone());
-    let name = family(&spec.name);
-    let size = duration::asked_milligpu(job);
+    let name = family_name(&spec.name);
+    let size = duration::requested_milligpu(job);
     [
-        Kind::UserNameSize(user.clone(), name.clone(), size),
-        Kind::UserName(user.clone(), name.clone()),
-        Kind::Name(name),
-        Kind::UserSize(user.clone(), size),
-        Kind::User(user),
-        Kind::QueueSize(queue, size),
-        Kind::Any,
+        SimilarityKey::UserNameSize(user.clone(), name.clone(), size),
+        SimilarityKey::UserName(user.clone(), name.clone()),
+        SimilarityKey::Name(name),
+        SimilarityKey::UserSize(user.clone(), size),
+        SimilarityKey::User(user),
+        SimilarityKey::QueueSize(queue, size),
+        SimilarityKey::Any,
     ]
 }
 
-/// A name without what counts up: `bert-large_017` and `bert-large_18` are one family.
-pub fn family(name: &str) -> String {
+/// Strips counters from a job name: `bert-large_017` and `bert-large_18` are one family.
+pub fn family_name(name: &str) -> String {
     let letters = name.chars().filter(|c| !c.is_ascii_digit());
     let text: String = letters.flat_map(char::to_lowercase).collect();
     text.trim_matches(|c: char| !c.is_alphanumeric()).to_owned()

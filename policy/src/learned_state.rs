@@ -1,114 +1,126 @@
-//! What is learned, in the form in which it outlives a leader: the [`Notes`] of the replicated state.
+//! Stores what policies learn in the replicated [`LearnedState`], so that it survives a change of leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_codec::Layout;
-use berth_planner::Notes;
-use berth_planner::policy::Note;
+use berth_codec::RecordLayout;
+use berth_planner::LearnedState;
+use berth_planner::policy::LearnedStateEntry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Most notes of one subject at a time; the others are written with the next.
-pub(crate) const AT_ONCE: usize = 512;
+/// Limit on the entries of one subject per export. The rest follow in later exports.
+pub(crate) const MAX_EXPORT_BATCH: usize = 512;
 
-pub(crate) fn write(subject: &str, key: &str, value: &impl Serialize) -> Note {
+pub(crate) fn encode_entry(subject: &str, key: &str, value: &impl Serialize) -> LearnedStateEntry {
     (
         format!("{subject}/{key}"),
-        berth_codec::to_vec(Layout::Growing, value),
+        berth_codec::to_vec(RecordLayout::Growing, value),
     )
 }
 
-/// Those that this version cannot read are learned anew.
-pub(crate) fn read<'n, V: DeserializeOwned>(
-    notes: &'n Notes,
+/// Skips entries that this version cannot decode. They are learned again.
+pub(crate) fn decode_entries<'n, V: DeserializeOwned>(
+    state: &'n LearnedState,
     subject: &str,
 ) -> impl Iterator<Item = (&'n str, V)> {
-    (notes.about(subject)).filter_map(|(key, bytes)| {
-        Some((key, berth_codec::from_slice(Layout::Growing, bytes).ok()?))
+    (state.entries_for(subject)).filter_map(|(key, bytes)| {
+        Some((
+            key,
+            berth_codec::from_slice(RecordLayout::Growing, bytes).ok()?,
+        ))
     })
 }
 
 /// FNV-1a, which is the same in every build.
-pub(crate) fn hash(from: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn stable_hash(seed: u64, bytes: &[u8]) -> u64 {
     let bytes = bytes.iter().chain(&[0xff]);
-    bytes.fold(from ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
+    bytes.fold(seed ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
     })
 }
 
-/// What is known of one subject, by hashes. Beyond `MOST` entries, the half that was not changed for longest is forgotten.
+/// A bounded map from hashes to learned values. At `CAPACITY`, the least recently changed half is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct Memory<V, const MOST: usize> {
-    /// Each with the number of its last change.
-    all: BTreeMap<u64, (u64, V)>,
-    unwritten: BTreeSet<u64>,
-    changes: u64,
+pub(crate) struct LearnedMap<V, const CAPACITY: usize> {
+    /// Each value, with the version of its last change.
+    entries: BTreeMap<u64, (u64, V)>,
+    dirty: BTreeSet<u64>,
+    last_version: u64,
 }
 
-impl<V, const MOST: usize> Default for Memory<V, MOST> {
+impl<V, const CAPACITY: usize> Default for LearnedMap<V, CAPACITY> {
     fn default() -> Self {
         Self {
-            all: BTreeMap::new(),
-            unwritten: BTreeSet::new(),
-            changes: 0,
+            entries: BTreeMap::new(),
+            dirty: BTreeSet::new(),
+            last_version: 0,
         }
     }
 }
 
-impl<V: Default + Serialize + DeserializeOwned, const MOST: usize> Memory<V, MOST> {
+impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMap<V, CAPACITY> {
     pub(crate) fn get(&self, key: u64) -> Option<&V> {
-        self.all.get(&key).map(|(_, value)| value)
+        self.entries.get(&key).map(|(_, value)| value)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.entries.is_empty()
     }
 
-    pub(crate) fn has_news(&self) -> bool {
-        !self.unwritten.is_empty()
+    pub(crate) fn is_dirty(&self) -> bool {
+        !self.dirty.is_empty()
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
-        self.all.values().map(|(_, value)| value)
+        self.entries.values().map(|(_, value)| value)
     }
 
     /// The entries that were changed last, the newest first.
-    pub(crate) fn newest(&self, most: usize) -> impl Iterator<Item = (u64, &V)> {
-        let mut all = Vec::from_iter(&self.all);
-        all.sort_unstable_by_key(|(_, (number, _))| std::cmp::Reverse(*number));
-        all.into_iter()
-            .take(most)
+    pub(crate) fn newest(&self, limit: usize) -> impl Iterator<Item = (u64, &V)> {
+        let mut entries = Vec::from_iter(&self.entries);
+        entries.sort_unstable_by_key(|(_, (version, _))| std::cmp::Reverse(*version));
+        entries
+            .into_iter()
+            .take(limit)
             .map(|(key, (_, value))| (*key, value))
     }
 
-    pub(crate) fn change(&mut self, key: u64) -> &mut V {
-        if self.all.len() >= MOST {
-            let mut changed =
-                Vec::from_iter(self.all.iter().map(|(key, (number, _))| (*number, *key)));
-            let oldest = *changed.select_nth_unstable(MOST / 2).1;
-            self.all.retain(|key, (number, _)| (*number, *key) > oldest);
-            self.unwritten.retain(|key| self.all.contains_key(key));
+    pub(crate) fn entry_mut(&mut self, key: u64) -> &mut V {
+        if self.entries.len() >= CAPACITY {
+            let mut versions = Vec::from_iter(
+                self.entries
+                    .iter()
+                    .map(|(key, (version, _))| (*version, *key)),
+            );
+            let cutoff = *versions.select_nth_unstable(CAPACITY / 2).1;
+            self.entries
+                .retain(|key, (version, _)| (*version, *key) > cutoff);
+            self.dirty.retain(|key| self.entries.contains_key(key));
         }
-        self.changes += 1;
-        self.unwritten.insert(key);
-        let (number, value) = self.all.entry(key).or_default();
-        *number = self.changes;
+        self.last_version += 1;
+        self.dirty.insert(key);
+        let (version, value) = self.entries.entry(key).or_default();
+        *version = self.last_version;
         value
     }
 
-    pub(crate) fn note(&mut self, subject: &str, news: &mut Vec<Note>) {
-        let keys = std::iter::from_fn(|| self.unwritten.pop_first()).take(AT_ONCE);
-        news.extend(
-            keys.filter_map(|key| Some(write(subject, &format!("{key:x}"), self.all.get(&key)?))),
-        );
+    pub(crate) fn export_state(&mut self, subject: &str, updates: &mut Vec<LearnedStateEntry>) {
+        let keys = std::iter::from_fn(|| self.dirty.pop_first()).take(MAX_EXPORT_BATCH);
+        updates.extend(keys.filter_map(|key| {
+            Some(encode_entry(
+                subject,
+                &format!("{key:x}"),
+                self.entries.get(&key)?,
+            ))
+        }));
     }
 
-    /// What the notes lack stays.
-    pub(crate) fn recall(&mut self, subject: &str, notes: &Notes) {
-        for (key, entry) in read::<(u64, V)>(notes, subject) {
+    /// Loads the stored entries. Entries that `state` lacks are kept.
+    pub(crate) fn restore_state(&mut self, subject: &str, state: &LearnedState) {
+        for (key, entry) in decode_entries::<(u64, V)>(state, subject) {
             if let Ok(key) = u64::from_str_radix(key, 16) {
-                self.changes = self.changes.max(entry.0);
-                self.all.insert(key, entry);
+                self.last_version = self.last_version.max(entry.0);
+                self.entries.insert(key, entry);
             }
         }
     }
@@ -119,19 +131,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_bounded_and_comes_back_from_its_notes() {
-        let mut memory = Memory::<u64, 2_000>::default();
+    fn map_is_bounded_and_survives_export_and_restore() {
+        let mut map = LearnedMap::<u64, 2_000>::default();
         for key in 1..10_000 {
-            *memory.change(key) = 2 * key;
-            *memory.change(0) += 1;
+            *map.entry_mut(key) = 2 * key;
+            *map.entry_mut(0) += 1;
         }
-        assert!(memory.all.len() <= 2_000 && memory.get(0) == Some(&9_999));
-        let (mut notes, mut news) = (Notes::default(), Vec::new());
-        (0..4).for_each(|_| memory.note("even", &mut news));
-        news.iter().for_each(|(key, bytes)| notes.write(key, bytes));
-        notes.write("even/12", &[0xff]);
-        let mut next = Memory::<u64, 2_000>::default();
-        next.recall("even", &notes);
-        assert_eq!(next.all, memory.all);
+        assert!(map.entries.len() <= 2_000 && map.get(0) == Some(&9_999));
+        let (mut state, mut updates) = (LearnedState::default(), Vec::new());
+        (0..4).for_each(|_| map.export_state("even", &mut updates));
+        updates
+            .iter()
+            .for_each(|(key, bytes)| state.write(key, bytes));
+        state.write("even/12", &[0xff]);
+        let mut restored = LearnedMap::<u64, 2_000>::default();
+        restored.restore_state("even", &state);
+        assert_eq!(restored.entries, map.entries);
     }
 }

@@ -1,19 +1,21 @@
-//! Policies behind one port: which job goes next, and where.
+//! Scheduling policies, which decide which job runs next, and where.
 //!
-//! Owns the production policies, [`learned`] and [`fifo`], and their parts.
-//! PURE: no I/O, no clock, no unseeded randomness.
+//! This crate holds the production policies, [`learned`] and [`fifo`], and their parts. PURE: no I/O, no clock, no
+//! unseeded randomness.
 //!
-//! Must not know: the log, agents, time other than [`View::now_ms`](berth_planner::View), and how a plan is made or
-//! carried out. A policy proposes; the planner refuses what breaks a hard rule.
+//! Must not know: the log, agents, time other than [`ClusterSnapshot::now_ms`](berth_planner::ClusterSnapshot), and how a plan is made or
+//! applied. A policy only proposes; the planner refuses anything that breaks a hard rule.
 //!
-//! Start reading at [`fifo`], the shortest one. Each policy is one file with its
-//! source and its deviations. What several share: [`options`] (settings behind a name), [`duration`] (how long jobs run,
-//! as far as is known), [`history`] (durations from jobs that ended), [`priors`] (speed
-//! and work from jobs of the same family), [`preempt`] (evictions by rank), [`priority`] (evictions by
-//! priority), [`price`] (what an eviction costs) and [`fleet`] (shares for all jobs at once).
-//! [`autoscale`] puts sizes of pools around any policy. [`guard`] lets
-//! the learned policy decide beside the configured one, as far as the rollout says.
-//! `berth-baselines` has the research baselines, and the registry of all names.
+//! Start reading at [`fifo`], the shortest policy. Each policy's module names its source and its deviations. Shared
+//! parts:
+//! - [`options`]: the settings after a policy's name
+//! - [`duration`] and [`history`]: runtime estimates
+//! - [`priors`]: speed and work, learned from jobs of the same family
+//! - [`preempt`], [`priority`] and [`price`]: eviction by rank, by priority, and its cost
+//! - [`fleet`]: allocation for all jobs at once
+//!
+//! [`autoscale`] adds pool sizing to any policy. [`guard`] runs the learned policy beside the configured one, as far as
+//! the rollout allows. `berth-baselines` has the research baselines and the registry of all policy names.
 
 pub mod autoscale;
 pub mod changes;
@@ -36,7 +38,7 @@ mod scratch_capacity;
 pub use autoscale::Autoscale;
 pub use fifo::Fifo;
 pub use flow::Flow;
-pub use guard::Guard;
-pub use learned::Learned;
-pub use options::NameError;
-pub use priors::Priors;
+pub use guard::PolicyGuard;
+pub use learned::LearnedPolicy;
+pub use options::PolicyNameError;
+pub use priors::FamilyPriors;

@@ -1,36 +1,37 @@
-//! Preemption by rank: of all unfinished jobs in order of importance, those run that the cluster's GPUs suffice for.
+//! Preemption by rank: runs the most important unfinished jobs for which the cluster has enough GPUs.
 //!
-//! Jobs are admitted in order for as long as there are GPUs, counted over the whole cluster; a job that asks for more
-//! than is left is passed over. A job that is admitted and waits may take the place of jobs that run and are not
-//! admitted, the least important first, and only of as many as it takes. Each such bundle is proven on a scratch copy of
-//! what is free before it is proposed, and proven again by the planner: nobody is evicted for a start that does not fit
-//! (unlike in the simulators of the published policies, which evict by count and then try to place).
+//! Jobs are admitted in order against the cluster's total GPU count, skipping any that needs more than is left. An
+//! admitted pending job may evict running jobs that were not admitted: the least important first, and only as many as
+//! needed. Each bundle is verified on scratch capacity, and again by the planner, so no job is evicted for a start that
+//! does not fit. The published policies' simulators instead evict by count and then try to place.
 //!
-//! What nobody more important can use goes to whoever fits, in order. So the policy is work-conserving, and a kind of
-//! GPU that the admitted cannot use does not lie idle.
+//! The remaining capacity goes to any job that fits, in order. The policy is thus work-conserving, even for GPU models
+//! that the admitted jobs cannot use.
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::{Action, Backfill, ByPriority, Proposal, ProposedBundle, View};
-use berth_planner::{Job, Preemptions};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, PolicyAction, PriorityPreemption, Proposal, ProposedBundle,
+};
+use berth_planner::{Job, PreemptionRules};
 use berth_types::{JobId, MILLI};
 
 use crate::duration;
-use crate::scratch_capacity::{Claimant, Clearing, Scratch};
+use crate::scratch_capacity::{PreemptionPlan, PreemptorKey, ScratchCapacity};
 
-/// Most starts proposed with places of their own in one round: as many as a plan starts.
+/// Limit on starts with explicit placements per round, equal to the starts in one plan.
 pub(crate) const MAX_PLACED: usize = 512;
 
-/// Proposes that the first of these jobs run, which are all that are pending or placed, the most important first.
-/// `why` is told with each eviction.
-pub fn by_rank(view: &View, ranked: &[JobId], why: &str) -> Proposal {
+/// Proposes running the first jobs of `ranked`, which lists all pending and placed jobs, the most important first. Each
+/// eviction carries `reason`.
+pub fn by_rank(view: &ClusterSnapshot, ranked: &[JobId], reason: &str) -> Proposal {
     let jobs = ranked.iter().filter_map(|id| view.state.jobs.get(id));
     let jobs: Vec<&Job> = jobs.map(|job| &**job).collect();
     let admitted = admit(view, &jobs);
-    let mut round = Round {
+    let mut round = RankPreemptionRound {
         view,
-        scratch: Scratch::of(view),
-        preemptions: Preemptions::new(view),
+        scratch: ScratchCapacity::from_view(view),
+        preemptions: PreemptionRules::new(view),
         failed: BTreeMap::new(),
         victims: (jobs.iter().zip(&admitted).rev())
             .filter(|(job, admitted)| !**admitted && berth_planner::is_evictable(&view.state, job))
@@ -38,15 +39,15 @@ pub fn by_rank(view: &View, ranked: &[JobId], why: &str) -> Proposal {
             .map(|(job, _)| *job)
             .collect(),
     };
-    let waits = |job: &Job| job.is_pending() && !view.state.reservations.contains_key(&job.id);
+    let is_waiting = |job: &Job| job.is_pending() && !view.state.nominations.contains_key(&job.id);
     let mut bundles = Vec::new();
     let mut rest = Vec::new();
     for (job, &is_admitted) in jobs.iter().zip(&admitted) {
-        if !waits(job) {
+        if !is_waiting(job) {
             continue;
         }
         let startable = job.not_before_ms <= view.now_ms && bundles.len() < MAX_PLACED;
-        match (is_admitted && startable).then(|| round.start(job, why)) {
+        match (is_admitted && startable).then(|| round.try_start(job, reason)) {
             Some(Some(bundle)) => bundles.push(bundle),
             _ => rest.push(ProposedBundle::start(job.id)),
         }
@@ -54,74 +55,79 @@ pub fn by_rank(view: &View, ranked: &[JobId], why: &str) -> Proposal {
     bundles.extend(rest);
     Proposal {
         bundles,
-        backfill: Backfill::Greedy,
-        by_priority: ByPriority::Always,
+        backfill: BackfillMode::Greedy,
+        priority_preemption: PriorityPreemption::Always,
         ..Proposal::default()
     }
 }
 
-/// Which jobs the GPUs of the nodes in service suffice for, in order.
-fn admit(view: &View, jobs: &[&Job]) -> Vec<bool> {
+/// Returns, for each job in order, whether the schedulable nodes still have enough GPUs for it.
+fn admit(view: &ClusterSnapshot, jobs: &[&Job]) -> Vec<bool> {
     let nodes = view.state.nodes.values();
-    let gpus = nodes.filter(|node| node.is_schedulable());
-    let mut left: u64 = gpus
+    let nodes = nodes.filter(|node| node.is_schedulable());
+    let mut free: u64 = nodes
         .map(|node| node.spec.gpus.len() as u64 * u64::from(MILLI))
         .sum();
     let admitted = jobs.iter().map(|job| {
-        let needs = match job.attempt {
-            Some(_) => duration::held_milligpu(job),
-            None => duration::asked_milligpu(job),
+        let needed = match job.attempt {
+            Some(_) => duration::allocated_milligpu(job),
+            None => duration::requested_milligpu(job),
         };
-        let fits = needs <= left;
-        left -= if fits { needs } else { 0 };
+        let fits = needed <= free;
+        free -= if fits { needed } else { 0 };
         fits
     });
     admitted.collect()
 }
 
-struct Round<'v> {
-    view: &'v View,
-    scratch: Scratch<'v>,
-    preemptions: Preemptions<'v>,
-    /// Shapes that did not fit, with the number of victims that there were.
-    failed: BTreeMap<Claimant<'v>, usize>,
-    /// Who may be evicted, the least important first.
+struct RankPreemptionRound<'v> {
+    view: &'v ClusterSnapshot,
+    scratch: ScratchCapacity<'v>,
+    preemptions: PreemptionRules<'v>,
+    /// Requests that did not fit, with the number of victims available at the time.
+    failed: BTreeMap<PreemptorKey<'v>, usize>,
+    /// The evictable jobs, the least important first.
     victims: Vec<&'v Job>,
 }
 
-impl<'v> Round<'v> {
-    /// A start, with evictions if it takes some.
-    fn start(&mut self, job: &'v Job, why: &str) -> Option<ProposedBundle> {
-        let shape = self.scratch.shape(job);
-        let claimant = self.scratch.search_for(self.view, job, shape);
-        if self.failed.get(&claimant) == Some(&self.victims.len()) {
+impl<'v> RankPreemptionRound<'v> {
+    /// Returns a start with the evictions that it needs, or `None` if the job cannot fit.
+    fn try_start(&mut self, job: &'v Job, reason: &str) -> Option<ProposedBundle> {
+        let shape = self.scratch.intern_shape(job);
+        let key = self.scratch.prepare_search(self.view, job, shape);
+        if self.failed.get(&key) == Some(&self.victims.len()) {
             return None;
         }
-        let found = (self.scratch.fit(shape)).or_else(|| {
+        let found = (self.scratch.fit_largest(shape)).or_else(|| {
             let allowed = self
                 .victims
                 .iter()
                 .copied()
-                .filter(|victim| self.preemptions.ground(victim, job).is_some());
-            self.scratch.clear(shape, &Vec::from_iter(allowed))
+                .filter(|victim| self.preemptions.cause(victim, job).is_some());
+            self.scratch
+                .plan_preemption(shape, &Vec::from_iter(allowed))
         });
-        let found = found.filter(|clearing| !self.preemptions.is_futile(job, &clearing.evicted));
-        let Some(clearing) = found else {
-            self.failed.insert(claimant, self.victims.len());
+        let found = found.filter(|plan| !self.preemptions.is_futile(job, &plan.evicted));
+        let Some(plan) = found else {
+            self.failed.insert(key, self.victims.len());
             return None;
         };
-        self.scratch.carry_out(shape, &clearing);
-        let is_evicted = |victim: &Job| clearing.evicted.iter().any(|job| job.id == victim.id);
+        self.scratch.apply(shape, &plan);
+        let is_evicted = |victim: &Job| plan.evicted.iter().any(|job| job.id == victim.id);
         self.victims.retain(|victim| !is_evicted(victim));
-        Some(bundle(job.id, clearing, why))
+        Some(preemption_bundle(job.id, plan, reason))
     }
 }
 
-/// A start in this place, once the evicted are gone.
-pub(crate) fn bundle(job: JobId, clearing: Clearing<'_>, why: &str) -> ProposedBundle {
-    let Clearing { evicted, placed } = clearing;
-    let stops = evicted.iter().map(|victim| Action::Stop(victim.id));
-    let start = Action::Start {
+/// Turns `plan` into stops for its victims, followed by the start of `job`.
+pub(crate) fn preemption_bundle(
+    job: JobId,
+    plan: PreemptionPlan<'_>,
+    reason: &str,
+) -> ProposedBundle {
+    let PreemptionPlan { evicted, placed } = plan;
+    let stops = evicted.iter().map(|victim| PolicyAction::Stop(victim.id));
+    let start = PolicyAction::Start {
         job,
         workers: Some(placed.sizes),
         slots: Some(placed.tasks),
@@ -132,16 +138,15 @@ pub(crate) fn bundle(job: JobId, clearing: Clearing<'_>, why: &str) -> ProposedB
         reason: if evicted.is_empty() {
             String::new()
         } else {
-            why.to_owned()
+            reason.to_owned()
         },
     }
 }
 
-/// Starts a job at its least size.
-pub(crate) fn least(job: &Job) -> ProposedBundle {
+pub(crate) fn start_at_min_size(job: &Job) -> ProposedBundle {
     let groups = job.spec.groups.iter();
     ProposedBundle {
-        actions: vec![Action::Start {
+        actions: vec![PolicyAction::Start {
             job: job.id,
             workers: Some(groups.map(|group| group.min_workers).collect()),
             slots: None,

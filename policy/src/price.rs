@@ -1,3 +1,3 @@
-//! What an eviction costs, so that policies can choose whom it costs least. The planner goes by the same price.
+//! The cost of an eviction, by which policies choose victims. The planner uses the same measure.
 
 pub use berth_planner::lost_gpu_ms;

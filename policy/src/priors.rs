@@ -1,161 +1,171 @@
-//! What is known of a job before it has shown it itself: from jobs of its family.
+//! Predicts a job's speed and remaining work from other jobs of its family.
 //!
-//! A family is what a user runs again and again: the label `family`, else the name without what counts up. Of each family
-//! this keeps every configuration that one of its jobs was seen in, with a throughput model fitted to all of them; how the
-//! noise of the gradient went over the longest of its runs; how much work those that finished were; how much slower its
-//! jobs get on than the model says; and what a start really costs them. A job's own statistics come before its family's.
+//! A family is a recurring job: those with the same `family` label, or else the same user and name without counters.
+//! For each family, this module keeps:
+//! - every observed configuration, with a throughput model fitted to them;
+//! - the gradient noise over its longest run;
+//! - the total work of its finished jobs;
+//! - the ratio of actual to modelled progress;
+//! - the measured cost of a start.
 //!
-//! Sources: the throughput model is that of Pollux (Qiao et al., OSDI 2021, section 3.2); that what recurs is worth
-//! remembering, Hu et al., SC 2021, section 3.3 (users submit like jobs over and over).
+//! A job's own statistics take precedence over its family's.
+//!
+//! Sources: the throughput model is that of Pollux (Qiao et al., OSDI 2021, section 3.2). Hu et al. (SC 2021, section
+//! 3.3) show that users submit similar jobs repeatedly.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use berth_planner::Job;
-use berth_planner::Notes;
-use berth_planner::estimate::{Change, Configuration, Insight, Record, Speed};
-use berth_planner::goodput::{GpuSpeedModel, GradientNoise, Observation, SpeedModel, fit};
-use berth_planner::policy::{Note, View};
+use berth_planner::LearnedState;
+use berth_planner::estimate::{
+    JobEstimate, JobSpeed, ResizeCost, TrainingHistory, WorkerConfiguration,
+};
+use berth_planner::goodput::{
+    GpuSpeedModel, GradientNoise, SpeedModel, StepObservation, fit_throughput,
+};
+use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
 use berth_types::{JobId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{history, learned_state};
 
-/// The subject of its notes.
-const SPEEDS: &str = "speeds";
+/// The subject under which families are stored in the learned state.
+const STATE_SUBJECT: &str = "speeds";
 
-/// Most families remembered; the half that was not met for longest is forgotten then.
+/// Beyond this many families, the least recently seen half is dropped.
 const MAX_FAMILIES: usize = 4_096;
-/// Most configurations of a family on one GPU model.
+/// Limit on a family's configurations per GPU model.
 const MAX_OBSERVATIONS: usize = 256;
-/// Weight of a new measurement of the pace.
-const NEWEST: f64 = 0.05;
-/// Weight of a new measurement of what a start costs.
-const NEWEST_START: f64 = 0.2;
-/// Longest start that is believed, in seconds.
-const LONGEST_START_S: f64 = 3_600.0;
-/// Steps in which the noise of a gradient is told apart, for each factor of e. Finer ones change no decision, and each one
-/// costs the whole table of speeds.
-const NOISE_STEPS: f64 = 8.0;
-/// Most steps of the noise that a family has speeds for at a time.
-const MAX_SPEEDS: usize = 64;
-/// Points of the gradient's noise over a run.
-const MAX_POINTS: usize = 256;
-/// Standard deviation of the logarithm of the work of a job unlike any that ended.
+/// Weight of a new sample in the moving average of the calibration.
+const CALIBRATION_WEIGHT: f64 = 0.05;
+/// Weight of a new sample in the moving averages of start and resize costs.
+const START_COST_WEIGHT: f64 = 0.2;
+/// Longer start times are implausible, and are clamped to this.
+const MAX_START_S: f64 = 3_600.0;
+/// Resolution of the gradient noise. Finer buckets change no decision, and each bucket costs a whole table of speeds.
+const NOISE_BUCKETS_PER_E: f64 = 8.0;
+/// Limit on the noise buckets for which a family caches a speed model.
+const MAX_CACHED_MODELS: usize = 64;
+/// Limit on the points of a gradient noise curve.
+const MAX_NOISE_POINTS: usize = 256;
+/// Log standard deviation of a job's total work if no job of its family has finished.
 const UNKNOWN_LOG_SD: f64 = 1.5;
 
-/// What is known of families of jobs.
+/// The priors of all families, and the unfinished jobs that feed them.
 #[derive(Clone, Debug, Default)]
-pub struct Priors {
-    families: BTreeMap<String, Family>,
-    open: BTreeMap<JobId, Open>,
-    met: u64,
-    /// The newest version that a family has.
+pub struct FamilyPriors {
+    families: BTreeMap<String, FamilyPrior>,
+    tracked: BTreeMap<JobId, TrackedJob>,
+    clock: u64,
+    /// The highest version of any family.
     version: u64,
-    /// Families that have changed since their notes were written.
-    unwritten: BTreeSet<String>,
+    /// Families that have changed since they were last exported.
+    dirty: BTreeSet<String>,
 }
 
-/// What is known of one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Family {
-    models: Vec<Seen>,
-    /// By progress, of the longest run.
+pub struct FamilyPrior {
+    models: Vec<GpuObservations>,
+    /// Gradient noise by progress, from the longest run.
     noise: Vec<(f64, GradientNoise)>,
-    most_batch: u32,
-    /// Logarithms of the work of those that finished: count, mean, sum of squared differences.
+    #[serde(rename = "most_batch")]
+    max_batch: u32,
+    /// Count, mean and sum of squared deviations of the log total work of finished jobs.
     total: (u32, f64, f64),
-    /// Progress per second over what the model says.
-    pace: Option<f64>,
-    /// From a start to the first progress, in seconds.
+    /// Actual progress per second divided by the modelled goodput.
+    #[serde(rename = "pace")]
+    calibration: Option<f64>,
+    /// Time from a start to the first progress.
     start_s: Option<f64>,
     longest: f64,
-    met: u64,
-    /// Another one after everything that changes its speed; no two families share one.
+    #[serde(rename = "met")]
+    last_seen: u64,
+    /// Changes whenever the family's speeds do. Unique across families.
     version: u64,
-    /// How fast its jobs are, by the noise of their gradient in steps.
+    /// Cached speed models by noise bucket.
     #[serde(skip)]
-    speeds: BTreeMap<i64, Arc<Remembered>>,
-    /// What it costs a job that runs to get fewer, as many other, and more GPUs, in seconds.
+    speeds: BTreeMap<i64, Arc<CachedSpeedModel>>,
+    /// Time that a running job loses when it shrinks, moves at the same size, or grows.
     #[serde(default)]
     change_s: [Option<f64>; 3],
 }
 
-/// What was seen on one GPU model.
+/// A family's observations on one GPU model.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Seen {
+struct GpuObservations {
     model: GpuSpeedModel,
-    observations: Vec<Observation>,
-    /// How many of them the model was fitted to.
+    observations: Vec<StepObservation>,
+    /// Number of observations at the last fit.
     fitted: usize,
 }
 
-/// Speeds that are worked out once.
+/// A speed model that memoises its goodputs.
 #[derive(Debug)]
-struct Remembered {
-    learned: SpeedModel,
-    goodputs: Mutex<BTreeMap<Shape, Option<f64>>>,
+struct CachedSpeedModel {
+    model: SpeedModel,
+    goodputs: Mutex<BTreeMap<ConfigurationKey, Option<f64>>>,
 }
 
-impl Speed for Remembered {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
-        let shape = (
+impl JobSpeed for CachedSpeedModel {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
+        let key = (
             configuration.gpu_model.to_owned(),
             configuration.nodes,
             configuration.workers,
         );
         let mut goodputs = self.goodputs.lock().unwrap_or_else(PoisonError::into_inner);
-        let goodput = || self.learned.goodput(configuration);
-        *goodputs.entry(shape).or_insert_with(goodput)
+        let goodput = || self.model.goodput(configuration);
+        *goodputs.entry(key).or_insert_with(goodput)
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
-        self.learned.steps_per_s(configuration)
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
+        self.model.steps_per_s(configuration)
     }
 }
 
-/// A job that was there in the last view.
+/// The state of an unfinished job as of the previous snapshot.
 #[derive(Clone, Debug)]
-struct Open {
+struct TrackedJob {
     family: String,
-    record: Arc<Record>,
-    seen: BTreeMap<Arc<str>, usize>,
+    record: Arc<TrainingHistory>,
+    consumed: BTreeMap<Arc<str>, usize>,
     noise: Vec<(f64, GradientNoise)>,
     /// Progress per second between the last two records.
     rate: f64,
-    /// Where it ran when it was seen last.
-    running: Option<Shape>,
-    /// The attempt whose start is not measured yet: when it began, and the progress until then.
-    start: Option<(u64, f64)>,
-    /// Its last change that was learned from.
-    change: Option<Change>,
+    /// The job's configuration, if it was running.
+    running: Option<ConfigurationKey>,
+    /// Start time and initial progress of an attempt whose start cost has not been measured yet.
+    pending_start: Option<(u64, f64)>,
+    /// The last resize or move that was learned from.
+    last_change: Option<ResizeCost>,
 }
 
 /// GPU model, nodes, GPUs.
-type Shape = (String, u32, u32);
+type ConfigurationKey = (String, u32, u32);
 
-/// What may be expected of a job.
+/// A job's predicted speed, remaining work and restart costs.
 #[derive(Clone, Debug)]
-pub struct Outlook {
-    /// How fast it is where, in samples per second that count; `None` if nothing is known of its family.
-    pub speed: Option<Arc<dyn Speed>>,
-    /// Work that is left, in samples that count.
-    pub left: f64,
-    /// Standard deviation of the logarithm of all its work; above 1 if no like job ever finished.
+pub struct WorkForecast {
+    /// Goodput by configuration, in effective samples per second. `None` if the family has no model.
+    pub speed: Option<Arc<dyn JobSpeed>>,
+    /// Remaining work in effective samples.
+    pub remaining_work: f64,
+    /// Log standard deviation of the total work. Above 1 if no job of the family has finished.
     pub log_sd: f64,
-    /// Progress per second over what `speed` says.
-    pub pace: f64,
-    /// What a start costs before work goes on, in seconds; `None` if no like job was seen to start.
+    /// Actual progress per second divided by the goodput from `speed`.
+    pub calibration: f64,
+    /// Time from a start to the first progress. `None` if no start was observed in the family.
     pub start_s: Option<f64>,
-    /// Two outlooks of a job with the same version have the same speed.
+    /// Two forecasts for a job with equal versions have the same `speed`.
     pub version: (u64, i64),
-    /// What it costs to get fewer, as many other, and more GPUs while it runs, in seconds.
+    /// Time that the running job loses when it shrinks, moves at the same size, or grows.
     pub change_s: [Option<f64>; 3],
 }
 
-/// Where a job runs, if it does, on GPUs of one model.
-fn shape(job: &Job, view: &View) -> Option<Shape> {
+/// Returns `None` unless the job runs on GPUs of a single model.
+fn current_configuration(job: &Job, view: &ClusterSnapshot) -> Option<ConfigurationKey> {
     let attempt = job.attempt.as_ref()?;
     let nodes: BTreeMap<NodeId, u32> =
         attempt
@@ -167,22 +177,22 @@ fn shape(job: &Job, view: &View) -> Option<Shape> {
             });
     let model = |node: &NodeId| Some(&view.state.nodes.get(node)?.spec.gpus.first()?.model);
     let first = model(nodes.keys().next()?)?;
-    let alike = nodes.keys().all(|node| model(node) == Some(first));
-    alike.then(|| (first.to_string(), nodes.len() as u32, nodes.values().sum()))
+    let is_uniform = nodes.keys().all(|node| model(node) == Some(first));
+    is_uniform.then(|| (first.to_string(), nodes.len() as u32, nodes.values().sum()))
 }
 
-/// The family of a job.
-pub fn family(job: &Job) -> String {
+/// Returns the job's `family` label, or else its user and its name without counters.
+pub fn family_of(job: &Job) -> String {
     match job.spec.labels.get("family") {
         Some(family) => family.clone(),
-        None => format!("{}/{}", job.spec.user, history::family(&job.spec.name)),
+        None => format!("{}/{}", job.spec.user, history::family_name(&job.spec.name)),
     }
 }
 
-impl Priors {
-    /// Learns from what jobs were seen to do since the last view, and from those that are gone.
-    pub fn observe(&mut self, view: &View) {
-        let gone: Vec<JobId> = (self.open.keys().copied())
+impl FamilyPriors {
+    /// Learns from the jobs that have progressed or completed since the previous snapshot.
+    pub fn observe(&mut self, view: &ClusterSnapshot) {
+        let ended: Vec<JobId> = (self.tracked.keys().copied())
             .filter(|id| !view.state.jobs.contains_key(id))
             .collect();
         let finished: BTreeMap<JobId, u64> = (view
@@ -190,171 +200,180 @@ impl Priors {
             .events
             .iter()
             .rev()
-            .take(if gone.is_empty() { 0 } else { 4096 }))
-        .filter(|event| berth_planner::JobEvent::Completed.is(event))
+            .take(if ended.is_empty() { 0 } else { 4096 }))
+        .filter(|event| berth_planner::JobEvent::Completed.matches(event))
         .filter_map(|event| Some((event.job?, event.at_ms)))
         .collect();
-        for id in gone {
-            if let (Some(open), Some(&at_ms)) = (self.open.remove(&id), finished.get(&id)) {
-                self.close(&open, at_ms);
+        for id in ended {
+            if let (Some(tracked), Some(&at_ms)) = (self.tracked.remove(&id), finished.get(&id)) {
+                self.record_completion(&tracked, at_ms);
             }
         }
-        for (id, insight) in view.insights.iter() {
+        for (id, estimate) in view.estimates.iter() {
             if let Some(job) = view.state.jobs.get(id) {
-                self.look(*id, job, insight, view);
+                self.observe_job(*id, job, estimate, view);
             }
         }
         if self.families.len() > MAX_FAMILIES {
-            let mut met: Vec<u64> = self.families.values().map(|f| f.met).collect();
-            met.sort_unstable();
-            let oldest = met[met.len() / 2];
-            self.families.retain(|_, family| family.met > oldest);
-            self.unwritten
-                .retain(|name| self.families.contains_key(name));
+            let mut last_seen: Vec<u64> = self.families.values().map(|f| f.last_seen).collect();
+            last_seen.sort_unstable();
+            let cutoff = last_seen[last_seen.len() / 2];
+            self.families.retain(|_, family| family.last_seen > cutoff);
+            self.dirty.retain(|name| self.families.contains_key(name));
         }
     }
 
-    fn close(&mut self, open: &Open, at_ms: u64) {
-        let since_s = at_ms.saturating_sub(open.record.at_ms) as f64 / 1000.0;
-        let total = open.record.done + open.rate * since_s;
+    fn record_completion(&mut self, tracked: &TrackedJob, at_ms: u64) {
+        let since_s = at_ms.saturating_sub(tracked.record.at_ms) as f64 / 1000.0;
+        let total = tracked.record.progress + tracked.rate * since_s;
         if total <= 0.0 {
             return;
         }
-        let family = self.families.entry(open.family.clone()).or_default();
-        self.unwritten.insert(open.family.clone());
+        let family = self.families.entry(tracked.family.clone()).or_default();
+        self.dirty.insert(tracked.family.clone());
         let (count, mean, squares) = &mut family.total;
         *count += 1;
-        let off = total.ln() - *mean;
-        *mean += off / f64::from(*count);
-        *squares += off * (total.ln() - *mean);
+        let delta = total.ln() - *mean;
+        *mean += delta / f64::from(*count);
+        *squares += delta * (total.ln() - *mean);
     }
 
-    fn look(&mut self, id: JobId, job: &Job, insight: &Insight, view: &View) {
-        let Some(record) = &insight.record else {
+    fn observe_job(
+        &mut self,
+        id: JobId,
+        job: &Job,
+        estimate: &JobEstimate,
+        view: &ClusterSnapshot,
+    ) {
+        let Some(record) = &estimate.history else {
             return;
         };
-        self.met += 1;
-        let before = self.open.get(&id);
-        if before.is_some_and(|before| Arc::ptr_eq(&before.record, record)) {
+        self.clock += 1;
+        let previous = self.tracked.get(&id);
+        if previous.is_some_and(|previous| Arc::ptr_eq(&previous.record, record)) {
             return;
         }
-        let mut open = before.cloned().unwrap_or_else(|| Open {
-            family: family(job),
+        let mut tracked = previous.cloned().unwrap_or_else(|| TrackedJob {
+            family: family_of(job),
             record: Arc::clone(record),
-            seen: BTreeMap::new(),
+            consumed: BTreeMap::new(),
             noise: Vec::new(),
             rate: 0.0,
             running: None,
-            start: None,
-            // It may have been learned from already, by another leader.
-            change: insight.change,
+            pending_start: None,
+            // Another leader may already have learned from this change.
+            last_change: estimate.last_resize,
         });
-        let family = self.families.entry(open.family.clone()).or_default();
-        family.met = self.met;
-        family.learn_change(&mut open.change, insight.change);
-        let began_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
-        if insight.starting {
-            open.start = began_ms.map(|began_ms| (began_ms, record.done));
+        let family = self.families.entry(tracked.family.clone()).or_default();
+        family.last_seen = self.clock;
+        family.learn_change(&mut tracked.last_change, estimate.last_resize);
+        let started_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
+        if estimate.is_starting {
+            tracked.pending_start = started_ms.map(|started_ms| (started_ms, record.progress));
         }
-        let running = shape(job, view).filter(|_| !insight.starting);
-        let ms = record.at_ms.saturating_sub(open.record.at_ms);
-        let gained = record.done - open.record.done;
-        if ms > 0 && gained > 0.0 {
-            open.rate = gained / (ms as f64 / 1000.0);
-            if running == open.running && running.is_some() {
-                family.learn_pace(open.rate, &running, record.noise);
-                let start = open.start.take().filter(|(ms, _)| began_ms == Some(*ms));
-                if let Some((began_ms, before)) = start {
-                    // Until it was seen first, less what its progress by then took.
-                    let since_s = open.record.at_ms.saturating_sub(began_ms) as f64 / 1000.0;
-                    family.learn_start(since_s - (open.record.done - before) / open.rate);
+        let running = current_configuration(job, view).filter(|_| !estimate.is_starting);
+        let elapsed_ms = record.at_ms.saturating_sub(tracked.record.at_ms);
+        let gained = record.progress - tracked.record.progress;
+        if elapsed_ms > 0 && gained > 0.0 {
+            tracked.rate = gained / (elapsed_ms as f64 / 1000.0);
+            if running == tracked.running && running.is_some() {
+                family.calibrate(tracked.rate, &running, record.noise);
+                let start = tracked
+                    .pending_start
+                    .take()
+                    .filter(|(ms, _)| started_ms == Some(*ms));
+                if let Some((started_ms, initial_work)) = start {
+                    // The start cost is the time until the first record, less the time that its progress took.
+                    let since_s = tracked.record.at_ms.saturating_sub(started_ms) as f64 / 1000.0;
+                    family.learn_start(
+                        since_s - (tracked.record.progress - initial_work) / tracked.rate,
+                    );
                 }
             }
         }
-        open.running = running;
-        family.longest = family.longest.max(record.done);
-        let mut is_news = record.most_batch > family.most_batch;
-        family.most_batch = family.most_batch.max(record.most_batch);
-        family.learn_noise(&mut open.noise, record.done, record.noise);
+        tracked.running = running;
+        family.longest = family.longest.max(record.progress);
+        let mut has_changed = record.max_batch > family.max_batch;
+        family.max_batch = family.max_batch.max(record.max_batch);
+        family.learn_noise(&mut tracked.noise, record.progress, record.noise);
         for (model, observations) in &record.models {
-            let seen = open.seen.entry(model.gpu_model.clone()).or_default();
-            if observations.len() > *seen || *seen == 0 {
-                is_news |= family.learn(model, &observations[*seen..]);
-                *seen = observations.len();
+            let consumed = tracked.consumed.entry(model.gpu_model.clone()).or_default();
+            if observations.len() > *consumed || *consumed == 0 {
+                has_changed |= family.learn(model, &observations[*consumed..]);
+                *consumed = observations.len();
             }
         }
-        if is_news {
+        if has_changed {
             self.version += 1;
             family.version = self.version;
             family.speeds.clear();
-            self.unwritten.insert(open.family.clone());
+            self.dirty.insert(tracked.family.clone());
         }
-        open.record = Arc::clone(record);
-        self.open.insert(id, open);
+        tracked.record = Arc::clone(record);
+        self.tracked.insert(id, tracked);
     }
 
-    /// What may be expected of a job that shows this. What is known to be true comes first, then what the job was seen to
-    /// do, then its family.
-    pub fn outlook(&mut self, job: &Job, insight: Option<&Insight>) -> Outlook {
-        let record = insight.and_then(|insight| insight.record.as_deref());
-        let done = record.map_or(0.0, |record| record.done);
-        let own = record.and_then(|record| record.noise);
+    /// Predicts from ground truth if there is any, then from the job's own observations, then from its family.
+    pub fn forecast(&mut self, job: &Job, estimate: Option<&JobEstimate>) -> WorkForecast {
+        let record = estimate.and_then(|estimate| estimate.history.as_deref());
+        let done = record.map_or(0.0, |record| record.progress);
+        let job_noise = record.and_then(|record| record.noise);
         if let Some(total) = record.and_then(|record| record.total) {
-            return Outlook {
-                speed: insight.and_then(|insight| insight.speed.clone()),
-                left: (total - done).max(0.0),
+            return WorkForecast {
+                speed: estimate.and_then(|estimate| estimate.speed.clone()),
+                remaining_work: (total - done).max(0.0),
                 log_sd: 0.0,
-                pace: 1.0,
+                calibration: 1.0,
                 start_s: None,
                 change_s: [None; 3],
                 version: (u64::MAX, done.to_bits() as i64),
             };
         }
-        let Some(family) = self.families.get_mut(&family(job)) else {
-            return Outlook {
+        let Some(family) = self.families.get_mut(&family_of(job)) else {
+            return WorkForecast {
                 speed: None,
-                left: done,
+                remaining_work: done,
                 log_sd: UNKNOWN_LOG_SD,
-                pace: 1.0,
+                calibration: 1.0,
                 start_s: None,
                 change_s: [None; 3],
                 version: (0, 0),
             };
         };
-        let noise = own.or_else(|| family.noise_at(done));
-        let (left, log_sd) = family.left(done);
-        Outlook {
+        let noise = job_noise.or_else(|| family.noise_at(done));
+        let (remaining_work, log_sd) = family.remaining_work(done);
+        WorkForecast {
             speed: noise.and_then(|noise| family.speed(noise)),
-            left,
+            remaining_work,
             log_sd,
-            pace: family.pace.unwrap_or(1.0),
+            calibration: family.calibration.unwrap_or(1.0),
             start_s: family.start_s,
             change_s: family.change_s,
-            version: (family.version, noise.map_or(0, step)),
+            version: (family.version, noise.map_or(0, noise_bucket)),
         }
     }
 
-    /// Adds the families that have changed.
-    pub(crate) fn note(&mut self, news: &mut Vec<Note>) {
-        // They are far larger than other notes.
-        let names =
-            std::iter::from_fn(|| self.unwritten.pop_first()).take(learned_state::AT_ONCE / 16);
-        news.extend(names.filter_map(|name| {
-            Some(learned_state::write(
-                SPEEDS,
+    /// Appends the families that have changed to `updates`.
+    pub(crate) fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
+        // Families are far larger than other entries, so the batch is smaller.
+        let names = std::iter::from_fn(|| self.dirty.pop_first())
+            .take(learned_state::MAX_EXPORT_BATCH / 16);
+        updates.extend(names.filter_map(|name| {
+            Some(learned_state::encode_entry(
+                STATE_SUBJECT,
                 &name,
                 self.families.get(&name)?,
             ))
         }));
     }
 
-    pub(crate) fn recall(&mut self, known: &Notes) {
-        for (name, family) in learned_state::read::<Family>(known, SPEEDS) {
+    pub(crate) fn restore_state(&mut self, state: &LearnedState) {
+        for (name, family) in learned_state::decode_entries::<FamilyPrior>(state, STATE_SUBJECT) {
             self.version += 1;
-            self.met = self.met.max(family.met);
+            self.clock = self.clock.max(family.last_seen);
             self.families.insert(
                 name.to_owned(),
-                Family {
+                FamilyPrior {
                     version: self.version,
                     ..family
                 },
@@ -362,78 +381,85 @@ impl Priors {
         }
     }
 
-    /// What is known, as the past of another cluster: without the jobs that are open.
-    pub fn into_past(mut self) -> Self {
-        self.open.clear();
+    /// Drops the tracked jobs, so that the priors can seed another cluster.
+    pub fn without_jobs(mut self) -> Self {
+        self.tracked.clear();
         self
     }
 }
 
-/// The noise of a gradient in steps: what it is worth to have larger batches depends on nothing else.
-fn step(noise: GradientNoise) -> i64 {
+/// Buckets the ratio of gradient variance to squared norm, which alone determines the benefit of larger batches.
+fn noise_bucket(noise: GradientNoise) -> i64 {
     let ratio = noise.variance / noise.squared_norm.max(1e-300);
-    (ratio.clamp(1e-9, 1e15).ln() * NOISE_STEPS).round() as i64
+    (ratio.clamp(1e-9, 1e15).ln() * NOISE_BUCKETS_PER_E).round() as i64
 }
 
-impl Outlook {
-    /// What a change in this direction costs. One that no job of the family has had is taken to cost as much as the dearest.
-    pub fn price_s(&self, direction: Ordering) -> Option<f64> {
-        let dearest = || self.change_s.into_iter().flatten().reduce(f64::max);
-        self.change_s[slot(direction)].or_else(dearest)
+impl WorkForecast {
+    /// Returns the cost of a size change in `direction`. An unobserved direction is assumed to cost as much as the most
+    /// expensive observed one.
+    pub fn switch_cost_s(&self, direction: Ordering) -> Option<f64> {
+        let highest = || self.change_s.into_iter().flatten().reduce(f64::max);
+        self.change_s[direction_index(direction)].or_else(highest)
     }
 }
 
-fn slot(direction: Ordering) -> usize {
+fn direction_index(direction: Ordering) -> usize {
     (direction as i8 + 1) as usize
 }
 
-impl Family {
-    /// True if that changes what it says of speeds.
-    fn learn(&mut self, model: &GpuSpeedModel, observations: &[Observation]) -> bool {
-        let known = (self.models.iter()).position(|m| m.model.gpu_model == model.gpu_model);
-        let at = known.unwrap_or_else(|| {
+impl FamilyPrior {
+    /// Adds observations, and returns whether the family's speeds have changed.
+    fn learn(&mut self, model: &GpuSpeedModel, observations: &[StepObservation]) -> bool {
+        let existing = (self.models.iter()).position(|m| m.model.gpu_model == model.gpu_model);
+        let index = existing.unwrap_or_else(|| {
             let fitted = None;
             let model = GpuSpeedModel {
                 fitted,
                 ..model.clone()
             };
-            self.models.push(Seen {
+            self.models.push(GpuObservations {
                 model,
                 observations: Vec::new(),
                 fitted: 0,
             });
             self.models.len() - 1
         });
-        let Seen {
-            model: kept,
-            observations: seen,
+        let GpuObservations {
+            model: stored,
+            observations: history,
             fitted,
-        } = &mut self.models[at];
-        let mut is_news = known.is_none() || kept.limits.most < model.limits.most;
-        kept.limits.most = kept.limits.most.max(model.limits.most);
+        } = &mut self.models[index];
+        let mut has_changed =
+            existing.is_none() || stored.limits.max_global < model.limits.max_global;
+        stored.limits.max_global = stored.limits.max_global.max(model.limits.max_global);
         for new in observations {
-            let same = |o: &Observation| {
+            let same = |o: &StepObservation| {
                 (o.nodes, o.workers, o.samples) == (new.nodes, new.workers, new.samples)
             };
-            if seen.len() < MAX_OBSERVATIONS && !seen.iter().any(same) {
-                seen.push(*new);
+            if history.len() < MAX_OBSERVATIONS && !history.iter().any(same) {
+                history.push(*new);
             }
         }
-        // The more is known, the less each one changes.
-        if seen.len() > *fitted + *fitted / 8 {
-            kept.fitted = fit(seen);
-            *fitted = seen.len();
-            is_news = true;
+        // Refit only after growth by an eighth, since each further observation changes less.
+        if history.len() > *fitted + *fitted / 8 {
+            stored.fitted = fit_throughput(history);
+            *fitted = history.len();
+            has_changed = true;
         }
-        is_news
+        has_changed
     }
 
-    /// Learns from a job that ran in this shape since it was seen last.
-    fn learn_pace(&mut self, rate: f64, shape: &Option<Shape>, noise: Option<GradientNoise>) {
-        let Some((gpu_model, nodes, workers)) = shape else {
+    /// Compares a measured progress `rate` with the modelled goodput of the configuration `key`.
+    fn calibrate(
+        &mut self,
+        rate: f64,
+        key: &Option<ConfigurationKey>,
+        noise: Option<GradientNoise>,
+    ) {
+        let Some((gpu_model, nodes, workers)) = key else {
             return;
         };
-        let configuration = Configuration {
+        let configuration = WorkerConfiguration {
             gpu_model,
             nodes: *nodes,
             workers: *workers,
@@ -441,95 +467,96 @@ impl Family {
         let speed = noise.and_then(|noise| self.speed(noise));
         let goodput = speed.and_then(|speed| speed.goodput(&configuration));
         if let Some(goodput) = goodput.filter(|goodput| *goodput > 0.0) {
-            let pace = rate / goodput;
-            let known = self.pace.get_or_insert(pace);
-            *known += NEWEST * (pace - *known);
+            let ratio = rate / goodput;
+            let average = self.calibration.get_or_insert(ratio);
+            *average += CALIBRATION_WEIGHT * (ratio - *average);
         }
     }
 
-    /// Adds a point to a job's `own` curve, and keeps the curve that reaches furthest.
+    /// Adds a point to a job's noise `curve`. The family keeps the curve that reaches furthest.
     fn learn_noise(
         &mut self,
-        own: &mut Vec<(f64, GradientNoise)>,
+        curve: &mut Vec<(f64, GradientNoise)>,
         done: f64,
         noise: Option<GradientNoise>,
     ) {
         if let Some(noise) = noise
-            && own.last().is_none_or(|last| last.1 != noise)
-            && own.len() < MAX_POINTS
+            && curve.last().is_none_or(|last| last.1 != noise)
+            && curve.len() < MAX_NOISE_POINTS
         {
-            own.push((done, noise));
+            curve.push((done, noise));
         }
         let reach = |noise: &[(f64, GradientNoise)]| noise.last().map_or(-1.0, |last| last.0);
-        if reach(own) > reach(&self.noise) {
-            self.noise.clone_from(own);
+        if reach(curve) > reach(&self.noise) {
+            self.noise.clone_from(curve);
         }
     }
 
-    /// From a job's `newest` change, unless that is the `last` one that was learned from.
-    fn learn_change(&mut self, last: &mut Option<Change>, newest: Option<Change>) {
+    /// Learns the cost of a job's `newest` change, unless it equals the `last` one learned from.
+    fn learn_change(&mut self, last: &mut Option<ResizeCost>, newest: Option<ResizeCost>) {
         if let Some(change) = newest.filter(|change| last.replace(*change) != Some(*change)) {
-            let seconds = (change.ms as f64 / 1000.0).min(LONGEST_START_S);
-            let known = self.change_s[slot(change.direction)].get_or_insert(seconds);
-            *known += NEWEST_START * (seconds - *known);
+            let seconds = (change.cost_ms as f64 / 1000.0).min(MAX_START_S);
+            let average = self.change_s[direction_index(change.direction)].get_or_insert(seconds);
+            *average += START_COST_WEIGHT * (seconds - *average);
         }
     }
 
     fn learn_start(&mut self, start_s: f64) {
-        let start_s = start_s.clamp(0.0, LONGEST_START_S);
-        let known = self.start_s.get_or_insert(start_s);
-        *known += NEWEST_START * (start_s - *known);
+        let start_s = start_s.clamp(0.0, MAX_START_S);
+        let average = self.start_s.get_or_insert(start_s);
+        *average += START_COST_WEIGHT * (start_s - *average);
     }
 
     fn noise_at(&self, done: f64) -> Option<GradientNoise> {
         let after = self.noise.partition_point(|point| point.0 <= done);
-        let at = after.saturating_sub(1);
-        self.noise.get(at).map(|point| point.1)
+        let index = after.saturating_sub(1);
+        self.noise.get(index).map(|point| point.1)
     }
 
-    /// How fast its jobs are when the noise of their gradient is this; `None` if none was ever seen to run.
-    fn speed(&mut self, noise: GradientNoise) -> Option<Arc<dyn Speed>> {
-        if !self.models.iter().any(|seen| seen.model.fitted.is_some()) {
+    /// Returns the family's speed model at `noise`, or `None` if no job has been observed running.
+    fn speed(&mut self, noise: GradientNoise) -> Option<Arc<dyn JobSpeed>> {
+        if !self.models.iter().any(|entry| entry.model.fitted.is_some()) {
             return None;
         }
-        let step = step(noise);
-        if let Some(known) = self.speeds.get(&step) {
-            return Some(Arc::clone(known) as Arc<dyn Speed>);
+        let bucket = noise_bucket(noise);
+        if let Some(cached) = self.speeds.get(&bucket) {
+            return Some(Arc::clone(cached) as Arc<dyn JobSpeed>);
         }
-        let models = self.models.iter().map(|seen| {
-            let mut model = seen.model.clone();
-            model.limits.most = model.limits.most.max(self.most_batch);
+        let models = self.models.iter().map(|entry| {
+            let mut model = entry.model.clone();
+            model.limits.max_global = model.limits.max_global.max(self.max_batch);
             model
         });
-        let learned = SpeedModel {
+        let model = SpeedModel {
             models: models.collect(),
-            blind: None,
+            any_gpu: None,
             noise: Some(GradientNoise {
                 squared_norm: 1.0,
-                variance: (step as f64 / NOISE_STEPS).exp(),
+                variance: (bucket as f64 / NOISE_BUCKETS_PER_E).exp(),
             }),
-            asked_batch: self.most_batch,
+            requested_batch: self.max_batch,
         };
-        if self.speeds.len() >= MAX_SPEEDS {
+        if self.speeds.len() >= MAX_CACHED_MODELS {
             self.speeds.clear();
         }
         let goodputs = Mutex::default();
-        let speed = Arc::new(Remembered { learned, goodputs });
-        self.speeds.insert(step, Arc::clone(&speed));
+        let speed = Arc::new(CachedSpeedModel { model, goodputs });
+        self.speeds.insert(bucket, Arc::clone(&speed));
         Some(speed)
     }
 
-    /// Work that is left of a job that has done so much, and the deviation of the logarithm of all its work.
-    fn left(&self, done: f64) -> (f64, f64) {
+    /// Returns the remaining work of a job that has `done` this much, and the log standard deviation of its total work.
+    fn remaining_work(&self, done: f64) -> (f64, f64) {
         let (count, mean, squares) = self.total;
         if count == 0 {
-            // Nothing like it ever ended: as much again as the longest has done.
+            // No job of the family has finished, so assume as much work again as the longest run has done.
             return (self.longest.max(done), UNKNOWN_LOG_SD);
         }
         let sd = (squares / f64::from(count)).sqrt() + 1.0 / f64::from(count).sqrt() * 0.1;
         let total = mean.exp();
-        // Beyond what is usual it goes on as it did; far beyond, it is another kind of job.
-        let unusual = done - total * (3.0 * sd).exp().max(2.0);
-        ((total - done).max(done * 0.05).max(unusual).max(1e-9), sd)
+        // Past the typical total, assume 5 % more. Far past it, this is a different kind of job, and the excess is
+        // assumed again.
+        let excess = done - total * (3.0 * sd).exp().max(2.0);
+        ((total - done).max(done * 0.05).max(excess).max(1e-9), sd)
     }
 }

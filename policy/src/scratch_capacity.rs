@@ -1,191 +1,200 @@
-//! Who has to go for a job to start: tried on a scratch copy of what is free, so that nobody is evicted for a start that
-//! does not fit. The planner proves it again.
+//! Tries placements and preemptions on a scratch copy of the free capacity, so that no job is evicted for a start that
+//! does not fit. The planner verifies the result again.
 
 use berth_planner::Job;
-use berth_planner::policy::View;
+use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{
-    Capacity, GpuModel, Leeway, OfferSearch, Offers, Placed, ShapeId, Shapes, Supply, Suspects,
-    largest, place,
+    BackfillMask, CandidateSearch, ClusterCapacity, GpuModel, GpuSupply, JobPlacement,
+    PlacementCandidates, ShapeId, ShapeTable, SuspectHardware, place, place_largest,
 };
 use berth_types::{NodeId, TaskPhase, TaskPlacement};
 
-/// Most running jobs considered for one start. A start that needs more of them gone waits.
+/// Limit on the victims considered for one start. A job that needs more evictions waits.
 const MAX_VICTIMS: usize = 4_096;
 
-/// Most running jobs given up or taken back while evictions are tried, about 500 ns each: bounds a round's time. The
-/// next round goes on.
-const MAX_MOVES: usize = 100_000;
+/// Limit on trial releases and restores of victims (about 500 ns each), which bounds a round's time. The next round
+/// continues the work.
+const MAX_TRIAL_MOVES: usize = 100_000;
 
-/// What is free, without what a proposal has taken, and with what it has vacated.
-pub(crate) struct Scratch<'v> {
-    capacity: Capacity,
-    shapes: Shapes<'v>,
-    /// Victims given up or taken back so far.
-    moves: usize,
-    checks: u64,
-    /// The reservations whose nodes are left out of searches.
-    barring: u64,
+/// Free capacity, adjusted for the starts and evictions of the proposal being built.
+pub(crate) struct ScratchCapacity<'v> {
+    capacity: ClusterCapacity,
+    shapes: ShapeTable<'v>,
+    /// Victims released or restored so far.
+    trial_moves: usize,
+    node_checks: u64,
+    /// The node reservations whose nodes are excluded from searches.
+    excluded_reservations: u64,
 }
 
-/// A place for a job once others are gone.
+/// A placement, and the evictions that it needs, if any.
 #[derive(Debug)]
-pub(crate) struct Clearing<'v> {
-    /// Who has to go.
+pub(crate) struct PreemptionPlan<'v> {
     pub(crate) evicted: Vec<&'v Job>,
-    /// Where the job fits then.
-    pub(crate) placed: Placed,
+    pub(crate) placed: JobPlacement,
 }
 
-/// Jobs that ask for the same, are kept off the same nodes, and may preempt the same jobs but for their priority.
-pub(crate) type Claimant<'v> = (ShapeId, [&'v str; 3], &'v str, bool, (u64, &'v str));
+/// Equal for jobs that have the same request, are excluded from the same nodes and, priority aside, may preempt the
+/// same jobs.
+pub(crate) type PreemptorKey<'v> = (ShapeId, [&'v str; 3], &'v str, bool, (u64, &'v str));
 
-impl<'v> Scratch<'v> {
-    pub(crate) fn of(view: &'v View) -> Self {
-        Self::with(Capacity::of(&view.state))
+impl<'v> ScratchCapacity<'v> {
+    pub(crate) fn from_view(view: &'v ClusterSnapshot) -> Self {
+        Self::new(ClusterCapacity::from_state(&view.state))
     }
 
-    pub(crate) fn with(capacity: Capacity) -> Self {
+    pub(crate) fn new(capacity: ClusterCapacity) -> Self {
         Self {
             capacity,
-            shapes: Shapes::new(),
-            moves: 0,
-            checks: 0,
-            barring: 0,
+            shapes: ShapeTable::new(),
+            trial_moves: 0,
+            node_checks: 0,
+            excluded_reservations: 0,
         }
     }
 
-    pub(crate) fn into_capacity(self) -> Capacity {
+    pub(crate) fn into_capacity(self) -> ClusterCapacity {
         self.capacity
     }
 
-    /// What a job asks for.
-    pub(crate) fn shape(&mut self, job: &'v Job) -> ShapeId {
+    pub(crate) fn intern_shape(&mut self, job: &'v Job) -> ShapeId {
         self.shapes.intern_cached(&job.spec, &mut self.capacity)
     }
 
-    pub(crate) fn supply(&self, shape: ShapeId) -> Vec<Supply> {
-        self.capacity.supply(self.shapes.get(shape))
+    pub(crate) fn supply(&self, shape: ShapeId) -> Vec<GpuSupply> {
+        self.capacity.gpu_supply(self.shapes.get(shape))
     }
 
     pub(crate) fn avoiding(&mut self, shape: ShapeId, models: &[GpuModel]) -> ShapeId {
-        self.shapes.avoiding(shape, models, &self.capacity)
+        self.shapes.avoiding_models(shape, models, &self.capacity)
     }
 
-    /// Searches keep off the nodes that are reserved against this job, until the next call.
-    pub(crate) fn search_for(&mut self, view: &View, job: &'v Job, shape: ShapeId) -> Claimant<'v> {
-        self.bar(
+    /// Excludes the reserved nodes that `job` may not use from all searches until the next call.
+    pub(crate) fn prepare_search(
+        &mut self,
+        view: &ClusterSnapshot,
+        job: &'v Job,
+        shape: ShapeId,
+    ) -> PreemptorKey<'v> {
+        self.exclude_reserved(
             view,
-            berth_planner::barring(&view.state, &job.spec, view.now_ms),
+            berth_planner::excluding_reservations(&view.state, &job.spec, view.now_ms),
         );
         let may_preempt = berth_planner::may_preempt(job);
         (
             shape,
             [
                 &job.spec.queue,
-                job.spec.booked(|booking| &booking.account),
+                job.spec.accounting_field(|accounting| &accounting.account),
                 job.spec.qos(),
             ],
             &job.spec.user,
             may_preempt,
             (
-                self.barring,
-                job.spec.booked(|booking| &booking.reservation),
+                self.excluded_reservations,
+                job.spec
+                    .accounting_field(|accounting| &accounting.reservation),
             ),
         )
     }
 
-    /// Searches keep off the nodes of these reservations.
-    pub(crate) fn bar(&mut self, view: &View, barring: u64) {
-        if std::mem::replace(&mut self.barring, barring) != barring {
-            self.capacity.bar_reserved(&view.state, barring);
+    /// Excludes the nodes of `reservations` from searches.
+    pub(crate) fn exclude_reserved(&mut self, view: &ClusterSnapshot, reservations: u64) {
+        if std::mem::replace(&mut self.excluded_reservations, reservations) != reservations {
+            self.capacity.exclude_reserved(&view.state, reservations);
         }
     }
 
-    /// True if a job holds something that this shape could use.
-    pub(crate) fn is_in_the_way(&self, shape: ShapeId, job: &Job) -> bool {
+    /// True if `job` has a task on a node that suits `shape`.
+    pub(crate) fn holds_usable_node(&self, shape: ShapeId, job: &Job) -> bool {
         let mut tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
         tasks.any(|task| {
             self.capacity
-                .suits(self.shapes.get(shape), task.placement.node)
+                .can_host(self.shapes.get(shape), task.placement.node)
         })
     }
 
-    /// A place in what is free, at the largest size that fits.
-    pub(crate) fn fit(&mut self, shape: ShapeId) -> Option<Clearing<'v>> {
+    /// Places a request in the free capacity, at the largest size that fits.
+    pub(crate) fn fit_largest(&mut self, shape: ShapeId) -> Option<PreemptionPlan<'v>> {
         let shape = self.shapes.get(shape);
-        let placed = largest(&self.capacity, shape, Leeway::ALL, &mut self.checks)?;
-        Some(Clearing {
+        let placed = place_largest(
+            &self.capacity,
+            shape,
+            BackfillMask::ALL,
+            &mut self.node_checks,
+        )?;
+        Some(PreemptionPlan {
             evicted: Vec::new(),
             placed,
         })
     }
 
-    /// The alternatives to the tightest fit.
-    pub(crate) fn offers(
+    /// Returns alternative placements to the tightest fit.
+    pub(crate) fn candidates(
         &mut self,
-        view: &View,
+        view: &ClusterSnapshot,
         job: &Job,
         shape: ShapeId,
-        tightest: Placed,
-        suspects: &Suspects,
-    ) -> Offers {
-        let search = OfferSearch {
+        tightest: JobPlacement,
+        suspects: &SuspectHardware,
+    ) -> PlacementCandidates {
+        let search = CandidateSearch {
             capacity: &mut self.capacity,
             state: &view.state,
             job,
-            leeway: Leeway::ALL,
-            checks: &mut self.checks,
+            mask: BackfillMask::ALL,
+            checks: &mut self.node_checks,
         };
         search.run(self.shapes.get(shape), tightest, suspects)
     }
 
-    /// A running job's present placement, and the alternatives.
-    pub(crate) fn offers_to_running(
+    /// Returns a running job's current placement and its alternatives.
+    pub(crate) fn candidates_for_running(
         &mut self,
-        view: &View,
+        view: &ClusterSnapshot,
         job: &Job,
         shape: ShapeId,
-        suspects: &Suspects,
-    ) -> Option<Offers> {
-        let search = OfferSearch {
+        suspects: &SuspectHardware,
+    ) -> Option<PlacementCandidates> {
+        let search = CandidateSearch {
             capacity: &mut self.capacity,
             state: &view.state,
             job,
-            leeway: Leeway::ALL,
-            checks: &mut self.checks,
+            mask: BackfillMask::ALL,
+            checks: &mut self.node_checks,
         };
         search.run_for_running(self.shapes.get(shape), suspects)
     }
 
-    /// Each GPU model, with about how many of its GPUs are free.
+    /// Returns the approximate number of free GPUs of each model.
     pub(crate) fn free_by_model(&self) -> Vec<(GpuModel, u32)> {
         self.capacity.free_by_model()
     }
 
     /// True if a request is known not to fit.
-    pub(crate) fn is_asleep(&mut self, shape: ShapeId) -> bool {
+    pub(crate) fn is_unplaceable(&mut self, shape: ShapeId) -> bool {
         self.capacity
-            .is_asleep(self.shapes.get(shape), &mut self.checks)
+            .is_still_blocked(self.shapes.get(shape), &mut self.node_checks)
     }
 
-    /// A request did not fit, and is not searched for until a node has room for it.
-    pub(crate) fn put_to_sleep(&mut self, shape: ShapeId) {
+    /// Records that a request did not fit, so that it is skipped until a node has capacity for it.
+    pub(crate) fn mark_unplaceable(&mut self, shape: ShapeId) {
         self.capacity
-            .lacks_room(self.shapes.get(shape), &mut self.checks);
+            .fits_nowhere(self.shapes.get(shape), &mut self.node_checks);
     }
 
-    /// The same at the least size.
-    pub(crate) fn fit_least(&mut self, shape: ShapeId) -> Option<Clearing<'v>> {
-        Some(Clearing {
+    /// Places a request in the free capacity, at its minimum size.
+    pub(crate) fn fit_smallest(&mut self, shape: ShapeId) -> Option<PreemptionPlan<'v>> {
+        Some(PreemptionPlan {
             evicted: Vec::new(),
             placed: self.place(shape)?,
         })
     }
 
-    /// A place on the GPUs of a job that runs.
-    pub(crate) fn fit_beside(&mut self, shape: ShapeId, host: &Job) -> Option<Clearing<'v>> {
-        let tasks = berth_planner::held(host);
-        Some(Clearing {
+    /// Places a request on the GPUs of the running job `host`.
+    pub(crate) fn fit_beside(&mut self, shape: ShapeId, host: &Job) -> Option<PreemptionPlan<'v>> {
+        let tasks = berth_planner::live_placements(host);
+        Some(PreemptionPlan {
             evicted: Vec::new(),
             placed: berth_planner::place_beside(
                 &mut self.capacity,
@@ -195,112 +204,126 @@ impl<'v> Scratch<'v> {
         })
     }
 
-    /// Leaves nodes out of searches, or lets them take part again.
-    pub(crate) fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
-        self.checks += nodes.len() as u64;
-        self.capacity.set_closed(nodes, closed);
+    /// Excludes `nodes` from searches, or includes them again.
+    pub(crate) fn set_excluded(&mut self, nodes: &[NodeId], excluded: bool) {
+        self.node_checks += nodes.len() as u64;
+        self.capacity.set_closed(nodes, excluded);
     }
 
-    /// Nodes looked at so far.
-    pub(crate) fn checks(&self) -> u64 {
-        self.checks
+    /// Returns the number of nodes examined so far.
+    pub(crate) fn node_checks(&self) -> u64 {
+        self.node_checks
     }
 
-    /// A place at the least size once some of these victims are gone: those in front go first, and only as many as it
-    /// takes. Changes nothing.
-    pub(crate) fn clear(&mut self, shape: ShapeId, victims: &[&'v Job]) -> Option<Clearing<'v>> {
-        let (count, placed) = self.fewest(shape, victims)?;
+    /// Places a request at its minimum size, evicting only as many of `victims` as needed, earlier ones first. Leaves
+    /// the capacity unchanged.
+    pub(crate) fn plan_preemption(
+        &mut self,
+        shape: ShapeId,
+        victims: &[&'v Job],
+    ) -> Option<PreemptionPlan<'v>> {
+        let (count, placed) = self.min_victim_prefix(shape, victims)?;
         let groups = self.shapes.get(shape).groups;
-        self.capacity.take(groups, &placed.tasks, Leeway::ALL);
-        // Of those in question, those further back stay if they can.
+        self.capacity
+            .allocate(groups, &placed.tasks, BackfillMask::ALL);
+        // Reprieve the victims that turn out not to be needed, the last one first.
         let mut evicted = Vec::new();
         for victim in victims[..count].iter().rev() {
-            self.take_back(victim);
+            self.restore(victim);
 
-            // GPUs that two jobs share are overdrawn anyway.
-            if !live(victim).all(|task| self.capacity.is_sound(&victim.spec.groups, task))
-                && !self.capacity.is_sound(groups, &placed.tasks)
+            // GPUs that two jobs share are overcommitted anyway.
+            if !live_placements(victim)
+                .all(|task| self.capacity.is_within_capacity(&victim.spec.groups, task))
+                && !self.capacity.is_within_capacity(groups, &placed.tasks)
             {
-                self.give_up(victim);
+                self.release(victim);
                 evicted.push(*victim);
             }
         }
-        evicted.iter().for_each(|victim| self.take_back(victim));
-        self.capacity.give(groups, &placed.tasks);
-        Some(Clearing { evicted, placed })
+        evicted.iter().for_each(|victim| self.restore(victim));
+        self.capacity.release(groups, &placed.tasks);
+        Some(PreemptionPlan { evicted, placed })
     }
 
-    /// From now on the evicted are gone, and the job is in its place.
-    pub(crate) fn carry_out(&mut self, shape: ShapeId, clearing: &Clearing<'_>) {
-        for victim in &clearing.evicted {
-            self.give_up(victim);
+    /// Frees the victims' resources and allocates the placement.
+    pub(crate) fn apply(&mut self, shape: ShapeId, plan: &PreemptionPlan<'_>) {
+        for victim in &plan.evicted {
+            self.release(victim);
         }
         let groups = self.shapes.get(shape).groups;
-        let tasks = &clearing.placed.tasks;
-        self.capacity.take(groups, tasks, Leeway::ALL);
+        let tasks = &plan.placed.tasks;
+        self.capacity.allocate(groups, tasks, BackfillMask::ALL);
     }
 
-    /// From now on what it holds is free.
-    pub(crate) fn give_up(&mut self, victim: &Job) {
-        live(victim).for_each(|task| self.capacity.give(&victim.spec.groups, task));
+    /// Counts the resources of `victim` as free.
+    pub(crate) fn release(&mut self, victim: &Job) {
+        live_placements(victim).for_each(|task| self.capacity.release(&victim.spec.groups, task));
     }
 
-    fn take_back(&mut self, victim: &Job) {
-        live(victim).for_each(|task| self.capacity.take(&victim.spec.groups, task, Leeway::ALL));
+    fn restore(&mut self, victim: &Job) {
+        live_placements(victim).for_each(|task| {
+            self.capacity
+                .allocate(&victim.spec.groups, task, BackfillMask::ALL)
+        });
     }
 
-    /// How many of the victims have to go, those in front first, for a shape to fit, and where it fits then; those victims
-    /// are gone when this returns. Changes nothing if there is no such number within the bounds.
-    fn fewest(&mut self, shape: ShapeId, victims: &[&'v Job]) -> Option<(usize, Placed)> {
-        let most = victims.len().min(MAX_VICTIMS);
-        if self.moves >= MAX_MOVES {
+    /// Finds the shortest prefix of `victims` whose eviction lets `shape` fit, and returns its length and the
+    /// placement. That prefix stays released. Returns `None`, with the capacity unchanged, if there is no such prefix
+    /// within the limits.
+    fn min_victim_prefix(
+        &mut self,
+        shape: ShapeId,
+        victims: &[&'v Job],
+    ) -> Option<(usize, JobPlacement)> {
+        let max_victims = victims.len().min(MAX_VICTIMS);
+        if self.trial_moves >= MAX_TRIAL_MOVES {
             return None;
         }
-        let (mut fails, mut gone) = (0, 0);
+        let (mut too_few, mut released) = (0, 0);
         let mut found = None;
-        while found.is_none() && gone < most {
-            fails = gone;
-            self.vacate(victims, &mut gone, (2 * fails).clamp(1, most));
+        while found.is_none() && released < max_victims {
+            too_few = released;
+            self.release_prefix(victims, &mut released, (2 * too_few).clamp(1, max_victims));
             found = self.place(shape);
         }
         let Some(mut placed) = found else {
-            self.vacate(victims, &mut gone, 0);
+            self.release_prefix(victims, &mut released, 0);
             return None;
         };
-        let mut fits = gone;
-        while fits - fails > 1 {
-            let middle = fails + (fits - fails) / 2;
-            self.vacate(victims, &mut gone, middle);
+        let mut enough = released;
+        while enough - too_few > 1 {
+            let middle = too_few + (enough - too_few) / 2;
+            self.release_prefix(victims, &mut released, middle);
             match self.place(shape) {
-                Some(better) => (fits, placed) = (middle, better),
-                None => fails = middle,
+                Some(better) => (enough, placed) = (middle, better),
+                None => too_few = middle,
             }
         }
-        self.vacate(victims, &mut gone, fits);
-        Some((fits, placed))
+        self.release_prefix(victims, &mut released, enough);
+        Some((enough, placed))
     }
 
-    /// Goes from so many victims gone to so many.
-    fn vacate(&mut self, victims: &[&'v Job], gone: &mut usize, wanted: usize) {
-        self.moves += gone.abs_diff(wanted);
-        for victim in &victims[(*gone).min(wanted)..(*gone).max(wanted)] {
-            match wanted > *gone {
-                true => self.give_up(victim),
-                false => self.take_back(victim),
+    /// Releases or restores victims until exactly the first `target` are released.
+    fn release_prefix(&mut self, victims: &[&'v Job], released: &mut usize, target: usize) {
+        self.trial_moves += released.abs_diff(target);
+        for victim in &victims[(*released).min(target)..(*released).max(target)] {
+            match target > *released {
+                true => self.release(victim),
+                false => self.restore(victim),
             }
         }
-        *gone = wanted;
+        *released = target;
     }
 
-    fn place(&mut self, shape: ShapeId) -> Option<Placed> {
+    fn place(&mut self, shape: ShapeId) -> Option<JobPlacement> {
         let shape = self.shapes.get(shape);
-        let (sizes, checks) = (shape.least(), &mut self.checks);
-        place(&self.capacity, shape, &sizes, Leeway::ALL, checks)
+        let (sizes, checks) = (shape.min_sizes(), &mut self.node_checks);
+        place(&self.capacity, shape, &sizes, BackfillMask::ALL, checks)
     }
 }
 
 /// The placement of each task that has not ended.
-fn live(job: &Job) -> impl Iterator<Item = &[TaskPlacement]> {
+fn live_placements(job: &Job) -> impl Iterator<Item = &[TaskPlacement]> {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     tasks
         .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }))

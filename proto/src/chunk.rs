@@ -2,18 +2,18 @@
 
 use berth_types::job_inputs::hex;
 
-/// Most bytes of chunks in one request.
+/// Maximum total size of the chunks in one `PutChunks` request.
 pub const MAX_PUT_BYTES: usize = 4 << 20;
-/// Most names in one question for missing chunks.
-pub const MAX_ASKED: usize = 10_000;
-/// Most chunks in one answer.
-pub const MAX_GOT: usize = 16;
-/// Largest archive. Its index fits into one chunk.
+/// Maximum number of hashes in one `MissingChunks` request.
+pub const MAX_QUERY_CHUNKS: usize = 10_000;
+/// Maximum number of chunks in one `GetChunks` response.
+pub const MAX_GET_CHUNKS: usize = 16;
+/// Maximum size of an archive, so that its index fits into one chunk.
 pub const MAX_UPLOAD_BYTES: u64 = 2 << 30;
-/// Of a SHA-256.
+/// Size of a SHA-256 hash.
 const HASH_BYTES: usize = 32;
 
-/// The chunks that an index lists, in order.
-pub fn listed(index: &[u8]) -> Vec<String> {
+/// Returns the hexadecimal chunk hashes in an index, in order.
+pub fn parse_index(index: &[u8]) -> Vec<String> {
     index.chunks_exact(HASH_BYTES).map(hex).collect()
 }

@@ -1,71 +1,72 @@
-//! The variables that stand for a task's [`Origin`] and [`Watch`]. Some are there for tasks to read; all of them are how jobs, masters
-//! and agents from before these fields say the same.
+//! Environment variables that carry a task's [`SubmitContext`] and [`CheckpointWatch`].
+//!
+//! Tasks may read some of them. Jobs, masters and agents that predate these fields use the variables instead.
 
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::{Origin, Watch};
+use berth_types::{CheckpointWatch, SubmitContext};
 
-/// Directory that the command was called in. Tasks start there if the node has it and they may write there.
-pub const DIRECTORY: &str = "BERTH_SUBMIT_DIR";
+/// Directory from which the job was submitted. Tasks start there if it exists on the node and is writable.
+pub const SUBMIT_DIR: &str = "BERTH_SUBMIT_DIR";
 /// Set if standard input is passed on to rank 0.
 pub const INPUT: &str = "BERTH_INPUT";
-/// Id of the step that rank 0 is, with a terminal of so many rows and columns: `ID ROWS COLUMNS`.
+/// Step id and terminal size of an interactive rank 0: `ID ROWS COLUMNS`.
 pub const TERMINAL: &str = "BERTH_TERMINAL";
-/// The submitter's umask in octal, if it is not [`USUAL_UMASK`].
+/// The submitter's umask in octal, if it is not [`DEFAULT_UMASK`].
 pub const UMASK: &str = "BERTH_UMASK";
 /// The pattern of watched checkpoints, for the Python package in the task's programs.
-pub const WATCH: &str = "BERTH_CHECKPOINT_WATCH";
-/// The file that makes one of them complete.
-pub const COMPLETE: &str = "BERTH_CHECKPOINT_COMPLETE";
+pub const CHECKPOINT_WATCH: &str = "BERTH_CHECKPOINT_WATCH";
+/// Name of the file that marks a watched checkpoint as complete.
+pub const CHECKPOINT_COMPLETE: &str = "BERTH_CHECKPOINT_COMPLETE";
 /// With the value `auto`, a task's Python programs report their steps.
 pub const PROGRESS: &str = "BERTH_PROGRESS";
-/// Of a task under an account whose job does not tell one.
-pub const USUAL_UMASK: u32 = 0o022;
-/// In the directory of an allocation's task: a `tls_dir` with the job's own certificate.
-pub const JOB_TLS: &str = "job-tls";
-/// For Slurm's commands in a node's hook: the masters' addresses.
+/// Umask of a task that runs under a Unix account, if its job specifies none.
+pub const DEFAULT_UMASK: u32 = 0o022;
+/// Subdirectory of an allocation's task directory: a `tls_dir` with the job's certificate.
+pub const JOB_TLS_DIR: &str = "job-tls";
+/// The masters' addresses, for Slurm commands in a node's hook.
 pub const NODE_MASTERS: &str = "BERTH_NODE_MASTERS";
-/// For Slurm's commands in a hook that runs as the agent: the node's `tls_dir`.
+/// The node's `tls_dir`, for Slurm commands in a hook that runs as the agent.
 pub const NODE_TLS_DIR: &str = "BERTH_NODE_TLS_DIR";
 
-/// Sets the variables that a task may read. `work_dir` is the job's.
-pub fn publish(
-    origin: &Origin,
+/// Sets the variables that a task may read. `work_dir` is the job's working directory.
+pub fn set_public_vars(
+    origin: &SubmitContext,
     work_dir: &str,
-    watch: Option<&Watch>,
+    watch: Option<&CheckpointWatch>,
     env: &mut BTreeMap<String, String>,
 ) {
     if !origin.directory.is_empty() && work_dir.is_empty() {
-        env.insert(DIRECTORY.into(), origin.directory.clone());
+        env.insert(SUBMIT_DIR.into(), origin.directory.clone());
     }
-    if let Some(umask) = origin.umask.filter(|umask| *umask != USUAL_UMASK) {
+    if let Some(umask) = origin.umask.filter(|umask| *umask != DEFAULT_UMASK) {
         env.entry(UMASK.into()).or_insert(format!("{umask:03o}"));
     }
     if let Some(watch) = watch {
         env.insert(PROGRESS.into(), "auto".into());
-        env.insert(WATCH.into(), watch.pattern.clone());
+        env.insert(CHECKPOINT_WATCH.into(), watch.pattern.clone());
         if !watch.complete.is_empty() {
-            env.insert(COMPLETE.into(), watch.complete.clone());
+            env.insert(CHECKPOINT_COMPLETE.into(), watch.complete.clone());
         }
     }
 }
 
-/// Sets the variables that tell an older agent of standard input and terminal. The step of input is then
-/// [`INPUT_ID`](crate::step::INPUT_ID), where the agent has one.
-pub fn name_caller(origin: &Origin, env: &mut BTreeMap<String, String>) {
+/// Sets the variables from which an older agent learns of forwarded standard input and the terminal. If that agent
+/// forwards input through a step, the step's id is [`STDIN_STEP_ID`](crate::step::STDIN_STEP_ID).
+pub fn set_legacy_stdin_vars(origin: &SubmitContext, env: &mut BTreeMap<String, String>) {
     if origin.input.is_some() {
         env.insert(INPUT.into(), "1".into());
     }
     if let Some(terminal) = &origin.terminal {
-        let told = format!("{} {} {}", terminal.step, terminal.rows, terminal.columns);
-        env.insert(TERMINAL.into(), told);
+        let value = format!("{} {} {}", terminal.step, terminal.rows, terminal.columns);
+        env.insert(TERMINAL.into(), value);
     }
 }
 
-/// True for a worker of an allocation that runs no command of its job, and so no supervisor of checkpoints.
-pub fn only_waits(launch: &LaunchTask) -> bool {
+/// True for a worker of an allocation that runs none of the job's commands, and so needs no checkpoint supervisor.
+pub fn is_idle_worker(launch: &LaunchTask) -> bool {
     let has_command = (launch.batch.as_ref())
-        .is_none_or(|own| own.spec.is_held_for(berth_types::HeldFor::Script));
+        .is_none_or(|batch| batch.spec.is_held_for(berth_types::AllocationKind::Script));
     launch.rules.allocation && (launch.key.rank.0 > 0 || !has_command)
 }

@@ -1,12 +1,11 @@
-//! The wire: `berth.v1` messages and stubs, and the only conversions between them and the vocabulary.
+//! The `berth.v1` gRPC messages and stubs, and the only conversions between them and the domain types.
 //!
-//! Owns the protos (`proto/berth/v1`), what is compiled from them ([`v1`]), [`convert`] (decoding answers every
-//! malformed message with a [`DecodeError`] that names the field), how errors travel ([`status`]), and how clients,
-//! agents and masters dial ([`channel`]).
+//! - [`v1`] is generated from the protos in `proto/berth/v1`.
+//! - [`convert`] rejects every malformed message with a [`DecodeError`] that names the field.
+//! - [`status`] maps errors to and from gRPC statuses.
+//! - [`channel`] opens connections for clients, agents and masters.
 //!
-//! Must not know: what anything means to a scheduler.
-//!
-//! Start reading at `proto/berth/v1/jobs.proto`, then [`convert`].
+//! This crate must not contain scheduling logic. Start reading at `proto/berth/v1/jobs.proto`, then [`convert`].
 
 pub mod channel;
 pub mod chunk;
@@ -17,8 +16,8 @@ pub mod rpc;
 pub mod status;
 pub mod step;
 
-/// Messages, clients and servers of `berth.v1`, as compiled from the protos. Documented there.
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+/// Generated messages, clients and servers of `berth.v1`. The `.proto` files document them.
+#[allow(unreachable_pub, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("berth.v1");
 }
@@ -29,13 +28,13 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// Largest message that a master accepts from clients and agents.
 pub const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Largest message that a client, an agent or another master accepts from a master: a page of 1,000 large jobs.
-pub const MAX_ANSWER_BYTES: usize = 64 << 20;
-/// Largest chunk of a stream that carries something larger (a snapshot, a backup).
+pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Largest chunk of a streamed snapshot, backup or other large payload.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
 pub use channel::connect;
 pub use convert::DecodeError;
 pub use status::{from_status, to_status};
 
-/// The header in which a page names the person for whom it calls.
-pub const FOR_HEADER: &str = "berth-for";
+/// Header in which the web UI's server names the user on whose behalf it calls.
+pub const ON_BEHALF_OF_HEADER: &str = "berth-for";

@@ -1,4 +1,5 @@
-//! A page of `Jobs.List` whose jobs are encoded and decoded one at a time. A [`v1::Job`] takes kilobytes, however little it holds.
+//! A page of `Jobs.List` whose jobs are encoded and decoded one at a time, because even an empty [`v1::Job`] takes
+//! kilobytes of memory.
 
 use berth_types::{JobBrief, JobView};
 use prost::Message;
@@ -6,7 +7,7 @@ use prost::bytes::Bytes;
 
 use crate::{DecodeError, v1};
 
-/// Has the bytes of a [`v1::ListJobsResponse`].
+/// Wire-compatible with [`v1::ListJobsResponse`], but leaves the entries encoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct JobPage {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -19,31 +20,29 @@ pub struct JobPage {
 }
 
 impl JobPage {
-    /// Its jobs.
     pub fn jobs(&self) -> impl DoubleEndedIterator<Item = Result<JobView, DecodeError>> + '_ {
-        self.jobs.iter().map(decoded)
+        self.jobs.iter().map(decode_job)
     }
 
-    /// Its briefs.
     pub fn briefs(&self) -> impl Iterator<Item = Result<JobBrief, DecodeError>> + '_ {
-        self.briefs.iter().map(decoded_brief)
+        self.briefs.iter().map(decode_brief)
     }
 }
 
-fn decoded(bytes: &Bytes) -> Result<JobView, DecodeError> {
-    message::<v1::Job>(bytes, "jobs")?.try_into()
+fn decode_job(bytes: &Bytes) -> Result<JobView, DecodeError> {
+    decode_message::<v1::Job>(bytes, "jobs")?.try_into()
 }
 
-fn decoded_brief(bytes: &Bytes) -> Result<JobBrief, DecodeError> {
-    message::<v1::JobBrief>(bytes, "briefs").map(Into::into)
+fn decode_brief(bytes: &Bytes) -> Result<JobBrief, DecodeError> {
+    decode_message::<v1::JobBrief>(bytes, "briefs").map(Into::into)
 }
 
-fn message<M: Message + Default>(bytes: &[u8], field: &str) -> Result<M, DecodeError> {
+fn decode_message<M: Message + Default>(bytes: &[u8], field: &str) -> Result<M, DecodeError> {
     let hint = "client and master may be of different versions";
     M::decode(bytes).map_err(|error| DecodeError::new(field, error.to_string(), hint))
 }
 
-/// The bytes of a [`v1::ListJobsResponse`].
+/// Encodes a [`v1::ListJobsResponse`], converting one entry at a time.
 pub(crate) fn encode(
     briefs: Vec<JobBrief>,
     jobs: Vec<JobView>,
@@ -68,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_read_as_masters_write_it() {
+    fn job_page_decodes_list_jobs_response() {
         let job = |id| v1::Job {
             id,
             spec: Some(v1::JobSpec::default()),

@@ -12,9 +12,8 @@ use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use crate::page::JobPage;
 use crate::v1;
 
-/// The request or the response of some method.
+/// The request or response type of a gRPC method.
 pub trait Wire: Send + Sync + 'static {
-    /// Encodes the message.
     fn write(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status>;
     /// Decodes a message. Malformed bytes are `INTERNAL`, as gRPC prescribes.
     fn read(buffer: &mut DecodeBuf<'_>) -> Result<Self, Status>
@@ -36,7 +35,7 @@ macro_rules! wire {
     };
 }
 
-/// A response that a master has encoded ahead, so that a large one does not hold up the threads that serve connections.
+/// A response that a master has encoded in advance, so that a large one does not hold up the threads that serve connections.
 #[derive(Debug, Default)]
 pub struct Encoded(pub(crate) Vec<u8>);
 
@@ -56,14 +55,14 @@ fn internal(error: &dyn std::error::Error) -> Status {
     Status::internal(error.to_string())
 }
 
-/// A method that takes one `Q` and answers with one `A`.
-pub struct Unary<Q, A> {
-    /// Its HTTP path.
+/// A unary gRPC method with request type `Req` and response type `Resp`.
+pub struct Unary<Req, Resp> {
+    /// HTTP path, such as `/berth.v1.Jobs/List`.
     pub path: &'static str,
-    types: PhantomData<fn(Q) -> A>,
+    types: PhantomData<fn(Req) -> Resp>,
 }
 
-impl<Q, A> Unary<Q, A> {
+impl<Req, Resp> Unary<Req, Resp> {
     const fn at(path: &'static str) -> Self {
         Self {
             path,
@@ -82,21 +81,21 @@ wire!(JobPage);
 #[derive(Default)]
 pub(crate) struct Codec<T, U>(PhantomData<(T, U)>);
 
-/// One direction of a [`Codec`].
-pub(crate) struct Half<T>(PhantomData<T>);
+/// The encoder or decoder of a [`Codec`].
+pub(crate) struct CodecHalf<T>(PhantomData<T>);
 
 impl<T: Wire, U: Wire> tonic::codec::Codec for Codec<T, U> {
     type Encode = T;
     type Decode = U;
-    type Encoder = Half<T>;
-    type Decoder = Half<U>;
+    type Encoder = CodecHalf<T>;
+    type Decoder = CodecHalf<U>;
 
-    fn encoder(&mut self) -> Half<T> {
-        Half(PhantomData)
+    fn encoder(&mut self) -> CodecHalf<T> {
+        CodecHalf(PhantomData)
     }
 
-    fn decoder(&mut self) -> Half<U> {
-        Half(PhantomData)
+    fn decoder(&mut self) -> CodecHalf<U> {
+        CodecHalf(PhantomData)
     }
 }
 
@@ -105,7 +104,7 @@ fn small_buffers() -> BufferSettings {
     BufferSettings::new(256, 32 << 10)
 }
 
-impl<T: Wire> Encoder for Half<T> {
+impl<T: Wire> Encoder for CodecHalf<T> {
     type Item = T;
     type Error = Status;
 
@@ -118,7 +117,7 @@ impl<T: Wire> Encoder for Half<T> {
     }
 }
 
-impl<T: Wire> Decoder for Half<T> {
+impl<T: Wire> Decoder for CodecHalf<T> {
     type Item = T;
     type Error = Status;
 

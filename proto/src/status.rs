@@ -1,4 +1,4 @@
-//! How an [`ApiError`] travels: as a gRPC status whose details hold a `google.rpc.Status` with one
+//! Converts an [`ApiError`] to and from a gRPC status whose details hold a `google.rpc.Status` with one
 //! [`ErrorInfo`](v1::ErrorInfo), which is where generic clients look.
 
 use berth_types::{ApiError, ErrorKind};
@@ -21,7 +21,7 @@ struct RpcStatus {
     details: Vec<prost_types::Any>,
 }
 
-fn code_of(kind: ErrorKind) -> Code {
+fn grpc_code(kind: ErrorKind) -> Code {
     match kind {
         ErrorKind::InvalidArgument => Code::InvalidArgument,
         ErrorKind::NotFound => Code::NotFound,
@@ -35,14 +35,14 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-fn kind_of(code: Code) -> ErrorKind {
+fn error_kind(code: Code) -> ErrorKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => ErrorKind::InvalidArgument,
         Code::NotFound => ErrorKind::NotFound,
         Code::AlreadyExists => ErrorKind::AlreadyExists,
         Code::FailedPrecondition => ErrorKind::FailedPrecondition,
         Code::ResourceExhausted => ErrorKind::ResourceExhausted,
-        // A deadline, a lost connection or a cancelled call: whether it took effect is unknown; the same key is safe.
+        // The call may or may not have taken effect. Retrying with the same idempotency key is safe.
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
             ErrorKind::Unavailable
         }
@@ -52,14 +52,13 @@ fn kind_of(code: Code) -> ErrorKind {
     }
 }
 
-/// The error as a gRPC status.
 pub fn to_status(error: &ApiError) -> Status {
     let fields = error
         .fields
         .iter()
-        .map(|(field, what, hint)| v1::FieldViolation {
+        .map(|(field, problem, hint)| v1::FieldViolation {
             field: field.clone(),
-            what: what.clone(),
+            what: problem.clone(),
             hint: hint.clone(),
         })
         .collect();
@@ -68,7 +67,7 @@ pub fn to_status(error: &ApiError) -> Status {
         hint: error.hint.clone(),
         fields,
     };
-    let code = code_of(error.kind);
+    let code = grpc_code(error.kind);
     let detail = prost_types::Any {
         type_url: TYPE_URL.to_owned(),
         value: info.encode_to_vec(),
@@ -81,14 +80,14 @@ pub fn to_status(error: &ApiError) -> Status {
     Status::with_details(code, &error.message, Bytes::from(status.encode_to_vec()))
 }
 
-/// The error in a gRPC status. One that did not come from a master's own code (a refused connection, a message over the
-/// limit) gets a reason and a hint of its own.
+/// Extracts the error from a gRPC status. A status without Berth's details, such as for a refused connection or an
+/// oversized message, gets a generic reason and hint.
 pub fn from_status(status: &Status) -> ApiError {
-    let kind = match kind_of(status.code()) {
+    let kind = match error_kind(status.code()) {
         ErrorKind::Internal if is_broken_connection(status) => ErrorKind::Unavailable,
         kind => kind,
     };
-    if let Some(info) = info_in(status.details()) {
+    if let Some(info) = decode_error_info(status.details()) {
         let fields = info
             .fields
             .into_iter()
@@ -127,12 +126,12 @@ pub fn from_status(status: &Status) -> ApiError {
     ApiError::new(kind, reason, message, hint)
 }
 
-/// Only what this process noticed itself has a source, or these words of tonic's.
+/// Detects a transport failure: only a locally created status has a source, or this message from tonic.
 fn is_broken_connection(status: &Status) -> bool {
     std::error::Error::source(status).is_some() || status.message().starts_with("h2 protocol error")
 }
 
-/// tonic refuses messages over the limit with this code and these words.
+/// tonic rejects oversized messages with these codes and this text.
 fn is_too_large(status: &Status) -> bool {
     matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted)
         && status.message().contains("message length too large")
@@ -145,7 +144,7 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-fn info_in(details: &[u8]) -> Option<v1::ErrorInfo> {
+fn decode_error_info(details: &[u8]) -> Option<v1::ErrorInfo> {
     if details.is_empty() {
         return None;
     }
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_survives_the_round_trip() {
+    fn every_error_kind_round_trips() {
         use ErrorKind::*;
         for kind in [
             InvalidArgument,
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_without_details_gets_a_reason_and_a_hint() {
+    fn status_without_details_gets_reason_and_hint() {
         let error = from_status(&Status::unavailable("transport error"));
         assert_eq!(
             (error.kind, error.reason.as_str()),

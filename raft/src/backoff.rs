@@ -1,70 +1,79 @@
-//! Elections that follow each other lengthen the timeout, until one holds.
+//! Exponential backoff of the election timeout after repeated elections.
 //!
-//! On a starved machine, what a new leader has to do first can keep it silent for longer than the timeout, and so its successor.
-//! Leaders that die one after the other are no reason to wait longer. So a member needs a sign of its own: it has lost the lead while it
-//! was alive, or has seen terms in which nobody won.
+//! On a starved machine, a new leader's start-up work can keep it silent for longer than the timeout, and the same then
+//! happens to its successor. Leaders that really die are no reason to wait longer, so a member backs off only on local
+//! evidence: it lost the leadership while alive, or it saw terms that nobody won.
 
-/// So many elections in a row change nothing: leaders do die twice.
-const FREE: u32 = 2;
-/// So many terms in a row without a leader are no chance.
-const LEADERLESS: u32 = 2;
-/// The timeout doubles up to so many times its length, which stays well within the agents' lease.
-const MOST: u64 = 8;
-/// An election counts as a repetition within so many timeouts of the last one.
-const WITHIN: u64 = 16;
-/// After so many timeouts without one, the timeout halves.
-const CALM: u64 = 64;
+/// Consecutive elections that cause no backoff, since two leaders may well die in a row.
+const GRACE_ELECTIONS: u32 = 2;
+/// More consecutive leaderless terms than this indicate thrashing.
+const MAX_LEADERLESS_TERMS: u32 = 2;
+/// Keeps the longest timeout well within the agents' lease.
+const MAX_FACTOR: u64 = 8;
+/// An election continues the streak if it follows the previous one within this many timeouts.
+const STREAK_TIMEOUTS: u64 = 16;
+/// The factor halves after this many timeouts without an election.
+const DECAY_TIMEOUTS: u64 = 64;
 
-/// By how much the election timeout is stretched. Times are ticks.
+/// Tracks the multiplier of the election timeout. Times are in ticks.
 #[derive(Debug)]
-pub(crate) struct Backoff {
+pub(crate) struct ElectionBackoff {
     timeout: u64,
     term: u64,
-    /// When the term rose, or the factor fell.
-    since: u64,
-    in_a_row: u32,
+    /// The tick at which the term last rose or the factor last fell.
+    changed_at: u64,
+    streak: u32,
     factor: u64,
-    leads: bool,
+    is_leader: bool,
     /// Terms that have begun since a leader was known.
-    leaderless: u32,
-    /// There is a sign that the elections in this row are for nothing.
-    is_in_vain: bool,
+    leaderless_terms: u32,
+    /// Whether this member lost the leadership, or saw too many leaderless terms, during the streak.
+    is_thrashing: bool,
 }
 
-impl Backoff {
+impl ElectionBackoff {
     pub(crate) fn new(election_ticks: u32, term: u64) -> Self {
         Self {
             timeout: election_ticks.into(),
             term,
-            since: 0,
-            in_a_row: 0,
+            changed_at: 0,
+            streak: 0,
             factor: 1,
-            leads: false,
-            leaderless: 0,
-            is_in_vain: false,
+            is_leader: false,
+            leaderless_terms: 0,
+            is_thrashing: false,
         }
     }
 
-    /// True if this tick counts towards the timeout.
-    pub(crate) fn counts(&mut self, tick: u64, term: u64, leads: bool, knows_leader: bool) -> bool {
-        let timeouts = (tick - self.since) / (self.timeout * self.factor);
-        if timeouts >= WITHIN {
-            (self.in_a_row, self.is_in_vain) = (0, false);
+    /// Updates the factor, and returns whether this tick counts towards the election timeout.
+    pub(crate) fn on_tick(
+        &mut self,
+        tick: u64,
+        term: u64,
+        is_leader: bool,
+        knows_leader: bool,
+    ) -> bool {
+        let timeouts = (tick - self.changed_at) / (self.timeout * self.factor);
+        if timeouts >= STREAK_TIMEOUTS {
+            (self.streak, self.is_thrashing) = (0, false);
         }
-        self.leaderless = match knows_leader {
+        self.leaderless_terms = match knows_leader {
             true => 0,
-            false => self.leaderless.saturating_add(u32::from(term != self.term)),
+            false => self
+                .leaderless_terms
+                .saturating_add(u32::from(term != self.term)),
         };
-        let led = std::mem::replace(&mut self.leads, leads);
-        self.is_in_vain |= led && !self.leads || self.leaderless > LEADERLESS;
+        let was_leader = std::mem::replace(&mut self.is_leader, is_leader);
+        self.is_thrashing |=
+            was_leader && !self.is_leader || self.leaderless_terms > MAX_LEADERLESS_TERMS;
         if term != self.term {
-            (self.term, self.since) = (term, tick);
-            self.in_a_row = self.in_a_row.saturating_add(1);
-            if self.in_a_row > FREE && self.is_in_vain {
-                self.factor = (self.factor * 2).min(MOST);
+            (self.term, self.changed_at) = (term, tick);
+            self.streak = self.streak.saturating_add(1);
+            if self.streak > GRACE_ELECTIONS && self.is_thrashing {
+                self.factor = (self.factor * 2).min(MAX_FACTOR);
             }
-        } else if timeouts >= CALM && self.factor > 1 {
-            (self.since, self.factor) = (tick, self.factor / 2);
+        } else if timeouts >= DECAY_TIMEOUTS && self.factor > 1 {
+            (self.changed_at, self.factor) = (tick, self.factor / 2);
         }
         tick.is_multiple_of(self.factor)
     }
@@ -78,37 +87,37 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    /// The factors after elections so many ticks apart, of which this member wins every other one.
-    fn factors(backoff: &mut Backoff, apart: u64, elections: u64) -> Vec<u64> {
-        let (start, first) = (backoff.since, backoff.term);
-        let each = (1..=elections).map(|n| {
-            backoff.counts(start + n * apart, first + n, n % 2 == 1, true);
+    /// Runs elections `interval` ticks apart and returns the factor after each. This member wins every other one.
+    fn factors(backoff: &mut ElectionBackoff, interval: u64, elections: u64) -> Vec<u64> {
+        let (start, first_term) = (backoff.changed_at, backoff.term);
+        let factors = (1..=elections).map(|n| {
+            backoff.on_tick(start + n * interval, first_term + n, n % 2 == 1, true);
             backoff.factor()
         });
-        each.collect()
+        factors.collect()
     }
 
     #[test]
-    fn leaders_that_die_do_not_lengthen_it_and_terms_without_one_do() {
-        for (knows_leader, factor) in [(true, 1), (false, MOST)] {
-            let mut backoff = Backoff::new(10, 0);
+    fn leaderless_terms_back_off_but_dead_leaders_do_not() {
+        for (knows_leader, factor) in [(true, 1), (false, MAX_FACTOR)] {
+            let mut backoff = ElectionBackoff::new(10, 0);
             for term in 1..10 {
-                backoff.counts(30 * term, term, false, knows_leader);
+                backoff.on_tick(30 * term, term, false, knows_leader);
             }
             assert_eq!(backoff.factor(), factor);
         }
     }
 
     #[test]
-    fn only_elections_in_a_row_lengthen_it_and_calm_shortens_it() {
-        let mut backoff = Backoff::new(10, 0);
+    fn backoff_grows_with_consecutive_elections_and_decays() {
+        let mut backoff = ElectionBackoff::new(10, 0);
         assert_eq!(factors(&mut backoff, 200, 6), [1; 6]);
         assert_eq!(factors(&mut backoff, 30, 6), [1, 2, 4, 8, 8, 8]);
-        let (start, term) = (backoff.since, backoff.term);
-        let counted = (1..=80).filter(|n| backoff.counts(start + n, term, false, true));
+        let (start, term) = (backoff.changed_at, backoff.term);
+        let counted = (1..=80).filter(|n| backoff.on_tick(start + n, term, false, true));
         assert_eq!(counted.count(), 10);
-        for tick in start + 81..start + 10 * CALM * 14 + 1 {
-            backoff.counts(tick, term, false, true);
+        for tick in start + 81..start + 10 * DECAY_TIMEOUTS * 14 + 1 {
+            backoff.on_tick(tick, term, false, true);
         }
         assert_eq!(backoff.factor(), 1);
     }

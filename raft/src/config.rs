@@ -1,41 +1,40 @@
-//! Settings of a replica.
+//! Raft settings and their validation.
 
 use crate::{PeerId, RaftError};
 
-/// Settings of a replica. Times are in ticks; the shell decides how long a tick is (20 ms by default).
+/// Raft settings. Times are in ticks, whose length the caller chooses (20 ms by default).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// This member. Never 0.
+pub struct RaftConfig {
+    /// This member's id. Never 0.
     pub id: PeerId,
     /// Seed of the jitter in election timeouts.
     pub seed: u64,
-    /// A follower that hears nothing for this long may be voted away from its leader. Timeouts lie in
-    /// `[election_ticks, 2 * election_ticks)`.
+    /// Minimum election timeout. Actual timeouts lie in `[election_ticks, 2 * election_ticks)`.
     pub election_ticks: u32,
-    /// A leader shows itself this often. Less than `election_ticks`.
+    /// Interval between heartbeats. Must be less than `election_ticks`.
     pub heartbeat_ticks: u32,
     /// A snapshot that a peer neither acknowledged nor reported as failed for this long counts as failed.
     pub snapshot_timeout_ticks: u32,
-    /// Append messages in flight to one peer.
+    /// Maximum number of append messages in flight to one peer.
     pub max_inflight_msgs: usize,
-    /// Payload of one append message, unless a single entry is larger.
+    /// Maximum payload bytes of an append message, unless a single entry is larger.
     pub max_size_per_msg: u64,
-    /// Payload of entries that one [`crate::Ready`] hands out for applying, unless a single entry is larger.
+    /// Maximum payload of the committed entries in one [`crate::RaftReady`], unless a single entry is larger.
     pub max_committed_bytes_per_ready: u64,
-    /// Proposals are refused as busy while more than this is proposed and not committed.
+    /// Proposals are rejected as busy while the uncommitted payload exceeds this.
     pub max_uncommitted_bytes: u64,
-    /// Reads waiting for confirmation before `read_index` says busy.
+    /// `read_index` fails as busy once this many reads await confirmation.
     pub max_pending_reads: usize,
     /// Compaction keeps at most this much of the log that the newest snapshot already covers.
     pub tail_max_bytes: u64,
-    /// Sends followers a message of its own for every advance of the commit index. Without it they learn of a commit
+    /// Sends followers a separate message for every advance of the commit index. Without it they learn of a commit
     /// from the next append or heartbeat, which halves the messages.
     pub broadcast_commits: bool,
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for RaftConfig {
+    fn default() -> RaftConfig {
+        RaftConfig {
             id: 0,
             seed: 0,
             election_ticks: 10,
@@ -52,15 +51,15 @@ impl Default for Config {
     }
 }
 
-impl Config {
+impl RaftConfig {
     /// Checks what raft-rs does not check itself.
     pub(crate) fn validate(&self) -> Result<(), RaftError> {
-        let bad = |what: &str| Err(RaftError::Config(what.to_owned()));
+        let invalid = |reason: &str| Err(RaftError::Config(reason.to_owned()));
         if self.id == 0 {
-            return bad("a member id is never 0");
+            return invalid("a member id is never 0");
         }
         if self.heartbeat_ticks == 0 || self.election_ticks <= self.heartbeat_ticks {
-            return bad(
+            return invalid(
                 "election_ticks must be greater than heartbeat_ticks, and both greater than 0",
             );
         }
@@ -68,12 +67,12 @@ impl Config {
             || self.max_pending_reads == 0
             || self.snapshot_timeout_ticks == 0
         {
-            return bad(
+            return invalid(
                 "max_inflight_msgs, max_pending_reads and snapshot_timeout_ticks must be greater than 0",
             );
         }
         if self.max_uncommitted_bytes < self.max_size_per_msg {
-            return bad("max_uncommitted_bytes must not be less than max_size_per_msg");
+            return invalid("max_uncommitted_bytes must not be less than max_size_per_msg");
         }
         Ok(())
     }

@@ -1,19 +1,19 @@
-//! Election timeouts that are reproducible and do not split votes.
+//! Deterministic election timeouts that avoid split votes.
 //!
-//! raft-rs draws them from the thread's generator. Here every voter but the leader that fell silent gets a slot of its own,
-//! in an order that changes with the term, so that two voters of a small group never stand at the same moment; the seed
-//! adds jitter inside the slot. The first slot starts one tick after `election_ticks`, because until then the others
-//! still trust the leader and would ignore the request.
+//! raft-rs draws timeouts from the thread's RNG. Here each voter except the last leader gets a separate slot, in an
+//! order that changes with the term, so two voters of a small group never campaign at once. The seed adds jitter within
+//! the slot. The first slot starts one tick after `election_ticks`, because until then the other members still trust
+//! the leader and would ignore the vote request.
 
 use crate::PeerId;
 
-/// Ticks between slots: two of 20 ms cover the two rounds of an election with their flushes, one absorbs the phase
-/// between two clocks.
+/// Ticks between slots. Two ticks of 20 ms cover both rounds of an election with their flushes, and the third absorbs
+/// the phase offset between two clocks.
 const SLOT_TICKS: u64 = 3;
 
-/// What a timeout depends on.
+/// The inputs that determine a member's election timeout.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Election<'a> {
+pub(crate) struct ElectionContext<'a> {
     pub(crate) id: PeerId,
     pub(crate) seed: u64,
     pub(crate) election_ticks: u32,
@@ -22,8 +22,8 @@ pub(crate) struct Election<'a> {
     pub(crate) voters: &'a [PeerId],
 }
 
-impl Election<'_> {
-    /// Ticks of silence after which this member stands, in `[election_ticks, 2 * election_ticks)`.
+impl ElectionContext<'_> {
+    /// Ticks of silence after which this member campaigns, in `[election_ticks, 2 * election_ticks)`.
     pub(crate) fn timeout_ticks(self) -> usize {
         let base = u64::from(self.election_ticks);
         let candidates = self
@@ -39,13 +39,13 @@ impl Election<'_> {
         (base + (1 + slot * spacing + jitter).min(base - 1)) as usize
     }
 
-    /// Rank of this member among those that may stand; the order is a permutation that changes with the term.
+    /// This member's rank among the possible candidates, in a permutation that changes with the term.
     fn slot(self) -> u64 {
         let key = |v: PeerId| (mix(mix(self.term).wrapping_add(v)), v);
-        let own = key(self.id);
+        let local_key = key(self.id);
         self.voters
             .iter()
-            .filter(|v| **v != self.leader && **v != self.id && key(**v) < own)
+            .filter(|v| **v != self.leader && **v != self.id && key(**v) < local_key)
             .count() as u64
     }
 }
@@ -69,7 +69,7 @@ mod tests {
         voters: &[PeerId],
         election_ticks: u32,
     ) -> usize {
-        Election {
+        ElectionContext {
             id,
             seed: id * 77,
             election_ticks,
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn followers_of_a_lost_leader_never_stand_within_two_ticks_of_each_other() {
+    fn followers_time_out_at_least_two_ticks_apart() {
         for ticks in [10, 12, 15] {
             for term in 1..2_000 {
                 for leader in 1..=3 {
@@ -115,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_to_stand_changes_with_the_term() {
+    fn first_candidate_changes_with_the_term() {
         let first = |term| {
             (1..=3)
                 .min_by_key(|id| timeout(*id, term, 0, &[1, 2, 3], 12))
                 .unwrap()
         };
-        let seen: std::collections::BTreeSet<u64> = (1..100).map(first).collect();
-        assert_eq!(seen.len(), 3);
+        let first_candidates: std::collections::BTreeSet<u64> = (1..100).map(first).collect();
+        assert_eq!(first_candidates.len(), 3);
     }
 }

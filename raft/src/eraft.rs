@@ -3,17 +3,17 @@
 use bytes::Bytes;
 use raft::eraftpb as pb;
 
-use crate::log::{Entry, EntryKind, HardState, Snapshot, SnapshotMeta};
-use crate::message::{Message, WireConfState, WireEntry, WireSnapshot, WireSnapshotMetadata};
+use crate::log::{EntryKind, HardState, RaftEntry, RaftSnapshot, SnapshotMeta};
+use crate::message::{RaftMessage, WireConfState, WireEntry, WireSnapshot, WireSnapshotMetadata};
 use crate::{Membership, RaftError};
 
 /// `eraftpb.EntryType` of a membership change.
 pub(crate) const CONF_CHANGE_V2: i32 = pb::EntryType::EntryConfChangeV2 as i32;
 
-pub(crate) fn entry_from(e: &pb::Entry) -> Entry {
+pub(crate) fn entry_from_pb(e: &pb::Entry) -> RaftEntry {
     match e.entry_type {
-        pb::EntryType::EntryNormal => Entry::normal(e.index, e.term, e.data.clone()),
-        pb::EntryType::EntryConfChange | pb::EntryType::EntryConfChangeV2 => Entry {
+        pb::EntryType::EntryNormal => RaftEntry::normal(e.index, e.term, e.data.clone()),
+        pb::EntryType::EntryConfChange | pb::EntryType::EntryConfChangeV2 => RaftEntry {
             index: e.index,
             term: e.term,
             kind: EntryKind::Membership,
@@ -23,7 +23,7 @@ pub(crate) fn entry_from(e: &pb::Entry) -> Entry {
     }
 }
 
-pub(crate) fn entry_to(e: &Entry) -> pb::Entry {
+pub(crate) fn entry_to_pb(e: &RaftEntry) -> pb::Entry {
     let mut out = pb::Entry {
         index: e.index,
         term: e.term,
@@ -40,7 +40,7 @@ pub(crate) fn entry_to(e: &Entry) -> pb::Entry {
     out
 }
 
-pub(crate) fn hard_state_from(h: &pb::HardState) -> HardState {
+pub(crate) fn hard_state_from_pb(h: &pb::HardState) -> HardState {
     HardState {
         term: h.term,
         vote: h.vote,
@@ -48,7 +48,7 @@ pub(crate) fn hard_state_from(h: &pb::HardState) -> HardState {
     }
 }
 
-pub(crate) fn hard_state_to(h: &HardState) -> pb::HardState {
+pub(crate) fn hard_state_to_pb(h: &HardState) -> pb::HardState {
     pb::HardState {
         term: h.term,
         vote: h.vote,
@@ -57,11 +57,11 @@ pub(crate) fn hard_state_to(h: &HardState) -> pb::HardState {
     }
 }
 
-pub(crate) fn membership_from(c: &pb::ConfState) -> Membership {
+pub(crate) fn membership_from_pb(c: &pb::ConfState) -> Membership {
     Membership::new(c.voters.iter().copied(), c.learners.iter().copied())
 }
 
-pub(crate) fn conf_state_of(m: &Membership) -> pb::ConfState {
+pub(crate) fn membership_to_pb(m: &Membership) -> pb::ConfState {
     pb::ConfState {
         voters: m.voters.clone(),
         learners: m.learners.clone(),
@@ -69,25 +69,25 @@ pub(crate) fn conf_state_of(m: &Membership) -> pb::ConfState {
     }
 }
 
-pub(crate) fn snapshot_from(s: &pb::Snapshot) -> Snapshot {
+pub(crate) fn snapshot_from_pb(s: &pb::Snapshot) -> RaftSnapshot {
     let meta = s.get_metadata();
-    Snapshot {
+    RaftSnapshot {
         meta: SnapshotMeta {
             index: meta.index,
             term: meta.term,
-            membership: membership_from(meta.get_conf_state()),
+            membership: membership_from_pb(meta.get_conf_state()),
         },
         data: s.data.clone(),
     }
 }
 
-pub(crate) fn snapshot_to(s: &Snapshot) -> pb::Snapshot {
+pub(crate) fn snapshot_to_pb(s: &RaftSnapshot) -> pb::Snapshot {
     let mut meta = pb::SnapshotMetadata {
         index: s.meta.index,
         term: s.meta.term,
         ..Default::default()
     };
-    meta.set_conf_state(conf_state_of(&s.meta.membership));
+    meta.set_conf_state(membership_to_pb(&s.meta.membership));
     let mut out = pb::Snapshot {
         data: s.data.clone(),
         ..Default::default()
@@ -96,8 +96,8 @@ pub(crate) fn snapshot_to(s: &Snapshot) -> pb::Snapshot {
     out
 }
 
-/// The wire form of what raft-rs wants sent.
-pub(crate) fn message_from(mut m: pb::Message) -> Message {
+/// Converts an outgoing raft-rs message to its wire form.
+pub(crate) fn message_from_pb(mut m: pb::Message) -> RaftMessage {
     let snapshot = m.snapshot.take().map(|s| {
         let meta = s.get_metadata();
         let conf = meta.get_conf_state();
@@ -121,7 +121,7 @@ pub(crate) fn message_from(mut m: pb::Message) -> Message {
         data: e.data,
         context: e.context,
     });
-    Message {
+    RaftMessage {
         msg_type: m.msg_type as i32,
         to: m.to,
         from: m.from,
@@ -140,8 +140,8 @@ pub(crate) fn message_from(mut m: pb::Message) -> Message {
     }
 }
 
-/// What raft-rs shall read. Only for messages that the intake has checked.
-pub(crate) fn message_to(m: Message) -> Result<pb::Message, RaftError> {
+/// Converts an incoming message for raft-rs. The message must have passed `validate_message`.
+pub(crate) fn message_to_pb(m: RaftMessage) -> Result<pb::Message, RaftError> {
     use protobuf::ProtobufEnum;
 
     let refused = |reason| RaftError::Refused {
@@ -166,15 +166,15 @@ pub(crate) fn message_to(m: Message) -> Result<pb::Message, RaftError> {
         priority: m.priority,
         ..Default::default()
     };
-    let entries: Vec<pb::Entry> = m.entries.into_iter().map(wire_entry_to).collect();
+    let entries: Vec<pb::Entry> = m.entries.into_iter().map(wire_entry_to_pb).collect();
     out.set_entries(entries.into());
     if let Some(snapshot) = m.snapshot {
-        out.set_snapshot(wire_snapshot_to(snapshot));
+        out.set_snapshot(wire_snapshot_to_pb(snapshot));
     }
     Ok(out)
 }
 
-fn wire_entry_to(e: WireEntry) -> pb::Entry {
+fn wire_entry_to_pb(e: WireEntry) -> pb::Entry {
     let mut out = pb::Entry {
         index: e.index,
         term: e.term,
@@ -188,10 +188,10 @@ fn wire_entry_to(e: WireEntry) -> pb::Entry {
     out
 }
 
-fn wire_snapshot_to(s: WireSnapshot) -> pb::Snapshot {
+fn wire_snapshot_to_pb(s: WireSnapshot) -> pb::Snapshot {
     let meta = s.metadata.unwrap_or_default();
     let conf = meta.conf_state.unwrap_or_default();
-    snapshot_to(&Snapshot {
+    snapshot_to_pb(&RaftSnapshot {
         meta: SnapshotMeta {
             index: meta.index,
             term: meta.term,

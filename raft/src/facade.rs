@@ -1,4 +1,4 @@
-//! The replica as its user sees it: inputs and proposals. What it can be asked is in `queries.rs`, what comes out in
+//! The inputs of a Raft member: ticks, peer messages and proposals. Accessors are in `queries.rs`, and outputs in
 //! `pipeline.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,52 +8,51 @@ use bytes::Bytes;
 use raft::eraftpb as pb;
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
-use crate::backoff::Backoff;
-use crate::election::Election;
-use crate::pipeline::{Draft, InFlight};
+use crate::backoff::ElectionBackoff;
+use crate::election::ElectionContext;
+use crate::pipeline::{InFlightBatch, PendingBatch};
 use crate::resend::ResendFilter;
-use crate::status::Role;
-use crate::tail::Tail;
-use crate::validate::{Admission, Situation, judge};
+use crate::status::RaftRole;
+use crate::tail::LogTail;
+use crate::validate::{MessageAdmission, ValidationContext, validate_message};
 use crate::{
-    Config, HardState, Membership, Message, PeerId, ProposeError, RaftError, Recovered, Snapshot,
-    eraft,
+    HardState, Membership, PeerId, ProposeError, RaftConfig, RaftError, RaftMessage, RaftSnapshot,
+    RecoveredLog, eraft,
 };
 
-/// One member of the group.
+/// One member of a Raft group.
 ///
-/// Feed it [`Raft::tick`], [`Raft::step`], proposals and [`Raft::persisted`]; after each, or after a batch of them, take
-/// [`Raft::ready`] once and execute it.
-pub struct Raft {
-    pub(crate) node: RawNode<Tail>,
-    pub(crate) config: Config,
+/// Feed it [`RaftNode::tick`], [`RaftNode::step`], proposals and [`RaftNode::on_persisted`]. After each input or batch
+/// of inputs, call [`RaftNode::ready`] once and execute the result.
+pub struct RaftNode {
+    pub(crate) node: RawNode<LogTail>,
+    pub(crate) config: RaftConfig,
     pub(crate) membership: Membership,
-    /// Why it stopped for good.
+    /// The fatal error that stopped this member, if any.
     pub(crate) failure: Option<String>,
-    /// What the next batch for the disk already contains.
-    pub(crate) draft: Draft,
-    /// Batches handed out and not yet durable.
-    pub(crate) in_flight: VecDeque<InFlight>,
+    pub(crate) next_batch: PendingBatch,
+    /// Batches passed to the caller that are not durable yet.
+    pub(crate) in_flight: VecDeque<InFlightBatch>,
     pub(crate) next_number: u64,
-    /// Released by a durable batch, to go out with the next `Ready`.
-    pub(crate) released: Vec<Message>,
-    /// Durable and waiting to be installed.
-    pub(crate) install: Option<Snapshot>,
-    pub(crate) handed_hard_state: HardState,
-    pub(crate) reported_role: (Role, u64, Option<PeerId>),
+    /// Messages whose batch has become durable. They go out with the next `RaftReady`.
+    pub(crate) released: Vec<RaftMessage>,
+    /// A snapshot from the leader that is durable and waits to be installed.
+    pub(crate) install: Option<RaftSnapshot>,
+    pub(crate) emitted_hard_state: HardState,
+    pub(crate) reported_role: (RaftRole, u64, Option<PeerId>),
     pub(crate) applied: u64,
     /// Ticks that each peer has waited for a snapshot.
     snapshot_waits: Vec<(PeerId, u32)>,
-    /// Ticks so far, and the one at which each peer was heard last.
+    /// Ticks since the start. `last_heard` is on this clock.
     ticks: u64,
-    heard: BTreeMap<PeerId, u64>,
-    backoff: Backoff,
+    last_heard: BTreeMap<PeerId, u64>,
+    backoff: ElectionBackoff,
     pub(crate) resends: ResendFilter,
-    /// Index of a snapshot that was shown to raft-rs as if this member were in it; see `welcome_snapshot`.
-    pub(crate) welcomed: Option<u64>,
+    /// Index of the snapshot that `patch_snapshot_membership` added this member to.
+    pub(crate) patched_snapshot_index: Option<u64>,
 }
 
-impl std::fmt::Debug for Raft {
+impl std::fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Raft")
             .field("status", &self.status())
@@ -61,17 +60,17 @@ impl std::fmt::Debug for Raft {
     }
 }
 
-impl Raft {
-    /// Starts a member from what it remembers. `applied` begins at the snapshot's index (0 without one), so the caller
-    /// restores its state from `recovered.snapshot` first and gets the log after it once more, as far as it is committed.
+impl RaftNode {
+    /// Starts a member from its durable state. `applied` begins at the snapshot's index (0 without one), so the caller
+    /// first restores its state from `recovered.snapshot`, and then receives the later committed entries again.
     ///
     /// # Errors
-    /// [`RaftError::Config`], or [`RaftError::Recovered`] when the parts do not belong together.
-    pub fn new(config: Config, recovered: Recovered) -> Result<Raft, RaftError> {
+    /// [`RaftError::Config`], or [`RaftError::Recovered`] if `recovered` is inconsistent.
+    pub fn new(config: RaftConfig, recovered: RecoveredLog) -> Result<RaftNode, RaftError> {
         config.validate()?;
-        recovered.check().map_err(RaftError::Recovered)?;
+        recovered.validate().map_err(RaftError::Recovered)?;
         let applied = recovered.snapshot.as_ref().map_or(0, |s| s.meta.index);
-        let tail = Tail::new(&recovered);
+        let tail = LogTail::new(&recovered);
         let membership = recovered
             .snapshot
             .as_ref()
@@ -85,15 +84,15 @@ impl Raft {
         .map_err(|panic| RaftError::Recovered(panic_text(panic.as_ref())))?
         .map_err(|e| RaftError::Recovered(e.to_string()))?;
         let first_start = recovered.is_blank() && !membership.is_empty();
-        let mut raft = Raft {
-            handed_hard_state: eraft::hard_state_from(&node.raft.hard_state()),
-            reported_role: (Role::Follower, node.raft.term, None),
-            backoff: Backoff::new(config.election_ticks, node.raft.term),
+        let mut raft = RaftNode {
+            emitted_hard_state: eraft::hard_state_from_pb(&node.raft.hard_state()),
+            reported_role: (RaftRole::Follower, node.raft.term, None),
+            backoff: ElectionBackoff::new(config.election_ticks, node.raft.term),
             node,
             config,
-            draft: Draft {
+            next_batch: PendingBatch {
                 membership: first_start.then(|| membership.clone()),
-                ..Draft::default()
+                ..PendingBatch::default()
             },
             membership,
             failure: None,
@@ -104,47 +103,50 @@ impl Raft {
             applied,
             snapshot_waits: Vec::new(),
             ticks: 0,
-            heard: BTreeMap::new(),
+            last_heard: BTreeMap::new(),
             resends: ResendFilter::default(),
-            welcomed: None,
+            patched_snapshot_index: None,
         };
-        raft.settle();
+        raft.override_election_timeout();
         Ok(raft)
     }
 
-    /// True if a peer has shown itself within an election timeout. raft-rs forgets that once in each.
-    pub(crate) fn has_heard(&self, peer: PeerId) -> bool {
-        let since = self.heard.get(&peer).map(|at| self.ticks - at);
-        since.is_some_and(|ticks| {
+    /// Whether `peer` sent a message within the last election timeout. raft-rs resets its own flag once per timeout.
+    pub(crate) fn is_recently_active(&self, peer: PeerId) -> bool {
+        let elapsed = self.last_heard.get(&peer).map(|tick| self.ticks - tick);
+        elapsed.is_some_and(|ticks| {
             ticks <= u64::from(self.config.election_ticks) * self.backoff.factor()
         })
     }
 
-    /// One unit of time has passed.
+    /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         if self.failure.is_some() {
             return;
         }
         self.ticks += 1;
         self.resends.tick();
-        // raft-rs stands at once when it is the only voter, and then expects its whole log to be durable.
-        let wait = self.node.raft.state != StateRole::Leader && self.is_unpersisted();
+        // A sole voter campaigns and wins at once, and raft-rs then expects its whole log to be durable.
+        let defer_election =
+            self.node.raft.state != StateRole::Leader && self.has_unpersisted_entries();
         let timeout = self.config.snapshot_timeout_ticks;
         let stalled = self.stalled_snapshots(timeout);
-        let own = &self.node.raft;
-        let (leads, knows_leader) = (
-            own.state == StateRole::Leader,
-            own.leader_id != raft::INVALID_ID,
+        let raft = &self.node.raft;
+        let (is_leader, knows_leader) = (
+            raft.state == StateRole::Leader,
+            raft.leader_id != raft::INVALID_ID,
         );
-        let counts = self
+        let tick_counts = self
             .backoff
-            .counts(self.ticks, own.term, leads, knows_leader);
-        let _ = self.guarded(|node| {
-            // Heartbeats keep their pace. Followers wait longer for them, and a leader for its majority.
-            if !counts {
+            .on_tick(self.ticks, raft.term, is_leader, knows_leader);
+        let _ = self.catch_panic(|node| {
+            // Backoff slows the election timer and the leader's quorum check, but not the heartbeats.
+            if !tick_counts {
                 node.raft.election_elapsed = node.raft.election_elapsed.saturating_sub(1);
             }
-            if wait && node.raft.election_elapsed + 1 >= node.raft.randomized_election_timeout() {
+            if defer_election
+                && node.raft.election_elapsed + 1 >= node.raft.randomized_election_timeout()
+            {
                 return;
             }
             node.tick();
@@ -152,32 +154,33 @@ impl Raft {
                 node.report_snapshot(peer, SnapshotStatus::Failure);
             }
         });
-        self.settle();
+        self.override_election_timeout();
     }
 
-    /// A message from a peer has arrived.
+    /// Processes a message from a peer.
     ///
     /// # Errors
-    /// [`RaftError::Refused`] for a message that makes no sense (nothing changed). [`RaftError::LostLog`] or
-    /// [`RaftError::Fatal`]: the replica has stopped for good.
-    pub fn step(&mut self, mut m: Message) -> Result<(), RaftError> {
+    /// [`RaftError::Refused`] for an invalid message, which changes nothing. After [`RaftError::LostLog`] or
+    /// [`RaftError::Fatal`] the replica has stopped permanently.
+    pub fn step(&mut self, mut message: RaftMessage) -> Result<(), RaftError> {
         self.ensure_running()?;
-        let verdict = judge(&m, &self.situation()).inspect_err(|e| {
-            if matches!(e, RaftError::LostLog { .. }) {
-                self.failure = Some(e.to_string());
-            }
-        })?;
-        if verdict == Admission::Ignore {
+        let admission =
+            validate_message(&message, &self.validation_context()).inspect_err(|e| {
+                if matches!(e, RaftError::LostLog { .. }) {
+                    self.failure = Some(e.to_string());
+                }
+            })?;
+        if admission == MessageAdmission::Ignore {
             return Ok(());
         }
-        let from = m.from;
-        self.heard.insert(from, self.ticks);
-        self.resends.on_received(&m);
-        self.welcome_snapshot(&mut m);
-        let message = eraft::message_to(m)?;
-        let outcome = self.guarded(|node| node.step(message))?;
-        self.settle();
-        match outcome {
+        let from = message.from;
+        self.last_heard.insert(from, self.ticks);
+        self.resends.on_received(&message);
+        self.patch_snapshot_membership(&mut message);
+        let message = eraft::message_to_pb(message)?;
+        let result = self.catch_panic(|node| node.step(message))?;
+        self.override_election_timeout();
+        match result {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound) => Err(RaftError::Refused {
                 from,
@@ -187,18 +190,12 @@ impl Raft {
         }
     }
 
-    /// Proposes an entry. Only the leader takes it; it may still be lost with the leadership.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
+    /// Proposes an entry on the leader. An accepted entry may still be lost if the leader changes.
     pub fn propose(&mut self, data: Bytes) -> Result<(), ProposeError> {
         self.propose_all([data])
     }
 
-    /// Proposes several entries at once: all are taken, in order, or none.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
+    /// Proposes several entries, which are accepted all together and in order, or not at all.
     pub fn propose_all(
         &mut self,
         data: impl IntoIterator<Item = Bytes>,
@@ -218,29 +215,26 @@ impl Raft {
     }
 
     pub(crate) fn propose_entries(&mut self, entries: Vec<pb::Entry>) -> Result<(), ProposeError> {
-        let mut m = pb::Message {
+        let mut message = pb::Message {
             from: self.config.id,
             ..Default::default()
         };
-        m.msg_type = pb::MessageType::MsgPropose;
-        m.set_entries(entries.into());
-        let outcome = self
-            .guarded(|node| node.step(m))
+        message.msg_type = pb::MessageType::MsgPropose;
+        message.set_entries(entries.into());
+        let result = self
+            .catch_panic(|node| node.step(message))
             .map_err(|e| ProposeError::Stopped(e.to_string()))?;
-        self.settle();
-        match outcome {
+        self.override_election_timeout();
+        match result {
             Ok(()) => Ok(()),
             Err(raft::Error::ProposalDropped) => Err(ProposeError::Busy),
             Err(e) => Err(ProposeError::Stopped(self.stop(e.to_string()).to_string())),
         }
     }
 
-    /// Asks the group to confirm that this member still leads. A [`crate::ReadReady`] with the same context follows; the
-    /// read is current once its index has been applied. Lost without notice when the role changes. Contexts must be unique
-    /// within a term; one confirmation answers all reads asked before it.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
+    /// Asks the group to confirm that this member still leads. A [`crate::ReadReady`] with the same context follows,
+    /// and the read is current once its index has been applied. The request is silently dropped if the role changes.
+    /// Contexts must be unique within a term. One confirmation answers all earlier reads.
     pub fn read_index(&mut self, context: u64) -> Result<(), ProposeError> {
         self.ensure_leader()?;
         if !self.node.raft.commit_to_current_term() {
@@ -249,60 +243,64 @@ impl Raft {
         if self.node.raft.pending_read_count() >= self.config.max_pending_reads {
             return Err(ProposeError::Busy);
         }
-        self.guarded(|node| node.read_index(context.to_be_bytes().to_vec()))
+        self.catch_panic(|node| node.read_index(context.to_be_bytes().to_vec()))
             .map_err(|e| ProposeError::Stopped(e.to_string()))?;
-        self.settle();
+        self.override_election_timeout();
         Ok(())
     }
 
     /// Hands leadership to a voter. Proposals are refused as busy until that is done or has timed out. Does nothing unless
     /// this member leads.
     pub fn transfer_leader(&mut self, to: PeerId) {
-        if self.role() == Role::Leader {
-            let _ = self.guarded(|node| node.transfer_leader(to));
-            self.settle();
+        if self.role() == RaftRole::Leader {
+            let _ = self.catch_panic(|node| node.transfer_leader(to));
+            self.override_election_timeout();
         }
     }
 
-    /// A message to this peer could not be sent.
+    /// Reports that a message to `peer` could not be sent.
     pub fn report_unreachable(&mut self, peer: PeerId) {
         self.resends.on_unreachable(peer);
-        let _ = self.guarded(|node| node.report_unreachable(peer));
-        self.settle();
+        let _ = self.catch_panic(|node| node.report_unreachable(peer));
+        self.override_election_timeout();
     }
 
-    /// A snapshot has reached the peer, or has not. Until then nothing else is sent to it.
+    /// Reports whether a snapshot reached `peer`. Until this call, nothing else is sent to that peer.
     pub fn report_snapshot(&mut self, peer: PeerId, ok: bool) {
         let status = if ok {
             SnapshotStatus::Finish
         } else {
             SnapshotStatus::Failure
         };
-        let _ = self.guarded(|node| node.report_snapshot(peer, status));
-        self.settle();
+        let _ = self.catch_panic(|node| node.report_snapshot(peer, status));
+        self.override_election_timeout();
     }
 
-    /// The state contains every entry up to `index`. Older reports are ignored.
+    /// Reports that the caller has applied every entry up to `index`. Stale reports are ignored.
     pub fn on_applied(&mut self, index: u64) {
-        let possible = self
+        let max_index = self
             .node
             .raft
             .raft_log
             .committed
             .min(self.node.raft.raft_log.persisted);
-        let index = index.min(possible);
+        let index = index.min(max_index);
         if index <= self.applied {
             return;
         }
-        if self.guarded(|node| node.advance_apply_to(index)).is_ok() {
+        if self
+            .catch_panic(|node| node.advance_apply_to(index))
+            .is_ok()
+        {
             self.applied = index;
         }
     }
 
-    /// A new local snapshot exists: keeps it for peers that lag, drops the log up to `keep_entries` before its index, and
-    /// puts both into the next batch. Term and membership are those the log knows, whatever the caller filled in.
-    /// Returns false, and does nothing, when the snapshot is not newer than the present one or not applied yet.
-    pub fn compact(&mut self, snapshot: Snapshot, keep_entries: u64) -> bool {
+    /// Keeps a new local snapshot for lagging peers, drops the log up to `keep_entries` before its index, and adds both
+    /// changes to the next batch. Term and membership come from the log, not from `snapshot.meta`.
+    ///
+    /// Returns false, and does nothing, if the snapshot is no newer than the current one or is not applied yet.
+    pub fn compact(&mut self, snapshot: RaftSnapshot, keep_entries: u64) -> bool {
         let index = snapshot.meta.index;
         let Some(meta) = self.snapshot_meta(index) else {
             return false;
@@ -313,22 +311,23 @@ impl Raft {
         {
             return false;
         }
-        let snapshot = Snapshot {
+        let snapshot = RaftSnapshot {
             meta,
             data: snapshot.data,
         };
         let max_bytes = self.config.tail_max_bytes;
-        let base =
-            self.node
-                .mut_store()
-                .compact(eraft::snapshot_to(&snapshot), keep_entries, max_bytes);
-        self.draft.membership = Some(snapshot.meta.membership.clone());
-        self.draft.snapshot = Some(snapshot);
-        self.draft.compact_to = Some(base);
+        let base = self.node.mut_store().compact(
+            eraft::snapshot_to_pb(&snapshot),
+            keep_entries,
+            max_bytes,
+        );
+        self.next_batch.membership = Some(snapshot.meta.membership.clone());
+        self.next_batch.snapshot = Some(snapshot);
+        self.next_batch.compact_to = Some(base);
         true
     }
 
-    /// Stops for good. For a shell whose disk failed: what was promised can no longer be kept.
+    /// Stops the replica permanently. Call this after a disk failure, when acknowledged data may be lost.
     pub fn stop(&mut self, reason: String) -> RaftError {
         let reason = self.failure.get_or_insert(reason);
         RaftError::Fatal(reason.clone())
@@ -346,17 +345,19 @@ impl Raft {
             return Err(ProposeError::Stopped(reason.clone()));
         }
         match self.role() {
-            Role::Leader => Ok(()),
-            Role::Follower | Role::PreCandidate | Role::Candidate => Err(ProposeError::NotLeader {
-                leader: self.leader(),
-            }),
+            RaftRole::Leader => Ok(()),
+            RaftRole::Follower | RaftRole::PreCandidate | RaftRole::Candidate => {
+                Err(ProposeError::NotLeader {
+                    leader: self.leader(),
+                })
+            }
         }
     }
 
-    /// Runs raft-rs so that a panic inside it stops the replica and nothing else.
-    pub(crate) fn guarded<T>(
+    /// Calls into raft-rs. A panic there stops the replica instead of the process.
+    pub(crate) fn catch_panic<T>(
         &mut self,
-        f: impl FnOnce(&mut RawNode<Tail>) -> T,
+        f: impl FnOnce(&mut RawNode<LogTail>) -> T,
     ) -> Result<T, RaftError> {
         self.ensure_running()?;
         let node = &mut self.node;
@@ -364,28 +365,29 @@ impl Raft {
             .map_err(|panic| self.stop(panic_text(panic.as_ref())))
     }
 
-    /// Puts our own election timeout in place of the one that raft-rs drew.
-    pub(crate) fn settle(&mut self) {
-        let r = &self.node.raft;
-        let ticks = Election {
+    /// Replaces the random election timeout of raft-rs with the deterministic one.
+    pub(crate) fn override_election_timeout(&mut self) {
+        let raft = &self.node.raft;
+        let ticks = ElectionContext {
             id: self.config.id,
             seed: self.config.seed,
             election_ticks: self.config.election_ticks,
-            term: r.term,
-            leader: r.leader_id,
+            term: raft.term,
+            leader: raft.leader_id,
             voters: &self.membership.voters,
         }
         .timeout_ticks();
-        if r.randomized_election_timeout() != ticks {
+        if raft.randomized_election_timeout() != ticks {
             self.node.raft.set_randomized_election_timeout(ticks);
         }
     }
 
-    /// A member that is being added may get a snapshot from before its addition, and raft-rs ignores snapshots without the
-    /// receiver. So the receiver is put in as a learner, for raft-rs only; the log that follows says the same.
-    fn welcome_snapshot(&mut self, m: &mut Message) {
+    /// A joining member may receive a snapshot that predates its addition, and raft-rs ignores snapshots that omit the
+    /// receiver. So the receiver is added as a learner, for raft-rs only. The log after the snapshot makes the same
+    /// change.
+    fn patch_snapshot_membership(&mut self, message: &mut RaftMessage) {
         let id = self.config.id;
-        let Some(meta) = m.snapshot.as_mut().and_then(|s| s.metadata.as_mut()) else {
+        let Some(meta) = message.snapshot.as_mut().and_then(|s| s.metadata.as_mut()) else {
             return;
         };
         let Some(conf) = meta.conf_state.as_mut() else {
@@ -397,30 +399,30 @@ impl Raft {
         {
             conf.learners.push(id);
             conf.learners.sort_unstable();
-            self.welcomed = Some(meta.index);
+            self.patched_snapshot_index = Some(meta.index);
         }
     }
 
-    fn is_unpersisted(&self) -> bool {
+    fn has_unpersisted_entries(&self) -> bool {
         self.node.raft.raft_log.last_index() != self.node.raft.raft_log.persisted
     }
 
-    fn situation(&self) -> Situation {
-        let r = &self.node.raft;
-        Situation {
+    fn validation_context(&self) -> ValidationContext {
+        let raft = &self.node.raft;
+        ValidationContext {
             id: self.config.id,
-            term: r.term,
-            role: r.state,
-            leader: r.leader_id,
-            last_index: r.raft_log.last_index(),
-            unpersisted: self.is_unpersisted(),
+            term: raft.term,
+            role: raft.state,
+            leader: raft.leader_id,
+            last_index: raft.raft_log.last_index(),
+            has_unpersisted: self.has_unpersisted_entries(),
         }
     }
 
-    /// Counts a tick for every peer that waits for a snapshot and names those that waited too long.
+    /// Counts a tick for every peer that waits for a snapshot and returns those that waited too long.
     fn stalled_snapshots(&mut self, timeout_ticks: u32) -> Vec<PeerId> {
-        let r = &self.node.raft;
-        if r.state != StateRole::Leader {
+        let raft = &self.node.raft;
+        if raft.state != StateRole::Leader {
             self.snapshot_waits.clear();
             return Vec::new();
         }
@@ -428,16 +430,17 @@ impl Raft {
         let waited = |id: PeerId| {
             waits
                 .iter()
-                .find(|(w, _)| *w == id)
+                .find(|(peer, _)| *peer == id)
                 .map_or(0, |(_, ticks)| *ticks)
         };
-        let waiting = r
+        let waiting = raft
             .prs()
             .iter()
-            .filter(|(_, p)| p.state == ProgressState::Snapshot);
-        let mut now: Vec<(PeerId, u32)> = waiting.map(|(id, _)| (*id, waited(*id) + 1)).collect();
-        now.sort_unstable();
-        let (stalled, waiting) = now
+            .filter(|(_, progress)| progress.state == ProgressState::Snapshot);
+        let mut updated: Vec<(PeerId, u32)> =
+            waiting.map(|(id, _)| (*id, waited(*id) + 1)).collect();
+        updated.sort_unstable();
+        let (stalled, waiting) = updated
             .into_iter()
             .partition(|(_, ticks)| *ticks >= timeout_ticks);
         self.snapshot_waits = waiting;

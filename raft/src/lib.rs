@@ -5,12 +5,12 @@
 //!
 //! **Must not know** what an entry means, how bytes reach a disk or a peer, or what time it is. It does no I/O, reads no
 //! clock, starts no thread and draws no unseeded randomness: ticks, messages and "this batch is durable" are inputs,
-//! [`Ready`] is the output.
+//! [`RaftReady`] is the output.
 //!
-//! Nothing of raft-rs is visible outside: its generated protobuf types never parse bytes from the network ([`Message`] is
+//! Nothing of raft-rs is visible outside: its generated protobuf types never parse bytes from the network ([`RaftMessage`] is
 //! our own), and a panic inside it is caught and becomes [`RaftError::Fatal`].
 //!
-//! Start reading at [`Raft`], then [`Ready`] and [`Persist`]; [`Recovered::apply`] is the reference of what a log store
+//! Start reading at [`RaftNode`], then [`RaftReady`] and [`PersistBatch`]; [`RecoveredLog::apply`] is the reference of what a log store
 //! has to do.
 
 mod backoff;
@@ -32,15 +32,15 @@ mod status;
 mod tail;
 mod validate;
 
-pub use config::Config;
+pub use config::RaftConfig;
 pub use error::{ProposeError, RaftError};
-pub use facade::Raft;
-pub use log::{Entry, EntryKind, HardState, Snapshot, SnapshotMeta};
+pub use facade::RaftNode;
+pub use log::{EntryKind, HardState, RaftEntry, RaftSnapshot, SnapshotMeta};
 pub use membership::{Membership, MembershipChange};
-pub use message::{Message, MessageKind};
-pub use ready::{Persist, ReadReady, Ready};
-pub use recovered::Recovered;
-pub use status::{LogSize, PeerProgress, ProgressKind, Role, Status};
+pub use message::{RaftMessage, RaftMessageKind};
+pub use ready::{PersistBatch, RaftReady, ReadReady};
+pub use recovered::RecoveredLog;
+pub use status::{LogSize, PeerProgress, ProgressKind, RaftRole, RaftStatus};
 
-/// Identifies a member of the replicated group. Never 0, and never used again for another disk.
+/// Identifies a member of the Raft group. Never 0, and never reused for another disk.
 pub type PeerId = u64;

@@ -1,37 +1,33 @@
-//! What the log is made of.
+//! Log entries, hard state and snapshots.
 
 use bytes::Bytes;
 
 use crate::Membership;
 
-/// What kind of entry the log holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
-    /// A command of the application; empty when a new leader opened its term.
+    /// An application command, or the empty entry with which a leader opens its term.
     Normal,
     /// A membership change; `data` is the context given to `propose_membership`.
     Membership,
 }
 
-/// One log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct RaftEntry {
     /// Position in the log, from 1.
     pub index: u64,
     /// Term of the leader that appended it.
     pub term: u64,
-    /// What `data` is.
     pub kind: EntryKind,
-    /// The application's bytes. Empty in the entry with which a leader opens its term.
+    /// The application's payload.
     pub data: Bytes,
-    /// The encoded membership change; empty in normal entries. Stores keep it as it is.
+    /// The encoded membership change; empty in normal entries. Stores treat it as opaque.
     pub change: Bytes,
 }
 
-impl Entry {
-    /// A normal entry.
-    pub fn normal(index: u64, term: u64, data: Bytes) -> Entry {
-        Entry {
+impl RaftEntry {
+    pub fn normal(index: u64, term: u64, data: Bytes) -> RaftEntry {
+        RaftEntry {
             index,
             term,
             kind: EntryKind::Normal,
@@ -46,7 +42,7 @@ impl Entry {
     }
 }
 
-/// What a member must never forget: its term, its vote, and how far it knows the log to be committed.
+/// The state that a member must keep across restarts, besides its log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HardState {
     /// Newest term seen.
@@ -57,22 +53,20 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// Where a snapshot sits in the log.
+/// A snapshot's position in the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotMeta {
     /// Last index whose effect the snapshot contains.
     pub index: u64,
-    /// Term of that entry.
+    /// Term of the entry at `index`.
     pub term: u64,
-    /// Membership in force at that index.
+    /// Membership in effect at `index`.
     pub membership: Membership,
 }
 
 /// The application's state at one index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Snapshot {
-    /// Position and membership.
+pub struct RaftSnapshot {
     pub meta: SnapshotMeta,
-    /// The application's bytes.
     pub data: Bytes,
 }

@@ -1,20 +1,21 @@
-//! Membership changes: one member at a time, in force when applied.
+//! Membership changes, which affect one member at a time and take effect when applied.
 //!
-//! The entry carries the membership that results, besides the change itself. A member that was added while its log is
-//! empty starts without any membership; it takes over the first recorded one, so a group needs no snapshot before it can
-//! grow. Everybody else compares, and stops instead of going on with a membership that the leader did not mean.
+//! The entry carries the resulting membership as well as the change. A member that joins with an empty log has no
+//! membership and adopts the first recorded one, so a group can grow without a snapshot. All other members compare the
+//! result with their own, and stop if it differs from the leader's.
 //!
-//! Why a change may take effect when it is applied, and from the start of the log again after a restart: a batch with
-//! entries always carries the newest commit index, so whoever durably holds the next change also durably knows that the
-//! previous one is committed, and raft-rs does not stand for election before it has applied what it knows to be
-//! committed.
+//! Applying changes late, and replaying them after a restart, is safe. A batch with entries always carries the latest
+//! commit index, so a member that durably holds the next change also durably knows that the previous one is committed.
+//! And raft-rs does not campaign before it has applied everything that it knows to be committed.
 
 use prost::Message as _;
 use raft::eraftpb as pb;
 
-use crate::facade::Raft;
+use crate::facade::RaftNode;
 use crate::message::WireConfState;
-use crate::{Entry, EntryKind, Membership, MembershipChange, ProposeError, RaftError, Role};
+use crate::{
+    EntryKind, Membership, MembershipChange, ProposeError, RaftEntry, RaftError, RaftRole,
+};
 use bytes::Bytes;
 
 /// `eraftpb.ConfChangeV2`, of which only single changes are used.
@@ -60,7 +61,7 @@ fn encode(change: MembershipChange, after: &Membership) -> Vec<u8> {
     .encode_to_vec()
 }
 
-fn decode(entry: &Entry) -> Option<(MembershipChange, Membership)> {
+fn decode(entry: &RaftEntry) -> Option<(MembershipChange, Membership)> {
     let wire = WireChange::decode(entry.change.clone()).ok()?;
     let after = WireConfState::decode(wire.context).ok()?;
     let [single] = wire.changes.as_slice() else {
@@ -76,16 +77,16 @@ fn decode(entry: &Entry) -> Option<(MembershipChange, Membership)> {
         voters: after.voters,
         learners: after.learners,
     };
-    (after.is_sound() && !after.voters.is_empty() && single.node_id != 0).then_some((change, after))
+    (after.is_valid() && !after.voters.is_empty() && single.node_id != 0).then_some((change, after))
 }
 
-impl Raft {
+impl RaftNode {
     /// Proposes a membership change. It is committed as an entry of kind `Membership` whose `data` is `context`; the caller
-    /// then calls [`Raft::apply_membership`].
+    /// then calls [`RaftNode::apply_membership`].
     ///
     /// # Errors
     /// [`ProposeError::Busy`] while another change is pending, [`ProposeError::NotReady`] until the leader has committed an
-    /// entry of its term, [`ProposeError::Invalid`] for a change that makes no sense, or for the leader's own removal
+    /// entry of its term, [`ProposeError::Invalid`] for an invalid change, or for the leader's own removal
     /// (transfer leadership first).
     pub fn propose_membership(
         &mut self,
@@ -101,7 +102,7 @@ impl Raft {
         }
         let after = self
             .membership()
-            .after(change)
+            .with_change(change)
             .map_err(ProposeError::Invalid)?;
         if change == MembershipChange::Remove(self.id()) {
             return Err(ProposeError::Invalid(format!(
@@ -118,12 +119,12 @@ impl Raft {
         self.propose_entries(vec![entry])
     }
 
-    /// Puts a committed membership entry into force and returns the membership that results. To be called for every one,
-    /// in its turn, also when the caller ignores the context. Entries that are in force already change nothing.
+    /// Applies a committed membership entry and returns the resulting membership. Call this for every such entry, in
+    /// log order, even if its context is ignored. An entry that is already applied changes nothing.
     ///
     /// # Errors
-    /// [`RaftError::Fatal`] when the entry contradicts the membership in force: the replica has stopped.
-    pub fn apply_membership(&mut self, entry: &Entry) -> Result<Membership, RaftError> {
+    /// [`RaftError::Fatal`], which stops the replica, if the entry contradicts the current membership.
+    pub fn apply_membership(&mut self, entry: &RaftEntry) -> Result<Membership, RaftError> {
         self.ensure_running()?;
         if entry.index <= self.node.store().membership_index() {
             return Ok(self.membership());
@@ -139,8 +140,8 @@ impl Raft {
         };
         let before = self.membership();
         let changes = if before.is_empty() {
-            adopt(&after)
-        } else if before.after(change).as_ref() == Ok(&after) {
+            bootstrap_changes(&after)
+        } else if before.with_change(change).as_ref() == Ok(&after) {
             vec![(single_change_type(change), change.peer())]
         } else {
             return Err(self.stop(format!(
@@ -149,13 +150,14 @@ impl Raft {
             )));
         };
         let removed = !after.contains(self.id());
-        self.guarded(|node| {
+        self.catch_panic(|node| {
             if removed && node.raft.state == raft::StateRole::Leader {
-                // An earlier leader proposed this one's removal. Tell everybody that it is committed, then step down.
+                // An earlier leader proposed this member's removal. Broadcast the commit, then step down.
                 node.raft.bcast_append();
             }
             for (change_type, node_id) in changes {
-                node.raft.apply_conf_change(&single(change_type, node_id))?;
+                node.raft
+                    .apply_conf_change(&single_conf_change(change_type, node_id))?;
             }
             if removed && node.raft.state == raft::StateRole::Leader {
                 let term = node.raft.term;
@@ -168,21 +170,21 @@ impl Raft {
             .mut_store()
             .record_membership(entry.index, after.clone());
         self.membership = after.clone();
-        self.settle();
+        self.override_election_timeout();
         Ok(after)
     }
 
     /// True when this member leads and may start a membership change now.
-    pub fn may_change_membership(&self) -> bool {
-        self.role() == Role::Leader
+    pub fn can_change_membership(&self) -> bool {
+        self.role() == RaftRole::Leader
             && self.node.raft.commit_to_current_term()
             && !self.node.raft.has_pending_conf()
             && self.node.raft.lead_transferee.is_none()
     }
 }
 
-/// The steps from no membership at all to `after`. Nobody acts on those in between.
-fn adopt(after: &Membership) -> Vec<(i32, u64)> {
+/// The single changes that lead from an empty membership to `after`. The intermediate memberships are never acted on.
+fn bootstrap_changes(after: &Membership) -> Vec<(i32, u64)> {
     let voters = after.voters.iter().map(|v| (ADD_VOTER, *v));
     voters
         .chain(after.learners.iter().map(|l| (ADD_LEARNER, *l)))
@@ -197,35 +199,35 @@ fn single_change_type(change: MembershipChange) -> i32 {
     }
 }
 
-fn single(change_type: i32, node_id: u64) -> pb::ConfChangeV2 {
-    let mut one = pb::ConfChangeSingle {
+fn single_conf_change(change_type: i32, node_id: u64) -> pb::ConfChangeV2 {
+    let mut change = pb::ConfChangeSingle {
         node_id,
         ..Default::default()
     };
-    one.change_type = match change_type {
+    change.change_type = match change_type {
         ADD_LEARNER => pb::ConfChangeType::AddLearnerNode,
         REMOVE => pb::ConfChangeType::RemoveNode,
         _ => pb::ConfChangeType::AddNode,
     };
-    let mut cc = pb::ConfChangeV2::default();
-    cc.set_changes(vec![one].into());
-    cc
+    let mut conf_change = pb::ConfChangeV2::default();
+    conf_change.set_changes(vec![change].into());
+    conf_change
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn entry(change: Vec<u8>) -> Entry {
-        Entry {
+    fn entry(change: Vec<u8>) -> RaftEntry {
+        RaftEntry {
             change: change.into(),
             kind: EntryKind::Membership,
-            ..Entry::normal(1, 1, Bytes::new())
+            ..RaftEntry::normal(1, 1, Bytes::new())
         }
     }
 
     #[test]
-    fn a_change_survives_the_log() {
+    fn change_round_trips_through_an_entry() {
         let after = Membership::new([1, 2, 3], [4]);
         let change = MembershipChange::AddLearner(4);
         assert_eq!(
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_changes_are_no_changes() {
+    fn corrupt_changes_are_rejected() {
         assert_eq!(decode(&entry(vec![])), None);
         assert_eq!(decode(&entry(vec![0xff; 9])), None);
         let overlap = Membership {

@@ -1,29 +1,27 @@
-//! Who belongs to the group.
+//! The voters and learners of a Raft group.
 
 use crate::PeerId;
 
 /// Members of the group. Both lists are sorted, free of duplicates, and disjoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Members that vote.
     pub voters: Vec<PeerId>,
     /// Members that receive the log but do not vote.
     pub learners: Vec<PeerId>,
 }
 
-/// One step from a membership to the next. Only one may be under way at a time.
+/// A change of one member. Only one may be in progress at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipChange {
     /// Adds a member that receives the log without a vote.
     AddLearner(PeerId),
-    /// Gives a learner its vote.
+    /// Turns a learner into a voter.
     Promote(PeerId),
     /// Removes a voter or a learner.
     Remove(PeerId),
 }
 
 impl MembershipChange {
-    /// The member that the change is about.
     pub fn peer(self) -> PeerId {
         match self {
             MembershipChange::AddLearner(id)
@@ -34,12 +32,11 @@ impl MembershipChange {
 }
 
 impl Membership {
-    /// A membership of voters only; sorts and removes duplicates.
-    pub fn of_voters(voters: impl IntoIterator<Item = PeerId>) -> Membership {
+    pub fn from_voters(voters: impl IntoIterator<Item = PeerId>) -> Membership {
         Membership::new(voters, [])
     }
 
-    /// A membership; sorts and removes duplicates.
+    /// Sorts and deduplicates both lists.
     pub fn new(
         voters: impl IntoIterator<Item = PeerId>,
         learners: impl IntoIterator<Item = PeerId>,
@@ -50,12 +47,11 @@ impl Membership {
         }
     }
 
-    /// True when nobody belongs to it: a member that waits to be added to a group.
+    /// A member has an empty membership while it waits to be added to a group.
     pub fn is_empty(&self) -> bool {
         self.voters.is_empty() && self.learners.is_empty()
     }
 
-    /// True when `id` votes or learns.
     pub fn contains(&self, id: PeerId) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
@@ -65,11 +61,8 @@ impl Membership {
         self.voters.iter().chain(&self.learners).copied()
     }
 
-    /// The membership after `change`.
-    ///
-    /// # Errors
-    /// Says in words why the change makes no sense for this membership.
-    pub fn after(&self, change: MembershipChange) -> Result<Membership, String> {
+    /// Returns the membership after `change`, or the reason why the change is invalid.
+    pub fn with_change(&self, change: MembershipChange) -> Result<Membership, String> {
         let mut next = self.clone();
         match change {
             MembershipChange::AddLearner(0) => return Err("a member id is never 0".into()),
@@ -100,8 +93,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// Checks the invariants of the type; what comes from a peer or a disk is not trusted.
-    pub(crate) fn is_sound(&self) -> bool {
+    /// Checks the type's invariants, for values that come from a peer or from disk.
+    pub(crate) fn is_valid(&self) -> bool {
         let ordered = |ids: &[PeerId]| ids.windows(2).all(|w| w[0] < w[1]) && !ids.contains(&0);
         ordered(&self.voters)
             && ordered(&self.learners)
@@ -125,43 +118,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_follow_the_rules() {
-        let three = Membership::of_voters([3, 1, 2, 2]);
+    fn only_valid_changes_apply() {
+        let three = Membership::from_voters([3, 1, 2, 2]);
         assert_eq!(three.voters, [1, 2, 3]);
-        let with = three.after(MembershipChange::AddLearner(9)).unwrap();
-        assert_eq!(with.learners, [9]);
-        assert!(with.after(MembershipChange::AddLearner(9)).is_err());
-        assert!(with.after(MembershipChange::AddLearner(1)).is_err());
-        assert!(three.after(MembershipChange::AddLearner(0)).is_err());
-        let four = with.after(MembershipChange::Promote(9)).unwrap();
+        let with_learner = three.with_change(MembershipChange::AddLearner(9)).unwrap();
+        assert_eq!(with_learner.learners, [9]);
+        assert!(
+            with_learner
+                .with_change(MembershipChange::AddLearner(9))
+                .is_err()
+        );
+        assert!(
+            with_learner
+                .with_change(MembershipChange::AddLearner(1))
+                .is_err()
+        );
+        assert!(three.with_change(MembershipChange::AddLearner(0)).is_err());
+        let four = with_learner
+            .with_change(MembershipChange::Promote(9))
+            .unwrap();
         assert_eq!(
             (four.voters.as_slice(), four.learners.len()),
             (&[1, 2, 3, 9][..], 0)
         );
-        assert!(three.after(MembershipChange::Promote(1)).is_err());
+        assert!(three.with_change(MembershipChange::Promote(1)).is_err());
         assert_eq!(
-            four.after(MembershipChange::Remove(1)).unwrap().voters,
+            four.with_change(MembershipChange::Remove(1))
+                .unwrap()
+                .voters,
             [2, 3, 9]
         );
-        assert!(four.after(MembershipChange::Remove(5)).is_err());
+        assert!(four.with_change(MembershipChange::Remove(5)).is_err());
         assert!(
-            Membership::of_voters([1])
-                .after(MembershipChange::Remove(1))
+            Membership::from_voters([1])
+                .with_change(MembershipChange::Remove(1))
                 .is_err()
         );
     }
 
     #[test]
-    fn soundness_rejects_overlap_zero_and_disorder() {
-        assert!(Membership::new([1, 2], [3]).is_sound());
-        assert!(Membership::default().is_sound());
+    fn overlapping_zero_or_unsorted_ids_are_invalid() {
+        assert!(Membership::new([1, 2], [3]).is_valid());
+        assert!(Membership::default().is_valid());
         for (voters, learners) in [
             (vec![2, 1], vec![]),
             (vec![0, 1], vec![]),
             (vec![1], vec![1]),
             (vec![], vec![1]),
         ] {
-            assert!(!Membership { voters, learners }.is_sound());
+            assert!(!Membership { voters, learners }.is_valid());
         }
     }
 }

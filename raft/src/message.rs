@@ -8,15 +8,13 @@ use prost::Message as _;
 
 use crate::{PeerId, RaftError};
 
-/// A message between two members. Opaque but for its addresses; encode it, send it, decode it, `step` it.
+/// A message between two members, opaque except for its addresses. The receiver passes it to `step`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Message {
-    #[prost(enumeration = "MessageKind", tag = "1")]
+pub struct RaftMessage {
+    #[prost(enumeration = "RaftMessageKind", tag = "1")]
     pub(crate) msg_type: i32,
-    /// Receiver.
     #[prost(uint64, tag = "2")]
     pub to: PeerId,
-    /// Sender.
     #[prost(uint64, tag = "3")]
     pub from: PeerId,
     #[prost(uint64, tag = "4")]
@@ -45,31 +43,24 @@ pub struct Message {
     pub(crate) priority: i64,
 }
 
-/// What a message is for. The numbers are those of `eraftpb`; local and forwarded kinds are absent because they never
-/// travel.
+/// Message types, numbered as in `eraftpb`. Local and forwarded types are omitted because they are never sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
-pub enum MessageKind {
+pub enum RaftMessageKind {
     /// 0 is a local event in `eraftpb`; a message without a kind is refused.
     Unspecified = 0,
     /// Leader to follower: entries.
     Append = 3,
     /// Follower to leader: how far its log agrees and is durable.
     AppendResponse = 4,
-    /// Asks for a vote.
     RequestVote = 5,
-    /// Gives or denies a vote.
     RequestVoteResponse = 6,
     /// Leader to follower: the whole state.
     Snapshot = 7,
-    /// Leader to follower: I am here.
     Heartbeat = 8,
-    /// Follower to leader: I heard.
     HeartbeatResponse = 9,
-    /// Leader to follower: take over now.
+    /// Leader to follower: campaign now, to complete a leadership transfer.
     TimeoutNow = 14,
-    /// Asks whether a vote would be given.
     RequestPreVote = 17,
-    /// Says whether a vote would be given.
     RequestPreVoteResponse = 18,
 }
 
@@ -118,28 +109,23 @@ pub(crate) struct WireConfState {
     pub(crate) learners_next: Vec<u64>,
 }
 
-impl Message {
-    /// The wire form.
+impl RaftMessage {
     pub fn encode(&self) -> Bytes {
         Bytes::from(self.encode_to_vec())
     }
 
-    /// Reads the wire form. Payloads are slices of `bytes`, not copies.
-    ///
-    /// # Errors
-    /// [`RaftError::Decode`] for bytes that are no message. What the message says is checked by `step`.
-    pub fn decode(bytes: Bytes) -> Result<Message, RaftError> {
-        Ok(<Message as prost::Message>::decode(bytes)?)
+    /// Decodes the wire form. Payloads are slices of `bytes`, not copies. The content is validated later, by `step`.
+    pub fn decode(bytes: Bytes) -> Result<RaftMessage, RaftError> {
+        Ok(<RaftMessage as prost::Message>::decode(bytes)?)
     }
 
-    /// Bytes of the wire form.
     pub fn encoded_len(&self) -> usize {
-        <Message as prost::Message>::encoded_len(self)
+        <RaftMessage as prost::Message>::encoded_len(self)
     }
 
-    /// What the message is for; `Unspecified` for kinds that this version does not know.
-    pub fn kind(&self) -> MessageKind {
-        MessageKind::try_from(self.msg_type).unwrap_or(MessageKind::Unspecified)
+    /// Returns `Unspecified` for kinds that this version does not know.
+    pub fn kind(&self) -> RaftMessageKind {
+        RaftMessageKind::try_from(self.msg_type).unwrap_or(RaftMessageKind::Unspecified)
     }
 
     /// The sender's term.
@@ -147,18 +133,18 @@ impl Message {
         self.term
     }
 
-    /// Payload of the snapshot inside, if it is one. Large: send it in chunks (see `take_snapshot_data`), then answer
-    /// with `report_snapshot`.
+    /// The payload of a snapshot message. It is large, so send it in chunks (see `take_snapshot_data`) and then call
+    /// `report_snapshot`.
     pub fn snapshot_data(&self) -> Option<&Bytes> {
         self.snapshot.as_ref().map(|s| &s.data)
     }
 
-    /// Takes the payload out, so that the rest of the message is small and both can travel separately.
+    /// Detaches the snapshot payload, so that it can be sent separately from the small remainder.
     pub fn take_snapshot_data(&mut self) -> Option<Bytes> {
         self.snapshot.as_mut().map(|s| std::mem::take(&mut s.data))
     }
 
-    /// Puts a payload back that travelled separately. Does nothing to a message that carries no snapshot.
+    /// Reattaches a payload that was sent separately. Does nothing if the message has no snapshot.
     pub fn put_snapshot_data(&mut self, data: Bytes) {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.data = data;

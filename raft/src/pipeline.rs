@@ -1,4 +1,4 @@
-//! What comes out of a replica, and when: the order between disk, peers and state.
+//! The outputs of a Raft member, and the ordering between disk writes, peer messages and applied entries.
 //!
 //! ```text
 //! raft-rs ready --+-- leader's messages ------------------------------> Ready.messages, at once
@@ -10,88 +10,89 @@
 
 use raft::StateRole;
 
-use crate::facade::Raft;
+use crate::facade::RaftNode;
 use crate::{
-    Entry, HardState, Membership, Message, PeerId, Persist, RaftError, ReadReady, Ready, Role,
-    Snapshot, eraft,
+    HardState, Membership, PeerId, PersistBatch, RaftEntry, RaftError, RaftMessage, RaftReady,
+    RaftRole, RaftSnapshot, ReadReady, eraft,
 };
 
-/// The next batch while it is being collected.
+/// Accumulates the writes for the next `PersistBatch`.
 #[derive(Debug, Default)]
-pub(crate) struct Draft {
+pub(crate) struct PendingBatch {
     pub(crate) reset_log: bool,
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<RaftEntry>,
     pub(crate) membership: Option<Membership>,
-    pub(crate) snapshot: Option<Snapshot>,
+    pub(crate) snapshot: Option<RaftSnapshot>,
     /// The snapshot came from the leader and is to be installed once durable.
     pub(crate) install: bool,
     pub(crate) compact_to: Option<u64>,
-    /// Term or vote changed.
-    pub(crate) vote: bool,
+    /// Whether the term or the vote changed.
+    pub(crate) vote_changed: bool,
 }
 
-impl Draft {
-    fn is_needed(&self) -> bool {
+impl PendingBatch {
+    fn has_changes(&self) -> bool {
         self.reset_log
             || !self.entries.is_empty()
             || self.membership.is_some()
             || self.snapshot.is_some()
             || self.compact_to.is_some()
-            || self.vote
+            || self.vote_changed
     }
 
-    /// Without a compaction only: losing that costs disk space until the next one.
+    /// A compaction alone needs no sync, because losing it only costs disk space until the next one.
     fn must_sync(&self) -> bool {
         self.reset_log
             || !self.entries.is_empty()
             || self.membership.is_some()
-            || self.vote
+            || self.vote_changed
             || self.install
     }
 
     fn append(&mut self, entries: &[raft::eraftpb::Entry]) {
         if let Some(first) = entries.first() {
             self.entries.retain(|e| e.index < first.index);
-            self.entries.extend(entries.iter().map(eraft::entry_from));
+            self.entries
+                .extend(entries.iter().map(eraft::entry_from_pb));
         }
     }
 
-    fn replace(&mut self, snapshot: Snapshot) {
-        *self = Draft {
+    fn reset_to_snapshot(&mut self, snapshot: RaftSnapshot) {
+        *self = PendingBatch {
             reset_log: true,
             membership: Some(snapshot.meta.membership.clone()),
             snapshot: Some(snapshot),
             install: true,
-            vote: self.vote,
-            ..Draft::default()
+            vote_changed: self.vote_changed,
+            ..PendingBatch::default()
         };
     }
 }
 
-/// A batch that was handed out.
+/// A batch that was passed to the caller and is not durable yet.
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub(crate) struct InFlightBatch {
     number: u64,
-    /// Number of the last raft-rs `Ready` that is durable with it.
+    /// Number of the last raft-rs ready that becomes durable with this batch.
     eraft_number: u64,
-    /// Changes term or vote: a leader of that term may not speak before it is durable.
-    vote: bool,
-    install: Option<Snapshot>,
-    held: Vec<Message>,
+    /// Whether the batch changes the term or vote. If so, the leader's messages also wait until it is durable.
+    vote_changed: bool,
+    install: Option<RaftSnapshot>,
+    held_messages: Vec<RaftMessage>,
 }
 
-impl Raft {
-    /// Everything that is due now. Once after a batch of inputs is enough.
-    pub fn ready(&mut self) -> Ready {
-        let mut out = Ready {
+impl RaftNode {
+    /// Takes all pending outputs. One call after a batch of inputs is enough.
+    pub fn ready(&mut self) -> RaftReady {
+        let mut out = RaftReady {
             messages: std::mem::take(&mut self.released),
-            ..Ready::default()
+            ..RaftReady::default()
         };
         if self.drain(&mut out).is_err() {
-            return Ready::default();
+            return RaftReady::default();
         }
         out.install = self.install.take();
-        let role: (Role, u64, Option<PeerId>) = (self.role(), self.term(), self.leader());
+        let role: (RaftRole, u64, Option<PeerId>) = (self.role(), self.term(), self.leader());
         if role != self.reported_role {
             self.reported_role = role;
             out.role_changed = Some(role);
@@ -99,11 +100,12 @@ impl Raft {
         out
     }
 
-    /// Every batch up to `number` is durable. Take [`Raft::ready`] for what that releases.
+    /// Reports that every batch up to `number` is durable. Call [`RaftNode::ready`] for the outputs that this releases.
     ///
     /// # Errors
-    /// [`RaftError::UnknownBatch`] for a number that was never handed out, [`RaftError::Fatal`] if the replica has stopped.
-    pub fn persisted(&mut self, number: u64) -> Result<(), RaftError> {
+    /// [`RaftError::UnknownBatch`] for a number that was never issued, or [`RaftError::Fatal`] if the replica has
+    /// stopped.
+    pub fn on_persisted(&mut self, number: u64) -> Result<(), RaftError> {
         self.ensure_running()?;
         if number >= self.next_number {
             return Err(RaftError::UnknownBatch(number));
@@ -116,116 +118,131 @@ impl Raft {
             let Some(batch) = self.in_flight.pop_front() else {
                 break;
             };
-            self.guarded(|node| node.on_persist_ready(batch.eraft_number))?;
-            self.released.extend(batch.held);
+            self.catch_panic(|node| node.on_persist_ready(batch.eraft_number))?;
+            self.released.extend(batch.held_messages);
             if batch.install.is_some() {
                 self.install = batch.install;
             }
         }
-        self.settle();
+        self.override_election_timeout();
         Ok(())
     }
 
-    /// Term or vote is not durable yet.
-    pub(crate) fn vote_in_flight(&self) -> bool {
-        self.draft.vote || self.in_flight.iter().any(|batch| batch.vote)
+    /// Whether the current term or vote is not durable yet.
+    pub(crate) fn is_vote_in_flight(&self) -> bool {
+        self.next_batch.vote_changed || self.in_flight.iter().any(|batch| batch.vote_changed)
     }
 
-    fn drain(&mut self, out: &mut Ready) -> Result<(), RaftError> {
-        let (mut now, mut later) = (Vec::new(), Vec::new());
+    fn drain(&mut self, out: &mut RaftReady) -> Result<(), RaftError> {
+        let (mut immediate, mut deferred) = (Vec::new(), Vec::new());
         let mut eraft_number = 0;
         while self.node.has_ready() {
-            let mut rd = self.guarded(raft::RawNode::ready)?;
-            eraft_number = rd.number();
-            let leads = self.node.raft.state == StateRole::Leader;
-            let messages = if leads {
-                rd.take_messages()
+            let mut ready = self.catch_panic(raft::RawNode::ready)?;
+            eraft_number = ready.number();
+            let is_leader = self.node.raft.state == StateRole::Leader;
+            let messages = if is_leader {
+                ready.take_messages()
             } else {
-                rd.take_persisted_messages()
+                ready.take_persisted_messages()
             };
-            let queue = if leads { &mut now } else { &mut later };
-            queue.extend(messages.into_iter().map(eraft::message_from));
-            out.committed
-                .extend(rd.take_committed_entries().iter().map(eraft::entry_from));
+            let queue = if is_leader {
+                &mut immediate
+            } else {
+                &mut deferred
+            };
+            queue.extend(messages.into_iter().map(eraft::message_from_pb));
+            out.committed.extend(
+                ready
+                    .take_committed_entries()
+                    .iter()
+                    .map(eraft::entry_from_pb),
+            );
             out.reads
-                .extend(rd.take_read_states().iter().filter_map(read_ready));
-            self.collect(&mut rd);
-            self.guarded(|node| node.advance_append_async(rd))?;
+                .extend(ready.take_read_states().iter().filter_map(read_ready));
+            self.stage_writes(&mut ready);
+            self.catch_panic(|node| node.advance_append_async(ready))?;
         }
-        for message in &mut now {
+        for message in &mut immediate {
             self.resends.on_send(message);
         }
-        self.hand_out(out, now, later, eraft_number)
+        self.emit(out, immediate, deferred, eraft_number)
     }
 
-    /// Takes what must be durable out of one raft-rs `Ready`, into the in-memory log and the next batch.
-    fn collect(&mut self, rd: &mut raft::Ready) {
-        if !rd.snapshot().is_empty() {
-            let mut ours = eraft::snapshot_from(rd.snapshot());
-            if self.welcomed.take() == Some(ours.meta.index) {
+    /// Moves the writes in `ready` into the in-memory log and the next batch.
+    fn stage_writes(&mut self, ready: &mut raft::Ready) {
+        if !ready.snapshot().is_empty() {
+            let mut snapshot = eraft::snapshot_from_pb(ready.snapshot());
+            if self.patched_snapshot_index.take() == Some(snapshot.meta.index) {
                 let id = self.id();
-                ours.meta.membership.learners.retain(|l| *l != id);
+                snapshot.meta.membership.learners.retain(|l| *l != id);
             }
-            self.membership = ours.meta.membership.clone();
-            self.node.mut_store().reset_to(eraft::snapshot_to(&ours));
-            self.draft.replace(ours);
+            self.membership = snapshot.meta.membership.clone();
+            self.node
+                .mut_store()
+                .reset_to(eraft::snapshot_to_pb(&snapshot));
+            self.next_batch.reset_to_snapshot(snapshot);
         }
-        let entries = rd.take_entries();
-        self.draft.append(&entries);
+        let entries = ready.take_entries();
+        self.next_batch.append(&entries);
         self.node.mut_store().append(entries);
-        if let Some(hs) = rd.hs() {
-            self.draft.vote |=
-                hs.term != self.handed_hard_state.term || hs.vote != self.handed_hard_state.vote;
+        if let Some(hs) = ready.hs() {
+            self.next_batch.vote_changed |=
+                hs.term != self.emitted_hard_state.term || hs.vote != self.emitted_hard_state.vote;
         }
     }
 
-    /// Numbers the batch, if one is needed, and decides which messages have to wait for it.
-    fn hand_out(
+    /// Emits the next batch, if it has changes, and decides which messages must wait for it.
+    fn emit(
         &mut self,
-        out: &mut Ready,
-        now: Vec<Message>,
-        later: Vec<Message>,
+        out: &mut RaftReady,
+        immediate: Vec<RaftMessage>,
+        deferred: Vec<RaftMessage>,
         eraft_number: u64,
     ) -> Result<(), RaftError> {
-        if self.draft.is_needed() {
-            let draft = std::mem::take(&mut self.draft);
-            let hard_state = eraft::hard_state_from(&self.node.raft.hard_state());
-            out.persist = Some(self.number(draft, hard_state, eraft_number));
+        if self.next_batch.has_changes() {
+            let draft = std::mem::take(&mut self.next_batch);
+            let hard_state = eraft::hard_state_from_pb(&self.node.raft.hard_state());
+            out.persist = Some(self.seal_batch(draft, hard_state, eraft_number));
         }
         match self.in_flight.back_mut() {
             Some(batch) => {
                 batch.eraft_number = batch.eraft_number.max(eraft_number);
-                batch.held.extend(later);
+                batch.held_messages.extend(deferred);
             }
             None => {
                 if eraft_number != 0 {
-                    self.guarded(|node| node.on_persist_ready(eraft_number))?;
+                    self.catch_panic(|node| node.on_persist_ready(eraft_number))?;
                 }
-                out.messages.extend(later);
+                out.messages.extend(deferred);
             }
         }
-        // The only voter leads before its vote is durable; raft-rs would let it speak.
-        match self.in_flight.iter_mut().rfind(|batch| batch.vote) {
-            Some(batch) => batch.held.extend(now),
-            None => out.messages.extend(now),
+        // A sole voter becomes leader before its vote is durable, and raft-rs would let it send messages at once.
+        match self.in_flight.iter_mut().rfind(|batch| batch.vote_changed) {
+            Some(batch) => batch.held_messages.extend(immediate),
+            None => out.messages.extend(immediate),
         }
         Ok(())
     }
 
-    fn number(&mut self, draft: Draft, hard_state: HardState, eraft_number: u64) -> Persist {
+    fn seal_batch(
+        &mut self,
+        draft: PendingBatch,
+        hard_state: HardState,
+        eraft_number: u64,
+    ) -> PersistBatch {
         let number = self.next_number;
         self.next_number += 1;
         let must_sync = draft.must_sync();
-        self.in_flight.push_back(InFlight {
+        self.in_flight.push_back(InFlightBatch {
             number,
             eraft_number,
-            vote: draft.vote,
+            vote_changed: draft.vote_changed,
             install: draft.snapshot.clone().filter(|_| draft.install),
-            held: Vec::new(),
+            held_messages: Vec::new(),
         });
-        let changed = hard_state != self.handed_hard_state;
-        self.handed_hard_state = hard_state;
-        Persist {
+        let changed = hard_state != self.emitted_hard_state;
+        self.emitted_hard_state = hard_state;
+        PersistBatch {
             number,
             reset_log: draft.reset_log,
             entries: draft.entries,

@@ -1,47 +1,46 @@
-//! What a replica can be asked at any time.
+//! Read-only accessors of a Raft member.
 
 use raft::{ProgressState, StateRole};
 
-use crate::facade::Raft;
-use crate::status::{LogSize, PeerProgress, ProgressKind, Role, Status};
+use crate::facade::RaftNode;
+use crate::status::{LogSize, PeerProgress, ProgressKind, RaftRole, RaftStatus};
 use crate::{Membership, PeerId, SnapshotMeta};
 
-impl Raft {
-    /// How it is doing.
-    pub fn status(&self) -> Status {
-        let r = &self.node.raft;
-        let last_index = r.raft_log.last_index();
-        let mut peers: Vec<PeerProgress> = r
+impl RaftNode {
+    pub fn status(&self) -> RaftStatus {
+        let raft = &self.node.raft;
+        let last_index = raft.raft_log.last_index();
+        let mut peers: Vec<PeerProgress> = raft
             .prs()
             .iter()
-            .filter(|(id, _)| r.state == StateRole::Leader && **id != self.config.id)
-            .map(|(id, p)| PeerProgress {
+            .filter(|(id, _)| raft.state == StateRole::Leader && **id != self.config.id)
+            .map(|(id, progress)| PeerProgress {
                 id: *id,
-                matched: p.matched,
-                state: match p.state {
+                matched: progress.matched,
+                state: match progress.state {
                     ProgressState::Probe => ProgressKind::Probe,
                     ProgressState::Replicate => ProgressKind::Replicate,
                     ProgressState::Snapshot => ProgressKind::Snapshot,
                 },
-                recent_active: self.has_heard(*id),
-                lag: last_index.saturating_sub(p.matched),
+                recent_active: self.is_recently_active(*id),
+                lag: last_index.saturating_sub(progress.matched),
             })
             .collect();
-        peers.sort_unstable_by_key(|p| p.id);
-        Status {
+        peers.sort_unstable_by_key(|progress| progress.id);
+        RaftStatus {
             id: self.config.id,
             role: self.role(),
-            term: r.term,
+            term: raft.term,
             leader: self.leader(),
-            commit: r.raft_log.committed,
+            commit: raft.raft_log.committed,
             applied: self.applied,
             last_index,
-            first_index: r.raft_log.first_index(),
+            first_index: raft.raft_log.first_index(),
             membership: self.membership.clone(),
             peers,
-            ready_to_lead: self.ready_to_lead(),
-            transferring_to: r.lead_transferee,
-            failed: self.failure.clone(),
+            ready_to_lead: self.is_ready_to_lead(),
+            transferring_to: raft.lead_transferee,
+            failure: self.failure.clone(),
         }
     }
 
@@ -50,55 +49,52 @@ impl Raft {
         self.node.store().size()
     }
 
-    /// This member.
     pub fn id(&self) -> PeerId {
         self.config.id
     }
 
-    /// Its part in the group. The only voter elects itself before its vote is durable; until then it counts as a
-    /// candidate, because after a crash it may vote for somebody else in the same term.
-    pub fn role(&self) -> Role {
+    /// This member's role. A sole voter elects itself before its vote is durable. Until then it counts as a candidate,
+    /// because after a crash it may vote for another member in the same term.
+    pub fn role(&self) -> RaftRole {
         match self.node.raft.state {
-            StateRole::Follower => Role::Follower,
-            StateRole::PreCandidate => Role::PreCandidate,
-            StateRole::Candidate => Role::Candidate,
-            StateRole::Leader if self.vote_in_flight() => Role::Candidate,
-            StateRole::Leader => Role::Leader,
+            StateRole::Follower => RaftRole::Follower,
+            StateRole::PreCandidate => RaftRole::PreCandidate,
+            StateRole::Candidate => RaftRole::Candidate,
+            StateRole::Leader if self.is_vote_in_flight() => RaftRole::Candidate,
+            StateRole::Leader => RaftRole::Leader,
         }
     }
 
-    /// Newest term seen.
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    /// The leader of the present term, where known.
+    /// The leader of the current term, if known.
     pub fn leader(&self) -> Option<PeerId> {
-        let unsure = self.node.raft.state == StateRole::Leader && self.vote_in_flight();
-        Some(self.node.raft.leader_id).filter(|id| *id != raft::INVALID_ID && !unsure)
+        let is_vote_pending = self.node.raft.state == StateRole::Leader && self.is_vote_in_flight();
+        Some(self.node.raft.leader_id).filter(|id| *id != raft::INVALID_ID && !is_vote_pending)
     }
 
-    /// It leads and has committed an entry of its own term.
-    pub fn ready_to_lead(&self) -> bool {
-        self.role() == Role::Leader && self.node.raft.commit_to_current_term()
+    /// Whether this member leads and has committed an entry of its own term.
+    pub fn is_ready_to_lead(&self) -> bool {
+        self.role() == RaftRole::Leader && self.node.raft.commit_to_current_term()
     }
 
-    /// Highest index known to be committed.
-    pub fn commit(&self) -> u64 {
+    pub fn commit_index(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
 
-    /// Members, as far as the log has been applied.
+    /// The membership as of the last applied entry.
     pub fn membership(&self) -> Membership {
         self.membership.clone()
     }
 
-    /// Why it stopped for good, if it has.
+    /// The fatal error that stopped this member, if any.
     pub fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Position, term and membership for a snapshot of the state at `index`; `None` if the log no longer or not yet knows.
+    /// Metadata for a snapshot of the state at `index`. `None` if that index is compacted or not applied yet.
     pub fn snapshot_meta(&self, index: u64) -> Option<SnapshotMeta> {
         self.node
             .store()

@@ -1,29 +1,28 @@
-//! What a member remembers after a restart.
+//! The durable state from which a member restarts.
 
-use crate::{Entry, HardState, Membership, Persist, Snapshot};
+use crate::{HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot};
 
 /// The durable state of a member.
 ///
-/// The application's state is rebuilt from `snapshot` (before [`crate::Raft::new`]) and by applying the log again.
+/// The application's state is rebuilt from `snapshot` (before [`crate::RaftNode::new`]) and by applying the log again.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Recovered {
-    /// Term, vote and commit.
+pub struct RecoveredLog {
     pub hard_state: HardState,
     /// The newest local snapshot.
-    pub snapshot: Option<Snapshot>,
+    pub snapshot: Option<RaftSnapshot>,
     /// The membership at the start of the log: that of the snapshot, or the initial voters. Empty in a member that
     /// waits to be added to a group.
     pub membership: Membership,
-    /// Consecutive. May start at or before the snapshot's index (a tail kept for slow peers).
-    pub entries: Vec<Entry>,
+    /// Consecutive entries. They may start at or before the snapshot's index, as a tail kept for slow peers.
+    pub entries: Vec<RaftEntry>,
 }
 
-impl Recovered {
-    /// The first start of a member of a new group.
-    pub fn bootstrap(membership: Membership) -> Recovered {
-        Recovered {
+impl RecoveredLog {
+    /// The initial state of a member of a new group.
+    pub fn bootstrap(membership: Membership) -> RecoveredLog {
+        RecoveredLog {
             membership,
-            ..Recovered::default()
+            ..RecoveredLog::default()
         }
     }
 
@@ -40,8 +39,8 @@ impl Recovered {
         self.entries.last().map_or(0, |e| e.index).max(snapshot)
     }
 
-    /// What one durable batch does. Log stores are tested against this, and a simulated disk can be this.
-    pub fn apply(&mut self, batch: &Persist) {
+    /// Applies a durable batch. This is the reference model for log stores, and can serve as a simulated disk.
+    pub fn apply(&mut self, batch: &PersistBatch) {
         if batch.reset_log {
             self.entries.clear();
         }
@@ -60,28 +59,32 @@ impl Recovered {
             self.snapshot = Some(snapshot.clone());
         }
         if let Some(to) = batch.compact_to {
-            let gone = self.entries.partition_point(|e| e.index <= to);
-            self.entries.drain(..gone);
+            let compacted = self.entries.partition_point(|e| e.index <= to);
+            self.entries.drain(..compacted);
         }
     }
 
-    /// Checks that the parts belong together.
-    ///
-    /// # Errors
-    /// Says in words what is missing or contradictory.
-    pub fn check(&self) -> Result<(), String> {
-        if !self.membership.is_sound() {
+    /// Checks that membership, snapshot, entries and hard state are consistent.
+    pub fn validate(&self) -> Result<(), String> {
+        if !self.membership.is_valid() {
             return Err(format!("the membership {:?} is not valid", self.membership));
         }
-        if let Some(w) = self
+        if let Some(pair) = self
             .entries
             .windows(2)
-            .find(|w| w[1].index != w[0].index + 1)
+            .find(|pair| pair[1].index != pair[0].index + 1)
         {
-            return Err(format!("entry {} follows entry {}", w[1].index, w[0].index));
+            return Err(format!(
+                "entry {} follows entry {}",
+                pair[1].index, pair[0].index
+            ));
         }
-        if let Some(w) = self.entries.windows(2).find(|w| w[1].term < w[0].term) {
-            return Err(format!("the term falls at entry {}", w[1].index));
+        if let Some(pair) = self
+            .entries
+            .windows(2)
+            .find(|pair| pair[1].term < pair[0].term)
+        {
+            return Err(format!("the term falls at entry {}", pair[1].index));
         }
         let base = self.snapshot.as_ref().map_or(0, |s| s.meta.index);
         if let Some(first) = self.entries.first()

@@ -6,17 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Message, MessageKind, PeerId};
+use crate::{PeerId, RaftMessage, RaftMessageKind};
 
 /// Smaller appends are cheaper to repeat than to wait for.
 const LARGE_BYTES: usize = 64 << 10;
-/// An append that is slower than this counts as lost: 200 KiB/s with the default tick. The shell reports most losses sooner.
+/// An append that is slower than this counts as lost: 200 KiB/s with the default tick. The transport reports most losses sooner.
 const MIN_BYTES_PER_TICK: usize = 4 << 10;
 
-struct Append {
+struct InFlightAppend {
     term: u64,
-    /// Index of the entry before its first.
-    previous: u64,
+    /// Index of the entry that precedes the appended ones.
+    prev_index: u64,
     last_index: u64,
     last_term: u64,
     ticks_left: usize,
@@ -24,7 +24,7 @@ struct Append {
 
 /// The oldest unanswered large append to each follower.
 #[derive(Default)]
-pub(crate) struct ResendFilter(BTreeMap<PeerId, Append>);
+pub(crate) struct ResendFilter(BTreeMap<PeerId, InFlightAppend>);
 
 impl ResendFilter {
     pub(crate) fn tick(&mut self) {
@@ -38,13 +38,13 @@ impl ResendFilter {
         self.0.remove(&peer);
     }
 
-    pub(crate) fn on_received(&mut self, message: &Message) {
-        let is_answered = |append: &Append| match message.reject {
+    pub(crate) fn on_received(&mut self, message: &RaftMessage) {
+        let is_answered = |append: &InFlightAppend| match message.reject {
             _ if message.term != append.term => false,
-            true => message.index == append.previous || message.reject_hint < append.previous,
+            true => message.index == append.prev_index || message.reject_hint < append.prev_index,
             false => message.index >= append.last_index,
         };
-        if message.kind() == MessageKind::AppendResponse
+        if message.kind() == RaftMessageKind::AppendResponse
             && self.0.get(&message.from).is_some_and(is_answered)
         {
             self.0.remove(&message.from);
@@ -52,7 +52,7 @@ impl ResendFilter {
     }
 
     /// Empties an outgoing append that repeats one in flight.
-    pub(crate) fn on_send(&mut self, message: &mut Message) {
+    pub(crate) fn on_send(&mut self, message: &mut RaftMessage) {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
@@ -63,7 +63,7 @@ impl ResendFilter {
         let earlier = self
             .0
             .get(&message.to)
-            .filter(|append| append.term == message.term && append.previous <= message.index);
+            .filter(|append| append.term == message.term && append.prev_index <= message.index);
         if let Some(append) = earlier {
             if message.index < append.last_index {
                 (message.index, message.log_term) = (append.last_index, append.last_term);
@@ -73,9 +73,9 @@ impl ResendFilter {
         }
         let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
         if bytes >= LARGE_BYTES {
-            let append = Append {
+            let append = InFlightAppend {
                 term: message.term,
-                previous: message.index,
+                prev_index: message.index,
                 last_index: last.index,
                 last_term: last.term,
                 ticks_left: bytes / MIN_BYTES_PER_TICK,

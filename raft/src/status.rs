@@ -1,18 +1,15 @@
-//! How a replica is doing.
+//! Status reports of a Raft member.
 
 use crate::{Membership, PeerId};
 
-/// A member's part in the group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     /// Follows a leader, or waits for one.
     #[default]
     Follower,
-    /// Asks whether an election could be won.
+    /// Runs a pre-vote, to learn whether it could win an election.
     PreCandidate,
-    /// Stands for election.
     Candidate,
-    /// Leads.
     Leader,
 }
 
@@ -21,67 +18,56 @@ pub enum Role {
 pub enum ProgressKind {
     /// One message at a time, until it is known where the peer's log ends.
     Probe,
-    /// Pipelined.
+    /// Appends are pipelined.
     Replicate,
-    /// Waits for a snapshot to arrive.
+    /// Replication is paused until the peer has received a snapshot.
     Snapshot,
 }
 
-/// What a leader knows about a peer. Followers know nothing and list none.
+/// The leader's view of a peer's replication progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// The peer.
     pub id: PeerId,
-    /// The peer's log is durable and equal up to here.
+    /// Highest index up to which the peer's durable log matches the leader's.
     pub matched: u64,
-    /// How the log is sent to it.
     pub state: ProgressKind,
-    /// It was heard from within the last election timeout.
+    /// Whether the peer sent a message within the last election timeout.
     pub recent_active: bool,
     /// Entries between the leader's last index and `matched`.
     pub lag: u64,
 }
 
-/// How a replica is doing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Status {
-    /// This member.
+pub struct RaftStatus {
     pub id: PeerId,
-    /// Its part.
-    pub role: Role,
-    /// Newest term seen.
+    pub role: RaftRole,
     pub term: u64,
-    /// The leader of that term, where known.
+    /// The leader of `term`, if known.
     pub leader: Option<PeerId>,
     /// Highest index known to be committed.
     pub commit: u64,
     /// Highest index reported by `on_applied`.
     pub applied: u64,
-    /// Last index of the log.
     pub last_index: u64,
     /// First index that is still in the log.
     pub first_index: u64,
-    /// Members, as far as this member has applied the log.
+    /// The membership as of the last applied entry.
     pub membership: Membership,
-    /// At a leader, the other members by id.
+    /// The other members, sorted by id. Empty unless this member leads.
     pub peers: Vec<PeerProgress>,
     /// This member leads and has committed an entry of its own term.
     pub ready_to_lead: bool,
-    /// Where leadership is being transferred to.
+    /// The target of a leadership transfer in progress.
     pub transferring_to: Option<PeerId>,
-    /// Why the replica has stopped for good, if it has.
-    pub failed: Option<String>,
+    /// The fatal error that stopped this member, if any.
+    pub failure: Option<String>,
 }
 
-/// Size of the log in memory; tells when to take a snapshot.
+/// Size of the in-memory log, which decides when to take a snapshot. Byte counts are of payloads only.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogSize {
-    /// Entries in memory.
     pub entries: u64,
-    /// Their payload bytes.
     pub bytes: u64,
-    /// Entries since the newest snapshot.
     pub entries_since_snapshot: u64,
-    /// Their payload bytes.
     pub bytes_since_snapshot: u64,
 }

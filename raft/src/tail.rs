@@ -1,4 +1,4 @@
-//! The in-memory tail of the log: what raft-rs reads its entries, terms and snapshots from.
+//! The in-memory tail of the log, from which raft-rs reads entries, terms and snapshots.
 
 use std::collections::VecDeque;
 
@@ -7,27 +7,27 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::eraft;
 use crate::status::LogSize;
-use crate::{Membership, Recovered, SnapshotMeta};
+use crate::{Membership, RecoveredLog, SnapshotMeta};
 
 /// Entries from `base_index + 1`, the newest snapshot, and the memberships in force since the base.
 #[derive(Debug)]
-pub(crate) struct Tail {
-    /// The entry before the first one; its term is kept for matching.
+pub(crate) struct LogTail {
+    /// Index of the entry that precedes `entries`. Its term is kept for log matching.
     base_index: u64,
     base_term: u64,
     entries: VecDeque<pb::Entry>,
     bytes: u64,
-    /// Newest snapshot, kept whole: it is what a peer that lags past the tail gets.
+    /// The latest snapshot with its payload, for peers that lag behind the tail.
     snapshot: Option<pb::Snapshot>,
     /// Payload bytes of entries up to the snapshot's index.
     bytes_covered: u64,
     initial: RaftState,
-    /// Memberships by the index from which they hold, oldest first. The first one holds at the snapshot's index.
+    /// Memberships with the index at which they take effect, oldest first. The first applies at the snapshot's index.
     memberships: VecDeque<(u64, Membership)>,
 }
 
-impl Tail {
-    pub(crate) fn new(recovered: &Recovered) -> Tail {
+impl LogTail {
+    pub(crate) fn new(recovered: &RecoveredLog) -> LogTail {
         let membership = recovered
             .snapshot
             .as_ref()
@@ -39,9 +39,9 @@ impl Tail {
         let mut hard_state = recovered.hard_state;
         hard_state.commit = hard_state.commit.max(snapshot_index);
         let mut entries: VecDeque<pb::Entry> =
-            recovered.entries.iter().map(eraft::entry_to).collect();
+            recovered.entries.iter().map(eraft::entry_to_pb).collect();
         let (mut base_index, mut base_term) = (snapshot_index, snapshot_term);
-        // A retained tail begins before the snapshot: its first entry becomes the one that is kept for matching only.
+        // If the retained tail begins before the snapshot, its first entry becomes the base.
         if entries
             .front()
             .is_some_and(|first| first.index <= snapshot_index)
@@ -49,22 +49,22 @@ impl Tail {
         {
             (base_index, base_term) = (first.index, first.term);
         }
-        let bytes = entries.iter().map(payload).sum();
+        let bytes = entries.iter().map(payload_bytes).sum();
         let bytes_covered = entries
             .iter()
             .filter(|e| e.index <= snapshot_index)
-            .map(payload)
+            .map(payload_bytes)
             .sum();
-        Tail {
+        LogTail {
             base_index,
             base_term,
             entries,
             bytes,
-            snapshot: recovered.snapshot.as_ref().map(eraft::snapshot_to),
+            snapshot: recovered.snapshot.as_ref().map(eraft::snapshot_to_pb),
             bytes_covered,
             initial: RaftState::new(
-                eraft::hard_state_to(&hard_state),
-                eraft::conf_state_of(membership),
+                eraft::hard_state_to_pb(&hard_state),
+                eraft::membership_to_pb(membership),
             ),
             memberships: VecDeque::from([(snapshot_index, membership.clone())]),
         }
@@ -95,28 +95,28 @@ impl Tail {
         }
     }
 
-    /// Appends consecutive entries, replacing what is there from the first one's index.
-    pub(crate) fn append(&mut self, new: Vec<pb::Entry>) {
-        let Some(first) = new.first() else { return };
+    /// Appends consecutive entries, first truncating the log at the index where they begin.
+    pub(crate) fn append(&mut self, entries: Vec<pb::Entry>) {
+        let Some(first) = entries.first() else { return };
         assert!(
             first.index > self.base_index && first.index <= self.last() + 1,
             "entries must follow the log"
         );
         while self.last() >= first.index {
-            if let Some(gone) = self.entries.pop_back() {
-                self.bytes -= payload(&gone);
+            if let Some(removed) = self.entries.pop_back() {
+                self.bytes -= payload_bytes(&removed);
             }
         }
-        self.bytes += new.iter().map(payload).sum::<u64>();
-        self.entries.extend(new);
+        self.bytes += entries.iter().map(payload_bytes).sum::<u64>();
+        self.entries.extend(entries);
     }
 
-    /// A snapshot from the leader replaces everything.
+    /// Replaces the whole log with a snapshot from the leader.
     pub(crate) fn reset_to(&mut self, snapshot: pb::Snapshot) {
         let meta = snapshot.get_metadata();
         (self.base_index, self.base_term) = (meta.index, meta.term);
         self.memberships =
-            VecDeque::from([(meta.index, eraft::membership_from(meta.get_conf_state()))]);
+            VecDeque::from([(meta.index, eraft::membership_from_pb(meta.get_conf_state()))]);
         self.entries.clear();
         (self.bytes, self.bytes_covered) = (0, 0);
         self.snapshot = Some(snapshot);
@@ -132,7 +132,7 @@ impl Tail {
     ) -> u64 {
         let meta = snapshot.get_metadata();
         let index = meta.index;
-        let membership = eraft::membership_from(meta.get_conf_state());
+        let membership = eraft::membership_from_pb(meta.get_conf_state());
         self.memberships.retain(|(from, _)| *from > index);
         self.memberships.push_front((index, membership));
         self.snapshot = Some(snapshot);
@@ -140,18 +140,18 @@ impl Tail {
             .entries
             .iter()
             .take_while(|e| e.index <= index)
-            .map(payload)
+            .map(payload_bytes)
             .sum();
         let target = index.saturating_sub(keep_entries);
         while self.base_index < index
             && (self.base_index < target || self.bytes_covered > max_bytes)
         {
-            let Some(gone) = self.entries.pop_front() else {
+            let Some(removed) = self.entries.pop_front() else {
                 break;
             };
-            (self.base_index, self.base_term) = (gone.index, gone.term);
-            self.bytes -= payload(&gone);
-            self.bytes_covered -= payload(&gone);
+            (self.base_index, self.base_term) = (removed.index, removed.term);
+            self.bytes -= payload_bytes(&removed);
+            self.bytes_covered -= payload_bytes(&removed);
         }
         self.base_index
     }
@@ -197,11 +197,11 @@ impl Tail {
     }
 }
 
-fn payload(e: &pb::Entry) -> u64 {
+fn payload_bytes(e: &pb::Entry) -> u64 {
     (e.data.len() + e.context.len()) as u64
 }
 
-impl Storage for Tail {
+impl Storage for LogTail {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(self.initial.clone())
     }
@@ -223,9 +223,9 @@ impl Storage for Tail {
         let from = (low - self.first()) as usize;
         let mut size = 0;
         let fits = |e: &&pb::Entry| {
-            let first = size == 0;
-            size += payload(e) + ENTRY_OVERHEAD_BYTES;
-            first || size <= max_size
+            let is_first = size == 0;
+            size += payload_bytes(e) + ENTRY_OVERHEAD_BYTES;
+            is_first || size <= max_size
         };
         Ok(self
             .entries
@@ -259,5 +259,5 @@ impl Storage for Tail {
     }
 }
 
-/// What raft-rs reckons per entry besides its payload.
+/// The size that raft-rs assumes per entry, besides its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 12;

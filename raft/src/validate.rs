@@ -1,137 +1,148 @@
-//! Checks every message from a peer before raft-rs sees it, because raft-rs answers nonsense with a panic.
+//! Validates every peer message before raft-rs sees it, because raft-rs panics on invalid input.
 
 use raft::StateRole;
 
 use crate::eraft::CONF_CHANGE_V2;
-use crate::message::{Message, MessageKind, WireSnapshot};
+use crate::message::{RaftMessage, RaftMessageKind, WireSnapshot};
 use crate::{Membership, PeerId, RaftError};
 
-/// Larger numbers are nonsense; below it, no sum of two of them overflows.
+/// Exclusive limit on terms and indexes, so that the sum of two cannot overflow.
 const MAX_NUMBER: u64 = 1 << 62;
 
-/// What the checks need to know about the replica.
+/// The receiver's state that validation depends on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Situation {
+pub(crate) struct ValidationContext {
     pub(crate) id: PeerId,
     pub(crate) term: u64,
     pub(crate) role: StateRole,
     pub(crate) leader: PeerId,
     pub(crate) last_index: u64,
-    /// Entries of the log are not durable yet.
-    pub(crate) unpersisted: bool,
+    /// Whether some log entries are not durable yet.
+    pub(crate) has_unpersisted: bool,
 }
 
-/// What to do with a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Admission {
-    /// Hand it to raft-rs.
+pub(crate) enum MessageAdmission {
+    /// Pass the message to raft-rs.
     Accept,
-    /// Legitimate but of no use; drop it.
+    /// Drop the message, which is valid but cannot be acted on.
     Ignore,
 }
 
-/// Judges a message.
+/// Decides whether raft-rs may process a message.
 ///
 /// # Errors
-/// [`RaftError::Refused`] for nonsense, [`RaftError::LostLog`] when the leader proves that this member lost entries.
-pub(crate) fn judge(m: &Message, s: &Situation) -> Result<Admission, RaftError> {
-    check_form(m, s).map_err(|reason| RaftError::Refused {
-        from: m.from,
+/// [`RaftError::Refused`] for an invalid message, or [`RaftError::LostLog`] if the leader proves that this member has
+/// lost entries.
+pub(crate) fn validate_message(
+    message: &RaftMessage,
+    local: &ValidationContext,
+) -> Result<MessageAdmission, RaftError> {
+    check_well_formed(message, local).map_err(|reason| RaftError::Refused {
+        from: message.from,
         reason,
     })?;
-    let current = m.term >= s.term;
-    match m.kind() {
-        MessageKind::Heartbeat if current && m.commit > s.last_index => Err(RaftError::LostLog {
-            leader: m.from,
-            acknowledged: m.commit,
-            last_index: s.last_index,
-        }),
-        MessageKind::AppendResponse
-            if m.term == s.term && s.role == StateRole::Leader && m.index > s.last_index =>
+    let is_current = message.term >= local.term;
+    match message.kind() {
+        RaftMessageKind::Heartbeat if is_current && message.commit > local.last_index => {
+            Err(RaftError::LostLog {
+                leader: message.from,
+                acknowledged: message.commit,
+                last_index: local.last_index,
+            })
+        }
+        RaftMessageKind::AppendResponse
+            if message.term == local.term
+                && local.role == StateRole::Leader
+                && message.index > local.last_index =>
         {
             Err(RaftError::Refused {
-                from: m.from,
+                from: message.from,
                 reason: "acknowledges entries that were never sent",
             })
         }
-        // Only the leader itself hands over, and raft-rs must not stand for election over an unflushed log.
-        MessageKind::TimeoutNow if m.from != s.leader || s.unpersisted => Ok(Admission::Ignore),
-        MessageKind::RequestVoteResponse | MessageKind::RequestPreVoteResponse if s.unpersisted => {
-            Ok(Admission::Ignore)
+        // Only the leader may transfer leadership, and raft-rs must not campaign with an unflushed log.
+        RaftMessageKind::TimeoutNow if message.from != local.leader || local.has_unpersisted => {
+            Ok(MessageAdmission::Ignore)
         }
-        _ => Ok(Admission::Accept),
+        RaftMessageKind::RequestVoteResponse | RaftMessageKind::RequestPreVoteResponse
+            if local.has_unpersisted =>
+        {
+            Ok(MessageAdmission::Ignore)
+        }
+        _ => Ok(MessageAdmission::Accept),
     }
 }
 
-/// Checks that hold whatever the replica's situation.
-fn check_form(m: &Message, s: &Situation) -> Result<(), &'static str> {
-    if m.to != s.id {
+/// Runs the checks that do not depend on the receiver's term, role or log.
+fn check_well_formed(message: &RaftMessage, local: &ValidationContext) -> Result<(), &'static str> {
+    if message.to != local.id {
         return Err("addressed to another member");
     }
-    if m.from == 0 || m.from == s.id {
+    if message.from == 0 || message.from == local.id {
         return Err("no valid sender");
     }
     let numbers = [
-        m.term,
-        m.log_term,
-        m.index,
-        m.commit,
-        m.commit_term,
-        m.reject_hint,
+        message.term,
+        message.log_term,
+        message.index,
+        message.commit,
+        message.commit_term,
+        message.reject_hint,
     ];
-    if m.term == 0 || numbers.iter().any(|n| *n >= MAX_NUMBER) {
+    if message.term == 0 || numbers.iter().any(|n| *n >= MAX_NUMBER) {
         return Err("number out of range");
     }
-    if m.request_snapshot != 0 {
+    if message.request_snapshot != 0 {
         return Err("asks for a snapshot, which this version never does");
     }
-    let (entries, snapshot) = (!m.entries.is_empty(), m.snapshot.is_some());
-    match m.kind() {
-        MessageKind::Unspecified => Err("unknown kind of message"),
-        MessageKind::Append if snapshot => Err("carries a snapshot"),
-        MessageKind::Append => check_entries(m),
-        MessageKind::Snapshot if entries => Err("carries entries"),
-        MessageKind::Snapshot => check_snapshot(m.snapshot.as_ref(), m.term),
-        MessageKind::AppendResponse
-        | MessageKind::RequestVote
-        | MessageKind::RequestVoteResponse
-        | MessageKind::Heartbeat
-        | MessageKind::HeartbeatResponse
-        | MessageKind::TimeoutNow
-        | MessageKind::RequestPreVote
-        | MessageKind::RequestPreVoteResponse
-            if entries || snapshot =>
+    let (has_entries, has_snapshot) = (!message.entries.is_empty(), message.snapshot.is_some());
+    match message.kind() {
+        RaftMessageKind::Unspecified => Err("unknown kind of message"),
+        RaftMessageKind::Append if has_snapshot => Err("carries a snapshot"),
+        RaftMessageKind::Append => check_entries(message),
+        RaftMessageKind::Snapshot if has_entries => Err("carries entries"),
+        RaftMessageKind::Snapshot => check_snapshot(message.snapshot.as_ref(), message.term),
+        RaftMessageKind::AppendResponse
+        | RaftMessageKind::RequestVote
+        | RaftMessageKind::RequestVoteResponse
+        | RaftMessageKind::Heartbeat
+        | RaftMessageKind::HeartbeatResponse
+        | RaftMessageKind::TimeoutNow
+        | RaftMessageKind::RequestPreVote
+        | RaftMessageKind::RequestPreVoteResponse
+            if has_entries || has_snapshot =>
         {
             Err("carries what its kind never carries")
         }
-        MessageKind::AppendResponse
-        | MessageKind::RequestVote
-        | MessageKind::RequestVoteResponse
-        | MessageKind::Heartbeat
-        | MessageKind::HeartbeatResponse
-        | MessageKind::TimeoutNow
-        | MessageKind::RequestPreVote
-        | MessageKind::RequestPreVoteResponse => Ok(()),
+        RaftMessageKind::AppendResponse
+        | RaftMessageKind::RequestVote
+        | RaftMessageKind::RequestVoteResponse
+        | RaftMessageKind::Heartbeat
+        | RaftMessageKind::HeartbeatResponse
+        | RaftMessageKind::TimeoutNow
+        | RaftMessageKind::RequestPreVote
+        | RaftMessageKind::RequestPreVoteResponse => Ok(()),
     }
 }
 
-fn check_entries(m: &Message) -> Result<(), &'static str> {
-    // raft-rs takes any index beyond its log for one of term 0.
-    if (m.index == 0) != (m.log_term == 0) || m.log_term > m.term {
+fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
+    // raft-rs treats any index beyond its log as having term 0.
+    if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term {
         return Err("a position that no log has");
     }
-    let (mut index, mut term) = (m.index, m.log_term);
-    for e in &m.entries {
-        if e.index != index + 1 {
+    let (mut index, mut term) = (message.index, message.log_term);
+    for entry in &message.entries {
+        if entry.index != index + 1 {
             return Err("entries are not consecutive");
         }
-        if e.term < term || e.term > m.term || e.term == 0 {
+        if entry.term < term || entry.term > message.term || entry.term == 0 {
             return Err("entries are not in the order of their terms");
         }
-        if e.entry_type != 0 && e.entry_type != CONF_CHANGE_V2 {
+        if entry.entry_type != 0 && entry.entry_type != CONF_CHANGE_V2 {
             return Err("unknown kind of entry");
         }
-        (index, term) = (e.index, e.term);
+        (index, term) = (entry.index, entry.term);
     }
     Ok(())
 }
@@ -151,9 +162,9 @@ fn check_snapshot(snapshot: Option<&WireSnapshot>, term: u64) -> Result<(), &'st
         return Err("snapshot in a joint membership, which this version never uses");
     }
     let membership = Membership::new(conf.voters.iter().copied(), conf.learners.iter().copied());
-    let whole = membership.voters.len() == conf.voters.len()
+    let is_unique = membership.voters.len() == conf.voters.len()
         && membership.learners.len() == conf.learners.len();
-    if !whole || !membership.is_sound() || membership.voters.is_empty() {
+    if !is_unique || !membership.is_valid() || membership.voters.is_empty() {
         return Err("snapshot with an invalid membership");
     }
     Ok(())

@@ -11,17 +11,17 @@ use std::time::SystemTime;
 
 use axum::response::Response;
 use berth_api::Request;
-use berth_tls::{Leaf, Peer, Remote};
-use berth_types::Role;
+use berth_tls::{ConnectionInfo, LeafCert, PeerAuth};
+use berth_types::AccessRole;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::{Config, StartError};
+use crate::{MasterConfig, StartError};
 
-/// Lines that may wait for the disk. Calls never do.
-const WAITING: usize = 65_536;
-/// Calls that change nothing and show nothing private to others, and traffic of daemons: written only if they are refused.
-const QUIET: [&str; 29] = [
+/// Maximum number of lines buffered for the writer thread. Calls never wait for the disk.
+const QUEUE_CAPACITY: usize = 65_536;
+/// Methods that are logged only if refused: reads that reveal nothing private to others, and traffic between daemons.
+const QUIET_METHODS: [&str; 29] = [
     "Get",
     "List",
     "Why",
@@ -52,40 +52,46 @@ const QUIET: [&str; 29] = [
     "ListTeams",
     "GetTeamUsage",
 ];
-/// Of what a caller can choose.
+/// Length limit for text that the caller controls.
 const MAX_TEXT_BYTES: usize = 300;
 
 tokio::task_local! {
-    /// What the call that is being served is about.
-    static ABOUT: Arc<Mutex<About>>;
+    /// Details of the call that this task is serving.
+    static CALL_DETAILS: Arc<Mutex<CallDetails>>;
 }
 
 #[derive(Default)]
-struct About {
+struct CallDetails {
     object: Option<String>,
     action: Option<String>,
 }
 
-/// Says what the current call is about. Never a command, a variable's value or a token.
-pub(crate) fn note(object: impl FnOnce() -> Option<String>) {
-    // There is none without an audit log.
-    let _ = ABOUT.try_with(|about| {
+/// Records the object of the current call. Never pass a command, a variable's value or a token.
+pub(crate) fn set_object(object: impl FnOnce() -> Option<String>) {
+    // The task-local is unset if there is no audit log.
+    let _ = CALL_DETAILS.try_with(|details| {
         if let Some(object) = object() {
-            about.lock().unwrap_or_else(PoisonError::into_inner).object = Some(short(object));
+            details
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .object = Some(truncated(object));
         }
     });
 }
 
-/// Says which of the things that a call can do it is.
-pub(crate) fn note_action(action: impl FnOnce() -> String) {
-    let _ = ABOUT.try_with(|about| {
-        about.lock().unwrap_or_else(PoisonError::into_inner).action = Some(action());
+/// Records which action a multi-purpose call performs.
+pub(crate) fn set_action(action: impl FnOnce() -> String) {
+    let _ = CALL_DETAILS.try_with(|details| {
+        details
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .action = Some(action());
     });
 }
 
-/// What the call is about, from what is asked of the replica.
-pub(crate) fn note_request(request: &Request) {
-    note(|| {
+/// Derives the current call's object from its replica request.
+pub(crate) fn describe_request(request: &Request) {
+    set_object(|| {
         Some(match request {
             Request::GetJob { job }
             | Request::Cancel { job, .. }
@@ -103,7 +109,7 @@ pub(crate) fn note_request(request: &Request) {
             | Request::FenceNode { name }
             | Request::ChangeNode { name, .. }
             | Request::SetHealth { name, .. } => format!("node {name}"),
-            Request::SetWindow(window) => format!("reservation {}", window.name),
+            Request::SetWindow(reservation) => format!("reservation {}", reservation.name),
             Request::DeleteWindow(name) => format!("reservation {name}"),
             Request::SetQueue { name, .. } | Request::DeleteQueue { name } => {
                 format!("queue {name}")
@@ -124,40 +130,41 @@ pub(crate) fn note_request(request: &Request) {
     });
 }
 
-fn short(mut text: String) -> String {
-    berth_types::host::shorten(&mut text, MAX_TEXT_BYTES);
+fn truncated(mut text: String) -> String {
+    berth_types::host::truncate_utf8(&mut text, MAX_TEXT_BYTES);
     text
 }
 
-/// The way to the file.
-pub(crate) struct Audit {
+/// Handle to the thread that writes the audit log.
+pub(crate) struct AuditLog {
     master: u64,
     lines: SyncSender<Value>,
     dropped: Arc<AtomicU64>,
 }
 
-/// Written when it is dropped: a caller who hangs up before the answer has still called.
-struct Line<'a> {
-    audit: &'a Audit,
+/// One line of the log. It is written on drop, so that a call is logged even if the client disconnects before the
+/// response.
+struct AuditRecord<'a> {
+    audit: &'a AuditLog,
     fields: Value,
-    about: Arc<Mutex<About>>,
+    details: Arc<Mutex<CallDetails>>,
     is_quiet: bool,
 }
 
-impl Drop for Line<'_> {
+impl Drop for AuditRecord<'_> {
     fn drop(&mut self) {
-        let mut about = self.about.lock().unwrap_or_else(PoisonError::into_inner);
-        self.fields["object"] = about.object.take().into();
-        self.fields["action"] = about.action.take().into();
+        let mut details = self.details.lock().unwrap_or_else(PoisonError::into_inner);
+        self.fields["object"] = details.object.take().into();
+        self.fields["action"] = details.action.take().into();
         if !self.is_quiet && self.audit.lines.try_send(self.fields.take()).is_err() {
             self.audit.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-impl Audit {
-    /// `None` if none is configured.
-    pub(crate) fn open(config: &Config) -> Result<Option<Self>, StartError> {
+impl AuditLog {
+    /// Returns `None` if no audit log is configured.
+    pub(crate) fn open(config: &MasterConfig) -> Result<Option<Self>, StartError> {
         let Some(path) = config.people.audit_log.clone() else {
             return Ok(None);
         };
@@ -167,12 +174,12 @@ impl Audit {
                 path.display()
             ))
         })?;
-        let (lines, waiting) = sync_channel(WAITING);
+        let (lines, receiver) = sync_channel(QUEUE_CAPACITY);
         let dropped = Arc::<AtomicU64>::default();
         let count = Arc::clone(&dropped);
         std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || write(&path, &waiting, &count))?;
+            .spawn(move || run_writer(&path, &receiver, &count))?;
         Ok(Some(Self {
             master: config.id.0,
             lines,
@@ -183,41 +190,41 @@ impl Audit {
     /// Serves a call and writes its line.
     pub(crate) async fn record(
         &self,
-        remote: &Remote,
-        caller: Option<&Leaf>,
+        remote: &ConnectionInfo,
+        caller: Option<&LeafCert>,
         path: &str,
-        answer: impl Future<Output = Response>,
+        handler: impl Future<Output = Response>,
     ) -> Response {
         let role = caller
             .map(|leaf| leaf.identity.role)
-            .or((remote.peer == Peer::Local).then_some(Role::Admin));
+            .or((remote.peer == PeerAuth::Local).then_some(AccessRole::Admin));
         let via = match (&remote.peer, caller) {
-            (Peer::Certified(peer), Some(caller)) if peer.identity != caller.identity => {
+            (PeerAuth::Certified(peer), Some(caller)) if peer.identity != caller.identity => {
                 Some(&peer.identity.name)
             }
             _ => None,
         };
-        let mut line = Line {
+        let mut line = AuditRecord {
             audit: self,
             fields: json!({
                 "time": humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
                 "master": self.master,
                 "who": caller.map(|leaf| &leaf.identity.name),
-                "role": role.map(Role::as_str),
+                "role": role.map(AccessRole::as_str),
                 "by_job": caller.and_then(|leaf| leaf.job).map(|job| job.0),
                 "via": via,
                 "uid": remote.uid,
                 "from": remote.address.map_or("unix".to_owned(), |address| address.to_string()),
-                "call": short(path.trim_start_matches("/berth.v1.").to_owned()),
+                "call": truncated(path.trim_start_matches("/berth.v1.").to_owned()),
                 "result": "unanswered",
             }),
-            about: Arc::default(),
+            details: Arc::default(),
             is_quiet: path
                 .rsplit('/')
                 .next()
-                .is_some_and(|method| QUIET.contains(&method)),
+                .is_some_and(|method| QUIET_METHODS.contains(&method)),
         };
-        let response = ABOUT.scope(Arc::clone(&line.about), answer).await;
+        let response = CALL_DETAILS.scope(Arc::clone(&line.details), handler).await;
         line.fields["result"] = "granted".into();
         if let Some(status) =
             Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
@@ -237,10 +244,10 @@ impl Audit {
     }
 }
 
-fn write(path: &Path, waiting: &Receiver<Value>, dropped: &AtomicU64) {
-    while let Ok(first) = waiting.recv() {
+fn run_writer(path: &Path, receiver: &Receiver<Value>, dropped: &AtomicU64) {
+    while let Ok(first) = receiver.recv() {
         let lines: Vec<Value> = std::iter::once(first)
-            .chain(waiting.try_iter().take(WAITING))
+            .chain(receiver.try_iter().take(QUEUE_CAPACITY))
             .collect();
         let lost = dropped.swap(0, Ordering::Relaxed);
         let gap = (lost > 0).then(|| json!({ "lost_lines": lost }));
@@ -256,7 +263,7 @@ fn write(path: &Path, waiting: &Receiver<Value>, dropped: &AtomicU64) {
     }
 }
 
-/// Opens it each time, so that it can be rotated without a signal.
+/// Reopens the file on each call, so that it can be rotated without a signal.
 fn append(path: &Path, text: &str) -> io::Result<()> {
     File::options()
         .create(true)

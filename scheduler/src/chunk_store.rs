@@ -1,5 +1,7 @@
-//! The depot: chunks of uploads, beside the log. They are too large for it, and never change, so a copy on a majority of masters is
-//! all the agreement that they need.
+//! Replicated storage for upload chunks, outside the Raft log.
+//!
+//! Chunks are too large for the log. They are immutable, so a copy on a majority of masters is all the agreement they
+//! need.
 
 mod disk;
 
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use berth_api::{Request, Response};
 use berth_proto::v1::supplies_client::SuppliesClient;
-use berth_proto::{MAX_ANSWER_BYTES, chunk, to_status, v1};
+use berth_proto::{MAX_RESPONSE_BYTES, chunk, to_status, v1};
 use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -17,30 +19,30 @@ use futures_util::stream::FuturesUnordered;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::service::passed_on;
-use crate::shared::Shared;
-pub(crate) use disk::Depot;
+use crate::service::forwarded;
+use crate::shared::MasterContext;
+pub(crate) use disk::ChunkStore;
 
-/// Until the first look at what jobs need, and between two.
-const TEND_AFTER: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(300)];
-/// For another master's answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The delay before the first maintenance pass, and the interval between passes.
+const MAINTENANCE_DELAYS: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(300)];
+const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Does something with this master's depot, beside the threads that serve.
-pub(crate) async fn here<T: Send + 'static>(
-    shared: &Shared,
-    work: impl FnOnce(&Depot) -> T + Send + 'static,
+/// Runs `work` on this master's store, in a blocking task.
+pub(crate) async fn with_local<T: Send + 'static>(
+    shared: &MasterContext,
+    work: impl FnOnce(&ChunkStore) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let depot = Arc::clone(&shared.depot);
-    tokio::task::spawn_blocking(move || work(&depot))
+    let store = Arc::clone(&shared.chunk_store);
+    tokio::task::spawn_blocking(move || work(&store))
         .await
         .map_err(|_| Status::unavailable("this master is stopping"))
 }
 
-/// Makes a call at all other masters, and returns the first `enough(masters)` answers. The other calls go on.
-pub(crate) async fn at_others<T, F>(
-    shared: &Shared,
-    enough: fn(usize) -> usize,
+/// Calls all other masters, and returns the first `required(master_count)` responses. The remaining calls continue in
+/// the background.
+pub(crate) async fn call_peers<T, F>(
+    shared: &MasterContext,
+    required: fn(usize) -> usize,
     call: impl Fn(SuppliesClient<Channel>) -> F,
 ) -> Result<Vec<T>, Status>
 where
@@ -49,79 +51,87 @@ where
 {
     let masters = shared.masters.borrow().clone();
     let others = masters.iter().filter(|(id, _)| *id != shared.id);
-    let channels = others.filter_map(|(_, info)| shared.dialler.lazy(&info.address).ok());
+    let channels = others.filter_map(|(_, info)| shared.dialler.connect_lazy(&info.address).ok());
     let clients = channels
-        .map(|channel| SuppliesClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES));
+        .map(|channel| SuppliesClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
     let mut calls: FuturesUnordered<_> = clients
-        .map(|client| tokio::spawn(tokio::time::timeout(PATIENCE, call(client))))
+        .map(|client| tokio::spawn(tokio::time::timeout(PEER_TIMEOUT, call(client))))
         .collect();
-    let (mut answers, mut last) = (Vec::new(), "no answer".to_owned());
-    while masters.is_empty() || answers.len() < enough(masters.len()) {
+    let (mut responses, mut last_error) = (Vec::new(), "no answer".to_owned());
+    while masters.is_empty() || responses.len() < required(masters.len()) {
         match calls.next().await {
-            Some(Ok(Ok(Ok(answer)))) => answers.push(answer.into_inner()),
-            Some(Ok(Ok(Err(status)))) => status.message().clone_into(&mut last),
+            Some(Ok(Ok(Ok(response)))) => responses.push(response.into_inner()),
+            Some(Ok(Ok(Err(status)))) => status.message().clone_into(&mut last_error),
             Some(_) => {}
             None => {
-                let what = format!("no majority of masters takes the upload: {last}");
+                let message = format!("no majority of masters takes the upload: {last_error}");
                 return Err(to_status(&ApiError::new(
                     ErrorKind::Unavailable,
                     "NO_MAJORITY",
-                    what,
+                    message,
                     "look at `berth masters`",
                 )));
             }
         }
     }
-    Ok(answers)
+    Ok(responses)
 }
 
-/// A chunk from this master's depot. One that it lacks is fetched from another master, and kept.
-pub(crate) async fn get(shared: &Shared, user: &str, sha256: &str) -> Option<Bytes> {
-    let (own, name) = (user.to_owned(), sha256.to_owned());
-    if let Ok(Some(data)) = here(shared, move |depot| depot.get(&own, &name)).await {
+/// Reads a chunk from the local store, or else fetches it from another master and stores it.
+pub(crate) async fn get_or_fetch(
+    shared: &MasterContext,
+    user: &str,
+    sha256: &str,
+) -> Option<Bytes> {
+    let (owner, name) = (user.to_owned(), sha256.to_owned());
+    if let Ok(Some(data)) = with_local(shared, move |store| store.get(&owner, &name)).await {
         return Some(data);
     }
     let names = v1::ChunkNames {
         user: user.to_owned(),
         sha256: vec![sha256.to_owned()],
     };
-    let ask = |mut master: SuppliesClient<Channel>| {
-        let request = passed_on(names.clone());
+    let fetch = |mut master: SuppliesClient<Channel>| {
+        let request = forwarded(names.clone());
         async move { master.get_chunks(request).await }
     };
-    let chunks = at_others(shared, |_| 1, ask).await.ok()?.pop()?;
+    let chunks = call_peers(shared, |_| 1, fetch).await.ok()?.pop()?;
     let data = chunks.data.first().cloned();
-    // If it does not fit, it is fetched again next time.
-    let _ = here(shared, move |depot| depot.put(&chunks)).await;
+    // If the store is full, the chunk is fetched again next time.
+    let _ = with_local(shared, move |store| store.put(&chunks)).await;
     data
 }
 
-/// Fetches what unfinished jobs need and this master has missed, and deletes what nobody needs. For ever.
-pub(crate) async fn tend(shared: &Shared) {
-    let _ = here(shared, |depot| depot.sweep(None)).await;
-    tokio::time::sleep(TEND_AFTER[0]).await;
+/// Periodically fetches missing chunks that unfinished jobs need, and deletes unused ones. Never returns.
+pub(crate) async fn maintain(shared: &MasterContext) {
+    let _ = with_local(shared, |store| store.sweep(None)).await;
+    tokio::time::sleep(MAINTENANCE_DELAYS[0]).await;
     loop {
         if let Ok(Response::Uploads(uploads)) = shared.call(Request::ListUploads).await {
             let mut needed = BTreeSet::new();
             for (user, index) in uploads {
-                let chunks = chunk::listed(&get(shared, &user, &index).await.unwrap_or_default());
+                let chunks = chunk::parse_index(
+                    &get_or_fetch(shared, &user, &index)
+                        .await
+                        .unwrap_or_default(),
+                );
                 let new = chunks
                     .into_iter()
                     .chain([index])
-                    .filter(|name| needed.insert(shared.depot.path(&user, name)));
+                    .filter(|name| needed.insert(shared.chunk_store.path(&user, name)));
                 let names = v1::ChunkNames {
                     sha256: new.collect(),
                     user: user.clone(),
                 };
-                for name in here(shared, move |depot| depot.missing(&names))
+                for name in with_local(shared, move |store| store.missing(&names))
                     .await
                     .unwrap_or_default()
                 {
-                    get(shared, &user, &name).await;
+                    get_or_fetch(shared, &user, &name).await;
                 }
             }
-            let _ = here(shared, move |depot| depot.sweep(Some(&needed))).await;
+            let _ = with_local(shared, move |store| store.sweep(Some(&needed))).await;
         }
-        tokio::time::sleep(TEND_AFTER[1]).await;
+        tokio::time::sleep(MAINTENANCE_DELAYS[1]).await;
     }
 }

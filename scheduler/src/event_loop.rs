@@ -12,145 +12,142 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use berth_host::service::{self, Watchdog};
-use berth_raft::Persist;
-use berth_replica::{Effect, Input, Origin, Read, Replica};
-use berth_state::{Certificates, Revocation};
-use berth_types::{Identity, MasterId, MasterInfo};
+use berth_host::service::{self, ServiceWatchdog};
+use berth_raft::PersistBatch;
+use berth_replica::{CallOrigin, Effect, Input, PreparedRead, Replica};
+use berth_state::{CertificateRegistry, Revocation};
+use berth_types::{CertIdentity, MasterId, MasterInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use crate::clock::{Clock, Complaint};
-use crate::history::{self, Task};
-use crate::inbox::{Inbox, Message, Reply};
-use crate::peers::{Outgoing, Peers};
-use crate::planning::Planning;
-use crate::provider::Provider;
-use crate::readers::Confirmed;
+use crate::clock::{ClockSkewLogger, SteadyClock};
+use crate::history::{self, HistoryTask};
+use crate::inbox::{CallReply, Inbox, InboxMessage};
+use crate::peers::{OutgoingMessage, PeerLinks};
+use crate::planning::PolicyThread;
+use crate::provider::NodeProvider;
+use crate::readers::ConfirmedRead;
 use crate::sessions::{Outbox, ToAgent};
-use crate::shared::{Leader, Shared};
+use crate::shared::{LeaderStatus, MasterContext};
 use crate::snapshots;
 
-/// Messages taken into one step: they share log entries and a flush. Bounds how long a tick can be late.
+/// Maximum inputs per step, which share log entries and a flush. Bounds how late a tick can be.
 const MAX_BATCH: usize = 4_096;
-/// Callers who have given up are forgotten, and the masters' clocks looked at, this often.
+/// Interval for dropping abandoned calls and checking clock skew.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// So many events within this time are a burst of writes, to which large reads give way.
-const BURST: (u64, Duration) = (100, Duration::from_millis(100));
+/// Event count and time window that define a write burst. Large reads yield during a burst.
+const WRITE_BURST: (u64, Duration) = (100, Duration::from_millis(100));
 /// How long a stopping leader tries to hand over.
-const HAND_OVER: Duration = Duration::from_millis(1_500);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// How it ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum End {
-    /// As asked.
+pub(crate) enum LoopExit {
+    /// The loop stopped on request.
     Stopped,
-    /// The replica failed: what to tell the operator.
+    /// The replica failed, with this message for the operator.
     Fatal(String),
-    /// The thread panicked.
     Panicked,
 }
 
-/// The ways out.
-pub(crate) struct Outlets {
-    pub(crate) storage: Sender<Persist>,
-    pub(crate) history: history::Tasks,
-    pub(crate) snapshots: Sender<snapshots::Work>,
-    pub(crate) planning: Planning,
-    pub(crate) provider: Provider,
-    pub(crate) peers: Peers,
-    pub(crate) leader: watch::Sender<Leader>,
+/// The threads and channels that receive the replica's effects.
+pub(crate) struct EffectSinks {
+    pub(crate) storage: Sender<PersistBatch>,
+    pub(crate) history: history::HistorySender,
+    pub(crate) snapshots: Sender<snapshots::SnapshotTask>,
+    pub(crate) planning: PolicyThread,
+    pub(crate) provider: NodeProvider,
+    pub(crate) peers: PeerLinks,
+    pub(crate) leader: watch::Sender<LeaderStatus>,
     pub(crate) masters: watch::Sender<Vec<(MasterId, MasterInfo)>>,
     pub(crate) history_through: watch::Sender<u64>,
-    pub(crate) shared: Shared,
+    pub(crate) shared: MasterContext,
 }
 
-/// See the [module](self).
 pub(crate) struct EventLoop {
     replica: Replica,
-    clock: Clock,
-    complaint: Complaint,
+    clock: SteadyClock,
+    skew_logger: ClockSkewLogger,
     tick: Duration,
-    inbox: Receiver<Message>,
-    out: Outlets,
-    calls: HashMap<u64, oneshot::Sender<Reply>>,
-    last_call: u64,
+    inbox: Receiver<InboxMessage>,
+    sinks: EffectSinks,
+    calls: HashMap<u64, oneshot::Sender<CallReply>>,
+    last_call_id: u64,
     agents: BTreeMap<u64, Outbox>,
     inputs: Vec<Input>,
     effects: Vec<Effect>,
-    /// As last published.
-    certificates: Certificates,
-    /// Of the configuration whose Unix groups were last published.
+    /// The certificate records whose revocations were last published.
+    certificates: CertificateRegistry,
+    /// Revision of the site configuration whose Unix groups were last published.
     site_revision: u64,
     stopping_since: Option<Instant>,
     disk_hangs: bool,
-    /// The number of the next event when they were last counted, and when that was.
-    counted: (u64, Instant),
-    end: Option<End>,
-    watchdog: Watchdog,
+    /// The next event number at the last check for a write burst, and the time of that check.
+    event_sample: (u64, Instant),
+    exit: Option<LoopExit>,
+    watchdog: ServiceWatchdog,
 }
 
 impl EventLoop {
     pub(crate) fn new(
         (replica, effects): (Replica, Vec<Effect>),
-        clock: Clock,
+        clock: SteadyClock,
         tick: Duration,
-        inbox: Receiver<Message>,
-        out: Outlets,
+        inbox: Receiver<InboxMessage>,
+        sinks: EffectSinks,
     ) -> Self {
         Self {
             replica,
             clock,
-            complaint: Complaint::default(),
+            skew_logger: ClockSkewLogger::default(),
             tick,
             inbox,
-            out,
+            sinks,
             calls: HashMap::new(),
-            last_call: 0,
+            last_call_id: 0,
             agents: BTreeMap::new(),
             inputs: Vec::new(),
             effects,
-            certificates: Certificates::default(),
+            certificates: CertificateRegistry::default(),
             site_revision: 0,
             stopping_since: None,
             disk_hangs: false,
-            counted: (0, Instant::now()),
-            end: None,
-            watchdog: Watchdog::of_service_manager(),
+            event_sample: (0, Instant::now()),
+            exit: None,
+            watchdog: ServiceWatchdog::from_env(),
         }
     }
 
-    /// Starts the thread; its end arrives on the channel.
-    pub(crate) fn start(self) -> std::io::Result<(JoinHandle<()>, oneshot::Receiver<End>)> {
-        let (end, ended) = oneshot::channel();
+    /// Starts the thread. The returned channel reports how it exited.
+    pub(crate) fn start(self) -> std::io::Result<(JoinHandle<()>, oneshot::Receiver<LoopExit>)> {
+        let (exit_sender, exited) = oneshot::channel();
         let thread = std::thread::Builder::new()
             .name("berth-replica".into())
             .spawn(move || {
-                let _ = end.send(self.run());
+                let _ = exit_sender.send(self.run());
             })?;
-        Ok((thread, ended))
+        Ok((thread, exited))
     }
 
-    /// Runs until the end. The storage and history threads end after it, since their senders go with it.
-    fn run(mut self) -> End {
-        self.execute();
+    /// Runs until stopped. Returning drops the senders, which ends the storage and history threads.
+    fn run(mut self) -> LoopExit {
+        self.apply_effects();
         let now = Instant::now();
         let (mut next_tick, mut next_sweep) = (now + self.tick, now + SWEEP_EVERY);
         loop {
-            if let Some(end) = self.end.take() {
-                self.out.planning.stop();
-                return end;
+            if let Some(exit) = self.exit.take() {
+                self.sinks.planning.stop();
+                return exit;
             }
             let wait = next_tick.saturating_duration_since(Instant::now());
             match self.inbox.recv_timeout(wait) {
-                Ok(message) => self.take(message),
+                Ok(message) => self.handle_message(message),
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return End::Stopped,
+                Err(RecvTimeoutError::Disconnected) => return LoopExit::Stopped,
             }
             while self.inputs.len() < MAX_BATCH
                 && let Ok(message) = self.inbox.try_recv()
             {
-                self.take(message);
+                self.handle_message(message);
             }
             let now = Instant::now();
             if now >= next_tick {
@@ -160,7 +157,7 @@ impl EventLoop {
             }
             if now >= next_sweep {
                 self.calls.retain(|_, reply| !reply.is_closed());
-                self.look_at_clocks();
+                self.check_clocks();
                 next_sweep = now + SWEEP_EVERY;
             }
             self.step();
@@ -171,14 +168,14 @@ impl EventLoop {
         let now_ms = self.clock.now_ms();
         self.replica
             .step_all(now_ms, self.inputs.drain(..), &mut self.effects);
-        self.execute();
+        self.apply_effects();
     }
 
-    fn take(&mut self, message: Message) {
+    fn handle_message(&mut self, message: InboxMessage) {
         match message {
-            Message::Input(input) => {
+            InboxMessage::Input(input) => {
                 match &input {
-                    Input::PolicyAnswer { round, .. } => self.out.planning.answered(*round),
+                    Input::PolicyAnswer { round, .. } => self.sinks.planning.on_answer(*round),
                     Input::AgentGone { session } => {
                         self.agents.remove(session);
                     }
@@ -186,13 +183,13 @@ impl EventLoop {
                 }
                 self.inputs.push(input);
             }
-            Message::Call { request, reply } => {
-                self.last_call += 1;
-                let id = self.last_call;
+            InboxMessage::Call { request, reply } => {
+                self.last_call_id += 1;
+                let id = self.last_call_id;
                 self.calls.insert(id, reply);
                 self.inputs.push(Input::Request { id, request });
             }
-            Message::AgentConnected {
+            InboxMessage::AgentConnected {
                 session,
                 outbox,
                 hello,
@@ -204,70 +201,73 @@ impl EventLoop {
                     incarnation: hello.incarnation,
                     cluster_id: hello.cluster_id,
                     inventory: hello.inventory,
-                    most_tasks: hello.most_tasks,
+                    max_tasks: hello.max_tasks,
                     machine: hello.machine,
                 });
             }
-            Message::FindKey { key, reply } => {
-                let known = self.replica.state().submissions.get(&key);
-                let _ = reply.send(known.map(|submission| submission.job));
+            InboxMessage::FindKey { key, reply } => {
+                let existing = self.replica.state().submissions.get(&key);
+                let _ = reply.send(existing.map(|submission| submission.job));
             }
-            Message::Answered { to, answer } => self.out.peers.send(to, Outgoing::Encoded(answer)),
-            Message::PeerListens { from, address } => {
-                self.out.peers.hear(from, address);
+            InboxMessage::PeerReadDone {
+                to,
+                response: answer,
+            } => self.sinks.peers.send(to, OutgoingMessage::Encoded(answer)),
+            InboxMessage::PeerAddress { from, address } => {
+                self.sinks.peers.record_address(from, address);
                 self.refresh_leader();
             }
-            Message::Stop => {
-                service::stopping();
+            InboxMessage::Stop => {
+                service::notify_stopping();
                 info!("stopping");
                 self.stopping_since.get_or_insert_with(Instant::now);
-                self.replica.step_aside(&mut self.effects);
+                self.replica.step_down(&mut self.effects);
             }
         }
     }
 
-    fn look_at_clocks(&mut self) {
+    fn check_clocks(&mut self) {
         let report = self.replica.clocks();
-        self.complaint.hear(self.out.shared.id, &report);
-        self.out.shared.set_clocks(report);
+        self.skew_logger.observe(self.sinks.shared.id, &report);
+        self.sinks.shared.set_clocks(report);
     }
 
     fn on_tick(&mut self, now: Instant) {
-        if let Some(now_ms) = self.clock.news() {
+        if let Some(now_ms) = self.clock.poll_jump() {
             info!(now_ms, "the clock of this machine was set");
             self.inputs.push(Input::WallClock { now_ms });
         }
         self.inputs.push(Input::Tick);
-        self.watchdog.turned();
-        self.out.planning.watch(now);
-        self.watch_disk();
-        self.watch_writes(now);
+        self.watchdog.feed();
+        self.sinks.planning.check_deadline(now);
+        self.check_disk();
+        self.detect_write_burst(now);
         if let Some(since) = self.stopping_since
             && (!self.replica.is_serving()
-                || self.is_alone()
-                || now.duration_since(since) > HAND_OVER)
+                || self.is_only_master()
+                || now.duration_since(since) > HANDOVER_TIMEOUT)
         {
-            self.end = Some(End::Stopped);
+            self.exit = Some(LoopExit::Stopped);
         }
     }
 
-    fn watch_writes(&mut self, now: Instant) {
-        let (before, since) = self.counted;
-        if now.duration_since(since) >= BURST.1 {
+    fn detect_write_burst(&mut self, now: Instant) {
+        let (before, since) = self.event_sample;
+        if now.duration_since(since) >= WRITE_BURST.1 {
             let next = self.replica.state().next_event;
-            self.out
+            self.sinks
                 .shared
                 .readers
                 .is_bursting
-                .store(next >= before + BURST.0, Ordering::Relaxed);
-            self.counted = (next, now);
+                .store(next >= before + WRITE_BURST.0, Ordering::Relaxed);
+            self.event_sample = (next, now);
         }
     }
 
-    fn watch_disk(&mut self) {
-        let waits_ms = self.replica.disk_hangs_for_ms();
-        let shared = &self.out.shared.disk_waits_ms;
-        shared.store(waits_ms.unwrap_or(0), Ordering::Relaxed);
+    fn check_disk(&mut self) {
+        let waits_ms = self.replica.disk_stalled_ms();
+        let stall_ms = &self.sinks.shared.disk_stall_ms;
+        stall_ms.store(waits_ms.unwrap_or(0), Ordering::Relaxed);
         if waits_ms.is_some() != self.disk_hangs {
             self.disk_hangs = waits_ms.is_some();
             let leads = self.replica.is_serving();
@@ -282,51 +282,55 @@ impl EventLoop {
         }
     }
 
-    /// Nobody is there to hand over to.
-    fn is_alone(&self) -> bool {
+    fn is_only_master(&self) -> bool {
         self.replica.state().masters.len() <= 1
     }
 
-    fn execute(&mut self) {
-        let (state, shared) = (self.replica.state(), &self.out.shared);
+    fn apply_effects(&mut self) {
+        let (state, shared) = (self.replica.state(), &self.sinks.shared);
         shared.cluster_id.store(state.cluster_id, Ordering::Relaxed);
         (shared.cluster_version).store(state.cluster_version, Ordering::Relaxed);
         if self.site_revision != state.teams.revision {
             self.site_revision = state.teams.revision;
-            shared.groups.set_named(state.teams.unix_groups().clone());
+            shared
+                .groups
+                .set_configured(state.teams.unix_groups().clone());
         }
         self.publish_revocations();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
-            self.carry_out(effect);
+            self.apply_effect(effect);
         }
         self.effects = effects;
     }
 
-    /// Before anything is answered: who has been told that a certificate is revoked may rely on it here.
+    /// Passes revocations to the TLS acceptor. Runs before replies are sent, so that an acknowledged revocation is in
+    /// force on this master.
     fn publish_revocations(&mut self) {
         let revoked = &self.replica.state().certificates.revoked;
         if self.certificates.revoked.ptr_eq(revoked) {
             return;
         }
         self.certificates = self.replica.state().certificates.clone();
-        if let Some(acceptor) = &self.out.shared.acceptor {
+        if let Some(acceptor) = &self.sinks.shared.acceptor {
             let revoked = self.certificates.revoked.iter();
-            let through = |(identity, r): (&Arc<Identity>, &Revocation)| {
-                (Identity::clone(identity), r.through)
+            let through = |(identity, revocation): (&Arc<CertIdentity>, &Revocation)| {
+                (CertIdentity::clone(identity), revocation.through)
             };
             acceptor.set_revoked(revoked.map(through).collect());
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn apply_effect(&mut self, effect: Effect) {
         match effect {
             Effect::Persist(persist) => {
-                // A dead storage thread has already said why.
-                let _ = self.out.storage.send(persist);
+                // If the storage thread has exited, it has already reported why.
+                let _ = self.sinks.storage.send(persist);
             }
-            Effect::SendPeer { to, message } => self.out.peers.send(to, Outgoing::Message(message)),
-            Effect::Reply { id, response } => self.reply(id, Reply::Ready(response)),
+            Effect::SendPeer { to, message } => {
+                self.sinks.peers.send(to, OutgoingMessage::Message(message))
+            }
+            Effect::Reply { id, response } => self.reply(id, CallReply::Ready(response)),
             Effect::SendAgent { session, directive } => {
                 self.send_agent(session, ToAgent::Directive(directive))
             }
@@ -339,20 +343,30 @@ impl EventLoop {
                 self.agents.remove(&session);
             }
             Effect::AskPolicy { round, view } => {
-                if !self.out.planning.ask(round, view, Instant::now()) {
+                if !self
+                    .sinks
+                    .planning
+                    .request_plan(round, view, Instant::now())
+                {
                     self.inputs.push(Input::PolicyAnswer { round, plan: None });
                 }
             }
-            Effect::Provide { pool, node, wanted } => self.out.provider.send(&pool, node, wanted),
-            Effect::AppendHistory(jobs, layout) => self.history(Task::Append(jobs, layout)),
-            Effect::Read(read) => self.read(read),
+            Effect::Provide {
+                pool,
+                node,
+                request,
+            } => self.sinks.provider.send(&pool, node, request),
+            Effect::AppendHistory(jobs, layout) => {
+                self.send_history(HistoryTask::Append(jobs, layout))
+            }
+            Effect::Read(read) => self.dispatch_read(read),
             Effect::HistoryGap { through } => {
-                self.out
-                    .history_through
-                    .send_if_modified(|t| through > std::mem::replace(t, through.max(*t)));
+                self.sinks.history_through.send_if_modified(|current| {
+                    through > std::mem::replace(current, through.max(*current))
+                });
             }
             Effect::Publish(events) => {
-                let sender = &self.out.shared.events;
+                let sender = &self.sinks.shared.events;
                 if sender.receiver_count() > 0 {
                     let _ = sender.send(Arc::new(events));
                 }
@@ -365,31 +379,39 @@ impl EventLoop {
             Effect::MastersChanged(masters) => self.on_masters(masters),
             Effect::TakeSnapshot { index, state } => {
                 let _ = self
-                    .out
+                    .sinks
                     .snapshots
-                    .send(snapshots::Work::Encode(index, state));
+                    .send(snapshots::SnapshotTask::Encode(index, state));
             }
-            Effect::CheckState(state) => _ = self.out.snapshots.send(snapshots::Work::Check(state)),
+            Effect::CheckState(state) => {
+                _ = self
+                    .sinks
+                    .snapshots
+                    .send(snapshots::SnapshotTask::Check(state))
+            }
             Effect::Stopped(reason) => {
                 error!(reason, "this master has stopped for good");
-                self.end = Some(End::Fatal(reason));
+                self.exit = Some(LoopExit::Fatal(reason));
             }
         }
     }
 
-    fn reply(&mut self, id: u64, reply: Reply) {
+    fn reply(&mut self, id: u64, reply: CallReply) {
         if let Some(caller) = self.calls.remove(&id) {
-            // Whoever asked may have given up.
+            // The caller may have given up.
             let _ = caller.send(reply);
         }
     }
 
-    fn read(&mut self, read: Box<Read>) {
-        let (history, shared) = (self.out.history.clone(), &self.out.shared);
-        let confirmed = Confirmed { read, history };
+    fn dispatch_read(&mut self, dispatch_read: Box<PreparedRead>) {
+        let (history, shared) = (self.sinks.history.clone(), &self.sinks.shared);
+        let confirmed = ConfirmedRead {
+            read: dispatch_read,
+            history,
+        };
         match confirmed.read.origin {
-            Origin::Local(id) => self.reply(id, Reply::Read(confirmed)),
-            Origin::Peer { from, id, layout } => Arc::clone(&shared.readers).answer_peer(
+            CallOrigin::Local(id) => self.reply(id, CallReply::Read(confirmed)),
+            CallOrigin::Peer { from, id, layout } => Arc::clone(&shared.readers).answer_peer(
                 confirmed,
                 (from, id, layout),
                 shared.inbox.clone(),
@@ -397,9 +419,9 @@ impl EventLoop {
         }
     }
 
-    fn history(&self, task: Task) {
-        // The thread ends after this one only.
-        let _ = self.out.history.send(task);
+    fn send_history(&self, task: HistoryTask) {
+        // The history thread outlives the event loop.
+        let _ = self.sinks.history.send(task);
     }
 
     fn send_agent(&mut self, session: u64, message: ToAgent) {
@@ -416,41 +438,43 @@ impl EventLoop {
     fn on_leader(&self, leader: Option<(MasterId, MasterInfo)>, term: u64, is_self: bool) {
         let id = leader.as_ref().map(|(id, _)| id.0);
         info!(leader = id, term, serving = is_self, "leadership");
-        let known = leader.map(|(id, info)| (id, self.address_of(id).unwrap_or(info)));
-        self.out.leader.send_replace(Leader { known, is_self });
+        let current = leader.map(|(id, info)| (id, self.address_of(id).unwrap_or(info)));
+        self.sinks
+            .leader
+            .send_replace(LeaderStatus { current, is_self });
     }
 
     fn on_masters(&mut self, masters: Vec<(MasterId, MasterInfo)>) {
-        self.out.peers.set(&masters);
-        self.out.masters.send_replace(masters);
+        self.sinks.peers.set_members(&masters);
+        self.sinks.masters.send_replace(masters);
         self.refresh_leader();
     }
 
-    /// The leader may have been known before its address was.
+    /// Updates the published leader's address, which may be learned later than its id.
     fn refresh_leader(&self) {
-        self.out.leader.send_if_modified(|leader| {
-            let Some((id, info)) = &mut leader.known else {
+        self.sinks.leader.send_if_modified(|leader| {
+            let Some((id, info)) = &mut leader.current else {
                 return false;
             };
-            let now = self.address_of(*id).unwrap_or_else(|| info.clone());
-            let changed = now != *info;
-            *info = now;
+            let latest = self.address_of(*id).unwrap_or_else(|| info.clone());
+            let changed = latest != *info;
+            *info = latest;
             changed
         });
     }
 
     fn address_of(&self, id: MasterId) -> Option<MasterInfo> {
-        let masters = self.out.masters.borrow();
+        let masters = self.sinks.masters.borrow();
         let listed = masters.iter().find(|(master, _)| *master == id);
-        let heard = || {
-            let address = self.out.peers.heard(id)?.to_owned();
+        let announced = || {
+            let address = self.sinks.peers.announced_address(id)?.to_owned();
             Some(MasterInfo { address })
         };
-        listed.map(|(_, info)| info.clone()).or_else(heard)
+        listed.map(|(_, info)| info.clone()).or_else(announced)
     }
 }
 
 /// Asks the event loop to stop.
 pub(crate) async fn stop(inbox: &Inbox) {
-    inbox.send(Message::Stop).await;
+    inbox.send(InboxMessage::Stop).await;
 }

@@ -1,86 +1,92 @@
-//! The Unix groups of users, for teams and queues that name groups.
+//! Looks up the Unix groups of users, for teams and queues that name groups.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use berth_accounts::Rules;
+use berth_accounts::AccountRules;
 use berth_types::{ApiError, ErrorKind};
 use tokio::sync::Semaphore;
 
-const DEADLINE: Duration = Duration::from_secs(3);
-/// A lookup cannot be cancelled, so a directory that hangs holds this many threads.
-const MAX_LOOKUPS: usize = 32;
-/// A burst of submissions asks the directory once in this time.
-const CACHED_FOR: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// A lookup cannot be cancelled, so a hung directory service holds this many threads.
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
+/// Lets a burst of submissions share one directory lookup.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// When it was last emptied, and all groups by user.
-type Cache = (Instant, HashMap<String, Vec<String>>);
+/// When the cache was last cleared, and each user's groups.
+type GroupCache = (Instant, HashMap<String, Vec<String>>);
 
-pub(crate) struct Groups {
-    rules: Rules,
+pub(crate) struct GroupResolver {
+    rules: AccountRules,
     /// The groups that the site's configuration names.
-    named: RwLock<BTreeSet<String>>,
-    cache: Mutex<Cache>,
+    configured: RwLock<BTreeSet<String>>,
+    cache: Mutex<GroupCache>,
     lookups: Arc<Semaphore>,
 }
 
-impl Groups {
-    pub(crate) fn new(rules: Option<Rules>) -> Arc<Self> {
+impl GroupResolver {
+    pub(crate) fn new(rules: Option<AccountRules>) -> Arc<Self> {
         Arc::new(Self {
             rules: rules.unwrap_or_default(),
-            named: RwLock::default(),
+            configured: RwLock::default(),
             cache: Mutex::new((Instant::now(), HashMap::new())),
-            lookups: Arc::new(Semaphore::new(MAX_LOOKUPS)),
+            lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
         })
     }
 
-    pub(crate) fn set_named(&self, named: BTreeSet<String>) {
-        *self.named.write().unwrap_or_else(PoisonError::into_inner) = named;
+    pub(crate) fn set_configured(&self, configured: BTreeSet<String>) {
+        *self
+            .configured
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = configured;
     }
 
-    pub(crate) fn are_named(&self) -> bool {
+    pub(crate) fn has_configured(&self) -> bool {
         !self
-            .named
+            .configured
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .is_empty()
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
+    fn cache(&self) -> MutexGuard<'_, GroupCache> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if cache.0.elapsed() > CACHED_FOR {
+        if cache.0.elapsed() > CACHE_TTL {
             *cache = (Instant::now(), HashMap::new());
         }
         cache
     }
 
-    /// Those of a user's groups that the configuration names.
-    pub(crate) async fn of(self: &Arc<Self>, user: &str) -> Result<Vec<String>, ApiError> {
-        if !self.are_named() {
+    /// Returns the user's groups that appear in the site configuration.
+    pub(crate) async fn for_user(self: &Arc<Self>, user: &str) -> Result<Vec<String>, ApiError> {
+        if !self.has_configured() {
             return Ok(Vec::new());
         }
         let cached = self.cache().1.get(user).cloned();
         let found = match cached {
             Some(groups) => Ok(groups),
-            None => tokio::time::timeout(DEADLINE, Arc::clone(self).look_up(user.to_owned()))
+            None => tokio::time::timeout(LOOKUP_TIMEOUT, Arc::clone(self).look_up(user.to_owned()))
                 .await
-                .unwrap_or_else(|_| Err(format!("no answer within {DEADLINE:?}"))),
+                .unwrap_or_else(|_| Err(format!("no answer within {LOOKUP_TIMEOUT:?}"))),
         };
-        let mut groups = found.map_err(|why| {
-            let what = format!("the master cannot look up the Unix groups of {user}: {why}");
+        let mut groups = found.map_err(|reason| {
+            let message = format!("the master cannot look up the Unix groups of {user}: {reason}");
             let hint = "try again; if it stays so, ask an admin to check the name service and `account_rules` on the masters";
-            ApiError::new(ErrorKind::FailedPrecondition, "NO_DIRECTORY", what, hint)
+            ApiError::new(ErrorKind::FailedPrecondition, "NO_DIRECTORY", message, hint)
         })?;
-        let named = self.named.read().unwrap_or_else(PoisonError::into_inner);
-        groups.retain(|group| named.contains(group));
+        let configured = self
+            .configured
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        groups.retain(|group| configured.contains(group));
         Ok(groups)
     }
 
     async fn look_up(self: Arc<Self>, user: String) -> Result<Vec<String>, String> {
-        let slot = Arc::clone(&self.lookups).acquire_owned().await;
+        let permit = Arc::clone(&self.lookups).acquire_owned().await;
         let lookup = tokio::task::spawn_blocking(move || {
-            let _slot = slot;
+            let _permit = permit;
             let groups = self.rules.groups_of(&user)?;
             self.cache().1.insert(user, groups.clone());
             Ok(groups)

@@ -1,4 +1,4 @@
-//! Finished jobs on disk: appended in order on a thread of their own, and searched by the readers.
+//! The history of finished jobs on disk. A dedicated thread appends to it in order, and the reader threads search it.
 
 mod archive;
 mod index;
@@ -11,63 +11,60 @@ use std::time::{Duration, Instant};
 
 use berth_raft_store::{HistoryRecord, HistoryStore};
 use berth_state::FinishedJob;
-use berth_state::codec::{self, Layout};
+use berth_state::codec::{self, RecordLayout};
 use tokio::sync::{Notify, oneshot};
 use tracing::{error, info, warn};
 
-use self::archive::Archive;
-pub(crate) use self::index::Index;
-pub use self::retention::Retention;
-pub(crate) use self::retention::deleted;
-use crate::storage::chain;
+use self::archive::HistoryArchive;
+pub(crate) use self::index::HistoryIndex;
+pub use self::retention::HistoryRetention;
+pub(crate) use self::retention::purged_error;
+use crate::storage::error_chain;
 
 /// Records read from the store at once while looking for gaps.
 const SCAN_PAGE: u64 = 512;
 
-/// Pause between two looks at old records after a start: others come first.
+/// Pause between batches of the start-up scrub, so that other work takes priority.
 const VERIFY_EVERY: Duration = Duration::from_millis(20);
-/// Records looked at then.
-const VERIFY_AT_ONCE: usize = 512;
+/// Records verified per batch.
+const VERIFY_BATCH: usize = 512;
 
-/// Pause between two looks for records to delete, unless the last one found some.
+/// Interval between retention passes, unless the last pass deleted records.
 const PURGE_EVERY: Duration = Duration::from_secs(600);
 
-/// What the thread is asked for, in order.
-pub(crate) enum Task {
-    /// Keep these.
-    Append(Vec<FinishedJob>, Layout),
-    /// Keep these, as another master has them.
+/// A request to the history thread. Requests are handled in order.
+pub(crate) enum HistoryTask {
+    Append(Vec<FinishedJob>, RecordLayout),
+    /// Stores records fetched from another master.
     Import(Vec<HistoryRecord>, oneshot::Sender<()>),
-    /// The record of one job.
     Get(berth_types::JobId, oneshot::Sender<Option<FinishedJob>>),
-    /// The archive, once it has everything before this.
-    Open(oneshot::Sender<Arc<Archive>>),
-    /// Answer once everything before this is kept.
+    /// Replies with the archive once all earlier appends are in it.
+    Open(oneshot::Sender<Arc<HistoryArchive>>),
+    /// Replies once all earlier appends are stored.
     Barrier(std::sync::mpsc::Sender<()>),
-    /// The first gap between these sequence numbers, if there is one.
+    /// Finds the first range of missing sequence numbers above `after`, up to `through`.
     FindGap {
         after: u64,
         through: u64,
-        found: oneshot::Sender<Option<(u64, u64)>>,
+        reply: oneshot::Sender<Option<(u64, u64)>>,
     },
 }
 
-/// The way to the thread.
-pub(crate) type Tasks = Sender<Task>;
+pub(crate) type HistorySender = Sender<HistoryTask>;
 
-/// Starts the thread. It ends when the last sender is dropped, after all that was sent is kept.
+/// Starts the history thread. It exits once all senders are dropped and all queued records are stored.
 pub(crate) fn start(
     store: Arc<dyn HistoryStore>,
-    index: Index,
-    has_gap: Arc<Notify>,
-    retention: Retention,
-) -> std::io::Result<(Tasks, JoinHandle<()>)> {
-    // Unbounded, because the event loop must never block on what blocks on it; fed by committed entries only.
+    index: HistoryIndex,
+    gap_signal: Arc<Notify>,
+    retention: HistoryRetention,
+) -> std::io::Result<(HistorySender, JoinHandle<()>)> {
+    // Unbounded, so that the event loop cannot deadlock with this thread. Only committed entries feed the channel.
     let (sender, tasks) = channel();
-    let worker = Worker {
-        check: Some(Check::of(&*store)),
-        archive: Archive::new(store, index),
-        has_gap,
+    let worker = HistoryWorker {
+        scrub: Some(ScrubProgress::new(&*store)),
+        archive: HistoryArchive::new(store, index),
+        gap_signal,
         purge_at: Instant::now(),
         retention,
     };
@@ -77,50 +74,50 @@ pub(crate) fn start(
     Ok((sender, thread))
 }
 
-struct Worker {
-    archive: Arc<Archive>,
-    /// What is left to do of the look at all that earlier starts have kept.
-    check: Option<Check>,
-    /// Told when something is missing that was there.
-    has_gap: Arc<Notify>,
-    retention: Retention,
+struct HistoryWorker {
+    archive: Arc<HistoryArchive>,
+    /// `None` once the start-up scrub has finished.
+    scrub: Option<ScrubProgress>,
+    /// Notified when the scrub finds that records were lost.
+    gap_signal: Arc<Notify>,
+    retention: HistoryRetention,
     purge_at: Instant,
 }
 
-/// How far the look at old records is.
-struct Check {
+/// Progress of the scrub, which verifies the records stored before this start.
+struct ScrubProgress {
     next: u64,
     through: u64,
     /// Records that are still expected.
-    left: u64,
+    remaining: u64,
     damaged: u64,
 }
 
-impl Check {
-    fn of(store: &dyn HistoryStore) -> Self {
-        Check {
+impl ScrubProgress {
+    fn new(store: &dyn HistoryStore) -> Self {
+        ScrubProgress {
             next: 1,
             through: store.last_seq().unwrap_or(0),
-            left: store.count(),
+            remaining: store.count(),
             damaged: 0,
         }
     }
 }
 
-impl Worker {
-    fn run(mut self, tasks: &Receiver<Task>) {
-        while let Some(first) = self.next(tasks) {
-            // Everything that waits is appended with one write.
+impl HistoryWorker {
+    fn run(mut self, tasks: &Receiver<HistoryTask>) {
+        while let Some(first) = self.next_task(tasks) {
+            // Combine all queued appends into one write.
             let mut records = Vec::new();
             for task in std::iter::once(first).chain(tasks.try_iter()) {
                 match task {
-                    Task::Append(jobs, layout) => {
-                        records.extend(jobs.iter().map(|job| record(job, layout)));
+                    HistoryTask::Append(jobs, layout) => {
+                        records.extend(jobs.iter().map(|job| encode_record(job, layout)));
                         self.archive.index.put(&jobs);
                     }
                     other => {
                         self.append(&mut records);
-                        self.answer(other);
+                        self.handle_task(other);
                     }
                 }
             }
@@ -128,30 +125,32 @@ impl Worker {
         }
     }
 
-    /// Looks at some more of the old records. What is damaged or missing is told, and fetched from another master.
-    fn verify(&mut self) {
-        let Some(mut check) = self.check.take() else {
+    /// Verifies the next batch of old records. Damaged or missing records are logged, and fetched from another master.
+    fn scrub_batch(&mut self) {
+        let Some(mut scrub) = self.scrub.take() else {
             return;
         };
-        let found = match self
+        let verified = match self
             .archive
             .store
-            .verify(check.next..=check.through, VERIFY_AT_ONCE)
+            .verify(scrub.next..=scrub.through, VERIFY_BATCH)
         {
-            Ok(found) => found,
-            Err(failure) => {
-                error!(error = %chain(&failure), "cannot check the history");
+            Ok(verified) => verified,
+            Err(error) => {
+                error!(error = %error_chain(&error), "cannot check the history");
                 return;
             }
         };
-        check.damaged += found.damaged;
-        check.left = check.left.saturating_sub(found.sound + found.damaged);
-        if let Some(next) = found.next.filter(|next| *next <= check.through) {
-            check.next = next;
-            self.check = Some(check);
+        scrub.damaged += verified.damaged;
+        scrub.remaining = scrub
+            .remaining
+            .saturating_sub(verified.valid + verified.damaged);
+        if let Some(next) = verified.next_seq.filter(|next| *next <= scrub.through) {
+            scrub.next = next;
+            self.scrub = Some(scrub);
             return;
         }
-        let lost = check.left + check.damaged;
+        let lost = scrub.remaining + scrub.damaged;
         if lost == 0 {
             return;
         }
@@ -159,26 +158,27 @@ impl Worker {
             lost,
             "finished jobs are missing or damaged in the history; other masters are asked for them"
         );
-        if let Err(failure) = self.archive.store.note_missing(check.left) {
-            error!(error = %chain(&failure), "cannot correct the history");
+        if let Err(error) = self.archive.store.record_missing(scrub.remaining) {
+            error!(error = %error_chain(&error), "cannot correct the history");
         }
-        self.has_gap.notify_one();
+        self.gap_signal.notify_one();
     }
 
-    /// The next task. While there is none, the index catches up, the newest records first; then old records are looked at.
-    fn next(&mut self, tasks: &Receiver<Task>) -> Option<Task> {
-        while self.archive.index.behind() > 0 {
+    /// Waits for the next task. Idle time is used to load the index (newest records first), then to scrub, then to
+    /// purge.
+    fn next_task(&mut self, tasks: &Receiver<HistoryTask>) -> Option<HistoryTask> {
+        while self.archive.index.unloaded_through() > 0 {
             match tasks.try_recv() {
                 Ok(task) => return Some(task),
                 Err(TryRecvError::Disconnected) => return None,
-                Err(TryRecvError::Empty) => self.archive.catch_up(),
+                Err(TryRecvError::Empty) => self.archive.load_index_block(),
             }
         }
-        while self.check.is_some() {
+        while self.scrub.is_some() {
             match tasks.recv_timeout(VERIFY_EVERY) {
                 Ok(task) => return Some(task),
                 Err(RecvTimeoutError::Disconnected) => return None,
-                Err(RecvTimeoutError::Timeout) => self.verify(),
+                Err(RecvTimeoutError::Timeout) => self.scrub_batch(),
             }
         }
         while self.retention.keep.is_some() {
@@ -195,16 +195,13 @@ impl Worker {
     }
 
     fn purge(&mut self) {
-        let jobs = self
-            .retention
-            .purge(&self.archive)
-            .unwrap_or_else(|failure| {
-                error!(
-                    error = format!("{failure:#}"),
-                    "old finished jobs are not deleted"
-                );
-                0
-            });
+        let jobs = self.retention.purge(&self.archive).unwrap_or_else(|error| {
+            error!(
+                error = format!("{error:#}"),
+                "old finished jobs are not deleted"
+            );
+            0
+        });
         if jobs > 0 {
             info!(jobs, "deleted old finished jobs");
         }
@@ -215,44 +212,44 @@ impl Worker {
         if records.is_empty() {
             return;
         }
-        if let Err(failure) = self.archive.store.append(records) {
-            // The log has them until the next snapshot, and other masters keep theirs: a gap that is filled later.
-            error!(error = %chain(&failure), records = records.len(), "cannot keep finished jobs");
+        if let Err(error) = self.archive.store.append(records) {
+            // The gap is filled later: the log has these jobs until the next snapshot, and other masters have copies.
+            error!(error = %error_chain(&error), records = records.len(), "cannot keep finished jobs");
         }
         records.clear();
     }
 
-    fn answer(&mut self, task: Task) {
+    fn handle_task(&mut self, task: HistoryTask) {
         match task {
-            Task::Append(..) => {}
-            Task::Import(mut records, done) => {
+            HistoryTask::Append(..) => {}
+            HistoryTask::Import(mut records, done) => {
                 let jobs = records.iter().filter_map(|(_, _, data)| decode(data));
                 self.archive.index.put(&jobs.collect::<Vec<_>>());
                 self.append(&mut records);
-                // It changes what the look at old records expects.
-                self.check = self
-                    .check
+                // The import changes the expected record count, so a running scrub starts again.
+                self.scrub = self
+                    .scrub
                     .is_some()
-                    .then(|| Check::of(&*self.archive.store));
+                    .then(|| ScrubProgress::new(&*self.archive.store));
                 let _ = done.send(());
             }
-            Task::Barrier(done) => {
+            HistoryTask::Barrier(done) => {
                 let _ = done.send(());
             }
-            Task::Get(job, found) => _ = found.send(self.archive.job(job)),
-            Task::Open(archive) => _ = archive.send(Arc::clone(&self.archive)),
-            Task::FindGap {
+            HistoryTask::Get(job, reply) => _ = reply.send(self.archive.job(job)),
+            HistoryTask::Open(archive) => _ = archive.send(Arc::clone(&self.archive)),
+            HistoryTask::FindGap {
                 after,
                 through,
-                found,
+                reply,
             } => {
-                let _ = found.send(self.gap(after, through));
+                let _ = reply.send(self.find_gap(after, through));
             }
         }
     }
 
-    /// The first run of missing sequence numbers behind `after`, up to `through`.
-    fn gap(&self, after: u64, through: u64) -> Option<(u64, u64)> {
+    /// The first run of missing sequence numbers above `after`, up to `through`.
+    fn find_gap(&self, after: u64, through: u64) -> Option<(u64, u64)> {
         let last = self.archive.store.last_seq().unwrap_or(0);
         let purged = self.archive.store.purged_through();
         if self.archive.store.count() + purged == last {
@@ -275,7 +272,7 @@ impl Worker {
     }
 }
 
-pub(crate) fn record(job: &FinishedJob, layout: Layout) -> HistoryRecord {
+pub(crate) fn encode_record(job: &FinishedJob, layout: RecordLayout) -> HistoryRecord {
     (job.seq, job.job.id.0, codec::encode_finished(job, layout))
 }
 
@@ -290,22 +287,22 @@ mod tests {
     use std::ops::RangeInclusive;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use berth_raft_store::{Backend, StoreError, StoreOptions, Verified};
+    use berth_raft_store::{StoreBackend, StoreError, StoreOptions, VerifyReport};
     use berth_state::{Job, query};
-    use berth_types::{JobFilter, JobId, JobSpec, JobState, Outcome};
+    use berth_types::{FinalOutcome, JobFilter, JobId, JobSpec, JobState};
     use bytes::Bytes;
 
     use super::*;
 
     /// Counts the records that are read.
-    struct Counting {
+    struct CountingStore {
         store: Arc<dyn HistoryStore>,
-        read: AtomicU64,
-        /// Of these it has lost one, as `verify` finds it.
-        lost: AtomicU64,
+        records_read: AtomicU64,
+        /// Sequence number of a record that `verify` reports as missing.
+        lost_seq: AtomicU64,
     }
 
-    impl HistoryStore for Counting {
+    impl HistoryStore for CountingStore {
         fn append(&self, records: &[HistoryRecord]) -> Result<(), StoreError> {
             self.store.append(records)
         }
@@ -321,20 +318,26 @@ mod tests {
             newest_first: bool,
         ) -> Result<Vec<HistoryRecord>, StoreError> {
             let found = self.store.scan(from_seq, limit, newest_first)?;
-            self.read.fetch_add(found.len() as u64, Ordering::Relaxed);
+            self.records_read
+                .fetch_add(found.len() as u64, Ordering::Relaxed);
             Ok(found)
         }
 
-        fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<Verified, StoreError> {
-            let mut found = self.store.verify(seqs.clone(), limit)?;
-            let through = found.next.map_or(*seqs.end(), |next| next - 1);
-            let is_lost = (*seqs.start()..=through).contains(&self.lost.load(Ordering::Relaxed));
-            found.sound -= u64::from(is_lost);
-            Ok(found)
+        fn verify(
+            &self,
+            seqs: RangeInclusive<u64>,
+            limit: usize,
+        ) -> Result<VerifyReport, StoreError> {
+            let mut verified = self.store.verify(seqs.clone(), limit)?;
+            let through = verified.next_seq.map_or(*seqs.end(), |next| next - 1);
+            let is_lost =
+                (*seqs.start()..=through).contains(&self.lost_seq.load(Ordering::Relaxed));
+            verified.valid -= u64::from(is_lost);
+            Ok(verified)
         }
 
-        fn note_missing(&self, records: u64) -> Result<(), StoreError> {
-            self.store.note_missing(records)
+        fn record_missing(&self, records: u64) -> Result<(), StoreError> {
+            self.store.record_missing(records)
         }
 
         fn count(&self) -> u64 {
@@ -373,43 +376,49 @@ mod tests {
         FinishedJob {
             seq,
             job: Job {
-                element: (seq % 1_000 == 9).then_some(berth_types::Element {
+                element: (seq % 1_000 == 9).then_some(berth_types::ArrayElement {
                     array: JobId(1 + seq % 3),
                     index: 0,
                 }),
                 ..Job::new(JobId(seq + 100), Arc::new(spec), 5)
             },
             outcome: match seq % 5 {
-                0 => Outcome::Cancelled,
-                _ => Outcome::Completed,
+                0 => FinalOutcome::Cancelled,
+                _ => FinalOutcome::Completed,
             },
             reason: String::new(),
             // The cluster's time was set back once.
             ended_ms: seq % 7_000 * 400,
             node_names: Vec::new(),
             ledger: None,
-            places: Vec::new(),
+            checkpoint_locations: Vec::new(),
         }
     }
 
-    /// A worker with so many finished jobs.
-    fn worker(dir: &std::path::Path, jobs: u64) -> (Worker, Arc<Counting>) {
+    /// Returns a worker whose store holds `jobs` finished jobs.
+    fn worker(dir: &std::path::Path, jobs: u64) -> (HistoryWorker, Arc<CountingStore>) {
         let options = StoreOptions::new(1);
-        let (_, _, store) = berth_raft_store::open(dir, Backend::Redb, options).unwrap();
-        let read = AtomicU64::new(0);
-        let lost = AtomicU64::new(0);
-        let store = Arc::new(Counting { store, read, lost });
-        let worker = Worker {
-            archive: Archive::new(store.clone(), Index::open(dir)),
-            check: None,
-            has_gap: Arc::default(),
-            retention: Retention::default(),
+        let (_, _, store) = berth_raft_store::open(dir, StoreBackend::Redb, options).unwrap();
+        let records_read = AtomicU64::new(0);
+        let lost_seq = AtomicU64::new(0);
+        let store = Arc::new(CountingStore {
+            store,
+            records_read,
+            lost_seq,
+        });
+        let worker = HistoryWorker {
+            archive: HistoryArchive::new(store.clone(), HistoryIndex::open(dir)),
+            scrub: None,
+            gap_signal: Arc::default(),
+            retention: HistoryRetention::default(),
             purge_at: Instant::now(),
         };
         for first in (1..=jobs).step_by(1_000) {
             let jobs: Vec<FinishedJob> = (first..=jobs.min(first + 999)).map(finished).collect();
             worker.archive.index.put(&jobs);
-            let records = jobs.iter().map(|job| record(job, Layout::Growing));
+            let records = jobs
+                .iter()
+                .map(|job| encode_record(job, RecordLayout::Growing));
             worker.append(&mut records.collect());
         }
         (worker, store)
@@ -419,10 +428,10 @@ mod tests {
     fn old_jobs_are_deleted_only_on_request_and_after_their_export() {
         let dir = tempfile::tempdir().unwrap();
         let (worker, store) = worker(dir.path(), 2_000);
-        let purge = |retention: &Retention| retention.purge(&worker.archive);
-        assert_eq!(purge(&Retention::default()).unwrap(), 0);
+        let purge = |retention: &HistoryRetention| retention.purge(&worker.archive);
+        assert_eq!(purge(&HistoryRetention::default()).unwrap(), 0);
         let export = dir.path().join("export");
-        let retention = Retention {
+        let retention = HistoryRetention {
             keep: Some(Duration::from_millis(999 * 400)),
             export: Some(export.clone()),
         };
@@ -445,9 +454,12 @@ mod tests {
         let listed = worker.archive.list(&filters()[0], u64::MAX, 5_000);
         assert_eq!(listed.last().map(|job| job.seq), Some(1_001));
 
-        // Neither another master nor the log brings them back.
-        assert_eq!(worker.gap(0, 2_000), None);
-        worker.append(&mut vec![record(&finished(7), Layout::Growing)]);
+        // Neither another master nor the log brings purged records back.
+        assert_eq!(worker.find_gap(0, 2_000), None);
+        worker.append(&mut vec![encode_record(
+            &finished(7),
+            RecordLayout::Growing,
+        )]);
         assert_eq!(store.count(), 1_000);
     }
 
@@ -456,25 +468,25 @@ mod tests {
             finished: true,
             ..JobFilter::default()
         };
-        let of = |change: fn(&mut JobFilter)| {
+        let with = |change: fn(&mut JobFilter)| {
             let mut filter = all.clone();
             change(&mut filter);
             filter
         };
         vec![
             all.clone(),
-            of(|f| f.user = Some("ada".into())),
-            of(|f| f.user = Some("nobody".into())),
-            of(|f| f.queue = Some("night".into())),
-            of(|f| f.name_prefix = Some("a-name".into())),
-            of(|f| f.name_prefix = Some("a-name-that-is-long-3".into())),
-            of(|f| f.name_prefix = Some("a-name-that-is-long-33".into())),
-            of(|f| f.id_prefix = Some("11".into())),
-            of(|f| f.states = vec![JobState::Cancelled]),
-            of(|f| f.states = vec![JobState::Pending]),
-            of(|f| f.array = Some(JobId(2))),
-            of(|f| f.ended_since_ms = 2_000_100),
-            of(|f| (f.user, f.ended_since_ms) = (Some("ada".into()), 500_000)),
+            with(|f| f.user = Some("ada".into())),
+            with(|f| f.user = Some("nobody".into())),
+            with(|f| f.queue = Some("night".into())),
+            with(|f| f.name_prefix = Some("a-name".into())),
+            with(|f| f.name_prefix = Some("a-name-that-is-long-3".into())),
+            with(|f| f.name_prefix = Some("a-name-that-is-long-33".into())),
+            with(|f| f.id_prefix = Some("11".into())),
+            with(|f| f.states = vec![JobState::Cancelled]),
+            with(|f| f.states = vec![JobState::Pending]),
+            with(|f| f.array = Some(JobId(2))),
+            with(|f| f.ended_since_ms = 2_000_100),
+            with(|f| (f.user, f.ended_since_ms) = (Some("ada".into()), 500_000)),
         ]
     }
 
@@ -485,8 +497,8 @@ mod tests {
         let (worker, store) = worker(dir.path(), JOBS);
         let fresh = tempfile::tempdir().unwrap();
         let partly_loaded = [dir.path(), fresh.path()].map(|dir| {
-            let archive = Archive::new(store.clone(), Index::open(dir));
-            archive.catch_up();
+            let archive = HistoryArchive::new(store.clone(), HistoryIndex::open(dir));
+            archive.load_index_block();
             archive
         });
         for archive in partly_loaded.iter().chain([&worker.archive]) {
@@ -504,42 +516,47 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_matches_little_reads_little() {
+    fn selective_filter_reads_few_records() {
         let dir = tempfile::tempdir().unwrap();
         let (_, store) = worker(dir.path(), 5_000);
         let fresh = tempfile::tempdir().unwrap();
         for (dir, rebuilt) in [(dir.path(), 0), (fresh.path(), 5_000)] {
-            let archive = Archive::new(store.clone(), Index::open(dir));
-            while archive.index.behind() > 0 {
-                archive.catch_up();
+            let archive = HistoryArchive::new(store.clone(), HistoryIndex::open(dir));
+            while archive.index.unloaded_through() > 0 {
+                archive.load_index_block();
             }
-            assert_eq!(store.read.swap(0, Ordering::Relaxed), rebuilt);
+            assert_eq!(store.records_read.swap(0, Ordering::Relaxed), rebuilt);
             let mut filter = filters().swap_remove(1);
             assert_eq!(archive.list(&filter, u64::MAX, 100).len(), 5);
-            assert_eq!(store.read.swap(0, Ordering::Relaxed), 5);
+            assert_eq!(store.records_read.swap(0, Ordering::Relaxed), 5);
             filter.ended_since_ms = finished(3_000).ended_ms;
-            let rows = archive.index.candidates(&index::Wanted::of(&filter), 5_000);
+            let rows = archive
+                .index
+                .candidates(&index::RowFilter::new(&filter), 5_000);
             assert_eq!(rows, [4_003, 3_003]);
         }
     }
 
     #[test]
-    fn a_loss_is_noticed_although_jobs_finish_meanwhile() {
+    fn scrub_detects_lost_record_while_jobs_are_appended() {
         let dir = tempfile::tempdir().unwrap();
-        for (lost, told) in [(0, 0), (900, 1)] {
-            let (mut worker, store) = worker(&dir.path().join(lost.to_string()), 2_000);
-            store.lost.store(lost, Ordering::Relaxed);
-            worker.check = Some(Check::of(&*store));
+        for (lost_seq, missing) in [(0, 0), (900, 1)] {
+            let (mut worker, store) = worker(&dir.path().join(lost_seq.to_string()), 2_000);
+            store.lost_seq.store(lost_seq, Ordering::Relaxed);
+            worker.scrub = Some(ScrubProgress::new(&*store));
             for seq in 2_001.. {
-                worker.verify();
-                if worker.check.is_none() {
+                worker.scrub_batch();
+                if worker.scrub.is_none() {
                     break;
                 }
-                worker.append(&mut vec![record(&finished(seq), Layout::Growing)]);
+                worker.append(&mut vec![encode_record(
+                    &finished(seq),
+                    RecordLayout::Growing,
+                )]);
             }
             let last = store.last_seq().unwrap();
             assert!(last > 2_000);
-            assert_eq!(store.count(), last - told);
+            assert_eq!(store.count(), last - missing);
         }
     }
 }

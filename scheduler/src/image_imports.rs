@@ -1,29 +1,33 @@
-//! While this master leads: has a node import the image of each job that waits for one, and writes the result into the log.
+//! Container image imports. The leader has a node import the image of each job that waits for one, and records the
+//! result in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use berth_api::{Request, Response};
 use berth_proto::v1;
-use berth_types::{Import, JobId, SupplyNote};
+use berth_types::{ImageImport, InputUpdate, JobId};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// For what no event tells: a new leader, a node that has come.
-const LOOK: Duration = Duration::from_secs(2);
+/// Polling catches the changes that emit no import event, such as a new leader or a new node.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// For ever.
-pub(crate) async fn run(shared: &Shared) {
-    let (mut events, mut looks) = (shared.events.subscribe(), tokio::time::interval(LOOK));
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut busy, mut under_way) = (BTreeSet::new(), FuturesUnordered::new());
+/// Drives imports whenever this master leads. Never returns.
+pub(crate) async fn run(shared: &MasterContext) {
+    let (mut events, mut polls) = (
+        shared.events.subscribe(),
+        tokio::time::interval(POLL_INTERVAL),
+    );
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut active_keys, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
         let is_due = tokio::select! {
-            _ = looks.tick() => true,
-            news = events.recv() => news.is_ok_and(|news| news.iter().any(|event| berth_state::JobEvent::Importing.is(event))),
-            Some((key, is_settled)) = under_way.next() => busy.remove(&key) && is_settled,
+            _ = polls.tick() => true,
+            batch = events.recv() => batch.is_ok_and(|batch| batch.iter().any(|event| berth_state::JobEvent::Importing.matches(event))),
+            Some((key, is_recorded)) = in_flight.next() => active_keys.remove(&key) && is_recorded,
         };
         if !is_due || !shared.leader.borrow().is_self {
             continue;
@@ -31,8 +35,8 @@ pub(crate) async fn run(shared: &Shared) {
         let Ok(Response::Imports(imports)) = shared.call(Request::ListImports).await else {
             continue;
         };
-        // A user's jobs with the same image share one question to its registry.
-        let mut alike: BTreeMap<_, (Import, Vec<JobId>)> = BTreeMap::new();
+        // A user's jobs with the same image share one registry lookup.
+        let mut grouped: BTreeMap<_, (ImageImport, Vec<JobId>)> = BTreeMap::new();
         for import in imports {
             let (key, job) = (
                 (
@@ -42,36 +46,44 @@ pub(crate) async fn run(shared: &Shared) {
                 ),
                 import.job,
             );
-            alike.entry(key).or_insert((import, Vec::new())).1.push(job);
+            grouped
+                .entry(key)
+                .or_insert((import, Vec::new()))
+                .1
+                .push(job);
         }
-        for (key, (import, jobs)) in alike {
-            if busy.insert(key.clone()) {
-                under_way.push(async move { (key, settle(shared, &import, jobs).await) });
+        for (key, (import, jobs)) in grouped {
+            if active_keys.insert(key.clone()) {
+                in_flight
+                    .push(async move { (key, import_and_record(shared, &import, jobs).await) });
             }
         }
     }
 }
 
-/// True if the log has the result for these jobs.
-async fn settle(shared: &Shared, import: &Import, jobs: Vec<JobId>) -> bool {
-    let Some(result) = ask_nodes(shared, import).await else {
+/// Returns true if the result was recorded for all `jobs`.
+async fn import_and_record(shared: &MasterContext, import: &ImageImport, jobs: Vec<JobId>) -> bool {
+    let Some(result) = import_on_any_node(shared, import).await else {
         return false;
     };
     let record = |job| {
-        shared.call(Request::RecordSupply(SupplyNote::Imported {
+        shared.call(Request::RecordSupply(InputUpdate::Imported {
             job,
             result: result.clone(),
         }))
     };
-    let answers = futures_util::future::join_all(jobs.into_iter().map(record)).await;
-    answers
+    let responses = futures_util::future::join_all(jobs.into_iter().map(record)).await;
+    responses
         .iter()
-        .all(|answer| matches!(answer, Ok(Response::Done(_))))
+        .all(|response| matches!(response, Ok(Response::Done(_))))
 }
 
-/// `None` if no node has answered.
-async fn ask_nodes(shared: &Shared, import: &Import) -> Option<Result<String, String>> {
-    let order = v1::ImportImage {
+/// Returns the pinned image reference or an error, or `None` if no node responded.
+async fn import_on_any_node(
+    shared: &MasterContext,
+    import: &ImageImport,
+) -> Option<Result<String, String>> {
+    let request = v1::ImportImage {
         job: import.job.0,
         user: import.user.clone(),
         account: import.account.clone().map(Into::into),
@@ -79,14 +91,14 @@ async fn ask_nodes(shared: &Shared, import: &Import) -> Option<Result<String, St
     };
     let mut failure = None;
     for node in &import.nodes {
-        let Some(answer) = shared.sessions.import(node, order.clone()).await else {
+        let Some(response) = shared.sessions.import(node, request.clone()).await else {
             continue;
         };
-        if answer.error.is_empty() {
-            return Some(Ok(answer.pinned));
+        if response.error.is_empty() {
+            return Some(Ok(response.pinned));
         }
-        failure = Some(Err(format!("node {node}: {}", answer.error)));
-        if !answer.node_fault {
+        failure = Some(Err(format!("node {node}: {}", response.error)));
+        if !response.node_fault {
             break;
         }
     }

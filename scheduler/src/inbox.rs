@@ -1,4 +1,4 @@
-//! The way into the event loop: one bounded queue for everything.
+//! The event loop's inbox: a single bounded queue for all its inputs.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -12,69 +12,72 @@ use tokio::sync::oneshot;
 
 use crate::sessions::Outbox;
 
-/// Messages that may wait. A drained batch is at most as long; a fuller queue would only add latency.
+/// Queue length, which also bounds a drained batch. A longer queue would only add latency.
 const CAPACITY: usize = 8_192;
-/// Pause before another try where waiting is better than losing.
-const RETRY: Duration = Duration::from_millis(1);
+/// Delay between attempts to enqueue a message that must not be dropped.
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// What the event loop hears.
 #[derive(Debug)]
-pub(crate) enum Message {
+pub(crate) enum InboxMessage {
     /// Asks which job an idempotency key has created, as far as this master has applied the log.
     FindKey {
         key: u128,
         reply: oneshot::Sender<Option<berth_types::JobId>>,
     },
-    /// A fact for the replica.
     Input(Input),
-    /// A client's call. Whoever waits may have gone by the time there is an answer.
+    /// A client's call. The caller may be gone by the time of the reply.
     Call {
         request: Request,
-        reply: oneshot::Sender<Reply>,
+        reply: oneshot::Sender<CallReply>,
     },
-    /// The encoded answer to a read of another master.
-    Answered { to: MasterId, answer: bytes::Bytes },
-    /// An agent connected.
+    /// The encoded response to a read that another master forwarded.
+    PeerReadDone {
+        to: MasterId,
+        response: bytes::Bytes,
+    },
     AgentConnected {
         session: u64,
         outbox: Outbox,
-        hello: Box<Hello>,
+        hello: Box<AgentHello>,
     },
-    /// Another master said where it listens.
-    PeerListens { from: MasterId, address: String },
+    /// Another master announced its listen address.
+    PeerAddress {
+        from: MasterId,
+        address: String,
+    },
     /// Hand over leadership, then stop.
     Stop,
 }
 
-/// What a caller gets from the event loop.
+/// The event loop's reply: a finished response, or a confirmed read that is still to be computed.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum CallReply {
     Ready(Response),
-    Read(crate::readers::Confirmed),
+    Read(crate::readers::ConfirmedRead),
 }
 
-/// What an agent says first.
+/// The first message of an agent's session.
 #[derive(Debug)]
-pub(crate) struct Hello {
+pub(crate) struct AgentHello {
     pub(crate) spec: Arc<NodeSpec>,
     pub(crate) incarnation: u64,
     pub(crate) cluster_id: u64,
     pub(crate) inventory: AgentReport,
-    pub(crate) most_tasks: u32,
+    pub(crate) max_tasks: u32,
     pub(crate) machine: u64,
 }
 
 /// The sending end. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Inbox(SyncSender<Message>);
+pub(crate) struct Inbox(SyncSender<InboxMessage>);
 
-/// A queue and its end for the event loop.
-pub(crate) fn inbox() -> (Inbox, Receiver<Message>) {
+/// Creates the queue. The receiver belongs to the event loop.
+pub(crate) fn inbox() -> (Inbox, Receiver<InboxMessage>) {
     let (sender, receiver) = sync_channel(CAPACITY);
     (Inbox(sender), receiver)
 }
 
-pub(crate) fn stopping() -> ApiError {
+pub(crate) fn stopping_error() -> ApiError {
     ApiError::new(
         ErrorKind::Unavailable,
         "STOPPING",
@@ -83,7 +86,7 @@ pub(crate) fn stopping() -> ApiError {
     )
 }
 
-pub(crate) fn overloaded() -> ApiError {
+pub(crate) fn overloaded_error() -> ApiError {
     ApiError::new(
         ErrorKind::ResourceExhausted,
         "OVERLOADED",
@@ -93,36 +96,36 @@ pub(crate) fn overloaded() -> ApiError {
 }
 
 impl Inbox {
-    /// Hands in a call and returns where its answer will arrive.
-    pub(crate) fn call(&self, request: Request) -> Result<oneshot::Receiver<Reply>, ApiError> {
-        let (reply, answer) = oneshot::channel();
-        match self.0.try_send(Message::Call { request, reply }) {
-            Ok(()) => Ok(answer),
-            Err(TrySendError::Full(_)) => Err(overloaded()),
-            Err(TrySendError::Disconnected(_)) => Err(stopping()),
+    /// Enqueues a call, and returns the channel for its reply.
+    pub(crate) fn call(&self, request: Request) -> Result<oneshot::Receiver<CallReply>, ApiError> {
+        let (reply, receiver) = oneshot::channel();
+        match self.0.try_send(InboxMessage::Call { request, reply }) {
+            Ok(()) => Ok(receiver),
+            Err(TrySendError::Full(_)) => Err(overloaded_error()),
+            Err(TrySendError::Disconnected(_)) => Err(stopping_error()),
         }
     }
 
-    /// Hands in what must not be lost; waits while the queue is full. False once the event loop has ended.
-    pub(crate) async fn send(&self, message: Message) -> bool {
+    /// Enqueues a message, waiting while the queue is full. Returns false once the event loop has ended.
+    pub(crate) async fn send(&self, message: InboxMessage) -> bool {
         let mut message = message;
         loop {
             match self.0.try_send(message) {
                 Ok(()) => return true,
-                Err(TrySendError::Full(back)) => message = back,
+                Err(TrySendError::Full(returned)) => message = returned,
                 Err(TrySendError::Disconnected(_)) => return false,
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// The same for threads that may block.
-    pub(crate) fn send_blocking(&self, message: Message) -> bool {
+    /// Blocking version of `send`.
+    pub(crate) fn send_blocking(&self, message: InboxMessage) -> bool {
         self.0.send(message).is_ok()
     }
 
-    /// Hands in what may be lost. False if it was.
-    pub(crate) fn offer(&self, message: Message) -> bool {
+    /// Enqueues a message without waiting. Returns false if it was dropped.
+    pub(crate) fn try_send(&self, message: InboxMessage) -> bool {
         self.0.try_send(message).is_ok()
     }
 }

@@ -1,8 +1,8 @@
-//! The master daemon: the shell around `berth_replica`.
+//! The master daemon: the I/O shell around `berth_replica`.
 //!
-//! Owns the event loop that feeds the replica and carries out its effects, the threads for what may block (storage,
-//! policy, snapshots, history, reads), the gRPC services, the streams to other masters, the configuration file, and making a
-//! master's files from a backup. Must not know how anything is decided: that is `berth_replica`'s.
+//! Contains the event loop that feeds the replica and applies its effects, the threads for blocking work (storage,
+//! policy, snapshots, history, reads), the gRPC services, the streams to other masters, the configuration file, and
+//! restoring from a backup. All decisions belong in `berth_replica`.
 //!
 //! ```text
 //! gRPC services, peers, agents --Inbox--> event loop (replica) --+--> storage thread --Persisted--> Inbox
@@ -42,5 +42,5 @@ mod submit_hook;
 mod training;
 mod transfers;
 
-pub use config::{Config, ConfigError, LogFormat};
+pub use config::{ConfigError, LogFormat, MasterConfig};
 pub use master::{Master, RunError, StartError};

@@ -1,4 +1,4 @@
-//! `berth-scheduler`: one master.
+//! The `berth-scheduler` binary: runs one master, or backs up or restores its data directory.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -6,9 +6,9 @@ use std::str::FromStr;
 
 use anyhow::Context;
 use berth_host::service;
-use berth_raft_store::Backend;
-use berth_scheduler::restore::{self, Restore, Restored};
-use berth_scheduler::{Config, LogFormat, Master};
+use berth_raft_store::StoreBackend;
+use berth_scheduler::restore::{self, RestoreOptions, RestoreSummary};
+use berth_scheduler::{LogFormat, Master, MasterConfig};
 use berth_types::{MasterId, MasterInfo};
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,7 +19,7 @@ use tracing_subscriber::EnvFilter;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Threads that decode calls and encode answers. The replica, storage, planning and history have their own.
-const WORKERS: usize = 2;
+const RPC_THREADS: usize = 2;
 
 /// A Berth master: accepts jobs, replicates the cluster state with Raft, and tells agents what to run.
 #[derive(Parser)]
@@ -71,25 +71,24 @@ struct RestoreArgs {
     #[arg(long)]
     id: u64,
     /// Each master of the new cluster; the same list for every one of them.
-    #[arg(long = "master", value_name = "ID=HOST:PORT", required = true, value_parser = master)]
+    #[arg(long = "master", value_name = "ID=HOST:PORT", required = true, value_parser = parse_master)]
     masters: Vec<(MasterId, MasterInfo)>,
     /// Storage backend.
-    #[arg(long, default_value = "redb", value_parser = Backend::from_str)]
-    storage: Backend,
+    #[arg(long, default_value = "redb", value_parser = StoreBackend::from_str)]
+    storage: StoreBackend,
     /// How many job ids to skip; the same for every master.
-    #[arg(long, value_name = "IDS", default_value_t = berth_state::DEFAULT_BUMP, value_parser = clap::value_parser!(u64).range(1..=berth_state::MAX_BUMP))]
+    #[arg(long, value_name = "IDS", default_value_t = berth_state::DEFAULT_ID_BUMP, value_parser = clap::value_parser!(u64).range(1..=berth_state::MAX_ID_BUMP))]
     bump: u64,
 }
 
-fn master(text: &str) -> Result<(MasterId, MasterInfo), String> {
+fn parse_master(text: &str) -> Result<(MasterId, MasterInfo), String> {
     let (id, address) = text.split_once('=').ok_or("write ID=HOST:PORT")?;
     let id = id.parse().map_err(|_| format!("`{id}` is not a number"))?;
     let address = address.to_owned();
     Ok((MasterId(id), MasterInfo { address }))
 }
 
-/// Exit code for a wrong configuration.
-const BAD_CONFIG: u8 = 2;
+const EXIT_BAD_CONFIG: u8 = 2;
 
 #[allow(clippy::print_stdout, clippy::print_stderr)] // what the user who starts it by hand reads
 fn main() -> ExitCode {
@@ -99,13 +98,13 @@ fn main() -> ExitCode {
         Some(Command::Backup { data_dir, file }) => return backup(&data_dir, &file),
         None => {}
     }
-    // clap has seen to it that there is one.
+    // clap requires `--config` unless there is a subcommand.
     let path = args.config.unwrap_or_default();
-    let config = match Config::load(&path) {
+    let config = match MasterConfig::load(&path) {
         Ok(config) => config,
         Err(error) => {
             eprintln!("error: {:#}", anyhow::Error::from(error));
-            return ExitCode::from(BAD_CONFIG);
+            return ExitCode::from(EXIT_BAD_CONFIG);
         }
     };
     if args.check {
@@ -117,7 +116,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             error!("{failure:#}");
-            // Also plainly: under `berth up` the log goes to a file, and this is what an operator needs first.
+            // Also print the error plainly: under `berth up` the log goes to a file, and this is what an operator needs first.
             eprintln!("error: {failure:#}");
             ExitCode::FAILURE
         }
@@ -126,7 +125,7 @@ fn main() -> ExitCode {
 
 #[allow(clippy::print_stdout, clippy::print_stderr)] // an operator's command
 fn restore(args: RestoreArgs) -> ExitCode {
-    let plan = Restore {
+    let options = RestoreOptions {
         backup: args.backup,
         data_dir: args.data_dir,
         id: MasterId(args.id),
@@ -134,14 +133,14 @@ fn restore(args: RestoreArgs) -> ExitCode {
         backend: args.storage,
         bump: args.bump,
     };
-    match restore::restore(&plan) {
-        Ok(Restored {
+    match restore::restore(&options) {
+        Ok(RestoreSummary {
             jobs,
             finished,
             index,
             next_job,
         }) => {
-            let (dir, id) = (plan.data_dir.display(), plan.id);
+            let (dir, id) = (options.data_dir.display(), options.id);
             println!(
                 "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; the next job id is {next_job}"
             );
@@ -160,15 +159,15 @@ fn restore(args: RestoreArgs) -> ExitCode {
 #[allow(clippy::print_stdout, clippy::print_stderr)] // an operator's command
 fn backup(data_dir: &Path, file: &Path) -> ExitCode {
     match berth_scheduler::salvage::salvage(data_dir, file) {
-        Ok(made) => {
-            let (bytes, file, index) = (made.bytes, file.display(), made.meta.index);
+        Ok(backup) => {
+            let (bytes, file, index) = (backup.bytes, file.display(), backup.meta.index);
             println!("saved {bytes} bytes to {file}: the state at log index {index}");
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let may_run = matches!(error, berth_scheduler::salvage::SalvageError::Store(_));
+            let may_be_running = matches!(error, berth_scheduler::salvage::SalvageError::Store(_));
             eprintln!("error: {:#}", anyhow::Error::from(error));
-            if may_run {
+            if may_be_running {
                 eprintln!("hint: if this directory's master still runs, stop it first");
             }
             ExitCode::FAILURE
@@ -187,9 +186,9 @@ fn log_to_stderr(format: LogFormat) {
     }
 }
 
-fn run(config: &Config) -> anyhow::Result<()> {
+fn run(config: &MasterConfig) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS)
+        .worker_threads(RPC_THREADS)
         .thread_name("berth-rpc")
         .enable_all()
         .build()
@@ -199,14 +198,14 @@ fn run(config: &Config) -> anyhow::Result<()> {
     result
 }
 
-async fn serve(config: &Config) -> anyhow::Result<()> {
+async fn serve(config: &MasterConfig) -> anyhow::Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     info!(version, ?config, "starting");
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let master = Master::start(config).await?;
     info!(address = %master.address(), "serving");
-    if let Err(error) = service::ready(&format!("serving at {}", master.address())) {
+    if let Err(error) = service::notify_ready(&format!("serving at {}", master.address())) {
         info!(%error, "cannot notify the service manager");
     }
     master

@@ -1,4 +1,4 @@
-//! A master: its threads, its services, its start and its stop.
+//! Start-up and shutdown of a master: opens the store, and wires up its threads and gRPC services.
 
 use std::fs::File;
 use std::io::Read;
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use berth_planner::PlanLimits;
 use berth_planner::policy::Policy;
-use berth_policy::guard::{Both, Guard, rules_for};
+use berth_policy::guard::{JoinFn, PolicyGuard, fallback_for};
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
-use berth_raft_store::{Backend, HistoryStore, LogStore, StoreError, StoreOptions};
+use berth_raft_store::{HistoryStore, LogStore, StoreBackend, StoreError, StoreOptions};
 use berth_replica::Replica;
 use berth_replica::ReplicaError;
-use berth_tls::{Acceptor, Authority, Dialler, SealingKeys, TlsError};
+use berth_tls::{CertAuthority, Dialler, MasterAcceptor, SealingKeys, TlsError};
 use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 use tokio::net::TcpListener;
@@ -28,127 +28,126 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tracing::{info, warn};
 
-use crate::audit::Audit;
-use crate::chunk_store::{self, Depot};
-use crate::clock::Clock;
-use crate::config::Config;
-use crate::disk_space::Room;
-use crate::event_loop::{self, End, EventLoop, Outlets};
+use crate::audit::AuditLog;
+use crate::chunk_store::{self, ChunkStore};
+use crate::clock::SteadyClock;
+use crate::config::MasterConfig;
+use crate::disk_space::DiskSpaceMonitor;
+use crate::event_loop::{self, EffectSinks, EventLoop, LoopExit};
 use crate::history;
 use crate::history_gap;
 use crate::image_imports;
-use crate::inbox::{Inbox, Message, inbox};
+use crate::inbox::{Inbox, InboxMessage, inbox};
 use crate::metrics;
-use crate::peers::{self, Peers};
-use crate::planning::Planning;
-use crate::provider::Provider;
-use crate::readers::Readers;
+use crate::peers::{self, PeerLinks};
+use crate::planning::PolicyThread;
+use crate::provider::NodeProvider;
+use crate::readers::ReaderPools;
 use crate::service;
-use crate::sessions::Sessions;
-use crate::shared::{EVENT_BATCHES, Leader, Shared};
+use crate::sessions::AgentSessions;
+use crate::shared::{LeaderStatus, MAX_WATCHER_LAG, MasterContext};
 use crate::snapshots;
 use crate::storage;
 
-/// What the health service knows; the empty name is the master as a whole.
-const SERVICES: [&str; 4] = ["", "berth.v1.Jobs", "berth.v1.Nodes", "berth.v1.Cluster"];
-/// Certificates are looked at so often.
-const TEND_EVERY: Duration = Duration::from_secs(1);
+/// Service names for gRPC health checks. The empty name stands for the whole master.
+const HEALTH_SERVICES: [&str; 4] = ["", "berth.v1.Jobs", "berth.v1.Nodes", "berth.v1.Cluster"];
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long open connections may take to end once the master stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long the disk may take then. What it has not taken by then was acknowledged to nobody.
+/// How long shutdown waits for disk writes. Writes that are still pending then were never acknowledged.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a master did not start.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The address is taken, or not this host's.
     #[error("cannot listen on {address}")]
     Listen {
-        /// Where.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// The store is damaged, another master's, or in use.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// What the store holds makes no sense to the replica.
+    /// The replica rejected the stored data.
     #[error(
         "master {id} cannot use its data; if it stays so, replace it: berth masters replace {id} NEW_ID NEW_ADDRESS"
     )]
     Replica {
-        /// This master.
         id: u64,
-        /// Why.
         #[source]
         source: ReplicaError,
     },
-    /// The authority's files are missing or make no sense.
+    /// The CA files are missing or invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// No such policy or backend, or a file of the configuration cannot be used.
     #[error("{0}")]
     Setting(String),
-    /// The operating system refused a thread or randomness.
+    /// A system call failed, such as spawning a thread or reading random bytes.
     #[error("the operating system refused")]
     Os(#[from] std::io::Error),
 }
 
-/// How a master ended.
+/// Why a running master stopped abnormally.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// It failed: what to tell the operator.
+    /// The replica failed, with this message for the operator.
     #[error("{0}")]
     Fatal(String),
-    /// Its server failed.
+    /// The gRPC server failed.
     #[error("the server failed")]
     Serve(#[from] tonic::transport::Error),
-    /// A thread panicked.
     #[error("the {0} thread panicked")]
     Panicked(&'static str),
 }
 
-/// A policy that never fails and looks at nothing but order.
-const FALLBACK: &str = "fifo";
+/// The fallback policy never fails, and considers only queue order.
+const FALLBACK_POLICY: &str = "fifo";
 
-fn policy(name: &str) -> Result<Box<dyn Policy>, StartError> {
+fn policy_by_name(name: &str) -> Result<Box<dyn Policy>, StartError> {
     berth_baselines::by_name(name).map_err(|e| StartError::Setting(e.to_string()))
 }
 
-/// With the learned policy beside it, as far as it is switched on. It gets half of a round's time.
-fn guarded(policy: Box<dyn Policy>, deadline: Duration) -> Box<dyn Policy> {
+/// Wraps `policy` in the guard, which also runs the learned policy if that is enabled, with half of the round's
+/// deadline.
+fn with_guard(policy: Box<dyn Policy>, deadline: Duration) -> Box<dyn Policy> {
     let began = Instant::now();
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let clock = Box::new(move || millis(began.elapsed()));
-    let both: Both = Box::new(|one, other| {
+    let run_parallel: JoinFn = Box::new(|first, second| {
         std::thread::scope(|scope| {
-            scope.spawn(one);
-            other();
+            scope.spawn(first);
+            second();
         });
     });
-    Box::new(Guard::new(policy, clock, both, millis(deadline / 2)))
+    Box::new(PolicyGuard::new(
+        policy,
+        clock,
+        run_parallel,
+        millis(deadline / 2),
+    ))
 }
 
-/// A number that no other start has drawn.
-fn random() -> std::io::Result<u64> {
+/// Returns a random non-zero id, unique to this start.
+fn random_id() -> std::io::Result<u64> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(u64::from_le_bytes(bytes).max(1))
 }
 
-/// The threads around the event loop, and what each of them reads.
-struct Threads {
+/// Handles of the event loop and its worker threads, for shutdown.
+struct MasterThreads {
     handles: Vec<(&'static str, JoinHandle<()>)>,
-    ended: oneshot::Receiver<End>,
-    gap: tokio::task::JoinHandle<()>,
+    loop_exit: oneshot::Receiver<LoopExit>,
+    gap_filler: tokio::task::JoinHandle<()>,
 }
 
 /// A running master.
 pub struct Master {
     address: SocketAddr,
     inbox: Inbox,
-    threads: Threads,
+    threads: MasterThreads,
     close: oneshot::Sender<()>,
     server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
     health: HealthReporter,
@@ -158,8 +157,8 @@ impl Master {
     /// Opens the store, starts all threads and serves. Must be called within a multi-threaded tokio runtime.
     ///
     /// # Errors
-    /// [`StartError`]; nothing keeps running then.
-    pub async fn start(config: &Config) -> Result<Master, StartError> {
+    /// Nothing is left running after a [`StartError`].
+    pub async fn start(config: &MasterConfig) -> Result<Master, StartError> {
         let address = config.listen;
         let listen_error = |source| StartError::Listen { address, source };
         let listener = TcpListener::bind(address).await.map_err(listen_error)?;
@@ -171,11 +170,14 @@ impl Master {
             }
             None => None,
         };
-        let acceptor = acceptor(config)?;
+        let acceptor = tls_acceptor(config)?;
         SealingKeys::load(config.people.secret_keys.as_deref(), None).map_err(|error| {
-            StartError::Setting(format!("`secret_keys`: {}", berth_tls::why(&error)))
+            StartError::Setting(format!(
+                "`secret_keys`: {}",
+                berth_tls::describe_failure(&error)
+            ))
         })?;
-        let audit = Audit::open(config)?;
+        let audit = AuditLog::open(config)?;
         let local = service::socket::listen(config.people.socket.as_deref())?;
         let (inbox, messages) = inbox();
         let (shared, threads) =
@@ -185,18 +187,18 @@ impl Master {
         }
         let (close, closed) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
-        for name in SERVICES {
+        for name in HEALTH_SERVICES {
             health
                 .set_service_status(name, ServingStatus::Serving)
                 .await;
         }
         let routes = with_reflection(service::routes(&shared).add_service(health_service));
-        let routes = service::auth::guarded(routes, &shared, audit);
-        tokio::spawn(look_after(shared.clone(), config.clone()));
+        let routes = service::auth::with_auth(routes, &shared, audit);
+        tokio::spawn(run_background_tasks(shared.clone(), config.clone()));
         if let Some(acceptor) = &acceptor {
-            tokio::spawn(tend(Arc::downgrade(acceptor)));
+            tokio::spawn(maintain_certificates(Arc::downgrade(acceptor)));
         }
-        let routes = metrics::beside(routes, config, &shared);
+        let routes = metrics::add_to_routes(routes, config, &shared);
         let server = Server::builder()
             .accept_http1(true)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
@@ -219,7 +221,7 @@ impl Master {
         })
     }
 
-    /// Where it listens.
+    /// The bound listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -227,27 +229,27 @@ impl Master {
     /// Runs until `stop` is ready, then hands over leadership, makes everything durable and ends.
     ///
     /// # Errors
-    /// [`RunError`] if it ended by itself.
+    /// [`RunError`] if the master stopped because of a failure.
     pub async fn run_until(mut self, stop: impl Future<Output = ()>) -> Result<(), RunError> {
-        let panicked = |_| End::Panicked;
-        let end = tokio::select! {
-            end = &mut self.threads.ended => end.unwrap_or_else(panicked),
+        let panicked = |_| LoopExit::Panicked;
+        let exit = tokio::select! {
+            exit = &mut self.threads.loop_exit => exit.unwrap_or_else(panicked),
             () = stop => {
-                for name in SERVICES {
+                for name in HEALTH_SERVICES {
                     self.health.set_service_status(name, ServingStatus::NotServing).await;
                 }
                 event_loop::stop(&self.inbox).await;
-                (&mut self.threads.ended).await.unwrap_or_else(panicked)
+                (&mut self.threads.loop_exit).await.unwrap_or_else(panicked)
             }
         };
         let _ = self.close.send(());
-        // Streams of agents, watchers and other masters have no end of their own.
+        // Streams of agents, watchers and other masters never close by themselves.
         let closed = tokio::time::timeout(CLOSE_TIMEOUT, &mut self.server).await;
         self.server.abort();
-        self.threads.gap.abort();
-        let _ = self.threads.gap.await;
+        self.threads.gap_filler.abort();
+        let _ = self.threads.gap_filler.await;
         let handles = self.threads.handles;
-        let joined = tokio::task::spawn_blocking(move || join(handles));
+        let joined = tokio::task::spawn_blocking(move || join_threads(handles));
         let joined = match tokio::time::timeout(DISK_TIMEOUT, joined).await {
             Ok(joined) => joined.unwrap_or(Err("closing")),
             Err(_) => {
@@ -255,10 +257,10 @@ impl Master {
                 Ok(())
             }
         };
-        match end {
-            End::Fatal(reason) => return Err(RunError::Fatal(reason)),
-            End::Panicked => return Err(RunError::Panicked("replica")),
-            End::Stopped => {}
+        match exit {
+            LoopExit::Fatal(reason) => return Err(RunError::Fatal(reason)),
+            LoopExit::Panicked => return Err(RunError::Panicked("replica")),
+            LoopExit::Stopped => {}
         }
         joined.map_err(RunError::Panicked)?;
         if let Ok(Ok(Err(error))) = closed {
@@ -268,8 +270,8 @@ impl Master {
     }
 }
 
-/// Ends with the first thread that panicked.
-fn join(handles: Vec<(&'static str, JoinHandle<()>)>) -> Result<(), &'static str> {
+/// Joins all threads. The error names the first one that panicked.
+fn join_threads(handles: Vec<(&'static str, JoinHandle<()>)>) -> Result<(), &'static str> {
     let results: Vec<_> = handles
         .into_iter()
         .map(|(name, thread)| (name, thread.join()))
@@ -279,18 +281,17 @@ fn join(handles: Vec<(&'static str, JoinHandle<()>)>) -> Result<(), &'static str
         .try_for_each(|(name, result)| result.map_err(|_| name))
 }
 
-/// What the store held, opened.
-struct Opened {
+struct OpenedStore {
     replica: (Replica, Vec<berth_replica::Effect>),
     limits: PlanLimits,
     log: Box<dyn LogStore>,
     history: Arc<dyn HistoryStore>,
 }
 
-fn open(config: &Config) -> Result<Opened, StartError> {
-    let wanted: Backend = config.storage.parse().map_err(StartError::Setting)?;
-    // A directory keeps the engine that it was made with, whatever new ones get.
-    let backend = berth_raft_store::backend_in(&config.data_dir)?.unwrap_or(wanted);
+fn open_store(config: &MasterConfig) -> Result<OpenedStore, StartError> {
+    let configured: StoreBackend = config.storage.parse().map_err(StartError::Setting)?;
+    // An existing directory keeps the backend that created it, whatever is configured.
+    let backend = berth_raft_store::read_backend(&config.data_dir)?.unwrap_or(configured);
     let options = StoreOptions::new(config.id.0);
     let (recovered, log, history) = berth_raft_store::open(&config.data_dir, backend, options)?;
     info!(
@@ -299,12 +300,12 @@ fn open(config: &Config) -> Result<Opened, StartError> {
         finished = history.last_seq().unwrap_or(0),
         "opened the store"
     );
-    let replica_config = config.replica(random()?, random()?);
+    let replica_config = config.replica_config(random_id()?, random_id()?);
     let limits = replica_config.plan_limits.clone();
     let id = config.id.0;
     let replica = Replica::new(replica_config, recovered)
         .map_err(|source| StartError::Replica { id, source })?;
-    Ok(Opened {
+    Ok(OpenedStore {
         replica,
         limits,
         log,
@@ -313,54 +314,65 @@ fn open(config: &Config) -> Result<Opened, StartError> {
 }
 
 fn start_threads(
-    config: &Config,
-    listens: SocketAddr,
-    acceptor: Option<Arc<Acceptor>>,
+    config: &MasterConfig,
+    listen_addr: SocketAddr,
+    acceptor: Option<Arc<MasterAcceptor>>,
     inbox: Inbox,
-    messages: Receiver<Message>,
-) -> Result<(Shared, Threads), StartError> {
-    let configured = rules_for(&config.policy).unwrap_or_else(|| config.policy.clone());
-    let reviewer = berth_planner::Reviewer::new(Box::new(Guard::timeless(policy(&configured)?)));
-    let (policy, fallback) = (policy(&configured)?, policy(FALLBACK)?);
-    let Opened {
+    messages: Receiver<InboxMessage>,
+) -> Result<(MasterContext, MasterThreads), StartError> {
+    let configured = fallback_for(&config.policy).unwrap_or_else(|| config.policy.clone());
+    let background = berth_planner::BackgroundPlanner::new(Box::new(
+        PolicyGuard::without_deadline(policy_by_name(&configured)?),
+    ));
+    let (policy, fallback) = (
+        policy_by_name(&configured)?,
+        policy_by_name(FALLBACK_POLICY)?,
+    );
+    let OpenedStore {
         replica,
         limits,
         log,
         history: store,
-    } = open(config)?;
-    let (leader, leader_known) = watch::channel(Leader::default());
-    let (masters, masters_known) = watch::channel(Vec::new());
+    } = open_store(config)?;
+    let (leader, leader_rx) = watch::channel(LeaderStatus::default());
+    let (masters, masters_rx) = watch::channel(Vec::new());
     let (history_through, through) = watch::channel(replica.0.state().finished);
-    let known = (leader_known, masters_known.clone());
-    let shared = share(
+    let watches = (leader_rx, masters_rx.clone());
+    let shared = build_shared(
         config,
         acceptor,
         inbox.clone(),
         Arc::downgrade(&store),
-        known,
+        watches,
     )?;
-    let (history, history_thread, gap) =
-        start_history(config, store, &shared, through, masters_known)?;
-    let room = Room::new(config.data_dir.clone(), config.disk_reserve_bytes);
-    let (storage, storage_thread) = storage::start(log, room, inbox.clone())?;
+    let (history, history_thread, gap_filler) =
+        start_history(config, store, &shared, through, masters_rx)?;
+    let disk_space = DiskSpaceMonitor::new(config.data_dir.clone(), config.disk_reserve_bytes);
+    let (storage, storage_thread) = storage::start(log, disk_space, inbox.clone())?;
     let (snapshots, snapshot_thread) = snapshots::start(history.clone(), inbox.clone())?;
-    let peers = others(config, listens, &shared);
+    let peers = connect_peers(config, listen_addr, &shared);
     let deadline = config.timeouts.policy;
-    let policy = guarded(policy, deadline);
-    let out = Outlets {
+    let policy = with_guard(policy, deadline);
+    let sinks = EffectSinks {
         storage,
         history,
         snapshots,
-        provider: Provider::new(&config.pools, inbox.clone()),
-        planning: Planning::start(policy, reviewer, fallback, limits, deadline, inbox)?,
+        provider: NodeProvider::new(&config.pools, inbox.clone()),
+        planning: PolicyThread::start(policy, background, fallback, limits, deadline, inbox)?,
         peers,
         leader,
         masters,
         history_through,
         shared: shared.clone(),
     };
-    let event_loop = EventLoop::new(replica, Clock::start(), config.timeouts.tick, messages, out);
-    let (replica_thread, ended) = event_loop.start()?;
+    let event_loop = EventLoop::new(
+        replica,
+        SteadyClock::start(),
+        config.timeouts.tick,
+        messages,
+        sinks,
+    );
+    let (replica_thread, loop_exit) = event_loop.start()?;
     let handles = vec![
         ("replica", replica_thread),
         ("storage", storage_thread),
@@ -369,90 +381,104 @@ fn start_threads(
     ];
     Ok((
         shared,
-        Threads {
+        MasterThreads {
             handles,
-            ended,
-            gap,
+            loop_exit,
+            gap_filler,
         },
     ))
 }
 
-/// The thread that keeps finished jobs, and the task that fetches what is missing of them.
+/// Starts the history thread, and the task that fetches missing records from other masters.
 fn start_history(
-    config: &Config,
+    config: &MasterConfig,
     store: Arc<dyn HistoryStore>,
-    shared: &Shared,
+    shared: &MasterContext,
     through: watch::Receiver<u64>,
     masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
-) -> Result<(history::Tasks, JoinHandle<()>, tokio::task::JoinHandle<()>), StartError> {
-    let index = history::Index::open(&config.data_dir);
-    let has_gap = Arc::new(Notify::new());
-    let (tasks, thread) = history::start(store, index, has_gap.clone(), config.history.clone())?;
+) -> Result<
+    (
+        history::HistorySender,
+        JoinHandle<()>,
+        tokio::task::JoinHandle<()>,
+    ),
+    StartError,
+> {
+    let index = history::HistoryIndex::open(&config.data_dir);
+    let gap_signal = Arc::new(Notify::new());
+    let (tasks, thread) = history::start(store, index, gap_signal.clone(), config.history.clone())?;
     let dialler = shared.dialler.clone();
-    let fill = history_gap::fill(config.id, dialler, through, masters, tasks.clone(), has_gap);
+    let fill = history_gap::fill(
+        config.id,
+        dialler,
+        through,
+        masters,
+        tasks.clone(),
+        gap_signal,
+    );
     Ok((tasks, thread, tokio::spawn(fill)))
 }
 
-/// What the services share.
-fn share(
-    config: &Config,
-    acceptor: Option<Arc<Acceptor>>,
+fn build_shared(
+    config: &MasterConfig,
+    acceptor: Option<Arc<MasterAcceptor>>,
     inbox: Inbox,
     history: Weak<dyn HistoryStore>,
     (leader, masters): (
-        watch::Receiver<Leader>,
+        watch::Receiver<LeaderStatus>,
         watch::Receiver<Vec<(MasterId, MasterInfo)>>,
     ),
-) -> std::io::Result<Shared> {
+) -> std::io::Result<MasterContext> {
     let dialler = match &acceptor {
         Some(acceptor) => acceptor.dialler().clone(),
         None => Dialler::plain(),
     };
-    Ok(Shared {
-        readers: Readers::start(config.timeouts.call)?,
+    Ok(MasterContext {
+        readers: ReaderPools::start(config.timeouts.call)?,
         id: config.id,
         inbox,
-        sessions: Sessions::default(),
+        sessions: AgentSessions::default(),
         history,
         leader,
-        events: broadcast::channel(EVENT_BATCHES).0,
+        events: broadcast::channel(MAX_WATCHER_LAG).0,
         cluster_id: Arc::new(AtomicU64::new(0)),
         cluster_version: Arc::default(),
         clocks: Arc::default(),
-        disk_waits_ms: Arc::new(AtomicU64::new(0)),
-        outage: Arc::new(crate::outage::Outage::watch(config)?),
+        disk_stall_ms: Arc::new(AtomicU64::new(0)),
+        outage: Arc::new(crate::outage::OutageDetector::start(config)?),
         call_timeout: config.timeouts.call,
         masters,
         dialler,
         acceptor,
         data_dir: Arc::from(config.data_dir.as_path()),
-        people: Arc::new(config.people.clone()),
-        messages: Arc::new(config.messages.clone()),
+        user_config: Arc::new(config.people.clone()),
+        notifications: Arc::new(config.messages.clone()),
         hook: config
             .people
             .submit_hook
             .clone()
-            .map(crate::submit_hook::Hook::new),
-        groups: crate::groups::Groups::new(config.people.sends_accounts.clone()),
+            .map(crate::submit_hook::SubmitHookRunner::new),
+        groups: crate::groups::GroupResolver::new(config.people.sends_accounts.clone()),
         has_caught_up: Arc::default(),
-        depot: Arc::new(Depot::new(config)),
-        stores: Arc::default(),
+        chunk_store: Arc::new(ChunkStore::new(config)),
+        transfers: Arc::default(),
     })
 }
 
-/// With `tls_dir`: what signs, and who is let in.
-fn acceptor(config: &Config) -> Result<Option<Arc<Acceptor>>, StartError> {
+/// Loads the CA and builds the TLS acceptor, if `tls_dir` is set.
+fn tls_acceptor(config: &MasterConfig) -> Result<Option<Arc<MasterAcceptor>>, StartError> {
     let Some(dir) = &config.tls_dir else {
         return Ok(None);
     };
-    let acceptor = Acceptor::new(Authority::load(dir)?, config.id.0)?;
+    let acceptor = MasterAcceptor::new(CertAuthority::load(dir)?, config.id.0)?;
     Ok(Some(Arc::new(acceptor)))
 }
 
-/// Renews this master's certificate and ends connections whose certificates have ended, while there is somebody to tend.
-async fn tend(acceptor: Weak<Acceptor>) {
+/// Renews this master's certificate, and closes connections whose certificates are no longer valid, until the acceptor
+/// is dropped.
+async fn maintain_certificates(acceptor: Weak<MasterAcceptor>) {
     loop {
-        tokio::time::sleep(TEND_EVERY).await;
+        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
         let Some(acceptor) = acceptor.upgrade() else {
             return;
         };
@@ -462,39 +488,43 @@ async fn tend(acceptor: Weak<Acceptor>) {
     }
 }
 
-/// Until the event loop has ended.
-async fn look_after(shared: Shared, config: Config) {
+/// Runs image imports, notifications, upload maintenance and nightly training until the event loop ends.
+async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
     let mut leader = shared.leader.clone();
     tokio::select! {
         _ = leader.wait_for(|_| false) => {}
         () = image_imports::run(&shared) => {}
         () = crate::notifications::run(&shared) => {}
-        () = chunk_store::tend(&shared) => {}
-        () = crate::training::every_day(&shared, config.train_at, &config.policy) => {}
+        () = chunk_store::maintain(&shared) => {}
+        () = crate::training::run_daily(&shared, config.train_at, &config.policy) => {}
     }
 }
 
-/// The ways to the other masters.
-fn others(config: &Config, listens: SocketAddr, shared: &Shared) -> Peers {
-    let own = peers::Own {
+fn connect_peers(
+    config: &MasterConfig,
+    listen_addr: SocketAddr,
+    shared: &MasterContext,
+) -> PeerLinks {
+    let local = peers::LocalMaster {
         id: config.id,
-        listens: advertised(config, listens),
+        local_address: advertised_address(config, listen_addr),
         cluster_id: Arc::clone(&shared.cluster_id),
         dialler: shared.dialler.clone(),
     };
     let inbox = shared.inbox.clone();
-    let mut peers = Peers::new(own, inbox, Handle::current());
+    let mut peers = PeerLinks::new(local, inbox, Handle::current());
     if config.join {
-        // Until the log has told it where the masters listen, it answers those that the file names.
-        peers.set(&config.masters);
+        // A joining master uses the configured addresses until it learns them from the log.
+        peers.set_members(&config.masters);
     }
     peers
 }
 
-/// Where the others reach this master until the log says so: as its file has it, or else where it listens.
-fn advertised(config: &Config, listens: SocketAddr) -> String {
+/// The address to announce to peers until the log has one: this master's entry in `masters`, or else the listen
+/// address.
+fn advertised_address(config: &MasterConfig, listen_addr: SocketAddr) -> String {
     let listed = config.masters.iter().find(|(id, _)| *id == config.id);
-    listed.map_or_else(|| listens.to_string(), |(_, info)| info.address.clone())
+    listed.map_or_else(|| listen_addr.to_string(), |(_, info)| info.address.clone())
 }
 
 /// Adds both versions of gRPC reflection, since Python's client knows only v1alpha.

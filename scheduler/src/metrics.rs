@@ -1,7 +1,8 @@
-//! Pages for Prometheus: `/metrics`, and `/targets` with everything that serves metrics.
+//! Prometheus endpoints: `/metrics`, and `/targets` for service discovery.
 //!
-//! They are where the master listens, for those who may see the cluster, and for programs of this host at the address that `metrics`
-//! names. The leader speaks for the cluster; other masters only for themselves. Every master knows the targets.
+//! Both are served at the `listen` address to callers who may view the cluster, and at the `metrics` address to local
+//! programs. The leader reports cluster-wide metrics, and other masters only their own. Every master serves the
+//! targets.
 
 mod cluster;
 pub mod table;
@@ -13,11 +14,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response as Answer};
+use axum::response::{IntoResponse, Response as ApiResponse};
 use axum::routing::get;
 use berth_api::{Request, Response};
-use berth_tls::{Page, Readers};
-use berth_types::{ApiError, ErrorKind, Role};
+use berth_tls::{CachedPage, MonitoringAuth};
+use berth_types::{AccessRole, ApiError, ErrorKind};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -27,109 +28,106 @@ use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tracing::warn;
 
-use crate::config::Config;
-use crate::shared::Shared;
-use table::Metric;
+use crate::config::MasterConfig;
+use crate::shared::MasterContext;
+use table::MetricDefinition;
 
-/// What the encoding is called.
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Labels of a series.
 type Labels = Vec<(&'static str, String)>;
-/// A value that need not be whole.
-type Real = Gauge<f64, AtomicU64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
 
-/// What the pages are made from.
 #[derive(Clone)]
-struct Source {
-    shared: Shared,
-    page: Arc<Page>,
+struct MetricsSource {
+    shared: MasterContext,
+    page: Arc<CachedPage>,
 }
 
-fn pages(shared: &Shared) -> Router {
+fn router(shared: &MasterContext) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
-        .route("/targets", get(targets::page))
-        .with_state(Source {
+        .route("/targets", get(targets::list_targets))
+        .with_state(MetricsSource {
             shared: shared.clone(),
             page: Arc::default(),
         })
 }
 
-/// Serves them for ever, at an address of this host alone.
-pub(crate) async fn serve(listener: TcpListener, shared: Shared) {
-    if let Err(error) = berth_tls::serve_pages(listener, None, pages(&shared)).await {
+/// Serves the endpoints on a loopback listener, without TLS.
+pub(crate) async fn serve(listener: TcpListener, shared: MasterContext) {
+    if let Err(error) = berth_tls::serve_monitoring(listener, None, router(&shared)).await {
         warn!(%error, "metrics are no longer served");
     }
 }
 
-/// Serves them beside the calls, which their guard keeps to HTTP/2.
-pub(crate) fn beside(calls: Routes, config: &Config, shared: &Shared) -> Routes {
+/// Adds the endpoints to the gRPC routes, whose own guard restricts them to HTTP/2.
+pub(crate) fn add_to_routes(grpc: Routes, config: &MasterConfig, shared: &MasterContext) -> Routes {
     let tls_dir = config.tls_dir.as_deref();
-    let readers = Readers::of_master(shared.acceptor.as_deref(), tls_dir, Role::MAY_SEE);
+    let readers =
+        MonitoringAuth::for_master(shared.acceptor.as_deref(), tls_dir, AccessRole::READERS);
     let owner = shared
-        .people
+        .user_config
         .users
         .as_ref()
         .map(|_| rustix::process::geteuid().as_raw());
-    let readers = readers.only(owner);
-    let calls = calls.into_axum_router();
-    Routes::from(calls.merge(readers.guard(pages(shared))))
+    let readers = readers.restrict_to_owner(owner);
+    let grpc = grpc.into_axum_router();
+    Routes::from(grpc.merge(readers.guard(router(shared))))
 }
 
-async fn metrics(State(source): State<Source>) -> Answer {
-    match source.page.get(text(&source.shared)).await {
-        Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
+async fn metrics(State(source): State<MetricsSource>) -> ApiResponse {
+    match source.page.get_or_render(render(&source.shared)).await {
+        Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE)], text).into_response(),
         Err(error) => unavailable(&error),
     }
 }
 
-fn unavailable(error: &ApiError) -> Answer {
-    let words = format!("{error}; {}\n", error.hint);
-    (StatusCode::SERVICE_UNAVAILABLE, words).into_response()
+fn unavailable(error: &ApiError) -> ApiResponse {
+    let body = format!("{error}; {}\n", error.hint);
+    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
 
-async fn text(shared: &Shared) -> Result<String, ApiError> {
+async fn render(shared: &MasterContext) -> Result<String, ApiError> {
     let mut registry = Registry::default();
     let is_leader = shared.leader.borrow().is_self;
-    of_master(&mut registry, shared, is_leader);
+    register_local(&mut registry, shared, is_leader);
     if is_leader {
-        cluster::text(registry, shared).await
+        cluster::render(registry, shared).await
     } else {
-        encoded(&registry)
+        encode_registry(&registry)
     }
 }
 
-fn encoded(registry: &Registry) -> Result<String, ApiError> {
+fn encode_registry(registry: &Registry) -> Result<String, ApiError> {
     let mut text = String::new();
-    encode(&mut text, registry).map_err(|_| nonsense())?;
+    encode(&mut text, registry).map_err(|_| unexpected_response())?;
     Ok(text)
 }
 
 /// Reads from the replica.
-async fn read(shared: &Shared, request: Request) -> Result<Response, ApiError> {
+async fn read(shared: &MasterContext, request: Request) -> Result<Response, ApiError> {
     match shared.call(request).await? {
         Response::Error(error) => Err(error),
-        answer => Ok(answer),
+        response => Ok(response),
     }
 }
 
-/// The replica gave another answer than was asked for.
-fn nonsense() -> ApiError {
-    let (reason, what) = ("NO_METRICS", "unexpected answer to a request for metrics");
-    ApiError::new(ErrorKind::Internal, reason, what, "report this")
+fn unexpected_response() -> ApiError {
+    let (reason, message) = ("NO_METRICS", "unexpected answer to a request for metrics");
+    ApiError::new(ErrorKind::Internal, reason, message, "report this")
 }
 
-fn of_master(registry: &mut Registry, shared: &Shared, is_leader: bool) {
+fn register_local(registry: &mut Registry, shared: &MasterContext, is_leader: bool) {
     gauge(registry, &table::LEADER, i64::from(is_leader));
     if let Some(ahead_ms) = shared.clocks().ahead_ms.get(&shared.id) {
-        real(
+        float_gauge(
             registry,
             &table::CLOCK_AHEAD_SECONDS,
             *ahead_ms as f64 / 1_000.0,
         );
     }
-    let waits_ms = shared.disk_waits_ms.load(Ordering::Relaxed);
+    let waits_ms = shared.disk_stall_ms.load(Ordering::Relaxed);
     gauge(registry, &table::DISK_WAITS_MILLISECONDS, signed(waits_ms));
 }
 
@@ -137,32 +135,36 @@ fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-fn register(registry: &mut Registry, metric: &Metric, series: impl Series) {
-    // The encoder appends this to the name of a counter.
+fn register(registry: &mut Registry, metric: &MetricDefinition, series: impl Series) {
+    // The encoder appends `_total` to the name of a counter.
     registry.register(metric.name.trim_end_matches("_total"), metric.help, series);
 }
 
-fn gauge(registry: &mut Registry, metric: &Metric, value: i64) {
+fn gauge(registry: &mut Registry, metric: &MetricDefinition, value: i64) {
     let gauge: Gauge = Gauge::default();
     gauge.set(value);
     register(registry, metric, gauge);
 }
 
-fn real(registry: &mut Registry, metric: &Metric, value: f64) {
-    let gauge = Real::default();
+fn float_gauge(registry: &mut Registry, metric: &MetricDefinition, value: f64) {
+    let gauge = FloatGauge::default();
     gauge.set(value);
     register(registry, metric, gauge);
 }
 
-fn counter(registry: &mut Registry, metric: &Metric, value: u64) {
+fn counter(registry: &mut Registry, metric: &MetricDefinition, value: u64) {
     let counter: Counter = Counter::default();
     counter.inc_by(value);
     register(registry, metric, counter);
 }
 
-/// A series for each of these.
-fn each(registry: &mut Registry, metric: &Metric, series: impl IntoIterator<Item = (Labels, f64)>) {
-    let family = Family::<Labels, Real>::default();
+/// Registers a gauge with one series per label set.
+fn gauge_family(
+    registry: &mut Registry,
+    metric: &MetricDefinition,
+    series: impl IntoIterator<Item = (Labels, f64)>,
+) {
+    let family = Family::<Labels, FloatGauge>::default();
     for (labels, value) in series {
         debug_assert!(labels.iter().map(|(name, _)| name).eq(metric.labels));
         family.get_or_create(&labels).set(value);

@@ -1,6 +1,7 @@
-//! The leader sends the messages that wait in the log, and records that they have arrived. So each arrives at least once.
+//! Notification delivery. The leader sends the notifications queued in the log and then records the result, so delivery
+//! is at least once.
 //!
-//! An address gets its messages in order, and one that does not answer holds up no other.
+//! Each recipient gets its notifications in order, and an unresponsive recipient does not delay the others.
 
 mod failure_cause;
 mod mail;
@@ -11,49 +12,46 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use berth_api::{Request, Response};
-use berth_types::notifications::{Message, MessageOrder, origin_of};
+use berth_types::notifications::{Notification, NotificationChange, webhook_origin};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Of one try.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of one delivery attempt.
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// A notification goes without its error line if the node takes longer.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// First and longest pause between two tries.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
-/// A message that is older is given up when it fails.
-const OLDEST_MS: u64 = 24 * 3_600_000;
-/// Tries at a time.
-const AT_ONCE: usize = 16;
+/// Initial and maximum delay between attempts.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+/// A notification older than this is not retried.
+const MAX_RETRY_AGE_MS: u64 = 24 * 3_600_000;
+const MAX_CONCURRENT_SENDS: usize = 16;
 
-/// Why a try has failed.
-enum Failed {
-    /// It may work later, not before so long.
-    ForNow(String, Duration),
-    ForGood(String),
+enum DeliveryError {
+    /// A failure that is worth retrying, with the minimum delay before the retry.
+    Transient(String, Duration),
+    Permanent(String),
 }
 
-fn for_now(why: impl ToString) -> Failed {
-    Failed::ForNow(why.to_string(), Duration::ZERO)
+fn transient(reason: impl ToString) -> DeliveryError {
+    DeliveryError::Transient(reason.to_string(), Duration::ZERO)
 }
 
-/// A message as its receiver gets it.
-struct Letter<'m> {
-    message: &'m Message,
-    /// The same at every try, whoever leads.
+struct OutgoingNotification<'m> {
+    message: &'m Notification,
+    /// Stable across retries and leader changes.
     id: String,
-    /// Where the page shows its job.
+    /// URL of the job in the web UI.
     link: Option<String>,
 }
 
-/// Never ends.
-pub(crate) async fn run(shared: &Shared) {
+/// Delivers notifications whenever this master leads.
+pub(crate) async fn run(shared: &MasterContext) {
     let mut leader = shared.leader.clone();
     while leader.wait_for(|leader| leader.is_self).await.is_ok() {
         tokio::select! {
@@ -63,93 +61,110 @@ pub(crate) async fn run(shared: &Shared) {
     }
 }
 
-async fn send_all(shared: &Shared) {
-    let (mut after, mut looks) = (0, tokio::time::interval(LOOK_EVERY));
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // An address is here while a message to it is under way.
-    let mut behind = BTreeMap::<String, VecDeque<Message>>::new();
-    let room = Semaphore::new(AT_ONCE);
-    let mut under_way = FuturesUnordered::new();
+async fn send_all(shared: &MasterContext) {
+    let (mut after, mut polls) = (0, tokio::time::interval(POLL_INTERVAL));
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // A recipient has an entry here while a notification to it is in flight.
+    let mut backlogs = BTreeMap::<String, VecDeque<Notification>>::new();
+    let permits = Semaphore::new(MAX_CONCURRENT_SENDS);
+    let mut in_flight = FuturesUnordered::new();
     loop {
         tokio::select! {
-            _ = looks.tick() => {
+            _ = polls.tick() => {
                 let Ok(Response::Messages(new)) = shared.call(Request::ListMessages { after }).await else {
                     continue;
                 };
                 for message in new {
                     after = message.id;
-                    if let Some(others) = behind.get_mut(&message.to) {
-                        others.push_back(message);
+                    if let Some(backlog) = backlogs.get_mut(&message.to) {
+                        backlog.push_back(message);
                     } else {
-                        behind.insert(message.to.clone(), VecDeque::new());
-                        under_way.push(deliver(shared, &room, message));
+                        backlogs.insert(message.to.clone(), VecDeque::new());
+                        in_flight.push(deliver(shared, &permits, message));
                     }
                 }
             }
-            Some(to) = under_way.next() => match behind.get_mut(&to).and_then(VecDeque::pop_front) {
-                Some(next) => under_way.push(deliver(shared, &room, next)),
-                None => drop(behind.remove(&to)),
+            Some(to) = in_flight.next() => match backlogs.get_mut(&to).and_then(VecDeque::pop_front) {
+                Some(next) => in_flight.push(deliver(shared, &permits, next)),
+                None => drop(backlogs.remove(&to)),
             }
         }
     }
 }
 
-/// Returns its address once the log has what became of it.
-async fn deliver(shared: &Shared, room: &Semaphore, mut message: Message) -> String {
+/// Delivers a notification with retries, and returns its recipient once the outcome is in the log.
+async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notification) -> String {
     if let Some(job) = message.failed_job
         && let Ok(Some(line)) = timeout(CAUSE_TIMEOUT, failure_cause::error_line(shared, job)).await
     {
         message.text = format!("{}\n{line}", message.text);
     }
-    let page = shared.messages.page.as_deref();
-    let letter = Letter {
+    let ui_url = shared.notifications.page.as_deref();
+    let notification = OutgoingNotification {
         id: format!(
             "msg_{:x}_{}_{}",
             shared.cluster_id(),
             message.id,
             message.at_ms
         ),
-        link: (page.zip(message.job))
-            .map(|(page, job)| format!("{}/#/jobs/{job}", page.trim_end_matches('/'))),
+        link: (ui_url.zip(message.job))
+            .map(|(ui_url, job)| format!("{}/#/jobs/{job}", ui_url.trim_end_matches('/'))),
         message: &message,
     };
-    let (mut pause, receiver) = (PAUSE.0, origin_of(&message.to).unwrap_or("mail"));
+    let (mut backoff, receiver) = (
+        BACKOFF_RANGE.0,
+        webhook_origin(&message.to).unwrap_or("mail"),
+    );
     let error = loop {
-        let permit = room.acquire().await;
-        let tried = timeout(TIMEOUT, try_once(shared, &letter)).await;
+        let permit = permits.acquire().await;
+        let result = timeout(SEND_TIMEOUT, try_once(shared, &notification)).await;
         drop(permit);
-        let is_old = berth_tls::now_ms() > message.at_ms.saturating_add(OLDEST_MS);
-        match tried.unwrap_or_else(|_| Err(for_now("no answer"))) {
+        let is_expired = berth_tls::now_ms() > message.at_ms.saturating_add(MAX_RETRY_AGE_MS);
+        match result.unwrap_or_else(|_| Err(transient("no answer"))) {
             Ok(()) => break String::new(),
-            Err(Failed::ForNow(why, least)) if !is_old => {
-                warn!(id = message.id, receiver, why, "retrying a notification");
-                sleep(pause.max(least).min(PAUSE.1)).await;
-                pause = (pause * 2).min(PAUSE.1);
+            Err(DeliveryError::Transient(reason, retry_after)) if !is_expired => {
+                warn!(
+                    id = message.id,
+                    receiver,
+                    why = reason,
+                    "retrying a notification"
+                );
+                sleep(backoff.max(retry_after).min(BACKOFF_RANGE.1)).await;
+                backoff = (backoff * 2).min(BACKOFF_RANGE.1);
             }
-            Err(Failed::ForNow(why, _) | Failed::ForGood(why)) => {
-                break format!("{receiver}: {why}");
+            Err(DeliveryError::Transient(reason, _) | DeliveryError::Permanent(reason)) => {
+                break format!("{receiver}: {reason}");
             }
         }
     };
-    let (id, settled) = (message.id, |answer| matches!(answer, Ok(Response::Done(_))));
-    let order = Request::OrderMessages(MessageOrder::Settle { id, error });
-    while !settled(shared.call(order.clone()).await) {
-        sleep(PAUSE.0).await;
+    let (id, is_done) = (message.id, |response| {
+        matches!(response, Ok(Response::Done(_)))
+    });
+    let request = Request::OrderMessages(NotificationChange::Settle { id, error });
+    while !is_done(shared.call(request.clone()).await) {
+        sleep(BACKOFF_RANGE.0).await;
     }
     message.to
 }
 
-async fn try_once(shared: &Shared, letter: &Letter<'_>) -> Result<(), Failed> {
-    let (to, allowed) = (&letter.message.to, &shared.messages);
-    if let Some((why, _)) = allowed.refusal(to) {
-        return Err(Failed::ForGood(why));
+async fn try_once(
+    shared: &MasterContext,
+    notification: &OutgoingNotification<'_>,
+) -> Result<(), DeliveryError> {
+    let (to, config) = (&notification.message.to, &shared.notifications);
+    if let Some((reason, _)) = config.rejection_reason(to) {
+        return Err(DeliveryError::Permanent(reason));
     }
-    match allowed.mail.as_ref().filter(|_| origin_of(to).is_none()) {
-        Some(way) => mail::send(way, allowed.mail_from.as_deref(), letter).await,
+    match config
+        .mail
+        .as_ref()
+        .filter(|_| webhook_origin(to).is_none())
+    {
+        Some(transport) => mail::send(transport, config.mail_from.as_deref(), notification).await,
         None => {
-            let keys = shared.sealing_keys().map_err(for_now)?;
-            let key = keys.signing_key(&letter.message.user);
-            webhook::send(letter, key, allowed.authorities.as_deref()).await
+            let keys = shared.sealing_keys().map_err(transient)?;
+            let key = keys.signing_key(&notification.message.user);
+            webhook::send(notification, key, config.authorities.as_deref()).await
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a master knows by itself of why the cluster does not answer.
+//! Diagnoses from local knowledge why the cluster cannot answer: a full disk, or a master whose address has changed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,23 +6,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use berth_api::Request;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
-use crate::config::Config;
-use crate::disk_space::Room;
-use crate::shared::Shared;
+use crate::config::MasterConfig;
+use crate::disk_space::DiskSpaceMonitor;
+use crate::shared::MasterContext;
 
-/// What this master has that the log may not know.
+/// Local facts that the Raft log may not reflect.
 #[derive(Debug)]
-pub(crate) struct Outage {
+pub(crate) struct OutageDetector {
     is_disk_full: Arc<AtomicBool>,
     /// Addresses in `[[masters]]`.
     configured: Vec<(MasterId, String)>,
 }
 
-impl Outage {
-    pub(crate) fn watch(config: &Config) -> std::io::Result<Self> {
+impl OutageDetector {
+    pub(crate) fn start(config: &MasterConfig) -> std::io::Result<Self> {
         let masters = config.masters.iter();
         Ok(Self {
-            is_disk_full: Room::new(config.data_dir.clone(), config.disk_reserve_bytes).watch()?,
+            is_disk_full: DiskSpaceMonitor::new(config.data_dir.clone(), config.disk_reserve_bytes)
+                .watch()?,
             configured: Vec::from_iter(masters.map(|(id, info)| (*id, info.address.clone()))),
         })
     }
@@ -32,48 +33,48 @@ impl Outage {
     }
 }
 
-impl Shared {
-    fn disk_full(&self) -> ApiError {
-        let what = format!(
+impl MasterContext {
+    fn disk_full_error(&self) -> ApiError {
+        let message = format!(
             "the disk of master {} is full, so it writes nothing",
             self.id
         );
         let dir = self.data_dir.display();
         let hint = format!("free space on the disk of {dir}, but delete nothing in that directory");
-        ApiError::new(ErrorKind::Unavailable, "DISK_FULL", what, hint)
+        ApiError::new(ErrorKind::Unavailable, "DISK_FULL", message, hint)
     }
 
     /// Refuses a call at once if this master knows why it would get no answer. Callers give up before a master's own deadline.
     pub(crate) fn refuse_in_outage(&self, request: &Request) -> Result<(), ApiError> {
-        let (leader, serves) = {
+        let (leader, is_serving) = {
             let leader = self.leader.borrow();
-            (leader.known.as_ref().map(|(id, _)| *id), leader.is_self)
+            (leader.current.as_ref().map(|(id, _)| *id), leader.is_self)
         };
         // A leader would keep a submission, and run it long after its caller was told of a failure.
-        let submits = matches!(
+        let is_submission = matches!(
             request,
             Request::Submit { .. } | Request::SubmitWorkflow { .. }
         );
-        let is_alone = leader.is_none_or(|leader| leader == self.id);
-        if self.outage.is_disk_full() && is_alone && (submits || !serves) {
-            return Err(self.disk_full());
+        let no_other_leader = leader.is_none_or(|leader| leader == self.id);
+        if self.outage.is_disk_full() && no_other_leader && (is_submission || !is_serving) {
+            return Err(self.disk_full_error());
         }
         match leader {
             Some(_) => Ok(()),
-            None => self.moved_master().map_or(Ok(()), Err),
+            None => self.moved_master_error().map_or(Ok(()), Err),
         }
     }
 
-    fn moved_master(&self) -> Option<ApiError> {
+    fn moved_master_error(&self) -> Option<ApiError> {
         self.masters.borrow().iter().find_map(|(id, info)| {
-            let (_, now) = self.outage.configured.iter().find(|(own, _)| own == id)?;
-            (*now != info.address).then(|| {
-                let before = &info.address;
-                let what = format!(
-                    "there is no leader: the log has master {id} at {before}, and [[masters]] has it at {now}"
+            let (_, configured) = self.outage.configured.iter().find(|(other, _)| other == id)?;
+            (*configured != info.address).then(|| {
+                let logged = &info.address;
+                let message = format!(
+                    "there is no leader: the log has master {id} at {logged}, and [[masters]] has it at {configured}"
                 );
                 let hint = "see docs/operate/repairs.md, \"New addresses\"";
-                ApiError::new(ErrorKind::Unavailable, "NO_LEADER", what, hint)
+                ApiError::new(ErrorKind::Unavailable, "NO_LEADER", message, hint)
             })
         })
     }

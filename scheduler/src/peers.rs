@@ -1,4 +1,4 @@
-//! The way to the other masters: one long-lived stream each.
+//! Connections to the other masters: one long-lived stream each.
 //!
 //! ```text
 //! Dialling --connected--> Streaming --broken--> (told unreachable, short pause) --> Dialling
@@ -6,9 +6,9 @@
 //! A message that finds no connection or a full queue is lost; the replica and Raft repeat what matters. They repeat a large
 //! message only once its loss is reported, as [`Input::PeerUnreachable`].
 //!
-//! Where masters listen is in the log. A master whose log lags behind a change of members does not know the new leader, and
-//! would never catch up if it could not answer it: so each says with its messages where it listens, and [`announced`] keeps that
-//! for those whom the log does not have.
+//! The log holds the masters' addresses. A master whose log lags behind a change of members does not know the new leader, and
+//! would never catch up if it could not answer it: so each master announces its address with its messages, and [`announced`] keeps that
+//! for masters that are not in the log.
 
 mod announced;
 
@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use berth_proto::v1::peers_client::PeersClient;
-use berth_proto::{CHUNK_BYTES, MAX_ANSWER_BYTES, v1};
-use berth_raft::MessageKind;
+use berth_proto::{CHUNK_BYTES, MAX_RESPONSE_BYTES, v1};
+use berth_raft::RaftMessageKind;
 use berth_replica::Input;
 use berth_replica::PeerMessage;
 use berth_types::{MasterId, MasterInfo};
@@ -31,151 +31,147 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 
-use crate::inbox::{Inbox, Message};
-use announced::Heard;
+use crate::inbox::{Inbox, InboxMessage};
+use announced::AnnouncedAddresses;
 
-/// Messages that may wait for one master; a few pipelined appends and what clients of this master ask meanwhile.
-const QUEUE: usize = 16_384;
-/// Messages in one frame at most.
-const FRAME_MESSAGES: usize = 256;
+/// Queue length per peer: enough for a few pipelined appends, plus the calls forwarded meanwhile.
+const QUEUE_CAPACITY: usize = 16_384;
+const MAX_FRAME_MESSAGES: usize = 256;
 /// Bytes after which a frame is closed.
 const FRAME_BYTES: usize = CHUNK_BYTES;
 /// A message above this travels in chunks by itself, so that heartbeats do not wait behind it.
-const LARGE_BYTES: usize = 4 * CHUNK_BYTES;
+const LARGE_MESSAGE_BYTES: usize = 4 * CHUNK_BYTES;
 /// Frames written but not yet taken by the connection.
 const FRAMES_IN_FLIGHT: usize = 4;
-/// Dialling gives up after this.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// First pause after a failure; doubles up to [`MAX_PAUSE`]. Short, because a failover waits for it.
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// Longest pause between two tries.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
-/// Longest time for a chunked message.
+/// Initial delay after a failure; doubles up to [`MAX_BACKOFF`]. Short, because a failover waits for it.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
+/// Timeout for sending a chunked message.
 const LARGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a link that is no longer needed waits until what it sent has been read.
-const LAST_WORDS: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A message on its way to another master.
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all are of the large variant"
 )]
-pub(crate) enum Outgoing {
+pub(crate) enum OutgoingMessage {
     Message(PeerMessage),
     Encoded(Bytes),
 }
 
-/// Closing the queue ends it: what waits in there is still sent, so that a master that is removed hears what was decided
-/// about it.
-struct Link {
+/// Handle to one peer's `LinkTask`. Dropping it ends the task once the queue is sent, so that a removed master learns
+/// of its removal.
+struct PeerLink {
     address: String,
-    /// The log has this address. If not, the link ends with its connection and is made again when there is something to
-    /// say, so that a master that is gone for good is not dialled for ever.
-    listed: bool,
-    queue: mpsc::Sender<Outgoing>,
+    /// True if the address comes from the member list. Otherwise the link ends with its connection and is reopened on
+    /// demand, so that a master that is gone for good is not dialled for ever.
+    is_member: bool,
+    queue: mpsc::Sender<OutgoingMessage>,
 }
 
-/// Who this master is.
-pub(crate) struct Own {
+/// This master's identity towards its peers.
+pub(crate) struct LocalMaster {
     pub(crate) id: MasterId,
-    /// Where the others reach it.
-    pub(crate) listens: String,
+    /// The address at which peers reach this master.
+    pub(crate) local_address: String,
     pub(crate) cluster_id: Arc<AtomicU64>,
     pub(crate) dialler: berth_tls::Dialler,
 }
 
 /// Links to all other masters. Owned by the event loop.
-pub(crate) struct Peers {
-    own: MasterId,
-    listens: watch::Sender<String>,
+pub(crate) struct PeerLinks {
+    local_id: MasterId,
+    local_address: watch::Sender<String>,
     cluster_id: Arc<AtomicU64>,
     dialler: berth_tls::Dialler,
     inbox: Inbox,
     runtime: Handle,
-    links: BTreeMap<MasterId, Link>,
-    heard: Heard,
+    links: BTreeMap<MasterId, PeerLink>,
+    announced: AnnouncedAddresses,
 }
 
-impl Peers {
-    pub(crate) fn new(own: Own, inbox: Inbox, runtime: Handle) -> Self {
+impl PeerLinks {
+    pub(crate) fn new(local: LocalMaster, inbox: Inbox, runtime: Handle) -> Self {
         Self {
-            own: own.id,
-            listens: watch::Sender::new(own.listens),
-            cluster_id: own.cluster_id,
-            dialler: own.dialler,
+            local_id: local.id,
+            local_address: watch::Sender::new(local.local_address),
+            cluster_id: local.cluster_id,
+            dialler: local.dialler,
             inbox,
             runtime,
             links: BTreeMap::new(),
-            heard: Heard::default(),
+            announced: AnnouncedAddresses::default(),
         }
     }
 
-    /// Talks to these from now on.
-    pub(crate) fn set(&mut self, masters: &[(MasterId, MasterInfo)]) {
-        let wanted: BTreeMap<MasterId, &str> = masters
+    /// Opens and closes links to match the member list.
+    pub(crate) fn set_members(&mut self, masters: &[(MasterId, MasterInfo)]) {
+        let members: BTreeMap<MasterId, &str> = masters
             .iter()
-            .filter(|(id, info)| *id != self.own && !info.address.is_empty())
+            .filter(|(id, info)| *id != self.local_id && !info.address.is_empty())
             .map(|(id, info)| (*id, info.address.as_str()))
             .collect();
-        let stays = |id: &MasterId, link: &mut Link| match wanted.get(id) {
-            Some(address) => link.listed && *address == link.address,
-            None => !link.listed,
+        let is_current = |id: &MasterId, link: &mut PeerLink| match members.get(id) {
+            Some(address) => link.is_member && *address == link.address,
+            None => !link.is_member,
         };
-        self.links.retain(stays);
-        for (id, address) in &wanted {
+        self.links.retain(is_current);
+        for (id, address) in &members {
             if !self.links.contains_key(id) {
-                self.link(*id, address, true);
+                self.open_link(*id, address, true);
             }
         }
-        if let Some((_, info)) = masters.iter().find(|(id, _)| *id == self.own) {
-            self.listens.send_replace(info.address.clone());
+        if let Some((_, info)) = masters.iter().find(|(id, _)| *id == self.local_id) {
+            self.local_address.send_replace(info.address.clone());
         }
     }
 
-    /// A master said where it listens; counts for as long as the log does not say so.
-    pub(crate) fn hear(&mut self, from: MasterId, address: String) {
-        if from != self.own && self.heard.hear(from, address) {
-            // Made anew with the next message.
-            self.links
-                .retain(|id, link| link.listed || self.heard.of(*id) == Some(&link.address));
+    /// Records the address that a peer announced. It is used only while the log has none.
+    pub(crate) fn record_address(&mut self, from: MasterId, address: String) {
+        if from != self.local_id && self.announced.record(from, address) {
+            // Drop links to stale addresses. The next message reopens them.
+            self.links.retain(|id, link| {
+                link.is_member || self.announced.address_of(*id) == Some(&link.address)
+            });
         }
     }
 
-    /// Where a master said that it listens.
-    pub(crate) fn heard(&self, id: MasterId) -> Option<&str> {
-        self.heard.of(id)
+    pub(crate) fn announced_address(&self, id: MasterId) -> Option<&str> {
+        self.announced.address_of(id)
     }
 
-    fn link(&mut self, to: MasterId, address: &str, listed: bool) {
-        let (queue, messages) = mpsc::channel(QUEUE);
-        let dialler = Dialler {
-            own: self.own,
-            listens: self.listens.subscribe(),
+    fn open_link(&mut self, to: MasterId, address: &str, is_member: bool) {
+        let (queue, messages) = mpsc::channel(QUEUE_CAPACITY);
+        let task = LinkTask {
+            local_id: self.local_id,
+            local_address: self.local_address.subscribe(),
             to,
             address: address.to_owned(),
-            again: listed,
+            reconnects: is_member,
             cluster_id: Arc::clone(&self.cluster_id),
             dialler: self.dialler.clone(),
             inbox: self.inbox.clone(),
             messages,
         };
-        let link = Link {
+        let link = PeerLink {
             address: address.to_owned(),
-            listed,
+            is_member,
             queue,
         };
-        self.runtime.spawn(dialler.run());
+        self.runtime.spawn(task.run());
         self.links.insert(to, link);
     }
 
-    /// Sends, or loses.
-    pub(crate) fn send(&mut self, to: MasterId, message: Outgoing) {
-        let usable = |link: &Link| link.listed || !link.queue.is_closed();
+    /// Queues a message. It is dropped if the peer has no known address, or its queue is full.
+    pub(crate) fn send(&mut self, to: MasterId, message: OutgoingMessage) {
+        let usable = |link: &PeerLink| link.is_member || !link.queue.is_closed();
         if !self.links.get(&to).is_some_and(usable)
-            && let Some(address) = self.heard.of(to).map(str::to_owned)
+            && let Some(address) = self.announced.address_of(to).map(str::to_owned)
         {
             info!(master = %to, address, "the log does not have this master yet: answering where it says it is");
-            self.link(to, &address, false);
+            self.open_link(to, &address, false);
         }
         let Some(link) = self.links.get(&to) else {
             debug!(master = %to, "no address for a master");
@@ -183,28 +179,28 @@ impl Peers {
         };
         if link.queue.try_send(message).is_err() {
             debug!(master = %to, "a message was dropped: the queue is full");
-            self.inbox.offer(Message::Input(Input::PeerUnreachable(to)));
+            self.inbox
+                .try_send(InboxMessage::Input(Input::PeerUnreachable(to)));
         }
     }
 }
 
-struct Dialler {
-    own: MasterId,
-    listens: watch::Receiver<String>,
+struct LinkTask {
+    local_id: MasterId,
+    local_address: watch::Receiver<String>,
     to: MasterId,
     address: String,
-    /// Dials for ever.
-    again: bool,
+    reconnects: bool,
     cluster_id: Arc<AtomicU64>,
     dialler: berth_tls::Dialler,
     inbox: Inbox,
-    messages: mpsc::Receiver<Outgoing>,
+    messages: mpsc::Receiver<OutgoingMessage>,
 }
 
-impl Dialler {
+impl LinkTask {
     async fn run(mut self) {
-        let mut pause = MIN_PAUSE;
-        let mut told = false;
+        let mut backoff = MIN_BACKOFF;
+        let mut is_reported = false;
         loop {
             match self.dial().await {
                 Ok(channel) => {
@@ -212,40 +208,40 @@ impl Dialler {
                     let connected = tokio::time::Instant::now();
                     let error = self.stream(channel).await;
                     info!(master = %self.to, error = %error, "the connection to a master is gone");
-                    if connected.elapsed() > MAX_PAUSE {
-                        pause = MIN_PAUSE;
+                    if connected.elapsed() > MAX_BACKOFF {
+                        backoff = MIN_BACKOFF;
                     }
-                    told = false;
+                    is_reported = false;
                 }
                 Err(error) => debug!(master = %self.to, %error, "a master cannot be reached"),
             }
-            // What was said to a dead connection is stale by the time there is a new one.
-            let mut lost = !told;
+            // Discard queued messages, which would be stale by the time of the next connection.
+            let mut lost = !is_reported;
             while let Ok(message) = self.messages.try_recv() {
-                self.snapshot_lost(&message);
+                self.report_lost_snapshot(&message);
                 lost = true;
             }
             if lost {
-                told = self
+                is_reported = self
                     .inbox
-                    .offer(Message::Input(Input::PeerUnreachable(self.to)));
+                    .try_send(InboxMessage::Input(Input::PeerUnreachable(self.to)));
             }
             if self.messages.is_closed() {
                 return;
             }
-            tokio::time::sleep(pause).await;
-            if !self.again {
+            tokio::time::sleep(backoff).await;
+            if !self.reconnects {
                 return;
             }
-            pause = (pause * 2).min(MAX_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    fn snapshot_lost(&self, message: &Outgoing) {
+    fn report_lost_snapshot(&self, message: &OutgoingMessage) {
         if is_snapshot(message) {
             let (to, ok) = (self.to, false);
             self.inbox
-                .offer(Message::Input(Input::SnapshotSent { to, ok }));
+                .try_send(InboxMessage::Input(Input::SnapshotSent { to, ok }));
         }
     }
 
@@ -253,34 +249,34 @@ impl Dialler {
         self.dialler.connect(&self.address, DIAL_TIMEOUT).await
     }
 
-    /// Streams until the connection breaks; says why.
+    /// Streams until the connection breaks, and returns the cause.
     async fn stream(&mut self, channel: Channel) -> Status {
         let mut client = PeersClient::new(channel)
-            .max_decoding_message_size(MAX_ANSWER_BYTES)
-            .max_encoding_message_size(MAX_ANSWER_BYTES);
+            .max_decoding_message_size(MAX_RESPONSE_BYTES)
+            .max_encoding_message_size(MAX_RESPONSE_BYTES);
         let (frames, outgoing) = mpsc::channel(FRAMES_IN_FLIGHT);
         let mut acks = match client.stream(ReceiverStream::new(outgoing)).await {
             Ok(response) => response.into_inner(),
-            Err(status) => return refused(&status, self.to),
+            Err(status) => return log_if_refused(&status, self.to),
         };
-        let mut batch = Vec::with_capacity(FRAME_MESSAGES);
+        let mut batch = Vec::with_capacity(MAX_FRAME_MESSAGES);
         loop {
             tokio::select! {
                 biased;
                 ack = acks.message() => match ack {
                     Ok(Some(_)) => {}
                     Ok(None) => return Status::unavailable("the other master closed the stream"),
-                    Err(status) => return refused(&status, self.to),
+                    Err(status) => return log_if_refused(&status, self.to),
                 },
-                n = self.messages.recv_many(&mut batch, FRAME_MESSAGES) => {
+                n = self.messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {
                     if n == 0 {
                         drop(frames);
                         // The other side closes once it has read everything.
-                        let rest = async { while let Ok(Some(_)) = acks.message().await {} };
-                        let _ = tokio::time::timeout(LAST_WORDS, rest).await;
+                        let drain = async { while let Ok(Some(_)) = acks.message().await {} };
+                        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
                         return Status::cancelled("no longer needed");
                     }
-                    for frame in self.frames(&client, &mut batch) {
+                    for frame in self.pack_frames(&client, &mut batch) {
                         if frames.send(frame).await.is_err() {
                             return Status::unavailable("the connection is gone");
                         }
@@ -292,28 +288,28 @@ impl Dialler {
 
     fn frame(&self, messages: Vec<Bytes>) -> v1::PeerFrame {
         v1::PeerFrame {
-            from: self.own.0,
+            from: self.local_id.0,
             to: self.to.0,
             cluster_id: self.cluster_id.load(Ordering::Relaxed),
             messages,
-            address: self.listens.borrow().clone(),
+            address: self.local_address.borrow().clone(),
         }
     }
 
     /// Packs messages into frames; large ones leave in chunks on their own.
-    fn frames(
+    fn pack_frames(
         &self,
         client: &PeersClient<Channel>,
-        batch: &mut Vec<Outgoing>,
+        batch: &mut Vec<OutgoingMessage>,
     ) -> Vec<v1::PeerFrame> {
         let (mut frames, mut messages, mut bytes) = (Vec::new(), Vec::new(), 0);
         for message in batch.drain(..) {
             let snapshot = is_snapshot(&message);
             let encoded = match message {
-                Outgoing::Message(message) => message.encode(),
-                Outgoing::Encoded(bytes) => bytes,
+                OutgoingMessage::Message(message) => message.encode(),
+                OutgoingMessage::Encoded(bytes) => bytes,
             };
-            if snapshot || encoded.len() > LARGE_BYTES {
+            if snapshot || encoded.len() > LARGE_MESSAGE_BYTES {
                 tokio::spawn(self.send_large(client.clone(), encoded, snapshot));
                 continue;
             }
@@ -336,16 +332,16 @@ impl Dialler {
         mut data: Bytes,
         snapshot: bool,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let (own, to, inbox) = (self.own, self.to, self.inbox.clone());
+        let (local_id, to, inbox) = (self.local_id, self.to, self.inbox.clone());
         let cluster_id = self.cluster_id.load(Ordering::Relaxed);
-        let address = self.listens.borrow().clone();
+        let address = self.local_address.borrow().clone();
         async move {
             let total_bytes = data.len() as u64;
             info!(master = %to, total_bytes, snapshot, answer = PeerMessage::is_answer(&data), "sending a large message in chunks");
             let chunks = std::iter::from_fn(move || {
                 let n = data.len().min(CHUNK_BYTES);
                 (n > 0).then(|| v1::SnapshotInstallChunk {
-                    from: own.0,
+                    from: local_id.0,
                     to: to.0,
                     cluster_id,
                     total_bytes,
@@ -367,21 +363,23 @@ impl Dialler {
             };
             if snapshot {
                 inbox
-                    .send(Message::Input(Input::SnapshotSent { to, ok }))
+                    .send(InboxMessage::Input(Input::SnapshotSent { to, ok }))
                     .await;
             } else if !ok {
-                inbox.send(Message::Input(Input::PeerUnreachable(to))).await;
+                inbox
+                    .send(InboxMessage::Input(Input::PeerUnreachable(to)))
+                    .await;
             }
         }
     }
 }
 
-fn is_snapshot(message: &Outgoing) -> bool {
-    matches!(message, Outgoing::Message(PeerMessage::Raft(raft)) if raft.kind() == MessageKind::Snapshot)
+fn is_snapshot(message: &OutgoingMessage) -> bool {
+    matches!(message, OutgoingMessage::Message(PeerMessage::Raft(raft)) if raft.kind() == RaftMessageKind::Snapshot)
 }
 
-/// A refusal is the operator's business; a broken connection is not.
-fn refused(status: &Status, to: MasterId) -> Status {
+/// Warns if the peer refused this master. Unlike a broken connection, that needs an operator's attention.
+fn log_if_refused(status: &Status, to: MasterId) -> Status {
     use tonic::Code;
     if matches!(
         status.code(),

@@ -1,12 +1,12 @@
-//! Runs the programs of the operator that bring nodes of pools and take them away.
+//! Runs the operator's programs that launch and terminate pool nodes.
 //!
-//! A program is called with `up` or `down` and the node's name, and finds the same in `BERTH_POOL` and `BERTH_NODE`. Exit code 0
-//! says that it is done, or was so already: the same may be asked twice. `up` need not wait for the node, which registers by
-//! itself.
+//! A program gets `up` or `down` and the node's name as arguments, and `BERTH_POOL` and `BERTH_NODE` in its
+//! environment. Exit code 0 means success. Requests may be repeated, so it must be idempotent. `up` need not wait for
+//! the node, which registers by itself.
 
 use std::collections::BTreeMap;
 
-use berth_host::subprocess::{RunError, Stdout, Subprocess};
+use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
 use berth_replica::Input;
 use berth_replica::ProviderRequest;
 use tokio::process::Command;
@@ -14,71 +14,69 @@ use tokio::runtime::Handle;
 use tracing::{info, warn};
 
 use crate::config::PoolSettings;
-use crate::inbox::{Inbox, Message};
+use crate::inbox::{Inbox, InboxMessage};
 
-/// The pools' programs.
-pub(crate) struct Provider {
+pub(crate) struct NodeProvider {
     pools: BTreeMap<String, PoolSettings>,
     inbox: Inbox,
     runtime: Handle,
 }
 
-impl Provider {
+impl NodeProvider {
     /// Must be called within a tokio runtime.
     pub(crate) fn new(pools: &[PoolSettings], inbox: Inbox) -> Self {
-        let named = |pool: &PoolSettings| (pool.config.name.clone(), pool.clone());
+        let by_name = |pool: &PoolSettings| (pool.config.name.clone(), pool.clone());
         Self {
-            pools: pools.iter().map(named).collect(),
+            pools: pools.iter().map(by_name).collect(),
             inbox,
             runtime: Handle::current(),
         }
     }
 
-    /// Starts a request; its end arrives as [`Input::Provided`].
-    pub(crate) fn send(&self, pool: &str, node: String, wanted: ProviderRequest) {
+    /// Starts a request; its result arrives as [`Input::Provided`].
+    pub(crate) fn send(&self, pool: &str, node: String, request: ProviderRequest) {
         let Some(settings) = self.pools.get(pool).cloned() else {
             return;
         };
         let inbox = self.inbox.clone();
         self.runtime.spawn(async move {
             let pool = &settings.config.name;
-            let result = run(&settings, &node, wanted).await;
+            let result = run(&settings, &node, request).await;
             match &result {
-                Ok(()) => info!(pool, node, ?wanted, "the provider command succeeded"),
-                Err(why) => warn!(pool, node, ?wanted, why, "the provider command failed"),
+                Ok(()) => info!(pool, node, wanted = ?request, "the provider command succeeded"),
+                Err(reason) => warn!(pool, node, wanted = ?request, why = reason, "the provider command failed"),
             }
             let ok = result.is_ok();
-            let answer = Input::Provided { node, wanted, ok };
-            inbox.send(Message::Input(answer)).await;
+            let input = Input::Provided { node, request, ok };
+            inbox.send(InboxMessage::Input(input)).await;
         });
     }
 }
 
-/// Runs the program. Else why it is not done.
-async fn run(pool: &PoolSettings, node: &str, wanted: ProviderRequest) -> Result<(), String> {
-    let (program, word) = match wanted {
+async fn run(pool: &PoolSettings, node: &str, request: ProviderRequest) -> Result<(), String> {
+    let (program, action) = match request {
         ProviderRequest::Bring => (&pool.scale_up, "up"),
         ProviderRequest::TakeAway => (&pool.scale_down, "down"),
     };
     let mut command = Command::new(program);
     command
-        .args([word, node])
+        .args([action, node])
         .env("BERTH_POOL", &pool.config.name)
         .env("BERTH_NODE", node);
     // `up` may leave the new node's processes running.
     let subprocess = Subprocess {
         timeout: pool.timeout,
         input: &[],
-        stdout: Stdout::Discard,
+        stdout: StdoutMode::Discard,
         kill_group: false,
     };
     let finished = subprocess.run(command).await;
     let stderr = String::from_utf8_lossy(&finished.stderr);
-    let last = stderr.trim().lines().last().unwrap_or("no error output");
+    let last_line = stderr.trim().lines().last().unwrap_or("no error output");
     match finished.status {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{status}: {last}")),
-        Err(RunError::Io(error)) => Err(format!("{}: {error}", program.display())),
+        Ok(status) => Err(format!("{status}: {last_line}")),
+        Err(SubprocessError::Io(error)) => Err(format!("{}: {error}", program.display())),
         Err(_) => Err(format!("took longer than {:?}", pool.timeout)),
     }
 }
@@ -93,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn programs_are_told_what_to_do_and_may_leave_something_running() {
+    async fn provider_gets_arguments_and_may_leave_background_processes() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let program = dir.path().join("scale");
         let text = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
@@ -125,13 +123,13 @@ mod tests {
         pool.timeout = Duration::from_millis(200);
         let late = run(&pool, "big-2", ProviderRequest::TakeAway).await;
         assert_eq!(late, Err("took longer than 200ms".to_owned()));
-        let said = std::fs::read_to_string(dir.path().join("said")).expect("it ran");
+        let calls = std::fs::read_to_string(dir.path().join("said")).expect("it ran");
         assert_eq!(
-            said,
+            calls,
             "up big-0 big big-0\nup big-1 big big-1\ndown big-2 big big-2\n"
         );
         pool.scale_up = "/does/not/exist".into();
         let missing = run(&pool, "big-0", ProviderRequest::Bring).await;
-        assert!(missing.is_err_and(|why| why.contains("/does/not/exist")));
+        assert!(missing.is_err_and(|reason| reason.contains("/does/not/exist")));
     }
 }

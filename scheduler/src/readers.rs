@@ -1,7 +1,8 @@
-//! The threads that compute and encode the answers to reads.
+//! Thread pools that compute and encode the responses to reads.
 //!
-//! Small answers, large ones and searches of the history each have a lane, so none waits behind another kind. The threads run below
-//! the event loop's priority, and never use its inbox: one that is preempted there would make the event loop wait for a lock.
+//! Small responses, large ones and history searches each have a pool, so that no kind waits behind another. The threads
+//! run below the event loop's priority. They never use its inbox, where a preempted thread would make the event loop
+//! wait for a lock.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,48 +12,49 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use berth_api::Response;
-use berth_replica::{Cost, HistoryLookup, PeerMessage, Read};
-use berth_state::codec::Layout;
+use berth_replica::{HistoryLookup, PeerMessage, PreparedRead, ReadCost};
+use berth_state::codec::RecordLayout;
 use berth_types::{ApiError, ErrorKind, MasterId};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::history::{Task, Tasks};
-use crate::inbox::{Inbox, Message, overloaded, stopping};
+use crate::history::{HistorySender, HistoryTask};
+use crate::inbox::{Inbox, InboxMessage, overloaded_error, stopping_error};
 
-/// Reads that may wait in one lane. Each keeps a snapshot alive.
-const QUEUE: usize = 4_096;
-/// A lane has a thread for each so many cores, and at most so many threads.
+/// Queue length per pool. Each queued read keeps a state snapshot alive.
+const QUEUE_CAPACITY: usize = 4_096;
+/// Each pool has one thread per this many cores, up to `MAX_THREADS`.
 const CORES_PER_THREAD: usize = 4;
 const MAX_THREADS: usize = 4;
-/// On a busy core, these leave a lane a quarter and a tenth of the time.
+/// On a busy core, these values give a pool a quarter and a tenth of the CPU time.
 const SMALL_NICENESS: i32 = 5;
 const LARGE_NICENESS: i32 = 10;
-/// During a burst of writes on a small machine, a large read is followed by a pause of so many times its duration, up to a limit.
-/// Niceness is not enough there: the lane gets a core of its own, and sending its answers takes from the others.
+/// During a write burst on a small machine, each large read is followed by a pause of this multiple of its duration, up
+/// to `MAX_PAUSE`. Niceness is not enough there: the pool gets a core to itself, and sending its responses takes time
+/// from the other cores.
 const PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
-type Work = Box<dyn FnOnce() + Send>;
+type ReadTask = Box<dyn FnOnce() + Send>;
 
 /// A queue whose threads end when it is dropped.
-struct Lane(SyncSender<Work>);
+struct ReaderPool(SyncSender<ReadTask>);
 
-impl Lane {
+impl ReaderPool {
     fn start(
         name: &str,
         niceness: i32,
         is_bursting: Option<Arc<AtomicBool>>,
     ) -> std::io::Result<Self> {
-        let (sender, queue) = sync_channel(QUEUE);
+        let (sender, queue) = sync_channel(QUEUE_CAPACITY);
         let queue = Arc::new(Mutex::new(queue));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         for _ in 0..(cores / CORES_PER_THREAD).clamp(1, MAX_THREADS) {
             let queue = Arc::clone(&queue);
-            let pauses = is_bursting.clone().filter(|_| cores < CORES_PER_THREAD);
+            let throttle = is_bursting.clone().filter(|_| cores < CORES_PER_THREAD);
             std::thread::Builder::new()
                 .name(name.into())
-                .spawn(move || serve(&queue, niceness, pauses.as_deref()))?;
+                .spawn(move || run_worker(&queue, niceness, throttle.as_deref()))?;
         }
         Ok(Self(sender))
     }
@@ -67,7 +69,9 @@ impl Lane {
                 let _ = sender.send(work());
             }
         };
-        self.0.try_send(Box::new(work)).map_err(|_| overloaded())?;
+        self.0
+            .try_send(Box::new(work))
+            .map_err(|_| overloaded_error())?;
         result.await.map_err(|_| {
             ApiError::new(
                 ErrorKind::Internal,
@@ -79,14 +83,14 @@ impl Lane {
     }
 }
 
-fn serve(queue: &Mutex<Receiver<Work>>, niceness: i32, pauses: Option<&AtomicBool>) {
-    // On Linux this concerns the calling thread alone.
+fn run_worker(queue: &Mutex<Receiver<ReadTask>>, niceness: i32, throttle: Option<&AtomicBool>) {
+    // On Linux, this affects only the calling thread.
     let _ = rustix::process::nice(niceness);
     let next = || lock(queue).recv();
     while let Ok(work) = next() {
         let began = Instant::now();
         let _ = catch_unwind(AssertUnwindSafe(work));
-        if pauses.is_some_and(|pauses| pauses.load(Ordering::Relaxed)) {
+        if throttle.is_some_and(|throttle| throttle.load(Ordering::Relaxed)) {
             std::thread::sleep(MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR));
         }
     }
@@ -96,34 +100,33 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A read that the replica has handed out.
+/// A read that the replica has confirmed, ready to be computed.
 #[derive(Debug)]
-pub(crate) struct Confirmed {
-    pub(crate) read: Box<Read>,
-    /// Its queue has all jobs that had finished by then.
-    pub(crate) history: Tasks,
+pub(crate) struct ConfirmedRead {
+    pub(crate) read: Box<PreparedRead>,
+    /// The history thread's queue, which already has all jobs that finished before the confirmation.
+    pub(crate) history: HistorySender,
 }
 
-/// See the [module](self).
-pub(crate) struct Readers {
-    small: Lane,
-    large: Lane,
-    history: Lane,
+pub(crate) struct ReaderPools {
+    small: ReaderPool,
+    large: ReaderPool,
+    history: ReaderPool,
     /// Set by the event loop during a burst of writes.
     pub(crate) is_bursting: Arc<AtomicBool>,
     timeout: Duration,
     runtime: Handle,
-    /// Calls of other masters that are being answered. They repeat a call that takes long.
+    /// Forwarded calls in progress. Used to ignore duplicates, since peers repeat a slow call.
     forwarded: Mutex<HashSet<(MasterId, u64)>>,
 }
 
-impl Readers {
+impl ReaderPools {
     pub(crate) fn start(timeout: Duration) -> std::io::Result<Arc<Self>> {
         let is_bursting = Arc::default();
         Ok(Arc::new(Self {
-            small: Lane::start("berth-read", SMALL_NICENESS, None)?,
-            large: Lane::start("berth-list", LARGE_NICENESS, Some(Arc::clone(&is_bursting)))?,
-            history: Lane::start("berth-search", LARGE_NICENESS, None)?,
+            small: ReaderPool::start("berth-read", SMALL_NICENESS, None)?,
+            large: ReaderPool::start("berth-list", LARGE_NICENESS, Some(Arc::clone(&is_bursting)))?,
+            history: ReaderPool::start("berth-search", LARGE_NICENESS, None)?,
             is_bursting,
             timeout,
             runtime: Handle::current(),
@@ -131,27 +134,27 @@ impl Readers {
         }))
     }
 
-    /// Runs `work` in the lane for its cost.
+    /// Runs `work` in the pool for its cost.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        cost: Cost,
+        cost: ReadCost,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let lane = match cost {
-            Cost::Trivial => return Ok(work()),
-            Cost::Small => &self.small,
-            Cost::Large => &self.large,
+        let pool = match cost {
+            ReadCost::Trivial => return Ok(work()),
+            ReadCost::Small => &self.small,
+            ReadCost::Large => &self.large,
         };
-        lane.run(work).await
+        pool.run(work).await
     }
 
     /// Computes an answer, and passes it to `finish` on the same thread.
     pub(crate) async fn answer<T: Send + 'static>(
         &self,
-        confirmed: Confirmed,
+        confirmed: ConfirmedRead,
         finish: Box<dyn FnOnce(Response) -> T + Send>,
     ) -> Result<T, ApiError> {
-        let Confirmed { read, history } = confirmed;
+        let ConfirmedRead { read, history } = confirmed;
         let steps = async move {
             let from_state = self.run(read.cost(), move || match read.answer() {
                 Ok(response) => Ok(finish(response)),
@@ -162,21 +165,24 @@ impl Readers {
                 Err(unanswered) => unanswered,
             };
             if let HistoryLookup::Job(job) = *lookup {
-                let found = ask(history.clone(), |found| Task::Get(job, found)).await?;
-                let response = match read.answer_from(found.as_slice()) {
+                let found =
+                    query_history(history.clone(), |found| HistoryTask::Get(job, found)).await?;
+                let response = match read.answer_from_history(found.as_slice()) {
                     Response::Error(error)
                         if error.reason == "HISTORY_INCOMPLETE"
-                            && ask(history, Task::Open).await?.lacks_only_purged() =>
+                            && query_history(history, HistoryTask::Open)
+                                .await?
+                                .lacks_only_purged() =>
                     {
-                        Response::Error(crate::history::deleted(job))
+                        Response::Error(crate::history::purged_error(job))
                     }
                     response => response,
                 };
                 return Ok(finish(response));
             }
-            let archive = ask(history, Task::Open).await?;
+            let archive = query_history(history, HistoryTask::Open).await?;
             self.history
-                .run(move || finish(read.answer_from(&archive.look_up(&lookup))))
+                .run(move || finish(read.answer_from_history(&archive.look_up(&lookup))))
                 .await
         };
         tokio::time::timeout(self.timeout, steps)
@@ -187,8 +193,8 @@ impl Readers {
     /// Answers call `id` of another master.
     pub(crate) fn answer_peer(
         self: Arc<Self>,
-        confirmed: Confirmed,
-        (to, id, layout): (MasterId, u64, Layout),
+        confirmed: ConfirmedRead,
+        (to, id, layout): (MasterId, u64, RecordLayout),
         inbox: Inbox,
     ) {
         self.runtime.clone().spawn(async move {
@@ -205,19 +211,24 @@ impl Readers {
             };
             let answer = self.answer(confirmed, Box::new(encode)).await;
             let answer = answer.unwrap_or_else(|error| encode(Response::Error(error)));
-            inbox.send(Message::Answered { to, answer }).await;
+            inbox
+                .send(InboxMessage::PeerReadDone {
+                    to,
+                    response: answer,
+                })
+                .await;
             lock(&self.forwarded).remove(&(to, id));
         });
     }
 }
 
-async fn ask<T>(
-    history: Tasks,
-    task: impl FnOnce(oneshot::Sender<T>) -> Task,
+async fn query_history<T>(
+    history: HistorySender,
+    task: impl FnOnce(oneshot::Sender<T>) -> HistoryTask,
 ) -> Result<T, ApiError> {
-    let (sender, answer) = oneshot::channel();
-    history.send(task(sender)).map_err(|_| stopping())?;
-    answer.await.map_err(|_| stopping())
+    let (sender, receiver) = oneshot::channel();
+    history.send(task(sender)).map_err(|_| stopping_error())?;
+    receiver.await.map_err(|_| stopping_error())
 }
 
 #[cfg(test)]
@@ -225,8 +236,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_small_read_passes_large_ones_and_survives_a_panic() {
-        let readers = Readers::start(Duration::MAX).unwrap();
+    async fn small_reads_overtake_large_ones_and_survive_a_panic() {
+        let readers = ReaderPools::start(Duration::MAX).unwrap();
         let gates = [(); MAX_THREADS].map(|()| {
             let (gate, opened) = sync_channel::<()>(0);
             readers
@@ -238,15 +249,15 @@ mod tests {
         });
         assert!(
             readers
-                .run::<()>(Cost::Small, || panic!("a bug"))
+                .run::<()>(ReadCost::Small, || panic!("a bug"))
                 .await
                 .is_err()
         );
-        assert_eq!(readers.run(Cost::Small, || 7).await, Ok(7));
+        assert_eq!(readers.run(ReadCost::Small, || 7).await, Ok(7));
         drop(gates);
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         assert_eq!(
-            readers.run(Cost::Large, niceness).await,
+            readers.run(ReadCost::Large, niceness).await,
             Ok((niceness() + LARGE_NICENESS).min(19))
         );
     }

@@ -1,145 +1,136 @@
-//! Makes the files of a master of a new cluster from a backup.
+//! Creates a master's data directory for a new cluster from a backup.
 //!
-//! Every master of the new cluster is made from the same backup with the same list of masters, so they agree from the
-//! first moment. The new cluster speaks in a term far ahead of the old one's, so agents take its word.
+//! All new masters are restored from the same backup with the same member list, so they agree from the start. Their
+//! Raft term is far ahead of the old cluster's, so that agents accept their directives.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use berth_raft::{Membership, Persist, Snapshot, SnapshotMeta};
-use berth_raft_store::{Backend, StoreError, StoreOptions};
+use berth_raft::{Membership, PersistBatch, RaftSnapshot, SnapshotMeta};
+use berth_raft_store::{StoreBackend, StoreError, StoreOptions};
 use berth_state::codec;
 use berth_state::codec::CodecError;
 use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 
-/// What to make.
 #[derive(Clone, Debug)]
-pub struct Restore {
-    /// The backup.
+pub struct RestoreOptions {
     pub backup: PathBuf,
-    /// The directory to make; must not exist or be empty.
+    /// The directory to create; must not exist or be empty.
     pub data_dir: PathBuf,
-    /// The master whose directory it is.
+    /// The master that will use the directory.
     pub id: MasterId,
     /// All masters of the new cluster.
     pub masters: Vec<(MasterId, MasterInfo)>,
-    /// Which storage backend.
-    pub backend: Backend,
+    pub backend: StoreBackend,
     /// How many job ids to skip: more than were issued after the backup.
     pub bump: u64,
 }
 
-/// What was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
-    /// Unfinished jobs.
+pub struct RestoreSummary {
+    /// Number of unfinished jobs.
     pub jobs: usize,
-    /// Finished jobs.
+    /// Number of finished jobs.
     pub finished: u64,
-    /// Log index that the backup stood at.
+    /// Log index at which the backup was taken.
     pub index: u64,
     /// Id of the next job.
     pub next_job: u64,
 }
 
-/// Why nothing was made.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// The list of masters makes no cluster.
+    /// The list of masters is invalid.
     #[error("{0}")]
     Masters(String),
-    /// There is something where the directory should be.
     #[error("{path} is not empty; name a new directory")]
-    NotEmpty {
-        /// Where.
-        path: PathBuf,
-    },
-    /// The backup or the new store.
+    NotEmpty { path: PathBuf },
+    /// Reading the backup or writing the new store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The state in the backup.
     #[error("the state in the backup cannot be read")]
     State(#[from] CodecError),
-    /// The operating system refused.
     #[error("cannot make {path}")]
     Io {
-        /// What.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// Makes the directory. It is there whole, or not at all.
-///
-/// # Errors
-/// [`RestoreError`]; the directory is untouched then.
-pub fn restore(plan: &Restore) -> Result<Restored, RestoreError> {
-    check_masters(plan)?;
-    let io = |path: &Path, source| RestoreError::Io {
+/// Creates the data directory atomically: an error leaves no partial directory behind.
+pub fn restore(options: &RestoreOptions) -> Result<RestoreSummary, RestoreError> {
+    check_masters(options)?;
+    let io_error = |path: &Path, source| RestoreError::Io {
         path: path.to_owned(),
         source,
     };
-    if plan.data_dir.exists() {
+    if options.data_dir.exists() {
         // Succeeds on an empty directory only.
-        fs::remove_dir(&plan.data_dir).map_err(|_| RestoreError::NotEmpty {
-            path: plan.data_dir.clone(),
+        fs::remove_dir(&options.data_dir).map_err(|_| RestoreError::NotEmpty {
+            path: options.data_dir.clone(),
         })?;
     }
-    let mut half = plan.data_dir.clone().into_os_string();
-    half.push(".restoring");
-    let half = PathBuf::from(half);
-    if half.exists() {
-        fs::remove_dir_all(&half).map_err(|e| io(&half, e))?;
+    let mut staging = options.data_dir.clone().into_os_string();
+    staging.push(".restoring");
+    let staging = PathBuf::from(staging);
+    if staging.exists() {
+        fs::remove_dir_all(&staging).map_err(|e| io_error(&staging, e))?;
     }
-    if let Some(parent) = plan.data_dir.parent() {
-        fs::create_dir_all(parent).map_err(|e| io(parent, e))?;
+    if let Some(parent) = options.data_dir.parent() {
+        fs::create_dir_all(parent).map_err(|e| io_error(parent, e))?;
     }
-    let restored = make(plan, &half);
+    let restored = build_data_dir(options, &staging);
     if restored.is_err() {
-        let _ = fs::remove_dir_all(&half);
+        let _ = fs::remove_dir_all(&staging);
     }
     let restored = restored?;
-    fs::rename(&half, &plan.data_dir).map_err(|e| io(&plan.data_dir, e))?;
+    fs::rename(&staging, &options.data_dir).map_err(|e| io_error(&options.data_dir, e))?;
     Ok(restored)
 }
 
-fn check_masters(plan: &Restore) -> Result<(), RestoreError> {
-    let masters = &plan.masters;
-    if !masters.iter().any(|(id, _)| *id == plan.id) {
+fn check_masters(options: &RestoreOptions) -> Result<(), RestoreError> {
+    let masters = &options.masters;
+    if !masters.iter().any(|(id, _)| *id == options.id) {
         let text = format!(
             "master {} is not among the masters of the new cluster",
-            plan.id
+            options.id
         );
         return Err(RestoreError::Masters(text));
     }
-    for (at, (id, info)) in masters.iter().enumerate() {
-        if id.0 == 0 || masters[..at].iter().any(|(other, _)| other == id) {
+    for (index, (id, info)) in masters.iter().enumerate() {
+        if id.0 == 0 || masters[..index].iter().any(|(other, _)| other == id) {
             return Err(RestoreError::Masters(format!(
                 "master {id} is listed twice, or is 0"
             )));
         }
-        // Whether it may be on another host is for the daemon to say, which knows of certificates.
-        if let Err((what, hint)) = crate::config::master_address(&info.address, true) {
-            return Err(RestoreError::Masters(format!("{what}; {hint}")));
+        // Allow other hosts here. Only the daemon knows whether TLS is configured.
+        if let Err((message, hint)) = crate::config::check_master_address(&info.address, true) {
+            return Err(RestoreError::Masters(format!("{message}; {hint}")));
         }
     }
     Ok(())
 }
 
-fn make(plan: &Restore, dir: &Path) -> Result<Restored, RestoreError> {
-    let options = StoreOptions::new(plan.id.0);
-    let voters = Membership::of_voters(plan.masters.iter().map(|(id, _)| id.0));
-    berth_raft_store::restore(&plan.backup, dir, plan.backend, options.clone(), voters)?;
-    let (recovered, mut store, _history) = berth_raft_store::open(dir, plan.backend, options)?;
+fn build_data_dir(options: &RestoreOptions, dir: &Path) -> Result<RestoreSummary, RestoreError> {
+    let store_options = StoreOptions::new(options.id.0);
+    let voters = Membership::from_voters(options.masters.iter().map(|(id, _)| id.0));
+    berth_raft_store::restore(
+        &options.backup,
+        dir,
+        options.backend,
+        store_options.clone(),
+        voters,
+    )?;
+    let (recovered, mut store, _history) =
+        berth_raft_store::open(dir, options.backend, store_options)?;
     let unusable = || StoreError::Invalid("the backup holds no state".to_owned());
-    let Snapshot { meta, data } = recovered.snapshot.ok_or_else(unusable)?;
+    let RaftSnapshot { meta, data } = recovered.snapshot.ok_or_else(unusable)?;
     let mut state = codec::decode_state(&data)?;
-    // The old masters are gone; the new ones listen where they were told to.
-    state.masters = plan.masters.iter().cloned().collect();
-    state.restore(plan.bump);
+    // Replace the old cluster's members with the new ones.
+    state.masters = options.masters.iter().cloned().collect();
+    state.restore(options.bump);
     let (jobs, finished, index) = (state.jobs.len(), state.finished, meta.index - 1);
     let mut hard_state = recovered.hard_state;
     hard_state.commit = meta.index + 1;
@@ -147,19 +138,19 @@ fn make(plan: &Restore, dir: &Path) -> Result<Restored, RestoreError> {
         index: meta.index + 1,
         ..meta
     };
-    store.persist(&[Persist {
+    store.persist(&[PersistBatch {
         number: 1,
         reset_log: true,
         hard_state: Some(hard_state),
         membership: Some(meta.membership.clone()),
-        snapshot: Some(Snapshot {
+        snapshot: Some(RaftSnapshot {
             meta,
             data: codec::encode_state(&state),
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     }])?;
-    Ok(Restored {
+    Ok(RestoreSummary {
         jobs,
         finished,
         index,

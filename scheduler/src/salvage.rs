@@ -1,21 +1,20 @@
-//! A backup from the data directory of a stopped master, for a cluster that cannot elect a leader any more.
+//! Makes a backup from the data directory of a stopped master, for a cluster that cannot elect a leader any more.
 //!
 //! The whole log counts, not only what this master knew to be committed: a follower learns of a commit after the caller does.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use berth_raft::{Snapshot, SnapshotMeta};
-use berth_raft_store::{BackupInfo, StoreError, StoreOptions, backend_in, member_in};
+use berth_raft::{RaftSnapshot, SnapshotMeta};
+use berth_raft_store::{BackupInfo, StoreError, StoreOptions, read_backend, read_member_id};
 use berth_state::State;
 use berth_state::apply::apply;
 use berth_state::codec::{self, CodecError};
 use thiserror::Error;
 
 use crate::history;
-use crate::service::backup::UpTo;
+use crate::service::backup::HistoryPrefix;
 
-/// Why no backup was made.
 #[derive(Debug, Error)]
 pub enum SalvageError {
     /// The directory has no store, or one that never had a leader.
@@ -23,51 +22,45 @@ pub enum SalvageError {
     Empty(PathBuf),
     /// Opening a store writes to it, and the master could not read the new files.
     #[error("{dir} belongs to uid {uid}; run this as that user, for example with `sudo -u berth`")]
-    OtherOwner {
-        /// The directory.
-        dir: PathBuf,
-        /// Its owner.
-        uid: u32,
-    },
+    OtherOwner { dir: PathBuf, uid: u32 },
     /// The store is damaged or in use, or the file cannot be written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The snapshot or an entry.
+    /// The snapshot or a log entry cannot be decoded.
     #[error("the data cannot be read; is this binary too old?")]
     Codec(#[from] CodecError),
 }
 
-/// Writes everything that the directory knows into a backup file.
-///
-/// # Errors
-/// [`SalvageError`]; there is no file then.
+/// Replays the log in `dir`, and writes the state and history to a backup file. An error leaves no file.
 pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
-    let own = rustix::process::geteuid().as_raw();
-    if let Some(uid) = dir.metadata().ok().map(|found| found.uid())
-        && uid != own
+    let euid = rustix::process::geteuid().as_raw();
+    if let Some(uid) = dir.metadata().ok().map(|metadata| metadata.uid())
+        && uid != euid
     {
         let dir = dir.to_owned();
         return Err(SalvageError::OtherOwner { dir, uid });
     }
     let empty = || SalvageError::Empty(dir.to_owned());
-    let (backend, member) = backend_in(dir)?.zip(member_in(dir)?).ok_or_else(empty)?;
+    let (backend, member) = read_backend(dir)?
+        .zip(read_member_id(dir)?)
+        .ok_or_else(empty)?;
     let (recovered, _log, stored) =
         berth_raft_store::open(dir, backend, StoreOptions::new(member))?;
-    let (mut state, from) = match &recovered.snapshot {
+    let (mut state, snapshot_index) = match &recovered.snapshot {
         Some(snapshot) => (codec::decode_state(&snapshot.data)?, snapshot.meta.index),
         None => (State::new(), 0),
     };
     let mut finished = Vec::new();
     let entries = recovered.entries.iter();
-    for entry in entries.filter(|entry| entry.index > from && !entry.data.is_empty()) {
+    for entry in entries.filter(|entry| entry.index > snapshot_index && !entry.data.is_empty()) {
         let applied = apply(&mut state, entry.index, &codec::decode_entry(&entry.data)?);
         let layout = codec::layout(state.cluster_version);
-        finished.extend((applied.finished.iter()).map(|job| history::record(job, layout)));
+        finished.extend((applied.finished.iter()).map(|job| history::encode_record(job, layout)));
     }
     if state.cluster_id == 0 {
         return Err(empty());
     }
-    let snapshot = Snapshot {
+    let snapshot = RaftSnapshot {
         meta: SnapshotMeta {
             index: recovered.last_index(),
             term: recovered.hard_state.term,
@@ -75,7 +68,7 @@ pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
         },
         data: codec::encode_state(&state),
     };
-    let history = UpTo::followed_by(stored, finished);
+    let history = HistoryPrefix::followed_by(stored, finished);
     let cluster = format!("{:016x}", state.cluster_id);
     let now_ms = berth_tls::now_ms();
     Ok(berth_raft_store::backup(

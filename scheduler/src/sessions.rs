@@ -1,4 +1,4 @@
-//! Connected agents: the way out to each, and which one serves a node's logs.
+//! Sessions of connected agents: their outboxes, and the routing of logs, pipes and image imports by node name.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,10 +9,10 @@ use berth_proto::v1;
 use berth_types::MasterInfo;
 use tokio::sync::{mpsc, oneshot};
 
-/// Messages that may wait for one agent. An agent that lets more pile up is cut off; it reconnects and hears it all anew.
-const OUTBOX: usize = 256;
+/// An agent whose outbox overflows is disconnected. It then reconnects, and is sent everything again.
+const OUTBOX_CAPACITY: usize = 256;
 
-/// To an agent. Converted to the wire by the stream, not by the event loop.
+/// A message to an agent. Its stream converts it to wire format, which keeps that work off the event loop.
 #[derive(Debug)]
 pub(crate) enum ToAgent {
     Directive(Directive),
@@ -20,11 +20,11 @@ pub(crate) enum ToAgent {
         reason: String,
         leader: Option<MasterInfo>,
     },
-    Log(v1::master_message::Kind),
+    Raw(v1::master_message::Kind),
 }
 
 impl ToAgent {
-    /// As messages, made one by one while they are sent.
+    /// Converts to wire messages, lazily while they are sent.
     pub(crate) fn into_messages(
         self,
         reads_groups: bool,
@@ -40,7 +40,7 @@ impl ToAgent {
                 };
                 (None, Some(Kind::Redirect(redirect)))
             }
-            ToAgent::Log(kind) => (None, Some(kind)),
+            ToAgent::Raw(kind) => (None, Some(kind)),
         };
         let parts = directive.map(|directive| DirectiveParts::new(directive, reads_groups));
         let parts = parts.into_iter().flatten().map(Kind::Directive);
@@ -49,70 +49,69 @@ impl ToAgent {
     }
 }
 
-/// The way out to one agent.
 pub(crate) type Outbox = mpsc::Sender<ToAgent>;
 
-/// A way out that does not keep the agent's stream open: only the event loop does, and the stream ends when it lets go.
+/// An outbox handle that does not keep the agent's stream open. The stream ends when the event loop drops the only
+/// strong handle.
 pub(crate) type WeakOutbox = mpsc::WeakSender<ToAgent>;
 
-/// An outbox and what the agent's stream reads.
 pub(crate) fn outbox() -> (Outbox, mpsc::Receiver<ToAgent>) {
-    mpsc::channel(OUTBOX)
+    mpsc::channel(OUTBOX_CAPACITY)
 }
 
-/// What an agent says of a connection to a task.
+/// An agent's message about a pipe, which is a connection to a task.
 #[derive(Debug)]
-pub(crate) enum PipeNews {
+pub(crate) enum PipeEvent {
     Data(v1::PipeData),
-    /// It has taken so many bytes.
+    /// The agent has consumed this many bytes.
     Credit(u64),
 }
 
-/// The way out, and what comes back.
-type OpenedPipe = (WeakOutbox, mpsc::UnboundedReceiver<PipeNews>);
+/// The agent's outbox, and the receiver of the pipe's events.
+type OpenedPipe = (WeakOutbox, mpsc::UnboundedReceiver<PipeEvent>);
 
-/// Data that an agent sent for a log request.
+/// Takes the data that an agent sends for one log request.
 pub(crate) type LogSink = mpsc::UnboundedSender<v1::LogData>;
 
 #[derive(Debug)]
-struct Agent {
+struct AgentSession {
     session: u64,
     outbox: WeakOutbox,
     /// Open log requests. Unbounded queues: the agent may send only what it was given credit for.
     logs: BTreeMap<u64, LogSink>,
-    /// Open connections to its tasks; bounded in the same way.
-    pipes: BTreeMap<u64, mpsc::UnboundedSender<PipeNews>>,
+    /// Open pipes, which are also limited by credit.
+    pipes: BTreeMap<u64, mpsc::UnboundedSender<PipeEvent>>,
     opens_pipes: bool,
     /// Imports under way, by job.
     imports: BTreeMap<u64, oneshot::Sender<v1::ImageImported>>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    agents: BTreeMap<String, Agent>,
+struct SessionTable {
+    agents: BTreeMap<String, AgentSession>,
     last_id: u64,
 }
 
-/// Agents by node name, for log requests. Not on the way of anything that must be fast.
+/// Connected agents by node name. Not used on any hot path.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sessions(Arc<Mutex<Table>>);
+pub(crate) struct AgentSessions(Arc<Mutex<SessionTable>>);
 
-impl Sessions {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+impl AgentSessions {
+    fn lock(&self) -> MutexGuard<'_, SessionTable> {
         // Every change is complete in itself, so a panicking holder leaves a usable table.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number that was not given before: a session's or a log request's.
+    /// Returns a new id for a session, log request or pipe.
     pub(crate) fn next_id(&self) -> u64 {
         let mut table = self.lock();
         table.last_id += 1;
         table.last_id
     }
 
-    /// A node's newest session.
+    /// Registers a node's session, replacing any earlier one.
     pub(crate) fn add(&self, node: &str, session: u64, outbox: WeakOutbox, opens_pipes: bool) {
-        let agent = Agent {
+        let agent = AgentSession {
             session,
             outbox,
             logs: BTreeMap::new(),
@@ -123,10 +122,14 @@ impl Sessions {
         self.lock().agents.insert(node.to_owned(), agent);
     }
 
-    /// The session is over; its log requests end.
+    /// Removes a session unless a newer one has replaced it. This ends its log requests.
     pub(crate) fn remove(&self, node: &str, session: u64) {
         let mut table = self.lock();
-        if table.agents.get(node).is_some_and(|a| a.session == session) {
+        if table
+            .agents
+            .get(node)
+            .is_some_and(|agent| agent.session == session)
+        {
             table.agents.remove(node);
         }
     }
@@ -144,81 +147,85 @@ impl Sessions {
         Some((agent.outbox.clone(), data))
     }
 
-    /// The reader of a log request is gone.
     pub(crate) fn close_log(&self, node: &str, request: u64) {
         if let Some(agent) = self.lock().agents.get_mut(node) {
             agent.logs.remove(&request);
         }
     }
 
-    /// Opens a connection to a task of a node; `None` if its agent is not connected here, and an error if it knows no such thing.
+    /// Opens a connection to a task of a node; `None` if its agent is not connected here, and an error if the agent does not support pipes.
     pub(crate) fn open_pipe(&self, node: &str, id: u64) -> Option<Result<OpenedPipe, ()>> {
         let mut table = self.lock();
         let agent = table.agents.get_mut(node)?;
         if !agent.opens_pipes {
             return Some(Err(()));
         }
-        let (sink, news) = mpsc::unbounded_channel();
+        let (sink, events) = mpsc::unbounded_channel();
         agent.pipes.insert(id, sink);
-        Some(Ok((agent.outbox.clone(), news)))
+        Some(Ok((agent.outbox.clone(), events)))
     }
 
-    /// The caller is gone.
     pub(crate) fn close_pipe(&self, node: &str, id: u64) {
         if let Some(agent) = self.lock().agents.get_mut(node) {
             agent.pipes.remove(&id);
         }
     }
 
-    /// Something has arrived for a connection to a task.
-    pub(crate) fn on_pipe(&self, node: &str, session: u64, id: u64, news: PipeNews) {
+    pub(crate) fn on_pipe(&self, node: &str, session: u64, id: u64, event: PipeEvent) {
         let mut table = self.lock();
-        let agent = table.agents.get_mut(node).filter(|a| a.session == session);
+        let agent = table
+            .agents
+            .get_mut(node)
+            .filter(|agent| agent.session == session);
         if let Some(sink) = agent.and_then(|agent| agent.pipes.get(&id)) {
-            // The caller may just be going.
-            let _ = sink.send(news);
+            // The caller may be disconnecting.
+            let _ = sink.send(event);
         }
     }
 
-    /// Has a node import an image; `None` if its agent is not connected here until it is done.
+    /// Has a node import an image. Returns `None` if its agent is not connected here, or disconnects before it
+    /// finishes.
     pub(crate) async fn import(
         &self,
         node: &str,
-        order: v1::ImportImage,
+        request: v1::ImportImage,
     ) -> Option<v1::ImageImported> {
-        let (answer, answered) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         let outbox = self.lock().agents.get_mut(node).map(|agent| {
-            agent.imports.insert(order.job, answer);
+            agent.imports.insert(request.job, reply);
             agent.outbox.clone()
         })?;
-        let order = ToAgent::Log(v1::master_message::Kind::ImportImage(order));
-        outbox.upgrade()?.send(order).await.ok()?;
-        answered.await.ok()
+        let request = ToAgent::Raw(v1::master_message::Kind::ImportImage(request));
+        outbox.upgrade()?.send(request).await.ok()?;
+        result.await.ok()
     }
 
     pub(crate) fn on_imported(&self, node: &str, imported: v1::ImageImported) {
-        let asked = self
+        let reply = self
             .lock()
             .agents
             .get_mut(node)
             .and_then(|agent| agent.imports.remove(&imported.job));
-        if let Some(asked) = asked {
-            let _ = asked.send(imported);
+        if let Some(reply) = reply {
+            let _ = reply.send(imported);
         }
     }
 
-    /// Data has arrived for a log request.
     pub(crate) fn on_log_data(&self, node: &str, session: u64, data: v1::LogData) {
         let mut table = self.lock();
-        let Some(agent) = table.agents.get_mut(node).filter(|a| a.session == session) else {
+        let Some(agent) = table
+            .agents
+            .get_mut(node)
+            .filter(|agent| agent.session == session)
+        else {
             return;
         };
         let (request, eof) = (data.request_id, data.eof);
-        let gone = agent
+        let is_closed = agent
             .logs
             .get(&request)
             .is_none_or(|sink| sink.send(data).is_err());
-        if gone || eof {
+        if is_closed || eof {
             agent.logs.remove(&request);
         }
     }

@@ -1,4 +1,4 @@
-//! What the services of a master share.
+//! The context that a master's gRPC services and background tasks share.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -7,68 +7,68 @@ use std::time::Duration;
 use berth_api::{Request, Response};
 use berth_raft_store::HistoryStore;
 use berth_replica::ClockReport;
-use berth_tls::{Acceptor, Dialler, Leaf, SealingKeys, TlsError};
-use berth_types::{ApiError, ErrorKind, Event, MasterId, MasterInfo};
+use berth_tls::{Dialler, LeafCert, MasterAcceptor, SealingKeys, TlsError};
+use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
 use tokio::sync::{broadcast, watch};
 
-use crate::chunk_store::Depot;
-use crate::config::People;
-use crate::inbox::{Inbox, Reply};
-use crate::readers::Readers;
+use crate::chunk_store::ChunkStore;
+use crate::config::UsersConfig;
+use crate::inbox::{CallReply, Inbox};
+use crate::readers::ReaderPools;
 use crate::service::access;
-use crate::sessions::Sessions;
-use crate::transfers::Stores;
+use crate::sessions::AgentSessions;
+use crate::transfers::TransferTracker;
 
 /// Batches of events that a slow watcher may lag behind before it has to read pages again.
-pub(crate) const EVENT_BATCHES: usize = 1_024;
-/// A call's last resort: the replica answers every call by its own deadline, before this.
+pub(crate) const MAX_WATCHER_LAG: usize = 1_024;
+/// Added to the call timeout as a last resort. The replica answers every call by its own, earlier deadline.
 pub(crate) const CALL_SLACK: Duration = Duration::from_secs(2);
 
-/// Who leads, as last heard.
+/// The latest known leader.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Leader {
-    pub(crate) known: Option<(MasterId, MasterInfo)>,
+pub(crate) struct LeaderStatus {
+    pub(crate) current: Option<(MasterId, MasterInfo)>,
     /// This master leads and serves.
     pub(crate) is_self: bool,
 }
 
 /// Shared by all services. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct MasterContext {
     pub(crate) id: MasterId,
     pub(crate) inbox: Inbox,
-    pub(crate) readers: Arc<Readers>,
-    pub(crate) sessions: Sessions,
+    pub(crate) readers: Arc<ReaderPools>,
+    pub(crate) sessions: AgentSessions,
     /// Owned by the history thread; a connection that lingers must not keep the store open.
     pub(crate) history: Weak<dyn HistoryStore>,
-    pub(crate) leader: watch::Receiver<Leader>,
-    pub(crate) events: broadcast::Sender<Arc<Vec<Arc<Event>>>>,
-    /// The cluster's id as far as it is known here; 0 before.
+    pub(crate) leader: watch::Receiver<LeaderStatus>,
+    pub(crate) events: broadcast::Sender<Arc<Vec<Arc<ClusterEvent>>>>,
+    /// 0 until this master has learned the cluster's id.
     pub(crate) cluster_id: Arc<AtomicU64>,
-    /// The cluster has at least this version.
+    /// A lower bound, since this master may lag behind the leader.
     pub(crate) cluster_version: Arc<AtomicU32>,
-    /// As last looked at.
+    /// The latest clock skew report.
     pub(crate) clocks: Arc<Mutex<ClockReport>>,
-    /// For how long this master's disk has taken nothing; 0 while it does its work.
-    pub(crate) disk_waits_ms: Arc<AtomicU64>,
-    pub(crate) outage: Arc<crate::outage::Outage>,
+    /// How long disk writes have been stalled; 0 while the disk is healthy.
+    pub(crate) disk_stall_ms: Arc<AtomicU64>,
+    pub(crate) outage: Arc<crate::outage::OutageDetector>,
     pub(crate) call_timeout: Duration,
-    /// Where masters listen, as the log has it.
+    /// The masters' addresses according to the log.
     pub(crate) masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
-    /// The way to other masters.
+    /// Connects to other masters.
     pub(crate) dialler: Dialler,
-    /// With TLS: who signs and who is let in.
-    pub(crate) acceptor: Option<Arc<Acceptor>>,
-    /// Where files that are only needed for a while may be put.
+    /// Issues certificates and authenticates connections. `None` without TLS.
+    pub(crate) acceptor: Option<Arc<MasterAcceptor>>,
+    /// Also the place for temporary files.
     pub(crate) data_dir: Arc<std::path::Path>,
-    pub(crate) people: Arc<People>,
-    pub(crate) messages: Arc<crate::config::Messages>,
-    pub(crate) hook: Option<Arc<crate::submit_hook::Hook>>,
-    pub(crate) groups: Arc<crate::groups::Groups>,
+    pub(crate) user_config: Arc<UsersConfig>,
+    pub(crate) notifications: Arc<crate::config::NotificationConfig>,
+    pub(crate) hook: Option<Arc<crate::submit_hook::SubmitHookRunner>>,
+    pub(crate) groups: Arc<crate::groups::GroupResolver>,
     /// A leader has answered since this master started.
     pub(crate) has_caught_up: Arc<AtomicBool>,
-    pub(crate) depot: Arc<Depot>,
-    pub(crate) stores: Arc<Stores>,
+    pub(crate) chunk_store: Arc<ChunkStore>,
+    pub(crate) transfers: Arc<TransferTracker>,
 }
 
 pub(crate) fn timed_out() -> ApiError {
@@ -80,24 +80,24 @@ pub(crate) fn timed_out() -> ApiError {
     )
 }
 
-impl Shared {
-    /// Asks the replica.
+impl MasterContext {
+    /// Sends a request to the replica, and returns its response.
     pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
-        match self.ask(request).await? {
-            Reply::Ready(response) => Ok(response),
+        match self.call_deferred(request).await? {
+            CallReply::Ready(response) => Ok(response),
             // Boxed, so that the futures of submissions stay small.
-            Reply::Read(read) => {
+            CallReply::Read(read) => {
                 Box::pin(self.readers.answer(read, Box::new(|response| response))).await
             }
         }
     }
 
-    /// Asks the replica, and leaves it to the caller to have a read computed.
-    pub(crate) async fn ask(&self, request: Request) -> Result<Reply, ApiError> {
-        crate::audit::note_request(&request);
+    /// Like `call`, but returns a confirmed read uncomputed.
+    pub(crate) async fn call_deferred(&self, request: Request) -> Result<CallReply, ApiError> {
+        crate::audit::describe_request(&request);
         self.refuse_in_outage(&request)?;
-        let answer = self.inbox.call(request)?;
-        match tokio::time::timeout(self.call_timeout + CALL_SLACK, answer).await {
+        let receiver = self.inbox.call(request)?;
+        match tokio::time::timeout(self.call_timeout + CALL_SLACK, receiver).await {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => Err(ApiError::new(
                 ErrorKind::Unavailable,
@@ -109,10 +109,10 @@ impl Shared {
         }
     }
 
-    /// Read anew each time, so that keys are rotated without a restart.
+    /// Loads the keys on every call, so that they can be rotated without a restart.
     pub(crate) fn sealing_keys(&self) -> Result<SealingKeys, TlsError> {
-        let authority = self.acceptor.as_deref().map(Acceptor::authority);
-        SealingKeys::load(self.people.secret_keys.as_deref(), authority)
+        let authority = self.acceptor.as_deref().map(MasterAcceptor::authority);
+        SealingKeys::load(self.user_config.secret_keys.as_deref(), authority)
     }
 
     pub(crate) fn set_clocks(&self, report: ClockReport) {
@@ -132,7 +132,7 @@ impl Shared {
     /// Refuses messages of another cluster or for another master.
     pub(crate) fn check_peer(
         &self,
-        caller: Option<&Leaf>,
+        caller: Option<&LeafCert>,
         from: u64,
         to: u64,
         cluster_id: u64,
@@ -146,20 +146,20 @@ impl Shared {
                 hint,
             ))
         };
-        let own = self.cluster_id();
+        let local_cluster = self.cluster_id();
         if to != self.id.0 {
             return refuse(
                 "WRONG_MASTER",
                 format!("this is master {}, not {to}", self.id),
             );
         }
-        if own != 0 && cluster_id != 0 && own != cluster_id {
+        if local_cluster != 0 && cluster_id != 0 && local_cluster != cluster_id {
             return refuse(
                 "WRONG_CLUSTER",
-                format!("this master serves cluster {own:x}, not {cluster_id:x}"),
+                format!("this master serves cluster {local_cluster:x}, not {cluster_id:x}"),
             );
         }
-        access::speaks_for(caller, &from.to_string())?;
+        access::check_identity(caller, &from.to_string())?;
         Ok(MasterId(from))
     }
 }

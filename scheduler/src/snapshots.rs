@@ -8,31 +8,30 @@ use berth_replica::Input;
 use berth_state::{State, codec};
 use tracing::{error, info};
 
-use crate::history::{Task, Tasks};
-use crate::inbox::{Inbox, Message};
+use crate::history::{HistorySender, HistoryTask};
+use crate::inbox::{Inbox, InboxMessage};
 
-/// What to do with a copy of the state.
-pub(crate) enum Work {
-    /// Encode it; it stands at this log index.
+pub(crate) enum SnapshotTask {
+    /// Encodes the state, which is at this log index.
     Encode(u64, Box<State>),
-    /// Check its invariants.
+    /// Checks the state's invariants.
     Check(Box<State>),
 }
 
 /// Starts the thread. It ends when the sender is dropped.
 pub(crate) fn start(
-    history: Tasks,
+    history: HistorySender,
     inbox: Inbox,
-) -> std::io::Result<(Sender<Work>, JoinHandle<()>)> {
-    let (sender, copies) = channel::<Work>();
+) -> std::io::Result<(Sender<SnapshotTask>, JoinHandle<()>)> {
+    let (sender, tasks) = channel::<SnapshotTask>();
     let thread = std::thread::Builder::new()
         .name("berth-snapshot".into())
         .spawn(move || {
-            while let Ok(work) = copies.recv() {
-                let (index, state) = match work {
-                    Work::Encode(index, state) => (index, state),
-                    Work::Check(state) => {
-                        inbox.send_blocking(Message::Input(check(&state)));
+            while let Ok(task) = tasks.recv() {
+                let (index, state) = match task {
+                    SnapshotTask::Encode(index, state) => (index, state),
+                    SnapshotTask::Check(state) => {
+                        inbox.send_blocking(InboxMessage::Input(check_invariants(&state)));
                         continue;
                     }
                 };
@@ -45,11 +44,11 @@ pub(crate) fn start(
                     took_ms = started.elapsed().as_millis(),
                     "took a snapshot"
                 );
-                // A snapshot lets the log go, so the jobs that finished before it must be in the history first.
-                let (done, kept) = channel();
-                let _ = history.send(Task::Barrier(done));
-                let _ = kept.recv();
-                if !inbox.send_blocking(Message::Input(Input::SnapshotTaken { index, data })) {
+                // A snapshot allows the log to be compacted, so the jobs that finished before it must be in the history first.
+                let (done, stored) = channel();
+                let _ = history.send(HistoryTask::Barrier(done));
+                let _ = stored.recv();
+                if !inbox.send_blocking(InboxMessage::Input(Input::SnapshotTaken { index, data })) {
                     return;
                 }
             }
@@ -57,7 +56,7 @@ pub(crate) fn start(
     Ok((sender, thread))
 }
 
-fn check(state: &State) -> Input {
+fn check_invariants(state: &State) -> Input {
     let violation = state.first_violation();
     if let Some(violation) = &violation {
         error!(

@@ -1,66 +1,71 @@
-//! The storage thread: everything that waits becomes durable with one flush.
+//! The storage thread: persists the Raft log, with one flush for all queued batches (group commit).
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use berth_raft::Persist;
+use berth_raft::PersistBatch;
 use berth_raft_store::LogStore;
 use berth_replica::Input;
 use tracing::error;
 
-use crate::disk_space::Room;
-use crate::inbox::{Inbox, Message};
+use crate::disk_space::DiskSpaceMonitor;
+use crate::inbox::{Inbox, InboxMessage};
 
-/// While the disk is nearly full, it is looked at this often.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Interval between free-space checks while the disk is nearly full.
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts the thread. It ends when the sender is dropped, after all that was sent is durable.
 pub(crate) fn start(
     mut store: Box<dyn LogStore>,
-    mut room: Room,
+    mut disk_space: DiskSpaceMonitor,
     inbox: Inbox,
-) -> std::io::Result<(Sender<Persist>, JoinHandle<()>)> {
-    // Unbounded, because the event loop must never block on what blocks on it. The replica bounds what is in flight.
-    let (sender, batches) = channel::<Persist>();
+) -> std::io::Result<(Sender<PersistBatch>, JoinHandle<()>)> {
+    // Unbounded, so that the event loop cannot deadlock with this thread. The replica bounds what is in flight.
+    let (sender, batches) = channel::<PersistBatch>();
     let thread = std::thread::Builder::new()
         .name("berth-storage".into())
-        .spawn(move || run(store.as_mut(), &mut room, &batches, &inbox))?;
+        .spawn(move || run(store.as_mut(), &mut disk_space, &batches, &inbox))?;
     Ok((sender, thread))
 }
 
-fn run(store: &mut dyn LogStore, room: &mut Room, batches: &Receiver<Persist>, inbox: &Inbox) {
+fn run(
+    store: &mut dyn LogStore,
+    disk_space: &mut DiskSpaceMonitor,
+    batches: &Receiver<PersistBatch>,
+    inbox: &Inbox,
+) {
     let mut group = Vec::new();
     while let Ok(first) = batches.recv() {
         group.clear();
         group.push(first);
         group.extend(batches.try_iter());
-        // Nothing of it is acknowledged yet, and the replica hands over when that takes long.
-        while !room.is_enough() {
-            match batches.recv_timeout(LOOK_EVERY) {
+        // Waiting is safe: nothing here is acknowledged yet, and a leader hands over if its writes stall.
+        while !disk_space.has_enough_space() {
+            match batches.recv_timeout(DISK_POLL_INTERVAL) {
                 Ok(batch) => group.push(batch),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
-        let last = group.last().map_or(0, |p| p.number);
+        let last = group.last().map_or(0, |batch| batch.number);
         let input = match store.persist(&group) {
             Ok(()) => Input::Persisted(last),
-            Err(failure) => {
-                error!(error = %chain(&failure), "cannot make the log durable");
-                Input::PersistFailed(chain(&failure))
+            Err(error) => {
+                error!(error = %error_chain(&error), "cannot make the log durable");
+                Input::PersistFailed(error_chain(&error))
             }
         };
         let failed = matches!(input, Input::PersistFailed(_));
-        if !inbox.send_blocking(Message::Input(input)) || failed {
-            // Whatever a failed disk has kept, this process writes nothing more to it.
+        if !inbox.send_blocking(InboxMessage::Input(input)) || failed {
+            // After a failed write the disk's contents are unknown, so this process writes nothing more.
             return;
         }
     }
 }
 
 /// An error and its causes on one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,4 +1,5 @@
-//! Every night the leader has the trainer work on a backup, in a process of the lowest priority, and does what follows from its comparison.
+//! Nightly training. The leader runs the trainer on a backup at the lowest priority, and applies the policy changes
+//! that its evaluation recommends.
 
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use berth_api::{Request, Response};
-use berth_types::{PolicyChange, Training};
+use berth_types::{PolicyChange, TrainingResult};
 use jiff::ZonedDateTime;
 use jiff::civil::Time;
 use rustix::process::{Pid, setpriority_process};
@@ -15,45 +16,44 @@ use tokio::time::{Duration, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::service::{backup, policies};
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
 const TRAINER: &str = "berth-train";
-/// Below the data directory, while it runs.
-const FOLDER: &str = "training";
-const NICEST: i32 = 19;
-/// It is given up after so long.
-const LONGEST: Duration = Duration::from_secs(12 * 3_600);
-/// The clock may be set meanwhile.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Subdirectory of the data directory that exists while training runs.
+const WORK_DIR: &str = "training";
+const LOWEST_PRIORITY: i32 = 19;
+const TRAINING_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
+/// The clock is polled because it may be set during the wait.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first such time of day after `now`. Where summer time skips it, an hour later.
-fn next(now: &ZonedDateTime, at: Time) -> Option<ZonedDateTime> {
+/// Returns the next occurrence of `time` after `now`, or an hour later if daylight saving skips it.
+fn next_run(now: &ZonedDateTime, time: Time) -> Option<ZonedDateTime> {
     let days = [now.date(), now.date().tomorrow().ok()?].into_iter();
-    let mut all = days.filter_map(|day| {
-        day.to_datetime(at)
+    let mut candidates = days.filter_map(|day| {
+        day.to_datetime(time)
             .to_zoned_datetime(now.time_zone().clone())
             .ok()
     });
-    all.find(|then| then > now)
+    candidates.find(|due| due > now)
 }
 
-/// Never ends.
-pub(crate) async fn every_day(shared: &Shared, at: Option<Time>, policy: &str) {
-    while let Some(due) = at.and_then(|at| next(&ZonedDateTime::now(), at)) {
+/// Trains daily at `time` if this master leads. Never returns.
+pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy: &str) {
+    while let Some(due) = time.and_then(|time| next_run(&ZonedDateTime::now(), time)) {
         while ZonedDateTime::now() < due {
-            sleep(LOOK_EVERY).await;
+            sleep(CLOCK_POLL_INTERVAL).await;
         }
         if !shared.leader.borrow().is_self {
             continue;
         }
-        let folder = shared.data_dir.join(FOLDER);
+        let folder = shared.data_dir.join(WORK_DIR);
         let _ = std::fs::remove_dir_all(&folder);
-        if let Err(why) = train(shared, &folder, policy).await {
-            warn!(why, "there is no candidate for the learned policy");
-            let _ = change(
+        if let Err(reason) = train(shared, &folder, policy).await {
+            warn!(why = reason, "there is no candidate for the learned policy");
+            let _ = change_policy(
                 shared,
                 PolicyChange::Drop(format!("of {}", due.date())),
-                &why,
+                &reason,
             )
             .await;
         }
@@ -62,15 +62,15 @@ pub(crate) async fn every_day(shared: &Shared, at: Option<Time>, policy: &str) {
     std::future::pending().await
 }
 
-async fn train(shared: &Shared, folder: &Path, policy: &str) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
+async fn train(shared: &MasterContext, folder: &Path, policy: &str) -> Result<(), String> {
+    let io_error = |error: std::io::Error| format!("{}: {error}", folder.display());
     std::fs::DirBuilder::new()
         .mode(0o700)
         .create(folder)
-        .map_err(failed)?;
+        .map_err(io_error)?;
     let history = folder.join("history");
     let (mut file, mut chunks) = (
-        std::fs::File::create(&history).map_err(failed)?,
+        std::fs::File::create(&history).map_err(io_error)?,
         backup::backup(shared).await.map_err(|e| e.message)?,
     );
     let write = move || -> std::io::Result<()> {
@@ -82,17 +82,17 @@ async fn train(shared: &Shared, folder: &Path, policy: &str) -> Result<(), Strin
     tokio::task::spawn_blocking(write)
         .await
         .map_err(|e| e.to_string())?
-        .map_err(failed)?;
-    let beside = std::env::current_exe()
+        .map_err(io_error)?;
+    let sibling = std::env::current_exe()
         .ok()
-        .map(|own| own.with_file_name(TRAINER));
+        .map(|exe| exe.with_file_name(TRAINER));
     let mut command = Command::new(
-        beside
+        sibling
             .filter(|path| path.is_file())
             .unwrap_or_else(|| PathBuf::from(TRAINER)),
     );
     command
-        .args(Training::ARGUMENTS)
+        .args(TrainingResult::ARGUMENTS)
         .args(["--jobs", "1", "--policy", policy])
         .arg("--trace")
         .arg(&history)
@@ -107,33 +107,35 @@ async fn train(shared: &Shared, folder: &Path, policy: &str) -> Result<(), Strin
         format!("{TRAINER} cannot be started: {error}; install it beside berth-scheduler")
     })?;
     if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-        // Threads that it starts later inherit that.
-        let _ = setpriority_process(Some(pid), NICEST);
+        // The trainer's later threads inherit this priority.
+        let _ = setpriority_process(Some(pid), LOWEST_PRIORITY);
     }
     info!("training has begun");
-    let ended = timeout(LONGEST, child.wait_with_output())
+    let output = timeout(TRAINING_TIMEOUT, child.wait_with_output())
         .await
-        .map_err(|_| format!("{TRAINER} took longer than {LONGEST:?}"))?
-        .map_err(failed)?;
-    if !ended.status.success() {
-        let words = String::from_utf8_lossy(&ended.stderr);
-        let last = words
+        .map_err(|_| format!("{TRAINER} took longer than {TRAINING_TIMEOUT:?}"))?
+        .map_err(io_error)?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let last_error = stderr
             .lines()
             .rev()
             .find_map(|line| line.strip_prefix("error: "));
-        return Err(last.map_or_else(|| format!("{TRAINER}: {}", ended.status), str::to_owned));
+        return Err(
+            last_error.map_or_else(|| format!("{TRAINER}: {}", output.status), str::to_owned)
+        );
     }
-    hand_in(shared, folder).await
+    publish_results(shared, folder).await
 }
 
-/// Tells the cluster what the trainer has left in its folder.
-async fn hand_in(shared: &Shared, folder: &Path) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
-    let read = |name: &str| std::fs::read(folder.join(name)).map_err(failed);
-    let training: Training = serde_json::from_slice(&read(Training::FILE)?)
+/// Submits the policy changes and the replay that the trainer wrote to `folder`.
+async fn publish_results(shared: &MasterContext, folder: &Path) -> Result<(), String> {
+    let io_error = |error: std::io::Error| format!("{}: {error}", folder.display());
+    let read = |name: &str| std::fs::read(folder.join(name)).map_err(io_error);
+    let training: TrainingResult = serde_json::from_slice(&read(TrainingResult::FILE)?)
         .map_err(|error| format!("cannot parse the output of {TRAINER}: {error}"))?;
-    for one in training.changes(read(Training::CANDIDATE)?) {
-        change(shared, one, &training.summary).await?;
+    for change in training.changes(read(TrainingResult::CANDIDATE)?) {
+        change_policy(shared, change, &training.summary).await?;
     }
     if let Some(replay) = training.replay
         && let Ok(Response::Error(error)) | Err(error) =
@@ -144,10 +146,15 @@ async fn hand_in(shared: &Shared, folder: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Reaches whoever leads by now.
-async fn change(shared: &Shared, mut change: PolicyChange, reason: &str) -> Result<(), String> {
+/// Sends a policy change to the current leader, which may by now be another master.
+async fn change_policy(
+    shared: &MasterContext,
+    mut change: PolicyChange,
+    reason: &str,
+) -> Result<(), String> {
     if let PolicyChange::Load(artifact) = &mut change {
-        *artifact = policies::read(std::mem::take(&mut artifact.file)).map_err(|e| e.message)?;
+        *artifact =
+            policies::parse_artifact(std::mem::take(&mut artifact.file)).map_err(|e| e.message)?;
     }
     match shared
         .call(Request::ChangePolicy {
@@ -167,16 +174,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_day_has_one_training_also_when_the_clocks_are_changed() {
+    fn training_runs_once_a_day_across_daylight_saving_changes() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("a rule");
         let mut now = jiff::civil::date(2026, 1, 1)
             .at(12, 0, 0, 0)
             .to_zoned_datetime(zone)
             .expect("a time");
         for _ in 0..365 {
-            let then = next(&now, jiff::civil::time(2, 30, 0, 0)).expect("there is another day");
-            assert_eq!(then.date(), now.date().tomorrow().expect("a day"));
-            now = then;
+            let due = next_run(&now, jiff::civil::time(2, 30, 0, 0)).expect("there is another day");
+            assert_eq!(due.date(), now.date().tomorrow().expect("a day"));
+            now = due;
         }
     }
 }

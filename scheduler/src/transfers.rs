@@ -1,8 +1,8 @@
-//! What the stores of connected nodes have, and who gets which item from whom. The leader's memory alone: agents tell it anew with
-//! each registration.
+//! Coordinates transfers of cached items between nodes. The state is only in the leader's memory: agents report their
+//! caches on each registration.
 //!
-//! One node gets an item from its origin while the others wait. Then each node that has it serves a few at a time, so a gang of any
-//! size has it after a number of copies that grows with the logarithm.
+//! One node fetches an item from its origin while the others wait. Then each holder serves a few nodes at a time, so
+//! the time to reach a whole gang is logarithmic in its size.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,40 +14,41 @@ use tokio::sync::Notify;
 const FAN_OUT: usize = 2;
 
 #[derive(Debug, Default)]
-pub(crate) struct Stores {
-    table: Mutex<Table>,
-    /// Somebody who waits may have a turn now.
+pub(crate) struct TransferTracker {
+    table: Mutex<TransferTable>,
+    /// Notified when a waiting node may be able to begin its transfer.
     pub(crate) changed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    nodes: BTreeMap<String, Store>,
-    /// By item and number of the turn.
-    turns: BTreeMap<(String, u64), Turn>,
+struct TransferTable {
+    nodes: BTreeMap<String, NodeCache>,
+    /// Active transfers, by item name and transfer id.
+    transfers: BTreeMap<(String, u64), ItemTransfer>,
 }
 
 #[derive(Debug)]
-struct Store {
+struct NodeCache {
     session: u64,
     address: String,
     items: BTreeMap<String, v1::StoredItem>,
 }
 
 #[derive(Debug)]
-struct Turn {
+struct ItemTransfer {
     to: String,
-    /// `None` is the origin.
+    /// The source node, or `None` for the item's origin.
     from: Option<String>,
 }
 
-impl Stores {
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        // Every change is complete in itself.
+impl TransferTracker {
+    fn lock(&self) -> MutexGuard<'_, TransferTable> {
+        // Every change is complete in itself, so a poisoned lock still guards a usable table.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node says what it has. Of one that a user runs, others take only what they can check by its name.
+    /// Records a node's cached items. From a user-run agent, only items whose name contains their hash are offered,
+    /// since receivers can verify those.
     pub(crate) fn on_stored(
         &self,
         node: &str,
@@ -62,8 +63,8 @@ impl Stores {
             .collect();
         let mut table = self.lock();
         table
-            .turns
-            .retain(|(name, _), turn| turn.to != node || !items.contains_key(name));
+            .transfers
+            .retain(|(name, _), transfer| transfer.to != node || !items.contains_key(name));
         let address = stored.address;
         items.retain(|name, item| {
             !address.is_empty()
@@ -74,7 +75,7 @@ impl Stores {
         });
         table.nodes.insert(
             node.to_owned(),
-            Store {
+            NodeCache {
                 session,
                 address,
                 items,
@@ -83,63 +84,65 @@ impl Stores {
         self.changed.notify_waiters();
     }
 
-    pub(crate) fn on_gone(&self, node: &str, session: u64) {
+    pub(crate) fn on_disconnect(&self, node: &str, session: u64) {
         let mut table = self.lock();
         if table
             .nodes
             .get(node)
-            .is_some_and(|store| store.session == session)
+            .is_some_and(|cache| cache.session == session)
         {
             table.nodes.remove(node);
             self.changed.notify_waiters();
         }
     }
 
-    /// Begins a node's turn; `None` if it has to wait.
+    /// Picks a source and registers the transfer. Returns `None` if the node has to wait.
     pub(crate) fn begin(
         &self,
-        number: u64,
-        asked: &v1::LocateRequest,
+        transfer_id: u64,
+        request: &v1::LocateRequest,
     ) -> Option<v1::LocateResponse> {
         let mut table = self.lock();
-        let mut busy: BTreeMap<Option<&String>, usize> = BTreeMap::new();
-        let turns = table
-            .turns
-            .range((asked.name.clone(), 0)..=(asked.name.clone(), u64::MAX));
-        for (_, turn) in turns.filter(|(_, turn)| turn.to != asked.node) {
-            *busy.entry(turn.from.as_ref()).or_default() += 1;
+        let mut active: BTreeMap<Option<&String>, usize> = BTreeMap::new();
+        let transfers = table
+            .transfers
+            .range((request.name.clone(), 0)..=(request.name.clone(), u64::MAX));
+        for (_, transfer) in transfers.filter(|(_, transfer)| transfer.to != request.node) {
+            *active.entry(transfer.from.as_ref()).or_default() += 1;
         }
         let others = table
             .nodes
             .iter()
-            .filter(|(node, _)| **node != asked.node && !asked.not_from.contains(node));
-        let holders = others.filter_map(|(node, store)| {
+            .filter(|(node, _)| **node != request.node && !request.not_from.contains(node));
+        let holders = others.filter_map(|(node, cache)| {
             Some((
-                busy.get(&Some(node)).copied().unwrap_or(0),
+                active.get(&Some(node)).copied().unwrap_or(0),
                 node,
-                store,
-                store.items.get(&asked.name)?,
+                cache,
+                cache.items.get(&request.name)?,
             ))
         });
         let holder = match holders.min_by_key(|(sending, ..)| *sending) {
             Some((FAN_OUT.., ..)) => return None,
-            None if busy.contains_key(&None) => return None,
-            best => best.map(|(_, node, store, item)| v1::ItemHolder {
+            None if active.contains_key(&None) => return None,
+            best => best.map(|(_, node, cache, item)| v1::ItemHolder {
                 node: node.clone(),
-                address: store.address.clone(),
+                address: cache.address.clone(),
                 item: Some(item.clone()),
             }),
         };
-        let turn = Turn {
-            to: asked.node.clone(),
+        let transfer = ItemTransfer {
+            to: request.node.clone(),
             from: holder.as_ref().map(|holder| holder.node.clone()),
         };
-        table.turns.insert((asked.name.clone(), number), turn);
+        table
+            .transfers
+            .insert((request.name.clone(), transfer_id), transfer);
         Some(v1::LocateResponse { holder })
     }
 
-    pub(crate) fn end(&self, name: String, number: u64) {
-        if self.lock().turns.remove(&(name, number)).is_some() {
+    pub(crate) fn end(&self, name: String, transfer_id: u64) {
+        if self.lock().transfers.remove(&(name, transfer_id)).is_some() {
             self.changed.notify_waiters();
         }
     }
@@ -150,25 +153,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_node_asks_the_origin_and_the_others_each_other() {
-        let stores = Stores::default();
-        let ask = |node: u64| {
-            let asked = v1::LocateRequest {
+    fn first_node_fetches_from_origin_and_others_from_peers() {
+        let tracker = TransferTracker::default();
+        let locate = |node: u64| {
+            let request = v1::LocateRequest {
                 node: format!("n{node}"),
                 name: "sif:x".into(),
                 not_from: Vec::new(),
             };
-            stores.begin(node, &asked).map_or("wait".into(), |turn| {
-                turn.holder.map_or("origin".into(), |holder| holder.node)
-            })
+            tracker
+                .begin(node, &request)
+                .map_or("wait".into(), |response| {
+                    response
+                        .holder
+                        .map_or("origin".into(), |holder| holder.node)
+                })
         };
-        let has = |node: &str, is_personal| {
+        let report_cached = |node: &str, is_personal| {
             let items = vec![v1::StoredItem {
                 name: "sif:x".into(),
                 sha256: "y".into(),
                 bytes: 1,
             }];
-            stores.on_stored(
+            tracker.on_stored(
                 node,
                 1,
                 v1::Stored {
@@ -179,13 +186,13 @@ mod tests {
                 is_personal,
             );
         };
-        has("of-a-user", true);
-        assert_eq!([ask(1), ask(2)], ["origin", "wait"]);
-        stores.end("sif:x".into(), 1);
-        assert_eq!([ask(2), ask(3)], ["origin", "wait"]);
-        has("n2", false);
-        assert_eq!([ask(3), ask(4), ask(5)], ["n2", "n2", "wait"]);
-        has("n3", false);
-        assert_eq!([ask(5), ask(6)], ["n3", "n2"]);
+        report_cached("of-a-user", true);
+        assert_eq!([locate(1), locate(2)], ["origin", "wait"]);
+        tracker.end("sif:x".into(), 1);
+        assert_eq!([locate(2), locate(3)], ["origin", "wait"]);
+        report_cached("n2", false);
+        assert_eq!([locate(3), locate(4), locate(5)], ["n2", "n2", "wait"]);
+        report_cached("n3", false);
+        assert_eq!([locate(5), locate(6)], ["n3", "n2"]);
     }
 }

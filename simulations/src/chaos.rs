@@ -1,4 +1,4 @@
-//! Many seeds of faults, on several threads.
+//! `berth-sim chaos`: runs many seeds of the chaos simulation in parallel.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -7,81 +7,72 @@ use std::time::{Duration, Instant};
 
 use berth_baselines::registry;
 use berth_planner::policy::Policy;
-use berth_world::{Options, SeedReport, run_options};
+use berth_world::{SeedOptions, SeedReport, run_options};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::ChaosOptions;
-use crate::output::Interrupt;
+use crate::output::InterruptFlag;
 
-/// What became of one seed.
 #[derive(Debug)]
-pub enum Outcome {
-    /// It ran to its end; the report may name a broken promise.
+pub enum SeedOutcome {
+    /// The run finished. Its report may contain an invariant violation.
     Ran(Box<SeedReport>),
     /// The code under test panicked.
-    Panicked {
-        /// The seed.
-        seed: u64,
-        /// What it said.
-        message: String,
-    },
+    Panicked { seed: u64, message: String },
 }
 
-/// All seeds of one call.
+/// The results of all seeds of one invocation.
 #[derive(Debug)]
-pub struct Campaign {
-    /// In order of their seeds' turn.
-    pub outcomes: Vec<Outcome>,
-    /// How long it took.
-    pub took: Duration,
-    /// Seeds asked for.
-    pub asked: usize,
-    /// Workers of the gang that was asked for.
+pub struct ChaosCampaign {
+    /// In the order of the requested seeds.
+    pub outcomes: Vec<SeedOutcome>,
+    pub elapsed: Duration,
+    /// Number of seeds requested.
+    pub requested: usize,
+    /// The value of `--gang`.
     pub gang: Option<u32>,
-    /// True if Ctrl-C ended it before all had run.
+    /// True if Ctrl-C was pressed before all seeds had run.
     pub interrupted: bool,
 }
 
-impl Outcome {
-    /// The seed.
+impl SeedOutcome {
     pub fn seed(&self) -> u64 {
         match self {
-            Outcome::Ran(report) => report.seed,
-            Outcome::Panicked { seed, .. } => *seed,
+            SeedOutcome::Ran(report) => report.seed,
+            SeedOutcome::Panicked { seed, .. } => *seed,
         }
     }
 
-    /// What went wrong, if anything did.
+    /// Describes the violation or panic, if there was one.
     pub fn failure(&self) -> Option<String> {
         match self {
-            Outcome::Ran(report) => report.violation.as_ref().map(ToString::to_string),
-            Outcome::Panicked { message, .. } => Some(format!("panic: {message}")),
+            SeedOutcome::Ran(report) => report.violation.as_ref().map(ToString::to_string),
+            SeedOutcome::Panicked { message, .. } => Some(format!("panic: {message}")),
         }
     }
 }
 
-impl Campaign {
-    /// Outcomes with a failure.
-    pub fn failures(&self) -> impl Iterator<Item = &Outcome> {
+impl ChaosCampaign {
+    pub fn failures(&self) -> impl Iterator<Item = &SeedOutcome> {
         self.outcomes
             .iter()
             .filter(|outcome| outcome.failure().is_some())
     }
 
-    /// Reports of seeds that ran to their end.
+    /// Reports of the seeds that did not panic.
     pub fn reports(&self) -> impl Iterator<Item = &SeedReport> {
         self.outcomes.iter().filter_map(|outcome| match outcome {
-            Outcome::Ran(report) => Some(report.as_ref()),
-            Outcome::Panicked { .. } => None,
+            SeedOutcome::Ran(report) => Some(report.as_ref()),
+            SeedOutcome::Panicked { .. } => None,
         })
     }
 }
 
-/// Policies that think at intervals of minutes; a healed cluster is given less than that to make progress.
-const UNHURRIED: [&str; 5] = ["flow", "gavel", "learned", "pollux", "sia"];
+/// Policies whose default planning interval is minutes, which is longer than a healed cluster gets to make progress.
+const PERIODIC_POLICIES: [&str; 5] = ["flow", "gavel", "learned", "pollux", "sia"];
 
-/// Beyond the names alone: those that evict, and those that go by what they learn.
-const WITH_SETTINGS: [&str; 6] = [
+/// Non-default configurations that preempt or use learned predictions.
+const POLICY_VARIANTS: [&str; 6] = [
     "srtf:preempt=yes",
     "srtf:preempt=yes,durations=predicted",
     "sjf:durations=predicted",
@@ -92,88 +83,88 @@ const WITH_SETTINGS: [&str; 6] = [
 
 /// One of the policies that masters can be configured with.
 pub fn policy(choice: u64) -> Box<dyn Policy> {
-    let known = registry::NAMES.into_iter().chain(WITH_SETTINGS);
-    let count = (registry::NAMES.len() + WITH_SETTINGS.len()) as u64;
-    let name = known
+    let names = registry::NAMES.into_iter().chain(POLICY_VARIANTS);
+    let count = (registry::NAMES.len() + POLICY_VARIANTS.len()) as u64;
+    let name = names
         .cycle()
         .nth(usize::try_from(choice % count).unwrap_or(0));
     let name = name.unwrap_or(registry::NAMES[0]);
-    let policy = match UNHURRIED.contains(&name) {
+    let policy = match PERIODIC_POLICIES.contains(&name) {
         true => registry::by_name(&format!("{name}:interval=1")),
         false => registry::by_name(name),
     };
     policy.expect("every name listed is that of a policy, and these have an interval")
 }
 
-/// Runs the seeds asked for. `quiet` shows no progress.
-pub fn run(options: &ChaosOptions, quiet: bool) -> Campaign {
+/// Runs the requested seeds. `quiet` hides the progress bar.
+pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
     let seeds = options.seeds();
-    let begin = Instant::now();
+    let started = Instant::now();
     let bar = progress_bar(seeds.len() as u64, quiet);
     let queue = Mutex::new(seeds.iter().copied().enumerate());
     let outcomes = Mutex::new(Vec::new());
     let stop = AtomicBool::new(false);
     let verbose = options.verbose && options.seed.is_some();
-    let interrupt = Interrupt::listen();
+    let interrupt = InterruptFlag::install();
     let worker = || {
-        while !stop.load(Ordering::Relaxed) && !interrupt.pressed() {
+        while !stop.load(Ordering::Relaxed) && !interrupt.is_set() {
             let next = queue.lock().ok().and_then(|mut queue| queue.next());
-            let Some((turn, seed)) = next else { break };
-            let outcome = run_one(drawn(options, seed), verbose);
+            let Some((index, seed)) = next else { break };
+            let outcome = run_one(options_for_seed(options, seed), verbose);
             if outcome.failure().is_some() && !options.keep_going {
                 stop.store(true, Ordering::Relaxed);
             }
             if let Ok(mut done) = outcomes.lock() {
-                done.push((turn, outcome));
+                done.push((index, outcome));
             }
             bar.inc(1);
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..threads(options.jobs).min(seeds.len().max(1)) {
+        for _ in 0..thread_count(options.jobs).min(seeds.len().max(1)) {
             scope.spawn(worker);
         }
     });
     bar.finish_and_clear();
     let mut outcomes = outcomes.into_inner().unwrap_or_default();
-    let interrupted = interrupt.pressed() && outcomes.len() < seeds.len();
-    outcomes.sort_by_key(|(turn, _)| *turn);
-    Campaign {
+    let interrupted = interrupt.is_set() && outcomes.len() < seeds.len();
+    outcomes.sort_by_key(|(index, _)| *index);
+    ChaosCampaign {
         outcomes: outcomes.into_iter().map(|(_, outcome)| outcome).collect(),
-        took: begin.elapsed(),
-        asked: seeds.len(),
+        elapsed: started.elapsed(),
+        requested: seeds.len(),
         gang: options.gang,
         interrupted,
     }
 }
 
-/// What the seed draws, with what was asked for beside that.
-pub fn drawn(options: &ChaosOptions, seed: u64) -> Options {
-    let drawn = Options::draw(seed);
-    Options {
+/// The options that the seed draws, with command-line overrides applied.
+pub fn options_for_seed(options: &ChaosOptions, seed: u64) -> SeedOptions {
+    let drawn = SeedOptions::from_seed(seed);
+    SeedOptions {
         gang: options.gang.unwrap_or(drawn.gang),
         ..drawn
     }
 }
 
-fn run_one(options: Options, verbose: bool) -> Outcome {
+fn run_one(options: SeedOptions, verbose: bool) -> SeedOutcome {
     let seed = options.seed;
     let run = || Box::new(run_options(options, &policy, verbose));
     match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(report) => Outcome::Ran(report),
+        Ok(report) => SeedOutcome::Ran(report),
         Err(payload) => {
             let text = payload.downcast_ref::<String>().cloned();
             let text = text.or_else(|| payload.downcast_ref::<&str>().map(|s| (*s).to_owned()));
             let message = text.unwrap_or_else(|| "no panic message".to_owned());
-            Outcome::Panicked { seed, message }
+            SeedOutcome::Panicked { seed, message }
         }
     }
 }
 
-fn threads(asked: usize) -> usize {
-    match asked {
+fn thread_count(requested: usize) -> usize {
+    match requested {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
-        asked => asked,
+        requested => requested,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command line of `berth-sim`.
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
@@ -17,7 +17,7 @@ use crate::whatif::WhatIfOptions;
 /// Berth's simulator: run workloads under any scheduling policy, and inject faults.
 #[derive(Debug, Parser)]
 #[command(name = "berth-sim", version, about, max_term_width = 100)]
-pub struct Arguments {
+pub struct SimArgs {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
@@ -97,13 +97,13 @@ pub struct ChaosOptions {
     #[arg(long, short)]
     pub verbose: bool,
     /// Output format.
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    pub output: Output,
+    #[arg(long, short, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// A human-readable table.
     Table,
     /// JSON with stable keys.
@@ -125,11 +125,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_line_parses_and_rejects_conflicts() {
         use clap::CommandFactory;
-        Arguments::command().debug_assert();
-        let parsed = Arguments::try_parse_from(["berth-sim", "chaos", "--seed", "7"]);
-        let Ok(Arguments {
+        SimArgs::command().debug_assert();
+        let parsed = SimArgs::try_parse_from(["berth-sim", "chaos", "--seed", "7"]);
+        let Ok(SimArgs {
             command: Command::Chaos(options),
         }) = parsed
         else {
@@ -142,19 +142,19 @@ mod tests {
             "berth-sim describe t",
         ];
         for line in run {
-            let parsed = Arguments::try_parse_from(line.split(' '));
+            let parsed = SimArgs::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
         }
-        // Standard input cannot be read twice, so its beginning does not tell the format.
+        // Standard input cannot be read twice, so its format cannot be detected.
         let unnamed = "berth-sim run --trace - --cluster c --policy fifo".split(' ');
-        let Ok(Arguments {
+        let Ok(SimArgs {
             command: Command::Run(options),
-        }) = Arguments::try_parse_from(unnamed)
+        }) = SimArgs::try_parse_from(unnamed)
         else {
             panic!("the format may be left out")
         };
         assert!(options.workload.format().is_err());
         let both = ["berth-sim", "chaos", "--seed", "7", "--seeds", "3"];
-        assert!(Arguments::try_parse_from(both).is_err());
+        assert!(SimArgs::try_parse_from(both).is_err());
     }
 }

@@ -1,31 +1,28 @@
-//! `berth-sim describe`: what a workload is like.
+//! `berth-sim describe`: prints statistics of a workload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 
-use berth_world::workload_sim::{End, TraceJob, Truth};
+use berth_world::workload_sim::{JobTruth, RecordedEnd, TraceJob};
 use clap::Args;
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use crate::cluster;
-use crate::experiment::run::tell;
-use crate::experiment::workload::{check_not_empty, notes};
-use crate::input::Source;
-use crate::load::{self, Extras, Format, Limits, Loaded};
+use crate::experiment::run::print_notes;
+use crate::experiment::workload::{check_not_empty, load_notes};
+use crate::input::InputSource;
+use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
 use crate::output;
 
-/// Milliseconds in an hour.
 const HOUR_MS: u64 = 3_600_000;
-/// Milliseconds in a day.
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// 1970 began on a Thursday: hours from a Monday's midnight to it.
-const FIRST_MONDAY_HOURS: i64 = 72;
-/// Widest bar of the patterns.
-const BAR: f64 = 40.0;
-/// Percentiles that are told.
+/// The Unix epoch was a Thursday, 72 hours into a week that starts on Monday.
+const EPOCH_HOUR_OF_WEEK: i64 = 72;
+/// Width of the longest histogram bar, in characters.
+const MAX_BAR_WIDTH: f64 = 40.0;
 const PERCENTILES: [usize; 8] = [1, 10, 25, 50, 75, 90, 99, 100];
 
 /// Which workload.
@@ -36,7 +33,7 @@ pub struct DescribeOptions {
     pub trace: PathBuf,
     /// The trace format; by default, detected from the start of the file.
     #[arg(long, value_enum)]
-    pub format: Option<Format>,
+    pub format: Option<TraceFormat>,
     /// Also report the load that the workload puts on this cluster.
     #[arg(long, value_name = "FILE-OR-NAME")]
     pub cluster: Option<String>,
@@ -51,24 +48,20 @@ pub struct DescribeOptions {
     pub json: Option<PathBuf>,
 }
 
-/// What a workload is like. Times are in seconds.
+/// Statistics of a workload.
 #[derive(Clone, Debug, Serialize)]
-pub struct Description {
-    /// The workload.
+pub struct WorkloadSummary {
+    /// The trace's name.
     pub trace: String,
-    /// Jobs.
     pub jobs: u64,
-    /// Users.
     pub users: u64,
     /// Share of the jobs that the busiest tenth of the users submitted.
     pub top_tenth_of_users: f64,
-    /// Queues.
     pub queues: u64,
     /// Days from the first to the last submission.
     pub days: f64,
-    /// Jobs per hour, in the mean.
     pub jobs_per_hour: f64,
-    /// Variance of the jobs of an hour over their mean: 1 if they came independently at one rate.
+    /// Variance-to-mean ratio of the hourly arrivals; 1 for a Poisson process.
     pub dispersion: f64,
     /// Arrivals by hour of the day, relative to the mean; from midnight if the source has a calendar, else from the
     /// first submission.
@@ -79,106 +72,100 @@ pub struct Description {
     pub has_calendar: bool,
     /// Duration of recorded jobs by percentile; empty if there are none.
     pub run_s: BTreeMap<usize, f64>,
-    /// Their mean duration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mean_run_s: Option<f64>,
-    /// Recorded jobs that never end.
+    /// Number of recorded jobs that never end.
     pub endless: u64,
-    /// Jobs by GPUs.
+    /// Number of jobs by GPU count.
     pub gpus: BTreeMap<String, u64>,
-    /// GPUs per job, in the mean.
     pub mean_gpus: f64,
     /// GPU hours of recorded jobs that end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpu_hours: Option<f64>,
-    /// Jobs by end: completed, failed, cancelled; unknown if a model decides.
+    /// Number of jobs by outcome: completed, failed, cancelled, or unknown if a model decides.
     pub ends: BTreeMap<&'static str, u64>,
-    /// GPU hours over what the cluster offers between the first and the last submission.
+    /// GPU-hours divided by the cluster's capacity between the first and the last submission.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<f64>,
 }
 
-/// Describes it and prints that.
-///
-/// # Errors
-/// If an input is not sound or an output cannot be written.
 pub fn run(options: &DescribeOptions) -> anyhow::Result<()> {
     let cluster = options.cluster.as_deref().map(cluster::open).transpose()?;
     let mut limits = match &cluster {
-        Some(file) => Limits::of(&file.cluster),
-        None => Limits::none(),
+        Some(file) => ClusterLimits::from_cluster(&file.cluster),
+        None => ClusterLimits::unlimited(),
     };
     limits.skip_oversized = options.skip_oversized;
-    let extras = Extras {
+    let extras = LoadOptions {
         profiles: options.profiles.clone(),
-        ..Extras::default()
+        ..LoadOptions::default()
     };
-    let mut source = Source::open_shown(&options.trace)?;
+    let mut source = InputSource::open_with_progress(&options.trace)?;
     let format = match options.format {
         Some(format) => format,
         None => {
-            let format = load::guess(&mut source)?;
-            tell(&[format!("read as --format {}", format.name())])?;
+            let format = load::detect_format(&mut source)?;
+            print_notes(&[format!("read as --format {}", format.name())])?;
             format
         }
     };
     let loaded = load::load(format, source, &extras, &limits)?;
     check_not_empty(&loaded, &options.trace)?;
-    tell(&notes(&loaded))?;
+    print_notes(&load_notes(&loaded))?;
     let milligpu = cluster.map(|file| file.cluster.milligpu());
-    let description = Description::of(&loaded, milligpu);
+    let summary = WorkloadSummary::new(&loaded, milligpu);
     match &options.json {
         Some(path) => output::write(path, |out| {
-            serde_json::to_writer_pretty(&mut *out, &description)?;
+            serde_json::to_writer_pretty(&mut *out, &summary)?;
             writeln!(out)
         })?,
-        None => description.print()?,
+        None => summary.print()?,
     }
     Ok(())
 }
 
-/// Hours that jobs came in; one if they came all at once.
-fn hours(span_ms: u64) -> f64 {
+/// The arrival period in hours, or 1 if all jobs arrived at once.
+fn span_hours(span_ms: u64) -> f64 {
     match span_ms {
         0 => 1.0,
         ms => ms as f64 / HOUR_MS as f64,
     }
 }
 
-fn milligpu(job: &TraceJob) -> u64 {
+fn min_milligpu(job: &TraceJob) -> u64 {
     let groups = job.spec.groups.iter();
     groups
-        .map(|g| u64::from(g.min_workers) * u64::from(g.resources.milligpu))
+        .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()
 }
 
-impl Description {
-    /// What a workload is like, and what it is for a cluster of so many thousandths of GPUs.
-    pub fn of(loaded: &Loaded, cluster_milligpu: Option<u64>) -> Self {
+impl WorkloadSummary {
+    /// Computes the statistics. The load is reported only if `cluster_milligpu` is given.
+    pub fn new(loaded: &LoadedTrace, cluster_milligpu: Option<u64>) -> Self {
         let jobs = &loaded.trace.jobs;
         let count = jobs.len() as f64;
         let first_ms = jobs.first().map_or(0, |job| job.submit_ms);
         let span_ms = jobs.last().map_or(0, |job| job.submit_ms) - first_ms;
-        let arrivals = Arrivals::of(jobs, loaded.began_s);
+        let arrivals = ArrivalPattern::new(jobs, loaded.began_s);
         let mut run_ms = Vec::new();
         let (mut gpu_ms, mut endless) = (0.0, 0);
         let mut gpus: BTreeMap<u64, u64> = BTreeMap::new();
         let mut ends: BTreeMap<&'static str, u64> = BTreeMap::new();
         for job in jobs {
-            let milligpu = milligpu(job);
+            let milligpu = min_milligpu(job);
             *gpus.entry(milligpu).or_default() += 1;
             let end = match &job.truth {
-                Truth::Rigid(rigid) if rigid.run_ms == u64::MAX => {
+                JobTruth::Rigid(rigid) if rigid.run_ms == u64::MAX => {
                     endless += 1;
                     "endless"
                 }
-                Truth::Rigid(rigid) => {
+                JobTruth::Rigid(rigid) => {
                     run_ms.push(rigid.run_ms);
                     gpu_ms += rigid.run_ms as f64 * milligpu as f64;
                     match rigid.end {
-                        End::Completed => "completed",
-                        End::Failed => "failed",
-                        End::Cancelled => "cancelled",
+                        RecordedEnd::Completed => "completed",
+                        RecordedEnd::Failed => "failed",
+                        RecordedEnd::Cancelled => "cancelled",
                     }
                 }
                 _ => "unknown",
@@ -187,15 +174,15 @@ impl Description {
         }
         run_ms.sort_unstable();
         let is_recorded = !run_ms.is_empty();
-        let at = |percent: usize| {
+        let percentile = |percent: usize| {
             let index = (run_ms.len() * percent / 100).min(run_ms.len().saturating_sub(1));
             Some((percent, *run_ms.get(index)? as f64 / 1_000.0))
         };
-        let all_ms: f64 = run_ms.iter().map(|ms| *ms as f64).sum();
-        let all_gpus: u64 = gpus.iter().map(|(size, jobs)| size * jobs).sum();
-        let offered = cluster_milligpu.map(|offered| offered as f64 * span_ms as f64);
+        let total_ms: f64 = run_ms.iter().map(|ms| *ms as f64).sum();
+        let total_milligpu: u64 = gpus.iter().map(|(size, jobs)| size * jobs).sum();
+        let capacity = cluster_milligpu.map(|capacity| capacity as f64 * span_ms as f64);
         let queues: BTreeSet<&str> = jobs.iter().map(|job| job.spec.queue.as_str()).collect();
-        let (users, top_tenth_of_users) = users(jobs);
+        let (users, top_tenth_of_users) = user_stats(jobs);
         Self {
             trace: loaded.trace.name.clone(),
             jobs: jobs.len() as u64,
@@ -203,27 +190,27 @@ impl Description {
             top_tenth_of_users,
             queues: queues.len() as u64,
             days: span_ms as f64 / DAY_MS as f64,
-            jobs_per_hour: count / hours(span_ms),
+            jobs_per_hour: count / span_hours(span_ms),
             dispersion: arrivals.dispersion,
             by_hour: arrivals.by_hour,
             by_day: arrivals.by_day,
             has_calendar: loaded.began_s.is_some(),
-            run_s: PERCENTILES.into_iter().filter_map(at).collect(),
-            mean_run_s: is_recorded.then(|| all_ms / run_ms.len() as f64 / 1_000.0),
+            run_s: PERCENTILES.into_iter().filter_map(percentile).collect(),
+            mean_run_s: is_recorded.then(|| total_ms / run_ms.len() as f64 / 1_000.0),
             endless,
-            mean_gpus: all_gpus as f64 / 1_000.0 / count.max(1.0),
+            mean_gpus: total_milligpu as f64 / 1_000.0 / count.max(1.0),
             gpus: (gpus.into_iter())
                 .map(|(size, jobs)| (format!("{}", size as f64 / 1_000.0), jobs))
                 .collect(),
             gpu_hours: is_recorded.then_some(gpu_ms / 1_000.0 / HOUR_MS as f64),
             ends,
-            load: offered
-                .filter(|offered| *offered > 0.0 && is_recorded)
-                .map(|offered| gpu_ms / offered),
+            load: capacity
+                .filter(|capacity| *capacity > 0.0 && is_recorded)
+                .map(|capacity| gpu_ms / capacity),
         }
     }
 
-    /// What there is to say, line by line.
+    /// The label and value of each row of the summary table.
     fn rows(&self) -> Vec<(String, String)> {
         let seconds = |s: f64| {
             let whole = std::time::Duration::from_secs(s as u64);
@@ -293,7 +280,7 @@ impl Description {
         let mut sizes: Vec<(String, f64)> = sizes.collect();
         sizes.sort_by(|a, b| b.1.total_cmp(&a.1));
         sizes.truncate(16);
-        bars(&mut out, "jobs by GPUs, the commonest sizes", &sizes)?;
+        print_bars(&mut out, "jobs by GPUs, the commonest sizes", &sizes)?;
         let hours = (0..)
             .zip(&self.by_hour)
             .map(|(hour, share)| (format!("{hour:02}"), *share));
@@ -303,7 +290,7 @@ impl Description {
             ", counted from the first"
         };
         let title = format!("arrivals by hour of the day, 1 is the mean{origin}");
-        bars(&mut out, &title, &hours.collect::<Vec<_>>())?;
+        print_bars(&mut out, &title, &hours.collect::<Vec<_>>())?;
         let names = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
         let days = (0..)
             .zip(&self.by_day)
@@ -311,7 +298,7 @@ impl Description {
                 true => (names[day % 7].to_owned(), *share),
                 false => (format!("day {}", day + 1), *share),
             });
-        bars(
+        print_bars(
             &mut out,
             "arrivals by day of the week, 1 is the mean",
             &days.collect::<Vec<_>>(),
@@ -319,7 +306,8 @@ impl Description {
     }
 }
 
-fn users(jobs: &[TraceJob]) -> (u64, f64) {
+/// Returns the number of users, and the share of jobs from the busiest tenth of them.
+fn user_stats(jobs: &[TraceJob]) -> (u64, f64) {
     let mut by_user: BTreeMap<&str, u64> = BTreeMap::new();
     for job in jobs {
         *by_user.entry(job.spec.user.as_str()).or_default() += 1;
@@ -333,17 +321,17 @@ fn users(jobs: &[TraceJob]) -> (u64, f64) {
     )
 }
 
-struct Arrivals {
+struct ArrivalPattern {
     by_hour: Vec<f64>,
     by_day: Vec<f64>,
     dispersion: f64,
 }
 
-impl Arrivals {
-    fn of(jobs: &[TraceJob], began_s: Option<i64>) -> Self {
-        // Hours since some Monday's midnight, if there is a calendar.
+impl ArrivalPattern {
+    fn new(jobs: &[TraceJob], began_s: Option<i64>) -> Self {
+        // With a calendar, count time from a Monday's midnight.
         let offset_ms = began_s.map_or(0, |s| {
-            (s + FIRST_MONDAY_HOURS * 3_600).rem_euclid(7 * 86_400) * 1_000
+            (s + EPOCH_HOUR_OF_WEEK * 3_600).rem_euclid(7 * 86_400) * 1_000
         });
         let offset_ms = offset_ms.unsigned_abs();
         let mut hours: BTreeMap<u64, u64> = BTreeMap::new();
@@ -374,12 +362,12 @@ impl Arrivals {
     }
 }
 
-fn bars(out: &mut impl Write, title: &str, rows: &[(String, f64)]) -> std::io::Result<()> {
+fn print_bars(out: &mut impl Write, title: &str, rows: &[(String, f64)]) -> std::io::Result<()> {
     writeln!(out, "\n{title}")?;
-    let most = rows.iter().map(|(_, value)| *value).fold(0.0, f64::max);
+    let max = rows.iter().map(|(_, value)| *value).fold(0.0, f64::max);
     for (name, value) in rows {
-        let width = if most > 0.0 {
-            (value / most * BAR).round()
+        let width = if max > 0.0 {
+            (value / max * MAX_BAR_WIDTH).round()
         } else {
             0.0
         };

@@ -1,17 +1,18 @@
-//! `berth-sim generate`: a made-up workload, for whoever has no trace.
+//! `berth-sim generate`: writes a synthetic workload, for users without a trace.
 
 use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::ensure;
 use berth_types::MILLI;
-use berth_world::workload_sim::generate::{Published, Recipe, generate_watched};
+use berth_world::workload_sim::generate::{
+    GeneratorConfig, PublishedTrace, generate_with_progress,
+};
 use clap::{Args, ValueEnum};
 
 use crate::load::berth_csv;
-use crate::output::{self, Bar};
+use crate::output::{self, ProgressReporter};
 
-/// Milliseconds in a day.
 const DAY_MS: f64 = 86_400_000.0;
 
 /// What to make.
@@ -27,8 +28,8 @@ pub struct GenerateOptions {
     #[arg(long, default_value_t = 7.0)]
     pub days: f64,
     /// The published trace to resemble.
-    #[arg(long, value_enum, default_value_t = Like::Helios)]
-    pub like: Like,
+    #[arg(long, value_enum, default_value_t = TracePreset::Helios)]
+    pub like: TracePreset,
     /// GPUs of the largest job.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub max_gpus: u32,
@@ -45,7 +46,7 @@ pub struct GenerateOptions {
 
 /// A published trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Like {
+pub enum TracePreset {
     /// SenseTime Helios 2020.
     Helios,
     /// Microsoft Philly 2017.
@@ -58,14 +59,10 @@ pub enum Like {
     Kalos,
 }
 
-/// Makes it and writes it.
-///
-/// # Errors
-/// If an option is out of its range, or the file cannot be written.
 pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
-    let sound = |days: f64| days.is_finite() && days > 0.0 && days <= 36_500.0;
+    let is_valid = |days: f64| days.is_finite() && days > 0.0 && days <= 36_500.0;
     ensure!(
-        sound(options.days) && sound(options.max_run_days),
+        is_valid(options.days) && is_valid(options.max_run_days),
         "--days and --max-run-days: out of range; hint: days above 0, at most 36500"
     );
     ensure!(
@@ -73,7 +70,7 @@ pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
         "--elastic {}: out of range; hint: a number from 0 to 1, such as 0.3",
         options.elastic
     );
-    let recipe = Recipe {
+    let recipe = GeneratorConfig {
         jobs: options.jobs,
         seed: options.seed,
         days: options.days,
@@ -82,12 +79,12 @@ pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
         max_run_ms: (options.max_run_days * DAY_MS) as u64,
         elastic_per_mille: (options.elastic * 1_000.0).round() as u32,
     };
-    // Each job counts twice: made, and written.
-    let mut bar = Bar::new(options.jobs * 2, "steps");
-    let jobs = generate_watched(&recipe, &mut |made| bar.at(made));
-    let mut written = |rows| bar.at(options.jobs + rows);
+    // Each job counts twice: when generated and when written.
+    let mut bar = ProgressReporter::new(options.jobs * 2, "steps");
+    let jobs = generate_with_progress(&recipe, &mut |generated| bar.set_done(generated));
+    let mut on_written = |rows| bar.set_done(options.jobs + rows);
     output::write(&options.output, |out| {
-        berth_csv::write(&jobs, out, &mut written)
+        berth_csv::write(&jobs, out, &mut on_written)
     })?;
     drop(bar);
     if options.output.as_os_str() != "-" {
@@ -101,14 +98,14 @@ pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Like {
-    fn published(self) -> Published {
+impl TracePreset {
+    fn published(self) -> PublishedTrace {
         match self {
-            Self::Helios => Published::Helios,
-            Self::Philly => Published::Philly,
-            Self::Pai => Published::Pai,
-            Self::Seren => Published::Seren,
-            Self::Kalos => Published::Kalos,
+            Self::Helios => PublishedTrace::Helios,
+            Self::Philly => PublishedTrace::Philly,
+            Self::Pai => PublishedTrace::Pai,
+            Self::Seren => PublishedTrace::Seren,
+            Self::Kalos => PublishedTrace::Kalos,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::{Command, CommandFactory};
 
-use crate::cli::Arguments;
+use crate::cli::SimArgs;
 
 /// Each heading with its commands. A command is listed as its example, whose first word is the command's name.
 const GROUPS: [(&str, &[&str]); 5] = [
@@ -54,7 +54,7 @@ fn command_name(example: &str) -> &str {
 
 /// The argument parser, with grouped help and examples.
 pub fn command() -> Command {
-    let mut root = Arguments::command();
+    let mut root = SimArgs::command();
     let header = *root.get_styles().get_header();
     let literal = *root.get_styles().get_literal();
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn every_command_is_in_exactly_one_group() {
         let help = command().render_help().to_string();
-        for subcommand in Arguments::command().get_subcommands() {
+        for subcommand in SimArgs::command().get_subcommands() {
             let name = subcommand.get_name();
             let rows = help.matches(&format!("\n  {name} ")).count();
             assert_eq!(rows, 1, "`{name}` in:\n{help}");

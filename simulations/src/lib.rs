@@ -1,10 +1,10 @@
-//! The tool `berth-sim`: runs Berth's simulated world from the command line.
+//! The `berth-sim` tool, which runs Berth's simulators from the command line.
 //!
-//! Owns files, threads, terminals and the choice of policies around `berth-world`, which stays pure. Must not know: how a
-//! world works, real clusters, networks (but for callers of [`policy_server`]).
+//! Owns files, threads, terminals and the choice of policies around `berth-world`, which stays pure. Must not know:
+//! simulator internals, real clusters, or networks (except for callers of [`policy_server`]).
 //!
-//! Start reading at [`chaos`] (many seeds of faults), [`experiment`] (one workload under one policy), [`load`]
-//! (workloads that others recorded), then [`cli`].
+//! Start reading at [`chaos`] (fault injection over many seeds), [`experiment`] (one workload under one policy),
+//! [`load`] (trace formats), then [`cli`].
 
 pub mod chaos;
 pub mod checkpoints;

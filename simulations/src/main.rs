@@ -1,12 +1,12 @@
-//! `berth-sim`: see `berth-sim help`.
+//! Entry point of `berth-sim`. See `berth-sim help` for its commands.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
 
-use berth_sim::cli::{Arguments, ChaosOptions, Command, Output};
-use berth_sim::output::INTERRUPTED;
+use berth_sim::cli::{ChaosOptions, Command, OutputFormat, SimArgs};
+use berth_sim::output::EXIT_INTERRUPTED;
 use berth_sim::{
     chaos, checkpoints, compare, describe, experiment, forecast, generate, policy_server, report,
     reproduce, stragglers, whatif,
@@ -17,10 +17,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let matches = berth_sim::help::command().get_matches();
-    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match command(arguments.command) {
+    let arguments = SimArgs::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match dispatch(arguments.command) {
         Ok(code) => code,
-        // Whoever closed the pipe has seen enough.
+        // A reader that closes the pipe early is not an error.
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
             let _ = writeln!(std::io::stderr(), "error: {error:#}");
@@ -36,7 +36,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
     causes.any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
 }
 
-fn command(command: Command) -> anyhow::Result<ExitCode> {
+fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Chaos(options) => run_chaos(&options),
         Command::Run(options) => experiment::run::run(&options),
@@ -46,27 +46,27 @@ fn command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Reproduce(options) => reproduce::command::run(&options),
         Command::Checkpoints(options) => checkpoints::run(&options),
         Command::Scale(options) => berth_sim::scale::run(&options),
-        Command::Serve(options) => done(berth_sim::serve::run(&options)),
-        Command::Describe(options) => done(describe::run(&options)),
-        Command::Generate(options) => done(generate::run(&options)),
+        Command::Serve(options) => to_exit_code(berth_sim::serve::run(&options)),
+        Command::Describe(options) => to_exit_code(describe::run(&options)),
+        Command::Generate(options) => to_exit_code(generate::run(&options)),
         Command::Forecast(options) => forecast::run(&options),
-        Command::WhatIf(options) => done(whatif::run(&options)),
-        Command::PolicyServer(options) => done(policy_server::run(&options)),
+        Command::WhatIf(options) => to_exit_code(whatif::run(&options)),
+        Command::PolicyServer(options) => to_exit_code(policy_server::run(&options)),
         Command::Stragglers(options) => stragglers::run(&options),
     }
 }
 
-fn done(result: anyhow::Result<()>) -> anyhow::Result<ExitCode> {
+fn to_exit_code(result: anyhow::Result<()>) -> anyhow::Result<ExitCode> {
     result.map(|()| ExitCode::SUCCESS)
 }
 
 fn run_chaos(options: &ChaosOptions) -> anyhow::Result<ExitCode> {
-    let campaign = chaos::run(options, options.output == Output::Json);
+    let campaign = chaos::run(options, options.output == OutputFormat::Json);
     report::print(&campaign, options)?;
-    let kept = campaign.failures().next().is_none();
-    Ok(match (kept, campaign.interrupted) {
+    let passed = campaign.failures().next().is_none();
+    Ok(match (passed, campaign.interrupted) {
         (false, _) => ExitCode::FAILURE,
-        (true, true) => ExitCode::from(INTERRUPTED),
+        (true, true) => ExitCode::from(EXIT_INTERRUPTED),
         (true, false) => ExitCode::SUCCESS,
     })
 }

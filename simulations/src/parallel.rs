@@ -1,4 +1,4 @@
-//! Work on several threads that shows how far it is, and ends early on Ctrl-C.
+//! Runs work items on several threads, with progress reporting and an early stop on Ctrl-C.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,84 +6,83 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use crate::output::{Bar, Interrupt};
+use crate::output::{InterruptFlag, ProgressReporter};
 
-/// How often the one that waits looks at the clock.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far a turn is, as far as it tells.
+/// The completed fraction of one work item, as reported by the item.
 #[derive(Debug, Default)]
-pub struct Part(AtomicU32);
+pub struct WorkProgress(AtomicU32);
 
-impl Part {
-    /// Parts that a turn can tell.
-    const ALL: f64 = 1_000.0;
+impl WorkProgress {
+    const SCALE: f64 = 1_000.0;
 
-    /// So much of it is done.
-    pub fn at(&self, done: usize, all: usize) {
-        let share = (done as f64 / all.max(1) as f64).min(1.0);
-        self.0.store((share * Self::ALL) as u32, Ordering::Relaxed);
+    pub fn set(&self, done: usize, total: usize) {
+        let fraction = (done as f64 / total.max(1) as f64).min(1.0);
+        self.0
+            .store((fraction * Self::SCALE) as u32, Ordering::Relaxed);
     }
 
-    fn share(&self) -> f64 {
-        f64::from(self.0.load(Ordering::Relaxed)) / Self::ALL
+    fn fraction(&self) -> f64 {
+        f64::from(self.0.load(Ordering::Relaxed)) / Self::SCALE
     }
 }
 
-/// What came of the turns `0..turns`, by turn, on so many threads (one per core if 0); the words of a panic where there was
-/// one. After Ctrl-C no turn begins, and what is under way is dropped.
+/// Calls `work` for each index in `0..count` on `threads` threads (one per core if 0), and returns the results by
+/// index. A panic becomes an `Err` with its message. After Ctrl-C no item starts, and the results of running ones are
+/// discarded.
 pub fn in_parallel<T: Send>(
     threads: usize,
-    turns: usize,
-    interrupt: &Interrupt,
-    bar: &mut Bar,
-    work: impl Fn(usize, &Part) -> T + Sync,
+    count: usize,
+    interrupt: &InterruptFlag,
+    bar: &mut ProgressReporter,
+    work: impl Fn(usize, &WorkProgress) -> T + Sync,
 ) -> BTreeMap<usize, Result<T, String>> {
     let threads = match threads {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
-        asked => asked,
+        requested => requested,
     };
     let next = AtomicUsize::new(0);
-    let parts: Vec<Part> = (0..turns).map(|_| Part::default()).collect();
-    let (results, done) = channel();
-    let mut found = BTreeMap::new();
+    let progress: Vec<WorkProgress> = (0..count).map(|_| WorkProgress::default()).collect();
+    let (sender, receiver) = channel();
+    let mut results = BTreeMap::new();
     std::thread::scope(|scope| {
-        for _ in 0..threads.clamp(1, turns.max(1)) {
-            let (results, next, work, parts) = (results.clone(), &next, &work, &parts);
+        for _ in 0..threads.clamp(1, count.max(1)) {
+            let (sender, next, work, progress) = (sender.clone(), &next, &work, &progress);
             scope.spawn(move || {
                 loop {
-                    let turn = next.fetch_add(1, Ordering::Relaxed);
-                    if turn >= turns || interrupt.pressed() {
+                    let index = next.fetch_add(1, Ordering::Relaxed);
+                    if index >= count || interrupt.is_set() {
                         return;
                     }
-                    let result = catch_unwind(AssertUnwindSafe(|| work(turn, &parts[turn])));
-                    let result = result.map_err(|panic| told(panic.as_ref()));
-                    if interrupt.pressed() || results.send((turn, result)).is_err() {
+                    let result = catch_unwind(AssertUnwindSafe(|| work(index, &progress[index])));
+                    let result = result.map_err(|panic| panic_message(panic.as_ref()));
+                    if interrupt.is_set() || sender.send((index, result)).is_err() {
                         return;
                     }
                 }
             });
         }
-        drop(results);
+        drop(sender);
         loop {
-            match done.recv_timeout(LOOK_EVERY) {
-                Ok((turn, result)) => {
-                    found.insert(turn, result);
+            match receiver.recv_timeout(PROGRESS_INTERVAL) {
+                Ok((index, result)) => {
+                    results.insert(index, result);
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
-            let open = (0..)
-                .zip(&parts)
-                .filter(|(turn, _)| !found.contains_key(turn));
-            let under_way: f64 = open.map(|(_, part)| part.share()).sum();
-            bar.within(found.len() as f64 + under_way);
+            let unfinished = (0..)
+                .zip(&progress)
+                .filter(|(index, _)| !results.contains_key(index));
+            let partial: f64 = unfinished.map(|(_, item)| item.fraction()).sum();
+            bar.set_progress(results.len() as f64 + partial);
         }
     });
-    found
+    results
 }
 
-fn told(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     format!("panic: {}", text.unwrap_or("no panic message"))
@@ -94,15 +93,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_come_by_turn_and_a_panic_is_one_of_them() {
-        let mut bar = Bar::new(9, "turns");
-        let work = |turn, _: &Part| match turn {
+    fn results_are_keyed_by_index_and_panics_become_errors() {
+        let mut bar = ProgressReporter::new(9, "turns");
+        let work = |index, _: &WorkProgress| match index {
             4 => panic!("four"),
-            _ => turn * turn,
+            _ => index * index,
         };
-        let found = in_parallel(3, 9, &Interrupt::default(), &mut bar, work);
-        assert_eq!(found.len(), 9);
-        assert_eq!((&found[&3], &found[&8]), (&Ok(9), &Ok(64)));
-        assert_eq!(found[&4], Err("panic: four".to_owned()));
+        let results = in_parallel(3, 9, &InterruptFlag::default(), &mut bar, work);
+        assert_eq!(results.len(), 9);
+        assert_eq!((&results[&3], &results[&8]), (&Ok(9), &Ok(64)));
+        assert_eq!(results[&4], Err("panic: four".to_owned()));
     }
 }

@@ -1,53 +1,46 @@
-//! What a campaign has to say: a table, or JSON, and the log of what failed.
+//! Prints the results of a chaos campaign as a table or JSON, with the logs of failed seeds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use berth_world::{Digest, FaultKind};
+use berth_world::{FaultKind, StableHasher};
 use comfy_table::{Table, presets::UTF8_BORDERS_ONLY};
 use serde::Serialize;
 
-use crate::chaos::{self, Campaign, Outcome};
-use crate::cli::{ChaosOptions, Output};
+use crate::chaos::{self, ChaosCampaign, SeedOutcome};
+use crate::cli::{ChaosOptions, OutputFormat};
 
-/// Sums over all seeds. The keys are stable.
+/// Totals over all seeds. The JSON keys are stable.
 #[derive(Debug, Default, Serialize)]
-pub struct Totals {
+pub struct CampaignTotals {
     /// Seeds that ran.
     pub seeds: u64,
-    /// Seeds asked for.
+    /// Seeds that were requested.
     pub seeds_asked: u64,
-    /// Virtual time simulated.
     pub virtual_seconds: u64,
-    /// Real time.
+    /// Wall-clock time.
     pub seconds: f64,
-    /// Seeds per second.
     pub seeds_per_second: f64,
-    /// Inputs given to masters' replicas.
+    /// Inputs processed by the masters' replicas.
     pub inputs: u64,
     /// Events in all logs.
     pub events: u64,
-    /// Leaders that came to serve.
+    /// Elections whose winner began serving.
     pub elections: u64,
-    /// Snapshots taken.
     pub snapshots: u64,
     /// Log entries applied.
     pub applied: u64,
     /// Disk writes lost in crashes.
     pub writes_lost: u64,
-    /// Messages sent, lost by chance, lost in cuts, doubled, overtaken.
+    /// Messages sent, dropped at random, dropped by partitions, duplicated and reordered.
     pub messages: [u64; 5],
-    /// Faults that struck, by kind.
+    /// Injected faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Jobs acknowledged.
     pub jobs_acknowledged: u64,
-    /// Jobs that ended well.
     pub jobs_completed: u64,
-    /// Jobs that ended badly, as they should.
+    /// Jobs that failed as expected.
     pub jobs_failed: u64,
-    /// Jobs cancelled.
     pub jobs_cancelled: u64,
-    /// Jobs ended by their limit.
     pub jobs_timed_out: u64,
     /// Attempts beyond each job's first.
     pub jobs_restarted: u64,
@@ -55,33 +48,30 @@ pub struct Totals {
     pub jobs_regrouped: u64,
     /// Processes started.
     pub processes: u64,
-    /// Broken promises.
+    /// Seeds that violated an invariant.
     pub violations: u64,
     /// Hash over the hashes of all event logs, in order of the seeds.
     pub hash: String,
-    /// What failed.
-    pub failures: Vec<Failure>,
+    pub failures: Vec<SeedFailure>,
 }
 
-/// A seed that broke a promise.
+/// A seed that violated an invariant.
 #[derive(Debug, Serialize)]
-pub struct Failure {
-    /// The seed.
+pub struct SeedFailure {
     pub seed: u64,
-    /// The promise, and how it was broken.
+    /// A description of the violation.
     pub what: String,
-    /// Runs it again.
+    /// The command line that reproduces the failure.
     pub command: String,
 }
 
-impl Totals {
-    /// Sums up a campaign.
-    pub fn of(campaign: &Campaign) -> Self {
-        let mut totals = Totals {
+impl CampaignTotals {
+    pub fn from_campaign(campaign: &ChaosCampaign) -> Self {
+        let mut totals = CampaignTotals {
             seeds: campaign.outcomes.len() as u64,
-            seeds_asked: campaign.asked as u64,
-            seconds: campaign.took.as_secs_f64(),
-            ..Totals::default()
+            seeds_asked: campaign.requested as u64,
+            seconds: campaign.elapsed.as_secs_f64(),
+            ..CampaignTotals::default()
         };
         let mut hashes = Vec::new();
         let mut virtual_ms = 0;
@@ -93,8 +83,14 @@ impl Totals {
             totals.snapshots += report.snapshots;
             totals.applied += report.applied;
             totals.writes_lost += report.lost_writes;
-            let n = report.network;
-            let counts = [n.sent, n.lost, n.cut, n.doubled, n.late];
+            let network = report.network;
+            let counts = [
+                network.sent,
+                network.lost,
+                network.cut,
+                network.duplicated,
+                network.late,
+            ];
             for (sum, count) in totals.messages.iter_mut().zip(counts) {
                 *sum += count;
             }
@@ -113,16 +109,18 @@ impl Totals {
         }
         totals.virtual_seconds = virtual_ms / 1000;
         totals.seeds_per_second = totals.seeds as f64 / totals.seconds.max(0.001);
-        totals.hash = format!("{:016x}", Digest::of(&hashes));
+        totals.hash = format!("{:016x}", StableHasher::hash_value(&hashes));
         let failures = campaign.failures();
-        totals.failures = failures.map(|f| Failure::of(f, campaign.gang)).collect();
+        totals.failures = failures
+            .map(|f| SeedFailure::from_outcome(f, campaign.gang))
+            .collect();
         totals.violations = totals.failures.len() as u64;
         totals
     }
 }
 
-impl Failure {
-    fn of(outcome: &Outcome, gang: Option<u32>) -> Self {
+impl SeedFailure {
+    fn from_outcome(outcome: &SeedOutcome, gang: Option<u32>) -> Self {
         let seed = outcome.seed();
         let gang = gang.map_or(String::new(), |workers| format!(" --gang {workers}"));
         Self {
@@ -133,40 +131,37 @@ impl Failure {
     }
 }
 
-/// Prints a campaign as asked.
-///
-/// # Errors
-/// If the output cannot be written.
-pub fn print(campaign: &Campaign, options: &ChaosOptions) -> anyhow::Result<()> {
-    let totals = Totals::of(campaign);
+/// Prints the results to standard output in the requested format.
+pub fn print(campaign: &ChaosCampaign, options: &ChaosOptions) -> anyhow::Result<()> {
+    let totals = CampaignTotals::from_campaign(campaign);
     let mut out = io::stdout().lock();
-    if options.output == Output::Json {
+    if options.output == OutputFormat::Json {
         serde_json::to_writer_pretty(&mut out, &totals)?;
         writeln!(out)?;
         return Ok(());
     }
     if let (Some(seed), true) = (options.seed, options.verbose) {
-        writeln!(out, "{:#?}", chaos::drawn(options, seed))?;
+        writeln!(out, "{:#?}", chaos::options_for_seed(options, seed))?;
         for line in campaign.reports().flat_map(|report| &report.lines) {
             writeln!(out, "{line}")?;
         }
     }
-    let told = options.seed.is_some() && options.verbose;
+    let log_printed = options.seed.is_some() && options.verbose;
     for outcome in campaign.failures() {
-        print_failure(&mut out, outcome, campaign.gang, !told)?;
+        print_failure(&mut out, outcome, campaign.gang, !log_printed)?;
     }
-    writeln!(out, "{}", table(&totals))?;
+    writeln!(out, "{}", totals_table(&totals))?;
     Ok(())
 }
 
 fn print_failure(
     out: &mut impl Write,
-    outcome: &Outcome,
+    outcome: &SeedOutcome,
     gang: Option<u32>,
-    with_lines: bool,
+    print_log: bool,
 ) -> io::Result<()> {
-    let failure = Failure::of(outcome, gang);
-    if let (Outcome::Ran(report), true) = (outcome, with_lines) {
+    let failure = SeedFailure::from_outcome(outcome, gang);
+    if let (SeedOutcome::Ran(report), true) = (outcome, print_log) {
         writeln!(out, "seed {}: the last lines of its log", failure.seed)?;
         for line in &report.lines {
             writeln!(out, "  {line}")?;
@@ -180,7 +175,7 @@ fn print_failure(
     writeln!(out, "again: {}\n", failure.command)
 }
 
-fn table(totals: &Totals) -> Table {
+fn totals_table(totals: &CampaignTotals) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
     let faults: u64 = totals.faults.values().sum();

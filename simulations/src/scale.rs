@@ -1,22 +1,22 @@
-//! `berth-sim scale`: scalers side by side on a service's requests.
+//! `berth-sim scale`: compares autoscalers on a service's request trace.
 
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
-use berth_scaling::fluid_model::Outcome;
-use berth_scaling::fluid_model::compare::{SCALERS, outcome};
-use berth_scaling::fluid_model::load::{Load, spread};
-use berth_scaling::network::Network;
-use berth_scaling::{DAY, MINUTE};
-use berth_serving::scalers::{self, Demand, Workload};
+use berth_scaling::fluid_model::ScalingOutcome;
+use berth_scaling::fluid_model::compare::{SCALERS, evaluate_scaler};
+use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
+use berth_scaling::network::ScalerNetwork;
+use berth_scaling::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
+use berth_serving::scalers::{self, ServiceDemand, ServingWorkload};
 use clap::Args;
 use serde_json::{Map, json};
 
 use crate::load::prompts;
-use crate::load::requests::{self, Series};
-use crate::output::{self, Bar, INTERRUPTED, Interrupt};
+use crate::load::requests::{self, RequestSeries};
+use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
 use crate::parallel::in_parallel;
 use crate::serve::ServerOptions;
 
@@ -63,7 +63,7 @@ pub struct ScaleOptions {
     pub server: ServerOptions,
 }
 
-fn open(options: &ScaleOptions) -> anyhow::Result<Series> {
+fn load_series(options: &ScaleOptions) -> anyhow::Result<RequestSeries> {
     ensure!(
         (0.01..=1_000.0).contains(&options.replicas),
         "--replicas is from 0.01 to 1000"
@@ -98,45 +98,45 @@ fn open(options: &ScaleOptions) -> anyhow::Result<Series> {
     Ok(series)
 }
 
-/// The scalers that are asked for, each with what it is.
-fn chosen(options: &ScaleOptions) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
-    let is_there = |name: &str| options.lengths.is_none() || scalers::SCALERS.contains(&name);
-    if let Some(name) = options.scalers.iter().find(|name| !is_there(name)) {
-        let known = scalers::SCALERS.join(", ");
+/// Returns the name and description of each scaler to run.
+fn selected_scalers(options: &ScaleOptions) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
+    let is_supported = |name: &str| options.lengths.is_none() || scalers::SCALERS.contains(&name);
+    if let Some(name) = options.scalers.iter().find(|name| !is_supported(name)) {
+        let supported = scalers::SCALERS.join(", ");
         anyhow::bail!(
-            "--scalers: {name} runs only in the fluid model; hint: with --lengths there are {known}"
+            "--scalers: {name} runs only in the fluid model; hint: with --lengths there are {supported}"
         );
     }
-    let is_asked =
-        |name: &str| options.scalers.is_empty() || options.scalers.iter().any(|one| one == name);
-    Ok(Vec::from_iter(
-        SCALERS
-            .into_iter()
-            .filter(|(name, _)| is_there(name) && is_asked(name)),
-    ))
+    let is_requested = |name: &str| {
+        options.scalers.is_empty() || options.scalers.iter().any(|scaler| scaler == name)
+    };
+    Ok(Vec::from_iter(SCALERS.into_iter().filter(|(name, _)| {
+        is_supported(name) && is_requested(name)
+    })))
 }
 
-/// Prints a row for each scaler.
-///
-/// # Errors
-/// If the file is not sound, or the result cannot be written.
+/// Runs the scalers and prints a row for each.
 pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
     options
         .json
         .as_deref()
         .map(output::check_writable)
         .transpose()?;
-    let (chosen, series, shipped) = (chosen(options)?, open(options)?, Network::shipped());
+    let (selected, series, network) = (
+        selected_scalers(options)?,
+        load_series(options)?,
+        ScalerNetwork::shipped(),
+    );
     let lengths = options.lengths.as_deref().map(prompts::load).transpose()?;
     let (server, budget) = (options.server.server()?, options.missed / 100.0);
     let workload = lengths.as_deref().map(|lengths| {
-        let demand = Demand {
+        let demand = ServiceDemand {
             replicas: options.replicas,
-            start: options.start.as_micros() as u64,
-            within: options.server.within.as_micros() as u64,
-            budget,
+            startup: options.start.as_micros() as u64,
+            ttft_target: options.server.within.as_micros() as u64,
+            miss_budget: budget,
         };
-        Workload::new(
+        ServingWorkload::new(
             (&series.counts, series.step_s),
             lengths,
             server,
@@ -146,54 +146,54 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
     });
     let load = workload.as_ref().map(|workload| workload.load().clone());
     let load = load.unwrap_or_else(|| {
-        let ticks = spread(&series.counts, series.step_s, options.seed);
-        Load::for_replicas(ticks, options.replicas, options.start.as_secs_f64(), budget)
+        let ticks = spread_over_ticks(&series.counts, series.step_s, options.seed);
+        LoadTrace::for_replicas(ticks, options.replicas, options.start.as_secs_f64(), budget)
     });
     let (interrupt, mut bar) = (
-        Interrupt::listen(),
-        Bar::new(chosen.len() as u64, "scalers"),
+        InterruptFlag::install(),
+        ProgressReporter::new(selected.len() as u64, "scalers"),
     );
-    let work = |at: usize, _: &_| match &workload {
-        Some(workload) => workload.outcome(chosen[at].0, &shipped),
-        None => outcome(chosen[at].0, &load, &shipped, options.seed),
+    let work = |index: usize, _: &_| match &workload {
+        Some(workload) => workload.outcome(selected[index].0, &network),
+        None => evaluate_scaler(selected[index].0, &load, &network, options.seed),
     };
-    let outcomes = in_parallel(options.jobs, chosen.len(), &interrupt, &mut bar, work);
+    let outcomes = in_parallel(options.jobs, selected.len(), &interrupt, &mut bar, work);
     drop(bar);
-    if outcomes.len() < chosen.len() {
-        return Ok(ExitCode::from(INTERRUPTED));
+    if outcomes.len() < selected.len() {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     }
-    let days = load.halves()[1].len() as f64 / (DAY * MINUTE) as f64;
-    print(
+    let days = load.halves()[1].len() as f64 / (MINUTES_PER_DAY * TICKS_PER_MINUTE) as f64;
+    print_results(
         options,
-        chosen.into_iter().zip(outcomes.into_values()),
+        selected.into_iter().zip(outcomes.into_values()),
         days,
     )?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn print<'n>(
+fn print_results<'n>(
     options: &ScaleOptions,
-    outcomes: impl Iterator<Item = ((&'n str, &'n str), Result<Option<Outcome>, String>)>,
+    outcomes: impl Iterator<Item = ((&'n str, &'n str), Result<Option<ScalingOutcome>, String>)>,
     days: f64,
 ) -> anyhow::Result<()> {
-    let (mut figures, mut text) = (
+    let (mut metrics, mut text) = (
         Map::new(),
         format!("{:<16}  replica-hours  missed %   starts\n", "scaler"),
     );
-    for ((name, what), found) in outcomes {
-        let one = (found.map_err(anyhow::Error::msg)?)
+    for ((name, description), result) in outcomes {
+        let outcome = (result.map_err(anyhow::Error::msg)?)
             .with_context(|| format!("{name} has no result"))?;
         text += &format!(
-            "{name:<16}  {:>13.1}  {:>8.2}  {:>7}  {what}\n",
-            one.replica_hours,
-            100.0 * one.missed,
-            one.starts
+            "{name:<16}  {:>13.1}  {:>8.2}  {:>7}  {description}\n",
+            outcome.replica_hours,
+            100.0 * outcome.miss_rate,
+            outcome.starts
         );
-        figures.insert(name.to_owned(), json!({ "replica_hours": one.replica_hours, "missed": one.missed, "starts": one.starts }));
+        metrics.insert(name.to_owned(), json!({ "replica_hours": outcome.replica_hours, "missed": outcome.miss_rate, "starts": outcome.starts }));
     }
     if let Some(path) = &options.json {
         output::write(path, |file| {
-            writeln!(file, "{:#}", serde_json::Value::from(figures))
+            writeln!(file, "{:#}", serde_json::Value::from(metrics))
         })?;
     }
     let missed = options.missed;

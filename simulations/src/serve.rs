@@ -1,13 +1,13 @@
-//! `berth-sim serve`: a trace of single requests through the gateway's balancer and the autoscaler.
+//! `berth-sim serve`: replays individual requests through the gateway's balancer and the autoscaler.
 
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use berth_scaling::autoscaler::Autoscaler;
-use berth_scaling::network::Network;
-use berth_serving::{Outcome, Router, Server, Setup, play};
+use berth_scaling::autoscaler::ServiceAutoscaler;
+use berth_scaling::network::ScalerNetwork;
+use berth_serving::{RoutingPolicy, ServerModel, ServingConfig, ServingOutcome, simulate};
 use berth_types::service::MAX_REPLICAS;
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -36,7 +36,7 @@ pub struct ServerOptions {
 }
 
 impl ServerOptions {
-    pub(crate) fn server(&self) -> anyhow::Result<Server> {
+    pub(crate) fn server(&self) -> anyhow::Result<ServerModel> {
         ensure!(
             (10..=10_000_000).contains(&self.token.as_micros()),
             "--token is from 10us to 10s"
@@ -45,7 +45,7 @@ impl ServerOptions {
             (1..=3_600_000).contains(&self.within.as_millis()),
             "--within is from 1ms to 1h"
         );
-        Ok(Server {
+        Ok(ServerModel {
             slots: self.slots,
             prefill_rate: self.prefill.into(),
             token_s: self.token.as_secs_f64(),
@@ -77,40 +77,37 @@ pub struct ServeOptions {
     pub server: ServerOptions,
 }
 
-fn range(text: &str) -> Option<(u32, u32)> {
-    let (least, most) = text.split_once('-').unwrap_or((text, text));
-    let (least, most) = (least.trim().parse().ok()?, most.trim().parse().ok()?);
-    (least <= most && (1..=MAX_REPLICAS).contains(&most)).then_some((least, most))
+fn parse_replica_range(text: &str) -> Option<(u32, u32)> {
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
+    let (min, max) = (min.trim().parse().ok()?, max.trim().parse().ok()?);
+    (min <= max && (1..=MAX_REPLICAS).contains(&max)).then_some((min, max))
 }
 
-fn row(name: &str, outcome: &Outcome) -> (String, Value) {
+fn format_outcome(name: &str, outcome: &ServingOutcome) -> (String, Value) {
     let text = format!(
         "{name:<14}  {:>11.3}  {:>10.3}  {:>8.2}  {:>12.1}  {:>13.3}  {:>6}\n",
-        outcome.mean_s,
-        outcome.p99_s,
+        outcome.mean_ttft_s,
+        outcome.p99_ttft_s,
         100.0 * outcome.missed,
-        100.0 * outcome.cache_hits,
+        100.0 * outcome.cache_hit_rate,
         outcome.replica_hours,
         outcome.starts
     );
     let value = json!({
         "requests": outcome.requests,
-        "mean_first_token_seconds": outcome.mean_s,
-        "p99_first_token_seconds": outcome.p99_s,
+        "mean_first_token_seconds": outcome.mean_ttft_s,
+        "p99_first_token_seconds": outcome.p99_ttft_s,
         "missed": outcome.missed,
-        "cache_hits": outcome.cache_hits,
+        "cache_hits": outcome.cache_hit_rate,
         "replica_hours": outcome.replica_hours,
         "starts": outcome.starts,
     });
     (text, value)
 }
 
-/// Prints a row for the gateway, and with a fixed number of replicas one for the fewest in-flight requests.
-///
-/// # Errors
-/// If an option or the file is not valid, or the result cannot be written.
+/// Prints results for the gateway's routing and, if the replica count is fixed, for a least-requests baseline.
 pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
-    let range = range(&options.replicas).with_context(|| {
+    let range = parse_replica_range(&options.replicas).with_context(|| {
         format!("--replicas is a number or a range such as 0-8, up to {MAX_REPLICAS}")
     })?;
     ensure!(
@@ -123,45 +120,45 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
     );
     (options.json.as_deref().map(output::check_writable)).transpose()?;
     let (server, requests) = (options.server.server()?, prompts::load(&options.file)?);
-    let mut setup = Setup {
+    let mut setup = ServingConfig {
         server,
-        router: Router::Berth,
-        range,
-        first: range.0.max(1),
-        start: options.start.as_micros() as u64,
-        within: options.server.within.as_micros() as u64,
-        budget: options.missed / 100.0,
-        patience: u64::MAX,
+        router: RoutingPolicy::Berth,
+        replica_range: range,
+        initial_replicas: range.0.max(1),
+        startup: options.start.as_micros() as u64,
+        ttft_target: options.server.within.as_micros() as u64,
+        miss_budget: options.missed / 100.0,
+        client_timeout: u64::MAX,
         from: 0,
-        judged: 0..requests.last().map_or(0, |last| last.at) + 1,
+        measured: 0..requests.last().map_or(0, |last| last.arrival) + 1,
     };
     let mut text =
         "router          mean TTFT s  p99 TTFT s  missed %  cache hits %  replica-hours  starts\n"
             .to_owned();
-    let (mut figures, forecast) = (Map::new(), Network::zeros());
+    let (mut metrics, forecast) = (Map::new(), ScalerNetwork::zeros());
     let routers = [
-        ("berth", Router::Berth),
-        ("least-requests", Router::LeastRequests),
+        ("berth", RoutingPolicy::Berth),
+        ("least-requests", RoutingPolicy::LeastRequests),
     ];
     for (name, router) in routers
         .into_iter()
         .take(if range.0 == range.1 { 2 } else { 1 })
     {
         setup.router = router;
-        let outcome = play(
+        let outcome = simulate(
             &setup,
             requests.iter().cloned(),
-            Autoscaler::default(),
+            ServiceAutoscaler::default(),
             |autoscaler, _, review| autoscaler.decide(review, Some(&forecast)).replicas,
         );
-        let (line, value) = row(name, &outcome);
+        let (line, value) = format_outcome(name, &outcome);
         text += &line;
-        figures.insert(name.to_owned(), value);
+        metrics.insert(name.to_owned(), value);
     }
     if let Some(path) = &options.json {
-        output::write(path, |file| writeln!(file, "{:#}", Value::from(figures)))?;
+        output::write(path, |file| writeln!(file, "{:#}", Value::from(metrics)))?;
     }
-    let span = humantime::format_duration(Duration::from_secs(setup.judged.end / 1_000_000));
+    let span = humantime::format_duration(Duration::from_secs(setup.measured.end / 1_000_000));
     Ok(writeln!(
         std::io::stdout(),
         "{text}\n{} requests in {span}.",

@@ -1,28 +1,28 @@
-//! `berth-sim stragglers`: how well slow ranks and slow jobs are found, explained and cured.
+//! `berth-sim stragglers`: measures how well slow ranks and jobs are detected, diagnosed and mitigated.
 
 use std::io::Write;
 use std::ops::Range;
 use std::process::ExitCode;
 
-use berth_replica::stragglers::Thresholds;
-use berth_world::training::{Score, Trials, Worth, trial};
+use berth_replica::stragglers::SlowdownThresholds;
+use berth_world::training::{DetectionScore, MitigationGain, StragglerTrials, trial};
 use clap::Args;
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
 
-use crate::output::{Bar, INTERRUPTED, Interrupt};
-use crate::parallel::{Part, in_parallel};
+use crate::output::{EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
+use crate::parallel::{WorkProgress, in_parallel};
 
-/// Seeds that thresholds were set on.
-const FITTING_SEEDS: Range<u64> = 0..200;
-/// Figures come from seeds above these.
-const SCORING_SEEDS: u64 = 1_000;
-/// Gangs that are scored in one go.
-const SCORED_EACH: u64 = 20;
-/// Steps of a gang that is cured.
-const CURED_STEPS: u64 = 7_200;
-/// Clean hours are spread over gangs.
-const HOURS_EACH: u64 = 2;
+/// The seeds on which the thresholds were tuned.
+const TUNING_SEEDS: Range<u64> = 0..200;
+/// Reported results use separate seeds, starting here.
+const FIRST_TEST_SEED: u64 = 1_000;
+/// Gangs per work item when measuring detection.
+const DETECTION_BATCH: u64 = 20;
+/// Training steps per gang when measuring mitigation.
+const MITIGATION_STEPS: u64 = 7_200;
+/// Healthy training time is split over gangs that each run this long.
+const HOURS_PER_GANG: u64 = 2;
 
 /// What to measure.
 #[derive(Clone, Debug, Args)]
@@ -44,177 +44,196 @@ pub struct StragglerOptions {
     pub jobs: usize,
 }
 
-/// Measures and prints. 1 if a figure misses its bound, 130 after Ctrl-C.
-///
-/// # Errors
-/// If a gang cannot be watched, or nothing can be printed.
+/// Runs the trials and prints a table. The exit code is 1 if a metric misses its bound, and 130 after Ctrl-C.
 pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
     if options.fit {
-        return fit();
+        return sweep_thresholds();
     }
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
     let kinds = [
-        ("uneven ranks", Trials::scoring()),
-        ("stages", Trials::staged()),
-        ("experts", Trials::routed()),
+        ("uneven ranks", StragglerTrials::ragged()),
+        ("stages", StragglerTrials::pipeline()),
+        ("experts", StragglerTrials::moe()),
     ];
     let Some(measured) = measure(&kinds.map(|(_, trials)| trials), options)? else {
-        return Ok(ExitCode::from(INTERRUPTED));
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let names = kinds.each_ref().map(|(name, _)| *name);
     table.set_header([&["gangs of 64 ranks"], &names[..], &["bound"]].concat());
     for (index, first) in measured[0].iter().enumerate() {
-        let figures = measured.iter().map(|rows| rows[index].text.as_str());
-        let cells = [first.what.as_str()].into_iter().chain(figures);
+        let values = measured.iter().map(|rows| rows[index].text.as_str());
+        let cells = [first.label.as_str()].into_iter().chain(values);
         table.add_row(cells.chain([first.bound.as_str()]));
     }
     writeln!(std::io::stdout(), "{table}")?;
-    let holds = measured.iter().flatten().all(|row| row.holds);
-    Ok(if holds {
+    let passed = measured.iter().flatten().all(|row| row.passed);
+    Ok(if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
-/// What came of some gangs of one kind.
+/// Accumulated results for one kind of gang.
 #[derive(Clone, Copy, Default)]
-struct Seen {
-    score: Score,
-    alarms: u32,
-    worth: Worth,
+struct TrialTotals {
+    score: DetectionScore,
+    false_alarms: u32,
+    mitigation: MitigationGain,
 }
 
-/// What is done with some gangs.
 #[derive(Clone, Copy)]
-enum Work {
-    Score,
-    Clean,
-    Cure,
+enum TrialKind {
+    Detection,
+    Healthy,
+    Mitigation,
 }
 
-/// The figures of each kind of gang, in parts that are small enough to show how long it will take; `None` after Ctrl-C.
-fn measure(kinds: &[Trials], options: &StragglerOptions) -> anyhow::Result<Option<Vec<Vec<Row>>>> {
-    let clean = options.hours.div_ceil(HOURS_EACH);
-    let works = [
-        (Work::Score, options.gangs),
-        (Work::Clean, clean),
-        (Work::Cure, options.cured),
+/// Returns the metrics for each kind of gang, or `None` after Ctrl-C. Work items are small, so that the remaining time
+/// can be estimated.
+fn measure(
+    kinds: &[StragglerTrials],
+    options: &StragglerOptions,
+) -> anyhow::Result<Option<Vec<Vec<MetricRow>>>> {
+    let healthy_gangs = options.hours.div_ceil(HOURS_PER_GANG);
+    let counts = [
+        (TrialKind::Detection, options.gangs),
+        (TrialKind::Healthy, healthy_gangs),
+        (TrialKind::Mitigation, options.cured),
     ];
-    let mut turns: Vec<(usize, Work, Range<u64>)> = Vec::new();
-    for (kind, (work, gangs)) in (0..kinds.len()).flat_map(|kind| works.map(|work| (kind, work))) {
-        let each = match work {
-            Work::Score => SCORED_EACH,
-            Work::Clean | Work::Cure => 1,
+    let mut batches: Vec<(usize, TrialKind, Range<u64>)> = Vec::new();
+    for (kind, (trial, gangs)) in
+        (0..kinds.len()).flat_map(|kind| counts.map(|trial| (kind, trial)))
+    {
+        let batch_size = match trial {
+            TrialKind::Detection => DETECTION_BATCH,
+            TrialKind::Healthy | TrialKind::Mitigation => 1,
         };
-        let parts = (0..gangs).step_by(each as usize);
-        turns.extend(parts.map(|first| {
-            let last = gangs.min(first + each);
-            (kind, work, SCORING_SEEDS + first..SCORING_SEEDS + last)
+        let offsets = (0..gangs).step_by(batch_size as usize);
+        batches.extend(offsets.map(|first| {
+            let last = gangs.min(first + batch_size);
+            (kind, trial, FIRST_TEST_SEED + first..FIRST_TEST_SEED + last)
         }));
     }
-    let thresholds = Thresholds::default();
-    let one = |turn: usize, _: &Part| {
-        let (kind, work, seeds) = turns[turn].clone();
-        let (trials, mut seen) = (&kinds[kind], Seen::default());
-        match work {
-            Work::Score => seen.score = trials.score(seeds, thresholds),
-            Work::Clean => seen.alarms = trials.clean(seeds, HOURS_EACH, thresholds),
-            Work::Cure => seen.worth = trials.cure(seeds, CURED_STEPS, thresholds),
+    let thresholds = SlowdownThresholds::default();
+    let run_batch = |index: usize, _: &WorkProgress| {
+        let (kind, trial, seeds) = batches[index].clone();
+        let (trials, mut totals) = (&kinds[kind], TrialTotals::default());
+        match trial {
+            TrialKind::Detection => totals.score = trials.score_detection(seeds, thresholds),
+            TrialKind::Healthy => {
+                totals.false_alarms = trials.count_false_alarms(seeds, HOURS_PER_GANG, thresholds)
+            }
+            TrialKind::Mitigation => {
+                totals.mitigation = trials.score_mitigation(seeds, MITIGATION_STEPS, thresholds)
+            }
         }
-        seen
+        totals
     };
-    let interrupt = Interrupt::listen();
-    let mut bar = Bar::new(turns.len() as u64, "parts");
-    let found = in_parallel(options.jobs, turns.len(), &interrupt, &mut bar, one);
+    let interrupt = InterruptFlag::install();
+    let mut bar = ProgressReporter::new(batches.len() as u64, "parts");
+    let results = in_parallel(options.jobs, batches.len(), &interrupt, &mut bar, run_batch);
     drop(bar);
-    let mut sums = vec![Seen::default(); kinds.len()];
-    for (turn, seen) in found {
-        let seen = seen.map_err(anyhow::Error::msg)?;
-        let sum = &mut sums[turns[turn].0];
-        sum.score += seen.score;
-        sum.alarms += seen.alarms;
-        sum.worth += seen.worth;
+    let mut sums = vec![TrialTotals::default(); kinds.len()];
+    for (index, totals) in results {
+        let totals = totals.map_err(anyhow::Error::msg)?;
+        let sum = &mut sums[batches[index].0];
+        sum.score += totals.score;
+        sum.false_alarms += totals.false_alarms;
+        sum.mitigation += totals.mitigation;
     }
-    let hours = clean * HOURS_EACH;
+    let hours = healthy_gangs * HOURS_PER_GANG;
     let rows = sums
         .iter()
-        .map(|sum| rows(&sum.score, sum.alarms, hours, &sum.worth));
-    Ok((!interrupt.pressed()).then(|| rows.collect()))
+        .map(|sum| metric_rows(&sum.score, sum.false_alarms, hours, &sum.mitigation));
+    Ok((!interrupt.is_set()).then(|| rows.collect()))
 }
 
-struct Row {
-    what: String,
+struct MetricRow {
+    label: String,
     text: String,
     bound: String,
-    holds: bool,
+    passed: bool,
 }
 
-fn rows(score: &Score, alarms: u32, hours: u64, worth: &Worth) -> Vec<Row> {
-    let part = |of: u32, all: u32| f64::from(of) / f64::from(all.max(1));
-    let at_least = |what: &str, value: f64, bound: f64| Row {
-        what: what.to_owned(),
+fn metric_rows(
+    score: &DetectionScore,
+    false_alarms: u32,
+    hours: u64,
+    mitigation: &MitigationGain,
+) -> Vec<MetricRow> {
+    let ratio = |count: u32, total: u32| f64::from(count) / f64::from(total.max(1));
+    let at_least = |label: &str, value: f64, bound: f64| MetricRow {
+        label: label.to_owned(),
         text: format!("{value:.3}"),
         bound: format!("at least {bound}"),
-        holds: value >= bound,
+        passed: value >= bound,
     };
-    let in_time = trial::IN_TIME_STEPS;
-    let precision = 1.0 - part(score.false_alarms, score.alarms);
-    let per_ten = f64::from(alarms) * 10.0 / hours as f64;
+    let max_steps = trial::DETECTION_DEADLINE_STEPS;
+    let precision = 1.0 - ratio(score.false_alarms, score.alarms);
+    let per_ten_hours = f64::from(false_alarms) * 10.0 / hours as f64;
     vec![
         at_least(
-            &format!("recall: found within {in_time} steps"),
-            part(score.found, score.troubled),
+            &format!("recall: found within {max_steps} steps"),
+            ratio(score.detected, score.injected),
             0.95,
         ),
-        Row {
-            what: "steps until found, mean".into(),
-            text: format!("{:.1}", score.steps as f64 / f64::from(score.found.max(1))),
-            bound: format!("at most {in_time}"),
-            holds: true,
+        MetricRow {
+            label: "steps until found, mean".into(),
+            text: format!(
+                "{:.1}",
+                score.detection_steps as f64 / f64::from(score.detected.max(1))
+            ),
+            bound: format!("at most {max_steps}"),
+            passed: true,
         },
         at_least("precision: alarms that are right", precision, 0.95),
         at_least(
             "cause diagnosed correctly",
-            part(score.explained, score.found),
+            ratio(score.diagnosed, score.detected),
             0.9,
         ),
-        at_least("lost time recovered", worth.won_s / worth.lost_s, 0.6),
-        Row {
-            what: format!("false alarms per 10 healthy hours ({hours} simulated)"),
-            text: format!("{per_ten:.2}"),
+        at_least(
+            "lost time recovered",
+            mitigation.recovered_s / mitigation.lost_s,
+            0.6,
+        ),
+        MetricRow {
+            label: format!("false alarms per 10 healthy hours ({hours} simulated)"),
+            text: format!("{per_ten_hours:.2}"),
             bound: "less than 1".into(),
-            holds: per_ten < 1.0,
+            passed: per_ten_hours < 1.0,
         },
     ]
 }
 
-/// What thresholds come to on the gangs that they are set on.
-fn fit() -> anyhow::Result<ExitCode> {
-    let trials = Trials::fitting();
+/// Prints detection results on the tuning seeds for a grid of thresholds.
+fn sweep_thresholds() -> anyhow::Result<ExitCode> {
+    let trials = StragglerTrials::tuning();
     let mut out = std::io::stdout();
     writeln!(
         out,
         "| tolerated slowdown | alarm log-odds | min. samples | found in time | steps | false alarms | in 20 healthy hours |"
     )?;
     writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
-    for borne in [0.05, 0.1] {
-        for odds in [15.0, 30.0] {
-            for looks in [4.0, 5.0, 6.0] {
-                let thresholds = Thresholds {
-                    borne,
-                    odds,
-                    looks,
-                    ..Thresholds::default()
+    for tolerated in [0.05, 0.1] {
+        for log_odds in [15.0, 30.0] {
+            for min_samples in [4.0, 5.0, 6.0] {
+                let thresholds = SlowdownThresholds {
+                    tolerance: tolerated,
+                    alarm_odds: log_odds,
+                    min_observations: min_samples,
+                    ..SlowdownThresholds::default()
                 };
-                let score = trials.score(FITTING_SEEDS, thresholds);
-                let steps = score.steps as f64 / f64::from(score.found.max(1));
-                let clean = trials.clean(0..10, HOURS_EACH, thresholds);
-                let (found, all, wrong) = (score.found, score.troubled, score.false_alarms);
+                let score = trials.score_detection(TUNING_SEEDS, thresholds);
+                let steps = score.detection_steps as f64 / f64::from(score.detected.max(1));
+                let healthy_alarms = trials.count_false_alarms(0..10, HOURS_PER_GANG, thresholds);
+                let (detected, total, false_alarms) =
+                    (score.detected, score.injected, score.false_alarms);
                 writeln!(
                     out,
-                    "| {borne} | {odds} | {looks} | {found} of {all} | {steps:.1} | {wrong} | {clean} |"
+                    "| {tolerated} | {log_odds} | {min_samples} | {detected} of {total} | {steps:.1} | {false_alarms} | {healthy_alarms} |"
                 )?;
             }
         }

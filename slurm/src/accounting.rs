@@ -1,31 +1,31 @@
-//! `sacctmgr`, `sshare` and `sreport`, and the calls about the configuration that other commands share.
+//! `sacctmgr`, `sshare` and `sreport`, and helpers for reading and changing the site configuration.
 
 use berth_client::{Client, Error};
 use berth_slurm::commands::{SACCTMGR, SREPORT, SSHARE};
-use berth_slurm::show::sreport::Report;
+use berth_slurm::show::sreport::SreportQuery;
 use berth_slurm::show::{sacctmgr, sshare};
-use berth_types::{Isolation, SiteConfig};
+use berth_types::{SiteConfig, TaskIsolation};
 use nix::unistd::{Group, User};
 use tokio::time::timeout;
 
-use super::host::Host;
-use super::{Done, print, query, read};
+use super::host::CommandHost;
+use super::{SlurmResult, parse_args, print, query};
 
-/// How often a change is tried while other admins change the configuration.
-const TRIES: usize = 20;
+/// Limits the tries of a change that conflicts with other admins' changes.
+const MAX_TRIES: usize = 20;
 
-/// True for the answer of masters from before there were teams.
+/// True if the error comes from masters that predate teams.
 fn lacks_teams(error: &Error) -> bool {
     matches!(error, Error::Api(error) if ["UNIMPLEMENTED", "CLUSTER_NOT_UPGRADED"].contains(&error.reason.as_str()))
 }
 
-/// The answer, or an empty one from masters without teams.
-fn or_empty<T: Default>(answer: Result<T, Error>) -> Result<T, Error> {
-    answer.or_else(|error| lacks_teams(&error).then(T::default).ok_or(error))
+/// Substitutes an empty value if the masters predate teams.
+fn or_empty<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
+    result.or_else(|error| lacks_teams(&error).then(T::default).ok_or(error))
 }
 
-pub(super) async fn config(host: &Host) -> Done<SiteConfig> {
-    Ok(or_empty(host.patient(host.any_client()?).config().await)?.0)
+pub(super) async fn fetch_config(host: &CommandHost) -> SlurmResult<SiteConfig> {
+    Ok(or_empty(host.outage_tolerant(host.any_client()?).config().await)?.0)
 }
 
 /// Changes the configuration atomically, and returns the new one. `None` from masters without teams.
@@ -33,7 +33,7 @@ pub(super) async fn change_config<E: From<Error>>(
     client: &Client,
     change: impl Fn(&mut SiteConfig) -> Result<(), E>,
 ) -> Result<Option<SiteConfig>, E> {
-    let mut tries = 1..TRIES;
+    let mut tries = 1..MAX_TRIES;
     loop {
         let Some((mut config, revision)) = or_empty(client.config().await.map(Some))? else {
             return Ok(None);
@@ -42,15 +42,18 @@ pub(super) async fn change_config<E: From<Error>>(
         match client.apply_config(config.clone(), Some(revision)).await {
             Err(Error::Api(error))
                 if error.reason == "CONFIG_CHANGED" && tries.next().is_some() => {}
-            answer => return Ok(or_empty(answer.map(|_| Some(config)))?),
+            result => return Ok(or_empty(result.map(|_| Some(config)))?),
         }
     }
 }
 
-/// With the users of Unix groups as members. A group does not list those whose primary group it is, so of them only the caller
-/// and the users on the command line are found.
-async fn with_group_members(host: &Host, words: &[String]) -> Done<SiteConfig> {
-    let (mut config, caller) = (config(host).await?, host.context.user());
+/// Fetches the configuration, and expands Unix groups into team members. A group does not list the users whose primary
+/// group it is, so of those only the caller and users named in `words` are found.
+async fn config_with_group_members(
+    host: &CommandHost,
+    words: &[String],
+) -> SlurmResult<SiteConfig> {
+    let (mut config, caller) = (fetch_config(host).await?, host.context.user());
     let names = words
         .iter()
         .flat_map(|word| word.split(['=', ',']))
@@ -72,39 +75,39 @@ async fn with_group_members(host: &Host, words: &[String]) -> Done<SiteConfig> {
     Ok(config)
 }
 
-pub(super) async fn sacctmgr(host: &Host, words: &[String]) -> Done {
-    let (options, rest) = read(&SACCTMGR, words)?;
-    let query = sacctmgr::Query::of(&rest, &options)?;
-    let config = with_group_members(host, &rest).await?;
-    print(&query.text(&config, &options, &host.context.user())?).map(|()| 0)
+pub(super) async fn sacctmgr(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, rest) = parse_args(&SACCTMGR, words)?;
+    let query = sacctmgr::SacctmgrQuery::parse(&rest, &options)?;
+    let config = config_with_group_members(host, &rest).await?;
+    print(&query.render(&config, &options, &host.context.user())?).map(|()| 0)
 }
 
-pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
-    let (options, _) = read(&SSHARE, words)?;
-    query::helped(&options, sshare::FIELDS)?;
-    let config = with_group_members(host, &[options.list("users").join(",")]).await?;
+pub(super) async fn sshare(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, _) = parse_args(&SSHARE, words)?;
+    query::handle_field_help(&options, sshare::FIELDS)?;
+    let config = config_with_group_members(host, &[options.list("users").join(",")]).await?;
     if config.teams.is_empty() {
-        let queues = host.patient(host.any_client()?).queues().await?;
-        let text = sshare::of_queues(&queues, &options, &host.site(&options, &[]))?;
+        let queues = host.outage_tolerant(host.any_client()?).queues().await?;
+        let text = sshare::render_queues(&queues, &options, &host.display_context(&options, &[]))?;
         return print(&text).map(|()| 0);
     }
-    let teams = or_empty(host.patient(host.any_client()?).teams().await)?;
-    print(&sshare::text(
+    let teams = or_empty(host.outage_tolerant(host.any_client()?).teams().await)?;
+    print(&sshare::render_teams(
         &config,
         &teams,
         &options,
-        &host.site(&options, &[]),
+        &host.display_context(&options, &[]),
     )?)
     .map(|()| 0)
 }
 
-pub(super) async fn sreport(host: &Host, words: &[String]) -> Done {
-    let (options, rest) = read(&SREPORT, words)?;
-    let site = host.site(&options, &[]);
-    let report = Report::of(&rest, &options, &site)?;
-    let client = host.patient(host.any_client()?);
+pub(super) async fn sreport(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, rest) = parse_args(&SREPORT, words)?;
+    let display = host.display_context(&options, &[]);
+    let report = SreportQuery::parse(&rest, &options, &display)?;
+    let client = host.outage_tolerant(host.any_client()?);
     let usage = or_empty(client.team_usage(report.from_ms, Some(report.to_ms)).await)?;
-    let config = config(host).await?;
+    let config = fetch_config(host).await?;
     if config.teams.is_empty() && usage.rows.is_empty() {
         host.warn(&[
             "this cluster has no teams; `berth report` has the usage of its users".to_owned(),
@@ -123,14 +126,17 @@ pub(super) async fn sreport(host: &Host, words: &[String]) -> Done {
             .unwrap_or_default()
             .to_owned()
     };
-    print(&report.text((&config, &usage), &options, &site, &full_name)?).map(|()| 0)
+    print(&report.render((&config, &usage), &options, &display, &full_name)?).map(|()| 0)
 }
 
-/// With the isolation of each node. Empty if no master tells soon: `scontrol show config` works without one, and in node hooks.
-pub(super) async fn config_if_reachable(host: &Host) -> (Option<SiteConfig>, Vec<Isolation>) {
+/// Fetches the configuration and each node's isolation. Both are empty if no master replies soon, because `scontrol
+/// show config` must work without one, and in node hooks.
+pub(super) async fn config_if_reachable(
+    host: &CommandHost,
+) -> (Option<SiteConfig>, Vec<TaskIsolation>) {
     let limit = std::time::Duration::from_secs(2);
     let nodes = async { host.any_client().ok()?.nodes().await.ok() };
-    let (config, nodes) = tokio::join!(timeout(limit, config(host)), timeout(limit, nodes));
+    let (config, nodes) = tokio::join!(timeout(limit, fetch_config(host)), timeout(limit, nodes));
     let nodes = nodes.ok().flatten().unwrap_or_default();
     (
         config.ok().and_then(Result::ok),

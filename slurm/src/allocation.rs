@@ -1,4 +1,4 @@
-//! A job is submitted for `sbatch`, `salloc` or `srun`, and the last two wait for its nodes.
+//! Submits the job of `sbatch`, `salloc` or `srun`, and waits for its nodes on behalf of the last two.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -6,37 +6,38 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, Error};
 use berth_proto::v1::change_job_request::{Change, Finish};
-use berth_slurm::environment::Env;
-use berth_slurm::job::Asked;
-use berth_slurm::options::Options;
-use berth_slurm::{Refusal, error_messages, warnings};
+use berth_slurm::environment::EnvMap;
+use berth_slurm::job::JobDraft;
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::{SlurmError, error_messages, warnings};
 use berth_types::custom_resources::SCRATCH;
-use berth_types::slurm_env::{self, Component, are_made_up};
+use berth_types::slurm_env::{self, AllocationComponent, has_unresolvable_names};
 use berth_types::{
-    After, AttemptPhase, Epoch, JobId, JobView, StepExit, TaskPhase, Workflow, WorkflowJob,
+    AttemptPhase, Epoch, JobId, JobView, NamedDependency, StepExit, TaskPhase, WorkflowJob,
+    WorkflowSpec,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::host::Host;
-use super::{Done, described, refuse};
+use super::host::CommandHost;
+use super::{SlurmResult, describe_failure, fail};
 use crate::step::outage;
 
-/// First and longest pause before a job that waits is looked at again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
-/// A job that has no place by then is told of as waiting.
+/// The shortest and longest interval between polls of a pending job.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
+/// A job that is still unplaced after this time is reported as queued.
 const QUEUED_AFTER: Duration = Duration::from_millis(500);
 
 /// A job that has its nodes.
-pub(super) struct Allocation {
+pub(super) struct SlurmAllocation {
     pub(super) job: JobView,
     pub(super) epoch: Epoch,
-    pub(super) components: Vec<Component>,
+    pub(super) components: Vec<AllocationComponent>,
     /// The name of each worker's node.
-    pub(super) names: Vec<String>,
+    pub(super) node_names: Vec<String>,
 }
 
-/// With the nodes that `--nodefile` lists, or a `--nodelist` or `--exclude` that is a path.
-pub(super) fn with_nodefile(mut options: Options) -> Done<Options> {
+/// Inlines the nodes listed in `--nodefile`, or in a `--nodelist` or `--exclude` that is a path.
+pub(super) fn with_nodefile(mut options: SlurmOptions) -> SlurmResult<SlurmOptions> {
     for names in [&["nodelist", "nodefile"][..], &["exclude"]] {
         let listed = options.last_of(names);
         let Some((_, file)) =
@@ -45,7 +46,7 @@ pub(super) fn with_nodefile(mut options: Options) -> Done<Options> {
             continue;
         };
         let text = berth_host::read_small_text(file)
-            .or_else(|error| refuse(format!("Unable to read the nodes in {file}: {error}")))?;
+            .or_else(|error| fail(format!("Unable to read the nodes in {file}: {error}")))?;
         let words = text
             .lines()
             .filter_map(|line| line.split('#').next())
@@ -65,59 +66,65 @@ pub(super) fn with_nodefile(mut options: Options) -> Done<Options> {
     Ok(options)
 }
 
-/// The jobs that come first, as masters look them up.
-pub(super) fn named(asked: &Asked) -> Vec<After> {
-    let mut all = Vec::new();
-    for (named, when) in &asked.after {
-        let names = match &named.elements {
-            Some(some) => Vec::from_iter(some.iter().map(|index| format!("{}_{index}", named.job))),
-            None => vec![named.job.to_string()],
+/// Returns the job's dependencies as names for the masters to resolve.
+pub(super) fn dependencies(draft: &JobDraft) -> Vec<NamedDependency> {
+    let mut after = Vec::new();
+    for (id, when) in &draft.dependencies {
+        let names = match &id.elements {
+            Some(indices) => {
+                Vec::from_iter(indices.iter().map(|index| format!("{}_{index}", id.job)))
+            }
+            None => vec![id.job.to_string()],
         };
-        all.extend(names.into_iter().map(|name| After { name, when: *when }));
+        after.extend(
+            names
+                .into_iter()
+                .map(|name| NamedDependency { name, when: *when }),
+        );
     }
-    all
+    after
 }
 
-/// Names nodes as masters do, and drops `--tmp` where no node says how much space it has.
-async fn fit_to_nodes(client: &Client, asked: &mut Asked) -> Result<(), Error> {
-    let is_unknown = asked.has_tmp
+/// Resolves node addresses to names, and drops `--tmp` if no node declares scratch space.
+async fn fit_to_nodes(client: &Client, draft: &mut JobDraft) -> Result<(), Error> {
+    let ignores_tmp = draft.has_tmp
         && client
             .nodes()
             .await?
             .iter()
             .all(|node| node.spec.counted.get(SCRATCH) == 0);
-    if is_unknown {
-        asked
+    if ignores_tmp {
+        draft
             .caveats
             .push("--tmp is ignored: no node declares `scratch`".to_owned());
     }
-    for group in &mut asked.spec.groups {
+    for group in &mut draft.spec.groups {
         super::nodes::resolve(client, &mut group.nodes).await?;
         super::nodes::resolve(client, &mut group.exclude_nodes).await?;
-        if is_unknown {
-            let all = group.resources.counted.as_map().clone().into_iter();
-            group.resources.counted = all.filter(|(name, _)| name != SCRATCH).collect();
+        if ignores_tmp {
+            let counted = group.resources.counted.as_map().clone().into_iter();
+            group.resources.counted = counted.filter(|(name, _)| name != SCRATCH).collect();
         }
     }
     Ok(())
 }
 
-/// Returns the job and its [`Asked::caveats`]. `after` has names that a script's keys give.
+/// Submits a job, and returns its id and [`JobDraft::caveats`]. `after` holds the dependencies from `#BERTH` lines.
 pub(super) async fn submit(
-    host: &Host,
+    host: &CommandHost,
     client: &Client,
-    mut asked: Asked,
-    mut after: Vec<After>,
+    mut draft: JobDraft,
+    mut after: Vec<NamedDependency>,
 ) -> Result<(JobId, Vec<String>), Error> {
-    host.warn(&asked.warnings);
-    fit_to_nodes(client, &mut asked).await?;
-    after.extend(named(&asked));
+    host.warn(&draft.warnings);
+    fit_to_nodes(client, &mut draft).await?;
+    after.extend(dependencies(&draft));
     let job = WorkflowJob {
         key: String::new(),
-        spec: Arc::new(asked.spec),
+        spec: Arc::new(draft.spec),
         after,
     };
-    let mut workflow = Workflow {
+    let mut workflow = WorkflowSpec {
         name: String::new(),
         jobs: vec![job],
     };
@@ -130,7 +137,7 @@ pub(super) async fn submit(
                     .iter()
                     .all(|(field, ..)| field.contains("notify")) =>
         {
-            // Clients read the id from both streams together.
+            // Warn only on a terminal: clients parse the job id from stdout and stderr merged.
             if std::io::stderr().is_terminal() {
                 host.warn(&[format!("no mail will be sent: {}", error.message)]);
             }
@@ -140,40 +147,40 @@ pub(super) async fn submit(
         accepted => accepted,
     };
     let id = accepted?.jobs[0];
-    // The job is accepted, whatever becomes of this call.
+    // The job is already accepted, so a failure of this lookup is ignored.
     if warnings::may_round_gpus(&workflow.jobs[0].spec)
         && let Ok(job) = client.job(id).await
     {
-        asked.caveats.extend(warnings::of_gpus(&job.spec));
+        draft.caveats.extend(warnings::for_rounded_gpus(&job.spec));
     }
-    Ok((id, asked.caveats))
+    Ok((id, draft.caveats))
 }
 
-/// Berth's reason, then Slurm's words for it behind `start`.
-pub(super) fn refusal(error: Error, start: &str, options: &Options) -> Refusal {
-    let (words, partition) = match &error {
+/// Formats Berth's reason, followed by `prefix` and Slurm's message for it.
+pub(super) fn submission_error(error: Error, prefix: &str, options: &SlurmOptions) -> SlurmError {
+    let (message, partition) = match &error {
         Error::Api(error) => (
-            error_messages::of_submission(error),
-            error_messages::of_partition(error),
+            error_messages::for_submission(error),
+            error_messages::for_unknown_partition(error),
         ),
         _ => (error_messages::UNREACHABLE, None),
     };
-    let reason = partition.unwrap_or_default() + &described(&error.into());
+    let reason = partition.unwrap_or_default() + &describe_failure(&error.into());
     match options.has("test-only") {
-        true => Refusal::bare(format!("{reason}\nallocation failure: {words}")),
-        false => Refusal::new(format!("{reason}\n{start}: {words}")),
+        true => SlurmError::bare(format!("{reason}\nallocation failure: {message}")),
+        false => SlurmError::new(format!("{reason}\n{prefix}: {message}")),
     }
 }
 
-/// Waits until the job's tasks run. A signal, or the end of the time that `--immediate` gives, cancels it.
-pub(super) async fn granted(
-    host: &Host,
+/// Waits until the job's tasks run. A signal or the `--immediate` timeout cancels the job.
+pub(super) async fn wait_for_grant(
+    host: &CommandHost,
     client: &Client,
     id: JobId,
-    options: &Options,
-) -> Done<Allocation> {
-    outage::outlast(client);
-    let patience = options
+    options: &SlurmOptions,
+) -> SlurmResult<SlurmAllocation> {
+    outage::wait_through_outages(client);
+    let timeout = options
         .get("immediate")
         .and_then(|text| text.parse().ok())
         .map_or(Duration::MAX, Duration::from_secs);
@@ -182,43 +189,43 @@ pub(super) async fn granted(
         signal(SignalKind::terminate())?,
         signal(SignalKind::hangup())?,
     ];
-    let why = tokio::select! {
-        job = started(host, client, id, (options.has("quiet"), patience)) => match job? {
-            Some(job) => return Allocation::of(client, job).await,
+    let reason = tokio::select! {
+        job = poll_until_started(host, client, id, (options.has("quiet"), timeout)) => match job? {
+            Some(job) => return SlurmAllocation::from_job(client, job).await,
             None => "Unable to allocate resources: Requested nodes are busy".to_owned(),
         },
         _ = async { tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {}, _ = hangup.recv() => {} } } => {
             format!("Job allocation {id} has been revoked")
         }
     };
-    // With a client that gives up: the user wants to leave.
+    // Use a fresh client that does not wait out an outage, since the user wants to leave.
     host.context
         .client()?
         .cancel(id, &host.context.user())
         .await?;
-    refuse(why)
+    fail(reason)
 }
 
-async fn started(
-    host: &Host,
+async fn poll_until_started(
+    host: &CommandHost,
     client: &Client,
     id: JobId,
-    (is_quiet, patience): (bool, Duration),
-) -> Done<Option<JobView>> {
-    let (began, mut has_waited) = (Instant::now(), false);
+    (is_quiet, timeout): (bool, Duration),
+) -> SlurmResult<Option<JobView>> {
+    let (start, mut has_waited) = (Instant::now(), false);
     loop {
         let job = client.job(id).await?;
         // Masters reject only a job that waits for resources.
         let is_blocked = ["JobHeld", "BeginTime", "Dependency", "Rejected"]
             .iter()
             .any(|reason| job.reason.starts_with(reason));
-        let is_late = job.attempt.is_none() && began.elapsed() > patience.max(QUEUED_AFTER);
+        let is_late = job.attempt.is_none() && start.elapsed() > timeout.max(QUEUED_AFTER);
         if is_late || (job.spec.start_now && is_blocked) {
             return Ok(None);
         }
         // Slurm queues every heterogeneous job, and callers take its id from these lines.
         let is_queued =
-            job.spec.groups.len() > 1 || (job.attempt.is_none() && began.elapsed() > QUEUED_AFTER);
+            job.spec.groups.len() > 1 || (job.attempt.is_none() && start.elapsed() > QUEUED_AFTER);
         if is_queued && !is_quiet && !std::mem::replace(&mut has_waited, true) {
             if host.command == "salloc" {
                 host.info(&format!("Pending job allocation {id}"));
@@ -227,7 +234,7 @@ async fn started(
         }
         match &job.attempt {
             _ if job.state.is_final() => {
-                return refuse(format!(
+                return fail(format!(
                     "Job allocation {id} has been revoked: {}",
                     job.reason_text
                 ));
@@ -245,23 +252,26 @@ async fn started(
             }
             _ => {}
         }
-        tokio::time::sleep((began.elapsed() / 8).clamp(PAUSE.0, PAUSE.1)).await;
+        tokio::time::sleep((start.elapsed() / 8).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
     }
 }
 
-impl Allocation {
-    pub(super) async fn of(client: &Client, job: JobView) -> Done<Self> {
+impl SlurmAllocation {
+    pub(super) async fn from_job(client: &Client, job: JobView) -> SlurmResult<Self> {
         let attempt = job
             .attempt
             .as_ref()
-            .filter(|own| !matches!(own.phase, AttemptPhase::Stopping(_)));
+            .filter(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)));
         let Some(attempt) = attempt else {
-            let why = if job.started_ms.is_some() || job.state.is_final() {
+            let reason = if job.started_ms.is_some() || job.state.is_final() {
                 "Job/step already completing or completed"
             } else {
                 "Job is pending execution"
             };
-            return refuse(format!("Unable to create step for job {}: {why}", job.id));
+            return fail(format!(
+                "Unable to create step for job {}: {reason}",
+                job.id
+            ));
         };
         let mut sizes = vec![0; job.spec.groups.len()];
         let mut names = Vec::new();
@@ -274,64 +284,72 @@ impl Allocation {
                     .unwrap_or_default(),
             );
         }
-        let components =
-            Component::all(&job.spec, &sizes, hosts(client, &names).await?.into_iter());
+        let components = AllocationComponent::for_job(
+            &job.spec,
+            &sizes,
+            host_names(client, &names).await?.into_iter(),
+        );
         Ok(Self {
             epoch: attempt.epoch,
             components,
-            names,
+            node_names: names,
             job,
         })
     }
 
-    pub(super) fn variables(&self) -> Env {
-        let mut all = slurm_env::variables(self.job.id, &self.job.spec, &self.components);
+    pub(super) fn variables(&self) -> EnvMap {
+        let mut env = slurm_env::variables(self.job.id, &self.job.spec, &self.components);
         // The older names, which Slurm gives the callers of `salloc` and `srun` for each component.
         for component in self.components.iter().filter(|_| self.components.len() > 1) {
             let index = component.index;
-            all.insert(
+            env.insert(
                 format!("SLURM_NODELIST_HET_GROUP_{index}"),
                 component.host_list(),
             );
-            all.insert(
+            env.insert(
                 format!("SLURM_NNODES_HET_GROUP_{index}"),
-                component.nodes().to_string(),
+                component.node_count().to_string(),
             );
         }
-        all
+        env
     }
 
-    /// Whoever the nodes are held for is done.
-    pub(super) async fn finish(&self, host: &Host, client: &Client, exit: StepExit) -> Done<()> {
+    /// Releases the allocation, and reports the exit status of the command that held it.
+    pub(super) async fn release(
+        &self,
+        host: &CommandHost,
+        client: &Client,
+        exit: StepExit,
+    ) -> SlurmResult<()> {
         let finish = Finish {
             attempt: self.epoch.0,
             exit: Some(exit.into()),
         };
         let (user, mut terminate) = (host.context.user(), signal(SignalKind::terminate())?);
-        let left = format!(
+        let unreleased = format!(
             "Job allocation {0} is not released: `scancel {0}` does that",
             self.job.id
         );
-        let answer = tokio::select! {
-            answer = client.change(self.job.id, Change::Finish(finish), &user) => answer,
-            _ = tokio::signal::ctrl_c() => return refuse(left),
-            _ = terminate.recv() => return refuse(left),
+        let result = tokio::select! {
+            result = client.change(self.job.id, Change::Finish(finish), &user) => result,
+            _ = tokio::signal::ctrl_c() => return fail(unreleased),
+            _ = terminate.recv() => return fail(unreleased),
         };
-        match answer {
+        match result {
             Ok(_) | Err(Error::Api(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-/// What programs call these nodes, as their agents have it.
-async fn hosts(client: &Client, names: &[String]) -> Done<Vec<String>> {
-    // Only a cluster on one machine has names that are made up, so no other pays for a list of all nodes.
+/// Returns the host names by which programs reach these nodes, matching what their agents use.
+async fn host_names(client: &Client, names: &[String]) -> SlurmResult<Vec<String>> {
+    // Only a single-machine cluster has unresolvable node names, so others skip listing all nodes.
     if !client.is_on_loopback() {
         return Ok(names.to_vec());
     }
     let nodes = client.nodes().await?;
-    let addresses = Env::from_iter(
+    let addresses = EnvMap::from_iter(
         nodes
             .iter()
             .map(|node| (node.spec.name.clone(), node.spec.address.clone())),
@@ -346,7 +364,7 @@ async fn hosts(client: &Client, names: &[String]) -> Done<Vec<String>> {
         .zip(&addresses)
         .map(|(name, address)| (&**name, &**address));
     Ok(
-        match are_made_up(
+        match has_unresolvable_names(
             pairs,
             &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
         ) {

@@ -1,4 +1,4 @@
-//! `berth slurm`.
+//! The command-line arguments of `berth slurm`.
 
 use std::path::PathBuf;
 
@@ -17,12 +17,12 @@ pub enum SlurmAction {
         force: bool,
     },
     /// Translate a Slurm site into queues, teams, QOS and node settings. What Berth cannot restrict stays closed
-    Import(Import),
+    Import(ImportArgs),
 }
 
 /// `berth slurm import`.
 #[derive(Debug, Args)]
-pub struct Import {
+pub struct ImportArgs {
     /// Path of slurm.conf; included files, and topology.conf, gres.conf and cgroup.conf next to it, are read too
     pub file: PathBuf,
     /// Accounts and users, from `sacctmgr dump CLUSTER File=FILE`
@@ -35,7 +35,7 @@ pub struct Import {
     #[arg(long, value_name = "KEY", value_delimiter = ',')]
     pub accept_loss: Vec<String>,
     /// The model in `berth nodes` that a GPU type in a limit means; repeatable
-    #[arg(long, value_name = "TYPE=MODEL", value_delimiter = ',', value_parser = gpu_type)]
+    #[arg(long, value_name = "TYPE=MODEL", value_delimiter = ',', value_parser = parse_gpu_type)]
     pub gpu_type: Vec<(String, String)>,
     /// Print a site file instead of `berth queue set` commands; implied by --accounts and --qos
     #[arg(long)]
@@ -48,7 +48,7 @@ pub struct Import {
     pub nodes: Option<PathBuf>,
 }
 
-fn gpu_type(text: &str) -> Result<(String, String), &'static str> {
+fn parse_gpu_type(text: &str) -> Result<(String, String), &'static str> {
     let names = text
         .split_once('=')
         .filter(|(name, model)| !name.is_empty() && !model.is_empty());

@@ -1,34 +1,34 @@
-//! What a command of Slurm's knows of where it was called.
+//! The local environment of a Slurm command: variables, cluster clients, time zone and diagnostic output.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use berth_client::Client;
 use berth_proto::env_vars::{NODE_MASTERS, NODE_TLS_DIR};
-use berth_slurm::environment::Env;
-use berth_slurm::job::Caller;
-use berth_slurm::options::Options;
-use berth_slurm::show::{Ids, Site};
+use berth_slurm::environment::EnvMap;
+use berth_slurm::job::CallerContext;
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::show::{DisplayContext, UnixIds};
 use berth_types::{JobId, JobView};
 use jiff::tz::TimeZone;
 use nix::unistd::{Group, User};
 
-use super::Done;
+use super::SlurmResult;
 use crate::console::{note, printable};
-use crate::context::Context;
-use crate::context::Global;
+use crate::context::CommandContext;
+use crate::context::GlobalArgs;
 use crate::show::time::now_ms;
 
-pub(super) struct Host {
-    /// The name that it was called by.
+pub(super) struct CommandHost {
+    /// The name under which the binary was invoked.
     pub(super) command: &'static str,
-    pub(super) context: Context,
-    /// Without the variables that are no text.
-    pub(super) env: Env,
+    pub(super) context: CommandContext,
+    /// The environment, without variables that are not UTF-8.
+    pub(super) env: EnvMap,
 }
 
-/// In a node's hook, the node's masters and certificate stand in for those that the hook does not have.
-fn reach_as_node(context: &mut Context, env: &Env) {
+/// Inside a node hook, falls back to the node's masters and certificate.
+fn use_node_credentials(context: &mut CommandContext, env: &EnvMap) {
     let Some(masters) = env.get(NODE_MASTERS) else {
         return;
     };
@@ -44,13 +44,13 @@ fn reach_as_node(context: &mut Context, env: &Env) {
     }
 }
 
-impl Host {
-    pub(super) fn new(command: &'static str, global: Global) -> Self {
-        let texts = std::env::vars_os().filter_map(|(name, value)| {
+impl CommandHost {
+    pub(super) fn new(command: &'static str, global: GlobalArgs) -> Self {
+        let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let (env, mut context) = (Env::from_iter(texts), Context::new(global));
-        reach_as_node(&mut context, &env);
+        let (env, mut context) = (EnvMap::from_iter(variables), CommandContext::new(global));
+        use_node_credentials(&mut context, &env);
         Self {
             command,
             context,
@@ -58,33 +58,33 @@ impl Host {
         }
     }
 
-    pub(super) fn variable(&self, name: &str) -> Option<String> {
+    pub(super) fn env_var(&self, name: &str) -> Option<String> {
         self.env.get(name).cloned()
     }
 
-    /// For calls about this job. A job asks about itself with its own certificate.
-    pub(super) fn client_in(&self, job: JobId) -> Done<Client> {
-        Ok(self.patient(self.context.client_in(&job.to_string())?))
+    /// Returns a client for calls about `job`. A job uses its own certificate to query itself.
+    pub(super) fn client_for_job(&self, job: JobId) -> SlurmResult<Client> {
+        Ok(self.outage_tolerant(self.context.client_for_job(&job.to_string())?))
     }
 
-    /// With the user's own certificate.
-    pub(super) fn client(&self) -> Done<Client> {
-        Ok(self.patient(self.context.client()?))
+    /// Returns a client with the user's certificate.
+    pub(super) fn client(&self) -> SlurmResult<Client> {
+        Ok(self.outage_tolerant(self.context.client()?))
     }
 
-    /// Within a task, calls wait for masters: a script must not fail because they are away.
-    pub(super) fn patient(&self, client: Client) -> Client {
-        if self.variable("BERTH_TASK_DIR").is_some() {
-            crate::step::outage::outlast(&client);
+    /// Inside a task, makes calls wait for the masters, so that an outage does not fail a script.
+    pub(super) fn outage_tolerant(&self, client: Client) -> Client {
+        if self.env_var("BERTH_TASK_DIR").is_some() {
+            crate::step::outage::wait_through_outages(&client);
         }
         client
     }
 
-    /// For calls that a job's certificate is good for, whichever job it is.
-    pub(super) fn any_client(&self) -> Done<Client> {
+    /// Returns a client for calls that any job's certificate permits.
+    pub(super) fn any_client(&self) -> SlurmResult<Client> {
         Ok(self
             .context
-            .client_in(&self.variable("BERTH_JOB_ID").unwrap_or_default())?)
+            .client_for_job(&self.env_var("BERTH_JOB_ID").unwrap_or_default())?)
     }
 
     pub(super) fn info(&self, text: &str) {
@@ -104,8 +104,8 @@ impl Host {
             .for_each(|text| self.info(&format!("warning: {text}")));
     }
 
-    /// Warnings that Slurm would not give. A client that reads `--parsable` output from both streams together gets none.
-    pub(super) fn caveats(&self, options: &Options, caveats: &[String]) {
+    /// Prints warnings that Slurm would not give, unless `--parsable` output shares a pipe with stderr.
+    pub(super) fn warn_caveats(&self, options: &SlurmOptions, caveats: &[String]) {
         let is_one_pipe = || {
             let (out, errors) = (
                 rustix::fs::fstat(std::io::stdout()).ok()?,
@@ -121,11 +121,15 @@ impl Host {
         }
     }
 
-    /// What `--verbose` says before a job is submitted or a step starts.
-    pub(super) fn tell_options(&self, components: &[Options]) {
-        let level = components.iter().map(Options::verbosity).max().unwrap_or(0);
+    /// Prints the `--verbose` output that precedes a submission or a step.
+    pub(super) fn log_options(&self, components: &[SlurmOptions]) {
+        let level = components
+            .iter()
+            .map(SlurmOptions::verbosity)
+            .max()
+            .unwrap_or(0);
         for options in components.iter().filter(|_| level > 0) {
-            self.info(&berth_slurm::verbose::defined(options));
+            self.info(&berth_slurm::verbose::defined_options(options));
         }
         if level > 1
             && let Ok(address) = self.context.address()
@@ -138,15 +142,20 @@ impl Host {
         }
     }
 
-    /// The address by which these nodes reach this host: that of its route to a master, or to one of them if that is loopback.
+    /// Returns the address at which `nodes` can reach this host: the source address of the route to a master or, if
+    /// that is loopback, to one of the nodes.
     pub(super) fn address_towards(&self, nodes: &[String]) -> Option<IpAddr> {
         let masters = self.context.address().ok()?.masters;
-        let masters = masters
-            .iter()
-            .map(|own| own.rsplit("://").next().unwrap_or(own).to_socket_addrs());
+        let masters = masters.iter().map(|master| {
+            master
+                .rsplit("://")
+                .next()
+                .unwrap_or(master)
+                .to_socket_addrs()
+        });
         let nodes = [nodes.last(), nodes.first()].into_iter().flatten();
         let peers = masters.chain(nodes.map(|name| (name.as_str(), 1).to_socket_addrs()));
-        // Connecting such a socket sends nothing.
+        // Connecting a UDP socket sends nothing.
         let source = |peer: SocketAddr| {
             let any = if peer.is_ipv4() {
                 "0.0.0.0:0"
@@ -157,21 +166,22 @@ impl Host {
             socket.connect(peer).and_then(|()| socket.local_addr()).ok()
         };
         let mut loopback = None;
-        for own in peers.flatten().flatten().filter_map(source) {
-            if !own.ip().is_loopback() {
-                return Some(own.ip());
+        for local in peers.flatten().flatten().filter_map(source) {
+            if !local.ip().is_loopback() {
+                return Some(local.ip());
             }
-            loopback = loopback.or(Some(own.ip()));
+            loopback = loopback.or(Some(local.ip()));
         }
         loopback
     }
 
-    /// Now, in local time.
+    /// Returns the current local time.
     pub(super) fn now(&self) -> jiff::civil::DateTime {
         self.zone().to_datetime(jiff::Timestamp::now())
     }
 
-    /// jiff would first list every zone that there is, which takes a third of a short command's time.
+    /// Loads the time zone file directly. jiff would first list every zone, which takes a third of a short command's
+    /// run time.
     fn zone(&self) -> TimeZone {
         let file = match self.env.get("TZ") {
             Some(name) => Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':')),
@@ -184,11 +194,11 @@ impl Host {
         zone.unwrap_or_else(TimeZone::system)
     }
 
-    pub(super) fn caller(&self) -> Done<Caller> {
-        // It cannot be read without setting it.
+    pub(super) fn caller_context(&self) -> SlurmResult<CallerContext> {
+        // The umask cannot be read without setting it.
         let umask = rustix::process::umask(rustix::fs::Mode::RWXO);
         rustix::process::umask(umask);
-        Ok(Caller {
+        Ok(CallerContext {
             user: self.context.user(),
             host: rustix::system::uname()
                 .nodename()
@@ -196,7 +206,7 @@ impl Host {
                 .into_owned(),
             directory: std::env::current_dir()?.display().to_string(),
             umask: umask.bits(),
-            line: std::env::args_os()
+            command_line: std::env::args_os()
                 .map(|word| word.display().to_string())
                 .collect(),
             now_ms: now_ms(),
@@ -204,31 +214,35 @@ impl Host {
         })
     }
 
-    /// With the accounts of the owners of these jobs.
-    pub(super) fn site(&self, options: &Options, jobs: &[JobView]) -> Site {
+    /// Builds a display context with the Unix accounts of these jobs' users.
+    pub(super) fn display_context(
+        &self,
+        options: &SlurmOptions,
+        jobs: &[JobView],
+    ) -> DisplayContext {
         let user = self.context.user();
         let mut names = std::collections::BTreeSet::new();
-        let all = jobs
+        let users = jobs
             .iter()
             .flat_map(|job| [&job.spec.user, &job.cancelled_by]);
-        names.extend(all.chain([&user]).filter(|name| !name.is_empty()));
+        names.extend(users.chain([&user]).filter(|name| !name.is_empty()));
         let ids = |name: &String| {
             let account = User::from_name(name).ok()??;
             let group = Group::from_gid(account.gid).ok().flatten();
             let (uid, gid) = (account.uid.as_raw(), account.gid.as_raw());
             Some((
                 name.clone(),
-                Ids {
+                UnixIds {
                     uid,
                     gid,
-                    group: group.map_or_else(|| gid.to_string(), |own| own.name),
+                    group: group.map_or_else(|| gid.to_string(), |group| group.name),
                 },
             ))
         };
-        Site {
+        DisplayContext {
             now_ms: now_ms(),
             zone: self.zone(),
-            time_format: self.variable("SLURM_TIME_FORMAT").unwrap_or_default(),
+            time_format: self.env_var("SLURM_TIME_FORMAT").unwrap_or_default(),
             accounts: names.into_iter().filter_map(ids).collect(),
             keeps_units: options.has("noconvert"),
             user,

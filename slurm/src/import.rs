@@ -1,22 +1,24 @@
-//! `berth slurm import`: its files, its calls and its report.
+//! `berth slurm import`: reads a site's files, optionally applies the result, and prints a report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use berth_client::Client;
-use berth_slurm::import::{self, GPU_TYPE_LABEL, Imported, Node, Outcome, Request, Setting};
+use berth_slurm::import::{
+    self, GPU_TYPE_LABEL, ImportOutcome, ImportRequest, ImportedNode, ImportedSite, SettingReport,
+};
 use berth_types::{DEFAULT_QUEUE, SiteConfig, hostlist};
 use serde_json::json;
 
 use crate::accounting::change_config;
-use crate::args::Import;
+use crate::args::ImportArgs;
 use crate::console::{note, printable_lines};
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::show::View;
+use crate::context::CommandContext;
+use crate::failure::CliError;
+use crate::show::CommandOutput;
 
-/// The headings of the report, in the order of [`Outcome::ALL`].
+/// The headings of the report, in the order of [`ImportOutcome::ALL`].
 const HEADINGS: [&str; 5] = [
     "Not needed",
     "Imported",
@@ -25,13 +27,13 @@ const HEADINGS: [&str; 5] = [
     "Kept closed",
 ];
 
-pub(crate) async fn run(context: &Context, args: Import) -> Result<u8, Failure> {
+pub(crate) async fn run(context: &CommandContext, args: ImportArgs) -> Result<u8, CliError> {
     let read = |name: &str| match berth_host::read_small(name) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).map_err(|error| error.to_string()),
+        result => result.map(Some).map_err(|error| error.to_string()),
     };
     let name = |path: PathBuf| path.display().to_string();
-    let request = Request {
+    let request = ImportRequest {
         file: name(args.file),
         accounts: args.accounts.map(name),
         qos: args.qos.map(name),
@@ -39,7 +41,7 @@ pub(crate) async fn run(context: &Context, args: Import) -> Result<u8, Failure> 
         gpu_types: args.gpu_type,
     };
     let imported = import::import(&request, &read)
-        .map_err(|refusal| Failure::usage(refusal.text, "nothing was changed"))?;
+        .map_err(|error| CliError::usage(error.text, "nothing was changed"))?;
     if let Some(directory) = &args.nodes {
         write_nodes(&imported, directory)?;
     }
@@ -48,16 +50,16 @@ pub(crate) async fn run(context: &Context, args: Import) -> Result<u8, Failure> 
         false => None,
     };
     context
-        .screen
+        .printer
         .print(&view(&imported, kept.as_deref(), args.site_file))?;
     let closing = imported
         .settings
         .iter()
-        .filter(|setting| setting.outcome == Outcome::KeptClosed);
+        .filter(|setting| setting.outcome == ImportOutcome::KeptClosed);
     let keys = Vec::from_iter(BTreeSet::from_iter(
         closing.map(|setting| setting.key.as_str()),
     ));
-    if !keys.is_empty() && context.screen.for_people() {
+    if !keys.is_empty() && context.printer.is_human_readable() {
         note(&format!(
             "warning: Berth cannot enforce {}, so parts of the site take no jobs; see `Kept closed`",
             keys.join(", ")
@@ -66,7 +68,7 @@ pub(crate) async fn run(context: &Context, args: Import) -> Result<u8, Failure> 
     Ok(0)
 }
 
-fn names(config: &SiteConfig) -> BTreeSet<String> {
+fn entity_names(config: &SiteConfig) -> BTreeSet<String> {
     let queues = config
         .queues
         .keys()
@@ -79,18 +81,21 @@ fn names(config: &SiteConfig) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns what the cluster has beside the import.
-async fn apply(client: &Client, imported: &Imported) -> Result<Vec<String>, Failure> {
+/// Applies the import, and returns the queues, teams and QOS that exist only on the cluster.
+async fn apply(client: &Client, imported: &ImportedSite) -> Result<Vec<String>, CliError> {
     let merge = |config: &mut SiteConfig| {
         imported.merge_into(config);
-        Ok::<_, Failure>(())
+        Ok::<_, CliError>(())
     };
     if let Some(config) = change_config(client, merge).await? {
-        return Ok(Vec::from_iter(&names(&config) - &names(&imported.config)));
+        return Ok(Vec::from_iter(
+            &entity_names(&config) - &entity_names(&imported.config),
+        ));
     }
     if imported.needs_teams() {
-        let what = "these masters cannot enforce the site's restrictions, so nothing was changed";
-        return Err(Failure::local(what, "upgrade all masters first"));
+        let message =
+            "these masters cannot enforce the site's restrictions, so nothing was changed";
+        return Err(CliError::local(message, "upgrade all masters first"));
     }
     for (name, mut change) in imported.queue_changes() {
         change.max_priority = Some(0);
@@ -102,7 +107,7 @@ async fn apply(client: &Client, imported: &Imported) -> Result<Vec<String>, Fail
     Ok(Vec::new())
 }
 
-fn agent_settings(node: &Node) -> String {
+fn agent_settings(node: &ImportedNode) -> String {
     let mut table = toml::Table::new();
     if !node.rack.is_empty() {
         table.insert("rack".to_owned(), node.rack.clone().into());
@@ -113,33 +118,35 @@ fn agent_settings(node: &Node) -> String {
     table.to_string()
 }
 
-fn write_nodes(imported: &Imported, directory: &Path) -> Result<(), Failure> {
-    std::fs::create_dir_all(directory).map_err(|error| Failure::file(directory, error))?;
+fn write_nodes(imported: &ImportedSite, directory: &Path) -> Result<(), CliError> {
+    std::fs::create_dir_all(directory).map_err(|error| CliError::file(directory, error))?;
     for (name, node) in &imported.nodes {
         let file = directory.join(format!("{}.toml", name.replace('/', "_")));
-        std::fs::write(&file, agent_settings(node)).map_err(|error| Failure::file(file, error))?;
+        std::fs::write(&file, agent_settings(node)).map_err(|error| CliError::file(file, error))?;
     }
     Ok(())
 }
 
-fn line(setting: &Setting) -> String {
+fn format_setting(setting: &SettingReport) -> String {
     let closes = Vec::from_iter(setting.closes.iter().map(String::as_str)).join(", ");
     let verb = if closes.is_empty() { "" } else { " closes " };
     format!(
         "{}: {}={}{verb}{closes}",
-        setting.place, setting.key, setting.value
+        setting.location, setting.key, setting.value
     )
 }
 
 /// The settings of one outcome, under their notes. Those that need no attention appear only by their keys.
-fn section(settings: &[&Setting]) -> String {
+fn render_section(settings: &[&SettingReport]) -> String {
     let (mut keys, mut by_note) = (BTreeSet::new(), BTreeMap::<&str, String>::new());
     for setting in settings {
         match (setting.outcome, setting.note.as_str()) {
-            (Outcome::NotNeeded, _) | (Outcome::Imported, "") => {
+            (ImportOutcome::NotNeeded, _) | (ImportOutcome::Imported, "") => {
                 _ = keys.insert(setting.key.as_str())
             }
-            (_, note) => *by_note.entry(note).or_default() += &format!("  {}\n", line(setting)),
+            (_, note) => {
+                *by_note.entry(note).or_default() += &format!("  {}\n", format_setting(setting))
+            }
         }
     }
     let keys = Vec::from_iter(keys);
@@ -152,7 +159,7 @@ fn section(settings: &[&Setting]) -> String {
     .collect()
 }
 
-fn comment(text: &str) -> String {
+fn as_comment(text: &str) -> String {
     String::from_iter(
         text.lines()
             .map(|line| format!("\n# {line}").trim_end().to_owned()),
@@ -160,23 +167,23 @@ fn comment(text: &str) -> String {
 }
 
 /// The settings of nodes: as comments, or as TOML in a here-document, which a shell skips.
-fn agents(imported: &Imported, as_comments: bool) -> String {
-    let mut alike = BTreeMap::<_, Vec<&str>>::new();
+fn render_agents(imported: &ImportedSite, as_comments: bool) -> String {
+    let mut by_settings = BTreeMap::<_, Vec<&str>>::new();
     for (name, node) in imported
         .nodes
         .iter()
-        .filter(|(_, node)| **node != Node::default())
+        .filter(|(_, node)| **node != ImportedNode::default())
     {
-        alike.entry(node).or_default().push(name);
+        by_settings.entry(node).or_default().push(name);
     }
-    let blocks = String::from_iter(alike.into_iter().map(|(node, names)| {
+    let blocks = String::from_iter(by_settings.into_iter().map(|(node, names)| {
         let text = format!(
             "For the agents of {}:\n{}",
             hostlist::fold(names),
             agent_settings(node)
         );
         if as_comments {
-            comment(&text)
+            as_comment(&text)
         } else {
             format!("\n# {text}")
         }
@@ -187,19 +194,22 @@ fn agents(imported: &Imported, as_comments: bool) -> String {
     }
 }
 
-fn report(imported: &Imported, kept: Option<&[String]>) -> String {
+fn render_report(imported: &ImportedSite, kept: Option<&[String]>) -> String {
     let mut parts = Vec::new();
-    for (heading, (_, outcome)) in HEADINGS.into_iter().zip(Outcome::ALL) {
+    for (heading, (_, outcome)) in HEADINGS.into_iter().zip(ImportOutcome::ALL) {
         let settings = Vec::from_iter(
             imported
                 .settings
                 .iter()
                 .filter(|setting| setting.outcome == outcome),
         );
-        parts.extend(
-            (!settings.is_empty())
-                .then(|| format!("{heading} ({}):\n{}", settings.len(), section(&settings))),
-        );
+        parts.extend((!settings.is_empty()).then(|| {
+            format!(
+                "{heading} ({}):\n{}",
+                settings.len(),
+                render_section(&settings)
+            )
+        }));
     }
     if imported.config.queues.contains_key(DEFAULT_QUEUE) {
         parts.push("No partition is the default, so the queue `default` is closed.".to_owned());
@@ -218,52 +228,53 @@ fn report(imported: &Imported, kept: Option<&[String]>) -> String {
     parts.push(format!(
         "{verdict} `-o json` lists every key with its line."
     ));
-    parts.iter().map(|part| comment(part)).collect()
+    parts.iter().map(|part| as_comment(part)).collect()
 }
 
-/// A shell script. Other scripts read it, so it has the headings of 0.3.0, and TOML outside of comments for the same sites.
-fn script(imported: &Imported, commands: &[String], kept: Option<&[String]>) -> String {
+/// Renders the import as a shell script. Other scripts parse it, so it keeps the headings of 0.3.0, and has uncommented
+/// TOML for the same sites as that release.
+fn render_script(imported: &ImportedSite, commands: &[String], kept: Option<&[String]>) -> String {
     let heading = match kept {
         Some(_) => "These queues are made",
         None => "Queues, which --apply makes",
     };
-    let is_plain = |node: &Node| {
+    let is_plain = |node: &ImportedNode| {
         node.rack.is_empty() && node.labels.keys().all(|label| label == GPU_TYPE_LABEL)
     };
     let mut text = format!("# {heading}:\n{}\n", commands.join("\n"));
-    text += &agents(imported, imported.nodes.values().all(is_plain));
-    text += &report(imported, kept);
-    if !imported.left.is_empty() {
-        text += &comment(&format!("No counterpart:\n{}", imported.left.join("\n")));
+    text += &render_agents(imported, imported.nodes.values().all(is_plain));
+    text += &render_report(imported, kept);
+    if !imported.losses.is_empty() {
+        text += &as_comment(&format!("No counterpart:\n{}", imported.losses.join("\n")));
     }
     text
 }
 
 /// `kept` is `None` in a dry run.
-fn view(imported: &Imported, kept: Option<&[String]>, as_site_file: bool) -> View {
+fn view(imported: &ImportedSite, kept: Option<&[String]>, as_site_file: bool) -> CommandOutput {
     let config = berth_job::site::write(&imported.config);
     let nodes = (imported.nodes.iter()).map(|(name, node)| json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks }));
-    let settings = imported.settings.iter().map(|Setting { place, key, value, outcome, note, closes }| {
-        let (outcome, _) = Outcome::ALL[*outcome as usize];
+    let settings = imported.settings.iter().map(|SettingReport { location: place, key, value, outcome, note, closes }| {
+        let (outcome, _) = ImportOutcome::ALL[*outcome as usize];
         json!({ "place": place, "key": key, "value": value, "outcome": outcome, "note": note, "closes": closes })
     });
     let text = match imported.commands().filter(|_| !as_site_file) {
-        Some(commands) => script(imported, &commands, kept),
+        Some(commands) => render_script(imported, &commands, kept),
         None => format!(
             "{config}{}{}",
-            agents(imported, true),
-            report(imported, kept)
+            render_agents(imported, true),
+            render_report(imported, kept)
         ),
     };
     // A script that makes a queue of each entry must not open the idle partitions.
     let mut queues = imported.queue_changes();
     queues.retain(|name, _| !imported.idle_partitions.contains(*name));
-    View {
+    CommandOutput {
         text: printable_lines(text.trim_end()) + "\n",
-        value: json!({
+        json: json!({
             "queues": queues,
             "nodes": Vec::from_iter(nodes),
-            "left": imported.left,
+            "left": imported.losses,
             "applied": kept.is_some(),
             "config": config,
             "settings": Vec::from_iter(settings),

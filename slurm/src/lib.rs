@@ -1,7 +1,7 @@
-//! Slurm's commands, as which `berth` answers when it is called by their names. `berth-slurm` has their words and formats; here they
-//! call the masters, and start programs.
+//! Slurm's commands, which `berth` runs when it is invoked under their names. `berth-slurm` parses their options and
+//! formats their output; this crate calls the masters and starts processes.
 //!
-//! `sbatch`, `salloc` and `srun` make jobs. A step's `relay` speaks to `tasks` on each of its nodes.
+//! `sbatch`, `salloc` and `srun` create jobs. For a step, `relay` talks to the launcher in `tasks` on each node.
 
 mod accounting;
 mod allocation;
@@ -24,115 +24,118 @@ use std::ffi::OsString;
 use std::io::Write;
 
 use berth_frontend::{console, context, failure, pmi, pmix, show, step, submitter, upload};
-use berth_slurm::options::{Options, Table};
-use berth_slurm::{Refusal, VERSION, commands};
+use berth_slurm::options::{OptionTable, SlurmOptions};
+use berth_slurm::{SlurmError, VERSION, commands};
 use berth_types::slurm_job::TASKS_COMMAND;
 use futures_util::future::LocalBoxFuture;
 
 use crate::console::printable_lines;
-use crate::context::{Context, Global};
-use crate::failure::{Failure, Outcome};
-use host::Host;
+use crate::context::{CommandContext, GlobalArgs};
+use crate::failure::{CliError, CliResult};
+use host::CommandHost;
 
-pub use args::{Import, SlurmAction};
+pub use args::{ImportArgs, SlurmAction};
 pub use sbatch::workflow as script_workflow;
 
-/// An exit code, or why a command has stopped.
-type Done<T = u8> = Result<T, Stop>;
+/// The result of a command; by default, its exit code.
+type SlurmResult<T = u8> = Result<T, EarlyExit>;
 
 #[derive(Debug)]
-enum Stop {
-    Refused(Refusal),
-    Failed(Failure),
-    /// It has printed its help or its version.
-    Answered,
+enum EarlyExit {
+    Slurm(SlurmError),
+    Berth(CliError),
+    /// The command has printed its help or version.
+    HelpShown,
 }
 
-impl From<Refusal> for Stop {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl From<SlurmError> for EarlyExit {
+    fn from(error: SlurmError) -> Self {
+        Self::Slurm(error)
     }
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
+impl From<CliError> for EarlyExit {
+    fn from(failure: CliError) -> Self {
+        Self::Berth(failure)
     }
 }
 
-impl From<berth_client::Error> for Stop {
+impl From<berth_client::Error> for EarlyExit {
     fn from(error: berth_client::Error) -> Self {
-        Self::Failed(error.into())
+        Self::Berth(error.into())
     }
 }
 
-impl From<std::io::Error> for Stop {
+impl From<std::io::Error> for EarlyExit {
     fn from(error: std::io::Error) -> Self {
-        Self::Failed(error.into())
+        Self::Berth(error.into())
     }
 }
 
-fn refuse<T>(text: impl Into<String>) -> Done<T> {
-    Err(Refusal::new(text).into())
+fn fail<T>(text: impl Into<String>) -> SlurmResult<T> {
+    Err(SlurmError::new(text).into())
 }
 
-/// The command of Slurm's that this process was called as.
-pub fn called_as() -> Option<&'static str> {
-    let called = std::env::args_os().next()?;
-    let name = std::path::Path::new(&called).file_name()?;
+/// Returns the Slurm command under whose name this process was invoked, if any.
+pub fn invoked_as() -> Option<&'static str> {
+    let argv0 = std::env::args_os().next()?;
+    let name = std::path::Path::new(&argv0).file_name()?;
     let names = commands::ALL.map(|table| table.name);
     names
         .into_iter()
         .chain([TASKS_COMMAND])
-        .find(|own| name == *own)
+        .find(|command| name == *command)
 }
 
 /// Runs the command of this name, and returns its exit code.
 pub fn run(
     name: &'static str,
-    global: Global,
+    global: GlobalArgs,
     words: Vec<OsString>,
 ) -> LocalBoxFuture<'static, u8> {
     Box::pin(run_command(name, global, words))
 }
 
-/// `berth slurm`.
-pub fn run_action(context: &Context, action: SlurmAction) -> LocalBoxFuture<'_, Outcome> {
+/// Runs `berth slurm`.
+pub fn run_action(context: &CommandContext, action: SlurmAction) -> LocalBoxFuture<'_, CliResult> {
     Box::pin(site::run(context, action))
 }
 
-async fn run_command(name: &'static str, global: Global, words: Vec<OsString>) -> u8 {
-    let host = Host::new(name, global);
+async fn run_command(name: &'static str, global: GlobalArgs, words: Vec<OsString>) -> u8 {
+    let host = CommandHost::new(name, global);
     let words = words.into_iter().map(OsString::into_string);
-    let done = match words.collect::<Result<Vec<_>, _>>() {
-        Ok(words) => carry_out(&host, &words).await,
-        Err(word) => refuse(format!("{} is not UTF-8", word.display())),
+    let result = match words.collect::<Result<Vec<_>, _>>() {
+        Ok(words) => dispatch(&host, &words).await,
+        Err(word) => fail(format!("{} is not UTF-8", word.display())),
     };
-    match done {
+    match result {
         Ok(code) => code,
-        Err(Stop::Answered | Stop::Failed(Failure::OutputClosed)) => 0,
-        Err(Stop::Refused(refusal)) if refusal.is_bare => {
-            crate::console::note(&printable_lines(&refusal.text));
-            refusal.code
+        Err(EarlyExit::HelpShown | EarlyExit::Berth(CliError::OutputClosed)) => 0,
+        Err(EarlyExit::Slurm(error)) if error.is_bare => {
+            crate::console::note(&printable_lines(&error.text));
+            error.exit_code
         }
-        Err(Stop::Refused(refusal)) => {
-            host.error(&refusal.text);
-            refusal.code
+        Err(EarlyExit::Slurm(error)) => {
+            host.error(&error.text);
+            error.exit_code
         }
-        Err(Stop::Failed(failure)) => {
-            host.error(&described(&failure));
+        Err(EarlyExit::Berth(failure)) => {
+            host.error(&describe_failure(&failure));
             1
         }
     }
 }
 
-/// Not inlined, so that a command touches no stack for the futures of the others: each new page is a fault.
+/// Boxes a command's future. Not inlined, so that a command touches no stack for the other commands' futures: each new
+/// page costs a page fault.
 #[inline(never)]
-fn boxed<'a, F: Future<Output = Done> + 'a>(make: impl FnOnce() -> F) -> LocalBoxFuture<'a, Done> {
+fn boxed<'a, F: Future<Output = SlurmResult> + 'a>(
+    make: impl FnOnce() -> F,
+) -> LocalBoxFuture<'a, SlurmResult> {
     Box::pin(make())
 }
 
-fn carry_out<'a>(host: &'a Host, words: &'a [String]) -> LocalBoxFuture<'a, Done> {
+fn dispatch<'a>(host: &'a CommandHost, words: &'a [String]) -> LocalBoxFuture<'a, SlurmResult> {
     match host.command {
         "sbatch" => boxed(|| sbatch::run(host, words)),
         "salloc" => boxed(|| salloc::run(host, words)),
@@ -151,9 +154,9 @@ fn carry_out<'a>(host: &'a Host, words: &'a [String]) -> LocalBoxFuture<'a, Done
     }
 }
 
-fn described(failure: &Failure) -> String {
-    // Each has its own hint.
-    let has_fields = matches!(failure, Failure::Api(error) if !error.fields.is_empty());
+fn describe_failure(failure: &CliError) -> String {
+    // Field errors carry their own hints.
+    let has_fields = matches!(failure, CliError::Api(error) if !error.fields.is_empty());
     let mut lines = failure.details();
     if lines.is_empty() {
         lines.push(failure.to_string());
@@ -162,34 +165,37 @@ fn described(failure: &Failure) -> String {
     lines.join("\n")
 }
 
-/// The options and the other words, unless they ask for help or the version.
-fn read(table: &Table, words: &[String]) -> Done<(Options, Vec<String>)> {
-    let (options, rest) = table.read(words)?;
+/// Parses options and positional arguments, and handles `--help` and `--version`.
+fn parse_args(table: &OptionTable, words: &[String]) -> SlurmResult<(SlurmOptions, Vec<String>)> {
+    let (options, rest) = table.parse(words)?;
     match options.last_of(&["help", "usage", "version"]) {
         None => return Ok((options, rest)),
         Some(("version", _)) => print(&format!("slurm {VERSION}\n"))?,
         Some(_) => print(&table.help())?,
     }
-    Err(Stop::Answered)
+    Err(EarlyExit::HelpShown)
 }
 
-/// The options of each component, which have `:` between them, and the words behind the last.
-fn components(table: &Table, words: &[String]) -> Done<(Vec<Options>, Vec<String>)> {
-    let (first, mut rest) = read(table, words)?;
-    let mut all = vec![first];
+/// Parses the options of each `:`-separated component, and returns them with the arguments after the last.
+fn parse_components(
+    table: &OptionTable,
+    words: &[String],
+) -> SlurmResult<(Vec<SlurmOptions>, Vec<String>)> {
+    let (first, mut rest) = parse_args(table, words)?;
+    let mut components = vec![first];
     while rest.first().is_some_and(|word| word == ":") {
-        let (next, behind) = read(table, &rest[1..])?;
-        all.push(next);
-        rest = behind;
+        let (next, remainder) = parse_args(table, &rest[1..])?;
+        components.push(next);
+        rest = remainder;
     }
-    Ok((all, rest))
+    Ok((components, rest))
 }
 
-fn print(text: &str) -> Done<()> {
+fn print(text: &str) -> SlurmResult<()> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
-            Err(Failure::OutputClosed.into())
+            Err(CliError::OutputClosed.into())
         }
         written => Ok(written?),
     }

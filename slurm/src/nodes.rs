@@ -1,32 +1,36 @@
-//! Nodes that options name. On a single machine, a job's list of nodes has loopback addresses, so those count as names too.
+//! Resolves the nodes that options name. On a single-machine cluster a job's node list has loopback addresses, so those
+//! are accepted as names.
 
-use berth_client::node_names::is_address;
-pub(super) use berth_client::node_names::{rename, resolve};
-use berth_slurm::options::Options;
-use berth_slurm::settings::Settings;
+use berth_client::node_names::is_loopback_address;
+pub(super) use berth_client::node_names::{replace_addresses, resolve};
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::settings::KeyValueArgs;
 use berth_slurm::values;
 
-use super::host::Host;
-use super::{Done, refuse};
+use super::host::CommandHost;
+use super::{SlurmResult, fail};
 
-/// With names for the addresses in a filter such as `--nodelist`.
-pub(super) async fn in_filter(
-    host: &Host,
-    options: Options,
+/// Replaces addresses with node names in a filter such as `--nodelist`.
+pub(super) async fn resolve_filter(
+    host: &CommandHost,
+    options: SlurmOptions,
     filter: &'static str,
-) -> Done<Options> {
-    let Some(mut names) = options.read(filter, values::nodes)? else {
+) -> SlurmResult<SlurmOptions> {
+    let Some(mut names) = options.parse_with(filter, values::nodes)? else {
         return Ok(options);
     };
     resolve(&host.any_client()?, &mut names).await?;
     Ok(options.with(filter, &names.join(",")))
 }
 
-/// With names for the addresses in the node lists of `scontrol update` and `create`.
-pub(super) async fn in_settings(host: &Host, mut settings: Settings) -> Done<Settings> {
+/// Replaces addresses with node names in the lists of `scontrol update` and `create`.
+pub(super) async fn resolve_settings(
+    host: &CommandHost,
+    mut settings: KeyValueArgs,
+) -> SlurmResult<KeyValueArgs> {
     for list in settings.node_lists() {
         let mut names = values::nodes(list).unwrap_or_default();
-        if names.iter().any(|name| is_address(name)) {
+        if names.iter().any(|name| is_loopback_address(name)) {
             resolve(&host.any_client()?, &mut names).await?;
             *list = names.join(",");
         }
@@ -34,22 +38,26 @@ pub(super) async fn in_settings(host: &Host, mut settings: Settings) -> Done<Set
     Ok(settings)
 }
 
-/// With a `--nodelist` of nodes that exist. A misspelt one would look like a node without jobs. `localhost` is this node.
-pub(super) async fn existing(host: &Host, options: Options) -> Done<Options> {
-    let Some(mut names) = options.read("nodelist", values::nodes)? else {
+/// Resolves `--nodelist` and rejects unknown nodes, since a misspelt one would look like a node without jobs.
+/// `localhost` is this node.
+pub(super) async fn validate_nodelist(
+    host: &CommandHost,
+    options: SlurmOptions,
+) -> SlurmResult<SlurmOptions> {
+    let Some(mut names) = options.parse_with("nodelist", values::nodes)? else {
         return Ok(options);
     };
-    let nodes = host.patient(host.any_client()?).nodes().await?;
-    rename(&nodes, &mut names);
-    let known = std::collections::BTreeSet::from_iter(nodes.iter().map(|node| &node.spec.name));
-    for name in names.iter_mut().filter(|name| !known.contains(&**name)) {
+    let nodes = host.outage_tolerant(host.any_client()?).nodes().await?;
+    replace_addresses(&nodes, &mut names);
+    let existing = std::collections::BTreeSet::from_iter(nodes.iter().map(|node| &node.spec.name));
+    for name in names.iter_mut().filter(|name| !existing.contains(&**name)) {
         if name == "localhost" {
             *name = host
-                .variable("BERTH_NODE_NAME")
-                .unwrap_or(host.caller()?.host);
+                .env_var("BERTH_NODE_NAME")
+                .unwrap_or(host.caller_context()?.host);
         }
-        if !known.contains(&*name) {
-            return refuse(format!("Invalid node name {name}"));
+        if !existing.contains(&*name) {
+            return fail(format!("Invalid node name {name}"));
         }
     }
     Ok(options.with("nodelist", &names.join(",")))

@@ -1,49 +1,49 @@
-//! The commands that only look: `squeue`, `sinfo`, `sacct`, `sstat` and `sprio`.
+//! The read-only commands: `squeue`, `sinfo`, `sacct`, `sstat` and `sprio`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_client::{Client, Error, Listing};
+use berth_client::{Client, Error, JobListing};
 use berth_slurm::commands::{SACCT, SINFO, SPRIO, SQUEUE, SSTAT};
-use berth_slurm::options::Options;
-use berth_slurm::show::nodes::Cluster;
-use berth_slurm::show::select::{Selection, state_names};
-pub(super) use berth_slurm::show::squeue::Detail;
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::show::nodes::SlurmCluster;
+use berth_slurm::show::select::{JobSelection, state_names};
+pub(super) use berth_slurm::show::squeue::DetailLevel;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
-use berth_slurm::show::{self, json, rows::rows};
-use berth_slurm::{Refusal, error_messages, verbose};
-use berth_types::{ErrorKind, JobFilter, JobId, JobState, JobView, MAX_PAGE};
+use berth_slurm::show::{self, json, rows::job_rows};
+use berth_slurm::{SlurmError, error_messages, verbose};
+use berth_types::{ErrorKind, JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 
-use super::host::Host;
-use super::{Done, Stop, nodes, print, read, refuse};
+use super::host::CommandHost;
+use super::{EarlyExit, SlurmResult, fail, nodes, parse_args, print};
 use crate::show::time::now_ms;
 
-/// So many jobs are asked for at a time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
 
-/// The jobs that a selection may mean, with the elements of arrays; those that are over only if they ended since then.
-pub(super) async fn jobs(
-    host: &Host,
-    selection: &Selection,
+/// Fetches the jobs that may match `selection`, including array elements. Finished jobs are listed only if they ended
+/// after `since_ms`.
+pub(super) async fn fetch_jobs(
+    host: &CommandHost,
+    selection: &JobSelection,
     since_ms: Option<u64>,
-    detail: Detail,
-) -> Done<Vec<JobView>> {
-    Ok(listing(host, selection, since_ms, detail).await?.jobs)
+    detail: DetailLevel,
+) -> SlurmResult<Vec<JobView>> {
+    Ok(fetch_listing(host, selection, since_ms, detail).await?.jobs)
 }
 
-async fn listing(
-    host: &Host,
-    selection: &Selection,
+async fn fetch_listing(
+    host: &CommandHost,
+    selection: &JobSelection,
     since_ms: Option<u64>,
-    detail: Detail,
-) -> Done<Listing> {
+    detail: DetailLevel,
+) -> SlurmResult<JobListing> {
     let filter = JobFilter {
-        steps: detail == Detail::Steps,
-        limit: MAX_PAGE,
+        steps: detail == DetailLevel::Steps,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
-    if selection.named.is_empty() {
-        // Over a period, a job may have been running that is not any more.
+    if selection.ids.is_empty() {
+        // A query over a period also matches jobs that have stopped running.
         let is_placed = since_ms.is_none() && selection.states == ["RUNNING"];
         let filter = JobFilter {
             states: if is_placed {
@@ -51,54 +51,55 @@ async fn listing(
             } else {
                 Vec::new()
             },
-            user: selection.only("UserName"),
-            queue: selection.only("Partition"),
-            name_prefix: selection.only("Name"),
+            user: selection.single_value("UserName"),
+            queue: selection.single_value("Partition"),
+            name_prefix: selection.single_value("Name"),
             elements: true,
-            briefs: detail == Detail::Brief,
+            briefs: detail == DetailLevel::Brief,
             ..filter
         };
-        return Ok(listed(&host.client()?, filter, since_ms, detail).await?);
+        return Ok(list_distinct(&host.client()?, filter, since_ms, detail).await?);
     }
     let ids = Vec::from_iter(std::collections::BTreeSet::from_iter(
-        selection.named.iter().map(|own| own.job),
+        selection.ids.iter().map(|id| id.job),
     ));
     let client = if let [id] = ids[..] {
-        host.client_in(id)?
+        host.client_for_job(id)?
     } else {
         host.client()?
     };
-    let mut all = BTreeMap::new();
-    for some in ids.chunks(AT_ONCE) {
+    let mut by_id = BTreeMap::new();
+    for batch in ids.chunks(MAX_CONCURRENT_LOOKUPS) {
         for found in futures_util::future::join_all(
-            some.iter()
-                .map(|id| with_elements(&client, *id, &filter, detail)),
+            batch
+                .iter()
+                .map(|id| job_with_elements(&client, *id, &filter, detail)),
         )
         .await
         {
-            all.extend(found?.into_iter().map(|job| (job.id, job)));
+            by_id.extend(found?.into_iter().map(|job| (job.id, job)));
         }
     }
-    Ok(Listing {
-        jobs: all.into_values().collect(),
+    Ok(JobListing {
+        jobs: by_id.into_values().collect(),
         briefs: Vec::new(),
     })
 }
 
-/// Nothing for a job that is not known.
-async fn with_elements(
+/// Fetches a job and its array elements. Empty for an unknown job.
+async fn job_with_elements(
     client: &Client,
     id: JobId,
     filter: &JobFilter,
-    detail: Detail,
+    detail: DetailLevel,
 ) -> Result<Vec<JobView>, Error> {
     let job = match client.job(id).await {
-        Err(error) if error.is_refusal(ErrorKind::NotFound) => return Ok(Vec::new()),
+        Err(error) if error.is_api_error(ErrorKind::NotFound) => return Ok(Vec::new()),
         job => job?,
     };
-    let mut all = Vec::new();
+    let mut jobs = Vec::new();
     if job.array.is_some() {
-        all = listed(
+        jobs = list_distinct(
             client,
             JobFilter {
                 array: Some(id),
@@ -110,63 +111,70 @@ async fn with_elements(
         .await?
         .jobs;
     }
-    all.push(job);
-    Ok(all)
+    jobs.push(job);
+    Ok(jobs)
 }
 
-/// One that ends meanwhile is in both parts of the list, and counts as over.
-async fn listed(
+/// Lists jobs without duplicates. A job that ends during the listing appears as both live and finished, and the
+/// finished view wins.
+async fn list_distinct(
     client: &Client,
     mut filter: JobFilter,
     since_ms: Option<u64>,
-    detail: Detail,
-) -> Result<Listing, Error> {
+    detail: DetailLevel,
+) -> Result<JobListing, Error> {
     (filter.finished, filter.ended_since_ms) = (since_ms.is_some(), since_ms.unwrap_or(0));
-    let mut all = client.list_all(&filter, detail <= Detail::Outline).await?;
-    let Listing { jobs, briefs } = &mut all;
+    let mut listing = client
+        .list_all(&filter, detail <= DetailLevel::Outline)
+        .await?;
+    let JobListing { jobs, briefs } = &mut listing;
     jobs.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
     jobs.dedup_by_key(|job| job.id);
     briefs.retain(|brief| {
         jobs.binary_search_by_key(&brief.id, |job| job.id.0)
             .is_err()
     });
-    Ok(all)
+    Ok(listing)
 }
 
-pub(super) async fn cluster(host: &Host) -> Done<Cluster> {
-    let client = host.patient(host.any_client()?);
-    let (nodes, queues, windows) =
+pub(super) async fn fetch_cluster(host: &CommandHost) -> SlurmResult<SlurmCluster> {
+    let client = host.outage_tolerant(host.any_client()?);
+    let (nodes, queues, reservations) =
         tokio::try_join!(client.nodes(), client.queues(), client.reservations())?;
-    Ok(Cluster {
+    Ok(SlurmCluster {
         nodes,
         queues,
-        windows,
+        reservations,
         now_ms: now_ms(),
     })
 }
 
 /// Answers the options that ask for the names of fields or states.
-pub(super) fn helped(options: &Options, fields: &'static str) -> Done<()> {
+pub(super) fn handle_field_help(options: &SlurmOptions, fields: &'static str) -> SlurmResult<()> {
     match options.last_of(&["helpformat", "helpFormat", "helpstate"]) {
         None => return Ok(()),
         Some(("helpstate", _)) => print(&(state_names().replace(',', "\n") + "\n"))?,
-        Some(_) => print(&show::names(fields))?,
+        Some(_) => print(&show::field_names(fields))?,
     }
-    Err(Stop::Answered)
+    Err(EarlyExit::HelpShown)
 }
 
 /// Prints once, or again and again for `--iterate`.
-async fn repeat(host: &Host, options: &Options, text: impl AsyncFn() -> Done<String>) -> Done {
-    let pause = options
+async fn print_repeatedly(
+    host: &CommandHost,
+    options: &SlurmOptions,
+    render: impl AsyncFn() -> SlurmResult<String>,
+) -> SlurmResult {
+    let interval_s = options
         .number::<u64>("iterate")?
         .filter(|seconds| *seconds > 0);
     loop {
-        let text = text().await?;
-        if (options.has("long") || pause.is_some())
+        let text = render().await?;
+        if (options.has("long") || interval_s.is_some())
             && !options.has("noheader")
             && !options.has("json")
         {
-            print(&host.site(options, &[]).date_line())?;
+            print(&host.display_context(options, &[]).date_line())?;
         }
         if options.has("clusters") && !options.has("noheader") && !options.has("json") {
             print(&format!(
@@ -175,7 +183,7 @@ async fn repeat(host: &Host, options: &Options, text: impl AsyncFn() -> Done<Str
             ))?;
         }
         print(&text)?;
-        let Some(seconds) = pause else {
+        let Some(seconds) = interval_s else {
             return Ok(0);
         };
         print("\n")?;
@@ -183,188 +191,204 @@ async fn repeat(host: &Host, options: &Options, text: impl AsyncFn() -> Done<Str
     }
 }
 
-/// The ids that an option names, which may also stand behind it as a word.
-fn ids(options: &Options, rest: &[String]) -> Done<String> {
+/// Returns the ids of `--jobs` and `--steps`, which may also follow as positional arguments.
+fn requested_ids(options: &SlurmOptions, rest: &[String]) -> SlurmResult<String> {
     let named = [options.list("jobs"), options.list("steps")].concat();
     match rest {
         [word, ..] if !options.has("jobs") && !options.has("steps") => {
-            refuse(format!("Unrecognized option: {word}"))
+            fail(format!("Unrecognized option: {word}"))
         }
         _ => Ok(Vec::from_iter(named.into_iter().chain(rest.iter().map(String::as_str))).join(",")),
     }
 }
 
-async fn squeue_options(host: &Host, said: &Options) -> Done<Options> {
+async fn squeue_options(host: &CommandHost, explicit: &SlurmOptions) -> SlurmResult<SlurmOptions> {
     let names =
         "account array format FORMAT2:Format NAMES:name partition qos sort states USERS:user";
     let options = SQUEUE
-        .of_variables("SQUEUE_", names, &|name| host.variable(name))
-        .then(said);
-    print(&verbose::settings(&SQUEUE, &options))?;
-    nodes::existing(host, options).await
+        .parse_env("SQUEUE_", names, &|name| host.env_var(name))
+        .overridden_by(explicit);
+    print(&verbose::all_options(&SQUEUE, &options))?;
+    nodes::validate_nodelist(host, options).await
 }
 
-pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
-    let (said, rest) = read(&SQUEUE, words)?;
-    let options = &squeue_options(host, &said).await?;
-    helped(options, show::squeue::FIELDS)?;
-    let selection = Selection::of(options, &ids(options, &rest)?, &host.site(options, &[]))?;
-    let detail = show::squeue::detail(options, &selection);
-    let text = async || {
+pub(super) async fn squeue(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (explicit, rest) = parse_args(&SQUEUE, words)?;
+    let options = &squeue_options(host, &explicit).await?;
+    handle_field_help(options, show::squeue::FIELDS)?;
+    let selection = JobSelection::from_options(
+        options,
+        &requested_ids(options, &rest)?,
+        &host.display_context(options, &[]),
+    )?;
+    let detail = show::squeue::required_detail(options, &selection);
+    let render = async || {
         let is_final = |state: &&str| !matches!(*state, "PENDING" | "RUNNING");
         let has_ended = selection.states.iter().any(is_final) || options.has("json");
-        let Listing { jobs, briefs } = listing(
+        let JobListing { jobs, briefs } = fetch_listing(
             host,
             &selection,
             has_ended.then(|| now_ms() - MIN_JOB_AGE_MS),
             detail,
         )
         .await?;
-        let is_forgotten = |job: &JobView| {
+        let has_aged_out = |job: &JobView| {
             job.ended_ms
                 .is_some_and(|ms| job.state.is_final() && ms + MIN_JOB_AGE_MS < now_ms())
         };
-        if selection.named.len() == 1
-            && jobs.iter().all(is_forgotten)
+        if selection.ids.len() == 1
+            && jobs.iter().all(has_aged_out)
             && !options.has("only-job-state")
         {
-            return Err(Refusal::bare(format!(
+            return Err(SlurmError::bare(format!(
                 "slurm_load_jobs error: {}",
-                error_messages::UNKNOWN
+                error_messages::UNKNOWN_JOB
             ))
             .into());
         }
-        let site = host.site(options, &jobs);
+        let display = host.display_context(options, &jobs);
         let mut shown = selection.clone();
         if shown.states.is_empty()
-            && (options.has("json") || (options.has("only-job-state") && !shown.named.is_empty()))
+            && (options.has("json") || (options.has("only-job-state") && !shown.ids.is_empty()))
         {
             shown.states = show::rows::STATES.map(|(long, _)| long).into();
         }
-        let rows = rows(&jobs, options.has("array"));
-        let selected = |rows| show::squeue::selected(rows, &shown, options, &site);
+        let rows = job_rows(&jobs, options.has("array"));
+        let selected = |rows| show::squeue::select_rows(rows, &shown, options, &display);
         let text = match () {
             () if options.has("json") && options.has("steps") => {
-                json::running_steps(&selected(rows), &selection, &site)
+                json::running_steps(&selected(rows), &selection, &display)
             }
-            () if options.has("json") => json::answer(
+            () if options.has("json") => json::response(
                 "jobs",
                 selected(rows)
                     .iter()
-                    .map(|row| json::job(row, &site))
+                    .map(|row| json::job(row, &display))
                     .collect(),
-                &site,
+                &display,
             ),
             () if options.has("steps") => {
-                show::squeue::steps(&selected(rows), &selection, options, &site)?
+                show::squeue::render_steps(&selected(rows), &selection, options, &display)?
             }
-            () => show::squeue::jobs(rows, &briefs, &shown, options, &site)?,
+            () => show::squeue::render_jobs(rows, &briefs, &shown, options, &display)?,
         };
         if !options.has("iterate") {
-            // The process ends, which frees them much faster.
+            // The process is about to exit, which frees the memory much faster.
             std::mem::forget((jobs, briefs));
         }
         Ok(text)
     };
-    repeat(host, options, text).await
+    print_repeatedly(host, options, render).await
 }
 
-pub(super) async fn sinfo(host: &Host, words: &[String]) -> Done {
+pub(super) async fn sinfo(host: &CommandHost, words: &[String]) -> SlurmResult {
     let options = SINFO
-        .of_variables("SINFO_", "format partition sort", &|name| {
-            host.variable(name)
+        .parse_env("SINFO_", "format partition sort", &|name| {
+            host.env_var(name)
         })
-        .then(&read(&SINFO, words)?.0);
-    let options = &nodes::in_filter(host, options, "nodes").await?;
-    print(&verbose::settings(&SINFO, options))?;
-    helped(options, show::sinfo::FIELDS)?;
-    let text = async || {
-        let (cluster, site) = (cluster(host).await?, host.site(options, &[]));
+        .overridden_by(&parse_args(&SINFO, words)?.0);
+    let options = &nodes::resolve_filter(host, options, "nodes").await?;
+    print(&verbose::all_options(&SINFO, options))?;
+    handle_field_help(options, show::sinfo::FIELDS)?;
+    let render = async || {
+        let (cluster, display) = (
+            fetch_cluster(host).await?,
+            host.display_context(options, &[]),
+        );
         Ok(match options.has("json") {
-            true => json::answer("sinfo", json::summary(&cluster, options, &site)?, &site),
-            false => show::sinfo::text(&cluster, options, &site)?,
+            true => json::response(
+                "sinfo",
+                json::sinfo_records(&cluster, options, &display)?,
+                &display,
+            ),
+            false => show::sinfo::render(&cluster, options, &display)?,
         })
     };
-    repeat(host, options, text).await
+    print_repeatedly(host, options, render).await
 }
 
-pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
-    let (options, rest) = read(&SACCT, words)?;
-    let mut options = nodes::in_filter(host, options, "nodelist").await?;
-    helped(&options, show::sacct::FIELDS)?;
-    if let Some(format) = host.variable("SACCT_FORMAT").filter(|_| {
+pub(super) async fn sacct(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, rest) = parse_args(&SACCT, words)?;
+    let mut options = nodes::resolve_filter(host, options, "nodelist").await?;
+    handle_field_help(&options, show::sacct::FIELDS)?;
+    if let Some(format) = host.env_var("SACCT_FORMAT").filter(|_| {
         !["format", "brief", "long"]
             .iter()
             .any(|name| options.has(name))
     }) {
         options = options.with("format", &format);
     }
-    let site = host.site(&options, &[]);
-    let mut selection = Selection::of(&options, &ids(&options, &rest)?, &site)?;
+    let display = host.display_context(&options, &[]);
+    let mut selection =
+        JobSelection::from_options(&options, &requested_ids(&options, &rest)?, &display)?;
     if selection.users.is_empty()
-        && selection.named.is_empty()
+        && selection.ids.is_empty()
         && !options.has("allusers")
-        && site.user != "root"
+        && display.user != "root"
     {
-        selection.users.push(site.user.clone());
+        selection.users.push(display.user.clone());
     }
-    let (since_ms, until_ms) = show::sacct::window(&selection, &options, &site)?;
-    let jobs = jobs(host, &selection, Some(since_ms), Detail::Steps).await?;
-    let site = host.site(&options, &jobs);
-    let rows = show::sacct::selected(
-        rows(&jobs, options.has("array")),
+    let (since_ms, until_ms) = show::sacct::time_window(&selection, &options, &display)?;
+    let jobs = fetch_jobs(host, &selection, Some(since_ms), DetailLevel::Steps).await?;
+    let display = host.display_context(&options, &jobs);
+    let rows = show::sacct::select_rows(
+        job_rows(&jobs, options.has("array")),
         &selection,
         &options,
-        &site,
+        &display,
     )?;
     host.warn(show::sacct::window_warning(&rows, &selection, &options, until_ms).as_slice());
     print(&match options.has("json") {
-        true => json::answer(
+        true => json::response(
             "jobs",
             rows.iter()
-                .map(|row| json::record(row, &options, &site))
+                .map(|row| json::sacct_job(row, &options, &display))
                 .collect(),
-            &site,
+            &display,
         ),
-        false => show::sacct::text(&rows, &selection, &options, &site)?,
+        false => show::sacct::render(&rows, &selection, &options, &display)?,
     })?;
     Ok(0)
 }
 
-pub(super) async fn sstat(host: &Host, words: &[String]) -> Done {
-    let (options, rest) = read(&SSTAT, words)?;
+pub(super) async fn sstat(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, rest) = parse_args(&SSTAT, words)?;
     if options.has("pidformat") {
         host.warn(&["--pidformat is ignored: use `scontrol listpids` on the node".to_owned()]);
     }
-    helped(&options, show::sacct::FIELDS)?;
-    let selection = Selection::of(
+    handle_field_help(&options, show::sacct::FIELDS)?;
+    let selection = JobSelection::from_options(
         &options,
-        &ids(&options.clone().with("jobs", ""), &rest)?,
-        &host.site(&options, &[]),
+        &requested_ids(&options.clone().with("jobs", ""), &rest)?,
+        &host.display_context(&options, &[]),
     )?;
-    if selection.named.is_empty() {
-        return refuse("You didn't give me any jobs to stat.");
+    if selection.ids.is_empty() {
+        return fail("You didn't give me any jobs to stat.");
     }
     host.warn(show::sacct::usage_warning(&options).as_slice());
-    let jobs = jobs(host, &selection, None, Detail::Steps).await?;
-    print(&show::sacct::running(
-        &rows(&jobs, false),
+    let jobs = fetch_jobs(host, &selection, None, DetailLevel::Steps).await?;
+    print(&show::sacct::render_sstat(
+        &job_rows(&jobs, false),
         &selection,
         &options,
-        &host.site(&options, &jobs),
+        &host.display_context(&options, &jobs),
     )?)?;
     Ok(0)
 }
 
-pub(super) async fn sprio(host: &Host, words: &[String]) -> Done {
-    let (options, rest) = read(&SPRIO, words)?;
-    let selection = Selection::of(&options, &ids(&options, &rest)?, &host.site(&options, &[]))?;
-    let jobs = jobs(host, &selection, None, Detail::Settings).await?;
-    let site = host.site(&options, &jobs);
-    print(&show::squeue::priorities(
-        &show::squeue::selected(rows(&jobs, false), &selection, &options, &site),
+pub(super) async fn sprio(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, rest) = parse_args(&SPRIO, words)?;
+    let selection = JobSelection::from_options(
         &options,
-        &site,
+        &requested_ids(&options, &rest)?,
+        &host.display_context(&options, &[]),
+    )?;
+    let jobs = fetch_jobs(host, &selection, None, DetailLevel::Settings).await?;
+    let display = host.display_context(&options, &jobs);
+    print(&show::squeue::render_sprio(
+        &show::squeue::select_rows(job_rows(&jobs, false), &selection, &options, &display),
+        &options,
+        &display,
     )?)?;
     Ok(0)
 }

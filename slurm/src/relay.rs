@@ -1,4 +1,5 @@
-//! `srun` as a front end of the step engine: what `berth-tasks` is to run on each node. [`messages`] has Slurm's words and signals.
+//! `srun` as a front end of the step engine: builds the plan that `berth-tasks` runs on each node. [`messages`] prints
+//! Slurm's messages and handles signals.
 
 mod messages;
 
@@ -6,65 +7,65 @@ use std::collections::BTreeSet;
 
 use berth_client::Client;
 use berth_proto::v1::{self, Begin, PlannedTask, StepOf, TaskPlan};
-use berth_slurm::environment::Env;
-use berth_slurm::options::Options;
-use berth_slurm::step::{self, Facts, Output, Part, Seat, Task};
-use berth_slurm::{Refusal, job, values};
-use berth_step::engine::{OnFailure, Spec};
-use berth_types::output_pattern::Placeholders;
+use berth_slurm::environment::EnvMap;
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::step::{self, NodeSlot, StepPart, StepPlacement, StepTask, StreamTarget};
+use berth_slurm::{SlurmError, job, values};
+use berth_step::engine::{EngineConfig, OnFailure};
+use berth_types::output_pattern::OutputPlaceholders;
 use berth_types::slurm_job::TASKS_COMMAND;
 use berth_types::{MILLI, StepExit, StepRecord};
 
-use super::allocation::Allocation;
-use super::host::Host;
+use super::allocation::SlurmAllocation;
+use super::host::CommandHost;
 use super::tasks::EPILOG_TIMEOUT;
-use super::{Done, refuse};
-use crate::step::driver::{self, Launch, Order, Placed, Unfinished};
-use crate::step::streams::{Streams, input};
+use super::{SlurmResult, fail};
+use crate::step::driver::{self, PlacedStep, StepInvocation, StepLaunch, StepRunError};
+use crate::step::streams::{OutputStreams, spawn_input_reader};
 use crate::step::terminal;
-use messages::Srun;
+use messages::SrunFrontEnd;
 
-pub(super) struct Step<'a> {
-    host: &'a Host,
+pub(super) struct SrunStep<'a> {
+    host: &'a CommandHost,
     client: &'a Client,
-    held: &'a Allocation,
-    parts: Vec<Part>,
-    /// Those of the first part, which hold for all.
-    options: Options,
-    env: Env,
+    allocation: &'a SlurmAllocation,
+    parts: Vec<StepPart>,
+    /// The first part's options, which apply to the whole step.
+    options: SlurmOptions,
+    env: EnvMap,
     directory: String,
     umask: u32,
-    /// Its own, which is not the job's.
+    /// The step's image, if it differs from the job's.
     image: Option<v1::StepImage>,
 }
 
-impl<'a> Step<'a> {
+impl<'a> SrunStep<'a> {
     pub(super) fn new(
-        host: &'a Host,
+        host: &'a CommandHost,
         client: &'a Client,
-        held: &'a Allocation,
-        parts: Vec<Part>,
-        env: Env,
-    ) -> Done<Self> {
-        let (options, caller) = (parts[0].options.clone(), host.caller()?);
+        allocation: &'a SlurmAllocation,
+        parts: Vec<StepPart>,
+        env: EnvMap,
+    ) -> SlurmResult<Self> {
+        let (options, caller) = (parts[0].options.clone(), host.caller_context()?);
         if !["none", "pmi2"].contains(&options.get("mpi").unwrap_or("none"))
             && !options
                 .get("mpi")
                 .is_some_and(|kind| kind.starts_with("pmix"))
         {
-            return refuse("invalid MPI type: there are none, pmix and pmi2");
+            return fail("invalid MPI type: there are none, pmix and pmi2");
         }
-        let image = job::image(&options, &caller.directory);
-        let of_job = held
+        let image = job::container_image(&options, &caller.directory);
+        let job_image = allocation
             .job
             .spec
             .setup
             .as_ref()
-            .and_then(|setup| setup.image.as_ref());
-        let is_job_s = image
+            .and_then(|environment| environment.image.as_ref());
+        let is_job_image = image
             .as_ref()
-            .zip(of_job)
-            .is_some_and(|(own, job)| (&own.source, &own.mounts) == (&job.source, &job.mounts));
+            .zip(job_image)
+            .is_some_and(|(step, job)| (&step.source, &step.mounts) == (&job.source, &job.mounts));
         let name = options
             .get("container-name")
             .unwrap_or_default()
@@ -72,20 +73,21 @@ impl<'a> Step<'a> {
             .next()
             .unwrap_or_default()
             .to_owned();
-        let has_own = !is_job_s && (image.is_some() || (!name.is_empty() && of_job.is_none()));
+        let has_step_image =
+            !is_job_image && (image.is_some() || (!name.is_empty() && job_image.is_none()));
         Ok(Self {
-            image: has_own.then(|| v1::StepImage {
-                source: image.map(|own| own.source).unwrap_or_default(),
-                mounts: job::mounts(&options, &caller.directory)
+            image: has_step_image.then(|| v1::StepImage {
+                source: image.map(|image| image.source).unwrap_or_default(),
+                mounts: job::container_mounts(&options, &caller.directory)
                     .into_iter()
                     .map(Into::into)
                     .collect(),
                 name,
                 loads_libraries: options
                     .get("mpi")
-                    .is_some_and(|own| own.starts_with("pmix")),
+                    .is_some_and(|kind| kind.starts_with("pmix")),
             }),
-            directory: job::absolute(
+            directory: job::absolute_path(
                 options
                     .get("container-workdir")
                     .or(options.get("chdir"))
@@ -95,50 +97,55 @@ impl<'a> Step<'a> {
             umask: caller.umask,
             host,
             client,
-            held,
+            allocation,
             parts,
             options,
             env,
         })
     }
 
-    pub(super) async fn run(&self) -> Done<StepExit> {
-        let order = self.order()?;
-        let mut srun = Srun::new(self, order.spec.hosts_by_rank.clone());
-        let outcome = driver::run(&self.host.context, self.client, order, &mut srun).await;
+    pub(super) async fn run(&self) -> SlurmResult<StepExit> {
+        let request = self.step_request()?;
+        let mut srun = SrunFrontEnd::new(self, request.spec.hosts_by_rank.clone());
+        let outcome = driver::run(&self.host.context, self.client, request, &mut srun).await;
         srun.finish().await?;
-        let why = match outcome {
+        let reason = match outcome {
             Ok(exit) => return Ok(exit),
-            Err(Unfinished::Interrupted(failure)) => return Err(failure.into()),
-            Err(Unfinished::Busy) => "Requested nodes are busy".to_owned(),
-            Err(Unfinished::NotBegun(failure)) => failure.to_string(),
+            Err(StepRunError::Interrupted(failure)) => return Err(failure.into()),
+            Err(StepRunError::Busy) => "Requested nodes are busy".to_owned(),
+            Err(StepRunError::NotStarted(failure)) => failure.to_string(),
         };
-        refuse(format!(
-            "Unable to create step for job {}: {why}",
-            self.held.job.id
+        fail(format!(
+            "Unable to create step for job {}: {reason}",
+            self.allocation.job.id
         ))
     }
 
-    fn seats(&self) -> impl Iterator<Item = &Seat> {
-        self.parts.iter().flat_map(|part| &part.seats)
+    fn slots(&self) -> impl Iterator<Item = &NodeSlot> {
+        self.parts.iter().flat_map(|part| &part.slots)
     }
 
-    fn order(&self) -> Done<Order> {
+    fn step_request(&self) -> SlurmResult<StepInvocation> {
         let (options, parts) = (&self.options, self.parts.clone());
-        // What cannot be read is refused before a step is recorded.
-        let workers = step::choose_all(&parts, &BTreeSet::new()).expect("the job has enough nodes");
-        let (tasks, _) = self.tasks(0, &workers)?;
+        // A dry run, so that invalid options are rejected before the step is recorded.
+        let workers =
+            step::choose_all_workers(&parts, &BTreeSet::new()).expect("the job has enough nodes");
+        let (tasks, _) = self.build_tasks(0, &workers)?;
         let millis = |name: &str| {
             options
                 .get(name)
                 .map(|seconds| u64::from(seconds.parse::<u32>().unwrap_or(0)) * 1_000)
         };
-        let wanted = self.seats().map(|seat| StepOf {
-            gpus: Some(seat.gpus).filter(|gpus| seat.keeps_gpus || *gpus == 0),
-            millicpu: seat.keeps_cpus.then_some(seat.cpus * MILLI),
-            task_millicpu: seat.of_cpus * MILLI,
-            mem_bytes: if seat.keeps_cpus { seat.mem_bytes } else { 0 },
-            task_mem_bytes: seat.of_mem_bytes,
+        let resources = self.slots().map(|slot| StepOf {
+            gpus: Some(slot.gpus).filter(|gpus| slot.exclusive_gpus || *gpus == 0),
+            millicpu: slot.exclusive_cpus.then_some(slot.cpus * MILLI),
+            task_millicpu: slot.job_cpus * MILLI,
+            mem_bytes: if slot.exclusive_cpus {
+                slot.mem_bytes
+            } else {
+                0
+            },
+            task_mem_bytes: slot.job_mem_bytes,
             image: self.image.clone(),
             ..StepOf::default()
         });
@@ -146,60 +153,60 @@ impl<'a> Step<'a> {
             .rsplit('/')
             .next()
             .unwrap_or_default();
-        let time_limit_ms = options.read("time", values::time_limit)?.unwrap_or(0);
-        Ok(Order {
-            job: self.held.job.id,
-            spec: Spec {
+        let time_limit_ms = options.parse_with("time", values::time_limit)?.unwrap_or(0);
+        Ok(StepInvocation {
+            job: self.allocation.job.id,
+            spec: EngineConfig {
                 hosts_by_rank: tasks.iter().map(|task| task.node).collect(),
                 is_relayed: true,
                 on_failure: match options.get("kill-on-bad-exit") {
                     None | Some("0") => OnFailure::Continue,
                     Some(_) => OnFailure::Stop,
                 },
-                wait_ms: millis("wait").filter(|ms| *ms > 0),
-                patience_ms: millis("immediate"),
+                kill_after_exit_ms: millis("wait").filter(|ms| *ms > 0),
+                busy_timeout_ms: millis("immediate"),
                 time_limit_ms,
-                ..Spec::default()
+                ..EngineConfig::default()
             },
-            gpus_on: Some(Box::new({
+            gpus_per_host: Some(Box::new({
                 let parts = parts.clone();
                 move |workers| {
-                    step::seats_on(&parts, workers)
-                        .map(|seat| seat.gpus)
+                    step::slots_on(&parts, workers)
+                        .map(|slot| slot.gpus)
                         .collect()
                 }
             })),
-            placer: Box::new(move |busy| step::choose_all(&parts, busy)),
-            wanted: wanted.collect(),
+            placer: Box::new(move |busy| step::choose_all_workers(&parts, busy)),
+            requests: resources.collect(),
             record: StepRecord {
-                epoch: self.held.epoch,
+                epoch: self.allocation.epoch,
                 name: options.get("job-name").unwrap_or(program).to_owned(),
-                tasks: self.seats().map(|seat| seat.tasks).sum(),
-                cpus: self.seats().map(|seat| seat.cpus).sum(),
-                gpus: self.seats().map(|seat| seat.gpus).sum(),
-                mem_bytes: self.seats().map(|seat| seat.mem_bytes).sum(),
+                tasks: self.slots().map(|slot| slot.tasks).sum(),
+                cpus: self.slots().map(|slot| slot.cpus).sum(),
+                gpus: self.slots().map(|slot| slot.gpus).sum(),
+                mem_bytes: self.slots().map(|slot| slot.mem_bytes).sum(),
                 time_limit_ms,
                 ..StepRecord::default()
             },
-            unrecorded: None,
+            fallback_number: None,
         })
     }
 
-    fn launch(&self, placed: Placed) -> Done<Launch> {
+    fn launch(&self, placed: PlacedStep) -> SlurmResult<StepLaunch> {
         let (hosts, options) = (self.hosts(&placed.workers), &self.options);
-        let (tasks, mut variables) = self.tasks(placed.number, &placed.workers)?;
-        self.tell_launch(&placed, &tasks);
+        let (tasks, mut variables) = self.build_tasks(placed.number, &placed.workers)?;
+        self.log_launch(&placed, &tasks);
         variables.extend(placed.variables);
         if let Some(address) = self.host.address_towards(&hosts) {
             let names = ["SLURM_LAUNCH_NODE_IPADDR", "SLURM_SRUN_COMM_HOST"];
             variables.extend(names.map(|name| (name.to_owned(), address.to_string())));
         }
-        let mut plan = self.plan(&tasks, variables)?;
+        let mut plan = self.common_plan(&tasks, variables)?;
         (plan.key, plan.step) = (placed.key, placed.number);
         let mut planned = vec![Vec::new(); hosts.len()];
-        let seats = Vec::from_iter(step::seats_on(&self.parts, &placed.workers));
+        let slots = Vec::from_iter(step::slots_on(&self.parts, &placed.workers));
         for (rank, task) in (0..).zip(&tasks) {
-            planned[task.node].push(self.planned(rank, task, &seats[task.node]));
+            planned[task.node].push(self.planned_task(rank, task, &slots[task.node]));
         }
         let begin = Begin {
             command: vec![TASKS_COMMAND.to_owned()],
@@ -217,54 +224,58 @@ impl<'a> Step<'a> {
         });
         let readers = tasks
             .iter()
-            .filter(|task| !matches!(task.streams[0], Output::Own(_)));
-        let label = (options.has("label") && !options.has("pty"))
+            .filter(|task| !matches!(task.streams[0], StreamTarget::TaskFile(_)));
+        let label_width = (options.has("label") && !options.has("pty"))
             .then(|| (tasks.len() - 1).to_string().len());
-        let keeps_lines = tasks.len() > 1 && !options.has("unbuffered") && !options.has("pty");
-        Ok(Launch {
+        let buffers_lines = tasks.len() > 1 && !options.has("unbuffered") && !options.has("pty");
+        Ok(StepLaunch {
             programs: programs.collect(),
-            input: input(readers.clone().next().map(|task| &task.streams[0]))
-                .map_err(Refusal::new)?,
-            streams: Streams::open(&tasks, label, keeps_lines, self.appends()?)
-                .map_err(Refusal::new)?,
-            readers: readers.map(|task| task.node).collect(),
+            input: spawn_input_reader(readers.clone().next().map(|task| &task.streams[0]))
+                .map_err(SlurmError::new)?,
+            streams: OutputStreams::open(&tasks, label_width, buffers_lines, self.appends()?)
+                .map_err(SlurmError::new)?,
+            stdin_hosts: readers.map(|task| task.node).collect(),
         })
     }
 
-    /// What `--verbose` and `--gpu-bind=verbose` print.
-    fn tell_launch(&self, placed: &Placed, tasks: &[Task]) {
+    /// Prints the output of `--verbose` and `--gpu-bind=verbose`.
+    fn log_launch(&self, placed: &PlacedStep, tasks: &[StepTask]) {
         let binding = self.options.last_of(&["gpu-bind", "tres-bind"]);
-        let tells_gpus = binding.is_some_and(|(_, text)| text.contains("verbose"));
+        let logs_gpus = binding.is_some_and(|(_, text)| text.contains("verbose"));
         let mask = |gpus: &[u32]| {
             gpus.iter()
                 .fold(0u128, |mask, gpu| mask | 1u128.unbounded_shl(*gpu))
         };
-        let seats = step::seats_on(&self.parts, &placed.workers);
-        for (node, (worker, seat)) in placed.workers.iter().zip(seats).enumerate() {
-            let here = || (0u32..).zip(tasks).filter(|(_, task)| task.node == node);
+        let slots = step::slots_on(&self.parts, &placed.workers);
+        for (node, (worker, slot)) in placed.workers.iter().zip(slots).enumerate() {
+            let node_tasks = || (0u32..).zip(tasks).filter(|(_, task)| task.node == node);
             if self.options.verbosity() > 0 {
-                let ranks = berth_types::Indices::of_numbers(here().map(|(rank, _)| rank));
-                let ranks = if seat.tasks > 1 {
+                let ranks =
+                    berth_types::IndexRanges::from_sorted(node_tasks().map(|(rank, _)| rank));
+                let ranks = if slot.tasks > 1 {
                     format!("[{ranks}]")
                 } else {
                     ranks.to_string()
                 };
-                let (job, name) = (self.held.job.id, &self.held.names[*worker as usize]);
+                let (job, name) = (
+                    self.allocation.job.id,
+                    &self.allocation.node_names[*worker as usize],
+                );
                 self.host.info(&format!(
                     "launching StepId={job}.{} on host {name}, {} tasks: {ranks}",
-                    placed.number, seat.tasks
+                    placed.number, slot.tasks
                 ));
             }
-            if tells_gpus && seat.gpus > 0 {
-                let all = mask(&Vec::from_iter(0..seat.gpus));
-                for (rank, task) in here() {
+            if logs_gpus && slot.gpus > 0 {
+                let allocated = mask(&Vec::from_iter(0..slot.gpus));
+                for (rank, task) in node_tasks() {
                     let usable = if task.gpus.is_empty() {
-                        all
+                        allocated
                     } else {
                         mask(&task.gpus)
                     };
                     crate::console::note(&format!(
-                        "gpu-bind: usable_gres={usable:#X}; bit_alloc={all:#X}; task={rank}"
+                        "gpu-bind: usable_gres={usable:#X}; bit_alloc={allocated:#X}; task={rank}"
                     ));
                 }
             }
@@ -272,33 +283,38 @@ impl<'a> Step<'a> {
     }
 
     fn hosts(&self, workers: &[u32]) -> Vec<String> {
-        let all = Vec::from_iter(self.held.components.iter().flat_map(|own| &own.hosts));
+        let hosts = Vec::from_iter(
+            self.allocation
+                .components
+                .iter()
+                .flat_map(|component| &component.hosts),
+        );
         workers
             .iter()
-            .map(|rank| all[*rank as usize].clone())
+            .map(|rank| hosts[*rank as usize].clone())
             .collect()
     }
 
     fn is_in_image(&self) -> bool {
         self.image.is_some()
             || self
-                .held
+                .allocation
                 .job
                 .spec
                 .setup
                 .as_ref()
-                .is_some_and(|setup| setup.image.is_some())
+                .is_some_and(|environment| environment.image.is_some())
     }
 
-    fn tasks(&self, number: u32, workers: &[u32]) -> Done<(Vec<Task>, Env)> {
-        let job = &self.held.job;
-        let facts = Facts {
-            job: Placeholders {
+    fn build_tasks(&self, number: u32, workers: &[u32]) -> SlurmResult<(Vec<StepTask>, EnvMap)> {
+        let job = &self.allocation.job;
+        let placement = StepPlacement {
+            placeholders: OutputPlaceholders {
                 job: job.id.0,
                 name: &job.spec.name,
                 user: &job.spec.user,
-                array: job.element.map_or(job.id, |own| own.array).0,
-                index: job.element.map_or(u32::MAX - 1, |own| own.index),
+                array: job.element.map_or(job.id, |element| element.array).0,
+                index: job.element.map_or(u32::MAX - 1, |element| element.index),
                 restarts: job.restarts,
                 step: Some(number),
                 rank: 0,
@@ -310,50 +326,51 @@ impl<'a> Step<'a> {
             names: &Vec::from_iter(
                 workers
                     .iter()
-                    .map(|rank| self.held.names[*rank as usize].clone()),
+                    .map(|rank| self.allocation.node_names[*rank as usize].clone()),
             ),
-            directory: &job::absolute(
+            directory: &job::absolute_path(
                 self.options.get("chdir").unwrap_or("."),
-                &self.host.caller()?.directory,
+                &self.host.caller_context()?.directory,
             ),
         };
-        let mut tasks = step::tasks(&self.parts, &facts)?;
+        let mut tasks = step::build_tasks(&self.parts, &placement)?;
         if self.options.has("multi-prog") {
             let file = &self.parts[0].command[0];
             let text = berth_host::read_small_text(file)
-                .or_else(|_| refuse(format!("Unable to open configuration file {file}")))?;
-            step::multi_prog(&text, &mut tasks)?;
+                .or_else(|_| fail(format!("Unable to open configuration file {file}")))?;
+            step::apply_multi_prog(&text, &mut tasks)?;
         }
         for (rank, task) in tasks.iter_mut().enumerate() {
             for stream in &mut task.streams[1..] {
-                // Labels are put on here, and an image need not have the directory.
-                if let Output::Own(file) = stream
+                // `srun` writes the file itself: it adds the labels, and an image may lack the directory.
+                if let StreamTarget::TaskFile(file) = stream
                     && (self.options.has("label") || self.is_in_image())
                     && file != "/dev/null"
                 {
-                    *stream = Output::Shared(std::mem::take(file));
+                    *stream = StreamTarget::SharedFile(std::mem::take(file));
                 }
             }
             if self.options.has("pty") && rank > 0 {
-                task.streams = std::array::from_fn(|_| Output::Own("/dev/null".to_owned()));
+                task.streams =
+                    std::array::from_fn(|_| StreamTarget::TaskFile("/dev/null".to_owned()));
             }
         }
-        Ok((tasks, step::variables(&self.parts, &facts)))
+        Ok((tasks, step::step_env(&self.parts, &placement)))
     }
 
-    fn appends(&self) -> Done<bool> {
-        let of_job = self
-            .held
+    fn appends(&self) -> SlurmResult<bool> {
+        let job_appends = self
+            .allocation
             .job
             .spec
             .setup
             .as_ref()
-            .is_some_and(|setup| setup.append);
-        Ok(job::appends(&self.options)?.unwrap_or(of_job))
+            .is_some_and(|environment| environment.append);
+        Ok(job::appends(&self.options)?.unwrap_or(job_appends))
     }
 
-    /// What is the same for all nodes.
-    fn plan(&self, tasks: &[Task], variables: Env) -> Done<TaskPlan> {
+    /// Builds the part of the task plan that is the same on all nodes.
+    fn common_plan(&self, tasks: &[StepTask], variables: EnvMap) -> SlurmResult<TaskPlan> {
         let text = |name: &str| {
             self.options
                 .get(name)
@@ -371,14 +388,14 @@ impl<'a> Step<'a> {
                 "SLURM_GPUS_ON_NODE",
             ]
             .iter()
-            .any(|start| name.starts_with(start))
+            .any(|prefix| name.starts_with(prefix))
         });
         env.extend(variables);
-        // It holds whatever `--export` says.
-        let timeout = self.host.variable(EPILOG_TIMEOUT);
+        // The epilog timeout applies regardless of `--export`.
+        let timeout = self.host.env_var(EPILOG_TIMEOUT);
         env.extend(timeout.map(|text| (EPILOG_TIMEOUT.to_owned(), text)));
         Ok(TaskPlan {
-            job: self.held.job.id.0,
+            job: self.allocation.job.id.0,
             nodes_by_rank: tasks
                 .iter()
                 .map(|task| u32::try_from(task.node).unwrap_or(u32::MAX))
@@ -386,7 +403,7 @@ impl<'a> Step<'a> {
             env,
             work_dir: self.directory.clone(),
             umask: self.umask,
-            limits: super::rlimits::own()
+            limits: super::rlimits::soft_limits()
                 .filter(|_| !self.options.has("propagate"))
                 .collect(),
             mpi: text("mpi").chars().take(4).collect(),
@@ -398,10 +415,10 @@ impl<'a> Step<'a> {
         })
     }
 
-    fn planned(&self, rank: u32, task: &Task, seat: &Seat) -> PlannedTask {
+    fn planned_task(&self, rank: u32, task: &StepTask, slot: &NodeSlot) -> PlannedTask {
         let [input, output, error] = task.streams.clone().map(|stream| match stream {
-            Output::Own(file) => file,
-            Output::Caller | Output::Shared(_) => String::new(),
+            StreamTarget::TaskFile(file) => file,
+            StreamTarget::Srun | StreamTarget::SharedFile(_) => String::new(),
         });
         let mut env = task.env.clone();
         env.extend(
@@ -415,7 +432,7 @@ impl<'a> Step<'a> {
             command: task.command.clone(),
             env,
             gpus: if task.gpus.is_empty() {
-                (0..seat.gpus).collect()
+                (0..slot.gpus).collect()
             } else {
                 task.gpus.clone()
             },

@@ -1,9 +1,9 @@
-//! What `ulimit` has set for `srun` holds for its tasks. Only `--propagate` lowers a limit: a login node's locked memory would break
-//! InfiniBand.
+//! Passes the resource limits of `srun` on to its tasks. Only `--propagate` lowers a limit, because a login node's
+//! locked-memory limit would break InfiniBand.
 
-use berth_slurm::Refusal;
-use berth_slurm::environment::Env;
-use berth_slurm::options::Options;
+use berth_slurm::SlurmError;
+use berth_slurm::environment::EnvMap;
+use berth_slurm::options::SlurmOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const RESOURCES: [(&str, Resource); 5] = [
@@ -15,17 +15,19 @@ const RESOURCES: [(&str, Resource); 5] = [
 ];
 
 /// This process's soft limits.
-pub(super) fn own() -> impl Iterator<Item = (String, u64)> {
+pub(super) fn soft_limits() -> impl Iterator<Item = (String, u64)> {
     let soft = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
-    let all = RESOURCES.into_iter();
-    all.map(move |(name, resource)| (name.to_owned(), soft(resource)))
+    let resources = RESOURCES.into_iter();
+    resources.map(move |(name, resource)| (name.to_owned(), soft(resource)))
 }
 
-/// As far as the hard limits allow.
-pub(super) fn raise(wanted: impl Fn(&str) -> Option<u64>) {
+/// Raises the soft limits to the requested values, as far as the hard limits allow.
+pub(super) fn raise(requested: impl Fn(&str) -> Option<u64>) {
     for (name, resource) in RESOURCES {
         let Rlimit { current, maximum } = getrlimit(resource);
-        let soft = wanted(name).unwrap_or(0).min(maximum.unwrap_or(u64::MAX));
+        let soft = requested(name)
+            .unwrap_or(0)
+            .min(maximum.unwrap_or(u64::MAX));
         if current.is_some_and(|current| current < soft) {
             let current = (soft < u64::MAX).then_some(soft);
             // The kernel has a bound of its own for open files.
@@ -35,8 +37,8 @@ pub(super) fn raise(wanted: impl Fn(&str) -> Option<u64>) {
 }
 
 /// Sets the variables for the limits that `--propagate` names, and no others.
-pub(super) fn propagate(options: &Options, env: &mut Env) -> Result<(), Refusal> {
-    env.retain(|name, _| !name.starts_with(berth_host::limits::PREFIX));
+pub(super) fn propagate(options: &SlurmOptions, env: &mut EnvMap) -> Result<(), SlurmError> {
+    env.retain(|name, _| !name.starts_with(berth_host::limits::VARIABLE_PREFIX));
     let list = options.get("propagate").unwrap_or("NONE").to_uppercase();
     for name in list.split(',').filter(|name| *name != "NONE") {
         let name = if list.is_empty() {
@@ -46,7 +48,7 @@ pub(super) fn propagate(options: &Options, env: &mut Env) -> Result<(), Refusal>
         };
         let variables = berth_host::limits::variables(name);
         if variables.is_empty() {
-            return Err(Refusal::invalid("propagate"));
+            return Err(SlurmError::invalid_option("propagate"));
         }
         env.extend(variables);
     }

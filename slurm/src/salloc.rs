@@ -1,59 +1,69 @@
-//! `salloc`: nodes for as long as a command here runs.
+//! `salloc`: holds an allocation for as long as a local command runs.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 
-use berth_client::follow::{Whose, to_the_end};
-use berth_slurm::commands::{ASKING_VARIABLES, SALLOC};
-use berth_slurm::environment::{self, Env};
-use berth_slurm::options::Options;
+use berth_client::follow::{OutputRanks, follow_to_end};
+use berth_slurm::commands::{ALLOCATION_VARIABLES, SALLOC};
+use berth_slurm::environment::{self, EnvMap};
+use berth_slurm::options::SlurmOptions;
 use berth_slurm::{job, values};
-use berth_types::{HeldFor, StepExit};
+use berth_types::{AllocationKind, StepExit};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::allocation::{self, Allocation};
-use super::host::Host;
-use super::{Done, components, refuse};
+use super::allocation::{self, SlurmAllocation};
+use super::host::CommandHost;
+use super::{SlurmResult, fail, parse_components};
 
-pub(super) async fn run(host: &Host, words: &[String]) -> Done {
-    let (said, mut command) = components(&SALLOC, words)?;
-    let inherited = SALLOC.of_variables("SALLOC_", ASKING_VARIABLES, &|name| host.variable(name));
-    let all = said
+pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (explicit, mut command) = parse_components(&SALLOC, words)?;
+    let inherited = SALLOC.parse_env("SALLOC_", ALLOCATION_VARIABLES, &|name| host.env_var(name));
+    let merged = explicit
         .iter()
-        .map(|own| allocation::with_nodefile(inherited.clone().then(own)))
-        .collect::<Done<Vec<_>>>()?;
-    let options = all.iter().rev().fold(Options::default(), Options::then);
+        .map(|options| allocation::with_nodefile(inherited.clone().overridden_by(options)))
+        .collect::<SlurmResult<Vec<_>>>()?;
+    let options = merged
+        .iter()
+        .rev()
+        .fold(SlurmOptions::default(), SlurmOptions::overridden_by);
     let name = [if options.has("no-shell") {
         "no-shell"
     } else {
         "interactive"
     }
     .to_owned()];
-    host.tell_options(&all);
-    let asked = job::ask(job::usual(), HeldFor::Caller, &all, &name, &host.caller()?)?;
+    host.log_options(&merged);
+    let draft = job::build_draft(
+        job::default_spec(),
+        AllocationKind::Caller,
+        &merged,
+        &name,
+        &host.caller_context()?,
+    )?;
     let client = host.context.client()?;
-    let submitted = allocation::submit(host, &client, asked, Vec::new()).await;
-    let (id, caveats) = submitted
-        .map_err(|error| allocation::refusal(error, "Job submit/allocate failed", &options))?;
+    let submitted = allocation::submit(host, &client, draft, Vec::new()).await;
+    let (id, caveats) = submitted.map_err(|error| {
+        allocation::submission_error(error, "Job submit/allocate failed", &options)
+    })?;
     host.warn(&caveats);
-    let held = allocation::granted(host, &client, id, &options).await?;
-    let tell = |text: String| _ = (!options.has("quiet")).then(|| host.info(&text));
-    tell(format!("Granted job allocation {id}"));
-    for component in &held.components {
-        tell(format!("Nodes {} are ready for job", component.host_list()));
+    let allocation = allocation::wait_for_grant(host, &client, id, &options).await?;
+    let info = |text: String| _ = (!options.has("quiet")).then(|| host.info(&text));
+    info(format!("Granted job allocation {id}"));
+    for component in &allocation.components {
+        info(format!("Nodes {} are ready for job", component.host_list()));
     }
     if options.has("no-shell") {
         return Ok(0);
     }
     if command.is_empty() {
         command.push(
-            host.variable("SHELL")
+            host.env_var("SHELL")
                 .unwrap_or_else(|| "/bin/sh".to_owned()),
         );
     }
     let revoked = async {
-        if to_the_end(&client, id, None::<&mut Vec<u8>>, Whose::First)
+        if follow_to_end(&client, id, None::<&mut Vec<u8>>, OutputRanks::First)
             .await
             .is_err()
         {
@@ -61,51 +71,52 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         }
         host.info(&format!("Job allocation {id} has been revoked."));
     };
-    let exit = within(host, &held, &options, &command, revoked).await;
-    tell(format!("Relinquishing job allocation {id}"));
-    held.finish(
-        host,
-        &client,
-        exit.as_ref().map_or(
-            StepExit {
-                code: 1,
-                ..StepExit::default()
-            },
-            |exit| *exit,
-        ),
-    )
-    .await?;
+    let exit = run_in_allocation(host, &allocation, &options, &command, revoked).await;
+    info(format!("Relinquishing job allocation {id}"));
+    allocation
+        .release(
+            host,
+            &client,
+            exit.as_ref().map_or(
+                StepExit {
+                    code: 1,
+                    ..StepExit::default()
+                },
+                |exit| *exit,
+            ),
+        )
+        .await?;
     Ok(u8::try_from(exit?.shell_code()).unwrap_or(u8::MAX))
 }
 
 /// Runs the command with the job's variables.
-async fn within(
-    host: &Host,
-    held: &Allocation,
-    options: &Options,
+async fn run_in_allocation(
+    host: &CommandHost,
+    allocation: &SlurmAllocation,
+    options: &SlurmOptions,
     command: &[String],
     revoked: impl Future<Output = ()>,
-) -> Done<StepExit> {
+) -> SlurmResult<StepExit> {
     let mut program = tokio::process::Command::new(&command[0]);
     let mut outer = host.env.clone();
-    environment::leave_job(&mut outer);
+    environment::remove_parent_job_variables(&mut outer);
     for name in host.env.keys().filter(|name| !outer.contains_key(*name)) {
         program.env_remove(name);
     }
     program
         .args(&command[1..])
-        .envs(held.variables())
-        .envs(environment::for_steps(options))
-        .envs(path(host));
-    program.current_dir(&held.job.spec.work_dir);
-    // Keys at the terminal are for the command.
+        .envs(allocation.variables())
+        .envs(environment::step_variables(options))
+        .envs(path_override(host));
+    program.current_dir(&allocation.job.spec.work_dir);
+    // Keyboard signals are meant for the command, so `salloc` ignores them.
     let _quit = signal(SignalKind::quit())?;
     let (mut terminate, mut hangup) = (
         signal(SignalKind::terminate())?,
         signal(SignalKind::hangup())?,
     );
     let mut child = program.spawn().or_else(|error| {
-        refuse(format!(
+        fail(format!(
             "Unable to exec command \"{}\": {error}",
             command[0]
         ))
@@ -118,7 +129,7 @@ async fn within(
             .zip(signal)
             .map(|(pid, signal)| kill_process(pid, signal))
     };
-    let at_the_end = options.get("kill-command").map(|name| {
+    let kill_signal = options.get("kill-command").map(|name| {
         values::signal(name)
             .and_then(|number| Signal::from_named_raw(number.into()))
             .unwrap_or(Signal::TERM)
@@ -127,7 +138,7 @@ async fn within(
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            () = &mut revoked => send(at_the_end),
+            () = &mut revoked => send(kill_signal),
             _ = terminate.recv() => send(Some(Signal::TERM)),
             _ = hangup.recv() => send(Some(Signal::HUP)),
         }
@@ -140,20 +151,21 @@ async fn within(
     })
 }
 
-/// `PATH` with this command's directory first, so that no number of a job goes to a Slurm that is still installed.
-fn path(host: &Host) -> Env {
-    let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    let own = called
+/// Returns `PATH` with this command's directory first, so that Berth's job ids never reach a Slurm that is still
+/// installed.
+fn path_override(host: &CommandHost) -> EnvMap {
+    let argv0 = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let bin_dir = argv0
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty())
         .and_then(|dir| std::path::absolute(dir).ok());
-    let path = own.map(|dir| {
+    let path = bin_dir.map(|dir| {
         (
             "PATH".to_owned(),
             format!(
                 "{}:{}",
                 dir.display(),
-                host.variable("PATH").unwrap_or_default()
+                host.env_var("PATH").unwrap_or_default()
             ),
         )
     });

@@ -4,30 +4,32 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_client::follow::{Whose, to_the_end};
+use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_client::{Client, lookup};
-use berth_job::jobfile::{self, Format, keys::SHORT};
+use berth_job::jobfile::{self, JobFileFormat, keys::SHORT_FORM};
 use berth_proto::v1::Parcel;
-use berth_slurm::commands::{ASKING_VARIABLES, SBATCH};
-use berth_slurm::environment::{self, Env};
-use berth_slurm::job::{self, Asked};
-use berth_slurm::options::Options;
-use berth_slurm::show::rows::Row;
-use berth_slurm::{Refusal, script};
+use berth_slurm::commands::{ALLOCATION_VARIABLES, SBATCH};
+use berth_slurm::environment::{self, EnvMap};
+use berth_slurm::job::{self, JobDraft};
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::show::rows::SlurmRow;
+use berth_slurm::{SlurmError, script};
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::slurm_job::MAX_PARCEL_BYTES;
-use berth_types::{After, HeldFor, JobFilter, JobId, JobSpec, Workflow, WorkflowJob};
+use berth_types::slurm_job::MAX_PAYLOAD_BYTES;
+use berth_types::{
+    AllocationKind, JobFilter, JobId, JobSpec, NamedDependency, WorkflowJob, WorkflowSpec,
+};
 
-use super::host::Host;
-use super::{Done, Stop, allocation, components, print, refuse};
-use crate::context::Global;
-use crate::failure::Failure;
+use super::host::CommandHost;
+use super::{EarlyExit, SlurmResult, allocation, fail, parse_components, print};
+use crate::context::GlobalArgs;
+use crate::failure::CliError;
 use crate::submitter::read_document;
 use crate::upload;
 
-const FOREIGN: &str = "#PBS and #BSUB lines are ignored in a script with #SBATCH lines";
-/// Keys of a group that a script may have, for each of its components.
-const OF_GROUPS: [&str; 6] = [
+const PBS_IGNORED_WARNING: &str = "#PBS and #BSUB lines are ignored in a script with #SBATCH lines";
+/// Group keys that `#BERTH` lines may set. They apply to every component.
+const GROUP_KEYS: [&str; 6] = [
     "gpu_memory",
     "node_labels",
     "within",
@@ -35,8 +37,8 @@ const OF_GROUPS: [&str; 6] = [
     "bandwidth",
     "custom_resources",
 ];
-/// Keys that only options say.
-const OF_OPTIONS: [&str; 13] = [
+/// Job-file keys that `#BERTH` lines may not set, because `#SBATCH` options decide them.
+const SBATCH_ONLY_KEYS: [&str; 13] = [
     "name",
     "user",
     "work_dir",
@@ -52,30 +54,31 @@ const OF_OPTIONS: [&str; 13] = [
     "if_unmet",
 ];
 
-pub(super) async fn run(host: &Host, words: &[String]) -> Done {
-    let (said, mut command) = components(&SBATCH, words)?;
-    let wrap = said.iter().find_map(|own| own.get("wrap"));
+pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (explicit, mut command) = parse_components(&SBATCH, words)?;
+    let wrap = explicit.iter().find_map(|options| options.get("wrap"));
     let text = match (wrap, command.first()) {
-        (Some(_), Some(_)) => return refuse("Script arguments not permitted with --wrap option"),
-        (Some(line), None) => script::wrapped(line),
+        (Some(_), Some(_)) => return fail("Script arguments not permitted with --wrap option"),
+        (Some(line), None) => script::wrap_command(line),
         (None, Some(file)) if file != "-" => std::fs::File::open(file)
-            .and_then(limited)
-            .or_else(|_| refuse(format!("Unable to open file {file}")))?,
-        (None, _) => limited(std::io::stdin().lock())?,
+            .and_then(read_limited)
+            .or_else(|_| fail(format!("Unable to open file {file}")))?,
+        (None, _) => read_limited(std::io::stdin().lock())?,
     };
     if command.is_empty() {
         command.push(if wrap.is_some() { "wrap" } else { "sbatch" }.to_owned());
     }
-    let (mut asked, after, options) = ask(host, text, (&said, &[]), &command)?;
-    asked.spec.starts.held |= options.has("test-only");
+    let (mut draft, after, options) = draft_from_script(host, text, (&explicit, &[]), &command)?;
+    draft.spec.starts.held |= options.has("test-only");
     let client = host.client()?;
-    upload::send(&client, [&mut asked.spec], true).await?;
-    let submitted = allocation::submit(host, &client, asked, after).await;
-    let (id, caveats) = submitted
-        .map_err(|error| allocation::refusal(error, "Batch job submission failed", &options))?;
+    upload::send(&client, [&mut draft.spec], true).await?;
+    let submitted = allocation::submit(host, &client, draft, after).await;
+    let (id, caveats) = submitted.map_err(|error| {
+        allocation::submission_error(error, "Batch job submission failed", &options)
+    })?;
     if options.has("test-only") {
         host.warn(&caveats);
-        return tell_test(host, &client, id).await;
+        return report_test_only(host, &client, id).await;
     }
     match () {
         () if options.has("parsable") && options.has("clusters") => {
@@ -89,136 +92,162 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         () => print(&format!("Submitted batch job {id}\n"))?,
     }
     // Clients that read both streams together expect the id first.
-    host.caveats(&options, &caveats);
+    host.warn_caveats(&options, &caveats);
     match options.has("wait") {
-        true => wait(&client, id).await,
+        true => wait_for_exit_code(&client, id).await,
         false => Ok(0),
     }
 }
 
-/// One byte more than is taken.
-fn limited(input: impl Read) -> std::io::Result<Vec<u8>> {
+/// Reads at most one byte over the payload limit, so that oversized input is detected.
+fn read_limited(input: impl Read) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input
-        .take(MAX_PARCEL_BYTES as u64 + 1)
+        .take(MAX_PAYLOAD_BYTES as u64 + 1)
         .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// The job of a script, as `berth submit` has it. `set` are keys, as in its `#BERTH` lines.
-pub fn workflow(file: &Path, text: Vec<u8>, set: &[String]) -> Result<Workflow, Failure> {
-    let host = Host::new("berth", Global::usual());
+/// Builds the workflow for `berth submit` of a script. `overrides` sets keys as `#BERTH` lines do.
+pub fn workflow(
+    file: &Path,
+    text: Vec<u8>,
+    overrides: &[String],
+) -> Result<WorkflowSpec, CliError> {
+    let host = CommandHost::new("berth", GlobalArgs::defaults());
     let command = [file.display().to_string()];
-    let (asked, mut after, _) =
-        ask(&host, text, (&[Options::default()], set), &command).map_err(|stop| match stop {
-            Stop::Refused(refusal) => Failure::usage(
-                format!("{}: {}", file.display(), refusal.text),
-                "docs/jobs/slurm.md has what scripts may say",
-            ),
-            Stop::Failed(failure) => failure,
-            Stop::Answered => Failure::OutputClosed,
-        })?;
-    host.warn(&asked.warnings);
-    host.warn(&asked.caveats);
-    after.extend(allocation::named(&asked));
+    let (draft, mut after, _) = draft_from_script(
+        &host,
+        text,
+        (&[SlurmOptions::default()], overrides),
+        &command,
+    )
+    .map_err(|exit| match exit {
+        EarlyExit::Slurm(error) => CliError::usage(
+            format!("{}: {}", file.display(), error.text),
+            "docs/jobs/slurm.md has what scripts may say",
+        ),
+        EarlyExit::Berth(failure) => failure,
+        EarlyExit::HelpShown => CliError::OutputClosed,
+    })?;
+    host.warn(&draft.warnings);
+    host.warn(&draft.caveats);
+    after.extend(allocation::dependencies(&draft));
     let job = WorkflowJob {
         key: String::new(),
-        spec: Arc::new(asked.spec),
+        spec: Arc::new(draft.spec),
         after,
     };
-    Ok(Workflow {
+    Ok(WorkflowSpec {
         name: String::new(),
         jobs: vec![job],
     })
 }
 
-/// The job, the names in its key `after`, and the options of its first component.
-fn ask(
-    host: &Host,
+/// Returns the job, the names in its `after` key, and the job-wide options.
+fn draft_from_script(
+    host: &CommandHost,
     text: Vec<u8>,
-    (said, set): (&[Options], &[String]),
+    (explicit, overrides): (&[SlurmOptions], &[String]),
     command: &[String],
-) -> Done<(Asked, Vec<After>, Options)> {
-    let mut head = script::read(&text)?;
-    let inherited = SBATCH.of_variables("SBATCH_", ASKING_VARIABLES, &|name| host.variable(name));
-    let ignores_foreign = head
+) -> SlurmResult<(JobDraft, Vec<NamedDependency>, SlurmOptions)> {
+    let mut header = script::parse_header(&text)?;
+    let inherited = SBATCH.parse_env("SBATCH_", ALLOCATION_VARIABLES, &|name| host.env_var(name));
+    let ignores_pbs = header
         .components
         .iter()
-        .chain(said)
+        .chain(explicit)
         .chain([&inherited])
         .any(|options| options.has("ignore-pbs"));
-    let is_all_read = ignores_foreign || head.translate_foreign()?;
-    let none = Options::default();
-    let component = |at: usize| {
-        head.components
-            .get(at)
+    let is_all_read = ignores_pbs || header.translate_pbs_lsf()?;
+    let empty = SlurmOptions::default();
+    let component = |index: usize| {
+        header
+            .components
+            .get(index)
             .cloned()
             .unwrap_or_default()
-            .then(&inherited)
-            .then(said.get(at).unwrap_or(&none))
+            .overridden_by(&inherited)
+            .overridden_by(explicit.get(index).unwrap_or(&empty))
     };
-    let all = (0..said.len().max(head.components.len()))
+    let merged = (0..explicit.len().max(header.components.len()))
         .map(component)
         .map(allocation::with_nodefile)
-        .collect::<Done<Vec<_>>>()?;
-    let options = all.iter().rev().fold(Options::default(), Options::then);
-    host.tell_options(&all);
-    let caller = host.caller()?;
-    let (base, after) = keyed(&head.keys, set, &command[0], &caller.directory)?;
-    let keyed_group = base.groups.first().cloned().unwrap_or_default();
-    let mut asked = job::ask(base, HeldFor::Script, &all, command, &caller)?;
+        .collect::<SlurmResult<Vec<_>>>()?;
+    let options = merged
+        .iter()
+        .rev()
+        .fold(SlurmOptions::default(), SlurmOptions::overridden_by);
+    host.log_options(&merged);
+    let caller = host.caller_context()?;
+    let (base, after) = base_spec(
+        &header.berth_toml,
+        overrides,
+        &command[0],
+        &caller.directory,
+    )?;
+    let base_group = base.groups.first().cloned().unwrap_or_default();
+    let mut draft = job::build_draft(base, AllocationKind::Script, &merged, command, &caller)?;
     if !is_all_read {
-        asked.caveats.push(FOREIGN.to_owned());
+        draft.caveats.push(PBS_IGNORED_WARNING.to_owned());
     }
-    for group in &mut asked.spec.groups {
-        (group.node_labels, group.within) = (keyed_group.node_labels.clone(), keyed_group.within);
-        group.resources.gpu_mem_bytes = keyed_group.resources.gpu_mem_bytes;
-        group.resources.counted = keyed_group.resources.counted.most(&group.resources.counted);
+    for group in &mut draft.spec.groups {
+        (group.node_labels, group.within) = (base_group.node_labels.clone(), base_group.within);
+        group.resources.gpu_mem_bytes = base_group.resources.gpu_mem_bytes;
+        group.resources.counted = base_group
+            .resources
+            .counted
+            .elementwise_max(&group.resources.counted);
     }
-    let parcel = Parcel {
+    let payload = Parcel {
         script: text.into(),
-        env: exported(host, &options)?,
+        env: exported_env(host, &options)?,
     };
-    if let Some(batch) = &mut asked.spec.batch {
-        Arc::make_mut(batch).parcel = parcel.packed();
+    if let Some(batch) = &mut draft.spec.batch {
+        Arc::make_mut(batch).payload = payload.pack();
     }
-    let faults = berth_template::faults(&asked.spec);
-    match faults.is_empty() {
-        true => Ok((asked, after, options)),
-        false => refuse(Vec::from_iter(faults.iter().map(ToString::to_string)).join("\n")),
+    let errors = berth_template::validate_job(&draft.spec);
+    match errors.is_empty() {
+        true => Ok((draft, after, options)),
+        false => fail(Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n")),
     }
 }
 
-/// What `#BERTH` lines make of Slurm's defaults.
-fn keyed(keys: &str, set: &[String], file: &str, directory: &str) -> Done<(JobSpec, Vec<After>)> {
-    let usual = job::usual();
-    if keys.trim().is_empty() && set.is_empty() {
-        return Ok((usual, Vec::new()));
+/// Applies `#BERTH` lines and overrides to the defaults of a Slurm job.
+fn base_spec(
+    keys: &str,
+    overrides: &[String],
+    file: &str,
+    directory: &str,
+) -> SlurmResult<(JobSpec, Vec<NamedDependency>)> {
+    let defaults = job::default_spec();
+    if keys.trim().is_empty() && overrides.is_empty() {
+        return Ok((defaults, Vec::new()));
     }
-    let wrong = |faults| Failure::JobFile {
+    let invalid = |errors| CliError::JobFile {
         file: file.to_owned(),
-        faults,
+        errors,
     };
-    let mut document = jobfile::parse(keys.as_bytes(), Format::Toml).map_err(wrong)?;
-    for assignment in set {
-        jobfile::set(&mut document, assignment).map_err(|fault| wrong(vec![fault]))?;
+    let mut document = jobfile::parse(keys.as_bytes(), JobFileFormat::Toml).map_err(invalid)?;
+    for assignment in overrides {
+        jobfile::apply_override(&mut document, assignment).map_err(|error| invalid(vec![error]))?;
     }
     let has = |pointer: &str| document.has(pointer);
-    let mut taken = SHORT
+    let mut forbidden = SHORT_FORM
         .iter()
         .map(|key| key.name)
-        .filter(|name| !OF_GROUPS.contains(name))
-        .chain(OF_OPTIONS);
-    if let Some(name) = taken.find(|name| has(&format!("/{name}"))) {
-        return refuse(format!(
+        .filter(|name| !GROUP_KEYS.contains(name))
+        .chain(SBATCH_ONLY_KEYS);
+    if let Some(name) = forbidden.find(|name| has(&format!("/{name}"))) {
+        return fail(format!(
             "#BERTH takes no `{name}`: a script says that with #SBATCH"
         ));
     }
     let (has_restarts, has_grace) = (has("/restart/max_restarts"), has("/grace"));
-    let stands_in = ["command=true".to_owned(), "gpus=1".to_owned()];
+    let placeholders = ["command=true".to_owned(), "gpus=1".to_owned()];
     let job = read_document(
         document,
-        &stands_in,
+        &placeholders,
         file,
         ("script".to_owned(), None),
         directory.into(),
@@ -227,19 +256,19 @@ fn keyed(keys: &str, set: &[String], file: &str, directory: &str) -> Done<(JobSp
     .remove(0);
     let mut spec = Arc::unwrap_or_clone(job.spec);
     if !has_restarts {
-        spec.restart.max_restarts = usual.restart.max_restarts;
+        spec.restart.max_restarts = defaults.restart.max_restarts;
     }
     if !has_grace {
-        spec.grace_ms = usual.grace_ms;
+        spec.grace_ms = defaults.grace_ms;
     }
-    spec.restart.standby = spec.restart.standby.or(usual.restart.standby);
-    spec.restart.cure_slow = spec.restart.cure_slow.or(usual.restart.cure_slow);
+    spec.restart.standby = spec.restart.standby.or(defaults.restart.standby);
+    spec.restart.cure_slow = spec.restart.cure_slow.or(defaults.restart.cure_slow);
     Ok((spec, job.after))
 }
 
-fn exported(host: &Host, options: &Options) -> Done<Env> {
-    let mut own = host.env.clone();
-    environment::leave_job(&mut own);
+fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMap> {
+    let mut caller_env = host.env.clone();
+    environment::remove_parent_job_variables(&mut caller_env);
     let mut env = environment::exported(
         options
             .get("export")
@@ -248,7 +277,7 @@ fn exported(host: &Host, options: &Options) -> Done<Env> {
             } else {
                 ""
             }),
-        &own,
+        &caller_env,
     );
     if let Some(name) = options.get("export-file") {
         let file = if name.parse::<u32>().is_ok() {
@@ -257,8 +286,8 @@ fn exported(host: &Host, options: &Options) -> Done<Env> {
             name.to_owned()
         };
         let bytes = std::fs::File::open(file)
-            .and_then(limited)
-            .map_err(|_| Refusal::new(format!("Could not open user environment file {name}")))?;
+            .and_then(read_limited)
+            .map_err(|_| SlurmError::new(format!("Could not open user environment file {name}")))?;
         let pairs = String::from_utf8_lossy(&bytes).into_owned();
         env.extend(
             pairs
@@ -269,23 +298,27 @@ fn exported(host: &Host, options: &Options) -> Done<Env> {
     }
     if let Some(list) = options
         .get("export")
-        .filter(|list| !environment::names(list).is_empty())
+        .filter(|list| !environment::exported_names(list).is_empty())
     {
         env.insert("SLURM_EXPORT_ENV".to_owned(), list.to_owned());
     }
-    if environment::loads_login(options) {
+    if environment::loads_login_env(options) {
         env.insert(
             berth_types::slurm_job::LOGIN_VARIABLE.to_owned(),
             "1".to_owned(),
         );
     }
     super::rlimits::propagate(options, &mut env)?;
-    env.extend(environment::for_steps(options));
+    env.extend(environment::step_variables(options));
     Ok(env)
 }
 
-/// Masters have taken the job, held. When it would start is not known of such a one.
-pub(super) async fn tell_test(host: &Host, client: &Client, id: JobId) -> Done {
+/// Cancels the held job that `--test-only` submitted, and prints the result. A held job has no estimated start time.
+pub(super) async fn report_test_only(
+    host: &CommandHost,
+    client: &Client,
+    id: JobId,
+) -> SlurmResult {
     let job = client.job(id).await;
     client.cancel(id, &host.context.user()).await?;
     let spec = job?.spec;
@@ -301,11 +334,11 @@ pub(super) async fn tell_test(host: &Host, client: &Client, id: JobId) -> Done {
     Ok(0)
 }
 
-/// The script's code, the highest of an array's, and 1 if a signal has ended it.
-async fn wait(client: &Client, id: JobId) -> Done {
-    crate::step::outage::outlast(client);
-    let job = to_the_end(client, id, None::<&mut Vec<u8>>, Whose::First).await?;
-    let mut all = Vec::new();
+/// Waits for the script's exit code: the highest one for an array, and 1 if a signal ended it.
+async fn wait_for_exit_code(client: &Client, id: JobId) -> SlurmResult {
+    crate::step::outage::wait_through_outages(client);
+    let job = follow_to_end(client, id, None::<&mut Vec<u8>>, OutputRanks::First).await?;
+    let mut elements = Vec::new();
     if job.array.is_some() {
         let filter = JobFilter {
             array: Some(id),
@@ -314,11 +347,11 @@ async fn wait(client: &Client, id: JobId) -> Done {
             limit: u32::MAX,
             ..JobFilter::default()
         };
-        all = lookup::page(client, &filter).await?.0;
+        elements = lookup::list_up_to_limit(client, &filter).await?.0;
     }
-    let code = |job| match (Row::of(job).exit(), Row::of(job).state()) {
+    let code = |job| match (SlurmRow::new(job).exit_status(), SlurmRow::new(job).state()) {
         ((0, _), "COMPLETED") => 0,
         ((code, _), _) => u8::try_from(code).unwrap_or(u8::MAX).max(1),
     };
-    Ok(all.iter().chain([&job]).map(code).max().unwrap_or(0))
+    Ok(elements.iter().chain([&job]).map(code).max().unwrap_or(0))
 }

@@ -1,55 +1,55 @@
-//! `scancel`.
+//! `scancel`: cancels or signals jobs, array elements and steps.
 
 use berth_client::{Client, Error};
 use berth_proto::v1::Signal;
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_slurm::commands::SCANCEL;
-use berth_slurm::options::Options;
-use berth_slurm::show::rows::{Row, rows};
-use berth_slurm::show::select::Selection;
-use berth_slurm::values::{self, Named};
-use berth_slurm::{Refusal, error_messages};
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::show::rows::{SlurmRow, job_rows};
+use berth_slurm::show::select::JobSelection;
+use berth_slurm::values::{self, SlurmJobRef};
+use berth_slurm::{SlurmError, error_messages};
 use berth_types::slurm_job::SCRIPT_STEP;
-use berth_types::{ErrorKind, JobId, Recipients};
+use berth_types::{ErrorKind, JobId, SignalTarget};
 
-use super::host::Host;
-use super::{Done, query, read, refuse};
+use super::host::CommandHost;
+use super::{SlurmResult, fail, parse_args, query};
 
 const KILL: u8 = 9;
-/// So many calls are under way at a time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_CALLS: usize = 64;
 
-pub(super) async fn run(host: &Host, words: &[String]) -> Done {
-    let (said, ids) = read(&SCANCEL, words)?;
+pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (explicit, ids) = parse_args(&SCANCEL, words)?;
     let names =
         "account batch full interactive verbose NAME:jobname partition qos state user wckey";
     let options = SCANCEL
-        .of_variables("SCANCEL_", names, &|name| host.variable(name))
-        .then(&said);
-    let options = &super::nodes::in_filter(host, options, "nodelist").await?;
-    host.warn(&berth_slurm::warnings::of_options(options));
+        .parse_env("SCANCEL_", names, &|name| host.env_var(name))
+        .overridden_by(&explicit);
+    let options = &super::nodes::resolve_filter(host, options, "nodelist").await?;
+    host.warn(&berth_slurm::warnings::for_options(options));
     let signal = options
         .get("signal")
         .map(|name| {
-            values::signal(name).ok_or_else(|| Refusal::bare(format!("Unknown job signal: {name}")))
+            values::signal(name)
+                .ok_or_else(|| SlurmError::bare(format!("Unknown job signal: {name}")))
         })
         .transpose()?;
-    let site = host.site(options, &[]);
-    let selection = Selection::of(options, &ids.join(" "), &site)?;
+    let display = host.display_context(options, &[]);
+    let selection = JobSelection::from_options(options, &ids.join(" "), &display)?;
     if selection.is_empty() {
-        return refuse("No job identification provided");
+        return fail("No job identification provided");
     }
-    if (selection.named.iter()).any(|own| own.step.is_none() && own.component > Some(0)) {
-        return refuse("the components of a job end together: name the job without `+`");
+    if (selection.ids.iter()).any(|target| target.step.is_none() && target.component > Some(0)) {
+        return fail("the components of a job end together: name the job without `+`");
     }
-    let is_by_id = Selection::of(options, "", &site)?.is_empty();
-    if selection.named.iter().any(|named| named.job == JobId(0)) {
-        return refuse("Invalid job id 0");
+    let is_by_id = JobSelection::from_options(options, "", &display)?.is_empty();
+    if selection.ids.iter().any(|job_ref| job_ref.job == JobId(0)) {
+        return fail("Invalid job id 0");
     }
     let (targets, mut code) = match is_by_id && !options.has("interactive") {
-        true => (selection.named.clone(), 0),
+        true => (selection.ids.clone(), 0),
         false => {
-            filtered(
+            filter_targets(
                 host,
                 &selection,
                 options,
@@ -58,33 +58,37 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
             .await?
         }
     };
-    let own = targets
+    let common_job = targets
         .iter()
-        .map(|own| own_id(host, own))
-        .reduce(|one, other| if one == other { one } else { JobId(0) });
-    let client = host.client_in(own.unwrap_or_default())?;
-    for some in targets.chunks(AT_ONCE) {
-        let done = futures_util::future::join_all(
-            some.iter()
-                .map(|own| act(host, &client, own, signal, options)),
+        .map(|target| resolve_current_job(host, target))
+        .reduce(|first, other| if first == other { first } else { JobId(0) });
+    let client = host.client_for_job(common_job.unwrap_or_default())?;
+    for batch in targets.chunks(MAX_CONCURRENT_CALLS) {
+        let results = futures_util::future::join_all(
+            batch
+                .iter()
+                .map(|target| cancel_or_signal(host, &client, target, signal, options)),
         )
         .await;
-        for (named, done) in some.iter().zip(done) {
-            let error = match done {
+        for (job_ref, result) in batch.iter().zip(results) {
+            let error = match result {
                 Err(Error::Api(error)) => error,
-                done => {
-                    done?;
+                result => {
+                    result?;
                     continue;
                 }
             };
             let is_gone = error.kind == ErrorKind::NotFound || error.reason == "JOB_FINISHED";
             let is_expected = is_gone && (signal.is_none() || !is_by_id || options.has("quiet"));
             if !is_expected || options.has("verbose") {
-                let why = error_messages::of_change(&error).replace(
-                    error_messages::OVER,
+                let reason = error_messages::for_job_update(&error).replace(
+                    error_messages::JOB_FINISHED,
                     "Job/step already completing or completed",
                 );
-                host.error(&format!("Kill job error on job id {}: {why}", named.job));
+                host.error(&format!(
+                    "Kill job error on job id {}: {reason}",
+                    job_ref.job
+                ));
             }
             code |= u8::from(!is_expected);
         }
@@ -93,54 +97,55 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
 }
 
 /// The jobs and steps that pass the filters and that `--interactive` has confirmed, and the exit code so far.
-async fn filtered(
-    host: &Host,
-    selection: &Selection,
-    options: &Options,
+async fn filter_targets(
+    host: &CommandHost,
+    selection: &JobSelection,
+    options: &SlurmOptions,
     only_running: bool,
-) -> Done<(Vec<Named>, u8)> {
-    let detail = if selection.named.is_empty() {
-        query::Detail::Settings
+) -> SlurmResult<(Vec<SlurmJobRef>, u8)> {
+    let detail = if selection.ids.is_empty() {
+        query::DetailLevel::Settings
     } else {
-        query::Detail::Steps
+        query::DetailLevel::Steps
     };
-    let jobs = query::jobs(host, selection, None, detail).await?;
-    let mut rows = live_rows(&jobs, selection, &host.site(options, &jobs), only_running);
-    rows.retain(|row| row.account_state() != "CANCELLED");
+    let jobs = query::fetch_jobs(host, selection, None, detail).await?;
+    let mut rows = live_rows(
+        &jobs,
+        selection,
+        &host.display_context(options, &jobs),
+        only_running,
+    );
+    rows.retain(|row| row.sacct_state() != "CANCELLED");
     let (mut targets, mut code) = (Vec::new(), 0);
     if rows.is_empty() && options.has("verbose") {
         host.error("No active jobs match ALL job filters");
     }
-    for named in selection
-        .named
-        .iter()
-        .filter(|_| options.has("interactive"))
-    {
+    for job_ref in selection.ids.iter().filter(|_| options.has("interactive")) {
         if !rows
             .iter()
-            .any(|row| row.job.id == named.job || row.array_id() == Some(named.job))
+            .any(|row| row.job.id == job_ref.job || row.array_id() == Some(job_ref.job))
         {
             host.error(&format!(
-                "Kill job error on job id {named}: {}",
-                error_messages::UNKNOWN
+                "Kill job error on job id {job_ref}: {}",
+                error_messages::UNKNOWN_JOB
             ));
             code = 1;
         }
     }
     for row in &rows {
-        let steps = match selection.means_all_of(row) {
+        let steps = match selection.selects_whole_job(row) {
             true => vec![None],
             false => row
                 .steps()
-                .filter(|step| selection.has_step(row, step))
+                .filter(|step| selection.selects_step(row, step))
                 .map(|step| Some(step.number))
                 .collect(),
         };
         for step in steps {
-            if !options.has("interactive") || confirms(row, step)? {
-                targets.push(Named {
+            if !options.has("interactive") || confirm(row, step)? {
+                targets.push(SlurmJobRef {
                     step,
-                    ..target(row)
+                    ..row_target(row)
                 });
             }
         }
@@ -148,9 +153,9 @@ async fn filtered(
     Ok((targets, code))
 }
 
-/// The end of the input means no.
-fn confirms(row: &Row<'_>, step: Option<u32>) -> Done<bool> {
-    let what = match step.filter(|number| *number != SCRIPT_STEP) {
+/// Asks for confirmation. End of input means no.
+fn confirm(row: &SlurmRow<'_>, step: Option<u32>) -> SlurmResult<bool> {
+    let label = match step.filter(|number| *number != SCRIPT_STEP) {
         Some(number) => format!("step_id={}.{number}", row.id()),
         None => format!("job_id={}", row.id()),
     };
@@ -160,7 +165,7 @@ fn confirms(row: &Row<'_>, step: Option<u32>) -> Done<bool> {
     );
     loop {
         super::print(&format!(
-            "Cancel {what} name={name} partition={queue} [y/n]? "
+            "Cancel {label} name={name} partition={queue} [y/n]? "
         ))?;
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
@@ -172,41 +177,43 @@ fn confirms(row: &Row<'_>, step: Option<u32>) -> Done<bool> {
     }
 }
 
-/// The job that this runs in, if `7_3` is that one.
-pub(super) fn own_id(host: &Host, named: &Named) -> JobId {
-    let is_own = |some: &berth_types::Indices| {
-        host.variable("SLURM_ARRAY_JOB_ID") == Some(named.job.to_string())
-            && host.variable("SLURM_ARRAY_TASK_ID") == Some(some.to_string())
+/// Returns the current job's id if `job_ref` is the array element that this process runs in, and otherwise the id in
+/// `job_ref`.
+pub(super) fn resolve_current_job(host: &CommandHost, job_ref: &SlurmJobRef) -> JobId {
+    let is_current = |elements: &berth_types::IndexRanges| {
+        host.env_var("SLURM_ARRAY_JOB_ID") == Some(job_ref.job.to_string())
+            && host.env_var("SLURM_ARRAY_TASK_ID") == Some(elements.to_string())
     };
-    let own = named
+    let current = job_ref
         .elements
         .as_ref()
-        .filter(|some| is_own(some))
-        .and_then(|_| host.variable("BERTH_JOB_ID")?.parse().ok());
-    own.map_or(named.job, JobId)
+        .filter(|elements| is_current(elements))
+        .and_then(|_| host.env_var("BERTH_JOB_ID")?.parse().ok());
+    current.map_or(job_ref.job, JobId)
 }
 
-/// The jobs that a name stands for; for elements, each.
-pub(super) async fn jobs_of(
-    host: &Host,
+/// Returns the ids of the jobs that `job_ref` stands for, one per array element.
+pub(super) async fn expand_job_ids(
+    host: &CommandHost,
     client: &Client,
-    named: &Named,
+    job_ref: &SlurmJobRef,
 ) -> Result<Vec<JobId>, Error> {
-    let own = own_id(host, named);
-    let Some(some) = named.elements.as_ref().filter(|_| own == named.job) else {
-        return Ok(vec![own]);
+    let id = resolve_current_job(host, job_ref);
+    let Some(elements) = job_ref.elements.as_ref().filter(|_| id == job_ref.job) else {
+        return Ok(vec![id]);
     };
-    let array = client.job(named.job).await?.spec.array.clone();
+    let array = client.job(job_ref.job).await?.spec.array.clone();
     let ids = array.iter().flat_map(|array| {
-        some.iter()
+        elements
+            .iter()
             .filter_map(|index| array.indices.position(index))
     });
-    let ids = Vec::from_iter(ids.map(|position| JobId(named.job.0 + 1 + u64::from(position))));
+    let ids = Vec::from_iter(ids.map(|position| JobId(job_ref.job.0 + 1 + u64::from(position))));
     match ids.is_empty() {
         true => Err(berth_types::ApiError::new(
             ErrorKind::NotFound,
             "JOB_NOT_FOUND",
-            error_messages::UNKNOWN,
+            error_messages::UNKNOWN_JOB,
             "",
         )
         .into()),
@@ -214,69 +221,78 @@ pub(super) async fn jobs_of(
     }
 }
 
-/// The selected jobs that are not over.
-pub(super) async fn selected(
-    host: &Host,
-    selection: &Selection,
-    options: &Options,
+/// Returns the selected jobs that have not ended.
+pub(super) async fn live_targets(
+    host: &CommandHost,
+    selection: &JobSelection,
+    options: &SlurmOptions,
     only_running: bool,
-) -> Done<Vec<Named>> {
-    let jobs = query::jobs(host, selection, None, query::Detail::Settings).await?;
-    let rows = live_rows(&jobs, selection, &host.site(options, &jobs), only_running);
-    Ok(rows.iter().map(target).collect())
+) -> SlurmResult<Vec<SlurmJobRef>> {
+    let jobs = query::fetch_jobs(host, selection, None, query::DetailLevel::Settings).await?;
+    let rows = live_rows(
+        &jobs,
+        selection,
+        &host.display_context(options, &jobs),
+        only_running,
+    );
+    Ok(rows.iter().map(row_target).collect())
 }
 
-/// What waits in an array comes first, or it would start in the place of what runs.
+/// Returns the selected live rows. Pending elements come first, or they would start in place of the cancelled running
+/// ones.
 fn live_rows<'a>(
     jobs: &'a [berth_types::JobView],
-    selection: &Selection,
-    site: &berth_slurm::show::Site,
+    selection: &JobSelection,
+    display: &berth_slurm::show::DisplayContext,
     only_running: bool,
-) -> Vec<Row<'a>> {
-    let is_live = |row: &Row<'_>| {
-        !row.is_over()
+) -> Vec<SlurmRow<'a>> {
+    let is_live = |row: &SlurmRow<'_>| {
+        !row.has_ended()
             && row.component.unwrap_or(0) == 0
             && !(only_running && row.state() == "PENDING")
     };
-    let mut rows = Vec::from_iter(rows(jobs, false).into_iter().filter(is_live).filter_map(
-        |row| {
-            let state = row.state();
-            selection.narrowed(row, state, site)
-        },
-    ));
+    let mut rows = Vec::from_iter(
+        job_rows(jobs, false)
+            .into_iter()
+            .filter(is_live)
+            .filter_map(|row| {
+                let state = row.state();
+                selection.apply(row, state, display)
+            }),
+    );
     rows.sort_by_key(|row| row.state() != "PENDING");
     rows
 }
 
-fn target(row: &Row<'_>) -> Named {
-    Named {
+fn row_target(row: &SlurmRow<'_>) -> SlurmJobRef {
+    SlurmJobRef {
         job: row.job.id,
-        elements: row.rest.clone(),
+        elements: row.unstarted.clone(),
         step: None,
         component: None,
     }
 }
 
-/// What `--verbose` says of a signal.
-fn announcement(named: &Named, number: u8, to: Recipients) -> String {
-    let whom = match to {
-        Recipients::Step(step) => format!("step {named}.{step}"),
-        Recipients::Script => format!("batch job {named}"),
-        Recipients::All => format!("full job {named}"),
-        Recipients::Steps => format!("job {named}"),
+/// Returns the `--verbose` message for a signal.
+fn signal_message(job_ref: &SlurmJobRef, number: u8, recipients: SignalTarget) -> String {
+    let target = match recipients {
+        SignalTarget::Step(step) => format!("step {job_ref}.{step}"),
+        SignalTarget::Script => format!("batch job {job_ref}"),
+        SignalTarget::All => format!("full job {job_ref}"),
+        SignalTarget::Steps => format!("job {job_ref}"),
     };
     match number {
-        KILL => format!("Terminating {whom}"),
-        _ => format!("Signal {number} to {whom}"),
+        KILL => format!("Terminating {target}"),
+        _ => format!("Signal {number} to {target}"),
     }
 }
 
 /// Gives a job that has just started time for its steps, and warns if it runs none.
 async fn await_steps(
-    host: &Host,
+    host: &CommandHost,
     client: &Client,
     id: JobId,
-    options: &Options,
+    options: &SlurmOptions,
 ) -> Result<(), Error> {
     let mut job = client.job(id).await?;
     if let Some(ms) = berth_slurm::signal::delay_ms(&job, crate::show::time::now_ms()) {
@@ -289,49 +305,55 @@ async fn await_steps(
     Ok(())
 }
 
-async fn act(
-    host: &Host,
+async fn cancel_or_signal(
+    host: &CommandHost,
     client: &Client,
-    named: &Named,
+    job_ref: &SlurmJobRef,
     signal: Option<u8>,
-    options: &Options,
+    options: &SlurmOptions,
 ) -> Result<(), Error> {
     let user = host.context.user();
-    let to = match named.step {
-        Some(SCRIPT_STEP) => Recipients::Script,
-        Some(number) => Recipients::Step(number),
-        None if options.has("full") => Recipients::All,
-        None if options.has("batch") => Recipients::Script,
-        None => Recipients::Steps,
+    let recipients = match job_ref.step {
+        Some(SCRIPT_STEP) => SignalTarget::Script,
+        Some(number) => SignalTarget::Step(number),
+        None if options.has("full") => SignalTarget::All,
+        None if options.has("batch") => SignalTarget::Script,
+        None => SignalTarget::Steps,
     };
     let number = signal.unwrap_or(KILL);
     if options.has("verbose") {
-        host.info(&announcement(named, number, to));
+        host.info(&signal_message(job_ref, number, recipients));
     }
-    if number != KILL || named.step.is_some() {
-        for job in jobs_of(host, client, named).await? {
-            if to == Recipients::Steps {
+    if number != KILL || job_ref.step.is_some() {
+        for job in expand_job_ids(host, client, job_ref).await? {
+            if recipients == SignalTarget::Steps {
                 await_steps(host, client, job, options).await?;
             }
             client
-                .change(job, Change::Signal(Signal::new(number, to)), &user)
+                .change(job, Change::Signal(Signal::new(number, recipients)), &user)
                 .await?;
         }
         return Ok(());
     }
     // Masters take a second cancellation without complaint.
-    if options.has("verbose") && client.job(own_id(host, named)).await?.state.is_final() {
+    if options.has("verbose")
+        && client
+            .job(resolve_current_job(host, job_ref))
+            .await?
+            .state
+            .is_final()
+    {
         return Err(berth_types::ApiError::new(
             ErrorKind::FailedPrecondition,
             "JOB_FINISHED",
-            error_messages::OVER,
+            error_messages::JOB_FINISHED,
             "",
         )
         .into());
     }
-    match (&named.elements, own_id(host, named)) {
-        (Some(some), array) if array == named.job => {
-            let indices = some.ranges().iter().map(Into::into).collect();
+    match (&job_ref.elements, resolve_current_job(host, job_ref)) {
+        (Some(elements), array) if array == job_ref.job => {
+            let indices = elements.ranges().iter().map(Into::into).collect();
             client
                 .change(array, Change::Cancel(Elements { indices }), &user)
                 .await

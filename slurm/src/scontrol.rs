@@ -1,4 +1,4 @@
-//! `scontrol`: its keywords, and what it shows. [`change`] has what it changes.
+//! `scontrol`: keyword dispatch and the read-only subcommands. [`change`] has those that modify the cluster.
 
 mod change;
 mod partitions;
@@ -8,23 +8,23 @@ use std::io::{IsTerminal, Write};
 use std::path::Path;
 
 use berth_slurm::commands::SCONTROL;
-use berth_slurm::options::Options;
+use berth_slurm::options::SlurmOptions;
 use berth_slurm::settings::abbreviates;
-use berth_slurm::show::rows::{Row, rows};
-use berth_slurm::show::select::Selection;
+use berth_slurm::show::rows::{SlurmRow, job_rows};
+use berth_slurm::show::select::JobSelection;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{json, scontrol};
-use berth_slurm::{Refusal, VERSION, error_messages, script, values};
+use berth_slurm::{SlurmError, VERSION, error_messages, script, values};
 use berth_types::slurm_job::SCRIPT_FILE;
 use berth_types::{ErrorKind, JobState, hostlist};
 
-use super::host::Host;
-use super::{Done, Stop, print, query, read, refuse};
-use crate::failure::Failure;
+use super::host::CommandHost;
+use super::{EarlyExit, SlurmResult, fail, parse_args, print, query};
+use crate::failure::CliError;
 use crate::show::time::now_ms;
 
 /// Keywords that are refused, and what to do instead.
-const INSTEAD: [(&str, &str); 7] = [
+const UNSUPPORTED_KEYWORDS: [(&str, &str); 7] = [
     (
         "suspend resume",
         "`scontrol requeuehold` frees a job's nodes until its release",
@@ -46,30 +46,32 @@ const INSTEAD: [(&str, &str); 7] = [
     ("token notify", "see `berth token` and `berth notify`"),
 ];
 
-pub(super) async fn run(host: &Host, words: &[String]) -> Done {
-    let (options, words) = read(&SCONTROL, words)?;
+pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (options, words) = parse_args(&SCONTROL, words)?;
     if options.has("uid") {
-        return refuse("Berth has no --uid: commands run with your own rights");
+        return fail("Berth has no --uid: commands run with your own rights");
     }
     if let Some((word, rest)) = words.split_first() {
-        return match carry_out(host, word, rest, &options).await {
-            Err(Stop::Refused(refusal)) if refusal.is_bare && options.has("quiet") => {
-                Ok(refusal.code)
+        return match dispatch(host, word, rest, &options).await {
+            Err(EarlyExit::Slurm(error)) if error.is_bare && options.has("quiet") => {
+                Ok(error.exit_code)
             }
-            Err(Stop::Failed(Failure::Api(error))) if error.kind == ErrorKind::PermissionDenied => {
-                refuse(format!(
+            Err(EarlyExit::Berth(CliError::Api(error)))
+                if error.kind == ErrorKind::PermissionDenied =>
+            {
+                fail(format!(
                     "{}\nAccess/permission denied",
-                    crate::described(&Failure::Api(error))
+                    crate::describe_failure(&CliError::Api(error))
                 ))
             }
-            done => done,
+            result => result,
         };
     }
     read_commands(host, options).await
 }
 
-/// Commands from standard input. At a terminal there is a prompt, and an error does not end the session.
-async fn read_commands(host: &Host, mut options: Options) -> Done {
+/// Runs commands from standard input. At a terminal there is a prompt, and an error does not end the session.
+async fn read_commands(host: &CommandHost, mut options: SlurmOptions) -> SlurmResult {
     let (mut code, is_terminal) = (0, std::io::stdin().is_terminal());
     let mut words = Vec::new();
     loop {
@@ -80,7 +82,7 @@ async fn read_commands(host: &Host, mut options: Options) -> Done {
         }
         // `!!` repeats the last command.
         if line.trim() != "!!" {
-            words = script::words(&line)?;
+            words = script::split_words(&line)?;
         }
         let Some((word, rest)) = words.split_first() else {
             continue;
@@ -92,24 +94,24 @@ async fn read_commands(host: &Host, mut options: Options) -> Done {
             options = options.with(flag, "");
             continue;
         }
-        match carry_out(host, word, rest, &options).await {
-            Err(Stop::Refused(refusal)) if is_terminal => host.error(&refusal.text),
-            done => code |= done?,
+        match dispatch(host, word, rest, &options).await {
+            Err(EarlyExit::Slurm(error)) if is_terminal => host.error(&error.text),
+            result => code |= result?,
         }
     }
 }
 
 /// Returns when a job's tasks have started.
-async fn wait_job(host: &Host, words: &[String]) -> Done {
-    let named = words
+async fn wait_job(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let job_ref = words
         .first()
-        .and_then(|id| values::Named::of(id))
-        .ok_or_else(|| Refusal::new(error_messages::UNKNOWN))?;
-    let id = super::scancel::own_id(host, &named);
-    let client = host.client_in(id)?;
+        .and_then(|id| values::SlurmJobRef::parse(id))
+        .ok_or_else(|| SlurmError::new(error_messages::UNKNOWN_JOB))?;
+    let id = super::scancel::resolve_current_job(host, &job_ref);
+    let client = host.client_for_job(id)?;
     loop {
         match client.job(id).await?.state {
-            state if state.is_final() => return refuse(format!("Job {id} no longer running")),
+            state if state.is_final() => return fail(format!("Job {id} no longer running")),
             JobState::Pending | JobState::Starting => {
                 tokio::time::sleep(std::time::Duration::from_millis(500)).await
             }
@@ -118,9 +120,15 @@ async fn wait_job(host: &Host, words: &[String]) -> Done {
     }
 }
 
-async fn completing(host: &Host) -> Done {
-    let jobs = query::jobs(host, &Selection::default(), None, query::Detail::Outline).await?;
-    for row in rows(&jobs, false)
+async fn show_completing(host: &CommandHost) -> SlurmResult {
+    let jobs = query::fetch_jobs(
+        host,
+        &JobSelection::default(),
+        None,
+        query::DetailLevel::Outline,
+    )
+    .await?;
+    for row in job_rows(&jobs, false)
         .iter()
         .filter(|row| row.state() == "COMPLETING")
     {
@@ -133,8 +141,13 @@ async fn completing(host: &Host) -> Done {
     Ok(0)
 }
 
-async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) -> Done {
-    let is = |keyword: &str, least: usize| abbreviates(word, keyword, least);
+async fn dispatch(
+    host: &CommandHost,
+    word: &str,
+    rest: &[String],
+    options: &SlurmOptions,
+) -> SlurmResult {
+    let is = |keyword: &str, min_len: usize| abbreviates(word, keyword, min_len);
     match () {
         () if is("show", 2) => print(&show(host, rest, options).await?).map(|()| 0),
         () if is("version", 4) => print(&format!("slurm {VERSION}\n")).map(|()| 0),
@@ -142,44 +155,48 @@ async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) 
         () if is("requeue", 3) => change::requeue(host, rest, false).await,
         () if is("requeuehold", 8) => change::requeue(host, rest, true).await,
         () if is("uhold", 2) || is("holdu", 5) => {
-            change::each(host, rest, berth_client::change::hold_for_owner()).await
+            change::hold_or_release(host, rest, berth_client::change::hold_for_owner()).await
         }
-        () if is("hold", 4) => change::each(host, rest, berth_client::change::hold()).await,
-        () if is("release", 3) => change::each(host, rest, berth_client::change::release()).await,
+        () if is("hold", 4) => {
+            change::hold_or_release(host, rest, berth_client::change::hold()).await
+        }
+        () if is("release", 3) => {
+            change::hold_or_release(host, rest, berth_client::change::release()).await
+        }
         () if is("update", 1) => change::update(host, rest, false).await,
         () if is("create", 2) => change::update(host, rest, true).await,
         () if is("delete", 3) => change::delete(host, rest).await,
         () if is("write", 5) => write_script(host, rest),
         () if is("wait_job", 2) => wait_job(host, rest).await,
-        () if is("completing", 2) => completing(host).await,
+        () if is("completing", 2) => show_completing(host).await,
         () if is("help", 2) => print(&SCONTROL.help()).map(|()| 0),
-        () if is("listpids", 5) => processes::list(rest),
-        () if is("pidinfo", 3) => processes::job_of(host, rest).await,
-        () => match INSTEAD
+        () if is("listpids", 5) => processes::list_pids(rest),
+        () if is("pidinfo", 3) => processes::pid_info(host, rest).await,
+        () => match UNSUPPORTED_KEYWORDS
             .iter()
             .find(|(keywords, _)| keywords.split(' ').any(|keyword| is(keyword, 3)))
         {
-            Some((_, instead)) => refuse(format!("Berth has no `scontrol {word}`: {instead}")),
-            None => Err(Refusal::bare(format!("invalid keyword: {word}")).into()),
+            Some((_, hint)) => fail(format!("Berth has no `scontrol {word}`: {hint}")),
+            None => Err(SlurmError::bare(format!("invalid keyword: {word}")).into()),
         },
     }
 }
 
-/// Masters never show a script, so this has it only where it runs.
-fn write_script(host: &Host, words: &[String]) -> Done {
-    let [what, id, file @ ..] = words else {
-        return refuse("Berth writes a `batch_script JOB [FILE]`, and no configuration");
+/// Runs `scontrol write batch_script`. Masters never disclose a script, so this works only inside the job itself.
+fn write_script(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let [kind, id, file @ ..] = words else {
+        return fail("Berth writes a `batch_script JOB [FILE]`, and no configuration");
     };
     let element = host
-        .variable("SLURM_ARRAY_JOB_ID")
-        .zip(host.variable("SLURM_ARRAY_TASK_ID"));
-    let is_own = host.variable("BERTH_JOB_ID").as_ref() == Some(id)
+        .env_var("SLURM_ARRAY_JOB_ID")
+        .zip(host.env_var("SLURM_ARRAY_TASK_ID"));
+    let is_current = host.env_var("BERTH_JOB_ID").as_ref() == Some(id)
         || element.is_some_and(|(array, index)| *id == array || *id == format!("{array}_{index}"));
     let dir = host
-        .variable("BERTH_TASK_DIR")
-        .filter(|_| is_own && abbreviates(what, "batch_script", 5));
+        .env_var("BERTH_TASK_DIR")
+        .filter(|_| is_current && abbreviates(kind, "batch_script", 5));
     let Some(Ok(text)) = dir.map(|dir| std::fs::read(Path::new(&dir).join(SCRIPT_FILE))) else {
-        return refuse(
+        return fail(
             "masters do not disclose scripts: only the job itself can write its own, on its first node",
         );
     };
@@ -197,43 +214,43 @@ fn write_script(host: &Host, words: &[String]) -> Done {
     Ok(0)
 }
 
-async fn ping(host: &Host, options: &Options) -> Done {
+async fn ping(host: &CommandHost, options: &SlurmOptions) -> SlurmResult {
     let masters = host.context.address()?.masters;
     let name = masters
         .first()
-        .and_then(|own| own.rsplit_once(':'))
+        .and_then(|master| master.rsplit_once(':'))
         .map_or("", |(name, _)| name);
     let is_up = host.any_client()?.queues().await.is_ok();
     let state = if is_up { "UP" } else { "DOWN" };
     let record = serde_json::json!({"hostname": name, "pinged": state, "responding": is_up});
     print(&match options.has("json") {
-        true => json::answer("pings", vec![record], &host.site(options, &[])),
+        true => json::response("pings", vec![record], &host.display_context(options, &[])),
         false => format!("Slurmctld(primary) at {name} is {state}\n"),
     })?;
     Ok(u8::from(!is_up))
 }
 
-async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> {
+async fn show(host: &CommandHost, words: &[String], options: &SlurmOptions) -> SlurmResult<String> {
     let Some((first, rest)) = words.split_first() else {
-        return Err(Refusal::bare("too few arguments for keyword:show").into());
+        return Err(SlurmError::bare("too few arguments for keyword:show").into());
     };
-    let (entity, named) = first.split_once('=').map_or_else(
+    let (entity, argument) = first.split_once('=').map_or_else(
         || (&**first, rest.join(",")),
-        |(entity, named)| (entity, named.to_owned()),
+        |(entity, argument)| (entity, argument.to_owned()),
     );
-    let is = |keyword: &str, least: usize| abbreviates(entity, keyword, least);
-    let site = host.site(options, &[]);
+    let is = |keyword: &str, min_len: usize| abbreviates(entity, keyword, min_len);
+    let display = host.display_context(options, &[]);
     if is("hostnames", 5) || is("hostlistsorted", 5) {
-        return hosts(host, entity, &named);
+        return show_hosts(host, entity, &argument);
     } else if is("config", 1) {
         let (config, nodes) = crate::accounting::config_if_reachable(host).await;
-        return Ok(scontrol::config(&site, config.as_ref(), &nodes));
+        return Ok(scontrol::config(&display, config.as_ref(), &nodes));
     } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
-        return jobs(host, &named, is("steps", 2), options).await;
+        return show_jobs(host, &argument, is("steps", 2), options).await;
     } else if is("licenses", 3) && options.has("json") {
-        return Ok(json::answer("licenses", Vec::new(), &site));
-    } else if let Some(answer) = scontrol::of_nothing(entity) {
-        return Ok(answer?.to_owned());
+        return Ok(json::response("licenses", Vec::new(), &display));
+    } else if let Some(text) = scontrol::unsupported_entity(entity) {
+        return Ok(text?.to_owned());
     } else if !(is("nodes", 1)
         || is("nodename", 1)
         || is("partitions", 1)
@@ -241,98 +258,114 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
         || is("reservations", 1)
         || is("reservationname", 1))
     {
-        return Err(Refusal::bare(format!("invalid entity:{entity} for keyword:show ")).into());
+        return Err(SlurmError::bare(format!("invalid entity:{entity} for keyword:show ")).into());
     }
     let (cluster, mut names) = (
-        query::cluster(host).await?,
-        values::nodes(&named).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {named}")))?,
+        query::fetch_cluster(host).await?,
+        values::nodes(&argument)
+            .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {argument}")))?,
     );
     if options.has("verbose") && !options.has("json") {
-        print(&format!("last_update_time={}\n", site.time(cluster.now_ms)))?;
+        print(&format!(
+            "last_update_time={}\n",
+            display.format_time(cluster.now_ms)
+        ))?;
     }
-    super::nodes::rename(&cluster.nodes, &mut names);
+    super::nodes::replace_addresses(&cluster.nodes, &mut names);
     Ok(
         match (entity.to_lowercase().chars().next(), options.has("json")) {
-            (Some('n'), true) => json::answer("nodes", json::nodes(&cluster, &names)?, &site),
-            (Some('n'), false) => scontrol::nodes(&cluster, &names, options, &site)?,
+            (Some('n'), true) => json::response("nodes", json::nodes(&cluster, &names)?, &display),
+            (Some('n'), false) => scontrol::nodes(&cluster, &names, options, &display)?,
             (Some('p'), true) => {
-                json::answer("partitions", json::partitions(&cluster, &names)?, &site)
+                json::response("partitions", json::partitions(&cluster, &names)?, &display)
             }
             (Some('p'), false) => scontrol::partitions(&cluster, &names, options)?,
-            (_, true) => json::answer("reservations", json::reservations(&cluster, &names)?, &site),
-            (_, false) => scontrol::reservations(&cluster, &names, options, &site)?,
+            (_, true) => json::response(
+                "reservations",
+                json::reservations(&cluster, &names)?,
+                &display,
+            ),
+            (_, false) => scontrol::reservations(&cluster, &names, options, &display)?,
         },
     )
 }
 
-fn hosts(host: &Host, entity: &str, named: &str) -> Done<String> {
-    let list = match named {
+fn show_hosts(host: &CommandHost, entity: &str, argument: &str) -> SlurmResult<String> {
+    let list = match argument {
         "" => host
-            .variable("SLURM_JOB_NODELIST")
-            .or_else(|| host.variable("SLURM_NODELIST"))
+            .env_var("SLURM_JOB_NODELIST")
+            .or_else(|| host.env_var("SLURM_NODELIST"))
             .unwrap_or_default(),
         file if file.starts_with('/') => berth_host::read_small_text(file)?,
         list => list.to_owned(),
     };
     let names =
-        values::nodes(&list).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {list}")))?;
+        values::nodes(&list).ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {list}")))?;
     let names = Vec::from_iter(names.iter().map(String::as_str));
     if names.is_empty() {
         host.error("host list is empty");
         return Ok(String::new());
     }
     Ok(match entity.to_lowercase() {
-        own if own.starts_with("hostn") => names.join("\n"),
-        own if own.starts_with("hostlists") => hostlist::fold(names),
+        entity if entity.starts_with("hostn") => names.join("\n"),
+        entity if entity.starts_with("hostlists") => hostlist::fold(names),
         _ => hostlist::fold_in_order(&names),
     } + "\n")
 }
 
-async fn jobs(host: &Host, named: &str, steps: bool, options: &Options) -> Done<String> {
+async fn show_jobs(
+    host: &CommandHost,
+    ids: &str,
+    steps: bool,
+    options: &SlurmOptions,
+) -> SlurmResult<String> {
     let unknown = || {
-        Refusal::bare(format!(
+        SlurmError::bare(format!(
             "slurm_load_jobs error: {}",
-            error_messages::UNKNOWN
+            error_messages::UNKNOWN_JOB
         ))
     };
-    let selection =
-        Selection::of(options, named, &host.site(options, &[])).map_err(|_| unknown())?;
-    let jobs = query::jobs(
+    let selection = JobSelection::from_options(options, ids, &host.display_context(options, &[]))
+        .map_err(|_| unknown())?;
+    let jobs = query::fetch_jobs(
         host,
         &selection,
         Some(now_ms() - MIN_JOB_AGE_MS),
-        query::Detail::Steps,
+        query::DetailLevel::Steps,
     )
     .await?;
-    let site = host.site(options, &jobs);
-    let names_elements = selection.named.iter().any(|named| named.elements.is_some());
+    let display = host.display_context(options, &jobs);
+    let names_elements = selection
+        .ids
+        .iter()
+        .any(|job_ref| job_ref.elements.is_some());
     let rows = Vec::from_iter(
-        rows(&jobs, false)
+        job_rows(&jobs, false)
             .into_iter()
             // Slurm keeps no record of elements that were cancelled while others still wait.
-            .filter(|row| !row.is_given_up || row.job.state != JobState::Pending)
-            .filter_map(|row| selection.narrowed(row, "", &site))
+            .filter(|row| !row.is_cancelled || row.job.state != JobState::Pending)
+            .filter_map(|row| selection.apply(row, "", &display))
             // A caller who acts on the id of one element must not reach the whole array.
-            .map(|row| Row {
-                is_last: row.is_last && (row.is_over() || !names_elements),
+            .map(|row| SlurmRow {
+                is_last_element: row.is_last_element && (row.has_ended() || !names_elements),
                 ..row
             }),
     );
     Ok(match () {
-        () if rows.is_empty() && !named.is_empty() => return Err(unknown().into()),
-        () if steps && options.has("json") => json::running_steps(&rows, &selection, &site),
+        () if rows.is_empty() && !ids.is_empty() => return Err(unknown().into()),
+        () if steps && options.has("json") => json::running_steps(&rows, &selection, &display),
         () if steps
-            && selection.named.iter().any(|named| named.step.is_some())
+            && selection.ids.iter().any(|job_ref| job_ref.step.is_some())
             && berth_slurm::show::squeue::running_steps(&rows, &selection).is_empty() =>
         {
-            return Err(Refusal::bare(format!("Job step {named} not found")).into());
+            return Err(SlurmError::bare(format!("Job step {ids} not found")).into());
         }
-        () if steps => scontrol::steps(&rows, &selection, options, &site),
-        () if options.has("json") => json::answer(
+        () if steps => scontrol::steps(&rows, &selection, options, &display),
+        () if options.has("json") => json::response(
             "jobs",
-            rows.iter().map(|row| json::job(row, &site)).collect(),
-            &site,
+            rows.iter().map(|row| json::job(row, &display)).collect(),
+            &display,
         ),
-        () => scontrol::jobs(&rows, options, &site),
+        () => scontrol::jobs(&rows, options, &display),
     })
 }

@@ -1,83 +1,89 @@
-//! `srun`: a step in the job that it is called in, or in one of its own.
+//! `srun`: runs a step in the current job, or submits a new job for it.
 
 use std::collections::BTreeSet;
 
-use berth_client::attach::once_started;
+use berth_client::attach::wait_until_started;
 use berth_client::{Client, Error};
-use berth_slurm::commands::{OWN_JOB_VARIABLES, SRUN, SRUN_VARIABLES, STEP_VARIABLES};
-use berth_slurm::environment::{self, Env};
-use berth_slurm::options::Options;
-use berth_slurm::step::{self, Part, Wish};
-use berth_slurm::values::Named;
-use berth_slurm::{Refusal, job, values, warnings};
-use berth_types::{ErrorKind, HeldFor, Indices, JobId, JobView, StepExit, slurm_env};
+use berth_slurm::commands::{SRUN, SRUN_VARIABLES, STANDALONE_SRUN_VARIABLES, STEP_VARIABLES};
+use berth_slurm::environment::{self, EnvMap};
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::step::{self, StepPart, StepRequest};
+use berth_slurm::values::SlurmJobRef;
+use berth_slurm::{SlurmError, job, values, warnings};
+use berth_types::{AllocationKind, ErrorKind, IndexRanges, JobId, JobView, StepExit, slurm_env};
 
-use super::allocation::{self, Allocation};
-use super::host::Host;
-use super::relay::Step;
-use super::scancel::{jobs_of, own_id};
-use super::{Done, print, read, refuse};
+use super::allocation::{self, SlurmAllocation};
+use super::host::CommandHost;
+use super::relay::SrunStep;
+use super::scancel::{expand_job_ids, resolve_current_job};
+use super::{SlurmResult, fail, parse_args, print};
 
 /// Options that the programs after a `:` inherit.
-const CARRIED_ON: &str = "error exact input output overlap quiet whole";
+const INHERITED_OPTIONS: &str = "error exact input output overlap quiet whole";
 /// Options that apply to the whole step, whichever program has them.
-const SHARED: &str = "disable-status immediate jobid kill-on-bad-exit label mpi quit-on-interrupt test-only time unbuffered wait";
+const SHARED_OPTIONS: &str = "disable-status immediate jobid kill-on-bad-exit label mpi quit-on-interrupt test-only time unbuffered wait";
 
-/// Options and a command.
-type Said = (Options, Vec<String>);
+/// The options and the command of one `:`-separated part of the command line.
+type SrunProgram = (SlurmOptions, Vec<String>);
 
-pub(super) async fn run(host: &Host, words: &[String]) -> Done {
-    let said = components(words)?;
-    let options = &said[0].0;
+pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let programs = parse_programs(words)?;
+    let options = &programs[0].0;
     if options.get("mpi") == Some("list") {
         return print("MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2\n").map(|()| 0);
     }
-    if said[0].1.is_empty() {
-        return Err(Refusal::bare("srun: fatal: No command given to execute.").into());
+    if programs[0].1.is_empty() {
+        return Err(SlurmError::bare("srun: fatal: No command given to execute.").into());
     }
     super::tasks::epilog_timeout(&host.env)?;
     let inherited = host
-        .variable("SLURM_JOB_ID")
-        .or_else(|| host.variable("SLURM_JOBID"))
+        .env_var("SLURM_JOB_ID")
+        .or_else(|| host.env_var("SLURM_JOBID"))
         .filter(|id| !id.is_empty());
     let exit = match options.get("jobid").map(str::to_owned).or(inherited) {
-        Some(id) => in_job(host, &id, &said).await?,
-        None => alone(host, said).await?,
+        Some(id) => run_in_job(host, &id, &programs).await?,
+        None => run_in_new_job(host, programs).await?,
     };
     Ok(u8::try_from(exit.shell_code()).unwrap_or(u8::MAX))
 }
 
-/// One without a command has that of the next.
-fn components(words: &[String]) -> Done<Vec<Said>> {
-    let (mut all, mut rest) = (Vec::<Said>::new(), words.to_vec());
+/// Splits the command line at each `:`. A part without a command takes that of the next.
+fn parse_programs(words: &[String]) -> SlurmResult<Vec<SrunProgram>> {
+    let (mut programs, mut rest) = (Vec::<SrunProgram>::new(), words.to_vec());
     loop {
-        let (options, mut command) = read(&SRUN, &rest)?;
+        let (options, mut command) = parse_args(&SRUN, &rest)?;
         let end = command.iter().position(|word| word == ":");
         rest = end
             .map(|end| command.split_off(end).split_off(1))
             .unwrap_or_default();
-        for (_, own) in all.iter_mut().filter(|(_, own)| own.is_empty()) {
-            own.clone_from(&command);
+        for (_, earlier) in programs
+            .iter_mut()
+            .filter(|(_, earlier)| earlier.is_empty())
+        {
+            earlier.clone_from(&command);
         }
-        let carried = all
+        let inherited = programs
             .last()
-            .map(|(before, _)| before.only(CARRIED_ON))
+            .map(|(previous, _)| previous.only(INHERITED_OPTIONS))
             .unwrap_or_default();
-        if let Some((first, _)) = all.first_mut() {
-            *first = options.only(SHARED).then(first);
+        if let Some((first, _)) = programs.first_mut() {
+            *first = options.only(SHARED_OPTIONS).overridden_by(first);
         }
-        all.push((carried.then(&options), command));
+        programs.push((inherited.overridden_by(&options), command));
         if end.is_none() {
-            return Ok(all);
+            return Ok(programs);
         }
     }
 }
 
-/// The options that variables stand for, beneath `said`.
-fn of_variables(said: &Options, variable: &dyn Fn(&str) -> Option<String>) -> Options {
+/// Returns the options that environment variables set. Those in `explicit` take precedence.
+fn options_from_env(
+    explicit: &SlurmOptions,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> SlurmOptions {
     let mut options = SRUN
-        .of_variables("SLURM_", STEP_VARIABLES, variable)
-        .then(&SRUN.of_variables("SRUN_", SRUN_VARIABLES, variable));
+        .parse_env("SLURM_", STEP_VARIABLES, variable)
+        .overridden_by(&SRUN.parse_env("SRUN_", SRUN_VARIABLES, variable));
     if options.get("distribution") == Some("plane")
         && let Some(size) = variable("SLURM_DIST_PLANESIZE")
     {
@@ -87,7 +93,7 @@ fn of_variables(said: &Options, variable: &dyn Fn(&str) -> Option<String>) -> Op
         variable("SLURM_HOSTFILE"),
         variable("SLURM_ARBITRARY_NODELIST"),
     ) {
-        _ if said.has("nodelist") || said.has("nodefile") => options,
+        _ if explicit.has("nodelist") || explicit.has("nodefile") => options,
         (Some(file), _) => options
             .with("nodefile", &file)
             .with("distribution", "arbitrary"),
@@ -97,8 +103,12 @@ fn of_variables(said: &Options, variable: &dyn Fn(&str) -> Option<String>) -> Op
 }
 
 /// Excludes the job's nodes that lack the features of a step's `--constraint`.
-async fn constrained(client: &Client, held: &Allocation, options: &Options) -> Done<Options> {
-    let Some(features) = options.read("constraint", values::features)? else {
+async fn apply_constraint(
+    client: &Client,
+    allocation: &SlurmAllocation,
+    options: &SlurmOptions,
+) -> SlurmResult<SlurmOptions> {
+    let Some(features) = options.parse_with("constraint", values::features)? else {
         return Ok(options.clone());
     };
     let (options, nodes) = (
@@ -106,7 +116,7 @@ async fn constrained(client: &Client, held: &Allocation, options: &Options) -> D
         client.nodes().await?,
     );
     let lacking = nodes.iter().filter(|node| {
-        held.names.contains(&node.spec.name)
+        allocation.node_names.contains(&node.spec.name)
             && !berth_types::layout::has_features(&*node.spec, &features)
     });
     let excluded = Vec::from_iter(
@@ -118,173 +128,203 @@ async fn constrained(client: &Client, held: &Allocation, options: &Options) -> D
     Ok(options.with("exclude", &excluded))
 }
 
-async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
-    let named = Named::of(id).ok_or_else(|| Refusal::invalid("jobid"))?;
-    let client = host.client_in(own_id(host, &named))?;
-    if host.variable("SLURM_JOB_ID").is_some() {
-        crate::step::outage::outlast(&client);
+async fn run_in_job(
+    host: &CommandHost,
+    id: &str,
+    programs: &[SrunProgram],
+) -> SlurmResult<StepExit> {
+    let job_ref = SlurmJobRef::parse(id).ok_or_else(|| SlurmError::invalid_option("jobid"))?;
+    let client = host.client_for_job(resolve_current_job(host, &job_ref))?;
+    if host.env_var("SLURM_JOB_ID").is_some() {
+        crate::step::outage::wait_through_outages(&client);
     }
-    let job = match meant(host, &client, &named).await {
-        Err(error) if error.is_refusal(ErrorKind::NotFound) => {
-            return refuse(format!(
-                "Unable to confirm allocation for job {named}: Invalid job id specified"
+    let job = match resolve_job(host, &client, &job_ref).await {
+        Err(error) if error.is_api_error(ErrorKind::NotFound) => {
+            return fail(format!(
+                "Unable to confirm allocation for job {job_ref}: Invalid job id specified"
             ));
         }
-        job => once_started(&client, job?, None).await?,
+        job => wait_until_started(&client, job?, None).await?,
     };
-    if said[0].0.has("test-only") {
-        return refuse("--test-only is for a job of its own, and this would be a step");
+    if programs[0].0.has("test-only") {
+        return fail("--test-only is for a job of its own, and this would be a step");
     }
-    let held = Allocation::of(&client, job).await?;
-    let is_inside = host.variable("SLURM_JOB_ID") == Some(held.job.id.to_string());
+    let allocation = SlurmAllocation::from_job(&client, job).await?;
+    let is_inside = host.env_var("SLURM_JOB_ID") == Some(allocation.job.id.to_string());
     let mut env = host.env.clone();
     if !is_inside {
-        environment::leave_job(&mut env);
+        environment::remove_parent_job_variables(&mut env);
     }
-    // What a caller has changed or removed is not inherited as an option, but tasks know their job all the same.
+    // Options are inherited only from the caller's actual environment, but tasks still get any job variables that the
+    // caller removed.
     let inherited = env.clone();
-    let mut all = held.variables();
-    all.append(&mut env);
-    let mut said = said.to_vec();
-    for (options, _) in &mut said {
-        host.tell_options(std::slice::from_ref(options));
+    let mut task_env = allocation.variables();
+    task_env.append(&mut env);
+    let mut programs = programs.to_vec();
+    for (options, _) in &mut programs {
+        host.log_options(std::slice::from_ref(options));
         // `mpirun` passes options of its own.
         if !options.has("external-launcher") {
-            host.warn(&warnings::of_step(options));
+            host.warn(&warnings::for_step(options));
         }
-        *options = constrained(&client, &held, options).await?;
+        *options = apply_constraint(&client, &allocation, options).await?;
     }
-    step(host, &client, &held, &said, (&inherited, all)).await
+    run_step(
+        host,
+        &client,
+        &allocation,
+        &programs,
+        (&inherited, task_env),
+    )
+    .await
 }
 
-/// Under Slurm, an array's id is that of its last element.
-async fn meant(host: &Host, client: &Client, named: &Named) -> Result<JobView, Error> {
-    let ids = jobs_of(host, client, named).await?;
-    let job = client.job(ids.last().copied().unwrap_or(named.job)).await?;
+/// Looks up the job. As in Slurm, an array's id refers to its last element.
+async fn resolve_job(
+    host: &CommandHost,
+    client: &Client,
+    job_ref: &SlurmJobRef,
+) -> Result<JobView, Error> {
+    let ids = expand_job_ids(host, client, job_ref).await?;
+    let job = client
+        .job(ids.last().copied().unwrap_or(job_ref.job))
+        .await?;
     match &job.spec.array {
         Some(array) => client.job(JobId(job.id.0 + u64::from(array.len()))).await,
         None => Ok(job),
     }
 }
 
-async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
-    let variable = |name: &str| host.variable(name);
-    let inherited = SRUN.of_variables("SLURM_", OWN_JOB_VARIABLES, &variable);
-    let all = said
+async fn run_in_new_job(
+    host: &CommandHost,
+    mut programs: Vec<SrunProgram>,
+) -> SlurmResult<StepExit> {
+    let variable = |name: &str| host.env_var(name);
+    let inherited = SRUN.parse_env("SLURM_", STANDALONE_SRUN_VARIABLES, &variable);
+    let merged = programs
         .iter()
-        .map(|(own, _)| {
-            allocation::with_nodefile(of_variables(own, &variable).then(&inherited).then(own))
+        .map(|(args, _)| {
+            allocation::with_nodefile(
+                options_from_env(args, &variable)
+                    .overridden_by(&inherited)
+                    .overridden_by(args),
+            )
         })
-        .collect::<Done<Vec<_>>>()?;
-    host.tell_options(&all);
-    // Others may list the job; its arguments are for the step alone.
-    let mut asked = job::ask(
-        job::usual(),
-        HeldFor::Step,
-        &all,
-        &said[0].1[..1],
-        &host.caller()?,
+        .collect::<SlurmResult<Vec<_>>>()?;
+    host.log_options(&merged);
+    // Other users can list the job, so only the step gets the command's arguments.
+    let mut draft = job::build_draft(
+        job::default_spec(),
+        AllocationKind::Step,
+        &merged,
+        &programs[0].1[..1],
+        &host.caller_context()?,
     )?;
-    asked.spec.starts.held |= all[0].has("test-only");
+    draft.spec.starts.held |= merged[0].has("test-only");
     let client = host.context.client()?;
-    let submitted = allocation::submit(host, &client, asked, Vec::new()).await;
-    let (id, caveats) = submitted
-        .map_err(|error| allocation::refusal(error, "Unable to allocate resources", &all[0]))?;
+    let submitted = allocation::submit(host, &client, draft, Vec::new()).await;
+    let (id, caveats) = submitted.map_err(|error| {
+        allocation::submission_error(error, "Unable to allocate resources", &merged[0])
+    })?;
     host.warn(&caveats);
-    if all[0].has("test-only") {
-        return super::sbatch::tell_test(host, &client, id)
+    if merged[0].has("test-only") {
+        return super::sbatch::report_test_only(host, &client, id)
             .await
             .map(|_| StepExit::default());
     }
-    let held = allocation::granted(host, &client, id, &all[0]).await?;
-    for (options, _) in said
+    let allocation = allocation::wait_for_grant(host, &client, id, &merged[0]).await?;
+    for (options, _) in programs
         .iter_mut()
         .filter(|(options, _)| options.has("exclusive"))
     {
         *options = std::mem::take(options).with("whole", "");
-        // It only selects the nodes, and the step sees all their GPUs.
+        // With `--exclusive`, this option only selects nodes, and the step sees all their GPUs.
         if options.has("gpus-per-socket") {
             *options = std::mem::take(options).with("gpus-per-socket", "0");
         }
     }
     // The time limit is the job's.
-    said[0].0 = std::mem::take(&mut said[0].0).with("time", "0");
+    programs[0].0 = std::mem::take(&mut programs[0].0).with("time", "0");
     let mut env = host.env.clone();
-    env.append(&mut held.variables());
-    let exit = step(host, &client, &held, &said, (&env.clone(), env)).await;
+    env.append(&mut allocation.variables());
+    let exit = run_step(host, &client, &allocation, &programs, (&env.clone(), env)).await;
     if exit.is_err() {
-        // With a client that gives up: the user may want to leave, and the job ends without this, too.
-        held.finish(
-            host,
-            &host.context.client()?,
-            StepExit {
-                code: 1,
-                ..StepExit::default()
-            },
-        )
-        .await?;
+        // Use a fresh client that does not wait out an outage: the user may want to leave, and the job ends even
+        // without this call.
+        allocation
+            .release(
+                host,
+                &host.context.client()?,
+                StepExit {
+                    code: 1,
+                    ..StepExit::default()
+                },
+            )
+            .await?;
     } else if let Ok(exit) = exit
         && client.has_waited()
     {
         // Masters that were restored from a backup may not know the step whose end ends the job.
-        held.finish(host, &client, exit).await?;
+        allocation.release(host, &client, exit).await?;
     }
     exit
 }
 
-async fn step(
-    host: &Host,
+async fn run_step(
+    host: &CommandHost,
     client: &Client,
-    held: &Allocation,
-    said: &[Said],
-    (inherited, mut env): (&Env, Env),
-) -> Done<StepExit> {
+    allocation: &SlurmAllocation,
+    programs: &[SrunProgram],
+    (inherited, mut env): (&EnvMap, EnvMap),
+) -> SlurmResult<StepExit> {
     let (mut parts, mut used) = (Vec::new(), Vec::new());
-    let is_shared = said.len() > 1 && held.components.len() == 1;
-    for (index, (options, command)) in said.iter().enumerate() {
+    let is_shared = programs.len() > 1 && allocation.components.len() == 1;
+    for (index, (options, command)) in programs.iter().enumerate() {
         if is_shared {
-            let options = step::on_fewest_nodes(options, &held.components[0])?;
-            parts.push(part(held, 0, &options, command, inherited)?);
+            let options = step::on_fewest_nodes(options, &allocation.components[0])?;
+            parts.push(lay_out_part(allocation, 0, &options, command, inherited)?);
             continue;
         }
-        let groups = options.read("het-group", |text| text.parse::<Indices>().ok())?;
+        let groups = options.parse_with("het-group", |text| text.parse::<IndexRanges>().ok())?;
         for group in groups.map_or_else(
             || vec![index],
-            |some| some.iter().map(|group| group as usize).collect(),
+            |indices| indices.iter().map(|group| group as usize).collect(),
         ) {
             if used.contains(&group) {
-                return Err(Refusal::bare(
+                return Err(SlurmError::bare(
                     "srun: fatal: Duplicate het groups in single srun not supported",
                 )
                 .into());
             }
-            parts.push(part(held, group, options, command, inherited)?);
+            parts.push(lay_out_part(
+                allocation, group, options, command, inherited,
+            )?);
             used.push(group);
         }
     }
-    let whole = parts[0]
+    let step_wide = parts[0]
         .options
-        .only(&format!("{SHARED} {}", warnings::OF_WHOLE_STEP));
-    tell_parts(host, held, &parts);
+        .only(&format!("{SHARED_OPTIONS} {}", warnings::STEP_WIDE_OPTIONS));
+    log_parts(host, allocation, &parts);
     // Ranks follow the components, in whatever order those are named.
     if !is_shared {
-        parts.sort_by_key(|part| part.workers.iter().min().copied());
+        parts.sort_by_key(|part| part.candidates.iter().min().copied());
         used.sort_unstable();
-        parts[0].options = parts[0].options.clone().then(&whole);
+        parts[0].options = parts[0].options.clone().overridden_by(&step_wide);
     }
-    check_nodes(held, &parts)?;
-    slurm_env::narrow(
+    check_nodes(allocation, &parts)?;
+    slurm_env::narrow_to_components(
         &mut env,
-        held.job.id,
-        &held.job.spec,
-        (&held.components, &used),
+        allocation.job.id,
+        &allocation.job.spec,
+        (&allocation.components, &used),
     );
     let options = parts[0].options.clone();
     let mut env = environment::exported(options.get("export").unwrap_or_default(), &env);
     super::rlimits::propagate(&options, &mut env)?;
-    let hook = |name| run_hook(name, &options, &said[0].1, &env);
+    let hook = |name| run_hook(name, &options, &programs[0].1, &env);
     hook("prolog")?;
-    let exit = Step::new(host, client, held, parts, env.clone())?
+    let exit = SrunStep::new(host, client, allocation, parts, env.clone())?
         .run()
         .await;
     hook("epilog")?;
@@ -292,7 +332,7 @@ async fn step(
 }
 
 /// Runs the program of `--prolog` or `--epilog`, if there is one.
-fn run_hook(name: &str, options: &Options, args: &[String], env: &Env) -> Done<()> {
+fn run_hook(name: &str, options: &SlurmOptions, args: &[String], env: &EnvMap) -> SlurmResult<()> {
     let Some(file) = options.get(name).filter(|file| *file != "none") else {
         return Ok(());
     };
@@ -304,74 +344,80 @@ fn run_hook(name: &str, options: &Options, args: &[String], env: &Env) -> Done<(
     command
         .status()
         .map(drop)
-        .or_else(|error| refuse(format!("cannot run the {name}: {error}")))
+        .or_else(|error| fail(format!("cannot run the {name}: {error}")))
 }
 
-/// No two programs of a step share a node.
-fn check_nodes(held: &Allocation, parts: &[Part]) -> Done<()> {
+/// Checks that no two programs of a step need the same node.
+fn check_nodes(allocation: &SlurmAllocation, parts: &[StepPart]) -> SlurmResult<()> {
     let mut taken = BTreeSet::new();
-    let mut pinned = parts.iter().flat_map(|part| &part.workers[..part.pinned]);
+    let mut pinned = parts
+        .iter()
+        .flat_map(|part| &part.candidates[..part.pinned]);
     if let Some(worker) = pinned.find(|worker| !taken.insert(**worker)) {
-        return Err(step::overlap(&held.names[*worker as usize]).into());
+        return Err(step::excluded_node_error(&allocation.node_names[*worker as usize]).into());
     }
-    match step::choose_all(parts, &BTreeSet::new()) {
+    match step::choose_all_workers(parts, &BTreeSet::new()) {
         Some(_) => Ok(()),
-        None => refuse(format!(
+        None => fail(format!(
             "Allocation failure: the programs need nodes of their own, and job {} has too few",
-            held.job.id
+            allocation.job.id
         )),
     }
 }
 
-fn tell_parts(host: &Host, held: &Allocation, parts: &[Part]) {
+fn log_parts(host: &CommandHost, allocation: &SlurmAllocation, parts: &[StepPart]) {
     let first = &parts[0].options;
     for part in parts {
-        host.warn(&warnings::of_component(first, &part.options));
+        host.warn(&warnings::for_component(first, &part.options));
         if !part.options.has("quiet") {
             host.warn(&part.warnings);
         }
     }
-    for component in held.components.iter().filter(|_| first.verbosity() > 0) {
+    for component in allocation
+        .components
+        .iter()
+        .filter(|_| first.verbosity() > 0)
+    {
         let (nodes, list, cpus) = (
-            component.nodes(),
+            component.node_count(),
             component.host_list(),
             component.share.cpus,
         );
         host.info(&format!(
             "jobid {}: nodes({nodes}):`{list}', cpu counts: {cpus}(x{nodes})",
-            held.job.id
+            allocation.job.id
         ));
     }
 }
 
-fn part(
-    held: &Allocation,
+fn lay_out_part(
+    allocation: &SlurmAllocation,
     group: usize,
-    said: &Options,
+    explicit: &SlurmOptions,
     command: &[String],
-    env: &Env,
-) -> Done<Part> {
-    let Some(component) = held.components.get(group) else {
-        return refuse(format!(
+    env: &EnvMap,
+) -> SlurmResult<StepPart> {
+    let Some(component) = allocation.components.get(group) else {
+        return fail(format!(
             "Attempt to run a job step with het group value of {group}, but the job allocation has maximum value of {}",
-            held.components.len() - 1
+            allocation.components.len() - 1
         ));
     };
-    let of_job = held.variables();
-    let variable = |name: &str| match group > 0 && of_job.contains_key(name) {
+    let job_env = allocation.variables();
+    let variable = |name: &str| match group > 0 && job_env.contains_key(name) {
         true => env.get(&format!("{name}_HET_GROUP_{group}")).cloned(),
         false => env
             .get(name)
             .or_else(|| env.get(&format!("{name}_HET_GROUP_{group}")))
             .cloned(),
     };
-    let inherited = allocation::with_nodefile(of_variables(said, &variable))?;
-    let wish = Wish {
-        job: held.job.id,
+    let inherited = allocation::with_nodefile(options_from_env(explicit, &variable))?;
+    let request = StepRequest {
+        job: allocation.job.id,
         component,
-        names: &held.names[component.first_rank as usize..][..component.hosts.len()],
-        said: &allocation::with_nodefile(said.clone())?,
+        names: &allocation.node_names[component.first_rank as usize..][..component.hosts.len()],
+        explicit: &allocation::with_nodefile(explicit.clone())?,
         inherited: &inherited,
     };
-    Ok(wish.part(command.to_vec())?)
+    Ok(request.lay_out(command.to_vec())?)
 }

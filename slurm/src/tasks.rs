@@ -1,7 +1,7 @@
-//! `berth-tasks`: starts the tasks of a step on one node, as `slurmstepd` does. It speaks `tasks.proto` with `srun`, through the step
-//! that it is the program of.
+//! `berth-tasks`: starts a step's tasks on one node, as `slurmstepd` does. It runs as the step's program, and speaks
+//! `tasks.proto` with `srun` over its standard streams.
 //!
-//! Tasks stay in its process group, so that what the node sends the step reaches them even if this is killed.
+//! Tasks stay in its process group, so that the node's signals reach them even if `berth-tasks` is killed.
 
 mod environment;
 mod mpi;
@@ -13,35 +13,35 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use berth_agent_protocol::step::DEADLINE_VARIABLE;
-use berth_proto::step::{CHUNK_BYTES, Incoming, encode};
+use berth_proto::step::{CHUNK_BYTES, FrameDecoder, encode};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{FromTasks, TaskPlan, ToTasks, from_tasks, to_tasks};
-use berth_slurm::Refusal;
-use berth_slurm::environment::Env;
+use berth_slurm::SlurmError;
+use berth_slurm::environment::EnvMap;
 use berth_types::{JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::host::Host;
-use super::{Done, refuse};
-use mpi::Mpi;
-use process::Program;
+use super::host::CommandHost;
+use super::{SlurmResult, fail};
+use mpi::MpiServer;
+use process::SpawnedTask;
 
-/// Longest that recording a step's end holds up a job that is being stopped.
-const RECORDED_WITHIN: Duration = Duration::from_secs(2);
+/// How long recording a step's end may delay a job that is being stopped.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
-enum Event {
-    Told(Box<to_tasks::Kind>),
-    /// A task is over, and all of its output is passed on.
+enum LauncherEvent {
+    Message(Box<to_tasks::Kind>),
+    /// A task has exited, and all of its output has been forwarded.
     Exited(u32, StepExit),
-    /// From the node, for the whole process group.
+    /// A signal that the node sent to the whole process group.
     Signal(Signal),
 }
 
-/// Sends `srun` a message. Once nobody reads, the node ends the step.
-fn tell(rank: u32, kind: from_tasks::Kind) {
+/// Sends a message to `srun`. Errors are ignored, because the node ends the step once nobody reads.
+fn send_to_srun(rank: u32, kind: from_tasks::Kind) {
     let mut out = std::io::stdout().lock();
     let _ = out
         .write_all(&encode(&FromTasks {
@@ -51,8 +51,8 @@ fn tell(rank: u32, kind: from_tasks::Kind) {
         .and_then(|()| out.flush());
 }
 
-pub(super) async fn run(host: &Host) -> Done {
-    let (events, mut happened) = unbounded_channel();
+pub(super) async fn run(host: &CommandHost) -> SlurmResult {
+    let (events, mut inbox) = unbounded_channel();
     for kind in [
         Signal::TERM,
         Signal::HUP,
@@ -61,120 +61,124 @@ pub(super) async fn run(host: &Host) -> Done {
         Signal::USR1,
         Signal::USR2,
     ] {
-        let (mut own, events) = (signal(SignalKind::from_raw(kind.as_raw()))?, events.clone());
+        let (mut signals, events) = (signal(SignalKind::from_raw(kind.as_raw()))?, events.clone());
         tokio::spawn(async move {
-            while own.recv().await.is_some() && events.send(Event::Signal(kind)).is_ok() {}
+            while signals.recv().await.is_some() && events.send(LauncherEvent::Signal(kind)).is_ok()
+            {
+            }
         });
     }
-    let told = events.clone();
-    std::thread::spawn(move || listen(&told));
-    let first = match happened.recv().await {
-        Some(Event::Told(kind)) => Some(*kind),
+    let sender = events.clone();
+    std::thread::spawn(move || read_messages(&sender));
+    let first = match inbox.recv().await {
+        Some(LauncherEvent::Message(kind)) => Some(*kind),
         _ => None,
     };
     let Some(to_tasks::Kind::Plan(plan)) = first else {
-        return refuse("`srun` starts this, and tells it what to run");
+        return fail("`srun` starts this, and tells it what to run");
     };
-    let mut mpi = Mpi::start(host, &plan);
-    let mut programs = process::start_all(host, &plan, &mut mpi, &events);
-    let meter = usage::StepMeter::start(programs.values().map(|task| task.pid).collect());
-    let input = pass_input(
-        programs
+    let mut mpi = MpiServer::start(host, &plan);
+    let mut processes = process::start_all(host, &plan, &mut mpi, &events);
+    let meter = usage::StepMeter::start(processes.values().map(|task| task.pid).collect());
+    let input = forward_input(
+        processes
             .values_mut()
-            .filter_map(|own| own.input.take())
+            .filter_map(|task| task.input.take())
             .collect(),
     );
     let (mut exits, mut is_stopped) = (Vec::new(), false);
     while exits.len() < plan.tasks.len()
-        && let Some(event) = happened.recv().await
+        && let Some(event) = inbox.recv().await
     {
         match event {
-            Event::Exited(rank, mut exit) => {
-                programs.remove(&rank);
+            LauncherEvent::Exited(rank, mut exit) => {
+                processes.remove(&rank);
                 exit.usage = meter
                     .total()
                     .filter(|_| exits.len() + 1 == plan.tasks.len());
-                tell(rank, from_tasks::Kind::Exit(exit.into()));
+                send_to_srun(rank, from_tasks::Kind::Exit(exit.into()));
                 exits.push(exit);
             }
-            Event::Signal(signal) => {
+            LauncherEvent::Signal(signal) => {
                 is_stopped |= signal == Signal::TERM && !is_out_of_time(host);
-                programs
+                processes
                     .values()
-                    .for_each(|own| own.pass_to_session(signal));
+                    .for_each(|task| task.forward_to_session(signal));
             }
-            Event::Told(kind) => match *kind {
+            LauncherEvent::Message(kind) => match *kind {
                 to_tasks::Kind::Input(data) => _ = input.send(data),
-                to_tasks::Kind::Fenced(data) => mpi.release(&data),
-                kind => direct(&programs, &kind),
+                to_tasks::Kind::Fenced(data) => mpi.release_fence(&data),
+                kind => control_tasks(&processes, &kind),
             },
         }
     }
     if is_stopped {
-        record(host, &plan, StepExit::of_all(exits.into_iter())).await;
+        record_step_end(host, &plan, StepExit::combine(exits.into_iter())).await;
     }
     drop(mpi);
     if getpgrp() == getpid() {
-        // What the tasks have left behind ends with the step. `srun` has all that it needs.
+        // Kill any processes that the tasks left behind. `srun` has already received everything.
         let _ = kill_current_process_group(Signal::KILL);
     }
     Ok(0)
 }
 
-/// A timeout is for `srun` to record, which hears of it from the step's host.
-fn is_out_of_time(host: &Host) -> bool {
+/// True if the step has reached its deadline. `srun` records timeouts itself, when the step's host reports one.
+fn is_out_of_time(host: &CommandHost) -> bool {
     let deadline_s = host
-        .variable(DEADLINE_VARIABLE)
+        .env_var(DEADLINE_VARIABLE)
         .and_then(|text| text.parse::<u64>().ok());
     deadline_s.is_some_and(|deadline_s| crate::show::time::now_ms() / 1_000 + 1 >= deadline_s)
 }
 
-fn listen(events: &UnboundedSender<Event>) -> Option<()> {
-    let (mut incoming, mut chunk) = (Incoming::default(), vec![0; CHUNK_BYTES]);
+fn read_messages(events: &UnboundedSender<LauncherEvent>) -> Option<()> {
+    let (mut incoming, mut chunk) = (FrameDecoder::default(), vec![0; CHUNK_BYTES]);
     while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
         incoming.push(&chunk[..bytes]);
-        while let Ok(Some(ToTasks { kind })) = incoming.take() {
-            events.send(Event::Told(kind?.into())).ok()?;
+        while let Ok(Some(ToTasks { kind })) = incoming.next_message() {
+            events.send(LauncherEvent::Message(kind?.into())).ok()?;
         }
     }
     events
-        .send(Event::Told(to_tasks::Kind::Input(Bytes::new()).into()))
+        .send(LauncherEvent::Message(
+            to_tasks::Kind::Input(Bytes::new()).into(),
+        ))
         .ok()
 }
 
-fn direct(programs: &BTreeMap<u32, Program>, kind: &to_tasks::Kind) {
-    for program in programs.values() {
+fn control_tasks(processes: &BTreeMap<u32, SpawnedTask>, kind: &to_tasks::Kind) {
+    for process in processes.values() {
         match kind {
-            to_tasks::Kind::Signal(number) => program.signal(*number),
-            to_tasks::Kind::Size(size) => program.resize(*size),
+            to_tasks::Kind::Signal(number) => process.signal(*number),
+            to_tasks::Kind::Size(size) => process.resize(*size),
             _ => {}
         }
     }
 }
 
-/// Each task that reads gets all of it. An empty piece is the end.
-fn pass_input(mut readers: Vec<std::fs::File>) -> std::sync::mpsc::Sender<Bytes> {
-    let (input, pieces) = std::sync::mpsc::channel::<Bytes>();
+/// Copies input to every task that reads it. An empty chunk means end of input.
+fn forward_input(mut readers: Vec<std::fs::File>) -> std::sync::mpsc::Sender<Bytes> {
+    let (input, chunks) = std::sync::mpsc::channel::<Bytes>();
     std::thread::spawn(move || {
-        for piece in pieces.iter().take_while(|piece| !piece.is_empty()) {
-            readers.retain_mut(|reader| reader.write_all(&piece).is_ok());
-            tell(0, from_tasks::Kind::Taken(piece.len() as u64));
+        for chunk in chunks.iter().take_while(|chunk| !chunk.is_empty()) {
+            readers.retain_mut(|reader| reader.write_all(&chunk).is_ok());
+            send_to_srun(0, from_tasks::Kind::Taken(chunk.len() as u64));
         }
     });
     input
 }
 
-/// `srun` may be gone: its job is being stopped, or it was killed.
-async fn record(host: &Host, plan: &TaskPlan, exit: StepExit) {
+/// Records the step's end with the masters, since `srun` may have been killed or stopped with its job.
+async fn record_step_end(host: &CommandHost, plan: &TaskPlan, exit: StepExit) {
     let (job, user) = (JobId(plan.job), host.context.user());
     let record = StepRecord {
         key: plan.key.clone(),
         exit: Some(exit),
         ..StepRecord::default()
     };
-    if let Ok(client) = host.client_in(job) {
+    if let Ok(client) = host.client_for_job(job) {
         let _ = tokio::time::timeout(
-            RECORDED_WITHIN,
+            RECORD_TIMEOUT,
             client.change(job, Change::EndStep((&record).into()), &user),
         )
         .await;
@@ -185,10 +189,10 @@ async fn record(host: &Host, plan: &TaskPlan, exit: StepExit) {
 pub(super) const EPILOG_TIMEOUT: &str = "BERTH_TASK_EPILOG_TIMEOUT";
 
 /// `None` if the variable is unset, empty or zero.
-pub(super) fn epilog_timeout(env: &Env) -> Result<Option<Duration>, Refusal> {
+pub(super) fn epilog_timeout(env: &EnvMap) -> Result<Option<Duration>, SlurmError> {
     let text = env.get(EPILOG_TIMEOUT).filter(|text| !text.is_empty());
-    text.map(|text| berth_frontend::values::duration(text))
+    text.map(|text| berth_frontend::values::parse_duration(text))
         .transpose()
         .map(|timeout| timeout.filter(|timeout| !timeout.is_zero()))
-        .map_err(|why| Refusal::new(format!("{EPILOG_TIMEOUT}: {why}")))
+        .map_err(|reason| SlurmError::new(format!("{EPILOG_TIMEOUT}: {reason}")))
 }

@@ -1,12 +1,12 @@
-//! Where the daemons and the CLI are: beside the program that runs now.
+//! Locates the daemons and the CLI next to the running executable.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-/// The programs under test.
+/// Paths of the binaries under test.
 #[derive(Clone, Debug)]
-pub struct Programs {
+pub struct TestBinaries {
     /// The CLI, `berth`.
     pub berth: PathBuf,
     /// The master, `berth-scheduler`.
@@ -15,30 +15,30 @@ pub struct Programs {
     pub agent: PathBuf,
 }
 
-impl Programs {
-    /// Finds them beside the current executable, or one directory up from a test binary (`target/debug/deps`).
+impl TestBinaries {
+    /// Searches the current executable's directory, or its parent for a test binary in `target/debug/deps`.
     ///
     /// # Errors
-    /// If one is missing: it was not built.
+    /// If a binary has not been built.
     pub fn find() -> anyhow::Result<Self> {
-        let own = std::env::current_exe().context("cannot tell where this program is")?;
-        let beside = own
+        let exe = std::env::current_exe().context("cannot tell where this program is")?;
+        let exe_dir = exe
             .parent()
             .context("this program's path has no directory")?;
-        let dir = if beside.file_name().is_some_and(|name| name == "deps") {
-            beside.parent().unwrap_or(beside)
+        let dir = if exe_dir.file_name().is_some_and(|name| name == "deps") {
+            exe_dir.parent().unwrap_or(exe_dir)
         } else {
-            beside
+            exe_dir
         };
         Ok(Self {
-            berth: existing(dir, "berth")?,
-            scheduler: existing(dir, "berth-scheduler")?,
-            agent: existing(dir, "berth-agent")?,
+            berth: require_binary(dir, "berth")?,
+            scheduler: require_binary(dir, "berth-scheduler")?,
+            agent: require_binary(dir, "berth-agent")?,
         })
     }
 }
 
-fn existing(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+fn require_binary(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let path = dir.join(name);
     if !path.is_file() {
         bail!(

@@ -1,4 +1,4 @@
-//! A gRPC client of the whole cluster: tries every master in turn, and repeats with the same key until a deadline.
+//! A gRPC test client that rotates through the masters, retrying with the same idempotency key until a deadline.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -7,141 +7,124 @@ use anyhow::{Context, bail};
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::nodes_client::NodesClient;
-use berth_proto::{MAX_ANSWER_BYTES, connect, v1};
+use berth_proto::{MAX_RESPONSE_BYTES, connect, v1};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::wait;
 
-/// How long one try may take.
-pub const TRY: Duration = Duration::from_secs(2);
-/// How long a call is repeated before it counts as failed.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two tries.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Longest wait for an event: some changes have none, and a stream may come from a frozen master.
-const QUIET: Duration = Duration::from_millis(250);
+/// Timeout of a single request.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Total time for which a call is retried.
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Maximum wait for an event, since some changes emit none and the stream may come from a frozen master.
+const EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Channels to all masters.
+/// A client with a channel to each master.
 #[derive(Debug)]
-pub struct Client {
+pub struct TestClient {
     channels: Vec<Channel>,
-    /// Which master answered last.
-    good: AtomicUsize,
+    /// Index of the master that last answered successfully.
+    preferred: AtomicUsize,
 }
 
-impl Client {
-    /// A client of the masters at these addresses. Must be called within a tokio runtime.
-    ///
-    /// # Errors
-    /// If one is no `host:port`.
+impl TestClient {
+    /// Creates a client for the masters at these `host:port` addresses. Must be called within a tokio runtime.
     pub fn new(addresses: &[String]) -> anyhow::Result<Self> {
         let channels: Result<Vec<Channel>, _> = addresses.iter().map(|a| connect(a)).collect();
         Ok(Self {
             channels: channels.context("a master's address is wrong")?,
-            good: AtomicUsize::new(0),
+            preferred: AtomicUsize::new(0),
         })
     }
 
-    /// A channel to the master at this place of the list, for a call that must not go elsewhere.
-    pub fn channel(&self, at: usize) -> Channel {
-        self.channels[at % self.channels.len()].clone()
+    /// Returns the channel to one master, for a call that must not fail over.
+    pub fn channel(&self, index: usize) -> Channel {
+        self.channels[index % self.channels.len()].clone()
     }
 
-    /// Repeats a call, at one master after the other, while it fails for a cause that passes.
+    /// Runs a call, retrying transient failures at the next master.
     ///
     /// # Errors
-    /// The answer of a master that will not change, or that of the last try after [`PATIENCE`].
+    /// The first permanent error, or the last transient one after [`RETRY_TIMEOUT`].
     pub async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let until = Instant::now() + PATIENCE;
-        let mut at = self.good.load(Ordering::Relaxed);
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let mut index = self.preferred.load(Ordering::Relaxed);
         loop {
-            let answer = tokio::time::timeout(TRY, call(self.channel(at))).await;
-            let failed = match answer {
-                Ok(Ok(answer)) => {
-                    self.good.store(at, Ordering::Relaxed);
-                    return Ok(answer);
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, call(self.channel(index))).await;
+            let error = match response {
+                Ok(Ok(response)) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok(response);
                 }
-                Ok(Err(status)) if !passes(&status) => return Err(status),
+                Ok(Err(status)) if !is_transient(&status) => return Err(status),
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("no answer in time"),
             };
-            if Instant::now() >= until {
-                return Err(failed);
+            if Instant::now() >= deadline {
+                return Err(error);
             }
-            at += 1;
-            tokio::time::sleep(PAUSE).await;
+            index += 1;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Submits a job and returns its id. Repeats with the same key, so that it is submitted once.
-    ///
-    /// # Errors
-    /// If it is refused, or nobody answers within [`PATIENCE`].
+    /// Submits a job and returns its id. Retries share one idempotency key, so only one job is created.
     pub async fn submit(&self, spec: &v1::JobSpec) -> anyhow::Result<u64> {
-        self.submit_with(&key(), spec).await
+        self.submit_with_key(&new_key(), spec).await
     }
 
-    /// The same, with a key that may have been used before.
-    ///
-    /// # Errors
-    /// If it is refused, or nobody answers within [`PATIENCE`].
-    pub async fn submit_with(&self, key: &str, spec: &v1::JobSpec) -> anyhow::Result<u64> {
+    /// Submits a job with an idempotency key that may have been used before.
+    pub async fn submit_with_key(&self, key: &str, spec: &v1::JobSpec) -> anyhow::Result<u64> {
         let request = v1::SubmitRequest {
             key: key.to_owned(),
             spec: Some(Box::new(spec.clone())),
             versioned: None,
         };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { JobsClient::new(channel).submit(request).await }
             })
             .await;
-        Ok(explained(answer)?.into_inner().job)
+        Ok(decode_error(response)?.into_inner().job)
     }
 
-    /// One job.
-    ///
-    /// # Errors
-    /// If it does not exist or nobody answers.
     pub async fn job(&self, job: u64) -> anyhow::Result<v1::Job> {
-        let answer = self
+        let response = self
             .call(|channel| async move {
                 let request = v1::GetJobRequest { job };
                 JobsClient::new(channel).get(request).await
             })
             .await;
-        Ok(explained(answer)?.into_inner())
+        Ok(decode_error(response)?.into_inner())
     }
 
-    /// Every job, all pages.
-    ///
-    /// # Errors
-    /// If nobody answers.
+    /// Lists jobs, fetching all pages.
     pub async fn jobs(&self, finished: bool) -> anyhow::Result<Vec<v1::Job>> {
         let mut jobs = Vec::new();
         let mut request = v1::ListJobsRequest {
             finished,
-            // A page must arrive within one try, also of large jobs on a busy machine.
+            // A page must arrive within `REQUEST_TIMEOUT`, even with large jobs on a busy machine.
             page_size: 100,
             ..Default::default()
         };
         loop {
-            let answer = self
+            let response = self
                 .call(|channel| {
                     let request = request.clone();
                     async move {
                         let client = JobsClient::new(channel);
-                        let mut client = client.max_decoding_message_size(MAX_ANSWER_BYTES);
+                        let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
                         client.list(request).await
                     }
                 })
                 .await;
-            let page = explained(answer)?.into_inner();
+            let page = decode_error(response)?.into_inner();
             jobs.extend(page.jobs);
             match page.next_page_token {
                 Some(token) => request.page_token = Some(token),
@@ -150,90 +133,90 @@ impl Client {
         }
     }
 
-    /// Has a node, or one of its GPUs, tested and used again.
-    ///
-    /// # Errors
-    /// If there is none of that name or nobody answers.
-    pub async fn put_back(&self, name: &str, gpu: Option<String>) -> anyhow::Result<String> {
+    /// Requests that a node, or one of its GPUs, be tested and returned to service.
+    pub async fn return_node(&self, name: &str, gpu: Option<String>) -> anyhow::Result<String> {
         let request = v1::ReturnRequest {
             name: name.to_owned(),
             gpu,
         };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { NodesClient::new(channel).r#return(request).await }
             })
             .await;
-        Ok(explained(answer)?.into_inner().text)
+        Ok(decode_error(response)?.into_inner().text)
     }
 
-    /// Cancels a job.
-    ///
-    /// # Errors
-    /// If it does not exist or nobody answers.
     pub async fn cancel(&self, job: u64) -> anyhow::Result<String> {
         let request = v1::CancelJobRequest {
             job,
             user: "tests".into(),
         };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { JobsClient::new(channel).cancel(request).await }
             })
             .await;
-        Ok(explained(answer)?.into_inner().text)
+        Ok(decode_error(response)?.into_inner().text)
     }
 
-    /// Looks again after each event of a job.
-    async fn watch<T>(
+    /// Reruns `check` after each of the job's events, until it succeeds.
+    async fn poll_on_events<T>(
         &self,
         job: u64,
-        what: &str,
+        description: &str,
         deadline: Duration,
-        look: impl AsyncFnMut() -> Result<T, String>,
+        check: impl AsyncFnMut() -> Result<T, String>,
     ) -> anyhow::Result<(T, Duration)> {
         let mut events: Option<tonic::Streaming<v1::Event>> = None;
         let next_event = async |pause| {
             if let Some(stream) = &mut events {
-                if let Ok(Ok(None) | Err(_)) = tokio::time::timeout(QUIET, stream.message()).await {
+                if let Ok(Ok(None) | Err(_)) =
+                    tokio::time::timeout(EVENT_TIMEOUT, stream.message()).await
+                {
                     events = None;
                 }
                 return;
             }
             tokio::time::sleep(pause).await;
-            let mut jobs = JobsClient::new(self.channel(self.good.load(Ordering::Relaxed)));
+            let mut jobs = JobsClient::new(self.channel(self.preferred.load(Ordering::Relaxed)));
             let opening = jobs.watch(v1::WatchRequest {
                 from_seq: 0,
                 job: Some(job),
             });
-            if let Ok(Ok(stream)) = tokio::time::timeout(QUIET, opening).await {
+            if let Ok(Ok(stream)) = tokio::time::timeout(EVENT_TIMEOUT, opening).await {
                 events = Some(stream.into_inner());
             }
         };
-        wait::pausing(what, deadline, look, next_event).await
+        wait::until_with_pause(description, deadline, check, next_event).await
     }
 
-    /// Waits until `seen` says so about a job, and tells how long it took.
+    /// Waits until `condition` holds for a job, and returns the job and the time waited.
     ///
     /// # Errors
     /// After `deadline`, with the job's last state.
     pub async fn wait(
         &self,
         job: u64,
-        what: &str,
+        description: &str,
         deadline: Duration,
-        seen: impl Fn(&v1::Job) -> bool,
+        condition: impl Fn(&v1::Job) -> bool,
     ) -> anyhow::Result<(v1::Job, Duration)> {
-        self.watch(job, &format!("job {job} {what}"), deadline, async || {
-            let view = self.job(job).await.map_err(|error| format!("{error:#}"))?;
-            if seen(&view) {
-                Ok(view)
-            } else {
-                Err(summary(&view))
-            }
-        })
+        self.poll_on_events(
+            job,
+            &format!("job {job} {description}"),
+            deadline,
+            async || {
+                let status = self.job(job).await.map_err(|error| format!("{error:#}"))?;
+                if condition(&status) {
+                    Ok(status)
+                } else {
+                    Err(job_summary(&status))
+                }
+            },
+        )
         .await
     }
 
@@ -247,32 +230,27 @@ impl Client {
         state: v1::JobState,
         deadline: Duration,
     ) -> anyhow::Result<(v1::Job, Duration)> {
-        let what = format!("is {}", state.as_str_name());
-        self.wait(job, &what, deadline, |view| view.state() == state)
-            .await
+        let description = format!("is {}", state.as_str_name());
+        self.wait(job, &description, deadline, |status| {
+            status.state() == state
+        })
+        .await
     }
 
-    /// The cluster at a glance.
-    ///
-    /// # Errors
-    /// If nobody answers.
     pub async fn status(&self) -> anyhow::Result<v1::StatusResponse> {
-        let answer = self
+        let response = self
             .call(|channel| async move {
                 ClusterClient::new(channel)
                     .status(v1::StatusRequest {})
                     .await
             })
             .await;
-        Ok(explained(answer)?.into_inner())
+        Ok(decode_error(response)?.into_inner())
     }
 
-    /// The leader's id.
-    ///
-    /// # Errors
-    /// If there is none within [`PATIENCE`].
+    /// Returns the leader's id, waiting up to [`RETRY_TIMEOUT`] for an election.
     pub async fn leader(&self) -> anyhow::Result<u64> {
-        let (leader, _) = wait::until("a leader", PATIENCE, async || {
+        let (leader, _) = wait::until("a leader", RETRY_TIMEOUT, async || {
             let status = self.status().await.map_err(|error| format!("{error:#}"))?;
             let leader = status.masters.iter().find(|master| master.leader);
             leader.map(|m| m.id).ok_or_else(|| "none".to_owned())
@@ -281,52 +259,41 @@ impl Client {
         Ok(leader)
     }
 
-    /// All nodes.
-    ///
-    /// # Errors
-    /// If nobody answers.
     pub async fn nodes(&self) -> anyhow::Result<Vec<v1::Node>> {
-        let answer = self
+        let response = self
             .call(|channel| async move {
                 NodesClient::new(channel)
                     .list(v1::ListNodesRequest {})
                     .await
             })
             .await;
-        Ok(explained(answer)?.into_inner().nodes)
+        Ok(decode_error(response)?.into_inner().nodes)
     }
 
-    /// One node.
-    ///
-    /// # Errors
-    /// If it does not exist or nobody answers.
     pub async fn node(&self, name: &str) -> anyhow::Result<v1::Node> {
         let request = v1::GetNodeRequest { name: name.into() };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { NodesClient::new(channel).get(request).await }
             })
             .await;
-        Ok(explained(answer)?.into_inner())
+        Ok(decode_error(response)?.into_inner())
     }
 
-    /// Says that a lost node certainly runs nothing.
-    ///
-    /// # Errors
-    /// If it is not lost, or nobody answers.
+    /// Declares that a lost node runs no tasks. Fails if the node is not lost.
     pub async fn fence(&self, name: &str) -> anyhow::Result<String> {
         let request = v1::FenceRequest { name: name.into() };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { NodesClient::new(channel).fence(request).await }
             })
             .await;
-        Ok(explained(answer)?.into_inner().text)
+        Ok(decode_error(response)?.into_inner().text)
     }
 
-    /// Waits until a node is in this state and connected or not, and tells how long it took.
+    /// Waits until a node has the given state and connectivity, and returns the node and the time waited.
     ///
     /// # Errors
     /// After `deadline`, with the node's last state.
@@ -337,8 +304,8 @@ impl Client {
         connected: bool,
         deadline: Duration,
     ) -> anyhow::Result<(v1::Node, Duration)> {
-        let what = format!("node {name} is {}", state.as_str_name());
-        wait::until(&what, deadline, async || {
+        let description = format!("node {name} is {}", state.as_str_name());
+        wait::until(&description, deadline, async || {
             let node = self
                 .node(name)
                 .await
@@ -353,10 +320,7 @@ impl Client {
         .await
     }
 
-    /// Every event so far that is still kept, oldest first.
-    ///
-    /// # Errors
-    /// If nobody answers.
+    /// Returns all retained events, oldest first.
     pub async fn events(&self) -> anyhow::Result<Vec<v1::Event>> {
         let mut events = Vec::new();
         let mut next = 0;
@@ -370,27 +334,21 @@ impl Client {
         }
     }
 
-    /// A page of events from this sequence number on, and where the next one starts.
-    ///
-    /// # Errors
-    /// If nobody answers.
+    /// Returns the page of events that starts at `since_seq`, and the sequence number of the next page.
     pub async fn events_from(&self, since_seq: u64) -> anyhow::Result<(Vec<v1::Event>, u64)> {
         let request = v1::EventsRequest {
             since_seq,
             limit: 1000,
         };
-        let answer = self
+        let response = self
             .call(|channel| async move { ClusterClient::new(channel).events(request).await })
             .await;
-        let page = explained(answer)?.into_inner();
+        let page = decode_error(response)?.into_inner();
         Ok((page.events, page.next_seq))
     }
 }
 
-/// One try of a submission at one master, with a deadline of its own: what the measurements use.
-///
-/// # Errors
-/// Whatever the master answers, or that it did not within `deadline`.
+/// Submits to one master without retrying, for latency measurements.
 pub async fn submit_once(
     channel: Channel,
     key: &str,
@@ -403,20 +361,20 @@ pub async fn submit_once(
         versioned: None,
     });
     request.set_timeout(deadline);
-    let answer = tokio::time::timeout(deadline, JobsClient::new(channel).submit(request)).await;
-    match answer {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+    let response = tokio::time::timeout(deadline, JobsClient::new(channel).submit(request)).await;
+    match response {
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer in time")),
     }
 }
 
-/// A fresh idempotency key.
-pub fn key() -> String {
+/// Generates an idempotency key.
+pub fn new_key() -> String {
     uuid::Uuid::now_v7().to_string()
 }
 
-/// One line about a job, for messages.
-pub fn summary(job: &v1::Job) -> String {
+/// Describes a job in one line, for failure messages.
+pub fn job_summary(job: &v1::Job) -> String {
     let epoch = job.attempt.as_ref().map_or(0, |attempt| attempt.epoch);
     let ends: Vec<String> = job
         .past
@@ -433,8 +391,7 @@ pub fn summary(job: &v1::Job) -> String {
     )
 }
 
-/// True for a failure that another try may mend.
-fn passes(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable
@@ -446,9 +403,9 @@ fn passes(status: &Status) -> bool {
     )
 }
 
-fn explained<T>(answer: Result<T, Status>) -> anyhow::Result<T> {
-    match answer {
-        Ok(answer) => Ok(answer),
+fn decode_error<T>(response: Result<T, Status>) -> anyhow::Result<T> {
+    match response {
+        Ok(response) => Ok(response),
         Err(status) => {
             let error = berth_proto::from_status(&status);
             bail!("{}: {} (hint: {})", error.reason, error.message, error.hint)

@@ -1,4 +1,4 @@
-//! The configuration files of the daemons, as a person would write them.
+//! Generates the daemons' configuration files.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,65 +7,61 @@ use std::path::Path;
 use anyhow::Context;
 use toml::{Table, Value};
 
-/// Sets keys, given as TOML, in a daemon's file.
-///
-/// # Errors
-/// If they are not valid TOML, or the file cannot be replaced.
+/// Merges `keys`, given as TOML, into a daemon's configuration file.
 pub fn configure(file: &Path, keys: &str) -> anyhow::Result<()> {
     let mut config: Table = std::fs::read_to_string(file)?.parse()?;
     for (key, value) in keys.parse::<Table>()? {
         match (config.get_mut(&key), value) {
-            (Some(Value::Table(table)), Value::Table(more)) => table.extend(more),
+            (Some(Value::Table(table)), Value::Table(overrides)) => table.extend(overrides),
             (_, value) => _ = config.insert(key, value),
         }
     }
-    // A running agent reads its file again, and must not see half of it.
-    let fresh = file.with_extension("new");
-    std::fs::write(&fresh, config.to_string())?;
-    std::fs::rename(fresh, file).with_context(|| format!("cannot replace {}", file.display()))
+    // Replace the file atomically, because a running agent reloads it.
+    let temp_file = file.with_extension("new");
+    std::fs::write(&temp_file, config.to_string())?;
+    std::fs::rename(temp_file, file).with_context(|| format!("cannot replace {}", file.display()))
 }
 
-/// A master's file.
-pub(crate) struct MasterFile<'a> {
+pub(crate) struct MasterConfigFile<'a> {
     pub(crate) id: u64,
     pub(crate) data_dir: &'a Path,
     pub(crate) listen: &'a str,
-    /// The first masters, with the addresses under which they are known.
+    /// Ids and advertised addresses of the initial masters.
     pub(crate) masters: &'a [(u64, String)],
     pub(crate) join: bool,
     pub(crate) short_detectors: bool,
-    pub(crate) settings: &'a Settings,
+    pub(crate) settings: &'a MasterSettings,
 }
 
-/// What a scenario may change in all masters' files.
+/// Configuration that a test applies to all masters.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct MasterSettings {
     /// `redb` or `sled`.
     pub storage: &'static str,
-    /// Which policy plans; the default if `None`.
+    /// Scheduling policy; the default if `None`.
     pub policy: Option<&'static str>,
     /// Log entries between snapshots; the default if `None`.
     pub snapshot_entries: Option<u64>,
-    /// Keys of `[timeouts]`, as they stand in the file.
+    /// Keys and values of `[timeouts]`.
     pub timeouts: Vec<(&'static str, &'static str)>,
-    /// Further tables of the file.
-    pub tables: String,
+    /// Tables appended verbatim to the file.
+    pub extra_toml: String,
 }
 
-impl Default for Settings {
+impl Default for MasterSettings {
     fn default() -> Self {
         Self {
             storage: "redb",
             policy: None,
             snapshot_entries: None,
             timeouts: Vec::new(),
-            tables: String::new(),
+            extra_toml: String::new(),
         }
     }
 }
 
-impl MasterFile<'_> {
-    pub(crate) fn text(&self) -> String {
+impl MasterConfigFile<'_> {
+    pub(crate) fn to_toml(&self) -> String {
         let settings = self.settings;
         let mut text = format!(
             "id = {}\ndata_dir = {:?}\nlisten = {:?}\nstorage = {:?}\ncheck_every = 100\n",
@@ -84,7 +80,7 @@ impl MasterFile<'_> {
         if !self.short_detectors {
             timeouts.extend([("node", "2m"), ("lease", "2m")]);
             if self.masters.len() > 1 {
-                // No longer, because a new cluster waits for this time, too.
+                // Not any longer, because a new cluster waits this long for its first election.
                 timeouts.extend([("election", "2s"), ("heartbeat", "200ms")]);
             }
         }
@@ -92,7 +88,7 @@ impl MasterFile<'_> {
         for (key, value) in timeouts {
             let _ = writeln!(text, "timeouts.{key} = {value:?}");
         }
-        text.push_str(&settings.tables);
+        text.push_str(&settings.extra_toml);
         for (id, address) in self.masters {
             let _ = write!(text, "[[masters]]\nid = {id}\naddress = {address:?}\n");
         }
@@ -100,36 +96,35 @@ impl MasterFile<'_> {
     }
 }
 
-/// An agent's file.
-pub(crate) struct AgentFile<'a> {
+pub(crate) struct AgentConfigFile<'a> {
     pub(crate) name: &'a str,
     pub(crate) data_dir: &'a Path,
     pub(crate) masters: &'a [String],
     pub(crate) cpus: u32,
     pub(crate) gpus: u32,
-    /// Instead of simulated GPUs: a library with the driver's interface.
-    pub(crate) library: Option<&'a Path>,
+    /// If set, GPUs come from this library instead of being simulated.
+    pub(crate) nvml_library: Option<&'a Path>,
     pub(crate) port_first: u16,
     pub(crate) port_count: u16,
     pub(crate) short_detectors: bool,
 }
 
-impl AgentFile<'_> {
-    pub(crate) fn text(&self) -> String {
-        let last = self.port_first + (self.port_count - 1);
+impl AgentConfigFile<'_> {
+    pub(crate) fn to_toml(&self) -> String {
+        let port_last = self.port_first + (self.port_count - 1);
         let mut text = format!(
-            "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\naccounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{last}\"\n",
+            "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\naccounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{port_last}\"\n",
             self.name, self.data_dir, self.masters, self.cpus, self.port_first
         );
         if !self.short_detectors {
             text.push_str("silence = \"1m\"\n");
         }
-        if self.library.is_some() {
+        if self.nvml_library.is_some() {
             text.push_str("gpus = \"auto\"\n");
         }
         let _ = write!(text, "[labels]\nname = {:?}\n", self.name);
-        if let Some(library) = self.library {
-            let _ = write!(text, "[telemetry]\nlibrary = {library:?}\n");
+        if let Some(nvml_library) = self.nvml_library {
+            let _ = write!(text, "[telemetry]\nlibrary = {nvml_library:?}\n");
         } else if self.gpus > 0 {
             let count = self.gpus;
             let _ = write!(

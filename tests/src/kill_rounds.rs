@@ -1,7 +1,7 @@
-//! Rounds of kill -9 under submission load: no acknowledged job may be lost, and none may count twice.
+//! Rounds of SIGKILL under submission load: no acknowledged job may be lost or counted twice.
 //!
-//! Three witnesses are compared: what clients were told, what the cluster says now (jobs and events), and what the tasks
-//! themselves wrote into a file.
+//! Compares three sources: the responses to clients, the cluster's jobs and events, and the ledger that the tasks
+//! write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,196 +14,196 @@ use berth_proto::v1::{self, JobState, attempt_end};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::{Copy, Ledger, Line};
-use crate::rng::Dice;
-use crate::spec::{self, Shape};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::{LedgerEntry, TaskInstance, TaskLedger};
+use crate::rng::SeededRng;
+use crate::spec::{self, JobSpecExt};
 use crate::wait;
 
 /// Clients that submit at the same time.
 const CLIENTS: usize = 4;
-/// Elements of each array among them.
-const ELEMENTS: u32 = 3;
-/// Pause of each between two submissions.
-const BETWEEN: Duration = Duration::from_millis(150);
-/// The whole cluster is back this long after a round's restart, or something is wrong.
-const HEALED: Duration = Duration::from_secs(60);
-/// Every job has ended this long after the last round, or it is lost.
-const SETTLED: Duration = Duration::from_secs(120);
+const ARRAY_SIZE: u32 = 3;
+/// Pause between one client's submissions.
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(150);
+/// Time within which the cluster must be ready after the victim restarts.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A job that has not ended this long after the last round counts as lost.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How to run.
 #[derive(Clone, Debug)]
-pub struct Rounds {
-    /// How many rounds.
+pub struct KillRoundOptions {
     pub rounds: usize,
-    /// Chooses victims and moments.
+    /// Determines the victims and the timing.
     pub seed: u64,
-    /// Where to make the cluster; the system's temporary directory if `None`.
+    /// Parent of the cluster's directory; the system's temporary directory if `None`.
     pub dir: Option<PathBuf>,
 }
 
-/// What one round did.
+/// Measurements from one round.
 #[derive(Clone, Debug, Serialize)]
-pub struct Round {
-    /// From 1.
+pub struct KillRound {
+    /// Round number, starting at 1.
     pub number: usize,
-    /// Who was killed.
+    /// Description of the victim.
     pub killed: String,
     /// Submissions acknowledged during the round.
     pub accepted: usize,
     /// Longest time in which no submission was acknowledged.
     pub longest_gap_ms: u128,
-    /// From the restart of the victim until the whole cluster was there again.
+    /// Time from the victim's restart until the whole cluster was ready.
     pub healed_ms: u128,
 }
 
-/// What held in the end.
+/// Results of the consistency checks after the last round.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Outcome {
-    /// Submissions that were acknowledged.
+pub struct KillRoundsReport {
+    /// Number of acknowledged jobs.
     pub acknowledged: usize,
-    /// Of these, jobs that ended well.
+    /// Number of acknowledged jobs that completed.
     pub completed: usize,
-    /// Acknowledged jobs that nobody knows, or that never end.
+    /// Acknowledged jobs that are unknown to the cluster or never ended.
     pub lost: Vec<u64>,
-    /// Jobs that ended otherwise than well, though every task that comes to its end ends well.
+    /// Jobs that ended without completing, although their scripts always succeed.
     pub failed: Vec<u64>,
     /// Jobs whose completion was counted more than once.
     pub twice: Vec<u64>,
-    /// Jobs that were counted although the counted attempt did not come to its end.
+    /// Jobs counted as completed although the ledger lacks the end of that attempt.
     pub unfounded: Vec<u64>,
-    /// Submissions that made a second job: their key was used before.
+    /// Number of acknowledgements that repeated an earlier job id.
     pub repeated: usize,
-    /// Jobs that started before the one that they come after had ended well.
+    /// Jobs that started before their dependency had completed.
     pub early: Vec<u64>,
-    /// Attempts that came to their end and do not count, because their node died before that was recorded.
+    /// Number of attempts that finished but were rerun, because their node died before reporting it.
     pub ran_again: usize,
 }
 
-impl Outcome {
-    /// True if every promise was kept.
-    pub fn holds(&self) -> bool {
-        let broken = [
+impl KillRoundsReport {
+    /// Whether all invariants held.
+    pub fn passed(&self) -> bool {
+        let violations = [
             &self.lost,
             &self.failed,
             &self.twice,
             &self.unfounded,
             &self.early,
         ];
-        broken.iter().all(|jobs| jobs.is_empty()) && self.completed == self.acknowledged
+        violations.iter().all(|jobs| jobs.is_empty()) && self.completed == self.acknowledged
     }
 }
 
-/// Runs all rounds, telling about each when it is over.
+/// Runs all rounds on a new cluster, calling `on_round` after each.
 ///
 /// # Errors
-/// If the cluster does not heal. Broken promises are in the verdict.
+/// If the cluster does not recover. Violated invariants are listed in the report instead.
 pub async fn run(
-    rounds: &Rounds,
-    tell: &mut (dyn FnMut(&Round) + Send),
-) -> anyhow::Result<Outcome> {
-    let plan = Plan {
-        dir: rounds.dir.clone(),
+    options: &KillRoundOptions,
+    on_round: &mut (dyn FnMut(&KillRound) + Send),
+) -> anyhow::Result<KillRoundsReport> {
+    let cluster_options = ClusterOptions {
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = all_rounds(&mut cluster, rounds, tell).await;
-    if outcome.as_ref().is_ok_and(|verdict| !verdict.holds()) {
-        // Whoever asked judges the verdict; the files say how it came about.
-        cluster.keep();
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = run_rounds(&mut cluster, options, on_round).await;
+    if outcome.as_ref().is_ok_and(|report| !report.passed()) {
+        // The caller acts on the report. Keep the files for diagnosis.
+        cluster.keep_files();
     }
-    cluster.explain(outcome)
+    cluster.keep_on_error(outcome)
 }
 
-/// When which submission was acknowledged.
-type Acknowledged = Arc<Mutex<Vec<(u64, Instant)>>>;
+/// Job id and time of each acknowledgement.
+type Acknowledgements = Arc<Mutex<Vec<(u64, Instant)>>>;
 
-async fn all_rounds(
-    cluster: &mut Cluster,
-    rounds: &Rounds,
-    tell: &mut (dyn FnMut(&Round) + Send),
-) -> anyhow::Result<Outcome> {
-    let ledger = Ledger::new(cluster.dir(), "ledger");
+async fn run_rounds(
+    cluster: &mut TestCluster,
+    options: &KillRoundOptions,
+    on_round: &mut (dyn FnMut(&KillRound) + Send),
+) -> anyhow::Result<KillRoundsReport> {
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let stop = Arc::new(AtomicBool::new(false));
-    let acknowledged = Acknowledged::default();
+    let acknowledged = Acknowledgements::default();
     let mut load = JoinSet::new();
     for number in 0..CLIENTS {
         let client = cluster.client()?;
-        let load_of_one = submit_all(
+        let client_load = generate_load(
             client,
             number,
             ledger.clone(),
             acknowledged.clone(),
             stop.clone(),
         );
-        load.spawn(load_of_one);
+        load.spawn(client_load);
     }
-    let follower = tokio::spawn(follow(cluster.client()?, stop.clone()));
-    let mut dice = Dice::new(rounds.seed);
-    for number in 1..=rounds.rounds {
-        let round = one_round(cluster, number, &mut dice, &acknowledged).await?;
-        tell(&round);
+    let watcher = tokio::spawn(follow_events(cluster.client()?, stop.clone()));
+    let mut rng = SeededRng::new(options.seed);
+    for number in 1..=options.rounds {
+        let round = run_round(cluster, number, &mut rng, &acknowledged).await?;
+        on_round(&round);
     }
     stop.store(true, Ordering::Relaxed);
-    while let Some(ended) = load.join_next().await {
-        ended??;
+    while let Some(result) = load.join_next().await {
+        result??;
     }
-    let counted = follower.await??;
-    let jobs = acknowledged
-        .lock()
-        .map_or_else(|held| held.into_inner().clone(), |jobs| jobs.clone());
+    let counted = watcher.await??;
+    let jobs = acknowledged.lock().map_or_else(
+        |poisoned| poisoned.into_inner().clone(),
+        |jobs| jobs.clone(),
+    );
     let jobs: Vec<u64> = jobs.into_iter().map(|(job, _)| job).collect();
-    judge(&cluster.client()?, &jobs, &ledger, counted).await
+    build_report(&cluster.client()?, &jobs, &ledger, counted).await
 }
 
-async fn submit_all(
-    client: Client,
+async fn generate_load(
+    client: TestClient,
     number: usize,
-    ledger: Ledger,
-    acknowledged: Acknowledged,
+    ledger: TaskLedger,
+    acknowledged: Acknowledgements,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
-    let (mut count, mut before) = (0_usize, None);
+    let (mut count, mut previous) = (0_usize, None);
     while !stop.load(Ordering::Relaxed) {
         let work = format!("sleep 0.{}", (count * 7 + number) % 10);
-        // A node that dies three times under one job is no fault of the job.
+        // Allow many restarts, since a job's node may be killed repeatedly.
         let spec = spec::shell(&format!("load-{number}-{count}"), &ledger.script(&work));
         let mut spec = spec.max_restarts(20);
-        let elements = if count % 5 == 3 { ELEMENTS } else { 0 };
+        let elements = if count % 5 == 3 { ARRAY_SIZE } else { 0 };
         if elements > 0 {
             spec = spec.array(elements);
-        } else if let Some(before) = before.filter(|_| count % 5 == 1) {
-            spec = spec.after(before);
+        } else if let Some(previous) = previous.filter(|_| count % 5 == 1) {
+            spec = spec.after(previous);
         }
         let job = client.submit(&spec).await?;
-        // An array's elements have the ids behind its own, and run; it does not itself.
+        // Only an array's elements run. Their ids follow the array's own.
         for job in job + u64::from(elements.min(1))..=job + u64::from(elements) {
-            note(&acknowledged, job);
+            record_ack(&acknowledged, job);
         }
-        before = Some(job);
+        previous = Some(job);
         count += 1;
-        tokio::time::sleep(BETWEEN).await;
+        tokio::time::sleep(SUBMIT_INTERVAL).await;
     }
     Ok(())
 }
 
-fn note(acknowledged: &Acknowledged, job: u64) {
-    let mut list = acknowledged.lock().unwrap_or_else(|held| held.into_inner());
+fn record_ack(acknowledged: &Acknowledgements, job: u64) {
+    let mut list = acknowledged
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     list.push((job, Instant::now()));
 }
 
-/// Follows the events and counts how often each job's end was counted. Ends when told to and nothing new comes.
-async fn follow(
-    client: Client,
+/// Counts `job.finished` events per job, until `stop` is set and no events remain.
+async fn follow_events(
+    client: TestClient,
     stop: Arc<AtomicBool>,
-) -> anyhow::Result<(BTreeMap<u64, u32>, Client, u64)> {
+) -> anyhow::Result<(BTreeMap<u64, u32>, TestClient, u64)> {
     let mut counted = BTreeMap::new();
     let mut next = 1;
     loop {
         let stopping = stop.load(Ordering::Relaxed);
-        next = count(&client, next, &mut counted).await?;
+        next = count_finish_events(&client, next, &mut counted).await?;
         if stopping {
             return Ok((counted, client, next));
         }
@@ -211,9 +211,9 @@ async fn follow(
     }
 }
 
-/// Counts the ends among the events from `next` on, and returns where to go on.
-async fn count(
-    client: &Client,
+/// Counts the `job.finished` events from `next` on, and returns the sequence number to continue from.
+async fn count_finish_events(
+    client: &TestClient,
     mut next: u64,
     counted: &mut BTreeMap<u64, u32>,
 ) -> anyhow::Result<u64> {
@@ -238,40 +238,40 @@ async fn count(
     }
 }
 
-enum Victim {
+enum KillTarget {
     Master(u64),
     Agent(usize),
     Node(usize),
 }
 
-async fn one_round(
-    cluster: &mut Cluster,
+async fn run_round(
+    cluster: &mut TestCluster,
     number: usize,
-    dice: &mut Dice,
-    acknowledged: &Acknowledged,
-) -> anyhow::Result<Round> {
+    rng: &mut SeededRng,
+    acknowledged: &Acknowledgements,
+) -> anyhow::Result<KillRound> {
     let started = Instant::now();
-    tokio::time::sleep(Duration::from_millis(dice.below(1_000))).await;
-    let (victim, killed) = choose(cluster, dice).await?;
+    tokio::time::sleep(Duration::from_millis(rng.below(1_000))).await;
+    let (victim, killed) = choose_victim(cluster, rng).await?;
     match victim {
-        Victim::Master(id) => cluster.kill_master(id),
-        Victim::Agent(agent) => cluster.kill_agent(agent),
-        Victim::Node(agent) => cluster.kill_node(agent),
+        KillTarget::Master(id) => cluster.kill_master(id),
+        KillTarget::Agent(agent) => cluster.kill_agent(agent),
+        KillTarget::Node(agent) => cluster.kill_node(agent),
     }
-    tokio::time::sleep(Duration::from_millis(300 + dice.below(1_200))).await;
+    tokio::time::sleep(Duration::from_millis(300 + rng.below(1_200))).await;
     match victim {
-        Victim::Master(id) => cluster.start_master(id)?,
-        Victim::Agent(agent) | Victim::Node(agent) => cluster.start_agent(agent)?,
+        KillTarget::Master(id) => cluster.start_master(id)?,
+        KillTarget::Agent(agent) | KillTarget::Node(agent) => cluster.start_agent(agent)?,
     }
     let restarted = Instant::now();
-    tokio::time::timeout(HEALED, cluster.ready())
+    tokio::time::timeout(RECOVERY_TIMEOUT, cluster.wait_ready())
         .await
-        .with_context(|| format!("round {number}: not healed within {HEALED:?}"))??;
+        .with_context(|| format!("round {number}: not healed within {RECOVERY_TIMEOUT:?}"))??;
     let healed = restarted.elapsed();
-    // So that the gap that this kill caused is over, too.
+    // Wait for the gap in acknowledgements that this kill caused to end.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let (accepted, longest_gap) = since(acknowledged, started);
-    Ok(Round {
+    let (accepted, longest_gap) = ack_stats_since(acknowledged, started);
+    Ok(KillRound {
         number,
         killed,
         accepted,
@@ -280,43 +280,48 @@ async fn one_round(
     })
 }
 
-async fn choose(cluster: &Cluster, dice: &mut Dice) -> anyhow::Result<(Victim, String)> {
+async fn choose_victim(
+    cluster: &TestCluster,
+    rng: &mut SeededRng,
+) -> anyhow::Result<(KillTarget, String)> {
     let agents: Vec<usize> = (0..cluster.agents.len()).collect();
-    let agent = *dice.choose(&agents).context("there are agents")?;
+    let agent = *rng.choose(&agents).context("there are agents")?;
     let name = &cluster.agents[agent].name;
-    Ok(match dice.below(4) {
-        0 => (Victim::Agent(agent), format!("agent {name}")),
+    Ok(match rng.below(4) {
+        0 => (KillTarget::Agent(agent), format!("agent {name}")),
         1 => (
-            Victim::Node(agent),
+            KillTarget::Node(agent),
             format!("agent {name}, keeper and tasks"),
         ),
-        side => {
+        draw => {
             let leader = cluster.client()?.leader().await?;
-            let others: Vec<u64> = cluster
+            let followers: Vec<u64> = cluster
                 .masters
                 .keys()
                 .copied()
                 .filter(|id| *id != leader)
                 .collect();
-            if side == 2 {
+            if draw == 2 {
                 (
-                    Victim::Master(leader),
+                    KillTarget::Master(leader),
                     format!("master {leader}, the leader"),
                 )
             } else {
-                let id = *dice.choose(&others).context("there are followers")?;
-                (Victim::Master(id), format!("master {id}"))
+                let id = *rng.choose(&followers).context("there are followers")?;
+                (KillTarget::Master(id), format!("master {id}"))
             }
         }
     })
 }
 
-fn since(acknowledged: &Acknowledged, started: Instant) -> (usize, Duration) {
-    let list = acknowledged.lock().unwrap_or_else(|held| held.into_inner());
+fn ack_stats_since(acknowledged: &Acknowledgements, started: Instant) -> (usize, Duration) {
+    let list = acknowledged
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let mut times: Vec<Instant> = list
         .iter()
-        .map(|(_, at)| *at)
-        .filter(|at| *at >= started)
+        .map(|(_, time)| *time)
+        .filter(|time| *time >= started)
         .collect();
     drop(list);
     let accepted = times.len();
@@ -326,102 +331,113 @@ fn since(acknowledged: &Acknowledged, started: Instant) -> (usize, Duration) {
     (accepted, gaps.max().unwrap_or_default())
 }
 
-async fn judge(
-    client: &Client,
+async fn build_report(
+    client: &TestClient,
     jobs: &[u64],
-    ledger: &Ledger,
-    counted: (BTreeMap<u64, u32>, Client, u64),
-) -> anyhow::Result<Outcome> {
-    let ended = settle(client, jobs).await;
-    let (mut counts, follower, next) = counted;
-    count(&follower, next, &mut counts).await?;
+    ledger: &TaskLedger,
+    counted: (BTreeMap<u64, u32>, TestClient, u64),
+) -> anyhow::Result<KillRoundsReport> {
+    let ended = wait_for_jobs(client, jobs).await;
+    let (mut counts, watcher, next) = counted;
+    count_finish_events(&watcher, next, &mut counts).await?;
     let ends = ledger.counts("end");
-    let lines = ledger.lines();
+    let entries = ledger.entries();
     let distinct: BTreeSet<u64> = jobs.iter().copied().collect();
-    let mut verdict = Outcome {
+    let mut report = KillRoundsReport {
         acknowledged: distinct.len(),
         repeated: jobs.len() - distinct.len(),
-        ..Outcome::default()
+        ..KillRoundsReport::default()
     };
     for job in &distinct {
-        let Some(view) = ended.get(job) else {
-            verdict.lost.push(*job);
+        let Some(status) = ended.get(job) else {
+            report.lost.push(*job);
             continue;
         };
-        if view.state() != JobState::Completed {
-            verdict.failed.push(*job);
+        if status.state() != JobState::Completed {
+            report.failed.push(*job);
             continue;
         }
-        verdict.completed += 1;
-        let completed = completed_epochs(view);
+        report.completed += 1;
+        let completed = completed_epochs(status);
         if completed.len() != 1 || counts.get(job) != Some(&1) {
-            verdict.twice.push(*job);
+            report.twice.push(*job);
         }
-        let copy = |epoch| Copy {
+        let task = |epoch| TaskInstance {
             job: *job,
             epoch,
             rank: 0,
         };
         if completed
             .iter()
-            .any(|epoch| ends.get(&copy(*epoch)) != Some(&1))
+            .any(|epoch| ends.get(&task(*epoch)) != Some(&1))
         {
-            verdict.unfounded.push(*job);
+            report.unfounded.push(*job);
         }
-        if !follows(view, &ended, &lines) {
-            verdict.early.push(*job);
+        if !respects_dependency(status, &ended, &entries) {
+            report.early.push(*job);
         }
-        let others = ends
+        let uncounted = ends
             .keys()
             .filter(|c| c.job == *job && !completed.contains(&c.epoch));
-        verdict.ran_again += others.count();
+        report.ran_again += uncounted.count();
     }
-    Ok(verdict)
+    Ok(report)
 }
 
-/// True unless a job started before the one that it comes after had ended well, by what both wrote. An array is looked at through its
-/// elements.
-fn follows(view: &v1::Job, ended: &BTreeMap<u64, v1::Job>, lines: &[Line]) -> bool {
-    let starts = view.spec.as_ref().and_then(|spec| spec.starts.as_ref());
-    let before = starts.and_then(|starts| starts.after.first());
-    let Some(before) = before.map(|dependency| dependency.job) else {
+/// Whether the ledger shows that a job started only after its dependency completed. For an array, checks every element.
+fn respects_dependency(
+    status: &v1::Job,
+    ended: &BTreeMap<u64, v1::Job>,
+    entries: &[LedgerEntry],
+) -> bool {
+    let starts = status.spec.as_ref().and_then(|spec| spec.starts.as_ref());
+    let upstream = starts.and_then(|starts| starts.after.first());
+    let Some(upstream) = upstream.map(|dependency| dependency.job) else {
         return true;
     };
-    let first = |line: &Line| line.copy.job == view.id && line.word == "start";
-    let Some(start) = lines.iter().position(first) else {
+    let is_start = |entry: &LedgerEntry| entry.task.job == status.id && entry.kind == "start";
+    let Some(start) = entries.iter().position(is_start) else {
         return false;
     };
-    let of_array = (before + 1..=before + u64::from(ELEMENTS)).filter(|id| {
+    let elements = (upstream + 1..=upstream + u64::from(ARRAY_SIZE)).filter(|id| {
         let element = ended.get(id).and_then(|job| job.element.as_ref());
-        element.is_some_and(|element| element.array == before)
+        element.is_some_and(|element| element.array == upstream)
     });
-    let others: Vec<u64> = match ended.contains_key(&before) {
-        true => vec![before],
-        false => of_array.collect(),
+    let dependencies: Vec<u64> = match ended.contains_key(&upstream) {
+        true => vec![upstream],
+        false => elements.collect(),
     };
-    !others.is_empty()
-        && others.iter().all(|other| {
-            let epochs = ended.get(other).map(completed_epochs).unwrap_or_default();
-            let counts = |line: &Line| {
-                line.copy.job == *other && line.word == "end" && epochs.contains(&line.copy.epoch)
+    !dependencies.is_empty()
+        && dependencies.iter().all(|dependency| {
+            let epochs = ended
+                .get(dependency)
+                .map(completed_epochs)
+                .unwrap_or_default();
+            let is_counted_end = |entry: &LedgerEntry| {
+                entry.task.job == *dependency
+                    && entry.kind == "end"
+                    && epochs.contains(&entry.task.epoch)
             };
-            lines.iter().position(counts).is_some_and(|end| end < start)
+            entries
+                .iter()
+                .position(is_counted_end)
+                .is_some_and(|end| end < start)
         })
 }
 
-/// Every job that has ended, once all have or the time is over.
-async fn settle(client: &Client, jobs: &[u64]) -> BTreeMap<u64, v1::Job> {
+/// Waits until all jobs have ended or the timeout expires, and returns those that ended.
+async fn wait_for_jobs(client: &TestClient, jobs: &[u64]) -> BTreeMap<u64, v1::Job> {
     let mut ended = BTreeMap::new();
-    let _ = wait::until("every job has ended", SETTLED, async || {
+    let _ = wait::until("every job has ended", COMPLETION_TIMEOUT, async || {
         for job in jobs {
             if ended.contains_key(job) {
                 continue;
             }
-            let view = client.job(*job).await.map_err(|e| format!("{e:#}"))?;
-            if view.ended_ms.is_none() {
-                return Err(crate::client::summary(&view));
+            let status = client.job(*job).await.map_err(|e| format!("{e:#}"))?;
+            if status.ended_ms.is_none() {
+                return Err(crate::client::job_summary(&status));
             }
-            ended.insert(*job, view);
+            ended.insert(*job, status);
         }
         Ok(())
     })
@@ -429,7 +445,7 @@ async fn settle(client: &Client, jobs: &[u64]) -> BTreeMap<u64, v1::Job> {
     ended
 }
 
-/// Attempts of a job that count as completed: exactly one, if all is well.
+/// Returns the epochs of a job's completed attempts. There should be exactly one.
 fn completed_epochs(job: &v1::Job) -> Vec<u32> {
     let completed = |past: &&v1::PastAttempt| {
         let kind = past.end.as_ref().and_then(|end| end.kind.as_ref());

@@ -1,92 +1,92 @@
-//! A file that tasks write to, beside every log and record of Berth: who started, and who came to the end.
+//! A file in which tasks record their own starts and ends, independently of Berth's logs and state.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// What one incarnation of a task wrote.
+/// Identifies one rank in one attempt of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Copy {
-    /// The job.
+pub struct TaskInstance {
     pub job: u64,
-    /// The attempt.
     pub epoch: u32,
-    /// The task.
     pub rank: u32,
 }
 
-/// A line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct LedgerEntry {
     /// `start` or `end`.
-    pub word: String,
-    /// Who wrote it.
-    pub copy: Copy,
-    /// Its process.
+    pub kind: String,
+    pub task: TaskInstance,
     pub pid: i32,
-    /// Where it ran.
     pub node: String,
 }
 
-/// The file. Lines are far shorter than what the kernel appends in one piece.
+/// The ledger file. Its lines are short enough to be appended atomically.
 #[derive(Clone, Debug)]
-pub struct Ledger {
+pub struct TaskLedger {
     path: PathBuf,
 }
 
-impl Ledger {
-    /// A ledger in `dir`.
+impl TaskLedger {
     pub fn new(dir: &Path, name: &str) -> Self {
         Self {
             path: dir.join(name),
         }
     }
 
-    /// Shell code that writes a line beginning with `word`.
-    pub fn write(&self, word: &str) -> String {
+    /// Returns a shell command that appends an entry of this kind.
+    pub fn append_command(&self, kind: &str) -> String {
         format!(
-            "echo \"{word} $BERTH_JOB_ID $BERTH_ATTEMPT $RANK $$ $BERTH_NODE_NAME\" >> '{}'",
+            "echo \"{kind} $BERTH_JOB_ID $BERTH_ATTEMPT $RANK $$ $BERTH_NODE_NAME\" >> '{}'",
             self.path.display()
         )
     }
 
-    /// Shell code of a task that says when it starts, does `work`, and says when it ends.
+    /// Returns a task script that records its start, runs `work`, and records its end.
     pub fn script(&self, work: &str) -> String {
-        format!("{} && {work} && {}", self.write("start"), self.write("end"))
+        format!(
+            "{} && {work} && {}",
+            self.append_command("start"),
+            self.append_command("end")
+        )
     }
 
-    /// Shell code of a task that says when it starts and then runs until it is ended.
-    pub fn endless(&self) -> String {
-        format!("{} && exec sleep 3600", self.write("start"))
+    /// Returns a task script that records its start, then sleeps until it is killed.
+    pub fn endless_script(&self) -> String {
+        format!("{} && exec sleep 3600", self.append_command("start"))
     }
 
-    /// Everything written so far, in order.
-    pub fn lines(&self) -> Vec<Line> {
+    /// Reads all entries, oldest first.
+    pub fn entries(&self) -> Vec<LedgerEntry> {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
-        text.lines().filter_map(parse).collect()
+        text.lines().filter_map(parse_entry).collect()
     }
 
-    /// What was written about a job so far with this word.
-    pub fn of(&self, job: u64, word: &str) -> Vec<Line> {
-        let mut lines = self.lines();
-        lines.retain(|line| line.copy.job == job && line.word == word);
-        lines
+    /// Reads a job's entries of one kind.
+    pub fn entries_for(&self, job: u64, kind: &str) -> Vec<LedgerEntry> {
+        let mut entries = self.entries();
+        entries.retain(|entry| entry.task.job == job && entry.kind == kind);
+        entries
     }
 
-    /// How often each copy wrote this word.
-    pub fn counts(&self, word: &str) -> BTreeMap<Copy, u32> {
+    /// Counts the entries of one kind per task instance.
+    pub fn counts(&self, kind: &str) -> BTreeMap<TaskInstance, u32> {
         let mut counts = BTreeMap::new();
-        for line in self.lines().into_iter().filter(|line| line.word == word) {
-            *counts.entry(line.copy).or_insert(0) += 1;
+        for entry in self
+            .entries()
+            .into_iter()
+            .filter(|entry| entry.kind == kind)
+        {
+            *counts.entry(entry.task).or_insert(0) += 1;
         }
         counts
     }
 }
 
-fn parse(line: &str) -> Option<Line> {
+fn parse_entry(line: &str) -> Option<LedgerEntry> {
     let mut fields = line.split(' ');
-    Some(Line {
-        word: fields.next()?.to_owned(),
-        copy: Copy {
+    Some(LedgerEntry {
+        kind: fields.next()?.to_owned(),
+        task: TaskInstance {
             job: fields.next()?.parse().ok()?,
             epoch: fields.next()?.parse().ok()?,
             rank: fields.next()?.parse().ok()?,
@@ -101,9 +101,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_shell_writes_is_read_back() {
+    fn entries_written_by_shell_are_parsed() {
         let dir = tempfile::tempdir().unwrap();
-        let ledger = Ledger::new(dir.path(), "ledger");
+        let ledger = TaskLedger::new(dir.path(), "ledger");
         let status = std::process::Command::new("sh")
             .args(["-c", &ledger.script("true")])
             .envs([
@@ -115,13 +115,13 @@ mod tests {
             .status()
             .unwrap();
         assert!(status.success());
-        let copy = Copy {
+        let task = TaskInstance {
             job: 7,
             epoch: 2,
             rank: 1,
         };
-        assert_eq!(ledger.counts("end"), BTreeMap::from([(copy, 1)]));
-        assert_eq!(ledger.of(7, "start")[0].node, "n1");
-        assert!(ledger.of(8, "start").is_empty());
+        assert_eq!(ledger.counts("end"), BTreeMap::from([(task, 1)]));
+        assert_eq!(ledger.entries_for(7, "start")[0].node, "n1");
+        assert!(ledger.entries_for(8, "start").is_empty());
     }
 }

@@ -1,13 +1,12 @@
-//! berth-tests: real processes on one host.
+//! System test harness: real Berth processes on one host.
 //!
-//! Owns the harness that starts, kills, freezes and cuts off masters and agents ([`cluster`]), the failures that Berth
-//! must survive ([`scenario`], [`kill_rounds`], [`recovery`], [`power_cuts`]), and two programs: `nemesis` runs them and prints tables, `demo`
-//! trains a network while a leader and a node die.
+//! Owns the test cluster, which starts, kills, freezes and partitions masters and agents ([`cluster`]), and the
+//! failures that Berth must survive ([`scenario`], [`kill_rounds`], [`recovery`], [`power_cuts`]). The `nemesis` binary
+//! injects those failures and prints tables; `demo` trains a model while the leader and a node are killed.
 //!
-//! Must not know: anything inside a daemon. It uses what users use (programs, files, gRPC, `/proc`), so it can be wrong
-//! only about what users can be wrong about.
+//! Must not depend on daemon internals. It uses only what users have: binaries, files, gRPC and `/proc`.
 //!
-//! Start reading at [`cluster`], then at any file of [`scenario`].
+//! Start reading at [`cluster`], then at any file in [`scenario`].
 
 pub mod binaries;
 pub mod client;
@@ -34,7 +33,7 @@ pub mod streams;
 pub mod throttling;
 
 pub use berth_testkit::wait;
-pub use client::Client;
-pub use cluster::{Cluster, Plan};
-pub use config::{Settings, configure};
-pub use ledger::Ledger;
+pub use client::TestClient;
+pub use cluster::{ClusterOptions, TestCluster};
+pub use config::{MasterSettings, configure};
+pub use ledger::TaskLedger;

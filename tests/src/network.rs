@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tiers/private-network");
 
-/// Starts this program anew in a network namespace with no route out, unless it is in one. Call it after downloads, and before any
+/// Re-executes this process in a network namespace with no route out, unless it is in one. Call it after downloads, and before any
 /// daemon starts.
 ///
 /// # Errors
@@ -16,14 +16,14 @@ pub fn isolate() -> anyhow::Result<()> {
     if std::env::var_os("IN_PRIVATE_NETWORK").is_some() {
         return Ok(());
     }
-    let program = std::env::current_exe()?;
-    let is_test = program.parent().is_some_and(|dir| dir.ends_with("deps"));
+    let exe = std::env::current_exe()?;
+    let is_test = exe.parent().is_some_and(|dir| dir.ends_with("deps"));
     ensure!(
-        !is_test || std::env::args().any(|word| word == "--exact"),
+        !is_test || std::env::args().any(|arg| arg == "--exact"),
         "this test needs a process of its own. hint: run it with `cargo nextest run`"
     );
     let error = Command::new(SCRIPT)
-        .arg(program)
+        .arg(exe)
         .args(std::env::args_os().skip(1))
         .exec();
     Err(error).with_context(|| format!("cannot start {SCRIPT}"))

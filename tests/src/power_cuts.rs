@@ -1,7 +1,7 @@
-//! Power cuts under submission load: every acknowledged job is there afterwards, and every master starts by itself.
+//! Cuts power under submission load, and checks that every acknowledged job survives and every master restarts unaided.
 //!
-//! Masters write to [disks](berth_fake_host::disk) that keep only what was synced for sure. All of a cluster lose power at once,
-//! or one of them does.
+//! Masters write to [disks](berth_fake_host::disk) on which only synced data is sure to survive. Each cut hits one
+//! master or all of them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,180 +14,192 @@ use berth_proto::v1::{self, JobState};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::rng::Dice;
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::rng::SeededRng;
 use crate::{spec, wait};
 
 /// Clients that submit at the same time.
 const CLIENTS: usize = 4;
-/// Pause of each between two jobs.
-const BETWEEN: Duration = Duration::from_millis(20);
-/// A cluster accepts jobs again this long after the power is back, or something is wrong.
-const BACK: Duration = Duration::from_secs(60);
-/// So that snapshots are taken, and logs cut, between two cuts.
+/// Pause between one client's submissions.
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(20);
+/// Time within which the cluster must accept jobs after power returns.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Small enough that snapshots and log compaction happen between power cuts.
 const SNAPSHOT_ENTRIES: u64 = 150;
-/// Text of a job: from little to nearly all that it may hold.
+/// Range of job spec sizes, from small to near the limit.
 const SPEC_BYTES: (u64, u64) = (1_000, 24_000);
 
-/// What to cut.
 #[derive(Clone, Debug)]
-pub struct Cuts {
-    /// How many times.
+pub struct PowerCutOptions {
     pub cuts: usize,
     /// The storage engine.
     pub storage: &'static str,
-    /// Masters of the cluster.
     pub masters: u64,
-    /// Chooses moments, victims and what disks have kept.
+    /// Determines the timing, the victims and which unsynced data survives.
     pub seed: u64,
-    /// Where to make the cluster; the system's temporary directory if `None`.
+    /// Parent of the cluster's directory; the system's temporary directory if `None`.
     pub dir: Option<PathBuf>,
 }
 
-/// What held in the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Outcome {
-    /// Power cuts.
+pub struct PowerCutReport {
     pub cuts: usize,
-    /// Files and directories that were not as their masters had left them.
+    /// Number of files and directories that lost unsynced changes.
     pub changed: usize,
-    /// Jobs that were acknowledged.
+    /// Number of acknowledged jobs.
     pub acknowledged: usize,
-    /// Acknowledged jobs that nobody knows, or that run although their end was acknowledged.
+    /// Jobs whose acknowledged submission or cancellation was lost.
     pub lost: Vec<u64>,
 }
 
-/// Whether the end of an acknowledged job was acknowledged, too.
-type Acknowledged = Arc<Mutex<BTreeMap<u64, bool>>>;
+/// Maps each acknowledged job to whether its cancellation was also acknowledged.
+type AcknowledgedJobs = Arc<Mutex<BTreeMap<u64, bool>>>;
 
-/// Cuts the power again and again.
+/// Runs the power cuts on a new cluster.
 ///
 /// # Errors
-/// If a master does not start by itself or the cluster takes no jobs. Lost jobs are in the verdict.
-pub async fn run(cuts: &Cuts, tell: &mut (dyn FnMut(usize) + Send)) -> anyhow::Result<Outcome> {
-    let plan = Plan {
-        masters: cuts.masters,
+/// If a master does not restart or the cluster accepts no jobs. Lost jobs are listed in the report instead.
+pub async fn run(
+    options: &PowerCutOptions,
+    on_progress: &mut (dyn FnMut(usize) + Send),
+) -> anyhow::Result<PowerCutReport> {
+    let cluster_options = ClusterOptions {
+        masters: options.masters,
         agents: 0,
-        disks_lose_power: true,
-        settings: Settings {
-            storage: cuts.storage,
+        faulty_disks: true,
+        settings: MasterSettings {
+            storage: options.storage,
             snapshot_entries: Some(SNAPSHOT_ENTRIES),
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: cuts.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = all_cuts(&mut cluster, cuts, tell).await;
-    if outcome.as_ref().is_ok_and(|v| !v.lost.is_empty()) {
-        cluster.keep();
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = run_cuts(&mut cluster, options, on_progress).await;
+    if outcome.as_ref().is_ok_and(|report| !report.lost.is_empty()) {
+        cluster.keep_files();
     }
-    cluster.explain(outcome)
+    cluster.keep_on_error(outcome)
 }
 
-async fn all_cuts(
-    cluster: &mut Cluster,
-    cuts: &Cuts,
-    tell: &mut (dyn FnMut(usize) + Send),
-) -> anyhow::Result<Outcome> {
-    let (acknowledged, stop) = (Acknowledged::default(), Arc::new(AtomicBool::new(false)));
+async fn run_cuts(
+    cluster: &mut TestCluster,
+    options: &PowerCutOptions,
+    on_progress: &mut (dyn FnMut(usize) + Send),
+) -> anyhow::Result<PowerCutReport> {
+    let (acknowledged, stop) = (
+        AcknowledgedJobs::default(),
+        Arc::new(AtomicBool::new(false)),
+    );
     let mut load = JoinSet::new();
     for number in 0..CLIENTS as u64 {
-        let (client, dice) = (cluster.client()?, Dice::new(cuts.seed ^ number));
-        load.spawn(submit_all(client, dice, acknowledged.clone(), stop.clone()));
+        let (client, rng) = (cluster.client()?, SeededRng::new(options.seed ^ number));
+        load.spawn(generate_load(
+            client,
+            rng,
+            acknowledged.clone(),
+            stop.clone(),
+        ));
     }
-    let mut dice = Dice::new(cuts.seed);
-    let mut verdict = Outcome::default();
-    for number in 1..=cuts.cuts {
-        tokio::time::sleep(Duration::from_millis(dice.below(1_200))).await;
-        let all: Vec<u64> = cluster.masters.keys().copied().collect();
-        let victims = match dice.choose(&all) {
-            Some(one) if dice.below(3) == 0 => vec![*one],
-            _ => all,
+    let mut rng = SeededRng::new(options.seed);
+    let mut report = PowerCutReport::default();
+    for number in 1..=options.cuts {
+        tokio::time::sleep(Duration::from_millis(rng.below(1_200))).await;
+        let masters: Vec<u64> = cluster.masters.keys().copied().collect();
+        let victims = match rng.choose(&masters) {
+            Some(master) if rng.below(3) == 0 => vec![*master],
+            _ => masters,
         };
-        verdict.changed += cluster.cut_power(&victims, cuts.seed ^ number as u64)?;
-        let before = count(&acknowledged);
+        report.changed += cluster.cut_power(&victims, options.seed ^ number as u64)?;
+        let before = job_count(&acknowledged);
         for id in victims {
             cluster.start_master(id)?;
         }
-        accepts_again(cluster, &mut load, &acknowledged, before)
+        wait_for_recovery(cluster, &mut load, &acknowledged, before)
             .await
             .with_context(|| format!("after cut {number}"))?;
-        verdict.cuts = number;
-        tell(number);
+        report.cuts = number;
+        on_progress(number);
     }
     stop.store(true, Ordering::Relaxed);
-    while let Some(ended) = load.join_next().await {
-        ended??;
+    while let Some(result) = load.join_next().await {
+        result??;
     }
-    let known: BTreeMap<u64, v1::Job> = (cluster.client()?.jobs(true).await?.into_iter())
+    let stored: BTreeMap<u64, v1::Job> = (cluster.client()?.jobs(true).await?.into_iter())
         .map(|job| (job.id, job))
         .collect();
-    let acknowledged = acknowledged.lock().unwrap_or_else(|held| held.into_inner());
-    verdict.acknowledged = acknowledged.len();
+    let acknowledged = acknowledged
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
+    report.acknowledged = acknowledged.len();
     for (job, is_cancelled) in &*acknowledged {
-        let state = known.get(job).map(v1::Job::state);
+        let state = stored.get(job).map(v1::Job::state);
         if state.is_none() || (*is_cancelled && state != Some(JobState::Cancelled)) {
-            verdict.lost.push(*job);
+            report.lost.push(*job);
         }
     }
-    Ok(verdict)
+    Ok(report)
 }
 
-fn count(acknowledged: &Acknowledged) -> usize {
-    let jobs = acknowledged.lock().unwrap_or_else(|held| held.into_inner());
+fn job_count(acknowledged: &AcknowledgedJobs) -> usize {
+    let jobs = acknowledged
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
     jobs.len()
 }
 
-/// Every master runs, and jobs are acknowledged again.
-async fn accepts_again(
-    cluster: &mut Cluster,
+/// Waits until every master runs and jobs are acknowledged again.
+async fn wait_for_recovery(
+    cluster: &mut TestCluster,
     load: &mut JoinSet<anyhow::Result<()>>,
-    acknowledged: &Acknowledged,
+    acknowledged: &AcknowledgedJobs,
     before: usize,
 ) -> anyhow::Result<()> {
-    let began = Instant::now();
-    cluster.ready().await?;
-    wait::until("jobs are accepted again", BACK, async || {
-        let now = count(acknowledged);
-        (now > before + CLIENTS)
+    let started = Instant::now();
+    cluster.wait_ready().await?;
+    wait::until("jobs are accepted again", RECOVERY_TIMEOUT, async || {
+        let count = job_count(acknowledged);
+        (count > before + CLIENTS)
             .then_some(())
-            .ok_or_else(|| format!("{now} jobs after {:?}", began.elapsed()))
+            .ok_or_else(|| format!("{count} jobs after {:?}", started.elapsed()))
     })
     .await?;
     match load.try_join_next() {
-        Some(ended) => bail!("a client gave up: {:?}", ended?),
+        Some(result) => bail!("a client gave up: {:?}", result?),
         None => Ok(()),
     }
 }
 
-/// Submits jobs of all sizes, and ends each a little later, so that the history grows and not the queue.
-async fn submit_all(
-    client: Client,
-    mut dice: Dice,
-    acknowledged: Acknowledged,
+/// Submits jobs of varying size and soon cancels each, so that the history grows but the queue does not.
+async fn generate_load(
+    client: TestClient,
+    mut rng: SeededRng,
+    acknowledged: AcknowledgedJobs,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
-    let note = |job: u64, is_cancelled: bool| {
-        let mut jobs = acknowledged.lock().unwrap_or_else(|held| held.into_inner());
+    let record = |job: u64, is_cancelled: bool| {
+        let mut jobs = acknowledged
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner());
         jobs.insert(job, is_cancelled);
     };
     let mut last = None;
     while !stop.load(Ordering::Relaxed) {
-        let (least, most) = SPEC_BYTES;
-        let length = least + dice.below(most - least);
+        let (min, max) = SPEC_BYTES;
+        let length = min + rng.below(max - min);
         let padding = "x".repeat(usize::try_from(length)?);
         let spec = spec::shell("load", &format!("true # {padding}"));
         let job = client.submit(&spec).await?;
-        note(job, false);
-        if let Some(before) = last.replace(job) {
-            client.cancel(before).await?;
-            note(before, true);
+        record(job, false);
+        if let Some(previous) = last.replace(job) {
+            client.cancel(previous).await?;
+            record(previous, true);
         }
-        tokio::time::sleep(BETWEEN).await;
+        tokio::time::sleep(SUBMIT_INTERVAL).await;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! One daemon: started in its own process group with its output in a file, and ended by its id.
+//! Starts daemons in their own process groups, logs their output to files, and signals them by PID.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -12,105 +12,91 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::wait;
 
-/// A daemon that was started here.
+/// A child process, killed on drop.
 #[derive(Debug)]
-pub struct Daemon {
+pub struct DaemonProcess {
     child: Child,
-    log: PathBuf,
-    ended: Option<ExitStatus>,
+    log_path: PathBuf,
+    exit_status: Option<ExitStatus>,
 }
 
-impl Daemon {
-    /// Starts it; its output is appended to `log`.
-    ///
-    /// # Errors
-    /// If the program cannot be started or the file cannot be opened.
+impl DaemonProcess {
+    /// Spawns `command`, appending its output to `log`.
     pub fn start(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
-        let out = File::options()
+        let log_file = File::options()
             .create(true)
             .append(true)
             .open(log)
             .with_context(|| format!("cannot open {}", log.display()))?;
         let child = command
             .stdin(Stdio::null())
-            .stdout(out.try_clone().context("cannot share the log file")?)
-            .stderr(out)
+            .stdout(log_file.try_clone().context("cannot share the log file")?)
+            .stderr(log_file)
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {:?}", command.get_program()))?;
         Ok(Self {
             child,
-            log: log.to_path_buf(),
-            ended: None,
+            log_path: log.to_path_buf(),
+            exit_status: None,
         })
     }
 
-    /// Its process id.
     pub fn pid(&self) -> i32 {
         self.child.id().cast_signed()
     }
 
-    /// The file that its output goes to.
-    pub fn log(&self) -> &Path {
-        &self.log
+    pub fn log_path(&self) -> &Path {
+        &self.log_path
     }
 
-    /// How it ended, if it has.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait().ok().flatten();
+    /// Returns `None` while the process runs.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        if self.exit_status.is_none() {
+            self.exit_status = self.child.try_wait().ok().flatten();
         }
-        self.ended
+        self.exit_status
     }
 
-    /// Ends it without warning, and waits until it is gone.
-    pub fn kill_9(&mut self) {
-        if self.ended().is_none() {
-            kill_9(self.pid());
-            self.ended = self.child.wait().ok();
+    /// Sends SIGKILL, and waits for the process to exit.
+    pub fn kill(&mut self) {
+        if self.exit_status().is_none() {
+            kill(self.pid());
+            self.exit_status = self.child.wait().ok();
         }
     }
 
-    /// Asks it to end, as a service manager does, and waits.
-    ///
-    /// # Errors
-    /// If it has not ended by `deadline`.
+    /// Sends SIGTERM, and waits up to `deadline` for the process to exit.
     pub async fn terminate(&mut self, deadline: Duration) -> anyhow::Result<ExitStatus> {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             signal(self.pid(), Signal::TERM);
         }
         self.wait(deadline).await
     }
 
-    /// Waits until it ends by itself.
-    ///
-    /// # Errors
-    /// If it has not ended by `deadline`.
+    /// Waits up to `deadline` for the process to exit.
     pub async fn wait(&mut self, deadline: Duration) -> anyhow::Result<ExitStatus> {
-        let what = format!("process {} ends", self.pid());
-        let look = async || self.ended().ok_or("it runs".to_owned());
-        Ok(wait::until(&what, deadline, look).await?.0)
+        let description = format!("process {} ends", self.pid());
+        let check = async || self.exit_status().ok_or("it runs".to_owned());
+        Ok(wait::until(&description, deadline, check).await?.0)
     }
 
-    /// What it has printed so far.
+    /// Returns everything logged so far.
     pub fn output(&self) -> String {
-        std::fs::read(&self.log)
+        std::fs::read(&self.log_path)
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default()
     }
 }
 
-impl Drop for Daemon {
+impl Drop for DaemonProcess {
     fn drop(&mut self) {
-        self.kill_9();
+        self.kill();
     }
 }
 
-/// Waits until this program is asked to end: by Ctrl-C, by whoever started it, or because its terminal is gone.
-///
-/// # Errors
-/// If it cannot listen for that.
-pub async fn asked_to_end() -> std::io::Result<()> {
+/// Waits for SIGINT, SIGTERM or SIGHUP.
+pub async fn shutdown_signal() -> std::io::Result<()> {
     let mut interrupt = unix::signal(SignalKind::interrupt())?;
     let mut terminate = unix::signal(SignalKind::terminate())?;
     let mut hang_up = unix::signal(SignalKind::hangup())?;
@@ -122,23 +108,21 @@ pub async fn asked_to_end() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Ends a process without warning. It may be gone already.
-pub fn kill_9(pid: i32) {
+/// Sends SIGKILL, unless the process has already exited.
+pub fn kill(pid: i32) {
     signal(pid, Signal::KILL);
 }
 
-/// Freezes a process.
 pub fn freeze(pid: i32) {
     signal(pid, Signal::STOP);
 }
 
-/// Lets a frozen process go on.
 pub fn thaw(pid: i32) {
     signal(pid, Signal::CONT);
 }
 
 fn signal(pid: i32, signal: Signal) {
-    // Gone already is as good as done.
+    // Ignore errors: the process may already have exited.
     if let Some(pid) = Pid::from_raw(pid) {
         let _ = kill_process(pid, signal);
     }

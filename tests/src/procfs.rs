@@ -1,4 +1,4 @@
-//! What runs on this machine, read from `/proc`: no daemon is asked, so none can be wrong about it.
+//! Inspects processes through `/proc`, independently of what the daemons report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,24 +7,22 @@ use std::time::Duration;
 
 /// Parent of the kernel's own threads.
 const KTHREADD: i32 = 2;
-/// An `exec` takes less than this many milliseconds, also on a busy machine.
-const EXEC_LOOKS: u32 = 50;
+/// Polls are 1 ms apart. An `exec` finishes within this many, even on a busy machine.
+const MAX_EXEC_POLLS: u32 = 50;
 
-/// A live process. A zombie is not live: it does nothing and holds nothing.
+/// A process that is not a zombie. Zombies do nothing and hold no resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Process {
-    /// Its id.
+pub struct LiveProcess {
     pub pid: i32,
-    /// Its parent's id.
     pub parent: i32,
-    /// Its process group.
+    /// Process group id.
     pub group: i32,
     /// Program and arguments.
     pub command: Vec<String>,
 }
 
 /// Reads one process; `None` if it is gone or a zombie.
-pub fn process(pid: i32) -> Option<Process> {
+pub fn read_process(pid: i32) -> Option<LiveProcess> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is a name in parentheses, which may hold anything.
     let (_, rest) = stat.rsplit_once(") ")?;
@@ -32,17 +30,16 @@ pub fn process(pid: i32) -> Option<Process> {
     if matches!(fields.first(), Some(&"Z" | &"X")) {
         return None;
     }
-    Some(Process {
+    Some(LiveProcess {
         pid,
         parent: fields.get(1)?.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
-        command: split_zeros(&fs::read(format!("/proc/{pid}/cmdline")).ok()?),
+        command: split_nul(&fs::read(format!("/proc/{pid}/cmdline")).ok()?),
     })
 }
 
-/// True while `pid` runs.
-pub fn alive(pid: i32) -> bool {
-    process(pid).is_some()
+pub fn is_alive(pid: i32) -> bool {
+    read_process(pid).is_some()
 }
 
 /// CPU time that a process has used so far, in clock ticks (hundredths of a second), user and system.
@@ -55,21 +52,20 @@ pub fn cpu_ticks(pid: i32) -> Option<u64> {
     Some(user + system)
 }
 
-/// Every live process.
-pub fn all() -> Vec<Process> {
+pub fn all_processes() -> Vec<LiveProcess> {
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
     entries
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(process)
+        .filter_map(read_process)
         .collect()
 }
 
-/// The environment that a process was started with; empty if it is not ours to read.
+/// Returns a process's initial environment; empty if it cannot be read.
 pub fn environment(pid: i32) -> BTreeMap<String, String> {
-    split_zeros(&environment_bytes(pid))
+    split_nul(&environment_bytes(pid))
         .into_iter()
         .filter_map(|pair| {
             let (key, value) = pair.split_once('=')?;
@@ -78,16 +74,16 @@ pub fn environment(pid: i32) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// In the middle of an `exec` a process has no environment for a moment; a task must not look dead then.
+/// Retries while the environment is empty, as it briefly is during `exec`, so that a task does not appear dead.
 fn environment_bytes(pid: i32) -> Vec<u8> {
-    for _ in 0..EXEC_LOOKS {
+    for _ in 0..MAX_EXEC_POLLS {
         match fs::read(format!("/proc/{pid}/environ")) {
             Ok(bytes) if bytes.is_empty() => {}
             Ok(bytes) => return bytes,
             Err(_) => return Vec::new(),
         }
-        // The kernel's own threads never have one.
-        if process(pid).is_none_or(|process| process.parent == KTHREADD || pid == KTHREADD) {
+        // Kernel threads never have an environment.
+        if read_process(pid).is_none_or(|process| process.parent == KTHREADD || pid == KTHREADD) {
             return Vec::new();
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -95,84 +91,85 @@ fn environment_bytes(pid: i32) -> Vec<u8> {
     Vec::new()
 }
 
-/// Live processes that belong to whatever lives in `dir`: a `BERTH_` variable names it, or an argument of one of our own
-/// programs does, or the same holds for an ancestor. Never this process or one of its ancestors.
-pub fn belonging_to(dir: &Path) -> Vec<Process> {
+/// Finds the processes that mention `dir` in a `BERTH_` variable or in the arguments of a Berth binary, and their
+/// descendants. Excludes this process and its ancestors.
+pub fn belonging_to(dir: &Path) -> Vec<LiveProcess> {
     let needle = dir.to_string_lossy().into_owned();
-    let everyone = all();
-    let parents: BTreeMap<i32, i32> = everyone.iter().map(|p| (p.pid, p.parent)).collect();
+    let processes = all_processes();
+    let parents: BTreeMap<i32, i32> = processes.iter().map(|p| (p.pid, p.parent)).collect();
     let spared = ancestors(&parents, std::process::id().cast_signed());
-    let mut found: BTreeSet<i32> = everyone
+    let mut found: BTreeSet<i32> = processes
         .iter()
-        .filter(|p| names(p, &needle))
+        .filter(|p| mentions(p, &needle))
         .map(|p| p.pid)
         .collect();
     loop {
-        let more: Vec<i32> = everyone
+        let children: Vec<i32> = processes
             .iter()
             .filter(|p| found.contains(&p.parent) && !found.contains(&p.pid))
             .map(|p| p.pid)
             .collect();
-        if more.is_empty() {
+        if children.is_empty() {
             break;
         }
-        found.extend(more);
+        found.extend(children);
     }
-    everyone
+    processes
         .into_iter()
         .filter(|p| found.contains(&p.pid) && !spared.contains(&p.pid))
         .collect()
 }
 
-/// Which of `candidates` holds the TCP connection from `port` to the port `to`. Connections to others may have the same local port.
-pub fn owner_of_port(port: u16, to: u16, candidates: &[i32]) -> Option<i32> {
-    let wanted = format!("socket:[{}]", inode_of_port(port, to)?);
+/// Finds which of `candidates` owns the TCP connection from `port` to `remote_port`. The local port alone is not
+/// unique.
+pub fn connection_owner(port: u16, remote_port: u16, candidates: &[i32]) -> Option<i32> {
+    let socket = format!("socket:[{}]", connection_inode(port, remote_port)?);
     candidates.iter().copied().find(|pid| {
         fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|fds| {
             fds.flatten()
                 .filter_map(|fd| fs::read_link(fd.path()).ok())
-                .any(|link| link.to_string_lossy() == wanted)
+                .any(|link| link.to_string_lossy() == socket)
         })
     })
 }
 
-fn inode_of_port(port: u16, to: u16) -> Option<String> {
+fn connection_inode(port: u16, remote_port: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let (local, remote) = (format!(":{port:04X}"), format!(":{to:04X}"));
+    let (local, remote) = (format!(":{port:04X}"), format!(":{remote_port:04X}"));
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         // A listener has no peer; 01 is an established connection.
-        let is_it = fields.get(1)?.ends_with(&local)
+        let is_match = fields.get(1)?.ends_with(&local)
             && fields.get(2)?.ends_with(&remote)
             && *fields.get(3)? == "01";
-        is_it.then(|| fields.get(9).map(|inode| (*inode).to_owned()))?
+        is_match.then(|| fields.get(9).map(|inode| (*inode).to_owned()))?
     })
 }
 
-fn names(process: &Process, needle: &str) -> bool {
+fn mentions(process: &LiveProcess, needle: &str) -> bool {
     let program = process.command.first().map(Path::new);
-    let ours = program
+    let is_berth = program
         .and_then(Path::file_name)
         .is_some_and(|name| name.to_string_lossy().starts_with("berth"));
-    (ours && process.command.iter().any(|arg| arg.contains(needle)))
+    (is_berth && process.command.iter().any(|arg| arg.contains(needle)))
         || environment(process.pid)
             .iter()
             .any(|(key, value)| key.starts_with("BERTH_") && value.contains(needle))
 }
 
-fn ancestors(parents: &BTreeMap<i32, i32>, of: i32) -> BTreeSet<i32> {
+fn ancestors(parents: &BTreeMap<i32, i32>, pid: i32) -> BTreeSet<i32> {
     let mut seen = BTreeSet::new();
-    let mut at = of;
-    while seen.insert(at) {
-        match parents.get(&at) {
-            Some(&parent) => at = parent,
+    let mut current = pid;
+    while seen.insert(current) {
+        match parents.get(&current) {
+            Some(&parent) => current = parent,
             None => break,
         }
     }
     seen
 }
 
-fn split_zeros(bytes: &[u8]) -> Vec<String> {
+fn split_nul(bytes: &[u8]) -> Vec<String> {
     bytes
         .split(|byte| *byte == 0)
         .filter(|part| !part.is_empty())
@@ -188,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_is_found_by_the_directory_it_names_and_its_parent_is_spared() {
+    fn belonging_to_finds_child_but_not_caller() {
         let dir = tempfile::tempdir().unwrap();
         let mut child = Command::new("sleep")
             .arg("60")
@@ -197,27 +194,30 @@ mod tests {
             .spawn()
             .unwrap();
         let pid = child.id().cast_signed();
-        let until = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         // Between fork and exec the child still has our own environment.
-        while belonging_to(dir.path()).is_empty() && std::time::Instant::now() < until {
+        while belonging_to(dir.path()).is_empty() && std::time::Instant::now() < deadline {
             std::thread::yield_now();
         }
         let found: Vec<i32> = belonging_to(dir.path()).iter().map(|p| p.pid).collect();
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(found, vec![pid]);
-        assert!(!alive(pid));
+        assert!(!is_alive(pid));
     }
 
     #[test]
-    fn a_connection_is_traced_to_the_process_that_holds_it() {
+    fn connection_is_traced_to_its_owner() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let port = stream.local_addr().unwrap().port();
-        let own = std::process::id().cast_signed();
-        let to = listener.local_addr().unwrap().port();
-        assert_eq!(owner_of_port(port, to, &[1_000_000_000, own]), Some(own));
-        assert_eq!(owner_of_port(port, to, &[]), None);
-        assert_eq!(owner_of_port(port, to - 1, &[own]), None);
+        let pid = std::process::id().cast_signed();
+        let remote_port = listener.local_addr().unwrap().port();
+        assert_eq!(
+            connection_owner(port, remote_port, &[1_000_000_000, pid]),
+            Some(pid)
+        );
+        assert_eq!(connection_owner(port, remote_port, &[]), None);
+        assert_eq!(connection_owner(port, remote_port - 1, &[pid]), None);
     }
 }

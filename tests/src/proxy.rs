@@ -1,8 +1,7 @@
-//! Cuts connections without root: masters are known under the address of a proxy in front of each, and the proxy finds
-//! out which of our processes dialled.
+//! Simulates network partitions without root. Each master is behind a proxy, which identifies the connecting process.
 //!
-//! A cut link swallows: connections stay open and what is sent waits, as in a network that drops packets. When the link
-//! heals, what waited arrives. New connections over a cut link are accepted and stay silent.
+//! A cut link behaves like a network that drops packets: connections stay open, and data is held until the link heals.
+//! New connections over a cut link are accepted but stay silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,105 +17,101 @@ use tokio::task::AbortHandle;
 
 use crate::procfs;
 
-/// Largest piece that is passed on at once.
-const PIECE: usize = 64 << 10;
-/// How long the dialling process is looked for; a connection is in the kernel's table before it is accepted.
-const LOOK_FOR: Duration = Duration::from_millis(200);
+const BUFFER_BYTES: usize = 64 << 10;
+/// How long to search for the connecting process. A connection is in the kernel's table before it is accepted.
+const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// One end of a link. Clients (the harness, the CLI) are never cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum End {
+pub enum LinkEnd {
     /// A master, by id.
     Master(u64),
-    /// An agent, by its number in the harness.
+    /// An agent, by its index in the test cluster.
     Agent(usize),
 }
 
 #[derive(Debug, Default)]
-struct Book {
-    /// Who runs as which process.
-    pids: BTreeMap<i32, End>,
+struct NetworkState {
+    pids: BTreeMap<i32, LinkEnd>,
     /// Cut links, smaller end first.
-    cut: BTreeSet<(End, End)>,
+    cut_links: BTreeSet<(LinkEnd, LinkEnd)>,
 }
 
 /// All proxies of a cluster, and which links are cut.
 #[derive(Clone, Debug)]
-pub struct Network {
-    book: Arc<Mutex<Book>>,
-    /// Wakes whoever waits for a link.
+pub struct ProxyNetwork {
+    state: Arc<Mutex<NetworkState>>,
+    /// Wakes the tasks that wait for a link to heal.
     changed: Arc<watch::Sender<u64>>,
     tasks: Arc<Mutex<Vec<AbortHandle>>>,
 }
 
-impl Network {
-    /// A network without listeners and without cuts.
+impl ProxyNetwork {
     pub fn new() -> Self {
         Self {
-            book: Arc::default(),
+            state: Arc::default(),
             changed: Arc::new(watch::Sender::new(0)),
             tasks: Arc::default(),
         }
     }
 
-    /// Passes what arrives at `outside` on to the master `id` at `inside`.
-    ///
-    /// # Errors
-    /// If `outside` cannot be bound.
-    pub async fn front(
+    /// Forwards connections from `listen` to master `id` at `backend`.
+    pub async fn start_proxy(
         &self,
         id: u64,
-        outside: SocketAddr,
-        inside: SocketAddr,
+        listen: SocketAddr,
+        backend: SocketAddr,
     ) -> anyhow::Result<()> {
-        let listener = TcpListener::bind(outside)
+        let listener = TcpListener::bind(listen)
             .await
-            .with_context(|| format!("cannot listen at {outside}"))?;
+            .with_context(|| format!("cannot listen at {listen}"))?;
         let network = self.clone();
         self.spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {
-                let passing = network.clone();
-                network.spawn(
-                    async move { passing.pass(stream, peer, End::Master(id), inside).await },
-                );
+                let proxy = network.clone();
+                network.spawn(async move {
+                    proxy
+                        .relay(stream, peer, LinkEnd::Master(id), backend)
+                        .await
+                });
             }
         });
         Ok(())
     }
 
-    /// Tells which process an end is now.
-    pub fn is_now(&self, end: End, pid: i32) {
-        let mut book = self.book();
-        book.pids.retain(|_, other| *other != end);
-        book.pids.insert(pid, end);
+    /// Records the current process of a master or agent.
+    pub fn register_pid(&self, end: LinkEnd, pid: i32) {
+        let mut state = self.state();
+        state.pids.retain(|_, other| *other != end);
+        state.pids.insert(pid, end);
     }
 
     /// Cuts the link between two ends, in both directions.
-    pub fn cut(&self, a: End, b: End) {
-        self.book().cut.insert(link(a, b));
+    pub fn cut(&self, a: LinkEnd, b: LinkEnd) {
+        self.state().cut_links.insert(link_key(a, b));
         self.changed.send_modify(|n| *n += 1);
     }
 
     /// Heals every link.
     pub fn heal(&self) {
-        self.book().cut.clear();
+        self.state().cut_links.clear();
         self.changed.send_modify(|n| *n += 1);
     }
 
-    async fn pass(&self, client: TcpStream, peer: SocketAddr, to: End, inside: SocketAddr) {
-        let Ok(own) = client.local_addr() else {
+    async fn relay(&self, client: TcpStream, peer: SocketAddr, to: LinkEnd, backend: SocketAddr) {
+        let Ok(local) = client.local_addr() else {
             return;
         };
-        let from = self.who(peer, own).await;
-        self.open(from, to).await;
-        let Ok(server) = TcpStream::connect(inside).await else {
-            // Dropping the client's connection tells it what a refused one would.
+        let from = self.identify_peer(peer, local).await;
+        self.wait_for_link(from, to).await;
+        let Ok(server) = TcpStream::connect(backend).await else {
+            // Dropping the connection has the same effect on the client as refusing it.
             return;
         };
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         let (client_in, client_out) = client.into_split();
         let (server_in, server_out) = server.into_split();
-        // Either side's end ends both: a reset or a death must not look like silence.
+        // Close both directions when either ends, so that a reset or crash does not look like silence.
         tokio::select! {
             () = self.pump(client_in, server_out, from, to) => {}
             () = self.pump(server_in, client_out, from, to) => {}
@@ -127,28 +122,28 @@ impl Network {
         &self,
         mut input: OwnedReadHalf,
         mut output: OwnedWriteHalf,
-        from: Option<End>,
-        to: End,
+        from: Option<LinkEnd>,
+        to: LinkEnd,
     ) {
-        let mut piece = vec![0; PIECE];
+        let mut buffer = vec![0; BUFFER_BYTES];
         loop {
-            self.open(from, to).await;
-            let Ok(read) = input.read(&mut piece).await else {
+            self.wait_for_link(from, to).await;
+            let Ok(read) = input.read(&mut buffer).await else {
                 return;
             };
-            // The link may have been cut while nothing came.
-            self.open(from, to).await;
-            if read == 0 || output.write_all(&piece[..read]).await.is_err() {
+            // The link may have been cut during the read.
+            self.wait_for_link(from, to).await;
+            if read == 0 || output.write_all(&buffer[..read]).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Waits until the link is whole.
-    async fn open(&self, from: Option<End>, to: End) {
+    /// Waits while the link is cut.
+    async fn wait_for_link(&self, from: Option<LinkEnd>, to: LinkEnd) {
         let Some(from) = from else { return };
         let mut changed = self.changed.subscribe();
-        let is_cut = |network: &Self| network.book().cut.contains(&link(from, to));
+        let is_cut = |network: &Self| network.state().cut_links.contains(&link_key(from, to));
         while is_cut(self) {
             if changed.changed().await.is_err() {
                 return;
@@ -156,14 +151,14 @@ impl Network {
         }
     }
 
-    async fn who(&self, peer: SocketAddr, own: SocketAddr) -> Option<End> {
-        let until = tokio::time::Instant::now() + LOOK_FOR;
+    async fn identify_peer(&self, peer: SocketAddr, local: SocketAddr) -> Option<LinkEnd> {
+        let deadline = tokio::time::Instant::now() + PEER_LOOKUP_TIMEOUT;
         loop {
-            let pids: Vec<i32> = self.book().pids.keys().copied().collect();
-            if let Some(pid) = procfs::owner_of_port(peer.port(), own.port(), &pids) {
-                return self.book().pids.get(&pid).copied();
+            let pids: Vec<i32> = self.state().pids.keys().copied().collect();
+            if let Some(pid) = procfs::connection_owner(peer.port(), local.port(), &pids) {
+                return self.state().pids.get(&pid).copied();
             }
-            if tokio::time::Instant::now() >= until {
+            if tokio::time::Instant::now() >= deadline {
                 return None;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -172,29 +167,37 @@ impl Network {
 
     fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let handle = tokio::spawn(future).abort_handle();
-        let mut tasks = self.tasks.lock().unwrap_or_else(|held| held.into_inner());
+        let mut tasks = self
+            .tasks
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner());
         tasks.retain(|task| !task.is_finished());
         tasks.push(handle);
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(|held| held.into_inner())
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
+        self.state
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     /// Stops listening and drops every connection.
     pub fn close(&self) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(|held| held.into_inner());
+        let mut tasks = self
+            .tasks
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner());
         tasks.drain(..).for_each(|task| task.abort());
     }
 }
 
-impl Default for Network {
+impl Default for ProxyNetwork {
     fn default() -> Self {
         Self::new()
     }
 }
 
-fn link(a: End, b: End) -> (End, End) {
+fn link_key(a: LinkEnd, b: LinkEnd) -> (LinkEnd, LinkEnd) {
     (a.min(b), a.max(b))
 }
 
@@ -202,7 +205,7 @@ fn link(a: End, b: End) -> (End, End) {
 mod tests {
     use super::*;
 
-    async fn echo() -> SocketAddr {
+    async fn start_echo_server() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -216,41 +219,44 @@ mod tests {
         address
     }
 
-    async fn answered(stream: &mut TcpStream) -> bool {
+    async fn receives_echo(stream: &mut TcpStream) -> bool {
         let mut byte = [0];
-        let answer = stream.read_exact(&mut byte);
-        tokio::time::timeout(Duration::from_millis(300), answer)
+        let reply = stream.read_exact(&mut byte);
+        tokio::time::timeout(Duration::from_millis(300), reply)
             .await
             .is_ok_and(|read| read.is_ok())
     }
 
     #[tokio::test]
-    async fn a_cut_link_swallows_and_a_healed_one_delivers_what_waited() {
-        let network = Network::new();
-        let outside: SocketAddr = "127.0.0.2:0".parse().unwrap();
-        let free = std::net::TcpListener::bind(outside).unwrap();
-        let outside = free.local_addr().unwrap();
+    async fn cut_link_holds_data_until_healed() {
+        let network = ProxyNetwork::new();
+        let listen: SocketAddr = "127.0.0.2:0".parse().unwrap();
+        let free = std::net::TcpListener::bind(listen).unwrap();
+        let listen = free.local_addr().unwrap();
         drop(free);
-        network.front(1, outside, echo().await).await.unwrap();
-        let own = std::process::id().cast_signed();
-        network.is_now(End::Agent(0), own);
+        network
+            .start_proxy(1, listen, start_echo_server().await)
+            .await
+            .unwrap();
+        let pid = std::process::id().cast_signed();
+        network.register_pid(LinkEnd::Agent(0), pid);
 
-        let mut stream = TcpStream::connect(outside).await.unwrap();
+        let mut stream = TcpStream::connect(listen).await.unwrap();
         stream.write_all(b"a").await.unwrap();
-        assert!(answered(&mut stream).await);
-        network.cut(End::Agent(0), End::Master(1));
+        assert!(receives_echo(&mut stream).await);
+        network.cut(LinkEnd::Agent(0), LinkEnd::Master(1));
         stream.write_all(b"b").await.unwrap();
-        assert!(!answered(&mut stream).await);
-        let mut second = TcpStream::connect(outside).await.unwrap();
+        assert!(!receives_echo(&mut stream).await);
+        let mut second = TcpStream::connect(listen).await.unwrap();
         second.write_all(b"c").await.unwrap();
-        assert!(!answered(&mut second).await);
+        assert!(!receives_echo(&mut second).await);
         network.heal();
-        assert!(answered(&mut stream).await);
-        assert!(answered(&mut second).await);
+        assert!(receives_echo(&mut stream).await);
+        assert!(receives_echo(&mut second).await);
 
-        // Somebody else's link is not this one.
-        network.cut(End::Agent(1), End::Master(1));
+        // Cutting another agent's link has no effect.
+        network.cut(LinkEnd::Agent(1), LinkEnd::Master(1));
         stream.write_all(b"d").await.unwrap();
-        assert!(answered(&mut stream).await);
+        assert!(receives_echo(&mut stream).await);
     }
 }

@@ -1,5 +1,4 @@
-//! How long it takes: leaders killed again and again until the next write is accepted, nodes killed until their gang runs
-//! elsewhere, tasks killed until their gang runs again.
+//! Measures recovery times by repeatedly killing leaders, nodes and tasks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,131 +11,131 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use crate::client::{self, Client};
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use crate::client::{self, TestClient};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::process;
-use crate::spec::{self, Shape};
-use crate::stats::Times;
+use crate::spec::{self, JobSpecExt};
+use crate::stats::LatencySamples;
 use crate::wait;
 
-/// How long a try of a quick client may take: it shows when the cluster takes writes again, and not its own patience.
-const QUICK: Duration = Duration::from_millis(250);
-/// How long a patient client waits for the answer to its call: it shows what becomes of calls that were under way.
-const PATIENT: Duration = Duration::from_secs(10);
-/// Nobody is elected so soon: what is acknowledged within this time of the kill is still the old leader's.
-const AFTERGLOW: Duration = Duration::from_millis(100);
-/// Pause after a refused try.
-const RETRY: Duration = Duration::from_millis(5);
-/// Pause after an accepted write, so that the load is a client's and not a benchmark's.
-const BETWEEN_WRITES: Duration = Duration::from_millis(20);
+/// Short enough that a writer measures when the cluster recovers, rather than its own timeout.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Long enough that a writer measures what happens to calls in flight.
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+/// No election is this fast, so an acknowledgement this soon after the kill came from the old leader.
+const MIN_ELECTION_TIME: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// Pause after an accepted write, which keeps the load light.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// How long writers run before the kill.
 const WARM_UP: Duration = Duration::from_millis(300);
 /// A cluster without a leader for this long has failed.
-const LEADERLESS: Duration = Duration::from_secs(30);
-/// For what is not measured.
-const SOON: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Generous limit for all other waits.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Rank 0 saves once in each attempt: a job that has saved is not made to wait for a lost node.
-const SAVE: &str = r#"
+/// Rank 0 checkpoints once per attempt, because a job with a checkpoint does not wait for a lost node.
+const CHECKPOINT_SCRIPT: &str = r#"
 import berth
 task = berth.init()
 task.save_checkpoint(task.attempt, lambda directory: (directory / "step").write_text("1"))
 "#;
 
-/// What is told after each repetition: how many are done, of how many.
-pub type Tell<'a> = &'a mut (dyn FnMut(usize, usize, Duration) + Send);
+/// Called after each kill with the number done, the total and the recovery time.
+pub type ProgressCallback<'a> = &'a mut (dyn FnMut(usize, usize, Duration) + Send);
 
-/// What killing leaders measured.
 #[derive(Clone, Debug, Default)]
-pub struct LeaderTimes {
-    /// From the kill until a write was acknowledged that was sent after the kill, at whichever master answered first.
-    pub next_write: Times,
-    /// From the kill until each surviving master answered the call that a client was waiting for there.
-    pub patient: Times,
+pub struct FailoverTimes {
+    /// Time from the kill until any master acknowledged a write that was sent after it.
+    pub next_write: LatencySamples,
+    /// Time from the kill until each surviving master answered its call in flight.
+    pub in_flight: LatencySamples,
 }
 
 /// Kills the leader `kills` times, while clients write at every master.
 ///
 /// # Errors
 /// If nothing is accepted for half a minute, or the killed master does not come back.
-pub async fn leaders(
+pub async fn measure_leader_kills(
     dir: Option<PathBuf>,
     kills: usize,
-    tell: Tell<'_>,
-) -> anyhow::Result<LeaderTimes> {
-    let plan = Plan {
+    on_progress: ProgressCallback<'_>,
+) -> anyhow::Result<FailoverTimes> {
+    let options = ClusterOptions {
         agents: 1,
         gpus: 1,
         dir,
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = kill_leaders(&mut cluster, kills, tell).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(options).await?;
+    let outcome = kill_leaders(&mut cluster, kills, on_progress).await;
+    cluster.keep_on_error(outcome)
 }
 
 async fn kill_leaders(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     kills: usize,
-    tell: Tell<'_>,
-) -> anyhow::Result<LeaderTimes> {
+    on_progress: ProgressCallback<'_>,
+) -> anyhow::Result<FailoverTimes> {
     let client = cluster.client()?;
-    // Holds the only GPU, so that what is written stays in the queue: writes are measured, not runs.
-    let holder = client
+    // Occupy the only GPU, so that submitted jobs stay pending and only writes are measured.
+    let blocker = client
         .submit(&spec::shell("holder", "sleep 36000").gpus(1))
         .await?;
-    client.wait_state(holder, JobState::Running, SOON).await?;
-    let mut times = LeaderTimes::default();
+    client
+        .wait_state(blocker, JobState::Running, WAIT_TIMEOUT)
+        .await?;
+    let mut times = FailoverTimes::default();
     for done in 0..kills {
         let leader = client.leader().await?;
         let write = spec::shell("write", "true").gpus(1);
         let kill = kill_leader(cluster, leader, &write).await?;
         times.next_write.add(kill.next_write);
-        kill.patient
+        kill.in_flight
             .into_iter()
-            .for_each(|time| times.patient.add(time));
-        tell(done + 1, kills, kill.next_write);
+            .for_each(|time| times.in_flight.add(time));
+        on_progress(done + 1, kills, kill.next_write);
         for job in kill.jobs {
             client.cancel(job).await?;
         }
         cluster.start_master(leader)?;
-        caught_up(&client, leader).await?;
+        wait_caught_up(&client, leader).await?;
     }
     Ok(times)
 }
 
-/// What one kill of a leader showed.
+/// Measurements from one kill of the leader.
 #[derive(Clone, Debug)]
-pub struct LeaderKill {
-    /// Until the next accepted write.
+pub struct FailoverSample {
+    /// Time until the next accepted write.
     pub next_write: Duration,
-    /// Until each surviving master answered the call that a client was waiting for there.
-    pub patient: Vec<Duration>,
-    /// Everything that was written around it.
+    /// Time until each surviving master answered its call in flight.
+    pub in_flight: Vec<Duration>,
+    /// All jobs submitted during the measurement.
     pub jobs: Vec<u64>,
 }
 
-/// Kills the leader while two clients of each master, a quick and a patient one, submit `spec` again and again.
+/// Kills the leader while two writers per master, with a short and a long timeout, keep submitting `spec`.
 ///
 /// # Errors
 /// If nothing is accepted for half a minute.
 pub async fn kill_leader(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     leader: u64,
     spec: &v1::JobSpec,
-) -> anyhow::Result<LeaderKill> {
+) -> anyhow::Result<FailoverSample> {
     let client = Arc::new(cluster.client()?);
     let (stop, stopped) = watch::channel(false);
-    let (accepted, mut seen) = tokio::sync::mpsc::unbounded_channel();
+    let (accepted, mut writes) = tokio::sync::mpsc::unbounded_channel();
     let mut writers = JoinSet::new();
-    for (at, master) in cluster.masters.keys().copied().enumerate() {
-        for patience in [QUICK, PATIENT] {
-            let writer = Writer {
-                channel: client.channel(at),
+    for (index, master) in cluster.masters.keys().copied().enumerate() {
+        for timeout in [SHORT_TIMEOUT, LONG_TIMEOUT] {
+            let writer = LoadWriter {
+                channel: client.channel(index),
                 master,
-                patience,
+                timeout,
                 spec: spec.clone(),
                 accepted: accepted.clone(),
             };
@@ -147,25 +146,25 @@ pub async fn kill_leader(
     tokio::time::sleep(WARM_UP).await;
     let daemon = cluster.master(leader)?.daemon.as_ref();
     let pid = daemon
-        .map(process::Daemon::pid)
+        .map(process::DaemonProcess::pid)
         .context("the leader runs")?;
-    let killed = Instant::now();
-    process::kill_9(pid);
+    let killed_at = Instant::now();
+    process::kill(pid);
     let mut jobs = Vec::new();
     let survivors = cluster.masters.len() - 1;
-    let (mut next_write, mut patient) = (None, BTreeMap::new());
-    let _ = tokio::time::timeout(LEADERLESS, async {
-        while next_write.is_none() || patient.len() < survivors {
-            let Some(write) = seen.recv().await else {
+    let (mut next_write, mut in_flight) = (None, BTreeMap::new());
+    let _ = tokio::time::timeout(FAILOVER_TIMEOUT, async {
+        while next_write.is_none() || in_flight.len() < survivors {
+            let Some(write) = writes.recv().await else {
                 return;
             };
             jobs.push(write.job);
-            let time = write.acknowledged.saturating_duration_since(killed);
-            if write.sent >= killed {
+            let time = write.acknowledged.saturating_duration_since(killed_at);
+            if write.sent >= killed_at {
                 next_write.get_or_insert(time);
             }
-            if write.patience == PATIENT && write.master != leader && time > AFTERGLOW {
-                patient.entry(write.master).or_insert(time);
+            if write.timeout == LONG_TIMEOUT && write.master != leader && time > MIN_ELECTION_TIME {
+                in_flight.entry(write.master).or_insert(time);
             }
         }
     })
@@ -173,67 +172,67 @@ pub async fn kill_leader(
     let _ = stop.send(true);
     cluster.kill_master(leader);
     while writers.join_next().await.is_some() {}
-    while let Some(write) = seen.recv().await {
+    while let Some(write) = writes.recv().await {
         jobs.push(write.job);
     }
     ensure!(
-        patient.len() == survivors,
-        "no answer from every surviving master within {LEADERLESS:?}"
+        in_flight.len() == survivors,
+        "no answer from every surviving master within {FAILOVER_TIMEOUT:?}"
     );
     let next_write = next_write.context("no write was accepted")?;
-    Ok(LeaderKill {
+    Ok(FailoverSample {
         next_write,
-        patient: patient.into_values().collect(),
+        in_flight: in_flight.into_values().collect(),
         jobs,
     })
 }
 
-struct Write {
+struct AcceptedWrite {
     job: u64,
     master: u64,
-    patience: Duration,
+    timeout: Duration,
     sent: Instant,
     acknowledged: Instant,
 }
 
-/// A client of one master.
-struct Writer {
+/// A client that submits jobs to one master.
+struct LoadWriter {
     channel: Channel,
     master: u64,
-    patience: Duration,
+    timeout: Duration,
     spec: v1::JobSpec,
-    accepted: tokio::sync::mpsc::UnboundedSender<Write>,
+    accepted: tokio::sync::mpsc::UnboundedSender<AcceptedWrite>,
 }
 
-impl Writer {
-    /// Submits until told to stop, repeating an unanswered submission with its key.
+impl LoadWriter {
+    /// Submits until stopped, retrying a failed submission with the same key.
     async fn run(self, stopped: watch::Receiver<bool>) {
-        let mut key = client::key();
+        let mut key = client::new_key();
         while !*stopped.borrow() {
             let sent = Instant::now();
             let channel = self.channel.clone();
-            match client::submit_once(channel, &key, &self.spec, self.patience).await {
-                Ok(answer) => {
-                    let _ = self.accepted.send(Write {
-                        job: answer.job,
+            match client::submit_once(channel, &key, &self.spec, self.timeout).await {
+                Ok(response) => {
+                    let _ = self.accepted.send(AcceptedWrite {
+                        job: response.job,
                         master: self.master,
-                        patience: self.patience,
+                        timeout: self.timeout,
                         sent,
                         acknowledged: Instant::now(),
                     });
-                    key = client::key();
-                    tokio::time::sleep(BETWEEN_WRITES).await;
+                    key = client::new_key();
+                    tokio::time::sleep(WRITE_INTERVAL).await;
                 }
-                Err(_) => tokio::time::sleep(RETRY).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 }
 
-/// Waits until every master votes and has what the leader has, so that the next kill meets a whole cluster.
-async fn caught_up(client: &Client, restarted: u64) -> anyhow::Result<()> {
+/// Waits until every follower is reachable and up to date, so that the next kill hits a healthy cluster.
+async fn wait_caught_up(client: &TestClient, restarted: u64) -> anyhow::Result<()> {
     let what = format!("master {restarted} has caught up");
-    wait::until(&what, SOON, async || {
+    wait::until(&what, WAIT_TIMEOUT, async || {
         let status = client.status().await.map_err(|e| format!("{e:#}"))?;
         let behind = status
             .masters
@@ -248,77 +247,83 @@ async fn caught_up(client: &Client, restarted: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What killing nodes measured.
 #[derive(Clone, Debug, Default)]
-pub struct NodeTimes {
-    /// From the kill until the cluster says that the node is lost.
-    pub detected: Times,
-    /// From the kill until every rank of its gang runs elsewhere.
-    pub restarted: Times,
+pub struct NodeLossTimes {
+    /// Time from the kill until the node is marked as lost.
+    pub detected: LatencySamples,
+    /// Time from the kill until every rank of the gang runs elsewhere.
+    pub restarted: LatencySamples,
 }
 
 /// Kills a node (agent, keeper and tasks) under a gang of four, `kills` times.
 ///
 /// # Errors
 /// If the loss is not noticed or the gang does not start elsewhere.
-pub async fn nodes(
+pub async fn measure_node_kills(
     dir: Option<PathBuf>,
     kills: usize,
-    tell: Tell<'_>,
-) -> anyhow::Result<NodeTimes> {
-    let plan = Plan {
+    on_progress: ProgressCallback<'_>,
+) -> anyhow::Result<NodeLossTimes> {
+    let options = ClusterOptions {
         dir,
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = kill_nodes(&mut cluster, kills, tell).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(options).await?;
+    let outcome = kill_nodes(&mut cluster, kills, on_progress).await;
+    cluster.keep_on_error(outcome)
 }
 
 async fn kill_nodes(
-    cluster: &mut Cluster,
+    cluster: &mut TestCluster,
     kills: usize,
-    tell: Tell<'_>,
-) -> anyhow::Result<NodeTimes> {
-    let mut times = NodeTimes::default();
+    on_progress: ProgressCallback<'_>,
+) -> anyhow::Result<NodeLossTimes> {
+    let mut times = NodeLossTimes::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let job = client.submit(&saving_gang(cluster, &ledger)).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let job = client.submit(&checkpointing_gang(cluster, &ledger)).await?;
     for done in 0..kills {
-        client.wait_state(job, JobState::Running, SOON).await?;
-        let view = client.job(job).await?;
-        let epoch = view.attempt.context("it runs")?.epoch;
-        let saved = |view: &v1::Job| view.checkpoints.first().is_some_and(|c| c.epoch == epoch);
-        client.wait(job, "has saved", SOON, saved).await?;
+        client
+            .wait_state(job, JobState::Running, WAIT_TIMEOUT)
+            .await?;
+        let status = client.job(job).await?;
+        let epoch = status.attempt.context("it runs")?.epoch;
+        let has_checkpoint =
+            |status: &v1::Job| status.checkpoints.first().is_some_and(|c| c.epoch == epoch);
+        client
+            .wait(job, "has saved", WAIT_TIMEOUT, has_checkpoint)
+            .await?;
         let victim = cluster.tasks_of(job).first().context("it runs")?.agent;
         let name = cluster.agents[victim].name.clone();
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         cluster.kill_node(victim);
         client
-            .wait_node(&name, NodeState::Lost, false, SOON)
+            .wait_node(&name, NodeState::Lost, false, WAIT_TIMEOUT)
             .await?;
-        times.detected.add(killed.elapsed());
-        runs_anew(&ledger, job, epoch).await?;
-        times.restarted.add(killed.elapsed());
-        tell(done + 1, kills, killed.elapsed());
-        let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
+        times.detected.add(killed_at.elapsed());
+        wait_for_restart(&ledger, job, epoch).await?;
+        times.restarted.add(killed_at.elapsed());
+        on_progress(done + 1, kills, killed_at.elapsed());
+        let (status, _) = client
+            .wait_state(job, JobState::Running, WAIT_TIMEOUT)
+            .await?;
         ensure!(
-            placed(&view).iter().all(|node| *node != name),
+            placed_nodes(&status).iter().all(|node| *node != name),
             "the gang was placed on a node that is dead"
         );
         cluster.start_agent(victim)?;
         client
-            .wait_node(&name, NodeState::Ready, true, SOON)
+            .wait_node(&name, NodeState::Ready, true, WAIT_TIMEOUT)
             .await?;
     }
     Ok(times)
 }
 
-fn saving_gang(cluster: &Cluster, ledger: &Ledger) -> v1::JobSpec {
+fn checkpointing_gang(cluster: &TestCluster, ledger: &TaskLedger) -> v1::JobSpec {
     let script = format!(
-        "{} && {{ [ $RANK != 0 ] || python3 -c '{SAVE}'; }} && exec sleep 3600",
-        ledger.write("start")
+        "{} && {{ [ $RANK != 0 ] || python3 -c '{CHECKPOINT_SCRIPT}'; }} && exec sleep 3600",
+        ledger.append_command("start")
     );
     let mut gang = spec::shell("gang", &script).gpus(1).workers(4);
     let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
@@ -330,63 +335,76 @@ fn saving_gang(cluster: &Cluster, ledger: &Ledger) -> v1::JobSpec {
     gang
 }
 
-/// Kills one rank of a gang of four, `kills` times: from the kill until every rank runs again.
-///
-/// # Errors
-/// If the gang does not start again.
-pub async fn tasks(dir: Option<PathBuf>, kills: usize, tell: Tell<'_>) -> anyhow::Result<Times> {
-    let plan = Plan {
+/// Kills one rank of a gang of four, `kills` times, and measures the time until all ranks run again.
+pub async fn measure_task_kills(
+    dir: Option<PathBuf>,
+    kills: usize,
+    on_progress: ProgressCallback<'_>,
+) -> anyhow::Result<LatencySamples> {
+    let options = ClusterOptions {
         dir,
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = kill_tasks(&cluster, kills, tell).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(options).await?;
+    let outcome = kill_tasks(&cluster, kills, on_progress).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn kill_tasks(cluster: &Cluster, kills: usize, tell: Tell<'_>) -> anyhow::Result<Times> {
-    let mut times = Times::default();
+async fn kill_tasks(
+    cluster: &TestCluster,
+    kills: usize,
+    on_progress: ProgressCallback<'_>,
+) -> anyhow::Result<LatencySamples> {
+    let mut times = LatencySamples::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let gang = spec::shell("gang", &ledger.endless()).gpus(1).workers(4);
-    let everywhere = spec::shell("well", "true").gpus(1).workers(6);
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let gang = spec::shell("gang", &ledger.endless_script())
+        .gpus(1)
+        .workers(4);
+    let all_nodes_job = spec::shell("well", "true").gpus(1).workers(6);
     for done in 0..kills {
-        // Each fails for the first time: later restarts pause as the job wants it.
+        // Use a new job each time, because restarts after the first are subject to the job's backoff.
         let job = client.submit(&gang).await?;
-        client.wait_state(job, JobState::Running, SOON).await?;
+        client
+            .wait_state(job, JobState::Running, WAIT_TIMEOUT)
+            .await?;
         let victim = *cluster.tasks_of(job).first().context("it runs")?;
-        let killed = Instant::now();
-        process::kill_9(victim.pid);
-        runs_anew(&ledger, job, victim.epoch).await?;
-        times.add(killed.elapsed());
-        tell(done + 1, kills, killed.elapsed());
+        let killed_at = Instant::now();
+        process::kill(victim.pid);
+        wait_for_restart(&ledger, job, victim.epoch).await?;
+        times.add(killed_at.elapsed());
+        on_progress(done + 1, kills, killed_at.elapsed());
         client.cancel(job).await?;
-        client.wait_state(job, JobState::Cancelled, SOON).await?;
-        // A node on which one job after the other fails would be taken for broken; a job that ends well clears it.
-        let job = client.submit(&everywhere).await?;
-        client.wait_state(job, JobState::Completed, SOON).await?;
+        client
+            .wait_state(job, JobState::Cancelled, WAIT_TIMEOUT)
+            .await?;
+        // Consecutive job failures would mark a node as unhealthy. A successful job resets the count.
+        let job = client.submit(&all_nodes_job).await?;
+        client
+            .wait_state(job, JobState::Completed, WAIT_TIMEOUT)
+            .await?;
     }
     Ok(times)
 }
 
-/// Waits until all four ranks of a newer attempt have started, by their own word.
-async fn runs_anew(ledger: &Ledger, job: u64, epoch: u32) -> anyhow::Result<()> {
-    wait::until("the gang runs again", SOON, async || {
-        let lines = ledger.of(job, "start");
-        let new = lines.iter().filter(|line| line.copy.epoch > epoch).count();
-        if new >= 4 {
+/// Waits until the ledger shows that all four ranks of a later attempt have started.
+async fn wait_for_restart(ledger: &TaskLedger, job: u64, epoch: u32) -> anyhow::Result<()> {
+    wait::until("the gang runs again", WAIT_TIMEOUT, async || {
+        let lines = ledger.entries_for(job, "start");
+        let started = lines.iter().filter(|line| line.task.epoch > epoch).count();
+        if started >= 4 {
             Ok(())
         } else {
-            Err(format!("{new} of 4 ranks"))
+            Err(format!("{started} of 4 ranks"))
         }
     })
     .await?;
     Ok(())
 }
 
-/// Names of the nodes that a job's current attempt sits on.
-fn placed(job: &v1::Job) -> Vec<String> {
+/// Names of the nodes of a job's current attempt.
+fn placed_nodes(job: &v1::Job) -> Vec<String> {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     tasks
         .filter_map(|task| job.node_names.get(&task.placement.as_ref()?.node).cloned())

@@ -1,16 +1,15 @@
-//! Seeded chance: the same seed chooses the same victims.
+//! A seeded random number generator, so that fault injection is repeatable.
 
 /// SplitMix64, by Sebastiano Vigna; small, and good enough to choose victims.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
-    /// Dice that fall the same way for the same seed.
+impl SeededRng {
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A number below `end`, which is at least 1.
+    /// Returns a number in `0..end`. `end` must not be zero.
     pub fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -19,12 +18,12 @@ impl Dice {
         (mixed ^ (mixed >> 31)) % end
     }
 
-    /// One of several.
-    pub fn choose<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        let count = u64::try_from(from.len()).ok().filter(|n| *n > 0)?;
+    /// Picks a random element, or `None` if there is none.
+    pub fn choose<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        let count = u64::try_from(items.len()).ok().filter(|n| *n > 0)?;
         usize::try_from(self.below(count))
             .ok()
-            .and_then(|at| from.get(at))
+            .and_then(|index| items.get(index))
     }
 }
 
@@ -33,13 +32,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_seeds_fall_equally_and_every_side_comes_up() {
-        let throw = |seed| {
-            let mut dice = Dice::new(seed);
-            (0..100).map(|_| dice.below(6)).collect::<Vec<_>>()
+    fn output_is_deterministic_and_covers_the_range() {
+        let draw = |seed| {
+            let mut rng = SeededRng::new(seed);
+            (0..100).map(|_| rng.below(6)).collect::<Vec<_>>()
         };
-        assert_eq!(throw(1), throw(1));
-        assert_ne!(throw(1), throw(2));
-        assert!((0..6).all(|side| throw(1).contains(&side)));
+        assert_eq!(draw(1), draw(1));
+        assert_ne!(draw(1), draw(2));
+        assert!((0..6).all(|value| draw(1).contains(&value)));
     }
 }

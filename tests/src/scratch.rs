@@ -1,4 +1,4 @@
-//! A cluster's directory: removed when all went well, kept and named when not.
+//! A test cluster's temporary directory, which is removed on success and kept on failure.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,9 @@ use anyhow::Context;
 
 use crate::{process, procfs};
 
-/// Kills whatever still belongs to `$GUARDED` when this program is gone, however it went: its standard input is a pipe
-/// that only we hold. The rule is the one of [`procfs::belonging_to`].
-const GUARDIAN: &str = r#"
+/// Kills the processes that belong to `$GUARDED` once this process exits for any reason, which closes the script's
+/// standard input. Matches processes as [`procfs::belonging_to`] does.
+const REAPER_SCRIPT: &str = r#"
 cat > /dev/null
 ours() {
     grep -qza "^BERTH_.*$GUARDED" "$1/environ" && return 0
@@ -24,22 +24,18 @@ for round in 1 2 3; do
 done 2> /dev/null
 "#;
 
-/// Looks at the processes that are left, so often at most.
-const SWEEPS: u32 = 50;
+const MAX_KILL_PASSES: u32 = 50;
 
-/// A fresh directory for one cluster, and the promise that nothing started in it outlives this value.
+/// A temporary directory. No process that belongs to it outlives this value.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchDir {
     path: PathBuf,
     keep: bool,
-    guardian: Child,
+    reaper: Child,
 }
 
-impl Scratch {
-    /// A fresh directory below `parent`, or below the system's temporary directory.
-    ///
-    /// # Errors
-    /// If it cannot be made.
+impl ScratchDir {
+    /// Creates a directory in `parent`, or in the system's temporary directory.
     pub fn new(parent: Option<&Path>) -> anyhow::Result<Self> {
         let parent = parent.map_or_else(std::env::temp_dir, Path::to_path_buf);
         std::fs::create_dir_all(&parent)
@@ -50,49 +46,50 @@ impl Scratch {
             .with_context(|| format!("cannot make a directory in {}", parent.display()))?
             .keep();
         let path = path.canonicalize().context("the directory is gone")?;
-        let guardian = Command::new("sh")
-            .args(["-c", GUARDIAN])
+        let reaper = Command::new("sh")
+            .args(["-c", REAPER_SCRIPT])
             .env_clear()
             .env("PATH", "/usr/bin:/bin")
             .env("GUARDED", &path)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // What ends all of this program's group, such as Ctrl-C or `timeout`, must not end the guardian, too.
+            // The reaper must survive signals to our process group, such as from Ctrl-C or `timeout`.
             .process_group(0)
             .spawn()
             .context("cannot start sh")?;
         Ok(Self {
             path,
             keep: false,
-            guardian,
+            reaper,
         })
     }
 
-    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Keep the files: something went wrong, and they say what.
+    /// Keeps the files after drop, for diagnosis.
     pub fn keep(&mut self) {
         self.keep = true;
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
-        // A keeper that is about to die may still spawn a task: look until nobody is left.
-        for _ in 0..SWEEPS {
-            let left = procfs::belonging_to(&self.path);
-            if left.is_empty() {
+        // A dying keeper may still spawn a task, so repeat until no process is left.
+        for _ in 0..MAX_KILL_PASSES {
+            let remaining = procfs::belonging_to(&self.path);
+            if remaining.is_empty() {
                 break;
             }
-            left.iter().for_each(|process| process::kill_9(process.pid));
+            remaining
+                .iter()
+                .for_each(|process| process::kill(process.pid));
             std::thread::sleep(Duration::from_millis(20));
         }
-        process::kill_9(self.guardian.id().cast_signed());
-        let _ = self.guardian.wait();
+        process::kill(self.reaper.id().cast_signed());
+        let _ = self.reaper.wait();
         if !self.keep && !std::thread::panicking() {
             let _ = std::fs::remove_dir_all(&self.path);
         }
@@ -103,7 +100,7 @@ impl Drop for Scratch {
 mod tests {
     use super::*;
 
-    fn sleeper(dir: &Path) -> Child {
+    fn spawn_sleeper(dir: &Path) -> Child {
         Command::new("sleep")
             .arg("300")
             .env("BERTH_SOCKET", dir.join("socket"))
@@ -112,9 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn dropping_it_ends_what_belongs_to_it_and_removes_the_files() {
-        let scratch = Scratch::new(None).unwrap();
-        let mut child = sleeper(scratch.path());
+    fn drop_kills_processes_and_removes_files() {
+        let scratch = ScratchDir::new(None).unwrap();
+        let mut child = spawn_sleeper(scratch.path());
         let path = scratch.path().to_path_buf();
         drop(scratch);
         assert_eq!(child.wait().unwrap().code(), None, "ended by a signal");
@@ -122,11 +119,11 @@ mod tests {
     }
 
     #[test]
-    fn the_guardian_ends_what_is_left_when_its_owner_is_gone() {
-        let mut scratch = Scratch::new(None).unwrap();
-        let mut child = sleeper(scratch.path());
-        // As when this program is killed: the kernel closes the pipe, nobody runs `drop`.
-        drop(scratch.guardian.stdin.take());
+    fn reaper_kills_processes_when_owner_dies() {
+        let mut scratch = ScratchDir::new(None).unwrap();
+        let mut child = spawn_sleeper(scratch.path());
+        // Simulate this process being killed: the pipe closes, but `drop` does not run.
+        drop(scratch.reaper.stdin.take());
         assert_eq!(child.wait().unwrap().code(), None, "ended by a signal");
         assert!(scratch.path().exists());
     }

@@ -1,8 +1,8 @@
-//! Jobs to submit.
+//! Builders for the job specs that tests submit.
 
 use berth_proto::v1;
 
-/// A job of one worker that runs `script` in a shell and needs next to nothing.
+/// Returns a single-worker job with minimal resources that runs `script` in a shell.
 pub fn shell(name: &str, script: &str) -> v1::JobSpec {
     v1::JobSpec {
         name: name.to_owned(),
@@ -24,27 +24,24 @@ pub fn shell(name: &str, script: &str) -> v1::JobSpec {
     }
 }
 
-/// Changes to a job, one after the other.
-pub trait Shape: Sized {
-    /// A gang of this many workers.
+/// Chainable setters for a job spec.
+pub trait JobSpecExt: Sized {
+    /// Sets the gang size.
     fn workers(self, workers: u32) -> Self;
-    /// Whole GPUs for each worker.
+    /// Sets the number of whole GPUs per worker.
     fn gpus(self, gpus: u32) -> Self;
-    /// A queue other than `default`.
     fn in_queue(self, queue: &str) -> Self;
-    /// What happens when a node is lost.
     fn on_lost_node(self, rule: v1::LostNodeRule) -> Self;
-    /// Only nodes with this label.
+    /// Restricts the job to nodes with this label.
     fn on_nodes_with(self, label: &str, value: &str) -> Self;
-    /// Restarts after failures.
     fn max_restarts(self, restarts: u32) -> Self;
-    /// An array with elements from 0 on.
+    /// Makes the job an array with indices `0..elements`.
     fn array(self, elements: u32) -> Self;
-    /// Comes after a job that has ended well.
+    /// Adds a dependency on the successful completion of `job`.
     fn after(self, job: u64) -> Self;
 }
 
-impl Shape for v1::JobSpec {
+impl JobSpecExt for v1::JobSpec {
     fn workers(mut self, workers: u32) -> Self {
         self.groups[0].min_workers = workers;
         self

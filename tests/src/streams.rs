@@ -1,4 +1,4 @@
-//! A gateway, and clients that keep streams open at it and never try again.
+//! Starts a gateway, and loads it with streaming clients that never retry.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,56 +8,50 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::cluster::Cluster;
-use crate::process::Daemon;
+use crate::cluster::TestCluster;
+use crate::process::DaemonProcess;
 use crate::wait;
 
-/// The server that answers them: `python3 FILE PORT VERSION`.
-pub const SERVER: &str = include_str!("tokens.py");
-const PATIENCE: Duration = Duration::from_secs(90);
+/// A fake model server, run as `python3 FILE PORT VERSION`.
+pub const SERVER_SCRIPT: &str = include_str!("tokens.py");
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Starts `berth gateway`, and tells its `host:port`.
-///
-/// # Errors
-/// If it does not come up.
-pub async fn gateway(cluster: &Cluster) -> anyhow::Result<(Daemon, String)> {
+/// Starts `berth gateway`, and returns its process and `host:port`.
+pub async fn start_gateway(cluster: &TestCluster) -> anyhow::Result<(DaemonProcess, String)> {
     let mut command = cluster.berth_command(
         &cluster.addresses().join(","),
         &["gateway", "--listen", "127.0.0.1:0"],
     );
-    let daemon = Daemon::start(&mut command, &cluster.dir().join("gateway.log"))?;
-    let (address, _) = wait::until("the gateway listens", PATIENCE, async || {
-        let said = daemon.output();
-        let address = said
+    let daemon = DaemonProcess::start(&mut command, &cluster.dir().join("gateway.log"))?;
+    let (address, _) = wait::until("the gateway listens", TIMEOUT, async || {
+        let output = daemon.output();
+        let address = output
             .split_once("http://")
             .and_then(|(_, rest)| rest.split_once('\n'));
         address
             .map(|(address, _)| address.to_owned())
-            .ok_or_else(|| said.clone())
+            .ok_or_else(|| output.clone())
     })
     .await?;
     Ok((daemon, address))
 }
 
-/// Waits until a gateway routes to so many replicas. It learns of them later than `berth job` does.
-///
-/// # Errors
-/// If it never does.
-pub async fn await_routes(address: &str, replicas: usize) -> anyhow::Result<()> {
-    wait::until("the gateway knows all replicas", PATIENCE, async || {
+/// Waits until the gateway routes to `replicas` replicas. Its view lags behind that of `berth job`.
+pub async fn wait_for_routes(address: &str, replicas: usize) -> anyhow::Result<()> {
+    wait::until("the gateway knows all replicas", TIMEOUT, async || {
         let metrics = request(address, "GET /metrics", "").await;
-        let is_known = metrics.lines().any(|line| {
+        let has_routes = metrics.lines().any(|line| {
             line.starts_with("berth_gateway_ready_replicas")
                 && line.ends_with(&format!(" {replicas}"))
         });
-        is_known.then_some(()).ok_or(metrics)
+        has_routes.then_some(()).ok_or(metrics)
     })
     .await
     .map(drop)
 }
 
-/// All that comes back for one request to a model.
-pub async fn ask(address: &str, model: &str) -> String {
+/// Sends one completion request, and returns the raw response.
+pub async fn post_completion(address: &str, model: &str) -> String {
     request(
         address,
         "POST /v1/completions",
@@ -67,65 +61,70 @@ pub async fn ask(address: &str, model: &str) -> String {
 }
 
 async fn request(address: &str, target: &str, body: &str) -> String {
-    let mut answer = Vec::new();
-    let talk = async {
+    let mut response = Vec::new();
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let head = format!("{target} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
         stream
             .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
             .await?;
-        stream.read_to_end(&mut answer).await
+        stream.read_to_end(&mut response).await
     };
-    let end = tokio::time::timeout(PATIENCE, talk).await;
-    format!("{}{end:?}", String::from_utf8_lossy(&answer))
+    let result = tokio::time::timeout(TIMEOUT, exchange).await;
+    format!("{}{result:?}", String::from_utf8_lossy(&response))
 }
 
-/// True for an answer of [`SERVER`] that came to its end.
-pub fn is_whole(answer: &str) -> bool {
-    answer.starts_with("HTTP/1.1 200") && answer.contains("[DONE]")
+/// Whether a response from [`SERVER_SCRIPT`] succeeded and was streamed to its end.
+pub fn is_complete(response: &str) -> bool {
+    response.starts_with("HTTP/1.1 200") && response.contains("[DONE]")
 }
 
-/// Clients at work.
+/// Clients that stream responses in the background.
 #[derive(Debug)]
-pub struct Streams {
-    answers: Arc<Mutex<Vec<String>>>,
-    is_over: Arc<AtomicBool>,
+pub struct StreamingLoad {
+    responses: Arc<Mutex<Vec<String>>>,
+    stopped: Arc<AtomicBool>,
     clients: JoinSet<()>,
 }
 
-impl Streams {
-    /// Each of so many sends one request after another.
+impl StreamingLoad {
+    /// Starts `count` clients, each of which sends requests in sequence.
     pub fn start(address: &str, model: &'static str, count: u32) -> Self {
-        let mut all = Self {
-            answers: Arc::default(),
-            is_over: Arc::default(),
+        let mut load = Self {
+            responses: Arc::default(),
+            stopped: Arc::default(),
             clients: JoinSet::new(),
         };
-        for number in 0..count {
-            let (address, answers, is_over) = (
+        for index in 0..count {
+            let (address, responses, stopped) = (
                 address.to_owned(),
-                Arc::clone(&all.answers),
-                Arc::clone(&all.is_over),
+                Arc::clone(&load.responses),
+                Arc::clone(&load.stopped),
             );
-            all.clients.spawn(async move {
-                tokio::time::sleep(Duration::from_millis(170) * number).await;
-                while !is_over.load(Ordering::Relaxed) {
-                    let answer = ask(&address, model).await;
-                    answers
+            load.clients.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(170) * index).await;
+                while !stopped.load(Ordering::Relaxed) {
+                    let response = post_completion(&address, model).await;
+                    responses
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
-                        .push(answer);
+                        .push(response);
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             });
         }
-        all
+        load
     }
 
-    /// Every answer, once the last has come.
-    pub async fn end(self) -> Vec<String> {
-        self.is_over.store(true, Ordering::Relaxed);
+    /// Lets the requests in flight finish, and returns all responses.
+    pub async fn stop(self) -> Vec<String> {
+        self.stopped.store(true, Ordering::Relaxed);
         self.clients.join_all().await;
-        std::mem::take(&mut self.answers.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(
+            &mut self
+                .responses
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
     }
 }

@@ -7,7 +7,7 @@ use clap::Args;
 
 /// `berth ui`.
 #[derive(Debug, Args)]
-pub struct Ui {
+pub struct UiArgs {
     /// Listen address [default: 127.0.0.1:7680, or a free port]
     #[arg(long, value_name = "ADDRESS")]
     pub listen: Option<SocketAddr>,

@@ -1,4 +1,4 @@
-//! The built page, which `make page` writes from `ui/web/src`.
+//! The web UI's embedded static assets, which `make page` builds from `ui/web/src`.
 
 use std::sync::LazyLock;
 
@@ -7,14 +7,14 @@ use axum::response::Response;
 use bytes::Bytes;
 use flate2::Compression;
 
-use super::reply::{Packed, Refusal};
+use super::reply::{CacheableBody, UiError};
 
 macro_rules! built {
     ($name:literal, $kind:literal) => {{
         let bytes = Bytes::from_static(include_bytes!(concat!("../web/dist/", $name)));
         (
             $name,
-            Packed::new(
+            CacheableBody::new(
                 concat!($kind, "; charset=utf-8"),
                 bytes,
                 Compression::default(),
@@ -23,7 +23,7 @@ macro_rules! built {
     }};
 }
 
-static FILES: LazyLock<[(&str, Packed); 5]> = LazyLock::new(|| {
+static ASSETS: LazyLock<[(&str, CacheableBody); 5]> = LazyLock::new(|| {
     [
         built!("index.html", "text/html"),
         built!("index.js", "text/javascript"),
@@ -33,12 +33,12 @@ static FILES: LazyLock<[(&str, Packed); 5]> = LazyLock::new(|| {
     ]
 });
 
-pub(super) fn answer(path: &str, asked: &HeaderMap) -> Result<Response, Refusal> {
+pub(super) fn serve(path: &str, headers: &HeaderMap) -> Result<Response, UiError> {
     let path = if path.is_empty() { "index.html" } else { path };
-    let found = FILES.iter().find(|(name, _)| *name == path);
+    let found = ASSETS.iter().find(|(name, _)| *name == path);
     Ok(found
-        .ok_or_else(Refusal::unknown)?
+        .ok_or_else(UiError::not_found)?
         .1
         .clone()
-        .response(asked))
+        .response(headers))
 }

@@ -1,4 +1,4 @@
-//! Who a request is from: the owner of a one-time link, or whom a trusted proxy names.
+//! Authenticates requests, either by a one-time link or by a user name from a trusted proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,21 +14,22 @@ use berth_client::Client;
 use berth_proto::v1::{Caller, Role};
 use sha2::{Digest, Sha256};
 
-use super::reply::{Asked, Refusal};
-use crate::args::Ui;
-use crate::failure::Failure;
+use super::reply::{RequestParams, UiError};
+use crate::args::UiArgs;
+use crate::failure::CliError;
 
-/// Every call has it. A page of another origin cannot send it without asking first, and that is never answered with yes.
-const KEY: &str = "berth-key";
-const PROXY_SECRET: &str = "berth-proxy-secret";
-const LEAST_SECRET_BYTES: usize = 16;
-/// For so long a person's role is not asked for again. Masters check every call all the same.
-const KNOWN_FOR: Duration = Duration::from_secs(5);
+/// Required on every API call, against CSRF: another origin can send it only after a CORS preflight, which is never
+/// approved.
+const SESSION_KEY_HEADER: &str = "berth-key";
+const PROXY_SECRET_HEADER: &str = "berth-proxy-secret";
+const MIN_SECRET_BYTES: usize = 16;
+/// How long a user's role is cached. The masters still authorise every call.
+const ROLE_TTL: Duration = Duration::from_secs(5);
 
-/// Secrets are compared by their hashes, so the time of that tells nothing.
-type Hash = [u8; 32];
+/// Secrets are compared by hash, so that timing reveals nothing about them.
+type SecretHash = [u8; 32];
 
-fn hash(secret: &str) -> Hash {
+fn hash(secret: &str) -> SecretHash {
     Sha256::digest(secret).into()
 }
 
@@ -36,49 +37,56 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Who looks.
+/// The authenticated user of a request.
 #[derive(Clone)]
-pub(super) struct Person {
+pub(super) struct SessionUser {
     pub(super) name: String,
     pub(super) role: Role,
-    /// Calls for them.
+    /// A client that calls the masters on this user's behalf.
     pub(super) client: Arc<Client>,
 }
 
-pub(super) enum Door {
-    Links {
+pub(super) enum UiAuthenticator {
+    OneTimeLinks {
         address: SocketAddr,
         owner: (String, Role),
-        tokens: Mutex<BTreeSet<Hash>>,
-        keys: Mutex<BTreeSet<Hash>>,
+        tokens: Mutex<BTreeSet<SecretHash>>,
+        session_keys: Mutex<BTreeSet<SecretHash>>,
     },
     Proxy {
-        secret: Hash,
+        secret: SecretHash,
         header: String,
         guests: bool,
-        known: Mutex<BTreeMap<String, (Instant, Person)>>,
+        user_cache: Mutex<BTreeMap<String, (Instant, SessionUser)>>,
     },
 }
 
-fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    let mut all = headers.get_all(name).iter();
-    all.next().filter(|_| all.next().is_none())?.to_str().ok()
+fn single_header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    let mut values = headers.get_all(name).iter();
+    values
+        .next()
+        .filter(|_| values.next().is_none())?
+        .to_str()
+        .ok()
 }
 
-fn forbidden(message: &str, hint: &str) -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, message, hint)
+fn forbidden(message: &str, hint: &str) -> UiError {
+    UiError::new(StatusCode::FORBIDDEN, message, hint)
 }
 
-pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), Refusal> {
-    let hosts = ["host", "x-forwarded-host"].map(|name| text(headers, name));
-    let is_own = match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
+pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), UiError> {
+    let hosts = ["host", "x-forwarded-host"].map(|name| single_header(headers, name));
+    let is_same_origin = match (
+        single_header(headers, "sec-fetch-site"),
+        single_header(headers, "origin"),
+    ) {
         (Some(site), _) => site == "same-origin",
         (None, Some(origin)) => {
             (origin.split_once("://")).is_some_and(|(_, host)| hosts.contains(&Some(host)))
         }
         (None, None) => true,
     };
-    match is_own && headers.contains_key(KEY) {
+    match is_same_origin && headers.contains_key(SESSION_KEY_HEADER) {
         true => Ok(()),
         false => Err(forbidden(
             "only the web UI itself may call this endpoint",
@@ -87,57 +95,60 @@ pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), Refusal> {
     }
 }
 
-fn random() -> Option<String> {
+fn random_token() -> Option<String> {
     let mut bytes = [0; 24];
     getrandom::getrandom(&mut bytes).ok()?;
     Some(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-fn read_secret(file: &Path) -> Result<Hash, Failure> {
-    let failed = |error| Failure::file(file, error);
+fn read_secret(file: &Path) -> Result<SecretHash, CliError> {
+    let failed = |error| CliError::file(file, error);
     let secret = std::fs::read_to_string(file).map_err(failed)?;
-    let is_open = file.metadata().map_err(failed)?.permissions().mode() & 0o007 != 0;
-    if is_open || secret.trim().len() < LEAST_SECRET_BYTES {
-        let what = format!(
-            "{}: others can read it, or it has fewer than {LEAST_SECRET_BYTES} characters",
+    let is_exposed = file.metadata().map_err(failed)?.permissions().mode() & 0o007 != 0;
+    if is_exposed || secret.trim().len() < MIN_SECRET_BYTES {
+        let message = format!(
+            "{}: others can read it, or it has fewer than {MIN_SECRET_BYTES} characters",
             file.display()
         );
-        return Err(Failure::usage(
-            what,
+        return Err(CliError::usage(
+            message,
             "(umask 077; openssl rand -hex 24 > FILE) makes one",
         ));
     }
     Ok(hash(secret.trim()))
 }
 
-/// In a header of its own, or as the password of basic authentication.
-fn proxy_secret(headers: &HeaderMap) -> Option<Hash> {
+/// Hashes the proxy's secret, taken from its own header or from the basic-authentication password.
+fn proxy_secret(headers: &HeaderMap) -> Option<SecretHash> {
     let password = || {
-        let pair = STANDARD.decode(text(headers, "authorization")?.strip_prefix("Basic ")?);
+        let pair =
+            STANDARD.decode(single_header(headers, "authorization")?.strip_prefix("Basic ")?);
         Some(hash(str::from_utf8(&pair.ok()?).ok()?.split_once(':')?.1))
     };
-    text(headers, PROXY_SECRET).map(hash).or_else(password)
+    single_header(headers, PROXY_SECRET_HEADER)
+        .map(hash)
+        .or_else(password)
 }
 
-impl Door {
-    /// `own` is whom the masters take this process for, and its user's name.
+impl UiAuthenticator {
+    /// `identity` is this process as the masters see it, and `user` is the name of the user who runs it.
     pub(super) fn new(
-        args: &Ui,
+        args: &UiArgs,
         address: SocketAddr,
-        (own, user): (Caller, String),
-    ) -> Result<Self, Failure> {
+        (identity, user): (Caller, String),
+    ) -> Result<Self, CliError> {
         let Some(file) = &args.proxy_secret else {
-            return Ok(Self::Links {
+            return Ok(Self::OneTimeLinks {
                 address,
-                owner: (user, own.role()),
+                owner: (user, identity.role()),
                 tokens: Mutex::default(),
-                keys: Mutex::default(),
+                session_keys: Mutex::default(),
             });
         };
-        let is_local_admin = own.name.is_empty();
-        if own.role() != Role::Page && (!is_local_admin || args.guests) {
+        let is_local_admin = identity.name.is_empty();
+        if identity.role() != Role::Page && (!is_local_admin || args.guests) {
             let hint = "`berth token create --role page --name NAME`, then `berth join` with it and give --tls-dir";
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "a shared web UI needs a certificate with the role `page`",
                 hint,
             ));
@@ -146,71 +157,83 @@ impl Door {
             secret: read_secret(file)?,
             header: args.user_header.to_ascii_lowercase(),
             guests: args.guests,
-            known: Mutex::default(),
+            user_cache: Mutex::default(),
         })
     }
 
-    /// `None` behind a proxy.
+    /// Issues a one-time sign-in token. Returns `None` behind a proxy.
     pub(super) fn new_token(&self) -> Option<String> {
-        let Self::Links { tokens, .. } = self else {
+        let Self::OneTimeLinks { tokens, .. } = self else {
             return None;
         };
-        let token = random()?;
+        let token = random_token()?;
         lock(tokens).insert(hash(&token));
         Some(token)
     }
 
-    /// Gives a key for a token. Other accounts may have seen that on a browser's command line, so it is of no use to them.
-    pub(super) fn open(&self, asked: &Asked, peer: SocketAddr) -> Result<String, Refusal> {
-        let Self::Links {
+    /// Exchanges a token for a session key. Other local accounts are refused, because they may have seen the token on
+    /// the browser's command line.
+    pub(super) fn redeem_token(
+        &self,
+        params: &RequestParams,
+        peer: SocketAddr,
+    ) -> Result<String, UiError> {
+        let Self::OneTimeLinks {
             address,
             tokens,
-            keys,
+            session_keys,
             ..
         } = self
         else {
-            return Err(Refusal::unknown());
+            return Err(UiError::not_found());
         };
-        let own = rustix::process::geteuid().as_raw();
-        if berth_host::peer_uid(*address, peer).is_some_and(|uid| uid != own && uid != 0) {
+        let server_uid = rustix::process::geteuid().as_raw();
+        if berth_host::peer_uid(*address, peer).is_some_and(|uid| uid != server_uid && uid != 0) {
             return Err(forbidden(
                 "this link belongs to another account",
                 "run `berth ui` yourself",
             ));
         }
-        let is_good = lock(tokens).remove(&hash(asked.text("token").unwrap_or_default()));
-        let key = random().filter(|_| is_good).ok_or_else(Self::no_key)?;
-        lock(keys).insert(hash(&key));
+        let is_valid = lock(tokens).remove(&hash(params.text("token").unwrap_or_default()));
+        let key = random_token()
+            .filter(|_| is_valid)
+            .ok_or_else(Self::not_signed_in)?;
+        lock(session_keys).insert(hash(&key));
         Ok(key)
     }
 
-    fn no_key() -> Refusal {
+    fn not_signed_in() -> UiError {
         let hint = "Press Enter where `berth ui` runs, or start it again, and open the link that it prints.";
-        Refusal::new(
+        UiError::new(
             StatusCode::UNAUTHORIZED,
             "This browser is not signed in. A link works only once.",
             hint,
         )
     }
 
-    pub(super) async fn admit(
+    pub(super) async fn authenticate(
         &self,
         client: &Arc<Client>,
         headers: &HeaderMap,
-    ) -> Result<Person, Refusal> {
-        let (secret, header, guests, known) = match self {
+    ) -> Result<SessionUser, UiError> {
+        let (secret, header, guests, user_cache) = match self {
             Self::Proxy {
                 secret,
                 header,
                 guests,
-                known,
-            } => (secret, header, guests, known),
-            Self::Links { owner, keys, .. } => {
-                let is_good = text(headers, KEY).is_some_and(|key| lock(keys).contains(&hash(key)));
+                user_cache,
+            } => (secret, header, guests, user_cache),
+            Self::OneTimeLinks {
+                owner,
+                session_keys,
+                ..
+            } => {
+                let is_valid = single_header(headers, SESSION_KEY_HEADER)
+                    .is_some_and(|key| lock(session_keys).contains(&hash(key)));
                 let ((name, role), client) = (owner.clone(), Arc::clone(client));
-                return is_good
-                    .then_some(Person { name, role, client })
-                    .ok_or_else(Self::no_key);
+                return is_valid
+                    .then_some(SessionUser { name, role, client })
+                    .ok_or_else(Self::not_signed_in);
             }
         };
         if proxy_secret(headers) != Some(*secret) {
@@ -219,36 +242,36 @@ impl Door {
                 "open the web UI through the proxy's URL",
             ));
         }
-        let unnamed = || {
+        let missing_name = || {
             forbidden(
                 &format!("the proxy sent no user name in {header}"),
                 "see `berth ui --user-header`",
             )
         };
-        let name = text(headers, header)
+        let name = single_header(headers, header)
             .filter(|name| !name.is_empty())
-            .ok_or_else(unnamed)?;
-        let before = lock(known).get(name).cloned();
-        let own = match before {
-            Some((since, person)) if since.elapsed() < KNOWN_FOR => return Ok(person),
-            Some((_, person)) if person.role != Role::Page => person.client,
-            _ => Arc::new(client.for_person(name)?),
+            .ok_or_else(missing_name)?;
+        let cached = lock(user_cache).get(name).cloned();
+        let user_client = match cached {
+            Some((since, user)) if since.elapsed() < ROLE_TTL => return Ok(user),
+            Some((_, user)) if user.role != Role::Page => user.client,
+            _ => Arc::new(client.for_user(name)?),
         };
-        let (role, client) = match own.caller().await {
-            Ok(caller) => (caller.role(), own),
+        let (role, client) = match user_client.caller().await {
+            Ok(caller) => (caller.role(), user_client),
             Err(berth_client::Error::Api(error)) if *guests && error.reason == "UNKNOWN_PERSON" => {
                 (Role::Page, Arc::clone(client))
             }
             Err(error) => return Err(error.into()),
         };
-        let person = Person {
+        let user = SessionUser {
             name: name.to_owned(),
             role,
             client,
         };
-        let mut known = lock(known);
-        known.retain(|_, (since, _)| since.elapsed() < 20 * KNOWN_FOR);
-        known.insert(name.to_owned(), (Instant::now(), person.clone()));
-        Ok(person)
+        let mut user_cache = lock(user_cache);
+        user_cache.retain(|_, (since, _)| since.elapsed() < 20 * ROLE_TTL);
+        user_cache.insert(name.to_owned(), (Instant::now(), user.clone()));
+        Ok(user)
     }
 }

@@ -1,4 +1,4 @@
-//! Answers that are kept for a moment, for each person apart. What costs the leader more is asked less often.
+//! A short-lived, per-user response cache. The more a query costs the leader, the longer its response is kept.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,96 +7,99 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::auth::lock;
-use super::reply::{Packed, Refusal};
+use super::reply::{CacheableBody, UiError};
 
-/// An answer is good for at least so long, and so long while the cluster has no event.
-const GOOD_FOR: (Duration, Duration) = (Duration::from_millis(250), Duration::from_millis(900));
-/// So much of a call's time is the way there and back.
-const FREE: Duration = Duration::from_millis(5);
-/// Beyond that, all calls together take one part in so many of the time.
-const PARTS: u32 = 50;
-const OLDEST: Duration = Duration::from_secs(30);
+/// The minimum lifetime of a response: if the cluster has had an event since, and if it has not.
+const MIN_TTL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_millis(900));
+/// The part of a call's latency that is attributed to the network rather than the leader.
+const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(5);
+/// Lifetimes are scaled so that, beyond the round-trip allowance, all calls together take `1 / TTL_FACTOR` of the time.
+const TTL_FACTOR: u32 = 50;
+const MAX_TTL: Duration = Duration::from_secs(30);
 
-struct Kept {
-    at: Instant,
-    events: u64,
-    /// The shorter of the last two calls, and the last.
-    took: (Duration, Duration),
-    answer: Packed,
+struct CachedResponse {
+    fetched_at: Instant,
+    next_event: u64,
+    /// The lower of the last two calls' latencies, and the latest latency.
+    latencies: (Duration, Duration),
+    body: CacheableBody,
 }
 
-type Slot = Arc<tokio::sync::Mutex<Option<Kept>>>;
+type CacheSlot = Arc<tokio::sync::Mutex<Option<CachedResponse>>>;
 
-/// Person and address.
-type Key = (String, String);
+/// The user's name and the request's URL.
+type CacheKey = (String, String);
 
-/// When each was last asked for, whether it is slow, and the answer.
+/// Each entry holds the time of its last use, whether its query is slow, and the response.
 #[derive(Default)]
-pub(super) struct Cache(Mutex<BTreeMap<Key, (Instant, bool, Slot)>>);
+pub(super) struct ResponseCache(Mutex<BTreeMap<CacheKey, (Instant, bool, CacheSlot)>>);
 
-impl Cache {
-    /// `events` is the number of the cluster's next event.
-    pub(super) async fn get(
+impl ResponseCache {
+    /// Returns the cached response, or awaits `fetch`. `next_event` is the sequence number of the cluster's next event.
+    pub(super) async fn get_or_fetch(
         &self,
-        key: Key,
-        events: u64,
-        read: impl Future<Output = Result<Value, Refusal>>,
-    ) -> Result<Packed, Refusal> {
-        let (slot, slow) = {
-            let (mut all, now) = (lock(&self.0), Instant::now());
-            all.retain(|_, (asked, ..)| now - *asked < OLDEST);
-            let slow = all
+        key: CacheKey,
+        next_event: u64,
+        fetch: impl Future<Output = Result<Value, UiError>>,
+    ) -> Result<CacheableBody, UiError> {
+        let (slot, slow_count) = {
+            let (mut entries, now) = (lock(&self.0), Instant::now());
+            entries.retain(|_, (used_at, ..)| now - *used_at < MAX_TTL);
+            let slow_count = entries
                 .values()
-                .filter(|(asked, is_slow, _)| *is_slow && now - *asked < OLDEST / 6)
+                .filter(|(used_at, is_slow, _)| *is_slow && now - *used_at < MAX_TTL / 6)
                 .count();
-            let own = all
+            let entry = entries
                 .entry(key.clone())
-                .or_insert((now, false, Slot::default()));
-            own.0 = now;
-            (Arc::clone(&own.2), u32::try_from(slow).unwrap_or(u32::MAX))
+                .or_insert((now, false, CacheSlot::default()));
+            entry.0 = now;
+            (
+                Arc::clone(&entry.2),
+                u32::try_from(slow_count).unwrap_or(u32::MAX),
+            )
         };
         let mut slot = slot.lock().await;
-        if let Some(kept) = &*slot {
-            let least = if kept.events == events {
-                GOOD_FOR.1
+        if let Some(cached) = &*slot {
+            let min_ttl = if cached.next_event == next_event {
+                MIN_TTL.1
             } else {
-                GOOD_FOR.0
+                MIN_TTL.0
             };
-            let rest = kept
-                .took
+            let ttl = cached
+                .latencies
                 .0
-                .saturating_sub(FREE)
-                .saturating_mul(PARTS.saturating_mul(slow));
-            if kept.at.elapsed() < rest.clamp(least, OLDEST) {
-                return Ok(kept.answer.clone());
+                .saturating_sub(ROUND_TRIP_ALLOWANCE)
+                .saturating_mul(TTL_FACTOR.saturating_mul(slow_count));
+            if cached.fetched_at.elapsed() < ttl.clamp(min_ttl, MAX_TTL) {
+                return Ok(cached.body.clone());
             }
         }
-        let at = Instant::now();
-        let value = read.await?;
-        let last = at.elapsed();
-        let took = (
+        let fetched_at = Instant::now();
+        let value = fetch.await?;
+        let latency = fetched_at.elapsed();
+        let latencies = (
             slot.as_ref()
-                .map_or(Duration::ZERO, |kept| kept.took.1)
-                .min(last),
-            last,
+                .map_or(Duration::ZERO, |cached| cached.latencies.1)
+                .min(latency),
+            latency,
         );
         lock(&self.0)
             .entry(key)
-            .and_modify(|own| own.1 = took.0 > FREE);
-        let answer = Packed::json(value.to_string());
+            .and_modify(|entry| entry.1 = latencies.0 > ROUND_TRIP_ALLOWANCE);
+        let body = CacheableBody::json(value.to_string());
         Ok(slot
-            .insert(Kept {
-                at,
-                events,
-                took,
-                answer,
+            .insert(CachedResponse {
+                fetched_at,
+                next_event,
+                latencies,
+                body,
             })
-            .answer
+            .body
             .clone())
     }
 
-    /// Who has changed something sees that at once.
-    pub(super) fn forget(&self, person: &str) {
-        lock(&self.0).retain(|(name, _), _| name != person);
+    /// Drops a user's responses, so that they see their own changes at once.
+    pub(super) fn invalidate(&self, user: &str) {
+        lock(&self.0).retain(|(name, _), _| name != user);
     }
 }

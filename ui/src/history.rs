@@ -1,4 +1,4 @@
-//! Who held which GPU, and who waited for how long. Finished jobs are fetched once.
+//! The timeline of GPU allocations, and queue wait statistics. Finished jobs are fetched only once.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,137 +7,148 @@ use berth_client::Client;
 use berth_proto::v1::{Holding, ListHoldingsRequest};
 use serde_json::{Value, json};
 
-use super::reply::{Asked, Refusal};
-use super::{Page, tiles};
+use super::reply::{RequestParams, UiError};
+use super::{UiServer, tiles};
 
 const HOUR_MS: u64 = 3_600_000;
-const MOST_HOURS: u64 = 31 * 24;
-/// Attempts that are kept, and bars in an answer.
-const MOST: (usize, usize) = (500_000, 20_000);
-/// Nodes in an answer.
-const NODES: usize = 32;
-/// The list is good for so long, and for so many times what it took to bring it up to date.
-const GOOD_FOR: (Duration, u32) = (Duration::from_secs(2), 50);
+const MAX_HOURS: u64 = 31 * 24;
+/// The maximum number of cached attempts, and of timeline bars in a response.
+const LIMITS: (usize, usize) = (500_000, 20_000);
+const NODES_PER_PAGE: usize = 32;
+/// The cache's minimum lifetime, and its lifetime as a multiple of the last refresh's duration.
+const TTL: (Duration, u32) = (Duration::from_secs(2), 50);
 
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct AllocationHistory {
     attempts: BTreeMap<(u64, u32), Holding>,
-    /// It has the jobs that ended from then on, up to this count of finished ones.
-    has: Option<(u64, u64)>,
-    good_until: Option<Instant>,
-    /// There were more than it keeps.
-    is_cut: bool,
+    /// The cache holds the jobs that ended after this time (ms), up to this count of finished jobs.
+    coverage: Option<(u64, u64)>,
+    expires: Option<Instant>,
+    /// Whether attempts were dropped because the cache was full.
+    is_truncated: bool,
 }
 
-impl History {
-    async fn refresh(&mut self, client: &Client, from_ms: u64, now_ms: u64) -> Result<(), Refusal> {
-        let has = self.has.filter(|(since_ms, _)| *since_ms <= from_ms);
-        if has.is_some() && self.good_until > Some(Instant::now()) {
+impl AllocationHistory {
+    async fn refresh(&mut self, client: &Client, from_ms: u64, now_ms: u64) -> Result<(), UiError> {
+        let coverage = self.coverage.filter(|(since_ms, _)| *since_ms <= from_ms);
+        if coverage.is_some() && self.expires > Some(Instant::now()) {
             return Ok(());
         }
-        let (from_ms, after_finished) = has.unwrap_or((from_ms, 0));
+        let (from_ms, after_finished) = coverage.unwrap_or((from_ms, 0));
         let mut request = ListHoldingsRequest {
             from_ms,
             after_finished,
             page_token: None,
         };
-        let (began, mut finished, mut new) = (Instant::now(), None, Vec::new());
-        while new.len() < MOST.0 {
-            let page = client.holdings(request).await?;
+        let (start, mut finished, mut fetched) = (Instant::now(), None, Vec::new());
+        while fetched.len() < LIMITS.0 {
+            let page = client.gpu_allocations(request).await?;
             finished.get_or_insert(page.finished);
-            new.extend(page.attempts);
+            fetched.extend(page.attempts);
             request.page_token = page.next_page_token;
             if request.page_token.is_none() {
                 break;
             }
         }
-        let oldest_ms = now_ms.saturating_sub(MOST_HOURS * HOUR_MS);
-        (self.attempts)
-            .retain(|_, held| held.ended_ms.is_some_and(|ended_ms| ended_ms >= oldest_ms));
-        (self.attempts).extend(new.into_iter().map(|held| ((held.job, held.epoch), held)));
-        self.is_cut |= self.attempts.len() >= MOST.0;
-        while self.attempts.len() > MOST.0 {
+        let oldest_ms = now_ms.saturating_sub(MAX_HOURS * HOUR_MS);
+        (self.attempts).retain(|_, attempt| {
+            attempt
+                .ended_ms
+                .is_some_and(|ended_ms| ended_ms >= oldest_ms)
+        });
+        (self.attempts).extend(
+            fetched
+                .into_iter()
+                .map(|attempt| ((attempt.job, attempt.epoch), attempt)),
+        );
+        self.is_truncated |= self.attempts.len() >= LIMITS.0;
+        while self.attempts.len() > LIMITS.0 {
             self.attempts.pop_first();
         }
-        self.has = finished.map(|finished| (from_ms, finished));
-        let rest = has.map_or(Duration::ZERO, |_| began.elapsed() * GOOD_FOR.1);
-        self.good_until = Some(Instant::now() + rest.max(GOOD_FOR.0));
+        self.coverage = finished.map(|finished| (from_ms, finished));
+        let ttl = coverage.map_or(Duration::ZERO, |_| start.elapsed() * TTL.1);
+        self.expires = Some(Instant::now() + ttl.max(TTL.0));
         Ok(())
     }
 }
 
-/// By queue and user, of the jobs that first started in the time.
-fn waits(all: &[&Holding], from_ms: u64) -> Value {
+/// Returns the median and longest wait by queue and user, for jobs that first started at or after `from_ms`.
+fn wait_stats(attempts: &[&Holding], from_ms: u64) -> Value {
     let mut waits = BTreeMap::<(&str, &str), Vec<u64>>::new();
-    for held in all.iter().filter(|held| held.started_ms >= from_ms) {
-        if let Some((name, waited_ms)) = held.name.as_ref().zip(held.waited_ms) {
+    for attempt in attempts
+        .iter()
+        .filter(|attempt| attempt.started_ms >= from_ms)
+    {
+        if let Some((name, waited_ms)) = attempt.name.as_ref().zip(attempt.waited_ms) {
             waits
                 .entry((&name.queue, &name.user))
                 .or_default()
                 .push(waited_ms);
         }
     }
-    let row = |((queue, user), mut all): (_, Vec<u64>)| {
-        all.sort_unstable();
-        let [median, longest] = [all.len() / 2, all.len() - 1].map(|at| all[at] as f64 / 1e3);
-        json!({ "queue": queue, "user": user, "jobs": all.len(), "median_seconds": median, "longest_seconds": longest })
+    let row = |((queue, user), mut waits_ms): (_, Vec<u64>)| {
+        waits_ms.sort_unstable();
+        let [median, longest] =
+            [waits_ms.len() / 2, waits_ms.len() - 1].map(|index| waits_ms[index] as f64 / 1e3);
+        json!({ "queue": queue, "user": user, "jobs": waits_ms.len(), "median_seconds": median, "longest_seconds": longest })
     };
     waits
         .into_iter()
-        .map(|(whose, all): ((&str, &str), _)| row((whose, all)))
+        .map(|(key, waits_ms): ((&str, &str), _)| row((key, waits_ms)))
         .collect()
 }
 
-pub(super) async fn answer(page: &Page, asked: &Asked) -> Result<Value, Refusal> {
+pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
     let (hours, first) = (
-        asked.number("hours")?.unwrap_or(24),
-        asked.number("first")?.unwrap_or(0),
+        params.number("hours")?.unwrap_or(24),
+        params.number("first")?.unwrap_or(0),
     );
-    let tiles = tiles::fresh(page).await?;
+    let tiles = tiles::current(server).await?;
     let nodes = tiles.nodes.values().map(|(_, node)| node);
     let nodes = nodes.filter(|node| {
-        node.name.contains(asked.text("node").unwrap_or_default()) && !node.gpus.is_empty()
+        node.name.contains(params.text("node").unwrap_or_default()) && !node.gpus.is_empty()
     });
     let mut nodes = Vec::from_iter(nodes.map(|node| (node.name.clone(), node.id, node.gpus.len())));
     let now_ms = tiles.last.time_ms;
     drop(tiles);
-    nodes.sort_by(|one, other| (one.0.len(), &one.0).cmp(&(other.0.len(), &other.0)));
+    nodes.sort_by(|a, b| (a.0.len(), &a.0).cmp(&(b.0.len(), &b.0)));
     let (count, nodes) = (
         nodes.len(),
-        Vec::from_iter(nodes.into_iter().skip(first).take(NODES)),
+        Vec::from_iter(nodes.into_iter().skip(first).take(NODES_PER_PAGE)),
     );
-    let from_ms = now_ms.saturating_sub(MOST_HOURS.min(hours) * HOUR_MS);
-    let mut history = page.history.lock().await;
-    history.refresh(&page.client, from_ms, now_ms).await?;
-    let is = |key: &str, own: &str| asked.text(key).is_none_or(|wanted| wanted == own);
-    let all = Vec::from_iter(history.attempts.values().filter(|held| {
-        let is_meant =
-            (held.name.iter()).all(|name| is("user", &name.user) && is("queue", &name.queue));
-        is_meant && held.ended_ms.is_none_or(|ended_ms| ended_ms >= from_ms)
+    let from_ms = now_ms.saturating_sub(MAX_HOURS.min(hours) * HOUR_MS);
+    let mut history = server.history.lock().await;
+    history.refresh(&server.client, from_ms, now_ms).await?;
+    let matches = |key: &str, actual: &str| params.text(key).is_none_or(|filter| filter == actual);
+    let attempts = Vec::from_iter(history.attempts.values().filter(|attempt| {
+        let is_selected = (attempt.name.iter())
+            .all(|name| matches("user", &name.user) && matches("queue", &name.queue));
+        is_selected && attempt.ended_ms.is_none_or(|ended_ms| ended_ms >= from_ms)
     }));
     let rows = BTreeMap::from_iter(nodes.iter().enumerate().map(|(row, node)| (node.1, row)));
-    let mut bars = Vec::from_iter(all.iter().filter_map(|held| {
-        let gpus = held.nodes.iter().zip(&held.gpus);
+    let mut bars = Vec::from_iter(attempts.iter().filter_map(|attempt| {
+        let gpus = attempt.nodes.iter().zip(&attempt.gpus);
         let gpus = Vec::from_iter(gpus.filter_map(|(node, gpu)| Some((*rows.get(node)?, *gpu))));
-        (!gpus.is_empty()).then_some((held, gpus))
+        (!gpus.is_empty()).then_some((attempt, gpus))
     }));
-    // The shortest are left out: they are less than a dot.
-    bars.sort_by_key(|(held, _)| {
+    // If there are too many bars, drop the shortest: they are narrower than a pixel.
+    bars.sort_by_key(|(attempt, _)| {
         std::cmp::Reverse(
-            held.ended_ms
+            attempt
+                .ended_ms
                 .unwrap_or(now_ms)
-                .saturating_sub(held.started_ms),
+                .saturating_sub(attempt.started_ms),
         )
     });
-    let is_cut = history.is_cut || bars.len() > MOST.1;
-    let bars = bars.iter().take(MOST.1).map(|(held, gpus)| {
-        let name = held.name.clone().unwrap_or_default();
+    let is_truncated = history.is_truncated || bars.len() > LIMITS.1;
+    let bars = bars.iter().take(LIMITS.1).map(|(attempt, gpus)| {
+        let name = attempt.name.clone().unwrap_or_default();
         json!([
-            held.job,
+            attempt.job,
             name.name,
             name.user,
-            held.started_ms,
-            held.ended_ms,
+            attempt.started_ms,
+            attempt.ended_ms,
             gpus
         ])
     });
@@ -147,7 +158,7 @@ pub(super) async fn answer(page: &Page, asked: &Asked) -> Result<Value, Refusal>
         "count": count,
         "nodes": Vec::from_iter(nodes.iter().map(|(name, _, gpus)| (name, gpus))),
         "bars": Vec::from_iter(bars),
-        "cut": is_cut,
-        "waits": waits(&all, from_ms),
+        "cut": is_truncated,
+        "waits": wait_stats(&attempts, from_ms),
     }))
 }

@@ -1,8 +1,9 @@
-//! `berth ui`: the server of the web UI in `ui/web`. It decides nothing: masters say what each person may see and do.
+//! `berth ui`: the HTTP server for the web UI in `ui/web`. The masters decide what each user may see and do.
 //!
-//! Browsers ask again and again, which passes every proxy and recovers by itself. The leader is asked once for all who ask the same.
+//! Browsers poll, which works through every proxy and recovers by itself. Identical queries share one call to the
+//! leader.
 //!
-//! Must not know: what a role may do. Start reading at `answer`, which routes every request.
+//! Must not know: what a role may do. Start reading at `route`, which dispatches every request.
 
 mod actions;
 mod args;
@@ -35,158 +36,173 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore};
 
-pub use self::args::Ui;
-use self::auth::Door;
-use self::reply::{Asked, Refusal};
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::process::asked_to_end;
+pub use self::args::UiArgs;
+use self::auth::UiAuthenticator;
+use self::reply::{RequestParams, UiError};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::process::shutdown_signal;
 
-const USUAL_PORT: u16 = 7680;
-/// Longer than an election, and short enough that a browser soon tells of a cluster that is gone.
+const DEFAULT_PORT: u16 = 7680;
+/// Longer than an election, and short enough that a browser soon reports an unreachable cluster.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What all requests share.
-struct Page {
-    /// With the page's own certificate.
+/// State shared by all requests.
+struct UiServer {
+    /// A client with the server's own certificate.
     client: Arc<Client>,
-    door: Door,
-    /// Without a slash at its end.
+    auth: UiAuthenticator,
+    /// The URL path prefix, without a trailing slash.
     prefix: String,
-    cache: cache::Cache,
-    tiles: Mutex<tiles::Fresh>,
-    history: Mutex<history::History>,
-    nodes: Mutex<nodes::NodeList>,
-    shells: shell::Shells,
-    /// A what-if takes a core, and a copy of the state.
+    cache: cache::ResponseCache,
+    tiles: Mutex<tiles::TileCache>,
+    history: Mutex<history::AllocationHistory>,
+    nodes: Mutex<nodes::NodeListCache>,
+    shells: shell::ShellSessions,
+    /// Limits concurrent what-if simulations, each of which needs a core and a copy of the state.
     simulations: Semaphore,
 }
 
-async fn answer(page: &Arc<Page>, peer: SocketAddr, request: Request) -> Result<Response, Refusal> {
+async fn route(
+    server: &Arc<UiServer>,
+    peer: SocketAddr,
+    request: Request,
+) -> Result<Response, UiError> {
     let (head, body) = request.into_parts();
-    let whole = head.uri.path();
-    let path = whole
-        .strip_prefix(&page.prefix)
+    let full_path = head.uri.path();
+    let path = full_path
+        .strip_prefix(&server.prefix)
         .filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    let Some(path) = path.unwrap_or(whole).strip_prefix('/') else {
-        return Ok(Redirect::temporary(&format!("{whole}/")).into_response());
+    let Some(path) = path.unwrap_or(full_path).strip_prefix('/') else {
+        return Ok(Redirect::temporary(&format!("{full_path}/")).into_response());
     };
-    let Some(call) = path.strip_prefix("api/") else {
-        return assets::answer(path, &head.headers);
+    let Some(endpoint) = path.strip_prefix("api/") else {
+        return assets::serve(path, &head.headers);
     };
     auth::check_origin(&head.headers)?;
-    let words = Vec::from_iter(call.split('/'));
-    if head.method == Method::POST && words == ["session"] {
-        let key = page.door.open(&Asked::of_body(body).await?, peer)?;
+    let segments = Vec::from_iter(endpoint.split('/'));
+    if head.method == Method::POST && segments == ["session"] {
+        let key = server
+            .auth
+            .redeem_token(&RequestParams::from_body(body).await?, peer)?;
         return Ok(reply::json(&json!({ "key": key })));
     }
-    let person = page.door.admit(&page.client, &head.headers).await?;
-    let asked = Asked::of_query(head.uri.query());
-    let answer = match (head.method, &words[..]) {
-        (Method::GET, ["tiles"]) => tiles::answer(page, &asked).await?,
-        (Method::GET, ["jobs", id, "logs"]) => return logs::follow(person, id, &asked).await,
+    let user = server
+        .auth
+        .authenticate(&server.client, &head.headers)
+        .await?;
+    let params = RequestParams::from_query(head.uri.query());
+    let reply_body = match (head.method, &segments[..]) {
+        (Method::GET, ["tiles"]) => tiles::handle(server, &params).await?,
+        (Method::GET, ["jobs", id, "logs"]) => return logs::follow(user, id, &params).await,
         (Method::GET, _) => {
             // Every role sees the same queues and teams, so all viewers share one cached answer.
-            let key = match words[0] {
-                "queues" => (String::new(), call.to_owned()),
+            let key = match segments[0] {
+                "queues" => (String::new(), endpoint.to_owned()),
                 "teams" => (String::new(), head.uri.to_string()),
-                _ => (person.name.clone(), head.uri.to_string()),
+                _ => (user.name.clone(), head.uri.to_string()),
             };
-            let events = tiles::fresh(page).await?.last.next_event;
-            let read = queries::answer(page, &person, &words, &asked);
-            page.cache.get(key, events, read).await?
+            let next_event = tiles::current(server).await?.last.next_event;
+            let read = queries::handle(server, &user, &segments, &params);
+            server.cache.get_or_fetch(key, next_event, read).await?
         }
         (Method::POST, ["jobs", id, "shell"]) => {
-            return shell::open(page, person, id, &Asked::of_body(body).await?).await;
+            return shell::open(server, user, id, &RequestParams::from_body(body).await?).await;
         }
         (Method::POST, _) => {
-            let done =
-                actions::carry_out(page, &person, &words, &Asked::of_body(body).await?).await;
-            if words[0] != "shells" {
-                page.cache.forget(&person.name);
+            let result = actions::handle(
+                server,
+                &user,
+                &segments,
+                &RequestParams::from_body(body).await?,
+            )
+            .await;
+            if segments[0] != "shells" {
+                server.cache.invalidate(&user.name);
             }
-            return Ok(reply::json(&done?));
+            return Ok(reply::json(&result?));
         }
         _ => {
-            return Err(Refusal::new(
+            return Err(UiError::new(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "method not allowed",
                 "",
             ));
         }
     };
-    Ok(answer.response(&head.headers))
+    Ok(reply_body.response(&head.headers))
 }
 
 async fn serve(
-    State(page): State<Arc<Page>>,
+    State(server): State<Arc<UiServer>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
-    let answered = answer(&page, peer, request).await;
-    reply::guarded(answered.unwrap_or_else(Refusal::response))
+    let result = route(&server, peer, request).await;
+    reply::with_security_headers(result.unwrap_or_else(UiError::response))
 }
 
-async fn listen(args: &Ui) -> Result<TcpListener, Failure> {
-    let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
-    let address = args.listen.unwrap_or(usual);
+async fn listen(args: &UiArgs) -> Result<TcpListener, CliError> {
+    let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
+    let address = args.listen.unwrap_or(default_address);
     if !address.ip().is_loopback() {
         let hint = "listen on 127.0.0.1, and reach it with `ssh -L`, or through a proxy on this machine that has TLS";
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             format!("cannot listen on {address}: session keys would cross the network without TLS"),
             hint,
         ));
     }
-    let may_move = args.listen.is_none() && args.proxy_secret.is_none();
+    let may_use_any_port = args.listen.is_none() && args.proxy_secret.is_none();
     let listener = match TcpListener::bind(address).await {
-        Err(_) if may_move => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
+        Err(_) if may_use_any_port => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
         bound => bound,
     };
     listener.map_err(|error| {
-        Failure::local(
+        CliError::local(
             format!("cannot listen at {address}: {error}"),
             "name another address with --listen",
         )
     })
 }
 
-/// Only on a desktop: in a terminal, a browser would take it over.
+/// Opens the link if `BROWSER` is set or there is a desktop. Otherwise a text browser would take over the terminal.
 fn open_browser(link: &str) {
-    let named = std::env::var_os("BROWSER").filter(|name| !name.is_empty());
+    let browser = std::env::var_os("BROWSER").filter(|name| !name.is_empty());
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
-    if let Some(program) = named.or_else(|| has_desktop.then(|| "xdg-open".into())) {
+    if let Some(program) = browser.or_else(|| has_desktop.then(|| "xdg-open".into())) {
         let mut command = tokio::process::Command::new(program);
         command.arg(link).stdin(Stdio::null()).stdout(Stdio::null());
-        // The link is printed, too.
+        // A failure is harmless, because the link is also printed.
         let _ = command.stderr(Stdio::null()).spawn();
     }
 }
 
-/// Prints a link, and another for each line that is typed.
-fn give_links(
-    context: &Context,
-    page: &Arc<Page>,
+/// Prints a sign-in link, and a new one whenever the user presses Enter.
+fn print_links(
+    context: &CommandContext,
+    server: &Arc<UiServer>,
     address: SocketAddr,
-    opens: bool,
-) -> Result<(), Failure> {
-    let (own, url) = (
-        Arc::clone(page),
-        format!("http://{address}{}/", page.prefix),
+    should_open: bool,
+) -> Result<(), CliError> {
+    let (shared, url) = (
+        Arc::clone(server),
+        format!("http://{address}{}/", server.prefix),
     );
     let link = move || {
         format!(
             "{url}{}",
-            own.door
+            shared
+                .auth
                 .new_token()
                 .map_or_else(String::new, |token| format!("#token={token}"))
         )
     };
     let first = link();
-    context.screen.print_item(&crate::show::View {
+    context.printer.print_item(&crate::show::CommandOutput {
         text: format!("{first}\n"),
-        value: json!({ "url": first }),
+        json: json!({ "url": first }),
         names: vec![first.clone()],
     })?;
     if !first.contains('#') {
@@ -196,13 +212,13 @@ fn give_links(
     note(&format!(
         "this single-use link opens the web UI with your permissions; from another machine, first run: ssh -L {port}:{address} HOST"
     ));
-    if opens {
+    if should_open {
         open_browser(&first);
     }
     // In the background, reading would stop the process.
-    let is_in_front =
+    let is_foreground =
         rustix::termios::tcgetpgrp(std::io::stdin()) == Ok(rustix::process::getpgrp());
-    if std::io::stdin().is_terminal() && is_in_front {
+    if std::io::stdin().is_terminal() && is_foreground {
         note("press Enter for a new link, or Ctrl-C to stop");
         std::thread::spawn(move || {
             std::io::stdin()
@@ -215,30 +231,30 @@ fn give_links(
 }
 
 /// Serves the web UI until a signal ends the process.
-pub fn run<'a>(context: &'a Context, args: &'a Ui) -> LocalBoxFuture<'a, Outcome> {
+pub fn run<'a>(context: &'a CommandContext, args: &'a UiArgs) -> LocalBoxFuture<'a, CliResult> {
     Box::pin(listen_and_serve(context, args))
 }
 
-async fn listen_and_serve(context: &Context, args: &Ui) -> Outcome {
-    let (asked, address) = (asked_to_end()?, context.address()?);
+async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult {
+    let (shutdown, address) = (shutdown_signal()?, context.address()?);
     let client = Arc::new(address.client(CALL_TIMEOUT)?);
     let caller = client.caller().await?;
     let listener = listen(args).await?;
-    let own = listener.local_addr()?;
+    let local_address = listener.local_addr()?;
     let prefix = format!("/{}", args.prefix.trim_matches('/'));
-    let page = Arc::new(Page {
-        door: Door::new(args, own, (caller, context.user()))?,
+    let server = Arc::new(UiServer {
+        auth: UiAuthenticator::new(args, local_address, (caller, context.user()))?,
         client: Arc::clone(&client),
         prefix: prefix.trim_end_matches('/').to_owned(),
-        cache: cache::Cache::default(),
+        cache: cache::ResponseCache::default(),
         tiles: Mutex::default(),
         history: Mutex::default(),
         nodes: Mutex::default(),
-        shells: shell::Shells::default(),
+        shells: shell::ShellSessions::default(),
         simulations: Semaphore::new(1),
     });
-    give_links(context, &page, own, !args.no_open)?;
-    let router = Router::new().fallback(serve).with_state(page);
+    print_links(context, &server, local_address, !args.no_open)?;
+    let router = Router::new().fallback(serve).with_state(server);
     let listener =
         axum::serve::ListenerExt::tap_io(listener, |stream| drop(stream.set_nodelay(true)));
     let serving = axum::serve(
@@ -246,12 +262,12 @@ async fn listen_and_serve(context: &Context, args: &Ui) -> Outcome {
         router.into_make_service_with_connect_info::<SocketAddr>(),
     );
     let renewing = async {
-        berth_tls::keep_fresh(client.dialler(), || address.masters.clone()).await;
+        berth_tls::renew_forever(client.dialler(), || address.masters.clone()).await;
         std::future::pending().await
     };
     tokio::select! {
         ended = serving => Ok(ended.map(|()| 0)?),
-        _ = asked => Ok(0),
+        _ = shutdown => Ok(0),
         never = renewing => never,
     }
 }

@@ -1,4 +1,4 @@
-//! The output of a job's ranks as it comes, line by line, and searched here.
+//! Streams the output of a job's ranks to the browser line by line, with server-side search.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::response::Response;
 use berth_client::Client;
-use berth_client::logs::{Sink, copy};
-use berth_client::workers::{MAX_FOLLOWED, with_output};
+use berth_client::logs::{OutputSink, copy};
+use berth_client::workers::{MAX_FOLLOWED, count_with_output};
 use berth_proto::v1::LogsRequest;
 use berth_types::Epoch;
 use futures_util::future::join_all;
@@ -16,31 +16,32 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::auth::{Person, lock};
-use super::reply::{Asked, Refusal, events, job_id};
+use super::auth::{SessionUser, lock};
+use super::reply::{RequestParams, UiError, event_stream, parse_job_id};
 
-/// Read from the end of all files together: to show, and to search.
+/// The total bytes read from the ends of all ranks' logs: without a search, and with one.
 const TAIL_BYTES: (u64, u64) = (1 << 20, 256 << 20);
-/// Of a line, and lines that wait for a browser. Older ones are dropped.
-const MOST: (usize, usize) = (4_096, 5_000);
-const SEND_EVERY: Duration = Duration::from_millis(100);
+/// The maximum bytes per line, and lines queued for a browser. The oldest are dropped.
+const LIMITS: (usize, usize) = (4_096, 5_000);
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Rank, stream, text, and whether the line is whole. One that is not is replaced by the next of its stream.
-type Line = (u32, bool, String, bool);
+/// Rank, whether it is standard error, text, and whether the line is complete. An incomplete line is replaced by the
+/// next of its stream.
+type LogLine = (u32, bool, String, bool);
 
-struct Lines {
+struct LineSink {
     rank: u32,
-    /// In lower case.
+    /// The search term, in lower case.
     search: String,
-    /// Of each stream.
-    begun: [Vec<u8>; 2],
-    found: Arc<Mutex<VecDeque<Line>>>,
+    /// The incomplete last lines of standard output and standard error.
+    partial: [Vec<u8>; 2],
+    queue: Arc<Mutex<VecDeque<LogLine>>>,
 }
 
-impl Lines {
-    fn tell(&self, stderr: bool, is_whole: bool) {
-        let text = String::from_utf8_lossy(&self.begun[usize::from(stderr)]);
-        // A progress bar writes over its line.
+impl LineSink {
+    fn emit(&self, stderr: bool, is_complete: bool) {
+        let text = String::from_utf8_lossy(&self.partial[usize::from(stderr)]);
+        // Progress bars overwrite their line, so keep only the text after the last carriage return.
         let text = text
             .trim_end_matches('\r')
             .rsplit('\r')
@@ -48,46 +49,52 @@ impl Lines {
             .unwrap_or_default();
         let text = console::strip_ansi_codes(text);
         if self.search.is_empty() || text.to_lowercase().contains(&self.search) {
-            let mut found = lock(&self.found);
-            found.push_back((self.rank, stderr, text.into_owned(), is_whole));
-            if found.len() > MOST.1 {
-                found.pop_front();
+            let mut queue = lock(&self.queue);
+            queue.push_back((self.rank, stderr, text.into_owned(), is_complete));
+            if queue.len() > LIMITS.1 {
+                queue.pop_front();
             }
         }
     }
 }
 
-impl Sink for Lines {
+impl OutputSink for LineSink {
     fn write(&mut self, stderr: bool, data: &[u8]) -> std::io::Result<()> {
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
-            let (own, whole) = (usize::from(stderr), piece.strip_suffix(b"\n"));
-            let begun = &mut self.begun[own];
-            begun.extend(whole.unwrap_or(piece));
-            begun.drain(..begun.len().saturating_sub(MOST.0));
-            self.tell(stderr, whole.is_some());
-            if whole.is_some() {
-                self.begun[own].clear();
+            let (stream, line) = (usize::from(stderr), piece.strip_suffix(b"\n"));
+            let partial = &mut self.partial[stream];
+            partial.extend(line.unwrap_or(piece));
+            partial.drain(..partial.len().saturating_sub(LIMITS.0));
+            self.emit(stderr, line.is_some());
+            if line.is_some() {
+                self.partial[stream].clear();
             }
         }
         Ok(())
     }
 }
 
-pub(super) async fn follow(person: Person, id: &str, asked: &Asked) -> Result<Response, Refusal> {
-    let client = person.client;
-    let job = client.with_tasks(client.job(job_id(id)?).await?).await?;
-    let newest =
-        (job.attempt.as_ref().map(|own| own.epoch)).or(job.past.last().map(|own| own.epoch));
-    let attempt = asked
+pub(super) async fn follow(
+    user: SessionUser,
+    id: &str,
+    params: &RequestParams,
+) -> Result<Response, UiError> {
+    let client = user.client;
+    let job = client
+        .resolve_replica(client.job(parse_job_id(id)?).await?)
+        .await?;
+    let newest = (job.attempt.as_ref().map(|attempt| attempt.epoch))
+        .or(job.past.last().map(|attempt| attempt.epoch));
+    let attempt = params
         .number("attempt")?
         .map(Epoch)
         .or(newest)
         .unwrap_or(Epoch(1));
-    let all = 0..with_output(&job, attempt).clamp(1, MAX_FOLLOWED);
-    let ranks = asked
+    let all_ranks = 0..count_with_output(&job, attempt).clamp(1, MAX_FOLLOWED);
+    let ranks = params
         .number("rank")?
-        .map_or(all, |rank: u32| rank..rank.saturating_add(1));
-    let search = asked.text("search").unwrap_or_default().to_lowercase();
+        .map_or(all_ranks, |rank: u32| rank..rank.saturating_add(1));
+    let search = params.text("search").unwrap_or_default().to_lowercase();
     let tail_bytes = if search.is_empty() {
         TAIL_BYTES.0
     } else {
@@ -100,7 +107,7 @@ pub(super) async fn follow(person: Person, id: &str, asked: &Asked) -> Result<Re
         tail_bytes: Some(tail_bytes),
         ..LogsRequest::default()
     };
-    // Who may not read it is told so, and gets no stream.
+    // Check access first, so that an unauthorised user gets an error instead of a stream.
     client
         .logs(&LogsRequest {
             rank: ranks.start,
@@ -109,26 +116,26 @@ pub(super) async fn follow(person: Person, id: &str, asked: &Asked) -> Result<Re
             ..request
         })
         .await?;
-    let (tell, told) = mpsc::channel(1);
-    tokio::spawn(pass_on(client, request, ranks, search, tell));
-    Ok(events(ReceiverStream::new(told)))
+    let (sender, receiver) = mpsc::channel(1);
+    tokio::spawn(stream_logs(client, request, ranks, search, sender));
+    Ok(event_stream(ReceiverStream::new(receiver)))
 }
 
-/// Until all ranks have ended, or the browser has left.
-async fn pass_on(
+/// Sends batches of lines until all ranks have ended or the browser disconnects.
+async fn stream_logs(
     client: Arc<Client>,
     request: LogsRequest,
     ranks: Range<u32>,
     search: String,
-    tell: mpsc::Sender<Value>,
+    sender: mpsc::Sender<Value>,
 ) {
-    let found = Arc::default();
+    let queue = Arc::default();
     let copies = join_all(ranks.map(|rank| {
-        let mut lines = Lines {
+        let mut lines = LineSink {
             rank,
             search: search.clone(),
-            begun: Default::default(),
-            found: Arc::clone(&found),
+            partial: Default::default(),
+            queue: Arc::clone(&queue),
         };
         let client = Arc::clone(&client);
         async move {
@@ -136,17 +143,17 @@ async fn pass_on(
             copied.err().map(|error| format!("rank {rank}: {error}"))
         }
     }));
-    let news = || json!({ "lines": std::mem::take(&mut *lock(&found)) });
+    let take_batch = || json!({ "lines": std::mem::take(&mut *lock(&queue)) });
     let send = async {
-        while !tell.is_closed() {
-            tokio::time::sleep(SEND_EVERY).await;
-            if let Some(room) = tell
+        while !sender.is_closed() {
+            tokio::time::sleep(SEND_INTERVAL).await;
+            if let Some(permit) = sender
                 .reserve()
                 .await
                 .ok()
-                .filter(|_| !lock(&found).is_empty())
+                .filter(|_| !lock(&queue).is_empty())
             {
-                room.send(news());
+                permit.send(take_batch());
             }
         }
     };
@@ -154,8 +161,8 @@ async fn pass_on(
         errors = copies => errors,
         () = send => return,
     };
-    let _ = tell.send(news()).await;
-    let _ = tell
+    let _ = sender.send(take_batch()).await;
+    let _ = sender
         .send(json!({ "end": Vec::from_iter(errors.into_iter().flatten()) }))
         .await;
 }

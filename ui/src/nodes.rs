@@ -6,37 +6,37 @@ use std::time::{Duration, Instant};
 use berth_types::NodeView;
 use serde_json::Value;
 
-use super::Page;
-use super::queries::JSON;
-use super::reply::{Asked, Refusal};
+use super::UiServer;
+use super::queries::JSON_PRINTER;
+use super::reply::{RequestParams, UiError};
 use crate::show::node;
 
-const MAX_NODES_PER_ANSWER: usize = 100;
+const MAX_NODES_PER_RESPONSE: usize = 100;
 /// The list is reused for this multiple of the time that fetching it took, within `MIN_AGE` and `MAX_AGE`.
 const AGE_FACTOR: u32 = 50;
 const MIN_AGE: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) struct NodeList {
+pub(super) struct NodeListCache {
     nodes: Vec<NodeView>,
     expires: Option<Instant>,
 }
 
 /// The nodes whose ids the query lists in `ids`. Unknown ids are skipped, because a node can be removed at any time.
-pub(super) async fn answer(page: &Page, asked: &Asked) -> Result<Value, Refusal> {
-    let ids = asked.text("ids").unwrap_or_default().split(',');
+pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
+    let ids = params.text("ids").unwrap_or_default().split(',');
     let ids: BTreeSet<u32> = ids
         .filter_map(|id| id.parse().ok())
-        .take(MAX_NODES_PER_ANSWER)
+        .take(MAX_NODES_PER_RESPONSE)
         .collect();
-    let mut list = page.nodes.lock().await;
-    let began = Instant::now();
-    if list.expires.is_none_or(|expires| expires <= began) {
-        list.nodes = page.client.nodes().await?;
-        let age = (began.elapsed() * AGE_FACTOR).clamp(MIN_AGE, MAX_AGE);
+    let mut list = server.nodes.lock().await;
+    let start = Instant::now();
+    if list.expires.is_none_or(|expires| expires <= start) {
+        list.nodes = server.client.nodes().await?;
+        let age = (start.elapsed() * AGE_FACTOR).clamp(MIN_AGE, MAX_AGE);
         list.expires = Some(Instant::now() + age);
     }
-    let wanted = list.nodes.iter().filter(|node| ids.contains(&node.id.0));
-    Ok(node::list(JSON, &Vec::from_iter(wanted.cloned())).value)
+    let requested = list.nodes.iter().filter(|node| ids.contains(&node.id.0));
+    Ok(node::list(JSON_PRINTER, &Vec::from_iter(requested.cloned())).json)
 }

@@ -1,136 +1,142 @@
-//! What the page shows: mostly the JSON of the command line.
+//! The web UI's GET endpoints. Most return the same JSON as the command line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use berth_client::lookup::{find, is_hidden, page as job_page};
+use berth_client::lookup::{find, is_hidden, list_up_to_limit as job_page};
 use berth_client::{Client, root_cause};
 use berth_job::json::{full, summary};
 use berth_proto::v1::Role;
-use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
+use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::auth::Person;
-use super::reply::{Asked, Refusal, job_id};
-use super::{Page, history, nodes};
-use crate::show::{Format, Screen, cluster, ledger, metrics, policy, queue, team};
+use super::auth::SessionUser;
+use super::reply::{RequestParams, UiError, parse_job_id};
+use super::{UiServer, history, nodes};
+use crate::show::{OutputFormat, OutputPrinter, cluster, ledger, metrics, policy, queue, team};
 
-pub(super) const JSON: &Screen = &Screen {
-    format: Format::Json,
+pub(super) const JSON_PRINTER: &OutputPrinter = &OutputPrinter {
+    format: OutputFormat::Json,
     heading: false,
     colour: false,
 };
-/// Rows of a list, and curves over each other.
-const MOST: (u32, usize) = (30, 24);
+/// The number of jobs per page, and the maximum number of jobs overlaid in a chart.
+const LIMITS: (u32, usize) = (30, 24);
 
-pub(super) async fn answer(
-    page: &Page,
-    person: &Person,
-    words: &[&str],
-    asked: &Asked,
-) -> Result<Value, Refusal> {
-    let client = &*person.client;
-    Ok(match words {
+pub(super) async fn handle(
+    server: &UiServer,
+    user: &SessionUser,
+    segments: &[&str],
+    params: &RequestParams,
+) -> Result<Value, UiError> {
+    let client = &*user.client;
+    Ok(match segments {
         ["session"] => {
-            let role = match person.role {
+            let role = match user.role {
                 Role::Admin => "admin",
                 Role::Submitter => "submitter",
                 _ => "viewer",
             };
-            json!({ "name": person.name, "role": role })
+            json!({ "name": user.name, "role": role })
         }
-        ["jobs"] => jobs(client, asked).await?,
-        ["find"] => summary(&find(client, asked.text("text").unwrap_or_default()).await?),
-        ["jobs", id] => job(client, job_id(id)?).await?,
+        ["jobs"] => list_jobs(client, params).await?,
+        ["find"] => summary(&find(client, params.text("text").unwrap_or_default()).await?),
+        ["jobs", id] => job_detail(client, parse_job_id(id)?).await?,
         ["jobs", id, "cause"] => {
-            let found = root_cause::of(client, &client.job(job_id(id)?).await?, None).await;
+            let found = root_cause::find(client, &client.job(parse_job_id(id)?).await?, None).await;
             json!(
                 found.map(
-                    |own| json!({ "attempt": own.epoch.0, "rank": own.rank, "lines": own.lines })
+                    |cause| json!({ "attempt": cause.epoch.0, "rank": cause.rank, "lines": cause.lines })
                 )
             )
         }
         ["jobs", id, "explanation"] => {
-            policy::explanation(JSON, &client.explain_policy(job_id(id)?).await?).value
+            policy::explanation(
+                JSON_PRINTER,
+                &client.explain_policy(parse_job_id(id)?).await?,
+            )
+            .json
         }
         ["curves"] => {
-            let ids = asked
+            let ids = params
                 .text("jobs")
                 .into_iter()
                 .flat_map(|ids| ids.split(','));
-            let one = async |id: &str| {
-                Ok::<_, Refusal>((
+            let fetch_series = async |id: &str| {
+                Ok::<_, UiError>((
                     id.to_owned(),
-                    metrics::value(&client.curves(job_id(id)?).await?),
+                    metrics::to_json(&client.job_metrics(parse_job_id(id)?).await?),
                 ))
             };
-            Value::from_iter(try_join_all(Vec::from_iter(ids.take(MOST.1).map(one))).await?)
+            Value::from_iter(
+                try_join_all(Vec::from_iter(ids.take(LIMITS.1).map(fetch_series))).await?,
+            )
         }
-        ["groups"] => groups(client, asked).await?,
-        ["groups", id] => group(client, job_id(id)?).await?,
+        ["groups"] => list_groups(client, params).await?,
+        ["groups", id] => group_detail(client, parse_job_id(id)?).await?,
         ["services"] => client.services().await?.iter().map(summary).collect(),
-        ["nodes"] => nodes::answer(page, asked).await?,
-        ["queues"] => queue::list(JSON, &page.client.queues().await?).value,
-        ["queues", "running"] => running_by_queue(&page.client).await?,
-        ["teams"] => teams(&page.client).await?,
-        ["teams", "usage"] => team_usage(&page.client, asked).await?,
-        ["history"] => history::answer(page, asked).await?,
+        ["nodes"] => nodes::handle(server, params).await?,
+        ["queues"] => queue::list(JSON_PRINTER, &server.client.queues().await?).json,
+        ["queues", "running"] => running_by_queue(&server.client).await?,
+        ["teams"] => teams(&server.client).await?,
+        ["teams", "usage"] => team_usage(&server.client, params).await?,
+        ["history"] => history::handle(server, params).await?,
         ["report"] => {
-            let hours: u32 = asked.number("hours")?.unwrap_or(24);
+            let hours: u32 = params.number("hours")?.unwrap_or(24);
             ledger::report(
-                JSON,
+                JSON_PRINTER,
                 &client.report(Duration::from_hours(hours.into())).await?,
             )
-            .value
+            .json
         }
         ["policy"] => {
             let view = client.policy().await?;
-            let mut value = policy::rollout(JSON, &view).value;
-            value["artifacts"] = policy::artifacts(JSON, &view).value["artifacts"].take();
+            let mut value = policy::rollout(JSON_PRINTER, &view).json;
+            value["artifacts"] = policy::artifacts(JSON_PRINTER, &view).json["artifacts"].take();
             value
         }
-        _ => return Err(Refusal::unknown()),
+        _ => return Err(UiError::not_found()),
     })
 }
 
-async fn teams(client: &Client) -> Result<Value, Refusal> {
+async fn teams(client: &Client) -> Result<Value, UiError> {
     let ((mut config, _), views) = tokio::try_join!(client.config(), client.teams())?;
     // The view does not show members, who are most of a large configuration.
     for team in config.teams.values_mut() {
         (team.members, team.overrides) = Default::default();
     }
-    Ok(team::list(JSON, &config, &views, None).value)
+    Ok(team::list(JSON_PRINTER, &config, &views, None).json)
 }
 
-async fn team_usage(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
-    let usage = client.team_usage(asked.number("from")?.unwrap_or(0), asked.number("until")?);
+async fn team_usage(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
+    let usage = client.team_usage(params.number("from")?.unwrap_or(0), params.number("until")?);
     let ((config, _), usage) = tokio::try_join!(client.config(), usage)?;
-    Ok(team::usage(JSON, &config, &usage).value)
+    Ok(team::usage(JSON_PRINTER, &config, &usage).json)
 }
 
-fn filter(asked: &Asked, states: &[JobState], limit: u32) -> JobFilter {
+fn job_filter(params: &RequestParams, states: &[JobState], limit: u32) -> JobFilter {
     JobFilter {
         states: states.to_vec(),
-        user: asked.owned("user"),
-        queue: asked.owned("queue"),
-        name_prefix: asked.owned("name"),
+        user: params.string("user"),
+        queue: params.string("queue"),
+        name_prefix: params.string("name"),
         limit,
         ..JobFilter::default()
     }
 }
 
-async fn jobs(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
-    let states: &[JobState] = match asked.text("state") {
+async fn list_jobs(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
+    let states: &[JobState] = match params.text("state") {
         Some("running") => &JobState::PLACED,
-        Some("finished") => &JobState::OVER,
+        Some("finished") => &JobState::FINISHED,
         Some("failed") => &[JobState::Failed, JobState::TimedOut],
         _ => &[JobState::Pending],
     };
     let filter = JobFilter {
-        in_turn: states == [JobState::Pending],
-        page_token: asked.number("page")?,
-        ..filter(asked, states, MOST.0)
+        in_queue_order: states == [JobState::Pending],
+        page_token: params.number("page")?,
+        ..job_filter(params, states, LIMITS.0)
     };
     let (jobs, next) = client.list(&filter).await?;
     let jobs = Vec::from_iter(jobs.iter().map(summary));
@@ -138,11 +144,11 @@ async fn jobs(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
 }
 
 /// The number of running jobs for each queue name that they were submitted with. Array elements and replicas count one each.
-async fn running_by_queue(client: &Client) -> Result<Value, Refusal> {
+async fn running_by_queue(client: &Client) -> Result<Value, UiError> {
     let filter = JobFilter {
         states: JobState::PLACED.to_vec(),
         elements: true,
-        limit: MAX_PAGE,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
     let jobs = client.list_all(&filter, true).await?.jobs;
@@ -153,29 +159,34 @@ async fn running_by_queue(client: &Client) -> Result<Value, Refusal> {
     Ok(json!(counts))
 }
 
-async fn job(client: &Client, id: JobId) -> Result<Value, Refusal> {
-    let (job, over_time, held, why) = tokio::join!(
+async fn job_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
+    let (job, series, gpu_time, explanation) = tokio::join!(
         client.job(id),
-        client.curves(id),
+        client.job_metrics(id),
         client.ledger(id),
-        client.why(id)
+        client.why_pending(id)
     );
     let job = job?;
     let mut value = full(&job);
     value["hidden"] = is_hidden(&job).into();
-    value["curves"] = metrics::value(&over_time?);
-    // An element that has yet to become a job has none.
-    value["ledger"] = held.map_or(Value::Null, |held| ledger::of_job(JSON, &held).value);
-    value["why"] = cluster::why(&why?).value;
+    value["curves"] = metrics::to_json(&series?);
+    // An array element that is not yet a job has no ledger.
+    value["ledger"] = gpu_time.map_or(Value::Null, |gpu_time| {
+        ledger::for_job(JSON_PRINTER, &gpu_time).json
+    });
+    value["why"] = cluster::why_pending(&explanation?).json;
     Ok(value)
 }
 
 /// Arrays and workflows among the newest jobs.
-async fn groups(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
-    let mut jobs = client.list(&filter(asked, &[], MAX_PAGE)).await?.0;
+async fn list_groups(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
+    let mut jobs = client
+        .list(&job_filter(params, &[], MAX_PAGE_SIZE))
+        .await?
+        .0;
     jobs.extend(
         client
-            .list(&filter(asked, &JobState::OVER, MAX_PAGE))
+            .list(&job_filter(params, &JobState::FINISHED, MAX_PAGE_SIZE))
             .await?
             .0,
     );
@@ -187,8 +198,8 @@ async fn groups(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
     Ok(jobs.iter().filter(is_listed).map(summary).collect())
 }
 
-/// The elements of an array, and the jobs of the workflow that it is in.
-async fn group(client: &Client, id: JobId) -> Result<Value, Refusal> {
+/// Returns a job with its array elements, and the jobs of its workflow.
+async fn group_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
     let job = client.job(id).await?;
     let members = async |filter: JobFilter| {
         let (mut jobs, _) = job_page(
@@ -207,16 +218,16 @@ async fn group(client: &Client, id: JobId) -> Result<Value, Refusal> {
                 .starts
                 .after
                 .iter()
-                .map(|before| before.job.to_string()))
+                .map(|dependency| dependency.job.to_string()))
             .collect();
             value
         };
-        Ok::<_, Refusal>(Vec::from_iter(jobs.iter().map(with_edges)))
+        Ok::<_, UiError>(Vec::from_iter(jobs.iter().map(with_edges)))
     };
     let (mut elements, mut workflow) = (Vec::new(), Vec::new());
-    // With the number that there is, a list need not search all the history for more.
+    // An exact limit saves the master from searching the whole history for more elements.
     if let Some(array) = job.array.as_ref().filter(|array| array.jobs > 0) {
-        let limit = array.jobs.min(MAX_PAGE);
+        let limit = array.jobs.min(MAX_PAGE_SIZE);
         elements = members(JobFilter {
             array: Some(id),
             limit,
@@ -225,7 +236,7 @@ async fn group(client: &Client, id: JobId) -> Result<Value, Refusal> {
         .await?;
     }
     if let Some(name) = Some(job.spec.starts.workflow.clone()).filter(|name| !name.is_empty()) {
-        let (user, limit) = (Some(job.spec.user.clone()), MAX_PAGE);
+        let (user, limit) = (Some(job.spec.user.clone()), MAX_PAGE_SIZE);
         workflow = members(JobFilter {
             workflow: Some(name),
             user,

@@ -1,4 +1,4 @@
-//! What a request asks, and the forms of an answer.
+//! HTTP helpers: request parameters, errors, cacheable bodies and server-sent events.
 
 use std::convert::Infallible;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -15,24 +15,24 @@ use flate2::write::GzEncoder;
 use futures_util::{Stream, StreamExt};
 use serde_json::{Map, Value, json};
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-const MOST_BODY_BYTES: usize = 1 << 20;
-/// Shorter answers are sent as they are.
-const LEAST_PACKED_BYTES: usize = 1_400;
-/// Scripts and calls are the page's own. The terminal sets styles.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; \
+const MAX_BODY_BYTES: usize = 1 << 20;
+/// Shorter bodies are not compressed.
+const MIN_GZIP_BYTES: usize = 1_400;
+/// The content security policy. Scripts and calls must be same-origin; the terminal needs inline styles.
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; \
                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Why there is no answer, and what to do.
+/// An HTTP error response with a message and a hint.
 #[derive(Clone, Debug)]
-pub(super) struct Refusal {
+pub(super) struct UiError {
     status: StatusCode,
     pub(super) message: String,
     hint: String,
 }
 
-impl Refusal {
+impl UiError {
     pub(super) fn new(
         status: StatusCode,
         message: impl Into<String>,
@@ -46,11 +46,11 @@ impl Refusal {
         }
     }
 
-    pub(super) fn bad(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub(super) fn bad_request(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message, hint)
     }
 
-    pub(super) fn unknown() -> Self {
+    pub(super) fn not_found() -> Self {
         Self::new(
             StatusCode::NOT_FOUND,
             "there is nothing at this address",
@@ -67,12 +67,12 @@ impl Refusal {
     }
 }
 
-impl From<Failure> for Refusal {
-    fn from(failure: Failure) -> Self {
+impl From<CliError> for UiError {
+    fn from(failure: CliError) -> Self {
         let status = match &failure {
-            Failure::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
-            Failure::Named { .. } => StatusCode::NOT_FOUND,
-            Failure::Api(error) => match error.kind {
+            CliError::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
+            CliError::NotFound { .. } => StatusCode::NOT_FOUND,
+            CliError::Api(error) => match error.kind {
                 ErrorKind::NotFound => StatusCode::NOT_FOUND,
                 ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => StatusCode::FORBIDDEN,
                 ErrorKind::Unavailable | ErrorKind::ResourceExhausted => {
@@ -86,17 +86,17 @@ impl From<Failure> for Refusal {
     }
 }
 
-impl From<berth_client::Error> for Refusal {
+impl From<berth_client::Error> for UiError {
     fn from(error: berth_client::Error) -> Self {
-        Failure::from(error).into()
+        CliError::from(error).into()
     }
 }
 
-/// The texts of a query, or of a body of JSON.
-pub(super) struct Asked(Map<String, Value>);
+/// String parameters from a query string or a JSON body.
+pub(super) struct RequestParams(Map<String, Value>);
 
-impl Asked {
-    pub(super) fn of_query(query: Option<&str>) -> Self {
+impl RequestParams {
+    pub(super) fn from_query(query: Option<&str>) -> Self {
         let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
         Self(
             pairs
@@ -105,60 +105,61 @@ impl Asked {
         )
     }
 
-    pub(super) async fn of_body(body: Body) -> Result<Self, Refusal> {
-        let bytes = to_bytes(body, MOST_BODY_BYTES).await.ok();
+    pub(super) async fn from_body(body: Body) -> Result<Self, UiError> {
+        let bytes = to_bytes(body, MAX_BODY_BYTES).await.ok();
         let keys = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        keys.map(Self)
-            .ok_or_else(|| Refusal::bad("the request body must be JSON of at most 1 MiB", ""))
+        keys.map(Self).ok_or_else(|| {
+            UiError::bad_request("the request body must be JSON of at most 1 MiB", "")
+        })
     }
 
-    /// `None` for an empty one, too.
+    /// Returns `None` if the parameter is missing or empty.
     pub(super) fn text(&self, key: &str) -> Option<&str> {
         self.0.get(key)?.as_str().filter(|text| !text.is_empty())
     }
 
-    pub(super) fn owned(&self, key: &str) -> Option<String> {
+    pub(super) fn string(&self, key: &str) -> Option<String> {
         self.text(key).map(str::to_owned)
     }
 
-    pub(super) fn number<N: FromStr>(&self, key: &str) -> Result<Option<N>, Refusal> {
-        let wrong = |text| {
-            Refusal::bad(
+    pub(super) fn number<N: FromStr>(&self, key: &str) -> Result<Option<N>, UiError> {
+        let invalid = |text| {
+            UiError::bad_request(
                 format!("{key}: `{text}` is not valid"),
                 "give a whole number",
             )
         };
         (self
             .text(key)
-            .map(|text| text.trim().parse().map_err(|_| wrong(text))))
+            .map(|text| text.trim().parse().map_err(|_| invalid(text))))
         .transpose()
     }
 }
 
-pub(super) fn job_id(text: &str) -> Result<JobId, Refusal> {
-    text.parse().map(JobId).map_err(|_| Refusal::unknown())
+pub(super) fn parse_job_id(text: &str) -> Result<JobId, UiError> {
+    text.parse().map(JobId).map_err(|_| UiError::not_found())
 }
 
-/// An answer that is kept, and sent only to who does not have it.
+/// A pre-compressed response body with an ETag, so that a browser that has it gets a 304.
 #[derive(Clone)]
-pub(super) struct Packed {
-    kind: &'static str,
+pub(super) struct CacheableBody {
+    content_type: &'static str,
     plain: Bytes,
-    packed: Option<Bytes>,
-    tag: String,
+    gzipped: Option<Bytes>,
+    etag: String,
 }
 
-impl Packed {
-    pub(super) fn new(kind: &'static str, plain: Bytes, level: Compression) -> Self {
-        let pack = || {
+impl CacheableBody {
+    pub(super) fn new(content_type: &'static str, plain: Bytes, level: Compression) -> Self {
+        let compress = || {
             let mut encoder = GzEncoder::new(Vec::new(), level);
             encoder.write_all(&plain).ok()?;
             encoder.finish().ok().map(Bytes::from)
         };
         Self {
-            kind,
-            packed: (plain.len() >= LEAST_PACKED_BYTES).then(pack).flatten(),
-            tag: format!(
+            content_type,
+            gzipped: (plain.len() >= MIN_GZIP_BYTES).then(compress).flatten(),
+            etag: format!(
                 "W/\"{:x}\"",
                 BuildHasherDefault::<DefaultHasher>::new().hash_one(&plain)
             ),
@@ -170,22 +171,23 @@ impl Packed {
         Self::new("application/json", text.into(), Compression::fast())
     }
 
-    pub(super) fn response(self, asked: &HeaderMap) -> Response {
-        let said = |name| asked.get(name).and_then(|value| value.to_str().ok());
-        let known = [
-            (header::ETAG, &*self.tag),
-            (header::CONTENT_TYPE, self.kind),
+    pub(super) fn response(self, request: &HeaderMap) -> Response {
+        let header_text = |name| request.get(name).and_then(|value| value.to_str().ok());
+        let headers = [
+            (header::ETAG, &*self.etag),
+            (header::CONTENT_TYPE, self.content_type),
             (header::VARY, "accept-encoding"),
         ];
-        let unpacks = said(header::ACCEPT_ENCODING).is_some_and(|kinds| kinds.contains("gzip"));
-        match self.packed {
-            _ if said(header::IF_NONE_MATCH) == Some(&self.tag) => {
-                (StatusCode::NOT_MODIFIED, known).into_response()
+        let accepts_gzip = header_text(header::ACCEPT_ENCODING)
+            .is_some_and(|encodings| encodings.contains("gzip"));
+        match self.gzipped {
+            _ if header_text(header::IF_NONE_MATCH) == Some(&self.etag) => {
+                (StatusCode::NOT_MODIFIED, headers).into_response()
             }
-            Some(packed) if unpacks => {
-                (known, [(header::CONTENT_ENCODING, "gzip")], packed).into_response()
+            Some(gzipped) if accepts_gzip => {
+                (headers, [(header::CONTENT_ENCODING, "gzip")], gzipped).into_response()
             }
-            _ => (known, self.plain).into_response(),
+            _ => (headers, self.plain).into_response(),
         }
     }
 }
@@ -198,8 +200,9 @@ pub(super) fn json(value: &Value) -> Response {
         .into_response()
 }
 
-/// Server-sent events, which proxies pass on at once. A comment now and then keeps them from closing it.
-pub(super) fn events(values: impl Stream<Item = Value> + Send + 'static) -> Response {
+/// Streams `values` as server-sent events, which proxies pass on unbuffered. Periodic comments keep idle connections
+/// open.
+pub(super) fn event_stream(values: impl Stream<Item = Value> + Send + 'static) -> Response {
     let timed = tokio_stream::StreamExt::timeout_repeating(
         values,
         tokio::time::interval(std::time::Duration::from_secs(15)),
@@ -216,9 +219,9 @@ pub(super) fn events(values: impl Stream<Item = Value> + Send + 'static) -> Resp
     (headers, Body::from_stream(lines)).into_response()
 }
 
-pub(super) fn guarded(mut response: Response) -> Response {
+pub(super) fn with_security_headers(mut response: Response) -> Response {
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CSP),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
         (header::CACHE_CONTROL, "private, no-cache"),

@@ -1,4 +1,4 @@
-//! A shell beside a task: its output is a stream, and each batch of keys a request.
+//! Browser shells in a running task. Output is an event stream, and each batch of keystrokes is a request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,117 +7,121 @@ use std::time::Duration;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use berth_client::attach::{Request, StepConnection, StepHandle, new_step_id};
+use berth_client::attach::{StepConnection, StepControl, StepHandle, new_step_id};
 use berth_proto::v1::{AttachTo, Begin, StepOf, TerminalSize};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::Page;
-use super::auth::{Person, lock};
-use super::reply::{Asked, Refusal, events, job_id};
+use super::UiServer;
+use super::auth::{SessionUser, lock};
+use super::reply::{RequestParams, UiError, event_stream, parse_job_id};
 
-/// Output that waits for a browser. A terminal can do without the older part of a flood.
-const MOST_BYTES: usize = 1 << 20;
-const SEND_EVERY: Duration = Duration::from_millis(10);
+/// The limit on output queued for a browser. The oldest is dropped, which a terminal tolerates.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
+const SEND_INTERVAL: Duration = Duration::from_millis(10);
 
-/// By id, each with its person.
+/// The open shells by id, each with the name of its owner.
 #[derive(Default)]
-pub(super) struct Shells(Mutex<BTreeMap<String, (String, StepHandle)>>);
+pub(super) struct ShellSessions(Mutex<BTreeMap<String, (String, StepHandle)>>);
 
-fn size(asked: &Asked) -> Result<Option<TerminalSize>, Refusal> {
-    let both = asked.number("rows")?.zip(asked.number("columns")?);
-    Ok(both.map(|(rows, columns)| TerminalSize { rows, columns }))
+fn terminal_size(params: &RequestParams) -> Result<Option<TerminalSize>, UiError> {
+    let dimensions = params.number("rows")?.zip(params.number("columns")?);
+    Ok(dimensions.map(|(rows, columns)| TerminalSize { rows, columns }))
 }
 
-impl Shells {
-    /// Answers once the shell has taken what was typed before, which holds a browser back.
+impl ShellSessions {
+    /// Forwards a resize or keystrokes. Waits for the shell to consume input, which applies backpressure to the
+    /// browser.
     pub(super) async fn send(
         &self,
-        person: &Person,
+        user: &SessionUser,
         id: &str,
-        asked: &Asked,
-    ) -> Result<String, Refusal> {
-        let found = lock(&self.0)
+        params: &RequestParams,
+    ) -> Result<String, UiError> {
+        let session = lock(&self.0)
             .get(id)
-            .filter(|(name, _)| *name == person.name)
+            .filter(|(name, _)| *name == user.name)
             .cloned();
-        let (_, mut handle) = found.ok_or_else(Refusal::unknown)?;
-        if let Some(size) = size(asked)? {
-            handle.send(Request::Size(size.rows, size.columns));
+        let (_, mut handle) = session.ok_or_else(UiError::not_found)?;
+        if let Some(size) = terminal_size(params)? {
+            handle.send(StepControl::Resize(size.rows, size.columns));
         }
-        if let Some(keys) = asked.owned("keys") {
-            handle.taken.mark_unchanged();
-            handle.send(Request::Input(keys.into()));
-            let _ = tokio::time::timeout(Duration::from_secs(5), handle.taken.changed()).await;
+        if let Some(keys) = params.string("keys") {
+            handle.consumed.mark_unchanged();
+            handle.send(StepControl::Input(keys.into()));
+            let _ = tokio::time::timeout(Duration::from_secs(5), handle.consumed.changed()).await;
         }
         Ok(String::new())
     }
 }
 
 pub(super) async fn open(
-    page: &Arc<Page>,
-    person: Person,
+    server: &Arc<UiServer>,
+    user: SessionUser,
     id: &str,
-    asked: &Asked,
-) -> Result<Response, Refusal> {
-    let (page, client) = (Arc::clone(page), person.client);
-    let job = client.with_tasks(client.job(job_id(id)?).await?).await?;
-    let (rank, id) = (asked.number("rank")?.unwrap_or(0), new_step_id());
-    let to = AttachTo {
+    params: &RequestParams,
+) -> Result<Response, UiError> {
+    let (server, client) = (Arc::clone(server), user.client);
+    let job = client
+        .resolve_replica(client.job(parse_job_id(id)?).await?)
+        .await?;
+    let (rank, id) = (params.number("rank")?.unwrap_or(0), new_step_id());
+    let target = AttachTo {
         job: job.id.0,
         rank,
         ..AttachTo::default()
     };
     let (connection, handle) = StepConnection::new(
-        to,
+        target,
         StepOf {
             id: id.clone(),
             start: true,
             ..StepOf::default()
         },
     );
-    handle.send(Request::Begin(
+    handle.send(StepControl::Begin(
         Box::new(Begin {
-            terminal: size(asked)?,
+            terminal: terminal_size(params)?,
             env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
             ..Begin::default()
         }),
         0,
     ));
-    lock(&page.shells.0).insert(id.clone(), (person.name, handle.clone()));
-    let (tell, told) = mpsc::channel(1);
+    lock(&server.shells.0).insert(id.clone(), (user.name, handle.clone()));
+    let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let output = Mutex::new(Vec::new());
-        let news = || json!({ "output": STANDARD.encode(std::mem::take(&mut *lock(&output))) });
+        let take_output =
+            || json!({ "output": STANDARD.encode(std::mem::take(&mut *lock(&output))) });
         let send = async {
-            let _ = tell.send(json!({ "shell": id })).await;
-            while let Ok(room) = tell.reserve().await {
-                tokio::time::sleep(SEND_EVERY).await;
+            let _ = sender.send(json!({ "shell": id })).await;
+            while let Ok(permit) = sender.reserve().await {
+                tokio::time::sleep(SEND_INTERVAL).await;
                 if !lock(&output).is_empty() {
-                    room.send(news());
+                    permit.send(take_output());
                 }
             }
-            handle.send(Request::Cancel);
+            handle.send(StepControl::Cancel);
             std::future::pending().await
         };
-        let keep = |data: &[u8], _| {
+        let buffer = |data: &[u8], _| {
             let mut output = lock(&output);
             output.extend(data);
-            let surplus = output.len().saturating_sub(MOST_BYTES);
+            let surplus = output.len().saturating_sub(MAX_BUFFERED_BYTES);
             output.drain(..surplus);
         };
         let ended = tokio::select! {
-            ended = connection.run(&client, keep) => ended,
+            ended = connection.run(&client, buffer) => ended,
             never = send => never,
         };
-        lock(&page.shells.0).remove(&id);
+        lock(&server.shells.0).remove(&id);
         let end = ended.map_or_else(
             |error| error.to_string(),
             |ended| format!("exited with code {} {}", ended.code, ended.reason),
         );
-        let _ = tell.send(news()).await;
-        let _ = tell.send(json!({ "end": [end] })).await;
+        let _ = sender.send(take_output()).await;
+        let _ = sender.send(json!({ "end": [end] })).await;
     });
-    Ok(events(ReceiverStream::new(told)))
+    Ok(event_stream(ReceiverStream::new(receiver)))
 }

@@ -1,45 +1,52 @@
-//! The cluster's GPUs: asked for once for all viewers, each of whom gets what has changed for them.
+//! The GPU tiles of the cluster overview. They are fetched once for all viewers, who each get only the changes since
+//! their last poll.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use berth_client::overview_cache::Tiles;
+use berth_client::overview_cache::OverviewCache;
 use serde::Serialize;
 use tokio::sync::{MappedMutexGuard, MutexGuard};
 
-use super::Page;
-use super::reply::{Asked, Packed, Refusal};
+use super::UiServer;
+use super::reply::{CacheableBody, RequestParams, UiError};
 use crate::show::time::now_ms;
 
-const GOOD_FOR: Duration = Duration::from_millis(250);
+const TTL: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
-pub(super) struct Fresh {
-    tiles: Tiles,
-    /// Of the last try. Who has waited for one that failed does not wait for another.
-    tried: Option<(Instant, Result<(), Refusal>)>,
+pub(super) struct TileCache {
+    tiles: OverviewCache,
+    /// The time and result of the last refresh. Errors are cached too, so that queued requests do not each wait for a
+    /// failure.
+    last_refresh: Option<(Instant, Result<(), UiError>)>,
 }
 
-pub(super) async fn fresh(page: &Page) -> Result<MappedMutexGuard<'_, Tiles>, Refusal> {
-    let mut own = page.tiles.lock().await;
-    if own
-        .tried
+pub(super) async fn current(
+    server: &UiServer,
+) -> Result<MappedMutexGuard<'_, OverviewCache>, UiError> {
+    let mut cache = server.tiles.lock().await;
+    if cache
+        .last_refresh
         .as_ref()
-        .is_none_or(|(at, _)| at.elapsed() >= GOOD_FOR)
+        .is_none_or(|(time, _)| time.elapsed() >= TTL)
     {
-        // So a browser that knows the serials of an earlier server gets everything.
-        if own.tiles.serial == 0 {
-            own.tiles.serial = now_ms();
+        // Start serials at the current time, so that a browser with a serial from an earlier server gets everything.
+        if cache.tiles.serial == 0 {
+            cache.tiles.serial = now_ms();
         }
-        let done = own.tiles.refresh(&page.client).await;
-        own.tried = Some((Instant::now(), done.map_err(Refusal::from)));
+        let result = cache.tiles.refresh(&server.client).await;
+        cache.last_refresh = Some((Instant::now(), result.map_err(UiError::from)));
     }
-    own.tried.iter().try_for_each(|(_, done)| done.clone())?;
-    Ok(MutexGuard::map(own, |own| &mut own.tiles))
+    cache
+        .last_refresh
+        .iter()
+        .try_for_each(|(_, result)| result.clone())?;
+    Ok(MutexGuard::map(cache, |cache| &mut cache.tiles))
 }
 
-/// Jobs, share, use, memory, temperature, fault.
-type Gpu<'t> = (
+/// Job ids, allocated milli-GPUs, utilisation (%), memory use (%), temperature (°C) and fault.
+type GpuTuple<'t> = (
     &'t [u64],
     u32,
     Option<u32>,
@@ -47,16 +54,24 @@ type Gpu<'t> = (
     Option<u32>,
     &'t str,
 );
-/// Id, name, model, whether it is pretended, state, reason, GPUs.
-type Node<'t> = (u32, &'t str, &'t str, bool, &'t str, &'t str, Vec<Gpu<'t>>);
+/// Id, name, GPU model, whether it is simulated, state, reason and GPUs.
+type NodeTuple<'t> = (
+    u32,
+    &'t str,
+    &'t str,
+    bool,
+    &'t str,
+    &'t str,
+    Vec<GpuTuple<'t>>,
+);
 
-/// In lists without keys, since there may be 80,000.
+/// The nodes that changed since a serial. Uses arrays instead of keyed objects, since there may be 80,000 GPUs.
 #[derive(Serialize)]
-struct Changes<'t> {
+struct TileDelta<'t> {
     serial: u64,
-    /// That there are in all.
+    /// The total number of nodes, changed or not.
     count: usize,
-    nodes: Vec<Node<'t>>,
+    nodes: Vec<NodeTuple<'t>>,
     jobs: BTreeMap<u64, [&'t str; 3]>,
     waiting: u64,
     running: u64,
@@ -64,10 +79,13 @@ struct Changes<'t> {
     alarm: &'t str,
 }
 
-pub(super) async fn answer(page: &Page, asked: &Asked) -> Result<Packed, Refusal> {
+pub(super) async fn handle(
+    server: &UiServer,
+    params: &RequestParams,
+) -> Result<CacheableBody, UiError> {
     let (since, tiles) = (
-        asked.number::<u64>("since")?.unwrap_or(0),
-        fresh(page).await?,
+        params.number::<u64>("since")?.unwrap_or(0),
+        current(server).await?,
     );
     let changed = || {
         tiles
@@ -98,16 +116,16 @@ pub(super) async fn answer(page: &Page, asked: &Asked) -> Result<Packed, Refusal
             gpus.collect(),
         )
     });
-    let held = changed()
+    let job_ids = changed()
         .flat_map(|node| &node.gpus)
         .flat_map(|gpu| &gpu.jobs);
-    let jobs = held.filter_map(|id| {
+    let jobs = job_ids.filter_map(|id| {
         tiles
             .jobs
             .get(id)
             .map(|job| (*id, [&*job.name, &job.user, &job.queue]))
     });
-    let changes = Changes {
+    let changes = TileDelta {
         serial: tiles.serial,
         count: tiles.nodes.len(),
         nodes: nodes.collect(),
@@ -117,7 +135,7 @@ pub(super) async fn answer(page: &Page, asked: &Asked) -> Result<Packed, Refusal
         time_ms: tiles.last.time_ms,
         alarm: &tiles.last.alarm,
     };
-    Ok(Packed::json(
+    Ok(CacheableBody::json(
         serde_json::to_string(&changes).unwrap_or_default(),
     ))
 }

@@ -1,5 +1,5 @@
-//! The working tree against a commit: both built for release, and `berth bench` run with each in turns, so that what else the
-//! machine does meets both alike.
+//! Benchmarks the working tree against a commit. Both are built for release and run `berth bench` alternately, so that
+//! background load affects them equally.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,98 +10,100 @@ use serde_json::Value;
 use crate::steps::must_succeed;
 use crate::{layering, tools};
 
-/// Crates, and the program of each.
-const PROGRAMS: [(&str, &str); 3] = [
+/// Crate and binary names.
+const BINARIES: [(&str, &str); 3] = [
     ("berth-cli", "berth"),
     ("berth-scheduler", "berth-scheduler"),
     ("berth-agent", "berth-agent"),
 ];
 
-/// A call of `berth bench`, and what is read from its JSON.
+/// The arguments of a `berth bench` run, and the metrics to read from its JSON.
 struct Benchmark {
     args: &'static [&'static str],
-    figures: &'static [Figure],
+    metrics: &'static [BenchMetric],
 }
 
-struct Figure {
+struct BenchMetric {
     name: &'static str,
     read: fn(&Value) -> Option<f64>,
-    more_is_better: bool,
+    higher_is_better: bool,
 }
 
 const BENCHMARKS: [Benchmark; 3] = [
     Benchmark {
         args: &["submit", "--clients", "256", "--seconds", "5"],
-        figures: &[
-            Figure {
+        metrics: &[
+            BenchMetric {
                 name: "submissions a second, 256 clients",
                 read: |json| json["rate"].as_f64(),
-                more_is_better: true,
+                higher_is_better: true,
             },
-            Figure {
+            BenchMetric {
                 name: "  CPU of masters for each, us",
                 read: |json| Some(json["cpu_ms_per_submission"].as_f64()? * 1000.0),
-                more_is_better: false,
+                higher_is_better: false,
             },
         ],
     },
     Benchmark {
         args: &["run", "--jobs", "3000", "--latency-runs", "1"],
-        figures: &[
-            Figure {
+        metrics: &[
+            BenchMetric {
                 name: "trivial jobs a second",
                 read: |json| json["rate"].as_f64(),
-                more_is_better: true,
+                higher_is_better: true,
             },
-            Figure {
+            BenchMetric {
                 name: "  CPU of all processes for each, us",
                 read: |json| Some(json["cpu_ms_per_job"].as_f64()? * 1000.0),
-                more_is_better: false,
+                higher_is_better: false,
             },
         ],
     },
     Benchmark {
         args: &["submit", "--report-memory"],
-        figures: &[Figure {
+        metrics: &[BenchMetric {
             name: "bytes for each of 100,000 waiting jobs",
             read: bytes_per_job,
-            more_is_better: false,
+            higher_is_better: false,
         }],
     },
 ];
 
 /// The mean over the masters.
 fn bytes_per_job(json: &Value) -> Option<f64> {
-    let masters = json["masters"].as_array().filter(|all| !all.is_empty())?;
-    let each = masters
+    let masters = json["masters"]
+        .as_array()
+        .filter(|masters| !masters.is_empty())?;
+    let values = masters
         .iter()
         .map(|m| m["bytes_per_job_at_100000"].as_f64());
-    Some(each.sum::<Option<f64>>()? / masters.len() as f64)
+    Some(values.sum::<Option<f64>>()? / masters.len() as f64)
 }
 
-/// Builds both, measures each so many times, and prints medians and their ratios.
+/// Builds both versions, measures each `rounds` times, and prints the medians and their ratios.
 pub(crate) fn run(commit: &str, rounds: u32) -> anyhow::Result<()> {
     let target = tools::target_dir()?;
-    let hash = resolve(commit)?;
-    let theirs = build_commit(&hash, &target)?;
-    let ours = target.join("against/working-tree");
-    build(&layering::root(), &target, &[], &ours)?;
+    let hash = resolve_commit(commit)?;
+    let baseline = build_commit(&hash, &target)?;
+    let candidate = target.join("against/working-tree");
+    build(&layering::root(), &target, &[], &candidate)?;
     let mut rows = Vec::new();
     for benchmark in &BENCHMARKS {
-        let mut answers = [Vec::new(), Vec::new()];
+        let mut results = [Vec::new(), Vec::new()];
         for round in 0..rounds {
             eprintln!(
                 "berth bench {}: round {} of {rounds}",
                 benchmark.args.join(" "),
                 round + 1
             );
-            // Who goes first changes, since the second finds the disk busy with what the first has left.
+            // Alternate the order, because the second run finds the disk still busy with the first one's writes.
             for side in [round as usize % 2, 1 - round as usize % 2] {
-                answers[side].push(measure([&theirs, &ours][side], benchmark.args)?);
+                results[side].push(measure([&baseline, &candidate][side], benchmark.args)?);
             }
         }
-        for figure in benchmark.figures {
-            rows.push(row(figure, &answers[0], &answers[1])?);
+        for metric in benchmark.metrics {
+            rows.push(row(metric, &results[0], &results[1])?);
         }
     }
     let title = format!("median (range) of {rounds}");
@@ -114,7 +116,7 @@ pub(crate) fn run(commit: &str, rounds: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn resolve(commit: &str) -> anyhow::Result<String> {
+fn resolve_commit(commit: &str) -> anyhow::Result<String> {
     let output = Command::new("git")
         .args(["rev-parse", "--verify", "--quiet", "--end-of-options"])
         .arg(format!("{commit}^{{commit}}"))
@@ -128,20 +130,20 @@ fn resolve(commit: &str) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
-/// The folder with a commit's programs, which are built once.
+/// Builds a commit's binaries unless they are cached, and returns their directory.
 fn build_commit(hash: &str, target: &Path) -> anyhow::Result<PathBuf> {
-    let home = target.join("against").join(hash);
-    let (source, programs) = (home.join("source"), home.join("bin"));
-    if programs.is_dir() {
-        return Ok(programs);
+    let commit_dir = target.join("against").join(hash);
+    let (source, bin_dir) = (commit_dir.join("source"), commit_dir.join("bin"));
+    if bin_dir.is_dir() {
+        return Ok(bin_dir);
     }
     std::fs::create_dir_all(&source)?;
-    let archive = home.join("source.tar");
+    let archive = commit_dir.join("source.tar");
     let mut pack = Command::new("git");
     pack.current_dir(layering::root());
     pack.args(["archive", hash, "--output"]).arg(&archive);
     must_succeed(pack)?;
-    // With the present time, or cargo would take another commit's crates for fresh.
+    // `-m` sets the modification times to now, or cargo would consider another commit's build fresh.
     let mut unpack = Command::new("tar");
     unpack
         .args(["-x", "-m", "-f"])
@@ -149,15 +151,15 @@ fn build_commit(hash: &str, target: &Path) -> anyhow::Result<PathBuf> {
         .arg("-C")
         .arg(&source);
     must_succeed(unpack)?;
-    build(&source, target, &kept_apart(&source)?, &programs)?;
+    build(&source, target, &isolation_args(&source)?, &bin_dir)?;
     std::fs::remove_file(archive)?;
     std::fs::remove_dir_all(source)?;
-    Ok(programs)
+    Ok(bin_dir)
 }
 
 /// Both builds share the target directory, and so third-party crates. Cargo would mistake the commit's own crates for those of the
 /// working tree, unless their profile differs: these arguments spell out a default.
-fn kept_apart(source: &Path) -> anyhow::Result<Vec<String>> {
+fn isolation_args(source: &Path) -> anyhow::Result<Vec<String>> {
     let output = tools::cargo()
         .args(["metadata", "--format-version", "1", "--no-deps"])
         .current_dir(source)
@@ -170,39 +172,39 @@ fn kept_apart(source: &Path) -> anyhow::Result<Vec<String>> {
     Ok(names.map(setting).collect())
 }
 
-/// Builds the programs of a tree into a folder, which is there whole or not at all.
-fn build(tree: &Path, target: &Path, args: &[String], programs: &Path) -> anyhow::Result<()> {
+/// Builds a source tree's binaries and installs them atomically into `bin_dir`.
+fn build(tree: &Path, target: &Path, args: &[String], bin_dir: &Path) -> anyhow::Result<()> {
     let mut build = tools::cargo();
     build.current_dir(tree).arg("build").args(args);
     build
         .args(["--release", "--locked", "--bins", "--target-dir"])
         .arg(target);
-    build.args(PROGRAMS.iter().flat_map(|(krate, _)| ["-p", krate]));
+    build.args(BINARIES.iter().flat_map(|(krate, _)| ["-p", krate]));
     // Earlier commits keep line tables, which changes no speed and would build every dependency again.
     build.env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     build.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo");
     must_succeed(build)?;
-    let partial = programs.with_extension("partial");
+    let partial = bin_dir.with_extension("partial");
     std::fs::create_dir_all(&partial)?;
-    for (_, name) in PROGRAMS {
+    for (_, name) in BINARIES {
         std::fs::copy(target.join("release").join(name), partial.join(name))
             .with_context(|| format!("cannot copy {name}"))?;
     }
-    if programs.exists() {
-        std::fs::remove_dir_all(programs)?;
+    if bin_dir.exists() {
+        std::fs::remove_dir_all(bin_dir)?;
     }
-    Ok(std::fs::rename(partial, programs)?)
+    Ok(std::fs::rename(partial, bin_dir)?)
 }
 
-fn measure(programs: &Path, args: &[&str]) -> anyhow::Result<Value> {
-    let mut bench = Command::new(programs.join("berth"));
+fn measure(bin_dir: &Path, args: &[&str]) -> anyhow::Result<Value> {
+    let mut bench = Command::new(bin_dir.join("berth"));
     bench.args(["-o", "json", "bench"]).args(args);
     // `berth bench` brings up a cluster of its own only if neither a variable nor a configuration file names one.
     let names = std::env::vars_os().map(|(name, _)| name);
     for name in names.filter(|name| name.to_string_lossy().starts_with("BERTH_")) {
         bench.env_remove(name);
     }
-    bench.env("XDG_CONFIG_HOME", programs.join("no-configuration"));
+    bench.env("XDG_CONFIG_HOME", bin_dir.join("no-configuration"));
     let output = bench
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
@@ -215,22 +217,22 @@ fn measure(programs: &Path, args: &[&str]) -> anyhow::Result<Value> {
     serde_json::from_slice(&output.stdout).with_context(|| format!("{bench:?} printed no JSON"))
 }
 
-fn row(figure: &Figure, theirs: &[Value], ours: &[Value]) -> anyhow::Result<String> {
-    let summary = |answers: &[Value]| {
-        let mut values: Vec<f64> = answers.iter().map(figure.read).collect::<Option<_>>()?;
+fn row(metric: &BenchMetric, baseline: &[Value], candidate: &[Value]) -> anyhow::Result<String> {
+    let summary = |results: &[Value]| {
+        let mut values: Vec<f64> = results.iter().map(metric.read).collect::<Option<_>>()?;
         values.sort_by(f64::total_cmp);
-        let (least, most) = (values.first()?, values.last()?);
+        let (min, max) = (values.first()?, values.last()?);
         let median = f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2]);
-        Some((median, format!("{median:.0} ({least:.0} to {most:.0})")))
+        Some((median, format!("{median:.0} ({min:.0} to {max:.0})")))
     };
-    let name = figure.name;
-    let ((before, theirs), (now, ours)) = (summary(theirs).zip(summary(ours)))
+    let name = metric.name;
+    let ((before, baseline), (after, candidate)) = (summary(baseline).zip(summary(candidate)))
         .with_context(|| format!("`berth bench` did not tell {}", name.trim()))?;
-    let is_worse = now != before && (now > before) != figure.more_is_better;
+    let is_worse = after != before && (after > before) != metric.higher_is_better;
     let verdict = if is_worse { "  worse" } else { "" };
-    let ratio = now / before;
+    let ratio = after / before;
     Ok(format!(
-        "{name:<40} {theirs:>24} {ours:>24}  {ratio:>5.2}{verdict}"
+        "{name:<40} {baseline:>24} {candidate:>24}  {ratio:>5.2}{verdict}"
     ))
 }
 
@@ -240,7 +242,7 @@ mod tests {
 
     use super::*;
 
-    fn words(row: anyhow::Result<String>) -> String {
+    fn normalised(row: anyhow::Result<String>) -> String {
         row.unwrap()
             .split_whitespace()
             .collect::<Vec<_>>()
@@ -248,22 +250,22 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_medians_their_ratio_and_which_way_is_worse() {
+    fn row_shows_medians_ratio_and_regression() {
         let rates = |rates: &[u32]| {
             rates
                 .iter()
                 .map(|rate| json!({ "rate": rate }))
                 .collect::<Vec<_>>()
         };
-        let rate = &BENCHMARKS[1].figures[0];
+        let rate = &BENCHMARKS[1].metrics[0];
         assert_eq!(
-            words(row(rate, &rates(&[900, 100, 200]), &rates(&[100, 200]))),
+            normalised(row(rate, &rates(&[900, 100, 200]), &rates(&[100, 200]))),
             "trivial jobs a second 200 (100 to 900) 150 (100 to 200) 0.75 worse"
         );
         let master = |bytes: u32| json!({ "bytes_per_job_at_100000": bytes });
         let masters = |a, b| [json!({ "masters": [master(a), master(b)] })];
-        let memory = words(row(
-            &BENCHMARKS[2].figures[0],
+        let memory = normalised(row(
+            &BENCHMARKS[2].metrics[0],
             &masters(10, 30),
             &masters(15, 15),
         ));

@@ -1,34 +1,35 @@
-//! Which crate knows which: the plan in [`crate::layering`] against what `cargo metadata` resolved.
+//! Checks the dependency graph from `cargo metadata` against the rules in [`crate::layering`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use crate::layering::{ARROWS, FREE, NEVER_IN_PURE, OWNERS, PURE, STAND_INS};
+use crate::layering::{
+    ALLOWED_DEPENDENCIES, FORBIDDEN_IN_PURE, PURE, TEST_ONLY, THIRD_PARTY_OWNERS, UNRESTRICTED,
+};
 use crate::tools;
 
-/// Why a package is in another's manifest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Kind {
+enum EdgeKind {
     Normal,
     Build,
     Dev,
 }
 
-/// One resolved package: its name, whether it is ours, and its edges by package id.
-struct Package {
+/// A package and its dependencies, which are given by package id.
+struct ResolvedPackage {
     name: String,
-    ours: bool,
-    edges: Vec<(String, Kind)>,
+    in_workspace: bool,
+    edges: Vec<(String, EdgeKind)>,
 }
 
 /// The resolved dependency graph by package id.
-struct Graph {
-    packages: BTreeMap<String, Package>,
+struct DependencyGraph {
+    packages: BTreeMap<String, ResolvedPackage>,
 }
 
-/// Checks the workspace and returns one line per forbidden arrow.
+/// Checks the workspace and returns one line per forbidden dependency.
 pub(crate) fn check() -> anyhow::Result<Vec<String>> {
     let output = tools::cargo()
         .args(["metadata", "--format-version", "1", "--locked"])
@@ -40,19 +41,19 @@ pub(crate) fn check() -> anyhow::Result<Vec<String>> {
         );
     }
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
-    Ok(Graph::parse(&metadata)?.faults())
+    Ok(DependencyGraph::parse(&metadata)?.violations())
 }
 
-impl Graph {
+impl DependencyGraph {
     fn parse(metadata: &Value) -> anyhow::Result<Self> {
-        let list = |value: &Value, what: &str| {
+        let list = |value: &Value, field: &str| {
             value
                 .as_array()
                 .cloned()
-                .with_context(|| format!("cargo metadata has no {what}"))
+                .with_context(|| format!("cargo metadata has no {field}"))
         };
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let ours: BTreeSet<String> = list(&metadata["workspace_members"], "workspace_members")?
+        let members: BTreeSet<String> = list(&metadata["workspace_members"], "workspace_members")?
             .iter()
             .map(text)
             .collect();
@@ -67,9 +68,9 @@ impl Graph {
             for dep in list(&node["deps"], "deps")? {
                 for dep_kind in list(&dep["dep_kinds"], "dep_kinds")? {
                     let kind = match dep_kind["kind"].as_str() {
-                        Some("dev") => Kind::Dev,
-                        Some("build") => Kind::Build,
-                        _ => Kind::Normal,
+                        Some("dev") => EdgeKind::Dev,
+                        Some("build") => EdgeKind::Build,
+                        _ => EdgeKind::Normal,
                     };
                     edges.push((text(&dep["pkg"]), kind));
                 }
@@ -80,9 +81,9 @@ impl Graph {
                 .with_context(|| format!("{id} has no package"))?;
             packages.insert(
                 id.clone(),
-                Package {
+                ResolvedPackage {
                     name,
-                    ours: ours.contains(&id),
+                    in_workspace: members.contains(&id),
                     edges,
                 },
             );
@@ -90,25 +91,27 @@ impl Graph {
         Ok(Self { packages })
     }
 
-    fn faults(&self) -> Vec<String> {
-        let mut faults = BTreeSet::new();
-        for (id, package) in self.packages.iter().filter(|(_, package)| package.ours) {
-            if !FREE.contains(&package.name.as_str()) {
-                self.check_direct(package, &mut faults);
+    fn violations(&self) -> Vec<String> {
+        let mut violations = BTreeSet::new();
+        for (id, package) in self
+            .packages
+            .iter()
+            .filter(|(_, package)| package.in_workspace)
+        {
+            if !UNRESTRICTED.contains(&package.name.as_str()) {
+                self.check_direct(package, &mut violations);
             }
             if is_pure(&package.name) {
-                self.check_reach(id, package, &mut faults);
+                self.check_transitive(id, package, &mut violations);
             }
         }
-        faults.into_iter().collect()
+        violations.into_iter().collect()
     }
 
-    fn check_direct(&self, package: &Package, faults: &mut BTreeSet<String>) {
+    fn check_direct(&self, package: &ResolvedPackage, violations: &mut BTreeSet<String>) {
         let name = &package.name;
-        let Some((_, allowed)) = ARROWS.iter().find(|(from, _)| from == name) else {
-            faults.insert(format!(
-                "{name} is not in the plan of the house (xtask/src/house.rs)"
-            ));
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(from, _)| from == name) else {
+            violations.insert(format!("{name} is not listed in xtask/src/layering.rs"));
             return;
         };
         for (target, kind) in &package.edges {
@@ -116,17 +119,19 @@ impl Graph {
                 continue;
             };
             let to = target.name.as_str();
-            if target.ours && to != name {
-                let dev_may = *kind == Kind::Dev && (is_pure(to) || STAND_INS.contains(&to));
-                if !allowed.contains(&to) && !dev_may {
-                    faults.insert(format!(
+            if target.in_workspace && to != name {
+                let allowed_in_tests =
+                    *kind == EdgeKind::Dev && (is_pure(to) || TEST_ONLY.contains(&to));
+                if !allowed.contains(&to) && !allowed_in_tests {
+                    violations.insert(format!(
                         "{name} -> {to} ({kind:?} dependency) is no allowed arrow"
                     ));
                 }
-            } else if let Some((_, owners)) = OWNERS.iter().find(|(owned, _)| *owned == to)
+            } else if let Some((_, owners)) =
+                THIRD_PARTY_OWNERS.iter().find(|(owned, _)| *owned == to)
                 && !owners.contains(&name.as_str())
             {
-                faults.insert(format!(
+                violations.insert(format!(
                     "{name} -> {to}: only {} may know it",
                     owners.join(", ")
                 ));
@@ -134,23 +139,32 @@ impl Graph {
         }
     }
 
-    /// Follows normal dependencies from a PURE crate and names the path to whatever must not be there.
-    fn check_reach(&self, id: &str, package: &Package, faults: &mut BTreeSet<String>) {
+    /// Follows normal dependencies from a PURE crate, and reports the path to each forbidden crate.
+    fn check_transitive(
+        &self,
+        id: &str,
+        package: &ResolvedPackage,
+        violations: &mut BTreeSet<String>,
+    ) {
         let mut came_from: BTreeMap<&str, &str> = BTreeMap::new();
         let mut queue = VecDeque::from([id]);
-        while let Some(at) = queue.pop_front() {
-            let Some(here) = self.packages.get(at) else {
+        while let Some(current) = queue.pop_front() {
+            let Some(node) = self.packages.get(current) else {
                 continue;
             };
-            for (to, _) in here.edges.iter().filter(|(_, kind)| *kind == Kind::Normal) {
+            for (to, _) in node
+                .edges
+                .iter()
+                .filter(|(_, kind)| *kind == EdgeKind::Normal)
+            {
                 if to == id || came_from.contains_key(to.as_str()) {
                     continue;
                 }
-                came_from.insert(to, at);
+                came_from.insert(to, current);
                 queue.push_back(to);
                 let name = self.name(to);
-                if NEVER_IN_PURE.contains(&name) {
-                    faults.insert(format!(
+                if FORBIDDEN_IN_PURE.contains(&name) {
+                    violations.insert(format!(
                         "{} is PURE and reaches {name}: {}",
                         package.name,
                         self.path(to, &came_from)
@@ -162,10 +176,10 @@ impl Graph {
 
     fn path(&self, to: &str, came_from: &BTreeMap<&str, &str>) -> String {
         let mut names = vec![self.name(to)];
-        let mut at = to;
-        while let Some(previous) = came_from.get(at) {
+        let mut current = to;
+        while let Some(previous) = came_from.get(current) {
             names.push(self.name(previous));
-            at = previous;
+            current = previous;
         }
         names.reverse();
         names.join(" -> ")
@@ -186,13 +200,13 @@ mod tests {
 
     use super::*;
 
-    /// A graph from `(from, to, kind)`; names that start with `berth` or are `xtask` are ours.
-    fn faults_of(edges: &[(&str, &str, Option<&str>)]) -> Vec<String> {
+    /// Checks a graph of `(from, to, kind)` edges. `xtask` and names that start with `berth` are workspace members.
+    fn violations_for(edges: &[(&str, &str, Option<&str>)]) -> Vec<String> {
         let names: BTreeSet<&str> = edges
             .iter()
             .flat_map(|(from, to, _)| [*from, *to])
             .collect();
-        let ours: Vec<&&str> = names
+        let members: Vec<&&str> = names
             .iter()
             .filter(|n| n.starts_with("berth") || **n == "xtask")
             .collect();
@@ -208,28 +222,27 @@ mod tests {
                 json!({"id": name, "deps": deps})
             })
             .collect();
-        let metadata =
-            json!({"workspace_members": ours, "packages": packages, "resolve": {"nodes": nodes}});
-        Graph::parse(&metadata).unwrap().faults()
+        let metadata = json!({"workspace_members": members, "packages": packages, "resolve": {"nodes": nodes}});
+        DependencyGraph::parse(&metadata).unwrap().violations()
     }
 
     #[test]
-    fn the_plan_itself_is_allowed() {
-        let edges: Vec<_> = ARROWS
+    fn listed_dependencies_are_allowed() {
+        let edges: Vec<_> = ALLOWED_DEPENDENCIES
             .iter()
             .flat_map(|(from, allowed)| allowed.iter().map(|to| (*from, *to, None)))
             .collect();
-        assert_eq!(faults_of(&edges), Vec::<String>::new());
+        assert_eq!(violations_for(&edges), Vec::<String>::new());
     }
 
     #[test]
-    fn an_arrow_outside_the_plan_is_named() {
-        let faults = faults_of(&[("berth-types", "berth-state", None)]);
+    fn unlisted_dependency_is_reported() {
+        let violations = violations_for(&[("berth-types", "berth-state", None)]);
         assert_eq!(
-            faults,
+            violations,
             ["berth-types -> berth-state (Normal dependency) is no allowed arrow"]
         );
-        let build = faults_of(&[("berth-cli", "berth-state", Some("build"))]);
+        let build = violations_for(&[("berth-cli", "berth-state", Some("build"))]);
         assert_eq!(
             build,
             ["berth-cli -> berth-state (Build dependency) is no allowed arrow"]
@@ -237,22 +250,22 @@ mod tests {
     }
 
     #[test]
-    fn policies_know_neither_raft_nor_the_log() {
+    fn policy_crate_may_not_depend_on_raft_or_state() {
         for hidden in ["berth-raft", "berth-state", "berth-replica"] {
-            assert_eq!(faults_of(&[("berth-policy", hidden, None)]).len(), 1);
+            assert_eq!(violations_for(&[("berth-policy", hidden, None)]).len(), 1);
         }
     }
 
     #[test]
     fn tests_may_use_pure_crates_only() {
-        assert!(faults_of(&[("berth-types", "berth-state", Some("dev"))]).is_empty());
-        let faults = faults_of(&[("berth-state", "berth-agent", Some("dev"))]);
+        assert!(violations_for(&[("berth-types", "berth-state", Some("dev"))]).is_empty());
+        let violations = violations_for(&[("berth-state", "berth-agent", Some("dev"))]);
         assert_eq!(
-            faults,
+            violations,
             ["berth-state -> berth-agent (Dev dependency) is no allowed arrow"]
         );
         assert!(
-            faults_of(&[
+            violations_for(&[
                 ("berth-tests", "berth-agent", None),
                 ("xtask", "sled", None)
             ])
@@ -261,15 +274,15 @@ mod tests {
     }
 
     #[test]
-    fn a_runtime_is_found_through_any_number_of_crates() {
-        let faults = faults_of(&[
+    fn transitive_runtime_dependency_is_reported() {
+        let violations = violations_for(&[
             ("berth-replica", "berth-raft", None),
             ("berth-raft", "raft", None),
             ("raft", "sneaky", None),
             ("sneaky", "tokio", None),
         ]);
         assert_eq!(
-            faults,
+            violations,
             [
                 "berth-raft is PURE and reaches tokio: berth-raft -> raft -> sneaky -> tokio",
                 "berth-replica is PURE and reaches tokio: berth-replica -> berth-raft -> raft -> sneaky -> tokio",
@@ -278,32 +291,32 @@ mod tests {
     }
 
     #[test]
-    fn a_runtime_at_build_or_test_time_is_no_fault_and_elsewhere_neither() {
+    fn runtime_is_allowed_in_builds_tests_and_impure_crates() {
         assert!(
-            faults_of(&[
+            violations_for(&[
                 ("berth-policy", "criterion", Some("dev")),
                 ("criterion", "tokio", None)
             ])
             .is_empty()
         );
         assert!(
-            faults_of(&[
+            violations_for(&[
                 ("berth-state", "codegen", Some("build")),
                 ("codegen", "tokio", None)
             ])
             .is_empty()
         );
-        assert!(faults_of(&[("berth-agent", "tokio", None)]).is_empty());
+        assert!(violations_for(&[("berth-agent", "tokio", None)]).is_empty());
     }
 
     #[test]
-    fn a_crate_outside_the_plan_and_a_stolen_dependency_are_named() {
+    fn unlisted_crate_and_restricted_dependency_are_reported() {
         assert_eq!(
-            faults_of(&[("berth-new", "serde", None)]),
-            ["berth-new is not in the plan of the house (xtask/src/house.rs)"]
+            violations_for(&[("berth-new", "serde", None)]),
+            ["berth-new is not listed in xtask/src/layering.rs"]
         );
         assert_eq!(
-            faults_of(&[("berth-scheduler", "sled", None)]),
+            violations_for(&[("berth-scheduler", "sled", None)]),
             ["berth-scheduler -> sled: only berth-raft-store may know it"]
         );
     }

@@ -1,6 +1,6 @@
-//! The plan of the house: which crates exist, which of them are PURE, and which arrows are allowed between them.
+//! The workspace's layering rules: which crates exist, which are PURE, and which dependencies are allowed between them.
 //!
-//! ARCHITECTURE.md has the reasons. A new crate or arrow is added here first.
+//! ARCHITECTURE.md has the reasons. A new crate or dependency is added here first.
 
 use std::path::PathBuf;
 
@@ -29,9 +29,9 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-pods", "kube/core"),
 ];
 
-/// Which crate of ours may depend on which others of ours, in normal and build dependencies.
-/// Development dependencies may additionally name anything PURE.
-pub(crate) const ARROWS: &[(&str, &[&str])] = &[
+/// The workspace crates that each crate may have as normal or build dependencies. Development dependencies may also
+/// name any PURE crate.
+pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("berth-types", &[]),
     ("berth-api", &["berth-types"]),
     ("berth-agent-protocol", &["berth-types"]),
@@ -278,14 +278,14 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Crates of ours that may depend on anything.
-pub(crate) const FREE: &[&str] = &["berth-tests", "xtask"];
+/// Workspace crates that may depend on anything.
+pub(crate) const UNRESTRICTED: &[&str] = &["berth-tests", "xtask"];
 
-/// Crates of ours that only tests use: anybody's development dependencies may name them.
-pub(crate) const STAND_INS: &[&str] = &["berth-fake-host", "berth-fake-nvml", "berth-testkit"];
+/// Test-support crates, which any crate may have as development dependencies.
+pub(crate) const TEST_ONLY: &[&str] = &["berth-fake-host", "berth-fake-nvml", "berth-testkit"];
 
 /// Never reachable from a PURE crate through normal dependencies: async runtimes, their I/O, and libtorch.
-pub(crate) const NEVER_IN_PURE: &[&str] = &[
+pub(crate) const FORBIDDEN_IN_PURE: &[&str] = &[
     "tokio",
     "async-std",
     "smol",
@@ -296,8 +296,8 @@ pub(crate) const NEVER_IN_PURE: &[&str] = &[
     "torch-sys",
 ];
 
-/// Third-party crates that live in one place, so that they can be replaced there.
-pub(crate) const OWNERS: &[(&str, &[&str])] = &[
+/// Third-party crates that only the listed crates may use, so that each can be replaced in one place.
+pub(crate) const THIRD_PARTY_OWNERS: &[(&str, &[&str])] = &[
     ("raft", &["berth-raft"]),
     ("protobuf", &["berth-raft"]),
     ("nvml-wrapper", &["berth-agent"]),

@@ -1,8 +1,8 @@
-//! Checks and chores of this repository. The Makefile calls them: `make check` the lints, and CI the others.
+//! Repository checks and build tasks, called by the Makefile: `make check` runs the lints, and CI the rest.
 //!
-//! Start at [`Task`]. Each check is one file with one entry point that returns the faults it found; [`steps`] runs
-//! them and prints. The table of crates that must stay PURE is [`layering::PURE`].
-#![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
+//! Start at [`XtaskCommand`]. Each check has one entry point that returns the violations it found; [`steps`] runs the
+//! checks and prints the results. [`layering::PURE`] lists the crates that must stay PURE.
+#![allow(clippy::print_stdout, clippy::print_stderr)] // command-line tool
 
 mod bench_against;
 mod dependencies;
@@ -17,17 +17,17 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use steps::Build;
+use steps::BuildProfile;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Checks and chores of this repository")]
 struct Cli {
     #[command(subcommand)]
-    task: Task,
+    task: XtaskCommand,
 }
 
 #[derive(Subcommand)]
-enum Task {
+enum XtaskCommand {
     /// Every check below, in the order of their price
     Ci,
     /// The checks that need no tool but Rust's own: fmt, tidy, arrows, clippy
@@ -90,21 +90,25 @@ enum Task {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().task {
-        Task::Ci => steps::run(&steps::ALL),
-        Task::Lints => steps::run(&steps::LINTS),
-        Task::Fmt => steps::run(&[steps::FMT]),
-        Task::Tidy => steps::run(&[steps::TIDY]),
-        Task::Arrows => steps::run(&[steps::ARROWS]),
-        Task::Deny => steps::run(&[steps::DENY]),
-        Task::Clippy => steps::run(&[steps::CLIPPY]),
-        Task::Docs => steps::run(&[steps::DOCS]),
-        Task::Tools { name } => tools::install(name.as_deref()),
-        Task::Packages => packages::all(),
-        Task::BenchAgainst { commit, rounds } => bench_against::run(&commit, rounds),
-        Task::Wheel { programs, out } => packages::wheel(&programs, &out),
-        Task::Nemesis { args } => steps::with_daemons(Build::Fast, "nemesis", &args),
-        Task::Frameworks { args } => steps::with_daemons(Build::Soon, "frameworks", &args),
-        Task::Demo { args } => steps::with_daemons(Build::Soon, "demo", &args),
+        XtaskCommand::Ci => steps::run(&steps::ALL),
+        XtaskCommand::Lints => steps::run(&steps::LINTS),
+        XtaskCommand::Fmt => steps::run(&[steps::FMT]),
+        XtaskCommand::Tidy => steps::run(&[steps::TIDY]),
+        XtaskCommand::Arrows => steps::run(&[steps::ARROWS]),
+        XtaskCommand::Deny => steps::run(&[steps::DENY]),
+        XtaskCommand::Clippy => steps::run(&[steps::CLIPPY]),
+        XtaskCommand::Docs => steps::run(&[steps::DOCS]),
+        XtaskCommand::Tools { name } => tools::install(name.as_deref()),
+        XtaskCommand::Packages => packages::build_all(),
+        XtaskCommand::BenchAgainst { commit, rounds } => bench_against::run(&commit, rounds),
+        XtaskCommand::Wheel { programs, out } => packages::build_wheel(&programs, &out),
+        XtaskCommand::Nemesis { args } => {
+            steps::exec_with_daemons(BuildProfile::Release, "nemesis", &args)
+        }
+        XtaskCommand::Frameworks { args } => {
+            steps::exec_with_daemons(BuildProfile::Quick, "frameworks", &args)
+        }
+        XtaskCommand::Demo { args } => steps::exec_with_daemons(BuildProfile::Quick, "demo", &args),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,4 +1,4 @@
-//! What people install: Debian packages and a Python wheel with the programs inside.
+//! Builds the release artefacts: Debian packages, and a Python wheel that bundles the binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,61 +8,62 @@ use anyhow::{Context, bail};
 use crate::steps::must_succeed;
 use crate::{layering, tools};
 
-/// Crates, and the program of each.
-const PROGRAMS: [(&str, &str); 5] = [
+/// Crate name and binary name.
+const BINARIES: [(&str, &str); 5] = [
     ("berth-cli", "berth"),
     ("berth-scheduler", "berth-scheduler"),
     ("berth-agent", "berth-agent"),
-    // They travel with the command line, which calls them.
+    // Shipped with the CLI, which invokes them.
     ("berth-sim", "berth-sim"),
     ("berth-train", "berth-train"),
 ];
-/// What selects each Debian package.
-const PACKAGED: [&[&str]; 4] = [
+/// The `cargo deb` arguments that select each package.
+const DEB_PACKAGE_ARGS: [&[&str]; 4] = [
     &["-p", "berth-agent"],
     &["-p", "berth-scheduler"],
     &["-p", "berth-cli"],
     &["-p", "berth-cli", "--variant", "slurm"],
 ];
-/// Cargo's profile for what is installed.
+/// Cargo profile of the packaged binaries.
 const PROFILE: &str = "dist";
-/// Says which versions of the system's libraries a wheel needs, so that pip refuses it where they are older. It calls the other one.
+/// auditwheel tags a wheel with the system library versions it needs, so that pip refuses it on older systems. It calls
+/// patchelf.
 const WHEEL_TOOLS: [&str; 2] = ["auditwheel==6.8.2", "patchelf==0.19.3.0"];
 
-/// Builds the programs, packs them in both ways and prints how large they are.
-pub(crate) fn all() -> anyhow::Result<()> {
-    let deb = tools::DEB.ensure()?;
+/// Builds the binaries, the Debian packages and the wheel, and prints the binaries' sizes.
+pub(crate) fn build_all() -> anyhow::Result<()> {
+    let cargo_deb = tools::DEB.ensure_installed()?;
     let mut build = tools::cargo();
     build.args(["build", "--locked", "--bins", "--profile", PROFILE]);
-    build.args(PROGRAMS.iter().flat_map(|(krate, _)| ["-p", krate]));
+    build.args(BINARIES.iter().flat_map(|(krate, _)| ["-p", krate]));
     must_succeed(build)?;
     let target = tools::target_dir()?;
-    for package in PACKAGED {
-        let mut command = Command::new(&deb);
+    for package in DEB_PACKAGE_ARGS {
+        let mut command = Command::new(&cargo_deb);
         command.current_dir(layering::root());
         command.args(["deb", "--no-build", "--locked"]);
         command.args(["--profile", PROFILE]).args(package);
         must_succeed(command)?;
     }
-    let programs = target.join(PROFILE);
+    let bin_dir = target.join(PROFILE);
     let wheels = target.join("wheels");
-    // A wheel of an earlier version would lie beside this one's.
+    // Remove wheels of earlier versions.
     let _ = std::fs::remove_dir_all(&wheels);
-    wheel(&programs, &wheels)?;
+    build_wheel(&bin_dir, &wheels)?;
     println!("{}", only_file(&wheels)?.display());
-    let mut sum = 0;
-    for (_, name) in PROGRAMS {
-        let bytes = std::fs::metadata(programs.join(name))?.len();
+    let mut total_bytes = 0;
+    for (_, name) in BINARIES {
+        let bytes = std::fs::metadata(bin_dir.join(name))?.len();
         println!("{name:<16} {:>5.1} MB", megabytes(bytes));
-        sum += bytes;
+        total_bytes += bytes;
     }
-    println!("{:<16} {:>5.1} MB", "together", megabytes(sum));
+    println!("{:<16} {:>5.1} MB", "together", megabytes(total_bytes));
     Ok(())
 }
 
-/// Makes the wheel of the Python package with the programs of a folder inside.
-pub(crate) fn wheel(programs: &Path, out: &Path) -> anyhow::Result<()> {
-    let python = environment()?;
+/// Builds the Python SDK's wheel, bundling the binaries in `bin_dir`.
+pub(crate) fn build_wheel(bin_dir: &Path, out: &Path) -> anyhow::Result<()> {
+    let python = ensure_venv()?;
     let scratch = out.join("unaudited");
     let mut build = Command::new(&python);
     build
@@ -70,33 +71,33 @@ pub(crate) fn wheel(programs: &Path, out: &Path) -> anyhow::Result<()> {
         .args(["--disable-pip-version-check", "--wheel-dir"])
         .arg(&scratch)
         .arg(layering::root().join("sdk/python"))
-        .env("BERTH_PROGRAMS", programs);
+        .env("BERTH_PROGRAMS", bin_dir);
     must_succeed(build)?;
     let mut audit = Command::new(&python);
     audit
         .args(["-m", "auditwheel", "repair", "--wheel-dir"])
         .arg(out)
         .arg(only_file(&scratch)?);
-    // patchelf lies beside this Python.
-    let folder = python.parent().context("a program lies in a folder")?;
-    audit.env("PATH", tools::path_with(folder)?);
-    quiet(audit)?;
+    // patchelf is in the virtual environment's `bin` directory.
+    let dir = python.parent().context("a program lies in a folder")?;
+    audit.env("PATH", tools::path_with_prefix(dir)?);
+    run_quietly(audit)?;
     std::fs::remove_dir_all(&scratch)?;
     Ok(())
 }
 
-/// A Python with the tools, made once.
-fn environment() -> anyhow::Result<PathBuf> {
-    let home = layering::root().join(".deps/wheel");
-    let python = home.join("bin/python");
-    let stamp = home.join(WHEEL_TOOLS.join(","));
+/// Creates a virtual environment with `WHEEL_TOOLS` on first use, and returns its interpreter.
+fn ensure_venv() -> anyhow::Result<PathBuf> {
+    let venv = layering::root().join(".deps/wheel");
+    let python = venv.join("bin/python");
+    let stamp = venv.join(WHEEL_TOOLS.join(","));
     if stamp.exists() {
         return Ok(python);
     }
-    let system = std::env::var_os("PYTHON").unwrap_or_else(|| "python3".into());
-    let mut make = Command::new(system);
-    make.args(["-m", "venv", "--clear"]).arg(&home);
-    must_succeed(make)?;
+    let system_python = std::env::var_os("PYTHON").unwrap_or_else(|| "python3".into());
+    let mut create_venv = Command::new(system_python);
+    create_venv.args(["-m", "venv", "--clear"]).arg(&venv);
+    must_succeed(create_venv)?;
     let mut install = Command::new(&python);
     install
         .args(["-m", "pip", "install", "--quiet"])
@@ -107,14 +108,14 @@ fn environment() -> anyhow::Result<PathBuf> {
     Ok(python)
 }
 
-fn only_file(folder: &Path) -> anyhow::Result<PathBuf> {
-    let mut files = std::fs::read_dir(folder)?;
+fn only_file(dir: &Path) -> anyhow::Result<PathBuf> {
+    let mut files = std::fs::read_dir(dir)?;
     let first = files.next().context("there is no wheel")??;
     Ok(first.path())
 }
 
-/// Runs a program that talks much and shows what it said only if it fails.
-fn quiet(mut command: Command) -> anyhow::Result<()> {
+/// Runs a command, and shows its standard error only if it fails.
+fn run_quietly(mut command: Command) -> anyhow::Result<()> {
     let output = command.output().context("cannot start auditwheel")?;
     if !output.status.success() {
         bail!("{}", String::from_utf8_lossy(&output.stderr));
@@ -123,7 +124,7 @@ fn quiet(mut command: Command) -> anyhow::Result<()> {
 }
 
 fn megabytes(bytes: u64) -> f64 {
-    #[allow(clippy::cast_precision_loss)] // for people
+    #[allow(clippy::cast_precision_loss)] // only for display
     let bytes = bytes as f64;
     bytes / 1e6
 }

@@ -1,4 +1,4 @@
-//! The steps of `cargo xtask ci`: what each runs, how long it took, and a clear list of what failed.
+//! Runs the steps of `cargo xtask ci`, and reports the duration and failures of each.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -8,69 +8,73 @@ use anyhow::{Context, bail};
 
 use crate::{dependencies, tidy, tools};
 
-/// A named check. It returns its faults, one line each; none means it passed.
-pub(crate) struct Step {
+/// A named check that returns one line per violation.
+pub(crate) struct CheckStep {
     name: &'static str,
     check: fn() -> anyhow::Result<Vec<String>>,
 }
 
-pub(crate) const FMT: Step = Step {
+pub(crate) const FMT: CheckStep = CheckStep {
     name: "fmt",
     check: fmt,
 };
-pub(crate) const TIDY: Step = Step {
+pub(crate) const TIDY: CheckStep = CheckStep {
     name: "tidy",
     check: tidy::check,
 };
-pub(crate) const ARROWS: Step = Step {
+pub(crate) const ARROWS: CheckStep = CheckStep {
     name: "arrows",
     check: dependencies::check,
 };
-pub(crate) const DENY: Step = Step {
+pub(crate) const DENY: CheckStep = CheckStep {
     name: "deny",
     check: deny,
 };
-pub(crate) const CLIPPY: Step = Step {
+pub(crate) const CLIPPY: CheckStep = CheckStep {
     name: "clippy",
     check: clippy,
 };
-pub(crate) const DOCS: Step = Step {
+pub(crate) const DOCS: CheckStep = CheckStep {
     name: "docs",
     check: docs,
 };
 
-/// What matters about programs that are built to be run at once.
-pub(crate) enum Build {
-    /// That they are fast.
-    Fast,
-    /// That they are ready soon.
-    Soon,
+/// Cargo profile for binaries that are built and then run at once.
+pub(crate) enum BuildProfile {
+    /// Favours run-time speed.
+    Release,
+    /// Favours build time.
+    Quick,
 }
 
-/// The whole trainer, without the minutes of C++ that only linking needs.
-const UNLINKED: &str = "berth-train/unlinked";
+/// Enables the whole trainer, but skips the minutes of C++ compilation that only linking needs.
+const UNLINKED_FEATURE: &str = "berth-train/unlinked";
 
-/// Cheap ones first, so that a slip shows within seconds.
-pub(crate) const ALL: [Step; 6] = [FMT, TIDY, ARROWS, DENY, CLIPPY, DOCS];
-/// Those of the edit loop.
-pub(crate) const LINTS: [Step; 4] = [FMT, TIDY, ARROWS, CLIPPY];
+/// Cheapest first, so that simple mistakes show within seconds.
+pub(crate) const ALL: [CheckStep; 6] = [FMT, TIDY, ARROWS, DENY, CLIPPY, DOCS];
+/// The subset to run while editing.
+pub(crate) const LINTS: [CheckStep; 4] = [FMT, TIDY, ARROWS, CLIPPY];
 
-/// Runs every step, also after a failed one, so that one run shows everything.
-pub(crate) fn run(steps: &[Step]) -> anyhow::Result<()> {
+/// Runs all steps even if one fails, so that a single run reports everything.
+pub(crate) fn run(steps: &[CheckStep]) -> anyhow::Result<()> {
     let mut failed = Vec::new();
     for step in steps {
         let started = Instant::now();
-        let faults = (step.check)().unwrap_or_else(|error| vec![format!("{error:#}")]);
-        let verdict = if faults.is_empty() { "ok" } else { "FAILED" };
+        let violations = (step.check)().unwrap_or_else(|error| vec![format!("{error:#}")]);
+        let verdict = if violations.is_empty() {
+            "ok"
+        } else {
+            "FAILED"
+        };
         println!(
             "{:<8} {verdict:<7} {:>6.1} s",
             step.name,
             started.elapsed().as_secs_f64()
         );
-        for fault in &faults {
-            println!("  {fault}");
+        for violation in &violations {
+            println!("  {violation}");
         }
-        if !faults.is_empty() {
+        if !violations.is_empty() {
             failed.push(step.name);
         }
     }
@@ -80,31 +84,35 @@ pub(crate) fn run(steps: &[Step]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the programs of `build`, then runs a binary of berth-tests, which finds the others beside itself.
-pub(crate) fn with_daemons(build: Build, binary: &str, args: &[String]) -> anyhow::Result<()> {
+/// Builds the binaries, then executes one from berth-tests, which finds the others in its own directory.
+pub(crate) fn exec_with_daemons(
+    profile: BuildProfile,
+    binary: &str,
+    args: &[String],
+) -> anyhow::Result<()> {
     let mut command = tools::cargo();
     command.args(["build", "--locked", "--bins"]);
-    let folder = match build {
-        // All of them: with other features for some, `cargo build --release` would begin anew after this.
-        Build::Fast => {
+    let profile_dir = match profile {
+        // Build every package: a subset has different features, so a later `cargo build --release` would rebuild.
+        BuildProfile::Release => {
             command.arg("--release");
             "release"
         }
-        Build::Soon => {
-            let needed = ["berth-cli", "berth-scheduler", "berth-agent", "berth-tests"];
+        BuildProfile::Quick => {
+            let packages = ["berth-cli", "berth-scheduler", "berth-agent", "berth-tests"];
             command.args(["--profile", "quick"]);
-            command.args(needed.iter().flat_map(|package| ["-p", package]));
+            command.args(packages.iter().flat_map(|package| ["-p", package]));
             "quick"
         }
     };
     must_succeed(command)?;
-    let mut run = Command::new(tools::target_dir()?.join(folder).join(binary));
+    let mut run = Command::new(tools::target_dir()?.join(profile_dir).join(binary));
     run.current_dir(crate::layering::root()).args(args);
-    // In the place of this program: whoever ends this one means that one, which then ends its cluster.
+    // Use `exec` so that signals reach the test binary, which then shuts down its cluster.
     Err(run.exec()).with_context(|| format!("cannot start {binary}"))
 }
 
-/// Names the places only: the whole difference of a large change would hide the other steps.
+/// Reports only locations, because a large diff would bury the other steps' output.
 fn fmt() -> anyhow::Result<Vec<String>> {
     let mut command = tools::cargo();
     command
@@ -113,20 +121,20 @@ fn fmt() -> anyhow::Result<Vec<String>> {
     let output = command.output().context("cannot start cargo fmt")?;
     let root = crate::layering::root();
     let text = String::from_utf8_lossy(&output.stdout);
-    let mut faults: Vec<String> = text
+    let mut violations: Vec<String> = text
         .lines()
         .filter_map(|line| line.strip_prefix("Diff in "))
-        .map(|place| {
-            place
+        .map(|location| {
+            location
                 .trim_end_matches(':')
                 .replace(&format!("{}/", root.display()), "")
         })
-        .map(|place| format!("{place}: run `cargo fmt --all`"))
+        .map(|location| format!("{location}: run `cargo fmt --all`"))
         .collect();
-    if !output.status.success() && faults.is_empty() {
-        faults.push("cargo fmt failed; see above".to_owned());
+    if !output.status.success() && violations.is_empty() {
+        violations.push("cargo fmt failed; see above".to_owned());
     }
-    Ok(faults)
+    Ok(violations)
 }
 
 fn clippy() -> anyhow::Result<Vec<String>> {
@@ -137,12 +145,12 @@ fn clippy() -> anyhow::Result<Vec<String>> {
         "--all-targets",
         "--locked",
         "--features",
-        UNLINKED,
+        UNLINKED_FEATURE,
         "--",
         "-D",
         "warnings",
     ]);
-    faults_of(&mut command, "clippy has warnings; see above")
+    run_check(&mut command, "clippy has warnings; see above")
 }
 
 fn docs() -> anyhow::Result<Vec<String>> {
@@ -151,11 +159,11 @@ fn docs() -> anyhow::Result<Vec<String>> {
     command
         .args(["doc", "--quiet", "--no-deps", "--locked"])
         .env("RUSTDOCFLAGS", format!("{flags} -Dwarnings"));
-    faults_of(&mut command, "the documentation has warnings; see above")
+    run_check(&mut command, "the documentation has warnings; see above")
 }
 
 fn deny() -> anyhow::Result<Vec<String>> {
-    let program = tools::DENY.ensure()?;
+    let program = tools::DENY.ensure_installed()?;
     let mut command = Command::new(program);
     command.current_dir(crate::layering::root());
     command.args([
@@ -167,25 +175,25 @@ fn deny() -> anyhow::Result<Vec<String>> {
         "licenses",
         "sources",
     ]);
-    faults_of(&mut command, "cargo deny found something; see above")
+    run_check(&mut command, "cargo deny found something; see above")
 }
 
-fn faults_of(command: &mut Command, fault: &str) -> anyhow::Result<Vec<String>> {
+fn run_check(command: &mut Command, failure_message: &str) -> anyhow::Result<Vec<String>> {
     let status = command
         .status()
         .with_context(|| format!("cannot start {:?}", command.get_program()))?;
     Ok(if status.success() {
         Vec::new()
     } else {
-        vec![fault.to_owned()]
+        vec![failure_message.to_owned()]
     })
 }
 
 pub(crate) fn must_succeed(mut command: Command) -> anyhow::Result<()> {
-    let faults = faults_of(&mut command, "the command failed; see above")?;
-    if faults.is_empty() {
+    let violations = run_check(&mut command, "the command failed; see above")?;
+    if violations.is_empty() {
         Ok(())
     } else {
-        bail!("{}", faults.join("; "))
+        bail!("{}", violations.join("; "))
     }
 }

@@ -1,4 +1,4 @@
-//! The programs that the checks call, and how a missing one is installed: pinned, into `.deps/tools`, once.
+//! External tools that the checks call. A missing tool is installed at its pinned version into `.deps/tools`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,54 +8,54 @@ use anyhow::{Context, bail};
 
 use crate::layering::root;
 
-/// A program that cargo can install.
-pub(crate) struct Tool {
+/// A tool that `cargo install` can provide.
+pub(crate) struct CargoTool {
     name: &'static str,
     version: &'static str,
-    /// Another version that is already on the machine will do.
-    any_version: bool,
+    /// Whether any version that is already installed may be used.
+    accepts_any_version: bool,
     features: &'static [&'static str],
 }
 
-/// Reads licences and bans; its own output format and configuration change with versions. The Makefile names the same one.
-pub(crate) const DENY: Tool = Tool {
+/// Checks licences and bans. Its output and configuration vary between versions. The Makefile pins the same version.
+pub(crate) const DENY: CargoTool = CargoTool {
     name: "cargo-deny",
     version: "0.19.0",
-    any_version: false,
+    accepts_any_version: false,
     features: &["--no-default-features"],
 };
 
 /// Runs the tests, one process each.
-pub(crate) const NEXTEST: Tool = Tool {
+pub(crate) const NEXTEST: CargoTool = CargoTool {
     name: "cargo-nextest",
     version: "0.9.143",
-    any_version: true,
+    accepts_any_version: true,
     features: &["--no-default-features", "--features", "default-no-update"],
 };
 
 /// Makes Debian packages; its metadata keys change with versions.
-pub(crate) const DEB: Tool = Tool {
+pub(crate) const DEB: CargoTool = CargoTool {
     name: "cargo-deb",
     version: "3.8.0",
-    any_version: false,
+    accepts_any_version: false,
     features: &["--no-default-features", "--features", "gzip"],
 };
 
-/// `cargo`, at the repository's root, the same one that called us.
+/// Returns a command for the cargo that started this process, run in the repository root.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
-    // What cargo says of this program to it: build scripts that look at such names would all run again, each time that somebody
-    // builds with and without it in turn.
+    // Drop the variables that cargo set for xtask itself. Otherwise, build scripts that watch them would rerun whenever
+    // builds alternate between xtask and plain cargo.
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let ours = ["CARGO_PKG_", "CARGO_MANIFEST_"];
-    for name in names.filter(|name| ours.iter().any(|start| name.starts_with(start))) {
+    let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_"];
+    for name in names.filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix))) {
         command.env_remove(name);
     }
     command
 }
 
-/// Where cargo puts what it builds, also when the environment or a configuration file moved it.
+/// Returns cargo's target directory, respecting overrides in the environment or configuration.
 pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     let output = cargo()
         .args(["metadata", "--format-version", "1", "--no-deps"])
@@ -68,7 +68,7 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     Ok(PathBuf::from(path))
 }
 
-/// Installs the tool of this name, or all, unless the machine has them.
+/// Installs the named tool, or all tools, unless already present.
 pub(crate) fn install(name: Option<&str>) -> anyhow::Result<()> {
     let mut tools = vec![DENY, NEXTEST, DEB];
     tools.retain(|tool| name.is_none_or(|name| name == tool.name));
@@ -76,19 +76,19 @@ pub(crate) fn install(name: Option<&str>) -> anyhow::Result<()> {
         bail!("there is no such tool. hint: cargo-deny, cargo-nextest or cargo-deb");
     }
     for tool in tools {
-        let path = tool.ensure()?;
+        let path = tool.ensure_installed()?;
         println!("{:<14} {}", tool.name, path.display());
     }
     Ok(())
 }
 
-impl Tool {
-    /// The path of a version that will do, installed now if there is none.
-    pub(crate) fn ensure(&self) -> anyhow::Result<PathBuf> {
-        let home = root().join(".deps/tools");
-        let installed = home.join("bin").join(self.name);
+impl CargoTool {
+    /// Returns the path of a usable version, installing one if necessary.
+    pub(crate) fn ensure_installed(&self) -> anyhow::Result<PathBuf> {
+        let tools_dir = root().join(".deps/tools");
+        let installed = tools_dir.join("bin").join(self.name);
         for candidate in [installed.clone(), PathBuf::from(self.name)] {
-            if self.will_do(&candidate) {
+            if self.is_usable(&candidate) {
                 return Ok(candidate);
             }
         }
@@ -99,18 +99,18 @@ impl Tool {
         let mut install = cargo();
         install
             .args(["install", "--locked", "--force", "--root"])
-            .arg(&home)
+            .arg(&tools_dir)
             .args(self.features)
             .arg(format!("{}@{}", self.name, self.version))
-            // Built to be ready soon, not to be fast: deny takes a second either way.
+            // Optimise for build time: cargo-deny runs in a second either way.
             .envs([
                 ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0"),
                 ("CARGO_PROFILE_RELEASE_DEBUG", "false"),
                 ("CARGO_PROFILE_RELEASE_LTO", "off"),
                 ("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16"),
             ])
-            .env("CARGO_TARGET_DIR", home.join("build"))
-            .env("PATH", path_with(&home.join("bin"))?);
+            .env("CARGO_TARGET_DIR", tools_dir.join("build"))
+            .env("PATH", path_with_prefix(&tools_dir.join("bin"))?);
         let status = install.status().context("cannot start cargo install")?;
         if !status.success() {
             bail!(
@@ -120,11 +120,11 @@ impl Tool {
             );
         }
         // The intermediate files are a few hundred MB and never needed again.
-        let _ = std::fs::remove_dir_all(home.join("build"));
+        let _ = std::fs::remove_dir_all(tools_dir.join("build"));
         Ok(installed)
     }
 
-    fn will_do(&self, program: &PathBuf) -> bool {
+    fn is_usable(&self, program: &PathBuf) -> bool {
         let output = Command::new(program)
             .arg("--version")
             .stdin(Stdio::null())
@@ -133,13 +133,13 @@ impl Tool {
         let Ok(output) = output else { return false };
         let text = String::from_utf8_lossy(&output.stdout);
         output.status.success()
-            && (self.any_version || text.split_whitespace().nth(1) == Some(self.version))
+            && (self.accepts_any_version || text.split_whitespace().nth(1) == Some(self.version))
     }
 }
 
-/// The search path with a folder of our own tools first; it also keeps cargo install from warning about it.
-pub(crate) fn path_with(folder: &std::path::Path) -> anyhow::Result<OsString> {
+/// Returns `PATH` with `dir` in front. This also silences `cargo install`'s warning about `PATH`.
+pub(crate) fn path_with_prefix(dir: &std::path::Path) -> anyhow::Result<OsString> {
     let old = std::env::var_os("PATH").unwrap_or_default();
-    let paths = std::iter::once(folder.to_owned()).chain(std::env::split_paths(&old));
+    let paths = std::iter::once(dir.to_owned()).chain(std::env::split_paths(&old));
     Ok(std::env::join_paths(paths)?)
 }

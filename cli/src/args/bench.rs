@@ -1,27 +1,27 @@
-//! `berth bench`.
+//! Arguments of `berth bench`.
 
 use clap::{Args, Subcommand};
 
 /// `berth bench`.
 #[derive(Debug, Args)]
-pub(crate) struct Bench {
+pub(crate) struct BenchArgs {
     /// What to measure.
     #[command(subcommand)]
-    pub(crate) what: BenchWhat,
+    pub(crate) what: BenchCommand,
 }
 
 /// What to measure.
 #[derive(Debug, Subcommand)]
-pub(crate) enum BenchWhat {
+pub(crate) enum BenchCommand {
     /// Measure submission rate, latency and master CPU time; starts a temporary cluster if none is given
-    Submit(BenchSubmit),
+    Submit(BenchSubmitArgs),
     /// Measure the throughput of trivial jobs, and the latency from submission to first output
-    Run(BenchRun),
+    Run(BenchRunArgs),
 }
 
 /// `berth bench submit`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct BenchSubmit {
+pub(crate) struct BenchSubmitArgs {
     /// Concurrent clients, each with one submission in flight
     #[arg(long, default_value_t = 256)]
     pub(crate) clients: usize,
@@ -65,7 +65,7 @@ pub(crate) struct BenchSubmit {
 
 /// `berth bench run`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct BenchRun {
+pub(crate) struct BenchRunArgs {
     /// Number of trivial jobs
     #[arg(long, default_value_t = 1000)]
     pub(crate) jobs: usize,

@@ -1,38 +1,38 @@
-//! `berth forward`.
+//! Arguments of `berth forward`.
 
 use clap::Args;
 
 /// `berth forward`.
 #[derive(Debug, Args)]
-pub(crate) struct Forward {
+pub(crate) struct ForwardArgs {
     /// Job id or name
     pub(crate) id: String,
     /// Port in the job, or LOCAL:PORT to choose the local port [default: the job's dashboard]
-    #[arg(value_parser = ports)]
-    pub(crate) port: Option<Ports>,
+    #[arg(value_parser = parse_ports)]
+    pub(crate) port: Option<PortMapping>,
     /// Rank of the worker to connect to
     #[arg(long, default_value_t = 0)]
     pub(crate) rank: u32,
 }
 
-/// A port of a job, and the one here if somebody chose it.
+/// A port in the job, and the local port if the user chose one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ports {
-    pub(crate) here: Option<u16>,
-    pub(crate) there: u16,
+pub(crate) struct PortMapping {
+    pub(crate) local: Option<u16>,
+    pub(crate) remote: u16,
 }
 
-fn ports(text: &str) -> Result<Ports, String> {
+fn parse_ports(text: &str) -> Result<PortMapping, String> {
     let port = |text: &str| {
         let port = text.parse::<u16>().ok().filter(|port| *port > 0);
         port.ok_or_else(|| format!("`{text}` is not a port: give a number from 1 to 65535"))
     };
-    let (here, there) = match text.split_once(':') {
-        Some((here, there)) => (Some(port(here)?), there),
+    let (local, remote) = match text.split_once(':') {
+        Some((local, remote)) => (Some(port(local)?), remote),
         None => (None, text),
     };
-    Ok(Ports {
-        here,
-        there: port(there)?,
+    Ok(PortMapping {
+        local,
+        remote: port(remote)?,
     })
 }

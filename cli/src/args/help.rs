@@ -1,4 +1,4 @@
-//! What `--help` adds to clap's own: commands grouped by task, and examples.
+//! Additions to clap's `--help` output: commands grouped by task, and examples.
 
 use clap::{Command, CommandFactory};
 
@@ -49,8 +49,8 @@ pub(super) fn examples(path: &str) -> Vec<(&'static str, &'static str)> {
         call.strip_prefix(path)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
     };
-    let all = EXAMPLES.lines().filter_map(|line| line.split_once(" # "));
-    all.filter(|(line, _)| calls_command(line)).collect()
+    let entries = EXAMPLES.lines().filter_map(|line| line.split_once(" # "));
+    entries.filter(|(line, _)| calls_command(line)).collect()
 }
 
 fn heading(command: &Command, title: &str) -> String {

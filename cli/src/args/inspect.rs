@@ -1,16 +1,16 @@
-//! `berth jobs`, `berth logs`, `berth events` and `berth report`.
+//! Arguments of `berth jobs`, `berth logs`, `berth events` and `berth report`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use berth_job::timestamp::{self, Nearest};
+use berth_job::timestamp::{self, TimeOccurrence};
 use clap::Args;
 
-use super::values::duration;
+use super::values::parse_duration;
 use crate::submitter::LocalFiles;
 
 /// `berth jobs`.
 #[derive(Debug, Args)]
-pub(crate) struct Jobs {
+pub(crate) struct JobsArgs {
     /// Only jobs in these states (comma-separated): pending, running, failed …, or Slurm's codes PD, R, F …
     #[arg(short = 't', long, value_delimiter = ',', visible_alias = "states")]
     pub(crate) state: Vec<String>,
@@ -45,13 +45,13 @@ pub(crate) struct Jobs {
     #[arg(short, long)]
     pub(crate) watch: bool,
     /// Refresh interval for --watch
-    #[arg(long, value_parser = duration, default_value = "2s")]
+    #[arg(long, value_parser = parse_duration, default_value = "2s")]
     pub(crate) interval: Duration,
 }
 
 /// `berth logs`.
 #[derive(Debug, Args)]
-pub(crate) struct Logs {
+pub(crate) struct LogsArgs {
     /// Job id, id prefix or name
     pub(crate) id: String,
     /// Stream the output until the job ends
@@ -82,7 +82,7 @@ pub(crate) struct Logs {
 
 /// `berth events`.
 #[derive(Debug, Args)]
-pub(crate) struct Events {
+pub(crate) struct EventsArgs {
     /// Stream events as they happen
     #[arg(short, long)]
     pub(crate) follow: bool,
@@ -90,8 +90,8 @@ pub(crate) struct Events {
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// Only newer events: 5m, 2h or 1d ago, a date, or a time such as 14:30 (UTC), 14:30+02:00 or "14:30 Europe/Berlin"; or the number of an event
-    #[arg(long, value_name = "WHEN", value_parser = since, default_value = "1", hide_default_value = true)]
-    pub(crate) since: Since,
+    #[arg(long, value_name = "WHEN", value_parser = parse_since, default_value = "1", hide_default_value = true)]
+    pub(crate) since: EventsSince,
     /// With --follow: skip past events
     #[arg(long, requires = "follow")]
     pub(crate) new: bool,
@@ -99,81 +99,84 @@ pub(crate) struct Events {
 
 /// `berth report`.
 #[derive(Debug, Args)]
-pub(crate) struct Report {
+pub(crate) struct ReportArgs {
     /// Group by queue, with utilisation, for up to 31 days; or by team, for any period
     #[arg(long, value_name = "GROUP", value_parser = ["queue", "team"], default_value = "queue")]
     pub(crate) by: String,
     /// Start of the period: 24h, a date, or a time such as "08:00 Europe/Berlin"; counted in whole hours
-    #[arg(long, value_name = "WHEN", value_parser = start, default_value = "24h")]
-    pub(crate) since: Moment,
+    #[arg(long, value_name = "WHEN", value_parser = parse_start, default_value = "24h")]
+    pub(crate) since: TimeBound,
     /// With --by team: end of the period; a date means the start of that day, in UTC [default: now]
-    #[arg(long, value_name = "WHEN", value_parser = end)]
-    pub(crate) until: Option<Moment>,
+    #[arg(long, value_name = "WHEN", value_parser = parse_end)]
+    pub(crate) until: Option<TimeBound>,
 }
 
-/// A time that is given as a span or as a date.
+/// The start or end of a report's period, given as an age or a date.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Moment {
-    /// Since the Unix epoch.
+pub(crate) struct TimeBound {
+    /// Milliseconds since the Unix epoch.
     pub(crate) at_ms: u64,
-    /// `None` in the future.
+    /// `None` if the time is in the future.
     pub(crate) ago: Option<Duration>,
 }
 
-/// Where events begin.
+/// The starting point of `berth events`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Since {
-    /// At this number.
-    Number(u64),
-    /// So long before now.
+pub(crate) enum EventsSince {
+    /// An event's sequence number.
+    Sequence(u64),
     Ago(Duration),
-    /// At this time, in milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     At(u64),
 }
 
-fn since(text: &str) -> Result<Since, String> {
+fn parse_since(text: &str) -> Result<EventsSince, String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    since_at(text.trim(), now.unwrap_or_default())
+    parse_since_at(text.trim(), now.unwrap_or_default())
 }
 
-fn since_at(text: &str, now: Duration) -> Result<Since, String> {
+fn parse_since_at(text: &str, now: Duration) -> Result<EventsSince, String> {
     if let Ok(number) = text.parse() {
-        return Ok(Since::Number(number));
+        return Ok(EventsSince::Sequence(number));
     }
-    super::values::refuse_months(text)?;
+    super::values::reject_months(text)?;
     if let Ok(ago) = humantime::parse_duration(text) {
-        return Ok(Since::Ago(ago));
+        return Ok(EventsSince::Ago(ago));
     }
-    let at = past(text, now)?;
-    Ok(Since::At(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)))
+    let time = parse_past_time(text, now)?;
+    Ok(EventsSince::At(
+        u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+    ))
 }
 
-fn start(text: &str) -> Result<Moment, String> {
-    let past = Some(end(text)?).filter(|moment| moment.ago.is_some());
+fn parse_start(text: &str) -> Result<TimeBound, String> {
+    let past = Some(parse_end(text)?).filter(|bound| bound.ago.is_some());
     past.ok_or_else(|| "that time is in the future; give an earlier time".to_owned())
 }
 
-fn end(text: &str) -> Result<Moment, String> {
-    moment_at(text.trim(), UNIX_EPOCH.elapsed().unwrap_or_default())
+fn parse_end(text: &str) -> Result<TimeBound, String> {
+    parse_bound_at(text.trim(), UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
-fn moment_at(text: &str, now: Duration) -> Result<Moment, String> {
-    super::values::refuse_months(text)?;
-    let at = humantime::parse_duration(text)
-        .map_or_else(|_| past(text, now), |ago| Ok(now.saturating_sub(ago)))?;
-    Ok(Moment {
-        at_ms: u64::try_from(at.as_millis()).unwrap_or(u64::MAX),
-        ago: now.checked_sub(at),
+fn parse_bound_at(text: &str, now: Duration) -> Result<TimeBound, String> {
+    super::values::reject_months(text)?;
+    let time = humantime::parse_duration(text).map_or_else(
+        |_| parse_past_time(text, now),
+        |ago| Ok(now.saturating_sub(ago)),
+    )?;
+    Ok(TimeBound {
+        at_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+        ago: now.checked_sub(time),
     })
 }
 
-/// Since the epoch. A time of day that is still to come was yesterday's.
-fn past(text: &str, now: Duration) -> Result<Duration, String> {
-    let at = timestamp::read(text, now, Nearest::Previous, &LocalFiles);
-    let at = at.map_err(|wrong| format!("it {}; {}", wrong.what, wrong.hint))?;
+/// Parses a date or time into a duration since the Unix epoch. A time of day that is still to come means yesterday.
+fn parse_past_time(text: &str, now: Duration) -> Result<Duration, String> {
+    let time = timestamp::parse(text, now, TimeOccurrence::Previous, &LocalFiles);
+    let time = time.map_err(|error| format!("it {}; {}", error.message, error.hint))?;
     let hint = "give how long ago, such as 5m, 2h or 1d; a date such as 2026-12-24; or a time such as 14:30 (UTC) or \
          \"2026-12-24 14:30 Europe/Berlin\"";
-    at.ok_or_else(|| hint.to_owned())
+    time.ok_or_else(|| hint.to_owned())
 }
 
 #[cfg(test)]
@@ -181,35 +184,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_begin_at_a_number_a_span_or_a_time() {
+    fn since_accepts_a_sequence_number_age_or_time() {
         // 2026-12-24 12:00:00 UTC.
         let now = Duration::from_secs(1_798_113_600);
-        let hours = |h: u64| Since::At((now.as_secs() - h * 3_600) * 1_000);
+        let hours_ago = |h: u64| EventsSince::At((now.as_secs() - h * 3_600) * 1_000);
         for (text, expected) in [
-            ("1", Since::Number(1)),
-            ("5m", Since::Ago(Duration::from_secs(300))),
-            ("2h", Since::Ago(Duration::from_secs(7_200))),
-            ("2026-12-24", hours(12)),
-            ("2026-12-24 10:00", hours(2)),
-            ("2026-12-24T10:00:00Z", hours(2)),
-            ("10:00", hours(2)),
-            ("11:00:00", hours(1)),
-            ("13:00", hours(23)),
-            ("13:00+02:00", hours(1)),
-            ("2026-12-24 10:00 Europe/Berlin", hours(3)),
-            ("yesterday", hours(36)),
+            ("1", EventsSince::Sequence(1)),
+            ("5m", EventsSince::Ago(Duration::from_secs(300))),
+            ("2h", EventsSince::Ago(Duration::from_secs(7_200))),
+            ("2026-12-24", hours_ago(12)),
+            ("2026-12-24 10:00", hours_ago(2)),
+            ("2026-12-24T10:00:00Z", hours_ago(2)),
+            ("10:00", hours_ago(2)),
+            ("11:00:00", hours_ago(1)),
+            ("13:00", hours_ago(23)),
+            ("13:00+02:00", hours_ago(1)),
+            ("2026-12-24 10:00 Europe/Berlin", hours_ago(3)),
+            ("yesterday", hours_ago(36)),
         ] {
-            assert_eq!(since_at(text, now), Ok(expected), "{text}");
+            assert_eq!(parse_since_at(text, now), Ok(expected), "{text}");
         }
         for text in ["3h", "10:00 Europe/Berlin"] {
             assert_eq!(
-                moment_at(text, now).unwrap().ago,
+                parse_bound_at(text, now).unwrap().ago,
                 Some(Duration::from_secs(3 * 3_600))
             );
         }
-        assert!(start("tomorrow").is_err());
+        assert!(parse_start("tomorrow").is_err());
         for bad in ["", "soon", "2026-13-01", "25:00", "-5m"] {
-            assert!(since_at(bad, now).is_err(), "{bad}");
+            assert!(parse_since_at(bad, now).is_err(), "{bad}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `berth secret` and `berth fetch`.
+//! Arguments of `berth secret` and `berth fetch`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 /// `berth secret`.
 #[derive(Debug, Args)]
-pub(crate) struct Secret {
+pub(crate) struct SecretArgs {
     #[command(subcommand)]
     pub(crate) action: Option<SecretAction>,
     /// Manage this user's secrets (admins only) [default: your own]
@@ -48,7 +48,7 @@ pub(crate) enum SecretAction {
 
 /// `berth fetch`.
 #[derive(Debug, Args)]
-pub(crate) struct Fetch {
+pub(crate) struct FetchArgs {
     /// Job id or name; each element of an array gets its own directory
     pub(crate) id: String,
     /// Destination directory

@@ -1,12 +1,12 @@
-//! `berth up`, `berth down`, `berth dev` and `berth doctor`.
+//! Arguments of `berth up`, `berth down`, `berth dev` and `berth doctor`.
 
 use clap::Args;
 
-use super::values::duration;
+use super::values::parse_duration;
 
 /// `berth up`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Up {
+pub(crate) struct UpArgs {
     /// Number of masters: 1, 3 or 5 [default: 3, or 1 with real GPUs]
     #[arg(long)]
     pub(crate) masters: Option<u32>,
@@ -50,13 +50,13 @@ pub(crate) struct Up {
     #[arg(long, value_name = "NAME")]
     pub(crate) storage: Option<String>,
     /// How long to wait until the cluster is ready
-    #[arg(long, value_parser = duration, default_value = "30s")]
+    #[arg(long, value_parser = parse_duration, default_value = "30s")]
     pub(crate) ready_within: std::time::Duration,
 }
 
 /// `berth down`.
 #[derive(Debug, Args)]
-pub(crate) struct Down {
+pub(crate) struct DownArgs {
     /// Leave jobs running; `berth up` with the same directory reattaches to them
     #[arg(long)]
     pub(crate) keep_tasks: bool,
@@ -67,7 +67,7 @@ pub(crate) struct Down {
 
 /// `berth dev`.
 #[derive(Debug, Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// Number of simulated GPUs; they can be scheduled, but not computed on [default: the real GPUs, or 2 without a driver]
     #[arg(long)]
     pub(crate) gpus: Option<u32>,
@@ -84,7 +84,7 @@ pub(crate) struct Dev {
 
 /// `berth doctor`.
 #[derive(Debug, Args)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorArgs {
     /// Nodes to check: names, or ranges such as `n[1-3]` [default: the first 32]
     pub(crate) nodes: Vec<String>,
     /// Check only this machine, without a cluster or test jobs

@@ -1,11 +1,11 @@
-//! The flags of `berth pmix`.
+//! Arguments of `berth pmix`.
 
 use std::ffi::OsString;
 
 use clap::Args;
 
 #[derive(Debug, Args)]
-pub(crate) struct Pmix {
+pub(crate) struct PmixArgs {
     /// The PMIx library, as a path or a name
     #[arg(long, default_value = "libpmix.so.2")]
     pub(crate) library: OsString,

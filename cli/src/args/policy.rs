@@ -1,13 +1,13 @@
-//! `berth policy`.
+//! Arguments of `berth policy`.
 
 use std::path::PathBuf;
 
-use berth_types::{Canary, PolicyMode};
+use berth_types::{CanaryScope, PolicyMode};
 use clap::{Args, Subcommand};
 
 /// What to do with the learned policy.
 #[derive(Debug, Subcommand)]
-pub(crate) enum PolicyAction {
+pub(crate) enum PolicySubcommand {
     /// Show the active policy and the learned policy's performance, or one artifact
     Show {
         /// Version of an artifact (a set of trained weights)
@@ -20,14 +20,14 @@ pub(crate) enum PolicyAction {
         /// A file that `berth-train` wrote
         file: PathBuf,
         #[command(flatten)]
-        why: Why,
+        why: ReasonArgs,
     },
     /// Activate an artifact as the learned policy's weights
     Promote {
         /// Artifact version, or `shipped` for the built-in weights [default: the one loaded last]
         artifact: Option<String>,
         #[command(flatten)]
-        why: Why,
+        why: ReasonArgs,
     },
     /// Train on this cluster's job history and evaluate on its newest jobs; a winning candidate is rolled out automatically
     Train {
@@ -39,15 +39,15 @@ pub(crate) enum PolicyAction {
         dry_run: bool,
     },
     /// Turn off the learned policy; the configured policy schedules all jobs
-    Off(Why),
+    Off(ReasonArgs),
     /// Run the learned policy in shadow mode: its decisions are evaluated but not applied
-    Shadow(Why),
+    Shadow(ReasonArgs),
     /// Let the learned policy schedule one queue or a percentage of jobs
     Canary(CanaryArgs),
     /// Let the learned policy schedule all jobs
-    Live(Why),
+    Live(ReasonArgs),
     /// Restore the previous mode and artifact, or drop a candidate on trial
-    Rollback(Why),
+    Rollback(ReasonArgs),
     /// Explain the learned policy's decision for a job
     Explain {
         /// Job id, id prefix or name
@@ -57,7 +57,7 @@ pub(crate) enum PolicyAction {
 
 /// Why something is changed.
 #[derive(Debug, Default, Args)]
-pub(crate) struct Why {
+pub(crate) struct ReasonArgs {
     /// Reason, shown in `berth events`
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
@@ -74,15 +74,14 @@ pub(crate) struct CanaryArgs {
     #[arg(long, value_name = "PERCENT", group = "jobs", value_parser = clap::value_parser!(u8).range(1..=99))]
     percent: Option<u8>,
     #[command(flatten)]
-    pub(crate) why: Why,
+    pub(crate) why: ReasonArgs,
 }
 
 impl CanaryArgs {
-    /// The mode that is meant.
     pub(crate) fn mode(&self) -> PolicyMode {
         PolicyMode::Canary(match (&self.queue, self.percent) {
-            (Some(queue), _) => Canary::Queue(queue.clone()),
-            (None, percent) => Canary::Percent(percent.unwrap_or_default()),
+            (Some(queue), _) => CanaryScope::Queue(queue.clone()),
+            (None, percent) => CanaryScope::Percent(percent.unwrap_or_default()),
         })
     }
 }

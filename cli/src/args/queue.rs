@@ -1,15 +1,15 @@
-//! `berth queue`.
+//! Arguments of `berth queue`.
 
 use std::collections::BTreeMap;
 
 use berth_job::jobfile::thousandths;
 use berth_slurm::values;
-use berth_types::{NO_LIMIT, QueueChange, Sharing};
+use berth_types::{GpuSharing, NO_LIMIT, QueueChange};
 use clap::{Args, Subcommand};
 
-use super::values::{duration, is_unlimited, time_limit};
+use super::values::{is_unlimited, parse_duration, parse_time_limit};
 
-/// Most GPUs that a flag may name.
+/// The largest GPU count that a flag accepts.
 const MAX_GPUS: u32 = 4_000_000;
 
 /// What to do with a queue.
@@ -18,7 +18,7 @@ pub(crate) enum QueueAction {
     /// List queues, like `berth queues`
     List,
     /// Create or update a queue; settings that you omit are unchanged
-    Set(Box<QueueSet>),
+    Set(Box<QueueSetArgs>),
     /// Delete a queue's settings; its jobs then count as jobs of `default`
     Delete {
         /// Name of the queue
@@ -29,47 +29,47 @@ pub(crate) enum QueueAction {
 /// `berth queue set`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("rules").required(true).multiple(true))]
-pub(crate) struct QueueSet {
+pub(crate) struct QueueSetArgs {
     /// Queue name; jobs of unconfigured queues count as jobs of `default`
     pub(crate) name: String,
     /// GPUs guaranteed to the queue; other queues may borrow them while they are unused
-    #[arg(long, value_name = "GPUS", value_parser = gpus, group = "rules")]
+    #[arg(long, value_name = "GPUS", value_parser = parse_milligpu, group = "rules")]
     pub(crate) quota: Option<u64>,
     /// Fair-share weight for GPUs beyond the quotas: weight 2 gets twice as many as weight 1
     #[arg(long, value_name = "NUMBER", group = "rules")]
     pub(crate) weight: Option<u32>,
     /// Maximum GPUs that the queue may use at a time, or `none`
-    #[arg(long, value_name = "GPUS", value_parser = limit, group = "rules")]
+    #[arg(long, value_name = "GPUS", value_parser = parse_gpu_limit, group = "rules")]
     pub(crate) limit: Option<u64>,
     /// Maximum time limit of new jobs, also given to jobs that set no limit; or `none`
-    #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
+    #[arg(long, value_name = "LIMIT", value_parser = parse_time_limit, group = "rules")]
     pub(crate) time_limit: Option<u64>,
     /// Maximum priority of new jobs, or `none`
-    #[arg(long, value_name = "NUMBER", value_parser = priority, allow_negative_numbers = true, group = "rules")]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_priority, allow_negative_numbers = true, group = "rules")]
     pub(crate) max_priority: Option<i32>,
     /// Users who may submit (comma-separated); `*` for all
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) users: Option<Vec<String>>,
     /// Evict and hold a job once one of its GPUs has been idle this long, with a warning at half the time; or `none`
-    #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
+    #[arg(long, value_name = "LIMIT", value_parser = parse_time_limit, group = "rules")]
     pub(crate) idle_limit: Option<u64>,
     /// Let jobs with low GPU utilisation share GPUs: `off`, `user` (jobs of the same user) or `all`
-    #[arg(long, value_name = "WITH", value_parser = sharing, group = "rules")]
-    pub(crate) share_gpus: Option<Sharing>,
+    #[arg(long, value_name = "WITH", value_parser = parse_sharing, group = "rules")]
+    pub(crate) share_gpus: Option<GpuSharing>,
     /// Restrict the queue to these nodes, such as `n[1-4]`; `*` for all
-    #[arg(long, value_name = "NODES", value_parser = nodes, group = "rules")]
+    #[arg(long, value_name = "NODES", value_parser = parse_nodes, group = "rules")]
     pub(crate) nodes: Option<std::vec::Vec<String>>,
     /// Restrict the queue to nodes with these labels (comma-separated NAME=VALUE); `*` for no restriction
-    #[arg(long, value_name = "LABELS", value_parser = labels, group = "rules")]
+    #[arg(long, value_name = "LABELS", value_parser = parse_labels, group = "rules")]
     pub(crate) node_labels: Option<BTreeMap<String, String>>,
     /// Use this queue for jobs that name no queue
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
     pub(crate) default: Option<bool>,
     /// Default time limit of jobs, instead of the maximum; or `none`
-    #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
+    #[arg(long, value_name = "LIMIT", value_parser = parse_time_limit, group = "rules")]
     pub(crate) default_time: Option<u64>,
     /// Default memory per CPU of batch scripts, such as `4G`; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = memory, group = "rules")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory, group = "rules")]
     pub(crate) mem_per_cpu: Option<u64>,
     /// Allowed teams (Slurm accounts), with the teams below them (comma-separated); `*` for any
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
@@ -78,7 +78,7 @@ pub(crate) struct QueueSet {
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) qos: Option<Vec<String>>,
     /// Maximum GPUs in use per user, or `none`
-    #[arg(long, value_name = "GPUS", value_parser = limit, group = "rules")]
+    #[arg(long, value_name = "GPUS", value_parser = parse_gpu_limit, group = "rules")]
     pub(crate) user_limit: Option<u64>,
     /// Maximum running jobs per user; 0 for no limit
     #[arg(long, value_name = "NUMBER", group = "rules")]
@@ -87,25 +87,25 @@ pub(crate) struct QueueSet {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
     pub(crate) fair_share: Option<bool>,
     /// Minimum runtime before a job can be preempted, or `none`
-    #[arg(long, value_name = "TIME", value_parser = time_limit, group = "rules")]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_limit, group = "rules")]
     pub(crate) min_run_time: Option<u64>,
     /// How long later submissions may delay a job beyond its FIFO start time; 2h by default
-    #[arg(long, value_name = "TIME", value_parser = max_delay, group = "rules")]
+    #[arg(long, value_name = "TIME", value_parser = parse_max_delay, group = "rules")]
     pub(crate) max_delay: Option<std::time::Duration>,
     #[command(flatten)]
     pub(crate) settings: super::site::QueueSettings,
 }
 
-impl QueueSet {
-    /// The changes that `Queues.Set` can carry.
-    pub(crate) fn change(&self) -> QueueChange {
+impl QueueSetArgs {
+    /// Returns the settings that the `Queues.Set` call can carry.
+    pub(crate) fn to_change(&self) -> QueueChange {
         QueueChange {
             quota_milligpu: self.quota,
             weight: self.weight,
             limit_milligpu: self.limit,
             time_limit_ms: self.time_limit,
             max_priority: self.max_priority,
-            users: self.users.as_deref().map(names),
+            users: self.users.as_deref().map(allow_list),
             idle_limit_ms: self.idle_limit,
             share_gpus: self.share_gpus,
             nodes: self.nodes.clone(),
@@ -113,8 +113,8 @@ impl QueueSet {
             is_default: self.default,
             default_time_ms: self.default_time,
             mem_per_cpu_bytes: self.mem_per_cpu,
-            accounts: self.accounts.as_deref().map(names),
-            qos: self.qos.as_deref().map(names),
+            accounts: self.accounts.as_deref().map(allow_list),
+            qos: self.qos.as_deref().map(allow_list),
             user_limit_milligpu: self
                 .user_limit
                 .map(|limit| if limit == NO_LIMIT { 0 } else { limit }),
@@ -128,20 +128,20 @@ impl QueueSet {
     }
 }
 
-/// None stands for all.
-fn names(given: &[String]) -> Vec<String> {
-    match given.iter().any(|name| name == "*") {
+/// Trims the names. `*` gives an empty list, which allows all.
+fn allow_list(names: &[String]) -> Vec<String> {
+    match names.iter().any(|name| name == "*") {
         true => Vec::new(),
-        false => given.iter().map(|name| name.trim().to_owned()).collect(),
+        false => names.iter().map(|name| name.trim().to_owned()).collect(),
     }
 }
 
-fn nodes(text: &str) -> Result<Vec<String>, String> {
-    let given = values::nodes(text).ok_or("expected node names such as n[1-4],m")?;
-    Ok(names(&given))
+fn parse_nodes(text: &str) -> Result<Vec<String>, String> {
+    let names = values::nodes(text).ok_or("expected node names such as n[1-4],m")?;
+    Ok(allow_list(&names))
 }
 
-fn labels(text: &str) -> Result<BTreeMap<String, String>, String> {
+fn parse_labels(text: &str) -> Result<BTreeMap<String, String>, String> {
     let pair = |item: &str| {
         item.split_once('=')
             .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
@@ -152,41 +152,42 @@ fn labels(text: &str) -> Result<BTreeMap<String, String>, String> {
         .ok_or_else(|| "expected NAME=VALUE, such as pool=gpu".to_owned())
 }
 
-fn memory(text: &str) -> Result<u64, String> {
+fn parse_memory(text: &str) -> Result<u64, String> {
     values::memory(&text.replace("iB", ""))
         .ok_or_else(|| "expected a size such as 500M or 4G".to_owned())
 }
 
-/// Thousandths of GPUs.
-fn gpus(text: &str) -> Result<u64, String> {
+/// Parses a number of GPUs into milli-GPUs.
+fn parse_milligpu(text: &str) -> Result<u64, String> {
     let number: f64 = text
         .parse()
         .map_err(|_| "expected a number of GPUs".to_owned())?;
-    let milligpu = thousandths(number, MAX_GPUS).map_err(|(what, hint)| format!("{what}; {hint}"));
+    let milligpu =
+        thousandths(number, MAX_GPUS).map_err(|(message, hint)| format!("{message}; {hint}"));
     milligpu.map(u64::from)
 }
 
-fn sharing(text: &str) -> Result<Sharing, String> {
+fn parse_sharing(text: &str) -> Result<GpuSharing, String> {
     let text = if text == "none" { "off" } else { text };
-    let named = Sharing::ALL
+    let entry = GpuSharing::ALL
         .into_iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(text));
     let hint = "expected `off`, `user` (jobs of one user) or `all` (of different users, too)";
-    named
+    entry
         .map(|(_, sharing)| sharing)
         .ok_or_else(|| hint.to_owned())
 }
 
-fn max_delay(text: &str) -> Result<std::time::Duration, String> {
+fn parse_max_delay(text: &str) -> Result<std::time::Duration, String> {
     let hint =
         "the maximum delay cannot be turned off; give a duration, such as 2h (the default) or 30d";
     match is_unlimited(text) {
         true => Err(hint.to_owned()),
-        false => duration(text),
+        false => parse_duration(text),
     }
 }
 
-fn priority(text: &str) -> Result<i32, String> {
+fn parse_priority(text: &str) -> Result<i32, String> {
     match text {
         "none" => Ok(i32::MAX),
         number => number
@@ -195,9 +196,9 @@ fn priority(text: &str) -> Result<i32, String> {
     }
 }
 
-fn limit(text: &str) -> Result<u64, String> {
+fn parse_gpu_limit(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(NO_LIMIT),
-        number => gpus(number).map_err(|what| format!("{what}, or `none`")),
+        number => parse_milligpu(number).map_err(|message| format!("{message}, or `none`")),
     }
 }

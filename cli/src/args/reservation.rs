@@ -1,11 +1,11 @@
-//! `berth reservation`.
+//! Arguments of `berth reservation`.
 
 use std::time::Duration;
 
-use berth_job::timestamp::{self, Nearest};
+use berth_job::timestamp::{self, TimeOccurrence};
 use clap::{Args, Subcommand};
 
-use super::values::duration;
+use super::values::parse_duration;
 use crate::show::time::now_ms;
 use crate::submitter::LocalFiles;
 
@@ -13,7 +13,7 @@ use crate::submitter::LocalFiles;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReservationAction {
     /// Reserve nodes for maintenance or for certain users; replaces a reservation of that name
-    Set(ReservationSet),
+    Set(ReservationSetArgs),
     /// Delete a reservation
     Delete {
         /// Name of the reservation
@@ -24,15 +24,15 @@ pub(crate) enum ReservationAction {
 
 /// `berth reservation set`.
 #[derive(Debug, Args)]
-pub(crate) struct ReservationSet {
+pub(crate) struct ReservationSetArgs {
     /// Name of the reservation
     #[arg(id = "reservation", value_name = "NAME")]
     pub(crate) name: String,
     /// When it begins: `now`, or a time such as "2035-01-08 08:00 Europe/Berlin" (UTC without a zone)
-    #[arg(long, value_name = "WHEN", value_parser = start_ms)]
+    #[arg(long, value_name = "WHEN", value_parser = parse_start_ms)]
     pub(crate) start: u64,
     /// How long it lasts, such as 4h
-    #[arg(long, value_parser = duration)]
+    #[arg(long, value_parser = parse_duration)]
     pub(crate) duration: Duration,
     /// The nodes to reserve, such as `n[1-3],login`
     #[arg(long, required_unless_present_any = ["all_nodes", "count"])]
@@ -44,7 +44,7 @@ pub(crate) struct ReservationSet {
     #[arg(long, conflicts_with = "all_nodes")]
     pub(crate) count: Option<usize>,
     /// Repeat it at this interval, such as 7d
-    #[arg(long, value_name = "INTERVAL", value_parser = duration)]
+    #[arg(long, value_name = "INTERVAL", value_parser = parse_duration)]
     pub(crate) repeat: Option<Duration>,
     /// Users whose jobs may run in it (comma-separated)
     #[arg(long, value_delimiter = ',')]
@@ -57,17 +57,17 @@ pub(crate) struct ReservationSet {
     pub(crate) maintenance: bool,
 }
 
-pub(super) fn start_ms(text: &str) -> Result<u64, String> {
+pub(super) fn parse_start_ms(text: &str) -> Result<u64, String> {
     if text.trim() == "now" {
         return Ok(now_ms());
     }
-    let at = timestamp::read(
+    let time = timestamp::parse(
         text,
         Duration::from_millis(now_ms()),
-        Nearest::Next,
+        TimeOccurrence::Next,
         &LocalFiles,
     )
-    .map_err(|wrong| format!("it {}; {}", wrong.what, wrong.hint))?
+    .map_err(|error| format!("it {}; {}", error.message, error.hint))?
     .ok_or("give `now`, or a time such as \"2035-01-08 08:00 Europe/Berlin\"")?;
-    Ok(u64::try_from(at.as_millis()).unwrap_or(u64::MAX))
+    Ok(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }

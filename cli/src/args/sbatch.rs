@@ -4,22 +4,23 @@ use berth_slurm::commands::SBATCH;
 use clap::Parser;
 use clap::error::ContextKind;
 
-use super::{Cli, Global};
+use super::{Cli, GlobalArgs};
 
 /// The global options that say how to reach the cluster. `sbatch` has none of these names.
-const CONNECTION: [&str; 4] = ["--addr", "--dir", "--tls-dir", "--timeout"];
+const CONNECTION_OPTIONS: [&str; 4] = ["--addr", "--dir", "--tls-dir", "--timeout"];
 
-/// Berth's connection options and the arguments for `sbatch`, if a command line that `berth` refuses is meant for that.
-pub(super) fn as_slurm(
+/// Decides whether a command line that `berth` rejected is meant for `sbatch`. If so, returns Berth's connection
+/// options and the arguments for `sbatch`.
+pub(super) fn route_to_slurm(
     arguments: Vec<String>,
-    refusal: &clap::Error,
-) -> Option<(Global, Vec<String>)> {
+    parse_error: &clap::Error,
+) -> Option<(GlobalArgs, Vec<String>)> {
     let (mut connection, mut words) = (Vec::new(), Vec::new());
     let mut arguments = arguments.into_iter();
     while let Some(word) = arguments.next() {
         match word.split_once('=') {
-            Some((name, _)) if CONNECTION.contains(&name) => connection.push(word),
-            None if CONNECTION.contains(&word.as_str()) => {
+            Some((name, _)) if CONNECTION_OPTIONS.contains(&name) => connection.push(word),
+            None if CONNECTION_OPTIONS.contains(&word.as_str()) => {
                 connection.extend([word, arguments.next()?])
             }
             None if word == "--" => words.extend([word].into_iter().chain(&mut arguments)),
@@ -27,27 +28,28 @@ pub(super) fn as_slurm(
         }
     }
     let (command, words) = words.split_first()?;
-    if command != "sbatch" || !refusal.use_stderr() {
+    if command != "sbatch" || !parse_error.use_stderr() {
         return None;
     }
-    let is_slurm = match SBATCH.read(words) {
+    let is_slurm = match SBATCH.parse(words) {
         // Only options before the script count: a misspelt `--dry-run` after it must not become its argument.
         Ok((_, script)) => {
             let options = &words[..words.len() - script.len()];
-            submit(options).is_none() || options.iter().any(|word| word.starts_with("--qos"))
+            parse_as_submit(options).is_none()
+                || options.iter().any(|word| word.starts_with("--qos"))
         }
-        // Both refuse the line. `sbatch` explains why if it knows the option at which `berth` stopped.
+        // Both parsers reject the line. `sbatch` explains why if it knows the option at which `berth` stopped.
         Err(_) => {
-            let option = refusal.get(ContextKind::InvalidArg)?.to_string();
-            option.starts_with('-') && SBATCH.read(&[option, "value".into()]).is_ok()
+            let option = parse_error.get(ContextKind::InvalidArg)?.to_string();
+            option.starts_with('-') && SBATCH.parse(&[option, "value".into()]).is_ok()
         }
     };
-    is_slurm.then_some((submit(&connection)?.global, words.to_vec()))
+    is_slurm.then_some((parse_as_submit(&connection)?.global, words.to_vec()))
 }
 
-fn submit(options: &[String]) -> Option<Cli> {
-    let start = ["berth", "submit", "script"].map(String::from);
-    Cli::try_parse_from(start.iter().chain(options)).ok()
+fn parse_as_submit(options: &[String]) -> Option<Cli> {
+    let prefix = ["berth", "submit", "script"].map(String::from);
+    Cli::try_parse_from(prefix.iter().chain(options)).ok()
 }
 
 #[cfg(test)]
@@ -56,8 +58,8 @@ mod tests {
 
     fn route(line: &str) -> Option<(Option<String>, String)> {
         let words = Vec::from_iter(line.split(' ').map(String::from));
-        let refusal = Cli::try_parse_from(&words).err()?;
-        let (global, words) = as_slurm(words[1..].to_vec(), &refusal)?;
+        let parse_error = Cli::try_parse_from(&words).err()?;
+        let (global, words) = route_to_slurm(words[1..].to_vec(), &parse_error)?;
         Some((global.addr, words.join(" ")))
     }
 

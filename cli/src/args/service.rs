@@ -1,4 +1,4 @@
-//! `berth gateway` and `berth key`.
+//! Arguments of `berth gateway` and `berth key`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
-pub(crate) struct Gateway {
+pub(crate) struct GatewayArgs {
     /// Listen address; a non-loopback address requires --cert and --cert-key, and an API key in every request
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7680")]
     pub(crate) listen: SocketAddr,
@@ -31,7 +31,7 @@ pub(crate) struct Gateway {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Key {
+pub(crate) struct KeyArgs {
     /// Manage this user's keys (admins only) [default: your own]
     #[arg(long, global = true)]
     pub(crate) user: Option<String>,
@@ -49,7 +49,7 @@ pub(crate) enum KeyAction {
         #[arg(long = "service", value_name = "NAME", value_delimiter = ',')]
         services: Vec<String>,
         /// Let the key expire after this time, such as 30d; otherwise it never does
-        #[arg(long, value_name = "DURATION", value_parser = super::values::duration)]
+        #[arg(long, value_name = "DURATION", value_parser = super::values::parse_duration)]
         expires: Option<std::time::Duration>,
     },
     /// List your API keys, with their scope, expiry and last use

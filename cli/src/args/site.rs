@@ -1,4 +1,4 @@
-//! `berth teams`, `berth team`, `berth qos` and `berth config`.
+//! Arguments of `berth teams`, `berth team`, `berth qos` and `berth config`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub(crate) enum TeamAction {
     /// Create or update a team; settings and resources that you omit are unchanged
     ///
     /// Once there is a team, only members of teams can submit jobs.
-    Set(Box<TeamSet>),
+    Set(Box<TeamSetArgs>),
     /// Delete a team that has no unfinished jobs and no teams below it
     Delete {
         /// Name of the team
@@ -63,7 +63,7 @@ pub(crate) enum TeamAction {
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("rules").multiple(true))]
-pub(crate) struct TeamSet {
+pub(crate) struct TeamSetArgs {
     /// Name of the team
     pub(crate) team: String,
     /// Add these users (comma-separated)
@@ -188,15 +188,15 @@ pub(crate) enum ConfigAction {
         file: PathBuf,
     },
     /// Show what `apply` would change; exits with 1 if there is a change
-    Diff(SiteFile),
+    Diff(SiteFileArgs),
     /// Apply a site file atomically, and print what changes
     ///
     /// Each queue, team and QOS in the file replaces the one of that name, so omitted keys return to their defaults.
-    Apply(SiteFile),
+    Apply(SiteFileArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct SiteFile {
+pub(crate) struct SiteFileArgs {
     /// Site file, or `-` for standard input
     pub(crate) file: PathBuf,
     /// Also delete the queues, teams, QOS and default teams that the file does not list
@@ -205,7 +205,7 @@ pub(crate) struct SiteFile {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Accounting {
+pub(crate) struct AccountingArgs {
     /// Team to charge [default: your default team]
     #[arg(long)]
     pub(crate) team: Option<String>,
@@ -214,15 +214,15 @@ pub(crate) struct Accounting {
     pub(crate) qos: Option<String>,
 }
 
-impl Accounting {
+impl AccountingArgs {
     pub(crate) fn apply(&self, spec: &mut JobSpec) {
         if let Some(team) = &self.team {
-            Arc::make_mut(spec.booking.get_or_insert_default())
+            Arc::make_mut(spec.accounting.get_or_insert_default())
                 .account
                 .clone_from(team);
         }
         if let Some(qos) = &self.qos {
-            Arc::make_mut(spec.booking.get_or_insert_default())
+            Arc::make_mut(spec.accounting.get_or_insert_default())
                 .qos
                 .clone_from(qos);
         }

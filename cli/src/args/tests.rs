@@ -1,3 +1,4 @@
+//! Tests of the command-line parser and its help.
 mod manual;
 mod reference;
 
@@ -6,37 +7,37 @@ use clap::CommandFactory;
 use super::*;
 
 #[test]
-fn the_command_line_is_consistent() {
+fn parser_definition_is_consistent() {
     help::command().debug_assert();
 }
 
 #[test]
 fn workers_are_a_number_or_a_range() {
-    assert_eq!(workers("4"), Ok(4..=4));
-    assert_eq!(workers("2-8"), Ok(2..=8));
+    assert_eq!(parse_workers("4"), Ok(4..=4));
+    assert_eq!(parse_workers("2-8"), Ok(2..=8));
     for bad in ["", "-", "-2", "many", "1-2-3", "1.5"] {
-        assert!(workers(bad).is_err(), "{bad}");
+        assert!(parse_workers(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
-fn a_token_is_for_somebody() {
-    assert_eq!((uses("1"), uses("10000")), (Ok(1), Ok(10_000)));
+fn token_uses_must_be_in_range() {
+    assert_eq!((parse_uses("1"), parse_uses("10000")), (Ok(1), Ok(10_000)));
     for bad in ["0", "10001", "-1", "all"] {
-        assert!(uses(bad).is_err(), "{bad}");
+        assert!(parse_uses(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
-fn a_node_is_shown_or_fenced() {
+fn node_takes_a_name_or_a_subcommand() {
     let shown = Cli::try_parse_from(["berth", "node", "n1"]).unwrap();
     assert!(
-        matches!(shown.command, Command::Node(Node { action: None, name: Some(n) }) if n == "n1")
+        matches!(shown.command, Command::Node(NodeArgs { action: None, name: Some(n) }) if n == "n1")
     );
     let fenced = Cli::try_parse_from(["berth", "node", "fence", "n1"]).unwrap();
     assert!(matches!(
         fenced.command,
-        Command::Node(Node {
+        Command::Node(NodeArgs {
             action: Some(_),
             name: None
         })
@@ -44,7 +45,7 @@ fn a_node_is_shown_or_fenced() {
 }
 
 #[test]
-fn a_run_keeps_the_program_s_own_flags() {
+fn run_leaves_trailing_flags_to_the_program() {
     let cli =
         Cli::try_parse_from(["berth", "run", "-n", "2", "python3", "-c", "1", "--wait"]).unwrap();
     let Command::Run(run) = cli.command else {
@@ -54,7 +55,7 @@ fn a_run_keeps_the_program_s_own_flags() {
 }
 
 #[test]
-fn slurm_s_names_are_aliases() {
+fn slurm_command_names_are_aliases() {
     for (alias, name) in [("squeue", "jobs"), ("sinfo", "nodes")] {
         let command = Cli::command();
         let found = command.find_subcommand(alias).unwrap();
@@ -122,12 +123,12 @@ fn every_command_has_examples_that_parse() {
 fn token_help_names_every_role() {
     let help = printed("berth token create -h");
     let roles = help.lines().find(|line| line.contains("Role:")).unwrap();
-    for role in berth_types::Role::ALL {
+    for role in berth_types::AccessRole::ALL {
         assert!(roles.contains(&role.to_string()), "{role}");
     }
 }
 
 #[test]
-fn the_maximum_delay_cannot_be_turned_off() {
+fn max_delay_cannot_be_turned_off() {
     assert!(printed("berth queue set gpu --max-delay none").contains("cannot be turned off"));
 }

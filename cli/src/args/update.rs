@@ -1,16 +1,16 @@
-//! `berth update`.
+//! Arguments of `berth update`.
 
-use berth_job::jobfile::dependency;
-use berth_types::{After, NewTimeLimit};
+use berth_job::jobfile::parse_dependency;
+use berth_types::{NamedDependency, NewTimeLimit};
 use clap::{ArgGroup, Args};
 
-use super::reservation::start_ms;
-use super::values::new_limit;
+use super::reservation::parse_start_ms;
+use super::values::parse_new_time_limit;
 
 /// `berth update`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
-pub(crate) struct Update {
+pub(crate) struct UpdateArgs {
     /// Job ids or names
     #[arg(required = true)]
     pub(crate) ids: Vec<String>,
@@ -24,7 +24,7 @@ pub(crate) struct Update {
     #[arg(long, group = "change")]
     pub(crate) comment: Option<String>,
     /// The new time limit, such as 12h, +2h or `none`
-    #[arg(short, long, group = "change", value_name = "LIMIT", value_parser = new_limit)]
+    #[arg(short, long, group = "change", value_name = "LIMIT", value_parser = parse_new_time_limit)]
     pub(crate) time: Option<NewTimeLimit>,
     /// How many elements of an array may run at a time; 0 for no limit
     #[arg(long, group = "change", value_name = "N")]
@@ -48,11 +48,11 @@ pub(crate) struct Update {
     #[arg(long, group = "change", value_name = "NODES")]
     pub(crate) exclude_nodes: Option<String>,
     /// The earliest start of a pending job: `now`, or a time such as "2035-01-08 08:00 Europe/Berlin"
-    #[arg(long, group = "change", value_name = "WHEN", value_parser = start_ms)]
+    #[arg(long, group = "change", value_name = "WHEN", value_parser = parse_start_ms)]
     pub(crate) begin: Option<u64>,
     /// All dependencies of a pending job, such as `5,6:any`; '' for none
-    #[arg(long, group = "change", value_name = "JOBS", value_delimiter = ',', value_parser = after)]
-    pub(crate) after: Vec<After>,
+    #[arg(long, group = "change", value_name = "JOBS", value_delimiter = ',', value_parser = parse_after)]
+    pub(crate) after: Vec<NamedDependency>,
     /// With --after: start when any one dependency is satisfied
     #[arg(long, requires = "after")]
     pub(crate) after_one_of: bool,
@@ -61,6 +61,6 @@ pub(crate) struct Update {
     pub(crate) yes: bool,
 }
 
-fn after(text: &str) -> Result<After, String> {
-    dependency(text).map_err(|(what, hint)| format!("{what}; {hint}"))
+fn parse_after(text: &str) -> Result<NamedDependency, String> {
+    parse_dependency(text).map_err(|(message, hint)| format!("{message}; {hint}"))
 }

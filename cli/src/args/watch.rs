@@ -1,17 +1,17 @@
-//! `berth demo`, `berth wait` and `berth notify`.
+//! Arguments of `berth demo`, `berth wait` and `berth notify`.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_types::notifications::Occasion;
+use berth_types::notifications::NotifyTrigger;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 
-use super::values::duration;
+use super::values::parse_duration;
 
 /// `berth demo`.
 #[derive(Debug, Args)]
-pub(crate) struct Demo {
+pub(crate) struct DemoArgs {
     /// Number of simulated nodes, with 8 GPUs each
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(4..=10_000))]
     pub(crate) nodes: u32,
@@ -28,7 +28,7 @@ pub(crate) struct Demo {
 
 /// `berth wait`.
 #[derive(Debug, Args)]
-pub(crate) struct Wait {
+pub(crate) struct WaitArgs {
     /// Job ids or names
     #[arg(required = true, value_name = "JOB")]
     pub(crate) ids: Vec<String>,
@@ -46,16 +46,16 @@ pub(crate) enum NotifyAction {
     /// Choose the events and destinations of your notifications; settings that you omit are unchanged
     Set {
         /// Events to notify on (comma-separated); nodes and policy are for admins [default: end]
-        #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Occasion::NAMES).try_map(|name| Occasion::named(&name).ok_or("not known")))]
-        on: Option<Vec<Occasion>>,
+        #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(NotifyTrigger::NAMES).try_map(|name| NotifyTrigger::from_name(&name).ok_or("not known")))]
+        on: Option<Vec<NotifyTrigger>>,
         /// Webhook URL or email address; may be repeated
         #[arg(long, value_name = "ADDRESS")]
         to: Option<Vec<String>>,
         /// Time pending that triggers the `wait` event [default: 1h]
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         wait: Option<Duration>,
         /// GPU idle time that triggers the `idle` event [default: 30m]
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         idle: Option<Duration>,
     },
     /// Turn off notifications, except for jobs that set `notify` with their own address

@@ -1,88 +1,93 @@
-//! `berth bench run --array`: an array beside as many single jobs, one that waits, and steps in a running job.
+//! `berth bench run --array`: compares an array with as many single jobs, and measures a large pending array and step
+//! latency.
 
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
-use berth_types::{ArraySpec, Indices, JobId, JobSpec, MILLI, StartRules, TaskRules};
+use berth_types::{ArraySpec, IndexRanges, JobId, JobSpec, MILLI, StartRules, TaskRules};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::latency::first_line;
+use super::latency::first_line_latency;
 use super::load::trivial_job;
-use super::run::{Trivial, Work, own_cluster, throughput};
-use super::target::Target;
-use super::units::{cpu_ms_each, cpu_text, millis};
-use crate::args::BenchRun;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
+use super::run::{BenchWorkload, ThroughputResult, measure_throughput, temporary_cluster};
+use super::target::BenchTarget;
+use super::units::{cpu_ms_per_op, cpu_text, millis_text};
+use crate::args::BenchRunArgs;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
 use crate::local::cluster::master_processes;
-use crate::show::time::bytes;
-use crate::show::{View, facts};
+use crate::show::time::bytes_text;
+use crate::show::{CommandOutput, field_list};
 
-/// Elements of the array that waits.
-const WAITING: u32 = 100_000;
-/// Followers apply a little later, and allocators give back what they do not need.
-const SETTLE: Duration = Duration::from_secs(2);
-/// Programs in a step.
-const RANKS: u32 = 2;
-/// How long the job for the steps may take to start.
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
+const PENDING_ELEMENTS: u32 = 100_000;
+/// The wait before reading memory: followers apply entries a little later, and allocators return unused memory.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const STEP_RANKS: u32 = 2;
+/// The time allowed for the job that hosts the steps to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs all three and prints them.
-pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
-    let target = Target::new(context, &own_cluster(args)).await?;
+/// Runs the three measurements and prints the results.
+pub(super) async fn measure(context: &CommandContext, args: &BenchRunArgs) -> CliResult {
+    let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
     let client = target.client(context)?;
-    let millicpu = if target.own { MILLI } else { 0 };
+    let millicpu = if target.is_temporary { MILLI } else { 0 };
     let spec = trivial_job(&context.user(), millicpu);
-    let of = |count: usize| ArraySpec {
-        indices: Indices::of_numbers((0u32..).take(count).collect::<Vec<_>>()),
+    let array_of = |count: usize| ArraySpec {
+        indices: IndexRanges::from_sorted((0u32..).take(count).collect::<Vec<_>>()),
         ..ArraySpec::default()
     };
     let array = JobSpec {
-        array: Some(of(args.jobs).into()),
+        array: Some(array_of(args.jobs).into()),
         ..spec.clone()
     };
-    // Half of the single jobs before and half behind it: a cluster with a longer history is slower.
-    let half = BenchRun {
+    // Half of the single jobs run before the array and half after it, because a cluster with a longer history is
+    // slower.
+    let half = BenchRunArgs {
         jobs: args.jobs.div_ceil(2),
         ..args.clone()
     };
-    let before = throughput(&half, &client, &target, Work::Singles(&spec)).await?;
-    let elements = throughput(args, &client, &target, Work::Array(&array)).await?;
-    let behind = throughput(&half, &client, &target, Work::Singles(&spec)).await?;
-    let singles = Trivial {
-        seconds: before.seconds + behind.seconds,
-        cpu: before.cpu.zip(behind.cpu).map(|(a, b)| a + b),
-        parts: Vec::new(),
+    let first_half =
+        measure_throughput(&half, &client, &target, BenchWorkload::SingleJobs(&spec)).await?;
+    let elements = measure_throughput(args, &client, &target, BenchWorkload::Array(&array)).await?;
+    let second_half =
+        measure_throughput(&half, &client, &target, BenchWorkload::SingleJobs(&spec)).await?;
+    let singles = ThroughputResult {
+        seconds: first_half.seconds + second_half.seconds,
+        cpu_ticks: first_half
+            .cpu_ticks
+            .zip(second_half.cpu_ticks)
+            .map(|(a, b)| a + b),
+        ticks_by_kind: Vec::new(),
     };
-    let waits = JobSpec {
-        array: Some(of(WAITING as usize).into()),
+    let pending_spec = JobSpec {
+        array: Some(array_of(PENDING_ELEMENTS as usize).into()),
         starts: StartRules {
             begin_ms: u64::MAX / 2,
             ..StartRules::default()
         },
         ..spec.clone()
     };
-    let waiting = waiting(context, &client, &target, &waits).await?;
-    let steps = steps(context, args, &client, &target, spec).await?;
-    let view = view(args, [&singles, &elements], &waiting, &steps);
-    context.screen.print(&view)?;
+    let pending = measure_pending_array(context, &client, &target, &pending_spec).await?;
+    let steps = measure_step_latency(context, args, &client, &target, spec).await?;
+    let output = render(args, [&singles, &elements], &pending, &steps);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
-/// How long its submission took, and what its elements cost the master that has grown most, if that is known.
-struct Waiting {
-    accepted: Duration,
-    bytes_each: Option<f64>,
-    grown_bytes: Option<u64>,
+/// The submission time of a pending array, and the largest memory growth of any master, if known.
+struct PendingArrayCost {
+    submit_time: Duration,
+    bytes_per_element: Option<f64>,
+    growth_bytes: Option<u64>,
 }
 
-async fn waiting(
-    context: &Context,
+async fn measure_pending_array(
+    context: &CommandContext,
     client: &Client,
-    target: &Target,
+    target: &BenchTarget,
     spec: &JobSpec,
-) -> Result<Waiting, Failure> {
+) -> Result<PendingArrayCost, CliError> {
     let memory = || {
         let processes = target.dir.as_deref().map(master_processes);
         let bytes = processes.into_iter().flatten();
@@ -90,95 +95,100 @@ async fn waiting(
             .filter_map(|(_, p)| p.memory_bytes())
             .collect::<Vec<u64>>()
     };
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let before = memory();
-    let began = Instant::now();
+    let start = Instant::now();
     let (id, _) = client.submit_new(spec).await?;
-    let accepted = began.elapsed();
-    tokio::time::sleep(SETTLE).await;
+    let submit_time = start.elapsed();
+    tokio::time::sleep(SETTLE_TIME).await;
     let after = memory();
-    let grown = after
+    let growth = after
         .iter()
         .zip(&before)
         .map(|(after, before)| after.saturating_sub(*before));
-    let grown_bytes = grown.max();
+    let growth_bytes = growth.max();
     client.cancel(id, &context.user()).await?;
-    Ok(Waiting {
-        accepted,
-        bytes_each: grown_bytes.map(|bytes| bytes as f64 / f64::from(WAITING)),
-        grown_bytes,
+    Ok(PendingArrayCost {
+        submit_time,
+        bytes_per_element: growth_bytes.map(|bytes| bytes as f64 / f64::from(PENDING_ELEMENTS)),
+        growth_bytes,
     })
 }
 
-/// From the call of `berth run` in a running job to the first line.
-async fn steps(
-    context: &Context,
-    args: &BenchRun,
+/// Measures the time from calling `berth run` in a running job to the first line of output.
+async fn measure_step_latency(
+    context: &CommandContext,
+    args: &BenchRunArgs,
     client: &Client,
-    target: &Target,
+    target: &BenchTarget,
     mut spec: JobSpec,
-) -> Result<Histogram<u64>, Failure> {
+) -> Result<Histogram<u64>, CliError> {
     spec.tasks = TaskRules {
         allocation: true,
         ..TaskRules::default()
     };
     for group in &mut spec.groups {
-        (group.min_workers, group.max_workers) = (RANKS, RANKS);
+        (group.min_workers, group.max_workers) = (STEP_RANKS, STEP_RANKS);
         group.command = vec!["sleep".into(), "infinity".into()];
     }
     let (id, _) = client.submit_new(&spec).await?;
-    runs(client, id).await?;
-    let ranks = RANKS.to_string();
+    wait_until_running(client, id).await?;
+    let ranks = STEP_RANKS.to_string();
     let id_text = id.to_string();
-    let call = ["run", "--job", &id_text, "-n", &ranks, "echo", "hello"];
-    let measured = first_line(args.latency_runs, target, &call);
+    let arguments = ["run", "--job", &id_text, "-n", &ranks, "echo", "hello"];
+    let measured = first_line_latency(args.latency_runs, target, &arguments);
     client.cancel(id, &context.user()).await?;
     measured
 }
 
-async fn runs(client: &Client, id: JobId) -> Result<(), Failure> {
-    let began = Instant::now();
+async fn wait_until_running(client: &Client, id: JobId) -> Result<(), CliError> {
+    let start = Instant::now();
     while client.job(id).await?.state != berth_types::JobState::Running {
-        if began.elapsed() > STARTS_WITHIN {
+        if start.elapsed() > START_TIMEOUT {
             let hint = format!("`berth why {id}` tells why");
-            return Err(Failure::local("the job for the steps does not start", hint));
+            return Err(CliError::local(
+                "the job for the steps does not start",
+                hint,
+            ));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
 }
 
-fn view(
-    args: &BenchRun,
-    [singles, elements]: [&Trivial; 2],
-    waiting: &Waiting,
+fn render(
+    args: &BenchRunArgs,
+    [singles, elements]: [&ThroughputResult; 2],
+    pending: &PendingArrayCost,
     steps: &Histogram<u64>,
-) -> View {
+) -> CommandOutput {
     let jobs = args.jobs as u64;
-    let rate = |work: &Trivial| jobs as f64 / work.seconds;
-    let cpu = |work: &Trivial| cpu_ms_each(work.cpu, jobs);
-    let told = |work: &Trivial| {
-        let cpu = cpu_text(cpu(work));
-        format!("{:.0} a second, {cpu} of CPU each", rate(work))
+    let rate = |result: &ThroughputResult| jobs as f64 / result.seconds;
+    let cpu = |result: &ThroughputResult| cpu_ms_per_op(result.cpu_ticks, jobs);
+    let summary = |result: &ThroughputResult| {
+        let cpu = cpu_text(cpu(result));
+        format!("{:.0} a second, {cpu} of CPU each", rate(result))
     };
     let cpu_ratio = cpu(elements)
         .zip(cpu(singles))
-        .map(|(own, other)| own / other);
+        .map(|(array_ms, single_ms)| array_ms / single_ms);
     let rate_ratio = rate(elements) / rate(singles);
     let mut ratio = format!("{rate_ratio:.2} of the rate");
     if let Some(cpu) = cpu_ratio {
         ratio += &format!(", {cpu:.2} of the CPU");
     }
     let quantile = |q| steps.value_at_quantile(q);
-    let memory = match (waiting.grown_bytes, waiting.bytes_each) {
-        (Some(grown), Some(each)) => format!("{}, {each:.0} bytes each", bytes(grown)),
+    let memory = match (pending.growth_bytes, pending.bytes_per_element) {
+        (Some(growth), Some(per_element)) => {
+            format!("{}, {per_element:.0} bytes each", bytes_text(growth))
+        }
         _ => "not known".to_owned(),
     };
-    let accepted_ms = waiting.accepted.as_secs_f64() * 1_000.0;
-    View {
-        text: facts(&[
-            ("single jobs", format!("{jobs}: {}", told(singles))),
-            ("an array", format!("{jobs}: {}", told(elements))),
+    let accepted_ms = pending.submit_time.as_secs_f64() * 1_000.0;
+    CommandOutput {
+        text: field_list(&[
+            ("single jobs", format!("{jobs}: {}", summary(singles))),
+            ("an array", format!("{jobs}: {}", summary(elements))),
             ("its elements", ratio),
             (
                 "100k pending",
@@ -187,14 +197,14 @@ fn view(
             (
                 "job step",
                 format!(
-                    "{RANKS} ranks in a running job, to the first line: p50 {}, p99 {} over {} runs",
-                    millis(quantile(0.5)),
-                    millis(quantile(0.99)),
+                    "{STEP_RANKS} ranks in a running job, to the first line: p50 {}, p99 {} over {} runs",
+                    millis_text(quantile(0.5)),
+                    millis_text(quantile(0.99)),
                     steps.len()
                 ),
             ),
         ]),
-        value: json!({
+        json: json!({
             "jobs": jobs,
             "single_rate": rate(singles),
             "single_cpu_ms": cpu(singles),
@@ -203,7 +213,7 @@ fn view(
             "rate_ratio": rate_ratio,
             "cpu_ratio": cpu_ratio,
             "waiting_accepted_ms": accepted_ms,
-            "waiting_bytes_each": waiting.bytes_each,
+            "waiting_bytes_each": pending.bytes_per_element,
             "step_first_line_p50_ms": quantile(0.5) as f64 / 1_000.0,
             "step_first_line_p99_ms": quantile(0.99) as f64 / 1_000.0,
         }),

@@ -1,7 +1,7 @@
-//! `berth bench`: what a cluster does in a second, and what it costs.
+//! `berth bench`: measures a cluster's throughput, latency and resource cost.
 //!
-//! [`load`] is the closed-loop load, [`submit`], [`memory`], [`mod@run`] and [`array`] are the measurements. A cluster that nobody
-//! named is brought up for the measurement, in a temporary directory, and taken down after it.
+//! [`load`] is the load generator; [`submit`], [`memory`], [`mod@run`] and [`array`] are the benchmarks. Unless the
+//! user selects a cluster, a temporary one is started for the benchmark and removed afterwards.
 
 mod array;
 mod latency;
@@ -15,24 +15,26 @@ mod target;
 mod teams;
 mod units;
 
-use crate::args::{Bench, BenchWhat};
-use crate::context::Context;
-use crate::failure::Outcome;
-use crate::process::asked_to_end;
+use crate::args::{BenchArgs, BenchCommand};
+use crate::context::CommandContext;
+use crate::failure::CliResult;
+use crate::process::shutdown_signal;
 
-/// Runs a measurement; Ctrl-C and the like end it, and the cluster that it brought up.
-pub(crate) async fn run(context: &Context, args: Bench) -> Outcome {
-    let asked = asked_to_end()?;
+/// Runs a benchmark. A termination signal stops it, and its temporary cluster too.
+pub(crate) async fn run(context: &CommandContext, args: BenchArgs) -> CliResult {
+    let shutdown = shutdown_signal()?;
     let measure = async {
         match args.what {
-            BenchWhat::Submit(args) if args.report_memory => memory::report(context, &args).await,
-            BenchWhat::Submit(args) => submit::measure(context, &args).await,
-            BenchWhat::Run(args) if args.array => array::measure(context, &args).await,
-            BenchWhat::Run(args) => run::measure(context, &args).await,
+            BenchCommand::Submit(args) if args.report_memory => {
+                memory::report(context, &args).await
+            }
+            BenchCommand::Submit(args) => submit::measure(context, &args).await,
+            BenchCommand::Run(args) if args.array => array::measure(context, &args).await,
+            BenchCommand::Run(args) => run::measure(context, &args).await,
         }
     };
     tokio::select! {
         outcome = measure => outcome,
-        code = asked => Ok(code),
+        code = shutdown => Ok(code),
     }
 }

@@ -4,47 +4,47 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
-use berth_client::local_cluster::Cluster;
+use berth_client::local_cluster::LocalClusterFile;
 use berth_types::{JobSpec, JobState};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::latency::submission;
-use super::load::{self, Load, Until, trivial_job};
+use super::latency::submit_latency;
+use super::load::{self, LoadConfig, StopCondition, trivial_job};
 use super::submit::pick_master;
-use super::target::Target;
-use super::units::{cpu_ms_each, cpu_text, millis};
-use crate::args::BenchRun;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::local::cluster::{Plan, keeper_process, running};
-use crate::local::daemons::{AgentSettings, MasterSettings};
+use super::target::BenchTarget;
+use super::units::{cpu_ms_per_op, cpu_text, millis_text};
+use crate::args::BenchRunArgs;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::local::cluster::{LocalClusterSpec, keeper_process, running_daemons};
+use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings};
 use crate::local::layout::agent;
 use crate::local::process::ProcessId;
-use crate::show::{View, facts};
+use crate::show::{CommandOutput, field_list};
 
-/// Tasks that the agent of its own cluster runs at once.
-const SLOTS: u32 = 64;
-/// Shortest and longest pause between two counts of finished jobs.
-const COUNT_EVERY: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(250)];
-/// Bare spawns before the jobs, and as many after them: enough for a CPU clock that counts in 10 ms.
+/// The number of tasks that the temporary cluster's agent runs at once.
+const TASK_SLOTS: u32 = 64;
+/// The shortest and longest interval between polls of the completed-job count.
+const POLL_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(250)];
+/// The number of baseline spawns before the jobs, and again after them: enough for a CPU clock with 10 ms resolution.
 const SPAWNS: u64 = 500;
-/// A measurement in which nothing finishes for so long has failed.
-const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// The benchmark fails if no job completes for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The cluster that is brought up if nobody names one.
-pub(super) fn own_cluster(args: &BenchRun) -> Plan {
-    Plan {
+/// Describes the cluster to start if the user selects none.
+pub(super) fn temporary_cluster(args: &BenchRunArgs) -> LocalClusterSpec {
+    LocalClusterSpec {
         masters: args.masters,
         first_port: 0,
         agents: 1,
         name_by_address: false,
-        master: MasterSettings::default(),
-        agent: AgentSettings {
+        master: LocalMasterSettings::default(),
+        agent: LocalAgentSettings {
             gpus: Some(0),
             gpu_model: "sim".into(),
             gpu_memory: "16GiB".into(),
-            cpus: Some(SLOTS.to_string()),
+            cpus: Some(TASK_SLOTS.to_string()),
             memory: None,
         },
         invited: None,
@@ -52,82 +52,86 @@ pub(super) fn own_cluster(args: &BenchRun) -> Plan {
     }
 }
 
-/// What is to be run.
 #[derive(Clone, Copy)]
-pub(super) enum Work<'a> {
-    /// So many of this job.
-    Singles(&'a JobSpec),
-    /// One array, with so many elements.
+pub(super) enum BenchWorkload<'a> {
+    /// `--jobs` copies of this job.
+    SingleJobs(&'a JobSpec),
+    /// One array with `--jobs` elements.
     Array(&'a JobSpec),
 }
 
 /// Runs both measurements and prints them.
-pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
-    let target = Target::new(context, &own_cluster(args)).await?;
+pub(super) async fn measure(context: &CommandContext, args: &BenchRunArgs) -> CliResult {
+    let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
     let client = target.client(context)?;
-    // On a cluster of others nobody knows what fits, so the jobs ask for nothing.
-    let millicpu = if target.own { berth_types::MILLI } else { 0 };
+    // The free capacity of an existing cluster is unknown, so jobs there request nothing.
+    let millicpu = if target.is_temporary {
+        berth_types::MILLI
+    } else {
+        0
+    };
     let spec = trivial_job(&context.user(), millicpu);
     let bare = || {
         target
             .dir
             .as_ref()
-            .and_then(|_| bare_spawns(&spec.groups[0].command[0]))
+            .and_then(|_| bare_spawn_ticks(&spec.groups[0].command[0]))
     };
     let before = bare();
-    let trivial = throughput(args, &client, &target, Work::Singles(&spec)).await?;
-    let bare_ms = cpu_ms_each(before.zip(bare()).map(|(a, b)| a + b), 2 * SPAWNS);
-    let latency = submission(args, &target, &[])?;
-    let mut view = view(args, &trivial, bare_ms, &latency);
-    super::start_overhead::add(&mut view, args, &target, latency.value_at_quantile(0.5))?;
-    context.screen.print(&view)?;
+    let result =
+        measure_throughput(args, &client, &target, BenchWorkload::SingleJobs(&spec)).await?;
+    let bare_ms = cpu_ms_per_op(before.zip(bare()).map(|(a, b)| a + b), 2 * SPAWNS);
+    let latency = submit_latency(args, &target, &[])?;
+    let mut output = render(args, &result, bare_ms, &latency);
+    super::start_overhead::append_to(&mut output, args, &target, latency.value_at_quantile(0.5))?;
+    context.printer.print(&output)?;
     Ok(0)
 }
 
-pub(super) struct Trivial {
+pub(super) struct ThroughputResult {
     pub(super) seconds: f64,
-    pub(super) cpu: Option<u64>,
-    pub(super) parts: Vec<(&'static str, u64)>,
+    pub(super) cpu_ticks: Option<u64>,
+    pub(super) ticks_by_kind: Vec<(&'static str, u64)>,
 }
 
-/// Processes by kind: masters, agents and keepers of the cluster, and this one.
+/// Lists the cluster's masters, agents and keepers, and this process, each with its kind.
 fn processes(dir: &Path) -> Vec<(&'static str, ProcessId)> {
-    let mut all = Vec::new();
-    for (name, id) in running(dir).unwrap_or_default() {
+    let mut found = Vec::new();
+    for (name, id) in running_daemons(dir).unwrap_or_default() {
         let kind = if name.starts_with("master") {
             "masters"
         } else {
             "agents"
         };
-        all.push((kind, id));
+        found.push((kind, id));
     }
-    if let Ok(cluster) = Cluster::load(dir) {
+    if let Ok(cluster) = LocalClusterFile::load(dir) {
         let keepers = cluster
             .agents
             .iter()
             .filter_map(|a| keeper_process(&agent(dir, &a.name)));
-        all.extend(keepers.map(|k| ("keepers and tasks", k)));
+        found.extend(keepers.map(|k| ("keepers and tasks", k)));
     }
-    let own = i32::try_from(std::process::id())
+    let this_process = i32::try_from(std::process::id())
         .ok()
-        .and_then(ProcessId::of);
-    all.extend(own.map(|p| ("client", p)));
-    all
+        .and_then(ProcessId::from_pid);
+    found.extend(this_process.map(|process| ("client", process)));
+    found
 }
 
-/// CPU used so far, with that of children that were waited for: a keeper's tasks.
-fn cpu_of(processes: &[(&'static str, ProcessId)]) -> Option<Vec<(&'static str, u64)>> {
-    let ticks = processes.iter().map(|(kind, p)| {
-        let cpu = p.cpu()?;
-        Some((*kind, cpu.own + cpu.children))
+/// Reads each process's CPU time, including that of reaped children such as a keeper's tasks.
+fn read_cpu_ticks(processes: &[(&'static str, ProcessId)]) -> Option<Vec<(&'static str, u64)>> {
+    let ticks = processes.iter().map(|(kind, process)| {
+        let cpu = process.cpu()?;
+        Some((*kind, cpu.process + cpu.children))
     });
     ticks.collect()
 }
 
 /// CPU ticks of parent and children for starting a program [`SPAWNS`] times with `posix_spawn`, and waiting for it.
-fn bare_spawns(program: &str) -> Option<u64> {
-    let own = ProcessId::of(i32::try_from(std::process::id()).ok()?)?;
-    let ticks = || own.cpu().map(|cpu| cpu.own + cpu.children);
+fn bare_spawn_ticks(program: &str) -> Option<u64> {
+    let this_process = ProcessId::from_pid(i32::try_from(std::process::id()).ok()?)?;
+    let ticks = || this_process.cpu().map(|cpu| cpu.process + cpu.children);
     let (mut command, before) = (std::process::Command::new(program), ticks()?);
     for _ in 0..SPAWNS {
         command.status().ok()?;
@@ -135,89 +139,92 @@ fn bare_spawns(program: &str) -> Option<u64> {
     Some(ticks()? - before)
 }
 
-async fn completed(client: &Client) -> Result<u64, Failure> {
+async fn completed_jobs(client: &Client) -> Result<u64, CliError> {
     let status = client.status().await?;
     Ok(status.jobs.get(&JobState::Completed).copied().unwrap_or(0))
 }
 
-pub(super) async fn throughput(
-    args: &BenchRun,
+pub(super) async fn measure_throughput(
+    args: &BenchRunArgs,
     client: &Client,
-    target: &Target,
-    work: Work<'_>,
-) -> Result<Trivial, Failure> {
+    target: &BenchTarget,
+    work: BenchWorkload<'_>,
+) -> Result<ThroughputResult, CliError> {
     let jobs = args.jobs as u64;
-    let (Work::Singles(spec) | Work::Array(spec)) = work;
+    let (BenchWorkload::SingleJobs(spec) | BenchWorkload::Array(spec)) = work;
     let spec = &JobSpec {
         array: None,
         ..spec.clone()
     };
-    let load = |n: u64, master: String| Load {
+    let load = |n: u64, master: String| LoadConfig {
         master,
         dialler: client.dialler(),
         connections: 2,
         clients: args.clients,
         spec: spec.clone(),
-        count_from: Instant::now(),
-        until: Until::Accepted(n),
+        measure_from: Instant::now(),
+        until: StopCondition::Accepted(n),
     };
-    // The first task of an agent starts its keeper; that is not what is measured.
-    let before = completed(client).await?;
+    // Warm up with one job, because an agent's first task also starts its keeper.
+    let before = completed_jobs(client).await?;
     load::run(&load(1, pick_master(client, false).await?)).await?;
-    wait_for(client, before + 1).await?;
+    wait_for_completed(client, before + 1).await?;
 
     let measured = target.dir.as_deref().map(processes).unwrap_or_default();
-    let cpu_before = cpu_of(&measured).filter(|_| target.dir.is_some());
+    let cpu_before = read_cpu_ticks(&measured).filter(|_| target.dir.is_some());
     let start = Instant::now();
-    let ends = match work {
-        Work::Singles(_) => {
+    let completions = match work {
+        BenchWorkload::SingleJobs(_) => {
             load::run(&load(jobs, pick_master(client, false).await?)).await?;
             jobs
         }
-        Work::Array(array) => {
+        BenchWorkload::Array(array) => {
             client.submit_new(array).await?;
             // The array itself ends as a job, too.
             jobs + 1
         }
     };
-    wait_for(client, before + 1 + ends).await?;
+    wait_for_completed(client, before + 1 + completions).await?;
     let seconds = start.elapsed().as_secs_f64();
-    let cpu_after = cpu_of(&measured).filter(|_| target.dir.is_some());
-    let mut parts: Vec<(&'static str, u64)> = Vec::new();
+    let cpu_after = read_cpu_ticks(&measured).filter(|_| target.dir.is_some());
+    let mut ticks_by_kind: Vec<(&'static str, u64)> = Vec::new();
     for ((kind, after), (_, before)) in cpu_after.iter().flatten().zip(cpu_before.iter().flatten())
     {
-        match parts.iter_mut().find(|(k, _)| k == kind) {
+        match ticks_by_kind.iter_mut().find(|(k, _)| k == kind) {
             Some((_, sum)) => *sum += after - before,
-            None => parts.push((kind, after - before)),
+            None => ticks_by_kind.push((kind, after - before)),
         }
     }
-    let cpu = (!parts.is_empty()).then(|| parts.iter().map(|(_, t)| t).sum());
-    Ok(Trivial {
+    let cpu_ticks = (!ticks_by_kind.is_empty()).then(|| ticks_by_kind.iter().map(|(_, t)| t).sum());
+    Ok(ThroughputResult {
         seconds,
-        cpu,
-        parts,
+        cpu_ticks,
+        ticks_by_kind,
     })
 }
 
-async fn wait_for(client: &Client, wanted: u64) -> Result<(), Failure> {
-    let mut last = (completed(client).await?, Instant::now());
-    let (first, began) = last;
-    while last.0 < wanted {
-        // Counting costs the masters CPU too, so it is frequent only towards the end.
-        let left = began
+async fn wait_for_completed(client: &Client, target: u64) -> Result<(), CliError> {
+    let mut last = (completed_jobs(client).await?, Instant::now());
+    let (first, start) = last;
+    while last.0 < target {
+        // Polling costs the masters CPU too, so it is frequent only towards the end.
+        let remaining = start
             .elapsed()
-            .mul_f64((wanted - last.0) as f64 / (last.0 - first).max(1) as f64);
-        tokio::time::sleep((left.min(began.elapsed()) / 4).clamp(COUNT_EVERY[0], COUNT_EVERY[1]))
-            .await;
-        let now = completed(client).await?;
-        if now > last.0 {
-            last = (now, Instant::now());
-        } else if last.1.elapsed() > STUCK_AFTER {
-            return Err(Failure::local(
+            .mul_f64((target - last.0) as f64 / (last.0 - first).max(1) as f64);
+        tokio::time::sleep(
+            (remaining.min(start.elapsed()) / 4)
+                .clamp(POLL_INTERVAL_RANGE[0], POLL_INTERVAL_RANGE[1]),
+        )
+        .await;
+        let count = completed_jobs(client).await?;
+        if count > last.0 {
+            last = (count, Instant::now());
+        } else if last.1.elapsed() > STALL_TIMEOUT {
+            return Err(CliError::local(
                 format!(
-                    "{} of {wanted} jobs completed, and none for {} s",
+                    "{} of {target} jobs completed, and none for {} s",
                     last.0,
-                    STUCK_AFTER.as_secs()
+                    STALL_TIMEOUT.as_secs()
                 ),
                 "look at `berth jobs` and `berth why`",
             ));
@@ -226,20 +233,20 @@ async fn wait_for(client: &Client, wanted: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-fn view(
-    args: &BenchRun,
-    trivial: &Trivial,
+fn render(
+    args: &BenchRunArgs,
+    result: &ThroughputResult,
     bare_ms: Option<f64>,
     latency_us: &Histogram<u64>,
-) -> View {
+) -> CommandOutput {
     let jobs = args.jobs as u64;
-    let rate = jobs as f64 / trivial.seconds;
-    let each = cpu_ms_each(trivial.cpu, jobs);
-    let ratio = each.zip(bare_ms).map(|(each, bare)| each / bare);
-    let parts: Vec<String> = trivial
-        .parts
+    let rate = jobs as f64 / result.seconds;
+    let job_ms = cpu_ms_per_op(result.cpu_ticks, jobs);
+    let ratio = job_ms.zip(bare_ms).map(|(job_ms, bare)| job_ms / bare);
+    let breakdown: Vec<String> = result
+        .ticks_by_kind
         .iter()
-        .map(|(kind, ticks)| format!("{kind} {}", cpu_text(cpu_ms_each(Some(*ticks), jobs))))
+        .map(|(kind, ticks)| format!("{kind} {}", cpu_text(cpu_ms_per_op(Some(*ticks), jobs))))
         .collect();
     let quantile = |q| latency_us.value_at_quantile(q);
     let first_line = if latency_us.is_empty() {
@@ -247,27 +254,27 @@ fn view(
     } else {
         format!(
             "p50 {}, p99 {} over {} runs",
-            millis(quantile(0.5)),
-            millis(quantile(0.99)),
+            millis_text(quantile(0.5)),
+            millis_text(quantile(0.99)),
             latency_us.len()
         )
     };
-    let by_kind: serde_json::Map<String, serde_json::Value> = trivial
-        .parts
+    let by_kind: serde_json::Map<String, serde_json::Value> = result
+        .ticks_by_kind
         .iter()
         .map(|(kind, ticks)| {
             (
                 (*kind).replace(' ', "_"),
-                json!(cpu_ms_each(Some(*ticks), jobs)),
+                json!(cpu_ms_per_op(Some(*ticks), jobs)),
             )
         })
         .collect();
-    View {
-        text: facts(&[
-            ("jobs", format!("{jobs} in {:.2} s", trivial.seconds)),
+    CommandOutput {
+        text: field_list(&[
+            ("jobs", format!("{jobs} in {:.2} s", result.seconds)),
             ("rate", format!("{rate:.0} a second")),
-            ("cpu", format!("{} per job", cpu_text(each))),
-            ("breakdown", parts.join(", ")),
+            ("cpu", format!("{} per job", cpu_text(job_ms))),
+            ("breakdown", breakdown.join(", ")),
             ("bare spawn", cpu_text(bare_ms)),
             (
                 "job / spawn",
@@ -275,11 +282,11 @@ fn view(
             ),
             ("first line", first_line),
         ]),
-        value: json!({
+        json: json!({
             "jobs": jobs,
-            "seconds": trivial.seconds,
+            "seconds": result.seconds,
             "rate": rate,
-            "cpu_ms_per_job": each,
+            "cpu_ms_per_job": job_ms,
             "cpu_ms_per_job_by_kind": by_kind,
             "cpu_ms_per_bare_spawn": bare_ms,
             "cpu_ratio": ratio,

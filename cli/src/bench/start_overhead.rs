@@ -1,28 +1,32 @@
-//! What an account and an image add to the start of a task.
+//! Measures how much a Unix account and a container image add to a task's start time.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::latency::submission;
-use super::target::Target;
-use super::units::millis;
-use crate::args::BenchRun;
-use crate::failure::Failure;
-use crate::local::daemons::Programs;
-use crate::show::{View, facts};
+use super::latency::submit_latency;
+use super::target::BenchTarget;
+use super::units::millis_text;
+use crate::args::BenchRunArgs;
+use crate::failure::CliError;
+use crate::local::daemons::DaemonBinaries;
+use crate::show::{CommandOutput, field_list};
 
-/// Measures both, and adds them to what is printed. `plain_us` is the time to the first line without an image.
-pub(super) fn add(
-    view: &mut View,
-    args: &BenchRun,
-    target: &Target,
+/// Measures both overheads and appends them to `output`. `plain_us` is the first-line latency without an image.
+pub(super) fn append_to(
+    output: &mut CommandOutput,
+    args: &BenchRunArgs,
+    target: &BenchTarget,
     plain_us: u64,
-) -> Result<(), Failure> {
-    // In the time to the first line, the noise is larger than what an account costs.
-    let told = of_agent().unwrap_or_default();
-    let added = |key: &str| Some((told[key].as_f64()? - told["plain_us"].as_f64()?) / 1000.0);
-    let (account, devices) = (added("account_us"), added("account_and_devices_us"));
+) -> Result<(), CliError> {
+    // The agent measures the account's cost directly, because it is smaller than the noise in first-line latency.
+    let costs = agent_start_costs().unwrap_or_default();
+    let overhead_ms =
+        |key: &str| Some((costs[key].as_f64()? - costs["plain_us"].as_f64()?) / 1000.0);
+    let (account, devices) = (
+        overhead_ms("account_us"),
+        overhead_ms("account_and_devices_us"),
+    );
     let hidden = devices
         .map(|ms| format!(", {ms:+.2} ms with 7 GPUs hidden"))
         .unwrap_or_default();
@@ -33,8 +37,8 @@ pub(super) fn add(
             |ms| format!("{ms:+.2} ms to start a process on this machine{hidden}"),
         ),
     )];
-    view.value["account_adds_ms"] = json!(account);
-    view.value["account_and_devices_add_ms"] = json!(devices);
+    output.json["account_adds_ms"] = json!(account);
+    output.json["account_and_devices_add_ms"] = json!(devices);
     lines.push((
         "image",
         match &args.image {
@@ -42,23 +46,23 @@ pub(super) fn add(
             Some(image) => {
                 let image = std::fs::canonicalize(image)
                     .map_or(image.clone(), |path| path.display().to_string());
-                let image_us = submission(args, target, &["--set", &format!("image={image}")])?
+                let image_us = submit_latency(args, target, &["--set", &format!("image={image}")])?
                     .value_at_quantile(0.5);
-                view.value["image_adds_ms"] =
+                output.json["image_adds_ms"] =
                     json!(image_us.saturating_sub(plain_us) as f64 / 1000.0);
                 format!(
                     "+{} to the first line (p50), once the node has it",
-                    millis(image_us.saturating_sub(plain_us))
+                    millis_text(image_us.saturating_sub(plain_us))
                 )
             }
         },
     ));
-    view.text += &facts(&lines);
+    output.text += &field_list(&lines);
     Ok(())
 }
 
-fn of_agent() -> Option<Value> {
-    let agent = Programs::find()
+fn agent_start_costs() -> Option<Value> {
+    let agent = DaemonBinaries::find()
         .ok()
         .filter(|_| rustix::process::geteuid().is_root())?
         .agent;

@@ -1,87 +1,86 @@
-//! The cluster that is measured.
+//! The cluster under benchmark: an existing one, or a temporary one.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_client::Client;
-use berth_client::address::Address;
-use berth_client::local_cluster::Cluster;
+use berth_client::address::ClusterAddress;
+use berth_client::local_cluster::LocalClusterFile;
 
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::local::cluster::{self, Plan};
+use crate::context::CommandContext;
+use crate::failure::CliError;
+use crate::local::cluster::{self, LocalClusterSpec};
 
-/// How long a cluster brought up for a measurement may take.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cluster that is measured.
-pub(super) struct Target {
-    /// Its masters.
+pub(super) struct BenchTarget {
+    /// The masters' addresses.
     pub(super) masters: Vec<String>,
-    /// Its directory, if its processes are on this machine.
+    /// The cluster's directory, if it runs on this machine.
     pub(super) dir: Option<PathBuf>,
-    /// Where the certificate lies that its masters want to see.
+    /// The directory of the client certificate.
     pub(super) tls_dir: Option<PathBuf>,
-    /// True if it was brought up for this.
-    pub(super) own: bool,
-    /// Ends it when the measurement is over, however that happens.
-    _guard: Option<Guard>,
+    pub(super) is_temporary: bool,
+    /// Stops a temporary cluster however the benchmark ends.
+    _guard: Option<TempClusterGuard>,
 }
 
-impl Target {
-    /// The cluster that the user names, or one of its own.
-    pub(super) async fn new(context: &Context, plan: &Plan) -> Result<Self, Failure> {
-        let address: Address = context.address()?;
-        if !address.default {
+impl BenchTarget {
+    /// Uses the cluster that the user selected, or else starts a temporary one.
+    pub(super) async fn new(
+        context: &CommandContext,
+        plan: &LocalClusterSpec,
+    ) -> Result<Self, CliError> {
+        let address: ClusterAddress = context.address()?;
+        if !address.is_default {
             return Ok(Self {
                 masters: address.masters,
                 dir: address.dir,
                 tls_dir: address.tls_dir,
-                own: false,
+                is_temporary: false,
                 _guard: None,
             });
         }
         let scratch = tempfile::Builder::new().prefix("berth-bench-").tempdir()?;
         let dir = scratch.path().to_path_buf();
-        let guard = Guard {
+        let guard = TempClusterGuard {
             dir: dir.clone(),
             _scratch: scratch,
         };
         let mut started = cluster::start(&dir, plan)?;
-        started.ready(READY_WITHIN).await?;
+        started.wait_ready(READY_TIMEOUT).await?;
         let masters = started.cluster.masters.iter();
         Ok(Self {
             masters: masters.map(|m| m.address.clone()).collect(),
             dir: Some(started.dir.clone()),
             tls_dir: None,
-            own: true,
+            is_temporary: true,
             _guard: Some(guard),
         })
     }
 
-    /// A client of it.
-    pub(super) fn client(&self, context: &Context) -> Result<Client, Failure> {
-        if self.own {
+    pub(super) fn client(&self, context: &CommandContext) -> Result<Client, CliError> {
+        if self.is_temporary {
             return Ok(Client::new(self.masters.clone(), context.global.timeout));
         }
         context.client()
     }
 }
 
-struct Guard {
+struct TempClusterGuard {
     dir: PathBuf,
     _scratch: tempfile::TempDir,
 }
 
-impl Drop for Guard {
+impl Drop for TempClusterGuard {
     fn drop(&mut self) {
-        end_quietly(&self.dir);
+        stop_quietly(&self.dir);
     }
 }
 
-/// Ends what runs; a failure could not be told to anybody any more.
-fn end_quietly(dir: &Path) {
-    if Cluster::exists(dir) {
-        let _ = cluster::end(dir, false);
+/// Stops the cluster. Errors are ignored, because `drop` cannot report them.
+fn stop_quietly(dir: &Path) {
+    if LocalClusterFile::exists(dir) {
+        let _ = cluster::stop(dir, false);
     }
 }

@@ -1,24 +1,24 @@
-//! `berth bench submit --teams N`: the same users submit to two temporary clusters in turns, one of which has teams.
+//! `berth bench submit --teams N`: the same users submit to two temporary clusters alternately, one of which has teams.
 
 use std::time::{Duration, Instant};
 
-use berth_types::{Budget, Period, SiteConfig, Team};
+use berth_types::{CalendarPeriod, GpuBudget, SiteConfig, Team};
 use serde_json::json;
 
-use super::load::{self, Calls, Load, Until, trivial_job};
-use super::submit::{own_cluster, pick_master};
-use super::target::Target;
-use crate::args::BenchSubmit;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::show::{View, facts};
+use super::load::{self, LoadConfig, RequestMix, StopCondition, trivial_job};
+use super::submit::{pick_master, temporary_cluster};
+use super::target::BenchTarget;
+use crate::args::BenchSubmitArgs;
+use crate::context::CommandContext;
+use crate::failure::CliError;
+use crate::show::{CommandOutput, field_list};
 
 const USERS_PER_TEAM: u64 = 10;
 const TEAMS_PER_DEPARTMENT: u64 = 25;
-/// Submissions in one turn. With a number instead of a time, both queues grow alike.
-const TURN: u64 = 5_000;
+/// Rounds are bounded by count, not time, so that both queues grow equally.
+const ROUND_SUBMISSIONS: u64 = 5_000;
 
-fn site(teams: u64) -> SiteConfig {
+fn site_with_teams(teams: u64) -> SiteConfig {
     let mut site = SiteConfig::default();
     for number in 0..teams {
         let mut team = Team {
@@ -26,9 +26,9 @@ fn site(teams: u64) -> SiteConfig {
             members: (0..USERS_PER_TEAM)
                 .map(|user| load::user_name(number * USERS_PER_TEAM + user))
                 .collect(),
-            budget: Some(Budget {
+            budget: Some(GpuBudget {
                 gpu_ms: 10_000 * 3_600_000,
-                period: Period::Month,
+                period: CalendarPeriod::Month,
                 is_strict: false,
             }),
             ..Team::default()
@@ -44,47 +44,53 @@ fn site(teams: u64) -> SiteConfig {
     site
 }
 
-/// Ends once the cluster without teams has had `--seconds`.
+/// Runs until the cluster without teams has been under load for `--seconds`.
 pub(super) async fn compare(
-    context: &Context,
-    args: &BenchSubmit,
+    context: &CommandContext,
+    args: &BenchSubmitArgs,
     teams: u64,
-) -> Result<View, Failure> {
-    if !context.address()?.default {
-        return Err(Failure::usage(
+) -> Result<CommandOutput, CliError> {
+    if !context.address()?.is_default {
+        return Err(CliError::usage(
             "--teams would replace the cluster's configuration",
             "select no cluster to use temporary ones",
         ));
     }
-    let mut sides = Vec::new();
-    for configured in [0, teams] {
-        let target = Target::new(context, &own_cluster(args)).await?;
+    let mut clusters = Vec::new();
+    for team_count in [0, teams] {
+        let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
         let client = target.client(context)?;
-        client.apply_config(site(configured), None).await?;
-        let load = Load {
+        client
+            .apply_config(site_with_teams(team_count), None)
+            .await?;
+        let load = LoadConfig {
             master: pick_master(&client, args.follower).await?,
             dialler: client.dialler(),
             connections: args.connections,
             clients: args.clients,
             spec: trivial_job("", 0),
-            count_from: Instant::now(),
-            until: Until::Accepted(TURN),
+            measure_from: Instant::now(),
+            until: StopCondition::Accepted(ROUND_SUBMISSIONS),
         };
-        sides.push((target, load));
+        clusters.push((target, load));
     }
-    let (mut times, mut each) = ([Duration::ZERO; 2], 0);
+    let (mut times, mut submitted) = ([Duration::ZERO; 2], 0);
     while times[0].as_secs() < args.seconds {
-        for side in [0, 1, 1, 0] {
-            let began = Instant::now();
-            load::run_with(&sides[side].1, Calls::OfUsers(teams * USERS_PER_TEAM)).await?;
-            times[side] += began.elapsed();
+        for index in [0, 1, 1, 0] {
+            let start = Instant::now();
+            load::run_with(
+                &clusters[index].1,
+                RequestMix::RandomUsers(teams * USERS_PER_TEAM),
+            )
+            .await?;
+            times[index] += start.elapsed();
         }
-        each += 2 * TURN;
+        submitted += 2 * ROUND_SUBMISSIONS;
     }
-    let [without, with] = times.map(|time| each as f64 / time.as_secs_f64());
+    let [without, with] = times.map(|time| submitted as f64 / time.as_secs_f64());
     let ratio = with / without;
-    Ok(View {
-        text: facts(&[
+    Ok(CommandOutput {
+        text: field_list(&[
             ("users", (teams * USERS_PER_TEAM).to_string()),
             (
                 "without teams",
@@ -93,7 +99,7 @@ pub(super) async fn compare(
             ("with teams", format!("{with:.0} submissions a second")),
             ("ratio", format!("{ratio:.2}")),
         ]),
-        value: json!({ "teams": teams, "rate": without, "rate_with_teams": with, "ratio": ratio }),
+        json: json!({ "teams": teams, "rate": without, "rate_with_teams": with, "ratio": ratio }),
         names: vec![format!("{ratio:.2}")],
     })
 }

@@ -1,20 +1,18 @@
-//! Figures of measurements, as they are printed.
+//! Unit conversion and formatting for benchmark results.
 
-/// In which unit `/proc/PID/stat` counts CPU time; the same on every Linux that Rust runs on.
+/// The unit of CPU times in `/proc/PID/stat`. It is the same on every Linux that Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Milliseconds, with as many digits as are worth reading.
-pub(super) fn millis(us: u64) -> String {
+pub(super) fn millis_text(us: u64) -> String {
     format!("{:.2} ms", us as f64 / 1000.0)
 }
 
-/// Milliseconds of CPU for each of `n` operations; `None` if the CPU is not known.
-pub(super) fn cpu_ms_each(ticks: Option<u64>, n: u64) -> Option<f64> {
+/// Returns the CPU milliseconds per operation, or `None` if the CPU time is unknown or there were no operations.
+pub(super) fn cpu_ms_per_op(ticks: Option<u64>, operations: u64) -> Option<f64> {
     let ms = ticks? as f64 * 1000.0 / TICKS_PER_SECOND;
-    (n > 0).then(|| ms / n as f64)
+    (operations > 0).then(|| ms / operations as f64)
 }
 
-/// The same for people.
-pub(super) fn cpu_text(each: Option<f64>) -> String {
-    each.map_or("n/a".into(), |ms| format!("{ms:.3} ms"))
+pub(super) fn cpu_text(cpu_ms: Option<f64>) -> String {
+    cpu_ms.map_or("n/a".into(), |ms| format!("{ms:.3} ms"))
 }

@@ -1,4 +1,4 @@
-//! What each command does. Every command ends with an exit code or a failure.
+//! The implementations of all commands. Each returns an exit code or an error.
 
 mod admin;
 mod in_task;
@@ -19,20 +19,20 @@ use self::local::{cluster, help};
 use self::nodes::{drain, node};
 use crate::args::{Cli, Command};
 use crate::bench;
-use crate::context::Context;
-use crate::failure::Outcome;
+use crate::context::CommandContext;
+use crate::failure::CliResult;
 
-pub(crate) use jobs::submit::spec_of;
+pub(crate) use jobs::submit::spec_from_keys;
 
-/// Runs a command.
-pub(crate) async fn run(cli: Cli) -> Outcome {
-    let context = Context::new(cli.global);
-    let outcome = carry_out(&context, cli.command).await;
-    certificates::keep_fresh(&context).await;
+/// Runs a command, then renews the client certificate if that is due.
+pub(crate) async fn run(cli: Cli) -> CliResult {
+    let context = CommandContext::new(cli.global);
+    let outcome = dispatch(&context, cli.command).await;
+    certificates::renew_if_due(&context).await;
     outcome
 }
 
-async fn carry_out(context: &Context, command: Command) -> Outcome {
+async fn dispatch(context: &CommandContext, command: Command) -> CliResult {
     match command {
         Command::Submit(args) => submit::submit(context, args).await,
         Command::Run(args) => steps::run(context, args).await,
@@ -70,7 +70,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Workflow { id } => list::workflow(context, &id).await,
         Command::Why { id, placed } => list::why(context, &id, placed).await,
         Command::Nodes => node::list(context).await,
-        Command::Node(args) => node::one(context, args).await,
+        Command::Node(args) => node::run(context, args).await,
         Command::Drain(args) => drain::run(context, &args).await,
         Command::Undrain { nodes } => node::undrain(context, &nodes).await,
         Command::Queues => queues::list(context).await,
@@ -86,7 +86,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Masters(args) => masters::run(context, args).await,
         Command::Backup { file, data_dir } => backup::backup(context, &file, data_dir).await,
         Command::Restore(args) => backup::restore(&args),
-        Command::WhatIf(args) => whatif::ask(context, &args).await,
+        Command::WhatIf(args) => whatif::run(context, &args).await,
         Command::Init(args) => certificates::init(context, &args),
         Command::Token { action } => certificates::token(context, action).await,
         Command::Join(args) => certificates::join(context, args).await,

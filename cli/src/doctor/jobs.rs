@@ -1,88 +1,91 @@
-//! Real jobs: a look from inside each node, the GPUs that a part of a node sees, and an all-reduce within a node and across nodes.
+//! Checks that run test jobs: the agent's doctor on each node, GPU isolation, and all-reduces within and across nodes.
 
 use std::time::Duration;
 
-use berth_api::diagnosis::Verdict::{Fault, Untested};
-use berth_api::diagnosis::{Diagnosis, GpusSeen};
-use berth_client::follow::{Whose, to_the_end};
+use berth_api::diagnosis::DiagnosisStatus::{Failed, Untested};
+use berth_api::diagnosis::{Diagnosis, GpuProbeCounts};
+use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_client::logs::copy;
 use berth_client::{Client, Error, root_cause};
 use berth_proto::v1::{LogStream, LogsRequest};
-use berth_types::{JobView, NodeView, Outcome};
+use berth_types::{FinalOutcome, JobView, NodeView};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::cluster::{MAX_CLOCK_MS, hides_gpus};
-use super::{CLUSTER, Findings, at, parse};
-use crate::args::Doctor;
-use crate::commands::spec_of;
-use crate::local::gpus::are_declared;
+use super::cluster::{MAX_CLOCK_SKEW_MS, isolates_gpus};
+use super::{CLUSTER, LocatedFindings, parse_diagnoses, with_location};
+use crate::args::DoctorArgs;
+use crate::commands::spec_from_keys;
+use crate::local::gpus::has_declared_gpus;
 
-/// The time limit of each job. Where PyTorch lies on a network file system, most of it goes into its import.
-const LIMIT: &str = "45s";
-/// An image has to be fetched before that time begins.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Exit codes of the all-reduce without Python, and without a PyTorch that suits.
-const NO_TORCH: [i32; 2] = [127, 77];
-const NCCL_CURE: &str =
+/// If PyTorch is on a network file system, importing it takes most of this time.
+const JOB_TIME_LIMIT: &str = "45s";
+/// Longer than the time limit, which does not cover fetching an image.
+const JOB_TIMEOUT: Duration = Duration::from_secs(120);
+/// The all-reduce's exit codes if Python, or a suitable PyTorch, is missing.
+const NO_TORCH_EXIT_CODES: [i32; 2] = [127, 77];
+const NCCL_FIX: &str =
     "submit such a job with env.NCCL_DEBUG=INFO: see docs/operate/troubleshooting.md";
 
-pub(super) struct Trials<'a> {
+pub(super) struct TestJobRunner<'a> {
     pub(super) client: &'a Client,
     pub(super) user: String,
-    pub(super) args: &'a Doctor,
+    pub(super) args: &'a DoctorArgs,
 }
 
 fn has_real_gpus(node: &NodeView) -> bool {
-    !node.spec.gpus.is_empty() && !are_declared(node)
+    !node.spec.gpus.is_empty() && !has_declared_gpus(node)
 }
 
-impl Trials<'_> {
-    pub(super) async fn run(&self, nodes: &[NodeView]) -> Findings {
-        let on_each = nodes.iter().map(async |node| {
-            let mut found = self.inside(node).await;
-            // If no job runs there at all, that has been said.
-            if found.iter().any(|one| one.check == "a job") {
-                return at(&node.spec.name, found);
+impl TestJobRunner<'_> {
+    pub(super) async fn run(&self, nodes: &[NodeView]) -> LocatedFindings {
+        let per_node = nodes.iter().map(async |node| {
+            let mut findings = self.check_from_inside(node).await;
+            // Skip the other checks if no job runs on the node at all.
+            if findings.iter().any(|finding| finding.check == "a job") {
+                return with_location(&node.spec.name, findings);
             }
             if has_real_gpus(node) {
-                found.push(self.part_of(node).await);
+                findings.push(self.check_gpu_isolation(node).await);
             }
             if has_real_gpus(node) && node.spec.gpus.len() > 1 {
-                found.push(
+                findings.push(
                     self.all_reduce("all-reduce within the node", &[node], 2)
                         .await,
                 );
             }
-            at(&node.spec.name, found)
+            with_location(&node.spec.name, findings)
         });
-        let mut findings = join_all(on_each).await.concat();
-        let mut across: Vec<&NodeView> = nodes.iter().filter(|node| has_real_gpus(node)).collect();
-        if across.len() < 2 {
-            across = nodes.iter().collect();
+        let mut findings = join_all(per_node).await.concat();
+        let mut participants: Vec<&NodeView> =
+            nodes.iter().filter(|node| has_real_gpus(node)).collect();
+        if participants.len() < 2 {
+            participants = nodes.iter().collect();
         }
-        if across.len() > 1 {
-            findings.extend(at(
+        if participants.len() > 1 {
+            findings.extend(with_location(
                 CLUSTER,
-                [self.all_reduce("all-reduce across nodes", &across, 1).await],
+                [self
+                    .all_reduce("all-reduce across nodes", &participants, 1)
+                    .await],
             ));
         }
         findings
     }
 
-    /// Runs a job at once or not at all. Unless it completes, that is the finding of this check.
-    async fn job(&self, check: &str, mut keys: Value, cure: &str) -> Result<JobView, Diagnosis> {
-        let untested = |why: String, cure| Diagnosis::new(check, Untested, why, cure);
-        let usual = json!({ "name": "doctor", "user": self.user, "start_now": true, "time_limit": LIMIT, "grace": "1s", "cpus": 1 });
-        for (key, value) in usual.as_object().into_iter().flatten() {
+    /// Runs a job that must start immediately. If it does not complete, returns the finding for `check`.
+    async fn run_job(&self, check: &str, mut keys: Value, fix: &str) -> Result<JobView, Diagnosis> {
+        let untested = |reason: String, fix| Diagnosis::new(check, Untested, reason, fix);
+        let defaults = json!({ "name": "doctor", "user": self.user, "start_now": true, "time_limit": JOB_TIME_LIMIT, "grace": "1s", "cpus": 1 });
+        for (key, value) in defaults.as_object().into_iter().flatten() {
             keys[key] = value.clone();
         }
         keys["restart"] = json!({ "max_restarts": 0 });
         if let Some(queue) = &self.args.queue {
             keys["queue"] = queue.as_str().into();
         }
-        let spec = spec_of(keys)
-            .map_err(|failure| untested(failure.to_string(), "look at --image and --queue"))?;
+        let spec = spec_from_keys(keys)
+            .map_err(|error| untested(error.to_string(), "look at --image and --queue"))?;
         let refused = |error: Error| {
             untested(
                 format!("the job was refused: {error}"),
@@ -90,29 +93,29 @@ impl Trials<'_> {
             )
         };
         let (id, _) = self.client.submit_new(&spec).await.map_err(refused)?;
-        let ended = to_the_end(self.client, id, None::<&mut Vec<u8>>, Whose::First);
-        let Ok(Ok(job)) = tokio::time::timeout(PATIENCE, ended).await else {
-            // Its time limit ends it otherwise.
+        let ended = follow_to_end(self.client, id, None::<&mut Vec<u8>>, OutputRanks::First);
+        let Ok(Ok(job)) = tokio::time::timeout(JOB_TIMEOUT, ended).await else {
+            // If cancelling fails, the time limit ends the job.
             let _ = self.client.cancel(id, &self.user).await;
             return Err(Diagnosis::new(
                 check,
-                Fault,
+                Failed,
                 format!("job {id} did not end"),
                 format!("`berth job {id}` says where it was"),
             ));
         };
-        let words = root_cause::of(self.client, &job, None)
+        let last_line = root_cause::find(self.client, &job, None)
             .await
             .and_then(|cause| cause.lines.last().cloned());
-        let words = words.map_or(String::new(), |line| format!(": {line}"));
+        let last_line = last_line.map_or(String::new(), |line| format!(": {line}"));
         match job.outcome {
-            Some(Outcome::Completed) => Ok(job),
-            Some(Outcome::Rejected) => Err(untested(
+            Some(FinalOutcome::Completed) => Ok(job),
+            Some(FinalOutcome::Rejected) => Err(untested(
                 "no free resources for the test job".to_owned(),
                 "try again later",
             )),
-            Some(Outcome::Failed { code })
-                if NO_TORCH.contains(&code) && check.starts_with("all-reduce") =>
+            Some(FinalOutcome::Failed { code })
+                if NO_TORCH_EXIT_CODES.contains(&code) && check.starts_with("all-reduce") =>
             {
                 Err(untested(
                     "no suitable PyTorch was found".to_owned(),
@@ -121,9 +124,9 @@ impl Trials<'_> {
             }
             _ => Err(Diagnosis::new(
                 check,
-                Fault,
-                format!("job {id}: {}{words}", job.reason_text),
-                cure,
+                Failed,
+                format!("job {id}: {}{last_line}", job.reason_text),
+                fix,
             )),
         }
     }
@@ -135,119 +138,122 @@ impl Trials<'_> {
             ..LogsRequest::default()
         };
         let mut bytes = Vec::new();
-        // What is missing is a finding of its own.
+        // Callers report missing output as a finding.
         let _ = copy(self.client, request, &mut bytes).await;
         bytes
     }
 
-    /// What the node's doctor finds as a task, and the node's clock.
-    async fn inside(&self, node: &NodeView) -> Vec<Diagnosis> {
-        let offered = match are_declared(node) {
+    /// Runs `berth-agent doctor` as a task on the node, and checks the node's clock.
+    async fn check_from_inside(&self, node: &NodeView) -> Vec<Diagnosis> {
+        let offered = match has_declared_gpus(node) {
             true => String::new(),
             false => format!(" --offered {}", node.spec.gpus.len()),
         };
         let command = format!("berth-agent doctor{offered} && date +%s");
         let keys = json!({ "command": command, "nodes": [node.spec.name] });
-        let cure = "your account must exist there (docs/operate/accounts.md), and its agent must be of this version";
-        let job = match self.job("a job", keys, cure).await {
+        let fix = "your account must exist there (docs/operate/accounts.md), and its agent must be of this version";
+        let job = match self.run_job("a job", keys, fix).await {
             Ok(job) => job,
-            // That is no fault of the node.
+            // Refusing root's jobs is not a fault of the node.
             Err(refused) if refused.finding.contains("is root, which runs no tasks") => {
-                let (finding, cure) =
-                    ("root runs no jobs there", "run `berth doctor` without sudo");
-                return vec![Diagnosis::new("a job", Untested, finding, cure)];
+                let (finding, fix) = ("root runs no jobs there", "run `berth doctor` without sudo");
+                return vec![Diagnosis::new("a job", Untested, finding, fix)];
             }
             Err(finding) => return vec![finding],
         };
         let output = self.output(&job).await;
-        let mut found = parse(&output);
+        let mut findings = parse_diagnoses(&output);
         let now_s = String::from_utf8_lossy(&output)
             .lines()
             .last()
             .and_then(|line| line.parse::<u64>().ok());
         match now_s {
-            Some(now_s) => found.extend(of_clock(
+            Some(now_s) => findings.extend(check_clock(
                 now_s * 1_000,
                 job.submitted_ms,
                 job.ended_ms.unwrap_or(u64::MAX),
             )),
-            None => found.push(Diagnosis::new(
+            None => findings.push(Diagnosis::new(
                 "a job",
-                Fault,
+                Failed,
                 "its output cannot be read",
                 "look into the agent's log",
             )),
         }
-        found
+        findings
     }
 
-    async fn part_of(&self, node: &NodeView) -> Diagnosis {
+    async fn check_gpu_isolation(&self, node: &NodeView) -> Diagnosis {
         let keys = json!({ "command": ["berth-agent", "doctor", "--gpus"], "nodes": [node.spec.name], "gpus": 1 });
         match self
-            .job(
+            .run_job(
                 "GPUs of a job",
                 keys,
                 "`berth node NAME` shows how its GPUs are doing",
             )
             .await
         {
-            Ok(job) => of_part(
+            Ok(job) => judge_gpu_isolation(
                 &serde_json::from_slice(&self.output(&job).await).unwrap_or_default(),
-                hides_gpus(node),
+                isolates_gpus(node),
             ),
             Err(finding) => finding,
         }
     }
 
-    /// With so many workers on each of these nodes; by NCCL where all have GPUs.
-    async fn all_reduce(&self, check: &str, nodes: &[&NodeView], each: usize) -> Diagnosis {
+    /// Runs an all-reduce with `per_node` workers on each node: over NCCL if all have GPUs, otherwise over Gloo.
+    async fn all_reduce(&self, check: &str, nodes: &[&NodeView], per_node: usize) -> Diagnosis {
         let on_gpus = nodes.iter().all(|node| has_real_gpus(node));
-        let (backend, workers) = (if on_gpus { "nccl" } else { "gloo" }, nodes.len() * each);
+        let (backend, workers) = (
+            if on_gpus { "nccl" } else { "gloo" },
+            nodes.len() * per_node,
+        );
         let mut keys = json!({
             "command": ["python3", "-c", include_str!("all_reduce.py"), backend],
             "nodes": Vec::from_iter(nodes.iter().map(|node| &node.spec.name)),
             "workers": workers,
-            "workers_per_node": each,
+            "workers_per_node": per_node,
             "gpus": u8::from(on_gpus),
         });
         if let Some(image) = &self.args.image {
             keys["image"] = image.as_str().into();
         }
-        let cure = if on_gpus {
-            NCCL_CURE
+        let fix = if on_gpus {
+            NCCL_FIX
         } else {
             "nodes must reach each other's `address`, on all ports"
         };
-        match self.job(check, keys, cure).await {
+        match self.run_job(check, keys, fix).await {
             Ok(_) => Diagnosis::ok(check, format!("{workers} workers, by {backend}")),
             Err(finding) => finding,
         }
     }
 }
 
-/// A finding if a node's clock said `now_ms`, in whole seconds, while the masters' went from one time to the other.
-fn of_clock(now_ms: u64, from_ms: u64, to_ms: u64) -> Option<Diagnosis> {
-    let off_ms = now_ms
+/// Reports skew if the node's reading `now_ms`, in whole seconds, is too far outside `from_ms..=to_ms` on the masters'
+/// clock.
+fn check_clock(now_ms: u64, from_ms: u64, to_ms: u64) -> Option<Diagnosis> {
+    let skew_ms = now_ms
         .saturating_sub(to_ms)
         .max(from_ms.saturating_sub(now_ms + 1_000));
-    (off_ms > MAX_CLOCK_MS).then(|| {
-        let finding = format!("it is at least {} s off the masters'", off_ms / 1_000);
-        Diagnosis::new("clock", Fault, finding, "run chrony or systemd-timesyncd")
+    (skew_ms > MAX_CLOCK_SKEW_MS).then(|| {
+        let finding = format!("it is at least {} s off the masters'", skew_ms / 1_000);
+        Diagnosis::new("clock", Failed, finding, "run chrony or systemd-timesyncd")
     })
 }
 
-/// What a job with one GPU has found.
-fn of_part(seen: &GpusSeen, is_hidden: bool) -> Diagnosis {
-    let fault = |finding: String, cure| Diagnosis::new("GPUs of a job", Fault, finding, cure);
-    let GpusSeen {
+/// Evaluates which GPUs a one-GPU job could see and open.
+fn judge_gpu_isolation(visible: &GpuProbeCounts, is_isolated: bool) -> Diagnosis {
+    let fault = |finding: String, fix| Diagnosis::new("GPUs of a job", Failed, finding, fix);
+    let GpuProbeCounts {
         listed,
-        silent,
+        without_handle: silent,
         open,
         ..
-    } = seen;
-    match &seen.failure {
-        Some(why) => fault(
-            format!("a task cannot use the driver: {why}"),
+    } = visible;
+    match &visible.failure {
+        Some(reason) => fault(
+            format!("a task cannot use the driver: {reason}"),
             "all accounts must be able to open /dev/nvidia*",
         ),
         None if *silent > 0 => fault(
@@ -260,11 +266,11 @@ fn of_part(seen: &GpusSeen, is_hidden: bool) -> Diagnosis {
             "a job with one GPU finds none".to_owned(),
             "all accounts must be able to open /dev/nvidia*",
         ),
-        None if is_hidden && *open != 1 => fault(
+        None if is_isolated && *open != 1 => fault(
             format!("a job with one GPU can open {open}"),
             "restart the keeper once the node is idle: `berth-agent keeper-stop`",
         ),
-        None if is_hidden => {
+        None if is_isolated => {
             Diagnosis::ok("GPUs of a job", "a job with one GPU can open only that GPU")
         }
         None => Diagnosis::ok("GPUs of a job", "a job with one GPU can use the driver"),
@@ -282,44 +288,51 @@ fn fix_for_refusal(error: &Error) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use berth_api::diagnosis::Verdict;
+    use berth_api::diagnosis::DiagnosisStatus;
 
     use super::*;
 
     #[test]
-    fn an_admin_without_a_team_is_told_to_join_one() {
+    fn admin_without_a_team_is_advised_to_join_one() {
         for (field, fix) in [("account", "join a team"), ("time_limit", "name a --queue")] {
-            let faults = vec![berth_types::Fault::new(field, "", "")];
-            let error = berth_types::ApiError::faults("JOB_INVALID", faults);
+            let errors = vec![berth_types::ValidationError::new(field, "", "")];
+            let error = berth_types::ApiError::validation("JOB_INVALID", errors);
             assert!(fix_for_refusal(&Error::Api(error.into())).starts_with(fix));
         }
     }
 
     #[test]
-    fn a_clock_is_off_only_beyond_the_time_of_its_job() {
-        assert_eq!(of_clock(100_000, 100_900, 105_000), None);
+    fn clock_skew_is_measured_beyond_the_job_duration() {
+        assert_eq!(check_clock(100_000, 100_900, 105_000), None);
         for now_ms in [90_000, 120_000] {
-            assert_eq!(of_clock(now_ms, 100_900, 105_000).unwrap().verdict, Fault);
+            assert_eq!(
+                check_clock(now_ms, 100_900, 105_000).unwrap().verdict,
+                Failed
+            );
         }
     }
 
     #[test]
-    fn what_a_job_with_one_gpu_finds_is_judged() {
-        for ((listed, silent, open), is_hidden, verdict) in [
-            ((1, 0, 1), true, Verdict::Ok),
-            ((8, 0, 8), false, Verdict::Ok),
-            ((8, 7, 1), true, Fault),
-            ((8, 0, 8), true, Fault),
-            ((0, 0, 0), false, Fault),
+    fn gpu_isolation_verdict_follows_visible_gpus() {
+        for ((listed, silent, open), is_isolated, verdict) in [
+            ((1, 0, 1), true, DiagnosisStatus::Ok),
+            ((8, 0, 8), false, DiagnosisStatus::Ok),
+            ((8, 7, 1), true, Failed),
+            ((8, 0, 8), true, Failed),
+            ((0, 0, 0), false, Failed),
         ] {
-            let seen = GpusSeen {
+            let visible = GpuProbeCounts {
                 on_bus: 8,
                 listed,
-                silent,
+                without_handle: silent,
                 open,
                 failure: None,
             };
-            assert_eq!(of_part(&seen, is_hidden).verdict, verdict, "{seen:?}");
+            assert_eq!(
+                judge_gpu_isolation(&visible, is_isolated).verdict,
+                verdict,
+                "{visible:?}"
+            );
         }
     }
 }

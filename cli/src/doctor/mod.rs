@@ -1,180 +1,192 @@
-//! `berth doctor`: whether a cluster and its nodes are fit for jobs, and what to do if not.
+//! `berth doctor`: checks that a cluster and its nodes can run jobs, and suggests fixes.
 //!
-//! [`cluster`] judges what the masters know. [`jobs`] then runs real jobs, the first of which is `berth-agent doctor` on each node.
+//! [`cluster`] checks the state that the masters report. [`jobs`] then runs test jobs, starting with `berth-agent
+//! doctor` on each node.
 
 mod cluster;
 mod jobs;
 
 use std::process::Command;
 
-use berth_api::diagnosis::{Diagnosis, Verdict};
+use berth_api::diagnosis::{Diagnosis, DiagnosisStatus};
 use berth_types::hostlist;
 use serde_json::{Value, json};
 
-use crate::args::Doctor;
+use crate::args::DoctorArgs;
 use crate::console::printable;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome, exit};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult, exit};
 use crate::local::daemons::AGENT;
-use crate::process::find_program;
-use crate::show::View;
+use crate::process::find_binary;
+use crate::show::CommandOutput;
 
-/// So many nodes get jobs unless some are named.
-const USUAL_NODES: usize = 32;
-/// Most nodes that one list may name.
-const MAX_NAMED: usize = 1_000;
-/// Where findings belong that are no node's.
+/// The number of nodes that get test jobs, unless the user names nodes.
+const DEFAULT_TESTED_NODES: usize = 32;
+const MAX_HOSTLIST_NODES: usize = 1_000;
+/// The location of findings that concern no single node.
 const CLUSTER: &str = "cluster";
 
-/// Findings, each with its node.
-type Findings = Vec<(String, Diagnosis)>;
+/// Findings, each with its location: a node or the cluster.
+type LocatedFindings = Vec<(String, Diagnosis)>;
 
-fn at(place: &str, found: impl IntoIterator<Item = Diagnosis>) -> Findings {
-    found
+fn with_location(
+    location: &str,
+    diagnoses: impl IntoIterator<Item = Diagnosis>,
+) -> LocatedFindings {
+    diagnoses
         .into_iter()
-        .map(|one| (place.to_owned(), one))
+        .map(|diagnosis| (location.to_owned(), diagnosis))
         .collect()
 }
 
-/// The lines that an agent's doctor has printed.
-fn parse(output: &[u8]) -> Vec<Diagnosis> {
+/// Parses the JSON lines that `berth-agent doctor` prints.
+fn parse_diagnoses(output: &[u8]) -> Vec<Diagnosis> {
     let lines = output.split(|byte| *byte == b'\n');
     lines
         .filter_map(|line| serde_json::from_slice(line).ok())
         .collect()
 }
 
-/// Exits with 1 if something is a fault.
-pub(crate) async fn run(context: &Context, args: &Doctor) -> Outcome {
+/// Exits with 1 if any finding is a fault.
+pub(crate) async fn run(context: &CommandContext, args: &DoctorArgs) -> CliResult {
     if let Some(path) = &args.report {
-        let report = ask_agent(&["--report"])?;
-        std::fs::write(path, report).map_err(|e| Failure::file(path, e))?;
+        let report = run_agent_doctor(&["--report"])?;
+        std::fs::write(path, report).map_err(|e| CliError::file(path, e))?;
         let file = path.display().to_string();
-        let sentence = format!("wrote the hardware report to {file}");
-        (context.screen).say(&sentence, json!({ "file": file }), &file)?;
+        let message = format!("wrote the hardware report to {file}");
+        (context.printer).print_message(&message, json!({ "file": file }), &file)?;
         return Ok(0);
     }
     let findings = match args.local {
-        true => at("this machine", parse(&ask_agent(&[])?)),
-        false => of_cluster(context, args).await?,
+        true => with_location("this machine", parse_diagnoses(&run_agent_doctor(&[])?)),
+        false => check_cluster(context, args).await?,
     };
-    context.screen.print(&view(&findings))?;
-    let is_unfit = findings
+    context.printer.print(&render(&findings))?;
+    let has_fault = findings
         .iter()
-        .any(|(_, one)| one.verdict == Verdict::Fault);
-    Ok(if is_unfit { exit::FAILED } else { 0 })
+        .any(|(_, diagnosis)| diagnosis.verdict == DiagnosisStatus::Failed);
+    Ok(if has_fault { exit::FAILED } else { 0 })
 }
 
-/// What `berth-agent doctor` prints on this machine.
-fn ask_agent(options: &[&str]) -> Result<Vec<u8>, Failure> {
-    let program = find_program(AGENT)?;
-    let said = Command::new(&program).arg("doctor").args(options).output();
-    let said = said.map_err(|e| Failure::file(&program, e))?;
-    match said.status.success() {
-        true => Ok(said.stdout),
-        false => Err(Failure::local(
+/// Runs `berth-agent doctor` on this machine and returns its standard output.
+fn run_agent_doctor(options: &[&str]) -> Result<Vec<u8>, CliError> {
+    let program = find_binary(AGENT)?;
+    let output = Command::new(&program).arg("doctor").args(options).output();
+    let output = output.map_err(|e| CliError::file(&program, e))?;
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(CliError::local(
             format!(
                 "{} doctor: {}",
                 program.display(),
-                String::from_utf8_lossy(&said.stderr).trim()
+                String::from_utf8_lossy(&output.stderr).trim()
             ),
             "upgrade it to the version of `berth`",
         )),
     }
 }
 
-async fn of_cluster(context: &Context, args: &Doctor) -> Result<Findings, Failure> {
+async fn check_cluster(
+    context: &CommandContext,
+    args: &DoctorArgs,
+) -> Result<LocatedFindings, CliError> {
     let client = context.client()?;
     let status = client.status().await.inspect_err(|_| {
         crate::console::note("`berth doctor --local` looks at this machine without a cluster");
     })?;
-    let mut findings = at(
+    let mut findings = with_location(
         CLUSTER,
-        cluster::of_masters(&client.masters().await?, &status.alarm),
+        cluster::check_masters(&client.masters().await?, &status.alarm),
     );
     let mut nodes = client.nodes().await?;
-    let mut named = Vec::new();
+    let mut selected = Vec::new();
     for text in &args.nodes {
-        let names = hostlist::unfold(text, MAX_NAMED)
-            .map_err(|why| Failure::usage(format!("`{text}`: {why}"), "such as n[1-3]"))?;
-        named.extend(names);
+        let names = hostlist::unfold(text, MAX_HOSTLIST_NODES)
+            .map_err(|reason| CliError::usage(format!("`{text}`: {reason}"), "such as n[1-3]"))?;
+        selected.extend(names);
     }
-    if let Some(name) = named
+    if let Some(name) = selected
         .iter()
         .find(|name| nodes.iter().all(|node| node.spec.name != **name))
     {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             format!("no node is called `{name}`"),
             "`berth nodes` lists them",
         ));
     }
-    nodes.retain(|node| named.is_empty() || named.contains(&node.spec.name));
+    nodes.retain(|node| selected.is_empty() || selected.contains(&node.spec.name));
     if nodes.is_empty() {
-        let cure = "start berth-agent on one, and read its log";
-        findings.extend(at(
+        let fix = "start berth-agent on one, and read its log";
+        findings.extend(with_location(
             CLUSTER,
             [Diagnosis::new(
                 "nodes",
-                Verdict::Fault,
+                DiagnosisStatus::Failed,
                 "none has joined",
-                cure,
+                fix,
             )],
         ));
     }
     for node in &nodes {
-        findings.extend(at(&node.spec.name, cluster::of_node(node)));
+        findings.extend(with_location(&node.spec.name, cluster::check_node(node)));
     }
-    nodes.retain(|node| cluster::takes_jobs(node) && cluster::of_only_pods(node).is_none());
-    if named.is_empty() && nodes.len() > USUAL_NODES {
-        let finding = format!("{} more nodes got no test job", nodes.len() - USUAL_NODES);
-        findings.extend(at(
+    nodes.retain(|node| cluster::accepts_jobs(node) && cluster::check_only_pods(node).is_none());
+    if selected.is_empty() && nodes.len() > DEFAULT_TESTED_NODES {
+        let finding = format!(
+            "{} more nodes got no test job",
+            nodes.len() - DEFAULT_TESTED_NODES
+        );
+        findings.extend(with_location(
             CLUSTER,
             [Diagnosis::new(
                 "jobs",
-                Verdict::Untested,
+                DiagnosisStatus::Untested,
                 finding,
                 "name those nodes as arguments of `berth doctor`",
             )],
         ));
-        nodes.truncate(USUAL_NODES);
+        nodes.truncate(DEFAULT_TESTED_NODES);
     }
-    let trials = jobs::Trials {
+    let runner = jobs::TestJobRunner {
         client: &client,
         user: context.user(),
         args,
     };
-    findings.extend(trials.run(&nodes).await);
+    findings.extend(runner.run(&nodes).await);
     Ok(findings)
 }
 
-/// What several nodes have alike stands once, and the worst comes last, where it is read.
-fn view(findings: &Findings) -> View {
-    let mut alike: Vec<(&Diagnosis, Vec<&str>)> = Vec::new();
-    for (place, one) in findings {
-        match alike.iter_mut().find(|(other, _)| *other == one) {
-            Some((_, places)) => places.push(place),
-            None => alike.push((one, vec![place])),
+/// Groups identical findings across nodes, and puts the most severe last, where they are seen first.
+fn render(findings: &LocatedFindings) -> CommandOutput {
+    let mut groups: Vec<(&Diagnosis, Vec<&str>)> = Vec::new();
+    for (location, diagnosis) in findings {
+        match groups.iter_mut().find(|(other, _)| *other == diagnosis) {
+            Some((_, locations)) => locations.push(location),
+            None => groups.push((diagnosis, vec![location])),
         }
     }
-    alike.sort_by_key(|(one, _)| one.verdict);
+    groups.sort_by_key(|(diagnosis, _)| diagnosis.verdict);
     let mut text = String::new();
-    for (one, places) in alike {
-        let (verdict, places) = (one.verdict.name(), hostlist::fold(places));
+    for (diagnosis, locations) in groups {
+        let (verdict, locations) = (diagnosis.verdict.name(), hostlist::fold(locations));
         // The JSON keeps the check's released name.
-        let check = one.check.replace("control groups", "cgroups");
-        text += &printable(&format!("{verdict:9} {places}: {check}: {}", one.finding));
-        if !one.cure.is_empty() {
-            text += &format!("\n{:9} fix: {}", "", printable(&one.cure));
+        let check = diagnosis.check.replace("control groups", "cgroups");
+        text += &printable(&format!(
+            "{verdict:9} {locations}: {check}: {}",
+            diagnosis.finding
+        ));
+        if !diagnosis.fix.is_empty() {
+            text += &format!("\n{:9} fix: {}", "", printable(&diagnosis.fix));
         }
         text.push('\n');
     }
-    let value = |(place, one): &(String, Diagnosis)| json!({ "where": place, "check": one.check, "verdict": one.verdict, "finding": one.finding, "cure": one.cure });
+    let value = |(location, diagnosis): &(String, Diagnosis)| json!({ "where": location, "check": diagnosis.check, "verdict": diagnosis.verdict, "finding": diagnosis.finding, "cure": diagnosis.fix });
     let faults = findings
         .iter()
-        .filter(|(_, one)| one.verdict == Verdict::Fault);
-    View {
+        .filter(|(_, diagnosis)| diagnosis.verdict == DiagnosisStatus::Failed);
+    CommandOutput {
         text,
-        value: json!({ "findings": findings.iter().map(value).collect::<Vec<Value>>() }),
-        names: faults.map(|(place, _)| place.clone()).collect(),
+        json: json!({ "findings": findings.iter().map(value).collect::<Vec<Value>>() }),
+        names: faults.map(|(location, _)| location.clone()).collect(),
     }
 }

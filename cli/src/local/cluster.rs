@@ -1,4 +1,4 @@
-//! A local cluster's life: written down, started, waited for, ended.
+//! The life cycle of a local cluster: configuring, starting, waiting for readiness, and stopping.
 
 use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
@@ -7,72 +7,69 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
-use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
+use berth_client::local_cluster::{AgentEntry, LocalClusterFile, MasterEntry};
 
 use berth_types::{NodeState, NodeView};
 
-use super::daemons::{self, AgentSettings, Birth, MasterSettings, NEW_POLICY, Programs};
+use super::daemons::{
+    self, BootstrapMode, DaemonBinaries, LocalAgentSettings, LocalMasterSettings,
+    NEW_CLUSTER_POLICY,
+};
 use super::gateway;
-use super::layout::{self, Place};
+use super::layout::{self, DaemonPaths};
 use super::process::{ProcessId, spawn};
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// How long a daemon may take to end by itself.
+/// The time between SIGTERM and SIGKILL for a daemon.
 const DAEMON_GRACE: Duration = Duration::from_secs(5);
-/// How long a keeper may take to end its tasks.
+/// How long a keeper may take to stop its tasks.
 const KEEPER_GRACE: Duration = Duration::from_secs(20);
-/// Lines of a log that are shown when its daemon ended at once.
-const LOG_LINES: usize = 8;
+/// The number of log lines shown when a daemon exits unexpectedly.
+const LOG_TAIL_LINES: usize = 8;
 
-/// What to bring up.
+/// The local cluster to start.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    /// Number of masters.
+pub(crate) struct LocalClusterSpec {
     pub(crate) masters: u32,
     /// The first master's port; a free one if 0.
     pub(crate) first_port: u16,
-    /// Number of agents.
     pub(crate) agents: u32,
-    /// Nodes are named by their addresses.
+    /// Whether nodes are named by their loopback addresses instead of `n1`, `n2` and so on.
     pub(crate) name_by_address: bool,
-    /// What the masters have in common.
-    pub(crate) master: MasterSettings,
-    /// What each agent offers.
-    pub(crate) agent: AgentSettings,
-    /// Other accounts that may call; those that a cluster has already if `None`.
+    pub(crate) master: LocalMasterSettings,
+    pub(crate) agent: LocalAgentSettings,
+    /// Other Unix accounts that may use the cluster. `None` keeps the current list.
     pub(crate) invited: Option<Vec<String>>,
-    /// Keys of tables of the masters' configuration that are set, also in a cluster that exists.
+    /// Master settings as (table, key, value). Also applied to an existing cluster.
     pub(crate) settings: Vec<(&'static str, &'static str, toml::Value)>,
 }
 
-/// Daemons that this process started.
-pub(crate) struct Started {
-    /// Where.
+/// A local cluster whose daemons this process has started.
+pub(crate) struct RunningCluster {
     pub(crate) dir: PathBuf,
-    /// What the cluster consists of.
-    pub(crate) cluster: Cluster,
-    /// The URL of its gateway.
+    pub(crate) cluster: LocalClusterFile,
+    /// The gateway's URL.
     pub(crate) gateway: String,
-    children: Vec<(String, Place, Child)>,
+    children: Vec<(String, DaemonPaths, Child)>,
 }
 
 /// Makes the directory, writes all configurations and starts all daemons.
-pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
-    let programs = Programs::find()?;
-    layout::make_private(dir)?;
-    let dir = dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
-    let cluster = if Cluster::exists(&dir) {
-        refuse_running(&dir)?;
-        // It outlives masters that were killed.
-        end_one(&gateway::place(&dir))?;
-        // Masters and agents keep what they have; only what runs is new.
-        Cluster::load(&dir)?
+pub(crate) fn start(dir: &Path, spec: &LocalClusterSpec) -> Result<RunningCluster, CliError> {
+    let binaries = DaemonBinaries::find()?;
+    layout::create_private_dir(dir)?;
+    let dir = dir.canonicalize().map_err(|e| CliError::file(dir, e))?;
+    let cluster = if LocalClusterFile::exists(&dir) {
+        ensure_stopped(&dir)?;
+        // The gateway outlives masters that were killed.
+        stop_daemon(&gateway::paths(&dir))?;
+        // Existing masters and agents keep their configuration and data.
+        LocalClusterFile::load(&dir)?
     } else {
-        write_new(&dir, plan)?
+        write_configs(&dir, spec)?
     };
-    daemons::upgrade(&dir, &cluster, plan.invited.as_deref())?;
-    daemons::set(&dir, &cluster, &plan.settings)?;
-    let mut started = Started {
+    daemons::upgrade_configs(&dir, &cluster, spec.invited.as_deref())?;
+    daemons::set_master_keys(&dir, &cluster, &spec.settings)?;
+    let mut started = RunningCluster {
         dir: dir.clone(),
         cluster: cluster.clone(),
         gateway: String::new(),
@@ -80,29 +77,29 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
     };
     let result = (|| {
         for master in &cluster.masters {
-            let place = layout::master(&dir, master.id);
-            started.launch(format!("master {}", master.id), place, &programs.scheduler)?;
+            let paths = layout::master(&dir, master.id);
+            started.launch(format!("master {}", master.id), paths, &binaries.scheduler)?;
         }
         for agent in &cluster.agents {
-            let place = layout::agent(&dir, &agent.name);
-            started.launch(format!("agent {}", agent.name), place, &programs.agent)?;
+            let paths = layout::agent(&dir, &agent.name);
+            started.launch(format!("agent {}", agent.name), paths, &binaries.agent)?;
         }
         let (url, child) = gateway::start(&dir)?;
         started.gateway = url;
         started
             .children
-            .push(("the gateway".to_owned(), gateway::place(&dir), child));
+            .push(("the gateway".to_owned(), gateway::paths(&dir), child));
         Ok(())
     })();
     if let Err(error) = result {
-        end(&dir, false)?;
+        stop(&dir, false)?;
         return Err(error);
     }
     Ok(started)
 }
 
-fn write_new(dir: &Path, plan: &Plan) -> Result<Cluster, Failure> {
-    let ports = free_ports(plan.masters as usize, plan.first_port)?;
+fn write_configs(dir: &Path, spec: &LocalClusterSpec) -> Result<LocalClusterFile, CliError> {
+    let ports = free_ports(spec.masters as usize, spec.first_port)?;
     let masters: Vec<MasterEntry> = (1..)
         .zip(ports)
         .map(|(id, port)| MasterEntry {
@@ -110,53 +107,56 @@ fn write_new(dir: &Path, plan: &Plan) -> Result<Cluster, Failure> {
             address: format!("127.0.0.1:{port}"),
         })
         .collect();
-    let agents: Vec<AgentEntry> = (1..=plan.agents)
+    let agents: Vec<AgentEntry> = (1..=spec.agents)
         .zip(0..)
-        .map(|(n, number)| AgentEntry {
-            name: match plan.name_by_address {
-                true => daemons::own_address(number),
+        .map(|(n, index)| AgentEntry {
+            name: match spec.name_by_address {
+                true => daemons::agent_address(index),
                 false => format!("n{n}"),
             },
         })
         .collect();
-    let mut settings = plan.master.clone();
-    settings.policy.get_or_insert_with(|| NEW_POLICY.to_owned());
+    let mut settings = spec.master.clone();
+    settings
+        .policy
+        .get_or_insert_with(|| NEW_CLUSTER_POLICY.to_owned());
     for master in &masters {
-        let place = layout::master(dir, master.id);
-        daemons::write_master(&place, master, Birth::First, &masters, &settings)?;
+        let paths = layout::master(dir, master.id);
+        daemons::write_master(&paths, master, BootstrapMode::Initial, &masters, &settings)?;
     }
     let addresses: Vec<String> = masters.iter().map(|m| m.address.clone()).collect();
-    for (number, agent) in (0..).zip(&agents) {
-        let place = layout::agent(dir, &agent.name);
-        daemons::write_agent(&place, &agent.name, number, &addresses, &plan.agent)?;
+    for (index, agent) in (0..).zip(&agents) {
+        let paths = layout::agent(dir, &agent.name);
+        daemons::write_agent(&paths, &agent.name, index, &addresses, &spec.agent)?;
     }
-    let cluster = Cluster { masters, agents };
+    let cluster = LocalClusterFile { masters, agents };
     cluster.save(dir)?;
     Ok(cluster)
 }
 
-/// Ports that nobody listens at now: the kernel picks, and all are held until all are known.
-fn free_ports(count: usize, first: u16) -> Result<Vec<u16>, Failure> {
-    let mut held = Vec::new();
+/// Returns distinct free ports, by keeping all listeners open until the last is bound. A non-zero `first` fixes the
+/// first port.
+fn free_ports(count: usize, first: u16) -> Result<Vec<u16>, CliError> {
+    let mut listeners = Vec::new();
     for index in 0..count {
-        let wanted = if index == 0 { first } else { 0 };
-        let listener = TcpListener::bind(("127.0.0.1", wanted)).map_err(|e| {
-            Failure::local(
-                format!("cannot listen at 127.0.0.1:{wanted}: {e}"),
+        let port = if index == 0 { first } else { 0 };
+        let listener = TcpListener::bind(("127.0.0.1", port)).map_err(|e| {
+            CliError::local(
+                format!("cannot listen at 127.0.0.1:{port}: {e}"),
                 "choose another port, or end what uses it",
             )
         })?;
-        held.push(listener);
+        listeners.push(listener);
     }
     let port = |l: &TcpListener| l.local_addr().map(|a| a.port());
-    Ok(held.iter().map(port).collect::<Result<_, _>>()?)
+    Ok(listeners.iter().map(port).collect::<Result<_, _>>()?)
 }
 
-fn refuse_running(dir: &Path) -> Result<(), Failure> {
-    let running = running(dir)?;
+fn ensure_stopped(dir: &Path) -> Result<(), CliError> {
+    let running = running_daemons(dir)?;
     match running.first() {
         None => Ok(()),
-        Some((name, id)) => Err(Failure::local(
+        Some((name, id)) => Err(CliError::local(
             format!(
                 "{name} of the cluster in {} runs already, as process {}",
                 dir.display(),
@@ -170,9 +170,9 @@ fn refuse_running(dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Every daemon of a cluster that runs, by its pid file.
-pub(crate) fn running(dir: &Path) -> Result<Vec<(String, ProcessId)>, Failure> {
-    let cluster = Cluster::load(dir)?;
+/// Lists the cluster's running masters and agents, according to their pid files.
+pub(crate) fn running_daemons(dir: &Path) -> Result<Vec<(String, ProcessId)>, CliError> {
+    let cluster = LocalClusterFile::load(dir)?;
     let masters = cluster
         .masters
         .iter()
@@ -181,56 +181,59 @@ pub(crate) fn running(dir: &Path) -> Result<Vec<(String, ProcessId)>, Failure> {
         .agents
         .iter()
         .map(|a| (format!("agent {}", a.name), layout::agent(dir, &a.name)));
-    let all = masters.chain(agents);
-    Ok(all
-        .filter_map(|(name, place)| Some((name, ProcessId::load(&place.pid())?)))
-        .filter(|(_, id)| id.alive())
+    let entries = masters.chain(agents);
+    Ok(entries
+        .filter_map(|(name, paths)| Some((name, ProcessId::load(&paths.pid())?)))
+        .filter(|(_, id)| id.is_alive())
         .collect())
 }
 
 /// The running masters' processes, by id.
 pub(crate) fn master_processes(dir: &Path) -> Vec<(u64, ProcessId)> {
-    let Ok(cluster) = Cluster::load(dir) else {
+    let Ok(cluster) = LocalClusterFile::load(dir) else {
         return Vec::new();
     };
     let process = |m: &MasterEntry| {
         let id = ProcessId::load(&layout::master(dir, m.id).pid())?;
-        id.alive().then_some((m.id, id))
+        id.is_alive().then_some((m.id, id))
     };
     cluster.masters.iter().filter_map(process).collect()
 }
 
-impl Started {
-    fn launch(&mut self, name: String, place: Place, program: &Path) -> Result<(), Failure> {
-        let child = launch(&place, program)?;
-        self.children.push((name, place, child));
+impl RunningCluster {
+    fn launch(&mut self, name: String, paths: DaemonPaths, program: &Path) -> Result<(), CliError> {
+        let child = launch(&paths, program)?;
+        self.children.push((name, paths, child));
         Ok(())
     }
 
     /// Waits until a leader answers and every agent has registered, and returns the nodes.
-    pub(crate) async fn ready(&mut self, within: Duration) -> Result<Vec<NodeView>, Failure> {
+    pub(crate) async fn wait_ready(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Vec<NodeView>, CliError> {
         let addresses = self.cluster.masters.iter().map(|m| m.address.clone());
         let client = Client::new(addresses.collect(), Duration::from_secs(2));
-        let deadline = Instant::now() + within;
-        let wanted = self.cluster.agents.len();
+        let deadline = Instant::now() + timeout;
+        let expected = self.cluster.agents.len();
         loop {
             self.check_children()?;
-            // Masters that start again still know the nodes as they were.
-            let seen = match client.nodes().await {
+            // Restarted masters still list their former nodes, so count only connected ones.
+            let status = match client.nodes().await {
                 Ok(nodes) => {
-                    let there = nodes.iter().filter(|node| is_there(node)).count();
-                    if there >= wanted {
+                    let registered = nodes.iter().filter(|node| is_registered(node)).count();
+                    if registered >= expected {
                         return Ok(nodes);
                     }
-                    format!("{there} of {wanted} agents have registered")
+                    format!("{registered} of {expected} agents have registered")
                 }
                 Err(error) => error.to_string(),
             };
             if Instant::now() > deadline {
-                return Err(Failure::local(
+                return Err(CliError::local(
                     format!(
-                        "the cluster is not ready after {} s: {seen}",
-                        within.as_secs()
+                        "the cluster is not ready after {} s: {status}",
+                        timeout.as_secs()
                     ),
                     format!(
                         "look into the files called `log` below {}",
@@ -243,14 +246,14 @@ impl Started {
     }
 
     /// Fails if a daemon has ended.
-    pub(crate) fn check_children(&mut self) -> Result<(), Failure> {
-        for (name, place, child) in &mut self.children {
+    pub(crate) fn check_children(&mut self) -> Result<(), CliError> {
+        for (name, paths, child) in &mut self.children {
             if let Ok(Some(status)) = child.try_wait() {
-                return Err(Failure::local(
-                    format!("{name} ended: {status}\n{}", last_lines(&place.log())),
+                return Err(CliError::local(
+                    format!("{name} ended: {status}\n{}", last_lines(&paths.log())),
                     format!(
                         "look into {}; `berth up` starts this cluster again as it is, unless `berth down --dir {} --purge` removes it",
-                        place.log().display(),
+                        paths.log().display(),
                         self.dir.display()
                     ),
                 ));
@@ -260,19 +263,19 @@ impl Started {
     }
 }
 
-/// True if its agent has registered with the leader of today.
-pub(crate) fn is_there(node: &NodeView) -> bool {
+/// True if the node's agent has registered with the current leader.
+pub(crate) fn is_registered(node: &NodeView) -> bool {
     node.connected && node.state != NodeState::Lost
 }
 
 /// Starts one daemon and writes its pid file.
-fn launch(place: &Place, program: &Path) -> Result<Child, Failure> {
-    let args = daemons::run_args(place)?;
+fn launch(paths: &DaemonPaths, program: &Path) -> Result<Child, CliError> {
+    let args = daemons::run_args(paths)?;
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let child = spawn(program, &args, &place.log())?;
-    let id = i32::try_from(child.id()).ok().and_then(ProcessId::of);
+    let child = spawn(program, &args, &paths.log())?;
+    let id = i32::try_from(child.id()).ok().and_then(ProcessId::from_pid);
     if let Some(id) = id {
-        id.save(&place.pid())?;
+        id.save(&paths.pid())?;
     }
     Ok(child)
 }
@@ -280,96 +283,96 @@ fn launch(place: &Place, program: &Path) -> Result<Child, Failure> {
 fn last_lines(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
-/// Ends every daemon of a cluster; unless `keep_tasks`, its tasks and their keepers too. Returns what was ended.
-pub(crate) fn end(dir: &Path, keep_tasks: bool) -> Result<Vec<String>, Failure> {
-    let cluster = Cluster::load(dir)?;
-    // Agents and tasks know each other by paths without links.
-    let dir = &dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
-    let mut ended = Vec::new();
-    let mut failed = None;
-    note(
-        end_one(&gateway::place(dir)),
+/// Stops all daemons and, unless `keep_tasks`, the keepers and their tasks. Returns the names of those stopped.
+pub(crate) fn stop(dir: &Path, keep_tasks: bool) -> Result<Vec<String>, CliError> {
+    let cluster = LocalClusterFile::load(dir)?;
+    // Agents and tasks identify each other by canonical paths.
+    let dir = &dir.canonicalize().map_err(|e| CliError::file(dir, e))?;
+    let mut stopped = Vec::new();
+    let mut last_error = None;
+    record_stop(
+        stop_daemon(&gateway::paths(dir)),
         "gateway".to_owned(),
-        &mut ended,
-        &mut failed,
+        &mut stopped,
+        &mut last_error,
     );
-    // Agents next: they would otherwise look for masters in vain.
-    let agents: Vec<Place> = cluster
+    // Stop agents before masters, or they would keep trying to reconnect.
+    let agents: Vec<DaemonPaths> = cluster
         .agents
         .iter()
         .map(|a| layout::agent(dir, &a.name))
         .collect();
-    for (agent, place) in cluster.agents.iter().zip(&agents) {
-        note(
-            end_one(place),
+    for (agent, paths) in cluster.agents.iter().zip(&agents) {
+        record_stop(
+            stop_daemon(paths),
             format!("agent {}", agent.name),
-            &mut ended,
-            &mut failed,
+            &mut stopped,
+            &mut last_error,
         );
     }
     if !keep_tasks {
-        for (agent, place) in cluster.agents.iter().zip(&agents) {
-            note(
-                end_keeper(place),
+        for (agent, paths) in cluster.agents.iter().zip(&agents) {
+            record_stop(
+                stop_keeper(paths),
                 format!("keeper of {}", agent.name),
-                &mut ended,
-                &mut failed,
+                &mut stopped,
+                &mut last_error,
             );
         }
     }
     for master in &cluster.masters {
-        let place = layout::master(dir, master.id);
-        note(
-            end_one(&place),
+        let paths = layout::master(dir, master.id);
+        record_stop(
+            stop_daemon(&paths),
             format!("master {}", master.id),
-            &mut ended,
-            &mut failed,
+            &mut stopped,
+            &mut last_error,
         );
     }
-    failed.map_or(Ok(ended), Err)
+    last_error.map_or(Ok(stopped), Err)
 }
 
-/// One that cannot be ended does not keep the others from being ended.
-fn note(
-    result: Result<bool, Failure>,
+/// Records the result of stopping a daemon, so that one error does not leave the others running.
+fn record_stop(
+    result: Result<bool, CliError>,
     name: String,
-    ended: &mut Vec<String>,
-    failed: &mut Option<Failure>,
+    stopped: &mut Vec<String>,
+    last_error: &mut Option<CliError>,
 ) {
     match result {
-        Ok(true) => ended.push(name),
+        Ok(true) => stopped.push(name),
         Ok(false) => {}
-        Err(error) => *failed = Some(error),
+        Err(error) => *last_error = Some(error),
     }
 }
 
-/// Ends the daemon in `place`. True if it ran.
-pub(crate) fn end_one(place: &Place) -> Result<bool, Failure> {
-    let Some(id) = ProcessId::load(&place.pid()) else {
+/// Stops a daemon. Returns true if it was running.
+pub(crate) fn stop_daemon(paths: &DaemonPaths) -> Result<bool, CliError> {
+    let Some(id) = ProcessId::load(&paths.pid()) else {
         return Ok(false);
     };
-    let ran = id.end(DAEMON_GRACE)?;
-    let _ = std::fs::remove_file(place.pid());
-    Ok(ran)
+    let was_running = id.terminate(DAEMON_GRACE)?;
+    let _ = std::fs::remove_file(paths.pid());
+    Ok(was_running)
 }
 
-/// Ends an agent's keeper and its tasks, also tasks that have lost their keeper. True if there was a keeper.
-fn end_keeper(place: &Place) -> Result<bool, Failure> {
-    if !place.data().join("keeper").exists() {
+/// Stops an agent's keeper and its tasks, also tasks that have lost their keeper. True if there was a keeper.
+fn stop_keeper(paths: &DaemonPaths) -> Result<bool, CliError> {
+    if !paths.data().join("keeper").exists() {
         return Ok(false);
     }
-    let keeper = keeper_process(place);
-    let program = Programs::find()?.agent;
+    let keeper = keeper_process(paths);
+    let program = DaemonBinaries::find()?.agent;
     let mut child = Command::new(&program)
-        .args(daemons::keeper_stop_args(place)?)
+        .args(daemons::keeper_stop_args(paths)?)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .map_err(|e| Failure::file(&program, e))?;
+        .map_err(|e| CliError::file(&program, e))?;
     let deadline = Instant::now() + KEEPER_GRACE;
     while child.try_wait()?.is_none() {
         if Instant::now() > deadline {
@@ -377,52 +380,58 @@ fn end_keeper(place: &Place) -> Result<bool, Failure> {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    // One that did not listen is not left behind.
-    if let Some(keeper) = keeper.filter(|k| k.alive()) {
-        keeper.end(Duration::from_secs(1))?;
+    // Kill a keeper that ignored the request.
+    if let Some(keeper) = keeper.filter(|k| k.is_alive()) {
+        keeper.terminate(Duration::from_secs(1))?;
     }
     Ok(keeper.is_some())
 }
 
-/// The keeper of the agent in `place`, if it runs.
-pub(crate) fn keeper_process(place: &Place) -> Option<ProcessId> {
-    let text = std::fs::read_to_string(place.data().join("keeper/pid")).ok()?;
+/// Returns an agent's keeper process, if it is running.
+pub(crate) fn keeper_process(paths: &DaemonPaths) -> Option<ProcessId> {
+    let text = std::fs::read_to_string(paths.data().join("keeper/pid")).ok()?;
     let pid: i32 = text.split_whitespace().next()?.parse().ok()?;
-    // The keeper writes no start time, so its command line has to show that it is one.
+    // The keeper's pid file has no start time, so its command line must identify it.
     let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let data = place.data();
+    let data = paths.data();
     let is_keeper = command
         .split(|b| *b == 0)
         .any(|arg| arg == data.as_os_str().as_bytes());
-    ProcessId::of(pid).filter(|id| is_keeper && id.alive())
+    ProcessId::from_pid(pid).filter(|id| is_keeper && id.is_alive())
 }
 
-/// Starts one more master of a local cluster, which waits to be added. Returns it.
-pub(crate) fn start_joining_master(dir: &Path, id: u64) -> Result<MasterEntry, Failure> {
-    let programs = Programs::find()?;
-    let dir = dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
-    let mut cluster = Cluster::load(&dir)?;
+/// Starts an additional master, which waits to be added to the cluster.
+pub(crate) fn start_joining_master(dir: &Path, id: u64) -> Result<MasterEntry, CliError> {
+    let binaries = DaemonBinaries::find()?;
+    let dir = dir.canonicalize().map_err(|e| CliError::file(dir, e))?;
+    let mut cluster = LocalClusterFile::load(&dir)?;
     let port = free_ports(1, 0)?[0];
     let entry = MasterEntry {
         id,
         address: format!("127.0.0.1:{port}"),
     };
-    let place = layout::master(&dir, id);
-    let settings = MasterSettings {
-        policy: daemons::setting(&dir, &cluster.masters, "policy"),
+    let paths = layout::master(&dir, id);
+    let settings = LocalMasterSettings {
+        policy: daemons::master_setting(&dir, &cluster.masters, "policy"),
         storage: None,
     };
-    daemons::write_master(&place, &entry, Birth::Joins, &cluster.masters, &settings)?;
-    launch(&place, &programs.scheduler)?;
+    daemons::write_master(
+        &paths,
+        &entry,
+        BootstrapMode::Join,
+        &cluster.masters,
+        &settings,
+    )?;
+    launch(&paths, &binaries.scheduler)?;
     cluster.masters.push(entry.clone());
     cluster.save(&dir)?;
     Ok(entry)
 }
 
-/// Ends a master of a local cluster and forgets it.
-pub(crate) fn forget_master(dir: &Path, id: u64) -> Result<(), Failure> {
-    end_one(&layout::master(dir, id))?;
-    let mut cluster = Cluster::load(dir)?;
+/// Stops a master and removes it from the cluster file.
+pub(crate) fn remove_master(dir: &Path, id: u64) -> Result<(), CliError> {
+    stop_daemon(&layout::master(dir, id))?;
+    let mut cluster = LocalClusterFile::load(dir)?;
     cluster.masters.retain(|m| m.id != id);
     Ok(cluster.save(dir)?)
 }
@@ -444,15 +453,15 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_pid_file_ends_nobody() {
+    fn stale_pid_file_stops_no_process() {
         let dir = tempfile::tempdir().unwrap();
         layout::tests::example().save(dir.path()).unwrap();
-        let place = layout::master(dir.path(), 1);
-        std::fs::create_dir_all(&place.dir).unwrap();
+        let paths = layout::master(dir.path(), 1);
+        std::fs::create_dir_all(&paths.dir).unwrap();
         // This test's own pid, with a start time that is not its own.
-        std::fs::write(place.pid(), format!("{} 1\n", std::process::id())).unwrap();
-        assert!(running(dir.path()).unwrap().is_empty());
-        assert!(end(dir.path(), false).unwrap().is_empty());
-        assert!(!place.pid().exists());
+        std::fs::write(paths.pid(), format!("{} 1\n", std::process::id())).unwrap();
+        assert!(running_daemons(dir.path()).unwrap().is_empty());
+        assert!(stop(dir.path(), false).unwrap().is_empty());
+        assert!(!paths.pid().exists());
     }
 }

@@ -4,86 +4,82 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use berth_client::local_cluster::{Cluster, MasterEntry};
+use berth_client::local_cluster::{LocalClusterFile, MasterEntry};
 use serde_json::{Value, json};
 
-use super::layout::{self, PRIVATE, Place, SECRET_KEYS};
-use crate::failure::Failure;
-use crate::process::find_program;
+use super::layout::{self, DaemonPaths, PRIVATE_MODE, SECRET_KEYS_FILE};
+use crate::failure::CliError;
+use crate::process::find_binary;
 
-/// The master's program.
 pub(crate) const SCHEDULER: &str = "berth-scheduler";
-/// The agent's program.
 pub(crate) const AGENT: &str = "berth-agent";
 /// Ports that each agent of a local cluster leases to gangs.
 const PORTS_PER_AGENT: u16 = 200;
 /// Gang ports start here, below the range that the kernel hands out by itself.
 const FIRST_PORT: u16 = 20_000;
-/// Clusters on one machine start in one of so many places, so that two seldom collide.
-const PORT_PLACES: u16 = 10;
+/// Each cluster uses one of this many port blocks, chosen by pid, so that clusters on one machine rarely collide.
+const PORT_BLOCKS: u16 = 10;
 
-/// The installed daemons.
+/// The paths of the installed daemons.
 #[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    /// `berth-scheduler`.
+pub(crate) struct DaemonBinaries {
     pub(crate) scheduler: PathBuf,
-    /// `berth-agent`.
     pub(crate) agent: PathBuf,
 }
 
-impl Programs {
-    /// Finds them beside `berth` or in `PATH`.
-    pub(crate) fn find() -> Result<Self, Failure> {
+impl DaemonBinaries {
+    /// Finds the binaries beside `berth` or in `PATH`.
+    pub(crate) fn find() -> Result<Self, CliError> {
         Ok(Self {
-            scheduler: find_program(SCHEDULER)?,
-            agent: find_program(AGENT)?,
+            scheduler: find_binary(SCHEDULER)?,
+            agent: find_binary(AGENT)?,
         })
     }
 }
 
-/// What a new cluster is configured with. A configuration that names none keeps `fifo`.
-pub(crate) const NEW_POLICY: &str = "learned";
+/// The scheduling policy of new clusters. A configuration that names none keeps `fifo`.
+pub(crate) const NEW_CLUSTER_POLICY: &str = "learned";
 
-/// What the masters of a local cluster have in common.
+/// Settings shared by all masters of a local cluster.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MasterSettings {
-    /// Policy that plans; the master's default if `None`.
+pub(crate) struct LocalMasterSettings {
+    /// The scheduling policy, or `None` for the master's default.
     pub(crate) policy: Option<String>,
-    /// Storage; the master's default if `None`.
+    /// The storage backend, or `None` for the master's default.
     pub(crate) storage: Option<String>,
 }
 
-/// How a master comes to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Birth {
-    /// As one of the first masters of a cluster.
-    First,
-    /// It waits to be added to a running cluster.
-    Joins,
+pub(crate) enum BootstrapMode {
+    /// The master is an initial member of a new cluster.
+    Initial,
+    /// The master waits to be added to a running cluster.
+    Join,
 }
 
-/// Writes a master's configuration. `masters` are the cluster's: with [`Birth::First`] its own among them.
+/// Writes a master's configuration. `masters` lists the cluster's members, including this one with
+/// [`BootstrapMode::Initial`].
 pub(crate) fn write_master(
-    place: &Place,
-    own: &MasterEntry,
-    birth: Birth,
+    paths: &DaemonPaths,
+    master: &MasterEntry,
+    mode: BootstrapMode,
     masters: &[MasterEntry],
-    settings: &MasterSettings,
-) -> Result<(), Failure> {
+    settings: &LocalMasterSettings,
+) -> Result<(), CliError> {
     let mut config = json!({
-        "id": own.id,
-        "data_dir": text(&place.data())?,
-        "listen": own.address,
-        "secret_keys": text(&secret_keys(place)?)?,
-        "users": guests(place.dir.parent().unwrap_or(&place.dir), masters),
-        "join": birth == Birth::Joins,
+        "id": master.id,
+        "data_dir": path_text(&paths.data())?,
+        "listen": master.address,
+        "secret_keys": path_text(&secret_keys(paths)?)?,
+        "users": guests(paths.dir.parent().unwrap_or(&paths.dir), masters),
+        "join": mode == BootstrapMode::Join,
         "masters": masters
             .iter()
             .map(|m| json!({ "id": m.id, "address": m.address }))
             .collect::<Vec<_>>(),
     });
-    if let Some(messages) = setting(
-        place.dir.parent().unwrap_or(&place.dir),
+    if let Some(messages) = master_setting(
+        paths.dir.parent().unwrap_or(&paths.dir),
         masters,
         "messages",
     ) {
@@ -95,21 +91,21 @@ pub(crate) fn write_master(
     if let Some(storage) = &settings.storage {
         config["storage"] = storage.as_str().into();
     }
-    write(place, &config)
+    write_config(paths, &config)
 }
 
-/// Whom the masters in a cluster's directory let in beside its owner.
+/// Returns the accounts, other than the owner's, that may use the cluster.
 pub(crate) fn guests(dir: &Path, masters: &[MasterEntry]) -> Vec<String> {
-    setting(dir, masters, "users").unwrap_or_default()
+    master_setting(dir, masters, "users").unwrap_or_default()
 }
 
-/// What the masters in a cluster's directory are configured with.
-pub(crate) fn setting<T: serde::de::DeserializeOwned>(
+/// Reads `key` from the first master configuration that has it.
+pub(crate) fn master_setting<T: serde::de::DeserializeOwned>(
     dir: &Path,
     masters: &[MasterEntry],
     key: &str,
 ) -> Option<T> {
-    let of = |master: &MasterEntry| {
+    let read = |master: &MasterEntry| {
         let config = std::fs::read_to_string(layout::master(dir, master.id).config());
         config
             .ok()?
@@ -119,29 +115,29 @@ pub(crate) fn setting<T: serde::de::DeserializeOwned>(
             .try_into()
             .ok()
     };
-    masters.iter().find_map(of)
+    masters.iter().find_map(read)
 }
 
-/// The keys that all masters of the cluster share, made once.
-fn secret_keys(master: &Place) -> Result<PathBuf, Failure> {
-    let file = master.dir.with_file_name(SECRET_KEYS);
+/// Returns the path of the masters' shared key file, creating it if necessary.
+fn secret_keys(master: &DaemonPaths) -> Result<PathBuf, CliError> {
+    let file = master.dir.with_file_name(SECRET_KEYS_FILE);
     if !file.exists() {
         berth_tls::add_sealing_key(&file)?;
     }
     Ok(file)
 }
 
-/// Gives a cluster that an older version has made what this one would: tasks go on running as whoever starts it, secrets have a
-/// key, and other accounts stay out, but for the `invited` ones. Without those it keeps the guests that it has.
-pub(crate) fn upgrade(
+/// Adds the settings that a cluster created by an older version lacks: tasks keep running as the cluster's owner,
+/// secrets have a key, and only `invited` accounts have access. If `invited` is `None`, the current guests are kept.
+pub(crate) fn upgrade_configs(
     dir: &Path,
-    cluster: &Cluster,
+    cluster: &LocalClusterFile,
     invited: Option<&[String]>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     for master in &cluster.masters {
-        let place = layout::master(dir, master.id);
-        let keys = text(&secret_keys(&place)?)?;
-        amend(&place, |config| {
+        let paths = layout::master(dir, master.id);
+        let keys = path_text(&secret_keys(&paths)?)?;
+        edit_config(&paths, |config| {
             config.entry("secret_keys").or_insert(keys.into());
             config
                 .entry("users")
@@ -155,7 +151,7 @@ pub(crate) fn upgrade(
         })?;
     }
     cluster.agents.iter().try_for_each(|agent| {
-        amend(&layout::agent(dir, &agent.name), |config| {
+        edit_config(&layout::agent(dir, &agent.name), |config| {
             config.entry("accounts").or_insert("agent".into());
             config.entry("private").or_insert(true.into());
         })
@@ -163,17 +159,17 @@ pub(crate) fn upgrade(
 }
 
 /// Sets keys of tables in the configuration of every master.
-pub(crate) fn set(
+pub(crate) fn set_master_keys(
     dir: &Path,
-    cluster: &Cluster,
+    cluster: &LocalClusterFile,
     keys: &[(&str, &str, toml::Value)],
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     for (master, (table, key, value)) in cluster
         .masters
         .iter()
-        .flat_map(|own| keys.iter().map(move |key| (own, key)))
+        .flat_map(|master| keys.iter().map(move |key| (master, key)))
     {
-        amend(&layout::master(dir, master.id), |config| {
+        edit_config(&layout::master(dir, master.id), |config| {
             let table = config.entry(*table).or_insert(toml::Table::new().into());
             if let Some(table) = table.as_table_mut() {
                 table.insert((*key).to_owned(), value.clone());
@@ -183,31 +179,31 @@ pub(crate) fn set(
     Ok(())
 }
 
-/// Closes a daemon's directory to others, and changes its configuration. One that cannot be read is for the daemon to explain.
-fn amend(place: &Place, change: impl FnOnce(&mut toml::Table)) -> Result<(), Failure> {
-    let old = std::fs::read_to_string(place.config()).ok();
+/// Makes a daemon's directory private and edits its configuration. An unreadable configuration is left for the daemon
+/// to report.
+fn edit_config(paths: &DaemonPaths, change: impl FnOnce(&mut toml::Table)) -> Result<(), CliError> {
+    let old = std::fs::read_to_string(paths.config()).ok();
     let Some(old) = old.and_then(|text| text.parse::<toml::Table>().ok()) else {
         return Ok(());
     };
-    std::fs::set_permissions(&place.dir, Permissions::from_mode(PRIVATE))
-        .map_err(|e| Failure::file(&place.dir, e))?;
+    std::fs::set_permissions(&paths.dir, Permissions::from_mode(PRIVATE_MODE))
+        .map_err(|e| CliError::file(&paths.dir, e))?;
     let mut new = old.clone();
     change(&mut new);
     match new == old {
         true => Ok(()),
-        false => berth_host::replace(&place.config(), new.to_string().as_bytes())
-            .map_err(|e| Failure::file(place.config(), e)),
+        false => berth_host::write_atomically(&paths.config(), new.to_string().as_bytes())
+            .map_err(|e| CliError::file(paths.config(), e)),
     }
 }
 
-/// What an agent of a local cluster offers.
+/// The resources that each agent of a local cluster offers.
 #[derive(Clone, Debug)]
-pub(crate) struct AgentSettings {
-    /// GPUs to pretend; those of the driver if `None`.
+pub(crate) struct LocalAgentSettings {
+    /// The number of simulated GPUs, or `None` to use the real ones.
     pub(crate) gpus: Option<u32>,
-    /// Their model.
     pub(crate) gpu_model: String,
-    /// Their memory, with its unit.
+    /// The memory of each simulated GPU, with its unit.
     pub(crate) gpu_memory: String,
     /// CPUs to offer; all of the machine's if `None`.
     pub(crate) cpus: Option<String>,
@@ -215,29 +211,29 @@ pub(crate) struct AgentSettings {
     pub(crate) memory: Option<String>,
 }
 
-/// An address of its own for each agent, as hosts have: MPI and others tell nodes apart by them, and take 127.0.0.1 for the host that
-/// they are on.
-pub(crate) fn own_address(number: u16) -> String {
-    let [high, low] = number.saturating_add(11).to_be_bytes();
+/// Returns a distinct loopback address for each agent: MPI and others tell nodes apart by address, and treat 127.0.0.1
+/// as the local host.
+pub(crate) fn agent_address(index: u16) -> String {
+    let [high, low] = index.saturating_add(11).to_be_bytes();
     format!("127.0.{high}.{low}")
 }
 
-/// Writes the configuration of the agent with this number, from 0.
+/// Writes an agent's configuration. `index` counts from 0.
 pub(crate) fn write_agent(
-    place: &Place,
+    paths: &DaemonPaths,
     name: &str,
-    number: u16,
+    index: u16,
     masters: &[String],
-    settings: &AgentSettings,
-) -> Result<(), Failure> {
-    let first = first_port(number);
+    settings: &LocalAgentSettings,
+) -> Result<(), CliError> {
+    let first = first_port(index);
     let mut config = json!({
         "name": name,
-        "data_dir": text(&place.data())?,
+        "data_dir": path_text(&paths.data())?,
         "masters": masters,
-        "address": own_address(number),
+        "address": agent_address(index),
         "ports": format!("{first}-{}", first + PORTS_PER_AGENT - 1),
-        // They would all want the same port of this host.
+        // All agents would bind the same metrics port.
         "metrics": "off",
         "accounts": "agent",
         "private": true,
@@ -251,7 +247,7 @@ pub(crate) fn write_agent(
     }
     if let Some(cpus) = &settings.cpus {
         let number = cpus.parse::<f64>().map_err(|_| {
-            Failure::usage(
+            CliError::usage(
                 format!("`{cpus}` is not a number of CPUs"),
                 "such as 8 or 0.5",
             )
@@ -261,46 +257,46 @@ pub(crate) fn write_agent(
     if let Some(memory) = &settings.memory {
         config["memory"] = memory.as_str().into();
     }
-    let fetch = place.dir.join("fetch-dataset");
-    config["store"] = json!({ "fetch_dataset": text(&fetch)? });
-    write(place, &config)?;
+    let fetch = paths.dir.join("fetch-dataset");
+    config["store"] = json!({ "fetch_dataset": path_text(&fetch)? });
+    write_config(paths, &config)?;
     std::fs::write(&fetch, include_str!("../../../deploy/fetch-dataset"))
         .and_then(|()| std::fs::set_permissions(&fetch, Permissions::from_mode(0o755)))
-        .map_err(|e| Failure::file(fetch, e))
+        .map_err(|e| CliError::file(fetch, e))
 }
 
 /// Each agent has ports of its own, since all of them share the host.
-fn first_port(number: u16) -> u16 {
-    let places = u32::from(PORT_PLACES);
-    let place = u16::try_from(std::process::id() % places).unwrap_or(0);
-    let span = (32_768 - FIRST_PORT) / PORT_PLACES;
-    FIRST_PORT + place * span + (number * PORTS_PER_AGENT) % span
+fn first_port(index: u16) -> u16 {
+    let blocks = u32::from(PORT_BLOCKS);
+    let block = u16::try_from(std::process::id() % blocks).unwrap_or(0);
+    let block_size = (32_768 - FIRST_PORT) / PORT_BLOCKS;
+    FIRST_PORT + block * block_size + (index * PORTS_PER_AGENT) % block_size
 }
 
-/// The command line that runs a daemon with the configuration in `place`.
-pub(crate) fn run_args(place: &Place) -> Result<Vec<String>, Failure> {
-    Ok(vec!["--config".into(), text(&place.config())?])
+/// Returns the arguments that start a daemon.
+pub(crate) fn run_args(paths: &DaemonPaths) -> Result<Vec<String>, CliError> {
+    Ok(vec!["--config".into(), path_text(&paths.config())?])
 }
 
-/// The command line that ends the keeper of an agent, and the tasks that it holds.
-pub(crate) fn keeper_stop_args(place: &Place) -> Result<Vec<String>, Failure> {
+/// Returns the arguments that stop an agent's keeper and its tasks.
+pub(crate) fn keeper_stop_args(paths: &DaemonPaths) -> Result<Vec<String>, CliError> {
     Ok(vec![
         "keeper-stop".into(),
         "--dir".into(),
-        text(&place.data())?,
+        path_text(&paths.data())?,
     ])
 }
 
-fn write(place: &Place, config: &Value) -> Result<(), Failure> {
-    layout::make_private(&place.dir)?;
-    let text = toml::to_string(config).map_err(|e| Failure::local(e.to_string(), ""))?;
-    std::fs::write(place.config(), text).map_err(|e| Failure::file(place.config(), e))
+fn write_config(paths: &DaemonPaths, config: &Value) -> Result<(), CliError> {
+    layout::create_private_dir(&paths.dir)?;
+    let text = toml::to_string(config).map_err(|e| CliError::local(e.to_string(), ""))?;
+    std::fs::write(paths.config(), text).map_err(|e| CliError::file(paths.config(), e))
 }
 
-fn text(path: &Path) -> Result<String, Failure> {
+fn path_text(path: &Path) -> Result<String, CliError> {
     let text = path.to_str().map(str::to_owned);
     text.ok_or_else(|| {
-        Failure::usage(
+        CliError::usage(
             format!("{} is not UTF-8", path.display()),
             "use another directory",
         )
@@ -323,19 +319,19 @@ mod tests {
     }
 
     #[test]
-    fn a_joining_master_knows_the_others_and_does_not_begin_a_cluster() {
+    fn joining_master_lists_its_peers_and_does_not_bootstrap() {
         let dir = tempfile::tempdir().unwrap();
-        let place = Place {
+        let paths = DaemonPaths {
             dir: dir.path().join("m"),
         };
         let entry = |id: u64| MasterEntry {
             id,
             address: format!("127.0.0.1:700{id}"),
         };
-        let settings = MasterSettings::default();
-        for (birth, joins) in [(Birth::First, false), (Birth::Joins, true)] {
-            write_master(&place, &entry(4), birth, &[entry(1)], &settings).unwrap();
-            let text = std::fs::read_to_string(place.config()).unwrap();
+        let settings = LocalMasterSettings::default();
+        for (mode, joins) in [(BootstrapMode::Initial, false), (BootstrapMode::Join, true)] {
+            write_master(&paths, &entry(4), mode, &[entry(1)], &settings).unwrap();
+            let text = std::fs::read_to_string(paths.config()).unwrap();
             let config: Value = toml::from_str(&text).unwrap();
             assert_eq!(config["join"], joins);
             assert_eq!(config["masters"][0]["address"], "127.0.0.1:7001");

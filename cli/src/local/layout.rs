@@ -1,4 +1,4 @@
-//! Which file of a local cluster lies where.
+//! The directory layout of a local cluster.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -6,64 +6,61 @@ use std::path::{Path, PathBuf};
 
 use berth_client::local_cluster::cluster_file;
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// In a cluster's directory: the keys of its secrets.
-pub(crate) const SECRET_KEYS: &str = "secret-keys";
+/// The file in the cluster's directory with the keys that encrypt secrets.
+pub(crate) const SECRET_KEYS_FILE: &str = "secret-keys";
 
-/// The mode of a directory that is its owner's alone.
-pub(crate) const PRIVATE: u32 = 0o700;
+pub(crate) const PRIVATE_MODE: u32 = 0o700;
 
-/// Makes a directory that other accounts cannot enter, unless it is there.
-pub(crate) fn make_private(dir: &Path) -> Result<(), Failure> {
-    let made = DirBuilder::new().recursive(true).mode(PRIVATE).create(dir);
-    made.map_err(|e| Failure::file(dir, e))
+/// Creates a directory that only its owner can enter. An existing directory is left as it is.
+pub(crate) fn create_private_dir(dir: &Path) -> Result<(), CliError> {
+    let result = DirBuilder::new()
+        .recursive(true)
+        .mode(PRIVATE_MODE)
+        .create(dir);
+    result.map_err(|e| CliError::file(dir, e))
 }
 
-/// The files of one daemon.
+/// The locations of one daemon's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    /// Its directory.
+pub(crate) struct DaemonPaths {
     pub(crate) dir: PathBuf,
 }
 
-impl Place {
-    /// Its configuration.
+impl DaemonPaths {
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join("config.toml")
     }
 
-    /// Where it keeps what it must not forget.
+    /// The directory of the daemon's persistent state.
     pub(crate) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// What it says.
     pub(crate) fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// Its pid and start time.
+    /// The file with the daemon's pid and start time.
     pub(crate) fn pid(&self) -> PathBuf {
         self.dir.join("pid")
     }
 }
 
-/// The files of a master.
-pub(crate) fn master(dir: &Path, id: u64) -> Place {
-    Place {
+pub(crate) fn master(dir: &Path, id: u64) -> DaemonPaths {
+    DaemonPaths {
         dir: dir.join(format!("master-{id}")),
     }
 }
 
-/// The files of an agent.
-pub(crate) fn agent(dir: &Path, name: &str) -> Place {
-    Place {
+pub(crate) fn agent(dir: &Path, name: &str) -> DaemonPaths {
+    DaemonPaths {
         dir: dir.join(format!("agent-{name}")),
     }
 }
 
-/// Deletes a directory with all in it. Datasets are read-only.
+/// Deletes a directory recursively, including read-only contents such as datasets.
 pub(crate) fn remove_tree(dir: &Path) -> std::io::Result<()> {
     std::fs::remove_dir_all(dir).or_else(|_| {
         let mut chmod = std::process::Command::new("chmod");
@@ -73,31 +70,31 @@ pub(crate) fn remove_tree(dir: &Path) -> std::io::Result<()> {
 }
 
 /// Removes all files of a cluster that has ended, and the folder itself unless something else is in it.
-pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
+pub(crate) fn purge(dir: &Path) -> Result<(), CliError> {
     // `.` itself cannot be removed by that name.
-    let dir = &dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
-    let entries = std::fs::read_dir(dir).map_err(|e| Failure::file(dir, e))?;
+    let dir = &dir.canonicalize().map_err(|e| CliError::file(dir, e))?;
+    let entries = std::fs::read_dir(dir).map_err(|e| CliError::file(dir, e))?;
     for entry in entries {
-        let place = Place {
-            dir: entry.map_err(|e| Failure::file(dir, e))?.path(),
+        let paths = DaemonPaths {
+            dir: entry.map_err(|e| CliError::file(dir, e))?.path(),
         };
-        let name = place.dir.file_name().unwrap_or_default();
+        let name = paths.dir.file_name().unwrap_or_default();
         let name = name.to_string_lossy();
-        // Those of masters that were replaced, too.
+        // Match by name, to include the directories of replaced masters.
         let is_daemon = name.starts_with("master-") || name.starts_with("agent-");
-        if is_daemon && place.config().exists()
-            || name == "gateway" && place.dir.join("address").exists()
+        if is_daemon && paths.config().exists()
+            || name == "gateway" && paths.dir.join("address").exists()
         {
-            remove_tree(&place.dir).map_err(|e| Failure::file(&place.dir, e))?;
+            remove_tree(&paths.dir).map_err(|e| CliError::file(&paths.dir, e))?;
         }
     }
-    // Clusters of 0.1.0 have none.
-    let _ = std::fs::remove_file(dir.join(SECRET_KEYS));
+    // Clusters created by 0.1.0 have no key file.
+    let _ = std::fs::remove_file(dir.join(SECRET_KEYS_FILE));
     let file = cluster_file(dir);
-    std::fs::remove_file(&file).map_err(|e| Failure::file(&file, e))?;
+    std::fs::remove_file(&file).map_err(|e| CliError::file(&file, e))?;
     match std::fs::remove_dir(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::DirectoryNotEmpty => {
-            Err(Failure::file(dir, error))
+            Err(CliError::file(dir, error))
         }
         _ => Ok(()),
     }
@@ -105,12 +102,12 @@ pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
+    use berth_client::local_cluster::{AgentEntry, LocalClusterFile, MasterEntry};
 
     use super::*;
 
-    pub(crate) fn example() -> Cluster {
-        Cluster {
+    pub(crate) fn example() -> LocalClusterFile {
+        LocalClusterFile {
             masters: vec![MasterEntry {
                 id: 1,
                 address: "127.0.0.1:7001".into(),
@@ -120,15 +117,15 @@ pub(crate) mod tests {
     }
 
     fn save_example(dir: &Path) {
-        for place in [master(dir, 1), agent(dir, "n1")] {
-            std::fs::create_dir_all(place.data()).unwrap();
-            std::fs::write(place.config(), "").unwrap();
+        for paths in [master(dir, 1), agent(dir, "n1")] {
+            std::fs::create_dir_all(paths.data()).unwrap();
+            std::fs::write(paths.config(), "").unwrap();
         }
         example().save(dir).unwrap();
     }
 
     #[test]
-    fn what_is_not_the_clusters_survives_a_purge() {
+    fn purge_keeps_unrelated_files() {
         let root = tempfile::tempdir().unwrap();
         for foreign in [None, Some("train.py"), Some("agent-notes")] {
             let dir = root.path().join("cluster");
@@ -137,9 +134,9 @@ pub(crate) mod tests {
                 std::fs::write(dir.join(name), "mine").unwrap();
             }
             purge(&dir).unwrap();
-            let left = std::fs::read_dir(&dir).into_iter().flatten();
-            let left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
-            assert_eq!(left, foreign.into_iter().collect::<Vec<_>>());
+            let remaining = std::fs::read_dir(&dir).into_iter().flatten();
+            let remaining: Vec<_> = remaining.map(|entry| entry.unwrap().file_name()).collect();
+            assert_eq!(remaining, foreign.into_iter().collect::<Vec<_>>());
             assert_eq!(dir.exists(), foreign.is_some());
             let _ = std::fs::remove_dir_all(&dir);
         }

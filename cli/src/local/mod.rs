@@ -1,8 +1,7 @@
-//! Clusters of real processes on this machine: `berth up`, `berth down`, `berth dev`, and the ones that `berth bench`
-//! brings up for itself.
+//! Clusters of real processes on this machine, for `berth up`, `berth down`, `berth dev` and `berth bench`.
 //!
-//! [`layout`] says which file lies where, [`process`] starts and ends processes and knows them again by pid and start
-//! time, [`daemons`] knows the two daemons' command lines and configuration files, [`cluster`] puts them together.
+//! [`layout`] defines the file locations, [`process`] starts, identifies and stops processes, [`daemons`] writes the
+//! daemons' configurations and command lines, and [`cluster`] combines them.
 
 pub(crate) mod cluster;
 pub(crate) mod daemons;

@@ -1,4 +1,4 @@
-//! A made-up node: it speaks as an agent does, and starts no process.
+//! A simulated node, which speaks the agent protocol but starts no processes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,14 +12,14 @@ use tokio::time::{Instant, interval_at};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 
-use super::task::Work;
-use super::{MARK, TEAMS, chance};
+use super::task::DemoTask;
+use super::{DEMO_USERS, MARKER, pseudo_random};
 use crate::show::time::now_ms;
 
-const GPUS: u32 = 8;
-const MEMORY: u64 = 80 << 30;
-/// Tasks that have ended and whose logs are kept.
-const KEPT: usize = 32;
+const GPUS_PER_NODE: u32 = 8;
+const GPU_MEMORY_BYTES: u64 = 80 << 30;
+/// The number of ended tasks whose logs are kept.
+const MAX_ENDED_TASKS: usize = 32;
 
 pub(super) fn spec(number: u32, nodes: u32) -> v1::NodeSpec {
     let model = if number < nodes / 3 * 2 {
@@ -28,30 +28,30 @@ pub(super) fn spec(number: u32, nodes: u32) -> v1::NodeSpec {
         "A100"
     };
     let gpu = |index| v1::GpuInfo {
-        uuid: format!("{MARK}-{number}-{index}"),
+        uuid: format!("{MARKER}-{number}-{index}"),
         model: model.to_owned(),
-        mem_bytes: MEMORY,
+        mem_bytes: GPU_MEMORY_BYTES,
         ..v1::GpuInfo::default()
     };
     v1::NodeSpec {
-        name: format!("{MARK}-{:01$}", number + 1, nodes.to_string().len()),
+        name: format!("{MARKER}-{:01$}", number + 1, nodes.to_string().len()),
         address: "127.255.255.254".to_owned(),
-        labels: [(MARK.to_owned(), "yes".to_owned())].into(),
+        labels: [(MARKER.to_owned(), "yes".to_owned())].into(),
         rack: format!("rack-{}", number / 8),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: (0..GPUS).map(gpu).collect(),
+        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
         simulated_gpus: true,
         port_first: 20_000,
         port_count: 1_000,
-        users: TEAMS.map(str::to_owned).into(),
+        users: DEMO_USERS.map(str::to_owned).into(),
         takes_files: true,
         takes_services: true,
         ..v1::NodeSpec::default()
     }
 }
 
-fn state(key: v1::TaskKey, inventory: Inventory) -> Kind {
+fn state_event(key: v1::TaskKey, inventory: Inventory) -> Kind {
     Kind::State(v1::TaskState {
         key: Some(key),
         inventory: Some(inventory),
@@ -59,99 +59,109 @@ fn state(key: v1::TaskKey, inventory: Inventory) -> Kind {
 }
 
 #[derive(Default)]
-struct Node {
+struct DemoNode {
     seed: u64,
-    running: BTreeMap<(u64, u32, u32), Work>,
-    /// Each with the time of its end.
-    ended: VecDeque<(Work, u64)>,
-    news: Vec<Kind>,
+    running: BTreeMap<(u64, u32, u32), DemoTask>,
+    /// Ended tasks with their end times, newest first.
+    ended: VecDeque<(DemoTask, u64)>,
+    events: Vec<Kind>,
 }
 
-impl Node {
-    fn end(&mut self, code_of: impl Fn(&Work) -> Option<i32>) {
+impl DemoNode {
+    fn end_tasks(&mut self, exit_code: impl Fn(&DemoTask) -> Option<i32>) {
         let at_ms = now_ms();
-        for (_, mut work) in self
+        for (_, mut task) in self
             .running
-            .extract_if(.., |_, work| code_of(work).is_some())
+            .extract_if(.., |_, task| exit_code(task).is_some())
         {
             let exit = v1::TaskExit {
-                code: code_of(&work).unwrap_or(0),
+                code: exit_code(&task).unwrap_or(0),
                 at_ms,
                 ..v1::TaskExit::default()
             };
-            self.news.extend(work.news(at_ms));
-            self.news.push(state(work.key, Inventory::Ended(exit)));
-            self.ended.push_front((work, at_ms));
+            self.events.extend(task.poll_events(at_ms));
+            self.events
+                .push(state_event(task.key, Inventory::Ended(exit)));
+            self.ended.push_front((task, at_ms));
         }
-        self.ended.truncate(KEPT);
+        self.ended.truncate(MAX_ENDED_TASKS);
     }
 
-    fn obey(&mut self, directive: &v1::Directive) {
+    fn apply_directive(&mut self, directive: &v1::Directive) {
         let since_ms = now_ms();
-        for work in directive
+        for task in directive
             .launch
             .iter()
-            .map(|launch| Work::new(launch, since_ms))
+            .map(|launch| DemoTask::new(launch, since_ms))
         {
-            let key = work.key;
-            if !self.ended.iter().any(|(before, _)| before.key == key) {
+            let key = task.key;
+            if !self.ended.iter().any(|(other, _)| other.key == key) {
                 self.running
                     .entry((key.job, key.epoch, key.rank))
-                    .or_insert(work);
-                self.news
-                    .push(state(key, Inventory::Running(Running { since_ms })));
+                    .or_insert(task);
+                self.events
+                    .push(state_event(key, Inventory::Running(Running { since_ms })));
             }
         }
-        self.end(|Work { key, .. }| {
-            let is_meant = |stop: &v1::Tombstone| stop.job == key.job && key.epoch <= stop.through;
-            let is_told = directive.notices.iter().any(|notice| notice.job == key.job);
-            (is_told || directive.stop.iter().any(is_meant) || directive.stop_tasks.contains(key))
-                .then_some(143)
+        self.end_tasks(|DemoTask { key, .. }| {
+            let covers_task =
+                |stop: &v1::Tombstone| stop.job == key.job && key.epoch <= stop.through;
+            let has_notice = directive.notices.iter().any(|notice| notice.job == key.job);
+            (has_notice
+                || directive.stop.iter().any(covers_task)
+                || directive.stop_tasks.contains(key))
+            .then_some(143)
         });
-        self.news.extend(directive.check_orders.iter().map(|order| {
-            Kind::Readiness(v1::Readiness {
-                key: order.key,
-                ready: true,
-                ..v1::Readiness::default()
-            })
-        }));
+        self.events
+            .extend(directive.check_orders.iter().map(|order| {
+                Kind::Readiness(v1::Readiness {
+                    key: order.key,
+                    ready: true,
+                    ..v1::Readiness::default()
+                })
+            }));
     }
 
     fn tick(&mut self) {
         let at_ms = now_ms();
-        self.end(|work| work.end(at_ms));
-        self.news
-            .extend(self.running.values_mut().flat_map(|work| work.news(at_ms)));
+        self.end_tasks(|task| task.exit_code(at_ms));
+        self.events.extend(
+            self.running
+                .values_mut()
+                .flat_map(|task| task.poll_events(at_ms)),
+        );
         let digest = |gpu: u32| {
-            let work = self.running.values().find(|work| work.gpus.contains(&gpu));
-            let percent = work.map_or(0, |work| work.percent(at_ms));
-            let memory = work.map_or(0.0, |work| 0.2 + 0.75 * chance(work.key.job, 3));
+            let task = self.running.values().find(|task| task.gpus.contains(&gpu));
+            let utilisation = task.map_or(0, |task| task.util_pct(at_ms));
+            let memory = task.map_or(0.0, |task| 0.2 + 0.75 * pseudo_random(task.key.job, 3));
             v1::GpuDigest {
                 gpu,
                 at_ms,
                 condition: v1::GpuCondition::Answering.into(),
-                util_pct: Some(percent),
-                mem_used_bytes: Some((memory * MEMORY as f64) as u64),
-                mem_total_bytes: Some(MEMORY),
-                temp_c: Some(30 + percent * 2 / 5 + (8.0 * chance(self.seed, gpu.into())) as u64),
+                util_pct: Some(utilisation),
+                mem_used_bytes: Some((memory * GPU_MEMORY_BYTES as f64) as u64),
+                mem_total_bytes: Some(GPU_MEMORY_BYTES),
+                temp_c: Some(
+                    30 + utilisation * 2 / 5 + (8.0 * pseudo_random(self.seed, gpu.into())) as u64,
+                ),
                 ..v1::GpuDigest::default()
             }
         };
-        let digests = (0..GPUS).map(digest).collect();
+        let digests = (0..GPUS_PER_NODE).map(digest).collect();
         let kind = Some(gpu_event::Kind::Digests(gpu_event::Digests { digests }));
-        self.news.push(Kind::Gpu(v1::GpuEvent { kind }));
+        self.events.push(Kind::Gpu(v1::GpuEvent { kind }));
     }
 
-    fn log(&self, asked: &v1::ReadLog) -> v1::LogData {
-        let running = self.running.values().map(|work| (work, now_ms()));
-        let mut all = running.chain(self.ended.iter().map(|(work, at_ms)| (work, *at_ms)));
-        let found = all.find(|(work, _)| Some(work.key) == asked.key);
-        let found = found.filter(|_| asked.stream() != v1::LogStream::Stderr);
+    fn log(&self, request: &v1::ReadLog) -> v1::LogData {
+        let running = self.running.values().map(|task| (task, now_ms()));
+        let mut tasks = running.chain(self.ended.iter().map(|(task, at_ms)| (task, *at_ms)));
+        let found = tasks.find(|(task, _)| Some(task.key) == request.key);
+        let found = found.filter(|_| request.stream() != v1::LogStream::Stderr);
         v1::LogData {
-            request_id: asked.request_id,
+            request_id: request.request_id,
             stream: v1::LogStream::Stdout.into(),
             data: found
-                .map(|(work, at_ms)| work.log(at_ms))
+                .map(|(task, at_ms)| task.log(at_ms))
                 .unwrap_or_default()
                 .into(),
             eof: true,
@@ -160,14 +170,14 @@ impl Node {
     }
 }
 
-/// Until its master is gone. It tells of its tasks and GPUs so often.
-pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, every: Duration) -> Option<()> {
+/// Runs the node until its session ends, reporting its tasks and GPUs every `interval`.
+pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, interval: Duration) -> Option<()> {
     let seed = spec.name.bytes().fold(0u64, |sum, byte| {
         sum.wrapping_mul(31).wrapping_add(byte.into())
     });
-    let (outbox, said) = mpsc::unbounded_channel();
-    let say = |kind| outbox.send(v1::AgentMessage { kind: Some(kind) }).ok();
-    say(agent_message::Kind::Register(v1::Register {
+    let (outbox, outbox_rx) = mpsc::unbounded_channel();
+    let send = |kind| outbox.send(v1::AgentMessage { kind: Some(kind) }).ok();
+    send(agent_message::Kind::Register(v1::Register {
         spec: Some(spec),
         incarnation: 1,
         inventory: Some(v1::AgentReport {
@@ -178,33 +188,36 @@ pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, every: Duration) -
         ..v1::Register::default()
     }))?;
     let session = AgentsClient::new(channel)
-        .session(UnboundedReceiverStream::new(said))
+        .session(UnboundedReceiverStream::new(outbox_rx))
         .await;
-    let (mut orders, mut node) = (
+    let (mut inbound, mut node) = (
         session.ok()?.into_inner(),
-        Node {
+        DemoNode {
             seed,
-            ..Node::default()
+            ..DemoNode::default()
         },
     );
-    let mut ticks = interval_at(Instant::now() + every.mul_f64(chance(seed, 9)), every);
+    let mut ticks = interval_at(
+        Instant::now() + interval.mul_f64(pseudo_random(seed, 9)),
+        interval,
+    );
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         tokio::select! {
             _ = ticks.tick() => node.tick(),
-            order = orders.message() => match order.ok()??.kind? {
-                master_message::Kind::Directive(directive) => node.obey(&directive),
-                master_message::Kind::ReadLog(asked) => say(agent_message::Kind::Log(node.log(&asked)))?,
+            message = inbound.message() => match message.ok()??.kind? {
+                master_message::Kind::Directive(directive) => node.apply_directive(&directive),
+                master_message::Kind::ReadLog(request) => send(agent_message::Kind::Log(node.log(&request)))?,
                 _ => {}
             }
         }
         let events = Vec::from_iter(
-            node.news
+            node.events
                 .drain(..)
                 .map(|kind| v1::TaskEvent { kind: Some(kind) }),
         );
         if !events.is_empty() {
-            say(agent_message::Kind::Report(v1::AgentReport {
+            send(agent_message::Kind::Report(v1::AgentReport {
                 full_inventory: false,
                 events,
             }))?;

@@ -1,33 +1,33 @@
-//! What `berth top` draws.
+//! Draws the screen of `berth top`.
 
-use berth_client::overview_cache::Tiles;
+use berth_client::overview_cache::OverviewCache;
 use berth_proto::v1::{GpuTile, JobCurves, NodeTiles};
 use berth_types::JobView;
 
-use super::{Pane, Top};
+use super::{DetailPane, TopState};
 use crate::console::{may_colour, printable};
 use crate::show::time::now_ms;
-use crate::show::{Format, Screen, job, metrics};
+use crate::show::{OutputFormat, OutputPrinter, job, metrics};
 use crate::step::terminal;
 
-const KEYS: &str = "↑↓ job  r ranks  w why  l logs  c cancel  m mine  n more nodes  q quit";
+const KEY_HELP: &str = "↑↓ job  r ranks  w why  l logs  c cancel  m mine  n more nodes  q quit";
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-/// Columns of one node.
-const NODE: usize = 44;
-const TABLE: Screen = Screen {
-    format: Format::Table,
+/// The width of a node's cell, in terminal columns.
+const NODE_WIDTH: usize = 44;
+const TABLE_PRINTER: OutputPrinter = OutputPrinter {
+    format: OutputFormat::Table,
     heading: true,
     colour: false,
 };
 
-pub(super) struct Frame {
+pub(super) struct FrameLayout {
     rows: usize,
     columns: usize,
     is_live: bool,
 }
 
-/// Free, out of service, held and not read, or its use.
-fn mark(gpu: &GpuTile) -> char {
+/// Returns `!` for out of service, `·` for free, a bar for utilisation, or `#` if allocated but without a reading.
+fn gpu_symbol(gpu: &GpuTile) -> char {
     match gpu.util_pct {
         _ if !gpu.fault.is_empty() => '!',
         _ if gpu.milligpu == 0 => '·',
@@ -36,10 +36,14 @@ fn mark(gpu: &GpuTile) -> char {
     }
 }
 
-fn node(node: &NodeTiles) -> String {
-    let read = Vec::from_iter(node.gpus.iter().filter_map(|gpu| gpu.util_pct));
+fn node_cell(node: &NodeTiles) -> String {
+    let readings = Vec::from_iter(node.gpus.iter().filter_map(|gpu| gpu.util_pct));
     let hottest = node.gpus.iter().filter_map(|gpu| gpu.temp_c).max();
-    let words = match read.iter().sum::<u32>().checked_div(read.len() as u32) {
+    let summary = match readings
+        .iter()
+        .sum::<u32>()
+        .checked_div(readings.len() as u32)
+    {
         _ if node.state != "ready" => node.state.clone(),
         Some(mean) => format!(
             "{mean:3}% {}",
@@ -50,55 +54,59 @@ fn node(node: &NodeTiles) -> String {
     let fit = |text: &str, width| {
         console::pad_str(text, width, console::Alignment::Left, Some("…")).into_owned()
     };
-    let marks = String::from_iter(node.gpus.iter().map(mark));
+    let symbols = String::from_iter(node.gpus.iter().map(gpu_symbol));
     fit(
-        &format!("{} {marks:8} {words}", fit(&printable(&node.name), 16)),
-        NODE,
+        &format!("{} {symbols:8} {summary}", fit(&printable(&node.name), 16)),
+        NODE_WIDTH,
     )
 }
 
-/// A line for each task of a job's attempt.
-pub(super) fn ranks(job: &JobView, paces: &JobCurves, tiles: &Tiles) -> String {
+/// Renders one row for each task of the job's current attempt.
+pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCache) -> String {
     let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
     let mut rows = Vec::from_iter(tasks.map(|task| {
-        let (place, or_none) = (&task.placement, |text: Option<String>| {
+        let (placement, or_dash) = (&task.placement, |text: Option<String>| {
             text.unwrap_or("-".into())
         });
-        let pace = paces.ranks.iter().find(|pace| pace.rank == place.rank.0);
-        let node = tiles.nodes.get(&place.node.0).map(|(_, node)| node);
-        let gpus = place
+        let rate = series
+            .ranks
+            .iter()
+            .find(|rate| rate.rank == placement.rank.0);
+        let node = tiles.nodes.get(&placement.node.0).map(|(_, node)| node);
+        let gpus = placement
             .gpus
             .iter()
             .filter_map(|share| node?.gpus.get(usize::from(share.gpu)));
         vec![
-            place.rank.to_string(),
-            or_none(node.map(|node| node.name.clone())),
-            gpus.map(mark).collect(),
-            or_none(pace.map(|pace| pace.step.to_string())),
-            or_none(pace.and_then(|pace| Some(format!("{:.3} s", pace.step_us? as f64 / 1e6)))),
-            pace.map(|pace| pace.slow.clone()).unwrap_or_default(),
+            placement.rank.to_string(),
+            or_dash(node.map(|node| node.name.clone())),
+            gpus.map(gpu_symbol).collect(),
+            or_dash(rate.map(|rate| rate.step.to_string())),
+            or_dash(rate.and_then(|rate| Some(format!("{:.3} s", rate.step_us? as f64 / 1e6)))),
+            rate.map(|rate| rate.slow.clone()).unwrap_or_default(),
         ]
     }));
-    // The screen may not have room for all.
+    // Stragglers go first, because not all rows may fit.
     rows.sort_by_key(|row| row[5].is_empty());
-    let figures = job.figures.iter();
-    let figures = figures.map(|(name, own)| format!("{name} {}  ", metrics::number(own.value())));
-    let table = TABLE.table(
+    let metrics = job.metrics.iter();
+    let metrics = metrics
+        .map(|(name, metric)| format!("{name} {}  ", metrics::format_number(metric.value())));
+    let table = TABLE_PRINTER.table(
         &["RANK", "NODE", "GPUS", "STEP", "STEP TIME", "STRAGGLER"],
         rows,
         &[],
     );
-    format!("job {}  {}\n{table}", job.id, String::from_iter(figures))
+    format!("job {}  {}\n{table}", job.id, String::from_iter(metrics))
 }
 
-impl Frame {
+impl FrameLayout {
     pub(super) const PLAIN: Self = Self {
         rows: 60,
-        columns: 3 * NODE,
+        columns: 3 * NODE_WIDTH,
         is_live: false,
     };
 
-    pub(super) fn here() -> Self {
+    pub(super) fn for_terminal() -> Self {
         let size = terminal::size();
         Self {
             rows: size.rows as usize,
@@ -107,77 +115,78 @@ impl Frame {
         }
     }
 
-    fn across(&self) -> usize {
-        (self.columns / NODE).max(1)
+    fn nodes_per_row(&self) -> usize {
+        (self.columns / NODE_WIDTH).max(1)
     }
 
-    pub(super) fn node_count(&self) -> usize {
-        self.across() * (self.rows / 3).max(1)
+    pub(super) fn nodes_per_page(&self) -> usize {
+        self.nodes_per_row() * (self.rows / 3).max(1)
     }
 
-    fn jobs(&self, top: &Top, room: usize) -> Vec<String> {
-        let table = job::list(&TABLE, &top.jobs, None, now_ms()).text;
-        let chosen = top.jobs.iter().position(|job| Some(job.id) == top.chosen);
-        let first = chosen.map_or(0, |at| (at + 2).saturating_sub(room.max(2)));
+    fn job_lines(&self, top: &TopState, height: usize) -> Vec<String> {
+        let table = job::list(&TABLE_PRINTER, &top.jobs, None, now_ms()).text;
+        let selected = top.jobs.iter().position(|job| Some(job.id) == top.selected);
+        let first = selected.map_or(0, |index| (index + 2).saturating_sub(height.max(2)));
         let mut lines = table.lines();
         let heading = lines.next().map(|line| format!("  {line}"));
-        let rows = lines
-            .enumerate()
-            .skip(first)
-            .map(|(at, line)| match Some(at) == chosen {
-                true if self.is_live && may_colour(true) => format!("\x1b[7m> {line}\x1b[0m"),
-                true => format!("> {line}"),
-                false => format!("  {line}"),
-            });
-        heading.into_iter().chain(rows).take(room).collect()
+        let rows =
+            lines
+                .enumerate()
+                .skip(first)
+                .map(|(index, line)| match Some(index) == selected {
+                    true if self.is_live && may_colour(true) => format!("\x1b[7m> {line}\x1b[0m"),
+                    true => format!("> {line}"),
+                    false => format!("  {line}"),
+                });
+        heading.into_iter().chain(rows).take(height).collect()
     }
 
-    pub(super) fn lines(&self, top: &Top) -> Vec<String> {
-        let (all, last) = (&top.tiles.nodes, &top.tiles.last);
-        let gpus = || all.values().flat_map(|(_, node)| &node.gpus);
-        let held = gpus().filter(|gpu| gpu.milligpu > 0).count();
+    pub(super) fn render(&self, top: &TopState) -> Vec<String> {
+        let (all_nodes, last) = (&top.tiles.nodes, &top.tiles.last);
+        let gpus = || all_nodes.values().flat_map(|(_, node)| &node.gpus);
+        let allocated = gpus().filter(|gpu| gpu.milligpu > 0).count();
         let mut lines = vec![format!(
-            "nodes: {}; GPUs: {held} of {} allocated; jobs: {} running, {} pending  {}",
-            all.len(),
+            "nodes: {}; GPUs: {allocated} of {} allocated; jobs: {} running, {} pending  {}",
+            all_nodes.len(),
             gpus().count(),
             last.running,
             last.waiting,
             printable(&last.alarm)
         )];
-        let mut nodes = Vec::from_iter(all.values().map(|(_, node)| node));
+        let mut nodes = Vec::from_iter(all_nodes.values().map(|(_, node)| node));
         nodes.sort_by_key(|node| (node.name.len(), &node.name));
         let shown = nodes
             .into_iter()
             .skip(top.first_node)
-            .take(self.node_count());
+            .take(self.nodes_per_page());
         lines.extend(
-            Vec::from_iter(shown.map(node))
-                .chunks(self.across())
+            Vec::from_iter(shown.map(node_cell))
+                .chunks(self.nodes_per_row())
                 .map(<[String]>::concat),
         );
         lines.push(String::new());
-        let left = self.rows.saturating_sub(lines.len() + 2);
-        let room = top.lines.len().min(left / 2);
-        lines.extend(self.jobs(top, left - room));
+        let free_rows = self.rows.saturating_sub(lines.len() + 2);
+        let height = top.detail_lines.len().min(free_rows / 2);
+        lines.extend(self.job_lines(top, free_rows - height));
         lines.push(String::new());
-        let skipped = if top.pane == Pane::Logs {
-            top.lines.len() - room
+        let skipped = if top.pane == DetailPane::Logs {
+            top.detail_lines.len() - height
         } else {
             0
         };
-        let about = top.lines.iter().skip(skipped).take(room);
-        lines.extend(about.map(|line| printable(&console::strip_ansi_codes(line))));
+        let details = top.detail_lines.iter().skip(skipped).take(height);
+        lines.extend(details.map(|line| printable(&console::strip_ansi_codes(line))));
         if self.is_live {
             lines.resize(self.rows.saturating_sub(1), String::new());
-            lines.push(match top.asked {
+            lines.push(match top.pending_cancel {
                 Some(id) => format!("cancel job {id}? y for yes"),
-                None if top.said.is_empty() => KEYS.to_owned(),
-                None => printable(&top.said),
+                None if top.status.is_empty() => KEY_HELP.to_owned(),
+                None => printable(&top.status),
             });
         }
-        let cut = |line: &String| {
+        let truncate = |line: &String| {
             console::truncate_str(line.trim_end(), self.columns - 1, "").into_owned()
         };
-        lines.iter().map(cut).collect()
+        lines.iter().map(truncate).collect()
     }
 }

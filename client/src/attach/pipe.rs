@@ -9,44 +9,45 @@ use futures_util::future::BoxFuture;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::client::{Client, jobs};
+use crate::client::{Client, jobs_stub};
 use crate::error::Error;
 
-/// Messages to a program that may wait here.
-const ATTACH_AHEAD: usize = 16;
-/// First and longest pause before a job whose tasks start is looked at again.
-const START_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The number of outgoing messages that may be buffered.
+const OUTBOX_CAPACITY: usize = 16;
+/// The shortest and longest interval between polls of a job whose tasks are starting.
+const START_POLL_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_secs(1));
 
-/// Takes what goes to the task. Dropping it ends that direction.
-pub type Outbox = tokio::sync::mpsc::Sender<v1::AttachRequest>;
+/// Sends data to the task. Dropping it closes that direction.
+pub type AttachSender = tokio::sync::mpsc::Sender<v1::AttachRequest>;
 
 impl Client {
-    /// A connection to a step or a port of a running task: what goes there, and what comes from it.
+    /// Connects to a step or a port of a running task, and returns the sending and receiving halves.
     pub fn attach<'a>(
         &'a self,
-        to: &'a v1::AttachTo,
-    ) -> BoxFuture<'a, Result<(Outbox, Streaming<v1::AttachResponse>), Error>> {
+        target: &'a v1::AttachTo,
+    ) -> BoxFuture<'a, Result<(AttachSender, Streaming<v1::AttachResponse>), Error>> {
         Box::pin(async move {
             let mut outbox = None;
             let call = self.call(|c| {
-                let (sender, requests) = tokio::sync::mpsc::channel(ATTACH_AHEAD);
-                let kind = Some(Kind::To(to.clone()));
-                // There is room for the first.
+                let (sender, requests) = tokio::sync::mpsc::channel(OUTBOX_CAPACITY);
+                let kind = Some(Kind::To(target.clone()));
+                // The channel is new, so it cannot be full.
                 let _ = sender.try_send(v1::AttachRequest { kind });
                 outbox = Some(sender);
-                async move { jobs(c).attach(ReceiverStream::new(requests)).await }
+                async move { jobs_stub(c).attach(ReceiverStream::new(requests)).await }
             });
-            let answers = call.await?;
+            let responses = call.await?;
             let outbox = outbox.expect("a call was made");
-            Ok((outbox, answers))
+            Ok((outbox, responses))
         })
     }
 }
 
-/// The job once its task of that rank, or each of them, has started or never will.
+/// Waits until the task of this rank, or every task, has started or never will.
 ///
 /// Tasks of an attempt start at different times: one node still pulls an image while the script on another wants to reach it.
-pub async fn once_started(
+pub async fn wait_until_started(
     client: &Client,
     mut job: JobView,
     rank: Option<u32>,
@@ -58,10 +59,10 @@ pub async fn once_started(
                 rank.is_none_or(|rank| rank == number) && task.phase == TaskPhase::Assigned
             })
     };
-    let mut pause = START_PAUSE.0;
+    let mut pause = START_POLL_INTERVAL.0;
     while job.attempt.as_ref().is_some_and(is_starting) {
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(START_PAUSE.1);
+        pause = (pause * 2).min(START_POLL_INTERVAL.1);
         job = client.job(job.id).await?;
     }
     Ok(job)
@@ -74,13 +75,13 @@ pub fn running_attempt(job: &JobView) -> Result<&Attempt, Error> {
             true => format!("`berth job {}` tells how it ended", job.id),
             false => format!("`berth why {}` tells what it waits for", job.id),
         };
-        let what = format!("job {} does not run", job.id);
-        Error::NotFound { what, hint }
+        let message = format!("job {} does not run", job.id);
+        Error::NotFound { message, hint }
     })
 }
 
-/// A task of an attempt, still without a step or a port.
-pub fn task_of(job: &JobView, attempt: &Attempt, rank: u32) -> AttachTo {
+/// Addresses a task of an attempt. The caller still has to set the step or port.
+pub fn task_target(job: &JobView, attempt: &Attempt, rank: u32) -> AttachTo {
     AttachTo {
         job: job.id.0,
         attempt: Some(attempt.epoch.0),

@@ -1,4 +1,4 @@
-//! A connection here, carried to a port of a task.
+//! Forwards a local TCP connection to a port of a task.
 
 use berth_proto::from_status;
 use berth_proto::step::CHUNK_BYTES;
@@ -12,16 +12,16 @@ use tonic::Streaming;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Carries one connection both ways, until both have ended.
-pub async fn forward(client: &Client, stream: TcpStream, to: &AttachTo) -> Result<(), Error> {
-    let (outbox, mut answers) = client.attach(to).await?;
-    // The first answer says that it stands.
-    next(&mut answers).await?;
+/// Forwards one connection in both directions, until both have closed.
+pub async fn forward(client: &Client, stream: TcpStream, target: &AttachTo) -> Result<(), Error> {
+    let (outbox, mut responses) = client.attach(target).await?;
+    // The first response confirms the connection.
+    next_response(&mut responses).await?;
     let _ = stream.set_nodelay(true);
-    let (mut from, mut into) = stream.into_split();
+    let (mut reader, mut writer) = stream.into_split();
     let up = async move {
         let mut chunk = vec![0; CHUNK_BYTES];
-        while let Ok(bytes @ 1..) = from.read(&mut chunk).await {
+        while let Ok(bytes @ 1..) = reader.read(&mut chunk).await {
             let kind = Some(Kind::Data(Bytes::copy_from_slice(&chunk[..bytes])));
             if outbox.send(AttachRequest { kind }).await.is_err() {
                 return;
@@ -29,19 +29,21 @@ pub async fn forward(client: &Client, stream: TcpStream, to: &AttachTo) -> Resul
         }
     };
     let down = async move {
-        while let Some(answer) = next(&mut answers).await? {
-            if into.write_all(&answer.data).await.is_err() {
+        while let Some(response) = next_response(&mut responses).await? {
+            if writer.write_all(&response.data).await.is_err() {
                 return Ok(());
             }
         }
-        let _ = into.shutdown().await;
+        let _ = writer.shutdown().await;
         Ok(())
     };
     let (_, result) = tokio::join!(up, down);
     result
 }
 
-async fn next(answers: &mut Streaming<AttachResponse>) -> Result<Option<AttachResponse>, Error> {
-    let answer = answers.message().await;
-    answer.map_err(|status| from_status(&status).into())
+async fn next_response(
+    responses: &mut Streaming<AttachResponse>,
+) -> Result<Option<AttachResponse>, Error> {
+    let response = responses.message().await;
+    response.map_err(|status| from_status(&status).into())
 }

@@ -1,93 +1,95 @@
-//! The shell around a [`Link`]: the connection to one host of a step, which is made anew whenever it breaks.
+//! The I/O driver of a [`HostLink`]: the connection to one host of a step, which reconnects whenever it breaks.
 
 use std::time::{Duration, Instant};
 
-use berth_agent_protocol::step::Ended;
-use berth_proto::step::{CHUNK_BYTES, Incoming, encode, id_from};
+use berth_agent_protocol::step::ProgramExit;
+use berth_proto::step::{CHUNK_BYTES, FrameDecoder, encode, id_from_random};
 use berth_proto::v1::attach_request::Kind;
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::{self, AttachRequest, AttachTo, FromStep, ToStep, from_step, to_step};
 use berth_proto::{from_status, v1::StepOf};
-use berth_step::link::{Effect, Link};
+use berth_step::link::{HostLink, LinkEffect};
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tonic::Streaming;
 
-use super::pipe::Outbox;
+use super::pipe::AttachSender;
 use crate::client::Client;
 use crate::error::Error;
 
-const PAUSE: Duration = Duration::from_millis(100);
-/// How long the last messages may take after its end.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the final messages may take after the step has ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the program is to do, or to be told.
-pub type Request = berth_step::link::Request<v1::Begin>;
+/// A command or input for the step's program.
+pub type StepControl = berth_step::link::LinkRequest<v1::Begin>;
 
-/// One step: where, and with what. Whoever leaves it before its end sends `Cancel`, or the host waits for minutes.
+/// A connection to one step. A caller that leaves before the step ends must send `Cancel`, or the host waits for
+/// minutes.
 #[derive(Debug)]
 pub struct StepConnection {
     to: AttachTo,
     step: StepOf,
-    link: Link<v1::Begin>,
-    requests: mpsc::UnboundedReceiver<Request>,
+    link: HostLink<v1::Begin>,
+    requests: mpsc::UnboundedReceiver<StepControl>,
     ready: watch::Sender<Option<v1::Ready>>,
-    taken: watch::Sender<u64>,
+    consumed: watch::Sender<u64>,
     connected: watch::Sender<bool>,
 }
 
-/// How to speak to a step while [`StepConnection::run`] runs.
+/// Controls a step while [`StepConnection::run`] is running.
 #[derive(Clone, Debug)]
 pub struct StepHandle {
-    requests: mpsc::UnboundedSender<Request>,
-    /// Where the step is, as soon as it has a place.
+    requests: mpsc::UnboundedSender<StepControl>,
+    /// The host's `Ready` message, once the step has been placed.
     pub ready: watch::Receiver<Option<v1::Ready>>,
-    /// Bytes of input that the program has taken. A sender stays within `WINDOW_BYTES` of it.
-    pub taken: watch::Receiver<u64>,
-    /// True while the host is reached.
+    /// The bytes of input that the program has consumed. A sender must stay within `WINDOW_BYTES` of this.
+    pub consumed: watch::Receiver<u64>,
     pub connected: watch::Receiver<bool>,
 }
 
 impl StepHandle {
-    /// Passes a request on; after the end of the step it is dropped.
-    pub fn send(&self, request: Request) {
+    /// Forwards a request, or drops it if the step has ended.
+    pub fn send(&self, request: StepControl) {
         let _ = self.requests.send(request);
     }
 }
 
-/// A name that no other step has.
+/// Generates a unique step id.
 pub fn new_step_id() -> String {
-    id_from(uuid::Uuid::now_v7().as_u128())
+    id_from_random(uuid::Uuid::now_v7().as_u128())
 }
 
 impl StepConnection {
-    /// To a step that is made if it is not there; with `gpus` and `cpus` of the task for itself if they are given.
+    /// Prepares a connection to a step, which is created if it does not exist. Any GPUs and CPUs in `step` are reserved
+    /// for it from the task's.
     pub fn new(to: AttachTo, step: StepOf) -> (Self, StepHandle) {
         let (sender, requests) = mpsc::unbounded_channel();
         let connection = Self {
             to,
             step,
-            link: Link::default(),
+            link: HostLink::default(),
             requests,
             ready: watch::Sender::default(),
-            taken: watch::Sender::default(),
+            consumed: watch::Sender::default(),
             connected: watch::Sender::default(),
         };
         let handle = StepHandle {
             requests: sender,
             ready: connection.ready.subscribe(),
-            taken: connection.taken.subscribe(),
+            consumed: connection.consumed.subscribe(),
             connected: connection.connected.subscribe(),
         };
         (connection, handle)
     }
 
-    /// Serves the step until it is over, however long masters are away. `output` gets what it prints, with true for standard error.
+    /// Drives the step to its end, through master outages of any length. `output` receives its output, with `true` for
+    /// stderr.
     pub async fn run(
         mut self,
         client: &Client,
         mut output: impl FnMut(&[u8], bool),
-    ) -> Result<Ended, Error> {
+    ) -> Result<ProgramExit, Error> {
         let start = Instant::now();
         loop {
             while let Ok(request) = self.requests.try_recv() {
@@ -95,7 +97,7 @@ impl StepConnection {
             }
             let served = self.serve(client, &mut output).await;
             self.connected.send_replace(false);
-            let answer = match served {
+            let api_error = match served {
                 Ok(Some(ended)) => return Ok(ended),
                 Ok(None) | Err(Error::Unreachable { .. }) => None,
                 Err(Error::Api(error)) => Some(error),
@@ -104,12 +106,12 @@ impl StepConnection {
             let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or_default();
             if !self
                 .link
-                .on_broken(now_ms, answer.as_deref(), self.step.start)
-                && let Some(error) = answer
+                .on_broken(now_ms, api_error.as_deref(), self.step.start)
+                && let Some(error) = api_error
             {
                 return Err(Error::Api(error));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
     }
 
@@ -118,35 +120,35 @@ impl StepConnection {
         &mut self,
         client: &Client,
         output: &mut impl FnMut(&[u8], bool),
-    ) -> Result<Option<Ended>, Error> {
+    ) -> Result<Option<ProgramExit>, Error> {
         let step = StepOf {
-            start: self.step.start && self.link.may_make_host(),
+            start: self.step.start && self.link.can_create_host(),
             ..self.step.clone()
         };
         let to = AttachTo {
             target: Some(Target::Step(step)),
             ..self.to.clone()
         };
-        let (outbox, mut answers) = client.attach(&to).await?;
+        let (outbox, mut responses) = client.attach(&to).await?;
         send(&outbox, self.link.resume().into()).await;
-        let mut incoming = Incoming::default();
+        let mut incoming = FrameDecoder::default();
         loop {
             let effects = tokio::select! {
-                answer = answers.message() => {
-                    let Some(answer) = answer.map_err(|status| from_status(&status))? else {
+                response = responses.message() => {
+                    let Some(response) = response.map_err(|status| from_status(&status))? else {
                         return Ok(None);
                     };
-                    incoming.push(&answer.data);
+                    incoming.push(&response.data);
                     self.on_messages(&mut incoming)?
                 }
                 Some(request) = self.requests.recv() => self.link.on_request(request),
             };
             for effect in effects {
                 match effect {
-                    Effect::Send(message) => send(&outbox, message.into()).await,
-                    Effect::Print(data, error) => output(&data, error),
-                    Effect::Close(ended) => {
-                        close(outbox, answers).await;
+                    LinkEffect::Send(message) => send(&outbox, message.into()).await,
+                    LinkEffect::Print(data, is_stderr) => output(&data, is_stderr),
+                    LinkEffect::Close(ended) => {
+                        close(outbox, responses).await;
                         return ended
                             .map(Some)
                             .ok_or_else(|| Error::failed("it is cancelled", ""));
@@ -156,11 +158,14 @@ impl StepConnection {
         }
     }
 
-    fn on_messages(&mut self, incoming: &mut Incoming) -> Result<Vec<Effect<v1::Begin>>, Error> {
+    fn on_messages(
+        &mut self,
+        incoming: &mut FrameDecoder,
+    ) -> Result<Vec<LinkEffect<v1::Begin>>, Error> {
         let hint = "are `berth` and the node's agent of the same version?";
         let mut effects = Vec::new();
         while let Some(FromStep { kind }) = incoming
-            .take()
+            .next_message()
             .map_err(|error| Error::failed(error.to_string(), hint))?
         {
             let Some(kind) = kind else { continue };
@@ -171,25 +176,25 @@ impl StepConnection {
             effects.extend(self.link.on_message(kind.into()));
         }
         let bytes = self.link.read_bytes();
-        self.taken
-            .send_if_modified(|taken| std::mem::replace(taken, bytes) != bytes);
+        self.consumed
+            .send_if_modified(|consumed| std::mem::replace(consumed, bytes) != bytes);
         Ok(effects)
     }
 }
 
-pub(super) async fn send(outbox: &Outbox, kind: to_step::Kind) {
+pub(super) async fn send(outbox: &AttachSender, kind: to_step::Kind) {
     let message = encode(&ToStep { kind: Some(kind) });
-    // A long one goes in pieces.
-    for piece in message.chunks(CHUNK_BYTES) {
-        let kind = Some(Kind::Data(Bytes::copy_from_slice(piece)));
+    // Long messages are split into chunks.
+    for chunk in message.chunks(CHUNK_BYTES) {
+        let kind = Some(Kind::Data(Bytes::copy_from_slice(chunk)));
         // A broken connection is noticed where it is read.
         let _ = outbox.send(AttachRequest { kind }).await;
     }
 }
 
-/// Lets the last words arrive: the other side closes then.
-async fn close(outbox: Outbox, mut answers: Streaming<v1::AttachResponse>) {
+/// Closes the sending half, and waits for the peer to close, so that the final messages are delivered.
+async fn close(outbox: AttachSender, mut responses: Streaming<v1::AttachResponse>) {
     drop(outbox);
-    let goes = async { while let Ok(Some(_)) = answers.message().await {} };
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, goes).await;
+    let drain = async { while let Ok(Some(_)) = responses.message().await {} };
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, drain).await;
 }

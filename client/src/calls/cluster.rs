@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use berth_api::{MasterView, StatusView};
 use berth_proto::v1::cluster_client::ClusterClient;
-use berth_proto::{MAX_ANSWER_BYTES, rpc, v1};
-use berth_types::{CertificateView, ErrorKind, Event, Identity, Report};
+use berth_proto::{MAX_RESPONSE_BYTES, rpc, v1};
+use berth_types::{CertIdentity, CertificateView, ClusterEvent, ErrorKind, GoodputReport};
 use futures_util::future::BoxFuture;
 use tonic::Streaming;
 
-use crate::client::Channel;
 use crate::client::Client;
+use crate::client::MasterChannel;
 use crate::error::Error;
 
 impl Client {
-    /// The cluster at a glance.
+    /// Returns a summary of the cluster.
     pub fn status(&self) -> BoxFuture<'_, Result<StatusView, Error>> {
         Box::pin(async move {
             let call = self.unary(rpc::CLUSTER_STATUS, v1::StatusRequest {});
@@ -22,22 +22,21 @@ impl Client {
         })
     }
 
-    /// What the GPU time of the cluster was for.
-    pub async fn report(&self, last: Duration) -> Result<Report, Error> {
+    /// Returns a breakdown of the cluster's GPU time over the `last` period.
+    pub async fn report(&self, last: Duration) -> Result<GoodputReport, Error> {
         let last_ms = u64::try_from(last.as_millis()).unwrap_or(u64::MAX);
         let request = v1::ReportRequest { last_ms };
         let call = self.unary(rpc::CLUSTER_REPORT, request);
-        Ok(Report::try_from(call.await?)?)
+        Ok(GoodputReport::try_from(call.await?)?)
     }
 
-    /// All masters.
     pub async fn masters(&self) -> Result<Vec<MasterView>, Error> {
         let call = self.unary(rpc::CLUSTER_MEMBERS, v1::MembersRequest {});
         let views = call.await?.masters.into_iter().map(MasterView::try_from);
         Ok(views.collect::<Result<_, _>>()?)
     }
 
-    /// Lets a master join.
+    /// Adds a master to the cluster, optionally in place of another.
     pub async fn add_master(
         &self,
         id: u64,
@@ -52,21 +51,20 @@ impl Client {
         Ok(self.unary(rpc::CLUSTER_ADD_MASTER, request).await?.text)
     }
 
-    /// Removes a master.
     pub async fn remove_master(&self, id: u64) -> Result<String, Error> {
         let was_member = self.masters().await?.iter().any(|m| m.id.0 == id);
         let request = v1::RemoveMasterRequest { id };
         let call = self.unary(rpc::CLUSTER_REMOVE_MASTER, request);
         match call.await {
-            // The answer to an earlier try went with the master that it removed.
-            Err(error) if was_member && error.is_refusal(ErrorKind::NotFound) => {
+            // An earlier try succeeded, but its response was lost with the master that it removed.
+            Err(error) if was_member && error.is_api_error(ErrorKind::NotFound) => {
                 Ok(format!("master {id} is removed"))
             }
-            done => Ok(done?.text),
+            result => Ok(result?.text),
         }
     }
 
-    /// Makes a join token.
+    /// Creates a join token.
     pub async fn create_token(
         &self,
         request: v1::CreateTokenRequest,
@@ -74,7 +72,8 @@ impl Client {
         self.unary(rpc::SECURITY_CREATE_TOKEN, request).await
     }
 
-    /// As an admin, has a node's signing request signed. Returns its certificate and then those of the authorities, all in DER.
+    /// Has a node's certificate signing request signed, which requires an admin. Returns the certificate followed by
+    /// the CA certificates, all in DER.
     pub async fn certify_node(&self, name: &str, request: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
         let token = self.create_token(v1::CreateTokenRequest {
             role: v1::Role::Node.into(),
@@ -87,20 +86,20 @@ impl Client {
             name: name.to_owned(),
             signing_request: request.into(),
         };
-        let answer = self.unary(rpc::SECURITY_JOIN, request).await?;
-        let chain = std::iter::once(&answer.certificate).chain(&answer.authorities);
+        let response = self.unary(rpc::SECURITY_JOIN, request).await?;
+        let chain = std::iter::once(&response.certificate).chain(&response.authorities);
         Ok(chain.map(|der| der.to_vec()).collect())
     }
 
-    /// Certificates on record.
+    /// Lists the certificates on record.
     pub async fn certificates(&self) -> Result<Vec<CertificateView>, Error> {
         let request = v1::ListCertificatesRequest {};
         let call = self.unary(rpc::SECURITY_LIST_CERTIFICATES, request);
         Ok(Vec::try_from(call.await?)?)
     }
 
-    /// Voids every certificate of somebody.
-    pub async fn revoke(&self, identity: &Identity) -> Result<String, Error> {
+    /// Revokes every certificate of an identity.
+    pub async fn revoke(&self, identity: &CertIdentity) -> Result<String, Error> {
         let request = v1::RevokeRequest {
             role: v1::Role::from(identity.role).into(),
             name: identity.name.clone(),
@@ -108,20 +107,24 @@ impl Client {
         Ok(self.unary(rpc::SECURITY_REVOKE, request).await?.text)
     }
 
-    /// The replicated state, in chunks.
+    /// Streams a snapshot of the replicated state.
     pub fn snapshot(&self) -> BoxFuture<'_, Result<Streaming<v1::SnapshotChunk>, Error>> {
-        self.call(|c| async move { cluster(c).snapshot(v1::SnapshotRequest {}).await })
+        self.call(|c| async move { cluster_stub(c).snapshot(v1::SnapshotRequest {}).await })
     }
 
-    /// A page of events, and the number to ask for next.
-    pub async fn events(&self, since_seq: u64, limit: u32) -> Result<(Vec<Event>, u64), Error> {
+    /// Returns a page of events, and the sequence number at which the next page starts.
+    pub async fn events(
+        &self,
+        since_seq: u64,
+        limit: u32,
+    ) -> Result<(Vec<ClusterEvent>, u64), Error> {
         let request = v1::EventsRequest { since_seq, limit };
-        let answer = self.unary(rpc::CLUSTER_EVENTS, request).await?;
-        let events = answer.events.into_iter().map(Event::try_from);
-        Ok((events.collect::<Result<_, _>>()?, answer.next_seq))
+        let response = self.unary(rpc::CLUSTER_EVENTS, request).await?;
+        let events = response.events.into_iter().map(ClusterEvent::try_from);
+        Ok((events.collect::<Result<_, _>>()?, response.next_seq))
     }
 }
 
-fn cluster(channel: Channel) -> ClusterClient<Channel> {
-    ClusterClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+fn cluster_stub(channel: MasterChannel) -> ClusterClient<MasterChannel> {
+    ClusterClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

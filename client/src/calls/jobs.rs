@@ -10,16 +10,16 @@ use berth_types::{JobBrief, JobFilter, JobId, JobLedger, JobView};
 use futures_util::future::BoxFuture;
 use tonic::Streaming;
 
-use crate::client::{Client, jobs};
+use crate::client::{Client, jobs_stub};
 use crate::error::Error;
 
-/// After so many jobs the connection gets a turn, since it may share the thread.
-const DECODED_AT_ONCE: usize = 64;
+/// Decoding yields after this many jobs, since the connection may share the thread.
+const YIELD_EVERY: usize = 64;
 
 /// The jobs of all pages of a list.
 #[derive(Debug, Default)]
-pub struct Listing {
-    /// Those that are not among the briefs.
+pub struct JobListing {
+    /// The jobs that are not in `briefs`.
     pub jobs: Vec<JobView>,
     /// Empty unless [`JobFilter::briefs`] is set.
     pub briefs: Vec<JobBrief>,
@@ -27,26 +27,25 @@ pub struct Listing {
 
 async fn decode<T>(
     items: impl Iterator<Item = Result<T, DecodeError>>,
-    all: &mut Vec<T>,
+    decoded: &mut Vec<T>,
 ) -> Result<(), Error> {
-    for (at, item) in items.enumerate() {
-        all.push(item?);
-        if at % DECODED_AT_ONCE == 0 {
+    for (index, item) in items.enumerate() {
+        decoded.push(item?);
+        if index % YIELD_EVERY == 0 {
             tokio::task::yield_now().await;
         }
     }
     Ok(())
 }
 
-impl Listing {
-    async fn add(&mut self, page: JobPage) -> Result<(), Error> {
+impl JobListing {
+    async fn add_page(&mut self, page: JobPage) -> Result<(), Error> {
         decode(page.jobs(), &mut self.jobs).await?;
         decode(page.briefs(), &mut self.briefs).await
     }
 }
 
 impl Client {
-    /// One job.
     pub fn job(&self, id: JobId) -> BoxFuture<'_, Result<JobView, Error>> {
         Box::pin(async move {
             let call = self.unary(rpc::JOBS_GET, v1::GetJobRequest { job: id.0 });
@@ -54,34 +53,35 @@ impl Client {
         })
     }
 
-    /// A page of jobs, and the token of the next one.
+    /// Returns a page of jobs, and the token of the next page.
     pub async fn list(&self, filter: &JobFilter) -> Result<(Vec<JobView>, Option<u64>), Error> {
         let page = self.page(filter.into()).await?;
         Ok((page.jobs().collect::<Result<_, _>>()?, page.next_page_token))
     }
 
-    /// The jobs of all pages. With `outlines`, their settings may be only those that other users see.
-    pub async fn list_all(&self, filter: &JobFilter, outlines: bool) -> Result<Listing, Error> {
+    /// Lists the jobs of all pages. With `outlines`, specs may be reduced to what other users see.
+    pub async fn list_all(&self, filter: &JobFilter, outlines: bool) -> Result<JobListing, Error> {
         // Older masters do not filter by time. Finished jobs come last, the latest end first.
-        let is_early = |job: &JobView| job.ended_ms.is_some_and(|ms| ms < filter.ended_since_ms);
-        let ask = |page_token| {
+        let ended_too_early =
+            |job: &JobView| job.ended_ms.is_some_and(|ms| ms < filter.ended_since_ms);
+        let fetch_page = |page_token| {
             self.page(v1::ListJobsRequest {
                 page_token,
                 outlines,
                 ..filter.into()
             })
         };
-        let (mut all, mut page) = (Listing::default(), ask(filter.page_token).await?);
+        let (mut listing, mut page) = (JobListing::default(), fetch_page(filter.page_token).await?);
         loop {
             let last = page.jobs().next_back().transpose()?;
-            if page.next_page_token.is_none() || last.as_ref().is_some_and(is_early) {
-                all.add(page).await?;
-                all.jobs.retain(|job| !is_early(job));
-                return Ok(all);
+            if page.next_page_token.is_none() || last.as_ref().is_some_and(ended_too_early) {
+                listing.add_page(page).await?;
+                listing.jobs.retain(|job| !ended_too_early(job));
+                return Ok(listing);
             }
-            // The master makes the next page meanwhile.
-            let next = ask(page.next_page_token);
-            page = tokio::try_join!(next, all.add(page))?.0;
+            // Decode this page while the master prepares the next.
+            let next = fetch_page(page.next_page_token);
+            page = tokio::try_join!(next, listing.add_page(page))?.0;
         }
     }
 
@@ -90,7 +90,7 @@ impl Client {
         self.unary(rpc::JOBS_LIST_PAGE, request).await
     }
 
-    /// Cancels a job; returns a sentence for people.
+    /// Cancels a job, and returns a message for the user.
     pub async fn cancel(&self, id: JobId, user: &str) -> Result<String, Error> {
         let request = v1::CancelJobRequest {
             job: id.0,
@@ -99,7 +99,7 @@ impl Client {
         Ok(self.unary(rpc::JOBS_CANCEL, request).await?.text)
     }
 
-    /// Gives a job another number of workers; returns a sentence for people.
+    /// Changes a job's number of workers, and returns a message for the user.
     pub async fn scale(
         &self,
         id: JobId,
@@ -117,7 +117,7 @@ impl Client {
         Ok(self.unary(rpc::JOBS_SCALE, request).await?.text)
     }
 
-    /// Holds, releases or requeues a job, or changes an array; returns a sentence for people.
+    /// Holds, releases or requeues a job, or changes an array. Returns a message for the user.
     pub async fn change(&self, id: JobId, change: Change, user: &str) -> Result<String, Error> {
         let request = v1::ChangeJobRequest {
             job: id.0,
@@ -127,13 +127,13 @@ impl Client {
         Ok(self.unary(rpc::JOBS_CHANGE, request).await?.text)
     }
 
-    /// Why a job waits.
-    pub async fn why(&self, id: JobId) -> Result<WhyView, Error> {
+    /// Explains why a job is waiting.
+    pub async fn why_pending(&self, id: JobId) -> Result<WhyView, Error> {
         let call = self.unary(rpc::JOBS_WHY, v1::WhyRequest { job: id.0 });
         Ok(WhyView::try_from(call.await?)?)
     }
 
-    /// Events from a sequence number on (0: from now on), then as they happen.
+    /// Streams events from `from_seq` onwards, or from now if it is 0.
     pub fn watch(
         &self,
         from_seq: u64,
@@ -143,18 +143,18 @@ impl Client {
             from_seq,
             job: job.map(|j| j.0),
         };
-        self.call(move |c| async move { jobs(c).watch(request).await })
+        self.call(move |c| async move { jobs_stub(c).watch(request).await })
     }
 
-    /// Output of a task.
+    /// Streams a task's output.
     pub fn logs(
         &self,
         &request: &v1::LogsRequest,
     ) -> BoxFuture<'_, Result<Streaming<v1::LogChunk>, Error>> {
-        self.call(move |c| async move { jobs(c).logs(request).await })
+        self.call(move |c| async move { jobs_stub(c).logs(request).await })
     }
 
-    /// What the GPU time that a job held was for.
+    /// Returns a breakdown of a job's allocated GPU time.
     pub async fn ledger(&self, job: JobId) -> Result<JobLedger, Error> {
         let request = v1::GetLedgerRequest { job: job.0 };
         let call = self.unary(rpc::JOBS_GET_LEDGER, request);

@@ -9,4 +9,4 @@ mod secrets_and_uploads;
 mod services;
 mod views;
 
-pub use jobs::Listing;
+pub use jobs::JobListing;

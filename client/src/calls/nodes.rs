@@ -8,13 +8,15 @@ use crate::client::Client;
 use crate::error::Error;
 
 impl Client {
-    /// All nodes.
+    /// Lists all nodes, in natural order of their names.
     pub fn nodes(&self) -> BoxFuture<'_, Result<Vec<NodeView>, Error>> {
         Box::pin(async move {
             let call = self.unary(rpc::NODES_LIST, v1::ListNodesRequest {});
             let views = call.await?.nodes.into_iter().map(NodeView::try_from);
             let mut nodes: Vec<NodeView> = views.collect::<Result<_, _>>()?;
-            nodes.sort_by(|a, b| natural(&a.spec.name).cmp(&natural(&b.spec.name)));
+            nodes.sort_by(|a, b| {
+                natural_sort_key(&a.spec.name).cmp(&natural_sort_key(&b.spec.name))
+            });
             Ok(nodes)
         })
     }
@@ -37,7 +39,7 @@ impl Client {
         Ok(self.unary(rpc::NODES_UNDRAIN, request).await?.text)
     }
 
-    /// Says that a lost node is not running anything.
+    /// Declares that a lost node is no longer running anything.
     pub async fn fence(&self, name: &str) -> Result<String, Error> {
         let request = v1::FenceRequest {
             name: name.to_owned(),
@@ -73,8 +75,12 @@ impl Client {
         Ok(self.unary(rpc::NODES_QUARANTINE, request).await?.text)
     }
 
-    /// Has a node, or one of its GPUs, tested and used again.
-    pub async fn put_back(&self, name: &str, gpu: Option<String>) -> Result<String, Error> {
+    /// Returns a quarantined node or GPU to service, after a health test.
+    pub async fn return_to_service(
+        &self,
+        name: &str,
+        gpu: Option<String>,
+    ) -> Result<String, Error> {
         let request = v1::ReturnRequest {
             name: name.to_owned(),
             gpu,
@@ -84,7 +90,7 @@ impl Client {
 }
 
 /// Orders `n2` before `n10`.
-fn natural(name: &str) -> (&str, u64, &str) {
+fn natural_sort_key(name: &str) -> (&str, u64, &str) {
     let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
     (prefix, name[prefix.len()..].parse().unwrap_or(0), name)
 }

@@ -1,7 +1,7 @@
-//! Calls of a bridge.
+//! The calls that the Kubernetes bridge makes.
 
 use berth_proto::{rpc, v1};
-use berth_types::pods::{PodQuery, PodReport, PodWork};
+use berth_types::pods::{PodQuery, PodReport, PodSync};
 use berth_types::{JobId, JobSpec};
 
 use crate::client::Client;
@@ -17,13 +17,13 @@ impl Client {
         Ok(JobId(self.with_new_key(submit).await?.job))
     }
 
-    /// Jobs of pods, and nodes.
-    pub async fn list_pods(&self, query: PodQuery) -> Result<PodWork, Error> {
+    /// Lists pod jobs and nodes.
+    pub async fn list_pods(&self, query: PodQuery) -> Result<PodSync, Error> {
         let call = self.unary(rpc::PODS_LIST, v1::PodQuery::from(query));
         Ok(call.await?.try_into()?)
     }
 
-    /// Tells what was seen in Kubernetes.
+    /// Reports the state observed in Kubernetes.
     pub async fn report_pods(&self, report: &PodReport) -> Result<(), Error> {
         self.unary(rpc::PODS_REPORT, v1::PodReport::from(report))
             .await

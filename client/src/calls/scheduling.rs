@@ -2,27 +2,27 @@
 
 use berth_proto::{rpc, v1};
 use berth_types::{
-    JobId, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView, SiteConfig,
-    TeamUsage, TeamView, Window,
+    JobId, NodeReservation, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView,
+    SiteConfig, TeamUsage, TeamView,
 };
 
 use crate::client::Client;
 use crate::error::Error;
 
 impl Client {
-    /// All queues that have rules.
+    /// Lists the configured queues.
     pub async fn queues(&self) -> Result<Vec<QueueView>, Error> {
         let call = self.unary(rpc::QUEUES_LIST, v1::ListQueuesRequest {});
         Ok(Vec::try_from(call.await?)?)
     }
 
-    /// Changes a queue's rules.
+    /// Changes a queue's settings.
     pub async fn set_queue(&self, name: &str, change: &QueueChange) -> Result<String, Error> {
         let request = v1::SetQueueRequest::new(name, change);
         Ok(self.unary(rpc::QUEUES_SET, request).await?.text)
     }
 
-    /// Drops a queue's rules.
+    /// Deletes a queue's settings.
     pub async fn delete_queue(&self, name: &str) -> Result<String, Error> {
         let request = v1::DeleteQueueRequest {
             name: name.to_owned(),
@@ -30,18 +30,18 @@ impl Client {
         Ok(self.unary(rpc::QUEUES_DELETE, request).await?.text)
     }
 
-    /// All queues, teams and QOS, and their revision.
+    /// Returns all queues, teams and QOS, with the revision of that configuration.
     pub async fn config(&self) -> Result<(SiteConfig, u64), Error> {
-        let answer = self
+        let response = self
             .unary(rpc::QUEUES_GET_CONFIG, v1::GetConfigRequest {})
             .await?;
         Ok((
-            answer.config.unwrap_or_default().try_into()?,
-            answer.revision,
+            response.config.unwrap_or_default().try_into()?,
+            response.revision,
         ))
     }
 
-    /// Replaces all of them. With a revision, it fails with `CONFIG_CHANGED` if somebody else has changed them since.
+    /// Replaces all queues, teams and QOS. With a `revision`, fails with `CONFIG_CHANGED` if they have changed since.
     pub async fn apply_config(
         &self,
         config: SiteConfig,
@@ -52,13 +52,13 @@ impl Client {
         Ok(self.unary(rpc::QUEUES_APPLY_CONFIG, request).await?.text)
     }
 
-    /// How the teams stand, by name.
+    /// Returns each team's current usage, ordered by name.
     pub async fn teams(&self) -> Result<Vec<TeamView>, Error> {
         let call = self.unary(rpc::QUEUES_LIST_TEAMS, v1::ListTeamsRequest {});
         Ok(call.await?.teams.into_iter().map(Into::into).collect())
     }
 
-    /// Allocated time by team and user; up to now without an end.
+    /// Returns allocated time by team and user. `to_ms` defaults to now.
     pub async fn team_usage(&self, from_ms: u64, to_ms: Option<u64>) -> Result<TeamUsage, Error> {
         let request = v1::GetTeamUsageRequest { from_ms, to_ms };
         Ok(self
@@ -67,8 +67,8 @@ impl Client {
             .into())
     }
 
-    /// Reservations that are not over.
-    pub async fn reservations(&self) -> Result<Vec<Window>, Error> {
+    /// Lists current and future reservations.
+    pub async fn reservations(&self) -> Result<Vec<NodeReservation>, Error> {
         let call = self.unary(
             rpc::QUEUES_LIST_RESERVATIONS,
             v1::ListReservationsRequest {},
@@ -77,21 +77,20 @@ impl Client {
             .await?
             .reservations
             .into_iter()
-            .map(Window::from)
+            .map(NodeReservation::from)
             .collect())
     }
 
-    /// Sets nodes aside, or changes the reservation of that name.
-    pub async fn set_reservation(&self, window: &Window) -> Result<String, Error> {
-        if window.repeat_ms > 0 {
-            // Masters that would drop the field refuse this call.
+    /// Creates a reservation, or updates the one of the same name.
+    pub async fn set_reservation(&self, reservation: &NodeReservation) -> Result<String, Error> {
+        if reservation.repeat_ms > 0 {
+            // A version check: masters that would silently drop `repeat_ms` reject this call.
             self.teams().await?;
         }
-        let request = v1::Reservation::from(window.clone());
+        let request = v1::Reservation::from(reservation.clone());
         Ok(self.unary(rpc::QUEUES_SET_RESERVATION, request).await?.text)
     }
 
-    /// Ends a reservation.
     pub async fn delete_reservation(&self, name: &str) -> Result<String, Error> {
         let request = v1::DeleteReservationRequest {
             name: name.to_owned(),
@@ -102,13 +101,13 @@ impl Client {
             .text)
     }
 
-    /// How much say the learned policy has.
+    /// Returns the rollout status of the learned policy.
     pub async fn policy(&self) -> Result<PolicyView, Error> {
         let call = self.unary(rpc::POLICIES_GET, v1::GetPolicyRequest {});
         Ok(PolicyView::try_from(call.await?)?)
     }
 
-    /// Changes how much say the learned policy has.
+    /// Changes how much control the learned policy has.
     pub async fn change_policy(
         &self,
         change: &PolicyChange,
@@ -119,13 +118,13 @@ impl Client {
         Ok(self.unary(rpc::POLICIES_CHANGE, request).await?.text)
     }
 
-    /// Hands in what the trainer's replays of the last week gave.
+    /// Records the results of the trainer's replays of the last week.
     pub async fn record_replay(&self, replay: berth_types::WeekReplay) -> Result<(), Error> {
         let request = v1::ChangePolicyRequest::from(replay);
         self.unary(rpc::POLICIES_CHANGE, request).await.map(drop)
     }
 
-    /// Why the learned policy wants what it wants for a job.
+    /// Explains the learned policy's decisions for a job.
     pub async fn explain_policy(&self, id: JobId) -> Result<PolicyExplanation, Error> {
         let request = v1::ExplainPolicyRequest { job: id.0 };
         let call = self.unary(rpc::POLICIES_EXPLAIN, request);

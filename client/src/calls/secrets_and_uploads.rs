@@ -5,7 +5,7 @@ use berth_proto::{rpc, v1};
 use crate::client::Client;
 use crate::error::Error;
 
-/// A call whose request and answer are those of the wire.
+/// Defines methods that take and return the protobuf messages unconverted.
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident = $method:ident($request:ident) -> $answer:ident;)*) => {
         impl Client {$(
@@ -18,16 +18,16 @@ macro_rules! calls {
 }
 
 calls! {
-    /// Makes a secret, or gives it another value.
+    /// Creates or updates a secret.
     set_secret = SECRETS_SET(SetSecretRequest) -> Done;
     /// Deletes a secret.
     delete_secret = SECRETS_DELETE(DeleteSecretRequest) -> Done;
-    /// Secrets, without their values.
+    /// Lists secrets, without their values.
     secrets = SECRETS_LIST(ListSecretsRequest) -> ListSecretsResponse;
-    /// Seals all secrets under the newest key.
+    /// Re-encrypts all secrets with the newest key.
     reseal = SECRETS_RESEAL(ResealRequest) -> Done;
-    /// Those of these chunks that the masters lack.
+    /// Returns which of these chunks the masters lack.
     missing_chunks = SUPPLIES_MISSING_CHUNKS(ChunkNames) -> ChunkNames;
-    /// Gives the masters chunks of an upload.
+    /// Uploads chunks to the masters.
     put_chunks = SUPPLIES_PUT_CHUNKS(Chunks) -> Done;
 }

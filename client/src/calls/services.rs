@@ -2,21 +2,21 @@
 
 use berth_api::GatewayReport;
 use berth_proto::{rpc, v1};
-use berth_types::{AccessKey, JobView, Routes};
+use berth_types::{AccessKey, GatewayRoutes, JobView};
 
 use crate::client::Client;
 use crate::error::Error;
 
 impl Client {
-    /// All services that are not over.
+    /// Lists the services that have not ended.
     pub async fn services(&self) -> Result<Vec<JobView>, Error> {
         let call = self.unary(rpc::SERVICES_LIST, v1::ListServicesRequest {});
         let jobs = call.await?.jobs.into_iter().map(JobView::try_from);
         Ok(jobs.collect::<Result<_, _>>()?)
     }
 
-    /// A gateway's counts, for where requests go.
-    pub async fn route(&self, report: &GatewayReport) -> Result<Routes, Error> {
+    /// Reports a gateway's request counts, and returns the current routes.
+    pub async fn route(&self, report: &GatewayReport) -> Result<GatewayRoutes, Error> {
         let call = self.unary(rpc::SERVICES_ROUTE, v1::GatewayReport::from(report));
         Ok(call.await?.into())
     }
@@ -38,8 +38,9 @@ impl Client {
         Ok(call.await?.keys.into_iter().map(Into::into).collect())
     }
 
-    /// The job itself, or for a service the replica that people mean: a ready one, one that has run, or its last.
-    pub async fn with_tasks(&self, job: JobView) -> Result<JobView, Error> {
+    /// For a service, returns a representative replica: a ready one, else one that has run, else the last. Returns any
+    /// other job unchanged.
+    pub async fn resolve_replica(&self, job: JobView) -> Result<JobView, Error> {
         let Some(service) = &job.service else {
             return Ok(job);
         };
@@ -47,8 +48,8 @@ impl Client {
             .replicas
             .iter()
             .find(|replica| !replica.address.is_empty());
-        let meant = service.ready().next().or(placed).map(|replica| replica.job);
-        match meant.or(service.last_replica) {
+        let preferred = service.ready().next().or(placed).map(|replica| replica.job);
+        match preferred.or(service.last_replica) {
             Some(replica) => self.job(replica).await,
             None => Ok(job),
         }

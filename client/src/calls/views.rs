@@ -1,14 +1,14 @@
-//! Calls of those who watch a cluster, and about messages.
+//! Calls for dashboards and notifications.
 
 use berth_proto::{rpc, v1};
 use berth_types::JobId;
-use berth_types::notifications::Notify;
+use berth_types::notifications::NotifySettings;
 
 use crate::client::Client;
 use crate::error::Error;
 
 impl Client {
-    /// Whom the masters take this client for.
+    /// Returns the identity as which the masters authenticate this client.
     pub async fn caller(&self) -> Result<v1::Caller, Error> {
         self.unary(rpc::VIEWS_GET_CALLER, v1::GetCallerRequest {})
             .await
@@ -19,22 +19,26 @@ impl Client {
         self.unary(rpc::VIEWS_GET_OVERVIEW, request).await
     }
 
-    /// How a job does over time.
-    pub async fn curves(&self, job: JobId) -> Result<v1::JobCurves, Error> {
+    /// Returns a job's metrics over time.
+    pub async fn job_metrics(&self, job: JobId) -> Result<v1::JobCurves, Error> {
         let request = v1::GetCurvesRequest { job: job.0 };
         self.unary(rpc::VIEWS_GET_CURVES, request).await
     }
 
-    /// A page of who held which GPU.
-    pub async fn holdings(
+    /// Returns a page of the GPU allocation history.
+    pub async fn gpu_allocations(
         &self,
         request: v1::ListHoldingsRequest,
     ) -> Result<v1::ListHoldingsResponse, Error> {
         self.unary(rpc::VIEWS_LIST_HOLDINGS, request).await
     }
 
-    /// Sets what a user is told of; returns a sentence for people.
-    pub async fn subscribe(&self, user: &str, notify: Option<&Notify>) -> Result<String, Error> {
+    /// Sets a user's notification preferences, and returns a message for the user.
+    pub async fn subscribe(
+        &self,
+        user: &str,
+        notify: Option<&NotifySettings>,
+    ) -> Result<String, Error> {
         let (user, notify) = (user.to_owned(), notify.map(Into::into));
         let call = self.unary(
             rpc::MESSAGES_SUBSCRIBE,
@@ -43,7 +47,7 @@ impl Client {
         Ok(call.await?.text)
     }
 
-    /// What a user is told of, and how that goes.
+    /// Returns a user's notification preferences and delivery status.
     pub async fn subscription(&self, user: &str) -> Result<v1::Subscription, Error> {
         let request = v1::SubscriptionRequest {
             user: user.to_owned(),
@@ -51,8 +55,8 @@ impl Client {
         self.unary(rpc::MESSAGES_GET_SUBSCRIPTION, request).await
     }
 
-    /// Has a message sent to each of a user's addresses.
-    pub async fn test_messages(&self, user: &str) -> Result<(), Error> {
+    /// Sends a test notification to each of a user's addresses.
+    pub async fn test_notifications(&self, user: &str) -> Result<(), Error> {
         let request = v1::SubscriptionRequest {
             user: user.to_owned(),
         };

@@ -1,4 +1,5 @@
-//! Files that travel although `.gitignore` would leave them out: those that git tracks, and those that `.berthignore` asks for.
+//! Files that are uploaded although `.gitignore` excludes them: those that git tracks, and those that a `!` rule in
+//! `.berthignore` includes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -9,25 +10,26 @@ use std::process::Command;
 use ignore::WalkBuilder;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-/// Those below `root` that are not `listed` yet, by their paths from there, and at most `most`.
-pub(super) fn of(
+/// Returns the forced includes that are not `listed` yet, relative to `root`. Each walked directory adds at most
+/// `limit`.
+pub(super) fn find(
     root: &Path,
     listed: &BTreeSet<&Path>,
-    most: usize,
-    notes: &mut Vec<String>,
+    limit: usize,
+    warnings: &mut Vec<String>,
 ) -> BTreeSet<PathBuf> {
-    let mut rules = Rules {
+    let mut rules = BerthignoreRules {
         root,
         by_directory: BTreeMap::new(),
     };
-    let mut found = tracked(root, notes);
-    found.retain(|name| !listed.contains(name.as_path()) && rules.wants(name) != Some(false));
+    let mut found = tracked_by_git(root, warnings);
+    found.retain(|name| !listed.contains(name.as_path()) && rules.includes(name) != Some(false));
     let files = listed.iter().filter(|name| name.ends_with(".berthignore"));
     let mut dirs: BTreeSet<&Path> = files.filter_map(|name| name.parent()).collect();
     dirs.insert(Path::new(""));
     let starts = dirs
         .iter()
-        .flat_map(|dir| asked_for(root, dir, listed, notes));
+        .flat_map(|dir| include_roots(root, dir, listed, warnings));
     for start in BTreeSet::from_iter(starts) {
         let walk = WalkBuilder::new(root.join(start))
             .standard_filters(false)
@@ -37,22 +39,22 @@ pub(super) fn of(
             .filter(|entry| entry.file_type().is_some_and(|kind| !kind.is_dir()));
         let names =
             files.filter_map(|entry| Some(entry.path().strip_prefix(root).ok()?.to_owned()));
-        // In a directory that was walked, the usual rules have had their say.
-        let is_hidden = |name: &PathBuf| {
+        // In a directory that was walked, the ordinary rules have already been applied.
+        let is_unwalked = |name: &PathBuf| {
             name.parent()
                 .is_some_and(|dir| dir != Path::new("") && !listed.contains(dir))
         };
         found.extend(
             names
-                .filter(|name| is_hidden(name) && rules.wants(name) == Some(true))
-                .take(most),
+                .filter(|name| is_unwalked(name) && rules.includes(name) == Some(true))
+                .take(limit),
         );
     }
     found
 }
 
-/// Nothing outside a repository.
-fn tracked(root: &Path, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
+/// Returns the files that git tracks. Empty outside a repository.
+fn tracked_by_git(root: &Path, warnings: &mut Vec<String>) -> BTreeSet<PathBuf> {
     let mut git = Command::new("git");
     git.current_dir(root)
         .args(["ls-files", "-z", "--cached", "--recurse-submodules"]);
@@ -61,12 +63,12 @@ fn tracked(root: &Path, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
         true => Ok(output.stdout),
         false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
     });
-    let listed = listed.unwrap_or_else(|why| {
-        let why = why.lines().next().unwrap_or_default();
-        let told = format!(
-            "files that git tracks and ignores stay behind, since git does not list them: {why}"
+    let listed = listed.unwrap_or_else(|error| {
+        let error = error.lines().next().unwrap_or_default();
+        let warning = format!(
+            "files that git tracks and ignores stay behind, since git does not list them: {error}"
         );
-        notes.extend(super::repository_of(root).map(|_| told));
+        warnings.extend(super::repository_of(root).map(|_| warning));
         Vec::new()
     });
     let names = listed
@@ -76,13 +78,13 @@ fn tracked(root: &Path, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
         .filter(|name| {
             root.join(name)
                 .symlink_metadata()
-                .is_ok_and(|found| !found.is_dir())
+                .is_ok_and(|metadata| !metadata.is_dir())
         })
         .collect()
 }
 
-/// Submodules that have no files here.
-pub(super) fn note_submodules(root: &Path, notes: &mut Vec<String>) {
+/// Warns about submodules that are not checked out.
+pub(super) fn warn_empty_submodules(root: &Path, warnings: &mut Vec<String>) {
     let Some(top) = super::repository_of(root) else {
         return;
     };
@@ -95,19 +97,19 @@ pub(super) fn note_submodules(root: &Path, notes: &mut Vec<String>) {
                 .read_dir()
                 .is_ok_and(|mut files| files.next().is_none())
         {
-            notes.push(format!(
+            warnings.push(format!(
                 "the submodule {name} is empty; `git submodule update --init` fills it"
             ));
         }
     }
 }
 
-/// Where the rules with `!` of a directory's `.berthignore` lead, up to their first wildcard.
-fn asked_for(
+/// Returns the paths of the `!` rules in a directory's `.berthignore`, up to their first wildcard.
+fn include_roots(
     root: &Path,
     dir: &Path,
     listed: &BTreeSet<&Path>,
-    notes: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> BTreeSet<PathBuf> {
     let text = std::fs::read_to_string(root.join(dir).join(".berthignore")).unwrap_or_default();
     let rules = text
@@ -119,7 +121,7 @@ fn asked_for(
         let start = PathBuf::from_iter(rule.trim_start_matches('/').split('/').take_while(is_fixed));
         let leads_nowhere = start == Path::new("") || !root.join(dir).join(&start).exists();
         if leads_nowhere && !matches_any(dir, rule, listed) {
-            notes.push(format!("`!{rule}` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name"));
+            warnings.push(format!("`!{rule}` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name"));
         }
         start
     });
@@ -131,42 +133,44 @@ fn asked_for(
 
 fn matches_any(dir: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
     let mut names = names.iter().filter_map(|name| name.strip_prefix(dir).ok());
-    let mut one = GitignoreBuilder::new("");
-    let one = one.add_line(None, rule).and_then(|one| one.build());
-    one.is_ok_and(|one| names.any(|name| one.matched(name, true).is_ignore()))
+    let mut matcher = GitignoreBuilder::new("");
+    let matcher = matcher
+        .add_line(None, rule)
+        .and_then(|matcher| matcher.build());
+    matcher.is_ok_and(|matcher| names.any(|name| matcher.matched(name, true).is_ignore()))
 }
 
 /// The `.berthignore` files, each read once.
-struct Rules<'a> {
+struct BerthignoreRules<'a> {
     root: &'a Path,
     by_directory: BTreeMap<PathBuf, Gitignore>,
 }
 
-impl Rules<'_> {
-    /// What the nearest one says of a file, if any does.
-    fn wants(&mut self, name: &Path) -> Option<bool> {
+impl BerthignoreRules<'_> {
+    /// Whether the nearest matching `.berthignore` includes or excludes a file. `None` if none matches.
+    fn includes(&mut self, name: &Path) -> Option<bool> {
         let path = self.root.join(name);
         let top = super::repository_of(self.root).unwrap_or(self.root);
-        let mut above = path
+        let mut ancestors = path
             .ancestors()
             .skip(1)
             .take_while(|dir| dir.starts_with(top));
-        above.find_map(|dir| {
+        ancestors.find_map(|dir| {
             let read = || Gitignore::new(dir.join(".berthignore")).0;
             let rules = self.by_directory.entry(dir.to_owned()).or_insert_with(read);
-            let said = rules.matched_path_or_any_parents(&path, false);
-            (!said.is_none()).then(|| said.is_whitelist())
+            let verdict = rules.matched_path_or_any_parents(&path, false);
+            (!verdict.is_none()).then(|| verdict.is_whitelist())
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Listing;
+    use super::super::UploadListing;
     use super::*;
 
     #[test]
-    fn an_upload_has_what_git_tracks_and_what_is_asked_for() {
+    fn upload_includes_tracked_files_and_negated_rules() {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [
             (".gitignore", "*.json\nraw/\nlib/\n"),
@@ -203,12 +207,12 @@ mod tests {
         std::os::unix::fs::symlink(root.join("config.json"), root.join("absolute")).unwrap();
         let inside = super::super::link_target(&root, Path::new("absolute"));
         assert_eq!(inside.unwrap(), Path::new("./config.json"));
-        let listing = Listing::of(dir.path()).unwrap();
-        let noted = listing
-            .notes
+        let listing = UploadListing::scan(dir.path()).unwrap();
+        let subjects = listing
+            .warnings
             .iter()
-            .map(|note| note.split(' ').next().unwrap());
-        assert_eq!(Vec::from_iter(noted), ["`!*.csv`", "ignored", "the"]);
+            .map(|warning| warning.split(' ').next().unwrap());
+        assert_eq!(Vec::from_iter(subjects), ["`!*.csv`", "ignored", "the"]);
         let files: Vec<&Path> = listing.files().map(|(name, _)| name).collect();
         let expected = [
             ".berthignore",

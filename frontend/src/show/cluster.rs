@@ -1,35 +1,41 @@
-//! The cluster at a glance, its masters, its events, and why a job waits.
+//! Renders the cluster's status, masters and events, and the output of `berth why`.
 
 use std::collections::BTreeMap;
 
 use berth_api::{MasterView, StatusView, WhyView};
-use berth_job::summary::state_word;
-use berth_types::{Event, NodeId, PolicyMode, PolicyView};
+use berth_job::summary::state_name;
+use berth_types::{ClusterEvent, NodeId, PolicyMode, PolicyView};
 use serde_json::{Value, json};
 
-use super::policy::stage_words;
-use super::printer::{Screen, View, facts};
-use super::time::{milli, rfc3339, span};
+use super::policy::stage_text;
+use super::printer::{CommandOutput, OutputPrinter, field_list};
+use super::time::{duration_text, milli_text, rfc3339};
 use crate::console::printable;
 
-/// The cluster at a glance.
-pub fn status(screen: &Screen, s: &StatusView, policy: &PolicyView) -> View {
-    let jobs: Vec<String> = s
+/// Renders `berth status`.
+pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView) -> CommandOutput {
+    let jobs: Vec<String> = status
         .jobs
         .iter()
         .filter(|(_, n)| **n > 0)
-        .map(|(state, n)| format!("{n} {}", state_word(*state)))
+        .map(|(state, n)| format!("{n} {}", state_name(*state)))
         .collect();
-    let mut text = facts(&[
+    let mut text = field_list(&[
         (
             "cluster",
-            format!("{:016x} (format {})", s.cluster_id, s.cluster_version),
+            format!(
+                "{:016x} (format {})",
+                status.cluster_id, status.cluster_version
+            ),
         ),
-        ("alarm", s.alarm.clone()),
-        ("disk", full_disks(&s.masters)),
-        ("term", format!("{}, applied {}", s.term, s.applied)),
-        ("policy", planning(s)),
-        ("learned", learned(policy)),
+        ("alarm", status.alarm.clone()),
+        ("disk", full_disk_text(&status.masters)),
+        (
+            "term",
+            format!("{}, applied {}", status.term, status.applied),
+        ),
+        ("policy", planning_text(status)),
+        ("learned", learned_stage_text(policy)),
         (
             "jobs",
             if jobs.is_empty() {
@@ -42,48 +48,59 @@ pub fn status(screen: &Screen, s: &StatusView, policy: &PolicyView) -> View {
             "nodes",
             format!(
                 "{} ready, {} quarantined, {} draining, {} lost",
-                s.nodes.ready, s.nodes.quarantined, s.nodes.draining, s.nodes.lost
+                status.nodes.ready,
+                status.nodes.quarantined,
+                status.nodes.draining,
+                status.nodes.lost
             ),
         ),
         (
             "gpus",
-            format!("{} of {} in use", milli(s.milligpu.0), milli(s.milligpu.1)),
+            format!(
+                "{} of {} in use",
+                milli_text(status.milligpu.0),
+                milli_text(status.milligpu.1)
+            ),
         ),
-        ("time", rfc3339(s.time_ms)),
+        ("time", rfc3339(status.time_ms)),
     ]);
     text.push('\n');
-    let masters = masters(screen, &s.masters);
+    let masters = masters(printer, &status.masters);
     text.push_str(&masters.text);
-    let counts: BTreeMap<&str, u64> = s.jobs.iter().map(|(k, n)| (state_word(*k), *n)).collect();
-    View {
+    let counts: BTreeMap<&str, u64> = status
+        .jobs
+        .iter()
+        .map(|(k, n)| (state_name(*k), *n))
+        .collect();
+    CommandOutput {
         text,
-        value: json!({
-            "cluster_id": s.cluster_id.to_string(),
-            "cluster_version": s.cluster_version,
-            "alarm": s.alarm,
-            "term": s.term,
-            "applied": s.applied,
-            "policy": s.policy,
+        json: json!({
+            "cluster_id": status.cluster_id.to_string(),
+            "cluster_version": status.cluster_version,
+            "alarm": status.alarm,
+            "term": status.term,
+            "applied": status.applied,
+            "policy": status.policy,
             "learned": policy.stage.mode.name(),
-            "rounds": s.rounds.0,
-            "last_round_seconds": s.rounds.1 as f64 / 1e6,
+            "rounds": status.rounds.0,
+            "last_round_seconds": status.rounds.1 as f64 / 1e6,
             "jobs": counts,
             "nodes": {
-                "ready": s.nodes.ready,
-                "quarantined": s.nodes.quarantined,
-                "draining": s.nodes.draining,
-                "lost": s.nodes.lost,
+                "ready": status.nodes.ready,
+                "quarantined": status.nodes.quarantined,
+                "draining": status.nodes.draining,
+                "lost": status.nodes.lost,
             },
-            "gpus": s.milligpu.1 as f64 / 1000.0,
-            "gpus_used": s.milligpu.0 as f64 / 1000.0,
-            "time": rfc3339(s.time_ms),
-            "masters": masters.value["masters"],
+            "gpus": status.milligpu.1 as f64 / 1000.0,
+            "gpus_used": status.milligpu.0 as f64 / 1000.0,
+            "time": rfc3339(status.time_ms),
+            "masters": masters.json["masters"],
         }),
-        names: vec![s.cluster_id.to_string()],
+        names: vec![status.cluster_id.to_string()],
     }
 }
 
-fn full_disks(masters: &[MasterView]) -> String {
+fn full_disk_text(masters: &[MasterView]) -> String {
     let full = masters.iter().find(|master| master.is_disk_full);
     full.map_or_else(String::new, |master| {
         let id = master.id;
@@ -91,97 +108,95 @@ fn full_disks(masters: &[MasterView]) -> String {
     })
 }
 
-/// How much say the learned policy has; nothing if it is off.
-fn learned(policy: &PolicyView) -> String {
+/// Describes the learned policy's rollout stage. Empty if the policy is off.
+fn learned_stage_text(policy: &PolicyView) -> String {
     match policy.stage.mode {
         PolicyMode::Off => String::new(),
-        _ => stage_words(&policy.stage),
+        _ => stage_text(&policy.stage),
     }
 }
 
-fn planning(s: &StatusView) -> String {
-    let policy = match s.policy.is_empty() {
+fn planning_text(status: &StatusView) -> String {
+    let policy = match status.policy.is_empty() {
         true => String::new(),
-        false => format!("{}, ", s.policy),
+        false => format!("{}, ", status.policy),
     };
-    let last_ms = s.rounds.1 as f64 / 1000.0;
+    let last_ms = status.rounds.1 as f64 / 1000.0;
     format!(
         "{policy}{} rounds, the last took {last_ms:.1} ms",
-        s.rounds.0
+        status.rounds.0
     )
 }
 
-/// All masters.
-pub fn masters(screen: &Screen, masters: &[MasterView]) -> View {
-    let rows = masters.iter().map(|m| {
+pub fn masters(printer: &OutputPrinter, masters: &[MasterView]) -> CommandOutput {
+    let rows = masters.iter().map(|master| {
         vec![
-            m.id.to_string(),
-            m.info.address.clone(),
-            role(m).into(),
-            if m.reachable { "yes" } else { "no" }.into(),
-            m.matched.to_string(),
-            clock(m),
+            master.id.to_string(),
+            master.info.address.clone(),
+            role(master).into(),
+            if master.reachable { "yes" } else { "no" }.into(),
+            master.matched.to_string(),
+            clock_skew_text(master),
         ]
     });
     let values: Vec<Value> = masters
         .iter()
-        .map(|m| {
+        .map(|master| {
             json!({
-                "id": m.id.to_string(),
-                "address": m.info.address,
-                "role": role(m),
-                "leader": m.leader,
-                "voter": m.voter,
-                "reachable": m.reachable,
-                "matched": m.matched,
-                "clock_ahead_ms": m.clock_ahead_ms,
-                "disk_full": m.is_disk_full,
+                "id": master.id.to_string(),
+                "address": master.info.address,
+                "role": role(master),
+                "leader": master.leader,
+                "voter": master.voter,
+                "reachable": master.reachable,
+                "matched": master.matched,
+                "clock_ahead_ms": master.clock_ahead_ms,
+                "disk_full": master.is_disk_full,
             })
         })
         .collect();
-    View {
-        text: screen.table(
+    CommandOutput {
+        text: printer.table(
             &["MASTER", "ADDRESS", "ROLE", "REACHABLE", "MATCHED", "CLOCK"],
             rows,
             &["MASTER", "MATCHED"],
         ),
-        value: json!({ "masters": values }),
-        names: masters.iter().map(|m| m.id.to_string()).collect(),
+        json: json!({ "masters": values }),
+        names: masters.iter().map(|master| master.id.to_string()).collect(),
     }
 }
 
-/// Masters need clocks that differ by less.
-const CLOCK_DIFFERENCE_MS: u64 = 10_000;
+/// The largest clock skew between masters that is reported as ok.
+const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
-/// Whether a master's clock agrees with the others'.
-fn clock(m: &MasterView) -> String {
-    let Some(ahead_ms) = m.clock_ahead_ms else {
+fn clock_skew_text(master: &MasterView) -> String {
+    let Some(ahead_ms) = master.clock_ahead_ms else {
         return "?".to_owned();
     };
     match (ahead_ms.unsigned_abs(), ahead_ms < 0) {
-        (0..=CLOCK_DIFFERENCE_MS, _) => "ok".to_owned(),
-        (by_ms, true) => format!("{} behind", span(by_ms)),
-        (by_ms, false) => format!("{} ahead", span(by_ms)),
+        (0..=MAX_CLOCK_SKEW_MS, _) => "ok".to_owned(),
+        (skew_ms, true) => format!("{} behind", duration_text(skew_ms)),
+        (skew_ms, false) => format!("{} ahead", duration_text(skew_ms)),
     }
 }
 
-fn role(m: &MasterView) -> &'static str {
-    match (m.leader, m.voter) {
+fn role(master: &MasterView) -> &'static str {
+    match (master.leader, master.voter) {
         (true, _) => "leader",
         (false, true) => "follower",
         (false, false) => "learner",
     }
 }
 
-/// One event. `nodes` are the names that are known.
-pub fn event(e: &Event, nodes: &BTreeMap<NodeId, String>) -> View {
-    let node = e.node.map(|n| {
+/// Renders one event. Nodes missing from `nodes` are shown by id.
+pub fn event(event: &ClusterEvent, nodes: &BTreeMap<NodeId, String>) -> CommandOutput {
+    let node = event.node.map(|n| {
         nodes
             .get(&n)
             .cloned()
             .unwrap_or_else(|| format!("node-{n}"))
     });
-    let subject = match (e.job, &node) {
+    let subject = match (event.job, &node) {
         (Some(job), Some(node)) => format!("job {job} on {node}"),
         (Some(job), None) => format!("job {job}"),
         (None, Some(node)) => node.clone(),
@@ -189,76 +204,80 @@ pub fn event(e: &Event, nodes: &BTreeMap<NodeId, String>) -> View {
     };
     let line = format!(
         "{}  {:<23}  {subject:<16}  {}",
-        rfc3339(e.at_ms),
-        e.kind,
-        printable(&e.text)
+        rfc3339(event.at_ms),
+        event.kind,
+        printable(&event.text)
     );
-    View {
+    CommandOutput {
         text: format!("{}\n", line.trim_end()),
-        value: json!({
-            "seq": e.seq.to_string(),
-            "at": rfc3339(e.at_ms),
-            "kind": e.kind,
-            "job": e.job.map(|j| j.to_string()),
+        json: json!({
+            "seq": event.seq.to_string(),
+            "at": rfc3339(event.at_ms),
+            "kind": event.kind,
+            "job": event.job.map(|j| j.to_string()),
             "node": node,
-            "text": e.text,
+            "text": event.text,
         }),
-        names: vec![e.seq.to_string()],
+        names: vec![event.seq.to_string()],
     }
 }
 
-/// Why a job waits, or sits where it sits.
-pub fn why(w: &WhyView) -> View {
-    let ahead = w.ahead.map(|n| match n {
+/// Explains why a job is pending.
+pub fn why_pending(explanation: &WhyView) -> CommandOutput {
+    let ahead = explanation.ahead.map(|n| match n {
         0 => "none (first in the queue)".into(),
         n => n.to_string(),
     });
-    let mut text = facts(&[
-        ("job", format!("{} ({})", w.job, state_word(w.state))),
+    let mut text = field_list(&[
+        (
+            "job",
+            format!("{} ({})", explanation.job, state_name(explanation.state)),
+        ),
         (
             "because",
-            match w.reason.as_str() {
-                "" | "None" => w.text.clone(),
-                reason => format!("{reason}: {}", w.text),
+            match explanation.reason.as_str() {
+                "" | "None" => explanation.text.clone(),
+                reason => format!("{reason}: {}", explanation.text),
             },
         ),
-        ("would start", would_start(w)),
+        ("would start", would_start_text(explanation)),
         ("ahead", ahead.unwrap_or_default()),
-        ("queue order", w.turn.clone()),
+        ("queue order", explanation.ranking.clone()),
         (
             "predicted",
-            w.expected.map(expected_text).unwrap_or_default(),
+            explanation.expected.map(expected_text).unwrap_or_default(),
         ),
     ]);
-    for line in &w.evidence {
+    for line in &explanation.evidence {
         text.push_str(&format!("  {}\n", printable(line)));
     }
-    View {
+    CommandOutput {
         text,
-        value: json!({
-            "job": w.job.to_string(),
-            "state": state_word(w.state),
-            "reason": w.reason,
-            "text": w.text,
-            "unblock": w.unblock,
-            "ahead": w.ahead,
-            "turn": w.turn,
-            "expected_start": w.expected.map(|e| json!({
-                "at": super::time::rfc3339(e.at_ms),
-                "earliest": e.between_ms.map(|(ms, _)| super::time::rfc3339(ms)),
-                "latest": e.between_ms.map(|(_, ms)| super::time::rfc3339(ms)),
-                "measured": e.measured,
+        json: json!({
+            "job": explanation.job.to_string(),
+            "state": state_name(explanation.state),
+            "reason": explanation.reason,
+            "text": explanation.text,
+            "unblock": explanation.unblock,
+            "ahead": explanation.ahead,
+            "turn": explanation.ranking,
+            "expected_start": explanation.expected.map(|expected| json!({
+                "at": super::time::rfc3339(expected.at_ms),
+                "earliest": expected.between_ms.map(|(ms, _)| super::time::rfc3339(ms)),
+                "latest": expected.between_ms.map(|(_, ms)| super::time::rfc3339(ms)),
+                "measured": expected.measured,
             })),
-            "evidence": w.evidence,
+            "evidence": explanation.evidence,
         }),
-        names: vec![w.reason.clone()],
+        names: vec![explanation.reason.clone()],
     }
 }
 
 fn expected_text(expected: berth_types::ExpectedStart) -> String {
     let now_ms = super::time::now_ms();
-    let wait = |at_ms: u64| berth_types::units::duration(at_ms.saturating_sub(now_ms).max(1_000));
-    let error = match expected.between_ms {
+    let wait =
+        |at_ms: u64| berth_types::units::approx_duration(at_ms.saturating_sub(now_ms).max(1_000));
+    let accuracy = match expected.between_ms {
         None => "by finished jobs, or else `expected` and time limits; no interval yet".to_owned(),
         Some((earliest_ms, latest_ms)) => format!(
             "80% interval {} to {}, from {} earlier estimates",
@@ -267,12 +286,12 @@ fn expected_text(expected: berth_types::ExpectedStart) -> String {
             expected.measured
         ),
     };
-    format!("to start in about {} ({error})", wait(expected.at_ms))
+    format!("to start in about {} ({accuracy})", wait(expected.at_ms))
 }
 
-/// What would start it. Whoever comes first in the queue may take what that makes free.
-fn would_start(w: &WhyView) -> String {
-    match (w.unblock.as_str(), w.ahead) {
+/// Describes the change that would let the job start. Jobs ahead of it may take the freed resources first.
+fn would_start_text(explanation: &WhyView) -> String {
+    match (explanation.unblock.as_str(), explanation.ahead) {
         ("", _) => String::new(),
         (change, None | Some(0)) => change.to_owned(),
         (change, Some(1)) => {
@@ -284,8 +303,8 @@ fn would_start(w: &WhyView) -> String {
     }
 }
 
-/// Why a running job sits where it sits: the placement of its newest attempt.
-pub fn placed(job: &berth_types::JobView) -> Option<View> {
+/// Explains the placement of the job's current attempt, if it has one.
+pub fn why_placed(job: &berth_types::JobView) -> Option<CommandOutput> {
     let attempt = job.attempt.as_ref()?;
     let names: Vec<&str> = attempt
         .workers()
@@ -293,22 +312,22 @@ pub fn placed(job: &berth_types::JobView) -> Option<View> {
         .map(String::as_str)
         .collect();
     let nodes = berth_types::hostlist::fold(names);
-    let text = facts(&[
-        ("job", format!("{} ({})", job.id, state_word(job.state))),
+    let text = field_list(&[
+        ("job", format!("{} ({})", job.id, state_name(job.state))),
         ("attempt", attempt.epoch.to_string()),
         ("nodes", nodes.clone()),
         ("because", attempt.placed_because.clone()),
-        ("borrowed", super::job::loan_text(job)),
+        ("borrowed", super::job::borrowed_text(job)),
     ]);
-    Some(View {
+    Some(CommandOutput {
         text,
-        value: json!({
+        json: json!({
             "job": job.id.to_string(),
-            "state": state_word(job.state),
+            "state": state_name(job.state),
             "attempt": attempt.epoch.0,
             "nodelist": nodes,
             "placed_because": attempt.placed_because,
-            "lent_gpus": job.lent_milligpu as f64 / 1000.0,
+            "lent_gpus": job.borrowed_milligpu as f64 / 1000.0,
         }),
         names: vec![nodes],
     })

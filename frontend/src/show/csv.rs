@@ -1,25 +1,25 @@
-//! A list as CSV: the keys of its JSON are the columns.
+//! CSV output. The keys of the JSON form become the columns.
 
 use serde_json::{Map, Value};
 
-/// Keys under which answers have their list, where they have more than one.
-const LISTS: [&str; 2] = ["jobs", "rows"];
+/// The keys that hold the main list in responses with several fields.
+const LIST_KEYS: [&str; 2] = ["jobs", "rows"];
 
-/// Quotes keep a cell whole also where `;` or a tab divides cells.
+/// Quoting keeps a cell intact even where `;` or a tab is the separator.
 fn quoted(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// A spreadsheet would compute a text that begins with a sign (OWASP, CSV Injection). Ids and parameters that are numbers as JSON
-/// writes them stay numbers; names such as `+1` and `007` do not.
+/// Escapes text that a spreadsheet would evaluate as a formula (OWASP, CSV Injection). Ids and parameters that are
+/// valid JSON numbers stay numbers; names such as `+1` and `007` do not.
 fn text_cell(text: &str) -> String {
     if text.parse::<serde_json::Number>().is_ok() {
         return text.to_owned();
     }
     let signs = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
     let is_formula = text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(signs);
-    let mark = if is_formula { "'" } else { "" };
-    quoted(&format!("{mark}{text}"))
+    let escape = if is_formula { "'" } else { "" };
+    quoted(&format!("{escape}{text}"))
 }
 
 fn cell(value: &Value) -> String {
@@ -27,55 +27,58 @@ fn cell(value: &Value) -> String {
         Value::Null => quoted(""),
         Value::Number(number) => number.to_string(),
         Value::String(text) => text_cell(text),
-        Value::Array(all) if all.iter().all(Value::is_string) => {
-            text_cell(&Vec::from_iter(all.iter().filter_map(Value::as_str)).join(" "))
+        Value::Array(items) if items.iter().all(Value::is_string) => {
+            text_cell(&Vec::from_iter(items.iter().filter_map(Value::as_str)).join(" "))
         }
         other => quoted(&other.to_string()),
     }
 }
 
 fn flatten(prefix: &str, value: &Value, row: &mut Map<String, Value>) {
-    let Some(keys) = value.as_object() else {
+    let Some(fields) = value.as_object() else {
         row.insert(prefix.to_owned(), value.clone());
         return;
     };
-    for (key, value) in keys {
+    for (key, value) in fields {
         let dot = if prefix.is_empty() { "" } else { "." };
         flatten(&format!("{prefix}{dot}{key}"), value, row);
     }
 }
 
-/// Of an answer that is no list, one row.
+/// Returns the items that become rows. A response that is not a list becomes a single row.
 fn items(value: &Value) -> &[Value] {
-    let own = value.as_object().into_iter().flatten();
-    let mut lists = own.clone().filter(|(key, _)| *key != "next_page_token");
-    let only = lists.next().filter(|_| lists.next().is_none());
-    let named = LISTS
+    let fields = value.as_object().into_iter().flatten();
+    let mut lists = fields.clone().filter(|(key, _)| *key != "next_page_token");
+    let only_field = lists.next().filter(|_| lists.next().is_none());
+    let known_list = LIST_KEYS
         .iter()
         .map(|key| &value[key])
         .filter_map(Value::as_array);
-    let named = { named }.find(|list| list.iter().all(Value::is_object) && value["name"].is_null());
+    let known_list =
+        { known_list }.find(|list| list.iter().all(Value::is_object) && value["name"].is_null());
     let list = value
         .as_array()
-        .or(only.and_then(|(_, list)| list.as_array()));
-    (list.or(named)).map_or(std::slice::from_ref(value), Vec::as_slice)
+        .or(only_field.and_then(|(_, list)| list.as_array()));
+    (list.or(known_list)).map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
-/// `columns` are those of what came before in a stream; they are set if there are none.
+/// Renders `value` as CSV. `columns` is filled in if empty, and otherwise reused, so that all records of a stream line
+/// up.
 pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) -> String {
     let rows = Vec::from_iter(items(value).iter().map(|item| {
         let mut row = Map::new();
         flatten("", item, &mut row);
         row
     }));
-    let all = Map::from_iter(
+    let all_keys = Map::from_iter(
         rows.iter()
             .flat_map(Map::keys)
             .map(|key| (key.clone(), Value::Null)),
     );
-    // What is null in one row may have keys of its own in another.
-    let has_parts = |key: &&String| {
-        all.keys()
+    // A key that is null in one row may be an object in another.
+    let has_subkeys = |key: &&String| {
+        all_keys
+            .keys()
             .any(|other| other.starts_with(&format!("{key}.")))
     };
     let is_empty = |key: &&String| {
@@ -84,9 +87,12 @@ pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) ->
     };
     let heading = heading && columns.is_empty();
     if columns.is_empty() {
-        let wanted = all.keys().filter(|key| !(has_parts(key) && is_empty(key)));
-        columns.extend(wanted.cloned());
-        // These vary with the cluster, and must not move the columns that scripts read by position.
+        let keys = all_keys
+            .keys()
+            .filter(|key| !(has_subkeys(key) && is_empty(key)));
+        columns.extend(keys.cloned());
+        // Per-model columns go last: they vary with the cluster, and must not shift columns that scripts read by
+        // position.
         columns.sort_by_key(|key| key.starts_with("gpu_hours_by_model."));
     }
     let line = |cell: &dyn Fn(&String) -> String| {
@@ -110,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cell_is_a_formula_and_numbers_stay_numbers() {
+    fn formulas_are_escaped_and_numbers_are_kept() {
         let jobs = json!({ "jobs": [
             { "a": "=1+1", "b": -2.5, "c": null, "d": ["@x", "y"] },
             { "a": " +cmd;=A1\n\"", "b": "-3", "c": { "=e": "-1+1" }, "d": [] },

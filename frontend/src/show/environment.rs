@@ -1,41 +1,41 @@
-//! What is set up around a job's processes, under the keys of its job file.
+//! Renders a job's environment (image, uploads, datasets, secrets), labelled with the job file's keys.
 
 use berth_types::JobSpec;
 
-use super::printer::facts;
-use super::time::bytes;
+use super::printer::field_list;
+use super::time::bytes_text;
 
-/// How its commands start.
-pub(super) fn start_text(spec: &JobSpec) -> String {
+/// Renders the job's launcher and checkpoint watch pattern.
+pub(super) fn launch_text(spec: &JobSpec) -> String {
     let launcher = spec.launcher.as_ref().map(|launcher| launcher.name.clone());
     let watch = spec
         .checkpoint
         .watch
         .as_ref()
         .map(|watch| watch.pattern.clone());
-    facts(&[
+    field_list(&[
         ("launcher", launcher.unwrap_or_default()),
         ("watch", watch.unwrap_or_default()),
     ])
 }
 
 pub(super) fn text(spec: &JobSpec) -> String {
-    let Some(setup) = &spec.setup else {
+    let Some(environment) = &spec.setup else {
         return String::new();
     };
-    let image = setup.image.clone().unwrap_or_default();
-    let upload = setup
+    let image = environment.image.clone().unwrap_or_default();
+    let upload = environment
         .upload
         .as_ref()
-        .map(|upload| format!("{} ({})", upload.directory, bytes(upload.bytes)));
-    let datasets = setup
+        .map(|upload| format!("{} ({})", upload.directory, bytes_text(upload.bytes)));
+    let datasets = environment
         .datasets
         .iter()
         .map(|(name, source)| format!("{name}={source}"));
-    facts(&[
+    field_list(&[
         (
             "account",
-            setup
+            environment
                 .account
                 .as_ref()
                 .map(|account| format!("{} (uid {})", account.name, account.uid))
@@ -48,13 +48,13 @@ pub(super) fn text(spec: &JobSpec) -> String {
             Vec::from_iter(image.mounts.iter().map(ToString::to_string)).join(" "),
         ),
         ("upload", upload.unwrap_or_default()),
-        ("download", setup.download.join(" ")),
-        ("output", setup.output.clone()),
-        ("error", setup.error.clone()),
+        ("download", environment.download.join(" ")),
+        ("output", environment.output.clone()),
+        ("error", environment.error.clone()),
         ("datasets", Vec::from_iter(datasets).join(" ")),
         (
             "secrets",
-            Vec::from_iter(setup.secret_names().cloned()).join(" "),
+            Vec::from_iter(environment.secret_names().cloned()).join(" "),
         ),
     ])
 }

@@ -1,54 +1,55 @@
-//! Health of a node and its GPUs, for people and scripts.
+//! Renders the health of a node and its GPUs as text and JSON.
 
 use berth_types::{HealthStage, HealthView, NodeView};
 use serde_json::{Value, json};
 
-use super::printer::Screen;
-use super::time::{bytes, rfc3339};
+use super::printer::OutputPrinter;
+use super::time::{bytes_text, rfc3339};
 
-/// The record of one GPU; none if it was never unwell.
-pub(super) fn of_gpu(node: &NodeView, gpu: usize) -> Option<&HealthView> {
+/// Returns a GPU's health record, or `None` if it has never been unhealthy.
+pub(super) fn for_gpu(node: &NodeView, gpu: usize) -> Option<&HealthView> {
     let gpu = u16::try_from(gpu).ok();
-    node.health.iter().find(|h| h.gpu.is_some() && h.gpu == gpu)
+    node.health
+        .iter()
+        .find(|health| health.gpu.is_some() && health.gpu == gpu)
 }
 
-/// The record of the node as a whole.
-pub(super) fn of_node(node: &NodeView) -> Option<&HealthView> {
-    node.health.iter().find(|h| h.gpu.is_none())
+/// Returns the health record of the node itself.
+pub(super) fn for_node(node: &NodeView) -> Option<&HealthView> {
+    node.health.iter().find(|health| health.gpu.is_none())
 }
 
-/// GPUs out of service.
-pub(super) fn out(node: &NodeView) -> usize {
-    let gpus = node.health.iter().filter(|h| h.gpu.is_some());
-    gpus.filter(|h| !h.stage.is_usable()).count()
+pub(super) fn unusable_gpus(node: &NodeView) -> usize {
+    let gpus = node.health.iter().filter(|health| health.gpu.is_some());
+    gpus.filter(|health| !health.stage.is_usable()).count()
 }
 
-/// Such as `GPU 3 quarantined: XID 79 (fell off the bus)`, for the column of reasons.
+/// Returns the text for the REASON column, such as `GPU 3 quarantined: XID 79 (fell off the bus)`.
 pub(super) fn reason(node: &NodeView) -> String {
-    let unusable = |h: &&HealthView| h.gpu.is_some() && !h.stage.is_usable();
+    let unusable = |health: &&HealthView| health.gpu.is_some() && !health.stage.is_usable();
     let mut gpus = node.health.iter().filter(unusable);
     let Some(first) = gpus.next() else {
         return String::new();
     };
-    let why = first.history.first().map_or("", |note| note.text.as_str());
+    let cause = first.history.first().map_or("", |note| note.text.as_str());
     let gpu = first.gpu.unwrap_or_default();
     match gpus.count() {
-        0 => format!("GPU {gpu} {why}"),
-        more => format!("GPU {gpu} {why}; and {more} more"),
+        0 => format!("GPU {gpu} {cause}"),
+        more => format!("GPU {gpu} {cause}; and {more} more"),
     }
 }
 
-/// The stage, and why it is that one if the GPU is out of service: `quarantined: is partitioned by MIG`.
-pub(super) fn in_short(health: &HealthView) -> String {
-    let why = health.history.first().filter(|_| !health.stage.is_usable());
-    why.map_or_else(
+/// Returns the health stage, with its cause if the GPU is out of service: `quarantined: is partitioned by MIG`.
+pub(super) fn short_status(health: &HealthView) -> String {
+    let last_change = health.history.first().filter(|_| !health.stage.is_usable());
+    last_change.map_or_else(
         || health.stage.as_str().to_owned(),
         |note| note.text.clone(),
     )
 }
 
-/// Stage, score, and until when.
-pub(super) fn line(health: &HealthView) -> String {
+/// Returns the stage, score, strikes and time of the next test.
+pub(super) fn status_line(health: &HealthView) -> String {
     let mut text = health.stage.as_str().to_owned();
     if health.score > 0 {
         text.push_str(&format!(", score {} of 1000", health.score));
@@ -60,24 +61,24 @@ pub(super) fn line(health: &HealthView) -> String {
         text.push_str(", until `berth node return`");
     } else if health.until_ms > 0 {
         let until = rfc3339(health.until_ms);
-        let what = match health.stage {
+        let next_action = match health.stage {
             HealthStage::Testing => "test retry",
             _ => "next test",
         };
-        text.push_str(&format!(", {what} at {until}"));
+        text.push_str(&format!(", {next_action} at {until}"));
     }
     text
 }
 
-/// Evidence and history of everything that was ever unwell.
+/// Renders the evidence and history of each of the node's health records.
 pub(super) fn detail(node: &NodeView) -> String {
     let mut text = String::new();
     for health in &node.health {
-        let what = match health.gpu {
+        let subject = match health.gpu {
             Some(gpu) => format!("GPU {gpu}"),
             None => "the node".to_owned(),
         };
-        text.push_str(&format!("\nhealth of {what}: {}\n", line(health)));
+        text.push_str(&format!("\nhealth of {subject}: {}\n", status_line(health)));
         for (name, notes) in [("evidence", &health.evidence), ("history", &health.history)] {
             for note in notes {
                 text.push_str(&format!(
@@ -91,40 +92,40 @@ pub(super) fn detail(node: &NodeView) -> String {
     text
 }
 
-/// Newest readings of the GPUs.
-pub(super) fn telemetry(screen: &Screen, node: &NodeView) -> String {
+/// Renders the latest GPU readings as a table.
+pub(super) fn telemetry(printer: &OutputPrinter, node: &NodeView) -> String {
     if node.telemetry.is_empty() {
         return String::new();
     }
     let number = |n: Option<u64>, unit: &str| n.map_or(String::new(), |n| format!("{n}{unit}"));
-    let rows = node.telemetry.iter().map(|d| {
-        let memory = match (d.mem_used_bytes, d.mem_total_bytes) {
-            (Some(used), Some(total)) => format!("{}/{}", bytes(used), bytes(total)),
+    let rows = node.telemetry.iter().map(|reading| {
+        let memory = match (reading.mem_used_bytes, reading.mem_total_bytes) {
+            (Some(used), Some(total)) => format!("{}/{}", bytes_text(used), bytes_text(total)),
             _ => String::new(),
         };
         vec![
-            d.gpu.to_string(),
-            condition(d.condition).to_owned(),
-            number(d.util_pct, " %"),
+            reading.gpu.to_string(),
+            condition_name(reading.condition).to_owned(),
+            number(reading.util_pct, " %"),
             memory,
-            number(d.temp_c, " °C"),
-            number(d.power_mw.map(|mw| mw / 1_000), " W"),
-            number(d.sm_mhz, " MHz"),
-            number(d.ecc_uncorrected, ""),
-            number(d.pcie_replays, ""),
-            number(d.xids, ""),
+            number(reading.temp_c, " °C"),
+            number(reading.power_mw.map(|mw| mw / 1_000), " W"),
+            number(reading.sm_mhz, " MHz"),
+            number(reading.ecc_uncorrected, ""),
+            number(reading.pcie_replays, ""),
+            number(reading.xids, ""),
         ]
     });
     let headings = [
         "GPU", "DRIVER", "UTIL", "MEMORY", "TEMP", "POWER", "CLOCK", "ECC", "REPLAYS", "XIDS",
     ];
-    let table = screen.table(&headings, rows, &["GPU", "UTIL", "TEMP", "POWER", "CLOCK"]);
+    let table = printer.table(&headings, rows, &["GPU", "UTIL", "TEMP", "POWER", "CLOCK"]);
     format!("\ntelemetry\n{table}")
 }
 
-fn condition(condition: berth_types::GpuCondition) -> &'static str {
+fn condition_name(condition_name: berth_types::GpuCondition) -> &'static str {
     use berth_types::GpuCondition;
-    match condition {
+    match condition_name {
         GpuCondition::Unknown => "unknown",
         GpuCondition::Answering => "answering",
         GpuCondition::Unresponsive => "unresponsive",
@@ -133,10 +134,10 @@ fn condition(condition: berth_types::GpuCondition) -> &'static str {
     }
 }
 
-/// Stable keys for scripts.
-pub(super) fn value(health: Option<&HealthView>) -> Value {
-    let notes = |notes: &[berth_types::HealthNote]| -> Vec<Value> {
-        let note = |n: &berth_types::HealthNote| json!({ "at": rfc3339(n.at_ms), "text": n.text });
+pub(super) fn to_json(health: Option<&HealthView>) -> Value {
+    let notes = |notes: &[berth_types::HealthLogEntry]| -> Vec<Value> {
+        let note =
+            |n: &berth_types::HealthLogEntry| json!({ "at": rfc3339(n.at_ms), "text": n.text });
         notes.iter().map(note).collect()
     };
     let health = health.cloned().unwrap_or_default();
@@ -153,30 +154,33 @@ pub(super) fn value(health: Option<&HealthView>) -> Value {
     })
 }
 
-/// One GPU's newest readings; absent ones have no key.
-pub(super) fn readings(node: &NodeView, gpu: usize) -> Value {
-    let digest = node.telemetry.iter().find(|d| usize::from(d.gpu) == gpu);
-    let Some(d) = digest else {
+/// Returns a GPU's latest readings. Missing readings are omitted.
+pub(super) fn readings_json(node: &NodeView, gpu: usize) -> Value {
+    let digest = node
+        .telemetry
+        .iter()
+        .find(|reading| usize::from(reading.gpu) == gpu);
+    let Some(reading) = digest else {
         return Value::Null;
     };
     let numbers = [
-        ("utilisation_percent", d.util_pct),
-        ("memory_used_bytes", d.mem_used_bytes),
-        ("temperature_celsius", d.temp_c),
-        ("memory_temperature_celsius", d.mem_temp_c),
-        ("power_milliwatts", d.power_mw),
-        ("sm_mhz", d.sm_mhz),
-        ("throttle_bits", d.throttle),
-        ("ecc_corrected", d.ecc_corrected),
-        ("ecc_uncorrected", d.ecc_uncorrected),
-        ("rows_replaced", d.rows_replaced),
-        ("pcie_replays", d.pcie_replays),
-        ("nvlink_errors", d.nvlink_errors),
-        ("xids", d.xids),
-        ("recovery_action", d.recovery_action),
+        ("utilisation_percent", reading.util_pct),
+        ("memory_used_bytes", reading.mem_used_bytes),
+        ("temperature_celsius", reading.temp_c),
+        ("memory_temperature_celsius", reading.mem_temp_c),
+        ("power_milliwatts", reading.power_mw),
+        ("sm_mhz", reading.sm_mhz),
+        ("throttle_bits", reading.throttle),
+        ("ecc_corrected", reading.ecc_corrected),
+        ("ecc_uncorrected", reading.ecc_uncorrected),
+        ("rows_replaced", reading.rows_replaced),
+        ("pcie_replays", reading.pcie_replays),
+        ("nvlink_errors", reading.nvlink_errors),
+        ("xids", reading.xids),
+        ("recovery_action", reading.recovery_action),
     ];
     let mut map = serde_json::Map::new();
-    map.insert("driver".into(), condition(d.condition).into());
+    map.insert("driver".into(), condition_name(reading.condition).into());
     for (key, number) in numbers {
         if let Some(number) = number {
             map.insert(key.into(), number.into());

@@ -1,58 +1,65 @@
-//! Jobs: a line per job as `squeue` has it, and one job in full.
+//! Renders jobs: a list in the style of `squeue`, and the details of one job.
 
 use std::collections::BTreeSet;
 
 use berth_job::json::{full, summary};
 use berth_job::summary::{
-    current_nodes, end_text, label, milligpu, node_name, outcome_text, places_of, run_time_ms,
-    state_code, state_word, workers,
+    checkpoint_locations, current_nodes, display_id, end_text, milligpu, node_name, outcome_text,
+    run_time_ms, state_code, state_name, workers,
 };
-use berth_template::shell_text;
+use berth_template::shell_script;
 use berth_types::{
-    ArrayView, Attempt, AttemptPhase, CheckpointRecord, GroupSpec, JobView, NodeId, PastAttempt,
-    Progress, TaskPhase, hostlist,
+    ArrayView, Attempt, AttemptPhase, CheckpointRecord, GroupSpec, JobProgress, JobView, NodeId,
+    PastAttempt, TaskPhase, hostlist,
 };
 use serde_json::{Value, json};
 
-use super::printer::{Screen, View, facts};
-use super::time::{bytes, milli, rfc3339, seconds, span};
+use super::printer::{CommandOutput, OutputPrinter, field_list};
+use super::time::{bytes_text, duration_text, milli_text, rfc3339, seconds};
 use super::usage;
 
-/// A page of jobs.
-pub fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms: u64) -> View {
+/// Renders one page of jobs.
+pub fn list(
+    printer: &OutputPrinter,
+    jobs: &[JobView],
+    next_page: Option<u64>,
+    now_ms: u64,
+) -> CommandOutput {
     let mut headings = vec![
         "JOBID", "NAME", "USER", "QUEUE", "ST", "TIME", "NODES", "GPUS",
     ];
-    if screen.wide() {
+    if printer.is_wide() {
         headings.extend(["PRIORITY", "WORKERS", "RESTARTS", "STEP", "SUBMITTED"]);
         headings.extend(usage::HEADINGS);
     }
     headings.push("NODELIST(REASON)");
-    let has_values = jobs.iter().any(|job| !job.parameters.is_empty());
-    headings.extend(has_values.then_some("PARAMETERS"));
-    let figures = super::metrics::columns(screen, jobs);
-    headings.extend(&figures);
+    let has_parameters = jobs.iter().any(|job| !job.parameters.is_empty());
+    headings.extend(has_parameters.then_some("PARAMETERS"));
+    let metrics = super::metrics::columns(printer, jobs);
+    headings.extend(&metrics);
     let rows = jobs.iter().map(|job| {
-        let mut row = row(job, screen.wide(), now_ms);
-        row.extend(has_values.then(|| parameters_text(job)));
-        let values = figures.iter().map(|name| job.figures.get(*name));
-        row.extend(
-            values.map(|own| own.map_or("-".into(), |own| super::metrics::number(own.value()))),
-        );
+        let mut row = row(job, printer.is_wide(), now_ms);
+        row.extend(has_parameters.then(|| parameters_text(job)));
+        let values = metrics.iter().map(|name| job.metrics.get(*name));
+        row.extend(values.map(|metric| {
+            metric.map_or("-".into(), |metric| {
+                super::metrics::format_number(metric.value())
+            })
+        }));
         row
     });
-    let right = [
+    let right_aligned = [
         "JOBID", "TIME", "NODES", "GPUS", "PRIORITY", "WORKERS", "RESTARTS", "STEP",
     ];
     let items: Vec<Value> = jobs.iter().map(summary).collect();
-    View {
-        text: screen.table(&headings, rows, &right),
-        value: json!({ "jobs": items, "next_page_token": next.map(|t| t.to_string()) }),
+    CommandOutput {
+        text: printer.table(&headings, rows, &right_aligned),
+        json: json!({ "jobs": items, "next_page_token": next_page.map(|t| t.to_string()) }),
         names: jobs.iter().map(|j| j.id.to_string()).collect(),
     }
 }
 
-/// How far the elements of an array are, such as `3 running, 90 waiting, 7 completed`.
+/// Counts an array's elements by state, such as `3 running, 90 waiting, 7 completed`.
 fn elements_text(array: &ArrayView) -> String {
     let counts = [
         (array.running, "running"),
@@ -62,24 +69,24 @@ fn elements_text(array: &ArrayView) -> String {
         (array.cancelled, "cancelled"),
         (array.timed_out, "timed out"),
     ];
-    let told = counts.iter().filter(|(count, _)| *count > 0);
-    let told: Vec<String> = told
+    let nonzero = counts.iter().filter(|(count, _)| *count > 0);
+    let parts: Vec<String> = nonzero
         .map(|(count, name)| format!("{count} {name}"))
         .collect();
-    told.join(", ")
+    parts.join(", ")
 }
 
 fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
     let nodes = current_nodes(job);
     let mut row = vec![
-        label(job),
+        display_id(job),
         job.spec.name.clone(),
         job.spec.user.clone(),
-        queues(job),
+        queues_text(job),
         state_code(job.state).into(),
-        span(run_time_ms(job, now_ms)),
+        duration_text(run_time_ms(job, now_ms)),
         nodes.len().to_string(),
-        milli(milligpu(job)),
+        milli_text(milligpu(job)),
     ];
     if wide {
         row.extend([
@@ -91,7 +98,7 @@ fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
         ]);
         row.extend(usage::cells(job, berth_job::usage::total(job)));
     }
-    row.push(where_or_why(job));
+    row.push(nodes_or_reason(job));
     row
 }
 
@@ -101,7 +108,7 @@ fn node_list(job: &JobView, nodes: impl IntoIterator<Item = NodeId>) -> String {
 }
 
 /// The node list of a job that holds nodes; otherwise the reason why it does not.
-fn where_or_why(job: &JobView) -> String {
+fn nodes_or_reason(job: &JobView) -> String {
     let nodes = current_nodes(job);
     if job.reason == "IdleGpus" {
         return format!("{} ({})", node_list(job, nodes), job.reason);
@@ -127,22 +134,28 @@ fn phase_text(job: &JobView, phase: &AttemptPhase) -> String {
     }
 }
 
-/// One job in full.
-pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
+pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOutput {
     let spec = &job.spec;
-    let queue = format!("{} (priority {})", queues(job), spec.priority);
-    let mut text = facts(&[
-        ("job", label(job)),
+    let queue = format!("{} (priority {})", queues_text(job), spec.priority);
+    let mut text = field_list(&[
+        ("job", display_id(job)),
         (
             "elements",
             job.array.as_ref().map(elements_text).unwrap_or_default(),
         ),
         ("name", spec.name.clone()),
         ("user", spec.user.clone()),
-        ("team", spec.booked(|booking| &booking.account).into()),
-        ("QOS", spec.booked(|booking| &booking.qos).into()),
+        (
+            "team",
+            spec.accounting_field(|accounting| &accounting.account)
+                .into(),
+        ),
+        (
+            "QOS",
+            spec.accounting_field(|accounting| &accounting.qos).into(),
+        ),
         ("queue", queue),
-        ("state", state_word(job.state).into()),
+        ("state", state_name(job.state).into()),
         ("reason", reason_text(job)),
         (
             "outcome",
@@ -154,7 +167,10 @@ pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ("time", time_text(job, now_ms)),
         (
             "limit",
-            (Some(spec.time_limit_ms).filter(|ms| *ms > 0).map(span)).unwrap_or_default(),
+            (Some(spec.time_limit_ms)
+                .filter(|ms| *ms > 0)
+                .map(duration_text))
+            .unwrap_or_default(),
         ),
         ("restarts", restarts_text(job)),
         (
@@ -163,42 +179,42 @@ pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ),
     ]);
     for group in &spec.groups {
-        text.push_str(&facts(&[("group", group_text(group))]));
+        text.push_str(&field_list(&[("group", group_text(group))]));
     }
-    text.push_str(&facts(&[("parameters", parameters_text(job))]));
+    text.push_str(&field_list(&[("parameters", parameters_text(job))]));
     if let Some(pods) = &spec.pods {
         let names = Vec::from_iter(pods.members.iter().map(|pod| &*pod.name));
-        text.push_str(&facts(&[(
+        text.push_str(&field_list(&[(
             "pods",
             format!("{} in {}", names.join(", "), pods.namespace),
         )]));
     }
-    text.push_str(&super::environment::start_text(spec));
+    text.push_str(&super::environment::launch_text(spec));
     text.push_str(&super::environment::text(spec));
     text.push_str(&usage::text(job));
-    text.push_str(&super::service::text(screen, job));
+    text.push_str(&super::service::text(printer, job));
     if let Some(attempt) = &job.attempt {
-        text.push_str(&attempt_text(screen, job, attempt));
+        text.push_str(&attempt_text(printer, job, attempt));
     }
-    text.push_str(&steps_text(screen, job, now_ms));
-    text.push_str(&past_text(screen, job));
+    text.push_str(&steps_text(printer, job, now_ms));
+    text.push_str(&past_attempts_text(printer, job));
     if !job.checkpoints.is_empty() {
         text.push_str("\ncheckpoints\n");
         let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
         let mut headings = vec!["ATTEMPT", "STEP", "SIZE", "SAVED IN", "PATH"];
-        if !job.places.is_empty() {
+        if !job.checkpoint_locations.is_empty() {
             headings.extend(["ON NODE", "COPIED TO"]);
         }
-        text.push_str(&screen.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]));
+        text.push_str(&printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]));
     }
-    View {
+    CommandOutput {
         text,
-        value: full(job),
+        json: full(job),
         names: vec![job.id.to_string()],
     }
 }
 
-/// Replicas are started again without a limit.
+/// Omits the limit for service replicas, which restart indefinitely.
 fn restarts_text(job: &JobView) -> String {
     match (&job.spec.service, job.replica_of) {
         (None, _) => format!("{} of {}", job.restarts, job.spec.restart.max_restarts),
@@ -215,23 +231,23 @@ fn reason_text(job: &JobView) -> String {
     }
 }
 
-fn progress_text(p: &Progress) -> String {
-    let mut text = format!("step {}, {} samples", p.step, p.samples);
-    if let Some(loss) = p.loss_micros {
+fn progress_text(progress: &JobProgress) -> String {
+    let mut text = format!("step {}, {} samples", progress.step, progress.samples);
+    if let Some(loss) = progress.loss_micros {
         text.push_str(&format!(", loss {:.6}", loss as f64 / 1e6));
     }
-    if let Some(us) = p.step_us {
+    if let Some(us) = progress.step_us {
         text.push_str(&format!(", {:.3} s per step", us as f64 / 1e6));
     }
     text
 }
 
-fn count(thousandths: u64, unit: &str) -> String {
+fn quantity_text(thousandths: u64, unit: &str) -> String {
     let plural = if thousandths == 1_000 { "" } else { "s" };
-    format!("{} {unit}{plural}", milli(thousandths))
+    format!("{} {unit}{plural}", milli_text(thousandths))
 }
 
-/// An argument or a value, in quotes where its end would not be seen.
+/// Shell-quotes a word that is empty, or contains whitespace or a single quote.
 fn quoted(word: &str) -> String {
     match word.is_empty() || word.contains(|c: char| c.is_whitespace() || c == '\'') {
         true => shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into),
@@ -239,33 +255,33 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// The values of an element, such as `LR=0.1 NAME='a b'`.
+/// Formats an array element's parameters, such as `LR=0.1 NAME='a b'`.
 fn parameters_text(job: &JobView) -> String {
     let value = |(name, value): (&String, &String)| format!("{name}={}", quoted(value));
     Vec::from_iter(job.parameters.iter().map(value)).join(" ")
 }
 
 fn group_text(group: &GroupSpec) -> String {
-    let r = &group.resources;
+    let resources = &group.resources;
     let size = if group.min_workers == group.max_workers {
         format!("{}", group.min_workers)
     } else {
         format!("{}..{}", group.min_workers, group.max_workers)
     };
-    let mut needs = vec![
-        count(r.milligpu.into(), "GPU"),
-        match r.cpus_by_gpus {
+    let mut requests = vec![
+        quantity_text(resources.milligpu.into(), "GPU"),
+        match resources.cpus_by_gpus {
             true => "proportional CPUs".to_owned(),
-            false => count(r.millicpu.into(), "CPU"),
+            false => quantity_text(resources.millicpu.into(), "CPU"),
         },
     ];
-    if r.mem_bytes > 0 {
-        needs.push(bytes(r.mem_bytes));
+    if resources.mem_bytes > 0 {
+        requests.push(bytes_text(resources.mem_bytes));
     }
-    if !r.gpu_types.is_empty() {
-        needs.push(r.gpu_types.join("|"));
+    if !resources.gpu_types.is_empty() {
+        requests.push(resources.gpu_types.join("|"));
     }
-    let traits = [
+    let attributes = [
         group.gang.then(|| ", gang".to_owned()),
         group.has_own_world().then(|| ", own world".to_owned()),
         group
@@ -274,21 +290,21 @@ fn group_text(group: &GroupSpec) -> String {
         group.ready().map(|check| format!(", ready ({check})")),
         (!group.after().is_empty()).then(|| format!(", after {}", group.after().join(" and "))),
     ];
-    let traits: String = traits.into_iter().flatten().collect();
-    let command = match (shell_text(&group.command), group.command.as_slice()) {
+    let attributes: String = attributes.into_iter().flatten().collect();
+    let command = match (shell_script(&group.command), group.command.as_slice()) {
         (Some(text), _) => text.trim().to_owned(),
         (None, words) => Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "),
     };
     format!(
-        "{}: {size} x ({}){traits}: {command}",
+        "{}: {size} x ({}){attributes}: {command}",
         group.name,
-        needs.join(", ")
+        requests.join(", ")
     )
 }
 
-fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
+fn attempt_text(printer: &OutputPrinter, job: &JobView, attempt: &Attempt) -> String {
     let mut text = format!("\nattempt {}\n", attempt.epoch);
-    text.push_str(&facts(&[
+    text.push_str(&field_list(&[
         ("phase", phase_text(job, &attempt.phase)),
         ("started", rfc3339(attempt.started_ms)),
         ("nodes", node_list(job, current_nodes(job))),
@@ -303,11 +319,11 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
         (
             "shared",
             attempt
-                .beside
+                .shared_with
                 .map(|other| format!("its GPUs, last with job {other}"))
                 .unwrap_or_default(),
         ),
-        ("borrowed", loan_text(job)),
+        ("borrowed", borrowed_text(job)),
         (
             "gang",
             attempt
@@ -317,66 +333,69 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
                 .unwrap_or_default(),
         ),
     ]));
-    let rows = attempt.tasks.iter().map(|t| {
-        let p = &t.placement;
-        let gpus: Vec<String> = p
+    let rows = attempt.tasks.iter().map(|task| {
+        let placement = &task.placement;
+        let gpus: Vec<String> = placement
             .gpus
             .iter()
             .map(|g| match g.milligpu {
                 1000 => g.gpu.to_string(),
-                part => format!("{}*{}", milli(part.into()), g.gpu),
+                part => format!("{}*{}", milli_text(part.into()), g.gpu),
             })
             .collect();
-        let state = match t.phase {
+        let state = match task.phase {
             TaskPhase::Assigned => "assigned".into(),
             TaskPhase::Running { since_ms } => format!("running since {}", rfc3339(since_ms)),
-            TaskPhase::Ended { code, .. } if attempt.member(p.rank).is_none() => {
+            TaskPhase::Ended { code, .. } if attempt.member_rank(placement.rank).is_none() => {
                 format!("left the gang with exit code {code}")
             }
             TaskPhase::Ended { code, .. } => format!("exited with code {code}"),
         };
         vec![
-            p.rank.to_string(),
-            node_name(job, p.node),
+            placement.rank.to_string(),
+            node_name(job, placement.node),
             gpus.join(","),
             state,
         ]
     });
-    text.push_str(&screen.table(&["RANK", "NODE", "GPUS", "STATE"], rows, &["RANK"]));
+    text.push_str(&printer.table(&["RANK", "NODE", "GPUS", "STATE"], rows, &["RANK"]));
     text
 }
 
-/// Empty without a loan.
-pub(crate) fn loan_text(job: &JobView) -> String {
-    match job.lent_milligpu {
+/// Describes the job's borrowed GPUs. Empty if it has none.
+pub(crate) fn borrowed_text(job: &JobView) -> String {
+    match job.borrowed_milligpu {
         0 => String::new(),
-        lent => format!("{} of its GPUs, until other jobs need them", milli(lent)),
+        borrowed => format!(
+            "{} of its GPUs, until other jobs need them",
+            milli_text(borrowed)
+        ),
     }
 }
 
-fn generation_text(own: &berth_types::Generation) -> String {
+fn generation_text(generation: &berth_types::Generation) -> String {
     let list = |ranks: &[berth_types::Rank]| {
         Vec::from_iter(ranks.iter().map(ToString::to_string)).join(", ")
     };
-    let does = match (own.is_forming, &own.loss) {
+    let activity = match (generation.is_forming, &generation.loss) {
         (true, _) => "regroup",
         (false, Some(_)) => "wait for a replacement",
         (false, None) => "train",
     };
     let text = format!(
-        "generation {}: tasks {} {does}",
-        own.number,
-        list(&own.members)
+        "generation {}: tasks {} {activity}",
+        generation.number,
+        list(&generation.members)
     );
-    match own.joining.as_slice() {
+    match generation.joining.as_slice() {
         [] => text,
         joining => format!("{text}, and {} will join", list(joining)),
     }
 }
 
-/// The newest steps; the JSON view has all.
-fn steps_text(screen: &Screen, job: &JobView, now_ms: u64) -> String {
-    const SHOWN: usize = 20;
+/// Renders the most recent steps. The JSON form has all of them.
+fn steps_text(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> String {
+    const MAX_SHOWN: usize = 20;
     let steps = Vec::from_iter(
         job.steps
             .iter()
@@ -384,18 +403,18 @@ fn steps_text(screen: &Screen, job: &JobView, now_ms: u64) -> String {
     );
     let title = match steps.len() {
         0 => return String::new(),
-        1..=SHOWN => "steps".to_owned(),
-        _ => format!("last {SHOWN} steps"),
+        1..=MAX_SHOWN => "steps".to_owned(),
+        _ => format!("last {MAX_SHOWN} steps"),
     };
-    let rows = steps[steps.len().saturating_sub(SHOWN)..]
+    let rows = steps[steps.len().saturating_sub(MAX_SHOWN)..]
         .iter()
         .map(|step| {
             let state = match (step.exit, step.ended_ms) {
-                (Some(exit), _) => exit.text(),
+                (Some(exit), _) => exit.describe(),
                 (None, Some(_)) => "ended with its attempt".to_owned(),
                 (None, None) => "running".to_owned(),
             };
-            let time = span(
+            let time = duration_text(
                 step.ended_ms
                     .unwrap_or(now_ms)
                     .saturating_sub(step.started_ms),
@@ -412,74 +431,74 @@ fn steps_text(screen: &Screen, job: &JobView, now_ms: u64) -> String {
     let headings = ["STEP", "ATTEMPT", "TASKS", "TIME", "NAME", "STATE"];
     format!(
         "\n{title}\n{}",
-        screen.table(&headings, rows, &headings[..4])
+        printer.table(&headings, rows, &headings[..4])
     )
 }
 
-fn past_text(screen: &Screen, job: &JobView) -> String {
+fn past_attempts_text(printer: &OutputPrinter, job: &JobView) -> String {
     if job.past.is_empty() {
         return String::new();
     }
     let mut headings = vec!["ATTEMPT", "STARTED", "TIME", "FROM STEP", "NODES", "END"];
-    headings.extend(usage::HEADINGS.into_iter().filter(|_| screen.wide()));
+    headings.extend(usage::HEADINGS.into_iter().filter(|_| printer.is_wide()));
     let rows = job.past.iter().map(|past| {
-        let mut row = past_row(job, past);
+        let mut row = past_attempt_row(job, past);
         let used = usage::cells(job, past.usage.as_deref().copied());
-        row.extend(used.into_iter().filter(|_| screen.wide()));
+        row.extend(used.into_iter().filter(|_| printer.is_wide()));
         row
     });
-    let table = screen.table(&headings, rows, &["ATTEMPT", "TIME", "FROM STEP"]);
+    let table = printer.table(&headings, rows, &["ATTEMPT", "TIME", "FROM STEP"]);
     format!("\nprevious attempts\n{table}")
 }
 
-fn past_row(job: &JobView, p: &PastAttempt) -> Vec<String> {
-    let nodes: BTreeSet<NodeId> = p.nodes.iter().copied().collect();
+fn past_attempt_row(job: &JobView, past: &PastAttempt) -> Vec<String> {
+    let nodes: BTreeSet<NodeId> = past.nodes.iter().copied().collect();
     vec![
-        p.epoch.to_string(),
-        rfc3339(p.started_ms),
-        span(p.ended_ms.saturating_sub(p.started_ms)),
-        p.resumed_step.map_or("-".into(), |s| s.to_string()),
+        past.epoch.to_string(),
+        rfc3339(past.started_ms),
+        duration_text(past.ended_ms.saturating_sub(past.started_ms)),
+        past.resumed_step.map_or("-".into(), |s| s.to_string()),
         node_list(job, nodes),
-        end_text(job, &p.end),
+        end_text(job, &past.end),
     ]
 }
 
-fn checkpoint_row(job: &JobView, c: &CheckpointRecord) -> Vec<String> {
+fn checkpoint_row(job: &JobView, checkpoint: &CheckpointRecord) -> Vec<String> {
     let mut row = vec![
-        c.epoch.to_string(),
-        c.step.to_string(),
-        bytes(c.bytes),
-        format!("{:.3} s", seconds(c.save_ms)),
-        c.path.clone(),
+        checkpoint.epoch.to_string(),
+        checkpoint.step.to_string(),
+        bytes_text(checkpoint.bytes),
+        format!("{:.3} s", seconds(checkpoint.save_ms)),
+        checkpoint.path.clone(),
     ];
-    if !job.places.is_empty() {
-        let places = places_of(job, c);
-        row.push(node_list(job, places.written_on));
-        row.push(node_list(job, places.copied_to));
+    if !job.checkpoint_locations.is_empty() {
+        let locations = checkpoint_locations(job, checkpoint);
+        row.push(node_list(job, locations.written_on));
+        row.push(node_list(job, locations.copied_to));
     }
     row
 }
 
-/// That of the newest attempt, which its limit is for.
+/// Formats the run time of the latest attempt, to which the time limit applies, and the total if there are several.
 fn time_text(job: &JobView, now_ms: u64) -> String {
-    let own_ms = run_time_ms(job, now_ms);
+    let latest_ms = run_time_ms(job, now_ms);
     let past = job
         .past
         .iter()
         .map(|past| past.ended_ms.saturating_sub(past.started_ms));
-    let all_ms = past.sum::<u64>() + job.attempt.as_ref().map_or(0, |_| own_ms);
+    let total_ms = past.sum::<u64>() + job.attempt.as_ref().map_or(0, |_| latest_ms);
     match job.past.len() + usize::from(job.attempt.is_some()) {
-        0 | 1 => span(own_ms),
+        0 | 1 => duration_text(latest_ms),
         attempts => format!(
             "{}, and {} in the last {attempts} attempts",
-            span(own_ms),
-            span(all_ms)
+            duration_text(latest_ms),
+            duration_text(total_ms)
         ),
     }
 }
 
-/// All that a pending job may start in.
-fn queues(job: &JobView) -> String {
+/// Lists all candidate queues of a pending job, or the queue of any other job.
+fn queues_text(job: &JobView) -> String {
     match job.state {
         berth_types::JobState::Pending => Vec::from_iter(job.spec.queues()).join(","),
         _ => job.spec.queue.clone(),

@@ -1,16 +1,16 @@
-//! The events of a job, told from its record. Masters keep the newest 10,000 events of the cluster; a job's record lasts as long
-//! as the history.
+//! Reconstructs a job's events from its record. Masters keep only the cluster's latest 10,000 events, whereas a job's
+//! record lasts as long as the history.
 
 use berth_job::summary::end_text;
-use berth_types::{Event, JobView, NodeId};
+use berth_types::{ClusterEvent, JobView, NodeId};
 
-/// What the record knows of before `oldest_ms`, oldest first. These events have no number any more.
-pub fn before(job: &JobView, oldest_ms: u64) -> Vec<Event> {
+/// Returns the job's events before `oldest_ms`, oldest first. Their sequence numbers are lost, and set to 0.
+pub fn reconstruct_before(job: &JobView, oldest_ms: u64) -> Vec<ClusterEvent> {
     let mut events = Vec::new();
     let mut add = |at_ms: u64, kind: &str, text: String| {
         if at_ms < oldest_ms {
             let text = format!("job {} `{}` {text}", job.id, job.spec.name);
-            events.push(Event {
+            events.push(ClusterEvent {
                 seq: 0,
                 at_ms,
                 kind: kind.to_owned(),
@@ -23,18 +23,18 @@ pub fn before(job: &JobView, oldest_ms: u64) -> Vec<Event> {
     let spec = &job.spec;
     let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
     add(job.submitted_ms, "job.submitted", text);
-    for (number, past) in job.past.iter().enumerate() {
-        let text = started(job, past.epoch.0, &past.nodes, past.resumed_step);
+    for (index, past) in job.past.iter().enumerate() {
+        let text = started_text(job, past.epoch.0, &past.nodes, past.resumed_step);
         add(past.started_ms, "job.started", text);
-        // The end of the last one is that of the job.
-        if number + 1 < job.past.len() || job.ended_ms.is_none() {
+        // The end of the final attempt is reported as the end of the job.
+        if index + 1 < job.past.len() || job.ended_ms.is_none() {
             let text = format!("ended attempt {}: {}", past.epoch, end_text(job, &past.end));
             add(past.ended_ms, "job.restarting", text);
         }
     }
     if let Some(attempt) = &job.attempt {
         let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
-        let text = started(job, attempt.epoch.0, &nodes, attempt.resumed_step);
+        let text = started_text(job, attempt.epoch.0, &nodes, attempt.resumed_step);
         add(attempt.started_ms, "job.started", text);
     }
     if let (Some(ended_ms), Some(outcome)) = (job.ended_ms, job.outcome) {
@@ -44,26 +44,26 @@ pub fn before(job: &JobView, oldest_ms: u64) -> Vec<Event> {
     events
 }
 
-fn started(job: &JobView, attempt: u32, tasks: &[NodeId], step: Option<u64>) -> String {
+fn started_text(job: &JobView, attempt: u32, tasks: &[NodeId], step: Option<u64>) -> String {
     let mut nodes = tasks.to_vec();
     nodes.sort_unstable();
     nodes.dedup();
     let count = tasks.len();
-    let place = match nodes.as_slice() {
+    let location = match nodes.as_slice() {
         [node] => {
             let name = job.node_names.get(node);
             let name = name.map_or_else(|| format!("#{node}"), Clone::clone);
-            let with = if count == 1 {
+            let task_count = if count == 1 {
                 String::new()
             } else {
                 format!(" with {count} tasks")
             };
-            format!("node {name}{with}")
+            format!("node {name}{task_count}")
         }
         nodes => format!("{} nodes with {count} tasks", nodes.len()),
     };
     let from = step.map_or(String::new(), |step| format!(" from step {step}"));
-    format!("starts as attempt {attempt} on {place}{from}")
+    format!("starts as attempt {attempt} on {location}{from}")
 }
 
 #[cfg(test)]
@@ -72,21 +72,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_tells_what_events_said() {
+    fn events_are_reconstructed_from_the_job_record() {
         let job = running(7);
-        let told = |before_ms| -> Vec<String> {
-            let events = before(&job, before_ms).into_iter();
+        let event_lines = |before_ms| -> Vec<String> {
+            let events = reconstruct_before(&job, before_ms).into_iter();
             events.map(|e| format!("{} {}", e.kind, e.text)).collect()
         };
-        let all = [
+        let expected = [
             "job.submitted job 7 `digits` was submitted by ada to queue default",
             "job.started job 7 `digits` starts as attempt 1 on 2 nodes with 2 tasks",
             "job.restarting job 7 `digits` ended attempt 1: rank 2: exit code 137, signal 9 (out of memory)",
             "job.started job 7 `digits` starts as attempt 2 on 3 nodes with 3 tasks from step 100",
         ];
-        assert_eq!(told(u64::MAX), all);
-        // Events that are still kept are not told twice.
-        assert_eq!(told(job.submitted_ms), [""; 0]);
-        assert_eq!(told(job.submitted_ms + 1), all[..2]);
+        assert_eq!(event_lines(u64::MAX), expected);
+        // Events that the masters still have are not duplicated.
+        assert_eq!(event_lines(job.submitted_ms), [""; 0]);
+        assert_eq!(event_lines(job.submitted_ms + 1), expected[..2]);
     }
 }

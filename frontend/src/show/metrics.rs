@@ -1,4 +1,4 @@
-//! Figures that jobs have reported.
+//! Renders the metrics that jobs have reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,87 +6,87 @@ use berth_proto::v1::{Curve, JobCurves};
 use berth_types::JobView;
 use serde_json::{Value, json};
 
-use super::{Screen, View};
+use super::{CommandOutput, OutputPrinter};
 
-/// Figures that get a column in a list for people.
-const MOST_COLUMNS: usize = 6;
+/// The maximum number of metric columns in a job list, unless the output is wide.
+const MAX_COLUMNS: usize = 6;
 
-/// With four or five digits that count.
-pub fn number(value: f64) -> String {
+/// Formats a value with about four or five significant digits.
+pub fn format_number(value: f64) -> String {
     match value.abs() {
-        size if !size.is_finite() => "NaN".to_owned(),
-        size if size < 1e15 && value.fract() == 0.0 => format!("{value}"),
+        magnitude if !magnitude.is_finite() => "NaN".to_owned(),
+        magnitude if magnitude < 1e15 && value.fract() == 0.0 => format!("{value}"),
         100.0..1e6 => format!("{value:.1}"),
         0.01..100.0 => format!("{value:.4}"),
         _ => format!("{value:.3e}"),
     }
 }
 
-/// The names of the figures that a list shows.
-pub(super) fn columns<'j>(screen: &Screen, jobs: &'j [JobView]) -> Vec<&'j str> {
+/// Returns the names of the metrics that a job list shows.
+pub(super) fn columns<'j>(printer: &OutputPrinter, jobs: &'j [JobView]) -> Vec<&'j str> {
     let elements = jobs.iter().filter(|job| job.element.is_some());
-    let names = BTreeSet::from_iter(elements.flat_map(|job| job.figures.keys()));
-    let most = if screen.wide() {
+    let names = BTreeSet::from_iter(elements.flat_map(|job| job.metrics.keys()));
+    let limit = if printer.is_wide() {
         usize::MAX
     } else {
-        MOST_COLUMNS
+        MAX_COLUMNS
     };
-    names.into_iter().take(most).map(String::as_str).collect()
+    names.into_iter().take(limit).map(String::as_str).collect()
 }
 
-/// True if a list leaves figures out.
-pub fn has_more(screen: &Screen, jobs: &[JobView]) -> bool {
+/// True if the job list omits some metrics.
+pub fn has_hidden_metrics(printer: &OutputPrinter, jobs: &[JobView]) -> bool {
     let (shown, elements) = (
-        columns(screen, jobs),
+        columns(printer, jobs),
         jobs.iter().filter(|job| job.element.is_some()),
     );
-    let mut names = elements.flat_map(|job| job.figures.keys());
+    let mut names = elements.flat_map(|job| job.metrics.keys());
     names.any(|name| !shown.contains(&name.as_str()))
 }
 
-/// All that there is of a job over time.
-pub fn value(job: &JobCurves) -> Value {
-    let curve = |one: &Curve| json!({ "steps": one.steps, "values": one.values });
-    let ranks = job.ranks.iter().map(|one| {
-        let seconds = one.step_us.map(|us| us as f64 / 1e6);
-        json!({ "rank": one.rank, "step": one.step, "step_seconds": seconds, "slow": one.slow })
+/// Returns all time series of a job as JSON.
+pub fn to_json(job: &JobCurves) -> Value {
+    let series_json = |series: &Curve| json!({ "steps": series.steps, "values": series.values });
+    let ranks = job.ranks.iter().map(|rank| {
+        let seconds = rank.step_us.map(|us| us as f64 / 1e6);
+        json!({ "rank": rank.rank, "step": rank.step, "step_seconds": seconds, "slow": rank.slow })
     });
-    let minutes = job.minutes.iter().map(|one| {
-        let at = berth_job::timestamp::rfc3339(one.at_ms);
-        json!({ "at": at, "requests": one.requests, "missed": one.missed, "ready": one.ready, "forecast": one.forecast })
+    let minutes = job.minutes.iter().map(|minute| {
+        let at = berth_job::timestamp::rfc3339(minute.at_ms);
+        json!({ "at": at, "requests": minute.requests, "missed": minute.missed, "ready": minute.ready, "forecast": minute.forecast })
     });
     json!({
-        "figures": Value::from_iter(job.figures.iter().map(|one| (one.name.clone(), curve(one)))),
-        "gpu_use": job.gpu_use.as_ref().map(curve),
+        "figures": Value::from_iter(job.figures.iter().map(|series| (series.name.clone(), series_json(series)))),
+        "gpu_use": job.gpu_use.as_ref().map(series_json),
         "ranks": Vec::from_iter(ranks),
         "minutes": Vec::from_iter(minutes),
     })
 }
 
-/// A row for each step.
-pub fn table(screen: &Screen, job: &JobCurves) -> View {
+/// Renders a job's metrics, one row per step.
+pub fn table(printer: &OutputPrinter, job: &JobCurves) -> CommandOutput {
     let mut steps = BTreeMap::<u64, Vec<Option<f64>>>::new();
-    for (column, curve) in job.figures.iter().enumerate() {
-        for (step, value) in curve.steps.iter().zip(&curve.values) {
+    for (column, series) in job.figures.iter().enumerate() {
+        for (step, value) in series.steps.iter().zip(&series.values) {
             let row = steps.entry(*step);
             row.or_insert_with(|| vec![None; job.figures.len()])[column] = Some(*value);
         }
     }
-    let names = Vec::from_iter(job.figures.iter().map(|curve| curve.name.clone()));
+    let names = Vec::from_iter(job.figures.iter().map(|series| series.name.clone()));
     let headings = Vec::from_iter(["STEP"].into_iter().chain(names.iter().map(String::as_str)));
     let rows = steps.iter().map(|(step, values)| {
         let cells = values
             .iter()
-            .map(|value| value.map(number).unwrap_or_default());
+            .map(|value| value.map(format_number).unwrap_or_default());
         [step.to_string()].into_iter().chain(cells).collect()
     });
-    let points = job.figures.iter().flat_map(|curve| {
-        let all = curve.steps.iter().zip(&curve.values);
-        all.map(|(step, value)| json!({ "figure": curve.name, "step": step, "value": value }))
+    let points = job.figures.iter().flat_map(|series| {
+        let points = series.steps.iter().zip(&series.values);
+        points.map(|(step, value)| json!({ "figure": series.name, "step": step, "value": value }))
     });
-    View {
-        text: screen.table(&headings, rows, &headings),
-        value: json!({ "points": Vec::from_iter(points) }),
+    CommandOutput {
+        text: printer.table(&headings, rows, &headings),
+        json: json!({ "points": Vec::from_iter(points) }),
         names,
     }
 }

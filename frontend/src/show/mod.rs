@@ -1,7 +1,7 @@
-//! What people and scripts see: tables, and JSON or YAML with stable keys.
+//! Command output: tables for people, and JSON or YAML for scripts.
 //!
-//! Every answer is first a [`View`]; the output format decides how it is written. Keys of the JSON form are a promise:
-//! they are added to, never renamed.
+//! Every response is first rendered into a [`CommandOutput`]; the output format decides which part is written. JSON keys are a
+//! stable interface: they may be added, but never renamed.
 
 pub mod cluster;
 mod csv;
@@ -25,4 +25,4 @@ pub mod time;
 mod usage;
 pub mod workflow;
 
-pub use printer::{Format, Screen, View, facts};
+pub use printer::{CommandOutput, OutputFormat, OutputPrinter, field_list};

@@ -1,4 +1,4 @@
-//! Nodes: a line per node as `sinfo -N` has it, one node in full, and the stable keys of both for scripts.
+//! Renders nodes: a list in the style of `sinfo -N`, the details of one node, and the JSON form of both.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,12 @@ use berth_types::{NodeState, NodeView};
 use serde_json::{Value, json};
 
 use super::health;
-use super::printer::{Screen, View, facts};
-use super::time::{bytes, milli, rfc3339};
+use super::printer::{CommandOutput, OutputPrinter, field_list};
+use super::time::{bytes_text, milli_text, rfc3339};
 
-fn state_word(node: &NodeView) -> &'static str {
+fn state_name(node: &NodeView) -> &'static str {
     match node.state {
-        NodeState::Ready => match health::of_node(node).map(|h| h.stage) {
+        NodeState::Ready => match health::for_node(node).map(|h| h.stage) {
             Some(stage) if !stage.is_usable() => stage.as_str(),
             _ => "ready",
         },
@@ -20,44 +20,47 @@ fn state_word(node: &NodeView) -> &'static str {
     }
 }
 
-/// When the node got the state that [`state_word`] names.
+/// Returns when the node entered the state that [`state_name`] reports.
 fn state_since_ms(node: &NodeView) -> u64 {
-    let health = health::of_node(node)
+    let health = health::for_node(node)
         .filter(|health| node.state == NodeState::Ready && !health.stage.is_usable());
     health
         .and_then(|health| health.history.first())
         .map_or(node.since_ms, |change| change.at_ms)
 }
 
-/// Models of the GPUs with their number: `4 a100`.
-fn models(node: &NodeView) -> String {
+/// Counts the node's GPUs by model, such as `4 a100`.
+fn gpu_models(node: &NodeView) -> String {
     let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
     for gpu in &node.spec.gpus {
         *counts.entry(gpu.model.as_str()).or_default() += 1;
     }
-    let models: Vec<String> = counts.iter().map(|(m, n)| format!("{n} {m}")).collect();
+    let gpu_models: Vec<String> = counts.iter().map(|(m, n)| format!("{n} {m}")).collect();
     let simulated = if node.spec.simulated_gpus && !node.spec.gpus.is_empty() {
         " (simulated)"
     } else {
         ""
     };
-    format!("{}{simulated}", models.join(", "))
+    format!("{}{simulated}", gpu_models.join(", "))
 }
 
 fn used_milligpu(node: &NodeView) -> u64 {
     node.used_milligpu.iter().map(|&m| u64::from(m)).sum()
 }
 
-/// Used and there, such as `4/8`, or `4/7+1` with one out of service.
-fn gpus(node: &NodeView) -> String {
-    let used = milli(used_milligpu(node));
-    match health::out(node) {
+/// Formats allocated and total GPUs, such as `4/8`, or `4/7+1` if one is out of service.
+fn gpu_usage_text(node: &NodeView) -> String {
+    let used = milli_text(used_milligpu(node));
+    match health::unusable_gpus(node) {
         0 => format!("{used}/{}", node.spec.gpus.len()),
-        out => format!("{used}/{}+{out}", node.spec.gpus.len().saturating_sub(out)),
+        unusable => format!(
+            "{used}/{}+{unusable}",
+            node.spec.gpus.len().saturating_sub(unusable)
+        ),
     }
 }
 
-/// Why a node is out of service, or its GPUs.
+/// Returns the reason why the node, or one of its GPUs, is out of service.
 fn reason(node: &NodeView) -> String {
     match node.reason.as_str() {
         "" => health::reason(node),
@@ -67,11 +70,11 @@ fn reason(node: &NodeView) -> String {
 
 /// True if the node's agent has `only_pods`, with which it reserves the node for a user that cannot exist.
 pub fn refuses_native_jobs(node: &NodeView) -> bool {
-    node.spec.admission.users == [berth_types::admission::ONLY_PODS]
+    node.spec.admission.users == [berth_types::admission::PODS_ONLY_USER]
 }
 
-/// Whose jobs a node takes, unless it takes everybody's.
-fn only_for(node: &NodeView) -> String {
+/// Describes whose jobs the node accepts. Empty if it accepts everyone's.
+fn admission_text(node: &NodeView) -> String {
     match node.spec.admission.users.as_slice() {
         _ if refuses_native_jobs(node) => "only pods".to_owned(),
         _ if node.spec.admission.only_pods => "only pods (it has a device plugin)".to_owned(),
@@ -80,68 +83,71 @@ fn only_for(node: &NodeView) -> String {
     }
 }
 
-/// Which keys of a job file it can serve.
-fn abilities(node: &NodeView) -> Vec<&'static str> {
-    let has = node.spec.admission.abilities;
-    let all = [
-        (has.files, "files"),
-        (has.images, "images"),
-        (has.datasets, "datasets"),
-        (has.services, "services"),
+/// Lists the job-file features that the node supports.
+fn capabilities(node: &NodeView) -> Vec<&'static str> {
+    let supports = node.spec.admission.abilities;
+    let flags = [
+        (supports.files, "files"),
+        (supports.images, "images"),
+        (supports.datasets, "datasets"),
+        (supports.services, "services"),
     ];
-    all.into_iter()
-        .filter_map(|(has, name)| has.then_some(name))
+    flags
+        .into_iter()
+        .filter_map(|(supported, name)| supported.then_some(name))
         .collect()
 }
 
-/// All nodes.
-pub fn list(screen: &Screen, nodes: &[NodeView]) -> View {
+pub fn list(printer: &OutputPrinter, nodes: &[NodeView]) -> CommandOutput {
     let mut headings = vec!["NODE", "STATE", "GPUS", "MODEL", "CPUS", "MEMORY", "TASKS"];
     headings.push("ISOLATION");
-    if screen.wide() {
+    if printer.is_wide() {
         headings.extend(["ADDRESS", "RACK", "SINCE", "VERSION"]);
     }
     headings.push("REASON");
-    let rows = nodes.iter().map(|n| {
+    let rows = nodes.iter().map(|node| {
         let mut row = vec![
-            n.spec.name.clone(),
-            state_word(n).into(),
-            gpus(n),
-            models(n),
+            node.spec.name.clone(),
+            state_name(node).into(),
+            gpu_usage_text(node),
+            gpu_models(node),
             format!(
                 "{}/{}",
-                milli(n.used_millicpu.into()),
-                milli(n.spec.millicpu.into())
+                milli_text(node.used_millicpu.into()),
+                milli_text(node.spec.millicpu.into())
             ),
-            format!("{}/{}", bytes(n.used_mem_bytes), bytes(n.spec.mem_bytes)),
-            n.tasks.to_string(),
-            n.isolation.word().into(),
+            format!(
+                "{}/{}",
+                bytes_text(node.used_mem_bytes),
+                bytes_text(node.spec.mem_bytes)
+            ),
+            node.tasks.to_string(),
+            node.isolation.kind_name().into(),
         ];
-        if screen.wide() {
+        if printer.is_wide() {
             row.extend([
-                n.spec.address.clone(),
-                n.spec.rack.clone(),
-                rfc3339(n.since_ms),
-                n.spec.agent_version.clone(),
+                node.spec.address.clone(),
+                node.spec.rack.clone(),
+                rfc3339(node.since_ms),
+                node.spec.agent_version.clone(),
             ]);
         }
         row.push(
-            [reason(n), only_for(n)]
+            [reason(node), admission_text(node)]
                 .join("; ")
                 .trim_matches([';', ' '])
                 .to_owned(),
         );
         row
     });
-    View {
-        text: screen.table(&headings, rows, &["TASKS"]),
-        value: json!({ "nodes": nodes.iter().map(value).collect::<Vec<_>>() }),
-        names: nodes.iter().map(|n| n.spec.name.clone()).collect(),
+    CommandOutput {
+        text: printer.table(&headings, rows, &["TASKS"]),
+        json: json!({ "nodes": nodes.iter().map(to_json).collect::<Vec<_>>() }),
+        names: nodes.iter().map(|node| node.spec.name.clone()).collect(),
     }
 }
 
-/// One node in full.
-pub fn detail(screen: &Screen, node: &NodeView) -> View {
+pub fn detail(printer: &OutputPrinter, node: &NodeView) -> CommandOutput {
     let spec = &node.spec;
     let labels: Vec<String> = spec
         .labels
@@ -149,22 +155,24 @@ pub fn detail(screen: &Screen, node: &NodeView) -> View {
         .map(|(k, v)| format!("{k}={v}"))
         .collect();
     let jobs: Vec<String> = node.jobs.iter().map(ToString::to_string).collect();
-    let ports = u32::from(spec.port_first) + u32::from(spec.port_count.saturating_sub(1));
-    let mut text = facts(&[
+    let last_port = u32::from(spec.port_first) + u32::from(spec.port_count.saturating_sub(1));
+    let mut text = field_list(&[
         ("node", spec.name.clone()),
         ("id", node.id.to_string()),
         (
             "state",
             format!(
                 "{} since {}",
-                state_word(node),
+                state_name(node),
                 rfc3339(state_since_ms(node))
             ),
         ),
         ("reason", reason(node)),
         (
             "health",
-            health::of_node(node).map(health::line).unwrap_or_default(),
+            health::for_node(node)
+                .map(health::status_line)
+                .unwrap_or_default(),
         ),
         (
             "connected",
@@ -177,58 +185,58 @@ pub fn detail(screen: &Screen, node: &NodeView) -> View {
             "cpus",
             format!(
                 "{} of {} in use",
-                milli(node.used_millicpu.into()),
-                milli(spec.millicpu.into())
+                milli_text(node.used_millicpu.into()),
+                milli_text(spec.millicpu.into())
             ),
         ),
         (
             "memory",
             format!(
                 "{} of {} in use",
-                bytes(node.used_mem_bytes),
-                bytes(spec.mem_bytes)
+                bytes_text(node.used_mem_bytes),
+                bytes_text(spec.mem_bytes)
             ),
         ),
-        ("resources", counted(node)),
-        ("ports", format!("{}-{ports}", spec.port_first)),
+        ("resources", counted_resources_text(node)),
+        ("ports", format!("{}-{last_port}", spec.port_first)),
         ("agent", spec.agent_version.clone()),
         ("reboot", node.reboot.clone()),
         ("isolation", node.isolation.to_string()),
-        ("accepts", only_for(node)),
-        ("supports", abilities(node).join(", ")),
+        ("accepts", admission_text(node)),
+        ("supports", capabilities(node).join(", ")),
         ("tasks", node.tasks.to_string()),
         ("jobs", jobs.join(" ")),
     ]);
-    text.push_str(&gpu_table(screen, node));
-    text.push_str(&health::telemetry(screen, node));
+    text.push_str(&gpu_table(printer, node));
+    text.push_str(&health::telemetry(printer, node));
     text.push_str(&health::detail(node));
-    View {
+    CommandOutput {
         text,
-        value: value(node),
+        json: to_json(node),
         names: vec![spec.name.clone()],
     }
 }
 
-/// The GPUs of a node, if it has any.
-fn gpu_table(screen: &Screen, node: &NodeView) -> String {
+/// Renders the node's GPUs. Empty if it has none.
+fn gpu_table(printer: &OutputPrinter, node: &NodeView) -> String {
     let spec = &node.spec;
     if spec.gpus.is_empty() {
         return String::new();
     }
-    let rows = spec.gpus.iter().enumerate().map(|(i, g)| {
+    let rows = spec.gpus.iter().enumerate().map(|(i, gpu)| {
         let used = node.used_milligpu.get(i).copied().unwrap_or(0);
         vec![
             i.to_string(),
-            g.model.clone(),
-            match g.mem_bytes {
+            gpu.model.clone(),
+            match gpu.mem_bytes {
                 0 => "unknown".into(),
-                known => bytes(known),
+                size => bytes_text(size),
             },
-            milli(used.into()),
-            health::of_gpu(node, i).map_or("healthy".into(), health::in_short),
-            g.nvlink_group.to_string(),
-            g.numa.to_string(),
-            g.uuid.clone(),
+            milli_text(used.into()),
+            health::for_gpu(node, i).map_or("healthy".into(), health::short_status),
+            gpu.nvlink_group.to_string(),
+            gpu.numa.to_string(),
+            gpu.uuid.clone(),
         ]
     });
     let headings = [
@@ -239,38 +247,38 @@ fn gpu_table(screen: &Screen, node: &NodeView) -> String {
     } else {
         ""
     };
-    let table = screen.table(&headings, rows, &["GPU", "MEMORY", "USED"]);
+    let table = printer.table(&headings, rows, &["GPU", "MEMORY", "USED"]);
     format!("\ngpus{simulated}\n{table}")
 }
 
-fn value(node: &NodeView) -> Value {
+fn to_json(node: &NodeView) -> Value {
     let spec = &node.spec;
     let gpus: Vec<Value> = spec
         .gpus
         .iter()
         .enumerate()
-        .map(|(i, g)| {
+        .map(|(i, gpu)| {
             let used = node.used_milligpu.get(i).copied().unwrap_or(0);
             json!({
                 "index": i,
-                "uuid": g.uuid,
-                "model": g.model,
-                "memory_bytes": (g.mem_bytes > 0).then_some(g.mem_bytes),
-                "nvlink_group": g.nvlink_group,
-                "numa": g.numa,
+                "uuid": gpu.uuid,
+                "model": gpu.model,
+                "memory_bytes": (gpu.mem_bytes > 0).then_some(gpu.mem_bytes),
+                "nvlink_group": gpu.nvlink_group,
+                "numa": gpu.numa,
                 "used": f64::from(used) / 1000.0,
-                "health": health::value(health::of_gpu(node, i)),
-                "readings": health::readings(node, i),
+                "health": health::to_json(health::for_gpu(node, i)),
+                "readings": health::readings_json(node, i),
             })
         })
         .collect();
     json!({
         "id": node.id.to_string(),
         "name": spec.name,
-        "state": state_word(node),
+        "state": state_name(node),
         "reason": node.reason,
-        "health": health::value(health::of_node(node)),
-        "gpus_out_of_service": health::out(node),
+        "health": health::to_json(health::for_node(node)),
+        "gpus_out_of_service": health::unusable_gpus(node),
         "since": rfc3339(node.since_ms),
         "connected": node.connected,
         "address": spec.address,
@@ -290,24 +298,24 @@ fn value(node: &NodeView) -> Value {
         "agent_version": spec.agent_version,
         "users": spec.admission.users,
         "only_pods": spec.admission.only_pods || refuses_native_jobs(node),
-        "serves": abilities(node),
+        "serves": capabilities(node),
         "reboot": Some(&node.reboot).filter(|stage| !stage.is_empty()),
         "isolation": {
-            "kind": node.isolation.word(),
+            "kind": node.isolation.kind_name(),
             "enforced": node.isolation.enforced,
             "note": node.isolation.note,
         },
     })
 }
 
-/// Such as `2 fpga (1 free)`.
-fn counted(node: &NodeView) -> String {
-    let line = |(name, all): (&String, &u64)| {
-        let free = all.saturating_sub(node.used_counted.get(name));
-        let [all, free] =
-            [*all, free].map(|amount| berth_types::custom_resources::text(name, amount));
+/// Formats the node's countable resources, such as `2 fpga (1 free)`.
+fn counted_resources_text(node: &NodeView) -> String {
+    let line = |(name, total): (&String, &u64)| {
+        let free = total.saturating_sub(node.used_counted.get(name));
+        let [total, free] =
+            [*total, free].map(|amount| berth_types::custom_resources::format_amount(name, amount));
         format!(
-            "{all} ({} free)",
+            "{total} ({} free)",
             free.trim_end_matches(name.as_str())
                 .trim_end()
                 .trim_end_matches(" of")

@@ -1,88 +1,88 @@
-//! The learned policy: its mode, its artifacts, and what it makes of a job.
+//! Renders the learned policy's rollout, artifacts and per-job explanations.
 
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 use berth_types::{
-    PlacementReport, PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyTally,
+    PlacementReport, PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyStats,
     PolicyView, WeekReplay,
 };
 use serde_json::{Value, json};
 
-use super::printer::{Screen, View, facts};
+use super::printer::{CommandOutput, OutputPrinter, field_list};
 use super::time::rfc3339;
 
-/// Digits of a hash that people compare.
-const SHORT_HASH: usize = 12;
-/// Days of prediction errors in the table. The JSON has all.
+const SHORT_HASH_DIGITS: usize = 12;
+/// The number of days of prediction errors in the table. The JSON form has all of them.
 const SHOWN_DAYS: usize = 7;
 
-/// Which policy decides, and what came of the learned one.
-pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
-    let tally = &p.tally;
-    let mut text = facts(&[
-        ("policy", p.configured.clone()),
-        ("learned", p.stage.mode.to_string()),
-        ("artifact", p.stage.artifact.clone()),
-        ("since", changed(p)),
+/// Renders the rollout stage and the learned policy's statistics.
+pub fn rollout(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
+    let stats = &policy.tally;
+    let mut text = field_list(&[
+        ("policy", policy.configured.clone()),
+        ("learned", policy.stage.mode.to_string()),
+        ("artifact", policy.stage.artifact.clone()),
+        ("since", last_change_text(policy)),
         (
             "before",
-            p.before.as_ref().map(stage_words).unwrap_or_default(),
+            policy.before.as_ref().map(stage_text).unwrap_or_default(),
         ),
         (
             "candidate",
-            p.trial
+            policy
+                .trial
                 .as_ref()
-                .map(|t| {
+                .map(|trial| {
                     format!(
                         "{}, {} since {}",
-                        t.stage.artifact,
-                        t.stage.mode,
-                        rfc3339(t.since_ms)
+                        trial.stage.artifact,
+                        trial.stage.mode,
+                        rfc3339(trial.since_ms)
                     )
                 })
                 .unwrap_or_default(),
         ),
-        ("state", learned_state(p)),
+        ("state", learned_state(policy)),
     ]);
-    text.push_str(&tally_text(screen, p));
-    text.push_str(&placement_text(screen, &p.placement));
-    text.push_str(&replay_text(screen, p.replay));
-    View {
+    text.push_str(&decision_stats_text(printer, policy));
+    text.push_str(&placement_text(printer, &policy.placement));
+    text.push_str(&replay_text(printer, policy.replay));
+    CommandOutput {
         text,
-        value: json!({
-            "policy": p.configured,
-            "mode": p.stage.mode.name(),
-            "canary": canary(&p.stage.mode),
-            "artifact": p.stage.artifact,
-            "since": (p.since_ms > 0).then(|| rfc3339(p.since_ms)),
-            "user": p.user,
-            "reason": p.reason,
-            "before": p.before.as_ref().map(|before| json!({
+        json: json!({
+            "policy": policy.configured,
+            "mode": policy.stage.mode.name(),
+            "canary": canary_json(&policy.stage.mode),
+            "artifact": policy.stage.artifact,
+            "since": (policy.since_ms > 0).then(|| rfc3339(policy.since_ms)),
+            "user": policy.user,
+            "reason": policy.reason,
+            "before": policy.before.as_ref().map(|before| json!({
                 "mode": before.mode.name(),
-                "canary": canary(&before.mode),
+                "canary": canary_json(&before.mode),
                 "artifact": before.artifact,
             })),
-            "candidate": p.trial.as_ref().map(|trial| json!({
+            "candidate": policy.trial.as_ref().map(|trial| json!({
                 "mode": trial.stage.mode.name(),
                 "artifact": trial.stage.artifact,
                 "since": rfc3339(trial.since_ms),
             })),
-            "notes": p.learned,
-            "decisions": tally.decisions,
-            "fallbacks": tally.fallbacks,
-            "jobs": tally.jobs,
-            "differing": tally.differing,
-            "regret": tally.regret,
-            "speeds": p.placement.speeds,
-            "degraded": p.placement.degraded,
-            "runtime_errors": runtime_errors(&p.placement),
-            "replay": p.replay.map(replay_json),
+            "notes": policy.learned,
+            "decisions": stats.decisions,
+            "fallbacks": stats.fallbacks,
+            "jobs": stats.jobs,
+            "differing": stats.differing,
+            "regret": stats.regret,
+            "speeds": policy.placement.speeds,
+            "degraded": policy.placement.degraded,
+            "runtime_errors": runtime_errors(&policy.placement),
+            "replay": policy.replay.map(replay_json),
         }),
-        names: vec![p.stage.mode.name().to_owned()],
+        names: vec![policy.stage.mode.name().to_owned()],
     }
 }
 
-fn learned_state(p: &PolicyView) -> String {
-    let subjects = p.learned.iter().map(|(subject, count)| {
+fn learned_state(policy: &PolicyView) -> String {
+    let subjects = policy.learned.iter().map(|(subject, count)| {
         let entries = if *count == 1 { "entry" } else { "entries" };
         format!("{count} {entries} for {subject}")
     });
@@ -101,15 +101,15 @@ fn replay_json(replay: WeekReplay) -> Value {
     })
 }
 
-/// The last week beside its simulations.
-fn replay_text(screen: &Screen, replay: Option<WeekReplay>) -> String {
+/// Compares last week's mean completion time with simulated replays of that week.
+fn replay_text(printer: &OutputPrinter, replay: Option<WeekReplay>) -> String {
     let Some(replay) = replay else {
         return "\n`berth policy train` compares the last week with a simulation under fifo\n"
             .to_owned();
     };
     let source = format!(
         "{} up to {}",
-        counted(replay.jobs, "job"),
+        pluralise(replay.jobs, "job"),
         date(replay.at_ms)
     );
     let error = format!(
@@ -121,9 +121,9 @@ fn replay_text(screen: &Screen, replay: Option<WeekReplay>) -> String {
         ("simulated, this policy", replay.replayed_ms, error),
         ("simulated, fifo", replay.fifo_ms, String::new()),
     ];
-    let rows = rows.map(|(what, ms, note)| {
+    let rows = rows.map(|(label, ms, note)| {
         vec![
-            what.to_owned(),
+            label.to_owned(),
             format!("{:.1} s", ms as f64 / 1000.0),
             note,
         ]
@@ -131,7 +131,7 @@ fn replay_text(screen: &Screen, replay: Option<WeekReplay>) -> String {
     let headings = ["LAST WEEK", "MEAN COMPLETION TIME", "NOTE"];
     format!(
         "\n{}",
-        screen.table(&headings, rows.into_iter(), &headings[1..2])
+        printer.table(&headings, rows.into_iter(), &headings[1..2])
     )
 }
 
@@ -145,19 +145,19 @@ fn date(ms: u64) -> String {
     rfc3339(ms).split('T').next().unwrap_or_default().to_owned()
 }
 
-/// What has been measured for placement, as up to three tables.
-fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
+/// Renders up to three tables: speeds by GPU model, degraded nodes, and runtime prediction errors.
+fn placement_text(printer: &OutputPrinter, report: &PlacementReport) -> String {
     let mut text = String::new();
-    let mut table = |headings: &[&str], rows: Vec<Vec<String>>, numbers: &[&str]| {
+    let mut add_table = |headings: &[&str], rows: Vec<Vec<String>>, right_aligned: &[&str]| {
         if !rows.is_empty() {
             text.push('\n');
-            text.push_str(&screen.table(headings, rows, numbers));
+            text.push_str(&printer.table(headings, rows, right_aligned));
         }
     };
     let speeds = report.speeds.iter().map(|row| {
         let source = match row.runs {
             0 => "estimate".to_owned(),
-            runs => counted(runs, "run"),
+            runs => pluralise(runs, "run"),
         };
         let (speed, error) = (
             format!("{:.2}", row.speed),
@@ -171,7 +171,7 @@ fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
             source,
         ]
     });
-    table(
+    add_table(
         &["FAMILY", "GPU MODEL", "SPEED", "ERROR", "SOURCE"],
         speeds.collect(),
         &["SPEED", "ERROR"],
@@ -186,7 +186,7 @@ fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
         );
         vec![row.node.clone(), gpu, speed, faults, row.evidence.clone()]
     });
-    table(
+    add_table(
         &["AVOIDED NODE", "GPU", "SPEED", "FAULTS/MONTH", "EVIDENCE"],
         degraded.collect(),
         &["SPEED", "FAULTS/MONTH"],
@@ -199,7 +199,7 @@ fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
             format!("factor {:.1}", day.factor),
         ]
     });
-    table(
+    add_table(
         &["DAY", "JOBS", "RUNTIME PREDICTION ERROR"],
         days.collect(),
         &["JOBS"],
@@ -207,34 +207,34 @@ fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
     text
 }
 
-/// When the rollout was changed last, by whom and why; empty if it never was.
-fn changed(p: &PolicyView) -> String {
-    let by = [&*p.user, &*p.reason];
-    let by: Vec<&str> = by.into_iter().filter(|s| !s.is_empty()).collect();
-    match (p.since_ms, by.is_empty()) {
+/// Describes when the rollout was last changed, by whom and why. Empty if it never was.
+fn last_change_text(policy: &PolicyView) -> String {
+    let details = [&*policy.user, &*policy.reason];
+    let details: Vec<&str> = details.into_iter().filter(|s| !s.is_empty()).collect();
+    match (policy.since_ms, details.is_empty()) {
         (0, _) => String::new(),
         (since_ms, true) => rfc3339(since_ms),
-        (since_ms, false) => format!("{} ({})", rfc3339(since_ms), by.join(": ")),
+        (since_ms, false) => format!("{} ({})", rfc3339(since_ms), details.join(": ")),
     }
 }
 
-/// What came of the learned policy's decisions.
-fn tally_text(screen: &Screen, p: &PolicyView) -> String {
-    let PolicyTally {
+/// Summarises the learned policy's decisions and fallbacks since the last change.
+fn decision_stats_text(printer: &OutputPrinter, policy: &PolicyView) -> String {
+    let PolicyStats {
         decisions,
         fallbacks,
         jobs,
         differing,
         regret,
-    } = &p.tally;
+    } = &policy.tally;
     if *decisions == 0 {
         return String::new();
     }
-    let fallen: u64 = fallbacks.values().sum();
-    let mut text = facts(&[
+    let fallback_count: u64 = fallbacks.values().sum();
+    let mut text = field_list(&[
         (
             "decisions",
-            format!("{decisions} since the last change, {fallen} fell back"),
+            format!("{decisions} since the last change, {fallback_count} fell back"),
         ),
         (
             "jobs",
@@ -244,134 +244,142 @@ fn tally_text(screen: &Screen, p: &PolicyView) -> String {
         ),
         ("regret", format!("{:.1}% of total utility", regret * 100.0)),
     ]);
-    if fallen > 0 {
+    if fallback_count > 0 {
         let rows = fallbacks.iter();
         let rows = rows.map(|(reason, count)| vec![reason.clone(), count.to_string()]);
         text.push('\n');
-        text.push_str(&screen.table(&["FALLBACK REASON", "DECISIONS"], rows, &["DECISIONS"]));
+        text.push_str(&printer.table(&["FALLBACK REASON", "DECISIONS"], rows, &["DECISIONS"]));
     }
     text
 }
 
-/// A rollout stage in words.
-pub fn stage_words(stage: &PolicyStage) -> String {
+pub fn stage_text(stage: &PolicyStage) -> String {
     format!("{} with artifact {}", stage.mode, stage.artifact)
 }
 
-fn canary(mode: &PolicyMode) -> Value {
-    use berth_types::Canary;
+fn canary_json(mode: &PolicyMode) -> Value {
+    use berth_types::CanaryScope;
     match mode {
-        PolicyMode::Canary(Canary::Queue(queue)) => json!({ "queue": queue }),
-        PolicyMode::Canary(Canary::Percent(percent)) => json!({ "percent": percent }),
+        PolicyMode::Canary(CanaryScope::Queue(queue)) => json!({ "queue": queue }),
+        PolicyMode::Canary(CanaryScope::Percent(percent)) => json!({ "percent": percent }),
         _ => Value::Null,
     }
 }
 
-/// All artifacts.
-pub fn artifacts(screen: &Screen, p: &PolicyView) -> View {
+pub fn artifacts(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
     let headings = ["ARTIFACT", "SCHEMA", "SHA256", "ACTIVE", "RESULTS"];
-    let decides = |a: &PolicyArtifact| a.version == p.stage.artifact;
-    let rows = p.artifacts.iter().map(|a| {
+    let is_active = |artifact: &PolicyArtifact| artifact.version == policy.stage.artifact;
+    let rows = policy.artifacts.iter().map(|artifact| {
         vec![
-            a.version.clone(),
-            a.schema.to_string(),
-            a.sha256.chars().take(SHORT_HASH).collect(),
-            if decides(a) { "yes" } else { "" }.to_owned(),
-            a.results.lines().next().unwrap_or_default().to_owned(),
+            artifact.version.clone(),
+            artifact.schema.to_string(),
+            artifact.sha256.chars().take(SHORT_HASH_DIGITS).collect(),
+            if is_active(artifact) { "yes" } else { "" }.to_owned(),
+            artifact
+                .results
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
         ]
     });
-    let value = |a: &PolicyArtifact| {
-        let mut value = card(a);
-        value["decides"] = decides(a).into();
+    let value = |artifact: &PolicyArtifact| {
+        let mut value = artifact_json(artifact);
+        value["decides"] = is_active(artifact).into();
         value
     };
-    View {
-        text: screen.table(&headings, rows, &["SCHEMA"]),
-        value: json!({ "artifacts": p.artifacts.iter().map(value).collect::<Vec<_>>() }),
-        names: p.artifacts.iter().map(|a| a.version.clone()).collect(),
+    CommandOutput {
+        text: printer.table(&headings, rows, &["SCHEMA"]),
+        json: json!({ "artifacts": policy.artifacts.iter().map(value).collect::<Vec<_>>() }),
+        names: policy
+            .artifacts
+            .iter()
+            .map(|artifact| artifact.version.clone())
+            .collect(),
     }
 }
 
-/// One artifact, with its whole card.
-pub fn artifact(a: &PolicyArtifact) -> View {
-    let mut text = facts(&[
-        ("artifact", a.version.clone()),
-        ("schema", a.schema.to_string()),
-        ("sha256", a.sha256.clone()),
-        ("recipe", a.recipe.clone()),
+/// Renders one artifact with its full recipe and results.
+pub fn artifact(artifact: &PolicyArtifact) -> CommandOutput {
+    let mut text = field_list(&[
+        ("artifact", artifact.version.clone()),
+        ("schema", artifact.schema.to_string()),
+        ("sha256", artifact.sha256.clone()),
+        ("recipe", artifact.recipe.clone()),
     ]);
-    let results = a.results.lines().map(crate::console::printable);
+    let results = artifact.results.lines().map(crate::console::printable);
     results.for_each(|line| text.push_str(&format!("\n{line}")));
     text.push('\n');
-    View {
+    CommandOutput {
         text,
-        value: card(a),
-        names: vec![a.version.clone()],
+        json: artifact_json(artifact),
+        names: vec![artifact.version.clone()],
     }
 }
 
-fn card(a: &PolicyArtifact) -> Value {
+fn artifact_json(artifact: &PolicyArtifact) -> Value {
     json!({
-        "version": a.version,
-        "schema": a.schema,
-        "sha256": a.sha256,
-        "recipe": a.recipe,
-        "results": a.results,
+        "version": artifact.version,
+        "schema": artifact.schema,
+        "sha256": artifact.sha256,
+        "recipe": artifact.recipe,
+        "results": artifact.results,
     })
 }
 
-/// Why the learned policy wants what it wants for a job.
-pub fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
-    let counted = match e.counted {
+/// Explains the learned policy's decision for a job, with each feature's contribution.
+pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> CommandOutput {
+    let decided_by = match explanation.counted {
         true => "learned policy",
         false => "configured policy",
     };
-    // The network scores sizes and GPU models, and some jobs have no choice of them.
-    let score = match e.configuration.as_str() {
+    // The network scores sizes and GPU models, and some jobs have only one option.
+    let score = match explanation.configuration.as_str() {
         "" => String::new(),
-        own => format!(
-            "{:+.3}: the utility of {own} is {:.2} times the `flow` baseline's estimate",
-            e.score,
-            e.score.exp()
+        configuration => format!(
+            "{:+.3}: the utility of {configuration} is {:.2} times the `flow` baseline's estimate",
+            explanation.score,
+            explanation.score.exp()
         ),
     };
-    let mut text = facts(&[
-        ("job", e.job.to_string()),
-        ("decided", rfc3339(e.at_ms)),
-        ("learned", e.learned.clone()),
-        ("configured", e.configured.clone()),
-        ("decided by", counted.to_owned()),
-        ("artifact", e.artifact.clone()),
+    let mut text = field_list(&[
+        ("job", explanation.job.to_string()),
+        ("decided", rfc3339(explanation.at_ms)),
+        ("learned", explanation.learned.clone()),
+        ("configured", explanation.configured.clone()),
+        ("decided by", decided_by.to_owned()),
+        ("artifact", explanation.artifact.clone()),
         ("score", score),
     ]);
-    if !e.features.is_empty() {
+    if !explanation.features.is_empty() {
         let headings = ["FEATURE", "VALUE", "CONTRIBUTION"];
-        let row = |name: &str, value: String, moved: f64| {
-            vec![name.to_owned(), value, format!("{moved:+.3}")]
+        let row = |name: &str, value: String, contribution: f64| {
+            vec![name.to_owned(), value, format!("{contribution:+.3}")]
         };
-        let rows = e.features.iter();
+        let rows = explanation.features.iter();
         let rows = rows.map(|f| row(&f.name, format!("{:.3}", f.value), f.moved));
-        // What all features add where each is as usual: then the column adds up to the score.
-        let usual = e.score - e.features.iter().map(|f| f.moved).sum::<f64>();
-        let rows = rows.chain([row("(base value)", String::new(), usual)]);
+        // The base value is the score with every feature at its typical value. It makes the column sum to the score.
+        let base_value =
+            explanation.score - explanation.features.iter().map(|f| f.moved).sum::<f64>();
+        let rows = rows.chain([row("(base value)", String::new(), base_value)]);
         text.push('\n');
-        text.push_str(&screen.table(&headings, rows, &headings[1..]));
+        text.push_str(&printer.table(&headings, rows, &headings[1..]));
     }
-    let features = e.features.iter();
+    let features = explanation.features.iter();
     let features = features.map(|f| json!({ "name": f.name, "value": f.value, "moved": f.moved }));
-    View {
+    CommandOutput {
         text,
-        value: json!({
-            "job": e.job.to_string(),
-            "decided": rfc3339(e.at_ms),
-            "learned": e.learned,
-            "configured": e.configured,
-            "learned_counted": e.counted,
-            "artifact": e.artifact,
-            "configuration": e.configuration,
-            "score": e.score,
+        json: json!({
+            "job": explanation.job.to_string(),
+            "decided": rfc3339(explanation.at_ms),
+            "learned": explanation.learned,
+            "configured": explanation.configured,
+            "learned_counted": explanation.counted,
+            "artifact": explanation.artifact,
+            "configuration": explanation.configuration,
+            "score": explanation.score,
             "features": features.collect::<Vec<_>>(),
         }),
-        names: vec![e.job.to_string()],
+        names: vec![explanation.job.to_string()],
     }
 }

@@ -1,4 +1,4 @@
-//! Where answers go, and in which form.
+//! Prints command output in the format that the user selected.
 
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
@@ -7,14 +7,14 @@ use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
 
 use crate::console::{may_colour, printable};
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// Of a stream of CSV.
-static COLUMNS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// The columns of a CSV stream, fixed by its first record.
+static CSV_STREAM_COLUMNS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// How to write an answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum OutputFormat {
     /// A table for people.
     #[default]
     Table,
@@ -30,30 +30,29 @@ pub enum Format {
     Csv,
 }
 
-/// An answer in every form that it has.
-pub struct View {
-    /// For people.
+/// A command's output, in the forms from which all output formats are derived.
+pub struct CommandOutput {
+    /// The human-readable form.
     pub text: String,
-    /// For scripts.
-    pub value: Value,
-    /// Ids or names, one per line.
+    /// The source of JSON, YAML and CSV output.
+    pub json: Value,
+    /// The ids or names for `-o name`.
     pub names: Vec<String>,
 }
 
-/// Where answers go, and how.
+/// Writes command output to standard output.
 #[derive(Clone, Copy, Debug)]
-pub struct Screen {
-    /// The form.
-    pub format: Format,
-    /// Tables start with a line of headings.
+pub struct OutputPrinter {
+    pub format: OutputFormat,
+    /// Whether tables start with a heading row.
     pub heading: bool,
-    /// Escape sequences for colours may be used on standard output.
+    /// Whether ANSI colours may be used on standard output.
     pub colour: bool,
 }
 
-impl Screen {
-    /// A screen with colours if standard output is a terminal and `NO_COLOR` is not set.
-    pub fn new(format: Format, heading: bool) -> Self {
+impl OutputPrinter {
+    /// Enables colours if standard output is a terminal and `NO_COLOR` is not set.
+    pub fn new(format: OutputFormat, heading: bool) -> Self {
         Self {
             format,
             heading,
@@ -61,34 +60,33 @@ impl Screen {
         }
     }
 
-    /// True for the formats that people read.
-    pub fn for_people(&self) -> bool {
-        matches!(self.format, Format::Table | Format::Wide)
+    pub fn is_human_readable(&self) -> bool {
+        matches!(self.format, OutputFormat::Table | OutputFormat::Wide)
     }
 
-    /// True if there is room for more columns.
-    pub fn wide(&self) -> bool {
-        self.format == Format::Wide
+    pub fn is_wide(&self) -> bool {
+        self.format == OutputFormat::Wide
     }
 
-    /// Writes an answer to standard output.
-    pub fn print(&self, view: &View) -> Result<(), Failure> {
+    pub fn print(&self, output: &CommandOutput) -> Result<(), CliError> {
         let mut out = std::io::stdout().lock();
-        out.write_all(self.render(view).as_bytes())?;
+        out.write_all(self.render(output).as_bytes())?;
         out.flush()?;
         Ok(())
     }
 
-    /// Writes one value of a stream: a line of JSON, a YAML document, or a line for people.
-    pub fn print_item(&self, view: &View) -> Result<(), Failure> {
+    /// Prints one item of a stream: a JSON line, a YAML document, a CSV row or a line of text.
+    pub fn print_item(&self, output: &CommandOutput) -> Result<(), CliError> {
         let text = match self.format {
-            Format::Json => format!("{}\n", view.value),
-            Format::Yaml => format!("---\n{}", self.render(view)),
-            Format::Csv => {
-                let mut columns = COLUMNS.lock().unwrap_or_else(PoisonError::into_inner);
-                super::csv::render(&view.value, self.heading, &mut columns)
+            OutputFormat::Json => format!("{}\n", output.json),
+            OutputFormat::Yaml => format!("---\n{}", self.render(output)),
+            OutputFormat::Csv => {
+                let mut columns = CSV_STREAM_COLUMNS
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
+                super::csv::render(&output.json, self.heading, &mut columns)
             }
-            _ => self.render(view),
+            _ => self.render(output),
         };
         let mut out = std::io::stdout().lock();
         out.write_all(text.as_bytes())?;
@@ -96,49 +94,53 @@ impl Screen {
         Ok(())
     }
 
-    /// Writes an answer that is one of many (`again`), or the only one.
-    pub fn print_item_or_page(&self, view: &View, again: bool) -> Result<(), Failure> {
-        if again {
-            self.print_item(view)
+    /// Prints `output` as a stream item if `is_stream`, and otherwise as a complete document.
+    pub fn print_item_or_page(
+        &self,
+        output: &CommandOutput,
+        is_stream: bool,
+    ) -> Result<(), CliError> {
+        if is_stream {
+            self.print_item(output)
         } else {
-            self.print(view)
+            self.print(output)
         }
     }
 
-    /// Writes a sentence for people; scripts get `value` instead.
-    pub fn say(&self, sentence: &str, value: Value, name: &str) -> Result<(), Failure> {
-        self.print(&View {
-            text: format!("{sentence}\n"),
-            value,
+    /// Prints `message`, or `json` or `name` if the format is for scripts.
+    pub fn print_message(&self, message: &str, json: Value, name: &str) -> Result<(), CliError> {
+        self.print(&CommandOutput {
+            text: format!("{message}\n"),
+            json,
             names: vec![name.to_owned()],
         })
     }
 
-    pub(super) fn render(&self, view: &View) -> String {
+    pub(super) fn render(&self, output: &CommandOutput) -> String {
         match self.format {
-            Format::Table | Format::Wide => view.text.clone(),
-            Format::Json => format!("{:#}\n", view.value),
-            Format::Yaml => berth_job::yaml::to_string(&view.value),
-            Format::Csv => super::csv::render(&view.value, self.heading, &mut Vec::new()),
-            Format::Name => view.names.iter().map(|n| format!("{n}\n")).collect(),
+            OutputFormat::Table | OutputFormat::Wide => output.text.clone(),
+            OutputFormat::Json => format!("{:#}\n", output.json),
+            OutputFormat::Yaml => berth_job::yaml::to_string(&output.json),
+            OutputFormat::Csv => super::csv::render(&output.json, self.heading, &mut Vec::new()),
+            OutputFormat::Name => output.names.iter().map(|n| format!("{n}\n")).collect(),
         }
     }
 
-    /// Rows below headings, in columns two spaces apart. `right` names the columns that are aligned to the right.
+    /// Formats a table with two spaces between columns. `right_aligned` names columns by their headings.
     pub fn table(
         &self,
         headings: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
-        right: &[&str],
+        right_aligned: &[&str],
     ) -> String {
-        self.table_of(headings, &mut rows.into_iter(), right)
+        self.table_dyn(headings, &mut rows.into_iter(), right_aligned)
     }
 
-    fn table_of(
+    fn table_dyn(
         &self,
         headings: &[&str],
         rows: &mut dyn Iterator<Item = Vec<String>>,
-        right: &[&str],
+        right_aligned: &[&str],
     ) -> String {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -152,7 +154,7 @@ impl Screen {
         for (index, heading) in headings.iter().enumerate() {
             if let Some(column) = table.column_mut(index) {
                 column.set_padding((0, 2));
-                if right.contains(heading) {
+                if right_aligned.contains(heading) {
                     column.set_cell_alignment(CellAlignment::Right);
                 }
             }
@@ -171,10 +173,10 @@ impl Screen {
     }
 }
 
-/// Lines of `name: value`, aligned.
-pub fn facts(facts: &[(&str, String)]) -> String {
-    let width = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 1;
-    facts
+/// Formats aligned `name: value` lines, omitting empty values.
+pub fn field_list(fields: &[(&str, String)]) -> String {
+    let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 1;
+    fields
         .iter()
         .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| format!("{:width$} {}\n", format!("{name}:"), printable(value)))

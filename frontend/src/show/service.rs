@@ -1,16 +1,16 @@
-//! Services and their replicas.
+//! Renders inference services, their replicas and their usage by API key.
 
-use berth_job::summary::state_word;
+use berth_job::summary::state_name;
 use berth_types::gateway::KeyUsage;
-use berth_types::service::Traffic;
+use berth_types::service::ServiceTraffic;
 use berth_types::{JobView, ServiceView};
 use serde_json::{Value, json};
 
-use super::printer::facts;
-use super::time::span;
-use super::{Screen, View};
+use super::printer::field_list;
+use super::time::duration_text;
+use super::{CommandOutput, OutputPrinter};
 
-fn missed(traffic: Traffic) -> String {
+fn missed_percent(traffic: ServiceTraffic) -> String {
     match traffic.requests {
         0 => "-".to_owned(),
         requests => format!(
@@ -20,59 +20,60 @@ fn missed(traffic: Traffic) -> String {
     }
 }
 
-/// `berth services`.
-pub fn list(screen: &Screen, jobs: &[JobView]) -> View {
+/// Renders `berth services`.
+pub fn list(printer: &OutputPrinter, jobs: &[JobView]) -> CommandOutput {
     let rows = jobs.iter().filter_map(|job| {
         let (spec, service) = (job.spec.service.as_ref()?, job.service.as_ref()?);
-        let a_minute = |t: Traffic| (t.requests * 60_000).div_ceil(t.span_ms.max(1)).to_string();
-        let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        let per_minute =
+            |t: ServiceTraffic| (t.requests * 60_000).div_ceil(t.span_ms.max(1)).to_string();
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         Some(vec![
             job.id.to_string(),
             job.spec.name.clone(),
             job.spec.user.clone(),
-            state_word(job.state).to_owned(),
-            format!("{}/{}", service.ready().count(), service.wanted),
+            state_name(job.state).to_owned(),
+            format!("{}/{}", service.ready().count(), service.desired),
             spec.replicas_text(),
-            or_none(service.traffic.map(a_minute)),
-            or_none(service.traffic.map(missed)),
-            or_none(service.urls.first().cloned()),
+            or_dash(service.traffic.map(per_minute)),
+            or_dash(service.traffic.map(missed_percent)),
+            or_dash(service.urls.first().cloned()),
         ])
     });
     let headings = [
         "ID", "NAME", "USER", "STATE", "READY", "REPLICAS", "REQ/MIN", "MISSED", "URL",
     ];
-    View {
-        text: screen.table(&headings, rows, &["ID", "REQ/MIN", "MISSED"]),
-        value: json!({ "services": Vec::from_iter(jobs.iter().map(berth_job::json::summary)) }),
+    CommandOutput {
+        text: printer.table(&headings, rows, &["ID", "REQ/MIN", "MISSED"]),
+        json: json!({ "services": Vec::from_iter(jobs.iter().map(berth_job::json::summary)) }),
         names: jobs.iter().map(|job| job.id.to_string()).collect(),
     }
 }
 
-/// For `berth job`.
-pub(super) fn text(screen: &Screen, job: &JobView) -> String {
+/// Renders the service section of `berth job`.
+pub(super) fn text(printer: &OutputPrinter, job: &JobView) -> String {
     let Some((spec, service)) = job.spec.service.as_ref().zip(job.service.as_ref()) else {
-        return facts(&[(
+        return field_list(&[(
             "service",
             job.replica_of.map(|id| id.to_string()).unwrap_or_default(),
         )]);
     };
-    let traffic = |t: Traffic| {
+    let traffic = |t: ServiceTraffic| {
         format!(
             "{} in the last {}, {} failed or late, {} queued",
             t.requests,
-            span(t.span_ms),
+            duration_text(t.span_ms),
             t.missed,
             t.held
         )
     };
-    let text = facts(&[
+    let text = field_list(&[
         ("replicas", spec.replicas_text()),
         ("restarts", job.restarts.to_string()),
         ("last restart", service.last_restart_cause.clone()),
         ("target", spec.target_text()),
         (
             "max concurrency",
-            (spec.max_concurrency.map(|most| most.to_string())).unwrap_or_default(),
+            (spec.max_concurrency.map(|max| max.to_string())).unwrap_or_default(),
         ),
         ("ready", spec.ready.to_string()),
         ("url", service.urls.join(", ")),
@@ -81,31 +82,32 @@ pub(super) fn text(screen: &Screen, job: &JobView) -> String {
     ]);
     match service.replicas.is_empty() {
         true => text,
-        false => format!("{text}\n{}", replicas(screen, service)),
+        false => format!("{text}\n{}", replica_table(printer, service)),
     }
 }
 
-fn replicas(screen: &Screen, service: &ServiceView) -> String {
-    let rows = service.replicas.iter().map(|one| {
-        let [node, address, text] = [&one.node, &one.address, &one.text].map(String::clone);
+fn replica_table(printer: &OutputPrinter, service: &ServiceView) -> String {
+    let rows = service.replicas.iter().map(|replica| {
+        let [node, address, text] =
+            [&replica.node, &replica.address, &replica.text].map(String::clone);
         vec![
-            one.job.to_string(),
-            one.state.name().to_owned(),
+            replica.job.to_string(),
+            replica.state.name().to_owned(),
             node,
             address,
-            one.open.to_string(),
+            replica.open.to_string(),
             text,
         ]
     });
-    screen.table(
+    printer.table(
         &["REPLICA", "STATE", "NODE", "ADDRESS", "OPEN", "REASON"],
         rows,
         &["REPLICA", "OPEN"],
     )
 }
 
-/// For `berth report`: requests and tokens by API key. Empty without any.
-pub(super) fn key_table(screen: &Screen, usage: &[KeyUsage]) -> String {
+/// Renders requests and tokens by API key for `berth report`. Empty if there is no usage.
+pub(super) fn key_table(printer: &OutputPrinter, usage: &[KeyUsage]) -> String {
     if usage.is_empty() {
         return String::new();
     }
@@ -115,7 +117,7 @@ pub(super) fn key_table(screen: &Screen, usage: &[KeyUsage]) -> String {
              key,
              tokens,
          }| {
-            let stated = |count: u64| match tokens.counted {
+            let if_reported = |count: u64| match tokens.counted {
                 0 => "-".to_owned(),
                 _ => count.to_string(),
             };
@@ -124,8 +126,8 @@ pub(super) fn key_table(screen: &Screen, usage: &[KeyUsage]) -> String {
                 if key.is_empty() { "(none)" } else { key }.to_owned(),
                 tokens.requests.to_string(),
                 tokens.counted.to_string(),
-                stated(tokens.input),
-                stated(tokens.output),
+                if_reported(tokens.input),
+                if_reported(tokens.output),
             ]
         },
     );
@@ -137,24 +139,24 @@ pub(super) fn key_table(screen: &Screen, usage: &[KeyUsage]) -> String {
         "INPUT TOKENS",
         "OUTPUT TOKENS",
     ];
-    format!("\n{}", screen.table(&headings, rows, &headings[2..]))
+    format!("\n{}", printer.table(&headings, rows, &headings[2..]))
 }
 
-pub(super) fn key_value(
+pub(super) fn key_usage_json(
     KeyUsage {
         service,
         key,
         tokens,
     }: &KeyUsage,
 ) -> Value {
-    let stated = |count: u64| (tokens.counted > 0).then_some(count);
+    let if_reported = |count: u64| (tokens.counted > 0).then_some(count);
     json!({
         "user": service.user,
         "service": service.name,
         "key": (!key.is_empty()).then_some(key),
         "requests": tokens.requests,
         "requests_with_usage": tokens.counted,
-        "input_tokens": stated(tokens.input),
-        "output_tokens": stated(tokens.output),
+        "input_tokens": if_reported(tokens.input),
+        "output_tokens": if_reported(tokens.output),
     })
 }

@@ -1,17 +1,17 @@
-//! Teams, QOS, usage by team, and changes of the site's configuration.
+//! Renders teams, QOS levels, usage by team, and changes to the site configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_job::site::{self, Change, Entry, amounts_value, flag_text};
+use berth_job::site::{self, SiteChange, SiteEntry, amounts_value, flag_text};
 use berth_job::timestamp::rfc3339;
 use berth_types::{SiteConfig, Team, TeamUsage, TeamUsageRow, TeamView};
 use serde_json::{Value, json};
 
-use super::printer::{Screen, View};
+use super::printer::{CommandOutput, OutputPrinter};
 use crate::console::printable;
 
-/// Further columns of `berth teams -o wide`.
-const WIDE: [&str; 7] = [
+/// The additional columns of `berth teams -o wide`.
+const WIDE_HEADINGS: [&str; 7] = [
     "USER LIMIT",
     "JOB LIMIT",
     "TIME LIMIT",
@@ -25,7 +25,7 @@ fn hours(ms: u64) -> f64 {
     ms as f64 / 3.6e6
 }
 
-fn settings(entry: &impl Entry) -> Value {
+fn settings(entry: &impl SiteEntry) -> Value {
     Value::from_iter(entry.settings())
 }
 
@@ -37,10 +37,10 @@ fn team_settings(team: &Team) -> Value {
     value
 }
 
-/// The names from the top of the tree down to a team, which may have been deleted. Paths sort in the tree's order.
-fn path<'c>(config: &'c SiteConfig, name: &'c str) -> Vec<&'c str> {
-    let above = config.lineage(name).skip(1).map(|(name, _)| name.as_str());
-    let mut path = Vec::from_iter([name].into_iter().chain(above));
+/// Returns the team names from the root down to `name`, which may have been deleted. Paths sort in tree order.
+fn team_path<'c>(config: &'c SiteConfig, name: &'c str) -> Vec<&'c str> {
+    let ancestors = config.lineage(name).skip(1).map(|(name, _)| name.as_str());
+    let mut path = Vec::from_iter([name].into_iter().chain(ancestors));
     path.reverse();
     path
 }
@@ -54,7 +54,7 @@ fn rounded(hours: &Value) -> String {
     format!("{:.2}", hours.as_f64().unwrap_or(0.0))
 }
 
-fn value(team: &Team, view: &TeamView, depth: usize) -> Value {
+fn team_json(team: &Team, view: &TeamView, depth: usize) -> Value {
     let gpus = |milligpu: &u64| *milligpu as f64 / 1000.0;
     json!({
         "name": view.name,
@@ -77,26 +77,30 @@ fn value(team: &Team, view: &TeamView, depth: usize) -> Value {
     })
 }
 
-/// The tree of teams. `membership` adds a column about one user.
+/// Renders the team tree. `membership` adds a column with one user's membership of each team.
 pub fn list(
-    screen: &Screen,
+    printer: &OutputPrinter,
     config: &SiteConfig,
     views: &[TeamView],
     membership: Option<&BTreeMap<String, &str>>,
-) -> View {
+) -> CommandOutput {
     let mut tree = BTreeMap::new();
     for (team, view) in views
         .iter()
         .filter_map(|view| Some((config.teams.get(&view.name)?, view)))
     {
-        let path = path(config, &view.name);
-        let mut value = value(team, view, path.len() - 1);
+        let path = team_path(config, &view.name);
+        let mut value = team_json(team, view, path.len() - 1);
         if let Some(membership) = membership {
             value["member"] = json!(membership.get(&view.name).unwrap_or(&"no"));
         }
         tree.insert(path, value);
     }
-    let more = if screen.wide() { &WIDE[..] } else { &[] };
+    let extra_headings = if printer.is_wide() {
+        &WIDE_HEADINGS[..]
+    } else {
+        &[]
+    };
     let mut headings = vec![
         "TEAM",
         "IN USE",
@@ -106,49 +110,51 @@ pub fn list(
         "PENDING",
         "BUDGET (GPU-HOURS)",
     ];
-    headings.extend(membership.map(|_| "MEMBER").iter().chain(more));
-    let rows = tree.values().filter(|_| screen.for_people()).map(|team| {
-        let (settings, budget) = (&team["settings"], &team["budget"]);
-        let weight = settings.get("weight").unwrap_or(&team["weight"]);
-        let mut row = vec![
-            indented(team, "name"),
-            team["used"].get("gpus").map_or("0".to_owned(), flag_text),
-        ];
-        row.extend(
-            [
-                &settings["quota"],
-                &settings["limit"],
-                weight,
-                &team["pending"],
-            ]
-            .map(flag_text),
-        );
-        row.push(budget["period"].as_str().map_or("-".to_owned(), |period| {
-            format!(
-                "{} of {}/{period}",
-                rounded(&budget["spent_gpu_hours"]),
-                settings["budget"]["gpu_hours"]
-            )
-        }));
-        row.extend(team.get("member").map(flag_text));
-        row.extend(cells(settings, more));
-        row
-    });
-    View {
-        text: screen.table(&headings, rows, &headings[1..6]),
+    headings.extend(membership.map(|_| "MEMBER").iter().chain(extra_headings));
+    let rows = tree
+        .values()
+        .filter(|_| printer.is_human_readable())
+        .map(|team| {
+            let (settings, budget) = (&team["settings"], &team["budget"]);
+            let weight = settings.get("weight").unwrap_or(&team["weight"]);
+            let mut row = vec![
+                indented(team, "name"),
+                team["used"].get("gpus").map_or("0".to_owned(), flag_text),
+            ];
+            row.extend(
+                [
+                    &settings["quota"],
+                    &settings["limit"],
+                    weight,
+                    &team["pending"],
+                ]
+                .map(flag_text),
+            );
+            row.push(budget["period"].as_str().map_or("-".to_owned(), |period| {
+                format!(
+                    "{} of {}/{period}",
+                    rounded(&budget["spent_gpu_hours"]),
+                    settings["budget"]["gpu_hours"]
+                )
+            }));
+            row.extend(team.get("member").map(flag_text));
+            row.extend(setting_cells(settings, extra_headings));
+            row
+        });
+    CommandOutput {
+        text: printer.table(&headings, rows, &headings[1..6]),
         names: tree.values().map(|team| flag_text(&team["name"])).collect(),
-        value: Value::from_iter([("teams", Value::from_iter(tree.into_values()))]),
+        json: Value::from_iter([("teams", Value::from_iter(tree.into_values()))]),
     }
 }
 
-/// The settings that these headings name.
-pub(super) fn cells(settings: &Value, headings: &[&str]) -> Vec<String> {
+/// Looks up one setting per heading: `TIME LIMIT` selects `time_limit`.
+pub(super) fn setting_cells(settings: &Value, headings: &[&str]) -> Vec<String> {
     let cell = |heading: &&str| flag_text(&settings[heading.to_lowercase().replace(' ', "_")]);
     headings.iter().map(cell).collect()
 }
 
-/// All QOS.
-pub fn qos(screen: &Screen, config: &SiteConfig) -> View {
+pub fn qos(printer: &OutputPrinter, config: &SiteConfig) -> CommandOutput {
     let headings = [
         "NAME",
         "PRIORITY",
@@ -161,27 +167,27 @@ pub fn qos(screen: &Screen, config: &SiteConfig) -> View {
         "PREEMPTED BY",
         "USERS",
     ];
-    let all = Vec::from_iter(config.qos.iter().map(|(name, qos)| {
+    let entries = Vec::from_iter(config.qos.iter().map(|(name, qos)| {
         let mut value = settings(qos);
         (value["name"], value["priority"]) = (json!(name), json!(qos.priority));
         value
     }));
-    View {
-        text: screen.table(
+    CommandOutput {
+        text: printer.table(
             &headings,
-            all.iter().map(|qos| cells(qos, &headings)),
+            entries.iter().map(|qos| setting_cells(qos, &headings)),
             &["PRIORITY"],
         ),
-        value: json!({ "qos": all }),
+        json: json!({ "qos": entries }),
         names: config.qos.keys().cloned().collect(),
     }
 }
 
-/// A row for each team, which includes the teams below it, and then one for each of its users.
+/// Returns a row for each team, including its descendants, followed by a row for each of its users.
 fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -> Vec<Value> {
     let mut groups = BTreeMap::<(Vec<&str>, Option<&str>), Vec<&TeamUsageRow>>::new();
     for row in &usage.rows {
-        let path = path(config, &row.team);
+        let path = team_path(config, &row.team);
         let teams = (1..=path.len()).map(|length| (path[..length].to_vec(), None));
         for key in teams.chain([(path.clone(), Some(row.user.as_str()))]) {
             groups.entry(key).or_default().push(row);
@@ -189,24 +195,24 @@ fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -
     }
     Vec::from_iter(groups.iter().map(|((path, user), rows)| {
         let sum = |ms: &dyn Fn(&TeamUsageRow) -> u64| hours(rows.iter().copied().map(ms).fold(0, u64::saturating_add));
-        let of_model = |model: &str| sum(&|row| row.gpu_ms_by_model.get(model).copied().unwrap_or(0));
+        let model_hours = |model: &str| sum(&|row| row.gpu_ms_by_model.get(model).copied().unwrap_or(0));
         json!({
             "team": path.last(),
             "depth": path.len() - 1,
             "user": user,
             "gpu_hours": sum(&|row| row.gpu_ms),
             "cpu_hours": sum(&|row| row.cpu_ms),
-            "gpu_hours_by_model": Value::from_iter(models.iter().map(|model| (*model, of_model(model)))),
+            "gpu_hours_by_model": Value::from_iter(models.iter().map(|model| (*model, model_hours(model)))),
         })
     }))
 }
 
 /// Allocated time by team and user. The wide table has a column for each GPU model.
-pub fn usage(screen: &Screen, config: &SiteConfig, usage: &TeamUsage) -> View {
+pub fn usage(printer: &OutputPrinter, config: &SiteConfig, usage: &TeamUsage) -> CommandOutput {
     let models = usage.rows.iter().flat_map(|row| row.gpu_ms_by_model.keys());
     let mut models = BTreeSet::from_iter(models.map(String::as_str));
     let rows = usage_rows(config, usage, &models);
-    models.retain(|_| screen.wide());
+    models.retain(|_| printer.is_wide());
     let total = hours(
         usage
             .rows
@@ -214,45 +220,48 @@ pub fn usage(screen: &Screen, config: &SiteConfig, usage: &TeamUsage) -> View {
             .map(|row| row.gpu_ms)
             .fold(0, u64::saturating_add),
     );
-    let cells = rows.iter().filter(|_| screen.for_people()).map(|row| {
-        let user = row["user"].as_str().unwrap_or("(all)").to_owned();
-        let mut cells = vec![
-            indented(row, "team"),
-            user,
-            rounded(&row["gpu_hours"]),
-            rounded(&row["cpu_hours"]),
-        ];
-        cells.extend(
-            models
-                .iter()
-                .map(|model| rounded(&row["gpu_hours_by_model"][model])),
-        );
-        cells
-    });
+    let cells = rows
+        .iter()
+        .filter(|_| printer.is_human_readable())
+        .map(|row| {
+            let user = row["user"].as_str().unwrap_or("(all)").to_owned();
+            let mut cells = vec![
+                indented(row, "team"),
+                user,
+                rounded(&row["gpu_hours"]),
+                rounded(&row["cpu_hours"]),
+            ];
+            cells.extend(
+                models
+                    .iter()
+                    .map(|model| rounded(&row["gpu_hours_by_model"][model])),
+            );
+            cells
+        });
     let model_headings = Vec::from_iter(models.iter().map(|model| printable(model)));
     let mut headings = vec!["TEAM", "USER", "GPU-HOURS", "CPU-HOURS"];
     headings.extend(model_headings.iter().map(String::as_str));
     let (from, until) = (rfc3339(usage.from_ms), rfc3339(usage.to_ms));
-    let mut text = screen.table(&headings, cells, &headings[2..]);
-    if screen.heading {
+    let mut text = printer.table(&headings, cells, &headings[2..]);
+    if printer.heading {
         text = format!("{total:.2} GPU-hours allocated from {from} to {until}\n\n{text}");
     }
-    View {
+    CommandOutput {
         text,
         names: rows
             .iter()
             .filter(|row| row["user"].is_null())
             .map(|row| flag_text(&row["team"]))
             .collect(),
-        value: json!({ "from": from, "until": until, "gpu_hours": total, "rows": rows }),
+        json: json!({ "from": from, "until": until, "gpu_hours": total, "rows": rows }),
     }
 }
 
-/// The site file.
-pub fn export(config: &SiteConfig) -> View {
-    View {
+/// Renders the configuration as a site file.
+pub fn export(config: &SiteConfig) -> CommandOutput {
+    CommandOutput {
         text: site::write(config),
-        value: json!({
+        json: json!({
             "queues": Value::from_iter(config.queues.iter().map(|(name, queue)| (name, settings(queue)))),
             "qos": Value::from_iter(config.qos.iter().map(|(name, qos)| (name, settings(qos)))),
             "teams": Value::from_iter(config.teams.iter().map(|(name, team)| (name, team_settings(team)))),
@@ -268,9 +277,8 @@ pub fn export(config: &SiteConfig) -> View {
     }
 }
 
-/// A line for each change.
-pub fn changes(changes: &[Change]) -> View {
-    View {
+pub fn changes(changes: &[SiteChange]) -> CommandOutput {
+    CommandOutput {
         text: match changes {
             [] => "no changes\n".to_owned(),
             _ => changes
@@ -278,7 +286,7 @@ pub fn changes(changes: &[Change]) -> View {
                 .map(|change| printable(&change.to_string()) + "\n")
                 .collect(),
         },
-        value: json!({ "changes": changes }),
+        json: json!({ "changes": changes }),
         names: changes.iter().map(|change| change.path.clone()).collect(),
     }
 }

@@ -1,14 +1,15 @@
-//! What answers look like, to the letter.
+//! Exact-output tests for the renderers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_api::{MasterView, WhyView};
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointPlaces, CheckpointRecord, Epoch, Event, GpuInfo,
-    GpuShare, GroupSpec, Isolation, IsolationKind, JobId, JobSpec, JobState, JobView, MasterId,
-    MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView, Outcome, PastAttempt, Progress,
-    QueueRules, QueueView, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointLocations, CheckpointRecord, ClusterEvent, Epoch,
+    FinalOutcome, GpuInfo, GpuShare, GroupSpec, IsolationKind, JobId, JobProgress, JobSpec,
+    JobState, JobView, MasterId, MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView,
+    PastAttempt, QueueQuota, QueueView, Rank, TaskIsolation, TaskPhase, TaskPlacement, TaskRecord,
+    WorkerResources,
 };
 use serde_json::Value;
 
@@ -16,8 +17,8 @@ use super::*;
 
 const T0: u64 = 1_700_000_000_000;
 
-fn screen(format: Format) -> Screen {
-    Screen {
+fn printer(format: OutputFormat) -> OutputPrinter {
+    OutputPrinter {
         format,
         heading: true,
         colour: false,
@@ -34,11 +35,11 @@ fn spec(name: &str, workers: u32) -> Arc<JobSpec> {
             min_workers: workers,
             max_workers: workers,
             gang: true,
-            resources: Resources {
+            resources: WorkerResources {
                 milligpu: 500,
                 millicpu: 1_000,
                 mem_bytes: 1 << 30,
-                ..Resources::default()
+                ..WorkerResources::default()
             },
             node_labels: BTreeMap::new(),
             ..GroupSpec::default()
@@ -95,7 +96,7 @@ pub(crate) fn running(id: u64) -> JobView {
         nodes: vec![NodeId(1), NodeId(2)],
         resumed_step: None,
         usage: None,
-        beside: None,
+        shared_with: None,
         gpus: Vec::new(),
         workers: 0,
     };
@@ -114,19 +115,19 @@ pub(crate) fn running(id: u64) -> JobView {
             placed_because: "best fit in one rack".into(),
             ports: Vec::new(),
             usage: None,
-            beside: None,
+            shared_with: None,
             generation: None,
         }),
         past: vec![past],
         restarts: 1,
         checkpoints: vec![checkpoint()],
-        places: vec![CheckpointPlaces {
+        checkpoint_locations: vec![CheckpointLocations {
             epoch: Epoch(1),
             step: 100,
             written_on: Some(NodeId(1)),
             copied_to: vec![NodeId(3)],
         }],
-        progress: Some(Progress {
+        progress: Some(JobProgress {
             step: 150,
             samples: 9_600,
             loss_micros: Some(250_000),
@@ -142,16 +143,16 @@ fn failed(id: u64) -> JobView {
     JobView {
         state: JobState::Failed,
         reason: String::new(),
-        outcome: Some(Outcome::Failed { code: 3 }),
+        outcome: Some(FinalOutcome::Failed { code: 3 }),
         ended_ms: Some(T0 + 9_000),
         ..pending(id)
     }
 }
 
 #[test]
-fn jobs_are_listed_as_squeue_does() {
+fn job_list_resembles_squeue() {
     let jobs = [running(7), pending(42), failed(8)];
-    let view = job::list(&screen(Format::Table), &jobs, None, T0 + 71_000);
+    let view = job::list(&printer(OutputFormat::Table), &jobs, None, T0 + 71_000);
     let expected = "\
 JOBID  NAME    USER  QUEUE    ST  TIME  NODES  GPUS  NODELIST(REASON)
     7  digits  ada   default  R   1:05      3   1.5  n[1-3]
@@ -163,12 +164,12 @@ JOBID  NAME    USER  QUEUE    ST  TIME  NODES  GPUS  NODELIST(REASON)
 }
 
 #[test]
-fn without_heading_only_rows_are_left() {
-    let plain = Screen {
+fn heading_row_can_be_omitted() {
+    let headless = OutputPrinter {
         heading: false,
-        ..screen(Format::Table)
+        ..printer(OutputFormat::Table)
     };
-    let view = job::list(&plain, &[pending(42)], None, T0);
+    let view = job::list(&headless, &[pending(42)], None, T0);
     assert_eq!(
         view.text,
         "42  digits  ada  default  PD  0:00  0  2  (Resources)\n"
@@ -176,8 +177,8 @@ fn without_heading_only_rows_are_left() {
 }
 
 #[test]
-fn one_job_is_shown_in_full() {
-    let view = job::detail(&screen(Format::Table), &running(7), T0 + 71_000);
+fn job_detail_shows_attempts_and_checkpoints() {
+    let view = job::detail(&printer(OutputFormat::Table), &running(7), T0 + 71_000);
     let expected = "\
 job:       7
 name:      digits
@@ -213,11 +214,11 @@ ATTEMPT  STEP   SIZE  SAVED IN  PATH           ON NODE  COPIED TO
     assert_eq!(view.text, expected);
 }
 
-/// Scripts depend on these: keys are added, never renamed.
+/// Scripts depend on these keys, which may be added to but never renamed.
 #[test]
-fn json_has_the_promised_keys_and_types() {
-    let view = job::list(&screen(Format::Json), &[running(7)], Some(9), T0);
-    let jobs = &view.value;
+fn job_json_has_stable_keys_and_types() {
+    let view = job::list(&printer(OutputFormat::Json), &[running(7)], Some(9), T0);
+    let jobs = &view.json;
     assert_eq!(jobs["next_page_token"], "9");
     let job = &jobs["jobs"][0];
     let keys: Vec<&str> = job
@@ -226,7 +227,7 @@ fn json_has_the_promised_keys_and_types() {
         .keys()
         .map(String::as_str)
         .collect();
-    let promised = [
+    let stable_keys = [
         "attempt",
         "ended_at",
         "expected_start_at",
@@ -250,7 +251,7 @@ fn json_has_the_promised_keys_and_types() {
         "workers",
         "workflow",
     ];
-    assert_eq!(keys, promised);
+    assert_eq!(keys, stable_keys);
     assert_eq!(job["id"], "7");
     assert_eq!(job["gpus"], 1.5);
     assert_eq!(job["submitted_at"], "2023-11-14T22:13:20.000Z");
@@ -265,28 +266,28 @@ fn json_has_the_promised_keys_and_types() {
 }
 
 #[test]
-fn every_format_is_written() {
-    let view = View {
+fn printer_renders_each_format() {
+    let view = CommandOutput {
         text: "text\n".into(),
-        value: serde_json::json!({ "id": "7" }),
+        json: serde_json::json!({ "id": "7" }),
         names: vec!["7".into()],
     };
     for (format, expected) in [
-        (Format::Table, "text\n"),
-        (Format::Wide, "text\n"),
-        (Format::Json, "{\n  \"id\": \"7\"\n}\n"),
-        (Format::Yaml, "id: '7'\n"),
-        (Format::Name, "7\n"),
+        (OutputFormat::Table, "text\n"),
+        (OutputFormat::Wide, "text\n"),
+        (OutputFormat::Json, "{\n  \"id\": \"7\"\n}\n"),
+        (OutputFormat::Yaml, "id: '7'\n"),
+        (OutputFormat::Name, "7\n"),
     ] {
-        assert_eq!(screen(format).render(&view), expected);
+        assert_eq!(printer(format).render(&view), expected);
     }
 }
 
 #[test]
-fn text_of_others_cannot_control_the_terminal() {
+fn control_characters_in_job_names_are_not_printed() {
     let mut job = pending(1);
     Arc::make_mut(&mut job.spec).name = "\x1b[31mred\r\n".into();
-    let view = job::list(&screen(Format::Table), &[job], None, T0);
+    let view = job::list(&printer(OutputFormat::Table), &[job], None, T0);
     assert!(!view.text.contains('\x1b'));
     assert_eq!(view.text.lines().count(), 2);
 }
@@ -319,11 +320,11 @@ fn node() -> NodeView {
         used_milligpu: vec![500, 1_000],
         used_millicpu: 100,
         used_mem_bytes: 1 << 30,
-        used_counted: berth_types::Counts::default(),
+        used_counted: berth_types::ResourceCounts::default(),
         tasks: 2,
         jobs: vec![JobId(7)],
         connected: true,
-        isolation: Isolation {
+        isolation: TaskIsolation {
             kind: IsolationKind::Cgroup,
             enforced: vec!["memory".into()],
             note: String::new(),
@@ -336,37 +337,37 @@ fn node() -> NodeView {
 
 #[test]
 fn nodes_are_listed_and_shown() {
-    let view = node::list(&screen(Format::Table), &[node()]);
+    let view = node::list(&printer(OutputFormat::Table), &[node()]);
     let expected = "\
 NODE  STATE     GPUS   MODEL              CPUS   MEMORY       TASKS  ISOLATION  REASON
 n1    draining  1.5/2  2 sim (simulated)  0.1/2  1 GiB/8 GiB      2  cgroup     new fan
 ";
     assert_eq!(view.text, expected);
-    let detail = node::detail(&screen(Format::Table), &node());
+    let detail = node::detail(&printer(OutputFormat::Table), &node());
     assert!(
         detail.text.contains("gpus (simulated)\n"),
         "{}",
         detail.text
     );
-    assert_eq!(detail.value["gpus"][0]["used"], 0.5);
+    assert_eq!(detail.json["gpus"][0]["used"], 0.5);
 }
 
 #[test]
-fn memory_that_a_gpu_s_driver_does_not_tell_is_unknown() {
+fn unreported_gpu_memory_is_shown_as_unknown() {
     let mut node = node();
     for gpu in &mut Arc::make_mut(&mut node.spec).gpus {
         gpu.mem_bytes = 0;
     }
-    let detail = node::detail(&screen(Format::Table), &node);
+    let detail = node::detail(&printer(OutputFormat::Table), &node);
     assert!(detail.text.contains("unknown") && !detail.text.contains("0 B"));
-    assert_eq!(detail.value["gpus"][0]["memory_bytes"], Value::Null);
+    assert_eq!(detail.json["gpus"][0]["memory_bytes"], Value::Null);
 }
 
 #[test]
 fn queues_are_listed() {
     let view = |name: &str, quota, limit, used| QueueView {
         name: name.into(),
-        rules: QueueRules {
+        quota: QueueQuota {
             quota_milligpu: quota,
             weight: 2,
             limit_milligpu: limit,
@@ -374,27 +375,27 @@ fn queues_are_listed() {
         used_milligpu: used,
         pending: 3,
         served_per_mille: 1_255,
-        terms: Default::default(),
+        limits: Default::default(),
         averages: Default::default(),
     };
     let queues = [
         view("default", 0, NO_LIMIT, 500),
         view("vision", 16_000, 24_000, 20_000),
     ];
-    let view = queue::list(&screen(Format::Table), &queues);
+    let view = queue::list(&printer(OutputFormat::Table), &queues);
     let expected = "\
 QUEUE    QUOTA  WEIGHT  LIMIT  IN USE  BORROWED  PENDING  FAIR SHARE
 default      0       2   none     0.5       0.5        3        125%
 vision      16       2     24      20         4        3        125%
 ";
     assert_eq!(view.text, expected);
-    assert_eq!(view.value["queues"][0]["limit_gpus"], Value::Null);
-    assert_eq!(view.value["queues"][1]["gpus_borrowed"], 4.0);
+    assert_eq!(view.json["queues"][0]["limit_gpus"], Value::Null);
+    assert_eq!(view.json["queues"][1]["gpus_borrowed"], 4.0);
 }
 
 #[test]
-fn jobs_ahead_may_take_the_place_that_a_job_waits_for() {
-    let behind = cluster::why(&WhyView {
+fn why_warns_that_jobs_ahead_may_take_freed_resources() {
+    let behind = cluster::why_pending(&WhyView {
         job: JobId(42),
         state: JobState::Pending,
         reason: "Resources".into(),
@@ -402,16 +403,16 @@ fn jobs_ahead_may_take_the_place_that_a_job_waits_for() {
         unblock: "the end of job 37".into(),
         ahead: Some(45),
         evidence: Vec::new(),
-        turn: String::new(),
+        ranking: String::new(),
         expected: None,
     });
-    let says = "would start: the end of job 37, unless one of the 45 jobs ahead of it takes those resources first\n";
-    assert!(behind.text.contains(says), "{}", behind.text);
+    let expected = "would start: the end of job 37, unless one of the 45 jobs ahead of it takes those resources first\n";
+    assert!(behind.text.contains(expected), "{}", behind.text);
 }
 
 #[test]
 fn why_and_masters_and_events_are_shown() {
-    let why = cluster::why(&WhyView {
+    let why = cluster::why_pending(&WhyView {
         job: JobId(42),
         state: JobState::Pending,
         reason: "Resources".into(),
@@ -419,7 +420,7 @@ fn why_and_masters_and_events_are_shown() {
         unblock: "when job 7 ends".into(),
         ahead: Some(0),
         evidence: vec!["3 nodes sim x2: 1 GPU free of 6".into()],
-        turn: String::new(),
+        ranking: String::new(),
         expected: None,
     });
     let expected = "\
@@ -442,7 +443,7 @@ ahead:       none (first in the queue)
         clock_ahead_ms: Some(-12),
         is_disk_full: false,
     };
-    let slow = MasterView {
+    let lagging = MasterView {
         id: MasterId(2),
         leader: false,
         clock_ahead_ms: Some(-86_400_900),
@@ -450,9 +451,9 @@ ahead:       none (first in the queue)
     };
     let old = MasterView {
         clock_ahead_ms: None,
-        ..slow.clone()
+        ..lagging.clone()
     };
-    let view = cluster::masters(&screen(Format::Table), &[master, slow, old]);
+    let view = cluster::masters(&printer(OutputFormat::Table), &[master, lagging, old]);
     assert_eq!(
         view.text,
         "\
@@ -462,7 +463,7 @@ MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
      2  127.0.0.1:7600  follower  yes             12  ?
 "
     );
-    let event = Event {
+    let event = ClusterEvent {
         seq: 3,
         at_ms: T0,
         kind: "task.ended".into(),
@@ -478,13 +479,13 @@ MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
 }
 
 #[test]
-fn a_running_job_does_not_show_the_gpus_of_a_pod_that_has_ended() {
+fn gpu_count_excludes_ended_pods() {
     let mut job = running(7);
-    let all = berth_job::summary::milligpu(&job);
+    let full_milligpu = berth_job::summary::milligpu(&job);
     Arc::make_mut(&mut job.spec).pods = Some(Arc::default());
     job.attempt.as_mut().unwrap().tasks[0].phase = TaskPhase::Ended {
         code: -1,
         at_ms: T0,
     };
-    assert_eq!(berth_job::summary::milligpu(&job), all - 500);
+    assert_eq!(berth_job::summary::milligpu(&job), full_milligpu - 500);
 }

@@ -1,4 +1,4 @@
-//! Times for people and for scripts.
+//! Formats times, durations and quantities.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,14 +7,19 @@ pub use berth_job::timestamp::rfc3339;
 
 /// Now, in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A span as Slurm writes it: `0:05`, `12:34`, `1:02:03`, `2-01:02:03`.
-pub fn span(ms: u64) -> String {
-    let s = ms / 1000;
-    let (days, hours, minutes, seconds) = (s / 86_400, s / 3_600 % 24, s / 60 % 60, s % 60);
+/// Formats a duration as Slurm does: `0:05`, `12:34`, `1:02:03`, `2-01:02:03`.
+pub fn duration_text(ms: u64) -> String {
+    let total_seconds = ms / 1000;
+    let (days, hours, minutes, seconds) = (
+        total_seconds / 86_400,
+        total_seconds / 3_600 % 24,
+        total_seconds / 60 % 60,
+        total_seconds % 60,
+    );
     match (days, hours) {
         (0, 0) => format!("{minutes}:{seconds:02}"),
         (0, _) => format!("{hours}:{minutes:02}:{seconds:02}"),
@@ -22,8 +27,8 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// Bytes for people.
-pub fn bytes(n: u64) -> String {
+/// Formats a size with a binary unit, such as `1.5 GiB`.
+pub fn bytes_text(n: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = n as f64;
     let mut unit = 0;
@@ -38,9 +43,9 @@ pub fn bytes(n: u64) -> String {
     }
 }
 
-/// Thousandths as a number without needless zeros: 1000 is `1`, 500 is `0.5`.
-pub fn milli(n: u64) -> String {
-    let text = format!("{}.{:03}", n / 1000, n % 1000);
+/// Formats thousandths without trailing zeros: 1000 is `1`, 500 is `0.5`.
+pub fn milli_text(thousandths: u64) -> String {
+    let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
@@ -49,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_written_as_slurm_does() {
+    fn durations_use_slurm_format() {
         for (ms, expected) in [
             (0, "0:00"),
             (59_999, "0:59"),
@@ -57,7 +62,7 @@ mod tests {
             (3_723_000, "1:02:03"),
             (176_523_000, "2-01:02:03"),
         ] {
-            assert_eq!(span(ms), expected);
+            assert_eq!(duration_text(ms), expected);
         }
     }
 
@@ -69,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_have_no_needless_digits() {
+    fn quantities_have_no_trailing_zeros() {
         for (n, expected) in [
             (0, "0"),
             (1000, "1"),
@@ -77,10 +82,10 @@ mod tests {
             (1_125, "1.125"),
             (80_000, "80"),
         ] {
-            assert_eq!(milli(n), expected);
+            assert_eq!(milli_text(n), expected);
         }
-        assert_eq!(bytes(512), "512 B");
-        assert_eq!(bytes(256 << 20), "256 MiB");
-        assert_eq!(bytes(1_610_612_736), "1.5 GiB");
+        assert_eq!(bytes_text(512), "512 B");
+        assert_eq!(bytes_text(256 << 20), "256 MiB");
+        assert_eq!(bytes_text(1_610_612_736), "1.5 GiB");
     }
 }

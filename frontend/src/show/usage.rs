@@ -1,12 +1,12 @@
-//! What was used, beside what was held.
+//! Renders a job's measured resource usage against its allocation.
 
 use berth_job::usage::{advice, total};
-use berth_types::{JobView, Usage};
+use berth_types::{JobView, MeasuredUsage};
 
-use super::printer::facts;
-use super::time::{bytes, span};
+use super::printer::field_list;
+use super::time::{bytes_text, duration_text};
 
-/// Of [`cells`].
+/// The column headings for [`cells`].
 pub(super) const HEADINGS: [&str; 4] = ["GPU UTIL", "GPU MEMORY", "CPU UTIL", "MEMORY"];
 
 pub(super) fn percent(share: Option<f64>) -> String {
@@ -21,33 +21,33 @@ pub(super) fn energy(mj: u64) -> String {
     }
 }
 
-/// A peak, and what there was if that is known.
-fn of(peak_bytes: u64, held_bytes: u64) -> String {
-    match held_bytes {
-        0 => bytes(peak_bytes),
-        _ => format!("{} of {}", bytes(peak_bytes), bytes(held_bytes)),
+/// Formats a peak with its limit, unless the limit is 0 (unknown).
+fn peak_text(peak_bytes: u64, limit_bytes: u64) -> String {
+    match limit_bytes {
+        0 => bytes_text(peak_bytes),
+        _ => format!("{} of {}", bytes_text(peak_bytes), bytes_text(limit_bytes)),
     }
 }
 
-/// The most that one worker may have; 0 if that is not limited.
-fn held_mem_bytes(job: &JobView) -> u64 {
-    let each = || {
+/// Returns the largest per-worker memory limit, or 0 if any group is unlimited.
+fn mem_limit_bytes(job: &JobView) -> u64 {
+    let group_limits = || {
         job.spec
             .groups
             .iter()
             .map(|group| group.resources.mem_bytes)
     };
-    each()
+    group_limits()
         .max()
-        .filter(|_| each().all(|bytes| bytes > 0))
+        .filter(|_| group_limits().all(|bytes| bytes > 0))
         .unwrap_or(0)
 }
 
-/// For a list of jobs, or of attempts.
-pub(super) fn cells(job: &JobView, used: Option<Usage>) -> [String; 4] {
+/// Returns the usage cells for a row in a list of jobs or attempts.
+pub(super) fn cells(job: &JobView, used: Option<MeasuredUsage>) -> [String; 4] {
     let used = used.unwrap_or_default();
-    let peak = |is_known: bool, peak_bytes, held_bytes| match is_known {
-        true => of(peak_bytes, held_bytes),
+    let peak = |is_known: bool, peak_bytes, limit_bytes| match is_known {
+        true => peak_text(peak_bytes, limit_bytes),
         false => "-".to_owned(),
     };
     [
@@ -61,17 +61,17 @@ pub(super) fn cells(job: &JobView, used: Option<Usage>) -> [String; 4] {
         peak(
             used.mem_peak_bytes > 0,
             used.mem_peak_bytes,
-            held_mem_bytes(job),
+            mem_limit_bytes(job),
         ),
     ]
 }
 
-/// For one job in full.
+/// Renders the usage section of `berth job`, with a suggested request.
 pub(super) fn text(job: &JobView) -> String {
     let Some(used) = total(job) else {
         return String::new();
     };
-    let alone = used.utilisation().map(|busy| {
+    let exclusive = used.utilisation().map(|busy| {
         format!(
             "{} utilisation, peak {}%",
             percent(Some(busy)),
@@ -87,28 +87,28 @@ pub(super) fn text(job: &JobView) -> String {
     let gpu_memory = used.gpu_mem_mean_bytes().map(|mean| {
         format!(
             "{} on average, peak {}",
-            bytes(mean),
-            of(used.gpu_mem_peak_bytes, used.gpu_mem_total_bytes)
+            bytes_text(mean),
+            peak_text(used.gpu_mem_peak_bytes, used.gpu_mem_total_bytes)
         )
     });
     let cpu = used.cpus().map(|cpus| {
         format!(
             "{}: {cpus:.1} CPUs per worker, {} of the allocation",
-            span(used.cpu_ms),
+            duration_text(used.cpu_ms),
             percent(used.cpu_utilisation())
         )
     });
     let memory = (used.mem_peak_bytes > 0).then(|| {
         format!(
             "peak {} per worker",
-            of(used.mem_peak_bytes, held_mem_bytes(job))
+            peak_text(used.mem_peak_bytes, mem_limit_bytes(job))
         )
     });
     let mut text = "\nresource usage\n".to_owned();
-    text.push_str(&facts(&[
+    text.push_str(&field_list(&[
         (
             "GPUs",
-            Vec::from_iter(alone.into_iter().chain(shared)).join("; "),
+            Vec::from_iter(exclusive.into_iter().chain(shared)).join("; "),
         ),
         ("GPU memory", gpu_memory.unwrap_or_default()),
         (
@@ -125,8 +125,11 @@ pub(super) fn text(job: &JobView) -> String {
     if !advice.is_empty() {
         text.push_str("\nsuggested request\n");
     }
-    for one in advice {
-        text.push_str(&format!("{} = {}  # {}\n", one.key, one.value, one.because));
+    for suggestion in advice {
+        text.push_str(&format!(
+            "{} = {}  # {}\n",
+            suggestion.key, suggestion.value, suggestion.reason
+        ));
     }
     text
 }
@@ -135,7 +138,7 @@ pub(super) fn text(job: &JobView) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::Outcome;
+    use berth_types::FinalOutcome;
 
     use super::*;
     use crate::show::tests::running;
@@ -143,8 +146,8 @@ mod tests {
     const GIB: u64 = 1 << 30;
     const HOUR_MS: u64 = 3_600_000;
 
-    /// Two workers, each with 2 GPUs, 16 CPUs and 64 GiB, that ran for an hour of the day that they had asked for.
-    fn finished(outcome: Outcome, usage: Usage) -> JobView {
+    /// A job with two workers, each with 2 GPUs, 16 CPUs and 64 GiB, that ran for one hour of its 24-hour limit.
+    fn finished(outcome: FinalOutcome, usage: MeasuredUsage) -> JobView {
         let mut job = JobView {
             attempt: None,
             outcome: Some(outcome),
@@ -154,8 +157,8 @@ mod tests {
         job.past[0].usage = Some(Box::new(usage));
         let spec = Arc::make_mut(&mut job.spec);
         spec.time_limit_ms = 24 * HOUR_MS;
-        let asked = &mut spec.groups[0].resources;
-        (asked.milligpu, asked.millicpu, asked.mem_bytes) = (2_000, 16_000, 64 * GIB);
+        let requested = &mut spec.groups[0].resources;
+        (requested.milligpu, requested.millicpu, requested.mem_bytes) = (2_000, 16_000, 64 * GIB);
         job
     }
 
@@ -169,11 +172,11 @@ mod tests {
         for (sampled_gib, tasks, expected) in
             [(1, 1, Some("5GiB")), (1, 4, None), (16, 4, Some("20GiB"))]
         {
-            let sampled = Usage {
+            let sampled = MeasuredUsage {
                 mem_peak_bytes: sampled_gib * GIB,
-                ..Usage::default()
+                ..MeasuredUsage::default()
             };
-            let mut job = finished(Outcome::TimedOut, sampled);
+            let mut job = finished(FinalOutcome::TimedOut, sampled);
             job.steps = vec![StepRecord {
                 tasks,
                 workers: vec![0],
@@ -193,8 +196,8 @@ mod tests {
     }
 
     #[test]
-    fn a_better_request_follows_only_from_what_was_seen_of_a_whole_run() {
-        let used = Usage {
+    fn advice_requires_measurements_of_a_whole_run() {
+        let used = MeasuredUsage {
             read_ms: 4 * HOUR_MS,
             busy_ms: HOUR_MS,
             busy_gpus: 2,
@@ -202,24 +205,27 @@ mod tests {
             cpu_ms: 3 * HOUR_MS,
             held_cpu_ms: 32 * HOUR_MS,
             mem_peak_bytes: 8 * GIB,
-            ..Usage::default()
+            ..MeasuredUsage::default()
         };
-        let said = |outcome, usage| {
-            let all = advice(&finished(outcome, usage)).into_iter();
-            Vec::from_iter(all.map(|one| format!("{} = {}", one.key, one.value))).join(", ")
+        let advice_text = |outcome, usage| {
+            let suggestions = advice(&finished(outcome, usage)).into_iter();
+            Vec::from_iter(
+                suggestions.map(|suggestion| format!("{} = {}", suggestion.key, suggestion.value)),
+            )
+            .join(", ")
         };
         assert_eq!(
-            said(Outcome::Completed, used),
+            advice_text(FinalOutcome::Completed, used),
             r#"gpus = 1, cpus = 3, memory = "10GiB", time_limit = "120m""#
         );
-        let hardly_read = Usage {
+        let barely_sampled = MeasuredUsage {
             read_ms: 1_000,
-            ..Usage::default()
+            ..MeasuredUsage::default()
         };
-        assert_eq!(said(Outcome::TimedOut, hardly_read), "");
-        assert_eq!(said(Outcome::Cancelled, used), "");
+        assert_eq!(advice_text(FinalOutcome::TimedOut, barely_sampled), "");
+        assert_eq!(advice_text(FinalOutcome::Cancelled, used), "");
         assert_eq!(
-            cells(&finished(Outcome::Completed, used), Some(used)),
+            cells(&finished(FinalOutcome::Completed, used), Some(used)),
             ["25%", "-", "9%", "8 GiB of 64 GiB"]
         );
     }

@@ -1,15 +1,19 @@
-//! The shell around the step engine: connections, calls, streams and signals. A [`FrontEnd`] says what to run, and finds the words.
+//! Performs the step engine's I/O: connections, RPCs, streams and signals. A [`StepFrontEnd`] supplies the programs to
+//! run and words the messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use berth_agent_protocol::step::ID_VARIABLE;
-use berth_client::attach::{Ended, Request, StepConnection, StepHandle, new_step_id};
+use berth_client::attach::{ProgramExit, StepConnection, StepControl, StepHandle, new_step_id};
 use berth_client::{Client, Error};
-use berth_proto::step::{CHUNK_BYTES, Incoming, WINDOW_BYTES, encode};
+use berth_proto::step::{CHUNK_BYTES, FrameDecoder, WINDOW_BYTES, encode};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{Begin, FromTasks, Ready, StepOf, TaskPlan, ToTasks, from_tasks, to_tasks};
-use berth_step::engine::{Closed, Effect, Input, NotBegun, Notice, Placer, Spec, Step};
+use berth_step::engine::{
+    CloseReason, EngineConfig, EngineEffect, EngineInput, StepEngine, StepNotice, StepStartError,
+    WorkerSelector,
+};
 use berth_types::{JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -17,177 +21,174 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
-use super::enclosing::Holds;
-use super::guard::{Guard, Guarded, record_end};
-use super::streams::Streams;
+use super::enclosing::EnclosingResources;
+use super::guard::{GuardedStep, StepGuard, record_end};
+use super::streams::OutputStreams;
 use super::{outage, terminal};
 use crate::console::write_output;
-use crate::context::Context;
-use crate::failure::Failure;
+use crate::context::CommandContext;
+use crate::failure::CliError;
 
-/// A step as a command asks for it.
-pub struct Order {
-    /// The job that it runs in.
+/// A step as requested by a command.
+pub struct StepInvocation {
     pub job: JobId,
     /// The step engine's settings.
-    pub spec: Spec,
-    /// Chooses its hosts.
-    pub placer: Placer,
+    pub spec: EngineConfig,
+    /// Chooses the workers that host the step.
+    pub placer: WorkerSelector,
     /// The resources and the image of each host.
-    pub wanted: Vec<StepOf>,
-    /// Replaces the numbers of GPUs in `wanted` and `record` once workers are chosen.
-    pub gpus_on: Option<GpusOn>,
-    /// Without key and workers.
+    pub requests: Vec<StepOf>,
+    /// Overrides the GPU counts in `requests` and `record` once workers are chosen.
+    pub gpus_per_host: Option<GpusPerHost>,
+    /// The step's record. The driver fills in its key and workers.
     pub record: StepRecord,
-    /// The number that it runs under if masters refuse to record it. Without one it does not run then.
-    pub unrecorded: Option<u32>,
+    /// The step number to use if the masters refuse to record the step. With `None`, such a step does not run.
+    pub fallback_number: Option<u32>,
 }
 
-/// The GPUs of each host of a step beside these workers.
-pub type GpusOn = Box<dyn Fn(&[u32]) -> Vec<u32>>;
+/// Maps the chosen workers to the GPU count of each host.
+pub type GpusPerHost = Box<dyn Fn(&[u32]) -> Vec<u32>>;
 
-/// A step that has its hosts and its record.
-pub struct Placed {
-    /// The key of its record.
+/// A step whose hosts are ready and whose record has been created.
+pub struct PlacedStep {
+    /// The key of the step's record.
     pub key: String,
-    /// Its number within the job.
+    /// The step's number within the job.
     pub number: u32,
-    /// By host.
+    /// The worker of each host.
     pub workers: Vec<u32>,
-    pub(crate) readies: Vec<Ready>,
-    /// For each task.
+    pub(crate) ready_hosts: Vec<Ready>,
+    /// Environment variables to set for every task.
     pub variables: [(String, String); 2],
 }
 
-/// What the hosts run, and the streams here.
-pub struct Launch {
-    /// By host; with a plan if its tasks are relayed.
+/// The programs that the hosts run, and the caller's streams.
+pub struct StepLaunch {
+    /// One program per host, with a task plan if the host relays its tasks.
     pub programs: Vec<(Begin, Option<TaskPlan>)>,
-    /// Where output goes.
-    pub streams: Streams,
+    pub streams: OutputStreams,
     /// Standard input.
     pub input: mpsc::Receiver<Bytes>,
     /// The hosts that read `input`.
-    pub readers: Vec<usize>,
+    pub stdin_hosts: Vec<usize>,
 }
 
-/// What differs between `berth run` and `srun`.
-pub trait FrontEnd {
-    /// Says what the hosts run, once they are known.
-    fn launch(&mut self, placed: Placed) -> Result<Launch, String>;
+/// The behaviour that differs between `berth run` and `srun`.
+pub trait StepFrontEnd {
+    /// Returns what to run, once the hosts are known.
+    fn launch(&mut self, placed: PlacedStep) -> Result<StepLaunch, String>;
     /// Reports a notice of the engine to the user.
-    fn tell(&mut self, notice: Notice) -> impl Future<Output = ()>;
-    /// The relayed task of this rank has ended.
+    fn report(&mut self, notice: StepNotice) -> impl Future<Output = ()>;
+    /// Called when the relayed task with this rank has exited.
     fn on_exited(&mut self, _rank: u32) {}
-    /// What a signal to this process means for the step.
-    fn on_signal(&mut self, signal: Signal) -> impl Future<Output = Option<Input>>;
-    /// Output cannot be written. True if that ends the step.
+    /// Translates a signal to this process into an engine input.
+    fn on_signal(&mut self, signal: Signal) -> impl Future<Output = Option<EngineInput>>;
+    /// Called when output cannot be written. Returns true to abort the step.
     fn on_output_lost(&self, error: &std::io::Error) -> bool;
 }
 
-/// Why a step has no exit.
-pub enum Unfinished {
-    /// Its resources are in use.
+/// The reason why a step produced no exit status.
+pub enum StepRunError {
+    /// The step's resources are in use.
     Busy,
-    /// It could not start.
-    NotBegun(Failure),
-    /// It started, but could not be followed to its end.
-    Interrupted(Failure),
+    NotStarted(CliError),
+    /// The step started, but could not be followed to its end.
+    Interrupted(CliError),
 }
 
-enum Event {
-    Engine(Input),
-    /// From a host; true for standard error.
-    Printed(usize, Vec<u8>, bool),
-    /// A host's task has read so many more bytes.
-    Read(usize, u64),
-    Closed(usize, Result<Ended, Error>),
-    GaveUp(Failure),
+enum DriverEvent {
+    Engine(EngineInput),
+    /// Host index, data, and whether the data is standard error.
+    Output(usize, Vec<u8>, bool),
+    /// Host index, and the additional bytes of standard input that its task has read.
+    InputConsumed(usize, u64),
+    Closed(usize, Result<ProgramExit, Error>),
+    GaveUp(CliError),
 }
 
-struct Driver<'a, F> {
-    context: &'a Context,
+struct StepDriver<'a, F> {
+    context: &'a CommandContext,
     client: &'a Client,
     front_end: &'a mut F,
-    spec: Spec,
-    wanted: Vec<StepOf>,
-    gpus_on: Option<GpusOn>,
+    spec: EngineConfig,
+    requests: Vec<StepOf>,
+    gpus_per_host: Option<GpusPerHost>,
     record: StepRecord,
-    unrecorded: Option<u32>,
-    guard: Guard,
-    guarded: Guarded,
+    fallback_number: Option<u32>,
+    guard: StepGuard,
+    guarded: GuardedStep,
     handles: Vec<StepHandle>,
-    incoming: BTreeMap<usize, Incoming>,
+    incoming: BTreeMap<usize, FrameDecoder>,
     /// Connections and calls. All report through `events`, which keeps a host's output before its end.
     pending: FuturesUnordered<LocalBoxFuture<'a, ()>>,
-    events: mpsc::UnboundedSender<Event>,
-    inputs: VecDeque<Input>,
-    /// Closed until the step begins, like `signals`.
-    typed: mpsc::Receiver<Bytes>,
+    events: mpsc::UnboundedSender<DriverEvent>,
+    inputs: VecDeque<EngineInput>,
+    /// A closed channel until the step begins, like `signals`.
+    stdin: mpsc::Receiver<Bytes>,
     signals: mpsc::UnboundedReceiver<Signal>,
-    streams: Option<Streams>,
+    streams: Option<OutputStreams>,
     /// Bytes of input that each reading host has yet to take.
-    unread: BTreeMap<usize, u64>,
-    /// The newest errors of links, by their text: they have the hints and exit codes that the engine's words lack.
+    unread_bytes: BTreeMap<usize, u64>,
+    /// The latest connection errors, keyed by message. The engine returns only the message, without hint or exit code.
     errors: BTreeMap<String, Error>,
 }
 
 /// Runs a step to its end.
 pub async fn run(
-    context: &Context,
+    context: &CommandContext,
     client: &Client,
-    order: Order,
-    front_end: &mut impl FrontEnd,
-) -> Result<StepExit, Unfinished> {
-    outage::outlast(client);
-    let (events, happened) = mpsc::unbounded_channel();
-    let spec = Spec {
+    invocation: StepInvocation,
+    front_end: &mut impl StepFrontEnd,
+) -> Result<StepExit, StepRunError> {
+    outage::wait_through_outages(client);
+    let (events, event_rx) = mpsc::unbounded_channel();
+    let spec = EngineConfig {
         seed: std::process::id().into(),
-        ..order.spec
+        ..invocation.spec
     };
-    let step = Step::new(0, spec.clone(), order.placer);
-    let driver = Driver {
+    let step = StepEngine::new(0, spec.clone(), invocation.placer);
+    let driver = StepDriver {
         context,
         client,
         front_end,
         spec,
         events,
-        guard: Guard::start(context),
-        guarded: Guarded {
-            job: order.job.0,
-            attempt: Some(order.record.epoch.0),
+        guard: StepGuard::start(context),
+        guarded: GuardedStep {
+            job: invocation.job.0,
+            attempt: Some(invocation.record.epoch.0),
             key: new_step_id(),
-            ..Guarded::default()
+            ..GuardedStep::default()
         },
-        wanted: order.wanted,
-        gpus_on: order.gpus_on,
-        record: order.record,
-        unrecorded: order.unrecorded,
+        requests: invocation.requests,
+        gpus_per_host: invocation.gpus_per_host,
+        record: invocation.record,
+        fallback_number: invocation.fallback_number,
         handles: Vec::new(),
         incoming: BTreeMap::new(),
         pending: FuturesUnordered::new(),
-        inputs: [Input::Tick].into(),
-        typed: mpsc::channel(1).1,
+        inputs: [EngineInput::Tick].into(),
+        stdin: mpsc::channel(1).1,
         signals: mpsc::unbounded_channel().1,
         streams: None,
-        unread: BTreeMap::new(),
+        unread_bytes: BTreeMap::new(),
         errors: BTreeMap::new(),
     };
-    driver.run(step, happened).await
+    driver.run(step, event_rx).await
 }
 
-impl<'a, F: FrontEnd> Driver<'a, F> {
+impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     async fn run(
         mut self,
-        mut step: Step,
-        mut events: mpsc::UnboundedReceiver<Event>,
-    ) -> Result<StepExit, Unfinished> {
+        mut step: StepEngine,
+        mut events: mpsc::UnboundedReceiver<DriverEvent>,
+    ) -> Result<StepExit, StepRunError> {
         let start = Instant::now();
         loop {
             while let Some(input) = self.inputs.pop_front() {
                 let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or_default();
                 for effect in step.step(now_ms, input) {
-                    if let Some(outcome) = self.carry_out(effect).await {
+                    if let Some(outcome) = self.apply_effect(effect).await {
                         return outcome;
                     }
                 }
@@ -196,58 +197,66 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
                 .due_ms()
                 .and_then(|ms| start.checked_add(Duration::from_millis(ms)));
             let timer = tokio::time::sleep_until(due.unwrap_or(start).into());
-            let has_room = self.unread.values().all(|bytes| *bytes < WINDOW_BYTES);
+            let window_open = self
+                .unread_bytes
+                .values()
+                .all(|bytes| *bytes < WINDOW_BYTES);
             tokio::select! {
                 biased;
                 Some(signal) = self.signals.recv() => self.on_signal(signal).await,
-                () = timer, if due.is_some() => self.inputs.push_back(Input::Tick),
+                () = timer, if due.is_some() => self.inputs.push_back(EngineInput::Tick),
                 Some(event) = events.recv() => self.on_event(event)?,
                 Some(()) = self.pending.next() => {}
-                Some(data) = self.typed.recv(), if has_room => self.on_typed(&data),
+                Some(data) = self.stdin.recv(), if window_open => self.on_stdin(&data),
             }
         }
     }
 
-    async fn carry_out(&mut self, effect: Effect) -> Option<Result<StepExit, Unfinished>> {
+    async fn apply_effect(
+        &mut self,
+        effect: EngineEffect,
+    ) -> Option<Result<StepExit, StepRunError>> {
         match effect {
-            Effect::Open(workers) => self.open(workers),
-            Effect::Cancel => self
+            EngineEffect::Open(workers) => self.open(workers),
+            EngineEffect::Cancel => self
                 .handles
                 .iter()
-                .for_each(|handle| handle.send(Request::Cancel)),
-            Effect::RecordBegin => self.record_begin(),
-            Effect::Begin(number) => {
-                if let Err(why) = self.begin(number) {
-                    self.inputs.push_back(Input::BeginFailed(why));
+                .for_each(|handle| handle.send(StepControl::Cancel)),
+            EngineEffect::RecordBegin => self.record_begin(),
+            EngineEffect::Begin(number) => {
+                if let Err(reason) = self.begin(number) {
+                    self.inputs.push_back(EngineInput::BeginFailed(reason));
                 }
             }
-            Effect::Signal(number) if self.spec.is_relayed => {
+            EngineEffect::Signal(number) if self.spec.is_relayed => {
                 self.relay_to_all(&to_tasks::Kind::Signal(number))
             }
-            Effect::Signal(number) => self
+            EngineEffect::Signal(number) => self
                 .handles
                 .iter()
-                .for_each(|handle| handle.send(Request::Signal(number))),
-            Effect::Fenced(data) => self.relay_to_all(&to_tasks::Kind::Fenced(data.into())),
-            Effect::Tell(notice) => self.front_end.tell(notice).await,
-            Effect::RecordEnd(exit) => {
+                .for_each(|handle| handle.send(StepControl::Signal(number))),
+            EngineEffect::ReleaseFence(data) => {
+                self.relay_to_all(&to_tasks::Kind::Fenced(data.into()))
+            }
+            EngineEffect::Notify(notice) => self.front_end.report(notice).await,
+            EngineEffect::RecordEnd(exit) => {
                 self.guarded.exit = Some(exit);
                 self.guard.watch(&self.guarded);
                 let (context, client, step) = (self.context, self.client, self.guarded.clone());
                 self.spawn(async move {
                     record_end(context, client, &step, exit).await;
-                    Some(Event::Engine(Input::EndRecorded))
+                    Some(DriverEvent::Engine(EngineInput::EndRecorded))
                 });
             }
-            Effect::Finish(outcome) => {
-                self.guard.dismiss();
-                return Some(outcome.map_err(|why| {
-                    match why {
-                        NotBegun::Busy => Unfinished::Busy,
-                        NotBegun::Failed(why) => Unfinished::NotBegun(
+            EngineEffect::Finish(outcome) => {
+                self.guard.disarm();
+                return Some(outcome.map_err(|reason| {
+                    match reason {
+                        StepStartError::Busy => StepRunError::Busy,
+                        StepStartError::Failed(reason) => StepRunError::NotStarted(
                             self.errors
-                                .remove(&why)
-                                .map_or_else(|| Failure::local(why, ""), Failure::from),
+                                .remove(&reason)
+                                .map_or_else(|| CliError::local(reason, ""), CliError::from),
                         ),
                     }
                 }));
@@ -256,7 +265,7 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
         None
     }
 
-    fn spawn(&self, work: impl Future<Output = Option<Event>> + 'a) {
+    fn spawn(&self, work: impl Future<Output = Option<DriverEvent>> + 'a) {
         let events = self.events.clone();
         self.pending.push(
             work.map(move |event| _ = event.map(|event| events.send(event).is_ok()))
@@ -265,10 +274,14 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
     }
 
     fn open(&mut self, workers: Vec<u32>) {
-        if let Some(gpus) = self.gpus_on.as_ref().map(|gpus_on| gpus_on(&workers)) {
+        if let Some(gpus) = self
+            .gpus_per_host
+            .as_ref()
+            .map(|gpus_per_host| gpus_per_host(&workers))
+        {
             self.record.gpus = gpus.iter().sum();
-            for (wanted, gpus) in self.wanted.iter_mut().zip(gpus) {
-                wanted.gpus = wanted.gpus.and(Some(gpus));
+            for (request, gpus) in self.requests.iter_mut().zip(gpus) {
+                request.gpus = request.gpus.and(Some(gpus));
             }
         }
         self.guarded.hosts = workers
@@ -278,25 +291,26 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
         self.guard.watch(&self.guarded);
         self.handles.clear();
         self.errors.clear();
-        for (host, ((worker, id), wanted)) in
-            self.guarded.hosts.iter().zip(&self.wanted).enumerate()
+        for (host, ((worker, id), request)) in
+            self.guarded.hosts.iter().zip(&self.requests).enumerate()
         {
-            let wanted = StepOf {
+            let request = StepOf {
                 id: id.clone(),
                 start: true,
-                ..wanted.clone()
+                ..request.clone()
             };
-            let (connection, handle) = StepConnection::new(self.guarded.task(*worker), wanted);
+            let (connection, handle) =
+                StepConnection::new(self.guarded.attach_target(*worker), request);
             self.handles.push(handle.clone());
             let (client, events, is_relayed) =
                 (self.client, self.events.clone(), self.spec.is_relayed);
             self.spawn(async move {
-                let print = |data: &[u8], error| {
-                    _ = events.send(Event::Printed(host, data.to_vec(), error))
+                let print = |data: &[u8], is_stderr| {
+                    _ = events.send(DriverEvent::Output(host, data.to_vec(), is_stderr))
                 };
-                let watching = watch(host, handle, is_relayed, &events);
+                let watching = watch_host(host, handle, is_relayed, &events);
                 let (end, ()) = tokio::join!(connection.run(client, print), watching);
-                Some(Event::Closed(host, end))
+                Some(DriverEvent::Closed(host, end))
             });
         }
     }
@@ -316,11 +330,11 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
             ..self.record.clone()
         };
         record.workers.dedup();
-        let (client, job, user, unrecorded) = (
+        let (client, job, user, fallback_number) = (
             self.client,
             JobId(self.guarded.job),
             self.context.user(),
-            self.unrecorded,
+            self.fallback_number,
         );
         let number = async move {
             client
@@ -337,41 +351,48 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
                 .ok_or_else(|| "the job has too many concurrent steps".to_owned())
         };
         self.spawn(number.map(move |number| {
-            Some(Event::Engine(Input::BeginRecorded(
-                number.or_else(|why| unrecorded.ok_or(why)),
+            Some(DriverEvent::Engine(EngineInput::BeginRecorded(
+                number.or_else(|reason| fallback_number.ok_or(reason)),
             )))
         }));
     }
 
     fn begin(&mut self, number: u32) -> Result<(), String> {
-        let (mut holds, workers) = (Holds::around(self.guarded.job), self.workers());
-        for (worker, wanted) in workers.iter().zip(&self.wanted) {
-            holds.add(*worker, wanted);
+        let (mut enclosing, workers) = (
+            EnclosingResources::from_env(self.guarded.job),
+            self.workers(),
+        );
+        for (worker, request) in workers.iter().zip(&self.requests) {
+            enclosing.add(*worker, request);
         }
-        let launch = self.front_end.launch(Placed {
+        let launch = self.front_end.launch(PlacedStep {
             key: self.guarded.key.clone(),
             number,
             workers,
-            readies: self
+            ready_hosts: self
                 .handles
                 .iter()
                 .filter_map(|handle| handle.ready.borrow().clone())
                 .collect(),
             variables: [
                 (ID_VARIABLE.to_owned(), number.to_string()),
-                holds.variable(),
+                enclosing.to_env_var(),
             ],
         })?;
-        (self.signals, self.typed, self.streams) =
+        (self.signals, self.stdin, self.streams) =
             (terminal::signals(), launch.input, Some(launch.streams));
-        self.unread = launch.readers.into_iter().map(|host| (host, 0)).collect();
+        self.unread_bytes = launch
+            .stdin_hosts
+            .into_iter()
+            .map(|host| (host, 0))
+            .collect();
         for (host, (handle, (begin, plan))) in self.handles.iter().zip(launch.programs).enumerate()
         {
-            handle.send(Request::Begin(Box::new(begin), self.spec.time_limit_ms));
+            handle.send(StepControl::Begin(Box::new(begin), self.spec.time_limit_ms));
             match plan {
                 Some(plan) => relay(handle, to_tasks::Kind::Plan(plan)),
-                None if self.unread.contains_key(&host) => {}
-                None => handle.send(Request::EndInput),
+                None if self.unread_bytes.contains_key(&host) => {}
+                None => handle.send(StepControl::EndInput),
             }
         }
         Ok(())
@@ -390,66 +411,66 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
             };
             self.inputs.push_back(input);
             self.spawn(
-                outage::gives_up(signal, self.handles.clone())
-                    .map(|failure| failure.map(Event::GaveUp)),
+                outage::undelivered_signal_error(signal, self.handles.clone())
+                    .map(|failure| failure.map(DriverEvent::GaveUp)),
             );
         } else if self.spec.is_relayed {
             relay(&self.handles[0], to_tasks::Kind::Size(terminal::size()));
         }
     }
 
-    /// An empty piece is the end.
-    fn on_typed(&mut self, data: &Bytes) {
-        if self.unread.is_empty() {
-            self.typed.close();
+    /// Forwards a chunk of standard input. An empty chunk means end of input.
+    fn on_stdin(&mut self, data: &Bytes) {
+        if self.unread_bytes.is_empty() {
+            self.stdin.close();
         }
-        for (host, unread) in &mut self.unread {
-            *unread += data.len() as u64;
+        for (host, unread_bytes) in &mut self.unread_bytes {
+            *unread_bytes += data.len() as u64;
             match &self.handles[*host] {
                 handle if self.spec.is_relayed => {
                     relay(handle, to_tasks::Kind::Input(data.clone()))
                 }
-                handle if data.is_empty() => handle.send(Request::EndInput),
-                handle => handle.send(Request::Input(data.to_vec())),
+                handle if data.is_empty() => handle.send(StepControl::EndInput),
+                handle => handle.send(StepControl::Input(data.to_vec())),
             }
         }
     }
 
-    fn on_event(&mut self, event: Event) -> Result<(), Unfinished> {
+    fn on_event(&mut self, event: DriverEvent) -> Result<(), StepRunError> {
         match event {
-            Event::Engine(input) => self.inputs.push_back(input),
-            Event::Printed(host, data, error) if !self.spec.is_relayed => {
-                self.print(host, error, &data)
+            DriverEvent::Engine(input) => self.inputs.push_back(input),
+            DriverEvent::Output(host, data, is_stderr) if !self.spec.is_relayed => {
+                self.print(host, is_stderr, &data)
             }
-            Event::Printed(_, data, true) => write_output(&data, true),
-            Event::Printed(host, data, false) => self.on_relayed(host, &data)?,
-            Event::Read(host, bytes) => self.on_read(host, bytes),
-            Event::Closed(host, end) => self.on_closed(host, end),
-            Event::GaveUp(failure) => return Err(Unfinished::Interrupted(failure)),
+            DriverEvent::Output(_, data, true) => write_output(&data, true),
+            DriverEvent::Output(host, data, false) => self.on_relayed(host, &data)?,
+            DriverEvent::InputConsumed(host, bytes) => self.on_input_consumed(host, bytes),
+            DriverEvent::Closed(host, end) => self.on_closed(host, end),
+            DriverEvent::GaveUp(failure) => return Err(StepRunError::Interrupted(failure)),
         }
-        if let Some(error) = self.streams.as_mut().and_then(Streams::failure)
+        if let Some(error) = self.streams.as_mut().and_then(OutputStreams::take_error)
             && self.front_end.on_output_lost(&error)
         {
-            self.inputs.push_back(Input::Abort(1));
+            self.inputs.push_back(EngineInput::Abort(1));
         }
         Ok(())
     }
 
-    fn print(&mut self, rank: usize, is_error: bool, data: &[u8]) {
+    fn print(&mut self, rank: usize, is_stderr: bool, data: &[u8]) {
         if let Some(streams) = &mut self.streams {
-            streams.print(rank, is_error, data);
+            streams.print(rank, is_stderr, data);
         }
     }
 
-    fn on_read(&mut self, host: usize, bytes: u64) {
-        if let Some(unread) = self.unread.get_mut(&host) {
-            *unread = unread.saturating_sub(bytes);
+    fn on_input_consumed(&mut self, host: usize, bytes: u64) {
+        if let Some(unread_bytes) = self.unread_bytes.get_mut(&host) {
+            *unread_bytes = unread_bytes.saturating_sub(bytes);
         }
     }
 
-    fn on_relayed(&mut self, host: usize, data: &[u8]) -> Result<(), Unfinished> {
-        let unreadable = |error| {
-            Unfinished::Interrupted(Failure::local(
+    fn on_relayed(&mut self, host: usize, data: &[u8]) -> Result<(), StepRunError> {
+        let decode_error = |error| {
+            StepRunError::Interrupted(CliError::local(
                 format!("node {host} of the step has sent {error}"),
                 "is `berth` there of the same version?",
             ))
@@ -459,24 +480,27 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
             .incoming
             .entry(host)
             .or_default()
-            .take()
-            .map_err(unreadable)?
+            .next_message()
+            .map_err(decode_error)?
         {
             let task = rank as usize;
             match kind.filter(|_| task < self.spec.hosts_by_rank.len()) {
                 Some(from_tasks::Kind::Output(data)) => self.print(task, false, &data),
                 Some(from_tasks::Kind::Error(data)) => self.print(task, true, &data),
-                Some(from_tasks::Kind::Taken(bytes)) => self.on_read(host, bytes),
+                Some(from_tasks::Kind::Taken(bytes)) => self.on_input_consumed(host, bytes),
                 Some(from_tasks::Kind::Exit(exit)) => {
                     self.streams
                         .iter_mut()
                         .for_each(|streams| streams.finish(task));
                     self.front_end.on_exited(rank);
-                    self.inputs.push_back(Input::Exited(rank, exit.into()));
+                    self.inputs
+                        .push_back(EngineInput::Exited(rank, exit.into()));
                 }
-                Some(from_tasks::Kind::Abort(code)) => self.inputs.push_back(Input::Abort(code)),
+                Some(from_tasks::Kind::Abort(code)) => {
+                    self.inputs.push_back(EngineInput::Abort(code))
+                }
                 Some(from_tasks::Kind::Fence(data)) => {
-                    self.inputs.push_back(Input::Fence(host, data.into()))
+                    self.inputs.push_back(EngineInput::Fence(host, data.into()))
                 }
                 None => {}
             }
@@ -484,8 +508,8 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
         Ok(())
     }
 
-    fn on_closed(&mut self, host: usize, end: Result<Ended, Error>) {
-        self.unread.remove(&host);
+    fn on_closed(&mut self, host: usize, end: Result<ProgramExit, Error>) {
+        self.unread_bytes.remove(&host);
         if let Some(streams) = &mut self.streams {
             let tasks = self
                 .spec
@@ -495,45 +519,51 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
                 .filter(|(_, other)| **other == host);
             tasks.for_each(|(rank, _)| streams.finish(rank));
         }
-        let why = match end {
-            Ok(ended) => Closed::Ended(ended),
+        let reason = match end {
+            Ok(ended) => CloseReason::Ended(ended),
             Err(Error::Api(error)) if error.reason == "GPUS_BUSY" => {
                 match error.message.contains("image") {
-                    true => Closed::Fetching,
-                    false => Closed::Busy,
+                    true => CloseReason::Fetching,
+                    false => CloseReason::Busy,
                 }
             }
             Err(error) => {
-                let why = error.to_string();
-                self.errors.insert(why.clone(), error);
-                Closed::Lost(why)
+                let message = error.to_string();
+                self.errors.insert(message.clone(), error);
+                CloseReason::Lost(message)
             }
         };
-        self.inputs.push_back(Input::Closed(host, why));
+        self.inputs.push_back(EngineInput::Closed(host, reason));
     }
 }
 
-/// Reports that a host is ready, and what its task reads, until its connection is over.
-async fn watch(
+/// Reports when a host is ready and how much input its task has read, until the connection closes.
+async fn watch_host(
     host: usize,
     mut handle: StepHandle,
     is_relayed: bool,
-    events: &mpsc::UnboundedSender<Event>,
+    events: &mpsc::UnboundedSender<DriverEvent>,
 ) {
     if let Ok(Some(ready)) = handle.ready.wait_for(Option::is_some).await.as_deref() {
-        let _ = events.send(Event::Engine(Input::Ready(host, ready.signals.is_some())));
+        let _ = events.send(DriverEvent::Engine(EngineInput::Ready(
+            host,
+            ready.signals.is_some(),
+        )));
     }
-    let mut before = 0;
-    while !is_relayed && handle.taken.changed().await.is_ok() {
-        let bytes = *handle.taken.borrow();
-        let _ = events.send(Event::Read(host, bytes.saturating_sub(before)));
-        before = bytes;
+    let mut consumed = 0;
+    while !is_relayed && handle.consumed.changed().await.is_ok() {
+        let bytes = *handle.consumed.borrow();
+        let _ = events.send(DriverEvent::InputConsumed(
+            host,
+            bytes.saturating_sub(consumed),
+        ));
+        consumed = bytes;
     }
 }
 
 /// Sends `berth-tasks` a message, as its standard input.
 fn relay(handle: &StepHandle, kind: to_tasks::Kind) {
-    for piece in encode(&ToTasks { kind: Some(kind) }).chunks(CHUNK_BYTES) {
-        handle.send(Request::Input(piece.to_vec()));
+    for chunk in encode(&ToTasks { kind: Some(kind) }).chunks(CHUNK_BYTES) {
+        handle.send(StepControl::Input(chunk.to_vec()));
     }
 }

@@ -1,23 +1,24 @@
-//! What the steps around this process hold of their job's workers. A step that needs it would wait for its own caller.
+//! Tracks the resources allocated to the steps that enclose this process. A nested step that needed them would wait for
+//! its own caller for ever.
 
 use std::collections::BTreeMap;
 
 use berth_proto::v1::StepOf;
 
-/// `WORKER:GPUS:MILLICPU`, with commas between.
-const VARIABLE: &str = "BERTH_STEP_HOLDS";
-/// More would make a variable that Linux refuses.
+/// Holds comma-separated `WORKER:GPUS:MILLICPU` entries.
+const ENV_VAR: &str = "BERTH_STEP_HOLDS";
+/// Keeps the variable within Linux's size limit.
 const MAX_WORKERS: usize = 4_096;
 
-/// GPUs and thousandths of CPUs, by worker.
+/// The GPUs and milli-CPUs of the enclosing steps, by worker.
 #[derive(Clone, Debug, Default)]
-pub struct Holds(pub(super) BTreeMap<u32, (u32, u32)>);
+pub struct EnclosingResources(pub(super) BTreeMap<u32, (u32, u32)>);
 
-impl Holds {
-    /// Nothing, unless this process is in a step of that job.
-    pub fn around(job: u64) -> Self {
+impl EnclosingResources {
+    /// Empty unless this process runs in a step of `job`.
+    pub fn from_env(job: u64) -> Self {
         let is_inside = std::env::var("BERTH_JOB_ID") == Ok(job.to_string());
-        let text = std::env::var(VARIABLE)
+        let text = std::env::var(ENV_VAR)
             .ok()
             .filter(|_| is_inside)
             .unwrap_or_default();
@@ -30,18 +31,18 @@ impl Holds {
         Self(entries.collect())
     }
 
-    pub(super) fn add(&mut self, worker: u32, wanted: &StepOf) {
+    pub(super) fn add(&mut self, worker: u32, request: &StepOf) {
         let (gpus, millicpu) = self.0.entry(worker).or_default();
-        *gpus = gpus.saturating_add(wanted.gpus());
-        *millicpu = millicpu.saturating_add(wanted.millicpu());
+        *gpus = gpus.saturating_add(request.gpus());
+        *millicpu = millicpu.saturating_add(request.millicpu());
     }
 
-    pub(super) fn variable(&self) -> (String, String) {
+    pub(super) fn to_env_var(&self) -> (String, String) {
         let entries = self
             .0
             .iter()
             .take(MAX_WORKERS)
             .map(|(worker, (gpus, millicpu))| format!("{worker}:{gpus}:{millicpu}"));
-        (VARIABLE.to_owned(), Vec::from_iter(entries).join(","))
+        (ENV_VAR.to_owned(), Vec::from_iter(entries).join(","))
     }
 }

@@ -1,4 +1,4 @@
-//! Ports of tasks, made reachable here.
+//! Forwards local ports to ports of tasks.
 
 use std::io::ErrorKind;
 
@@ -8,49 +8,50 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::console::note;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// Listens on this machine alone; on another port if this one is taken and nobody asked for it.
-pub async fn listen(port: u16, is_asked: bool) -> Result<TcpListener, Failure> {
+/// Listens on loopback. Falls back to any free port if `port` is taken and the user did not choose it explicitly.
+pub async fn listen(port: u16, is_explicit: bool) -> Result<TcpListener, CliError> {
     match TcpListener::bind(("127.0.0.1", port)).await {
         Ok(listener) => Ok(listener),
-        Err(error) if error.kind() == ErrorKind::AddrInUse && !is_asked => {
+        Err(error) if error.kind() == ErrorKind::AddrInUse && !is_explicit => {
             Ok(TcpListener::bind(("127.0.0.1", 0)).await?)
         }
-        Err(error) => Err(Failure::local(
+        Err(error) => Err(CliError::local(
             format!("cannot listen on port {port} here: {error}"),
             "choose another with LOCAL:PORT",
         )),
     }
 }
 
-/// Carries every connection of this account to where `target` says at that time, until somebody ends it.
+/// Forwards each connection from this user's account to `target`, which is resolved per connection. Returns only if
+/// accepting fails.
 pub async fn serve(
     client: &Client,
     listener: TcpListener,
-    target: &impl AsyncFn() -> Result<AttachTo, Failure>,
-) -> Failure {
-    let carry = async |stream: TcpStream| {
-        // It leads into the job with this account's rights, and everybody on the machine can reach it.
+    target: &impl AsyncFn() -> Result<AttachTo, CliError>,
+) -> CliError {
+    let forward = async |stream: TcpStream| {
+        // Every local user can reach the port, but a connection enters the job with this account's rights.
         let caller = berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?);
         if caller != Some(rustix::process::geteuid().as_raw()) {
-            return Err(Failure::local(
+            return Err(CliError::local(
                 "it is not known to come from your account",
                 "",
             ));
         }
         Ok(attach::forward(client, stream, &target().await?).await?)
     };
-    let mut open = FuturesUnordered::new();
+    let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => open.push(carry(stream)),
+                Ok((stream, _)) => connections.push(forward(stream)),
                 Err(error) => return error.into(),
             },
-            Some(end) = open.next() => {
-                if let Err(failure) = end {
-                    note(&format!("a connection failed: {failure}"));
+            Some(result) = connections.next() => {
+                if let Err(error) = result {
+                    note(&format!("a connection failed: {error}"));
                 }
             }
         }

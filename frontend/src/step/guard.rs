@@ -1,40 +1,40 @@
-//! A child of the caller that ends its step if it dies. Nodes cannot tell a dead caller from a broken connection; a pipe can.
+//! A child process that cancels a step if its caller dies. Nodes cannot distinguish a dead caller from a broken
+//! connection, but the reader of a pipe can.
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use berth_client::attach::{Request, StepConnection};
+use berth_client::attach::{StepConnection, StepControl};
 use berth_client::{Client, Error};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, StepOf};
-use berth_step::engine::exit_of;
-use berth_step::host::GUARDED_AWAY_MS;
+use berth_step::engine::task_exit;
+use berth_step::host::GUARDED_TIMEOUT_MS;
 use berth_types::{JobId, StepExit, StepRecord};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
-use crate::failure::Outcome;
+use crate::context::CommandContext;
+use crate::failure::CliResult;
 
-/// What would be left to clean up.
+/// The step to clean up, sent to the guard process as a line of JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Guarded {
-    /// The job's id.
+pub struct GuardedStep {
     pub job: u64,
     /// The job's attempt, if known.
     pub attempt: Option<u32>,
     /// The worker and the id of each host.
     pub hosts: Vec<(u32, String)>,
-    /// Of the step's record; empty for a shell, which has none.
+    /// The key of the step's record. Empty for a shell, which has no record.
     pub key: String,
     /// The step's exit, once the caller knows it.
     pub exit: Option<StepExit>,
 }
 
-impl Guarded {
-    pub(super) fn task(&self, rank: u32) -> AttachTo {
+impl GuardedStep {
+    pub(super) fn attach_target(&self, rank: u32) -> AttachTo {
         AttachTo {
             job: self.job,
             attempt: self.attempt,
@@ -44,12 +44,13 @@ impl Guarded {
     }
 }
 
-/// Acts when it is dropped or this process dies. If it could not start, hosts end by their own timeout.
-pub struct Guard(Option<Child>);
+/// A handle to the guard process, which cleans up when the handle is dropped or this process dies. If the guard could
+/// not be spawned, hosts end by their own timeout.
+pub struct StepGuard(Option<Child>);
 
-impl Guard {
+impl StepGuard {
     /// Starts the guard process.
-    pub fn start(context: &Context) -> Self {
+    pub fn start(context: &CommandContext) -> Self {
         let (mut command, global) = (Command::new("/proc/self/exe"), &context.global);
         command.arg0("berth").arg("guard-step");
         command.args(global.addr.iter().flat_map(|addr| ["--addr", addr]));
@@ -58,7 +59,7 @@ impl Guard {
                 command.arg(flag).arg(dir);
             }
         }
-        // Signals for the caller's process group must miss it.
+        // Signals to the caller's process group must not reach the guard.
         command
             .process_group(0)
             .stdin(Stdio::piped())
@@ -67,50 +68,50 @@ impl Guard {
         Self(command.spawn().ok())
     }
 
-    /// Replaces what it guards.
-    pub fn watch(&mut self, guarded: &Guarded) {
+    /// Replaces the step that the guard would clean up.
+    pub fn watch(&mut self, guarded: &GuardedStep) {
         if let Some(pipe) = self.0.as_mut().and_then(|child| child.stdin.as_mut()) {
             let line = serde_json::to_string(guarded).unwrap_or_default() + "\n";
-            // Somebody may have killed it.
+            // The guard may have been killed.
             let _ = pipe.write_all(line.as_bytes());
         }
     }
 
-    /// The step is over.
-    pub fn dismiss(&mut self) {
+    /// Stops the guard without cleaning up, because the step has ended.
+    pub fn disarm(&mut self) {
         if let Some(mut child) = self.0.take() {
             let _ = child.kill().and_then(|()| child.wait());
         }
     }
 }
 
-/// `berth guard-step`.
-pub async fn serve(context: &Context) -> Outcome {
+/// Runs `berth guard-step`: waits for standard input to close, then cancels the last step received.
+pub async fn serve(context: &CommandContext) -> CliResult {
     let lines = std::io::stdin().lines().map_while(Result::ok);
     let Some(guarded) = lines
-        .filter_map(|line| serde_json::from_str::<Guarded>(&line).ok())
+        .filter_map(|line| serde_json::from_str::<GuardedStep>(&line).ok())
         .last()
     else {
         return Ok(0);
     };
-    let client = context.client_in(&guarded.job.to_string())?;
+    let client = context.client_for_job(&guarded.job.to_string())?;
     client.wait_for_masters(|_| {});
     let hosts = guarded.hosts.iter().map(|(rank, id)| {
         let (connection, handle) = StepConnection::new(
-            guarded.task(*rank),
+            guarded.attach_target(*rank),
             StepOf {
                 id: id.clone(),
                 ..StepOf::default()
             },
         );
-        handle.send(Request::Cancel);
+        handle.send(StepControl::Cancel);
         connection.run(&client, |_, _| {})
     });
     let clean_up = async {
         // A host that no longer answers counts as cancelled.
         let exits = join_all(hosts).await.into_iter().map(|end| {
-            end.map_or(StepExit::of_signal(berth_step::TERM), |ended| {
-                exit_of(&ended)
+            end.map_or(StepExit::from_signal(berth_step::SIGTERM), |ended| {
+                task_exit(&ended)
             })
         });
         if !guarded.key.is_empty() {
@@ -118,18 +119,23 @@ pub async fn serve(context: &Context) -> Outcome {
                 context,
                 &client,
                 &guarded,
-                guarded.exit.unwrap_or(StepExit::of_all(exits)),
+                guarded.exit.unwrap_or(StepExit::combine(exits)),
             )
             .await;
         }
     };
     // The cluster may be gone for good.
-    let _ = tokio::time::timeout(Duration::from_millis(GUARDED_AWAY_MS), clean_up).await;
+    let _ = tokio::time::timeout(Duration::from_millis(GUARDED_TIMEOUT_MS), clean_up).await;
     Ok(0)
 }
 
-/// Closes the step's record. Masters refuse that once the job is over, which has closed it.
-pub(super) async fn record_end(context: &Context, client: &Client, step: &Guarded, exit: StepExit) {
+/// Closes the step's record. Masters refuse this once the job has ended, by when the record is already closed.
+pub(super) async fn record_end(
+    context: &CommandContext,
+    client: &Client,
+    step: &GuardedStep,
+    exit: StepExit,
+) {
     let record = async |exit: StepExit| {
         let record = StepRecord {
             key: step.key.clone(),

@@ -1,7 +1,7 @@
-//! Programs beside running tasks, seen from here: steps, `berth shell` and `berth run --pty`.
+//! The client side of programs that run inside a job's allocation: steps, `berth shell` and `berth run --pty`.
 //!
-//! [`driver`] runs the step engine for `srun` and for `berth run`, whose front end is [`ranks`]; [`guard`] ends what a killed caller
-//! leaves; [`terminal`] makes the terminal here that of the program there; [`forward`] brings ports here.
+//! [`driver`] runs the step engine for `srun` and for `berth run`, whose front end is [`ranks`]; [`guard`] cleans up
+//! after a killed caller; [`terminal`] attaches the local terminal to a remote program; [`forward`] forwards ports.
 
 pub mod driver;
 pub mod enclosing;

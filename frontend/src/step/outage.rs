@@ -1,4 +1,4 @@
-//! What a caller does while masters are away: it waits, unless it is told to end.
+//! A step's caller waits through an outage of the masters, unless it receives a termination signal.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -8,35 +8,40 @@ use berth_client::attach::StepHandle;
 use rustix::process::Signal;
 
 use crate::console::{note, note_in_raw_mode};
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// A caller that is told to end looks so often, with this pause, for a way to pass that on. A failover is over long before.
-const LOOKS: (u32, Duration) = (100, Duration::from_millis(100));
+/// The number and interval of polls for a connection over which to deliver a termination signal. A failover takes far
+/// less time.
+const RECONNECT_POLLS: (u32, Duration) = (100, Duration::from_millis(100));
 
-/// From now on no call of this client fails because masters are away.
-pub fn outlast(client: &Client) {
+/// Makes the client's calls wait, instead of failing, while the masters are unavailable.
+pub fn wait_through_outages(client: &Client) {
     client.wait_for_masters(|error| {
-        let tell = if std::io::stderr().is_terminal() {
+        let print = if std::io::stderr().is_terminal() {
             note_in_raw_mode
         } else {
             note
         };
-        tell(&format!(
+        print(&format!(
             "berth: waiting for the cluster, while tasks run on: {error}"
         ));
     });
 }
 
-/// A failure if this signal asks the caller to end, and no host can be reached. The guard then ends the tasks.
-pub(crate) async fn gives_up(signal: Signal, handles: Vec<StepHandle>) -> Option<Failure> {
-    let asks_to_end = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].contains(&signal);
-    for _ in 0..LOOKS.0 {
-        if !asks_to_end || handles.iter().any(|handle| *handle.connected.borrow()) {
+/// Returns an error if `signal` is a termination signal and no host becomes reachable in time. The guard then stops the
+/// tasks.
+pub(crate) async fn undelivered_signal_error(
+    signal: Signal,
+    handles: Vec<StepHandle>,
+) -> Option<CliError> {
+    let is_termination = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].contains(&signal);
+    for _ in 0..RECONNECT_POLLS.0 {
+        if !is_termination || handles.iter().any(|handle| *handle.connected.borrow()) {
             return None;
         }
-        tokio::time::sleep(LOOKS.1).await;
+        tokio::time::sleep(RECONNECT_POLLS.1).await;
     }
-    Some(Failure::local(
+    Some(CliError::local(
         "interrupted while the cluster cannot be reached",
         "the tasks are stopped once it can",
     ))

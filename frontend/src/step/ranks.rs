@@ -1,128 +1,133 @@
-//! `berth run` in a job, as a front end of the step engine. Each rank has a host of its own, so its image needs no `berth`.
+//! The step front end of `berth run` inside a job. Each rank has its own step host, so the image need not contain
+//! `berth`.
 
 use std::collections::BTreeSet;
 
 use berth_client::Client;
 use berth_proto::v1::{Begin, Cast, Place, StepOf};
-use berth_slurm::step::{Output, Task};
-use berth_step::engine::{Input, Notice, OnFailure, Spec};
+use berth_slurm::step::{StepTask, StreamTarget};
+use berth_step::engine::{EngineConfig, EngineInput, OnFailure, StepNotice};
 use berth_types::{Epoch, JobId, MILLI, StepRecord};
 use rustix::process::Signal;
 
-use super::driver::{self, FrontEnd, Launch, Order, Placed, Unfinished};
-use super::enclosing::Holds;
-use super::streams::{Streams, input};
+use super::driver::{self, PlacedStep, StepFrontEnd, StepInvocation, StepLaunch, StepRunError};
+use super::enclosing::EnclosingResources;
+use super::streams::{OutputStreams, spawn_input_reader};
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::Failure;
+use crate::context::CommandContext;
+use crate::failure::CliError;
 
-/// What to run where.
+/// A step started with `berth run`.
 #[derive(Clone, Debug)]
-pub struct Step {
-    /// The job's id.
+pub struct NativeStep {
     pub job: u64,
-    /// The job's attempt.
     pub attempt: u32,
-    /// Workers of the job.
+    /// The number of workers in the job.
     pub workers: u32,
-    /// Programs to start.
+    /// The number of processes to start.
     pub ranks: u32,
-    /// What each has for itself; `None`: whatever others have.
-    pub share: Option<Share>,
+    /// Each rank's exclusive resources, or `None` to overlap with other steps.
+    pub resources: Option<RankResources>,
     /// The program to run.
     pub begin: Begin,
-    /// None if 0.
+    /// 0 means no limit.
     pub time_limit_ms: u64,
-    /// What the steps around its caller hold.
-    pub holds: Holds,
-    /// Puts the rank before each line.
+    /// The resources allocated to the steps that enclose the caller.
+    pub enclosing: EnclosingResources,
+    /// Whether to prefix each output line with its rank.
     pub label: bool,
 }
 
-/// Part of a worker's resources.
+/// One rank's request, and the size of the worker that it is taken from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Share {
-    /// GPUs that the step takes.
+pub struct RankResources {
     pub gpus: u32,
-    /// Thousandths of CPUs that the step takes.
     pub millicpu: u32,
-    /// What the worker has.
-    pub of_gpus: u32,
-    /// Thousandths of CPUs that the worker has.
-    pub of_millicpu: u32,
+    pub worker_gpus: u32,
+    pub worker_millicpu: u32,
 }
 
-impl Share {
-    /// How many fit on a worker of which so many GPUs and thousandths of CPUs are held.
-    fn per_worker(self, (gpus, millicpu): (u32, u32)) -> u32 {
-        let by = |all: u32, held: u32, each: u32| {
-            all.saturating_sub(held)
-                .checked_div(each)
+impl RankResources {
+    /// Returns how many ranks fit on a worker where `gpus` and `millicpu` are already allocated.
+    fn ranks_per_worker(self, (gpus, millicpu): (u32, u32)) -> u32 {
+        let fitting = |total: u32, allocated: u32, per_rank: u32| {
+            total
+                .saturating_sub(allocated)
+                .checked_div(per_rank)
                 .unwrap_or(u32::MAX)
         };
-        by(self.of_gpus, gpus, self.gpus).min(by(self.of_millicpu, millicpu, self.millicpu))
+        fitting(self.worker_gpus, gpus, self.gpus).min(fitting(
+            self.worker_millicpu,
+            millicpu,
+            self.millicpu,
+        ))
     }
 
-    /// Its part of the worker's CPUs, in thousandths. Those that are not counted go with the GPUs.
-    fn of_cpus(self) -> u32 {
-        let part = |own: u32, all: u32| (u64::from(own) * 1_000).checked_div(all.into());
-        let part = part(self.millicpu, self.of_millicpu).or(part(self.gpus, self.of_gpus));
+    /// Returns the rank's fraction of the worker's CPUs. If the worker's CPUs are not counted, its fraction of the GPUs
+    /// applies.
+    fn cpu_per_mille(self) -> u32 {
+        let part = |amount: u32, total: u32| (u64::from(amount) * 1_000).checked_div(total.into());
+        let part = part(self.millicpu, self.worker_millicpu).or(part(self.gpus, self.worker_gpus));
         part.map_or(0, |part| u32::try_from(part).unwrap_or(0))
     }
 }
 
-impl Step {
-    /// The workers on which its ranks go, in order, without those that are busy. `None` if there is no room for now.
-    fn seats(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
+impl NativeStep {
+    /// Returns each rank's worker, skipping `busy` ones, or `None` if the ranks do not fit at present.
+    fn assign_workers(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
         let free = (0..self.workers).filter(|worker| !busy.contains(worker));
-        let room = Vec::from_iter(free.map(|worker| {
-            let held = self.holds.0.get(&worker).copied().unwrap_or_default();
+        let capacities = Vec::from_iter(free.map(|worker| {
+            let allocated = self.enclosing.0.get(&worker).copied().unwrap_or_default();
             (
                 worker,
-                self.share.map_or(u32::MAX, |share| share.per_worker(held)),
+                self.resources
+                    .map_or(u32::MAX, |rank| rank.ranks_per_worker(allocated)),
             )
         }));
-        let fit = |each: u32| {
-            room.iter()
-                .map(|(_, most)| u64::from(each.min(*most)))
+        let fits = |per_worker: u32| {
+            capacities
+                .iter()
+                .map(|(_, capacity)| u64::from(per_worker.min(*capacity)))
                 .sum::<u64>()
                 >= self.ranks.into()
         };
-        if !fit(self.ranks) {
+        if !fits(self.ranks) {
             return None;
         }
-        let each = (1..=self.ranks).find(|each| fit(*each))?;
-        let seats = room
-            .iter()
-            .flat_map(|(worker, most)| std::iter::repeat_n(*worker, each.min(*most) as usize));
-        Some(seats.take(self.ranks as usize).collect())
+        let per_worker = (1..=self.ranks).find(|per_worker| fits(*per_worker))?;
+        let workers = capacities.iter().flat_map(|(worker, capacity)| {
+            std::iter::repeat_n(*worker, per_worker.min(*capacity) as usize)
+        });
+        Some(workers.take(self.ranks as usize).collect())
     }
 
-    /// Its ranks would not fit if no other step ran than those around it.
-    fn too_many(&self) -> Failure {
-        let each = self.share.map_or(0, |share| share.per_worker((0, 0)));
-        if each.saturating_mul(self.workers) >= self.ranks {
-            let what = "this step needs CPUs or GPUs that the step around it holds, and would wait for ever";
-            return Failure::usage(
-                what,
+    /// Builds the error for ranks that would not fit even if only the enclosing steps were running.
+    fn capacity_error(&self) -> CliError {
+        let per_worker = self
+            .resources
+            .map_or(0, |rank| rank.ranks_per_worker((0, 0)));
+        if per_worker.saturating_mul(self.workers) >= self.ranks {
+            let message = "this step needs CPUs or GPUs that the step around it holds, and would wait for ever";
+            return CliError::usage(
+                message,
                 "add --overlap to one of them, or ask for less with -n, --gpus and --cpus",
             );
         }
-        let what = format!(
-            "{} processes, but the job's {} workers have room for {each} each",
+        let message = format!(
+            "{} processes, but the job's {} workers have room for {per_worker} each",
             self.ranks, self.workers
         );
-        Failure::usage(
-            what,
+        CliError::usage(
+            message,
             "start fewer, ask for less with --gpus and --cpus, or add --overlap",
         )
     }
 
-    fn order(&self) -> Order {
-        let wanted = StepOf {
-            gpus: self.share.map(|share| share.gpus),
-            millicpu: self.share.map(|share| share.millicpu),
-            task_millicpu: self.share.map_or(0, |share| share.of_millicpu),
+    fn invocation(&self) -> StepInvocation {
+        let request = StepOf {
+            gpus: self.resources.map(|rank| rank.gpus),
+            millicpu: self.resources.map(|rank| rank.millicpu),
+            task_millicpu: self.resources.map_or(0, |rank| rank.worker_millicpu),
             ..StepOf::default()
         };
         let program = self
@@ -131,81 +136,84 @@ impl Step {
             .first()
             .and_then(|path| path.rsplit('/').next());
         let step = self.clone();
-        Order {
+        StepInvocation {
             job: JobId(self.job),
-            spec: Spec {
+            spec: EngineConfig {
                 hosts_by_rank: (0..self.ranks as usize).collect(),
-                on_failure: OnFailure::StopWithIt,
+                on_failure: OnFailure::StopWithFirstExit,
                 time_limit_ms: self.time_limit_ms,
-                ..Spec::default()
+                ..EngineConfig::default()
             },
-            placer: Box::new(move |busy| step.seats(busy)),
-            gpus_on: None,
+            placer: Box::new(move |busy| step.assign_workers(busy)),
+            gpus_per_host: None,
             record: StepRecord {
                 epoch: Epoch(self.attempt),
                 name: program.unwrap_or_default().to_owned(),
                 tasks: self.ranks,
-                cpus: wanted.millicpu().saturating_mul(self.ranks).div_ceil(MILLI),
-                gpus: wanted.gpus().saturating_mul(self.ranks),
+                cpus: request
+                    .millicpu()
+                    .saturating_mul(self.ranks)
+                    .div_ceil(MILLI),
+                gpus: request.gpus().saturating_mul(self.ranks),
                 ..StepRecord::default()
             },
-            wanted: vec![wanted; self.ranks as usize],
-            // Older masters record no steps, and none are recorded in a job's grace, when a script may still save its work.
-            unrecorded: Some(std::process::id()),
+            requests: vec![request; self.ranks as usize],
+            // Older masters record no steps, and none are recorded during a job's grace period, when a script may still save its work.
+            fallback_number: Some(std::process::id()),
         }
     }
 
-    /// Runs it to its end. Returns the code of the first rank that fails.
-    pub async fn run(mut self, context: &Context, client: &Client) -> Result<u8, Failure> {
-        self.seats(&BTreeSet::new())
-            .ok_or_else(|| self.too_many())?;
-        match driver::run(context, client, self.order(), &mut self).await {
+    /// Runs the step to completion. Returns the exit code of the first rank that fails.
+    pub async fn run(mut self, context: &CommandContext, client: &Client) -> Result<u8, CliError> {
+        self.assign_workers(&BTreeSet::new())
+            .ok_or_else(|| self.capacity_error())?;
+        match driver::run(context, client, self.invocation(), &mut self).await {
             Ok(exit) => Ok(exit_code(exit.shell_code())),
-            Err(Unfinished::Busy) => Err(self.too_many()),
-            Err(Unfinished::NotBegun(failure) | Unfinished::Interrupted(failure)) => Err(failure),
+            Err(StepRunError::Busy) => Err(self.capacity_error()),
+            Err(StepRunError::NotStarted(error) | StepRunError::Interrupted(error)) => Err(error),
         }
     }
 }
 
-impl FrontEnd for Step {
-    fn launch(&mut self, placed: Placed) -> Result<Launch, String> {
-        let places: Vec<Place> = placed
-            .readies
+impl StepFrontEnd for NativeStep {
+    fn launch(&mut self, placed: PlacedStep) -> Result<StepLaunch, String> {
+        let locations: Vec<Place> = placed
+            .ready_hosts
             .iter()
             .filter_map(|ready| ready.place.clone())
             .collect();
         self.begin.env.extend(placed.variables);
         let programs = (0..self.ranks).map(|rank| {
-            let cast = Cast {
+            let rank_info = Cast {
                 rank,
-                places: places.clone(),
-                master_port: placed.readies.first().map_or(0, |ready| ready.port),
+                places: locations.clone(),
+                master_port: placed.ready_hosts.first().map_or(0, |ready| ready.port),
                 step: placed.number,
-                cpu_share: self.share.map_or(0, Share::of_cpus),
+                cpu_share: self.resources.map_or(0, RankResources::cpu_per_mille),
             };
             (
                 Begin {
-                    cast: Some(cast),
+                    cast: Some(rank_info),
                     ..self.begin.clone()
                 },
                 None,
             )
         });
-        let tasks = vec![Task::default(); self.ranks as usize];
-        Ok(Launch {
+        let tasks = vec![StepTask::default(); self.ranks as usize];
+        Ok(StepLaunch {
             programs: programs.collect(),
-            streams: Streams::open(&tasks, self.label.then_some(0), false, false)?,
-            input: input(Some(&Output::Caller))?,
-            readers: vec![0],
+            streams: OutputStreams::open(&tasks, self.label.then_some(0), false, false)?,
+            input: spawn_input_reader(Some(&StreamTarget::Srun))?,
+            stdin_hosts: vec![0],
         })
     }
 
-    async fn tell(&mut self, notice: Notice) {
+    async fn report(&mut self, notice: StepNotice) {
         match notice {
-            Notice::Waiting => note(
+            StepNotice::Waiting => note(
                 "other steps hold the job's CPUs or GPUs: this one waits. Divide them with --cpus and --gpus, or share them with --overlap",
             ),
-            Notice::Failed(failures) => {
+            StepNotice::Failed(failures) => {
                 for (rank, exit, reason) in failures {
                     let reason = Some(reason).filter(|reason| !reason.is_empty());
                     if self.ranks > 1 {
@@ -218,14 +226,14 @@ impl FrontEnd for Step {
                     }
                 }
             }
-            Notice::Lost(rank, why) => note(&format!("rank {rank} is lost: {why}")),
-            Notice::TimedOut => note("the step has reached its time limit"),
-            Notice::Terminating | Notice::Killing => {}
+            StepNotice::Lost(rank, reason) => note(&format!("rank {rank} is lost: {reason}")),
+            StepNotice::TimedOut => note("the step has reached its time limit"),
+            StepNotice::Terminating | StepNotice::Killing => {}
         }
     }
 
-    async fn on_signal(&mut self, signal: Signal) -> Option<Input> {
-        Some(Input::Signal(signal.as_raw().unsigned_abs(), None))
+    async fn on_signal(&mut self, signal: Signal) -> Option<EngineInput> {
+        Some(EngineInput::Signal(signal.as_raw().unsigned_abs(), None))
     }
 
     fn on_output_lost(&self, error: &std::io::Error) -> bool {
@@ -236,7 +244,7 @@ impl FrontEnd for Step {
     }
 }
 
-/// As a shell tells it.
+/// Converts an exit code to the range that a shell reports.
 pub fn exit_code(code: i32) -> u8 {
     u8::try_from(code).unwrap_or(crate::failure::exit::NOT_STARTED)
 }
@@ -245,34 +253,34 @@ pub fn exit_code(code: i32) -> u8 {
 mod tests {
     use super::*;
 
-    fn step(workers: u32, ranks: u32, share: Option<Share>) -> Step {
-        Step {
+    fn step(workers: u32, ranks: u32, resources: Option<RankResources>) -> NativeStep {
+        NativeStep {
             job: 1,
             attempt: 1,
             workers,
             ranks,
-            share,
+            resources,
             begin: Begin::default(),
             time_limit_ms: 0,
-            holds: Holds::default(),
+            enclosing: EnclosingResources::default(),
             label: false,
         }
     }
 
     #[test]
-    fn ranks_go_to_workers_in_order_and_leave_the_busy_ones_out() {
-        let share = |gpus, of_gpus| {
-            Some(Share {
+    fn ranks_are_assigned_in_order_and_skip_busy_workers() {
+        let share = |gpus, worker_gpus| {
+            Some(RankResources {
                 gpus,
                 millicpu: 0,
-                of_gpus,
-                of_millicpu: 0,
+                worker_gpus,
+                worker_millicpu: 0,
             })
         };
         let busy = BTreeSet::from([0]);
         let none = BTreeSet::new();
-        let inner = |ranks| Step {
-            holds: Holds([(0, (3, 0))].into()),
+        let nested = |ranks| NativeStep {
+            enclosing: EnclosingResources([(0, (3, 0))].into()),
             ..step(2, ranks, share(1, 4))
         };
         let cases = [
@@ -282,11 +290,11 @@ mod tests {
             (step(2, 2, share(4, 4)), &busy, None),
             (step(1, 3, None), &none, Some(vec![0, 0, 0])),
             (step(1, 1, None), &busy, None),
-            (inner(4), &none, Some(vec![0, 1, 1, 1])),
-            (inner(6), &none, None),
+            (nested(4), &none, Some(vec![0, 1, 1, 1])),
+            (nested(6), &none, None),
         ];
-        for (step, busy, seats) in cases {
-            assert_eq!(step.seats(busy), seats, "{step:?}");
+        for (step, busy, expected) in cases {
+            assert_eq!(step.assign_workers(busy), expected, "{step:?}");
         }
     }
 }

@@ -1,32 +1,32 @@
-//! The standard streams of a step's tasks, at its caller.
+//! The caller's side of the standard streams of a step's tasks.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
-use berth_slurm::step::{Output, Task};
+use berth_slurm::step::{StepTask, StreamTarget};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-/// Output without a line end is held back up to this.
+/// The maximum size of a buffered incomplete line.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
-/// Where the output of a step's tasks goes.
-pub struct Streams {
-    /// Standard output and error here, then files.
+/// Routes the output of a step's tasks to the caller's streams or to files.
+pub struct OutputStreams {
+    /// The caller's standard output and standard error, followed by files.
     sinks: Vec<Box<dyn Write>>,
-    /// For output and errors of each rank: its sink, and a line that is not complete.
+    /// The sink index and the buffered incomplete line, for each rank's standard output and standard error.
     by_rank: Vec<[(usize, Vec<u8>); 2]>,
-    /// The digits of the last rank, if lines have labels.
-    label: Option<usize>,
-    keeps_lines: bool,
-    failure: Option<io::Error>,
+    /// The width of the rank prefix, or `None` if lines are not labelled.
+    label_width: Option<usize>,
+    line_buffered: bool,
+    write_error: Option<io::Error>,
     has_failed: bool,
 }
 
-/// A file for output, with its directories.
-pub fn create(file: &str, append: bool) -> io::Result<File> {
+/// Opens an output file, creating its parent directories.
+pub fn create_output_file(file: &str, append: bool) -> io::Result<File> {
     Path::new(file)
         .parent()
         .map(std::fs::create_dir_all)
@@ -37,81 +37,81 @@ pub fn create(file: &str, append: bool) -> io::Result<File> {
     File::options().create(true).append(true).open(file)
 }
 
-impl Streams {
-    /// `label` is the width of ranks before lines. With `keeps_lines`, lines of different tasks are not mixed.
+impl OutputStreams {
+    /// Opens the tasks' output files. With `line_buffered` or labels, lines of different tasks are not mixed.
     pub fn open(
-        tasks: &[Task],
-        label: Option<usize>,
-        keeps_lines: bool,
+        tasks: &[StepTask],
+        label_width: Option<usize>,
+        line_buffered: bool,
         append: bool,
     ) -> Result<Self, String> {
         let mut sinks: Vec<Box<dyn Write>> = vec![Box::new(io::stdout()), Box::new(io::stderr())];
         let (mut files, mut by_rank) = (BTreeMap::new(), Vec::new());
         for task in tasks {
-            let mut own = [(0, Vec::new()), (1, Vec::new())];
-            for (stream, (sink, _)) in task.streams[1..].iter().zip(&mut own) {
-                let Output::Shared(file) = stream else {
+            let mut outputs = [(0, Vec::new()), (1, Vec::new())];
+            for (stream, (sink, _)) in task.streams[1..].iter().zip(&mut outputs) {
+                let StreamTarget::SharedFile(file) = stream else {
                     continue;
                 };
                 *sink = *files.entry(file).or_insert(sinks.len());
                 if *sink == sinks.len() {
                     sinks.push(Box::new(
-                        create(file, append)
+                        create_output_file(file, append)
                             .map_err(|error| format!("Could not open {file}: {error}"))?,
                     ));
                 }
             }
-            by_rank.push(own);
+            by_rank.push(outputs);
         }
-        let keeps_lines = keeps_lines || label.is_some();
+        let line_buffered = line_buffered || label_width.is_some();
         Ok(Self {
             sinks,
             by_rank,
-            label,
-            keeps_lines,
-            failure: None,
+            label_width,
+            line_buffered,
+            write_error: None,
             has_failed: false,
         })
     }
 
-    /// Writes output of a rank.
-    pub fn print(&mut self, rank: usize, is_error: bool, data: &[u8]) {
-        let open = &mut self.by_rank[rank][usize::from(is_error)].1;
-        let is_end = |byte: &u8| *byte == b'\n' || (*byte == b'\r' && self.label.is_none());
+    pub fn print(&mut self, rank: usize, is_stderr: bool, data: &[u8]) {
+        let buffer = &mut self.by_rank[rank][usize::from(is_stderr)].1;
+        let is_line_end =
+            |byte: &u8| *byte == b'\n' || (*byte == b'\r' && self.label_width.is_none());
         let end = data
             .iter()
-            .rposition(is_end)
-            .map(|end| open.len() + end + 1);
-        open.extend_from_slice(data);
-        let end = match self.keeps_lines && open.len() < MAX_LINE_BYTES {
+            .rposition(is_line_end)
+            .map(|end| buffer.len() + end + 1);
+        buffer.extend_from_slice(data);
+        let end = match self.line_buffered && buffer.len() < MAX_LINE_BYTES {
             true => end.unwrap_or(0),
-            false => end.filter(|_| self.keeps_lines).unwrap_or(open.len()),
+            false => end.filter(|_| self.line_buffered).unwrap_or(buffer.len()),
         };
-        self.write(rank, is_error, end);
+        self.write(rank, is_stderr, end);
     }
 
-    /// What a task has left without a line end.
+    /// Flushes a task's incomplete last lines.
     pub fn finish(&mut self, rank: usize) {
-        for is_error in [false, true] {
-            self.write(rank, is_error, usize::MAX);
+        for is_stderr in [false, true] {
+            self.write(rank, is_stderr, usize::MAX);
         }
     }
 
-    /// Why output was lost, once.
-    pub fn failure(&mut self) -> Option<io::Error> {
-        self.failure.take()
+    /// Takes the first write error. Later errors are not reported.
+    pub fn take_error(&mut self) -> Option<io::Error> {
+        self.write_error.take()
     }
 
-    fn write(&mut self, rank: usize, is_error: bool, bytes: usize) {
-        let (sink, open) = &mut self.by_rank[rank][usize::from(is_error)];
-        let mut text = Vec::from_iter(open.drain(..bytes.min(open.len())));
-        if let Some(width) = self.label {
-            let start = format!("{rank:>width$}: ");
+    fn write(&mut self, rank: usize, is_stderr: bool, bytes: usize) {
+        let (sink, buffer) = &mut self.by_rank[rank][usize::from(is_stderr)];
+        let mut text = Vec::from_iter(buffer.drain(..bytes.min(buffer.len())));
+        if let Some(width) = self.label_width {
+            let prefix = format!("{rank:>width$}: ");
             let lines = text.split_inclusive(|byte| *byte == b'\n');
             text = lines
                 .flat_map(|line| {
                     [
-                        start.as_bytes(),
+                        prefix.as_bytes(),
                         line.strip_suffix(b"\n").unwrap_or(line),
                         b"\n",
                     ]
@@ -122,20 +122,20 @@ impl Streams {
         }
         let sink = &mut self.sinks[*sink];
         if let Err(error) = sink.write_all(&text).and_then(|()| sink.flush()) {
-            // A full disk may have room again later.
-            self.failure = Some(error)
+            // Keep writing after an error: space on a full disk may be freed later.
+            self.write_error = Some(error)
                 .filter(|_| !self.has_failed)
-                .or(self.failure.take());
+                .or(self.write_error.take());
             self.has_failed = true;
         }
     }
 }
 
-/// What is typed or piped here, or a file, in pieces. The last is empty.
-pub fn input(from: Option<&Output>) -> Result<mpsc::Receiver<Bytes>, String> {
-    let (tell, typed) = mpsc::channel(1);
+/// Streams the caller's standard input, or a file, in chunks. An empty chunk marks the end.
+pub fn spawn_input_reader(from: Option<&StreamTarget>) -> Result<mpsc::Receiver<Bytes>, String> {
+    let (sender, receiver) = mpsc::channel(1);
     let mut source: Box<dyn Read + Send> = match from {
-        Some(Output::Shared(file)) => Box::new(
+        Some(StreamTarget::SharedFile(file)) => Box::new(
             File::open(file)
                 .map_err(|error| format!("Could not open stdin file {file}: {error}"))?,
         ),
@@ -148,16 +148,17 @@ pub fn input(from: Option<&Output>) -> Result<mpsc::Receiver<Bytes>, String> {
         {
             Box::new(io::stdin())
         }
-        _ => return Ok(typed),
+        _ => return Ok(receiver),
     };
-    // It may wait in a read for ever, and ends with the process.
+    // The thread is detached, because it may block in a read for ever.
     std::thread::spawn(move || {
         let mut chunk = vec![0; 16 << 10];
         while let Ok(bytes @ 1..) = source.read(&mut chunk) {
-            tell.blocking_send(Bytes::copy_from_slice(&chunk[..bytes]))
+            sender
+                .blocking_send(Bytes::copy_from_slice(&chunk[..bytes]))
                 .ok()?;
         }
-        tell.blocking_send(Bytes::new()).ok()
+        sender.blocking_send(Bytes::new()).ok()
     });
-    Ok(typed)
+    Ok(receiver)
 }

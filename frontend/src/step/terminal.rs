@@ -1,9 +1,9 @@
-//! The terminal here becomes that of a program there.
+//! Attaches the local terminal to a remote program.
 
 use std::io::{IsTerminal, Read};
 use std::os::fd::AsFd;
 
-use berth_client::attach::{Request, StepHandle};
+use berth_client::attach::{StepControl, StepHandle};
 use berth_proto::step::WINDOW_BYTES;
 use berth_proto::v1::TerminalSize;
 use bytes::Bytes;
@@ -14,17 +14,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::outage;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// Typed at the start of a line, as in ssh, it gives up.
+/// Disconnects when typed at the start of a line, as in ssh.
 const ESCAPE: &[u8] = b"~.";
 
-/// True if somebody sits here.
-pub fn is_here() -> bool {
+pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
-/// How large the terminal is.
+/// Returns the terminal's size, or 80 by 24 if it is unknown.
 pub fn size() -> TerminalSize {
     match tcgetwinsize(std::io::stdout()) {
         Ok(size) if size.ws_row > 0 && size.ws_col > 0 => TerminalSize {
@@ -38,74 +37,75 @@ pub fn size() -> TerminalSize {
     }
 }
 
-/// While it lives, keys go to the program as they are: Ctrl-C, too.
+/// Keeps the terminal in raw mode until dropped, so that all keys, including Ctrl-C, reach the program.
 #[derive(Debug)]
-pub struct Raw(Termios);
+pub struct RawModeGuard(Termios);
 
-impl Raw {
-    /// Of the terminal at standard input, if there is one.
-    pub fn begin() -> Option<Self> {
+impl RawModeGuard {
+    /// Returns `None` if standard input is not a terminal.
+    pub fn enable() -> Option<Self> {
         let stdin = std::io::stdin();
-        let before = tcgetattr(stdin.as_fd()).ok()?;
-        let mut raw = before.clone();
+        let original = tcgetattr(stdin.as_fd()).ok()?;
+        let mut raw = original.clone();
         raw.make_raw();
         tcsetattr(stdin.as_fd(), OptionalActions::Now, &raw).ok()?;
-        Some(Self(before))
+        Some(Self(original))
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
-        // The shell puts most of it right by itself.
+        // If this fails, the shell restores most settings itself.
         let _ = tcsetattr(std::io::stdin().as_fd(), OptionalActions::Now, &self.0);
     }
 }
 
-/// Passes on what is typed, or what comes through a pipe, until there is no more. Returns if the caller wants to leave.
-pub async fn type_on(handle: StepHandle, is_raw: bool) {
-    let (tell, mut typed) = mpsc::channel::<Bytes>(1);
-    // It may wait in a read for ever, and ends with the process.
+/// Forwards standard input to the program. Returns only if the user types the escape sequence.
+pub async fn forward_input(handle: StepHandle, is_raw: bool) {
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
+    // The thread is detached, because it may block in a read for ever.
     std::thread::spawn(move || {
         let mut chunk = vec![0; 16 << 10];
         while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
             let data = Bytes::copy_from_slice(&chunk[..bytes]);
-            if tell.blocking_send(data).is_err() {
+            if sender.blocking_send(data).is_err() {
                 return;
             }
         }
     });
-    let (mut sent, mut at_line_start, mut waits) = (0u64, true, false);
-    let mut taken = handle.taken.clone();
-    while let Some(data) = typed.recv().await {
+    let (mut sent, mut at_line_start, mut escape_pending) = (0u64, true, false);
+    let mut consumed = handle.consumed.clone();
+    while let Some(data) = receiver.recv().await {
         let mut data = data;
         if is_raw {
-            if waits && data.starts_with(&ESCAPE[1..]) || at_line_start && data.starts_with(ESCAPE)
+            if escape_pending && data.starts_with(&ESCAPE[1..])
+                || at_line_start && data.starts_with(ESCAPE)
             {
                 return;
             }
-            if waits {
+            if escape_pending {
                 data = [&ESCAPE[..1], &data[..]].concat().into();
             }
-            waits = at_line_start && data[..] == ESCAPE[..1];
-            if waits {
+            escape_pending = at_line_start && data[..] == ESCAPE[..1];
+            if escape_pending {
                 continue;
             }
             at_line_start = data.ends_with(b"\r") || data.ends_with(b"\n");
         }
         sent += data.len() as u64;
-        handle.send(Request::Input(data.into()));
-        let has_room = |taken: &u64| sent < *taken + WINDOW_BYTES;
-        if taken.wait_for(has_room).await.is_err() {
+        handle.send(StepControl::Input(data.into()));
+        let window_open = |consumed: &u64| sent < *consumed + WINDOW_BYTES;
+        if consumed.wait_for(window_open).await.is_err() {
             break;
         }
     }
-    handle.send(Request::EndInput);
+    handle.send(StepControl::EndInput);
     std::future::pending::<()>().await;
 }
 
-/// The signals that are meant for the programs there. From now on they do not end this process.
+/// Subscribes to the signals that are forwarded to remote programs. They no longer end this process.
 pub(crate) fn signals() -> mpsc::UnboundedReceiver<Signal> {
-    let (tell, heard) = mpsc::unbounded_channel();
+    let (sender, receiver) = mpsc::unbounded_channel();
     for kind in [
         Signal::INT,
         Signal::TERM,
@@ -116,31 +116,34 @@ pub(crate) fn signals() -> mpsc::UnboundedReceiver<Signal> {
         Signal::WINCH,
     ] {
         if let Ok(mut stream) = signal(SignalKind::from_raw(kind.as_raw())) {
-            let tell = tell.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
-                while stream.recv().await.is_some() && tell.send(kind).is_ok() {}
+                while stream.recv().await.is_some() && sender.send(kind).is_ok() {}
             });
         }
     }
-    heard
+    receiver
 }
 
-/// Passes on signals and the terminal's size. Returns if the caller is to end and cannot say so.
-pub async fn signal_on(handle: StepHandle) -> Failure {
+/// Forwards signals and terminal resizes. Returns if a termination signal cannot be delivered.
+pub async fn forward_signals(handle: StepHandle) -> CliError {
     let (mut signals, mut undelivered) = (signals(), FuturesUnordered::new());
     loop {
         let signal = tokio::select! {
             Some(signal) = signals.recv() => signal,
             Some(outcome) = undelivered.next() => match outcome {
-                Some(failure) => return failure,
+                Some(error) => return error,
                 None => continue,
             },
-            else => return Failure::local("cannot install signal handlers", ""),
+            else => return CliError::local("cannot install signal handlers", ""),
         };
         handle.send(match signal {
-            Signal::WINCH => Request::Size(size().rows, size().columns),
-            _ => Request::Signal(signal.as_raw().unsigned_abs()),
+            Signal::WINCH => StepControl::Resize(size().rows, size().columns),
+            _ => StepControl::Signal(signal.as_raw().unsigned_abs()),
         });
-        undelivered.push(outage::gives_up(signal, vec![handle.clone()]));
+        undelivered.push(outage::undelivered_signal_error(
+            signal,
+            vec![handle.clone()],
+        ));
     }
 }

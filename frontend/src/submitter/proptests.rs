@@ -1,7 +1,9 @@
-//! Whatever is thrown at the reader, it answers with a sound job or with faults.
+//! Property tests: for any input, the job-file reader returns a valid job or validation errors.
 
-use berth_job::jobfile::keys::{self, Key};
-use berth_job::jobfile::{Document, Format, Submitter, parse, read, set};
+use berth_job::jobfile::keys::{self, KeySpec};
+use berth_job::jobfile::{
+    JobDocument, JobFileFormat, SubmitterContext, apply_override, parse, read,
+};
 use berth_proto::v1;
 use berth_types::JobSpec;
 use proptest::collection::{btree_map, vec};
@@ -9,18 +11,18 @@ use proptest::prelude::*;
 use serde_json::Value;
 
 fn any_key() -> impl Strategy<Value = String> {
-    let tables: [&[Key]; 5] = [
+    let tables: [&[KeySpec]; 5] = [
         keys::JOB,
         keys::GROUP,
         keys::RESOURCES,
         keys::CHECKPOINT,
         keys::RESTART,
     ];
-    let known: Vec<String> = tables
+    let known_keys: Vec<String> = tables
         .iter()
         .flat_map(|t| t.iter().map(|k| k.name.to_owned()))
         .collect();
-    prop_oneof![8 => prop::sample::select(known), 1 => ".{0,8}"]
+    prop_oneof![8 => prop::sample::select(known_keys), 1 => ".{0,8}"]
 }
 
 fn any_document() -> impl Strategy<Value = Value> {
@@ -41,32 +43,32 @@ fn any_document() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Sound or with faults; and a sound one survives the wire unchanged.
-fn check(document: &Document) -> Result<(), TestCaseError> {
-    let submitter = Submitter {
+/// Checks that the document yields well-formed errors, or a valid spec that survives a protobuf round trip.
+fn check_valid_or_rejected(document: &JobDocument) -> Result<(), TestCaseError> {
+    let submitter = SubmitterContext {
         now: std::time::Duration::ZERO,
         user: "ada".into(),
         job_name: "job".into(),
         directory: "/".into(),
-        variable: &|_| None,
-        secret: "secret".into(),
-        launchers: berth_job::launchers::Launchers::default(),
+        env_var: &|_| None,
+        secret_seed: "secret".into(),
+        launchers: berth_job::launchers::LauncherRegistry::default(),
         files: &berth_job::NoFiles,
         from_shell: false,
     };
     match read(document, &submitter) {
         Ok(spec) => {
-            prop_assert_eq!(spec.faults(), Vec::new());
+            prop_assert_eq!(spec.validate(), Vec::new());
             let wire = v1::JobSpec::from(&spec);
             prop_assert_eq!(JobSpec::try_from(wire), Ok(spec));
         }
-        Err(faults) => {
-            prop_assert!(!faults.is_empty());
-            for fault in faults {
+        Err(errors) => {
+            prop_assert!(!errors.is_empty());
+            for error in errors {
                 prop_assert!(
-                    !fault.field.is_empty() && !fault.what.is_empty(),
+                    !error.field.is_empty() && !error.problem.is_empty(),
                     "{:?}",
-                    fault
+                    error
                 );
             }
         }
@@ -76,48 +78,48 @@ fn check(document: &Document) -> Result<(), TestCaseError> {
 
 proptest! {
     #[test]
-    fn any_bytes_are_answered(bytes in vec(any::<u8>(), 0..512)) {
-        for format in [Format::Toml, Format::Yaml] {
+    fn reader_handles_any_bytes(bytes in vec(any::<u8>(), 0..512)) {
+        for format in [JobFileFormat::Toml, JobFileFormat::Yaml] {
             if let Ok(document) = parse(&bytes, format) {
-                check(&document)?;
+                check_valid_or_rejected(&document)?;
             }
         }
     }
 
     #[test]
-    fn any_text_is_answered(text in "([a-z_]{1,12}( = |: )[\\[\\]{}\"a-z0-9.,&*!-]{0,12}\n){0,8}") {
-        for format in [Format::Toml, Format::Yaml] {
+    fn reader_handles_any_text(text in "([a-z_]{1,12}( = |: )[\\[\\]{}\"a-z0-9.,&*!-]{0,12}\n){0,8}") {
+        for format in [JobFileFormat::Toml, JobFileFormat::Yaml] {
             if let Ok(document) = parse(text.as_bytes(), format) {
-                check(&document)?;
+                check_valid_or_rejected(&document)?;
             }
         }
     }
 
     #[test]
-    fn any_amount_is_answered(text in "[-0-9.: ,]{0,8}[a-zA-Z]{0,4}[0-9:]{0,4}[a-z]{0,2}") {
+    fn reader_handles_any_quantity(text in "[-0-9.: ,]{0,8}[a-zA-Z]{0,4}[0-9:]{0,4}[a-z]{0,2}") {
         for key in ["time_limit", "memory", "gpus", "workers"] {
-            check(&serde_json::json!({ "command": "true", key: text }).into())?;
+            check_valid_or_rejected(&serde_json::json!({ "command": "true", key: text }).into())?;
         }
     }
 
     #[test]
-    fn any_document_is_answered(document in any_document()) {
-        check(&document.into())?;
+    fn reader_handles_any_document(document in any_document()) {
+        check_valid_or_rejected(&document.into())?;
     }
 
     #[test]
-    fn a_sound_document_with_one_odd_value_is_answered(key in any_key(), value in any_document()) {
+    fn reader_handles_one_arbitrary_value_in_a_valid_document(key in any_key(), value in any_document()) {
         let mut document = serde_json::json!({ "command": ["true"] });
         document[key] = value;
-        check(&document.into())?;
+        check_valid_or_rejected(&document.into())?;
     }
 
     #[test]
-    fn any_assignment_is_answered(assignment in "[a-z.0-9=]{0,24}") {
+    fn reader_handles_any_assignment(assignment in "[a-z.0-9=]{0,24}") {
         let groups = serde_json::json!({ "groups": [{ "command": ["true"] }] });
-        let mut document = Document::from(groups);
-        if set(&mut document, &assignment).is_ok() {
-            check(&document)?;
+        let mut document = JobDocument::from(groups);
+        if apply_override(&mut document, &assignment).is_ok() {
+            check_valid_or_rejected(&document)?;
         }
     }
 }

@@ -1,84 +1,93 @@
-//! The requests of one service at one gateway, from their arrival until they are sent to a replica.
+//! Tracks one service's requests at one gateway, from arrival until they are sent to a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::gateway::{Counts, Route};
+use berth_types::gateway::{RequestCounts, ServiceRoute};
 
-use crate::prefix::{Prefixes, Sent};
-use crate::recent::Recent;
-use crate::replica::Replica;
-use crate::request_class::{LANES, Lanes};
-use crate::selection::Choice;
-use crate::{Call, Decision, Micros, Rejected, SECOND, Ticket};
+use crate::prefix::{PrefixIndex, PrefixUse};
+use crate::recent::RecentMap;
+use crate::replica::ReplicaState;
+use crate::request_class::{MAX_CLASSES, RequestClasses};
+use crate::selection::ReplicaChoice;
+use crate::{Micros, RejectReason, RequestInfo, RequestTicket, RoutingDecision, SECOND};
 
-/// Most requests of one service that wait at a gateway.
+/// The queue limit per service and gateway.
 pub const MAX_QUEUED: usize = 2_048;
-/// Longest wait for replicas that are busy.
+/// How long a request may wait while all replicas are busy.
 const MAX_BUSY_WAIT: Micros = 900 * SECOND;
-/// A replica that has refused a connection is left alone for so long.
-const UNREACHABLE: Micros = SECOND / 2;
-/// What a stream adds to the cost of its replica until its first token, beside its prompt: it may be waiting for a slot.
+/// How long to avoid a replica after it refuses a connection.
+const UNREACHABLE_BACKOFF: Micros = SECOND / 2;
+/// The cost of a stream until its first token, on top of its prompt, since it may be waiting for a batch slot.
 const PENDING_STREAM_TOKENS: u32 = 256;
-/// Requests that try a new replica: as many as a canary has to answer.
-const TRIALS: u32 = 3;
-/// What the leader has told of other gateways holds for so long.
-const FRESH: Micros = 5 * SECOND;
-/// Most replicas that are asked for the state of one request.
-const MAX_ASKED: usize = 32;
+/// Requests steered to a new replica. This equals the number that a canary must answer.
+const TRIAL_REQUESTS: u32 = 3;
+/// How long the leader's information about other gateways stays valid.
+const PEER_LOAD_TTL: Micros = 5 * SECOND;
+/// Limits the search for the replica that has a follow-up request's state.
+const MAX_REPLICAS_TRIED: usize = 32;
 
-/// A request at a replica.
+/// The state of a request that has been sent to a replica.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Placement {
+pub(crate) struct ReplicaAssignment {
     pub(crate) replica: u32,
-    pub(crate) since: Micros,
-    /// In-flight requests and pending ones of its lane when it was sent, itself included.
+    pub(crate) sent_at: Micros,
+    /// The replica's in-flight requests at the time of sending, including this one.
     pub(crate) concurrency: u32,
+    /// The replica's pending requests of this class at the time of sending, including this one.
     pub(crate) pending: u32,
-    /// While it counts as pending, its part of [`Replica::pending_tokens`].
-    tokens: Option<u32>,
+    /// This request's part of [`ReplicaState::pending_tokens`], or `None` once it is no longer pending.
+    pending_tokens: Option<u32>,
     pub(crate) is_probe: bool,
-    /// The time until its response began, and the part of that which counts against the target.
+    /// The time until the response began, and the part of it that counts against the latency target.
     pub(crate) response: Option<(Micros, Micros)>,
 }
 
-impl Placement {
-    pub(crate) fn leave_pending(&mut self, lane: usize, replicas: &mut BTreeMap<u32, Replica>) {
-        if let Some((tokens, replica)) = self.tokens.take().zip(replicas.get_mut(&self.replica)) {
-            replica.pending[lane] -= 1;
+impl ReplicaAssignment {
+    pub(crate) fn clear_pending(
+        &mut self,
+        class: usize,
+        replicas: &mut BTreeMap<u32, ReplicaState>,
+    ) {
+        if let Some((tokens, replica)) = self
+            .pending_tokens
+            .take()
+            .zip(replicas.get_mut(&self.replica))
+        {
+            replica.pending[class] -= 1;
             replica.pending_tokens -= u64::from(tokens);
         }
     }
 
-    pub(crate) fn leave(mut self, lane: usize, replicas: &mut BTreeMap<u32, Replica>) {
-        self.leave_pending(lane, replicas);
+    pub(crate) fn release(mut self, class: usize, replicas: &mut BTreeMap<u32, ReplicaState>) {
+        self.clear_pending(class, replicas);
         if let Some(replica) = replicas.get_mut(&self.replica) {
-            replica.open -= 1;
-            replica.health.is_probed &= !self.is_probe;
+            replica.in_flight -= 1;
+            replica.health.is_probing &= !self.is_probe;
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Stage {
+pub(crate) enum RequestStage {
     Queued,
-    Sent(Placement),
-    Rejected(Rejected),
+    Sent(ReplicaAssignment),
+    Rejected(RejectReason),
 }
 
 #[derive(Debug)]
-pub(crate) struct Request {
-    pub(crate) call: Call,
-    pub(crate) came: Micros,
-    pub(crate) lane: usize,
+pub(crate) struct TrackedRequest {
+    pub(crate) info: RequestInfo,
+    pub(crate) arrived_at: Micros,
+    pub(crate) class: usize,
     pub(crate) is_light: bool,
-    pub(crate) stage: Stage,
+    pub(crate) stage: RequestStage,
     pub(crate) has_missed: bool,
-    /// Replicas that did not have its state.
-    pub(crate) asked: Vec<u32>,
+    /// Replicas that turned out not to have this request's state.
+    pub(crate) tried: Vec<u32>,
 }
 
-impl Request {
-    pub(crate) fn miss(&mut self, counts: &mut Counts) {
+impl TrackedRequest {
+    pub(crate) fn record_miss(&mut self, counts: &mut RequestCounts) {
         if !std::mem::replace(&mut self.has_missed, true) {
             counts.missed = counts.missed.saturating_add(1);
         }
@@ -87,55 +96,54 @@ impl Request {
 
 /// Routes the requests of one service.
 ///
-/// Every request that [arrives](Self::arrive) must be [ended](Self::end). Any call may decide about requests that were queued, which
-/// [`take_decided`](Self::take_decided) tells.
+/// Every request that [arrives](Self::arrive) must be [ended](Self::end). Any call may send or reject queued requests, which
+/// [`take_decided`](Self::take_decided) then returns.
 #[derive(Debug, Default)]
-pub struct Balancer {
-    pub(crate) route: Route,
+pub struct LoadBalancer {
+    pub(crate) route: ServiceRoute,
     pub(crate) updated_at: Micros,
-    /// By a number that is never used again.
-    pub(crate) replicas: BTreeMap<u32, Replica>,
-    next_replica: u32,
-    pub(crate) requests: BTreeMap<Ticket, Request>,
-    last_ticket: Ticket,
-    /// By lane, oldest first.
-    pub(crate) queue: BTreeSet<(usize, Ticket)>,
-    decided: Vec<Ticket>,
+    /// Keyed by a local id that is never reused.
+    pub(crate) replicas: BTreeMap<u32, ReplicaState>,
+    last_replica_id: u32,
+    pub(crate) requests: BTreeMap<RequestTicket, TrackedRequest>,
+    last_ticket: RequestTicket,
+    /// Ordered by request class, then by age.
+    pub(crate) queue: BTreeSet<(usize, RequestTicket)>,
+    decided: Vec<RequestTicket>,
     /// The last tick at which a replica had a request.
     busy_at: Micros,
-    pub(crate) lanes: Lanes,
-    pub(crate) prefixes: Prefixes,
-    /// The replica that has the state behind an id or a session.
-    pub(crate) holders: Recent<u64, u32, 65_536>,
-    /// Since the last report.
-    pub(crate) counts: Counts,
+    pub(crate) classes: RequestClasses,
+    pub(crate) prefixes: PrefixIndex,
+    /// Maps the hash of a response id or session to the replica that has its state.
+    pub(crate) affinities: RecentMap<u64, u32, 65_536>,
+    /// Counters since the last report.
+    pub(crate) counts: RequestCounts,
 }
 
-impl Balancer {
-    /// The route that it goes by.
-    pub fn route(&self) -> &Route {
+impl LoadBalancer {
+    pub fn route(&self) -> &ServiceRoute {
         &self.route
     }
 
-    /// Requests go by this route from now on. Those in flight stay where they are.
-    pub fn update(&mut self, now: Micros, route: Route) {
-        let mut numbers = BTreeMap::new();
-        for (number, replica) in &mut self.replicas {
-            (replica.is_ready, replica.elsewhere) = (false, 0);
-            numbers.insert(replica.attempt, *number);
+    /// Replaces the route. In-flight requests stay on their replicas.
+    pub fn update(&mut self, now: Micros, route: ServiceRoute) {
+        let mut ids = BTreeMap::new();
+        for (id, replica) in &mut self.replicas {
+            (replica.is_ready, replica.remote_in_flight) = (false, 0);
+            ids.insert(replica.attempt, *id);
         }
         for endpoint in &route.endpoints {
             let attempt = (endpoint.job, endpoint.epoch);
-            let number = numbers.entry(attempt).or_insert_with(|| {
-                self.next_replica += 1;
-                self.next_replica
+            let id = ids.entry(attempt).or_insert_with(|| {
+                self.last_replica_id += 1;
+                self.last_replica_id
             });
-            let replica = self.replicas.entry(*number).or_insert_with(|| Replica {
-                trials: TRIALS * u32::from(self.last_ticket.0 > 0),
-                ..Replica::default()
+            let replica = self.replicas.entry(*id).or_insert_with(|| ReplicaState {
+                trials_left: TRIAL_REQUESTS * u32::from(self.last_ticket.0 > 0),
+                ..ReplicaState::default()
             });
             (replica.attempt, replica.is_ready) = (attempt, true);
-            replica.elsewhere = endpoint.open;
+            replica.remote_in_flight = endpoint.open;
             replica.canary_since = endpoint
                 .is_canary
                 .then(|| replica.canary_since.unwrap_or(now));
@@ -145,276 +153,312 @@ impl Balancer {
         self.dispatch(now);
     }
 
-    /// Takes a new request.
-    pub fn arrive(&mut self, now: Micros, call: Call) -> (Ticket, Decision) {
+    /// Registers a new request, and sends, queues or rejects it.
+    pub fn arrive(&mut self, now: Micros, info: RequestInfo) -> (RequestTicket, RoutingDecision) {
         self.last_ticket.0 += 1;
-        let (ticket, lane) = (self.last_ticket, self.lanes.of(&call));
-        let is_light = self.lanes.is_light(lane);
-        self.lanes.all[lane].requests += 1;
+        let (ticket, class) = (self.last_ticket, self.classes.classify(&info));
+        let is_light = self.classes.is_light(class);
+        self.classes.slots[class].requests += 1;
         self.counts.requests = self.counts.requests.saturating_add(1);
         self.counts.light = self.counts.light.saturating_add(u32::from(is_light));
-        let request = Request {
-            call,
-            came: now,
-            lane,
+        let request = TrackedRequest {
+            info,
+            arrived_at: now,
+            class,
             is_light,
-            stage: Stage::Queued,
+            stage: RequestStage::Queued,
             has_missed: false,
-            asked: Vec::new(),
+            tried: Vec::new(),
         };
         self.requests.insert(ticket, request);
-        self.enqueue(now, ticket, lane);
+        self.enqueue(now, ticket, class);
         (ticket, self.decision(ticket))
     }
 
-    fn enqueue(&mut self, now: Micros, ticket: Ticket, lane: usize) {
-        if self.queue.is_empty() && self.send(now, ticket, false).is_ok() {
+    fn enqueue(&mut self, now: Micros, ticket: RequestTicket, class: usize) {
+        if self.queue.is_empty() && self.try_send(now, ticket, false).is_ok() {
             return;
         }
-        self.queue.insert((lane, ticket));
+        self.queue.insert((class, ticket));
         self.dispatch(now);
         if self.queue.len() > MAX_QUEUED {
             // Waiting inside a replica is better than being rejected.
-            let oldest = self.queued_in(lane, Ticket::default()).unwrap_or(ticket);
-            match self.send(now, oldest, true) {
-                Ok(()) => self.dequeue(lane, oldest),
-                Err(_) => self.reject(lane, ticket, Rejected::QueueFull),
+            let oldest = self
+                .first_queued(class, RequestTicket::default())
+                .unwrap_or(ticket);
+            match self.try_send(now, oldest, true) {
+                Ok(()) => self.dequeue(class, oldest),
+                Err(_) => self.reject(class, ticket, RejectReason::QueueFull),
             }
         }
         self.decided.retain(|decided| *decided != ticket);
     }
 
-    /// The oldest queued request of a lane, from a ticket on.
-    fn queued_in(&self, lane: usize, from: Ticket) -> Option<Ticket> {
+    /// Returns the oldest queued request of `class` whose ticket is at least `from`.
+    fn first_queued(&self, class: usize, from: RequestTicket) -> Option<RequestTicket> {
         let mut queued = self
             .queue
-            .range((lane, from)..(lane + 1, Ticket::default()));
+            .range((class, from)..(class + 1, RequestTicket::default()));
         queued.next().map(|(_, ticket)| *ticket)
     }
 
-    fn dequeue(&mut self, lane: usize, ticket: Ticket) {
-        self.queue.remove(&(lane, ticket));
+    fn dequeue(&mut self, class: usize, ticket: RequestTicket) {
+        self.queue.remove(&(class, ticket));
         self.decided.push(ticket);
     }
 
-    fn reject(&mut self, lane: usize, ticket: Ticket, why: Rejected) {
+    fn reject(&mut self, class: usize, ticket: RequestTicket, reason: RejectReason) {
         if let Some(request) = self.requests.get_mut(&ticket) {
-            request.stage = Stage::Rejected(why);
+            request.stage = RequestStage::Rejected(reason);
         }
-        self.dequeue(lane, ticket);
+        self.dequeue(class, ticket);
     }
 
-    /// Sends queued requests for which there is room, the oldest of all lanes first.
+    /// Sends queued requests while replicas have capacity, oldest first across all classes.
     pub(crate) fn dispatch(&mut self, now: Micros) {
         if self.queue.is_empty() {
             return;
         }
         let mut heads = BTreeSet::new();
-        let mut lane = 0;
-        while lane < LANES
-            && let Some((found, ticket)) = self.queue.range((lane, Ticket::default())..).next()
+        let mut class = 0;
+        while class < MAX_CLASSES
+            && let Some((head_class, ticket)) =
+                self.queue.range((class, RequestTicket::default())..).next()
         {
-            heads.insert((*ticket, *found));
-            lane = found + 1;
+            heads.insert((*ticket, *head_class));
+            class = head_class + 1;
         }
-        while let Some((ticket, lane)) = heads.pop_first() {
-            match self.send(now, ticket, false) {
-                Ok(()) => self.dequeue(lane, ticket),
-                Err(Choice::LaneFull) => continue,
+        while let Some((ticket, class)) = heads.pop_first() {
+            match self.try_send(now, ticket, false) {
+                Ok(()) => self.dequeue(class, ticket),
+                Err(ReplicaChoice::ClassFull) => continue,
                 Err(_) => {}
             }
-            heads.extend((self.queued_in(lane, Ticket(ticket.0 + 1))).map(|next| (next, lane)));
+            heads.extend(
+                (self.first_queued(class, RequestTicket(ticket.0 + 1))).map(|next| (next, class)),
+            );
         }
     }
 
-    fn send(&mut self, now: Micros, ticket: Ticket, overflows: bool) -> Result<(), Choice> {
-        let request = self.requests.get(&ticket).ok_or(Choice::Wait)?;
-        let (number, cached) = match self.choose(now, request, overflows) {
-            Choice::Replica(number, cached) => (number, cached),
+    fn try_send(
+        &mut self,
+        now: Micros,
+        ticket: RequestTicket,
+        ignore_limit: bool,
+    ) -> Result<(), ReplicaChoice> {
+        let request = self.requests.get(&ticket).ok_or(ReplicaChoice::Wait)?;
+        let (id, cached) = match self.choose(now, request, ignore_limit) {
+            ReplicaChoice::Replica(id, cached) => (id, cached),
             other => return Err(other),
         };
-        let may_probe = !self.knows(&request.call.affinity.ids);
+        let may_probe = !self.knows_any_id(&request.info.affinity.ids);
         let (request, replica) = (self.requests.get_mut(&ticket))
-            .zip(self.replicas.get_mut(&number))
-            .ok_or(Choice::Wait)?;
-        let (call, is_probe) = (&request.call, may_probe && replica.health.wants_probe(now));
+            .zip(self.replicas.get_mut(&id))
+            .ok_or(ReplicaChoice::Wait)?;
+        let (info, is_probe) = (&request.info, may_probe && replica.health.is_probe_due(now));
         if is_probe {
             replica.health.back_off(now);
-            replica.health.is_probed = true;
+            replica.health.is_probing = true;
         }
-        let uncached = call.prompt.tokens - cached;
-        let tokens = uncached.saturating_add(PENDING_STREAM_TOKENS * u32::from(call.is_stream));
-        replica.trials = replica.trials.saturating_sub(u32::from(!request.is_light));
-        self.lanes.all[request.lane].first_sent.get_or_insert(now);
-        replica.open += 1;
-        replica.pending[request.lane] += 1;
+        let uncached = info.prompt.tokens - cached;
+        let tokens = uncached.saturating_add(PENDING_STREAM_TOKENS * u32::from(info.is_stream));
+        replica.trials_left = replica
+            .trials_left
+            .saturating_sub(u32::from(!request.is_light));
+        self.classes.slots[request.class]
+            .first_sent
+            .get_or_insert(now);
+        replica.in_flight += 1;
+        replica.pending[request.class] += 1;
         replica.pending_tokens += u64::from(tokens);
         replica.sent_tokens += u64::from(uncached);
         replica.last_ticket = self.last_ticket;
         if self.route.endpoints.len() > 1 {
-            let sent = Sent {
+            let sent = PrefixUse {
                 ticket,
                 replica_tokens: replica.sent_tokens,
             };
-            self.prefixes.insert(&call.prompt, number, sent);
+            self.prefixes.insert(&info.prompt, id, sent);
         }
-        if let Some(session) = call.affinity.session {
-            self.holders.insert(session, number);
+        if let Some(session) = info.affinity.session {
+            self.affinities.insert(session, id);
         }
-        request.stage = Stage::Sent(Placement {
-            replica: number,
-            since: now,
+        request.stage = RequestStage::Sent(ReplicaAssignment {
+            replica: id,
+            sent_at: now,
             concurrency: replica.concurrency(),
-            pending: replica.pending[request.lane],
-            tokens: Some(tokens),
+            pending: replica.pending[request.class],
+            pending_tokens: Some(tokens),
             is_probe,
             response: None,
         });
         Ok(())
     }
 
-    /// What has been decided about a request so far.
-    pub fn decision(&self, ticket: Ticket) -> Decision {
+    pub fn decision(&self, ticket: RequestTicket) -> RoutingDecision {
         match self.requests.get(&ticket).map(|request| request.stage) {
-            Some(Stage::Sent(placement)) => (self.replicas.get(&placement.replica))
-                .map_or(Decision::Queued, |replica| Decision::Send(replica.attempt)),
-            Some(Stage::Rejected(why)) => Decision::Reject(why),
-            Some(Stage::Queued) | None => Decision::Queued,
+            Some(RequestStage::Sent(assignment)) => (self.replicas.get(&assignment.replica))
+                .map_or(RoutingDecision::Queued, |replica| {
+                    RoutingDecision::Send(replica.attempt)
+                }),
+            Some(RequestStage::Rejected(reason)) => RoutingDecision::Reject(reason),
+            Some(RequestStage::Queued) | None => RoutingDecision::Queued,
         }
     }
 
-    /// The requests that have left the queue since the last call.
-    pub fn take_decided(&mut self) -> impl Iterator<Item = Ticket> {
+    /// Returns the requests that have left the queue since the last call.
+    pub fn take_decided(&mut self) -> impl Iterator<Item = RequestTicket> {
         self.decided.drain(..)
     }
 
-    /// Requests that wait at the gateway.
     pub fn queued(&self) -> u32 {
         self.queue.len() as u32
     }
 
-    /// For how long the oldest request has waited for `max_concurrency`. Nobody is to yield to a gateway that cannot reach replicas.
-    pub(crate) fn waited(&self, now: Micros) -> Option<Micros> {
+    /// Returns how long the oldest request has waited under `max_concurrency`. Returns `None` if no replica is
+    /// reachable, so that other gateways do not yield to this one.
+    pub(crate) fn oldest_wait(&self, now: Micros) -> Option<Micros> {
         self.route.max_concurrency?;
-        let is_cut_off = |one: &Replica| one.unreachable_until > now.saturating_sub(FRESH);
+        let is_unreachable =
+            |replica: &ReplicaState| replica.unreachable_until > now.saturating_sub(PEER_LOAD_TTL);
         let mut ready = self.replicas.values().filter(|replica| replica.is_ready);
-        ready.find(|replica| !is_cut_off(replica))?;
-        let oldest = (0..LANES)
-            .filter_map(|lane| self.queued_in(lane, Ticket::default()))
+        ready.find(|replica| !is_unreachable(replica))?;
+        let oldest = (0..MAX_CLASSES)
+            .filter_map(|class| self.first_queued(class, RequestTicket::default()))
             .min()?;
-        Some(now.saturating_sub(self.requests.get(&oldest)?.came))
+        Some(now.saturating_sub(self.requests.get(&oldest)?.arrived_at))
     }
 
-    /// In-flight requests at replicas.
     pub fn in_flight(&self) -> u32 {
-        self.replicas.values().map(|replica| replica.open).sum()
+        self.replicas
+            .values()
+            .map(|replica| replica.in_flight)
+            .sum()
     }
 
-    /// Ready replicas that are ejected.
+    /// Counts replicas that are ready but ejected.
     pub fn ejected(&self) -> u32 {
         let ready = self.replicas.values().filter(|replica| replica.is_ready);
         ready.filter(|replica| replica.health.is_ejected()).count() as u32
     }
 
-    /// When the oldest request arrived that is not over.
-    pub fn oldest(&self) -> Option<Micros> {
-        self.requests.values().next().map(|request| request.came)
+    /// Returns the arrival time of the oldest unfinished request.
+    pub fn oldest_arrival(&self) -> Option<Micros> {
+        self.requests
+            .values()
+            .next()
+            .map(|request| request.arrived_at)
     }
 
-    /// The name by which the replica of a request knows the model `name`; `None` if it lists that name, or none.
-    pub fn rename(&self, ticket: Ticket, name: &str) -> Option<&str> {
-        let Stage::Sent(placement) = self.requests.get(&ticket)?.stage else {
+    /// Returns the model name to substitute for `name` at the request's replica. Returns `None` if the replica lists
+    /// `name` itself, or lists no models.
+    pub fn replica_model_name(&self, ticket: RequestTicket, name: &str) -> Option<&str> {
+        let RequestStage::Sent(assignment) = self.requests.get(&ticket)?.stage else {
             return None;
         };
-        let replica = self.replicas.get(&placement.replica)?;
+        let replica = self.replicas.get(&assignment.replica)?;
         let first = replica.models.first().or(self.route.models.first());
         first
-            .filter(|_| !self.lists(replica, name))
+            .filter(|_| !self.serves_model(replica, name))
             .map(String::as_str)
     }
 
-    /// True if one of these ids has come from a replica of this service.
-    pub fn knows(&self, ids: &[u64]) -> bool {
-        ids.iter().any(|id| self.holders.get(id).is_some())
+    /// Returns true if a replica of this service issued one of `ids`.
+    pub fn knows_any_id(&self, ids: &[u64]) -> bool {
+        ids.iter().any(|id| self.affinities.get(id).is_some())
     }
 
-    /// Later requests with this id go to the replica of this one.
-    pub fn remember(&mut self, ticket: Ticket, id: u64) {
+    /// Routes later requests that mention `id` to this request's replica.
+    pub fn pin_id(&mut self, ticket: RequestTicket, id: u64) {
         let Some(request) = self.requests.get(&ticket) else {
             return;
         };
-        // An id that the client has brought names something that any replica knows, or it is remembered already.
-        if let Stage::Sent(placement) = request.stage
-            && !request.call.affinity.ids.contains(&id)
+        // An id that the client sent is either already pinned or known to every replica.
+        if let RequestStage::Sent(assignment) = request.stage
+            && !request.info.affinity.ids.contains(&id)
         {
-            self.holders.insert(id, placement.replica);
+            self.affinities.insert(id, assignment.replica);
         }
     }
 
-    /// A request has not reached its replica, and is routed again. With `is_unreachable`, that replica is left alone for a while.
-    pub fn retry(&mut self, now: Micros, ticket: Ticket, is_unreachable: bool) -> Decision {
+    /// Reroutes a request that did not reach its replica. With `is_unreachable`, that replica is avoided for a while.
+    pub fn retry(
+        &mut self,
+        now: Micros,
+        ticket: RequestTicket,
+        is_unreachable: bool,
+    ) -> RoutingDecision {
         if let Some(request) = self.requests.get_mut(&ticket)
-            && let Stage::Sent(placement) = request.stage
+            && let RequestStage::Sent(assignment) = request.stage
         {
-            let lane = request.lane;
-            request.stage = Stage::Queued;
-            placement.leave(lane, &mut self.replicas);
+            let class = request.class;
+            request.stage = RequestStage::Queued;
+            assignment.release(class, &mut self.replicas);
             if let Some(replica) =
-                (self.replicas.get_mut(&placement.replica)).filter(|_| is_unreachable)
+                (self.replicas.get_mut(&assignment.replica)).filter(|_| is_unreachable)
             {
-                replica.unreachable_until = now + UNREACHABLE;
+                replica.unreachable_until = now + UNREACHABLE_BACKOFF;
             }
-            self.enqueue(now, ticket, lane);
+            self.enqueue(now, ticket, class);
         }
         self.decision(ticket)
     }
 
-    /// The replica of a follow-up request does not have its state. Routes it to the next, or returns `None` if there is none to ask.
-    pub fn ask_another(&mut self, now: Micros, ticket: Ticket) -> Option<Decision> {
+    /// Reroutes a follow-up request whose replica lacks its state. Returns `None` if no other replica is worth trying.
+    pub fn try_next_replica(
+        &mut self,
+        now: Micros,
+        ticket: RequestTicket,
+    ) -> Option<RoutingDecision> {
         let request = self.requests.get_mut(&ticket)?;
-        let Stage::Sent(placement) = request.stage else {
+        let RequestStage::Sent(assignment) = request.stage else {
             return None;
         };
-        request.asked.push(placement.replica);
+        request.tried.push(assignment.replica);
         let request = self.requests.get(&ticket)?;
-        let is_known = |id| self.holders.get(id) == Some(&placement.replica);
-        let has_another = request.asked.len() < MAX_ASKED
-            && !request.call.affinity.ids.iter().any(is_known)
+        let is_known = |id| self.affinities.get(id) == Some(&assignment.replica);
+        let has_another = request.tried.len() < MAX_REPLICAS_TRIED
+            && !request.info.affinity.ids.iter().any(is_known)
             && self.candidates(request).next().is_some();
         has_another.then(|| self.retry(now, ticket, false))
     }
 
-    /// Lets time pass: backoffs end, and requests that have waited for too long are rejected.
+    /// Advances time: ends backoffs, and rejects requests that have waited too long.
     pub fn tick(&mut self, now: Micros) {
-        if now > self.updated_at + FRESH {
+        if now > self.updated_at + PEER_LOAD_TTL {
             self.route.waited_ms = 0;
-            (self.replicas.values_mut()).for_each(|replica| replica.elsewhere = 0);
+            (self.replicas.values_mut()).for_each(|replica| replica.remote_in_flight = 0);
         }
         self.dispatch(now);
         // A single-threaded server fails its readiness probe while it works on a long request.
         let is_busy = self.route.hold_ms > 0
             && (self.route.waited_ms > 0
-                || self.replicas.values().any(|one| one.concurrency() > 0));
-        let (longest, why) = match is_busy {
-            true => (MAX_BUSY_WAIT, Rejected::Overloaded),
+                || self
+                    .replicas
+                    .values()
+                    .any(|replica| replica.concurrency() > 0));
+        let (max_wait, reason) = match is_busy {
+            true => (MAX_BUSY_WAIT, RejectReason::Overloaded),
             false => (
                 self.route.hold_ms.saturating_mul(1_000),
-                Rejected::NoReplica,
+                RejectReason::NoReplica,
             ),
         };
         if is_busy {
             self.busy_at = now;
         }
-        for lane in 0..LANES {
-            while let Some(ticket) = self.queued_in(lane, Ticket::default())
+        for class in 0..MAX_CLASSES {
+            while let Some(ticket) = self.first_queued(class, RequestTicket::default())
                 && let Some(request) = self.requests.get(&ticket)
             {
                 // The wait for a new replica begins when the last one has gone.
-                let since = request.came.max(if is_busy { 0 } else { self.busy_at });
-                if now.saturating_sub(since) < longest {
+                let since = request
+                    .arrived_at
+                    .max(if is_busy { 0 } else { self.busy_at });
+                if now.saturating_sub(since) < max_wait {
                     break;
                 }
-                self.reject(lane, ticket, why);
+                self.reject(class, ticket, reason);
             }
         }
     }

@@ -1,11 +1,13 @@
-//! The decisions of a gateway: which replica of a service gets a request, which requests wait, and which replicas are ejected.
+//! A gateway's routing logic: which replica gets a request, which requests wait, and which replicas are ejected.
 //!
-//! PURE: no I/O, no clock, no unseeded randomness, no threads, ordered containers only. Gateways and the simulator run the same code.
+//! PURE: no I/O, no clock, no unseeded randomness, no threads, ordered containers only. Gateways and the simulator run
+//! the same code.
 //!
 //! Must not know: HTTP, API keys, how many replicas there should be.
 //!
-//! Start reading at [`Balancer`]. `choice` picks a replica, `lane` and `limit` measure how many requests a replica works on at once,
-//! `prefix` and `recent` remember where prompts and sessions went, and `outlier` ejects replicas that fail.
+//! Start reading at [`LoadBalancer`]. `selection` picks a replica, `request_class` and `saturation` measure how many
+//! requests a replica can work on at once, `prefix` and `recent` record where prompts and sessions went, and `outlier`
+//! ejects failing replicas.
 
 mod balancer;
 mod completion;
@@ -18,12 +20,14 @@ mod request_class;
 mod saturation;
 mod selection;
 
-pub use balancer::{Balancer, MAX_QUEUED};
-pub use prefix::{Prompt, boundaries};
-pub use request::{Affinity, Attempt, Call, Decision, End, Outcome, Rejected, Ticket};
+pub use balancer::{LoadBalancer, MAX_QUEUED};
+pub use prefix::{HashedPrompt, prefix_lengths};
+pub use request::{
+    LatencyVerdict, RejectReason, ReplicaAffinity, ReplicaAttempt, ReplicaOutcome, RequestInfo,
+    RequestTicket, RoutingDecision,
+};
 
-/// Microseconds on any steady clock.
+/// Microseconds on a monotonic clock.
 pub type Micros = u64;
 
-/// Microseconds of a second.
 pub const SECOND: Micros = 1_000_000;

@@ -1,67 +1,69 @@
-//! Which replica has probably cached how much of a prompt.
+//! Estimates how much of a prompt each replica has cached.
 //!
-//! Servers do not tell what they evict, so this is a guess from what was sent where, as in llm-d's approximate prefix scorer.
+//! Servers do not report evictions, so the estimate comes from what was sent where, as in llm-d's approximate prefix
+//! scorer.
 
 use std::collections::BTreeMap;
 
-use crate::Ticket;
-use crate::recent::Recent;
+use crate::RequestTicket;
+use crate::recent::RecentMap;
 
 /// The shortest prefix that counts, and the smallest step between two, in tokens.
-const STEP: u32 = 8;
-/// Each prefix is at least one in so many longer than the one before, so a long prompt has few.
-const GROWTH: u32 = 8;
+const MIN_STEP_TOKENS: u32 = 8;
+/// Each prefix is longer than the previous one by at least its length divided by this, so that long prompts need few
+/// hashes.
+const GROWTH_DIVISOR: u32 = 8;
 
 /// A prompt, as hashes of its prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Prompt {
-    /// Its length, which may be an estimate.
+pub struct HashedPrompt {
+    /// The prompt's length, which may be an estimate.
     pub tokens: u32,
-    /// For each of the [`boundaries`] of `tokens`, a hash of everything before it.
+    /// The hash of each prefix in [`prefix_lengths`].
     pub hashes: Vec<u64>,
 }
 
-/// The lengths of the prefixes that are hashed of a prompt with so many tokens.
-pub fn boundaries(tokens: u32) -> impl Iterator<Item = u32> {
-    let next = |length: &u32| length.checked_add((length / GROWTH).max(STEP));
-    std::iter::successors(Some(STEP), next).take_while(move |length| *length <= tokens)
+/// Returns the lengths of the prefixes to hash for a prompt of `tokens` tokens.
+pub fn prefix_lengths(tokens: u32) -> impl Iterator<Item = u32> {
+    let next = |length: &u32| length.checked_add((length / GROWTH_DIVISOR).max(MIN_STEP_TOKENS));
+    std::iter::successors(Some(MIN_STEP_TOKENS), next).take_while(move |length| *length <= tokens)
 }
 
 /// The last request that brought a prefix to a replica.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sent {
-    pub(crate) ticket: Ticket,
+pub(crate) struct PrefixUse {
+    pub(crate) ticket: RequestTicket,
     /// Tokens that the replica had been sent by then.
     pub(crate) replica_tokens: u64,
 }
 
-/// By hash and replica number.
+/// Recently sent prefixes, keyed by hash and replica id.
 #[derive(Debug, Default)]
-pub(crate) struct Prefixes(Recent<(u64, u32), Sent, 65_536>);
+pub(crate) struct PrefixIndex(RecentMap<(u64, u32), PrefixUse, 65_536>);
 
-impl Prefixes {
-    pub(crate) fn insert(&mut self, prompt: &Prompt, replica: u32, sent: Sent) {
+impl PrefixIndex {
+    pub(crate) fn insert(&mut self, prompt: &HashedPrompt, replica: u32, last_use: PrefixUse) {
         for hash in &prompt.hashes {
-            self.0.insert((*hash, replica), sent);
+            self.0.insert((*hash, replica), last_use);
         }
     }
 
-    /// For each replica that was sent a prefix of the prompt, the length of the longest.
-    pub(crate) fn longest(&self, prompt: &Prompt) -> BTreeMap<u32, (u32, Sent)> {
-        let mut found = BTreeMap::new();
-        for (length, hash) in boundaries(prompt.tokens).zip(&prompt.hashes) {
-            let mut is_known = false;
-            for ((_, replica), sent) in self.0.range((*hash, 0)..=(*hash, u32::MAX)) {
-                let longest = found.entry(*replica).or_insert((length, *sent));
+    /// Returns the length and last use of the longest matching prefix at each replica that has one.
+    pub(crate) fn longest_matches(&self, prompt: &HashedPrompt) -> BTreeMap<u32, (u32, PrefixUse)> {
+        let mut matches = BTreeMap::new();
+        for (length, hash) in prefix_lengths(prompt.tokens).zip(&prompt.hashes) {
+            let mut has_match = false;
+            for ((_, replica), last_use) in self.0.range((*hash, 0)..=(*hash, u32::MAX)) {
+                let longest = matches.entry(*replica).or_insert((length, *last_use));
                 if longest.0 < length {
-                    *longest = (length, *sent);
+                    *longest = (length, *last_use);
                 }
-                is_known = true;
+                has_match = true;
             }
-            if !is_known {
+            if !has_match {
                 break;
             }
         }
-        found
+        matches
     }
 }

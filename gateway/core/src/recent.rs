@@ -5,12 +5,12 @@ use std::ops::RangeInclusive;
 
 /// Keeps at least the `GENERATION` entries that were written last, and at most twice as many.
 #[derive(Debug)]
-pub(crate) struct Recent<K, V, const GENERATION: usize> {
+pub(crate) struct RecentMap<K, V, const GENERATION: usize> {
     newer: BTreeMap<K, V>,
     older: BTreeMap<K, V>,
 }
 
-impl<K, V, const GENERATION: usize> Default for Recent<K, V, GENERATION> {
+impl<K, V, const GENERATION: usize> Default for RecentMap<K, V, GENERATION> {
     fn default() -> Self {
         Self {
             newer: BTreeMap::new(),
@@ -19,7 +19,7 @@ impl<K, V, const GENERATION: usize> Default for Recent<K, V, GENERATION> {
     }
 }
 
-impl<K: Ord + Clone, V, const GENERATION: usize> Recent<K, V, GENERATION> {
+impl<K: Ord + Clone, V, const GENERATION: usize> RecentMap<K, V, GENERATION> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         if self.newer.len() >= GENERATION {
             self.older = std::mem::take(&mut self.newer);

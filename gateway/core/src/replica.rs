@@ -1,65 +1,67 @@
-//! What a balancer knows of one replica.
+//! A load balancer's state for one replica.
 
-use berth_types::gateway::Endpoint;
+use berth_types::gateway::ReplicaEndpoint;
 
-use crate::outlier::Health;
-use crate::request_class::LANES;
-use crate::{Attempt, Micros, Ticket};
+use crate::outlier::ReplicaHealth;
+use crate::request_class::MAX_CLASSES;
+use crate::{Micros, ReplicaAttempt, RequestTicket};
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Replica {
-    pub(crate) attempt: Attempt,
-    /// False once it has left the route. It is kept until its last request ends.
+pub(crate) struct ReplicaState {
+    pub(crate) attempt: ReplicaAttempt,
+    /// False once the replica has left the route. The entry remains until its last request ends.
     pub(crate) is_ready: bool,
-    /// Empty if they are the service's.
+    /// Empty if the replica serves the route's models.
     pub(crate) models: Vec<String>,
-    /// In-flight requests of this gateway, and of all others as last told.
-    pub(crate) open: u32,
-    pub(crate) elsewhere: u32,
-    /// Requests without a first token or response yet, by lane.
-    pub(crate) pending: [u32; LANES],
-    /// The work that those requests have yet to cause, in prompt tokens.
+    /// Requests from this gateway.
+    pub(crate) in_flight: u32,
+    /// Requests from all other gateways, as last reported by the leader.
+    pub(crate) remote_in_flight: u32,
+    /// Requests still awaiting their first token or response, by request class.
+    pub(crate) pending: [u32; MAX_CLASSES],
+    /// The remaining work of pending requests, in prompt tokens.
     pub(crate) pending_tokens: u64,
-    /// Uncached prompt tokens of all requests so far, which push older prompts out of its cache.
+    /// Total uncached prompt tokens sent, which push older prompts out of the replica's cache.
     pub(crate) sent_tokens: u64,
-    pub(crate) last_ticket: Ticket,
-    /// It has refused a connection, and gets no request until then.
+    pub(crate) last_ticket: RequestTicket,
+    /// The end of the backoff after a refused connection.
     pub(crate) unreachable_until: Micros,
-    pub(crate) health: Health,
-    /// Requests that it still gets whatever other replicas have cached, since it has joined under traffic and may be a canary.
-    pub(crate) trials: u32,
-    /// Since when an update waits for it to answer requests.
+    pub(crate) health: ReplicaHealth,
+    /// Requests to send here regardless of other replicas' caches, because the replica joined under traffic and may be
+    /// a canary.
+    pub(crate) trials_left: u32,
+    /// When a rolling update began waiting for this replica to answer requests.
     pub(crate) canary_since: Option<Micros>,
-    /// When it last began or finished a response, polls aside.
+    /// When the replica last began or finished a response, excluding light requests.
     pub(crate) answered_at: Option<Micros>,
-    /// Since the last report.
+    /// Outcome counters since the last report.
     pub(crate) succeeded: u32,
     pub(crate) failed: u32,
 }
 
-impl Replica {
+impl ReplicaState {
     /// In-flight requests of all gateways.
     pub(crate) fn concurrency(&self) -> u32 {
-        self.open.saturating_add(self.elsewhere)
+        self.in_flight.saturating_add(self.remote_in_flight)
     }
 
-    /// True if the next request is to show whether it works.
-    pub(crate) fn wants_trial(&self, now: Micros) -> bool {
+    /// Returns true if the next request should test whether this replica works.
+    pub(crate) fn needs_trial(&self, now: Micros) -> bool {
         match self.health.is_ejected() {
-            true => self.health.wants_probe(now),
-            false => self.trials > 0 && self.open == 0,
+            true => self.health.is_probe_due(now),
+            false => self.trials_left > 0 && self.in_flight == 0,
         }
     }
 
-    pub(crate) fn report(&mut self) -> Endpoint {
-        Endpoint {
+    pub(crate) fn take_report(&mut self) -> ReplicaEndpoint {
+        ReplicaEndpoint {
             job: self.attempt.0,
             epoch: self.attempt.1,
-            open: self.open,
+            open: self.in_flight,
             succeeded: std::mem::take(&mut self.succeeded),
             failed: std::mem::take(&mut self.failed),
             ejections: self.health.ejections,
-            ..Endpoint::default()
+            ..ReplicaEndpoint::default()
         }
     }
 }

@@ -1,56 +1,51 @@
-//! What a [`Balancer`](crate::Balancer) is told about a request, and what it answers.
+//! The inputs and outputs of a [`LoadBalancer`](crate::LoadBalancer).
 
 use berth_types::{Epoch, JobId};
 
-use crate::Prompt;
+use crate::HashedPrompt;
 
 /// One run of a replica.
-pub type Attempt = (JobId, Epoch);
+pub type ReplicaAttempt = (JobId, Epoch);
 
-/// Names a request from its arrival to its end. Later requests have higher tickets.
+/// Identifies a request from arrival to end. Tickets increase in arrival order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub(crate) u64);
+pub struct RequestTicket(pub(crate) u64);
 
-/// A request, as far as routing is concerned.
+/// The properties of a request that affect routing.
 #[derive(Clone, Debug, Default)]
-pub struct Call {
-    /// Equal for requests of one kind, such as those with one method and path. Each kind is measured by itself.
+pub struct RequestInfo {
+    /// Groups similar requests, for example by method and path. Each kind is measured separately.
     pub kind: u64,
     /// The client asks for a stream of tokens.
     pub is_stream: bool,
     /// Empty for anything but a language model.
-    pub prompt: Prompt,
+    pub prompt: HashedPrompt,
     /// A model that only some replicas may list.
     pub model: Option<String>,
-    /// What ties it to the replica of an earlier request.
-    pub affinity: Affinity,
+    pub affinity: ReplicaAffinity,
 }
 
-/// What ties a request to a replica. The first field that names a ready replica counts.
+/// Ties a request to a replica. The first field that identifies a ready replica wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Affinity {
-    /// Hashes of what may be ids from earlier responses.
+pub struct ReplicaAffinity {
+    /// Hashes of strings that may be ids from earlier responses.
     pub ids: Vec<u64>,
     /// The replica that a cookie names.
     pub replica: Option<JobId>,
-    /// Hash of a session's name, which the client has chosen.
+    /// The hash of a client-chosen session name.
     pub session: Option<u64>,
 }
 
-/// What becomes of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decision {
-    /// It waits at the gateway.
+pub enum RoutingDecision {
+    /// The request waits at the gateway.
     Queued,
-    /// It goes to this replica.
-    Send(Attempt),
-    /// The gateway gives it up.
-    Reject(Rejected),
+    Send(ReplicaAttempt),
+    Reject(RejectReason),
 }
 
-/// Why a gateway gives up a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejected {
+pub enum RejectReason {
     /// [`MAX_QUEUED`](crate::MAX_QUEUED) requests wait already.
     QueueFull,
     /// No replica became ready in time.
@@ -59,18 +54,18 @@ pub enum Rejected {
     Overloaded,
 }
 
-/// How a request has ended at its replica.
+/// How a request ended at its replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// It was answered to its end.
+pub enum ReplicaOutcome {
+    /// The response was completed.
     Served,
-    /// The replica has rejected it as the client's mistake.
+    /// The replica reported a client error.
     Invalid,
-    /// The replica has said that the client sends too much.
+    /// The replica rate-limited the client.
     Throttled,
-    /// The replica has said that it is unavailable, which it may be because it is full.
+    /// The replica reported itself unavailable, possibly because it is full.
     Unavailable,
-    /// The replica has failed it.
+    /// The replica failed the request.
     Failed,
     /// The client left, or the gateway gave up.
     Abandoned,
@@ -78,13 +73,10 @@ pub enum Outcome {
 
 /// How a request counts against the latency target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// It met the target.
+pub enum LatencyVerdict {
     InTime,
-    /// It did not.
     Late,
-    /// It got an error.
     Failed,
-    /// Its client left before the target's time was over.
-    Left,
+    /// The client disconnected before the target time had passed.
+    ClientLeft,
 }

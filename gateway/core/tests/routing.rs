@@ -1,83 +1,88 @@
-//! The balancer in front of replicas that the tests play in virtual time.
+//! Tests the load balancer against simulated replicas in virtual time.
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use berth_routing::{
-    Affinity, Balancer, Call, Decision, MAX_QUEUED, Micros, Outcome, Prompt, Rejected, SECOND,
-    Ticket, boundaries,
+    HashedPrompt, LoadBalancer, MAX_QUEUED, Micros, RejectReason, ReplicaAffinity, ReplicaOutcome,
+    RequestInfo, RequestTicket, RoutingDecision, SECOND, prefix_lengths,
 };
 use berth_types::JobId;
-use berth_types::gateway::{Endpoint, Route};
+use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
 
-fn route(replicas: u64) -> Route {
-    let endpoint = |job| Endpoint {
+fn route(replicas: u64) -> ServiceRoute {
+    let endpoint = |job| ReplicaEndpoint {
         job: JobId(job),
-        ..Endpoint::default()
+        ..ReplicaEndpoint::default()
     };
-    Route {
+    ServiceRoute {
         within_ms: 2_000,
         hold_ms: 60_000,
         endpoints: (1..=replicas).map(endpoint).collect(),
-        ..Route::default()
+        ..ServiceRoute::default()
     }
 }
 
-fn balancer(route: Route) -> Balancer {
-    let mut balancer = Balancer::default();
+fn balancer(route: ServiceRoute) -> LoadBalancer {
+    let mut balancer = LoadBalancer::default();
     balancer.update(0, route);
     balancer
 }
 
-fn replica(decision: Decision) -> u64 {
-    let Decision::Send((job, _)) = decision else {
+fn chosen_replica(decision: RoutingDecision) -> u64 {
+    let RoutingDecision::Send((job, _)) = decision else {
         panic!("{decision:?}")
     };
     job.0
 }
 
-/// Sends a request that is over at once, and tells its replica.
-fn ask(balancer: &mut Balancer, now: Micros, call: Call, outcome: impl Fn(u64) -> Outcome) -> u64 {
-    let (ticket, decision) = balancer.arrive(now, call);
-    let outcome = outcome(replica(decision));
-    if outcome == Outcome::Served {
-        balancer.respond(now, ticket, false);
+/// Sends a request that ends immediately, and returns its replica.
+fn round_trip(
+    balancer: &mut LoadBalancer,
+    now: Micros,
+    request: RequestInfo,
+    outcome: impl Fn(u64) -> ReplicaOutcome,
+) -> u64 {
+    let (ticket, decision) = balancer.arrive(now, request);
+    let outcome = outcome(chosen_replica(decision));
+    if outcome == ReplicaOutcome::Served {
+        balancer.record_response(now, ticket, false);
     }
     balancer.end(now, ticket, outcome);
-    replica(decision)
+    chosen_replica(decision)
 }
 
-fn stream() -> Call {
-    Call {
+fn stream() -> RequestInfo {
+    RequestInfo {
         is_stream: true,
-        ..Call::default()
+        ..RequestInfo::default()
     }
 }
 
-fn conversation(name: u64, tokens: u32) -> Call {
-    let hashes = boundaries(tokens)
+fn conversation(name: u64, tokens: u32) -> RequestInfo {
+    let hashes = prefix_lengths(tokens)
         .map(|length| name << 32 | u64::from(length))
         .collect();
-    Call {
-        prompt: Prompt { tokens, hashes },
-        ..Call::default()
+    RequestInfo {
+        prompt: HashedPrompt { tokens, hashes },
+        ..RequestInfo::default()
     }
 }
 
-/// Replicas with so many slots each, and a queue for what exceeds them.
-struct Slots {
-    balancer: Balancer,
+/// Replicas that each run `slots` requests at once and queue the rest.
+struct SimulatedService {
+    balancer: LoadBalancer,
     slots: usize,
     now: Micros,
-    requests: BTreeMap<Ticket, (bool, Micros)>,
-    waiting: BTreeMap<u64, VecDeque<Ticket>>,
-    running: BTreeSet<(Micros, Ticket, u64)>,
+    requests: BTreeMap<RequestTicket, (bool, Micros)>,
+    waiting: BTreeMap<u64, VecDeque<RequestTicket>>,
+    running: BTreeSet<(Micros, RequestTicket, u64)>,
     served: BTreeMap<u64, usize>,
-    most_queued: u32,
-    dice: u64,
+    max_queued: u32,
+    rng_state: u64,
 }
 
-impl Slots {
+impl SimulatedService {
     fn new(replicas: u64, slots: usize) -> Self {
         Self {
             balancer: balancer(route(replicas)),
@@ -87,27 +92,26 @@ impl Slots {
             waiting: BTreeMap::new(),
             running: BTreeSet::new(),
             served: BTreeMap::new(),
-            most_queued: 0,
-            dice: 1,
+            max_queued: 0,
+            rng_state: 1,
         }
     }
 
-    /// Exponentially distributed.
-    fn draw(&mut self, mean: Micros) -> Micros {
-        self.dice = self
-            .dice
+    fn sample_exponential(&mut self, mean: Micros) -> Micros {
+        self.rng_state = self
+            .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        (-((self.dice >> 11) as f64 / (1u64 << 53) as f64).ln() * mean as f64) as Micros
+        (-((self.rng_state >> 11) as f64 / (1u64 << 53) as f64).ln() * mean as f64) as Micros
     }
 
-    fn arrive(&mut self, call: Call, takes: Micros) {
-        let is_stream = call.is_stream;
-        let (ticket, decision) = self.balancer.arrive(self.now, call);
-        self.requests.insert(ticket, (is_stream, takes));
-        if decision != Decision::Queued {
+    fn arrive(&mut self, request: RequestInfo, duration: Micros) {
+        let is_stream = request.is_stream;
+        let (ticket, decision) = self.balancer.arrive(self.now, request);
+        self.requests.insert(ticket, (is_stream, duration));
+        if decision != RoutingDecision::Queued {
             self.waiting
-                .entry(replica(decision))
+                .entry(chosen_replica(decision))
                 .or_default()
                 .push_back(ticket);
         }
@@ -117,64 +121,64 @@ impl Slots {
     fn settle(&mut self) {
         loop {
             for ticket in Vec::from_iter(self.balancer.take_decided()) {
-                let chosen = replica(self.balancer.decision(ticket));
+                let chosen = chosen_replica(self.balancer.decision(ticket));
                 self.waiting.entry(chosen).or_default().push_back(ticket);
             }
-            let has_room =
-                |job: u64| self.running.iter().filter(|one| one.2 == job).count() < self.slots;
-            let mut queues = self.waiting.iter_mut().filter(|(job, _)| has_room(**job));
+            let has_slot =
+                |job: u64| self.running.iter().filter(|entry| entry.2 == job).count() < self.slots;
+            let mut queues = self.waiting.iter_mut().filter(|(job, _)| has_slot(**job));
             let Some((job, ticket)) =
                 queues.find_map(|(job, queue)| Some((*job, queue.pop_front()?)))
             else {
                 break;
             };
-            let (is_stream, takes) = self.requests[&ticket];
-            self.running.insert((self.now + takes, ticket, job));
+            let (is_stream, duration) = self.requests[&ticket];
+            self.running.insert((self.now + duration, ticket, job));
             if is_stream {
-                self.balancer.respond(self.now, ticket, true);
+                self.balancer.record_response(self.now, ticket, true);
             }
         }
-        self.most_queued = self.most_queued.max(self.balancer.queued());
+        self.max_queued = self.max_queued.max(self.balancer.queued());
     }
 
     fn run_until(&mut self, end: Micros) {
-        while let Some((at, ticket, job)) =
+        while let Some((end_time, ticket, job)) =
             self.running.first().copied().filter(|first| first.0 <= end)
         {
             self.running.pop_first();
-            self.now = at;
-            self.balancer.respond(at, ticket, false);
-            self.balancer.end(at, ticket, Outcome::Served);
+            self.now = end_time;
+            self.balancer.record_response(end_time, ticket, false);
+            self.balancer.end(end_time, ticket, ReplicaOutcome::Served);
             *self.served.entry(job).or_default() += 1;
             self.settle();
         }
     }
 
-    /// Seconds until all are answered.
+    /// Runs until all requests are answered, and returns the elapsed seconds.
     fn finish(&mut self) -> f64 {
-        let began = self.now;
+        let start = self.now;
         self.run_until(Micros::MAX);
         assert_eq!((self.balancer.in_flight(), self.balancer.queued()), (0, 0));
-        (self.now - began) as f64 / SECOND as f64
+        (self.now - start) as f64 / SECOND as f64
     }
 }
 
 #[test]
 fn new_replicas_take_the_backlog() {
-    for (call, warm_up) in [
+    for (request, warm_up) in [
         (stream(), 0),
         (stream(), 20),
         (conversation(1, 4), 0),
-        (Call::default(), 40),
+        (RequestInfo::default(), 40),
     ] {
-        let mut service = Slots::new(1, 4);
-        (0..warm_up).for_each(|_| service.arrive(call.clone(), 2 * SECOND));
+        let mut service = SimulatedService::new(1, 4);
+        (0..warm_up).for_each(|_| service.arrive(request.clone(), 2 * SECOND));
         service.finish();
         service.served.clear();
-        (0..200).for_each(|_| service.arrive(call.clone(), 2 * SECOND));
+        (0..200).for_each(|_| service.arrive(request.clone(), 2 * SECOND));
         service.balancer.update(service.now, route(4));
         service.settle();
-        assert!(service.finish() <= 32.0, "{call:?}");
+        assert!(service.finish() <= 32.0, "{request:?}");
         assert!(
             service.served.values().all(|count| *count >= 35),
             "{:?}",
@@ -184,10 +188,10 @@ fn new_replicas_take_the_backlog() {
 }
 
 #[test]
-fn a_replica_that_is_silent_at_first_gets_a_full_batch_but_not_the_whole_backlog() {
-    for call in [stream(), conversation(1, 4)] {
+fn silent_replica_gets_full_batch_but_not_whole_backlog() {
+    for request in [stream(), conversation(1, 4)] {
         let mut service = balancer(route(1));
-        (0..1_000).for_each(|_| _ = service.arrive(0, call.clone()));
+        (0..1_000).for_each(|_| _ = service.arrive(0, request.clone()));
         assert_eq!(service.in_flight(), 16);
         service.tick(30 * SECOND);
         assert_eq!(service.in_flight(), 128);
@@ -195,55 +199,58 @@ fn a_replica_that_is_silent_at_first_gets_a_full_batch_but_not_the_whole_backlog
 }
 
 #[test]
-fn a_measured_limit_costs_no_throughput_whatever_the_lengths() {
+fn measured_limit_preserves_throughput_for_varied_lengths() {
     for slots in [1, 6, 64] {
-        for call in [stream(), conversation(1, 4), Call::default()] {
-            let (mut service, mut work) = (Slots::new(2, slots), 0);
-            // Light traffic first, from which no limit may follow.
+        for request in [stream(), conversation(1, 4), RequestInfo::default()] {
+            let (mut service, mut work) = (SimulatedService::new(2, slots), 0);
+            // Start with light traffic, which must not produce a limit.
             for _ in 0..300 {
-                let (takes, pause) = (service.draw(3 * SECOND), service.draw(2 * SECOND));
-                service.arrive(call.clone(), takes);
+                let (duration, pause) = (
+                    service.sample_exponential(3 * SECOND),
+                    service.sample_exponential(2 * SECOND),
+                );
+                service.arrive(request.clone(), duration);
                 service.run_until(service.now + pause);
             }
             service.finish();
             for _ in 0..1_900 {
-                let takes = service.draw(3 * SECOND);
-                work += takes;
-                service.arrive(call.clone(), takes);
+                let duration = service.sample_exponential(3 * SECOND);
+                work += duration;
+                service.arrive(request.clone(), duration);
             }
             let ideal_s = (work / SECOND) as f64 / (2 * slots) as f64;
-            let took_s = service.finish();
+            let elapsed_s = service.finish();
             assert!(
-                took_s < 1.1 * ideal_s + 30.0,
-                "{slots} {call:?}: {took_s} for {ideal_s}"
+                elapsed_s < 1.1 * ideal_s + 30.0,
+                "{slots} {request:?}: {elapsed_s} for {ideal_s}"
             );
         }
     }
 }
 
 #[test]
-fn a_server_that_never_saturates_gets_everything_at_once() {
-    let mut service = Slots::new(1, usize::MAX);
+fn requests_are_not_queued_without_saturation() {
+    let mut service = SimulatedService::new(1, usize::MAX);
     for burst in [10, 100, 1_000] {
-        (0..burst).for_each(|_| service.arrive(Call::default(), 30 * SECOND));
-        assert_eq!((service.finish(), service.most_queued), (30.0, 0));
+        (0..burst).for_each(|_| service.arrive(RequestInfo::default(), 30 * SECOND));
+        assert_eq!((service.finish(), service.max_queued), (30.0, 0));
     }
 }
 
 #[test]
-fn polls_pass_the_queue_and_count_as_light() {
-    let mut service = Slots::new(1, 4);
+fn polls_bypass_queue_and_count_as_light() {
+    let mut service = SimulatedService::new(1, 4);
     service.arrive(stream(), 2 * SECOND);
     service.finish();
-    let poll = Call {
+    let poll = RequestInfo {
         kind: 7,
-        ..Call::default()
+        ..RequestInfo::default()
     };
     (0..100).for_each(|_| service.arrive(stream(), 2 * SECOND));
     assert!(service.balancer.queued() > 50);
     for _ in 0..10 {
-        ask(&mut service.balancer, service.now, poll.clone(), |_| {
-            Outcome::Served
+        round_trip(&mut service.balancer, service.now, poll.clone(), |_| {
+            ReplicaOutcome::Served
         });
     }
     let counts = service.balancer.report(service.now, &mut Vec::new());
@@ -251,8 +258,8 @@ fn polls_pass_the_queue_and_count_as_light() {
 }
 
 #[test]
-fn a_stream_misses_while_it_waits_and_a_long_response_only_by_its_queueing() {
-    let mut service = Slots::new(1, 2);
+fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
+    let mut service = SimulatedService::new(1, 2);
     (0..12).for_each(|_| service.arrive(stream(), 9 * SECOND));
     assert_eq!(
         service.balancer.report(3 * SECOND, &mut Vec::new()).missed,
@@ -264,7 +271,7 @@ fn a_stream_misses_while_it_waits_and_a_long_response_only_by_its_queueing() {
         0
     );
 
-    let mut service = Slots::new(1, 4);
+    let mut service = SimulatedService::new(1, 4);
     for (burst, missed) in [
         (4, 0..=0),
         (4, 0..=0),
@@ -272,7 +279,7 @@ fn a_stream_misses_while_it_waits_and_a_long_response_only_by_its_queueing() {
         (40, 32..=36),
         (4, 0..=0),
     ] {
-        (0..burst).for_each(|_| service.arrive(Call::default(), 9 * SECOND));
+        (0..burst).for_each(|_| service.arrive(RequestInfo::default(), 9 * SECOND));
         service.finish();
         let counts = service.balancer.report(service.now, &mut Vec::new());
         assert!(
@@ -284,12 +291,13 @@ fn a_stream_misses_while_it_waits_and_a_long_response_only_by_its_queueing() {
 }
 
 #[test]
-fn the_queue_is_bounded_in_number_and_time() {
+fn queue_is_bounded_in_length_and_wait() {
     let mut empty = balancer(route(0));
-    let tickets = Vec::from_iter((0..MAX_QUEUED).map(|_| empty.arrive(0, Call::default()).0));
+    let tickets =
+        Vec::from_iter((0..MAX_QUEUED).map(|_| empty.arrive(0, RequestInfo::default()).0));
     assert_eq!(
-        empty.arrive(0, Call::default()).1,
-        Decision::Reject(Rejected::QueueFull)
+        empty.arrive(0, RequestInfo::default()).1,
+        RoutingDecision::Reject(RejectReason::QueueFull)
     );
     empty.tick(59 * SECOND);
     assert_eq!(empty.take_decided().count(), 0);
@@ -297,166 +305,188 @@ fn the_queue_is_bounded_in_number_and_time() {
     assert_eq!(Vec::from_iter(empty.take_decided()), tickets);
     assert_eq!(
         empty.decision(tickets[0]),
-        Decision::Reject(Rejected::NoReplica)
+        RoutingDecision::Reject(RejectReason::NoReplica)
     );
 
-    // A measured limit gives way, and the owner's does not.
+    // A full queue overrides the measured limit, but not `max_concurrency`.
     for (max_concurrency, last) in [
-        (None, Decision::Queued),
-        (Some(2), Decision::Reject(Rejected::QueueFull)),
+        (None, RoutingDecision::Queued),
+        (Some(2), RoutingDecision::Reject(RejectReason::QueueFull)),
     ] {
-        let mut busy = balancer(Route {
+        let mut busy = balancer(ServiceRoute {
             max_concurrency,
             ..route(1)
         });
-        let all = Vec::from_iter((0..3_000).map(|_| busy.arrive(0, stream())));
-        assert_eq!((busy.queued() as usize, all[2_999].1), (MAX_QUEUED, last));
+        let arrivals = Vec::from_iter((0..3_000).map(|_| busy.arrive(0, stream())));
+        assert_eq!(
+            (busy.queued() as usize, arrivals[2_999].1),
+            (MAX_QUEUED, last)
+        );
         busy.tick(899 * SECOND);
         assert_eq!(busy.queued() as usize, MAX_QUEUED);
         busy.tick(900 * SECOND);
         assert_eq!(
-            busy.decision(all[2_000].0),
-            Decision::Reject(Rejected::Overloaded)
+            busy.decision(arrivals[2_000].0),
+            RoutingDecision::Reject(RejectReason::Overloaded)
         );
     }
 }
 
 #[test]
-fn a_failing_replica_is_ejected_probed_and_taken_back() {
-    for error in [Outcome::Failed, Outcome::Unavailable] {
+fn failing_replica_is_ejected_probed_and_restored() {
+    for error in [ReplicaOutcome::Failed, ReplicaOutcome::Unavailable] {
         let mut service = balancer(route(3));
-        let mut at_first = |from: u64, fails: bool| {
+        let mut count_at_first = |from: u64, fails: bool| {
             let outcome = |job| {
                 if job == 1 && fails {
                     error
                 } else {
-                    Outcome::Served
+                    ReplicaOutcome::Served
                 }
             };
-            let asked = (from..from + 1_000)
-                .map(|number| ask(&mut service, number * SECOND / 10, Call::default(), outcome));
-            asked.filter(|job| *job == 1).count()
+            let chosen = (from..from + 1_000).map(|number| {
+                round_trip(
+                    &mut service,
+                    number * SECOND / 10,
+                    RequestInfo::default(),
+                    outcome,
+                )
+            });
+            chosen.filter(|job| *job == 1).count()
         };
-        assert!((5..10).contains(&at_first(0, true)));
-        assert!(at_first(1_000, false) > 200);
+        assert!((5..10).contains(&count_at_first(0, true)));
+        assert!(count_at_first(1_000, false) > 200);
     }
 }
 
 #[test]
-fn a_replica_that_fails_every_other_request_is_ejected_too() {
-    let (mut service, turn, mut failed) = (balancer(route(3)), std::cell::Cell::new(false), 0);
+fn replica_failing_every_other_request_is_ejected() {
+    let (mut service, toggle, mut sent_to_flaky) =
+        (balancer(route(3)), std::cell::Cell::new(false), 0);
     for number in 0..3_000 {
-        let outcome = |job| match job == 1 && turn.replace(!turn.get()) {
-            true => Outcome::Failed,
-            false => Outcome::Served,
+        let outcome = |job| match job == 1 && toggle.replace(!toggle.get()) {
+            true => ReplicaOutcome::Failed,
+            false => ReplicaOutcome::Served,
         };
-        failed +=
-            usize::from(ask(&mut service, number * SECOND / 10, Call::default(), outcome) == 1);
+        sent_to_flaky += usize::from(
+            round_trip(
+                &mut service,
+                number * SECOND / 10,
+                RequestInfo::default(),
+                outcome,
+            ) == 1,
+        );
     }
-    assert!(failed < 60, "{failed}");
+    assert!(sent_to_flaky < 60, "{sent_to_flaky}");
 }
 
 #[test]
-fn requests_that_fail_everywhere_or_by_their_own_fault_stop_no_service() {
+fn client_errors_and_failures_on_all_replicas_leave_service_available() {
     let mut service = balancer(route(3));
     for _ in 0..50 {
-        ask(&mut service, 0, Call::default(), |_| Outcome::Invalid);
+        round_trip(&mut service, 0, RequestInfo::default(), |_| {
+            ReplicaOutcome::Invalid
+        });
     }
     assert_eq!(service.ejected(), 0);
     for _ in 0..50 {
-        ask(&mut service, 0, Call::default(), |_| Outcome::Failed);
+        round_trip(&mut service, 0, RequestInfo::default(), |_| {
+            ReplicaOutcome::Failed
+        });
     }
     let used = (0..9).map(|_| {
-        ask(&mut service, 3 * SECOND, Call::default(), |_| {
-            Outcome::Served
+        round_trip(&mut service, 3 * SECOND, RequestInfo::default(), |_| {
+            ReplicaOutcome::Served
         })
     });
     assert_eq!(BTreeSet::from_iter(used).len(), 3);
 }
 
 #[test]
-fn a_conversation_stays_on_its_replica_unless_that_has_more_to_compute() {
+fn conversation_stays_on_its_replica_unless_it_is_backlogged() {
     let mut service = balancer(route(3));
     let homes = [1, 2, 3].map(|name| {
-        ask(&mut service, 0, conversation(name, 100), |_| {
-            Outcome::Served
+        round_trip(&mut service, 0, conversation(name, 100), |_| {
+            ReplicaOutcome::Served
         })
     });
     assert_eq!(BTreeSet::from(homes).len(), 3);
     for (name, tokens) in [(3, 200), (3, 300), (1, 200), (2, 4_000)] {
-        let chosen = ask(&mut service, 0, conversation(name, tokens), |_| {
-            Outcome::Served
+        let chosen = round_trip(&mut service, 0, conversation(name, tokens), |_| {
+            ReplicaOutcome::Served
         });
         assert_eq!(chosen, homes[name as usize - 1]);
     }
     assert_eq!(
-        replica(service.arrive(0, conversation(2, 50_000)).1),
+        chosen_replica(service.arrive(0, conversation(2, 50_000)).1),
         homes[1]
     );
     assert_ne!(
-        replica(service.arrive(0, conversation(2, 4_100)).1),
+        chosen_replica(service.arrive(0, conversation(2, 4_100)).1),
         homes[1]
     );
 }
 
 #[test]
-fn a_prompt_that_all_share_does_not_draw_all_to_one_replica() {
+fn shared_prompt_is_spread_over_replicas() {
     let mut service = balancer(route(3));
     let mut counts = [0; 3];
     for _ in 0..30 {
         let (ticket, decision) = service.arrive(0, conversation(1, 8_000));
-        service.respond(0, ticket, true);
-        counts[replica(decision) as usize - 1] += 1;
+        service.record_response(0, ticket, true);
+        counts[chosen_replica(decision) as usize - 1] += 1;
     }
     assert_eq!(counts, [10; 3]);
 }
 
 #[test]
 fn ids_cookies_and_sessions_pin_a_request_while_its_replica_is_ready() {
-    let pinned = |affinity: &Affinity| Call {
+    let pinned = |affinity: &ReplicaAffinity| RequestInfo {
         affinity: affinity.clone(),
-        ..Call::default()
+        ..RequestInfo::default()
     };
     let mut service = balancer(route(1));
-    let (ticket, _) = service.arrive(0, Call::default());
-    service.remember(ticket, 77);
-    let session = Affinity {
+    let (ticket, _) = service.arrive(0, RequestInfo::default());
+    service.pin_id(ticket, 77);
+    let session = ReplicaAffinity {
         session: Some(5),
-        ..Affinity::default()
+        ..ReplicaAffinity::default()
     };
-    ask(&mut service, 0, pinned(&session), |_| Outcome::Served);
-    let id = Affinity {
+    round_trip(&mut service, 0, pinned(&session), |_| {
+        ReplicaOutcome::Served
+    });
+    let id = ReplicaAffinity {
         ids: vec![3, 77],
-        ..Affinity::default()
+        ..ReplicaAffinity::default()
     };
-    let cookie = Affinity {
+    let cookie = ReplicaAffinity {
         replica: Some(JobId(1)),
-        ..Affinity::default()
+        ..ReplicaAffinity::default()
     };
     let mut grown = route(9);
     service.update(0, grown.clone());
     for affinity in [&id, &cookie, &session] {
-        assert_eq!(replica(service.arrive(0, pinned(affinity)).1), 1);
+        assert_eq!(chosen_replica(service.arrive(0, pinned(affinity)).1), 1);
     }
     grown.endpoints.remove(0);
     service.update(0, grown.clone());
     for affinity in [&id, &cookie, &session] {
-        assert_ne!(replica(service.arrive(0, pinned(affinity)).1), 1);
+        assert_ne!(chosen_replica(service.arrive(0, pinned(affinity)).1), 1);
     }
     let at_another_gateway = balancer(grown).arrive(0, pinned(&session)).1;
     assert_eq!(service.arrive(0, pinned(&session)).1, at_another_gateway);
 }
 
 #[test]
-fn an_unknown_id_is_asked_of_each_replica_once() {
+fn unknown_id_is_tried_once_on_each_replica() {
     let mut service = balancer(route(3));
-    let (ticket, first) = service.arrive(0, Call::default());
-    let others = std::iter::from_fn(|| service.ask_another(0, ticket));
-    let asked = Vec::from_iter([first].into_iter().chain(others).map(replica));
+    let (ticket, first) = service.arrive(0, RequestInfo::default());
+    let others = std::iter::from_fn(|| service.try_next_replica(0, ticket));
+    let chosen = Vec::from_iter([first].into_iter().chain(others).map(chosen_replica));
     assert_eq!(
         (
-            asked.len(),
-            BTreeSet::from_iter(asked).len(),
+            chosen.len(),
+            BTreeSet::from_iter(chosen).len(),
             service.in_flight()
         ),
         (3, 3, 1)
@@ -464,8 +494,8 @@ fn an_unknown_id_is_asked_of_each_replica_once() {
 }
 
 #[test]
-fn a_model_goes_to_the_replicas_that_list_it() {
-    let mut route = Route {
+fn model_is_routed_to_replicas_that_list_it() {
+    let mut route = ServiceRoute {
         models: vec!["new".into(), "old".into()],
         ..route(3)
     };
@@ -474,31 +504,36 @@ fn a_model_goes_to_the_replicas_that_list_it() {
     }
     let mut service = balancer(route);
     for _ in 0..4 {
-        let call = Call {
+        let request = RequestInfo {
             model: Some("new".into()),
-            ..Call::default()
+            ..RequestInfo::default()
         };
-        assert_eq!(replica(service.arrive(0, call).1), 3);
+        assert_eq!(chosen_replica(service.arrive(0, request).1), 3);
     }
-    let (ticket, _) = service.arrive(0, Call::default());
+    let (ticket, _) = service.arrive(0, RequestInfo::default());
     assert_eq!(
         (
-            service.rename(ticket, "chat"),
-            service.rename(ticket, "old")
+            service.replica_model_name(ticket, "chat"),
+            service.replica_model_name(ticket, "old")
         ),
         (Some("old"), None)
     );
 }
 
 #[test]
-fn a_replica_that_hangs_loses_its_conversation_and_is_probed_one_request_at_a_time() {
+fn hung_replica_loses_conversation_and_gets_one_probe_at_a_time() {
     let (mut service, mut now) = (balancer(route(2)), 0);
-    let hung = ask(&mut service, 0, conversation(1, 900), |_| Outcome::Served);
-    for (call, expected) in [(conversation(1, 900), (1, 0)), (Call::default(), (2, 1))] {
+    let hung = round_trip(&mut service, 0, conversation(1, 900), |_| {
+        ReplicaOutcome::Served
+    });
+    for (request, expected) in [
+        (conversation(1, 900), (1, 0)),
+        (RequestInfo::default(), (2, 1)),
+    ] {
         let mut timeouts = 0;
         for _ in 0..4 {
-            let (ticket, decision) = service.arrive(now, call.clone());
-            let hangs = replica(decision) == hung;
+            let (ticket, decision) = service.arrive(now, request.clone());
+            let hangs = chosen_replica(decision) == hung;
             (timeouts, now) = (
                 timeouts + u32::from(hangs),
                 now + u64::from(hangs) * 10 * SECOND,
@@ -507,38 +542,40 @@ fn a_replica_that_hangs_loses_its_conversation_and_is_probed_one_request_at_a_ti
                 now,
                 ticket,
                 if hangs {
-                    Outcome::Abandoned
+                    ReplicaOutcome::Abandoned
                 } else {
-                    Outcome::Served
+                    ReplicaOutcome::Served
                 },
             );
         }
         assert_eq!((timeouts, service.ejected()), expected);
     }
-    let later = (1..=9).map(|minute| service.arrive(now + minute * 60 * SECOND, Call::default()));
+    let later =
+        (1..=9).map(|minute| service.arrive(now + minute * 60 * SECOND, RequestInfo::default()));
     assert_eq!(
         later
-            .filter(|(_, decision)| replica(*decision) == hung)
+            .filter(|(_, decision)| chosen_replica(*decision) == hung)
             .count(),
         1
     );
 }
 
 #[test]
-fn a_canary_is_judged_by_sessions_too_and_by_rejecting_what_others_serve() {
+fn canary_is_ejected_for_failing_sessions_or_rejecting_valid_requests() {
     for (session, old, new, ejected) in [
-        (None, Outcome::Served, Outcome::Invalid, 1),
-        (None, Outcome::Invalid, Outcome::Invalid, 0),
-        (Some(5), Outcome::Served, Outcome::Failed, 1),
-        (Some(5), Outcome::Served, Outcome::Invalid, 0),
+        (None, ReplicaOutcome::Served, ReplicaOutcome::Invalid, 1),
+        (None, ReplicaOutcome::Invalid, ReplicaOutcome::Invalid, 0),
+        (Some(5), ReplicaOutcome::Served, ReplicaOutcome::Failed, 1),
+        (Some(5), ReplicaOutcome::Served, ReplicaOutcome::Invalid, 0),
     ] {
-        let (mut service, mut updated, mut call) = (balancer(route(1)), route(2), Call::default());
-        (updated.endpoints[1].is_canary, call.affinity.session) = (true, session);
+        let (mut service, mut updated, mut request) =
+            (balancer(route(1)), route(2), RequestInfo::default());
+        (updated.endpoints[1].is_canary, request.affinity.session) = (true, session);
         for second in 0..60 {
             if second == 20 {
                 service.update(second * SECOND, updated.clone());
             }
-            ask(&mut service, second * SECOND, call.clone(), |job| {
+            round_trip(&mut service, second * SECOND, request.clone(), |job| {
                 if job == 1 { old } else { new }
             });
         }
@@ -547,9 +584,9 @@ fn a_canary_is_judged_by_sessions_too_and_by_rejecting_what_others_serve() {
 }
 
 #[test]
-fn gateways_take_turns_within_the_owners_limit_and_forget_each_other_without_a_leader() {
-    let told = |open, waited_ms| {
-        let mut route = Route {
+fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
+    let peer_route = |open, waited_ms| {
+        let mut route = ServiceRoute {
             max_concurrency: Some(1),
             waited_ms,
             ..route(1)
@@ -557,41 +594,47 @@ fn gateways_take_turns_within_the_owners_limit_and_forget_each_other_without_a_l
         route.endpoints[0].open = open;
         route
     };
-    let (mut first, mut second) = (balancer(told(0, 0)), balancer(told(1, 0)));
+    let (mut first, mut second) = (balancer(peer_route(0, 0)), balancer(peer_route(1, 0)));
     let (running, older) = (first.arrive(0, stream()).0, second.arrive(0, stream()).0);
     let now = 3 * SECOND;
     let newer = first.arrive(now, stream()).0;
-    first.update(now, told(0, second.report(now, &mut Vec::new()).waited_ms));
-    first.end(now, running, Outcome::Served);
+    first.update(
+        now,
+        peer_route(0, second.report(now, &mut Vec::new()).waited_ms),
+    );
+    first.end(now, running, ReplicaOutcome::Served);
     second.update(
         now,
-        told(
+        peer_route(
             first.in_flight(),
             first.report(now, &mut Vec::new()).waited_ms,
         ),
     );
     assert_eq!(
-        (first.decision(newer), replica(second.decision(older))),
-        (Decision::Queued, 1)
+        (
+            first.decision(newer),
+            chosen_replica(second.decision(older))
+        ),
+        (RoutingDecision::Queued, 1)
     );
-    first.update(now, told(1, 0));
+    first.update(now, peer_route(1, 0));
     first.tick(now + 6 * SECOND);
-    assert_eq!(replica(first.decision(newer)), 1);
+    assert_eq!(chosen_replica(first.decision(newer)), 1);
 }
 
 #[test]
-fn only_polls_for_a_result_show_that_a_replica_is_in_use() {
+fn polls_count_as_replica_use_only_with_known_id() {
     let mut service = balancer(route(1));
-    let (ticket, _) = service.arrive(0, Call::default());
-    service.remember(ticket, 77);
-    service.respond(SECOND, ticket, false);
-    service.end(SECOND, ticket, Outcome::Served);
+    let (ticket, _) = service.arrive(0, RequestInfo::default());
+    service.pin_id(ticket, 77);
+    service.record_response(SECOND, ticket, false);
+    service.end(SECOND, ticket, ReplicaOutcome::Served);
     let reported = [vec![], vec![], vec![77]].map(|ids| {
-        let (mut poll, mut holds) = (Call::default(), Vec::new());
+        let (mut poll, mut endpoints) = (RequestInfo::default(), Vec::new());
         (poll.kind, poll.affinity.ids) = (7, ids);
-        ask(&mut service, SECOND, poll, |_| Outcome::Served);
-        service.report(SECOND, &mut holds);
-        holds[0].succeeded
+        round_trip(&mut service, SECOND, poll, |_| ReplicaOutcome::Served);
+        service.report(SECOND, &mut endpoints);
+        endpoints[0].succeeded
     });
     assert_eq!(reported[1..], [0, 1]);
 }

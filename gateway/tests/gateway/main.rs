@@ -1,4 +1,4 @@
-//! The gateway between clients and replicas that the tests play, byte by byte.
+//! Tests the gateway between scripted clients and replicas on raw TCP connections.
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
 mod inference;
@@ -8,38 +8,38 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_gateway::{Gateway, Options, hash_of_key};
-use berth_types::gateway::{Endpoint, Route};
-use berth_types::{AccessKey, Epoch, JobId, Routes, ServiceName};
+use berth_gateway::{Gateway, GatewayConfig, hash_key};
+use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
+use berth_types::{AccessKey, Epoch, GatewayRoutes, JobId, ServiceName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CHAT: &str = "GET /services/ada/chat/x";
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok";
 
-struct Peer(TcpStream);
+struct RawPeer(TcpStream);
 
-impl Peer {
-    async fn say(&mut self, text: &str) {
+impl RawPeer {
+    async fn send(&mut self, text: &str) {
         self.0.write_all(text.as_bytes()).await.unwrap();
     }
 
-    /// What comes up to this text, or to the end.
-    async fn hear(&mut self, until: &str) -> String {
-        let mut heard = Vec::new();
-        while !heard.ends_with(until.as_bytes()) {
-            let Ok(byte) = timeout(SOON, self.0.read_u8()).await.unwrap() else {
+    /// Reads up to and including `delimiter`, or to the end of the stream.
+    async fn read_until(&mut self, delimiter: &str) -> String {
+        let mut received = Vec::new();
+        while !received.ends_with(delimiter.as_bytes()) {
+            let Ok(byte) = timeout(TIMEOUT, self.0.read_u8()).await.unwrap() else {
                 break;
             };
-            heard.push(byte);
+            received.push(byte);
         }
-        String::from_utf8(heard).unwrap()
+        String::from_utf8(received).unwrap()
     }
 
-    async fn rest(mut self) -> String {
-        self.hear("\0").await
+    async fn read_rest(mut self) -> String {
+        self.read_until("\0").await
     }
 }
 
@@ -49,32 +49,32 @@ async fn listen() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// The next request's connection and head.
-async fn next(replica: &TcpListener) -> (Peer, String) {
-    let mut peer = Peer(timeout(SOON, replica.accept()).await.unwrap().unwrap().0);
-    let head = peer.hear("\r\n\r\n").await;
+/// Accepts a connection and reads its request head.
+async fn accept_request(replica: &TcpListener) -> (RawPeer, String) {
+    let mut peer = RawPeer(timeout(TIMEOUT, replica.accept()).await.unwrap().unwrap().0);
+    let head = peer.read_until("\r\n\r\n").await;
     (peer, head)
 }
 
-/// The same, but for the gateway's own question about models.
-async fn next_request(replica: &TcpListener) -> (Peer, String) {
+/// Like `accept_request`, but skips the gateway's own `/v1/models` requests.
+async fn accept_proxied_request(replica: &TcpListener) -> (RawPeer, String) {
     loop {
-        let (peer, head) = next(replica).await;
+        let (peer, head) = accept_request(replica).await;
         if !head.starts_with("GET /v1/models ") {
             return (peer, head);
         }
     }
 }
 
-fn route(name: &str, replicas: &[SocketAddr]) -> Route {
+fn route(name: &str, replicas: &[SocketAddr]) -> ServiceRoute {
     let (user, name) = name.split_once('/').unwrap();
-    let endpoint = |at: &SocketAddr| Endpoint {
-        job: JobId(at.port().into()),
+    let endpoint = |address: &SocketAddr| ReplicaEndpoint {
+        job: JobId(address.port().into()),
         epoch: Epoch(1),
-        address: at.to_string(),
-        ..Endpoint::default()
+        address: address.to_string(),
+        ..ReplicaEndpoint::default()
     };
-    Route {
+    ServiceRoute {
         service: ServiceName {
             user: user.into(),
             name: name.into(),
@@ -83,137 +83,150 @@ fn route(name: &str, replicas: &[SocketAddr]) -> Route {
         within_ms: 60_000,
         hold_ms: 60_000,
         endpoints: replicas.iter().map(endpoint).collect(),
-        ..Route::default()
+        ..ServiceRoute::default()
     }
 }
 
-struct Door(Arc<Gateway>, SocketAddr);
+struct TestGateway(Arc<Gateway>, SocketAddr);
 
-impl Door {
-    async fn open(keys: bool, routes: Vec<Route>) -> Self {
+impl TestGateway {
+    async fn start(keys: bool, routes: Vec<ServiceRoute>) -> Self {
         let (listener, listen) = listen().await;
-        let door = Self(
-            Gateway::new(Options {
+        let gateway = Self(
+            Gateway::new(GatewayConfig {
                 listen,
                 tls: None,
-                keys,
+                require_keys: keys,
             }),
             listen,
         );
-        door.route(routes);
-        tokio::spawn(Arc::clone(&door.0).serve(listener.into(), std::future::pending()));
-        door
+        gateway.set_routes(routes);
+        tokio::spawn(Arc::clone(&gateway.0).serve(listener.into(), std::future::pending()));
+        gateway
     }
 
-    fn route(&self, routes: Vec<Route>) {
+    fn set_routes(&self, routes: Vec<ServiceRoute>) {
         let key = AccessKey {
             user: "ada".into(),
-            sha256: hash_of_key("secret"),
+            sha256: hash_key("secret"),
             ..AccessKey::default()
         };
         let scoped = AccessKey {
             name: "alice".into(),
-            sha256: hash_of_key("scoped"),
+            sha256: hash_key("scoped"),
             services: vec!["chat".into()],
             ..key.clone()
         };
         let expired = AccessKey {
             name: "old".into(),
-            sha256: hash_of_key("expired"),
+            sha256: hash_key("expired"),
             expires_ms: Some(1),
             ..key.clone()
         };
-        self.0.route(Routes {
+        self.0.set_routes(GatewayRoutes {
             routes,
             keys: vec![key, scoped, expired],
         });
     }
 
-    async fn raw(&self, text: &str) -> Peer {
-        let mut peer = Peer(TcpStream::connect(self.1).await.unwrap());
-        peer.say(text).await;
+    async fn send_raw(&self, text: &str) -> RawPeer {
+        let mut peer = RawPeer(TcpStream::connect(self.1).await.unwrap());
+        peer.send(text).await;
         peer
     }
 
-    async fn ask(&self, line: &str, headers: &str, body: &str) -> Peer {
+    async fn request(&self, line: &str, headers: &str, body: &str) -> RawPeer {
         let length = body.len();
-        self.raw(&format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}")).await
+        self.send_raw(&format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}")).await
     }
 
-    async fn until(&self, is_so: impl Fn(&berth_api::GatewayReport) -> bool) {
-        berth_testkit::wait::holds("the report", || is_so(&self.0.report())).await;
+    async fn wait_for_report(&self, condition: impl Fn(&berth_api::GatewayReport) -> bool) {
+        berth_testkit::wait::until_true("the report", || condition(&self.0.report())).await;
     }
 }
 
 #[tokio::test]
-async fn a_stream_is_passed_on_at_once_outlasts_its_route_and_ends_with_its_client() {
-    let (replica, at) = listen().await;
-    let door = Door::open(false, vec![route("ada/chat", &[at])]).await;
-    let mut client = door
-        .ask(
+async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let mut client = gateway
+        .request(
             "GET /services/ada/chat/a%2Fb?c=d",
             "x-forwarded-for: 10.0.0.1\r\n",
             "",
         )
         .await;
-    let (mut server, head) = next(&replica).await;
+    let (mut server, head) = accept_request(&replica).await;
     assert!(
         head.starts_with("GET /a%2Fb?c=d ") && head.contains("x-forwarded-for: 127.0.0.1\r\n"),
         "{head}"
     );
-    door.route(Vec::new());
+    gateway.set_routes(Vec::new());
     server
-        .say("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n")
+        .send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n")
         .await;
-    assert!(client.hear("first").await.starts_with("HTTP/1.1 200"));
-    assert_eq!(door.0.report().holds[0].open, 1);
+    assert!(client.read_until("first").await.starts_with("HTTP/1.1 200"));
+    assert_eq!(gateway.0.report().holds[0].open, 1);
     drop(client);
-    assert_eq!(server.rest().await, "");
-    door.until(|report| report.holds.is_empty()).await;
+    assert_eq!(server.read_rest().await, "");
+    gateway
+        .wait_for_report(|report| report.holds.is_empty())
+        .await;
 }
 
 #[tokio::test]
-async fn a_hang_up_before_the_first_byte_is_passed_on() {
-    let (replica, at) = listen().await;
-    let door = Door::open(false, vec![route("ada/chat", &[at])]).await;
-    let client = door.ask("POST /v1/completions", "", "{}").await;
-    let (server, _) = next(&replica).await;
+async fn client_disconnect_before_first_byte_reaches_replica() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let client = gateway.request("POST /v1/completions", "", "{}").await;
+    let (server, _) = accept_request(&replica).await;
     drop(client);
-    assert_eq!(server.rest().await, "{}");
-    door.until(|report| report.holds[0].open == 0).await;
+    assert_eq!(server.read_rest().await, "{}");
+    gateway
+        .wait_for_report(|report| report.holds[0].open == 0)
+        .await;
 }
 
 #[tokio::test]
-async fn the_replica_with_the_fewest_open_requests_is_chosen() {
-    let ((busy, one), (free, other)) = (listen().await, listen().await);
-    let door = Door::open(false, vec![route("ada/chat", &[one])]).await;
-    let _long = (door.ask(CHAT, "", "").await, next(&busy).await);
-    door.route(vec![route("ada/chat", &[one, other])]);
+async fn replica_with_fewest_in_flight_requests_is_chosen() {
+    let ((busy, address_a), (free, address_b)) = (listen().await, listen().await);
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address_a])]).await;
+    let _long = (
+        gateway.request(CHAT, "", "").await,
+        accept_request(&busy).await,
+    );
+    gateway.set_routes(vec![route("ada/chat", &[address_a, address_b])]);
     for _ in 0..4 {
-        let client = door.ask(CHAT, "", "").await;
-        next(&free).await.0.say(OK).await;
-        assert!(client.rest().await.ends_with("ok"));
+        let client = gateway.request(CHAT, "", "").await;
+        accept_request(&free).await.0.send(OK).await;
+        assert!(client.read_rest().await.ends_with("ok"));
     }
 }
 
 #[tokio::test]
-async fn requests_wait_for_a_replica_and_count_meanwhile_but_not_for_ever() {
-    let door = Door::open(false, vec![route("ada/chat", &[])]).await;
-    let (stays, leaves) = (door.ask(CHAT, "", "").await, door.ask(CHAT, "", "").await);
-    door.until(|report| report.counts.iter().any(|counts| counts.held == 2))
+async fn queued_requests_are_reported_and_time_out() {
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[])]).await;
+    let (stays, leaves) = (
+        gateway.request(CHAT, "", "").await,
+        gateway.request(CHAT, "", "").await,
+    );
+    gateway
+        .wait_for_report(|report| report.counts.iter().any(|counts| counts.held == 2))
         .await;
     drop(leaves);
-    door.until(|report| report.counts[0].held == 1).await;
-    let (replica, at) = listen().await;
-    door.route(vec![route("ada/chat", &[at])]);
-    next(&replica).await.0.say(OK).await;
-    assert!(stays.rest().await.ends_with("ok"));
+    gateway
+        .wait_for_report(|report| report.counts[0].held == 1)
+        .await;
+    let (replica, address) = listen().await;
+    gateway.set_routes(vec![route("ada/chat", &[address])]);
+    accept_request(&replica).await.0.send(OK).await;
+    assert!(stays.read_rest().await.ends_with("ok"));
 
-    door.route(vec![Route {
+    gateway.set_routes(vec![ServiceRoute {
         hold_ms: 1,
         ..route("ada/chat", &[])
     }]);
-    let refused = door.ask(CHAT, "", "").await.rest().await;
+    let refused = gateway.request(CHAT, "", "").await.read_rest().await;
     assert!(
         refused.starts_with("HTTP/1.1 503")
             && refused.contains("retry-after")
@@ -223,74 +236,82 @@ async fn requests_wait_for_a_replica_and_count_meanwhile_but_not_for_ever() {
 }
 
 #[tokio::test]
-async fn only_what_cannot_have_begun_is_sent_again() {
+async fn request_is_retried_only_if_it_cannot_have_started() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let (replica, at) = listen().await;
-    let door = Door::open(
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(
         false,
-        vec![route("ada/chat", &[closed.local_addr().unwrap(), at])],
+        vec![route("ada/chat", &[closed.local_addr().unwrap(), address])],
     )
     .await;
     for _ in 0..3 {
-        let client = door.ask("POST /v1/completions", "", "{}").await;
-        let (mut server, _) = next(&replica).await;
-        assert_eq!(server.hear("}").await, "{}");
-        server.say(OK).await;
-        assert!(client.rest().await.ends_with("ok"));
+        let client = gateway.request("POST /v1/completions", "", "{}").await;
+        let (mut server, _) = accept_request(&replica).await;
+        assert_eq!(server.read_until("}").await, "{}");
+        server.send(OK).await;
+        assert!(client.read_rest().await.ends_with("ok"));
     }
-    let client = door.ask(CHAT, "", "").await;
-    drop(next(&replica).await);
-    assert!(client.rest().await.starts_with("HTTP/1.1 502"));
+    let client = gateway.request(CHAT, "", "").await;
+    drop(accept_request(&replica).await);
+    assert!(client.read_rest().await.starts_with("HTTP/1.1 502"));
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_does_not_look_whole() {
-    let (replica, at) = listen().await;
-    let door = Door::open(false, vec![route("ada/chat", &[at])]).await;
-    let mut client = door.ask(CHAT, "", "").await;
-    let (mut server, _) = next(&replica).await;
+async fn truncated_response_does_not_look_complete() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let mut client = gateway.request(CHAT, "", "").await;
+    let (mut server, _) = accept_request(&replica).await;
     server
-        .say("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n")
+        .send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n")
         .await;
-    client.hear("half").await;
+    client.read_until("half").await;
     drop(server);
-    assert!(!client.rest().await.contains('0'));
-    door.until(|report| report.counts.iter().any(|counts| counts.missed == 1))
+    assert!(!client.read_rest().await.contains('0'));
+    gateway
+        .wait_for_report(|report| report.counts.iter().any(|counts| counts.missed == 1))
         .await;
 }
 
 #[tokio::test]
-async fn the_model_chooses_the_service_and_gets_the_name_that_its_server_knows() {
-    let ((_chat, one), (code, other)) = (listen().await, listen().await);
-    let door = Door::open(
+async fn model_selects_service_and_is_renamed_for_its_server() {
+    let ((_chat, address_a), (code, address_b)) = (listen().await, listen().await);
+    let gateway = TestGateway::start(
         false,
-        vec![route("ada/chat", &[one]), route("bob/code", &[other])],
+        vec![
+            route("ada/chat", &[address_a]),
+            route("bob/code", &[address_b]),
+        ],
     )
     .await;
     for model in ["code", "bob/code", "org/code-7b"] {
-        let _client = door
-            .ask(
+        let _client = gateway
+            .request(
                 "POST /v1/chat/completions",
                 "",
                 &format!(r#"{{"model":"{model}"}}"#),
             )
             .await;
         assert_eq!(
-            next(&code).await.0.hear("}").await,
+            accept_request(&code).await.0.read_until("}").await,
             r#"{"model":"org/code-7b"}"#
         );
     }
-    let unknown = door
-        .ask("POST /v1/embeddings", "", r#"{"model":"x"}"#)
+    let unknown = gateway
+        .request("POST /v1/embeddings", "", r#"{"model":"x"}"#)
         .await
-        .rest()
+        .read_rest()
         .await;
     assert!(
         unknown.starts_with("HTTP/1.1 404") && unknown.contains("ada/chat, bob/code"),
         "{unknown}"
     );
-    let models = door.ask("GET /v1/models", "", "").await.rest().await;
+    let models = gateway
+        .request("GET /v1/models", "", "")
+        .await
+        .read_rest()
+        .await;
     assert!(
         ["\"chat\"", "\"org/code-7b\""]
             .iter()
@@ -298,13 +319,18 @@ async fn the_model_chooses_the_service_and_gets_the_name_that_its_server_knows()
         "{models}"
     );
     assert!(
-        door.ask("GET /targets", "", "")
+        gateway
+            .request("GET /targets", "", "")
             .await
-            .rest()
+            .read_rest()
             .await
-            .contains(&other.to_string())
+            .contains(&address_b.to_string())
     );
-    let metrics = door.ask("GET /metrics", "", "").await.rest().await;
+    let metrics = gateway
+        .request("GET /metrics", "", "")
+        .await
+        .read_rest()
+        .await;
     assert!(
         metrics.contains(r#"berth_gateway_ready_replicas{user="bob",service="code"} 1"#),
         "{metrics}"
@@ -312,11 +338,11 @@ async fn the_model_chooses_the_service_and_gets_the_name_that_its_server_knows()
 }
 
 #[tokio::test]
-async fn a_key_opens_the_services_of_its_owner_alone_and_reaches_no_replica() {
-    let (replica, at) = listen().await;
-    let door = Door::open(
+async fn key_grants_only_owner_services_and_is_not_forwarded() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(
         true,
-        vec![route("ada/chat", &[at]), route("bob/code", &[at])],
+        vec![route("ada/chat", &[address]), route("bob/code", &[address])],
     )
     .await;
     let key = "authorization: Bearer secret\r\n";
@@ -331,23 +357,23 @@ async fn a_key_opens_the_services_of_its_owner_alone_and_reaches_no_replica() {
         ("HEAD /v1/models", key, "200"),
         ("GET /v1/realtime?model=code", key, "404"),
     ] {
-        let answer = door.ask(line, headers, "").await.rest().await;
+        let response = gateway.request(line, headers, "").await.read_rest().await;
         assert!(
-            answer[9..].starts_with(status) && !answer.contains("code-7b"),
-            "{line}: {answer}"
+            response[9..].starts_with(status) && !response.contains("code-7b"),
+            "{line}: {response}"
         );
     }
     let twice = format!("{key}x-api-key: secret\r\n");
-    let _client = door.ask(CHAT, &twice, "").await;
-    assert!(!next_request(&replica).await.1.contains("secret"));
+    let _client = gateway.request(CHAT, &twice, "").await;
+    assert!(!accept_proxied_request(&replica).await.1.contains("secret"));
 }
 
 #[tokio::test]
-async fn a_restricted_key_opens_only_its_services_and_only_until_it_expires() {
-    let (replica, at) = listen().await;
-    let door = Door::open(
+async fn restricted_key_is_limited_by_scope_and_expiry() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(
         true,
-        vec![route("ada/chat", &[at]), route("ada/code", &[at])],
+        vec![route("ada/chat", &[address]), route("ada/code", &[address])],
     )
     .await;
     for (line, key, status) in [
@@ -357,24 +383,25 @@ async fn a_restricted_key_opens_only_its_services_and_only_until_it_expires() {
         ("GET /metrics", "scoped", "403"),
         (CHAT, "expired", "401"),
     ] {
-        let answer = door
-            .ask(line, &format!("berth-key: {key}\r\n"), "")
+        let response = gateway
+            .request(line, &format!("berth-key: {key}\r\n"), "")
             .await
-            .rest()
+            .read_rest()
             .await;
         assert!(
-            answer[9..].starts_with(status) && !answer.contains("available: ada/chat, ada/code"),
-            "{line}: {answer}"
+            response[9..].starts_with(status)
+                && !response.contains("available: ada/chat, ada/code"),
+            "{line}: {response}"
         );
     }
-    let _client = door
-        .ask(
+    let _client = gateway
+        .request(
             CHAT,
             "berth-key: scoped\r\nauthorization: Bearer its-own\r\n",
             "",
         )
         .await;
-    let head = next(&replica).await.1;
+    let head = accept_request(&replica).await.1;
     assert!(
         head.contains("its-own") && !head.contains("scoped"),
         "{head}"
@@ -382,20 +409,20 @@ async fn a_restricted_key_opens_only_its_services_and_only_until_it_expires() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_newer_than_the_routes_is_found_in_the_next() {
-    let (replica, at) = listen().await;
-    let door = Door::open(false, Vec::new()).await;
-    let mut client = door.ask("GET /services/ada/chat/x", "", "").await;
+async fn new_service_is_found_after_next_route_update() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(false, Vec::new()).await;
+    let mut client = gateway.request("GET /services/ada/chat/x", "", "").await;
     let early = timeout(Duration::from_millis(50), client.0.read_u8()).await;
     assert!(early.is_err(), "it is refused by the old routes");
-    door.0.report();
-    door.route(vec![route("ada/chat", &[at])]);
-    assert!(next(&replica).await.1.starts_with("GET /x "));
+    gateway.0.report();
+    gateway.set_routes(vec![route("ada/chat", &[address])]);
+    assert!(accept_request(&replica).await.1.starts_with("GET /x "));
 }
 
 #[tokio::test]
-async fn what_is_too_large_or_comes_from_a_foreign_page_is_refused() {
-    let door = Door::open(false, vec![route("ada/chat", &[])]).await;
+async fn oversized_and_foreign_origin_requests_are_rejected() {
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[])]).await;
     let long = format!("x: {}\r\n", "y".repeat(70_000));
     for (headers, status) in [
         ("host: localhost\r\ncontent-length: 200000000\r\n", "413"),
@@ -403,72 +430,86 @@ async fn what_is_too_large_or_comes_from_a_foreign_page_is_refused() {
         ("host: example.org\r\n", "403"),
         ("host: localhost\r\norigin: https://example.org\r\n", "403"),
     ] {
-        let answer = door
-            .raw(&format!("POST /v1/completions HTTP/1.1\r\n{headers}\r\n"))
+        let response = gateway
+            .send_raw(&format!("POST /v1/completions HTTP/1.1\r\n{headers}\r\n"))
             .await
-            .hear("\r\n")
+            .read_until("\r\n")
             .await;
-        assert!(answer.contains(status), "{status}: {answer}");
+        assert!(response.contains(status), "{status}: {response}");
     }
 }
 
 #[tokio::test]
-async fn a_web_socket_counts_as_open_for_as_long_as_it_is() {
-    let (replica, at) = listen().await;
-    let door = Door::open(false, vec![route("ada/chat", &[at])]).await;
+async fn websocket_counts_as_in_flight_until_closed() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
     let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
-    let mut client = door
-        .raw(&format!("{CHAT} HTTP/1.1\r\nhost: localhost\r\n{upgrade}"))
+    let mut client = gateway
+        .send_raw(&format!("{CHAT} HTTP/1.1\r\nhost: localhost\r\n{upgrade}"))
         .await;
-    let (mut server, _) = next(&replica).await;
+    let (mut server, _) = accept_request(&replica).await;
     server
-        .say(&format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}"))
+        .send(&format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}"))
         .await;
-    assert!(client.hear("\r\n\r\n").await.starts_with("HTTP/1.1 101"));
-    client.say("ping").await;
+    assert!(
+        client
+            .read_until("\r\n\r\n")
+            .await
+            .starts_with("HTTP/1.1 101")
+    );
+    client.send("ping").await;
     assert_eq!(
         (
-            server.hear("ping").await.as_str(),
-            door.0.report().holds[0].open
+            server.read_until("ping").await.as_str(),
+            gateway.0.report().holds[0].open
         ),
         ("ping", 1)
     );
     drop((client, server));
-    door.until(|report| report.holds[0].open == 0).await;
+    gateway
+        .wait_for_report(|report| report.holds[0].open == 0)
+        .await;
 }
 
 #[tokio::test]
-async fn a_page_of_another_site_may_call_with_a_key_and_its_cookies_arrive_in_one_line() {
-    let (replica, at) = listen().await;
-    let door = Door::open(true, vec![route("ada/chat", &[at])]).await;
+async fn cross_origin_request_with_key_is_allowed_and_cookies_are_joined() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(true, vec![route("ada/chat", &[address])]).await;
     let origin = "origin: https://example.org\r\n";
     let allowed = "access-control-allow-origin: https://example.org";
-    let asks = format!("{origin}access-control-request-method: POST\r\n");
-    let first = door.ask("OPTIONS /v1/completions", &asks, "").await;
-    let first = first.rest().await;
+    let preflight = format!("{origin}access-control-request-method: POST\r\n");
+    let first = gateway
+        .request("OPTIONS /v1/completions", &preflight, "")
+        .await;
+    let first = first.read_rest().await;
     assert!(
         first.contains(" 204 ") && first.contains(allowed),
         "{first}"
     );
     let headers = format!("{origin}berth-key: secret\r\ncookie: a=1\r\ncookie: b=2\r\n");
-    let client = door.ask(CHAT, &headers, "").await;
-    let (mut server, head) = next(&replica).await;
+    let client = gateway.request(CHAT, &headers, "").await;
+    let (mut server, head) = accept_request(&replica).await;
     assert!(head.contains("cookie: a=1; b=2\r\n"), "{head}");
-    server.say(OK).await;
-    assert!(client.rest().await.contains(allowed));
+    server.send(OK).await;
+    assert!(client.read_rest().await.contains(allowed));
 }
 
 #[tokio::test]
-async fn who_is_turned_away_by_a_full_replica_tells_of_its_capacity() {
-    let (replica, at) = listen().await;
-    let door = Door::open(false, vec![route("ada/chat", &[at])]).await;
-    let _first = (door.ask(CHAT, "", "").await, next(&replica).await);
-    let second = door.ask(CHAT, "", "").await;
+async fn throttled_request_counts_as_late_at_its_concurrency() {
+    let (replica, address) = listen().await;
+    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let _first = (
+        gateway.request(CHAT, "", "").await,
+        accept_request(&replica).await,
+    );
+    let second = gateway.request(CHAT, "", "").await;
     let full = OK.replace("200 OK", "429 Too Many Requests");
-    next(&replica).await.0.say(&full).await;
-    second.rest().await;
-    let is_late = |counts: &berth_api::gateway::Counts| {
-        counts.answered.get(1).is_some_and(|two| two.late == 1)
+    accept_request(&replica).await.0.send(&full).await;
+    second.read_rest().await;
+    let is_late = |counts: &berth_api::gateway::RequestCounts| {
+        counts.answered.get(1).is_some_and(|level| level.late == 1)
     };
-    door.until(|report| report.counts.iter().any(is_late)).await;
+    gateway
+        .wait_for_report(|report| report.counts.iter().any(is_late))
+        .await;
 }

@@ -1,33 +1,37 @@
 //! The keys `scratch`, `bandwidth` and `custom_resources`.
 
 use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
-use berth_types::{Counts, Fault};
+use berth_types::{ResourceCounts, ValidationError};
 
-use super::reader::Table;
+use super::reader::KeyReader;
 
-/// These have keys of their own.
+/// Resources that have dedicated keys, and are therefore not allowed in `custom_resources`.
 const BUILT_IN: [&str; 5] = [SCRATCH, BANDWIDTH, "gpus", "cpus", "memory"];
 
-pub(super) fn read(table: &Table<'_>, faults: &mut Vec<Fault>) -> Counts {
-    let scratch = table.memory_bytes(SCRATCH, faults).unwrap_or(0);
-    let bandwidth = table.thousandths(BANDWIDTH, faults).unwrap_or(0);
+pub(super) fn read(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> ResourceCounts {
+    let scratch = table.memory_bytes(SCRATCH, errors).unwrap_or(0);
+    let bandwidth = table.thousandths(BANDWIDTH, errors).unwrap_or(0);
     let mut amounts = vec![
         (SCRATCH.into(), scratch),
         (BANDWIDTH.into(), bandwidth.into()),
     ];
-    for (name, text) in table.map("custom_resources", faults).unwrap_or_default() {
+    for (name, text) in table.map("custom_resources", errors).unwrap_or_default() {
         let field = format!("{}.{name}", table.path("custom_resources"));
         match text.trim().parse() {
             _ if BUILT_IN.contains(&name.as_str()) => {
                 let hint = format!("use the key `{name}`");
-                faults.push(Fault::new(field, "is no custom resource", hint));
+                errors.push(ValidationError::new(field, "is no custom resource", hint));
             }
             Ok(amount) => amounts.push((name, amount)),
             Err(_) => {
-                let what = format!("`{}` is no count", text.escape_debug());
-                faults.push(Fault::new(field, what, "a whole number, such as 1"));
+                let message = format!("`{}` is no count", text.escape_debug());
+                errors.push(ValidationError::new(
+                    field,
+                    message,
+                    "a whole number, such as 1",
+                ));
             }
         }
     }
-    Counts::from_iter(amounts)
+    ResourceCounts::from_iter(amounts)
 }

@@ -1,65 +1,64 @@
-//! A job file as a generic document: TOML, YAML or JSON, with the lines that faults are told with.
+//! Parses a TOML, YAML or JSON job file into a generic document that keeps line numbers for error messages.
 
 use std::borrow::Cow;
 use std::path::Path;
 
-use berth_types::Fault;
+use berth_types::ValidationError;
 use serde_json::{Map, Value};
 
-use super::keys::{JOB, Kind};
+use super::keys::{JOB, ValueKind};
 use super::syntax;
-use super::syntax_tree::{TOML_DATE, Written};
+use super::syntax_tree::{SyntaxNode, TOML_DATE};
 
-/// Largest job file: room for a workflow of 10,000 jobs with 1,600 bytes each.
+/// The size limit of a job file: enough for a workflow of 10,000 jobs with 1,600 bytes each.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
 
-/// In which language a job file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// TOML.
+pub enum JobFileFormat {
     Toml,
-    /// YAML or JSON: what begins with `{` or a comment of JSON is read as JSON.
+    /// YAML or JSON. Text that begins with `{` or a JSON comment is read as JSON.
     Yaml,
 }
 
-impl Format {
-    /// The format that a file's name promises; `None` for an unknown extension.
-    pub fn of(path: &Path) -> Option<Self> {
+impl JobFileFormat {
+    /// The format that the file's extension implies; `None` for an unknown extension.
+    pub fn from_path(path: &Path) -> Option<Self> {
         match path.extension()?.to_str()?.to_ascii_lowercase().as_str() {
-            "toml" => Some(Format::Toml),
-            "yaml" | "yml" | "json" => Some(Format::Yaml),
+            "toml" => Some(JobFileFormat::Toml),
+            "yaml" | "yml" | "json" => Some(JobFileFormat::Yaml),
             _ => None,
         }
     }
 
-    /// The format of a text without a name, by its first line that says something: TOML begins with a table or with `key =`.
+    /// Guesses the format from the first line that is neither blank nor a comment: TOML begins with a table or with
+    /// `key =`.
     pub fn guess(bytes: &[u8]) -> Self {
         let text = decode(bytes).unwrap_or_default();
         let mut lines = text.lines().map(str::trim);
         let Some(first) = lines.find(|line| !line.is_empty() && !line.starts_with('#')) else {
-            return Format::Toml;
+            return JobFileFormat::Toml;
         };
         let unquoted = first.split(['"', '\'']).step_by(2);
-        let sign = unquoted
+        let delimiter = unquoted
             .flat_map(str::chars)
             .find(|c| "[=:{/#".contains(*c));
-        match sign {
-            Some('[' | '=') => Format::Toml,
-            _ => Format::Yaml,
+        match delimiter {
+            Some('[' | '=') => JobFileFormat::Toml,
+            _ => JobFileFormat::Yaml,
         }
     }
 }
 
-/// A job file that was parsed, or the same made from a command line.
+/// A parsed job file, or its equivalent built from a command line.
 #[derive(Debug, Default)]
-pub struct Document {
+pub struct JobDocument {
     pub(super) value: Value,
-    written: Option<Written>,
-    /// Paths that are not as written any more.
-    changed: Vec<String>,
+    syntax_tree: Option<SyntaxNode>,
+    /// The paths changed by `--set`, which have no line in the file.
+    overridden: Vec<String>,
 }
 
-impl From<Value> for Document {
+impl From<Value> for JobDocument {
     fn from(value: Value) -> Self {
         Self {
             value,
@@ -71,41 +70,39 @@ impl From<Value> for Document {
 /// Parses a document of at most [`MAX_FILE_BYTES`].
 ///
 /// # Errors
-/// One fault that says where the text breaks the language's rules, or the limits of nesting and aliases.
-pub fn parse(bytes: &[u8], format: Format) -> Result<Document, Vec<Fault>> {
-    let fault = |what: String, hint: &str| vec![Fault::new("job file", what, hint)];
+/// Returns a single error that locates the invalid syntax, or the place that exceeds the nesting or alias limit.
+pub fn parse(bytes: &[u8], format: JobFileFormat) -> Result<JobDocument, Vec<ValidationError>> {
+    let error = |message: String, hint: &str| vec![ValidationError::new("job file", message, hint)];
     if bytes.len() > MAX_FILE_BYTES {
-        return Err(fault(
+        return Err(error(
             format!("more than {MAX_FILE_BYTES} bytes long"),
             "at most 16 MiB; put large data into files",
         ));
     }
-    let text = decode(bytes).map_err(|what| fault(what, "save it as UTF-8"))?;
-    let written = match format {
-        Format::Toml => syntax::toml::parse(&text),
-        Format::Yaml if syntax::json::begins(&text) => syntax::json::parse(&text),
-        Format::Yaml => syntax::yaml::parse(&text),
+    let text = decode(bytes).map_err(|message| error(message, "save it as UTF-8"))?;
+    let tree = match format {
+        JobFileFormat::Toml => syntax::toml::parse(&text),
+        JobFileFormat::Yaml if syntax::json::looks_like_json(&text) => syntax::json::parse(&text),
+        JobFileFormat::Yaml => syntax::yaml::parse(&text),
     };
-    let written = written.map_err(|refusal| vec![refusal.of_pasted(&text).into()])?;
-    let mut value = written.to_value();
-    written.take_texts(&mut value, Kind::Table(JOB));
-    Ok(Document {
+    let tree = tree.map_err(|error| vec![error.with_paste_hint(&text).into()])?;
+    let mut value = tree.to_value();
+    tree.coerce_strings(&mut value, ValueKind::Table(JOB));
+    Ok(JobDocument {
         value,
-        written: Some(written),
-        changed: Vec::new(),
+        syntax_tree: Some(tree),
+        overridden: Vec::new(),
     })
 }
 
-/// The text with `\n` as line end. Editors and shells on Windows write `\r\n`, a byte order mark, and UTF-16; old ones on a Mac `\r`.
-///
-/// # Errors
-/// If it is neither UTF-8 nor UTF-16.
+/// Decodes UTF-8 or UTF-16, and normalises line endings to LF. Windows editors and shells write CRLF, a byte order mark
+/// and UTF-16; old Mac editors write CR.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let pairs = bytes[2..].chunks_exact(2);
-        let whole = pairs.remainder().is_empty();
+        let is_even = pairs.remainder().is_empty();
         let units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| whole);
+        let text = String::from_utf16(&units).ok().filter(|_| is_even);
         text.ok_or_else(|| "not UTF-8, and no valid UTF-16 either".to_owned())
     };
     let text = match bytes {
@@ -118,52 +115,52 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     Ok(text.replace(line_end, "\n"))
 }
 
-impl Document {
-    /// True if it has the key at this path, such as `/restart/backoff`.
+impl JobDocument {
+    /// True if the document has a value at this JSON pointer, such as `/restart/backoff`.
     pub fn has(&self, path: &str) -> bool {
         self.value.pointer(path).is_some()
     }
 
-    /// The same fault with the line of its field, if that is in the file.
-    pub(super) fn located(&self, mut fault: Fault) -> Fault {
-        let is_new = |path: &String| fault.field.starts_with(path.as_str());
-        let written = self.written.as_ref();
-        let written = written.filter(|_| !self.changed.iter().any(is_new));
-        if let Some(line) = written.and_then(|written| written.line_of(&fault.field)) {
-            fault.field = format!("line {line}: {}", fault.field);
+    /// Prefixes the error's field with its line number, if the field comes from the file.
+    pub(super) fn with_line_number(&self, mut error: ValidationError) -> ValidationError {
+        let is_overridden = |path: &String| error.field.starts_with(path.as_str());
+        let tree = self.syntax_tree.as_ref();
+        let tree = tree.filter(|_| !self.overridden.iter().any(is_overridden));
+        if let Some(line) = tree.and_then(|tree| tree.line_of(&error.field)) {
+            error.field = format!("line {line}: {}", error.field);
         }
-        fault
+        error
     }
 }
 
-/// Changes one key of a document: `groups.0.workers=8`. The value is read as TOML, and as text if it is none or a text is
-/// wanted.
+/// Applies a `--set` assignment such as `groups.0.workers=8`. The value is parsed as TOML, but taken as a string if
+/// that fails or the key expects a string.
 ///
 /// # Errors
-/// A fault if the assignment has no `=` or its path leads through something that is no table or list.
-pub fn set(document: &mut Document, assignment: &str) -> Result<(), Fault> {
+/// Fails if the assignment has no `=`, or its path passes through a value that is neither a table nor a list.
+pub fn apply_override(document: &mut JobDocument, assignment: &str) -> Result<(), ValidationError> {
     let Some((path, text)) = assignment.split_once('=') else {
-        return Err(Fault::new(
+        return Err(ValidationError::new(
             "--set",
             format!("`{assignment}` has no `=`"),
             "KEY=VALUE, such as groups.0.workers=8",
         ));
     };
-    let mut place = &mut document.value;
-    let mut kind = Some(Kind::Table(JOB));
+    let mut target = &mut document.value;
+    let mut kind = Some(ValueKind::Table(JOB));
     let mut rest = Some(path);
     let mut field = String::new();
-    while let Some(path_left) = rest {
-        let (part, left) = match (kind, path_left.split_once('.')) {
-            // Names of labels have dots.
-            (Some(Kind::Map), _) => (path_left.trim_matches('"'), None),
-            (_, Some((part, left))) => (part, Some(left)),
-            (_, None) => (path_left, None),
+    while let Some(remaining) = rest {
+        let (part, tail) = match (kind, remaining.split_once('.')) {
+            // Label names may contain dots.
+            (Some(ValueKind::Map), _) => (remaining.trim_matches('"'), None),
+            (_, Some((part, tail))) => (part, Some(tail)),
+            (_, None) => (remaining, None),
         };
-        rest = left;
-        kind = kind.and_then(|kind| kind_below(kind, part));
-        let list_len = place.as_array().map(Vec::len);
-        place = match (place, part.parse::<usize>()) {
+        rest = tail;
+        kind = kind.and_then(|kind| child_kind(kind, part));
+        let list_len = target.as_array().map(Vec::len);
+        target = match (target, part.parse::<usize>()) {
             (Value::Array(list), Ok(index)) if Some(index) < list_len => {
                 field.push_str(&format!("[{index}]"));
                 &mut list[index]
@@ -174,7 +171,7 @@ pub fn set(document: &mut Document, assignment: &str) -> Result<(), Fault> {
                 map.entry(part).or_insert_with(|| Value::Object(Map::new()))
             }
             _ => {
-                return Err(Fault::new(
+                return Err(ValidationError::new(
                     format!("--set {path}"),
                     format!("there is no `{part}`"),
                     "lists are counted from 0",
@@ -182,41 +179,43 @@ pub fn set(document: &mut Document, assignment: &str) -> Result<(), Fault> {
             }
         };
     }
-    *place = value_of(text, kind);
-    document.changed.push(field);
+    *target = parse_value(text, kind);
+    document.overridden.push(field);
     Ok(())
 }
 
-/// What belongs into a part of a value of this kind.
-fn kind_below(kind: Kind, part: &str) -> Option<Kind> {
+/// The expected kind of the key or element `part` within a value of `kind`.
+fn child_kind(kind: ValueKind, part: &str) -> Option<ValueKind> {
     match kind {
-        Kind::Table(keys) => Some(keys.iter().find(|key| key.name == part)?.kind),
-        Kind::Tables(keys) => Some(Kind::Table(keys)),
-        Kind::Map | Kind::Texts | Kind::Sizes | Kind::Command => Some(Kind::Text),
-        Kind::Parameters => Some(Kind::Texts),
+        ValueKind::Table(keys) => Some(keys.iter().find(|key| key.name == part)?.kind),
+        ValueKind::TableList(keys) => Some(ValueKind::Table(keys)),
+        ValueKind::Map | ValueKind::StringList | ValueKind::Sizes | ValueKind::Command => {
+            Some(ValueKind::String)
+        }
+        ValueKind::Parameters => Some(ValueKind::StringList),
         _ => None,
     }
 }
 
-/// The shell has taken the quotes away from what has to be a text.
-fn value_of(text: &str, kind: Option<Kind>) -> Value {
-    let as_it_stands = || Value::String(text.to_owned());
+/// Parses a `--set` value. Strings need no quotes, since the shell has removed them.
+fn parse_value(text: &str, kind: Option<ValueKind>) -> Value {
+    let verbatim = || Value::String(text.to_owned());
     let line = format!("v = {text}");
     // `[adam,sgd]` is a list in YAML.
-    let is_list = matches!(kind, Some(Kind::Texts | Kind::Sizes))
+    let is_list = matches!(kind, Some(ValueKind::StringList | ValueKind::Sizes))
         && text.starts_with('[')
         && text.ends_with(']');
     let as_yaml = || is_list.then(|| syntax::yaml::parse(&format!("v: {text}")).ok())?;
-    let Some(written) = syntax::toml::parse(&line).ok().or_else(as_yaml) else {
-        return as_it_stands();
+    let Some(tree) = syntax::toml::parse(&line).ok().or_else(as_yaml) else {
+        return verbatim();
     };
-    let mut value = written.to_value()["v"].take();
+    let mut value = tree.to_value()["v"].take();
     match kind {
-        Some(Kind::Text | Kind::Path) if !value.is_string() => as_it_stands(),
+        Some(ValueKind::String | ValueKind::Path) if !value.is_string() => verbatim(),
         // `12:00:00` is a time of day in TOML.
-        Some(Kind::Duration) if value.get(TOML_DATE).is_some() => as_it_stands(),
+        Some(ValueKind::Duration) if value.get(TOML_DATE).is_some() => verbatim(),
         Some(kind) => {
-            written.take_texts_of_key("v", &mut value, kind);
+            tree.coerce_strings_at("v", &mut value, kind);
             value
         }
         None => value,

@@ -1,39 +1,44 @@
-//! Keys of what is set up around a job's processes: files, datasets, secrets, image.
+//! Reads the keys for a job's runtime environment: output files, uploads, datasets, secrets and the container image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_template::url_fault;
-use berth_types::{Fault, Image, Mount, Setup, Upload};
+use berth_template::reject_url;
+use berth_types::{BindMount, ContainerImage, DirectoryUpload, JobEnvironment, ValidationError};
 
-use super::Submitter;
-use super::paths::{Paths, Scope};
-use super::reader::Table;
+use super::SubmitterContext;
+use super::paths::{ExpansionScope, PathExpander};
+use super::reader::KeyReader;
 
-/// `None` for a job without any, which masters of every version take.
+/// Returns `None` if the job sets none of these keys, so that masters of every version accept it.
 pub(super) fn read(
-    table: &Table<'_>,
-    (submitter, paths): (&Submitter<'_>, &Paths<'_>),
-    faults: &mut Vec<Fault>,
-) -> Option<Arc<Setup>> {
-    let mut filled = |key: &str, scope| {
-        let text = table.text(key, faults)?;
+    table: &KeyReader<'_>,
+    (submitter, paths): (&SubmitterContext<'_>, &PathExpander<'_>),
+    errors: &mut Vec<ValidationError>,
+) -> Option<Arc<JobEnvironment>> {
+    let mut read_expanded = |key: &str, scope| {
+        let text = table.string(key, errors)?;
         if text.trim().is_empty() {
-            faults.push(Fault::new(key, "empty", "give a value, or drop the key"));
+            errors.push(ValidationError::new(
+                key,
+                "empty",
+                "give a value, or drop the key",
+            ));
             return None;
         }
-        Some(paths.expand((key, scope), &text, faults))
+        Some(paths.expand((key, scope), &text, errors))
     };
-    let [output, error] = ["output", "error"].map(|key| filled(key, Scope::Job));
-    let [upload, image] = ["upload", "image"].map(|key| filled(key, Scope::Submission));
-    faults.extend(output.iter().filter_map(|path| url_fault("output", path)));
-    faults.extend(error.iter().filter_map(|path| url_fault("error", path)));
+    let [output, error] = ["output", "error"].map(|key| read_expanded(key, ExpansionScope::Job));
+    let [upload, image] =
+        ["upload", "image"].map(|key| read_expanded(key, ExpansionScope::Submission));
+    errors.extend(output.iter().filter_map(|path| reject_url("output", path)));
+    errors.extend(error.iter().filter_map(|path| reject_url("error", path)));
     let [download, secrets, secret_files, mounts] =
         ["download", "secrets", "secret_files", "mounts"]
-            .map(|key| table.texts(key, faults).unwrap_or_default());
+            .map(|key| table.strings(key, errors).unwrap_or_default());
     if !mounts.is_empty() && !table.has("image") {
-        faults.push(Fault::new(
+        errors.push(ValidationError::new(
             "mounts",
             "there is no image",
             "add `image`; without one, tasks see all files of the node",
@@ -41,60 +46,65 @@ pub(super) fn read(
     }
     let mounts = mounts
         .iter()
-        .map(|mount| read_mount(mount, paths, faults))
+        .map(|mount| read_mount(mount, paths, errors))
         .collect();
-    let datasets = read_datasets(table, paths, faults);
+    let datasets = read_datasets(table, paths, errors);
     let download = download.iter().map(|pattern| {
         let pattern = pattern.trim_start_matches("./");
-        paths.expand(("download", Scope::Job), pattern, faults)
+        paths.expand(("download", ExpansionScope::Job), pattern, errors)
     });
     let download: Vec<String> = download.collect();
     let mut patterns = ignore::gitignore::GitignoreBuilder::new("/");
     for pattern in &download {
         if let Err(error) = patterns.add_line(None, pattern) {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "download",
                 error.to_string(),
                 "a pattern as in .gitignore, such as \"out/**\"",
             ));
         }
     }
-    let setup = Setup {
+    let environment = JobEnvironment {
         output: output.unwrap_or_default(),
         error: error.unwrap_or_default(),
-        append: table.flag("append", faults).unwrap_or(false),
-        upload: upload.map(|directory| Upload {
-            directory: paths.joined(&directory),
-            ..Upload::default()
+        append: table.boolean("append", errors).unwrap_or(false),
+        upload: upload.map(|directory| DirectoryUpload {
+            directory: paths.make_absolute(&directory),
+            ..DirectoryUpload::default()
         }),
         download,
         datasets,
         secrets,
         secret_files,
-        image: image.map(|source| Image {
+        image: image.map(|source| ContainerImage {
             source: image_source(source, submitter, paths),
             pinned: String::new(),
             mounts,
         }),
         account: None,
     };
-    (setup != Setup::default()).then(|| Arc::new(setup))
+    (environment != JobEnvironment::default()).then(|| Arc::new(environment))
 }
 
 fn read_datasets(
-    table: &Table<'_>,
-    paths: &Paths<'_>,
-    faults: &mut Vec<Fault>,
+    table: &KeyReader<'_>,
+    paths: &PathExpander<'_>,
+    errors: &mut Vec<ValidationError>,
 ) -> BTreeMap<String, String> {
-    let mut datasets = table.map("datasets", faults).unwrap_or_default();
+    let mut datasets = table.map("datasets", errors).unwrap_or_default();
     for (name, source) in datasets.iter_mut().filter(|(_, source)| !source.is_empty()) {
-        // What follows `?` in a URL is its server's business.
+        // A URL's query string is passed to its server unexpanded.
         let query = source.find('?').filter(|_| source.contains("://"));
-        let (place, query) = source.split_at(query.unwrap_or(source.len()));
-        let place = paths.expand((&format!("datasets.{name}"), Scope::Job), place, faults);
-        *source = match place.contains("://") || paths.begins_absolute(&place) {
-            true => place + query,
-            false => paths.joined(&place),
+        let (location, query) = source.split_at(query.unwrap_or(source.len()));
+        let location = paths.expand(
+            (&format!("datasets.{name}"), ExpansionScope::Job),
+            location,
+            errors,
+        );
+        *source = match location.contains("://") || paths.starts_with_absolute_parameter(&location)
+        {
+            true => location + query,
+            false => paths.make_absolute(&location),
         };
     }
     let mut variables = BTreeSet::new();
@@ -102,22 +112,27 @@ fn read_datasets(
         .keys()
         .filter(|name| !variables.insert(name.to_uppercase()))
     {
-        let what = format!("two of them would be BERTH_DATASET_{}", name.to_uppercase());
-        faults.push(Fault::new(
+        let message = format!("two of them would be BERTH_DATASET_{}", name.to_uppercase());
+        errors.push(ValidationError::new(
             "datasets",
-            what,
+            message,
             "names must differ in more than case",
         ));
     }
     datasets
 }
 
-/// `python:3.12` means what it does to Docker, unless there is such a file.
-fn image_source(text: String, submitter: &Submitter<'_>, paths: &Paths<'_>) -> String {
-    let path = paths.joined(&text);
+/// Resolves `image` to a URL, a digest or a local path. A name such as `python:3.12` is a Docker reference, unless it
+/// exists locally.
+fn image_source(
+    text: String,
+    submitter: &SubmitterContext<'_>,
+    paths: &PathExpander<'_>,
+) -> String {
+    let path = paths.make_absolute(&text);
     let is_file = [".sif", ".simg", ".sqsh", ".tar", "/"]
         .iter()
-        .any(|end| text.ends_with(end));
+        .any(|suffix| text.ends_with(suffix));
     if text.contains("://") || text.starts_with("sha256:") {
         text
     } else if is_file
@@ -130,20 +145,24 @@ fn image_source(text: String, submitter: &Submitter<'_>, paths: &Paths<'_>) -> S
     }
 }
 
-fn read_mount(text: &str, paths: &Paths<'_>, faults: &mut Vec<Fault>) -> Mount {
-    let key = ("mounts", Scope::Submission);
-    let both = text
+fn read_mount(
+    text: &str,
+    paths: &PathExpander<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> BindMount {
+    let key = ("mounts", ExpansionScope::Submission);
+    let mapping = text
         .strip_suffix(":ro")
         .or(text.strip_suffix(":rw"))
         .unwrap_or(text);
-    let (source, target) = both
+    let (source, target) = mapping
         .split_once(':')
-        .map_or((both, None), |(source, target)| (source, Some(target)));
-    let source = paths.absolute(key, source, faults);
-    Mount {
+        .map_or((mapping, None), |(source, target)| (source, Some(target)));
+    let source = paths.expand_absolute(key, source, errors);
+    BindMount {
         target: target.map_or_else(
             || source.clone(),
-            |target| paths.expand(key, target, faults),
+            |target| paths.expand(key, target, errors),
         ),
         source,
         read_only: text.ends_with(":ro"),

@@ -1,4 +1,4 @@
-//! Berth's keys for those that users of other schedulers would write.
+//! Suggests Berth's equivalents for the keys of other schedulers.
 
 /// Keys of other schedulers, and the paths of Berth's keys for the same purpose. Both are separated by spaces.
 const EQUIVALENTS: &[(&str, &str)] = &[
@@ -88,21 +88,25 @@ pub(super) fn hint(name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::EQUIVALENTS;
-    use crate::jobfile::Format;
-    use crate::jobfile::keys::{JOB, Kind};
+    use crate::jobfile::JobFileFormat;
+    use crate::jobfile::keys::{JOB, ValueKind};
     use crate::jobfile::tests::read_text;
 
     fn errors(keys: &str) -> String {
         let text = format!("command = 't'\n{keys}");
-        read_text(&text, Format::Toml).unwrap_err().join("\n")
+        read_text(&text, JobFileFormat::Toml)
+            .unwrap_err()
+            .join("\n")
     }
 
     fn exists(path: &str) -> bool {
-        let below = |kind: Kind, name: &str| match kind {
-            Kind::Table(keys) => keys.iter().find(|key| key.name == name).map(|key| key.kind),
+        let child_kind = |kind: ValueKind, name: &str| match kind {
+            ValueKind::Table(keys) => keys.iter().find(|key| key.name == name).map(|key| key.kind),
             _ => None,
         };
-        path.split('.').try_fold(Kind::Table(JOB), below).is_some()
+        path.split('.')
+            .try_fold(ValueKind::Table(JOB), child_kind)
+            .is_some()
     }
 
     #[test]
@@ -132,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_a_node_name() {
-        let spec = read_text("command = 't'\nnodes = 2", Format::Toml).unwrap();
+    fn number_in_nodes_is_a_node_name() {
+        let spec = read_text("command = 't'\nnodes = 2", JobFileFormat::Toml).unwrap();
         assert_eq!(spec.groups[0].nodes, ["2"]);
     }
 }

@@ -1,78 +1,71 @@
-//! Every key of a job file, once: the reader walks these tables, and the JSON Schema and the reference page are made from them.
+//! Declares every job file key once. The reader walks these tables, and the JSON Schema and the reference page are
+//! generated from them.
 
 mod recovery;
 
 pub use recovery::{CHECKPOINT, LOST_NODE, RESTART};
 
-/// What a key's value must be.
+/// The type of a key's value.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
-    /// Any text.
-    Text,
-    /// A path; a relative one starts at the job file's directory.
+pub enum ValueKind {
+    String,
+    /// A path. Relative paths start at the job file's directory.
     Path,
-    /// A whole number in this range.
+    /// An integer in an inclusive range.
     Integer {
-        /// Smallest.
         min: i64,
-        /// Largest.
         max: i64,
     },
-    /// `true` or `false`.
-    Flag,
-    /// Text such as `"90s"`, `"1h 30m"`.
+    Bool,
+    /// A string such as `"90s"` or `"1h 30m"`.
     Duration,
-    /// Text such as `"256MiB"`.
+    /// A string such as `"256MiB"`.
     Memory,
-    /// A number with at most three decimals, from 0 to this.
+    /// A number from 0 to `max`, with at most three decimals.
     Amount {
-        /// Largest.
         max: u32,
     },
-    /// One of these words.
+    /// A string from a fixed list.
     Choice(&'static [&'static str]),
-    /// A list of texts, or one text for the shell.
+    /// A list of arguments, or a single shell string.
     Command,
-    /// A list of texts.
-    Texts,
-    /// A list of numbers of workers.
+    StringList,
+    /// A list of worker counts.
     Sizes,
-    /// A table from text to text.
+    /// A table of strings with arbitrary keys.
     Map,
     /// A table with these keys.
-    Table(&'static [Key]),
+    Table(&'static [KeySpec]),
     /// A list of tables with these keys.
-    Tables(&'static [Key]),
-    /// A table from names to lists of texts, or a list of tables of texts.
+    TableList(&'static [KeySpec]),
+    /// A table of string lists, or a list of string tables.
     Parameters,
-    /// A number, or text such as `"0-8"`.
+    /// A number, or a string such as `"0-8"`.
     Range,
-    /// A path for HTTP, or a table with these keys.
-    Check(&'static [Key]),
+    /// An HTTP path, or a table with these keys.
+    Probe(&'static [KeySpec]),
     /// A table from names to job files.
     Jobs,
 }
 
-/// A key of a table.
+/// The declaration of a job file key.
 #[derive(Clone, Copy, Debug)]
-pub struct Key {
-    /// Its name.
+pub struct KeySpec {
     pub name: &'static str,
-    /// What its value must be.
-    pub kind: Kind,
-    /// What holds if it is left out, in words; empty if it is required.
+    pub kind: ValueKind,
+    /// A description of the default value; empty if the key is required.
     pub default: &'static str,
-    /// What it is for, in Markdown. Links are relative to docs/reference/job-file.md.
+    /// The key's documentation, in Markdown. Links are relative to docs/reference/job-file.md.
     pub doc: &'static str,
 }
 
 pub(super) const fn key(
     name: &'static str,
-    kind: Kind,
+    kind: ValueKind,
     default: &'static str,
     doc: &'static str,
-) -> Key {
-    Key {
+) -> KeySpec {
+    KeySpec {
         name,
         kind,
         default,
@@ -80,44 +73,44 @@ pub(super) const fn key(
     }
 }
 
-pub(super) const CHECK: Kind = Kind::Check(&[
+pub(super) const PROBE: ValueKind = ValueKind::Probe(&[
     key(
         "http",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "A path whose GET is answered with 2xx or 3xx",
     ),
     key(
         "grpc",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "A service that grpc.health.v1 reports as SERVING; the whole server if empty",
     ),
     key(
         "command",
-        Kind::Command,
+        ValueKind::Command,
         "none",
         "A program that exits with 0 beside the first worker",
     ),
 ]);
 
 /// The keys that only a service has.
-pub const SERVICE: [Key; 8] = [
+pub const SERVICE: [KeySpec; 8] = [
     key(
         "replicas",
-        Kind::Range,
+        ValueKind::Range,
         "1",
         "A fixed count, or an autoscaling range such as `\"0-8\"`; up to 1,000",
     ),
     key(
         "target",
-        Kind::Text,
+        ValueKind::String,
         "`99% within 10s`",
         "Latency target (SLO): the share of requests that must get their first token (streams), or leave the queue (others), within the given time",
     ),
     key(
         "max_concurrency",
-        Kind::Integer {
+        ValueKind::Integer {
             min: 1,
             max: u32::MAX as i64,
         },
@@ -126,164 +119,174 @@ pub const SERVICE: [Key; 8] = [
     ),
     key(
         "ready",
-        CHECK,
+        PROBE,
         "its port is open",
         "Readiness probe: a path such as `\"/health\"`, or a table with one of `http`, `grpc` and `command`",
     ),
     key(
         "live",
-        CHECK,
+        PROBE,
         "as `ready`",
         "Liveness probe: a replica that was ready is restarted once this probe has failed for two minutes",
     ),
     key(
         "start_timeout",
-        Kind::Duration,
+        ValueKind::Duration,
         "30m",
         "Maximum time from a replica's start until it is ready",
     ),
     key(
         "drain",
-        Kind::Duration,
+        ValueKind::Duration,
         "10m",
         "Maximum time for in-flight requests to finish before their replica is stopped",
     ),
     key(
         "update",
-        Kind::Choice(&["beside", "in-place"]),
+        ValueKind::Choice(&["beside", "in-place"]),
         "`beside`",
         "Rolling update strategy: `beside` waits for a new replica to be ready; `in-place` stops an old replica first",
     ),
 ];
 
-/// Most devices that one worker may ask for; more than any node has.
+/// The limit on GPUs per worker, which is more than any node has.
 const MAX_GPUS: u32 = 1_024;
-/// Most CPUs that one worker may ask for.
+/// The limit on CPUs per worker.
 const MAX_CPUS: u32 = 65_536;
 
-const WORKERS: Kind = Kind::Integer {
+const WORKERS: ValueKind = ValueKind::Integer {
     min: 1,
     max: berth_types::job::MAX_WORKERS as i64,
 };
-const GPUS: Key = key(
+const GPUS: KeySpec = key(
     "gpus",
-    Kind::Amount { max: MAX_GPUS },
+    ValueKind::Amount { max: MAX_GPUS },
     "0",
     "GPUs per worker: a whole number, or a fraction below 1 for a share of one GPU, which is not isolated",
 );
-const GPU_TYPES: Key = key(
+const GPU_TYPES: KeySpec = key(
     "gpu_types",
-    Kind::Texts,
+    ValueKind::StringList,
     "any",
     "Acceptable models: `a100`, or as `nvidia-smi` or Slurm's gres name them; matched to the nodes' spellings at submission",
 );
-const GPU_MEMORY: Key = key(
+const GPU_MEMORY: KeySpec = key(
     "gpu_memory",
-    Kind::Memory,
+    ValueKind::Memory,
     "any",
     "Minimum memory per GPU; defaults to the size in the `gpu_types` names, if they include one",
 );
-const CPUS: Key = key(
+const CPUS: KeySpec = key(
     "cpus",
-    Kind::Amount { max: MAX_CPUS },
+    ValueKind::Amount { max: MAX_CPUS },
     "1, or its GPUs' share",
     "CPUs per worker, with up to three decimals, or as `\"500m\"`",
 );
-const MEMORY: Key = key("memory", Kind::Memory, "no limit", "Host memory per worker");
-const SCRATCH: Key = key(
+const MEMORY: KeySpec = key(
+    "memory",
+    ValueKind::Memory,
+    "no limit",
+    "Host memory per worker",
+);
+const SCRATCH: KeySpec = key(
     "scratch",
-    Kind::Memory,
+    ValueKind::Memory,
     "none",
     "[Local scratch space](../operate/nodes.md#scratch-space) per worker; counted, not enforced",
 );
-const BANDWIDTH: Key = key(
+const BANDWIDTH: KeySpec = key(
     "bandwidth",
-    Kind::Amount { max: 1_000_000 },
+    ValueKind::Amount { max: 1_000_000 },
     "none",
     "Network bandwidth per worker, in Gbit/s; counted, not enforced",
 );
-const CUSTOM_RESOURCES: Key = key(
+const CUSTOM_RESOURCES: KeySpec = key(
     "custom_resources",
-    Kind::Map,
+    ValueKind::Map,
     "none",
     "A table of counts per worker, of [resources that nodes declare](../operate/nodes.md#counted-resources)",
 );
-const COMMAND: Key = key(
+const COMMAND: KeySpec = key(
     "command",
-    Kind::Command,
+    ValueKind::Command,
     "",
     "A list of the program and its arguments, or a shell string. A string runs in bash, or in `/bin/sh` if the node or image lacks bash. `echo` interprets backslash escapes unless the string begins with `#!/bin/bash`",
 );
-const WORKERS_KEY: Key = key(
+const WORKERS_KEY: KeySpec = key(
     "workers",
     WORKERS,
     "1",
     "The number of workers; at most 16,384 in the whole job",
 );
-const MIN_WORKERS: Key = key(
+const MIN_WORKERS: KeySpec = key(
     "min_workers",
     WORKERS,
     "1",
     "Minimum size of an elastic group; use instead of `workers`",
 );
-const MAX_WORKERS: Key = key(
+const MAX_WORKERS: KeySpec = key(
     "max_workers",
     WORKERS,
     "`min_workers`",
     "Maximum size; the group starts at the largest size that fits",
 );
-const SIZES: Key = key(
+const SIZES: KeySpec = key(
     "sizes",
-    Kind::Sizes,
+    ValueKind::Sizes,
     "any",
     "A non-empty list of the only sizes that the program supports, such as `[1, 2, 4]`; also sets the range if no bounds are given",
 );
-const WORKERS_PER_NODE: Key = key(
+const WORKERS_PER_NODE: KeySpec = key(
     "workers_per_node",
     WORKERS,
     "as many as fit",
     "Maximum workers of this group per node",
 );
-const GANG: Key = key(
+const GANG: KeySpec = key(
     "gang",
-    Kind::Flag,
+    ValueKind::Bool,
     "true",
     "One failed task stops all tasks; with `false`, tasks [finish independently](../jobs/workflows.md#independent-tasks). Either way, all start together",
 );
-const NODE_LABELS: Key = key(
+const NODE_LABELS: KeySpec = key(
     "node_labels",
-    Kind::Map,
+    ValueKind::Map,
     "any node",
     "A table of labels that a node must have (node selector)",
 );
 
-const PORTS: Key = key(
+const PORTS: KeySpec = key(
     "ports",
-    Kind::Integer {
+    ValueKind::Integer {
         min: 0,
         max: berth_types::resources::MAX_PORTS as i64,
     },
     "0",
     "The number of ports reserved for this worker, listed in `BERTH_PORTS`",
 );
-const NODES: Key = key(
+const NODES: KeySpec = key(
     "nodes",
-    Kind::Texts,
+    ValueKind::StringList,
     "any",
     "Names of the only nodes to use, such as `gpu[01-04]`; for a node count, use `workers` or `layout.nodes`",
 );
-const EXCLUDE_NODES: Key = key("exclude_nodes", Kind::Texts, "none", "Nodes to avoid");
-/// Words of `within`.
+const EXCLUDE_NODES: KeySpec = key(
+    "exclude_nodes",
+    ValueKind::StringList,
+    "none",
+    "Nodes to avoid",
+);
+/// The allowed values of `within`.
 pub static WITHIN: &[&str] = &["node", "nvlink", "rack", "pod", "spine"];
-const WITHIN_KEY: Key = key(
+const WITHIN_KEY: KeySpec = key(
     "within",
-    Kind::Choice(WITHIN),
+    ValueKind::Choice(WITHIN),
     "as close as free resources allow",
     "Topology constraint: keep all workers in one `node`, `nvlink` domain, `rack`, `pod` or `spine`",
 );
 
 /// Keys of `[groups.resources]`.
-pub static RESOURCES: &[Key] = &[
+pub static RESOURCES: &[KeySpec] = &[
     GPUS,
     GPU_TYPES,
     GPU_MEMORY,
@@ -296,10 +299,10 @@ pub static RESOURCES: &[Key] = &[
 ];
 
 /// Keys of `[[groups]]`.
-pub static GROUP: &[Key] = &[
+pub static GROUP: &[KeySpec] = &[
     key(
         "name",
-        Kind::Text,
+        ValueKind::String,
         "`worker`",
         "The group's name, unique in the job",
     ),
@@ -312,7 +315,7 @@ pub static GROUP: &[Key] = &[
     GANG,
     key(
         "resources",
-        Kind::Table(RESOURCES),
+        ValueKind::Table(RESOURCES),
         "1 CPU",
         "[The resource request of each worker](#resources)",
     ),
@@ -330,13 +333,13 @@ pub static GROUP: &[Key] = &[
     super::role::KEYS[6],
 ];
 
-/// Words of `if_unmet`.
+/// The allowed values of `if_unmet`.
 pub static UNMET: &[&str] = &["end", "hold"];
-/// Words of `gpu_binding`.
+/// The allowed values of `gpu_binding`.
 pub static GPU_BINDING: &[&str] = &["task", "node"];
 
-/// Keys of the document that describe the only group of a job in the short form.
-pub static SHORT: &[Key] = &[
+/// The top-level keys that describe the single group of a job without `[[groups]]`.
+pub static SHORT_FORM: &[KeySpec] = &[
     COMMAND,
     WORKERS_KEY,
     MIN_WORKERS,
@@ -360,23 +363,23 @@ pub static SHORT: &[Key] = &[
     super::layout::LAYOUT,
 ];
 
-/// Keys of the document itself, the short form's included.
-pub static JOB: &[Key] = &[
+/// All top-level keys, including those of the short form.
+pub static JOB: &[KeySpec] = &[
     key(
         "name",
-        Kind::Text,
+        ValueKind::String,
         "the file's name",
         "The job's name: at most 128 bytes, without `/`",
     ),
     key(
         "user",
-        Kind::Text,
+        ValueKind::String,
         "you",
         "The job's owner; honoured only for [admins of a master's host](../operate/security.md#one-host)",
     ),
     key(
         "queue",
-        Kind::Text,
+        ValueKind::String,
         "`default`",
         "The job's [queue](../operate/queues.md) (partition, in Slurm)",
     ),
@@ -384,7 +387,7 @@ pub static JOB: &[Key] = &[
     super::layout::BOOKING,
     key(
         "priority",
-        Kind::Integer {
+        ValueKind::Integer {
             min: i32::MIN as i64,
             max: i32::MAX as i64,
         },
@@ -393,13 +396,13 @@ pub static JOB: &[Key] = &[
     ),
     key(
         "groups",
-        Kind::Tables(GROUP),
+        ValueKind::TableList(GROUP),
         "one",
         "A list of [groups](#groups) of identical workers",
     ),
     key(
         "launcher",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "The [framework](../jobs/frameworks.md) to start: a name from `berth launchers`, or a file",
     ),
@@ -426,13 +429,13 @@ pub static JOB: &[Key] = &[
     super::layout::LAYOUT,
     key(
         "array",
-        Kind::Text,
+        ValueKind::String,
         "one job",
         "The indices of a [job array](../jobs/workflows.md#arrays), such as `0-99`; with `0-99%10`, ten run at a time",
     ),
     key(
         "max_failures",
-        Kind::Integer {
+        ValueKind::Integer {
             min: 1,
             max: u32::MAX as i64,
         },
@@ -441,146 +444,146 @@ pub static JOB: &[Key] = &[
     ),
     key(
         "parameters",
-        Kind::Parameters,
+        ValueKind::Parameters,
         "none",
         "[Values](../jobs/workflows.md#parameters) for the array elements, as in a hyperparameter sweep: every combination of these lists, or one table per element",
     ),
     key(
         "after",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "The job's [dependencies](../jobs/workflows.md#job-dependencies), by id or name, each with a condition: `41:ok`, `41:any`, `41:failed`, `41:started` or `41:each`",
     ),
     key(
         "after_one_of",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Start when any one dependency is satisfied",
     ),
     key(
         "after_delay",
-        Kind::Duration,
+        ValueKind::Duration,
         "none",
         "How long a `started` dependency must have been running",
     ),
     key(
         "if_unmet",
-        Kind::Choice(UNMET),
+        ValueKind::Choice(UNMET),
         "`end`",
         "What happens to the job if `after` can never be satisfied: `end` or `hold`",
     ),
     key(
         "one_at_a_time",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Jobs of the same name and user run one after the other (singleton)",
     ),
     key(
         "begin",
-        Kind::Text,
+        ValueKind::String,
         "now",
         "The earliest start, as a duration or a [time](#values), such as `2h` or `20:00` (UTC)",
     ),
-    key("hold", Kind::Flag, "false", "Wait for `berth release`"),
+    key("hold", ValueKind::Bool, "false", "Wait for `berth release`"),
     key(
         "ends_with",
-        Kind::Text,
+        ValueKind::String,
         "all groups",
         "The job ends when this group ends; other groups (sidecars such as TensorBoard) are then stopped",
     ),
     key(
         "signal",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "A warning signal before the time limit, such as `USR1@120s`; sent to the processes that handle it",
     ),
     key(
         "gpu_binding",
-        Kind::Choice(GPU_BINDING),
+        ValueKind::Choice(GPU_BINDING),
         "`task`",
         "[Which GPUs a task sees](environment.md#gpus): its own (`task`), or those of all tasks on its node, by `LOCAL_RANK` (`node`)",
     ),
     key(
         "slurm_env",
-        Kind::Flag,
+        ValueKind::Bool,
         "true",
         "Set [Slurm's variables](environment.md#slurms-variables)",
     ),
     key(
         "allocation",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Run the command [on the first worker only](../jobs/interactive.md#allocations)",
     ),
     key(
         "jobs",
-        Kind::Jobs,
+        ValueKind::Jobs,
         "one job",
         "A table of the jobs of a [workflow](../jobs/workflows.md#workflows); other top-level keys apply to all of them",
     ),
     key(
         "env",
-        Kind::Map,
+        ValueKind::Map,
         "none",
         "A table of environment variables for every task",
     ),
     key(
         "env_from_submitter",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "Names of variables to copy from your environment; each must be set",
     ),
     key(
         "work_dir",
-        Kind::Path,
+        ValueKind::Path,
         "where you submit",
         "The working directory; if the default is missing or not writable on the node, a temporary directory is used",
     ),
     key(
         "checkpoint",
-        Kind::Table(CHECKPOINT),
+        ValueKind::Table(CHECKPOINT),
         "3 in the agent's own directory",
         "A table of [checkpoint settings](#checkpoint)",
     ),
     key(
         "restart",
-        Kind::Table(RESTART),
+        ValueKind::Table(RESTART),
         "3 restarts",
         "A table of [restart and retry settings](#restart)",
     ),
     key(
         "time_limit",
-        Kind::Duration,
+        ValueKind::Duration,
         "its queue's, or none",
         "The [maximum wall time](../jobs/checkpoints.md#time-limits) of one attempt",
     ),
     key(
         "expected",
-        Kind::Duration,
+        ValueKind::Duration,
         "unknown",
         "The estimated runtime, for backfill and policies",
     ),
     key(
         "grace",
-        Kind::Duration,
+        ValueKind::Duration,
         "`10s`",
         "The grace period between SIGTERM and SIGKILL",
     ),
     key(
         "start_now",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Reject the job unless it can start in the next scheduling round",
     ),
     key(
         "speculation",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Start [speculative copies](../jobs/workflows.md#independent-tasks) of straggler tasks in a group with `gang = false`",
     ),
     key(
         "kind",
-        Kind::Choice(&["job", "service"]),
+        ValueKind::Choice(&["job", "service"]),
         "`job`",
         "`job`, or `service` for an inference service, which runs until it is cancelled and has [more keys](#service)",
     ),
@@ -594,37 +597,37 @@ pub static JOB: &[Key] = &[
     SERVICE[7],
     key(
         "share_gpus",
-        Kind::Flag,
+        ValueKind::Bool,
         "the queue's setting",
         "[Share its GPUs](../operate/queues.md#sharing-gpus) with another job if both leave them mostly idle",
     ),
     key(
         "borrow",
-        Kind::Flag,
+        ValueKind::Bool,
         "only with `berth.Gang`",
         "Let Berth resize an elastic job within its worker range, so that it [grows into idle GPUs](../jobs/resizing.md#borrowing-idle-gpus)",
     ),
     key(
         "preemptible",
-        Kind::Flag,
+        ValueKind::Bool,
         "true",
         "With `false`, the job is never [preempted for optimisation](../operate/priorities.md#preemption); a higher priority, a quota or a drain can still stop it",
     ),
     key(
         "gradient_compression",
-        Kind::Choice(&["fp16", "bf16", "powersgd"]),
+        ValueKind::Choice(&["fp16", "bf16", "powersgd"]),
         "none",
         "`fp16`, `bf16` or `powersgd`, [for DDP](../jobs/resizing.md#gradient-compression); changes numerical results",
     ),
     key(
         "notify",
-        Kind::Table(super::notify::KEYS),
+        ValueKind::Table(super::notify::KEYS),
         "as `berth notify` shows",
         "A table of [notification settings](#notify)",
     ),
     key(
         "dashboard",
-        Kind::Integer {
+        ValueKind::Integer {
             min: 1,
             max: 65_535,
         },
@@ -633,78 +636,78 @@ pub static JOB: &[Key] = &[
     ),
     key(
         "labels",
-        Kind::Map,
+        ValueKind::Map,
         "none",
         "A table of user-defined strings",
     ),
     key(
         "output",
-        Kind::Text,
+        ValueKind::String,
         "the agent's log of the task",
         "A [file for standard output](../jobs/files.md#output-files), such as `logs/%x-%j.txt`, relative to the working directory",
     ),
     key(
         "error",
-        Kind::Text,
+        ValueKind::String,
         "same as `output`",
         "A file for standard error",
     ),
     key(
         "append",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Append to `output` and `error` instead of truncating them",
     ),
     key(
         "upload",
-        Kind::Path,
+        ValueKind::Path,
         "none",
         "A [directory to upload with the job](../jobs/files.md#uploads), instead of `work_dir`",
     ),
     key(
         "download",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "Patterns of the [result files to download](../jobs/files.md#results), such as `out/**`",
     ),
     key(
         "datasets",
-        Kind::Map,
+        ValueKind::Map,
         "none",
         "A table of [paths or URLs](../jobs/files.md#datasets) by name; fetched once per node, and found in `BERTH_DATASET_NAME`",
     ),
     key(
         "secrets",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "Names of [secrets](../jobs/secrets.md) to expose as environment variables",
     ),
     key(
         "secret_files",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "Names of secrets to expose as files; the variable holds the path",
     ),
     key(
         "image",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "A [container image](../jobs/containers.md): `docker://REPOSITORY:TAG`, an image file, a directory, or `sha256:DIGEST`",
     ),
     key(
         "mounts",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "Host paths to bind-mount into the container, each as `SOURCE[:TARGET][:ro]`",
     ),
 ];
 
-/// The table that a key belongs to, when it is known somewhere but not where it was found.
-pub(super) fn home_of(name: &str) -> Option<&'static str> {
+/// Names the table in which a misplaced key belongs.
+pub(super) fn table_for_key(name: &str) -> Option<&'static str> {
     if name != "world" && super::role::KEYS.iter().any(|key| key.name == name) {
         return Some("the top level");
     }
-    let tables: [(&str, &[Key]); 5] = [
+    let tables: [(&str, &[KeySpec]); 5] = [
         ("the top level", JOB),
         ("[[groups]]", GROUP),
         ("[groups.resources]", RESOURCES),
@@ -715,6 +718,6 @@ pub(super) fn home_of(name: &str) -> Option<&'static str> {
     tables
         .iter()
         .rev()
-        .find(|(_, keys)| keys.iter().any(|k| k.name == name))
+        .find(|(_, keys)| keys.iter().any(|key| key.name == name))
         .map(|(table, _)| *table)
 }

@@ -1,120 +1,121 @@
-//! `layout`, a group by nodes and tasks, and `booking`, the names under which a job runs.
+//! The tables `layout`, which sizes a group by nodes and tasks, and `accounting`, which names a job's account, QOS and
+//! reservation.
 
 use std::sync::Arc;
 
 use berth_types::layout::MAX_LAYOUT_TASKS;
-use berth_types::{Booking, Fault, Layout};
+use berth_types::{JobAccounting, SlurmLayout, ValidationError};
 
-use super::keys::{Key, Kind, key};
-use super::reader::Table;
+use super::keys::{KeySpec, ValueKind, key};
+use super::reader::KeyReader;
 
-const fn count(name: &'static str, default: &'static str, doc: &'static str) -> Key {
+const fn count_key(name: &'static str, default: &'static str, doc: &'static str) -> KeySpec {
     let max = MAX_LAYOUT_TASKS as i64;
-    key(name, Kind::Integer { min: 0, max }, default, doc)
+    key(name, ValueKind::Integer { min: 0, max }, default, doc)
 }
 
-const KEYS: &[Key] = &[
-    count(
+const KEYS: &[KeySpec] = &[
+    count_key(
         "nodes",
         "as few as fit the request",
         "Minimum number of nodes",
     ),
-    count("max_nodes", "`nodes`", "Maximum number of nodes"),
-    count("tasks", "derived", "Total tasks across all nodes"),
-    count(
+    count_key("max_nodes", "`nodes`", "Maximum number of nodes"),
+    count_key("tasks", "derived", "Total tasks across all nodes"),
+    count_key(
         "tasks_per_node",
         "derived",
         "Tasks on each node; a maximum if `tasks` is also set",
     ),
-    count("tasks_per_gpu", "derived", "Tasks for each GPU"),
-    count("cpus_per_task", "1", "CPUs of each task"),
-    count("cpus_per_gpu", "derived", "CPUs for each GPU"),
-    count("cpus_per_node", "derived", "Minimum CPUs on each node"),
-    count("gpus", "0", "Total GPUs across all nodes"),
-    count("gpus_per_node", "derived", "GPUs on each node"),
-    count("gpus_per_task", "derived", "GPUs of each task"),
+    count_key("tasks_per_gpu", "derived", "Tasks for each GPU"),
+    count_key("cpus_per_task", "1", "CPUs of each task"),
+    count_key("cpus_per_gpu", "derived", "CPUs for each GPU"),
+    count_key("cpus_per_node", "derived", "Minimum CPUs on each node"),
+    count_key("gpus", "0", "Total GPUs across all nodes"),
+    count_key("gpus_per_node", "derived", "GPUs on each node"),
+    count_key("gpus_per_task", "derived", "GPUs of each task"),
     key(
         "memory_per_node",
-        Kind::Memory,
+        ValueKind::Memory,
         "none",
         "Memory on each node",
     ),
     key(
         "memory_per_cpu",
-        Kind::Memory,
+        ValueKind::Memory,
         "the queue's",
         "Memory for each CPU",
     ),
     key(
         "memory_per_gpu",
-        Kind::Memory,
+        ValueKind::Memory,
         "none",
         "Memory for each GPU",
     ),
     key(
         "whole_nodes",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Exclusive nodes: allocate all their CPUs and GPUs",
     ),
     key(
         "all_memory",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Allocate all memory of each node",
     ),
     key(
         "overcommit",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "All tasks on a node share one task's CPUs",
     ),
     key(
         "features",
-        Kind::Texts,
+        ValueKind::StringList,
         "any node",
         "Constraints such as `[\"a100&nvme\", \"h100\"]`: a node must have every feature of at least one item, in its `features` label or as its GPU model",
     ),
 ];
 
-pub(super) const LAYOUT: Key = key(
+pub(super) const LAYOUT: KeySpec = key(
     "layout",
-    Kind::Table(KEYS),
+    ValueKind::Table(KEYS),
     "none",
     "[Nodes and tasks](#layout), instead of workers and their resources",
 );
 
-pub(super) const ACCOUNTING: Key = key(
+pub(super) const ACCOUNTING: KeySpec = key(
     "accounting",
-    Kind::Table(&[
+    ValueKind::Table(&[
         key(
             "account",
-            Kind::Text,
+            ValueKind::String,
             "the user's name",
             "The team (account) to charge",
         ),
         key(
             "qos",
-            Kind::Text,
+            ValueKind::String,
             "`normal`",
             "The quality of service (QoS)",
         ),
-        key("comment", Kind::Text, "none", "Free text"),
+        key("comment", ValueKind::String, "none", "Free text"),
         key(
             "wckey",
-            Kind::Text,
+            ValueKind::String,
             "none",
             "A name for the kind of workload",
         ),
         key(
             "reservation",
-            Kind::Text,
+            ValueKind::String,
             "none",
             "The [reservation](../operate/queues.md#reservations) to run in",
         ),
         key(
             "other_queues",
-            Kind::Texts,
+            ValueKind::StringList,
             "none",
             "Further queues; the job starts in the one that has room first",
         ),
@@ -123,15 +124,15 @@ pub(super) const ACCOUNTING: Key = key(
     "A table of [accounting settings](#accounting): account, QoS and reservation",
 );
 
-pub(super) const BOOKING: Key = key(
+pub(super) const BOOKING: KeySpec = key(
     "booking",
     ACCOUNTING.kind,
     "none",
     "An alias of `accounting`",
 );
 
-/// What a layout decides.
-const DERIVED: [&str; 7] = [
+/// The keys that a layout determines, and that therefore cannot be set together with one.
+const DERIVED_KEYS: [&str; 7] = [
     "workers",
     "min_workers",
     "max_workers",
@@ -141,24 +142,27 @@ const DERIVED: [&str; 7] = [
     "memory",
 ];
 
-pub(super) fn read(group: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Layout>> {
+pub(super) fn read(
+    group: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<Arc<SlurmLayout>> {
     group.get("layout")?;
-    let is_said = |name: &&str| {
+    let is_set = |name: &&str| {
         group.has(name)
             || group
                 .get("resources")
-                .is_some_and(|own| own.get(name).is_some())
+                .is_some_and(|resources| resources.get(name).is_some())
     };
-    for name in DERIVED.into_iter().filter(is_said) {
-        faults.push(Fault::new(
+    for name in DERIVED_KEYS.into_iter().filter(is_set) {
+        errors.push(ValidationError::new(
             group.path("layout"),
             format!("given beside `{name}`"),
             "move it into the layout, or drop the layout",
         ));
     }
-    let table = group.table("layout", faults);
-    let mut count = |name| table.integer(name, faults).unwrap_or(0);
-    Some(Arc::new(Layout {
+    let table = group.table("layout", errors);
+    let mut count = |name| table.integer(name, errors).unwrap_or(0);
+    Some(Arc::new(SlurmLayout {
         nodes: count("nodes"),
         max_nodes: count("max_nodes"),
         tasks: count("tasks"),
@@ -170,27 +174,30 @@ pub(super) fn read(group: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Lay
         gpus: count("gpus"),
         gpus_per_node: count("gpus_per_node"),
         gpus_per_task: count("gpus_per_task"),
-        mem_per_node_bytes: table.memory_bytes("memory_per_node", faults).unwrap_or(0),
-        mem_per_cpu_bytes: table.memory_bytes("memory_per_cpu", faults).unwrap_or(0),
-        mem_per_gpu_bytes: table.memory_bytes("memory_per_gpu", faults).unwrap_or(0),
-        whole_nodes: table.flag("whole_nodes", faults).unwrap_or(false),
-        all_memory: table.flag("all_memory", faults).unwrap_or(false),
-        overcommit: table.flag("overcommit", faults).unwrap_or(false),
-        features: table.texts("features", faults).unwrap_or_default(),
+        mem_per_node_bytes: table.memory_bytes("memory_per_node", errors).unwrap_or(0),
+        mem_per_cpu_bytes: table.memory_bytes("memory_per_cpu", errors).unwrap_or(0),
+        mem_per_gpu_bytes: table.memory_bytes("memory_per_gpu", errors).unwrap_or(0),
+        whole_nodes: table.boolean("whole_nodes", errors).unwrap_or(false),
+        all_memory: table.boolean("all_memory", errors).unwrap_or(false),
+        overcommit: table.boolean("overcommit", errors).unwrap_or(false),
+        features: table.strings("features", errors).unwrap_or_default(),
     }))
 }
 
-pub(super) fn read_booking(job: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Booking>> {
-    let spelling = job.spelling("accounting", "booking", faults);
-    job.get(spelling)?;
-    let table = job.table(spelling, faults);
-    let mut text = |name| table.text(name, faults).unwrap_or_default();
-    Some(Arc::new(Booking {
+pub(super) fn read_accounting(
+    job: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<Arc<JobAccounting>> {
+    let name_used = job.name_or_alias("accounting", "booking", errors);
+    job.get(name_used)?;
+    let table = job.table(name_used, errors);
+    let mut text = |name| table.string(name, errors).unwrap_or_default();
+    Some(Arc::new(JobAccounting {
         account: text("account"),
         qos: text("qos"),
         comment: text("comment"),
         wckey: text("wckey"),
         reservation: text("reservation"),
-        other_queues: table.texts("other_queues", faults).unwrap_or_default(),
+        other_queues: table.strings("other_queues", errors).unwrap_or_default(),
     }))
 }

@@ -1,6 +1,6 @@
-//! Job files as people write them: habits of other tools, of Windows, and of languages with looser types.
+//! Tests that job files may follow the conventions of other tools, of Windows, and of loosely typed languages.
 
-use berth_types::{Fault, LostNodeRule};
+use berth_types::{LostNodePolicy, ValidationError};
 
 use super::tests::{read_text, submitter};
 use super::*;
@@ -18,7 +18,7 @@ labels: { <<: [*names, *where], disk: none }
 command: nvidia-smi
 gpus: 1
 ";
-    let spec = read_text(text, Format::Yaml).unwrap();
+    let spec = read_text(text, JobFileFormat::Yaml).unwrap();
     assert_eq!(spec.groups[0].node_labels["zone"], "a");
     assert_eq!(spec.groups[0].resources.millicpu, 2_000);
     assert_eq!(spec.labels["team"], "vision");
@@ -26,7 +26,7 @@ gpus: 1
 }
 
 #[test]
-fn texts_are_taken_as_they_are_written() {
+fn string_values_keep_their_source_spelling() {
     let toml = "
 name = 2024
 command = [\"t\", \"--lr\", 1e-3]
@@ -45,7 +45,7 @@ gpu_types: a100, h100
 gpus: 1
 env: { LR: 0.10, SEED: 1_000, DEBUG: true, DAY: 2026-01-02 }
 ";
-    let spec = read_text(toml, Format::Toml).unwrap();
+    let spec = read_text(toml, JobFileFormat::Toml).unwrap();
     assert_eq!(spec.name, "2024");
     assert_eq!(spec.groups[0].command, ["t", "--lr", "1e-3"]);
     assert_eq!(spec.groups[0].resources.gpu_types, ["a100", "h100"]);
@@ -53,7 +53,7 @@ env: { LR: 0.10, SEED: 1_000, DEBUG: true, DAY: 2026-01-02 }
     assert_eq!(spec.env["SEED"], "1_000");
     assert_eq!(spec.env["DEBUG"], "true");
     assert_eq!(spec.env["DAY"], "2026-01-02");
-    assert_eq!(read_text(yaml, Format::Yaml), Ok(spec));
+    assert_eq!(read_text(yaml, JobFileFormat::Yaml), Ok(spec));
 }
 
 #[test]
@@ -68,14 +68,14 @@ memory: 16G
 time_limit: 1-12:00:00
 restart: { on_lost_node: Wait, max_restarts: 2.0 }
 "#;
-    let spec = read_text(text, Format::Yaml).unwrap();
+    let spec = read_text(text, JobFileFormat::Yaml).unwrap();
     let group = &spec.groups[0];
     assert_eq!((group.min_workers, group.gang), (4, false));
     assert_eq!(group.resources.milligpu, 500);
     assert_eq!(group.resources.millicpu, 1_500);
     assert_eq!(group.resources.mem_bytes, 16 << 30);
     assert_eq!(spec.time_limit_ms, 36 * 3_600_000);
-    assert_eq!(spec.restart.on_lost_node, LostNodeRule::Wait);
+    assert_eq!(spec.restart.on_lost_node, LostNodePolicy::Wait);
     assert_eq!(spec.restart.max_restarts, 2);
 }
 
@@ -90,7 +90,7 @@ fn json_may_have_comments_and_trailing_commas() {
 	"workers": 2,
 }
 "#;
-    let spec = read_text(text, Format::Yaml).unwrap();
+    let spec = read_text(text, JobFileFormat::Yaml).unwrap();
     assert_eq!(spec.groups[0].command[2], "curl http://x/ // 'y' /* z */");
     assert_eq!(spec.env["URL"], "http://x//y");
     assert_eq!(spec.env["QUOTE"], "\" // z");
@@ -98,9 +98,9 @@ fn json_may_have_comments_and_trailing_commas() {
 }
 
 #[test]
-fn files_from_windows_are_the_same_job() {
+fn windows_encodings_and_line_endings_are_accepted() {
     let text = "name = \"win\"\ncommand = '''\nset -e\necho done\n'''\n";
-    let expected = read_text(text, Format::Toml).unwrap();
+    let expected = read_text(text, JobFileFormat::Toml).unwrap();
     assert_eq!(expected.groups[0].command[2], "set -e\necho done\n");
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let utf16 = |unit: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(unit).collect();
@@ -111,20 +111,20 @@ fn files_from_windows_are_the_same_job() {
         utf16(u16::to_be_bytes),
     ];
     for file in files {
-        assert_eq!(Format::guess(&file), Format::Toml);
-        let document = parse(&file, Format::Toml).unwrap();
+        assert_eq!(JobFileFormat::guess(&file), JobFileFormat::Toml);
+        let document = parse(&file, JobFileFormat::Toml).unwrap();
         assert_eq!(read(&document, &submitter()).as_ref(), Ok(&expected));
     }
 }
 
-fn fields(document: &Document) -> Vec<String> {
-    let faults = read(document, &submitter()).unwrap_err();
-    let field = |fault: Fault| fault.field;
-    faults.into_iter().map(field).collect()
+fn error_fields(document: &JobDocument) -> Vec<String> {
+    let errors = read(document, &submitter()).unwrap_err();
+    let field = |error: ValidationError| error.field;
+    errors.into_iter().map(field).collect()
 }
 
 #[test]
-fn faults_are_told_with_their_lines() {
+fn errors_include_line_numbers() {
     let toml = "
 command = \"true\"
 [env]
@@ -144,35 +144,35 @@ groups:
   resources:
     gpus: many
 ";
-    let mut toml = parse(toml.as_bytes(), Format::Toml).unwrap();
-    let of_restart = ["line 7: restart.backof", "line 6: restart.max_restarts"];
-    assert_eq!(fields(&toml)[..2], of_restart);
-    assert_eq!(fields(&toml)[2..], ["line 3: env"]);
-    let yaml = parse(yaml.as_bytes(), Format::Yaml).unwrap();
+    let mut toml = parse(toml.as_bytes(), JobFileFormat::Toml).unwrap();
+    let restart_fields = ["line 7: restart.backof", "line 6: restart.max_restarts"];
+    assert_eq!(error_fields(&toml)[..2], restart_fields);
+    assert_eq!(error_fields(&toml)[2..], ["line 3: env"]);
+    let yaml = parse(yaml.as_bytes(), JobFileFormat::Yaml).unwrap();
     let expected = [
         "line 10: groups[1].resources.gpus",
         "line 8: groups[1].node_labels.app.x",
         "line 3: time_limit",
         "line 6: groups[0].command",
     ];
-    assert_eq!(fields(&yaml), expected);
-    // What was set on the command line has no line.
-    set(&mut toml, "restart.max_restarts=x").unwrap();
-    assert_eq!(fields(&toml)[1], "restart.max_restarts");
+    assert_eq!(error_fields(&yaml), expected);
+    // A value from `--set` has no line number.
+    apply_override(&mut toml, "restart.max_restarts=x").unwrap();
+    assert_eq!(error_fields(&toml)[1], "restart.max_restarts");
 }
 
 #[test]
-fn standard_input_may_be_either_language() {
+fn format_is_guessed_from_content() {
     for (text, format) in [
-        ("command = \"true\"", Format::Toml),
-        ("command: true", Format::Yaml),
-        ("[[groups]]\ncommand = [", Format::Toml),
-        ("groups:\n- command: [", Format::Yaml),
-        ("", Format::Toml),
-        ("# why: so\n\"x-a:b\" = 1", Format::Toml),
-        ("command: |\n  x = 1", Format::Yaml),
-        ("{\"command\": \"x = 1\"}", Format::Yaml),
+        ("command = \"true\"", JobFileFormat::Toml),
+        ("command: true", JobFileFormat::Yaml),
+        ("[[groups]]\ncommand = [", JobFileFormat::Toml),
+        ("groups:\n- command: [", JobFileFormat::Yaml),
+        ("", JobFileFormat::Toml),
+        ("# why: so\n\"x-a:b\" = 1", JobFileFormat::Toml),
+        ("command: |\n  x = 1", JobFileFormat::Yaml),
+        ("{\"command\": \"x = 1\"}", JobFileFormat::Yaml),
     ] {
-        assert_eq!(Format::guess(text.as_bytes()), format, "{text}");
+        assert_eq!(JobFileFormat::guess(text.as_bytes()), format, "{text}");
     }
 }

@@ -2,24 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_template::placeholder::is_of_name;
+use berth_template::placeholder::is_name_char;
 use berth_types::{GroupSpec, JobSpec};
 
 use super::scheduling::is_set_by_berth;
 
-/// The node or the shell sets these.
-const PROVIDED: &str =
+/// Variables that the node or the shell sets.
+const PROVIDED_VARIABLES: &str =
     "PATH HOME USER LOGNAME SHELL LANG LC_ALL LC_CTYPE TZ TMPDIR PWD OLDPWD SHLVL HOSTNAME IFS _
     OMP_NUM_THREADS PYTHONUNBUFFERED SLURMD_NODENAME";
-/// Frameworks read these, so no command mentions them.
-const WELL_KNOWN: &str = "HF_HOME HF_TOKEN HF_ENDPOINT HF_HUB_CACHE HF_HUB_OFFLINE HF_DATASETS_CACHE HF_DATASETS_OFFLINE
+/// Variables that frameworks read without the command mentioning them.
+const WELL_KNOWN_VARIABLES: &str = "HF_HOME HF_TOKEN HF_ENDPOINT HF_HUB_CACHE HF_HUB_OFFLINE HF_DATASETS_CACHE HF_DATASETS_OFFLINE
     HUGGING_FACE_HUB_TOKEN HUGGINGFACE_HUB_CACHE TRANSFORMERS_CACHE TRANSFORMERS_OFFLINE TORCH_HOME PYTORCH_CUDA_ALLOC_CONF
     PYTORCH_ALLOC_CONF CUBLAS_WORKSPACE_CONFIG CUDA_LAUNCH_BLOCKING KERAS_BACKEND TFDS_DATA_DIR PYTHONHASHSEED";
 const WELL_KNOWN_PREFIXES: [&str; 9] = [
     "WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "NCCL_", "JAX_", "XLA_", "VLLM_",
 ];
-/// What stands before the name of a variable that a shell, Python or Hydra reads.
-const READERS: [&str; 7] = [
+/// The text that precedes a variable's name where a shell, Python or Hydra reads it.
+const READ_PREFIXES: [&str; 7] = [
     "$",
     "${",
     "printenv",
@@ -34,7 +34,7 @@ const READERS: [&str; 7] = [
 pub struct MissingEnv(BTreeSet<String>);
 
 impl MissingEnv {
-    /// Adds those of a job. `read_script` returns the text of a script that a command names.
+    /// Adds a job's missing variables. `read_script` returns the text of a script that a command names.
     pub fn add(
         &mut self,
         spec: &JobSpec,
@@ -48,21 +48,22 @@ impl MissingEnv {
             let scripts = words.filter(|word| {
                 [".sh", ".bash", ".py", ".env"]
                     .iter()
-                    .any(|end| word.ends_with(end))
+                    .any(|suffix| word.ends_with(suffix))
             });
             let scripts = Vec::from_iter(scripts.filter_map(&mut *read_script));
             let uses = first_uses([&command].into_iter().chain(&scripts));
             let missing = submitter.iter().filter(|(name, value)| {
                 let is_needed = uses
                     .get(name.as_str())
-                    .map_or_else(|| is_well_known(name), |first| *first == Use::Read);
+                    .map_or_else(|| is_well_known(name), |first| *first == VariableUse::Read);
                 is_needed && !value.is_empty() && !is_provided(spec, group, name)
             });
             self.0.extend(missing.map(|(name, _)| name.clone()));
         }
     }
 
-    /// At most two lines, without any value. Credentials belong in secrets, because a job's record shows its `env`.
+    /// Returns at most two warnings, which contain names but no values. Credentials belong in secrets, because a job's
+    /// record shows its `env`.
     pub fn warnings(&self) -> Vec<String> {
         let (secret, plain): (Vec<_>, Vec<_>) = self
             .0
@@ -86,21 +87,21 @@ impl MissingEnv {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum VariableUse {
     Read,
     Assigned,
 }
 
 /// Whether each variable is read before it is assigned. This is a heuristic, which parses neither shell nor Python.
-fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, Use> {
+fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, VariableUse> {
     let mut uses = BTreeMap::new();
     let lines = texts
         .flat_map(|text| text.lines())
         .filter(|line| !line.trim_start().starts_with('#'));
     for statement in lines.flat_map(|line| line.split([';', '&'])) {
         let (mut offset, mut assigned) = (0, Vec::new());
-        for piece in statement.split_inclusive(|c| !is_of_name(c)) {
-            let name = piece.trim_end_matches(|c| !is_of_name(c));
+        for piece in statement.split_inclusive(|c| !is_name_char(c)) {
+            let name = piece.trim_end_matches(|c| !is_name_char(c));
             let (before, after) = (&statement[..offset], &statement[offset + name.len()..]);
             offset += piece.len();
             if name.is_empty() {
@@ -109,8 +110,8 @@ fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, 
             let before = before.trim_end_matches([' ', '"', '\'']);
             if after.trim_start_matches(['"', '\'']).starts_with("] = ") {
                 assigned.push(name);
-            } else if READERS.iter().any(|reader| before.ends_with(reader)) {
-                uses.entry(name).or_insert(Use::Read);
+            } else if READ_PREFIXES.iter().any(|prefix| before.ends_with(prefix)) {
+                uses.entry(name).or_insert(VariableUse::Read);
             } else if after.starts_with('=')
                 || ["for", "read", "read -r"]
                     .iter()
@@ -121,7 +122,7 @@ fn first_uses<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeMap<&'a str, 
         }
         // `LR=${LR:-0.1}` reads before it assigns.
         for name in assigned {
-            uses.entry(name).or_insert(Use::Assigned);
+            uses.entry(name).or_insert(VariableUse::Assigned);
         }
     }
     uses
@@ -133,7 +134,10 @@ fn is_well_known(name: &str) -> bool {
         .iter()
         .any(|prefix| name.starts_with(prefix))
         && !name.ends_with("_VERSION");
-    has_prefix || WELL_KNOWN.split_whitespace().any(|known| known == name)
+    has_prefix
+        || WELL_KNOWN_VARIABLES
+            .split_whitespace()
+            .any(|candidate| candidate == name)
 }
 
 fn is_provided(spec: &JobSpec, group: &GroupSpec, name: &str) -> bool {
@@ -143,13 +147,15 @@ fn is_provided(spec: &JobSpec, group: &GroupSpec, name: &str) -> bool {
         .flat_map(|array| &array.axes)
         .flat_map(|axis| &axis.names);
     let secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
-    let of_role = group.role.iter().flat_map(|role| role.env.keys());
+    let role_names = group.role.iter().flat_map(|role| role.env.keys());
     is_set_by_berth(name)
-        || PROVIDED.split_whitespace().any(|provided| provided == name)
+        || PROVIDED_VARIABLES
+            .split_whitespace()
+            .any(|provided| provided == name)
         || spec
             .env
             .keys()
-            .chain(of_role)
+            .chain(role_names)
             .chain(parameters)
             .chain(secrets)
             .any(|set| set == name)
@@ -162,7 +168,7 @@ fn is_credential(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Format, tests::read_text};
+    use super::super::{JobFileFormat, tests::read_text};
     use super::*;
 
     fn warnings(file: &str, script: &str, names: &str) -> Vec<String> {
@@ -172,7 +178,7 @@ mod tests {
             .collect();
         let mut missing = MissingEnv::default();
         missing.add(
-            &read_text(file, Format::Toml).unwrap(),
+            &read_text(file, JobFileFormat::Toml).unwrap(),
             &submitter,
             &mut |_| Some(script.into()),
         );
@@ -180,8 +186,8 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_is_missed_if_it_is_read_before_anything_sets_it() {
-        for (command, keys, script, is_missed) in [
+    fn variable_is_missing_if_read_before_assignment() {
+        for (command, keys, script, is_missing) in [
             ("mkdir größe/$RUN", "", "", true),
             ("RUN=${RUN:-a}; echo $RUN", "", "", true),
             ("sh go.sh; date", "", "cd \"${RUN}\"", true),
@@ -198,16 +204,16 @@ mod tests {
             ("echo $RUN", "secrets = ['RUN']", "", false),
         ] {
             let file = format!("command = '{command}'\n{keys}");
-            let found = warnings(&file, script, "RUN HOME RANK NCCL_VERSION");
-            assert_eq!(found.len(), usize::from(is_missed), "{file} {script}");
+            let lines = warnings(&file, script, "RUN HOME RANK NCCL_VERSION");
+            assert_eq!(lines.len(), usize::from(is_missing), "{file} {script}");
         }
     }
 
     #[test]
-    fn frameworks_need_no_mention_and_tokens_belong_in_secrets() {
+    fn framework_variables_are_reported_and_tokens_suggest_secrets() {
         let file = "command = 'train'\nenv_from_submitter = ['WANDB_MODE']";
-        let found = warnings(file, "", "HF_HOME HF_TOKEN WANDB_MODE");
-        assert!(found[0].ends_with(r#"`env_from_submitter = ["HF_HOME"]`"#));
-        assert!(found[1].ends_with(r#"`secrets = ["HF_TOKEN"]`"#));
+        let lines = warnings(file, "", "HF_HOME HF_TOKEN WANDB_MODE");
+        assert!(lines[0].ends_with(r#"`env_from_submitter = ["HF_HOME"]`"#));
+        assert!(lines[1].ends_with(r#"`secrets = ["HF_TOKEN"]`"#));
     }
 }

@@ -1,7 +1,7 @@
-//! Job files: TOML or YAML in, a [`JobSpec`] or every fault at once out.
+//! Reads a TOML, YAML or JSON job file into a [`JobSpec`], and reports all errors at once.
 //!
-//! [`parse`] makes a generic document, [`set`] changes a key of it (`--set`), [`read`] walks it. The keys are declared
-//! once, in [`keys`]; [`schema`] publishes them.
+//! [`parse`] builds a generic document, [`apply_override`] changes one of its keys (`--set`), and [`read`] converts it.
+//! The keys are declared once, in [`keys`], and [`schema`] publishes them.
 
 mod begin;
 mod counted;
@@ -25,7 +25,7 @@ mod service;
 mod syntax;
 mod syntax_tree;
 #[cfg(test)]
-#[allow(clippy::disallowed_methods)] // they compare with the published schema and the guide
+#[allow(clippy::disallowed_methods)] // the tests read the published schema and the guide
 mod tests;
 mod units;
 mod workflow;
@@ -40,293 +40,332 @@ use std::time::Duration;
 
 use berth_types::legacy_labels::DASHBOARD_LABEL;
 use berth_types::{
-    After, CheckpointSpec, Fault, GroupSpec, JobSpec, LostNodeRule, MILLI, Resources, RestartSpec,
-    Watch, WorkflowJob,
+    CheckpointSpec, CheckpointWatch, GroupSpec, JobSpec, LostNodePolicy, MILLI, NamedDependency,
+    RestartSpec, ValidationError, WorkerResources, WorkflowJob,
 };
 
-use crate::Files;
-use crate::launchers::{self, LauncherFile, Launchers};
-pub use document::{Document, Format, MAX_FILE_BYTES, decode, parse, set};
-use paths::{Paths, Scope};
-use reader::Table;
-pub use scheduling::dependency;
+use crate::SubmitterFiles;
+use crate::launchers::{self, LauncherFile, LauncherRegistry};
+pub use document::{JobDocument, JobFileFormat, MAX_FILE_BYTES, apply_override, decode, parse};
+use paths::{ExpansionScope, PathExpander};
+use reader::KeyReader;
+pub use scheduling::parse_dependency;
 use serde_json::Value;
 pub use syntax::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub(crate) use units::memory_bytes;
 pub use units::{duration_ms, is_minutes_or_months, thousandths};
 pub use workflow::read_all;
 
-/// What the reader takes from the one who submits.
-pub struct Submitter<'a> {
-    /// Name of the user.
+/// The submitter's identity and environment, as far as reading a job file needs them.
+pub struct SubmitterContext<'a> {
     pub user: String,
-    /// Name of the job if the file gives none.
+    /// The default job name, used if the file sets none.
     pub job_name: String,
-    /// Where relative paths start.
+    /// The base directory for relative paths.
     pub directory: PathBuf,
-    /// Since the epoch.
+    /// The current time since the Unix epoch.
     pub now: Duration,
-    /// The value of an environment variable; asked only for what the job file names.
-    pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// What the secrets of launchers are made from; the same for the same submission.
-    pub secret: String,
-    /// Where launchers are.
-    pub launchers: Launchers,
-    /// Asked only for launchers, and for what the job file names.
-    pub files: &'a dyn Files,
-    /// True if a shell has read the command already, so that `~` and `$NAME` in its arguments are text.
+    /// Looks up an environment variable. Called only for variables that the job file refers to.
+    pub env_var: &'a dyn Fn(&str) -> Option<String>,
+    /// The seed from which launcher secrets are derived. It stays the same when a submission is repeated.
+    pub secret_seed: String,
+    pub launchers: LauncherRegistry,
+    /// Accessed only for launchers, and for files that the job file refers to.
+    pub files: &'a dyn SubmitterFiles,
+    /// True if a shell has already expanded the command, so that `~` and `$NAME` in its arguments are literal.
     pub from_shell: bool,
 }
 
-/// Reads a document with a single job. Names in `after` are left out; [`read_all`] has them.
+/// Reads a document with a single job. Dependencies by name are dropped; [`read_all`] keeps them.
 ///
 /// # Errors
-/// Every fault of the document, with the line and the path of its key.
-pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, Vec<Fault>> {
+/// Returns every error in the document, each with its line and key path.
+pub fn read(
+    document: &JobDocument,
+    submitter: &SubmitterContext<'_>,
+) -> Result<JobSpec, Vec<ValidationError>> {
     match read_all(document, submitter)?.jobs.as_slice() {
         [job] => Ok(JobSpec::clone(&job.spec)),
         jobs => {
-            let what = format!("{} jobs", jobs.len());
-            Err(vec![Fault::new("jobs", what, "give a file with one")])
+            let message = format!("{} jobs", jobs.len());
+            Err(vec![ValidationError::new(
+                "jobs",
+                message,
+                "give a file with one",
+            )])
         }
     }
 }
 
-/// Reads and checks the job with this key in its file; the only one has none.
-fn read_job(own: &Value, key: &str, submitter: &Submitter<'_>) -> Result<WorkflowJob, Vec<Fault>> {
-    let mut faults = Vec::new();
-    let launcher = read_launcher(own, submitter, &mut faults);
+/// Reads and validates one job. `key` is its name under `jobs`, or empty in a single-job file.
+fn read_job(
+    job_value: &Value,
+    key: &str,
+    submitter: &SubmitterContext<'_>,
+) -> Result<WorkflowJob, Vec<ValidationError>> {
+    let mut errors = Vec::new();
+    let launcher = read_launcher(job_value, submitter, &mut errors);
     let value = match &launcher {
-        Some(launcher) => Cow::Owned(launcher.beneath(own)),
-        None => Cow::Borrowed(own),
+        Some(launcher) => Cow::Owned(launcher.with_defaults(job_value)),
+        None => Cow::Borrowed(job_value),
     };
-    let (mut spec, after) = read_keys(&value, submitter, &mut faults);
-    if own.get("name").is_none() && !key.is_empty() {
+    let (mut spec, after) = read_keys(&value, submitter, &mut errors);
+    if job_value.get("name").is_none() && !key.is_empty() {
         key.clone_into(&mut spec.name);
     }
-    let short = own.get("groups").is_none();
+    let is_short_form = job_value.get("groups").is_none();
     if let Some(launcher) = &launcher {
-        launcher.attach(&mut spec, &launchers::secret(&submitter.secret, key));
+        launcher.attach(
+            &mut spec,
+            &launchers::derive_secret(&submitter.secret_seed, key),
+        );
     }
-    let groups = own
+    let groups = job_value
         .get("groups")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
     for (index, group) in groups.enumerate() {
-        let mut found: Vec<Fault> = Vec::new();
-        if let Some(file) = read_launcher(group, submitter, &mut found) {
-            let secret = launchers::secret(&submitter.secret, key);
-            found.extend(
-                launchers::adopt_file(&mut spec, Some(index), &file, &secret)
+        let mut group_errors: Vec<ValidationError> = Vec::new();
+        if let Some(file) = read_launcher(group, submitter, &mut group_errors) {
+            let secret = launchers::derive_secret(&submitter.secret_seed, key);
+            group_errors.extend(
+                launchers::apply_launcher_file(&mut spec, Some(index), &file, &secret)
                     .err()
                     .into_iter()
                     .flatten(),
             );
         }
-        faults.extend(
-            found
+        errors.extend(
+            group_errors
                 .into_iter()
-                .map(|fault| fault.within(&format!("groups[{index}]"))),
+                .map(|error| error.nested_in(&format!("groups[{index}]"))),
         );
     }
-    spec.arrange_roles();
-    if short && own.get("command").is_none() && !spec.has_head() {
+    spec.normalise_roles();
+    if is_short_form && job_value.get("command").is_none() && !spec.has_head() {
         let hint = "give a list such as [\"python3\", \"train.py\"]";
-        faults.push(Fault::new("command", "no command and no [[groups]]", hint));
+        errors.push(ValidationError::new(
+            "command",
+            "no command and no [[groups]]",
+            hint,
+        ));
     }
-    spec.arrange_head();
-    add_spec_faults(&spec, short, &mut faults);
+    spec.split_off_head();
+    validate_spec(&spec, is_short_form, &mut errors);
     let (key, spec) = (key.to_owned(), Arc::new(spec));
-    match faults.is_empty() {
+    match errors.is_empty() {
         true => Ok(WorkflowJob { key, spec, after }),
-        false => Err(faults),
+        false => Err(errors),
     }
 }
 
-/// What the keys of a job say, sound or not, and the jobs that come first.
+/// Reads a job's keys into an unvalidated spec and its dependencies.
 pub(crate) fn read_keys(
     value: &Value,
-    submitter: &Submitter<'_>,
-    faults: &mut Vec<Fault>,
-) -> (JobSpec, Vec<After>) {
-    let table = Table::open("", keys::JOB, Some(value), faults);
+    submitter: &SubmitterContext<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> (JobSpec, Vec<NamedDependency>) {
+    let table = KeyReader::open("", keys::JOB, Some(value), errors);
     let defaults = JobSpec::default();
-    let mut groups = read_groups(&table, faults);
-    let written = table.map("env", faults).unwrap_or_default();
-    let mut env = written.clone();
-    take_environment(&table, submitter, &mut env, faults);
-    let array = scheduling::read_array(&table, faults);
-    let paths = Paths::new(submitter, &env, array.as_ref());
+    let mut groups = read_groups(&table, errors);
+    let file_env = table.map("env", errors).unwrap_or_default();
+    let mut env = file_env.clone();
+    copy_submitter_env(&table, submitter, &mut env, errors);
+    let array = scheduling::read_array(&table, errors);
+    let paths = PathExpander::new(submitter, &env, array.as_ref());
     for group in &mut groups {
         let mut env = Cow::Borrowed(&env);
         if let Some(role) = group.role.as_mut().map(Arc::make_mut) {
-            role.env = paths.role_env(&role.env);
+            role.env = paths.expand_role_env(&role.env);
             env.to_mut().extend(role.env.clone());
         }
         if !submitter.from_shell {
-            paths.with_env(&env, |paths| paths.arguments(group));
+            paths.with_env(&env, |paths| paths.expand_arguments(group));
         }
     }
     let mut spec = JobSpec {
-        name: (table.text("name", faults)).unwrap_or_else(|| submitter.job_name.clone()),
-        user: (table.text("user", faults)).unwrap_or_else(|| submitter.user.clone()),
-        queue: table.text("queue", faults).unwrap_or(defaults.queue),
-        priority: table.integer("priority", faults).unwrap_or(0),
+        name: (table.string("name", errors)).unwrap_or_else(|| submitter.job_name.clone()),
+        user: (table.string("user", errors)).unwrap_or_else(|| submitter.user.clone()),
+        queue: table.string("queue", errors).unwrap_or(defaults.queue),
+        priority: table.integer("priority", errors).unwrap_or(0),
         groups,
-        env: env.clone().into_iter().chain(paths.env(&written)).collect(),
-        work_dir: read_path(&table, "work_dir", &paths, faults),
-        checkpoint: read_checkpoint(&table.table("checkpoint", faults), &paths, faults),
-        restart: read_restart(&table.table("restart", faults), faults),
-        time_limit_ms: table.duration_ms("time_limit", faults).unwrap_or(0),
-        expected_ms: table.duration_ms("expected", faults).unwrap_or(0),
-        grace_ms: (table.duration_ms("grace", faults)).unwrap_or(defaults.grace_ms),
-        start_now: table.flag("start_now", faults).unwrap_or(false),
-        labels: table.map("labels", faults).unwrap_or_default().into(),
-        speculation: table.flag("speculation", faults),
-        borrow: table.flag("borrow", faults),
-        preemptible: table.flag("preemptible", faults),
-        gradient_compression: (table.text("gradient_compression", faults))
-            .and_then(|name| berth_types::Compression::named(&name)),
-        share_gpus: table.flag("share_gpus", faults),
-        starts: scheduling::read_starts(&table, submitter, faults),
-        ends_with: table.text("ends_with", faults),
-        tasks: scheduling::read_tasks(&table, faults),
-        setup: environment::read(&table, (submitter, &paths), faults),
-        dashboard: table.integer("dashboard", faults),
+        env: env
+            .clone()
+            .into_iter()
+            .chain(paths.expand_env(&file_env))
+            .collect(),
+        work_dir: read_path(&table, "work_dir", &paths, errors),
+        checkpoint: read_checkpoint(&table.table("checkpoint", errors), &paths, errors),
+        restart: read_restart(&table.table("restart", errors), errors),
+        time_limit_ms: table.duration_ms("time_limit", errors).unwrap_or(0),
+        expected_ms: table.duration_ms("expected", errors).unwrap_or(0),
+        grace_ms: (table.duration_ms("grace", errors)).unwrap_or(defaults.grace_ms),
+        start_now: table.boolean("start_now", errors).unwrap_or(false),
+        labels: table.map("labels", errors).unwrap_or_default().into(),
+        speculation: table.boolean("speculation", errors),
+        borrow: table.boolean("borrow", errors),
+        preemptible: table.boolean("preemptible", errors),
+        gradient_compression: (table.string("gradient_compression", errors))
+            .and_then(|name| berth_types::GradientCompression::from_name(&name)),
+        share_gpus: table.boolean("share_gpus", errors),
+        starts: scheduling::read_start_rules(&table, submitter, errors),
+        ends_with: table.string("ends_with", errors),
+        tasks: scheduling::read_task_rules(&table, errors),
+        setup: environment::read(&table, (submitter, &paths), errors),
+        dashboard: table.integer("dashboard", errors),
         array: array.map(Box::new),
-        service: service::read(&table, faults).map(Arc::new),
-        notify: notify::read(&table, faults).map(Arc::new),
-        booking: layout::read_booking(&table, faults),
+        service: service::read(&table, errors).map(Arc::new),
+        notify: notify::read(&table, errors).map(Arc::new),
+        accounting: layout::read_accounting(&table, errors),
         pods: None,
         requested: None,
-        clearance: None,
+        authorization: None,
         batch: None,
         launcher: None,
         origin: None,
     };
-    // Files of earlier releases say it with a label, which then comes before what a launcher says.
+    // Job files for earlier releases set the dashboard port with a label, which overrides a launcher's setting.
     let label = spec.labels.get(DASHBOARD_LABEL);
     let label = label.and_then(|label| label.parse().ok());
     spec.dashboard = label.filter(|port| *port > 0).or(spec.dashboard);
-    spec.take_settings();
-    (spec, scheduling::read_after(&table, faults))
+    spec.migrate_legacy_labels();
+    (spec, scheduling::read_after(&table, errors))
 }
 
 fn read_launcher(
     document: &Value,
-    submitter: &Submitter<'_>,
-    faults: &mut Vec<Fault>,
+    submitter: &SubmitterContext<'_>,
+    errors: &mut Vec<ValidationError>,
 ) -> Option<LauncherFile> {
-    // What is no text is reported with the other keys.
+    // A value that is not a string is reported later, with the other keys.
     let name = document.get("launcher")?.as_str()?;
-    let key = ("launcher", Scope::Submission);
-    let name = Paths::new(submitter, &BTreeMap::new(), None).expand(key, name, faults);
-    let found = (submitter.launchers).find(&name, &submitter.directory, submitter.files);
-    found.map_err(|fault| faults.push(fault)).ok()
+    let key = ("launcher", ExpansionScope::Submission);
+    let name = PathExpander::new(submitter, &BTreeMap::new(), None).expand(key, name, errors);
+    let result = (submitter.launchers).load(&name, &submitter.directory, submitter.files);
+    result.map_err(|error| errors.push(error)).ok()
 }
 
-fn read_groups(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<GroupSpec> {
+fn read_groups(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<GroupSpec> {
     if !table.has("groups") {
-        return vec![read_short(table, faults)];
+        return vec![read_short_form(table, errors)];
     }
-    refuse_short_keys(table, faults);
-    let tables = table.tables("groups", faults);
-    tables.iter().map(|g| read_group(g, faults)).collect()
+    reject_short_form_keys(table, errors);
+    let tables = table.tables("groups", errors);
+    tables
+        .iter()
+        .map(|group| read_group(group, errors))
+        .collect()
 }
 
-fn refuse_short_keys(table: &Table<'_>, faults: &mut Vec<Fault>) {
-    for key in keys::SHORT.iter().filter(|k| table.has(k.name)) {
+fn reject_short_form_keys(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) {
+    for key in keys::SHORT_FORM.iter().filter(|key| table.has(key.name)) {
         let hint = format!("move `{}` into [[groups]], or drop the groups", key.name);
-        faults.push(Fault::new(key.name, "given beside [[groups]]", hint));
+        errors.push(ValidationError::new(
+            key.name,
+            "given beside [[groups]]",
+            hint,
+        ));
     }
 }
 
-fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
-    let sizes = read_sizes(table, faults);
-    let (min_workers, max_workers) = read_workers(table, &sizes, faults);
+fn read_short_form(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> GroupSpec {
+    let sizes = read_sizes(table, errors);
+    let (min_workers, max_workers) = read_workers(table, &sizes, errors);
     GroupSpec {
         name: "worker".into(),
-        command: table.command("command", faults).unwrap_or_default(),
+        command: table.command("command", errors).unwrap_or_default(),
         min_workers,
         max_workers,
         sizes,
-        gang: table.flag("gang", faults).unwrap_or(true),
-        resources: Resources {
-            per_node: table.integer("workers_per_node", faults).unwrap_or(0),
-            ..read_resources(table, faults)
+        gang: table.boolean("gang", errors).unwrap_or(true),
+        resources: WorkerResources {
+            per_node: table.integer("workers_per_node", errors).unwrap_or(0),
+            ..read_resources(table, errors)
         },
-        node_labels: table.map("node_labels", faults).unwrap_or_default(),
-        nodes: scheduling::read_nodes(table, "nodes", faults),
-        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", faults),
-        within: scheduling::read_within(table, faults),
-        layout: layout::read(table, faults),
+        node_labels: table.map("node_labels", errors).unwrap_or_default(),
+        nodes: scheduling::read_nodes(table, "nodes", errors),
+        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", errors),
+        within: scheduling::read_within(table, errors),
+        layout: layout::read(table, errors),
         ..GroupSpec::default()
     }
 }
 
-fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
-    let sizes = read_sizes(table, faults);
-    let (min_workers, max_workers) = read_workers(table, &sizes, faults);
+fn read_group(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> GroupSpec {
+    let sizes = read_sizes(table, errors);
+    let (min_workers, max_workers) = read_workers(table, &sizes, errors);
     GroupSpec {
-        role: role::read(table, faults),
+        role: role::read(table, errors),
         name: table
-            .text("name", faults)
+            .string("name", errors)
             .unwrap_or_else(|| "worker".into()),
-        command: table.command("command", faults).unwrap_or_default(),
+        command: table.command("command", errors).unwrap_or_default(),
         min_workers,
         max_workers,
         sizes,
-        gang: table.flag("gang", faults).unwrap_or(true),
-        resources: Resources {
-            per_node: table.integer("workers_per_node", faults).unwrap_or(0),
-            ..read_resources(&table.table("resources", faults), faults)
+        gang: table.boolean("gang", errors).unwrap_or(true),
+        resources: WorkerResources {
+            per_node: table.integer("workers_per_node", errors).unwrap_or(0),
+            ..read_resources(&table.table("resources", errors), errors)
         },
-        node_labels: table.map("node_labels", faults).unwrap_or_default(),
-        nodes: scheduling::read_nodes(table, "nodes", faults),
-        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", faults),
-        within: scheduling::read_within(table, faults),
-        layout: layout::read(table, faults),
+        node_labels: table.map("node_labels", errors).unwrap_or_default(),
+        nodes: scheduling::read_nodes(table, "nodes", errors),
+        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", errors),
+        within: scheduling::read_within(table, errors),
+        layout: layout::read(table, errors),
         ..GroupSpec::default()
     }
 }
 
-fn read_sizes(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<u32> {
+fn read_sizes(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<u32> {
     let text = |item: &Value| {
         item.as_str()
             .map_or_else(|| item.to_string(), str::to_owned)
     };
     let texts: Vec<String> = match table.get("sizes") {
         Some(Value::Array(items)) => items.iter().map(text).collect(),
-        one => Vec::from_iter(one.map(text)),
+        single => Vec::from_iter(single.map(text)),
     };
     if table.has("sizes") && texts.is_empty() {
         let hint = "list worker counts such as [1, 2, 4], or drop the key to allow any";
-        faults.push(Fault::new(table.path("sizes"), "the list is empty", hint));
+        errors.push(ValidationError::new(
+            table.path("sizes"),
+            "the list is empty",
+            hint,
+        ));
     }
     let mut sizes = std::collections::BTreeSet::new();
     for text in texts.iter().flat_map(|text| text.split(',')) {
         match text.trim().parse() {
             Ok(size @ 1..) => _ = sizes.insert(size),
             _ => {
-                let what = format!("`{}` is no number of workers", text.escape_debug());
-                faults.push(Fault::new(table.path("sizes"), what, "such as [1, 2, 4]"));
+                let message = format!("`{}` is no number of workers", text.escape_debug());
+                errors.push(ValidationError::new(
+                    table.path("sizes"),
+                    message,
+                    "such as [1, 2, 4]",
+                ));
             }
         }
     }
     sizes.into_iter().collect()
 }
 
-fn read_workers(table: &Table<'_>, sizes: &[u32], faults: &mut Vec<Fault>) -> (u32, u32) {
-    let workers = table.integer("workers", faults);
+fn read_workers(
+    table: &KeyReader<'_>,
+    sizes: &[u32],
+    errors: &mut Vec<ValidationError>,
+) -> (u32, u32) {
+    let workers = table.integer("workers", errors);
     let min = table
-        .integer("min_workers", faults)
+        .integer("min_workers", errors)
         .or(sizes.first().copied());
     let max = table
-        .integer("max_workers", faults)
+        .integer("max_workers", errors)
         .or(sizes.last().copied());
     if table.has("workers") && (table.has("min_workers") || table.has("max_workers")) {
-        faults.push(Fault::new(
+        errors.push(ValidationError::new(
             table.path("workers"),
             "given beside min_workers or max_workers",
             "one number, or a range",
@@ -334,129 +373,142 @@ fn read_workers(table: &Table<'_>, sizes: &[u32], faults: &mut Vec<Fault>) -> (u
     }
     match workers {
         Some(n) => (n, n),
-        // A range whose one end is wrong is reported already; it must not be reported again as empty.
+        // An invalid bound has already been reported, and must not be reported again as an empty range.
         None => (min.unwrap_or(1), max.unwrap_or(min.unwrap_or(1))),
     }
 }
 
-fn read_resources(table: &Table<'_>, faults: &mut Vec<Fault>) -> Resources {
-    let milligpu = table.thousandths("gpus", faults).unwrap_or(0);
-    Resources {
+fn read_resources(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> WorkerResources {
+    let milligpu = table.thousandths("gpus", errors).unwrap_or(0);
+    WorkerResources {
         milligpu,
         cpus_by_gpus: milligpu > 0 && !table.has("cpus"),
         slice_milligpu: 0,
         per_node: 0,
-        millicpu: table.thousandths("cpus", faults).unwrap_or(MILLI),
-        mem_bytes: table.memory_bytes("memory", faults).unwrap_or(0),
-        gpu_types: table.texts("gpu_types", faults).unwrap_or_default(),
-        gpu_mem_bytes: table.memory_bytes("gpu_memory", faults).unwrap_or(0),
-        ports: table.integer("ports", faults).unwrap_or(0),
-        counted: counted::read(table, faults),
+        millicpu: table.thousandths("cpus", errors).unwrap_or(MILLI),
+        mem_bytes: table.memory_bytes("memory", errors).unwrap_or(0),
+        gpu_types: table.strings("gpu_types", errors).unwrap_or_default(),
+        gpu_mem_bytes: table.memory_bytes("gpu_memory", errors).unwrap_or(0),
+        ports: table.integer("ports", errors).unwrap_or(0),
+        counted: counted::read(table, errors),
     }
 }
 
 fn read_checkpoint(
-    table: &Table<'_>,
-    paths: &Paths<'_>,
-    faults: &mut Vec<Fault>,
+    table: &KeyReader<'_>,
+    paths: &PathExpander<'_>,
+    errors: &mut Vec<ValidationError>,
 ) -> CheckpointSpec {
     CheckpointSpec {
-        dir: read_path(table, "dir", paths, faults),
+        dir: read_path(table, "dir", paths, errors),
         keep: table
-            .integer("keep", faults)
+            .integer("keep", errors)
             .unwrap_or(CheckpointSpec::default().keep),
-        every_ms: table.duration_ms("every", faults),
-        grace_ms: table.duration_ms("grace", faults),
-        copies: table.integer("copies", faults),
-        watch: read_watch(table, faults).map(Arc::new),
-        resume: read_resume(table, faults),
+        every_ms: table.duration_ms("every", errors),
+        grace_ms: table.duration_ms("grace", errors),
+        copies: table.integer("copies", errors),
+        watch: read_watch(table, errors).map(Arc::new),
+        resume: read_resume(table, errors),
         inherits: None,
     }
 }
 
-/// A text is split into arguments as a shell would.
-fn read_resume(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<String> {
-    let command = table.command("resume", faults).unwrap_or_default();
-    let Some(text) = berth_template::shell_text(&command) else {
+/// Reads `resume`. A string is split into arguments by shell rules.
+fn read_resume(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<String> {
+    let command = table.command("resume", errors).unwrap_or_default();
+    let Some(text) = berth_template::shell_script(&command) else {
         return command;
     };
     shlex::split(text).unwrap_or_else(|| {
         let hint = "close it, or give a list";
-        faults.push(Fault::new(table.path("resume"), "has an open quote", hint));
+        errors.push(ValidationError::new(
+            table.path("resume"),
+            "has an open quote",
+            hint,
+        ));
         Vec::new()
     })
 }
 
-/// Its `~` and variables are read on the node.
-fn read_watch(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Watch> {
-    let complete = table.text("complete", faults);
+/// Reads `watch` and `complete`. The pattern's `~` and variables are expanded later, on the node.
+fn read_watch(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Option<CheckpointWatch> {
+    let complete = table.string("complete", errors);
     let field = table.path("complete");
     if table.has("complete") && !table.has("watch") {
         let hint = "add `watch`, such as \"output/checkpoint-*\", or drop this key";
-        faults.push(Fault::new(field, "given without `watch`", hint));
+        errors.push(ValidationError::new(field, "given without `watch`", hint));
     } else if complete.as_deref() == Some("") {
-        faults.push(Fault::new(field, "empty", "name a file, or drop the key"));
+        errors.push(ValidationError::new(
+            field,
+            "empty",
+            "name a file, or drop the key",
+        ));
     }
-    Some(Watch {
-        pattern: table.text("watch", faults)?,
+    Some(CheckpointWatch {
+        pattern: table.string("watch", errors)?,
         complete: complete.unwrap_or_default(),
     })
 }
 
-fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
+fn read_restart(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> RestartSpec {
     let defaults = RestartSpec::default();
-    let mitigate = table.spelling("mitigate_stragglers", "cure_slow", faults);
+    let mitigate = table.name_or_alias("mitigate_stragglers", "cure_slow", errors);
     RestartSpec {
         max_restarts: table
-            .integer("max_restarts", faults)
+            .integer("max_restarts", errors)
             .unwrap_or(defaults.max_restarts),
         backoff_ms: table
-            .duration_ms("backoff", faults)
+            .duration_ms("backoff", errors)
             .unwrap_or(defaults.backoff_ms),
-        on_lost_node: match table.text("on_lost_node", faults).as_deref() {
-            Some("fence") => LostNodeRule::Fence,
-            Some("wait") => LostNodeRule::Wait,
-            _ => LostNodeRule::Restart,
+        on_lost_node: match table.string("on_lost_node", errors).as_deref() {
+            Some("fence") => LostNodePolicy::Fence,
+            Some("wait") => LostNodePolicy::Wait,
+            _ => LostNodePolicy::Restart,
         },
-        hang_timeout_ms: table.duration_ms("hang_timeout", faults),
-        standby: table.flag("standby", faults),
-        cure_slow: table.flag(mitigate, faults),
-        after_time_limit: table.flag("after_time_limit", faults),
-        requeue: table.flag("requeue", faults),
-        change_gpu_type: table.flag("change_gpu_type", faults).unwrap_or(false),
+        hang_timeout_ms: table.duration_ms("hang_timeout", errors),
+        standby: table.boolean("standby", errors),
+        cure_slow: table.boolean(mitigate, errors),
+        after_time_limit: table.boolean("after_time_limit", errors),
+        requeue: table.boolean("requeue", errors),
+        change_gpu_type: table.boolean("change_gpu_type", errors).unwrap_or(false),
     }
 }
 
-/// A path of the document, made absolute; empty if there is none.
-fn read_path(table: &Table<'_>, key: &str, paths: &Paths<'_>, faults: &mut Vec<Fault>) -> String {
-    let Some(text) = table.text(key, faults) else {
+/// Reads a path and makes it absolute. Returns an empty string if the key is absent.
+fn read_path(
+    table: &KeyReader<'_>,
+    key: &str,
+    paths: &PathExpander<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> String {
+    let Some(text) = table.string(key, errors) else {
         return String::new();
     };
     if text.is_empty() {
         let hint = "give a directory, or drop the key";
-        faults.push(Fault::new(table.path(key), "empty", hint));
+        errors.push(ValidationError::new(table.path(key), "empty", hint));
         return text;
     }
-    paths.absolute((&table.path(key), Scope::Job), &text, faults)
+    paths.expand_absolute((&table.path(key), ExpansionScope::Job), &text, errors)
 }
 
 /// Copies the variables that the file names from the submitter's environment. The file's own values win.
-fn take_environment(
-    table: &Table<'_>,
-    submitter: &Submitter<'_>,
+fn copy_submitter_env(
+    table: &KeyReader<'_>,
+    submitter: &SubmitterContext<'_>,
     env: &mut BTreeMap<String, String>,
-    faults: &mut Vec<Fault>,
+    errors: &mut Vec<ValidationError>,
 ) {
-    let names = table.texts("env_from_submitter", faults);
+    let names = table.strings("env_from_submitter", errors);
     for name in names.unwrap_or_default() {
         if env.contains_key(&name) {
             continue;
         }
-        match (submitter.variable)(&name) {
+        match (submitter.env_var)(&name) {
             Some(value) => {
                 env.insert(name, value);
             }
-            None => faults.push(Fault::new(
+            None => errors.push(ValidationError::new(
                 "env_from_submitter",
                 format!("`{name}` is not set, or not UTF-8"),
                 "set it before submitting, or drop it from the list",
@@ -465,23 +517,23 @@ fn take_environment(
     }
 }
 
-/// Adds what is wrong with the job as a whole, named as the file names it, and nothing that was reported already.
-fn add_spec_faults(spec: &JobSpec, short: bool, faults: &mut Vec<Fault>) {
-    let reported: Vec<String> = faults.iter().map(|f| f.field.clone()).collect();
-    for mut fault in berth_template::faults(spec) {
-        if short && fault.field.starts_with("groups[1].") {
-            // A launcher has made that group of the first one, whose faults it has.
+/// Validates the whole spec. Adds its errors under the file's key names, skipping fields that already have an error.
+fn validate_spec(spec: &JobSpec, is_short_form: bool, errors: &mut Vec<ValidationError>) {
+    let reported: Vec<String> = errors.iter().map(|error| error.field.clone()).collect();
+    for mut error in berth_template::validate_job(spec) {
+        if is_short_form && error.field.starts_with("groups[1].") {
+            // A launcher split this group off the first one, so its errors are duplicates.
             continue;
         }
-        if short && let Some(key) = fault.field.strip_prefix("groups[0].") {
-            fault.field = key.strip_prefix("resources.").unwrap_or(key).to_owned();
+        if is_short_form && let Some(key) = error.field.strip_prefix("groups[0].") {
+            error.field = key.strip_prefix("resources.").unwrap_or(key).to_owned();
         }
-        // Defaults stand in for what could not be read; complaints about them would only confuse.
-        let stands_in = reported.iter().any(|field| {
-            fault.field.starts_with(field.as_str()) || field.starts_with(&fault.field)
+        // Invalid values were replaced by defaults, and errors about those defaults would only confuse.
+        let is_reported = reported.iter().any(|field| {
+            error.field.starts_with(field.as_str()) || field.starts_with(&error.field)
         });
-        if !stands_in {
-            faults.push(fault);
+        if !is_reported {
+            errors.push(error);
         }
     }
 }

@@ -1,57 +1,60 @@
-//! `notify`: what a job's owner is told of it.
+//! The `notify` table: when and where a job's notifications are sent.
 
-use berth_types::Fault;
-use berth_types::notifications::{Notify, Occasion};
+use berth_types::ValidationError;
+use berth_types::notifications::{NotifySettings, NotifyTrigger};
 
-use super::keys::{Key, Kind, key};
-use super::reader::{Table, clip};
+use super::keys::{KeySpec, ValueKind, key};
+use super::reader::{KeyReader, truncate};
 
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[KeySpec] = &[
     key(
         "on",
-        Kind::Texts,
+        ValueKind::StringList,
         "`end`",
         "The [events that trigger a notification](../jobs/watching.md#notifications): `end`, `failure`, `wait` or `idle`; an empty list for none",
     ),
     key(
         "to",
-        Kind::Texts,
+        ValueKind::StringList,
         "as `berth notify` shows",
         "Up to 8 webhooks and email addresses",
     ),
     key(
         "wait",
-        Kind::Duration,
+        ValueKind::Duration,
         "`1h`",
         "How long a job must be pending to trigger `wait`",
     ),
     key(
         "idle",
-        Kind::Duration,
+        ValueKind::Duration,
         "`30m`",
         "How long a GPU must be idle to trigger `idle`",
     ),
 ];
 
-pub(super) fn read(job: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Notify> {
+pub(super) fn read(
+    job: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<NotifySettings> {
     job.get("notify")?;
-    let (table, default) = (job.table("notify", faults), Notify::default());
-    let on = table.texts("on", faults).map(|names| {
-        let known = names.iter().filter_map(|name| {
-            let occasion = Occasion::named(name);
-            if occasion.is_none() {
-                let what = format!("`{}` is not known", clip(name));
+    let (table, default) = (job.table("notify", errors), NotifySettings::default());
+    let on = table.strings("on", errors).map(|names| {
+        let triggers = names.iter().filter_map(|name| {
+            let trigger = NotifyTrigger::from_name(name);
+            if trigger.is_none() {
+                let message = format!("`{}` is not known", truncate(name));
                 let hint = "one of end, failure, wait and idle";
-                faults.push(Fault::new(table.path("on"), what, hint));
+                errors.push(ValidationError::new(table.path("on"), message, hint));
             }
-            occasion
+            trigger
         });
-        Vec::from_iter(std::collections::BTreeSet::from_iter(known))
+        Vec::from_iter(std::collections::BTreeSet::from_iter(triggers))
     });
-    Some(Notify {
+    Some(NotifySettings {
         on: on.unwrap_or(default.on),
-        to: table.texts("to", faults).unwrap_or_default(),
-        wait_ms: table.duration_ms("wait", faults).unwrap_or(default.wait_ms),
-        idle_ms: table.duration_ms("idle", faults).unwrap_or(default.idle_ms),
+        to: table.strings("to", errors).unwrap_or_default(),
+        wait_ms: table.duration_ms("wait", errors).unwrap_or(default.wait_ms),
+        idle_ms: table.duration_ms("idle", errors).unwrap_or(default.idle_ms),
     })
 }

@@ -1,54 +1,54 @@
-//! `~` and `$NAME`, which mean the same in every key that has a path.
+//! Expands `~` and `$NAME` consistently in every key that holds a path.
 //!
-//! A name is a parameter, a variable that Berth gives the whole job, one of `env`, or one of the submitter's, in this order. The
-//! first two stay as they are written, for the leader to fill.
+//! A name is looked up among the parameters, Berth's job-wide variables, `env` and the submitter's variables, in that
+//! order. The first two kinds are left unexpanded, for the leader to fill in.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use berth_config::suggest;
+use berth_config::closest_match;
 use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
-use berth_template::{JOB_VARIABLES, MAX_FILLED_BYTES, is_shell_text};
+use berth_template::{JOB_VARIABLES, MAX_EXPANDED_BYTES, is_script_argument};
 use berth_types::job::MAX_TEXT_BYTES;
-use berth_types::{ArraySpec, Fault, GroupSpec};
+use berth_types::{ArraySpec, GroupSpec, ValidationError};
 
-use super::Submitter;
+use super::SubmitterContext;
 use super::scheduling::is_set_by_berth;
 
-/// Variables of `env` that refer to each other are followed so far.
+/// The recursion limit for `env` variables that refer to each other.
 const MAX_DEPTH: usize = 8;
 
-/// Whether the elements of an array may differ in a path.
+/// When a path is resolved, and hence whether it may differ between array elements.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
-    /// The leader fills it for each job.
+pub(super) enum ExpansionScope {
+    /// The leader fills in the path for each job.
     Job,
-    /// It is needed before there is a job.
+    /// The path is needed at submission, before any job exists.
     Submission,
 }
 
-/// What the paths of one job may name.
-pub(super) struct Paths<'a> {
-    submitter: &'a Submitter<'a>,
+/// Expands variables in the paths of one job.
+pub(super) struct PathExpander<'a> {
+    submitter: &'a SubmitterContext<'a>,
     env: &'a BTreeMap<String, String>,
     array: Option<&'a ArraySpec>,
-    /// Bytes that were put in. Past the limit no more are: the job is too large by then.
-    used: Cell<usize>,
+    /// The bytes substituted so far. Substitution stops at `MAX_EXPANDED_BYTES`, since the job is too large by then.
+    expanded_bytes: Cell<usize>,
 }
 
-impl<'a> Paths<'a> {
+impl<'a> PathExpander<'a> {
     pub(super) fn new(
-        submitter: &'a Submitter<'a>,
+        submitter: &'a SubmitterContext<'a>,
         env: &'a BTreeMap<String, String>,
         array: Option<&'a ArraySpec>,
     ) -> Self {
-        let used = Cell::new(0);
+        let expanded_bytes = Cell::new(0);
         Self {
             submitter,
             env,
             array,
-            used,
+            expanded_bytes,
         }
     }
 
@@ -57,221 +57,245 @@ impl<'a> Paths<'a> {
         axes.flat_map(|axis| &axis.names)
     }
 
-    /// True for what has a value only once there is a job.
-    fn is_for_later(&self, name: &str) -> bool {
-        is_set_by_berth(name) || self.parameters().any(|own| own == name)
+    /// True for a variable that has a value only once the job exists.
+    fn is_deferred(&self, name: &str) -> bool {
+        is_set_by_berth(name) || self.parameters().any(|parameter| parameter == name)
     }
 
-    /// The value of `$name` in the variable `within` of `env`, or in another key.
-    fn variable(&self, name: &str, within: &str, depth: usize) -> Option<String> {
-        let is_for_later = self.is_for_later(name);
-        let value = match self.env.get(name).filter(|_| name != within) {
-            _ if self.used.get() > MAX_FILLED_BYTES => String::new(),
-            Some(value) if depth < MAX_DEPTH && !is_for_later => self.loose(value, name, depth + 1),
-            None if !is_for_later => (self.submitter.variable)(name)?,
+    /// Returns the value of `$name`. `defining` names the `env` variable that is being expanded, and is empty for other
+    /// keys.
+    fn lookup(&self, name: &str, defining: &str, depth: usize) -> Option<String> {
+        let is_deferred = self.is_deferred(name);
+        let value = match self.env.get(name).filter(|_| name != defining) {
+            _ if self.expanded_bytes.get() > MAX_EXPANDED_BYTES => String::new(),
+            Some(value) if depth < MAX_DEPTH && !is_deferred => {
+                self.expand_lenient(value, name, depth + 1)
+            }
+            None if !is_deferred => (self.submitter.env_var)(name)?,
             _ => return None,
         };
-        self.used.set(self.used.get() + value.len() + 1);
+        self.expanded_bytes
+            .set(self.expanded_bytes.get() + value.len() + 1);
         Some(value)
     }
 
     fn home(&self) -> Option<String> {
-        (self.submitter.variable)("HOME").filter(|home| !home.is_empty())
+        (self.submitter.env_var)("HOME").filter(|home| !home.is_empty())
     }
 
     /// The value of `$NAME`, `${NAME}` or `${NAME:-DEFAULT}`.
-    fn value(&self, found: Placeholder<'_>, within: &str, depth: usize) -> Option<String> {
-        let Some((name, default)) = found.name.split_once(":-") else {
-            return self.variable(found.name, within, depth);
+    fn resolve(&self, reference: Placeholder<'_>, defining: &str, depth: usize) -> Option<String> {
+        let Some((name, default)) = reference.name.split_once(":-") else {
+            return self.lookup(reference.name, defining, depth);
         };
-        if self.is_for_later(name) {
+        if self.is_deferred(name) {
             return None;
         }
-        let value = self.variable(name, within, depth).filter(|v| !v.is_empty());
-        Some(value.unwrap_or_else(|| self.loose(default, within, depth + 1)))
+        let value = self.lookup(name, defining, depth).filter(|v| !v.is_empty());
+        Some(value.unwrap_or_else(|| self.expand_lenient(default, defining, depth + 1)))
     }
 
-    /// A text that may be a path, or a list of them. What is not known stays: the program may read it.
-    fn loose(&self, text: &str, within: &str, depth: usize) -> String {
+    /// Expands a string that may be a path or a list of paths. Unknown variables are kept, since the program may
+    /// interpret them.
+    fn expand_lenient(&self, text: &str, defining: &str, depth: usize) -> String {
         if !text.contains(['~', '$']) || text.len() > MAX_TEXT_BYTES {
             return text.to_owned();
         }
         let is_path = is_path(text);
-        // One word of `env` may be made of others, such as `run-${MODEL}`.
-        let is_word = !within.is_empty() && !text.contains(char::is_whitespace);
+        // A single-word `env` value may refer to other `env` variables, as in `run-${MODEL}`.
+        let is_word = !defining.is_empty() && !text.contains(char::is_whitespace);
         let mut text = text.to_owned();
         if let Some(home) = self.home().filter(|_| is_path) {
             text = format!(":{text}")
                 .replace(":~/", &format!(":{home}/"))
                 .split_off(1);
         }
-        placeholder::replace(&text, |found| {
-            let is_own = is_word && found.name != within && self.env.contains_key(found.name);
-            let found = Some(found).filter(|found| found.has_dollar() && (is_path || is_own))?;
-            self.value(found, within, depth)
+        placeholder::replace(&text, |reference| {
+            let is_env_reference =
+                is_word && reference.name != defining && self.env.contains_key(reference.name);
+            let reference = Some(reference)
+                .filter(|reference| reference.has_dollar() && (is_path || is_env_reference))?;
+            self.resolve(reference, defining, depth)
         })
     }
 
-    /// The variables of the file.
-    pub(super) fn env(&self, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-        let variable = |(name, text): (&String, &String)| (name.clone(), self.loose(text, name, 0));
-        own.iter().map(variable).collect()
+    pub(super) fn expand_env(
+        &self,
+        variables: &BTreeMap<String, String>,
+    ) -> BTreeMap<String, String> {
+        let variable =
+            |(name, text): (&String, &String)| (name.clone(), self.expand_lenient(text, name, 0));
+        variables.iter().map(variable).collect()
     }
 
-    /// A role's variables. In its own value, as in `PATH = "/opt/bin:$PATH"`, a name means the job's variable if there is one.
-    pub(super) fn role_env(&self, role: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    /// Expands a role's variables. A self-reference, as in `PATH = "/opt/bin:$PATH"`, means the job's variable if there
+    /// is one.
+    pub(super) fn expand_role_env(
+        &self,
+        role: &BTreeMap<String, String>,
+    ) -> BTreeMap<String, String> {
         let inherit = |(name, text): (&String, &String)| {
-            let is_inherited = |found: &Placeholder<'_>| {
-                found.has_dollar() && found.name == name && self.env.contains_key(name)
+            let is_inherited = |reference: &Placeholder<'_>| {
+                reference.has_dollar() && reference.name == name && self.env.contains_key(name)
             };
             (
                 name.clone(),
-                placeholder::replace(text, |found| {
-                    is_inherited(&found).then(|| self.variable(name, "", 0))?
+                placeholder::replace(text, |reference| {
+                    is_inherited(&reference).then(|| self.lookup(name, "", 0))?
                 }),
             )
         };
         let role: BTreeMap<String, String> = role.iter().map(inherit).collect();
-        let all = self.env.clone().into_iter().chain(role.clone()).collect();
-        self.with_env(&all, |paths| paths.env(&role))
+        let merged = self.env.clone().into_iter().chain(role.clone()).collect();
+        self.with_env(&merged, |paths| paths.expand_env(&role))
     }
 
-    /// Reads texts with other variables, within the same limit on bytes.
+    /// Runs `read` with a different `env`, sharing this expander's byte limit.
     pub(super) fn with_env<T>(
         &self,
         env: &BTreeMap<String, String>,
-        read: impl FnOnce(&Paths<'_>) -> T,
+        read: impl FnOnce(&PathExpander<'_>) -> T,
     ) -> T {
-        let paths = Paths {
+        let paths = PathExpander {
             submitter: self.submitter,
             env,
             array: self.array,
-            used: self.used.clone(),
+            expanded_bytes: self.expanded_bytes.clone(),
         };
         let result = read(&paths);
-        self.used.set(paths.used.get());
+        self.expanded_bytes.set(paths.expanded_bytes.get());
         result
     }
 
-    /// Arguments that no shell has read or will read.
-    pub(super) fn arguments(&self, group: &mut GroupSpec) {
+    /// Expands the command's arguments, except those that a shell will interpret.
+    pub(super) fn expand_arguments(&self, group: &mut GroupSpec) {
         for index in 0..group.command.len() {
-            if is_shell_text(group.command[..index].iter().rev().map(String::as_str)) {
+            if is_script_argument(group.command[..index].iter().rev().map(String::as_str)) {
                 continue;
             }
             let text = &group.command[index];
-            let option = text.find('=').filter(|at| !text[..*at].contains('/'));
-            let (option, path) = text.split_at(option.map_or(0, |at| at + 1));
-            group.command[index] = option.to_owned() + &self.loose(path, "", 0);
+            let option = text.find('=').filter(|index| !text[..*index].contains('/'));
+            let (option, path) = text.split_at(option.map_or(0, |index| index + 1));
+            group.command[index] = option.to_owned() + &self.expand_lenient(path, "", 0);
         }
     }
 
-    /// A path in which every name must be known. `$$` is a dollar sign.
+    /// Expands a path, and reports an error if a variable is unknown. `$$` is a literal dollar sign.
     pub(super) fn expand(
         &self,
-        (field, scope): (&str, Scope),
+        (field, scope): (&str, ExpansionScope),
         text: &str,
-        faults: &mut Vec<Fault>,
+        errors: &mut Vec<ValidationError>,
     ) -> String {
         let (first, _) = text.split_once('/').unwrap_or((text, ""));
-        let mut wrong = None;
+        let mut problem = None;
         let (home, rest) = match self.home() {
             Some(home) if first == "~" => (home, &text[1..]),
             _ if first == "~" || (first.starts_with('~') && first != text) => {
-                let what = format!("the directory of `{}` is not known", first.escape_debug());
-                wrong = Some((what, "write the whole path".to_owned()));
+                let message = format!("the directory of `{}` is not known", first.escape_debug());
+                problem = Some((message, "write the whole path".to_owned()));
                 (String::new(), text)
             }
             _ => (String::new(), text),
         };
         let mut piece = |piece: &str| {
-            placeholder::replace(piece, |found| {
-                let is_parameter = self.parameters().any(|own| own == found.name);
-                let is_of_job = scope == Scope::Job && self.is_job_variable(found.name);
-                if !found.has_dollar() || is_parameter || is_of_job {
+            placeholder::replace(piece, |reference| {
+                let is_parameter = self
+                    .parameters()
+                    .any(|parameter| parameter == reference.name);
+                let is_job_variable =
+                    scope == ExpansionScope::Job && self.is_job_variable(reference.name);
+                if !reference.has_dollar() || is_parameter || is_job_variable {
                     return None;
                 }
-                let value = self.value(found, "", 0);
-                let value = value.filter(|value| !value.is_empty() || found.name.contains(":-"));
-                if value.is_none() && wrong.is_none() {
-                    wrong = Some(self.unknown(found));
+                let value = self.resolve(reference, "", 0);
+                let value =
+                    value.filter(|value| !value.is_empty() || reference.name.contains(":-"));
+                if value.is_none() && problem.is_none() {
+                    problem = Some(self.unknown_variable_error(reference));
                 }
                 value
             })
         };
         let pieces: Vec<String> = rest.split("$$").map(&mut piece).collect();
-        let wrong = wrong.or_else(|| self.taken_dollar(rest).filter(|_| scope == Scope::Job));
-        faults.extend(wrong.map(|(what, hint)| Fault::new(field, what, hint)));
+        let problem = problem.or_else(|| {
+            self.ambiguous_dollar_error(rest)
+                .filter(|_| scope == ExpansionScope::Job)
+        });
+        errors.extend(problem.map(|(message, hint)| ValidationError::new(field, message, hint)));
         home + &pieces.join("$")
     }
 
-    /// The leader gets one dollar sign for two, and would fill in what it knows behind it.
-    fn taken_dollar(&self, path: &str) -> Option<(String, String)> {
+    /// Detects `$$NAME` where the leader knows `NAME`. The leader receives a single dollar sign, and would substitute
+    /// the variable.
+    fn ambiguous_dollar_error(&self, path: &str) -> Option<(String, String)> {
         let signs = path.match_indices("$$");
-        let mut found = signs.filter_map(|(at, _)| Placeholder::leading(&path[at + 1..]));
-        let is_known = |name: &str| {
-            let is_parameter = self.parameters().any(|own| own == name);
+        let mut references =
+            signs.filter_map(|(index, _)| Placeholder::parse_prefix(&path[index + 1..]));
+        let is_defined = |name: &str| {
+            let is_parameter = self.parameters().any(|parameter| parameter == name);
             is_parameter || self.env.contains_key(name) || self.is_job_variable(name)
         };
-        let written = found.find(|found| is_known(found.name))?.written;
-        let what = format!("`${written}` would be read as `{written}`");
-        Some((what, "choose a path without the dollar sign".to_owned()))
+        let written = references.find(|reference| is_defined(reference.name))?.raw;
+        let message = format!("`${written}` would be read as `{written}`");
+        Some((message, "choose a path without the dollar sign".to_owned()))
     }
 
     fn is_job_variable(&self, name: &str) -> bool {
         JOB_VARIABLES.contains(&name) && (self.array.is_some() || !name.contains("ARRAY"))
     }
 
-    fn unknown(&self, found: Placeholder<'_>) -> (String, String) {
-        let written = found.written.escape_debug();
+    fn unknown_variable_error(&self, reference: Placeholder<'_>) -> (String, String) {
+        let written = reference.raw.escape_debug();
         let names = self.parameters().chain(self.env.keys());
-        let (what, hint) = match nearest(found.name, names.map(String::as_str)) {
-            _ if self.used.get() > MAX_FILLED_BYTES => {
+        let (message, hint) = match closest_match(reference.name, names.map(String::as_str)) {
+            _ if self.expanded_bytes.get() > MAX_EXPANDED_BYTES => {
                 ("makes the path too long", "put large values into files".into())
             }
-            _ if !is_identifier(found.name) => ("is more than a name", "write $NAME, ${NAME} or, unless it is a parameter, ${NAME:-DEFAULT}".into()),
-            _ if is_set_by_berth(found.name) => (
+            _ if !is_identifier(reference.name) => ("is more than a name", "write $NAME, ${NAME} or, unless it is a parameter, ${NAME:-DEFAULT}".into()),
+            _ if is_set_by_berth(reference.name) => (
                 "has no value here",
                 "paths of a job may have $BERTH_JOB_ID, and those of an array $BERTH_ARRAY_INDEX; `output` has %t for the rank".into(),
             ),
-            Some(near) if near != found.name => ("is not set", format!("did you mean `${near}`?")),
+            Some(suggestion) if suggestion != reference.name => ("is not set", format!("did you mean `${suggestion}`?")),
             _ => (
                 "is not set, or empty",
                 "set it before you submit, or in `env`; write $$ for a dollar sign".into(),
             ),
         };
-        (format!("`{written}` {what}"), hint)
+        (format!("`{written}` {message}"), hint)
     }
 
-    /// The same, from the job file's directory on. One spelling for each path, so that jobs share what it names.
-    pub(super) fn absolute(
+    /// Expands a path and resolves it against the job file's directory. The result is normalised, so that jobs share
+    /// what it refers to.
+    pub(super) fn expand_absolute(
         &self,
-        key: (&str, Scope),
+        key: (&str, ExpansionScope),
         text: &str,
-        faults: &mut Vec<Fault>,
+        errors: &mut Vec<ValidationError>,
     ) -> String {
-        let path = self.expand(key, text, faults);
-        faults.extend(berth_template::url_fault(key.0, &path));
-        match self.begins_absolute(&path) {
+        let path = self.expand(key, text, errors);
+        errors.extend(berth_template::reject_url(key.0, &path));
+        match self.starts_with_absolute_parameter(&path) {
             true => path,
-            false => self.joined(&path),
+            false => self.make_absolute(&path),
         }
     }
 
-    /// A path that is expanded already.
-    pub(super) fn joined(&self, path: &str) -> String {
+    /// Resolves an already expanded path against the job file's directory.
+    pub(super) fn make_absolute(&self, path: &str) -> String {
         let path = self.submitter.directory.join(path);
         PathBuf::from_iter(path.components()).display().to_string()
     }
 
-    /// True if it begins with a parameter that has an absolute path or a URL among its values.
-    pub(super) fn begins_absolute(&self, path: &str) -> bool {
-        let Some(found) = Placeholder::leading(path) else {
+    /// True if `path` begins with a parameter that has an absolute path or a URL among its values.
+    pub(super) fn starts_with_absolute_parameter(&self, path: &str) -> bool {
+        let Some(reference) = Placeholder::parse_prefix(path) else {
             return false;
         };
         let mut axes = self.array.into_iter().flat_map(|array| &array.axes);
         axes.any(|axis| {
-            let column = axis.names.iter().position(|name| name == found.name);
+            let column = axis.names.iter().position(|name| name == reference.name);
             let mut values = axis.rows.iter().filter_map(|row| row.get(column?));
             values.any(|value| value.starts_with('/') || value.contains("://"))
         })

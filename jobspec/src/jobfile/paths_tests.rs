@@ -1,39 +1,41 @@
-//! `~` and `$NAME` in every key.
+//! Tests the expansion of `~` and `$NAME` in every key.
 
 use std::time::Duration;
 
-use berth_types::{JobSpec, Workflow};
+use berth_types::{JobSpec, WorkflowSpec};
 
-use super::{Format, Submitter, parse, read_all};
-use crate::launchers::Launchers;
+use super::{JobFileFormat, SubmitterContext, parse, read_all};
+use crate::launchers::LauncherRegistry;
 
-/// As ada reads it in `/project`.
-pub(super) fn read_file(text: &str, from_shell: bool) -> Result<Workflow, Vec<String>> {
+/// Reads a job file as the user `ada` in the directory `/project`.
+pub(super) fn read_file(text: &str, from_shell: bool) -> Result<WorkflowSpec, Vec<String>> {
     let variable = |name: &str| {
-        let known = [
+        let variables = [
             ("HOME", "/home/ada"),
             ("SCRATCH", "/scratch"),
             ("PATH", "/bin"),
             ("EMPTY", ""),
             ("BERTH_JOB_ID", "41"),
         ];
-        let found = known.into_iter().find(|(known, _)| *known == name);
+        let found = variables
+            .into_iter()
+            .find(|(candidate, _)| *candidate == name);
         found.map(|(_, value)| value.to_owned())
     };
-    let submitter = Submitter {
+    let submitter = SubmitterContext {
         user: "ada".into(),
         job_name: "night".into(),
         directory: "/project".into(),
         now: Duration::ZERO,
-        variable: &variable,
-        secret: "a seed".into(),
-        launchers: Launchers::default(),
+        env_var: &variable,
+        secret_seed: "a seed".into(),
+        launchers: LauncherRegistry::default(),
         files: &crate::NoFiles,
         from_shell,
     };
-    let document = parse(text.as_bytes(), Format::Toml).unwrap();
+    let document = parse(text.as_bytes(), JobFileFormat::Toml).unwrap();
     read_all(&document, &submitter)
-        .map_err(|faults| faults.iter().map(ToString::to_string).collect())
+        .map_err(|errors| errors.iter().map(ToString::to_string).collect())
 }
 
 fn read(keys: &str) -> Result<JobSpec, Vec<String>> {
@@ -41,34 +43,34 @@ fn read(keys: &str) -> Result<JobSpec, Vec<String>> {
     Ok(JobSpec::clone(&workflow.jobs[0].spec))
 }
 
-/// Each key with a path at `@`, and where the spec has it.
+/// A key with `@` in place of its path, and a function that extracts the path from the spec.
 type PathKey = (&'static str, fn(JobSpec) -> String);
 
 const KEYS: [PathKey; 8] = [
-    ("work_dir = '@'", |s| s.work_dir),
-    ("checkpoint.dir = '@'", |s| s.checkpoint.dir),
-    ("output = '@'", |s| s.setup.unwrap().output.clone()),
-    ("error = '@'", |s| s.setup.unwrap().error.clone()),
-    ("upload = '@'", |s| {
-        s.setup.unwrap().upload.clone().unwrap().directory
+    ("work_dir = '@'", |spec| spec.work_dir),
+    ("checkpoint.dir = '@'", |spec| spec.checkpoint.dir),
+    ("output = '@'", |spec| spec.setup.unwrap().output.clone()),
+    ("error = '@'", |spec| spec.setup.unwrap().error.clone()),
+    ("upload = '@'", |spec| {
+        spec.setup.unwrap().upload.clone().unwrap().directory
     }),
-    ("datasets.d = '@'", |s| {
-        s.setup.unwrap().datasets["d"].clone()
+    ("datasets.d = '@'", |spec| {
+        spec.setup.unwrap().datasets["d"].clone()
     }),
-    ("image = '@'", |s| {
-        s.setup.unwrap().image.clone().unwrap().source
+    ("image = '@'", |spec| {
+        spec.setup.unwrap().image.clone().unwrap().source
     }),
-    ("image = 'python'\nmounts = ['@:/m']", |s| {
-        s.setup.unwrap().image.clone().unwrap().mounts[0]
+    ("image = 'python'\nmounts = ['@:/m']", |spec| {
+        spec.setup.unwrap().image.clone().unwrap().mounts[0]
             .source
             .clone()
     }),
 ];
 
 #[test]
-fn a_path_means_the_same_in_every_key() {
-    for (key, of) in KEYS {
-        for (path, meant) in [
+fn paths_expand_identically_in_every_key() {
+    for (key, path_in) in KEYS {
+        for (path, expected) in [
             ("~/x", "/home/ada/x"),
             ("~", "/home/ada"),
             ("$HOME/x", "/home/ada/x"),
@@ -77,17 +79,17 @@ fn a_path_means_the_same_in_every_key() {
             ("/a$$b/c$", "/a$b/c$"),
         ] {
             let text = key.replace('@', path) + "\nenv = { NAME = 'it', DATA = '~/data/$NAME' }";
-            assert_eq!(of(read(&text).unwrap()), meant, "{text}");
+            assert_eq!(path_in(read(&text).unwrap()), expected, "{text}");
         }
-        for (path, says) in [
+        for (path, message) in [
             ("$SCRACH/x", "`$SCRACH` is not set"),
             ("$EMPTY/x", "or empty"),
             ("~bob/x", "`~bob`"),
             ("/x/$RANK", "%t for the rank"),
             ("/x/${HOME%/}", "more than a name"),
         ] {
-            let faults = read(&key.replace('@', path)).unwrap_err();
-            assert!(faults[0].contains(says), "{key}: {faults:?}");
+            let errors = read(&key.replace('@', path)).unwrap_err();
+            assert!(errors[0].contains(message), "{key}: {errors:?}");
         }
     }
     assert_eq!(
@@ -97,9 +99,9 @@ fn a_path_means_the_same_in_every_key() {
 }
 
 #[test]
-fn what_differs_between_jobs_is_left_to_the_leader() {
+fn per_job_variables_are_left_to_the_leader() {
     let sweep = "\nparameters = { LR = ['0.1'], D = ['/a', '/b'] }";
-    for (path, kept) in [
+    for (path, expected) in [
         (
             "runs/{LR}/$LR/$BERTH_JOB_ID",
             "/project/runs/{LR}/$LR/$BERTH_JOB_ID",
@@ -111,10 +113,10 @@ fn what_differs_between_jobs_is_left_to_the_leader() {
             read(&format!("work_dir = '{path}'{sweep}"))
                 .unwrap()
                 .work_dir,
-            kept
+            expected
         );
     }
-    for (keys, says) in [
+    for (keys, message) in [
         ("work_dir = '$lr'", "did you mean `$LR`?"),
         (
             "output = '{lr}.txt'",
@@ -123,14 +125,14 @@ fn what_differs_between_jobs_is_left_to_the_leader() {
         ("upload = '{LR}'", "the same for all elements"),
         ("upload = '$BERTH_JOB_ID'", "has no value here"),
     ] {
-        let faults = read(&format!("{keys}{sweep}")).unwrap_err();
-        assert!(faults[0].contains(says), "{faults:?}");
+        let errors = read(&format!("{keys}{sweep}")).unwrap_err();
+        assert!(errors[0].contains(message), "{errors:?}");
     }
 }
 
 #[test]
-fn in_env_and_arguments_only_paths_are_expanded() {
-    for (text, meant) in [
+fn env_and_arguments_expand_only_paths() {
+    for (text, expected) in [
         ("~/cache", "/home/ada/cache"),
         ("/opt/bin:~/bin:$PATH", "/opt/bin:/home/ada/bin:/bin"),
         ("$SCRATCH/lib:${LD_LIBRARY_PATH:-}", "/scratch/lib:"),
@@ -142,7 +144,10 @@ fn in_env_and_arguments_only_paths_are_expanded() {
         ("cd $HOME/x", "cd $HOME/x"),
         ("https://u:$HOME@host/", "https://u:$HOME@host/"),
     ] {
-        assert_eq!(read(&format!("env.X = '{text}'")).unwrap().env["X"], meant);
+        assert_eq!(
+            read(&format!("env.X = '{text}'")).unwrap().env["X"],
+            expected
+        );
         let file = format!("command = ['train', '{text}', '--out={text}', 'sh', '-c', '{text}']");
         let command = |from_shell| {
             read_file(&file, from_shell).unwrap().jobs[0].spec.groups[0]
@@ -151,7 +156,14 @@ fn in_env_and_arguments_only_paths_are_expanded() {
         };
         assert_eq!(
             command(false),
-            ["train", meant, &format!("--out={meant}"), "sh", "-c", text]
+            [
+                "train",
+                expected,
+                &format!("--out={expected}"),
+                "sh",
+                "-c",
+                text
+            ]
         );
         assert_eq!(command(true)[1], text);
     }
@@ -163,23 +175,23 @@ fn in_env_and_arguments_only_paths_are_expanded() {
 }
 
 #[test]
-fn variables_that_multiply_each_other_are_refused() {
+fn exponential_variable_expansion_is_rejected() {
     let link = |n: usize| format!("V{n} = '{}'\n", format!("/$V{}", n + 1).repeat(100));
     let text = format!("[env]\n{}", String::from_iter((0..8).map(link)));
     assert!(read(&text).unwrap_err()[0].contains("bytes"));
 }
 
 #[test]
-fn a_url_is_no_directory_however_it_gets_there() {
+fn url_is_rejected_as_directory_even_after_expansion() {
     for keys in [
         "checkpoint.dir = 's3://b/run'",
         "checkpoint.dir = '$OUT/run'\nenv.OUT = 'gs://b'",
         "checkpoint.dir = '{out}/run'\nparameters.out = ['/a', 'hdfs://b']",
     ] {
-        let faults = read(keys).unwrap_err();
+        let errors = read(keys).unwrap_err();
         assert!(
-            faults.len() == 1 && faults[0].contains("is a URL") && faults[0].contains("mount"),
-            "{faults:?}"
+            errors.len() == 1 && errors[0].contains("is a URL") && errors[0].contains("mount"),
+            "{errors:?}"
         );
     }
     assert!(read("work_dir = 's3://b'").is_err());

@@ -1,73 +1,84 @@
-//! A typed reader over a parsed document that collects every fault instead of stopping at the first.
+//! A typed reader over a parsed document that collects every error instead of stopping at the first.
 
 use std::collections::BTreeMap;
 
-use berth_config::suggest;
-use berth_types::Fault;
+use berth_config::closest_match;
+use berth_types::ValidationError;
 use serde_json::{Map, Value};
 
-use super::keys::{Key, Kind, home_of};
+use super::keys::{KeySpec, ValueKind, table_for_key};
 use super::syntax_tree::TOML_DATE;
-use super::units::{self, Wrong};
+use super::units::{self, MessageAndHint};
 
-/// How keys of the document begin that only hold what others refer to: in Compose files, and in those of GitLab.
-const SHARED: [&str; 2] = ["x-", "."];
+/// Prefixes of top-level keys that only hold YAML anchors, as in Docker Compose and GitLab CI files.
+const EXTENSION_PREFIXES: [&str; 2] = ["x-", "."];
 
-/// A bare number from here on can only mean bytes.
-const LEAST_BYTES: f64 = 1e7;
+/// A memory amount without a unit can only mean bytes if it is at least this large.
+const MIN_BARE_BYTES: f64 = 1e7;
 
-/// One table of the document: its path, the keys that it may have, and what it has.
-pub(super) struct Table<'a> {
-    at: String,
-    keys: &'static [Key],
+/// Reads one table of a document against its declared keys.
+pub(super) struct KeyReader<'a> {
+    prefix: String,
+    keys: &'static [KeySpec],
     map: Option<&'a Map<String, Value>>,
 }
 
-impl<'a> Table<'a> {
-    /// Opens a table and reports every key that it must not have.
+impl<'a> KeyReader<'a> {
+    /// Opens the table at the path `prefix`, and reports its unknown keys.
     pub(super) fn open(
-        at: &str,
-        keys: &'static [Key],
+        prefix: &str,
+        keys: &'static [KeySpec],
         value: Option<&'a Value>,
-        faults: &mut Vec<Fault>,
+        errors: &mut Vec<ValidationError>,
     ) -> Self {
         let map = match value {
             None => None,
             Some(Value::Object(map)) if !map.contains_key(TOML_DATE) => Some(map),
             Some(other) => {
-                let field = if at.is_empty() { "job file" } else { at };
-                faults.push(Fault::new(field, found(other), "a table of keys"));
+                let field = if prefix.is_empty() {
+                    "job file"
+                } else {
+                    prefix
+                };
+                errors.push(ValidationError::new(
+                    field,
+                    type_mismatch(other),
+                    "a table of keys",
+                ));
                 None
             }
         };
         let table = Self {
-            at: at.to_owned(),
+            prefix: prefix.to_owned(),
             keys,
             map,
         };
         for name in map.iter().flat_map(|m| m.keys()) {
-            let is_shared = at.is_empty() && SHARED.iter().any(|start| name.starts_with(start));
-            if !is_shared && !keys.iter().any(|k| k.name == name) {
-                let hint = unknown_hint(name, keys);
-                faults.push(Fault::new(table.path(name), "unknown key", hint));
+            let is_extension = prefix.is_empty()
+                && EXTENSION_PREFIXES
+                    .iter()
+                    .any(|start| name.starts_with(start));
+            if !is_extension && !keys.iter().any(|spec| spec.name == name) {
+                let hint = unknown_key_hint(name, keys);
+                errors.push(ValidationError::new(table.path(name), "unknown key", hint));
             }
         }
         table
     }
 
-    /// The path of a key of this table.
+    /// The full path of a key, for error messages.
     pub(super) fn path(&self, key: &str) -> String {
-        // As TOML wants odd keys to be written; an empty one would not be seen otherwise.
-        let bare = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-        let key = if !key.is_empty() && key.chars().all(bare) {
+        // Quote unusual keys as TOML does. An empty key would otherwise be invisible.
+        let is_bare = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+        let key = if !key.is_empty() && key.chars().all(is_bare) {
             key.to_owned()
         } else {
             format!("{key:?}")
         };
-        if self.at.is_empty() {
+        if self.prefix.is_empty() {
             key
         } else {
-            format!("{}.{key}", self.at)
+            format!("{}.{key}", self.prefix)
         }
     }
 
@@ -76,65 +87,67 @@ impl<'a> Table<'a> {
         self.map?.get(key)
     }
 
-    /// True if the key is there, right or wrong.
+    /// True if the key is present, even with an invalid value.
     pub(super) fn has(&self, key: &str) -> bool {
         self.get(key).is_some()
     }
 
     /// Which of a key's two names this table uses. Using both is an error.
-    pub(super) fn spelling(
+    pub(super) fn name_or_alias(
         &self,
         name: &'static str,
         alias: &'static str,
-        faults: &mut Vec<Fault>,
+        errors: &mut Vec<ValidationError>,
     ) -> &'static str {
         if self.has(name) && self.has(alias) {
-            let what = format!("given together with `{name}`");
+            let message = format!("given together with `{name}`");
             let hint = "they are the same setting: use one name throughout";
-            faults.push(Fault::new(self.path(alias), what, hint));
+            errors.push(ValidationError::new(self.path(alias), message, hint));
         }
         if self.has(alias) { alias } else { name }
     }
 
-    fn kind(&self, key: &str) -> Kind {
-        let known = self.keys.iter().find(|k| k.name == key);
-        known
-            .expect("the reader asks only for keys of its table")
+    fn kind(&self, key: &str) -> ValueKind {
+        let spec = self.keys.iter().find(|spec| spec.name == key);
+        spec.expect("the reader asks only for keys of its table")
             .kind
     }
 
-    /// Reads a key with `read`, reporting what is wrong.
+    /// Converts a key's value with `read`. Returns `None` if the key is absent, or after recording an error.
     fn read<T>(
         &self,
         key: &str,
-        faults: &mut Vec<Fault>,
-        read: impl FnOnce(Kind, &'a Value) -> Result<T, Wrong>,
+        errors: &mut Vec<ValidationError>,
+        read: impl FnOnce(ValueKind, &'a Value) -> Result<T, MessageAndHint>,
     ) -> Option<T> {
         let kind = self.kind(key);
         let value = self.get(key)?;
         match read(kind, value) {
             Ok(value) => Some(value),
-            Err((what, hint)) => {
-                faults.push(Fault::new(self.path(key), what, hint));
+            Err((message, hint)) => {
+                errors.push(ValidationError::new(self.path(key), message, hint));
                 None
             }
         }
     }
 
-    /// A text.
-    pub(super) fn text(&self, key: &str, faults: &mut Vec<Fault>) -> Option<String> {
-        self.read(key, faults, |kind, value| match (kind, value) {
-            (Kind::Choice(words), Value::String(text)) => choice(text, words),
+    pub(super) fn string(&self, key: &str, errors: &mut Vec<ValidationError>) -> Option<String> {
+        self.read(key, errors, |kind, value| match (kind, value) {
+            (ValueKind::Choice(choices), Value::String(text)) => parse_choice(text, choices),
             (_, Value::String(text)) => Ok(text.clone()),
-            (Kind::Choice(words), other) => Err((found(other), one_of(words))),
-            (_, other) => Err((found(other), "a quoted string".into())),
+            (ValueKind::Choice(choices), other) => Err((type_mismatch(other), one_of(choices))),
+            (_, other) => Err((type_mismatch(other), "a quoted string".into())),
         })
     }
 
-    /// A whole number within the key's range; the range makes the conversion to `T` sound.
-    pub(super) fn integer<T: TryFrom<i64>>(&self, key: &str, faults: &mut Vec<Fault>) -> Option<T> {
-        self.read(key, faults, |kind, value| {
-            let Kind::Integer { min, max } = kind else {
+    /// Reads an integer within the key's declared range, which must fit `T`.
+    pub(super) fn integer<T: TryFrom<i64>>(
+        &self,
+        key: &str,
+        errors: &mut Vec<ValidationError>,
+    ) -> Option<T> {
+        self.read(key, errors, |kind, value| {
+            let ValueKind::Integer { min, max } = kind else {
                 unreachable!("{key} is declared as a number")
             };
             let range = || format!("a whole number from {min} to {max}");
@@ -142,19 +155,19 @@ impl<'a> Table<'a> {
                 Value::Number(number) => number.clone(),
                 Value::String(text) => match text.trim().parse::<i64>() {
                     Ok(number) => number.into(),
-                    Err(_) => return Err((found(value), range())),
+                    Err(_) => return Err((type_mismatch(value), range())),
                 },
-                _ => return Err((found(value), range())),
+                _ => return Err((type_mismatch(value), range())),
             };
-            let Some(number) = number.as_i64().or_else(|| whole(number.as_f64()?)) else {
-                let what = if number.is_u64() {
+            let Some(number) = number.as_i64().or_else(|| exact_integer(number.as_f64()?)) else {
+                let message = if number.is_u64() {
                     format!("{number} is too large")
                 } else {
                     format!("{number} is no whole number")
                 };
-                return Err((what, range()));
+                return Err((message, range()));
             };
-            let wrong = if number < 0 && min >= 0 {
+            let problem = if number < 0 && min >= 0 {
                 "is negative"
             } else if number < min {
                 "is too small"
@@ -163,114 +176,131 @@ impl<'a> Table<'a> {
             };
             let fits = (min..=max).contains(&number).then_some(number);
             fits.and_then(|n| T::try_from(n).ok())
-                .ok_or_else(|| (format!("{number} {wrong}"), range()))
+                .ok_or_else(|| (format!("{number} {problem}"), range()))
         })
     }
 
-    /// `true` or `false`.
-    pub(super) fn flag(&self, key: &str, faults: &mut Vec<Fault>) -> Option<bool> {
-        self.read(key, faults, |_, value| match value {
+    /// Reads a boolean. The strings `true`, `yes`, `on` and their opposites are accepted too.
+    pub(super) fn boolean(&self, key: &str, errors: &mut Vec<ValidationError>) -> Option<bool> {
+        self.read(key, errors, |_, value| match value {
             Value::Bool(flag) => Ok(*flag),
             Value::String(text) => match text.trim().to_ascii_lowercase().as_str() {
                 "true" | "yes" | "on" => Ok(true),
                 "false" | "no" | "off" => Ok(false),
-                _ => Err((found(value), "true or false".into())),
+                _ => Err((type_mismatch(value), "true or false".into())),
             },
-            other => Err((found(other), "true or false".into())),
+            other => Err((type_mismatch(other), "true or false".into())),
         })
     }
 
-    /// A duration in milliseconds.
-    pub(super) fn duration_ms(&self, key: &str, faults: &mut Vec<Fault>) -> Option<u64> {
-        self.read(key, faults, |_, value| match value {
+    pub(super) fn duration_ms(&self, key: &str, errors: &mut Vec<ValidationError>) -> Option<u64> {
+        self.read(key, errors, |_, value| match value {
             Value::String(text) => units::duration_ms(text),
             Value::Number(n) if n.as_f64() == Some(0.0) => Ok(0),
             Value::Number(n) => Err((
                 format!("{n} has no unit"),
                 format!("such as \"{n}s\" or \"{n}m\""),
             )),
-            other => Err((found(other), "a string with a unit, such as \"90s\"".into())),
+            other => Err((
+                type_mismatch(other),
+                "a string with a unit, such as \"90s\"".into(),
+            )),
         })
     }
 
-    /// Memory in bytes.
-    pub(super) fn memory_bytes(&self, key: &str, faults: &mut Vec<Fault>) -> Option<u64> {
-        self.read(key, faults, |_, value| match value {
+    pub(super) fn memory_bytes(&self, key: &str, errors: &mut Vec<ValidationError>) -> Option<u64> {
+        self.read(key, errors, |_, value| match value {
             Value::String(text) => units::memory_bytes(text),
             Value::Number(n) if n.as_f64() == Some(0.0) => Ok(0),
             Value::Number(n) => {
-                let is_bytes = n.as_f64().is_some_and(|n| n >= LEAST_BYTES);
+                let is_bytes = n.as_f64().is_some_and(|n| n >= MIN_BARE_BYTES);
                 let hint = match is_bytes {
                     true => format!("such as \"{n}B\""),
-                    false => units::with_memory_unit(&n.to_string()),
+                    false => units::memory_unit_hint(&n.to_string()),
                 };
                 Err((format!("{n} has no unit"), hint))
             }
             other => Err((
-                found(other),
+                type_mismatch(other),
                 "a string with a unit, such as \"256MiB\"".into(),
             )),
         })
     }
 
-    /// A number in thousandths.
-    pub(super) fn thousandths(&self, key: &str, faults: &mut Vec<Fault>) -> Option<u32> {
-        self.read(key, faults, |kind, value| {
-            let Kind::Amount { max } = kind else {
+    pub(super) fn thousandths(&self, key: &str, errors: &mut Vec<ValidationError>) -> Option<u32> {
+        self.read(key, errors, |kind, value| {
+            let ValueKind::Amount { max } = kind else {
                 unreachable!("{key} is declared as an amount")
             };
-            let number = value.as_f64().or_else(|| units::number(value.as_str()?));
+            let number = value
+                .as_f64()
+                .or_else(|| units::parse_number(value.as_str()?));
             match number {
                 Some(number) => units::thousandths(number, max),
-                None => Err((found(value), format!("a number from 0 to {max}"))),
+                None => Err((type_mismatch(value), format!("a number from 0 to {max}"))),
             }
         })
     }
 
-    /// A command: a list of texts, or one text for the shell.
-    pub(super) fn command(&self, key: &str, faults: &mut Vec<Fault>) -> Option<Vec<String>> {
+    /// Reads a list of arguments, or a single string, which is wrapped in `/bin/sh -c`.
+    pub(super) fn command(
+        &self,
+        key: &str,
+        errors: &mut Vec<ValidationError>,
+    ) -> Option<Vec<String>> {
         if let Some(Value::String(line)) = self.get(key) {
             if line.trim().is_empty() {
-                faults.push(Fault::new(self.path(key), "empty", "give a program"));
+                errors.push(ValidationError::new(
+                    self.path(key),
+                    "empty",
+                    "give a program",
+                ));
                 return None;
             }
             return Some(vec!["/bin/sh".into(), "-c".into(), line.clone()]);
         }
-        self.texts(key, faults)
+        self.strings(key, errors)
     }
 
-    /// A list of texts.
-    pub(super) fn texts(&self, key: &str, faults: &mut Vec<Fault>) -> Option<Vec<String>> {
+    /// Reads a list of strings, or a single comma-separated string.
+    pub(super) fn strings(
+        &self,
+        key: &str,
+        errors: &mut Vec<ValidationError>,
+    ) -> Option<Vec<String>> {
         if let Some(Value::String(text)) = self.get(key) {
             let parts = text.split(',').map(str::trim);
             return Some(parts.filter(|t| !t.is_empty()).map(str::to_owned).collect());
         }
-        let list = self.read(key, faults, |_, value| match value {
+        let list = self.read(key, errors, |_, value| match value {
             Value::Array(list) => Ok(list),
-            other => Err((found(other), "a list of strings".into())),
+            other => Err((type_mismatch(other), "a list of strings".into())),
         })?;
-        let mut texts = Vec::with_capacity(list.len());
+        let mut strings = Vec::with_capacity(list.len());
         for (index, item) in list.iter().enumerate() {
             match item {
-                Value::String(text) => texts.push(text.clone()),
+                Value::String(text) => strings.push(text.clone()),
                 other => {
                     let field = format!("{}[{index}]", self.path(key));
-                    faults.push(Fault::new(field, found(other), quoted_hint(other)));
+                    errors.push(ValidationError::new(
+                        field,
+                        type_mismatch(other),
+                        quoted_hint(other),
+                    ));
                 }
             }
         }
-        (texts.len() == list.len()).then_some(texts)
+        (strings.len() == list.len()).then_some(strings)
     }
 
-    /// A table from text to text.
     pub(super) fn map(
         &self,
         key: &str,
-        faults: &mut Vec<Fault>,
+        errors: &mut Vec<ValidationError>,
     ) -> Option<BTreeMap<String, String>> {
-        let table = self.read(key, faults, |_, value| match value {
+        let table = self.read(key, errors, |_, value| match value {
             Value::Object(table) if !table.contains_key(TOML_DATE) => Ok(table),
-            other => Err((found(other), "a table of strings".into())),
+            other => Err((type_mismatch(other), "a table of strings".into())),
         })?;
         let mut map = BTreeMap::new();
         for (name, value) in table {
@@ -280,63 +310,76 @@ impl<'a> Table<'a> {
                 }
                 other => {
                     let field = format!("{}.{name}", self.path(key));
-                    faults.push(Fault::new(field, found(other), quoted_hint(other)));
+                    errors.push(ValidationError::new(
+                        field,
+                        type_mismatch(other),
+                        quoted_hint(other),
+                    ));
                 }
             }
         }
         (map.len() == table.len()).then_some(map)
     }
 
-    /// A table below this one.
-    pub(super) fn table(&self, key: &str, faults: &mut Vec<Fault>) -> Table<'a> {
-        let (Kind::Table(keys) | Kind::Check(keys)) = self.kind(key) else {
+    /// Opens a nested table, which reads as empty if it is absent.
+    pub(super) fn table(&self, key: &str, errors: &mut Vec<ValidationError>) -> KeyReader<'a> {
+        let (ValueKind::Table(keys) | ValueKind::Probe(keys)) = self.kind(key) else {
             unreachable!("{key} is declared as a table")
         };
-        Table::open(&self.path(key), keys, self.get(key), faults)
+        KeyReader::open(&self.path(key), keys, self.get(key), errors)
     }
 
-    /// A list of tables below this one.
-    pub(super) fn tables(&self, key: &str, faults: &mut Vec<Fault>) -> Vec<Table<'a>> {
-        let Kind::Tables(keys) = self.kind(key) else {
+    /// Opens a list of nested tables.
+    pub(super) fn tables(
+        &self,
+        key: &str,
+        errors: &mut Vec<ValidationError>,
+    ) -> Vec<KeyReader<'a>> {
+        let ValueKind::TableList(keys) = self.kind(key) else {
             unreachable!("{key} is declared as a list of tables")
         };
-        let list = self.read(key, faults, |_, value| match value {
+        let list = self.read(key, errors, |_, value| match value {
             Value::Array(list) => Ok(list),
-            other => Err((found(other), format!("a list of tables ([[{key}]])"))),
+            other => Err((
+                type_mismatch(other),
+                format!("a list of tables ([[{key}]])"),
+            )),
         });
         let list = list.into_iter().flatten().enumerate();
-        list.map(|(i, v)| Table::open(&format!("{}[{i}]", self.path(key)), keys, Some(v), faults))
-            .collect()
+        list.map(|(i, v)| {
+            KeyReader::open(&format!("{}[{i}]", self.path(key)), keys, Some(v), errors)
+        })
+        .collect()
     }
 }
 
-/// A number without a fraction, within what doubles hold exactly.
-fn whole(number: f64) -> Option<i64> {
-    const MOST: f64 = 9_007_199_254_740_992.0;
-    (number.fract() == 0.0 && number.abs() <= MOST).then_some(number as i64)
+/// Converts a float that has no fraction and lies in the range where `f64` represents integers exactly.
+fn exact_integer(number: f64) -> Option<i64> {
+    const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
+    (number.fract() == 0.0 && number.abs() <= MAX_EXACT).then_some(number as i64)
 }
 
-fn choice(text: &str, words: &'static [&'static str]) -> Result<String, Wrong> {
-    if let Some(word) = words.iter().find(|word| word.eq_ignore_ascii_case(text)) {
+fn parse_choice(text: &str, choices: &'static [&'static str]) -> Result<String, MessageAndHint> {
+    if let Some(word) = choices.iter().find(|word| word.eq_ignore_ascii_case(text)) {
         return Ok((*word).to_owned());
     }
-    let hint = nearest(text, words.iter().copied()).map_or_else(
-        || one_of(words),
-        |n| format!("did you mean `{n}`? {}", one_of(words)),
+    let hint = closest_match(text, choices.iter().copied()).map_or_else(
+        || one_of(choices),
+        |n| format!("did you mean `{n}`? {}", one_of(choices)),
     );
     Err((format!("`{text}` is not known"), hint))
 }
 
-fn one_of(words: &[&str]) -> String {
-    format!("one of {}", words.join(", "))
+fn one_of(choices: &[&str]) -> String {
+    format!("one of {}", choices.join(", "))
 }
 
-fn found(value: &Value) -> String {
+fn type_mismatch(value: &Value) -> String {
     match value {
         Value::Null => "the value is missing".into(),
         Value::Bool(b) => format!("{b} is of the wrong type"),
         Value::Number(n) => format!("{n} is of the wrong type"),
-        Value::String(s) => format!("the text `{}` is of the wrong type", clip(s)),
+        Value::String(s) => format!("the text `{}` is of the wrong type", truncate(s)),
         Value::Array(_) => "a list is of the wrong type".into(),
         Value::Object(map) if map.contains_key(TOML_DATE) => "a date is of the wrong type".into(),
         Value::Object(_) => "a table is of the wrong type".into(),
@@ -351,27 +394,30 @@ fn quoted_hint(value: &Value) -> String {
     }
 }
 
-/// Enough of a text to recognise it.
-pub(super) fn clip(text: &str) -> String {
-    const SHOWN: usize = 40;
-    match text.char_indices().nth(SHOWN) {
+/// Shortens a string for quoting in an error message.
+pub(super) fn truncate(text: &str) -> String {
+    const MAX_CHARS: usize = 40;
+    match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
 }
 
-fn unknown_hint(name: &str, keys: &'static [Key]) -> String {
-    if let Some(home) = home_of(name) {
-        return format!("`{name}` belongs in {home}");
+fn unknown_key_hint(name: &str, keys: &'static [KeySpec]) -> String {
+    if let Some(table) = table_for_key(name) {
+        return format!("`{name}` belongs in {table}");
     }
     if let Some(hint) = super::foreign::hint(name) {
         return hint;
     }
-    match nearest(name, keys.iter().map(|k| k.name)) {
-        Some(near) => format!("did you mean `{near}`?"),
+    match closest_match(name, keys.iter().map(|spec| spec.name)) {
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None => format!(
             "known keys: {}",
-            keys.iter().map(|k| k.name).collect::<Vec<_>>().join(", ")
+            keys.iter()
+                .map(|spec| spec.name)
+                .collect::<Vec<_>>()
+                .join(", ")
         ),
     }
 }

@@ -2,68 +2,71 @@
 
 use std::sync::Arc;
 
-use berth_types::{Fault, RoleSpec};
+use berth_types::{RoleSpec, ValidationError};
 
-use super::keys::{CHECK, Key, Kind, key};
-use super::reader::Table;
-use super::service::check;
+use super::keys::{KeySpec, PROBE, ValueKind, key};
+use super::reader::KeyReader;
+use super::service::read_probe;
 
-pub(super) const KEYS: [Key; 7] = [
+pub(super) const KEYS: [KeySpec; 7] = [
     key(
         "launcher",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "starts a framework on this group alone. This key and those below make the groups [roles](../jobs/roles.md)",
     ),
     key(
         "env",
-        Kind::Map,
+        ValueKind::Map,
         "none",
         "variables that override the job's",
     ),
     key(
         "world",
-        Kind::Choice(&["group", "job"]),
+        ValueKind::Choice(&["group", "job"]),
         "by its other keys",
         "`group` or `job`: the [tasks](../jobs/roles.md#worlds-and-launchers) that `RANK`, `WORLD_SIZE` and `MASTER_ADDR` refer to",
     ),
     key(
         "after",
-        Kind::Texts,
+        ValueKind::StringList,
         "none",
         "groups that must be ready before this one starts; one without `ready` must have completed",
     ),
     key(
         "ready",
-        CHECK,
+        PROBE,
         "none",
         "readiness probe at `$BERTH_PORT`: `\"port\"`, or a path or table as for a [service](#service)",
     ),
     key(
         "live",
-        CHECK,
+        PROBE,
         "none",
         "liveness probe: the attempt fails once it has failed for two minutes",
     ),
     key(
         "start_timeout",
-        Kind::Duration,
+        ValueKind::Duration,
         "`30m`",
         "maximum time from the group's start until it is ready",
     ),
 ];
 
-/// Without the launcher, which is attached once the whole job is read.
-pub(super) fn read(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<RoleSpec>> {
-    let has_launcher = table.text("launcher", faults).is_some();
+/// Reads a group's role, except for its launcher, which is attached once the whole job is read.
+pub(super) fn read(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<Arc<RoleSpec>> {
+    let has_launcher = table.string("launcher", errors).is_some();
     let role = RoleSpec {
         launcher: None,
-        env: table.map("env", faults).unwrap_or_default(),
-        own_world: table.text("world", faults).map(|world| world == "group"),
-        after: table.texts("after", faults).unwrap_or_default(),
-        ready: check(table, "ready", faults),
-        live: check(table, "live", faults),
-        start_timeout_ms: table.duration_ms("start_timeout", faults),
+        env: table.map("env", errors).unwrap_or_default(),
+        own_world: table.string("world", errors).map(|world| world == "group"),
+        after: table.strings("after", errors).unwrap_or_default(),
+        ready: read_probe(table, "ready", errors),
+        live: read_probe(table, "live", errors),
+        start_timeout_ms: table.duration_ms("start_timeout", errors),
     };
     (has_launcher || role != RoleSpec::default()).then(|| Arc::new(role))
 }
@@ -72,7 +75,7 @@ pub(super) fn read(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Rol
 mod tests {
     use berth_types::JobSpec;
 
-    use crate::jobfile::Format;
+    use crate::jobfile::JobFileFormat;
     use crate::jobfile::tests::read_text;
 
     fn read(job: &str, first: &str, second: &str) -> Result<JobSpec, Vec<String>> {
@@ -81,7 +84,7 @@ mod tests {
         };
         read_text(
             &format!("{job}\n{}{}", group("a", first), group("b", second)),
-            Format::Toml,
+            JobFileFormat::Toml,
         )
     }
 
@@ -105,13 +108,13 @@ mod tests {
                 worlds,
                 "{first} {second}"
             );
-            assert_eq!(spec.since(), 17);
+            assert_eq!(spec.min_cluster_version(), 17);
         }
-        assert_eq!(read("", "", "").unwrap().since(), 1);
+        assert_eq!(read("", "", "").unwrap().min_cluster_version(), 1);
     }
 
     #[test]
-    fn a_launcher_sets_keys_only_for_the_groups_that_it_starts() {
+    fn launcher_sets_keys_only_for_groups_that_it_starts() {
         let spec = read(
             "env.LIBS = '/b'",
             "launcher = 'ray'\nenv.LIBS = '/a:$LIBS'",

@@ -1,109 +1,126 @@
-//! Keys that say when a job starts, what it consists of, and what its tasks are told: arrays, dependencies, signals.
+//! Reads the keys for dependencies, start rules, arrays, task settings, signals and node constraints.
 
-use berth_types::hostlist::{self, Malformed};
+use berth_types::hostlist::{self, HostlistError};
 use berth_types::job::MAX_ITEMS;
 use berth_types::{
-    After, ArraySpec, Axis, Fault, GpuBinding, Indices, LimitSignal, StartRules, TaskRules, Unmet,
-    When, Within,
+    ArraySpec, DependencyKind, GpuBinding, IndexRanges, NamedDependency, ParameterAxis, StartRules,
+    TaskRules, TimeLimitSignal, TopologyScope, UnmetDependencyAction, ValidationError,
 };
 use serde_json::{Map, Value};
 
-use super::Submitter;
+use super::SubmitterContext;
 use super::begin::read_begin;
-use super::reader::{Table, clip};
+use super::reader::{KeyReader, truncate};
 use super::units;
 
-/// What `after` says, by ids and names alike.
-pub(super) fn read_after(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<After> {
+/// Reads `after`, without yet distinguishing job IDs from names.
+pub(super) fn read_after(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Vec<NamedDependency> {
     let mut after = Vec::new();
-    for text in table.texts("after", faults).unwrap_or_default() {
-        match dependency(&text) {
-            Ok(one) => after.push(one),
-            Err((what, hint)) => faults.push(Fault::new(table.path("after"), what, hint)),
+    for text in table.strings("after", errors).unwrap_or_default() {
+        match parse_dependency(&text) {
+            Ok(dependency) => after.push(dependency),
+            Err((message, hint)) => {
+                errors.push(ValidationError::new(table.path("after"), message, hint))
+            }
         }
     }
     after
 }
 
-/// Reads `JOB` or `JOB:CONDITION`.
+/// Parses `JOB` or `JOB:CONDITION`.
 ///
 /// # Errors
-/// For an unknown condition: what is wrong, and a hint.
-pub fn dependency(text: &str) -> Result<After, (String, String)> {
-    // Names of jobs may have colons, conditions have none.
+/// Returns a message and a hint if the condition is unknown.
+pub fn parse_dependency(text: &str) -> Result<NamedDependency, (String, String)> {
+    // Job names may contain colons, but conditions do not.
     let (job, condition) = text.rsplit_once(':').unwrap_or((text, "ok"));
-    let when = when_of(condition).ok_or_else(|| {
-        let what = format!(
+    let when = parse_condition(condition).ok_or_else(|| {
+        let message = format!(
             "`{}` is not a dependency condition",
             condition.escape_debug()
         );
         (
-            what,
-            format!("one of {}", When::ALL.map(|(name, _)| name).join(", ")),
+            message,
+            format!(
+                "one of {}",
+                DependencyKind::ALL.map(|(name, _)| name).join(", ")
+            ),
         )
     })?;
-    Ok(After {
+    Ok(NamedDependency {
         name: job.trim().to_owned(),
         when,
     })
 }
 
-/// Also by Slurm's names.
-fn when_of(text: &str) -> Option<When> {
+/// Accepts both Berth's and Slurm's names for a condition.
+fn parse_condition(text: &str) -> Option<DependencyKind> {
     let text = text.trim().to_ascii_lowercase();
-    let known = When::ALL.into_iter().find(|(name, _)| *name == text);
-    known.map(|(_, when)| when).or(match text.as_str() {
-        "afterok" => Some(When::Ok),
-        "afterany" => Some(When::Any),
-        "afternotok" => Some(When::Failed),
-        "after" => Some(When::Started),
-        "aftercorr" => Some(When::Each),
+    let entry = DependencyKind::ALL
+        .into_iter()
+        .find(|(name, _)| *name == text);
+    entry.map(|(_, when)| when).or(match text.as_str() {
+        "afterok" => Some(DependencyKind::Ok),
+        "afterany" => Some(DependencyKind::Any),
+        "afternotok" => Some(DependencyKind::Failed),
+        "after" => Some(DependencyKind::Started),
+        "aftercorr" => Some(DependencyKind::Each),
         _ => None,
     })
 }
 
-pub(super) fn read_starts(
-    table: &Table<'_>,
-    submitter: &Submitter<'_>,
-    faults: &mut Vec<Fault>,
+pub(super) fn read_start_rules(
+    table: &KeyReader<'_>,
+    submitter: &SubmitterContext<'_>,
+    errors: &mut Vec<ValidationError>,
 ) -> StartRules {
-    let unmet = match table.text("if_unmet", faults).as_deref() {
-        Some("hold") => Unmet::Hold,
-        _ => Unmet::End,
+    let unmet = match table.string("if_unmet", errors).as_deref() {
+        Some("hold") => UnmetDependencyAction::Hold,
+        _ => UnmetDependencyAction::End,
     };
     StartRules {
         after: Vec::new(),
         unmet,
-        one_at_a_time: table.flag("one_at_a_time", faults).unwrap_or(false),
-        begin_ms: read_begin(table, submitter, faults),
-        held: table.flag("hold", faults).unwrap_or(false),
+        one_at_a_time: table.boolean("one_at_a_time", errors).unwrap_or(false),
+        begin_ms: read_begin(table, submitter, errors),
+        held: table.boolean("hold", errors).unwrap_or(false),
         workflow: String::new(),
-        one_of: table.flag("after_one_of", faults).unwrap_or(false),
-        delay_ms: table.duration_ms("after_delay", faults).unwrap_or(0),
+        one_of: table.boolean("after_one_of", errors).unwrap_or(false),
+        delay_ms: table.duration_ms("after_delay", errors).unwrap_or(0),
     }
 }
 
-pub(super) fn read_array(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<ArraySpec> {
+pub(super) fn read_array(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<ArraySpec> {
     let axes = match table.get("parameters") {
-        Some(value) => read_axes(&table.path("parameters"), value, faults),
+        Some(value) => read_axes(&table.path("parameters"), value, errors),
         None => Vec::new(),
     };
-    let text = table.text("array", faults);
-    let max_failures = table.integer("max_failures", faults).unwrap_or(0);
+    let text = table.string("array", errors);
+    let max_failures = table.integer("max_failures", errors).unwrap_or(0);
     if text.is_none() && axes.is_empty() {
         if max_failures > 0 {
-            let what = "counts the elements of an array, and this job is none";
+            let message = "counts the elements of an array, and this job is none";
             let hint = "`restart.max_restarts` is for one job";
-            faults.push(Fault::new(table.path("max_failures"), what, hint));
+            errors.push(ValidationError::new(
+                table.path("max_failures"),
+                message,
+                hint,
+            ));
         }
         return None;
     }
     let text = text.unwrap_or_default();
     let (indices, limit) = text.split_once('%').unwrap_or((&text, "0"));
     let limit = limit.trim().parse().unwrap_or_else(|_| {
-        let what = format!("`{}` is no number", limit.escape_debug());
+        let message = format!("`{}` is no number", limit.escape_debug());
         let hint = "such as \"0-99%10\": at most 10 elements at a time";
-        faults.push(Fault::new(table.path("array"), what, hint));
+        errors.push(ValidationError::new(table.path("array"), message, hint));
         0
     });
     let mut array = ArraySpec {
@@ -113,19 +130,20 @@ pub(super) fn read_array(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<A
         ..ArraySpec::default()
     };
     array.indices = match (indices.trim(), array.combinations()) {
-        // Only a limit, or nothing: all combinations.
-        ("", Some(all)) => Indices::below(u32::try_from(all).unwrap_or(u32::MAX)),
-        (text, _) => text.parse().unwrap_or_else(|what: String| {
+        // Without explicit indices, use all parameter combinations.
+        ("", Some(count)) => IndexRanges::below(u32::try_from(count).unwrap_or(u32::MAX)),
+        (text, _) => text.parse().unwrap_or_else(|message: String| {
             let hint = "such as \"0-99\", \"1,3,7\", \"0-20:5\" or \"0-99%10\"";
-            faults.push(Fault::new(table.path("array"), what, hint));
-            Indices::below(1)
+            errors.push(ValidationError::new(table.path("array"), message, hint));
+            IndexRanges::below(1)
         }),
     };
     Some(array)
 }
 
-/// Variables that every task has: those of its process group and its GPUs. Others that Berth sets begin with `BERTH_` or `SLURM_`.
-const SET: [&str; 13] = [
+/// The process group and GPU variables that every task gets. All others that Berth sets begin with `BERTH_` or
+/// `SLURM_`.
+const TASK_VARIABLES: [&str; 13] = [
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
@@ -142,75 +160,93 @@ const SET: [&str; 13] = [
 ];
 
 pub(super) fn is_set_by_berth(name: &str) -> bool {
-    SET.contains(&name) || name.starts_with("BERTH_") || name.starts_with("SLURM_")
+    TASK_VARIABLES.contains(&name) || name.starts_with("BERTH_") || name.starts_with("SLURM_")
 }
 
-/// A table of lists is a grid; a list of tables has one element for each.
-fn read_axes(at: &str, value: &Value, faults: &mut Vec<Fault>) -> Vec<Axis> {
-    let axes = axes_of(at, value).map_err(|fault| faults.push(fault));
+/// Reads `parameters`. A table of lists is a grid, and a list of tables gives one array element per table.
+fn read_axes(path: &str, value: &Value, errors: &mut Vec<ValidationError>) -> Vec<ParameterAxis> {
+    let axes = parse_axes(path, value).map_err(|error| errors.push(error));
     let axes = axes.unwrap_or_default();
     let mut names = axes.iter().flat_map(|axis| &axis.names);
     if let Some(name) = names.find(|name| is_set_by_berth(name)) {
-        let what = "is a variable that Berth sets itself";
+        let message = "is a variable that Berth sets itself";
         let hint = format!("call it `my_{}`, for example", name.to_lowercase());
-        faults.push(Fault::new(format!("{at}.{name}"), what, hint));
+        errors.push(ValidationError::new(
+            format!("{path}.{name}"),
+            message,
+            hint,
+        ));
     }
     axes
 }
 
-fn axes_of(at: &str, value: &Value) -> Result<Vec<Axis>, Fault> {
+fn parse_axes(path: &str, value: &Value) -> Result<Vec<ParameterAxis>, ValidationError> {
     let hint = "a table of lists, or a list of tables";
-    let wrong = || Fault::new(at, "is of the wrong type", hint);
+    let type_error = || ValidationError::new(path, "is of the wrong type", hint);
     match value {
         Value::Object(grid) => {
-            let axes = grid.iter().map(|(name, values)| axis_of(at, name, values));
+            let axes = grid
+                .iter()
+                .map(|(name, values)| axis_from_values(path, name, values));
             axes.collect()
         }
         Value::Array(rows) => {
             let tables: Option<Vec<_>> = rows.iter().map(Value::as_object).collect();
-            Ok(vec![axis_of_rows(at, &tables.ok_or_else(wrong)?)?])
+            Ok(vec![axis_from_rows(path, &tables.ok_or_else(type_error)?)?])
         }
-        _ => Err(wrong()),
+        _ => Err(type_error()),
     }
 }
 
-fn axis_of(at: &str, name: &str, values: &Value) -> Result<Axis, Fault> {
-    let row = |value, at: &dyn Fn() -> String| Ok(vec![parameter(value, at)?]);
-    let rows: Result<_, Fault> = match values {
+fn axis_from_values(
+    path: &str,
+    name: &str,
+    values: &Value,
+) -> Result<ParameterAxis, ValidationError> {
+    let row = |value, path: &dyn Fn() -> String| Ok(vec![parameter_value(value, path)?]);
+    let rows: Result<_, ValidationError> = match values {
         Value::Array(values) => (values.iter().enumerate())
-            .map(|(index, value)| row(value, &|| format!("{at}.{name}[{index}]")))
+            .map(|(index, value)| row(value, &|| format!("{path}.{name}[{index}]")))
             .collect(),
-        one => row(one, &|| format!("{at}.{name}")).map(|row| vec![row]),
+        single => row(single, &|| format!("{path}.{name}")).map(|row| vec![row]),
     };
     let names = vec![name.to_owned()];
-    Ok(Axis { names, rows: rows? })
+    Ok(ParameterAxis { names, rows: rows? })
 }
 
-fn axis_of_rows(at: &str, tables: &[&Map<String, Value>]) -> Result<Axis, Fault> {
+fn axis_from_rows(
+    path: &str,
+    tables: &[&Map<String, Value>],
+) -> Result<ParameterAxis, ValidationError> {
     let names = tables.first().into_iter().flat_map(|table| table.keys());
     let names: Vec<String> = names.cloned().collect();
     let mut rows = Vec::with_capacity(tables.len());
     for (index, table) in tables.iter().enumerate() {
         let missing = names.iter().find(|name| !table.contains_key(*name));
-        let more = table.keys().find(|name| !tables[0].contains_key(*name));
-        let what = match (missing, more) {
+        let extra = table.keys().find(|name| !tables[0].contains_key(*name));
+        let message = match (missing, extra) {
             (Some(name), _) => format!("has no `{name}`, which the first row has"),
             (_, Some(name)) => format!("has `{name}`, which the first row has not"),
             (None, None) => {
-                let value = |name| parameter(&table[name], &|| format!("{at}[{index}].{name}"));
+                let value =
+                    |name| parameter_value(&table[name], &|| format!("{path}[{index}].{name}"));
                 rows.push(names.iter().map(value).collect::<Result<_, _>>()?);
                 continue;
             }
         };
         let hint = "give every row the same keys";
-        return Err(Fault::new(format!("{at}[{index}]"), what, hint));
+        return Err(ValidationError::new(
+            format!("{path}[{index}]"),
+            message,
+            hint,
+        ));
     }
-    Ok(Axis { names, rows })
+    Ok(ParameterAxis { names, rows })
 }
 
-/// One value of a parameter. Numbers have become texts by now.
-fn parameter(value: &Value, at: &dyn Fn() -> String) -> Result<String, Fault> {
-    let (what, hint) = match value {
+/// Reads one parameter value. Numbers have already been converted to strings.
+fn parameter_value(value: &Value, path: &dyn Fn() -> String) -> Result<String, ValidationError> {
+    let (message, hint) = match value {
         Value::String(text) => return Ok(text.clone()),
         Value::Null => ("is null", "write \"\" for an empty value, or \"null\""),
         Value::Object(table) if table.contains_key("values") || table.contains_key("value") => (
@@ -226,19 +262,22 @@ fn parameter(value: &Value, at: &dyn Fn() -> String) -> Result<String, Fault> {
             "put it in quotes to pass it as one argument",
         ),
     };
-    Err(Fault::new(at(), what, hint))
+    Err(ValidationError::new(path(), message, hint))
 }
 
-pub(super) fn read_tasks(table: &Table<'_>, faults: &mut Vec<Fault>) -> TaskRules {
-    let gpu_binding = match table.text("gpu_binding", faults).as_deref() {
+pub(super) fn read_task_rules(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> TaskRules {
+    let gpu_binding = match table.string("gpu_binding", errors).as_deref() {
         Some("node") => GpuBinding::Node,
         _ => GpuBinding::Task,
     };
     TaskRules {
         gpu_binding,
-        without_slurm: !table.flag("slurm_env", faults).unwrap_or(true),
-        signal: read_signal(table, faults),
-        allocation: table.flag("allocation", faults).unwrap_or(false),
+        without_slurm: !table.boolean("slurm_env", errors).unwrap_or(true),
+        signal: read_signal(table, errors),
+        allocation: table.boolean("allocation", errors).unwrap_or(false),
     }
 }
 
@@ -255,78 +294,90 @@ const SIGNALS: [(&str, u8); 9] = [
     ("WINCH", 28),
 ];
 
-fn read_signal(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<LimitSignal> {
-    let text = table.text("signal", faults)?;
-    let (name, before) = text.split_once('@').unwrap_or((&text, "60s"));
-    // Slurm has `B:` for the shell alone; here whoever has a handler gets it.
+fn read_signal(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<TimeLimitSignal> {
+    let text = table.string("signal", errors)?;
+    let (name, lead_time) = text.split_once('@').unwrap_or((&text, "60s"));
+    // Slurm's `B:` prefix signals only the shell. Berth ignores it, and signals every process that has a handler.
     let name = name.trim().to_ascii_uppercase();
     let name = name.strip_prefix("B:").unwrap_or(&name);
     let name = name.strip_prefix("SIG").unwrap_or(name);
-    let known = SIGNALS.iter().find(|(known, _)| *known == name);
-    let signal = known.map(|(_, number)| *number).or(name.parse().ok());
-    // Slurm counts in seconds.
-    let before_ms = match before.trim().parse::<u64>() {
+    let entry = SIGNALS.iter().find(|(entry, _)| *entry == name);
+    let signal = entry.map(|(_, number)| *number).or(name.parse().ok());
+    // As in Slurm, a bare number is in seconds.
+    let before_ms = match lead_time.trim().parse::<u64>() {
         Ok(seconds) => Ok(seconds.saturating_mul(1_000)),
-        Err(_) => units::duration_ms(before),
+        Err(_) => units::duration_ms(lead_time),
     };
     match (signal, before_ms) {
-        (Some(signal), Ok(before_ms)) => Some(LimitSignal { signal, before_ms }),
+        (Some(signal), Ok(before_ms)) => Some(TimeLimitSignal { signal, before_ms }),
         _ => {
-            let what = format!("`{}` is no signal and time", text.escape_debug());
+            let message = format!("`{}` is no signal and time", text.escape_debug());
             let hint = "such as \"USR1@120s\": 120 s before the time limit";
-            faults.push(Fault::new(table.path("signal"), what, hint));
+            errors.push(ValidationError::new(table.path("signal"), message, hint));
             None
         }
     }
 }
 
-/// Names of nodes, also as `n[1-3]`.
-pub(super) fn read_nodes(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Vec<String> {
+/// Reads node names, expanding host lists such as `n[1-3]`.
+pub(super) fn read_nodes(
+    table: &KeyReader<'_>,
+    key: &str,
+    errors: &mut Vec<ValidationError>,
+) -> Vec<String> {
     let lists = match table.get(key) {
         Some(Value::String(list)) => vec![list.clone()],
-        _ => table.texts(key, faults).unwrap_or_default(),
+        _ => table.strings(key, errors).unwrap_or_default(),
     };
     let mut names = Vec::new();
     for list in lists {
         match hostlist::unfold(&list, MAX_ITEMS - names.len()) {
-            Ok(more) => names.extend(more),
-            Err(Malformed::TooMany(_)) => {
-                let what = format!("more than {MAX_ITEMS} nodes");
+            Ok(expanded) => names.extend(expanded),
+            Err(HostlistError::TooMany(_)) => {
+                let message = format!("more than {MAX_ITEMS} nodes");
                 let hint = "give them a label, and ask for it with `node_labels`";
-                faults.push(Fault::new(table.path(key), what, hint));
+                errors.push(ValidationError::new(table.path(key), message, hint));
                 break;
             }
-            Err(why) => {
-                let what = format!(
-                    "`{}` is no list of nodes: {why}",
-                    clip(&list).escape_debug()
+            Err(reason) => {
+                let message = format!(
+                    "`{}` is no list of nodes: {reason}",
+                    truncate(&list).escape_debug()
                 );
                 let hint = "such as \"n1,n3\" or \"gpu[01-16]\"";
-                faults.push(Fault::new(table.path(key), what, hint));
+                errors.push(ValidationError::new(table.path(key), message, hint));
             }
         }
     }
     names
 }
 
-pub(super) fn read_within(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Within> {
-    let name = table.text("within", faults)?;
-    let known = Within::ALL.into_iter().find(|(known, _)| *known == name);
-    known.map(|(_, within)| within)
+pub(super) fn read_within(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<TopologyScope> {
+    let name = table.string("within", errors)?;
+    let entry = TopologyScope::ALL
+        .into_iter()
+        .find(|(entry, _)| *entry == name);
+    entry.map(|(_, within)| within)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::read_text;
-    use super::super::{Format, JobSpec};
+    use super::super::{JobFileFormat, JobSpec};
     use super::*;
 
     fn read(keys: &str) -> Result<JobSpec, Vec<String>> {
-        read_text(&format!("command = \"true\"\n{keys}"), Format::Toml)
+        read_text(&format!("command = \"true\"\n{keys}"), JobFileFormat::Toml)
     }
 
     #[test]
-    fn arrays_are_written_as_for_slurm() {
+    fn arrays_use_slurm_syntax() {
         let array = |keys: &str| read(keys).unwrap().array.unwrap();
         let plain = array("array = \"0-99%10\"");
         assert_eq!((plain.len(), plain.limit), (100, 10));
@@ -335,11 +386,11 @@ mod tests {
         assert_eq!(grid.len(), 6);
         assert_eq!(grid.parameters(3), [("wd", "0"), ("lr", "0.01")]);
         assert_eq!(array("parameters = { LOCAL_BATCH = [8, 16] }").len(), 2);
-        let some = array("array = \"%2\"\nparameters = { lr = [0.10, 0.01] }");
-        assert_eq!((some.len(), some.limit), (2, 2));
+        let limited = array("array = \"%2\"\nparameters = { lr = [0.10, 0.01] }");
+        assert_eq!((limited.len(), limited.limit), (2, 2));
         let list = array("parameters = [{ lr = 0.1, wd = 1 }, { lr = 0.2, wd = 0 }]");
         assert_eq!(list.parameters(1), [("lr", "0.2"), ("wd", "0")]);
-        for wrong in [
+        for invalid in [
             "array = \"5-1\"",
             "array = \"0-9%x\"",
             "parameters = 3",
@@ -347,31 +398,42 @@ mod tests {
             "parameters = [{ a = 1 }, { b = 1 }]",
             "array = \"0-6\"\nparameters = { lr = [1, 2] }",
         ] {
-            assert!(read(wrong).is_err(), "{wrong}");
+            assert!(read(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_wrong_value_of_a_parameter_is_named() {
-        for (parameters, told) in [
+    fn parameter_errors_name_the_invalid_value() {
+        for (parameters, expected) in [
             ("{ V = [1, [5, 5]] }", "parameters.V[1]: is not a string"),
             ("{ V = { values = [1] } }", "drop `values`"),
             ("[{ a = 1 }, { b = 1 }]", "parameters[1]: has no `a`"),
             ("[{ a = 1 }, { a = 1, b = 1 }]", "parameters[1]: has `b`"),
         ] {
-            let faults = read(&format!("parameters = {parameters}")).unwrap_err();
-            assert!(faults[0].contains(told), "{faults:?}");
+            let errors = read(&format!("parameters = {parameters}")).unwrap_err();
+            assert!(errors[0].contains(expected), "{errors:?}");
         }
     }
 
     #[test]
-    fn jobs_come_after_others() {
+    fn dependencies_are_read_with_conditions() {
         let starts = read("after = [\"41:ok\", \"42:any\", 43]\nif_unmet = \"hold\"\nhold = true")
             .unwrap()
             .starts;
-        let jobs: Vec<(u64, When)> = starts.after.iter().map(|d| (d.job.0, d.when)).collect();
-        assert_eq!(jobs, [(41, When::Ok), (42, When::Any), (43, When::Ok)]);
-        assert_eq!((starts.unmet, starts.held), (Unmet::Hold, true));
+        let jobs: Vec<(u64, DependencyKind)> =
+            starts.after.iter().map(|d| (d.job.0, d.when)).collect();
+        assert_eq!(
+            jobs,
+            [
+                (41, DependencyKind::Ok),
+                (42, DependencyKind::Any),
+                (43, DependencyKind::Ok)
+            ]
+        );
+        assert_eq!(
+            (starts.unmet, starts.held),
+            (UnmetDependencyAction::Hold, true)
+        );
         assert!(read("after = \"41:later\"").is_err());
     }
 
@@ -407,21 +469,21 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_named_as_lists() {
+    fn node_lists_are_expanded() {
         let spec =
             read("nodes = \"n[1-3],x\"\nexclude_nodes = [\"n2\"]\nwithin = \"rack\"\nports = 2")
                 .unwrap();
         let group = &spec.groups[0];
         assert_eq!(group.nodes, ["n1", "n2", "n3", "x"]);
-        let suits = |name: &str| {
+        let allows = |name: &str| {
             let node = berth_types::NodeSpec {
                 name: name.into(),
                 ..Default::default()
             };
-            group.constraints().allow_host(&node)
+            group.constraints().accepts_host(&node)
         };
-        assert!(suits("n1") && !suits("n2") && !suits("n4"));
-        assert_eq!(group.within, Some(Within::Rack));
+        assert!(allows("n1") && !allows("n2") && !allows("n4"));
+        assert_eq!(group.within, Some(TopologyScope::Rack));
         assert_eq!(group.resources.ports, 2);
     }
 }

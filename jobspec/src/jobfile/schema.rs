@@ -1,8 +1,8 @@
-//! The JSON Schema of job files, made from the same tables that the reader uses.
+//! The JSON Schema of job files, generated from the same tables that the reader uses.
 
 use serde_json::{Map, Value, json};
 
-use super::keys::{self, Key, Kind};
+use super::keys::{self, KeySpec, ValueKind};
 
 /// Numbers with units, or a time as Slurm writes it.
 const DURATION_PATTERN: &str =
@@ -11,17 +11,19 @@ const DURATION_PATTERN: &str =
 const MEMORY_PATTERN: &str =
     "^\\s*(\\d+(\\.\\d+)?\\s*([kKmMgGtT]?[bB]|[kKmMgGtT]([iI][bB]?)?)|0)\\s*$";
 
-/// The schema as a document.
 pub fn document() -> Value {
-    let mut schema = table(keys::JOB);
-    let short: Vec<&str> = keys::SHORT.iter().map(|k| k.name).collect();
-    let beside_groups: Vec<Value> = short.iter().map(|k| json!({ "required": [k] })).collect();
-    // These keys only hold what others refer to.
+    let mut schema = table_schema(keys::JOB);
+    let short: Vec<&str> = keys::SHORT_FORM.iter().map(|key| key.name).collect();
+    let short_form_keys: Vec<Value> = short
+        .iter()
+        .map(|key| json!({ "required": [key] }))
+        .collect();
+    // Allow extension keys, which only hold YAML anchors.
     schema["patternProperties"] = json!({ "^(x-|\\.)": true });
     schema["$schema"] = "https://json-schema.org/draft/2020-12/schema".into();
     schema["title"] = "Berth job file".into();
     schema["oneOf"] = json!([
-        { "required": ["groups"], "not": { "anyOf": beside_groups } },
+        { "required": ["groups"], "not": { "anyOf": short_form_keys } },
         { "required": ["command"], "not": { "anyOf": [{ "required": ["groups"] }, { "required": ["jobs"] }] } },
         { "required": ["jobs"] },
         // Some launchers serve until the job is cancelled.
@@ -32,17 +34,17 @@ pub fn document() -> Value {
     schema
 }
 
-/// The schema as it is published.
+/// The schema as published in `docs/schema/job.schema.json`.
 pub fn text() -> String {
     let mut text = serde_json::to_string_pretty(&document()).unwrap_or_default();
     text.push('\n');
     text
 }
 
-fn table(keys: &[Key]) -> Value {
+fn table_schema(keys: &[KeySpec]) -> Value {
     let properties: Map<String, Value> = keys
         .iter()
-        .map(|key| (key.name.to_owned(), property(key)))
+        .map(|key| (key.name.to_owned(), property_schema(key)))
         .collect();
     json!({
         "type": "object",
@@ -51,8 +53,8 @@ fn table(keys: &[Key]) -> Value {
     })
 }
 
-fn property(key: &Key) -> Value {
-    let mut schema = value(key.kind);
+fn property_schema(key: &KeySpec) -> Value {
+    let mut schema = value_schema(key.kind);
     let description = if key.default.is_empty() {
         format!("{}.", key.doc)
     } else {
@@ -62,7 +64,7 @@ fn property(key: &Key) -> Value {
     schema
 }
 
-/// `[text](target)` becomes `text`: an editor cannot follow links into the manual.
+/// `[text](parse_target)` becomes `text`: an editor cannot follow links into the manual.
 fn without_links(markdown: &str) -> String {
     let (mut text, mut rest) = (String::new(), markdown);
     while let Some((head, tail)) = rest.split_once("](")
@@ -75,43 +77,49 @@ fn without_links(markdown: &str) -> String {
     text + rest
 }
 
-fn value(kind: Kind) -> Value {
+fn value_schema(kind: ValueKind) -> Value {
     match kind {
-        Kind::Text => json!({ "type": "string", "minLength": 1 }),
-        Kind::Path => json!({ "type": "string", "minLength": 1 }),
-        Kind::Integer { min, max } => {
+        ValueKind::String => json!({ "type": "string", "minLength": 1 }),
+        ValueKind::Path => json!({ "type": "string", "minLength": 1 }),
+        ValueKind::Integer { min, max } => {
             json!({ "type": "integer", "minimum": min, "maximum": max })
         }
-        Kind::Flag => json!({ "type": "boolean" }),
-        Kind::Duration => {
+        ValueKind::Bool => json!({ "type": "boolean" }),
+        ValueKind::Duration => {
             json!({ "type": "string", "pattern": DURATION_PATTERN, "examples": ["90s", "1h 30m"] })
         }
-        Kind::Memory => {
+        ValueKind::Memory => {
             json!({ "type": "string", "pattern": MEMORY_PATTERN, "examples": ["256MiB", "16GiB"] })
         }
-        Kind::Amount { max } => json!({ "type": "number", "minimum": 0, "maximum": max }),
-        Kind::Choice(words) => json!({ "enum": words }),
-        Kind::Command => json!({ "oneOf": [
+        ValueKind::Amount { max } => json!({ "type": "number", "minimum": 0, "maximum": max }),
+        ValueKind::Choice(choices) => json!({ "enum": choices }),
+        ValueKind::Command => json!({ "oneOf": [
             { "type": "string", "minLength": 1 },
             { "type": "array", "minItems": 1, "items": { "type": "string" } },
         ] }),
-        Kind::Sizes => {
+        ValueKind::Sizes => {
             json!({ "type": "array", "minItems": 1, "items": { "type": "integer", "minimum": 1 } })
         }
-        Kind::Texts => json!({ "type": ["array", "string"], "items": { "type": "string" } }),
-        Kind::Map => {
-            let plain = json!({ "type": ["string", "number", "boolean"] });
-            json!({ "type": "object", "additionalProperties": plain })
+        ValueKind::StringList => {
+            json!({ "type": ["array", "string"], "items": { "type": "string" } })
         }
-        Kind::Table(keys) => table(keys),
-        Kind::Range => {
+        ValueKind::Map => {
+            let scalar = json!({ "type": ["string", "number", "boolean"] });
+            json!({ "type": "object", "additionalProperties": scalar })
+        }
+        ValueKind::Table(keys) => table_schema(keys),
+        ValueKind::Range => {
             json!({ "type": ["integer", "string"], "minimum": 0, "examples": [2, "0-8"] })
         }
-        Kind::Check(keys) => {
-            json!({ "oneOf": [{ "type": "string", "pattern": "^(/|port$)" }, table(keys)] })
+        ValueKind::Probe(keys) => {
+            json!({ "oneOf": [{ "type": "string", "pattern": "^(/|port$)" }, table_schema(keys)] })
         }
-        Kind::Parameters => json!({ "type": ["object", "array"] }),
-        Kind::Jobs => json!({ "type": "object", "additionalProperties": { "type": "object" } }),
-        Kind::Tables(keys) => json!({ "type": "array", "minItems": 1, "items": table(keys) }),
+        ValueKind::Parameters => json!({ "type": ["object", "array"] }),
+        ValueKind::Jobs => {
+            json!({ "type": "object", "additionalProperties": { "type": "object" } })
+        }
+        ValueKind::TableList(keys) => {
+            json!({ "type": "array", "minItems": 1, "items": table_schema(keys) })
+        }
     }
 }

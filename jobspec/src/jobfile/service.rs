@@ -1,83 +1,86 @@
 //! The keys that make a job a service.
 
 use berth_types::service::MILLION;
-use berth_types::{Check, Fault, ServiceSpec};
+use berth_types::{ServiceProbe, ServiceSpec, ValidationError};
 use serde_json::Value;
 
 use super::keys::SERVICE;
-use super::reader::{Table, clip};
+use super::reader::{KeyReader, truncate};
 use super::units::duration_ms;
 
-pub(super) fn read(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<ServiceSpec> {
-    if table.text("kind", faults).as_deref() != Some("service") {
-        let given = SERVICE.iter().find(|key| table.has(key.name));
-        faults.extend(
-            given.map(|key| Fault::new(key.name, "only for a service", "add kind = \"service\"")),
-        );
+pub(super) fn read(
+    table: &KeyReader<'_>,
+    errors: &mut Vec<ValidationError>,
+) -> Option<ServiceSpec> {
+    if table.string("kind", errors).as_deref() != Some("service") {
+        let service_key = SERVICE.iter().find(|key| table.has(key.name));
+        errors.extend(service_key.map(|key| {
+            ValidationError::new(key.name, "only for a service", "add kind = \"service\"")
+        }));
         return None;
     }
     let defaults = ServiceSpec::default();
     let hint = "a number, or a range such as \"0-8\"";
     let (min_replicas, max_replicas) =
-        parsed(table, ("replicas", hint), replicas, faults).unwrap_or((1, 1));
+        read_parsed(table, ("replicas", hint), parse_replicas, errors).unwrap_or((1, 1));
     let hint = "such as \"99% within 2s\"";
-    let (share_ppm, within_ms) = parsed(table, ("target", hint), target, faults)
+    let (share_ppm, within_ms) = read_parsed(table, ("target", hint), parse_target, errors)
         .unwrap_or((defaults.share_ppm, defaults.within_ms));
     Some(ServiceSpec {
         min_replicas,
         max_replicas,
-        ready: check(table, "ready", faults).unwrap_or_default(),
-        live: check(table, "live", faults),
+        ready: read_probe(table, "ready", errors).unwrap_or_default(),
+        live: read_probe(table, "live", errors),
         start_timeout_ms: table
-            .duration_ms("start_timeout", faults)
+            .duration_ms("start_timeout", errors)
             .unwrap_or(defaults.start_timeout_ms),
         drain_ms: table
-            .duration_ms("drain", faults)
+            .duration_ms("drain", errors)
             .unwrap_or(defaults.drain_ms),
         share_ppm,
         within_ms,
-        in_place: table.text("update", faults).as_deref() == Some("in-place"),
-        max_concurrency: table.integer("max_concurrency", faults),
+        in_place: table.string("update", errors).as_deref() == Some("in-place"),
+        max_concurrency: table.integer("max_concurrency", errors),
         files_digest: None,
     })
 }
 
-fn parsed<T>(
-    table: &Table<'_>,
+fn read_parsed<T>(
+    table: &KeyReader<'_>,
     (key, hint): (&str, &str),
     parse: fn(&str) -> Option<T>,
-    faults: &mut Vec<Fault>,
+    errors: &mut Vec<ValidationError>,
 ) -> Option<T> {
     let text = match table.get(key)? {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    let found = parse(&text);
-    faults.extend(found.is_none().then(|| {
-        Fault::new(
+    let parsed = parse(&text);
+    errors.extend(parsed.is_none().then(|| {
+        ValidationError::new(
             key,
-            format!("`{}` cannot be read", clip(&text).escape_debug()),
+            format!("`{}` cannot be read", truncate(&text).escape_debug()),
             hint,
         )
     }));
-    found
+    parsed
 }
 
-/// `2`, `0-8`, `0..8` or `0 to 8`.
-fn replicas(text: &str) -> Option<(u32, u32)> {
-    let ends = ["-", "–", "..", "to", ":"]
+/// Parses `2`, `0-8`, `0..8` or `0 to 8` into a minimum and a maximum.
+fn parse_replicas(text: &str) -> Option<(u32, u32)> {
+    let bounds = ["-", "–", "..", "to", ":"]
         .into_iter()
-        .find_map(|between| text.split_once(between));
-    let (least, most) = ends.unwrap_or((text, text));
-    Some((least.trim().parse().ok()?, most.trim().parse().ok()?))
+        .find_map(|separator| text.split_once(separator));
+    let (min, max) = bounds.unwrap_or((text, text));
+    Some((min.trim().parse().ok()?, max.trim().parse().ok()?))
 }
 
-/// `99% within 2s`, or `p99 < 2s`.
-fn target(text: &str) -> Option<(u32, u64)> {
+/// Parses `99% within 2s` or `p99 < 2s` into parts per million and milliseconds.
+fn parse_target(text: &str) -> Option<(u32, u64)> {
     let text = text.to_lowercase();
     let (share, time) = ["within", "under", "<=", "<"]
         .into_iter()
-        .find_map(|between| text.split_once(between))?;
+        .find_map(|separator| text.split_once(separator))?;
     let share = share.trim();
     let percent: f64 = share
         .strip_suffix('%')
@@ -90,31 +93,35 @@ fn target(text: &str) -> Option<(u32, u64)> {
     Some((share_ppm, duration_ms(time.trim()).ok()?))
 }
 
-pub(super) fn check(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Option<Check> {
+pub(super) fn read_probe(
+    table: &KeyReader<'_>,
+    key: &str,
+    errors: &mut Vec<ValidationError>,
+) -> Option<ServiceProbe> {
     if let Value::String(path) = table.get(key)? {
         return Some(if path == "port" {
-            Check::Port
+            ServiceProbe::Port
         } else {
-            Check::Http(path.clone())
+            ServiceProbe::Http(path.clone())
         });
     }
     let field = table.path(key);
-    let (before, table) = (faults.len(), table.table(key, faults));
-    let given = [
-        table.text("http", faults).map(Check::Http),
-        table.text("grpc", faults).map(Check::Grpc),
-        table.command("command", faults).map(Check::Command),
+    let (error_count, table) = (errors.len(), table.table(key, errors));
+    let probes = [
+        table.string("http", errors).map(ServiceProbe::Http),
+        table.string("grpc", errors).map(ServiceProbe::Grpc),
+        table.command("command", errors).map(ServiceProbe::Command),
     ];
-    let mut given = Vec::from_iter(given.into_iter().flatten());
-    if given.len() != 1 && faults.len() == before {
-        let what = format!("{} checks", given.len());
-        faults.push(Fault::new(
+    let mut probes = Vec::from_iter(probes.into_iter().flatten());
+    if probes.len() != 1 && errors.len() == error_count {
+        let message = format!("{} checks", probes.len());
+        errors.push(ValidationError::new(
             field,
-            what,
+            message,
             "give one of `http`, `grpc` and `command`, or a path such as \"/health\"",
         ));
     }
-    given.pop()
+    probes.pop()
 }
 
 #[cfg(test)]
@@ -122,19 +129,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_and_targets_are_read_as_people_write_them() {
+    fn ranges_and_targets_accept_common_spellings() {
         for text in ["0-8", "0 - 8", "0..8", "0 to 8", "0–8"] {
-            assert_eq!(replicas(text), Some((0, 8)), "{text}");
+            assert_eq!(parse_replicas(text), Some((0, 8)), "{text}");
         }
         assert_eq!(
-            ["3", "-1", "2.5", "many", "1-"].map(replicas),
+            ["3", "-1", "2.5", "many", "1-"].map(parse_replicas),
             [Some((3, 3)), None, None, None, None]
         );
         for text in ["99.9% within 1.5s", "99,9 % under 1500ms", "P99.9 < 1.5s"] {
-            assert_eq!(target(text), Some((999_000, 1_500)), "{text}");
+            assert_eq!(parse_target(text), Some((999_000, 1_500)), "{text}");
         }
         assert_eq!(
-            ["99%", "2s", "0.99 within 2s", "99% within 2"].map(target),
+            ["99%", "2s", "0.99 within 2s", "99% within 2"].map(parse_target),
             [None; 4]
         );
     }

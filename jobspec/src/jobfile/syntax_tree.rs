@@ -1,65 +1,65 @@
-//! How a job file is written, in whichever language: the line of each key, and the exact text of each value.
+//! A language-independent syntax tree of a job file, with the line of each key and the source text of each value.
 //!
-//! Values that must be texts are taken as they stand in the file, so `LR: 0.10` sets `0.10` and not `0.1`.
+//! Values of string keys keep their source text, so `LR: 0.10` sets `0.10` and not `0.1`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::keys::{JOB, Key, Kind};
+use super::keys::{JOB, KeySpec, ValueKind};
 
-/// The only key of a table that stands for a date of TOML.
+/// The sole key of a table that represents a TOML date.
 pub(super) const TOML_DATE: &str = "$__toml_private_datetime";
 
-/// A value with its place in the file. What YAML names twice by an alias is here once.
+/// A value with its line number. YAML aliases share the node of their anchor.
 #[derive(Debug)]
-pub(super) struct Written {
+pub(super) struct SyntaxNode {
     pub(super) line: u64,
-    pub(super) what: What,
+    pub(super) value: SyntaxValue,
 }
 
 #[derive(Debug)]
-pub(super) enum What {
-    Text(String),
-    /// A number, a flag, a date or nothing, and how it is spelled.
+pub(super) enum SyntaxValue {
+    String(String),
+    /// A number, boolean, date or null, with its source text.
     Literal(Value, String),
-    Table(BTreeMap<String, Entry>),
-    List(Vec<Arc<Written>>),
+    Table(BTreeMap<String, TableEntry>),
+    List(Vec<Arc<SyntaxNode>>),
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    /// Of the key.
+pub(super) struct TableEntry {
+    /// The line of the key.
     pub(super) line: u64,
-    pub(super) value: Arc<Written>,
+    pub(super) node: Arc<SyntaxNode>,
 }
 
-impl Written {
-    /// The plain value, with a copy for each alias.
+impl SyntaxNode {
+    /// Converts the tree to a JSON value, expanding aliases.
     pub(super) fn to_value(&self) -> Value {
-        match &self.what {
-            What::Text(text) => Value::String(text.clone()),
-            What::Literal(value, _) => value.clone(),
-            What::Table(entries) => {
+        match &self.value {
+            SyntaxValue::String(text) => Value::String(text.clone()),
+            SyntaxValue::Literal(value, _) => value.clone(),
+            SyntaxValue::Table(entries) => {
                 let pair =
-                    |(name, entry): (&String, &Entry)| (name.clone(), entry.value.to_value());
+                    |(name, entry): (&String, &TableEntry)| (name.clone(), entry.node.to_value());
                 Value::Object(entries.iter().map(pair).collect())
             }
-            What::List(items) => items.iter().map(|item| item.to_value()).collect(),
+            SyntaxValue::List(items) => items.iter().map(|item| item.to_value()).collect(),
         }
     }
 
-    /// The line of a field such as `groups[0].resources.gpus`, or of the nearest part of its path that is written.
+    /// The line of a field such as `groups[0].resources.gpus`, or of the closest ancestor that is in the file.
     pub(super) fn line_of(&self, field: &str) -> Option<u64> {
         let path = field.strip_prefix('.').unwrap_or(field);
-        match &self.what {
-            What::Text(_) | What::Literal(..) => None,
-            What::Table(entries) => {
-                let (entry, rest) = first_of_path(entries, path)?;
-                entry.value.line_of(rest).or(Some(entry.line))
+        match &self.value {
+            SyntaxValue::String(_) | SyntaxValue::Literal(..) => None,
+            SyntaxValue::Table(entries) => {
+                let (entry, rest) = split_first_key(entries, path)?;
+                entry.node.line_of(rest).or(Some(entry.line))
             }
-            What::List(items) => {
+            SyntaxValue::List(items) => {
                 let (index, rest) = path.strip_prefix('[')?.split_once(']')?;
                 let item = items.get(index.parse::<usize>().ok()?)?;
                 item.line_of(rest).or(Some(item.line))
@@ -67,51 +67,53 @@ impl Written {
         }
     }
 
-    /// Makes texts of the numbers, flags and dates that stand where a text is wanted.
-    pub(super) fn take_texts(&self, value: &mut Value, kind: Kind) {
+    /// Replaces numbers, booleans and dates with their source text wherever `kind` expects a string.
+    pub(super) fn coerce_strings(&self, value: &mut Value, kind: ValueKind) {
         match (kind, value) {
-            (Kind::Text | Kind::Path, value) => take_text(value, Some(self)),
+            (ValueKind::String | ValueKind::Path, value) => coerce_to_string(value, Some(self)),
             // `command: true` is the program of that name.
-            (Kind::Command, value @ Value::Bool(_)) => take_text(value, Some(self)),
-            (Kind::Texts, value @ Value::Number(_)) => take_text(value, Some(self)),
-            (Kind::Texts | Kind::Command, Value::Array(items)) => {
+            (ValueKind::Command, value @ Value::Bool(_)) => coerce_to_string(value, Some(self)),
+            (ValueKind::StringList, value @ Value::Number(_)) => {
+                coerce_to_string(value, Some(self))
+            }
+            (ValueKind::StringList | ValueKind::Command, Value::Array(items)) => {
                 for (index, item) in items.iter_mut().enumerate() {
-                    take_text(item, self.item(index));
+                    coerce_to_string(item, self.item(index));
                 }
             }
-            (Kind::Map, Value::Object(map)) if !map.contains_key(TOML_DATE) => {
+            (ValueKind::Map, Value::Object(map)) if !map.contains_key(TOML_DATE) => {
                 for (name, item) in map {
-                    take_text(item, self.value_of(name));
+                    coerce_to_string(item, self.child(name));
                 }
             }
-            (Kind::Parameters, Value::Object(map)) => {
+            (ValueKind::Parameters, Value::Object(map)) => {
                 for (name, values) in map {
-                    self.take_texts_of_key(name, values, Kind::Texts);
+                    self.coerce_strings_at(name, values, ValueKind::StringList);
                 }
             }
-            (Kind::Parameters, Value::Array(rows)) => {
+            (ValueKind::Parameters, Value::Array(rows)) => {
                 for (index, row) in rows.iter_mut().enumerate() {
-                    if let Some(written) = self.item(index) {
-                        written.take_texts(row, Kind::Map);
+                    if let Some(node) = self.item(index) {
+                        node.coerce_strings(row, ValueKind::Map);
                     }
                 }
             }
-            (Kind::Jobs, Value::Object(jobs)) => {
+            (ValueKind::Jobs, Value::Object(jobs)) => {
                 for (name, job) in jobs {
-                    self.take_texts_of_key(name, job, Kind::Table(JOB));
+                    self.coerce_strings_at(name, job, ValueKind::Table(JOB));
                 }
             }
-            (Kind::Table(keys), Value::Object(map)) => {
-                for Key { name, kind, .. } in keys {
+            (ValueKind::Table(keys), Value::Object(map)) => {
+                for KeySpec { name, kind, .. } in keys {
                     if let Some(value) = map.get_mut(*name) {
-                        self.take_texts_of_key(name, value, *kind);
+                        self.coerce_strings_at(name, value, *kind);
                     }
                 }
             }
-            (Kind::Tables(keys), Value::Array(tables)) => {
+            (ValueKind::TableList(keys), Value::Array(tables)) => {
                 for (index, table) in tables.iter_mut().enumerate() {
-                    if let Some(written) = self.item(index) {
-                        written.take_texts(table, Kind::Table(keys));
+                    if let Some(node) = self.item(index) {
+                        node.coerce_strings(table, ValueKind::Table(keys));
                     }
                 }
             }
@@ -119,34 +121,34 @@ impl Written {
         }
     }
 
-    /// The same for the value of one key of this table.
-    pub(super) fn take_texts_of_key(&self, name: &str, value: &mut Value, kind: Kind) {
-        if let Some(written) = self.value_of(name) {
-            written.take_texts(value, kind);
+    /// Applies `coerce_strings` to the value of the key `name` in this table.
+    pub(super) fn coerce_strings_at(&self, name: &str, value: &mut Value, kind: ValueKind) {
+        if let Some(node) = self.child(name) {
+            node.coerce_strings(value, kind);
         }
     }
 
-    fn value_of(&self, name: &str) -> Option<&Written> {
-        match &self.what {
-            What::Table(entries) => entries.get(name).map(|entry| &*entry.value),
+    fn child(&self, name: &str) -> Option<&SyntaxNode> {
+        match &self.value {
+            SyntaxValue::Table(entries) => entries.get(name).map(|entry| &*entry.node),
             _ => None,
         }
     }
 
-    fn item(&self, index: usize) -> Option<&Written> {
-        match &self.what {
-            What::List(items) => items.get(index).map(|item| &**item),
+    fn item(&self, index: usize) -> Option<&SyntaxNode> {
+        match &self.value {
+            SyntaxValue::List(items) => items.get(index).map(|item| &**item),
             _ => None,
         }
     }
 }
 
-/// The entry that a path begins with, and the rest of the path. Names may have dots, so the longest one counts.
-fn first_of_path<'e, 'p>(
-    entries: &'e BTreeMap<String, Entry>,
+/// The entry that a path begins with, and the rest of the path. Keys may contain dots, so the longest match wins.
+fn split_first_key<'e, 'p>(
+    entries: &'e BTreeMap<String, TableEntry>,
     path: &'p str,
-) -> Option<(&'e Entry, &'p str)> {
-    let ends = path.rmatch_indices(['.', '[']).map(|(at, _)| at);
+) -> Option<(&'e TableEntry, &'p str)> {
+    let ends = path.rmatch_indices(['.', '[']).map(|(index, _)| index);
     let mut ends = [path.len()].into_iter().chain(ends).filter(|end| *end > 0);
     let bare = ends.find_map(|end| Some((entries.get(&path[..end])?, &path[end..])));
     bare.or_else(|| {
@@ -156,9 +158,9 @@ fn first_of_path<'e, 'p>(
     })
 }
 
-/// Makes a text of a number, a flag or a date that stands where a text is wanted.
-fn take_text(value: &mut Value, written: Option<&Written>) {
-    if let Some(What::Literal(_, text)) = written.map(|written| &written.what)
+/// Replaces a number, boolean or date with its source text.
+fn coerce_to_string(value: &mut Value, node: Option<&SyntaxNode>) {
+    if let Some(SyntaxValue::Literal(_, text)) = node.map(|node| &node.value)
         && !value.is_null()
     {
         *value = Value::String(text.clone());

@@ -1,40 +1,40 @@
-//! What the reader makes of good and of bad job files.
+//! Tests the job file reader on valid and invalid files.
 
 use std::path::PathBuf;
 
-use berth_types::{Fault, JobSpec, LostNodeRule};
+use berth_types::{JobSpec, LostNodePolicy, ValidationError};
 use serde_json::{Value, json};
 
-use super::keys::{self, Key, Kind};
+use super::keys::{self, KeySpec, ValueKind};
 use super::*;
 
-pub(super) fn submitter() -> Submitter<'static> {
-    Submitter {
+pub(super) fn submitter() -> SubmitterContext<'static> {
+    SubmitterContext {
         user: "ada".into(),
         job_name: "train".into(),
         directory: PathBuf::from("/home/ada/jobs"),
         now: std::time::Duration::from_secs(1_798_113_600),
-        variable: &|name| (name == "WANDB_MODE").then(|| "offline".to_owned()),
-        secret: "secret".into(),
-        launchers: crate::launchers::Launchers::default(),
+        env_var: &|name| (name == "WANDB_MODE").then(|| "offline".to_owned()),
+        secret_seed: "secret".into(),
+        launchers: crate::launchers::LauncherRegistry::default(),
         files: &crate::NoFiles,
         from_shell: false,
     }
 }
 
-pub(super) fn read_text(text: &str, format: Format) -> Result<JobSpec, Vec<String>> {
+pub(super) fn read_text(text: &str, format: JobFileFormat) -> Result<JobSpec, Vec<String>> {
     parse(text.as_bytes(), format)
         .and_then(|document| read(&document, &submitter()))
-        .map_err(|faults| faults.iter().map(without_line).collect())
+        .map_err(|errors| errors.iter().map(without_line).collect())
 }
 
-fn without_line(fault: &Fault) -> String {
-    let text = fault.to_string();
-    let told = text.strip_prefix("line ").and_then(|t| t.split_once(": "));
-    told.map_or(text.clone(), |(_, rest)| rest.to_owned())
+fn without_line(error: &ValidationError) -> String {
+    let text = error.to_string();
+    let parts = text.strip_prefix("line ").and_then(|t| t.split_once(": "));
+    parts.map_or(text.clone(), |(_, rest)| rest.to_owned())
 }
 
-const DIGITS: &str = r#"
+const DIGITS_JOB: &str = r#"
 name = "digits"
 queue = "default"
 env_from_submitter = ["WANDB_MODE"]
@@ -66,8 +66,8 @@ on_lost_node = "fence"
 "#;
 
 #[test]
-fn a_job_file_is_read_whole() {
-    let spec = read_text(DIGITS, Format::Toml).unwrap();
+fn complete_job_file_is_read() {
+    let spec = read_text(DIGITS_JOB, JobFileFormat::Toml).unwrap();
     assert_eq!((spec.name.as_str(), spec.user.as_str()), ("digits", "ada"));
     assert_eq!(spec.work_dir, "/home/ada/jobs/../data");
     assert_eq!(spec.env["EPOCHS"], "3");
@@ -81,11 +81,11 @@ fn a_job_file_is_read_whole() {
     assert_eq!(spec.checkpoint.keep, 5);
     assert_eq!(spec.checkpoint.copies, Some(1));
     assert_eq!(spec.restart.backoff_ms, 2_000);
-    assert_eq!(spec.restart.on_lost_node, LostNodeRule::Fence);
+    assert_eq!(spec.restart.on_lost_node, LostNodePolicy::Fence);
 }
 
 #[test]
-fn the_same_job_in_yaml_and_in_the_short_form_is_the_same() {
+fn yaml_short_form_equals_toml_long_form() {
     let yaml = "
 name: digits
 command: [python3, train.py]
@@ -102,25 +102,25 @@ command = ["python3", "train.py"]
 workers = 2
 resources = { gpus = 0.5, memory = "1GiB" }
 "#;
-    let short = read_text(yaml, Format::Yaml).unwrap();
-    assert_eq!(Ok(short), read_text(toml, Format::Toml));
+    let short = read_text(yaml, JobFileFormat::Yaml).unwrap();
+    assert_eq!(Ok(short), read_text(toml, JobFileFormat::Toml));
 }
 
 #[test]
-fn independent_tasks_may_have_copies() {
+fn speculation_requires_independent_tasks() {
     let sweep = "command = \"true\"\nworkers = 8\nspeculation = true\n";
-    let faults = read_text(sweep, Format::Toml).unwrap_err();
+    let errors = read_text(sweep, JobFileFormat::Toml).unwrap_err();
     assert!(
-        faults.len() == 1 && faults[0].starts_with("speculation: the ranks of a gang"),
-        "{faults:?}"
+        errors.len() == 1 && errors[0].starts_with("speculation: the ranks of a gang"),
+        "{errors:?}"
     );
-    let spec = read_text(&format!("{sweep}gang = false"), Format::Toml).unwrap();
+    let spec = read_text(&format!("{sweep}gang = false"), JobFileFormat::Toml).unwrap();
     assert_eq!(spec.speculation, Some(true));
 }
 
 #[test]
-fn a_text_as_command_goes_to_the_shell() {
-    let spec = read_text("command = \"echo a && echo b\"", Format::Toml).unwrap();
+fn string_command_runs_in_a_shell() {
+    let spec = read_text("command = \"echo a && echo b\"", JobFileFormat::Toml).unwrap();
     assert_eq!(
         spec.groups[0].command,
         ["/bin/sh", "-c", "echo a && echo b"]
@@ -129,8 +129,8 @@ fn a_text_as_command_goes_to_the_shell() {
 }
 
 #[test]
-fn every_fault_is_reported_at_once_with_its_path() {
-    let faults = read_text(
+fn all_errors_are_reported_at_once_with_paths() {
+    let errors = read_text(
         r#"
 nmae = "x"
 prioritty = 3
@@ -149,7 +149,7 @@ cpus = "two"
 backoff = "soon"
 on_lost_node = "restrat"
 "#,
-        Format::Toml,
+        JobFileFormat::Toml,
     )
     .unwrap_err();
     let expected = [
@@ -169,14 +169,14 @@ on_lost_node = "restrat"
     ];
     for text in expected {
         assert!(
-            faults.iter().any(|f| f.starts_with(text)),
-            "missing: {text}\n{faults:#?}"
+            errors.iter().any(|error| error.starts_with(text)),
+            "missing: {text}\n{errors:#?}"
         );
     }
-    assert_eq!(faults.len(), expected.len(), "{faults:#?}");
+    assert_eq!(errors.len(), expected.len(), "{errors:#?}");
 }
 
-/// TOML with one thing wrong each, and what must be said about it, and nothing else.
+/// TOML files with one mistake each, and the start of the only error that each must produce.
 const BAD_TOML: &[(&str, &str)] = &[
     ("", "command: no command and no [[groups]]"),
     ("command = 3", "command: 3 is of the wrong type"),
@@ -299,7 +299,7 @@ const BAD_TOML: &[(&str, &str)] = &[
     ("command = [", "job file: no valid TOML"),
 ];
 
-/// The same in YAML, for what only YAML can have.
+/// Mistakes that only YAML allows, and the start of the first error.
 const BAD_YAML: &[(&str, &str)] = &[
     ("- a\n- b", "job file: a list is of the wrong type"),
     ("just text", "job file: the text `just text`"),
@@ -316,66 +316,66 @@ const BAD_YAML: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn bad_documents_are_refused_with_one_clear_fault() {
+fn invalid_documents_get_one_clear_error() {
     for (text, expected) in BAD_TOML {
-        let faults = read_text(text, Format::Toml).unwrap_err();
-        assert!(faults[0].starts_with(expected), "{text}\n{faults:#?}");
-        assert_eq!(faults.len(), 1, "{text}\n{faults:#?}");
+        let errors = read_text(text, JobFileFormat::Toml).unwrap_err();
+        assert!(errors[0].starts_with(expected), "{text}\n{errors:#?}");
+        assert_eq!(errors.len(), 1, "{text}\n{errors:#?}");
     }
     for (text, expected) in BAD_YAML {
-        let faults = read_text(text, Format::Yaml).unwrap_err();
-        assert!(faults[0].starts_with(expected), "{text}\n{faults:#?}");
+        let errors = read_text(text, JobFileFormat::Yaml).unwrap_err();
+        assert!(errors[0].starts_with(expected), "{text}\n{errors:#?}");
     }
 }
 
 #[test]
-fn bytes_that_are_no_text_are_refused() {
+fn undecodable_or_oversized_files_are_rejected() {
     for bytes in [&[0xff, 0xfe, 0x00][..], &[0x80]] {
-        let faults = parse(bytes, Format::Toml).unwrap_err();
-        assert!(faults[0].what.starts_with("not UTF-8"));
+        let errors = parse(bytes, JobFileFormat::Toml).unwrap_err();
+        assert!(errors[0].problem.starts_with("not UTF-8"));
     }
-    let faults = parse(&vec![b'#'; MAX_FILE_BYTES + 1], Format::Yaml).unwrap_err();
-    assert!(faults[0].what.contains("bytes long"));
+    let errors = parse(&vec![b'#'; MAX_FILE_BYTES + 1], JobFileFormat::Yaml).unwrap_err();
+    assert!(errors[0].problem.contains("bytes long"));
 }
 
 #[test]
 fn deep_nesting_and_alias_bombs_are_refused() {
     let deep = format!("a = {}{}", "[".repeat(10_000), "]".repeat(10_000));
-    assert!(parse(deep.as_bytes(), Format::Toml).is_err());
-    assert!(parse(deep.replace("a = ", "a: ").as_bytes(), Format::Yaml).is_err());
+    assert!(parse(deep.as_bytes(), JobFileFormat::Toml).is_err());
+    assert!(parse(deep.replace("a = ", "a: ").as_bytes(), JobFileFormat::Yaml).is_err());
     let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
     for level in 1..12 {
-        let before = vec![format!("*a{}", level - 1); 10].join(", ");
-        bomb.push_str(&format!("a{level}: &a{level} [{before}]\n"));
+        let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
+        bomb.push_str(&format!("a{level}: &a{level} [{aliases}]\n"));
     }
-    assert!(parse(bomb.as_bytes(), Format::Yaml).is_err());
+    assert!(parse(bomb.as_bytes(), JobFileFormat::Yaml).is_err());
 }
 
 #[test]
-fn set_changes_keys_and_says_where_it_cannot() {
-    let mut document = parse(DIGITS.as_bytes(), Format::Toml).unwrap();
+fn set_overrides_keys_and_rejects_invalid_paths() {
+    let mut document = parse(DIGITS_JOB.as_bytes(), JobFileFormat::Toml).unwrap();
     for assignment in [
         "groups.0.workers=8",
         "restart.max_restarts=0",
         "labels.team=vision",
         "name=night run",
     ] {
-        set(&mut document, assignment).unwrap();
+        apply_override(&mut document, assignment).unwrap();
     }
     let spec = read(&document, &submitter()).unwrap();
     assert_eq!(spec.groups[0].min_workers, 8);
     assert_eq!(spec.restart.max_restarts, 0);
     assert_eq!(spec.labels["team"], "vision");
     assert_eq!(spec.name, "night run");
-    for wrong in ["name", "groups.7.workers=1", "name.first=x", "groups.x=1"] {
-        assert!(set(&mut document, wrong).is_err(), "{wrong}");
+    for invalid in ["name", "groups.7.workers=1", "name.first=x", "groups.x=1"] {
+        assert!(apply_override(&mut document, invalid).is_err(), "{invalid}");
     }
 }
 
 /// A value that a key of this kind must accept.
-fn sample(key: &Key) -> Value {
+fn sample_value(key: &KeySpec) -> Value {
     match key.kind {
-        Kind::Text => match key.name {
+        ValueKind::String => match key.name {
             "array" => "0-3%2",
             "begin" => "2h",
             "signal" => "USR1@30s",
@@ -386,57 +386,62 @@ fn sample(key: &Key) -> Value {
             _ => "text",
         }
         .into(),
-        Kind::Path => "/dir".into(),
-        Kind::Integer { min, .. } => min.max(1).into(),
-        // Gangs, which `gang = true` makes, have no copies.
-        // Arrays start as room comes, and not now or never.
-        // An allocation has one group.
-        // A job that waits for its turn needs all its conditions.
-        Kind::Flag => {
+        ValueKind::Path => "/dir".into(),
+        ValueKind::Integer { min, .. } => min.max(1).into(),
+        // These flags conflict with other sample values:
+        // - `speculation` with `gang = true`;
+        // - `start_now` with an array, which starts as capacity becomes free;
+        // - `allocation` with more than one group;
+        // - `after_one_of` with `one_at_a_time`, which needs all dependencies.
+        ValueKind::Bool => {
             (!["speculation", "start_now", "allocation", "after_one_of"].contains(&key.name)).into()
         }
-        Kind::Duration => "90s".into(),
-        Kind::Memory => "1GiB".into(),
-        Kind::Amount { .. } => 1.into(),
-        Kind::Choice(words) => words[0].into(),
-        Kind::Command => json!(["true"]),
-        Kind::Range => "0-8".into(),
-        Kind::Check(_) => "/health".into(),
-        Kind::Texts if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
-        Kind::Texts if key.name == "secrets" => json!(["KEY"]),
-        Kind::Texts if key.name == "on" => json!(["Failure"]),
-        Kind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
-        Kind::Jobs => json!({ "only": {} }),
-        Kind::Sizes => json!([1, 2]),
-        Kind::Texts => json!(["text"]),
-        Kind::Map if key.name == "custom_resources" => json!({ "fpga": "2" }),
-        Kind::Map => json!({ "A": "/b" }),
-        Kind::Table(keys) => sample_table(keys),
+        ValueKind::Duration => "90s".into(),
+        ValueKind::Memory => "1GiB".into(),
+        ValueKind::Amount { .. } => 1.into(),
+        ValueKind::Choice(choices) => choices[0].into(),
+        ValueKind::Command => json!(["true"]),
+        ValueKind::Range => "0-8".into(),
+        ValueKind::Probe(_) => "/health".into(),
+        ValueKind::StringList if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
+        ValueKind::StringList if key.name == "secrets" => json!(["KEY"]),
+        ValueKind::StringList if key.name == "on" => json!(["Failure"]),
+        ValueKind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
+        ValueKind::Jobs => json!({ "only": {} }),
+        ValueKind::Sizes => json!([1, 2]),
+        ValueKind::StringList => json!(["text"]),
+        ValueKind::Map if key.name == "custom_resources" => json!({ "fpga": "2" }),
+        ValueKind::Map => json!({ "A": "/b" }),
+        ValueKind::Table(keys) => sample_table(keys),
         // The keys of roles come last, and need several groups.
-        Kind::Tables(keys) => json!([sample_table(&keys[..keys.len() - super::role::KEYS.len()])]),
+        ValueKind::TableList(keys) => {
+            json!([sample_table(&keys[..keys.len() - super::role::KEYS.len()])])
+        }
     }
 }
 
-/// Every key at once, but for those that exclude each other.
-fn sample_table(keys: &[Key]) -> Value {
+/// Sets every key, except those that conflict with others.
+fn sample_table(keys: &[KeySpec]) -> Value {
     let chosen = keys
         .iter()
         .filter(|k| !["booking", "cure_slow"].contains(&k.name))
         .filter(|k| !["workers", "upload", "resume", "layout"].contains(&k.name));
-    chosen.map(|k| (k.name.to_owned(), sample(k))).collect()
+    chosen
+        .map(|k| (k.name.to_owned(), sample_value(k)))
+        .collect()
 }
 
-fn is_of_service(name: &str) -> bool {
+fn is_service_key(name: &str) -> bool {
     keys::SERVICE.iter().any(|key| key.name == name)
 }
 
 #[test]
-fn the_reader_knows_every_declared_key() {
-    let is_short = |name: &str| keys::SHORT.iter().any(|k| k.name == name);
+fn reader_accepts_every_declared_key() {
+    let is_short = |name: &str| keys::SHORT_FORM.iter().any(|k| k.name == name);
     let without = |drop: &dyn Fn(&str) -> bool| -> Value {
-        let keys: Vec<Key> = keys::JOB
+        let keys: Vec<KeySpec> = keys::JOB
             .iter()
-            .filter(|k| !drop(k.name) && !is_of_service(k.name))
+            .filter(|k| !drop(k.name) && !is_service_key(k.name))
             .copied()
             .collect();
         sample_table(&keys)
@@ -451,7 +456,7 @@ fn the_reader_knows_every_declared_key() {
     assert_eq!(short.groups[0].node_labels, spec.groups[0].node_labels);
 }
 
-/// What a declared key does not do would be noticed here: each one alone must change the job.
+/// Catches keys that are declared but never read: each one alone must change the job.
 #[test]
 fn every_key_has_an_effect() {
     let base = json!({ "command": ["x"], "gpus": 2, "time_limit": "1h" });
@@ -475,9 +480,9 @@ fn every_key_has_an_effect() {
             "start_now" | "after_one_of" => json!(true),
             "kind" => json!("service"),
             "update" => json!("in-place"),
-            // Copies are for tasks of no gang.
+            // Speculation is valid only with `gang = false`.
             "speculation" => continue,
-            _ => sample(key),
+            _ => sample_value(key),
         };
         let mut changed = base.clone();
         changed[key.name] = value;
@@ -488,14 +493,17 @@ fn every_key_has_an_effect() {
             changed["max_workers"] = json!(9);
         }
         let mut before = before.clone();
-        let needs = [
+        let prerequisites = [
             ("mounts", "image", "python"),
             ("max_failures", "array", "1-9"),
         ];
-        let needs = needs
+        let prerequisites = prerequisites
             .into_iter()
             .chain(keys::SERVICE.map(|key| (key.name, "kind", "service")));
-        if let Some((_, other, value)) = needs.into_iter().find(|(name, ..)| *name == key.name) {
+        if let Some((_, other, value)) = prerequisites
+            .into_iter()
+            .find(|(name, ..)| *name == key.name)
+        {
             let mut with_other = base.clone();
             (with_other[other], changed[other]) = (json!(value), json!(value));
             before = read(&with_other.into(), &submitter()).unwrap();
@@ -506,7 +514,7 @@ fn every_key_has_an_effect() {
 }
 
 #[test]
-fn the_published_schema_is_the_one_that_the_reader_uses() {
+fn published_schema_is_up_to_date() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../docs/schema/job.schema.json"
@@ -522,25 +530,28 @@ fn the_published_schema_is_the_one_that_the_reader_uses() {
 }
 
 #[test]
-fn the_guide_s_example_is_a_job() {
+fn reference_examples_are_valid_jobs() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
-    let mut found = 0;
-    for (fence, format) in [("```toml\n", Format::Toml), ("```yaml\n", Format::Yaml)] {
+    let mut examples = 0;
+    for (fence, format) in [
+        ("```toml\n", JobFileFormat::Toml),
+        ("```yaml\n", JobFileFormat::Yaml),
+    ] {
         for block in guide.split(fence).skip(1) {
             let text = block.split("```").next().unwrap();
             let document = parse(text.as_bytes(), format).unwrap();
             read_all(&document, &submitter()).unwrap();
-            found += 1;
+            examples += 1;
         }
     }
-    assert!(found >= 3, "{found} examples");
+    assert!(examples >= 3, "{examples} examples");
 }
 
 #[test]
-fn what_is_set_for_a_text_is_one() {
+fn set_keeps_values_of_string_keys_verbatim() {
     let command = json!({ "command": ["true"], "groups": [{}] });
-    let mut document = Document::from(command);
+    let mut document = JobDocument::from(command);
     for assignment in [
         "env.LR=0.10",
         "env.LAYERS=[64, 64]",
@@ -557,7 +568,7 @@ fn what_is_set_for_a_text_is_one() {
         "name=2024",
         "gpus=2",
     ] {
-        set(&mut document, assignment).unwrap();
+        apply_override(&mut document, assignment).unwrap();
     }
     let expected = json!({
         "command": ["true"],
@@ -575,34 +586,34 @@ fn what_is_set_for_a_text_is_one() {
 }
 
 #[test]
-fn paths_around_a_job_are_made_absolute() {
-    let setup = |keys: &str| {
-        read_text(&format!("command = 'true'\r\n{keys}"), Format::Toml)
+fn image_mount_and_dataset_paths_become_absolute() {
+    let environment = |keys: &str| {
+        read_text(&format!("command = 'true'\r\n{keys}"), JobFileFormat::Toml)
             .unwrap()
             .setup
     };
-    assert_eq!(setup(""), None);
-    for (typed, source) in [
+    assert_eq!(environment(""), None);
+    for (input, source) in [
         ("python:3.12", "docker://python:3.12"),
         ("./a.sif", "/home/ada/jobs/a.sif"),
         ("root/", "/home/ada/jobs/root"),
     ] {
-        let setup = setup(&format!(
-            "image = '{typed}'\nmounts = ['d:/d:ro']\ndatasets.a = './a/'"
+        let environment = environment(&format!(
+            "image = '{input}'\nmounts = ['d:/d:ro']\ndatasets.a = './a/'"
         ))
         .unwrap();
-        let image = setup.image.as_ref().unwrap();
+        let image = environment.image.as_ref().unwrap();
         assert_eq!(image.source, source);
         assert_eq!(
             (image.mounts[0].source.as_str(), image.mounts[0].read_only),
             ("/home/ada/jobs/d", true)
         );
-        assert_eq!(setup.datasets["a"], "/home/ada/jobs/a");
+        assert_eq!(environment.datasets["a"], "/home/ada/jobs/a");
     }
 }
 
 #[test]
-fn mistakes_around_a_job_name_their_key() {
+fn environment_errors_name_their_key() {
     for line in [
         "output = ''",
         "output = '%q'",
@@ -619,18 +630,19 @@ fn mistakes_around_a_job_name_their_key() {
         "datasets = { a = '' }",
         "datasets = { a = '/a', A = '/b' }",
     ] {
-        let faults = read_text(&format!("command = 'true'\n{line}"), Format::Toml).expect_err(line);
+        let errors =
+            read_text(&format!("command = 'true'\n{line}"), JobFileFormat::Toml).expect_err(line);
         let key = line.split(' ').next().unwrap();
         assert!(
-            faults[0].starts_with(key) && !faults[0].contains("p4ss"),
-            "{line}: {faults:?}"
+            errors[0].starts_with(key) && !errors[0].contains("p4ss"),
+            "{line}: {errors:?}"
         );
     }
 }
 
 #[test]
-fn tasks_and_elements_watch_no_checkpoints_of_each_other() {
-    for (watch, more, is_sound) in [
+fn watch_pattern_must_be_shared_by_tasks_but_not_by_elements() {
+    for (watch, extra_keys, is_valid) in [
         ("out-$RANK/*.pt", "", false),
         ("${RANK}.pt", "", false),
         ("${OUT:-out}/*.pt", "", false),
@@ -640,20 +652,22 @@ fn tasks_and_elements_watch_no_checkpoints_of_each_other() {
         ("*.pt", "array = '1-2'\nupload = '.'", true),
         ("/nfs/*.pt", "array = '1-2'\nupload = '.'", false),
     ] {
-        let text = format!("command = 'true'\ncheckpoint.watch = '{watch}'\n{more}");
-        let faults = read_text(&text, Format::Toml).err().unwrap_or_default();
-        assert_eq!(faults.is_empty(), is_sound, "{text}: {faults:?}");
+        let text = format!("command = 'true'\ncheckpoint.watch = '{watch}'\n{extra_keys}");
+        let errors = read_text(&text, JobFileFormat::Toml)
+            .err()
+            .unwrap_or_default();
+        assert_eq!(errors.is_empty(), is_valid, "{text}: {errors:?}");
         assert!(
-            faults
+            errors
                 .iter()
-                .all(|fault| fault.starts_with("checkpoint.watch"))
+                .all(|error| error.starts_with("checkpoint.watch"))
         );
     }
 }
 
 #[test]
 fn sizes_give_the_range_and_must_list_its_bounds() {
-    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), Format::Toml);
+    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), JobFileFormat::Toml);
     for sizes in ["[2, 4, 8]", "[8, 2, 4, 4]", "'2, 4,8'"] {
         let group = &read(&format!("sizes = {sizes}")).unwrap().groups[0];
         assert_eq!(
@@ -672,8 +686,8 @@ fn sizes_give_the_range_and_must_list_its_bounds() {
 }
 
 #[test]
-fn an_alias_is_the_same_setting() {
-    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), Format::Toml);
+fn key_alias_is_the_same_setting() {
+    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), JobFileFormat::Toml);
     for (name, alias) in [
         ("accounting.account = 7", "booking.account = 7"),
         (

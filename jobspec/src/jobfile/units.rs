@@ -1,9 +1,10 @@
-//! Amounts with units: durations, memory, and numbers in thousandths.
+//! Parses amounts with units: durations, memory, and numbers in thousandths.
 
-/// Longest duration that a job file may name; ten years.
+/// The longest duration that a job file may specify: ten years.
 const MAX_DURATION_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
-/// Units of time in small letters, with their milliseconds. A capital `M` is left out: nobody can tell minutes from months.
+/// Lower-case time units, with their lengths in milliseconds. A capital `M` is rejected, since it could mean minutes or
+/// months.
 const TIME_UNITS: &[(&[&str], u64)] = &[
     (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1),
     (&["s", "sec", "secs", "second", "seconds"], SECOND_MS),
@@ -16,7 +17,7 @@ const TIME_UNITS: &[(&[&str], u64)] = &[
 const SECOND_MS: u64 = 1_000;
 const HOUR_MS: u64 = 3_600 * SECOND_MS;
 
-/// Units of memory in small letters. A single letter is binary, as in Slurm, Docker and the agent's configuration.
+/// Lower-case memory units. A single letter is binary, as in Slurm, Docker and the agent's configuration.
 const MEMORY_UNITS: &[(&[&str], u64)] = &[
     (&["b", "byte", "bytes"], 1),
     (&["kb"], 1_000),
@@ -29,20 +30,17 @@ const MEMORY_UNITS: &[(&[&str], u64)] = &[
     (&["t", "ti", "tib"], 1 << 40),
 ];
 
-fn unit(units: &[(&[&str], u64)], name: &str) -> Option<u64> {
+fn unit_scale(units: &[(&[&str], u64)], name: &str) -> Option<u64> {
     let name = name.to_ascii_lowercase();
     let found = units.iter().find(|(names, _)| names.contains(&&*name));
     found.map(|(_, scale)| *scale)
 }
 
-/// What is wrong with an amount, and what would be right.
-pub(super) type Wrong = (String, String);
+/// A parse error: a description of the problem, and a hint on how to fix it.
+pub(super) type MessageAndHint = (String, String);
 
-/// Milliseconds of a text such as `1h 30m`, `90min`, or `1-12:00:00` as in Slurm.
-///
-/// # Errors
-/// What is wrong with it, and what would be right.
-pub fn duration_ms(text: &str) -> Result<u64, Wrong> {
+/// Parses a duration such as `1h 30m`, `90min`, or Slurm's `1-12:00:00`.
+pub fn duration_ms(text: &str) -> Result<u64, MessageAndHint> {
     let trimmed = text.trim();
     let hint = || "a number with a unit, such as \"90s\", \"15m\" or \"1h 30m\"".to_owned();
     if trimmed == "0" {
@@ -52,9 +50,9 @@ pub fn duration_ms(text: &str) -> Result<u64, Wrong> {
         let hint = format!("such as \"{trimmed}s\" or \"{trimmed}m\"");
         return Err((format!("`{text}` has no unit"), hint));
     }
-    if let Some((a, b)) = two_parts(trimmed) {
-        let what = format!("`{text}` may mean hours or minutes");
-        return Err((what, format!("\"{a}h {b}m\" or \"{a}m {b}s\"")));
+    if let Some((a, b)) = ambiguous_time(trimmed) {
+        let message = format!("`{text}` may mean hours or minutes");
+        return Err((message, format!("\"{a}h {b}m\" or \"{a}m {b}s\"")));
     }
     if is_minutes_or_months(trimmed) {
         let hint = format!(
@@ -63,11 +61,11 @@ pub fn duration_ms(text: &str) -> Result<u64, Wrong> {
         );
         return Err((format!("`{text}` may mean minutes or months"), hint));
     }
-    let told = humantime::parse_duration(trimmed).map(|d| (d.as_millis(), d.is_zero()));
-    let (ms, is_zero) = told.or_else(|error| {
-        let ms = clock_ms(trimmed).or_else(|| spoken_ms(trimmed));
-        let wrong = || (format!("`{text}` is no duration: {error}"), hint());
-        ms.map(|ms| (ms, ms == 0)).ok_or_else(wrong)
+    let parsed = humantime::parse_duration(trimmed).map(|d| (d.as_millis(), d.is_zero()));
+    let (ms, is_zero) = parsed.or_else(|error| {
+        let ms = slurm_time_ms(trimmed).or_else(|| verbose_duration_ms(trimmed));
+        let invalid = || (format!("`{text}` is no duration: {error}"), hint());
+        ms.map(|ms| (ms, ms == 0)).ok_or_else(invalid)
     })?;
     let ms = u64::try_from(ms).unwrap_or(u64::MAX);
     if ms > MAX_DURATION_MS {
@@ -91,14 +89,14 @@ pub fn is_minutes_or_months(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit()) && units.any(|unit| unit == "M")
 }
 
-/// `2:30`, which is minutes in Slurm and hours on a clock.
-fn two_parts(text: &str) -> Option<(u32, u32)> {
+/// Splits a time such as `2:30`, which starts with minutes in Slurm but with hours on a clock.
+fn ambiguous_time(text: &str) -> Option<(u32, u32)> {
     let (a, b) = text.split_once(':')?;
     Some((a.parse().ok()?, b.parse().ok()?))
 }
 
-/// `12:00:00`, `1-12`, `1-12:00` and `1-12:00:00`, as Slurm writes them.
-fn clock_ms(text: &str) -> Option<u128> {
+/// Parses `12:00:00`, `1-12`, `1-12:00` or `1-12:00:00`.
+fn slurm_time_ms(text: &str) -> Option<u128> {
     let (days, time) = match text.split_once('-') {
         Some((days, time)) => (Some(days), time),
         None => (None, text),
@@ -111,42 +109,42 @@ fn clock_ms(text: &str) -> Option<u128> {
     let mut parts = parts.into_iter().zip(scales).collect::<Vec<_>>();
     parts.extend(days.map(|days| (days, 24 * HOUR_MS)));
     parts.into_iter().try_fold(0, |sum: u128, (number, scale)| {
-        let whole = !number.contains('.');
-        Some(sum + decimal(number, scale).filter(|_| whole)?)
+        let is_integer = !number.contains('.');
+        Some(sum + scaled_decimal(number, scale).filter(|_| is_integer)?)
     })
 }
 
-/// `1.5 hours`, `2H`, `1 day, 12 hours`.
-fn spoken_ms(text: &str) -> Option<u128> {
+/// Parses forms such as `1.5 hours`, `2H` and `1 day, 12 hours`.
+fn verbose_duration_ms(text: &str) -> Option<u128> {
     let mut rest = text;
     let mut sum = 0;
     while !rest.is_empty() {
-        let (number, after) = split_at(rest, |c| c.is_ascii_digit() || c == '.');
-        let (name, after) = split_at(after.trim_start(), |c| c.is_ascii_alphabetic());
-        sum += decimal(number, unit(TIME_UNITS, name)?)?;
+        let (number, after) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
+        let (name, after) = split_while(after.trim_start(), |c| c.is_ascii_alphabetic());
+        sum += scaled_decimal(number, unit_scale(TIME_UNITS, name)?)?;
         rest = after.trim_start_matches([',', ' ', '\t']);
     }
     (!text.is_empty()).then_some(sum)
 }
 
-/// What belongs to the first word, and the rest.
-fn split_at(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c: char| !belongs(c)).unwrap_or(text.len()))
+/// Splits `text` after the longest prefix whose characters satisfy `predicate`.
+fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !predicate(c)).unwrap_or(text.len()))
 }
 
-/// A hint for memory without a unit. Slurm's numbers are of MiB.
-pub(super) fn with_memory_unit(number: &str) -> String {
+/// Suggests a unit for a bare number. Slurm's bare numbers are in MiB.
+pub(super) fn memory_unit_hint(number: &str) -> String {
     match number.parse::<f64>().is_ok_and(|number| number >= 1000.0) {
         true => format!("such as \"{number}MiB\""),
         false => format!("such as \"{number}GiB\" or \"{number}MiB\""),
     }
 }
 
-/// Bytes of a text such as `1.5GiB` or `16g`.
-pub(crate) fn memory_bytes(text: &str) -> Result<u64, Wrong> {
+/// Parses a size such as `1.5GiB` or `16g`.
+pub(crate) fn memory_bytes(text: &str) -> Result<u64, MessageAndHint> {
     let hint = || "a number with a unit, such as \"256MiB\" or \"16GiB\"".to_owned();
     let trimmed = text.trim();
-    let (number, name) = split_at(trimmed, |c| c.is_ascii_digit() || c == '.');
+    let (number, name) = split_while(trimmed, |c| c.is_ascii_digit() || c == '.');
     let name = name.trim();
     if trimmed.starts_with('-') {
         return Err((format!("`{text}` is negative"), hint()));
@@ -155,24 +153,24 @@ pub(crate) fn memory_bytes(text: &str) -> Result<u64, Wrong> {
         return Err((format!("`{text}` is no amount of memory"), hint()));
     }
     if name.is_empty() && number != "0" {
-        return Err((format!("`{text}` has no unit"), with_memory_unit(number)));
+        return Err((format!("`{text}` has no unit"), memory_unit_hint(number)));
     }
     let scale = match name {
         "" => 1,
-        name => unit(MEMORY_UNITS, name).ok_or_else(|| {
+        name => unit_scale(MEMORY_UNITS, name).ok_or_else(|| {
             let hint = "B, kB, MB, GB, TB, or KiB, MiB, GiB, TiB".to_owned();
             (format!("`{name}` is no unit of memory"), hint)
         })?,
     };
-    decimal(number, scale)
+    scaled_decimal(number, scale)
         .ok_or_else(|| (format!("`{text}` is no whole number of bytes"), hint()))
         .and_then(|bytes| {
             u64::try_from(bytes).map_err(|_| (format!("`{text}` is too large"), hint()))
         })
 }
 
-/// A number in quotes, or thousandths as Kubernetes writes them: `500m`.
-pub(super) fn number(text: &str) -> Option<f64> {
+/// Parses a plain number, or thousandths in Kubernetes' notation, such as `500m`.
+pub(super) fn parse_number(text: &str) -> Option<f64> {
     let text = text.trim();
     match text.strip_suffix('m') {
         Some(milli) => Some(f64::from(milli.parse::<u32>().ok()?) / 1000.0),
@@ -180,8 +178,8 @@ pub(super) fn number(text: &str) -> Option<f64> {
     }
 }
 
-/// `number` times `scale`, rounded down; `None` if it is no decimal number.
-fn decimal(number: &str, scale: u64) -> Option<u128> {
+/// `number` times `scale`, rounded down; `None` if it is not a decimal number.
+fn scaled_decimal(number: &str, scale: u64) -> Option<u128> {
     // Long enough for every sensible amount, short enough not to overflow below.
     const MAX_DIGITS: usize = 18;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -201,10 +199,10 @@ fn decimal(number: &str, scale: u64) -> Option<u128> {
     Some(value)
 }
 
-/// Thousandths of a number from 0 to `max` with at most three decimals.
-pub fn thousandths(number: f64, max: u32) -> Result<u32, Wrong> {
-    // Far above what doubles lose in a product, far below a thousandth.
-    const SLACK: f64 = 1e-6;
+/// Converts a number from 0 to `max`, with at most three decimals, to thousandths.
+pub fn thousandths(number: f64, max: u32) -> Result<u32, MessageAndHint> {
+    // Far above the rounding error of an `f64` product, and far below a thousandth.
+    const TOLERANCE: f64 = 1e-6;
     let range = || format!("a number from 0 to {max}");
     if !number.is_finite() {
         return Err((format!("{number} is no amount"), range()));
@@ -216,7 +214,7 @@ pub fn thousandths(number: f64, max: u32) -> Result<u32, Wrong> {
         return Err((format!("{number} is too large"), range()));
     }
     let milli = (number * 1000.0).round();
-    if (number * 1000.0 - milli).abs() > SLACK {
+    if (number * 1000.0 - milli).abs() > TOLERANCE {
         return Err((
             format!("{number} has more than three decimals"),
             "thousandths are the finest share".into(),
@@ -230,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_as_people_write_it() {
+    fn memory_accepts_common_spellings() {
         for (text, bytes) in [
             ("0B", 0),
             ("0", 0),
@@ -250,8 +248,8 @@ mod tests {
     }
 
     #[test]
-    fn wrong_memory_says_what_is_wrong() {
-        for (text, what) in [
+    fn invalid_memory_reports_the_problem() {
+        for (text, expected) in [
             ("-1GiB", "negative"),
             ("256", "no unit"),
             ("256 sheep", "no unit of memory"),
@@ -260,13 +258,13 @@ mod tests {
             ("1.2.3GiB", "no whole number"),
             ("999999999999TiB", "too large"),
         ] {
-            let (said, _) = memory_bytes(text).unwrap_err();
-            assert!(said.contains(what), "{text}: {said}");
+            let (message, _) = memory_bytes(text).unwrap_err();
+            assert!(message.contains(expected), "{text}: {message}");
         }
     }
 
     #[test]
-    fn durations_are_read_as_people_write_them() {
+    fn durations_accept_common_spellings() {
         const MINUTE: u64 = 60_000;
         for (text, ms) in [
             ("250ms", 250),
@@ -310,8 +308,8 @@ mod tests {
         ] {
             assert!(duration_ms(text).is_err(), "{text}");
         }
-        let (what, hint) = duration_ms("2:30").unwrap_err();
-        assert_eq!(what, "`2:30` may mean hours or minutes");
+        let (message, hint) = duration_ms("2:30").unwrap_err();
+        assert_eq!(message, "`2:30` may mean hours or minutes");
         assert_eq!(hint, "\"2h 30m\" or \"2m 30s\"");
     }
 
@@ -323,8 +321,8 @@ mod tests {
         for number in [-1.0, 8.001, 0.0001, f64::NAN, f64::INFINITY] {
             assert!(thousandths(number, 8).is_err(), "{number}");
         }
-        assert_eq!(number("500m"), Some(0.5));
-        assert_eq!(number(" 2 "), Some(2.0));
-        assert_eq!(number("two"), None);
+        assert_eq!(parse_number("500m"), Some(0.5));
+        assert_eq!(parse_number(" 2 "), Some(2.0));
+        assert_eq!(parse_number("two"), None);
     }
 }

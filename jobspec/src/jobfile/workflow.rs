@@ -1,48 +1,59 @@
-//! Files with several jobs: `[jobs.NAME]`, and the keys beside them that hold for all.
+//! Reads workflow files: several `[jobs.NAME]` tables, plus top-level keys that apply to all of them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::workflow::{MAX_WORKFLOW_BYTES, MAX_WORKFLOW_JOBS, count_fault};
-use berth_types::{After, Dependency, Fault, JobId, Workflow, WorkflowJob};
+use berth_types::workflow::{MAX_WORKFLOW_BYTES, MAX_WORKFLOW_JOBS, job_count_error};
+use berth_types::{
+    JobDependency, JobId, NamedDependency, ValidationError, WorkflowJob, WorkflowSpec,
+};
 use serde_json::{Map, Value};
 
-use super::{Document, Submitter, read_job};
+use super::{JobDocument, SubmitterContext, read_job};
 
-/// So many jobs with faults end the reading: the others have the same ones, most likely.
-const MAX_WRONG_JOBS: usize = 100;
-/// Keys beside `jobs` that are not passed on, and how those begin that only hold what others refer to.
-const OF_THE_FILE: ([&str; 2], [&str; 2]) = (["jobs", "name"], ["x-", "."]);
-/// A job that says one of these has nothing from the shared ones of the other.
-const SIZES: [&[&str]; 2] = [&["workers"], &["min_workers", "max_workers"]];
+/// Reading stops after this many invalid jobs, since the rest probably have the same errors.
+const MAX_INVALID_JOBS: usize = 100;
+/// The top-level keys that jobs do not inherit, and the prefixes of keys that only hold YAML anchors.
+const FILE_LEVEL_KEYS: ([&str; 2], [&str; 2]) = (["jobs", "name"], ["x-", "."]);
+/// The two ways to size a job. A job that uses one does not inherit the shared keys of the other.
+const SIZE_KEYS: [&[&str]; 2] = [&["workers"], &["min_workers", "max_workers"]];
 
-/// Reads all jobs of a document, each behind those of them that it names. A file without `jobs` has one job, with an empty key, and
-/// gives a workflow without a name.
+/// Reads all jobs of a document in dependency order. A file without `jobs` yields an unnamed workflow with one job,
+/// whose key is empty.
 ///
 /// # Errors
-/// The faults of the document, with the line and the path of each key.
-pub fn read_all(document: &Document, submitter: &Submitter<'_>) -> Result<Workflow, Vec<Fault>> {
-    let located = |faults: Vec<Fault>| -> Vec<Fault> {
-        faults.into_iter().map(|f| document.located(f)).collect()
+/// Returns the document's errors, each with its line and key path.
+pub fn read_all(
+    document: &JobDocument,
+    submitter: &SubmitterContext<'_>,
+) -> Result<WorkflowSpec, Vec<ValidationError>> {
+    let add_lines = |errors: Vec<ValidationError>| -> Vec<ValidationError> {
+        errors
+            .into_iter()
+            .map(|error| document.with_line_number(error))
+            .collect()
     };
     let jobs = match (document.value.as_object(), document.value.get("jobs")) {
         (Some(shared), Some(jobs)) => read_jobs(shared, jobs, submitter),
-        _ => read_job(&document.value, "", submitter).map(|job| vec![linked(job, &Map::new())]),
+        _ => read_job(&document.value, "", submitter)
+            .map(|job| vec![resolve_id_dependencies(job, &Map::new())]),
     };
-    let jobs = jobs.map_err(located)?;
+    let jobs = jobs.map_err(add_lines)?;
     let name = match jobs.len() {
         1 => String::new(),
         _ => submitter.job_name.clone(),
     };
-    let mut workflow = Workflow { name, jobs };
-    let graph = workflow.graph().map_err(located)?;
-    let faults = berth_template::workflow_faults(&workflow, &graph);
-    if !faults.is_empty() {
-        return Err(located(faults));
+    let mut workflow = WorkflowSpec { name, jobs };
+    let graph = workflow.graph().map_err(add_lines)?;
+    let errors = berth_template::validate_workflow(&workflow, &graph);
+    if !errors.is_empty() {
+        return Err(add_lines(errors));
     }
     let order = graph.order;
     let mut jobs = std::mem::take(&mut workflow.jobs);
-    let in_order = order.into_iter().map(|at| std::mem::take(&mut jobs[at]));
+    let in_order = order
+        .into_iter()
+        .map(|index| std::mem::take(&mut jobs[index]));
     workflow.jobs = in_order.collect();
     Ok(workflow)
 }
@@ -50,104 +61,123 @@ pub fn read_all(document: &Document, submitter: &Submitter<'_>) -> Result<Workfl
 fn read_jobs(
     file: &Map<String, Value>,
     jobs: &Value,
-    submitter: &Submitter<'_>,
-) -> Result<Vec<WorkflowJob>, Vec<Fault>> {
+    submitter: &SubmitterContext<'_>,
+) -> Result<Vec<WorkflowJob>, Vec<ValidationError>> {
     let Some(jobs) = jobs.as_object().filter(|jobs| !jobs.is_empty()) else {
         let hint = "a table for each job: [jobs.prepare], [jobs.train]";
-        return Err(vec![Fault::new("jobs", "no table of jobs", hint)]);
+        return Err(vec![ValidationError::new("jobs", "no table of jobs", hint)]);
     };
     if jobs.len() > MAX_WORKFLOW_JOBS {
-        return Err(vec![count_fault(jobs.len())]);
+        return Err(vec![job_count_error(jobs.len())]);
     }
     let is_shared = |key: &str| {
-        !OF_THE_FILE.0.contains(&key) && !OF_THE_FILE.1.iter().any(|start| key.starts_with(start))
+        !FILE_LEVEL_KEYS.0.contains(&key)
+            && !FILE_LEVEL_KEYS
+                .1
+                .iter()
+                .any(|prefix| key.starts_with(prefix))
     };
     let shared = file.iter().filter(|(key, _)| is_shared(key));
     let shared: Map<String, Value> = shared.map(|(k, v)| (k.clone(), v.clone())).collect();
-    let (mut read, mut faults, mut told) = (Vec::new(), Vec::new(), BTreeSet::new());
-    let (mut bytes, mut wrong_jobs) = (0, 0);
-    for (key, own) in jobs {
-        match merged(&shared, own, key).and_then(|value| read_job(&value, key, submitter)) {
+    let (mut parsed, mut errors, mut reported) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let (mut bytes, mut invalid_jobs) = (0, 0);
+    for (key, job_keys) in jobs {
+        match merge_shared_keys(&shared, job_keys, key)
+            .and_then(|value| read_job(&value, key, submitter))
+        {
             Ok(job) => {
                 bytes += job.spec.text_bytes()
                     + job.after.iter().map(|a| a.name.len() + 2).sum::<usize>();
-                read.push(linked(job, jobs));
+                parsed.push(resolve_id_dependencies(job, jobs));
             }
-            Err(wrong) => {
-                wrong_jobs += 1;
-                let wrong = wrong.into_iter().map(|f| placed(f, &shared, (key, own)));
-                faults.extend(wrong.filter(|fault| told.insert(fault.to_string())));
+            Err(job_errors) => {
+                invalid_jobs += 1;
+                let job_errors = job_errors
+                    .into_iter()
+                    .map(|error| with_source_path(error, &shared, (key, job_keys)));
+                errors.extend(job_errors.filter(|error| reported.insert(error.to_string())));
             }
         }
         if bytes > MAX_WORKFLOW_BYTES {
-            let what = format!("the first {} take {bytes} bytes", read.len());
+            let message = format!("the first {} take {bytes} bytes", parsed.len());
             let hint =
                 format!("at most {MAX_WORKFLOW_BYTES} for all; an array holds its texts once");
-            faults.push(Fault::new("jobs", what, hint));
+            errors.push(ValidationError::new("jobs", message, hint));
         }
-        if bytes > MAX_WORKFLOW_BYTES || wrong_jobs >= MAX_WRONG_JOBS {
+        if bytes > MAX_WORKFLOW_BYTES || invalid_jobs >= MAX_INVALID_JOBS {
             break;
         }
     }
-    if faults.is_empty() {
-        Ok(read)
+    if errors.is_empty() {
+        Ok(parsed)
     } else {
-        Err(faults)
+        Err(errors)
     }
 }
 
-/// A job's own keys over the shared ones. Tables are joined key by key, and an empty one takes nothing from the shared one.
-fn merged(shared: &Map<String, Value>, own: &Value, key: &str) -> Result<Value, Vec<Fault>> {
-    let Some(own) = own.as_object().filter(|own| !own.contains_key("jobs")) else {
-        let what = if own.is_object() {
+/// Overlays a job's keys on the shared ones. Tables are merged key by key, but an empty table inherits nothing.
+fn merge_shared_keys(
+    shared: &Map<String, Value>,
+    job_keys: &Value,
+    key: &str,
+) -> Result<Value, Vec<ValidationError>> {
+    let Some(job_keys) = job_keys
+        .as_object()
+        .filter(|job_keys| !job_keys.contains_key("jobs"))
+    else {
+        let message = if job_keys.is_object() {
             "has `jobs` of its own"
         } else {
             "is no table"
         };
         let hint = format!("write its keys below [jobs.{key}]; jobs are not nested");
-        return Err(vec![Fault::new("", what, hint)]);
+        return Err(vec![ValidationError::new("", message, hint)]);
     };
-    let mut all = shared.clone();
-    for [said, dropped] in [SIZES, [SIZES[1], SIZES[0]]] {
-        if said.iter().any(|key| own.contains_key(*key)) {
-            all.retain(|key, _| !dropped.contains(&key.as_str()));
+    let mut merged = shared.clone();
+    for [present, dropped] in [SIZE_KEYS, [SIZE_KEYS[1], SIZE_KEYS[0]]] {
+        if present.iter().any(|key| job_keys.contains_key(*key)) {
+            merged.retain(|key, _| !dropped.contains(&key.as_str()));
         }
     }
-    for (key, value) in own {
-        match (all.get_mut(key), value) {
-            (Some(Value::Object(table)), Value::Object(own))
-                if !own.is_empty() && key != "begin" =>
+    for (key, value) in job_keys {
+        match (merged.get_mut(key), value) {
+            (Some(Value::Object(table)), Value::Object(overrides))
+                if !overrides.is_empty() && key != "begin" =>
             {
-                table.extend(own.clone());
+                table.extend(overrides.clone());
             }
-            _ => _ = all.insert(key.clone(), value.clone()),
+            _ => _ = merged.insert(key.clone(), value.clone()),
         }
     }
-    Ok(Value::Object(all))
+    Ok(Value::Object(merged))
 }
 
-/// A fault with the path at which it was written: among the shared keys, or in the job.
-fn placed(mut fault: Fault, shared: &Map<String, Value>, (key, own): (&str, &Value)) -> Fault {
-    let mut parts = fault.field.split(['.', '[']);
+/// Points an error at the place where its key is written: at the top level, or under `jobs.KEY`.
+fn with_source_path(
+    mut error: ValidationError,
+    shared: &Map<String, Value>,
+    (key, job_keys): (&str, &Value),
+) -> ValidationError {
+    let mut parts = error.field.split(['.', '[']);
     let (first, second) = (parts.next().unwrap_or_default(), parts.next());
     let is_in = |table: Option<&Value>| match (table, second) {
         (Some(Value::Object(table)), Some(second)) => table.contains_key(second),
         (table, _) => table.is_some(),
     };
-    if fault.field.is_empty() {
-        fault.field = format!("jobs.{key}");
-    } else if is_in(own.get(first)) || !is_in(shared.get(first)) {
-        fault = fault.within(&format!("jobs.{key}"));
+    if error.field.is_empty() {
+        error.field = format!("jobs.{key}");
+    } else if is_in(job_keys.get(first)) || !is_in(shared.get(first)) {
+        error = error.nested_in(&format!("jobs.{key}"));
     }
-    fault
+    error
 }
 
-/// A number in `after` is the id of a job, unless the file has a job with that key.
-fn linked(mut job: WorkflowJob, keys: &Map<String, Value>) -> WorkflowJob {
+/// Moves dependencies by job ID into the spec. A number in `after` is an ID unless the file has a job with that key.
+fn resolve_id_dependencies(mut job: WorkflowJob, keys: &Map<String, Value>) -> WorkflowJob {
     let spec = Arc::make_mut(&mut job.spec);
-    job.after.retain(|After { name, when }| {
+    job.after.retain(|NamedDependency { name, when }| {
         let id = name.parse().ok().filter(|_| !keys.contains_key(name));
-        let dependency = |id| Dependency {
+        let dependency = |id| JobDependency {
             job: JobId(id),
             when: *when,
         };

@@ -1,10 +1,10 @@
-//! Files with several jobs.
+//! Tests workflow files, which define several jobs.
 
-use berth_types::{JobId, Workflow};
+use berth_types::{JobId, WorkflowSpec};
 
 use super::paths_tests::read_file;
 
-fn read(text: &str) -> Result<Workflow, Vec<String>> {
+fn read(text: &str) -> Result<WorkflowSpec, Vec<String>> {
     read_file(&format!("command = 'true'\n{text}"), false)
 }
 
@@ -34,7 +34,7 @@ fn tables_are_merged_with_the_shared_ones() {
 }
 
 #[test]
-fn a_number_is_a_key_of_the_file_before_it_is_an_id() {
+fn numeric_dependency_prefers_job_key_over_id() {
     let workflow = read("[jobs.1]\nafter = [2, '3:any', 'old']\n[jobs.2]").unwrap();
     let keys: Vec<&str> = workflow.jobs.iter().map(|job| job.key.as_str()).collect();
     assert_eq!((workflow.name.as_str(), keys), ("night", vec!["2", "1"]));
@@ -45,15 +45,15 @@ fn a_number_is_a_key_of_the_file_before_it_is_an_id() {
 }
 
 #[test]
-fn each_job_has_a_secret_of_its_own() {
+fn each_job_gets_a_distinct_secret() {
     let jobs = read("launcher = 'ray'\n[jobs.a]\n[jobs.b]").unwrap().jobs;
-    let [a, b] = [0, 1].map(|at| &jobs[at].spec.env["RAY_AUTH_TOKEN"]);
+    let [a, b] = [0, 1].map(|index| &jobs[index].spec.env["RAY_AUTH_TOKEN"]);
     assert!(a != b && a.len() == 64);
 }
 
 #[test]
-fn faults_are_told_once_and_where_they_were_written() {
-    for (text, told) in [
+fn errors_are_reported_once_at_their_source() {
+    for (text, expected) in [
         ("gpus = -1\n[jobs.a]\n[jobs.b]", "line 2: gpus: "),
         (
             "restart.backof = 1\n[jobs.a]\nrestart.max_restarts = 1\n[jobs.b]",
@@ -75,16 +75,16 @@ fn faults_are_told_once_and_where_they_were_written() {
             "several jobs are called `x`",
         ),
     ] {
-        let faults = read(text).unwrap_err();
+        let errors = read(text).unwrap_err();
         assert!(
-            faults.len() == 1 && faults[0].contains(told),
-            "{text}: {faults:?}"
+            errors.len() == 1 && errors[0].contains(expected),
+            "{text}: {errors:?}"
         );
     }
 }
 
 #[test]
-fn the_longest_chain_is_read_and_a_longer_one_refused() {
+fn workflow_job_count_and_size_are_limited() {
     let link = |n: usize| format!("[jobs.j{n}]\nafter = 'j{}'\n", n + 1);
     let chain = |jobs: usize| String::from_iter((0..jobs).map(link));
     let jobs = read(&chain(10_000)).unwrap().jobs;
@@ -98,7 +98,7 @@ fn the_longest_chain_is_read_and_a_longer_one_refused() {
 }
 
 #[test]
-fn each_pairs_only_elements_that_are_alike() {
+fn each_dependency_requires_matching_elements() {
     let pair = |first: &str, second: &str| {
         let text = format!("[jobs.a]\n{first}\n[jobs.b]\nafter = 'a:each'\n{second}");
         read(&text).err().unwrap_or_default().concat()
@@ -107,26 +107,29 @@ fn each_pairs_only_elements_that_are_alike() {
     assert_eq!(pair(grid, grid), "");
     assert_eq!(pair(grid, "parameters = { S = [0, 3], T = ['x'] }"), "");
     assert_eq!(pair("array = '0-9'", "array = '2-4'"), "");
-    let told = pair(grid, "parameters = { S = [0, 3], T = ['x', 'y'] }");
+    let message = pair(grid, "parameters = { S = [0, 3], T = ['x', 'y'] }");
     assert!(
-        told.contains("jobs.b.after: element 1 has S = \"0\""),
-        "{told}"
+        message.contains("jobs.b.after: element 1 has S = \"0\""),
+        "{message}"
     );
-    let told = pair("array = '0-4999'", "array = '1-5000'");
-    assert!(told.contains("`a` has no element 5000"), "{told}");
+    let message = pair("array = '0-4999'", "array = '1-5000'");
+    assert!(message.contains("`a` has no element 5000"), "{message}");
 }
 
 #[test]
 fn arrays_that_would_flood_the_masters_need_a_limit() {
     let jobs: String = (0..300).map(|job| format!("[jobs.j{job}]\n")).collect();
-    let told = read(&format!("array = '0-1999'\n{jobs}")).unwrap_err();
-    assert!(told[0].contains("307200 elements ready"), "{told:?}");
+    let errors = read(&format!("array = '0-1999'\n{jobs}")).unwrap_err();
+    assert!(errors[0].contains("307200 elements ready"), "{errors:?}");
     assert!(read(&format!("array = '0-1999%50'\n{jobs}")).is_ok());
 }
 
 #[test]
-fn a_dollar_sign_that_the_leader_would_read_is_refused() {
-    let told = read("parameters.X = ['v']\noutput = 'k-$$X.log'").unwrap_err();
-    assert!(told[0].contains("`$$X` would be read as `$X`"), "{told:?}");
+fn escaped_dollar_before_parameter_is_rejected() {
+    let errors = read("parameters.X = ['v']\noutput = 'k-$$X.log'").unwrap_err();
+    assert!(
+        errors[0].contains("`$$X` would be read as `$X`"),
+        "{errors:?}"
+    );
     assert!(read("parameters.X = ['v']\noutput = 'k-$$Y.log'").is_ok());
 }

@@ -1,8 +1,8 @@
-//! A job with its attempts, checkpoints and progress.
+//! Renders a job as JSON, with its attempts, checkpoints and progress.
 
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, JobView, NodeId, Outcome, PastAttempt,
-    Progress, TaskPhase, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, FinalOutcome, JobProgress, JobView,
+    NodeId, PastAttempt, TaskPhase, TaskRecord,
 };
 use serde_json::{Value, json};
 
@@ -10,26 +10,26 @@ use super::spec::{labels_value, spec_value};
 use super::units::{gpus, seconds};
 use super::usage::usage_value;
 use crate::summary::{
-    current_nodes, end_text, milligpu, node_name, places_of, state_word, workers,
+    checkpoint_locations, current_nodes, end_text, milligpu, node_name, state_name, workers,
 };
 use crate::timestamp::rfc3339;
 use crate::usage;
 
-fn outcome_value(outcome: &Outcome) -> Value {
+fn outcome_value(outcome: &FinalOutcome) -> Value {
     let (kind, code) = match outcome {
-        Outcome::Completed => ("completed", Some(0)),
-        Outcome::Failed { code } => ("failed", Some(*code)),
-        Outcome::Cancelled => ("cancelled", None),
-        Outcome::TimedOut => ("timed_out", None),
-        Outcome::NodeLost => ("node_lost", None),
-        Outcome::Rejected => ("rejected", None),
+        FinalOutcome::Completed => ("completed", Some(0)),
+        FinalOutcome::Failed { code } => ("failed", Some(*code)),
+        FinalOutcome::Cancelled => ("cancelled", None),
+        FinalOutcome::TimedOut => ("timed_out", None),
+        FinalOutcome::NodeLost => ("node_lost", None),
+        FinalOutcome::Rejected => ("rejected", None),
     };
     json!({ "kind": kind, "exit_code": code })
 }
 
-/// What a list has of each job.
+/// The fields shown for each job in a list.
 pub fn summary(job: &JobView) -> Value {
-    let mut value = plain_summary(job);
+    let mut value = base_summary(job);
     if let Some(element) = job.element {
         value["array"] = json!(element.array.to_string());
         value["index"] = json!(element.index);
@@ -55,34 +55,34 @@ pub fn summary(job: &JobView) -> Value {
     value
 }
 
-fn plain_summary(job: &JobView) -> Value {
+fn base_summary(job: &JobView) -> Value {
     json!({
         "id": job.id.to_string(),
         "name": job.spec.name,
         "user": job.spec.user,
         "queue": job.spec.queue,
         "priority": job.spec.priority,
-        "state": state_word(job.state),
+        "state": state_name(job.state),
         "reason": job.reason,
         "reason_text": job.reason_text,
         "submitted_at": rfc3339(job.submitted_ms),
         "started_at": job.started_ms.map(rfc3339),
         "ended_at": job.ended_ms.map(rfc3339),
         "outcome": job.outcome.as_ref().map(outcome_value),
-        "attempt": job.attempt.as_ref().map(|a| a.epoch.0),
+        "attempt": job.attempt.as_ref().map(|attempt| attempt.epoch.0),
         "restarts": job.restarts,
         "workers": workers(job),
         "gpus": gpus(milligpu(job)),
-        "nodes": current_nodes(job).into_iter().map(|n| node_name(job, n)).collect::<Vec<_>>(),
-        "step": job.progress.map(|p| p.step),
+        "nodes": current_nodes(job).into_iter().map(|node| node_name(job, node)).collect::<Vec<_>>(),
+        "step": job.progress.map(|progress| progress.step),
         "usage": usage_value(usage::total(job).as_ref()),
-        "figures": Value::from_iter(job.figures.iter().map(|(name, figure)| (name.clone(), figure.value()))),
+        "figures": Value::from_iter(job.metrics.iter().map(|(name, metric)| (name.clone(), metric.value()))),
         "workflow": job.spec.starts.workflow,
         "expected_start_at": job.expected.map(|expected| rfc3339(expected.at_ms)),
     })
 }
 
-/// One job with everything.
+/// The summary plus the spec, attempts, checkpoints, progress and steps.
 pub fn full(job: &JobView) -> Value {
     let mut value = summary(job);
     value["labels"] = labels_value(&job.spec);
@@ -90,20 +90,24 @@ pub fn full(job: &JobView) -> Value {
     value["current_attempt"] = job
         .attempt
         .as_ref()
-        .map_or(Value::Null, |a| attempt_value(job, a));
-    value["past_attempts"] = job.past.iter().map(|p| past_value(job, p)).collect();
+        .map_or(Value::Null, |attempt| attempt_value(job, attempt));
+    value["past_attempts"] = job
+        .past
+        .iter()
+        .map(|past| past_attempt_value(job, past))
+        .collect();
     value["checkpoints"] = job
         .checkpoints
         .iter()
-        .map(|c| checkpoint_value(job, c))
+        .map(|checkpoint| checkpoint_value(job, checkpoint))
         .collect();
     value["progress"] = job.progress.as_ref().map_or(Value::Null, progress_value);
-    value["at_stake_ms"] = json!(job.at_stake_ms);
+    value["at_stake_ms"] = json!(job.restart_cost_ms);
     let advice = usage::advice(job).into_iter();
     value["better_request"] = advice
-        .map(|a| json!({ "key": a.key, "value": a.value, "because": a.because }))
+        .map(|advice| json!({ "key": advice.key, "value": advice.value, "because": advice.reason }))
         .collect();
-    value["saves_first"] = json!(job.saves_first);
+    value["saves_first"] = json!(job.checkpoints_first);
     value["steps"] = job.steps.iter().map(step_value).collect();
     value
 }
@@ -122,54 +126,54 @@ fn step_value(step: &berth_types::StepRecord) -> Value {
         "ended_at": step.ended_ms.map(rfc3339),
         "exit_code": step.exit.map(berth_types::StepExit::shell_code),
         "timed_out": step.exit.is_some_and(|exit| exit.timed_out),
-        "cpu_seconds": usage.map(|own| seconds(own.cpu_ms)),
-        "memory_peak_bytes": usage.map(|own| own.mem_peak_bytes),
+        "cpu_seconds": usage.map(|usage| seconds(usage.cpu_ms)),
+        "memory_peak_bytes": usage.map(|usage| usage.mem_peak_bytes),
     })
 }
 
-fn attempt_value(job: &JobView, a: &Attempt) -> Value {
-    let (phase, ending) = match &a.phase {
+fn attempt_value(job: &JobView, attempt: &Attempt) -> Value {
+    let (phase, ending) = match &attempt.phase {
         AttemptPhase::Starting => ("starting", None),
         AttemptPhase::Running => ("running", None),
         AttemptPhase::Stopping(end) => ("stopping", Some(end_text(job, end))),
     };
     json!({
-        "attempt": a.epoch.0,
+        "attempt": attempt.epoch.0,
         "phase": phase,
         "ending": ending,
-        "started_at": rfc3339(a.started_ms),
-        "resumed_step": a.resumed_step,
-        "placed_because": a.placed_because,
-        "master_port": a.master_port,
-        "usage": usage_value(a.usage.as_deref()),
-        "beside": a.beside.map(|job| job.to_string()),
-        "lent_gpus": job.lent_milligpu as f64 / 1000.0,
-        "generation": a.generation.as_ref().map(|own| json!({
-            "number": own.number,
-            "members": own.members.iter().map(|rank| rank.0).collect::<Vec<_>>(),
-            "joining": own.joining.iter().map(|rank| rank.0).collect::<Vec<_>>(),
-            "trains": !own.is_forming && own.loss.is_none(),
+        "started_at": rfc3339(attempt.started_ms),
+        "resumed_step": attempt.resumed_step,
+        "placed_because": attempt.placed_because,
+        "master_port": attempt.master_port,
+        "usage": usage_value(attempt.usage.as_deref()),
+        "beside": attempt.shared_with.map(|job| job.to_string()),
+        "lent_gpus": job.borrowed_milligpu as f64 / 1000.0,
+        "generation": attempt.generation.as_ref().map(|generation| json!({
+            "number": generation.number,
+            "members": generation.members.iter().map(|rank| rank.0).collect::<Vec<_>>(),
+            "joining": generation.joining.iter().map(|rank| rank.0).collect::<Vec<_>>(),
+            "trains": !generation.is_forming && generation.loss.is_none(),
         })),
-        "tasks": a.tasks.iter().map(|t| task_value(job, t)).collect::<Vec<_>>(),
+        "tasks": attempt.tasks.iter().map(|task| task_value(job, task)).collect::<Vec<_>>(),
     })
 }
 
-fn task_value(job: &JobView, t: &TaskRecord) -> Value {
-    let p = &t.placement;
-    let (state, since, code) = match t.phase {
+fn task_value(job: &JobView, task: &TaskRecord) -> Value {
+    let placement = &task.placement;
+    let (state, since, code) = match task.phase {
         TaskPhase::Assigned => ("assigned", None, None),
         TaskPhase::Running { since_ms } => ("running", Some(rfc3339(since_ms)), None),
         TaskPhase::Ended { code, at_ms } => ("ended", Some(rfc3339(at_ms)), Some(code)),
     };
-    let shares: Vec<Value> = p
+    let shares: Vec<Value> = placement
         .gpus
         .iter()
-        .map(|g| json!({ "index": g.gpu, "share": gpus(g.milligpu.into()) }))
+        .map(|gpu| json!({ "index": gpu.gpu, "share": gpus(gpu.milligpu.into()) }))
         .collect();
     json!({
-        "rank": p.rank.0,
-        "group": job.spec.groups.get(usize::from(p.group)).map(|g| &g.name),
-        "node": node_name(job, p.node),
+        "rank": placement.rank.0,
+        "group": job.spec.groups.get(usize::from(placement.group)).map(|group| &group.name),
+        "node": node_name(job, placement.node),
         "gpus": shares,
         "state": state,
         "since": since,
@@ -177,9 +181,13 @@ fn task_value(job: &JobView, t: &TaskRecord) -> Value {
     })
 }
 
-fn past_value(job: &JobView, p: &PastAttempt) -> Value {
-    let nodes: Vec<String> = p.nodes.iter().map(|&n| node_name(job, n)).collect();
-    let outcome = match &p.end {
+fn past_attempt_value(job: &JobView, past: &PastAttempt) -> Value {
+    let nodes: Vec<String> = past
+        .nodes
+        .iter()
+        .map(|&node| node_name(job, node))
+        .collect();
+    let outcome = match &past.end {
         AttemptEnd::NotStarted { .. } => json!({ "kind": "not_started", "exit_code": null }),
         AttemptEnd::GpuFault { node, gpu, .. } => {
             json!({ "kind": "gpu_fault", "exit_code": null, "node": node.to_string(), "gpu": gpu })
@@ -189,40 +197,40 @@ fn past_value(job: &JobView, p: &PastAttempt) -> Value {
         end => outcome_value(&end.outcome()),
     };
     json!({
-        "attempt": p.epoch.0,
-        "started_at": rfc3339(p.started_ms),
-        "ended_at": rfc3339(p.ended_ms),
-        "seconds": seconds(p.ended_ms.saturating_sub(p.started_ms)),
+        "attempt": past.epoch.0,
+        "started_at": rfc3339(past.started_ms),
+        "ended_at": rfc3339(past.ended_ms),
+        "seconds": seconds(past.ended_ms.saturating_sub(past.started_ms)),
         "end": outcome,
-        "end_text": end_text(job, &p.end),
+        "end_text": end_text(job, &past.end),
         "nodes": nodes,
-        "resumed_step": p.resumed_step,
-        "usage": usage_value(p.usage.as_deref()),
-        "beside": p.beside.map(|job| job.to_string()),
+        "resumed_step": past.resumed_step,
+        "usage": usage_value(past.usage.as_deref()),
+        "beside": past.shared_with.map(|job| job.to_string()),
     })
 }
 
-fn checkpoint_value(job: &JobView, c: &CheckpointRecord) -> Value {
-    let places = places_of(job, c);
+fn checkpoint_value(job: &JobView, checkpoint: &CheckpointRecord) -> Value {
+    let locations = checkpoint_locations(job, checkpoint);
     let name = |node: NodeId| node_name(job, node);
     json!({
-        "attempt": c.epoch.0,
-        "step": c.step,
-        "path": c.path,
-        "bytes": c.bytes,
-        "manifest_sha256": c.manifest_sha256,
-        "save_seconds": seconds(c.save_ms),
-        "written_on": places.written_on.map(name),
-        "copied_to": places.copied_to.into_iter().map(name).collect::<Vec<_>>(),
+        "attempt": checkpoint.epoch.0,
+        "step": checkpoint.step,
+        "path": checkpoint.path,
+        "bytes": checkpoint.bytes,
+        "manifest_sha256": checkpoint.manifest_sha256,
+        "save_seconds": seconds(checkpoint.save_ms),
+        "written_on": locations.written_on.map(name),
+        "copied_to": locations.copied_to.into_iter().map(name).collect::<Vec<_>>(),
     })
 }
 
-fn progress_value(p: &Progress) -> Value {
+fn progress_value(progress: &JobProgress) -> Value {
     json!({
-        "step": p.step,
-        "samples": p.samples,
-        "loss": p.loss_micros.map(|l| l as f64 / 1e6),
-        "step_seconds": p.step_us.map(|us| us as f64 / 1e6),
-        "reported_at": rfc3339(p.at_ms),
+        "step": progress.step,
+        "samples": progress.samples,
+        "loss": progress.loss_micros.map(|micros| micros as f64 / 1e6),
+        "step_seconds": progress.step_us.map(|us| us as f64 / 1e6),
+        "reported_at": rfc3339(progress.at_ms),
     })
 }

@@ -1,4 +1,5 @@
-//! What scripts see of specs and jobs. The keys are a promise: they are added to, never renamed.
+//! The JSON output of specs and jobs, for scripts. The keys are a stable interface: they may be added, but never
+//! renamed.
 
 mod job;
 mod service;

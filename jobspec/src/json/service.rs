@@ -1,16 +1,16 @@
-//! A service, and what it was told to be.
+//! Renders a service's spec and status as JSON.
 
-use berth_types::{Check, ReplicaView, ServiceSpec, ServiceView};
+use berth_types::{ReplicaView, ServiceProbe, ServiceSpec, ServiceView};
 use serde_json::{Value, json};
 
 use super::units::seconds;
 
-pub(super) fn check_value(check: &Check) -> Value {
-    match check {
-        Check::Port => Value::Null,
-        Check::Http(path) => json!({ "http": path }),
-        Check::Grpc(service) => json!({ "grpc": service }),
-        Check::Command(words) => json!({ "command": words }),
+pub(super) fn probe_value(probe: &ServiceProbe) -> Value {
+    match probe {
+        ServiceProbe::Port => Value::Null,
+        ServiceProbe::Http(path) => json!({ "http": path }),
+        ServiceProbe::Grpc(service) => json!({ "grpc": service }),
+        ServiceProbe::Command(command) => json!({ "command": command }),
     }
 }
 
@@ -20,8 +20,8 @@ pub(super) fn spec_value(spec: &ServiceSpec) -> Value {
         "max_replicas": spec.max_replicas,
         "target": spec.target_text(),
         "max_concurrency": spec.max_concurrency,
-        "ready": check_value(&spec.ready),
-        "live": spec.live.as_ref().map(check_value),
+        "ready": probe_value(&spec.ready),
+        "live": spec.live.as_ref().map(probe_value),
         "start_timeout_seconds": seconds(spec.start_timeout_ms),
         "drain_seconds": seconds(spec.drain_ms),
         "update": if spec.in_place { "in-place" } else { "beside" },
@@ -29,21 +29,21 @@ pub(super) fn spec_value(spec: &ServiceSpec) -> Value {
 }
 
 pub(super) fn view_value(view: &ServiceView) -> Value {
-    let replica = |one: &ReplicaView| {
+    let replica_value = |replica: &ReplicaView| {
         json!({
-            "id": one.job.to_string(),
-            "state": one.state.name(),
-            "node": one.node,
-            "address": one.address,
-            "open": one.open,
-            "reason_text": one.text,
+            "id": replica.job.to_string(),
+            "state": replica.state.name(),
+            "node": replica.node,
+            "address": replica.address,
+            "open": replica.open,
+            "reason_text": replica.text,
         })
     };
-    let traffic = (view.traffic).map(|t| json!({ "seconds": seconds(t.span_ms), "requests": t.requests, "missed": t.missed, "held": t.held }));
+    let traffic = (view.traffic).map(|traffic| json!({ "seconds": seconds(traffic.span_ms), "requests": traffic.requests, "missed": traffic.missed, "held": traffic.held }));
     json!({
-        "wanted": view.wanted,
+        "wanted": view.desired,
         "ready": view.ready().count(),
-        "replicas": Vec::from_iter(view.replicas.iter().map(replica)),
+        "replicas": Vec::from_iter(view.replicas.iter().map(replica_value)),
         "models": view.models,
         "urls": view.urls,
         "traffic": traffic,

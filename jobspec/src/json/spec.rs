@@ -1,16 +1,15 @@
-//! What was submitted.
+//! Renders a job spec as JSON.
 
-use berth_types::notifications::{Notify, origin_of};
+use berth_types::notifications::{NotifySettings, webhook_origin};
 use berth_types::{
-    ArraySpec, Batch, GpuBinding, GroupSpec, HeldFor, JobSpec, LostNodeRule, Origin, Unmet, Within,
-    WorkflowJob,
+    AllocationKind, ArraySpec, BatchSpec, GpuBinding, GroupSpec, JobSpec, LostNodePolicy,
+    SubmitContext, TopologyScope, UnmetDependencyAction, WorkflowJob,
 };
 use serde_json::{Value, json};
 
 use super::units::{gpus, seconds};
 use crate::timestamp::rfc3339;
 
-/// What was submitted.
 pub fn spec_value(spec: &JobSpec) -> Value {
     let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
     let limit = (spec.time_limit_ms > 0).then(|| seconds(spec.time_limit_ms));
@@ -32,7 +31,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "watch": watch.map(|watch| &watch.pattern),
             "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
             "resume": spec.checkpoint.resume,
-            "from_jobs": spec.checkpoint.inherits.as_ref().map(|own| Vec::from_iter(own.from_jobs.iter().map(ToString::to_string))),
+            "from_jobs": spec.checkpoint.inherits.as_ref().map(|inherited| Vec::from_iter(inherited.from_jobs.iter().map(ToString::to_string))),
         },
         "restart": restart_value(&spec.restart),
         "time_limit_seconds": limit,
@@ -42,15 +41,15 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "labels": labels_value(spec),
         "speculation": spec.speculation,
         "borrow": spec.borrow,
-        "gradient_compression": spec.gradient_compression.map(berth_types::Compression::name),
+        "gradient_compression": spec.gradient_compression.map(berth_types::GradientCompression::name),
         "share_gpus": spec.share_gpus,
         "notify": spec.notify.as_deref().map(notify_value),
         "service": spec.service.as_deref().map(super::service::spec_value),
         "array": spec.array.as_deref().map(array_value),
-        "after": spec.starts.after.iter().map(|d| format!("{}:{}", d.job, d.when.name())).collect::<Vec<_>>(),
+        "after": spec.starts.after.iter().map(|dependency| format!("{}:{}", dependency.job, dependency.when.name())).collect::<Vec<_>>(),
         "if_unmet": match spec.starts.unmet {
-            Unmet::End => "end",
-            Unmet::Hold => "hold",
+            UnmetDependencyAction::End => "end",
+            UnmetDependencyAction::Hold => "hold",
         },
         "one_at_a_time": spec.starts.one_at_a_time,
         "begin_at": (spec.starts.begin_ms > 0).then(|| rfc3339(spec.starts.begin_ms)),
@@ -63,8 +62,8 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         },
         "slurm_env": !spec.tasks.without_slurm,
         "allocation": spec.tasks.allocation,
-        "setup": setup_value(spec),
-        "booking": spec.booking,
+        "setup": environment_value(spec),
+        "booking": spec.accounting,
         "batch": spec.batch.as_deref().map(batch_value),
         "launcher": spec.launcher,
         "origin": spec.origin.as_deref().map(origin_value),
@@ -86,9 +85,9 @@ fn restart_value(restart: &berth_types::RestartSpec) -> Value {
         "max_restarts": restart.max_restarts,
         "backoff_seconds": seconds(restart.backoff_ms),
         "on_lost_node": match restart.on_lost_node {
-            LostNodeRule::Restart => "restart",
-            LostNodeRule::Fence => "fence",
-            LostNodeRule::Wait => "wait",
+            LostNodePolicy::Restart => "restart",
+            LostNodePolicy::Fence => "fence",
+            LostNodePolicy::Wait => "wait",
         },
         "hang_timeout_seconds": restart.hang_timeout_ms.map(seconds),
         "standby": restart.standby,
@@ -99,21 +98,24 @@ fn restart_value(restart: &berth_types::RestartSpec) -> Value {
     })
 }
 
-/// The same before a submission: `after` also has the names that masters have yet to look up.
+/// Renders a job before submission, when `after` still includes names that the masters have not resolved.
 pub fn job_value(job: &WorkflowJob) -> Value {
     let mut value = spec_value(&job.spec);
     if let Some(after) = value["after"].as_array_mut() {
         let named = job.after.iter();
-        after.extend(named.map(|d| format!("{}:{}", d.name, d.when.name()).into()));
+        after
+            .extend(named.map(|dependency| {
+                format!("{}:{}", dependency.name, dependency.when.name()).into()
+            }));
     }
     value
 }
 
-/// A webhook's path is a secret, and left out.
-pub fn notify_value(notify: &Notify) -> Value {
-    let to = notify.to.iter().map(|to| origin_of(to).unwrap_or(to));
+/// Renders notification settings. A webhook's path is a secret, and is omitted.
+pub fn notify_value(notify: &NotifySettings) -> Value {
+    let to = notify.to.iter().map(|to| webhook_origin(to).unwrap_or(to));
     json!({
-        "on": Vec::from_iter(notify.on.iter().map(|one| one.name())),
+        "on": Vec::from_iter(notify.on.iter().map(|trigger| trigger.name())),
         "to": Vec::from_iter(to),
         "wait_seconds": seconds(notify.wait_ms),
         "idle_seconds": seconds(notify.idle_ms),
@@ -132,12 +134,12 @@ fn array_value(array: &ArraySpec) -> Value {
 }
 
 /// The script and its variables are never shown.
-fn batch_value(batch: &Batch) -> Value {
+fn batch_value(batch: &BatchSpec) -> Value {
     json!({
         "held_for": match batch.held_for {
-            HeldFor::Script => "script",
-            HeldFor::Step => "step",
-            HeldFor::Caller => "caller",
+            AllocationKind::Script => "script",
+            AllocationKind::Step => "step",
+            AllocationKind::Caller => "caller",
         },
         "submit_host": batch.submit_host,
         "submit_line": batch.submit_line,
@@ -145,7 +147,7 @@ fn batch_value(batch: &Batch) -> Value {
     })
 }
 
-fn origin_value(origin: &Origin) -> Value {
+fn origin_value(origin: &SubmitContext) -> Value {
     json!({
         "directory": origin.directory,
         "umask": origin.umask.map(|umask| format!("{umask:03o}")),
@@ -154,78 +156,78 @@ fn origin_value(origin: &Origin) -> Value {
     })
 }
 
-/// With the settings that 0.1.0 showed there.
+/// Renders the labels, including the settings that 0.1.0 showed as labels.
 pub(super) fn labels_value(spec: &JobSpec) -> Value {
-    let labels = spec.told_labels();
+    let labels = spec.labels_with_legacy();
     Value::Object(labels.map(|(label, text)| (label, text.into())).collect())
 }
 
-fn group_value(g: &GroupSpec) -> Value {
-    let r = &g.resources;
+fn group_value(group: &GroupSpec) -> Value {
+    let resources = &group.resources;
     json!({
-        "name": g.name,
-        "command": g.command,
-        "min_workers": g.min_workers,
-        "max_workers": g.max_workers,
-        "sizes": g.sizes,
-        "workers_per_node": (r.per_node > 0).then_some(r.per_node),
-        "gang": g.gang,
+        "name": group.name,
+        "command": group.command,
+        "min_workers": group.min_workers,
+        "max_workers": group.max_workers,
+        "sizes": group.sizes,
+        "workers_per_node": (resources.per_node > 0).then_some(resources.per_node),
+        "gang": group.gang,
         "resources": {
-            "gpus": gpus(r.milligpu.into()),
-            "cpus": gpus(r.millicpu.into()),
-            "cpus_by_gpus": r.cpus_by_gpus,
-            "memory_bytes": r.mem_bytes,
-            "gpu_types": r.gpu_types,
-            "gpu_memory_bytes": r.gpu_mem_bytes,
-            "ports": r.ports,
-            "counted": r.counted,
+            "gpus": gpus(resources.milligpu.into()),
+            "cpus": gpus(resources.millicpu.into()),
+            "cpus_by_gpus": resources.cpus_by_gpus,
+            "memory_bytes": resources.mem_bytes,
+            "gpu_types": resources.gpu_types,
+            "gpu_memory_bytes": resources.gpu_mem_bytes,
+            "ports": resources.ports,
+            "counted": resources.counted,
         },
-        "node_labels": g.node_labels,
-        "nodes": g.nodes,
-        "exclude_nodes": g.exclude_nodes,
-        "within": g.within.map(Within::name),
-        "layout": g.layout,
-        "role": role_value(g),
+        "node_labels": group.node_labels,
+        "nodes": group.nodes,
+        "exclude_nodes": group.exclude_nodes,
+        "within": group.within.map(TopologyScope::name),
+        "layout": group.layout,
+        "role": role_value(group),
     })
 }
 
 fn role_value(group: &GroupSpec) -> Option<Value> {
     let role = group.role.as_ref()?;
-    let check = |check: &berth_types::Check| match check {
-        berth_types::Check::Port => json!("port"),
-        other => super::service::check_value(other),
+    let probe = |probe: &berth_types::ServiceProbe| match probe {
+        berth_types::ServiceProbe::Port => json!("port"),
+        other => super::service::probe_value(other),
     };
     Some(json!({
         "launcher": role.launcher,
         "env": role.env,
         "world": if group.has_own_world() { "group" } else { "job" },
         "after": role.after,
-        "ready": role.ready.as_ref().map(check),
-        "live": role.live.as_ref().map(check),
+        "ready": role.ready.as_ref().map(probe),
+        "live": role.live.as_ref().map(probe),
         "start_timeout_seconds": seconds(group.start_timeout_ms()),
     }))
 }
 
-fn setup_value(spec: &JobSpec) -> Option<Value> {
-    let setup = spec.setup.as_ref()?;
-    let image = setup.image.as_ref();
+fn environment_value(spec: &JobSpec) -> Option<Value> {
+    let environment = spec.setup.as_ref()?;
+    let image = environment.image.as_ref();
     Some(json!({
-        "output": setup.output,
-        "error": setup.error,
-        "append": setup.append,
-        "upload": setup.upload,
-        "download": setup.download,
-        "datasets": setup.datasets,
-        "secrets": setup.secrets,
-        "secret_files": setup.secret_files,
+        "output": environment.output,
+        "error": environment.error,
+        "append": environment.append,
+        "upload": environment.upload,
+        "download": environment.download,
+        "datasets": environment.datasets,
+        "secrets": environment.secrets,
+        "secret_files": environment.secret_files,
         "image": image.map(|image| &image.source),
         "pinned": image.map(|image| &image.pinned),
         "mounts": image.map(|image| &image.mounts),
-        "account": setup.account,
+        "account": environment.account,
     }))
 }
 
-fn pods_value(pods: &berth_types::pods::Pods) -> Value {
+fn pods_value(pods: &berth_types::pods::JobPods) -> Value {
     let members = pods
         .members
         .iter()

@@ -1,6 +1,5 @@
-//! Spans and amounts as scripts get them.
+//! Converts internal integer units to the units of the JSON output.
 
-/// Seconds, for scripts.
 pub fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }

@@ -1,15 +1,15 @@
-//! A launcher's file for a role, or for a job that came without a job file, as over gRPC.
+//! Applies a launcher to a job spec: for a role, or for a job submitted without a job file, as over gRPC.
 
-use berth_types::{Fault, GroupSpec, JobSpec};
+use berth_types::{GroupSpec, JobSpec, ValidationError};
 use serde_json::{Value, json};
 
-use super::Launchers;
-use super::file::{LauncherFile, SECRET, secret, unusable};
+use super::LauncherRegistry;
+use super::file::{LauncherFile, SECRET_PLACEHOLDER, derive_secret, invalid_launcher_error};
 use crate::NoFiles;
-use crate::jobfile::{Submitter, read_keys};
+use crate::jobfile::{SubmitterContext, read_keys};
 
-/// Takes each of these fields from the launcher if that sets it and the job has the default.
-macro_rules! beneath {
+/// Copies each listed field from the launcher if the launcher sets it and the job still has the default.
+macro_rules! fill_defaults {
     ($own:expr, $set:expr, $unset:expr, $default:expr; $($($field:ident).+),* $(,)?) => {$(
         if $set.$($field).+ != $unset.$($field).+ && $own.$($field).+ == $default.$($field).+ {
             $own.$($field).+.clone_from(&$set.$($field).+);
@@ -17,72 +17,86 @@ macro_rules! beneath {
     )*};
 }
 
-/// Gives a job, or one of its groups, the launcher of this file. Its table `job` holds wherever the job has the default,
-/// since a spec does not tell that from what was not said.
-/// `key` and `job` are those of the submission, and of the job in its workflow.
+/// Parses the launcher file `text`, and applies it to a job or one of its groups. The launcher's `[job]` table applies
+/// wherever the spec has the default value, since a spec cannot distinguish that from an unset key.
 ///
-/// # Errors
-/// If the file cannot be used.
-pub fn adopt(
+/// `key` is the submission's key, and `job` is the job's key in its workflow.
+pub fn apply_launcher(
     spec: &mut JobSpec,
     group: Option<usize>,
     name: &str,
     text: &str,
     key: u128,
     job: &str,
-) -> Result<(), Vec<Fault>> {
-    let file = LauncherFile::read(name, text).map_err(|e| vec![unusable("its file", &e)]);
-    let adopted =
-        file.and_then(|file| adopt_file(spec, group, &file, &secret(&format!("{key:032x}"), job)));
-    adopted.map_err(|faults| match group {
-        Some(index) => faults
+) -> Result<(), Vec<ValidationError>> {
+    let file =
+        LauncherFile::parse(name, text).map_err(|e| vec![invalid_launcher_error("its file", &e)]);
+    let result = file.and_then(|file| {
+        apply_launcher_file(
+            spec,
+            group,
+            &file,
+            &derive_secret(&format!("{key:032x}"), job),
+        )
+    });
+    result.map_err(|errors| match group {
+        Some(index) => errors
             .into_iter()
-            .map(|fault| fault.within(&format!("groups[{index}]")))
+            .map(|error| error.nested_in(&format!("groups[{index}]")))
             .collect(),
-        None => faults,
+        None => errors,
     })
 }
 
-pub(crate) fn adopt_file(
+pub(crate) fn apply_launcher_file(
     spec: &mut JobSpec,
     group: Option<usize>,
     file: &LauncherFile,
     secret: &str,
-) -> Result<(), Vec<Fault>> {
-    let submitter = Submitter {
+) -> Result<(), Vec<ValidationError>> {
+    let submitter = SubmitterContext {
         user: String::new(),
         job_name: String::new(),
-        directory: spec.origin.as_ref().map_or("/", |o| &o.directory).into(),
+        directory: spec
+            .origin
+            .as_ref()
+            .map_or("/", |origin| &origin.directory)
+            .into(),
         now: std::time::Duration::ZERO,
-        variable: &|_| None,
-        secret: String::new(),
-        launchers: Launchers::default(),
+        env_var: &|_| None,
+        secret_seed: String::new(),
+        launchers: LauncherRegistry::default(),
         files: &NoFiles,
         from_shell: false,
     };
-    let mut faults = Vec::new();
-    let (mut set, _) = read_keys(&Value::Object(file.job.clone()), &submitter, &mut faults);
-    let (unset, _) = read_keys(&json!({}), &submitter, &mut faults);
+    let mut errors = Vec::new();
+    let (mut from_launcher, _) =
+        read_keys(&Value::Object(file.job.clone()), &submitter, &mut errors);
+    let (baseline, _) = read_keys(&json!({}), &submitter, &mut errors);
     if let Some(key) = ["after", "begin"]
         .iter()
-        .find(|k| file.job.contains_key(**k))
+        .find(|key| file.job.contains_key(**key))
     {
-        faults.push(Fault::new(*key, "needs a job file", "set it in `starts`"));
+        errors.push(ValidationError::new(
+            *key,
+            "needs a job file",
+            "set it in `starts`",
+        ));
     }
-    if !faults.is_empty() {
-        return Err(faults
+    if !errors.is_empty() {
+        return Err(errors
             .into_iter()
-            .map(|f| f.within("launcher.job"))
+            .map(|error| error.nested_in("launcher.job"))
             .collect());
     }
     let Some(index) = group else {
-        lay_beneath(spec, None, &set, &unset);
+        apply_defaults(spec, None, &from_launcher, &baseline);
         file.attach(spec, secret);
         return Ok(());
     };
-    if set.tasks.allocation {
+    if from_launcher.tasks.allocation {
         let hint = "for MPI in one group, use the launcher `pmix` or `pmi`";
-        return Err(vec![Fault::new(
+        return Err(vec![ValidationError::new(
             "launcher",
             "it takes all workers of a job",
             hint,
@@ -91,47 +105,66 @@ pub(crate) fn adopt_file(
     if let Some(group) = spec.groups.get_mut(index) {
         let role = std::sync::Arc::make_mut(group.role.get_or_insert_default());
         role.launcher = Some(file.template());
-        for (name, value) in std::mem::take(&mut set.env) {
+        for (name, value) in std::mem::take(&mut from_launcher.env) {
             if !spec.env.contains_key(&name) {
-                role.env.entry(name).or_insert(if value == SECRET {
-                    secret.to_owned()
-                } else {
-                    value
-                });
+                role.env
+                    .entry(name)
+                    .or_insert(if value == SECRET_PLACEHOLDER {
+                        secret.to_owned()
+                    } else {
+                        value
+                    });
             }
         }
         // The job's dashboard is at the first port of rank 0.
-        set.dashboard = set.dashboard.filter(|_| index == 0 && role.ready.is_none());
+        from_launcher.dashboard = from_launcher
+            .dashboard
+            .filter(|_| index == 0 && role.ready.is_none());
     }
-    set.groups[0].gang = true;
-    lay_beneath(spec, group, &set, &unset);
+    from_launcher.groups[0].gang = true;
+    apply_defaults(spec, group, &from_launcher, &baseline);
     Ok(())
 }
 
-/// The keys of a group go to the one with the index `only`, or else to all in the job's world.
-fn lay_beneath(spec: &mut JobSpec, only: Option<usize>, set: &JobSpec, unset: &JobSpec) {
+/// Applies the launcher's defaults. Group keys go to the group with index `only`, or else to all groups in the job's
+/// world.
+fn apply_defaults(
+    spec: &mut JobSpec,
+    only: Option<usize>,
+    from_launcher: &JobSpec,
+    baseline: &JobSpec,
+) {
     let default = JobSpec::default();
-    beneath!(spec, set, unset, default;
+    fill_defaults!(spec, from_launcher, baseline, default;
         queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation, array, ends_with, setup, dashboard,
-        share_gpus, service, notify, borrow, preemptible, gradient_compression, restart.standby, restart.requeue, booking,
+        share_gpus, service, notify, borrow, preemptible, gradient_compression, restart.standby, restart.requeue, accounting,
         checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms, checkpoint.copies, checkpoint.watch, checkpoint.resume,
         restart.max_restarts, restart.backoff_ms, restart.on_lost_node, restart.hang_timeout_ms, restart.cure_slow,
         restart.after_time_limit, restart.change_gpu_type, starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
         tasks.gpu_binding, tasks.without_slurm, tasks.signal, tasks.allocation,
     );
-    for (name, value) in &set.env {
+    for (name, value) in &from_launcher.env {
         spec.env
             .entry(name.clone())
             .or_insert_with(|| value.clone());
     }
-    let own = std::mem::take(&mut spec.labels);
-    spec.labels = set.labels.clone().into_iter().chain(own).collect();
-    let (set, unset, default) = (&set.groups[0], &unset.groups[0], GroupSpec::default());
+    let job_labels = std::mem::take(&mut spec.labels);
+    spec.labels = from_launcher
+        .labels
+        .clone()
+        .into_iter()
+        .chain(job_labels)
+        .collect();
+    let (from_launcher, baseline, default) = (
+        &from_launcher.groups[0],
+        &baseline.groups[0],
+        GroupSpec::default(),
+    );
     for (index, group) in spec.groups.iter_mut().enumerate() {
         if only.map_or(group.has_own_world(), |only| only != index) {
             continue;
         }
-        beneath!(group, set, unset, default;
+        fill_defaults!(group, from_launcher, baseline, default;
             min_workers, max_workers, sizes, gang, node_labels, nodes, exclude_nodes, within,
             resources.milligpu, resources.millicpu, resources.mem_bytes, resources.gpu_types, resources.gpu_mem_bytes, resources.ports,
             resources.per_node, resources.counted, layout,

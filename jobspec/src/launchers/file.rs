@@ -1,27 +1,27 @@
-//! A launcher's file: the template that a job takes along, and keys of a job file for jobs that do not set them.
+//! Parses a launcher file: the command template that a job carries, and defaults for job file keys.
 
 use std::sync::Arc;
 
-use berth_types::{Fault, JobSpec, Launcher};
+use berth_types::{JobSpec, LauncherSpec, ValidationError};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 use crate::jobfile::keys;
 
-/// A value of `[job.env]` that stands for a text which only this job knows.
-pub(super) const SECRET: &str = "{secret}";
-/// What a launcher may not set: it is the job's own, or it would make another job of it.
-const NOT_SET: [&str; 6] = ["command", "groups", "jobs", "launcher", "name", "user"];
+/// A value in `[job.env]` that is replaced by a per-job secret.
+pub(super) const SECRET_PLACEHOLDER: &str = "{secret}";
+/// Keys that a launcher may not set, because they identify the job or would change its structure.
+const FORBIDDEN_KEYS: [&str; 6] = ["command", "groups", "jobs", "launcher", "name", "user"];
 
-/// As it is written; [`Launcher`] says what the texts are for.
+/// The contents of a launcher's TOML file. [`LauncherSpec`] documents the template fields.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LauncherFile {
-    /// As job files call it.
+    /// The name by which job files refer to the launcher.
     #[serde(skip)]
     name: String,
-    /// A line for `berth launchers`.
+    /// A one-line description for `berth launchers`.
     pub(super) about: String,
     #[serde(default)]
     drops: Vec<String>,
@@ -37,23 +37,23 @@ pub(crate) struct LauncherFile {
     command: String,
     #[serde(default)]
     ssh: bool,
-    /// Keys of a job file, for jobs that do not set them.
+    /// Defaults for job file keys.
     #[serde(default)]
     pub(super) job: Map<String, Value>,
 }
 
 impl LauncherFile {
-    pub(super) fn read(name: &str, text: &str) -> Result<Self, String> {
+    pub(super) fn parse(name: &str, text: &str) -> Result<Self, String> {
         let text = crate::jobfile::decode(text.as_bytes())?;
         let mut file: Self = toml::from_str(&text).map_err(|e| e.to_string())?;
-        let known = |name: &String| keys::JOB.iter().any(|key| key.name == name);
-        if let Some(name) = file.job.keys().find(|name| !known(name)) {
+        let is_job_key = |name: &String| keys::JOB.iter().any(|key| key.name == name);
+        if let Some(name) = file.job.keys().find(|name| !is_job_key(name)) {
             return Err(format!("[job] has `{name}`, which is no key of a job file"));
         }
         if let Some(name) = file
             .job
             .keys()
-            .find(|name| NOT_SET.contains(&name.as_str()))
+            .find(|name| FORBIDDEN_KEYS.contains(&name.as_str()))
         {
             return Err(format!("[job] has `{name}`, which only a job file sets"));
         }
@@ -64,17 +64,17 @@ impl LauncherFile {
         Ok(file)
     }
 
-    /// The job file with what the launcher sets beneath it.
-    pub(crate) fn beneath(&self, job: &Value) -> Value {
+    /// Returns the job document with the launcher's defaults filled in.
+    pub(crate) fn with_defaults(&self, job: &Value) -> Value {
         let mut job = job.clone();
         let Some(table) = job.as_object_mut() else {
             return job;
         };
         let has_groups = table.contains_key("groups");
         for (name, value) in &self.job {
-            let is = |key: &&keys::Key| key.name == name;
-            if !has_groups || !keys::SHORT.iter().any(|key| is(&key)) {
-                lay_beneath(table, name, value);
+            let has_name = |key: &&keys::KeySpec| key.name == name;
+            if !has_groups || !keys::SHORT_FORM.iter().any(|key| has_name(&key)) {
+                insert_default(table, name, value);
                 continue;
             }
             let groups = table.get_mut("groups").and_then(Value::as_array_mut);
@@ -84,33 +84,37 @@ impl LauncherFile {
                 .filter_map(Value::as_object_mut)
                 .filter(|group| !has_own_world(group))
             {
-                if !keys::RESOURCES.iter().any(|key| is(&key)) {
-                    lay_beneath(group, name, value);
+                if !keys::RESOURCES.iter().any(|key| has_name(&key)) {
+                    insert_default(group, name, value);
                     continue;
                 }
                 let resources = group.entry("resources");
                 let resources = resources.or_insert_with(|| Value::Object(Map::new()));
                 if let Some(resources) = resources.as_object_mut() {
-                    lay_beneath(resources, name, value);
+                    insert_default(resources, name, value);
                 }
             }
         }
         job
     }
 
-    /// Gives a job the template, and its own secret where the launcher asks for one.
+    /// Attaches the template to a job, and substitutes `secret` where the launcher's `env` has the placeholder.
     pub(crate) fn attach(&self, spec: &mut JobSpec, secret: &str) {
         let env = self.job.get("env").and_then(Value::as_object);
         for name in env.into_iter().flat_map(Map::keys) {
-            if let Some(value) = spec.env.get_mut(name).filter(|value| *value == SECRET) {
+            if let Some(value) = spec
+                .env
+                .get_mut(name)
+                .filter(|value| *value == SECRET_PLACEHOLDER)
+            {
                 secret.clone_into(value);
             }
         }
         spec.launcher = Some(Arc::new(self.template()));
     }
 
-    pub(super) fn template(&self) -> Launcher {
-        Launcher {
+    pub(super) fn template(&self) -> LauncherSpec {
+        LauncherSpec {
             name: self.name.clone(),
             drops: self.drops.clone(),
             prepare: self.prepare.clone(),
@@ -131,14 +135,17 @@ fn has_own_world(group: &Map<String, Value>) -> bool {
         .map_or(by_default, |world| world == "group")
 }
 
-/// The fault of a job whose launcher has a file that cannot be read.
-pub(super) fn unusable(file: &str, error: &str) -> Fault {
-    let what = format!("{file} cannot be used: {}", error.trim_end());
-    Fault::new("launcher", what, "`berth launchers show ray` is an example")
+pub(super) fn invalid_launcher_error(file: &str, error: &str) -> ValidationError {
+    let message = format!("{file} cannot be used: {}", error.trim_end());
+    ValidationError::new(
+        "launcher",
+        message,
+        "`berth launchers show ray` is an example",
+    )
 }
 
-/// The secret of the job with this key in a submission. Whoever submits the same again with the same seed comes to the same.
-pub(crate) fn secret(seed: &str, job: &str) -> String {
+/// Derives the secret of the job with the key `job`. Repeating a submission with the same seed gives the same secret.
+pub(crate) fn derive_secret(seed: &str, job: &str) -> String {
     let hash = Sha256::new()
         .chain_update(seed)
         .chain_update([0])
@@ -149,13 +156,13 @@ pub(crate) fn secret(seed: &str, job: &str) -> String {
         .collect()
 }
 
-/// Tables are joined, and anything else counts only where there is nothing.
-fn lay_beneath(table: &mut Map<String, Value>, name: &str, value: &Value) {
+/// Inserts `value` unless the key is already set. Tables are merged recursively.
+fn insert_default(table: &mut Map<String, Value>, name: &str, value: &Value) {
     match (table.get_mut(name), value) {
         (None, _) => _ = table.insert(name.to_owned(), value.clone()),
-        (Some(Value::Object(own)), Value::Object(value)) => {
+        (Some(Value::Object(existing)), Value::Object(value)) => {
             for (name, value) in value {
-                lay_beneath(own, name, value);
+                insert_default(existing, name, value);
             }
         }
         (Some(_), _) => {}

@@ -1,20 +1,21 @@
-//! Launchers: small files that say how a framework starts on the workers of a job. `docs/reference/launchers.md` has their keys.
+//! Launchers: small files that describe how a framework starts on the workers of a job. `docs/reference/launchers.md` has their keys.
 
 mod apply;
 mod file;
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)] // they run what launchers make
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
+// the tests run the scripts that launchers generate
 mod tests;
 
 use std::path::{Path, PathBuf};
 
-use berth_config::suggest;
-use berth_types::Fault;
+use berth_config::closest_match;
+use berth_types::ValidationError;
 
-use crate::Files;
-pub use apply::adopt;
-pub(crate) use apply::adopt_file;
-pub(crate) use file::{LauncherFile, secret};
+use crate::SubmitterFiles;
+pub use apply::apply_launcher;
+pub(crate) use apply::apply_launcher_file;
+pub(crate) use file::{LauncherFile, derive_secret};
 
 macro_rules! shipped {
     ($($name:literal),* $(,)?) => {
@@ -22,8 +23,8 @@ macro_rules! shipped {
     };
 }
 
-/// Those that come with Berth, by name.
-const SHIPPED: &[(&str, &str)] = shipped![
+/// The name and file contents of each built-in launcher.
+const BUILT_IN: &[(&str, &str)] = shipped![
     "accelerate",
     "dask",
     "deepspeed",
@@ -43,20 +44,19 @@ const SHIPPED: &[(&str, &str)] = shipped![
     "torchrun",
 ];
 
-/// A launcher by its name, and where it is from.
-pub struct Found {
-    /// As job files say it.
+/// An unparsed launcher file and its origin.
+pub struct LauncherSource {
+    /// The name by which job files refer to the launcher.
     pub name: String,
-    /// The file; none if it came with Berth.
+    /// `None` for a built-in launcher.
     pub file: Option<PathBuf>,
-    /// Its text.
     pub text: String,
 }
 
-impl Found {
-    /// What it does, or why it cannot be read.
-    pub fn about(&self) -> String {
-        match LauncherFile::read(&self.name, &self.text) {
+impl LauncherSource {
+    /// The launcher's `about` line, or its parse error.
+    pub fn description(&self) -> String {
+        match LauncherFile::parse(&self.name, &self.text) {
             Ok(launcher) => launcher.about,
             Err(error) => format!(
                 "cannot be used: {}",
@@ -66,29 +66,28 @@ impl Found {
     }
 }
 
-/// Directories with launchers, those that count most first.
+/// Finds launchers in a list of directories, in order of precedence, and then among the built-in ones.
 #[derive(Clone, Debug, Default)]
-pub struct Launchers {
+pub struct LauncherRegistry {
     directories: Vec<PathBuf>,
 }
 
-impl Launchers {
-    /// Those in these directories, and those that come with Berth.
+impl LauncherRegistry {
     pub fn new(directories: Vec<PathBuf>) -> Self {
         Self { directories }
     }
 
-    /// All of them by name. One of a user takes the place of one that comes with Berth.
-    pub fn all(&self, files: &dyn Files) -> Vec<Found> {
-        let mut all: Vec<Found> = Vec::new();
+    /// Lists all launchers, sorted by name. A user's launcher shadows a built-in one of the same name.
+    pub fn all(&self, files: &dyn SubmitterFiles) -> Vec<LauncherSource> {
+        let mut sources: Vec<LauncherSource> = Vec::new();
         for directory in &self.directories {
             for file in files.list(directory) {
                 let name = file.file_stem().and_then(|name| name.to_str());
                 if let Some(name) = name.filter(|_| file.extension().is_some_and(|e| e == "toml"))
-                    && !all.iter().any(|found| found.name == name)
+                    && !sources.iter().any(|source| source.name == name)
                     && let Ok(text) = files.read(&file)
                 {
-                    all.push(Found {
+                    sources.push(LauncherSource {
                         name: name.to_owned(),
                         file: Some(file.clone()),
                         text,
@@ -96,63 +95,65 @@ impl Launchers {
                 }
             }
         }
-        for (name, text) in SHIPPED {
-            if !all.iter().any(|found| found.name == *name) {
-                all.push(Found {
+        for (name, text) in BUILT_IN {
+            if !sources.iter().any(|source| source.name == *name) {
+                sources.push(LauncherSource {
                     name: (*name).to_owned(),
                     file: None,
                     text: (*text).to_owned(),
                 });
             }
         }
-        all.sort_by(|a, b| a.name.cmp(&b.name));
-        all
+        sources.sort_by(|a, b| a.name.cmp(&b.name));
+        sources
     }
 
-    /// The launcher of this name, or of this path: one with a slash or an extension.
-    ///
-    /// # Errors
-    /// If there is none.
-    pub fn text_of(&self, name: &str, directory: &Path, files: &dyn Files) -> Result<Found, Fault> {
+    /// Finds a launcher by name, or by path if `name` contains a slash or ends in `.toml`.
+    pub fn find_source(
+        &self,
+        name: &str,
+        directory: &Path,
+        files: &dyn SubmitterFiles,
+    ) -> Result<LauncherSource, ValidationError> {
         if name.contains('/') || name.to_ascii_lowercase().ends_with(".toml") {
             let file = directory.join(name);
             return match files.read(&file) {
-                Ok(text) => Ok(Found {
+                Ok(text) => Ok(LauncherSource {
                     name: file.file_stem().unwrap_or_default().display().to_string(),
                     file: Some(file),
                     text,
                 }),
                 Err(error) => {
-                    let what = format!("{}: {error}", file.display());
+                    let message = format!("{}: {error}", file.display());
                     let hint = "a relative path starts at the job file's directory";
-                    Err(Fault::new("launcher", what, hint))
+                    Err(ValidationError::new("launcher", message, hint))
                 }
             };
         }
-        let all = self.all(files);
-        let names: Vec<String> = all.iter().map(|found| found.name.clone()).collect();
-        let found = all.into_iter().find(|found| found.name == name);
-        found.ok_or_else(|| {
-            let hint = match nearest(name, names.iter().map(String::as_str)) {
+        let sources = self.all(files);
+        let names: Vec<String> = sources.iter().map(|source| source.name.clone()).collect();
+        let source = sources.into_iter().find(|source| source.name == name);
+        source.ok_or_else(|| {
+            let hint = match closest_match(name, names.iter().map(String::as_str)) {
                 Some(name) => format!("did you mean `{name}`? `berth launchers` lists them all"),
                 None => "`berth launchers` lists them".to_owned(),
             };
-            let what = format!("there is no launcher `{}`", name.escape_debug());
-            Fault::new("launcher", what, hint)
+            let message = format!("there is no launcher `{}`", name.escape_debug());
+            ValidationError::new("launcher", message, hint)
         })
     }
 
-    /// The same, read.
-    pub(crate) fn find(
+    /// Finds and parses a launcher.
+    pub(crate) fn load(
         &self,
         name: &str,
         directory: &Path,
-        files: &dyn Files,
-    ) -> Result<LauncherFile, Fault> {
-        let found = self.text_of(name, directory, files)?;
-        LauncherFile::read(&found.name, &found.text).map_err(|error| {
-            let file = found.file.map(|file| file.display().to_string());
-            file::unusable(&file.unwrap_or(found.name), &error)
+        files: &dyn SubmitterFiles,
+    ) -> Result<LauncherFile, ValidationError> {
+        let source = self.find_source(name, directory, files)?;
+        LauncherFile::parse(&source.name, &source.text).map_err(|error| {
+            let file = source.file.map(|file| file.display().to_string());
+            file::invalid_launcher_error(&file.unwrap_or(source.name), &error)
         })
     }
 }

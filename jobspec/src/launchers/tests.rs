@@ -1,3 +1,4 @@
+//! Tests the built-in launchers, and the loading of custom ones.
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
@@ -6,11 +7,11 @@ use berth_types::{JobId, JobSpec};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::jobfile::{self, Document, Submitter};
+use crate::jobfile::{self, JobDocument, SubmitterContext};
 
-struct Disk;
+struct DiskFiles;
 
-impl Files for Disk {
+impl SubmitterFiles for DiskFiles {
     fn read(&self, path: &Path) -> std::io::Result<String> {
         std::fs::read_to_string(path)
     }
@@ -25,40 +26,44 @@ impl Files for Disk {
     }
 }
 
-fn read(launchers: Launchers, job: Value) -> Result<JobSpec, Vec<Fault>> {
-    let submitter = Submitter {
+fn read(launchers: LauncherRegistry, job: Value) -> Result<JobSpec, Vec<ValidationError>> {
+    let submitter = SubmitterContext {
         user: "ada".into(),
         job_name: "job".into(),
         directory: "/".into(),
         now: Duration::ZERO,
-        variable: &|_| None,
-        secret: "a secret".into(),
+        env_var: &|_| None,
+        secret_seed: "a secret".into(),
         launchers,
-        files: &Disk,
+        files: &DiskFiles,
         from_shell: false,
     };
-    jobfile::read(&Document::from(job), &submitter)
+    jobfile::read(&JobDocument::from(job), &submitter)
 }
 
-fn shipped(job: Value) -> JobSpec {
-    read(Launchers::default(), job).unwrap()
+fn read_with_built_ins(job: Value) -> JobSpec {
+    read(LauncherRegistry::default(), job).unwrap()
 }
 
-/// What a worker's script does, with programs that print how they were called.
-fn run(spec: &JobSpec, env: &[(&str, &str)]) -> String {
-    let instance = berth_template::Instance {
+/// Runs a worker's script with stub programs that print their arguments, and returns its output.
+fn run_worker(spec: &JobSpec, env: &[(&str, &str)]) -> String {
+    let instance = berth_template::JobInstance {
         id: JobId(1),
         element: None,
-        parameters: &spec.array.as_ref().map(|a| a.values(0)).unwrap_or_default(),
+        parameters: &spec
+            .array
+            .as_ref()
+            .map(|a| a.parameter_map(0))
+            .unwrap_or_default(),
     };
-    let filled = berth_template::fill(spec, instance);
+    let filled = berth_template::expand_job(spec, instance);
     let command = &filled.commands[0];
     let dir = tempfile::tempdir().unwrap();
-    let mut all: BTreeMap<&str, &str> = env.iter().copied().collect();
+    let mut variables: BTreeMap<&str, &str> = env.iter().copied().collect();
     let path = format!("{}:/usr/bin:/bin", dir.path().display());
-    all.insert("PATH", &path);
+    variables.insert("PATH", &path);
     let task_dir = dir.path().display().to_string();
-    all.insert("BERTH_TASK_DIR", &task_dir);
+    variables.insert("BERTH_TASK_DIR", &task_dir);
     for program in ["torchrun", "deepspeed", "mpirun", "python3"] {
         let file = dir.path().join(program);
         let text = "#!/bin/sh\necho \"$(basename $0)\" \"$@\"\n";
@@ -66,33 +71,38 @@ fn run(spec: &JobSpec, env: &[(&str, &str)]) -> String {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(&file, mode).unwrap();
     }
-    let done = Command::new(&command[0])
+    let output = Command::new(&command[0])
         .args(&command[1..])
         .env_clear()
         .envs(&filled.env)
-        .envs(all)
+        .envs(variables)
         .output()
         .unwrap();
-    let told = String::from_utf8_lossy(&done.stderr);
-    assert_eq!(told, "", "{command:?}");
-    String::from_utf8(done.stdout)
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(stderr, "", "{command:?}");
+    String::from_utf8(output.stdout)
         .unwrap()
         .replace(&task_dir, "DIR")
 }
 
 #[test]
-fn those_that_come_with_berth_can_be_read() {
-    for found in Launchers::default().all(&Disk) {
-        let launcher = LauncherFile::read(&found.name, &found.text);
-        assert!(launcher.is_ok(), "{}: {launcher:?}", found.name);
-        shipped(json!({ "launcher": found.name, "command": "train.py", "workers": 2, "gpus": 1 }));
+fn built_in_launchers_are_valid() {
+    for source in LauncherRegistry::default().all(&DiskFiles) {
+        let launcher = LauncherFile::parse(&source.name, &source.text);
+        assert!(launcher.is_ok(), "{}: {launcher:?}", source.name);
+        read_with_built_ins(
+            json!({ "launcher": source.name, "command": "train.py", "workers": 2, "gpus": 1 }),
+        );
     }
-    assert_eq!(Launchers::default().all(&Disk).len(), SHIPPED.len());
+    assert_eq!(
+        LauncherRegistry::default().all(&DiskFiles).len(),
+        BUILT_IN.len()
+    );
 }
 
 #[test]
-fn a_command_is_what_follows_the_program() {
-    let place = [
+fn leading_python_or_torchrun_is_dropped_from_command() {
+    let env = [
         ("WORLD_SIZE", "2"),
         ("RANK", "1"),
         ("MASTER_ADDR", "h"),
@@ -106,39 +116,44 @@ fn a_command_is_what_follows_the_program() {
         json!(["python3", "train.py", "--name", "a b"]),
     ] {
         let job = json!({ "launcher": "torchrun", "command": command, "workers": 2, "gpus": 4 });
-        let told = run(&shipped(job), &place);
+        let output = run_worker(&read_with_built_ins(job), &env);
         assert!(
-            told.starts_with("torchrun --nnodes=2 --node-rank=1 --master-addr=h --master-port=9 "),
-            "{told}"
+            output
+                .starts_with("torchrun --nnodes=2 --node-rank=1 --master-addr=h --master-port=9 "),
+            "{output}"
         );
         assert!(
-            told.ends_with("--nproc-per-node=4 train.py --name a b\n"),
-            "{told}"
+            output.ends_with("--nproc-per-node=4 train.py --name a b\n"),
+            "{output}"
         );
     }
 }
 
 #[test]
-fn deepspeed_is_told_the_gpus_of_its_worker() {
+fn deepspeed_receives_its_workers_gpus() {
     let job = json!({ "launcher": "deepspeed", "command": "train.py", "workers": 2, "gpus": 2 });
-    let spec = shipped(job);
-    let mut place = [("WORLD_SIZE", "2"), ("RANK", "1"), ("BERTH_GPUS", "4,5")];
-    let told = run(&spec, &place);
+    let spec = read_with_built_ins(job);
+    let mut env = [("WORLD_SIZE", "2"), ("RANK", "1"), ("BERTH_GPUS", "4,5")];
+    let output = run_worker(&spec, &env);
     assert!(
-        told.contains("--include worker-0:0,1@worker-1:4,5 --no_ssh"),
-        "{told}"
+        output.contains("--include worker-0:0,1@worker-1:4,5 --no_ssh"),
+        "{output}"
     );
-    place[2].1 = "MIG-a,MIG-b";
-    let told = run(&spec, &place);
+    env[2].1 = "MIG-a,MIG-b";
+    let output = run_worker(&spec, &env);
     // {"worker-0":["0","1"],"worker-1":["MIG-a","MIG-b"]}
     let world = "eyJ3b3JrZXItMCI6WyIwIiwiMSJdLCJ3b3JrZXItMSI6WyJNSUctYSIsIk1JRy1iIl19";
-    assert!(told.contains(&format!("--world_info {world} ")), "{told}");
+    assert!(
+        output.contains(&format!("--world_info {world} ")),
+        "{output}"
+    );
 }
 
 #[test]
-fn a_first_worker_is_a_group_of_its_own() {
-    let spec =
-        shipped(json!({ "launcher": "ray", "command": "python tune.py", "workers": 3, "gpus": 2 }));
+fn head_worker_becomes_a_separate_group() {
+    let spec = read_with_built_ins(
+        json!({ "launcher": "ray", "command": "python tune.py", "workers": 3, "gpus": 2 }),
+    );
     let sizes: Vec<(&str, u32, u32)> = (spec.groups.iter())
         .map(|group| (group.name.as_str(), group.min_workers, group.max_workers))
         .collect();
@@ -147,14 +162,14 @@ fn a_first_worker_is_a_group_of_its_own() {
     assert_eq!(spec.ends_with.as_deref(), Some("head"));
     assert_eq!(spec.groups[1].resources.ports, 3);
     assert_eq!(spec.dashboard, Some(1));
-    assert_eq!(spec.env["RAY_AUTH_TOKEN"], secret("a secret", ""));
-    let alone = shipped(json!({ "launcher": "ray" }));
+    assert_eq!(spec.env["RAY_AUTH_TOKEN"], derive_secret("a secret", ""));
+    let alone = read_with_built_ins(json!({ "launcher": "ray" }));
     assert_eq!(alone.groups.len(), 1);
     assert!(alone.groups[0].command.is_empty(), "it only serves");
 }
 
 #[test]
-fn groups_keep_what_they_need() {
+fn explicit_groups_keep_their_settings() {
     let job = json!({
         "launcher": "flower",
         "groups": [
@@ -162,27 +177,27 @@ fn groups_keep_what_they_need() {
             { "name": "client", "workers": 2, "node_labels": { "zone": "edge" } },
         ],
     });
-    let spec = shipped(job.clone());
+    let spec = read_with_built_ins(job.clone());
     assert_eq!(spec.ends_with.as_deref(), Some("server"));
     assert_eq!(spec.groups[1].node_labels["zone"], "edge");
-    let mut wrong = job;
-    wrong["groups"][1]["command"] = "true".into();
-    let faults = read(Launchers::default(), wrong).unwrap_err();
-    assert_eq!(faults[0].field, "groups[1].command");
+    let mut invalid = job;
+    invalid["groups"][1]["command"] = "true".into();
+    let errors = read(LauncherRegistry::default(), invalid).unwrap_err();
+    assert_eq!(errors[0].field, "groups[1].command");
 }
 
 #[test]
-fn what_a_job_file_says_counts_more() {
+fn job_file_overrides_launcher_defaults() {
     let job = json!({ "launcher": "lightning", "command": "true", "slurm_env": true });
-    assert!(!shipped(job).tasks.without_slurm);
+    assert!(!read_with_built_ins(job).tasks.without_slurm);
     let job = json!({ "launcher": "lightning", "command": "true" });
-    assert!(shipped(job).tasks.without_slurm);
+    assert!(read_with_built_ins(job).tasks.without_slurm);
 }
 
 #[test]
-fn a_directory_has_more_launchers_and_errors_name_them() {
+fn custom_launchers_are_loaded_and_their_errors_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let launchers = || Launchers {
+    let launchers = || LauncherRegistry {
         directories: vec![dir.path().to_owned()],
     };
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
@@ -194,73 +209,81 @@ fn a_directory_has_more_launchers_and_errors_name_them() {
     write("key.toml", "about = \"a\"\n[job]\ngpu = 1");
     let job = |name: &str| json!({ "launcher": name, "command": ["echo", "a b", "$HOME"] });
     let spec = read(launchers(), job("greet")).unwrap();
-    assert_eq!(run(&spec, &[]), "3 2 {x}\na b $HOME\n");
+    assert_eq!(run_worker(&spec, &[]), "3 2 {x}\na b $HOME\n");
     let by_path = dir.path().join("greet.toml").display().to_string();
     assert_eq!(read(launchers(), job(&by_path)).unwrap(), spec);
-    for (name, says) in [
+    for (name, expected) in [
         ("odd", "service"),
         ("key", "gpu"),
         ("gret", "did you mean `greet`?"),
         ("./none.toml", "none.toml"),
     ] {
-        let fault = read(launchers(), job(name)).unwrap_err().remove(0);
-        let told = fault.to_string();
-        assert!(fault.field == "launcher" && told.contains(says), "{told}");
+        let error = read(launchers(), job(name)).unwrap_err().remove(0);
+        let message = error.to_string();
+        assert!(
+            error.field == "launcher" && message.contains(expected),
+            "{message}"
+        );
     }
 }
 
 #[test]
-fn torchrun_is_told_the_size_of_each_attempt() {
-    let mut spec = shipped(json!({ "launcher": "torchrun", "command": "train.py", "workers": 4 }));
+fn torchrun_receives_the_size_of_each_attempt() {
+    let mut spec =
+        read_with_built_ins(json!({ "launcher": "torchrun", "command": "train.py", "workers": 4 }));
     assert_eq!(spec.groups[0].command, ["/bin/sh", "-c", "train.py"]);
     (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2);
-    let told = run(&spec, &[("WORLD_SIZE", "2"), ("RANK", "0")]);
-    assert!(told.starts_with("torchrun --nnodes=2 "), "{told}");
+    let output = run_worker(&spec, &[("WORLD_SIZE", "2"), ("RANK", "0")]);
+    assert!(output.starts_with("torchrun --nnodes=2 "), "{output}");
 }
 
 #[test]
-fn parameters_with_everyday_names_pass_a_launcher() {
+fn parameters_with_common_names_pass_through_launcher() {
     let job = json!({
         "launcher": "deepspeed",
         "command": "train.py $hosts {worker} $use",
         "parameters": { "hosts": ["it's"], "worker": ["$(id)"], "use": ["x"] },
     });
-    let told = run(&shipped(job), &[("WORLD_SIZE", "1"), ("RANK", "0")]);
-    assert!(told.ends_with(" train.py it's $(id) x\n"), "{told}");
+    let output = run_worker(
+        &read_with_built_ins(job),
+        &[("WORLD_SIZE", "1"), ("RANK", "0")],
+    );
+    assert!(output.ends_with(" train.py it's $(id) x\n"), "{output}");
 }
 
 #[test]
-fn a_launchers_file_gives_the_same_job_without_a_job_file() {
-    for found in Launchers::default().all(&Disk) {
+fn launcher_gives_same_spec_with_and_without_job_file() {
+    for source in LauncherRegistry::default().all(&DiskFiles) {
         let job = json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
-        let mut adopted = shipped(job.clone());
-        adopt(&mut adopted, None, &found.name, &found.text, 7, "").unwrap();
-        adopted.arrange_head();
+        let mut applied = read_with_built_ins(job.clone());
+        apply_launcher(&mut applied, None, &source.name, &source.text, 7, "").unwrap();
+        applied.split_off_head();
         let mut job = job;
-        job["launcher"] = found.name.clone().into();
-        let mut read = shipped(job);
-        for value in read
+        job["launcher"] = source.name.clone().into();
+        let mut from_file = read_with_built_ins(job);
+        for value in from_file
             .env
             .values_mut()
-            .filter(|v| **v == secret("a secret", ""))
+            .filter(|v| **v == derive_secret("a secret", ""))
         {
-            *value = secret(&format!("{:032x}", 7), "");
+            *value = derive_secret(&format!("{:032x}", 7), "");
         }
-        assert_eq!(adopted, read, "{}", found.name);
+        assert_eq!(applied, from_file, "{}", source.name);
     }
-    let faults = adopt(&mut JobSpec::default(), None, "x", "about = 1", 7, "").unwrap_err();
-    assert_eq!(faults[0].field, "launcher");
+    let errors =
+        apply_launcher(&mut JobSpec::default(), None, "x", "about = 1", 7, "").unwrap_err();
+    assert_eq!(errors[0].field, "launcher");
 }
 
 #[test]
-fn a_file_from_windows_is_the_same_launcher() {
+fn launcher_file_may_have_windows_line_endings() {
     let text = "about = 'x'\nprepare = '''\nexport A=1\nexport B=2\n'''\n";
-    for saved in [
+    for contents in [
         format!("\u{feff}{}", text.replace('\n', "\r\n")),
         text.replace('\n', "\r"),
     ] {
         let mut spec = JobSpec::default();
-        LauncherFile::read("site", &saved)
+        LauncherFile::parse("site", &contents)
             .unwrap()
             .attach(&mut spec, "");
         assert_eq!(spec.launcher.unwrap().prepare, "export A=1\nexport B=2\n");

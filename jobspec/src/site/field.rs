@@ -1,95 +1,103 @@
-//! The types of keys. Each takes its TOML form, and a string as its flag has it.
+//! The value types of site settings. Each accepts both its TOML form and the string form of its command-line flag.
 
 use std::collections::BTreeMap;
 
 use berth_types::queue::MAX_QUEUE_NODES;
-use berth_types::{Amounts, Budget, Period, QueueState, Resource, Sharing, hostlist};
+use berth_types::{
+    CalendarPeriod, GpuBudget, GpuSharing, QueueState, ResourceAmounts, TrackedResource, hostlist,
+};
 use serde_json::{Value, json};
 
-use super::units::{self, HOUR_MS, MILLI, Wrong, invalid, scaled, scaled_value, unknown};
+use super::units::{
+    self, HOUR_MS, MILLI, SettingError, invalid, parse_scaled, scaled_value, unknown,
+};
 
-const FLAGS: [(&str, bool); 2] = [("true", true), ("false", false)];
+const BOOLEANS: [(&str, bool); 2] = [("true", true), ("false", false)];
 
-/// A setting, by its type.
+/// A mutable reference to a setting, tagged with its type.
 #[derive(PartialEq)]
-pub enum Field<'a> {
+pub enum SettingRef<'a> {
     Name(&'a mut String),
     Names(&'a mut Vec<String>),
     /// An access list, which restricts nothing while it is empty.
-    Allowed(&'a mut Vec<String>),
+    AllowList(&'a mut Vec<String>),
     Nodes(&'a mut Vec<String>),
     Labels(&'a mut BTreeMap<String, String>),
     Flag(&'a mut bool),
-    MaybeFlag(&'a mut Option<bool>),
+    OptionalFlag(&'a mut Option<bool>),
     Count(&'a mut u32),
     Integer(&'a mut i32),
-    MaybeInteger(&'a mut Option<i32>),
+    OptionalInteger(&'a mut Option<i32>),
     Gpus(&'a mut u64),
-    /// With the value that stands for no limit.
+    /// A GPU limit, and the sentinel value that means unlimited.
     GpuLimit(&'a mut u64, u64),
     Memory(&'a mut u64),
     Time(&'a mut u64),
     Delay(&'a mut Option<u64>),
     State(&'a mut QueueState),
-    Sharing(&'a mut Sharing),
-    Amounts(&'a mut Amounts),
-    Weights(&'a mut u32, &'a mut Amounts),
-    Budget(&'a mut Option<Budget>),
+    Sharing(&'a mut GpuSharing),
+    Amounts(&'a mut ResourceAmounts),
+    Weights(&'a mut u32, &'a mut ResourceAmounts),
+    Budget(&'a mut Option<GpuBudget>),
 }
 
-impl Field<'_> {
-    /// Amounts, weights and budgets keep the parts that `value` does not name.
-    pub(super) fn read(self, value: &Value) -> Result<(), Wrong> {
-        let is_unset = value.as_str().is_some_and(is_none);
+impl SettingRef<'_> {
+    /// Parses `value` into the setting. Amounts, weights and budgets keep the parts that `value` does not name.
+    pub(super) fn assign(self, value: &Value) -> Result<(), SettingError> {
+        let is_unset = value.as_str().is_some_and(means_unset);
         let text = || scalar(value).map(str::trim);
         match self {
             Self::Name(name) => *name = scalar(value)?.to_owned(),
-            Self::Names(list) => *list = names(value)?,
-            Self::Allowed(list) | Self::Nodes(list) if value == "*" => list.clear(),
+            Self::Names(list) => *list = parse_names(value)?,
+            Self::AllowList(list) | Self::Nodes(list) if value == "*" => list.clear(),
             Self::Nodes(list) if let Some(text) = value.as_str() => {
                 let nodes = hostlist::unfold(text, MAX_QUEUE_NODES);
-                *list = filled(nodes.map_err(|why| {
+                *list = require_non_empty(nodes.map_err(|reason| {
                     invalid(
                         text,
-                        format!("{why}; list nodes as in n[1-4],m, or use node_labels"),
+                        format!("{reason}; list nodes as in n[1-4],m, or use node_labels"),
                     )
                 })?)?;
             }
-            Self::Allowed(list) | Self::Nodes(list) => *list = filled(names(value)?)?,
+            Self::AllowList(list) | Self::Nodes(list) => {
+                *list = require_non_empty(parse_names(value)?)?
+            }
             Self::Labels(labels) if value == "*" => labels.clear(),
             Self::Labels(labels) => {
-                let pairs = pairs(value, None)?.into_iter();
+                let pairs = parse_pairs(value, None)?.into_iter();
                 *labels = pairs
                     .map(|(name, text)| (name.into(), text.into()))
                     .collect();
             }
-            Self::Flag(flag) => *flag = choice(text()?, &FLAGS)?,
-            Self::MaybeFlag(flag) if is_unset => *flag = None,
-            Self::MaybeFlag(flag) => *flag = Some(choice(text()?, &FLAGS)?),
-            Self::Count(number) => *number = count(text()?)?,
-            Self::Integer(number) => *number = integer(text()?)?,
-            Self::MaybeInteger(number) if is_unset => *number = None,
-            Self::MaybeInteger(number) => *number = Some(integer(text()?)?),
+            Self::Flag(flag) => *flag = parse_choice(text()?, &BOOLEANS)?,
+            Self::OptionalFlag(flag) if is_unset => *flag = None,
+            Self::OptionalFlag(flag) => *flag = Some(parse_choice(text()?, &BOOLEANS)?),
+            Self::Count(number) => *number = parse_count(text()?)?,
+            Self::Integer(number) => *number = parse_integer(text()?)?,
+            Self::OptionalInteger(number) if is_unset => *number = None,
+            Self::OptionalInteger(number) => *number = Some(parse_integer(text()?)?),
             Self::Gpus(amount) | Self::Memory(amount) | Self::Time(amount) if is_unset => {
                 *amount = 0
             }
-            Self::GpuLimit(amount, none) if is_unset => *amount = none,
-            Self::GpuLimit(_, none) if scaled(text()?, MILLI)? == none => {
+            Self::GpuLimit(amount, unlimited) if is_unset => *amount = unlimited,
+            Self::GpuLimit(_, unlimited) if parse_scaled(text()?, MILLI)? == unlimited => {
                 return Err(invalid(
                     text()?,
                     "write \"none\" for no limit; `limit = 0` allows no GPUs",
                 ));
             }
-            Self::Gpus(amount) | Self::GpuLimit(amount, _) => *amount = scaled(text()?, MILLI)?,
-            Self::Memory(bytes) => *bytes = units::memory(text()?)?,
-            Self::Time(ms) => *ms = units::time(text()?)?,
-            Self::Delay(ms) => *ms = Some(units::time(text()?)?),
-            Self::State(state) => *state = choice(text()?, &QueueState::ALL)?,
-            Self::Sharing(sharing) => *sharing = choice(text()?, &Sharing::ALL)?,
+            Self::Gpus(amount) | Self::GpuLimit(amount, _) => {
+                *amount = parse_scaled(text()?, MILLI)?
+            }
+            Self::Memory(bytes) => *bytes = units::parse_memory(text()?)?,
+            Self::Time(ms) => *ms = units::parse_duration_ms(text()?)?,
+            Self::Delay(ms) => *ms = Some(units::parse_duration_ms(text()?)?),
+            Self::State(state) => *state = parse_choice(text()?, &QueueState::ALL)?,
+            Self::Sharing(sharing) => *sharing = parse_choice(text()?, &GpuSharing::ALL)?,
             Self::Amounts(amounts) if is_unset => amounts.clear(),
-            Self::Amounts(amounts) => merge(amounts, value, units::amount)?,
+            Self::Amounts(amounts) => merge_amounts(amounts, value, units::parse_amount)?,
             Self::Weights(weight, by_model) => {
-                merge(by_model, value, |_, text| count(text).map(u64::from))?;
+                merge_amounts(by_model, value, |_, text| parse_count(text).map(u64::from))?;
                 *weight = by_model
                     .remove("gpus")
                     .map_or(*weight, |number| number as u32);
@@ -100,20 +108,20 @@ impl Field<'_> {
         Ok(())
     }
 
-    pub(super) fn value(self) -> Value {
+    pub(super) fn into_json(self) -> Value {
         match self {
             Self::Name(name) => json!(name),
-            Self::Names(list) | Self::Allowed(list) | Self::Nodes(list) => json!(list),
+            Self::Names(list) | Self::AllowList(list) | Self::Nodes(list) => json!(list),
             Self::Labels(labels) => json!(labels),
             Self::Flag(flag) => json!(flag),
-            Self::MaybeFlag(flag) => json!(flag),
+            Self::OptionalFlag(flag) => json!(flag),
             Self::Count(number) => json!(number),
             Self::Integer(number) => json!(number),
-            Self::MaybeInteger(number) => json!(number),
+            Self::OptionalInteger(number) => json!(number),
             Self::Gpus(amount) | Self::GpuLimit(amount, _) => scaled_value(*amount, MILLI),
             Self::Memory(bytes) => units::memory_value(*bytes),
-            Self::Time(ms) => units::time_value(*ms),
-            Self::Delay(ms) => ms.map(units::time_value).into(),
+            Self::Time(ms) => units::duration_value(*ms),
+            Self::Delay(ms) => ms.map(units::duration_value).into(),
             Self::State(state) => state.name().into(),
             Self::Sharing(sharing) => sharing.name().into(),
             Self::Amounts(amounts) => units::amounts_value(amounts),
@@ -129,35 +137,37 @@ impl Field<'_> {
     }
 }
 
-fn is_none(text: &str) -> bool {
+fn means_unset(text: &str) -> bool {
     ["none", "unlimited", "infinite"]
         .iter()
         .any(|word| word.eq_ignore_ascii_case(text))
 }
 
-fn scalar(value: &Value) -> Result<&str, Wrong> {
+fn scalar(value: &Value) -> Result<&str, SettingError> {
     value
         .as_str()
         .ok_or_else(|| invalid(&value.to_string(), "a single value, not a list or table"))
 }
 
-fn count(text: &str) -> Result<u32, Wrong> {
-    u32::try_from(scaled(text, 1)?).map_err(|_| invalid(text, "a smaller number"))
+fn parse_count(text: &str) -> Result<u32, SettingError> {
+    u32::try_from(parse_scaled(text, 1)?).map_err(|_| invalid(text, "a smaller number"))
 }
 
-fn integer(text: &str) -> Result<i32, Wrong> {
+fn parse_integer(text: &str) -> Result<i32, SettingError> {
     text.parse()
         .map_err(|_| invalid(text, "a whole number of up to nine digits"))
 }
 
-fn choice<T: Copy>(text: &str, all: &[(&str, T)]) -> Result<T, Wrong> {
-    let found = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
+fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, SettingError> {
+    let found = choices
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(text));
     found
         .map(|(_, value)| *value)
-        .ok_or_else(|| unknown(text, all.iter().map(|(name, _)| *name)))
+        .ok_or_else(|| unknown(text, choices.iter().map(|(name, _)| *name)))
 }
 
-fn names(value: &Value) -> Result<Vec<String>, Wrong> {
+fn parse_names(value: &Value) -> Result<Vec<String>, SettingError> {
     match value {
         Value::Array(items) => items
             .iter()
@@ -174,8 +184,8 @@ fn names(value: &Value) -> Result<Vec<String>, Wrong> {
     }
 }
 
-/// Removing the last name from an access list must not open it.
-fn filled(names: Vec<String>) -> Result<Vec<String>, Wrong> {
+/// Removing the last name from an access list must not grant access to everyone.
+fn require_non_empty(names: Vec<String>) -> Result<Vec<String>, SettingError> {
     match names.is_empty() {
         true => Err((
             "an empty list would restrict nothing".into(),
@@ -185,8 +195,11 @@ fn filled(names: Vec<String>) -> Result<Vec<String>, Wrong> {
     }
 }
 
-/// Of a table, or of `NAME=VALUE,…`, where a value without a name belongs to `bare`.
-fn pairs<'v>(value: &'v Value, bare: Option<&'v str>) -> Result<BTreeMap<&'v str, &'v str>, Wrong> {
+/// Parses a table, or a string `NAME=VALUE,…` in which an unnamed value belongs to `default_name`.
+fn parse_pairs<'v>(
+    value: &'v Value,
+    default_name: Option<&'v str>,
+) -> Result<BTreeMap<&'v str, &'v str>, SettingError> {
     let text = match value {
         Value::Object(table) => {
             return table
@@ -199,7 +212,9 @@ fn pairs<'v>(value: &'v Value, bare: Option<&'v str>) -> Result<BTreeMap<&'v str
     };
     let mut pairs = BTreeMap::new();
     for item in text.split(',') {
-        let pair = item.split_once('=').or(bare.map(|name| (name, item)));
+        let pair = item
+            .split_once('=')
+            .or(default_name.map(|name| (name, item)));
         if pair.is_none_or(|(name, value)| pairs.insert(name.trim(), value.trim()).is_some()) {
             return Err(invalid(
                 text,
@@ -210,19 +225,19 @@ fn pairs<'v>(value: &'v Value, bare: Option<&'v str>) -> Result<BTreeMap<&'v str
     Ok(pairs)
 }
 
-fn merge(
-    amounts: &mut Amounts,
+fn merge_amounts(
+    amounts: &mut ResourceAmounts,
     value: &Value,
-    read: fn(Resource<'_>, &str) -> Result<u64, Wrong>,
-) -> Result<(), Wrong> {
-    for (name, text) in pairs(value, Some("gpus"))? {
-        let resource = Resource::parse(name).ok_or_else(|| match name.split_once(':') {
+    read: fn(TrackedResource<'_>, &str) -> Result<u64, SettingError>,
+) -> Result<(), SettingError> {
+    for (name, text) in parse_pairs(value, Some("gpus"))? {
+        let resource = TrackedResource::parse(name).ok_or_else(|| match name.split_once(':') {
             Some((_, model)) if !model.is_empty() => {
                 unknown(name, [format!("gpus:{model}").as_str()])
             }
-            _ => unknown(name, Resource::NAMES.split(", ")),
+            _ => unknown(name, TrackedResource::NAMES.split(", ")),
         })?;
-        match is_none(text) {
+        match means_unset(text) {
             true => amounts.remove(name),
             false => amounts.insert(name.to_owned(), read(resource, text)?),
         };
@@ -230,23 +245,23 @@ fn merge(
     Ok(())
 }
 
-fn read_budget(value: &Value, before: Option<Budget>) -> Result<Budget, Wrong> {
+fn read_budget(value: &Value, previous: Option<GpuBudget>) -> Result<GpuBudget, SettingError> {
     let short = value
         .as_str()
         .map(|text| Value::from(text.replacen('/', ",period=", 1)));
-    let parts = pairs(short.as_ref().unwrap_or(value), Some("gpu_hours"))?;
-    let mut budget = before.unwrap_or_default();
+    let parts = parse_pairs(short.as_ref().unwrap_or(value), Some("gpu_hours"))?;
+    let mut budget = previous.unwrap_or_default();
     for (key, text) in &parts {
         match *key {
-            "gpu_hours" => budget.gpu_ms = scaled(text, HOUR_MS)?,
-            "period" => budget.period = choice(text, &Period::ALL)?,
-            "strict" => budget.is_strict = choice(text, &FLAGS)?,
+            "gpu_hours" => budget.gpu_ms = parse_scaled(text, HOUR_MS)?,
+            "period" => budget.period = parse_choice(text, &CalendarPeriod::ALL)?,
+            "strict" => budget.is_strict = parse_choice(text, &BOOLEANS)?,
             _ => return Err(unknown(key, ["gpu_hours", "period", "strict"])),
         }
     }
     match ["gpu_hours", "period"]
         .iter()
-        .find(|key| before.is_none() && !parts.contains_key(*key))
+        .find(|key| previous.is_none() && !parts.contains_key(*key))
     {
         Some(key) => Err((
             format!("`{key}` is missing"),

@@ -1,6 +1,6 @@
 //! The site file: queues, teams and QOS as TOML. [`parse`] reads exactly what [`write()`] has written.
 //!
-//! Each key is declared once, as a field of an [`Entry`], for files, flags, JSON and [`changes`].
+//! Each key is declared once, as a field of an [`SiteEntry`], for files, flags, JSON and [`changes`].
 
 mod field;
 mod keys;
@@ -10,75 +10,69 @@ mod units;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use berth_config::{Document, Located, Section};
+use berth_config::{ConfigDocument, ConfigSection, LocatedError};
 use berth_types::team::EVERYBODY;
-use berth_types::{Fault, SiteConfig, Team};
+use berth_types::{SiteConfig, Team, ValidationError};
 use serde_json::Value;
 use toml::de::DeValue;
 
-pub use keys::Entry;
-pub use output::{Change, changes, flag_text, write};
+pub use keys::SiteEntry;
+pub use output::{SiteChange, changes, flag_text, write};
 pub use units::amounts_value;
 
-/// Errors that are printed.
-const MAX_SHOWN: usize = 100;
+const MAX_SHOWN_ERRORS: usize = 100;
 
-/// All errors of a file, by line. Line 0 stands for an unknown one.
+/// All errors of a file, by line. Line 0 means that the line is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Errors(pub Vec<Located>);
+pub struct SiteFileErrors(pub Vec<LocatedError>);
 
-impl Errors {
-    /// Points out no-break spaces in the lines that have errors, since nobody can see them.
-    fn of(text: &str, mut errors: Vec<Located>) -> Self {
-        let pasted = (1..)
+impl SiteFileErrors {
+    /// Adds a hint to errors whose lines contain no-break spaces, which are invisible.
+    fn new(text: &str, mut errors: Vec<LocatedError>) -> Self {
+        let nbsp_lines = (1..)
             .zip(text.lines())
             .filter(|(_, line)| line.contains('\u{a0}'));
-        let pasted: BTreeSet<u64> = pasted.map(|(number, _)| number).collect();
+        let nbsp_lines: BTreeSet<u64> = nbsp_lines.map(|(number, _)| number).collect();
         for error in errors
             .iter_mut()
-            .filter(|error| pasted.contains(&error.line))
+            .filter(|error| nbsp_lines.contains(&error.line))
         {
-            error.fault.hint = format!(
+            error.error.hint = format!(
                 "replace the no-break spaces (U+00A0) in this line with plain ones; {}",
-                error.fault.hint
+                error.error.hint
             );
         }
         Self(errors)
     }
 }
 
-impl fmt::Display for Errors {
+impl fmt::Display for SiteFileErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&berth_types::units::counted(self.0.len(), "error"))?;
-        if self.0.len() > MAX_SHOWN {
+        f.write_str(&berth_types::units::pluralise(self.0.len(), "error"))?;
+        if self.0.len() > MAX_SHOWN_ERRORS {
             write!(f, ", of which these are the first")?;
         }
         self.0
             .iter()
-            .take(MAX_SHOWN)
-            .try_for_each(|Located { line, fault }| match line {
-                0 => write!(f, "\n  {fault}"),
-                _ => write!(f, "\n  line {line}: {fault}"),
+            .take(MAX_SHOWN_ERRORS)
+            .try_for_each(|LocatedError { line, error }| match line {
+                0 => write!(f, "\n  {error}"),
+                _ => write!(f, "\n  line {line}: {error}"),
             })
     }
 }
 
-impl std::error::Error for Errors {}
+impl std::error::Error for SiteFileErrors {}
 
-/// Reads and validates a complete configuration.
-///
-/// # Errors
-/// Everything that is wrong with it.
-pub fn parse(text: &str) -> Result<SiteConfig, Errors> {
+/// Parses and validates a complete configuration, reporting all errors at once.
+pub fn parse(text: &str) -> Result<SiteConfig, SiteFileErrors> {
     overlay(text, &SiteConfig::default()).map(|(config, _)| config)
 }
 
-/// Reads a file whose entries replace those of `base`. Also returns the paths of the entries that only `base` has.
-///
-/// # Errors
-/// Everything that is wrong with the file or with the result.
-pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>), Errors> {
-    let document = Document::parse(text).map_err(|error| {
+/// Parses a file whose entries replace those of `base`, and validates the result. Also returns the paths of the entries
+/// that only `base` has.
+pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>), SiteFileErrors> {
+    let document = ConfigDocument::parse(text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count() as u64;
         let hint = "put strings in quotes, and keys such as \"gpus:h100\", too";
@@ -87,27 +81,36 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
         } else {
             hint
         };
-        let fault = Fault::new("not valid TOML", error.message(), hint);
-        Errors::of(text, vec![Located { line, fault }])
+        let error = ValidationError::new("not valid TOML", error.message(), hint);
+        SiteFileErrors::new(text, vec![LocatedError { line, error }])
     })?;
-    let (mut config, mut lines) = (SiteConfig::default(), Lines::default());
-    let read = document.read(|top| {
-        config = lines.site(top);
+    let (mut config, mut reader) = (SiteConfig::default(), SiteReader::default());
+    let result = document.read(|root| {
+        config = reader.read_site(root);
         Some(())
     });
-    let mut errors = read.err().unwrap_or_default();
-    let mut kept = keep("queues", &mut config.queues, &base.queues);
-    kept.extend(keep("teams", &mut config.teams, &base.teams));
-    kept.extend(keep("qos", &mut config.qos, &base.qos));
+    let mut errors = result.err().unwrap_or_default();
+    let mut kept = keep_unlisted("queues", &mut config.queues, &base.queues);
+    kept.extend(keep_unlisted("teams", &mut config.teams, &base.teams));
+    kept.extend(keep_unlisted("qos", &mut config.qos, &base.qos));
     let mut defaults = base.default_teams.clone();
     drop_stale_defaults(&mut defaults, &config.teams);
-    kept.extend(keep("default_teams", &mut config.default_teams, &defaults));
-    errors.extend(config.deduplicate().err().map(|fault| lines.locate(fault)));
-    errors.extend(config.faults().into_iter().map(|fault| lines.locate(fault)));
+    kept.extend(keep_unlisted(
+        "default_teams",
+        &mut config.default_teams,
+        &defaults,
+    ));
+    errors.extend(config.deduplicate().err().map(|error| reader.locate(error)));
+    errors.extend(
+        config
+            .validate()
+            .into_iter()
+            .map(|error| reader.locate(error)),
+    );
     errors.sort_by_key(|error| error.line);
     match errors.is_empty() {
         true => Ok((config, kept)),
-        false => Err(Errors::of(text, errors)),
+        false => Err(SiteFileErrors::new(text, errors)),
     }
 }
 
@@ -129,7 +132,7 @@ pub fn drop_stale_defaults(
     });
 }
 
-fn keep<T: Clone>(
+fn keep_unlisted<T: Clone>(
     kind: &str,
     listed: &mut BTreeMap<String, T>,
     base: &BTreeMap<String, T>,
@@ -144,71 +147,79 @@ fn keep<T: Clone>(
     paths
 }
 
-/// The line of each table and key that was read, by path.
+/// Reads a site file, and records the line of each table and key by path.
 #[derive(Default)]
-struct Lines(BTreeMap<String, u64>);
+struct SiteReader(BTreeMap<String, u64>);
 
-impl Lines {
-    fn site(&mut self, top: &mut Section<'_>) -> SiteConfig {
+impl SiteReader {
+    fn read_site(&mut self, root: &mut ConfigSection<'_>) -> SiteConfig {
         let mut config = SiteConfig {
-            queues: self.entries(top, "queues"),
-            qos: self.entries(top, "qos"),
+            queues: self.read_entries(root, "queues"),
+            qos: self.read_entries(root, "qos"),
             ..SiteConfig::default()
         };
-        for (name, mut section) in top.named_tables("teams") {
-            let mut team: Team = self.entry(&mut section);
-            team.overrides = self.entries(&mut section, "overrides");
+        for (name, mut section) in root.table_map("teams") {
+            let mut team: Team = self.read_entry(&mut section);
+            team.overrides = self.read_entries(&mut section, "overrides");
             config.teams.insert(name, team);
         }
-        config.default_teams = top.named_texts("default_teams");
+        config.default_teams = root.text_map("default_teams");
         config
     }
 
-    fn entries<E: Entry>(
+    fn read_entries<E: SiteEntry>(
         &mut self,
-        parent: &mut Section<'_>,
+        parent: &mut ConfigSection<'_>,
         key: &'static str,
     ) -> BTreeMap<String, E> {
-        let sections = parent.named_tables(key).into_iter();
+        let sections = parent.table_map(key).into_iter();
         sections
-            .map(|(name, mut section)| (name, self.entry(&mut section)))
+            .map(|(name, mut section)| (name, self.read_entry(&mut section)))
             .collect()
     }
 
-    fn entry<E: Entry>(&mut self, section: &mut Section<'_>) -> E {
+    fn read_entry<E: SiteEntry>(&mut self, section: &mut ConfigSection<'_>) -> E {
         let mut entry = E::default();
         self.0.insert(section.path().to_owned(), section.line());
         for (key, field) in entry.fields() {
             if let Some((line, value)) = section.value(key) {
                 self.0.insert(format!("{}.{key}", section.path()), line);
-                section.checked(key, field.read(&as_texts(&value)));
+                section.ok_or_report(key, field.assign(&stringify_scalars(&value)));
             }
         }
         entry
     }
 
-    fn locate(&self, fault: Fault) -> Located {
-        let mut paths = std::iter::successors(Some(fault.field.as_str()), |path| {
+    fn locate(&self, error: ValidationError) -> LocatedError {
+        let mut paths = std::iter::successors(Some(error.field.as_str()), |path| {
             Some(path.rsplit_once('.')?.0)
         });
         let line = paths
             .find_map(|path| self.0.get(path).copied())
             .unwrap_or(0);
-        Located { line, fault }
+        LocatedError { line, error }
     }
 }
 
-/// Scalars become strings, as flags have them, so that no number is rounded.
-fn as_texts(value: &DeValue<'_>) -> Value {
+/// Converts scalars to strings, the form that flags have, so that no number is rounded.
+fn stringify_scalars(value: &DeValue<'_>) -> Value {
     match value {
         DeValue::String(text) => text.as_ref().into(),
         DeValue::Integer(number) => number.to_string().into(),
         DeValue::Float(number) => number.as_str().into(),
         DeValue::Boolean(flag) => flag.to_string().into(),
         DeValue::Datetime(date) => date.to_string().into(),
-        DeValue::Array(items) => items.iter().map(|item| as_texts(item.get_ref())).collect(),
+        DeValue::Array(items) => items
+            .iter()
+            .map(|item| stringify_scalars(item.get_ref()))
+            .collect(),
         DeValue::Table(table) => (table.iter())
-            .map(|(key, value)| (key.get_ref().to_string(), as_texts(value.get_ref())))
+            .map(|(key, value)| {
+                (
+                    key.get_ref().to_string(),
+                    stringify_scalars(value.get_ref()),
+                )
+            })
             .collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! A configuration as TOML, and the differences between two.
+//! Writes a site configuration as TOML, and compares two configurations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,16 +6,16 @@ use std::fmt;
 use berth_types::SiteConfig;
 use serde_json::{Value, json};
 
-use super::Entry;
+use super::SiteEntry;
 
 /// A longer list gets a line for each item, which keeps diffs small.
 const MAX_LIST_BYTES: usize = 100;
 /// Tables that exist even if they are not listed.
-const IMPLICIT: [&str; 2] = ["queues.default", "default_teams"];
+const IMPLICIT_TABLES: [&str; 2] = ["queues.default", "default_teams"];
 
 /// Each table's path and keys.
 fn tables(config: &SiteConfig) -> Vec<(String, Vec<(&str, Value)>)> {
-    let path = |parent: &str, name: &str| format!("{parent}.{}", key(name));
+    let path = |parent: &str, name: &str| format!("{parent}.{}", toml_key(name));
     let mut tables = Vec::new();
     tables.extend(
         config
@@ -54,22 +54,24 @@ pub fn write(config: &SiteConfig) -> String {
     for (path, settings) in tables(config) {
         text += &format!("\n[{path}]\n");
         for (name, value) in settings {
-            let mut written = inline(&value);
-            if let Some(items) = value.as_array().filter(|_| written.len() > MAX_LIST_BYTES) {
-                let lines = items.iter().map(|item| format!("    {},\n", inline(item)));
-                written = format!("[\n{}]", String::from_iter(lines));
+            let mut rendered = inline_toml(&value);
+            if let Some(items) = value.as_array().filter(|_| rendered.len() > MAX_LIST_BYTES) {
+                let lines = items
+                    .iter()
+                    .map(|item| format!("    {},\n", inline_toml(item)));
+                rendered = format!("[\n{}]", String::from_iter(lines));
             }
-            text += &format!("{} = {written}\n", key(name));
+            text += &format!("{} = {rendered}\n", toml_key(name));
         }
     }
     text
 }
 
-fn key(name: &str) -> String {
+fn toml_key(name: &str) -> String {
     let is_bare = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     match !name.is_empty() && name.bytes().all(is_bare) {
         true => name.to_owned(),
-        false => inline(&name.into()),
+        false => inline_toml(&name.into()),
     }
 }
 
@@ -82,16 +84,19 @@ fn shortened(value: &Value) -> &Value {
         .unwrap_or(value)
 }
 
-fn inline(value: &Value) -> String {
+fn inline_toml(value: &Value) -> String {
     match shortened(value) {
-        Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(inline)).join(", ")),
+        Value::Array(items) => format!(
+            "[{}]",
+            Vec::from_iter(items.iter().map(inline_toml)).join(", ")
+        ),
         Value::Object(table) => {
             let pairs = table
                 .iter()
-                .map(|(name, value)| format!("{} = {}", key(name), inline(value)));
+                .map(|(name, value)| format!("{} = {}", toml_key(name), inline_toml(value)));
             format!("{{ {} }}", Vec::from_iter(pairs).join(", "))
         }
-        // TOML has JSON's escapes, and needs one more.
+        // TOML accepts JSON's escapes, but also requires DEL to be escaped.
         scalar => scalar.to_string().replace('\x7f', "\\u007f"),
     }
 }
@@ -114,21 +119,21 @@ pub fn flag_text(value: &Value) -> String {
 
 /// A key that differs, or a table that is added or deleted, whose value is `{}`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Change {
-    /// As in the file.
+pub struct SiteChange {
+    /// The dotted TOML path.
     pub path: String,
-    /// Null if it was not set.
+    /// Null if the key was not set.
     pub before: Value,
-    /// Null if it is no longer set.
+    /// Null if the key is no longer set.
     pub after: Value,
 }
 
-/// What differs, by path.
-pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<Change> {
+/// Lists the differences, sorted by path.
+pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<SiteChange> {
     let mut values = BTreeMap::<(String, Option<&str>), [Value; 2]>::new();
     for (side, config) in [before, after].into_iter().enumerate() {
         for (path, settings) in tables(config) {
-            let table = (!IMPLICIT.contains(&path.as_str())).then(|| (None, json!({})));
+            let table = (!IMPLICIT_TABLES.contains(&path.as_str())).then(|| (None, json!({})));
             for (name, value) in settings
                 .into_iter()
                 .map(|(name, value)| (Some(name), value))
@@ -142,9 +147,9 @@ pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<Change> {
         .into_iter()
         .filter(|(_, [before, after])| before != after);
     Vec::from_iter(differing.map(|((table, name), [before, after])| {
-        Change {
+        SiteChange {
             path: name
-                .map(|name| format!("{table}.{}", key(name)))
+                .map(|name| format!("{table}.{}", toml_key(name)))
                 .unwrap_or(table),
             before,
             after,
@@ -152,7 +157,7 @@ pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<Change> {
     }))
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for SiteChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             path,
@@ -165,11 +170,11 @@ impl fmt::Display for Change {
                 write!(f, "{sign} [{path}]")
             }
             (Value::Null, value) | (value, Value::Null) => {
-                write!(f, "{sign} {path} = {}", inline(value))
+                write!(f, "{sign} {path} = {}", inline_toml(value))
             }
             (Value::Array(before), Value::Array(after)) => {
                 let [before, after] =
-                    [before, after].map(|list| BTreeSet::from_iter(list.iter().map(inline)));
+                    [before, after].map(|list| BTreeSet::from_iter(list.iter().map(inline_toml)));
                 write!(
                     f,
                     "~ {path}:{}",
@@ -182,7 +187,12 @@ impl fmt::Display for Change {
                     .difference(&after)
                     .try_for_each(|name| write!(f, " -{name}"))
             }
-            _ => write!(f, "~ {path}: {} -> {}", inline(before), inline(after)),
+            _ => write!(
+                f,
+                "~ {path}: {} -> {}",
+                inline_toml(before),
+                inline_toml(after)
+            ),
         }
     }
 }

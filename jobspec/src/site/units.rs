@@ -1,34 +1,34 @@
-//! Amounts in human units. Every `u64` is written so that it is read back exactly.
+//! Parses and formats the site file's amounts in human-readable units. Every `u64` round-trips exactly.
 
 use berth_types::units::exact_duration;
-use berth_types::{Amounts, Resource};
+use berth_types::{ResourceAmounts, TrackedResource};
 use serde_json::Value;
 
 use crate::jobfile::{duration_ms, memory_bytes};
 
-/// What is wrong, and what would be right.
-pub(super) type Wrong = (String, String);
+/// A description of the problem, and a hint on how to fix it.
+pub(super) type SettingError = (String, String);
 
 pub(super) const MILLI: u64 = 1_000;
 pub(super) const HOUR_MS: u64 = 3_600_000;
-/// Enough for a millisecond in hours.
+/// Enough decimals to express a millisecond in hours.
 const MAX_DECIMALS: u32 = 7;
 
-pub(super) fn invalid(text: &str, hint: impl Into<String>) -> Wrong {
+pub(super) fn invalid(text: &str, hint: impl Into<String>) -> SettingError {
     (format!("`{text:.64}` is not valid"), hint.into())
 }
 
-pub(super) fn unknown<'n>(text: &str, names: impl IntoIterator<Item = &'n str>) -> Wrong {
+pub(super) fn unknown<'n>(text: &str, names: impl IntoIterator<Item = &'n str>) -> SettingError {
     let names = Vec::from_iter(names);
-    let hint = match berth_config::nearest(text, names.iter().copied()) {
-        Some(near) => format!("did you mean `{near}`?"),
+    let hint = match berth_config::closest_match(text, names.iter().copied()) {
+        Some(suggestion) => format!("did you mean `{suggestion}`?"),
         None => format!("one of {}", names.join(", ")),
     };
     (format!("`{text:.64}` is not known"), hint)
 }
 
-/// A decimal number times `scale`. Only hours are rounded.
-pub(super) fn scaled(text: &str, scale: u64) -> Result<u64, Wrong> {
+/// Parses a decimal number and multiplies it by `scale`. The result must be exact, except for hours, which are rounded.
+pub(super) fn parse_scaled(text: &str, scale: u64) -> Result<u64, SettingError> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let exact = || {
         let unit = 10u128.checked_pow(fraction.len().try_into().ok()?)?;
@@ -46,7 +46,7 @@ pub(super) fn scaled(text: &str, scale: u64) -> Result<u64, Wrong> {
     })
 }
 
-/// The shortest decimal for `amount / scale`; a string if TOML has no such number.
+/// The shortest decimal for `amount / scale`; a string if TOML cannot represent it as a number.
 pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
     if let (0, Ok(whole)) = (amount % scale, i64::try_from(amount / scale)) {
         return whole.into();
@@ -56,7 +56,7 @@ pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
         let digits = (u128::from(amount) * unit + scale / 2) / scale;
         format!("{}.{:02$}", digits / unit, digits % unit, decimals as usize)
     };
-    let is_exact = |text: &String| scaled(text, scale) == Ok(amount);
+    let is_exact = |text: &String| parse_scaled(text, scale) == Ok(amount);
     let text = (1..MAX_DECIMALS)
         .map(decimal)
         .find(is_exact)
@@ -68,22 +68,22 @@ pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
     number.unwrap_or(text.into())
 }
 
-/// The base unit has no upper limit, unlike the forms of job files.
-fn in_base_unit(text: &str, unit: &str) -> Option<u64> {
+/// Parses an integer followed by `unit`. Unlike the job file forms, this has no upper limit.
+fn parse_base_unit(text: &str, unit: &str) -> Option<u64> {
     text.strip_suffix(unit)?.parse().ok()
 }
 
-pub(super) fn time(text: &str) -> Result<u64, Wrong> {
-    in_base_unit(text, "ms").map_or_else(|| duration_ms(text), Ok)
+pub(super) fn parse_duration_ms(text: &str) -> Result<u64, SettingError> {
+    parse_base_unit(text, "ms").map_or_else(|| duration_ms(text), Ok)
 }
 
-pub(super) fn time_value(ms: u64) -> Value {
-    let text = Some(exact_duration(ms)).filter(|text| time(text) == Ok(ms));
+pub(super) fn duration_value(ms: u64) -> Value {
+    let text = Some(exact_duration(ms)).filter(|text| parse_duration_ms(text) == Ok(ms));
     text.unwrap_or_else(|| format!("{ms}ms")).into()
 }
 
-pub(super) fn memory(text: &str) -> Result<u64, Wrong> {
-    in_base_unit(text, "B").map_or_else(|| memory_bytes(text), Ok)
+pub(super) fn parse_memory(text: &str) -> Result<u64, SettingError> {
+    parse_base_unit(text, "B").map_or_else(|| memory_bytes(text), Ok)
 }
 
 pub(super) fn memory_value(bytes: u64) -> Value {
@@ -101,19 +101,25 @@ pub(super) fn memory_value(bytes: u64) -> Value {
     format!("{}{name}", bytes / unit).into()
 }
 
-pub(super) fn amount(resource: Resource<'_>, text: &str) -> Result<u64, Wrong> {
+pub(super) fn parse_amount(resource: TrackedResource<'_>, text: &str) -> Result<u64, SettingError> {
     match resource {
-        Resource::Gpus | Resource::Model(_) | Resource::Cpus => scaled(text, MILLI),
-        Resource::Memory => memory(text),
-        Resource::Nodes | Resource::Jobs | Resource::Submitted => scaled(text, 1),
+        TrackedResource::Gpus | TrackedResource::Model(_) | TrackedResource::Cpus => {
+            parse_scaled(text, MILLI)
+        }
+        TrackedResource::Memory => parse_memory(text),
+        TrackedResource::Nodes | TrackedResource::Jobs | TrackedResource::Submitted => {
+            parse_scaled(text, 1)
+        }
     }
 }
 
 /// A table by resource, in the units of the site file.
-pub fn amounts_value(amounts: &Amounts) -> Value {
-    let value = |name: &str, amount: u64| match Resource::parse(name) {
-        Some(Resource::Gpus | Resource::Model(_) | Resource::Cpus) => scaled_value(amount, MILLI),
-        Some(Resource::Memory) => memory_value(amount),
+pub fn amounts_value(amounts: &ResourceAmounts) -> Value {
+    let value = |name: &str, amount: u64| match TrackedResource::parse(name) {
+        Some(TrackedResource::Gpus | TrackedResource::Model(_) | TrackedResource::Cpus) => {
+            scaled_value(amount, MILLI)
+        }
+        Some(TrackedResource::Memory) => memory_value(amount),
         _ => scaled_value(amount, 1),
     };
     amounts

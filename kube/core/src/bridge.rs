@@ -1,4 +1,5 @@
-//! What a bridge is told, and one decision. It looks at what has changed, and now and then at all that is unsettled.
+//! The bridge's state, inputs and reconciliation loop. Each decision handles what has changed, and a periodic sweep
+//! revisits everything unsettled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -6,65 +7,65 @@ use std::sync::Arc;
 
 use berth_types::job_rules::RELEASE_0_5;
 use berth_types::pods::{
-    OwnerResult, PodJob, PodNews, PodNode, PodQuery, PodReport, PodStep, PodStop, PodTask, PodWork,
-    StopKind,
+    OwnerResult, PodJob, PodNode, PodQuery, PodReport, PodStop, PodStopKind, PodSync, PodTask,
+    PodTransition, PodUpdate,
 };
-use berth_types::{ApiError, JobId, JobSpec, Layer, Rank, TaskKey};
+use berth_types::{ApiError, JobId, JobSpec, Rank, TaskKey, TopologyLayer};
 use serde_json::Value;
 
-use crate::cache::{Index, Mirror, put};
-use crate::devices::Chosen;
-use crate::explain::{Explanations, Why};
-use crate::inter_pod::View;
-use crate::kubelets::Kubelets;
-use crate::pod_request::Selector;
+use crate::cache::{MultiIndex, ObjectCache, insert_or_remove};
+use crate::devices::ChosenDevices;
+use crate::explain::{PendingReason, PodExplanations};
+use crate::inter_pod::TopologyView;
+use crate::kubelets::KubeletTracker;
+use crate::pod_request::PodSelector;
 use crate::read::node::TOPOLOGY_LABELS;
-use crate::read::owner::Workload;
-use crate::read::workload::{GangId, GangKey, gang_in};
-use crate::read::{Kind, Name};
-use crate::reserved::Footprints;
-use crate::steer::Route;
-use crate::write::{Outcome, Verb, Write};
+use crate::read::owner::WorkloadOwner;
+use crate::read::workload::{GangId, GangKey, gang_key_text};
+use crate::read::{NamespacedName, ObjectKind};
+use crate::reserved::PodFootprints;
+use crate::steer::SteeredNodes;
+use crate::write::{ApiCall, ApiVerb, CallOutcome};
 
-/// Between two sweeps, and a millisecond more for every ten jobs.
-const SWEEP_MS: u64 = 2_000;
-/// A selector outlasts its pods, or each of a row of them would change every node twice.
-const SELECTOR_MS: u64 = 600_000;
-/// A write that a watch has not shown by then is made again.
-const ECHO_MS: u64 = 10_000;
-/// Before something is tried again that was refused.
-const PAUSE_MS: u64 = 5_000;
-/// So many errors of the API server in a row count as a refusal: a webhook may be down for good.
+/// The base interval. Every ten jobs add a millisecond.
+const SWEEP_INTERVAL_MS: u64 = 2_000;
+/// Selectors outlive their pods. Otherwise each pod in a series would update every node twice.
+const SELECTOR_TTL_MS: u64 = 600_000;
+/// A write is repeated if no watch has shown its effect within this time.
+const WATCH_TIMEOUT_MS: u64 = 10_000;
+/// The base delay before retrying after a refusal.
+const BACKOFF_MS: u64 = 5_000;
+/// This many consecutive API server errors count as a refusal, since a webhook may be down permanently.
 const MAX_FAILURES: u32 = 15;
 /// Keeps a report well below the size of a log entry.
-const REPORT_BYTES: usize = 256 << 10;
+const MAX_REPORT_BYTES: usize = 256 << 10;
 
-/// Which pods and GPUs are Berth's.
+/// Configures which pods and GPUs Berth schedules.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// Tells this Kubernetes from others.
+pub struct BridgeSettings {
+    /// Distinguishes this Kubernetes cluster from others.
     pub cluster: String,
     /// Values of `schedulerName`.
     pub scheduler_names: Vec<String>,
     /// Extended resources that count whole GPUs.
     pub gpu_resources: Vec<String>,
-    /// The class by which claims ask for whole GPUs.
+    /// The DeviceClass through which claims request whole GPUs.
     pub device_class: String,
-    /// The DRA driver that has them.
+    /// The DRA driver that publishes the GPUs.
     pub driver: String,
     /// Node labels that name domains. For each layer, the first that a node has counts.
-    pub topology_labels: Vec<(Layer, String)>,
+    pub topology_labels: Vec<(TopologyLayer, String)>,
     /// Labels or annotations that name a pod's queue if it has no `berth/queue`.
     pub queue_labels: Vec<String>,
-    /// A gang is evicted if a bound pod has run no container for so long. 0 for never.
+    /// A gang is evicted if a bound pod runs no container for this long. 0 disables the timeout.
     pub start_timeout_ms: u64,
     /// Whether MIG instances and time-sliced replicas count as GPUs. By default, only on clusters that began with 0.5.0 or later.
     pub charge_gpu_slices: Option<bool>,
-    /// Whether a PodGroup waits for its `minResources`, with the same default.
+    /// Whether a PodGroup waits for its `minResources`. Defaults like `charge_gpu_slices`.
     pub reserve_min_resources: Option<bool>,
 }
 
-impl Default for Settings {
+impl Default for BridgeSettings {
     fn default() -> Self {
         Self {
             cluster: "kubernetes".into(),
@@ -83,7 +84,7 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl BridgeSettings {
     pub(crate) fn schedules(&self, spec: &Value) -> bool {
         self.scheduler_names
             .iter()
@@ -91,20 +92,21 @@ impl Settings {
     }
 }
 
-/// What is to be done, in this order. Reports and submissions are over before the leader is asked again; writes take any time.
+/// The output of one decision, to be executed in field order. Reports and submissions must finish before the next
+/// leader query; writes may take longer.
 #[derive(Debug, Default)]
-pub struct Decision {
-    /// If one fails, the rest is dropped, and the bridge [looks again](Bridge::look_again).
+pub struct BridgeActions {
+    /// If a report fails, the caller drops all remaining actions and calls [`resync`](Bridge::resync).
     pub reports: Vec<PodReport>,
-    /// Each is answered by [`Bridge::on_outcome`].
-    pub writes: Vec<Write>,
-    /// The oldest first.
+    /// The caller passes each write's result to [`Bridge::on_outcome`].
+    pub writes: Vec<ApiCall>,
+    /// New jobs, oldest first.
     pub submissions: Vec<JobSpec>,
 }
 
-/// What a bridge has in view, for metrics.
+/// Gauges for the bridge's metrics.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
+pub struct BridgeStats {
     /// Berth's pods that wait for a node.
     pub pending_pods: usize,
     /// Unfinished jobs of pods.
@@ -115,292 +117,316 @@ pub struct Counts {
     pub rejecting_nodes: usize,
 }
 
-/// A write that is not made again while its object looks the same.
-pub(crate) struct Sent {
+/// Suppresses repeats of a write while the object's resource version is unchanged.
+pub(crate) struct InFlightWrite {
     version: String,
-    verb: Verb,
+    verb: ApiVerb,
     until_ms: u64,
 }
 
-/// What went wrong for a pod.
+/// A pod's error counts and retry state.
 #[derive(Default)]
-pub(crate) struct Trouble {
+pub(crate) struct PodErrors {
     failures: u32,
     refusals: u32,
-    /// Its whole gang is more than the cluster or a limit allows.
+    /// The pod's gang exceeds the cluster or a limit.
     pub(crate) is_too_large: bool,
-    /// The API server refuses every patch of a claim whose parameters were sent with unsorted keys.
+    /// Set once adding the finalizer was refused. The API server refuses every patch of a claim whose parameters were
+    /// sent with unsorted keys.
     pub(crate) lacks_finalizer: bool,
-    /// It gets no place until then.
-    pub(crate) pause: Option<(u64, Why)>,
+    /// The time until which the pod is not placed, and why.
+    pub(crate) backoff: Option<(u64, PendingReason)>,
 }
 
-/// All of a bridge that decides. What it remembers only saves work, or measures a deadline.
+/// The bridge's decision logic. Its state only saves work or tracks deadlines.
 #[derive(Default)]
 pub struct Bridge {
-    pub(crate) settings: Settings,
+    pub(crate) settings: BridgeSettings,
     pub(crate) now_ms: u64,
-    pub(crate) mirror: Mirror,
+    pub(crate) cache: ObjectCache,
     query: PodQuery,
     pub(crate) jobs: BTreeMap<JobId, Arc<PodJob>>,
-    /// See [`PodWork::knows_workloads`].
-    pub(crate) knows_workloads: bool,
+    /// See [`PodSync::knows_workloads`].
+    pub(crate) supports_workloads: bool,
     cluster_version: u32,
     initial_version: u32,
-    /// For jobs that wait for their owner's result: since when no pod of their workload has run.
-    pub(crate) silent_ms: BTreeMap<JobId, u64>,
+    /// For jobs awaiting their owner's result, the time since which no pod of the workload has run.
+    pub(crate) idle_since_ms: BTreeMap<JobId, u64>,
     /// Jobs by namespace and workload.
-    pub(crate) workloads: Index<Name, JobId>,
-    /// By the UID that a task has: since when its placement is kept for another pod. `None` once it is given up.
-    pub(crate) kept_ms: BTreeMap<String, Option<u64>>,
-    pub(crate) kubelets: Kubelets,
-    /// Job and rank by UID.
+    pub(crate) workloads: MultiIndex<NamespacedName, JobId>,
+    /// By a task's pod UID, the time since which its placement has been kept for another pod. `None` once it is
+    /// released.
+    pub(crate) kept_since_ms: BTreeMap<String, Option<u64>>,
+    pub(crate) kubelets: KubeletTracker,
+    /// Job and rank by pod UID.
     ranks: BTreeMap<String, (JobId, usize)>,
     pub(crate) agents: BTreeMap<String, PodNode>,
-    /// With the time of their last use.
-    pub(crate) selectors: BTreeMap<u64, (Selector, u64)>,
-    /// By selector, for those that depend on other pods.
-    pub(crate) views: BTreeMap<u64, View>,
-    /// By selector, for those of steered jobs.
-    pub(crate) routes: BTreeMap<u64, Route>,
-    /// Jobs that were once placed against their ties.
-    pub(crate) strayed: BTreeSet<JobId>,
+    /// Selectors by hash, with the time of their last use.
+    pub(crate) selectors: BTreeMap<u64, (PodSelector, u64)>,
+    /// By selector hash, for selectors with inter-pod constraints.
+    pub(crate) topologies: BTreeMap<u64, TopologyView>,
+    /// By selector hash, for the selectors of steered jobs.
+    pub(crate) steered_nodes: BTreeMap<u64, SteeredNodes>,
+    /// Jobs that once got a placement violating their inter-pod constraints.
+    pub(crate) misplaced: BTreeSet<JobId>,
     /// The selectors by rank as the masters know them, for jobs with [subgroups](crate::subgroups).
     pub(crate) subgroups: BTreeMap<JobId, Vec<u64>>,
     /// The UIDs of tasks that have not ended, by node.
-    pub(crate) placed: Index<String>,
+    pub(crate) placed: MultiIndex<String>,
     /// Nodes that offer [replicas](crate::replicas) under the name of whole GPUs.
     pub(crate) replicated: BTreeSet<String>,
     /// Nodes that offer [slices](crate::slices) of GPUs.
     pub(crate) sliced: BTreeSet<String>,
-    pub(crate) chosen: Chosen,
-    pub(crate) footprints: Footprints,
+    pub(crate) chosen_devices: ChosenDevices,
+    pub(crate) footprints: PodFootprints,
     /// Pods that were found to fit, by node. They count there before a watch shows them bound.
-    pub(crate) seated: Index<String>,
-    /// By node: selectors that found no room beside Berth's other pods, and until when they keep off it at least.
-    pub(crate) crowded: BTreeMap<String, BTreeMap<u64, u64>>,
-    /// Pods whose binding has passed as a dry run.
-    pub(crate) tried: BTreeSet<String>,
-    /// Since when jobs were seen to wait while the rest of their gangs ran.
-    pub(crate) missed_ms: BTreeMap<JobId, u64>,
-    /// By gang and `workload`: its size when it last lacked no pod.
-    pub(crate) whole_sizes: BTreeMap<(GangId, String), u64>,
-    /// By selector: the last of the pods that go one by one to be submitted, and until when the next waits for it.
-    pub(crate) ahead: BTreeMap<u64, (String, u64)>,
+    pub(crate) assumed: MultiIndex<String>,
+    /// By node, the selectors that did not fit next to Berth's other pods, and the earliest time that each may match
+    /// again.
+    pub(crate) avoided: BTreeMap<String, BTreeMap<u64, u64>>,
+    pub(crate) dry_run_passed: BTreeSet<String>,
+    /// When each pending job was first seen waiting while the rest of its gang ran.
+    pub(crate) incomplete_since_ms: BTreeMap<JobId, u64>,
+    /// Each gang's size when it was last complete, by gang and workload key.
+    pub(crate) complete_sizes: BTreeMap<(GangId, String), u64>,
+    /// For pods submitted one at a time, by selector: the latest pod, and until when the next one waits for it.
+    pub(crate) last_serial: BTreeMap<u64, (String, u64)>,
     /// Placed jobs that wait for volumes.
-    pub(crate) lack_volumes: BTreeSet<JobId>,
-    sent: BTreeMap<(Kind, Name, bool), Sent>,
-    pub(crate) troubles: BTreeMap<String, Trouble>,
-    pub(crate) explanations: Explanations,
-    sweep_ms: u64,
+    pub(crate) awaiting_volumes: BTreeSet<JobId>,
+    in_flight: BTreeMap<(ObjectKind, NamespacedName, bool), InFlightWrite>,
+    pub(crate) pod_errors: BTreeMap<String, PodErrors>,
+    pub(crate) explanations: PodExplanations,
+    next_sweep_ms: u64,
     pub(crate) report: PodReport,
-    writes: Vec<Write>,
-    /// With the time of their newest pods.
+    writes: Vec<ApiCall>,
+    /// New jobs, each with the creation time of its newest pod.
     pub(crate) submissions: Vec<(u64, JobSpec)>,
 }
 
 impl Bridge {
-    /// One that knows nothing yet. It may decide once every kind was listed.
-    pub fn new(settings: Settings) -> Self {
+    /// Creates an empty bridge. Every object kind must be listed before the first decision.
+    pub fn new(settings: BridgeSettings) -> Self {
         Self {
             settings,
             ..Self::default()
         }
     }
 
-    /// An object as it is, or as it was when it was deleted.
-    pub fn on_object(&mut self, kind: Kind, object: &Value, exists: bool) {
-        self.mirror.take(kind, object, exists, &self.settings);
+    /// Applies a watch event. If `exists` is false, `object` is the last state of a deleted object.
+    pub fn on_object(&mut self, kind: ObjectKind, object: &Value, exists: bool) {
+        self.cache.apply_event(kind, object, exists, &self.settings);
     }
 
-    /// All objects of a kind follow.
-    pub fn begin_list(&mut self, kind: Kind) {
-        self.mirror.begin_list(kind);
+    /// Starts a full list of `kind`, whose objects are then passed to `on_object`.
+    pub fn begin_list(&mut self, kind: ObjectKind) {
+        self.cache.begin_list(kind);
     }
 
-    /// Those that did not are gone.
-    pub fn end_list(&mut self, kind: Kind) {
-        self.mirror.end_list(kind, &self.settings);
+    /// Ends a full list, and removes the objects that it did not include.
+    pub fn end_list(&mut self, kind: ObjectKind) {
+        self.cache.end_list(kind, &self.settings);
     }
 
-    /// What to ask the leader. No object may be taken from then until [`decide`](Self::decide).
+    /// Returns the next query for the leader. No object may be applied between this call and [`decide`](Self::decide).
     pub fn query(&self) -> PodQuery {
         self.query
     }
 
-    /// As of the last decision.
-    pub fn counts(&self) -> Counts {
-        Counts {
-            pending_pods: self.mirror.waiting.len(),
+    /// Returns the gauges as of the last decision.
+    pub fn stats(&self) -> BridgeStats {
+        BridgeStats {
+            pending_pods: self.cache.pending.len(),
             jobs: self.jobs.len(),
-            kept_placements: self.kept_ms.values().flatten().count(),
+            kept_placements: self.kept_since_ms.values().flatten().count(),
             rejecting_nodes: self
                 .agents
                 .keys()
-                .filter_map(|node| self.rejection(node))
+                .filter_map(|node| self.active_rejection(node))
                 .count(),
         }
     }
 
-    /// The last decision was not carried out.
-    pub fn look_again(&mut self) {
+    /// Makes the next query fetch everything. Call this if the last decision was not carried out.
+    pub fn resync(&mut self) {
         self.query = PodQuery::default();
     }
 
-    /// Takes the leader's answer. The time is the date, and never goes back.
-    pub fn decide(&mut self, now_ms: u64, work: PodWork) -> Decision {
+    /// Applies the leader's response and reconciles. `now_ms` is Unix time, and must never decrease.
+    pub fn decide(&mut self, now_ms: u64, work: PodSync) -> BridgeActions {
         self.now_ms = now_ms;
-        self.take_work(work);
-        self.explanations.are_due = now_ms >= self.sweep_ms;
+        self.apply_work(work);
+        self.explanations.are_due = now_ms >= self.next_sweep_ms;
         if self.explanations.are_due {
             self.sweep();
         }
-        let mirror = &mut self.mirror;
-        for uid in take(&mut mirror.due.pods) {
-            let member = mirror.pods.get(&uid).and_then(|pod| pod.member.as_ref());
-            mirror.due.gangs.extend(member.map(|own| own.gang.clone()));
-            mirror
-                .due
+        let cache = &mut self.cache;
+        for uid in take(&mut cache.dirty.pods) {
+            let member = cache.pods.get(&uid).and_then(|pod| pod.member.as_ref());
+            cache
+                .dirty
+                .gangs
+                .extend(member.map(|member| member.gang.clone()));
+            cache
+                .dirty
                 .jobs
-                .extend(self.ranks.get(&uid).map(|own| own.0));
-            mirror.due.claims.extend(mirror.held.of(&uid).cloned());
+                .extend(self.ranks.get(&uid).map(|entry| entry.0));
+            cache
+                .dirty
+                .claims
+                .extend(cache.claims_by_holder.lookup(&uid).cloned());
         }
-        if take(&mut mirror.due.all_jobs) {
-            mirror.due.jobs.extend(self.jobs.keys());
+        if take(&mut cache.dirty.all_jobs) {
+            cache.dirty.jobs.extend(self.jobs.keys());
         }
-        if take(&mut mirror.due.volumes) {
-            mirror.due.jobs.append(&mut self.lack_volumes);
+        if take(&mut cache.dirty.volumes) {
+            cache.dirty.jobs.append(&mut self.awaiting_volumes);
         }
-        self.review_replicas();
-        self.review_slices();
-        self.review_views();
-        self.review_footprints();
-        for id in take(&mut self.mirror.due.jobs) {
-            self.review_lenders(id);
-            self.review_job(id);
-            self.review_steering(id);
+        self.update_replicated_nodes();
+        self.update_sliced_nodes();
+        self.update_topologies();
+        self.record_footprints();
+        for id in take(&mut self.cache.dirty.jobs) {
+            self.evict_borrowers(id);
+            self.reconcile_job(id);
+            self.refresh_steering(id);
         }
-        take(&mut self.mirror.due.gangs)
+        take(&mut self.cache.dirty.gangs)
             .iter()
-            .for_each(|id| self.review_gang(id));
-        take(&mut self.mirror.due.claims)
+            .for_each(|id| self.reconcile_gang(id));
+        take(&mut self.cache.dirty.claims)
             .iter()
-            .for_each(|name| self.review_claim(name));
-        if take(&mut self.mirror.due.all_nodes) {
-            self.mirror.due.nodes.extend(self.agents.keys().cloned());
+            .for_each(|name| self.reconcile_claim(name));
+        if take(&mut self.cache.dirty.all_nodes) {
+            self.cache.dirty.nodes.extend(self.agents.keys().cloned());
         }
-        take(&mut self.mirror.due.nodes)
+        take(&mut self.cache.dirty.nodes)
             .iter()
-            .for_each(|name| self.review_node(name));
+            .for_each(|name| self.reconcile_node(name));
         self.write_explanations();
         self.submissions.sort_by_key(|(created_ms, _)| *created_ms);
-        Decision {
-            reports: in_parts(take(&mut self.report)),
+        BridgeActions {
+            reports: split_report(take(&mut self.report)),
             writes: take(&mut self.writes),
             submissions: self.submissions.drain(..).map(|(_, spec)| spec).collect(),
         }
     }
 
-    /// The masters will not have this job.
-    pub fn on_refused(&mut self, spec: &JobSpec, error: &ApiError) {
-        let why = Why::of_refusal(spec, error);
+    /// Records that the masters rejected a submitted job.
+    pub fn on_rejected(&mut self, spec: &JobSpec, error: &ApiError) {
+        let reason = PendingReason::from_rejection(spec, error);
         for pod in spec.pods.iter().flat_map(|pods| &pods.members) {
-            let trouble = self.troubles.entry(pod.uid.clone()).or_default();
-            trouble.is_too_large |= ["JOB_NEVER_FITS", "QUEUE_REFUSES"].contains(&&*error.reason);
-            trouble.pause = Some((self.sweep_ms + PAUSE_MS, why.clone()));
+            let errors = self.pod_errors.entry(pod.uid.clone()).or_default();
+            errors.is_too_large |= ["JOB_NEVER_FITS", "QUEUE_REFUSES"].contains(&&*error.reason);
+            errors.backoff = Some((self.next_sweep_ms + BACKOFF_MS, reason.clone()));
         }
     }
 
-    /// How a write has ended.
-    pub fn on_outcome(&mut self, write: Write, outcome: Outcome) {
-        let key = (write.kind, write.name, write.can_wait);
+    /// Records the result of a write.
+    pub fn on_outcome(&mut self, write: ApiCall, outcome: CallOutcome) {
+        let key = (write.kind, write.name, write.is_informational);
         if let Some(sent) = self
-            .sent
+            .in_flight
             .get_mut(&key)
-            .filter(|own| own.version == write.version)
+            .filter(|sent| sent.version == write.resource_version)
         {
-            let has_echo = write.kind != Kind::Spark
+            let awaits_watch = write.kind != ObjectKind::Spark
                 && matches!(
                     outcome,
-                    Outcome::Done | Outcome::Conflict | Outcome::Missing
+                    CallOutcome::Done | CallOutcome::Conflict | CallOutcome::Missing
                 );
-            sent.until_ms = if has_echo {
-                self.now_ms + ECHO_MS
+            sent.until_ms = if awaits_watch {
+                self.now_ms + WATCH_TIMEOUT_MS
             } else {
-                self.sweep_ms
+                self.next_sweep_ms
             };
         }
-        let why = match outcome {
-            _ if write.can_wait => return,
-            _ if write.kind == Kind::Spark => return self.on_spark_config(write.pod, outcome),
-            Outcome::Missing if write.verb == Verb::Get => return self.mirror.bury(write.pod),
-            Outcome::Done if write.verb == Verb::TryBind => {
+        let reason = match outcome {
+            _ if write.is_informational => return,
+            _ if write.kind == ObjectKind::Spark => {
+                return self.on_spark_config(write.pod_uid, outcome);
+            }
+            CallOutcome::Missing if write.verb == ApiVerb::Get => {
+                return self.cache.mark_deleted(write.pod_uid);
+            }
+            CallOutcome::Done if write.verb == ApiVerb::TryBind => {
                 if self
-                    .sent
+                    .in_flight
                     .get(&key)
-                    .is_some_and(|own| own.verb == Verb::TryBind)
+                    .is_some_and(|sent| sent.verb == ApiVerb::TryBind)
                 {
-                    self.sent.remove(&key);
+                    self.in_flight.remove(&key);
                 }
-                self.mirror.due.pods.insert(write.pod.clone());
-                self.tried.insert(write.pod);
+                self.cache.dirty.pods.insert(write.pod_uid.clone());
+                self.dry_run_passed.insert(write.pod_uid);
                 return;
             }
-            Outcome::Refused(_) if (write.verb, write.kind) == (Verb::Patch, Kind::Claim) => {
-                self.troubles.entry(write.pod).or_default().lacks_finalizer = true;
+            CallOutcome::Refused(_)
+                if (write.verb, write.kind) == (ApiVerb::Patch, ObjectKind::Claim) =>
+            {
+                self.pod_errors
+                    .entry(write.pod_uid)
+                    .or_default()
+                    .lacks_finalizer = true;
                 return;
             }
-            Outcome::Refused(why) => why,
-            Outcome::Failed(why) => {
-                let trouble = self.troubles.entry(write.pod.clone()).or_default();
-                trouble.failures += 1;
-                if trouble.failures < MAX_FAILURES {
+            CallOutcome::Refused(reason) => reason,
+            CallOutcome::Failed(reason) => {
+                let errors = self.pod_errors.entry(write.pod_uid.clone()).or_default();
+                errors.failures += 1;
+                if errors.failures < MAX_FAILURES {
                     return;
                 }
-                why
+                reason
             }
             _ => return,
         };
-        self.pause(
-            &write.pod,
-            Why::waiting(format!("the API server refuses: {why}")),
+        self.back_off(
+            &write.pod_uid,
+            PendingReason::waiting(format!("the API server refuses: {reason}")),
         );
     }
 
-    /// A driver whose ConfigMap cannot be read starts by itself.
-    fn on_spark_config(&mut self, uid: String, outcome: Outcome) {
-        let Some(driver) = self.mirror.pods.get(&uid).filter(|pod| pod.is_alive()) else {
+    /// A Spark driver whose ConfigMap cannot be read starts without its executors.
+    fn on_spark_config(&mut self, uid: String, outcome: CallOutcome) {
+        let Some(driver) = self.cache.pods.get(&uid).filter(|pod| pod.is_alive()) else {
             return;
         };
-        let failures = &mut self.troubles.entry(uid).or_default().failures;
+        let failures = &mut self.pod_errors.entry(uid).or_default().failures;
         let config_map = match outcome {
-            Outcome::Found(config_map) => config_map,
-            Outcome::Failed(_) if *failures < 2 => return *failures += 1,
-            Outcome::Failed(_) | Outcome::Refused(_) => Value::Null,
+            CallOutcome::Found(config_map) => config_map,
+            CallOutcome::Failed(_) if *failures < 2 => return *failures += 1,
+            CallOutcome::Failed(_) | CallOutcome::Refused(_) => Value::Null,
             _ => return,
         };
-        let key = (Kind::Spark, (driver.namespace.clone(), driver.name.clone()));
-        self.mirror.set_workload(
+        let key = (
+            ObjectKind::Spark,
+            (driver.namespace.clone(), driver.name.clone()),
+        );
+        self.cache.set_workload(
             key,
-            Some(Workload::read(Kind::Spark, &config_map, &self.settings)),
+            Some(WorkloadOwner::read(
+                ObjectKind::Spark,
+                &config_map,
+                &self.settings,
+            )),
         );
     }
 
-    /// Twice as long each time, up to five minutes.
-    pub(crate) fn pause(&mut self, uid: &str, why: Why) {
-        let trouble = self.troubles.entry(uid.into()).or_default();
-        trouble.refusals += 1;
-        trouble.pause = Some((self.now_ms + (PAUSE_MS << trouble.refusals.min(6)), why));
+    /// Delays the pod's next placement, twice as long each time, up to five minutes.
+    pub(crate) fn back_off(&mut self, uid: &str, reason: PendingReason) {
+        let errors = self.pod_errors.entry(uid.into()).or_default();
+        errors.refusals += 1;
+        errors.backoff = Some((self.now_ms + (BACKOFF_MS << errors.refusals.min(6)), reason));
     }
 
-    fn take_work(&mut self, mut work: PodWork) {
+    fn apply_work(&mut self, mut work: PodSync) {
         self.query = PodQuery {
             changed_after: work.version,
             reasons_from: work.more_reasons,
         };
-        self.mirror.due.all_nodes |= self.knows_workloads != work.knows_workloads;
-        self.knows_workloads = work.knows_workloads;
-        self.mirror.due.all_nodes |= self.cluster_version != work.cluster_version;
+        self.cache.dirty.all_nodes |= self.supports_workloads != work.knows_workloads;
+        self.supports_workloads = work.knows_workloads;
+        self.cache.dirty.all_nodes |= self.cluster_version != work.cluster_version;
         self.cluster_version = work.cluster_version;
         self.initial_version = work.initial_version;
         work.jobs.retain(|job| job.cluster == self.settings.cluster);
@@ -415,58 +441,63 @@ impl Bridge {
             self.set_job(id, Some(job));
         }
         for node in work.nodes {
-            self.mirror.due.nodes.insert(node.name.clone());
+            self.cache.dirty.nodes.insert(node.name.clone());
             self.agents.insert(node.name.clone(), node);
         }
         let reasons = work
             .reasons
             .into_iter()
-            .filter(|own| self.jobs.contains_key(&own.0));
+            .filter(|entry| self.jobs.contains_key(&entry.0));
         (self.explanations.reasons).extend(reasons.map(|(job, code, text)| (job, (code, text))));
     }
 
     fn set_job(&mut self, id: JobId, mut job: Option<PodJob>) {
-        put(
+        insert_or_remove(
             &mut self.subgroups,
             id,
             job.as_mut().and_then(crate::subgroups::merge),
         );
         self.explanations.reasons.remove(&id);
-        self.missed_ms.remove(&id);
-        self.lack_volumes.remove(&id);
-        let before = self.jobs.remove(&id).unwrap_or_default();
-        for (rank, task) in before.tasks.iter().enumerate() {
-            let (uid, now) = (
+        self.incomplete_since_ms.remove(&id);
+        self.awaiting_volumes.remove(&id);
+        let previous = self.jobs.remove(&id).unwrap_or_default();
+        for (rank, task) in previous.tasks.iter().enumerate() {
+            let (uid, current) = (
                 &task.pod.uid,
                 job.as_ref().and_then(|job| job.tasks.get(rank)),
             );
-            if now.is_none_or(|now| now.node != task.node || now.pod.uid != *uid || now.has_ended) {
-                self.seated.set(&task.node, uid, false);
+            if current.is_none_or(|current| {
+                current.node != task.node || current.pod.uid != *uid || current.has_ended
+            }) {
+                self.assumed.set(&task.node, uid, false);
                 self.placed.set(&task.node, uid, false);
-                self.tried.remove(uid);
-                self.chosen
+                self.dry_run_passed.remove(uid);
+                self.chosen_devices
                     .get_mut(&task.node)
                     .and_then(|pods| pods.remove(uid));
-                self.kept_ms.remove(uid);
-                self.mirror.due.nodes.insert(task.node.clone());
+                self.kept_since_ms.remove(uid);
+                self.cache.dirty.nodes.insert(task.node.clone());
             }
             if self.ranks.get(uid) == Some(&(id, rank)) {
                 self.ranks.remove(uid);
             }
-            self.mirror.due.pods.insert(uid.clone());
+            self.cache.dirty.pods.insert(uid.clone());
         }
         self.workloads.set(
-            &(before.namespace.clone(), gang_in(&before.workload).into()),
+            &(
+                previous.namespace.clone(),
+                gang_key_text(&previous.workload).into(),
+            ),
             &id,
             false,
         );
-        let waits = |job: &PodJob| job.tasks.iter().all(|task| task.node.is_empty());
-        if waits(&before) && !job.as_ref().is_some_and(waits) {
-            self.end_steering(job.as_ref().unwrap_or(&before));
+        let is_pending = |job: &PodJob| job.tasks.iter().all(|task| task.node.is_empty());
+        if is_pending(&previous) && !job.as_ref().is_some_and(is_pending) {
+            self.end_steering(job.as_ref().unwrap_or(&previous));
         }
         let Some(job) = job else { return };
         self.workloads.set(
-            &(job.namespace.clone(), gang_in(&job.workload).into()),
+            &(job.namespace.clone(), gang_key_text(&job.workload).into()),
             &id,
             !job.workload.is_empty(),
         );
@@ -475,70 +506,78 @@ impl Bridge {
             if !task.node.is_empty() && !task.has_ended {
                 self.placed.set(&task.node, &task.pod.uid, true);
             }
-            self.mirror.due.pods.insert(task.pod.uid.clone());
+            self.cache.dirty.pods.insert(task.pod.uid.clone());
         }
         self.jobs.insert(id, Arc::new(job));
     }
 
     fn sweep(&mut self) {
         self.sweep_kubelets();
-        let (now_ms, mirror) = (self.now_ms, &mut self.mirror);
-        self.sweep_ms = now_ms + SWEEP_MS + self.jobs.len() as u64 / 10;
+        let (now_ms, cache) = (self.now_ms, &mut self.cache);
+        self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS + self.jobs.len() as u64 / 10;
         self.query.reasons_from = (self.query.reasons_from).or(self.jobs.keys().next().copied());
-        let done_with = mirror
-            .gone
+        let finished = cache
+            .deleted
             .iter()
             .filter(|uid| !self.ranks.contains_key(*uid));
-        for uid in Vec::from_iter(done_with.cloned()) {
-            mirror.forget_pod(&uid);
+        for uid in Vec::from_iter(finished.cloned()) {
+            cache.forget_pod(&uid);
         }
-        mirror.due.pods.extend(mirror.waiting.iter().cloned());
-        mirror.due.jobs.extend(self.jobs.keys());
+        cache.dirty.pods.extend(cache.pending.iter().cloned());
+        cache.dirty.jobs.extend(self.jobs.keys());
         let lost = self
             .agents
             .values()
-            .filter(|own| own.is_lost)
-            .map(|own| &own.name);
-        mirror
-            .due
+            .filter(|agent| agent.is_lost)
+            .map(|agent| &agent.name);
+        cache
+            .dirty
             .nodes
-            .extend(self.crowded.keys().chain(lost).cloned());
-        let over = self.sent.extract_if(.., |_, sent| sent.until_ms <= now_ms);
-        mirror.due.claims.extend(
-            over.filter(|(key, _)| key.0 == Kind::Claim)
+            .extend(self.avoided.keys().chain(lost).cloned());
+        let expired = self
+            .in_flight
+            .extract_if(.., |_, sent| sent.until_ms <= now_ms);
+        cache.dirty.claims.extend(
+            expired
+                .filter(|(key, _)| key.0 == ObjectKind::Claim)
                 .map(|(key, _)| key.1),
         );
-        mirror.volumes.sweep(now_ms, &mut mirror.due);
+        cache.volumes.expire_failures(now_ms, &mut cache.dirty);
         let owners = self
             .workloads
             .keys()
             .filter_map(|(_, workload)| GangKey::parse(workload));
         let identities = BTreeSet::from_iter(owners.map(|key| key.identity));
-        mirror
+        cache
             .results
             .sweep(now_ms, |identity| identities.contains(identity));
-        self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
-        self.whole_sizes
-            .retain(|(id, _), _| mirror.gangs.of(id).next().is_some());
-        self.ahead.retain(|_, own| mirror.waiting.contains(&own.0));
-        self.tried.retain(|uid| mirror.waiting.contains(uid));
+        self.pod_errors
+            .retain(|uid, _| cache.pods.contains_key(uid));
+        self.complete_sizes
+            .retain(|(id, _), _| cache.gangs.lookup(id).next().is_some());
+        self.last_serial
+            .retain(|_, entry| cache.pending.contains(&entry.0));
+        self.dry_run_passed
+            .retain(|uid| cache.pending.contains(uid));
         let unused = self
             .selectors
-            .extract_if(.., |_, own| own.1 + SELECTOR_MS <= now_ms);
-        mirror.due.all_nodes |= unused.count() > 0;
+            .extract_if(.., |_, entry| entry.1 + SELECTOR_TTL_MS <= now_ms);
+        cache.dirty.all_nodes |= unused.count() > 0;
         let used = BTreeSet::from_iter(
             self.selectors
                 .values()
-                .flat_map(|(selector, _)| &selector.ties.repelled_by),
+                .flat_map(|(selector, _)| &selector.inter_pod.repelled_by),
         );
-        mirror
-            .repelling_forms
+        cache
+            .anti_affinity_forms
             .retain(|form, terms| !terms.is_empty() || used.contains(form));
-        self.routes.retain(|id, _| self.selectors.contains_key(id));
+        self.steered_nodes
+            .retain(|id, _| self.selectors.contains_key(id));
         self.footprints
             .retain(|(id, _), _| self.jobs.contains_key(id));
-        self.silent_ms.retain(|id, _| self.jobs.contains_key(id));
-        self.strayed.retain(|id| self.jobs.contains_key(id));
+        self.idle_since_ms
+            .retain(|id, _| self.jobs.contains_key(id));
+        self.misplaced.retain(|id| self.jobs.contains_key(id));
     }
 
     /// True if the masters know owners' results, GPU slices, and what other schedulers use.
@@ -558,35 +597,40 @@ impl Bridge {
         Some((job, job.tasks.get(*rank)?))
     }
 
-    /// The same while it holds a place.
-    pub(crate) fn place_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
+    /// Like `task_of`, but only while the task holds a placement.
+    pub(crate) fn placement_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
         self.task_of(uid)
             .filter(|(_, task)| !task.node.is_empty() && !task.has_ended)
             .filter(|_| {
-                self.mirror
+                self.cache
                     .pods
                     .get(uid)
                     .is_none_or(|pod| !self.is_stuck(pod))
             })
     }
 
-    /// What was last done with this version of an object, if no watch has shown it yet.
-    pub(crate) fn under_way(&self, kind: Kind, name: Name, version: &str) -> Option<Verb> {
-        let sent = self.sent.get(&(kind, name, false))?;
+    /// Returns the last write to this version of an object, if no watch has shown its effect yet.
+    pub(crate) fn in_flight_verb(
+        &self,
+        kind: ObjectKind,
+        name: NamespacedName,
+        version: &str,
+    ) -> Option<ApiVerb> {
+        let sent = self.in_flight.get(&(kind, name, false))?;
         (sent.version == version).then_some(sent.verb)
     }
 
-    pub(crate) fn send(&mut self, mut write: Write) {
-        let key = (write.kind, write.name.clone(), write.can_wait);
+    pub(crate) fn send(&mut self, mut write: ApiCall) {
+        let key = (write.kind, write.name.clone(), write.is_informational);
         if self
-            .sent
+            .in_flight
             .get(&key)
-            .is_none_or(|sent| sent.version != write.version)
+            .is_none_or(|sent| sent.version != write.resource_version)
         {
-            self.sent.insert(
+            self.in_flight.insert(
                 key,
-                Sent {
-                    version: write.version.clone(),
+                InFlightWrite {
+                    version: write.resource_version.clone(),
                     verb: write.verb,
                     until_ms: u64::MAX,
                 },
@@ -596,8 +640,8 @@ impl Bridge {
         }
     }
 
-    pub(crate) fn stop(&mut self, job: &PodJob, kind: StopKind, mut reason: String) {
-        berth_types::host::shorten(&mut reason, 400);
+    pub(crate) fn stop_job(&mut self, job: &PodJob, kind: PodStopKind, mut reason: String) {
+        berth_types::host::truncate_utf8(&mut reason, 400);
         self.report.stops.push(PodStop {
             job: job.id,
             epoch: job.epoch,
@@ -607,75 +651,82 @@ impl Bridge {
     }
 }
 
-/// What makes masters forget all pods and kubelets. Pods that run go on, without their places.
-pub fn forget(work: &PodWork) -> Vec<PodReport> {
+/// Builds the reports that make the masters forget all pods and kubelets. Running pods continue without placements.
+pub fn removal_reports(work: &PodSync) -> Vec<PodReport> {
     let nodes = work.nodes.iter().filter(|node| node.kubelet.is_some());
     let mut report = PodReport {
         kubelets: nodes.map(|node| (node.name.clone(), None)).collect(),
         ..PodReport::default()
     };
-    for own in &work.jobs {
-        let (job, epoch) = (own.id, own.epoch);
-        if own.owner_result == Some(OwnerResult::Pending) {
+    for pod_job in &work.jobs {
+        let (job, epoch) = (pod_job.id, pod_job.epoch);
+        if pod_job.owner_result == Some(OwnerResult::Pending) {
             report.owner_results.insert(job, OwnerResult::Unknown);
         }
         report.stops.push(PodStop {
             job,
             epoch,
-            kind: StopKind::Withdraw,
+            kind: PodStopKind::Withdraw,
             reason: "the bridge was removed".into(),
         });
-        report
-            .tasks
-            .extend((0..own.tasks.len() as u32).map(Rank).map(|rank| PodNews {
-                uid: String::new(),
-                key: TaskKey { job, epoch, rank },
-                step: PodStep::Left,
-                at_ms: None,
-                reason: String::new(),
-            }));
+        report.tasks.extend(
+            (0..pod_job.tasks.len() as u32)
+                .map(Rank)
+                .map(|rank| PodUpdate {
+                    uid: String::new(),
+                    key: TaskKey { job, epoch, rank },
+                    step: PodTransition::Left,
+                    at_ms: None,
+                    reason: String::new(),
+                }),
+        );
     }
-    in_parts(report)
+    split_report(report)
 }
 
-fn in_parts(whole: PodReport) -> Vec<PodReport> {
-    fn room<'p>(
+/// Splits a report into parts of about `MAX_REPORT_BYTES`, using an estimated size for each item.
+fn split_report(report: PodReport) -> Vec<PodReport> {
+    fn part_for<'p>(
         parts: &'p mut Vec<PodReport>,
-        left: &mut usize,
+        free_bytes: &mut usize,
         bytes: usize,
     ) -> &'p mut PodReport {
-        if bytes > *left {
+        if bytes > *free_bytes {
             parts.push(PodReport::default());
-            *left = REPORT_BYTES;
+            *free_bytes = MAX_REPORT_BYTES;
         }
-        *left = left.saturating_sub(bytes);
+        *free_bytes = free_bytes.saturating_sub(bytes);
         parts.last_mut().expect("nothing is left before the first")
     }
-    let (mut parts, mut left) = (Vec::new(), 0);
-    for node in whole.kubelets {
-        let selectors = node.1.as_ref().map_or(0, |own| own.selectors.len());
-        room(&mut parts, &mut left, 1_200 + 10 * selectors)
+    let (mut parts, mut free_bytes) = (Vec::new(), 0);
+    for node in report.kubelets {
+        let selectors = node.1.as_ref().map_or(0, |kubelet| kubelet.selectors.len());
+        part_for(&mut parts, &mut free_bytes, 1_200 + 10 * selectors)
             .kubelets
             .push(node);
     }
-    for stop in whole.stops {
-        room(&mut parts, &mut left, 500).stops.push(stop);
+    for stop in report.stops {
+        part_for(&mut parts, &mut free_bytes, 500).stops.push(stop);
     }
-    for takeover in whole.takeovers {
-        room(&mut parts, &mut left, 600).takeovers.push(takeover);
+    for takeover in report.takeovers {
+        part_for(&mut parts, &mut free_bytes, 600)
+            .takeovers
+            .push(takeover);
     }
-    for (job, is_protected) in whole.protected {
-        room(&mut parts, &mut left, 20)
+    for (job, is_protected) in report.protected {
+        part_for(&mut parts, &mut free_bytes, 20)
             .protected
             .insert(job, is_protected);
     }
-    for (job, result) in whole.owner_results {
-        room(&mut parts, &mut left, 20)
+    for (job, result) in report.owner_results {
+        part_for(&mut parts, &mut free_bytes, 20)
             .owner_results
             .insert(job, result);
     }
-    for news in whole.tasks {
-        room(&mut parts, &mut left, 500).tasks.push(news);
+    for update in report.tasks {
+        part_for(&mut parts, &mut free_bytes, 500)
+            .tasks
+            .push(update);
     }
     parts
 }

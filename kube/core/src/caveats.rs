@@ -1,36 +1,38 @@
-//! What kube-scheduler or a quota would have checked for a binding, and Berth has not. The pod gets an event.
+//! Lists the checks that kube-scheduler or a quota would apply to a binding but Berth does not. They are reported in an
+//! event on the pod.
 
 use crate::Bridge;
-use crate::read::Kind;
-use crate::read::node::Node;
+use crate::read::ObjectKind;
+use crate::read::node::KubeNode;
 use crate::read::pod::Pod;
 
 impl Bridge {
-    /// Each with advice.
+    /// Returns a message for each skipped check, with advice.
     pub(crate) fn caveats(&self, pod: &Pod) -> Vec<String> {
         let mut caveats = Vec::new();
         if !self.charges_slices()
-            && (self.takes_replicas(pod) || self.settings.has_renamed_replicas(&pod.load.amounts))
+            && (self.requests_replicas(pod)
+                || self.settings.has_renamed_replicas(&pod.load.amounts))
         {
             caveats.push("GPU quotas, limits and budgets, since it gets time-sliced or MPS replicas (a ResourceQuota limits those)".into());
         }
         let node = self
-            .place_of(&pod.uid)
-            .and_then(|(_, task)| self.mirror.nodes.get(&task.node));
-        if let Some(key) = node.and_then(|node| pod.wish.rules.untolerated_preference(node)) {
+            .placement_of(&pod.uid)
+            .and_then(|(_, task)| self.cache.nodes.get(&task.node));
+        if let Some(key) = node.and_then(|node| pod.request.rules.untolerated_soft_taint(node)) {
             caveats.push(format!(
                 "its node's taint {key}:PreferNoSchedule (use NoSchedule)"
             ));
         }
-        if node.is_some_and(|node| self.may_be_repelled(pod, node)) {
+        if node.is_some_and(|node| self.may_violate_anti_affinity(pod, node)) {
             caveats.push("a nearby pod's podAntiAffinity, which selects namespaces by label (list the namespaces there)".into());
         }
         let is_split = pod
             .gang()
-            .is_some_and(|gang| matches!(gang.kind, Kind::LeaderWorkerSet | Kind::Job));
+            .is_some_and(|gang| matches!(gang.kind, ObjectKind::LeaderWorkerSet | ObjectKind::Job));
         if is_split
             && self
-                .mirror
+                .cache
                 .hints_of(pod)
                 .any(|hints| hints.has_group_topology)
         {
@@ -39,22 +41,22 @@ impl Bridge {
                     .into(),
             );
         }
-        caveats.extend(self.mirror.volumes.caveats(pod).map(String::from));
+        caveats.extend(self.cache.volumes.caveats(pod).map(String::from));
         caveats
     }
 
-    /// True if the labels of its namespace decide whether a bound pod's anti-affinity rules out the node.
-    fn may_be_repelled(&self, pod: &Pod, node: &Node) -> bool {
-        let mirror = &self.mirror;
-        mirror
-            .repelling
+    /// Returns true if a bound pod's anti-affinity may exclude `node`, depending on the labels of `pod`'s namespace.
+    fn may_violate_anti_affinity(&self, pod: &Pod, node: &KubeNode) -> bool {
+        let cache = &self.cache;
+        cache
+            .bound_anti_affinity
             .keys()
-            .filter(|term| term.may_mean(pod.load.looks()))
+            .filter(|term| term.may_match(pod.load.labels()))
             .any(|term| {
-                let mut domains = mirror.repelling.of(term).filter_map(|uid| {
-                    mirror
+                let mut domains = cache.bound_anti_affinity.lookup(term).filter_map(|uid| {
+                    cache
                         .nodes
-                        .get(&mirror.pods.get(uid)?.node)?
+                        .get(&cache.pods.get(uid)?.node)?
                         .domain(&term.key)
                 });
                 domains.any(|domain| node.domain(&term.key) == Some(domain))

@@ -5,44 +5,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::Bridge;
-use crate::job::Seat;
-use crate::read::Name;
-use crate::read::cel::Scalar;
-use crate::read::claim::{Claim, Request};
-use crate::read::node::{Device, DeviceId};
+use crate::job::TaskPod;
+use crate::read::NamespacedName;
+use crate::read::cel::CelValue;
+use crate::read::claim::{DeviceRequest, ResourceClaim};
+use crate::read::node::{DeviceId, DraDevice};
 use crate::read::pod::Pod;
 
 /// The devices of one claim, each with the name of its request.
-pub(crate) type Picks = Vec<(String, DeviceId)>;
+pub(crate) type DevicePicks = Vec<(String, DeviceId)>;
 
-/// Devices that were chosen for claims, and count as taken before a watch shows that. By node, and then by the pod's UID.
-pub(crate) type Chosen = BTreeMap<String, BTreeMap<String, BTreeMap<Name, Picks>>>;
+/// Devices chosen for claims, by node and then by pod UID. They count as taken before a watch shows the allocation.
+pub(crate) type ChosenDevices =
+    BTreeMap<String, BTreeMap<String, BTreeMap<NamespacedName, DevicePicks>>>;
 
 /// The devices of one node.
-pub(crate) struct Stock<'b> {
+pub(crate) struct DeviceInventory<'b> {
     bridge: &'b Bridge,
-    all: Vec<&'b Device>,
+    devices: Vec<&'b DraDevice>,
     taken: BTreeSet<&'b DeviceId>,
     agent_has_gpus: bool,
 }
 
-impl<'b> Stock<'b> {
-    fn matching(&self, request: &Request) -> Vec<&'b Device> {
-        let class = self.bridge.mirror.classes.get(&request.class);
+impl<'b> DeviceInventory<'b> {
+    fn matching(&self, request: &DeviceRequest) -> Vec<&'b DraDevice> {
+        let class = self.bridge.cache.classes.get(&request.class);
         let Some(Ok(filters)) = class.map(|class| &class.filters) else {
             return Vec::new();
         };
-        let matches = |device: &&Device| {
+        let matches = |device: &&DraDevice| {
             filters
                 .iter()
                 .chain(&request.filters)
-                .all(|filter| filter.selects(&device.facts))
+                .all(|filter| filter.selects(&device.properties))
         };
-        self.all.iter().copied().filter(matches).collect()
+        self.devices.iter().copied().filter(matches).collect()
     }
 
     /// True if the masters may give this device, or the GPU that it is part of, to a job.
-    fn overlaps_gpu(&self, device: &Device) -> bool {
+    fn overlaps_gpu(&self, device: &DraDevice) -> bool {
         device.id.driver == self.bridge.settings.driver
             && (self.agent_has_gpus || !device.is_vfio)
             && self
@@ -50,11 +51,14 @@ impl<'b> Stock<'b> {
                 .any(|gpu| device.overlaps(gpu) || device.uuid.is_empty())
     }
 
-    fn gpus(&self) -> impl Iterator<Item = &'b Device> {
-        self.all.iter().copied().filter(|device| device.is_whole)
+    fn gpus(&self) -> impl Iterator<Item = &'b DraDevice> {
+        self.devices
+            .iter()
+            .copied()
+            .filter(|device| device.is_whole_gpu)
     }
 
-    fn is_taken(&self, device: &Device) -> bool {
+    fn is_taken(&self, device: &DraDevice) -> bool {
         self.taken.contains(&device.id)
             || device.is_vfio
                 && self
@@ -62,16 +66,17 @@ impl<'b> Stock<'b> {
                     .any(|gpu| device.overlaps(gpu) && self.taken.contains(&gpu.id))
     }
 
-    /// The first alternative of a request for whole GPUs that holds whichever of them the masters choose.
+    /// Returns the first alternative of a whole-GPU request that matches every GPU of the node, since the masters may
+    /// choose any.
     pub(crate) fn gpu_alternative<'r>(
         &self,
-        request: &'r Request,
-    ) -> Result<&'r Request, &'static str> {
-        let selects = |request: &Request, gpu: &Device| {
+        request: &'r DeviceRequest,
+    ) -> Result<&'r DeviceRequest, &'static str> {
+        let selects = |request: &DeviceRequest, gpu: &DraDevice| {
             request
                 .filters
                 .iter()
-                .all(|filter| filter.selects(&gpu.facts))
+                .all(|filter| filter.selects(&gpu.properties))
         };
         match request
             .alternatives()
@@ -92,7 +97,7 @@ impl<'b> Stock<'b> {
         }
     }
 
-    fn shortage(&self, request: &Request, matching: &[&Device]) -> String {
+    fn shortage_reason(&self, request: &DeviceRequest, matching: &[&DraDevice]) -> String {
         let class = &request.class;
         if matching.is_empty() {
             format!(
@@ -124,14 +129,14 @@ impl<'b> Stock<'b> {
         }
     }
 
-    /// Picks for one value of the claim's shared attribute.
+    /// Picks devices whose shared attribute has the value `shared`.
     fn pick(
         &self,
-        wants: &[(&Request, Vec<&'b Device>)],
-        shared: Option<&Scalar>,
+        candidates: &[(&DeviceRequest, Vec<&'b DraDevice>)],
+        shared: Option<&CelValue>,
     ) -> Result<Vec<(String, &'b DeviceId)>, String> {
         let mut picks: Vec<(String, &DeviceId)> = Vec::new();
-        for (request, matching) in wants {
+        for (request, matching) in candidates {
             let free = matching.iter().filter(|device| {
                 let is_taken =
                     self.is_taken(device) || picks.iter().any(|pick| *pick.1 == device.id);
@@ -139,15 +144,16 @@ impl<'b> Stock<'b> {
                     || device.is_withheld
                     || device.is_divisible
                     || self.overlaps_gpu(device))
-                    && (request.shared_attribute.as_ref())
-                        .is_none_or(|path| shared.is_some() && device.facts.get(path) == shared)
+                    && (request.shared_attribute.as_ref()).is_none_or(|path| {
+                        shared.is_some() && device.properties.get(path) == shared
+                    })
             });
             let count = request
                 .count
                 .map_or(matching.len().max(1), |count| count as usize);
             let found = Vec::from_iter(free.take(count));
             if found.len() < count {
-                return Err(self.shortage(request, matching));
+                return Err(self.shortage_reason(request, matching));
             }
             picks.extend(
                 found
@@ -158,43 +164,51 @@ impl<'b> Stock<'b> {
         Ok(picks)
     }
 
-    /// Takes the devices for one claim.
-    pub(crate) fn take(&mut self, requests: &[Request]) -> Result<Picks, String> {
-        self.take_first(
+    /// Allocates one claim's devices other than whole GPUs.
+    pub(crate) fn allocate(&mut self, requests: &[DeviceRequest]) -> Result<DevicePicks, String> {
+        self.allocate_first(
             &[],
             &Vec::from_iter(requests.iter().filter(|request| !request.is_gpu)),
         )
     }
 
-    /// Tries the alternatives of the `open` requests in order. An error is that of the last.
-    fn take_first(&mut self, settled: &[&Request], open: &[&Request]) -> Result<Picks, String> {
-        let [next, rest @ ..] = open else {
-            return self.take_exactly(settled);
+    /// Tries the alternatives of the `remaining` requests in order. If all fail, returns the last error.
+    fn allocate_first(
+        &mut self,
+        settled: &[&DeviceRequest],
+        remaining: &[&DeviceRequest],
+    ) -> Result<DevicePicks, String> {
+        let [next, rest @ ..] = remaining else {
+            return self.allocate_exact(settled);
         };
         let mut result = Err(String::new());
         for alternative in next.alternatives() {
-            result = result.or_else(|_| self.take_first(&[settled, &[alternative]].concat(), rest));
+            result =
+                result.or_else(|_| self.allocate_first(&[settled, &[alternative]].concat(), rest));
         }
         result
     }
 
     /// The request with the fewest candidates chooses first.
-    fn take_exactly(&mut self, requests: &[&Request]) -> Result<Picks, String> {
-        let mut wants = Vec::from_iter(
+    fn allocate_exact(&mut self, requests: &[&DeviceRequest]) -> Result<DevicePicks, String> {
+        let mut candidates = Vec::from_iter(
             requests
                 .iter()
                 .map(|request| (*request, self.matching(request))),
         );
-        wants.sort_by_key(|(_, matching)| matching.len());
+        candidates.sort_by_key(|(_, matching)| matching.len());
         let path = requests
             .iter()
             .find_map(|request| request.shared_attribute.as_ref());
-        let values =
-            BTreeSet::from_iter(self.all.iter().filter_map(|device| device.facts.get(path?)));
+        let values = BTreeSet::from_iter(
+            self.devices
+                .iter()
+                .filter_map(|device| device.properties.get(path?)),
+        );
         let agreed = values
             .into_iter()
-            .find_map(|value| self.pick(&wants, Some(value)).ok());
-        let picks = agreed.map_or_else(|| self.pick(&wants, None), Ok)?;
+            .find_map(|value| self.pick(&candidates, Some(value)).ok());
+        let picks = agreed.map_or_else(|| self.pick(&candidates, None), Ok)?;
         self.taken.extend(picks.iter().map(|pick| pick.1));
         Ok(picks
             .into_iter()
@@ -202,44 +216,48 @@ impl<'b> Stock<'b> {
             .collect())
     }
 
-    /// Takes the devices for all claims of a pod, or says why it cannot.
-    pub(crate) fn lacks<'c>(
+    /// Allocates the devices for all of a pod's claims, and returns the reason if that fails.
+    pub(crate) fn allocation_error<'c>(
         &mut self,
-        mut claims: impl Iterator<Item = &'c Arc<[Request]>> + Clone,
+        mut claims: impl Iterator<Item = &'c Arc<[DeviceRequest]>> + Clone,
     ) -> Option<String> {
-        let mut of_gpus = claims
+        let mut gpu_requests = claims
             .clone()
             .flat_map(|requests| requests.iter())
             .filter(|request| request.is_gpu);
-        if let Some(why) = of_gpus.find_map(|request| self.gpu_alternative(request).err()) {
-            return Some(why.into());
+        if let Some(reason) = gpu_requests.find_map(|request| self.gpu_alternative(request).err()) {
+            return Some(reason.into());
         }
-        claims.find_map(|requests| self.take(requests).err())
+        claims.find_map(|requests| self.allocate(requests).err())
     }
 }
 
 impl Bridge {
-    /// A node's devices. Those of pods that Berth has placed count as free, unless `is_current`.
-    pub(crate) fn stock(&self, node: &String, is_current: bool) -> Stock<'_> {
-        let all = self.published(node);
-        let held = all.iter().filter(|device| match is_current {
-            true => self.mirror.allocated.of(&device.id).next().is_some(),
+    /// Returns a node's devices. Those of pods that Berth has placed count as taken only with `include_placed`.
+    pub(crate) fn device_inventory(
+        &self,
+        node: &String,
+        include_placed: bool,
+    ) -> DeviceInventory<'_> {
+        let devices = self.published_devices(node);
+        let allocated = devices.iter().filter(|device| match include_placed {
+            true => self.cache.allocated.lookup(&device.id).next().is_some(),
             false => self.is_claimed_by_others(device),
         });
         let pods = self
-            .chosen
+            .chosen_devices
             .get(node)
-            .filter(|_| is_current)
+            .filter(|_| include_placed)
             .into_iter()
             .flat_map(BTreeMap::values);
         let chosen = pods
             .flat_map(BTreeMap::values)
             .flatten()
             .map(|pick| &pick.1);
-        let taken = held.map(|device| &device.id).chain(chosen).collect();
-        Stock {
+        let taken = allocated.map(|device| &device.id).chain(chosen).collect();
+        DeviceInventory {
             bridge: self,
-            all,
+            devices,
             taken,
             agent_has_gpus: self
                 .agents
@@ -248,42 +266,42 @@ impl Bridge {
         }
     }
 
-    /// What a claim is to get on a node besides GPUs.
-    pub(crate) fn picks(
+    /// Returns the devices other than GPUs that a claim is to get on `node`.
+    pub(crate) fn picks_for_claim(
         &self,
         pod: &Pod,
         node: &String,
-        name: &Name,
-        requests: &[Request],
-    ) -> Result<Picks, String> {
+        name: &NamespacedName,
+        requests: &[DeviceRequest],
+    ) -> Result<DevicePicks, String> {
         match self
-            .chosen
+            .chosen_devices
             .get(node)
             .and_then(|pods| pods.values().find_map(|claims| claims.get(name)))
         {
             Some(picks) => Ok(picks.clone()),
             None if requests.iter().all(|request| request.is_gpu) => Ok(Vec::new()),
-            None => match self.place_of(&pod.uid) {
-                Some((job, task)) if !task.pod.is_late => {
-                    self.unreserved_stock(node, Some(job.id)).take(requests)
-                }
-                _ => self.stock(node, true).take(requests),
+            None => match self.placement_of(&pod.uid) {
+                Some((job, task)) if !task.pod.is_late => self
+                    .unreserved_devices(node, Some(job.id))
+                    .allocate(requests),
+                _ => self.device_inventory(node, true).allocate(requests),
             },
         }
     }
 
     /// True if a bound pod has the claim.
-    fn is_in_use(&self, claim: &Claim) -> bool {
+    fn is_in_use(&self, claim: &ResourceClaim) -> bool {
         claim
-            .users
+            .reserved_for
             .iter()
-            .filter_map(|uid| self.mirror.pods.get(uid))
+            .filter_map(|uid| self.cache.pods.get(uid))
             .any(|user| !user.node.is_empty())
     }
 
     fn choose_for(&mut self, pod: &Pod, node: &String) -> Result<(), String> {
         for name in pod.claim_names() {
-            let claim = self.mirror.claims.get(&name);
+            let claim = self.cache.claims.get(&name);
             let Some(claim) = claim.filter(|claim| {
                 !self.is_in_use(claim)
                     && claim
@@ -295,18 +313,18 @@ impl Bridge {
             };
             let picks = match claim.devices {
                 Some(_) => Vec::new(),
-                None => self.picks(pod, node, &name, claim.supported_requests())?,
+                None => self.picks_for_claim(pod, node, &name, claim.supported_requests())?,
             };
             // Another scheduler may have allocated the same device at the same time.
-            let here = self.published(node);
+            let published = self.published_devices(node);
             let mut devices = claim
                 .devices
                 .iter()
                 .flatten()
                 .chain(picks.iter().map(|pick| &pick.1));
             let is_lost = |id: &&DeviceId| {
-                self.mirror.allocated.of(id).any(|other| *other != name)
-                    || here.iter().all(|device| device.id != **id)
+                self.cache.allocated.lookup(id).any(|other| *other != name)
+                    || published.iter().all(|device| device.id != **id)
             };
             if let Some(id) = devices.find(is_lost) {
                 return Err(format!(
@@ -315,23 +333,27 @@ impl Bridge {
                 ));
             }
             if !picks.is_empty() {
-                let pods = self.chosen.entry(node.clone()).or_default();
+                let pods = self.chosen_devices.entry(node.clone()).or_default();
                 pods.entry(pod.uid.clone()).or_default().insert(name, picks);
             }
         }
         Ok(())
     }
 
-    /// Chooses the devices of placed pods. It tries all nodes, so that the next attempt avoids all that lack some.
-    pub(crate) fn choose_devices(&mut self, seats: &[Seat]) -> Result<(), String> {
+    /// Chooses the devices of placed pods. Continues after a failure, so that the next attempt avoids every node that
+    /// lacks devices.
+    pub(crate) fn choose_devices(&mut self, placed: &[TaskPod]) -> Result<(), String> {
         let (mut result, mut served) = (Ok(()), BTreeSet::new());
-        for (task, pod) in seats.iter().filter(|(_, pod)| !pod.wish.claims.is_empty()) {
-            self.leave_room_for_sharers(pod, task)?;
+        for (task, pod) in placed
+            .iter()
+            .filter(|(_, pod)| !pod.request.claims.is_empty())
+        {
+            self.check_capacity_for_sharers(pod, task)?;
             match self.choose_for(pod, &task.node) {
                 Ok(()) => _ = served.insert(&task.node),
-                Err(why) => {
-                    self.crowd(task, served.contains(&task.node));
-                    result = Err(format!("node {}: {why}", task.node));
+                Err(reason) => {
+                    self.avoid_node(task, served.contains(&task.node));
+                    result = Err(format!("node {}: {reason}", task.node));
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Why a pod waits, as `kubectl describe pod` shows it. Told at sweeps, so that most pods are bound before anything is written.
+//! Explains why a pod is pending, for `kubectl describe pod`. Explanations are written only during sweeps, so most pods
+//! are bound before they get one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,35 +9,34 @@ use berth_types::{ApiError, JobId, JobSpec};
 
 use crate::Bridge;
 use crate::read::pod::Pod;
-use crate::write::{Verb, Write};
+use crate::write::{ApiCall, ApiVerb};
 
 pub(crate) const WAITING: &str = "Waiting";
-/// Autoscalers add nodes for this reason, so a quota is never told by it.
+/// Cluster autoscalers add nodes for this reason, so it is never used for a quota.
 const UNSCHEDULABLE: &str = "Unschedulable";
-/// Most pods that are written to in one sweep.
-const MOST_WRITES: usize = 200;
-/// A message that differs in its numbers alone is not written more often.
-const RECOUNT_MS: u64 = 30_000;
+const MAX_WRITES_PER_SWEEP: usize = 200;
+/// The minimum interval between messages that differ only in their numbers.
+const REFRESH_INTERVAL_MS: u64 = 30_000;
 
 /// Reason and message of the condition `PodScheduled`.
 #[derive(Clone)]
-pub(crate) struct Why {
+pub(crate) struct PendingReason {
     reason: &'static str,
     pub(crate) text: String,
 }
 
 #[derive(Default)]
-pub(crate) struct Explanations {
+pub(crate) struct PodExplanations {
     pub(crate) are_due: bool,
-    /// The leader's: code and text.
+    /// The leader's reason code and text for each pending job.
     pub(crate) reasons: BTreeMap<JobId, (String, String)>,
-    /// Of this sweep, by selector: whether any node suits, and what is wrong with the others.
-    nodes: BTreeMap<u64, (bool, String)>,
-    news: Vec<(Arc<Pod>, Why)>,
+    /// The results of `node_summary` in this sweep, by selector hash.
+    node_summaries: BTreeMap<u64, (bool, String)>,
+    updates: Vec<(Arc<Pod>, PendingReason)>,
     written_ms: BTreeMap<String, u64>,
 }
 
-impl Why {
+impl PendingReason {
     pub(crate) fn waiting(text: String) -> Self {
         Self {
             reason: WAITING,
@@ -58,15 +58,15 @@ impl Why {
         }
     }
 
-    pub(crate) fn of_refusal(spec: &JobSpec, error: &ApiError) -> Self {
+    pub(crate) fn from_rejection(spec: &JobSpec, error: &ApiError) -> Self {
         let never_fits = error.reason == "JOB_NEVER_FITS";
         let by_queue = error.fields.iter().any(|(field, ..)| field == "queue");
         // The fields and their hints are those of a job file.
-        let what = match never_fits {
-            true => Vec::from_iter(error.fields.iter().map(|own| &*own.1)).join("; "),
+        let details = match never_fits {
+            true => Vec::from_iter(error.fields.iter().map(|field| &*field.1)).join("; "),
             false => error.message.clone(),
         };
-        let mut text = format!("Berth refuses it: {what}");
+        let mut text = format!("Berth refuses it: {details}");
         if error
             .fields
             .iter()
@@ -90,29 +90,31 @@ impl Why {
         }
     }
 
-    /// True if more than numbers differ from what a pod was told.
-    fn is_news(&self, pod: &Pod) -> bool {
-        let words = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
-        pod.told.0 != self.reason || words(&pod.told.1) != words(&self.text)
+    /// Returns true if this differs from the pod's current condition in more than numbers.
+    fn is_changed(&self, pod: &Pod) -> bool {
+        let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+        pod.scheduled_condition.0 != self.reason
+            || without_digits(&pod.scheduled_condition.1) != without_digits(&self.text)
     }
 }
 
 impl Bridge {
-    pub(crate) fn explain(&mut self, pod: &Arc<Pod>, why: &Why) {
-        let own = &mut self.explanations;
-        if !own.are_due
+    pub(crate) fn explain(&mut self, pod: &Arc<Pod>, pending: &PendingReason) {
+        let state = &mut self.explanations;
+        if !state.are_due
             || pod.uid.is_empty()
-            || (pod.told.0 == why.reason && pod.told.1 == why.text)
+            || (pod.scheduled_condition.0 == pending.reason
+                && pod.scheduled_condition.1 == pending.text)
         {
             return;
         }
-        if own
+        if state
             .written_ms
             .get(&pod.uid)
-            .is_none_or(|ms| ms + RECOUNT_MS <= self.now_ms)
-            || why.is_news(pod)
+            .is_none_or(|ms| ms + REFRESH_INTERVAL_MS <= self.now_ms)
+            || pending.is_changed(pod)
         {
-            own.news.push((Arc::clone(pod), why.clone()));
+            state.updates.push((Arc::clone(pod), pending.clone()));
         }
     }
 
@@ -123,42 +125,59 @@ impl Bridge {
         let nodes = Vec::from_iter(
             job.tasks
                 .iter()
-                .map(|task| self.nodes_for(task.pod.selector)),
+                .map(|task| self.node_summary(task.pod.selector)),
         );
-        let homeless = pods.iter().zip(&nodes).find(|(_, (suits, _))| !suits);
-        let (id, known) = (job.id, self.explanations.reasons.get(&job.id).cloned());
-        for (pod, (_, others)) in pods.iter().zip(&nodes) {
-            let (reason, text) = match (homeless, &known) {
-                (Some((pod, (_, all))), _) => (
+        let unmatched = pods
+            .iter()
+            .zip(&nodes)
+            .find(|(_, (has_match, _))| !has_match);
+        let (id, job_reason) = (job.id, self.explanations.reasons.get(&job.id).cloned());
+        for (pod, (_, details)) in pods.iter().zip(&nodes) {
+            let (reason, text) = match (unmatched, &job_reason) {
+                (Some((pod, (_, mismatches))), _) => (
                     UNSCHEDULABLE,
-                    format!("job {id} waits: no node suits pod {}{all}", pod.name),
+                    format!("job {id} waits: no node suits pod {}{mismatches}", pod.name),
                 ),
                 (None, Some((code, text))) if code != "None" => {
-                    let lacks_room = ["Resources", "Priority", "ReqNodeNotAvail", "BadConstraints"]
-                        .contains(&code.as_str());
+                    let lacks_capacity =
+                        ["Resources", "Priority", "ReqNodeNotAvail", "BadConstraints"]
+                            .contains(&code.as_str());
                     let text = format!(
-                        "job {id} waits: {code}: {text}{others}. `berth why {id}` has more"
+                        "job {id} waits: {code}: {text}{details}. `berth why {id}` has more"
                     );
-                    (if lacks_room { UNSCHEDULABLE } else { WAITING }, text)
+                    (
+                        if lacks_capacity {
+                            UNSCHEDULABLE
+                        } else {
+                            WAITING
+                        },
+                        text,
+                    )
                 }
                 _ => return,
             };
-            self.explain(pod, &Why { reason, text });
+            self.explain(pod, &PendingReason { reason, text });
         }
     }
 
-    /// Adds an event about all that a pod asks for in vain, to its binding and to the first reason that it is told.
-    pub(crate) fn warn_of_ignored(&self, write: &mut Write) {
-        let is_due =
-            |pod: &&Arc<Pod>| write.verb == Verb::Bind || (write.can_wait && pod.told.0.is_empty());
-        let Some(pod) = self.mirror.pods.get(&write.pod).filter(is_due) else {
+    /// Attaches an event that lists the pod's ignored settings to its binding, and to its first explanation.
+    pub(crate) fn warn_of_ignored(&self, write: &mut ApiCall) {
+        let is_due = |pod: &&Arc<Pod>| {
+            write.verb == ApiVerb::Bind
+                || (write.is_informational && pod.scheduled_condition.0.is_empty())
+        };
+        let Some(pod) = self.cache.pods.get(&write.pod_uid).filter(is_due) else {
             return;
         };
         let ([queue, ..], mut ignored) = (self.accounting(pod), BTreeSet::new());
         let queue = queue.as_ref().unwrap_or(&pod.namespace);
-        for hints in self.mirror.hints_of(pod) {
+        for hints in self.cache.hints_of(pod) {
             ignored.extend(hints.ignored.iter().cloned());
-            for (key, _) in hints.other_queues.iter().filter(|(_, name)| name != queue) {
+            for (key, _) in hints
+                .foreign_queues
+                .iter()
+                .filter(|(_, name)| name != queue)
+            {
                 ignored.insert(format!(
                     "{key} (the queue is {queue}; berth/queue names another)"
                 ));
@@ -166,7 +185,7 @@ impl Bridge {
         }
         let claims = pod
             .claim_names()
-            .filter_map(|name| self.mirror.claims.get(&name));
+            .filter_map(|name| self.cache.claims.get(&name));
         if claims
             .flat_map(|claim| claim.supported_requests())
             .any(|request| request.has_tolerations)
@@ -176,10 +195,10 @@ impl Bridge {
         }
         if !ignored.is_empty() {
             let mut message = format!("no effect in Berth: {}", Vec::from_iter(ignored).join("; "));
-            berth_types::host::shorten(&mut message, 1_000);
+            berth_types::host::truncate_utf8(&mut message, 1_000);
             write.add_event("NoEffect", &message, self.now_ms);
         }
-        if write.verb == Verb::Bind
+        if write.verb == ApiVerb::Bind
             && let caveats @ [_, ..] = &self.caveats(pod)[..]
         {
             let message = format!("not checked by Berth: {}", caveats.join("; "));
@@ -187,60 +206,61 @@ impl Bridge {
         }
     }
 
-    pub(crate) fn nodes_for(&mut self, id: u64) -> (bool, String) {
-        if let Some(known) = self.explanations.nodes.get(&id) {
-            return known.clone();
+    /// Returns whether any node matches a selector, and why the others do not.
+    pub(crate) fn node_summary(&mut self, id: u64) -> (bool, String) {
+        if let Some(cached) = self.explanations.node_summaries.get(&id) {
+            return cached.clone();
         }
-        let (mut counts, mut suits) = (BTreeMap::<String, u32>::new(), false);
-        for (name, node) in &self.mirror.nodes {
+        let (mut counts, mut has_match) = (BTreeMap::<String, u32>::new(), false);
+        for (name, node) in &self.cache.nodes {
             // Most nodes are ruled out before their pods are counted.
-            let refusal =
-                self.selectors
-                    .get(&id)
-                    .and_then(|(own, _)| match self.agents.contains_key(name) {
-                        true => own
-                            .rules
-                            .mismatch(node)
-                            .or_else(|| self.site(name)?.refusal(id, own)),
-                        false => Some("no Berth agent has this node's name".into()),
-                    });
+            let refusal = self.selectors.get(&id).and_then(|(selector, _)| {
+                match self.agents.contains_key(name) {
+                    true => selector
+                        .rules
+                        .mismatch_reason(node)
+                        .or_else(|| self.joined_node(name)?.exclusion_reason(id, selector)),
+                    false => Some("no Berth agent has this node's name".into()),
+                }
+            });
             match refusal {
-                Some(why) => *counts.entry(why).or_default() += 1,
-                None => suits = true,
+                Some(reason) => *counts.entry(reason).or_default() += 1,
+                None => has_match = true,
             }
         }
-        let told = counts.iter().take(8).map(|(why, count)| {
+        let parts = counts.iter().take(8).map(|(reason, count)| {
             format!(
-                "; {count} node{}: {why}",
+                "; {count} node{}: {reason}",
                 if *count == 1 { "" } else { "s" }
             )
         });
         self.explanations
-            .nodes
+            .node_summaries
             .entry(id)
-            .or_insert((suits, told.collect()))
+            .or_insert((has_match, parts.collect()))
             .clone()
     }
 
-    /// Who was told nothing for longest comes first.
+    /// Writes the queued explanations, starting with the pods that were updated least recently.
     pub(crate) fn write_explanations(&mut self) {
-        let (own, now_ms) = (&mut self.explanations, self.now_ms);
-        if !own.are_due {
+        let (state, now_ms) = (&mut self.explanations, self.now_ms);
+        if !state.are_due {
             return;
         }
-        own.nodes.clear();
-        own.written_ms
-            .retain(|uid, _| self.mirror.waiting.contains(uid));
-        let mut news = std::mem::take(&mut own.news);
-        news.sort_by_cached_key(|(pod, _)| own.written_ms.get(&pod.uid).copied());
-        for (pod, why) in news.into_iter().take(MOST_WRITES) {
-            let mut write = Write::unscheduled(&pod, why.reason, &why.text, now_ms);
-            if why.is_news(&pod) {
-                write = write.with_event("FailedScheduling", &why.text, now_ms);
+        state.node_summaries.clear();
+        state
+            .written_ms
+            .retain(|uid, _| self.cache.pending.contains(uid));
+        let mut updates = std::mem::take(&mut state.updates);
+        updates.sort_by_cached_key(|(pod, _)| state.written_ms.get(&pod.uid).copied());
+        for (pod, pending) in updates.into_iter().take(MAX_WRITES_PER_SWEEP) {
+            let mut write = ApiCall::unscheduled(&pod, pending.reason, &pending.text, now_ms);
+            if pending.is_changed(&pod) {
+                write = write.with_event("FailedScheduling", &pending.text, now_ms);
             }
             self.explanations.written_ms.insert(pod.uid.clone(), now_ms);
-            self.send(Write {
-                can_wait: true,
+            self.send(ApiCall {
+                is_informational: true,
                 ..write
             });
         }

@@ -1,6 +1,6 @@
 //! Constraints between pods: affinity, anti-affinity, spread and required topology.
 //!
-//! A selector's [`View`] counts the bound pods by domain, and so decides which nodes match it. Pods that are placed at the same time do
+//! A selector's [`TopologyView`] counts the bound pods by domain, and so decides which nodes match it. Pods that are placed at the same time do
 //! not see each other that way, so every placement is checked before it is bound. For the pods of one job, see [`crate::steer`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,108 +10,133 @@ use berth_types::pods::PodJob;
 use serde::{Serialize, Serializer};
 
 use crate::Bridge;
-use crate::job::Seat;
-use crate::pod_request::Selector;
-use crate::read::affinity::{Affinity, Looks, Term};
-use crate::read::hints::Together;
-use crate::read::node::{HOSTNAME, Node, WITHIN};
+use crate::job::TaskPod;
+use crate::pod_request::PodSelector;
+use crate::read::affinity::{PodAffinityRules, PodAffinityTerm, PodLabels};
+use crate::read::hints::RequiredTopology;
+use crate::read::node::{HOSTNAME, KubeNode, WITHIN_KEY_PREFIX};
 use crate::read::pod::Pod;
 use crate::read::workload::GangId;
 
 /// The part of a selector that depends on other pods.
 #[derive(Default, PartialEq, Serialize)]
-pub(crate) struct Ties {
-    pub(crate) affinity: Affinity,
-    pub(crate) together: BTreeSet<Together>,
-    /// The widened anti-affinity terms of bound pods that select this one, each followed by the terms that exempt it. That gives the pod
-    /// a selector apart from pods with other labels, which does not change as the bound pods come and go.
-    pub(crate) repelled_by: Vec<Term>,
+pub(crate) struct InterPodConstraints {
+    pub(crate) affinity: PodAffinityRules,
+    pub(crate) together: BTreeSet<RequiredTopology>,
+    /// The widened anti-affinity terms of bound pods that select this pod, each followed by the terms that exempt it.
+    /// They separate its selector from those of pods with other labels, yet stay stable as bound pods come and go.
+    pub(crate) repelled_by: Vec<PodAffinityTerm>,
     /// For each term, whether it selects the pod itself. Labels are otherwise no part of a selector.
     selects_itself: Vec<bool>,
-    /// The gang and the pod's number of unshared GPUs, if any pod of the gang has ties. No other gang then shares the selector.
-    #[serde(serialize_with = "as_text")]
+    /// The gang and the pod's number of unshared GPUs, if any pod of the gang has inter-pod constraints. No other gang then shares the selector.
+    #[serde(serialize_with = "serialize_debug")]
     pub(crate) gang: Option<(GangId, u32)>,
     /// The pod is yet to be created, so the labels that its controller adds are unknown.
     pub(crate) is_expected: bool,
 }
 
-fn as_text<S: Serializer>(gang: &Option<(GangId, u32)>, out: S) -> Result<S::Ok, S::Error> {
+fn serialize_debug<S: Serializer>(gang: &Option<(GangId, u32)>, out: S) -> Result<S::Ok, S::Error> {
     out.collect_str(&format_args!("{gang:?}"))
 }
 
-/// What is wrong with a node, and the topology key that completes the sentence.
-pub(crate) type Breach<'s> = (&'static str, &'s str);
+/// A message about a node, and the topology key that completes it.
+pub(crate) type TopologyViolation<'s> = (&'static str, &'s str);
 
-/// Where the pods are that matter to one selector.
+/// The topology domains of the pods that affect one selector.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct View {
-    /// Domains, for each affinity term and for each required topology.
-    near: Vec<BTreeSet<String>>,
-    together: Vec<BTreeSet<String>>,
-    /// Domains by topology key.
-    barred: BTreeMap<String, BTreeSet<String>>,
-    /// Pods by domain, for each spread constraint.
+pub(crate) struct TopologyView {
+    /// For each affinity term, the domains that have a matching pod.
+    affinity: Vec<BTreeSet<String>>,
+    /// For each required topology, the domains that the gang already occupies.
+    required: Vec<BTreeSet<String>>,
+    /// Domains excluded by anti-affinity, by topology key.
+    excluded: BTreeMap<String, BTreeSet<String>>,
+    /// For each spread constraint, the pod count by domain.
     spread: Vec<BTreeMap<String, u32>>,
 }
 
-impl Selector {
-    pub(crate) fn has_ties(&self) -> bool {
-        self.ties != Ties::default()
+impl PodSelector {
+    pub(crate) fn has_inter_pod_constraints(&self) -> bool {
+        self.inter_pod != InterPodConstraints::default()
     }
 
     pub(crate) fn exclusive_job(&self) -> Option<&str> {
-        self.ties.together.iter().find_map(Together::exclusive_job)
+        self.inter_pod
+            .together
+            .iter()
+            .find_map(RequiredTopology::exclusive_job)
     }
 
-    /// True if one of its affinity terms draws it to a pod of the same job. Pods that select each other do not follow a launcher that
-    /// only has their labels. A pod that is yet to be created is taken to match a term like its own.
-    pub(crate) fn is_drawn(&self, term: &Term, other: &Self) -> bool {
-        let is_unknown = (self.ties.is_expected || other.ties.is_expected)
+    /// Returns true if this pod's affinity `term` attracts it to `other`, a pod of the same job. Pods that select each
+    /// other do not follow a launcher that merely has their labels. A pod that does not exist yet is assumed to match a
+    /// term like its own.
+    pub(crate) fn has_affinity_to(&self, term: &PodAffinityTerm, other: &Self) -> bool {
+        let is_unknown = (self.inter_pod.is_expected || other.inter_pod.is_expected)
             && self.exclusive_job() == other.exclusive_job();
-        let mut keys = (other.ties.affinity.near.iter().map(|term| &term.key))
-            .chain(other.ties.together.iter().map(|together| &together.key));
+        let mut keys = (other
+            .inter_pod
+            .affinity
+            .affinity_terms
+            .iter()
+            .map(|term| &term.key))
+        .chain(
+            other
+                .inter_pod
+                .together
+                .iter()
+                .map(|topology| &topology.key),
+        );
         match keys.any(|key| *key == term.key) {
-            true => is_unknown || term.means(other.load.looks()),
-            false => term.means(other.load.looks()) && !term.means(self.load.looks()),
+            true => is_unknown || term.matches(other.load.labels()),
+            false => term.matches(other.load.labels()) && !term.matches(self.load.labels()),
         }
     }
 
-    /// For each spread constraint, the node's domain if the node counts.
-    fn spread_domains<'n>(&self, node: &'n Node) -> impl Iterator<Item = Option<&'n String>> {
-        let all = &self.ties.affinity.spread;
-        all.iter().map(move |spread| {
-            let counts = all
+    /// For each spread constraint, returns the node's domain if the node is eligible.
+    fn spread_domains<'n>(&self, node: &'n KubeNode) -> impl Iterator<Item = Option<&'n String>> {
+        let constraints = &self.inter_pod.affinity.spread;
+        constraints.iter().map(move |spread| {
+            let is_eligible = constraints
                 .iter()
                 .all(|spread| node.domain(&spread.term.key).is_some())
                 && (!spread.honours_affinity || self.rules.selects(node))
-                && (!spread.honours_taints || self.rules.untolerated(node).is_none());
-            node.domain(&spread.term.key).filter(|_| counts)
+                && (!spread.honours_taints || self.rules.untolerated_taint(node).is_none());
+            node.domain(&spread.term.key).filter(|_| is_eligible)
         })
     }
 }
 
-impl View {
-    fn bar<'t>(&mut self, terms: impl IntoIterator<Item = &'t Term>, pod: &Looks, node: &Node) {
-        for term in terms.into_iter().filter(|term| term.means(pod)) {
-            self.barred
+impl TopologyView {
+    fn exclude<'t>(
+        &mut self,
+        terms: impl IntoIterator<Item = &'t PodAffinityTerm>,
+        pod: &PodLabels,
+        node: &KubeNode,
+    ) {
+        for term in terms.into_iter().filter(|term| term.matches(pod)) {
+            self.excluded
                 .entry(term.key.clone())
                 .or_default()
                 .extend(node.domain(&term.key).cloned());
         }
     }
 
-    fn count(
+    fn count_pod(
         &mut self,
-        selector: &Selector,
-        pod: &Looks,
-        node: &Node,
-        draws: impl Fn(&Term) -> bool,
+        selector: &PodSelector,
+        pod: &PodLabels,
+        node: &KubeNode,
+        attracts: impl Fn(&PodAffinityTerm) -> bool,
     ) {
-        let Affinity { near, spread, .. } = &selector.ties.affinity;
+        let PodAffinityRules {
+            affinity_terms: near,
+            spread,
+            ..
+        } = &selector.inter_pod.affinity;
         for (term, domains) in near
             .iter()
-            .zip(&mut self.near)
-            .filter(|(term, _)| draws(term))
+            .zip(&mut self.affinity)
+            .filter(|(term, _)| attracts(term))
         {
             domains.extend(node.domain(&term.key).cloned());
         }
@@ -121,62 +146,85 @@ impl View {
             .zip(selector.spread_domains(node))
         {
             if let Some(count) = domain.and_then(|domain| counts.get_mut(domain)) {
-                *count += u32::from(spread.term.means(pod));
+                *count += u32::from(spread.term.matches(pod));
             }
         }
     }
 
-    fn join(&mut self, selector: &Selector, node: &Node, shares: impl Fn(&Together) -> bool) {
-        let all = selector.ties.together.iter().zip(&mut self.together);
-        for (together, domains) in all.filter(|(together, _)| shares(together)) {
-            domains.extend(node.domain(&together.key).cloned());
+    fn add_required_domains(
+        &mut self,
+        selector: &PodSelector,
+        node: &KubeNode,
+        shares: impl Fn(&RequiredTopology) -> bool,
+    ) {
+        let pairs = selector.inter_pod.together.iter().zip(&mut self.required);
+        for (topology, domains) in pairs.filter(|(topology, _)| shares(topology)) {
+            domains.extend(node.domain(&topology.key).cloned());
         }
     }
 
-    /// Adds a pod of the same job. Among those, the masters enforce `berth/within`.
-    pub(crate) fn add(&mut self, selector: &Selector, other: &Selector, node: &Node) {
-        self.bar(&selector.ties.affinity.apart, other.load.looks(), node);
-        self.bar(&other.ties.affinity.apart, selector.load.looks(), node);
-        self.count(selector, other.load.looks(), node, |term| {
-            selector.is_drawn(term, other)
+    /// Adds a pod of the same job. `berth/within` is skipped, because the masters enforce it within a job.
+    pub(crate) fn add_sibling(
+        &mut self,
+        selector: &PodSelector,
+        other: &PodSelector,
+        node: &KubeNode,
+    ) {
+        self.exclude(
+            &selector.inter_pod.affinity.anti_terms,
+            other.load.labels(),
+            node,
+        );
+        self.exclude(
+            &other.inter_pod.affinity.anti_terms,
+            selector.load.labels(),
+            node,
+        );
+        self.count_pod(selector, other.load.labels(), node, |term| {
+            selector.has_affinity_to(term, other)
         });
-        self.join(selector, node, |together| {
-            !together.key.starts_with(WITHIN) && other.ties.together.contains(together)
+        self.add_required_domains(selector, node, |topology| {
+            !topology.key.starts_with(WITHIN_KEY_PREFIX)
+                && other.inter_pod.together.contains(topology)
         });
     }
 
-    /// Why one more pod of the selector cannot go to a node.
-    pub(crate) fn breach<'s>(&'s self, selector: &'s Selector, node: &Node) -> Option<Breach<'s>> {
-        let Ties {
+    /// Returns the constraint, if any, that placing one more pod of `selector` on `node` would violate.
+    pub(crate) fn violation<'s>(
+        &'s self,
+        selector: &'s PodSelector,
+        node: &KubeNode,
+    ) -> Option<TopologyViolation<'s>> {
+        let InterPodConstraints {
             affinity, together, ..
-        } = &selector.ties;
+        } = &selector.inter_pod;
         let is_in = |key: &str, domains: &BTreeSet<String>| {
             node.domain(key)
                 .is_some_and(|domain| domains.contains(domain))
         };
         let terms = affinity
-            .near
+            .affinity_terms
             .iter()
             .chain(affinity.spread.iter().map(|spread| &spread.term));
         let mut keys = terms
             .map(|term| &term.key)
-            .chain(together.iter().map(|together| &together.key));
+            .chain(together.iter().map(|topology| &topology.key));
         if let Some(key) = keys.find(|key| node.domain(key).is_none()) {
             return Some(("no topology label ", key));
         }
-        for (Together { key, .. }, domains) in together.iter().zip(&self.together) {
+        for (RequiredTopology { key, .. }, domains) in together.iter().zip(&self.required) {
             if !domains.is_empty() && !is_in(key, domains) {
                 return Some(("its labels do not put it into the gang's domain for ", key));
             }
         }
-        for (term, domains) in affinity.near.iter().zip(&self.near) {
-            let is_first = domains.is_empty() && selector.is_drawn(term, selector);
+        for (term, domains) in affinity.affinity_terms.iter().zip(&self.affinity) {
+            let is_first = domains.is_empty() && selector.has_affinity_to(term, selector);
             if !is_first && !is_in(&term.key, domains) {
                 return Some(("no pod that podAffinity asks for shares its ", &term.key));
             }
         }
         if let Some((key, _)) = self
-            .barred
+            .excluded
             .iter()
             .find(|(key, domains)| is_in(key, domains))
         {
@@ -187,13 +235,13 @@ impl View {
             .iter()
             .zip(&self.spread)
             .find_map(|(spread, counts)| {
-                let here = counts.get(node.domain(&spread.term.key)?)?
-                    + u32::from(spread.term.means(selector.load.looks()));
-                let least = here
+                let with_pod = counts.get(node.domain(&spread.term.key)?)?
+                    + u32::from(spread.term.matches(selector.load.labels()));
+                let min_count = with_pod
                     .checked_sub(spread.max_skew)
-                    .filter(|least| *least > 0)?;
+                    .filter(|min_count| *min_count > 0)?;
                 let is_skewed = counts.len() < spread.min_domains
-                    || counts.values().any(|count| *count < least);
+                    || counts.values().any(|count| *count < min_count);
                 is_skewed.then_some((
                     "it would exceed the maxSkew of topologySpreadConstraints by ",
                     &*spread.term.key,
@@ -204,79 +252,89 @@ impl View {
 
 impl Bridge {
     /// The required topologies of a pod and its owner. Pods that share a claim share a node.
-    fn together(&self, pod: &Pod) -> BTreeSet<Together> {
-        let all = self
-            .mirror
+    fn required_topologies(&self, pod: &Pod) -> BTreeSet<RequiredTopology> {
+        let hinted = self
+            .cache
             .hints_of(pod)
-            .flat_map(|hints| &hints.together)
+            .flat_map(|hints| &hints.topologies)
             .cloned();
         let shared = pod
-            .wish
+            .request
             .claims
             .iter()
             .flatten()
             .filter(|name| self.is_shared_in_gang(pod, name));
-        let by_claims = shared.map(|name| Together {
+        let by_claims = shared.map(|name| RequiredTopology {
             key: HOSTNAME.into(),
             set: Some(format!("ResourceClaim {name}")),
         });
-        all.chain(by_claims)
-            .map(|Together { key, set }| Together {
+        hinted
+            .chain(by_claims)
+            .map(|RequiredTopology { key, set }| RequiredTopology {
                 key,
                 set: set.or_else(|| Some(pod.role().into())),
             })
             .collect()
     }
 
-    pub(crate) fn ties_of(&self, pod: &Pod, gpus: u32) -> Ties {
-        let together = self.together(pod);
-        let is_tied = |gang: &&GangId| {
-            pod.has_ties() || !together.is_empty() || self.mirror.tied.of(gang).next().is_some()
+    pub(crate) fn inter_pod_constraints(&self, pod: &Pod, gpus: u32) -> InterPodConstraints {
+        let together = self.required_topologies(pod);
+        let is_constrained = |gang: &&GangId| {
+            pod.has_inter_pod_constraints()
+                || !together.is_empty()
+                || self.cache.constrained.lookup(gang).next().is_some()
         };
-        let gang = pod.gang().filter(is_tied).map(|gang| (gang.clone(), gpus));
+        let gang = pod
+            .gang()
+            .filter(is_constrained)
+            .map(|gang| (gang.clone(), gpus));
         // A selector that changes costs its job its queue position, and these are distinct enough already.
-        let is_distinct = gang.is_some() || !pod.affinity.apart.is_empty();
-        let looks = pod.load.looks();
+        let is_distinct = gang.is_some() || !pod.affinity.anti_terms.is_empty();
+        let labels = pod.load.labels();
         let forms = self
-            .mirror
-            .repelling_forms
+            .cache
+            .anti_affinity_forms
             .iter()
-            .filter(|(form, _)| !is_distinct && form.means(looks));
+            .filter(|(form, _)| !is_distinct && form.matches(labels));
         let repelling = forms.flat_map(|(form, terms)| {
-            std::iter::once(form).chain(terms.iter().filter(|term| !term.means(looks)))
+            std::iter::once(form).chain(terms.iter().filter(|term| !term.matches(labels)))
         });
-        Ties {
+        InterPodConstraints {
             affinity: pod.affinity.clone(),
             together,
             selects_itself: pod
                 .affinity
                 .terms()
-                .map(|term| term.means(pod.load.looks()))
+                .map(|term| term.matches(pod.load.labels()))
                 .collect(),
             repelled_by: repelling.cloned().collect(),
-            is_expected: pod.uid.is_empty() && (gang.is_some() || pod.has_ties()),
+            is_expected: pod.uid.is_empty() && (gang.is_some() || pod.has_inter_pod_constraints()),
             gang,
         }
     }
 
-    /// Counts the bound pods, and `coming` with their nodes.
-    pub(crate) fn view(&self, selector: &Selector, coming: &[(&Pod, &String)]) -> View {
+    /// Builds a selector's view from the bound pods and the `assumed` ones.
+    pub(crate) fn topology_view(
+        &self,
+        selector: &PodSelector,
+        assumed: &[(&Pod, &String)],
+    ) -> TopologyView {
         let (
-            mirror,
-            Ties {
+            cache,
+            InterPodConstraints {
                 affinity,
                 together,
                 gang,
                 ..
             },
-        ) = (&self.mirror, &selector.ties);
-        let mut view = View {
-            near: vec![BTreeSet::new(); affinity.near.len()],
-            together: vec![BTreeSet::new(); together.len()],
+        ) = (&self.cache, &selector.inter_pod);
+        let mut view = TopologyView {
+            affinity: vec![BTreeSet::new(); affinity.affinity_terms.len()],
+            required: vec![BTreeSet::new(); together.len()],
             spread: vec![BTreeMap::new(); affinity.spread.len()],
-            ..View::default()
+            ..TopologyView::default()
         };
-        for node in mirror
+        for node in cache
             .nodes
             .values()
             .take_while(|_| !affinity.spread.is_empty())
@@ -286,39 +344,41 @@ impl Bridge {
             }
         }
         let gang = gang.as_ref().map(|(gang, _)| gang);
-        // Without terms, only its gang and the pods that repel it matter.
+        // Without terms, only the pod's gang and the pods whose anti-affinity selects it matter.
         let pods: Vec<_> = if affinity.terms().next().is_some() {
-            mirror.pods.values().collect()
+            cache.pods.values().collect()
         } else {
-            let terms = mirror
-                .repelling
+            let terms = cache
+                .bound_anti_affinity
                 .keys()
-                .filter(|term| term.means(selector.load.looks()));
+                .filter(|term| term.matches(selector.load.labels()));
             let uids = terms
-                .flat_map(|term| mirror.repelling.of(term))
-                .chain(gang.into_iter().flat_map(|gang| mirror.gangs.of(gang)));
-            uids.filter_map(|uid| mirror.pods.get(uid)).collect()
+                .flat_map(|term| cache.bound_anti_affinity.lookup(term))
+                .chain(gang.into_iter().flat_map(|gang| cache.gangs.lookup(gang)));
+            uids.filter_map(|uid| cache.pods.get(uid)).collect()
         };
         for (pod, node) in pods
             .into_iter()
             .map(|pod| (&**pod, &pod.node))
-            .chain(coming.iter().copied())
+            .chain(assumed.iter().copied())
         {
-            let Some(node) = mirror.nodes.get(node).filter(|_| pod.end.is_none()) else {
+            let Some(node) = cache.nodes.get(node).filter(|_| pod.termination.is_none()) else {
                 continue;
             };
-            view.bar(&affinity.apart, pod.load.looks(), node);
-            view.bar(&pod.affinity.apart, selector.load.looks(), node);
+            view.exclude(&affinity.anti_terms, pod.load.labels(), node);
+            view.exclude(&pod.affinity.anti_terms, selector.load.labels(), node);
             if !pod.is_deleting {
                 let is_sibling = gang.is_some() && pod.gang() == gang;
-                let is_bystander = |term: &Term| {
-                    is_sibling && !pod.has_ties() && term.means(selector.load.looks())
+                let is_bystander = |term: &PodAffinityTerm| {
+                    is_sibling
+                        && !pod.has_inter_pod_constraints()
+                        && term.matches(selector.load.labels())
                 };
-                view.count(selector, pod.load.looks(), node, |term| {
-                    term.means(pod.load.looks()) && !is_bystander(term)
+                view.count_pod(selector, pod.load.labels(), node, |term| {
+                    term.matches(pod.load.labels()) && !is_bystander(term)
                 });
-                view.join(selector, node, |together| {
-                    is_sibling && self.together(pod).contains(together)
+                view.add_required_domains(selector, node, |topology| {
+                    is_sibling && self.required_topologies(pod).contains(topology)
                 });
             }
         }
@@ -326,123 +386,128 @@ impl Bridge {
     }
 
     /// Recounts the views that have changed, because pods have come or gone or nodes were labelled.
-    pub(crate) fn review_views(&mut self) {
-        let (moved, all) = (
-            take(&mut self.mirror.due.moved),
-            take(&mut self.mirror.due.all_views),
+    pub(crate) fn update_topologies(&mut self) {
+        let (moved, recount_all) = (
+            take(&mut self.cache.dirty.moved),
+            take(&mut self.cache.dirty.all_topologies),
         );
-        let mut views = take(&mut self.views);
+        let mut views = take(&mut self.topologies);
         views.retain(|id, view| {
             let Some((selector, _)) = self.selectors.get(id) else {
                 return false;
             };
-            let Ties { affinity, gang, .. } = &selector.ties;
-            let matters = |pod: &Pod| {
+            let InterPodConstraints { affinity, gang, .. } = &selector.inter_pod;
+            let is_relevant = |pod: &Pod| {
                 affinity
                     .terms()
-                    .chain(&affinity.apart)
-                    .any(|term| term.means(pod.load.looks()))
+                    .chain(&affinity.anti_terms)
+                    .any(|term| term.matches(pod.load.labels()))
                     || pod
                         .affinity
-                        .apart
+                        .anti_terms
                         .iter()
-                        .any(|term| term.means(selector.load.looks()))
+                        .any(|term| term.matches(selector.load.labels()))
                     || gang
                         .as_ref()
                         .is_some_and(|(gang, _)| pod.gang() == Some(gang))
             };
-            if all || moved.iter().any(|pod| matters(pod)) {
-                let before = std::mem::replace(view, self.view(selector, &[]));
-                let has_changed = before != *view;
-                let nodes = self.mirror.nodes.values().take_while(|_| has_changed);
-                let changed = nodes
-                    .filter(|node| before.breach(selector, node) != view.breach(selector, node));
-                self.mirror
-                    .due
+            if recount_all || moved.iter().any(|pod| is_relevant(pod)) {
+                let previous = std::mem::replace(view, self.topology_view(selector, &[]));
+                let has_changed = previous != *view;
+                let nodes = self.cache.nodes.values().take_while(|_| has_changed);
+                let changed = nodes.filter(|node| {
+                    previous.violation(selector, node) != view.violation(selector, node)
+                });
+                self.cache
+                    .dirty
                     .nodes
                     .extend(changed.map(|node| node.name.clone()));
             }
             true
         });
-        self.views = views;
+        self.topologies = views;
     }
 
-    /// The pods that are about to be bound besides `seats`, with their nodes.
-    fn coming(&self, seats: &[Seat]) -> Vec<(&Pod, &String)> {
-        let uids = BTreeSet::from_iter(seats.iter().map(|(_, pod)| &pod.uid));
-        let coming = |uid: &String| {
-            let (pod, (_, task)) = (self.mirror.pods.get(uid)?, self.place_of(uid)?);
-            let is_seated =
-                !uids.contains(uid) && self.seated.of(&task.node).any(|seated| seated == uid);
-            is_seated.then_some((&**pod, &task.node))
+    /// Returns the pods other than `placed` that are about to be bound, with their nodes.
+    fn assumed_pods(&self, placed: &[TaskPod]) -> Vec<(&Pod, &String)> {
+        let uids = BTreeSet::from_iter(placed.iter().map(|(_, pod)| &pod.uid));
+        let assumed = |uid: &String| {
+            let (pod, (_, task)) = (self.cache.pods.get(uid)?, self.placement_of(uid)?);
+            let is_assumed =
+                !uids.contains(uid) && self.assumed.lookup(&task.node).any(|seated| seated == uid);
+            is_assumed.then_some((&**pod, &task.node))
         };
-        self.mirror.waiting.iter().filter_map(coming).collect()
+        self.cache.pending.iter().filter_map(assumed).collect()
     }
 
-    /// An error unless there is an order in which kube-scheduler could have bound these pods to their nodes.
-    pub(crate) fn check_ties(&self, job: &PodJob, seats: &[Seat]) -> Result<(), String> {
+    /// Fails unless kube-scheduler could have bound these pods to their nodes in some order.
+    pub(crate) fn check_inter_pod_constraints(
+        &self,
+        job: &PodJob,
+        placed: &[TaskPod],
+    ) -> Result<(), String> {
         let is_repelled = |pod: &Pod| {
-            self.mirror
-                .may_repel
+            self.cache
+                .all_anti_affinity
                 .keys()
-                .any(|term| term.means(pod.load.looks()))
+                .any(|term| term.matches(pod.load.labels()))
         };
-        if !seats
-            .iter()
-            .any(|(_, pod)| is_repelled(pod) || self.ties_of(pod, 0) != Ties::default())
-        {
+        if !placed.iter().any(|(_, pod)| {
+            is_repelled(pod) || self.inter_pod_constraints(pod, 0) != InterPodConstraints::default()
+        }) {
             return Ok(());
         }
-        let coming = self.coming(seats);
-        let (mut views, mut open) = (BTreeMap::new(), Vec::new());
-        for (task, pod) in seats {
-            let mut selector = self.demands(pod, task)?;
+        let assumed = self.assumed_pods(placed);
+        let (mut views, mut remaining) = (BTreeMap::new(), Vec::new());
+        for (task, pod) in placed {
+            let mut selector = self.current_selector(pod, task)?;
             if job.tasks.len() > 1 {
                 selector
-                    .ties
+                    .inter_pod
                     .together
-                    .retain(|together| !together.key.starts_with(WITHIN));
+                    .retain(|topology| !topology.key.starts_with(WITHIN_KEY_PREFIX));
             }
             // The placement was made for the gang's whole spread, and late pods come in any order.
             if task.pod.is_late {
-                selector.ties.affinity.spread.clear();
+                selector.inter_pod.affinity.spread.clear();
             }
-            // `seat` checks these, and has advice for a gang that cannot meet them.
+            // `check_node_fit` checks host anti-affinity, and has advice for a gang that cannot meet it.
             selector
-                .ties
+                .inter_pod
                 .affinity
-                .apart
+                .anti_terms
                 .retain(|term| term.key != HOSTNAME);
-            let id = self.hash(&selector);
-            open.extend(
-                self.mirror
+            let id = self.selector_hash(&selector);
+            remaining.extend(
+                self.cache
                     .nodes
                     .get(&task.node)
                     .map(|node| (id, node, selector)),
             );
         }
-        for (id, _, selector) in &open {
+        for (id, _, selector) in &remaining {
             views
                 .entry(*id)
-                .or_insert_with(|| (selector, self.view(selector, &coming)));
+                .or_insert_with(|| (selector, self.topology_view(selector, &assumed)));
         }
-        let mut open = Vec::from_iter(&open);
+        let mut remaining = Vec::from_iter(&remaining);
         // Pods without terms go last, so that they skew nothing.
-        open.sort_by_key(|(_, _, selector)| selector.ties.affinity.terms().next().is_none());
-        while let Some(at) = open
+        remaining
+            .sort_by_key(|(_, _, selector)| selector.inter_pod.affinity.terms().next().is_none());
+        while let Some(index) = remaining
             .iter()
-            .position(|(id, node, selector)| views[id].1.breach(selector, node).is_none())
+            .position(|(id, node, selector)| views[id].1.violation(selector, node).is_none())
         {
-            let (_, node, other) = open.remove(at);
+            let (_, node, other) = remaining.remove(index);
             views
                 .values_mut()
-                .for_each(|(selector, view)| view.add(selector, other, node));
+                .for_each(|(selector, view)| view.add_sibling(selector, other, node));
         }
-        let breach = open
+        let violation = remaining
             .first()
-            .and_then(|(id, node, selector)| Some((node, views[id].1.breach(selector, node)?)));
-        breach.map_or(Ok(()), |(node, (what, key))| {
-            Err(format!("node {}: {what}{key}", node.name))
+            .and_then(|(id, node, selector)| Some((node, views[id].1.violation(selector, node)?)));
+        violation.map_or(Ok(()), |(node, (message, key))| {
+            Err(format!("node {}: {message}{key}", node.name))
         })
     }
 }

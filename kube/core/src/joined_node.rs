@@ -1,107 +1,109 @@
-//! A node as Kubernetes and Berth see it together: which pods suit it, and what the masters are told of it.
+//! Joins a Kubernetes Node with its Berth agent, to decide which pods fit the node and to report it to the masters.
 
 use std::collections::BTreeSet;
 
 use berth_types::node::MAX_GPUS;
-use berth_types::pods::{ForeignUse, Kubelet, MAX_SELECTORS, PodNode};
+use berth_types::pods::{ForeignUsage, KubeletStatus, MAX_SELECTORS, PodNode};
 
 use crate::Bridge;
-use crate::pod_request::{Gpus, Selector};
-use crate::read::amounts::{Clash, Load};
-use crate::read::node::{Device, Node};
+use crate::pod_request::{GpuRequestMode, PodSelector};
+use crate::read::amounts::{PodConflict, PodLoad};
+use crate::read::node::{DraDevice, KubeNode};
 use crate::read::pod::Pod;
-use crate::steer::Room;
+use crate::steer::ResourceVector;
 
-const SHUNNED: &str = "it has a pod that podAntiAffinity rules out";
+const ANTI_AFFINITY_REASON: &str = "it has a pod that podAntiAffinity rules out";
 
-pub(crate) struct Site<'b> {
+pub(crate) struct JoinedNode<'b> {
     bridge: &'b Bridge,
-    pub(crate) node: &'b Node,
+    pub(crate) node: &'b KubeNode,
     agent: &'b PodNode,
-    /// A device plugin hands out its GPUs.
+    /// A device plugin allocates the node's GPUs.
     pub(crate) has_plugin: bool,
-    /// It offers [replicas](crate::replicas) under the name of whole GPUs.
+    /// The node offers [replicas](crate::replicas) under the name of whole GPUs.
     is_replicated: bool,
-    /// Of the pods that Berth has not placed.
-    others: Load,
-    /// The part of that which system pods have.
-    system: Load,
-    /// MIG devices, and GPUs as virtual machines get them.
-    parts: Vec<&'b Device>,
-    /// By the index of the GPU.
-    pub(crate) devices: Vec<Option<&'b Device>>,
+    /// The load of the pods that Berth has not placed.
+    foreign_load: PodLoad,
+    /// The part of `foreign_load` that belongs to system pods.
+    system_load: PodLoad,
+    /// MIG and VFIO devices.
+    partitions: Vec<&'b DraDevice>,
+    /// The DRA device of each GPU, by GPU index.
+    pub(crate) devices: Vec<Option<&'b DraDevice>>,
 }
 
 impl Bridge {
-    /// `None` unless both have the node.
-    pub(crate) fn site(&self, name: &String) -> Option<Site<'_>> {
-        let (node, agent) = (self.mirror.nodes.get(name)?, self.agents.get(name)?);
-        let (mut others, mut has_plugin) = (
-            Load::default(),
+    /// Returns `None` unless both Kubernetes and the masters know the node.
+    pub(crate) fn joined_node(&self, name: &String) -> Option<JoinedNode<'_>> {
+        let (node, agent) = (self.cache.nodes.get(name)?, self.agents.get(name)?);
+        let (mut foreign_load, mut has_plugin) = (
+            PodLoad::default(),
             node.plugin_gpus > 0 || node.has_renamed_replicas,
         );
-        let (is_replicated, mut system) = (self.replicated.contains(name), Load::default());
-        for pod in self.bound_to(name) {
+        let (is_replicated, mut system_load) = (self.replicated.contains(name), PodLoad::default());
+        for pod in self.pods_bound_to(name) {
             let amounts = &pod.load.amounts;
-            // Pods keep their GPUs while the plugin is away.
-            has_plugin |= !pod.is_mapped && amounts.sum(&self.settings.gpu_resources) > 0;
+            // Pods keep their GPUs while the plugin is down.
+            has_plugin |= !pod.has_extended_claim && amounts.sum(&self.settings.gpu_resources) > 0;
             has_plugin = has_plugin || self.settings.has_renamed_replicas(amounts);
             let Some((_, task)) = self
-                .place_of(&pod.uid)
+                .placement_of(&pod.uid)
                 .filter(|(_, task)| task.node == *name)
             else {
-                others.add(&pod.load);
+                foreign_load.add(&pod.load);
                 if pod.is_system {
-                    system.add(&pod.load);
+                    system_load.add(&pod.load);
                 }
                 continue;
             };
-            // What it was resized by, and its replicas if the plugin has gone back to whole GPUs.
+            // Usage beyond the task's allocation counts as foreign: growth from a resize, and replicas if the plugin
+            // has switched back to whole GPUs.
             let gpus = self
                 .settings
                 .gpu_resources
                 .iter()
                 .filter(|_| task.gpus.is_empty() && !is_replicated);
-            let booked = [("cpu", task.millicpu.into()), ("memory", task.mem_bytes)];
-            for (what, booked) in gpus.map(|name| (name.as_str(), 0)).chain(booked) {
-                if let Some(more @ 1..) = amounts.of(what).checked_sub(booked) {
-                    let sum = others.amounts.of(what).saturating_add(more);
-                    others.amounts.0.insert(what.into(), sum);
+            let allocated = [("cpu", task.millicpu.into()), ("memory", task.mem_bytes)];
+            for (resource, allocated) in gpus.map(|name| (name.as_str(), 0)).chain(allocated) {
+                if let Some(excess @ 1..) = amounts.amount(resource).checked_sub(allocated) {
+                    let sum = foreign_load.amounts.amount(resource).saturating_add(excess);
+                    foreign_load.amounts.0.insert(resource.into(), sum);
                 }
             }
         }
-        let mut parts = self.published(name);
-        let devices = Self::devices_of(agent, &parts);
-        parts.retain(|device| !device.is_whole && device.id.driver == self.settings.driver);
-        Some(Site {
+        let mut partitions = self.published_devices(name);
+        let devices = Self::match_gpu_devices(agent, &partitions);
+        partitions
+            .retain(|device| !device.is_whole_gpu && device.id.driver == self.settings.driver);
+        Some(JoinedNode {
             bridge: self,
             node,
             agent,
             has_plugin,
             is_replicated,
-            others,
-            system,
-            parts,
+            foreign_load,
+            system_load,
+            partitions,
             devices,
         })
     }
 
-    fn bound_to(&self, node: &String) -> impl Iterator<Item = &Pod> {
-        self.mirror
+    fn pods_bound_to(&self, node: &String) -> impl Iterator<Item = &Pod> {
+        self.cache
             .bound
-            .of(node)
-            .filter_map(|uid| Some(&**self.mirror.pods.get(uid)?))
+            .lookup(node)
+            .filter_map(|uid| Some(&**self.cache.pods.get(uid)?))
     }
 
     /// A node's devices, from the newest generation of each pool.
-    pub(crate) fn published(&self, node: &String) -> Vec<&Device> {
+    pub(crate) fn published_devices(&self, node: &String) -> Vec<&DraDevice> {
         let slices = || {
-            self.mirror
-                .slices_of
-                .of(node)
-                .filter_map(|name| Some(&self.mirror.slices.get(name)?.1))
+            self.cache
+                .slices_by_node
+                .lookup(node)
+                .filter_map(|name| Some(&self.cache.slices.get(name)?.1))
         };
-        let is_newest = |device: &Device| {
+        let is_newest = |device: &DraDevice| {
             slices().filter_map(|devices| devices.first()).all(|other| {
                 other.generation <= device.generation
                     || (&other.id.driver, &other.id.pool) != (&device.id.driver, &device.id.pool)
@@ -113,17 +115,17 @@ impl Bridge {
             .collect()
     }
 
-    pub(crate) fn is_claimed_by_others(&self, device: &Device) -> bool {
+    pub(crate) fn is_claimed_by_others(&self, device: &DraDevice) -> bool {
         let mut claims = self
-            .mirror
+            .cache
             .allocated
-            .of(&device.id)
-            .filter_map(|name| self.mirror.claims.get(name));
+            .lookup(&device.id)
+            .filter_map(|name| self.cache.claims.get(name));
         claims.any(|claim| {
             claim.holders().iter().all(|uid| {
-                self.place_of(uid).is_none()
+                self.placement_of(uid).is_none()
                     || self
-                        .mirror
+                        .cache
                         .pods
                         .get(uid)
                         .is_some_and(|pod| self.is_overdue(pod))
@@ -132,63 +134,72 @@ impl Bridge {
     }
 
     /// The DRA devices of a node's GPUs, by index.
-    pub(crate) fn gpu_devices(&self, node: &String) -> Vec<Option<&Device>> {
+    pub(crate) fn gpu_devices(&self, node: &String) -> Vec<Option<&DraDevice>> {
         self.agents
             .get(node)
-            .map(|agent| Self::devices_of(agent, &self.published(node)))
+            .map(|agent| Self::match_gpu_devices(agent, &self.published_devices(node)))
             .unwrap_or_default()
     }
 
-    fn devices_of<'b>(agent: &PodNode, published: &[&'b Device]) -> Vec<Option<&'b Device>> {
-        let mut newest = Vec::from_iter(published.iter().copied().filter(|device| device.is_whole));
+    fn match_gpu_devices<'b>(
+        agent: &PodNode,
+        published: &[&'b DraDevice],
+    ) -> Vec<Option<&'b DraDevice>> {
+        let mut newest = Vec::from_iter(
+            published
+                .iter()
+                .copied()
+                .filter(|device| device.is_whole_gpu),
+        );
         newest.sort_by_key(|gpu| (gpu.id.name.len(), &gpu.id.name));
-        // With one missing, the order would say nothing.
+        // Matching by order is only meaningful if no device is missing.
         if agent.declares_gpus && newest.len() == agent.gpus.len() {
             return newest.into_iter().map(Some).collect();
         }
         let with_uuid = |uuid: &str| {
             newest
                 .iter()
-                .find(|own| !uuid.is_empty() && own.uuid.eq_ignore_ascii_case(uuid))
+                .find(|device| !uuid.is_empty() && device.uuid.eq_ignore_ascii_case(uuid))
                 .copied()
         };
         agent.gpus.iter().map(|gpu| with_uuid(&gpu.uuid)).collect()
     }
 
-    pub(crate) fn review_node(&mut self, name: &String) {
-        let mut crowded = self.crowded.remove(name).unwrap_or_default();
-        if let Some(site) = self.site(name).filter(|_| !crowded.is_empty()) {
-            let lacks = |id: &u64| site.lacks_now(&self.selectors.get(id)?.0);
-            crowded.retain(|id, until_ms| self.now_ms < *until_ms || lacks(id).is_some());
-            self.crowded.insert(name.clone(), crowded);
+    pub(crate) fn reconcile_node(&mut self, name: &String) {
+        let mut crowded = self.avoided.remove(name).unwrap_or_default();
+        if let Some(node) = self.joined_node(name).filter(|_| !crowded.is_empty()) {
+            let shortage = |id: &u64| node.current_shortage(&self.selectors.get(id)?.0);
+            crowded.retain(|id, until_ms| self.now_ms < *until_ms || shortage(id).is_some());
+            self.avoided.insert(name.clone(), crowded);
         }
         let Some(agent) = self.agents.get(name) else {
             return;
         };
-        let kubelet = self.site(name).map(|site| site.kubelet());
+        let kubelet = self.joined_node(name).map(|node| node.kubelet_report());
         let recorded = agent
             .kubelet
             .as_ref()
-            .filter(|own| own.cluster == self.settings.cluster);
+            .filter(|kubelet| kubelet.cluster == self.settings.cluster);
         if kubelet.as_ref() != recorded {
             self.report.kubelets.push((name.clone(), kubelet));
         }
-        // Elsewhere a pod without a task may be one that restored masters have never heard of.
+        // Evict orphans only on lost nodes. Elsewhere, a pod without a task may just be unknown to masters that were
+        // restored.
         if agent.is_lost
             && self
-                .mirror
+                .cache
                 .nodes
                 .get(name)
                 .is_some_and(|node| !node.is_ready)
         {
             let uids = self
-                .mirror
+                .cache
                 .bound
-                .of(name)
-                .filter(|uid| self.place_of(uid).is_none());
+                .lookup(name)
+                .filter(|uid| self.placement_of(uid).is_none());
             let orphans = uids
-                .filter_map(|uid| self.mirror.pods.get(uid))
-                .filter(|pod| pod.member.is_some() && pod.bound_for.is_some());
+                .filter_map(|uid| self.cache.pods.get(uid))
+                .filter(|pod| pod.member.is_some() && pod.bound_attempt.is_some());
             for pod in Vec::from_iter(orphans.cloned()) {
                 self.evict(&pod, "its node is lost, and was given up", true);
             }
@@ -196,72 +207,78 @@ impl Bridge {
     }
 }
 
-impl Site<'_> {
-    /// Of some of the pods that are there or on their way.
-    pub(crate) fn load(&self, counts: impl Fn(&Pod) -> bool) -> Load {
-        let (mirror, name, mut load) = (&self.bridge.mirror, &self.node.name, Load::default());
-        let uids = BTreeSet::from_iter(mirror.bound.of(name).chain(self.bridge.seated.of(name)));
+impl JoinedNode<'_> {
+    /// Sums the load of the pods that pass `include` and are bound, or about to be bound, to this node.
+    pub(crate) fn load(&self, include: impl Fn(&Pod) -> bool) -> PodLoad {
+        let (mirror, name, mut load) = (&self.bridge.cache, &self.node.name, PodLoad::default());
+        let uids = BTreeSet::from_iter(
+            mirror
+                .bound
+                .lookup(name)
+                .chain(self.bridge.assumed.lookup(name)),
+        );
         let pods = uids.into_iter().filter_map(|uid| mirror.pods.get(uid));
-        pods.filter(|pod| pod.end.is_none() && counts(pod))
+        pods.filter(|pod| pod.termination.is_none() && include(pod))
             .for_each(|pod| load.add(&pod.load));
         load
     }
 
-    fn left(&self, name: &str, beside: &Load) -> u64 {
+    fn remaining(&self, name: &str, used: &PodLoad) -> u64 {
         self.node
             .allocatable
-            .of(name)
-            .saturating_sub(beside.amounts.of(name))
+            .amount(name)
+            .saturating_sub(used.amounts.amount(name))
     }
 
-    /// Why this cannot run beside that.
-    pub(crate) fn lacks(&self, wanted: &Load, beside: &Load) -> Option<String> {
-        match wanted.clash(beside) {
-            Some(Clash::Port(port)) => return Some(format!("host port {port} is taken")),
-            Some(Clash::AntiAffinity) => {
-                return Some(SHUNNED.into());
+    /// Explains why `requested` does not fit alongside `used`; `None` if it fits.
+    pub(crate) fn shortage(&self, requested: &PodLoad, used: &PodLoad) -> Option<String> {
+        match requested.conflict_with(used) {
+            Some(PodConflict::HostPort(port)) => return Some(format!("host port {port} is taken")),
+            Some(PodConflict::AntiAffinity) => {
+                return Some(ANTI_AFFINITY_REASON.into());
             }
             None => {}
         }
-        let counts = |name| self.has_plugin || !self.bridge.settings.gpu_resources.contains(name);
-        let mut amounts = wanted.amounts.0.iter();
-        let (name, _) =
-            amounts.find(|(name, amount)| counts(*name) && **amount > self.left(name, beside))?;
+        let is_counted =
+            |name| self.has_plugin || !self.bridge.settings.gpu_resources.contains(name);
+        let mut amounts = requested.amounts.0.iter();
+        let (name, _) = amounts
+            .find(|(name, amount)| is_counted(*name) && **amount > self.remaining(name, used))?;
         Some(format!("not enough of the resource {name}"))
     }
 
-    /// How many such pods its extended resources hold beside this load.
-    pub(crate) fn holds_beside(&self, selector: &Selector, beside: &Load) -> u64 {
+    /// The number of pods with `selector` for which extended resources remain after `used`.
+    pub(crate) fn max_pods_beside(&self, selector: &PodSelector, used: &PodLoad) -> u64 {
         let amounts = selector.load.amounts.0.iter();
         amounts
-            .map(|(name, amount)| self.left(name, beside) / amount)
+            .map(|(name, amount)| self.remaining(name, used) / amount)
             .min()
             .unwrap_or(u64::MAX)
     }
 
-    /// How many such pods it holds, CPUs, memory and GPUs apart.
-    pub(crate) fn holds(&self, selector: &Selector) -> u64 {
-        let most = self.holds_beside(selector, &self.others);
+    /// The number of pods with `selector` that fit, ignoring CPUs, memory and GPUs.
+    pub(crate) fn max_pods(&self, selector: &PodSelector) -> u64 {
+        let limit = self.max_pods_beside(selector, &self.foreign_load);
         if selector
             .devices
             .iter()
             .flat_map(|requests| requests.iter())
             .all(|request| request.is_gpu)
         {
-            return most;
+            return limit;
         }
-        let mut stock = self.bridge.stock(&self.node.name, false);
-        if stock.lacks(selector.shared.values()).is_some() {
+        let mut devices = self.bridge.device_inventory(&self.node.name, false);
+        if devices.allocation_error(selector.shared.values()).is_some() {
             return 0;
         }
-        (0..most)
-            .take_while(|_| stock.lacks(selector.devices.iter()).is_none())
+        (0..limit)
+            .take_while(|_| devices.allocation_error(selector.devices.iter()).is_none())
             .count() as u64
     }
 
-    /// What is free now, what would be without Berth's jobs, and what without other schedulers' pods too.
-    /// The CPUs and memory of plain jobs are not known here.
-    pub(crate) fn room(&self) -> [Room; 3] {
+    /// Returns the free capacity now, without Berth's jobs, and without other schedulers' pods as well. The CPUs and
+    /// memory of non-Kubernetes jobs are not known here.
+    pub(crate) fn capacity_tiers(&self) -> [ResourceVector; 3] {
         let taken = self.taken_gpus();
         let usable = (0..)
             .zip(&self.agent.gpus)
@@ -270,51 +287,54 @@ impl Site<'_> {
         let (usable, foreign) = (usable.count(), self.foreign_gpus(&taken).len());
         [
             (free, &self.load(|_| true)),
-            (usable, &self.others),
-            (usable + foreign, &self.system),
+            (usable, &self.foreign_load),
+            (usable + foreign, &self.system_load),
         ]
         .map(|(gpus, load)| {
             [
                 gpus as u64,
-                self.left("cpu", load),
-                self.left("memory", load),
+                self.remaining("cpu", load),
+                self.remaining("memory", load),
             ]
         })
     }
 
-    fn lacks_devices(&self, selector: &Selector, is_current: bool) -> Option<String> {
+    fn device_shortage(&self, selector: &PodSelector, is_current: bool) -> Option<String> {
         let claims = selector.shared.values().chain(&selector.devices);
         claims.clone().next()?;
         match is_current {
             true => self
                 .bridge
-                .unreserved_stock(&self.node.name, None)
-                .lacks(claims),
-            false => self.bridge.stock(&self.node.name, false).lacks(claims),
+                .unreserved_devices(&self.node.name, None)
+                .allocation_error(claims),
+            false => self
+                .bridge
+                .device_inventory(&self.node.name, false)
+                .allocation_error(claims),
         }
     }
 
-    /// Why such a pod does not fit beside the node's pods and kept placements.
-    fn lacks_now(&self, selector: &Selector) -> Option<String> {
+    /// Explains why a pod with `selector` does not fit alongside the node's pods and kept placements.
+    fn current_shortage(&self, selector: &PodSelector) -> Option<String> {
         let mut load = self.load(|_| true);
         load.add(&self.bridge.reserved_load(&self.node.name, None));
-        self.lacks(&selector.load, &load)
-            .or_else(|| self.lacks_devices(selector, true))
+        self.shortage(&selector.load, &load)
+            .or_else(|| self.device_shortage(selector, true))
     }
 
-    /// Why it will not do, whichever of Berth's pods leave.
-    pub(crate) fn mismatch(&self, selector: &Selector) -> Option<String> {
-        (selector.rules.mismatch(self.node))
+    /// Explains why the node would not match `selector` even if Berth's pods left it.
+    pub(crate) fn mismatch_reason(&self, selector: &PodSelector) -> Option<String> {
+        (selector.rules.mismatch_reason(self.node))
             .or_else(|| {
                 self.bridge
-                    .rejection(&self.node.name)
+                    .active_rejection(&self.node.name)
                     .map(|_| "its kubelet has failed to start a pod lately".into())
             })
             .or_else(|| {
                 let (name, _) = selector
                     .joined
                     .iter()
-                    .find(|(_, reach)| !reach.allow(self.node))?;
+                    .find(|(_, nodes)| !nodes.matches_node(self.node))?;
                 Some(format!(
                     "the ResourceClaim {name} is in use on another node (a ResourceClaimTemplate gives each pod its own)"
                 ))
@@ -325,67 +345,74 @@ impl Site<'_> {
                     .contains(&self.node.name)
                     .then(|| "its kubelet has rejected a similar pod lately".into())
             })
-            .or_else(|| self.lacks(&selector.load, &self.others))
-            .or_else(|| self.lacks_gpus(&selector.gpus))
-            .or_else(|| self.lacks_devices(selector, false))
-            .or_else(|| (self.bridge.mirror.volumes).lacks(&selector.wants, self.node))
+            .or_else(|| self.shortage(&selector.load, &self.foreign_load))
+            .or_else(|| self.gpu_mismatch(&selector.gpus))
+            .or_else(|| self.device_shortage(selector, false))
+            .or_else(|| (self.bridge.cache.volumes).shortage(&selector.volume_requests, self.node))
     }
 
-    /// Why it does not match a selector now.
-    pub(crate) fn refusal(&self, id: u64, selector: &Selector) -> Option<String> {
-        self.refusal_here(id, selector).or_else(|| {
-            if let Some(route) = self.bridge.routes.get(&id) {
-                let why = "not among the nodes chosen for the gang's topology";
-                return (!route.nodes.contains_key(&self.node.name)).then(|| why.into());
+    /// Explains why the node does not match `selector` now, including constraints across nodes.
+    pub(crate) fn exclusion_reason(&self, id: u64, selector: &PodSelector) -> Option<String> {
+        self.local_exclusion_reason(id, selector).or_else(|| {
+            if let Some(route) = self.bridge.steered_nodes.get(&id) {
+                let reason = "not among the nodes chosen for the gang's topology";
+                return (!route.nodes.contains_key(&self.node.name)).then(|| reason.into());
             }
-            let (what, key) = self.bridge.views.get(&id)?.breach(selector, self.node)?;
-            Some(format!("{what}{key}"))
+            let (violation, key) = self
+                .bridge
+                .topologies
+                .get(&id)?
+                .violation(selector, self.node)?;
+            Some(format!("{violation}{key}"))
         })
     }
 
-    /// Why it will not do for now, whatever runs on other nodes.
-    pub(crate) fn refusal_here(&self, id: u64, selector: &Selector) -> Option<String> {
-        // Ports and amounts are left to an attempt, since those who hold them may be evicted for GPUs.
-        let shunned = || {
-            selector.load.shuns.first()?;
-            let is_near = selector.load.shuns_any(&self.load(|_| true));
-            is_near.then(|| SHUNNED.into())
+    /// Explains why the node does not match `selector` now, ignoring pods on other nodes.
+    pub(crate) fn local_exclusion_reason(&self, id: u64, selector: &PodSelector) -> Option<String> {
+        // Ports and resource amounts are checked only during an attempt, since the pods that use them may be evicted
+        // for their GPUs.
+        let anti_affinity = || {
+            selector.load.host_anti_affinity.first()?;
+            let has_conflict = selector.load.has_anti_affinity_to(&self.load(|_| true));
+            has_conflict.then(|| ANTI_AFFINITY_REASON.into())
         };
-        self.mismatch(selector).or_else(shunned).or_else(|| {
-            self.bridge.crowded.get(&self.node.name)?.get(&id)?;
-            self.lacks_now(selector).or(Some(
-                "no room for a gang or the users of a claim a moment ago".into(),
-            ))
-        })
+        self.mismatch_reason(selector)
+            .or_else(anti_affinity)
+            .or_else(|| {
+                self.bridge.avoided.get(&self.node.name)?.get(&id)?;
+                self.current_shortage(selector).or(Some(
+                    "no room for a gang or the users of a claim a moment ago".into(),
+                ))
+            })
     }
 
-    fn lacks_gpus(&self, gpus: &Gpus) -> Option<String> {
-        let (class, own) = (
+    fn gpu_mismatch(&self, gpus: &GpuRequestMode) -> Option<String> {
+        let (class, agent_gpus) = (
             self.bridge
-                .mirror
+                .cache
                 .classes
                 .get(&self.bridge.settings.device_class),
             &self.agent.gpus,
         );
         let has_devices = self.devices.iter().any(Option::is_some);
         Some(match (gpus, self.has_plugin) {
-            (Gpus::None, _) => return None,
-            (Gpus::Replicas { is_renamed: true }, _) if own.is_empty() => return None,
-            _ if own.is_empty() => "its agent has no GPUs".into(),
-            (Gpus::Claimed, true) => "a device plugin has its GPUs, so no claim can".into(),
-            (Gpus::Counted(name, _), true) if self.node.allocatable.of(name) == 0 => {
+            (GpuRequestMode::None, _) => return None,
+            (GpuRequestMode::Replicas { is_renamed: true }, _) if agent_gpus.is_empty() => return None,
+            _ if agent_gpus.is_empty() => "its agent has no GPUs".into(),
+            (GpuRequestMode::Claimed, true) => "a device plugin has its GPUs, so no claim can".into(),
+            (GpuRequestMode::Counted(name, _), true) if self.node.allocatable.amount(name) == 0 => {
                 format!("no {name}")
             }
-            (Gpus::Replicas { is_renamed: false }, _) if !self.is_replicated => {
+            (GpuRequestMode::Replicas { is_renamed: false }, _) if !self.is_replicated => {
                 "it has no time-sliced or MPS replicas".into()
             }
-            (Gpus::Counted(..), _) if self.is_replicated => {
+            (GpuRequestMode::Counted(..), _) if self.is_replicated => {
                 "it has time-sliced or MPS replicas, which a pod gets if its nodeSelector allows no node with whole GPUs".into()
             }
-            (Gpus::Counted(..), _) if self.node.plugin_gpus > own.len() as u64 => {
+            (GpuRequestMode::Counted(..), _) if self.node.plugin_gpus > agent_gpus.len() as u64 => {
                 "its device plugin counts more GPUs than its agent".into()
             }
-            (_, true) if own.iter().any(|gpu| gpu.is_out) => {
+            (_, true) if agent_gpus.iter().any(|gpu| gpu.is_out) => {
                 "a GPU is out of service, and the device plugin might pick it".into()
             }
             (_, true) if self.agent.has_plain_jobs => {
@@ -394,12 +421,12 @@ impl Site<'_> {
             (_, false) if !has_devices => {
                 "neither a device plugin nor the DRA driver offers its agent's GPUs".into()
             }
-            (Gpus::Counted(name, _), false) if class.is_none_or(|own| own.resource != *name) => {
+            (GpuRequestMode::Counted(name, _), false) if class.is_none_or(|class| class.resource != *name) => {
                 format!(
                     "its GPUs need a claim, since the DeviceClass has no extendedResourceName {name}"
                 )
             }
-            (Gpus::Counted(_, false), false) => {
+            (GpuRequestMode::Counted(_, false), false) => {
                 "under DRA an init container needs as many GPUs as one of the others".into()
             }
             _ => return None,
@@ -407,77 +434,87 @@ impl Site<'_> {
     }
 
     /// True if DRA cannot give this GPU to one of Berth's pods.
-    pub(crate) fn is_taken(&self, gpu: u16) -> bool {
+    pub(crate) fn is_gpu_taken(&self, gpu: u16) -> bool {
         let device = self.devices.get(usize::from(gpu)).copied().flatten();
-        device.is_none_or(|own| {
-            let mut parts = self.parts.iter().filter(|part| part.overlaps(own));
-            let mut claims = self.bridge.mirror.allocated.of(&own.id);
-            own.is_withheld
-                || claims.any(|name| self.bridge.lender_at(name, &self.node.name, gpu).is_none())
-                || self.bridge.is_claimed_by_others(own)
-                || parts.any(|part| self.is_allocated(part))
+        device.is_none_or(|device| {
+            let mut partitions = self.partitions.iter().filter(|part| part.overlaps(device));
+            let mut claims = self.bridge.cache.allocated.lookup(&device.id);
+            device.is_withheld
+                || claims.any(|name| {
+                    self.bridge
+                        .lender_of_gpu(name, &self.node.name, gpu)
+                        .is_none()
+                })
+                || self.bridge.is_claimed_by_others(device)
+                || partitions.any(|part| self.is_allocated(part))
         })
     }
 
-    fn is_allocated(&self, device: &Device) -> bool {
-        self.bridge.mirror.allocated.of(&device.id).next().is_some()
+    fn is_allocated(&self, device: &DraDevice) -> bool {
+        self.bridge
+            .cache
+            .allocated
+            .lookup(&device.id)
+            .next()
+            .is_some()
     }
 
-    /// All indices that the node's GPUs can have, if a pod that does not stop holds one that the agent has lost. That GPU may come back
-    /// under any of them.
-    fn unsafe_gpus(&self) -> Option<Vec<u16>> {
+    /// Returns every possible GPU index if an overdue pod holds a GPU that the agent has lost, since that GPU may
+    /// reappear under any index.
+    fn ambiguous_gpus(&self) -> Option<Vec<u16>> {
         let (bridge, name) = (self.bridge, &self.node.name);
         let overdue = bridge
-            .bound_to(name)
+            .pods_bound_to(name)
             .filter(|pod| pod.member.is_some() && bridge.is_overdue(pod));
         let claims = overdue
-            .flat_map(|pod| bridge.mirror.held.of(&pod.uid))
-            .filter_map(|name| bridge.mirror.claims.get(name));
-        let mut held = claims.flat_map(|claim| claim.devices.iter().flatten());
+            .flat_map(|pod| bridge.cache.claims_by_holder.lookup(&pod.uid))
+            .filter_map(|name| bridge.cache.claims.get(name));
+        let mut allocated = claims.flat_map(|claim| claim.devices.iter().flatten());
         let whole = || {
             bridge
-                .published(name)
+                .published_devices(name)
                 .into_iter()
-                .filter(|device| device.is_whole)
+                .filter(|device| device.is_whole_gpu)
         };
-        held.any(|id| {
-            whole().any(|device| device.id == *id)
-                && self.devices.iter().flatten().all(|device| device.id != *id)
-        })
-        .then(|| (0..whole().count().min(MAX_GPUS) as u16).collect())
+        allocated
+            .any(|id| {
+                whole().any(|device| device.id == *id)
+                    && self.devices.iter().flatten().all(|device| device.id != *id)
+            })
+            .then(|| (0..whole().count().min(MAX_GPUS) as u16).collect())
     }
 
     fn taken_gpus(&self) -> Vec<u16> {
-        if let Some(all) = self.unsafe_gpus() {
+        if let Some(all) = self.ambiguous_gpus() {
             return all;
         }
         let mut gpus = Vec::from_iter(0..self.agent.gpus.len() as u16);
         if self.is_replicated {
             return gpus;
         }
-        let before = self
+        let previous = self
             .agent
             .kubelet
             .as_ref()
-            .map_or(&[][..], |own| &own.taken_gpus);
+            .map_or(&[][..], |kubelet| &kubelet.taken_gpus);
         if self.has_plugin {
             let names = self.bridge.settings.gpu_resources.iter();
-            let left = names
-                .map(|name| self.left(name, &self.others))
+            let remaining = names
+                .map(|name| self.remaining(name, &self.foreign_load))
                 .fold(0, u64::saturating_add);
             gpus.sort_by_key(|gpu| {
                 (
                     self.agent.gpus[usize::from(*gpu)].is_used,
-                    !before.contains(gpu),
+                    !previous.contains(gpu),
                 )
             });
-            gpus.truncate(gpus.len().saturating_sub(left as usize));
+            gpus.truncate(gpus.len().saturating_sub(remaining as usize));
             gpus.sort_unstable();
         } else {
-            // Without a driver they are all for plain jobs.
+            // Without a DRA driver, all GPUs are available to non-Kubernetes jobs.
             let has_devices = self.devices.iter().any(Option::is_some);
             let is_split = |gpu: u16| {
-                self.parts.iter().any(|part| {
+                self.partitions.iter().any(|part| {
                     // The driver stops publishing a GPU that it has passed through.
                     part.is_vfio && self.is_allocated(part)
                         || part
@@ -485,14 +522,14 @@ impl Site<'_> {
                             .eq_ignore_ascii_case(&self.agent.gpus[usize::from(gpu)].uuid)
                 })
             };
-            gpus.retain(|gpu| (has_devices || is_split(*gpu)) && self.is_taken(*gpu));
+            gpus.retain(|gpu| (has_devices || is_split(*gpu)) && self.is_gpu_taken(*gpu));
         }
         gpus
     }
 
-    /// Those of the taken GPUs that Kubernetes has given to other pods, and does not withhold.
+    /// The GPUs in `taken` that Kubernetes has allocated to other pods, rather than withheld.
     fn foreign_gpus(&self, taken: &[u16]) -> Vec<u16> {
-        if taken.is_empty() || self.is_replicated || self.unsafe_gpus().is_some() {
+        if taken.is_empty() || self.is_replicated || self.ambiguous_gpus().is_some() {
             return Vec::new();
         }
         let taken = taken.iter().copied();
@@ -511,26 +548,28 @@ impl Site<'_> {
             .collect()
     }
 
-    fn foreign_use(&self, taken: &[u16]) -> ForeignUse {
+    fn foreign_use(&self, taken: &[u16]) -> ForeignUsage {
         if !self.bridge.has_release_0_5() {
-            return ForeignUse::default();
+            return ForeignUsage::default();
         }
-        let used = |name| self.left(name, &self.system) - self.left(name, &self.others);
-        ForeignUse {
+        let used = |name| {
+            self.remaining(name, &self.system_load) - self.remaining(name, &self.foreign_load)
+        };
+        ForeignUsage {
             gpus: self.foreign_gpus(taken),
             millicpu: used("cpu").try_into().unwrap_or(u32::MAX),
             mem_bytes: used("memory"),
         }
     }
 
-    /// The selectors that it matches, as the masters know them.
-    fn matched(&self) -> Vec<u64> {
+    /// The selectors that the node matches, under the IDs that the masters know.
+    fn matching_selectors(&self) -> Vec<u64> {
         let mut matched = Vec::new();
         for (id, (selector, _)) in &self.bridge.selectors {
-            if self.refusal(*id, selector).is_none() {
+            if self.exclusion_reason(*id, selector).is_none() {
                 match self
                     .bridge
-                    .routes
+                    .steered_nodes
                     .get(id)
                     .and_then(|route| route.nodes.get(&self.node.name))
                 {
@@ -544,37 +583,37 @@ impl Site<'_> {
         matched
     }
 
-    fn kubelet(&self) -> Kubelet {
-        // A node that has not told what it has yet takes no pods, and plain jobs as before.
-        let left = |name| {
+    fn kubelet_report(&self) -> KubeletStatus {
+        // A node that has not reported its allocatable resources yet takes no pods, but still runs non-Kubernetes jobs.
+        let remaining = |name| {
             if self.node.allocatable.0.is_empty() {
                 u64::MAX
             } else {
-                self.left(name, &self.others)
+                self.remaining(name, &self.foreign_load)
             }
         };
-        let is_known = self.bridge.knows_workloads;
+        let is_supported = self.bridge.supports_workloads;
         let taken_gpus = self.taken_gpus();
-        Kubelet {
-            is_cordoned: is_known && self.node.is_cordoned,
+        KubeletStatus {
+            is_cordoned: is_supported && self.node.is_cordoned,
             rejection: self
                 .bridge
-                .rejection(&self.node.name)
-                .filter(|_| is_known)
+                .active_rejection(&self.node.name)
+                .filter(|_| is_supported)
                 .unwrap_or_default()
                 .into(),
-            topology: if is_known {
+            topology: if is_supported {
                 self.node.topology.clone()
             } else {
                 Default::default()
             },
             cluster: self.bridge.settings.cluster.clone(),
-            millicpu: left("cpu").try_into().unwrap_or(u32::MAX),
-            mem_bytes: left("memory"),
+            millicpu: remaining("cpu").try_into().unwrap_or(u32::MAX),
+            mem_bytes: remaining("memory"),
             picks_gpus: self.has_plugin,
             foreign: self.foreign_use(&taken_gpus),
             taken_gpus,
-            selectors: self.matched(),
+            selectors: self.matching_selectors(),
         }
     }
 }

@@ -1,12 +1,13 @@
-//! The bridge's rules: which pods become one job, which nodes suit them, and what is written to Kubernetes for a job's places.
+//! The Kubernetes bridge's logic: which pods form a job, which nodes match them, and which API writes carry out a job's
+//! placements.
 //!
-//! A [`Bridge`] is told of Kubernetes' objects, *then* asks the leader, then decides. In that order, a binding that names the
-//! pod's version fails once its place is given up, since the pod is written to before that. So nothing rests on the lease, on a
-//! clock, or on a bridge's memory.
+//! A [`Bridge`] first receives Kubernetes objects, *then* queries the leader, and then decides. A pod is always written
+//! to before its placement is released, so in this order a stale binding fails on the pod's resource version. Safety
+//! therefore depends on no lease, clock or in-memory state.
 //!
-//! PURE. Must not know: HTTP, gRPC, whose turn it is. Only `steer` estimates where a job fits.
+//! PURE. Must not know: HTTP, gRPC, queue order. Only `steer` estimates where a job fits.
 //!
-//! Start reading at `bridge`; `gang` makes jobs, `job` carries them out, and `site` describes nodes.
+//! Start reading at `bridge`. `gang` creates jobs, `job` carries them out, and `joined_node` describes nodes.
 
 mod bridge;
 mod cache;
@@ -35,6 +36,6 @@ mod vacancy;
 mod volumes;
 mod write;
 
-pub use bridge::{Bridge, Counts, Decision, Settings, forget};
-pub use read::Kind;
-pub use write::{Outcome, Verb, Write};
+pub use bridge::{Bridge, BridgeActions, BridgeSettings, BridgeStats, removal_reports};
+pub use read::ObjectKind;
+pub use write::{ApiCall, ApiVerb, CallOutcome};

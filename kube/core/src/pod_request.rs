@@ -1,4 +1,5 @@
-//! What a waiting pod asks for, with its claims and volumes; or why it cannot have a place yet.
+//! Computes a pending pod's resource request and node constraints, including its claims and volumes, or the reason why
+//! it cannot be placed yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,60 +10,61 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::Bridge;
-use crate::claims::mapping;
-use crate::explain::Why;
-use crate::inter_pod::Ties;
-use crate::read::Kind;
-use crate::read::amounts::Load;
-use crate::read::claim::{Request, gpus_in};
-use crate::read::hints::Accounting;
-use crate::read::node_constraints::{Rules, Terms};
+use crate::claims::request_mappings;
+use crate::explain::PendingReason;
+use crate::inter_pod::InterPodConstraints;
+use crate::read::ObjectKind;
+use crate::read::amounts::PodLoad;
+use crate::read::claim::{DeviceRequest, whole_gpu_count};
+use crate::read::hints::AccountingNames;
+use crate::read::node_constraints::{NodeConstraints, SelectorTerms};
 use crate::read::pod::Pod;
-use crate::read::volume::Want;
+use crate::read::volume::VolumeRequest;
 use crate::subgroups::SUBGROUP_BITS;
-use crate::volumes::Need;
+use crate::volumes::VolumeClaimState;
 
-/// How a pod asks for GPUs.
 #[derive(Serialize)]
-pub(crate) enum Gpus {
+pub(crate) enum GpuRequestMode {
     None,
-    /// By this extended resource; true if a claim can stand for it.
+    /// Through this extended resource. The flag says whether a DRA claim can replace it.
     Counted(String, bool),
+    /// Through ResourceClaims.
     Claimed,
-    /// As [replicas](crate::replicas), which are part of its load.
+    /// As [replicas](crate::replicas), which count in the pod's load.
     Replicas {
         is_renamed: bool,
     },
 }
 
-/// What a pod demands of a node and the masters do not judge. They know it by its hash, and which nodes match: so a cordon changes
-/// one node, and no job.
+/// The requirements on a node that the bridge evaluates for a pod. Masters know only the selector's hash and the
+/// matching nodes, so a cordon updates one node and no job.
 #[derive(Serialize)]
-pub(crate) struct Selector {
-    pub(crate) rules: Rules,
-    pub(crate) gpus: Gpus,
-    /// Without CPUs, memory and whole GPUs.
-    pub(crate) load: Load,
-    /// Of its claims that wait for a node.
-    pub(crate) wants: Vec<Want>,
-    /// Its claims that ask for more than a number of GPUs.
+pub(crate) struct PodSelector {
+    pub(crate) rules: NodeConstraints,
+    pub(crate) gpus: GpuRequestMode,
+    /// Excludes CPUs, memory and whole GPUs.
+    pub(crate) load: PodLoad,
+    /// Volume claims that are waiting for a node.
+    #[serde(rename = "wants")]
+    pub(crate) volume_requests: Vec<VolumeRequest>,
+    /// ResourceClaims that request more than a plain number of GPUs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) devices: Vec<Arc<[Request]>>,
-    /// By name: the claims that are yet to be allocated for it and other pods of its gang.
+    pub(crate) devices: Vec<Arc<[DeviceRequest]>>,
+    /// Unallocated claims shared with other pods of the gang, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) shared: BTreeMap<String, Arc<[Request]>>,
-    /// By name: the claims that are allocated for other pods, with their nodes.
+    pub(crate) shared: BTreeMap<String, Arc<[DeviceRequest]>>,
+    /// Claims already allocated for other pods, by name, with their node selectors.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) joined: BTreeMap<String, Terms>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) ties: Ties,
+    pub(crate) joined: BTreeMap<String, SelectorTerms>,
+    #[serde(skip_serializing_if = "is_default", rename = "ties")]
+    pub(crate) inter_pod: InterPodConstraints,
     /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
     #[serde(skip_serializing_if = "is_default")]
-    accounting: Accounting,
+    accounting: AccountingNames,
     /// Nodes whose kubelets have rejected a similar pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rejected_by: Vec<String>,
-    /// The charge for its [slices](crate::slices).
+    /// The GPU charge for the pod's [slices](crate::slices).
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) slice_milligpu: u32,
 }
@@ -72,9 +74,9 @@ fn is_default<T: Default + PartialEq>(field: &T) -> bool {
     *field == T::default()
 }
 
-/// Equal for the pods of one group.
+/// A pod's request as the masters see it. All pods of a worker group have the same one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ask {
+pub(crate) struct PodRequest {
     pub(crate) selector: u64,
     pub(crate) gpus: u32,
     pub(crate) slice_milligpu: u32,
@@ -82,53 +84,60 @@ pub(crate) struct Ask {
     pub(crate) mem_bytes: u64,
 }
 
-fn still_waits(pod: &Pod, task: &PodTask) -> Result<(), String> {
+fn check_still_pending(pod: &Pod, task: &PodTask) -> Result<(), String> {
     let amounts = &pod.load.amounts;
-    let millicpu = amounts.of("cpu").try_into().unwrap_or(u32::MAX);
-    let what = if pod.end.is_some() || pod.is_deleting {
+    let millicpu = amounts.amount("cpu").try_into().unwrap_or(u32::MAX);
+    let problem = if pod.termination.is_some() || pod.is_deleting {
         "is gone"
-    } else if !pod.waits() {
+    } else if !pod.is_pending() {
         "is no longer pending"
     } else if !task.pod.is_late
-        && (millicpu > task.millicpu || amounts.of("memory") > task.mem_bytes)
+        && (millicpu > task.millicpu || amounts.amount("memory") > task.mem_bytes)
     {
         "requests more resources now"
     } else {
         return Ok(());
     };
-    Err(format!("pod {} {what}", task.pod.name))
+    Err(format!("pod {} {problem}", task.pod.name))
 }
 
 impl Bridge {
-    /// With its number of GPUs, and what is told of a volume that is on its way.
-    pub(crate) fn selector_of(&self, pod: &Pod) -> Result<(Selector, u32, Option<String>), Why> {
-        if let Some(why) = &pod.wish.refusal {
-            return Err(Why::unsupported(why.clone()));
+    /// Returns the pod's selector, its GPU count, and a message if one of its volumes is not ready yet.
+    pub(crate) fn build_selector(
+        &self,
+        pod: &Pod,
+    ) -> Result<(PodSelector, u32, Option<String>), PendingReason> {
+        if let Some(reason) = &pod.request.unsupported {
+            return Err(PendingReason::unsupported(reason.clone()));
         }
-        // It may require a topology.
-        if let Some((Kind::PodGroup, name)) =
+        // Wait for the PodGroup, which may require a topology.
+        if let Some((ObjectKind::PodGroup, name)) =
             pod.member.as_ref().and_then(|member| member.group.as_ref())
             && !pod.uid.is_empty()
-            && self.owner(Kind::PodGroup, &pod.namespace, name).is_none()
+            && self
+                .owner(ObjectKind::PodGroup, &pod.namespace, name)
+                .is_none()
         {
-            return Err(Why::waiting(format!("its PodGroup {name} does not exist")));
+            return Err(PendingReason::waiting(format!(
+                "its PodGroup {name} does not exist"
+            )));
         }
         let claims = pod
-            .wish
+            .request
             .claims
             .iter()
-            .map(|claim| self.requests_of(pod, claim));
+            .map(|claim| self.claim_requests(pod, claim));
         let claims: Vec<_> = claims.collect::<Result<_, _>>()?;
-        let ((gpus, mut count), mut coming) = (self.gpus_of(pod, &claims)?, None);
-        let mut selector = Selector {
-            rules: pod.wish.rules.clone(),
+        let ((gpus, mut count), mut pending_volume) = (self.gpu_request(pod, &claims)?, None);
+        let mut selector = PodSelector {
+            rules: pod.request.rules.clone(),
             gpus,
             load: pod.load.clone(),
-            wants: Vec::new(),
+            volume_requests: Vec::new(),
             devices: Vec::new(),
             shared: BTreeMap::new(),
             joined: BTreeMap::new(),
-            ties: Ties::default(),
+            inter_pod: InterPodConstraints::default(),
             accounting: self.accounting(pod),
             rejected_by: self.rejected_by(pod),
             slice_milligpu: 0,
@@ -137,52 +146,56 @@ impl Bridge {
         let shared: u64 = selector
             .shared
             .values()
-            .map(|requests| gpus_in(requests))
+            .map(|requests| whole_gpu_count(requests))
             .sum();
-        selector.ties = self.ties_of(pod, count - shared as u32);
-        for need in self.mirror.volumes.needs(pod)? {
-            match need {
-                Need::Bound(reach) => selector.rules.volumes.push(reach.clone()),
-                Need::Open(_, claim) => selector.wants.push(claim.want.clone()),
-                Need::Coming(_, why) => coming = Some(why),
+        selector.inter_pod = self.inter_pod_constraints(pod, count - shared as u32);
+        for state in self.cache.volumes.claim_states(pod)? {
+            match state {
+                VolumeClaimState::Bound(nodes) => selector.rules.volumes.push(nodes.clone()),
+                VolumeClaimState::AwaitingNode(_, claim) => {
+                    selector.volume_requests.push(claim.request.clone())
+                }
+                VolumeClaimState::Pending(_, reason) => pending_volume = Some(reason),
             }
         }
-        let pause = self
-            .troubles
+        let backoff = self
+            .pod_errors
             .get(&pod.uid)
-            .and_then(|own| own.pause.as_ref());
-        if let Some((_, why)) = pause.filter(|(until_ms, _)| self.now_ms < *until_ms) {
-            return Err(why.clone());
+            .and_then(|errors| errors.backoff.as_ref());
+        if let Some((_, reason)) = backoff.filter(|(until_ms, _)| self.now_ms < *until_ms) {
+            return Err(reason.clone());
         }
-        let are_replicas = matches!(selector.gpus, Gpus::Replicas { .. });
+        let are_replicas = matches!(selector.gpus, GpuRequestMode::Replicas { .. });
         (selector.load.amounts.0).retain(|name, _| {
             name != "cpu"
                 && name != "memory"
                 && (are_replicas || !self.settings.gpu_resources.contains(name))
         });
         selector.slice_milligpu = self.slice_milligpu(pod, &selector);
-        Ok((selector, count, coming))
+        Ok((selector, count, pending_volume))
     }
 
     /// Adds the requests of a pod's claims to its selector. Returns how many of their GPUs are allocated for other pods.
     fn add_claims(
         &self,
-        selector: &mut Selector,
+        selector: &mut PodSelector,
         pod: &Pod,
-        claims: Vec<Arc<[Request]>>,
-    ) -> Result<u64, Why> {
+        claims: Vec<Arc<[DeviceRequest]>>,
+    ) -> Result<u64, PendingReason> {
         let mut borrowed = 0;
-        for (name, requests) in pod.wish.claims.iter().zip(claims) {
-            let known = name.as_ref().ok().and_then(|name| {
-                self.mirror
+        for (name, requests) in pod.request.claims.iter().zip(claims) {
+            let existing = name.as_ref().ok().and_then(|name| {
+                self.cache
                     .claims
                     .get_key_value(&(pod.namespace.clone(), name.clone()))
             });
-            match known {
-                Some((name, claim)) if claim.serves_others(&pod.uid) => {
-                    self.may_join(pod, name, claim)?;
-                    selector.joined.insert(name.1.clone(), claim.reach.clone());
-                    borrowed += gpus_in(&requests);
+            match existing {
+                Some((name, claim)) if claim.is_allocated_for_others(&pod.uid) => {
+                    self.check_can_share(pod, name, claim)?;
+                    selector
+                        .joined
+                        .insert(name.1.clone(), claim.node_selector.clone());
+                    borrowed += whole_gpu_count(&requests);
                 }
                 Some(((_, name), _)) if self.is_shared_in_gang(pod, name) => {
                     selector.shared.insert(name.clone(), requests);
@@ -196,112 +209,143 @@ impl Bridge {
         Ok(borrowed)
     }
 
-    pub(crate) fn accounting(&self, pod: &Pod) -> Accounting {
+    pub(crate) fn accounting(&self, pod: &Pod) -> AccountingNames {
         let driver = pod
             .gang()
-            .filter(|gang| gang.kind == Kind::Spark)
-            .and_then(|gang| self.mirror.pods.get(&gang.part));
-        std::array::from_fn(|at| {
-            self.mirror
+            .filter(|gang| gang.kind == ObjectKind::Spark)
+            .and_then(|gang| self.cache.pods.get(&gang.part));
+        std::array::from_fn(|index| {
+            self.cache
                 .hints_of(pod)
-                .chain(driver.map(|driver| &driver.wish.hints))
-                .find_map(|hints| hints.accounting[at].clone())
+                .chain(driver.map(|driver| &driver.request.hints))
+                .find_map(|hints| hints.accounting[index].clone())
         })
     }
 
-    pub(crate) fn hash(&self, selector: &Selector) -> u64 {
+    pub(crate) fn selector_hash(&self, selector: &PodSelector) -> u64 {
         let bytes = serde_json::to_vec(&(&self.settings.cluster, selector)).expect("plain data");
         Sha256::digest(bytes)[..8]
             .iter()
             .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
-            | selector.ties.gang.as_ref().map_or(1, |_| SUBGROUP_BITS)
+            | selector
+                .inter_pod
+                .gang
+                .as_ref()
+                .map_or(1, |_| SUBGROUP_BITS)
     }
 
-    pub(crate) fn ask(&mut self, pod: &Pod) -> Result<Ask, Why> {
-        let (selector, count, coming) = self.selector_of(pod)?;
-        if let Some(why) = coming {
-            return Err(Why::waiting(why));
+    /// Computes a pod's request, and registers its selector so that nodes are matched against it.
+    pub(crate) fn register_request(&mut self, pod: &Pod) -> Result<PodRequest, PendingReason> {
+        let (selector, count, pending_volume) = self.build_selector(pod)?;
+        if let Some(reason) = pending_volume {
+            return Err(PendingReason::waiting(reason));
         }
-        let hash = self.hash(&selector);
+        let hash = self.selector_hash(&selector);
         if !self.selectors.contains_key(&hash) {
             if self.selectors.len() >= MAX_SELECTORS {
-                return Err(Why::waiting(format!(
+                return Err(PendingReason::waiting(format!(
                     "pods with {MAX_SELECTORS} different node constraints were pending recently, which is the limit"
                 )));
             }
-            self.mirror.due.all_nodes = true;
-            if selector.has_ties() {
-                self.views.insert(hash, self.view(&selector, &[]));
+            self.cache.dirty.all_nodes = true;
+            if selector.has_inter_pod_constraints() {
+                self.topologies
+                    .insert(hash, self.topology_view(&selector, &[]));
             }
         }
         let slice_milligpu = selector.slice_milligpu;
         self.selectors.insert(hash, (selector, self.now_ms));
-        Ok(Ask {
+        Ok(PodRequest {
             selector: hash,
             gpus: count,
             slice_milligpu,
-            millicpu: pod.load.amounts.of("cpu").try_into().unwrap_or(u32::MAX),
-            mem_bytes: pod.load.amounts.of("memory"),
+            millicpu: pod
+                .load
+                .amounts
+                .amount("cpu")
+                .try_into()
+                .unwrap_or(u32::MAX),
+            mem_bytes: pod.load.amounts.amount("memory"),
         })
     }
 
-    /// An error unless a pod still waits for what its task in the queue says.
-    pub(crate) fn still_asks(&mut self, pod: &Pod, task: &PodTask) -> Result<(), String> {
-        still_waits(pod, task)?;
+    /// Fails unless the pod is still pending with the request that `task` was submitted with.
+    pub(crate) fn check_request_unchanged(
+        &mut self,
+        pod: &Pod,
+        task: &PodTask,
+    ) -> Result<(), String> {
+        check_still_pending(pod, task)?;
         let name = &task.pod.name;
-        match self.ask(pod) {
-            Ok(ask) if ask.selector == task.pod.selector => Ok(()),
+        match self.register_request(pod) {
+            Ok(request) if request.selector == task.pod.selector => Ok(()),
             Ok(_) => Err(format!("pod {name} asks for something else now")),
-            Err(why) => Err(format!("pod {name}: {}", why.text)),
+            Err(reason) => Err(format!("pod {name}: {}", reason.text)),
         }
     }
 
-    /// What a placed pod demands now. That may differ from what it was placed for, as when it has got its volumes.
-    pub(crate) fn demands(&self, pod: &Pod, task: &PodTask) -> Result<Selector, String> {
-        still_waits(pod, task)?;
-        let about = |why: Why| format!("pod {}: {}", task.pod.name, why.text);
-        Ok(self.selector_of(pod).map_err(about)?.0)
+    /// Recomputes a placed pod's selector, which may have changed since placement, for example when its volumes were
+    /// bound.
+    pub(crate) fn current_selector(
+        &self,
+        pod: &Pod,
+        task: &PodTask,
+    ) -> Result<PodSelector, String> {
+        check_still_pending(pod, task)?;
+        let describe = |reason: PendingReason| format!("pod {}: {}", task.pod.name, reason.text);
+        Ok(self.build_selector(pod).map_err(describe)?.0)
     }
 
-    fn gpus_of(&self, pod: &Pod, claims: &[Arc<[Request]>]) -> Result<(Gpus, u32), Why> {
+    fn gpu_request(
+        &self,
+        pod: &Pod,
+        claims: &[Arc<[DeviceRequest]>],
+    ) -> Result<(GpuRequestMode, u32), PendingReason> {
         let claimed = claims
             .iter()
-            .map(|requests| gpus_in(requests))
+            .map(|requests| whole_gpu_count(requests))
             .fold(0, u64::saturating_add);
         let count = claimed.saturating_add(pod.load.amounts.sum(&self.settings.gpu_resources));
-        let users = &pod.wish.gpu_users;
+        let containers = &pod.request.gpu_containers;
         let mut names = pod.load.amounts.0.keys();
-        if let Some(name) = names.find(|own| own.starts_with("deviceclass.resource.kubernetes.io/"))
+        if let Some(name) =
+            names.find(|name| name.starts_with("deviceclass.resource.kubernetes.io/"))
         {
-            return Err(Why::unsupported(format!(
+            return Err(PendingReason::unsupported(format!(
                 "{name} is not supported: ask by a ResourceClaimTemplate"
             )));
         }
-        let gpus = match users.first() {
+        let gpus = match containers.first() {
             _ if count > MAX_GPUS as u64 => {
-                return Err(Why::unsupported(format!(
+                return Err(PendingReason::unsupported(format!(
                     "{count} GPUs in one pod: at most {MAX_GPUS}"
                 )));
             }
             None if claimed == 0 && self.settings.has_renamed_replicas(&pod.load.amounts) => {
-                Gpus::Replicas { is_renamed: true }
+                GpuRequestMode::Replicas { is_renamed: true }
             }
-            Some(_) if claimed == 0 && self.takes_replicas(pod) => {
-                return Ok((Gpus::Replicas { is_renamed: false }, 0));
+            Some(_) if claimed == 0 && self.requests_replicas(pod) => {
+                return Ok((GpuRequestMode::Replicas { is_renamed: false }, 0));
             }
-            None if claimed == 0 => Gpus::None,
-            None => Gpus::Claimed,
+            None if claimed == 0 => GpuRequestMode::None,
+            None => GpuRequestMode::Claimed,
             Some(first)
-                if claimed == 0 && users.iter().all(|own| own.resource == first.resource) =>
+                if claimed == 0
+                    && containers
+                        .iter()
+                        .all(|container| container.resource == first.resource) =>
             {
-                let lasting = users.iter().filter(|own| own.lasts).map(|own| own.count);
-                Gpus::Counted(
+                let long_running = containers
+                    .iter()
+                    .filter(|container| container.is_long_running)
+                    .map(|container| container.count);
+                GpuRequestMode::Counted(
                     first.resource.clone(),
-                    mapping(pod).is_some() && lasting.sum::<u64>() == count,
+                    request_mappings(pod).is_some() && long_running.sum::<u64>() == count,
                 )
             }
             Some(first) => {
-                return Err(Why::unsupported(format!(
+                return Err(PendingReason::unsupported(format!(
                     "it asks for GPUs by {} and in another way: keep one",
                     first.resource
                 )));
@@ -310,51 +354,56 @@ impl Bridge {
         Ok((gpus, count as u32))
     }
 
-    /// The requests of a claim, which is given by its name or by its template.
-    fn requests_of(
+    /// Returns a claim's device requests. `claim` is `Ok` with the claim's name, or `Err` with its template's name.
+    fn claim_requests(
         &self,
         pod: &Pod,
         claim: &Result<String, String>,
-    ) -> Result<Arc<[Request]>, Why> {
+    ) -> Result<Arc<[DeviceRequest]>, PendingReason> {
         let (Ok(name) | Err(name)) = claim;
         let key = (pod.namespace.clone(), name.clone());
         let requests = if claim.is_ok() {
             let claim = self
-                .mirror
+                .cache
                 .claims
                 .get(&key)
                 .filter(|claim| !claim.is_deleting);
-            let claim = claim
-                .ok_or_else(|| Why::waiting(format!("the ResourceClaim {name} does not exist")))?;
+            let claim = claim.ok_or_else(|| {
+                PendingReason::waiting(format!("the ResourceClaim {name} does not exist"))
+            })?;
             &claim.requests
         } else if let Some(template) = self
-            .mirror
+            .cache
             .claim_templates
             .get(&key)
             .filter(|_| pod.uid.is_empty())
         {
             template
         } else {
-            return Err(Why::waiting(format!(
+            return Err(PendingReason::waiting(format!(
                 "no claim was made from the ResourceClaimTemplate {name} yet: does it exist?"
             )));
         };
-        let unsupported = |kind: &str, name: &str, what: &str| {
-            Why::unsupported(format!(
-                "the {kind} {name} is not supported, since it has {what}"
+        let unsupported = |kind: &str, name: &str, problem: &str| {
+            PendingReason::unsupported(format!(
+                "the {kind} {name} is not supported, since it has {problem}"
             ))
         };
         let requests = requests
             .as_ref()
-            .map_err(|what| unsupported("ResourceClaim", name, what))?;
-        for Request { class, is_gpu, .. } in requests.iter().flat_map(Request::alternatives) {
-            match self.mirror.classes.get(class).map(|class| &class.filters) {
+            .map_err(|problem| unsupported("ResourceClaim", name, problem))?;
+        for DeviceRequest { class, is_gpu, .. } in
+            requests.iter().flat_map(DeviceRequest::alternatives)
+        {
+            match self.cache.classes.get(class).map(|class| &class.filters) {
                 None => {
-                    return Err(Why::waiting(format!(
+                    return Err(PendingReason::waiting(format!(
                         "the DeviceClass {class} does not exist"
                     )));
                 }
-                Some(Err(what)) if !is_gpu => return Err(unsupported("DeviceClass", class, what)),
+                Some(Err(problem)) if !is_gpu => {
+                    return Err(unsupported("DeviceClass", class, problem));
+                }
                 Some(_) => {}
             }
         }

@@ -3,13 +3,13 @@
 //! The plugin picks the replicas, and the masters give pods only whole GPUs. So such a node's GPUs are withheld from the masters, and
 //! the bridge counts replicas like any other extended resource.
 
-use crate::read::amounts::Amounts;
+use crate::read::amounts::ResourceAmounts;
 use crate::read::pod::Pod;
-use crate::{Bridge, Settings};
+use crate::{Bridge, BridgeSettings};
 
-impl Settings {
-    /// True if these include replicas under the name that `renameByDefault` gives them.
-    pub(crate) fn has_renamed_replicas(&self, amounts: &Amounts) -> bool {
+impl BridgeSettings {
+    /// True if `amounts` includes replicas under the name that `renameByDefault` gives them.
+    pub(crate) fn has_renamed_replicas(&self, amounts: &ResourceAmounts) -> bool {
         let is_gpu = |name: &str| self.gpu_resources.iter().any(|gpu| gpu == name);
         amounts
             .0
@@ -20,10 +20,10 @@ impl Settings {
 
 impl Bridge {
     /// Finds out which of the changed nodes offer replicas under the name of whole GPUs.
-    pub(crate) fn review_replicas(&mut self) {
-        for name in &self.mirror.due.nodes {
+    pub(crate) fn update_replicated_nodes(&mut self) {
+        for name in &self.cache.dirty.nodes {
             let is_replicated = self
-                .mirror
+                .cache
                 .nodes
                 .get(name)
                 .zip(self.agents.get(name))
@@ -44,28 +44,29 @@ impl Bridge {
         }
     }
 
-    /// True if the GPUs that a pod asks for by number are replicas: it allows nodes that have those, and none with whole GPUs.
-    pub(crate) fn takes_replicas(&self, pod: &Pod) -> bool {
-        if pod.wish.gpu_users.is_empty() {
+    /// True if the pod's extended-resource GPUs are replicas: it allows some nodes with replicas, and none with whole
+    /// GPUs.
+    pub(crate) fn requests_replicas(&self, pod: &Pod) -> bool {
+        if pod.request.gpu_containers.is_empty() {
             return false;
         }
-        if let Some((_, task)) = self.place_of(&pod.uid) {
+        if let Some((_, task)) = self.placement_of(&pod.uid) {
             return task.gpus.is_empty();
         }
-        let (nodes, rules) = (&self.mirror.nodes, &pod.wish.rules);
+        let (nodes, rules) = (&self.cache.nodes, &pod.request.rules);
         self.replicated
             .iter()
             .filter_map(|name| nodes.get(name))
-            .any(|node| rules.usually_allows(node))
+            .any(|node| rules.normally_allows(node))
             && !nodes
                 .values()
-                .filter(|node| rules.usually_allows(node))
+                .filter(|node| rules.normally_allows(node))
                 .any(|node| {
                     let gpus = self
                         .agents
                         .get(&node.name)
                         .map_or(0, |agent| agent.gpus.len() as u64);
-                    // Also while its plugin or driver is away.
+                    // A node also counts as having whole GPUs while its plugin or driver is down.
                     (1..=gpus).contains(&node.plugin_gpus)
                         || gpus > 0 && node.plugin_gpus == 0 && !node.has_renamed_replicas
                 })

@@ -1,31 +1,32 @@
-//! A [kept placement](crate::takeover) also reserves what the masters do not count: host ports, extended resources and
-//! [other devices](crate::devices). Only new jobs give way, so two kept placements never wait for each other.
+//! Reserves resources that the masters do not track for [kept placements](crate::takeover): host ports, extended
+//! resources and [non-GPU devices](crate::devices). Only new jobs yield, so two kept placements never wait for each
+//! other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::JobId;
-use berth_types::pods::{PodJob, PodStep, PodTask};
+use berth_types::pods::{PodJob, PodTask, PodTransition};
 
 use crate::Bridge;
-use crate::devices::Stock;
-use crate::job::Seat;
-use crate::pod_request::Selector;
-use crate::read::amounts::Load;
-use crate::read::claim::Request;
+use crate::devices::DeviceInventory;
+use crate::job::TaskPod;
+use crate::pod_request::PodSelector;
+use crate::read::amounts::PodLoad;
+use crate::read::claim::DeviceRequest;
 use crate::read::workload::GangKey;
 
-/// What one pod takes besides CPUs, memory and whole GPUs.
-pub(crate) struct Footprint {
-    load: Load,
-    claims: Vec<Arc<[Request]>>,
+/// The resources that a pod uses besides CPUs, memory and whole GPUs.
+pub(crate) struct PodFootprint {
+    load: PodLoad,
+    claims: Vec<Arc<[DeviceRequest]>>,
 }
 
-/// By job and selector. They outlast the pods, and the selectors.
-pub(crate) type Footprints = BTreeMap<(JobId, u64), Footprint>;
+/// Footprints by job and selector. Entries outlive both the pods and the selectors.
+pub(crate) type PodFootprints = BTreeMap<(JobId, u64), PodFootprint>;
 
-impl Footprint {
-    fn of(selector: &Selector) -> Self {
+impl PodFootprint {
+    fn from_selector(selector: &PodSelector) -> Self {
         Self {
             load: selector.load.clone(),
             claims: selector.devices.clone(),
@@ -35,14 +36,14 @@ impl Footprint {
 
 impl Bridge {
     /// Records the footprints of the changed jobs that can keep placements.
-    pub(crate) fn review_footprints(&mut self) {
-        let due = self
-            .mirror
-            .due
+    pub(crate) fn record_footprints(&mut self) {
+        let changed = self
+            .cache
+            .dirty
             .jobs
             .iter()
             .filter_map(|id| self.jobs.get(id));
-        for job in Vec::from_iter(due.filter(|job| !job.workload.is_empty()).cloned()) {
+        for job in Vec::from_iter(changed.filter(|job| !job.workload.is_empty()).cloned()) {
             for group in job
                 .tasks
                 .chunk_by(|task, next| task.pod.selector == next.pod.selector)
@@ -50,7 +51,7 @@ impl Bridge {
                 let key = (job.id, group[0].pod.selector);
                 if !group[0].node.is_empty()
                     && !self.footprints.contains_key(&key)
-                    && let Some(footprint) = self.footprint(&job, group)
+                    && let Some(footprint) = self.group_footprint(&job, group)
                 {
                     self.footprints.insert(key, footprint);
                 }
@@ -58,104 +59,114 @@ impl Bridge {
         }
     }
 
-    /// A new bridge lacks the selector, and goes by a pod of the group or by its template.
-    fn footprint(&mut self, job: &PodJob, group: &[PodTask]) -> Option<Footprint> {
+    /// A restarted bridge does not have the group's selector, so it falls back to one of the group's pods, then to the
+    /// template.
+    fn group_footprint(&mut self, job: &PodJob, group: &[PodTask]) -> Option<PodFootprint> {
         if let Some((selector, _)) = self.selectors.get(&group[0].pod.selector) {
-            return Some(Footprint::of(selector));
+            return Some(PodFootprint::from_selector(selector));
         }
         let pod_of = |task: &PodTask| {
-            self.mirror
+            self.cache
                 .pods
                 .get(&task.pod.uid)
                 .filter(|pod| pod.member.is_some())
         };
         if let Some((selector, ..)) = group
             .iter()
-            .find_map(|task| self.selector_of(pod_of(task)?).ok())
+            .find_map(|task| self.build_selector(pod_of(task)?).ok())
         {
-            return Some(Footprint::of(&selector));
+            return Some(PodFootprint::from_selector(&selector));
         }
         let present = Vec::from_iter(job.tasks.iter().filter_map(pod_of).cloned());
-        let (_, ask) = self
-            .expected(
+        let (_, request) = self
+            .expected_pod(
                 &GangKey::parse(&job.workload)?,
                 &group[0].pod.role,
                 &present,
             )
             .ok()?;
-        Some(Footprint::of(&self.selectors.get(&ask.selector)?.0))
+        Some(PodFootprint::from_selector(
+            &self.selectors.get(&request.selector)?.0,
+        ))
     }
 
-    /// True if a task's pod is pending, and does not count on its node yet.
-    fn is_unseated(&self, task: &PodTask) -> bool {
-        self.mirror.waiting.contains(&task.pod.uid)
-            && self.seated.of(&task.node).all(|uid| *uid != task.pod.uid)
+    /// True if a task's pod is pending and not yet included in its node's load.
+    fn is_unaccounted(&self, task: &PodTask) -> bool {
+        self.cache.pending.contains(&task.pod.uid)
+            && self
+                .assumed
+                .lookup(&task.node)
+                .all(|uid| *uid != task.pod.uid)
     }
 
     /// The kept placements of a node, by the UIDs of their tasks.
-    fn reservations(
+    fn kept_placements(
         &self,
         node: &String,
         except: Option<JobId>,
-    ) -> impl Iterator<Item = (&String, &Footprint)> {
-        self.placed.of(node).filter_map(move |uid| {
+    ) -> impl Iterator<Item = (&String, &PodFootprint)> {
+        self.placed.lookup(node).filter_map(move |uid| {
             let (job, task) = self.task_of(uid)?;
             let footprint = self.footprints.get(&(job.id, task.pod.selector))?;
-            let lacks_pod = self.mirror.pods.get(uid).is_none_or(|pod| match &pod.end {
-                Some(end) => end.step != PodStep::Exited(0),
-                None => task.pod.is_late && self.is_unseated(task),
+            let lacks_pod = self.cache.pods.get(uid).is_none_or(|pod| match &pod.termination {
+                Some(end) => end.step != PodTransition::Exited(0),
+                None => task.pod.is_late && self.is_unaccounted(task),
             });
             let is_kept = lacks_pod
                 && Some(job.id) != except
                 && job.stop.is_none()
-                && self.kept_ms.get(uid) != Some(&None)
+                && self.kept_since_ms.get(uid) != Some(&None)
                 && self.is_reusable(task)
-                && job.tasks.iter().all(|task| task.pod.is_late || !self.is_unseated(task))
+                && job.tasks.iter().all(|task| task.pod.is_late || !self.is_unaccounted(task))
                 // A task that only lends its GPUs has no deadline, and reserves nothing.
-                && (task.pod.is_late && self.is_unseated(task) || self.borrowers(task).is_empty());
+                && (task.pod.is_late && self.is_unaccounted(task) || self.borrowers(task).is_empty());
             is_kept.then_some((uid, footprint))
         })
     }
 
     /// The load of the pods that a node's kept placements wait for.
-    pub(crate) fn reserved_load(&self, node: &String, except: Option<JobId>) -> Load {
-        let mut load = Load::default();
-        self.reservations(node, except)
+    pub(crate) fn reserved_load(&self, node: &String, except: Option<JobId>) -> PodLoad {
+        let mut load = PodLoad::default();
+        self.kept_placements(node, except)
             .for_each(|(_, footprint)| load.add(&footprint.load));
         load
     }
 
-    /// What these pods of one job must leave free on their node. Nothing once the job has begun to start there.
-    pub(crate) fn reserved_against(&self, seats: &[Seat]) -> Option<Load> {
-        let (job, task) = self.task_of(&seats.first()?.1.uid)?;
+    /// The load that these pods of one job must leave free on their node. `None` once the job has begun to start there.
+    pub(crate) fn reserved_for_other_jobs(&self, placed: &[TaskPod]) -> Option<PodLoad> {
+        let (job, task) = self.task_of(&placed.first()?.1.uid)?;
         let is_bound = |task: &PodTask| {
-            self.mirror
+            self.cache
                 .pods
                 .get(&task.pod.uid)
                 .is_some_and(|pod| !pod.node.is_empty())
         };
-        if task.pod.is_late || !self.is_unseated(task) {
+        if task.pod.is_late || !self.is_unaccounted(task) {
             return None;
         }
         let load = self.reserved_load(&task.node, Some(job.id));
-        (load != Load::default() && !job.tasks.iter().any(is_bound)).then_some(load)
+        (load != PodLoad::default() && !job.tasks.iter().any(is_bound)).then_some(load)
     }
 
     /// A node's devices that are free now, and that no kept placement needs.
-    pub(crate) fn unreserved_stock(&self, node: &String, except: Option<JobId>) -> Stock<'_> {
-        let mut stock = self.stock(node, true);
-        for (uid, footprint) in self.reservations(node, except) {
-            // The devices that were chosen for its last pod are still taken.
+    pub(crate) fn unreserved_devices(
+        &self,
+        node: &String,
+        except: Option<JobId>,
+    ) -> DeviceInventory<'_> {
+        let mut devices = self.device_inventory(node, true);
+        for (uid, footprint) in self.kept_placements(node, except) {
+            // Skip a task whose previous pod's devices still count as taken.
             if self
-                .chosen
+                .chosen_devices
                 .get(node)
                 .is_none_or(|pods| !pods.contains_key(uid))
             {
                 for requests in &footprint.claims {
-                    _ = stock.take(requests);
+                    _ = devices.allocate(requests);
                 }
             }
         }
-        stock
+        devices
     }
 }

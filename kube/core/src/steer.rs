@@ -1,4 +1,4 @@
-//! Constraints among the pods of one job.
+//! Enforces affinity, spread and topology constraints among the pods of one job by *steering* it.
 //!
 //! The masters can keep a whole job within one domain of a layer. For all else, such as a zone, one role alone or a spread, the bridge
 //! looks for a valid arrangement and lets the job's selectors match only its domains or nodes. The masters still decide when it starts.
@@ -6,73 +6,82 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::pods::{PodJob, StopKind};
-use berth_types::{JobId, Within};
+use berth_types::pods::{PodJob, PodStopKind};
+use berth_types::{JobId, TopologyScope};
 
 use crate::Bridge;
-use crate::explain::Why;
-use crate::inter_pod::View;
-use crate::pod_request::{Ask, Selector};
-use crate::read::claim::gpus_in;
-use crate::read::node::{HOSTNAME, Node, WITHIN};
-use crate::subgroups::{self, MAX_PER_NODE, Subgroup, Subgroups};
+use crate::explain::PendingReason;
+use crate::inter_pod::TopologyView;
+use crate::pod_request::{PodRequest, PodSelector};
+use crate::read::claim::whole_gpu_count;
+use crate::read::node::{HOSTNAME, KubeNode, WITHIN_KEY_PREFIX};
+use crate::subgroups::{self, MAX_PER_NODE, SpreadSubgroup, SubgroupsBySelector};
 
-/// Between two searches for one job, and a twentieth more for each steered selector.
+/// The interval between searches for one job. Each steered selector adds 5 %.
 const REPLAN_MS: u64 = 2_000;
-/// The masters may withhold nodes from a job, as for a reservation. So free domains are tried in turn, and busy ones more slowly.
-const TURN_MS: [u64; 3] = [30_000, 1_800_000, 1_800_000];
-/// Most domains that one search fills.
+/// How often the search rotates to the next domain, by capacity tier. The masters may withhold nodes from a job, as for
+/// a reservation, so free domains are tried in rotation, and busy ones more slowly.
+const ROTATION_MS: [u64; 3] = [30_000, 1_800_000, 1_800_000];
+/// The maximum number of domains that one search tries to fill.
 const MAX_TRIES: u32 = 1_024;
 
 /// GPUs, thousandths of CPUs, and bytes of memory.
-pub(crate) type Room = [u64; 3];
+pub(crate) type ResourceVector = [u64; 3];
 
-/// By node: the selector itself, or those of its subgroups that go there.
-type Nodes = BTreeMap<String, BTreeSet<u64>>;
+/// The selector IDs that each node matches: the group's own, or those of the subgroups assigned to the node.
+type SelectorsByNode = BTreeMap<String, BTreeSet<u64>>;
 
 /// The nodes that a selector matches while its job waits.
-pub(crate) struct Route {
-    pub(crate) nodes: Nodes,
+pub(crate) struct SteeredNodes {
+    pub(crate) nodes: SelectorsByNode,
     since_ms: u64,
     planned_ms: u64,
 }
 
-/// What a job must say for the constraints among its pods to hold.
+/// The settings that a job needs for the constraints among its pods to hold.
 #[derive(Default)]
-pub(crate) struct Steering {
-    pub(crate) within: Option<Within>,
-    /// By the index of the group, for those that are spread.
-    pub(crate) subgroups: BTreeMap<usize, Subgroups>,
-    /// By selector.
-    nodes: BTreeMap<u64, Nodes>,
+pub(crate) struct SteeringPlan {
+    pub(crate) within: Option<TopologyScope>,
+    /// The subgroups of each spread group, by group index.
+    pub(crate) subgroups: BTreeMap<usize, SubgroupsBySelector>,
+    /// The allowed nodes, by selector.
+    nodes: BTreeMap<u64, SelectorsByNode>,
 }
 
-impl Steering {
-    fn of(groups: &[Group], hosts: &[Host], draft: &Draft) -> Self {
+impl SteeringPlan {
+    fn from_arrangement(
+        groups: &[PodGroupDemand],
+        hosts: &[SteeringHost],
+        draft: &Arrangement,
+    ) -> Self {
         let mut steering = Self::default();
-        for (at, group) in groups.iter().enumerate() {
+        for (group_index, group) in groups.iter().enumerate() {
             let is_followed = groups.iter().any(|other| {
                 shared_keys(other.selector, group.selector).any(|key| {
                     shared_keys(group.selector, other.selector).all(|mutual| mutual != key)
                 })
             });
-            let ordinal = groups[..at]
+            let ordinal = groups[..group_index]
                 .iter()
                 .filter(|other| other.id == group.id)
                 .count();
             let nodes = steering.nodes.entry(group.id).or_default();
             for (index, host) in hosts.iter().enumerate() {
-                let id = match draft.used.get(&(at, index)) {
+                let id = match draft.pod_counts.get(&(group_index, index)) {
                     Some(&per_node) if group.is_scattered && group.selector.shared.is_empty() => {
-                        let id = subgroups::selector_of(group.id, ordinal, per_node);
-                        let all = steering.subgroups.entry(group.index).or_default();
-                        all.entry(id).or_insert(Subgroup { per_node, pods: 0 }).pods +=
-                            per_node as usize;
+                        let id = subgroups::subgroup_selector(group.id, ordinal, per_node);
+                        let subgroups = steering.subgroups.entry(group.index).or_default();
+                        subgroups
+                            .entry(id)
+                            .or_insert(SpreadSubgroup { per_node, pods: 0 })
+                            .pods += per_node as usize;
                         id
                     }
                     None if group.is_scattered
                         || is_followed
-                        || draft.views[at].breach(group.selector, host.node).is_some() =>
+                        || draft.views[group_index]
+                            .violation(group.selector, host.node)
+                            .is_some() =>
                     {
                         continue;
                     }
@@ -84,72 +93,78 @@ impl Steering {
         steering
     }
 
-    /// True if a job whose pods have these selectors has its subgroups.
-    fn suits(&self, submitted: &[u64]) -> bool {
+    /// True if a job submitted with these per-pod selectors has this plan's subgroups.
+    fn matches_submitted(&self, submitted: &[u64]) -> bool {
         self.subgroups.values().flatten().all(|(id, subgroup)| {
             submitted.iter().filter(|other| *other == id).count() == subgroup.pods
         })
     }
 }
 
-struct Group<'b> {
-    /// Among the job's groups.
+struct PodGroupDemand<'b> {
+    /// The index among the job's groups.
     index: usize,
     id: u64,
-    selector: &'b Selector,
+    selector: &'b PodSelector,
     count: u64,
-    each: Room,
-    /// The GPUs of the shared claims that no earlier group has. All its pods are then on one node.
+    per_pod: ResourceVector,
+    /// The GPUs of shared claims that no earlier group counts. The pods that share them are all on one node.
     shared_gpus: u64,
-    /// A spread or anti-affinity relates it to pods of the job.
+    /// A spread or anti-affinity constraint relates this group to pods of the same job.
     is_scattered: bool,
 }
 
-struct Host<'b> {
-    node: &'b Node,
-    /// See [`Site::room`](crate::joined_node::Site::room).
-    room: [Room; 3],
-    /// How many pods of each group it holds by their selectors.
-    holds: Vec<u64>,
+struct SteeringHost<'b> {
+    node: &'b KubeNode,
+    /// The free capacity in each of the [tiers](crate::joined_node::JoinedNode::capacity_tiers).
+    free: [ResourceVector; 3],
+    /// The number of pods of each group that fit, as far as the group's selector is concerned.
+    max_pods: Vec<u64>,
 }
 
-/// A partial arrangement.
+/// A partial assignment of pods to hosts.
 #[derive(Clone)]
-struct Draft {
-    /// By host.
-    room: Vec<Room>,
-    /// By group.
-    views: Vec<View>,
-    /// Pods by group and host.
-    used: BTreeMap<(usize, usize), u32>,
+struct Arrangement {
+    /// The remaining capacity, by host.
+    free: Vec<ResourceVector>,
+    /// The locations of the pods that constrain each group.
+    views: Vec<TopologyView>,
+    /// The number of pods, by group index and host index.
+    pod_counts: BTreeMap<(usize, usize), u32>,
 }
 
-struct Search<'b> {
-    groups: &'b [Group<'b>],
-    hosts: &'b [Host<'b>],
+struct ArrangementSearch<'b> {
+    groups: &'b [PodGroupDemand<'b>],
+    hosts: &'b [SteeringHost<'b>],
     per_node: u32,
-    turn: usize,
-    tries: u32,
+    rotation: usize,
+    tries_left: u32,
 }
 
 /// The topology keys by which a pod must share a domain with another of its job.
-fn shared_keys<'s>(pod: &'s Selector, other: &'s Selector) -> impl Iterator<Item = &'s String> {
+fn shared_keys<'s>(
+    pod: &'s PodSelector,
+    other: &'s PodSelector,
+) -> impl Iterator<Item = &'s String> {
     let near = pod
-        .ties
+        .inter_pod
         .affinity
-        .near
+        .affinity_terms
         .iter()
-        .filter(|term| pod.is_drawn(term, other));
-    let together = pod.ties.together.intersection(&other.ties.together);
+        .filter(|term| pod.has_affinity_to(term, other));
+    let topologies = pod
+        .inter_pod
+        .together
+        .intersection(&other.inter_pod.together);
     near.map(|term| &term.key)
-        .chain(together.map(|together| &together.key))
+        .chain(topologies.map(|topology| &topology.key))
 }
 
-/// What the pods of a gang are told if no arrangement exists. `keys` are those by which they share domains.
-fn unarrangeable(groups: &[Group], keys: BTreeSet<&String>) -> String {
+/// The message for a gang that has no valid arrangement. `keys` are the topology keys by which its pods share domains.
+fn no_arrangement_message(groups: &[PodGroupDemand], keys: BTreeSet<&String>) -> String {
     let terms = groups
         .iter()
-        .flat_map(|group| group.selector.ties.affinity.terms());
+        .flat_map(|group| group.selector.inter_pod.affinity.terms());
     let keys = BTreeSet::from_iter(terms.map(|term| &term.key).chain(keys).map(String::as_str));
     let keys = Vec::from_iter(keys).join(", ");
     let or_wait = match groups.iter().any(|group| group.is_scattered) {
@@ -161,44 +176,48 @@ fn unarrangeable(groups: &[Group], keys: BTreeSet<&String>) -> String {
     )
 }
 
-fn rotate<T>(all: &mut [T], turn: usize) {
-    all.rotate_left(turn % all.len().max(1));
+fn rotate<T>(items: &mut [T], rotation: usize) {
+    items.rotate_left(rotation % items.len().max(1));
 }
 
-impl Search<'_> {
+impl ArrangementSearch<'_> {
     /// The sets of hosts that can hold a group, each host with its number of pods.
-    fn candidates(&self, at: usize, draft: &Draft) -> Vec<Vec<(usize, u64)>> {
-        let group = &self.groups[at];
+    fn candidates(&self, group_index: usize, draft: &Arrangement) -> Vec<Vec<(usize, u64)>> {
+        let group = &self.groups[group_index];
         let keys = Vec::from_iter(self.groups.iter().flat_map(|other| {
             shared_keys(group.selector, other.selector)
                 .chain(shared_keys(other.selector, group.selector))
         }));
         let mut domains: BTreeMap<_, Vec<(usize, u64)>> = BTreeMap::new();
         for (index, host) in self.hosts.iter().enumerate() {
-            let [gpus, millicpu, mem_bytes] = draft.room[index];
+            let [gpus, millicpu, mem_bytes] = draft.free[index];
             let Some(gpus) = gpus.checked_sub(group.shared_gpus) else {
                 continue;
             };
-            let room = [gpus, millicpu, mem_bytes];
-            let by_room = room
+            let free = [gpus, millicpu, mem_bytes];
+            let by_capacity = free
                 .iter()
-                .zip(group.each)
-                .filter_map(|(room, each)| room.checked_div(each));
-            let most = by_room
+                .zip(group.per_pod)
+                .filter_map(|(free, per_pod)| free.checked_div(per_pod));
+            let max_pods = by_capacity
                 .chain(group.is_scattered.then_some(self.per_node.into()))
-                .fold(host.holds[at], u64::min);
-            if most > 0
+                .fold(host.max_pods[group_index], u64::min);
+            if max_pods > 0
                 && (group.is_scattered
-                    || draft.views[at].breach(group.selector, host.node).is_none())
+                    || draft.views[group_index]
+                        .violation(group.selector, host.node)
+                        .is_none())
             {
-                let domain = keys.iter().map(|key| match key.strip_prefix(WITHIN) {
-                    Some(layer) => host.node.topology.get(layer),
-                    None => host.node.domain(key),
-                });
+                let domain = keys
+                    .iter()
+                    .map(|key| match key.strip_prefix(WITHIN_KEY_PREFIX) {
+                        Some(layer) => host.node.topology.get(layer),
+                        None => host.node.domain(key),
+                    });
                 domains
                     .entry(Vec::from_iter(domain))
                     .or_default()
-                    .push((index, most));
+                    .push((index, max_pods));
             }
         }
         let mut sets = Vec::from_iter(
@@ -209,99 +228,119 @@ impl Search<'_> {
         sets.sort_by_cached_key(|set| {
             Reverse(
                 set.iter()
-                    .map(|host| self.hosts[host.0].room[0][0])
+                    .map(|host| self.hosts[host.0].free[0][0])
                     .sum::<u64>(),
             )
         });
-        rotate(&mut sets, self.turn);
+        rotate(&mut sets, self.rotation);
         sets
     }
 
-    fn fill(&self, at: usize, mut set: Vec<(usize, u64)>, mut draft: Draft) -> Option<Draft> {
-        let group = &self.groups[at];
-        rotate(&mut set, self.turn);
+    fn fill(
+        &self,
+        group_index: usize,
+        mut set: Vec<(usize, u64)>,
+        mut draft: Arrangement,
+    ) -> Option<Arrangement> {
+        let group = &self.groups[group_index];
+        rotate(&mut set, self.rotation);
         for _ in 0..group.count {
             let is_valid = |host: usize| {
-                draft.views[at]
-                    .breach(group.selector, self.hosts[host].node)
+                draft.views[group_index]
+                    .violation(group.selector, self.hosts[host].node)
                     .is_none()
             };
             let (host, left) = set
                 .iter_mut()
                 .find(|(host, left)| *left > 0 && is_valid(*host))?;
             *left -= 1;
-            draft.room[*host]
+            draft.free[*host]
                 .iter_mut()
-                .zip(group.each)
-                .for_each(|(room, each)| *room -= each);
-            let here = draft.used.entry((at, *host)).or_default();
-            if *here == 0 {
-                draft.room[*host][0] -= group.shared_gpus;
+                .zip(group.per_pod)
+                .for_each(|(free, per_pod)| *free -= per_pod);
+            let on_host = draft.pod_counts.entry((group_index, *host)).or_default();
+            if *on_host == 0 {
+                draft.free[*host][0] -= group.shared_gpus;
             }
-            *here += 1;
+            *on_host += 1;
             for (view, viewer) in draft.views.iter_mut().zip(self.groups) {
-                view.add(viewer.selector, group.selector, self.hosts[*host].node);
+                view.add_sibling(viewer.selector, group.selector, self.hosts[*host].node);
             }
         }
         Some(draft)
     }
 
-    /// Arranges the groups from `at` on.
-    fn arrange(&mut self, at: usize, draft: Draft) -> Option<Draft> {
-        if at == self.groups.len() {
+    /// Arranges the groups from `group_index` on, with backtracking.
+    fn arrange(&mut self, group_index: usize, draft: Arrangement) -> Option<Arrangement> {
+        if group_index == self.groups.len() {
             return Some(draft);
         }
-        self.candidates(at, &draft).into_iter().find_map(|set| {
-            self.tries = self.tries.checked_sub(1)?;
-            self.arrange(at + 1, self.fill(at, set, draft.clone())?)
-        })
+        self.candidates(group_index, &draft)
+            .into_iter()
+            .find_map(|set| {
+                self.tries_left = self.tries_left.checked_sub(1)?;
+                self.arrange(group_index + 1, self.fill(group_index, set, draft.clone())?)
+            })
     }
 }
 
 impl Bridge {
-    fn groups(&self, asks: &[(Ask, u64)]) -> Vec<Group<'_>> {
-        let known = Vec::from_iter(asks.iter().enumerate().filter_map(|(index, (ask, count))| {
-            Some((index, ask, *count, &self.selectors.get(&ask.selector)?.0))
-        }));
-        let scatters = |pod: &Selector, other: &Selector| {
-            pod.ties
+    fn constrained_groups(&self, requests: &[(PodRequest, u64)]) -> Vec<PodGroupDemand<'_>> {
+        let resolved = Vec::from_iter(requests.iter().enumerate().filter_map(
+            |(index, (request, count))| {
+                Some((
+                    index,
+                    request,
+                    *count,
+                    &self.selectors.get(&request.selector)?.0,
+                ))
+            },
+        ));
+        let scatters = |pod: &PodSelector, other: &PodSelector| {
+            pod.inter_pod
                 .affinity
-                .scattering()
-                .any(|term| term.means(other.load.looks()))
+                .spreading_terms()
+                .any(|term| term.matches(other.load.labels()))
         };
-        let tied = known.iter().filter_map(|(index, ask, count, selector)| {
-            Some(Group {
-                index: *index,
-                shared_gpus: 0,
-                id: ask.selector,
-                selector,
-                count: *count,
-                each: [
-                    selector.ties.gang.as_ref()?.1.into(),
-                    ask.millicpu.into(),
-                    ask.mem_bytes,
-                ],
-                is_scattered: known
-                    .iter()
-                    .any(|(.., other)| scatters(selector, other) || scatters(other, selector)),
-            })
-        });
-        let mut groups = Vec::from_iter(tied);
+        let constrained = resolved
+            .iter()
+            .filter_map(|(index, request, count, selector)| {
+                Some(PodGroupDemand {
+                    index: *index,
+                    shared_gpus: 0,
+                    id: request.selector,
+                    selector,
+                    count: *count,
+                    per_pod: [
+                        selector.inter_pod.gang.as_ref()?.1.into(),
+                        request.millicpu.into(),
+                        request.mem_bytes,
+                    ],
+                    is_scattered: resolved
+                        .iter()
+                        .any(|(.., other)| scatters(selector, other) || scatters(other, selector)),
+                })
+            });
+        let mut groups = Vec::from_iter(constrained);
         // A group that follows others comes after them. An exclusive Job is arranged whole before the next.
-        groups.sort_by_key(|&Group { selector, each, .. }| {
-            let follows = selector
-                .ties
-                .affinity
-                .near
-                .iter()
-                .any(|term| !term.means(selector.load.looks()));
-            (
-                follows,
-                Reverse(selector.exclusive_job()),
-                selector.ties.is_expected,
-                Reverse(each),
-            )
-        });
+        groups.sort_by_key(
+            |&PodGroupDemand {
+                 selector, per_pod, ..
+             }| {
+                let follows = selector
+                    .inter_pod
+                    .affinity
+                    .affinity_terms
+                    .iter()
+                    .any(|term| !term.matches(selector.load.labels()));
+                (
+                    follows,
+                    Reverse(selector.exclusive_job()),
+                    selector.inter_pod.is_expected,
+                    Reverse(per_pod),
+                )
+            },
+        );
         let mut claims = BTreeSet::new();
         for group in &mut groups {
             let first = group
@@ -309,110 +348,121 @@ impl Bridge {
                 .shared
                 .iter()
                 .filter(|(name, _)| claims.insert(*name));
-            group.shared_gpus = first.map(|(_, requests)| gpus_in(requests)).sum();
+            group.shared_gpus = first.map(|(_, requests)| whole_gpu_count(requests)).sum();
         }
         groups
     }
 
     /// The layer whose domains the masters know by this label.
-    fn within_of(&self, key: &str) -> Option<Within> {
+    fn within_for_key(&self, key: &str) -> Option<TopologyScope> {
         if key == HOSTNAME {
-            return Some(Within::Node);
+            return Some(TopologyScope::Node);
         }
         let (layer, _) = self
             .settings
             .topology_labels
             .iter()
-            .find(|(_, label)| self.knows_workloads && label == key)?;
-        let agrees = |node: &Node| {
+            .find(|(_, label)| self.supports_workloads && label == key)?;
+        let agrees = |node: &KubeNode| {
             node.labels
                 .get(key)
                 .is_none_or(|domain| node.topology.get(layer.name()) == Some(domain))
         };
-        let within = Within::ALL
+        let within = TopologyScope::ALL
             .into_iter()
             .map(|(_, within)| within)
             .find(|within| within.layer() == Some(*layer));
-        within.filter(|_| self.mirror.nodes.values().all(agrees))
+        within.filter(|_| self.cache.nodes.values().all(agrees))
     }
 
-    fn hosts(&self, groups: &[Group]) -> Vec<Host<'_>> {
+    fn candidate_hosts(&self, groups: &[PodGroupDemand]) -> Vec<SteeringHost<'_>> {
         let open = self
             .agents
             .values()
             .filter(|agent| !agent.is_closed && !agent.is_lost);
-        let mut hosts =
-            Vec::from_iter(open.filter_map(|agent| self.site(&agent.name)).map(|site| {
-                let holds = groups.iter().map(
-                    |Group {
+        let mut hosts = Vec::from_iter(open.filter_map(|agent| self.joined_node(&agent.name)).map(
+            |joined| {
+                let max_pods = groups.iter().map(
+                    |PodGroupDemand {
                          id,
                          selector,
                          count,
                          ..
-                     }| match site.refusal_here(*id, selector) {
+                     }| match joined.local_exclusion_reason(*id, selector) {
                         Some(_) => 0,
-                        None if selector.load.clash(&selector.load).is_some() => 1,
-                        None => site.holds(selector).min(*count),
+                        None if selector.load.conflict_with(&selector.load).is_some() => 1,
+                        None => joined.max_pods(selector).min(*count),
                     },
                 );
-                Host {
-                    node: site.node,
-                    room: site.room(),
-                    holds: holds.collect(),
+                SteeringHost {
+                    node: joined.node,
+                    free: joined.capacity_tiers(),
+                    max_pods: max_pods.collect(),
                 }
-            }));
-        hosts.sort_by_key(|host| Reverse(host.room[0][0]));
+            },
+        ));
+        hosts.sort_by_key(|host| Reverse(host.free[0][0]));
         hosts
     }
 
-    /// `None` if the job would not fit even on empty nodes. It prefers an arrangement for the subgroups that were submitted.
-    fn search(&self, groups: &[Group], waited_ms: u64, submitted: &[u64]) -> Option<Steering> {
-        let hosts = &self.hosts(groups);
-        let views = Vec::from_iter(groups.iter().map(|group| self.view(group.selector, &[])));
-        let arrange = |basis: usize, per_node| {
-            let draft = Draft {
-                room: hosts.iter().map(|host| host.room[basis]).collect(),
+    /// Returns `None` if the job would not fit even on empty nodes. Prefers an arrangement that matches the submitted
+    /// subgroups.
+    fn find_arrangement(
+        &self,
+        groups: &[PodGroupDemand],
+        waited_ms: u64,
+        submitted: &[u64],
+    ) -> Option<SteeringPlan> {
+        let hosts = &self.candidate_hosts(groups);
+        let views = Vec::from_iter(
+            groups
+                .iter()
+                .map(|group| self.topology_view(group.selector, &[])),
+        );
+        let arrange = |tier: usize, per_node| {
+            let draft = Arrangement {
+                free: hosts.iter().map(|host| host.free[tier]).collect(),
                 views: views.clone(),
-                used: BTreeMap::new(),
+                pod_counts: BTreeMap::new(),
             };
-            Search {
+            ArrangementSearch {
                 groups,
                 hosts,
                 per_node,
-                turn: (waited_ms / TURN_MS[basis]) as usize,
-                tries: MAX_TRIES,
+                rotation: (waited_ms / ROTATION_MS[tier]) as usize,
+                tries_left: MAX_TRIES,
             }
             .arrange(0, draft)
         };
-        let most = if groups.iter().any(|group| group.is_scattered) {
+        let max_per_node = if groups.iter().any(|group| group.is_scattered) {
             MAX_PER_NODE
         } else {
             1
         };
-        let (per_node, later) = (1..=2).find_map(|basis| {
-            (1..=most).find_map(|per_node| Some((per_node, arrange(basis, per_node)?)))
+        let (per_node, fallback) = (1..=2).find_map(|tier| {
+            (1..=max_per_node).find_map(|per_node| Some((per_node, arrange(tier, per_node)?)))
         })?;
-        let drafts = (per_node..=most)
+        let drafts = (per_node..=max_per_node)
             .find_map(|per_node| arrange(0, per_node))
             .into_iter()
-            .chain([later]);
+            .chain([fallback]);
         drafts
-            .map(|draft| Steering::of(groups, hosts, &draft))
-            .min_by_key(|steering| !steering.suits(submitted))
+            .map(|draft| SteeringPlan::from_arrangement(groups, hosts, &draft))
+            .min_by_key(|steering| !steering.matches_submitted(submitted))
     }
 
-    /// Steers a job with these groups and sizes. `has_strayed` if the masters' domains have turned out to differ from the labels.
-    /// `submitted` has the selectors of its pods, once the masters have the job.
+    /// Steers a job, given each group's request and size. `was_misplaced` is true if the masters' domains have proved
+    /// to differ from the node labels. `submitted` holds the pods' selectors once the masters have the job.
     pub(crate) fn steer(
         &mut self,
-        asks: &[(Ask, u64)],
-        has_strayed: bool,
+        requests: &[(PodRequest, u64)],
+        was_misplaced: bool,
         submitted: &[u64],
-    ) -> Result<Steering, Why> {
-        if matches!(asks, [(_, 1)]) {
-            return Ok(Steering::default());
+    ) -> Result<SteeringPlan, PendingReason> {
+        if matches!(requests, [(_, 1)]) {
+            return Ok(SteeringPlan::default());
         }
-        let groups = self.groups(asks);
+        let groups = self.constrained_groups(requests);
         let pairs = || {
             groups.iter().flat_map(|group| {
                 groups
@@ -420,80 +470,87 @@ impl Bridge {
                     .map(|other| shared_keys(group.selector, other.selector))
             })
         };
-        let keys = BTreeSet::from_iter(pairs().flatten().filter(|key| !key.starts_with(WITHIN)));
+        let keys = BTreeSet::from_iter(
+            pairs()
+                .flatten()
+                .filter(|key| !key.starts_with(WITHIN_KEY_PREFIX)),
+        );
         let layers = Vec::from_iter(keys.iter().map(|key| {
-            let is_common = groups.len() == asks.len()
+            let is_common = groups.len() == requests.len()
                 && pairs().all(|mut keys| keys.any(|other| other == *key));
-            self.within_of(key).filter(|_| is_common)
+            self.within_for_key(key).filter(|_| is_common)
         }));
         let within = layers.iter().flatten().min().copied();
-        if !has_strayed && !layers.contains(&None) && groups.iter().all(|group| !group.is_scattered)
+        if !was_misplaced
+            && !layers.contains(&None)
+            && groups.iter().all(|group| !group.is_scattered)
         {
-            return Ok(Steering {
+            return Ok(SteeringPlan {
                 within,
-                ..Steering::default()
+                ..SteeringPlan::default()
             });
         }
-        let before = asks
+        let previous = requests
             .iter()
-            .find_map(|(ask, _)| self.routes.get(&ask.selector));
-        let since_ms = before.map_or(self.now_ms, |route| route.since_ms);
-        let Some(mut steering) = self.search(&groups, self.now_ms - since_ms, submitted) else {
-            let why = unarrangeable(&groups, keys);
-            return Err(Why::unschedulable(
-                why + &self.nodes_for(asks[0].0.selector).1,
+            .find_map(|(request, _)| self.steered_nodes.get(&request.selector));
+        let since_ms = previous.map_or(self.now_ms, |route| route.since_ms);
+        let Some(mut steering) = self.find_arrangement(&groups, self.now_ms - since_ms, submitted)
+        else {
+            let reason = no_arrangement_message(&groups, keys);
+            return Err(PendingReason::unschedulable(
+                reason + &self.node_summary(requests[0].0.selector).1,
             ));
         };
-        if !submitted.is_empty() && !steering.suits(submitted) {
-            return Err(Why::waiting(
+        if !submitted.is_empty() && !steering.matches_submitted(submitted) {
+            return Err(PendingReason::waiting(
                 "its pods must be spread differently now".into(),
             ));
         }
         for (id, nodes) in std::mem::take(&mut steering.nodes) {
-            self.mirror.due.all_nodes |= self
-                .routes
+            self.cache.dirty.all_nodes |= self
+                .steered_nodes
                 .get(&id)
                 .is_none_or(|route| route.nodes != nodes);
-            self.routes.insert(
+            self.steered_nodes.insert(
                 id,
-                Route {
+                SteeredNodes {
                     nodes,
                     since_ms,
                     planned_ms: self.now_ms,
                 },
             );
         }
-        Ok(Steering { within, ..steering })
+        Ok(SteeringPlan { within, ..steering })
     }
 
-    /// Lets a job's selectors match what their views allow again.
+    /// Lifts the restriction of a job's selectors to the steered nodes.
     pub(crate) fn end_steering(&mut self, job: &PodJob) {
         for task in &job.tasks {
-            self.mirror.due.all_nodes |= self.routes.remove(&task.pod.selector).is_some();
+            self.cache.dirty.all_nodes |= self.steered_nodes.remove(&task.pod.selector).is_some();
         }
     }
 
     /// Keeps the arrangement of a waiting job up to date.
-    pub(crate) fn review_steering(&mut self, id: JobId) {
-        let waits = |job: &PodJob| job.tasks.len() > 1 && job.tasks[0].node.is_empty();
+    pub(crate) fn refresh_steering(&mut self, id: JobId) {
+        let is_pending = |job: &PodJob| job.tasks.len() > 1 && job.tasks[0].node.is_empty();
         let Some(job) = self
             .jobs
             .get(&id)
-            .filter(|job| !self.views.is_empty() && waits(job))
+            .filter(|job| !self.topologies.is_empty() && is_pending(job))
             .cloned()
         else {
             return;
         };
-        let pause_ms = REPLAN_MS + REPLAN_MS * self.routes.len() as u64 / 20;
+        let pause_ms = REPLAN_MS + REPLAN_MS * self.steered_nodes.len() as u64 / 20;
         let route = job
             .tasks
             .iter()
-            .find_map(|task| self.routes.get(&task.pod.selector));
+            .find_map(|task| self.steered_nodes.get(&task.pod.selector));
         if route.is_some_and(|route| self.now_ms < route.planned_ms + pause_ms) {
             return;
         }
-        // A steered selector has the number of GPUs.
-        let asks = Vec::from_iter(job.tasks.iter().map(|task| Ask {
+        // `gpus` can be 0, since a steered selector already includes the GPU count.
+        let requests = Vec::from_iter(job.tasks.iter().map(|task| PodRequest {
             selector: task.pod.selector,
             gpus: 0,
             slice_milligpu: task.slice_milligpu,
@@ -501,16 +558,17 @@ impl Bridge {
             mem_bytes: task.mem_bytes,
         }));
         let groups = Vec::from_iter(
-            asks.chunk_by(Ask::eq)
+            requests
+                .chunk_by(PodRequest::eq)
                 .map(|group| (group[0], group.len() as u64)),
         );
         let submitted = self
             .subgroups
             .get(&id)
             .cloned()
-            .unwrap_or_else(|| asks.iter().map(|ask| ask.selector).collect());
-        if let Err(why) = self.steer(&groups, self.strayed.contains(&id), &submitted) {
-            self.stop(&job, StopKind::Withdraw, why.text);
+            .unwrap_or_else(|| requests.iter().map(|request| request.selector).collect());
+        if let Err(reason) = self.steer(&groups, self.misplaced.contains(&id), &submitted) {
+            self.stop_job(&job, PodStopKind::Withdraw, reason.text);
         }
     }
 }

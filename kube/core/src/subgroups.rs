@@ -1,4 +1,4 @@
-//! Exact numbers of pods on nodes, as a spread needs them.
+//! Makes the masters place an exact number of pods on each node, as a spread constraint requires.
 //!
 //! The masters know only a group's maximum per node, and would place four pods on three nodes as 2, 2 and 0. So a spread group is
 //! submitted as one subgroup for each number of pods on a node, with just enough nodes. The low bits of a selector's hash name the
@@ -10,28 +10,28 @@ use berth_types::pods::PodJob;
 
 /// Set in the hash of every selector that may have subgroups. All other hashes are odd too.
 pub(crate) const SUBGROUP_BITS: u64 = 0x3ff;
-/// Most pods of a spread group on one node. It takes four of those bits.
+/// The maximum number of pods of a spread group on one node. The count takes four of the `SUBGROUP_BITS`.
 pub(crate) const MAX_PER_NODE: u32 = 16;
 
-/// The pods of a group that go to nodes with equally many.
+/// The pods of a group whose nodes each get `per_node` of them.
 #[derive(Clone, Copy)]
-pub(crate) struct Subgroup {
+pub(crate) struct SpreadSubgroup {
     pub(crate) per_node: u32,
     pub(crate) pods: usize,
 }
 
-/// By their selectors.
-pub(crate) type Subgroups = BTreeMap<u64, Subgroup>;
+pub(crate) type SubgroupsBySelector = BTreeMap<u64, SpreadSubgroup>;
 
-/// The selector of a subgroup. `ordinal` tells apart a job's groups that have the same selector.
-pub(crate) fn selector_of(selector: u64, ordinal: usize, per_node: u32) -> u64 {
+/// The selector of a subgroup. `ordinal` distinguishes a job's groups that have the same selector.
+pub(crate) fn subgroup_selector(selector: u64, ordinal: usize, per_node: u32) -> u64 {
     match (ordinal as u64) << 5 | u64::from(per_node - 1) << 1 {
         0 => selector,
         bits => selector & !SUBGROUP_BITS | bits,
     }
 }
 
-/// Gives a job's tasks the selectors of their whole groups. Returns those that they had, if the job has subgroups.
+/// Replaces subgroup selectors in a job's tasks with those of the whole groups. Returns the previous selectors, or
+/// `None` if the job has no subgroups.
 pub(crate) fn merge(job: &mut PodJob) -> Option<Vec<u64>> {
     let selectors = job.tasks.iter().map(|task| task.pod.selector);
     let submitted = selectors

@@ -1,45 +1,53 @@
-//! The job of some pods: those that ask for the same are a group.
+//! Builds the job spec for a set of pods and queues its submission. Pods with equal requests form one group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_NAME_LEN};
-use berth_types::pods::{PodRef, Pods};
-use berth_types::{Booking, GroupSpec, JobSpec, MILLI, Resources};
+use berth_types::pods::{JobPods, PodRef};
+use berth_types::{GroupSpec, JobAccounting, JobSpec, MILLI, WorkerResources};
 
 use crate::Bridge;
-use crate::explain::Why;
-use crate::pod_request::{Ask, Gpus};
-use crate::read::claim::gpus_in;
-use crate::read::hints::{ACCOUNTING, Accounting};
+use crate::explain::PendingReason;
+use crate::pod_request::{GpuRequestMode, PodRequest};
+use crate::read::claim::whole_gpu_count;
+use crate::read::hints::{ACCOUNTING_KEYS, AccountingNames};
 use crate::read::pod::Pod;
 use crate::read::workload::{GangId, with_accounting};
-use crate::steer::Steering;
+use crate::steer::SteeringPlan;
 
-/// So many nodes tell how many pods one holds.
-const SAMPLE: usize = 16;
-/// Pods that go one by one wait so long for the one before them to be bound. Then there is no room anyway.
-const PACE_MS: u64 = 2_000;
+/// The number of nodes sampled to estimate how many pods fit on one.
+const SAMPLED_NODES: usize = 16;
+/// How long a serially submitted pod waits for its predecessor to be bound. A longer wait means that there is no free
+/// capacity anyway.
+const SERIAL_WAIT_MS: u64 = 2_000;
 
-/// Pods that ask for the same, with what that is.
-fn groups_of(pods: &[(Arc<Pod>, Ask)]) -> Result<Vec<(Ask, Vec<&Pod>)>, Why> {
-    let mut groups = Vec::<(Ask, Vec<&Pod>)>::new();
-    for (pod, ask) in pods {
+fn group_by_request(
+    pods: &[(Arc<Pod>, PodRequest)],
+) -> Result<Vec<(PodRequest, Vec<&Pod>)>, PendingReason> {
+    let mut groups = Vec::<(PodRequest, Vec<&Pod>)>::new();
+    for (pod, request) in pods {
         // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
-        let is_loner = pod.load.clash(&pod.load).is_some();
-        let is_like = |own: &Ask| {
-            own == ask || (is_loner && (own.selector, own.gpus) == (ask.selector, ask.gpus))
+        let needs_own_node = pod.load.conflict_with(&pod.load).is_some();
+        let is_compatible = |group_request: &PodRequest| {
+            group_request == request
+                || (needs_own_node
+                    && (group_request.selector, group_request.gpus)
+                        == (request.selector, request.gpus))
         };
-        match groups.iter_mut().find(|(own, _)| is_like(own)) {
-            Some((own, others)) => {
-                own.millicpu = own.millicpu.max(ask.millicpu);
-                own.mem_bytes = own.mem_bytes.max(ask.mem_bytes);
-                others.push(pod);
+        match groups
+            .iter_mut()
+            .find(|(group_request, _)| is_compatible(group_request))
+        {
+            Some((group_request, members)) => {
+                group_request.millicpu = group_request.millicpu.max(request.millicpu);
+                group_request.mem_bytes = group_request.mem_bytes.max(request.mem_bytes);
+                members.push(pod);
             }
-            None => groups.push((*ask, vec![pod])),
+            None => groups.push((*request, vec![pod])),
         }
         if groups.len() > MAX_GROUPS {
-            return Err(Why::unsupported(format!(
+            return Err(PendingReason::unsupported(format!(
                 "the pods of its gang ask for resources and nodes in more than {MAX_GROUPS} different ways"
             )));
         }
@@ -51,23 +59,25 @@ impl Bridge {
     pub(crate) fn submit(
         &mut self,
         id: &GangId,
-        pods: &[(Arc<Pod>, Ask)],
+        pods: &[(Arc<Pod>, PodRequest)],
         completes_gang: bool,
         workload: &str,
-    ) -> Result<(), Why> {
+    ) -> Result<(), PendingReason> {
         if pods
             .first()
-            .is_some_and(|(pod, ask)| self.is_early(pod, ask))
+            .is_some_and(|(pod, request)| self.must_wait_for_previous(pod, request))
         {
-            self.mirror.due.gangs.insert(id.clone());
+            self.cache.dirty.gangs.insert(id.clone());
             return Ok(());
         }
         let pods = &self.count_claims_once(pods)?;
-        let groups = groups_of(pods)?;
+        let groups = group_by_request(pods)?;
         let accounting = self.common_accounting(pods)?;
-        let sizes = groups.iter().map(|(ask, pods)| (*ask, pods.len() as u64));
+        let sizes = groups
+            .iter()
+            .map(|(request, pods)| (*request, pods.len() as u64));
         let steering = self.steer(&Vec::from_iter(sizes), false, &[])?;
-        let (groups, members) = self.split(&groups, &steering);
+        let (groups, members) = self.split_groups(&groups, &steering);
         let members = members
             .into_iter()
             .enumerate()
@@ -83,60 +93,74 @@ impl Bridge {
                 is_vacant: pod.uid.is_empty(),
                 is_late: false,
             });
-        let wishes = || pods.iter().map(|(pod, _)| &pod.wish);
-        let all = Pods {
+        let requests = || pods.iter().map(|(pod, _)| &pod.request);
+        let pod_set = JobPods {
             cluster: self.settings.cluster.clone(),
             namespace: id.namespace.clone(),
             members: members.collect(),
-            never_preempts: wishes().any(|own| own.never_preempts),
+            never_preempts: requests().any(|request| request.never_preempts),
             completes_gang,
             workload: with_accounting(workload, &accounting),
-            ..Pods::default()
+            ..JobPods::default()
         };
         let [queue, team, qos] = accounting;
         let spec = JobSpec {
             name: format!("{:.MAX_NAME_LEN$}", id.name),
             queue: queue.unwrap_or_else(|| id.namespace.clone()),
-            booking: (team.is_some() || qos.is_some()).then(|| {
-                Arc::new(Booking {
+            accounting: (team.is_some() || qos.is_some()).then(|| {
+                Arc::new(JobAccounting {
                     account: team.unwrap_or_default(),
                     qos: qos.unwrap_or_default(),
-                    ..Booking::default()
+                    ..JobAccounting::default()
                 })
             }),
-            priority: wishes().map(|own| own.priority).max().unwrap_or(0),
-            groups,
-            expected_ms: wishes().map(|own| own.expected_ms).max().unwrap_or(0),
-            grace_ms: wishes()
-                .map(|own| own.grace_ms.min(MAX_GRACE_MS))
+            priority: requests()
+                .map(|request| request.priority)
                 .max()
                 .unwrap_or(0),
-            ..all.into_job()
+            groups,
+            expected_ms: requests()
+                .map(|request| request.expected_ms)
+                .max()
+                .unwrap_or(0),
+            grace_ms: requests()
+                .map(|request| request.grace_ms.min(MAX_GRACE_MS))
+                .max()
+                .unwrap_or(0),
+            ..pod_set.into_job()
         };
-        self.submissions
-            .push((wishes().map(|own| own.created_ms).max().unwrap_or(0), spec));
+        self.submissions.push((
+            requests()
+                .map(|request| request.created_ms)
+                .max()
+                .unwrap_or(0),
+            spec,
+        ));
         Ok(())
     }
 
-    /// Leaves the GPUs of a shared claim to the first pod that has it.
-    fn count_claims_once(&self, pods: &[(Arc<Pod>, Ask)]) -> Result<Vec<(Arc<Pod>, Ask)>, Why> {
+    /// Counts the GPUs of a shared claim only for the first pod that references it.
+    fn count_claims_once(
+        &self,
+        pods: &[(Arc<Pod>, PodRequest)],
+    ) -> Result<Vec<(Arc<Pod>, PodRequest)>, PendingReason> {
         let (mut pods, mut seen) = (pods.to_vec(), BTreeMap::new());
-        for (pod, ask) in &mut pods {
-            let Some((selector, _)) = self.selectors.get(&ask.selector) else {
+        for (pod, request) in &mut pods {
+            let Some((selector, _)) = self.selectors.get(&request.selector) else {
                 continue;
             };
             for name in pod
-                .wish
+                .request
                 .claims
                 .iter()
                 .flatten()
                 .filter(|name| !selector.joined.contains_key(*name))
             {
-                // Each would have room made for all the claim's GPUs.
+                // Otherwise each pod would preempt for all of the claim's GPUs.
                 if !seen.contains_key(name)
-                    && let Some(first) = self.first_claimant(pod, name, *ask)
+                    && let Some(first) = self.first_claimant(pod, name, *request)
                 {
-                    return Err(Why::waiting(format!(
+                    return Err(PendingReason::waiting(format!(
                         "pod {} allocates their shared ResourceClaim {name} first",
                         first.name
                     )));
@@ -144,9 +168,11 @@ impl Bridge {
                 let shared = selector.shared.get(name);
                 match (seen.insert(name.clone(), shared.is_some()), shared) {
                     (None, _) => {}
-                    (Some(true), Some(requests)) => ask.gpus -= gpus_in(requests) as u32,
+                    (Some(true), Some(requests)) => {
+                        request.gpus -= whole_gpu_count(requests) as u32
+                    }
                     _ => {
-                        return Err(Why::unsupported(format!(
+                        return Err(PendingReason::unsupported(format!(
                             "its gang shares the ResourceClaim {name} with pods that are yet to be created: a ResourceClaimTemplate gives each its own"
                         )));
                     }
@@ -156,21 +182,29 @@ impl Bridge {
         Ok(pods)
     }
 
-    /// The groups as the masters get them, and the pods by rank with their selectors.
-    fn split<'p>(
+    /// Splits spread groups into subgroups. Returns the group specs, and the pods with their selectors in rank order.
+    fn split_groups<'p>(
         &self,
-        groups: &[(Ask, Vec<&'p Pod>)],
-        steering: &Steering,
+        groups: &[(PodRequest, Vec<&'p Pod>)],
+        steering: &SteeringPlan,
     ) -> (Vec<GroupSpec>, Vec<(u64, &'p Pod)>) {
         let (mut specs, mut members) = (Vec::new(), Vec::new());
-        for (index, (ask, pods)) in groups.iter().enumerate() {
+        for (index, (request, pods)) in groups.iter().enumerate() {
             let mut add = |selector: u64, pods: &[&'p Pod], per_node| {
-                specs.push(Self::group(specs.len(), *ask, pods, per_node, steering));
+                specs.push(Self::group_spec(
+                    specs.len(),
+                    *request,
+                    pods,
+                    per_node,
+                    steering,
+                ));
                 members.extend(pods.iter().map(|pod| (selector, *pod)));
             };
             let Some(subgroups) = steering.subgroups.get(&index) else {
-                let per_node = pods.get(1).and_then(|_| self.most_on_a_node(*ask, pods));
-                add(ask.selector, pods, per_node);
+                let per_node = pods
+                    .get(1)
+                    .and_then(|_| self.max_pods_per_node(*request, pods));
+                add(request.selector, pods, per_node);
                 continue;
             };
             let mut rest = pods.iter().copied();
@@ -185,115 +219,131 @@ impl Bridge {
         (specs, members)
     }
 
-    fn common_accounting(&self, pods: &[(Arc<Pod>, Ask)]) -> Result<Accounting, Why> {
-        let mut common = Accounting::default();
+    fn common_accounting(
+        &self,
+        pods: &[(Arc<Pod>, PodRequest)],
+    ) -> Result<AccountingNames, PendingReason> {
+        let mut common = AccountingNames::default();
         let named = pods
             .iter()
             .flat_map(|(pod, _)| self.accounting(pod).into_iter().enumerate());
-        for (at, name) in named.filter_map(|(at, name)| Some((at, name?))) {
-            let first = common[at].get_or_insert_with(|| name.clone());
+        for (index, name) in named.filter_map(|(index, name)| Some((index, name?))) {
+            let first = common[index].get_or_insert_with(|| name.clone());
             if *first != name {
-                return Err(Why::unsupported(format!(
+                return Err(PendingReason::unsupported(format!(
                     "{} is both `{first:.60}` and `{name:.60}` in its gang: give all pods the same",
-                    ACCOUNTING[at]
+                    ACCOUNTING_KEYS[index]
                 )));
             }
         }
         Ok(common)
     }
 
-    /// Replicas that shun each other, are spread, share a claim, or need a free volume each, go one by one. The masters would put them on one node, and back
-    /// off after each attempt.
-    fn is_early(&mut self, pod: &Pod, ask: &Ask) -> bool {
-        let mut wants = self
+    /// Submits replicas one at a time if they have mutual anti-affinity, are spread, share a claim, or each need an
+    /// existing volume. Otherwise the masters would put them on one node, and back off after each attempt.
+    fn must_wait_for_previous(&mut self, pod: &Pod, request: &PodRequest) -> bool {
+        let mut volume_requests = self
             .selectors
-            .get(&ask.selector)
+            .get(&request.selector)
             .into_iter()
-            .flat_map(|own| &own.0.wants);
-        if !pod.load.shuns_any(&pod.load)
+            .flat_map(|entry| &entry.0.volume_requests);
+        if !pod.load.has_anti_affinity_to(&pod.load)
             && !pod
                 .affinity
-                .scattering()
-                .any(|term| term.means(pod.load.looks()))
+                .spreading_terms()
+                .any(|term| term.matches(pod.load.labels()))
             && pod
-                .wish
+                .request
                 .claims
                 .iter()
                 .flatten()
-                .all(|name| self.rivals(pod, name).next().is_none())
-            && wants.all(|want| self.mirror.volumes.makes(want).is_some())
+                .all(|name| self.other_claimants(pod, name).next().is_none())
+            && volume_requests
+                .all(|volume| self.cache.volumes.provisioning_topology(volume).is_some())
         {
             return false;
         }
-        match self.ahead.get(&ask.selector) {
-            Some((uid, until_ms)) if *uid != pod.uid && self.mirror.waiting.contains(uid) => {
+        match self.last_serial.get(&request.selector) {
+            Some((uid, until_ms)) if *uid != pod.uid && self.cache.pending.contains(uid) => {
                 self.now_ms < *until_ms
             }
             _ => {
-                self.ahead
-                    .insert(ask.selector, (pod.uid.clone(), self.now_ms + PACE_MS));
+                self.last_serial.insert(
+                    request.selector,
+                    (pod.uid.clone(), self.now_ms + SERIAL_WAIT_MS),
+                );
                 false
             }
         }
     }
 
-    fn group(
+    fn group_spec(
         number: usize,
-        ask: Ask,
+        request: PodRequest,
         pods: &[&Pod],
         per_node: Option<u32>,
-        steering: &Steering,
+        steering: &SteeringPlan,
     ) -> GroupSpec {
         let workers = pods.len() as u32;
         GroupSpec {
             name: format!("pods-{number}"),
-            // Nobody runs it. It tells people and the policy what the program is.
-            command: vec![pods[0].wish.image.clone()],
+            // The command is never run. It identifies the program to users and to the policy.
+            command: vec![pods[0].request.image.clone()],
             min_workers: workers,
             max_workers: workers,
             within: pods
                 .iter()
-                .filter_map(|pod| pod.wish.within)
+                .filter_map(|pod| pod.request.within)
                 .chain(steering.within)
                 .min(),
-            resources: Resources {
-                milligpu: ask.gpus * MILLI,
-                slice_milligpu: ask.slice_milligpu,
-                millicpu: ask.millicpu,
-                mem_bytes: ask.mem_bytes,
-                per_node: per_node.filter(|most| *most < workers).unwrap_or(0),
-                ..Resources::default()
+            resources: WorkerResources {
+                milligpu: request.gpus * MILLI,
+                slice_milligpu: request.slice_milligpu,
+                millicpu: request.millicpu,
+                mem_bytes: request.mem_bytes,
+                per_node: per_node.filter(|limit| *limit < workers).unwrap_or(0),
+                ..WorkerResources::default()
             },
             ..GroupSpec::default()
         }
     }
 
-    /// By what the masters do not count, such as network adapters and free volumes. A smaller node is found out before anything is bound.
-    fn most_on_a_node(&self, ask: Ask, pods: &[&Pod]) -> Option<u32> {
-        let (selector, _) = self.selectors.get(&ask.selector)?;
-        if pods.iter().any(|pod| pod.load.clash(&pod.load).is_some()) {
+    /// Estimates the limit from resources that the masters do not track, such as network adapters and free volumes. A
+    /// placement on a smaller node is detected before any pod is bound.
+    fn max_pods_per_node(&self, request: PodRequest, pods: &[&Pod]) -> Option<u32> {
+        let (selector, _) = self.selectors.get(&request.selector)?;
+        if pods
+            .iter()
+            .any(|pod| pod.load.conflict_with(&pod.load).is_some())
+        {
             return Some(1);
         }
-        let (volumes, all) = (&self.mirror.volumes, pods.len() as u64);
-        let wants = volumes.own_wants(pods.first()?, pods.last()?);
-        let sites = self.agents.keys().filter_map(|name| self.site(name));
-        let suitable = sites.filter(|site| site.mismatch(selector).is_none());
+        let (volumes, pod_count) = (&self.cache.volumes, pods.len() as u64);
+        let volume_requests = volumes.unshared_requests(pods.first()?, pods.last()?);
+        let nodes = self.agents.keys().filter_map(|name| self.joined_node(name));
+        let suitable = nodes.filter(|node| node.mismatch_reason(selector).is_none());
         // No pod is preempted for a replica, so only the free ones count, if they are enough.
-        if matches!(selector.gpus, Gpus::Replicas { .. }) && wants.is_empty() {
-            let free = Vec::from_iter(
-                suitable
-                    .clone()
-                    .map(|site| site.holds_beside(selector, &site.load(|_| true)).min(all)),
-            );
-            let is_enough =
-                |each: &u64| free.iter().filter(|free| *free >= each).count() as u64 * each >= all;
-            if let Some(each) = (1..=free.iter().copied().max().unwrap_or(0)).rfind(is_enough) {
-                return each.try_into().ok();
+        if matches!(selector.gpus, GpuRequestMode::Replicas { .. }) && volume_requests.is_empty() {
+            let free = Vec::from_iter(suitable.clone().map(|node| {
+                node.max_pods_beside(selector, &node.load(|_| true))
+                    .min(pod_count)
+            }));
+            let is_enough = |per_node: &u64| {
+                free.iter().filter(|free| *free >= per_node).count() as u64 * per_node >= pod_count
+            };
+            if let Some(per_node) = (1..=free.iter().copied().max().unwrap_or(0)).rfind(is_enough) {
+                return per_node.try_into().ok();
             }
         }
         suitable
-            .take(SAMPLE)
-            .map(|site| volumes.holds(&wants, site.node, site.holds(selector).min(all)))
+            .take(SAMPLED_NODES)
+            .map(|node| {
+                volumes.max_pods(
+                    &volume_requests,
+                    node.node,
+                    node.max_pods(selector).min(pod_count),
+                )
+            })
             .max()?
             .try_into()
             .ok()

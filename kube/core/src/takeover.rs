@@ -11,47 +11,52 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodRef, PodStep, PodTakeover, PodTask, StopKind};
+use berth_types::pods::{PodJob, PodRef, PodStopKind, PodTakeover, PodTask, PodTransition};
 use berth_types::{JobId, Rank, TaskKey};
 
 use crate::Bridge;
-use crate::explain::{WAITING, Why};
-use crate::job::{Seat, mark, marked};
-use crate::min_resources::{fills, is_placeholder};
-use crate::pod_request::Ask;
-use crate::read::Kind;
-use crate::read::owner::Workload;
+use crate::explain::{PendingReason, WAITING};
+use crate::job::{TaskPod, abandon_mark, abandon_reason};
+use crate::min_resources::{fills_placeholder, is_placeholder};
+use crate::pod_request::PodRequest;
+use crate::read::ObjectKind;
+use crate::read::owner::WorkloadOwner;
 use crate::read::pod::Pod;
-use crate::read::workload::{GangKey, has_accounting};
-use crate::write::Write;
+use crate::read::workload::{GangKey, matches_accounting};
+use crate::write::ApiCall;
 
 /// Kubeflow's operators leave pending pods behind, and some of those would never exit.
-pub(crate) const OWNER_IS_OVER: &str = "its owner has finished or is suspended";
+pub(crate) const OWNER_INACTIVE_REASON: &str = "its owner has finished or is suspended";
 
-/// A job, a rank, and whether that can be taken over now.
-type Opening = (Arc<PodJob>, usize, bool);
+/// A job, a rank, and whether the rank's placement can be taken over now.
+type KeptPlacement = (Arc<PodJob>, usize, bool);
 
-/// What stays in a job of a pod that it has let go.
-fn left_uid(pod: &Pod) -> String {
+/// The UID that a task keeps after releasing its pod.
+fn released_uid(pod: &Pod) -> String {
     format!("{}/left", pod.uid)
 }
 
 impl Bridge {
-    pub(crate) fn owner(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Workload> {
-        self.mirror
+    pub(crate) fn owner(
+        &self,
+        kind: ObjectKind,
+        namespace: &str,
+        name: &str,
+    ) -> Option<&WorkloadOwner> {
+        self.cache
             .workloads
             .get(&(kind, (namespace.into(), name.into())))
     }
 
-    /// A pod without a UID that stands for those of a role that are yet to be created, and what it asks for.
-    pub(crate) fn expected(
+    /// Returns a stand-in, without a UID, for the pods of `role` that have not been created yet, and its request.
+    pub(crate) fn expected_pod(
         &mut self,
         key: &GangKey<'_>,
         role: &str,
         present: &[Arc<Pod>],
-    ) -> Result<(Arc<Pod>, Ask), Why> {
-        let unknown = || {
-            Why::waiting(format!(
+    ) -> Result<(Arc<Pod>, PodRequest), PendingReason> {
+        let no_template = || {
+            PendingReason::waiting(format!(
                 "{} has no pod template for its role {role}",
                 key.name
             ))
@@ -59,24 +64,34 @@ impl Bridge {
         let real = present.iter().filter(|pod| !pod.uid.is_empty());
         let sibling = real
             .min_by_key(|pod| (pod.claim_names().next().is_none(), &pod.uid))
-            .ok_or_else(unknown)?;
+            .ok_or_else(no_template)?;
         let owner = self.owner(key.kind, &sibling.namespace, key.name);
         let template = owner
-            .and_then(|owner| owner.roles.get(role)?.late.as_ref())
-            .ok_or_else(unknown)?;
-        let about =
-            |why: String| Why::waiting(format!("the role {role} of its gang cannot start: {why}"));
-        let pod = Pod::expected(template, role, sibling, &self.settings).map_err(about)?;
-        let ask = self.ask(&pod).map_err(|why| about(why.text))?;
-        Ok((Arc::new(pod), ask))
+            .and_then(|owner| owner.roles.get(role)?.late_template.as_ref())
+            .ok_or_else(no_template)?;
+        let role_error = |reason: String| {
+            PendingReason::waiting(format!(
+                "the role {role} of its gang cannot start: {reason}"
+            ))
+        };
+        let pod =
+            Pod::from_template(template, role, sibling, &self.settings).map_err(role_error)?;
+        let request = self
+            .register_request(&pod)
+            .map_err(|reason| role_error(reason.text))?;
+        Ok((Arc::new(pod), request))
     }
 
-    /// An error unless the pods that a waiting job expects would still ask for the same.
-    pub(crate) fn still_expects(&mut self, job: &PodJob, pods: &[Arc<Pod>]) -> Result<(), String> {
+    /// Checks that the pods which a pending job expects would still make the same requests.
+    pub(crate) fn check_expected_pods(
+        &mut self,
+        job: &PodJob,
+        pods: &[Arc<Pod>],
+    ) -> Result<(), String> {
         if let [task] = &job.tasks[..]
             && task.pod.is_vacant
         {
-            return self.still_lacks(job, task);
+            return self.check_placeholder_needed(job, task);
         }
         let has_placeholders = job.tasks.iter().any(is_placeholder);
         if let Some(key) = GangKey::parse(&job.workload) {
@@ -88,7 +103,7 @@ impl Bridge {
                 })
             {
                 for pod in pods {
-                    self.troubles
+                    self.pod_errors
                         .entry(pod.uid.clone())
                         .or_default()
                         .is_too_large = true;
@@ -96,16 +111,16 @@ impl Bridge {
                 return Err("its nodes cannot hold all of it, so it starts pod by pod".into());
             }
             match self.owner(key.kind, &job.namespace, key.name) {
-                // A new bridge has yet to read its properties, which never change.
-                None if key.kind == Kind::Spark => return Ok(()),
-                Some(owner) if owner.is_over && key.kind.is_kubeflow() => {
-                    return Err(OWNER_IS_OVER.into());
+                // A restarted bridge has not read the Spark properties yet, and they never change.
+                None if key.kind == ObjectKind::Spark => return Ok(()),
+                Some(owner) if owner.is_inactive && key.kind.is_kubeflow() => {
+                    return Err(OWNER_INACTIVE_REASON.into());
                 }
                 _ => {}
             }
         }
         if has_placeholders {
-            return self.still_reserves(job, pods);
+            return self.check_placeholders(job, pods);
         }
         let mut vacant = Vec::from_iter(
             job.tasks
@@ -116,10 +131,10 @@ impl Bridge {
         vacant.dedup_by_key(|pod| &pod.role);
         vacant.into_iter().try_for_each(|pod| {
             let key = GangKey::parse(&job.workload).ok_or("its workload is of an unknown kind")?;
-            let (_, ask) = self
-                .expected(&key, &pod.role, pods)
-                .map_err(|why| why.text)?;
-            (ask.selector == pod.selector)
+            let (_, request) = self
+                .expected_pod(&key, &pod.role, pods)
+                .map_err(|reason| reason.text)?;
+            (request.selector == pod.selector)
                 .then_some(())
                 .ok_or_else(|| format!("the role {} asks for something else now", pod.role))
         })
@@ -132,52 +147,51 @@ impl Bridge {
             .get(&task.node)
             .is_some_and(|agent| !agent.is_closed)
             && self
-                .mirror
+                .cache
                 .nodes
                 .get(&task.node)
                 .is_some_and(|node| node.is_ready && !node.is_cordoned);
-        let is_let_go = task.pod.is_vacant && task.pod.is_late;
-        is_open && !is_let_go && !task.has_ended && self.rejection(&task.node).is_none()
+        let is_released = task.pod.is_vacant && task.pod.is_late;
+        is_open && !is_released && !task.has_ended && self.active_rejection(&task.node).is_none()
     }
 
     /// The tasks of a workload's jobs that have no pod or are losing it.
-    fn openings(&self, namespace: &str, workload: &str) -> Vec<Opening> {
-        let ids = self.workloads.of(&(namespace.into(), workload.into()));
-        let mut openings = Vec::new();
+    fn open_placements(&self, namespace: &str, workload: &str) -> Vec<KeptPlacement> {
+        let ids = self.workloads.lookup(&(namespace.into(), workload.into()));
+        let mut kept = Vec::new();
         for job in ids
             .filter_map(|id| self.jobs.get(id))
             .filter(|job| job.stop.is_none())
         {
-            let pod = |task: &PodTask| self.mirror.pods.get(&task.pod.uid);
-            let mut first = job
+            let pod = |task: &PodTask| self.cache.pods.get(&task.pod.uid);
+            let mut initial = job
                 .tasks
                 .iter()
                 .filter(|task| !task.pod.is_late && !task.pod.is_vacant && !task.has_ended);
-            let has_begun = first.all(|task| pod(task).is_some_and(|pod| !pod.waits()));
+            let has_begun = initial.all(|task| pod(task).is_some_and(|pod| !pod.is_pending()));
             for (rank, task) in job.tasks.iter().enumerate() {
                 let is_free = match pod(task) {
                     Some(pod)
-                        if pod
-                            .end
-                            .as_ref()
-                            .map_or(!pod.is_deleting, |end| end.step == PodStep::Exited(0)) =>
+                        if pod.termination.as_ref().map_or(!pod.is_deleting, |end| {
+                            end.step == PodTransition::Exited(0)
+                        }) =>
                     {
                         continue;
                     }
-                    Some(pod) => pod.end.is_some() && self.has_no_claims(pod),
+                    Some(pod) => pod.termination.is_some() && self.has_no_claims(pod),
                     None => task.pod.is_vacant,
                 };
-                if self.is_reusable(task) && self.kept_ms.get(&task.pod.uid) != Some(&None) {
-                    openings.push((Arc::clone(job), rank, is_free && has_begun));
+                if self.is_reusable(task) && self.kept_since_ms.get(&task.pod.uid) != Some(&None) {
+                    kept.push((Arc::clone(job), rank, is_free && has_begun));
                 }
             }
         }
-        openings
+        kept
     }
 
     /// How many of a workload's placements have live pods. In a restart, the first new pod may come before those are deleted.
-    fn occupied(&self, namespace: &str, workload: &str) -> usize {
-        let ids = self.workloads.of(&(namespace.into(), workload.into()));
+    fn occupied_count(&self, namespace: &str, workload: &str) -> usize {
+        let ids = self.workloads.lookup(&(namespace.into(), workload.into()));
         let jobs = ids
             .filter_map(|id| self.jobs.get(id))
             .filter(|job| job.stop.is_none());
@@ -185,75 +199,80 @@ impl Bridge {
             .flat_map(|job| &job.tasks)
             .filter(|task| self.is_reusable(task));
         tasks
-            .filter_map(|task| self.mirror.pods.get(&task.pod.uid))
+            .filter_map(|task| self.cache.pods.get(&task.pod.uid))
             .filter(|pod| pod.is_alive())
             .count()
     }
 
-    /// Takes the pods for which a placement is kept out of `free`. Returns the roles of all such placements, taken or not.
-    /// Fewer than `least` are given up. Pods in `queued` jobs are withdrawn for those that are left.
+    /// Matches pods with kept placements, and removes them from `unassigned`. Returns the roles of all kept placements,
+    /// taken or not.
+    ///
+    /// If the workload has fewer than `min_pods` placements, the kept ones are released. Jobs in `queued` are withdrawn
+    /// if their pods can use a leftover placement.
     pub(crate) fn take_over(
         &mut self,
         namespace: &str,
         workload: &str,
-        free: &mut Vec<Arc<Pod>>,
-        least: u64,
+        unassigned: &mut Vec<Arc<Pod>>,
+        min_pods: u64,
         queued: &BTreeMap<JobId, Arc<PodJob>>,
     ) -> Vec<String> {
-        let (mut openings, mut roles) = (self.openings(namespace, workload), Vec::new());
-        openings.retain(|(job, rank, _)| !is_placeholder(&job.tasks[*rank]));
-        if least > 0 && ((openings.len() + self.occupied(namespace, workload)) as u64) < least {
-            for (job, rank, _) in openings.drain(..) {
-                self.give_up(job.id, &job.tasks[rank]);
+        let (mut kept, mut roles) = (self.open_placements(namespace, workload), Vec::new());
+        kept.retain(|(job, rank, _)| !is_placeholder(&job.tasks[*rank]));
+        if min_pods > 0
+            && ((kept.len() + self.occupied_count(namespace, workload)) as u64) < min_pods
+        {
+            for (job, rank, _) in kept.drain(..) {
+                self.release_placement(job.id, &job.tasks[rank]);
             }
         }
         let mut unmatched = Vec::new();
-        for pod in std::mem::take(free) {
-            let asked =
-                (!openings.is_empty() && self.release_mark(&pod).is_none()).then(|| self.ask(&pod));
-            let Some(Ok(ask)) = asked else {
-                free.push(pod);
+        for pod in std::mem::take(unassigned) {
+            let request = (!kept.is_empty() && self.release_mark(&pod).is_none())
+                .then(|| self.register_request(&pod));
+            let Some(Ok(request)) = request else {
+                unassigned.push(pod);
                 continue;
             };
-            let Some(at) = self.best_opening(&openings, &pod, ask) else {
+            let Some(index) = self.best_placement(&kept, &pod, request) else {
                 unmatched.push(pod.role().to_owned());
-                free.push(pod);
+                unassigned.push(pod);
                 continue;
             };
-            let (job, rank, is_free) = openings.remove(at);
+            let (job, rank, is_free) = kept.remove(index);
             roles.push(pod.role().to_owned());
             if is_free {
                 self.hand_over(&job, rank, &pod, false);
             } else {
-                let why = format!(
+                let reason = format!(
                     "job {} keeps a placement for it on {}, which is not free yet",
                     job.id, job.tasks[rank].node
                 );
-                self.explain(&pod, &Why::waiting(why));
+                self.explain(&pod, &PendingReason::waiting(reason));
             }
         }
         let mut queued = Vec::from_iter(queued.values());
-        for (job, rank, is_free) in openings {
+        for (job, rank, is_free) in kept {
             let task = &job.tasks[rank];
             match unmatched.iter().position(|role| *role == task.pod.role) {
-                Some(at) => {
-                    unmatched.swap_remove(at);
-                    self.give_up(job.id, task);
+                Some(index) => {
+                    unmatched.swap_remove(index);
+                    self.release_placement(job.id, task);
                 }
                 None => {
                     roles.push(task.pod.role.clone());
                     let has_role = |other: &&Arc<PodJob>| {
                         is_free
-                            && other.tasks.iter().any(|own| {
-                                self.mirror
+                            && other.tasks.iter().any(|queued_task| {
+                                self.cache
                                     .pods
-                                    .get(&own.pod.uid)
+                                    .get(&queued_task.pod.uid)
                                     .is_some_and(|pod| pod.role() == task.pod.role)
                             })
                     };
-                    if let Some(at) = queued.iter().position(has_role) {
-                        let why = format!("job {} keeps a placement for it", job.id);
-                        self.stop(queued.remove(at), StopKind::Withdraw, why);
+                    if let Some(index) = queued.iter().position(has_role) {
+                        let reason = format!("job {} keeps a placement for it", job.id);
+                        self.stop_job(queued.remove(index), PodStopKind::Withdraw, reason);
                     }
                 }
             }
@@ -261,78 +280,85 @@ impl Bridge {
         roles
     }
 
-    /// Takes the pods that fill a [placeholder](crate::min_resources) out of `free`. True if placeholders are left.
+    /// Removes the pods that fill a [placeholder](crate::min_resources) from `unassigned`. Returns true if placeholders
+    /// remain.
     pub(crate) fn take_placeholders(
         &mut self,
         namespace: &str,
         workload: &str,
-        free: &mut Vec<Arc<Pod>>,
+        unassigned: &mut Vec<Arc<Pod>>,
     ) -> bool {
-        let mut openings = self.openings(namespace, workload);
-        openings.retain(|(job, rank, _)| is_placeholder(&job.tasks[*rank]));
-        free.retain(|pod| {
-            let asked =
-                (!openings.is_empty() && self.release_mark(pod).is_none()).then(|| self.ask(pod));
-            let Some(Ok(ask)) = asked else { return true };
-            let suits = |(job, rank, _): &Opening| {
-                fills(&job.tasks[*rank], ask) && self.suits(job, *rank, pod, ask)
+        let mut kept = self.open_placements(namespace, workload);
+        kept.retain(|(job, rank, _)| is_placeholder(&job.tasks[*rank]));
+        unassigned.retain(|pod| {
+            let request = (!kept.is_empty() && self.release_mark(pod).is_none())
+                .then(|| self.register_request(pod));
+            let Some(Ok(request)) = request else {
+                return true;
             };
-            let found = openings
-                .iter()
-                .position(suits)
-                .map(|at| openings.remove(at));
+            let fits = |(job, rank, _): &KeptPlacement| {
+                fills_placeholder(&job.tasks[*rank], request)
+                    && self.fits_placement(job, *rank, pod, request)
+            };
+            let found = kept.iter().position(fits).map(|index| kept.remove(index));
             if let Some((job, rank, true)) = &found {
                 self.hand_over(job, *rank, pod, false);
             }
             found.is_none()
         });
-        !openings.is_empty()
+        !kept.is_empty()
     }
 
-    fn best_opening(&self, openings: &[Opening], pod: &Pod, ask: Ask) -> Option<usize> {
-        let mut order = Vec::from_iter((0..openings.len()).filter(|at| {
-            let task = &openings[*at].0.tasks[openings[*at].1];
-            task.pod.role == pod.role() && task.gpus.len() >= ask.gpus as usize
+    fn best_placement(
+        &self,
+        kept: &[KeptPlacement],
+        pod: &Pod,
+        request: PodRequest,
+    ) -> Option<usize> {
+        let mut order = Vec::from_iter((0..kept.len()).filter(|index| {
+            let task = &kept[*index].0.tasks[kept[*index].1];
+            task.pod.role == pod.role() && task.gpus.len() >= request.gpus as usize
         }));
-        order.sort_by_key(|at| {
-            let (job, rank, is_free) = &openings[*at];
+        order.sort_by_key(|index| {
+            let (job, rank, is_free) = &kept[*index];
             (
-                job.tasks[*rank].millicpu.abs_diff(ask.millicpu),
+                job.tasks[*rank].millicpu.abs_diff(request.millicpu),
                 job.tasks[*rank].pod.name != pod.name,
                 !is_free,
             )
         });
         order
             .into_iter()
-            .find(|at| self.suits(&openings[*at].0, openings[*at].1, pod, ask))
+            .find(|index| self.fits_placement(&kept[*index].0, kept[*index].1, pod, request))
     }
 
-    pub(crate) fn give_up(&mut self, job: JobId, task: &PodTask) {
-        self.kept_ms.insert(task.pod.uid.clone(), None);
-        self.mirror.due.jobs.insert(job);
+    pub(crate) fn release_placement(&mut self, job: JobId, task: &PodTask) {
+        self.kept_since_ms.insert(task.pod.uid.clone(), None);
+        self.cache.dirty.jobs.insert(job);
     }
 
-    /// Webhooks add sidecars to a template, so a pod may be larger than its placement. Its kubelet's room is checked before it is bound.
-    fn suits(&self, job: &PodJob, rank: usize, pod: &Pod, ask: Ask) -> bool {
-        if !self.has_gpus_for(&job.tasks[rank], pod, ask) {
+    /// Ignores CPUs and memory: webhooks add sidecars to a template, so a pod may be larger than its placement. The
+    /// kubelet's free capacity is checked before binding.
+    fn fits_placement(&self, job: &PodJob, rank: usize, pod: &Pod, request: PodRequest) -> bool {
+        if !self.has_gpus_for(&job.tasks[rank], pod, request) {
             return false;
         }
-        let (site, left) = (self.site(&job.tasks[rank].node), left_uid(pod));
-        site.zip(self.selectors.get(&ask.selector))
-            .is_some_and(|(site, (selector, _))| site.mismatch(selector).is_none())
-            && has_accounting(&job.workload, &self.accounting(pod))
-            && job.tasks.iter().all(|task| task.pod.uid != left)
+        let (node, released) = (self.joined_node(&job.tasks[rank].node), released_uid(pod));
+        node.zip(self.selectors.get(&request.selector))
+            .is_some_and(|(node, (selector, _))| node.mismatch_reason(selector).is_none())
+            && matches_accounting(&job.workload, &self.accounting(pod))
+            && job.tasks.iter().all(|task| task.pod.uid != released)
     }
 
-    fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, is_let_go: bool) {
+    fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, is_released: bool) {
         let pod = PodRef {
             name: pod.name.clone(),
-            uid: if is_let_go {
-                left_uid(pod)
+            uid: if is_released {
+                released_uid(pod)
             } else {
                 pod.uid.clone()
             },
-            is_vacant: is_let_go,
+            is_vacant: is_released,
             is_late: true,
             ..job.tasks[rank].pod.clone()
         };
@@ -351,18 +377,18 @@ impl Bridge {
         });
     }
 
-    /// The next step for an unbound pod that has taken over a placement.
-    pub(crate) fn start_late(&mut self, job: &PodJob, rank: usize, seat: Seat) {
-        let pod = seat.1;
-        if marked(pod, job).is_some() {
+    /// Advances an unbound pod that has taken over a placement: binds it, or else marks and releases it.
+    pub(crate) fn start_late_pod(&mut self, job: &PodJob, rank: usize, placed: TaskPod) {
+        let pod = placed.1;
+        if abandon_reason(pod, job).is_some() {
             if self.has_no_claims(pod) {
                 self.hand_over(job, rank, pod, true);
             }
-        } else if let Err(why) = self.start(job, &[seat]) {
-            self.send(Write::unscheduled(
+        } else if let Err(reason) = self.advance_binding(job, &[placed]) {
+            self.send(ApiCall::unscheduled(
                 pod,
                 WAITING,
-                &mark(job, &why),
+                &abandon_mark(job, &reason),
                 self.now_ms,
             ));
         }

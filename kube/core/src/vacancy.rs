@@ -1,56 +1,57 @@
-//! How long a task without a pod keeps its placement, and what becomes of it if its node takes no other pod.
+//! Decides how long a task without a pod keeps its placement, and requests a new placement if its node accepts no
+//! replacement.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodStep, PodTask};
+use berth_types::pods::{PodJob, PodTask, PodTransition};
 
 use crate::Bridge;
 use crate::min_resources::is_placeholder;
-use crate::read::Kind;
+use crate::read::ObjectKind;
 use crate::read::pod::Pod;
 use crate::read::workload::GangKey;
 
-/// For a replacement, or for the restart of a whole gang.
-const REPLACEMENT_MS: u64 = 120_000;
+/// How long to wait for a replacement pod, or for a whole gang to restart.
+const REPLACEMENT_WAIT_MS: u64 = 120_000;
 /// The Job controller backs off for up to ten minutes.
-pub(crate) const BACK_OFF_MS: u64 = 660_000;
-/// For a pod that is created once others are ready.
-const READINESS_MS: u64 = 1_800_000;
-/// A pod that is pending for so long lacks room.
-pub(crate) const PENDING_MS: u64 = 10_000;
-/// For the masters to accept a placeholder.
-const SUBMISSION_MS: u64 = 2_000;
+pub(crate) const JOB_BACKOFF_WAIT_MS: u64 = 660_000;
+/// How long to wait for a pod that is created only once others are ready.
+const READINESS_WAIT_MS: u64 = 1_800_000;
+/// A pod that has been pending this long is assumed to lack capacity.
+pub(crate) const STUCK_PENDING_MS: u64 = 10_000;
+/// How long to wait for the masters to accept a placeholder.
+const SUBMISSION_WAIT_MS: u64 = 2_000;
 
-/// The live pods of a job's gang, in all of its jobs or in none.
+/// The live pods of a job's gang, including those in other jobs or in no job.
 #[derive(Default)]
-pub(crate) struct Peers {
-    /// Those with a node or a placement, by role.
+pub(crate) struct GangPeers {
+    /// The pods with a node or a placement, by role.
     placed: BTreeMap<String, Vec<Arc<Pod>>>,
-    /// The others by role: whether each is in a job.
+    /// For each unplaced pod, by role, whether it is already in a job.
     waiting: BTreeMap<String, Vec<bool>>,
-    /// A pod of another stage finds no room, perhaps for the placements of this one.
+    /// A pod of another stage finds no capacity, perhaps because of this stage's placements.
     is_other_stage_stuck: bool,
     /// The UIDs of the job's [placeholders](crate::min_resources) that have no pod and are still needed.
     placeholders: BTreeSet<String>,
 }
 
-impl Peers {
-    pub(crate) fn count(&self) -> u64 {
+impl GangPeers {
+    pub(crate) fn placed_count(&self) -> u64 {
         self.placed.values().map(|pods| pods.len() as u64).sum()
     }
 }
 
 impl Bridge {
-    pub(crate) fn peers(&self, job: &PodJob) -> Peers {
-        let mut peers = Peers::default();
+    pub(crate) fn peers(&self, job: &PodJob) -> GangPeers {
+        let mut peers = GangPeers::default();
         let Some(key) = GangKey::parse(&job.workload) else {
             return peers;
         };
         let owner = self.owner(key.kind, &job.namespace, key.name);
         for pod in self
-            .mirror
+            .cache
             .members(&job.namespace, &key)
             .filter(|pod| pod.is_alive())
         {
@@ -58,12 +59,12 @@ impl Bridge {
                 .and_then(|owner| owner.roles.get(pod.role()))
                 .is_some_and(|role| role.stage != key.stage)
             {
-                peers.is_other_stage_stuck |= pod.waits()
-                    && self.place_of(&pod.uid).is_none()
-                    && pod.wish.created_ms + PENDING_MS <= self.now_ms;
+                peers.is_other_stage_stuck |= pod.is_pending()
+                    && self.placement_of(&pod.uid).is_none()
+                    && pod.request.created_ms + STUCK_PENDING_MS <= self.now_ms;
                 continue;
             }
-            match pod.node.is_empty() && self.place_of(&pod.uid).is_none() {
+            match pod.node.is_empty() && self.placement_of(&pod.uid).is_none() {
                 true => peers
                     .waiting
                     .entry(pod.role().into())
@@ -77,7 +78,7 @@ impl Bridge {
             }
         }
         let has_pod = |task: &PodTask| {
-            self.mirror
+            self.cache
                 .pods
                 .get(&task.pod.uid)
                 .is_some_and(|pod| pod.is_alive())
@@ -92,14 +93,18 @@ impl Bridge {
     }
 
     /// How many more pods of a task's role its gang needs to have placed, if that is known.
-    fn unplaced(&self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<u64> {
+    fn unplaced_count(&self, job: &PodJob, task: &PodTask, peers: &GangPeers) -> Option<u64> {
         let key = GangKey::parse(&job.workload)?;
         let owner = self.owner(key.kind, &job.namespace, key.name);
         if let Some(role) = owner.and_then(|owner| owner.roles.get(&task.pod.role)) {
             let placed = peers.placed.get(&task.pod.role).map_or(0, Vec::len) as u64;
-            return Some(role.count.saturating_sub(role.done).saturating_sub(placed));
+            return Some(
+                role.count
+                    .saturating_sub(role.succeeded)
+                    .saturating_sub(placed),
+            );
         }
-        let counted = || {
+        let declared_size = || {
             peers
                 .placed
                 .values()
@@ -112,114 +117,122 @@ impl Bridge {
         Some(
             owner
                 .and_then(|owner| owner.size)
-                .or_else(counted)?
-                .saturating_sub(peers.count()),
+                .or_else(declared_size)?
+                .saturating_sub(peers.placed_count()),
         )
     }
 
-    /// For how long a task without a pod waits for one.
-    fn patience_ms(&self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<u64> {
-        let (key, alive) = (GangKey::parse(&job.workload)?, peers.count());
+    /// How long a task without a pod waits for one; `None` if no pod is expected.
+    fn vacancy_timeout_ms(&self, job: &PodJob, task: &PodTask, peers: &GangPeers) -> Option<u64> {
+        let (key, alive) = (GangKey::parse(&job.workload)?, peers.placed_count());
         let owner = self.owner(key.kind, &job.namespace, key.name);
         let role = owner.and_then(|owner| owner.roles.get(&task.pod.role));
         match key.kind {
             _ if is_placeholder(task) => {
-                let patience_ms = if task.pod.is_vacant {
-                    READINESS_MS
+                let timeout_ms = if task.pod.is_vacant {
+                    READINESS_WAIT_MS
                 } else {
-                    REPLACEMENT_MS
+                    REPLACEMENT_WAIT_MS
                 };
                 return peers
                     .placeholders
                     .contains(&task.pod.uid)
-                    .then_some(patience_ms);
+                    .then_some(timeout_ms);
             }
-            _ if self.unplaced(job, task, peers) == Some(0) => return None,
-            // A group does not say whether pods will come.
-            kind if kind.is_group() => return (alive > 0).then_some(REPLACEMENT_MS),
-            Kind::Spark => {
-                self.mirror
+            _ if self.unplaced_count(job, task, peers) == Some(0) => return None,
+            // A PodGroup does not indicate whether more pods will be created.
+            kind if kind.is_group() => return (alive > 0).then_some(REPLACEMENT_WAIT_MS),
+            ObjectKind::Spark => {
+                self.cache
                     .pods
                     .get(key.part)
                     .filter(|driver| driver.is_alive())?;
                 return Some(if task.pod.is_vacant {
-                    READINESS_MS
+                    READINESS_WAIT_MS
                 } else {
-                    REPLACEMENT_MS
+                    REPLACEMENT_WAIT_MS
                 });
             }
             _ => {}
         }
-        let owner = owner.filter(|owner| !owner.is_over && owner.identity == key.identity)?;
+        let owner = owner.filter(|owner| !owner.is_inactive && owner.identity == key.identity)?;
         let is_surplus = owner
-            .groups
+            .group_count
             .zip(key.part.parse::<u64>().ok())
             .is_some_and(|(groups, index)| index >= groups);
         match key.kind {
             // A rolling update may run more groups than the set has.
             _ if alive == 0 => {
-                (!is_surplus && !peers.is_other_stage_stuck).then_some(REPLACEMENT_MS)
+                (!is_surplus && !peers.is_other_stage_stuck).then_some(REPLACEMENT_WAIT_MS)
             }
-            _ if role.is_some_and(|role| role.late.is_some()) => Some(READINESS_MS),
-            Kind::Job | Kind::JobSet | Kind::MpiJob => Some(BACK_OFF_MS),
-            _ => Some(REPLACEMENT_MS),
+            _ if role.is_some_and(|role| role.late_template.is_some()) => Some(READINESS_WAIT_MS),
+            ObjectKind::Job | ObjectKind::JobSet | ObjectKind::MpiJob => Some(JOB_BACKOFF_WAIT_MS),
+            _ => Some(REPLACEMENT_WAIT_MS),
         }
     }
 
-    /// `None` once the placement is given up.
+    /// How long the placement has been kept, counted from the first call. `None` once it is released.
     fn kept_for_ms(&mut self, task: &PodTask) -> Option<u64> {
         let since_ms = *self
-            .kept_ms
+            .kept_since_ms
             .entry(task.pod.uid.clone())
             .or_insert(Some(self.now_ms));
         Some(self.now_ms - since_ms?)
     }
 
-    /// True while a task whose pod has ended so keeps its placement.
-    pub(crate) fn keeps(
+    /// True while a task whose pod has ended with `step` keeps its placement.
+    pub(crate) fn keeps_placement(
         &mut self,
         job: &PodJob,
         rank: usize,
-        step: PodStep,
-        peers: &OnceCell<Peers>,
+        step: PodTransition,
+        peers: &OnceCell<GangPeers>,
     ) -> bool {
-        if job.stop.is_some() || matches!(step, PodStep::Runs | PodStep::Exited(0)) {
+        if job.stop.is_some() || matches!(step, PodTransition::Runs | PodTransition::Exited(0)) {
             return false;
         }
         let (task, peers) = (&job.tasks[rank], peers.get_or_init(|| self.peers(job)));
-        let Some((patience_ms, kept_ms)) = self
-            .patience_ms(job, task, peers)
+        let Some((timeout_ms, kept_ms)) = self
+            .vacancy_timeout_ms(job, task, peers)
             .and_then(|ms| Some((ms, self.kept_for_ms(task)?)))
         else {
             return false;
         };
         if !self.is_reusable(task) {
-            // The task ends once its placeholder waits, or another job would take what it frees of a limit.
-            return self.submit_placeholder(job, task, peers).is_some() && kept_ms < SUBMISSION_MS;
+            // End the task only once its placeholder is queued. Otherwise another job would take the quota that it
+            // frees.
+            return self.submit_placeholder(job, task, peers).is_some()
+                && kept_ms < SUBMISSION_WAIT_MS;
         }
         if task.runs {
-            // So the masters know that nothing runs there.
+            // Report to the masters that nothing runs in this placement.
             self.report_takeover(job, rank, task.pod.clone());
         }
-        kept_ms < patience_ms
+        kept_ms < timeout_ms
     }
 
-    /// Asks for another placement before the controller has created the replacement. A pod of the same role stands for that.
-    fn submit_placeholder(&mut self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<()> {
+    /// Requests another placement before the controller has created the replacement pod. A pod of the same role stands
+    /// in for it.
+    fn submit_placeholder(
+        &mut self,
+        job: &PodJob,
+        task: &PodTask,
+        peers: &GangPeers,
+    ) -> Option<()> {
         let (uid, role) = (format!("{}/next", task.pod.uid), &task.pod.role);
-        let model = peers.placed.get(role)?.first()?;
-        let id = model
+        let sibling = peers.placed.get(role)?.first()?;
+        let id = sibling
             .gang()
             .filter(|id| !id.kind.is_group() && !id.kind.is_elastic())?;
         let exists = peers.waiting.get(role).map_or(0, Vec::len) as u64
-            >= self.unplaced(job, task, peers)?;
+            >= self.unplaced_count(job, task, peers)?;
         if task.pod.is_vacant || exists || self.task_of(&uid).is_some() {
             return None;
         }
-        let (ask, at) = (self.ask(model).ok()?, self.submissions.len());
-        self.submit(id, &[(Arc::clone(model), ask)], true, &job.workload)
+        let (request, index) = (self.register_request(sibling).ok()?, self.submissions.len());
+        self.submit(id, &[(Arc::clone(sibling), request)], true, &job.workload)
             .ok()?;
-        let pods = Arc::make_mut(self.submissions.get_mut(at)?.1.pods.as_mut()?);
+        let pods = Arc::make_mut(self.submissions.get_mut(index)?.1.pods.as_mut()?);
         // The replacement may never come.
         pods.never_preempts = true;
         let pod = pods.members.first_mut()?;
@@ -228,28 +241,35 @@ impl Bridge {
         Some(())
     }
 
-    /// An error unless a placeholder that waits is still of use.
-    pub(crate) fn still_lacks(&mut self, job: &PodJob, task: &PodTask) -> Result<(), String> {
+    /// Fails if a pending placeholder is no longer needed.
+    pub(crate) fn check_placeholder_needed(
+        &mut self,
+        job: &PodJob,
+        task: &PodTask,
+    ) -> Result<(), String> {
         let peers = self.peers(job);
         let waiting = peers.waiting.get(&task.pod.role).into_iter().flatten();
         if Some(waiting.filter(|is_queued| **is_queued).count() as u64)
-            >= self.unplaced(job, task, &peers)
+            >= self.unplaced_count(job, task, &peers)
         {
             return Err("the replacement has a job of its own, or is not needed".into());
         }
-        // A new bridge learns the selector from this.
-        if let Some(model) = peers
+        // Computing the request registers the selector in a restarted bridge.
+        if let Some(sibling) = peers
             .placed
             .get(&task.pod.role)
             .and_then(|pods| pods.first())
         {
-            self.ask(model).map_err(|why| why.text)?;
+            self.register_request(sibling)
+                .map_err(|reason| reason.text)?;
         }
         match self
-            .patience_ms(job, task, &peers)
+            .vacancy_timeout_ms(job, task, &peers)
             .zip(self.kept_for_ms(task))
         {
-            Some((patience_ms, kept_ms)) if kept_ms < patience_ms && peers.count() > 0 => Ok(()),
+            Some((timeout_ms, kept_ms)) if kept_ms < timeout_ms && peers.placed_count() > 0 => {
+                Ok(())
+            }
             _ => Err("its gang expects no replacement any more".into()),
         }
     }

@@ -1,6 +1,7 @@
-//! Volumes. A claim that waits for its first consumer gets one where its pod was placed, before any pod of the gang is bound.
+//! Binds and provisions volumes. A `WaitForFirstConsumer` claim gets a volume where its pod was placed, before any pod
+//! of the gang is bound.
 //!
-//! That cannot be undone, so it is begun only once every pod of the gang fits.
+//! This cannot be undone, so it begins only once every pod of the gang fits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,284 +9,350 @@ use berth_types::pods::PodJob;
 use serde_json::json;
 
 use crate::Bridge;
-use crate::cache::{Due, Index, put};
-use crate::explain::Why;
-use crate::job::Seat;
-use crate::read::node::Node;
-use crate::read::node_constraints::Terms;
+use crate::cache::{DirtySet, MultiIndex, insert_or_remove};
+use crate::explain::PendingReason;
+use crate::job::TaskPod;
+use crate::read::node::KubeNode;
+use crate::read::node_constraints::SelectorTerms;
 use crate::read::pod::Pod;
-use crate::read::volume::{SELECTED_NODE, StorageClass, Volume, VolumeClaim, Want};
-use crate::read::{Kind, Name};
-use crate::write::{Verb, Write};
+use crate::read::volume::{
+    PersistentVolume, SELECTED_NODE, StorageClass, VolumeClaim, VolumeRequest,
+};
+use crate::read::{NamespacedName, ObjectKind};
+use crate::write::{ApiCall, ApiVerb};
 
-/// GPUs stand idle so long for a volume. Then its pod waits without a place.
-const HOLD_MS: u64 = 120_000;
-/// A node for which a provisioner could not make a volume is not asked for its like so long.
-const SHUN_MS: u64 = 300_000;
+/// How long GPUs may idle while a volume is pending. After that, the pod waits without a placement.
+const MAX_VOLUME_WAIT_MS: u64 = 120_000;
+/// How long a node is avoided for an equal request after provisioning has failed there.
+const PROVISION_BACKOFF_MS: u64 = 300_000;
 const UNCHECKED_LIMIT: &str = "its node's limit of attached CSI volumes (if one fails to attach, choose another node with a nodeSelector)";
 
 #[derive(Default)]
-pub(crate) struct Volumes {
-    all: BTreeMap<String, Volume>,
+pub(crate) struct VolumeCache {
+    by_name: BTreeMap<String, PersistentVolume>,
     free: BTreeSet<String>,
-    /// By the claims that they are meant for.
-    meant: Index<Name>,
-    claims: BTreeMap<Name, VolumeClaim>,
+    /// Volume names, by the claim that they are reserved for.
+    by_claim: MultiIndex<NamespacedName>,
+    claims: BTreeMap<NamespacedName, VolumeClaim>,
     pub(crate) classes: BTreeMap<String, StorageClass>,
-    /// By node: what could not be made there, and since which sweep.
-    failed: BTreeMap<String, Vec<(Want, Option<u64>)>>,
+    /// The requests that failed to provision, by node, each with the time of the first sweep that saw it.
+    failures: BTreeMap<String, Vec<(VolumeRequest, Option<u64>)>>,
 }
 
-/// How far a claim is.
-pub(crate) enum Need<'v> {
-    Bound(&'v Terms),
-    /// It waits for a node.
-    Open(Name, &'v VolumeClaim),
-    /// With what people are told.
-    Coming(Name, String),
+pub(crate) enum VolumeClaimState<'v> {
+    Bound(&'v SelectorTerms),
+    AwaitingNode(NamespacedName, &'v VolumeClaim),
+    /// The volume is being bound or provisioned. Carries a message for the user.
+    Pending(NamespacedName, String),
 }
 
-impl Volumes {
+impl VolumeCache {
     pub(crate) fn set_volume(
         &mut self,
         name: String,
-        volume: Option<Volume>,
-        nodes: &BTreeMap<String, Node>,
-        due: &mut Due,
+        volume: Option<PersistentVolume>,
+        nodes: &BTreeMap<String, KubeNode>,
+        dirty: &mut DirtySet,
     ) {
-        let before = self.all.remove(&name);
-        let both = [(&before, false), (&volume, true)].into_iter();
-        for (own, is_in) in both.filter_map(|(own, is_in)| Some((own.as_ref()?, is_in))) {
-            if let Some((claim, _)) = &own.claim {
-                self.meant.set(claim, &name, is_in);
+        let previous = self.by_name.remove(&name);
+        let versions = [(&previous, false), (&volume, true)].into_iter();
+        for (volume, is_present) in
+            versions.filter_map(|(volume, is_present)| Some((volume.as_ref()?, is_present)))
+        {
+            if let Some((claim, _)) = &volume.claim_ref {
+                self.by_claim.set(claim, &name, is_present);
             }
-            if own.is_free {
-                let near = nodes.values().filter(|node| own.reach.allow(node));
-                due.nodes.extend(near.map(|node| node.name.clone()));
+            if volume.is_free {
+                let reachable = nodes
+                    .values()
+                    .filter(|node| volume.node_affinity.matches_node(node));
+                dirty.nodes.extend(reachable.map(|node| node.name.clone()));
             }
         }
-        match volume.as_ref().is_some_and(|own| own.is_free) {
+        match volume.as_ref().is_some_and(|volume| volume.is_free) {
             true => self.free.insert(name.clone()),
             false => self.free.remove(&name),
         };
-        put(&mut self.all, name, volume);
-        due.volumes = true;
+        insert_or_remove(&mut self.by_name, name, volume);
+        dirty.volumes = true;
     }
 
-    pub(crate) fn set_claim(&mut self, name: Name, mut claim: Option<VolumeClaim>, due: &mut Due) {
-        let both = self.claims.get(&name).zip(claim.as_mut());
-        if let Some((before, now)) = both.filter(|(before, now)| before.uid == now.uid) {
-            if before.node == now.node {
-                now.awaited_ms = before.awaited_ms;
-            } else if now.node.is_empty() && now.volume.is_empty() {
-                let failed = self.failed.entry(before.node.clone()).or_default();
-                failed.push((now.want.clone(), None));
-                due.nodes.insert(before.node.clone());
+    pub(crate) fn set_claim(
+        &mut self,
+        name: NamespacedName,
+        mut claim: Option<VolumeClaim>,
+        dirty: &mut DirtySet,
+    ) {
+        let versions = self.claims.get(&name).zip(claim.as_mut());
+        if let Some((previous, current)) =
+            versions.filter(|(previous, current)| previous.uid == current.uid)
+        {
+            if previous.selected_node == current.selected_node {
+                current.awaited_since_ms = previous.awaited_since_ms;
+            } else if current.selected_node.is_empty() && current.volume.is_empty() {
+                let failures = self
+                    .failures
+                    .entry(previous.selected_node.clone())
+                    .or_default();
+                failures.push((current.request.clone(), None));
+                dirty.nodes.insert(previous.selected_node.clone());
             }
         }
-        put(&mut self.claims, name, claim);
-        due.volumes = true;
+        insert_or_remove(&mut self.claims, name, claim);
+        dirty.volumes = true;
     }
 
-    pub(crate) fn sweep(&mut self, now_ms: u64, due: &mut Due) {
-        self.failed.retain(|node, wants| {
-            let over = wants.extract_if(.., |own| *own.1.get_or_insert(now_ms) + SHUN_MS <= now_ms);
-            due.nodes.extend(over.map(|_| node.clone()));
-            !wants.is_empty()
+    pub(crate) fn expire_failures(&mut self, now_ms: u64, dirty: &mut DirtySet) {
+        self.failures.retain(|node, requests| {
+            let expired = requests.extract_if(.., |failure| {
+                *failure.1.get_or_insert(now_ms) + PROVISION_BACKOFF_MS <= now_ms
+            });
+            dirty.nodes.extend(expired.map(|_| node.clone()));
+            !requests.is_empty()
         });
     }
 
-    /// For each claim of a pod.
-    pub(crate) fn needs(&self, pod: &Pod) -> Result<Vec<Need<'_>>, Why> {
-        let claims = pod.wish.volume_claims.iter();
+    pub(crate) fn claim_states(
+        &self,
+        pod: &Pod,
+    ) -> Result<Vec<VolumeClaimState<'_>>, PendingReason> {
+        let claims = pod.request.volume_claims.iter();
         claims
-            .map(|(name, is_own)| {
-                let owner = Some(&pod.uid).filter(|_| *is_own);
-                self.need((pod.namespace.clone(), name.clone()), owner)
+            .map(|(name, is_ephemeral)| {
+                let owner = Some(&pod.uid).filter(|_| *is_ephemeral);
+                self.claim_state((pod.namespace.clone(), name.clone()), owner)
             })
             .collect()
     }
 
-    fn need(&self, name: Name, owner: Option<&String>) -> Result<Need<'_>, Why> {
-        let about = |what: &str| format!("the PersistentVolumeClaim {} {what}", name.1);
-        let waits = |what: &str| Err(Why::waiting(about(what)));
-        let coming = |what: String| {
-            let hint = format!("{what}: `kubectl describe pvc {}` has more", name.1);
-            Ok(Need::Coming(name.clone(), about(&hint)))
+    fn claim_state(
+        &self,
+        name: NamespacedName,
+        owner: Option<&String>,
+    ) -> Result<VolumeClaimState<'_>, PendingReason> {
+        let describe = |problem: &str| format!("the PersistentVolumeClaim {} {problem}", name.1);
+        let waiting = |problem: &str| Err(PendingReason::waiting(describe(problem)));
+        let pending = |problem: String| {
+            let hint = format!("{problem}: `kubectl describe pvc {}` has more", name.1);
+            Ok(VolumeClaimState::Pending(name.clone(), describe(&hint)))
         };
         let Some(claim) = self.claims.get(&name) else {
-            return waits("does not exist");
+            return waiting("does not exist");
         };
-        let storage = &claim.want.storage;
+        let storage = &claim.request.storage;
         let class = self.classes.get(&storage.class);
-        let meant = self.meant.of(&name).find(|volume| {
-            let meant_for = self.all.get(*volume).and_then(|own| own.claim.as_ref());
-            meant_for.is_some_and(|(_, uid)| uid.is_empty() || *uid == claim.uid)
+        let reserved = self.by_claim.lookup(&name).find(|volume| {
+            let claim_ref = self
+                .by_name
+                .get(*volume)
+                .and_then(|volume| volume.claim_ref.as_ref());
+            claim_ref.is_some_and(|(_, uid)| uid.is_empty() || *uid == claim.uid)
         });
-        let named = Some(&claim.volume).filter(|own| !own.is_empty());
-        if storage.access.iter().any(|own| own == "ReadWriteOncePod") {
-            let what = "is ReadWriteOncePod, which is not supported: use ReadWriteOnce";
-            Err(Why::unsupported(about(what)))
+        let named = Some(&claim.volume).filter(|volume| !volume.is_empty());
+        if storage.access.iter().any(|mode| mode == "ReadWriteOncePod") {
+            let problem = "is ReadWriteOncePod, which is not supported: use ReadWriteOnce";
+            Err(PendingReason::unsupported(describe(problem)))
         } else if claim.is_deleting {
-            waits("is being deleted")
-        } else if owner.is_some_and(|uid| *uid != claim.owner) {
-            waits("was not made for this pod")
-        } else if let Some(volume) = self.all.get(&claim.volume).filter(|_| claim.is_bound) {
-            Ok(Need::Bound(&volume.reach))
-        } else if let Some(volume) = named.or(meant) {
-            coming(format!("is not bound to the volume {volume} yet"))
-        } else if !claim.node.is_empty() {
-            coming(format!(
+            waiting("is being deleted")
+        } else if owner.is_some_and(|uid| *uid != claim.owner_uid) {
+            waiting("was not made for this pod")
+        } else if let Some(volume) = self.by_name.get(&claim.volume).filter(|_| claim.is_bound) {
+            Ok(VolumeClaimState::Bound(&volume.node_affinity))
+        } else if let Some(volume) = named.or(reserved) {
+            pending(format!("is not bound to the volume {volume} yet"))
+        } else if !claim.selected_node.is_empty() {
+            pending(format!(
                 "waits for its provisioner to make a volume for node {}, whose storage capacity Berth has not checked",
-                claim.node
+                claim.selected_node
             ))
-        } else if class.is_some_and(|own| own.waits) {
-            Ok(Need::Open(name, claim))
+        } else if class.is_some_and(|class| class.waits_for_consumer) {
+            Ok(VolumeClaimState::AwaitingNode(name, claim))
         } else if storage.class.is_empty() {
-            waits("is not bound, and has no StorageClass")
+            waiting("is not bound, and has no StorageClass")
         } else if class.is_none() {
-            waits(&format!(
+            waiting(&format!(
                 "is not bound, and its StorageClass {} does not exist",
                 storage.class
             ))
         } else {
-            waits(&format!(
+            waiting(&format!(
                 "is not bound: `kubectl describe pvc {}` has more",
                 name.1
             ))
         }
     }
 
-    /// What is not checked for the CSI volumes of a pod.
+    /// Describes the limit that Berth does not check, if the pod has CSI volumes.
     pub(crate) fn caveats(&self, pod: &Pod) -> Option<&'static str> {
         let claims = pod
-            .wish
+            .request
             .volume_claims
             .keys()
             .filter_map(|name| self.claims.get(&(pod.namespace.clone(), name.clone())));
         claims
-            .filter_map(|claim| self.all.get(&claim.volume))
+            .filter_map(|claim| self.by_name.get(&claim.volume))
             .any(|volume| volume.is_csi)
             .then_some(UNCHECKED_LIMIT)
     }
 
-    /// Where a provisioner can make it.
-    pub(crate) fn makes(&self, want: &Want) -> Option<&Terms> {
-        self.classes.get(&want.storage.class)?.makes.as_ref()
+    /// The nodes for which the volume can be provisioned; `None` without a provisioner.
+    pub(crate) fn provisioning_topology(&self, request: &VolumeRequest) -> Option<&SelectorTerms> {
+        self.classes
+            .get(&request.storage.class)?
+            .provisioning_topology
+            .as_ref()
     }
 
-    /// The smallest free volume that will do and is not taken; `None` if one can be made.
+    /// Picks the smallest suitable free volume, and adds it to `taken`. Returns `Ok(None)` if a volume can be
+    /// provisioned instead.
     fn pick<'v>(
         &'v self,
-        want: &Want,
-        node: &Node,
+        request: &VolumeRequest,
+        node: &KubeNode,
         taken: &mut BTreeSet<&'v String>,
-    ) -> Result<Option<(&'v String, &'v Volume)>, String> {
+    ) -> Result<Option<(&'v String, &'v PersistentVolume)>, String> {
         let free = (self.free.iter().filter(|name| !taken.contains(name)))
-            .filter_map(|name| self.all.get_key_value(name))
-            .filter(|(_, own)| own.reach.allow(node));
-        let fitting = free.filter_map(|own| Some((own.1.surplus(want)?, own)));
-        if let Some((_, best)) = fitting.min_by_key(|own| own.0) {
+            .filter_map(|name| self.by_name.get_key_value(name))
+            .filter(|(_, volume)| volume.node_affinity.matches_node(node));
+        let fitting = free.filter_map(|entry| Some((entry.1.surplus_bytes(request)?, entry)));
+        if let Some((_, best)) = fitting.min_by_key(|entry| entry.0) {
             taken.insert(best.0);
             return Ok(Some(best));
         }
-        let name = &want.storage.class;
-        let mut failed = self.failed.get(&node.name).into_iter().flatten();
-        match self.makes(want) {
+        let name = &request.storage.class;
+        let mut failures = self.failures.get(&node.name).into_iter().flatten();
+        match self.provisioning_topology(request) {
             None => Err(format!("no free volume of the StorageClass {name} will do")),
-            Some(reach) if !reach.allow(node) => Err(format!(
+            Some(nodes) if !nodes.matches_node(node) => Err(format!(
                 "outside the allowedTopologies of the StorageClass {name}"
             )),
-            Some(_) if failed.any(|own| own.0 == *want) => Err(format!(
+            Some(_) if failures.any(|failure| failure.0 == *request) => Err(format!(
                 "the StorageClass {name} has failed to make such a volume there lately"
             )),
             Some(_) => Ok(None),
         }
     }
 
-    /// Why a pod cannot have all of these on a node.
-    pub(crate) fn lacks(&self, wants: &[Want], node: &Node) -> Option<String> {
+    /// Explains why `node` cannot satisfy all of `requests`; `None` if it can.
+    pub(crate) fn shortage(&self, requests: &[VolumeRequest], node: &KubeNode) -> Option<String> {
         let mut taken = BTreeSet::new();
-        (wants.iter()).find_map(|want| self.pick(want, node, &mut taken).err())
+        (requests.iter()).find_map(|request| self.pick(request, node, &mut taken).err())
     }
 
-    /// How many pods can have them there, up to `most`.
-    pub(crate) fn holds(&self, wants: &[&Want], node: &Node, most: u64) -> u64 {
+    /// The number of pods, up to `limit`, that can each have `requests` satisfied on `node`.
+    pub(crate) fn max_pods(&self, requests: &[&VolumeRequest], node: &KubeNode, limit: u64) -> u64 {
         let mut taken = BTreeSet::new();
-        let mut fits = || (wants.iter()).all(|want| self.pick(want, node, &mut taken).is_ok());
-        (0..most).take_while(|_| fits()).count() as u64
+        let mut fits =
+            || (requests.iter()).all(|request| self.pick(request, node, &mut taken).is_ok());
+        (0..limit).take_while(|_| fits()).count() as u64
     }
 
-    /// What a pod wants and does not share with another.
-    pub(crate) fn own_wants(&self, pod: &Pod, other: &Pod) -> Vec<&Want> {
-        let needs = self.needs(pod).into_iter().flatten();
-        let own = needs.filter_map(|need| match need {
-            Need::Open(name, claim) if !other.wish.volume_claims.contains_key(&name.1) => {
-                Some(&claim.want)
+    /// The requests of `pod`'s claims that await a node and are not shared with `other`.
+    pub(crate) fn unshared_requests(&self, pod: &Pod, other: &Pod) -> Vec<&VolumeRequest> {
+        let states = self.claim_states(pod).into_iter().flatten();
+        let unshared = states.filter_map(|state| match state {
+            VolumeClaimState::AwaitingNode(name, claim)
+                if !other.request.volume_claims.contains_key(&name.1) =>
+            {
+                Some(&claim.request)
             }
             _ => None,
         });
-        own.collect()
+        unshared.collect()
     }
 }
 
-/// As kube-scheduler does it. Kubernetes frees the volume again if the claim gets another.
-fn give((name, volume): (&String, &Volume), to: (&Name, &VolumeClaim), pod: &Pod) -> Write {
+/// Sets a volume's `claimRef`, as kube-scheduler does. Kubernetes frees the volume again if the claim gets another.
+fn prebind_volume(
+    (name, volume): (&String, &PersistentVolume),
+    to: (&NamespacedName, &VolumeClaim),
+    pod: &Pod,
+) -> ApiCall {
     let ((namespace, claim), uid) = (to.0, &to.1.uid);
     let body = json!({
-        "metadata": { "resourceVersion": volume.version, "annotations": { "pv.kubernetes.io/bound-by-controller": "yes" } },
+        "metadata": { "resourceVersion": volume.resource_version, "annotations": { "pv.kubernetes.io/bound-by-controller": "yes" } },
         "spec": { "claimRef": { "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace, "name": claim, "uid": uid } },
     });
-    let object = (Kind::Volume, (String::new(), name.clone()));
-    Write::new(Verb::Patch, object, (&pod.uid, &volume.version), body)
+    let object = (ObjectKind::Volume, (String::new(), name.clone()));
+    ApiCall::new(
+        ApiVerb::Patch,
+        object,
+        (&pod.uid, &volume.resource_version),
+        body,
+    )
 }
 
-fn select(node: &Node, (name, claim): (&Name, &VolumeClaim), pod: &Pod) -> Write {
-    let notes = json!({ SELECTED_NODE: node.name });
-    let body = json!({ "metadata": { "resourceVersion": claim.version, "annotations": notes } });
-    let object = (Kind::VolumeClaim, name.clone());
-    Write::new(Verb::Patch, object, (&pod.uid, &claim.version), body)
+fn select_node(
+    node: &KubeNode,
+    (name, claim): (&NamespacedName, &VolumeClaim),
+    pod: &Pod,
+) -> ApiCall {
+    let annotations = json!({ SELECTED_NODE: node.name });
+    let body = json!({ "metadata": { "resourceVersion": claim.resource_version, "annotations": annotations } });
+    let object = (ObjectKind::VolumeClaim, name.clone());
+    ApiCall::new(
+        ApiVerb::Patch,
+        object,
+        (&pod.uid, &claim.resource_version),
+        body,
+    )
 }
 
 impl Bridge {
-    /// The next step towards the volumes of placed pods. True once they have all; an error if their places will not do.
-    pub(crate) fn provide(&mut self, job: &PodJob, seats: &[Seat]) -> Result<bool, String> {
-        let (volumes, mut writes, mut coming) = (&self.mirror.volumes, Vec::new(), Vec::new());
-        let (mut taken, mut seen, mut short) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        for (task, pod) in seats {
-            for need in volumes.needs(pod).map_err(|why| why.text)? {
-                match (need, self.mirror.nodes.get(&task.node)) {
-                    (Need::Coming(name, why), _) => coming.push((name, why, *pod)),
-                    // Of pods that share a claim, the first says where.
-                    (Need::Open(name, claim), Some(node)) if seen.insert(&claim.uid) => {
-                        match volumes.pick(&claim.want, node, &mut taken) {
-                            Ok(Some(volume)) => writes.push(give(volume, (&name, claim), pod)),
-                            Ok(None) => writes.push(select(node, (&name, claim), pod)),
-                            Err(why) => short.push((*task, why)),
+    /// Advances the binding and provisioning of placed pods' volumes. Returns true once all are bound, or an error if
+    /// the placement is unusable.
+    pub(crate) fn provision_volumes(
+        &mut self,
+        job: &PodJob,
+        placed: &[TaskPod],
+    ) -> Result<bool, String> {
+        let (volumes, mut writes, mut pending) = (&self.cache.volumes, Vec::new(), Vec::new());
+        let (mut taken, mut seen, mut shortages) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        for (task, pod) in placed {
+            for state in volumes.claim_states(pod).map_err(|reason| reason.text)? {
+                match (state, self.cache.nodes.get(&task.node)) {
+                    (VolumeClaimState::Pending(name, reason), _) => {
+                        pending.push((name, reason, *pod))
+                    }
+                    // If pods share a claim, the first one determines the node.
+                    (VolumeClaimState::AwaitingNode(name, claim), Some(node))
+                        if seen.insert(&claim.uid) =>
+                    {
+                        match volumes.pick(&claim.request, node, &mut taken) {
+                            Ok(Some(volume)) => {
+                                writes.push(prebind_volume(volume, (&name, claim), pod))
+                            }
+                            Ok(None) => writes.push(select_node(node, (&name, claim), pod)),
+                            Err(reason) => shortages.push((*task, reason)),
                         }
                     }
                     _ => {}
                 }
             }
         }
-        short.iter().for_each(|(task, _)| self.crowd(task, true));
-        if let Some((task, why)) = short.first() {
-            return Err(format!("node {}: {why}", task.node));
+        shortages
+            .iter()
+            .for_each(|(task, _)| self.avoid_node(task, true));
+        if let Some((task, reason)) = shortages.first() {
+            return Err(format!("node {}: {reason}", task.node));
         }
-        for (name, why, pod) in &coming {
-            let claim = self.mirror.volumes.claims.get_mut(name);
-            let since_ms = claim.map(|own| *own.awaited_ms.get_or_insert(self.now_ms));
-            if since_ms.is_some_and(|ms| ms + HOLD_MS <= self.now_ms) {
-                return Err(format!("pod {}: {why}", pod.name));
+        for (name, reason, pod) in &pending {
+            let claim = self.cache.volumes.claims.get_mut(name);
+            let since_ms = claim.map(|claim| *claim.awaited_since_ms.get_or_insert(self.now_ms));
+            if since_ms.is_some_and(|ms| ms + MAX_VOLUME_WAIT_MS <= self.now_ms) {
+                return Err(format!("pod {}: {reason}", pod.name));
             }
         }
-        if let Some((_, why, _)) = coming.first() {
-            let why = Why::waiting(format!("job {} has a placement, and {why}", job.id));
-            seats.iter().for_each(|(_, pod)| self.explain(pod, &why));
+        if let Some((_, reason, _)) = pending.first() {
+            let reason =
+                PendingReason::waiting(format!("job {} has a placement, and {reason}", job.id));
+            placed
+                .iter()
+                .for_each(|(_, pod)| self.explain(pod, &reason));
         }
-        let has_all = writes.is_empty() && coming.is_empty();
+        let has_all = writes.is_empty() && pending.is_empty();
         if !has_all {
-            self.lack_volumes.insert(job.id);
+            self.awaiting_volumes.insert(job.id);
         }
         writes.into_iter().for_each(|write| self.send(write));
         Ok(has_all)

@@ -1,81 +1,77 @@
-//! Calls to the API server, and what is written to pods.
+//! Describes calls to the API server, and builds the bindings, conditions and events for pods.
 
 use berth_types::pods::{PodJob, PodTask};
 use serde_json::{Value, json};
 
-use crate::read::pod::{ATTEMPT, GPUS, JOB, Pod};
-use crate::read::{Kind, Name};
+use crate::read::pod::{ATTEMPT_ANNOTATION, GPUS_ANNOTATION, JOB_ANNOTATION, Pod};
+use crate::read::{NamespacedName, ObjectKind};
 
-/// What is done with an object.
+/// The operation that a call performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verb {
-    /// Looks whether the pod with [`Write::pod`] as its UID exists, or reads its ConfigMap.
+pub enum ApiVerb {
+    /// Checks whether the pod with the UID [`ApiCall::pod_uid`] exists, or reads its ConfigMap.
     Get,
-    /// The body is the object.
+    /// Creates the object in the body.
     Create,
-    /// The body is a binding.
+    /// Posts the Binding in the body.
     Bind,
-    /// The same as a dry run.
+    /// Posts the Binding as a dry run.
     TryBind,
     /// A strategic merge patch.
     Patch,
-    /// The same of the status.
+    /// A strategic merge patch of the status subresource.
     PatchStatus,
-    /// The body has the options.
+    /// Deletes the object, with the options in the body.
     Delete,
 }
 
-/// One call.
+/// A call to the Kubernetes API server.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Write {
-    /// What is done.
-    pub verb: Verb,
-    /// With a pod, a claim or a volume.
-    pub kind: Kind,
-    /// Its namespace, which a volume lacks, and its name.
+pub struct ApiCall {
+    pub verb: ApiVerb,
+    pub kind: ObjectKind,
+    /// The object's namespace and name. The namespace is empty for a PersistentVolume.
     pub name: (String, String),
-    /// See [`Verb`].
+    /// The request body, whose meaning depends on the [`ApiVerb`].
     pub body: Value,
-    /// The UID of the pod that it is for.
-    pub pod: String,
-    /// To be created if the call succeeds.
+    /// The pod on whose behalf the call is made.
+    pub pod_uid: String,
+    /// The Events to create if the call succeeds.
     pub events: Vec<Value>,
-    /// It only tells people something, so other calls go first.
-    pub can_wait: bool,
-    /// Of the object, as it was seen.
-    pub(crate) version: String,
+    /// The call only informs users, so other calls take priority.
+    pub is_informational: bool,
+    /// The object's version when the bridge last saw it.
+    pub(crate) resource_version: String,
 }
 
-/// How a call has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Well.
+pub enum CallOutcome {
     Done,
-    /// The ConfigMap that was asked for.
+    /// The requested ConfigMap.
     Found(Value),
-    /// The object has changed since.
+    /// The object has changed since the bridge saw it.
     Conflict,
-    /// It does not exist.
+    /// The object does not exist.
     Missing,
-    /// The API server will not do it, for this reason.
+    /// The API server rejected the call, with this reason.
     Refused(String),
-    /// It could not, for this reason.
+    /// The API server could not complete the call, with this reason.
     Failed(String),
-    /// There was no answer.
+    /// No response arrived.
     Lost,
 }
 
-fn stamp(now_ms: u64) -> String {
+fn timestamp(now_ms: u64) -> String {
     jiff::Timestamp::from_second((now_ms / 1_000) as i64)
         .unwrap_or_default()
         .to_string()
 }
 
-impl Write {
+impl ApiCall {
     pub(crate) fn new(
-        verb: Verb,
-        (kind, name): (Kind, Name),
-        (pod, version): (&str, &str),
+        verb: ApiVerb,
+        (kind, name): (ObjectKind, NamespacedName),
+        (pod_uid, version): (&str, &str),
         body: Value,
     ) -> Self {
         Self {
@@ -83,72 +79,77 @@ impl Write {
             kind,
             name,
             body,
-            pod: pod.into(),
+            pod_uid: pod_uid.into(),
             events: Vec::new(),
-            can_wait: false,
-            version: version.into(),
+            is_informational: false,
+            resource_version: version.into(),
         }
     }
 
-    fn of_pod(verb: Verb, pod: &Pod, body: Value) -> Self {
+    fn for_pod(verb: ApiVerb, pod: &Pod, body: Value) -> Self {
         Self::new(
             verb,
-            (Kind::Pod, (pod.namespace.clone(), pod.name.clone())),
-            (&pod.uid, &pod.version),
+            (ObjectKind::Pod, (pod.namespace.clone(), pod.name.clone())),
+            (&pod.uid, &pod.resource_version),
             body,
         )
     }
 
-    pub(crate) fn status(pod: &Pod, status: Value) -> Self {
-        let body = json!({ "metadata": { "resourceVersion": pod.version }, "status": status });
-        Self::of_pod(Verb::PatchStatus, pod, body)
+    pub(crate) fn patch_status(pod: &Pod, patch_status: Value) -> Self {
+        let body = json!({ "metadata": { "resourceVersion": pod.resource_version }, "status": patch_status });
+        Self::for_pod(ApiVerb::PatchStatus, pod, body)
     }
 
     pub(crate) fn unscheduled(pod: &Pod, reason: &str, message: &str, now_ms: u64) -> Self {
-        let mut own = json!({ "type": "PodScheduled", "status": "False" });
-        (own["reason"], own["message"]) = (reason.into(), message.into());
-        if pod.told.0.is_empty() {
-            own["lastTransitionTime"] = stamp(now_ms).into();
+        let mut condition = json!({ "type": "PodScheduled", "status": "False" });
+        (condition["reason"], condition["message"]) = (reason.into(), message.into());
+        if pod.scheduled_condition.0.is_empty() {
+            condition["lastTransitionTime"] = timestamp(now_ms).into();
         }
-        Self::status(pod, json!({ "conditions": [own] }))
+        Self::patch_status(pod, json!({ "conditions": [condition] }))
     }
 
-    /// What a Job's `podFailurePolicy` can tell from a failure. Without its time, Kubernetes takes it for stale.
-    pub(crate) fn disrupt(pod: &Pod, message: &str, now_ms: u64) -> Self {
-        let own = json!({
+    /// Sets `DisruptionTarget`, which a Job's `podFailurePolicy` can distinguish from a failure. Without a transition
+    /// time, Kubernetes treats the condition as stale.
+    pub(crate) fn mark_disrupted(pod: &Pod, message: &str, now_ms: u64) -> Self {
+        let condition = json!({
             "type": "DisruptionTarget",
             "status": "True",
             "reason": "PreemptionByScheduler",
             "message": message,
-            "lastTransitionTime": stamp(now_ms),
+            "lastTransitionTime": timestamp(now_ms),
         });
-        Self::status(pod, json!({ "conditions": [own] }))
+        Self::patch_status(pod, json!({ "conditions": [condition] }))
     }
 
-    /// With its own grace period. Not an eviction, which a disruption budget could refuse for half of a gang.
+    /// Deletes a pod with its own grace period. This avoids the Eviction API, where a disruption budget could refuse
+    /// half of a gang.
     pub(crate) fn delete(pod: &Pod) -> Self {
-        Self::of_pod(
-            Verb::Delete,
+        Self::for_pod(
+            ApiVerb::Delete,
             pod,
             json!({ "preconditions": { "uid": pod.uid } }),
         )
     }
 
     pub(crate) fn bind(pod: &Pod, job: &PodJob, task: &PodTask, has_claims: bool) -> Self {
-        let mut notes = json!({ JOB: job.id.to_string(), ATTEMPT: job.epoch.to_string() });
+        let mut annotations = json!({ JOB_ANNOTATION: job.id.to_string(), ATTEMPT_ANNOTATION: job.epoch.to_string() });
         // A device plugin picks the GPUs of a pod whose claims are for other devices.
-        if has_claims && !task.gpus.is_empty() && (pod.is_mapped || pod.wish.gpu_users.is_empty()) {
-            notes[GPUS] = Vec::from_iter(task.gpus.iter().map(u16::to_string))
+        if has_claims
+            && !task.gpus.is_empty()
+            && (pod.has_extended_claim || pod.request.gpu_containers.is_empty())
+        {
+            annotations[GPUS_ANNOTATION] = Vec::from_iter(task.gpus.iter().map(u16::to_string))
                 .join(",")
                 .into();
         }
         let body = json!({
             "apiVersion": "v1",
             "kind": "Binding",
-            "metadata": { "name": pod.name, "uid": pod.uid, "resourceVersion": pod.version, "annotations": notes },
+            "metadata": { "name": pod.name, "uid": pod.uid, "resourceVersion": pod.resource_version, "annotations": annotations },
             "target": { "kind": "Node", "name": task.node },
         });
-        Self::of_pod(Verb::Bind, pod, body)
+        Self::for_pod(ApiVerb::Bind, pod, body)
     }
 
     pub(crate) fn with_event(mut self, reason: &str, message: &str, now_ms: u64) -> Self {
@@ -162,13 +163,13 @@ impl Write {
             "apiVersion": "v1",
             "kind": "Event",
             "metadata": { "generateName": "berth-" },
-            "involvedObject": { "apiVersion": "v1", "kind": "Pod", "namespace": namespace, "name": name, "uid": self.pod },
+            "involvedObject": { "apiVersion": "v1", "kind": "Pod", "namespace": namespace, "name": name, "uid": self.pod_uid },
             "type": if matches!(reason, "Scheduled" | "NotChecked") { "Normal" } else { "Warning" },
             "reason": reason,
             "message": message,
             "source": { "component": "berth" },
-            "firstTimestamp": stamp(now_ms),
-            "lastTimestamp": stamp(now_ms),
+            "firstTimestamp": timestamp(now_ms),
+            "lastTimestamp": timestamp(now_ms),
             "count": 1,
         }));
     }

@@ -1,20 +1,20 @@
-//! Bounded memories: what the agent must not forget soon, without growing for ever.
+//! A size-limited map, for tombstones and forgotten tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// A map that drops its oldest insertion when it is full. Old entries may go because the fence refuses the old
-/// directives that they guard against; they only shorten the argument.
+/// A map that evicts its oldest key when full. Eviction is safe for the agent, because the fence already rejects the
+/// stale directives that old entries guard against.
 #[derive(Clone, Debug)]
 pub(crate) struct BoundedMap<K, V> {
-    most: usize,
+    capacity: usize,
     order: VecDeque<K>,
     map: BTreeMap<K, V>,
 }
 
 impl<K: Ord + Copy, V> BoundedMap<K, V> {
-    pub(crate) fn new(most: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
-            most,
+            capacity,
             order: VecDeque::new(),
             map: BTreeMap::new(),
         }
@@ -28,7 +28,7 @@ impl<K: Ord + Copy, V> BoundedMap<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         if self.map.insert(key, value).is_none() {
             self.order.push_back(key);
-            if self.order.len() > self.most
+            if self.order.len() > self.capacity
                 && let Some(oldest) = self.order.pop_front()
             {
                 self.map.remove(&oldest);
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_goes_first() {
+    fn oldest_key_is_evicted_first() {
         let mut map = BoundedMap::new(2);
         for (key, value) in [(1, 'a'), (2, 'b'), (1, 'c'), (3, 'd')] {
             map.insert(key, value);

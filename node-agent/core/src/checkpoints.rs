@@ -1,10 +1,10 @@
-//! When a checkpoint counts.
+//! Tracks each reported checkpoint until it is verified and recorded in the Raft log.
 //!
 //! ```text
 //! reported (all shards) --> verifying --ok--> verified --recorded in the log--> acknowledged; older ones pruned
 //!        \ --superseded        \ --bad--> refused
 //! ```
-//! Parts that come from several nodes meet in a directory that these share.
+//! Shards from several nodes are combined in a directory that the nodes share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,65 +12,66 @@ use berth_agent_protocol::TaskEvent;
 use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskKey};
 
 use crate::core::{AgentCore, job_range};
-use crate::effect::{Effect, TaskMessage};
+use crate::effect::{AgentEffect, TaskMessage};
 use crate::input::ReportedCheckpoint;
-use crate::notice::Leavers;
+use crate::notice::DeferredExits;
 
-/// Checkpoints of one attempt that may be under way at once; more come faster than they can be verified.
-const MOST_OPEN: usize = 8;
-/// Shards of one checkpoint; far above the tasks of a node.
-const MOST_SHARDS: u32 = 1_024;
+/// Limit on pending checkpoints per attempt. Reaching it means that they arrive faster than they can be verified.
+const MAX_PENDING: usize = 8;
+/// Limit on shards per checkpoint; far above the number of tasks on a node.
+const MAX_SHARDS: u32 = 1_024;
 
-/// Checkpoints of one attempt that are under way, by step.
+/// The pending checkpoints of one attempt, by step.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct AttemptCheckpoints {
-    open: BTreeMap<u64, Open>,
+    pending: BTreeMap<u64, PendingCheckpoint>,
     /// Newest step that the log has recorded.
-    recorded: Option<u64>,
-    /// Tasks whose end is told once nothing is verified any more.
-    pub(crate) leavers: Leavers,
+    recorded_step: Option<u64>,
+    /// Exits that are reported once no checkpoint is being verified.
+    pub(crate) deferred_exits: DeferredExits,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Open {
+struct PendingCheckpoint {
     path: String,
     shards: u32,
     files: BTreeMap<u32, Vec<CheckpointFile>>,
     save_ms: u64,
-    /// No task has reported it as its answer to a request.
+    /// True unless a task reported this checkpoint in answer to a checkpoint request.
     trains_on: bool,
-    /// Who wants to hear how it went.
-    askers: BTreeSet<TaskKey>,
-    phase: OpenPhase,
+    /// Tasks that are waiting for an acknowledgement.
+    reporters: BTreeSet<TaskKey>,
+    phase: CheckpointPhase,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum OpenPhase {
+enum CheckpointPhase {
     Collecting,
-    /// Its parts come from several nodes.
+    /// The shards come from several nodes.
     Joining,
     Verifying,
     Verified(CheckpointRecord),
 }
 
 impl AttemptCheckpoints {
-    /// True while files are being read.
     pub(crate) fn is_verifying(&self) -> bool {
-        let mut open = self.open.values();
-        open.any(|open| open.phase == OpenPhase::Verifying)
+        let mut pending = self.pending.values();
+        pending.any(|pending| pending.phase == CheckpointPhase::Verifying)
     }
 
     /// Verified checkpoints that the log has not acknowledged, oldest first.
     pub(crate) fn unrecorded(&self, job: JobId) -> impl Iterator<Item = TaskEvent> {
-        self.open
+        self.pending
             .values()
-            .filter_map(move |open| match &open.phase {
-                OpenPhase::Verified(record) => Some(TaskEvent::CheckpointVerified {
+            .filter_map(move |pending| match &pending.phase {
+                CheckpointPhase::Verified(record) => Some(TaskEvent::CheckpointVerified {
                     job,
                     record: record.clone(),
-                    trains_on: open.trains_on,
+                    trains_on: pending.trains_on,
                 }),
-                OpenPhase::Collecting | OpenPhase::Joining | OpenPhase::Verifying => None,
+                CheckpointPhase::Collecting
+                | CheckpointPhase::Joining
+                | CheckpointPhase::Verifying => None,
             })
     }
 }
@@ -80,33 +81,36 @@ impl AgentCore {
         &mut self,
         key: TaskKey,
         reported: ReportedCheckpoint,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
-        let Some(task) = self.tasks.get(&key).filter(|task| task.may_live()) else {
+        let Some(task) = self.tasks.get(&key).filter(|task| task.may_be_alive()) else {
             return;
         };
-        let checkpoint_dir = task.memo.checkpoint_dir.clone();
+        let checkpoint_dir = task.meta.checkpoint_dir.clone();
         let step = reported.step;
         let attempt = self.checkpoints.entry((key.job, key.epoch)).or_default();
-        if attempt.recorded.is_some_and(|recorded| step <= recorded) {
-            // Said again by a task that missed the answer, or older than what is safe already.
+        if attempt
+            .recorded_step
+            .is_some_and(|recorded| step <= recorded)
+        {
+            // A retry from a task that missed the acknowledgement, or a step older than the recorded one.
             effects.push(ack(key, step, Ok(())));
             return;
         }
-        // One node alone has all parts only if all tasks are there.
-        if reported.shards > 1 && task.memo.nodes > 1 {
-            if !task.memo.shares_directory {
+        // This node sees every shard only if it runs all of the attempt's tasks.
+        if reported.shards > 1 && task.meta.nodes > 1 {
+            if !task.meta.shares_directory {
                 let reason = format!(
                     "its parts lie on {} nodes, each in a directory of its own: give the job one that all of them share, as \
                      `checkpoint.dir`",
-                    task.memo.nodes
+                    task.meta.nodes
                 );
                 effects.push(ack(key, step, Err(reason)));
                 return;
             }
-            match attempt.join(key, reported) {
+            match attempt.add_shared_shard(key, reported) {
                 Err(reason) => effects.push(ack(key, step, Err(reason))),
-                Ok(part) => effects.push(Effect::JoinCheckpoint {
+                Ok(part) => effects.push(AgentEffect::JoinCheckpoint {
                     job: key.job,
                     epoch: key.epoch,
                     step,
@@ -120,10 +124,10 @@ impl AgentCore {
             }
             return;
         }
-        match attempt.collect(key, reported) {
+        match attempt.add_local_shard(key, reported) {
             Err(reason) => effects.push(ack(key, step, Err(reason))),
             Ok(None) => {}
-            Ok(Some(complete)) => effects.push(Effect::VerifyCheckpoint {
+            Ok(Some(complete)) => effects.push(AgentEffect::VerifyCheckpoint {
                 job: key.job,
                 epoch: key.epoch,
                 step,
@@ -141,34 +145,37 @@ impl AgentCore {
         epoch: Epoch,
         step: u64,
         result: Result<CheckpointRecord, String>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let Some(attempt) = self.checkpoints.get_mut(&(job, epoch)) else {
             return;
         };
-        let Some(open) = attempt.open.get_mut(&step) else {
+        let Some(pending) = attempt.pending.get_mut(&step) else {
             return;
         };
-        if !matches!(open.phase, OpenPhase::Verifying | OpenPhase::Joining) {
+        if !matches!(
+            pending.phase,
+            CheckpointPhase::Verifying | CheckpointPhase::Joining
+        ) {
             return;
         }
         match result {
             Ok(record) => {
-                open.phase = OpenPhase::Verified(record.clone());
+                pending.phase = CheckpointPhase::Verified(record.clone());
                 self.events.push(TaskEvent::CheckpointVerified {
                     job,
                     record,
-                    trains_on: open.trains_on,
+                    trains_on: pending.trains_on,
                 });
             }
             Err(reason) => {
-                for key in &open.askers {
+                for key in &pending.reporters {
                     effects.push(ack(*key, step, Err(reason.clone())));
                 }
-                attempt.open.remove(&step);
+                attempt.pending.remove(&step);
             }
         }
-        self.depart(job, epoch, effects);
+        self.release_deferred_exits(job, epoch, effects);
     }
 
     pub(crate) fn on_checkpoint_recorded(
@@ -176,59 +183,59 @@ impl AgentCore {
         job: JobId,
         epoch: Epoch,
         step: u64,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let Some(attempt) = self.checkpoints.get_mut(&(job, epoch)) else {
             return;
         };
-        let Some(open) = attempt.open.remove(&step) else {
+        let Some(pending) = attempt.pending.remove(&step) else {
             return;
         };
-        attempt.recorded = attempt.recorded.max(Some(step));
-        for key in &open.askers {
+        attempt.recorded_step = attempt.recorded_step.max(Some(step));
+        for key in &pending.reporters {
             effects.push(ack(*key, step, Ok(())));
         }
-        let memo = open
-            .askers
+        let meta = pending
+            .reporters
             .first()
             .and_then(|key| self.tasks.get(key))
-            .map(|task| &task.memo);
-        if let Some(memo) = memo {
-            effects.push(Effect::PruneCheckpoints {
+            .map(|task| &task.meta);
+        if let Some(meta) = meta {
+            effects.push(AgentEffect::PruneCheckpoints {
                 job,
                 epoch,
                 step,
-                checkpoint_dir: memo.checkpoint_dir.clone(),
-                keep: memo.checkpoint_keep.max(1),
+                checkpoint_dir: meta.checkpoint_dir.clone(),
+                keep: meta.checkpoint_keep.max(1),
             });
         }
     }
 
-    /// Drops what is under way for an attempt that has no task here any more.
-    pub(crate) fn drop_idle_checkpoints(&mut self, gone: TaskKey) {
+    /// Drops an attempt's pending checkpoints once its last task on this node has been removed.
+    pub(crate) fn drop_idle_checkpoints(&mut self, removed: TaskKey) {
         let idle = !self
             .tasks
-            .range(job_range(gone.job))
-            .any(|(key, _)| key.epoch == gone.epoch);
+            .range(job_range(removed.job))
+            .any(|(key, _)| key.epoch == removed.epoch);
         if idle {
-            self.checkpoints.remove(&(gone.job, gone.epoch));
+            self.checkpoints.remove(&(removed.job, removed.epoch));
         }
     }
 }
 
-struct Complete {
+struct CompleteCheckpoint {
     path: String,
     files: Vec<CheckpointFile>,
     save_ms: u64,
 }
 
 impl AttemptCheckpoints {
-    /// Adds a report. Returns the checkpoint when its last shard has come.
-    fn collect(
+    /// Returns the complete checkpoint once its last shard has been added.
+    fn add_local_shard(
         &mut self,
         key: TaskKey,
         reported: ReportedCheckpoint,
-    ) -> Result<Option<Complete>, String> {
+    ) -> Result<Option<CompleteCheckpoint>, String> {
         let ReportedCheckpoint {
             step,
             path,
@@ -238,98 +245,109 @@ impl AttemptCheckpoints {
             shards,
             trains_on,
         } = reported;
-        if shards == 0 || shards > MOST_SHARDS || shard >= shards {
+        if shards == 0 || shards > MAX_SHARDS || shard >= shards {
             return Err(format!(
-                "shard {shard} of {shards} is not possible (at most {MOST_SHARDS} shards)"
+                "shard {shard} of {shards} is not possible (at most {MAX_SHARDS} shards)"
             ));
         }
-        self.make_room(step)?;
-        let open = self.open.entry(step).or_insert_with(|| Open {
-            path: path.clone(),
-            shards,
-            files: BTreeMap::new(),
-            save_ms: 0,
-            trains_on: true,
-            askers: BTreeSet::new(),
-            phase: OpenPhase::Collecting,
-        });
-        if open.path != path || open.shards != shards {
+        self.reserve_slot(step)?;
+        let pending = self
+            .pending
+            .entry(step)
+            .or_insert_with(|| PendingCheckpoint {
+                path: path.clone(),
+                shards,
+                files: BTreeMap::new(),
+                save_ms: 0,
+                trains_on: true,
+                reporters: BTreeSet::new(),
+                phase: CheckpointPhase::Collecting,
+            });
+        if pending.path != path || pending.shards != shards {
             return Err(format!(
                 "step {step} was reported before with directory {} and {} shards",
-                open.path, open.shards
+                pending.path, pending.shards
             ));
         }
-        open.askers.insert(key);
-        open.trains_on &= trains_on;
-        if open.phase != OpenPhase::Collecting {
+        pending.reporters.insert(key);
+        pending.trains_on &= trains_on;
+        if pending.phase != CheckpointPhase::Collecting {
             return Ok(None);
         }
-        open.save_ms = open.save_ms.max(save_ms);
-        open.files.insert(shard, files);
-        if open.files.len() < open.shards as usize {
+        pending.save_ms = pending.save_ms.max(save_ms);
+        pending.files.insert(shard, files);
+        if pending.files.len() < pending.shards as usize {
             return Ok(None);
         }
-        open.phase = OpenPhase::Verifying;
-        Ok(Some(Complete {
-            path: open.path.clone(),
-            files: std::mem::take(&mut open.files)
+        pending.phase = CheckpointPhase::Verifying;
+        Ok(Some(CompleteCheckpoint {
+            path: pending.path.clone(),
+            files: std::mem::take(&mut pending.files)
                 .into_values()
                 .flatten()
                 .collect(),
-            save_ms: open.save_ms,
+            save_ms: pending.save_ms,
         }))
     }
 
-    /// Notes a part whose others come from other nodes.
-    fn join(
+    /// Registers a shard of a checkpoint whose other shards come from other nodes.
+    fn add_shared_shard(
         &mut self,
         key: TaskKey,
         reported: ReportedCheckpoint,
     ) -> Result<ReportedCheckpoint, String> {
         let (shard, shards) = (reported.shard, reported.shards);
-        if shards > MOST_SHARDS || shard >= shards {
+        if shards > MAX_SHARDS || shard >= shards {
             return Err(format!(
-                "shard {shard} of {shards} is not possible (at most {MOST_SHARDS} shards)"
+                "shard {shard} of {shards} is not possible (at most {MAX_SHARDS} shards)"
             ));
         }
-        self.make_room(reported.step)?;
-        let open = self.open.entry(reported.step).or_insert_with(|| Open {
-            path: reported.path.clone(),
-            shards,
-            files: BTreeMap::new(),
-            save_ms: 0,
-            trains_on: true,
-            askers: BTreeSet::new(),
-            phase: OpenPhase::Joining,
-        });
-        open.askers.insert(key);
-        open.trains_on &= reported.trains_on;
+        self.reserve_slot(reported.step)?;
+        let pending = self
+            .pending
+            .entry(reported.step)
+            .or_insert_with(|| PendingCheckpoint {
+                path: reported.path.clone(),
+                shards,
+                files: BTreeMap::new(),
+                save_ms: 0,
+                trains_on: true,
+                reporters: BTreeSet::new(),
+                phase: CheckpointPhase::Joining,
+            });
+        pending.reporters.insert(key);
+        pending.trains_on &= reported.trains_on;
         Ok(reported)
     }
 
-    /// Bounds what is under way: a new step pushes out the oldest that still waits for shards.
-    fn make_room(&mut self, step: u64) -> Result<(), String> {
-        if self.open.contains_key(&step) || self.open.len() < MOST_OPEN {
+    /// Enforces `MAX_PENDING` by evicting the oldest checkpoint that still waits for shards.
+    fn reserve_slot(&mut self, step: u64) -> Result<(), String> {
+        if self.pending.contains_key(&step) || self.pending.len() < MAX_PENDING {
             return Ok(());
         }
         let oldest = self
-            .open
+            .pending
             .iter()
-            .find(|(_, open)| matches!(open.phase, OpenPhase::Collecting | OpenPhase::Joining))
+            .find(|(_, pending)| {
+                matches!(
+                    pending.phase,
+                    CheckpointPhase::Collecting | CheckpointPhase::Joining
+                )
+            })
             .map(|(step, _)| *step);
         match oldest {
             Some(oldest) => {
-                self.open.remove(&oldest);
+                self.pending.remove(&oldest);
                 Ok(())
             }
             None => Err(format!(
-                "{MOST_OPEN} checkpoints of this attempt are still being verified or recorded"
+                "{MAX_PENDING} checkpoints of this attempt are still being verified or recorded"
             )),
         }
     }
 }
 
-fn ack(key: TaskKey, step: u64, result: Result<(), String>) -> Effect {
+fn ack(key: TaskKey, step: u64, result: Result<(), String>) -> AgentEffect {
     let (accepted, reason) = match result {
         Ok(()) => (true, String::new()),
         Err(reason) => (false, reason),
@@ -339,5 +357,5 @@ fn ack(key: TaskKey, step: u64, result: Result<(), String>) -> Effect {
         accepted,
         reason,
     };
-    Effect::TellTask { key, message }
+    AgentEffect::SendToTask { key, message }
 }

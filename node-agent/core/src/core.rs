@@ -1,56 +1,57 @@
-//! The state machine's frame: what it holds, one step, and the clock-driven part.
+//! The agent's state machine: its state, the `step` function and its timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
-use berth_types::{CopyStore, Epoch, HostLoad, HostReport, JobId, Rank, TaskExit, TaskKey};
+use berth_types::{
+    CheckpointCopyStore, Epoch, HostLoad, HostReport, JobId, Rank, TaskExit, TaskKey,
+};
 
 use crate::bounded_map::BoundedMap;
 use crate::checkpoints::AttemptCheckpoints;
-use crate::effect::{Effect, StopSignal, TaskMessage};
+use crate::effect::{AgentEffect, StopSignal, TaskMessage};
 use crate::fence::Fence;
-use crate::gpus::GpuBook;
-use crate::health::HealthBook;
-use crate::hooks::{HookBook, Hooks, Judge};
-use crate::input::Input;
-use crate::lease::Lease;
+use crate::gpus::GpuTracker;
+use crate::health::HealthTracker;
+use crate::hooks::{EnabledHooks, HealthSource, HookTracker};
+use crate::input::AgentInput;
+use crate::lease::LeaderLease;
 use crate::masters::KnownMasters;
 use crate::notice::SignalState;
-use crate::task::{Phase, Stop, Task};
+use crate::task::{LocalPhase, LocalTask, StopRequest};
 
-/// Tombstones kept; older ones guard only against directives that the fence refuses anyway.
-const TOMBSTONES: usize = 8_192;
-/// Forgotten tasks that are remembered, so that a late repeat of their launch does not start them again.
-const FORGOTTEN: usize = 2 * MAX_TASKS as usize;
+/// Older tombstones can be dropped: they guard only against directives that the fence rejects anyway.
+const MAX_TOMBSTONES: usize = 8_192;
+/// Number of forgotten task keys to retain, so that a late duplicate launch does not restart a task.
+const MAX_FORGOTTEN: usize = 2 * MAX_TASKS as usize;
 /// Pause between repeated KILLs of a group that does not go away.
-const KILL_AGAIN_MS: u64 = 1_000;
+const KILL_RETRY_MS: u64 = 1_000;
 
-/// After so long without a step, words that lay in the stream are too old to renew a lease: masters add less than the margin of a
-/// `fence` job to it.
-const LAPSE_MS: u64 = 2_000;
+/// After this long without a step, buffered directives are too stale to renew the lease. Must stay below the margin
+/// that masters add to the lease of a `fence` job.
+const STALL_THRESHOLD_MS: u64 = 2_000;
 
-/// Times and bounds.
+/// Intervals, limits and capabilities of the agent core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgentConfig {
-    /// Longest silence towards the leader.
+    /// Maximum time between reports to the leader.
     pub heartbeat_ms: u64,
-    /// Progress is reported at most so often.
+    /// Minimum time between progress reports.
     pub progress_ms: u64,
-    /// Readings of GPUs are reported so often.
+    /// Interval between reports of GPU readings.
     pub digest_ms: u64,
-    /// A full inventory is repeated so often, to mend whatever was lost.
+    /// Interval between full inventories, which make up for lost reports.
     pub inventory_ms: u64,
-    /// The lease until a leader names one.
+    /// Lease duration until a leader sets one.
     pub lease_ms: u64,
-    /// Most tasks and records held; further launches are refused. All of them fit one registration: 64 MiB.
+    /// Limit on tasks and exit records; further launches are rejected. All of them must fit in one 64 MiB registration.
     pub max_tasks: u32,
-    /// Which hooks run around attempts.
-    pub hooks: Hooks,
-    /// Most memory of all standbys together.
+    pub hooks: EnabledHooks,
+    /// Total memory limit for standbys.
     pub standby_bytes: u64,
     /// The operator has set up a health check.
     pub has_health_check: bool,
-    /// The shell can carry out [`Effect::Reboot`].
+    /// The shell can carry out [`AgentEffect::Reboot`].
     pub can_reboot: bool,
 }
 
@@ -63,7 +64,7 @@ impl Default for AgentConfig {
             inventory_ms: 300_000,
             lease_ms: 8_000,
             max_tasks: MAX_TASKS,
-            hooks: Hooks::default(),
+            hooks: EnabledHooks::default(),
             standby_bytes: 1 << 30,
             has_health_check: false,
             can_reboot: false,
@@ -71,7 +72,7 @@ impl Default for AgentConfig {
     }
 }
 
-/// Everything that an agent decides.
+/// The decision logic of a node agent, free of I/O.
 #[derive(Clone, Debug)]
 pub struct AgentCore {
     pub(crate) config: AgentConfig,
@@ -80,45 +81,44 @@ pub struct AgentCore {
     pub(crate) incarnation: Option<u64>,
     pub(crate) session: Option<u64>,
     pub(crate) registered: bool,
-    /// The newest stream on which a leader has asked for what tasks use.
+    /// The latest session whose leader asked for usage reports.
     pub(crate) usage_session: Option<u64>,
-    /// The newest stream whose leader knows generations and standbys.
+    /// The latest session whose leader supports generations and standbys.
     pub(crate) resizing_session: Option<u64>,
-    pub(crate) standbys: crate::standby::Standbys,
-    pub(crate) lease: Lease,
-    pub(crate) tasks: BTreeMap<TaskKey, Task>,
+    pub(crate) standbys: crate::standby::StandbyPool,
+    pub(crate) lease: LeaderLease,
+    pub(crate) tasks: BTreeMap<TaskKey, LocalTask>,
     /// Jobs that may have tasks which wait to be started.
-    pub(crate) waiting: BTreeSet<JobId>,
+    pub(crate) waiting_jobs: BTreeSet<JobId>,
     pub(crate) tombstones: BoundedMap<JobId, Epoch>,
     pub(crate) forgotten: BoundedMap<TaskKey, ()>,
     pub(crate) checkpoints: BTreeMap<(JobId, Epoch), AttemptCheckpoints>,
-    pub(crate) gpus: GpuBook,
-    pub(crate) attempts: HookBook,
+    pub(crate) gpus: GpuTracker,
+    pub(crate) hooks: HookTracker,
     pub(crate) host: Option<HostReport>,
-    /// Why the node takes no new tasks, by who says so.
-    pub(crate) unfit: BTreeMap<Judge, String>,
-    /// As last told.
+    /// Reasons why the node takes no new tasks, by source.
+    pub(crate) unhealthy: BTreeMap<HealthSource, String>,
+    /// The host load last reported to the leader.
     pub(crate) host_load: Option<HostLoad>,
-    pub(crate) health: HealthBook,
-    /// As last told; none before the shell has looked.
-    pub(crate) copy_store: Option<CopyStore>,
+    pub(crate) health: HealthTracker,
+    /// The checkpoint copies on this node; `None` until the shell has listed them.
+    pub(crate) copy_store: Option<CheckpointCopyStore>,
     pub(crate) events: Vec<TaskEvent>,
     pub(crate) inventory_due: bool,
-    /// As last told, see [`Input::WallClock`].
+    /// Offset of the wall clock from the core's time; see [`AgentInput::WallClock`].
     pub(crate) wall_ahead_ms: i64,
-    /// Since when the machine shuts down.
+    /// When the machine began to shut down.
     pub(crate) shutdown_ms: Option<u64>,
     /// A leader has ordered a reboot.
     pub(crate) is_rebooting: bool,
-    /// Time of the last step.
-    awake_ms: u64,
+    last_step_ms: u64,
     reported_ms: u64,
     inventory_at_ms: u64,
     progress_at_ms: u64,
 }
 
 impl AgentCore {
-    /// An agent that has just started; `fence` is what [`Effect::SaveFence`] last said.
+    /// `fence` is the value last persisted by [`AgentEffect::SaveFence`].
     pub fn new(config: AgentConfig, fence: Fence, now_ms: u64) -> Self {
         Self {
             config,
@@ -130,102 +130,116 @@ impl AgentCore {
             usage_session: None,
             resizing_session: None,
             standbys: Default::default(),
-            lease: Lease::new(now_ms, config.lease_ms),
+            lease: LeaderLease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
-            waiting: BTreeSet::new(),
-            tombstones: BoundedMap::new(TOMBSTONES),
-            forgotten: BoundedMap::new(FORGOTTEN),
+            waiting_jobs: BTreeSet::new(),
+            tombstones: BoundedMap::new(MAX_TOMBSTONES),
+            forgotten: BoundedMap::new(MAX_FORGOTTEN),
             checkpoints: BTreeMap::new(),
-            gpus: GpuBook::default(),
-            attempts: HookBook::default(),
+            gpus: GpuTracker::default(),
+            hooks: HookTracker::default(),
             host: None,
-            unfit: BTreeMap::new(),
+            unhealthy: BTreeMap::new(),
             host_load: None,
-            health: HealthBook::default(),
+            health: HealthTracker::default(),
             copy_store: None,
             events: Vec::new(),
             inventory_due: false,
             wall_ahead_ms: 0,
             shutdown_ms: None,
             is_rebooting: false,
-            awake_ms: now_ms,
+            last_step_ms: now_ms,
             reported_ms: now_ms,
             inventory_at_ms: now_ms,
             progress_at_ms: now_ms,
         }
     }
 
-    /// The same agent, which remembers what [`Effect::SaveMasters`] last said: nothing of it if that is of another cluster.
+    /// Restores the addresses last persisted by [`AgentEffect::SaveMasters`], unless they belong to another cluster.
     #[must_use]
-    pub fn knowing(mut self, learned: KnownMasters) -> Self {
-        self.masters = learned.of_cluster(self.fence);
+    pub fn with_known_masters(mut self, learned: KnownMasters) -> Self {
+        self.masters = learned.if_same_cluster(self.fence);
         self
     }
 
-    /// Takes one fact. `now_ms` never goes back. The lease is looked at first, so that a leader that speaks after it
-    /// is over does not save the tasks that others may have replaced by then.
-    pub fn step(&mut self, now_ms: u64, input: Input, effects: &mut Vec<Effect>) {
+    /// Handles one input. `now_ms` must be monotonic.
+    ///
+    /// The lease is enforced first, so that a directive arriving after expiry cannot keep alive tasks that may already
+    /// have been replaced.
+    pub fn step(&mut self, now_ms: u64, input: AgentInput, effects: &mut Vec<AgentEffect>) {
         self.gpus.now_ms = now_ms;
         self.enforce_lease(now_ms, effects);
-        self.distrust_old_words(now_ms, effects);
+        self.reconnect_after_stall(now_ms, effects);
         match input {
-            Input::KeeperState { incarnation, tasks } => {
+            AgentInput::KeeperState { incarnation, tasks } => {
                 self.on_keeper_state(now_ms, incarnation, tasks, effects)
             }
-            Input::Connected { session } => self.on_connected(now_ms, session, effects),
-            Input::Disconnected { session } => self.on_disconnected(session),
-            Input::Directive { session, directive } => {
+            AgentInput::Connected { session } => self.on_connected(now_ms, session, effects),
+            AgentInput::Disconnected { session } => self.on_disconnected(session),
+            AgentInput::Directive { session, directive } => {
                 self.on_directive(now_ms, session, *directive, effects)
             }
-            Input::Prepared { key, result } => self.on_prepared(now_ms, key, result, effects),
-            Input::Spawned { key, pid, at_ms } => self.on_spawned(now_ms, key, pid, at_ms, effects),
-            Input::TaskExited { key, exit } => self.on_task_exited(key, exit, effects),
-            Input::Greeted { key } => self.on_greeted(key, effects),
-            Input::NotResumed { key } => self.events.push(TaskEvent::NotResumed(key)),
-            Input::Figures(key, report) => self.on_figures(key, &report),
-            Input::Progress { key, progress } => self.on_progress(key, progress),
-            Input::CheckpointReported { key, checkpoint } => {
+            AgentInput::Prepared { key, result } => self.on_prepared(now_ms, key, result, effects),
+            AgentInput::Spawned { key, pid, at_ms } => {
+                self.on_spawned(now_ms, key, pid, at_ms, effects)
+            }
+            AgentInput::TaskExited { key, exit } => self.on_task_exited(key, exit, effects),
+            AgentInput::TaskConnected { key } => self.on_task_connected(key, effects),
+            AgentInput::NotResumed { key } => self.events.push(TaskEvent::NotResumed(key)),
+            AgentInput::Metrics(key, report) => self.on_metrics(key, &report),
+            AgentInput::Progress { key, progress } => self.on_progress(key, progress),
+            AgentInput::CheckpointReported { key, checkpoint } => {
                 self.on_checkpoint_reported(key, checkpoint, effects)
             }
-            Input::CheckpointVerified {
+            AgentInput::CheckpointVerified {
                 job,
                 epoch,
                 step,
                 result,
             } => self.on_checkpoint_verified(job, epoch, step, result, effects),
-            Input::HookEnded { run, result } => self.on_hook_ended(now_ms, run, result, effects),
-            Input::PrologLacksAccount { run, why } => {
-                self.on_no_account(now_ms, &run, why, effects)
+            AgentInput::HookEnded { run, result } => {
+                self.on_hook_ended(now_ms, run, result, effects)
             }
-            Input::HostLoad(load) => self.on_host_load(load),
-            Input::HostUsage(samples) => self.on_host_usage(samples),
-            Input::SignalUnhandled(key) => self.on_signal_unhandled(now_ms, key),
-            Input::Isolation(isolation) => self.on_isolation(isolation),
-            Input::Fitness(result) => self.on_fitness(Judge::HealthCheck, result),
-            Input::Room(result) => self.on_fitness(Judge::Room, result),
-            Input::Fabric(result) => self.on_fitness(Judge::Fabric, result),
-            Input::PortsDown(ports) => self.change_host(|host| host.ports_down = ports),
-            Input::Shutdown(shuts_down) => self.on_shutdown(now_ms, shuts_down),
-            Input::RebootFailed(why) => self.on_reboot_failed(&why),
-            Input::Driver { check, fault } => self.on_driver(check, fault, effects),
-            Input::Gpus { count } => self.on_gpus(count),
-            Input::Gpu { gpu, fact } => self.on_gpu(gpu, fact, effects),
-            Input::Xid { gpu, xid, at_ms } => self.on_xid(gpu, xid, at_ms),
-            Input::Checked {
+            AgentInput::PrologLacksAccount { run, reason } => {
+                self.on_no_account(now_ms, &run, reason, effects)
+            }
+            AgentInput::HostLoad(load) => self.on_host_load(load),
+            AgentInput::HostUsage(samples) => self.on_host_usage(samples),
+            AgentInput::SignalUnhandled(key) => self.on_signal_unhandled(now_ms, key),
+            AgentInput::Isolation(isolation) => self.on_isolation(isolation),
+            AgentInput::NodeHealth(result) => {
+                self.on_node_health(HealthSource::HealthCheck, result)
+            }
+            AgentInput::DiskSpace(result) => self.on_node_health(HealthSource::DiskSpace, result),
+            AgentInput::Fabric(result) => self.on_node_health(HealthSource::Fabric, result),
+            AgentInput::PortsDown(ports) => self.update_host_report(|host| host.ports_down = ports),
+            AgentInput::Shutdown(shuts_down) => self.on_shutdown(now_ms, shuts_down),
+            AgentInput::RebootFailed(reason) => self.on_reboot_failed(&reason),
+            AgentInput::DriverChecked { check, fault } => {
+                self.on_driver_checked(check, fault, effects)
+            }
+            AgentInput::GpuCount { count } => self.on_gpu_count(count),
+            AgentInput::GpuObserved { gpu, observation } => {
+                self.on_gpu_observed(gpu, observation, effects)
+            }
+            AgentInput::Xid { gpu, xid, at_ms } => self.on_xid(gpu, xid, at_ms),
+            AgentInput::Checked {
                 check,
                 passed,
                 text,
             } => self.on_checked(check, passed, text),
-            Input::CopyStore(store) => self.on_copy_store(store),
-            Input::CopyFailed { checkpoint, reason } => self.on_copy_failed(checkpoint, reason),
-            Input::WallClock { ahead_ms } => self.wall_ahead_ms = ahead_ms,
-            Input::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
-            Input::Membership(key, said) => self.on_membership(key, said),
-            Input::Imports(key, said) => self.on_imports(key, said),
-            Input::Standby { key, result } => self.on_standby(key, result, effects),
-            Input::Tick => self.on_tick(now_ms, effects),
+            AgentInput::CopyStore(store) => self.on_copy_store(store),
+            AgentInput::CopyFailed { checkpoint, reason } => {
+                self.on_copy_failed(checkpoint, reason)
+            }
+            AgentInput::WallClock { ahead_ms } => self.wall_ahead_ms = ahead_ms,
+            AgentInput::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
+            AgentInput::Membership(key, membership) => self.on_membership(key, membership),
+            AgentInput::Imports(key, imports) => self.on_imports(key, imports),
+            AgentInput::Standby { key, result } => self.on_standby(key, result, effects),
+            AgentInput::Tick => self.on_tick(now_ms, effects),
         }
-        self.flush(now_ms, effects);
+        self.flush_events(now_ms, effects);
     }
 
     /// The newest directive accepted.
@@ -233,52 +247,51 @@ impl AgentCore {
         self.fence
     }
 
-    /// Where the masters are, as far as leaders said so.
+    /// The master addresses learned from leaders.
     pub fn masters(&self) -> &KnownMasters {
         &self.masters
     }
 
-    /// True if the shell should look for a master: the keeper has answered and no stream stands.
+    /// True if the shell should connect to a master: the keeper has reported its state and no session is open.
     pub fn wants_connection(&self) -> bool {
         self.incarnation.is_some() && self.session.is_none()
     }
 
     /// Tasks that may have a process, in order.
-    pub fn live(&self) -> impl Iterator<Item = TaskKey> {
+    pub fn live_tasks(&self) -> impl Iterator<Item = TaskKey> {
         self.tasks
             .iter()
-            .filter(|(_, t)| t.may_live())
+            .filter(|(_, t)| t.may_be_alive())
             .map(|(k, _)| *k)
     }
 
-    /// The first process of a task that runs and was not asked to stop.
-    pub fn first_process(&self, key: TaskKey) -> Option<u32> {
+    /// The root process of a running task that has not been asked to stop.
+    pub fn active_pid(&self, key: TaskKey) -> Option<u32> {
         let task = self.tasks.get(&key).filter(|task| task.stop.is_none());
-        task.and_then(Task::pid)
+        task.and_then(LocalTask::pid)
     }
 
-    /// True while a task is on its way to its first process, which may run already.
+    /// True while a task is being launched. Its process may already exist.
     pub fn is_starting(&self, key: TaskKey) -> bool {
         let task = self.tasks.get(&key).filter(|task| task.stop.is_none());
         task.is_some_and(|task| {
             matches!(
                 task.phase,
-                Phase::Waiting(_) | Phase::Preparing(_) | Phase::Spawning(..)
+                LocalPhase::Waiting(_) | LocalPhase::Preparing(_) | LocalPhase::Spawning(..)
             )
         })
     }
 
-    /// Most tasks and records that it holds.
-    pub fn most_tasks(&self) -> u32 {
+    pub fn max_tasks(&self) -> u32 {
         self.config.max_tasks
     }
 
-    /// Tasks and records held.
-    pub fn held(&self) -> usize {
+    /// Number of tasks, including exit records that are not yet forgotten.
+    pub fn task_count(&self) -> usize {
         self.tasks.len()
     }
 
-    /// The first process of a task that runs.
+    /// The root process of a running task.
     pub fn pid_of(&self, key: TaskKey) -> Option<u32> {
         self.tasks.get(&key)?.pid()
     }
@@ -286,11 +299,11 @@ impl AgentCore {
     /// True if the agent has this task and its process may still write.
     pub fn may_write(&self, key: TaskKey) -> bool {
         self.tasks.get(&key).is_some_and(|task| match task.phase {
-            Phase::Waiting(_)
-            | Phase::Preparing(_)
-            | Phase::Spawning(..)
-            | Phase::Running { .. } => true,
-            Phase::Recording(_) | Phase::Leaving { .. } | Phase::Ended(_) => false,
+            LocalPhase::Waiting(_)
+            | LocalPhase::Preparing(_)
+            | LocalPhase::Spawning(..)
+            | LocalPhase::Running { .. } => true,
+            LocalPhase::Recording(_) | LocalPhase::Leaving { .. } | LocalPhase::Ended(_) => false,
         })
     }
 
@@ -302,24 +315,24 @@ impl AgentCore {
         };
         let others = self.tasks.range(rank(0)..=rank(u32::MAX));
         let others = others.filter(move |(other, _)| **other != key);
-        others.map(|(other, task)| (*other, matches!(task.phase, Phase::Waiting(_))))
+        others.map(|(other, task)| (*other, matches!(task.phase, LocalPhase::Waiting(_))))
     }
 
-    fn on_tick(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        self.run_unanswered_epilogs(now_ms, effects);
+    fn on_tick(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
+        self.run_overdue_epilogs(now_ms, effects);
         let wall_ms = now_ms.saturating_add_signed(self.wall_ahead_ms);
         for (key, task) in &mut self.tasks {
-            let Phase::Running { since_ms, .. } = task.phase else {
+            let LocalPhase::Running { since_ms, .. } = task.phase else {
                 continue;
             };
-            if let Some((signal, after_ms)) = task.memo.warning
+            if let Some((signal, after_ms)) = task.meta.warning
                 && wall_ms >= since_ms.saturating_add(after_ms)
             {
                 let is_retry = task.stop.is_none()
                     && matches!(task.limit_signal, SignalState::Pending { retry_ms } if retry_ms <= now_ms);
                 if is_retry || task.limit_signal == SignalState::Scheduled {
                     task.limit_signal = SignalState::Sent;
-                    effects.push(Effect::Warn {
+                    effects.push(AgentEffect::SendLimitSignal {
                         key: *key,
                         signal,
                         is_retry,
@@ -329,15 +342,15 @@ impl AgentCore {
             if let Some(stop) = &mut task.stop
                 && now_ms >= stop.kill_at_ms
             {
-                stop.kill_at_ms = now_ms + KILL_AGAIN_MS;
-                effects.push(Effect::Signal {
+                stop.kill_at_ms = now_ms + KILL_RETRY_MS;
+                effects.push(AgentEffect::Signal {
                     key: *key,
                     signal: StopSignal::Kill,
                     by_node: stop.by_node,
                 });
             }
         }
-        self.retry_for_gpus(effects);
+        self.retry_gpu_waiters(effects);
         self.tick_health(now_ms, effects);
         self.tick_shutdown(now_ms, effects);
         self.tick_readiness(now_ms, effects);
@@ -350,18 +363,22 @@ impl AgentCore {
         }
     }
 
-    /// The agent was frozen: what the leader says next on this stream may have been said before, and others may have been told
-    /// otherwise since. On a new stream it knows that the node is there.
-    fn distrust_old_words(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let lapse_ms = now_ms.saturating_sub(self.awake_ms);
-        self.awake_ms = now_ms;
-        let has_lease = || self.tasks.values().any(|t| t.memo.fence && t.may_live());
-        if lapse_ms >= LAPSE_MS && self.registered && has_lease() {
+    /// Drops the session if the agent was frozen. Buffered directives may be stale, and the leader may have moved the
+    /// tasks since. A new session proves to the leader that the node is alive.
+    fn reconnect_after_stall(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
+        let stalled_ms = now_ms.saturating_sub(self.last_step_ms);
+        self.last_step_ms = now_ms;
+        let has_lease = || {
+            self.tasks
+                .values()
+                .any(|t| t.meta.fence && t.may_be_alive())
+        };
+        if stalled_ms >= STALL_THRESHOLD_MS && self.registered && has_lease() {
             self.disconnect(effects);
         }
     }
 
-    fn enforce_lease(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    fn enforce_lease(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let lease = self.lease;
         if now_ms < lease.term_at_ms(u64::MAX) {
             return;
@@ -369,7 +386,7 @@ impl AgentCore {
         let due: Vec<(TaskKey, u64)> = self
             .tasks
             .iter()
-            .filter(|(_, task)| task.memo.fence && now_ms >= lease.term_at_ms(task.memo.grace_ms))
+            .filter(|(_, task)| task.meta.fence && now_ms >= lease.term_at_ms(task.meta.grace_ms))
             .map(|(key, _)| (*key, lease.kill_at_ms()))
             .collect();
         let reason = format!(
@@ -377,64 +394,69 @@ impl AgentCore {
             lease.length_ms()
         );
         for (key, kill_at_ms) in due {
-            let stop = Stop {
+            let stop = StopRequest {
                 kill_at_ms,
                 reason: reason.clone(),
                 by_node: true,
-                asked_ms: now_ms,
+                requested_ms: now_ms,
             };
             self.stop_task(now_ms, key, stop, effects);
         }
     }
 
-    /// Sees to it that a task ends: at once if it has no process, else TERM now and KILL at `order.kill_at_ms`.
+    /// Stops a task: immediately if it has no process, otherwise with SIGTERM now and SIGKILL at `request.kill_at_ms`.
     pub(crate) fn stop_task(
         &mut self,
         now_ms: u64,
         key: TaskKey,
-        order: Stop,
-        effects: &mut Vec<Effect>,
+        request: StopRequest,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let Some(task) = self.tasks.get_mut(&key) else {
             return;
         };
         match &task.phase {
-            Phase::Waiting(_) | Phase::Preparing(_) => {
-                let exit = never_started(now_ms, &order.reason, order.by_node);
+            LocalPhase::Waiting(_) | LocalPhase::Preparing(_) => {
+                let exit = never_started(now_ms, &request.reason, request.by_node);
                 self.record_exit(key, exit, effects);
             }
-            Phase::Spawning(..) | Phase::Running { .. } => match &mut task.stop {
-                Some(stop) => stop.kill_at_ms = stop.kill_at_ms.min(order.kill_at_ms),
+            LocalPhase::Spawning(..) | LocalPhase::Running { .. } => match &mut task.stop {
+                Some(stop) => stop.kill_at_ms = stop.kill_at_ms.min(request.kill_at_ms),
                 None => {
-                    if matches!(task.phase, Phase::Running { .. }) {
-                        ask_to_stop(key, &order, effects);
+                    if matches!(task.phase, LocalPhase::Running { .. }) {
+                        request_stop(key, &request, effects);
                     }
-                    task.stop = Some(order);
+                    task.stop = Some(request);
                 }
             },
-            Phase::Recording(_) | Phase::Leaving { .. } | Phase::Ended(_) => {}
+            LocalPhase::Recording(_) | LocalPhase::Leaving { .. } | LocalPhase::Ended(_) => {}
         }
     }
 
-    /// Has the end of a task without a process recorded.
-    pub(crate) fn record_exit(&mut self, key: TaskKey, exit: TaskExit, effects: &mut Vec<Effect>) {
+    /// Asks the keeper to record the exit of a task that has no process.
+    pub(crate) fn record_exit(
+        &mut self,
+        key: TaskKey,
+        exit: TaskExit,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         if let Some(task) = self.tasks.get_mut(&key) {
-            task.phase = Phase::Recording(exit.clone());
-            effects.push(Effect::PersistExit { key, exit });
+            task.phase = LocalPhase::Recording(exit.clone());
+            effects.push(AgentEffect::PersistExit { key, exit });
         }
     }
 
-    /// Sends what this step has to tell, or a heartbeat if one is due.
-    fn flush(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    /// Sends the queued events, or a heartbeat if one is due.
+    fn flush_events(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let Some(session) = self.session.filter(|_| self.registered) else {
-            // An inventory will say it all.
+            // The next registration carries a full inventory.
             self.events.clear();
             return;
         };
         let full_inventory = std::mem::take(&mut self.inventory_due);
         let events = if full_inventory {
             let mut events = std::mem::take(&mut self.events);
-            // The inventory repeats all the others.
+            // Keep only the events that the inventory does not cover.
             events.retain(|event| {
                 matches!(
                     event,
@@ -459,12 +481,12 @@ impl AgentCore {
                 full_inventory,
                 events,
             };
-            effects.push(Effect::Report { session, report });
+            effects.push(AgentEffect::Report { session, report });
         }
     }
 
-    /// A stream stands: the first report on it is the registration.
-    pub(crate) fn register(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    /// Sends the registration, which is the first report of a session.
+    pub(crate) fn register(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let (Some(session), Some(incarnation)) = (self.session, self.incarnation) else {
             return;
         };
@@ -473,7 +495,7 @@ impl AgentCore {
         self.inventory_due = false;
         self.inventory_at_ms = now_ms;
         self.reported_ms = now_ms;
-        effects.push(Effect::Register {
+        effects.push(AgentEffect::Register {
             session,
             incarnation,
             fence: self.fence,
@@ -485,40 +507,40 @@ impl AgentCore {
     }
 }
 
-/// The end of a task that has had no process.
-pub(crate) fn never_started(at_ms: u64, why: &str, node_fault: bool) -> TaskExit {
+/// Builds the exit record of a task that never had a process.
+pub(crate) fn never_started(at_ms: u64, reason: &str, node_fault: bool) -> TaskExit {
     TaskExit {
         code: -1,
         at_ms,
-        reason: format!("never started: {why}"),
+        reason: format!("never started: {reason}"),
         node_fault,
         usage: None,
     }
 }
 
-/// Tells the task and signals its group.
-pub(crate) fn ask_to_stop(key: TaskKey, stop: &Stop, effects: &mut Vec<Effect>) {
-    effects.push(Effect::TellTask {
+/// Sends the task a stop message, and its process group SIGTERM.
+pub(crate) fn request_stop(key: TaskKey, stop: &StopRequest, effects: &mut Vec<AgentEffect>) {
+    effects.push(AgentEffect::SendToTask {
         key,
         message: TaskMessage::Stop {
             deadline_ms: stop.kill_at_ms,
             reason: stop.reason.clone(),
         },
     });
-    effects.push(Effect::Signal {
+    effects.push(AgentEffect::Signal {
         key,
         signal: StopSignal::Term,
         by_node: stop.by_node,
     });
 }
 
-/// All keys of a job.
+/// The range of all task keys of a job.
 pub(crate) fn job_range(job: JobId) -> std::ops::RangeInclusive<TaskKey> {
-    epochs(job, Epoch(u32::MAX))
+    epoch_range(job, Epoch(u32::MAX))
 }
 
-/// All keys of a job's attempts up to one.
-pub(crate) fn epochs(job: JobId, through: Epoch) -> std::ops::RangeInclusive<TaskKey> {
+/// The range of a job's task keys up to and including epoch `through`.
+pub(crate) fn epoch_range(job: JobId, through: Epoch) -> std::ops::RangeInclusive<TaskKey> {
     let key = |epoch, rank| TaskKey {
         job,
         epoch: Epoch(epoch),

@@ -1,23 +1,26 @@
-//! What a leader says: fence, masters, tombstones, launches, committed records.
+//! Applies a leader's directives: the fence check, master addresses, tombstones, launches and acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
-use berth_types::{Epoch, Identity, JobId, Role, TaskExit, TaskInventory, TaskKey};
+use berth_types::{AccessRole, CertIdentity, Epoch, JobId, TaskExit, TaskInventory, TaskKey};
 
-use crate::core::{AgentCore, epochs, job_range};
-use crate::effect::Effect;
-use crate::fence::Refusal;
-use crate::task::{Phase, Stop, Task, TaskMemo};
+use crate::core::{AgentCore, epoch_range, job_range};
+use crate::effect::AgentEffect;
+use crate::fence::DirectiveRejection;
+use crate::task::{LocalPhase, LocalTask, StopRequest, TaskMetadata};
 
-/// Certificates of nodes and people that are void, if the leader named any.
-fn revoke(nodes: BTreeMap<String, u64>, people: BTreeMap<Identity, u64>) -> Option<Effect> {
-    let role = Role::Node;
+/// Merges the certificate revocations of nodes and users; `None` if there are none.
+fn revocation_effect(
+    nodes: BTreeMap<String, u64>,
+    users: BTreeMap<CertIdentity, u64>,
+) -> Option<AgentEffect> {
+    let role = AccessRole::Node;
     let nodes = nodes.into_iter();
-    let mut revoked = people;
-    revoked.extend(nodes.map(|(name, through)| (Identity { role, name }, through)));
-    (!revoked.is_empty()).then_some(Effect::Revoke(revoked))
+    let mut revoked = users;
+    revoked.extend(nodes.map(|(name, serial)| (CertIdentity { role, name }, serial)));
+    (!revoked.is_empty()).then_some(AgentEffect::Revoke(revoked))
 }
 
 impl AgentCore {
@@ -26,7 +29,7 @@ impl AgentCore {
         now_ms: u64,
         session: u64,
         directive: Directive,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         if self.session != Some(session) || !self.registered {
             return;
@@ -40,11 +43,17 @@ impl AgentCore {
         if directive.knows_resizing && self.resizing_session.replace(session) != Some(session) {
             self.events.extend(self.resizing_events());
         }
-        if let Some(learned) = self.masters.after(directive.cluster_id, directive.masters) {
+        if let Some(learned) = self
+            .masters
+            .updated(directive.cluster_id, directive.masters)
+        {
             self.masters = learned.clone();
-            effects.push(Effect::SaveMasters(learned));
+            effects.push(AgentEffect::SaveMasters(learned));
         }
-        effects.extend(revoke(directive.revoked, directive.revoked_people));
+        effects.extend(revocation_effect(
+            directive.revoked,
+            directive.revoked_people,
+        ));
         effects.extend((directive.stop_notes.iter()).filter_map(|note| self.on_stop_note(*note)));
         self.on_stops(now_ms, &directive.stop, &directive.stop_tasks, effects);
         for notice in directive.notices {
@@ -66,9 +75,9 @@ impl AgentCore {
             self.on_checkpoint_recorded(job, epoch, step, effects);
         }
         let copy = directive.copy.into_iter();
-        effects.extend(copy.map(Effect::CopyCheckpoint));
+        effects.extend(copy.map(AgentEffect::CopyCheckpoint));
         if !directive.drop_copies.is_empty() {
-            effects.push(Effect::DropCopies(directive.drop_copies));
+            effects.push(AgentEffect::DropCopies(directive.drop_copies));
         }
         for check in directive.checks {
             self.on_check(check, effects);
@@ -79,30 +88,34 @@ impl AgentCore {
         for key in directive.show_stacks {
             self.on_show_stacks(key, effects);
         }
-        self.describe(&directive.describe);
+        self.describe_tasks(&directive.describe);
         self.on_reboot_order(directive.reboot, effects);
         // Last, so that it covers tasks that this directive starts.
-        if self.tasks.values().any(|t| t.memo.fence && t.may_live()) {
-            effects.push(Effect::RenewLease {
-                lease_ms: self.lease.left_ms(now_ms),
+        if self
+            .tasks
+            .values()
+            .any(|t| t.meta.fence && t.may_be_alive())
+        {
+            effects.push(AgentEffect::RenewLease {
+                lease_ms: self.lease.remaining_ms(now_ms),
             });
         }
     }
 
-    fn describe(&mut self, keys: &[TaskKey]) {
-        let known = keys
+    fn describe_tasks(&mut self, keys: &[TaskKey]) {
+        let descriptions = keys
             .iter()
             .filter_map(|key| Some(self.tasks.get(key)?.description(*key)));
         self.events
-            .extend(known.map(|task| TaskEvent::Described(Box::new(task))));
+            .extend(descriptions.map(|task| TaskEvent::Described(Box::new(task))));
     }
 
-    /// Ends the session if the directive is of an older term or another cluster.
+    /// Advances the fence. Ends the session and returns false if the directive is stale or from another cluster.
     fn passes_fence(
         &mut self,
         session: u64,
         directive: &Directive,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) -> bool {
         match self
             .fence
@@ -110,11 +123,14 @@ impl AgentCore {
         {
             Ok(fence) if fence != self.fence => {
                 self.fence = fence;
-                effects.push(Effect::SaveFence(fence));
+                effects.push(AgentEffect::SaveFence(fence));
             }
             Ok(_) => {}
             Err(refusal) => {
-                effects.push(Effect::Refused { session, refusal });
+                effects.push(AgentEffect::Rejected {
+                    session,
+                    rejection: refusal,
+                });
                 self.disconnect(effects);
                 return false;
             }
@@ -127,7 +143,7 @@ impl AgentCore {
         now_ms: u64,
         attempts: &[Tombstone],
         tasks: &[TaskKey],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         for tombstone in attempts {
             self.on_tombstone(now_ms, *tombstone, effects);
@@ -137,24 +153,24 @@ impl AgentCore {
         }
     }
 
-    fn on_tombstone(&mut self, now_ms: u64, tombstone: Tombstone, effects: &mut Vec<Effect>) {
+    fn on_tombstone(&mut self, now_ms: u64, tombstone: Tombstone, effects: &mut Vec<AgentEffect>) {
         self.raise_tombstone(tombstone.job, tombstone.through);
         if !self.stop_epochs(now_ms, tombstone, TaskExit::STOPPED, effects) {
-            // Nothing of it is here: only an inventory can say so.
+            // Only a full inventory can show the leader that the attempt has no task here.
             self.inventory_due = true;
         }
     }
 
-    /// Stops one task: another copy of it has its result, or its attempt has let it go.
-    fn on_stop_task(&mut self, now_ms: u64, key: TaskKey, effects: &mut Vec<Effect>) {
+    /// Stops a single task, because another copy finished first or its attempt no longer needs it.
+    fn on_stop_task(&mut self, now_ms: u64, key: TaskKey, effects: &mut Vec<AgentEffect>) {
         let Some(task) = self.tasks.get(&key) else {
             return;
         };
-        let stop = Stop {
-            kill_at_ms: now_ms.saturating_add(task.memo.grace_ms),
+        let stop = StopRequest {
+            kill_at_ms: now_ms.saturating_add(task.meta.grace_ms),
             reason: format!("{}: its attempt goes on without it", TaskExit::STOPPED),
             by_node: false,
-            asked_ms: now_ms,
+            requested_ms: now_ms,
         };
         self.stop_task(now_ms, key, stop, effects);
     }
@@ -165,23 +181,23 @@ impl AgentCore {
         now_ms: u64,
         tombstone: Tombstone,
         reason: &str,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) -> bool {
-        let doomed: Vec<(TaskKey, u64)> = self
+        let to_stop: Vec<(TaskKey, u64)> = self
             .tasks
-            .range(epochs(tombstone.job, tombstone.through))
-            .map(|(key, task)| (*key, now_ms.saturating_add(task.memo.grace_ms)))
+            .range(epoch_range(tombstone.job, tombstone.through))
+            .map(|(key, task)| (*key, now_ms.saturating_add(task.meta.grace_ms)))
             .collect();
-        for (key, kill_at_ms) in &doomed {
-            let stop = Stop {
+        for (key, kill_at_ms) in &to_stop {
+            let stop = StopRequest {
                 kill_at_ms: *kill_at_ms,
                 reason: reason.to_owned(),
                 by_node: false,
-                asked_ms: now_ms,
+                requested_ms: now_ms,
             };
             self.stop_task(now_ms, *key, stop, effects);
         }
-        !doomed.is_empty()
+        !to_stop.is_empty()
     }
 
     fn raise_tombstone(&mut self, job: JobId, through: Epoch) {
@@ -189,27 +205,27 @@ impl AgentCore {
         self.tombstones.insert(job, before.max(through));
     }
 
-    fn on_forget(&mut self, key: TaskKey, effects: &mut Vec<Effect>) {
+    fn on_forget(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
         let ended = self
             .tasks
             .get(&key)
-            .is_some_and(|task| matches!(task.phase, Phase::Ended(_)));
+            .is_some_and(|task| matches!(task.phase, LocalPhase::Ended(_)));
         if ended {
             self.tasks.remove(&key);
-            self.attempts.forget(key);
+            self.hooks.forget(key);
             self.forgotten.insert(key, ());
-            effects.push(Effect::Forget { key });
+            effects.push(AgentEffect::Forget { key });
             self.drop_idle_checkpoints(key);
         }
     }
 
-    /// All of a job's tasks are looked at together, since there may be thousands.
+    /// Accepts all launches before starting any, so that a job with thousands of tasks is scanned only once.
     fn on_launches(
         &mut self,
         now_ms: u64,
         session: u64,
         tasks: Vec<LaunchTask>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let mut launched = BTreeSet::new();
         for launch in tasks {
@@ -223,21 +239,21 @@ impl AgentCore {
         }
     }
 
-    /// True if the task is to start once nothing stands in its way.
+    /// Accepts a launch as a waiting task. Returns false if it is a duplicate, is stale or exceeds the task limit.
     fn on_launch(
         &mut self,
         now_ms: u64,
         session: u64,
         launch: LaunchTask,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) -> bool {
         let key = launch.key;
-        let known = self.tasks.contains_key(&key) || self.forgotten.get(&key).is_some();
-        let dead = self
+        let is_duplicate = self.tasks.contains_key(&key) || self.forgotten.get(&key).is_some();
+        let is_tombstoned = self
             .tombstones
             .get(&key.job)
             .is_some_and(|t| key.epoch <= *t);
-        if known || dead {
+        if is_duplicate || is_tombstoned {
             return false;
         }
         let newest = self.tasks.range(job_range(key.job)).next_back();
@@ -245,10 +261,10 @@ impl AgentCore {
             return false;
         }
         if self.tasks.len() >= self.config.max_tasks as usize {
-            let refusal = Refusal::TooManyTasks {
+            let refusal = DirectiveRejection::TooManyTasks {
                 held: self.tasks.len(),
             };
-            // Nothing is kept of it. If this word is lost, the next leader or stream launches it again.
+            // No record is kept. If this report is lost, the next leader or session repeats the launch.
             let exit = TaskExit {
                 code: -1,
                 at_ms: now_ms,
@@ -258,23 +274,26 @@ impl AgentCore {
             };
             let ended = TaskInventory::Ended(exit);
             self.events.push(TaskEvent::State(key, ended));
-            effects.push(Effect::Refused { session, refusal });
+            effects.push(AgentEffect::Rejected {
+                session,
+                rejection: refusal,
+            });
             return false;
         }
         self.retire_older_epochs(now_ms, key, effects);
-        let mut memo = TaskMemo::of(&launch, launch.checkpoint_dir.clone());
+        let mut meta = TaskMetadata::from_launch(&launch, launch.checkpoint_dir.clone());
         if self.config.hooks.prolog || self.config.hooks.epilog {
             let start_s = now_ms.saturating_add_signed(self.wall_ahead_ms) / 1_000;
-            memo.hook_variables = crate::env::hooks::of_job(&launch, start_s);
+            meta.hook_variables = crate::env::hooks::job_variables(&launch, start_s);
         }
-        let phase = Phase::Waiting(Arc::new(launch));
-        self.tasks.insert(key, Task::new(memo, phase));
-        self.waiting.insert(key.job);
+        let phase = LocalPhase::Waiting(Arc::new(launch));
+        self.tasks.insert(key, LocalTask::new(meta, phase));
+        self.waiting_jobs.insert(key.job);
         true
     }
 
     /// A new epoch of a job supersedes the older ones.
-    fn retire_older_epochs(&mut self, now_ms: u64, key: TaskKey, effects: &mut Vec<Effect>) {
+    fn retire_older_epochs(&mut self, now_ms: u64, key: TaskKey, effects: &mut Vec<AgentEffect>) {
         if key.epoch.0 <= 1 {
             return;
         }
@@ -288,36 +307,38 @@ impl AgentCore {
     }
 
     /// Prepares the waiting tasks of a job if no older epoch of it can have a process here and their GPUs are free.
-    pub(crate) fn start_waiting(&mut self, job: JobId, effects: &mut Vec<Effect>) {
-        if !self.waiting.contains(&job) {
+    pub(crate) fn start_waiting(&mut self, job: JobId, effects: &mut Vec<AgentEffect>) {
+        if !self.waiting_jobs.contains(&job) {
             return;
         }
         let alive = self.tasks.range(job_range(job));
         let alive = alive
-            .filter(|(_, task)| task.may_live())
+            .filter(|(_, task)| task.may_be_alive())
             .map(|(key, _)| key.epoch);
-        let oldest_alive = alive.chain(self.attempts.busy(job)).min();
+        let oldest_alive = alive.chain(self.hooks.busy_epochs(job)).min();
         let ready: Vec<(TaskKey, Arc<LaunchTask>)> = self
             .tasks
             .range(job_range(job))
             .filter(|(key, _)| oldest_alive.is_none_or(|oldest| oldest >= key.epoch))
             .filter_map(|(key, task)| match &task.phase {
-                Phase::Waiting(launch) => Some((*key, Arc::clone(launch))),
+                LocalPhase::Waiting(launch) => Some((*key, Arc::clone(launch))),
                 _ => None,
             })
             .collect();
         for (key, launch) in ready {
-            if !self.gpus_are_free(key, &launch.gpus, effects) || !self.enter(&launch, effects) {
+            if !self.try_acquire_gpus(key, &launch.gpus, effects)
+                || !self.ensure_prolog(&launch, effects)
+            {
                 continue;
             }
             if let Some(task) = self.tasks.get_mut(&key) {
-                task.phase = Phase::Preparing(Arc::clone(&launch));
-                effects.push(Effect::Prepare { launch });
+                task.phase = LocalPhase::Preparing(Arc::clone(&launch));
+                effects.push(AgentEffect::Prepare { launch });
             }
         }
         let mut tasks = self.tasks.range(job_range(job));
-        if !tasks.any(|(_, task)| matches!(task.phase, Phase::Waiting(_))) {
-            self.waiting.remove(&job);
+        if !tasks.any(|(_, task)| matches!(task.phase, LocalPhase::Waiting(_))) {
+            self.waiting_jobs.remove(&job);
         }
     }
 }

@@ -1,28 +1,29 @@
-//! What a shell is to do.
+//! Actions that the core asks its I/O shell (the daemon or the simulator) to perform.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, LaunchTask};
 use berth_types::{
-    CheckpointFile, CheckpointKey, CopyOrder, Epoch, HealthCheck, Identity, JobId, TaskExit,
-    TaskKey,
+    CertIdentity, CheckpointCopyOrder, CheckpointFile, CheckpointKey, Epoch, HealthCheck, JobId,
+    TaskExit, TaskKey,
 };
 
-use crate::fence::{Fence, Refusal};
+use crate::fence::{DirectiveRejection, Fence};
 use crate::hooks::HookRun;
 use crate::masters::KnownMasters;
-use crate::prepare::Prepared;
-use crate::task::TaskMemo;
+use crate::prepare::PreparedTask;
+use crate::task::TaskMetadata;
 
-/// An order for the shell. Effects that concern the keeper ([`Spawn`](Effect::Spawn), [`Signal`](Effect::Signal),
-/// [`PersistExit`](Effect::PersistExit), [`Forget`](Effect::Forget), [`RenewLease`](Effect::RenewLease)) are carried
-/// out in the order given; so are [`Register`](Effect::Register) and [`Report`](Effect::Report). The others are free.
+/// An action for the I/O shell.
+///
+/// Effects for the keeper (`Spawn`, `Signal`, `PersistExit`, `Forget` and `RenewLease`) must be performed in order, as
+/// must `Register` and `Report`. All others may be reordered.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+#[expect(clippy::large_enum_variant, reason = "effects are few and short-lived")]
+pub enum AgentEffect {
     /// First message on a new stream. The shell adds the node's spec.
     Register {
-        /// Which stream.
         session: u64,
         /// The keeper's incarnation.
         incarnation: u64,
@@ -31,277 +32,206 @@ pub enum Effect {
         /// State of every task that the agent has.
         inventory: AgentReport,
     },
-    /// Tell the leader. Reports may be merged by appending their events.
+    /// Send a report to the leader. Reports may be merged by appending their events.
     Report {
-        /// Which stream.
         session: u64,
-        /// What; without events it is the heartbeat.
+        /// A report without events is a heartbeat.
         report: AgentReport,
     },
-    /// Write down the newest directive seen, before the effects that follow. Needs to survive the agent's death; a
-    /// machine's only when `cluster_id` or `term` changed (tasks do not survive that).
+    /// Persist the fence before performing later effects. It must survive an agent crash. It must survive a machine
+    /// crash only if `cluster_id` or `term` changed, since tasks do not survive one.
     SaveFence(Fence),
-    /// Write down where the masters are, and look there, too, when a leader is looked for ([`Route`](crate::Route)). Needs to
-    /// survive the agent's death, since its configuration may name none that still exists.
+    /// Persist the masters' addresses, and pass them to the [`MasterSelector`](crate::MasterSelector). They must
+    /// survive an agent crash, since none of the configured masters may exist any more.
     SaveMasters(KnownMasters),
-    /// Certificates of these nodes and people are void up to these numbers: give them nothing.
-    Revoke(BTreeMap<Identity, u64>),
+    /// Reject the certificates of these identities, up to and including these serial numbers.
+    Revoke(BTreeMap<CertIdentity, u64>),
     /// Make directories, test-bind `master_port` if the task is rank 0, and find the first checkpoint of
-    /// `resume_from` that verifies, fetched from one of `holders` if it is not here. Answered by [`Input::Prepared`](crate::Input::Prepared).
-    Prepare {
-        /// What is to run.
-        launch: Arc<LaunchTask>,
-    },
-    /// Have the keeper start it. Idempotent by key: a task that the keeper has is not started again. Answered by
-    /// [`Input::Spawned`](crate::Input::Spawned) or [`Input::TaskExited`](crate::Input::TaskExited).
+    /// `resume_from` that verifies, fetched from one of `holders` if it is not here. Answered by [`AgentInput::Prepared`](crate::AgentInput::Prepared).
+    Prepare { launch: Arc<LaunchTask> },
+    /// Have the keeper start the task. Idempotent by key: a task that the keeper has is not started again. Answered by
+    /// [`AgentInput::Spawned`](crate::AgentInput::Spawned) or [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
     Spawn {
-        /// What.
         launch: Arc<LaunchTask>,
-        /// What preparation found.
-        prepared: Prepared,
+        prepared: PreparedTask,
         /// Kept by the keeper for a restarted agent.
-        memo: TaskMemo,
+        meta: TaskMetadata,
     },
     /// Send a signal to the task's whole process group. Nothing happens if it is gone.
     Signal {
-        /// Which task.
         key: TaskKey,
-        /// Which signal.
         signal: StopSignal,
-        /// The node stops it by itself, for its lease: the keeper marks the exit record as the node's doing, so that
-        /// this is known even if the agent dies before the task does.
+        /// The node initiated the stop, for example on lease expiry. The keeper notes this in the exit record, in case
+        /// the agent dies before the task does.
         by_node: bool,
     },
-    /// Send a signal to those processes of a task that handle it: it would end the others.
-    Warn {
-        /// Which task.
+    /// Send the time-limit warning signal, only to processes that handle it: it would kill the others.
+    SendLimitSignal {
         key: TaskKey,
-        /// The signal's number.
         signal: u8,
         /// An earlier try found no handler.
         is_retry: bool,
     },
-    /// Pass on a signal that somebody has sent to the task's job.
-    Deliver {
-        /// Which task.
+    /// Forward a signal that a user sent to the task's job.
+    DeliverSignal {
         key: TaskKey,
-        /// What, and for whom.
-        delivery: berth_types::Delivery,
+        delivery: berth_types::SignalDelivery,
     },
-    /// Write into a script's output why it is stopped.
-    TellStop {
-        /// Its task.
+    /// Write the reason for a stop to a batch script's output.
+    LogStopCause {
         key: TaskKey,
-        /// Why.
         cause: berth_types::StopCause,
     },
     /// Have the keeper record the end of a task that has no process. Idempotent: the first record counts. Answered
-    /// by [`Input::TaskExited`](crate::Input::TaskExited).
-    PersistExit {
-        /// Which task.
-        key: TaskKey,
-        /// How it ended.
-        exit: TaskExit,
-    },
+    /// by [`AgentInput::TaskExited`](crate::AgentInput::TaskExited).
+    PersistExit { key: TaskKey, exit: TaskExit },
     /// The record of this task is committed: the keeper may drop it.
-    Forget {
-        /// Which task.
-        key: TaskKey,
-    },
-    /// A leader was heard: the keeper kills the tasks with [`TaskMemo::fence`] by itself if the next of these does
-    /// not come within `lease_ms`, so that the lease holds while the agent is dead.
-    RenewLease {
-        /// From now.
-        lease_ms: u64,
-    },
+    Forget { key: TaskKey },
+    /// Extend the lease at the keeper. Unless it is renewed within `lease_ms`, the keeper itself kills the tasks with
+    /// [`TaskMetadata::fence`], so the lease holds even if the agent dies.
+    RenewLease { lease_ms: u64 },
     /// Check every file (size, SHA-256), refuse paths outside the epoch's checkpoint directory, write the manifest.
-    /// Answered by [`Input::CheckpointVerified`](crate::Input::CheckpointVerified).
+    /// Answered by [`AgentInput::CheckpointVerified`](crate::AgentInput::CheckpointVerified).
     VerifyCheckpoint {
-        /// The job.
         job: JobId,
-        /// The attempt that wrote it.
         epoch: Epoch,
-        /// Its step.
         step: u64,
         /// The epoch's checkpoint directory: `path` must be inside.
         checkpoint_dir: String,
-        /// Directory that holds it.
+        /// The checkpoint's directory.
         path: String,
-        /// Its files, of all shards.
+        /// The files of all shards.
         files: Vec<CheckpointFile>,
         /// How long saving took (the slowest shard).
         save_ms: u64,
     },
-    /// A part of a checkpoint whose other parts come from other nodes: put it with them in `path`, which they share, and have the node of
-    /// the first part check the whole. Answered by [`Input::CheckpointVerified`](crate::Input::CheckpointVerified), by others than the first
-    /// only if it is refused.
+    /// Add this node's shard to a multi-node checkpoint in the shared directory `path`. The node with the first shard
+    /// verifies the whole, and answers with [`AgentInput::CheckpointVerified`](crate::AgentInput::CheckpointVerified).
+    /// Other nodes answer only on rejection.
     JoinCheckpoint {
-        /// The job.
         job: JobId,
-        /// The attempt that wrote it.
         epoch: Epoch,
-        /// Its step.
         step: u64,
         /// The epoch's checkpoint directory.
         checkpoint_dir: String,
-        /// Directory that holds it.
+        /// The checkpoint's directory.
         path: String,
-        /// Files of this part.
+        /// The files of this shard.
         files: Vec<CheckpointFile>,
-        /// How long saving it took.
         save_ms: u64,
-        /// Which part.
         shard: u32,
-        /// Of how many.
         shards: u32,
     },
-    /// A checkpoint is recorded in the log: of those of this job at or before (`epoch`, `step`), delete all but the
-    /// newest `keep`.
+    /// Delete all but the newest `keep` of the job's checkpoints up to (`epoch`, `step`), which the log has just
+    /// recorded.
     PruneCheckpoints {
-        /// The job.
         job: JobId,
-        /// The attempt.
         epoch: Epoch,
-        /// The recorded step.
         step: u64,
-        /// The epoch's checkpoint directory; older epochs' lie beside it.
+        /// The epoch's checkpoint directory. Those of older epochs are its siblings.
         checkpoint_dir: String,
         /// How many to keep, at least 1.
         keep: u32,
     },
     /// Copy a checkpoint from another node. Idempotent: one that is on its way is not copied twice.
-    CopyCheckpoint(CopyOrder),
+    CopyCheckpoint(CheckpointCopyOrder),
     /// Delete copies that nobody needs any more.
     DropCopies(Vec<CheckpointKey>),
-    /// Tell a task over its socket, if it listens.
-    TellTask {
-        /// Which task.
-        key: TaskKey,
-        /// What.
-        message: TaskMessage,
-    },
+    /// Send a message over the task's socket, if it is connected.
+    SendToTask { key: TaskKey, message: TaskMessage },
     /// Have the stacks of a task's threads written to its log.
     ShowStacks {
-        /// Which task.
         key: TaskKey,
-        /// Its first process.
+        /// The task's root process.
         pid: u32,
     },
-    /// Run a hook of the operator. Answered by [`Input::HookEnded`](crate::Input::HookEnded), with a failure if it takes too
+    /// Run a hook of the operator. Answered by [`AgentInput::HookEnded`](crate::AgentInput::HookEnded), with a failure if it takes too
     /// long or cannot be run.
     RunHook(HookRun),
-    /// Look at the GPUs now; the facts that follow from it carry this number or a higher one.
-    LookAtGpus {
-        /// Only grows.
-        look: u64,
-    },
-    /// Have a new process open the GPUs' driver; answer with [`Input::Driver`](crate::Input::Driver).
+    /// Poll the GPUs now. The resulting observations carry this sequence number or a higher one.
+    PollGpus { poll: u64 },
+    /// Have a new process open the GPUs' driver; answer with [`AgentInput::DriverChecked`](crate::AgentInput::DriverChecked).
     CheckDriver {
-        /// Only grows.
+        /// Increasing sequence number.
         check: u64,
     },
     /// Reboot the machine.
     Reboot,
-    /// End a process that holds memory of a GPU although its task is over.
-    EndProcess {
-        /// The task.
+    /// Kill a process that still holds GPU memory after its task has ended.
+    KillProcess {
         key: TaskKey,
-        /// The process.
         pid: u32,
-        /// It is another one if it did not start then.
+        /// The process's start time, to guard against PID reuse.
         start_ticks: u64,
-        /// The GPU.
         gpu: u16,
     },
-    /// Run the operator's test of a GPU or of the node, if there is one; the core has looked at the GPU itself. Answered by
-    /// [`Input::Checked`](crate::Input::Checked).
-    RunCheck {
-        /// What to test.
-        check: HealthCheck,
-    },
-    /// Check a replica. Answered by [`Input::Probed`](crate::Input::Probed), also if that takes too long.
-    Probe(crate::Probe),
-    /// Fetch a job's files, and have its libraries imported. Answered by [`Input::Standby`](crate::Input::Standby).
+    /// Run the operator's test of a GPU or of the node, if there is one; the GPU's readings have already passed. Answered by
+    /// [`AgentInput::Checked`](crate::AgentInput::Checked).
+    RunCheck { check: HealthCheck },
+    /// Check a replica. Answered by [`AgentInput::Probed`](crate::AgentInput::Probed), also if that takes too long.
+    Probe(crate::ReplicaProbe),
+    /// Fetch a job's files, and have its libraries imported. Answered by [`AgentInput::Standby`](crate::AgentInput::Standby).
     StartStandby {
-        /// For the keeper.
+        /// The key under which the keeper holds the standby.
         key: TaskKey,
-        /// For which job.
         order: Arc<berth_agent_protocol::StandbyOrder>,
-        /// False if it is to have no process.
-        runs: bool,
+        /// False if only the files are to be fetched.
+        has_process: bool,
     },
-    /// End it, if it has a process. Programs that it has started go on.
-    EndStandby {
-        /// Which.
-        key: TaskKey,
-    },
-    /// Give up this stream and look for a master anew; [`Input::Disconnected`](crate::Input::Disconnected) may follow
-    /// or not.
-    Disconnect {
-        /// Which.
+    /// Stop a standby's process, if any. Programs that it has started keep running.
+    EndStandby { key: TaskKey },
+    /// Close this session and reconnect to a master. [`AgentInput::Disconnected`](crate::AgentInput::Disconnected) need
+    /// not follow.
+    Disconnect { session: u64 },
+    /// Log that a directive, or one of its launches, was rejected.
+    Rejected {
         session: u64,
-    },
-    /// A directive, or a launch of it, was refused; for the agent's log.
-    Refused {
-        /// Which stream.
-        session: u64,
-        /// Why.
-        refusal: Refusal,
+        rejection: DirectiveRejection,
     },
 }
 
-/// How to ask a task to end.
+/// The signals used to stop a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopSignal {
-    /// SIGTERM.
     Term,
-    /// SIGKILL.
     Kill,
 }
 
-/// What the agent tells a task.
+/// A message from the agent to a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TaskMessage {
-    /// A checkpoint is recorded in the log, or will not be.
+    /// Says whether a checkpoint was recorded in the log.
     Ack {
-        /// Its step.
         step: u64,
-        /// Recorded.
         accepted: bool,
-        /// Why not.
+        /// Empty if the checkpoint was accepted.
         reason: String,
     },
-    /// Which part of each batch every rank works on.
+    /// Sets each rank's share of a batch.
     Shares {
-        /// From this step on.
         from_step: u64,
         /// By rank, in thousandths of an equal part.
         parts: Vec<u32>,
     },
     /// How long to work between two checkpoints.
-    CheckpointInterval {
-        /// So long.
-        interval_ms: u64,
-    },
+    CheckpointInterval { interval_ms: u64 },
     /// The task will be stopped, and should save a checkpoint first.
     SaveCheckpoint {
-        /// What is not saved by then may be lost.
+        /// A checkpoint that is not complete by this time may be lost.
         deadline_ms: u64,
     },
     /// The task seems to hang, and is to write its stacks to its log.
     ShowStacks,
     /// The task should end by itself.
     Stop {
-        /// It is killed then.
+        /// When the task will be killed.
         deadline_ms: u64,
-        /// Why.
         reason: String,
     },
-    /// Who trains together.
+    /// The membership of the attempt's latest generation.
     Generation {
-        /// The task's rank among them, if it is one of them.
+        /// The task's rank in the generation; `None` if it is not a member.
         rank: Option<usize>,
-        /// All else.
         order: Arc<berth_types::GenerationOrder>,
     },
 }

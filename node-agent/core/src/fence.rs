@@ -1,9 +1,10 @@
-//! The fence: an agent obeys one cluster, and never a leader that is older than one it has heard.
+//! The fence against stale leaders: an agent obeys one cluster, and rejects directives older than the newest that it
+//! has accepted.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The newest directive that the agent has accepted; survives the agent.
+/// Identifies the newest accepted directive. Persisted across agent restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// The cluster; 0 before the first directive.
@@ -14,53 +15,44 @@ pub struct Fence {
     pub applied: u64,
 }
 
-/// Why a directive was refused.
+/// Why a directive or launch was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
-    /// It comes from another cluster.
-    #[error("directive from cluster {theirs:#x}, but this agent serves cluster {ours:#x}")]
-    OtherCluster {
-        /// The agent's cluster.
-        ours: u64,
-        /// The speaker's.
-        theirs: u64,
-    },
-    /// It is older than one accepted before.
+pub enum DirectiveRejection {
+    #[error("directive from cluster {actual:#x}, but this agent serves cluster {expected:#x}")]
+    OtherCluster { expected: u64, actual: u64 },
+    /// A newer directive was already accepted.
     #[error(
         "directive of term {term}, index {applied} is older than term {seen_term}, index {seen_applied}"
     )]
     Stale {
-        /// The directive's term.
         term: u64,
-        /// The directive's index.
         applied: u64,
         /// Newest term accepted.
         seen_term: u64,
         /// Newest index accepted in that term.
         seen_applied: u64,
     },
-    /// The agent holds as many tasks and records as it may.
+    /// The agent is at its limit of tasks and exit records.
     #[error("the node already holds {held} tasks and records")]
-    TooManyTasks {
-        /// How many it holds.
-        held: usize,
-    },
+    TooManyTasks { held: usize },
 }
 
 impl Fence {
-    /// The fence after a directive with these marks.
-    ///
-    /// # Errors
-    /// If the directive must be refused.
-    pub fn advance(self, cluster_id: u64, term: u64, applied: u64) -> Result<Fence, Refusal> {
+    /// Returns the fence after accepting a directive, or the reason to reject it.
+    pub fn advance(
+        self,
+        cluster_id: u64,
+        term: u64,
+        applied: u64,
+    ) -> Result<Fence, DirectiveRejection> {
         if self.cluster_id != 0 && self.cluster_id != cluster_id {
-            return Err(Refusal::OtherCluster {
-                ours: self.cluster_id,
-                theirs: cluster_id,
+            return Err(DirectiveRejection::OtherCluster {
+                expected: self.cluster_id,
+                actual: cluster_id,
             });
         }
         if (term, applied) < (self.term, self.applied) {
-            return Err(Refusal::Stale {
+            return Err(DirectiveRejection::Stale {
                 term,
                 applied,
                 seen_term: self.term,
@@ -81,31 +73,34 @@ mod tests {
 
     #[test]
     fn older_and_foreign_directives_are_refused() {
-        let at = |term, applied| Fence {
+        let fence_at = |term, applied| Fence {
             cluster_id: 7,
             term,
             applied,
         };
         let fence = Fence::default().advance(7, 3, 10).unwrap();
-        assert_eq!(fence, at(3, 10));
+        assert_eq!(fence, fence_at(3, 10));
         assert_eq!(
             fence.advance(7, 3, 10),
-            Ok(at(3, 10)),
+            Ok(fence_at(3, 10)),
             "a repeat is welcome"
         );
         assert_eq!(
             fence.advance(7, 4, 2),
-            Ok(at(4, 2)),
+            Ok(fence_at(4, 2)),
             "a newer term counts first"
         );
-        assert!(matches!(fence.advance(7, 3, 9), Err(Refusal::Stale { .. })));
+        assert!(matches!(
+            fence.advance(7, 3, 9),
+            Err(DirectiveRejection::Stale { .. })
+        ));
         assert!(matches!(
             fence.advance(7, 2, 99),
-            Err(Refusal::Stale { .. })
+            Err(DirectiveRejection::Stale { .. })
         ));
         assert!(matches!(
             fence.advance(8, 9, 99),
-            Err(Refusal::OtherCluster { .. })
+            Err(DirectiveRejection::OtherCluster { .. })
         ));
     }
 }

@@ -1,160 +1,167 @@
-//! Which of a node's GPUs can be handed out, and which processes must leave them.
+//! Decides which GPUs are free for new tasks, and which leftover processes to kill.
 //!
-//! A GPU that was used is handed out again only after a look that *began* after its last task ended has found its memory
-//! free. Looks are numbered: the shell asks for number n, and a fact with a number of at least n began later. No clock is
-//! compared with another.
+//! A GPU is reused only once a poll that *began* after its last task ended has found its memory free. Polls have
+//! sequence numbers: an observation numbered at least n began after poll n was requested. No clocks are compared.
 //!
-//! A node whose GPUs are declared and not read from a driver has no facts, and nothing here holds it up.
+//! GPUs that are only declared in the configuration have no observations, and never delay a task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{GpuCondition, GpuDigest, GpuShare, JobId, TaskKey};
 
 use crate::core::{AgentCore, never_started};
-use crate::effect::Effect;
-use crate::task::{Phase, Task, TaskMemo};
+use crate::effect::AgentEffect;
+use crate::task::{LocalPhase, LocalTask, TaskMetadata};
 
-/// Memory in use that does not keep a GPU from being handed out: contexts of monitoring daemons and of a display, and
-/// what a driver keeps for itself without calling it reserved. A context of CUDA alone takes 300 to 500 MiB.
+/// Used memory at which a GPU still counts as free: it covers monitoring daemons, a display, and driver memory not
+/// reported as reserved. A CUDA context alone takes 300 to 500 MiB.
 pub const FREE_TOLERANCE_BYTES: u64 = 512 << 20;
-/// So much more may be held by programs that only draw: the desktop of a workstation, with its browser.
+/// Additional allowance for graphics-only processes, such as a workstation's desktop and browser.
 const DESKTOP_BYTES: u64 = 4 << 30;
-/// A task waits so long for its GPUs; then its node is to blame.
-pub const PATIENCE_MS: u64 = 30_000;
-/// What is not free for so long although no task is there is occupied: a driver needs a moment to free a task's memory.
-/// Masters hear of it before a task that waits loses its patience, so that its node is not to blame.
-const OCCUPIED_MS: u64 = PATIENCE_MS / 3;
-/// A look that was not answered is asked for again after so long.
-const LOOK_AGAIN_MS: u64 = 500;
+/// How long a task waits for its GPUs before it fails as a node fault.
+pub const GPU_WAIT_TIMEOUT_MS: u64 = 30_000;
+/// How long a GPU without tasks may stay busy before it is reported as occupied; the driver needs a moment to free
+/// memory. Shorter than `GPU_WAIT_TIMEOUT_MS`, so that masters learn of it before a waiting task blames the node.
+const OCCUPIED_AFTER_MS: u64 = GPU_WAIT_TIMEOUT_MS / 3;
+/// Interval between poll requests while a task waits for GPUs.
+const POLL_RETRY_MS: u64 = 500;
 
-/// What was seen of one GPU.
+/// The result of polling one GPU.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GpuFact {
-    /// The look began after this number was asked for.
-    pub look: u64,
-    /// Whether it answers.
+pub struct GpuObservation {
+    /// Sequence number of the latest poll request made before this reading began.
+    pub poll: u64,
     pub condition: GpuCondition,
-    /// Why no new process could use it although it answers.
-    pub refusal: Option<String>,
-    /// Memory in use, if the driver says.
+    /// Why a new process could not use the GPU, although it responds.
+    pub unusable_reason: Option<String>,
+    /// `None` if the driver does not report memory use.
     pub used_bytes: Option<u64>,
-    /// Processes on it, if the driver lists them.
-    pub processes: Option<Vec<GpuProcessFact>>,
-    /// True if it encodes or decodes video, which its utilisation does not count.
-    pub codes_video: bool,
-    /// Energy since the driver was loaded, if it says.
+    /// `None` if the driver does not list processes.
+    pub processes: Option<Vec<ObservedProcess>>,
+    /// The GPU is encoding or decoding video, which its utilisation does not include.
+    pub is_coding_video: bool,
+    /// Energy used since the driver was loaded.
     pub energy_mj: Option<u64>,
-    /// The rest, for the leader.
+    /// The remaining readings, which are forwarded to the leader.
     pub digest: Option<Box<GpuDigest>>,
 }
 
 /// A process on a GPU.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GpuProcessFact {
-    /// Its id.
+pub struct ObservedProcess {
     pub pid: u32,
-    /// With the id, this names it for good; absent if the node cannot see it.
+    /// Start time, which guards against PID reuse; `None` if the process is not visible to the agent.
     pub start_ticks: Option<u64>,
-    /// What it calls itself, if the node can see it.
+    /// Process name; `None` if the process is not visible to the agent.
     pub name: Option<String>,
-    /// Its memory on this GPU, if the driver says.
+    /// Memory used on this GPU, if the driver reports it.
     pub mem_bytes: Option<u64>,
-    /// It computes nothing there, like a desktop.
-    pub only_draws: bool,
-    /// The task of this node that it says it belongs to.
-    pub claim: Option<TaskKey>,
-    /// Its parents.
+    /// The process runs no compute work, like a desktop.
+    pub graphics_only: bool,
+    /// The local task to which the process claims to belong.
+    pub claimed_task: Option<TaskKey>,
+    /// Ancestor PIDs, nearest first.
     pub ancestors: Vec<u32>,
 }
 
-/// Whether a GPU can be handed out.
+/// Whether a GPU can be given to a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Availability {
-    /// Now.
+pub enum GpuAvailability {
     Free,
-    /// Perhaps later.
+    /// May become free without intervention.
     NotYet(String),
-    /// Not before somebody has mended it.
+    /// Needs an operator's intervention.
     Broken(String),
 }
 
-/// Judges one GPU for one more task. `needed` is the look that must have been taken; `tenants` are the live tasks that
-/// hold other shares of it, with what their processes are known by.
-pub fn judge(fact: &GpuFact, needed: u64, tenants: &Tenants) -> Availability {
-    match fact.condition {
+/// Decides whether a GPU can take one more task. Observations before poll `min_poll` are stale. Memory used by
+/// `tenants` that hold a share of the GPU does not count.
+pub fn gpu_availability(
+    observed: &GpuObservation,
+    min_poll: u64,
+    tenants: &GpuTenants,
+) -> GpuAvailability {
+    match observed.condition {
         GpuCondition::Lost => {
-            return Availability::Broken("fell off the bus or is not listed by the driver".into());
+            return GpuAvailability::Broken(
+                "fell off the bus or is not listed by the driver".into(),
+            );
         }
-        GpuCondition::ResetRequired => return Availability::Broken("needs a reset".into()),
-        GpuCondition::Unknown => return Availability::NotYet("was not heard of yet".into()),
+        GpuCondition::ResetRequired => return GpuAvailability::Broken("needs a reset".into()),
+        GpuCondition::Unknown => return GpuAvailability::NotYet("was not heard of yet".into()),
         GpuCondition::Unresponsive => {
-            return Availability::NotYet(
+            return GpuAvailability::NotYet(
                 "does not answer: its driver hangs or is not loaded".into(),
             );
         }
         GpuCondition::Answering => {}
     }
-    if let Some(why) = &fact.refusal {
-        return Availability::Broken(why.clone());
+    if let Some(reason) = &observed.unusable_reason {
+        return GpuAvailability::Broken(reason.clone());
     }
-    if fact.look < needed {
-        return Availability::NotYet("was not looked at since its last task ended".into());
+    if observed.poll < min_poll {
+        return GpuAvailability::NotYet("was not looked at since its last task ended".into());
     }
-    memory_is_free(fact, tenants)
+    check_memory(observed, tenants)
 }
 
-fn memory_is_free(fact: &GpuFact, tenants: &Tenants) -> Availability {
-    // Under WSL, or in a container, a driver lists no process. What is in use is then that of the tasks that run there.
-    let is_unlisted = fact.processes.as_ref().is_none_or(Vec::is_empty);
+fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailability {
+    // Under WSL or in a container, the driver lists no processes. Attribute all used memory to the running tenants.
+    let is_unlisted = observed.processes.as_ref().is_none_or(Vec::is_empty);
     if is_unlisted && tenants.pids.values().any(|key| tenants.holds(*key)) {
-        return Availability::Free;
+        return GpuAvailability::Free;
     }
-    let mut theirs = Some(0u64);
-    let (mut foreign, mut drawn) = (0u64, 0u64);
-    // Somebody else's, of which nobody knows how much memory it holds.
-    let mut unclear = None;
-    for process in fact.processes.iter().flatten() {
-        let draws = process
+    let mut accounted = Some(0u64);
+    let (mut foreign, mut graphics_total) = (0u64, 0u64);
+    // A foreign process whose memory use is unknown.
+    let mut unmeasured = None;
+    for process in observed.processes.iter().flatten() {
+        let graphics_bytes = process
             .mem_bytes
-            .filter(|_| process.only_draws && process.claim.is_none());
-        drawn = drawn.saturating_add(draws.unwrap_or(0));
-        let is_desktop = draws.is_some() && drawn <= DESKTOP_BYTES;
+            .filter(|_| process.graphics_only && process.claimed_task.is_none());
+        graphics_total = graphics_total.saturating_add(graphics_bytes.unwrap_or(0));
+        let is_desktop = graphics_bytes.is_some() && graphics_total <= DESKTOP_BYTES;
         if is_desktop || tenants.owner(process).is_some_and(|key| tenants.holds(key)) {
-            theirs = theirs
+            accounted = accounted
                 .zip(process.mem_bytes)
                 .map(|(sum, bytes)| sum.saturating_add(bytes));
             continue;
         }
         foreign = foreign.saturating_add(process.mem_bytes.unwrap_or(0));
-        if process.claim.is_some() || foreign > FREE_TOLERANCE_BYTES {
+        if process.claimed_task.is_some() || foreign > FREE_TOLERANCE_BYTES {
             return held_by(process);
         }
         if process.mem_bytes.is_none() {
-            unclear = Some(process);
+            unmeasured = Some(process);
         }
     }
-    let Some(used) = fact.used_bytes else {
-        return match (&fact.processes, unclear) {
-            (Some(_), None) => Availability::Free,
+    let Some(used) = observed.used_bytes else {
+        return match (&observed.processes, unmeasured) {
+            (Some(_), None) => GpuAvailability::Free,
             (_, Some(process)) => held_by(process),
-            (None, None) => Availability::NotYet("does not say whether its memory is free".into()),
+            (None, None) => {
+                GpuAvailability::NotYet("does not say whether its memory is free".into())
+            }
         };
     };
-    // What no process accounts for; not to be told apart if the tenants' own part is not known.
-    match (theirs.map(|theirs| used.saturating_sub(theirs)), unclear) {
+    // Check the remaining memory, which can be computed only if the tenants' use is known.
+    match (
+        accounted.map(|accounted| used.saturating_sub(accounted)),
+        unmeasured,
+    ) {
         (Some(rest), Some(process)) if rest > FREE_TOLERANCE_BYTES => held_by(process),
         (Some(rest), None) if rest > FREE_TOLERANCE_BYTES => {
             let mib = rest >> 20;
-            Availability::NotYet(format!(
+            GpuAvailability::NotYet(format!(
                 "has {mib} MiB of its memory in use by an unknown process"
             ))
         }
-        (Some(_) | None, _) => Availability::Free,
+        (Some(_) | None, _) => GpuAvailability::Free,
     }
 }
 
-fn held_by(process: &GpuProcessFact) -> Availability {
-    let whose = match process.claim {
+fn held_by(process: &ObservedProcess) -> GpuAvailability {
+    let task = match process.claimed_task {
         Some(key) => format!(" of task {}.{}.{}", key.job, key.epoch, key.rank),
         None => String::new(),
     };
@@ -163,25 +170,28 @@ fn held_by(process: &GpuProcessFact) -> Availability {
         None => String::new(),
     };
     let pid = process.pid;
-    Availability::NotYet(format!("has its memory held by process {pid}{whose}{name}"))
+    GpuAvailability::NotYet(format!("has its memory held by process {pid}{task}{name}"))
 }
 
 /// The live tasks of a node, and those of them that hold a share of one GPU.
 #[derive(Clone, Debug, Default)]
-pub struct Tenants {
-    /// Live tasks by the id of their first process.
+pub struct GpuTenants {
+    /// Live tasks by root PID.
     pub pids: BTreeMap<u32, TaskKey>,
-    /// Holders of a share.
+    /// Tasks that hold a share of the GPU.
     pub holders: BTreeSet<TaskKey>,
 }
 
-impl Tenants {
-    /// The task that a process belongs to: the one it says, or that of its nearest ancestor.
-    pub fn owner(&self, process: &GpuProcessFact) -> Option<TaskKey> {
-        let line = std::iter::once(&process.pid).chain(&process.ancestors);
-        process
-            .claim
-            .or_else(|| line.into_iter().find_map(|pid| self.pids.get(pid)).copied())
+impl GpuTenants {
+    /// The task that a process claims, or else the task of its nearest ancestor.
+    pub fn owner(&self, process: &ObservedProcess) -> Option<TaskKey> {
+        let lineage = std::iter::once(&process.pid).chain(&process.ancestors);
+        process.claimed_task.or_else(|| {
+            lineage
+                .into_iter()
+                .find_map(|pid| self.pids.get(pid))
+                .copied()
+        })
     }
 
     fn holds(&self, key: TaskKey) -> bool {
@@ -189,170 +199,182 @@ impl Tenants {
     }
 }
 
-/// What the core knows of the node's GPUs.
+/// The latest observations of the node's GPUs, and the state of polling.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GpuBook {
-    /// By index in the node's offer; none for declared GPUs.
-    known: Vec<Known>,
-    look: u64,
-    asked_at_ms: u64,
-    /// Of the step under way.
+pub(crate) struct GpuTracker {
+    /// By roster index; empty if GPUs are only declared.
+    devices: Vec<TrackedGpu>,
+    poll: u64,
+    retried_at_ms: u64,
+    /// Time of the current `AgentCore::step`.
     pub(crate) now_ms: u64,
-    /// The newest check of the driver that was asked for, and the newest that was answered.
+    /// Sequence numbers of the latest requested and the latest completed driver check.
     pub(crate) driver_checks: (u64, u64),
-    /// What the driver says to a new process, if it refuses one.
+    /// The error with which the driver rejects new processes, if it does.
     pub(crate) driver_fault: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Known {
-    fact: GpuFact,
-    /// Its own refusal. That in `fact` may be the driver's.
-    refusal: Option<String>,
-    needed: u64,
-    /// It answers and no task is there, and yet it is not free, since then.
+struct TrackedGpu {
+    observed: GpuObservation,
+    /// The GPU's own `unusable_reason`. In `observed`, a driver-wide fault may override it.
+    device_error: Option<String>,
+    min_poll: u64,
+    /// Since when the GPU has been responsive and without tasks, yet not free.
     occupied_since_ms: Option<u64>,
 }
 
-impl GpuBook {
-    pub(crate) fn fact(&self, gpu: u16) -> Option<&GpuFact> {
-        let known = self.known.get(usize::from(gpu))?;
-        Some(&known.fact)
+impl GpuTracker {
+    pub(crate) fn observation(&self, gpu: u16) -> Option<&GpuObservation> {
+        let device = self.devices.get(usize::from(gpu))?;
+        Some(&device.observed)
     }
 }
 
 impl AgentCore {
     /// True if the node's GPUs are read from a driver.
-    pub(crate) fn reads_gpus(&self) -> bool {
-        !self.gpus.known.is_empty()
+    pub(crate) fn has_gpu_driver(&self) -> bool {
+        !self.gpus.devices.is_empty()
     }
 
-    /// True if a GPU was looked at since its last task ended, or gives no answer anyway.
-    pub(crate) fn was_looked_at(&self, gpu: u16) -> bool {
-        let known = self.gpus.known.get(usize::from(gpu));
-        known.is_none_or(|k| k.fact.look >= k.needed || k.fact.condition != GpuCondition::Answering)
+    /// True if the GPU was polled since its last task ended, or does not respond anyway.
+    pub(crate) fn is_poll_current(&self, gpu: u16) -> bool {
+        let device = self.gpus.devices.get(usize::from(gpu));
+        device.is_none_or(|gpu| {
+            gpu.observed.poll >= gpu.min_poll || gpu.observed.condition != GpuCondition::Answering
+        })
     }
 
-    /// Asks for a look, and says which.
-    pub(crate) fn ask_for_look(&mut self, effects: &mut Vec<Effect>) -> u64 {
-        self.gpus.look += 1;
-        let look = self.gpus.look;
-        if self.reads_gpus() {
-            effects.push(Effect::LookAtGpus { look });
+    /// Returns the sequence number of the requested poll.
+    pub(crate) fn request_gpu_poll(&mut self, effects: &mut Vec<AgentEffect>) -> u64 {
+        self.gpus.poll += 1;
+        let poll = self.gpus.poll;
+        if self.has_gpu_driver() {
+            effects.push(AgentEffect::PollGpus { poll });
         }
-        look
+        poll
     }
 
     /// The live tasks that hold a share of a GPU.
-    pub fn gpu_holders(&self, gpu: u16) -> impl Iterator<Item = (TaskKey, &TaskMemo)> {
+    pub fn gpu_holders(&self, gpu: u16) -> impl Iterator<Item = (TaskKey, &TaskMetadata)> {
         self.tasks
             .iter()
-            .filter(move |(_, task)| task.may_live() && task.memo.gpus.contains(&gpu))
-            .map(|(key, task)| (*key, &task.memo))
+            .filter(move |(_, task)| task.may_be_alive() && task.meta.gpus.contains(&gpu))
+            .map(|(key, task)| (*key, &task.meta))
     }
 
-    /// The node's GPUs are read from a driver: so many of them.
-    pub(crate) fn on_gpus(&mut self, count: u16) {
+    pub(crate) fn on_gpu_count(&mut self, count: u16) {
         self.gpus
-            .known
-            .resize_with(usize::from(count), Known::default);
+            .devices
+            .resize_with(usize::from(count), TrackedGpu::default);
         self.health.forget_from(count);
     }
 
-    /// How many places of the offer must keep their index, because tasks have the last of them.
-    pub fn gpus_pinned(&self) -> usize {
-        let held = self.tasks.values().flat_map(|task| &task.memo.gpus);
-        held.max().map_or(0, |gpu| usize::from(*gpu) + 1)
+    /// Number of leading roster entries that must keep their index: up to the last GPU allocated to a task.
+    pub fn pinned_gpu_count(&self) -> usize {
+        let allocated = self.tasks.values().flat_map(|task| &task.meta.gpus);
+        allocated.max().map_or(0, |gpu| usize::from(*gpu) + 1)
     }
 
-    /// A new process has tried the driver. Those that run are not affected by an upgrade of its libraries, the agent's probe among them.
-    pub(crate) fn on_driver(
+    /// Handles the result of opening the driver in a new process. Running processes, including the agent's probe, do
+    /// not notice an upgrade of the driver's libraries.
+    pub(crate) fn on_driver_checked(
         &mut self,
         check: u64,
         fault: Option<String>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         self.gpus.driver_checks.1 = self.gpus.driver_checks.1.max(check);
-        let fault = fault.map(|words| format!("cannot be opened by new processes: {words}"));
+        let fault = fault.map(|error| format!("cannot be opened by new processes: {error}"));
         if self.gpus.driver_fault != fault {
             self.gpus.driver_fault = fault;
-            for gpu in (0u16..).take(self.gpus.known.len()) {
-                self.review_gpu(gpu);
+            for gpu in (0u16..).take(self.gpus.devices.len()) {
+                self.refresh_gpu_status(gpu);
             }
-            self.retry_for_gpus(effects);
+            self.retry_gpu_waiters(effects);
         }
-        self.tell_withheld();
+        self.report_withheld_exits();
     }
 
     /// Works out whether a GPU can be used, for the leader.
-    fn review_gpu(&mut self, gpu: u16) {
-        let Some(known) = self.gpus.known.get_mut(usize::from(gpu)) else {
+    fn refresh_gpu_status(&mut self, gpu: u16) {
+        let Some(device) = self.gpus.devices.get_mut(usize::from(gpu)) else {
             return;
         };
-        known.fact.refusal = self.gpus.driver_fault.clone().or(known.refusal.clone());
-        let digest = known.fact.digest.as_deref().cloned();
-        let occupied = self.occupied(gpu);
+        device.observed.unusable_reason = self
+            .gpus
+            .driver_fault
+            .clone()
+            .or(device.device_error.clone());
+        let digest = device.observed.digest.as_deref().cloned();
+        let occupied = self.occupied_reason(gpu);
         let digest = digest.map(|mut digest| GpuDigest {
             occupied: occupied.or(digest.occupied.take()),
             ..digest
         });
-        self.note_digest(gpu, digest);
+        self.record_digest(gpu, digest);
     }
 
-    /// Something was seen of one.
-    pub(crate) fn on_gpu(&mut self, gpu: u16, fact: GpuFact, effects: &mut Vec<Effect>) {
-        self.meter_gpu(gpu, &fact);
-        let Some(known) = self.gpus.known.get_mut(usize::from(gpu)) else {
+    pub(crate) fn on_gpu_observed(
+        &mut self,
+        gpu: u16,
+        observed: GpuObservation,
+        effects: &mut Vec<AgentEffect>,
+    ) {
+        self.meter_gpu(gpu, &observed);
+        let Some(device) = self.gpus.devices.get_mut(usize::from(gpu)) else {
             return;
         };
-        known.refusal.clone_from(&fact.refusal);
-        known.fact = fact;
-        self.review_gpu(gpu);
-        self.tell_withheld();
-        self.end_leftovers(gpu, effects);
-        self.retry_for_gpus(effects);
+        device.device_error.clone_from(&observed.unusable_reason);
+        device.observed = observed;
+        self.refresh_gpu_status(gpu);
+        self.report_withheld_exits();
+        self.kill_leftovers(gpu, effects);
+        self.retry_gpu_waiters(effects);
         self.advance_checks(effects);
     }
 
-    /// Why a GPU is not free although it answers and neither a task nor a hook is there, if that has lasted. Nobody knows what
-    /// a task is before the keeper has said what runs.
-    fn occupied(&mut self, gpu: u16) -> Option<String> {
+    /// Returns why a responsive GPU stays unavailable although no task or hook uses it. Always `None` until the keeper
+    /// has reported which tasks run.
+    fn occupied_reason(&mut self, gpu: u16) -> Option<String> {
         let is_used = self.incarnation.is_none()
             || self.tasks.iter().any(|(key, task)| {
-                let mut busy = self.attempts.busy(key.job);
-                task.memo.gpus.contains(&gpu)
-                    && (task.may_live() || busy.any(|epoch| epoch == key.epoch))
+                let mut busy = self.hooks.busy_epochs(key.job);
+                task.meta.gpus.contains(&gpu)
+                    && (task.may_be_alive() || busy.any(|epoch| epoch == key.epoch))
             });
         let now_ms = self.gpus.now_ms;
-        let known = self.gpus.known.get_mut(usize::from(gpu))?;
-        let fact = &known.fact;
-        let can_tell = fact.condition == GpuCondition::Answering && fact.look >= known.needed;
-        let why = match judge(fact, known.needed, &Tenants::default()) {
-            Availability::Broken(why) if can_tell && !is_used => return Some(why),
-            Availability::NotYet(why) if can_tell && !is_used => why,
-            Availability::Free | Availability::NotYet(_) | Availability::Broken(_) => {
-                known.occupied_since_ms = None;
+        let device = self.gpus.devices.get_mut(usize::from(gpu))?;
+        let observed = &device.observed;
+        let is_current =
+            observed.condition == GpuCondition::Answering && observed.poll >= device.min_poll;
+        let reason = match gpu_availability(observed, device.min_poll, &GpuTenants::default()) {
+            GpuAvailability::Broken(reason) if is_current && !is_used => return Some(reason),
+            GpuAvailability::NotYet(reason) if is_current && !is_used => reason,
+            GpuAvailability::Free | GpuAvailability::NotYet(_) | GpuAvailability::Broken(_) => {
+                device.occupied_since_ms = None;
                 return None;
             }
         };
-        let since_ms = *known.occupied_since_ms.get_or_insert(now_ms);
-        (now_ms >= since_ms.saturating_add(OCCUPIED_MS)).then_some(why)
+        let since_ms = *device.occupied_since_ms.get_or_insert(now_ms);
+        (now_ms >= since_ms.saturating_add(OCCUPIED_AFTER_MS)).then_some(reason)
     }
 
-    /// Processes of tasks that are over. Nothing is ended before the keeper has said what runs.
-    fn end_leftovers(&self, gpu: u16, effects: &mut Vec<Effect>) {
-        let Some(known) = self.gpus.known.get(usize::from(gpu)) else {
+    /// Kills GPU processes of ended tasks. Does nothing until the keeper has reported which tasks run.
+    fn kill_leftovers(&self, gpu: u16, effects: &mut Vec<AgentEffect>) {
+        let Some(device) = self.gpus.devices.get(usize::from(gpu)) else {
             return;
         };
         if self.incarnation.is_none() {
             return;
         }
-        for process in known.fact.processes.iter().flatten() {
-            let over = |key: &TaskKey| !self.tasks.get(key).is_some_and(Task::may_live);
+        for process in device.observed.processes.iter().flatten() {
+            let has_ended =
+                |key: &TaskKey| !self.tasks.get(key).is_some_and(LocalTask::may_be_alive);
             if let (Some(key), Some(start_ticks)) =
-                (process.claim.filter(over), process.start_ticks)
+                (process.claimed_task.filter(has_ended), process.start_ticks)
             {
-                effects.push(Effect::EndProcess {
+                effects.push(AgentEffect::KillProcess {
                     key,
                     pid: process.pid,
                     start_ticks,
@@ -362,43 +384,42 @@ impl AgentCore {
         }
     }
 
-    /// GPUs of a task that is over must be looked at before they are used again.
-    pub(crate) fn soil_gpus(&mut self, key: TaskKey, effects: &mut Vec<Effect>) {
+    /// Requires a fresh poll of an ended task's GPUs before they are reused.
+    pub(crate) fn mark_task_gpus_dirty(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
         let Some(task) = self.tasks.get(&key) else {
             return;
         };
-        let gpus = task.memo.gpus.clone();
-        self.soil(gpus, effects);
+        let gpus = task.meta.gpus.clone();
+        self.mark_dirty(gpus, effects);
     }
 
-    /// Nothing is known any more of what happened on any of them.
-    pub(crate) fn soil_all_gpus(&mut self, effects: &mut Vec<Effect>) {
-        let all = 0..u16::try_from(self.gpus.known.len()).unwrap_or(u16::MAX);
-        self.soil(all.collect(), effects);
+    /// Requires a fresh poll of every GPU.
+    pub(crate) fn mark_all_gpus_dirty(&mut self, effects: &mut Vec<AgentEffect>) {
+        let all = 0..u16::try_from(self.gpus.devices.len()).unwrap_or(u16::MAX);
+        self.mark_dirty(all.collect(), effects);
     }
 
-    fn soil(&mut self, gpus: Vec<u16>, effects: &mut Vec<Effect>) {
-        let next = self.gpus.look + 1;
-        let mut soiled = false;
+    fn mark_dirty(&mut self, gpus: Vec<u16>, effects: &mut Vec<AgentEffect>) {
+        let next = self.gpus.poll + 1;
+        let mut any_dirty = false;
         for gpu in gpus {
-            if let Some(known) = self.gpus.known.get_mut(usize::from(gpu)) {
-                known.needed = next;
-                soiled = true;
+            if let Some(device) = self.gpus.devices.get_mut(usize::from(gpu)) {
+                device.min_poll = next;
+                any_dirty = true;
             }
         }
-        if soiled {
-            self.gpus.look = next;
-            effects.push(Effect::LookAtGpus { look: next });
+        if any_dirty {
+            self.gpus.poll = next;
+            effects.push(AgentEffect::PollGpus { poll: next });
         }
     }
 
-    /// The worst of what is to be said of a task's GPUs.
-    pub(crate) fn gpus_for(&self, shares: &[GpuShare]) -> Availability {
-        let mut worst = Availability::Free;
-        if self.gpus.known.is_empty() || shares.is_empty() {
+    pub(crate) fn worst_availability(&self, shares: &[GpuShare]) -> GpuAvailability {
+        let mut worst = GpuAvailability::Free;
+        if self.gpus.devices.is_empty() || shares.is_empty() {
             return worst;
         }
-        let mut tenants = Tenants {
+        let mut tenants = GpuTenants {
             pids: self
                 .tasks
                 .iter()
@@ -407,55 +428,56 @@ impl AgentCore {
             holders: BTreeSet::new(),
         };
         for share in shares {
-            let Some(known) = self.gpus.known.get(usize::from(share.gpu)) else {
-                return Availability::Broken(format!("GPU {} is not there", share.gpu));
+            let Some(device) = self.gpus.devices.get(usize::from(share.gpu)) else {
+                return GpuAvailability::Broken(format!("GPU {} is not there", share.gpu));
             };
             tenants.holders = self.gpu_holders(share.gpu).map(|(key, _)| key).collect();
-            let named = |what: String| format!("GPU {} {what}", share.gpu);
-            match judge(&known.fact, known.needed, &tenants) {
-                Availability::Free => {}
-                Availability::NotYet(what) => worst = Availability::NotYet(named(what)),
-                Availability::Broken(what) => return Availability::Broken(named(what)),
+            let named = |reason: String| format!("GPU {} {reason}", share.gpu);
+            match gpu_availability(&device.observed, device.min_poll, &tenants) {
+                GpuAvailability::Free => {}
+                GpuAvailability::NotYet(reason) => worst = GpuAvailability::NotYet(named(reason)),
+                GpuAvailability::Broken(reason) => return GpuAvailability::Broken(named(reason)),
             }
         }
         worst
     }
 
-    /// What a task that could start is to do about its GPUs. True if it can start now.
-    pub(crate) fn gpus_are_free(
+    /// Returns true if the task's GPUs are free. Otherwise the task waits, or fails as a node fault if a GPU is broken
+    /// or the wait has timed out.
+    pub(crate) fn try_acquire_gpus(
         &mut self,
         key: TaskKey,
         shares: &[GpuShare],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) -> bool {
         let now_ms = self.gpus.now_ms;
-        let verdict = self.gpus_for(shares);
+        let verdict = self.worst_availability(shares);
         let Some(task) = self.tasks.get_mut(&key) else {
             return false;
         };
-        let why = match verdict {
-            Availability::Free => {
+        let reason = match verdict {
+            GpuAvailability::Free => {
                 task.gpu_wait_since_ms = None;
                 return true;
             }
-            Availability::NotYet(why) => {
+            GpuAvailability::NotYet(reason) => {
                 let since = *task.gpu_wait_since_ms.get_or_insert(now_ms);
-                if now_ms < since.saturating_add(PATIENCE_MS) {
+                if now_ms < since.saturating_add(GPU_WAIT_TIMEOUT_MS) {
                     return false;
                 }
-                format!("waited {} s: {why}", PATIENCE_MS / 1_000)
+                format!("waited {} s: {reason}", GPU_WAIT_TIMEOUT_MS / 1_000)
             }
-            Availability::Broken(why) => why,
+            GpuAvailability::Broken(reason) => reason,
         };
-        self.record_exit(key, never_started(now_ms, &why, true), effects);
+        self.record_exit(key, never_started(now_ms, &reason, true), effects);
         false
     }
 
-    /// Tries the tasks that wait for GPUs again, and asks for a look if some still do.
-    pub(crate) fn retry_for_gpus(&mut self, effects: &mut Vec<Effect>) {
+    /// Retries the tasks that wait for GPUs, and requests another poll if any remain.
+    pub(crate) fn retry_gpu_waiters(&mut self, effects: &mut Vec<AgentEffect>) {
         let jobs = |core: &Self| -> BTreeSet<JobId> {
-            let waits = |task: &Task| {
-                task.gpu_wait_since_ms.is_some() && matches!(task.phase, Phase::Waiting(_))
+            let waits = |task: &LocalTask| {
+                task.gpu_wait_since_ms.is_some() && matches!(task.phase, LocalPhase::Waiting(_))
             };
             core.tasks
                 .iter()
@@ -470,12 +492,12 @@ impl AgentCore {
         for job in waiting {
             self.start_waiting(job, effects);
         }
-        let due = self.gpus.asked_at_ms.saturating_add(LOOK_AGAIN_MS);
+        let due = self.gpus.retried_at_ms.saturating_add(POLL_RETRY_MS);
         if self.gpus.now_ms >= due && !jobs(self).is_empty() {
-            self.gpus.asked_at_ms = self.gpus.now_ms;
-            self.gpus.look += 1;
-            effects.push(Effect::LookAtGpus {
-                look: self.gpus.look,
+            self.gpus.retried_at_ms = self.gpus.now_ms;
+            self.gpus.poll += 1;
+            effects.push(AgentEffect::PollGpus {
+                poll: self.gpus.poll,
             });
         }
     }

@@ -1,51 +1,46 @@
-//! Programs of the operator around an attempt's tasks on this node.
+//! Runs the operator's prolog and epilog around an attempt's tasks on this node, and reports the node's health.
 //!
 //! ```text
 //! first task could start --> Prolog --ok--> Entered --last task is over--> Epilog --> (left)
-//!                               `--failed--> its waiting tasks end at the node's expense --> (left)
+//!                               `--failed--> its waiting tasks end as node faults --> (left)
 //! ```
-//! - A task starts after the prolog of its attempt has ended well; a newer epoch of the job waits for the older one's epilog.
-//! - The last end of an attempt is told after its epilog has ended, so that nobody else gets its place before.
-//! - An epilog starts once the leader has noted it, so that it sees its job as completing. It does not wait long for that.
-//! - A failure is told with each inventory until the task it is told of is forgotten.
+//! - A task starts after the prolog of its attempt has succeeded; a newer epoch of the job waits for the older one's epilog.
+//! - An attempt's last exit is reported after its epilog, so that its resources are not reassigned earlier.
+//! - An epilog starts once the leader has marked the job as completing, so that it sees that state, or after a timeout.
+//! - A hook failure is repeated in each inventory until its task is forgotten.
 //! - An agent that is restarted runs the prolog of attempts that have not begun, and the epilog of those that are over and not
 //!   forgotten, once more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_agent_protocol::{Completion, LaunchTask, TaskEvent};
+use berth_agent_protocol::{EpilogAck, LaunchTask, TaskEvent};
 use berth_types::host::MAX_HOST_TEXT_BYTES;
 use berth_types::hostlist;
-use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, StepExit, TaskKey};
+use berth_types::{Epoch, HostReport, JobId, NodeHook, StepExit, TaskIsolation, TaskKey};
 
 use crate::core::AgentCore;
-use crate::effect::Effect;
-use crate::task::{Phase, Task, TaskMemo};
+use crate::effect::AgentEffect;
+use crate::task::{LocalPhase, LocalTask, TaskMetadata};
 
-/// Longest that an epilog waits for the leader to note it.
-const ANSWER_MS: u64 = 2_000;
+/// How long an epilog waits for the leader to mark its job as completing.
+const COMPLETING_TIMEOUT_MS: u64 = 2_000;
 
-/// Which hooks an operator has set up.
+/// The hooks that the operator has configured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hooks {
-    /// One runs before the first task of an attempt.
+pub struct EnabledHooks {
+    /// Runs before an attempt's first task on this node.
     pub prolog: bool,
-    /// One runs after the last.
+    /// Runs after an attempt's last task on this node.
     pub epilog: bool,
 }
 
 /// One run of a hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HookRun {
-    /// Prolog or epilog.
-    pub hook: Hook,
-    /// The job.
+    pub hook: NodeHook,
     pub job: JobId,
-    /// The attempt.
     pub epoch: Epoch,
-    /// The job's name.
     pub job_name: String,
-    /// Who submitted it.
     pub user: String,
     /// The GPUs that the attempt holds shares of on this node, ascending.
     pub gpus: Vec<u16>,
@@ -55,14 +50,14 @@ pub struct HookRun {
     pub variables: Vec<(String, String)>,
 }
 
-/// Who says whether the node is fit for new tasks. All have to agree.
+/// A source of node health verdicts. The node takes new tasks only if none reports a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Judge {
-    /// The agent itself, of its disks.
-    Room,
+pub(crate) enum HealthSource {
+    /// The agent's check of free disk space.
+    DiskSpace,
     /// The operator's program.
     HealthCheck,
-    /// The driver, of the switches between the GPUs.
+    /// The driver's status of the NVLink fabric.
     Fabric,
     /// The program that was to reboot the machine.
     Reboot,
@@ -70,33 +65,32 @@ pub(crate) enum Judge {
     Shutdown,
 }
 
-/// Where an attempt is.
+/// An attempt's progress through its hooks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum HookStage {
     Prolog,
     Entered,
     Epilog,
 }
 
-/// What the core knows of attempts with hooks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HookBook {
-    stages: BTreeMap<(JobId, Epoch), Stage>,
-    /// By a task of the attempt, until that is forgotten.
-    failed: BTreeMap<TaskKey, (Hook, String)>,
-    /// The session whose leader knows [`TaskEvent::Completing`].
+pub(crate) struct HookTracker {
+    stages: BTreeMap<(JobId, Epoch), HookStage>,
+    /// Hook failures, keyed by a task of the attempt and kept until that task is forgotten.
+    failed: BTreeMap<TaskKey, (NodeHook, String)>,
+    /// The session whose leader supports [`TaskEvent::Completing`].
     session: Option<u64>,
     /// Epilogs that wait for the leader's answer, with the first tick that saw them.
     announced: BTreeMap<(JobId, Epoch), Option<u64>>,
 }
 
-impl HookBook {
+impl HookTracker {
     /// Epochs of this job whose hooks run now.
-    pub(crate) fn busy(&self, job: JobId) -> impl Iterator<Item = Epoch> {
+    pub(crate) fn busy_epochs(&self, job: JobId) -> impl Iterator<Item = Epoch> {
         let all = (job, Epoch(0))..=(job, Epoch(u32::MAX));
         self.stages
             .range(all)
-            .filter(|(_, stage)| matches!(stage, Stage::Prolog | Stage::Epilog))
+            .filter(|(_, stage)| matches!(stage, HookStage::Prolog | HookStage::Epilog))
             .map(|((_, epoch), _)| *epoch)
     }
 
@@ -106,45 +100,59 @@ impl HookBook {
 }
 
 impl AgentCore {
-    /// A task could start. True if nothing of its attempt's hooks stands in the way.
-    pub(crate) fn enter(&mut self, launch: &LaunchTask, effects: &mut Vec<Effect>) -> bool {
+    /// Starts the attempt's prolog if necessary. Returns true if no hook blocks the task from starting.
+    pub(crate) fn ensure_prolog(
+        &mut self,
+        launch: &LaunchTask,
+        effects: &mut Vec<AgentEffect>,
+    ) -> bool {
         let attempt = (launch.key.job, launch.key.epoch);
-        match self.attempts.stages.get(&attempt) {
-            Some(Stage::Entered) => true,
-            Some(Stage::Prolog | Stage::Epilog) => false,
+        match self.hooks.stages.get(&attempt) {
+            Some(HookStage::Entered) => true,
+            Some(HookStage::Prolog | HookStage::Epilog) => false,
             None if self.config.hooks.prolog => {
-                self.attempts.stages.insert(attempt, Stage::Prolog);
-                effects.push(Effect::RunHook(self.hook_run(Hook::Prolog, attempt)));
+                self.hooks.stages.insert(attempt, HookStage::Prolog);
+                effects.push(AgentEffect::RunHook(
+                    self.hook_run(NodeHook::Prolog, attempt),
+                ));
                 false
             }
             None => {
                 if self.config.hooks.epilog {
-                    self.attempts.stages.insert(attempt, Stage::Entered);
+                    self.hooks.stages.insert(attempt, HookStage::Entered);
                 }
                 true
             }
         }
     }
 
-    /// A task is over. True if the epilog of its attempt begins with that, so that nobody is to be told yet.
-    pub(crate) fn leave(&mut self, key: TaskKey, since_ms: u64, effects: &mut Vec<Effect>) -> bool {
+    /// Begins the epilog if this task was the attempt's last. Returns true in that case, and the exit must not be
+    /// reported yet.
+    pub(crate) fn begin_epilog_if_last(
+        &mut self,
+        key: TaskKey,
+        since_ms: u64,
+        effects: &mut Vec<AgentEffect>,
+    ) -> bool {
         let attempt = (key.job, key.epoch);
-        if self.attempts.stages.get(&attempt) != Some(&Stage::Entered) || !self.all_over(attempt) {
+        if self.hooks.stages.get(&attempt) != Some(&HookStage::Entered)
+            || !self.all_tasks_ended(attempt)
+        {
             return false;
         }
         if !self.config.hooks.epilog {
-            self.attempts.stages.remove(&attempt);
+            self.hooks.stages.remove(&attempt);
             return false;
         }
         if let Some(task) = self.tasks.get_mut(&key)
-            && let Phase::Ended(exit) = &task.phase
+            && let LocalPhase::Ended(exit) = &task.phase
         {
             let exit = exit.clone();
-            task.phase = Phase::Leaving { exit, since_ms };
+            task.phase = LocalPhase::Leaving { exit, since_ms };
         }
-        self.attempts.stages.insert(attempt, Stage::Epilog);
-        if self.session.is_some() && self.session == self.attempts.session {
-            self.attempts.announced.insert(attempt, None);
+        self.hooks.stages.insert(attempt, HookStage::Epilog);
+        if self.session.is_some() && self.session == self.hooks.session {
+            self.hooks.announced.insert(attempt, None);
             self.events.push(TaskEvent::Completing(key));
         } else {
             self.run_epilog(attempt, None, effects);
@@ -154,35 +162,34 @@ impl AgentCore {
 
     pub(crate) fn on_completions(
         &mut self,
-        leader_knows: bool,
-        answers: &[Completion],
-        effects: &mut Vec<Effect>,
+        is_supported: bool,
+        completions: &[EpilogAck],
+        effects: &mut Vec<AgentEffect>,
     ) {
-        if leader_knows
-            && std::mem::replace(&mut self.attempts.session, self.session) != self.session
+        if is_supported && std::mem::replace(&mut self.hooks.session, self.session) != self.session
         {
             let epilogs = self
-                .attempts
+                .hooks
                 .stages
                 .iter()
-                .filter(|(_, stage)| **stage == Stage::Epilog);
+                .filter(|(_, stage)| **stage == HookStage::Epilog);
             let keys = Vec::from_iter(
-                epilogs.filter_map(|(attempt, _)| Some(*self.of_attempt(*attempt).next()?.0)),
+                epilogs.filter_map(|(attempt, _)| Some(*self.attempt_tasks(*attempt).next()?.0)),
             );
             self.events
                 .extend(keys.into_iter().map(TaskEvent::Completing));
         }
-        for answer in answers {
-            let attempt = (answer.job, answer.epoch);
-            if self.attempts.announced.remove(&attempt).is_some() {
-                self.run_epilog(attempt, Some(answer), effects);
+        for completion in completions {
+            let attempt = (completion.job, completion.epoch);
+            if self.hooks.announced.remove(&attempt).is_some() {
+                self.run_epilog(attempt, Some(completion), effects);
             }
         }
     }
 
-    pub(crate) fn run_unanswered_epilogs(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let late = self.attempts.announced.extract_if(.., |_, since_ms| {
-            now_ms >= *since_ms.get_or_insert(now_ms) + ANSWER_MS
+    pub(crate) fn run_overdue_epilogs(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
+        let late = self.hooks.announced.extract_if(.., |_, since_ms| {
+            now_ms >= *since_ms.get_or_insert(now_ms) + COMPLETING_TIMEOUT_MS
         });
         for (attempt, _) in Vec::from_iter(late) {
             self.run_epilog(attempt, None, effects);
@@ -192,32 +199,33 @@ impl AgentCore {
     fn run_epilog(
         &self,
         attempt: (JobId, Epoch),
-        answer: Option<&Completion>,
-        effects: &mut Vec<Effect>,
+        completion: Option<&EpilogAck>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let mut exits = self
-            .of_attempt(attempt)
+            .attempt_tasks(attempt)
             .filter_map(|(_, task)| match &task.phase {
-                Phase::Leaving { exit, .. } | Phase::Ended(exit) => Some(exit),
+                LocalPhase::Leaving { exit, .. } | LocalPhase::Ended(exit) => Some(exit),
                 _ => None,
             });
-        let here = exits
-            .find(|exit| exit.code != 0)
-            .map(|exit| match exit.code.unsigned_abs() {
-                code @ 129..=192 if exit.reason.contains("signal") => {
-                    StepExit::of_signal(code - 128)
-                }
-                code => StepExit::of_code(code),
-            });
-        let exit = answer
-            .and_then(|answer| answer.exit)
-            .or(here)
+        let local_exit =
+            exits
+                .find(|exit| exit.code != 0)
+                .map(|exit| match exit.code.unsigned_abs() {
+                    code @ 129..=192 if exit.reason.contains("signal") => {
+                        StepExit::from_signal(code - 128)
+                    }
+                    code => StepExit::from_code(code),
+                });
+        let exit = completion
+            .and_then(|completion| completion.exit)
+            .or(local_exit)
             .unwrap_or_default();
-        let worst_step = answer.map(|answer| answer.worst_step.unwrap_or_default());
-        let mut run = self.hook_run(Hook::Epilog, attempt);
+        let worst_step = completion.map(|completion| completion.worst_step.unwrap_or_default());
+        let mut run = self.hook_run(NodeHook::Epilog, attempt);
         run.variables
-            .extend(crate::env::hooks::of_end(exit, worst_step));
-        effects.push(Effect::RunHook(run));
+            .extend(crate::env::hooks::exit_variables(exit, worst_step));
+        effects.push(AgentEffect::RunHook(run));
     }
 
     pub(crate) fn on_hook_ended(
@@ -225,20 +233,20 @@ impl AgentCore {
         now_ms: u64,
         run: HookRun,
         result: Result<(), String>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let attempt = (run.job, run.epoch);
         let result = result.map_err(|mut reason| {
-            berth_types::host::shorten(&mut reason, MAX_HOST_TEXT_BYTES);
+            berth_types::host::truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
             reason
         });
-        match (self.attempts.stages.get(&attempt), run.hook) {
-            (Some(Stage::Prolog), Hook::Prolog) => {
+        match (self.hooks.stages.get(&attempt), run.hook) {
+            (Some(HookStage::Prolog), NodeHook::Prolog) => {
                 self.on_prolog_ended(now_ms, attempt, result, effects);
             }
-            (Some(Stage::Epilog), Hook::Epilog) => self.on_epilog_ended(attempt, result),
-            // Of another run, or no hook of an attempt.
-            (Some(Stage::Prolog | Stage::Entered | Stage::Epilog) | None, _) => return,
+            (Some(HookStage::Epilog), NodeHook::Epilog) => self.on_epilog_ended(attempt, result),
+            // A stale result, or a hook that belongs to no attempt.
+            (Some(HookStage::Prolog | HookStage::Entered | HookStage::Epilog) | None, _) => return,
         }
         self.start_waiting(run.job, effects);
     }
@@ -248,87 +256,92 @@ impl AgentCore {
         now_ms: u64,
         attempt: (JobId, Epoch),
         result: Result<(), String>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
-        let waiting = self.waiting_of(attempt);
+        let waiting = self.waiting_tasks(attempt);
         match result {
             Ok(()) if waiting.is_empty() && self.config.hooks.epilog => {
-                // It was stopped meanwhile, and what was set up is taken down again.
-                self.attempts.stages.insert(attempt, Stage::Epilog);
+                // The attempt was stopped during the prolog, so the epilog must undo its work.
+                self.hooks.stages.insert(attempt, HookStage::Epilog);
                 self.run_epilog(attempt, None, effects);
             }
-            Ok(()) if waiting.is_empty() => drop(self.attempts.stages.remove(&attempt)),
-            Ok(()) => drop(self.attempts.stages.insert(attempt, Stage::Entered)),
+            Ok(()) if waiting.is_empty() => drop(self.hooks.stages.remove(&attempt)),
+            Ok(()) => drop(self.hooks.stages.insert(attempt, HookStage::Entered)),
             Err(reason) => {
-                self.hook_failed(attempt, Hook::Prolog, &reason);
-                let why = format!("the node's prolog failed: {reason}");
-                self.give_back(now_ms, attempt, &why, effects);
+                self.record_hook_failure(attempt, NodeHook::Prolog, &reason);
+                let message = format!("the node's prolog failed: {reason}");
+                self.fail_waiting_tasks(now_ms, attempt, &message, effects);
             }
         }
     }
 
-    /// Its tasks are tried again, and the node stays in service: any user can name an account that there is not.
+    /// Handles a failed account lookup for the prolog. The tasks are retried and the node stays in service, because any
+    /// user can name a missing account.
     pub(crate) fn on_no_account(
         &mut self,
         now_ms: u64,
         run: &HookRun,
-        mut why: String,
-        effects: &mut Vec<Effect>,
+        mut message: String,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let attempt = (run.job, run.epoch);
-        if self.attempts.stages.get(&attempt) == Some(&Stage::Prolog) {
-            berth_types::host::shorten(&mut why, MAX_HOST_TEXT_BYTES);
-            self.give_back(now_ms, attempt, &why, effects);
+        if self.hooks.stages.get(&attempt) == Some(&HookStage::Prolog) {
+            berth_types::host::truncate_utf8(&mut message, MAX_HOST_TEXT_BYTES);
+            self.fail_waiting_tasks(now_ms, attempt, &message, effects);
         }
         self.start_waiting(run.job, effects);
     }
 
-    /// Ends the waiting tasks of an attempt at the node's expense.
-    fn give_back(
+    /// Ends the waiting tasks of an attempt as node faults.
+    fn fail_waiting_tasks(
         &mut self,
         now_ms: u64,
         attempt: (JobId, Epoch),
-        why: &str,
-        effects: &mut Vec<Effect>,
+        message: &str,
+        effects: &mut Vec<AgentEffect>,
     ) {
-        self.attempts.stages.remove(&attempt);
-        for key in self.waiting_of(attempt) {
-            self.record_exit(key, crate::core::never_started(now_ms, why, true), effects);
+        self.hooks.stages.remove(&attempt);
+        for key in self.waiting_tasks(attempt) {
+            self.record_exit(
+                key,
+                crate::core::never_started(now_ms, message, true),
+                effects,
+            );
         }
     }
 
-    fn waiting_of(&self, attempt: (JobId, Epoch)) -> Vec<TaskKey> {
-        let tasks = self.of_attempt(attempt);
-        let waiting = tasks.filter(|(_, task)| matches!(task.phase, Phase::Waiting(_)));
+    fn waiting_tasks(&self, attempt: (JobId, Epoch)) -> Vec<TaskKey> {
+        let tasks = self.attempt_tasks(attempt);
+        let waiting = tasks.filter(|(_, task)| matches!(task.phase, LocalPhase::Waiting(_)));
         waiting.map(|(key, _)| *key).collect()
     }
 
     fn on_epilog_ended(&mut self, attempt: (JobId, Epoch), result: Result<(), String>) {
-        self.attempts.stages.remove(&attempt);
+        self.hooks.stages.remove(&attempt);
         if let Err(reason) = result {
-            self.hook_failed(attempt, Hook::Epilog, &reason);
+            self.record_hook_failure(attempt, NodeHook::Epilog, &reason);
         }
         let leaving: Vec<TaskKey> = self
-            .of_attempt(attempt)
-            .filter(|(_, task)| matches!(task.phase, Phase::Leaving { .. }))
+            .attempt_tasks(attempt)
+            .filter(|(_, task)| matches!(task.phase, LocalPhase::Leaving { .. }))
             .map(|(key, _)| *key)
             .collect();
         for key in leaving {
             if let Some(task) = self.tasks.get_mut(&key)
-                && let Phase::Leaving { exit, .. } = &task.phase
+                && let LocalPhase::Leaving { exit, .. } = &task.phase
             {
-                task.phase = Phase::Ended(exit.clone());
+                task.phase = LocalPhase::Ended(exit.clone());
             }
-            self.tell_end(key);
+            self.report_exit(key);
         }
     }
 
-    /// Told at once, and with each inventory until the last task of the attempt is forgotten.
-    fn hook_failed(&mut self, attempt: (JobId, Epoch), hook: Hook, reason: &str) {
-        let Some(key) = self.of_attempt(attempt).map(|(key, _)| *key).next_back() else {
+    /// Reports the failure now, and in each inventory until the attempt's last task is forgotten.
+    fn record_hook_failure(&mut self, attempt: (JobId, Epoch), hook: NodeHook, reason: &str) {
+        let Some(key) = self.attempt_tasks(attempt).map(|(key, _)| *key).next_back() else {
             return;
         };
-        self.attempts.failed.insert(key, (hook, reason.to_owned()));
+        self.hooks.failed.insert(key, (hook, reason.to_owned()));
         self.events.push(TaskEvent::HookFailed {
             key,
             hook,
@@ -337,7 +350,7 @@ impl AgentCore {
     }
 
     pub(crate) fn failed_hooks(&self) -> impl Iterator<Item = TaskEvent> {
-        self.attempts
+        self.hooks
             .failed
             .iter()
             .map(|(key, (hook, reason))| TaskEvent::HookFailed {
@@ -347,35 +360,41 @@ impl AgentCore {
             })
     }
 
-    /// After the keeper said what it has: running attempts have entered, those that are over may still owe their epilog.
-    pub(crate) fn enter_adopted(&mut self, effects: &mut Vec<Effect>) {
+    /// Rebuilds hook stages from the keeper's tasks: running attempts are past their prolog, and ended ones may still
+    /// need their epilog.
+    pub(crate) fn restore_hook_stages(&mut self, effects: &mut Vec<AgentEffect>) {
         if !self.config.hooks.epilog && !self.config.hooks.prolog {
             return;
         }
         let attempts: BTreeSet<(JobId, Epoch)> = self
             .tasks
             .iter()
-            .filter(|(_, task)| matches!(task.phase, Phase::Running { .. } | Phase::Ended(_)))
+            .filter(|(_, task)| {
+                matches!(
+                    task.phase,
+                    LocalPhase::Running { .. } | LocalPhase::Ended(_)
+                )
+            })
             .map(|(key, _)| (key.job, key.epoch))
-            .filter(|attempt| !self.attempts.stages.contains_key(attempt))
+            .filter(|attempt| !self.hooks.stages.contains_key(attempt))
             .collect();
         for attempt in attempts {
-            self.attempts.stages.insert(attempt, Stage::Entered);
-            let last = self.of_attempt(attempt).map(|(key, _)| *key).next_back();
+            self.hooks.stages.insert(attempt, HookStage::Entered);
+            let last = self.attempt_tasks(attempt).map(|(key, _)| *key).next_back();
             let ended = last.and_then(|key| match &self.tasks.get(&key)?.phase {
-                Phase::Ended(exit) => Some((key, exit.at_ms)),
+                LocalPhase::Ended(exit) => Some((key, exit.at_ms)),
                 _ => None,
             });
             if let Some((key, at_ms)) = ended {
-                self.leave(key, at_ms, effects);
+                self.begin_epilog_if_last(key, at_ms, effects);
             }
         }
     }
 
-    fn of_attempt(
+    fn attempt_tasks(
         &self,
         (job, epoch): (JobId, Epoch),
-    ) -> impl DoubleEndedIterator<Item = (&TaskKey, &Task)> {
+    ) -> impl DoubleEndedIterator<Item = (&TaskKey, &LocalTask)> {
         let rank = |rank| TaskKey {
             job,
             epoch,
@@ -384,68 +403,72 @@ impl AgentCore {
         self.tasks.range(rank(0)..=rank(u32::MAX))
     }
 
-    fn all_over(&self, attempt: (JobId, Epoch)) -> bool {
-        self.of_attempt(attempt)
-            .all(|(_, task)| matches!(task.phase, Phase::Leaving { .. } | Phase::Ended(_)))
+    fn all_tasks_ended(&self, attempt: (JobId, Epoch)) -> bool {
+        self.attempt_tasks(attempt).all(|(_, task)| {
+            matches!(
+                task.phase,
+                LocalPhase::Leaving { .. } | LocalPhase::Ended(_)
+            )
+        })
     }
 
-    fn hook_run(&self, hook: Hook, attempt: (JobId, Epoch)) -> HookRun {
-        let memos = || self.of_attempt(attempt).map(|(_, task)| &task.memo);
-        let gpus: BTreeSet<u16> = memos().flat_map(|memo| &memo.gpus).copied().collect();
-        let said = |of: fn(&TaskMemo) -> &String| {
-            let named = memos().map(of).find(|text| !text.is_empty());
+    fn hook_run(&self, hook: NodeHook, attempt: (JobId, Epoch)) -> HookRun {
+        let metadata = || self.attempt_tasks(attempt).map(|(_, task)| &task.meta);
+        let gpus: BTreeSet<u16> = metadata().flat_map(|meta| &meta.gpus).copied().collect();
+        let first_non_empty = |field: fn(&TaskMetadata) -> &String| {
+            let named = metadata().map(field).find(|text| !text.is_empty());
             named.cloned().unwrap_or_default()
         };
         let nodes = self
-            .of_attempt(attempt)
+            .attempt_tasks(attempt)
             .find_map(|(_, task)| match &task.phase {
-                Phase::Waiting(launch) => {
+                LocalPhase::Waiting(launch) => {
                     Some(hostlist::fold(launch.node_names.iter().map(String::as_str)))
                 }
                 _ => None,
             });
-        let variables = memos()
-            .map(|memo| &memo.hook_variables)
-            .find(|all| !all.is_empty());
+        let variables = metadata()
+            .map(|meta| &meta.hook_variables)
+            .find(|vars| !vars.is_empty());
         HookRun {
             variables: variables.cloned().unwrap_or_default(),
             nodes,
             hook,
             job: attempt.0,
             epoch: attempt.1,
-            job_name: said(|memo| &memo.job_name),
-            user: said(|memo| &memo.user),
+            job_name: first_non_empty(|meta| &meta.job_name),
+            user: first_non_empty(|meta| &meta.user),
             gpus: gpus.into_iter().collect(),
         }
     }
 
-    pub(crate) fn on_isolation(&mut self, isolation: Isolation) {
-        self.change_host(|host| host.isolation = isolation);
+    pub(crate) fn on_isolation(&mut self, isolation: TaskIsolation) {
+        self.update_host_report(|host| host.isolation = isolation);
     }
 
-    pub(crate) fn on_fitness(&mut self, judge: Judge, result: Result<(), String>) {
+    pub(crate) fn on_node_health(&mut self, source: HealthSource, result: Result<(), String>) {
         match result {
-            Ok(()) => drop(self.unfit.remove(&judge)),
-            Err(why) => drop(self.unfit.insert(judge, why)),
+            Ok(()) => drop(self.unhealthy.remove(&source)),
+            Err(reason) => drop(self.unhealthy.insert(source, reason)),
         }
-        // Masters know a shutdown by its words alone.
-        let whys: Vec<&str> = match self.unfit.get(&Judge::Shutdown) {
-            Some(why) => vec![why],
-            None => self.unfit.values().map(String::as_str).collect(),
+        // Masters recognise a shutdown by its exact text, so do not combine it with other reasons.
+        let reasons: Vec<&str> = match self.unhealthy.get(&HealthSource::Shutdown) {
+            Some(reason) => vec![reason],
+            None => self.unhealthy.values().map(String::as_str).collect(),
         };
-        let unfit = (!whys.is_empty()).then(|| {
-            let mut why = whys.join("; ");
-            berth_types::host::shorten(&mut why, MAX_HOST_TEXT_BYTES);
-            why
+        let unhealthy = (!reasons.is_empty()).then(|| {
+            let mut reason = reasons.join("; ");
+            berth_types::host::truncate_utf8(&mut reason, MAX_HOST_TEXT_BYTES);
+            reason
         });
-        let is_shutting_down = self.unfit.contains_key(&Judge::Shutdown);
-        self.change_host(|host| {
-            (host.unfit, host.is_shutting_down) = (unfit, is_shutting_down);
-            host.is_checking &= judge != Judge::HealthCheck;
+        let is_shutting_down = self.unhealthy.contains_key(&HealthSource::Shutdown);
+        self.update_host_report(|host| {
+            (host.unhealthy_reason, host.is_shutting_down) = (unhealthy, is_shutting_down);
+            host.is_checking &= source != HealthSource::HealthCheck;
         });
     }
 
-    pub(crate) fn change_host(&mut self, change: impl FnOnce(&mut HostReport)) {
+    pub(crate) fn update_host_report(&mut self, change: impl FnOnce(&mut HostReport)) {
         let mut report = self.host.clone().unwrap_or_else(|| HostReport {
             is_checking: self.config.has_health_check,
             can_reboot: self.config.can_reboot,

@@ -1,15 +1,15 @@
-//! What the leader hears: full inventories and progress.
+//! Builds the full inventories and progress reports that the agent sends to the leader.
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::{TaskExit, TaskInventory, TaskKey};
 
 use crate::core::AgentCore;
 use crate::lifecycle::damaged_events;
-use crate::task::{Progress, Task};
+use crate::task::{LatestProgress, LocalTask};
 
 /// Longest reason in an inventory.
 const INVENTORY_REASON_BYTES: usize = 180;
-/// Of each curve: the leader before may have died with them.
+/// Recent points of each metric series that an inventory repeats, in case the previous leader lost them.
 const INVENTORY_POINTS: usize = 16;
 
 impl AgentCore {
@@ -25,9 +25,9 @@ impl AgentCore {
         for (key, task) in &mut self.tasks {
             events.extend(damaged_events(*key, task));
             events.extend(task.progress.as_mut().map(|p| progress_event(*key, p)));
-            let figures = task.figures.news(INVENTORY_POINTS).into_iter();
-            events.extend(figures.map(|report| TaskEvent::Figures(*key, report)));
-            events.push(TaskEvent::State(*key, shortened(task.inventory())));
+            let metrics = task.metrics.take_reports(INVENTORY_POINTS).into_iter();
+            events.extend(metrics.map(|report| TaskEvent::Metrics(*key, report)));
+            events.push(TaskEvent::State(*key, truncate_reason(task.inventory())));
         }
         events.extend(self.resizing_events());
         events.extend(self.gpu_events());
@@ -38,13 +38,13 @@ impl AgentCore {
     /// Queues the progress that is not reported yet.
     pub(crate) fn report_progress(&mut self) {
         for (key, task) in &mut self.tasks {
-            let figures = task.figures.news(0).into_iter();
-            (self.events).extend(figures.map(|report| TaskEvent::Figures(*key, report)));
-            if let Task {
+            let metrics = task.metrics.take_reports(0).into_iter();
+            (self.events).extend(metrics.map(|report| TaskEvent::Metrics(*key, report)));
+            if let LocalTask {
                 progress: Some(progress),
                 ..
             } = task
-                && progress.fresh
+                && progress.is_unreported
             {
                 self.events.push(progress_event(*key, progress));
             }
@@ -52,25 +52,25 @@ impl AgentCore {
     }
 }
 
-/// An inventory of very many records must still fit a message; the whole reason was told when it happened.
-fn shortened(state: TaskInventory) -> TaskInventory {
+/// Keeps an inventory with many records within the message limit. The full reason was sent with the original exit.
+fn truncate_reason(state: TaskInventory) -> TaskInventory {
     let TaskInventory::Ended(mut exit) = state else {
         return state;
     };
     if exit.reason.len() > INVENTORY_REASON_BYTES {
         let end = (0..=INVENTORY_REASON_BYTES)
             .rev()
-            .find(|at| exit.reason.is_char_boundary(*at));
+            .find(|index| exit.reason.is_char_boundary(*index));
         exit.reason.truncate(end.unwrap_or(0));
     }
     TaskInventory::Ended(exit)
 }
 
-fn progress_event(key: TaskKey, progress: &mut Progress) -> TaskEvent {
-    progress.fresh = false;
+fn progress_event(key: TaskKey, progress: &mut LatestProgress) -> TaskEvent {
+    progress.is_unreported = false;
     TaskEvent::Progress {
         key,
-        progress: progress.said,
+        progress: progress.latest,
     }
 }
 

@@ -4,14 +4,14 @@
 //! last contact ......... ask (TERM) ......... kill .... lease over ....... (master) lease + margin: restart elsewhere
 //! ```
 
-/// Counted from the last directive that was accepted.
+/// A lease that runs from the last accepted directive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lease {
+pub(crate) struct LeaderLease {
     contact_ms: u64,
     lease_ms: u64,
 }
 
-impl Lease {
+impl LeaderLease {
     pub(crate) fn new(now_ms: u64, lease_ms: u64) -> Self {
         Self {
             contact_ms: now_ms,
@@ -19,7 +19,7 @@ impl Lease {
         }
     }
 
-    /// A leader spoke; `lease_ms` of 0 keeps the length as it was.
+    /// Restarts the lease. A `lease_ms` of 0 keeps the previous duration.
     pub(crate) fn renew(&mut self, now_ms: u64, lease_ms: u64) {
         self.contact_ms = now_ms;
         if lease_ms > 0 {
@@ -32,17 +32,17 @@ impl Lease {
     }
 
     /// How long a `fence` task may still run.
-    pub(crate) fn left_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn remaining_ms(&self, now_ms: u64) -> u64 {
         self.kill_at_ms().saturating_sub(now_ms)
     }
 
-    /// When a task with this grace must be killed: a sixteenth before the end, so that it is gone by then.
+    /// When to send SIGKILL: a sixteenth of the lease before expiry, so that the task is gone in time.
     pub(crate) fn kill_at_ms(&self) -> u64 {
         self.contact_ms
             .saturating_add(self.lease_ms - self.lease_ms / 16)
     }
 
-    /// When a task with this grace is asked to stop: its grace before the kill, but not in the lease's first half.
+    /// When to send SIGTERM: `grace_ms` before the kill, but never in the first half of the lease.
     pub(crate) fn term_at_ms(&self, grace_ms: u64) -> u64 {
         let earliest = self.contact_ms.saturating_add(self.lease_ms / 2);
         self.kill_at_ms().saturating_sub(grace_ms).max(earliest)
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn stops_fit_into_the_lease() {
-        let lease = Lease::new(1_000, 8_000);
+        let lease = LeaderLease::new(1_000, 8_000);
         assert_eq!(lease.kill_at_ms(), 8_500);
         assert_eq!(lease.term_at_ms(500), 8_000);
         assert_eq!(

@@ -1,18 +1,19 @@
-//! Desired versus actual on one node: what an agent does with the directives of its leader.
+//! The node agent's decision logic: reconciles the tasks on one node with the leader's directives.
 //!
-//! Owns one state machine per task attempt, the fence against old or foreign leaders, where the masters are, tombstones,
-//! the lease, the environment of a task, and when a checkpoint counts. Must not know: sockets, processes, files, clocks, any async
-//! runtime. The daemon (`berth-agent`) and the simulator (`berth-world`) run this very code: they feed [`Input`]s and
-//! carry out [`Effect`]s.
+//! This crate holds each task's state machine and environment, the fence against stale or foreign leaders, master
+//! addresses, tombstones, the lease and checkpoint tracking. It must not use sockets, processes, files, clocks or an
+//! async runtime. Two I/O shells run the same code, feeding it [`AgentInput`]s and performing its [`AgentEffect`]s: the
+//! daemon (`berth-agent`) and the chaos simulation (`berth-world`).
 //!
-//! Start reading at [`AgentCore::step`], then [`task`] (the life of one task) and [`effect`] (what a shell owes).
+//! Start reading at [`AgentCore::step`], then [`task`] (the task lifecycle) and [`effect`] (the shell's contract).
 //!
-//! What holds whatever the order of inputs:
-//! - at most one epoch of a job has live processes here; a newer one waits until the older ones are gone;
-//! - an ended task stays in every inventory until a leader said [`forget`](berth_agent_protocol::Directive::forget);
-//! - an epoch that a tombstone has named never starts;
-//! - a GPU that is read from a driver is handed out only after a look that began after its last task ended;
-//! - a task is stopped by a tombstone, by a newer epoch of its job, or by the lease of a `fence` job: never by absence.
+//! Invariants, for any order of inputs:
+//! - At most one epoch of a job has live processes here. A newer one waits until the older ones are gone.
+//! - An ended task stays in every inventory until a leader sends [`forget`](berth_agent_protocol::Directive::forget).
+//! - An epoch covered by a tombstone never starts.
+//! - A GPU that is read from a driver is reused only after a poll that began after its last task ended.
+//! - A task is stopped by a tombstone, a newer epoch of its job or the lease of a `fence` job, but never because a
+//!   directive omits it.
 
 mod bounded_map;
 mod checkpoints;
@@ -43,13 +44,13 @@ pub mod telemetry;
 mod usage;
 
 pub use crate::core::{AgentConfig, AgentCore};
-pub use effect::{Effect, StopSignal, TaskMessage};
-pub use fence::{Fence, Refusal};
-pub use gpus::{GpuFact, GpuProcessFact};
-pub use hooks::{HookRun, Hooks};
-pub use input::{Input, KeptPhase, KeptTask, ReportedCheckpoint};
-pub use masters::{KnownMasters, Route};
-pub use prepare::{DamagedCheckpoint, PrepareFault, Prepared};
-pub use readiness::{Answer, Probe};
+pub use effect::{AgentEffect, StopSignal, TaskMessage};
+pub use fence::{DirectiveRejection, Fence};
+pub use gpus::{GpuObservation, ObservedProcess};
+pub use hooks::{EnabledHooks, HookRun};
+pub use input::{AdoptedPhase, AdoptedTask, AgentInput, ReportedCheckpoint};
+pub use masters::{KnownMasters, MasterSelector};
+pub use prepare::{DamagedCheckpoint, PrepareError, PreparedTask};
+pub use readiness::{ProbeResult, ReplicaProbe};
 pub use standby::is_standby;
-pub use task::TaskMemo;
+pub use task::TaskMetadata;

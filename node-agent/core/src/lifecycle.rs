@@ -1,20 +1,25 @@
-//! What the keeper, the shell and the tasks themselves say.
+//! Handles local inputs: session changes, the keeper's state, and each task's preparation, start, progress and exit.
 
 use std::collections::BTreeSet;
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::{HostUsage, JobId, TaskExit, TaskKey, TaskProgress};
 
-use crate::core::{AgentCore, ask_to_stop};
-use crate::effect::Effect;
-use crate::input::{KeptPhase, KeptTask};
+use crate::core::{AgentCore, request_stop};
+use crate::effect::AgentEffect;
+use crate::input::{AdoptedPhase, AdoptedTask};
 use crate::inventory::lost_with_keeper;
-use crate::notice::Departure;
-use crate::prepare::{PrepareFault, Prepared};
-use crate::task::{Phase, Progress, Stop, Task, TaskMemo};
+use crate::notice::ExitContext;
+use crate::prepare::{PrepareError, PreparedTask};
+use crate::task::{LatestProgress, LocalPhase, LocalTask, StopRequest, TaskMetadata};
 
 impl AgentCore {
-    pub(crate) fn on_connected(&mut self, now_ms: u64, session: u64, effects: &mut Vec<Effect>) {
+    pub(crate) fn on_connected(
+        &mut self,
+        now_ms: u64,
+        session: u64,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         self.session = Some(session);
         self.registered = false;
         self.register(now_ms, effects);
@@ -27,31 +32,31 @@ impl AgentCore {
         }
     }
 
-    /// The keeper's word on what runs is final: adopt what it has, record as lost what it lacks.
+    /// Reconciles with the keeper, which is authoritative: adopts its tasks, and records those that it lacks as lost.
     pub(crate) fn on_keeper_state(
         &mut self,
         now_ms: u64,
         incarnation: u64,
-        kept: Vec<KeptTask>,
-        effects: &mut Vec<Effect>,
+        adopted: Vec<AdoptedTask>,
+        effects: &mut Vec<AgentEffect>,
     ) {
-        let renewed = self.incarnation.is_some_and(|before| before != incarnation);
+        let is_new_keeper = self.incarnation.is_some_and(|before| before != incarnation);
         self.incarnation = Some(incarnation);
         let mut missing: BTreeSet<TaskKey> = self.tasks.keys().copied().collect();
-        for task in kept {
+        for task in adopted {
             missing.remove(&task.key);
             self.adopt(now_ms, task, effects);
         }
         for key in missing {
-            self.on_missing(now_ms, key, renewed, effects);
+            self.on_missing(now_ms, key, is_new_keeper, effects);
         }
-        self.enter_adopted(effects);
-        self.soil_all_gpus(effects);
+        self.restore_hook_stages(effects);
+        self.mark_all_gpus_dirty(effects);
         let jobs: BTreeSet<JobId> = self.tasks.keys().map(|key| key.job).collect();
         for job in jobs {
             self.start_waiting(job, effects);
         }
-        if renewed && self.registered {
+        if is_new_keeper && self.registered {
             // Leaders learn of a new incarnation from a registration only.
             self.disconnect(effects);
         } else if self.registered {
@@ -61,60 +66,69 @@ impl AgentCore {
         }
     }
 
-    /// Gives up the stream.
-    pub(crate) fn disconnect(&mut self, effects: &mut Vec<Effect>) {
+    pub(crate) fn disconnect(&mut self, effects: &mut Vec<AgentEffect>) {
         self.registered = false;
         if let Some(session) = self.session.take() {
-            effects.push(Effect::Disconnect { session });
+            effects.push(AgentEffect::Disconnect { session });
         }
     }
 
-    fn adopt(&mut self, now_ms: u64, kept: KeptTask, effects: &mut Vec<Effect>) {
-        let task = self.tasks.entry(kept.key).or_insert_with(|| {
-            Task::new(
-                kept.memo.clone(),
-                Phase::Recording(lost_with_keeper(now_ms)),
+    fn adopt(&mut self, now_ms: u64, adopted: AdoptedTask, effects: &mut Vec<AgentEffect>) {
+        let task = self.tasks.entry(adopted.key).or_insert_with(|| {
+            LocalTask::new(
+                adopted.meta.clone(),
+                LocalPhase::Recording(lost_with_keeper(now_ms)),
             )
         });
-        task.memo = kept.memo;
-        match kept.phase {
-            KeptPhase::Running { pid, since_ms } => {
-                task.phase = Phase::Running { pid, since_ms };
+        task.meta = adopted.meta;
+        match adopted.phase {
+            AdoptedPhase::Running { pid, since_ms } => {
+                task.phase = LocalPhase::Running { pid, since_ms };
                 if let Some(stop) = &task.stop {
-                    ask_to_stop(kept.key, stop, effects);
+                    request_stop(adopted.key, stop, effects);
                 }
             }
-            KeptPhase::Ended(exit) if !matches!(task.phase, Phase::Leaving { .. }) => {
-                task.phase = Phase::Ended(exit);
+            AdoptedPhase::Ended(exit) if !matches!(task.phase, LocalPhase::Leaving { .. }) => {
+                task.phase = LocalPhase::Ended(exit);
             }
-            KeptPhase::Ended(_) => {}
+            AdoptedPhase::Ended(_) => {}
         }
     }
 
-    /// The keeper does not have this task.
-    fn on_missing(&mut self, now_ms: u64, key: TaskKey, renewed: bool, effects: &mut Vec<Effect>) {
+    /// Handles a task that the core knows but the keeper does not.
+    fn on_missing(
+        &mut self,
+        now_ms: u64,
+        key: TaskKey,
+        is_new_keeper: bool,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         let Some(task) = self.tasks.get(&key) else {
             return;
         };
         match &task.phase {
-            // A new keeper registers as one that runs nothing older: masters give its GPUs to others at once, so what
-            // was launched under the keeper before must not start any more.
-            Phase::Waiting(_) | Phase::Preparing(_) | Phase::Spawning(..) if renewed => {
+            // Registering a new keeper tells masters that no older task is alive, and they reassign the GPUs at once.
+            // Tasks launched under the previous keeper must therefore never start.
+            LocalPhase::Waiting(_) | LocalPhase::Preparing(_) | LocalPhase::Spawning(..)
+                if is_new_keeper =>
+            {
                 self.record_exit(key, lost_with_keeper(now_ms), effects);
             }
-            Phase::Waiting(_) | Phase::Preparing(_) => {}
-            // The order was lost on its way.
-            Phase::Spawning(launch, prepared) if task.stop.is_none() => {
-                effects.push(Effect::Spawn {
+            LocalPhase::Waiting(_) | LocalPhase::Preparing(_) => {}
+            // The spawn request was lost, so repeat it.
+            LocalPhase::Spawning(launch, prepared) if task.stop.is_none() => {
+                effects.push(AgentEffect::Spawn {
                     launch: launch.clone(),
                     prepared: prepared.clone(),
-                    memo: task.memo.clone(),
+                    meta: task.meta.clone(),
                 })
             }
-            Phase::Spawning(..) | Phase::Running { .. } => {
+            LocalPhase::Spawning(..) | LocalPhase::Running { .. } => {
                 self.record_exit(key, lost_with_keeper(now_ms), effects);
             }
-            Phase::Recording(exit) | Phase::Leaving { exit, .. } | Phase::Ended(exit) => {
+            LocalPhase::Recording(exit)
+            | LocalPhase::Leaving { exit, .. }
+            | LocalPhase::Ended(exit) => {
                 let exit = exit.clone();
                 self.record_exit(key, exit, effects);
             }
@@ -125,42 +139,42 @@ impl AgentCore {
         &mut self,
         now_ms: u64,
         key: TaskKey,
-        result: Result<Prepared, PrepareFault>,
-        effects: &mut Vec<Effect>,
+        result: Result<PreparedTask, PrepareError>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         let Some(task) = self.tasks.get_mut(&key) else {
             return;
         };
-        let Phase::Preparing(launch) = &task.phase else {
+        let LocalPhase::Preparing(launch) = &task.phase else {
             return;
         };
         match result {
             Ok(prepared) => {
                 let launch = launch.clone();
-                let mut memo = TaskMemo::of(&launch, prepared.checkpoint_dir.clone());
-                memo.hook_variables = std::mem::take(&mut task.memo.hook_variables);
-                task.memo = memo.clone();
+                let mut meta = TaskMetadata::from_launch(&launch, prepared.checkpoint_dir.clone());
+                meta.hook_variables = std::mem::take(&mut task.meta.hook_variables);
+                task.meta = meta.clone();
                 task.damaged = prepared.damaged.clone();
                 self.events.extend(damaged_events(key, task));
-                task.phase = Phase::Spawning(launch.clone(), prepared.clone());
-                let fence = memo.fence;
-                effects.push(Effect::Spawn {
+                task.phase = LocalPhase::Spawning(launch.clone(), prepared.clone());
+                let fence = meta.fence;
+                effects.push(AgentEffect::Spawn {
                     launch,
                     prepared,
-                    memo,
+                    meta,
                 });
                 if fence {
-                    effects.push(Effect::RenewLease {
-                        lease_ms: self.lease.left_ms(now_ms),
+                    effects.push(AgentEffect::RenewLease {
+                        lease_ms: self.lease.remaining_ms(now_ms),
                     });
                 }
             }
-            Err(fault) => {
+            Err(error) => {
                 let exit = TaskExit {
                     code: -1,
                     at_ms: now_ms,
-                    node_fault: fault.node_fault(),
-                    reason: fault.to_string(),
+                    node_fault: error.is_node_fault(),
+                    reason: error.to_string(),
                     usage: None,
                 };
                 self.record_exit(key, exit, effects);
@@ -174,24 +188,24 @@ impl AgentCore {
         key: TaskKey,
         pid: u32,
         at_ms: u64,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         if self.forgotten.get(&key).is_some() {
-            // Its end was told first.
+            // The task's exit arrived first.
             return;
         }
-        let running = Phase::Running {
+        let running = LocalPhase::Running {
             pid,
             since_ms: at_ms,
         };
-        // A process that nobody here asked for would be out of every leader's sight.
+        // Track even an unexpected process, or no leader would ever learn of it.
         let task = self
             .tasks
             .entry(key)
-            .or_insert_with(|| Task::new(TaskMemo::default(), running.clone()));
+            .or_insert_with(|| LocalTask::new(TaskMetadata::default(), running.clone()));
         if matches!(
             task.phase,
-            Phase::Recording(_) | Phase::Leaving { .. } | Phase::Ended(_)
+            LocalPhase::Recording(_) | LocalPhase::Leaving { .. } | LocalPhase::Ended(_)
         ) {
             return;
         }
@@ -199,7 +213,7 @@ impl AgentCore {
         self.events.push(TaskEvent::State(key, task.inventory()));
         if let Some(stop) = &mut task.stop {
             stop.kill_at_ms = stop.kill_at_ms.max(now_ms);
-            ask_to_stop(key, stop, effects);
+            request_stop(key, stop, effects);
         }
     }
 
@@ -207,106 +221,114 @@ impl AgentCore {
         &mut self,
         key: TaskKey,
         mut exit: TaskExit,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         if self.forgotten.get(&key).is_some() {
-            effects.push(Effect::Forget { key });
+            effects.push(AgentEffect::Forget { key });
             return;
         }
-        let task = self
-            .tasks
-            .entry(key)
-            .or_insert_with(|| Task::new(TaskMemo::default(), Phase::Recording(exit.clone())));
-        if matches!(task.phase, Phase::Leaving { .. } | Phase::Ended(_)) {
+        let task = self.tasks.entry(key).or_insert_with(|| {
+            LocalTask::new(TaskMetadata::default(), LocalPhase::Recording(exit.clone()))
+        });
+        if matches!(
+            task.phase,
+            LocalPhase::Leaving { .. } | LocalPhase::Ended(_)
+        ) {
             return;
         }
-        let late = |stop: &Stop| stop.came_late(&exit, self.wall_ahead_ms);
-        if task.stop.as_ref().is_some_and(late) {
+        let is_late = |stop: &StopRequest| stop.came_after_exit(&exit, self.wall_ahead_ms);
+        if task.stop.as_ref().is_some_and(is_late) {
             task.stop = None;
         }
-        let by_itself = task.stop.is_none() && exit.code != 0;
-        let done = task.stop.is_none() && exit.code == 0;
+        let failed = task.stop.is_none() && exit.code != 0;
+        let succeeded = task.stop.is_none() && exit.code == 0;
         if let Some(stop) = task.stop.take() {
             exit.node_fault |= stop.by_node;
             exit.reason = match exit.reason.as_str() {
                 "" => stop.reason,
-                how => format!("{}; {how}", stop.reason),
+                detail => format!("{}; {detail}", stop.reason),
             };
         }
         let since_ms = match task.phase {
-            Phase::Running { since_ms, .. } => since_ms,
+            LocalPhase::Running { since_ms, .. } => since_ms,
             _ => exit.at_ms,
         };
-        // What its first process has not waited for is in the samples alone.
+        // Usage of children that the root process did not wait for appears only in the samples.
         exit.usage = exit
             .usage
             .into_iter()
             .chain(task.meter.host)
-            .reduce(HostUsage::at_least);
-        task.phase = Phase::Ended(exit);
-        let last_words = task.progress.is_some_and(|p| p.fresh);
-        let figures = task.figures.news(0).into_iter();
-        (self.events).extend(figures.map(|report| TaskEvent::Figures(key, report)));
-        if last_words {
+            .reduce(HostUsage::fieldwise_max);
+        task.phase = LocalPhase::Ended(exit);
+        let has_new_progress = task.progress.is_some_and(|p| p.is_unreported);
+        let metrics = task.metrics.take_reports(0).into_iter();
+        (self.events).extend(metrics.map(|report| TaskEvent::Metrics(key, report)));
+        if has_new_progress {
             self.report_progress();
         }
         self.report_usage(key..=key);
-        self.soil_gpus(key, effects);
-        let departure = Departure {
-            since_ms,
-            by_itself,
-        };
-        if done || !self.await_checkpoint(key, departure) {
-            self.take_leave(key, departure, effects);
+        self.mark_task_gpus_dirty(key, effects);
+        let context = ExitContext { since_ms, failed };
+        if succeeded || !self.defer_exit_for_checkpoint(key, context) {
+            self.finish_exit(key, context, effects);
         }
         self.start_waiting(key.job, effects);
     }
 
-    /// Reports the end of a task, unless something must come before that.
-    pub(crate) fn take_leave(
+    /// Reports a task's exit, unless an epilog or a GPU poll must come first.
+    pub(crate) fn finish_exit(
         &mut self,
         key: TaskKey,
-        departure: Departure,
-        effects: &mut Vec<Effect>,
+        context: ExitContext,
+        effects: &mut Vec<AgentEffect>,
     ) {
-        let left = self.leave(key, departure.since_ms, effects);
-        if !(left || departure.by_itself && self.withhold(key, departure.since_ms, effects)) {
-            self.tell_end(key);
+        let awaits_epilog = self.begin_epilog_if_last(key, context.since_ms, effects);
+        if !(awaits_epilog || context.failed && self.withhold_exit(key, context.since_ms, effects))
+        {
+            self.report_exit(key);
         }
     }
 
-    /// Reports the end of a task.
-    pub(crate) fn tell_end(&mut self, key: TaskKey) {
+    pub(crate) fn report_exit(&mut self, key: TaskKey) {
         if let Some(task) = self.tasks.get(&key) {
             self.events.push(TaskEvent::State(key, task.inventory()));
         }
     }
 
-    pub(crate) fn on_figures(
+    pub(crate) fn on_metrics(
         &mut self,
         key: TaskKey,
-        report: &berth_types::metric_series::FigureReport,
+        report: &berth_types::metric_series::MetricReport,
     ) {
         if let Some(task) = self.tasks.get_mut(&key)
-            && matches!(task.phase, Phase::Spawning(..) | Phase::Running { .. })
+            && matches!(
+                task.phase,
+                LocalPhase::Spawning(..) | LocalPhase::Running { .. }
+            )
         {
             for (name, points) in &report.points {
-                task.figures.hear(report.rank, name, points);
+                task.metrics.record(report.rank, name, points);
             }
         }
     }
 
-    pub(crate) fn on_progress(&mut self, key: TaskKey, said: TaskProgress) {
+    pub(crate) fn on_progress(&mut self, key: TaskKey, latest: TaskProgress) {
         if let Some(task) = self.tasks.get_mut(&key)
-            && matches!(task.phase, Phase::Spawning(..) | Phase::Running { .. })
+            && matches!(
+                task.phase,
+                LocalPhase::Spawning(..) | LocalPhase::Running { .. }
+            )
         {
-            task.progress = Some(Progress { said, fresh: true });
+            task.progress = Some(LatestProgress {
+                latest,
+                is_unreported: true,
+            });
         }
     }
 }
 
 /// The damaged checkpoints that a task's preparation found, as events.
-pub(crate) fn damaged_events(key: TaskKey, task: &Task) -> impl Iterator<Item = TaskEvent> {
+pub(crate) fn damaged_events(key: TaskKey, task: &LocalTask) -> impl Iterator<Item = TaskEvent> {
     task.damaged
         .iter()
         .map(move |damaged| TaskEvent::CheckpointDamaged {

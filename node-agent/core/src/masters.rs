@@ -1,34 +1,33 @@
-//! Where the masters are: what leaders said of it, and whom to try next.
+//! Tracks the masters' addresses, and chooses which one to try next.
 //!
-//! The configured masters may all have been replaced since the agent was configured, so whoever leads tells its agents where
-//! all masters listen ([`Directive::masters`](berth_agent_protocol::Directive::masters)). What is [`KnownMasters`] outlives the agent
-//! beside its fence. [`Route`] tries those first; the configured ones stay in turn, for a cluster that moved as a whole or
-//! was restored.
+//! Every configured master may since have been replaced, so the leader sends the current addresses in
+//! [`Directive::masters`](berth_agent_protocol::Directive::masters). The agent persists them with its fence, as
+//! [`KnownMasters`]. [`MasterSelector`] tries those first, but keeps the configured ones in rotation in case the whole
+//! cluster moved or was restored.
 
 use serde::{Deserialize, Serialize};
 
 use crate::fence::Fence;
 
-/// Most masters remembered: far more than a cluster has.
-const MOST_MASTERS: usize = 16;
-/// Longest address that is remembered: a DNS name and a port.
-const MOST_BYTES: usize = 253 + 6;
-/// Hints that are followed at once; more in a row are masters that send each other's way.
-const MOST_HINTS: u32 = 3;
+/// Far more masters than any cluster has.
+const MAX_MASTERS: usize = 16;
+/// The longest DNS name, plus a port.
+const MAX_ADDRESS_BYTES: usize = 253 + 6;
+/// Consecutive redirects to follow without a pause. More indicate a redirect loop.
+const MAX_REDIRECTS: u32 = 3;
 
-/// What leaders said; see the [module](self).
+/// Master addresses learned from a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMasters {
-    /// The cluster whose masters these are.
     pub cluster_id: u64,
-    /// `host:port` of each.
+    /// Each master's `host:port`.
     pub addresses: Vec<String>,
 }
 
 impl KnownMasters {
-    /// These, if they are of the cluster that the agent serves; else nothing.
+    /// Discards the addresses unless they belong to the fence's cluster.
     #[must_use]
-    pub fn of_cluster(self, fence: Fence) -> KnownMasters {
+    pub fn if_same_cluster(self, fence: Fence) -> KnownMasters {
         if fence.cluster_id != 0 && fence.cluster_id == self.cluster_id {
             self
         } else {
@@ -36,119 +35,118 @@ impl KnownMasters {
         }
     }
 
-    /// What is known once a leader of that cluster has said this; `None` if it changes nothing.
-    pub(crate) fn after(&self, cluster_id: u64, told: Vec<String>) -> Option<KnownMasters> {
+    /// Returns the valid addresses that a leader announced; `None` if there are none or nothing changed.
+    pub(crate) fn updated(&self, cluster_id: u64, announced: Vec<String>) -> Option<KnownMasters> {
         let mut addresses: Vec<String> = Vec::new();
-        for address in told {
-            let strange = |c: char| c.is_whitespace() || c.is_control();
-            let usable = address.contains(':') && !address.contains(strange);
-            if usable && address.len() <= MOST_BYTES && !addresses.contains(&address) {
+        for address in announced {
+            let is_invalid = |c: char| c.is_whitespace() || c.is_control();
+            let usable = address.contains(':') && !address.contains(is_invalid);
+            if usable && address.len() <= MAX_ADDRESS_BYTES && !addresses.contains(&address) {
                 addresses.push(address);
             }
         }
-        addresses.truncate(MOST_MASTERS);
-        let now = KnownMasters {
+        addresses.truncate(MAX_MASTERS);
+        let updated = KnownMasters {
             cluster_id,
             addresses,
         };
-        (!now.addresses.is_empty() && now != *self).then_some(now)
+        (!updated.addresses.is_empty() && updated != *self).then_some(updated)
     }
 }
 
-/// Whom to try for a leader.
+/// Chooses which master to dial in search of the leader.
 #[derive(Clone, Debug)]
-pub struct Route {
+pub struct MasterSelector {
     learned: Vec<String>,
-    /// Configured and not among those learned.
-    others: Vec<String>,
+    /// Configured addresses that are not in `learned`.
+    fallbacks: Vec<String>,
     configured: Vec<String>,
     next_learned: usize,
-    next_other: usize,
-    /// KnownMasters masters tried since one of the others was.
+    next_fallback: usize,
+    /// Learned addresses tried since the last fallback.
     tried: usize,
-    hint: Option<String>,
-    hints: u32,
-    /// Led nowhere just now: somebody else is tried first. A leader that froze still takes connections, and waiting for
-    /// it twice would take longer than a node may be out of contact.
+    redirect: Option<String>,
+    redirects: u32,
+    /// The address that just failed, skipped once. A frozen leader still accepts connections, and waiting for it twice
+    /// would take longer than a node may be out of contact.
     avoid: Option<String>,
 }
 
-impl Route {
-    /// Begins anywhere, so that the agents of a cluster do not all come to the same master first.
+impl MasterSelector {
+    /// `seed` picks the starting point, so that a cluster's agents do not all dial the same master first.
     pub fn new(configured: Vec<String>, learned: &KnownMasters, seed: u64) -> Self {
         let start = |n: usize| usize::try_from(seed % n.max(1) as u64).unwrap_or(0);
-        let mut route = Self {
+        let mut selector = Self {
             next_learned: start(learned.addresses.len()),
-            next_other: start(configured.len()),
+            next_fallback: start(configured.len()),
             learned: Vec::new(),
-            others: Vec::new(),
+            fallbacks: Vec::new(),
             configured,
             tried: 0,
-            hint: None,
-            hints: 0,
+            redirect: None,
+            redirects: 0,
             avoid: None,
         };
-        route.learn(learned);
-        route
+        selector.learn(learned);
+        selector
     }
 
-    /// These are configured now.
+    /// Replaces the configured addresses.
     pub fn configure(&mut self, configured: &[String]) {
         self.configured = configured.to_vec();
     }
 
-    /// A leader said where all masters are. Called after [`Route::configure`], too.
+    /// Replaces the learned addresses. Must also be called after [`MasterSelector::configure`].
     pub fn learn(&mut self, learned: &KnownMasters) {
         self.learned.clone_from(&learned.addresses);
-        let others = self.configured.iter();
-        let others = others.filter(|address| !self.learned.contains(address));
-        self.others = others.cloned().collect();
+        let fallbacks = self.configured.iter();
+        let fallbacks = fallbacks.filter(|address| !self.learned.contains(address));
+        self.fallbacks = fallbacks.cloned().collect();
     }
 
-    /// The next one to try; `None` if there is nobody.
+    /// Returns the next address to try; `None` if none is known.
     pub fn choose(&mut self) -> Option<String> {
-        if let Some(hint) = self.hint.take() {
-            return Some(hint);
+        if let Some(redirect) = self.redirect.take() {
+            return Some(redirect);
         }
         let avoid = self.avoid.take();
-        let address = self.in_turn();
+        let address = self.next_in_rotation();
         if avoid == address {
-            return self.in_turn();
+            return self.next_in_rotation();
         }
         address
     }
 
-    /// All that were learned in turn, then one of the others: masters that are long gone cost little time, and none is
-    /// ever given up.
-    fn in_turn(&mut self) -> Option<String> {
-        let other = self.tried >= self.learned.len();
-        let (list, next) = if other && !self.others.is_empty() {
+    /// Yields every learned address, then one fallback. Long-dead masters thus cost little time, yet none is abandoned.
+    fn next_in_rotation(&mut self) -> Option<String> {
+        let is_round_done = self.tried >= self.learned.len();
+        let (list, next) = if is_round_done && !self.fallbacks.is_empty() {
             self.tried = 0;
-            (&self.others, &mut self.next_other)
+            (&self.fallbacks, &mut self.next_fallback)
         } else {
-            self.tried = if other { 1 } else { self.tried + 1 };
+            self.tried = if is_round_done { 1 } else { self.tried + 1 };
             (&self.learned, &mut self.next_learned)
         };
-        let at = *next % list.len().max(1);
-        *next = at + 1;
-        list.get(at).cloned()
+        let index = *next % list.len().max(1);
+        *next = index + 1;
+        list.get(index).cloned()
     }
 
-    /// The master at `from` sent the agent on to `leader` (empty if it knows none). True if that one is to be tried at once;
-    /// else after a pause.
-    pub fn redirected(&mut self, from: &str, leader: &str) -> bool {
-        if leader.is_empty() || self.hints >= MOST_HINTS {
-            self.failed(from);
+    /// Handles a redirect to `leader`, which is empty if unknown. Returns true to dial again at once, or false to pause
+    /// first.
+    pub fn on_redirect(&mut self, from: &str, leader: &str) -> bool {
+        if leader.is_empty() || self.redirects >= MAX_REDIRECTS {
+            self.on_failure(from);
             return false;
         }
-        self.hints += 1;
-        self.hint = Some(leader.to_owned());
+        self.redirects += 1;
+        self.redirect = Some(leader.to_owned());
         true
     }
 
-    /// The master at `from` cannot be reached, or its stream has ended. Another is to be tried after a pause.
-    pub fn failed(&mut self, from: &str) {
-        self.hints = 0;
+    /// Records that `from` is unreachable or closed the stream. The caller should pause before the next attempt.
+    pub fn on_failure(&mut self, from: &str) {
+        self.redirects = 0;
         self.avoid = Some(from.to_owned());
     }
 }
@@ -164,103 +162,111 @@ mod tests {
         }
     }
 
-    fn route(configured: &[&str], known: &[&str], seed: u64) -> Route {
+    fn selector(configured: &[&str], addresses: &[&str], seed: u64) -> MasterSelector {
         let configured = configured.iter().map(|a| (*a).to_owned()).collect();
-        Route::new(configured, &learned(known), seed)
+        MasterSelector::new(configured, &learned(addresses), seed)
     }
 
-    fn tried(route: &mut Route, n: usize) -> Vec<String> {
-        (0..n).map(|_| route.choose().expect("somebody")).collect()
+    fn choose_n(selector: &mut MasterSelector, n: usize) -> Vec<String> {
+        (0..n)
+            .map(|_| selector.choose().expect("somebody"))
+            .collect()
     }
 
     #[test]
-    fn masters_are_tried_in_turn_and_hints_first() {
-        let mut route = route(&["a:1", "b:2"], &[], 3);
-        assert_eq!(tried(&mut route, 1), ["b:2"]);
-        assert!(route.redirected("b:2", "c:3"));
-        assert_eq!(tried(&mut route, 3), ["c:3", "a:1", "b:2"]);
-        route.failed("a:1");
+    fn masters_rotate_and_redirects_come_first() {
+        let mut selector = selector(&["a:1", "b:2"], &[], 3);
+        assert_eq!(choose_n(&mut selector, 1), ["b:2"]);
+        assert!(selector.on_redirect("b:2", "c:3"));
+        assert_eq!(choose_n(&mut selector, 3), ["c:3", "a:1", "b:2"]);
+        selector.on_failure("a:1");
         assert_eq!(
-            tried(&mut route, 2),
+            choose_n(&mut selector, 2),
             ["b:2", "a:1"],
             "the silent one comes last, but it comes"
         );
     }
 
     #[test]
-    fn a_single_master_is_tried_again_and_again() {
-        let mut alone = route(&["a:1"], &["a:1"], 0);
-        alone.failed("a:1");
-        assert_eq!(tried(&mut alone, 2), ["a:1", "a:1"]);
-        assert_eq!(route(&[], &[], 5).choose(), None);
+    fn single_master_is_retried() {
+        let mut alone = selector(&["a:1"], &["a:1"], 0);
+        alone.on_failure("a:1");
+        assert_eq!(choose_n(&mut alone, 2), ["a:1", "a:1"]);
+        assert_eq!(selector(&[], &[], 5).choose(), None);
     }
 
     #[test]
-    fn masters_that_send_each_others_way_are_left_after_a_while() {
-        let mut route = route(&["a:1", "b:2"], &[], 0);
+    fn redirect_loop_is_abandoned() {
+        let mut selector = selector(&["a:1", "b:2"], &[], 0);
         let followed = (0..10)
-            .take_while(|_| route.redirected("a:1", "b:2"))
+            .take_while(|_| selector.on_redirect("a:1", "b:2"))
             .count();
         assert_eq!(followed, 3);
-        assert!(!route.redirected("a:1", ""), "a leader that is not known");
+        assert!(
+            !selector.on_redirect("a:1", ""),
+            "a leader that is not known"
+        );
     }
 
     #[test]
-    fn learned_masters_come_first_and_configured_ones_stay_in_turn() {
-        let mut route = route(&["old:1", "old:2", "new:2"], &[], 0);
-        assert_eq!(tried(&mut route, 1), ["old:1"]);
-        route.learn(&learned(&["new:1", "new:2"]));
-        let order = tried(&mut route, 7);
+    fn learned_masters_come_first_and_configured_ones_remain() {
+        let mut selector = selector(&["old:1", "old:2", "new:2"], &[], 0);
+        assert_eq!(choose_n(&mut selector, 1), ["old:1"]);
+        selector.learn(&learned(&["new:1", "new:2"]));
+        let order = choose_n(&mut selector, 7);
         let expected = [
             "new:1", "new:2", "old:2", "new:1", "new:2", "old:1", "new:1",
         ];
         assert_eq!(order, expected);
-        route.learn(&learned(&["new:3"]));
-        let all = tried(&mut route, 8);
+        selector.learn(&learned(&["new:3"]));
+        let chosen = choose_n(&mut selector, 8);
         for address in ["new:3", "old:1", "old:2", "new:2"] {
-            assert!(all.iter().any(|a| a == address), "{address} of {all:?}");
+            assert!(
+                chosen.iter().any(|a| a == address),
+                "{address} of {chosen:?}"
+            );
         }
     }
 
     #[test]
-    fn a_cluster_that_moved_is_found_once_the_configuration_says_where() {
-        let mut route = route(&["old:1"], &["old:1", "old:2"], 0);
-        route.configure(&["new:1".to_owned()]);
-        route.learn(&learned(&["old:1", "old:2"]));
-        let all = tried(&mut route, 3);
-        assert!(all.iter().any(|a| a == "new:1"), "{all:?}");
+    fn moved_cluster_is_found_after_reconfiguration() {
+        let mut selector = selector(&["old:1"], &["old:1", "old:2"], 0);
+        selector.configure(&["new:1".to_owned()]);
+        selector.learn(&learned(&["old:1", "old:2"]));
+        let chosen = choose_n(&mut selector, 3);
+        assert!(chosen.iter().any(|a| a == "new:1"), "{chosen:?}");
     }
 
     #[test]
-    fn whoever_fails_again_and_again_keeps_nobody_from_being_tried() {
+    fn repeated_failures_starve_no_master() {
         // Worst case: each try fails and marks its master to be avoided.
-        let mut route = route(&["x:1", "x:2"], &["n:1", "n:2", "n:3"], 11);
+        let mut selector = selector(&["x:1", "x:2"], &["n:1", "n:2", "n:3"], 11);
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..16 {
-            let address = route.choose().expect("somebody");
-            route.failed(&address);
+            let address = selector.choose().expect("somebody");
+            selector.on_failure(&address);
             seen.insert(address);
         }
         assert_eq!(seen.len(), 5, "{seen:?}");
     }
 
     #[test]
-    fn only_what_makes_sense_and_changes_something_is_learned() {
+    fn only_valid_changed_addresses_are_learned() {
         let before = learned(&["a:1"]);
-        let told = |addresses: &[&str]| addresses.iter().map(|a| (*a).to_owned()).collect();
-        assert_eq!(before.after(7, told(&[])), None);
-        assert_eq!(before.after(7, told(&["a:1", "a:1"])), None);
-        let nonsense = ["", "nowhere", "a b:1", "a\n:1"];
-        assert_eq!(before.after(7, told(&nonsense)), None);
+        let announced = |addresses: &[&str]| addresses.iter().map(|a| (*a).to_owned()).collect();
+        assert_eq!(before.updated(7, announced(&[])), None);
+        assert_eq!(before.updated(7, announced(&["a:1", "a:1"])), None);
+        let invalid = ["", "nowhere", "a b:1", "a\n:1"];
+        assert_eq!(before.updated(7, announced(&invalid)), None);
         assert_eq!(
-            before.after(7, vec![format!("{}:1", "h".repeat(300))]),
+            before.updated(7, vec![format!("{}:1", "h".repeat(300))]),
             None
         );
-        let now = before.after(7, told(&["", "b:1"])).expect("news");
-        assert_eq!(now, learned(&["b:1"]));
+        let updated = before.updated(7, announced(&["", "b:1"])).expect("news");
+        assert_eq!(updated, learned(&["b:1"]));
         let many = (0..100).map(|n| format!("h{n}:1")).collect();
-        let now = before.after(7, many).expect("news");
-        assert_eq!(now.addresses.len(), MOST_MASTERS);
+        let updated = before.updated(7, many).expect("news");
+        assert_eq!(updated.addresses.len(), MAX_MASTERS);
     }
 
     #[test]
@@ -269,13 +275,16 @@ mod tests {
             cluster_id,
             ..Fence::default()
         };
-        assert_eq!(learned(&["a:1"]).of_cluster(fence(7)), learned(&["a:1"]));
         assert_eq!(
-            learned(&["a:1"]).of_cluster(fence(8)),
+            learned(&["a:1"]).if_same_cluster(fence(7)),
+            learned(&["a:1"])
+        );
+        assert_eq!(
+            learned(&["a:1"]).if_same_cluster(fence(8)),
             KnownMasters::default()
         );
         assert_eq!(
-            learned(&["a:1"]).of_cluster(fence(0)),
+            learned(&["a:1"]).if_same_cluster(fence(0)),
             KnownMasters::default()
         );
     }

@@ -1,18 +1,18 @@
-//! Tasks are told when to save: at an interval, and before they are stopped.
+//! Sends tasks signals and checkpoint requests, both periodic and before a stop.
 //!
-//! The leader decides when the time is over; a task's last checkpoint is part of that. So the end of a task is told only
-//! after the checkpoints that it reported were looked at: else its next attempt would begin before they count.
+//! The leader decides when the time to checkpoint is over. A task's exit is reported only after its checkpoints have
+//! been verified; otherwise the next attempt could start before they are recorded.
 
 use std::collections::BTreeMap;
 
-use berth_agent_protocol::{CheckpointInterval, Notice, SignalTime};
-use berth_types::{Epoch, JobId, Rank, StopNote, TaskKey};
+use berth_agent_protocol::{CheckpointInterval, PreemptionNotice, SignalTime};
+use berth_types::{Epoch, JobId, Rank, StopNotice, TaskKey};
 
 use crate::core::{AgentCore, job_range};
-use crate::effect::{Effect, TaskMessage};
-use crate::task::Phase;
+use crate::effect::{AgentEffect, TaskMessage};
+use crate::task::LocalPhase;
 
-/// How often a pending signal looks for a handler.
+/// How often an unhandled signal is retried.
 const SIGNAL_RETRY_MS: u64 = 1_000;
 
 /// The delivery of the signal before a task's time limit.
@@ -26,44 +26,53 @@ pub(crate) enum SignalState {
     },
 }
 
-/// Tasks that are over and have a checkpoint that is being looked at.
-pub(crate) type Leavers = BTreeMap<TaskKey, Departure>;
+/// Ended tasks whose exit report waits for checkpoint verification.
+pub(crate) type DeferredExits = BTreeMap<TaskKey, ExitContext>;
 
-/// What is to be known of a task's end when it is told.
+/// The details needed to finish handling a deferred exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Departure {
+pub(crate) struct ExitContext {
     /// When the task was started.
     pub(crate) since_ms: u64,
-    /// It failed without being asked to stop.
-    pub(crate) by_itself: bool,
+    /// The task failed without having been asked to stop.
+    pub(crate) failed: bool,
 }
 
 impl AgentCore {
-    pub(crate) fn on_notice(&mut self, now_ms: u64, notice: Notice, effects: &mut Vec<Effect>) {
+    pub(crate) fn on_notice(
+        &mut self,
+        now_ms: u64,
+        notice: PreemptionNotice,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         let deadline_ms = now_ms.saturating_add(notice.save_ms);
         for (key, task) in self.tasks.range_mut(job_range(notice.job)) {
-            if key.epoch == notice.epoch && task.may_live() && task.stop.is_none() {
-                // A new leader gives the time anew, and asks again.
-                task.save_by_ms = Some(deadline_ms);
-                effects.push(ask_to_save(*key, deadline_ms));
+            if key.epoch == notice.epoch && task.may_be_alive() && task.stop.is_none() {
+                // A new leader repeats the request with a fresh deadline.
+                task.checkpoint_deadline_ms = Some(deadline_ms);
+                effects.push(checkpoint_request(*key, deadline_ms));
             }
         }
     }
 
-    pub(crate) fn on_interval(&mut self, interval: CheckpointInterval, effects: &mut Vec<Effect>) {
+    pub(crate) fn on_interval(
+        &mut self,
+        interval: CheckpointInterval,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         for (key, task) in self.tasks.range_mut(job_range(interval.job)) {
             if key.epoch == interval.epoch {
-                task.save_every_ms = Some(interval.interval_ms);
-                effects.push(tell_interval(*key, interval.interval_ms));
+                task.checkpoint_interval_ms = Some(interval.interval_ms);
+                effects.push(interval_message(*key, interval.interval_ms));
             }
         }
     }
 
-    /// A task that has had its signal and gets more time has it again.
+    /// Reschedules the time-limit signal. If the limit was extended, a task that already got the signal gets it again.
     pub(crate) fn on_signal_time(&mut self, time: SignalTime) {
         for (key, task) in self.tasks.range_mut(job_range(time.job)) {
             if let Some((_, after_ms)) = task
-                .memo
+                .meta
                 .warning
                 .as_mut()
                 .filter(|_| key.epoch == time.epoch)
@@ -85,19 +94,19 @@ impl AgentCore {
         }
     }
 
-    /// A new leader repeats signals, and each is passed on once. A task that has no process yet misses it.
+    /// Forwards a user's signal once, even if a new leader repeats it. A task without a process misses it.
     pub(crate) fn on_delivery(
         &mut self,
-        delivery: berth_types::Delivery,
-        effects: &mut Vec<Effect>,
+        delivery: berth_types::SignalDelivery,
+        effects: &mut Vec<AgentEffect>,
     ) {
         for (key, task) in self.tasks.range_mut(job_range(delivery.job)) {
             if key.epoch == delivery.epoch
-                && task.delivered < delivery.serial
+                && task.signal_serial < delivery.serial
                 && task.pid().is_some()
             {
-                task.delivered = delivery.serial;
-                effects.push(Effect::Deliver {
+                task.signal_serial = delivery.serial;
+                effects.push(AgentEffect::DeliverSignal {
                     key: *key,
                     delivery,
                 });
@@ -105,84 +114,94 @@ impl AgentCore {
         }
     }
 
-    /// Comes before its tombstone. A new leader repeats both, and the line is written once.
-    pub(crate) fn on_stop_note(&self, note: StopNote) -> Option<Effect> {
-        let StopNote { job, epoch, cause } = note;
+    /// Logs why a script is stopped. The note precedes its tombstone, so the line is written once even if a new leader
+    /// repeats both.
+    pub(crate) fn on_stop_note(&self, note: StopNotice) -> Option<AgentEffect> {
+        let StopNotice { job, epoch, cause } = note;
         let key = TaskKey {
             job,
             epoch,
             rank: Rank(0),
         };
         let task = self.tasks.get(&key)?;
-        (task.pid().is_some() && task.stop.is_none()).then_some(Effect::TellStop { key, cause })
+        (task.pid().is_some() && task.stop.is_none())
+            .then_some(AgentEffect::LogStopCause { key, cause })
     }
 
-    /// A task that connects, perhaps not for the first time, hears what it has missed.
-    pub(crate) fn on_greeted(&mut self, key: TaskKey, effects: &mut Vec<Effect>) {
+    /// Resends the messages that a task may have missed while it was not connected.
+    pub(crate) fn on_task_connected(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
         let Some(task) = self.tasks.get(&key) else {
             return;
         };
-        effects.extend(task.save_every_ms.map(|ms| tell_interval(key, ms)));
+        effects.extend(
+            task.checkpoint_interval_ms
+                .map(|ms| interval_message(key, ms)),
+        );
         let generation = task
-            .standing
+            .resize
             .as_ref()
-            .and_then(|own| own.generation.as_ref());
-        effects.extend(generation.map(|order| crate::regroup::tell(key, order)));
-        let save_by_ms = task.save_by_ms.filter(|_| task.stop.is_none());
-        effects.extend(save_by_ms.map(|ms| ask_to_save(key, ms)));
+            .and_then(|state| state.generation.as_ref());
+        effects.extend(generation.map(|order| crate::regroup::generation_message(key, order)));
+        let save_by_ms = task.checkpoint_deadline_ms.filter(|_| task.stop.is_none());
+        effects.extend(save_by_ms.map(|ms| checkpoint_request(key, ms)));
     }
 
-    /// A task is over. True if a checkpoint of its attempt is being looked at, so that nobody is to be told yet.
-    pub(crate) fn await_checkpoint(&mut self, key: TaskKey, departure: Departure) -> bool {
+    /// Defers a task's exit while a checkpoint of its attempt is being verified. Returns true if it did.
+    pub(crate) fn defer_exit_for_checkpoint(&mut self, key: TaskKey, context: ExitContext) -> bool {
         let Some(attempt) = self.checkpoints.get_mut(&(key.job, key.epoch)) else {
             return false;
         };
         let Some(task) = self.tasks.get_mut(&key) else {
             return false;
         };
-        let Phase::Ended(exit) = &task.phase else {
+        let LocalPhase::Ended(exit) = &task.phase else {
             return false;
         };
         if !attempt.is_verifying() {
             return false;
         }
-        task.phase = Phase::Leaving {
+        task.phase = LocalPhase::Leaving {
             exit: exit.clone(),
-            since_ms: departure.since_ms,
+            since_ms: context.since_ms,
         };
-        attempt.leavers.insert(key, departure);
+        attempt.deferred_exits.insert(key, context);
         true
     }
 
-    /// A checkpoint was looked at: if it was the last one, the ends that waited for it are told.
-    pub(crate) fn depart(&mut self, job: JobId, epoch: Epoch, effects: &mut Vec<Effect>) {
+    /// Resumes the attempt's deferred exits once no checkpoint is being verified.
+    pub(crate) fn release_deferred_exits(
+        &mut self,
+        job: JobId,
+        epoch: Epoch,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         let Some(attempt) = self.checkpoints.get_mut(&(job, epoch)) else {
             return;
         };
         if attempt.is_verifying() {
             return;
         }
-        let leavers = std::mem::take(&mut attempt.leavers);
-        for key in leavers.keys() {
+        let deferred = std::mem::take(&mut attempt.deferred_exits);
+        for key in deferred.keys() {
             if let Some(task) = self.tasks.get_mut(key)
-                && let Phase::Leaving { exit, .. } = &task.phase
+                && let LocalPhase::Leaving { exit, .. } = &task.phase
             {
-                task.phase = Phase::Ended(exit.clone());
+                task.phase = LocalPhase::Ended(exit.clone());
             }
         }
-        for (key, departure) in leavers {
-            self.take_leave(key, departure, effects);
+        for (key, context) in deferred {
+            self.finish_exit(key, context, effects);
         }
         self.start_waiting(job, effects);
     }
 }
 
-fn tell_interval(key: TaskKey, interval_ms: u64) -> Effect {
+fn interval_message(key: TaskKey, interval_ms: u64) -> AgentEffect {
     let message = TaskMessage::CheckpointInterval { interval_ms };
-    Effect::TellTask { key, message }
+    AgentEffect::SendToTask { key, message }
 }
 
-fn ask_to_save(key: TaskKey, deadline_ms: u64) -> Effect {
+fn checkpoint_request(key: TaskKey, deadline_ms: u64) -> AgentEffect {
     let message = TaskMessage::SaveCheckpoint { deadline_ms };
-    Effect::TellTask { key, message }
+    AgentEffect::SendToTask { key, message }
 }

@@ -1,165 +1,177 @@
-//! When a replica is checked, and what follows from the answers.
+//! Schedules a replica's readiness and liveness probes, and interprets their results.
 //!
-//! A server under load is slow to answer its check. Taking it away would only load the others, so silence counts much later than a no.
+//! A loaded server answers probes slowly, and removing it would only overload the others. Timeouts are therefore
+//! tolerated much longer than explicit failures.
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{Check, CheckOrder, Readiness, TaskKey};
+use berth_types::{ProbeOrder, ProbeStatus, ServiceProbe, TaskKey};
 
 use crate::core::AgentCore;
-use crate::effect::Effect;
+use crate::effect::AgentEffect;
 
-/// Between two checks while it is not ready, and while it is.
-const EVERY_MS: (u64, u64) = (250, 2_000);
-/// A command costs a process.
-const COMMAND_EVERY_MS: (u64, u64) = (1_000, 5_000);
-/// A ready replica gets no more requests once it has said no for so long, or nothing for so long.
-const UNREADY_MS: (u64, u64) = (200, 30_000);
-/// It is started again once its check for life has failed for so long.
-const DEAD_MS: u64 = 120_000;
-/// The reason of one that is not ready is told at most so often, since it may have a counter in it.
-const TELL_EVERY_MS: u64 = 5_000;
-/// Adapters are loaded while a server runs.
-const LIST_EVERY_MS: u64 = 10_000;
+/// Probe interval while the replica is `(not ready, ready)`.
+const PROBE_INTERVAL_MS: (u64, u64) = (250, 2_000);
+/// Longer intervals for command probes, each of which starts a process.
+const COMMAND_INTERVAL_MS: (u64, u64) = (1_000, 5_000);
+/// How long probes must `(fail, time out)` before a ready replica stops getting requests.
+const UNREADY_AFTER_MS: (u64, u64) = (200, 30_000);
+/// How long the liveness probe must fail before the replica is restarted.
+const DEAD_AFTER_MS: u64 = 120_000;
+/// Minimum interval between reports that change only the not-ready reason, which may contain a counter.
+const REASON_INTERVAL_MS: u64 = 5_000;
+/// Models are listed periodically, because a running server can load adapters.
+const MODEL_LIST_INTERVAL_MS: u64 = 10_000;
 
-/// What a check has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// With the models that it lists, if they were asked for.
+pub enum ProbeResult {
+    /// Carries the replica's models, if they were requested.
     Passed(Vec<String>),
-    /// Why not.
     Failed(String),
-    /// It took too long.
-    Silent(String),
+    TimedOut(String),
 }
 
 /// One round of checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Probe {
-    /// Of which task.
+pub struct ReplicaProbe {
     pub key: TaskKey,
-    /// Where it is to listen.
     pub port: u16,
-    /// For readiness.
-    pub ready: Check,
-    /// For life, if that is another.
-    pub live: Option<Check>,
-    /// If it is ready, it is asked which models it has.
+    /// The readiness check.
+    pub ready: ServiceProbe,
+    /// The liveness check, if separate.
+    pub live: Option<ServiceProbe>,
+    /// Also fetch the replica's model list if it is ready.
     pub lists_models: bool,
 }
 
-/// Of one task.
+/// The probe schedule and readiness of one task.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Checking {
-    order: CheckOrder,
+pub(crate) struct ReadinessTracker {
+    order: ProbeOrder,
     /// `None` while a check is under way.
     next_ms: Option<u64>,
     unready_since_ms: Option<u64>,
     dead_since_ms: Option<u64>,
-    found: Option<Readiness>,
-    told_ms: u64,
-    /// When it was last asked for its models.
+    status: Option<ProbeStatus>,
+    reported_ms: u64,
+    /// When the model list was last requested.
     listed_ms: u64,
 }
 
-impl Checking {
+impl ReadinessTracker {
     fn is_ready(&self) -> bool {
-        matches!(self.found, Some(Readiness::Ready(_)))
+        matches!(self.status, Some(ProbeStatus::Ready(_)))
     }
 
-    /// What is new.
-    fn take(&mut self, now_ms: u64, ready: Answer, live: Option<Answer>) -> Option<Readiness> {
-        let for_ms = |since: &mut Option<u64>, answer: &Answer| match answer {
-            Answer::Passed(_) => since.take().and(None),
-            Answer::Failed(_) | Answer::Silent(_) => Some(now_ms - *since.get_or_insert(now_ms)),
+    /// Applies probe results, and returns the new status if it should be reported.
+    fn update(
+        &mut self,
+        now_ms: u64,
+        ready: ProbeResult,
+        live: Option<ProbeResult>,
+    ) -> Option<ProbeStatus> {
+        let failing_ms = |since: &mut Option<u64>, result: &ProbeResult| match result {
+            ProbeResult::Passed(_) => since.take().and(None),
+            ProbeResult::Failed(_) | ProbeResult::TimedOut(_) => {
+                Some(now_ms - *since.get_or_insert(now_ms))
+            }
         };
         let live = live
             .filter(|_| self.order.was_ready)
             .unwrap_or_else(|| ready.clone());
-        let dead_ms = for_ms(&mut self.dead_since_ms, &live).filter(|_| self.order.was_ready);
-        let unready_ms = for_ms(&mut self.unready_since_ms, &ready).unwrap_or(0);
-        // After a restart of the agent, the log may have it as ready.
-        let may_serve = self.is_ready() || self.found.is_none() && self.order.was_ready;
-        let found = match (ready, live) {
-            (_, Answer::Failed(why) | Answer::Silent(why)) if dead_ms >= Some(DEAD_MS) => {
-                Readiness::Dead(format!(
-                    "its liveness probe has failed for two minutes: {why}"
+        let dead_ms = failing_ms(&mut self.dead_since_ms, &live).filter(|_| self.order.was_ready);
+        let unready_ms = failing_ms(&mut self.unready_since_ms, &ready).unwrap_or(0);
+        // After an agent restart, the log may still record the replica as ready.
+        let may_serve = self.is_ready() || self.status.is_none() && self.order.was_ready;
+        let status = match (ready, live) {
+            (_, ProbeResult::Failed(reason) | ProbeResult::TimedOut(reason))
+                if dead_ms >= Some(DEAD_AFTER_MS) =>
+            {
+                ProbeStatus::Dead(format!(
+                    "its liveness probe has failed for two minutes: {reason}"
                 ))
             }
-            (Answer::Passed(models), _) if self.is_ready() && models.is_empty() => return None,
-            (Answer::Passed(models), _) => Readiness::Ready(models),
-            (Answer::Failed(_), _) if may_serve && unready_ms < UNREADY_MS.0 => return None,
-            (Answer::Silent(_), _) if may_serve && unready_ms < UNREADY_MS.1 => return None,
-            (Answer::Failed(why) | Answer::Silent(why), _) => Readiness::NotReady(why),
+            (ProbeResult::Passed(models), _) if self.is_ready() && models.is_empty() => {
+                return None;
+            }
+            (ProbeResult::Passed(models), _) => ProbeStatus::Ready(models),
+            (ProbeResult::Failed(_), _) if may_serve && unready_ms < UNREADY_AFTER_MS.0 => {
+                return None;
+            }
+            (ProbeResult::TimedOut(_), _) if may_serve && unready_ms < UNREADY_AFTER_MS.1 => {
+                return None;
+            }
+            (ProbeResult::Failed(reason) | ProbeResult::TimedOut(reason), _) => {
+                ProbeStatus::NotReady(reason)
+            }
         };
-        let is_wording = matches!(
-            (&self.found, &found),
-            (Some(Readiness::NotReady(_)), Readiness::NotReady(_))
+        let is_same_state = matches!(
+            (&self.status, &status),
+            (Some(ProbeStatus::NotReady(_)), ProbeStatus::NotReady(_))
         );
-        if self.found.as_ref() == Some(&found)
-            || is_wording && now_ms < self.told_ms + TELL_EVERY_MS
+        if self.status.as_ref() == Some(&status)
+            || is_same_state && now_ms < self.reported_ms + REASON_INTERVAL_MS
         {
             return None;
         }
-        (self.found, self.told_ms) = (Some(found.clone()), now_ms);
+        (self.status, self.reported_ms) = (Some(status.clone()), now_ms);
         self.order.was_ready |= self.is_ready();
-        Some(found)
+        Some(status)
     }
 }
 
 impl AgentCore {
-    /// A new leader hears what is known already.
-    pub(crate) fn on_check_order(&mut self, order: CheckOrder) {
+    /// Starts probing a task. If a new leader repeats the order, reports the current status again.
+    pub(crate) fn on_check_order(&mut self, order: ProbeOrder) {
         let key = order.key;
         let Some(task) = self.tasks.get_mut(&key) else {
             return;
         };
-        let checking = task.checking.get_or_insert_with(|| {
-            Box::new(Checking {
+        let tracker = task.readiness.get_or_insert_with(|| {
+            Box::new(ReadinessTracker {
                 order,
                 next_ms: Some(0),
                 unready_since_ms: None,
                 dead_since_ms: None,
-                found: None,
-                told_ms: 0,
+                status: None,
+                reported_ms: 0,
                 listed_ms: 0,
             })
         });
         (self.events).extend(
-            checking
-                .found
+            tracker
+                .status
                 .clone()
-                .map(|found| TaskEvent::Readiness(key, found)),
+                .map(|status| TaskEvent::Readiness(key, status)),
         );
     }
 
-    pub(crate) fn tick_readiness(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    pub(crate) fn tick_readiness(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         for task in self
             .tasks
             .values_mut()
-            .filter(|task| task.checking.is_some())
+            .filter(|task| task.readiness.is_some())
         {
-            let runs = task.pid().is_some() && task.stop.is_none();
-            if let Some(checking) = task.checking.as_mut().filter(|_| runs)
-                && checking
+            let is_running = task.pid().is_some() && task.stop.is_none();
+            if let Some(tracker) = task.readiness.as_mut().filter(|_| is_running)
+                && tracker
                     .next_ms
                     .take_if(|next_ms| *next_ms <= now_ms)
                     .is_some()
             {
-                let CheckOrder {
+                let ProbeOrder {
                     key,
                     port,
                     ready,
                     live,
                     was_ready,
-                } = checking.order.clone();
-                let has_models =
-                    matches!(&checking.found, Some(Readiness::Ready(models)) if !models.is_empty());
-                let lists_models = !checking.is_ready()
-                    || has_models && now_ms >= checking.listed_ms + LIST_EVERY_MS;
+                } = tracker.order.clone();
+                let has_models = matches!(&tracker.status, Some(ProbeStatus::Ready(models)) if !models.is_empty());
+                let lists_models = !tracker.is_ready()
+                    || has_models && now_ms >= tracker.listed_ms + MODEL_LIST_INTERVAL_MS;
                 if lists_models {
-                    checking.listed_ms = now_ms;
+                    tracker.listed_ms = now_ms;
                 }
-                effects.push(Effect::Probe(Probe {
+                effects.push(AgentEffect::Probe(ReplicaProbe {
                     key,
                     port,
                     ready,
@@ -174,35 +186,35 @@ impl AgentCore {
         &mut self,
         now_ms: u64,
         key: TaskKey,
-        ready: Answer,
-        live: Option<Answer>,
+        ready: ProbeResult,
+        live: Option<ProbeResult>,
     ) {
-        let Some(checking) = self
+        let Some(tracker) = self
             .tasks
             .get_mut(&key)
-            .and_then(|task| task.checking.as_mut())
+            .and_then(|task| task.readiness.as_mut())
         else {
             return;
         };
-        let news = checking.take(now_ms, ready, live);
-        let mut checks = [&checking.order.ready]
+        let change = tracker.update(now_ms, ready, live);
+        let mut checks = [&tracker.order.ready]
             .into_iter()
-            .chain(&checking.order.live);
-        let every_ms = if checks.any(|check| matches!(check, Check::Command(_))) {
-            COMMAND_EVERY_MS
+            .chain(&tracker.order.live);
+        let interval_ms = if checks.any(|check| matches!(check, ServiceProbe::Command(_))) {
+            COMMAND_INTERVAL_MS
         } else {
-            EVERY_MS
+            PROBE_INTERVAL_MS
         };
-        checking.next_ms = Some(
+        tracker.next_ms = Some(
             now_ms
-                + if checking.unready_since_ms.is_some() {
-                    every_ms.0
+                + if tracker.unready_since_ms.is_some() {
+                    interval_ms.0
                 } else {
-                    every_ms.1
+                    interval_ms.1
                 },
         );
         self.events
-            .extend(news.map(|news| TaskEvent::Readiness(key, news)));
+            .extend(change.map(|change| TaskEvent::Readiness(key, change)));
     }
 }
 
@@ -210,57 +222,61 @@ impl AgentCore {
 mod tests {
     use super::*;
 
-    /// The seconds at which something is told, of a check each second.
-    fn told(live: Option<Answer>, answers: &[(u64, Answer)]) -> Vec<(u64, &'static str)> {
-        let order = CheckOrder {
+    /// Probes once per second, with each `(seconds, result)` in turn, and returns the reported changes with their
+    /// times.
+    fn transitions(
+        live: Option<ProbeResult>,
+        results: &[(u64, ProbeResult)],
+    ) -> Vec<(u64, &'static str)> {
+        let order = ProbeOrder {
             key: TaskKey::default(),
             port: 1,
-            ready: Check::Port,
+            ready: ServiceProbe::Port,
             live: None,
             was_ready: false,
         };
-        let mut checking = Checking {
+        let mut tracker = ReadinessTracker {
             order,
             next_ms: None,
             unready_since_ms: None,
             dead_since_ms: None,
-            found: None,
-            told_ms: 0,
+            status: None,
+            reported_ms: 0,
             listed_ms: 0,
         };
-        let each = answers
+        let per_second = results
             .iter()
-            .flat_map(|(seconds, answer)| (0..*seconds).map(move |_| answer));
-        let news = (0..).zip(each).filter_map(|(second, answer)| {
+            .flat_map(|(seconds, result)| (0..*seconds).map(move |_| result));
+        let changes = (0..).zip(per_second).filter_map(|(second, result)| {
             Some(
-                match checking.take(second * 1_000, answer.clone(), live.clone())? {
-                    Readiness::Ready(_) => (second, "ready"),
-                    Readiness::NotReady(_) => (second, "not ready"),
-                    Readiness::Dead(_) => (second, "dead"),
+                match tracker.update(second * 1_000, result.clone(), live.clone())? {
+                    ProbeStatus::Ready(_) => (second, "ready"),
+                    ProbeStatus::NotReady(_) => (second, "not ready"),
+                    ProbeStatus::Dead(_) => (second, "dead"),
                 },
             )
         });
-        news.collect()
+        changes.collect()
     }
 
     #[test]
-    fn a_slow_start_and_a_busy_server_are_left_alone_and_a_dead_one_is_not() {
-        let (yes, no, silent) = (
-            Answer::Passed(Vec::new()),
-            Answer::Failed("503".into()),
-            Answer::Silent("5 s".into()),
+    fn probes_tolerate_slow_start_and_load_but_detect_dead_server() {
+        let (pass, fail, timeout) = (
+            ProbeResult::Passed(Vec::new()),
+            ProbeResult::Failed("503".into()),
+            ProbeResult::TimedOut("5 s".into()),
         );
-        let life = [
-            (900, no.clone()),
-            (10, yes.clone()),
-            (25, silent.clone()),
-            (1, yes.clone()),
-            (1, no.clone()),
-            (3, yes.clone()),
-            (130, silent),
+        let timeline = [
+            (900, fail.clone()),
+            (10, pass.clone()),
+            (25, timeout.clone()),
+            (1, pass.clone()),
+            (1, fail.clone()),
+            (3, pass.clone()),
+            (130, timeout),
         ];
         assert_eq!(
-            told(None, &life),
+            transitions(None, &timeline),
             [
                 (0, "not ready"),
                 (900, "ready"),
@@ -268,14 +284,22 @@ mod tests {
                 (1_060, "dead")
             ]
         );
-        let with = |count: usize| (3, Answer::Passed(vec!["m".to_owned(); count]));
+        let with_models = |count: usize| (3, ProbeResult::Passed(vec!["m".to_owned(); count]));
         assert_eq!(
-            told(None, &[with(1), with(0), with(1), with(2)]),
+            transitions(
+                None,
+                &[
+                    with_models(1),
+                    with_models(0),
+                    with_models(1),
+                    with_models(2)
+                ]
+            ),
             [(0, "ready"), (9, "ready")]
         );
-        let reloads = [(1, yes.clone()), (500, no), (1, yes.clone())];
+        let reloads = [(1, pass.clone()), (500, fail), (1, pass.clone())];
         assert_eq!(
-            told(Some(yes), &reloads),
+            transitions(Some(pass), &reloads),
             [(0, "ready"), (2, "not ready"), (501, "ready")]
         );
     }

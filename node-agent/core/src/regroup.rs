@@ -1,84 +1,97 @@
-//! Tasks that regroup: the leader hears how far each is, and each hears its place in the newest generation.
+//! Relays elastic resizing: each task's membership to the leader, and its rank in the latest generation back to the
+//! task.
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{Imports, TaskEvent};
-use berth_types::{GenerationOrder, Membership, TaskKey};
+use berth_agent_protocol::{PythonImports, TaskEvent};
+use berth_types::{GenerationOrder, MembershipReport, TaskKey};
 
 use crate::core::{AgentCore, job_range};
-use crate::effect::{Effect, TaskMessage};
+use crate::effect::{AgentEffect, TaskMessage};
 
-/// What stands between a task and the leader until it changes.
+/// The latest resizing messages between a task and the leader, kept for resending.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Standing {
-    membership: Option<Membership>,
-    imports: Option<Arc<Imports>>,
+pub(crate) struct ResizeState {
+    membership: Option<MembershipReport>,
+    imports: Option<Arc<PythonImports>>,
     pub(crate) generation: Option<Arc<GenerationOrder>>,
 }
 
 impl AgentCore {
-    pub(crate) fn on_membership(&mut self, key: TaskKey, said: Membership) {
-        self.on_word(key, TaskEvent::Membership(key, said), |own| {
-            own.membership = Some(said)
+    pub(crate) fn on_membership(&mut self, key: TaskKey, membership: MembershipReport) {
+        self.store_and_report(key, TaskEvent::Membership(key, membership), |state| {
+            state.membership = Some(membership)
         });
     }
 
-    pub(crate) fn on_imports(&mut self, key: TaskKey, said: Arc<Imports>) {
-        self.on_word(key, TaskEvent::Imports(key, Arc::clone(&said)), |own| {
-            own.imports = Some(said)
-        });
+    pub(crate) fn on_imports(&mut self, key: TaskKey, imports: Arc<PythonImports>) {
+        self.store_and_report(
+            key,
+            TaskEvent::Imports(key, Arc::clone(&imports)),
+            |state| state.imports = Some(imports),
+        );
     }
 
-    fn on_word(&mut self, key: TaskKey, event: TaskEvent, keep: impl FnOnce(&mut Standing)) {
-        if let Some(task) = self.tasks.get_mut(&key).filter(|task| task.may_live()) {
-            keep(task.standing.get_or_insert_default());
-            if self.leader_knows_resizing() {
+    fn store_and_report(
+        &mut self,
+        key: TaskKey,
+        event: TaskEvent,
+        store: impl FnOnce(&mut ResizeState),
+    ) {
+        if let Some(task) = self.tasks.get_mut(&key).filter(|task| task.may_be_alive()) {
+            store(task.resize.get_or_insert_default());
+            if self.leader_supports_resizing() {
                 self.events.push(event);
             }
         }
     }
 
-    /// An older one would refuse the whole report.
-    pub(crate) fn leader_knows_resizing(&self) -> bool {
+    /// An older leader would reject a whole report that contains a resizing event.
+    pub(crate) fn leader_supports_resizing(&self) -> bool {
         self.session.is_some() && self.resizing_session == self.session
     }
 
-    /// All that only such a leader is told.
+    /// The current memberships, imports and standbys; empty unless the leader supports resizing.
     pub(crate) fn resizing_events(&self) -> Vec<TaskEvent> {
         let mut events = Vec::new();
-        if !self.leader_knows_resizing() {
+        if !self.leader_supports_resizing() {
             return events;
         }
         for (key, task) in &self.tasks {
-            if let Some(own) = &task.standing {
-                events.extend(own.membership.map(|said| TaskEvent::Membership(*key, said)));
+            if let Some(state) = &task.resize {
                 events.extend(
-                    own.imports
+                    state
+                        .membership
+                        .map(|membership| TaskEvent::Membership(*key, membership)),
+                );
+                events.extend(
+                    state
+                        .imports
                         .clone()
-                        .map(|said| TaskEvent::Imports(*key, said)),
+                        .map(|imports| TaskEvent::Imports(*key, imports)),
                 );
             }
         }
-        events.push(self.standbys.event());
+        events.push(self.standbys.ready_event());
         events
     }
 
-    pub(crate) fn on_generation(&mut self, order: GenerationOrder, effects: &mut Vec<Effect>) {
+    pub(crate) fn on_generation(&mut self, order: GenerationOrder, effects: &mut Vec<AgentEffect>) {
         let order = Arc::new(order);
         for (key, task) in self.tasks.range_mut(job_range(order.job)) {
-            if key.epoch == order.epoch && task.may_live() {
-                task.standing.get_or_insert_default().generation = Some(Arc::clone(&order));
-                effects.push(tell(*key, &order));
+            if key.epoch == order.epoch && task.may_be_alive() {
+                task.resize.get_or_insert_default().generation = Some(Arc::clone(&order));
+                effects.push(generation_message(*key, &order));
             }
         }
     }
 }
 
-pub(crate) fn tell(key: TaskKey, order: &Arc<GenerationOrder>) -> Effect {
+pub(crate) fn generation_message(key: TaskKey, order: &Arc<GenerationOrder>) -> AgentEffect {
     let rank = order.members.iter().position(|member| *member == key.rank);
     let message = TaskMessage::Generation {
         rank,
         order: Arc::clone(order),
     };
-    Effect::TellTask { key, message }
+    AgentEffect::SendToTask { key, message }
 }

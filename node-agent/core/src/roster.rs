@@ -1,34 +1,35 @@
-//! From what a driver lists to what a node offers.
+//! Builds the roster, the list of GPUs that a node advertises, from the devices that the driver lists.
 //!
-//! Places of tasks are indices in the offer, so an index once given to a GPU stays its own: one that is no longer listed
-//! keeps its place (and is lost), a new one gets a place at the end. Only a new partitioning takes places away.
+//! Placements refer to GPUs by roster index, so indices are stable: a GPU that disappears keeps its slot and counts as
+//! lost, and a new one is appended. Only MIG repartitioning removes slots.
 
 use crate::telemetry::{GpuIdentity, GpuPath};
 use berth_types::{GpuInfo, gpu_model};
 
-/// Model of a GPU that does not tell its name.
-const UNKNOWN: &str = "unknown";
+const UNKNOWN_MODEL: &str = "unknown";
 
-/// The offer, from the one before and what was found now. `silent` are the driver's numbers of GPUs that it lists and that do
-/// not tell their names. `paths` are absent while they are not known.
+/// Merges the `found` GPUs into the previous roster. `unidentified` holds the driver indices of listed GPUs whose
+/// identity cannot be read. `paths` is `None` while the topology is unknown.
 ///
-/// Every listed GPU gets a place, so that people see what is out of service: one that does not tell its name, and one in
-/// MIG mode without instances. Neither takes tasks ([`judge`](crate::gpus::judge)).
-pub fn offer(
+/// Every listed GPU gets a slot, so that users can see what is out of service. That includes unidentified GPUs and
+/// those in MIG mode without instances, neither of which takes tasks
+/// ([`gpu_availability`](crate::gpus::gpu_availability)).
+pub fn build_roster(
     before: &[GpuInfo],
     found: &[GpuIdentity],
-    silent: &[u16],
+    unidentified: &[u16],
     paths: Option<&[GpuPath]>,
 ) -> Vec<GpuInfo> {
-    let mut offer = before.to_vec();
-    let places = || before.iter().enumerate();
-    let nameless = places().filter(|(_, known)| known.uuid.is_empty());
-    let mut nameless = nameless.map(|(at, _)| at);
-    // A silent GPU is probably one of those that were known and are not found.
-    let is_found = |known: &GpuInfo| found.iter().any(|gpu| gpu.uuid == known.uuid);
-    let missing = places().filter(|(_, known)| !known.uuid.is_empty() && !is_found(known));
+    let mut roster = before.to_vec();
+    let slots = || before.iter().enumerate();
+    let nameless = slots().filter(|(_, entry)| entry.uuid.is_empty());
+    let mut nameless = nameless.map(|(index, _)| index);
+    // An unidentified GPU is probably a previously known one that is now missing.
+    let is_found = |entry: &GpuInfo| found.iter().any(|gpu| gpu.uuid == entry.uuid);
+    let missing = slots().filter(|(_, entry)| !entry.uuid.is_empty() && !is_found(entry));
     let mut missing = missing.count();
-    let mut listed: Vec<(u16, Option<&GpuIdentity>)> = silent.iter().map(|i| (*i, None)).collect();
+    let mut listed: Vec<(u16, Option<&GpuIdentity>)> =
+        unidentified.iter().map(|i| (*i, None)).collect();
     listed.extend(found.iter().map(|gpu| (gpu.index, Some(gpu))));
     listed.sort_by_key(|(index, _)| *index);
     for (_, gpu) in listed {
@@ -36,90 +37,94 @@ pub fn offer(
             if missing > 0 {
                 missing -= 1;
             } else if nameless.next().is_none() {
-                offer.push(a_silent_one(offer.len()));
+                roster.push(placeholder_gpu(roster.len()));
             }
             continue;
         };
-        let known = before.iter().position(|known| known.uuid == gpu.uuid);
-        let place = known.or_else(|| nameless.next()).unwrap_or_else(|| {
-            offer.push(a_silent_one(offer.len()));
-            offer.len() - 1
+        let entry = before.iter().position(|entry| entry.uuid == gpu.uuid);
+        let slot = entry.or_else(|| nameless.next()).unwrap_or_else(|| {
+            roster.push(placeholder_gpu(roster.len()));
+            roster.len() - 1
         });
-        let place = &mut offer[place];
-        *place = GpuInfo {
+        let slot = &mut roster[slot];
+        *slot = GpuInfo {
             uuid: gpu.uuid.clone(),
             model: match &gpu.profile {
-                Some(profile) => gpu_model::of_instance(&gpu.name, profile),
+                Some(profile) => gpu_model::mig_model(&gpu.name, profile),
                 None if gpu.rocm_index.is_some() => gpu.name.clone(),
-                None => gpu_model::short(&gpu.name),
+                None => gpu_model::short_name(&gpu.name),
             },
-            mem_bytes: gpu.mem_bytes.unwrap_or(place.mem_bytes),
-            nvlink_group: place.nvlink_group,
+            mem_bytes: gpu.mem_bytes.unwrap_or(slot.mem_bytes),
+            nvlink_group: slot.nvlink_group,
             numa: gpu.numa.unwrap_or(0),
         };
     }
     if let Some(paths) = paths {
-        group(&mut offer, found, paths);
+        assign_nvlink_groups(&mut roster, found, paths);
     }
-    offer
+    roster
 }
 
-/// True of a device that the operator has done away with by partitioning: an instance that is gone, or a GPU that has instances now.
+/// True if MIG repartitioning removed the device: an instance that is gone, or a whole GPU that now has instances.
 pub fn is_repartitioned<'a>(
-    known: &GpuInfo,
+    entry: &GpuInfo,
     mut found: impl Iterator<Item = &'a GpuIdentity>,
 ) -> bool {
-    match known.uuid.starts_with("MIG-") {
-        true => !found.any(|gpu| gpu.instances.iter().any(|own| own.uuid == known.uuid)),
-        false => found.any(|gpu| gpu.uuid == known.uuid && !gpu.instances.is_empty()),
+    match entry.uuid.starts_with("MIG-") {
+        true => !found.any(|gpu| {
+            gpu.instances
+                .iter()
+                .any(|instance| instance.uuid == entry.uuid)
+        }),
+        false => found.any(|gpu| gpu.uuid == entry.uuid && !gpu.instances.is_empty()),
     }
 }
 
-fn a_silent_one(place: usize) -> GpuInfo {
+fn placeholder_gpu(slot: usize) -> GpuInfo {
     GpuInfo {
         uuid: String::new(),
-        model: UNKNOWN.to_owned(),
+        model: UNKNOWN_MODEL.to_owned(),
         mem_bytes: 0,
-        nvlink_group: u16::try_from(place).unwrap_or(u16::MAX),
+        nvlink_group: u16::try_from(slot).unwrap_or(u16::MAX),
         numa: 0,
     }
 }
 
-/// GPUs that NVLink joins get the index of the first of them, directly or over others.
-fn group(offer: &mut [GpuInfo], found: &[GpuIdentity], paths: &[GpuPath]) {
-    let place = |index: u16| {
+/// Labels each NVLink-connected component with the lowest roster index in it.
+fn assign_nvlink_groups(roster: &mut [GpuInfo], found: &[GpuIdentity], paths: &[GpuPath]) {
+    let slot = |index: u16| {
         // MIG instances have no NVLink.
         let mut whole = found.iter().filter(|gpu| gpu.profile.is_none());
         let uuid = &whole.find(|gpu| gpu.index == index)?.uuid;
-        offer.iter().position(|known| known.uuid == *uuid)
+        roster.iter().position(|entry| entry.uuid == *uuid)
     };
     let pairs: Vec<(usize, usize)> = paths
         .iter()
         .filter(|path| path.nvlink)
-        .filter_map(|path| Some((place(path.a)?, place(path.b)?)))
+        .filter_map(|path| Some((slot(path.a)?, slot(path.b)?)))
         .collect();
-    let listed: Vec<bool> = offer
+    let listed: Vec<bool> = roster
         .iter()
-        .map(|known| found.iter().any(|g| g.uuid == known.uuid))
+        .map(|entry| found.iter().any(|g| g.uuid == entry.uuid))
         .collect();
-    // One that is gone says nothing of its links: those that were of its group stay there.
-    let kept = (0..offer.len()).flat_map(|a| (0..offer.len()).map(move |b| (a, b)));
+    // A missing GPU reports no links, so keep its previous group together.
+    let kept = (0..roster.len()).flat_map(|a| (0..roster.len()).map(move |b| (a, b)));
     let kept: Vec<(usize, usize)> = kept
-        .filter(|(a, b)| !listed[*a] && offer[*a].nvlink_group == offer[*b].nvlink_group)
+        .filter(|(a, b)| !listed[*a] && roster[*a].nvlink_group == roster[*b].nvlink_group)
         .collect();
-    let mut groups: Vec<usize> = (0..offer.len()).collect();
+    let mut groups: Vec<usize> = (0..roster.len()).collect();
     // A node has at most a few hundred GPUs.
     loop {
         let before = groups.clone();
         for (a, b) in pairs.iter().chain(&kept) {
-            let least = groups[*a].min(groups[*b]);
-            (groups[*a], groups[*b]) = (least, least);
+            let lowest = groups[*a].min(groups[*b]);
+            (groups[*a], groups[*b]) = (lowest, lowest);
         }
         if groups == before {
             break;
         }
     }
-    for ((gpu, group), listed) in offer.iter_mut().zip(groups).zip(listed) {
+    for ((gpu, group), listed) in roster.iter_mut().zip(groups).zip(listed) {
         if listed {
             gpu.nvlink_group = u16::try_from(group).unwrap_or(u16::MAX);
         }
@@ -148,37 +153,37 @@ mod tests {
         }
     }
 
-    fn uuids(offer: &[GpuInfo]) -> Vec<&str> {
-        offer.iter().map(|gpu| gpu.uuid.as_str()).collect()
+    fn uuids(roster: &[GpuInfo]) -> Vec<&str> {
+        roster.iter().map(|gpu| gpu.uuid.as_str()).collect()
     }
 
     #[test]
-    fn an_index_once_given_stays() {
-        let first = offer(
+    fn roster_indices_are_stable() {
+        let first = build_roster(
             &[],
             &[found(0, "a"), found(1, "b"), found(2, "c")],
             &[],
             None,
         );
         assert_eq!(uuids(&first), ["a", "b", "c"]);
-        // b is gone, so the driver counts anew; d is new.
-        let second = offer(
+        // b is gone, so the driver renumbers its GPUs; d is new.
+        let second = build_roster(
             &first,
             &[found(0, "a"), found(1, "c"), found(2, "d")],
             &[],
             None,
         );
         assert_eq!(uuids(&second), ["a", "b", "c", "d"]);
-        assert_eq!(offer(&second, &[], &[], None), second);
+        assert_eq!(build_roster(&second, &[], &[], None), second);
     }
 
     #[test]
-    fn a_gpu_without_a_name_has_a_place() {
-        let first = offer(&[], &[found(0, "a"), found(2, "c")], &[1, 3], None);
+    fn unidentified_gpu_gets_a_slot() {
+        let first = build_roster(&[], &[found(0, "a"), found(2, "c")], &[1, 3], None);
         assert_eq!(uuids(&first), ["a", "", "c", ""]);
         assert_eq!(first[1].model, "unknown");
-        // After a restart one of them answers, and later so does another in its place.
-        let second = offer(
+        // After a restart, one of the unidentified GPUs responds. Later, a new GPU takes the remaining slot.
+        let second = build_roster(
             &first,
             &[found(0, "a"), found(1, "b"), found(2, "c")],
             &[3],
@@ -186,28 +191,28 @@ mod tests {
         );
         assert_eq!(uuids(&second), ["a", "b", "c", ""]);
         assert_eq!(
-            offer(&second, &[found(0, "a"), found(2, "c")], &[1, 3], None),
+            build_roster(&second, &[found(0, "a"), found(2, "c")], &[1, 3], None),
             second
         );
-        let third = offer(&second, &[found(0, "a"), found(1, "d")], &[], None);
+        let third = build_roster(&second, &[found(0, "a"), found(1, "d")], &[], None);
         assert_eq!(uuids(&third), ["a", "b", "c", "d"]);
     }
 
     #[test]
-    fn memory_once_known_stays() {
-        let told = GpuIdentity {
+    fn memory_size_is_kept_when_unreported() {
+        let with_memory = GpuIdentity {
             mem_bytes: Some(80 << 30),
             ..found(0, "a")
         };
-        let first = offer(&[], &[told], &[], None);
-        assert_eq!(offer(&first, &[found(0, "a")], &[], None), first);
+        let first = build_roster(&[], &[with_memory], &[], None);
+        assert_eq!(build_roster(&first, &[found(0, "a")], &[], None), first);
     }
 
     #[test]
-    fn nvlink_joins_over_others() {
+    fn nvlink_groups_are_transitive() {
         let gpus: Vec<GpuIdentity> = (0..6).map(|i| found(i, &format!("g{i}"))).collect();
         let groups = |paths: &[GpuPath]| -> Vec<u16> {
-            offer(&[], &gpus, &[], Some(paths))
+            build_roster(&[], &gpus, &[], Some(paths))
                 .iter()
                 .map(|gpu| gpu.nvlink_group)
                 .collect()
@@ -226,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn groups_hold_while_paths_are_not_known() {
+    fn nvlink_groups_are_kept_while_topology_is_unknown() {
         let gpus = [found(0, "a"), found(1, "b")];
-        let linked = offer(&[], &gpus, &[], Some(&[nvlink(0, 1)]));
-        assert_eq!(offer(&linked, &gpus, &[], None), linked);
-        // And while the one that holds them together is gone.
-        assert_eq!(offer(&linked, &gpus[1..], &[], Some(&[])), linked);
+        let linked = build_roster(&[], &gpus, &[], Some(&[nvlink(0, 1)]));
+        assert_eq!(build_roster(&linked, &gpus, &[], None), linked);
+        // Groups also survive the loss of the GPU that connects them.
+        assert_eq!(build_roster(&linked, &gpus[1..], &[], Some(&[])), linked);
     }
 }

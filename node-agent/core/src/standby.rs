@@ -1,6 +1,8 @@
-//! Standbys: for each job at most one process that has imported its libraries, all together within a bound on memory.
+//! Manages standbys: processes that have pre-imported a job's libraries, at most one per job, within a total memory
+//! limit.
 //!
-//! Those for planned starts displace those for failures. Where none can be had, the job's files are fetched all the same.
+//! Standbys for planned starts evict those kept for failures. If a planned start gets no process, the job's files are
+//! still fetched.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,21 +11,20 @@ use berth_agent_protocol::{StandbyOrder, TaskEvent};
 use berth_types::{JobId, Rank, TaskKey};
 
 use crate::core::{AgentCore, job_range};
-use crate::effect::Effect;
+use crate::effect::AgentEffect;
 
-/// The keeper holds standbys as tasks, with ranks from here on, which no task has.
-const FIRST_RANK: u32 = u32::MAX - u16::MAX as u32;
-/// What one is taken to need until it is measured: PyTorch for CPUs.
-const USUAL_BYTES: u64 = 400 << 20;
+/// The keeper holds standbys as tasks, with ranks in a range that no real task uses.
+const FIRST_STANDBY_RANK: u32 = u32::MAX - u16::MAX as u32;
+/// Assumed memory of a standby until it is measured: that of CPU-only PyTorch.
+const ESTIMATED_BYTES: u64 = 400 << 20;
 const NO_MEMORY: &str = "the node's `standby.memory` has no room for it";
 
-/// True if this is no task's key.
 pub fn is_standby(key: TaskKey) -> bool {
-    key.rank.0 >= FIRST_RANK
+    key.rank.0 >= FIRST_STANDBY_RANK
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standbys {
+pub(crate) struct StandbyPool {
     by_job: BTreeMap<JobId, Standby>,
     serial: u16,
 }
@@ -32,37 +33,48 @@ pub(crate) struct Standbys {
 struct Standby {
     key: TaskKey,
     order: Arc<StandbyOrder>,
-    /// Memory of its process, or why it has none.
+    /// The process's memory in bytes, or why there is no process.
     process: Result<u64, String>,
-    /// Nothing more will come of waiting.
+    /// Preparation has finished, successfully or not.
     is_ready: bool,
 }
 
-impl Standbys {
-    pub(crate) fn event(&self) -> TaskEvent {
-        let ready = self.by_job.iter().filter(|(_, own)| own.is_ready);
+impl StandbyPool {
+    pub(crate) fn ready_event(&self) -> TaskEvent {
+        let ready = self.by_job.iter().filter(|(_, standby)| standby.is_ready);
         TaskEvent::Standbys(ready.map(|(job, _)| *job).collect())
     }
 
-    /// Ends others until so much more fits, if that is due to it. False if it does not fit, and then none is ended.
-    fn make_room(
+    /// Evicts unplanned standbys, if this one is planned, until `bytes` fit within `limit`. Returns false and evicts
+    /// none if they cannot fit.
+    fn evict_to_fit(
         &mut self,
         job: JobId,
         is_planned: bool,
-        (bytes, most): (u64, u64),
-        effects: &mut Vec<Effect>,
+        (bytes, limit): (u64, u64),
+        effects: &mut Vec<AgentEffect>,
     ) -> bool {
-        let held = |own: &Standby| own.process.clone().unwrap_or(0);
-        let yields = |own: &Standby| is_planned && !own.order.is_planned;
-        let others = || self.by_job.values().filter(|own| own.key.job != job);
-        let mut used = bytes + others().map(held).sum::<u64>();
-        if used - others().filter(|own| yields(own)).map(held).sum::<u64>() > most {
+        let memory = |other: &Standby| other.process.clone().unwrap_or(0);
+        let is_evictable = |other: &Standby| is_planned && !other.order.is_planned;
+        let others = || self.by_job.values().filter(|other| other.key.job != job);
+        let mut used = bytes + others().map(memory).sum::<u64>();
+        if used
+            - others()
+                .filter(|other| is_evictable(other))
+                .map(memory)
+                .sum::<u64>()
+            > limit
+        {
             return false;
         }
-        for own in self.by_job.values_mut().filter(|own| own.key.job != job) {
-            if used > most && yields(own) && own.process.is_ok() {
-                used -= held(own);
-                own.end(NO_MEMORY, effects);
+        for other in self
+            .by_job
+            .values_mut()
+            .filter(|other| other.key.job != job)
+        {
+            if used > limit && is_evictable(other) && other.process.is_ok() {
+                used -= memory(other);
+                other.end(NO_MEMORY, effects);
             }
         }
         true
@@ -70,32 +82,32 @@ impl Standbys {
 }
 
 impl Standby {
-    fn end(&mut self, why: &str, effects: &mut Vec<Effect>) {
+    fn end(&mut self, reason: &str, effects: &mut Vec<AgentEffect>) {
         if self.process.is_ok() {
-            effects.push(Effect::EndStandby { key: self.key });
-            self.process = Err(why.to_owned());
+            effects.push(AgentEffect::EndStandby { key: self.key });
+            self.process = Err(reason.to_owned());
         }
         self.is_ready = true;
     }
 }
 
 impl AgentCore {
-    /// For a job that has told its imports: whether it has a standby here, or else why not.
-    pub fn standby(&self, job: JobId) -> Option<Result<(), String>> {
-        let own = self
+    /// Whether the job has a standby process here, or why not. `None` if no standby with imports was ordered.
+    pub fn standby_status(&self, job: JobId) -> Option<Result<(), String>> {
+        let standby = self
             .standbys
             .by_job
             .get(&job)
-            .filter(|own| own.order.imports.is_some())?;
-        Some(own.process.clone().map(drop))
+            .filter(|standby| standby.order.imports.is_some())?;
+        Some(standby.process.clone().map(drop))
     }
 
-    /// The memory that the processes of standbys are known or taken to have.
+    /// Total measured or estimated memory of standby processes.
     pub fn standby_bytes(&self) -> u64 {
         self.standbys
             .by_job
             .values()
-            .filter_map(|own| own.process.as_ref().ok())
+            .filter_map(|standby| standby.process.as_ref().ok())
             .sum()
     }
 
@@ -103,7 +115,7 @@ impl AgentCore {
         &mut self,
         orders: Vec<StandbyOrder>,
         drops: &[JobId],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
         if orders.is_empty() && drops.is_empty() {
             return;
@@ -114,60 +126,60 @@ impl AgentCore {
         orders
             .into_iter()
             .for_each(|order| self.on_standby_order(Arc::new(order), effects));
-        self.tell_standbys();
+        self.report_standbys();
     }
 
-    fn drop_standby(&mut self, job: JobId, effects: &mut Vec<Effect>) {
-        let own = self.standbys.by_job.remove(&job);
-        effects.extend(own.map(|own| Effect::EndStandby { key: own.key }));
+    fn drop_standby(&mut self, job: JobId, effects: &mut Vec<AgentEffect>) {
+        let standby = self.standbys.by_job.remove(&job);
+        effects.extend(standby.map(|standby| AgentEffect::EndStandby { key: standby.key }));
     }
 
-    fn on_standby_order(&mut self, order: Arc<StandbyOrder>, effects: &mut Vec<Effect>) {
+    fn on_standby_order(&mut self, order: Arc<StandbyOrder>, effects: &mut Vec<AgentEffect>) {
         let job = order.launch.key.job;
-        let known = self.standbys.by_job.get_mut(&job);
-        if let Some(own) =
-            known.filter(|own| own.process.is_ok() && own.order.imports == order.imports)
+        let existing = self.standbys.by_job.get_mut(&job);
+        if let Some(standby) = existing
+            .filter(|standby| standby.process.is_ok() && standby.order.imports == order.imports)
         {
-            own.order = order;
+            standby.order = order;
             return;
         }
         self.drop_standby(job, effects);
-        let is_here = self
+        let has_live_task = self
             .tasks
             .range(job_range(job))
-            .any(|(_, task)| task.may_live());
+            .any(|(_, task)| task.may_be_alive());
         let has_image = order
             .launch
             .setup
             .as_ref()
             .is_some_and(|setup| setup.image.is_some());
-        let room = (USUAL_BYTES, self.config.standby_bytes);
+        let budget = (ESTIMATED_BYTES, self.config.standby_bytes);
         let process = match () {
             () if order.imports.is_none() => Err("it has reported no imports"),
             () if has_image => Err("it runs in an image"),
-            () if self.config.hooks.prolog && !is_here => {
+            () if self.config.hooks.prolog && !has_live_task => {
                 Err("nothing of a job runs on this node before its prolog")
             }
             () if !self
                 .standbys
-                .make_room(job, order.is_planned, room, effects) =>
+                .evict_to_fit(job, order.is_planned, budget, effects) =>
             {
                 Err(NO_MEMORY)
             }
-            () => Ok(USUAL_BYTES),
+            () => Ok(ESTIMATED_BYTES),
         };
         self.standbys.serial = self.standbys.serial.wrapping_add(1);
-        let rank = Rank(FIRST_RANK + u32::from(self.standbys.serial));
+        let rank = Rank(FIRST_STANDBY_RANK + u32::from(self.standbys.serial));
         let key = TaskKey {
             rank,
             ..order.launch.key
         };
-        let (runs, is_ready) = (process.is_ok(), process.is_err() && !order.is_planned);
+        let (has_process, is_ready) = (process.is_ok(), process.is_err() && !order.is_planned);
         if !is_ready {
-            effects.push(Effect::StartStandby {
+            effects.push(AgentEffect::StartStandby {
                 key,
                 order: Arc::clone(&order),
-                runs,
+                has_process,
             });
         }
         let process = process.map_err(str::to_owned);
@@ -186,45 +198,46 @@ impl AgentCore {
         &mut self,
         key: TaskKey,
         result: Result<u64, String>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<AgentEffect>,
     ) {
-        let Some(own) = self
+        let Some(standby) = self
             .standbys
             .by_job
             .get(&key.job)
-            .filter(|own| own.key == key)
+            .filter(|standby| standby.key == key)
         else {
             return;
         };
-        let (is_planned, most, runs) = (
-            own.order.is_planned,
+        let (is_planned, limit, has_process) = (
+            standby.order.is_planned,
             self.config.standby_bytes,
-            own.process.is_ok(),
+            standby.process.is_ok(),
         );
         let result = result.and_then(|bytes| {
-            match !runs
+            match !has_process
                 || self
                     .standbys
-                    .make_room(key.job, is_planned, (bytes, most), effects)
+                    .evict_to_fit(key.job, is_planned, (bytes, limit), effects)
             {
                 true => Ok(bytes),
                 false => Err(format!("{NO_MEMORY}: it needs {} MiB", bytes >> 20)),
             }
         });
-        if let Some(own) = self.standbys.by_job.get_mut(&key.job) {
+        if let Some(standby) = self.standbys.by_job.get_mut(&key.job) {
             match result {
                 Ok(bytes) => {
-                    (own.process, own.is_ready) = (own.process.clone().map(|_| bytes), true)
+                    (standby.process, standby.is_ready) =
+                        (standby.process.clone().map(|_| bytes), true)
                 }
-                Err(why) => own.end(&why, effects),
+                Err(reason) => standby.end(&reason, effects),
             }
         }
-        self.tell_standbys();
+        self.report_standbys();
     }
 
-    fn tell_standbys(&mut self) {
-        if self.leader_knows_resizing() {
-            self.events.push(self.standbys.event());
+    fn report_standbys(&mut self) {
+        if self.leader_supports_resizing() {
+            self.events.push(self.standbys.ready_event());
         }
     }
 }

@@ -1,39 +1,38 @@
-//! What the leader is told of the host for the pace of tasks, and what it wants of slow and hanging ones.
+//! Support for slow and hung tasks: host load reports, batch rebalancing and stack dumps.
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{HostLoad, Shares, TaskKey};
+use berth_types::{BatchShares, HostLoad, TaskKey};
 
 use crate::core::{AgentCore, job_range};
-use crate::effect::{Effect, TaskMessage};
-use crate::task::Phase;
+use crate::effect::{AgentEffect, TaskMessage};
+use crate::task::LocalPhase;
 
-/// A change by so many thousandths is worth a report.
-const WORTH_TELLING: u16 = 50;
+/// Smallest change in host load that is reported, in thousandths.
+const MIN_LOAD_CHANGE: u16 = 50;
 
 impl AgentCore {
-    /// The host was looked at.
     pub(crate) fn on_host_load(&mut self, load: HostLoad) {
-        let told = self.host_load.unwrap_or_default();
+        let reported = self.host_load.unwrap_or_default();
         let pairs = [
-            (load.steal, told.steal),
-            (load.cpu, told.cpu),
-            (load.memory, told.memory),
-            (load.io, told.io),
+            (load.steal, reported.steal),
+            (load.cpu, reported.cpu),
+            (load.memory, reported.memory),
+            (load.io, reported.io),
         ];
         if pairs
             .iter()
-            .any(|(now, told)| now.abs_diff(*told) >= WORTH_TELLING)
+            .any(|(current, reported)| current.abs_diff(*reported) >= MIN_LOAD_CHANGE)
         {
             self.host_load = Some(load);
             self.events.push(TaskEvent::HostLoad(load));
         }
     }
 
-    /// The ranks of an attempt get new parts of each batch.
-    pub(crate) fn on_shares(&self, shares: &Shares, effects: &mut Vec<Effect>) {
+    /// Sends the ranks of an attempt their new shares of each batch.
+    pub(crate) fn on_shares(&self, shares: &BatchShares, effects: &mut Vec<AgentEffect>) {
         let tasks = self.tasks.range(job_range(shares.job));
-        let ranks = tasks.filter(|(key, task)| key.epoch == shares.epoch && task.may_live());
-        effects.extend(ranks.map(|(key, _)| Effect::TellTask {
+        let ranks = tasks.filter(|(key, task)| key.epoch == shares.epoch && task.may_be_alive());
+        effects.extend(ranks.map(|(key, _)| AgentEffect::SendToTask {
             key: *key,
             message: TaskMessage::Shares {
                 from_step: shares.from_step,
@@ -42,10 +41,10 @@ impl AgentCore {
         }));
     }
 
-    /// The leader wants to see where a task is.
-    pub(crate) fn on_show_stacks(&mut self, key: TaskKey, effects: &mut Vec<Effect>) {
-        if let Some(Phase::Running { pid, .. }) = self.tasks.get(&key).map(|task| &task.phase) {
-            effects.push(Effect::ShowStacks { key, pid: *pid });
+    pub(crate) fn on_show_stacks(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
+        if let Some(LocalPhase::Running { pid, .. }) = self.tasks.get(&key).map(|task| &task.phase)
+        {
+            effects.push(AgentEffect::ShowStacks { key, pid: *pid });
         }
     }
 }

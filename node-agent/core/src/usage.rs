@@ -1,78 +1,79 @@
-//! What each task uses, from the readings of its GPUs and its processes. What no leader has heard yet is kept until one listens.
+//! Meters each task's resource usage from GPU readings and process samples. Usage accumulates until a leader asks for
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{GpuDigest, HostUsage, JobId, TaskKey, Usage, UsageReport};
+use berth_types::{GpuDigest, HostUsage, JobId, MeasuredUsage, TaskKey, UsageReport};
 
 use crate::core::AgentCore;
-use crate::gpus::{GpuFact, Tenants};
+use crate::gpus::{GpuObservation, GpuTenants};
 
-/// A reading stands for the time since the one before, but for no more than this.
-const LONGEST_MS: u64 = 60_000;
+/// A reading represents the time since the previous one. Longer gaps are not counted.
+const MAX_SAMPLE_GAP_MS: u64 = 60_000;
 
-/// Of one task.
+/// Accumulates the usage of one task.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Meter {
-    /// Not told yet.
-    news: Usage,
-    /// By GPU.
+pub(crate) struct UsageMeter {
+    unreported: MeasuredUsage,
+    /// Length of the current idle period, by GPU.
     idle_ms: BTreeMap<u16, u64>,
     /// GPUs that ever ran a kernel.
-    busy: BTreeSet<u16>,
+    busy_gpus: BTreeSet<u16>,
     pub(crate) host: Option<HostUsage>,
 }
 
-/// One reading, as far as it is about one job.
-struct Part<'d> {
+/// The part of one GPU reading that is attributed to one job.
+struct JobGpuSample<'d> {
     digest: &'d GpuDigest,
-    ms: u64,
+    span_ms: u64,
     is_alone: bool,
-    codes_video: bool,
+    is_coding_video: bool,
     mem_bytes: Option<u64>,
     energy_mj: u64,
 }
 
-impl Meter {
-    fn take(&mut self, gpu: u16, part: &Part<'_>) {
-        let mut usage = Usage {
-            energy_mj: part.energy_mj,
-            ..Usage::default()
+impl UsageMeter {
+    fn record(&mut self, gpu: u16, sample: &JobGpuSample<'_>) {
+        let mut usage = MeasuredUsage {
+            energy_mj: sample.energy_mj,
+            ..MeasuredUsage::default()
         };
-        let percent = part.digest.util_pct.map(|percent| percent.min(100));
+        let percent = sample.digest.util_pct.map(|percent| percent.min(100));
         let idle_ms = self.idle_ms.entry(gpu).or_default();
-        *idle_ms = if percent == Some(0) && !part.codes_video {
-            *idle_ms + part.ms
+        *idle_ms = if percent == Some(0) && !sample.is_coding_video {
+            *idle_ms + sample.span_ms
         } else {
             0
         };
         if let Some(percent) = percent {
-            let busy_ms = part.ms * percent / 100;
-            self.busy
-                .extend((percent > 0 || part.codes_video).then_some(gpu));
-            match part.is_alone {
+            let busy_ms = sample.span_ms * percent / 100;
+            self.busy_gpus
+                .extend((percent > 0 || sample.is_coding_video).then_some(gpu));
+            match sample.is_alone {
                 true => {
                     (usage.read_ms, usage.busy_ms, usage.peak_pct) =
-                        (part.ms, busy_ms, percent as u32)
+                        (sample.span_ms, busy_ms, percent as u32)
                 }
-                false => (usage.shared_read_ms, usage.shared_busy_ms) = (part.ms, busy_ms),
+                false => (usage.shared_read_ms, usage.shared_busy_ms) = (sample.span_ms, busy_ms),
             }
         }
-        if let Some(bytes) = part.mem_bytes {
+        if let Some(bytes) = sample.mem_bytes {
             (usage.gpu_mem_read_ms, usage.gpu_mem_mib_ms) =
-                (part.ms, (bytes >> 20).saturating_mul(part.ms));
+                (sample.span_ms, (bytes >> 20).saturating_mul(sample.span_ms));
             usage.gpu_mem_peak_bytes = bytes;
-            usage.gpu_mem_total_bytes = part.digest.mem_total_bytes.unwrap_or(0);
+            usage.gpu_mem_total_bytes = sample.digest.mem_total_bytes.unwrap_or(0);
         }
-        self.news.add(&usage);
+        self.unreported.add(&usage);
     }
 
-    fn report(&mut self, key: TaskKey) -> Option<TaskEvent> {
-        let news = Some(std::mem::take(&mut self.news)).filter(|news| *news != Usage::default())?;
+    fn take_report(&mut self, key: TaskKey) -> Option<TaskEvent> {
+        let unreported = Some(std::mem::take(&mut self.unreported))
+            .filter(|unreported| *unreported != MeasuredUsage::default())?;
         let report = UsageReport {
-            usage: Usage {
-                busy_gpus: self.busy.len() as u32,
-                ..news
+            usage: MeasuredUsage {
+                busy_gpus: self.busy_gpus.len() as u32,
+                ..unreported
             },
             idle_ms: self.idle_ms.values().copied().max().unwrap_or(0),
         };
@@ -80,15 +81,16 @@ impl Meter {
     }
 }
 
-/// What the processes of a job hold on a GPU. In a container of its own, an agent may not know whose a process is.
-fn memory_of(job: JobId, fact: &GpuFact, tenants: &Tenants) -> Option<u64> {
+/// GPU memory used by a job's processes. `None` if it cannot be attributed, as when the agent runs in its own
+/// container.
+fn job_gpu_memory(job: JobId, observed: &GpuObservation, tenants: &GpuTenants) -> Option<u64> {
     let mut sum = 0;
-    for process in fact
+    for process in observed
         .processes
         .as_ref()
-        .filter(|all| !all.is_empty())?
+        .filter(|processes| !processes.is_empty())?
         .iter()
-        .filter(|process| !process.only_draws)
+        .filter(|process| !process.graphics_only)
     {
         if tenants.owner(process)?.job == job {
             sum = process.mem_bytes?.saturating_add(sum);
@@ -99,23 +101,25 @@ fn memory_of(job: JobId, fact: &GpuFact, tenants: &Tenants) -> Option<u64> {
 
 impl AgentCore {
     /// Counts a reading of a GPU for the tasks that run on it.
-    pub(crate) fn meter_gpu(&mut self, gpu: u16, fact: &GpuFact) {
-        let Some((before, digest)) = self.gpus.fact(gpu).zip(fact.digest.as_deref()) else {
+    pub(crate) fn meter_gpu(&mut self, gpu: u16, observed: &GpuObservation) {
+        let Some((before, digest)) = self.gpus.observation(gpu).zip(observed.digest.as_deref())
+        else {
             return;
         };
         let since_ms = before.digest.as_ref().map_or(0, |before| before.at_ms);
-        let ms = digest.at_ms.saturating_sub(since_ms);
-        if ms == 0 || ms > LONGEST_MS {
+        let span_ms = digest.at_ms.saturating_sub(since_ms);
+        if span_ms == 0 || span_ms > MAX_SAMPLE_GAP_MS {
             return;
         }
-        let counted = before
+        let measured_mj = before
             .energy_mj
-            .zip(fact.energy_mj)
+            .zip(observed.energy_mj)
             .and_then(|(before, now)| now.checked_sub(before));
-        let energy_mj = counted.or(digest.power_mw.map(|mw| mw.saturating_mul(ms) / 1_000));
-        let (mut tenants, mut holders) = (Tenants::default(), BTreeMap::new());
+        let energy_mj =
+            measured_mj.or(digest.power_mw.map(|mw| mw.saturating_mul(span_ms) / 1_000));
+        let (mut tenants, mut holders) = (GpuTenants::default(), BTreeMap::new());
         for (key, task) in &self.tasks {
-            if let Some(pid) = task.pid().filter(|_| task.memo.gpus.contains(&gpu)) {
+            if let Some(pid) = task.pid().filter(|_| task.meta.gpus.contains(&gpu)) {
                 tenants.pids.insert(pid, *key);
                 // Tasks of one job on the same GPU count once.
                 holders.entry(key.job).or_insert(*key);
@@ -123,27 +127,27 @@ impl AgentCore {
         }
         let is_alone = holders.len() == 1;
         for key in holders.values() {
-            let own = memory_of(key.job, fact, &tenants);
-            let part = Part {
+            let job_bytes = job_gpu_memory(key.job, observed, &tenants);
+            let sample = JobGpuSample {
                 digest,
-                ms,
+                span_ms,
                 is_alone,
-                codes_video: fact.codes_video,
+                is_coding_video: observed.is_coding_video,
                 mem_bytes: if is_alone {
-                    own.filter(|bytes| *bytes > 0).or(fact.used_bytes)
+                    job_bytes.filter(|bytes| *bytes > 0).or(observed.used_bytes)
                 } else {
-                    own
+                    job_bytes
                 },
                 energy_mj: energy_mj.unwrap_or(0) / holders.len() as u64,
             };
             if let Some(task) = self.tasks.get_mut(key) {
-                task.meter.take(gpu, &part);
+                task.meter.record(gpu, &sample);
             }
         }
     }
 
-    /// Tasks that run, each with its first process.
-    pub fn running(&self) -> impl Iterator<Item = (TaskKey, u32)> {
+    /// Running tasks with their root PIDs.
+    pub fn running_tasks(&self) -> impl Iterator<Item = (TaskKey, u32)> {
         self.tasks
             .iter()
             .filter_map(|(key, task)| Some((*key, task.pid()?)))
@@ -154,19 +158,19 @@ impl AgentCore {
             if let Some(task) = self.tasks.get_mut(&key).filter(|task| task.pid().is_some()) {
                 let before = task.meter.host.unwrap_or_default();
                 if sample.mem_peak_bytes > before.mem_peak_bytes {
-                    task.meter.news.mem_peak_bytes = sample.mem_peak_bytes;
+                    task.meter.unreported.mem_peak_bytes = sample.mem_peak_bytes;
                 }
-                task.meter.host = Some(before.at_least(sample));
+                task.meter.host = Some(before.fieldwise_max(sample));
             }
         }
     }
 
-    /// Queues what is new of these tasks, if the leader wants to hear it.
+    /// Queues the unreported usage of these tasks, if the leader has asked for usage.
     pub(crate) fn report_usage(&mut self, keys: impl std::ops::RangeBounds<TaskKey>) {
         if self.registered && self.usage_session == self.session {
             let tasks = self.tasks.range_mut(keys);
             self.events
-                .extend(tasks.filter_map(|(key, task)| task.meter.report(*key)));
+                .extend(tasks.filter_map(|(key, task)| task.meter.take_report(*key)));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Connections from callers to running tasks, over the stream to a master: to steps, to standard input and to ports.
 //!
-//! [`target`] finds where one leads, beside the event loop; [`pipes`] carries its bytes.
+//! [`target`] resolves a connection's destination, off the event loop; [`pipes`] carries its bytes.
 
 pub(crate) mod legacy_input;
 pub(crate) mod pipes;

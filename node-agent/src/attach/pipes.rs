@@ -1,4 +1,5 @@
-//! Connections from callers to steps and ports of tasks, over the stream to a master.
+//! Pipes: flow-controlled connections from callers to the steps and ports of tasks, multiplexed over the stream to a
+//! master.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -15,26 +16,25 @@ use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::sockets;
-use super::steps::Refusal;
-use super::target::{Lookup, Target};
+use super::steps::AttachError;
+use super::target::{PipeTarget, TargetLookup};
 
-/// Most connections at a time.
-const MOST_PIPES: usize = 1_024;
+const MAX_PIPES: usize = 1_024;
 
 #[derive(Debug)]
-struct Pipe {
-    /// To the task; `None` ends it.
+struct PipeHandle {
+    /// Data for the task; `None` marks the end.
     data: mpsc::UnboundedSender<Option<Bytes>>,
-    /// Bytes that may be sent.
+    /// Flow-control credit: bytes that may still be sent to the caller.
     credit: Arc<Semaphore>,
     task: AbortHandle,
     is_step: bool,
 }
 
-impl Pipe {
-    /// The caller sends no more. A master that only passes the call on says this of a caller that has broken off, too.
-    fn end(&self) {
-        // Both fail if it is over.
+impl PipeHandle {
+    /// Marks the end of the caller's data. A forwarding master also signals an aborted caller this way.
+    fn close_input(&self) {
+        // Both sends fail harmlessly if the pipe has already ended.
         if self.is_step {
             let kind = Some(to_step::Kind::Left(to_step::Done {}));
             let _ = self.data.send(Some(encode(&ToStep { kind })));
@@ -45,46 +45,46 @@ impl Pipe {
 
 /// Pipes of the current stream to a master.
 #[derive(Debug, Default)]
-pub(crate) struct Pipes {
-    open: BTreeMap<u64, Pipe>,
-    /// The lookups of one task take turns, so that two steps never get the same GPU.
-    turns: BTreeMap<Option<TaskKey>, Weak<Mutex<()>>>,
+pub(crate) struct PipeTable {
+    open: BTreeMap<u64, PipeHandle>,
+    /// Serialises the lookups of each task, so that two steps never get the same GPU.
+    lookup_locks: BTreeMap<Option<TaskKey>, Weak<Mutex<()>>>,
 }
 
 type Outbox = mpsc::Sender<v1::AgentMessage>;
 
-impl Pipes {
-    /// `started` tells the first process of a task that has none yet.
+impl PipeTable {
+    /// Opens a pipe. If the task is still starting, `started` yields its root PID.
     pub(crate) fn open(
         &mut self,
-        mut lookup: Lookup,
+        mut lookup: TargetLookup,
         started: Option<oneshot::Receiver<Option<u32>>>,
         outbox: Outbox,
     ) {
         self.open.retain(|_, pipe| !pipe.task.is_finished());
         let id = lookup.request.pipe_id;
         let is_step = matches!(lookup.request.target, Some(v1::open_pipe::Target::Step(_)));
-        let (is_full, turn) = (self.open.len() >= MOST_PIPES, self.turn(lookup.key()));
+        let (is_full, lock) = (self.open.len() >= MAX_PIPES, self.lookup_lock(lookup.key()));
         let target = async move {
-            let of_node = |text: &str| Refusal::new(v1::PipeError::Node, text);
+            let node_error = |text: &str| AttachError::new(v1::PipeError::Node, text);
             if is_full {
-                return Err(of_node("the node has too many connections to its tasks"));
+                return Err(node_error("the node has too many connections to its tasks"));
             }
             if let Some(started) = started {
                 lookup.pid = started.await.ok().flatten();
             }
-            let turn = turn.lock_owned().await;
-            let found = crate::blocking::spawn(move || (lookup.target(), turn).0).await;
-            found.unwrap_or_else(|error| Err(of_node(&error.to_string())))
+            let guard = lock.lock_owned().await;
+            let resolved = crate::blocking::spawn(move || (lookup.resolve(), guard).0).await;
+            resolved.unwrap_or_else(|error| Err(node_error(&error.to_string())))
         };
-        let (data, taken) = mpsc::unbounded_channel();
+        let (data, receiver) = mpsc::unbounded_channel();
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let credit = Arc::new(Semaphore::new(window));
-        let task = tokio::spawn(serve(id, target, taken, Arc::clone(&credit), outbox));
+        let task = tokio::spawn(serve(id, target, receiver, Arc::clone(&credit), outbox));
         let task = task.abort_handle();
         self.open.insert(
             id,
-            Pipe {
+            PipeHandle {
                 data,
                 credit,
                 task,
@@ -93,34 +93,35 @@ impl Pipes {
         );
     }
 
-    fn turn(&mut self, key: Option<TaskKey>) -> Arc<Mutex<()>> {
-        self.turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = self.turns.get(&key).and_then(Weak::upgrade);
-        let turn = turn.unwrap_or_default();
-        self.turns.insert(key, Arc::downgrade(&turn));
-        turn
+    fn lookup_lock(&mut self, key: Option<TaskKey>) -> Arc<Mutex<()>> {
+        self.lookup_locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = self.lookup_locks.get(&key).and_then(Weak::upgrade);
+        let lock = lock.unwrap_or_default();
+        self.lookup_locks.insert(key, Arc::downgrade(&lock));
+        lock
     }
 
-    pub(crate) fn on_data(&mut self, said: v1::PipeData) {
-        if let Some(pipe) = self.open.get(&said.pipe_id) {
-            // It may have ended.
-            if !said.data.is_empty() {
-                let _ = pipe.data.send(Some(said.data));
+    pub(crate) fn on_data(&mut self, message: v1::PipeData) {
+        if let Some(pipe) = self.open.get(&message.pipe_id) {
+            // Sending fails harmlessly if the pipe has already ended.
+            if !message.data.is_empty() {
+                let _ = pipe.data.send(Some(message.data));
             }
-            if said.end {
-                pipe.end();
+            if message.end {
+                pipe.close_input();
             }
         }
     }
 
     pub(crate) fn on_credit(&mut self, credit: &v1::PipeCredit) {
         if let Some(pipe) = self.open.get(&credit.pipe_id) {
-            let more = usize::try_from(credit.bytes.min(WINDOW_BYTES)).unwrap_or(0);
-            pipe.credit.add_permits(more);
+            let granted = usize::try_from(credit.bytes.min(WINDOW_BYTES)).unwrap_or(0);
+            pipe.credit.add_permits(granted);
         }
     }
 
-    /// The caller has broken off. A step is told, and does not wait for it as long as for one whose master is gone.
+    /// Closes the pipe of a caller that aborted. A step is notified, so that it waits less long than after the loss of
+    /// a master.
     pub(crate) fn close(&mut self, id: u64) {
         let Some(pipe) = self.open.remove(&id) else {
             return;
@@ -128,11 +129,11 @@ impl Pipes {
         if !pipe.is_step {
             return pipe.task.abort();
         }
-        pipe.end();
+        pipe.close_input();
         pipe.credit.close();
     }
 
-    /// The stream is gone, and its pipes with it.
+    /// Aborts all pipes, after the stream to the master has closed.
     pub(crate) fn close_all(&mut self) {
         for pipe in std::mem::take(&mut self.open).into_values() {
             pipe.task.abort();
@@ -142,93 +143,94 @@ impl Pipes {
 
 async fn serve(
     id: u64,
-    target: impl Future<Output = Result<Target, Refusal>>,
+    target: impl Future<Output = Result<PipeTarget, AttachError>>,
     data: mpsc::UnboundedReceiver<Option<Bytes>>,
     credit: Arc<Semaphore>,
     outbox: Outbox,
 ) {
-    let way = Way { id, credit, outbox };
-    if let Err(refusal) = async { way.connect(target.await?, data).await }.await {
+    let forwarder = PipeForwarder { id, credit, outbox };
+    if let Err(error) = async { forwarder.connect(target.await?, data).await }.await {
         let end = v1::PipeData {
             pipe_id: id,
             end: true,
-            error: refusal.text,
-            kind: refusal.kind.into(),
+            error: error.text,
+            kind: error.kind.into(),
             ..v1::PipeData::default()
         };
-        let _ = way.outbox.send(said(end)).await;
+        let _ = forwarder.outbox.send(data_message(end)).await;
     }
 }
 
-fn said(data: v1::PipeData) -> v1::AgentMessage {
+fn data_message(data: v1::PipeData) -> v1::AgentMessage {
     v1::AgentMessage {
         kind: Some(Kind::PipeData(data)),
     }
 }
 
-struct Way {
+struct PipeForwarder {
     id: u64,
     credit: Arc<Semaphore>,
     outbox: Outbox,
 }
 
-impl Way {
+impl PipeForwarder {
     async fn connect(
         &self,
-        target: Target,
+        target: PipeTarget,
         data: mpsc::UnboundedReceiver<Option<Bytes>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AttachError> {
         let step = match target {
-            Target::Step(socket, uid) => sockets::step(socket, uid).await.map(Some),
-            Target::Input(task_dir, uid) => sockets::input(task_dir, uid).await,
-            Target::Port(address) => {
+            PipeTarget::Step(socket, uid) => sockets::connect_step(socket, uid).await.map(Some),
+            PipeTarget::Input(task_dir, uid) => sockets::connect_stdin(task_dir, uid).await,
+            PipeTarget::Port(address) => {
                 let stream = TcpStream::connect(address).await.map_err(|error| {
                     let text = format!("cannot connect to {address}: {error}");
-                    Refusal::new(v1::PipeError::NotFound, text)
+                    AttachError::new(v1::PipeError::NotFound, text)
                 })?;
                 let _ = stream.set_nodelay(true);
-                let (from, to) = stream.into_split();
-                self.carry(from, to, data).await;
+                let (reader, writer) = stream.into_split();
+                self.copy_both_ways(reader, writer, data).await;
                 return Ok(());
             }
         };
         let failed = |error| format!("the step did not start: {error}");
-        match step.map_err(|error| Refusal::new(v1::PipeError::Node, failed(error)))? {
+        match step.map_err(|error| AttachError::new(v1::PipeError::Node, failed(error)))? {
             Some(stream) => {
-                let (from, to) = stream.into_split();
-                self.carry(from, to, data).await;
+                let (reader, writer) = stream.into_split();
+                self.copy_both_ways(reader, writer, data).await;
             }
-            // What the host said last, for a caller that has missed it.
+            // The input host has exited. Repeat its final message for a caller that missed it.
             None => {
                 let kind = Some(from_step::Kind::Ended(v1::Ended::default()));
                 let ended = encode(&FromStep { kind });
-                self.carry(&ended[..], tokio::io::sink(), data).await;
+                self.copy_both_ways(&ended[..], tokio::io::sink(), data)
+                    .await;
             }
         }
         Ok(())
     }
 
-    /// Copies both ways until both are over.
-    async fn carry(
+    /// Confirms the connection with an empty message, then copies until both directions have ended.
+    async fn copy_both_ways(
         &self,
-        from: impl AsyncRead + Unpin,
-        to: impl AsyncWrite + Unpin,
+        reader: impl AsyncRead + Unpin,
+        writer: impl AsyncWrite + Unpin,
         data: mpsc::UnboundedReceiver<Option<Bytes>>,
     ) {
-        let stands = v1::PipeData {
+        let opened = v1::PipeData {
             pipe_id: self.id,
             ..v1::PipeData::default()
         };
-        let _ = self.outbox.send(said(stands)).await;
-        tokio::join!(self.bring(from), self.take(to, data));
+        let _ = self.outbox.send(data_message(opened)).await;
+        tokio::join!(self.copy_to_caller(reader), self.copy_to_task(writer, data));
     }
 
-    async fn bring(&self, mut from: impl AsyncRead + Unpin) {
+    async fn copy_to_caller(&self, mut reader: impl AsyncRead + Unpin) {
         let mut chunk = vec![0; CHUNK_BYTES];
-        let most = u32::try_from(CHUNK_BYTES).unwrap_or(u32::MAX);
+        let max_bytes = u32::try_from(CHUNK_BYTES).unwrap_or(u32::MAX);
         let mut error = String::new();
-        while let Ok(mut allowed) = self.credit.acquire_many(most).await {
-            let read = match from.read(&mut chunk).await {
+        while let Ok(mut permits) = self.credit.acquire_many(max_bytes).await {
+            let read = match reader.read(&mut chunk).await {
                 Ok(0) => break,
                 Ok(read) => read,
                 Err(e) => {
@@ -236,12 +238,12 @@ impl Way {
                     break;
                 }
             };
-            // What was not read may be sent later.
-            if let Some(used) = allowed.split(read) {
+            // Consume credit only for the bytes that were read.
+            if let Some(used) = permits.split(read) {
                 used.forget();
             }
-            drop(allowed);
-            let message = said(v1::PipeData {
+            drop(permits);
+            let message = data_message(v1::PipeData {
                 pipe_id: self.id,
                 data: Bytes::copy_from_slice(&chunk[..read]),
                 ..v1::PipeData::default()
@@ -250,7 +252,7 @@ impl Way {
                 return;
             }
         }
-        let end = said(v1::PipeData {
+        let end = data_message(v1::PipeData {
             pipe_id: self.id,
             end: true,
             error,
@@ -259,13 +261,13 @@ impl Way {
         let _ = self.outbox.send(end).await;
     }
 
-    async fn take(
+    async fn copy_to_task(
         &self,
-        mut to: impl AsyncWrite + Unpin,
+        mut writer: impl AsyncWrite + Unpin,
         mut data: mpsc::UnboundedReceiver<Option<Bytes>>,
     ) {
         while let Some(Some(data)) = data.recv().await {
-            if to.write_all(&data).await.is_err() {
+            if writer.write_all(&data).await.is_err() {
                 return;
             }
             let credit = Kind::PipeCredit(v1::PipeCredit {
@@ -277,6 +279,6 @@ impl Way {
                 return;
             }
         }
-        let _ = to.shutdown().await;
+        let _ = writer.shutdown().await;
     }
 }

@@ -7,22 +7,22 @@ use std::path::Path;
 use berth_proto::v1::PipeError;
 use berth_types::JobId;
 
-use crate::attach::steps::Refusal;
-use crate::keeper::orphans::processes_of;
+use crate::attach::steps::AttachError;
+use crate::keeper::orphans::job_processes;
 
-/// State of a socket that listens, in `/proc/net/tcp`.
-const LISTENS: &str = "0A";
-/// Most ports that are named.
-const MAX_NAMED: usize = 10;
+/// The listening state, as `/proc/net/tcp` encodes it.
+const TCP_LISTEN: &str = "0A";
+const MAX_PORTS_IN_ERROR: usize = 10;
 
-/// Where a process of the job listens on this port. Nobody gets at the ports of others this way.
-pub(crate) fn find(
+/// Returns the address at which the job listens on `port`. Only the job's own sockets match, so other users' ports
+/// cannot be reached.
+pub(crate) fn find_listener(
     job: JobId,
     uid: Option<u32>,
     port: u16,
     tasks_dir: &Path,
-) -> Result<SocketAddr, Refusal> {
-    let listening = of_job(job, uid, tasks_dir);
+) -> Result<SocketAddr, AttachError> {
+    let listening = job_listeners(job, uid, tasks_dir);
     if let Some(address) = listening.iter().find(|address| address.port() == port) {
         let ip = match address.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -32,56 +32,58 @@ pub(crate) fn find(
         return Ok(SocketAddr::new(ip, port));
     }
     let ports: BTreeSet<u16> = listening.iter().map(SocketAddr::port).collect();
-    let ports: Vec<String> = ports.iter().take(MAX_NAMED).map(u16::to_string).collect();
+    let ports: Vec<String> = ports
+        .iter()
+        .take(MAX_PORTS_IN_ERROR)
+        .map(u16::to_string)
+        .collect();
     let others = match ports.is_empty() {
         true => "it listens on none yet".to_owned(),
         false => format!("it listens on {}", ports.join(", ")),
     };
     let text = format!("job {job} does not listen on port {port} on this node; {others}");
-    Err(Refusal::new(PipeError::NotFound, text))
+    Err(AttachError::new(PipeError::NotFound, text))
 }
 
-/// Where the processes of a job listen.
-pub(super) fn of_job(job: JobId, uid: Option<u32>, tasks_dir: &Path) -> Vec<SocketAddr> {
-    let own: BTreeSet<u64> = processes_of(job, uid, tasks_dir)
-        .flat_map(sockets_of)
+pub(super) fn job_listeners(job: JobId, uid: Option<u32>, tasks_dir: &Path) -> Vec<SocketAddr> {
+    let inodes: BTreeSet<u64> = job_processes(job, uid, tasks_dir)
+        .flat_map(socket_inodes)
         .collect();
-    let listening = listening()
+    let listening = listening_sockets()
         .into_iter()
-        .filter(|(socket, _)| own.contains(socket));
+        .filter(|(inode, _)| inodes.contains(inode));
     listening.map(|(_, address)| address).collect()
 }
 
-/// The numbers of a process's sockets.
-fn sockets_of(pid: u32) -> Vec<u64> {
+fn socket_inodes(pid: u32) -> Vec<u64> {
     let files = std::fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()
         .flatten();
-    let number = |file: std::fs::DirEntry| {
+    let inode = |file: std::fs::DirEntry| {
         let link = std::fs::read_link(file.path()).ok()?;
-        let number = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
-        number.parse().ok()
+        let inode = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
+        inode.parse().ok()
     };
-    files.flatten().filter_map(number).collect()
+    files.flatten().filter_map(inode).collect()
 }
 
-/// All sockets of this machine that listen, by their numbers.
-fn listening() -> BTreeMap<u64, SocketAddr> {
+/// All listening TCP sockets of this machine, by inode.
+fn listening_sockets() -> BTreeMap<u64, SocketAddr> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let texts = tables.map(|table| std::fs::read_to_string(table).unwrap_or_default());
     texts
         .iter()
         .flat_map(|text| text.lines().skip(1))
-        .filter_map(row)
+        .filter_map(parse_row)
         .collect()
 }
 
-fn row(line: &str) -> Option<(u64, SocketAddr)> {
+fn parse_row(line: &str) -> Option<(u64, SocketAddr)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
-    let (local, state, socket) = (fields.get(1)?, fields.get(3)?, fields.get(9)?);
-    let (ip, port) = local.split_once(':').filter(|_| *state == LISTENS)?;
+    let (local, state, inode) = (fields.get(1)?, fields.get(3)?, fields.get(9)?);
+    let (ip, port) = local.split_once(':').filter(|_| *state == TCP_LISTEN)?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    // Words of 32 bits as this machine has them in memory.
+    // The address is printed as 32-bit words in native byte order.
     let words = ip.as_bytes().chunks(8).map(|word| {
         let word = u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok()?;
         Some(word.to_ne_bytes())
@@ -91,7 +93,7 @@ fn row(line: &str) -> Option<(u64, SocketAddr)> {
         Ok(v4) => IpAddr::from(v4),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes.as_slice()).ok()?),
     };
-    Some((socket.parse().ok()?, SocketAddr::new(ip, port)))
+    Some((inode.parse().ok()?, SocketAddr::new(ip, port)))
 }
 
 #[cfg(test)]
@@ -99,15 +101,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_of_the_kernel_are_read() {
+    fn proc_net_tcp_rows_are_parsed() {
         let line = "   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000 0 4711 1 0 100 0 0 10 0";
-        let (socket, address) = row(line).unwrap();
+        let (inode, address) = parse_row(line).unwrap();
         assert_eq!(
-            (socket, address.to_string().as_str()),
+            (inode, address.to_string().as_str()),
             (4711, "127.0.0.1:8080")
         );
         let line = "   1: 00000000000000000000000001000000:0016 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12 1 0 100 0 0 10 0";
-        assert_eq!(row(line).unwrap().1.to_string(), "[::1]:22");
-        assert!(row(&line.replace(" 0A ", " 01 ")).is_none(), "connected");
+        assert_eq!(parse_row(line).unwrap().1.to_string(), "[::1]:22");
+        assert!(
+            parse_row(&line.replace(" 0A ", " 01 ")).is_none(),
+            "connected"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Connecting to the socket of a step host, which may just be starting. It lies in a directory of the task's account.
+//! Connects to the socket of a step host, which may still be starting. The socket's directory belongs to the task's
+//! account.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -14,17 +15,20 @@ use crate::layout::INPUT_SOCKET;
 
 /// How long a host may take until it listens.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// First and longest pause between two tries.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+/// Initial and maximum delay between attempts.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
-/// To a step of the account `uid`.
-pub(super) async fn step(socket: PathBuf, uid: Option<u32>) -> io::Result<UnixStream> {
+/// Connects to a step host that runs as `uid`.
+pub(super) async fn connect_step(socket: PathBuf, uid: Option<u32>) -> io::Result<UnixStream> {
     let connect = move || std::os::unix::net::UnixStream::connect(&socket);
-    reach(connect, uid, None).await
+    connect_with_retry(connect, uid, None).await
 }
 
-/// To the host of a task's standard input; `None` if that has ended.
-pub(super) async fn input(task_dir: PathBuf, uid: Option<u32>) -> io::Result<Option<UnixStream>> {
+/// Connects to the host of a task's standard input; `None` if it has exited.
+pub(super) async fn connect_stdin(
+    task_dir: PathBuf,
+    uid: Option<u32>,
+) -> io::Result<Option<UnixStream>> {
     let connect = move || {
         // The directory's own path may be too long for a socket.
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -32,26 +36,27 @@ pub(super) async fn input(task_dir: PathBuf, uid: Option<u32>) -> io::Result<Opt
         let short = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string());
         std::os::unix::net::UnixStream::connect(short.join(INPUT_SOCKET))
     };
-    match reach(connect, uid, Some(ErrorKind::ConnectionRefused)).await {
+    match connect_with_retry(connect, uid, Some(ErrorKind::ConnectionRefused)).await {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(None),
-        reached => reached.map(Some),
+        result => result.map(Some),
     }
 }
 
-/// A link in the account's directory may lead to a disk that hangs, or to anybody's socket.
-async fn reach(
+/// Connects on a blocking thread and verifies the peer's uid, because a symlink in the account's directory may lead to
+/// a hung disk or to another user's socket.
+async fn connect_with_retry(
     connect: impl Fn() -> io::Result<std::os::unix::net::UnixStream> + Clone + Send + 'static,
     uid: Option<u32>,
-    lasting: Option<ErrorKind>,
+    fatal_kind: Option<ErrorKind>,
 ) -> io::Result<UnixStream> {
-    let (deadline, mut pause) = (Instant::now() + START_TIMEOUT, PAUSE.0);
+    let (deadline, mut pause) = (Instant::now() + START_TIMEOUT, RETRY_DELAY.0);
     let stream = loop {
         match crate::blocking::spawn(connect.clone()).await? {
-            Err(error) if Some(error.kind()) != lasting && Instant::now() < deadline => {}
+            Err(error) if Some(error.kind()) != fatal_kind && Instant::now() < deadline => {}
             connected => break connected?,
         }
         sleep(pause).await;
-        pause = (pause * 5 / 4).min(PAUSE.1);
+        pause = (pause * 5 / 4).min(RETRY_DELAY.1);
     };
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;

@@ -1,6 +1,7 @@
-//! Steps: who may start one, with which GPUs, and how.
+//! Admits steps, allocates them a part of their task's resources, and builds their spawn requests.
 //!
-//! What a step has of its task's resources stands in a file beside its socket, `ID.gpus`, which goes with it: agents may end meanwhile.
+//! A step's allocation is stored in a claim file, `ID.gpus`, so that it survives agent restarts. The file is kept next
+//! to the step's socket, and is removed with it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,102 +12,110 @@ use std::time::Duration;
 
 use berth_proto::{step, v1};
 use berth_types::TaskKey;
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use crate::exec_setup::Entry;
-use crate::impersonate::read_plain;
+use crate::exec_setup::ExecSetup;
+use crate::impersonate::read_regular;
 use crate::keeper::protocol::SpawnRequest;
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 use crate::task::manifest::TaskManifest;
 
-/// One that does not listen yet is taken for alive for so long.
-const YOUNG: Duration = Duration::from_secs(5);
-/// The GPUs that a task sees.
-pub(super) const GPUS: &str = "CUDA_VISIBLE_DEVICES";
-/// Those of them that are its own.
-const OWN_GPUS: &str = "BERTH_GPUS";
+/// How long a new step counts as alive before its host has started.
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
+pub(super) const VISIBLE_GPUS_VAR: &str = "CUDA_VISIBLE_DEVICES";
+/// Lists the visible GPUs that are allocated to the task itself.
+const ASSIGNED_GPUS_VAR: &str = "BERTH_GPUS";
 
-/// Why something cannot be had.
+/// Why a caller cannot be connected to a task.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct AttachError {
     pub(crate) kind: v1::PipeError,
     pub(crate) text: String,
 }
 
-impl Refusal {
+impl AttachError {
     pub(crate) fn new(kind: v1::PipeError, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { kind, text }
     }
 }
 
-/// The task beside which a step is to run.
-pub(crate) struct Beside<'a> {
+/// The task within whose resources a step runs.
+pub(crate) struct ParentTask<'a> {
     pub(crate) key: TaskKey,
     pub(crate) manifest: &'a TaskManifest,
-    /// Its environment and working directory, or why it has none.
-    pub(crate) found: Result<(Vec<(String, String)>, String), Refusal>,
+    /// The task's environment and working directory.
+    pub(crate) inherited: Result<(Vec<(String, String)>, String), AttachError>,
 }
 
-/// A step to start beside a task; `None` if it is there. Called with the rights of the task's account.
-pub(crate) fn order(
-    layout: &Layout,
+/// Claims a step's resources and builds its spawn request; `None` if the step already exists. Must be called with the
+/// permissions of the task's account.
+pub(crate) fn spawn_request(
+    layout: &DataLayout,
     program: &Path,
     idle: Duration,
-    task: Beside<'_>,
-    wanted: &v1::StepOf,
-) -> Result<Option<SpawnRequest>, Refusal> {
+    task: ParentTask<'_>,
+    request: &v1::StepOf,
+) -> Result<Option<SpawnRequest>, AttachError> {
     use v1::PipeError::{Node, NotFound};
-    if !step::is_id(&wanted.id) {
-        return Err(Refusal::new(
+    if !step::is_valid_id(&request.id) {
+        return Err(AttachError::new(
             NotFound,
             "a step's id has nine letters or digits",
         ));
     }
-    let Beside {
+    let ParentTask {
         key,
         manifest,
-        found,
+        inherited,
     } = task;
     let (dir, socket) = (
-        layout.steps(manifest.uid()),
-        layout.step_socket(manifest.uid(), &wanted.id),
+        layout.steps_dir(manifest.uid()),
+        layout.step_socket(manifest.uid(), &request.id),
     );
     if socket.exists() {
         return Ok(None);
     }
-    if !wanted.start {
-        return Err(Refusal::new(NotFound, "it is over"));
+    if !request.start {
+        return Err(AttachError::new(NotFound, "it is over"));
     }
-    let (mut env, work_dir) = found?;
-    let taken = taken(&dir, key);
-    let millicpu = wanted.millicpu.unwrap_or(0);
-    taken.leaves_room(wanted)?;
-    let visible = env.iter_mut().find(|(name, _)| name == GPUS);
-    let mut own = String::new();
-    if let (Some(count), Some((_, visible))) = (wanted.gpus, visible) {
-        own = free_gpus(visible, &taken, count)?;
-        visible.clone_from(&own);
-        env.retain(|(name, _)| name != OWN_GPUS);
-        env.push((OWN_GPUS.to_owned(), own.clone()));
+    let (mut env, work_dir) = inherited?;
+    let claimed = read_claims(&dir, key);
+    let millicpu = request.millicpu.unwrap_or(0);
+    claimed.check_fits(request)?;
+    let visible = env.iter_mut().find(|(name, _)| name == VISIBLE_GPUS_VAR);
+    let mut assigned = String::new();
+    if let (Some(count), Some((_, visible))) = (request.gpus, visible) {
+        assigned = pick_free_gpus(visible, &claimed, count)?;
+        visible.clone_from(&assigned);
+        env.retain(|(name, _)| name != ASSIGNED_GPUS_VAR);
+        env.push((ASSIGNED_GPUS_VAR.to_owned(), assigned.clone()));
     }
     let failed = |error: std::io::Error| {
         let text = format!("cannot write to {}: {error}", dir.display());
-        Refusal::new(Node, text)
+        AttachError::new(Node, text)
     };
-    let mut file = create(&socket.with_extension("gpus")).map_err(failed)?;
-    write!(file, "{}{millicpu} {own} {}", mark(key), wanted.mem_bytes).map_err(failed)?;
+    let mut file = create_claim_file(&socket.with_extension("gpus")).map_err(failed)?;
+    write!(
+        file,
+        "{}{millicpu} {assigned} {}",
+        claim_header(key),
+        request.mem_bytes
+    )
+    .map_err(failed)?;
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
         args: host_args(&socket, idle),
         env,
-        entry: (manifest.account().is_some() || !manifest.entry.cpus.is_empty()).then(|| Entry {
-            work_dir: work_dir.clone(),
-            output: Some(["/dev/null"; 2].map(String::from)),
-            ..manifest.entry.clone()
+        entry: (manifest.account().is_some() || !manifest.entry.cpus.is_empty()).then(|| {
+            ExecSetup {
+                work_dir: work_dir.clone(),
+                output: Some(["/dev/null"; 2].map(String::from)),
+                ..manifest.entry.clone()
+            }
         }),
         work_dir,
         task_dir: String::new(),
@@ -122,8 +131,8 @@ fn host_args(socket: &Path, idle: Duration) -> Vec<String> {
     args.map(String::from).into()
 }
 
-/// The account may have put a link or a pipe there.
-fn create(path: &Path) -> std::io::Result<File> {
+/// Neither follows a symlink nor blocks on a pipe, since the user could have placed either at `path`.
+fn create_claim_file(path: &Path) -> std::io::Result<File> {
     File::options()
         .create(true)
         .write(true)
@@ -132,55 +141,60 @@ fn create(path: &Path) -> std::io::Result<File> {
         .open(path)
 }
 
-/// So many of the task's GPUs that no other step has.
-fn free_gpus(visible: &str, taken: &Taken, count: u32) -> Result<String, Refusal> {
+/// Picks `count` of the task's GPUs that no other step has claimed.
+fn pick_free_gpus(
+    visible: &str,
+    claimed: &ClaimedResources,
+    count: u32,
+) -> Result<String, AttachError> {
     let names: Vec<&str> = visible.split(',').filter(|name| !name.is_empty()).collect();
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     if names.len() < count {
         let text = format!(
             "the task has {}, and {count} are asked for",
-            counted(names.len(), "GPU")
+            pluralise(names.len(), "GPU")
         );
-        return Err(Refusal::new(v1::PipeError::NotFound, text));
+        return Err(AttachError::new(v1::PipeError::NotFound, text));
     }
-    let free = names.iter().filter(|name| !taken.gpus.contains(**name));
+    let free = names.iter().filter(|name| !claimed.gpus.contains(**name));
     let free: Vec<&str> = free.take(count).copied().collect();
     if free.len() < count {
         let text = "other steps have its GPUs";
-        return Err(Refusal::new(v1::PipeError::Busy, text));
+        return Err(AttachError::new(v1::PipeError::Busy, text));
     }
     Ok(free.join(","))
 }
 
-/// First line of the file that says what a step has.
-fn mark(key: TaskKey) -> String {
+/// The first line of a claim file, which identifies the parent task.
+fn claim_header(key: TaskKey) -> String {
     format!("{}/{}/{}\n", key.job, key.epoch, key.rank)
 }
 
-/// What steps have of a task.
+/// The resources of a task that its live steps have claimed.
 #[derive(Debug, Default)]
-struct Taken {
+struct ClaimedResources {
     gpus: BTreeSet<String>,
     millicpu: u32,
     mem_bytes: u64,
 }
 
-impl Taken {
-    fn leaves_room(&self, wanted: &v1::StepOf) -> Result<(), Refusal> {
-        let exceeds =
-            |taken: u64, more: u64, all: u64| more > 0 && taken.saturating_add(more) > all;
+impl ClaimedResources {
+    fn check_fits(&self, request: &v1::StepOf) -> Result<(), AttachError> {
+        let exceeds = |claimed: u64, requested: u64, total: u64| {
+            requested > 0 && claimed.saturating_add(requested) > total
+        };
         if exceeds(
             self.millicpu.into(),
-            wanted.millicpu.unwrap_or(0).into(),
-            wanted.task_millicpu.into(),
+            request.millicpu.unwrap_or(0).into(),
+            request.task_millicpu.into(),
         ) {
-            return Err(Refusal::new(
+            return Err(AttachError::new(
                 v1::PipeError::Busy,
                 "other steps have its CPUs",
             ));
         }
-        if exceeds(self.mem_bytes, wanted.mem_bytes, wanted.task_mem_bytes) {
-            return Err(Refusal::new(
+        if exceeds(self.mem_bytes, request.mem_bytes, request.task_mem_bytes) {
+            return Err(AttachError::new(
                 v1::PipeError::Busy,
                 "other steps have its memory",
             ));
@@ -189,64 +203,64 @@ impl Taken {
     }
 }
 
-fn taken(dir: &Path, key: TaskKey) -> Taken {
+fn read_claims(dir: &Path, key: TaskKey) -> ClaimedResources {
     let files = std::fs::read_dir(dir).into_iter().flatten();
-    let mut taken = Taken::default();
+    let mut claimed = ClaimedResources::default();
     for file in files.flatten().map(|file| file.path()) {
         if file.extension().is_none_or(|kind| kind != "gpus") {
             continue;
         }
-        let text = read_plain(&file, 64 << 10).unwrap_or_default();
+        let text = read_regular(&file, 64 << 10).unwrap_or_default();
         let parts = text
-            .strip_prefix(&mark(key))
+            .strip_prefix(&claim_header(key))
             .and_then(|text| text.split_once(' '));
-        let Some((millicpu, gpus)) = parts.filter(|_| is_alive(&file)) else {
+        let Some((millicpu, gpus)) = parts.filter(|_| retain_if_alive(&file)) else {
             continue;
         };
         // Older agents wrote no memory.
         let (gpus, mem_bytes) = gpus.split_once(' ').unwrap_or((gpus, "0"));
-        taken.mem_bytes = taken
+        claimed.mem_bytes = claimed
             .mem_bytes
             .saturating_add(mem_bytes.parse().unwrap_or(0));
         let gpus = gpus.split(',').filter(|name| !name.is_empty());
-        taken.gpus.extend(gpus.map(str::to_owned));
+        claimed.gpus.extend(gpus.map(str::to_owned));
         let millicpu = millicpu.parse().unwrap_or(0);
-        taken.millicpu = taken.millicpu.saturating_add(millicpu);
+        claimed.millicpu = claimed.millicpu.saturating_add(millicpu);
     }
-    taken
+    claimed
 }
 
-/// A step holds a lock on its file. One that was killed does not, and its files are removed.
-fn is_alive(file: &Path) -> bool {
-    // A sweep comes here as root, and the directory is a user's.
+/// Returns whether a step is alive, as shown by the lock on its claim file. Removes a dead step's files.
+fn retain_if_alive(file: &Path) -> bool {
+    // This may run as root, in a directory that a user controls.
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let Ok(open) = rustix::fs::open(file, flags, Mode::empty()) else {
         return false;
     };
     let is_held = flock(&open, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
-    if is_held || is_young(file) {
+    if is_held || is_recent(file) {
         return true;
     }
-    // Gone already is as good.
+    // The files may already be gone.
     let _ = std::fs::remove_file(file.with_extension(""));
     let _ = std::fs::remove_file(file);
     false
 }
 
-fn is_young(file: &Path) -> bool {
+fn is_recent(file: &Path) -> bool {
     let age = file
         .symlink_metadata()
         .and_then(|m| m.modified())
-        .map(|at| at.elapsed());
-    matches!(age, Ok(Ok(age)) if age < YOUNG)
+        .map(|modified| modified.elapsed());
+    matches!(age, Ok(Ok(age)) if age < STARTUP_GRACE)
 }
 
-/// Removes what killed steps have left.
-pub(crate) fn sweep(layout: &Layout) {
+/// Removes the files left by killed steps.
+pub(crate) fn remove_stale_claims(layout: &DataLayout) {
     use crate::task::directories::entries;
-    for file in entries(&layout.steps(None)).flat_map(|own| entries(&own).chain([own])) {
+    for file in entries(&layout.steps_dir(None)).flat_map(|dir| entries(&dir).chain([dir])) {
         if file.extension().is_some_and(|kind| kind == "gpus") {
-            is_alive(&file);
+            retain_if_alive(&file);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Where a pipe leads. A step that is not there yet is started. Everything here blocks.
+//! Resolves the destination of a pipe, starting the step if necessary. All functions here block.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,166 +11,167 @@ use berth_types::TaskKey;
 use rustix::fs::Access;
 
 use super::ports;
-use super::steps::{self, Beside, Refusal};
-use crate::daemon::event::{Event, EventSender};
-use crate::impersonate::acting;
-use crate::keeper::orphans::environment_of;
+use super::steps::{self, AttachError, ParentTask};
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::impersonate::as_account;
+use crate::keeper::orphans::task_environment;
 use crate::launch::container;
-use crate::launch::prepare::{Preparer, may};
+use crate::launch::prepare::{TaskPreparer, check_access};
 use crate::task::directories;
 use crate::task::manifest::TaskManifest;
 
-/// The other end of a pipe. Accounts are those that must be listening there.
+/// The destination of a pipe. A user id names the account that must be listening.
 #[derive(Debug)]
-pub(super) enum Target {
-    /// Its socket.
+pub(super) enum PipeTarget {
+    /// The step's socket.
     Step(PathBuf, Option<u32>),
-    /// The directory of the task that reads it.
+    /// Standard input, identified by the task's directory.
     Input(PathBuf, Option<u32>),
     Port(SocketAddr),
 }
 
 /// A caller's request, with what the event loop knew when it came.
 #[derive(Clone, Debug)]
-pub(crate) struct Lookup {
+pub(crate) struct TargetLookup {
     pub(crate) request: v1::OpenPipe,
-    /// The task's first process, if it runs.
+    /// The task's root process, if it is running.
     pub(crate) pid: Option<u32>,
-    pub(crate) preparer: Arc<Preparer>,
-    /// This binary.
+    pub(crate) preparer: Arc<TaskPreparer>,
+    /// Path of the agent's binary.
     pub(crate) program: PathBuf,
     pub(crate) terminal_idle: Duration,
     /// False for a keeper of an older version.
     pub(crate) keeper_starts_steps: bool,
-    pub(crate) out: EventSender,
+    pub(crate) events: EventSender,
 }
 
-fn not_found(text: &str) -> Refusal {
-    Refusal::new(PipeError::NotFound, text)
+fn not_found(text: &str) -> AttachError {
+    AttachError::new(PipeError::NotFound, text)
 }
 
-fn of_node(error: io::Error) -> Refusal {
+fn file_error(error: io::Error) -> AttachError {
     let text = format!("the task's files cannot be used: {error}");
-    Refusal::new(PipeError::Node, text)
+    AttachError::new(PipeError::Node, text)
 }
 
-impl Lookup {
+impl TargetLookup {
     pub(super) fn key(&self) -> Option<TaskKey> {
         TaskKey::try_from(self.request.key?).ok()
     }
 
-    pub(super) fn target(&self) -> Result<Target, Refusal> {
+    pub(super) fn resolve(&self) -> Result<PipeTarget, AttachError> {
         let layout = &self.preparer.layout;
         let key = self.key().ok_or_else(|| not_found("no task is named"))?;
-        let manifest = TaskManifest::of(layout, key).map_err(of_node)?;
+        let manifest = TaskManifest::load(layout, key).map_err(file_error)?;
         let uid = manifest.uid();
-        if self.preparer.accounts.are_separate() && uid.is_none() && self.pid.is_none() {
+        if self.preparer.accounts.is_per_user() && uid.is_none() && self.pid.is_none() {
             return Err(not_found("the task does not run here"));
         }
         let is_input = |id| manifest.input.as_ref().is_some_and(|input| input.id == id);
         match &self.request.target {
             Some(v1::open_pipe::Target::Port(port)) => {
                 let port = u16::try_from(*port).map_err(|_| not_found("there is no such port"))?;
-                ports::find(key.job, uid, port, &layout.tasks()).map(Target::Port)
+                ports::find_listener(key.job, uid, port, &layout.tasks_dir()).map(PipeTarget::Port)
             }
             Some(v1::open_pipe::Target::Step(step)) if is_input(step.id.as_str()) => {
-                Ok(Target::Input(layout.task_dir(key), uid))
+                Ok(PipeTarget::Input(layout.task_dir(key), uid))
             }
             Some(v1::open_pipe::Target::Step(step)) => {
                 self.start_step(key, &manifest, step)?;
-                Ok(Target::Step(layout.step_socket(uid, &step.id), uid))
+                Ok(PipeTarget::Step(layout.step_socket(uid, &step.id), uid))
             }
             None => Err(not_found("neither a step nor a port is named")),
         }
     }
 
-    /// Unless it is there.
+    /// Starts the step, unless it already exists.
     fn start_step(
         &self,
         key: TaskKey,
         manifest: &TaskManifest,
         step: &v1::StepOf,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AttachError> {
         let (layout, account) = (&self.preparer.layout, manifest.account());
-        directories::give(&layout.steps(manifest.uid()), account).map_err(of_node)?;
-        let task = Beside {
+        directories::create_owned(&layout.steps_dir(manifest.uid()), account)
+            .map_err(file_error)?;
+        let task = ParentTask {
             key,
             manifest,
-            found: self.inherited(key, manifest),
+            inherited: self.inherited_env(key, manifest),
         };
         let image = step
             .image
             .as_ref()
-            .filter(|_| step.start && task.found.is_ok());
+            .filter(|_| step.start && task.inherited.is_ok());
         let container = image
-            .map(|image| self.container_of(key, image, manifest))
+            .map(|image| self.step_container(key, image, manifest))
             .transpose()?;
         let visible = task
-            .found
+            .inherited
             .iter()
             .flat_map(|(env, _)| env)
-            .find(|(name, _)| name == steps::GPUS);
+            .find(|(name, _)| name == steps::VISIBLE_GPUS_VAR);
         let visible = visible.map(|(_, names)| names.clone()).unwrap_or_default();
-        let order = || steps::order(layout, &self.program, self.terminal_idle, task, step);
-        let Some(mut order) = acting(account, order).map_err(of_node)?? else {
+        let build = || steps::spawn_request(layout, &self.program, self.terminal_idle, task, step);
+        let Some(mut request) = as_account(account, build).map_err(file_error)?? else {
             return Ok(());
         };
-        if let Some(why) = self.refusal_of_step(manifest) {
-            return Err(Refusal::new(PipeError::Node, why));
+        if let Some(reason) = self.step_start_error(manifest) {
+            return Err(AttachError::new(PipeError::Node, reason));
         }
         if let Some(container) = container {
-            order.env = self
+            request.env = self
                 .preparer
-                .step_environment(&container, order.env, &visible);
+                .step_environment(&container, request.env, &visible);
         }
-        self.out.send(Event::StartStep(Box::new(order)));
+        self.events.send(AgentEvent::StartStep(Box::new(request)));
         Ok(())
     }
 
-    fn container_of(
+    fn step_container(
         &self,
         key: TaskKey,
         image: &v1::StepImage,
         manifest: &TaskManifest,
-    ) -> Result<container::Container, Refusal> {
+    ) -> Result<container::ContainerSpec, AttachError> {
         let found = self
             .preparer
             .step_container(key, image, manifest)
-            .map_err(|why| not_found(&why))?;
-        found.ok_or_else(|| Refusal::new(PipeError::Busy, "its image is being fetched"))
+            .map_err(|reason| not_found(&reason))?;
+        found.ok_or_else(|| AttachError::new(PipeError::Busy, "its image is being fetched"))
     }
 
-    /// What a step inherits of a running task: environment and working directory.
-    fn inherited(
+    /// The environment and working directory that a step inherits from a running task.
+    fn inherited_env(
         &self,
         key: TaskKey,
         manifest: &TaskManifest,
-    ) -> Result<(Vec<(String, String)>, String), Refusal> {
+    ) -> Result<(Vec<(String, String)>, String), AttachError> {
         let not_here = format!("task {} of job {} does not run here", key.rank, key.job);
         let pid = self.pid.ok_or_else(|| not_found(&not_here))?;
-        let of_image = |container| {
+        let from_image = |container| {
             let file = std::fs::read(self.preparer.image_env_file(key)).ok()?;
             let mut env: Vec<_> = serde_json::from_slice(&file).ok()?;
             let container = serde_json::to_string(container).ok()?;
-            env.push((container::TOLD.to_owned(), container));
+            env.push((container::CONTAINER_VARIABLE.to_owned(), container));
             Some((env, manifest.entry.work_dir.clone()))
         };
-        let root = self.preparer.accounts.are_separate().then_some(0);
-        let tasks = self.preparer.layout.tasks();
+        let root = self.preparer.accounts.is_per_user().then_some(0);
+        let tasks = self.preparer.layout.tasks_dir();
         let found = match &manifest.container {
-            Some(container) => of_image(container),
-            // A process that is in the middle of an exec has none.
+            Some(container) => from_image(container),
+            // Retry, because a process has no environment in the middle of an exec.
             None => [0, 2, 10, 50, 200].into_iter().find_map(|pause_ms| {
                 std::thread::sleep(Duration::from_millis(pause_ms));
-                environment_of(pid, key, manifest.uid().or(root), &tasks)
+                task_environment(pid, key, manifest.uid().or(root), &tasks)
             }),
         };
-        let unread = "the environment of its first process cannot be read";
-        found.ok_or_else(|| Refusal::new(PipeError::Node, unread))
+        let unreadable = "the environment of its first process cannot be read";
+        found.ok_or_else(|| AttachError::new(PipeError::Node, unreadable))
     }
 
-    /// Why no step can start beside a task.
-    fn refusal_of_step(&self, manifest: &TaskManifest) -> Option<String> {
+    /// Returns the reason, if any, why no step can start in this task.
+    fn step_start_error(&self, manifest: &TaskManifest) -> Option<String> {
         if !self.keeper_starts_steps {
             let text = "tasks of this node run under a keeper of an older version: once none runs there, restart \
                         it with `berth-agent keeper-stop`";
@@ -178,9 +179,11 @@ impl Lookup {
         }
         let program = self.program.display().to_string();
         let account = manifest.account()?;
-        let may_run = acting(Some(account), || may(&program, Access::EXEC_OK)).flatten();
-        let closed = |error| format!("accounts cannot run {program}, which holds steps: {error}");
-        let locked = self.preparer.accounts.refusal_of(account);
-        locked.or_else(|| may_run.err().map(closed))
+        let may_run =
+            as_account(Some(account), || check_access(&program, Access::EXEC_OK)).flatten();
+        let not_executable =
+            |error| format!("accounts cannot run {program}, which holds steps: {error}");
+        let locked = self.preparer.accounts.refusal_reason(account);
+        locked.or_else(|| may_run.err().map(not_executable))
     }
 }

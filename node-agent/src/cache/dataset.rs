@@ -5,138 +5,153 @@ use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use berth_agent_core::PrepareFault;
+use berth_agent_core::PrepareError;
 
 use super::NodeCache;
-use super::store::{Turn, of_disk};
-use super::version::{MAX_COMPARED, Version};
-use crate::impersonate::acting;
+use super::store::{ItemGuard, disk_error};
+use super::version::{DatasetVersion, MAX_SCANNED_ENTRIES};
+use crate::impersonate::as_account;
 use crate::task::directories::{self, set_mode};
 
-/// Begins the name of a dataset in the store.
+/// Prefix of a dataset's name in the cache.
 pub(super) const PREFIX: &str = "dataset:";
 
-/// Stands between its source and its version there, if it has one.
-const VERSION: char = '\0';
+/// Separates the source from the optional version in a dataset's name.
+const VERSION_SEPARATOR: char = '\0';
 
-/// The source of the dataset with this name in the store.
+/// Extracts the source from a dataset's name in the cache.
 pub(super) fn source_of(name: &str) -> Option<&str> {
-    name.strip_prefix(PREFIX)?.split(VERSION).next()
+    name.strip_prefix(PREFIX)?.split(VERSION_SEPARATOR).next()
 }
 
 impl NodeCache {
-    /// Where a dataset lies, for as long as the task mount lasts; and what to say if the source may have changed since it came.
+    /// Returns a dataset's path, fetching it if needed, and a warning if the cached copy may be stale. The path is
+    /// valid for as long as `task_mount` exists.
     pub(crate) fn dataset(
         &self,
         source: &str,
         task_mount: &Path,
-    ) -> Result<(PathBuf, Option<String>), PrepareFault> {
-        let look = || {
-            acting(self.account.as_ref(), || {
-                Version::of(source.as_ref(), MAX_COMPARED)
+    ) -> Result<(PathBuf, Option<String>), PrepareError> {
+        let read_version = || {
+            as_account(self.fetch_account.as_ref(), || {
+                DatasetVersion::scan(source.as_ref(), MAX_SCANNED_ENTRIES)
             })
         };
         let version = source
             .starts_with('/')
-            .then(look)
-            .and_then(|found| found.flatten().ok());
+            .then(read_version)
+            .and_then(|result| result.flatten().ok());
         let name = match &version {
-            Some(version) => format!("{PREFIX}{source}{VERSION}{}", version.stamp),
+            Some(version) => format!("{PREFIX}{source}{VERSION_SEPARATOR}{}", version.fingerprint),
             None => {
-                let mut names = self.items.list().into_iter().map(|item| item.name);
-                let last = names.find(|name| source_of(name) == Some(source));
-                last.unwrap_or_else(|| format!("{PREFIX}{source}"))
+                let mut names = self.store.list().into_iter().map(|item| item.name);
+                let cached = names.find(|name| source_of(name) == Some(source));
+                cached.unwrap_or_else(|| format!("{PREFIX}{source}"))
             }
         };
-        let turn = self.items.turn_while(name, || is_wanted(task_mount))?;
-        let mut doubt = None;
-        if turn.is_here() {
-            doubt = doubt_of(&turn.path(), version.as_ref());
+        let entry = self
+            .store
+            .lock_item_while(name, || check_task_alive(task_mount))?;
+        let mut warning = None;
+        if entry.touch_if_present() {
+            warning = staleness_warning(&entry.path(), version.as_ref());
         } else {
-            self.fetch(source, &turn, task_mount)?;
-            // A URL may have a token.
-            tracing::info!(id = turn.id, "a dataset was fetched");
+            self.fetch(source, &entry, task_mount)?;
+            // Do not log the source: a URL may contain a token.
+            tracing::info!(id = entry.id, "a dataset was fetched");
         }
-        let link = task_mount.join(&turn.id);
+        let link = task_mount.join(&entry.id);
         if !link.exists() {
-            symlink(turn.path(), link).map_err(of_disk)?;
+            symlink(entry.path(), link).map_err(disk_error)?;
         }
-        Ok((turn.path(), doubt))
+        Ok((entry.path(), warning))
     }
 
-    fn fetch(&self, source: &str, turn: &Turn<'_>, task_mount: &Path) -> Result<(), PrepareFault> {
-        let program = self
-            .keys
-            .fetch_dataset
-            .as_ref()
-            .ok_or_else(|| PrepareFault::of_node("this node has no `store.fetch_dataset`"))?;
-        let scratch = self.items.scratch()?;
+    fn fetch(
+        &self,
+        source: &str,
+        entry: &ItemGuard<'_>,
+        task_mount: &Path,
+    ) -> Result<(), PrepareError> {
+        let program =
+            self.config.fetch_dataset.as_ref().ok_or_else(|| {
+                PrepareError::node_error("this node has no `store.fetch_dataset`")
+            })?;
+        let scratch = self.store.temp_dir()?;
         let dir = scratch.path().join("data");
-        std::fs::create_dir(&dir).map_err(of_disk)?;
+        std::fs::create_dir(&dir).map_err(disk_error)?;
         let mut command = Self::command(program, scratch.path());
         command
             .arg(source)
             .arg(&dir)
-            .env("BERTH_STORE_BYTES", self.keys.size_bytes.to_string());
+            .env("BERTH_STORE_BYTES", self.config.size_bytes.to_string());
         let check = || {
             let mut bytes = 0;
-            // Files may go while they are counted.
-            let _ = directories::walk(&dir, &mut |_, found| {
-                bytes += found.blocks() * 512;
+            // Files may disappear during the walk.
+            let _ = directories::walk(&dir, &mut |_, metadata| {
+                bytes += metadata.blocks() * 512;
                 Ok(())
             });
-            is_wanted(task_mount).and(self.items.check_size(bytes))
+            check_task_alive(task_mount).and(self.store.check_size(bytes))
         };
-        let kept = self
-            .run_as(self.account.as_ref(), command, (scratch.path(), ""), &check)
+        let stored = self
+            .run_as(
+                self.fetch_account.as_ref(),
+                command,
+                (scratch.path(), ""),
+                &check,
+            )
             .and_then(|_| {
-                let bytes = seal(scratch.path(), &dir).map_err(of_disk)?;
-                turn.keep(&dir, String::new(), bytes)?;
-                set_mode(&turn.path(), 0o555).map_err(of_disk)
+                let bytes = seal(scratch.path(), &dir).map_err(disk_error)?;
+                entry.commit(&dir, String::new(), bytes)?;
+                set_mode(&entry.path(), 0o555).map_err(disk_error)
             });
-        // It may have read-only directories. What is left goes at the next start.
+        // The scratch tree may contain read-only directories. Leftovers are removed at the next start.
         let _ = directories::remove(scratch.path());
-        kept
+        stored
     }
 }
 
-/// What to say of a copy that was not compared with all of its source.
-fn doubt_of(copy: &Path, source: Option<&Version>) -> Option<String> {
+/// Returns a warning unless the copy was compared with its whole source.
+fn staleness_warning(copy: &Path, source: Option<&DatasetVersion>) -> Option<String> {
     let compared = match source {
-        Some(version) if version.is_whole => return None,
-        Some(_) => format!("of which only {MAX_COMPARED} files were compared with the source"),
+        Some(version) if version.is_complete => return None,
+        Some(_) => {
+            format!("of which only {MAX_SCANNED_ENTRIES} files were compared with the source")
+        }
         None => "which cannot be compared with the source".to_owned(),
     };
-    let made = UNIX_EPOCH + Duration::from_secs(copy.metadata().ok()?.ctime().try_into().ok()?);
-    let made = humantime::format_rfc3339_seconds(made);
+    let fetched_at =
+        UNIX_EPOCH + Duration::from_secs(copy.metadata().ok()?.ctime().try_into().ok()?);
+    let fetched_at = humantime::format_rfc3339_seconds(fetched_at);
     Some(format!(
-        "is this node's copy of {made}, {compared}; give a new version a new name"
+        "is this node's copy of {fetched_at}, {compared}; give a new version a new name"
     ))
 }
 
-/// A task mount ends with its task.
-fn is_wanted(task_mount: &Path) -> Result<(), PrepareFault> {
+/// Fails once the task has ended, which removes its mount.
+fn check_task_alive(task_mount: &Path) -> Result<(), PrepareError> {
     task_mount
         .metadata()
         .map(drop)
-        .map_err(|_| PrepareFault::of_job("its task has ended"))
+        .map_err(|_| PrepareError::job_error("its task has ended"))
 }
 
-/// Makes a tree the agent's, read-only and durable. Returns its size.
+/// Makes a tree agent-owned, read-only and durable. Returns its size in bytes.
 fn seal(scratch: &Path, dir: &Path) -> std::io::Result<u64> {
-    let (own, mut bytes) = (Some(rustix::process::geteuid().as_raw()), 0);
-    lchown(scratch, own, None)?;
+    let (agent_uid, mut bytes) = (Some(rustix::process::geteuid().as_raw()), 0);
+    lchown(scratch, agent_uid, None)?;
     if !dir.symlink_metadata()?.is_dir() {
         return Err(std::io::ErrorKind::NotADirectory.into());
     }
-    directories::walk(dir, &mut |path, found| {
-        bytes += found.blocks() * 512;
-        lchown(path, own, None)?;
-        match found {
-            _ if found.is_symlink() => Ok(()),
-            // It has yet to be moved.
+    directories::walk(dir, &mut |path, metadata| {
+        bytes += metadata.blocks() * 512;
+        lchown(path, agent_uid, None)?;
+        match metadata {
+            _ if metadata.is_symlink() => Ok(()),
+            // The root must stay writable until it has been moved.
             _ if path == dir => set_mode(path, 0o755),
-            _ if found.is_dir() || found.mode() & 0o100 != 0 => set_mode(path, 0o555),
+            _ if metadata.is_dir() || metadata.mode() & 0o100 != 0 => set_mode(path, 0o555),
             _ => set_mode(path, 0o444),
         }
     })?;

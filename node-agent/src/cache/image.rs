@@ -1,4 +1,5 @@
-//! Images: pinned with a user's rights when a job is imported, and got by what they are pinned to on each node.
+//! Container images. An import pins an image with the user's permissions, and each node then fetches it by the pinned
+//! reference.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,170 +8,187 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
-use berth_agent_core::PrepareFault;
+use berth_agent_core::PrepareError;
 use berth_proto::channel::is_loopback;
-use berth_types::image::Reference;
-use berth_types::{Account, ImageSource};
+use berth_types::image::ImageReference;
+use berth_types::{ImageSource, UnixAccount};
 use serde_json::json;
 
-use super::store::{Turn, of_disk};
+use super::store::{ItemGuard, disk_error};
 use super::{NodeCache, registry};
 use crate::checkpoint::files;
-use crate::impersonate::{acting, open_plain};
-use crate::launch::container::{Kind, Runtime};
+use crate::impersonate::{as_account, open_regular};
+use crate::launch::container::{ContainerRuntime, RuntimeKind};
 
-/// By who has read the file, and its device, inode, size and time of change.
-pub(super) type Hashes = BTreeMap<(Option<u32>, [u64; 3], [i64; 2]), String>;
+/// SHA-256 of image files, keyed by the reader's uid and the file's device, inode, size and change time.
+pub(super) type ImageHashCache = BTreeMap<(Option<u32>, [u64; 3], [i64; 2]), String>;
 const MAX_HASHES: usize = 1_000;
 
-/// What a runtime's image files are called, and what stands where in them.
-fn format_of(kind: Kind) -> (&'static str, usize, &'static [u8]) {
+/// Returns the name, magic offset and magic bytes of a runtime's image format.
+fn image_format(kind: RuntimeKind) -> (&'static str, usize, &'static [u8]) {
     match kind {
-        Kind::Apptainer => ("sif", 32, b"SIF_MAGIC"),
-        Kind::Podman => ("oci-archive", 257, b"ustar"),
-        Kind::Enroot => ("sqsh", 0, b"hsqs"),
+        RuntimeKind::Apptainer => ("sif", 32, b"SIF_MAGIC"),
+        RuntimeKind::Podman => ("oci-archive", 257, b"ustar"),
+        RuntimeKind::Enroot => ("sqsh", 0, b"hsqs"),
     }
 }
 
-/// How long an image file is by its header, to tell one whose copy has broken off.
-fn stated_bytes(kind: Kind, file: &File) -> Option<u64> {
-    let number = |at| {
+/// The file size according to the image's header, to detect a truncated copy.
+fn declared_size(kind: RuntimeKind, file: &File) -> Option<u64> {
+    let read_u64 = |offset| {
         let mut bytes = [0; 8];
-        file.read_exact_at(&mut bytes, at).ok()?;
+        file.read_exact_at(&mut bytes, offset).ok()?;
         Some(u64::from_le_bytes(bytes))
     };
     match kind {
         // Offset and size of the data.
-        Kind::Apptainer => number(112)?.checked_add(number(120)?),
-        Kind::Enroot => number(40),
-        Kind::Podman => None,
+        RuntimeKind::Apptainer => read_u64(112)?.checked_add(read_u64(120)?),
+        RuntimeKind::Enroot => read_u64(40),
+        RuntimeKind::Podman => None,
     }
 }
 
-fn open_as(account: Option<&Account>, path: &str) -> Result<File, PrepareFault> {
-    acting(account, || open_plain(path.as_ref()))
+fn open_as(account: Option<&UnixAccount>, path: &str) -> Result<File, PrepareError> {
+    as_account(account, || open_regular(path.as_ref()))
         .flatten()
-        .map_err(PrepareFault::of_job)
+        .map_err(PrepareError::job_error)
 }
 
 impl NodeCache {
-    pub(crate) fn runtime(&self) -> Result<&Runtime, PrepareFault> {
-        self.keys
+    pub(crate) fn runtime(&self) -> Result<&ContainerRuntime, PrepareError> {
+        self.config
             .runtime
             .as_ref()
-            .ok_or_else(|| PrepareFault::of_node("this node has no container runtime"))
+            .ok_or_else(|| PrepareError::node_error("this node has no container runtime"))
     }
 
-    /// Brings an image into the cluster. Returns what it is pinned to.
+    /// Imports an image into the cluster, and returns its pinned reference.
     pub(crate) fn import(
         &self,
         source: &str,
-        account: Option<&Account>,
-    ) -> Result<String, PrepareFault> {
+        account: Option<&UnixAccount>,
+    ) -> Result<String, PrepareError> {
         let pinned = match ImageSource::parse(source) {
             Some(ImageSource::Registry(image)) => self
-                .resolve(&image, registry::login(&image.registry, account).as_deref())?
+                .resolve_digest(
+                    &image,
+                    registry::find_credentials(&image.registry, account).as_deref(),
+                )?
                 .to_string(),
             Some(ImageSource::Path(path))
-                if !acting(account, || Path::new(path).is_dir()).unwrap_or(false) =>
+                if !as_account(account, || Path::new(path).is_dir()).unwrap_or(false) =>
             {
-                format!("sha256:{}", self.hash_of(path, account)?)
+                format!("sha256:{}", self.hash_image_file(path, account)?)
             }
             _ => source.to_owned(),
         };
-        self.get(source, &pinned, account)?;
+        self.get_or_fetch(source, &pinned, account)?;
         Ok(pinned)
     }
 
-    /// The image's file in a task's task mount; `None` for a directory, which is used where it is.
+    /// Links the image file into `task_mount` and returns its path. `None` for a directory image, which is used in
+    /// place.
     pub(crate) fn image(
         &self,
         source: &str,
         pinned: &str,
-        account: Option<&Account>,
+        account: Option<&UnixAccount>,
         task_mount: &Path,
-    ) -> Result<Option<PathBuf>, PrepareFault> {
-        let Some(turn) = self.get(source, pinned, account)? else {
+    ) -> Result<Option<PathBuf>, PrepareError> {
+        let Some(entry) = self.get_or_fetch(source, pinned, account)? else {
             return Ok(None);
         };
-        let link = task_mount.join(&turn.id);
-        std::fs::hard_link(turn.path(), &link).map_err(of_disk)?;
+        let link = task_mount.join(&entry.id);
+        std::fs::hard_link(entry.path(), &link).map_err(disk_error)?;
         Ok(Some(link))
     }
 
-    fn get(
+    fn get_or_fetch(
         &self,
         source: &str,
         pinned: &str,
-        account: Option<&Account>,
-    ) -> Result<Option<Turn<'_>>, PrepareFault> {
-        match ImageSource::parse(pinned).ok_or_else(|| PrepareFault::of_job("it names no image"))? {
+        account: Option<&UnixAccount>,
+    ) -> Result<Option<ItemGuard<'_>>, PrepareError> {
+        match ImageSource::parse(pinned)
+            .ok_or_else(|| PrepareError::job_error("it names no image"))?
+        {
             ImageSource::Registry(image) => {
                 let name = format!(
                     "{}:{}:{image}",
-                    format_of(self.runtime()?.kind).0,
+                    image_format(self.runtime()?.kind).0,
                     std::env::consts::ARCH
                 );
-                self.obtain(name, None, |to| self.pull(&image, account, to))
+                self.obtain_item(name, None, |dest| self.pull(&image, account, dest))
                     .map(Some)
             }
             ImageSource::Digest(sha256) => {
-                let copy = |to: &Path| {
+                let copy = |dest: &Path| {
                     if source == pinned {
-                        return Err(PrepareFault::of_node(
+                        return Err(PrepareError::node_error(
                             "no node has an image file with this digest; name the file, or docker://REPOSITORY@DIGEST",
                         ));
                     }
                     let file = open_as(account, source)?;
-                    let bytes = file.metadata().map_err(PrepareFault::of_job)?.len();
-                    self.items.make_room(bytes, bytes)?;
-                    File::create(to)
-                        .and_then(|mut to| std::io::copy(&mut file.take(bytes), &mut to))
+                    let bytes = file.metadata().map_err(PrepareError::job_error)?.len();
+                    self.store.evict_to_fit(bytes, bytes)?;
+                    File::create(dest)
+                        .and_then(|mut dest| std::io::copy(&mut file.take(bytes), &mut dest))
                         .map(drop)
-                        .map_err(of_disk)
+                        .map_err(disk_error)
                 };
-                self.obtain(format!("image:{sha256}"), Some(sha256), copy)
+                self.obtain_item(format!("image:{sha256}"), Some(sha256), copy)
                     .map(Some)
             }
             ImageSource::Path(dir) => {
                 let shell =
-                    acting(account, || Path::new(dir).join("bin/sh").symlink_metadata()).flatten();
+                    as_account(account, || Path::new(dir).join("bin/sh").symlink_metadata())
+                        .flatten();
                 shell.map(|_| None).map_err(|error| {
-                    PrepareFault::of_job(format!("it is no root file system with bin/sh: {error}"))
+                    PrepareError::job_error(format!(
+                        "it is no root file system with bin/sh: {error}"
+                    ))
                 })
             }
         }
     }
 
-    fn hash_of(&self, path: &str, account: Option<&Account>) -> Result<String, PrepareFault> {
+    fn hash_image_file(
+        &self,
+        path: &str,
+        account: Option<&UnixAccount>,
+    ) -> Result<String, PrepareError> {
         let file = open_as(account, path)?;
-        let (format, at, magic) = format_of(self.runtime()?.kind);
-        let mut found = vec![0; magic.len()];
-        if file.read_exact_at(&mut found, at as u64).is_err() || found != magic {
-            return Err(PrepareFault::of_node(format!(
+        let (format, offset, magic) = image_format(self.runtime()?.kind);
+        let mut header = vec![0; magic.len()];
+        if file.read_exact_at(&mut header, offset as u64).is_err() || header != magic {
+            return Err(PrepareError::node_error(format!(
                 "it is no image in the format of this node's runtime ({format})"
             )));
         }
-        let found = file.metadata().map_err(PrepareFault::of_job)?;
-        if let Some(stated) =
-            stated_bytes(self.runtime()?.kind, &file).filter(|bytes| *bytes > found.len())
+        let metadata = file.metadata().map_err(PrepareError::job_error)?;
+        if let Some(declared) =
+            declared_size(self.runtime()?.kind, &file).filter(|bytes| *bytes > metadata.len())
         {
-            return Err(PrepareFault::of_job(format!(
-                "it has {} of its {stated} bytes: copy or build it again",
-                found.len()
+            return Err(PrepareError::job_error(format!(
+                "it has {} of its {declared} bytes: copy or build it again",
+                metadata.len()
             )));
         }
-        self.items.check_size(found.len())?;
+        self.store.check_size(metadata.len())?;
         let key = (
             account.map(|account| account.uid),
-            [found.dev(), found.ino(), found.len()],
-            [found.ctime(), found.ctime_nsec()],
+            [metadata.dev(), metadata.ino(), metadata.len()],
+            [metadata.ctime(), metadata.ctime_nsec()],
         );
-        let hashes = || self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = hashes().get(&key) {
-            return Ok(known.clone());
+        let hashes = || {
+            self.image_hashes
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        if let Some(cached) = hashes().get(&key) {
+            return Ok(cached.clone());
         }
-        let sha256 = files::digest(&file).map_err(PrepareFault::of_job)?;
+        let sha256 = files::digest(&file).map_err(PrepareError::job_error)?;
         let mut hashes = hashes();
         if hashes.len() >= MAX_HASHES {
             hashes.clear();
@@ -181,50 +199,53 @@ impl NodeCache {
 
     fn pull(
         &self,
-        image: &Reference,
-        account: Option<&Account>,
-        to: &Path,
-    ) -> Result<(), PrepareFault> {
-        let (runtime, scratch) = (self.runtime()?, self.items.scratch()?);
-        let (dir, is_plain) = (scratch.path(), is_loopback(&image.registry));
-        let logins = logins(&image.registry, registry::login(&image.registry, account));
-        std::fs::write(dir.join("logins"), logins.to_string()).map_err(of_disk)?;
+        image: &ImageReference,
+        account: Option<&UnixAccount>,
+        dest: &Path,
+    ) -> Result<(), PrepareError> {
+        let (runtime, scratch) = (self.runtime()?, self.store.temp_dir()?);
+        let (dir, use_http) = (scratch.path(), is_loopback(&image.registry));
+        let logins = auth_file(
+            &image.registry,
+            registry::find_credentials(&image.registry, account),
+        );
+        std::fs::write(dir.join("logins"), logins.to_string()).map_err(disk_error)?;
         let mut pull = Self::command(&runtime.program, dir);
         match runtime.kind {
-            Kind::Apptainer => {
+            RuntimeKind::Apptainer => {
                 pull.args(["--silent", "pull", "--disable-cache", "--authfile=logins"])
-                    .args(is_plain.then_some("--no-https"));
+                    .args(use_http.then_some("--no-https"));
                 pull.args(["image", &image.to_string()])
                     .env("APPTAINER_CONFIGDIR", dir);
             }
-            Kind::Podman => {
+            RuntimeKind::Podman => {
                 pull = Self::command("skopeo", dir);
                 pull.arg("--tmpdir")
                     .arg(dir)
                     .args(["copy", "--quiet", "--authfile=logins"])
-                    .args(is_plain.then_some("--src-tls-verify=false"));
+                    .args(use_http.then_some("--src-tls-verify=false"));
                 pull.args([&image.to_string(), "oci-archive:image"]);
             }
-            Kind::Enroot => {
+            RuntimeKind::Enroot => {
                 let source = format!(
                     "docker://{}#{}:{}",
-                    registry::host_of(image),
+                    registry::api_host(image),
                     image.repository,
                     image.version
                 );
                 pull.args(["import", "--output", "image", &source])
-                    .envs(is_plain.then_some(("ENROOT_ALLOW_HTTP", "y")));
+                    .envs(use_http.then_some(("ENROOT_ALLOW_HTTP", "y")));
                 pull.envs(
                     ["RUNTIME", "CACHE", "DATA", "TEMP"]
                         .map(|kind| (format!("ENROOT_{kind}_PATH"), dir)),
                 );
             }
         }
-        pull.env("PATH", runtime.path());
-        self.run(pull, dir, "")?;
-        std::fs::rename(dir.join("image"), to).map_err(of_disk)?;
-        match to.is_symlink() {
-            true => Err(PrepareFault::of_job(
+        pull.env("PATH", runtime.search_path());
+        self.run_as_puller(pull, dir, "")?;
+        std::fs::rename(dir.join("image"), dest).map_err(disk_error)?;
+        match dest.is_symlink() {
+            true => Err(PrepareError::job_error(
                 "the pull has left a link, and no image",
             )),
             false => Ok(()),
@@ -232,11 +253,11 @@ impl NodeCache {
     }
 }
 
-/// A file of logins as Docker writes it.
-fn logins(registry: &str, login: Option<String>) -> serde_json::Value {
+/// Builds a registry credentials file in Docker's format.
+fn auth_file(registry: &str, login: Option<String>) -> serde_json::Value {
     // Apptainer looks for Docker Hub under its old name.
-    let old = (registry == "docker.io").then_some("https://index.docker.io/v1/");
-    let names = [registry].into_iter().chain(old);
+    let legacy_name = (registry == "docker.io").then_some("https://index.docker.io/v1/");
+    let names = [registry].into_iter().chain(legacy_name);
     let auths =
         names.filter_map(|name| Some((name.to_owned(), json!({ "auth": login.as_ref()? }))));
     json!({ "auths": serde_json::Map::from_iter(auths) })
@@ -247,9 +268,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_hub_has_its_login_under_both_names() {
+    fn docker_hub_login_is_listed_under_both_names() {
         let auths = |registry, login: Option<&str>| {
-            logins(registry, login.map(String::from))["auths"].clone()
+            auth_file(registry, login.map(String::from))["auths"].clone()
         };
         let login = json!({ "auth": "x" });
         let both = json!({ "docker.io": login, "https://index.docker.io/v1/": login });

@@ -1,4 +1,5 @@
-//! The node cache: uploads, images and datasets, each got once and kept in a bounded store. Everything here blocks.
+//! The node cache: fetches uploads, images and datasets once, and keeps them in a bounded store. All I/O here is
+//! blocking.
 //!
 //! ```text
 //! in the store? --no--> leader: who has it? --a node--> copied from there, checked by its hash
@@ -18,80 +19,86 @@ mod version;
 use std::sync::{Arc, Mutex};
 
 use berth_proto::v1;
-use berth_types::Account;
+use berth_types::UnixAccount;
 use tokio::sync::watch;
 
-use crate::checkpoint::copies::Copies;
-use crate::config::{Config, StoreKeys};
-pub(crate) use store::Items;
+use crate::checkpoint::copies::CheckpointCopier;
+use crate::config::{CacheConfig, DaemonConfig};
+pub(crate) use store::CacheStore;
 
-/// The package makes this account.
-const PULLER: &str = "berth-pull";
+/// Created when Berth's package is installed.
+const PULL_ACCOUNT: &str = "berth-pull";
 
-/// This node's way to them.
+/// Fetches uploads, images and datasets into this node's store.
 #[derive(Debug)]
 pub(crate) struct NodeCache {
-    pub(crate) items: Arc<Items>,
-    pub(crate) keys: StoreKeys,
-    /// Where the agent's stream goes.
+    pub(crate) store: Arc<CacheStore>,
+    pub(crate) config: CacheConfig,
+    /// Address of the master that the agent is connected to.
     pub(crate) leader: watch::Sender<String>,
     node: String,
-    /// Has the connections between nodes.
-    copies: Arc<Copies>,
-    /// Fetches datasets: no user, who could change what others get, and not root. `None` is the agent.
-    account: Option<Account>,
-    /// Pulls images, with logins that no fetch may read.
-    puller: Option<Account>,
-    /// Hashes of image files that were read before.
-    hashes: Mutex<image::Hashes>,
+    /// Provides the runtime and dialler for node-to-node connections.
+    copies: Arc<CheckpointCopier>,
+    /// The account that fetches datasets: neither root nor a user, who could tamper with what others get. `None` means
+    /// the agent's account.
+    fetch_account: Option<UnixAccount>,
+    /// The account that pulls images, with registry credentials that dataset fetches must not read.
+    pull_account: Option<UnixAccount>,
+    /// Cached hashes of image files.
+    image_hashes: Mutex<image::ImageHashCache>,
 }
 
 impl NodeCache {
     pub(crate) fn new(
-        config: &Config,
-        items: Arc<Items>,
-        copies: Arc<Copies>,
-        separate: bool,
+        config: &DaemonConfig,
+        store: Arc<CacheStore>,
+        copies: Arc<CheckpointCopier>,
+        separate_accounts: bool,
     ) -> std::io::Result<Self> {
-        let keys = config.store.clone();
-        let needs_account = separate && (keys.runtime.is_some() || keys.fetch_dataset.is_some());
-        let missing = || std::io::Error::other(format!("there is no account `{}`", keys.account));
-        let account = needs_account
-            .then(|| berth_accounts::by_name(&keys.account)?.ok_or_else(missing))
+        let store_config = config.store.clone();
+        let needs_account = separate_accounts
+            && (store_config.runtime.is_some() || store_config.fetch_dataset.is_some());
+        let missing =
+            || std::io::Error::other(format!("there is no account `{}`", store_config.account));
+        let fetch_account = needs_account
+            .then(|| berth_accounts::lookup_by_name(&store_config.account)?.ok_or_else(missing))
             .transpose()?;
-        let own = needs_account
-            .then(|| berth_accounts::by_name(PULLER))
+        let dedicated = needs_account
+            .then(|| berth_accounts::lookup_by_name(PULL_ACCOUNT))
             .transpose()?
             .flatten();
-        if needs_account && own.is_none() && keys.runtime.is_some() && keys.fetch_dataset.is_some()
+        if needs_account
+            && dedicated.is_none()
+            && store_config.runtime.is_some()
+            && store_config.fetch_dataset.is_some()
         {
             return Err(std::io::Error::other(format!(
-                "a node with images and datasets needs a second account: useradd --system {PULLER}"
+                "a node with images and datasets needs a second account: useradd --system {PULL_ACCOUNT}"
             )));
         }
         Ok(Self {
-            puller: own.or_else(|| account.clone()),
-            items,
-            keys,
+            pull_account: dedicated.or_else(|| fetch_account.clone()),
+            store,
+            config: store_config,
             leader: watch::Sender::default(),
             node: config.node.name.clone(),
             copies,
-            account,
-            hashes: Mutex::default(),
+            fetch_account,
+            image_hashes: Mutex::default(),
         })
     }
 
-    /// For the leader. Does not block.
-    pub(crate) fn stored(&self) -> v1::Stored {
+    /// Lists the cache's contents for the leader. Does not block.
+    pub(crate) fn contents(&self) -> v1::Stored {
         let (datasets, items): (Vec<_>, _) = self
-            .items
+            .store
             .list()
             .into_iter()
             .partition(|item| item.name.starts_with(dataset::PREFIX));
         let mut datasets: Vec<String> = (datasets.iter())
             .filter_map(|item| Some(dataset::source_of(&item.name)?.to_owned()))
             .collect();
-        // Of several versions, the one that was used last.
+        // Keep only the most recently used version of each dataset.
         let mut seen = std::collections::BTreeSet::new();
         datasets.retain(|source| seen.insert(source.clone()));
         v1::Stored {

@@ -1,168 +1,180 @@
-//! Getting a file of the store from another node, or from its origin when the leader says that no node has it.
+//! Fetches a cache item from another node, or from its origin if the leader knows of no node that has it.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use berth_agent_core::PrepareFault;
+use berth_agent_core::PrepareError;
 use berth_proto::v1::copies_client::CopiesClient;
 use berth_proto::v1::supplies_client::SuppliesClient;
-use berth_proto::{MAX_ANSWER_BYTES, v1};
+use berth_proto::{MAX_RESPONSE_BYTES, v1};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::NodeCache;
-use super::store::{Turn, of_disk};
-use crate::checkpoint::copies::{DIAL, SILENCE};
+use super::store::{ItemGuard, disk_error};
+use crate::checkpoint::copies::{DIAL_TIMEOUT, IDLE_TIMEOUT};
 use crate::checkpoint::files;
-use crate::impersonate::open_plain;
+use crate::impersonate::open_regular;
 use crate::task::directories;
 
-/// A cluster that has lost its leader has another long before these are over.
-const TRIES: usize = 60;
-const PAUSE: Duration = Duration::from_millis(500);
+/// With `RETRY_DELAY`, far longer than a leader election takes.
+const MAX_LEADER_TRIES: usize = 60;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl NodeCache {
-    /// Makes a call at the leader, whoever that is by then.
-    pub(super) fn at_leader<T>(
+    /// Calls the current leader, retrying across leader changes.
+    pub(super) fn call_leader<T>(
         &self,
         call: impl AsyncFn(SuppliesClient<Channel>) -> Result<T, Status>,
-    ) -> Result<T, PrepareFault> {
-        let mut last = String::new();
-        for _ in 0..TRIES {
+    ) -> Result<T, PrepareError> {
+        let mut last_error = String::new();
+        for _ in 0..MAX_LEADER_TRIES {
             let address = self.leader.borrow().clone();
-            let answer = self.copies.runtime.block_on(async {
+            let response = self.copies.runtime.block_on(async {
                 let channel = self
                     .copies
                     .tls
-                    .connect(&address, DIAL)
+                    .connect(&address, DIAL_TIMEOUT)
                     .await
-                    .map_err(|e| Status::unavailable(berth_tls::why(&e)))?;
-                call(SuppliesClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)).await
+                    .map_err(|e| Status::unavailable(berth_tls::describe_failure(&e)))?;
+                call(SuppliesClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
+                    .await
             });
-            match answer {
-                Ok(answer) => return Ok(answer),
+            match response {
+                Ok(response) => return Ok(response),
                 Err(status) if status.code() == Code::NotFound => {
-                    return Err(PrepareFault::of_job(status.message()));
+                    return Err(PrepareError::job_error(status.message()));
                 }
-                Err(status) => status.message().clone_into(&mut last),
+                Err(status) => status.message().clone_into(&mut last_error),
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
-        Err(PrepareFault::of_node(format!("no leader answers: {last}")))
+        Err(PrepareError::node_error(format!(
+            "no leader answers: {last_error}"
+        )))
     }
 
-    /// Has a file in the store. `sha256` is its hash if that is known; `origin` writes it to the path that it gets.
-    pub(super) fn obtain(
+    /// Ensures that a file is in the store. `sha256` is its expected hash, if known. If no peer has the file,
+    /// `fetch_origin` writes it to the given path.
+    pub(super) fn obtain_item(
         &self,
         name: String,
         sha256: Option<&str>,
-        origin: impl FnOnce(&Path) -> Result<(), PrepareFault>,
-    ) -> Result<Turn<'_>, PrepareFault> {
-        let turn = self.items.turn(name);
-        if turn.is_here() {
-            return Ok(turn);
+        fetch_origin: impl FnOnce(&Path) -> Result<(), PrepareError>,
+    ) -> Result<ItemGuard<'_>, PrepareError> {
+        let guard = self.store.lock_item(name);
+        if guard.touch_if_present() {
+            return Ok(guard);
         }
-        let scratch = self.items.scratch()?;
-        let part = scratch.path().join("part");
-        let mut asked = v1::LocateRequest {
+        let temp_dir = self.store.temp_dir()?;
+        let partial = temp_dir.path().join("part");
+        let mut request = v1::LocateRequest {
             node: self.node.clone(),
-            name: turn.name.clone(),
+            name: guard.name.clone(),
             not_from: Vec::new(),
         };
         loop {
-            let (answer, _until_dropped) = self.at_leader(async |mut leader| {
-                let mut answers = leader.locate(asked.clone()).await?.into_inner();
+            let (response, _open_stream) = self.call_leader(async |mut leader| {
+                let mut responses = leader.locate(request.clone()).await?.into_inner();
                 Ok((
-                    answers
+                    responses
                         .message()
                         .await?
                         .ok_or_else(|| Status::unavailable("no answer"))?,
-                    answers,
+                    responses,
                 ))
             })?;
             let Some(v1::ItemHolder {
                 node,
                 address,
                 item: Some(item),
-            }) = answer.holder
+            }) = response.holder
             else {
-                origin(&part)?;
-                keep(&turn, &part, sha256)?;
-                tracing::info!(name = turn.name, "an item came from its origin");
-                return Ok(turn);
+                fetch_origin(&partial)?;
+                verify_and_commit(&guard, &partial, sha256)?;
+                tracing::info!(name = guard.name, "an item came from its origin");
+                return Ok(guard);
             };
-            self.items.make_room(item.bytes, item.bytes)?;
+            self.store.evict_to_fit(item.bytes, item.bytes)?;
             let copied = self
                 .copies
                 .runtime
-                .block_on(self.copy(&node, &address, &item, &part));
+                .block_on(self.copy_from_peer(&node, &address, &item, &partial));
             match copied
-                .map_err(PrepareFault::of_node)
-                .and_then(|()| keep(&turn, &part, sha256.or(Some(&item.sha256))))
+                .map_err(PrepareError::node_error)
+                .and_then(|()| verify_and_commit(&guard, &partial, sha256.or(Some(&item.sha256))))
             {
                 Ok(()) => {
                     tracing::info!(
-                        name = turn.name,
+                        name = guard.name,
                         from = node,
                         "an item came from another node"
                     );
-                    return Ok(turn);
+                    return Ok(guard);
                 }
                 Err(error) => {
-                    tracing::warn!(name = turn.name, from = node, %error, "an item cannot be copied")
+                    tracing::warn!(name = guard.name, from = node, %error, "an item cannot be copied")
                 }
             }
-            let _ = std::fs::remove_file(&part);
-            asked.not_from.push(node);
+            let _ = std::fs::remove_file(&partial);
+            request.not_from.push(node);
         }
     }
 
-    async fn copy(
+    async fn copy_from_peer(
         &self,
         node: &str,
         address: &str,
         item: &v1::StoredItem,
-        to: &Path,
+        destination: &Path,
     ) -> io::Result<()> {
         let channel = self
             .copies
             .tls
-            .connect_node(node, address, DIAL)
+            .connect_node(node, address, DIAL_TIMEOUT)
             .await
             .map_err(io::Error::other)?;
-        let answer = timeout(SILENCE, CopiesClient::new(channel).read_item(item.clone())).await?;
-        let mut pieces = answer.map_err(io::Error::other)?.into_inner();
-        let (mut file, mut left) = (File::create(to)?, item.bytes);
-        while let Some(piece) = timeout(SILENCE, pieces.message())
+        let response = timeout(
+            IDLE_TIMEOUT,
+            CopiesClient::new(channel).read_item(item.clone()),
+        )
+        .await?;
+        let mut chunks = response.map_err(io::Error::other)?.into_inner();
+        let (mut file, mut remaining) = (File::create(destination)?, item.bytes);
+        while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.message())
             .await?
             .map_err(io::Error::other)?
         {
-            left = left
-                .checked_sub(piece.data.len() as u64)
+            remaining = remaining
+                .checked_sub(chunk.data.len() as u64)
                 .ok_or(io::ErrorKind::FileTooLarge)?;
-            file.write_all(&piece.data)?;
+            file.write_all(&chunk.data)?;
         }
         Ok(())
     }
 }
 
-fn keep(turn: &Turn<'_>, part: &Path, expected: Option<&str>) -> Result<(), PrepareFault> {
-    let checked = || {
-        let file = open_plain(part)?;
+fn verify_and_commit(
+    guard: &ItemGuard<'_>,
+    partial: &Path,
+    expected: Option<&str>,
+) -> Result<(), PrepareError> {
+    let finalize = || {
+        let file = open_regular(partial)?;
         std::os::unix::fs::fchown(&file, Some(rustix::process::geteuid().as_raw()), None)?;
-        directories::set_mode(part, 0o444)?;
-        let found = files::digest(&file)?;
+        directories::set_mode(partial, 0o444)?;
+        let actual = files::digest(&file)?;
         file.sync_all()?;
-        Ok((found, file.metadata()?.len()))
+        Ok((actual, file.metadata()?.len()))
     };
-    let (found, bytes) = checked().map_err(of_disk)?;
+    let (actual, bytes) = finalize().map_err(disk_error)?;
     match expected {
-        Some(expected) if expected != found => Err(PrepareFault::of_job(format!(
-            "it has changed: its SHA-256 is {found}, not {expected}"
+        Some(expected) if expected != actual => Err(PrepareError::job_error(format!(
+            "it has changed: its SHA-256 is {actual}, not {expected}"
         ))),
-        _ => turn.keep(part, found, bytes),
+        _ => guard.commit(partial, actual, bytes),
     }
 }

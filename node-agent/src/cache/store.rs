@@ -1,11 +1,11 @@
-//! The store on disk. An item is known by the hash of its name.
+//! The node cache's on-disk store, with LRU eviction. An item's ID is the hash of its name.
 //!
 //! ```text
 //! files/ID        an upload or an image; only the agent can enter
 //! data/ID/        a dataset, which every account may read
-//! files/ID.json   what it is; written last, deleted first, and touched at each use
-//! lent/TASK/ID    a link for each task that uses it, which keeps it
-//! tmp/            what is on its way
+//! files/ID.json   the item's metadata; written last, deleted first, and touched at each use
+//! lent/TASK/ID    a link for each task that uses it, which prevents eviction
+//! tmp/            downloads in progress
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,77 +16,81 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use berth_agent_core::PrepareFault;
+use berth_agent_core::PrepareError;
 use berth_proto::v1::StoredItem;
 use berth_types::JobId;
 use berth_types::job_inputs::hex;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use crate::daemon::event::{Event, EventSender};
-use crate::task::directories::{self, PASSABLE, PRIVATE, entries};
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::task::directories::{self, MODE_PRIVATE, MODE_TRAVERSABLE, entries};
 use crate::task::mounts::TaskMounts;
 
-/// So that what the leader is told stays small.
+/// Bounds the size of the cache report that is sent to the leader.
 const MAX_ITEMS: usize = 512;
-/// Left free on the disk: more than the node needs to take tasks.
+/// Disk space that the cache leaves free: more than the node needs to accept tasks.
 const RESERVE_BYTES: u64 = 2 << 30;
-/// At most this part of a small disk.
-const SMALL_DISK: u64 = 8;
+/// On a small disk, the reserve is capped at the disk size divided by this.
+const RESERVE_DISK_DIVISOR: u64 = 8;
 const STORE_IS_FULL: &str =
     "the node's store is full (`store.size`), and tasks use all that it has";
 const DISK_IS_FULL: &str =
     "the disk of the node's store is full, and tasks use all that the store has";
 
 #[derive(Debug)]
-pub(crate) struct Items {
+pub(crate) struct CacheStore {
     dir: PathBuf,
     size_bytes: u64,
     pub(crate) task_mounts: TaskMounts,
-    table: Mutex<Table>,
-    turned: Condvar,
-    /// Held from counting what there is until a new item counts.
-    adding: Mutex<()>,
-    out: EventSender,
+    index: Mutex<CacheIndex>,
+    item_unlocked: Condvar,
+    /// Held from the size check until the new item is in the index.
+    insert_lock: Mutex<()>,
+    events: EventSender,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    /// By id, with the last use.
-    kept: BTreeMap<String, (SystemTime, StoredItem)>,
-    busy: BTreeSet<String>,
+struct CacheIndex {
+    /// Items by ID, with their time of last use.
+    items: BTreeMap<String, (SystemTime, StoredItem)>,
+    locked: BTreeSet<String>,
 }
 
-/// While it lives, nobody else gets or deletes this item.
-pub(super) struct Turn<'a> {
-    items: &'a Items,
+/// Exclusive lock on one item: no other thread fetches or evicts the item while it is held.
+pub(super) struct ItemGuard<'a> {
+    store: &'a CacheStore,
     pub(super) name: String,
     pub(super) id: String,
 }
 
-fn id_of(name: &str) -> String {
+fn item_id(name: &str) -> String {
     hex(&Sha256::digest(name)[..16])
 }
 
-pub(super) fn of_disk(error: io::Error) -> PrepareFault {
-    PrepareFault::of_node(error).about("the node's store")
+pub(super) fn disk_error(error: io::Error) -> PrepareError {
+    PrepareError::node_error(error).with_subject("the node's store")
 }
 
-impl Items {
-    /// Opens the directory, and deletes what was on its way when the agent ended.
-    pub(crate) fn load(dir: &Path, size_bytes: u64, out: EventSender) -> io::Result<Self> {
-        // The directory may be one that the operator uses for more.
+impl CacheStore {
+    /// Opens the store, deleting downloads that a previous agent left unfinished.
+    pub(crate) fn load(dir: &Path, size_bytes: u64, events: EventSender) -> io::Result<Self> {
+        // The operator may use the configured directory for other things too.
         let dir = &dir.join("berth");
         directories::remove(&dir.join("tmp"))?;
-        for (name, mode) in [("files", PRIVATE), ("data", PASSABLE), ("tmp", PASSABLE)] {
-            directories::make(&dir.join(name), mode)?;
+        for (name, mode) in [
+            ("files", MODE_PRIVATE),
+            ("data", MODE_TRAVERSABLE),
+            ("tmp", MODE_TRAVERSABLE),
+        ] {
+            directories::ensure_dir(&dir.join(name), mode)?;
         }
-        let all = || entries(&dir.join("files")).chain(entries(&dir.join("data")));
-        let read = |path: PathBuf| {
+        let paths = || entries(&dir.join("files")).chain(entries(&dir.join("data")));
+        let read_record = |path: PathBuf| {
             let (name, sha256, bytes): (String, _, _) =
                 serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
             Some((
-                id_of(&name),
+                item_id(&name),
                 (
                     path.metadata().ok()?.modified().ok()?,
                     StoredItem {
@@ -97,78 +101,78 @@ impl Items {
                 ),
             ))
         };
-        let kept: BTreeMap<_, _> = all()
+        let items: BTreeMap<_, _> = paths()
             .filter(|path| path.extension().is_some_and(|e| e == "json"))
-            .filter_map(read)
+            .filter_map(read_record)
             .collect();
-        for stray in all().filter(|path| {
-            !kept.contains_key(&*path.file_stem().unwrap_or_default().to_string_lossy())
+        for stray in paths().filter(|path| {
+            !items.contains_key(&*path.file_stem().unwrap_or_default().to_string_lossy())
         }) {
             fs::remove_file(&stray).or_else(|_| directories::remove(&stray))?;
         }
         Ok(Self {
             dir: dir.to_owned(),
             size_bytes,
-            task_mounts: TaskMounts::below(dir),
-            table: Mutex::new(Table {
-                kept,
-                busy: BTreeSet::new(),
+            task_mounts: TaskMounts::new(dir),
+            index: Mutex::new(CacheIndex {
+                items,
+                locked: BTreeSet::new(),
             }),
-            turned: Condvar::new(),
-            adding: Mutex::default(),
-            out,
+            item_unlocked: Condvar::new(),
+            insert_lock: Mutex::default(),
+            events,
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        // Every change is complete in itself.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, CacheIndex> {
+        // Every update leaves the index consistent, so poisoning can be ignored.
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Last used first.
+    /// Lists the items, most recently used first.
     pub(super) fn list(&self) -> Vec<StoredItem> {
-        let mut all: Vec<_> = self.lock().kept.values().cloned().collect();
-        all.sort_by_key(|(used, _)| std::cmp::Reverse(*used));
-        all.into_iter().map(|(_, item)| item).collect()
+        let mut items: Vec<_> = self.lock().items.values().cloned().collect();
+        items.sort_by_key(|(last_used, _)| std::cmp::Reverse(*last_used));
+        items.into_iter().map(|(_, item)| item).collect()
     }
 
-    /// For another node, which has to know the hash.
-    pub(crate) fn open(&self, wanted: &StoredItem) -> Option<File> {
-        let id = id_of(&wanted.name);
+    /// Opens an item to serve it to another node, which must know its hash.
+    pub(crate) fn open(&self, requested: &StoredItem) -> Option<File> {
+        let id = item_id(&requested.name);
         self.lock()
-            .kept
+            .items
             .get(&id)
-            .filter(|(_, item)| item == wanted)?;
+            .filter(|(_, item)| item == requested)?;
         File::open(self.dir.join("files").join(id)).ok()
     }
 
-    pub(super) fn turn(&self, name: String) -> Turn<'_> {
-        let Ok(turn) = self.turn_while(name, || Ok::<(), Infallible>(()));
-        turn
+    pub(super) fn lock_item(&self, name: String) -> ItemGuard<'_> {
+        let Ok(guard) = self.lock_item_while(name, || Ok::<(), Infallible>(()));
+        guard
     }
 
-    /// Gives up waiting when `is_wanted` fails.
-    pub(super) fn turn_while<E>(
+    /// Waits for an item's lock, giving up when `check_cancelled` fails.
+    pub(super) fn lock_item_while<E>(
         &self,
         name: String,
-        is_wanted: impl Fn() -> Result<(), E>,
-    ) -> Result<Turn<'_>, E> {
-        let id = id_of(&name);
+        check_cancelled: impl Fn() -> Result<(), E>,
+    ) -> Result<ItemGuard<'_>, E> {
+        let id = item_id(&name);
         loop {
-            is_wanted()?;
-            let waited =
-                self.turned
-                    .wait_timeout_while(self.lock(), Duration::from_secs(1), |table| {
-                        table.busy.contains(&id)
-                    });
+            check_cancelled()?;
+            let waited = self.item_unlocked.wait_timeout_while(
+                self.lock(),
+                Duration::from_secs(1),
+                |index| index.locked.contains(&id),
+            );
             if waited
                 .unwrap_or_else(PoisonError::into_inner)
                 .0
-                .busy
+                .locked
                 .insert(id.clone())
             {
-                return Ok(Turn {
-                    items: self,
+                return Ok(ItemGuard {
+                    store: self,
                     name,
                     id,
                 });
@@ -176,158 +180,176 @@ impl Items {
         }
     }
 
-    /// For what is on its way.
-    pub(super) fn scratch(&self) -> Result<TempDir, PrepareFault> {
-        let dir = TempDir::new_in(self.dir.join("tmp")).map_err(of_disk)?;
-        directories::set_mode(dir.path(), PRIVATE).map_err(of_disk)?;
+    /// Creates a private directory for a download in progress.
+    pub(super) fn temp_dir(&self) -> Result<TempDir, PrepareError> {
+        let dir = TempDir::new_in(self.dir.join("tmp")).map_err(disk_error)?;
+        directories::set_mode(dir.path(), MODE_PRIVATE).map_err(disk_error)?;
         Ok(dir)
     }
 
-    /// Refuses what would never fit.
-    pub(super) fn check_size(&self, bytes: u64) -> Result<(), PrepareFault> {
+    /// Rejects an item that is larger than the whole store.
+    pub(super) fn check_size(&self, bytes: u64) -> Result<(), PrepareError> {
         if bytes > self.size_bytes {
             let (bytes, size) = (bytes.div_ceil(1 << 20), self.size_bytes >> 20);
-            return Err(PrepareFault::of_job(format!(
+            return Err(PrepareError::job_error(format!(
                 "it has at least {bytes} MiB, and the node's store {size} MiB (`store.size`)"
             )));
         }
         Ok(())
     }
 
-    /// A job that fills the store by itself would be tried again for ever if that counted as the node's fault.
-    pub(crate) fn blame(&self, job: JobId, fault: PrepareFault) -> PrepareFault {
-        let is_alone = || {
+    /// Turns a "store is full" error into a job error if no other job uses the store. As a node error, it would be
+    /// retried for ever.
+    pub(crate) fn attribute_error(&self, job: JobId, error: PrepareError) -> PrepareError {
+        let is_only_user = || {
             let others = self
                 .task_mounts
-                .all()
-                .filter(|task_mount| !TaskMounts::is_of(task_mount, job));
+                .list()
+                .filter(|task_mount| !TaskMounts::belongs_to(task_mount, job));
             others
                 .flat_map(|task_mount| entries(&task_mount))
                 .next()
                 .is_none()
         };
-        match fault.to_string().ends_with(STORE_IS_FULL) && is_alone() {
-            true => PrepareFault::of_job(format!(
+        match error.to_string().ends_with(STORE_IS_FULL) && is_only_user() {
+            true => PrepareError::job_error(format!(
                 "its datasets and image together have more than the node's store, {} MiB (`store.size`)",
                 self.size_bytes >> 20
             )),
-            false => fault,
+            false => error,
         }
     }
 
-    /// Deletes what was not used for longest, until `bytes` more fit into the store and `unwritten_bytes` onto its disk.
-    pub(super) fn make_room(&self, bytes: u64, unwritten_bytes: u64) -> Result<(), PrepareFault> {
+    /// Evicts least recently used items until `bytes` more fit in the store and `unwritten_bytes` on its disk.
+    pub(super) fn evict_to_fit(
+        &self,
+        bytes: u64,
+        unwritten_bytes: u64,
+    ) -> Result<(), PrepareError> {
         self.check_size(bytes)?;
         loop {
-            let disk = rustix::fs::statvfs(&self.dir).map_err(|e| of_disk(e.into()))?;
-            let reserve =
-                RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / SMALL_DISK);
-            let is_free = disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve + unwritten_bytes;
-            let mut table = self.lock();
-            let used: u64 = table.kept.values().map(|(_, item)| item.bytes).sum();
-            if is_free && used + bytes <= self.size_bytes && table.kept.len() < MAX_ITEMS {
+            let disk = rustix::fs::statvfs(&self.dir).map_err(|e| disk_error(e.into()))?;
+            let reserve = RESERVE_BYTES
+                .min(disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVE_DISK_DIVISOR);
+            let disk_has_space =
+                disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve + unwritten_bytes;
+            let mut index = self.lock();
+            let used_bytes: u64 = index.items.values().map(|(_, item)| item.bytes).sum();
+            if disk_has_space
+                && used_bytes + bytes <= self.size_bytes
+                && index.items.len() < MAX_ITEMS
+            {
                 return Ok(());
             }
-            let task_mounts: Vec<PathBuf> = self.task_mounts.all().collect();
+            let task_mounts: Vec<PathBuf> = self.task_mounts.list().collect();
             let is_used = |id: &String| {
-                table.busy.contains(id)
+                index.locked.contains(id)
                     || task_mounts
                         .iter()
                         .any(|task_mount| task_mount.join(id).symlink_metadata().is_ok())
             };
-            let oldest = table
-                .kept
+            let oldest = index
+                .items
                 .iter()
                 .filter(|(id, _)| !is_used(id))
-                .min_by_key(|(_, (used, _))| *used);
+                .min_by_key(|(_, (last_used, _))| *last_used);
             let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
             else {
-                let why = if is_free { STORE_IS_FULL } else { DISK_IS_FULL };
-                return Err(PrepareFault::of_node(why));
+                let reason = if disk_has_space {
+                    STORE_IS_FULL
+                } else {
+                    DISK_IS_FULL
+                };
+                return Err(PrepareError::node_error(reason));
             };
-            table.busy.insert(id.clone());
-            drop(table);
-            Turn {
-                items: self,
+            index.locked.insert(id.clone());
+            drop(index);
+            ItemGuard {
+                store: self,
                 name,
                 id,
             }
             .delete()
-            .map_err(of_disk)?;
+            .map_err(disk_error)?;
         }
     }
 }
 
-impl Turn<'_> {
-    /// Where the item lies, or would.
+impl ItemGuard<'_> {
+    /// The item's path, whether or not it exists.
     pub(super) fn path(&self) -> PathBuf {
         let kind = if self.name.starts_with(super::dataset::PREFIX) {
             "data"
         } else {
             "files"
         };
-        self.items.dir.join(kind).join(&self.id)
+        self.store.dir.join(kind).join(&self.id)
     }
 
-    fn record(&self) -> PathBuf {
-        self.items.dir.join(format!("files/{}.json", self.id))
+    fn record_path(&self) -> PathBuf {
+        self.store.dir.join(format!("files/{}.json", self.id))
     }
 
-    /// True if it is here. It counts as used then.
-    pub(super) fn is_here(&self) -> bool {
+    /// Returns whether the item is cached, and if so marks it as recently used.
+    pub(super) fn touch_if_present(&self) -> bool {
         let now = SystemTime::now();
-        let is_kept = self
-            .items
+        let is_indexed = self
+            .store
             .lock()
-            .kept
+            .items
             .get_mut(&self.id)
-            .map(|(used, _)| *used = now)
+            .map(|(last_used, _)| *last_used = now)
             .is_some();
-        is_kept
+        is_indexed
             && self.path().exists()
-            && File::open(self.record())
+            && File::open(self.record_path())
                 .and_then(|record| record.set_modified(now))
                 .is_ok()
     }
 
-    /// Moves what has come, and is flushed, into its place.
-    pub(super) fn keep(&self, from: &Path, sha256: String, bytes: u64) -> Result<(), PrepareFault> {
-        let _adding = self
-            .items
-            .adding
+    /// Moves a complete, flushed download into the store.
+    pub(super) fn commit(
+        &self,
+        from: &Path,
+        sha256: String,
+        bytes: u64,
+    ) -> Result<(), PrepareError> {
+        let _guard = self
+            .store
+            .insert_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        self.items.make_room(bytes, 0)?;
+        self.store.evict_to_fit(bytes, 0)?;
         let record = serde_json::to_vec(&(&self.name, &sha256, bytes)).expect("plain data is JSON");
         fs::rename(from, self.path())
-            .and_then(|()| berth_host::replace(&self.record(), &record))
-            .map_err(of_disk)?;
+            .and_then(|()| berth_host::write_atomically(&self.record_path(), &record))
+            .map_err(disk_error)?;
         let item = StoredItem {
             name: self.name.clone(),
             sha256,
             bytes,
         };
-        self.items
+        self.store
             .lock()
-            .kept
+            .items
             .insert(self.id.clone(), (SystemTime::now(), item));
-        self.items.out.send(Event::Stored);
+        self.store.events.send(AgentEvent::CacheChanged);
         Ok(())
     }
 
     fn delete(&self) -> io::Result<()> {
         tracing::info!(id = self.id, "evicting an item from the store");
-        self.items.lock().kept.remove(&self.id);
-        self.items.out.send(Event::Stored);
-        fs::remove_file(self.record())?;
+        self.store.lock().items.remove(&self.id);
+        self.store.events.send(AgentEvent::CacheChanged);
+        fs::remove_file(self.record_path())?;
         fs::remove_file(self.path()).or_else(|_| directories::remove(&self.path()))
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ItemGuard<'_> {
     fn drop(&mut self) {
-        self.items.lock().busy.remove(&self.id);
-        self.items.turned.notify_all();
+        self.store.lock().locked.remove(&self.id);
+        self.store.item_unlocked.notify_all();
     }
 }
 
@@ -336,32 +358,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_used_longest_ago_goes_unless_a_task_has_it() {
+    fn eviction_is_lru_and_skips_items_in_use() {
         let dir = tempfile::tempdir().unwrap();
-        let load = || Items::load(dir.path(), 30, EventSender::new().0).unwrap();
-        let add = |items: &Items, name: &str, bytes| {
+        let load = || CacheStore::load(dir.path(), 30, EventSender::new().0).unwrap();
+        let add = |store: &CacheStore, name: &str, bytes| {
             fs::write(dir.path().join("new"), name).unwrap();
-            items
-                .turn(name.into())
-                .keep(&dir.path().join("new"), String::new(), bytes)
+            store
+                .lock_item(name.into())
+                .commit(&dir.path().join("new"), String::new(), bytes)
         };
-        let items = load();
+        let store = load();
         for name in ["lent", "used", "idle"] {
-            add(&items, name, 10).unwrap();
+            add(&store, name, 10).unwrap();
         }
-        let task_mount = items
+        let task_mount = store
             .task_mounts
-            .begin(berth_types::TaskKey::default())
+            .create(berth_types::TaskKey::default())
             .unwrap();
-        fs::write(task_mount.join(id_of("lent")), "").unwrap();
-        assert!(items.turn("used".into()).is_here());
-        let items = load();
-        add(&items, "new", 10).unwrap();
+        fs::write(task_mount.join(item_id("lent")), "").unwrap();
+        assert!(store.lock_item("used".into()).touch_if_present());
+        let store = load();
+        add(&store, "new", 10).unwrap();
         assert_eq!(
-            ["lent", "used", "idle", "new"].map(|name| items.turn(name.into()).is_here()),
+            ["lent", "used", "idle", "new"]
+                .map(|name| store.lock_item(name.into()).touch_if_present()),
             [true, true, false, true]
         );
-        assert!(!add(&items, "never", 31).unwrap_err().node_fault());
-        assert!(add(&items, "not now", 30).unwrap_err().node_fault());
+        assert!(!add(&store, "never", 31).unwrap_err().is_node_fault());
+        assert!(add(&store, "not now", 30).unwrap_err().is_node_fault());
     }
 }

@@ -1,4 +1,4 @@
-//! The programs that fill the store, run under the store's account in a directory of their own.
+//! Runs the external programs that fill the cache, under a cache account and in a temporary directory.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::process::CommandExt;
@@ -6,19 +6,19 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-use berth_agent_core::PrepareFault;
-use berth_types::Account;
+use berth_agent_core::PrepareError;
+use berth_types::UnixAccount;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::NodeCache;
-use super::store::of_disk;
-use crate::cgroup::enter::die_with_us;
-use crate::exec_setup::Entry;
-use crate::health::hooks::last_words;
+use super::store::disk_error;
+use crate::cgroup::enter::kill_on_parent_exit;
+use crate::exec_setup::ExecSetup;
+use crate::health::hooks::output_tail;
 use crate::task::directories;
 
-/// What they inherit, in either case.
-const INHERITED: [&str; 6] = [
+/// Environment variables that the programs inherit, matched case-insensitively.
+const INHERITED_ENV: [&str; 6] = [
     "PATH",
     "HTTP_PROXY",
     "HTTPS_PROXY",
@@ -26,16 +26,18 @@ const INHERITED: [&str; 6] = [
     "SSL_CERT_FILE",
     "SSL_CERT_DIR",
 ];
-/// Kept of the end of what they print.
-const KEPT_BYTES: u64 = 1 << 20;
+const OUTPUT_TAIL_BYTES: u64 = 1 << 20;
 
-type Check<'a> = &'a dyn Fn() -> Result<(), PrepareFault>;
+type AbortCheck<'a> = &'a dyn Fn() -> Result<(), PrepareError>;
 
 impl NodeCache {
     /// A command whose home and temporary files are in `scratch`.
     pub(super) fn command(program: impl AsRef<std::ffi::OsStr>, scratch: &Path) -> Command {
-        let inherited = std::env::vars_os()
-            .filter(|(name, _)| INHERITED.iter().any(|own| name.eq_ignore_ascii_case(own)));
+        let inherited = std::env::vars_os().filter(|(name, _)| {
+            INHERITED_ENV
+                .iter()
+                .any(|allowed| name.eq_ignore_ascii_case(allowed))
+        });
         let mut command = Command::new(program);
         command
             .env_clear()
@@ -45,24 +47,30 @@ impl NodeCache {
         command
     }
 
-    /// Hands `scratch` to it, runs it with this input, and returns its output.
-    pub(super) fn run(
+    /// Runs `command` under the pull account with `input` on stdin, and returns its stdout.
+    pub(super) fn run_as_puller(
         &self,
         command: Command,
         scratch: &Path,
         input: &str,
-    ) -> Result<String, PrepareFault> {
-        self.run_as(self.puller.as_ref(), command, (scratch, input), &|| Ok(()))
+    ) -> Result<String, PrepareError> {
+        self.run_as(
+            self.pull_account.as_ref(),
+            command,
+            (scratch, input),
+            &|| Ok(()),
+        )
     }
 
-    /// The same under this account, for as long as `check` lets it.
+    /// Gives `scratch` to `account`, runs `command` under that account, and returns its stdout. Kills the command as
+    /// soon as `check` fails.
     pub(super) fn run_as(
         &self,
-        account: Option<&Account>,
+        account: Option<&UnixAccount>,
         mut command: Command,
         (scratch, input): (&Path, &str),
-        check: Check<'_>,
-    ) -> Result<String, PrepareFault> {
+        check: AbortCheck<'_>,
+    ) -> Result<String, PrepareError> {
         let name = Path::new(command.get_program())
             .file_name()
             .unwrap_or_default()
@@ -77,66 +85,67 @@ impl NodeCache {
             stdin
                 .write_all(input.as_bytes())
                 .and_then(|()| stdin.rewind())?;
-            directories::give(scratch, account)?;
+            directories::create_owned(scratch, account)?;
             command
                 .stdin(stdin)
                 .stdout(stdout.try_clone()?)
                 .stderr(stderr.try_clone()?)
                 .process_group(0);
-            die_with_us(&mut command);
-            Entry {
+            kill_on_parent_exit(&mut command);
+            ExecSetup {
                 work_dir: scratch.display().to_string(),
-                ..Entry::of(account)
+                ..ExecSetup::for_account(account)
             }
             .apply(&mut command)?;
             std::io::Result::Ok((command.spawn()?, stdout, stderr))
         };
         let (mut child, stdout, stderr) = start()
-            .map_err(|error| PrepareFault::of_node(format!("cannot run {name}: {error}")))?;
+            .map_err(|error| PrepareError::node_error(format!("cannot run {name}: {error}")))?;
         let status = self.wait(&mut child, check);
-        // Nothing of it may go on writing.
+        // Kill leftover children, which could still be writing.
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let _ = child.wait();
-        let read = |mut file: std::fs::File| {
-            let mut told = Vec::new();
+        let read_tail = |mut file: std::fs::File| {
+            let mut tail = Vec::new();
             file.seek(SeekFrom::Start(
-                file.metadata()?.len().saturating_sub(KEPT_BYTES),
+                file.metadata()?.len().saturating_sub(OUTPUT_TAIL_BYTES),
             ))?;
-            file.read_to_end(&mut told).map(|_| told)
+            file.read_to_end(&mut tail).map(|_| tail)
         };
-        match status.map_err(|fault| fault.about(&name))? {
+        match status.map_err(|error| error.with_subject(&name))? {
             status if status.success() => {
-                Ok(String::from_utf8_lossy(&read(stdout).map_err(of_disk)?).into_owned())
+                Ok(String::from_utf8_lossy(&read_tail(stdout).map_err(disk_error)?).into_owned())
             }
-            status => Err(PrepareFault::of_job(format!(
+            status => Err(PrepareError::job_error(format!(
                 "{name} failed ({status}): {}",
-                last_words(&read(stderr).map_err(of_disk)?)
+                output_tail(&read_tail(stderr).map_err(disk_error)?)
             ))),
         }
     }
 
-    fn wait(&self, child: &mut Child, check: Check<'_>) -> Result<ExitStatus, PrepareFault> {
-        let began = Instant::now();
-        let mut check_at = began;
-        while began.elapsed() < self.keys.timeout {
-            if let Some(status) = child.try_wait().map_err(PrepareFault::of_node)? {
+    fn wait(&self, child: &mut Child, check: AbortCheck<'_>) -> Result<ExitStatus, PrepareError> {
+        let started = Instant::now();
+        let mut next_check = started;
+        while started.elapsed() < self.config.timeout {
+            if let Some(status) = child.try_wait().map_err(PrepareError::node_error)? {
                 return Ok(status);
             }
             let now = Instant::now();
-            if now >= check_at {
+            if now >= next_check {
                 check()?;
-                // It may walk millions of files.
-                check_at = now + now.elapsed() * 20;
+                // A check may walk millions of files, so spend at most 5 % of the time on checks.
+                next_check = now + now.elapsed() * 20;
             }
-            // Nobody knows beforehand how much it brings.
-            self.items.make_room(0, 0)?;
+            // The download's size is not known in advance.
+            self.store.evict_to_fit(0, 0)?;
             std::thread::sleep(
-                (began.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(200)),
+                (started.elapsed() / 10)
+                    .clamp(Duration::from_millis(2), Duration::from_millis(200)),
             );
         }
-        Err(PrepareFault::of_job(format!(
+        Err(PrepareError::job_error(format!(
             "took longer than {} (`store.timeout`)",
-            humantime::format_duration(self.keys.timeout)
+            humantime::format_duration(self.config.timeout)
         )))
     }
 }

@@ -4,66 +4,72 @@ use std::fs::File;
 use std::io::{BufReader, Write};
 use std::path::{Path, PathBuf};
 
-use berth_agent_core::PrepareFault;
-use berth_proto::chunk::{self, MAX_GOT, MAX_UPLOAD_BYTES};
+use berth_agent_core::PrepareError;
+use berth_proto::chunk::{self, MAX_GET_CHUNKS, MAX_UPLOAD_BYTES};
 use berth_proto::v1;
-use berth_types::{Account, Upload};
+use berth_types::{DirectoryUpload, UnixAccount};
 
 use super::NodeCache;
-use super::store::of_disk;
-use crate::impersonate::acting;
+use super::store::disk_error;
+use crate::impersonate::as_account;
 use crate::task::directories;
 
 impl NodeCache {
-    /// The working directory. A later attempt finds there what an earlier one has left.
+    /// Unpacks the upload and returns the working directory. A later attempt reuses the directory as the earlier one
+    /// left it.
     pub(crate) fn unpack(
         &self,
         user: &str,
-        upload: &Upload,
+        upload: &DirectoryUpload,
         job_dir: &Path,
-        account: Option<&Account>,
-    ) -> Result<PathBuf, PrepareFault> {
-        let own = job_dir.join(format!("work-{:.8}", upload.sha256));
-        let (part, dir) = (own.join("part"), own.join("upload"));
+        account: Option<&UnixAccount>,
+    ) -> Result<PathBuf, PrepareError> {
+        let root = job_dir.join(format!("work-{:.8}", upload.sha256));
+        let (partial, dir) = (root.join("part"), root.join("upload"));
         let name = format!("upload:{}", upload.sha256);
-        let turn = self.obtain(name, Some(&upload.sha256), |to| {
-            self.assemble(user, upload, to)
+        let guard = self.obtain_item(name, Some(&upload.sha256), |destination| {
+            self.download_chunks(user, upload, destination)
         })?;
-        directories::give(&own, account).map_err(of_disk)?;
-        let archive = File::open(turn.path()).map_err(of_disk)?;
-        let unpacked = acting(account, || {
+        directories::create_owned(&root, account).map_err(disk_error)?;
+        let archive = File::open(guard.path()).map_err(disk_error)?;
+        let unpacked = as_account(account, || {
             if dir.exists() {
                 return Ok(());
             }
-            directories::remove(&part)?;
-            tar::Archive::new(BufReader::new(archive)).unpack(&part)?;
-            std::fs::rename(&part, &dir)
+            directories::remove(&partial)?;
+            tar::Archive::new(BufReader::new(archive)).unpack(&partial)?;
+            std::fs::rename(&partial, &dir)
         });
-        unpacked.flatten().map_err(PrepareFault::of_job)?;
+        unpacked.flatten().map_err(PrepareError::job_error)?;
         Ok(dir)
     }
 
-    fn assemble(&self, user: &str, upload: &Upload, to: &Path) -> Result<(), PrepareFault> {
-        let mut left = upload.bytes.min(MAX_UPLOAD_BYTES);
-        self.items.make_room(left, left)?;
-        let get = |names: &[String]| {
+    fn download_chunks(
+        &self,
+        user: &str,
+        upload: &DirectoryUpload,
+        destination: &Path,
+    ) -> Result<(), PrepareError> {
+        let mut remaining = upload.bytes.min(MAX_UPLOAD_BYTES);
+        self.store.evict_to_fit(remaining, remaining)?;
+        let get_chunks = |names: &[String]| {
             let names = v1::ChunkNames {
                 user: user.to_owned(),
                 sha256: names.to_vec(),
             };
-            self.at_leader(async |mut leader| {
+            self.call_leader(async |mut leader| {
                 Ok(leader.get_chunks(names.clone()).await?.into_inner().data)
             })
         };
-        let mut file = File::create(to).map_err(of_disk)?;
-        for names in
-            chunk::listed(&get(std::slice::from_ref(&upload.index))?.concat()).chunks(MAX_GOT)
+        let mut file = File::create(destination).map_err(disk_error)?;
+        for names in chunk::parse_index(&get_chunks(std::slice::from_ref(&upload.index))?.concat())
+            .chunks(MAX_GET_CHUNKS)
         {
-            for data in get(names)? {
-                left = left
+            for data in get_chunks(names)? {
+                remaining = remaining
                     .checked_sub(data.len() as u64)
-                    .ok_or_else(|| PrepareFault::of_job("it is larger than the job says"))?;
-                file.write_all(&data).map_err(of_disk)?;
+                    .ok_or_else(|| PrepareError::job_error("it is larger than the job says"))?;
+                file.write_all(&data).map_err(disk_error)?;
             }
         }
         Ok(())

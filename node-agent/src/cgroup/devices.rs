@@ -1,7 +1,7 @@
-//! The device filter of a control group: a small BPF program that the kernel asks whenever a device file is opened.
+//! The cgroup device filter: a small BPF program that the kernel runs whenever a device file is opened.
 //!
-//! Slurm hides GPUs in the same way, so NVIDIA's libraries are known to pass over a GPU that answers with `EPERM`. The filter
-//! also holds in containers, and for a device file that is made anew.
+//! Slurm hides GPUs in the same way, so NVIDIA's libraries are known to skip a GPU that returns `EPERM`. The filter
+//! also applies in containers, and to newly created device files.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +16,7 @@ const PROG_LOAD: u32 = 5;
 const PROG_ATTACH: u32 = 8;
 const PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const ATTACH_CGROUP_DEVICE: u32 = 6;
-/// Beside the filters of systemd and of container runtimes: each of them has to allow an access.
+/// Attaches alongside the filters of systemd and container runtimes. Every filter must allow an access.
 const ALLOW_MULTI: u32 = 2;
 const CHARACTER_DEVICE: i32 = 2;
 const LOAD_WORD: u8 = 0x61;
@@ -28,16 +28,16 @@ const EXIT: u8 = 0x95;
 /// `struct bpf_insn`.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Instruction {
+struct BpfInstruction {
     code: u8,
-    /// The source in the upper half, the target in the lower.
+    /// Source register in the high nibble, destination in the low one.
     registers: u8,
     offset: i16,
     value: i32,
 }
 
-fn instruction(code: u8, registers: u8, offset: i16, value: i32) -> Instruction {
-    Instruction {
+fn instruction(code: u8, registers: u8, offset: i16, value: i32) -> BpfInstruction {
+    BpfInstruction {
         code,
         registers,
         offset,
@@ -45,8 +45,8 @@ fn instruction(code: u8, registers: u8, offset: i16, value: i32) -> Instruction 
     }
 }
 
-/// Refuses the character devices with these major and minor numbers, and allows all others.
-fn program(devices: &[(u32, u32)]) -> Vec<Instruction> {
+/// Builds a filter that denies the character devices with these major and minor numbers, and allows all others.
+fn deny_program(devices: &[(u32, u32)]) -> Vec<BpfInstruction> {
     // Register 1 points to `struct bpf_cgroup_dev_ctx`: kind and access, major, minor.
     let mut program = vec![
         instruction(LOAD_WORD, 0x12, 0, 0),
@@ -69,26 +69,27 @@ fn program(devices: &[(u32, u32)]) -> Vec<Instruction> {
 
 /// The start of `union bpf_attr` for `BPF_PROG_LOAD`.
 #[repr(C)]
-struct Load {
-    kind: u32,
+struct ProgLoadAttr {
+    prog_type: u32,
     count: u32,
     instructions: u64,
     licence: u64,
 }
 
-/// The same for `BPF_PROG_ATTACH`.
+/// The start of `union bpf_attr` for `BPF_PROG_ATTACH`.
 #[repr(C)]
-struct Attach {
-    group: i32,
+struct ProgAttachAttr {
+    cgroup: i32,
     program: i32,
-    kind: u32,
+    attach_type: u32,
     flags: u32,
 }
 
 #[allow(unsafe_code)]
 fn bpf<T>(command: u32, arguments: &T) -> io::Result<i32> {
-    // SAFETY: the kernel reads so many bytes, and what they point to, which the callers keep alive. It writes nothing here.
-    let answer = unsafe {
+    // SAFETY: the kernel reads `size_of::<T>()` bytes and the memory that they point to, which the callers keep alive.
+    // These commands write nothing.
+    let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
             command,
@@ -96,32 +97,35 @@ fn bpf<T>(command: u32, arguments: &T) -> io::Result<i32> {
             size_of::<T>(),
         )
     };
-    i32::try_from(answer)
+    i32::try_from(result)
         .ok()
-        .filter(|answer| *answer >= 0)
+        .filter(|result| *result >= 0)
         .ok_or_else(io::Error::last_os_error)
 }
 
-/// Keeps every process of a group from these device files, for as long as the group lasts.
+/// Denies all processes in a cgroup access to these device files, for the cgroup's lifetime.
 #[allow(unsafe_code)]
-pub(super) fn hide(group: &Path, files: &[String]) -> io::Result<()> {
-    let numbers = |file: &String| {
-        std::fs::metadata(file).map(|found| (major(found.rdev()), minor(found.rdev())))
+pub(super) fn deny_devices(cgroup: &Path, files: &[String]) -> io::Result<()> {
+    let device_numbers = |file: &String| {
+        std::fs::metadata(file).map(|metadata| (major(metadata.rdev()), minor(metadata.rdev())))
     };
-    let devices: Vec<(u32, u32)> = files.iter().map(numbers).collect::<io::Result<_>>()?;
-    let (program, group) = (program(&devices), File::open(group)?);
-    let load = Load {
-        kind: PROG_TYPE_CGROUP_DEVICE,
+    let devices: Vec<(u32, u32)> = files
+        .iter()
+        .map(device_numbers)
+        .collect::<io::Result<_>>()?;
+    let (program, cgroup) = (deny_program(&devices), File::open(cgroup)?);
+    let load = ProgLoadAttr {
+        prog_type: PROG_TYPE_CGROUP_DEVICE,
         count: u32::try_from(program.len()).map_err(io::Error::other)?,
         instructions: program.as_ptr().expose_provenance() as u64,
         licence: c"Apache-2.0".as_ptr().expose_provenance() as u64,
     };
-    // SAFETY: the answer to this command is a new descriptor, which nobody else has.
+    // SAFETY: `BPF_PROG_LOAD` returns a new descriptor, which nothing else owns.
     let loaded = unsafe { OwnedFd::from_raw_fd(bpf(PROG_LOAD, &load)?) };
-    let attach = Attach {
-        group: group.as_raw_fd(),
+    let attach = ProgAttachAttr {
+        cgroup: cgroup.as_raw_fd(),
         program: loaded.as_raw_fd(),
-        kind: ATTACH_CGROUP_DEVICE,
+        attach_type: ATTACH_CGROUP_DEVICE,
         flags: ALLOW_MULTI,
     };
     bpf(PROG_ATTACH, &attach).map(drop)

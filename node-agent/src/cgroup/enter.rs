@@ -1,4 +1,4 @@
-//! Starting a process inside a group, so that nothing of it is ever outside.
+//! Starts a process inside a cgroup, so that its program never runs outside it.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -7,17 +7,17 @@ use std::process::Command;
 use rustix::io::Errno;
 use rustix::process::Signal;
 
-/// What a start fails with if the group could not be entered; no exec fails with it.
-pub const NOT_ENTERED: Errno = Errno::NOLINK;
+/// The error that a spawn returns if the child could not enter the cgroup. No exec fails with this errno.
+pub const ENTER_FAILED: Errno = Errno::NOLINK;
 
-/// Has the kernel kill the process when this one is gone.
+/// Makes the kernel kill the child when this process exits.
 #[allow(unsafe_code)]
-pub fn die_with_us(command: &mut Command) {
-    let us = rustix::process::getpid();
-    let bind = move || {
+pub fn kill_on_parent_exit(command: &mut Command) {
+    let parent = rustix::process::getpid();
+    let set_death_signal = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-        // Gone before that: nobody would send the signal any more.
-        match rustix::process::getppid() == Some(us) {
+        // If the parent has already exited, the signal would never be sent.
+        match rustix::process::getppid() == Some(parent) {
             true => Ok(()),
             false => Err(Errno::SRCH.into()),
         }
@@ -25,16 +25,16 @@ pub fn die_with_us(command: &mut Command) {
     // SAFETY: the closure runs between fork and exec. It makes one prctl(2) and one getppid(2), allocates nothing, takes no lock,
     // and its error is a bare number.
     unsafe {
-        command.pre_exec(bind);
+        command.pre_exec(set_death_signal);
     }
 }
 
-/// Has the process move itself before it runs the program. `procs` is the group's open `cgroup.procs`.
+/// Makes the child move itself into a cgroup before exec. `procs` is the cgroup's open `cgroup.procs`.
 #[allow(unsafe_code)]
-pub fn before_exec(command: &mut Command, procs: File) {
+pub fn enter_before_exec(command: &mut Command, procs: File) {
     let enter = move || match rustix::io::write(&procs, b"0") {
         Ok(_) => Ok(()),
-        Err(_) => Err(NOT_ENTERED.into()),
+        Err(_) => Err(ENTER_FAILED.into()),
     };
     // SAFETY: the closure runs between fork and exec. It makes one write(2) to a descriptor that was opened before,
     // allocates nothing, takes no lock, and its error is a bare number.

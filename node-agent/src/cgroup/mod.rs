@@ -1,11 +1,11 @@
-//! Control groups (cgroup v2): one per task, with its limits, and one write that ends all of it.
+//! cgroup v2 support: one cgroup per task, which enforces its limits and lets a single write kill all its processes.
 //!
-//! Owns the files below one control group that was given to this node. Must not know: processes' lives, the keeper's
-//! protocol. [`hierarchy`] finds where the kernel shows them; [`tree`] makes, limits and ends the tasks' groups.
+//! This module owns the subtree delegated to the node, and knows nothing of process lifecycles or the keeper protocol.
+//! [`hierarchy`] locates cgroups in the file system; [`tree`] creates, limits and kills the task cgroups.
 
 mod devices;
 pub mod enter;
 pub mod hierarchy;
 pub mod tree;
 
-pub use tree::{Limits, Tree};
+pub use tree::{CgroupLimits, CgroupTree};

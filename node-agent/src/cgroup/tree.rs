@@ -1,4 +1,4 @@
-//! The tasks' groups below one group that is ours.
+//! Manages the task cgroups under one delegated cgroup.
 //!
 //! ```text
 //! ROOT/supervisor        the keeper, if ROOT was the group that it was started in
@@ -10,62 +10,58 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use berth_types::{Epoch, Isolation, IsolationKind, JobId, MILLI, Rank, TaskKey};
+use berth_types::{Epoch, IsolationKind, JobId, MILLI, Rank, TaskIsolation, TaskKey};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::devices;
-use super::hierarchy::{Mount, Place, SUPERVISOR};
+use super::hierarchy::{CgroupMount, CgroupPath, SUPERVISOR};
 
-/// What can be limited, in the kernel's words.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
-/// Among what a keeper says that it enforces: it can hide devices. The agent decides whether it does.
+/// Listed among a keeper's enforced controllers if it can hide devices. The agent decides whether to use that.
 pub const DEVICE_FILTER: &str = "device filter";
-/// `cpu.weight` for a whole CPU, and the most that the kernel takes.
-const WEIGHT: (u32, u32) = (20, 10_000);
-/// Length of the period in which CPU time is counted, in microseconds: the kernel's default.
+/// `cpu.weight` per whole CPU, and the kernel's maximum weight.
+const CPU_WEIGHT: (u32, u32) = (20, 10_000);
+/// The `cpu.max` period: the kernel's default.
 const PERIOD_US: u64 = 100_000;
-/// The kernel takes no smaller share of a period.
-const LEAST_QUOTA_US: u64 = 1_000;
-/// How long what an earlier keeper left may take to end.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Rounds over the processes of a group where the kernel cannot end it as one.
+/// The smallest `cpu.max` quota that the kernel accepts.
+const MIN_QUOTA_US: u64 = 1_000;
+/// How long processes left by a previous keeper may take to exit.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Passes over a cgroup's processes on kernels without `cgroup.kill`.
 const KILL_ROUNDS: usize = 16;
 
-/// Bounds of one task. Zero is none.
+/// One task's resource limits. Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
-    /// CPU time per time, in thousandths of a CPU.
+#[serde(rename = "Limits")]
+pub struct CgroupLimits {
+    /// CPU quota, in thousandths of a CPU.
     pub millicpu: u32,
-    /// Memory.
     pub mem_bytes: u64,
     /// Processes and threads together.
     pub pids: u64,
-    /// The part of `millicpu` that is kept for it, and that it gets when the node is busy; all of it if 0.
-    #[serde(default)]
-    pub kept_millicpu: u32,
+    /// The part of `millicpu` that the task is guaranteed when the node is busy; 0 means all of it.
+    #[serde(default, rename = "kept_millicpu")]
+    pub reserved_millicpu: u32,
 }
 
-/// A group that is ours.
+/// A delegated cgroup, under which task cgroups are created.
 #[derive(Debug)]
-pub struct Tree {
-    place: Place,
+pub struct CgroupTree {
+    root: CgroupPath,
     enforced: Vec<&'static str>,
-    /// The kernel takes device filters from us.
+    /// Whether the kernel lets this process attach device filters.
     filters_devices: bool,
-    /// Held while we use it.
+    /// Locks other keepers out of the root cgroup.
     _lock: Option<File>,
 }
 
-impl Tree {
-    /// Takes a group over: moves the processes in it into a child, and turns on what the host offers.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
-    pub fn open(place: Place) -> Result<Self, String> {
-        let dir = &place.dir;
-        let failed = |what: &str, e: std::io::Error| format!("{what} {}: {e}", dir.display());
+impl CgroupTree {
+    /// Takes over a cgroup: moves its processes into a child and enables the available controllers.
+    pub fn open(root: CgroupPath) -> Result<Self, String> {
+        let dir = &root.dir;
+        let failed = |action: &str, e: std::io::Error| format!("{action} {}: {e}", dir.display());
         if let Err(e) = std::fs::create_dir(dir)
             && e.kind() != ErrorKind::AlreadyExists
         {
@@ -75,65 +71,60 @@ impl Tree {
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Err(format!("{} belongs to another keeper", dir.display()));
         }
-        let offered = std::fs::read_to_string(dir.join("cgroup.controllers"))
+        let available = std::fs::read_to_string(dir.join("cgroup.controllers"))
             .map_err(|e| failed("cannot read cgroup.controllers of", e))?;
-        vacate(dir).map_err(|e| failed("cannot move processes within", e))?;
+        move_to_supervisor(dir).map_err(|e| failed("cannot move processes within", e))?;
         let control = dir.join("cgroup.subtree_control");
-        let turned_on = |name: &&str| {
-            offered.split_whitespace().any(|o| o == *name)
+        let try_enable = |name: &&str| {
+            available.split_whitespace().any(|o| o == *name)
                 && std::fs::write(&control, format!("+{name}")).is_ok()
         };
-        let enforced: Vec<&'static str> = CONTROLLERS.into_iter().filter(turned_on).collect();
+        let enforced: Vec<&'static str> = CONTROLLERS.into_iter().filter(try_enable).collect();
         let mut tree = Self {
             enforced,
             filters_devices: false,
-            place,
+            root,
             _lock: Some(lock),
         };
-        tree.try_out()?;
+        tree.probe()?;
         Ok(tree)
     }
 
-    /// A directory below the host's hierarchy.
-    ///
-    /// # Errors
-    /// Why it cannot be used.
+    /// Takes over the cgroup at `dir`, which must be under the host's cgroup mount.
     pub fn open_at(dir: &Path) -> Result<Self, String> {
-        let mount = Mount::of_host().ok_or("the host has no cgroup v2")?;
-        let place = mount.at(dir).ok_or_else(|| {
+        let mount = CgroupMount::detect().ok_or("the host has no cgroup v2")?;
+        let root = mount.by_dir(dir).ok_or_else(|| {
             format!(
                 "{} is not below {}, the cgroup mount point",
                 dir.display(),
                 mount.point.display()
             )
         })?;
-        Self::open(place)
+        Self::open(root)
     }
 
-    /// Nothing is promised that the first task would find missing.
-    fn try_out(&mut self) -> Result<(), String> {
-        let dir = self.place.dir.join("probe");
-        let made = std::fs::create_dir(&dir);
-        // Left over from a start that was cut short.
-        if made
+    /// Creates a trial cgroup, so that no isolation is advertised that would fail for the first task.
+    fn probe(&mut self) -> Result<(), String> {
+        let dir = self.root.dir.join("probe");
+        let created = std::fs::create_dir(&dir);
+        // The directory may be left over from an interrupted start.
+        if created
             .as_ref()
             .is_err_and(|e| e.kind() != ErrorKind::AlreadyExists)
         {
-            return made.map_err(|e| {
-                format!("cannot create cgroups in {}: {e}", self.place.dir.display())
-            });
+            return created
+                .map_err(|e| format!("cannot create cgroups in {}: {e}", self.root.dir.display()));
         }
-        self.filters_devices = devices::hide(&dir, &["/dev/null".to_owned()]).is_ok();
+        self.filters_devices = devices::deny_devices(&dir, &["/dev/null".to_owned()]).is_ok();
         std::fs::remove_dir(&dir).map_err(|e| format!("cannot remove {}: {e}", dir.display()))
     }
 
-    /// Where it is.
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn root(&self) -> &CgroupPath {
+        &self.root
     }
 
-    /// For people.
-    pub fn isolation(&self) -> Isolation {
+    /// Describes the enforced isolation, for display.
+    pub fn isolation(&self) -> TaskIsolation {
         let missing: Vec<&str> = CONTROLLERS
             .into_iter()
             .filter(|name| !self.enforced.contains(name))
@@ -143,7 +134,7 @@ impl Tree {
             missing => format!("{} not limited: not offered here; ", missing.join(", ")),
         };
         note.push_str("devices not enforced");
-        Isolation {
+        TaskIsolation {
             kind: IsolationKind::Cgroup,
             enforced: self
                 .enforced
@@ -155,65 +146,58 @@ impl Tree {
         }
     }
 
-    fn dir(&self, key: TaskKey) -> PathBuf {
-        self.place.dir.join(group_name(key))
+    fn task_dir(&self, key: TaskKey) -> PathBuf {
+        self.root.dir.join(cgroup_name(key))
     }
 
-    /// Makes a task's group and sets its limits. The answer is what a process writes its way in with.
-    ///
-    /// # Errors
-    /// What the node could not do; nothing is left behind then.
-    pub fn make(&self, key: TaskKey, limits: &Limits) -> Result<File, String> {
-        let dir = self.dir(key);
+    /// Creates a task's cgroup, sets its limits, and returns its open `cgroup.procs`. Leaves nothing behind on failure.
+    pub fn create(&self, key: TaskKey, limits: &CgroupLimits) -> Result<File, String> {
+        let dir = self.task_dir(key);
         if let Err(e) = std::fs::create_dir(&dir)
             && e.kind() != ErrorKind::AlreadyExists
         {
             return Err(format!("cannot make cgroup {}: {e}", dir.display()));
         }
-        let made = self.limit(&dir, limits).and_then(|()| self.enter(key));
-        if made.is_err() {
-            // It has never had a process.
+        let created = self
+            .write_limits(&dir, limits)
+            .and_then(|()| self.open_procs(key));
+        if created.is_err() {
+            // The cgroup has never held a process, so it can be removed at once.
             let _ = std::fs::remove_dir(&dir);
         }
-        made
+        created
     }
 
-    /// Keeps a task from these device files.
-    ///
-    /// # Errors
-    /// What the node could not do.
-    pub fn hide(&self, key: TaskKey, files: &[String]) -> Result<(), String> {
-        devices::hide(&self.dir(key), files)
+    /// Denies a task access to these device files.
+    pub fn deny_devices(&self, key: TaskKey, files: &[String]) -> Result<(), String> {
+        devices::deny_devices(&self.task_dir(key), files)
             .map_err(|e| format!("the node cannot hide the other GPUs from it: {e}"))
     }
 
-    /// The way into a task's group.
-    ///
-    /// # Errors
-    /// If it cannot be opened.
-    pub fn enter(&self, key: TaskKey) -> Result<File, String> {
-        let procs = self.dir(key).join("cgroup.procs");
-        // A real one is there; nothing may be cut off.
+    /// Opens a task's `cgroup.procs`, which a process writes to in order to join the cgroup.
+    pub fn open_procs(&self, key: TaskKey) -> Result<File, String> {
+        let procs = self.task_dir(key).join("cgroup.procs");
+        // In a real cgroup the file already exists, and must not be truncated.
         let mut file = OpenOptions::new();
         let file = file.write(true).create(true).truncate(false).open(&procs);
         file.map_err(|e| format!("cannot open {}: {e}", procs.display()))
     }
 
-    fn limit(&self, dir: &Path, limits: &Limits) -> Result<(), String> {
+    fn write_limits(&self, dir: &Path, limits: &CgroupLimits) -> Result<(), String> {
         let mut values: Vec<(&str, String)> = Vec::new();
         let enforced = |name| self.enforced.contains(&name);
         if enforced("cpu") && limits.millicpu > 0 {
             let millicpu = u64::from(limits.millicpu);
-            let quota_us = (millicpu * PERIOD_US / 1_000).max(LEAST_QUOTA_US);
+            let quota_us = (millicpu * PERIOD_US / 1_000).max(MIN_QUOTA_US);
             values.push(("cpu.max", format!("{quota_us} {PERIOD_US}")));
             // Quotas may add up to more than the node has.
-            let kept = Some(limits.kept_millicpu).filter(|kept| *kept > 0);
-            let weight = kept.unwrap_or(limits.millicpu) / (MILLI / WEIGHT.0);
-            values.push(("cpu.weight", weight.clamp(1, WEIGHT.1).to_string()));
+            let reserved = Some(limits.reserved_millicpu).filter(|reserved| *reserved > 0);
+            let weight = reserved.unwrap_or(limits.millicpu) / (MILLI / CPU_WEIGHT.0);
+            values.push(("cpu.weight", weight.clamp(1, CPU_WEIGHT.1).to_string()));
         }
         if enforced("memory") && limits.mem_bytes > 0 {
             values.push(("memory.max", limits.mem_bytes.to_string()));
-            // Half a task is of no use to anybody: all of it or none.
+            // A partly killed task is useless, so an OOM kill takes all its processes.
             values.push(("memory.oom.group", "1".into()));
             // Missing where the kernel does not account for swap.
             if dir.join("memory.swap.max").exists() {
@@ -231,107 +215,104 @@ impl Tree {
         Ok(())
     }
 
-    /// Kills whatever is in a task's group, also what has left its process group or session.
+    /// Kills every process in a task's cgroup, including those that left its process group or session.
     pub fn kill(&self, key: TaskKey) {
-        kill_all(&self.dir(key));
+        kill_all(&self.task_dir(key));
     }
 
-    /// How many processes of the task the kernel killed because its memory was used up.
+    /// The number of the task's processes that were OOM-killed.
     pub fn oom_kills(&self, key: TaskKey) -> u64 {
-        let events = std::fs::read_to_string(self.dir(key).join("memory.events"));
+        let events = std::fs::read_to_string(self.task_dir(key).join("memory.events"));
         let events = events.unwrap_or_default();
-        let of = |name: &str| {
+        let counter = |name: &str| {
             let value = events
                 .lines()
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             value.and_then(|n| n.parse().ok()).unwrap_or(0)
         };
-        of("oom_kill")
+        counter("oom_kill")
     }
 
-    /// True if the kernel says that the task never reached its own limit of memory.
-    pub fn kept_its_limit(&self, key: TaskKey) -> bool {
-        let events = std::fs::read_to_string(self.dir(key).join("memory.events"));
+    /// Whether the kernel confirms that the task never hit its own memory limit.
+    pub fn stayed_within_memory_limit(&self, key: TaskKey) -> bool {
+        let events = std::fs::read_to_string(self.task_dir(key).join("memory.events"));
         events.is_ok_and(|events| events.lines().any(|line| line == "oom 0"))
     }
 
-    /// Removes a task's group. False while something in it is still on its way out.
+    /// Removes a task's cgroup. Returns false while processes in it are still exiting.
     pub fn remove(&self, key: TaskKey) -> bool {
-        remove_below(&self.dir(key))
+        remove_recursive(&self.task_dir(key))
     }
 
-    /// Ends what an earlier keeper of this group left.
-    ///
-    /// # Errors
-    /// If something does not go away.
+    /// Kills and removes the task cgroups left by a previous keeper, and returns their number.
     pub fn sweep(&self) -> Result<usize, String> {
-        sweep(&self.place.dir)
+        sweep(&self.root.dir)
     }
 }
 
-/// Ends every task's group below a directory, and says how many there were.
+/// Kills and removes every task cgroup under `root`, and returns their number.
 ///
 /// # Errors
-/// If something does not go away.
+/// Fails if processes survive for `SWEEP_TIMEOUT`.
 pub fn sweep(root: &Path) -> Result<usize, String> {
     let Ok(entries) = std::fs::read_dir(root) else {
         return Ok(0);
     };
-    let groups: Vec<PathBuf> = entries
+    let cgroups: Vec<PathBuf> = entries
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| {
             path.file_name()
                 .and_then(|n| n.to_str())
-                .and_then(task_of_group)
+                .and_then(parse_cgroup_name)
                 .is_some()
         })
         .collect();
-    let deadline = Instant::now() + PATIENCE;
-    for group in &groups {
-        while !remove_below(group) {
+    let deadline = Instant::now() + SWEEP_TIMEOUT;
+    for cgroup in &cgroups {
+        while !remove_recursive(cgroup) {
             if Instant::now() >= deadline {
                 return Err(format!(
                     "processes in {} do not end on SIGKILL",
-                    group.display()
+                    cgroup.display()
                 ));
             }
-            kill_all(group);
+            kill_all(cgroup);
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    Ok(groups.len())
+    Ok(cgroups.len())
 }
 
-/// Moves the processes of a group into its child for those that are no task's.
-fn vacate(dir: &Path) -> std::io::Result<()> {
+/// Moves a cgroup's processes into its `SUPERVISOR` child.
+fn move_to_supervisor(dir: &Path) -> std::io::Result<()> {
     let procs = std::fs::read_to_string(dir.join("cgroup.procs"))?;
     if procs.trim().is_empty() {
         return Ok(());
     }
-    let inner = dir.join(SUPERVISOR);
-    if let Err(e) = std::fs::create_dir(&inner)
+    let supervisor = dir.join(SUPERVISOR);
+    if let Err(e) = std::fs::create_dir(&supervisor)
         && e.kind() != ErrorKind::AlreadyExists
     {
         return Err(e);
     }
     for pid in procs.lines() {
-        // One that has ended meanwhile is out as well.
-        let _ = std::fs::write(inner.join("cgroup.procs"), pid);
+        // The process may have exited meanwhile.
+        let _ = std::fs::write(supervisor.join("cgroup.procs"), pid);
     }
     Ok(())
 }
 
-/// Kills whatever is in a task's group below `root`, for those who have no [`Tree`].
+/// Kills every process in a task's cgroup under `root`, for callers without a [`CgroupTree`].
 pub fn kill(root: &Path, key: TaskKey) {
-    kill_all(&root.join(group_name(key)));
+    kill_all(&root.join(cgroup_name(key)));
 }
 
 fn kill_all(dir: &Path) {
-    let all = OpenOptions::new().write(true).open(dir.join("cgroup.kill"));
-    if all.is_ok_and(|mut file| std::io::Write::write_all(&mut file, b"1").is_ok()) {
+    let kill_file = OpenOptions::new().write(true).open(dir.join("cgroup.kill"));
+    if kill_file.is_ok_and(|mut file| std::io::Write::write_all(&mut file, b"1").is_ok()) {
         return;
     }
-    // Before Linux 5.14: one by one, until none is left that could have started another.
+    // Linux before 5.14 has no `cgroup.kill`. Kill processes one by one, and repeat in case they forked.
     for _ in 0..KILL_ROUNDS {
         let procs = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
         let pids: Vec<Pid> = procs
@@ -342,17 +323,17 @@ fn kill_all(dir: &Path) {
             return;
         }
         for pid in pids {
-            // Gone in between is as good.
+            // The process may have exited meanwhile.
             let _ = kill_process(pid, Signal::KILL);
         }
     }
 }
 
-/// A task may have made groups of its own.
-fn remove_below(dir: &Path) -> bool {
+/// Removes a cgroup along with any child cgroups that the task created. Returns whether it is gone.
+fn remove_recursive(dir: &Path) -> bool {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_below(&entry.path());
+            remove_recursive(&entry.path());
         }
     }
     match std::fs::remove_dir(dir) {
@@ -361,12 +342,11 @@ fn remove_below(dir: &Path) -> bool {
     }
 }
 
-/// The name of a task's group.
-pub fn group_name(key: TaskKey) -> String {
+pub fn cgroup_name(key: TaskKey) -> String {
     format!("task-{}.{}.{}", key.job, key.epoch, key.rank)
 }
 
-fn task_of_group(name: &str) -> Option<TaskKey> {
+fn parse_cgroup_name(name: &str) -> Option<TaskKey> {
     let mut parts = name.strip_prefix("task-")?.split('.');
     let key = TaskKey {
         job: JobId(parts.next()?.parse().ok()?),
@@ -376,10 +356,10 @@ fn task_of_group(name: &str) -> Option<TaskKey> {
     parts.next().is_none().then_some(key)
 }
 
-/// The task whose group, below the group `root`, a process is in, or in a group that the task made.
-pub fn task_of(root: &str, cgroup: &str) -> Option<TaskKey> {
-    let below = cgroup.strip_prefix(root)?.strip_prefix('/')?;
-    task_of_group(below.split('/').next()?)
+/// Returns the task that owns `cgroup`, which may be a task cgroup under `root` or a descendant of one.
+pub fn task_for_cgroup(root: &str, cgroup: &str) -> Option<TaskKey> {
+    let relative = cgroup.strip_prefix(root)?.strip_prefix('/')?;
+    parse_cgroup_name(relative.split('/').next()?)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Checkpoints on disk: verifying what a task reported, the manifest beside the files, verifying again before a
-//! resume, and deleting what is too old. Everything here blocks.
+//! resume, and deleting what is too old. All I/O here is blocking.
 //!
-//! `berth-manifest.json` lies in the checkpoint's directory:
+//! `berth-manifest.json` is in the checkpoint's directory:
 //! `{"version":1,"job":7,"epoch":3,"step":100,"save_ms":200,"files":[{"path":"weights.npy","bytes":9,"sha256":"…"}]}`
 
 use std::fs::File;
@@ -13,84 +13,61 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-use crate::impersonate::{open_canonical, open_plain};
+use crate::impersonate::{open_canonical, open_regular};
 pub(crate) use berth_types::job_inputs::hex;
 
-/// Name of the manifest.
-pub(crate) const MANIFEST: &str = "berth-manifest.json";
-/// Version of its format.
+pub(crate) const MANIFEST_FILE: &str = "berth-manifest.json";
 const MANIFEST_VERSION: u32 = 1;
-/// Largest manifest that is read: 100,000 files and some.
+/// Enough for a manifest of `MAX_FILES` files, with some margin.
 pub(crate) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
-/// Most files of one checkpoint.
 const MAX_FILES: usize = 100_000;
-const READ_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
-/// What is wrong with a checkpoint; told to the task or to the scheduler as it is.
+/// A checkpoint verification failure. The message is passed verbatim to the task or the scheduler.
 #[derive(Debug, Error)]
-pub(crate) enum Fault {
-    /// The directory lies elsewhere.
+pub(crate) enum CheckpointError {
     #[error("{path} is not inside this attempt's checkpoint directory {base}")]
-    Outside {
-        /// What was reported.
-        path: String,
-        /// Where it must be.
-        base: String,
-    },
-    /// A file's path may not be used.
+    OutsideBase { path: String, base: String },
     #[error(
         "file path `{0}` is not relative to the checkpoint's directory, without `..` and links out of it"
     )]
-    FilePath(String),
-    /// A file is listed twice, or is the manifest.
+    InvalidPath(String),
     #[error("file `{0}` is listed twice or has a name that Berth uses")]
-    Name(String),
-    /// There are no files or too many.
+    NameConflict(String),
     #[error("{0} files: a checkpoint has 1 to {MAX_FILES}")]
-    Count(usize),
-    /// A file has another size.
+    FileCount(usize),
     #[error("file `{path}` has {found} bytes, not {expected}")]
-    Size {
-        /// The file.
+    SizeMismatch {
         path: String,
-        /// Reported.
         expected: u64,
-        /// On disk.
         found: u64,
     },
-    /// A file has another content.
     #[error("file `{path}` has SHA-256 {found}, not {expected}")]
-    Content {
-        /// The file.
+    HashMismatch {
         path: String,
-        /// Reported.
         expected: String,
-        /// On disk.
         found: String,
     },
-    /// The manifest is not the recorded one.
     #[error("the manifest was changed since it was recorded")]
     ManifestChanged,
-    /// The manifest cannot be understood.
     #[error("the manifest cannot be read: {0}")]
-    Manifest(String),
-    /// The system said no.
-    #[error("{what}: {error}")]
+    InvalidManifest(String),
+    #[error("{action}: {error}")]
     Io {
-        /// What was tried.
-        what: String,
-        /// The system's words.
+        action: String,
         error: std::io::Error,
     },
 }
 
-pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fault {
-    let what = what.into();
-    move |error| Fault::Io { what, error }
+pub(crate) fn io_error(
+    action: impl Into<String>,
+) -> impl FnOnce(std::io::Error) -> CheckpointError {
+    let action = action.into();
+    move |error| CheckpointError::Io { action, error }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub(crate) struct CheckpointManifest {
     version: u32,
     job: u64,
     epoch: u32,
@@ -99,47 +76,42 @@ pub(crate) struct Manifest {
     pub(crate) files: Vec<CheckpointFile>,
 }
 
-/// What a task reported, all shards together.
+/// An unverified checkpoint as a task reported it, with all shards merged.
 #[derive(Clone, Debug)]
-pub(crate) struct Reported {
-    /// The job.
+pub(crate) struct ReportedCheckpoint {
     pub(crate) job: JobId,
-    /// The attempt.
     pub(crate) epoch: Epoch,
-    /// Its step.
     pub(crate) step: u64,
     /// The attempt's checkpoint directory.
     pub(crate) base: PathBuf,
-    /// The checkpoint's directory.
+    /// This checkpoint's directory, which must be inside `base`.
     pub(crate) path: PathBuf,
-    /// Its files.
     pub(crate) files: Vec<CheckpointFile>,
     /// How long saving took.
     pub(crate) save_ms: u64,
 }
 
-/// Checks a reported checkpoint, flushes its files and writes its manifest.
-///
-/// # Errors
-/// What is wrong with it.
-pub(crate) fn verify(reported: Reported) -> Result<CheckpointRecord, Fault> {
+/// Verifies a reported checkpoint, flushes its files and writes its manifest.
+pub(crate) fn verify_reported(
+    reported: ReportedCheckpoint,
+) -> Result<CheckpointRecord, CheckpointError> {
     let mut files = reported.files;
     if files.is_empty() || files.len() > MAX_FILES {
-        return Err(Fault::Count(files.len()));
+        return Err(CheckpointError::FileCount(files.len()));
     }
-    let dir = inside(&reported.base, &reported.path)?;
+    let dir = resolve_inside(&reported.base, &reported.path)?;
     files.sort_by(|a, b| a.path.cmp(&b.path));
     if let Some(pair) = files.windows(2).find(|pair| pair[0].path == pair[1].path) {
-        return Err(Fault::Name(pair[0].path.clone()));
+        return Err(CheckpointError::NameConflict(pair[0].path.clone()));
     }
-    if let Some(file) = files.iter().find(|f| f.path.starts_with(MANIFEST)) {
-        return Err(Fault::Name(file.path.clone()));
+    if let Some(file) = files.iter().find(|f| f.path.starts_with(MANIFEST_FILE)) {
+        return Err(CheckpointError::NameConflict(file.path.clone()));
     }
     for file in &files {
         check_file(&dir, file, true)?;
     }
     let bytes = files.iter().map(|f| f.bytes).sum();
-    let manifest = Manifest {
+    let manifest = CheckpointManifest {
         version: MANIFEST_VERSION,
         job: reported.job.0,
         epoch: reported.epoch.0,
@@ -147,8 +119,9 @@ pub(crate) fn verify(reported: Reported) -> Result<CheckpointRecord, Fault> {
         save_ms: reported.save_ms,
         files,
     };
-    let text = serde_json::to_vec(&manifest).map_err(|e| Fault::Manifest(e.to_string()))?;
-    write_manifest(&dir, &text).map_err(io("write the manifest"))?;
+    let text = serde_json::to_vec(&manifest)
+        .map_err(|e| CheckpointError::InvalidManifest(e.to_string()))?;
+    write_manifest(&dir, &text).map_err(io_error("write the manifest"))?;
     Ok(CheckpointRecord {
         epoch: reported.epoch,
         step: reported.step,
@@ -160,8 +133,8 @@ pub(crate) fn verify(reported: Reported) -> Result<CheckpointRecord, Fault> {
 }
 
 /// The real path of a checkpoint, which must be a directory inside `base`.
-fn inside(base: &Path, path: &Path) -> Result<PathBuf, Fault> {
-    let outside = || Fault::Outside {
+fn resolve_inside(base: &Path, path: &Path) -> Result<PathBuf, CheckpointError> {
+    let outside = || CheckpointError::OutsideBase {
         path: path.display().to_string(),
         base: base.display().to_string(),
     };
@@ -170,10 +143,10 @@ fn inside(base: &Path, path: &Path) -> Result<PathBuf, Fault> {
     }
     let real_base = base
         .canonicalize()
-        .map_err(io(base.display().to_string()))?;
+        .map_err(io_error(base.display().to_string()))?;
     let real = path
         .canonicalize()
-        .map_err(io(path.display().to_string()))?;
+        .map_err(io_error(path.display().to_string()))?;
     if real.starts_with(&real_base) && real != real_base {
         Ok(real)
     } else {
@@ -181,37 +154,37 @@ fn inside(base: &Path, path: &Path) -> Result<PathBuf, Fault> {
     }
 }
 
-/// A file's path below its checkpoint's directory, if it is a plain one.
-pub(crate) fn relative(file: &CheckpointFile) -> Result<&Path, Fault> {
+/// Returns a file's path within its checkpoint, rejecting empty or absolute paths and `..`.
+pub(crate) fn relative_path(file: &CheckpointFile) -> Result<&Path, CheckpointError> {
     let relative = Path::new(&file.path);
     let plain = relative
         .components()
         .all(|c| matches!(c, Component::Normal(_)));
     if !plain || file.path.is_empty() {
-        return Err(Fault::FilePath(file.path.clone()));
+        return Err(CheckpointError::InvalidPath(file.path.clone()));
     }
     Ok(relative)
 }
 
-/// Opens a file of a checkpoint in `dir`, which has no links, if it has the right size.
-pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Fault> {
-    let relative = relative(file)?;
+/// Opens a checkpoint file and checks its size. `dir` must be canonical.
+pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, CheckpointError> {
+    let relative = relative_path(file)?;
     let real = dir
         .join(relative)
         .canonicalize()
-        .map_err(io(format!("file `{}`", file.path)))?;
+        .map_err(io_error(format!("file `{}`", file.path)))?;
     if !real.starts_with(dir) {
-        return Err(Fault::FilePath(file.path.clone()));
+        return Err(CheckpointError::InvalidPath(file.path.clone()));
     }
     if !real.is_file() {
-        return Err(Fault::FilePath(file.path.clone()));
+        return Err(CheckpointError::InvalidPath(file.path.clone()));
     }
-    let handle = open_canonical(&real).map_err(io(format!("file `{}`", file.path)))?;
+    let handle = open_canonical(&real).map_err(io_error(format!("file `{}`", file.path)))?;
     let metadata = handle
         .metadata()
-        .map_err(io(format!("file `{}`", file.path)))?;
+        .map_err(io_error(format!("file `{}`", file.path)))?;
     if metadata.len() != file.bytes {
-        return Err(Fault::Size {
+        return Err(CheckpointError::SizeMismatch {
             path: file.path.clone(),
             expected: file.bytes,
             found: metadata.len(),
@@ -220,11 +193,12 @@ pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Fault
     Ok(handle)
 }
 
-fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), Fault> {
+fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), CheckpointError> {
     let handle = open_file(dir, file)?;
-    let found = super::hash_cache::sha256(&handle).map_err(io(format!("read `{}`", file.path)))?;
+    let found =
+        super::hash_cache::sha256(&handle).map_err(io_error(format!("read `{}`", file.path)))?;
     if found != file.sha256 {
-        return Err(Fault::Content {
+        return Err(CheckpointError::HashMismatch {
             path: file.path.clone(),
             expected: file.sha256.clone(),
             found,
@@ -233,14 +207,14 @@ fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), Faul
     if flush {
         handle
             .sync_all()
-            .map_err(io(format!("flush `{}`", file.path)))?;
+            .map_err(io_error(format!("flush `{}`", file.path)))?;
     }
     Ok(())
 }
 
 pub(crate) fn digest(mut file: &File) -> std::io::Result<String> {
     let mut hasher = Sha256::new();
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {
@@ -250,40 +224,43 @@ pub(crate) fn digest(mut file: &File) -> std::io::Result<String> {
     }
 }
 
-/// The manifest is whole or not there, and so is the name of its directory.
+/// Writes the manifest atomically, and makes the entry for `dir` in its parent durable.
 pub(crate) fn write_manifest(dir: &Path, text: &[u8]) -> std::io::Result<()> {
-    berth_host::replace(&dir.join(MANIFEST), text)?;
+    berth_host::write_atomically(&dir.join(MANIFEST_FILE), text)?;
     dir.parent().map_or(Ok(()), berth_host::sync_dir)
 }
 
-pub(crate) fn read_manifest(dir: &Path) -> Result<(Vec<u8>, Manifest), Fault> {
-    let path = dir.join(MANIFEST);
-    let file = open_plain(&path).map_err(io(path.display().to_string()))?;
-    manifest_in(file, &path)
+pub(crate) fn read_manifest(dir: &Path) -> Result<(Vec<u8>, CheckpointManifest), CheckpointError> {
+    let path = dir.join(MANIFEST_FILE);
+    let file = open_regular(&path).map_err(io_error(path.display().to_string()))?;
+    read_manifest_from(file, &path)
 }
 
-/// The manifest in `dir`, which has no links, if this thread's account has written it.
-pub(crate) fn read_own_manifest(dir: &Path) -> Option<(Vec<u8>, Manifest)> {
-    let path = dir.join(MANIFEST);
+/// Reads the manifest in `dir` if this thread's effective user owns it. `dir` must be canonical.
+pub(crate) fn read_manifest_if_owner(dir: &Path) -> Option<(Vec<u8>, CheckpointManifest)> {
+    let path = dir.join(MANIFEST_FILE);
     let file = open_canonical(&path).ok()?;
-    let is_own = rustix::fs::fstat(&file).ok()?.st_uid == rustix::process::geteuid().as_raw();
-    manifest_in(file, &path).ok().filter(|_| is_own)
+    let is_owner = rustix::fs::fstat(&file).ok()?.st_uid == rustix::process::geteuid().as_raw();
+    read_manifest_from(file, &path).ok().filter(|_| is_owner)
 }
 
-fn manifest_in(file: File, path: &Path) -> Result<(Vec<u8>, Manifest), Fault> {
+fn read_manifest_from(
+    file: File,
+    path: &Path,
+) -> Result<(Vec<u8>, CheckpointManifest), CheckpointError> {
     let mut text = Vec::new();
     file.take(MAX_MANIFEST_BYTES)
         .read_to_end(&mut text)
-        .map_err(io(path.display().to_string()))?;
+        .map_err(io_error(path.display().to_string()))?;
     let manifest = parse_manifest(&text)?;
     Ok((text, manifest))
 }
 
-pub(crate) fn parse_manifest(text: &[u8]) -> Result<Manifest, Fault> {
-    let manifest: Manifest =
-        serde_json::from_slice(text).map_err(|e| Fault::Manifest(e.to_string()))?;
+pub(crate) fn parse_manifest(text: &[u8]) -> Result<CheckpointManifest, CheckpointError> {
+    let manifest: CheckpointManifest = serde_json::from_slice(text)
+        .map_err(|e| CheckpointError::InvalidManifest(e.to_string()))?;
     if manifest.version != MANIFEST_VERSION {
-        return Err(Fault::Manifest(format!(
+        return Err(CheckpointError::InvalidManifest(format!(
             "version {} is not known",
             manifest.version
         )));
@@ -291,16 +268,13 @@ pub(crate) fn parse_manifest(text: &[u8]) -> Result<Manifest, Fault> {
     Ok(manifest)
 }
 
-/// Checks a recorded checkpoint: the manifest is the recorded one, and every file is as it says.
-///
-/// # Errors
-/// What is wrong with it.
-pub(crate) fn check(record: &CheckpointRecord) -> Result<(), Fault> {
+/// Verifies that a checkpoint's manifest matches its record, and that every file matches the manifest.
+pub(crate) fn verify_recorded(record: &CheckpointRecord) -> Result<(), CheckpointError> {
     let path = Path::new(&record.path);
-    let dir = path.canonicalize().map_err(io(record.path.clone()))?;
+    let dir = path.canonicalize().map_err(io_error(record.path.clone()))?;
     let (text, manifest) = read_manifest(&dir)?;
     if hex(&Sha256::digest(&text)) != record.manifest_sha256 {
-        return Err(Fault::ManifestChanged);
+        return Err(CheckpointError::ManifestChanged);
     }
     manifest
         .files
@@ -308,28 +282,29 @@ pub(crate) fn check(record: &CheckpointRecord) -> Result<(), Fault> {
         .try_for_each(|file| check_file(&dir, file, false))
 }
 
-/// Deletes the checkpoints of a job at or before (`epoch`, `step`) but the newest `keep`. `base` is the epoch's
-/// directory; those of older epochs lie beside it. What has no manifest was never verified and is left alone.
+/// Deletes all but the newest `keep` of a job's checkpoints at or before (`epoch`, `step`), and returns the number
+/// deleted. `base` is the epoch's directory, a sibling of those of older epochs. Directories without a manifest were
+/// never verified, and are left alone.
 pub(crate) fn prune(base: &Path, job: JobId, epoch: Epoch, step: u64, keep: usize) -> usize {
     let Some(all_epochs) = base.parent() else {
         return 0;
     };
-    let mut found: Vec<((u32, u64), PathBuf)> = entries(all_epochs)
+    let mut checkpoints: Vec<((u32, u64), PathBuf)> = subdirectories(all_epochs)
         .filter(|dir| {
             dir.file_name()
                 .is_some_and(|n| n.to_string_lossy().starts_with("epoch-"))
         })
-        .flat_map(|dir| entries(&dir).collect::<Vec<_>>())
+        .flat_map(|dir| subdirectories(&dir).collect::<Vec<_>>())
         .filter_map(|dir| {
             let (_, manifest) = read_manifest(&dir).ok()?;
-            let at = (manifest.epoch, manifest.step);
-            (manifest.job == job.0 && at <= (epoch.0, step)).then_some((at, dir))
+            let position = (manifest.epoch, manifest.step);
+            (manifest.job == job.0 && position <= (epoch.0, step)).then_some((position, dir))
         })
         .collect();
-    found.sort();
-    let excess = found.len().saturating_sub(keep);
+    checkpoints.sort();
+    let excess = checkpoints.len().saturating_sub(keep);
     let mut deleted = 0;
-    for (_, dir) in found.into_iter().take(excess) {
+    for (_, dir) in checkpoints.into_iter().take(excess) {
         match crate::task::directories::remove(&dir) {
             Ok(()) => deleted += 1,
             Err(error) => {
@@ -340,13 +315,13 @@ pub(crate) fn prune(base: &Path, job: JobId, epoch: Epoch, step: u64, keep: usiz
     deleted
 }
 
-fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn subdirectories(dir: &Path) -> impl Iterator<Item = PathBuf> {
     std::fs::read_dir(dir)
         .into_iter()
         .flatten()
         .filter_map(|entry| {
             let entry = entry.ok()?;
-            // Links are not followed: what they point to is not ours.
+            // Symlinks are not followed: their targets are not ours to delete.
             entry.file_type().ok()?.is_dir().then(|| entry.path())
         })
 }

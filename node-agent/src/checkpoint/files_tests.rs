@@ -1,6 +1,6 @@
 use super::*;
 
-fn file(dir: &Path, name: &str, content: &[u8]) -> CheckpointFile {
+fn write_file(dir: &Path, name: &str, content: &[u8]) -> CheckpointFile {
     let path = dir.join(name);
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(path, content).unwrap();
@@ -11,16 +11,16 @@ fn file(dir: &Path, name: &str, content: &[u8]) -> CheckpointFile {
     }
 }
 
-/// Files of a checkpoint, as their task would report them.
-pub(crate) fn save(base: &Path, epoch: u32, step: u64) -> Reported {
+/// Writes a checkpoint's files, and returns the report that its task would send.
+pub(crate) fn write_checkpoint(base: &Path, epoch: u32, step: u64) -> ReportedCheckpoint {
     let base = base.join(format!("epoch-{epoch}"));
     let path = base.join(format!("step-{step}"));
     std::fs::create_dir_all(&path).unwrap();
     let files = vec![
-        file(&path, "weights", format!("w{step}").as_bytes()),
-        file(&path, "shard-1/optimizer", b"o"),
+        write_file(&path, "weights", format!("w{step}").as_bytes()),
+        write_file(&path, "shard-1/optimizer", b"o"),
     ];
-    Reported {
+    ReportedCheckpoint {
         job: JobId(7),
         epoch: Epoch(epoch),
         step,
@@ -32,22 +32,25 @@ pub(crate) fn save(base: &Path, epoch: u32, step: u64) -> Reported {
 }
 
 #[test]
-fn a_sound_checkpoint_verifies_again_later() {
+fn valid_checkpoint_verifies_again_later() {
     let dir = tempfile::tempdir().unwrap();
-    let record = verify(save(dir.path(), 1, 100)).unwrap();
+    let record = verify_reported(write_checkpoint(dir.path(), 1, 100)).unwrap();
     assert_eq!((record.step, record.bytes), (100, 5));
-    check(&record).unwrap();
+    verify_recorded(&record).unwrap();
     // The same report again gives the same record.
-    assert_eq!(verify(save(dir.path(), 1, 100)).unwrap(), record);
+    assert_eq!(
+        verify_reported(write_checkpoint(dir.path(), 1, 100)).unwrap(),
+        record
+    );
 }
 
 #[test]
-fn reports_that_lie_are_refused() {
+fn invalid_reports_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     std::fs::write(&secret, b"s").unwrap();
-    type Spoil = fn(&mut Reported);
-    let cases: [(&str, Spoil); 9] = [
+    type Corruption = fn(&mut ReportedCheckpoint);
+    let cases: [(&str, Corruption); 9] = [
         ("bytes, not 3", |r| r.files[0].bytes = 3),
         ("has SHA-256", |r| r.files[0].sha256 = "00".into()),
         ("No such file", |r| r.files[0].path = "absent".into()),
@@ -65,29 +68,35 @@ fn reports_that_lie_are_refused() {
         }),
     ];
     std::fs::create_dir_all(dir.path().join("epoch-2")).unwrap();
-    for (expected, spoil) in cases {
-        let mut reported = save(dir.path(), 1, 1);
-        spoil(&mut reported);
-        let told = verify(reported).unwrap_err().to_string();
-        assert!(told.contains(expected), "{told} does not say {expected}");
+    for (expected, corrupt) in cases {
+        let mut reported = write_checkpoint(dir.path(), 1, 1);
+        corrupt(&mut reported);
+        let message = verify_reported(reported).unwrap_err().to_string();
+        assert!(
+            message.contains(expected),
+            "{message} does not say {expected}"
+        );
     }
-    let mut linked = save(dir.path(), 1, 2);
+    let mut linked = write_checkpoint(dir.path(), 1, 2);
     std::os::unix::fs::symlink(&secret, linked.path.join("link")).unwrap();
     linked.files = vec![CheckpointFile {
         path: "link".into(),
         bytes: 1,
         sha256: hex(&Sha256::digest(b"s")),
     }];
-    assert!(matches!(verify(linked), Err(Fault::FilePath(_))));
+    assert!(matches!(
+        verify_reported(linked),
+        Err(CheckpointError::InvalidPath(_))
+    ));
 }
 
 #[test]
-fn pruning_keeps_the_newest_over_epochs_and_what_is_newer() {
+fn pruning_spans_epochs_and_spares_later_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
     for (epoch, step) in [(1, 10), (1, 20), (2, 15), (2, 25), (2, 35)] {
-        verify(save(dir.path(), epoch, step)).unwrap();
+        verify_reported(write_checkpoint(dir.path(), epoch, step)).unwrap();
     }
-    let unverified = save(dir.path(), 1, 5);
+    let unverified = write_checkpoint(dir.path(), 1, 5);
     let exists = |epoch: u32, step: u64| {
         dir.path()
             .join(format!("epoch-{epoch}/step-{step}"))

@@ -1,5 +1,5 @@
-//! Checkpoints whose parts come from several nodes: each node writes down what its tasks have saved, in the directory that all of them
-//! share, and the node of the first part looks at the whole. Everything here blocks.
+//! Merges checkpoints that are sharded across nodes. Each node records its tasks' files in the shared directory, and
+//! the node with shard 0 verifies the whole checkpoint. All I/O here is blocking.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -7,22 +7,24 @@ use std::time::{Duration, Instant};
 use berth_types::{CheckpointFile, CheckpointRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::files::{MANIFEST, MAX_MANIFEST_BYTES, Reported, verify};
-use crate::impersonate::read_plain;
+use crate::checkpoint::files::{
+    MANIFEST_FILE, MAX_MANIFEST_BYTES, ReportedCheckpoint, verify_reported,
+};
+use crate::impersonate::read_regular;
 
-/// How long the parts may take to come together. Ranks of one gang save at the same step.
-const TOGETHER_WITHIN: Duration = Duration::from_secs(300);
-/// First and longest pause between two looks.
-const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// How long to wait for another shard. The ranks of a gang checkpoint at the same step.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Initial and maximum polling interval.
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// Which part of how many.
+/// A shard's index and the total number of shards.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
+pub(crate) struct ShardPosition {
     pub(crate) shard: u32,
     pub(crate) shards: u32,
 }
 
-/// What a node says of a part.
+/// A node's description of its shard, stored in the checkpoint's directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct ShardRecord {
     epoch: u32,
@@ -31,98 +33,107 @@ struct ShardRecord {
     files: Vec<CheckpointFile>,
 }
 
-fn record_at(dir: &Path, shard: u32) -> PathBuf {
-    dir.join(format!("{MANIFEST}.{shard}"))
+fn record_path(dir: &Path, shard: u32) -> PathBuf {
+    dir.join(format!("{MANIFEST_FILE}.{shard}"))
 }
 
-fn refusal_at(dir: &Path) -> PathBuf {
-    dir.join(format!("{MANIFEST}.refused"))
+fn refusal_path(dir: &Path) -> PathBuf {
+    dir.join(format!("{MANIFEST_FILE}.refused"))
 }
 
-/// Adds a part. The node of the first one returns what the whole is worth; the others return once it is looked at, and an error only if
-/// it is refused.
+/// Adds a shard to a checkpoint. For shard 0, gathers the others and returns the verified record. For other shards,
+/// waits for that verdict and returns `None`.
 ///
 /// # Errors
-/// Why it does not count.
-pub(crate) fn join(part: Part, reported: Reported) -> Result<Option<CheckpointRecord>, String> {
+/// Returns the reason if the checkpoint is refused or the wait times out.
+pub(crate) fn submit_shard(
+    position: ShardPosition,
+    reported: ReportedCheckpoint,
+) -> Result<Option<CheckpointRecord>, String> {
     let dir = reported.path.clone();
-    let saved = ShardRecord {
+    let record = ShardRecord {
         epoch: reported.epoch.0,
-        shards: part.shards,
+        shards: position.shards,
         save_ms: reported.save_ms,
         files: reported.files.clone(),
     };
-    let written = serde_json::to_vec(&saved)
+    let written = serde_json::to_vec(&record)
         .map_err(std::io::Error::from)
-        .and_then(|text| berth_host::replace(&record_at(&dir, part.shard), &text));
+        .and_then(|text| berth_host::write_atomically(&record_path(&dir, position.shard), &text));
     written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
-    if part.shard > 0 {
-        return await_verdict(&dir, &record_at(&dir, part.shard)).map(|()| None);
+    if position.shard > 0 {
+        return await_verdict(&dir, &record_path(&dir, position.shard)).map(|()| None);
     }
-    // Of an earlier try at the same step.
-    let _ = std::fs::remove_file(refusal_at(&dir));
-    let whole = gather(part, reported).and_then(|whole| verify(whole).map_err(|f| f.to_string()));
-    if let Err(reason) = &whole {
-        // The others say it after their own timeout, if this cannot be written.
-        let _ = berth_host::replace(&refusal_at(&dir), reason.as_bytes());
+    // Clear any refusal left by an earlier try at the same step.
+    let _ = std::fs::remove_file(refusal_path(&dir));
+    let merged = gather(position, reported)
+        .and_then(|merged| verify_reported(merged).map_err(|f| f.to_string()));
+    if let Err(reason) = &merged {
+        // If this write fails, the other nodes time out instead.
+        let _ = berth_host::write_atomically(&refusal_path(&dir), reason.as_bytes());
     } else {
-        for shard in 0..part.shards {
-            let _ = std::fs::remove_file(record_at(&dir, shard));
+        for shard in 0..position.shards {
+            let _ = std::fs::remove_file(record_path(&dir, shard));
         }
     }
-    whole.map(Some)
+    merged.map(Some)
 }
 
-/// Looks again and again until `found` says something.
-fn look<T>(mut found: impl FnMut() -> Option<T>) -> Option<T> {
-    let (until, mut pause) = (Instant::now() + TOGETHER_WITHIN, LOOK.0);
+/// Polls until `probe` returns a value or `GATHER_TIMEOUT` passes.
+fn poll_until<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+    let (deadline, mut pause) = (Instant::now() + GATHER_TIMEOUT, POLL_BACKOFF.0);
     loop {
-        if let Some(found) = found() {
-            return Some(found);
+        if let Some(value) = probe() {
+            return Some(value);
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return None;
         }
         std::thread::sleep(pause);
-        pause = (pause * 2).min(LOOK.1);
+        pause = (pause * 2).min(POLL_BACKOFF.1);
     }
 }
 
-/// A refusal that is older than this node's part was of an earlier try.
-fn await_verdict(dir: &Path, own: &Path) -> Result<(), String> {
-    let written = |path: &Path| path.metadata().and_then(|data| data.modified()).ok();
-    let told = written(own);
-    let verdict = look(|| {
-        let refusal = refusal_at(dir);
-        match read_plain(&refusal, MAX_MANIFEST_BYTES) {
-            Ok(reason) if written(&refusal) >= told => Some(Err(reason)),
-            _ => dir.join(MANIFEST).exists().then_some(Ok(())),
+/// Waits for the verdict of shard 0's node. A refusal older than `shard_record` belongs to an earlier try, and is
+/// ignored.
+fn await_verdict(dir: &Path, shard_record: &Path) -> Result<(), String> {
+    let mtime = |path: &Path| path.metadata().and_then(|data| data.modified()).ok();
+    let submitted_at = mtime(shard_record);
+    let verdict = poll_until(|| {
+        let refusal = refusal_path(dir);
+        match read_regular(&refusal, MAX_MANIFEST_BYTES) {
+            Ok(reason) if mtime(&refusal) >= submitted_at => Some(Err(reason)),
+            _ => dir.join(MANIFEST_FILE).exists().then_some(Ok(())),
         }
     });
-    verdict.unwrap_or_else(|| Err(missing("the node of rank 0 has said nothing of it")))
+    verdict.unwrap_or_else(|| Err(timeout_message("the node of rank 0 has said nothing of it")))
 }
 
-fn missing(what: &str) -> String {
-    let seconds = TOGETHER_WITHIN.as_secs();
-    format!("{what} for {seconds} s: is its directory one that all nodes of the job share?")
+fn timeout_message(problem: &str) -> String {
+    let seconds = GATHER_TIMEOUT.as_secs();
+    format!("{problem} for {seconds} s: is its directory one that all nodes of the job share?")
 }
 
-/// All parts together.
-fn gather(part: Part, mut whole: Reported) -> Result<Reported, String> {
-    let dir = whole.path.clone();
+/// Waits for all other shards and merges their reports.
+fn gather(
+    position: ShardPosition,
+    mut merged: ReportedCheckpoint,
+) -> Result<ReportedCheckpoint, String> {
+    let dir = merged.path.clone();
     let read = |shard| {
-        let text = read_plain(&record_at(&dir, shard), MAX_MANIFEST_BYTES).ok()?;
-        let saved: ShardRecord = serde_json::from_str(&text).ok()?;
-        (saved.epoch == whole.epoch.0 && saved.shards == part.shards).then_some(saved)
+        let text = read_regular(&record_path(&dir, shard), MAX_MANIFEST_BYTES).ok()?;
+        let record: ShardRecord = serde_json::from_str(&text).ok()?;
+        (record.epoch == merged.epoch.0 && record.shards == position.shards).then_some(record)
     };
-    for shard in 1..part.shards {
-        let saved = look(|| read(shard));
-        let saved =
-            saved.ok_or_else(|| missing(&format!("part {shard} of {} is missing", part.shards)))?;
-        whole.save_ms = whole.save_ms.max(saved.save_ms);
-        whole.files.extend(saved.files);
+    for shard in 1..position.shards {
+        let record = poll_until(|| read(shard));
+        let record = record.ok_or_else(|| {
+            timeout_message(&format!("part {shard} of {} is missing", position.shards))
+        })?;
+        merged.save_ms = merged.save_ms.max(record.save_ms);
+        merged.files.extend(record.files);
     }
-    Ok(whole)
+    Ok(merged)
 }
 
 #[cfg(test)]
@@ -133,12 +144,12 @@ mod tests {
     use super::*;
     use crate::checkpoint::files::hex;
 
-    fn part(base: &Path, shard: u32, content: &str) -> Reported {
+    fn write_shard(base: &Path, shard: u32, content: &str) -> ReportedCheckpoint {
         let path = base.join("step-7");
         let name = format!("shard-{shard}");
         std::fs::create_dir_all(&path).unwrap();
         std::fs::write(path.join(&name), content).unwrap();
-        Reported {
+        ReportedCheckpoint {
             job: JobId(1),
             epoch: Epoch(1),
             step: 7,
@@ -154,21 +165,23 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_several_nodes_are_one_checkpoint_or_refused_everywhere() {
+    fn shards_merge_or_are_refused_on_all_nodes() {
         let dir = tempfile::tempdir().unwrap();
-        let of = |shard| Part { shard, shards: 2 };
-        let second = part(dir.path(), 1, "two");
-        let elsewhere = std::thread::spawn(move || join(of(1), second));
-        let whole = join(of(0), part(dir.path(), 0, "one")).unwrap().unwrap();
-        assert_eq!((whole.step, whole.bytes, whole.save_ms), (7, 6, 6));
-        assert_eq!(elsewhere.join().unwrap(), Ok(None));
+        let position = |shard| ShardPosition { shard, shards: 2 };
+        let second = write_shard(dir.path(), 1, "two");
+        let other_node = std::thread::spawn(move || submit_shard(position(1), second));
+        let merged = submit_shard(position(0), write_shard(dir.path(), 0, "one"))
+            .unwrap()
+            .unwrap();
+        assert_eq!((merged.step, merged.bytes, merged.save_ms), (7, 6, 6));
+        assert_eq!(other_node.join().unwrap(), Ok(None));
 
         std::fs::remove_dir_all(dir.path().join("step-7")).unwrap();
-        let mut second = part(dir.path(), 1, "two");
+        let mut second = write_shard(dir.path(), 1, "two");
         second.files[0].bytes = 9;
-        let elsewhere = std::thread::spawn(move || join(of(1), second));
-        let refused = join(of(0), part(dir.path(), 0, "one")).unwrap_err();
+        let other_node = std::thread::spawn(move || submit_shard(position(1), second));
+        let refused = submit_shard(position(0), write_shard(dir.path(), 0, "one")).unwrap_err();
         assert!(refused.contains("shard-1"), "{refused}");
-        assert_eq!(elsewhere.join().unwrap(), Err(refused));
+        assert_eq!(other_node.join().unwrap(), Err(refused));
     }
 }

@@ -1,35 +1,32 @@
-//! Keys of copies of checkpoints.
+//! The `[copies]` section: checkpoint replication between nodes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 use berth_proto::channel;
 
 /// A tenth of a 10 Gbit/s link: training keeps the rest.
-const BANDWIDTH: u64 = 100 << 20;
-/// With less, a copy of a usual checkpoint takes longer than the time to the next one.
-const LEAST_BANDWIDTH: u64 = 64 << 10;
-/// Enough for logs, and for what tasks write besides.
-const RESERVE: u64 = 10 << 30;
+const DEFAULT_BANDWIDTH: u64 = 100 << 20;
+/// Any slower, and copying a typical checkpoint outlasts the checkpoint interval.
+const MIN_BANDWIDTH: u64 = 64 << 10;
+/// Enough for logs and other task output.
+const DEFAULT_RESERVE_BYTES: u64 = 10 << 30;
 
-/// How checkpoints are copied from node to node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CopyKeys {
-    /// Where other agents fetch them, if they may; port 0 is any free one.
+pub struct CopyConfig {
+    /// Address that other agents fetch from; `None` disables serving. Port 0 picks a free port.
     pub listen: Option<SocketAddr>,
-    /// Where copies lie.
     pub dir: PathBuf,
-    /// Bytes a second that copying may take.
+    /// Rate limit for copying, in bytes per second.
     pub bandwidth: u64,
-    /// Free bytes that copies leave on their disk.
+    /// Disk space that copies must leave free, in bytes.
     pub reserve: u64,
 }
 
-/// `[copies]`.
-pub(super) fn read(root: &mut Section<'_>, data_dir: &Path, tls: bool) -> CopyKeys {
+pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path, tls: bool) -> CopyConfig {
     let mut table = root.table("copies");
-    let is_off = table.says("listen", "off");
+    let is_off = table.take_if_equals("listen", "off");
     let ip = match tls {
         true => Ipv4Addr::UNSPECIFIED,
         false => Ipv4Addr::LOCALHOST,
@@ -39,26 +36,30 @@ pub(super) fn read(root: &mut Section<'_>, data_dir: &Path, tls: bool) -> CopyKe
         match text.parse() {
             Ok(address) => listen = address,
             Err(_) => {
-                let what = format!("`{text}` is no IP address with a port");
-                table.fault("listen", what, "such as \"0.0.0.0:7601\", or \"off\"");
+                let message = format!("`{text}` is no IP address with a port");
+                table.add_error("listen", message, "such as \"0.0.0.0:7601\", or \"off\"");
             }
         }
     }
     if !tls && !listen.ip().is_loopback() {
-        let what = format!("`{listen}` is not a loopback address");
-        table.fault("listen", what, channel::NEEDS_TLS);
+        let message = format!("`{listen}` is not a loopback address");
+        table.add_error("listen", message, channel::NEEDS_TLS_HINT);
     }
     let dir = table.text("dir").map(PathBuf::from);
     if dir.as_ref().is_some_and(|dir| !dir.is_absolute()) {
-        table.fault("dir", "is not absolute", "start with `/`");
+        table.add_error("dir", "is not absolute", "start with `/`");
     }
-    let bandwidth = table.bytes_or_count("bandwidth").unwrap_or(BANDWIDTH);
-    if bandwidth < LEAST_BANDWIDTH {
-        let what = "less than 64 KiB a second";
-        table.fault("bandwidth", what, "100MiB is usual");
+    let bandwidth = table
+        .bytes_or_count("bandwidth")
+        .unwrap_or(DEFAULT_BANDWIDTH);
+    if bandwidth < MIN_BANDWIDTH {
+        let message = "less than 64 KiB a second";
+        table.add_error("bandwidth", message, "100MiB is usual");
     }
-    let reserve = table.bytes_or_count("reserve").unwrap_or(RESERVE);
-    CopyKeys {
+    let reserve = table
+        .bytes_or_count("reserve")
+        .unwrap_or(DEFAULT_RESERVE_BYTES);
+    CopyConfig {
         listen: (!is_off).then_some(listen),
         dir: dir.unwrap_or_else(|| data_dir.join("copies")),
         bandwidth,

@@ -1,37 +1,35 @@
-//! Keys of the room that tasks need on disks.
+//! The `[disk]` section: the free space that a node needs to accept new tasks.
 
 use std::path::PathBuf;
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 
-/// Where programs put what they need for a moment.
-const DIRS: [&str; 1] = ["/tmp"];
+const DEFAULT_DIRS: [&str; 1] = ["/tmp"];
 
-/// Free room without which a node takes no new tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Disk {
-    /// Bytes that have to be free; 0 for none. Absent: 1 GiB, or a tenth of a smaller disk.
+pub struct DiskConfig {
+    /// Bytes that must be free. `None` means 1 GiB, or a tenth of a smaller disk; 0 means no reserve.
     pub reserve: Option<u64>,
-    /// Looked at besides the data directory, which has state, logs and checkpoints.
+    /// Directories to check besides the data directory, which holds state, logs and checkpoints.
     pub dirs: Vec<PathBuf>,
-    /// The file names others than usual, so tasks need to write there: one that is read-only counts as full.
+    /// Whether `dirs` differs from the default. If so, tasks need to write there, and a read-only directory counts as
+    /// full.
     pub named: bool,
 }
 
-/// `[disk]`.
-pub(super) fn read(root: &mut Section<'_>) -> Disk {
+pub(super) fn read(root: &mut ConfigSection<'_>) -> DiskConfig {
     let mut table = root.table("disk");
     let reserve = table.bytes_or_count("reserve");
     let dirs = table.texts("dirs");
-    let dirs = dirs.unwrap_or_else(|| DIRS.map(String::from).into());
-    let named = dirs != DIRS;
+    let dirs = dirs.unwrap_or_else(|| DEFAULT_DIRS.map(String::from).into());
+    let named = dirs != DEFAULT_DIRS;
     for (i, dir) in dirs.iter().enumerate() {
         if !dir.starts_with('/') {
-            let what = format!("`{dir}` is not absolute");
-            table.fault(&format!("dirs[{i}]"), what, "start with `/`");
+            let message = format!("`{dir}` is not absolute");
+            table.add_error(&format!("dirs[{i}]"), message, "start with `/`");
         }
     }
-    Disk {
+    DiskConfig {
         reserve,
         dirs: dirs.into_iter().map(PathBuf::from).collect(),
         named,

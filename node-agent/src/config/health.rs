@@ -1,22 +1,20 @@
-//! Keys of tests before something is used again.
+//! The `[health]` section: the operator's test that a GPU or node must pass before it returns to service.
 
 use std::time::Duration;
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 
-/// The operator's test of GPUs and of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
-    /// Program and arguments; none if empty.
+pub struct HealthTestConfig {
+    /// Program and arguments; empty if there is no test.
     pub test: Vec<String>,
     /// A test that takes longer has failed.
     pub test_timeout: Duration,
 }
 
-/// `[health]`.
-pub(super) fn read(root: &mut Section<'_>) -> Health {
+pub(super) fn read(root: &mut ConfigSection<'_>) -> HealthTestConfig {
     let mut table = root.table("health");
-    let health = Health {
+    let health = HealthTestConfig {
         test: table.texts("test").unwrap_or_default(),
         test_timeout: table
             .duration("test_timeout")
@@ -28,10 +26,10 @@ pub(super) fn read(root: &mut Section<'_>) -> Health {
         .is_some_and(|program| !program.starts_with('/'))
     {
         let hint = "start with `/`, such as [\"/usr/bin/dcgmi\", \"diag\", \"-r\", \"1\"]";
-        table.fault("test", "the program's path is not absolute", hint);
+        table.add_error("test", "the program's path is not absolute", hint);
     }
     if health.test_timeout.is_zero() {
-        table.fault("test_timeout", "is zero", "60s is usual");
+        table.add_error("test_timeout", "is zero", "60s is usual");
     }
     health
 }

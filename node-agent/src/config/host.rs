@@ -1,27 +1,25 @@
-//! Keys of isolation and hooks.
+//! The `[isolation]`, `[hooks]` and `[standby]` sections.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 
-use crate::keeper::confinement::{self, Groups};
+use crate::keeper::confinement::{self, CgroupMode};
 
-/// Processes and threads of one task, unless a file says otherwise: far beyond what data loaders need, far below what
-/// exhausts a machine's numbers.
-const PIDS: u64 = 32_768;
-/// What the kernel can number at most.
-const MOST_PIDS: u64 = 4_194_304;
+/// Default limit on a task's processes and threads: far more than data loaders need, far too few to exhaust a machine's
+/// PIDs.
+const DEFAULT_PIDS: u64 = 32_768;
+/// The kernel's upper limit for PIDs.
+const MAX_PIDS: u64 = 4_194_304;
 
 /// The host keeps a twentieth of its memory by default, and no more than this.
-const MOST_RESERVE_BYTES: u64 = 4 << 30;
+const MAX_DEFAULT_RESERVE_BYTES: u64 = 4 << 30;
 
-/// How tasks are isolated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IsolationKeys {
-    /// Where their control groups go.
-    pub cgroup: Cgroup,
-    /// Most processes and threads of one task.
+pub struct IsolationConfig {
+    pub cgroup: CgroupConfig,
+    /// Limit on the processes and threads of one task.
     pub pids: u64,
     /// Hide the device files of other GPUs.
     pub devices: bool,
@@ -31,46 +29,44 @@ pub struct IsolationKeys {
     pub scratch: PathBuf,
     /// Give each job a `/dev/shm` of its own.
     pub private_shm: bool,
-    /// The same for `/tmp`.
+    /// Give each job a `/tmp` of its own.
     pub private_tmp: bool,
-    /// Most memory of all tasks together, so that the host keeps a reserve; `None` for no limit.
+    /// Memory limit for all tasks together, which leaves the host a reserve; `None` for no limit.
     pub tasks_mem_bytes: Option<u64>,
 }
 
-/// Where control groups may be made.
+/// Where task cgroups are created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cgroup {
-    /// Below the group that a service manager gave to the agent.
+pub enum CgroupConfig {
+    /// Under the cgroup that a service manager delegated to the agent.
     Auto,
-    /// Nowhere.
     Off,
-    /// Below this directory, which no other agent uses.
+    /// Under this directory, which no other agent may use.
     At(PathBuf),
 }
 
-impl Cgroup {
-    /// For a keeper that this process starts.
-    pub fn groups(&self) -> Groups {
+impl CgroupConfig {
+    /// Resolves the setting for a keeper that this process starts.
+    pub fn keeper_mode(&self) -> CgroupMode {
         match self {
-            Cgroup::Auto if confinement::is_service() => Groups::Own,
-            Cgroup::Auto => Groups::NotGiven,
-            Cgroup::Off => Groups::Off,
-            Cgroup::At(dir) => Groups::At(dir.clone()),
+            CgroupConfig::Auto if confinement::is_service() => CgroupMode::Delegated,
+            CgroupConfig::Auto => CgroupMode::NotDelegated,
+            CgroupConfig::Off => CgroupMode::Off,
+            CgroupConfig::At(dir) => CgroupMode::At(dir.clone()),
         }
     }
 }
 
-/// Under which account something of a job runs.
+/// The account that a job's tasks or hooks run under.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunAs {
-    /// That of the job's user.
+    /// The account of the job's user.
     Submitter,
-    /// The agent's own.
     Agent,
 }
 
 impl RunAs {
-    pub(super) fn read(table: &mut Section<'_>, key: &'static str) -> Self {
+    pub(super) fn read(table: &mut ConfigSection<'_>, key: &'static str) -> Self {
         match table.choice(key, &["submitter", "agent"]) {
             Some("agent") => Self::Agent,
             _ => Self::Submitter,
@@ -78,68 +74,65 @@ impl RunAs {
     }
 }
 
-/// Programs of the operator that run beside tasks.
+/// Operator-supplied programs that the agent runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hooks {
-    /// Before the first task of an attempt on this node.
+pub struct HooksConfig {
+    /// Runs before an attempt's first task on this node.
     pub prolog: Option<PathBuf>,
-    /// After the last one.
+    /// Runs after an attempt's last task on this node.
     pub epilog: Option<PathBuf>,
-    /// Under which account both run.
+    /// The account for the prolog and the epilog.
     pub run_as: RunAs,
-    /// Longest time of either.
+    /// Time limit for a prolog or an epilog.
     pub timeout: Duration,
-    /// Every so often.
+    /// Runs periodically, with `health_check_interval` between runs.
     pub health_check: Option<PathBuf>,
     /// Reboots the machine.
     pub reboot: Option<PathBuf>,
-    /// Pause between two checks.
     pub health_check_interval: Duration,
-    /// Longest time of one.
     pub health_check_timeout: Duration,
 }
 
-/// `[isolation]`.
 pub(super) fn read_isolation(
-    root: &mut Section<'_>,
+    root: &mut ConfigSection<'_>,
     data_dir: &Path,
     mem_bytes: u64,
-) -> IsolationKeys {
+) -> IsolationConfig {
     let mut table = root.table("isolation");
     let cgroup = match table.text("cgroup").as_deref() {
-        None | Some("auto") => Cgroup::Auto,
-        Some("off") => Cgroup::Off,
-        Some(dir) if dir.starts_with('/') => Cgroup::At(PathBuf::from(dir)),
+        None | Some("auto") => CgroupConfig::Auto,
+        Some("off") => CgroupConfig::Off,
+        Some(dir) if dir.starts_with('/') => CgroupConfig::At(PathBuf::from(dir)),
         Some(other) => {
-            let what = format!("`{other}` is not a cgroup");
+            let message = format!("`{other}` is not a cgroup");
             let hint = "\"auto\", \"off\", or a directory such as \"/sys/fs/cgroup/berth\"";
-            table.fault("cgroup", what, hint);
-            Cgroup::Auto
+            table.add_error("cgroup", message, hint);
+            CgroupConfig::Auto
         }
     };
-    let pids = table.count("pids", 0..=MOST_PIDS).unwrap_or(PIDS);
+    let pids = table.count("pids", 0..=MAX_PIDS).unwrap_or(DEFAULT_PIDS);
     let devices = table.flag("devices").unwrap_or(true);
     let private_tmp = table.flag("private_tmp").unwrap_or(false);
     if private_tmp && data_dir.starts_with("/tmp") {
-        let what = "would hide `data_dir` from tasks";
-        table.fault("private_tmp", what, "move `data_dir` out of /tmp");
+        let message = "would hide `data_dir` from tasks";
+        table.add_error("private_tmp", message, "move `data_dir` out of /tmp");
     }
     let reserve = table.bytes_or_count("memory_reserve");
     let reserve = reserve.unwrap_or(default_reserve(mem_bytes));
     if reserve > mem_bytes / 2 {
-        let what = "more than half of the host's memory";
-        table.fault(
+        let message = "more than half of the host's memory";
+        table.add_error(
             "memory_reserve",
-            what,
+            message,
             "to offer less to jobs, set `memory`",
         );
     }
-    IsolationKeys {
+    IsolationConfig {
         cgroup,
         pids,
         devices,
         bind_cores: table.flag("bind_cores").unwrap_or(true),
-        scratch: (table.absolute("scratch"))
+        scratch: (table.absolute_path("scratch"))
             .map_or_else(|| data_dir.join("scratch"), PathBuf::from),
         private_shm: table.flag("private_shm").unwrap_or(true),
         private_tmp,
@@ -148,32 +141,31 @@ pub(super) fn read_isolation(
 }
 
 fn default_reserve(mem_bytes: u64) -> u64 {
-    (mem_bytes / 20).min(MOST_RESERVE_BYTES)
+    (mem_bytes / 20).min(MAX_DEFAULT_RESERVE_BYTES)
 }
 
-impl IsolationKeys {
+impl IsolationConfig {
     /// The memory that a node offers unless `memory` says otherwise. The default reserve is not taken off, so that jobs that ask for
     /// a whole node's memory still run.
     pub(super) fn offered_mem_bytes(&self, host_bytes: u64) -> u64 {
-        let is_raised = |left: &u64| *left < host_bytes - default_reserve(host_bytes);
+        let is_raised = |for_tasks: &u64| *for_tasks < host_bytes - default_reserve(host_bytes);
         self.tasks_mem_bytes.filter(is_raised).unwrap_or(host_bytes)
     }
 }
 
-/// `[hooks]`.
-pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
+pub(super) fn read_hooks(root: &mut ConfigSection<'_>) -> HooksConfig {
     let mut table = root.table("hooks");
-    let mut program = |key| table.absolute(key).map(PathBuf::from);
+    let mut program = |key| table.absolute_path(key).map(PathBuf::from);
     let (prolog, epilog) = (program("prolog"), program("epilog"));
     let (health_check, reboot) = (program("health_check"), program("reboot"));
     let mut duration = |key: &'static str, default: u64| {
         let duration = table.duration(key).unwrap_or(Duration::from_secs(default));
         if duration.is_zero() {
-            table.fault(key, "no time at all", "such as \"30s\"");
+            table.add_error(key, "no time at all", "such as \"30s\"");
         }
         duration
     };
-    Hooks {
+    HooksConfig {
         prolog,
         epilog,
         timeout: duration("timeout", 300),
@@ -185,8 +177,8 @@ pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
     }
 }
 
-/// `[standby]`: the memory of all together, on a node that offers so much.
-pub(super) fn read_standby(root: &mut Section<'_>, mem_bytes: u64) -> u64 {
+/// Reads the memory limit for all standbys. The default is a tenth of the node's `mem_bytes`, up to 16 GiB.
+pub(super) fn read_standby(root: &mut ConfigSection<'_>, mem_bytes: u64) -> u64 {
     let memory = root.table("standby").bytes_or_count("memory");
     memory.unwrap_or((mem_bytes / 10).min(16 << 30))
 }

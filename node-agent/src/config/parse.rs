@@ -1,7 +1,7 @@
-//! Values that TOML has no type for.
+//! Parsers for values that TOML has no type for.
 
-/// First port and how many, from `20000-20999`.
-pub(super) fn ports(text: &str) -> Result<(u16, u16), String> {
+/// Parses a range such as `20000-20999` into the first port and the port count.
+pub(super) fn port_range(text: &str) -> Result<(u16, u16), String> {
     let parse = |part: &str| part.trim().parse::<u16>().ok();
     let range = text
         .split_once('-')
@@ -20,11 +20,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_of_ports() {
-        assert_eq!(ports("20000-20999"), Ok((20_000, 1_000)));
-        assert_eq!(ports("1024-65535"), Ok((1_024, 64_512)));
+    fn port_ranges_are_parsed_and_validated() {
+        assert_eq!(port_range("20000-20999"), Ok((20_000, 1_000)));
+        assert_eq!(port_range("1024-65535"), Ok((1_024, 64_512)));
         for bad in ["", "20000", "7-9", "3000-2000", "1-70000"] {
-            assert!(ports(bad).is_err(), "{bad}");
+            assert!(port_range(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,59 +1,56 @@
-//! Keys of the store: images, uploads and datasets.
+//! The `[store]` section: the node cache for images, uploads and datasets.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 
-use crate::launch::container::Runtime;
+use crate::launch::container::ContainerRuntime;
 
-/// A few images of the usual frameworks, and some data.
-const SIZE: u64 = 100 << 30;
-const TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Enough for a few images of common frameworks, and some data.
+const DEFAULT_SIZE_BYTES: u64 = 100 << 30;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// Where supplies are kept, and how they are got.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoreKeys {
-    /// Where they lie.
+pub struct CacheConfig {
     pub dir: PathBuf,
-    /// Most bytes of them.
+    /// The capacity of the store.
     pub size_bytes: u64,
-    /// Whose rights pulls and fetches have if the agent is root.
+    /// The account that pulls and fetches run under if the agent is root.
     pub account: String,
-    /// What starts containers, if anything does.
-    pub(crate) runtime: Option<Runtime>,
-    /// Gets a path or URL and an empty directory.
+    /// The container runtime, if any.
+    pub(crate) runtime: Option<ContainerRuntime>,
+    /// Program that fetches a dataset. Its arguments are a path or URL and an empty directory.
     pub fetch_dataset: Option<String>,
-    /// Longest time of a pull or a fetch.
+    /// Time limit for one pull or fetch.
     pub timeout: Duration,
 }
 
-/// `[store]`.
-pub(super) fn read(root: &mut Section<'_>, data_dir: &Path) -> StoreKeys {
+pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path) -> CacheConfig {
     let mut table = root.table("store");
     let runtime = match table.text("runtime").as_deref() {
-        None | Some("auto") => Runtime::detect(),
+        None | Some("auto") => ContainerRuntime::detect(),
         Some("off") => None,
         Some(name) => {
             let hint =
                 "\"auto\", \"off\", or the name or path of apptainer, podman or enroot".to_owned();
-            table.checked(
+            table.ok_or_report(
                 "runtime",
-                Runtime::named(name)
+                ContainerRuntime::find(name)
                     .ok_or((format!("`{name}` is no runtime that is installed"), hint)),
             )
         }
     };
-    StoreKeys {
+    CacheConfig {
         dir: table
-            .absolute("dir")
+            .absolute_path("dir")
             .map_or_else(|| data_dir.join("store"), PathBuf::from),
-        size_bytes: table.bytes("size").unwrap_or(SIZE),
+        size_bytes: table.bytes("size").unwrap_or(DEFAULT_SIZE_BYTES),
         account: table
-            .filled("account")
+            .non_empty_text("account")
             .unwrap_or_else(|| "nobody".to_owned()),
         runtime,
-        fetch_dataset: table.absolute("fetch_dataset"),
-        timeout: table.duration("timeout").unwrap_or(TIMEOUT),
+        fetch_dataset: table.absolute_path("fetch_dataset"),
+        timeout: table.duration("timeout").unwrap_or(DEFAULT_TIMEOUT),
     }
 }

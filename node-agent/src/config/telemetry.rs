@@ -1,64 +1,69 @@
-//! Keys of telemetry and metrics.
+//! The `[telemetry]` section and the `metrics` key.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 use berth_proto::channel;
 
-/// Where metrics are served if a file says nothing. 9400 is dcgm-exporter's.
-const PORT: u16 = 7602;
-/// More often than this costs more than it tells.
-const LEAST_INTERVAL: Duration = Duration::from_millis(10);
-/// A probe shows that it lives once a second at least, and more often where it reads more often.
-const LEAST_DEADLINE: Duration = Duration::from_millis(2_500);
-/// Some calls wait on purpose, for half of this.
-const LEAST_DEADLINE_EVER: Duration = Duration::from_secs(1);
+/// Not 9400, which dcgm-exporter uses.
+const DEFAULT_METRICS_PORT: u16 = 7602;
+/// Faster sampling is not worth its cost.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+/// A probe signals liveness at least once a second. With a short sampling interval it does so more often, and the
+/// deadline may be lower than this.
+const MIN_DEADLINE: Duration = Duration::from_millis(2_500);
+/// Some driver calls deliberately block for half of this time.
+const ABSOLUTE_MIN_DEADLINE: Duration = Duration::from_secs(1);
 
 /// How GPUs are read from a driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Telemetry {
+pub struct TelemetryConfig {
     /// Time between two readings of a GPU.
     pub interval: Duration,
-    /// A call that takes longer hangs.
+    /// A driver call that takes longer is considered hung.
     pub deadline: Duration,
-    /// The library; where the system finds it if absent.
+    /// Path of the driver's library; `None` uses the system's search path.
     pub library: Option<PathBuf>,
     /// Where the host's file system is mounted, to find the library in.
     pub host_root: PathBuf,
 }
 
-/// `[telemetry]`, which only GPUs from a driver need.
-pub(super) fn read(root: &mut Section<'_>, from_driver: bool) -> Option<Telemetry> {
+/// Validates `[telemetry]`, and returns it only if GPUs are discovered from a driver.
+pub(super) fn read(root: &mut ConfigSection<'_>, from_driver: bool) -> Option<TelemetryConfig> {
     let mut table = root.table("telemetry");
-    let telemetry = Telemetry {
+    let telemetry = TelemetryConfig {
         interval: table.duration("interval").unwrap_or(Duration::from_secs(1)),
         deadline: table.duration("deadline").unwrap_or(Duration::from_secs(5)),
         library: table.text("library").map(PathBuf::from),
-        host_root: (table.absolute("host_root")).map_or_else(|| "/".into(), PathBuf::from),
+        host_root: (table.absolute_path("host_root")).map_or_else(|| "/".into(), PathBuf::from),
     };
-    if telemetry.interval < LEAST_INTERVAL {
-        table.fault("interval", "shorter than 10 ms", "1s is usual");
+    if telemetry.interval < MIN_INTERVAL {
+        table.add_error("interval", "shorter than 10 ms", "1s is usual");
     }
-    let least = (telemetry.interval * 10).clamp(LEAST_DEADLINE_EVER, LEAST_DEADLINE);
-    if telemetry.deadline < least {
-        let what = format!("shorter than {}", humantime::format_duration(least));
-        table.fault("deadline", what, "5s is usual");
+    let min_deadline = (telemetry.interval * 10).clamp(ABSOLUTE_MIN_DEADLINE, MIN_DEADLINE);
+    if telemetry.deadline < min_deadline {
+        let message = format!("shorter than {}", humantime::format_duration(min_deadline));
+        table.add_error("deadline", message, "5s is usual");
     }
     if telemetry
         .library
         .as_ref()
         .is_some_and(|path| !path.is_absolute())
     {
-        table.fault("library", "is not absolute", "start with `/`");
+        table.add_error("library", "is not absolute", "start with `/`");
     }
     from_driver.then_some(telemetry)
 }
 
-/// `address` is where other nodes reach this one. With certificates, and if that is not this host alone, metrics are served to other
-/// hosts, too.
-pub(super) fn read_metrics(root: &mut Section<'_>, address: &str, tls: bool) -> Option<SocketAddr> {
+/// Reads the metrics listen address. The default is all interfaces if TLS is on and the node's `address` is not
+/// loopback, and loopback otherwise.
+pub(super) fn read_metrics(
+    root: &mut ConfigSection<'_>,
+    address: &str,
+    tls: bool,
+) -> Option<SocketAddr> {
     let text = root.text("metrics");
     if text.as_deref() == Some("off") {
         return None;
@@ -69,33 +74,33 @@ pub(super) fn read_metrics(root: &mut Section<'_>, address: &str, tls: bool) -> 
         false => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
     let Some(text) = text else {
-        return Some(SocketAddr::from((ip, PORT)));
+        return Some(SocketAddr::from((ip, DEFAULT_METRICS_PORT)));
     };
     let parsed = match text.parse::<SocketAddr>() {
         Ok(address) if tls || address.ip().is_loopback() => Ok(address),
         Ok(_) => {
-            let what = format!("`{text}` is not a loopback address");
-            Err((what, channel::NEEDS_TLS.to_owned()))
+            let message = format!("`{text}` is not a loopback address");
+            Err((message, channel::NEEDS_TLS_HINT.to_owned()))
         }
         Err(_) => {
-            let what = format!("`{text}` is no address with a port");
-            Err((what, "such as \"127.0.0.1:7602\", or \"off\"".to_owned()))
+            let message = format!("`{text}` is no address with a port");
+            Err((message, "such as \"127.0.0.1:7602\", or \"off\"".to_owned()))
         }
     };
-    root.checked("metrics", parsed)
+    root.ok_or_report("metrics", parsed)
 }
 
-/// Where others read the metrics of a node that they reach at `host`; empty if nowhere.
-pub(super) fn told_address(metrics: Option<SocketAddr>, host: &str) -> String {
+/// The address at which others can scrape a node that they reach at `host`; empty if they cannot.
+pub(super) fn advertised_address(metrics: Option<SocketAddr>, host: &str) -> String {
     match metrics {
-        Some(at) if at.ip().is_unspecified() => dialled(host, at.port()),
-        Some(at) if !at.ip().is_loopback() || channel::is_loopback(host) => at.to_string(),
+        Some(addr) if addr.ip().is_unspecified() => join_host_port(host, addr.port()),
+        Some(addr) if !addr.ip().is_loopback() || channel::is_loopback(host) => addr.to_string(),
         _ => String::new(),
     }
 }
 
-/// How others dial a port of this host.
-pub(crate) fn dialled(host: &str, port: u16) -> String {
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub(crate) fn join_host_port(host: &str, port: u16) -> String {
     match host.parse::<Ipv6Addr>() {
         Ok(host) => format!("[{host}]:{port}"),
         Err(_) => format!("{host}:{port}"),

@@ -1,22 +1,22 @@
 use super::*;
 
-fn host() -> Host {
-    Host {
+fn host() -> HostDefaults {
+    HostDefaults {
         name: "h1".into(),
         cpus: 4,
         mem_bytes: 1 << 33,
     }
 }
 
-fn faults(text: &str) -> Vec<String> {
-    let faults = Config::parse(text, &host()).unwrap_err();
-    faults.iter().map(ToString::to_string).collect()
+fn parse_errors(text: &str) -> Vec<String> {
+    let errors = DaemonConfig::parse(text, &host()).unwrap_err();
+    errors.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn a_small_file_takes_the_rest_from_the_host() {
+fn minimal_file_takes_defaults_from_host() {
     let config =
-        Config::parse("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"", &host()).unwrap();
+        DaemonConfig::parse("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"", &host()).unwrap();
     assert_eq!(config.node.name, "h1");
     assert_eq!(
         (config.node.millicpu, config.node.mem_bytes),
@@ -31,7 +31,7 @@ fn a_small_file_takes_the_rest_from_the_host() {
 }
 
 #[test]
-fn gpus_are_multiplied_and_simulated() {
+fn declared_gpus_are_expanded_and_marked_simulated() {
     let text = r#"
         name = "gpu-01"
         masters = ["127.0.0.1:7401", "localhost:7402"]
@@ -53,7 +53,7 @@ fn gpus_are_multiplied_and_simulated() {
         count = 2
         numa = 1
     "#;
-    let node = Config::parse(text, &host()).unwrap().node;
+    let node = DaemonConfig::parse(text, &host()).unwrap().node;
     assert!(node.simulated_gpus);
     assert_eq!((node.millicpu, node.mem_bytes), (2_500, 3 << 30));
     assert_eq!((node.port_first, node.port_count), (30_000, 10));
@@ -69,20 +69,20 @@ fn gpus_are_multiplied_and_simulated() {
 }
 
 #[test]
-fn gpus_of_a_driver_are_read() {
-    let file = |more: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{more}");
-    let plain = Config::parse(&file(""), &host()).unwrap();
-    assert_eq!(plain.telemetry, None);
-    assert_eq!(plain.metrics, Some("127.0.0.1:7602".parse().unwrap()));
+fn telemetry_keys_are_parsed_and_validated() {
+    let file = |extra: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{extra}");
+    let defaults = DaemonConfig::parse(&file(""), &host()).unwrap();
+    assert_eq!(defaults.telemetry, None);
+    assert_eq!(defaults.metrics, Some("127.0.0.1:7602".parse().unwrap()));
     let text = file(
         "gpus = \"auto\"\nmetrics = \"off\"\n[telemetry]\ninterval = \"100ms\"\ndeadline = \"1s\"",
     );
-    let config = Config::parse(&text, &host()).unwrap();
+    let config = DaemonConfig::parse(&text, &host()).unwrap();
     let telemetry = config.telemetry.unwrap();
     assert_eq!(telemetry.interval, Duration::from_millis(100));
     assert_eq!((telemetry.library, config.metrics), (None, None));
     assert!(!config.node.simulated_gpus);
-    for (more, fault) in [
+    for (extra, expected) in [
         ("gpus = \"some\"", "gpus: `some` is not possible"),
         (
             "metrics = \"0.0.0.0:7602\"",
@@ -109,13 +109,16 @@ fn gpus_of_a_driver_are_read() {
             "telemetry.intervall: unknown key (did you mean `interval`?)",
         ),
     ] {
-        let told = faults(&file(more));
-        assert!(told.len() == 1 && told[0].starts_with(fault), "{told:?}");
+        let errors = parse_errors(&file(extra));
+        assert!(
+            errors.len() == 1 && errors[0].starts_with(expected),
+            "{errors:?}"
+        );
     }
 }
 
 #[test]
-fn every_fault_is_told_at_once() {
+fn all_errors_are_reported_together() {
     let text = r#"
         masters = ["nowhere"]
         data_dir = "relative"
@@ -128,8 +131,8 @@ fn every_fault_is_told_at_once() {
         modell = "a100"
         memory = "lots"
     "#;
-    let told = faults(text);
-    for part in [
+    let errors = parse_errors(text);
+    for expected in [
         "masters[0]: `nowhere` is no `host:port`",
         "data_dir: `relative` is not absolute",
         "adress: unknown key (did you mean `address`?)",
@@ -142,58 +145,66 @@ fn every_fault_is_told_at_once() {
         "gpus[0].model: missing",
     ] {
         assert!(
-            told.iter().any(|t| t.starts_with(part)),
-            "{part} not in {told:#?}"
+            errors.iter().any(|t| t.starts_with(expected)),
+            "{expected} not in {errors:#?}"
         );
     }
-    assert_eq!(told.len(), 10, "{told:#?}");
+    assert_eq!(errors.len(), 10, "{errors:#?}");
 }
 
 #[test]
 fn other_hosts_need_certificates() {
     let text =
         "masters = [\"10.0.0.1:7401\", \"head:7401\"]\ndata_dir = \"/d\"\naddress = \"10.0.0.2\"\n";
-    let told = faults(text);
-    assert_eq!(told.len(), 3, "{told:#?}");
-    assert!(told.iter().all(|t| t.contains("`berth init`")), "{told:#?}");
-    let config = Config::parse(&format!("tls_dir = \"/t\"\n{text}"), &host()).unwrap();
+    let errors = parse_errors(text);
+    assert_eq!(errors.len(), 3, "{errors:#?}");
+    assert!(
+        errors.iter().all(|t| t.contains("`berth init`")),
+        "{errors:#?}"
+    );
+    let config = DaemonConfig::parse(&format!("tls_dir = \"/t\"\n{text}"), &host()).unwrap();
     assert_eq!(config.node.address, "10.0.0.2");
 }
 
 #[test]
-fn what_is_missing_is_told() {
-    let told = faults("");
-    assert_eq!(told.len(), 2, "{told:#?}");
-    assert!(told[0].starts_with("masters: missing") && told[1].starts_with("data_dir: missing"));
+fn missing_keys_long_paths_and_bad_syntax_are_reported() {
+    let errors = parse_errors("");
+    assert_eq!(errors.len(), 2, "{errors:#?}");
+    assert!(
+        errors[0].starts_with("masters: missing") && errors[1].starts_with("data_dir: missing")
+    );
     let long = format!(
         "masters = [\"127.0.0.1:1\"]\ndata_dir = \"/{}\"",
         "x".repeat(120)
     );
-    assert!(faults(&long)[0].contains("at most 107"));
-    assert!(faults("masters = 3 3")[0].starts_with("file: "));
+    assert!(parse_errors(&long)[0].contains("at most 107"));
+    assert!(parse_errors("masters = 3 3")[0].starts_with("file: "));
 }
 
 #[test]
 fn isolation_and_hooks_are_read() {
-    let file = |more: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{more}");
-    let plain = Config::parse(&file(""), &host()).unwrap();
+    let file = |extra: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{extra}");
+    let defaults = DaemonConfig::parse(&file(""), &host()).unwrap();
     assert_eq!(
-        (plain.isolation.cgroup, plain.isolation.pids),
-        (Cgroup::Auto, 32_768)
+        (defaults.isolation.cgroup, defaults.isolation.pids),
+        (CgroupConfig::Auto, 32_768)
     );
-    assert_eq!((plain.hooks.prolog, plain.hooks.health_check), (None, None));
+    assert_eq!(
+        (defaults.hooks.prolog, defaults.hooks.health_check),
+        (None, None)
+    );
     let text = file(
         "[isolation]\ncgroup = \"/sys/fs/cgroup/b\"\npids = 0\n[hooks]\nepilog = \"/e\"\nhealth_check_interval = \"5s\"",
     );
-    let config = Config::parse(&text, &host()).unwrap();
+    let config = DaemonConfig::parse(&text, &host()).unwrap();
     assert_eq!(
         config.isolation.cgroup,
-        Cgroup::At("/sys/fs/cgroup/b".into())
+        CgroupConfig::At("/sys/fs/cgroup/b".into())
     );
     assert_eq!(config.isolation.pids, 0);
     assert_eq!(config.hooks.epilog, Some("/e".into()));
     assert_eq!(config.hooks.health_check_interval, Duration::from_secs(5));
-    for (more, fault) in [
+    for (extra, expected) in [
         (
             "[isolation]\ncgroup = \"on\"",
             "isolation.cgroup: `on` is not a cgroup",
@@ -212,68 +223,75 @@ fn isolation_and_hooks_are_read() {
             "hooks.prologue: unknown key (did you mean `prolog`?)",
         ),
     ] {
-        let told = faults(&file(more));
-        assert!(told.len() == 1 && told[0].starts_with(fault), "{told:?}");
+        let errors = parse_errors(&file(extra));
+        assert!(
+            errors.len() == 1 && errors[0].starts_with(expected),
+            "{errors:?}"
+        );
     }
 }
 
 #[test]
-fn copies_have_sound_defaults_and_stay_on_loopback_without_certificates() {
+fn copies_have_defaults_and_stay_on_loopback_without_tls() {
     let base = "masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n";
     let copies = |text: &str| {
-        Config::parse(&format!("{base}{text}"), &host())
+        DaemonConfig::parse(&format!("{base}{text}"), &host())
             .unwrap()
             .copies
     };
-    let usual = copies("");
-    assert_eq!(usual.listen, Some("127.0.0.1:0".parse().unwrap()));
+    let defaults = copies("");
+    assert_eq!(defaults.listen, Some("127.0.0.1:0".parse().unwrap()));
     assert_eq!(
-        (usual.dir, usual.bandwidth),
+        (defaults.dir, defaults.bandwidth),
         ("/d/copies".into(), 100 << 20)
     );
     assert_eq!(
         copies("tls_dir = \"/t\"").listen,
         Some("0.0.0.0:0".parse().unwrap())
     );
-    let set = copies("[copies]\nlisten = \"off\"\ndir = \"/x\"\nbandwidth = \"1GiB\"\nreserve = 0");
-    let expected = CopyKeys {
+    let custom =
+        copies("[copies]\nlisten = \"off\"\ndir = \"/x\"\nbandwidth = \"1GiB\"\nreserve = 0");
+    let expected = CopyConfig {
         listen: None,
         dir: "/x".into(),
         bandwidth: 1 << 30,
         reserve: 0,
     };
-    assert_eq!(set, expected);
-    let wrong = "[copies]\nlisten = \"10.0.0.1:7601\"\ndir = \"x\"\nbandwidth = \"1KiB\"";
-    let told = faults(&format!("{base}{wrong}"));
-    assert_eq!(told.len(), 3, "{told:?}");
-    assert!(told[0].starts_with("copies.listen: `10.0.0.1:7601` is not a loopback address"));
+    assert_eq!(custom, expected);
+    let invalid = "[copies]\nlisten = \"10.0.0.1:7601\"\ndir = \"x\"\nbandwidth = \"1KiB\"";
+    let errors = parse_errors(&format!("{base}{invalid}"));
+    assert_eq!(errors.len(), 3, "{errors:?}");
+    assert!(errors[0].starts_with("copies.listen: `10.0.0.1:7601` is not a loopback address"));
 }
 
 #[test]
-fn room_for_tasks_is_wanted_on_the_disks_that_are_named() {
+fn disk_section_is_parsed_and_validated() {
     let base = "masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n";
     let disk = |text: &str| {
-        Config::parse(&format!("{base}{text}"), &host())
+        DaemonConfig::parse(&format!("{base}{text}"), &host())
             .unwrap()
             .disk
     };
-    let of = |reserve, dirs: &[&str], named| Disk {
+    let expected = |reserve, dirs: &[&str], named| DiskConfig {
         reserve,
         dirs: dirs.iter().map(PathBuf::from).collect(),
         named,
     };
-    assert_eq!(disk(""), of(None, &["/tmp"], false));
-    let set = disk("[disk]\nreserve = \"20GiB\"\ndirs = [\"/scratch\", \"/tmp\"]");
-    assert_eq!(set, of(Some(20 << 30), &["/scratch", "/tmp"], true));
-    assert_eq!(disk("[disk]\ndirs = []"), of(None, &[], true));
-    let told = faults(&format!("{base}[disk]\ndirs = [\"scratch\"]"));
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].starts_with("disk.dirs[0]: `scratch` is not absolute"));
+    assert_eq!(disk(""), expected(None, &["/tmp"], false));
+    let custom = disk("[disk]\nreserve = \"20GiB\"\ndirs = [\"/scratch\", \"/tmp\"]");
+    assert_eq!(
+        custom,
+        expected(Some(20 << 30), &["/scratch", "/tmp"], true)
+    );
+    assert_eq!(disk("[disk]\ndirs = []"), expected(None, &[], true));
+    let errors = parse_errors(&format!("{base}[disk]\ndirs = [\"scratch\"]"));
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].starts_with("disk.dirs[0]: `scratch` is not absolute"));
 }
 
 #[test]
-fn with_certificates_metrics_are_for_other_hosts_too() {
-    for (more, served, told) in [
+fn metrics_are_served_to_other_hosts_with_tls() {
+    for (extra, served, advertised) in [
         ("address = '10.0.0.2'", "0.0.0.0:7602", "10.0.0.2:7602"),
         ("address = 'fd00::2'", "[::]:7602", "[fd00::2]:7602"),
         ("", "127.0.0.1:7602", "127.0.0.1:7602"),
@@ -288,9 +306,13 @@ fn with_certificates_metrics_are_for_other_hosts_too() {
             "10.9.0.2:9500",
         ),
     ] {
-        let text = format!("masters = ['10.0.0.1:7600']\ndata_dir = '/d'\ntls_dir = '/t'\n{more}");
-        let config = Config::parse(&text, &host()).unwrap();
+        let text = format!("masters = ['10.0.0.1:7600']\ndata_dir = '/d'\ntls_dir = '/t'\n{extra}");
+        let config = DaemonConfig::parse(&text, &host()).unwrap();
         let metrics = config.metrics.unwrap().to_string();
-        assert_eq!((&*metrics, &*config.node.metrics), (served, told), "{more}");
+        assert_eq!(
+            (&*metrics, &*config.node.metrics),
+            (served, advertised),
+            "{extra}"
+        );
     }
 }

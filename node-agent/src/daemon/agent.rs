@@ -1,4 +1,5 @@
-//! The core with all that the loop keeps beside it: feeds it facts and carries out its effects.
+//! The agent's state: the deterministic core and the I/O resources around it. Feeds inputs to the core and executes its
+//! effects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -7,176 +8,182 @@ use std::time::Duration;
 
 use berth_agent_core::env::hook_env;
 use berth_agent_core::{
-    AgentConfig, AgentCore, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, KnownMasters,
-    PrepareFault, Prepared, StopSignal, TaskMessage,
+    AdoptedPhase, AdoptedTask, AgentConfig, AgentCore, AgentEffect, AgentInput, EnabledHooks,
+    HookRun, KnownMasters, PrepareError, PreparedTask, StopSignal, TaskMessage,
 };
 use berth_agent_protocol::{AgentReport, Directive};
 use berth_host::service;
-use berth_proto::env_vars::USUAL_UMASK;
+use berth_proto::env_vars::DEFAULT_UMASK;
 use berth_proto::v1;
-use berth_types::{Abilities, Account, Admission, Isolation, JobId, NodeSpec, TaskExit, TaskKey};
+use berth_types::{
+    AgentCapabilities, JobId, NodeAdmission, NodeSpec, TaskExit, TaskIsolation, TaskKey,
+    UnixAccount,
+};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::attach::legacy_input::InputAddress;
-use crate::attach::pipes::Pipes;
+use crate::attach::legacy_input::LegacyInputEndpoint;
+use crate::attach::pipes::PipeTable;
 use crate::attach::steps;
-use crate::config::{Config, Health, RunAs};
-use crate::daemon::batch_pool::Batches;
-use crate::daemon::event::{Event, EventSender};
-use crate::daemon::event_loop::Clock;
-use crate::daemon::session::Session;
-use crate::exec_setup::Entry;
-use crate::gpu::inventory::{Gpu, Gpus};
+use crate::config::{DaemonConfig, HealthTestConfig, RunAs};
+use crate::daemon::batch_pool::BatchPool;
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::daemon::event_loop::SteadyClock;
+use crate::daemon::session::MasterSession;
+use crate::exec_setup::ExecSetup;
+use crate::gpu::inventory::{GpuInventory, GpuSlot};
 use crate::health::hooks;
 use crate::keeper::protocol::Request;
-use crate::launch::cpu_affinity::Cores;
+use crate::launch::cpu_affinity::NumaCpus;
 use crate::launch::devices;
 use crate::launch::legacy;
-use crate::launch::plan::NodeFacts;
-use crate::launch::prepare::{Preparer, Start};
+use crate::launch::plan::LaunchContext;
+use crate::launch::prepare::{SpawnResult, TaskPreparer};
 use crate::launch::program::DEFAULT_PATH;
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 use crate::link::fence_file::FenceFile;
 use crate::link::masters_file::MastersFile;
-use crate::metrics::Counts;
-use crate::task::logs::{Logs, Writers};
+use crate::metrics::AgentCounters;
+use crate::task::logs::{LogServer, LogWriters};
 use crate::task::manifest::TaskManifest;
 use crate::task::output;
-use crate::task::retention::{self, Retention};
+use crate::task::retention::{self, TaskDirRetention};
 use crate::task::signals;
-use crate::task::socket::{self, Claim, Outbox};
-use crate::task::stacks::{self, ByItself};
-use crate::task::usage::Sampler;
+use crate::task::socket::{self, HelloClaim, TaskOutbox};
+use crate::task::stacks::{self, StackDumpHandler};
+use crate::task::usage::UsageSampler;
 
-/// Checkpoints verified at once: hashing takes a core each.
-const VERIFIERS: usize = 2;
-/// What tasks inherit of the agent's own environment.
-const INHERITED: [&str; 10] = [
+/// Each checkpoint verification occupies a CPU core with hashing.
+const MAX_CONCURRENT_VERIFICATIONS: usize = 2;
+/// Environment variables that tasks inherit from the agent.
+const INHERITED_ENV: [&str; 10] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR",
 ];
 
-/// The agent without its event sources.
+/// All agent state except the event sources, which the event loop owns.
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) core: AgentCore,
-    pub(crate) layout: Layout,
-    pub(crate) clock: Clock,
-    pub(crate) out: EventSender,
+    pub(crate) layout: DataLayout,
+    pub(crate) clock: SteadyClock,
+    pub(crate) events: EventSender,
     pub(crate) keeper_requests: Vec<Request>,
-    pub(crate) inputs: VecDeque<Input>,
+    pub(crate) inputs: VecDeque<AgentInput>,
     pub(crate) fence_file: FenceFile,
     masters_file: MastersFile,
-    /// To whoever looks for a leader.
+    /// Publishes the masters' addresses to the tasks that dial them.
     masters: watch::Sender<KnownMasters>,
-    pub(crate) verifiers: Arc<Semaphore>,
-    pub(crate) preparer: Arc<Preparer>,
+    pub(crate) verify_slots: Arc<Semaphore>,
+    pub(crate) preparer: Arc<TaskPreparer>,
     /// Prepares the tasks that fetch nothing.
-    pub(super) batches: Batches,
-    /// Whether jobs are to see only their own GPUs; if not, why.
-    is_to_hide: Result<(), &'static str>,
-    /// How they are, if they are.
-    hiding: Option<devices::Hiding>,
-    /// Callers that want a step beside a task which is still starting, and wait for its first process.
-    pub(super) early: Vec<(TaskKey, oneshot::Sender<Option<u32>>)>,
-    /// Accounts that masters have sent, by user: a prolog runs before its tasks are prepared.
-    sent: BTreeMap<String, Account>,
-    /// For the same reason, unusual umasks of jobs until one of their tasks has ended.
+    pub(super) prepare_pool: BatchPool,
+    /// `Ok` if jobs should see only their own GPUs; otherwise the reason why not.
+    should_hide_gpus: Result<(), &'static str>,
+    /// The mechanism that hides other jobs' GPUs, if any.
+    gpu_hiding: Option<devices::GpuHiding>,
+    /// Callers that want to run a step in a task which is still starting. Each waits for the PID of its first process.
+    pub(super) start_waiters: Vec<(TaskKey, oneshot::Sender<Option<u32>>)>,
+    /// Accounts received from masters, by user. Needed because a prolog runs before its tasks are prepared.
+    sent_accounts: BTreeMap<String, UnixAccount>,
+    /// Non-default job umasks, for prologs. An entry is dropped when one of the job's tasks ends.
     umasks: BTreeMap<JobId, u32>,
-    /// This binary.
+    /// Path of the agent binary.
     pub(super) program: PathBuf,
-    /// Of tasks that are ready, until the keeper has them.
-    pub(super) starts: BTreeMap<TaskKey, Start>,
-    pub(crate) tasks: BTreeMap<TaskKey, Vec<Outbox>>,
-    /// Tasks that show their stacks themselves.
-    stacks: BTreeMap<TaskKey, ByItself>,
-    pub(crate) writers: Writers,
-    /// Read from a driver; none if they are declared.
-    pub(crate) gpus: Option<Gpus>,
-    pub(crate) counts: Counts,
-    pub(super) sampler: Sampler,
-    pub(super) standbys: super::standby::Standbys,
-    /// Most processes of one task.
+    /// Spawn requests of prepared tasks, kept until the keeper confirms them.
+    pub(super) pending_spawns: BTreeMap<TaskKey, SpawnResult>,
+    pub(crate) task_outboxes: BTreeMap<TaskKey, Vec<TaskOutbox>>,
+    /// Tasks that can dump their own stack traces.
+    stack_dumpers: BTreeMap<TaskKey, StackDumpHandler>,
+    pub(crate) writers: LogWriters,
+    /// GPUs discovered from a driver; `None` if the configuration declares them.
+    pub(crate) gpus: Option<GpuInventory>,
+    pub(crate) counters: AgentCounters,
+    pub(super) sampler: UsageSampler,
+    pub(super) standbys: super::standby::StandbyProcesses,
+    /// Limit on the processes and threads of one task.
     pub(crate) task_pids: u64,
-    pub(super) hooks: crate::config::Hooks,
-    /// How Slurm's commands in hooks reach the masters.
-    pub(super) hook_access: BTreeMap<String, String>,
-    pub(super) disk: crate::config::Disk,
-    pub(super) machine: super::host::Machine,
-    cores: Arc<Cores>,
-    /// Most memory of all tasks together.
+    pub(super) hooks: crate::config::HooksConfig,
+    /// Environment variables that let Slurm commands in hooks reach the masters.
+    pub(super) hook_access_env: BTreeMap<String, String>,
+    pub(super) disk: crate::config::DiskConfig,
+    pub(super) machine: super::host::MachineState,
+    cores: Arc<NumaCpus>,
+    /// Memory limit for all tasks together.
     tasks_mem_bytes: Option<u64>,
     pub(crate) base_env: BTreeMap<String, String>,
     pub(crate) node: NodeSpec,
-    pub(crate) health: Health,
-    pub(super) session: Option<Session>,
-    pub(super) report: AgentReport,
+    pub(crate) health: HealthTestConfig,
+    pub(super) session: Option<MasterSession>,
+    pub(super) pending_report: AgentReport,
     pub(super) report_at: Option<Instant>,
-    pub(super) logs: Logs,
-    pub(super) pipes: Pipes,
-    /// The keeper can start programs beside tasks.
-    pub(crate) starts_steps: bool,
-    /// A terminal is closed after so long without use.
-    pub(crate) idle: Duration,
-    retention: Option<Retention>,
-    keep: (usize, Duration),
-    ready: bool,
+    pub(super) logs: LogServer,
+    pub(super) pipes: PipeTable,
+    /// Whether the keeper can spawn extra processes in a running task.
+    pub(crate) can_start_steps: bool,
+    /// Idle timeout for terminals.
+    pub(crate) terminal_idle: Duration,
+    retention: Option<TaskDirRetention>,
+    retention_limits: (usize, Duration),
+    notified_ready: bool,
 }
 
 impl Agent {
     pub(crate) fn new(
-        config: Config,
-        preparer: Preparer,
-        clock: Clock,
+        config: DaemonConfig,
+        preparer: TaskPreparer,
+        clock: SteadyClock,
         program: PathBuf,
-        out: EventSender,
+        events: EventSender,
     ) -> std::io::Result<Self> {
         let layout = preparer.layout.clone();
-        let is_to_hide = devices::is_to_hide(&config, &preparer.accounts);
+        let should_hide_gpus = devices::should_hide(&config, &preparer.accounts);
         let (copies, host) = (Arc::clone(&preparer.copies), config.node.address.clone());
-        let input_address = InputAddress::new(layout.clone(), copies, host);
-        let fence_file = FenceFile::open(&layout.fence())?;
-        let writers = Writers::default();
-        let masters_file = MastersFile::new(layout.masters());
+        let input_address = LegacyInputEndpoint::new(layout.clone(), copies, host);
+        let fence_file = FenceFile::open(&layout.fence_file())?;
+        let writers = LogWriters::default();
+        let masters_file = MastersFile::new(layout.masters_file());
         let core = AgentCore::new(core_config(&config), fence_file.saved(), clock.now_ms())
-            .knowing(masters_file.read());
-        let gpus = config.telemetry.is_some().then(|| Gpus::open(&layout));
-        let node = offer(&config, &preparer, gpus.as_ref());
+            .with_known_masters(masters_file.read());
+        let gpus = config
+            .telemetry
+            .is_some()
+            .then(|| GpuInventory::open(&layout));
+        let node = node_spec(&config, &preparer, gpus.as_ref());
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
-            hook_access: super::host::hook_access(&config),
-            machine: super::host::Machine::new(&layout),
+            hook_access_env: super::host::hook_access_env(&config),
+            machine: super::host::MachineState::new(&layout),
             cores: Arc::new(match config.isolation.bind_cores {
-                true => Cores::read(&config.sysfs),
-                false => Cores::default(),
+                true => NumaCpus::read(&config.sysfs),
+                false => NumaCpus::default(),
             }),
             tasks_mem_bytes: config.isolation.tasks_mem_bytes,
-            logs: Logs::new(layout.clone(), writers.clone(), input_address),
+            logs: LogServer::new(layout.clone(), writers.clone(), input_address),
             layout,
             clock,
-            batches: Batches::new(out.clone()),
-            out,
+            prepare_pool: BatchPool::new(events.clone()),
+            events,
             keeper_requests: Vec::new(),
             inputs: VecDeque::new(),
             fence_file,
             masters_file,
-            verifiers: Arc::new(Semaphore::new(VERIFIERS)),
+            verify_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_VERIFICATIONS)),
             preparer: Arc::new(preparer),
-            is_to_hide,
-            hiding: None,
-            early: Vec::new(),
-            sent: BTreeMap::new(),
+            should_hide_gpus,
+            gpu_hiding: None,
+            start_waiters: Vec::new(),
+            sent_accounts: BTreeMap::new(),
             umasks: BTreeMap::new(),
             program,
-            starts: BTreeMap::new(),
-            tasks: BTreeMap::new(),
-            stacks: BTreeMap::new(),
+            pending_spawns: BTreeMap::new(),
+            task_outboxes: BTreeMap::new(),
+            stack_dumpers: BTreeMap::new(),
             writers,
             gpus,
-            counts: Counts::default(),
-            sampler: Sampler::default(),
-            standbys: super::standby::Standbys::within(config.standby_bytes),
+            counters: AgentCounters::default(),
+            sampler: UsageSampler::default(),
+            standbys: super::standby::StandbyProcesses::with_memory_limit(config.standby_bytes),
             task_pids: config.isolation.pids,
             hooks: config.hooks,
             disk: config.disk,
@@ -184,22 +191,22 @@ impl Agent {
             health: config.health,
             node,
             session: None,
-            pipes: Pipes::default(),
-            starts_steps: false,
-            idle: config.idle,
-            report: AgentReport::default(),
+            pipes: PipeTable::default(),
+            can_start_steps: false,
+            terminal_idle: config.idle,
+            pending_report: AgentReport::default(),
             report_at: None,
             retention: None,
-            keep: (config.keep_tasks, config.keep_for),
-            ready: false,
+            retention_limits: (config.keep_tasks, config.keep_for),
+            notified_ready: false,
         })
     }
 
-    pub(crate) fn layout(&self) -> &Layout {
+    pub(crate) fn layout(&self) -> &DataLayout {
         &self.layout
     }
 
-    /// Where leaders said that masters listen, now and whenever they say so.
+    /// Subscribes to the master addresses that leaders announce.
     pub(crate) fn masters(&self) -> watch::Receiver<KnownMasters> {
         self.masters.subscribe()
     }
@@ -212,27 +219,27 @@ impl Agent {
         self.masters.send_replace(learned);
     }
 
-    /// Queues a fact; [`Agent::settle`] takes it.
-    pub(crate) fn feed(&mut self, input: Input) {
+    /// Queues an input for [`Agent::process_inputs`].
+    pub(crate) fn push_input(&mut self, input: AgentInput) {
         self.inputs.push_back(input);
     }
 
-    /// Gives the core every queued fact and carries out what follows from it.
-    pub(crate) fn settle(&mut self) {
+    /// Feeds all queued inputs to the core, and executes the resulting effects.
+    pub(crate) fn process_inputs(&mut self) {
         let mut effects = Vec::new();
         while let Some(input) = self.inputs.pop_front() {
             self.core.step(self.clock.now_ms(), input, &mut effects);
             for effect in effects.drain(..) {
-                self.carry_out(effect);
+                self.execute_effect(effect);
             }
         }
         let core = &self.core;
         for (key, caller) in self
-            .early
+            .start_waiters
             .extract_if(.., |(key, _)| !core.is_starting(*key))
         {
-            // It may have given up.
-            let _ = caller.send(core.first_process(key));
+            // The caller may have given up.
+            let _ = caller.send(core.active_pid(key));
         }
     }
 
@@ -240,23 +247,24 @@ impl Agent {
         std::mem::take(&mut self.keeper_requests)
     }
 
-    pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<KeptTask>) {
+    pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<AdoptedTask>) {
         self.sweep_standbys(&mut tasks);
         for task in &mut tasks {
-            if let KeptPhase::Ended(exit) = &mut task.phase {
+            if let AdoptedPhase::Ended(exit) = &mut task.phase {
                 self.mark_warm_start(task.key, exit);
             }
-            self.starts.remove(&task.key);
+            self.pending_spawns.remove(&task.key);
             self.writers
-                .set(task.key, matches!(task.phase, KeptPhase::Running { .. }));
+                .set(task.key, matches!(task.phase, AdoptedPhase::Running { .. }));
         }
-        // No exit is told of tasks that ended while no keeper was there.
-        let runs = |key: &TaskKey| {
-            let mut kept = tasks.iter();
-            kept.any(|task| task.key == *key && matches!(task.phase, KeptPhase::Running { .. }))
+        // No exit is reported for tasks that ended while no keeper was running.
+        let is_running = |key: &TaskKey| {
+            let mut keeper_tasks = tasks.iter();
+            keeper_tasks
+                .any(|task| task.key == *key && matches!(task.phase, AdoptedPhase::Running { .. }))
         };
-        let ran = (self.core.live()).filter(|key| self.core.pid_of(*key).is_some());
-        for key in Vec::from_iter(ran.filter(|key| !runs(key))) {
+        let was_running = (self.core.live_tasks()).filter(|key| self.core.pid_of(*key).is_some());
+        for key in Vec::from_iter(was_running.filter(|key| !is_running(key))) {
             self.release(key);
         }
         if self.retention.is_none() {
@@ -272,94 +280,94 @@ impl Agent {
             if let Some(scratch) = &self.preparer.scratch {
                 scratch.keep_only(&live);
             }
-            let held = |key| tasks.iter().any(|task| task.key == key);
-            self.retention = Some(Retention::open(
+            let keeper_has = |key| tasks.iter().any(|task| task.key == key);
+            self.retention = Some(TaskDirRetention::open(
                 &self.layout,
-                self.keep.0,
-                self.keep.1,
-                held,
+                self.retention_limits.0,
+                self.retention_limits.1,
+                keeper_has,
             ));
         }
-        self.feed(Input::KeeperState { incarnation, tasks });
+        self.push_input(AgentInput::KeeperState { incarnation, tasks });
     }
 
-    /// How the keeper isolates tasks, and the group that has the tasks' groups.
+    /// Records how the keeper isolates tasks. `cgroup` is the parent of the task cgroups.
     pub(crate) fn on_isolation(
         &mut self,
-        mut isolation: Isolation,
-        group: String,
-        starts_steps: bool,
+        mut isolation: TaskIsolation,
+        cgroup: String,
+        can_start_steps: bool,
     ) {
-        let has_filter = devices::has_filter(&mut isolation);
-        let hides = self.is_to_hide.and_then(|()| match has_filter {
-            true => Ok(devices::Hiding::Filter),
-            false => devices::try_own_dev(),
+        let has_filter = devices::take_filter_support(&mut isolation);
+        let hiding = self.should_hide_gpus.and_then(|()| match has_filter {
+            true => Ok(devices::GpuHiding::CgroupFilter),
+            false => devices::try_private_dev(),
         });
-        self.hiding = hides.ok();
-        if self.preparer.accounts.are_separate() {
-            devices::tell(&mut isolation, hides);
+        self.gpu_hiding = hiding.ok();
+        if self.preparer.accounts.is_per_user() {
+            devices::describe_hiding(&mut isolation, hiding);
         }
-        self.starts_steps = starts_steps;
+        self.can_start_steps = can_start_steps;
         let layout = self.layout.clone();
-        crate::blocking::spawn(move || steps::sweep(&layout));
-        let (scope, mem_bytes) = (group.clone(), self.tasks_mem_bytes);
+        crate::blocking::spawn(move || steps::remove_stale_claims(&layout));
+        let (scope, mem_bytes) = (cgroup.clone(), self.tasks_mem_bytes);
         crate::blocking::spawn(move || crate::keeper::confinement::limit_scope(&scope, mem_bytes));
         tracing::info!(%isolation, "task isolation");
-        self.sampler.set_group(&group);
-        self.standbys.group.clone_from(&group);
+        self.sampler.set_cgroup(&cgroup);
+        self.standbys.cgroup.clone_from(&cgroup);
         if let Some(gpus) = &mut self.gpus {
-            gpus.set_group(group);
+            gpus.set_parent_cgroup(cgroup);
         }
-        self.feed(Input::Isolation(isolation));
+        self.push_input(AgentInput::Isolation(isolation));
     }
 
     pub(crate) fn run_hook(&self, run: HookRun) {
         let mut env = self.hook_env(run.hook.name());
         env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids()));
         let (preparer, run_as) = (Arc::clone(&self.preparer), self.hooks.run_as);
-        let (job, epoch, user, sent) = (
+        let (job, epoch, user, sent_account) = (
             run.job,
             run.epoch,
             run.user.clone(),
-            self.sent.get(&run.user).cloned(),
+            self.sent_accounts.get(&run.user).cloned(),
         );
-        let umask = self.umasks.get(&job).copied().unwrap_or(USUAL_UMASK);
-        let entry = move || {
-            let owner = || match TaskManifest::of_attempt(&preparer.layout, job, epoch) {
+        let umask = self.umasks.get(&job).copied().unwrap_or(DEFAULT_UMASK);
+        let resolve_setup = move || {
+            let owner = || match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
                 Ok(manifest) => Ok((manifest.entry.account, manifest.entry.umask)),
                 Err(_) => preparer
                     .accounts
-                    .of(&user, sent.as_ref())
+                    .resolve(&user, sent_account.as_ref())
                     .map(|account| (account, umask)),
             };
-            let ids = |account: &Option<Account>| {
+            let ids = |account: &Option<UnixAccount>| {
                 account.as_ref().map(|account| (account.uid, account.gid))
             };
-            if !preparer.accounts.are_separate() {
+            if !preparer.accounts.is_per_user() {
                 let agent = (
                     rustix::process::geteuid().as_raw(),
                     rustix::process::getegid().as_raw(),
                 );
-                return Ok((Entry::default(), Some(agent)));
+                return Ok((ExecSetup::default(), Some(agent)));
             }
             if run_as != RunAs::Submitter {
                 return Ok((
-                    Entry::default(),
+                    ExecSetup::default(),
                     owner().ok().and_then(|(account, _)| ids(&account)),
                 ));
             }
             let (account, umask) = owner()?;
             let ids = ids(&account);
             Ok((
-                Entry {
+                ExecSetup {
                     account,
                     umask,
-                    ..Entry::default()
+                    ..ExecSetup::default()
                 },
                 ids,
             ))
         };
-        hooks::start(&self.hooks, run, env, entry, self.out.clone());
+        hooks::start(&self.hooks, run, env, resolve_setup, self.events.clone());
     }
 
     pub(crate) fn on_directive(&mut self, session: u64, directive: Directive) {
@@ -369,8 +377,8 @@ impl Agent {
                 .as_ref()
                 .and_then(|setup| setup.account.clone())
             {
-                Some(account) => self.sent.insert(launch.user.clone(), account),
-                None => self.sent.remove(&launch.user),
+                Some(account) => self.sent_accounts.insert(launch.user.clone(), account),
+                None => self.sent_accounts.remove(&launch.user),
             };
             self.umasks.extend(
                 legacy::origin(launch)
@@ -378,7 +386,7 @@ impl Agent {
                     .map(|umask| (launch.key.job, umask)),
             );
         }
-        self.feed(Input::Directive {
+        self.push_input(AgentInput::Directive {
             session,
             directive: directive.into(),
         });
@@ -386,83 +394,91 @@ impl Agent {
 
     /// Imports an image in the background.
     pub(crate) fn on_import(&self, order: v1::ImportImage) {
-        let (preparer, out) = (Arc::clone(&self.preparer), self.out.clone());
+        let (preparer, events) = (Arc::clone(&self.preparer), self.events.clone());
         crate::blocking::spawn(move || {
             let account = preparer
                 .accounts
-                .of(&order.user, order.account.map(Into::into).as_ref());
+                .resolve(&order.user, order.account.map(Into::into).as_ref());
             let pinned =
                 account.and_then(|account| preparer.cache.import(&order.source, account.as_ref()));
-            let mut done = v1::ImageImported {
+            let mut imported = v1::ImageImported {
                 job: order.job,
                 ..Default::default()
             };
             match pinned {
-                Ok(pinned) => done.pinned = pinned,
-                Err(fault) => {
-                    (done.node_fault, done.error) =
-                        (fault.node_fault(), fault.about(&order.source).to_string())
+                Ok(pinned) => imported.pinned = pinned,
+                Err(error) => {
+                    (imported.node_fault, imported.error) = (
+                        error.is_node_fault(),
+                        error.with_subject(&order.source).to_string(),
+                    )
                 }
             }
-            out.send(Event::Imported(done));
+            events.send(AgentEvent::ImageImported(imported));
         });
     }
 
     pub(crate) fn gpu_uuids(&self) -> Vec<String> {
         match &self.gpus {
-            Some(gpus) => gpus.offer.iter().map(|gpu| gpu.uuid.clone()).collect(),
+            Some(gpus) => gpus.advertised.iter().map(|gpu| gpu.uuid.clone()).collect(),
             None => Vec::new(),
         }
     }
 
-    pub(super) fn node_facts(&self, job: JobId) -> NodeFacts {
+    pub(super) fn launch_context(&self, job: JobId) -> LaunchContext {
         let gpus = self.gpus.as_ref();
-        let all = || gpus.into_iter().flat_map(|gpus| &gpus.gpus);
-        let files = |gpu: &Gpu| gpu.identity.as_ref()?.device_files();
+        let devices = || gpus.into_iter().flat_map(|gpus| &gpus.slots);
+        let files = |gpu: &GpuSlot| gpu.identity.as_ref()?.device_files();
         let render_node = |gpu| files(gpu).unwrap_or_default().concat();
-        NodeFacts {
+        LaunchContext {
             layout: self.layout.clone(),
             program: self.program.clone(),
             base_env: self.base_env.clone(),
             masters: self.core.masters().addresses.clone(),
             gpu_uuids: self.gpu_uuids(),
-            cuda_numbers: gpus.and_then(Gpus::cuda_numbers).unwrap_or_default(),
-            gpu_files: self.hiding.and(gpus).map(|_| all().map(files).collect()),
+            cuda_ordinals: gpus
+                .and_then(GpuInventory::cuda_ordinals)
+                .unwrap_or_default(),
+            gpu_files: self
+                .gpu_hiding
+                .and(gpus)
+                .map(|_| devices().map(files).collect()),
             render_nodes: (gpus.filter(|gpus| gpus.is_amd()))
-                .map(|_| all().map(render_node).collect()),
-            gpu_numa: all().map(|gpu| gpu.identity.as_ref()?.numa).collect(),
+                .map(|_| devices().map(render_node).collect()),
+            gpu_numa: devices().map(|gpu| gpu.identity.as_ref()?.numa).collect(),
             cores: Arc::clone(&self.cores),
-            gives_own_dev: self.hiding == Some(devices::Hiding::OwnDev),
-            terminal_idle: self.idle,
-            standby: self.core.standby(job),
+            uses_private_dev: self.gpu_hiding == Some(devices::GpuHiding::PrivateDev),
+            terminal_idle: self.terminal_idle,
+            standby: self.core.standby_status(job),
         }
     }
 
     pub(super) fn on_prepared(
         &mut self,
         key: TaskKey,
-        result: Result<(Prepared, Start), PrepareFault>,
+        result: Result<(PreparedTask, SpawnResult), PrepareError>,
     ) {
         let result = result.map(|(prepared, start)| {
-            // Unless it was cancelled meanwhile.
+            // The task may have been cancelled during preparation.
             if self.writers.contains(key) {
-                self.starts.insert(key, start);
+                self.pending_spawns.insert(key, start);
             }
             prepared
         });
         if !self.writers.contains(key) {
-            self.end_scratch(key);
+            self.release_scratch(key);
         }
-        self.feed(Input::Prepared { key, result });
+        self.push_input(AgentInput::Prepared { key, result });
     }
 
-    /// A task is over. Tasks that end together are still live to the core, and no writers any more.
-    fn end_scratch(&self, key: TaskKey) {
+    /// Releases a finished task's scratch space unless a sibling still needs it. Consults `writers`, because tasks that
+    /// end together are still live in the core.
+    fn release_scratch(&self, key: TaskKey) {
         if let Some(scratch) = &self.preparer.scratch
             && !(self.core.siblings(key))
-                .any(|(other, waits)| waits || self.writers.contains(other))
+                .any(|(other, is_waiting)| is_waiting || self.writers.contains(other))
         {
-            scratch.end(key);
+            scratch.remove(key);
         }
     }
 
@@ -470,18 +486,18 @@ impl Agent {
         self.mark_warm_start(key, &mut exit);
         tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason, "task ended");
         self.release(key);
-        self.feed(Input::TaskExited { key, exit });
+        self.push_input(AgentInput::TaskExited { key, exit });
     }
 
-    /// Gives up what a task had only while it lived.
+    /// Releases the resources that a task holds only while it runs.
     fn release(&mut self, key: TaskKey) {
         self.writers.set(key, false);
-        self.tasks.remove(&key);
-        self.starts.remove(&key);
-        self.stacks.remove(&key);
+        self.task_outboxes.remove(&key);
+        self.pending_spawns.remove(&key);
+        self.stack_dumpers.remove(&key);
         self.umasks.remove(&key.job);
-        self.end_scratch(key);
-        // A look costs less than waking a thread.
+        self.release_scratch(key);
+        // Checking here is cheaper than waking a thread.
         if TaskManifest::exists(&self.layout, key) {
             let layout = self.layout.clone();
             crate::blocking::spawn(move || output::close(&layout, key));
@@ -490,78 +506,88 @@ impl Agent {
             .preparer
             .task_mounts()
             .into_iter()
-            .filter(|task_mounts| task_mounts.of(key).exists())
+            .filter(|task_mounts| task_mounts.path(key).exists())
         {
             let task_mounts = task_mounts.clone();
-            crate::blocking::spawn(move || task_mounts.end(key));
+            crate::blocking::spawn(move || task_mounts.remove(key));
         }
     }
 
-    pub(crate) fn on_hello(&mut self, claim: &Claim, outbox: Outbox) -> Result<TaskKey, String> {
+    pub(crate) fn on_task_hello(
+        &mut self,
+        claim: &HelloClaim,
+        outbox: TaskOutbox,
+    ) -> Result<TaskKey, String> {
         let uid_of = |key| {
             Some(
-                TaskManifest::of(&self.layout, key)
+                TaskManifest::load(&self.layout, key)
                     .ok()?
                     .uid()
                     .unwrap_or(rustix::process::geteuid().as_raw()),
             )
         };
-        let key = claim.resolve(self.core.live(), uid_of)?;
-        if let Some(pid) = claim.copy_of_standby() {
-            return self.adopt(pid, key).map(|()| key);
+        let key = claim.resolve(self.core.live_tasks(), uid_of)?;
+        if let Some(pid) = claim.standby_fork_pid() {
+            return self.adopt_standby_fork(pid, key).map(|()| key);
         }
-        if let Some(by_itself) = claim.stacks() {
-            self.stacks.insert(key, by_itself);
+        if let Some(dumper) = claim.stack_dump_handler() {
+            self.stack_dumpers.insert(key, dumper);
         }
-        let outboxes = self.tasks.entry(key).or_default();
+        let outboxes = self.task_outboxes.entry(key).or_default();
         outboxes.retain(|outbox| !outbox.is_closed());
         outboxes.push(outbox);
         Ok(key)
     }
 
     pub(crate) fn show_stacks(&mut self, key: TaskKey, pid: u32) {
-        let line = socket::message_line(&TaskMessage::ShowStacks, self.clock.now_ms());
-        let outboxes = self.tasks.get(&key).cloned().unwrap_or_default();
-        let ask = move || (outboxes.iter()).for_each(|outbox| _ = outbox.try_send(line.clone()));
-        let by_itself = self.stacks.get(&key).copied();
-        tokio::spawn(stacks::show(by_itself, ask, pid, self.layout.clone(), key));
+        let line = socket::encode_message(&TaskMessage::ShowStacks, self.clock.now_ms());
+        let outboxes = self.task_outboxes.get(&key).cloned().unwrap_or_default();
+        let request_stacks =
+            move || (outboxes.iter()).for_each(|outbox| _ = outbox.try_send(line.clone()));
+        let dumper = self.stack_dumpers.get(&key).copied();
+        tokio::spawn(stacks::dump_stacks(
+            dumper,
+            request_stacks,
+            pid,
+            self.layout.clone(),
+            key,
+        ));
     }
 
-    pub(crate) fn tell_task(&mut self, key: TaskKey, message: &TaskMessage) {
-        let line = socket::message_line(message, self.clock.now_ms());
-        if let Some(outboxes) = self.tasks.get_mut(&key) {
-            // A task that does not read misses it; the signal reaches it anyhow.
+    pub(crate) fn send_to_task(&mut self, key: TaskKey, message: &TaskMessage) {
+        let line = socket::encode_message(message, self.clock.now_ms());
+        if let Some(outboxes) = self.task_outboxes.get_mut(&key) {
+            // A task that is not reading misses the message, but still gets the signal.
             outboxes.retain(|outbox| outbox.try_send(line.clone()).is_ok());
         }
     }
 
-    /// Signals a task before its time limit.
-    pub(crate) fn warn(&self, key: TaskKey, signal: u8, is_retry: bool) {
-        let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
-        let out = self.out.clone();
+    pub(crate) fn warn_before_time_limit(&self, key: TaskKey, signal: u8, is_retry: bool) {
+        let (layout, first_pid) = (self.layout.clone(), self.core.pid_of(key));
+        let events = self.events.clone();
         crate::blocking::spawn(move || {
-            if !signals::before_limit(key, first, signal, is_retry, &layout) {
-                out.send(Event::Fact(Input::SignalUnhandled(key)));
+            if !signals::send_limit_warning(key, first_pid, signal, is_retry, &layout) {
+                events.send(AgentEvent::CoreInput(AgentInput::SignalUnhandled(key)));
             }
         });
     }
 
-    pub(crate) fn deliver(&self, key: TaskKey, delivery: berth_types::Delivery) {
-        let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
+    pub(crate) fn deliver_signal(&self, key: TaskKey, delivery: berth_types::SignalDelivery) {
+        let (layout, first_pid) = (self.layout.clone(), self.core.pid_of(key));
         crate::blocking::spawn(move || {
-            signals::deliver(key, first, (delivery.signal, delivery.to), &layout)
+            signals::deliver(key, first_pid, (delivery.signal, delivery.to), &layout)
         });
     }
 
-    pub(crate) fn tell_stop(&self, key: TaskKey, cause: berth_types::StopCause) {
+    pub(crate) fn log_stop_cause(&self, key: TaskKey, cause: berth_types::StopCause) {
         let (layout, node) = (self.layout.clone(), self.node.name.clone());
         crate::blocking::spawn(move || {
-            let line = cause.line(
+            let line = cause.slurm_message(
                 &format!("JOB {}", key.job),
                 &node,
                 jiff::ZonedDateTime::now().datetime(),
             );
-            crate::task::manifest::append(&layout, key, &line);
+            crate::task::manifest::append_to_error_log(&layout, key, &line);
         });
     }
 
@@ -577,21 +603,21 @@ impl Agent {
         }
     }
 
-    pub(crate) fn retire_directories(&mut self) {
+    pub(crate) fn delete_expired_task_dirs(&mut self) {
         let due = self
             .retention
             .as_mut()
-            .map(Retention::due)
+            .map(TaskDirRetention::take_expired)
             .unwrap_or_default();
         if !due.is_empty() {
             crate::blocking::spawn(move || retention::delete(due));
         }
     }
 
-    pub(crate) fn tell_ready(&mut self, status: &str) {
-        if !self.ready {
-            self.ready = true;
-            if let Err(error) = service::ready(status) {
+    pub(crate) fn notify_ready(&mut self, status: &str) {
+        if !self.notified_ready {
+            self.notified_ready = true;
+            if let Err(error) = service::notify_ready(status) {
                 tracing::info!(%error, "cannot notify the service manager");
             }
         }
@@ -603,44 +629,50 @@ impl Agent {
             .push(Request::Signal { key, kill, by_node });
     }
 
-    fn carry_out(&mut self, effect: Effect) {
-        super::effects::carry_out(self, effect);
+    fn execute_effect(&mut self, effect: AgentEffect) {
+        super::effects::execute(self, effect);
     }
 }
 
-fn core_config(config: &Config) -> AgentConfig {
+fn core_config(config: &DaemonConfig) -> AgentConfig {
     AgentConfig {
         heartbeat_ms: millis(config.heartbeat),
         lease_ms: millis(config.lease),
         standby_bytes: config.standby_bytes,
-        hooks: Hooks {
+        hooks: EnabledHooks {
             prolog: config.hooks.prolog.is_some(),
             epilog: config.hooks.epilog.is_some(),
         },
         has_health_check: config.hooks.health_check.is_some(),
-        can_reboot: hooks::rebooter(&config.hooks).is_some(),
+        can_reboot: hooks::reboot_command(&config.hooks).is_some(),
         ..AgentConfig::default()
     }
 }
 
-fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec {
-    let abilities = Abilities {
+fn node_spec(
+    config: &DaemonConfig,
+    preparer: &TaskPreparer,
+    gpus: Option<&GpuInventory>,
+) -> NodeSpec {
+    let abilities = AgentCapabilities {
         files: true,
         images: config.store.runtime.is_some(),
         datasets: config.store.fetch_dataset.is_some(),
         services: true,
-        scripts: preparer.berth.is_some(),
+        scripts: preparer.cli_path.is_some(),
     };
     let mut counted = config.node.counted.as_map().clone();
     if let Some(scratch) = &preparer.scratch {
         let offered = counted.entry(berth_types::custom_resources::SCRATCH.into());
-        offered.or_insert_with(|| scratch.bytes());
+        offered.or_insert_with(|| scratch.capacity_bytes());
     }
     NodeSpec {
         counted: counted.into_iter().collect(),
-        gpus: gpus.map_or(&config.node.gpus, |gpus| &gpus.offer).clone(),
-        admission: Admission {
-            users: preparer.accounts.users().to_vec(),
+        gpus: gpus
+            .map_or(&config.node.gpus, |gpus| &gpus.advertised)
+            .clone(),
+        admission: NodeAdmission {
+            users: preparer.accounts.allowed_users().to_vec(),
             abilities,
             ..config.node.admission.clone()
         },
@@ -649,24 +681,25 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
 }
 
 fn base_env(address: &str) -> BTreeMap<String, String> {
-    let inherited = INHERITED
+    let inherited = INHERITED_ENV
         .iter()
         .filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
     let mut base: BTreeMap<String, String> = inherited.collect();
     base.entry("PATH".into())
         .or_insert_with(|| DEFAULT_PATH.into());
-    // Gloo would listen where the host's name leads, which is 127.0.1.1 on Debian and Ubuntu.
+    // By default Gloo listens on the address of the host name, which is 127.0.1.1 on Debian and Ubuntu.
     base.extend(interface_of(address).map(|name| ("GLOO_SOCKET_IFNAME".to_owned(), name)));
     base
 }
 
 fn interface_of(address: &str) -> Option<String> {
-    let own: Vec<_> = std::net::ToSocketAddrs::to_socket_addrs(&(address, 0))
+    let addrs: Vec<_> = std::net::ToSocketAddrs::to_socket_addrs(&(address, 0))
         .ok()?
         .collect();
-    let mut all = if_addrs::get_if_addrs().ok()?.into_iter();
-    let found = all.find(|one| !one.is_loopback() && own.iter().any(|own| own.ip() == one.ip()));
-    found.map(|one| one.name)
+    let mut interfaces = if_addrs::get_if_addrs().ok()?.into_iter();
+    let found = interfaces
+        .find(|iface| !iface.is_loopback() && addrs.iter().any(|addr| addr.ip() == iface.ip()));
+    found.map(|iface| iface.name)
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -1,102 +1,103 @@
-//! Blocking work that is short as a rule, done in batches beside the event loop.
+//! Runs blocking work that is usually short in batches, off the event loop.
 //!
-//! A thread for each piece costs more than the piece: they contend for the same directories, and their results trickle through
-//! keeper and masters one by one. So one thread takes all that waits. A piece may hang, though, and more threads come while others
-//! are kept waiting.
+//! A thread per item costs more than the item: the threads contend for the same directories, and their results trickle
+//! through the keeper and the masters one by one. So a single thread drains the queue. Since an item may hang, threads
+//! are added while others are kept waiting.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::daemon::event::{Event, EventSender};
+use crate::daemon::event::{AgentEvent, EventSender};
 
-/// How long a piece or its result waits for others.
+/// How long a queued item or a finished result may be held up by other items.
 const MAX_WAIT: Duration = Duration::from_millis(20);
-/// Results that go together; the keeper starts on them while the next are made.
+/// Results per batch. The keeper starts on one batch while the next is prepared.
 const MAX_BATCH: usize = 16;
 
-type Work = Box<dyn FnOnce() -> Event + Send>;
+type WorkItem = Box<dyn FnOnce() -> AgentEvent + Send>;
 
 #[derive(Default)]
-struct State {
-    waiting: VecDeque<Work>,
-    done: Vec<Event>,
+struct PoolState {
+    queue: VecDeque<WorkItem>,
+    results: Vec<AgentEvent>,
     threads: usize,
-    is_watched: bool,
+    is_supervised: bool,
 }
 
-/// Takes pieces of work, and sends their results to the event loop.
+/// Runs work items and sends their results to the event loop.
 #[derive(Clone)]
-pub(super) struct Batches {
-    state: Arc<Mutex<State>>,
-    out: EventSender,
+pub(super) struct BatchPool {
+    state: Arc<Mutex<PoolState>>,
+    events: EventSender,
 }
 
-impl std::fmt::Debug for Batches {
+impl std::fmt::Debug for BatchPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Batches").finish_non_exhaustive()
     }
 }
 
-impl Batches {
-    pub(super) fn new(out: EventSender) -> Self {
+impl BatchPool {
+    pub(super) fn new(events: EventSender) -> Self {
         let state = Arc::default();
-        Self { state, out }
+        Self { state, events }
     }
 
-    pub(super) fn push(&self, work: impl FnOnce() -> Event + Send + 'static) {
+    pub(super) fn push(&self, work: impl FnOnce() -> AgentEvent + Send + 'static) {
         let mut state = self.lock();
-        state.waiting.push_back(Box::new(work));
+        state.queue.push_back(Box::new(work));
         if state.threads == 0 {
             self.add_thread(&mut state);
         }
-        if !std::mem::replace(&mut state.is_watched, true) {
-            tokio::spawn(self.clone().watch());
+        if !std::mem::replace(&mut state.is_supervised, true) {
+            tokio::spawn(self.clone().supervise());
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add_thread(&self, state: &mut State) {
+    fn add_thread(&self, state: &mut PoolState) {
         state.threads += 1;
-        let own = self.clone();
-        crate::blocking::spawn(move || own.work());
+        let pool = self.clone();
+        crate::blocking::spawn(move || pool.run_worker());
     }
 
-    fn work(&self) {
+    fn run_worker(&self) {
         let mut state = self.lock();
-        while let Some(work) = state.waiting.pop_front() {
+        while let Some(work) = state.queue.pop_front() {
             drop(state);
             let result = work();
             state = self.lock();
-            state.done.push(result);
-            if state.done.len() >= MAX_BATCH {
-                self.deliver(&mut state);
+            state.results.push(result);
+            if state.results.len() >= MAX_BATCH {
+                self.flush_results(&mut state);
             }
         }
         state.threads -= 1;
-        self.deliver(&mut state);
+        self.flush_results(&mut state);
     }
 
-    fn deliver(&self, state: &mut State) {
-        if !state.done.is_empty() {
-            self.out.send(Event::Batch(std::mem::take(&mut state.done)));
+    fn flush_results(&self, state: &mut PoolState) {
+        if !state.results.is_empty() {
+            self.events
+                .send(AgentEvent::Batch(std::mem::take(&mut state.results)));
         }
     }
 
-    /// Doubles the threads for as long as they do not catch up, and delivers what a thread has finished before it got stuck.
-    async fn watch(self) {
+    /// Doubles the thread count while a backlog remains, and flushes results that a stuck thread would hold back.
+    async fn supervise(self) {
         loop {
             tokio::time::sleep(MAX_WAIT).await;
             let mut state = self.lock();
-            self.deliver(&mut state);
-            if state.waiting.is_empty() {
-                state.is_watched = false;
+            self.flush_results(&mut state);
+            if state.queue.is_empty() {
+                state.is_supervised = false;
                 return;
             }
-            for _ in 0..state.waiting.len().min(state.threads) {
+            for _ in 0..state.queue.len().min(state.threads) {
                 self.add_thread(&mut state);
             }
         }
@@ -108,28 +109,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pieces_that_hang_hold_up_neither_those_before_nor_those_behind() {
-        let (out, mut events) = EventSender::new();
-        let batches = Batches::new(out);
+    async fn hung_items_do_not_delay_other_items() {
+        let (sender, mut events) = EventSender::new();
+        let pool = BatchPool::new(sender);
         let mut releases = Vec::new();
         for session in 0..40 {
             let (release, released) = std::sync::mpsc::channel::<()>();
             if session % 2 == 1 {
                 releases.push(release);
             }
-            batches.push(move || {
+            pool.push(move || {
                 let _ = released.recv();
-                Event::Gone { session }
+                AgentEvent::Disconnected { session }
             });
         }
         let mut next_20 = async || {
             let mut sessions = Vec::new();
             while sessions.len() < 20 {
-                let Some(Event::Batch(batch)) = events.recv().await else {
+                let Some(AgentEvent::Batch(batch)) = events.recv().await else {
                     panic!("no batch");
                 };
                 sessions.extend(batch.iter().filter_map(|event| match event {
-                    Event::Gone { session } => Some(*session),
+                    AgentEvent::Disconnected { session } => Some(*session),
                     _ => None,
                 }));
             }

@@ -1,84 +1,92 @@
-//! Carrying out the core's effects.
+//! Executes the effects that the agent core requests.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_agent_core::{Effect, Fence, Input, TaskMemo};
+use berth_agent_core::{AgentEffect, AgentInput, Fence, TaskMetadata};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{Epoch, JobId, TaskExit, TaskKey};
 
-use crate::cgroup::Limits;
-use crate::checkpoint::files::{self, Reported};
+use crate::cgroup::CgroupLimits;
+use crate::checkpoint::files::{self, ReportedCheckpoint};
 use crate::checkpoint::shards;
-use crate::checkpoint::shards::Part;
+use crate::checkpoint::shards::ShardPosition;
 use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
-use crate::daemon::event::Event;
+use crate::daemon::event::AgentEvent;
 use crate::gpu::inventory;
-use crate::impersonate::acting;
+use crate::impersonate::as_account;
 use crate::keeper::guard;
 use crate::keeper::protocol::Request;
-use crate::launch::prepare::Preparer;
+use crate::launch::prepare::TaskPreparer;
 use crate::task::manifest::TaskManifest;
 
-pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
+pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
     match effect {
-        Effect::Register {
+        AgentEffect::Register {
             session: _,
             incarnation,
             fence,
             inventory,
         } => agent.register(incarnation, fence, &inventory),
-        Effect::Report { session, report } => agent.report(session, report),
-        Effect::SaveFence(fence) => save_fence(agent, fence),
-        Effect::SaveMasters(learned) => agent.save_masters(learned),
-        Effect::Revoke(identities) => agent.preparer.copies.acceptor().revoke(identities),
-        Effect::Prepare { launch } => prepare_task(agent, launch),
-        Effect::Spawn { launch, memo, .. } => spawn_task(agent, &launch, &memo),
-        Effect::Signal {
+        AgentEffect::Report { session, report } => agent.report(session, report),
+        AgentEffect::SaveFence(fence) => save_fence(agent, fence),
+        AgentEffect::SaveMasters(learned) => agent.save_masters(learned),
+        AgentEffect::Revoke(identities) => agent.preparer.copies.acceptor().revoke(identities),
+        AgentEffect::Prepare { launch } => prepare_task(agent, launch),
+        AgentEffect::Spawn {
+            launch, meta: memo, ..
+        } => spawn_task(agent, &launch, &memo),
+        AgentEffect::Signal {
             key,
             signal,
             by_node,
         } => agent.signal(key, signal, by_node),
-        Effect::Warn {
+        AgentEffect::SendLimitSignal {
             key,
             signal,
             is_retry,
-        } => agent.warn(key, signal, is_retry),
-        Effect::Deliver { key, delivery } => agent.deliver(key, delivery),
-        Effect::TellStop { key, cause } => agent.tell_stop(key, cause),
-        Effect::PersistExit { key, exit } => record(agent, key, exit),
-        Effect::Forget { key } => agent.forget(key),
-        Effect::RenewLease { lease_ms } => renew_lease(agent, lease_ms),
-        Effect::VerifyCheckpoint { .. }
-        | Effect::JoinCheckpoint { .. }
-        | Effect::PruneCheckpoints { .. } => of_checkpoint(agent, effect),
-        Effect::CopyCheckpoint(order) => agent.preparer.copies.copy(order),
-        Effect::DropCopies(keys) => agent.preparer.copies.drop_copies(keys),
-        Effect::ShowStacks { key, pid } => agent.show_stacks(key, pid),
-        Effect::RunHook(run) => agent.run_hook(run),
-        Effect::LookAtGpus { look } => agent.look_at_gpus(look),
-        Effect::CheckDriver { check } => agent.check_driver(check),
-        Effect::Reboot => agent.reboot(),
-        Effect::EndProcess {
+        } => agent.warn_before_time_limit(key, signal, is_retry),
+        AgentEffect::DeliverSignal { key, delivery } => agent.deliver_signal(key, delivery),
+        AgentEffect::LogStopCause { key, cause } => agent.log_stop_cause(key, cause),
+        AgentEffect::PersistExit { key, exit } => record_exit(agent, key, exit),
+        AgentEffect::Forget { key } => agent.forget(key),
+        AgentEffect::RenewLease { lease_ms } => renew_lease(agent, lease_ms),
+        AgentEffect::VerifyCheckpoint { .. }
+        | AgentEffect::JoinCheckpoint { .. }
+        | AgentEffect::PruneCheckpoints { .. } => execute_checkpoint_effect(agent, effect),
+        AgentEffect::CopyCheckpoint(order) => agent.preparer.copies.spawn_copy(order),
+        AgentEffect::DropCopies(keys) => agent.preparer.copies.delete_copies(keys),
+        AgentEffect::ShowStacks { key, pid } => agent.show_stacks(key, pid),
+        AgentEffect::RunHook(run) => agent.run_hook(run),
+        AgentEffect::PollGpus { poll: look } => agent.poll_gpus(look),
+        AgentEffect::CheckDriver { check } => agent.check_driver(check),
+        AgentEffect::Reboot => agent.reboot(),
+        AgentEffect::KillProcess {
             key,
             pid,
             start_ticks,
             gpu,
-        } => end_process(agent, key, pid, start_ticks, gpu),
-        Effect::StartStandby { key, order, runs } => agent.start_standby(key, order, runs),
-        Effect::EndStandby { key } => agent.end_standby(key),
-        Effect::Probe(probe) => agent.probe(probe),
-        Effect::RunCheck { check } => agent.run_check(check),
-        Effect::TellTask { key, message } => agent.tell_task(key, &message),
-        Effect::Disconnect { session: _ } => agent.drop_session(),
-        Effect::Refused { refusal, .. } => tracing::warn!(%refusal, "a directive is refused"),
+        } => kill_leftover_process(agent, key, pid, start_ticks, gpu),
+        AgentEffect::StartStandby {
+            key,
+            order,
+            has_process: runs,
+        } => agent.start_standby(key, order, runs),
+        AgentEffect::EndStandby { key } => agent.end_standby(key),
+        AgentEffect::Probe(probe) => agent.probe(probe),
+        AgentEffect::RunCheck { check } => agent.run_check(check),
+        AgentEffect::SendToTask { key, message } => agent.send_to_task(key, &message),
+        AgentEffect::Disconnect { session: _ } => agent.drop_session(),
+        AgentEffect::Rejected {
+            rejection: refusal, ..
+        } => tracing::warn!(%refusal, "a directive is refused"),
     }
 }
 
-fn of_checkpoint(agent: &mut Agent, effect: Effect) {
+fn execute_checkpoint_effect(agent: &mut Agent, effect: AgentEffect) {
     match effect {
-        Effect::VerifyCheckpoint {
+        AgentEffect::VerifyCheckpoint {
             job,
             epoch,
             step,
@@ -88,7 +96,7 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
             save_ms,
         } => verify_checkpoint(
             agent,
-            Reported {
+            ReportedCheckpoint {
                 job,
                 epoch,
                 step,
@@ -98,7 +106,7 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
                 save_ms,
             },
         ),
-        Effect::JoinCheckpoint {
+        AgentEffect::JoinCheckpoint {
             job,
             epoch,
             step,
@@ -108,10 +116,10 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
             save_ms,
             shard,
             shards,
-        } => join_checkpoint(
+        } => submit_checkpoint_shard(
             agent,
-            Part { shard, shards },
-            Reported {
+            ShardPosition { shard, shards },
+            ReportedCheckpoint {
                 job,
                 epoch,
                 step,
@@ -121,7 +129,7 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
                 save_ms,
             },
         ),
-        Effect::PruneCheckpoints {
+        AgentEffect::PruneCheckpoints {
             job,
             epoch,
             step,
@@ -135,13 +143,13 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
 fn prune_checkpoints(agent: &Agent, dir: String, job: JobId, epoch: Epoch, step: u64, keep: u32) {
     let preparer = Arc::clone(&agent.preparer);
     let prune = move || files::prune(Path::new(&dir), job, epoch, step, keep as usize);
-    crate::blocking::spawn(move || as_writer(&preparer, job, epoch, prune));
+    crate::blocking::spawn(move || as_job_account(&preparer, job, epoch, prune));
 }
 
-fn renew_lease(agent: &mut Agent, ms: u64) {
-    let until_ms = boot_ms().saturating_add(ms);
+fn renew_lease(agent: &mut Agent, lease_ms: u64) {
+    let until_ms = boot_ms().saturating_add(lease_ms);
     guard::renew(&agent.layout, until_ms);
-    // First, so that no task starts under the lease of an earlier one.
+    // The renewal goes first, so that no task starts under an earlier task's lease.
     let lease = Request::LeaseUntil { boot_ms: until_ms };
     match agent.keeper_requests.first_mut() {
         Some(first @ Request::LeaseUntil { .. }) => *first = lease,
@@ -149,17 +157,17 @@ fn renew_lease(agent: &mut Agent, ms: u64) {
     }
 }
 
-fn record(agent: &mut Agent, key: TaskKey, exit: TaskExit) {
+fn record_exit(agent: &mut Agent, key: TaskKey, exit: TaskExit) {
     let exit = exit.into();
     agent.keeper_requests.push(Request::Record { key, exit });
 }
 
-fn end_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks: u64, gpu: u16) {
+fn kill_leftover_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks: u64, gpu: u16) {
     tracing::warn!(job = %key.job, attempt = %key.epoch, rank = %key.rank, pid, gpu, "a process outlived its task and holds a GPU: killing it");
-    let out = agent.out.clone();
+    let events = agent.events.clone();
     crate::blocking::spawn(move || {
-        if inventory::end_process(pid, start_ticks) {
-            out.send(Event::LeftoverEnded { pid, start_ticks });
+        if inventory::kill_if_same_process(pid, start_ticks) {
+            events.send(AgentEvent::LeftoverKilled { pid, start_ticks });
         }
     });
 }
@@ -174,43 +182,43 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let key = launch.key;
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
-    let node = agent.node_facts(key.job);
+    let node = agent.launch_context(key.job);
     let (preparer, writers) = (Arc::clone(&agent.preparer), agent.writers.clone());
     let is_short = launch.setup.is_none() && launch.resume_from.is_empty();
     let prepare = move || {
         let result = preparer.prepare(&launch, &node);
-        // It was cancelled meanwhile.
+        // The task was cancelled during preparation.
         if !writers.contains(key) {
             preparer
                 .task_mounts()
                 .iter()
-                .for_each(|task_mounts| task_mounts.end(key));
+                .for_each(|task_mounts| task_mounts.remove(key));
         }
-        Event::Prepared { key, result }
+        AgentEvent::Prepared { key, result }
     };
     if is_short {
-        return agent.batches.push(prepare);
+        return agent.prepare_pool.push(prepare);
     }
-    let out = agent.out.clone();
-    crate::blocking::spawn(move || out.send(prepare()));
+    let events = agent.events.clone();
+    crate::blocking::spawn(move || events.send(prepare()));
 }
 
-fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
-    // It is kept until the keeper has the task: the core asks again if the request is lost on its way.
-    let (code, reason, node_fault) = match agent.starts.get(&launch.key).cloned() {
+fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMetadata) {
+    // Keep the request until the keeper confirms it: the core retries if it is lost.
+    let (code, reason, node_fault) = match agent.pending_spawns.get(&launch.key).cloned() {
         Some(Ok(mut spawn)) => {
             spawn.fence = memo.fence;
             spawn.memo = serde_json::to_vec(memo).expect("plain data is JSON");
-            let limits = Limits {
+            let limits = CgroupLimits {
                 millicpu: launch.millicpu.max(launch.usable_millicpu),
-                kept_millicpu: launch.millicpu,
+                reserved_millicpu: launch.millicpu,
                 mem_bytes: launch.mem_bytes,
                 pids: agent.task_pids,
             };
             let request = Request::SpawnWithin { spawn, limits };
             return agent.keeper_requests.push(request);
         }
-        Some(Err(problem)) => (problem.code, problem.reason, false),
+        Some(Err(error)) => (error.code, error.reason, false),
         None => (-1, "the node has lost the task's launch plan".into(), true),
     };
     let exit = TaskExit {
@@ -220,34 +228,36 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
         node_fault,
         usage: None,
     };
-    record(agent, launch.key, exit);
+    record_exit(agent, launch.key, exit);
 }
 
-/// Does something with an attempt's checkpoints, with the rights of its account.
-fn as_writer<T>(
-    preparer: &Preparer,
+/// Runs `work` under the account of the attempt's tasks.
+fn as_job_account<T>(
+    preparer: &TaskPreparer,
     job: JobId,
     epoch: Epoch,
     work: impl FnOnce() -> T,
 ) -> Result<T, String> {
-    let account = match TaskManifest::of_attempt(&preparer.layout, job, epoch) {
-        Err(_) if !preparer.accounts.are_separate() => Ok(None),
-        found => found.map(|manifest| manifest.entry.account),
+    let account = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
+        Err(_) if !preparer.accounts.is_per_user() => Ok(None),
+        loaded => loaded.map(|manifest| manifest.entry.account),
     };
     account
-        .and_then(|account| acting(account.as_ref(), work))
+        .and_then(|account| as_account(account.as_ref(), work))
         .map_err(|error| format!("the agent cannot act for the job's account: {error}"))
 }
 
-fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
-    let out = agent.out.clone();
+fn submit_checkpoint_shard(agent: &Agent, position: ShardPosition, reported: ReportedCheckpoint) {
+    let events = agent.events.clone();
     let preparer = Arc::clone(&agent.preparer);
     let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
     crate::blocking::spawn(move || {
-        let result = match as_writer(&preparer, job, epoch, || shards::join(part, reported))
-            .flatten()
+        let result = match as_job_account(&preparer, job, epoch, || {
+            shards::submit_shard(position, reported)
+        })
+        .flatten()
         {
-            // The node of the first part tells.
+            // The node with shard 0 reports the result.
             Ok(None) => return,
             Ok(Some(record)) => Ok(record),
             Err(reason) => {
@@ -255,7 +265,7 @@ fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
                 Err(reason)
             }
         };
-        out.send(Event::Fact(Input::CheckpointVerified {
+        events.send(AgentEvent::CoreInput(AgentInput::CheckpointVerified {
             job,
             epoch,
             step,
@@ -264,15 +274,15 @@ fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
     });
 }
 
-fn verify_checkpoint(agent: &Agent, reported: Reported) {
-    let (out, verifiers) = (agent.out.clone(), Arc::clone(&agent.verifiers));
+fn verify_checkpoint(agent: &Agent, reported: ReportedCheckpoint) {
+    let (events, verifiers) = (agent.events.clone(), Arc::clone(&agent.verify_slots));
     let preparer = Arc::clone(&agent.preparer);
     let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
     tokio::spawn(async move {
         let permit = verifiers.acquire_owned().await;
         let verifying = crate::blocking::spawn(move || {
-            let verify = || files::verify(reported).map_err(|fault| fault.to_string());
-            let result = as_writer(&preparer, job, epoch, verify).flatten();
+            let verify = || files::verify_reported(reported).map_err(|error| error.to_string());
+            let result = as_job_account(&preparer, job, epoch, verify).flatten();
             drop(permit);
             result
         });
@@ -282,7 +292,7 @@ fn verify_checkpoint(agent: &Agent, reported: Reported) {
         if let Err(reason) = &result {
             tracing::warn!(%job, attempt = %epoch, step, reason, "a checkpoint does not verify");
         }
-        out.send(Event::Fact(Input::CheckpointVerified {
+        events.send(AgentEvent::CoreInput(AgentInput::CheckpointVerified {
             job,
             epoch,
             step,

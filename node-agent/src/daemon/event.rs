@@ -1,116 +1,109 @@
-//! What the event loop hears from everything that runs beside it.
+//! Events that background tasks and threads send to the event loop.
 
-use berth_agent_core::{Input, PrepareFault, Prepared};
+use berth_agent_core::{AgentInput, PrepareError, PreparedTask};
 use berth_proto::v1;
 use berth_types::TaskKey;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::gpu::supervisor::News;
-use crate::keeper::client::{ClientError, KeeperClient};
+use crate::gpu::supervisor::ProbeUpdate;
+use crate::keeper::client::{KeeperClient, KeeperClientError};
 use crate::keeper::protocol::SpawnRequest;
-use crate::launch::prepare::Start;
-use crate::metrics::Snapshot;
-use crate::task::socket::{Claim, Outbox};
+use crate::launch::prepare::SpawnResult;
+use crate::metrics::MetricsSnapshot;
+use crate::task::socket::{HelloClaim, TaskOutbox};
 
-/// Something that happened beside the loop.
 #[derive(Debug)]
-pub(crate) enum Event {
-    /// A fact for the core as it is.
-    Fact(Input),
-    /// A keeper answered, or none could be had.
-    Keeper(Box<Result<KeeperClient, ClientError>>),
-    /// A stream to a master can be used: the first message on it is the registration.
+pub(crate) enum AgentEvent {
+    /// An input that is passed to the core unchanged.
+    CoreInput(AgentInput),
+    /// The outcome of connecting to the keeper, or of starting one.
+    KeeperConnected(Box<Result<KeeperClient, KeeperClientError>>),
+    /// A stream to a master is open. The first message sent on it must be the registration.
     Connected {
-        /// Never reused.
+        /// Identifies the stream; never reused.
         session: u64,
         /// The master's address.
         address: String,
-        /// Messages to it.
         outbox: mpsc::Sender<v1::AgentMessage>,
-        /// Dropped to give the stream up.
+        /// Dropping this closes the stream.
         close: oneshot::Sender<()>,
     },
-    /// A master said something.
-    Said {
-        /// On which stream.
+    MasterMessage {
         session: u64,
         /// Boxed, since a directive is large.
         message: Box<v1::MasterMessage>,
     },
-    /// A stream is gone.
-    Gone {
-        /// As in [`Event::Connected`].
+    /// A stream to a master has closed.
+    Disconnected {
         session: u64,
     },
-    /// Something was heard of the GPUs.
-    Gpus(News),
+    GpuUpdate(ProbeUpdate),
     /// A process that outlived its task was killed.
-    LeftoverEnded {
-        /// Its id.
+    LeftoverKilled {
         pid: u32,
-        /// When it started.
+        /// The process's start time, which tells reused PIDs apart.
         start_ticks: u64,
     },
-    /// Somebody wants to know how things are.
-    Scrape(oneshot::Sender<Snapshot>),
-    /// A task connected and says who it is.
-    Hello {
-        /// What it says, and what the kernel says of it.
-        claim: Claim,
-        /// Lines for it.
-        outbox: Outbox,
-        /// Which task it is, or why none.
-        answer: oneshot::Sender<Result<TaskKey, String>>,
+    /// The metrics endpoint requests a snapshot.
+    Scrape(oneshot::Sender<MetricsSnapshot>),
+    /// A process has connected to the task socket and claims to belong to a task.
+    TaskHello {
+        /// The claimed identity, with the peer credentials from the kernel.
+        claim: HelloClaim,
+        /// Sends lines to the task.
+        outbox: TaskOutbox,
+        /// Receives the task's key, or the reason for rejecting the claim.
+        reply: oneshot::Sender<Result<TaskKey, String>>,
     },
-    /// A task is ready, or cannot be.
+    /// Preparing a task has succeeded or failed.
     Prepared {
         key: TaskKey,
-        result: Result<(Prepared, Start), PrepareFault>,
+        result: Result<(PreparedTask, SpawnResult), PrepareError>,
     },
-    /// A standby's files are there, or cannot be had.
+    /// Preparing a standby's files has succeeded or failed.
     StandbyPrepared {
         key: TaskKey,
-        result: super::standby::Prepared,
+        result: super::standby::StandbyPrepareResult,
     },
-    /// Several, which are taken together.
-    Batch(Vec<Event>),
-    /// A caller wants a step that is not there yet.
+    /// Events to handle together.
+    Batch(Vec<AgentEvent>),
+    /// A caller needs a step that is not running yet.
     StartStep(Box<SpawnRequest>),
-    /// The store has other items now.
-    Stored,
-    /// An import is over.
-    Imported(v1::ImageImported),
+    /// An item was added to the node cache or evicted from it.
+    CacheChanged,
+    /// An image import has succeeded or failed.
+    ImageImported(v1::ImageImported),
 }
 
-/// The way to the event loop. Unbounded, because everything that writes to it is bounded by itself: one preparation
-/// per task, one message at a time per task's connection and per stream.
+/// Sends events to the event loop. The channel is unbounded because every producer is itself bounded: one preparation
+/// per task, and one message at a time per task connection and per stream.
 #[derive(Clone, Debug)]
-pub(crate) struct EventSender(mpsc::UnboundedSender<Event>);
+pub(crate) struct EventSender(mpsc::UnboundedSender<AgentEvent>);
 
 impl EventSender {
-    /// A way and its end.
-    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<Event>) {
+    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<AgentEvent>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (Self(sender), receiver)
     }
 
-    /// Tells the loop; lost if it has ended.
-    pub(crate) fn send(&self, event: Event) {
+    /// Sends an event, or drops it if the loop has ended.
+    pub(crate) fn send(&self, event: AgentEvent) {
         let _ = self.0.send(event);
     }
 
-    /// Asks the loop which task speaks.
-    ///
-    /// # Errors
-    /// Why none does, for the task to read.
-    pub(crate) async fn ask_task(&self, claim: Claim, outbox: Outbox) -> Result<TaskKey, String> {
-        let (answer, answered) = oneshot::channel();
-        self.send(Event::Hello {
+    /// Asks the event loop which task a connection belongs to. The error is a message for the task.
+    pub(crate) async fn identify_task(
+        &self,
+        claim: HelloClaim,
+        outbox: TaskOutbox,
+    ) -> Result<TaskKey, String> {
+        let (reply, response) = oneshot::channel();
+        self.send(AgentEvent::TaskHello {
             claim,
             outbox,
-            answer,
+            reply,
         });
-        answered
+        response
             .await
             .unwrap_or_else(|_| Err("the agent ends".into()))
     }

@@ -1,11 +1,11 @@
-//! The loop: whatever happened becomes facts for the core, and its effects are carried out.
+//! The agent's event loop: turns events into inputs for the core, and executes the resulting effects.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_agent_core::{Input, KeptPhase, KeptTask, is_standby};
+use berth_agent_core::{AdoptedPhase, AdoptedTask, AgentInput, is_standby};
 use berth_agent_protocol::Directive;
-use berth_host::service::{self, Watchdog};
+use berth_host::service::{self, ServiceWatchdog};
 use berth_proto::v1;
 use berth_proto::v1::master_message::Kind;
 use tokio::signal::unix::{SignalKind, signal};
@@ -14,35 +14,35 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::clock::{boot_ms, wall_ms};
 use crate::daemon::agent::Agent;
-use crate::daemon::event::{Event, EventSender};
-use crate::daemon::startup::{DaemonError, io};
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::daemon::startup::{DaemonError, io_error};
 use crate::exec_setup::trampoline;
-use crate::gpu::inventory::Gpus;
-use crate::keeper::client::{ClientError, KeeperClient};
-use crate::keeper::confinement::Groups;
-use crate::keeper::protocol::{Kept, Reply, Request};
-use crate::link::dialler::Dialler;
-use crate::metrics::Snapshot;
+use crate::gpu::inventory::GpuInventory;
+use crate::keeper::client::{KeeperClient, KeeperClientError};
+use crate::keeper::confinement::CgroupMode;
+use crate::keeper::protocol::{KeeperTaskStatus, Reply, Request};
+use crate::link::dialler::LeaderDialler;
+use crate::metrics::MetricsSnapshot;
 
-/// How often the core hears that time has passed.
+/// Interval between the core's timer ticks.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// Events taken before their effects are sent off together.
-const BATCH: usize = 512;
-/// Pause before a keeper that could not be had is tried again.
-const KEEPER_AGAIN: Duration = Duration::from_secs(1);
-/// How long a node that never saw its GPUs waits for their driver before it registers without them.
-const FIRST_LOOK: Duration = Duration::from_secs(10);
-/// Told to systemd even if no master is reachable: tasks that are adopted need this agent.
-const READY_AFTER: Duration = Duration::from_secs(5);
+/// Events handled before their effects are sent off together.
+const MAX_EVENTS_PER_BATCH: usize = 512;
+const KEEPER_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a node with no recorded GPU inventory waits for the driver before it registers without GPUs.
+const GPU_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this long, readiness is reported to systemd even if no master is reachable: adopted tasks need the agent.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The node's clock for the core: the wall clock at start, then counted on steadily, also while the machine is suspended.
+/// The core's clock. Starts at the wall clock's time and then advances monotonically, also while the machine is
+/// suspended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
-    /// What the wall clock said at the machine's boot, had it never been set since the start.
+pub(crate) struct SteadyClock {
+    /// Wall-clock time of the machine's boot, as computed when the agent started.
     boot_wall_ms: u64,
 }
 
-impl Clock {
+impl SteadyClock {
     pub(super) fn start() -> Self {
         Self {
             boot_wall_ms: wall_ms().saturating_sub(boot_ms()),
@@ -54,7 +54,7 @@ impl Clock {
         self.boot_wall_ms.saturating_add(boot_ms())
     }
 
-    /// How far the wall clock is ahead of this one, because somebody has set it.
+    /// How far the wall clock has been stepped ahead of this clock.
     fn wall_ahead_ms(&self) -> i64 {
         let ahead = i128::from(wall_ms()) - i128::from(self.now_ms());
         i64::try_from(ahead).unwrap_or_default()
@@ -64,29 +64,31 @@ impl Clock {
 pub(super) struct EventLoop {
     pub(super) agent: Agent,
     pub(super) keeper: Option<KeeperClient>,
-    /// Not running yet.
-    pub(super) dialler: Option<Dialler>,
+    /// `Some` until the dialler is started.
+    pub(super) dialler: Option<LeaderDialler>,
     pub(super) program: PathBuf,
-    pub(super) groups: Groups,
-    pub(super) watchdog: Watchdog,
-    pub(super) out: EventSender,
+    pub(super) cgroup_mode: CgroupMode,
+    pub(super) watchdog: ServiceWatchdog,
+    pub(super) events: EventSender,
 }
 
-enum Wake {
-    Happened(Box<Event>),
-    Replies(Option<Vec<Reply>>),
+enum WakeReason {
+    Event(Box<AgentEvent>),
+    KeeperReplies(Option<Vec<Reply>>),
     Tick,
     ReportDue,
-    End,
+    Shutdown,
 }
 
 impl EventLoop {
     pub(super) async fn run(
         mut self,
-        mut events: mpsc::UnboundedReceiver<Event>,
+        mut events: mpsc::UnboundedReceiver<AgentEvent>,
     ) -> Result<(), DaemonError> {
-        let mut terminate = signal(SignalKind::terminate()).map_err(io("listen for SIGTERM"))?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(io("listen for SIGINT"))?;
+        let mut terminate =
+            signal(SignalKind::terminate()).map_err(io_error("listen for SIGTERM"))?;
+        let mut interrupt =
+            signal(SignalKind::interrupt()).map_err(io_error("listen for SIGINT"))?;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let started = Instant::now();
@@ -94,61 +96,62 @@ impl EventLoop {
             let report_at = self.agent.report_at();
             let wake = tokio::select! {
                 biased;
-                _ = terminate.recv() => Wake::End,
-                _ = interrupt.recv() => Wake::End,
-                Some(event) = events.recv() => Wake::Happened(Box::new(event)),
-                replies = next_replies(&mut self.keeper) => Wake::Replies(replies),
-                _ = ticks.tick() => Wake::Tick,
-                () = sleep_until(report_at.unwrap_or(started)), if report_at.is_some() => Wake::ReportDue,
+                _ = terminate.recv() => WakeReason::Shutdown,
+                _ = interrupt.recv() => WakeReason::Shutdown,
+                Some(event) = events.recv() => WakeReason::Event(Box::new(event)),
+                replies = next_replies(&mut self.keeper) => WakeReason::KeeperReplies(replies),
+                _ = ticks.tick() => WakeReason::Tick,
+                () = sleep_until(report_at.unwrap_or(started)), if report_at.is_some() => WakeReason::ReportDue,
             };
             match wake {
-                Wake::Happened(event) => self.on_event(*event),
-                Wake::Replies(replies) => self.on_replies(replies),
-                Wake::Tick => self.on_tick(started),
-                Wake::ReportDue => self.agent.send_report(),
-                Wake::End => {
-                    service::stopping();
+                WakeReason::Event(event) => self.on_event(*event),
+                WakeReason::KeeperReplies(replies) => self.on_keeper_replies(replies),
+                WakeReason::Tick => self.on_tick(started),
+                WakeReason::ReportDue => self.agent.send_report(),
+                WakeReason::Shutdown => {
+                    service::notify_stopping();
                     tracing::info!("agent ends; tasks and keeper stay");
                     return Ok(());
                 }
             }
-            for _ in 0..BATCH {
+            for _ in 0..MAX_EVENTS_PER_BATCH {
                 let Ok(event) = events.try_recv() else {
                     break;
                 };
                 self.on_event(event);
             }
-            self.dial(started);
-            self.agent.settle();
+            self.start_dialler_if_ready(started);
+            self.agent.process_inputs();
             self.send_to_keeper();
         }
     }
 
-    /// Looks for a master, once it is known what the node offers: at once where GPUs are declared or known from before.
-    fn dial(&mut self, started: Instant) {
-        let known = self.agent.gpus.as_ref().is_none_or(Gpus::is_known);
-        if (known || started.elapsed() >= FIRST_LOOK)
+    /// Starts dialling masters once the node's GPUs are known, which is at once if they are declared or were recorded
+    /// earlier.
+    fn start_dialler_if_ready(&mut self, started: Instant) {
+        let gpus_known = self.agent.gpus.as_ref().is_none_or(GpuInventory::is_known);
+        if (gpus_known || started.elapsed() >= GPU_DISCOVERY_TIMEOUT)
             && let Some(dialler) = self.dialler.take()
         {
-            tokio::spawn(dialler.run(self.out.clone()));
+            tokio::spawn(dialler.run(self.events.clone()));
         }
     }
 
     fn on_tick(&mut self, started: Instant) {
-        self.agent.counts.ticked();
-        self.watchdog.turned();
-        self.agent.feed(Input::Tick);
-        self.agent.retire_directories();
+        self.agent.counters.record_tick();
+        self.watchdog.feed();
+        self.agent.push_input(AgentInput::Tick);
+        self.agent.delete_expired_task_dirs();
         self.agent.publish_leader();
-        self.agent.look_at_standbys();
-        self.agent.watch_machine();
+        self.agent.poll_standbys();
+        self.agent.poll_machine();
         self.agent
             .sampler
-            .tick(&self.agent.core, &self.agent.layout, &self.out);
-        if started.elapsed() >= READY_AFTER {
-            self.agent.tell_ready("looking for a master");
+            .tick(&self.agent.core, &self.agent.layout, &self.events);
+        if started.elapsed() >= READY_TIMEOUT {
+            self.agent.notify_ready("looking for a master");
         }
-        // Collects a keeper that has ended, if it was started here.
+        // Reap the keeper if this process started it and it has exited.
         if let Some(KeeperClient { child, .. }) = &mut self.keeper
             && child
                 .as_mut()
@@ -158,51 +161,57 @@ impl EventLoop {
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: AgentEvent) {
         match event {
-            Event::Fact(input) => self.agent.feed(input),
-            Event::Keeper(keeper) => self.on_keeper(*keeper),
-            Event::Connected {
+            AgentEvent::CoreInput(input) => self.agent.push_input(input),
+            AgentEvent::KeeperConnected(keeper) => self.on_keeper_connected(*keeper),
+            AgentEvent::Connected {
                 session,
                 address,
                 outbox,
                 close,
             } => self.agent.on_connected(session, address, outbox, close),
-            Event::Said { session, message } => self.on_said(session, *message),
-            Event::Gone { session } => self.agent.on_gone(session),
-            Event::Prepared { key, result } => self.agent.on_prepared(key, result),
-            Event::StandbyPrepared { key, result } => self.agent.on_standby_prepared(key, result),
-            Event::Batch(events) => events.into_iter().for_each(|event| self.on_event(event)),
-            Event::StartStep(step) => self.agent.keeper_requests.push(Request::SpawnBeside(step)),
-            Event::Stored => self.agent.tell_stored(),
-            Event::Imported(done) => self.agent.on_imported(done),
-            Event::Gpus(news) => self.agent.on_gpu_news(news),
-            Event::LeftoverEnded { pid, start_ticks } => {
+            AgentEvent::MasterMessage { session, message } => {
+                self.on_master_message(session, *message)
+            }
+            AgentEvent::Disconnected { session } => self.agent.on_disconnected(session),
+            AgentEvent::Prepared { key, result } => self.agent.on_prepared(key, result),
+            AgentEvent::StandbyPrepared { key, result } => {
+                self.agent.on_standby_prepared(key, result)
+            }
+            AgentEvent::Batch(events) => events.into_iter().for_each(|event| self.on_event(event)),
+            AgentEvent::StartStep(step) => {
+                self.agent.keeper_requests.push(Request::SpawnBeside(step))
+            }
+            AgentEvent::CacheChanged => self.agent.report_cache_contents(),
+            AgentEvent::ImageImported(imported) => self.agent.on_imported(imported),
+            AgentEvent::GpuUpdate(update) => self.agent.on_gpu_update(update),
+            AgentEvent::LeftoverKilled { pid, start_ticks } => {
                 if let Some(gpus) = &mut self.agent.gpus {
-                    gpus.on_leftover_ended(pid, start_ticks);
+                    gpus.on_leftover_killed(pid, start_ticks);
                 }
             }
-            Event::Scrape(answer) => {
-                // Who asked may have given up.
-                let _ = answer.send(Snapshot::of(&self.agent));
+            AgentEvent::Scrape(reply) => {
+                // The scraper may have given up.
+                let _ = reply.send(MetricsSnapshot::capture(&self.agent));
             }
-            Event::Hello {
+            AgentEvent::TaskHello {
                 claim,
                 outbox,
-                answer,
+                reply,
             } => {
-                let found = self.agent.on_hello(&claim, outbox);
+                let result = self.agent.on_task_hello(&claim, outbox);
                 // The task may have hung up already.
-                let _ = answer.send(found);
+                let _ = reply.send(result);
             }
         }
     }
 
-    fn on_said(&mut self, session: u64, message: v1::MasterMessage) {
+    fn on_master_message(&mut self, session: u64, message: v1::MasterMessage) {
         match message.kind {
             Some(Kind::Directive(directive)) => match Directive::try_from(directive) {
                 Ok(directive) => {
-                    self.agent.on_led(session);
+                    self.agent.on_leader_confirmed(session);
                     self.agent.on_directive(session, directive);
                 }
                 Err(error) => tracing::warn!(%error, "a directive cannot be understood"),
@@ -215,20 +224,20 @@ impl EventLoop {
             Some(Kind::PipeData(data)) => self.agent.pipes().on_data(data),
             Some(Kind::PipeCredit(credit)) => self.agent.pipes().on_credit(&credit),
             Some(Kind::ClosePipe(close)) => self.agent.pipes().close(close.pipe_id),
-            // A redirect ends the stream before it comes here; anything else is of a newer master.
+            // A redirect ends the stream before it gets here; unknown kinds come from a newer master.
             Some(Kind::Redirect(_)) | None => {}
         }
     }
 
-    fn on_replies(&mut self, replies: Option<Vec<Reply>>) {
+    fn on_keeper_replies(&mut self, replies: Option<Vec<Reply>>) {
         let Some(replies) = replies else {
             tracing::warn!("the keeper is gone");
-            self.look_for_keeper(Duration::ZERO);
+            self.reconnect_keeper(Duration::ZERO);
             return;
         };
-        // The keeper stamps ends with the wall clock.
+        // The keeper timestamps exits with the wall clock.
         let ahead_ms = self.agent.clock.wall_ahead_ms();
-        self.agent.feed(Input::WallClock { ahead_ms });
+        self.agent.push_input(AgentInput::WallClock { ahead_ms });
         for reply in replies {
             match reply {
                 Reply::Spawned { key, pid, .. } if is_standby(key) => {
@@ -238,8 +247,9 @@ impl EventLoop {
                     self.agent.on_standby_exited(key, &exit.into())
                 }
                 Reply::Spawned { key, pid, at_ms } => {
-                    self.agent.starts.remove(&key);
-                    self.agent.feed(Input::Spawned { key, pid, at_ms });
+                    self.agent.pending_spawns.remove(&key);
+                    self.agent
+                        .push_input(AgentInput::Spawned { key, pid, at_ms });
                 }
                 Reply::Exited { key, exit } => self.agent.on_exited(key, exit.into()),
                 Reply::Hello { .. }
@@ -250,39 +260,39 @@ impl EventLoop {
         }
     }
 
-    fn look_for_keeper(&mut self, after: Duration) {
+    fn reconnect_keeper(&mut self, delay: Duration) {
         let child = self.keeper.take().and_then(|keeper| keeper.child);
         let (layout, program) = (self.agent.layout().clone(), self.program.clone());
-        let groups = self.groups.clone();
-        let out = self.out.clone();
+        let cgroup_mode = self.cgroup_mode.clone();
+        let events = self.events.clone();
         tokio::spawn(async move {
-            sleep(after).await;
+            sleep(delay).await;
             if let Some(mut child) = child {
-                // It has closed its connection, so it is ending.
+                // The keeper has closed its connection, so it is about to exit.
                 let _ = crate::blocking::spawn(move || child.wait()).await;
             }
-            let keeper = KeeperClient::connect_or_start(&layout, &program, &groups).await;
-            out.send(Event::Keeper(Box::new(keeper)));
+            let keeper = KeeperClient::connect_or_start(&layout, &program, &cgroup_mode).await;
+            events.send(AgentEvent::KeeperConnected(Box::new(keeper)));
         });
     }
 
-    pub(super) fn on_keeper(&mut self, keeper: Result<KeeperClient, ClientError>) {
+    pub(super) fn on_keeper_connected(&mut self, keeper: Result<KeeperClient, KeeperClientError>) {
         match keeper {
             Ok(mut keeper) => {
                 let tasks = std::mem::take(&mut keeper.tasks)
                     .into_iter()
-                    .map(kept_task)
+                    .map(to_core_task)
                     .collect();
                 let incarnation = keeper.incarnation;
-                let (isolation, group) = keeper.isolation.clone();
-                let starts_steps = keeper.starts_steps();
-                self.agent.on_isolation(isolation, group, starts_steps);
+                let (isolation, cgroup) = keeper.isolation.clone();
+                let can_start_steps = keeper.supports_steps();
+                self.agent.on_isolation(isolation, cgroup, can_start_steps);
                 self.keeper = Some(keeper);
                 self.agent.on_keeper_state(incarnation, tasks);
             }
             Err(error) => {
-                tracing::error!(error = %full(&error), "no keeper: no task can start or be reported");
-                self.look_for_keeper(KEEPER_AGAIN);
+                tracing::error!(error = %error_chain(&error), "no keeper: no task can start or be reported");
+                self.reconnect_keeper(KEEPER_RETRY_DELAY);
             }
         }
     }
@@ -295,11 +305,11 @@ impl EventLoop {
         if !self
             .keeper
             .as_ref()
-            .is_some_and(KeeperClient::knows_entries)
+            .is_some_and(KeeperClient::supports_exec_setup)
         {
             for request in &mut requests {
                 if let Request::SpawnWithin { spawn, .. } | Request::SpawnBeside(spawn) = request {
-                    **spawn = trampoline::through(
+                    **spawn = trampoline::wrap_request(
                         &self.program,
                         self.agent.layout(),
                         (**spawn).clone(),
@@ -308,7 +318,7 @@ impl EventLoop {
                 }
             }
         }
-        // Without a keeper they are lost; the core compares anew when there is one.
+        // Without a keeper the requests are dropped; the core reconciles once one connects.
         if let Some(keeper) = &self.keeper
             && let Err(error) = keeper.send(&requests)
         {
@@ -324,24 +334,24 @@ async fn next_replies(keeper: &mut Option<KeeperClient>) -> Option<Vec<Reply>> {
     }
 }
 
-fn kept_task(kept: Kept) -> KeptTask {
-    let phase = match (kept.exit, kept.running) {
-        (Some(exit), _) => KeptPhase::Ended(exit.into()),
+fn to_core_task(record: KeeperTaskStatus) -> AdoptedTask {
+    let phase = match (record.exit, record.running) {
+        (Some(exit), _) => AdoptedPhase::Ended(exit.into()),
         (None, running) => {
             let (pid, since_ms) = running.unwrap_or_default();
-            KeptPhase::Running { pid, since_ms }
+            AdoptedPhase::Running { pid, since_ms }
         }
     };
-    KeptTask {
-        key: kept.key,
-        // Records of tasks that never had a process carry none.
-        memo: serde_json::from_slice(&kept.memo).unwrap_or_default(),
+    AdoptedTask {
+        key: record.key,
+        // Tasks that never had a process have no memo.
+        meta: serde_json::from_slice(&record.memo).unwrap_or_default(),
         phase,
     }
 }
 
-/// An error with its sources.
-fn full(error: &dyn std::error::Error) -> String {
+/// Formats an error with all its sources.
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,5 +1,5 @@
-//! The event loop: feeds facts into the core and carries out its effects. One thread; what may block, and whatever touches a
-//! user's files, goes to tokio's blocking pool and comes back as an event.
+//! The agent daemon: a single-threaded event loop that feeds inputs to the core and executes its effects. Anything that
+//! may block, or that touches a user's files, runs on tokio's blocking pool and returns as an event.
 //!
 //! Start reading at [`run`] in `startup.rs`, then `event_loop.rs` and `effects.rs`.
 

@@ -1,9 +1,9 @@
-//! The agent's side of the current stream to a master: registration, reports, and the readers and pipes that it carries.
+//! The agent's side of the current stream to a master: registration, reports, log reads and pipes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_core::Input;
+use berth_agent_core::AgentInput;
 use berth_agent_protocol::AgentReport;
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
@@ -11,17 +11,17 @@ use berth_types::TaskKey;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::attach::pipes::Pipes;
-use crate::attach::target::Lookup;
+use crate::attach::pipes::PipeTable;
+use crate::attach::target::TargetLookup;
 use crate::daemon::agent::Agent;
 use crate::step::leader;
 
 /// How long events wait for others before they are reported together.
-const COALESCE: Duration = Duration::from_millis(1);
+const REPORT_COALESCE_WINDOW: Duration = Duration::from_millis(1);
 
 /// A stream to a master.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct MasterSession {
     pub(super) id: u64,
     address: String,
     is_registered: bool,
@@ -40,7 +40,7 @@ impl Agent {
         outbox: mpsc::Sender<v1::AgentMessage>,
         close: oneshot::Sender<()>,
     ) {
-        self.session = Some(Session {
+        self.session = Some(MasterSession {
             id,
             address,
             outbox,
@@ -48,30 +48,30 @@ impl Agent {
             publish_at: None,
             _close: close,
         });
-        self.feed(Input::Connected { session: id });
+        self.push_input(AgentInput::Connected { session: id });
     }
 
-    pub(crate) fn on_gone(&mut self, id: u64) {
+    pub(crate) fn on_disconnected(&mut self, id: u64) {
         if self.session.as_ref().is_some_and(|s| s.id == id) {
             self.drop_session();
-            self.feed(Input::Disconnected { session: id });
+            self.push_input(AgentInput::Disconnected { session: id });
         }
     }
 
-    pub(crate) fn on_led(&mut self, id: u64) {
+    pub(crate) fn on_leader_confirmed(&mut self, id: u64) {
         if let Some(session) = self.session.as_mut().filter(|session| session.id == id) {
             session.publish_at.get_or_insert_with(Instant::now);
         }
     }
 
-    /// Tells the processes of steps that there is a leader, and where.
+    /// Publishes the leader's address to step processes, when due.
     pub(crate) fn publish_leader(&mut self) {
         let now = Instant::now();
-        let is_due = |session: &&mut Session| session.publish_at.is_some_and(|at| at <= now);
+        let is_due = |session: &&mut MasterSession| session.publish_at.is_some_and(|at| at <= now);
         let Some(session) = self.session.as_mut().filter(is_due) else {
             return;
         };
-        session.publish_at = Some(now + leader::EVERY);
+        session.publish_at = Some(now + leader::REFRESH_INTERVAL);
         let (address, socket) = (session.address.clone(), self.layout().task_socket());
         crate::blocking::spawn(move || {
             if let Err(error) = leader::publish(&socket, &address) {
@@ -80,7 +80,7 @@ impl Agent {
         });
     }
 
-    pub(crate) fn connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.session.is_some()
     }
 
@@ -95,7 +95,7 @@ impl Agent {
         self.session = None;
         self.logs.close_all();
         self.pipes.close_all();
-        self.report = AgentReport::default();
+        self.pending_report = AgentReport::default();
         self.report_at = None;
     }
 
@@ -108,7 +108,7 @@ impl Agent {
             let (id, address) = (session.id, session.address.clone());
             tracing::warn!(address, "the master takes no messages");
             self.drop_session();
-            self.feed(Input::Disconnected { session: id });
+            self.push_input(AgentInput::Disconnected { session: id });
         }
     }
 
@@ -118,14 +118,18 @@ impl Agent {
         fence: berth_agent_core::Fence,
         inventory: &AgentReport,
     ) {
-        self.report = AgentReport::default();
+        self.pending_report = AgentReport::default();
         self.report_at = None;
         let address = self
             .session
             .as_ref()
             .map(|s| s.address.clone())
             .unwrap_or_default();
-        tracing::info!(master = address, tasks = self.core.held(), "registering");
+        tracing::info!(
+            master = address,
+            tasks = self.core.task_count(),
+            "registering"
+        );
         self.send(Kind::Register(v1::Register {
             spec: Some((&self.node).into()),
             incarnation,
@@ -133,7 +137,7 @@ impl Agent {
             term: fence.term,
             applied: fence.applied,
             inventory: Some(inventory.into()),
-            most_tasks: self.core.most_tasks(),
+            most_tasks: self.core.max_tasks(),
             reads_launch_groups: true,
             opens_pipes: true,
             reads_origin: true,
@@ -143,27 +147,28 @@ impl Agent {
             session.is_registered = true;
         }
         self.preparer.cache.leader.send_replace(address.clone());
-        // Masters of 0.1.0 complain of what they do not know.
-        if self.node.admission.abilities.datasets || !self.preparer.cache.stored().items.is_empty()
+        // Masters of version 0.1.0 complain about unknown messages, so send this only if needed.
+        if self.node.admission.abilities.datasets
+            || !self.preparer.cache.contents().items.is_empty()
         {
-            self.tell_stored();
+            self.report_cache_contents();
         }
-        self.tell_ready(&format!("registered with {address}"));
+        self.notify_ready(&format!("registered with {address}"));
     }
 
-    /// Reports soon, together with what else comes in the meantime.
+    /// Queues a report, to be sent with any others that follow shortly. A full inventory is sent at once.
     pub(crate) fn report(&mut self, session: u64, report: AgentReport) {
         if self.session.as_ref().is_none_or(|s| s.id != session) {
             return;
         }
         if report.full_inventory {
             self.send_report();
-            self.report = report;
+            self.pending_report = report;
             self.send_report();
         } else {
-            self.report.events.extend(report.events);
+            self.pending_report.events.extend(report.events);
             self.report_at
-                .get_or_insert_with(|| Instant::now() + COALESCE);
+                .get_or_insert_with(|| Instant::now() + REPORT_COALESCE_WINDOW);
         }
     }
 
@@ -172,70 +177,70 @@ impl Agent {
     }
 
     pub(crate) fn send_report(&mut self) {
-        if self.report_at.take().is_some() || self.report.full_inventory {
-            self.counts.reports += 1;
-            let report = std::mem::take(&mut self.report);
+        if self.report_at.take().is_some() || self.pending_report.full_inventory {
+            self.counters.reports += 1;
+            let report = std::mem::take(&mut self.pending_report);
             self.send(Kind::Report((&report).into()));
         }
     }
 
-    pub(crate) fn on_imported(&mut self, done: v1::ImageImported) {
+    pub(crate) fn on_imported(&mut self, imported: v1::ImageImported) {
         if self.is_registered() {
-            self.send(Kind::Imported(done));
+            self.send(Kind::Imported(imported));
         }
     }
 
-    pub(crate) fn tell_stored(&mut self) {
+    pub(crate) fn report_cache_contents(&mut self) {
         if self.is_registered() {
-            self.send(Kind::Stored(self.preparer.cache.stored()));
+            self.send(Kind::Stored(self.preparer.cache.contents()));
         }
     }
 
     pub(crate) fn on_read_log(&mut self, request: v1::ReadLog) {
         if let Some(session) = &self.session {
-            self.logs.read(request, session.outbox.clone());
+            self.logs.start_reader(request, session.outbox.clone());
         }
     }
 
     pub(crate) fn on_log_credit(&mut self, credit: v1::LogCredit) {
-        self.logs.credit(credit.request_id, credit.bytes);
+        self.logs.add_credit(credit.request_id, credit.bytes);
     }
 
     pub(crate) fn on_close_log(&mut self, close: v1::CloseLog) {
         self.logs.close(close.request_id);
     }
 
-    /// Somebody wants to reach a step or a port of a task.
+    /// Opens a pipe to a task's step or port.
     pub(crate) fn on_open_pipe(&mut self, request: v1::OpenPipe) {
         let Some(session) = &self.session else {
             return;
         };
         let key = request.key.and_then(|key| TaskKey::try_from(key).ok());
-        let lookup = self.lookup(request);
+        let lookup = self.pipe_lookup(request);
         let started = key.filter(|key| self.core.is_starting(*key)).map(|key| {
-            let (tell, started) = tokio::sync::oneshot::channel();
-            self.early.push((key, tell));
+            let (sender, started) = tokio::sync::oneshot::channel();
+            self.start_waiters.push((key, sender));
             started
         });
         self.pipes.open(lookup, started, session.outbox.clone());
     }
 
-    fn lookup(&self, request: v1::OpenPipe) -> Lookup {
+    fn pipe_lookup(&self, request: v1::OpenPipe) -> TargetLookup {
         let key = request.key.and_then(|key| TaskKey::try_from(key).ok());
-        Lookup {
+        TargetLookup {
             request,
-            pid: key.and_then(|key| self.core.first_process(key)),
+            pid: key.and_then(|key| self.core.active_pid(key)),
             preparer: Arc::clone(&self.preparer),
             program: self.program.clone(),
-            terminal_idle: self.idle,
-            keeper_starts_steps: self.starts_steps,
-            out: self.out.clone(),
+            terminal_idle: self.terminal_idle,
+            keeper_starts_steps: self.can_start_steps,
+            events: self.events.clone(),
         }
     }
 
-    /// Checks a replica in the background.
-    pub(crate) fn probe(&self, probe: berth_agent_core::Probe) {
-        let lookup = self.lookup(v1::OpenPipe {
+    /// Probes a service replica in the background.
+    pub(crate) fn probe(&self, probe: berth_agent_core::ReplicaProbe) {
+        let lookup = self.pipe_lookup(v1::OpenPipe {
             key: Some((&probe.key).into()),
             ..v1::OpenPipe::default()
         });
@@ -246,7 +251,7 @@ impl Agent {
         ));
     }
 
-    pub(crate) fn pipes(&mut self) -> &mut Pipes {
+    pub(crate) fn pipes(&mut self) -> &mut PipeTable {
         &mut self.pipes
     }
 }

@@ -1,57 +1,59 @@
-//! Standbys as processes. The keeper starts one like a task without GPUs, so that it has the job's account and a control group.
+//! Runs standby processes. The keeper starts a standby like a task without GPUs, so it has the job's account and a
+//! cgroup.
 //!
-//! A program of a later task asks it for a copy of itself, which takes that program's place (`sdk/python/watch/berth_standby.py`).
+//! A later task's program asks the standby to fork, and the fork takes that program's place
+//! (`sdk/python/watch/berth_standby.py`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_agent_core::{Input, KeptTask, is_standby};
+use berth_agent_core::{AdoptedTask, AgentInput, is_standby};
 use berth_agent_protocol::{LaunchTask, StandbyOrder};
-use berth_types::{Setup, TaskExit, TaskKey};
+use berth_types::{JobEnvironment, TaskExit, TaskKey};
 use rustix::process::Pid;
 
 use super::agent::Agent;
-use super::event::Event;
-use crate::cgroup::hierarchy::Mount;
-use crate::cgroup::{Limits, tree};
-use crate::impersonate::acting;
+use super::event::AgentEvent;
+use crate::cgroup::hierarchy::CgroupMount;
+use crate::cgroup::{CgroupLimits, tree};
+use crate::impersonate::as_account;
 use crate::keeper::protocol::{Request, SpawnRequest};
-use crate::launch::plan::NodeFacts;
-use crate::launch::prepare::Preparer;
+use crate::launch::plan::LaunchContext;
+use crate::launch::prepare::TaskPreparer;
 use crate::launch::python;
 use crate::task::directories;
 use crate::task::manifest::TaskManifest;
 
-/// Its share of CPUs where they are short: training goes first.
-const KEPT_MILLICPU: u32 = 250;
-/// In its directory.
-const RECIPE: &str = "recipe.json";
-/// A copy of a standby leaves this file in its task's directory, where it outlasts a restart of the agent.
-const WARM_START: &str = "warm-start";
+/// A standby's CPU share under contention. Small, so that training comes first.
+const RESERVED_MILLICPU: u32 = 250;
+/// Written to the standby's task directory.
+const RECIPE_FILE: &str = "recipe.json";
+/// A standby's fork creates this file in its task's directory, where it survives an agent restart.
+const WARM_START_MARKER: &str = "warm-start";
 
-/// What the loop knows of standbys beside the core.
+/// The daemon's standby state, which complements the core's.
 #[derive(Debug, Default)]
-pub(crate) struct Standbys {
-    all: BTreeMap<TaskKey, Phase>,
-    /// The control group that has the tasks' groups, as `/proc` names it.
-    pub(super) group: String,
-    most_bytes: u64,
+pub(crate) struct StandbyProcesses {
+    phases: BTreeMap<TaskKey, StandbyPhase>,
+    /// The parent of the task cgroups, as `/proc` names it.
+    pub(super) cgroup: String,
+    max_bytes: u64,
 }
 
-impl Standbys {
-    pub(super) fn within(most_bytes: u64) -> Self {
+impl StandbyProcesses {
+    pub(super) fn with_memory_limit(max_bytes: u64) -> Self {
         Self {
-            most_bytes,
+            max_bytes,
             ..Self::default()
         }
     }
 }
 
 #[derive(Debug)]
-enum Phase {
+enum StandbyPhase {
     Preparing,
-    /// It is ready once this socket is there.
+    /// The standby is importing modules, and is ready once `socket` exists.
     Importing {
         socket: PathBuf,
         pid: Option<u32>,
@@ -59,40 +61,45 @@ enum Phase {
     Ready,
 }
 
-/// What the keeper is to start, and where that will listen. Nothing if only files were fetched.
-pub(crate) type Prepared = Result<Option<(Box<SpawnRequest>, PathBuf)>, String>;
+/// The standby's spawn request and the socket that it will listen on; `None` if files were only prefetched.
+pub(crate) type StandbyPrepareResult = Result<Option<(Box<SpawnRequest>, PathBuf)>, String>;
 
 impl Agent {
-    pub(super) fn start_standby(&mut self, key: TaskKey, order: Arc<StandbyOrder>, runs: bool) {
-        self.standbys.all.insert(key, Phase::Preparing);
-        let (node, preparer, out) = (
-            self.node_facts(key.job),
+    pub(super) fn start_standby(
+        &mut self,
+        key: TaskKey,
+        order: Arc<StandbyOrder>,
+        runs_process: bool,
+    ) {
+        self.standbys.phases.insert(key, StandbyPhase::Preparing);
+        let (node, preparer, events) = (
+            self.launch_context(key.job),
             Arc::clone(&self.preparer),
-            self.out.clone(),
+            self.events.clone(),
         );
         crate::blocking::spawn(move || {
-            let result = prepare(&preparer, node, key, &order, runs);
-            // Its process uses none of them.
+            let result = prepare(&preparer, node, key, &order, runs_process);
+            // The standby process uses none of these mounts.
             preparer
                 .task_mounts()
                 .iter()
-                .for_each(|task_mounts| task_mounts.end(key));
-            out.send(Event::StandbyPrepared { key, result });
+                .for_each(|task_mounts| task_mounts.remove(key));
+            events.send(AgentEvent::StandbyPrepared { key, result });
         });
     }
 
-    pub(super) fn on_standby_prepared(&mut self, key: TaskKey, result: Prepared) {
-        let is_wanted = self.standbys.all.remove(&key).is_some();
+    pub(super) fn on_standby_prepared(&mut self, key: TaskKey, result: StandbyPrepareResult) {
+        let is_wanted = self.standbys.phases.remove(&key).is_some();
         match result {
             Ok(Some((spawn, socket))) if is_wanted => {
                 self.standbys
-                    .all
-                    .insert(key, Phase::Importing { socket, pid: None });
-                let limits = Limits {
-                    // Programs that it starts size their threads by what it may use.
+                    .phases
+                    .insert(key, StandbyPhase::Importing { socket, pid: None });
+                let limits = CgroupLimits {
+                    // Programs forked from the standby size their thread pools by its CPU quota.
                     millicpu: self.node.millicpu,
-                    kept_millicpu: KEPT_MILLICPU,
-                    mem_bytes: self.standbys.most_bytes,
+                    reserved_millicpu: RESERVED_MILLICPU,
+                    mem_bytes: self.standbys.max_bytes,
                     pids: self.task_pids,
                 };
                 self.keeper_requests
@@ -100,7 +107,7 @@ impl Agent {
             }
             result => {
                 self.forget(key);
-                self.feed(Input::Standby {
+                self.push_input(AgentInput::Standby {
                     key,
                     result: result.map(|_| 0),
                 });
@@ -109,7 +116,9 @@ impl Agent {
     }
 
     pub(super) fn end_standby(&mut self, key: TaskKey) {
-        if let Some(Phase::Importing { .. } | Phase::Ready) = self.standbys.all.remove(&key) {
+        if let Some(StandbyPhase::Importing { .. } | StandbyPhase::Ready) =
+            self.standbys.phases.remove(&key)
+        {
             self.keeper_requests.push(Request::Signal {
                 key,
                 kill: true,
@@ -118,47 +127,47 @@ impl Agent {
         }
     }
 
-    pub(super) fn on_standby_spawned(&mut self, key: TaskKey, spawned: u32) {
-        if let Some(Phase::Importing { pid, .. }) = self.standbys.all.get_mut(&key) {
-            *pid = Some(spawned);
+    pub(super) fn on_standby_spawned(&mut self, key: TaskKey, spawned_pid: u32) {
+        if let Some(StandbyPhase::Importing { pid, .. }) = self.standbys.phases.get_mut(&key) {
+            *pid = Some(spawned_pid);
         }
     }
 
     pub(super) fn on_standby_exited(&mut self, key: TaskKey, exit: &TaskExit) {
-        self.standbys.all.remove(&key);
+        self.standbys.phases.remove(&key);
         self.forget(key);
         let log = self.layout.task_dir(key).join("stderr.log");
-        let why = format!(
+        let reason = format!(
             "its standby has ended with code {} {}; see {}",
             exit.code,
             exit.reason,
             log.display()
         );
-        self.feed(Input::Standby {
+        self.push_input(AgentInput::Standby {
             key,
-            result: Err(why),
+            result: Err(reason),
         });
     }
 
-    /// Says in the end of a failed task whether it had started warm.
+    /// Adds to a failed task's exit reason that it was warm-started, if it was.
     pub(super) fn mark_warm_start(&self, key: TaskKey, exit: &mut TaskExit) {
         if exit.code != 0
             && self
                 .layout
                 .task_dir(key)
-                .join(WARM_START)
+                .join(WARM_START_MARKER)
                 .symlink_metadata()
                 .is_ok()
         {
             exit.reason = match exit.reason.as_str() {
                 "" => TaskExit::WARM_START.to_owned(),
-                how => format!("{}; {how}", TaskExit::WARM_START),
+                reason => format!("{}; {reason}", TaskExit::WARM_START),
             };
         }
     }
 
-    /// Takes standbys out of what a keeper has, and ends them: leaders order them anew.
-    pub(super) fn sweep_standbys(&mut self, tasks: &mut Vec<KeptTask>) {
+    /// Removes standbys from the keeper's task list and kills them. The leader will request them again.
+    pub(super) fn sweep_standbys(&mut self, tasks: &mut Vec<AdoptedTask>) {
         for task in tasks
             .extract_if(.., |task| is_standby(task.key))
             .collect::<Vec<_>>()
@@ -171,47 +180,49 @@ impl Agent {
             });
             self.forget(key);
         }
-        for key in std::mem::take(&mut self.standbys.all).into_keys() {
+        for key in std::mem::take(&mut self.standbys.phases).into_keys() {
             let result = Err("its standby has ended with the node's keeper".to_owned());
-            self.feed(Input::Standby { key, result });
+            self.push_input(AgentInput::Standby { key, result });
         }
     }
 
-    /// Tells the core of those that have become ready.
-    pub(super) fn look_at_standbys(&mut self) {
-        for (key, phase) in &mut self.standbys.all {
-            if let Phase::Importing {
+    /// Reports newly ready standbys to the core.
+    pub(super) fn poll_standbys(&mut self) {
+        for (key, phase) in &mut self.standbys.phases {
+            if let StandbyPhase::Importing {
                 socket,
                 pid: Some(pid),
             } = phase
                 && socket.symlink_metadata().is_ok()
             {
                 let result = Ok(resident_bytes(*pid).unwrap_or(0));
-                self.inputs.push_back(Input::Standby { key: *key, result });
-                *phase = Phase::Ready;
+                self.inputs
+                    .push_back(AgentInput::Standby { key: *key, result });
+                *phase = StandbyPhase::Ready;
             }
         }
     }
 
-    /// A copy of a job's standby becomes a process of its task: it gets that one's limits and GPUs, and ends with it.
-    pub(super) fn adopt(&self, pid: Pid, key: TaskKey) -> Result<(), String> {
-        let root = &self.standbys.group;
+    /// Moves a fork of the job's standby into a task's cgroup, so that it gets the task's limits and GPUs and ends with
+    /// it.
+    pub(super) fn adopt_standby_fork(&self, pid: Pid, key: TaskKey) -> Result<(), String> {
+        let root = &self.standbys.cgroup;
         if root.is_empty() {
             return Ok(());
         }
         let pid = pid.as_raw_nonzero();
-        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let own = groups
+        let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let owner = cgroups
             .lines()
-            .find_map(|line| tree::task_of(root, line.strip_prefix("0::")?));
-        let place = Mount::of_host().and_then(|mount| mount.named(root));
-        let (Some(place), true) = (
-            place,
-            own.is_some_and(|own| own.job == key.job && is_standby(own)),
+            .find_map(|line| tree::task_for_cgroup(root, line.strip_prefix("0::")?));
+        let parent = CgroupMount::detect().and_then(|mount| mount.by_name(root));
+        let (Some(parent), true) = (
+            parent,
+            owner.is_some_and(|owner| owner.job == key.job && is_standby(owner)),
         ) else {
             return Err("it is no process of this job's standby".to_owned());
         };
-        let procs = place.dir.join(tree::group_name(key)).join("cgroup.procs");
+        let procs = parent.dir.join(tree::cgroup_name(key)).join("cgroup.procs");
         std::fs::write(procs, pid.to_string())
             .map_err(|error| format!("it cannot enter the task's cgroup: {error}"))
     }
@@ -225,39 +236,39 @@ fn resident_bytes(pid: u32) -> Option<u64> {
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
 
-/// Blocks.
+/// Fetches a standby's files and, if it is to run, builds its spawn request. Blocks.
 fn prepare(
-    preparer: &Preparer,
-    mut node: NodeFacts,
+    preparer: &TaskPreparer,
+    mut node: LaunchContext,
     key: TaskKey,
     order: &StandbyOrder,
-    runs: bool,
-) -> Prepared {
-    let imports = order.imports.as_ref().filter(|_| runs);
-    let recipe = node.layout.task_dir(key).join(RECIPE);
+    runs_process: bool,
+) -> StandbyPrepareResult {
+    let imports = order.imports.as_ref().filter(|_| runs_process);
+    let recipe = node.layout.task_dir(key).join(RECIPE_FILE);
     let command = imports.map_or_else(
         || vec!["true".to_owned()],
-        |imports| python::standby(&node.layout.python(), &imports.python, &recipe),
+        |imports| python::standby_command(&node.layout.python_dir(), &imports.python, &recipe),
     );
     node.standby = None;
     let (_, start) = preparer
-        .prepare(&without_task(&order.launch, key, command), &node)
-        .map_err(|fault| fault.to_string())?;
+        .prepare(&standby_launch(&order.launch, key, command), &node)
+        .map_err(|error| error.to_string())?;
     let Some(imports) = imports else {
         return Ok(None);
     };
-    if node.gives_own_dev {
+    if node.uses_private_dev {
         return Err(
             "this node hides GPUs by a /dev for each task, which a standby cannot enter".to_owned(),
         );
     }
-    let mut spawn = start.map_err(|problem| problem.reason)?;
-    let manifest = TaskManifest::of(&node.layout, key).map_err(|error| error.to_string())?;
+    let mut spawn = start.map_err(|error| error.reason)?;
+    let manifest = TaskManifest::load(&node.layout, key).map_err(|error| error.to_string())?;
     let socket = node.layout.standby_socket(manifest.uid(), key.job);
-    directories::give(&node.layout.steps(manifest.uid()), manifest.account())
+    directories::create_owned(&node.layout.steps_dir(manifest.uid()), manifest.account())
         .map_err(|error| error.to_string())?;
     let write = || write_recipe(&recipe, &imports.recipe, &socket);
-    acting(manifest.account(), write)
+    as_account(manifest.account(), write)
         .flatten()
         .map_err(|error| error.to_string())?;
     spawn.args.push(socket.display().to_string());
@@ -265,15 +276,16 @@ fn prepare(
 }
 
 fn write_recipe(file: &Path, recipe: &str, socket: &Path) -> std::io::Result<()> {
-    // That of an earlier standby.
+    // Remove the socket of an earlier standby.
     let _ = std::fs::remove_file(socket);
     std::fs::write(file, recipe)
 }
 
-/// A task's account, variables and inputs, without anything that is its own.
-fn without_task(launch: &LaunchTask, key: TaskKey, command: Vec<String>) -> LaunchTask {
-    let inputs = |setup: &Arc<Setup>| {
-        Arc::new(Setup {
+/// Derives a standby's launch from a task's: the same account, environment and inputs, but no GPUs, outputs or
+/// checkpoints.
+fn standby_launch(launch: &LaunchTask, key: TaskKey, command: Vec<String>) -> LaunchTask {
+    let inputs_only = |setup: &Arc<JobEnvironment>| {
+        Arc::new(JobEnvironment {
             output: String::new(),
             error: String::new(),
             download: Vec::new(),
@@ -287,9 +299,9 @@ fn without_task(launch: &LaunchTask, key: TaskKey, command: Vec<String>) -> Laun
         node_gpus: Arc::default(),
         checkpoint_dir: String::new(),
         watch: None,
-        setup: launch.setup.as_ref().map(inputs),
+        setup: launch.setup.as_ref().map(inputs_only),
         ..launch.clone()
     };
-    launch.group.outsiders = key.rank.0;
+    launch.group.rank_offset = key.rank.0;
     launch
 }

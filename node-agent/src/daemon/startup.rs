@@ -1,201 +1,197 @@
-//! Start-up: the data directory, the keeper, and everything that runs beside the loop.
+//! Agent start-up: locks the data directory, connects to the keeper, and starts the background tasks.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_host::service::Watchdog;
+use berth_host::service::ServiceWatchdog;
 use berth_tls::TlsError;
-use berth_types::{Identity, Role};
+use berth_types::{AccessRole, CertIdentity};
 use rustix::fs::{FlockOperation, flock};
 use thiserror::Error;
 use tokio::net::UnixListener;
 
-use crate::cache::{Items, NodeCache};
-use crate::checkpoint::copies::Copies;
-use crate::config::Config;
+use crate::cache::{CacheStore, NodeCache};
+use crate::checkpoint::copies::CheckpointCopier;
+use crate::config::DaemonConfig;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::EventSender;
-use crate::daemon::event_loop::{Clock, EventLoop};
+use crate::daemon::event_loop::{EventLoop, SteadyClock};
 use crate::health::{host_load, infiniband};
-use crate::keeper::client::{ClientError, KeeperClient};
+use crate::keeper::client::{KeeperClient, KeeperClientError};
 use crate::keeper::confinement::is_service;
-use crate::launch::accounts::Accounts;
-use crate::launch::prepare::Preparer;
-use crate::layout::Layout;
+use crate::launch::accounts::AccountResolver;
+use crate::launch::prepare::TaskPreparer;
+use crate::layout::DataLayout;
 use crate::link::config_reload;
-use crate::link::dialler::Dialler;
+use crate::link::dialler::LeaderDialler;
 use crate::metrics;
 use crate::task::mounts::TaskMounts;
-use crate::task::scratch::Scratch;
+use crate::task::scratch::ScratchDirs;
 use crate::task::{directories, socket};
 
-/// Why the agent cannot run.
+/// An error that prevents the agent from running.
 #[derive(Debug, Error)]
 pub enum DaemonError {
-    /// Another agent serves this directory.
     #[error("another agent already runs for {0}")]
-    AlreadyRuns(PathBuf),
-    /// No keeper.
+    AlreadyRunning(PathBuf),
+    /// The keeper could be neither reached nor started.
     #[error("no keeper")]
-    Keeper(#[from] ClientError),
-    /// The certificate is missing or makes no sense.
+    Keeper(#[from] KeeperClientError),
     #[error("this node has no certificate that can be used")]
     Tls(#[from] TlsError),
-    /// The certificate is somebody else's.
     #[error(
         "the certificate in tls_dir is {found}'s, and this is node {node}: join as it with `berth join`, or set `name`"
     )]
-    OtherIdentity {
-        /// Whose it is.
-        found: Identity,
-        /// This node's name.
-        node: String,
-    },
-    /// The system said no.
-    #[error("{what}")]
+    IdentityMismatch { found: CertIdentity, node: String },
+    #[error("{action}")]
     Io {
-        /// What was tried.
-        what: String,
-        /// The system's words.
+        action: String,
         #[source]
         source: std::io::Error,
     },
 }
 
-pub(super) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> DaemonError {
-    let what = what.into();
-    move |source| DaemonError::Io { what, source }
+pub(super) fn io_error(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> DaemonError {
+    let action = action.into();
+    move |source| DaemonError::Io { action, source }
 }
 
-/// Runs the agent until it is told to end. Tasks and keeper stay. `program` is this binary, to start a keeper with.
-///
-/// # Errors
-/// If it cannot start.
-pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
-    let accounts = Accounts::new(&config);
-    let tls = certificate(&config, &accounts)?;
-    let (layout, _lock) = take_directory(&config.data_dir, &accounts)?;
-    let groups = config.isolation.cgroup.groups();
-    let keeper = KeeperClient::connect_or_start(&layout, &program, &groups).await?;
+/// Runs the agent until SIGTERM or SIGINT. Tasks and the keeper keep running afterwards. `program` is the agent binary,
+/// used to start a keeper.
+pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonError> {
+    let accounts = AccountResolver::new(&config);
+    let tls = load_dialler(&config, &accounts)?;
+    let (layout, _lock) = lock_data_dir(&config.data_dir, &accounts)?;
+    let cgroup_mode = config.isolation.cgroup.keeper_mode();
+    let keeper = KeeperClient::connect_or_start(&layout, &program, &cgroup_mode).await?;
     tracing::info!(pid = keeper.pid, tasks = keeper.tasks.len(), "keeper found");
-    let (out, events) = EventSender::new();
-    let listener = listen(&layout, &accounts)?;
-    tokio::spawn(socket::serve(listener, layout.tasks(), out.clone()));
-    let configured = config_reload::follow(config.file.clone(), config.masters.clone());
+    let (sender, events) = EventSender::new();
+    let listener = bind_task_socket(&layout, &accounts)?;
+    tokio::spawn(socket::serve(listener, layout.tasks_dir(), sender.clone()));
+    let configured = config_reload::watch_masters(config.file.clone(), config.masters.clone());
     let silence = config.silence;
     let (telemetry, metrics) = (config.telemetry.clone(), config.metrics);
     let (tls_dir, sysfs) = (config.tls_dir.clone(), config.sysfs.clone());
-    infiniband::watch(sysfs.clone(), out.clone()).map_err(io("start a thread"))?;
-    let preparer = preparer(&config, layout, accounts, tls.clone(), &program, &out)?;
+    infiniband::watch(sysfs.clone(), sender.clone()).map_err(io_error("start a thread"))?;
+    let preparer = build_preparer(&config, layout, accounts, tls.clone(), &program, &sender)?;
     let acceptor = preparer.copies.acceptor().clone();
     let mut agent = Agent::new(
         config,
         preparer,
-        Clock::start(),
+        SteadyClock::start(),
         program.clone(),
-        out.clone(),
+        sender.clone(),
     )
-    .map_err(io("open the agent's files"))?;
-    let (learned, named) = (agent.masters(), configured.clone());
-    tokio::spawn(berth_tls::keep_fresh(tls.clone(), move || {
+    .map_err(io_error("open the agent's files"))?;
+    let (learned, from_config) = (agent.masters(), configured.clone());
+    tokio::spawn(berth_tls::renew_forever(tls.clone(), move || {
         let learned = learned.borrow();
-        [learned.addresses.as_slice(), named.borrow().as_slice()].concat()
+        [
+            learned.addresses.as_slice(),
+            from_config.borrow().as_slice(),
+        ]
+        .concat()
     }));
     let learned = agent.masters();
-    let dialler = Dialler::new(configured, learned, tls, silence, keeper.incarnation);
+    let dialler = LeaderDialler::new(configured, learned, tls, silence, keeper.incarnation);
     if let Some(telemetry) = telemetry {
-        agent.watch_gpus(telemetry, sysfs);
+        agent.start_gpu_monitor(telemetry, sysfs);
     }
     let mut event_loop = EventLoop {
         agent,
         keeper: None,
         dialler: None,
         program,
-        groups,
-        watchdog: Watchdog::of_service_manager(),
-        out: out.clone(),
+        cgroup_mode,
+        watchdog: ServiceWatchdog::from_env(),
+        events: sender.clone(),
     };
-    event_loop.on_keeper(Ok(keeper));
-    event_loop.agent.check_health();
-    host_load::watch(out.clone());
-    event_loop.agent.settle();
+    event_loop.on_keeper_connected(Ok(keeper));
+    event_loop.agent.start_health_checks();
+    host_load::watch(sender.clone());
+    event_loop.agent.process_inputs();
     if let Some(address) = metrics {
-        let endpoint = metrics::Endpoint {
+        let endpoint = metrics::MetricsEndpoint {
             address,
             acceptor,
             tls_dir,
         };
-        tokio::spawn(metrics::serve(endpoint, out.clone()));
+        tokio::spawn(metrics::serve(endpoint, sender.clone()));
     }
     event_loop.dialler = Some(dialler);
     event_loop.run(events).await
 }
 
-/// Opens what the node keeps for tasks, and serves it to other nodes.
-fn preparer(
-    config: &Config,
-    layout: Layout,
-    accounts: Accounts,
+/// Opens the node cache and the checkpoint copies, and starts serving them to other nodes.
+fn build_preparer(
+    config: &DaemonConfig,
+    layout: DataLayout,
+    accounts: AccountResolver,
     tls: berth_tls::Dialler,
     program: &Path,
-    out: &EventSender,
-) -> Result<Preparer, DaemonError> {
-    let of_store = || io("keep images, uploads and datasets (see `[store]` of the configuration)");
-    let items = Arc::new(
-        Items::load(&config.store.dir, config.store.size_bytes, out.clone()).map_err(of_store())?,
+    sender: &EventSender,
+) -> Result<TaskPreparer, DaemonError> {
+    let store_error =
+        || io_error("keep images, uploads and datasets (see `[store]` of the configuration)");
+    let store = Arc::new(
+        CacheStore::load(&config.store.dir, config.store.size_bytes, sender.clone())
+            .map_err(store_error())?,
     );
-    let served = (layout.clone(), Arc::clone(&items));
-    let copies = Copies::start(
+    let served = (layout.clone(), Arc::clone(&store));
+    let copies = CheckpointCopier::start(
         &config.copies,
         tls,
         &config.node.address,
         served,
-        out.clone(),
+        sender.clone(),
     )
-    .map_err(io(
+    .map_err(io_error(
         "keep copies of checkpoints (see `[copies]` of the configuration)",
     ))?;
-    copies.tell();
-    if let Err(error) = crate::launch::python::unpack(&layout.python()) {
+    copies.report_inventory();
+    if let Err(error) = crate::launch::python::unpack(&layout.python_dir()) {
         tracing::warn!(%error, "tasks get no Python package, and report less");
     }
     let berth = Some(program.with_file_name("berth")).filter(|berth| berth.exists());
-    let linked = |berth: &PathBuf| {
+    let link_commands = |berth: &PathBuf| {
         crate::launch::slurm::link_commands(&layout, berth)
             .inspect_err(|error| tracing::warn!(%error, "tasks get none of Slurm's commands"))
             .is_ok()
     };
-    let berth = berth.filter(linked);
-    let in_memory = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| is_service());
-    Ok(Preparer {
-        step_images: items.task_mounts.of_steps(),
-        fetching: Default::default(),
+    let berth = berth.filter(link_commands);
+    let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| is_service());
+    Ok(TaskPreparer {
+        step_images: store.task_mounts.for_steps(),
+        image_fetches: Default::default(),
         scratch: (accounts
-            .are_separate()
-            .then(|| Scratch::open(config))
+            .is_per_user()
+            .then(|| ScratchDirs::open(config))
             .transpose())
-        .map_err(io("make the directory `isolation.scratch`"))?,
-        cache: NodeCache::new(config, items, Arc::clone(&copies), accounts.are_separate())
-            .map_err(of_store())?,
-        secrets: TaskMounts::below(
-            &in_memory.map_or_else(|| layout.root().join("run"), PathBuf::from),
+        .map_err(io_error("make the directory `isolation.scratch`"))?,
+        cache: NodeCache::new(config, store, Arc::clone(&copies), accounts.is_per_user())
+            .map_err(store_error())?,
+        secrets: TaskMounts::new(
+            &runtime_dir.map_or_else(|| layout.root().join("run"), PathBuf::from),
         ),
         has_driver: config.telemetry.is_some(),
-        berth,
+        cli_path: berth,
         layout,
         accounts,
         copies,
     })
 }
 
-/// With `tls_dir`: this node's certificate, which masters check against its name as well.
-fn certificate(config: &Config, accounts: &Accounts) -> Result<berth_tls::Dialler, DaemonError> {
+/// Builds the dialler. With `tls_dir`, checks that the certificate matches the node's name, as masters will.
+fn load_dialler(
+    config: &DaemonConfig,
+    accounts: &AccountResolver,
+) -> Result<berth_tls::Dialler, DaemonError> {
     let Some(dir) = &config.tls_dir else {
-        return Ok(match accounts.are_separate() {
+        return Ok(match accounts.is_per_user() {
             _ if config.private => {
-                berth_tls::Dialler::plain_to_own(rustix::process::geteuid().as_raw())
+                berth_tls::Dialler::plain_to_owner(rustix::process::geteuid().as_raw())
             }
             true => berth_tls::Dialler::plain_to_system(config.account_rules.min_uid),
             false => berth_tls::Dialler::plain(),
@@ -204,63 +200,65 @@ fn certificate(config: &Config, accounts: &Accounts) -> Result<berth_tls::Dialle
     let dialler = berth_tls::Dialler::from_dir(dir)?;
     match dialler.leaf() {
         Some(leaf)
-            if leaf.identity.role != Role::Node || leaf.identity.name != config.node.name =>
+            if leaf.identity.role != AccessRole::Node || leaf.identity.name != config.node.name =>
         {
             let node = config.node.name.clone();
             let found = leaf.identity;
-            Err(DaemonError::OtherIdentity { found, node })
+            Err(DaemonError::IdentityMismatch { found, node })
         }
         _ => Ok(dialler),
     }
 }
 
-/// Makes the data directory, and makes sure that no other agent uses it.
-fn take_directory(dir: &Path, accounts: &Accounts) -> Result<(Layout, File), DaemonError> {
+/// Creates the data directory and locks it against other agents.
+fn lock_data_dir(
+    dir: &Path,
+    accounts: &AccountResolver,
+) -> Result<(DataLayout, File), DaemonError> {
     std::fs::DirBuilder::new()
         .recursive(true)
-        .mode(directories::PASSABLE)
+        .mode(directories::MODE_TRAVERSABLE)
         .create(dir)
-        .map_err(io(format!("make {}", dir.display())))?;
+        .map_err(io_error(format!("make {}", dir.display())))?;
     let root = dir
         .canonicalize()
-        .map_err(io(format!("find {}", dir.display())))?;
-    let layout = Layout::new(root);
+        .map_err(io_error(format!("find {}", dir.display())))?;
+    let layout = DataLayout::new(root);
     let path = layout.agent_lock();
     let lock = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .open(&path)
-        .map_err(io(format!("open {}", path.display())))?;
+        .map_err(io_error(format!("open {}", path.display())))?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
-            let set = match accounts.are_separate() {
+            let result = match accounts.is_per_user() {
                 true => directories::open_to_accounts(&layout),
                 false => directories::close_to_accounts(&layout),
             };
-            set.map_err(io(format!("set the permissions in {}", dir.display())))?;
+            result.map_err(io_error(format!(
+                "set the permissions in {}",
+                dir.display()
+            )))?;
             Ok((layout, lock))
         }
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(DaemonError::AlreadyRuns(dir.to_path_buf())),
-        Err(e) => Err(io(format!("lock {}", path.display()))(e.into())),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(DaemonError::AlreadyRunning(dir.to_path_buf())),
+        Err(e) => Err(io_error(format!("lock {}", path.display()))(e.into())),
     }
 }
 
-fn listen(layout: &Layout, accounts: &Accounts) -> Result<UnixListener, DaemonError> {
+fn bind_task_socket(
+    layout: &DataLayout,
+    accounts: &AccountResolver,
+) -> Result<UnixListener, DaemonError> {
     let path = layout.task_socket();
-    // The lock is held: what lies there is a dead agent's.
+    // This process holds the agent lock, so an existing socket is stale.
     let _ = std::fs::remove_file(&path);
-    let what = || io(format!("listen on {}", path.display()));
-    let listener = UnixListener::bind(&path).map_err(what())?;
-    // The kernel says who calls.
-    directories::set_mode(
-        &path,
-        if accounts.are_separate() {
-            0o666
-        } else {
-            0o600
-        },
-    )
-    .map_err(what())?;
+    let listen_error = || io_error(format!("listen on {}", path.display()));
+    let listener = UnixListener::bind(&path).map_err(listen_error())?;
+    // The socket may be world-writable, because peer credentials identify each caller.
+    directories::set_mode(&path, if accounts.is_per_user() { 0o666 } else { 0o600 })
+        .map_err(listen_error())?;
     Ok(listener)
 }

@@ -1,4 +1,4 @@
-//! One look at the driver, through the probe: a driver that hangs holds up only that.
+//! GPU driver checks. They run in a probe process, so a hung driver blocks only the probe.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -8,66 +8,66 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
-use berth_api::diagnosis::{Diagnosis, GpusSeen, Verdict};
+use berth_api::diagnosis::{Diagnosis, DiagnosisStatus, GpuProbeCounts};
 use berth_types::GpuCondition;
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 
 use crate::gpu::inventory::FABRIC_DOWN;
-use crate::gpu::protocol::{Driver, Line};
+use crate::gpu::protocol::{DriverInfo, ProbeMessage};
 use crate::launch::devices;
 use crate::task::directories::entries;
 
 /// Without persistence mode, the first call takes seconds for each GPU.
-const PATIENCE: Duration = Duration::from_secs(20);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the probe has said.
+/// The collected output of one probe run.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
-    driver: Option<Driver>,
+pub(super) struct DriverSurvey {
+    driver: Option<DriverInfo>,
     failure: Option<String>,
-    /// The first of each GPU.
+    /// The first reading of each GPU.
     readings: Vec<GpuReading>,
     identities: Vec<GpuIdentity>,
 }
 
-/// Listens to a probe until it has read each GPU once.
-pub(super) fn survey() -> io::Result<Survey> {
+/// Runs a probe until it has read each GPU once, fails or times out.
+pub(super) fn survey() -> io::Result<DriverSurvey> {
     let mut probe = Command::new(std::env::current_exe()?);
     let probe = probe
         .arg("nvml-probe")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped());
     let mut probe = probe.stderr(Stdio::null()).spawn()?;
-    let (tell, lines) = mpsc::channel();
+    let (sender, lines) = mpsc::channel();
     if let Some(output) = probe.stdout.take() {
-        let mut said = BufReader::new(output).lines().map_while(Result::ok);
-        std::thread::spawn(move || said.try_for_each(|line| tell.send(line)));
+        let mut output_lines = BufReader::new(output).lines().map_while(Result::ok);
+        std::thread::spawn(move || output_lines.try_for_each(|line| sender.send(line)));
     }
-    let (mut survey, deadline) = (Survey::default(), Instant::now() + PATIENCE);
-    while !survey.is_whole()
+    let (mut survey, deadline) = (DriverSurvey::default(), Instant::now() + SURVEY_TIMEOUT);
+    while !survey.is_complete()
         && let Ok(line) = lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
-        survey.hear(Line::decode(&line).ok());
+        survey.record(ProbeMessage::decode(&line).ok());
     }
-    // Not waited for: a process that hangs in the driver does not end.
+    // Do not wait: a process that hangs in the driver does not exit.
     let _ = probe.kill();
     Ok(survey)
 }
 
-/// A finding if the node offers fewer GPUs than its PCI bus has.
-pub(super) fn missing(offered: usize, on_bus: usize) -> Option<Diagnosis> {
+/// Reports a fault if the node offers fewer GPUs than its PCI bus has.
+pub(super) fn diagnose_missing_gpus(offered: usize, on_bus: usize) -> Option<Diagnosis> {
     let finding = format!("the node offers {offered} of the {on_bus} GPUs on its bus");
-    let cure = "`berth doctor --local` there looks at the driver; the agent needs gpus = \"auto\"";
-    (offered < on_bus).then(|| Diagnosis::new("driver", Verdict::Fault, finding, cure))
+    let fix = "`berth doctor --local` there looks at the driver; the agent needs gpus = \"auto\"";
+    (offered < on_bus).then(|| Diagnosis::new("driver", DiagnosisStatus::Failed, finding, fix))
 }
 
-impl Survey {
-    fn hear(&mut self, line: Option<Line>) {
+impl DriverSurvey {
+    fn record(&mut self, line: Option<ProbeMessage>) {
         match line {
-            Some(Line::Driver(driver)) => self.driver = Some(driver),
-            Some(Line::Gpu(identity)) => self.identities.push(identity),
-            Some(Line::Failed { why }) => self.failure = Some(why),
-            Some(Line::Reading { reading, .. })
+            Some(ProbeMessage::Driver(driver)) => self.driver = Some(driver),
+            Some(ProbeMessage::Gpu(identity)) => self.identities.push(identity),
+            Some(ProbeMessage::Failed { reason }) => self.failure = Some(reason),
+            Some(ProbeMessage::Reading { reading, .. })
                 if self.readings.iter().all(|r| r.index != reading.index) =>
             {
                 self.readings.push(*reading);
@@ -76,14 +76,14 @@ impl Survey {
         }
     }
 
-    /// What the driver says of each GPU, without anything that names the machine, its users or their programs.
-    pub(super) fn report(mut self) -> serde_json::Value {
+    /// The driver's data for each GPU, stripped of anything that identifies the machine, its users or their programs.
+    pub(super) fn into_report(mut self) -> serde_json::Value {
         self.readings.sort_by_key(|reading| reading.index);
         let gpus = self.readings.into_iter().map(|mut reading| {
             let identity = self
                 .identities
                 .iter()
-                .find(|own| own.index == reading.index);
+                .find(|gpu| gpu.index == reading.index);
             let identity = identity.cloned().map(|identity| GpuIdentity {
                 uuid: String::new(),
                 instances: Vec::new(),
@@ -108,30 +108,35 @@ impl Survey {
         })
     }
 
-    fn listed(&self) -> usize {
+    fn listed_gpus(&self) -> usize {
         self.driver.as_ref().map_or(0, |driver| driver.gpus.into())
     }
 
-    fn is_whole(&self) -> bool {
-        self.failure.is_some() || self.driver.is_some() && self.readings.len() >= self.listed()
+    fn is_complete(&self) -> bool {
+        self.failure.is_some() || self.driver.is_some() && self.readings.len() >= self.listed_gpus()
     }
 
-    fn silent(&self) -> usize {
+    fn unresponsive_gpus(&self) -> usize {
         let answering = self
             .readings
             .iter()
             .filter(|r| r.condition == GpuCondition::Answering);
-        self.listed().saturating_sub(answering.count())
+        self.listed_gpus().saturating_sub(answering.count())
     }
 
-    pub(super) fn seen(self, on_bus: usize) -> GpusSeen {
-        let opens = |minor: &u32| File::open(format!("/dev/nvidia{minor}")).is_ok();
+    pub(super) fn into_gpu_counts(self, on_bus: usize) -> GpuProbeCounts {
+        let can_open = |minor: &u32| File::open(format!("/dev/nvidia{minor}")).is_ok();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        GpusSeen {
+        GpuProbeCounts {
             on_bus: count(on_bus),
-            listed: count(self.listed()),
-            silent: count(self.silent()),
-            open: count(devices::minors().into_iter().filter(opens).count()),
+            listed: count(self.listed_gpus()),
+            without_handle: count(self.unresponsive_gpus()),
+            open: count(
+                devices::nvidia_minors()
+                    .into_iter()
+                    .filter(can_open)
+                    .count(),
+            ),
             failure: self.failure.or_else(|| {
                 self.driver
                     .is_none()
@@ -141,13 +146,13 @@ impl Survey {
     }
 
     /// GPUs of different nodes share memory over NVLink only through an IMEX channel.
-    fn of_imex(&self, channels: &Path) -> Option<Diagnosis> {
+    fn diagnose_imex(&self, channels: &Path) -> Option<Diagnosis> {
         let domain = (self.readings.iter()).find_map(|reading| reading.nvlink_domain.as_ref())?;
         Some(match entries(channels).next() {
             Some(_) => Diagnosis::ok("imex", format!("NVLink domain {domain}, with a channel")),
             None => Diagnosis::new(
                 "imex",
-                Verdict::Warning,
+                DiagnosisStatus::Warning,
                 format!(
                     "no IMEX channel, so jobs cannot use NVLink between the nodes of domain {domain}"
                 ),
@@ -156,57 +161,63 @@ impl Survey {
         })
     }
 
-    /// For a machine with so many of NVIDIA's GPUs on its PCI bus.
+    /// Runs all driver checks. `on_bus` is the number of NVIDIA GPUs on the PCI bus.
     pub(super) fn diagnose(&self, on_bus: usize) -> Vec<Diagnosis> {
-        let mut all = vec![self.of_driver(on_bus)];
+        let mut diagnoses = vec![self.diagnose_driver(on_bus)];
         let fabric = self
             .readings
             .iter()
             .filter_map(|reading| reading.fabric_up)
             .min();
-        all.extend(fabric.map(|is_up| match is_up {
+        diagnoses.extend(fabric.map(|is_up| match is_up {
             true => Diagnosis::ok("fabric", "set up"),
             false => Diagnosis::new(
                 "fabric",
-                Verdict::Fault,
+                DiagnosisStatus::Failed,
                 FABRIC_DOWN,
                 "install the Fabric Manager in the driver's version, and `systemctl enable --now nvidia-fabricmanager`",
             ),
         }));
-        all.extend(self.of_imex(Path::new("/dev/nvidia-caps-imex-channels")));
-        let is_divided = |reading: &&GpuReading| {
+        diagnoses.extend(self.diagnose_imex(Path::new("/dev/nvidia-caps-imex-channels")));
+        let is_mig_without_instances = |reading: &&GpuReading| {
             reading
                 .mig
                 .as_ref()
                 .is_some_and(|mig| mig.enabled && mig.devices.is_empty())
         };
-        all.extend(self.readings.iter().filter(is_divided).map(|reading| {
-            let finding = format!(
-                "GPU {} is in MIG mode without instances, so it takes no tasks",
-                reading.index
-            );
-            Diagnosis::new(
-                "driver",
-                Verdict::Warning,
-                finding,
-                format!("`nvidia-smi -i {} -mig 0`", reading.index),
-            )
-        }));
-        all
+        diagnoses.extend(
+            self.readings
+                .iter()
+                .filter(is_mig_without_instances)
+                .map(|reading| {
+                    let finding = format!(
+                        "GPU {} is in MIG mode without instances, so it takes no tasks",
+                        reading.index
+                    );
+                    Diagnosis::new(
+                        "driver",
+                        DiagnosisStatus::Warning,
+                        finding,
+                        format!("`nvidia-smi -i {} -mig 0`", reading.index),
+                    )
+                }),
+        );
+        diagnoses
     }
 
-    fn of_driver(&self, on_bus: usize) -> Diagnosis {
-        let fault = |finding: String, cure| Diagnosis::new("driver", Verdict::Fault, finding, cure);
+    fn diagnose_driver(&self, on_bus: usize) -> Diagnosis {
+        let fault =
+            |finding: String, fix| Diagnosis::new("driver", DiagnosisStatus::Failed, finding, fix);
         let (listed, reset) = (
-            self.listed(),
+            self.listed_gpus(),
             "look for Xid in `dmesg`; reset the GPU, or restart the machine",
         );
         match (&self.failure, &self.driver) {
-            (Some(why), _) if on_bus == 0 && !why.to_lowercase().contains("mismatch") => {
+            (Some(reason), _) if on_bus == 0 && !reason.to_lowercase().contains("mismatch") => {
                 Diagnosis::ok("driver", "this machine has no GPU of NVIDIA")
             }
-            (Some(why), _) => fault(
-                format!("the driver cannot be used: {why}"),
+            (Some(reason), _) => fault(
+                format!("the driver cannot be used: {reason}"),
                 "install NVIDIA's driver, or restart the machine after an update of it; `nvidia-smi` must work",
             ),
             (None, None) => fault("the driver does not answer".to_owned(), reset),
@@ -214,15 +225,18 @@ impl Survey {
                 format!("the driver lists {listed} of the {on_bus} GPUs on the bus"),
                 reset,
             ),
-            _ if self.silent() > 0 => fault(
-                format!("{} of {listed} GPUs do not answer", self.silent()),
+            _ if self.unresponsive_gpus() > 0 => fault(
+                format!(
+                    "{} of {listed} GPUs do not answer",
+                    self.unresponsive_gpus()
+                ),
                 reset,
             ),
             (None, Some(driver)) => {
                 let version = driver.version.as_deref().unwrap_or("of unknown version");
                 Diagnosis::ok(
                     "driver",
-                    format!("{version}, with {}", counted(listed, "GPU")),
+                    format!("{version}, with {}", pluralise(listed, "GPU")),
                 )
             }
         }
@@ -235,13 +249,13 @@ mod tests {
 
     use super::*;
 
-    fn survey(listed: u16, change: impl Fn(&mut GpuReading)) -> Survey {
-        let mut survey = Survey::default();
-        let driver = Driver {
+    fn survey(listed: u16, change: impl Fn(&mut GpuReading)) -> DriverSurvey {
+        let mut survey = DriverSurvey::default();
+        let driver = DriverInfo {
             gpus: listed,
-            ..Driver::default()
+            ..DriverInfo::default()
         };
-        survey.hear(Some(Line::Driver(driver)));
+        survey.record(Some(ProbeMessage::Driver(driver)));
         for index in 0..listed {
             let mut reading = Box::new(GpuReading {
                 index,
@@ -249,40 +263,40 @@ mod tests {
                 ..GpuReading::default()
             });
             change(&mut reading);
-            survey.hear(Some(Line::Reading { look: 0, reading }));
+            survey.record(Some(ProbeMessage::Reading { poll: 0, reading }));
         }
-        assert!(survey.is_whole());
+        assert!(survey.is_complete());
         survey
     }
 
     #[test]
-    fn a_multi_node_fabric_needs_an_imex_channel() {
+    fn multi_node_fabric_needs_imex_channel() {
         let channels = tempfile::tempdir().unwrap();
         let joined = survey(1, |r| r.nvlink_domain = Some("1.2".into()));
-        let verdict = |survey: &Survey| Some(survey.of_imex(channels.path())?.verdict);
+        let verdict = |survey: &DriverSurvey| Some(survey.diagnose_imex(channels.path())?.verdict);
         assert_eq!(verdict(&survey(1, |_| {})), None);
-        assert_eq!(verdict(&joined), Some(Verdict::Warning));
+        assert_eq!(verdict(&joined), Some(DiagnosisStatus::Warning));
         std::fs::write(channels.path().join("channel0"), "").unwrap();
-        assert_eq!(verdict(&joined), Some(Verdict::Ok));
+        assert_eq!(verdict(&joined), Some(DiagnosisStatus::Ok));
     }
 
     #[test]
-    fn each_fault_of_the_driver_is_named() {
-        let failed = |why: &str| Survey {
-            failure: Some(why.to_owned()),
-            ..Survey::default()
+    fn driver_problems_are_diagnosed() {
+        let failed = |reason: &str| DriverSurvey {
+            failure: Some(reason.to_owned()),
+            ..DriverSurvey::default()
         };
         let mig = GpuMig {
             enabled: true,
             ..GpuMig::default()
         };
-        for (survey, on_bus, named) in [
+        for (survey, on_bus, expected) in [
             (survey(2, |_| {}), 2, None),
             (survey(2, |r| r.fabric_up = Some(true)), 2, None),
             (failed("no such library"), 0, None),
             (failed("no such library"), 8, Some("cannot be used")),
             (failed("version mismatch"), 0, Some("mismatch")),
-            (Survey::default(), 8, Some("does not answer")),
+            (DriverSurvey::default(), 8, Some("does not answer")),
             (survey(7, |_| {}), 8, Some("7 of the 8")),
             (
                 survey(1, |r| r.condition = GpuCondition::Lost),
@@ -296,13 +310,17 @@ mod tests {
             ),
             (survey(1, |r| r.mig = Some(mig.clone())), 1, Some("MIG")),
         ] {
-            let mut found = survey.diagnose(on_bus);
-            found.retain(|one| one.verdict != Verdict::Ok);
-            assert_eq!(found.len(), usize::from(named.is_some()), "{found:?}");
-            for (one, named) in found.iter().zip(named) {
+            let mut problems = survey.diagnose(on_bus);
+            problems.retain(|problem| problem.verdict != DiagnosisStatus::Ok);
+            assert_eq!(
+                problems.len(),
+                usize::from(expected.is_some()),
+                "{problems:?}"
+            );
+            for (problem, expected) in problems.iter().zip(expected) {
                 assert!(
-                    one.finding.contains(named) && !one.cure.is_empty(),
-                    "{one:?}"
+                    problem.finding.contains(expected) && !problem.fix.is_empty(),
+                    "{problem:?}"
                 );
             }
         }

@@ -1,92 +1,96 @@
-//! Checks of the operating system: control groups, accounts, logind, containers and the clock.
+//! Checks of the operating system: cgroups, accounts, logind, containers and the clock.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use berth_api::diagnosis::Diagnosis;
-use berth_api::diagnosis::Verdict::{Fault, Warning};
+use berth_api::diagnosis::DiagnosisStatus::{Failed, Warning};
 
 use crate::cgroup::hierarchy;
-use crate::launch::container::Kind;
+use crate::launch::container::RuntimeKind;
 use crate::task::directories::entries;
 
-/// Where systemd looks for a configuration, the last place first.
-const SYSTEMD: [&str; 4] = [
+/// In ascending order of precedence.
+const SYSTEMD_CONFIG_DIRS: [&str; 4] = [
     "usr/lib/systemd",
     "usr/local/lib/systemd",
     "run/systemd",
     "etc/systemd",
 ];
-/// Settings of the kernel, with the value by which each forbids user namespaces.
+/// Sysctls, each with the value that disables user namespaces.
 const NO_USER_NAMESPACES: [(&str, &str); 2] = [
     ("user/max_user_namespaces", "0"),
     ("kernel/unprivileged_userns_clone", "0"),
 ];
 
-/// A machine, by the root of its files.
+/// The file system root of the host to check.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Host<'a>(pub(super) &'a Path);
+pub(super) struct HostRoot<'a>(pub(super) &'a Path);
 
-impl Host<'_> {
+impl HostRoot<'_> {
     fn read(self, file: impl AsRef<Path>) -> String {
         let file = file.as_ref();
         let file = self.0.join(file.strip_prefix("/").unwrap_or(file));
         std::fs::read_to_string(file).unwrap_or_default()
     }
 
-    fn has(self, file: &str) -> bool {
+    fn exists(self, file: &str) -> bool {
         self.0.join(file).exists()
     }
 
-    /// NVIDIA's display and 3D controllers that are not handed to a virtual machine.
+    /// Counts NVIDIA display and 3D controllers that are not passed through to a virtual machine.
     pub(super) fn gpus_on_bus(self) -> usize {
         let read =
             |device: &Path, name| std::fs::read_to_string(device.join(name)).unwrap_or_default();
         let is_gpu = |device: &PathBuf| {
-            let is_handed_on = device
+            let is_passthrough = device
                 .join("driver")
                 .read_link()
                 .is_ok_and(|driver| driver.ends_with("vfio-pci"));
             read(device, "vendor").trim() == "0x10de"
                 && read(device, "class").starts_with("0x03")
-                && !is_handed_on
+                && !is_passthrough
         };
         entries(&self.0.join("sys/bus/pci/devices"))
             .filter(is_gpu)
             .count()
     }
 
-    pub(super) fn diagnose(self, runtime: Option<Kind>) -> Vec<Diagnosis> {
-        let mut all = vec![
-            self.control_groups(),
-            self.accounts(),
-            self.logind(),
-            self.containers(runtime),
+    pub(super) fn diagnose(self, runtime: Option<RuntimeKind>) -> Vec<Diagnosis> {
+        let mut diagnoses = vec![
+            self.check_cgroups(),
+            self.check_accounts(),
+            self.check_logind(),
+            self.check_containers(runtime),
         ];
-        let has_driver = self.has("dev/nvidiactl");
-        if has_driver && !self.has("dev/nvidia-uvm") && !self.has("usr/bin/nvidia-modprobe") {
+        let has_driver = self.exists("dev/nvidiactl");
+        if has_driver && !self.exists("dev/nvidia-uvm") && !self.exists("usr/bin/nvidia-modprobe") {
             let finding =
                 "/dev/nvidia-uvm is missing, and a task cannot make it, so CUDA does not start";
-            all.push(Diagnosis::new(
+            diagnoses.push(Diagnosis::new(
                 "driver",
-                Fault,
+                Failed,
                 finding,
                 "install nvidia-modprobe",
             ));
         }
-        all
+        diagnoses
     }
 
-    fn control_groups(self) -> Diagnosis {
+    fn check_cgroups(self) -> Diagnosis {
         let check = "control groups";
-        let cure = "start the kernel with systemd.unified_cgroup_hierarchy=1";
-        let Some(mount) = hierarchy::mount(&self.read("proc/self/mountinfo")) else {
+        let fix = "start the kernel with systemd.unified_cgroup_hierarchy=1";
+        let Some(mount) = hierarchy::parse_mountinfo(&self.read("proc/self/mountinfo")) else {
             let finding =
                 "cgroup v2 is not available: tasks get no limits, and see the GPUs of other jobs";
-            return Diagnosis::new(check, Fault, finding, cure);
+            return Diagnosis::new(check, Failed, finding, fix);
         };
-        let offered = self.read(mount.point.join("cgroup.controllers"));
-        let lacks = |name: &&str| !offered.split_whitespace().any(|one| one == *name);
+        let available = self.read(mount.point.join("cgroup.controllers"));
+        let lacks = |name: &&str| {
+            !available
+                .split_whitespace()
+                .any(|controller| controller == *name)
+        };
         match Vec::from_iter(["cpu", "memory", "pids"].into_iter().filter(lacks)).join(", ") {
             missing if missing.is_empty() => {
                 Diagnosis::ok(check, "version 2, with cpu, memory and pids")
@@ -95,28 +99,28 @@ impl Host<'_> {
                 check,
                 Warning,
                 format!("version 2 lacks {missing}, which is not limited"),
-                cure,
+                fix,
             ),
         }
     }
 
-    fn accounts(self) -> Diagnosis {
-        let (check, text) = ("accounts", self.read(berth_accounts::NSSWITCH));
+    fn check_accounts(self) -> Diagnosis {
+        let (check, text) = ("accounts", self.read(berth_accounts::NSSWITCH_PATH));
         match berth_accounts::remote_source(&text) {
             None => Diagnosis::ok(check, "from this machine's files"),
-            // Distributions name it whether it is set up or not.
-            Some("sss") if !self.has("var/lib/sss/pipes/nss") => {
+            // Distributions list `sss` whether or not SSSD is set up.
+            Some("sss") if !self.exists("var/lib/sss/pipes/nss") => {
                 let finding = "they are looked up in SSSD, which does not run";
-                let cure = "`systemctl enable --now sssd`, or take `sss` out of /etc/nsswitch.conf";
+                let fix = "`systemctl enable --now sssd`, or take `sss` out of /etc/nsswitch.conf";
                 Diagnosis::new(
                     check,
-                    if self.has("etc/sssd/sssd.conf") {
-                        Fault
+                    if self.exists("etc/sssd/sssd.conf") {
+                        Failed
                     } else {
                         Warning
                     },
                     finding,
-                    cure,
+                    fix,
                 )
             }
             Some(source) => Diagnosis::ok(
@@ -126,17 +130,17 @@ impl Host<'_> {
         }
     }
 
-    fn logind(self) -> Diagnosis {
+    fn check_logind(self) -> Diagnosis {
         let check = "logind";
-        if !self.has("run/systemd/system") || !self.has("run/systemd/seats") {
+        if !self.exists("run/systemd/system") || !self.exists("run/systemd/seats") {
             return Diagnosis::ok(check, "it does not run");
         }
-        let mut files = SYSTEMD
+        let mut files = SYSTEMD_CONFIG_DIRS
             .iter()
             .rev()
             .map(|dir| self.0.join(dir).join("logind.conf"));
         let mut drop_ins = BTreeMap::new();
-        for dir in SYSTEMD {
+        for dir in SYSTEMD_CONFIG_DIRS {
             let files = entries(&self.0.join(dir).join("logind.conf.d"));
             let files = files.filter(|file| file.extension().is_some_and(|kind| kind == "conf"));
             drop_ins.extend(files.map(|file| (file.file_name().map(ToOwned::to_owned), file)));
@@ -157,14 +161,14 @@ impl Host<'_> {
             true => Diagnosis::ok(check, "it leaves shared memory alone"),
             false => Diagnosis::new(
                 check,
-                Fault,
+                Failed,
                 "it deletes the shared memory of running jobs when their user logs out",
                 "set RemoveIPC=no below [Login] in /etc/systemd/logind.conf.d/berth.conf, and send systemd-logind a SIGHUP",
             ),
         }
     }
 
-    fn containers(self, runtime: Option<Kind>) -> Diagnosis {
+    fn check_containers(self, runtime: Option<RuntimeKind>) -> Diagnosis {
         let check = "containers";
         let Some(runtime) = runtime else {
             let finding = "no runtime is in PATH, so jobs with `image` do not come here";
@@ -182,20 +186,20 @@ impl Host<'_> {
                 name.replace('/', "."),
                 "user namespaces are forbidden, and containers need them",
             );
-            return Diagnosis::new(check, Fault, finding, format!("raise {name} with sysctl"));
+            return Diagnosis::new(check, Failed, finding, format!("raise {name} with sysctl"));
         }
         let has_cdi = || {
             ["etc/cdi", "run/cdi"]
                 .iter()
                 .any(|dir| entries(&self.0.join(dir)).next().is_some())
         };
-        let (finding, cure) = match runtime {
-            Kind::Podman if self.has("dev/nvidiactl") && !has_cdi() => (
+        let (finding, fix) = match runtime {
+            RuntimeKind::Podman if self.exists("dev/nvidiactl") && !has_cdi() => (
                 "podman has no CDI specification for the GPUs",
                 "`nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`",
             ),
-            Kind::Enroot
-                if self.has("dev/nvidiactl") && !self.has("usr/bin/nvidia-container-cli") =>
+            RuntimeKind::Enroot
+                if self.exists("dev/nvidiactl") && !self.exists("usr/bin/nvidia-container-cli") =>
             {
                 (
                     "enroot cannot bring the driver into an image",
@@ -204,19 +208,19 @@ impl Host<'_> {
             }
             _ => return Diagnosis::ok(check, format!("{runtime:?}").to_lowercase()),
         };
-        Diagnosis::new(check, Fault, finding, cure)
+        Diagnosis::new(check, Failed, finding, fix)
     }
 }
 
-/// True if NTP or PTP keeps the kernel's clock.
+/// Whether NTP or PTP disciplines the kernel's clock.
 #[allow(unsafe_code)]
 pub(super) fn is_synchronised() -> bool {
-    // SAFETY: zero is a value of the structure, and with it the call only reads the clock's state into that.
+    // SAFETY: an all-zero `timex` is valid, and makes the call only read the clock's state into it.
     let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
     !matches!(state, libc::TIME_ERROR | -1)
 }
 
-pub(super) fn clock(is_synchronised: bool) -> Diagnosis {
+pub(super) fn check_clock(is_synchronised: bool) -> Diagnosis {
     match is_synchronised {
         true => Diagnosis::ok("clock", "synchronised"),
         false => Diagnosis::new(
@@ -230,11 +234,11 @@ pub(super) fn clock(is_synchronised: bool) -> Diagnosis {
 
 #[cfg(test)]
 mod tests {
-    use berth_api::diagnosis::Verdict;
+    use berth_api::diagnosis::DiagnosisStatus;
 
     use super::*;
 
-    const FIT: [(&str, &str); 8] = [
+    const HEALTHY_HOST: [(&str, &str); 8] = [
         (
             "proc/self/mountinfo",
             "35 24 0:30 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n",
@@ -254,68 +258,78 @@ mod tests {
         ("usr/bin/nvidia-modprobe", ""),
     ];
 
-    /// What is found on a fit machine with one file changed, or without it.
-    fn found(file: &str, text: Option<&str>, runtime: Option<Kind>) -> Vec<Diagnosis> {
+    /// Returns the problems found on a healthy host after `file` is set to `text`, or removed if that is `None`.
+    fn diagnose_with(
+        file: &str,
+        text: Option<&str>,
+        runtime: Option<RuntimeKind>,
+    ) -> Vec<Diagnosis> {
         let root = tempfile::tempdir().unwrap();
-        let others = FIT.into_iter().filter(|(name, _)| *name != file);
+        let others = HEALTHY_HOST.into_iter().filter(|(name, _)| *name != file);
         for (name, text) in others.chain(text.map(|text| (file, text))) {
             let path = root.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let mut all = Host(root.path()).diagnose(runtime);
-        all.retain(|one| one.verdict != Verdict::Ok);
-        all
+        let mut diagnoses = HostRoot(root.path()).diagnose(runtime);
+        diagnoses.retain(|problem| problem.verdict != DiagnosisStatus::Ok);
+        diagnoses
     }
 
     #[test]
-    fn each_fault_of_a_host_is_named_with_its_cure() {
-        let usual = Some(Kind::Apptainer);
-        assert_eq!(found("", None, usual), []);
-        for (file, text, runtime, named) in [
-            ("proc/self/mountinfo", Some(""), usual, "cgroup v2 is not"),
+    fn host_problems_are_diagnosed_with_fix() {
+        let apptainer = Some(RuntimeKind::Apptainer);
+        assert_eq!(diagnose_with("", None, apptainer), []);
+        for (file, text, runtime, expected) in [
+            (
+                "proc/self/mountinfo",
+                Some(""),
+                apptainer,
+                "cgroup v2 is not",
+            ),
             (
                 "sys/fs/cgroup/cgroup.controllers",
                 Some("cpuset pids"),
-                usual,
+                apptainer,
                 "lacks cpu, memory",
             ),
             (
                 "etc/nsswitch.conf",
                 Some("passwd: files sss"),
-                usual,
+                apptainer,
                 "SSSD",
             ),
             (
                 "usr/lib/systemd/logind.conf.d/50-berth.conf",
                 None,
-                usual,
+                apptainer,
                 "shared memory",
             ),
             (
                 "etc/systemd/logind.conf.d/99-site.conf",
                 Some("RemoveIPC = yes"),
-                usual,
+                apptainer,
                 "shared memory",
             ),
-            ("usr/bin/nvidia-modprobe", None, usual, "nvidia-uvm"),
+            ("usr/bin/nvidia-modprobe", None, apptainer, "nvidia-uvm"),
             (
                 "proc/sys/user/max_user_namespaces",
                 Some("0\n"),
-                usual,
+                apptainer,
                 "user namespaces",
             ),
             ("", None, None, "no runtime"),
-            ("", None, Some(Kind::Podman), "podman"),
-            ("", None, Some(Kind::Enroot), "enroot"),
+            ("", None, Some(RuntimeKind::Podman), "podman"),
+            ("", None, Some(RuntimeKind::Enroot), "enroot"),
         ] {
-            let found = found(file, text, runtime);
-            let is_named = |one: &Diagnosis| one.finding.contains(named) && !one.cure.is_empty();
+            let problems = diagnose_with(file, text, runtime);
+            let is_expected =
+                |problem: &Diagnosis| problem.finding.contains(expected) && !problem.fix.is_empty();
             assert!(
-                matches!(found.as_slice(), [one] if is_named(one)),
-                "{named}: {found:?}"
+                matches!(problems.as_slice(), [problem] if is_expected(problem)),
+                "{expected}: {problems:?}"
             );
         }
-        assert_eq!(clock(false).verdict, Warning);
+        assert_eq!(check_clock(false).verdict, Warning);
     }
 }

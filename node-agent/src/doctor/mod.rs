@@ -1,4 +1,4 @@
-//! Whether this machine is fit to be a node: `berth-agent doctor`. It changes nothing, and needs no privileges.
+//! `berth-agent doctor`: checks whether this machine can serve as a node. Changes nothing, and needs no privileges.
 
 mod driver;
 mod host;
@@ -7,63 +7,66 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use berth_api::diagnosis::{Diagnosis, Verdict};
+use berth_api::diagnosis::{Diagnosis, DiagnosisStatus};
 
-use crate::launch::container::{Kind, Runtime};
+use crate::launch::container::{ContainerRuntime, RuntimeKind};
 
-/// Prints a line of JSON for each check; with `only_gpus`, one for the GPUs that this process finds.
-///
-/// # Errors
-/// If the probe cannot be started, or nobody reads.
+/// Prints one JSON line per check or, with `only_gpus`, one line about the GPUs visible to this process.
 pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let root = host::Host(Path::new("/"));
+    let root = host::HostRoot(Path::new("/"));
     if only_gpus {
-        let seen = driver::survey()?.seen(root.gpus_on_bus());
-        return writeln!(out, "{}", serde_json::to_string(&seen)?);
+        let counts = driver::survey()?.into_gpu_counts(root.gpus_on_bus());
+        return writeln!(out, "{}", serde_json::to_string(&counts)?);
     }
-    let mut all: Vec<Diagnosis> = Vec::new();
-    // A task finds only its job's GPUs. Masters know how all of them are doing.
+    let mut diagnoses: Vec<Diagnosis> = Vec::new();
+    // Skip the driver checks inside a task, which sees only its job's GPUs. The masters know the health of all of them.
     if std::env::var_os("BERTH_TASK_DIR").is_none() {
-        all.extend(driver::survey()?.diagnose(root.gpus_on_bus()));
+        diagnoses.extend(driver::survey()?.diagnose(root.gpus_on_bus()));
     }
-    all.extend(offered.and_then(|offered| driver::missing(offered, root.gpus_on_bus())));
-    let runtime = Runtime::detect();
-    let mut of_host = root.diagnose(runtime.as_ref().map(|runtime| runtime.kind));
-    if let Some(broken) = runtime.as_ref().and_then(broken) {
-        of_host.retain(|one| one.check != broken.check);
-        of_host.push(broken);
+    diagnoses.extend(
+        offered.and_then(|offered| driver::diagnose_missing_gpus(offered, root.gpus_on_bus())),
+    );
+    let runtime = ContainerRuntime::detect();
+    let mut host_checks = root.diagnose(runtime.as_ref().map(|runtime| runtime.kind));
+    if let Some(broken) = runtime.as_ref().and_then(diagnose_runtime) {
+        host_checks.retain(|diagnosis| diagnosis.check != broken.check);
+        host_checks.push(broken);
     }
-    all.extend(of_host);
-    all.push(host::clock(host::is_synchronised()));
-    all.iter()
-        .try_for_each(|one| writeln!(out, "{}", serde_json::to_string(one)?))
+    diagnoses.extend(host_checks);
+    diagnoses.push(host::check_clock(host::is_synchronised()));
+    diagnoses
+        .iter()
+        .try_for_each(|diagnosis| writeln!(out, "{}", serde_json::to_string(diagnosis)?))
 }
 
-/// Prints what the driver says of this machine's GPUs as JSON, which the tests' stand-in for NVML replays.
-///
-/// # Errors
-/// As [`run`].
-pub fn report() -> io::Result<()> {
-    writeln!(io::stdout().lock(), "{:#}", driver::survey()?.report())
+/// Prints the driver's data for this machine's GPUs as JSON, which the fake NVML can replay in tests.
+pub fn print_hardware_report() -> io::Result<()> {
+    writeln!(io::stdout().lock(), "{:#}", driver::survey()?.into_report())
 }
 
-/// A finding if it cannot even tell its version.
-fn broken(runtime: &Runtime) -> Option<Diagnosis> {
-    let word = if runtime.kind == Kind::Enroot {
+/// Reports a fault if the container runtime cannot even print its version.
+fn diagnose_runtime(runtime: &ContainerRuntime) -> Option<Diagnosis> {
+    let version_arg = if runtime.kind == RuntimeKind::Enroot {
         "version"
     } else {
         "--version"
     };
-    let mut asked = Command::new(&runtime.program);
-    let answer = asked
-        .arg(word)
-        .env("PATH", runtime.path())
+    let mut command = Command::new(&runtime.program);
+    let output = command
+        .arg(version_arg)
+        .env("PATH", runtime.search_path())
         .stdin(Stdio::null())
         .output();
-    let finding = format!("`{} {word}` fails", runtime.program.display());
-    (!answer.is_ok_and(|answer| answer.status.success()))
-        .then(|| Diagnosis::new("containers", Verdict::Fault, finding, "install it again"))
+    let finding = format!("`{} {version_arg}` fails", runtime.program.display());
+    (!output.is_ok_and(|output| output.status.success())).then(|| {
+        Diagnosis::new(
+            "containers",
+            DiagnosisStatus::Failed,
+            finding,
+            "install it again",
+        )
+    })
 }
 
 #[cfg(test)]
@@ -71,19 +74,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_runtime_that_only_fails_and_cards_that_are_not_offered_are_faults() {
-        let runtime = |program: &str| Runtime {
-            kind: Kind::Apptainer,
+    fn broken_runtime_and_missing_gpus_are_faults() {
+        let runtime = |program: &str| ContainerRuntime {
+            kind: RuntimeKind::Apptainer,
             program: program.into(),
         };
-        assert_eq!(broken(&runtime("/bin/true")), None);
+        assert_eq!(diagnose_runtime(&runtime("/bin/true")), None);
         assert_eq!(
-            broken(&runtime("/bin/false")).unwrap().verdict,
-            Verdict::Fault
+            diagnose_runtime(&runtime("/bin/false")).unwrap().verdict,
+            DiagnosisStatus::Failed
         );
-        assert_eq!(driver::missing(4, 4), None);
+        assert_eq!(driver::diagnose_missing_gpus(4, 4), None);
         assert!(
-            driver::missing(3, 4)
+            driver::diagnose_missing_gpus(3, 4)
                 .unwrap()
                 .finding
                 .contains("3 of the 4")

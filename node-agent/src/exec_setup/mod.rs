@@ -1,7 +1,7 @@
-//! The way into a task: the one place where a process becomes an account.
+//! Process setup between fork and exec: the only place where a process switches to an account.
 //!
-//! Tasks, steps, shells, hooks and the store's programs all start through [`Entry::apply`]. Whatever a user has named, a directory
-//! or a file, is touched only after the privileges are gone.
+//! Tasks, steps, shells, hooks and the cache's programs all start through [`ExecSetup::apply`]. Paths that a user has
+//! chosen are touched only after privileges are dropped.
 
 mod private_dev;
 pub mod script;
@@ -13,59 +13,59 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use berth_types::Account;
+use berth_types::UnixAccount;
 use rustix::fs::{Mode, OFlags, fcntl_setfl, open};
 use rustix::io::{Errno, Result};
 use rustix::process::{self, Gid, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use serde::{Deserialize, Serialize};
 
-use self::private_dev::OwnDev;
+use self::private_dev::PrivateDev;
 
-/// What a start fails with at each stage; no exec fails with these.
-const NOT_HIDDEN: Errno = Errno::BADSLT;
-const NOT_MOUNTED: Errno = Errno::BADRQC;
-const NOT_DROPPED: Errno = Errno::NOTUNIQ;
-const NO_WORK_DIR: Errno = Errno::BADR;
-const NO_OUTPUT: Errno = Errno::BADFD;
-const SECONDS_TO_EXEC: u8 = 10;
+/// Sentinel errnos that tell the parent which stage failed. No exec fails with these.
+const HIDE_DEVICES_FAILED: Errno = Errno::BADSLT;
+const MOUNT_FAILED: Errno = Errno::BADRQC;
+const DROP_PRIVILEGES_FAILED: Errno = Errno::NOTUNIQ;
+const CHDIR_FAILED: Errno = Errno::BADR;
+const REDIRECT_FAILED: Errno = Errno::BADFD;
+const EXEC_TIMEOUT_SECS: u8 = 10;
 
-/// What happens between fork and exec.
+/// The account, mounts, output files and CPU affinity that a child takes on between fork and exec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Who it becomes; it stays who it is if `None`.
-    pub account: Option<Account>,
-    /// Counts with an account, and without one if it keeps more private than the usual one.
+pub struct ExecSetup {
+    /// The account to switch to; `None` keeps the current one.
+    pub account: Option<UnixAccount>,
+    /// Always applied with an account; without one, only if it is stricter than the default.
     pub umask: u32,
-    /// Device files that it must not open.
+    /// Device files that the process must not open.
     pub hidden: Vec<String>,
-    /// Empty where the filter of its task's control group hides them. Else it gets a `/dev` without them; a keeper of an earlier
-    /// release mounts this file over them instead.
+    /// Empty if the cgroup device filter blocks `hidden`. Otherwise the process gets a private `/dev` without those
+    /// files; a keeper of an earlier release mounts this file over them instead.
     pub cover: String,
-    /// Where it starts; `/` if empty.
+    /// The working directory; `/` if empty.
     pub work_dir: String,
-    /// Files for standard output and standard error, instead of those that it inherits.
+    /// Files for stdout and stderr; `None` inherits them.
     pub output: Option<[String; 2]>,
-    /// Directories that it finds in place of others: source and target.
+    /// Bind mounts, as source and target.
     #[serde(default)]
     pub binds: Vec<[String; 2]>,
-    /// The CPUs that it starts on; any if empty.
+    /// Initial CPU affinity; empty means any CPU.
     #[serde(default)]
     pub cpus: Vec<u16>,
 }
 
-impl Entry {
-    /// Nothing but another account.
-    pub fn of(account: Option<&Account>) -> Self {
+impl ExecSetup {
+    /// A setup that only switches account.
+    pub fn for_account(account: Option<&UnixAccount>) -> Self {
         Self {
             account: account.cloned(),
-            umask: berth_proto::env_vars::USUAL_UMASK,
+            umask: berth_proto::env_vars::DEFAULT_UMASK,
             ..Self::default()
         }
     }
 
-    /// Nothing but a `/dev` of its own, for trials.
-    pub(crate) fn with_own_dev() -> Self {
+    /// A setup that only creates a private `/dev`, for trial runs.
+    pub(crate) fn with_private_dev() -> Self {
         Self {
             hidden: vec!["/dev/nvidia0".to_owned()],
             cover: "/dev/null".to_owned(),
@@ -73,84 +73,89 @@ impl Entry {
         }
     }
 
-    /// Has the command's process do all of it, or not start. Comes after all else that needs privileges.
+    /// Makes the child perform the setup, or fail to start. Call after adding any other pre-exec hook that needs
+    /// privileges.
     ///
     /// # Errors
-    /// If a path has a NUL byte, or an id is the one that means "no change".
+    /// Fails if a path contains a NUL byte, or an ID is `u32::MAX`, which the kernel reads as "no change".
     #[allow(unsafe_code)]
     pub fn apply(&self, command: &mut Command) -> io::Result<()> {
-        let path = |text: &String| CString::new(text.as_str());
+        let c_path = |text: &String| CString::new(text.as_str());
         let output: Vec<CString> = self
             .output
             .iter()
             .flatten()
-            .map(path)
+            .map(c_path)
             .collect::<std::result::Result<_, _>>()?;
         let work_dir = if self.work_dir.is_empty() {
             c"/".to_owned()
         } else {
-            path(&self.work_dir)?
+            c_path(&self.work_dir)?
         };
         let umask = Mode::from_raw_mode(self.umask & 0o777);
-        let is_private = self.umask & !berth_proto::env_vars::USUAL_UMASK != 0;
-        let ids = self.account.as_ref().map(Ids::of).transpose()?;
-        let needs_own_dev = !self.hidden.is_empty() && !self.cover.is_empty();
-        let own_dev = needs_own_dev
-            .then(|| OwnDev::without(&self.hidden))
+        let is_stricter_umask = self.umask & !berth_proto::env_vars::DEFAULT_UMASK != 0;
+        let ids = self
+            .account
+            .as_ref()
+            .map(AccountIds::from_account)
             .transpose()?;
-        let binds = self.binds.iter().flatten().map(path);
+        let needs_private_dev = !self.hidden.is_empty() && !self.cover.is_empty();
+        let private_dev = needs_private_dev
+            .then(|| PrivateDev::without(&self.hidden))
+            .transpose()?;
+        let binds = self.binds.iter().flatten().map(c_path);
         let binds: Vec<CString> = binds.collect::<std::result::Result<_, _>>()?;
         let cpus = cpu_set(&self.cpus);
         let enter = move || {
-            if own_dev.is_some() || !binds.is_empty() {
-                private_dev::unshare_mounts().map_err(|_| NOT_MOUNTED)?;
+            if private_dev.is_some() || !binds.is_empty() {
+                private_dev::unshare_mounts().map_err(|_| MOUNT_FAILED)?;
             }
-            own_dev
+            private_dev
                 .iter()
-                .try_for_each(OwnDev::enter)
-                .map_err(|_| NOT_HIDDEN)?;
+                .try_for_each(PrivateDev::enter)
+                .map_err(|_| HIDE_DEVICES_FAILED)?;
             for [source, target] in binds.as_chunks().0 {
-                rustix::mount::mount_bind(&**source, &**target).map_err(|_| NOT_MOUNTED)?;
+                rustix::mount::mount_bind(&**source, &**target).map_err(|_| MOUNT_FAILED)?;
             }
             if let Some(cpus) = &cpus {
-                // A cpuset of the operator's may have none of them, and the task runs all the same.
+                // The operator's cpuset may exclude all of these CPUs. The task should still run.
                 let _ = thread::sched_setaffinity(None, cpus);
             }
             if let Some(ids) = &ids {
-                bound_time_to_exec();
-                drop_privileges(ids).map_err(|_| NOT_DROPPED)?;
+                arm_exec_timeout();
+                drop_privileges(ids).map_err(|_| DROP_PRIVILEGES_FAILED)?;
             }
-            if ids.is_some() || is_private {
+            if ids.is_some() || is_stricter_umask {
                 process::umask(umask);
             }
-            redirect(&output).map_err(|_| NO_OUTPUT)?;
-            Ok(process::chdir(&*work_dir).map_err(|_| NO_WORK_DIR)?)
+            redirect_output(&output).map_err(|_| REDIRECT_FAILED)?;
+            Ok(process::chdir(&*work_dir).map_err(|_| CHDIR_FAILED)?)
         };
-        // SAFETY: the closure runs between fork and exec. It makes system calls with what was allocated before, takes no lock, and its
-        // error is a bare number.
+        // SAFETY: the closure runs between fork and exec. It only makes system calls on memory allocated beforehand,
+        // takes no lock, and its error is a plain errno.
         unsafe {
             command.pre_exec(enter);
         }
         Ok(())
     }
 
-    /// If a start has failed on its way in: why, and whether the node is to blame.
-    pub fn failure(&self, error: &io::Error) -> Option<(String, bool)> {
+    /// If a spawn failed during this setup, returns the reason and whether the node is to blame.
+    pub fn describe_failure(&self, error: &io::Error) -> Option<(String, bool)> {
         Some(match Errno::from_io_error(error)? {
-            NOT_HIDDEN => (
+            HIDE_DEVICES_FAILED => (
                 "the node cannot hide the other GPUs from it".to_owned(),
                 true,
             ),
-            NOT_MOUNTED => ("the node cannot give it its own mounts".to_owned(), true),
-            NOT_DROPPED => (
+            MOUNT_FAILED => ("the node cannot give it its own mounts".to_owned(), true),
+            DROP_PRIVILEGES_FAILED => (
                 "the node cannot start it under its account".to_owned(),
                 true,
             ),
-            NO_WORK_DIR => (
+            CHDIR_FAILED => (
                 format!("working directory {} cannot be entered", self.work_dir),
                 false,
             ),
-            NO_OUTPUT => (
+            REDIRECT_FAILED => (
                 format!("cannot write {}", self.output.as_ref()?.join(" or ")),
                 false,
             ),
@@ -161,22 +166,22 @@ impl Entry {
 
 fn cpu_set(cpus: &[u16]) -> Option<thread::CpuSet> {
     let mut set = thread::CpuSet::new();
-    let known = cpus.iter().map(|cpu| usize::from(*cpu));
-    known
+    let indices = cpus.iter().map(|cpu| usize::from(*cpu));
+    indices
         .filter(|cpu| *cpu < thread::CpuSet::MAX_CPU)
         .for_each(|cpu| set.set(cpu));
     (!cpus.is_empty()).then_some(set)
 }
 
-/// An account as the kernel takes it.
-pub(crate) struct Ids {
+/// An account's numeric IDs, validated for use in system calls.
+pub(crate) struct AccountIds {
     pub(crate) uid: Uid,
     pub(crate) gid: Gid,
     pub(crate) groups: Vec<Gid>,
 }
 
-impl Ids {
-    pub(crate) fn of(account: &Account) -> io::Result<Self> {
+impl AccountIds {
+    pub(crate) fn from_account(account: &UnixAccount) -> io::Result<Self> {
         if account
             .groups
             .iter()
@@ -193,15 +198,16 @@ impl Ids {
     }
 }
 
-/// The keeper waits for the exec, and the account can stop the process before it, or name a mount that hangs. Exec deletes the timer.
+/// Kills the child unless it execs in time; exec deletes the timer. The keeper blocks until the exec, and the user
+/// could stop the process first, or name a mount that hangs.
 #[allow(unsafe_code)]
-fn bound_time_to_exec() {
-    // SAFETY: zero is a value of both structures, and the system calls use them and `timer` alone.
+fn arm_exec_timeout() {
+    // SAFETY: all zeroes is valid for both structures, and the system calls access only them and `timer`.
     unsafe {
         let (mut event, mut time, mut timer): (libc::sigevent, libc::itimerspec, libc::c_int) =
             std::mem::zeroed();
         (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
-        time.it_value.tv_sec = SECONDS_TO_EXEC.into();
+        time.it_value.tv_sec = EXEC_TIMEOUT_SECS.into();
         if libc::syscall(
             libc::SYS_timer_create,
             libc::CLOCK_MONOTONIC,
@@ -220,12 +226,13 @@ fn bound_time_to_exec() {
     }
 }
 
-/// For good: real, effective and saved ids. The process has one thread here.
+/// Permanently sets the real, effective and saved IDs. Per-thread calls suffice, since the child has one thread.
 #[allow(unsafe_code)]
-fn drop_privileges(Ids { uid, gid, groups }: &Ids) -> Result<()> {
-    let (parent, death) = (process::getppid(), process::parent_process_death_signal()?);
-    // All tasks would share the service's keyring. Where keyrings are not allowed there is none to share.
-    // SAFETY: a system call that reads no memory.
+fn drop_privileges(AccountIds { uid, gid, groups }: &AccountIds) -> Result<()> {
+    let (parent, death_signal) = (process::getppid(), process::parent_process_death_signal()?);
+    // Join a new session keyring, or all tasks would share the service's. Where keyrings are not allowed, there is none
+    // to share.
+    // SAFETY: this system call reads no memory.
     unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, 0usize) };
     thread::set_thread_groups(groups)?;
     thread::set_thread_res_gid(*gid, *gid, *gid)?;
@@ -244,25 +251,25 @@ fn drop_privileges(Ids { uid, gid, groups }: &Ids) -> Result<()> {
             return Err(Errno::PERM);
         }
     }
-    // The kernel forgets it with the old ids, and `fence` rests on it.
-    process::set_parent_process_death_signal(death)?;
-    match death.is_none() || process::getppid() == parent {
+    // Changing IDs clears the parent-death signal, which `fence` relies on.
+    process::set_parent_process_death_signal(death_signal)?;
+    match death_signal.is_none() || process::getppid() == parent {
         true => Ok(()),
         false => Err(Errno::SRCH),
     }
 }
 
-fn redirect(output: &[CString]) -> Result<()> {
+fn redirect_output(output: &[CString]) -> Result<()> {
     let [stdout, stderr] = output else {
         return Ok(());
     };
-    let appended = |path: &CStr| {
-        // A pipe in the file's place must not hold the keeper up.
+    let open_append = |path: &CStr| {
+        // Non-blocking, so that a FIFO at this path cannot stall the keeper.
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = open(path, flags, Mode::from_raw_mode(0o666))?;
         fcntl_setfl(&file, OFlags::APPEND).map(|()| file)
     };
-    rustix::stdio::dup2_stdout(appended(stdout)?)?;
-    rustix::stdio::dup2_stderr(appended(stderr)?)
+    rustix::stdio::dup2_stdout(open_append(stdout)?)?;
+    rustix::stdio::dup2_stderr(open_append(stderr)?)
 }

@@ -1,4 +1,5 @@
-//! A `/dev` without some device files, for nodes whose control groups cannot filter devices. Containers hide GPUs in this way.
+//! Builds a private `/dev` that omits some device files, for nodes whose cgroups cannot filter devices. Containers hide
+//! GPUs in the same way.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -15,16 +16,17 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 const PTMX: &CStr = c"/dev/ptmx";
 
-enum Kind {
+enum DevEntryKind {
     Directory,
     File,
     Link(CString),
 }
 
-/// What the node's `/dev` has, but for the hidden files: names and paths, made before the fork. Then the hidden files in its directories.
-pub(super) struct OwnDev(Vec<(CString, CString, Kind)>, Vec<CString>);
+/// The contents of a private `/dev`, allocated before the fork: the name, path and kind of each visible entry, and the
+/// hidden files in subdirectories.
+pub(super) struct PrivateDev(Vec<(CString, CString, DevEntryKind)>, Vec<CString>);
 
-/// Gives the process a mount namespace. What the host mounts later, such as a home, still arrives.
+/// Gives the process its own mount namespace. Later host mounts, such as home directories, still propagate into it.
 #[allow(unsafe_code)]
 pub(super) fn unshare_mounts() -> Result<()> {
     // SAFETY: only unsharing the table of open files is unsafe.
@@ -35,10 +37,10 @@ pub(super) fn unshare_mounts() -> Result<()> {
     )
 }
 
-impl OwnDev {
+impl PrivateDev {
     pub(super) fn without(hidden: &[String]) -> io::Result<Self> {
-        let text = |path: PathBuf| CString::new(path.into_os_string().into_vec());
-        let mut kept = Vec::new();
+        let c_path = |path: PathBuf| CString::new(path.into_os_string().into_vec());
+        let mut visible = Vec::new();
         for entry in std::fs::read_dir("/dev")? {
             let entry = entry?;
             let (path, kind) = (entry.path(), entry.file_type()?);
@@ -46,24 +48,27 @@ impl OwnDev {
                 continue;
             }
             let kind = match std::fs::read_link(&path) {
-                Ok(target) => Kind::Link(text(target)?),
-                Err(_) if kind.is_dir() => Kind::Directory,
-                Err(_) => Kind::File,
+                Ok(target) => DevEntryKind::Link(c_path(target)?),
+                Err(_) if kind.is_dir() => DevEntryKind::Directory,
+                Err(_) => DevEntryKind::File,
             };
-            kept.push((text(entry.file_name().into())?, text(path)?, kind));
+            visible.push((c_path(entry.file_name().into())?, c_path(path)?, kind));
         }
         let nested = hidden.iter().filter(|file| file.matches('/').count() > 2);
-        let nested = nested.map(|file| text(file.into()));
-        Ok(Self(kept, nested.collect::<std::result::Result<_, _>>()?))
+        let nested = nested.map(|file| c_path(file.into()));
+        Ok(Self(
+            visible,
+            nested.collect::<std::result::Result<_, _>>()?,
+        ))
     }
 
-    /// Runs between fork and exec, in a mount namespace of its own.
+    /// Mounts the private `/dev`. Call between fork and exec, in a new mount namespace.
     pub(super) fn enter(&self) -> Result<()> {
-        // Bare names go on meaning the node's files.
+        // Relative names keep resolving in the host's `/dev` after it is covered.
         chdir(c"/dev")?;
         mount(c"none", c"/dev", c"tmpfs", MountFlags::NOSUID, c"mode=755")?;
         for (name, path, kind) in &self.0 {
-            match take_over(name, path, kind) {
+            match mirror_entry(name, path, kind) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(error) => return Err(error),
             }
@@ -71,7 +76,7 @@ impl OwnDev {
         for file in &self.1 {
             mount_bind_recursive(c"/dev/null", &**file)?;
         }
-        // Else NVIDIA's libraries have `nvidia-modprobe` make the missing files anew.
+        // Read-only, or NVIDIA's libraries would run `nvidia-modprobe` to recreate the missing files.
         mount_remount(
             c"/dev",
             MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID,
@@ -80,11 +85,11 @@ impl OwnDev {
     }
 }
 
-fn take_over(name: &CStr, path: &CStr, kind: &Kind) -> Result<()> {
+fn mirror_entry(name: &CStr, path: &CStr, kind: &DevEntryKind) -> Result<()> {
     match kind {
-        Kind::Link(target) => return symlink(&**target, path),
-        // The kernel looks for `pts` beside it, which it cannot do from a mount of one file.
-        Kind::File if path == PTMX => {
+        DevEntryKind::Link(target) => return symlink(&**target, path),
+        // The kernel looks for `pts` next to `ptmx`, which fails if `ptmx` is a bind-mounted file.
+        DevEntryKind::File if path == PTMX => {
             return mknodat(
                 CWD,
                 PTMX,
@@ -95,8 +100,8 @@ fn take_over(name: &CStr, path: &CStr, kind: &Kind) -> Result<()> {
             .and_then(|()| chmod(PTMX, Mode::from_raw_mode(0o666)))
             .or_else(|_| symlink(c"pts/ptmx", PTMX));
         }
-        Kind::File => mknodat(CWD, path, FileType::RegularFile, Mode::empty(), 0)?,
-        Kind::Directory => mkdir(path, Mode::empty())?,
+        DevEntryKind::File => mknodat(CWD, path, FileType::RegularFile, Mode::empty(), 0)?,
+        DevEntryKind::Directory => mkdir(path, Mode::empty())?,
     }
     mount_bind_recursive(name, path)
 }

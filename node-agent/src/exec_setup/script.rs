@@ -1,6 +1,7 @@
-//! `berth-agent script`: gives a batch script its login environment, limits and standard input, and then becomes it.
+//! `berth-agent script`: sets up a batch script's login environment, resource limits and stdin, and then execs it.
 //!
-//! It is the task's first process, so it has the job's account and cgroup. Scripts that need none of this start without it.
+//! This wrapper is the task's first process, so it has the job's account and cgroup. Scripts that need none of this
+//! start without it.
 
 use std::fs::File;
 use std::io::{self, Error, Read, Seek, Write};
@@ -13,20 +14,20 @@ use berth_types::slurm_job::LOGIN_VARIABLE;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::launch::plan::Env;
-use crate::launch::slurm::{BASH_ENV, OWN_BASH_ENV};
+use crate::launch::slurm::{BASH_ENV, JOB_BASH_ENV};
 
 /// The variable with the script's process id.
 pub(crate) const TASK_PID: &str = "SLURM_TASK_PID";
-/// Longest that a login may take, as under Slurm.
+/// Time limit for the login shell, as in Slurm.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Separates what profiles print from the variables.
-const MARK: &str = "berth-login-environment";
+const ENV_SEPARATOR: &str = "berth-login-environment";
 /// Variables that describe the login shell's own process.
-const OF_SHELL: [&str; 4] = ["_", "PWD", "OLDPWD", "SHLVL"];
+const SHELL_LOCAL_VARS: [&str; 4] = ["_", "PWD", "OLDPWD", "SHLVL"];
 
 /// The arguments of `berth-agent script`.
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct ScriptOptions {
     /// The file for standard input.
     #[arg(long)]
     input: Option<PathBuf>,
@@ -38,15 +39,12 @@ pub struct Options {
     command: Vec<String>,
 }
 
-/// Becomes the script.
-///
-/// # Errors
-/// Always, if it returns.
-pub fn run(options: &Options) -> io::Result<std::convert::Infallible> {
+/// Execs the script. Returns only on failure.
+pub fn run(options: &ScriptOptions) -> io::Result<std::convert::Infallible> {
     let (mut env, mut warnings) = (Env::from_iter(std::env::vars()), Vec::new());
     if env.get(LOGIN_VARIABLE).is_some_and(|value| value == "1") {
-        match login(&env) {
-            Ok(login) => merge(&mut env, login, &options.default),
+        match login_env(&env) {
+            Ok(login) => merge_login_env(&mut env, login, &options.default),
             Err(error) => warnings.push(format!(
                 "the script runs without the login environment: {error}"
             )),
@@ -77,19 +75,20 @@ pub fn run(options: &Options) -> io::Result<std::convert::Infallible> {
     )))
 }
 
-/// What the submitter and the job have set wins.
-fn merge(env: &mut Env, login: Env, defaults: &[String]) {
+/// Merges the login environment into `env`. Variables set by the submitter or the job take precedence.
+fn merge_login_env(env: &mut Env, login: Env, defaults: &[String]) {
     for (name, value) in login {
         match env.get_mut(&name) {
-            _ if OF_SHELL.contains(&name.as_str()) => {}
+            _ if SHELL_LOCAL_VARS.contains(&name.as_str()) => {}
             None => _ = env.insert(name, value),
-            Some(_) if name == BASH_ENV => _ = env.entry(OWN_BASH_ENV.to_owned()).or_insert(value),
+            Some(_) if name == BASH_ENV => _ = env.entry(JOB_BASH_ENV.to_owned()).or_insert(value),
             Some(_) if !defaults.contains(&name) => {}
             // Slurm's commands stay first, and the node's other directories come last.
             Some(path) if name == "PATH" => {
                 let mut dirs = path.split(':');
                 let first = dirs.next().into_iter().chain(value.split(':'));
-                let others = dirs.filter(|dir| !value.split(':').any(|known| known == *dir));
+                let others =
+                    dirs.filter(|dir| !value.split(':').any(|login_dir| login_dir == *dir));
                 *path = Vec::from_iter(first.chain(others)).join(":");
             }
             Some(default) => *default = value,
@@ -98,8 +97,8 @@ fn merge(env: &mut Env, login: Env, defaults: &[String]) {
 }
 
 /// The variables of a login shell, started as `su -` starts it.
-fn login(task: &Env) -> io::Result<Env> {
-    let account = berth_accounts::by_uid(rustix::process::geteuid().as_raw())
+fn login_env(task_env: &Env) -> io::Result<Env> {
+    let account = berth_accounts::lookup_by_uid(rustix::process::geteuid().as_raw())
         .ok()
         .flatten();
     // Sites keep users off their nodes with a shell such as `nologin`.
@@ -107,17 +106,17 @@ fn login(task: &Env) -> io::Result<Env> {
         .map(|account| account.shell)
         .filter(|shell| shell.ends_with("sh"));
     let shell = shell.unwrap_or_else(|| "/bin/bash".to_owned());
-    let home = task.get("HOME").filter(|home| Path::new(home).is_dir());
+    let home = task_env.get("HOME").filter(|home| Path::new(home).is_dir());
     // Not a pipe, which a daemon that a profile starts would hold open.
     let mut output = File::from(memfd_create("login", MemfdFlags::CLOEXEC)?);
     let mut child = Command::new(&shell)
         .arg0(format!("-{}", shell.rsplit('/').next().unwrap_or_default()))
-        .args(["-c", &format!("echo {MARK}; exec /usr/bin/env -0")])
+        .args(["-c", &format!("echo {ENV_SEPARATOR}; exec /usr/bin/env -0")])
         .env_clear()
         .envs(
             ["HOME", "USER", "LOGNAME"]
                 .into_iter()
-                .filter_map(|name| task.get_key_value(name)),
+                .filter_map(|name| task_env.get_key_value(name)),
         )
         .envs([
             ("SHELL", shell.as_str()),
@@ -128,9 +127,9 @@ fn login(task: &Env) -> io::Result<Env> {
         .stdout(output.try_clone()?)
         .stderr(Stdio::null())
         .spawn()?;
-    let began = Instant::now();
+    let started = Instant::now();
     while child.try_wait()?.is_none() {
-        if began.elapsed() > LOGIN_TIMEOUT {
+        if started.elapsed() > LOGIN_TIMEOUT {
             child.kill().and_then(|()| child.wait())?;
             return Err(Error::other(format!(
                 "{shell} took longer than {LOGIN_TIMEOUT:?}"
@@ -143,7 +142,7 @@ fn login(task: &Env) -> io::Result<Env> {
     output.read_to_end(&mut printed)?;
     let printed = String::from_utf8_lossy(&printed);
     let (_, variables) = printed
-        .split_once(&format!("{MARK}\n"))
+        .split_once(&format!("{ENV_SEPARATOR}\n"))
         .ok_or_else(|| Error::other(format!("a profile ends {shell}")))?;
     let pairs = variables
         .split('\0')

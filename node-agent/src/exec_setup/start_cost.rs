@@ -1,4 +1,5 @@
-//! `berth-agent start-cost`: what the way in adds to the start of a process. `berth bench run` prints it.
+//! `berth-agent start-cost`: measures what the pre-exec setup adds to a process's start time. `berth bench run` prints
+//! the result.
 
 use std::io::{self, Error};
 use std::process::Command;
@@ -6,38 +7,36 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::Entry;
+use super::ExecSetup;
 
 const RUNS: usize = 501;
 
-/// Medians in microseconds until `/bin/true` runs, measured in turns.
-///
-/// # Errors
-/// Unless this process is root and the account exists.
+/// Returns the median time to spawn `/bin/true` with each setup, in microseconds. Runs are interleaved. Needs root and
+/// an existing account.
 pub fn measure(account: &str) -> io::Result<Value> {
-    let found = berth_accounts::by_name(account)?
+    let resolved = berth_accounts::lookup_by_name(account)?
         .ok_or_else(|| Error::other(format!("there is no account `{account}`")))?;
-    let dropped = Entry::of(Some(&found));
-    let confined = Entry {
-        account: Some(found.clone()),
-        ..Entry::with_own_dev()
+    let unprivileged = ExecSetup::for_account(Some(&resolved));
+    let confined = ExecSetup {
+        account: Some(resolved.clone()),
+        ..ExecSetup::with_private_dev()
     };
-    let mut ways = [None, Some(dropped), Some(confined)].map(|entry| (entry, Vec::new()));
+    let mut variants = [None, Some(unprivileged), Some(confined)].map(|setup| (setup, Vec::new()));
     for _ in 0..RUNS {
-        for (entry, times) in &mut ways {
-            let began = Instant::now();
+        for (setup, times) in &mut variants {
+            let started = Instant::now();
             let mut command = Command::new("/bin/true");
-            entry
+            setup
                 .iter()
-                .try_for_each(|entry| entry.apply(&mut command))?;
-            // Not every root may make mount namespaces.
+                .try_for_each(|setup| setup.apply(&mut command))?;
+            // Even root may not be allowed to create mount namespaces.
             if let Ok(mut child) = command.spawn() {
-                times.push(began.elapsed().as_secs_f64() * 1e6);
+                times.push(started.elapsed().as_secs_f64() * 1e6);
                 child.wait()?;
             }
         }
     }
-    let [plain, account, devices] = ways.map(|(_, mut times)| {
+    let [plain, account, devices] = variants.map(|(_, mut times)| {
         times.sort_by(f64::total_cmp);
         times.get(times.len() / 2).copied()
     });

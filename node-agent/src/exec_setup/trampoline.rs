@@ -1,7 +1,8 @@
-//! `berth-agent enter`: takes the way in where the keeper cannot. Its keeper may be of an older version, or the host of the task's
-//! standard input has to be started first.
+//! `berth-agent enter`: performs the pre-exec setup when the keeper cannot, because the keeper is of an older version
+//! or the task's stdin host must start first.
 //!
-//! It starts as the agent's user, so the task's variables travel under other names: `LD_PRELOAD` must mean nothing to it.
+//! The trampoline starts as the agent's user, so the task's variables are passed under prefixed names: a task's
+//! `LD_PRELOAD` must not affect it.
 
 use std::io::{self, Error, Write};
 use std::os::unix::process::CommandExt;
@@ -10,39 +11,40 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-use super::Entry;
-use crate::impersonate::{acting, append_to};
-use crate::keeper::orphans::MARK;
+use super::ExecSetup;
+use crate::impersonate::{append_to, as_account};
+use crate::keeper::orphans::TASK_DIR_VARIABLE;
 use crate::keeper::protocol::SpawnRequest;
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 use crate::step::input;
 
-const ORDER: &str = "BERTH_ENTER";
-const CARRIED: &str = "BERTH_ENTER_";
+const SPEC_VARIABLE: &str = "BERTH_ENTER";
+const TASK_ENV_PREFIX: &str = "BERTH_ENTER_";
 
 #[derive(Serialize, Deserialize)]
-struct Order {
-    entry: Entry,
+struct TrampolineSpec {
+    entry: ExecSetup,
     program: String,
-    /// The task reads what a caller sends.
+    /// Whether the task's stdin is forwarded from a caller.
     #[serde(default)]
     has_input: bool,
-    /// The same from an older agent, whose binary has just been replaced by this one.
+    /// Sent instead of `has_input` by an older agent whose binary has just been replaced by this one.
     #[serde(default, skip_serializing, rename = "door")]
     input_port: Option<serde::de::IgnoredAny>,
 }
 
-/// The same start through `own`, this binary. With `has_input`, the task reads what a caller sends.
-pub(crate) fn through(
-    own: &Path,
-    layout: &Layout,
+/// Rewrites a spawn request to go through the trampoline. With `has_input`, the task's stdin is forwarded from a
+/// caller.
+pub(crate) fn wrap_request(
+    agent_binary: &Path,
+    layout: &DataLayout,
     request: SpawnRequest,
     has_input: bool,
 ) -> SpawnRequest {
     let Some(entry) = request.entry else {
         return request;
     };
-    let order = Order {
+    let spec = TrampolineSpec {
         entry,
         program: request.program,
         has_input,
@@ -50,11 +52,11 @@ pub(crate) fn through(
     };
     let mut env = vec![
         (
-            ORDER.to_owned(),
-            serde_json::to_string(&order).expect("plain data is JSON"),
+            SPEC_VARIABLE.to_owned(),
+            serde_json::to_string(&spec).expect("plain data is JSON"),
         ),
         (
-            MARK.to_owned(),
+            TASK_DIR_VARIABLE.to_owned(),
             layout.task_dir(request.key).display().to_string(),
         ),
     ];
@@ -62,10 +64,10 @@ pub(crate) fn through(
         request
             .env
             .into_iter()
-            .map(|(name, value)| (format!("{CARRIED}{name}"), value)),
+            .map(|(name, value)| (format!("{TASK_ENV_PREFIX}{name}"), value)),
     );
     SpawnRequest {
-        program: own.display().to_string(),
+        program: agent_binary.display().to_string(),
         args: ["berth-agent", "enter", "--"]
             .map(String::from)
             .into_iter()
@@ -73,49 +75,51 @@ pub(crate) fn through(
             .collect(),
         env,
         work_dir: "/".to_owned(),
-        // The keeper opens files there as itself.
+        // The keeper opens files in this directory with its own privileges.
         task_dir: layout.keeper_dir().display().to_string(),
         entry: None,
         ..request
     }
 }
 
-/// Becomes the task's program, whose name and arguments these are.
-///
-/// # Errors
-/// Always, if it returns.
+/// Execs the task's program, with `command` as its argv. Returns only on failure.
 pub fn run(command: &[String]) -> io::Result<std::convert::Infallible> {
-    let order: Order = serde_json::from_str(&std::env::var(ORDER).map_err(Error::other)?)?;
-    let mut task = Command::new(&order.program);
+    let spec: TrampolineSpec =
+        serde_json::from_str(&std::env::var(SPEC_VARIABLE).map_err(Error::other)?)?;
+    let mut task = Command::new(&spec.program);
     if let Some((name, args)) = command.split_first() {
         task.arg0(name).args(args);
     }
-    let carried = std::env::vars()
-        .filter_map(|(name, value)| Some((name.strip_prefix(CARRIED)?.to_owned(), value)));
-    let carried: Vec<(String, String)> = carried.collect();
-    if order.has_input || order.input_port.is_some() {
-        task.stdin(host_input(&order, &carried)?);
+    let task_env = std::env::vars()
+        .filter_map(|(name, value)| Some((name.strip_prefix(TASK_ENV_PREFIX)?.to_owned(), value)));
+    let task_env: Vec<(String, String)> = task_env.collect();
+    if spec.has_input || spec.input_port.is_some() {
+        task.stdin(start_stdin_host(&spec, &task_env)?);
     }
-    task.env_clear().envs(carried);
-    order.entry.apply(&mut task)?;
+    task.env_clear().envs(task_env);
+    spec.entry.apply(&mut task)?;
     let error = task.exec();
-    let failure = order.entry.failure(&error).map(|(why, _)| why);
+    let failure = spec
+        .entry
+        .describe_failure(&error)
+        .map(|(reason, _)| reason);
     Err(Error::other(failure.unwrap_or_else(|| {
-        format!("cannot run {}: {error}", order.program)
+        format!("cannot run {}: {error}", spec.program)
     })))
 }
 
-/// Starts the host of the task's input. A failure is written to the task's log, which is not this process's standard error yet.
-fn host_input(order: &Order, env: &[(String, String)]) -> io::Result<Stdio> {
-    let started = match order.input_port {
+/// Starts the process that serves the task's stdin. A failure is written to the task's log, which is not yet this
+/// process's stderr.
+fn start_stdin_host(spec: &TrampolineSpec, env: &[(String, String)]) -> io::Result<Stdio> {
+    let started = match spec.input_port {
         Some(_) => Err(Error::other("the node's agent is being upgraded")),
         None => {
-            let task_dir = std::env::var_os(MARK).unwrap_or_default();
-            input::start(&order.entry, task_dir.as_ref(), env)
+            let task_dir = std::env::var_os(TASK_DIR_VARIABLE).unwrap_or_default();
+            input::start(&spec.entry, task_dir.as_ref(), env)
         }
     };
-    if let (Err(error), Some([_, log])) = (&started, &order.entry.output) {
-        let log = acting(order.entry.account.as_ref(), || {
+    if let (Err(error), Some([_, log])) = (&started, &spec.entry.output) {
+        let log = as_account(spec.entry.account.as_ref(), || {
             append_to(log.as_ref(), 0o666)
         });
         writeln!(log??, "berth: no standard input: {error}")?;

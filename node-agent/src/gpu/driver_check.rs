@@ -1,42 +1,48 @@
-//! What a new process meets at the driver. After an upgrade of its libraries, the long-lived probe goes on while new processes fail.
+//! Checks that a new process can use the GPU driver. After the driver's libraries are upgraded, the long-lived probe
+//! keeps working while new processes fail.
 
 use tokio::process::Child;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use crate::gpu::location::Location;
-use crate::gpu::protocol::Line;
-use crate::gpu::supervisor::{Settings, read, retired};
+use crate::gpu::location::DriverLocation;
+use crate::gpu::protocol::ProbeMessage;
+use crate::gpu::supervisor::{ProbeSettings, kill_and_reap, read_messages};
 
-/// The way to ask for checks.
+/// Handle for requesting driver checks.
 #[derive(Debug)]
-pub(crate) struct Checks(watch::Sender<u64>);
+pub(crate) struct DriverChecker(watch::Sender<u64>);
 
-impl Checks {
-    /// Has `answer` called with the newest number that was asked for before each check, and the driver's words if it refused.
+impl DriverChecker {
+    /// Starts the checker. After each check, `on_result` gets the highest ID requested before the check began, and the
+    /// driver's error, if any.
     pub(crate) fn start(
-        settings: Settings,
-        answer: impl Fn(u64, Option<String>) + Send + 'static,
+        settings: ProbeSettings,
+        on_result: impl Fn(u64, Option<String>) + Send + 'static,
     ) -> Self {
-        let (sender, mut asked) = watch::channel(0);
+        let (sender, mut requests) = watch::channel(0);
         tokio::spawn(async move {
             let mut fault = None;
-            while asked.changed().await.is_ok() {
-                let number = *asked.borrow_and_update();
+            while requests.changed().await.is_ok() {
+                let check_id = *requests.borrow_and_update();
                 let mut command = settings.command();
-                // No GPU has this number, so none is opened that is to be reset.
+                // No GPU has this index, so the check cannot open a GPU that is awaiting a reset.
                 let Ok(mut child) = command.arg(format!("--only={}", u16::MAX)).spawn() else {
                     continue;
                 };
-                // A driver that hangs is the long-lived probe's to find.
-                if let Ok(Some(verdict)) = timeout(settings.deadline, verdict(&mut child)).await {
-                    fault = verdict.err().map(|why| match settings.location() {
-                        Location::Awaited => "the GPU Operator's driver is not ready".to_owned(),
-                        Location::At(_) | Location::System => why,
+                // Detecting a hung driver is left to the long-lived probe.
+                if let Ok(Some(verdict)) =
+                    timeout(settings.deadline, read_verdict(&mut child)).await
+                {
+                    fault = verdict.err().map(|reason| match settings.location() {
+                        DriverLocation::AwaitingOperator => {
+                            "the GPU Operator's driver is not ready".to_owned()
+                        }
+                        DriverLocation::Path(_) | DriverLocation::System => reason,
                     });
                 }
-                answer(number, fault.clone());
-                if let Some(mut child) = retired(child).await {
+                on_result(check_id, fault.clone());
+                if let Some(mut child) = kill_and_reap(child).await {
                     let _ = child.wait().await;
                 }
             }
@@ -44,19 +50,19 @@ impl Checks {
         Self(sender)
     }
 
-    /// Asks for a check. Those that are asked for while one runs share the next.
-    pub(crate) fn ask(&self, number: u64) {
-        self.0.send_modify(|newest| *newest = number.max(*newest));
+    /// Requests a check. Requests made while one is running share the next.
+    pub(crate) fn request(&self, check_id: u64) {
+        self.0.send_modify(|newest| *newest = check_id.max(*newest));
     }
 }
 
-async fn verdict(child: &mut Child) -> Option<Result<(), String>> {
-    let (lines, mut said) = mpsc::channel(1);
-    tokio::spawn(read(child.stdout.take()?, lines));
+async fn read_verdict(child: &mut Child) -> Option<Result<(), String>> {
+    let (sender, mut messages) = mpsc::channel(1);
+    tokio::spawn(read_messages(child.stdout.take()?, sender));
     loop {
-        match said.recv().await?.ok()? {
-            Line::Driver(_) => return Some(Ok(())),
-            Line::Failed { why } => return Some(Err(why)),
+        match messages.recv().await?.ok()? {
+            ProbeMessage::Driver(_) => return Some(Ok(())),
+            ProbeMessage::Failed { reason } => return Some(Err(reason)),
             _ => {}
         }
     }

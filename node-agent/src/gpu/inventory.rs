@@ -1,201 +1,203 @@
-//! The node's GPUs as the agent knows them: what the probe says, by the node's own numbers.
+//! The node's GPU inventory: maps the probe's reports, which use the driver's indices, to the node's own stable GPU
+//! indices (slots).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading, GpuXid};
-use berth_agent_core::{GpuFact, GpuProcessFact, Input, roster};
+use berth_agent_core::{AgentInput, GpuObservation, ObservedProcess, roster};
 use berth_types::{Epoch, GpuCondition, GpuDigest, GpuInfo, JobId, Rank, TaskKey};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::time::Instant;
 
 use crate::cgroup::tree;
 use crate::gpu::procfs::parent_and_start;
-use crate::gpu::protocol::Driver;
-use crate::gpu::supervisor::{Looks, News};
-use crate::layout::Layout;
+use crate::gpu::protocol::DriverInfo;
+use crate::gpu::supervisor::{ProbeHandle, ProbeUpdate};
+use crate::layout::DataLayout;
 
-/// Most different XIDs that are counted for one GPU; NVIDIA's catalogue has fewer than 200.
+/// Limit on distinct XIDs counted per GPU. NVIDIA's catalogue has fewer than 200.
 const MAX_XIDS: usize = 256;
 
 /// Killed processes that are remembered, so that each is counted once.
-const LEFTOVERS: usize = 1_024;
+const MAX_TRACKED_LEFTOVERS: usize = 1_024;
 
-/// Why a node takes no tasks whose GPUs answer.
+/// The reason shown when a node's GPUs respond but their fabric is down.
 pub(crate) const FABRIC_DOWN: &str =
     "the NVLink fabric is not set up, so CUDA cannot start; see nvidia-fabricmanager.service";
 
-/// One GPU.
+/// The state of one advertised GPU or MIG instance.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Gpu {
-    /// What it is; absent until it was found.
+pub(crate) struct GpuSlot {
+    /// `None` until a probe has identified the GPU.
     pub(crate) identity: Option<GpuIdentity>,
-    /// Whether it answers.
     pub(crate) condition: GpuCondition,
     /// The newest reading.
     pub(crate) reading: Option<GpuReading>,
-    /// When that came.
+    /// When `reading` arrived.
     pub(crate) read_at: Option<Instant>,
-    /// The number that reading answers.
-    look: u64,
-    /// The newest XID.
+    /// The poll request that `reading` answers.
+    poll: u64,
     pub(crate) last_xid: Option<u64>,
-    /// How often each was heard.
+    /// Occurrence counts by XID.
     pub(crate) xids: BTreeMap<u64, u64>,
     /// How often calls to its driver were found hanging.
     pub(crate) hangs: u64,
-    /// Most of its NVLinks that were up at once.
-    most_links: u32,
-    /// What its driver advised last. It still holds once the probe has let go of the GPU.
+    /// The highest number of NVLinks seen up at once.
+    peak_links: u32,
+    /// The driver's last recommended recovery action. Still applies after the probe has released the GPU.
     recovery_action: Option<u64>,
 }
 
-/// All of them.
+/// All GPUs of the node. `advertised` and `slots` are indexed by slot; the maps and sets of GPUs use the driver's
+/// indices.
 #[derive(Debug)]
-pub(crate) struct Gpus {
-    pub(crate) offer: Vec<GpuInfo>,
-    /// The agent had an offer when it started.
-    is_remembered: bool,
-    pub(crate) gpus: Vec<Gpu>,
-    pub(crate) driver: Option<Driver>,
-    /// Probes started.
-    pub(crate) probes: u64,
+pub(crate) struct GpuInventory {
+    pub(crate) advertised: Vec<GpuInfo>,
+    /// Whether `advertised` was restored from disk at start-up.
+    was_restored: bool,
+    pub(crate) slots: Vec<GpuSlot>,
+    pub(crate) driver: Option<DriverInfo>,
+    pub(crate) probes_started: u64,
     pub(crate) probe_pid: Option<u32>,
-    /// Processes of tasks that were over.
-    pub(crate) leftovers: u64,
-    ended: BTreeSet<(u64, u32)>,
-    found: BTreeMap<u16, GpuIdentity>,
-    /// By the driver's numbers: found, or known to give no answer.
-    heard: BTreeSet<u16>,
-    /// Those of them that do not tell their names, and whether they answer.
-    silent: BTreeMap<u16, GpuCondition>,
-    /// As the probe that runs has told them, with those of GPUs that it has let go of.
+    /// Processes killed because they outlived their tasks.
+    pub(crate) leftovers_killed: u64,
+    killed: BTreeSet<(u64, u32)>,
+    identified: BTreeMap<u16, GpuIdentity>,
+    /// GPUs that are identified, released, or known to be unidentifiable.
+    accounted_for: BTreeSet<u16>,
+    /// GPUs that the driver lists but whose UUID cannot be read, with their condition.
+    unidentified: BTreeMap<u16, GpuCondition>,
+    /// The topology from the running probe, plus the earlier paths of released GPUs.
     paths: Option<Vec<GpuPath>>,
-    /// As any probe has told them last.
-    known_paths: BTreeMap<(u16, u16), GpuPath>,
-    /// GPUs that the probe has let go of, by the driver's numbers.
-    let_go: BTreeSet<u16>,
+    /// The latest path for each pair of GPUs, from any probe.
+    last_paths: BTreeMap<(u16, u16), GpuPath>,
+    /// GPUs that the probe leaves closed so that they can be reset.
+    released: BTreeSet<u16>,
     file: PathBuf,
     tasks_dir: PathBuf,
-    /// The control group that has the tasks' groups; empty if there is none.
-    group: String,
-    looks: Option<Looks>,
+    /// The parent of the task cgroups; empty if there is none.
+    parent_cgroup: String,
+    monitor: Option<ProbeHandle>,
     fabric_is_down: bool,
-    /// So many places must keep their index.
+    /// The number of leading slots that must keep their index.
     pinned: usize,
 }
 
-/// What follows from news.
+/// The consequences of an inventory change.
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
-    /// Facts for the core.
-    pub(crate) inputs: Vec<Input>,
-    /// The node offers something else now.
-    pub(crate) offer_changed: bool,
+pub(crate) struct InventoryOutcome {
+    /// Inputs for the agent core.
+    pub(crate) inputs: Vec<AgentInput>,
+    /// Whether the node's advertised GPUs changed.
+    pub(crate) advertised_changed: bool,
 }
 
-impl Gpus {
-    /// What was known before, from the node's directory.
-    pub(crate) fn open(layout: &Layout) -> Self {
-        let file = layout.gpus();
-        let offer = remembered(&file);
+impl GpuInventory {
+    /// Restores the saved inventory from the data directory.
+    pub(crate) fn open(layout: &DataLayout) -> Self {
+        let file = layout.gpus_file();
+        let advertised = load_advertised(&file);
         Self {
-            gpus: vec![Gpu::default(); offer.len()],
-            is_remembered: !offer.is_empty(),
-            offer,
+            slots: vec![GpuSlot::default(); advertised.len()],
+            was_restored: !advertised.is_empty(),
+            advertised,
             driver: None,
-            probes: 0,
+            probes_started: 0,
             probe_pid: None,
-            leftovers: 0,
-            ended: BTreeSet::new(),
-            found: BTreeMap::new(),
-            heard: BTreeSet::new(),
-            silent: BTreeMap::new(),
+            leftovers_killed: 0,
+            killed: BTreeSet::new(),
+            identified: BTreeMap::new(),
+            accounted_for: BTreeSet::new(),
+            unidentified: BTreeMap::new(),
             paths: None,
-            known_paths: BTreeMap::new(),
-            let_go: BTreeSet::new(),
+            last_paths: BTreeMap::new(),
+            released: BTreeSet::new(),
             file,
-            tasks_dir: layout.tasks(),
-            group: String::new(),
-            looks: None,
+            tasks_dir: layout.tasks_dir(),
+            parent_cgroup: String::new(),
+            monitor: None,
             fabric_is_down: false,
             pinned: 0,
         }
     }
 
-    /// The name of the control group that has the tasks' groups, as `/proc/PID/cgroup` says it.
-    pub(crate) fn set_group(&mut self, group: String) {
-        self.group = group;
+    /// Sets the parent of the task cgroups, named as in `/proc/PID/cgroup`.
+    pub(crate) fn set_parent_cgroup(&mut self, parent_cgroup: String) {
+        self.parent_cgroup = parent_cgroup;
     }
 
-    pub(crate) fn watched(&mut self, looks: Looks) {
-        self.looks = Some(looks);
+    pub(crate) fn set_monitor(&mut self, monitor: ProbeHandle) {
+        self.monitor = Some(monitor);
     }
 
-    pub(crate) fn look(&self, number: u64) {
-        if let Some(looks) = &self.looks {
-            looks.ask(number);
+    pub(crate) fn request_poll(&self, poll: u64) {
+        if let Some(monitor) = &self.monitor {
+            monitor.request_poll(poll);
         }
     }
 
-    /// True once everything that the driver lists is known.
-    pub(crate) fn complete(&self) -> bool {
-        self.all_heard() && (self.found.len() < 2 || self.paths.is_some())
+    /// Whether all listed GPUs and the paths between them are known.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_fully_enumerated() && (self.identified.len() < 2 || self.paths.is_some())
     }
 
-    /// True once the offer is worth telling. A new one is there before the links between its GPUs are.
+    /// Whether the inventory is ready to be registered. A new inventory must wait for its topology, which arrives after
+    /// the GPUs.
     pub(crate) fn is_known(&self) -> bool {
-        self.is_remembered || self.complete()
+        self.was_restored || self.is_complete()
     }
 
-    /// Every GPU that the driver lists was found, or is known to give no answer.
-    fn all_heard(&self) -> bool {
+    /// Whether every GPU that the driver lists is accounted for.
+    fn is_fully_enumerated(&self) -> bool {
         let listed = self.driver.as_ref().map(|driver| usize::from(driver.gpus));
-        listed.is_some_and(|listed| self.heard.len() >= listed)
+        listed.is_some_and(|listed| self.accounted_for.len() >= listed)
     }
 
-    pub(crate) fn on_news(&mut self, news: News) -> Outcome {
-        let mut outcome = Outcome::default();
-        match news {
-            News::Started {
+    pub(crate) fn on_update(&mut self, update: ProbeUpdate) -> InventoryOutcome {
+        let mut outcome = InventoryOutcome::default();
+        match update {
+            ProbeUpdate::Started {
                 pid,
                 restarts,
                 without,
             } => {
-                self.probes = restarts + 1;
+                self.probes_started = restarts + 1;
                 self.probe_pid = Some(pid);
-                self.let_go(&without, &mut outcome);
+                self.on_probe_started(&without, &mut outcome);
             }
-            News::Driver(driver) => {
+            ProbeUpdate::Driver(driver) => {
                 let (check, fault) = (0, None);
-                outcome.inputs.push(Input::Driver { check, fault });
+                outcome
+                    .inputs
+                    .push(AgentInput::DriverChecked { check, fault });
                 self.driver = Some(driver);
-                self.make_offer(&mut outcome);
+                self.rebuild_advertised(&mut outcome);
             }
-            News::Gpu(identity) => self.on_found(identity, &mut outcome),
-            News::Paths(paths) => {
+            ProbeUpdate::Gpu(identity) => self.on_identified(identity, &mut outcome),
+            ProbeUpdate::Paths(paths) => {
                 self.on_paths(paths);
-                self.make_offer(&mut outcome);
+                self.rebuild_advertised(&mut outcome);
             }
-            News::Reading { look, reading } => self.on_reading(look, *reading, &mut outcome),
-            News::Xid(xid) => self.on_xid(&xid, &mut outcome),
-            News::Hanging(calls) => {
+            ProbeUpdate::Reading { poll, reading } => self.on_reading(poll, *reading, &mut outcome),
+            ProbeUpdate::Xid(xid) => self.on_xid(&xid, &mut outcome),
+            ProbeUpdate::Hanging(calls) => {
                 for call in calls {
-                    // Calls that name no GPU keep those from being found that are not yet.
+                    // A hung call that concerns no single GPU only holds up the discovery of the remaining ones.
                     let Some(index) = call.index else { continue };
-                    self.on_silent(index, GpuCondition::Unresponsive);
-                    for at in self.places(index) {
-                        self.unresponsive(at, &call.call, None, &mut outcome);
+                    self.on_unidentified(index, GpuCondition::Unresponsive);
+                    for slot in self.slots_for(index) {
+                        self.mark_unresponsive(slot, &call.call, None, &mut outcome);
                     }
                 }
-                self.make_offer(&mut outcome);
+                self.rebuild_advertised(&mut outcome);
             }
-            News::AwaitsDriver => self.await_driver(&mut outcome),
-            News::Silent { why } => {
+            ProbeUpdate::AwaitsDriver => self.await_driver(&mut outcome),
+            ProbeUpdate::Silent { reason } => {
                 self.probe_pid = None;
-                for at in 0..self.gpus.len() {
-                    let words = format!("does not answer: {why}");
-                    self.unresponsive(at, &why, Some(words), &mut outcome);
+                for slot in 0..self.slots.len() {
+                    let message = format!("does not answer: {reason}");
+                    self.mark_unresponsive(slot, &reason, Some(message), &mut outcome);
                 }
             }
         }
@@ -203,181 +205,190 @@ impl Gpus {
     }
 
     /// A driver upgrade is no fault of the GPUs: they count as occupied, and return without a quarantine.
-    fn await_driver(&mut self, outcome: &mut Outcome) {
+    fn await_driver(&mut self, outcome: &mut InventoryOutcome) {
         self.probe_pid = None;
-        let why = Some("waits for the GPU Operator's driver".to_owned());
-        for (gpu, known) in (0..).zip(&mut self.gpus) {
-            (known.condition, known.reading) = (GpuCondition::Unknown, None);
-            let fact = GpuFact {
-                // The refusal answers every look until the next reading.
-                look: u64::MAX,
+        let reason = Some("waits for the GPU Operator's driver".to_owned());
+        for (gpu, slot) in (0..).zip(&mut self.slots) {
+            (slot.condition, slot.reading) = (GpuCondition::Unknown, None);
+            let fact = GpuObservation {
+                // The refusal answers every poll until the next reading.
+                poll: u64::MAX,
                 condition: GpuCondition::Answering,
-                refusal: why.clone(),
+                unusable_reason: reason.clone(),
                 digest: Some(Box::new(GpuDigest {
                     at_ms: crate::clock::wall_ms(),
-                    occupied: why.clone(),
+                    occupied: reason.clone(),
                     ..GpuDigest::default()
                 })),
-                ..GpuFact::default()
+                ..GpuObservation::default()
             };
-            outcome.inputs.push(Input::Gpu { gpu, fact });
+            outcome.inputs.push(AgentInput::GpuObserved {
+                gpu,
+                observation: fact,
+            });
         }
     }
 
-    /// The driver does not say which MIG instance an error is about, so it counts for all of the GPU.
-    fn on_xid(&mut self, xid: &GpuXid, outcome: &mut Outcome) {
-        for at in self.places(xid.index) {
-            let gpu = &mut self.gpus[at];
-            tracing::warn!(gpu = at, xid = xid.xid, "the driver announced an error");
+    /// The driver does not say which MIG instance an XID concerns, so it counts against all of the GPU's instances.
+    fn on_xid(&mut self, xid: &GpuXid, outcome: &mut InventoryOutcome) {
+        for slot in self.slots_for(xid.index) {
+            let gpu = &mut self.slots[slot];
+            tracing::warn!(gpu = slot, xid = xid.xid, "the driver announced an error");
             gpu.last_xid = Some(xid.xid);
             if gpu.xids.len() < MAX_XIDS || gpu.xids.contains_key(&xid.xid) {
                 *gpu.xids.entry(xid.xid).or_default() += 1;
             }
-            outcome.inputs.push(Input::Xid {
-                gpu: u16::try_from(at).unwrap_or(u16::MAX),
+            outcome.inputs.push(AgentInput::Xid {
+                gpu: u16::try_from(slot).unwrap_or(u16::MAX),
                 xid: u32::try_from(xid.xid).unwrap_or(u32::MAX),
                 at_ms: xid.at_ms,
             });
         }
     }
 
-    /// Tasks hold GPUs up to this index, so places below it stay. Others that a new partitioning has emptied can go now.
-    pub(crate) fn pin(&mut self, pinned: usize) -> Outcome {
-        let mut outcome = Outcome::default();
+    /// Pins the first `pinned` slots, because tasks hold GPUs among them. Later slots that repartitioning has emptied
+    /// are removed.
+    pub(crate) fn set_pinned(&mut self, pinned: usize) -> InventoryOutcome {
+        let mut outcome = InventoryOutcome::default();
         if std::mem::replace(&mut self.pinned, pinned) > pinned
             && self.repartitioned().next().is_some()
         {
-            self.make_offer(&mut outcome);
+            self.rebuild_advertised(&mut outcome);
         }
         outcome
     }
 
-    /// Places that can go, because the operator has partitioned their GPUs anew.
+    /// Unpinned slots that no longer exist because the operator has repartitioned their GPUs.
     fn repartitioned(&self) -> impl DoubleEndedIterator<Item = usize> {
-        let is_certain = self.all_heard() && self.silent.is_empty();
-        (self.pinned..self.offer.len()).filter(move |at| {
-            is_certain && roster::is_repartitioned(&self.offer[*at], self.found.values())
+        let is_certain = self.is_fully_enumerated() && self.unidentified.is_empty();
+        (self.pinned..self.advertised.len()).filter(move |slot| {
+            is_certain
+                && roster::is_repartitioned(&self.advertised[*slot], self.identified.values())
         })
     }
 
-    /// A new probe finds everything anew, but for GPUs that are to be reset: it does not touch them, and what is known of them
-    /// stays.
-    fn let_go(&mut self, without: &[u16], outcome: &mut Outcome) {
-        self.found.retain(|index, _| without.contains(index));
-        self.heard = without.iter().copied().collect();
-        self.silent.retain(|index, _| without.contains(index));
-        self.let_go = self.heard.clone();
+    /// Resets discovery for a new probe. The probe does not touch the GPUs in `without`, which await a reset, so their
+    /// data is kept.
+    fn on_probe_started(&mut self, without: &[u16], outcome: &mut InventoryOutcome) {
+        self.identified.retain(|index, _| without.contains(index));
+        self.accounted_for = without.iter().copied().collect();
+        self.unidentified.retain(|index, _| without.contains(index));
+        self.released = self.accounted_for.clone();
         self.paths = None;
         for index in without {
-            for at in self.places(*index) {
-                let why = "the probe has let go of it, so that it can be reset";
-                self.set(at, GpuCondition::ResetRequired, why, None, outcome);
+            for slot in self.slots_for(*index) {
+                let reason = "the probe has let go of it, so that it can be reset";
+                self.set_condition(slot, GpuCondition::ResetRequired, reason, None, outcome);
             }
         }
     }
 
-    /// The probe tells nothing of GPUs that it has let go of.
+    /// Stores the topology, adding the last known paths of released GPUs, which the probe does not report.
     fn on_paths(&mut self, mut paths: Vec<GpuPath>) {
         let ends = |path: &GpuPath| (path.a, path.b);
-        self.known_paths
+        self.last_paths
             .extend(paths.iter().map(|path| (ends(path), *path)));
-        let is_kept =
-            |path: &&GpuPath| [path.a, path.b].iter().any(|end| self.let_go.contains(end));
-        paths.extend(self.known_paths.values().filter(is_kept));
+        let touches_released = |path: &&GpuPath| {
+            [path.a, path.b]
+                .iter()
+                .any(|end| self.released.contains(end))
+        };
+        paths.extend(self.last_paths.values().filter(touches_released));
         self.paths = Some(paths);
     }
 
-    /// Told again for as long as the driver lists it.
-    pub(crate) fn on_leftover_ended(&mut self, pid: u32, start_ticks: u64) {
-        if self.ended.insert((start_ticks, pid)) {
-            self.leftovers += 1;
+    /// Counts a killed process once, although it is reported for as long as the driver lists it.
+    pub(crate) fn on_leftover_killed(&mut self, pid: u32, start_ticks: u64) {
+        if self.killed.insert((start_ticks, pid)) {
+            self.leftovers_killed += 1;
         }
-        while self.ended.len() > LEFTOVERS {
-            self.ended.pop_first();
+        while self.killed.len() > MAX_TRACKED_LEFTOVERS {
+            self.killed.pop_first();
         }
     }
 
-    /// CUDA's numbers of the GPUs in the order of the PCI bus, by place. `None` unless all of them answer: CUDA does not count one
-    /// that is broken, and counts the parts of one that MIG divides.
-    pub(crate) fn cuda_numbers(&self) -> Option<Vec<String>> {
+    /// Each slot's CUDA device ordinal, in PCI bus order. `None` unless all GPUs respond and none uses MIG: CUDA skips
+    /// broken GPUs, and counts MIG instances.
+    pub(crate) fn cuda_ordinals(&self) -> Option<Vec<String>> {
         if self.is_amd() {
-            let number = |gpu: &Gpu| Some(gpu.identity.as_ref()?.rocm_index?.to_string());
+            let ordinal = |gpu: &GpuSlot| Some(gpu.identity.as_ref()?.rocm_index?.to_string());
             return Some(
-                self.gpus
+                self.slots
                     .iter()
-                    .map(|gpu| number(gpu).unwrap_or_default())
+                    .map(|gpu| ordinal(gpu).unwrap_or_default())
                     .collect(),
             );
         }
-        let certain = self.all_heard()
-            && self.silent.is_empty()
-            && self.let_go.is_empty()
-            && self.found.values().all(|gpu| gpu.mig != Some(true))
-            // One that has just told its name answers, also before its first reading.
-            && (self.gpus.iter()).all(|gpu| gpu.condition <= GpuCondition::Answering);
-        let number = |known: &GpuInfo| {
-            let found = self.found.values().find(|gpu| gpu.uuid == known.uuid)?;
+        let certain = self.is_fully_enumerated()
+            && self.unidentified.is_empty()
+            && self.released.is_empty()
+            && self.identified.values().all(|gpu| gpu.mig != Some(true))
+            // A newly identified GPU counts as responding, even before its first reading.
+            && (self.slots.iter()).all(|gpu| gpu.condition <= GpuCondition::Answering);
+        let ordinal = |info: &GpuInfo| {
+            let found = self.identified.values().find(|gpu| gpu.uuid == info.uuid)?;
             Some(found.index.to_string())
         };
-        let numbers = self.offer.iter().map(number);
-        certain.then(|| numbers.collect()).flatten()
+        let ordinals = self.advertised.iter().map(ordinal);
+        certain.then(|| ordinals.collect()).flatten()
     }
 
     pub(crate) fn is_amd(&self) -> bool {
-        let mut identities = self.gpus.iter().filter_map(|gpu| gpu.identity.as_ref());
+        let mut identities = self.slots.iter().filter_map(|gpu| gpu.identity.as_ref());
         identities.any(|identity| identity.rocm_index.is_some())
     }
 
-    /// Where the GPU with this number of the driver is in the offer: once, or once for each MIG instance.
-    fn places(&self, index: u16) -> Vec<usize> {
-        let Some(found) = self.found.get(&index) else {
+    /// The slots of the GPU with this driver index: one, or one per MIG instance.
+    fn slots_for(&self, index: u16) -> Vec<usize> {
+        let Some(found) = self.identified.get(&index) else {
             return Vec::new();
         };
-        let place = |uuid: &String| self.offer.iter().position(|known| known.uuid == *uuid);
+        let slot_of = |uuid: &String| self.advertised.iter().position(|info| info.uuid == *uuid);
         match found.instances.as_slice() {
-            [] => Vec::from_iter(place(&found.uuid)),
+            [] => Vec::from_iter(slot_of(&found.uuid)),
             instances => instances
                 .iter()
-                .filter_map(|own| place(&own.uuid))
+                .filter_map(|instance| slot_of(&instance.uuid))
                 .collect(),
         }
     }
 
-    fn on_found(&mut self, identity: GpuIdentity, outcome: &mut Outcome) {
+    fn on_identified(&mut self, identity: GpuIdentity, outcome: &mut InventoryOutcome) {
         let index = identity.index;
-        self.found.insert(index, identity);
-        self.heard.insert(index);
-        self.silent.remove(&index);
-        self.make_offer(outcome);
+        self.identified.insert(index, identity);
+        self.accounted_for.insert(index);
+        self.unidentified.remove(&index);
+        self.rebuild_advertised(outcome);
     }
 
-    /// The driver lists a GPU that does not tell its name.
-    fn on_silent(&mut self, index: u16, condition: GpuCondition) {
-        if !self.found.contains_key(&index) {
-            self.heard.insert(index);
-            self.silent.insert(index, condition);
+    /// Records a GPU that the driver lists but whose UUID cannot be read.
+    fn on_unidentified(&mut self, index: u16, condition: GpuCondition) {
+        if !self.identified.contains_key(&index) {
+            self.accounted_for.insert(index);
+            self.unidentified.insert(index, condition);
         }
     }
 
-    /// GPUs that are offered and were not found, once all that are listed are heard of. If each of those was found, the others
-    /// are gone. If not, the missing ones are those that do not tell their names; which is which shows only if they are as many.
-    fn miss(&mut self, found: &[GpuIdentity], outcome: &mut Outcome) {
+    /// Sets the condition of advertised GPUs that discovery did not find. If every listed GPU was identified, they are
+    /// lost. Otherwise they are the unidentified ones, which can be matched up only if the counts are equal.
+    fn mark_missing(&mut self, found: &[GpuIdentity], outcome: &mut InventoryOutcome) {
         let is_found = |info: &GpuInfo| found.iter().any(|found| found.uuid == info.uuid);
-        let missing = self.offer.iter().enumerate();
+        let missing = self.advertised.iter().enumerate();
         let missing: Vec<usize> = missing
             .filter(|(_, info)| !is_found(info))
-            .map(|(at, _)| at)
+            .map(|(slot, _)| slot)
             .collect();
-        let silent: Vec<GpuCondition> = self.silent.values().copied().collect();
-        for (number, at) in missing.iter().enumerate() {
-            if silent.is_empty() && roster::is_repartitioned(&self.offer[*at], self.found.values())
+        let unidentified: Vec<GpuCondition> = self.unidentified.values().copied().collect();
+        for (position, slot) in missing.iter().enumerate() {
+            if unidentified.is_empty()
+                && roster::is_repartitioned(&self.advertised[*slot], self.identified.values())
             {
-                self.retire(*at, outcome);
+                self.mark_repartitioned(*slot, outcome);
                 continue;
             }
-            let (condition, why) = match silent.get(number) {
-                _ if silent.is_empty() => (GpuCondition::Lost, "the driver does not list it"),
-                Some(condition) if silent.len() == missing.len() => {
+            let (condition, reason) = match unidentified.get(position) {
+                _ if unidentified.is_empty() => (GpuCondition::Lost, "the driver does not list it"),
+                Some(condition) if unidentified.len() == missing.len() => {
                     (*condition, "the driver lists it and cannot open it")
                 }
                 _ => (
@@ -386,127 +397,138 @@ impl Gpus {
                 ),
             };
             if condition == GpuCondition::Unresponsive {
-                self.unresponsive(*at, why, None, outcome);
+                self.mark_unresponsive(*slot, reason, None, outcome);
             } else if self
-                .gpus
-                .get(*at)
+                .slots
+                .get(*slot)
                 .is_some_and(|gpu| gpu.condition != condition)
             {
-                self.set(*at, condition, why, None, outcome);
+                self.set_condition(*slot, condition, reason, None, outcome);
             }
         }
     }
 
-    /// A place that a new partitioning has emptied, and that must stay for now. That is no fault.
-    fn retire(&mut self, at: usize, outcome: &mut Outcome) {
+    /// Makes a slot unusable that repartitioning has emptied but that is still pinned. This is not a fault.
+    fn mark_repartitioned(&mut self, slot: usize, outcome: &mut InventoryOutcome) {
         let reading = GpuReading {
             condition: GpuCondition::Answering,
             at_ms: crate::clock::wall_ms(),
             ..GpuReading::default()
         };
-        self.gpus[at].reading = None;
-        let fact = GpuFact {
+        self.slots[slot].reading = None;
+        let fact = GpuObservation {
             condition: reading.condition,
-            refusal: Some("no longer exists, since its GPU was repartitioned".to_owned()),
+            unusable_reason: Some("no longer exists, since its GPU was repartitioned".to_owned()),
             digest: Some(Box::new(digest(&reading, None))),
-            ..GpuFact::default()
+            ..GpuObservation::default()
         };
-        let gpu = u16::try_from(at).unwrap_or(u16::MAX);
-        outcome.inputs.push(Input::Gpu { gpu, fact });
+        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
+        outcome.inputs.push(AgentInput::GpuObserved {
+            gpu,
+            observation: fact,
+        });
     }
 
-    /// Once all are heard of, so that their order is the driver's.
-    fn make_offer(&mut self, outcome: &mut Outcome) {
-        if !self.all_heard() {
+    /// Rebuilds the advertised GPUs. Waits until all are accounted for, so that they follow the driver's order.
+    fn rebuild_advertised(&mut self, outcome: &mut InventoryOutcome) {
+        if !self.is_fully_enumerated() {
             return;
         }
-        let gone = Vec::from_iter(self.repartitioned().rev());
-        for at in &gone {
-            self.offer.remove(*at);
-            self.gpus.remove(*at);
+        let removed = Vec::from_iter(self.repartitioned().rev());
+        for slot in &removed {
+            self.advertised.remove(*slot);
+            self.slots.remove(*slot);
         }
-        // The core forgets what it knows of the places that have moved.
-        let count = gone.last().and_then(|first| u16::try_from(*first).ok());
+        // Shrink the count first, so that the core forgets the slots that have moved.
+        let count = removed.last().and_then(|first| u16::try_from(*first).ok());
         outcome
             .inputs
-            .extend(count.map(|count| Input::Gpus { count }));
-        let found = Vec::from_iter(self.found.values().flat_map(GpuIdentity::devices));
-        let silent: Vec<u16> = self.silent.keys().copied().collect();
-        let offer = roster::offer(&self.offer, &found, &silent, self.paths.as_deref());
-        let changed = offer != self.offer || !gone.is_empty();
-        let longer = offer.len() > self.offer.len() || !gone.is_empty();
-        self.gpus.resize_with(offer.len(), Gpu::default);
-        self.offer = offer;
-        for (gpu, known) in self.gpus.iter_mut().zip(&self.offer) {
-            if let Some(identity) = found.iter().find(|found| found.uuid == known.uuid) {
+            .extend(count.map(|count| AgentInput::GpuCount { count }));
+        let found = Vec::from_iter(self.identified.values().flat_map(GpuIdentity::devices));
+        let unidentified: Vec<u16> = self.unidentified.keys().copied().collect();
+        let advertised = roster::build_roster(
+            &self.advertised,
+            &found,
+            &unidentified,
+            self.paths.as_deref(),
+        );
+        let changed = advertised != self.advertised || !removed.is_empty();
+        let count_changed = advertised.len() > self.advertised.len() || !removed.is_empty();
+        self.slots.resize_with(advertised.len(), GpuSlot::default);
+        self.advertised = advertised;
+        for (gpu, info) in self.slots.iter_mut().zip(&self.advertised) {
+            if let Some(identity) = found.iter().find(|found| found.uuid == info.uuid) {
                 gpu.identity = Some(identity.clone());
             }
         }
-        if longer {
-            outcome.inputs.push(self.count());
+        if count_changed {
+            outcome.inputs.push(self.count_input());
         }
-        self.miss(&found, outcome);
+        self.mark_missing(&found, outcome);
         if !changed {
             return;
         }
-        if let Err(error) = remember(&self.file, &self.offer) {
+        if let Err(error) = save_advertised(&self.file, &self.advertised) {
             tracing::error!(%error, file = %self.file.display(), "cannot save the GPU indices");
         }
-        outcome.offer_changed = true;
+        outcome.advertised_changed = true;
     }
 
     /// The multi-node NVLink domain of the first GPU that reports one.
     pub(crate) fn nvlink_domain(&self) -> Option<&String> {
-        (self.gpus.iter()).find_map(|gpu| gpu.reading.as_ref()?.nvlink_domain.as_ref())
+        (self.slots.iter()).find_map(|gpu| gpu.reading.as_ref()?.nvlink_domain.as_ref())
     }
 
-    /// How many there are, for the core.
-    pub(crate) fn count(&self) -> Input {
-        let count = u16::try_from(self.offer.len()).unwrap_or(u16::MAX);
-        Input::Gpus { count }
+    /// The input that gives the core the number of GPUs.
+    pub(crate) fn count_input(&self) -> AgentInput {
+        let count = u16::try_from(self.advertised.len()).unwrap_or(u16::MAX);
+        AgentInput::GpuCount { count }
     }
 
-    fn on_reading(&mut self, look: u64, reading: GpuReading, outcome: &mut Outcome) {
-        let places = self.places(reading.index);
-        let Some(first) = places.first() else {
-            let before = self.silent.get(&reading.index).copied();
+    fn on_reading(&mut self, poll: u64, reading: GpuReading, outcome: &mut InventoryOutcome) {
+        let slots = self.slots_for(reading.index);
+        let Some(first) = slots.first() else {
+            let before = self.unidentified.get(&reading.index).copied();
             if before != Some(reading.condition) {
-                self.on_silent(reading.index, reading.condition);
-                self.make_offer(outcome);
+                self.on_unidentified(reading.index, reading.condition);
+                self.rebuild_advertised(outcome);
             }
             return;
         };
-        if self.found[&reading.index].instances.is_empty() {
-            return self.take_reading(*first, look, reading, outcome);
+        if self.identified[&reading.index].instances.is_empty() {
+            return self.apply_reading(*first, poll, reading, outcome);
         }
-        for at in places {
-            if let Some(own) = reading.of_instance(&self.offer[at].uuid) {
-                self.take_reading(at, look, own, outcome);
+        for slot in slots {
+            if let Some(instance) = reading.for_instance(&self.advertised[slot].uuid) {
+                self.apply_reading(slot, poll, instance, outcome);
             }
         }
     }
 
-    fn take_reading(
+    fn apply_reading(
         &mut self,
-        at: usize,
-        look: u64,
+        slot: usize,
+        poll: u64,
         mut reading: GpuReading,
-        outcome: &mut Outcome,
+        outcome: &mut InventoryOutcome,
     ) {
         for process in reading.processes.iter_mut().flatten() {
-            // A process can change its environment's words, but not leave the group.
-            let confined = process.cgroup.as_deref().filter(|_| !self.group.is_empty());
-            process.task = confined
-                .and_then(|cgroup| tree::task_of(&self.group, cgroup))
-                .or_else(|| self.task_of(process.task_dir.as_deref()?));
+            // Prefer the cgroup: a process can change its environment, but cannot leave its cgroup.
+            let cgroup = process
+                .cgroup
+                .as_deref()
+                .filter(|_| !self.parent_cgroup.is_empty());
+            process.task = cgroup
+                .and_then(|cgroup| tree::task_for_cgroup(&self.parent_cgroup, cgroup))
+                .or_else(|| self.task_for_dir(process.task_dir.as_deref()?));
         }
-        let links = self.links_expected(at, &reading);
-        let found = self.found.get(&reading.index);
+        let links = self.expected_nvlinks(slot, &reading);
+        let found = self.identified.get(&reading.index);
         let shares_memory = found.is_some_and(|found| found.shares_memory);
-        let fact = GpuFact {
-            look,
+        let fact = GpuObservation {
+            poll,
             condition: reading.condition,
-            refusal: refusal(&reading).map(str::to_owned),
+            unusable_reason: unusable_reason(&reading).map(str::to_owned),
             used_bytes: (reading.memory.filter(|_| !shares_memory)).map(|memory| memory.used_bytes),
             processes: (reading.processes.as_ref())
                 .map(|processes| processes.iter().map(process_fact).collect())
@@ -514,119 +536,138 @@ impl Gpus {
             digest: Some(Box::new(GpuDigest {
                 nvlinks: links.map(u64::from),
                 nvlinks_up: links.and(reading.nvlink).map(|links| links.up.into()),
-                ..digest(&reading, self.gpus.get(at))
+                ..digest(&reading, self.slots.get(slot))
             })),
             energy_mj: reading.energy_mj,
-            codes_video: reading.encoder_util_pct.max(reading.decoder_util_pct) > Some(0),
+            is_coding_video: reading.encoder_util_pct.max(reading.decoder_util_pct) > Some(0),
         };
         let condition = reading.condition;
-        self.tell_change(at, condition, "by its last reading");
-        if let Some(gpu) = self.gpus.get_mut(at) {
+        self.log_condition_change(slot, condition, "by its last reading");
+        if let Some(gpu) = self.slots.get_mut(slot) {
             gpu.condition = condition;
             gpu.read_at = Some(Instant::now());
-            gpu.look = look;
+            gpu.poll = poll;
             gpu.recovery_action = reading.recovery_action;
             gpu.reading = Some(reading);
         }
-        let gpu = u16::try_from(at).unwrap_or(u16::MAX);
-        outcome.inputs.push(Input::Gpu { gpu, fact });
-        let mut readings = self.gpus.iter().filter_map(|gpu| gpu.reading.as_ref());
+        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
+        outcome.inputs.push(AgentInput::GpuObserved {
+            gpu,
+            observation: fact,
+        });
+        let mut readings = self.slots.iter().filter_map(|gpu| gpu.reading.as_ref());
         let is_down = readings.any(|reading| reading.fabric_up == Some(false));
         if std::mem::replace(&mut self.fabric_is_down, is_down) != is_down {
-            let fitness = if is_down {
+            let health = if is_down {
                 Err(FABRIC_DOWN.to_owned())
             } else {
                 Ok(())
             };
-            outcome.inputs.push(Input::Fabric(fitness));
+            outcome.inputs.push(AgentInput::Fabric(health));
         }
     }
 
-    /// How many NVLinks of a GPU should be up: as many as were, or as a GPU of its model on this node has. Links that lead
-    /// nowhere are listed, too, and always down: those of cards without a bridge or with fewer bridges than links, and those of a
-    /// GPU that MIG has partitioned, at both ends.
-    fn links_expected(&mut self, at: usize, reading: &GpuReading) -> Option<u32> {
+    /// How many of a GPU's NVLinks should be up: its own peak, or as many as another GPU of the same model on this node
+    /// has up.
+    ///
+    /// The driver's link count is no guide, because it includes unconnected links, which are always down: those of
+    /// cards with too few bridges or none, and both ends of links to a MIG-partitioned GPU.
+    fn expected_nvlinks(&mut self, slot: usize, reading: &GpuReading) -> Option<u32> {
         let up = reading.nvlink?.up;
         let is_partitioned =
             |reading: &GpuReading| reading.mig.as_ref().is_some_and(|mig| mig.enabled);
-        let mut others = self.gpus.iter().filter_map(|gpu| gpu.reading.as_ref());
+        let mut others = self.slots.iter().filter_map(|gpu| gpu.reading.as_ref());
         if is_partitioned(reading) || others.any(is_partitioned) {
-            self.gpus.iter_mut().for_each(|gpu| gpu.most_links = 0);
+            self.slots.iter_mut().for_each(|gpu| gpu.peak_links = 0);
         }
-        let model = |gpu: &Gpu| gpu.identity.as_ref().map(|identity| identity.name.clone());
-        let gpu = self.gpus.get_mut(at)?;
-        gpu.most_links = gpu.most_links.max(up);
-        let (most, own) = (gpu.most_links, model(gpu));
-        if most == 0 {
+        let model = |gpu: &GpuSlot| gpu.identity.as_ref().map(|identity| identity.name.clone());
+        let gpu = self.slots.get_mut(slot)?;
+        gpu.peak_links = gpu.peak_links.max(up);
+        let (peak, this_model) = (gpu.peak_links, model(gpu));
+        if peak == 0 {
             return None;
         }
-        let alike = self.gpus.iter().filter(|gpu| model(gpu) == own);
-        let theirs = alike.filter_map(|gpu| Some(gpu.reading.as_ref()?.nvlink?.up));
-        theirs.chain([most]).max()
+        let same_model = self.slots.iter().filter(|gpu| model(gpu) == this_model);
+        let peer_links = same_model.filter_map(|gpu| Some(gpu.reading.as_ref()?.nvlink?.up));
+        peer_links.chain([peak]).max()
     }
 
-    fn unresponsive(&mut self, at: usize, why: &str, words: Option<String>, outcome: &mut Outcome) {
-        let fresh = self
-            .gpus
-            .get(at)
+    fn mark_unresponsive(
+        &mut self,
+        slot: usize,
+        reason: &str,
+        message: Option<String>,
+        outcome: &mut InventoryOutcome,
+    ) {
+        let is_new = self
+            .slots
+            .get(slot)
             .is_some_and(|gpu| gpu.condition != GpuCondition::Unresponsive);
-        if fresh {
-            self.set(at, GpuCondition::Unresponsive, why, words, outcome);
-            if let Some(gpu) = self.gpus.get_mut(at) {
+        if is_new {
+            self.set_condition(slot, GpuCondition::Unresponsive, reason, message, outcome);
+            if let Some(gpu) = self.slots.get_mut(slot) {
                 gpu.hangs += 1;
             }
         }
     }
 
-    /// Without a reading: what was read before says nothing any more, but for why the GPU waits for its reset. `words` go to the leader.
-    fn set(
+    /// Sets a slot's condition and discards its stale reading, except for the recovery action while a reset is pending.
+    /// `message` goes to the leader.
+    fn set_condition(
         &mut self,
-        at: usize,
+        slot: usize,
         condition: GpuCondition,
-        why: &str,
-        words: Option<String>,
-        outcome: &mut Outcome,
+        reason: &str,
+        message: Option<String>,
+        outcome: &mut InventoryOutcome,
     ) {
-        self.tell_change(at, condition, why);
-        let Some(gpu) = self.gpus.get_mut(at) else {
+        self.log_condition_change(slot, condition, reason);
+        let Some(gpu) = self.slots.get_mut(slot) else {
             return;
         };
         gpu.condition = condition;
         gpu.reading = None;
-        let waits = condition == GpuCondition::ResetRequired;
-        let fact = GpuFact {
-            look: gpu.look,
+        let awaits_reset = condition == GpuCondition::ResetRequired;
+        let fact = GpuObservation {
+            poll: gpu.poll,
             condition,
             digest: Some(Box::new(GpuDigest {
                 condition,
-                recovery_action: gpu.recovery_action.filter(|_| waits),
-                occupied: words,
+                recovery_action: gpu.recovery_action.filter(|_| awaits_reset),
+                occupied: message,
                 ..GpuDigest::default()
             })),
-            ..GpuFact::default()
+            ..GpuObservation::default()
         };
-        let gpu = u16::try_from(at).unwrap_or(u16::MAX);
-        outcome.inputs.push(Input::Gpu { gpu, fact });
+        let gpu = u16::try_from(slot).unwrap_or(u16::MAX);
+        outcome.inputs.push(AgentInput::GpuObserved {
+            gpu,
+            observation: fact,
+        });
     }
 
-    fn tell_change(&self, at: usize, now: GpuCondition, why: &str) {
-        let Some(gpu) = self.gpus.get(at).filter(|gpu| gpu.condition != now) else {
+    fn log_condition_change(&self, slot: usize, condition: GpuCondition, reason: &str) {
+        let Some(gpu) = self
+            .slots
+            .get(slot)
+            .filter(|gpu| gpu.condition != condition)
+        else {
             return;
         };
-        let uuid = self.offer.get(at).map(|info| info.uuid.as_str());
-        match now {
-            GpuCondition::Answering => tracing::info!(gpu = at, uuid, "the GPU answers"),
+        let uuid = self.advertised.get(slot).map(|info| info.uuid.as_str());
+        match condition {
+            GpuCondition::Answering => tracing::info!(gpu = slot, uuid, "the GPU answers"),
             GpuCondition::Unknown
             | GpuCondition::Unresponsive
             | GpuCondition::Lost
             | GpuCondition::ResetRequired => {
-                tracing::warn!(gpu = at, uuid, was = ?gpu.condition, now = ?now, why, "the GPU cannot be used");
+                tracing::warn!(gpu = slot, uuid, was = ?gpu.condition, now = ?condition, why = reason, "the GPU cannot be used");
             }
         }
     }
 
-    /// The task whose directory that is.
-    fn task_of(&self, dir: &str) -> Option<TaskKey> {
+    /// The task whose directory is or contains `dir`.
+    fn task_for_dir(&self, dir: &str) -> Option<TaskKey> {
         let relative = Path::new(dir).strip_prefix(&self.tasks_dir).ok()?;
         let mut parts = relative.iter().map(|part| part.to_str());
         Some(TaskKey {
@@ -637,8 +678,8 @@ impl Gpus {
     }
 }
 
-/// Why no process could use a GPU, by its settings.
-fn refusal(reading: &GpuReading) -> Option<&'static str> {
+/// Why the GPU's settings prevent any process from using it, if they do.
+fn unusable_reason(reading: &GpuReading) -> Option<&'static str> {
     match &reading.mig {
         _ if reading.is_prohibited => Some("has the compute mode PROHIBITED"),
         Some(mig) if mig.enabled && mig.devices.is_empty() => {
@@ -648,13 +689,13 @@ fn refusal(reading: &GpuReading) -> Option<&'static str> {
     }
 }
 
-/// A reading in short.
-fn digest(reading: &GpuReading, gpu: Option<&Gpu>) -> GpuDigest {
+/// Summarises a reading for the leader.
+fn digest(reading: &GpuReading, gpu: Option<&GpuSlot>) -> GpuDigest {
     let identity = gpu.and_then(|gpu| gpu.identity.as_ref());
     let links = reading.nvlink;
     let sum = |counts: &[Option<u64>]| -> Option<u64> {
-        let known = counts.iter().flatten();
-        known
+        let present = counts.iter().flatten();
+        present
             .copied()
             .fold(None, |sum: Option<u64>, n| Some(sum.unwrap_or(0) + n))
     };
@@ -690,33 +731,33 @@ fn digest(reading: &GpuReading, gpu: Option<&Gpu>) -> GpuDigest {
     }
 }
 
-fn process_fact(process: &GpuProcess) -> GpuProcessFact {
-    GpuProcessFact {
+fn process_fact(process: &GpuProcess) -> ObservedProcess {
+    ObservedProcess {
         pid: process.pid,
         start_ticks: process.start_ticks,
         name: process.name.clone(),
         mem_bytes: process.mem_bytes,
-        only_draws: process.only_draws,
-        claim: process.task,
+        graphics_only: process.graphics_only,
+        claimed_task: process.task,
         ancestors: process.ancestors.clone(),
     }
 }
 
-/// Kills a process if it is still the one that was seen. True if it was there.
-pub(crate) fn end_process(pid: u32, start: u64) -> bool {
-    let Some(number) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
+/// Kills `pid` if its start time still matches. Returns whether the signal was sent.
+pub(crate) fn kill_if_same_process(pid: u32, start: u64) -> bool {
+    let Some(raw_pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
         return false;
     };
-    let Ok(process) = pidfd_open(number, PidfdFlags::empty()) else {
+    let Ok(process) = pidfd_open(raw_pid, PidfdFlags::empty()) else {
         return false;
     };
-    // Only now is it sure that the number cannot become another process's.
-    let same = parent_and_start(pid).is_some_and(|(_, began)| began == start);
+    // Compare only after opening the pidfd, which rules out PID reuse.
+    let same = parent_and_start(pid).is_some_and(|(_, started)| started == start);
     same && pidfd_send_signal(process, Signal::KILL).is_ok()
 }
 
-/// The offer before the agent's restart. Without it the driver's order counts anew.
-fn remembered(file: &Path) -> Vec<GpuInfo> {
+/// Loads the GPUs advertised before the agent restarted. Without the file, slots are reassigned in the driver's order.
+fn load_advertised(file: &Path) -> Vec<GpuInfo> {
     let Ok(bytes) = std::fs::read(file) else {
         return Vec::new();
     };
@@ -726,8 +767,8 @@ fn remembered(file: &Path) -> Vec<GpuInfo> {
     })
 }
 
-fn remember(file: &Path, offer: &[GpuInfo]) -> std::io::Result<()> {
-    berth_host::replace(file, &serde_json::to_vec_pretty(offer)?)
+fn save_advertised(file: &Path, advertised: &[GpuInfo]) -> std::io::Result<()> {
+    berth_host::write_atomically(file, &serde_json::to_vec_pretty(advertised)?)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Where NVIDIA's library is. The GPU Operator installs its driver after the node has started, and replaces it while the node runs.
+//! Locates the NVML library. The GPU Operator installs its driver after the node has started, and replaces it while the node runs.
 
 use std::path::{Path, PathBuf};
 
@@ -14,29 +14,28 @@ const LIBRARY_DIRS: [&str; 6] = [
 /// Where the Operator's driver container mounts its file system.
 const CONTAINER_ROOT: &str = "run/nvidia/driver";
 /// The Operator's readiness files.
-const VALIDATIONS: &str = "run/nvidia/validations";
+const VALIDATIONS_DIR: &str = "run/nvidia/validations";
 /// Exists from the driver container's start-up probe to its preStop hook, which precedes the unloading of the kernel modules.
 const CONTAINER_READY: &str = ".driver-ctr-ready";
-/// Names the root of the validated driver. It goes with the validator, which is stopped for an upgrade.
-const VALIDATED: &str = "driver-ready";
-const MAX_LINKS: usize = 8;
+/// Names the root of the validated driver. Removed when the validator stops, as it does for an upgrade.
+const DRIVER_READY: &str = "driver-ready";
+const MAX_SYMLINK_DEPTH: usize = 8;
 
-/// The driver to use at one moment.
+/// Where to load NVML from at present.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Location {
-    /// This library.
-    At(PathBuf),
+pub enum DriverLocation {
+    Path(PathBuf),
     /// Whichever library the dynamic loader finds.
     System,
     /// The Operator manages the node and has no driver ready, so it is no fault if the loader finds none.
-    Awaited,
+    AwaitingOperator,
 }
 
-impl Location {
-    /// Looks at the host whose file system is mounted at `host`.
+impl DriverLocation {
+    /// Locates the driver on the host whose file system is mounted at `host`.
     pub fn find(host: &Path) -> Self {
-        let validations = host.join(VALIDATIONS);
-        let report = std::fs::read_to_string(validations.join(VALIDATED)).unwrap_or_default();
+        let validations = host.join(VALIDATIONS_DIR);
+        let report = std::fs::read_to_string(validations.join(DRIVER_READY)).unwrap_or_default();
         let validated = (report.lines())
             .find_map(|line| line.strip_prefix("NVIDIA_DRIVER_ROOT="))
             .map(|root| root.trim_matches('/'));
@@ -45,12 +44,12 @@ impl Location {
             validated.filter(|root| !["", CONTAINER_ROOT].contains(root)),
         ];
         let mut roots = roots.into_iter().flatten();
-        if let Some(library) = roots.find_map(|root| library_below(&host.join(root))) {
-            return Self::At(library);
+        if let Some(library) = roots.find_map(|root| find_library(&host.join(root))) {
+            return Self::Path(library);
         }
-        match library_below(host) {
-            Some(library) if host != Path::new("/") => Self::At(library),
-            None if validations.exists() && validated != Some("") => Self::Awaited,
+        match find_library(host) {
+            Some(library) if host != Path::new("/") => Self::Path(library),
+            None if validations.exists() && validated != Some("") => Self::AwaitingOperator,
             Some(_) | None => Self::System,
         }
     }
@@ -58,24 +57,27 @@ impl Location {
     /// The library's path, unless that is left to the loader.
     pub fn library(self) -> Option<PathBuf> {
         match self {
-            Self::At(library) => Some(library),
-            Self::System | Self::Awaited => None,
+            Self::Path(library) => Some(library),
+            Self::System | Self::AwaitingOperator => None,
         }
     }
 }
 
-/// Absolute links, such as Debian's alternatives, are followed within `root`.
-fn library_below(root: &Path) -> Option<PathBuf> {
+/// Finds NVML under `root`. Absolute symlinks, such as Debian's alternatives, are resolved within `root`.
+fn find_library(root: &Path) -> Option<PathBuf> {
     let follow = |link: &PathBuf| {
         let target = link.read_link().ok()?;
         Some(match target.strip_prefix("/") {
-            Ok(within) => root.join(within),
+            Ok(relative) => root.join(relative),
             Err(_) => link.parent()?.join(target),
         })
     };
     LIBRARY_DIRS.iter().find_map(|dir| {
         let links = std::iter::successors(Some(root.join(dir).join(LIBRARY)), follow);
-        links.take(MAX_LINKS).last().filter(|file| file.is_file())
+        links
+            .take(MAX_SYMLINK_DEPTH)
+            .last()
+            .filter(|file| file.is_file())
     })
 }
 
@@ -83,7 +85,7 @@ fn library_below(root: &Path) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
-    fn put(host: &Path, dir: &str, name: &str, text: &str) -> PathBuf {
+    fn write_file(host: &Path, dir: &str, name: &str, text: &str) -> PathBuf {
         std::fs::create_dir_all(host.join(dir)).unwrap();
         let file = host.join(dir).join(name);
         std::fs::write(&file, text).unwrap();
@@ -91,36 +93,36 @@ mod tests {
     }
 
     #[test]
-    fn the_operators_driver_is_used_only_while_its_container_is_ready() {
+    fn operator_driver_is_used_only_while_its_container_is_ready() {
         let dir = tempfile::tempdir().unwrap();
         let host = dir.path();
-        let library = put(host, "run/nvidia/driver/usr/lib64", LIBRARY, "");
-        assert_eq!(Location::find(host), Location::System);
-        let ready = put(host, VALIDATIONS, CONTAINER_READY, "");
-        assert_eq!(Location::find(host), Location::At(library));
+        let library = write_file(host, "run/nvidia/driver/usr/lib64", LIBRARY, "");
+        assert_eq!(DriverLocation::find(host), DriverLocation::System);
+        let ready = write_file(host, VALIDATIONS_DIR, CONTAINER_READY, "");
+        assert_eq!(DriverLocation::find(host), DriverLocation::Path(library));
         let report = "NVIDIA_DRIVER_ROOT=/run/nvidia/driver\n";
-        put(host, VALIDATIONS, VALIDATED, report);
+        write_file(host, VALIDATIONS_DIR, DRIVER_READY, report);
         std::fs::remove_file(ready).unwrap();
-        assert_eq!(Location::find(host), Location::Awaited);
+        assert_eq!(DriverLocation::find(host), DriverLocation::AwaitingOperator);
     }
 
     #[test]
-    fn a_driver_is_found_where_the_validator_says_or_on_the_host() {
+    fn driver_is_found_at_validated_root_or_on_host() {
         let dir = tempfile::tempdir().unwrap();
         let host = dir.path();
-        let library = put(host, "opt/nvidia/lib64", LIBRARY, "");
-        put(
+        let library = write_file(host, "opt/nvidia/lib64", LIBRARY, "");
+        write_file(
             host,
-            VALIDATIONS,
-            VALIDATED,
+            VALIDATIONS_DIR,
+            DRIVER_READY,
             "NVIDIA_DRIVER_ROOT=/opt/nvidia",
         );
-        assert_eq!(Location::find(host), Location::At(library));
-        put(host, VALIDATIONS, VALIDATED, "NVIDIA_DRIVER_ROOT=/");
-        assert_eq!(Location::find(host), Location::System);
-        let library = put(host, "usr/lib/current", "nvml", "");
+        assert_eq!(DriverLocation::find(host), DriverLocation::Path(library));
+        write_file(host, VALIDATIONS_DIR, DRIVER_READY, "NVIDIA_DRIVER_ROOT=/");
+        assert_eq!(DriverLocation::find(host), DriverLocation::System);
+        let library = write_file(host, "usr/lib/current", "nvml", "");
         let link = host.join("usr/lib").join(LIBRARY);
         std::os::unix::fs::symlink("/usr/lib/current/nvml", link).unwrap();
-        assert_eq!(Location::find(host), Location::At(library));
+        assert_eq!(DriverLocation::find(host), DriverLocation::Path(library));
     }
 }

@@ -1,10 +1,11 @@
-//! The node's GPUs: a child process reads them through NVIDIA's library or AMD's files, and the agent watches the child.
+//! GPU monitoring: a child process reads the GPUs through NVML or AMD's sysfs files, and the agent supervises the
+//! child.
 //!
-//! Calls into a driver can hang for ever, so nothing of the agent itself makes any. The child ([`probe`]) has a thread
-//! per GPU and says what it finds in lines of JSON ([`mod@line`]); the agent ([`supervisor`]) reads them, kills a child that is
-//! silent or whose calls do not return, and starts another after a pause that grows.
+//! Driver calls can hang for ever, so the agent itself never makes one. The child ([`probe`]) has a thread per GPU and
+//! writes JSON lines ([`protocol`]). The agent ([`supervisor`]) reads them, kills a child that is silent or whose calls
+//! hang, and restarts it with exponential backoff.
 //!
-//! Start reading at [`mod@line`], then [`probe::run`] and [`supervisor::start`].
+//! Start reading at [`protocol`], then [`probe::run`] and [`supervisor::start`].
 
 pub(crate) mod driver_check;
 pub(crate) mod inventory;

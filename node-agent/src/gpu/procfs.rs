@@ -1,27 +1,26 @@
-//! What the kernel says of a process.
+//! Process information from `/proc`.
 
-pub(crate) use berth_host::process_tree::{children, state_and_on};
+pub(crate) use berth_host::process_tree::{children, stat_after_name};
 use rustix::process::Pid;
 
-/// The parent and the start of a process, in ticks since the machine's boot.
+/// A process's parent PID, and its start time in clock ticks since boot.
 pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
-    let stat = state_and_on(pid)?;
+    let stat = stat_after_name(pid)?;
     let mut fields = stat.split_whitespace();
     let parent = fields.nth(1)?.parse().ok()?;
     let start = fields.nth(17)?.parse().ok()?;
     Some((parent, start))
 }
 
-/// True if a process has a handler for a signal.
-pub(crate) fn handles(pid: Pid, number: u32) -> bool {
+pub(crate) fn has_signal_handler(pid: Pid, signal: u32) -> bool {
     let pid = pid.as_raw_nonzero();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
     let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    caught.is_some_and(|mask| mask >> (number.max(1) - 1) & 1 == 1)
+    caught.is_some_and(|mask| mask >> (signal.max(1) - 1) & 1 == 1)
 }
 
-/// The real user id of a process: who has started it, also if its program is set-uid.
+/// A process's real UID, which identifies who started it even if the program is setuid.
 pub(crate) fn real_uid(pid: u32) -> Option<u32> {
     let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
@@ -29,9 +28,9 @@ pub(crate) fn real_uid(pid: u32) -> Option<u32> {
     ids.split_whitespace().next()?.parse().ok()
 }
 
-/// True for the process that Apptainer leaves around a container, and for the podman that has started another in a namespace. It passes
-/// every signal on, and the image goes when the first program inside ends.
-pub(crate) fn is_around_container(pid: Pid) -> bool {
+/// Whether this is Apptainer's runtime parent, or a podman that has started another podman in a namespace. Such a
+/// wrapper forwards every signal, and the image disappears when the container's first program exits.
+pub(crate) fn is_container_wrapper(pid: Pid) -> bool {
     let read = |pid: Pid, file| {
         std::fs::read(format!("/proc/{}/{file}", pid.as_raw_nonzero())).unwrap_or_default()
     };
@@ -40,20 +39,20 @@ pub(crate) fn is_around_container(pid: Pid) -> bool {
         || is_podman(pid) && children(pid).into_iter().any(is_podman)
 }
 
-/// A process whose name is no text.
+/// A test process whose name is not valid UTF-8.
 #[cfg(test)]
-pub(crate) struct Unnamed(pub(crate) std::process::Child);
+pub(crate) struct NonUtf8Process(pub(crate) std::process::Child);
 
 #[cfg(test)]
-impl Unnamed {
-    /// With this mark in its environment.
+impl NonUtf8Process {
+    /// Starts the process with `task_dir` in its environment, like a task's process.
     pub(crate) fn start(task_dir: &std::path::Path) -> Self {
         use std::io::Read;
         use std::os::unix::process::CommandExt;
         let mut child = std::process::Command::new("sh")
             .arg("-c")
             .arg(r"printf '\377) (\376' > /proc/$$/comm && echo && read forever")
-            .env(crate::keeper::orphans::MARK, task_dir)
+            .env(crate::keeper::orphans::TASK_DIR_VARIABLE, task_dir)
             .stdin(std::process::Stdio::piped())
             .stdout(std::process::Stdio::piped())
             .process_group(0)
@@ -67,7 +66,7 @@ impl Unnamed {
 }
 
 #[cfg(test)]
-impl Drop for Unnamed {
+impl Drop for NonUtf8Process {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -1,91 +1,84 @@
-//! What the probe says: one line of JSON each, in no particular order but for [`Line::Driver`], which is the first.
+//! The probe's output: one JSON message per line. [`ProbeMessage::Driver`] precedes the GPU data; otherwise the order
+//! is arbitrary.
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuReading, GpuXid};
 use serde::{Deserialize, Serialize};
 
-/// The word on the probe's standard input that asks for readings now; a number follows, which only grows.
-pub const LOOK_NOW: &str = "look";
-/// Longest line that is read; a machine's worth of processes on one GPU fits.
+/// The command on the probe's stdin that requests readings at once. It is followed by an increasing poll number.
+pub const POLL_COMMAND: &str = "look";
+/// Large enough for a reading that lists all of a machine's processes on one GPU.
 pub const MAX_LINE_BYTES: usize = 4 << 20;
 
-/// One line.
+/// A message from the probe to the agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Line {
-    /// The library is there and the driver answers.
-    Driver(Driver),
-    /// A GPU was found.
+pub enum ProbeMessage {
+    /// The library is loaded and the driver responds.
+    Driver(DriverInfo),
+    /// A GPU was identified.
     Gpu(GpuIdentity),
-    /// How the GPUs that were found reach each other.
+    /// The topology of the identified GPUs.
     Paths {
-        /// Each pair once.
+        /// One entry per pair of GPUs.
         paths: Vec<GpuPath>,
     },
-    /// A look at one GPU.
+    /// One GPU's telemetry.
     Reading {
-        /// It began after this request was read.
-        look: u64,
-        /// What was seen.
+        /// The latest poll request received before this reading began.
+        #[serde(rename = "look")]
+        poll: u64,
         reading: Box<GpuReading>,
     },
-    /// The driver announced an error.
+    /// The driver reported an XID error.
     Xid(GpuXid),
-    /// The probe itself is alive. It makes no calls on the thread that says so.
-    Beat(Beat),
-    /// The library or the driver cannot be used; the probe ends.
+    /// The probe is alive. Sent by a thread that never calls the driver.
+    #[serde(rename = "beat")]
+    Heartbeat(ProbeHeartbeat),
+    /// The library or the driver cannot be used; the probe exits.
     Failed {
-        /// Why.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
 }
 
-/// The driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Driver {
-    /// Its version.
+pub struct DriverInfo {
     pub version: Option<String>,
-    /// The library's version.
     pub nvml_version: Option<String>,
-    /// The CUDA version that it can do, as 1000 times the major one and 10 times the minor one.
+    /// The supported CUDA version, as `1000 * major + 10 * minor`.
     pub cuda_version: Option<i32>,
-    /// How many GPUs it lists.
+    /// The number of GPUs that the driver lists.
     pub gpus: u16,
 }
 
-/// A sign of life.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beat {
-    /// When, by the node's clock.
+pub struct ProbeHeartbeat {
+    /// The node's wall-clock time.
     pub at_ms: u64,
-    /// Calls that have not returned yet.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<PendingCall>,
 }
 
-/// A call that has not returned.
+/// A driver call that has not returned yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waiting {
-    /// On which GPU; absent for calls that name none.
+pub struct PendingCall {
+    /// The GPU's driver index; `None` for calls that concern no single GPU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u16>,
-    /// What for.
+    /// The name of the driver function.
     pub call: String,
-    /// For how long.
+    /// How long the call has been running.
     pub for_ms: u64,
 }
 
-impl Line {
-    /// As the probe writes it, with its end.
+impl ProbeMessage {
+    /// Encodes the message as a newline-terminated line of JSON.
     pub fn encode(&self) -> String {
         let mut text = serde_json::to_string(self).expect("plain data with text keys is JSON");
         text.push('\n');
         text
     }
 
-    /// As the agent reads it.
-    ///
-    /// # Errors
-    /// What is wrong with it.
     pub fn decode(text: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(text)
     }

@@ -1,18 +1,18 @@
-//! The agent's side: keeps a probe running, and says what it says.
+//! Supervises the probe process and forwards its messages to the agent.
 //!
 //! ```text
 //! start --> follow --any call longer than the deadline--> kill --> start      (the other GPUs go on being read)
 //!             |                                            ^
 //!             `--no line within the deadline, end of file--'--> pause --> start
 //! ```
-//! A GPU that is to be reset is let go of: no process may have it open meanwhile, so the probe is replaced by one that does
-//! not touch it. Every half a minute another child looks at that GPU for a moment, until it can be used again.
+//! A GPU that needs a reset is released: no process may have it open meanwhile, so the probe is replaced by one that does
+//! not touch it. Every half a minute another child briefly checks that GPU, until it can be used again.
 //!
-//! A probe is also replaced as soon as the driver's [`Location`] changes, so that the GPU Operator can unload its driver.
+//! A probe is also replaced as soon as the driver's [`DriverLocation`] changes, so that the GPU Operator can unload its driver.
 //!
-//! The pause doubles with each restart and shrinks back once a probe has lived. Nothing here is waited for by anything
-//! else of the agent, and a killed child that does not go away (a call inside the kernel) is left behind: a few of them
-//! at most, then none is started until one is gone.
+//! The pause doubles with each restart and is reset once a probe has run for long enough. No other part
+//! of the agent waits for the probe. A killed child that is stuck in the kernel is abandoned, but once there are
+//! `MAX_STUCK_CHILDREN` of them, no probe starts until one exits.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,32 +27,29 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep, timeout, timeout_at};
 
-use crate::gpu::location::Location;
-use crate::gpu::protocol::{Beat, Driver, LOOK_NOW, Line, MAX_LINE_BYTES, Waiting};
+use crate::gpu::location::DriverLocation;
+use crate::gpu::protocol::{
+    DriverInfo, MAX_LINE_BYTES, POLL_COMMAND, PendingCall, ProbeHeartbeat, ProbeMessage,
+};
 
-/// Pause before the first restart.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Longest pause.
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
-/// How long a killed child may take to go away before it is left behind.
-const REAP: Duration = Duration::from_secs(1);
-/// Children that were killed and are still there.
-const MAX_LEFT_BEHIND: usize = 3;
-/// Longest time for a word to the child; its pipe holds thousands of them.
-const SAY: Duration = Duration::from_millis(100);
-/// A GPU that was let go of is looked at after so many intervals. While that lasts, some milliseconds, it cannot be reset.
-const INTERVALS_LET_GO: u32 = 30;
-/// Time between two looks at where the driver is.
-const LOCATE: Duration = Duration::from_millis(500);
-/// Lines that wait to be taken.
-const LINES: usize = 256;
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// How long a killed child may take to exit before it counts as stuck.
+const REAP_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_STUCK_CHILDREN: usize = 3;
+/// Time limit for writing a command to the child, whose pipe holds thousands.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Sampling intervals between checks of a released GPU. A check blocks resets for a few milliseconds.
+const RESET_CHECK_INTERVALS: u32 = 30;
+/// How often the driver's location is checked.
+const LOCATE_INTERVAL: Duration = Duration::from_millis(500);
+const MESSAGE_BUFFER: usize = 256;
 
-/// How to run probes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// This program.
+pub struct ProbeSettings {
+    /// Path of the agent binary.
     pub program: PathBuf,
-    /// The library; the driver's own if absent.
+    /// Path of NVML; `None` to locate it automatically.
     pub library: Option<PathBuf>,
     /// Where the host's file system is mounted.
     pub host_root: PathBuf,
@@ -66,68 +63,66 @@ pub struct Settings {
     pub deadline: Duration,
 }
 
-/// What is heard of the GPUs.
+/// An update from the probe supervisor.
 #[derive(Clone, Debug, PartialEq)]
-pub enum News {
-    /// A probe was started, and how many were before it.
+pub enum ProbeUpdate {
+    /// A probe was started.
     Started {
-        /// Its process id.
         pid: u32,
-        /// Probes before it.
+        /// The number of earlier probes.
         restarts: u64,
-        /// GPUs that it has let go of, so that they can be reset.
+        /// GPUs that this probe leaves closed, so that they can be reset.
         without: Vec<u16>,
     },
     /// The driver answers.
-    Driver(Driver),
-    /// A GPU was found.
+    Driver(DriverInfo),
+    /// A GPU was identified.
     Gpu(GpuIdentity),
     /// How the GPUs reach each other.
     Paths(Vec<GpuPath>),
-    /// A look at one GPU.
+    /// One GPU's telemetry.
     Reading {
-        /// It began after this request.
-        look: u64,
-        /// What was seen.
+        /// The latest poll request received before this reading began.
+        poll: u64,
         reading: Box<GpuReading>,
     },
-    /// The driver announced an error.
+    /// The driver reported an XID error.
     Xid(GpuXid),
-    /// These calls do not return.
-    Hanging(Vec<Waiting>),
+    /// These driver calls have exceeded the deadline.
+    Hanging(Vec<PendingCall>),
     /// The GPU Operator has no driver ready, and no probe runs.
     AwaitsDriver,
-    /// Nothing is heard of any GPU until the next reading.
-    Silent {
-        /// Why.
-        why: String,
-    },
+    /// The probe failed or went silent. No GPU's state is known until its next reading.
+    Silent { reason: String },
 }
 
-/// The way to a probe that is watched.
+/// Handle to a supervised probe. Dropping it stops the supervisor.
 #[derive(Clone, Debug)]
-pub struct Looks(watch::Sender<u64>);
+pub struct ProbeHandle(watch::Sender<u64>);
 
-impl Looks {
-    /// Asks for readings now. Those that began after it carry the number, which must only grow.
-    pub fn ask(&self, number: u64) {
+impl ProbeHandle {
+    /// Requests readings at once. Readings that begin afterwards carry `poll`, which must increase.
+    pub fn request_poll(&self, poll: u64) {
         self.0.send_if_modified(|newest| {
-            let grows = number > *newest;
-            *newest = number.max(*newest);
+            let grows = poll > *newest;
+            *newest = poll.max(*newest);
             grows
         });
     }
 }
 
-impl Settings {
-    pub(super) fn location(&self) -> Location {
-        (self.library.clone()).map_or_else(|| Location::find(&self.host_root), Location::At)
+impl ProbeSettings {
+    pub(super) fn location(&self) -> DriverLocation {
+        (self.library.clone()).map_or_else(
+            || DriverLocation::find(&self.host_root),
+            DriverLocation::Path,
+        )
     }
 
     /// Returns once the driver is no longer at `location`.
-    async fn driver_leaves(&self, location: &Location) {
+    async fn wait_for_driver_change(&self, location: &DriverLocation) {
         while self.location() == *location {
-            sleep(LOCATE).await;
+            sleep(LOCATE_INTERVAL).await;
         }
     }
 
@@ -152,51 +147,53 @@ impl Settings {
         command
     }
 
-    /// Looks at a GPU that was let go of.
-    async fn look_at_reset(self, gpu: u16) -> Look {
+    /// Runs a short-lived probe to see whether a released GPU still needs a reset.
+    async fn check_reset(self, gpu: u16) -> ResetCheck {
         let mut command = self.command();
-        let mut look = Look {
+        let mut check = ResetCheck {
             gpu,
-            over: false,
+            is_reset: false,
             child: None,
         };
         let Ok(mut child) = command.arg("--only").arg(gpu.to_string()).spawn() else {
-            return look;
+            return check;
         };
         if let Some(stdout) = child.stdout.take() {
-            let (lines, mut said) = mpsc::channel(LINES);
-            tokio::spawn(read(stdout, lines));
+            let (sender, mut messages) = mpsc::channel(MESSAGE_BUFFER);
+            tokio::spawn(read_messages(stdout, sender));
             let condition = async {
                 loop {
-                    match said.recv().await? {
-                        Ok(Line::Reading { reading, .. }) => return Some(reading.condition),
+                    match messages.recv().await? {
+                        Ok(ProbeMessage::Reading { reading, .. }) => {
+                            return Some(reading.condition);
+                        }
                         Ok(_) => {}
                         Err(_) => return None,
                     }
                 }
             };
             let condition = timeout(self.deadline, condition).await.ok().flatten();
-            look.over = condition.is_some_and(|now| now != GpuCondition::ResetRequired);
+            check.is_reset = condition.is_some_and(|now| now != GpuCondition::ResetRequired);
         }
-        look.child = retired(child).await;
-        look
+        check.child = kill_and_reap(child).await;
+        check
     }
 }
 
-/// What came of a look at a GPU that was let go of.
-struct Look {
+/// The result of checking a released GPU.
+struct ResetCheck {
     gpu: u16,
-    /// It need not be reset any more.
-    over: bool,
-    /// Killed, and still there.
+    /// Whether the GPU no longer needs a reset.
+    is_reset: bool,
+    /// The check's process, if it was killed but has not exited.
     child: Option<Child>,
 }
 
-/// Kills a child and waits a little for it; returns it if it does not go away.
-pub(super) async fn retired(mut child: Child) -> Option<Child> {
-    // It may have ended by itself.
+/// Kills a child and waits briefly. Returns the child if it has not exited.
+pub(super) async fn kill_and_reap(mut child: Child) -> Option<Child> {
+    // The child may already have exited.
     let _ = child.start_kill();
-    if timeout(REAP, child.wait()).await.is_ok() {
+    if timeout(REAP_TIMEOUT, child.wait()).await.is_ok() {
         return None;
     }
     tracing::warn!(
@@ -206,9 +203,9 @@ pub(super) async fn retired(mut child: Child) -> Option<Child> {
     Some(child)
 }
 
-/// The GPU that a look has shown to be due for a reset, if no process uses it any more.
-fn gpu_to_let_go(line: &Line) -> Option<u16> {
-    let Line::Reading { reading, .. } = line else {
+/// The GPU that a reading shows to need a reset, if no process is using it.
+fn gpu_to_release(message: &ProbeMessage) -> Option<u16> {
+    let ProbeMessage::Reading { reading, .. } = message else {
         return None;
     };
     let used = reading.processes.as_ref().is_some_and(|p| !p.is_empty());
@@ -216,225 +213,232 @@ fn gpu_to_let_go(line: &Line) -> Option<u16> {
     due.then_some(reading.index)
 }
 
-/// Keeps a probe running until `news` is dropped with the task, or the returned way is dropped.
-pub fn start(settings: Settings, news: impl Fn(News) + Send + 'static) -> Looks {
-    let (sender, looks) = watch::channel(0);
-    let watcher = Watcher {
+/// Keeps a probe running until the returned handle is dropped or the runtime stops.
+pub fn start(
+    settings: ProbeSettings,
+    on_update: impl Fn(ProbeUpdate) + Send + 'static,
+) -> ProbeHandle {
+    let (sender, polls) = watch::channel(0);
+    let supervisor = ProbeSupervisor {
         settings,
-        news,
-        looks,
-        left_behind: Vec::new(),
-        let_go: BTreeSet::new(),
+        on_update,
+        polls,
+        stuck: Vec::new(),
+        released: BTreeSet::new(),
     };
-    tokio::spawn(watcher.run());
-    Looks(sender)
+    tokio::spawn(supervisor.run());
+    ProbeHandle(sender)
 }
 
-struct Watcher<N> {
-    settings: Settings,
-    news: N,
-    looks: watch::Receiver<u64>,
-    left_behind: Vec<Child>,
+struct ProbeSupervisor<N> {
+    settings: ProbeSettings,
+    on_update: N,
+    polls: watch::Receiver<u64>,
+    stuck: Vec<Child>,
     /// GPUs that are to be reset.
-    let_go: BTreeSet<u16>,
+    released: BTreeSet<u16>,
 }
 
-/// Why a probe was given up.
-enum End {
-    /// Nobody wants readings any more.
-    NotWanted,
-    /// It holds other GPUs or another driver than it should.
-    LetsGo,
+/// Why a probe was stopped.
+enum StopReason {
+    HandleDropped,
+    /// The set of released GPUs or the driver's location has changed.
+    Reconfigure,
     /// Some calls hang; others do not.
     Hanging,
-    /// None answers.
+    /// The probe failed, exited or stopped producing output.
     Silent(String),
 }
 
-impl<N: Fn(News) + Send + 'static> Watcher<N> {
+impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
     async fn run(mut self) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         let settings = self.settings.clone();
         for restarts in 0.. {
-            let (began, location) = (Instant::now(), settings.location());
-            let end = match self.spawn() {
+            let (started, location) = (Instant::now(), settings.location());
+            let stop = match self.spawn() {
                 Ok(mut child) => {
                     let pid = child.id().unwrap_or_default();
-                    let without = self.let_go.iter().copied().collect();
-                    (self.news)(News::Started {
+                    let without = self.released.iter().copied().collect();
+                    (self.on_update)(ProbeUpdate::Started {
                         pid,
                         restarts,
                         without,
                     });
-                    let end = tokio::select! {
-                        end = self.follow(&mut child, began + pause) => end,
-                        () = settings.driver_leaves(&location) => End::LetsGo,
+                    let stop = tokio::select! {
+                        stop = self.follow(&mut child, started + backoff) => stop,
+                        () = settings.wait_for_driver_change(&location) => StopReason::Reconfigure,
                     };
-                    self.left_behind.extend(retired(child).await);
-                    end
+                    self.stuck.extend(kill_and_reap(child).await);
+                    stop
                 }
-                Err(error) => End::Silent(format!("no probe could be started: {error}")),
+                Err(error) => StopReason::Silent(format!("no probe could be started: {error}")),
             };
-            if began.elapsed() > LONGEST_PAUSE {
-                pause = FIRST_PAUSE;
+            if started.elapsed() > MAX_BACKOFF {
+                backoff = INITIAL_BACKOFF;
             }
-            match end {
-                End::NotWanted => return,
-                End::LetsGo => {
-                    self.bury().await;
+            match stop {
+                StopReason::HandleDropped => return,
+                StopReason::Reconfigure => {
+                    self.reap_stuck().await;
                     continue;
                 }
-                End::Hanging => {}
-                End::Silent(why) => {
-                    if [&location, &settings.location()].contains(&&Location::Awaited) {
+                StopReason::Hanging => {}
+                StopReason::Silent(reason) => {
+                    if [&location, &settings.location()]
+                        .contains(&&DriverLocation::AwaitingOperator)
+                    {
                         tracing::info!("waits for the GPU Operator's driver");
-                        (self.news)(News::AwaitsDriver);
+                        (self.on_update)(ProbeUpdate::AwaitsDriver);
                     } else {
-                        tracing::warn!(why, "no GPU answers");
-                        (self.news)(News::Silent { why });
+                        tracing::warn!(why = reason, "no GPU answers");
+                        (self.on_update)(ProbeUpdate::Silent { reason });
                     }
-                    let moved = timeout(pause, settings.driver_leaves(&location));
+                    let moved = timeout(backoff, settings.wait_for_driver_change(&location));
                     if moved.await.is_ok() {
-                        pause = FIRST_PAUSE;
+                        backoff = INITIAL_BACKOFF;
                     }
                 }
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
-            self.bury().await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+            self.reap_stuck().await;
         }
     }
 
     fn spawn(&self) -> std::io::Result<Child> {
         let mut command = self.settings.command();
-        for gpu in &self.let_go {
+        for gpu in &self.released {
             command.arg("--without").arg(gpu.to_string());
         }
         command.spawn()
     }
 
-    /// Takes what the child says until it is to be given up: at once if it is silent, for single calls not before
-    /// `patience`.
-    async fn follow(&mut self, child: &mut Child, patience: Instant) -> End {
+    /// Forwards the child's messages until it must be stopped: at once if it is silent, but for hung calls no earlier
+    /// than `restart_after`.
+    async fn follow(&mut self, child: &mut Child, restart_after: Instant) -> StopReason {
         let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
-            return End::Silent("a probe without pipes".into());
+            return StopReason::Silent("a probe without pipes".into());
         };
-        let (lines, mut said) = mpsc::channel(LINES);
-        tokio::spawn(read(stdout, lines));
-        self.looks.mark_changed();
-        let mut why_failed = None;
-        let mut let_go = self.let_go.clone();
-        let between = self.settings.interval * INTERVALS_LET_GO;
-        let mut look_at = interval_at(Instant::now() + between, between);
-        let mut looks = JoinSet::new();
-        // Moved on by lines only, whatever else happens meanwhile.
+        let (sender, mut messages) = mpsc::channel(MESSAGE_BUFFER);
+        tokio::spawn(read_messages(stdout, sender));
+        self.polls.mark_changed();
+        let mut failure = None;
+        let mut released = self.released.clone();
+        let period = self.settings.interval * RESET_CHECK_INTERVALS;
+        let mut check_timer = interval_at(Instant::now() + period, period);
+        let mut checks = JoinSet::new();
+        // Only messages extend this deadline; the other branches do not.
         let mut silent_at = Instant::now() + self.settings.deadline;
         loop {
             tokio::select! {
-                _ = look_at.tick(), if looks.is_empty() && self.left_behind.len() < MAX_LEFT_BEHIND => {
-                    for gpu in &self.let_go {
-                        looks.spawn(self.settings.clone().look_at_reset(*gpu));
+                _ = check_timer.tick(), if checks.is_empty() && self.stuck.len() < MAX_STUCK_CHILDREN => {
+                    for gpu in &self.released {
+                        checks.spawn(self.settings.clone().check_reset(*gpu));
                     }
                 }
-                Some(Ok(look)) = looks.join_next() => {
-                    self.left_behind.extend(look.child);
-                    if look.over {
-                        let_go.remove(&look.gpu);
+                Some(Ok(check)) = checks.join_next() => {
+                    self.stuck.extend(check.child);
+                    if check.is_reset {
+                        released.remove(&check.gpu);
                     }
                 }
-                line = timeout_at(silent_at, said.recv()) => match line {
-                    Ok(Some(Ok(Line::Failed { why }))) => why_failed = Some(why),
-                    Ok(Some(Ok(line))) => {
+                message = timeout_at(silent_at, messages.recv()) => match message {
+                    Ok(Some(Ok(ProbeMessage::Failed { reason }))) => failure = Some(reason),
+                    Ok(Some(Ok(message))) => {
                         silent_at = Instant::now() + self.settings.deadline;
-                        let is_beat = matches!(line, Line::Beat(_));
-                        let_go.extend(gpu_to_let_go(&line));
-                        if self.tell(line) && Instant::now() >= patience {
-                            return End::Hanging;
+                        let is_heartbeat = matches!(message, ProbeMessage::Heartbeat(_));
+                        released.extend(gpu_to_release(&message));
+                        if self.forward(message) && Instant::now() >= restart_after {
+                            return StopReason::Hanging;
                         }
-                        // Several at once are let go of together.
-                        if is_beat && let_go != self.let_go {
-                            tracing::info!(gpus = ?let_go, "these GPUs are to be reset, and no process of this agent has them open");
-                            self.let_go = let_go;
-                            return End::LetsGo;
+                        // Wait for a heartbeat, so that several GPUs are released with one restart.
+                        if is_heartbeat && released != self.released {
+                            tracing::info!(gpus = ?released, "these GPUs are to be reset, and no process of this agent has them open");
+                            self.released = released;
+                            return StopReason::Reconfigure;
                         }
                     }
-                    Ok(Some(Err(error))) => return End::Silent(format!("unexpected output from the probe: {error}")),
+                    Ok(Some(Err(error))) => return StopReason::Silent(format!("unexpected output from the probe: {error}")),
                     Ok(None) => {
-                        let why = why_failed.unwrap_or_else(|| "the probe ended".into());
-                        return End::Silent(why);
+                        let reason = failure.unwrap_or_else(|| "the probe ended".into());
+                        return StopReason::Silent(reason);
                     }
                     Err(_) => {
                         let deadline = self.settings.deadline;
-                        return End::Silent(format!("the probe was silent for {deadline:?}"));
+                        return StopReason::Silent(format!("the probe was silent for {deadline:?}"));
                     }
                 },
-                changed = self.looks.changed() => {
+                changed = self.polls.changed() => {
                     if changed.is_err() {
-                        return End::NotWanted;
+                        return StopReason::HandleDropped;
                     }
-                    let number = *self.looks.borrow_and_update();
-                    // If it does not take it, it is silent or gone, and that is found above.
-                    let _ = timeout(SAY, ask(&mut stdin, number)).await;
+                    let poll = *self.polls.borrow_and_update();
+                    // A probe that does not read is silent or dead, which the branch above detects.
+                    let _ = timeout(WRITE_TIMEOUT, send_poll(&mut stdin, poll)).await;
                 }
             }
         }
     }
 
-    /// Passes a line on. True if a call does not return.
-    fn tell(&self, line: Line) -> bool {
-        let news = match line {
-            Line::Driver(driver) => News::Driver(driver),
-            Line::Gpu(identity) => News::Gpu(identity),
-            Line::Paths { paths } => News::Paths(paths),
-            Line::Reading { look, reading } => News::Reading { look, reading },
-            Line::Xid(xid) => News::Xid(xid),
-            Line::Beat(Beat { mut waiting, .. }) => {
+    /// Forwards a message. Returns true if it shows a hung call.
+    fn forward(&self, message: ProbeMessage) -> bool {
+        let update = match message {
+            ProbeMessage::Driver(driver) => ProbeUpdate::Driver(driver),
+            ProbeMessage::Gpu(identity) => ProbeUpdate::Gpu(identity),
+            ProbeMessage::Paths { paths } => ProbeUpdate::Paths(paths),
+            ProbeMessage::Reading { poll, reading } => ProbeUpdate::Reading { poll, reading },
+            ProbeMessage::Xid(xid) => ProbeUpdate::Xid(xid),
+            ProbeMessage::Heartbeat(ProbeHeartbeat { mut waiting, .. }) => {
                 let deadline = self.settings.deadline.as_millis();
                 waiting.retain(|call| u128::from(call.for_ms) >= deadline);
                 if waiting.is_empty() {
                     return false;
                 }
-                (self.news)(News::Hanging(waiting));
+                (self.on_update)(ProbeUpdate::Hanging(waiting));
                 return true;
             }
-            Line::Failed { .. } => return false,
+            ProbeMessage::Failed { .. } => return false,
         };
-        (self.news)(news);
+        (self.on_update)(update);
         false
     }
 
-    /// Waits until few enough killed children are left.
-    async fn bury(&mut self) {
+    /// Waits until fewer than `MAX_STUCK_CHILDREN` killed children remain.
+    async fn reap_stuck(&mut self) {
         loop {
-            self.left_behind
+            self.stuck
                 .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-            if self.left_behind.len() < MAX_LEFT_BEHIND {
+            if self.stuck.len() < MAX_STUCK_CHILDREN {
                 return;
             }
-            sleep(REAP).await;
+            sleep(REAP_TIMEOUT).await;
         }
     }
 }
 
-async fn ask(stdin: &mut ChildStdin, number: u64) -> std::io::Result<()> {
-    let word = format!("{LOOK_NOW} {number}\n");
-    stdin.write_all(word.as_bytes()).await?;
+async fn send_poll(stdin: &mut ChildStdin, poll: u64) -> std::io::Result<()> {
+    let command = format!("{POLL_COMMAND} {poll}\n");
+    stdin.write_all(command.as_bytes()).await?;
     stdin.flush().await
 }
 
-/// Reads lines until the end, or until one cannot be understood.
-pub(super) async fn read(stdout: ChildStdout, lines: mpsc::Sender<Result<Line, String>>) {
+/// Reads messages until EOF or the first malformed line.
+pub(super) async fn read_messages(
+    stdout: ChildStdout,
+    sender: mpsc::Sender<Result<ProbeMessage, String>>,
+) {
     let mut stdout = BufReader::new(stdout);
     let mut text = String::new();
     loop {
         text.clear();
-        let most = u64::try_from(MAX_LINE_BYTES).unwrap_or(u64::MAX);
-        let line = match (&mut stdout).take(most).read_line(&mut text).await {
+        let max_bytes = u64::try_from(MAX_LINE_BYTES).unwrap_or(u64::MAX);
+        let message = match (&mut stdout).take(max_bytes).read_line(&mut text).await {
             Ok(0) => return,
-            Ok(_) => Line::decode(&text).map_err(|e| e.to_string()),
+            Ok(_) => ProbeMessage::decode(&text).map_err(|e| e.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        let understood = line.is_ok();
-        if lines.send(line).await.is_err() || !understood {
+        let is_valid = message.is_ok();
+        if sender.send(message).await.is_err() || !is_valid {
             return;
         }
     }

@@ -1,37 +1,37 @@
 //! The operator's test of a GPU or of the node: a command whose exit code decides.
 //!
-//! It is told what to test by `CUDA_VISIBLE_DEVICES` (the GPU's UUID, or its number where it has none),
+//! The target is given by `CUDA_VISIBLE_DEVICES` (the GPU's UUID, or its number where it has none),
 //! `BERTH_TEST_GPU` (its number; empty for the whole node) and `BERTH_NODE`. The last line of its standard output,
 //! or else of its standard error, is kept as the reason.
 
 use std::time::Duration;
 
-use berth_agent_core::Input;
-use berth_host::subprocess::{RunError, Stdout, Subprocess};
+use berth_agent_core::AgentInput;
+use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
 use berth_types::HealthCheck;
 use tokio::process::Command;
 
-use super::hooks::last_words;
+use super::hooks::output_tail;
 use crate::daemon::agent::Agent;
-use crate::daemon::event::Event;
+use crate::daemon::event::AgentEvent;
 
 impl Agent {
-    /// Runs the test beside the event loop; without a command the core's own look suffices.
+    /// Runs the test in the background. Without a configured command, the core's own checks suffice.
     pub(crate) fn run_check(&mut self, check: HealthCheck) {
         if self.health.test.is_empty() {
             let text = match check.gpu {
                 Some(_) => "it answers, its memory is free and no repair is pending",
                 None => "its agent answers",
             };
-            let input = checked(check, true, text.to_owned());
-            self.feed(input);
+            let input = check_result(check, true, text.to_owned());
+            self.push_input(input);
             return;
         }
         let gpu = check.gpu.map(|gpu| gpu.to_string()).unwrap_or_default();
-        let known = check
+        let info = check
             .gpu
             .and_then(|gpu| self.node.gpus.get(usize::from(gpu)));
-        let device = match known.map(|known| known.uuid.clone()) {
+        let device = match info.map(|info| info.uuid.clone()) {
             Some(uuid) if !uuid.is_empty() => uuid,
             _ => gpu.clone(),
         };
@@ -41,29 +41,29 @@ impl Agent {
             .env("CUDA_VISIBLE_DEVICES", device)
             .env("BERTH_TEST_GPU", gpu)
             .env("BERTH_NODE", &self.node.name);
-        let (timeout, out) = (self.health.test_timeout, self.out.clone());
+        let (timeout, events) = (self.health.test_timeout, self.events.clone());
         tokio::spawn(async move {
-            let (passed, text) = run(command, timeout).await;
+            let (passed, text) = run_test(command, timeout).await;
             tracing::info!(gpu = ?check.gpu, passed, text, "tested");
-            out.send(Event::Fact(checked(check, passed, text)));
+            events.send(AgentEvent::CoreInput(check_result(check, passed, text)));
         });
     }
 }
 
-fn checked(check: HealthCheck, passed: bool, text: String) -> Input {
-    Input::Checked {
+fn check_result(check: HealthCheck, passed: bool, text: String) -> AgentInput {
+    AgentInput::Checked {
         check,
         passed,
         text,
     }
 }
 
-async fn run(command: Command, timeout: Duration) -> (bool, String) {
+async fn run_test(command: Command, timeout: Duration) -> (bool, String) {
     let program = command.as_std().get_program().display().to_string();
     let subprocess = Subprocess {
         timeout,
         input: &[],
-        stdout: Stdout::Tail,
+        stdout: StdoutMode::Tail,
         kill_group: true,
     };
     let finished = subprocess.run(command).await;
@@ -75,12 +75,12 @@ async fn run(command: Command, timeout: Duration) -> (bool, String) {
         Ok(Some(0)) => "passed".to_owned(),
         Ok(Some(code)) => format!("exited {code}"),
         Ok(None) => "was killed".to_owned(),
-        Err(RunError::Io(error)) => format!("cannot be run: {error}"),
+        Err(SubprocessError::Io(error)) => format!("cannot be run: {error}"),
         Err(_) => format!("took longer than {}", humantime::format_duration(timeout)),
     };
     let streams = [&finished.stdout, &finished.stderr].into_iter();
     let lines = streams.flat_map(|stream| stream.rsplit(|byte| *byte == b'\n'));
-    match lines.map(last_words).find(|line| !line.is_empty()) {
+    match lines.map(output_tail).find(|line| !line.is_empty()) {
         Some(line) => (passed, format!("{program} {verdict}: {line}")),
         None => (passed, format!("{program} {verdict}")),
     }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_exit_code_decides_however_much_a_test_prints() {
+    async fn exit_code_decides_regardless_of_output_size() {
         for (script, passed, text) in [
             (
                 "seq 90000; seq 90000 >&2; echo fine",
@@ -109,7 +109,7 @@ mod tests {
             let mut command = Command::new("sh");
             command.args(["-ec", script]);
             assert_eq!(
-                run(command, Duration::from_secs(120)).await,
+                run_test(command, Duration::from_secs(120)).await,
                 (passed, text.to_owned())
             );
         }

@@ -1,74 +1,72 @@
-//! Whether there is room for new tasks, on the disks that they need. The node stops taking any before a disk is full, so that
-//! those that run can go on and their ends can be kept.
+//! Monitors free space on the disks that tasks need. The node stops accepting tasks before a disk fills up, so that
+//! running tasks can continue and their exits can be recorded.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_agent_core::Input;
+use berth_agent_core::AgentInput;
 use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::config::Disk;
-use crate::daemon::event::{Event, EventSender};
+use crate::config::DiskConfig;
+use crate::daemon::event::{AgentEvent, EventSender};
 
-/// How often is looked.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// Bytes that have to be free, unless the configuration says otherwise.
-const RESERVE: u64 = 1 << 30;
-/// At most this part of a disk by default, so that a small one is of use.
-const SMALL_DISK: u64 = 10;
-/// Files that can still be made, where a file system has a number of them: a task makes a handful at its start.
-const FILES: u64 = 1_000;
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const DEFAULT_RESERVE_BYTES: u64 = 1 << 30;
+/// Caps the default reserve at the disk size divided by this, so that small disks stay usable.
+const RESERVE_DISK_DIVISOR: u64 = 10;
+/// Applies to file systems with a fixed inode count. A task creates a handful of files when it starts.
+const MIN_FREE_INODES: u64 = 1_000;
 
-/// A disk that takes longer to say how much room it has hangs.
+/// A disk whose `statvfs` takes longer is considered hung.
 const STATVFS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Looks at once and then every so often; what changes is told.
-pub(crate) fn watch(disk: &Disk, data_dir: &Path, out: EventSender) {
-    let place = |dir: &Path, written| Place {
+/// Checks the disks now and then periodically, and reports changes to the core.
+pub(crate) fn watch(disk: &DiskConfig, data_dir: &Path, sender: EventSender) {
+    let watched = |dir: &Path, must_be_writable| WatchedDir {
         dir: dir.to_owned(),
-        written,
+        must_be_writable,
     };
-    let mut places = vec![place(data_dir, true)];
-    places.extend(disk.dirs.iter().map(|dir| place(dir, disk.named)));
-    let looks = Looks {
-        places,
+    let mut dirs = vec![watched(data_dir, true)];
+    dirs.extend(disk.dirs.iter().map(|dir| watched(dir, disk.named)));
+    let monitor = DiskMonitor {
+        dirs,
         reserve: disk.reserve,
-        interval: INTERVAL,
+        interval: CHECK_INTERVAL,
         statvfs_timeout: STATVFS_TIMEOUT,
-        ask: |dir: &Path| statvfs(dir).ok(),
+        stat: |dir: &Path| statvfs(dir).ok(),
     };
-    tokio::spawn(looks.run(out));
+    tokio::spawn(monitor.run(sender));
 }
 
 /// A directory that tasks need.
-struct Place {
+struct WatchedDir {
     dir: PathBuf,
-    /// They certainly write there. Otherwise they can do without if it is read-only, as on an image that never changes.
-    written: bool,
+    /// If false, a read-only mount is acceptable, as on an immutable OS image.
+    must_be_writable: bool,
 }
 
-struct Looks<A> {
-    places: Vec<Place>,
+struct DiskMonitor<A> {
+    dirs: Vec<WatchedDir>,
     reserve: Option<u64>,
     interval: Duration,
     statvfs_timeout: Duration,
-    /// Asks the file system. A disk that is gone can hang whoever does.
-    ask: A,
+    /// Calls `statvfs`, which can hang if the disk is gone.
+    stat: A,
 }
 
-type Asked = JoinHandle<Option<StatVfs>>;
+type PendingStat = JoinHandle<Option<StatVfs>>;
 
-impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> Looks<A> {
-    async fn run(self, out: EventSender) {
-        let mut known = Ok(());
+impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> DiskMonitor<A> {
+    async fn run(self, sender: EventSender) {
+        let mut reported = Ok(());
         loop {
-            let (now, hanging) = self.look(known.is_err()).await;
-            match (&known, &now) {
-                (Ok(()), Err(why)) => {
+            let (current, hanging) = self.check(reported.is_err()).await;
+            match (&reported, &current) {
+                (Ok(()), Err(reason)) => {
                     tracing::error!(
-                        why,
+                        why = reason,
                         "the node takes no new tasks: a disk is full or unusable"
                     );
                 }
@@ -77,72 +75,76 @@ impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> Looks<A> {
                 }
                 (Ok(()), Ok(())) | (Err(_), Err(_)) => {}
             }
-            // The figures change all the time, and are told as they were at first.
-            if known.is_ok() != now.is_ok() {
-                out.send(Event::Fact(Input::Room(now.clone())));
-                known = now;
+            // Report only transitions, since the numbers in the message change all the time.
+            if reported.is_ok() != current.is_ok() {
+                sender.send(AgentEvent::CoreInput(AgentInput::DiskSpace(
+                    current.clone(),
+                )));
+                reported = current;
             }
             if let Some(hanging) = hanging {
-                // Another look would hang as well.
+                // Another call would hang as well.
                 let _ = hanging.await;
             }
             sleep(self.interval).await;
         }
     }
 
-    /// What is wrong, if anything is, and the question that hangs.
-    async fn look(&self, was_full: bool) -> (Result<(), String>, Option<Asked>) {
-        for place in &self.places {
-            let (ask, dir) = (self.ask.clone(), place.dir.clone());
-            let mut asked = spawn_blocking(move || ask(&dir));
-            let dir = place.dir.display();
-            let Ok(answer) = timeout(self.statvfs_timeout, &mut asked).await else {
+    /// Returns the first problem found, and the pending call if one hangs.
+    async fn check(&self, was_full: bool) -> (Result<(), String>, Option<PendingStat>) {
+        for watched in &self.dirs {
+            let (stat, dir) = (self.stat.clone(), watched.dir.clone());
+            let mut pending = spawn_blocking(move || stat(&dir));
+            let dir = watched.dir.display();
+            let Ok(result) = timeout(self.statvfs_timeout, &mut pending).await else {
                 return (
                     Err(format!("{dir} does not answer: its disk hangs")),
-                    Some(asked),
+                    Some(pending),
                 );
             };
-            // One that is not there is nobody's trouble until somebody needs it.
-            if let Ok(Some(disk)) = answer
-                && let Err(what) = judge(&disk, self.reserve, was_full, place.written)
+            // A missing directory is no problem until something needs it.
+            if let Ok(Some(disk)) = result
+                && let Err(problem) =
+                    check_space(&disk, self.reserve, was_full, watched.must_be_writable)
             {
-                return (Err(format!("{dir} {what}")), None);
+                return (Err(format!("{dir} {problem}")), None);
             }
         }
         (Ok(()), None)
     }
 }
 
-/// # Errors
-/// Where room is missing, and how much there is.
-fn judge(
+/// Checks one disk. The error says what is short, and how much is left.
+fn check_space(
     disk: &StatVfs,
     reserve: Option<u64>,
     was_full: bool,
-    written: bool,
+    must_be_writable: bool,
 ) -> Result<(), String> {
     if reserve == Some(0) {
         return Ok(());
     }
     if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
-        return match written {
+        return match must_be_writable {
             true => Err("cannot be written: its disk is mounted read-only".into()),
             false => Ok(()),
         };
     }
-    let all = disk.f_blocks.saturating_mul(disk.f_frsize);
+    let total = disk.f_blocks.saturating_mul(disk.f_frsize);
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let reserve = reserve.unwrap_or(RESERVE.min(all / SMALL_DISK));
-    // A quarter more ends it, so that it does not come and go with every log line.
-    let enough = |least: u64| if was_full { least + least / 4 } else { least };
-    if free < enough(reserve) {
+    let reserve = reserve.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / RESERVE_DISK_DIVISOR));
+    // Hysteresis: recovery needs a quarter more, so that the state does not flap with every log line.
+    let threshold = |min: u64| if was_full { min + min / 4 } else { min };
+    if free < threshold(reserve) {
         let (free, reserve) = (free >> 20, reserve >> 20);
         return Err(format!(
             "has {free} MiB left on its disk, and {reserve} MiB are kept free (`disk.reserve`)"
         ));
     }
-    // Some file systems make room for files as they come, and give no number.
-    if disk.f_files > 0 && disk.f_favail < enough(FILES.min(disk.f_files / SMALL_DISK)) {
+    // File systems that allocate inodes on demand report zero.
+    if disk.f_files > 0
+        && disk.f_favail < threshold(MIN_FREE_INODES.min(disk.f_files / RESERVE_DISK_DIVISOR))
+    {
         let left = disk.f_favail;
         return Err(format!("has room for only {left} more files on its disk"));
     }
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_full_before_nothing_is_left() {
+    fn disk_is_full_once_below_reserve() {
         for (disk, reserve, was_full, fits) in [
             (disk(100, 2 * GIB), None, false, true),
             (disk(100, GIB - 4_096), None, false, false),
@@ -186,77 +188,83 @@ mod tests {
             (disk(100, 2 * GIB), Some(5 * GIB), false, false),
             (disk(100, 0), Some(0), false, true),
         ] {
-            let found = judge(&disk, reserve, was_full, true);
-            assert_eq!(found.is_ok(), fits, "{reserve:?} {was_full}: {found:?}");
+            let result = check_space(&disk, reserve, was_full, true);
+            assert_eq!(result.is_ok(), fits, "{reserve:?} {was_full}: {result:?}");
         }
     }
 
     #[test]
-    fn files_can_run_out_and_disks_can_refuse() {
-        let files = |all, left| StatVfs {
-            f_files: all,
+    fn exhausted_inodes_and_read_only_mounts_are_detected() {
+        let files = |total, left| StatVfs {
+            f_files: total,
             f_favail: left,
             ..disk(100, 50 * GIB)
         };
-        assert_eq!(judge(&files(1 << 20, 1_000), None, false, true), Ok(()));
-        let why = judge(&files(1 << 20, 999), None, false, true).unwrap_err();
-        assert_eq!(why, "has room for only 999 more files on its disk");
-        let refuses = StatVfs {
+        assert_eq!(
+            check_space(&files(1 << 20, 1_000), None, false, true),
+            Ok(())
+        );
+        let reason = check_space(&files(1 << 20, 999), None, false, true).unwrap_err();
+        assert_eq!(reason, "has room for only 999 more files on its disk");
+        let read_only = StatVfs {
             f_flag: StatVfsMountFlags::RDONLY,
             ..disk(100, 50 * GIB)
         };
-        assert!(judge(&refuses, None, false, true).is_err());
-        assert_eq!(judge(&refuses, None, false, false), Ok(()));
+        assert!(check_space(&read_only, None, false, true).is_err());
+        assert_eq!(check_space(&read_only, None, false, false), Ok(()));
     }
 
-    fn looks<A>(dirs: &[&Path], reserve: u64, ask: A) -> Looks<A> {
-        let place = |dir: &&Path| Place {
+    fn monitor<A>(dirs: &[&Path], reserve: u64, stat: A) -> DiskMonitor<A> {
+        let watched = |dir: &&Path| WatchedDir {
             dir: dir.to_path_buf(),
-            written: true,
+            must_be_writable: true,
         };
-        Looks {
-            places: dirs.iter().map(place).collect(),
+        DiskMonitor {
+            dirs: dirs.iter().map(watched).collect(),
             reserve: Some(reserve),
             interval: Duration::from_millis(1),
             statvfs_timeout: Duration::from_millis(50),
-            ask,
+            stat,
         }
     }
 
     #[tokio::test]
-    async fn the_directory_is_named() {
+    async fn error_names_full_directory() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = [Path::new("/does/not/exist"), dir.path()];
-        let ask = |dir: &Path| statvfs(dir).ok();
-        assert_eq!(looks(&dirs, 1, ask).look(false).await.0, Ok(()));
-        let (found, _) = looks(&dirs, u64::MAX / 2, ask).look(false).await;
-        let why = found.unwrap_err();
-        assert!(why.starts_with(&dirs[1].display().to_string()), "{why}");
+        let stat = |dir: &Path| statvfs(dir).ok();
+        assert_eq!(monitor(&dirs, 1, stat).check(false).await.0, Ok(()));
+        let (result, _) = monitor(&dirs, u64::MAX / 2, stat).check(false).await;
+        let reason = result.unwrap_err();
+        assert!(
+            reason.starts_with(&dirs[1].display().to_string()),
+            "{reason}"
+        );
     }
 
     #[tokio::test]
-    async fn a_disk_that_hangs_is_told_and_not_asked_again_meanwhile() {
-        let (answer, answers) = mpsc::channel();
-        let (asked, answers) = (Arc::new(AtomicUsize::new(0)), Mutex::new(answers));
-        let (count, answers) = (Arc::clone(&asked), Arc::new(answers));
-        let ask = move |_: &Path| {
+    async fn hung_disk_is_reported_and_not_queried_again() {
+        let (unblock, gate) = mpsc::channel();
+        let (calls, gate) = (Arc::new(AtomicUsize::new(0)), Mutex::new(gate));
+        let (count, gate) = (Arc::clone(&calls), Arc::new(gate));
+        let stat = move |_: &Path| {
             count.fetch_add(1, Ordering::SeqCst);
-            // Closed in the end: it answers at once from then on.
-            let _ = answers.lock().unwrap().recv();
+            // Blocks until the test closes the channel.
+            let _ = gate.lock().unwrap().recv();
             Some(disk(100, 50 * GIB))
         };
-        let (out, mut events) = EventSender::new();
-        let watch = tokio::spawn(looks(&[Path::new("/d")], 1, ask).run(out));
-        let mut told = async || match events.recv().await {
-            Some(Event::Fact(Input::Room(room))) => room,
+        let (sender, mut events) = EventSender::new();
+        let watch = tokio::spawn(monitor(&[Path::new("/d")], 1, stat).run(sender));
+        let mut next_status = async || match events.recv().await {
+            Some(AgentEvent::CoreInput(AgentInput::DiskSpace(status))) => status,
             other => panic!("{other:?}"),
         };
-        let why = told().await.unwrap_err();
-        assert_eq!(why, "/d does not answer: its disk hangs");
+        let reason = next_status().await.unwrap_err();
+        assert_eq!(reason, "/d does not answer: its disk hangs");
         sleep(Duration::from_millis(200)).await;
-        assert_eq!(asked.load(Ordering::SeqCst), 1);
-        drop::<mpsc::Sender<()>>(answer);
-        assert_eq!(told().await, Ok(()));
+        assert_eq!(calls.load(Ordering::SeqCst), 1);
+        drop::<mpsc::Sender<()>>(unblock);
+        assert_eq!(next_status().await, Ok(()));
         watch.abort();
     }
 }

@@ -1,4 +1,4 @@
-//! Running the operator's programs: bounded in time and in what is kept of their words.
+//! Runs the operator's hook programs, with a time limit and bounded output capture.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -6,69 +6,79 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use berth_agent_core::{HookRun, Input, PrepareFault};
-use berth_host::subprocess::{RunError, Stdout, Subprocess};
-use berth_types::Hook;
+use berth_agent_core::{AgentInput, HookRun, PrepareError};
+use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
+use berth_types::NodeHook;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use crate::config::Hooks;
-use crate::daemon::event::{Event, EventSender};
-use crate::exec_setup::Entry;
+use crate::config::HooksConfig;
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::exec_setup::ExecSetup;
 use crate::keeper::confinement;
 use crate::launch::accounts::login_env;
 
 /// How much of a hook's output goes into a message.
-const TOLD_BYTES: usize = 300;
+const OUTPUT_TAIL_BYTES: usize = 300;
 
-/// Runs a prolog or an epilog; its end comes back as a fact. `entry` also finds the user and group ids of the job's tasks.
+/// Runs a prolog or epilog in the background, and reports the result to the core. `resolve_setup` also returns the UID
+/// and GID of the job's tasks.
 pub(crate) fn start(
-    settings: &Hooks,
+    settings: &HooksConfig,
     run: HookRun,
     mut env: BTreeMap<String, String>,
-    entry: impl FnOnce() -> Result<(Entry, Option<(u32, u32)>), PrepareFault> + Send + 'static,
-    out: EventSender,
+    resolve_setup: impl FnOnce() -> Result<(ExecSetup, Option<(u32, u32)>), PrepareError>
+    + Send
+    + 'static,
+    events: EventSender,
 ) {
     let program = match run.hook {
-        Hook::Prolog => settings.prolog.clone(),
-        Hook::Epilog => settings.epilog.clone(),
-        Hook::HealthCheck => settings.health_check.clone(),
+        NodeHook::Prolog => settings.prolog.clone(),
+        NodeHook::Epilog => settings.epilog.clone(),
+        NodeHook::HealthCheck => settings.health_check.clone(),
     };
     let time_limit = settings.timeout;
     tokio::spawn(async move {
-        let result = match (program, crate::blocking::spawn(entry).await) {
-            (Some(program), Ok(Ok((entry, ids)))) => {
+        let result = match (program, crate::blocking::spawn(resolve_setup).await) {
+            (Some(program), Ok(Ok((setup, ids)))) => {
                 if let Some((uid, gid)) = ids {
                     env.insert("SLURM_JOB_UID".into(), uid.to_string());
                     env.insert("SLURM_JOB_GID".into(), gid.to_string());
                 }
                 // Users cannot read the node's key.
-                if entry.account.is_some() {
+                if setup.account.is_some() {
                     env.remove(berth_proto::env_vars::NODE_TLS_DIR);
                 }
-                env.extend(login_env(entry.account.as_ref()));
-                run_program(&program, &[], &env, &entry, time_limit).await
+                env.extend(login_env(setup.account.as_ref()));
+                run_program(&program, &[], &env, &setup, time_limit).await
             }
-            (Some(_), Ok(Err(fault))) if fault.node_fault() && run.hook == Hook::Prolog => {
-                let why = fault.to_string();
-                return out.send(Event::Fact(Input::PrologLacksAccount { run, why }));
+            (Some(_), Ok(Err(error))) if error.is_node_fault() && run.hook == NodeHook::Prolog => {
+                let reason = error.to_string();
+                return events.send(AgentEvent::CoreInput(AgentInput::PrologLacksAccount {
+                    run,
+                    reason,
+                }));
             }
-            // The tasks of an account that is refused do not start either, and the node is not to blame.
+            // If the account is refused, its tasks do not start either, and the node is not to blame.
             _ => Ok(()),
         };
         let hook = run.hook.name();
         match &result {
             Ok(()) => tracing::debug!(job = %run.job, attempt = %run.epoch, hook, "hook ended"),
-            Err(why) => {
-                tracing::error!(job = %run.job, attempt = %run.epoch, hook, why, "a hook failed: the node takes no new work");
+            Err(reason) => {
+                tracing::error!(job = %run.job, attempt = %run.epoch, hook, why = reason, "a hook failed: the node takes no new work");
             }
         }
-        out.send(Event::Fact(Input::HookEnded { run, result }));
+        events.send(AgentEvent::CoreInput(AgentInput::HookEnded { run, result }));
     });
 }
 
-/// Checks the node at once and then every so often.
-pub(crate) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out: EventSender) {
+/// Runs the health check hook now and then periodically, if one is configured.
+pub(crate) fn start_health_checks(
+    settings: &HooksConfig,
+    env: BTreeMap<String, String>,
+    events: EventSender,
+) {
     let Some(program) = settings.health_check.clone() else {
         return;
     };
@@ -77,25 +87,28 @@ pub(crate) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
         settings.health_check_timeout,
     );
     tokio::spawn(async move {
-        let mut fit = true;
+        let mut healthy = true;
         loop {
-            let result = run_program(&program, &[], &env, &Entry::default(), time_limit).await;
+            let result = run_program(&program, &[], &env, &ExecSetup::default(), time_limit).await;
             match &result {
-                Ok(()) if !fit => tracing::info!("the health check passes again"),
-                Err(why) if fit => {
-                    tracing::error!(why, "the health check fails: the node takes no new work");
+                Ok(()) if !healthy => tracing::info!("the health check passes again"),
+                Err(reason) if healthy => {
+                    tracing::error!(
+                        why = reason,
+                        "the health check fails: the node takes no new work"
+                    );
                 }
                 Ok(()) | Err(_) => {}
             }
-            fit = result.is_ok();
-            out.send(Event::Fact(Input::Fitness(result)));
+            healthy = result.is_ok();
+            events.send(AgentEvent::CoreInput(AgentInput::NodeHealth(result)));
             sleep(interval).await;
         }
     });
 }
 
-/// The program that reboots this machine, with its arguments. An agent that somebody runs by hand reboots nothing by default.
-pub(crate) fn rebooter(settings: &Hooks) -> Option<(PathBuf, &'static [&'static str])> {
+/// The reboot program and its arguments. There is no default unless the agent runs as a root service.
+pub(crate) fn reboot_command(settings: &HooksConfig) -> Option<(PathBuf, &'static [&'static str])> {
     let is_system = confinement::is_service() && rustix::process::geteuid().is_root();
     match &settings.reboot {
         Some(program) => Some((program.clone(), &[])),
@@ -103,77 +116,74 @@ pub(crate) fn rebooter(settings: &Hooks) -> Option<(PathBuf, &'static [&'static 
     }
 }
 
-/// Reboots the machine; only a failure comes back.
-pub(crate) fn reboot(settings: &Hooks, env: BTreeMap<String, String>, out: EventSender) {
-    let (rebooter, time_limit) = (rebooter(settings), settings.timeout);
+/// Reboots the machine. Only a failure is reported.
+pub(crate) fn reboot(settings: &HooksConfig, env: BTreeMap<String, String>, events: EventSender) {
+    let (command, time_limit) = (reboot_command(settings), settings.timeout);
     tokio::spawn(async move {
         tracing::info!("rebooting at the leader's request");
-        let result = match rebooter {
+        let result = match command {
             Some((program, args)) => {
-                run_program(&program, args, &env, &Entry::default(), time_limit).await
+                run_program(&program, args, &env, &ExecSetup::default(), time_limit).await
             }
             None => Err("`hooks.reboot` is not set".to_owned()),
         };
-        if let Err(why) = result {
-            tracing::error!(why, "cannot reboot");
-            out.send(Event::Fact(Input::RebootFailed(why)));
+        if let Err(reason) = result {
+            tracing::error!(why = reason, "cannot reboot");
+            events.send(AgentEvent::CoreInput(AgentInput::RebootFailed(reason)));
         }
     });
 }
 
-/// Runs one program to its end.
-///
-/// # Errors
-/// Why it counts as failed, with its last words.
+/// Runs a program to completion. The error includes the tail of its output.
 async fn run_program(
     program: &Path,
     args: &[&str],
     env: &BTreeMap<String, String>,
-    entry: &Entry,
+    setup: &ExecSetup,
     time_limit: Duration,
 ) -> Result<(), String> {
     let name = program.display();
-    let cannot = |e: std::io::Error| match e.kind() {
+    let spawn_error = |e: std::io::Error| match e.kind() {
         ErrorKind::NotFound => format!("{name} is not there"),
         ErrorKind::PermissionDenied => format!("{name} is not executable"),
         _ => format!("{name} cannot be run: {e}"),
     };
     let mut command = Command::new(program);
     command.args(args).env_clear().envs(env);
-    entry.apply(command.as_std_mut()).map_err(cannot)?;
+    setup.apply(command.as_std_mut()).map_err(spawn_error)?;
     let subprocess = Subprocess {
         timeout: time_limit,
         input: &[],
-        stdout: Stdout::ToStderr,
+        stdout: StdoutMode::ToStderr,
         kill_group: true,
     };
     let finished = subprocess.run(command).await;
-    let how = match finished.status {
+    let outcome = match finished.status {
         Ok(status) if status.success() => return Ok(()),
-        Ok(status) => describe(status),
-        Err(RunError::Io(error)) => return Err(cannot(error)),
+        Ok(status) => describe_exit(status),
+        Err(SubprocessError::Io(error)) => return Err(spawn_error(error)),
         Err(_) => format!(
             "took longer than {}",
             humantime::format_duration(time_limit)
         ),
     };
-    let words = last_words(&finished.stderr);
-    Err(match words.as_str() {
-        "" => format!("{name} {how}"),
-        words => format!("{name} {how}: {words}"),
+    let tail = output_tail(&finished.stderr);
+    Err(match tail.as_str() {
+        "" => format!("{name} {outcome}"),
+        tail => format!("{name} {outcome}: {tail}"),
     })
 }
 
-fn describe(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     match status.code() {
         Some(code) => format!("ended with {code}"),
         None => format!("ended: {status}"),
     }
 }
 
-/// One line, without what would upset a terminal.
-pub(crate) fn last_words(told: &[u8]) -> String {
-    let text = String::from_utf8_lossy(told);
+/// The end of a program's output, as one line without control characters.
+pub(crate) fn output_tail(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(output);
     let lines: Vec<String> = text
         .lines()
         .map(|line| line.chars().filter(|c| !c.is_control()).collect::<String>())
@@ -181,8 +191,8 @@ pub(crate) fn last_words(told: &[u8]) -> String {
         .filter(|line| !line.is_empty())
         .collect();
     let line = lines.join(" | ");
-    let from =
-        (line.len().saturating_sub(TOLD_BYTES)..=line.len()).find(|at| line.is_char_boundary(*at));
+    let from = (line.len().saturating_sub(OUTPUT_TAIL_BYTES)..=line.len())
+        .find(|index| line.is_char_boundary(*index));
     line.get(from.unwrap_or(0)..).unwrap_or_default().to_owned()
 }
 
@@ -192,7 +202,7 @@ mod tests {
 
     use super::*;
 
-    async fn script(text: &str, time_limit: Duration) -> Result<(), String> {
+    async fn run_script(text: &str, time_limit: Duration) -> Result<(), String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("hook");
         std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
@@ -201,43 +211,54 @@ mod tests {
             ("PATH".to_owned(), "/usr/bin:/bin".to_owned()),
             ("BERTH_JOB_ID".to_owned(), "7".to_owned()),
         ]);
-        let result = run_program(&path, &[], &env, &Entry::default(), time_limit).await;
-        result.map_err(|why| why.replace(&path.display().to_string(), "HOOK"))
+        let result = run_program(&path, &[], &env, &ExecSetup::default(), time_limit).await;
+        result.map_err(|reason| reason.replace(&path.display().to_string(), "HOOK"))
     }
 
-    const LONG: Duration = Duration::from_secs(600);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
     #[tokio::test]
-    async fn ends_are_told_with_the_last_words() {
-        assert_eq!(script("exit 0", LONG).await, Ok(()));
-        let failed = script("echo job $BERTH_JOB_ID; echo no scratch >&2; exit 3", LONG).await;
+    async fn failure_includes_output_tail() {
+        assert_eq!(run_script("exit 0", LONG_TIMEOUT).await, Ok(()));
+        let failed = run_script(
+            "echo job $BERTH_JOB_ID; echo no scratch >&2; exit 3",
+            LONG_TIMEOUT,
+        )
+        .await;
         assert_eq!(failed, Err("HOOK ended with 3: job 7 | no scratch".into()));
         assert_eq!(
-            script("exit 1", LONG).await,
+            run_script("exit 1", LONG_TIMEOUT).await,
             Err("HOOK ended with 1".into())
         );
-        let killed = script("kill -9 $$", LONG).await.unwrap_err();
+        let killed = run_script("kill -9 $$", LONG_TIMEOUT).await.unwrap_err();
         assert!(killed.contains("signal: 9"), "{killed}");
     }
 
     #[tokio::test]
-    async fn much_talk_neither_blocks_nor_is_kept() {
-        let long = script("yes long | head -c 1000000; echo last; exit 1", LONG).await;
-        let why = long.unwrap_err();
-        assert!(why.len() < 400 && why.ends_with("long | last"), "{why}");
+    async fn large_output_is_truncated_without_blocking() {
+        let long = run_script(
+            "yes long | head -c 1000000; echo last; exit 1",
+            LONG_TIMEOUT,
+        )
+        .await;
+        let reason = long.unwrap_err();
+        assert!(
+            reason.len() < 400 && reason.ends_with("long | last"),
+            "{reason}"
+        );
     }
 
     #[tokio::test]
-    async fn what_takes_too_long_or_leaves_something_behind_is_ended() {
-        let why = script("echo waiting; sleep 600 & wait", Duration::from_millis(500)).await;
-        assert_eq!(why, Err("HOOK took longer than 500ms: waiting".into()));
-        // Its own end counts, not that of what holds its output open.
-        assert_eq!(script("sleep 600 & exit 0", LONG).await, Ok(()));
+    async fn slow_hooks_and_leftover_children_are_killed() {
+        let reason = run_script("echo waiting; sleep 600 & wait", Duration::from_millis(500)).await;
+        assert_eq!(reason, Err("HOOK took longer than 500ms: waiting".into()));
+        // The hook is done when it exits, even if a child keeps its output open.
+        assert_eq!(run_script("sleep 600 & exit 0", LONG_TIMEOUT).await, Ok(()));
     }
 
     #[tokio::test]
-    async fn what_cannot_run_is_told() {
-        for (path, why) in [
+    async fn unrunnable_hook_is_reported() {
+        for (path, reason) in [
             ("/does/not/exist", "is not there"),
             ("/etc/passwd", "is not executable"),
         ] {
@@ -245,11 +266,11 @@ mod tests {
                 Path::new(path),
                 &[],
                 &BTreeMap::new(),
-                &Entry::default(),
-                LONG,
+                &ExecSetup::default(),
+                LONG_TIMEOUT,
             )
             .await;
-            assert_eq!(result, Err(format!("{path} {why}")));
+            assert_eq!(result, Err(format!("{path} {reason}")));
         }
     }
 }

@@ -1,71 +1,70 @@
-//! What the host takes from its tasks: CPU time stolen by the hypervisor, and time in which tasks waited for a CPU, for
-//! memory (reclaim and swap) or for a disk, as the kernel's pressure accounts say. What the kernel does not tell counts as 0.
+//! Measures host contention: CPU steal time, and the kernel's pressure stall information (PSI) for CPU, memory and I/O.
+//! Counters that the kernel does not provide read as 0.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_agent_core::Input;
+use berth_agent_core::AgentInput;
 use berth_types::HostLoad;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::daemon::event::{Event, EventSender};
+use crate::daemon::event::{AgentEvent, EventSender};
 
-/// How often it is read.
-const INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Totals of the kernel.
+/// Cumulative counters from `/proc`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Totals {
-    /// Ticks of all CPUs, and those of them that were stolen.
+struct KernelCounters {
+    /// Ticks of all CPUs, including the stolen ones.
     ticks: u64,
     stolen: u64,
-    /// Microseconds in which some task waited.
+    /// Time for which at least one task was stalled on the resource.
     cpu_us: u64,
     memory_us: u64,
     io_us: u64,
 }
 
-/// Reads it from now on, and tells what each second was like.
-pub(crate) fn watch(out: EventSender) {
+/// Reports the host's load to the core after every `SAMPLE_INTERVAL`.
+pub(crate) fn watch(events: EventSender) {
     let proc = PathBuf::from("/proc");
     tokio::spawn(async move {
-        let mut ticks = interval(INTERVAL);
+        let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut before, mut at) = (Totals::read(&proc), Instant::now());
+        let (mut before, mut sampled_at) = (KernelCounters::read(&proc), Instant::now());
         loop {
             ticks.tick().await;
-            let (now, passed) = (Totals::read(&proc), at.elapsed());
-            if !passed.is_zero() {
-                let load = now.since(&before, passed);
-                out.send(Event::Fact(Input::HostLoad(load)));
+            let (now, elapsed) = (KernelCounters::read(&proc), sampled_at.elapsed());
+            if !elapsed.is_zero() {
+                let load = now.load_since(&before, elapsed);
+                events.send(AgentEvent::CoreInput(AgentInput::HostLoad(load)));
             }
-            (before, at) = (now, Instant::now());
+            (before, sampled_at) = (now, Instant::now());
         }
     });
 }
 
-impl Totals {
+impl KernelCounters {
     fn read(proc: &Path) -> Self {
         let text = |name: &str| std::fs::read_to_string(proc.join(name)).unwrap_or_default();
         let (ticks, stolen) = cpu_ticks(&text("stat"));
         Self {
             ticks,
             stolen,
-            cpu_us: waited_us(&text("pressure/cpu")),
-            memory_us: waited_us(&text("pressure/memory")),
-            io_us: waited_us(&text("pressure/io")),
+            cpu_us: stall_us(&text("pressure/cpu")),
+            memory_us: stall_us(&text("pressure/memory")),
+            io_us: stall_us(&text("pressure/io")),
         }
     }
 
-    fn since(&self, before: &Totals, passed: Duration) -> HostLoad {
-        let passed_us = u64::try_from(passed.as_micros()).unwrap_or(u64::MAX);
-        let waited = |now: u64, before: u64| per_mille(now.saturating_sub(before), passed_us);
+    fn load_since(&self, before: &KernelCounters, elapsed: Duration) -> HostLoad {
+        let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        let stalled = |now: u64, before: u64| per_mille(now.saturating_sub(before), elapsed_us);
         let ticks = self.ticks.saturating_sub(before.ticks);
         HostLoad {
             steal: per_mille(self.stolen.saturating_sub(before.stolen), ticks),
-            cpu: waited(self.cpu_us, before.cpu_us),
-            memory: waited(self.memory_us, before.memory_us),
-            io: waited(self.io_us, before.io_us),
+            cpu: stalled(self.cpu_us, before.cpu_us),
+            memory: stalled(self.memory_us, before.memory_us),
+            io: stalled(self.io_us, before.io_us),
         }
     }
 }
@@ -75,16 +74,17 @@ fn per_mille(part: u64, whole: u64) -> u16 {
     u16::try_from(share.min(1000)).unwrap_or(1000)
 }
 
-/// All ticks, and the stolen ones, of `/proc/stat`. Guests' time is in their host processes' time already.
+/// Total and stolen ticks from `/proc/stat`. Guest time is left out, since it is already counted as its host processes'
+/// time.
 fn cpu_ticks(stat: &str) -> (u64, u64) {
-    let all = stat.lines().find_map(|line| line.strip_prefix("cpu "));
-    let fields = all.unwrap_or_default().split_ascii_whitespace().take(8);
+    let summary = stat.lines().find_map(|line| line.strip_prefix("cpu "));
+    let fields = summary.unwrap_or_default().split_ascii_whitespace().take(8);
     let fields: Vec<u64> = fields.map(|field| field.parse().unwrap_or(0)).collect();
     (fields.iter().sum(), fields.get(7).copied().unwrap_or(0))
 }
 
-/// `some avg10=0.00 avg60=0.00 avg300=0.00 total=12345`
-fn waited_us(pressure: &str) -> u64 {
+/// Parses the total from a line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=12345`.
+fn stall_us(pressure: &str) -> u64 {
     let some = pressure.lines().find(|line| line.starts_with("some "));
     let total = some.and_then(|line| line.split_once("total="));
     total
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_is_told_in_thousandths() {
+    fn load_is_reported_in_thousandths() {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(dir.path().join("pressure")).expect("a directory");
         let write = |name: &str, text: &str| {
@@ -108,12 +108,12 @@ mod tests {
             "pressure/cpu",
             "some avg10=1.00 avg60=0 avg300=0 total=1000\n",
         );
-        let before = Totals::read(dir.path());
+        let before = KernelCounters::read(dir.path());
         write("stat", "cpu  20 0 20 130 0 0 0 30 9 0\ncpu0 1 2 3\n");
         let pressure = "some avg10=9.00 avg60=0 avg300=0 total=251000\nfull avg10=0 total=7\n";
         write("pressure/cpu", pressure);
         write("pressure/memory", pressure);
-        let load = Totals::read(dir.path()).since(&before, Duration::from_secs(1));
+        let load = KernelCounters::read(dir.path()).load_since(&before, Duration::from_secs(1));
         let expected = HostLoad {
             steal: 200,
             cpu: 250,

@@ -1,29 +1,30 @@
-//! InfiniBand and RoCE ports that go down. Ports without a cable are always down, so only those count that were active.
+//! Detects InfiniBand and RoCE ports that go down. Uncabled ports are always down, so only ports that were once active
+//! count.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_agent_core::Input;
-use berth_types::host::{MAX_HOST_TEXT_BYTES, shorten};
+use berth_agent_core::AgentInput;
+use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
 
-use crate::daemon::event::{Event, EventSender};
+use crate::daemon::event::{AgentEvent, EventSender};
 use crate::task::directories::entries;
 
-const INTERVAL: Duration = Duration::from_secs(5);
-/// A port is down after so many looks in a row. A subnet manager's sweep takes less.
-const LOOKS: u32 = 3;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Consecutive inactive polls after which a port counts as down. Longer than a subnet manager's sweep.
+const POLLS_UNTIL_DOWN: u32 = 3;
 
-/// For each port that was active: the looks since it last was.
+/// For each port that has been active, the number of polls since it last was.
 #[derive(Debug, Default)]
-struct Ports(BTreeMap<String, u32>);
+struct PortTracker(BTreeMap<String, u32>);
 
-impl Ports {
-    /// The ports that are down now, for people.
-    fn look(&mut self, sysfs: &Path) -> String {
+impl PortTracker {
+    /// Polls the ports, and returns those that are down as a comma-separated list.
+    fn poll(&mut self, sysfs: &Path) -> String {
         self.0
             .values_mut()
-            .for_each(|looks| *looks = looks.saturating_add(1));
+            .for_each(|polls| *polls = polls.saturating_add(1));
         let name = |path: &Path| {
             path.file_name()
                 .unwrap_or_default()
@@ -41,30 +42,33 @@ impl Ports {
                 }
             }
         }
-        let down = self.0.iter().filter(|(_, looks)| **looks >= LOOKS);
+        let down = self
+            .0
+            .iter()
+            .filter(|(_, polls)| **polls >= POLLS_UNTIL_DOWN);
         let mut text = Vec::from_iter(down.map(|(port, _)| port.as_str())).join(", ");
-        shorten(&mut text, MAX_HOST_TEXT_BYTES);
+        truncate_utf8(&mut text, MAX_HOST_TEXT_BYTES);
         text
     }
 }
 
-/// Looks from now on, and tells what changes.
-pub(crate) fn watch(sysfs: PathBuf, out: EventSender) -> std::io::Result<()> {
-    let look = move || {
-        let (mut ports, mut told) = (Ports::default(), String::new());
+/// Polls in the background, and reports changes to the core.
+pub(crate) fn watch(sysfs: PathBuf, events: EventSender) -> std::io::Result<()> {
+    let poll_loop = move || {
+        let (mut ports, mut reported) = (PortTracker::default(), String::new());
         loop {
-            let down = ports.look(&sysfs);
-            if down != told {
+            let down = ports.poll(&sysfs);
+            if down != reported {
                 tracing::warn!(down, "InfiniBand ports have changed");
-                told.clone_from(&down);
-                out.send(Event::Fact(Input::PortsDown(down)));
+                reported.clone_from(&down);
+                events.send(AgentEvent::CoreInput(AgentInput::PortsDown(down)));
             }
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     };
-    // A thread, because an adapter in trouble can block its files.
+    // Use a thread, because reads from a faulty adapter's sysfs files can block.
     let thread = std::thread::Builder::new().name("infiniband".into());
-    thread.spawn(look).map(drop)
+    thread.spawn(poll_loop).map(drop)
 }
 
 #[cfg(test)]
@@ -72,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_port_that_was_active_is_down_and_not_at_once() {
+    fn previously_active_port_is_down_after_several_polls() {
         let sysfs = tempfile::tempdir().unwrap();
         let set = |device: &str, state: &str| {
             let port = sysfs
@@ -83,14 +87,14 @@ mod tests {
             std::fs::create_dir_all(&port).unwrap();
             std::fs::write(port.join("state"), state).unwrap();
         };
-        let mut ports = Ports::default();
-        let mut looks = |count| Vec::from_iter((0..count).map(|_| ports.look(sysfs.path())));
+        let mut ports = PortTracker::default();
+        let mut polls = |count| Vec::from_iter((0..count).map(|_| ports.poll(sysfs.path())));
         set("mlx5_0", "4: ACTIVE\n");
         set("mlx5_1", "1: DOWN\n");
-        assert_eq!(looks(4), [""; 4]);
+        assert_eq!(polls(4), [""; 4]);
         set("mlx5_0", "2: INIT\n");
-        assert_eq!(looks(3), ["", "", "mlx5_0:1"]);
+        assert_eq!(polls(3), ["", "", "mlx5_0:1"]);
         set("mlx5_0", "4: ACTIVE\n");
-        assert_eq!(looks(1), [""]);
+        assert_eq!(polls(1), [""]);
     }
 }

@@ -1,4 +1,4 @@
-//! Whether the node is fit for work: the operator's hooks and tests, disk space, and the load of the host.
+//! Node health: the operator's hooks and tests, disk space, host load and InfiniBand ports.
 
 pub(crate) mod check;
 pub(crate) mod disk_space;

@@ -1,4 +1,4 @@
-//! The agent's side of the keeper: find it or start it, then requests out and replies in.
+//! The agent's client for the keeper: connects to it or starts it, sends requests and receives replies.
 
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use berth_types::Isolation;
+use berth_types::TaskIsolation;
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -14,66 +14,54 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use berth_codec::Layout::Fixed;
+use berth_codec::RecordLayout::Fixed;
 
 use crate::clock;
-use crate::keeper::confinement::{self, Groups};
+use crate::keeper::confinement::{self, CgroupMode};
 use crate::keeper::protocol::{
-    self, FrameError, Kept, OLDEST_VERSION, PROTOCOL_VERSION, Reply, Request,
+    self, FrameError, KeeperTaskStatus, OLDEST_VERSION, PROTOCOL_VERSION, Reply, Request,
 };
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 
-/// How long a started keeper may take until it answers; it may first have to end tasks of a killed one.
-const START_PATIENCE: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(5);
+/// How long a new keeper may take to answer. It may first have to kill the tasks of a dead predecessor.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const READ_BYTES: usize = 64 << 10;
-/// The first version of keepers that know `LeaseUntil`.
+/// The first protocol version with `LeaseUntil`.
 const LEASE_UNTIL_SINCE: u32 = 3;
-/// The first version of keepers that start steps.
+/// The first protocol version with steps.
 const STEPS_SINCE: u32 = 4;
-/// The first version of keepers that start processes under accounts.
-const ENTRIES_SINCE: u32 = 5;
+/// The first protocol version in which the keeper can switch accounts.
+const EXEC_SETUP_SINCE: u32 = 5;
 /// Batches of replies that may wait for the agent's loop.
-const QUEUE: usize = 64;
+const REPLY_QUEUE_LEN: usize = 64;
 
-/// Why there is no keeper to talk to.
+/// A failure to start the keeper or to talk to it.
 #[derive(Debug, Error)]
-pub enum ClientError {
-    /// The program could not be started.
+pub enum KeeperClientError {
     #[error("the keeper cannot be started from {program}")]
     Start {
-        /// The program.
         program: String,
-        /// The system's words.
         #[source]
         source: std::io::Error,
     },
-    /// It started and ended.
     #[error("the keeper ended at once ({status}); see {log}")]
-    Ended {
-        /// How.
+    ExitedEarly {
         status: String,
-        /// What it printed.
+        /// Path of the keeper's log.
         log: String,
     },
-    /// It does not answer.
     #[error("the keeper does not answer; see {log}")]
-    Silent {
-        /// What it printed.
+    Unresponsive {
+        /// Path of the keeper's log.
         log: String,
     },
-    /// The connection broke.
     #[error("the connection to the keeper broke")]
     Io(#[from] std::io::Error),
-    /// It speaks otherwise.
     #[error(
-        "the keeper speaks protocol {theirs}, this agent {PROTOCOL_VERSION}: finish its tasks with the old version first"
+        "the keeper speaks protocol {keeper_version}, this agent {PROTOCOL_VERSION}: finish its tasks with the old version first"
     )]
-    Version {
-        /// Its version.
-        theirs: u32,
-    },
-    /// It sent nonsense.
+    VersionMismatch { keeper_version: u32 },
     #[error("the keeper's answer cannot be read")]
     Frame(#[from] FrameError),
 }
@@ -81,14 +69,13 @@ pub enum ClientError {
 /// A connection to a keeper.
 #[derive(Debug)]
 pub struct KeeperClient {
-    /// Drawn at the keeper's start.
+    /// A random ID that the keeper picks when it starts.
     pub incarnation: u64,
-    /// Its process id.
     pub pid: u32,
-    /// What it had when the connection was made.
-    pub tasks: Vec<Kept>,
-    /// How it isolates tasks, and the name of the control group that has theirs, if there is one.
-    pub isolation: (Isolation, String),
+    /// The keeper's tasks at the time of connecting.
+    pub tasks: Vec<KeeperTaskStatus>,
+    /// How the keeper isolates tasks, and the name of their parent cgroup (empty if there is none).
+    pub isolation: (TaskIsolation, String),
     version: u32,
     requests: mpsc::UnboundedSender<Vec<u8>>,
     /// Replies in order, in batches; closed when the connection is gone.
@@ -98,26 +85,25 @@ pub struct KeeperClient {
 }
 
 impl KeeperClient {
-    /// Connects to the keeper of this data directory, starting one from `program` if there is none; a new one puts tasks into
-    /// control groups where `groups` says.
-    ///
-    /// # Errors
-    /// If it cannot be started, does not answer, or speaks another version.
+    /// Connects to this data directory's keeper, starting one from `program` if none is running. `cgroup_mode` applies
+    /// only to a new keeper.
     pub async fn connect_or_start(
-        layout: &Layout,
+        layout: &DataLayout,
         program: &Path,
-        groups: &Groups,
-    ) -> Result<Self, ClientError> {
-        // A scope of its own, if there is a service manager that makes one; if that fails, without.
-        let mut scope = *groups == Groups::Own && confinement::can_have_scope();
-        let deadline = Instant::now() + START_PATIENCE;
+        cgroup_mode: &CgroupMode,
+    ) -> Result<Self, KeeperClientError> {
+        // Try a dedicated systemd scope first, if available. Retries do without.
+        let mut use_scope =
+            *cgroup_mode == CgroupMode::Delegated && confinement::can_create_scope();
+        let deadline = Instant::now() + START_TIMEOUT;
         let log = layout.keeper_log().display().to_string();
         let mut child = None;
         loop {
             match UnixStream::connect(layout.keeper_socket()).await {
                 Ok(stream) => {
-                    let greeted = timeout_at(deadline, greet(stream)).await;
-                    let mut client = greeted.map_err(|_| ClientError::Silent { log })??;
+                    let result = timeout_at(deadline, handshake(stream)).await;
+                    let mut client =
+                        result.map_err(|_| KeeperClientError::Unresponsive { log })??;
                     client.child = child;
                     return Ok(client);
                 }
@@ -127,44 +113,44 @@ impl KeeperClient {
             }
             match &mut child {
                 None => {
-                    child = Some(start(layout, program, groups, scope)?);
-                    scope = false;
+                    child = Some(start_keeper(layout, program, cgroup_mode, use_scope)?);
+                    use_scope = false;
                 }
                 Some(running) => {
                     if let Some(status) = running.try_wait()? {
                         // Another keeper may just be coming up or going down: its lock decides.
-                        sleep(POLL * 10).await;
+                        sleep(POLL_INTERVAL * 10).await;
                         child = None;
-                        if Instant::now() + START_PATIENCE / 2 >= deadline {
+                        if Instant::now() + START_TIMEOUT / 2 >= deadline {
                             let status = status.to_string();
-                            return Err(ClientError::Ended { status, log });
+                            return Err(KeeperClientError::ExitedEarly { status, log });
                         }
                     }
                 }
             }
             if Instant::now() >= deadline {
-                return Err(ClientError::Silent { log });
+                return Err(KeeperClientError::Unresponsive { log });
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// True if it knows `SpawnBeside`.
-    pub fn starts_steps(&self) -> bool {
+    /// Whether the keeper understands `SpawnBeside`.
+    pub fn supports_steps(&self) -> bool {
         self.version >= STEPS_SINCE
     }
 
-    /// True if it heeds the entry of a `SpawnRequest`.
-    pub fn knows_entries(&self) -> bool {
-        self.version >= ENTRIES_SINCE
+    /// Whether the keeper applies the `entry` field of a `SpawnRequest`.
+    pub fn supports_exec_setup(&self) -> bool {
+        self.version >= EXEC_SETUP_SINCE
     }
 
-    /// Sends requests, in order. They are lost if the connection is gone, which [`Self::replies`] tells.
+    /// Queues requests in order. They are lost if the connection is down, in which case [`Self::replies`] closes.
     ///
     /// # Errors
-    /// If a request is too large for a frame.
+    /// Fails if a request is too large for a frame.
     pub fn send(&self, requests: &[Request]) -> Result<(), FrameError> {
-        let (layout, mut bytes) = (protocol::layout(self.version), Vec::new());
+        let (layout, mut bytes) = (protocol::layout_for_version(self.version), Vec::new());
         for request in requests {
             match request {
                 Request::SpawnWithin { spawn, .. } if self.version == OLDEST_VERSION => {
@@ -183,13 +169,13 @@ impl KeeperClient {
 }
 
 /// Starts a keeper that does not end with this process: no shared session, nothing inherited but its log.
-fn start(
-    layout: &Layout,
+fn start_keeper(
+    layout: &DataLayout,
     program: &Path,
-    groups: &Groups,
-    scope: bool,
-) -> Result<Child, ClientError> {
-    let failed = |source| ClientError::Start {
+    cgroup_mode: &CgroupMode,
+    use_scope: bool,
+) -> Result<Child, KeeperClientError> {
+    let failed = |source| KeeperClientError::Start {
         program: program.display().to_string(),
         source,
     };
@@ -200,14 +186,14 @@ fn start(
         .open(layout.keeper_log())
         .map_err(failed)?;
     let stdout = log.try_clone().map_err(failed)?;
-    let mut command = if scope {
-        confinement::in_scope(program)
+    let mut command = if use_scope {
+        confinement::command_in_scope(program)
     } else {
         let mut command = Command::new(program);
         command.arg0("berth-keeper");
         command
     };
-    // The service manager's words are for the agent alone.
+    // The systemd notification variables are meant for the agent only.
     for name in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
         command.env_remove(name);
     }
@@ -216,7 +202,7 @@ fn start(
         .arg("--dir")
         .arg(layout.root())
         .arg("--cgroup")
-        .arg(groups.to_string())
+        .arg(cgroup_mode.to_string())
         .current_dir(layout.root())
         .stdin(Stdio::null())
         .stdout(stdout)
@@ -225,7 +211,7 @@ fn start(
         .map_err(failed)
 }
 
-async fn greet(stream: UnixStream) -> Result<KeeperClient, ClientError> {
+async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError> {
     let (mut reader, mut writer) = stream.into_split();
     let mut bytes = Vec::new();
     protocol::encode(
@@ -238,8 +224,14 @@ async fn greet(stream: UnixStream) -> Result<KeeperClient, ClientError> {
     protocol::encode(&Request::List, Fixed, &mut bytes)?;
     writer.write_all(&bytes).await?;
     let mut input = Vec::new();
-    let (mut hello, mut isolation) = (None, (confinement::without("an old keeper"), String::new()));
-    let closed = || ClientError::Io(ErrorKind::UnexpectedEof.into());
+    let (mut hello, mut isolation) = (
+        None,
+        (
+            confinement::process_group_isolation("an old keeper"),
+            String::new(),
+        ),
+    );
+    let closed = || KeeperClientError::Io(ErrorKind::UnexpectedEof.into());
     let tasks = loop {
         let replies = read_batch(&mut reader, &mut input)
             .await?
@@ -256,10 +248,10 @@ async fn greet(stream: UnixStream) -> Result<KeeperClient, ClientError> {
             }
             Reply::State { tasks } => Some(tasks),
             Reply::Isolation {
-                isolation: is,
+                isolation: reported,
                 group,
             } => {
-                isolation = (is, group);
+                isolation = (reported, group);
                 None
             }
             Reply::Spawned { .. } | Reply::Exited { .. } | Reply::Stopped => None,
@@ -268,15 +260,17 @@ async fn greet(stream: UnixStream) -> Result<KeeperClient, ClientError> {
             break (tasks, replies.collect::<Vec<_>>());
         }
     };
-    let (tasks, more) = tasks;
+    let (tasks, early_replies) = tasks;
     let (version, incarnation, pid) = hello.ok_or_else(closed)?;
     if !(OLDEST_VERSION..=PROTOCOL_VERSION).contains(&version) {
-        return Err(ClientError::Version { theirs: version });
+        return Err(KeeperClientError::VersionMismatch {
+            keeper_version: version,
+        });
     }
     let (requests, outbox) = mpsc::unbounded_channel();
-    let (inbox, replies) = mpsc::channel(QUEUE);
-    tokio::spawn(write_all(writer, outbox));
-    tokio::spawn(read_all(reader, input, more, inbox));
+    let (inbox, replies) = mpsc::channel(REPLY_QUEUE_LEN);
+    tokio::spawn(write_loop(writer, outbox));
+    tokio::spawn(read_loop(reader, input, early_replies, inbox));
     Ok(KeeperClient {
         incarnation,
         pid,
@@ -289,28 +283,28 @@ async fn greet(stream: UnixStream) -> Result<KeeperClient, ClientError> {
     })
 }
 
-/// Waits for bytes and takes the whole messages among them. `None` at the end.
+/// Reads until at least one complete reply has arrived. Returns `None` at EOF.
 async fn read_batch(
     reader: &mut OwnedReadHalf,
     input: &mut Vec<u8>,
-) -> Result<Option<Vec<Reply>>, ClientError> {
+) -> Result<Option<Vec<Reply>>, KeeperClientError> {
     loop {
         input.reserve(READ_BYTES);
         if reader.read_buf(input).await? == 0 {
             return Ok(None);
         }
-        let (mut at, mut replies) = (0, Vec::new());
-        while let Some(reply) = protocol::decode(input, &mut at)? {
+        let (mut offset, mut replies) = (0, Vec::new());
+        while let Some(reply) = protocol::decode(input, &mut offset)? {
             replies.push(reply);
         }
-        input.drain(..at);
+        input.drain(..offset);
         if !replies.is_empty() {
             return Ok(Some(replies));
         }
     }
 }
 
-async fn read_all(
+async fn read_loop(
     mut reader: OwnedReadHalf,
     mut input: Vec<u8>,
     first: Vec<Reply>,
@@ -332,7 +326,7 @@ async fn read_all(
     }
 }
 
-async fn write_all(mut writer: OwnedWriteHalf, mut outbox: mpsc::UnboundedReceiver<Vec<u8>>) {
+async fn write_loop(mut writer: OwnedWriteHalf, mut outbox: mpsc::UnboundedReceiver<Vec<u8>>) {
     while let Some(mut bytes) = outbox.recv().await {
         while let Ok(more) = outbox.try_recv() {
             bytes.extend(more);

@@ -1,7 +1,7 @@
-//! Where tasks' control groups go, and what the keeper does with them; without any, process groups have to do.
+//! Confines tasks in cgroups, or in plain process groups where there are none.
 //!
-//! A service manager puts a service's main process into the service's own group at every start, which the kernel refuses
-//! once that group has limited children. The keeper outlives the agent, so under systemd it gets a scope of its own
+//! A service manager puts a service's main process into the service's own cgroup at every start, which the kernel refuses
+//! once that cgroup has children with limits. The keeper outlives the agent, so under systemd it gets a scope of its own
 //! (`systemd-run --scope`), which nobody restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,74 +11,72 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use berth_types::{Isolation, IsolationKind, TaskKey};
+use berth_types::{IsolationKind, TaskIsolation, TaskKey};
 
-use crate::cgroup::{Limits, Tree, hierarchy, tree};
+use crate::cgroup::{CgroupLimits, CgroupTree, hierarchy, tree};
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply, SpawnRequest};
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 
-/// Pause between attempts to remove groups whose processes are on their way out, and between looks for processes that have left
-/// theirs.
-const CLEAR_AGAIN: Duration = Duration::from_millis(200);
-/// A pause is at least so many times as long as the attempt before it took: a look at all processes of a large host takes tens
-/// of milliseconds, in which the keeper does nothing else.
-const PAUSE_PER_ATTEMPT: u32 = 20;
-/// Asks systemd for a scope.
+/// Interval between attempts to remove cgroups whose processes are still exiting, or between scans for processes that
+/// left their process group.
+const MIN_CLEANUP_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause is at least this multiple of the last cleanup's duration. Scanning all processes of a large host blocks
+/// the keeper for tens of milliseconds.
+const CLEANUP_PAUSE_FACTOR: u32 = 20;
 const SYSTEMD_RUN: &str = "/usr/bin/systemd-run";
 pub(crate) const SYSTEMCTL: &str = "/usr/bin/systemctl";
 
-/// Where a keeper may make control groups.
+/// Where a keeper creates task cgroups.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Groups {
-    /// Below the one that it is started in, which was given to it.
-    Own,
-    /// Below this directory.
+pub enum CgroupMode {
+    /// Under the delegated cgroup that the keeper starts in.
+    Delegated,
+    /// Under this directory.
     At(PathBuf),
-    /// Nowhere: switched off.
+    /// Disabled in the configuration.
     Off,
-    /// Nowhere: no group was given to the agent.
-    NotGiven,
+    /// Unavailable, because no cgroup was delegated to the agent.
+    NotDelegated,
 }
 
-impl fmt::Display for Groups {
+impl fmt::Display for CgroupMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Groups::Own => f.write_str("own"),
-            Groups::At(dir) => write!(f, "{}", dir.display()),
-            Groups::Off => f.write_str("off"),
-            Groups::NotGiven => f.write_str("not-given"),
+            CgroupMode::Delegated => f.write_str("own"),
+            CgroupMode::At(dir) => write!(f, "{}", dir.display()),
+            CgroupMode::Off => f.write_str("off"),
+            CgroupMode::NotDelegated => f.write_str("not-given"),
         }
     }
 }
 
-impl From<&str> for Groups {
+impl From<&str> for CgroupMode {
     fn from(text: &str) -> Self {
         match text {
-            "own" => Groups::Own,
-            "off" => Groups::Off,
-            "not-given" => Groups::NotGiven,
-            dir => Groups::At(PathBuf::from(dir)),
+            "own" => CgroupMode::Delegated,
+            "off" => CgroupMode::Off,
+            "not-given" => CgroupMode::NotDelegated,
+            dir => CgroupMode::At(PathBuf::from(dir)),
         }
     }
 }
 
-/// True if a service manager started this process, which then gave it a group if its unit says so.
+/// Whether systemd started this process as a service, which has a delegated cgroup if its unit asks for one.
 pub fn is_service() -> bool {
-    let set = |name| std::env::var_os(name).is_some();
-    let of_another =
+    let is_set = |name| std::env::var_os(name).is_some();
+    let is_inherited =
         std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid != std::process::id().to_string());
-    set("INVOCATION_ID") && set("NOTIFY_SOCKET") && !of_another
+    is_set("INVOCATION_ID") && is_set("NOTIFY_SOCKET") && !is_inherited
 }
 
-/// True if there is a systemd that can be asked for a scope.
-pub(crate) fn can_have_scope() -> bool {
+pub(crate) fn can_create_scope() -> bool {
     Path::new("/run/systemd/system").is_dir() && Path::new(SYSTEMD_RUN).exists()
 }
 
-/// Runs a program in a scope that was given to it.
-pub(crate) fn in_scope(program: &Path) -> Command {
-    let since = std::time::SystemTime::now()
+/// A command that runs `program` in a new, delegated systemd scope.
+pub(crate) fn command_in_scope(program: &Path) -> Command {
+    let since_epoch = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default();
     let mut command = Command::new(SYSTEMD_RUN);
@@ -86,7 +84,8 @@ pub(crate) fn in_scope(program: &Path) -> Command {
         .args(["--scope", "--quiet", "--collect", "--property=Delegate=yes"])
         // The manager's default is meant for a single service, not for all tasks of a machine.
         .arg("--property=TasksMax=infinity")
-        // At shutdown, tasks outlast the unit that has them save, and their mounts and the network outlast them.
+        // At shutdown, tasks must outlast the unit that makes them checkpoint, and their mounts and the network must
+        // outlast them.
         .arg("--property=Before=berth-agent-shutdown.service")
         .arg(
             "--property=After=network.target network-online.target remote-fs.target autofs.service",
@@ -96,148 +95,146 @@ pub(crate) fn in_scope(program: &Path) -> Command {
         .arg(format!(
             "--unit=berth-keeper-{}-{}",
             std::process::id(),
-            since.as_millis()
+            since_epoch.as_millis()
         ))
         .arg("--")
         .arg(program);
     command
 }
 
-/// Limits the memory of the keeper's scope, which has all tasks, unless it uses more now. Blocks.
-pub(crate) fn limit_scope(group: &str, mem_bytes: Option<u64>) {
-    let scope = group.rsplit('/').next();
+/// Limits the memory of the keeper's scope, which contains all tasks, unless it already uses more. Blocks.
+pub(crate) fn limit_scope(cgroup: &str, mem_bytes: Option<u64>) {
+    let scope = cgroup.rsplit('/').next();
     let Some(scope) = scope.filter(|name| name.starts_with("berth-keeper-")) else {
         return;
     };
-    let place = hierarchy::Mount::of_host().and_then(|mount| mount.named(group));
-    let used =
-        place.and_then(|place| std::fs::read_to_string(place.dir.join("memory.current")).ok());
+    let path = hierarchy::CgroupMount::detect().and_then(|mount| mount.by_name(cgroup));
+    let used = path.and_then(|path| std::fs::read_to_string(path.dir.join("memory.current")).ok());
     let Some(used) = used.and_then(|text| text.trim().parse::<u64>().ok()) else {
         return;
     };
-    let most = match mem_bytes {
-        Some(most) if used >= most => return,
-        Some(most) => most.to_string(),
+    let limit = match mem_bytes {
+        Some(limit) if used >= limit => return,
+        Some(limit) => limit.to_string(),
         None => "infinity".to_owned(),
     };
     let mut command = Command::new(SYSTEMCTL);
     command.args(["set-property", "--runtime", scope]);
     command.env_remove("NOTIFY_SOCKET");
-    let status = command.arg(format!("MemoryMax={most}")).status();
+    let status = command.arg(format!("MemoryMax={limit}")).status();
     if !status.as_ref().is_ok_and(|status| status.success()) {
         tracing::warn!(?status, "cannot keep a reserve of memory for the host");
     }
 }
 
-/// Process groups, and why.
-pub(crate) fn without(why: &str) -> Isolation {
-    Isolation {
+/// Describes the fallback to process groups. `reason` says why there are no cgroups.
+pub(crate) fn process_group_isolation(reason: &str) -> TaskIsolation {
+    TaskIsolation {
         kind: IsolationKind::ProcessGroup,
         enforced: Vec::new(),
-        note: format!("no limits: {why}"),
+        note: format!("no limits: {reason}"),
     }
 }
 
-/// The tasks' control groups, or the lack of them.
+/// Manages the task cgroups, or cleans up after tasks that have none.
 #[derive(Debug)]
-pub(crate) struct Confinement {
-    tree: Result<Tree, String>,
-    /// Ended tasks whose groups are not empty yet; without control groups those that may have processes.
-    leaving: BTreeSet<TaskKey>,
-    clear_at: Option<Instant>,
-    /// Before the next attempt to clear.
+pub(crate) struct TaskConfinement {
+    tree: Result<CgroupTree, String>,
+    /// Finished tasks whose cgroups are not yet empty or, without cgroups, that may still have processes.
+    pending_cleanup: BTreeSet<TaskKey>,
+    next_cleanup: Option<Instant>,
+    /// The delay before the next cleanup.
     pause: Duration,
     tasks_dir: PathBuf,
 }
 
-impl Confinement {
-    /// Takes the group over and ends what an earlier keeper left, wherever that had its tasks.
+impl TaskConfinement {
+    /// Takes over the parent cgroup and kills what a previous keeper left, even under a different parent.
     ///
     /// # Errors
-    /// If processes of earlier tasks do not end.
-    pub(crate) fn begin(layout: &Layout, groups: &Groups) -> Result<Self, String> {
-        if let Ok(earlier) = std::fs::read_to_string(layout.keeper_group()) {
+    /// Fails if processes of earlier tasks do not exit.
+    pub(crate) fn open(layout: &DataLayout, mode: &CgroupMode) -> Result<Self, String> {
+        if let Ok(earlier) = std::fs::read_to_string(layout.keeper_cgroup_file()) {
             tree::sweep(Path::new(earlier.trim()))?;
         }
-        let tree = match groups {
-            Groups::Own => hierarchy::own().and_then(Tree::open),
-            Groups::At(dir) => Tree::open_at(dir),
-            Groups::Off => Err("switched off in the configuration".into()),
-            Groups::NotGiven => Err("the agent is not a service with a delegated cgroup".into()),
+        let tree = match mode {
+            CgroupMode::Delegated => hierarchy::delegated_cgroup().and_then(CgroupTree::open),
+            CgroupMode::At(dir) => CgroupTree::open_at(dir),
+            CgroupMode::Off => Err("switched off in the configuration".into()),
+            CgroupMode::NotDelegated => {
+                Err("the agent is not a service with a delegated cgroup".into())
+            }
         };
         if let Ok(tree) = &tree {
             tree.sweep()?;
-            let dir = tree.place().dir.display().to_string();
-            // Without it a successor finds tasks by their environment.
-            if let Err(error) = std::fs::write(layout.keeper_group(), dir) {
+            let dir = tree.root().dir.display().to_string();
+            // Without this file, a successor finds tasks by their environment.
+            if let Err(error) = std::fs::write(layout.keeper_cgroup_file(), dir) {
                 tracing::warn!(%error, "cannot save the path of the tasks' cgroups");
             }
         }
         let confinement = Self {
             tree,
-            leaving: BTreeSet::new(),
-            clear_at: None,
-            pause: CLEAR_AGAIN,
-            tasks_dir: layout.tasks(),
+            pending_cleanup: BTreeSet::new(),
+            next_cleanup: None,
+            pause: MIN_CLEANUP_INTERVAL,
+            tasks_dir: layout.tasks_dir(),
         };
-        let asked = matches!(groups, Groups::Own | Groups::At(_));
-        if let (Err(why), true) = (&confinement.tree, asked) {
-            tracing::warn!(why, "tasks get no cgroups and no limits");
+        let wants_cgroups = matches!(mode, CgroupMode::Delegated | CgroupMode::At(_));
+        if let (Err(reason), true) = (&confinement.tree, wants_cgroups) {
+            tracing::warn!(why = reason, "tasks get no cgroups and no limits");
         }
         Ok(confinement)
     }
 
-    pub(crate) fn isolation(&self) -> Isolation {
+    pub(crate) fn isolation(&self) -> TaskIsolation {
         let mut isolation = match &self.tree {
             Ok(tree) => tree.isolation(),
-            Err(why) => without(why),
+            Err(reason) => process_group_isolation(reason),
         };
-        berth_types::host::shorten(&mut isolation.note, berth_types::host::MAX_HOST_TEXT_BYTES);
+        berth_types::host::truncate_utf8(
+            &mut isolation.note,
+            berth_types::host::MAX_HOST_TEXT_BYTES,
+        );
         isolation
     }
 
-    pub(crate) fn reply(&self) -> Reply {
-        let group = self.tree.as_ref().map(|tree| tree.place().name.clone());
+    pub(crate) fn isolation_reply(&self) -> Reply {
+        let cgroup = self.tree.as_ref().map(|tree| tree.root().name.clone());
         Reply::Isolation {
             isolation: self.isolation(),
-            group: group.unwrap_or_default(),
+            group: cgroup.unwrap_or_default(),
         }
     }
 
-    /// Makes a task's group, if tasks have any.
-    ///
-    /// # Errors
-    /// What the node could not do.
-    pub(crate) fn make(
+    /// Creates a task's cgroup and returns its `cgroup.procs`, or `None` if cgroups are not in use.
+    pub(crate) fn create_cgroup(
         &mut self,
         request: &SpawnRequest,
-        limits: &Limits,
+        limits: &CgroupLimits,
     ) -> Result<Option<File>, String> {
         let hidden = request
             .entry
             .as_ref()
-            .filter(|entry| entry.cover.is_empty())
-            .map(|entry| &entry.hidden);
+            .filter(|setup| setup.cover.is_empty())
+            .map(|setup| &setup.hidden);
         match (&self.tree, hidden.filter(|files| !files.is_empty())) {
-            (Ok(tree), None) => tree.make(request.key, limits).map(Some),
+            (Ok(tree), None) => tree.create(request.key, limits).map(Some),
             (Ok(tree), Some(files)) => {
-                let procs = tree.make(request.key, limits)?;
-                tree.hide(request.key, files).map(|()| Some(procs))
+                let procs = tree.create(request.key, limits)?;
+                tree.deny_devices(request.key, files).map(|()| Some(procs))
             }
             (Err(_), None) => Ok(None),
-            (Err(why), Some(_)) => Err(format!(
-                "the node cannot hide the other GPUs from it: {why}"
+            (Err(reason), Some(_)) => Err(format!(
+                "the node cannot hide the other GPUs from it: {reason}"
             )),
         }
     }
 
-    /// The way into the group of a running task, if it has one.
-    ///
-    /// # Errors
-    /// What the node could not do.
-    pub(crate) fn enter(&self, key: TaskKey) -> Result<Option<File>, String> {
+    /// Opens a running task's `cgroup.procs`, or returns `None` if cgroups are not in use.
+    pub(crate) fn open_procs(&self, key: TaskKey) -> Result<Option<File>, String> {
         match &self.tree {
-            Ok(tree) => tree.enter(key).map(Some),
+            Ok(tree) => tree.open_procs(key).map(Some),
             Err(_) => Ok(None),
         }
     }
@@ -248,8 +245,8 @@ impl Confinement {
         }
     }
 
-    /// Says so in the record of a task whose memory ran out.
-    pub(crate) fn tell_memory(&self, key: TaskKey, limits: &Limits, exit: &mut ExitRecord) {
+    /// Adds any OOM kills to a task's exit reason.
+    pub(crate) fn annotate_oom(&self, key: TaskKey, limits: &CgroupLimits, exit: &mut ExitRecord) {
         let Ok(tree) = &self.tree else {
             return;
         };
@@ -257,56 +254,60 @@ impl Confinement {
         if killed == 0 {
             return;
         }
-        let most = limits.mem_bytes.div_ceil(1 << 20);
-        let cause = match most == 0 || tree.kept_its_limit(key) {
+        let limit_mib = limits.mem_bytes.div_ceil(1 << 20);
+        let cause = match limit_mib == 0 || tree.stayed_within_memory_limit(key) {
             true => "the node had none left".to_owned(),
-            false => format!("it used up its {most} MiB"),
+            false => format!("it used up its {limit_mib} MiB"),
         };
-        let told =
+        let message =
             format!("out of memory: {cause}, and the kernel killed {killed} of its processes");
         exit.reason = match exit.reason.as_str() {
-            "" => told,
-            how => format!("{told}; {how}"),
+            "" => message,
+            reason => format!("{message}; {reason}"),
         };
     }
 
-    /// The task's first process is gone: so is everything else of it, soon.
-    pub(crate) fn end(&mut self, key: TaskKey) {
+    /// Kills what remains of a task after its first process has exited, now or in a later cleanup.
+    pub(crate) fn release(&mut self, key: TaskKey) {
         if let Ok(tree) = &self.tree {
             tree.kill(key);
             if tree.remove(key) {
                 return;
             }
         }
-        self.leaving.insert(key);
-        self.clear_at
+        self.pending_cleanup.insert(key);
+        self.next_cleanup
             .get_or_insert_with(|| Instant::now() + self.pause);
     }
 
-    /// When [`Self::clear`] is due.
-    pub(crate) fn clear_at(&self) -> Option<Instant> {
-        self.clear_at
+    /// When [`Self::clean_up`] is due.
+    pub(crate) fn next_cleanup(&self) -> Option<Instant> {
+        self.next_cleanup
     }
 
-    /// Removes groups that are empty by now. Without any it ends what has left the process groups of ended tasks, all of them at
-    /// once.
-    pub(crate) fn clear(&mut self) {
-        let began = Instant::now();
-        if self.clear_at.is_none_or(|at| began < at) {
+    /// Removes cgroups that have become empty. Without cgroups, makes one scan to kill all processes that escaped the
+    /// process groups of finished tasks.
+    pub(crate) fn clean_up(&mut self) {
+        let started = Instant::now();
+        if self.next_cleanup.is_none_or(|at| started < at) {
             return;
         }
         match &self.tree {
-            Ok(tree) => self.leaving.retain(|key| !tree.remove(*key)),
-            Err(_) => self.leaving = orphans::end_remains(&self.tasks_dir, &self.leaving),
+            Ok(tree) => self.pending_cleanup.retain(|key| !tree.remove(*key)),
+            Err(_) => {
+                self.pending_cleanup =
+                    orphans::kill_leftovers(&self.tasks_dir, &self.pending_cleanup)
+            }
         }
-        self.pause = CLEAR_AGAIN.max(began.elapsed() * PAUSE_PER_ATTEMPT);
-        self.clear_at = (!self.leaving.is_empty()).then(|| Instant::now() + self.pause);
+        self.pause = MIN_CLEANUP_INTERVAL.max(started.elapsed() * CLEANUP_PAUSE_FACTOR);
+        self.next_cleanup = (!self.pending_cleanup.is_empty()).then(|| Instant::now() + self.pause);
     }
 
-    /// No task runs any more and the keeper goes: without control groups nobody would end what has left its process group.
+    /// Final cleanup before the keeper exits. Without cgroups, nothing else would kill processes that escaped their
+    /// process group.
     pub(crate) fn finish(&self) {
         if self.tree.is_err()
-            && let Err(error) = orphans::end_survivors(&self.tasks_dir, &BTreeMap::new())
+            && let Err(error) = orphans::kill_survivors(&self.tasks_dir, &BTreeMap::new())
         {
             tracing::error!(error, "the keeper leaves processes behind");
         }
@@ -318,14 +319,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_groups_go_survives_a_command_line() {
-        for groups in [
-            Groups::Own,
-            Groups::Off,
-            Groups::NotGiven,
-            Groups::At("/sys/fs/cgroup/berth".into()),
+    fn cgroup_mode_round_trips_through_string() {
+        for mode in [
+            CgroupMode::Delegated,
+            CgroupMode::Off,
+            CgroupMode::NotDelegated,
+            CgroupMode::At("/sys/fs/cgroup/berth".into()),
         ] {
-            assert_eq!(Groups::from(groups.to_string().as_str()), groups);
+            assert_eq!(CgroupMode::from(mode.to_string().as_str()), mode);
         }
     }
 }

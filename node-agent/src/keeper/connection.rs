@@ -3,48 +3,43 @@
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 
-use berth_codec::Layout;
+use berth_codec::RecordLayout;
 use thiserror::Error;
 
 use crate::keeper::protocol::{self, FrameError, MAX_FRAME_BYTES, Reply, Request};
 
-/// Unread answers at which a client counts as dead.
+/// A client with more unread reply bytes than this is considered dead.
 const MAX_UNREAD_BYTES: usize = 2 * MAX_FRAME_BYTES;
 const READ_BYTES: usize = 64 << 10;
 
-/// Why a connection is given up.
+/// Why a connection is dropped.
 #[derive(Debug, Error)]
-pub enum ConnectionError {
-    /// The other side is gone.
+pub enum KeeperConnectionError {
     #[error("closed by the other side")]
     Closed,
-    /// The system's words.
     #[error("broken")]
     Io(#[from] std::io::Error),
-    /// It sent nonsense.
     #[error("not the keeper's protocol")]
     Frame(#[from] FrameError),
-    /// It does not read.
     #[error("{0} bytes of answers were not read")]
     Unread(usize),
 }
 
-/// A client.
 #[derive(Debug)]
-pub struct Connection {
+pub struct ClientConnection {
     stream: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
     written: usize,
-    /// How it reads.
-    pub layout: Layout,
-    /// It asked for changes.
+    /// The encoding that the client understands.
+    pub layout: RecordLayout,
+    /// Whether the client has subscribed to task changes.
     pub subscribed: bool,
-    /// It is polled for room to write.
-    pub wants_out: bool,
+    /// Whether the socket is registered for `EPOLLOUT`.
+    pub awaits_writable: bool,
 }
 
-impl Connection {
+impl ClientConnection {
     /// Takes over an accepted, non-blocking stream.
     pub fn new(stream: UnixStream) -> Self {
         Self {
@@ -52,22 +47,19 @@ impl Connection {
             input: Vec::new(),
             output: Vec::new(),
             written: 0,
-            layout: Layout::Fixed,
+            layout: RecordLayout::Fixed,
             subscribed: false,
-            wants_out: false,
+            awaits_writable: false,
         }
     }
 
-    /// The stream, to be polled.
     pub fn stream(&self) -> &UnixStream {
         &self.stream
     }
 
-    /// Everything that has arrived, also what came right before the other side hung up.
-    ///
-    /// # Errors
-    /// If the connection is of no use any more.
-    pub fn receive(&mut self) -> Result<Vec<Request>, ConnectionError> {
+    /// Returns all complete requests, including those sent just before the client hung up. After an error the
+    /// connection is unusable.
+    pub fn receive(&mut self) -> Result<Vec<Request>, KeeperConnectionError> {
         let mut closed = false;
         loop {
             let filled = self.input.len();
@@ -87,38 +79,32 @@ impl Connection {
                 Err(e) => return Err(e.into()),
             }
         }
-        let (mut at, mut requests) = (0, Vec::new());
-        while let Some(request) = protocol::decode(&self.input, &mut at)? {
+        let (mut offset, mut requests) = (0, Vec::new());
+        while let Some(request) = protocol::decode(&self.input, &mut offset)? {
             requests.push(request);
         }
-        self.input.drain(..at);
+        self.input.drain(..offset);
         if closed && requests.is_empty() {
-            return Err(ConnectionError::Closed);
+            return Err(KeeperConnectionError::Closed);
         }
         Ok(requests)
     }
 
-    /// Queues an answer.
-    ///
-    /// # Errors
-    /// If it cannot be framed or too much is unread.
-    pub fn send(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
+    /// Queues a reply. Fails if it is too large, or the client has too much unread data.
+    pub fn send(&mut self, reply: &Reply) -> Result<(), KeeperConnectionError> {
         protocol::encode(reply, self.layout, &mut self.output)?;
         let unread = self.output.len() - self.written;
         if unread > MAX_UNREAD_BYTES {
-            return Err(ConnectionError::Unread(unread));
+            return Err(KeeperConnectionError::Unread(unread));
         }
         Ok(())
     }
 
-    /// Writes what can be written. True if nothing is left.
-    ///
-    /// # Errors
-    /// If the connection is broken.
-    pub fn flush(&mut self) -> Result<bool, ConnectionError> {
+    /// Writes as much as the socket takes. Returns true if nothing is left.
+    pub fn flush(&mut self) -> Result<bool, KeeperConnectionError> {
         while self.written < self.output.len() {
             match self.stream.write(&self.output[self.written..]) {
-                Ok(0) => return Err(ConnectionError::Closed),
+                Ok(0) => return Err(KeeperConnectionError::Closed),
                 Ok(n) => self.written += n,
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}

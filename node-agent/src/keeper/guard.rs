@@ -1,17 +1,18 @@
-//! The guard: ends `fence` tasks when nobody else on the node does.
+//! The guard: a watchdog process that kills `fence` tasks if nothing else on the node does.
 //!
-//! Masters start a `fence` job elsewhere once the lease of a lost node is over, so nothing of it may run there by then, whatever has
-//! become of agent and keeper. The guard is a process of its own that knows the `fence` tasks and their lease, and nothing else:
+//! Masters restart a `fence` job elsewhere once a lost node's lease has expired. By then none of its processes may be
+//! running here, whatever has happened to the agent and the keeper. The guard knows only the `fence` tasks and their
+//! lease:
 //!
 //! ```text
 //! keeper --tasks, lease--> guard --the keeper is gone, or the lease is over--> kills them
-//! agent  -------lease------^        (it also renews the lease, so that a keeper which waits for its disk costs nothing)
+//! agent  -------lease------^        (it also renews the lease, so that a keeper blocked on its disk does no harm)
 //! ```
-//! The keeper starts it with the first such task and anew if it dies. Should both die at once, the kernel ends the tasks' first
+//! The keeper starts it with the first such task and again if it dies. Should both die at once, the kernel ends the tasks' first
 //! processes with the keeper.
 //!
-//! It has one thread, which takes everything that was said before it judges: however long it stood still, a renewal that was said in
-//! time counts. What it decides is in `known`, the keeper's side in `post`.
+//! The guard's single thread drains all messages before checking the lease: however long it was stalled, a renewal sent in
+//! time counts. The decision logic is in `state`, and the keeper's side in `handle`.
 
 mod handle;
 mod message;
@@ -28,185 +29,186 @@ use rustix::io::Errno;
 
 use crate::cgroup::tree;
 use crate::clock::boot_ms;
-use crate::keeper::orphans::{self, Started};
-use crate::layout::Layout;
-pub(crate) use handle::Guard;
-use message::Word;
-use state::Known;
+use crate::keeper::orphans::{self, ProcessStart};
+use crate::layout::DataLayout;
+pub(crate) use handle::GuardHandle;
+use message::GuardMessage;
+use state::GuardState;
 
-/// How often the clock is looked at: a machine that was suspended learns on waking up that the lease is over.
-const LOOK: Duration = Duration::from_millis(500);
-/// First pause between kills of what does not go away; it doubles up to [`LOOK`].
-const AGAIN: Duration = Duration::from_millis(20);
+/// How often the lease is checked, so that a suspended machine notices an expiry soon after waking.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Initial delay between kills of tasks that do not exit. Doubles up to [`CHECK_INTERVAL`].
+const INITIAL_KILL_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Guards the `fence` tasks of this data directory until its keeper, at the other end of standard input, is gone and they as well.
+/// Guards this data directory's `fence` tasks. Returns once the keeper has closed stdin and the tasks are dead.
 pub fn run(root: &Path) {
-    // Fails only for a group leader.
+    // Fails only if this process already leads a process group.
     let _ = rustix::process::setsid();
-    let layout = Layout::new(root.to_path_buf());
-    let mut ears = Ears::open(&layout.guard_socket());
-    let killer = Killer::new(&layout);
-    let mut known = Known::default();
-    // Between kills, once there are any.
-    let mut killing = None;
-    let mut looked_ms = boot_ms();
+    let layout = DataLayout::new(root.to_path_buf());
+    let mut inbox = GuardInbox::open(&layout.guard_socket());
+    let killer = TaskKiller::new(&layout);
+    let mut state = GuardState::default();
+    // `Some` while tasks are being killed.
+    let mut kill_backoff = None;
+    let mut checked_ms = boot_ms();
     loop {
-        let pause = killing.unwrap_or(LOOK);
-        let idle = known.tasks.is_empty();
-        ears.wait((!idle).then_some(pause));
-        // Taken before listening, so that all that was said until then is heard.
+        let pause = kill_backoff.unwrap_or(CHECK_INTERVAL);
+        let idle = state.tasks.is_empty();
+        inbox.wait((!idle).then_some(pause));
+        // Read the clock before draining, so that every message sent up to this time is seen.
         let now_ms = boot_ms();
-        if !idle && killing.is_none() {
-            known.on_look(looked_ms, pause, now_ms);
+        if !idle && kill_backoff.is_none() {
+            state.on_wake(checked_ms, pause, now_ms);
         }
-        looked_ms = now_ms;
-        if !ears.listen(&mut known) {
-            return killer.end(&known.tasks);
+        checked_ms = now_ms;
+        if !inbox.drain(&mut state) {
+            return killer.kill_until_gone(&state.tasks);
         }
-        if !known.lease_is_over(now_ms) {
-            killing = None;
+        if !state.is_lease_expired(now_ms) {
+            kill_backoff = None;
             continue;
         }
-        if killing.is_none() {
-            let tasks = known.tasks.len();
+        if kill_backoff.is_none() {
+            let tasks = state.tasks.len();
             tracing::warn!(
                 tasks,
                 "the lease is over, and `fence` tasks still run: they are killed"
             );
         }
-        // They stay on the list until the keeper says that they are gone.
-        killer.kill(&known.tasks);
-        killing = Some(longer(killing));
+        // The tasks stay listed until the keeper reports their exit.
+        killer.kill(&state.tasks);
+        kill_backoff = Some(next_backoff(kill_backoff));
     }
 }
 
-/// The next pause between kills.
-fn longer(pause: Option<Duration>) -> Duration {
-    pause.map_or(AGAIN, |pause| (pause * 2).min(LOOK))
+fn next_backoff(pause: Option<Duration>) -> Duration {
+    pause.map_or(INITIAL_KILL_BACKOFF, |pause| {
+        (pause * 2).min(CHECK_INTERVAL)
+    })
 }
 
-/// Ends tasks.
-struct Killer {
+struct TaskKiller {
     tasks_dir: PathBuf,
-    /// What has the tasks' control groups; the keeper made it before it had tasks. Read at the start, since the disk may hang when it
-    /// is needed.
-    groups: Option<PathBuf>,
+    /// The parent of the task cgroups, which the keeper creates before any task. Read at start-up, since the disk may
+    /// be hung when it is needed.
+    parent_cgroup: Option<PathBuf>,
 }
 
-impl Killer {
-    fn new(layout: &Layout) -> Self {
-        let groups = std::fs::read_to_string(layout.keeper_group()).unwrap_or_default();
+impl TaskKiller {
+    fn new(layout: &DataLayout) -> Self {
+        let parent_cgroup =
+            std::fs::read_to_string(layout.keeper_cgroup_file()).unwrap_or_default();
         Self {
-            tasks_dir: layout.tasks(),
-            groups: (!groups.trim().is_empty()).then(|| PathBuf::from(groups.trim())),
+            tasks_dir: layout.tasks_dir(),
+            parent_cgroup: (!parent_cgroup.trim().is_empty())
+                .then(|| PathBuf::from(parent_cgroup.trim())),
         }
     }
 
-    /// Kills these tasks, with all that they started. True if anything was left of them.
-    fn kill(&self, tasks: &BTreeMap<TaskKey, Started>) -> bool {
-        if let Some(groups) = &self.groups {
-            tasks.keys().for_each(|key| tree::kill(groups, *key));
+    /// Kills these tasks and all their descendants. Returns whether any process was found.
+    fn kill(&self, tasks: &BTreeMap<TaskKey, ProcessStart>) -> bool {
+        if let Some(parent_cgroup) = &self.parent_cgroup {
+            tasks.keys().for_each(|key| tree::kill(parent_cgroup, *key));
         }
-        orphans::end_tasks(&self.tasks_dir, tasks)
+        orphans::kill_tasks(&self.tasks_dir, tasks)
     }
 
-    /// Kills them until nothing is left.
-    fn end(&self, tasks: &BTreeMap<TaskKey, Started>) {
+    fn kill_until_gone(&self, tasks: &BTreeMap<TaskKey, ProcessStart>) {
         let mut pause = None;
         while self.kill(tasks) {
-            let next = longer(pause);
+            let next = next_backoff(pause);
             std::thread::sleep(next);
             pause = Some(next);
         }
     }
 }
 
-/// Where the guard hears from.
-struct Ears {
+/// Receives messages from the keeper on stdin, and from the agent on a datagram socket.
+struct GuardInbox {
     agent: Option<UnixDatagram>,
-    /// Of the keeper, up to the end of a line.
-    half_said: Vec<u8>,
+    /// Input from the keeper after the last newline.
+    partial_line: Vec<u8>,
 }
 
-impl Ears {
+impl GuardInbox {
     fn open(path: &Path) -> Self {
-        // Of an earlier guard: the keeper has one at a time.
+        // An existing socket is stale, since the keeper runs one guard at a time.
         let _ = std::fs::remove_file(path);
         let agent = UnixDatagram::bind(path).and_then(|socket| {
             socket.set_nonblocking(true)?;
             Ok(socket)
         });
         if let Err(error) = &agent {
-            // The keeper passes the lease on as well.
+            // Not fatal: the keeper forwards the lease as well.
             tracing::warn!(%error, "the guard cannot listen on {}", path.display());
         }
-        // A pipe can always be set so.
+        // Cannot fail for a pipe.
         let _ = rustix::io::ioctl_fionbio(std::io::stdin(), true);
         Self {
             agent: agent.ok(),
-            half_said: Vec::new(),
+            partial_line: Vec::new(),
         }
     }
 
-    /// Waits for a word, for so long at most.
-    fn wait(&self, pause: Option<Duration>) {
+    /// Waits for a message or the timeout.
+    fn wait(&self, timeout: Option<Duration>) {
         let keeper = std::io::stdin();
-        let mut ears = vec![PollFd::new(&keeper, PollFlags::IN)];
-        ears.extend(self.agent.iter().map(|a| PollFd::new(a, PollFlags::IN)));
-        let pause = pause.and_then(|pause| Timespec::try_from(pause).ok());
-        // If it is interrupted, there is nothing to hear and it waits again.
-        let _ = poll(&mut ears, pause.as_ref());
+        let mut fds = vec![PollFd::new(&keeper, PollFlags::IN)];
+        fds.extend(self.agent.iter().map(|a| PollFd::new(a, PollFlags::IN)));
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        // After an interruption the caller finds no message and waits again.
+        let _ = poll(&mut fds, timeout.as_ref());
     }
 
-    /// Takes all that was said. False once the keeper is gone.
-    fn listen(&mut self, known: &mut Known) -> bool {
-        let there = self.listen_to_keeper(known);
+    /// Applies all pending messages. Returns false once the keeper is gone.
+    fn drain(&mut self, state: &mut GuardState) -> bool {
+        let keeper_alive = self.drain_keeper(state);
         let mut bytes = [0; 32];
         while let Some(Ok(length)) = self.agent.as_ref().map(|agent| agent.recv(&mut bytes)) {
             let text = bytes.get(..length).map(String::from_utf8_lossy);
-            if let Some(word) = text.and_then(|text| Word::parse(&text)) {
-                known.on_agent(word);
+            if let Some(message) = text.and_then(|text| GuardMessage::parse(&text)) {
+                state.on_agent_message(message);
             }
         }
-        there
+        keeper_alive
     }
 
-    fn listen_to_keeper(&mut self, known: &mut Known) -> bool {
+    fn drain_keeper(&mut self, state: &mut GuardState) -> bool {
         let mut bytes = [0; 4_096];
-        let there = loop {
+        let keeper_alive = loop {
             match rustix::io::read(std::io::stdin(), &mut bytes) {
                 Ok(0) => break false,
-                Ok(length) => self.half_said.extend(&bytes[..length]),
+                Ok(length) => self.partial_line.extend(&bytes[..length]),
                 Err(Errno::INTR) => {}
                 Err(error) => break error == Errno::AGAIN,
             }
         };
-        let whole = self.half_said.iter().rposition(|byte| *byte == b'\n');
+        let last_newline = self.partial_line.iter().rposition(|byte| *byte == b'\n');
         let lines: Vec<u8> = self
-            .half_said
-            .drain(..whole.map_or(0, |at| at + 1))
+            .partial_line
+            .drain(..last_newline.map_or(0, |index| index + 1))
             .collect();
         for line in String::from_utf8_lossy(&lines).lines() {
-            match Word::parse(line) {
-                Some(word) => known.on_keeper(word),
+            match GuardMessage::parse(line) {
+                Some(message) => state.on_keeper_message(message),
                 None => tracing::error!(
                     line,
                     "the guard received an unknown message from the keeper"
                 ),
             }
         }
-        there
+        keeper_alive
     }
 }
 
-/// Tells the guard until when the lease lasts, from the agent. Without a guard nobody has to hear it.
-pub fn renew(layout: &Layout, until_ms: u64) {
-    let told = UnixDatagram::unbound().and_then(|socket| {
+/// Sends a lease renewal from the agent to the guard. Errors are ignored, since no guard may be running.
+pub fn renew(layout: &DataLayout, until_ms: u64) {
+    let sent = UnixDatagram::unbound().and_then(|socket| {
         socket.set_nonblocking(true)?;
         socket.send_to(
-            Word::Until(until_ms).to_string().as_bytes(),
+            GuardMessage::LeaseUntil(until_ms).to_string().as_bytes(),
             layout.guard_socket(),
         )
     });
-    drop(told);
+    drop(sent);
 }

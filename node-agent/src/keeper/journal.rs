@@ -1,12 +1,11 @@
-//! The keeper's durable memory: an append-only file of checksummed records.
+//! The keeper's journal: an append-only file of checksummed task records.
 //!
-//! Layout: the magic `BRTHKPR2`, then records of `length: u32 LE, crc32: u32 LE, body: berth_codec(Record)`; files of 0.1.0 begin with
-//! `BRTHKPR1`, and their records cannot grow. A torn tail
-//! is cut off on reading: it was never announced. The file is rewritten with only what still counts at each start, and
-//! when it has grown.
+//! The magic `BRTHKPR2` is followed by records of `length: u32 LE`, `crc32: u32 LE` and a `berth_codec` body. Files of
+//! version 0.1.0 begin with `BRTHKPR1`, and their records cannot gain fields. A torn tail was never announced, and is
+//! dropped on reading. The file is compacted at each start, and when it has grown.
 //!
-//! Behind the records lie zeros, written ahead in large pieces: a flush then only has to write data in place, and no
-//! file system journal has to record a new length for every task that ends.
+//! Space after the records is preallocated with zeros, in large chunks. A flush then only writes data in place, and the
+//! file system need not journal a new length for every task exit.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -14,8 +13,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use berth_codec::Layout;
-use berth_host::NewFile;
+use berth_codec::RecordLayout;
+use berth_host::AtomicFile;
 use berth_types::TaskKey;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -23,94 +22,79 @@ use thiserror::Error;
 use crate::keeper::protocol::ExitRecord;
 
 const MAGIC: &[u8; 8] = b"BRTHKPR2";
-/// Of 0.1.0.
+/// The magic of version 0.1.0.
 const FIXED_MAGIC: &[u8; 8] = b"BRTHKPR1";
-/// Rewritten when it is larger than this and mostly garbage.
+/// The journal is compacted when it is larger than this and mostly garbage.
 const COMPACT_BYTES: u64 = 1 << 20;
-/// How much room is written ahead.
-const RESERVE_BYTES: u64 = 256 << 10;
-/// Largest record; longer lengths are damage.
+const PREALLOCATE_BYTES: u64 = 256 << 10;
+/// A record that claims a greater length is corrupt.
 const MAX_RECORD_BYTES: usize = 1 << 20;
 
-/// One fact. Append-only: positions and fields never change.
+/// One event in a task's life. Variants may be appended; their order and fields never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Record {
+#[serde(rename = "Record")]
+pub enum JournalRecord {
     /// A task is about to be started; written before its process exists.
     Starting {
-        /// Which task.
         key: TaskKey,
     },
-    /// It has a process.
     Running {
-        /// Which task.
         key: TaskKey,
-        /// Process id, also of its group.
+        /// The PID, which is also the process group ID.
         pid: u32,
-        /// When it started, in milliseconds since the machine's boot: tells a reused process id.
+        /// Start time in milliseconds since boot, used to detect PID reuse.
         boot_ms: u64,
     },
-    /// It is over.
     Ended {
-        /// Which task.
         key: TaskKey,
-        /// How.
         exit: ExitRecord,
     },
-    /// A master has committed its end.
+    /// A master has committed the task's exit.
     Forgotten {
-        /// Which task.
         key: TaskKey,
     },
 }
 
-/// What the file says of a task that is not forgotten.
+/// The replayed state of a task that is not yet forgotten.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Remembered {
-    /// It was about to start, or ran, with this process if one was noted: (process id, start since boot in ms).
+pub enum JournalledTask {
+    /// The task was starting (`None`) or running (PID, and start time in milliseconds since boot).
     Alive(Option<(u32, u64)>),
-    /// It is over.
     Ended(ExitRecord),
 }
 
-/// Why the records cannot be used.
 #[derive(Debug, Error)]
-pub enum RecordsError {
-    /// The system said no.
-    #[error("{path}: {what}")]
+pub enum KeeperJournalError {
+    #[error("{path}: {action}")]
     Io {
-        /// The file.
         path: PathBuf,
-        /// What was tried.
-        what: &'static str,
-        /// The system's words.
+        action: &'static str,
         #[source]
         source: std::io::Error,
     },
-    /// The file is something else.
     #[error("{0} is no file of records; move it away to start without them")]
-    Magic(PathBuf),
+    BadMagic(PathBuf),
 }
 
-/// The open file. Appends are buffered until [`Records::write`] or [`Records::sync`].
+/// The open journal. Appends are buffered until [`KeeperJournal::write`] or [`KeeperJournal::sync`].
 #[derive(Debug)]
-pub struct Records {
+pub struct KeeperJournal {
     path: PathBuf,
     file: File,
-    /// Where the records end.
+    /// The offset at which the records end.
     length: u64,
-    /// Where the zeros behind them end.
-    reserved: u64,
-    live: u64,
+    /// The offset at which the preallocated zeros end.
+    preallocated: u64,
+    compacted_length: u64,
     buffer: Vec<u8>,
 }
 
-impl Records {
-    /// Opens or creates the file and says what it remembers.
-    ///
-    /// # Errors
-    /// If it cannot be read or written, or is no such file.
-    pub fn open(path: &Path) -> Result<(Self, BTreeMap<TaskKey, Remembered>), RecordsError> {
-        let io = |what| move |source| io_error(path, what, source);
+impl KeeperJournal {
+    /// Opens or creates the journal, replays it and compacts it.
+    pub fn open(
+        path: &Path,
+    ) -> Result<(Self, BTreeMap<TaskKey, JournalledTask>), KeeperJournalError> {
+        let io = |action| move |source| io_error(path, action, source);
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -124,70 +108,65 @@ impl Records {
         if bytes.len() >= MAGIC.len() {
             let (magic, records) = bytes.split_at(MAGIC.len());
             let layout = match magic {
-                _ if magic == MAGIC => Layout::Growing,
-                _ if magic == FIXED_MAGIC => Layout::Fixed,
-                _ => return Err(RecordsError::Magic(path.to_path_buf())),
+                _ if magic == MAGIC => RecordLayout::Growing,
+                _ if magic == FIXED_MAGIC => RecordLayout::Fixed,
+                _ => return Err(KeeperJournalError::BadMagic(path.to_path_buf())),
             };
             replay(records, layout, &mut tasks);
         }
-        let mut records = Self {
+        let mut journal = Self {
             path: path.to_path_buf(),
             file,
             length: 0,
-            reserved: 0,
-            live: 0,
+            preallocated: 0,
+            compacted_length: 0,
             buffer: Vec::new(),
         };
-        records.rewrite(&tasks)?;
-        Ok((records, tasks))
+        journal.rewrite(&tasks)?;
+        Ok((journal, tasks))
     }
 
-    /// Notes a fact for the next write.
-    pub fn push(&mut self, record: &Record) {
+    /// Buffers a record for the next write.
+    pub fn push(&mut self, record: &JournalRecord) {
         append(&mut self.buffer, record);
     }
 
-    /// Hands what is noted to the system: it survives the keeper's death, not the machine's.
-    ///
-    /// # Errors
-    /// If the file cannot be written; nothing may be announced then.
-    pub fn write(&mut self) -> Result<(), RecordsError> {
+    /// Writes the buffered records without syncing: they survive a crash of the keeper, but not of the machine. After
+    /// an error, nothing may be announced.
+    pub fn write(&mut self) -> Result<(), KeeperJournalError> {
         if self.buffer.is_empty() {
             return Ok(());
         }
         let end = self.length + self.buffer.len() as u64;
-        let io = |what| move |source| (what, source);
+        let io = |action| move |source| (action, source);
         let written = self
-            .reserve(end)
+            .preallocate(end)
             .map_err(io("reserve room"))
             .and_then(|()| {
                 let writing = self.file.write_all_at(&self.buffer, self.length);
                 writing.map_err(io("write"))
             });
-        written.map_err(|(what, source)| io_error(&self.path, what, source))?;
+        written.map_err(|(action, source)| io_error(&self.path, action, source))?;
         self.length = end;
         self.buffer.clear();
         Ok(())
     }
 
-    /// Writes zeros ahead if the records would reach beyond them.
-    fn reserve(&mut self, end: u64) -> std::io::Result<()> {
-        if end <= self.reserved {
+    /// Extends the zeroed region if the records would pass its end.
+    fn preallocate(&mut self, end: u64) -> std::io::Result<()> {
+        if end <= self.preallocated {
             return Ok(());
         }
-        let from = self.reserved.max(self.length);
-        let zeros = vec![0; usize::try_from(end - from + RESERVE_BYTES).unwrap_or(0)];
+        let from = self.preallocated.max(self.length);
+        let zeros = vec![0; usize::try_from(end - from + PREALLOCATE_BYTES).unwrap_or(0)];
         self.file.write_all_at(&zeros, from)?;
         self.file.sync_data()?;
-        self.reserved = from + zeros.len() as u64;
+        self.preallocated = from + zeros.len() as u64;
         Ok(())
     }
 
-    /// Makes what is noted durable.
-    ///
-    /// # Errors
-    /// If the file cannot be written or flushed; nothing may be announced then.
-    pub fn sync(&mut self) -> Result<(), RecordsError> {
+    /// Makes the buffered records durable. After an error, nothing may be announced.
+    pub fn sync(&mut self) -> Result<(), KeeperJournalError> {
         self.write()?;
         self.file
             .sync_data()
@@ -195,54 +174,54 @@ impl Records {
     }
 
     /// True if most of a large file is garbage.
-    pub fn wants_rewrite(&self) -> bool {
-        self.length > COMPACT_BYTES.max(4 * self.live)
+    pub fn needs_compaction(&self) -> bool {
+        self.length > COMPACT_BYTES.max(4 * self.compacted_length)
     }
 
-    /// Replaces the file by one that holds only these tasks.
-    ///
-    /// # Errors
-    /// If that cannot be done; the old file then stays.
-    pub fn rewrite(&mut self, tasks: &BTreeMap<TaskKey, Remembered>) -> Result<(), RecordsError> {
+    /// Atomically replaces the file with one that holds only these tasks.
+    pub fn rewrite(
+        &mut self,
+        tasks: &BTreeMap<TaskKey, JournalledTask>,
+    ) -> Result<(), KeeperJournalError> {
         let mut bytes = MAGIC.to_vec();
         for (key, task) in tasks {
             let key = *key;
-            append(&mut bytes, &Record::Starting { key });
+            append(&mut bytes, &JournalRecord::Starting { key });
             match task {
-                Remembered::Alive(None) => {}
-                Remembered::Alive(Some((pid, boot_ms))) => {
+                JournalledTask::Alive(None) => {}
+                JournalledTask::Alive(Some((pid, boot_ms))) => {
                     let (pid, boot_ms) = (*pid, *boot_ms);
-                    append(&mut bytes, &Record::Running { key, pid, boot_ms });
+                    append(&mut bytes, &JournalRecord::Running { key, pid, boot_ms });
                 }
-                Remembered::Ended(exit) => {
+                JournalledTask::Ended(exit) => {
                     let exit = exit.clone();
-                    append(&mut bytes, &Record::Ended { key, exit });
+                    append(&mut bytes, &JournalRecord::Ended { key, exit });
                 }
             }
         }
-        let file = NewFile::create(&self.path).and_then(|mut file| {
+        let file = AtomicFile::create(&self.path).and_then(|mut file| {
             file.write_all(&bytes)?;
             file.finish()
         });
         self.file = file.map_err(|source| io_error(&self.path, "rewrite", source))?;
         self.length = bytes.len() as u64;
-        self.reserved = self.length;
-        self.live = self.length;
+        self.preallocated = self.length;
+        self.compacted_length = self.length;
         self.buffer.clear();
         Ok(())
     }
 }
 
-fn io_error(path: &Path, what: &'static str, source: std::io::Error) -> RecordsError {
-    RecordsError::Io {
+fn io_error(path: &Path, action: &'static str, source: std::io::Error) -> KeeperJournalError {
+    KeeperJournalError::Io {
         path: path.to_path_buf(),
-        what,
+        action,
         source,
     }
 }
 
-fn append(out: &mut Vec<u8>, record: &Record) {
-    let body = berth_codec::to_vec(Layout::Growing, record);
+fn append(out: &mut Vec<u8>, record: &JournalRecord) {
+    let body = berth_codec::to_vec(RecordLayout::Growing, record);
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     out.extend(length.to_le_bytes());
     out.extend(crc32fast::hash(&body).to_le_bytes());
@@ -250,27 +229,27 @@ fn append(out: &mut Vec<u8>, record: &Record) {
 }
 
 /// Applies records until the end or the first torn or damaged one.
-fn replay(mut bytes: &[u8], layout: Layout, tasks: &mut BTreeMap<TaskKey, Remembered>) {
-    while let Some((record, rest)) = next(bytes, layout) {
+fn replay(mut bytes: &[u8], layout: RecordLayout, tasks: &mut BTreeMap<TaskKey, JournalledTask>) {
+    while let Some((record, rest)) = next_record(bytes, layout) {
         bytes = rest;
         match record {
-            Record::Starting { key } => {
-                tasks.entry(key).or_insert(Remembered::Alive(None));
+            JournalRecord::Starting { key } => {
+                tasks.entry(key).or_insert(JournalledTask::Alive(None));
             }
-            Record::Running { key, pid, boot_ms } => {
-                tasks.insert(key, Remembered::Alive(Some((pid, boot_ms))));
+            JournalRecord::Running { key, pid, boot_ms } => {
+                tasks.insert(key, JournalledTask::Alive(Some((pid, boot_ms))));
             }
-            Record::Ended { key, exit } => {
-                tasks.insert(key, Remembered::Ended(exit));
+            JournalRecord::Ended { key, exit } => {
+                tasks.insert(key, JournalledTask::Ended(exit));
             }
-            Record::Forgotten { key } => {
+            JournalRecord::Forgotten { key } => {
                 tasks.remove(&key);
             }
         }
     }
 }
 
-fn next(bytes: &[u8], layout: Layout) -> Option<(Record, &[u8])> {
+fn next_record(bytes: &[u8], layout: RecordLayout) -> Option<(JournalRecord, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
     let length = u32::from_le_bytes(*length) as usize;
@@ -308,79 +287,82 @@ mod tests {
         }
     }
 
-    fn sample(path: &Path) -> Records {
-        let (mut records, before) = Records::open(path).unwrap();
+    fn write_sample(path: &Path) -> KeeperJournal {
+        let (mut journal, before) = KeeperJournal::open(path).unwrap();
         assert!(before.is_empty());
         for record in [
-            Record::Starting { key: key(1) },
-            Record::Running {
+            JournalRecord::Starting { key: key(1) },
+            JournalRecord::Running {
                 key: key(1),
                 pid: 77,
                 boot_ms: 9,
             },
-            Record::Starting { key: key(2) },
-            Record::Starting { key: key(3) },
-            Record::Ended {
+            JournalRecord::Starting { key: key(2) },
+            JournalRecord::Starting { key: key(3) },
+            JournalRecord::Ended {
                 key: key(3),
                 exit: exit(4),
             },
-            Record::Forgotten { key: key(3) },
-            Record::Ended {
+            JournalRecord::Forgotten { key: key(3) },
+            JournalRecord::Ended {
                 key: key(1),
                 exit: exit(3),
             },
         ] {
-            records.push(&record);
+            journal.push(&record);
         }
-        records.sync().unwrap();
-        records
+        journal.sync().unwrap();
+        journal
     }
 
-    /// The file without the zeros behind its records, none of which ends in one.
+    /// The file's bytes without the preallocated zeros. None of the sample records ends in a zero.
     fn content(path: &Path) -> Vec<u8> {
         let mut bytes = std::fs::read(path).unwrap();
-        assert!(bytes.len() as u64 >= RESERVE_BYTES);
+        assert!(bytes.len() as u64 >= PREALLOCATE_BYTES);
         while bytes.pop_if(|byte| *byte == 0).is_some() {}
         bytes
     }
 
     #[test]
-    fn what_is_not_forgotten_comes_back() {
+    fn unforgotten_tasks_survive_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
-        drop(sample(&path));
+        drop(write_sample(&path));
         let expected = BTreeMap::from([
-            (key(1), Remembered::Ended(exit(3))),
-            (key(2), Remembered::Alive(None)),
+            (key(1), JournalledTask::Ended(exit(3))),
+            (key(2), JournalledTask::Alive(None)),
         ]);
         for _ in 0..2 {
-            let (_, tasks) = Records::open(&path).unwrap();
+            let (_, tasks) = KeeperJournal::open(&path).unwrap();
             assert_eq!(tasks, expected, "also after the rewrite at opening");
         }
     }
 
     #[test]
-    fn a_torn_tail_loses_only_itself() {
+    fn torn_tail_loses_only_incomplete_record() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
-        drop(sample(&path));
+        drop(write_sample(&path));
         let whole = content(&path);
         let mut shorter = 0;
         for cut in MAGIC.len()..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
-            let (mut records, tasks) = Records::open(&path).unwrap();
-            assert!(!matches!(tasks.get(&key(1)), Some(Remembered::Ended(_))));
+            let (mut journal, tasks) = KeeperJournal::open(&path).unwrap();
+            assert!(!matches!(
+                tasks.get(&key(1)),
+                Some(JournalledTask::Ended(_))
+            ));
             shorter += usize::from(tasks.len() < 2);
-            let ended = Record::Ended {
+            let ended = JournalRecord::Ended {
                 key: key(9),
                 exit: exit(0),
             };
-            records.push(&ended);
-            records.sync().unwrap();
-            let (_, tasks) = Records::open(&path).unwrap();
+            journal.push(&ended);
+            journal.sync().unwrap();
+            let (_, tasks) = KeeperJournal::open(&path).unwrap();
             assert_eq!(
                 tasks.get(&key(9)),
-                Some(&Remembered::Ended(exit(0))),
+                Some(&JournalledTask::Ended(exit(0))),
                 "cut at {cut}"
             );
         }
@@ -388,41 +370,47 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_ends_the_reading() {
+    fn replay_stops_at_corrupt_record() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
-        drop(sample(&path));
+        drop(write_sample(&path));
         let mut bytes = content(&path);
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        let (_, tasks) = Records::open(&path).unwrap();
-        assert_eq!(tasks.get(&key(1)), Some(&Remembered::Alive(Some((77, 9)))));
+        let (_, tasks) = KeeperJournal::open(&path).unwrap();
+        assert_eq!(
+            tasks.get(&key(1)),
+            Some(&JournalledTask::Alive(Some((77, 9))))
+        );
     }
 
     #[test]
-    fn another_file_is_left_alone() {
+    fn foreign_file_is_left_untouched() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
         std::fs::write(&path, b"something else").unwrap();
-        assert!(matches!(Records::open(&path), Err(RecordsError::Magic(_))));
+        assert!(matches!(
+            KeeperJournal::open(&path),
+            Err(KeeperJournalError::BadMagic(_))
+        ));
         assert_eq!(std::fs::read(&path).unwrap(), b"something else");
     }
 
     #[test]
-    fn the_file_of_0_1_0_is_read() {
+    fn journal_of_0_1_0_is_readable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
         let mut bytes = FIXED_MAGIC.to_vec();
-        // As written there: the end of task 7.1.0.
+        // The exit of task 7.1.0, as version 0.1.0 encoded it.
         let body = [2, 7, 1, 0, 3, 5, 3, b'w', b'h', b'y', 1];
         bytes.extend(u32::try_from(body.len()).unwrap().to_le_bytes());
         bytes.extend(crc32fast::hash(&body).to_le_bytes());
         bytes.extend(body);
         std::fs::write(&path, bytes).unwrap();
         for _ in 0..2 {
-            let (_, tasks) = Records::open(&path).unwrap();
-            assert_eq!(tasks, [(key(7), Remembered::Ended(exit(-2)))].into());
+            let (_, tasks) = KeeperJournal::open(&path).unwrap();
+            assert_eq!(tasks, [(key(7), JournalledTask::Ended(exit(-2)))].into());
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Tasks that were asked to stop, and whose first process has ended before the others.
+//! Tracks stopping tasks whose first process has exited before the others.
 //!
-//! A shell may die of SIGTERM at once, while the program that it started saves its work. So the task goes on until nothing is left
-//! of it or its grace is over; its first process is not reaped until then, which keeps its number.
+//! A shell may die of SIGTERM at once, while the program that it started writes a checkpoint. The task therefore lasts
+//! until all its processes have exited or its grace period ends. The first process is not reaped until then, so that
+//! its PID cannot be reused.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,95 +12,94 @@ use rustix::event::epoll;
 use rustix::process::Pid;
 
 use crate::keeper::orphans;
-use crate::keeper::server::{HeldPhase, Keeper};
-use crate::keeper::staged_stop::Savers;
+use crate::keeper::server::{Keeper, KeeperTaskPhase};
+use crate::keeper::staged_stop::StagedStops;
 
-/// First pause before it is looked whether anything is left.
-const LOOK: Duration = Duration::from_millis(5);
-/// Longest pause between two looks.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// A pause is at least so many times as long as the look before it took.
-const PAUSE_PER_LOOK: u32 = 20;
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause is at least this multiple of the last poll's duration.
+const POLL_PAUSE_FACTOR: u32 = 20;
 
-/// Such tasks, and when they are looked at.
 #[derive(Debug, Default)]
-pub(crate) struct Lingering {
+pub(crate) struct LingeringTasks {
     tasks: BTreeSet<TaskKey>,
-    /// Tasks of which some processes are not asked to end yet.
-    savers: Savers,
-    look_at: Option<Instant>,
+    /// Tasks in which only some processes have received SIGTERM so far.
+    staged: StagedStops,
+    next_poll: Option<Instant>,
     pause: Duration,
 }
 
-impl Lingering {
-    /// When [`Keeper::end_lingering`] is due.
-    pub(crate) fn look_at(&self) -> Option<Instant> {
-        self.look_at
+impl LingeringTasks {
+    /// When [`Keeper::poll_lingering`] is due.
+    pub(crate) fn next_poll(&self) -> Option<Instant> {
+        self.next_poll
     }
 
-    /// Asks a task to end.
-    pub(crate) fn ask(&mut self, key: TaskKey, group: Pid) {
-        if self.savers.ask(key, group) {
-            self.pause = LOOK;
-            self.look_at = Some(Instant::now() + LOOK);
+    /// Sends SIGTERM to a task, in stages if necessary.
+    pub(crate) fn terminate(&mut self, key: TaskKey, group: Pid) {
+        if self.staged.terminate(key, group) {
+            self.pause = MIN_POLL_INTERVAL;
+            self.next_poll = Some(Instant::now() + MIN_POLL_INTERVAL);
         }
     }
 
-    /// Something was killed.
-    pub(crate) fn hurry(&mut self) {
-        if self.look_at.is_some() {
-            self.look_at = Some(Instant::now() + LOOK);
+    /// Brings the next poll forward, after a kill.
+    pub(crate) fn poll_soon(&mut self) {
+        if self.next_poll.is_some() {
+            self.next_poll = Some(Instant::now() + MIN_POLL_INTERVAL);
         }
     }
 }
 
 impl Keeper {
-    /// Lets the rest of a task go on whose first process has ended. False once it was looked and nothing is left.
+    /// Lets a task continue after its first process has exited. Returns false on the second call, which is made once a
+    /// poll finds no processes left.
     pub(crate) fn linger(&mut self, key: TaskKey) -> bool {
         let lingering = &mut self.lingering;
-        let Some(HeldPhase::Running(running)) = self.tasks.get(&key).map(|held| &held.phase) else {
+        let Some(KeeperTaskPhase::Running(running)) = self.tasks.get(&key).map(|task| &task.phase)
+        else {
             return false;
         };
         if !lingering.tasks.insert(key) {
             return false;
         }
-        // Its end would be told again and again.
+        // The pidfd would otherwise be reported ready again and again.
         let _ = epoll::delete(&self.epoll, &running.pidfd);
-        lingering.pause = LOOK;
-        lingering.look_at = Some(Instant::now() + LOOK);
+        lingering.pause = MIN_POLL_INTERVAL;
+        lingering.next_poll = Some(Instant::now() + MIN_POLL_INTERVAL);
         true
     }
 
-    /// Ends the tasks of which nothing is left.
-    pub(crate) fn end_lingering(&mut self) {
-        let began = Instant::now();
-        if self.lingering.look_at.is_none_or(|at| began < at) {
+    /// Finishes the lingering tasks that have no processes left.
+    pub(crate) fn poll_lingering(&mut self) {
+        let started = Instant::now();
+        if self.lingering.next_poll.is_none_or(|at| started < at) {
             return;
         }
         let is_live = |key: &TaskKey| {
-            let phase = self.tasks.get(key).map(|held| &held.phase);
-            matches!(phase, Some(HeldPhase::Running(_)))
+            let phase = self.tasks.get(key).map(|task| &task.phase);
+            matches!(phase, Some(KeeperTaskPhase::Running(_)))
         };
-        let more_savers = self.lingering.savers.ask_others(is_live);
-        let first = |key: &TaskKey| match self.tasks.get(key).map(|held| &held.phase) {
-            Some(HeldPhase::Running(running)) => Some((running.pid, *key)),
+        let has_staged = self.lingering.staged.terminate_remaining(is_live);
+        let leader = |key: &TaskKey| match self.tasks.get(key).map(|task| &task.phase) {
+            Some(KeeperTaskPhase::Running(running)) => Some((running.pid, *key)),
             _ => None,
         };
-        let firsts = self.lingering.tasks.iter().filter_map(first);
-        let mut over: std::collections::BTreeMap<u32, TaskKey> = firsts.collect();
-        if !over.is_empty() {
-            for group in orphans::living_groups() {
-                over.remove(&group);
+        let leaders = self.lingering.tasks.iter().filter_map(leader);
+        let mut finished: std::collections::BTreeMap<u32, TaskKey> = leaders.collect();
+        if !finished.is_empty() {
+            for group in orphans::live_process_groups() {
+                finished.remove(&group);
             }
         }
-        for key in over.into_values() {
-            self.on_ended(key);
+        for key in finished.into_values() {
+            self.on_process_exited(key);
             self.lingering.tasks.remove(&key);
         }
         let lingering = &mut self.lingering;
-        let pause = (lingering.pause * 2).min(LOOK_AGAIN);
-        lingering.pause = pause.max(began.elapsed() * PAUSE_PER_LOOK);
-        let more = more_savers || !lingering.tasks.is_empty();
-        lingering.look_at = more.then(|| Instant::now() + lingering.pause);
+        let pause = (lingering.pause * 2).min(MAX_POLL_INTERVAL);
+        lingering.pause = pause.max(started.elapsed() * POLL_PAUSE_FACTOR);
+        let keep_polling = has_staged || !lingering.tasks.is_empty();
+        lingering.next_poll = keep_polling.then(|| Instant::now() + lingering.pause);
     }
 }

@@ -1,15 +1,16 @@
-//! The keeper: one small process per node, the parent of all tasks, which outlives the agent and its upgrades.
+//! The keeper: a small per-node process that is the parent of all tasks, and outlives agent restarts and upgrades.
 //!
-//! Owns the processes of tasks, their log files' creation, and a durable record of how each ended. Must not know:
-//! masters, jobs, leases' meaning, or anything that would need an upgrade often. Single-threaded: one `epoll` over the
-//! agent's connection and a pidfd per task.
+//! It owns the task processes, creates their log files, and durably records each exit. It knows nothing of masters,
+//! jobs, the purpose of leases, or anything else that would need frequent upgrades. A single thread runs one `epoll`
+//! over the agent's connection and a pidfd per task.
 //!
-//! What holds:
-//! - an end is announced only after its record is durable; ends that come together share one flush;
-//! - `fence` tasks end with the keeper, and with their lease, see [`guard`];
-//! - a record stays until it is forgotten, over any number of restarts;
-//! - the incarnation is drawn anew at each start of a keeper, and only after every task of the one before is gone: a
-//!   new incarnation says that no older task can be alive.
+//! Invariants:
+//! - An exit is announced only once its record is durable. Simultaneous exits share one flush.
+//! - `fence` tasks die with the keeper, and when their lease expires; see [`guard`].
+//! - A record survives any number of restarts, until the agent sends `Forget`.
+//! - A keeper picks its incarnation only after all its predecessor's tasks are dead.
+//!
+//! A new incarnation therefore proves that no older task is alive.
 //!
 //! Start reading at [`server`], then [`journal`]. The agent's side is [`client`].
 

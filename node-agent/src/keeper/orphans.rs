@@ -1,8 +1,8 @@
-//! Processes that nothing else holds any more, found in `/proc` and ended: those of tasks that outlived their keeper, so that a
-//! new keeper can say that none is alive; and, without control groups, those that left the process group of a task that is over.
+//! Finds stray task processes in `/proc` and kills them. These are processes that outlived their keeper, which a new
+//! keeper must rule out, and, without cgroups, those that escaped a finished task's process group.
 //!
-//! A process belongs to a task if its environment carries a `BERTH_TASK_DIR` below this node's directory, or if it is
-//! in the process group of a recorded task whose leader still has the recorded start time.
+//! A process belongs to a task if its environment has a `BERTH_TASK_DIR` under this node's directory, or if it is in
+//! the process group of a recorded task whose leader still has the recorded start time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -16,43 +16,43 @@ use rustix::process::{
     Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open, pidfd_send_signal,
 };
 
-use crate::gpu::procfs::{real_uid, state_and_on};
-use crate::keeper::journal::Remembered;
+use crate::gpu::procfs::{real_uid, stat_after_name};
+use crate::keeper::journal::JournalledTask;
 
 /// The variable that marks a task's processes.
-pub const MARK: &str = "BERTH_TASK_DIR";
+pub const TASK_DIR_VARIABLE: &str = "BERTH_TASK_DIR";
 /// `/proc` counts in hundredths of a second.
 const TICK_MS: u64 = 10;
 /// How far a recorded start may be off: rounding to ticks, and the time between the fork and our clock.
 const START_SLACK_MS: u64 = 250;
 /// How long killed processes may take to vanish; one in uninterruptible sleep may take longer.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How often a process without environment and arguments is looked at, a millisecond apart.
-const LOOKS_AT_EXEC: usize = 10;
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Reads, a millisecond apart, of a process that shows neither environment nor arguments.
+const ENVIRON_READ_TRIES: usize = 10;
 
-struct Process {
+struct ProcessStat {
     pid: u32,
     group: u32,
     start_ms: u64,
     zombie: bool,
 }
 
-/// Kills every process of the remembered tasks and every marked one, and waits until they are gone. Returns how many
-/// were killed.
+/// Kills every process of the recorded tasks and every marked process, waits for them to exit, and returns their
+/// number.
 ///
 /// # Errors
-/// If some do not go away; a new keeper must not start then.
-pub fn end_survivors(
+/// Fails if any survive, in which case a new keeper must not start.
+pub fn kill_survivors(
     tasks_dir: &Path,
-    remembered: &BTreeMap<TaskKey, Remembered>,
+    tasks: &BTreeMap<TaskKey, JournalledTask>,
 ) -> Result<usize, String> {
-    let deadline = Instant::now() + PATIENCE;
-    let mark = format!("{MARK}={}/", tasks_dir.display()).into_bytes();
-    // Groups are judged once, while their leaders' start times can be compared.
-    let groups = recorded_groups(remembered);
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    let marker = format!("{TASK_DIR_VARIABLE}={}/", tasks_dir.display()).into_bytes();
+    // Select the groups once, while their leaders are alive and their start times can be compared.
+    let groups = recorded_groups(tasks);
     let mut killed = BTreeSet::new();
     loop {
-        let survivors = survivors(&mark, &groups);
+        let survivors = find_survivors(&marker, &groups);
         if survivors.is_empty() {
             return Ok(killed.len());
         }
@@ -64,7 +64,7 @@ pub fn end_survivors(
         for pid in survivors {
             killed.insert(pid);
             if let Some(pid) = to_pid(pid) {
-                // Gone in between is as good.
+                // The process may have exited meanwhile.
                 let _ = kill_process(pid, Signal::KILL);
             }
         }
@@ -72,19 +72,19 @@ pub fn end_survivors(
     }
 }
 
-/// Kills what is left of these tasks, by one look at all processes. Returns the tasks that had any: what is killed may have
-/// started more meanwhile, so somebody has to look again.
-pub(crate) fn end_remains(tasks_dir: &Path, ended: &BTreeSet<TaskKey>) -> BTreeSet<TaskKey> {
-    let is_over = |pid: Pid| marked_task(pid, tasks_dir).filter(|key| ended.contains(key));
+/// Kills the remaining processes of these tasks in one scan. Returns the tasks that had any; the caller must scan for
+/// those again, since the processes may have forked.
+pub(crate) fn kill_leftovers(tasks_dir: &Path, ended: &BTreeSet<TaskKey>) -> BTreeSet<TaskKey> {
+    let ended_task = |pid: Pid| task_from_environ(pid, tasks_dir).filter(|key| ended.contains(key));
     let mut found = BTreeSet::new();
-    for pid in numbers().filter_map(to_pid) {
-        let Some(key) = is_over(pid) else {
+    for pid in all_pids().filter_map(to_pid) {
+        let Some(key) = ended_task(pid) else {
             continue;
         };
         found.insert(key);
-        // Only what is still its process once it is held: the number may be another one's by now.
+        // Check again after opening the pidfd, in case the PID was reused.
         if let Ok(process) = pidfd_open(pid, PidfdFlags::empty())
-            && is_over(pid).is_some()
+            && ended_task(pid).is_some()
         {
             let _ = pidfd_send_signal(process, Signal::KILL);
         }
@@ -92,11 +92,12 @@ pub(crate) fn end_remains(tasks_dir: &Path, ended: &BTreeSet<TaskKey>) -> BTreeS
     found
 }
 
-/// A task's first process, which also names its process group, and when it started, in milliseconds since the machine's boot.
-pub type Started = (u32, u64);
+/// The PID of a task's first process, which is also its process group ID, and its start time in milliseconds since
+/// boot.
+pub type ProcessStart = (u32, u64);
 
-/// Kills what is left of these tasks, by one look. True if anything was.
-pub(crate) fn end_tasks(tasks_dir: &Path, tasks: &BTreeMap<TaskKey, Started>) -> bool {
+/// Kills these tasks' processes in one scan. Returns whether there were any.
+pub(crate) fn kill_tasks(tasks_dir: &Path, tasks: &BTreeMap<TaskKey, ProcessStart>) -> bool {
     let mut found = false;
     for (pid, boot_ms) in tasks.values() {
         let first = read_process(*pid).filter(|p| !p.zombie);
@@ -108,13 +109,13 @@ pub(crate) fn end_tasks(tasks_dir: &Path, tasks: &BTreeMap<TaskKey, Started>) ->
         }
     }
     let keys = tasks.keys().copied().collect();
-    found | !end_remains(tasks_dir, &keys).is_empty()
+    found | !kill_leftovers(tasks_dir, &keys).is_empty()
 }
 
 /// Which task a process belongs to, by the environment that it was started with.
-pub(crate) fn marked_task(pid: Pid, tasks_dir: &Path) -> Option<TaskKey> {
-    let environ = environ(u32::try_from(pid.as_raw_nonzero().get()).ok()?);
-    let prefix = format!("{MARK}={}/", tasks_dir.display());
+pub(crate) fn task_from_environ(pid: Pid, tasks_dir: &Path) -> Option<TaskKey> {
+    let environ = read_environ(u32::try_from(pid.as_raw_nonzero().get()).ok()?);
+    let prefix = format!("{TASK_DIR_VARIABLE}={}/", tasks_dir.display());
     let value = environ
         .split(|b| *b == 0)
         .find_map(|v| v.strip_prefix(prefix.as_bytes()))?;
@@ -127,18 +128,20 @@ pub(crate) fn marked_task(pid: Pid, tasks_dir: &Path) -> Option<TaskKey> {
     Some(key)
 }
 
-/// What a task's processes were started with, and where: of its first one, unless that has written over it.
-pub(crate) fn environment_of(
+/// A task's initial environment and its working directory. Reads the first process's environment, or another's if the
+/// first has overwritten its own.
+pub(crate) fn task_environment(
     first: u32,
     key: TaskKey,
     uid: Option<u32>,
     tasks_dir: &Path,
 ) -> Option<(Vec<(String, String)>, String)> {
-    let is_its = |pid: &u32| {
-        to_pid(*pid).and_then(|pid| marked_task(pid, tasks_dir)) == Some(key) && runs_as(*pid, uid)
+    let is_member = |pid: &u32| {
+        to_pid(*pid).and_then(|pid| task_from_environ(pid, tasks_dir)) == Some(key)
+            && runs_as(*pid, uid)
     };
-    let pid = std::iter::once(first).chain(numbers()).find(is_its)?;
-    let environ = environ(pid);
+    let pid = std::iter::once(first).chain(all_pids()).find(is_member)?;
+    let environ = read_environ(pid);
     let pairs = environ.split(|b| *b == 0).filter_map(|pair| {
         let (name, value) = std::str::from_utf8(pair).ok()?.split_once('=')?;
         Some((name.to_owned(), value.to_owned()))
@@ -151,54 +154,52 @@ pub(crate) fn environment_of(
     Some((pairs.collect(), dir))
 }
 
-/// Processes of a job that run here.
-pub(crate) fn processes_of(
+/// The PIDs of a job's processes on this node.
+pub(crate) fn job_processes(
     job: JobId,
     uid: Option<u32>,
     tasks_dir: &Path,
 ) -> impl Iterator<Item = u32> {
-    let is_its = move |pid: &u32| {
-        let task = to_pid(*pid).and_then(|pid| marked_task(pid, tasks_dir));
+    let is_member = move |pid: &u32| {
+        let task = to_pid(*pid).and_then(|pid| task_from_environ(pid, tasks_dir));
         task.is_some_and(|key| key.job == job) && runs_as(*pid, uid)
     };
-    numbers().filter(is_its)
+    all_pids().filter(is_member)
 }
 
-/// Anybody can put a task's mark into an environment, so it counts only for processes of the task's account.
+/// Anyone can set the marker variable, so it is trusted only in processes of the task's account.
 fn runs_as(pid: u32, uid: Option<u32>) -> bool {
     uid.is_none() || real_uid(pid) == uid
 }
 
-/// Process groups in which a process lives.
-pub(crate) fn living_groups() -> impl Iterator<Item = u32> {
-    let alive = numbers().filter_map(read_process).filter(|p| !p.zombie);
+/// The process groups that have a member which is not a zombie.
+pub(crate) fn live_process_groups() -> impl Iterator<Item = u32> {
+    let alive = all_pids().filter_map(read_process).filter(|p| !p.zombie);
     alive.map(|p| p.group)
 }
 
-/// True if a process lives and is in this process group.
-pub(crate) fn lives_in(pid: Pid, group: Pid) -> bool {
-    let number = |pid: Pid| pid.as_raw_nonzero().get().unsigned_abs();
-    read_process(number(pid)).is_some_and(|p| !p.zombie && p.group == number(group))
+pub(crate) fn is_alive_in_group(pid: Pid, group: Pid) -> bool {
+    let raw = |pid: Pid| pid.as_raw_nonzero().get().unsigned_abs();
+    read_process(raw(pid)).is_some_and(|p| !p.zombie && p.group == raw(group))
 }
 
 fn to_pid(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-/// Of all processes.
-fn numbers() -> impl Iterator<Item = u32> {
+fn all_pids() -> impl Iterator<Item = u32> {
     std::fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
-fn recorded_groups(remembered: &BTreeMap<TaskKey, Remembered>) -> BTreeSet<u32> {
-    remembered
+fn recorded_groups(tasks: &BTreeMap<TaskKey, JournalledTask>) -> BTreeSet<u32> {
+    tasks
         .values()
         .filter_map(|task| match task {
-            Remembered::Alive(started) => *started,
-            Remembered::Ended(_) => None,
+            JournalledTask::Alive(started) => *started,
+            JournalledTask::Ended(_) => None,
         })
         .filter(|(pid, boot_ms)| {
             read_process(*pid).is_some_and(|p| p.start_ms.abs_diff(*boot_ms) <= START_SLACK_MS)
@@ -207,30 +208,32 @@ fn recorded_groups(remembered: &BTreeMap<TaskKey, Remembered>) -> BTreeSet<u32> 
         .collect()
 }
 
-fn survivors(mark: &[u8], groups: &BTreeSet<u32>) -> BTreeSet<u32> {
-    let own = std::process::id();
-    numbers()
-        .filter(|pid| *pid != own)
+fn find_survivors(marker: &[u8], groups: &BTreeSet<u32>) -> BTreeSet<u32> {
+    let self_pid = std::process::id();
+    all_pids()
+        .filter(|pid| *pid != self_pid)
         .filter_map(read_process)
-        .filter(|p| !p.zombie && (groups.contains(&p.group) || is_marked(p.pid, mark)))
+        .filter(|p| !p.zombie && (groups.contains(&p.group) || is_marked(p.pid, marker)))
         .map(|p| p.pid)
         .collect()
 }
 
-fn is_marked(pid: u32, mark: &[u8]) -> bool {
-    environ(pid).split(|b| *b == 0).any(|v| v.starts_with(mark))
+fn is_marked(pid: u32, marker: &[u8]) -> bool {
+    read_environ(pid)
+        .split(|b| *b == 0)
+        .any(|v| v.starts_with(marker))
 }
 
-/// What a process was started with; empty if it has none, or is not ours to see. In the midst of an exec it has none for a
-/// moment, and no arguments either: that is waited for, so that nobody slips through.
-fn environ(pid: u32) -> Vec<u8> {
-    let read = |what| std::fs::read(format!("/proc/{pid}/{what}")).unwrap_or_default();
-    for _ in 0..LOOKS_AT_EXEC {
-        // `/proc` tells no size, so a buffer that grows would take ten reads.
+/// A process's initial environment; empty if it has none or access is denied. During an exec both the environment and
+/// the arguments are briefly empty, so this retries rather than miss the process.
+fn read_environ(pid: u32) -> Vec<u8> {
+    let read = |file| std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    for _ in 0..ENVIRON_READ_TRIES {
+        // `/proc` files report no size, so a growing buffer would need ten reads.
         let mut environ = Vec::with_capacity(16 << 10);
         match File::open(format!("/proc/{pid}/environ")) {
             Ok(mut file) => _ = file.read_to_end(&mut environ),
-            // It has ended, or is a thread of the kernel.
+            // The process has exited, or is a kernel thread.
             Err(error)
                 if matches!(
                     Errno::from_io_error(&error),
@@ -241,9 +244,9 @@ fn environ(pid: u32) -> Vec<u8> {
             }
             Err(_) => {}
         }
-        // Threads of the kernel are in no group, and never have any.
-        let may_come = || read_process(pid).is_some_and(|p| !p.zombie && p.group != 0);
-        if !environ.is_empty() || !read("cmdline").is_empty() || !may_come() {
+        // Kernel threads have process group 0, and never have an environment.
+        let may_be_in_exec = || read_process(pid).is_some_and(|p| !p.zombie && p.group != 0);
+        if !environ.is_empty() || !read("cmdline").is_empty() || !may_be_in_exec() {
             return environ;
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -251,13 +254,13 @@ fn environ(pid: u32) -> Vec<u8> {
     Vec::new()
 }
 
-fn read_process(pid: u32) -> Option<Process> {
-    let stat = state_and_on(pid)?;
+fn read_process(pid: u32) -> Option<ProcessStat> {
+    let stat = stat_after_name(pid)?;
     let mut fields = stat.split_whitespace();
     let state = fields.next()?;
     let group = fields.nth(1)?.parse().ok()?;
     let start_ticks: u64 = fields.nth(16)?.parse().ok()?;
-    Some(Process {
+    Some(ProcessStat {
         pid,
         group,
         start_ms: start_ticks * TICK_MS,
@@ -272,22 +275,22 @@ mod tests {
 
     use super::*;
     use crate::clock::boot_ms;
-    use crate::gpu::procfs::Unnamed;
+    use crate::gpu::procfs::NonUtf8Process;
 
-    fn sleeper(mark: Option<&Path>) -> Child {
+    fn spawn_sleeper(marker: Option<&Path>) -> Child {
         let mut command = Command::new("sleep");
         command.arg("60").process_group(0);
-        if let Some(dir) = mark {
-            command.env(MARK, dir.join("1/1/0"));
+        if let Some(dir) = marker {
+            command.env(TASK_DIR_VARIABLE, dir.join("1/1/0"));
         }
         command.spawn().unwrap()
     }
 
     #[test]
-    fn a_name_that_is_no_text_hides_nobody() {
+    fn process_with_non_utf8_name_is_killed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut process = Unnamed::start(&dir.path().join("1/1/0"));
-        assert_eq!(end_survivors(dir.path(), &BTreeMap::new()), Ok(1));
+        let mut process = NonUtf8Process::start(&dir.path().join("1/1/0"));
+        assert_eq!(kill_survivors(dir.path(), &BTreeMap::new()), Ok(1));
         assert!(process.0.wait().is_ok_and(|s| !s.success()));
     }
 
@@ -300,24 +303,24 @@ mod tests {
     }
 
     #[test]
-    fn marked_and_recorded_processes_end_and_others_do_not() {
+    fn only_marked_and_recorded_processes_are_killed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut recorded = sleeper(None);
+        let mut recorded = spawn_sleeper(None);
         let started = boot_ms();
-        let mut marked = sleeper(Some(dir.path()));
-        let mut other = sleeper(Some(Path::new("/elsewhere")));
-        let mut reused = sleeper(None);
-        let remembered = BTreeMap::from([
-            (key(), Remembered::Alive(Some((recorded.id(), started)))),
+        let mut marked = spawn_sleeper(Some(dir.path()));
+        let mut other = spawn_sleeper(Some(Path::new("/elsewhere")));
+        let mut reused = spawn_sleeper(None);
+        let tasks = BTreeMap::from([
+            (key(), JournalledTask::Alive(Some((recorded.id(), started)))),
             (
                 TaskKey {
                     rank: Rank(1),
                     ..key()
                 },
-                Remembered::Alive(Some((reused.id(), started.saturating_sub(5_000)))),
+                JournalledTask::Alive(Some((reused.id(), started.saturating_sub(5_000)))),
             ),
         ]);
-        assert_eq!(end_survivors(dir.path(), &remembered), Ok(2));
+        assert_eq!(kill_survivors(dir.path(), &tasks), Ok(2));
         assert!(recorded.wait().is_ok_and(|s| !s.success()));
         assert!(marked.wait().is_ok_and(|s| !s.success()));
         for child in [&mut other, &mut reused] {
@@ -328,18 +331,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_task_ends_and_other_tasks_go_on() {
+    fn leftovers_are_killed_only_for_ended_tasks() {
         let dir = tempfile::tempdir().unwrap();
-        let mut process = sleeper(Some(dir.path()));
+        let mut process = spawn_sleeper(Some(dir.path()));
         let other = BTreeSet::from([TaskKey {
             rank: Rank(1),
             ..key()
         }]);
-        assert!(end_remains(dir.path(), &other).is_empty());
+        assert!(kill_leftovers(dir.path(), &other).is_empty());
         assert!(process.try_wait().unwrap().is_none(), "its task runs");
-        let over = BTreeSet::from([key()]);
-        assert_eq!(end_remains(dir.path(), &over), over);
+        let ended = BTreeSet::from([key()]);
+        assert_eq!(kill_leftovers(dir.path(), &ended), ended);
         assert!(process.wait().is_ok_and(|s| !s.success()));
-        assert!(end_remains(dir.path(), &over).is_empty());
+        assert!(kill_leftovers(dir.path(), &ended).is_empty());
     }
 }

@@ -1,34 +1,33 @@
-//! What agent and keeper say to each other: frames of a little-endian `u32` length and a body of `berth_codec`.
+//! The protocol between agent and keeper: frames of a little-endian `u32` length and a body of `berth_codec`.
 //!
 //! A keeper outlives upgrades of the agent, so both enums are append-only and fields of a variant never change; the
 //! task's memo is opaque to the keeper.
 
-use berth_codec::Layout;
-use berth_types::{HostUsage, Isolation, TaskExit, TaskKey};
+use berth_codec::RecordLayout;
+use berth_types::{HostUsage, TaskExit, TaskIsolation, TaskKey};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::cgroup::Limits;
-use crate::exec_setup::Entry;
+use crate::cgroup::CgroupLimits;
+use crate::exec_setup::ExecSetup;
 
-/// What this binary speaks. 2: limits and isolation. 3: leases that end at a moment, and records that
-/// grow. 4: steps. 5: accounts.
+/// Version 2 added limits and isolation, 3 absolute lease expiry and extensible records, 4 steps, and 5 accounts.
 pub const PROTOCOL_VERSION: u32 = 5;
 /// The oldest keeper that an agent can work with: one that was started before an upgrade and still has tasks.
 pub const OLDEST_VERSION: u32 = 1;
 /// The first version whose messages may get more fields.
 const GROWING_SINCE: u32 = 3;
-/// In a frame's length: the body is of [`Layout::Growing`].
-const GROWING: u32 = 1 << 31;
-/// Largest frame: an answer to `List` with many tasks.
+/// Set in a frame's length word if the body uses [`RecordLayout::Growing`].
+const GROWING_FLAG: u32 = 1 << 31;
+/// Sized for the reply to `List` on a node with many tasks.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 /// Longest reason that is recorded.
 pub const MAX_REASON_BYTES: usize = 400;
 
-/// To the keeper.
+/// A request from the agent to the keeper.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// First of a connection.
+    /// The first request on a connection.
     Hello {
         /// [`PROTOCOL_VERSION`] of the agent.
         version: u32,
@@ -39,28 +38,19 @@ pub enum Request {
     Spawn(Box<SpawnRequest>),
     /// Signal a task's process group, if it lives.
     Signal {
-        /// Which task.
         key: TaskKey,
         /// SIGKILL if true, SIGTERM if not.
         kill: bool,
-        /// The node stops it by itself, for its lease: its end is not the job's doing.
+        /// Set if the node stops the task because its lease expired, so that the job is not blamed.
         by_node: bool,
     },
     /// Record the end of a task that has no process, unless it is known already.
-    Record {
-        /// Which task.
-        key: TaskKey,
-        /// How it ended.
-        exit: ExitRecord,
-    },
+    Record { key: TaskKey, exit: ExitRecord },
     /// Drop the records of ended tasks.
-    Forget {
-        /// Which.
-        keys: Vec<TaskKey>,
-    },
-    /// Kill the tasks with `fence` unless this comes again in time. From version 3 on agents send `LeaseUntil`.
+    Forget { keys: Vec<TaskKey> },
+    /// Kill the `fence` tasks unless the lease is renewed in time. From version 3 on, agents send `LeaseUntil` instead.
     Lease {
-        /// From now, which is when it is read.
+        /// The lease's duration, counted from when the keeper reads the request.
         ms: u64,
     },
     /// End all tasks, then the keeper.
@@ -70,98 +60,87 @@ pub enum Request {
     },
     /// As `Spawn`, within limits where the keeper can enforce them. Since version 2.
     SpawnWithin {
-        /// How to start it.
         spawn: Box<SpawnRequest>,
-        /// Its bounds.
-        limits: Limits,
+        limits: CgroupLimits,
     },
-    /// As `Lease`, but however late this is read, the lease ends at the same moment. Since version 3.
+    /// Like `Lease`, but with an absolute expiry, which is unaffected by delays. Since version 3.
     LeaseUntil {
         /// In milliseconds since the machine's boot.
         boot_ms: u64,
     },
-    /// Start a program in the process group and the control group of a running task. Its end is not told. Since version 4.
+    /// Start a step in a running task's process group and cgroup. Its exit is not reported. Since version 4.
     SpawnBeside(Box<SpawnRequest>),
 }
 
 /// How to start a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpawnRequest {
-    /// Which task.
     pub key: TaskKey,
     /// Absolute path of the program.
     pub program: String,
-    /// Arguments, the first being the name that the program is called by.
+    /// The argument vector, including `argv[0]`.
     pub args: Vec<String>,
     /// The whole environment.
     pub env: Vec<(String, String)>,
-    /// Working directory.
     pub work_dir: String,
     /// The task's directory: made if missing; its log files are opened there.
     pub task_dir: String,
-    /// Kill it when the lease is over.
+    /// Whether to kill the task when the lease expires.
     pub fence: bool,
-    /// For the agent, as it is.
+    /// Opaque metadata that the keeper stores for the agent.
     pub memo: Vec<u8>,
-    /// Instead of `work_dir` and the log files. Since version 5: an older keeper would pass over it, and must never get one.
+    /// Pre-exec setup, which supersedes `work_dir` and the log files. Since version 5: an older keeper would ignore it,
+    /// and must never be sent one.
     #[serde(default)]
-    pub entry: Option<Entry>,
+    pub entry: Option<ExecSetup>,
 }
 
-/// From the keeper.
+/// A reply or notification from the keeper.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Answer to `Hello`.
     Hello {
         /// [`PROTOCOL_VERSION`] of the keeper.
         version: u32,
-        /// Drawn at its start.
+        /// A random ID that the keeper picks when it starts.
         incarnation: u64,
-        /// Its process id.
+        /// The keeper's PID.
         pid: u32,
     },
     /// Answer to `List`.
     State {
-        /// Every task and record.
-        tasks: Vec<Kept>,
+        /// All running tasks, and all ended ones that are not yet forgotten.
+        tasks: Vec<KeeperTaskStatus>,
     },
-    /// A task has a process.
+    /// A task's process has started.
     Spawned {
-        /// Which task.
         key: TaskKey,
-        /// Its process id, also of its group.
+        /// The PID, which is also the process group ID.
         pid: u32,
-        /// When.
+        /// Wall-clock start time.
         at_ms: u64,
     },
-    /// A task is over and its record durable.
-    Exited {
-        /// Which task.
-        key: TaskKey,
-        /// How it ended.
-        exit: ExitRecord,
-    },
+    /// A task has exited, and its record is durable.
+    Exited { key: TaskKey, exit: ExitRecord },
     /// All tasks are gone; the keeper ends now.
     Stopped,
-    /// With the answer to the `Hello` of an agent that speaks version 2.
+    /// Follows `Hello` for agents of version 2 or later.
     Isolation {
-        /// How tasks are isolated.
-        isolation: Isolation,
-        /// The group that has the tasks' groups, as `/proc/PID/cgroup` says it; empty if there is none.
+        isolation: TaskIsolation,
+        /// The parent of the task cgroups, named as in `/proc/PID/cgroup`; empty if there is none.
         group: String,
     },
 }
 
-/// One task of the keeper.
+/// One task in the reply to `List`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
-    /// Which task.
+#[serde(rename = "Kept")]
+pub struct KeeperTaskStatus {
     pub key: TaskKey,
-    /// As it came with `Spawn`.
+    /// The metadata from the task's spawn request.
     pub memo: Vec<u8>,
-    /// Its process and when that started, unless it is over.
+    /// The PID and wall-clock start time, while the task runs.
     pub running: Option<(u32, u64)>,
-    /// How it ended, if it did.
     pub exit: Option<ExitRecord>,
 }
 
@@ -170,13 +149,13 @@ pub struct Kept {
 pub struct ExitRecord {
     /// Exit code, 128+n for signal n, -1 if it could not start or was lost.
     pub code: i32,
-    /// When, by the node's clock.
+    /// The node's wall-clock time of the exit.
     pub at_ms: u64,
-    /// In words.
+    /// A human-readable explanation; may be empty.
     pub reason: String,
     /// The node is to blame.
     pub node_fault: bool,
-    /// What its first process has used, with those that it has waited for.
+    /// Resource usage of the first process and the children that it waited for.
     #[serde(default)]
     pub usage: Option<HostUsage>,
 }
@@ -207,32 +186,27 @@ impl From<ExitRecord> for TaskExit {
     }
 }
 
-/// Why a byte stream is not one of frames.
 #[derive(Debug, Error)]
 pub enum FrameError {
     /// A length beyond [`MAX_FRAME_BYTES`].
     #[error("a frame of {0} bytes is too large")]
     TooLarge(usize),
-    /// A body that is no message.
     #[error("a frame cannot be read")]
-    Body(#[from] berth_codec::Error),
+    Body(#[from] berth_codec::RecordError),
 }
 
-/// How both sides write to each other, once they know the version that they share.
-pub fn layout(version: u32) -> Layout {
+/// The encoding that both sides use once they have agreed on a version.
+pub fn layout_for_version(version: u32) -> RecordLayout {
     match version < GROWING_SINCE {
-        true => Layout::Fixed,
-        false => Layout::Growing,
+        true => RecordLayout::Fixed,
+        false => RecordLayout::Growing,
     }
 }
 
-/// Appends one framed message. Its frame says in which layout it is.
-///
-/// # Errors
-/// If the message is too large.
+/// Appends one framed message to `out`. The header records the layout.
 pub fn encode(
     message: &impl Serialize,
-    layout: Layout,
+    layout: RecordLayout,
     out: &mut Vec<u8>,
 ) -> Result<(), FrameError> {
     let start = out.len();
@@ -243,46 +217,46 @@ pub fn encode(
         out.truncate(start);
         return Err(FrameError::TooLarge(length));
     }
-    let mut head = u32::try_from(length).expect("bounded above");
-    if layout == Layout::Growing {
-        head |= GROWING;
+    let mut header = u32::try_from(length).expect("bounded above");
+    if layout == RecordLayout::Growing {
+        header |= GROWING_FLAG;
     }
-    out[start..start + 4].copy_from_slice(&head.to_le_bytes());
+    out[start..start + 4].copy_from_slice(&header.to_le_bytes());
     Ok(())
 }
 
-/// Takes one message off the front of `buffer` from `*at` on, if a whole one is there.
-///
-/// # Errors
-/// If the bytes are no frame; the connection is then of no use any more.
+/// Decodes the frame at `*offset` and advances past it. Returns `None` if the frame is incomplete. After an error the
+/// connection is unusable.
 pub fn decode<T: for<'a> Deserialize<'a>>(
     buffer: &[u8],
-    at: &mut usize,
+    offset: &mut usize,
 ) -> Result<Option<T>, FrameError> {
-    let Some(length) = buffer.get(*at..*at + 4) else {
+    let Some(length) = buffer.get(*offset..*offset + 4) else {
         return Ok(None);
     };
-    let head = u32::from_le_bytes(length.try_into().expect("four bytes"));
-    let layout = match head & GROWING {
-        0 => Layout::Fixed,
-        _ => Layout::Growing,
+    let header = u32::from_le_bytes(length.try_into().expect("four bytes"));
+    let layout = match header & GROWING_FLAG {
+        0 => RecordLayout::Fixed,
+        _ => RecordLayout::Growing,
     };
-    let length = (head & !GROWING) as usize;
+    let length = (header & !GROWING_FLAG) as usize;
     if length > MAX_FRAME_BYTES {
         return Err(FrameError::TooLarge(length));
     }
-    let Some(body) = buffer.get(*at + 4..*at + 4 + length) else {
+    let Some(body) = buffer.get(*offset + 4..*offset + 4 + length) else {
         return Ok(None);
     };
     let message = berth_codec::from_slice(layout, body)?;
-    *at += 4 + length;
+    *offset += 4 + length;
     Ok(Some(message))
 }
 
-/// Cuts a text to at most `most` bytes at a character's end.
-pub fn truncate(text: &mut String, most: usize) {
-    if text.len() > most {
-        let cut = (0..=most).rev().find(|at| text.is_char_boundary(*at));
+/// Truncates `text` to at most `max_bytes`, at a character boundary.
+pub fn truncate(text: &mut String, max_bytes: usize) {
+    if text.len() > max_bytes {
+        let cut = (0..=max_bytes)
+            .rev()
+            .find(|index| text.is_char_boundary(*index));
         text.truncate(cut.unwrap_or(0));
     }
 }
@@ -292,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_back_whole_and_only_whole() {
+    fn only_complete_frames_are_decoded() {
         let messages = [
             Request::Hello { version: 1 },
             Request::Lease { ms: 300 },
@@ -300,11 +274,11 @@ mod tests {
         ];
         let mut bytes = Vec::new();
         for message in &messages {
-            encode(message, Layout::Growing, &mut bytes).unwrap();
+            encode(message, RecordLayout::Growing, &mut bytes).unwrap();
         }
         for cut in 0..=bytes.len() {
-            let (mut at, mut seen) = (0, Vec::new());
-            while let Some(message) = decode::<Request>(&bytes[..cut], &mut at).unwrap() {
+            let (mut offset, mut seen) = (0, Vec::new());
+            while let Some(message) = decode::<Request>(&bytes[..cut], &mut offset).unwrap() {
                 seen.push(message);
             }
             assert_eq!(seen, messages[..seen.len()]);
@@ -313,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_an_error() {
+    fn malformed_frames_are_rejected() {
         let huge = u32::MAX.to_le_bytes();
         assert!(matches!(
             decode::<Request>(&huge, &mut 0),
@@ -327,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_text_at_characters() {
+    fn truncate_respects_character_boundaries() {
         let mut text = "aäö".to_owned();
         truncate(&mut text, 2);
         assert_eq!(text, "a");

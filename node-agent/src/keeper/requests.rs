@@ -1,4 +1,4 @@
-//! What the keeper does on each request, and when a task ends.
+//! The keeper's handlers for requests and task exits.
 
 use std::time::{Duration, Instant};
 
@@ -7,29 +7,29 @@ use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, waitpid,
 };
 
-use crate::cgroup::Limits;
+use crate::cgroup::CgroupLimits;
 use crate::clock::{boot_ms, wall_ms};
-use crate::keeper::connection::{Connection, ConnectionError};
-use crate::keeper::journal::Record;
+use crate::keeper::connection::{ClientConnection, KeeperConnectionError};
+use crate::keeper::journal::JournalRecord;
 use crate::keeper::protocol::{
-    self, ExitRecord, Kept, MAX_REASON_BYTES, OLDEST_VERSION, PROTOCOL_VERSION, Reply, Request,
-    SpawnRequest, truncate,
+    self, ExitRecord, KeeperTaskStatus, MAX_REASON_BYTES, OLDEST_VERSION, PROTOCOL_VERSION, Reply,
+    Request, SpawnRequest, truncate,
 };
-use crate::keeper::server::{Held, HeldPhase, Keeper, RunningTask, Source};
+use crate::keeper::server::{Keeper, KeeperTask, KeeperTaskPhase, PollSource, RunningTask};
 use crate::keeper::spawn;
 use crate::task::usage;
 
-/// Longest lease and grace taken seriously; keeps clock arithmetic in range.
-const MOST_MS: u64 = 365 * 24 * 3600 * 1000;
+/// Cap on leases and grace periods, which keeps clock arithmetic in range.
+const MAX_DURATION_MS: u64 = 365 * 24 * 3600 * 1000;
 /// Pause between kills of tasks that do not go away.
-const KILL_AGAIN_MS: u64 = 1_000;
+const KILL_RETRY_MS: u64 = 1_000;
 
 impl Keeper {
     pub(crate) fn on_request(
         &mut self,
-        client: &mut Connection,
+        client: &mut ClientConnection,
         request: Request,
-    ) -> Result<(), ConnectionError> {
+    ) -> Result<(), KeeperConnectionError> {
         match request {
             Request::Hello { version } => {
                 client.send(&Reply::Hello {
@@ -37,24 +37,28 @@ impl Keeper {
                     incarnation: self.incarnation,
                     pid: std::process::id(),
                 })?;
-                client.layout = protocol::layout(version);
+                client.layout = protocol::layout_for_version(version);
                 if version > OLDEST_VERSION {
-                    client.send(&self.confinement.reply())?;
+                    client.send(&self.confinement.isolation_reply())?;
                 }
             }
             Request::List => {
-                self.retire_other_clients();
+                self.drain_previous_agents();
                 // Announcements that are still held back are part of the state, but not durable yet.
-                let tasks = self.list();
+                let tasks = self.list_tasks();
                 client.subscribed = true;
                 client.send(&Reply::State { tasks })?;
             }
-            Request::Spawn(spawn) => self.on_spawn(*spawn, Limits::default()),
+            Request::Spawn(spawn) => self.on_spawn(*spawn, CgroupLimits::default()),
             Request::SpawnWithin { spawn, limits } => self.on_spawn(*spawn, limits),
-            Request::SpawnBeside(spawn) => self.on_spawn_beside(&spawn),
-            Request::Signal { key, kill, by_node } => {
-                if by_node {
-                    self.blame_node(key);
+            Request::SpawnBeside(spawn) => self.on_spawn_step(&spawn),
+            Request::Signal {
+                key,
+                kill,
+                by_node: lease_expired,
+            } => {
+                if lease_expired {
+                    self.mark_lease_expired(key);
                 }
                 self.signal(key, kill);
             }
@@ -70,9 +74,9 @@ impl Keeper {
         Ok(())
     }
 
-    /// A new agent speaks: what an earlier one has left in its socket is older and comes first, so that the new one is
-    /// never surprised by it.
-    fn retire_other_clients(&mut self) {
+    /// Handles the unread requests of earlier agents and drops their connections, so that no stale request takes effect
+    /// after a new agent has listed the tasks.
+    fn drain_previous_agents(&mut self) {
         let agents = self.clients.iter().filter(|(_, client)| client.subscribed);
         let tokens: Vec<u64> = agents.map(|(token, _)| *token).collect();
         for token in tokens {
@@ -80,7 +84,7 @@ impl Keeper {
                 continue;
             };
             self.sources.remove(&token);
-            // Its end is what is expected of it; what came before the end has been taken.
+            // An error is expected at EOF, by which time all requests have been handled.
             while let Ok(requests) = client.receive() {
                 if requests.is_empty() {
                     break;
@@ -92,8 +96,8 @@ impl Keeper {
         }
     }
 
-    fn list(&self) -> Vec<Kept> {
-        let undurable: Vec<TaskKey> = self
+    fn list_tasks(&self) -> Vec<KeeperTaskStatus> {
+        let unsynced: Vec<TaskKey> = self
             .announcements
             .iter()
             .filter_map(|reply| match reply {
@@ -103,18 +107,18 @@ impl Keeper {
             .collect();
         self.tasks
             .iter()
-            .map(|(key, held)| {
-                let (running, exit) = match &held.phase {
-                    HeldPhase::Running(r) => (Some((r.pid, r.since_ms)), None),
-                    // Its end follows as an announcement.
-                    HeldPhase::Ended(exit) if undurable.contains(key) => {
+            .map(|(key, task)| {
+                let (running, exit) = match &task.phase {
+                    KeeperTaskPhase::Running(r) => (Some((r.pid, r.since_ms)), None),
+                    // The exit will be announced once it is durable.
+                    KeeperTaskPhase::Ended(exit) if unsynced.contains(key) => {
                         (Some((0, exit.at_ms)), None)
                     }
-                    HeldPhase::Ended(exit) => (None, Some(exit.clone())),
+                    KeeperTaskPhase::Ended(exit) => (None, Some(exit.clone())),
                 };
-                Kept {
+                KeeperTaskStatus {
                     key: *key,
-                    memo: held.memo.clone(),
+                    memo: task.memo.clone(),
                     running,
                     exit,
                 }
@@ -122,43 +126,43 @@ impl Keeper {
             .collect()
     }
 
-    fn note(&mut self, record: &Record) {
-        self.records.push(record);
+    fn append_record(&mut self, record: &JournalRecord) {
+        self.journal.push(record);
     }
 
-    fn on_spawn(&mut self, request: SpawnRequest, limits: Limits) {
+    fn on_spawn(&mut self, request: SpawnRequest, limits: CgroupLimits) {
         let key = request.key;
-        if let Some(held) = self.tasks.get(&key) {
-            let again = match &held.phase {
-                HeldPhase::Running(r) => Reply::Spawned {
+        if let Some(task) = self.tasks.get(&key) {
+            let reply = match &task.phase {
+                KeeperTaskPhase::Running(r) => Reply::Spawned {
                     key,
                     pid: r.pid,
                     at_ms: r.since_ms,
                 },
-                HeldPhase::Ended(exit) => Reply::Exited {
+                KeeperTaskPhase::Ended(exit) => Reply::Exited {
                     key,
                     exit: exit.clone(),
                 },
             };
-            self.announce_soon(again);
+            self.announce_soon(reply);
             return;
         }
-        if self.stopping.is_some() {
+        if self.shutdown_kill_at.is_some() {
             return;
         }
-        // On disk before there is a process, so that a dead keeper's successor knows of it.
-        self.note(&Record::Starting { key });
-        if let Err(error) = self.records.write() {
+        // Write before the process exists, so that a successor knows of the task if this keeper dies.
+        self.append_record(&JournalRecord::Starting { key });
+        if let Err(error) = self.journal.write() {
             tracing::error!(%error, "the records cannot be written");
             let exit = node_fault("the keeper cannot write its records");
-            self.end(key, request.memo, exit);
+            self.record_exit(key, request.memo, exit);
             return;
         }
         let at_ms = wall_ms();
-        let started = match self.confinement.make(&request, &limits) {
+        let started = match self.confinement.create_cgroup(&request, &limits) {
             Ok(procs) => {
                 let is_unlimited = procs.is_some() && limits.mem_bytes == 0;
-                let started = spawn::spawn(&request, &self.null, procs, at_ms);
+                let started = spawn::spawn(&request, &self.dev_null, procs, at_ms);
                 if is_unlimited && let Ok(pid) = started {
                     spawn::prefer_for_oom_kill(pid);
                 }
@@ -169,24 +173,25 @@ impl Keeper {
         match started {
             Ok(pid) => self.on_started(request, pid, at_ms, limits),
             Err(exit) => {
-                self.confinement.end(key);
-                self.end(key, request.memo, exit);
+                self.confinement.release(key);
+                self.record_exit(key, request.memo, exit);
             }
         }
     }
 
-    fn on_started(&mut self, request: SpawnRequest, pid: u32, since_ms: u64, limits: Limits) {
+    fn on_started(&mut self, request: SpawnRequest, pid: u32, since_ms: u64, limits: CgroupLimits) {
         let key = request.key;
         let boot_ms = boot_ms();
         let process = to_pid(pid);
         let watched = pidfd_open(process, PidfdFlags::empty())
-            .and_then(|pidfd| Ok((self.watch(&pidfd, Source::Task(key))?, pidfd)));
+            .and_then(|pidfd| Ok((self.watch(&pidfd, PollSource::Task(key))?, pidfd)));
         match watched {
             Ok((token, pidfd)) => {
                 if request.fence {
-                    self.guard.runs(self.layout.root(), key, (pid, boot_ms));
+                    self.guard
+                        .on_task_started(self.layout.root(), key, (pid, boot_ms));
                 }
-                self.note(&Record::Running { key, pid, boot_ms });
+                self.append_record(&JournalRecord::Running { key, pid, boot_ms });
                 self.announce_soon(Reply::Spawned {
                     key,
                     pid,
@@ -198,46 +203,51 @@ impl Keeper {
                     boot_ms,
                     pidfd,
                     token,
-                    by_node: false,
-                    asked: false,
+                    lease_expired: false,
+                    stop_requested: false,
                     step_usage: Default::default(),
                     limits,
                 };
-                let held = Held {
+                let task = KeeperTask {
                     memo: request.memo,
                     fence: request.fence,
-                    phase: HeldPhase::Running(running),
+                    phase: KeeperTaskPhase::Running(running),
                 };
-                self.tasks.insert(key, held);
+                self.tasks.insert(key, task);
             }
             Err(error) => {
-                // Unwatched it would be lost: take it back.
+                // The exit of an unwatched process would go unnoticed, so kill it.
                 let _ = kill_process_group(process, Signal::KILL);
                 let _ = waitpid(Some(process), WaitOptions::empty());
-                self.confinement.end(key);
+                self.confinement.release(key);
                 let exit = node_fault(&format!("the keeper cannot watch a process: {error}"));
-                self.end(key, request.memo, exit);
+                self.record_exit(key, request.memo, exit);
             }
         }
     }
 
-    /// A task's first process has ended: whatever else is in its group ends with it, at once unless the task was asked to stop.
-    pub(crate) fn on_ended(&mut self, key: TaskKey) {
-        let Some(Held {
+    /// Handles the exit of a task's first process. The rest of its process group is killed at once, unless the task is
+    /// in its grace period.
+    pub(crate) fn on_process_exited(&mut self, key: TaskKey) {
+        let Some(KeeperTask {
             memo,
-            phase: HeldPhase::Running(running),
+            phase: KeeperTaskPhase::Running(running),
             ..
         }) = self.tasks.get(&key)
         else {
             return;
         };
         let (pid, token, memo) = (to_pid(running.pid), running.token, memo.clone());
-        let (asked, by_node, limits) = (running.asked, running.by_node, running.limits);
-        let step_usage = running.step_usage.merged(self.usage_beside(key));
-        if asked && self.linger(key) {
+        let (stop_requested, lease_expired, limits) = (
+            running.stop_requested,
+            running.lease_expired,
+            running.limits,
+        );
+        let step_usage = running.step_usage.merged(self.live_step_usage(key));
+        if stop_requested && self.linger(key) {
             return;
         }
-        // Before it is reaped, so that its number cannot be another group's.
+        // Kill before reaping, while the process group ID cannot have been reused.
         let _ = kill_process_group(pid, Signal::KILL);
         let mut exit = match usage::reap(pid) {
             Ok(Some((status, used))) => ExitRecord {
@@ -247,31 +257,31 @@ impl Keeper {
             Ok(None) => return,
             Err(error) => node_fault(&format!("its status cannot be read: {error}")),
         };
-        self.confinement.tell_memory(key, &limits, &mut exit);
-        self.confinement.end(key);
-        if by_node {
+        self.confinement.annotate_oom(key, &limits, &mut exit);
+        self.confinement.release(key);
+        if lease_expired {
             exit.node_fault = true;
             exit.reason = "ended by its node when the lease was over".to_owned();
         }
         self.sources.remove(&token);
-        self.end(key, memo, exit);
+        self.record_exit(key, memo, exit);
     }
 
-    /// The node ends this task for its lease: that is neither the job's failure nor its success.
-    fn blame_node(&mut self, key: TaskKey) {
-        if let Some(Held {
-            phase: HeldPhase::Running(running),
+    /// Marks a task as stopped for an expired lease, which counts as neither the job's failure nor its success.
+    fn mark_lease_expired(&mut self, key: TaskKey) {
+        if let Some(KeeperTask {
+            phase: KeeperTaskPhase::Running(running),
             ..
         }) = self.tasks.get_mut(&key)
         {
-            running.by_node = true;
+            running.lease_expired = true;
         }
     }
 
-    fn end(&mut self, key: TaskKey, memo: Vec<u8>, mut exit: ExitRecord) {
+    fn record_exit(&mut self, key: TaskKey, memo: Vec<u8>, mut exit: ExitRecord) {
         truncate(&mut exit.reason, MAX_REASON_BYTES);
-        self.guard.over(key);
-        self.note(&Record::Ended {
+        self.guard.on_task_exited(key);
+        self.append_record(&JournalRecord::Ended {
             key,
             exit: exit.clone(),
         });
@@ -280,23 +290,23 @@ impl Keeper {
             key,
             exit: exit.clone(),
         });
-        let held = Held {
+        let task = KeeperTask {
             memo,
             fence: false,
-            phase: HeldPhase::Ended(exit),
+            phase: KeeperTaskPhase::Ended(exit),
         };
-        self.tasks.insert(key, held);
+        self.tasks.insert(key, task);
     }
 
     fn on_record(&mut self, key: TaskKey, exit: ExitRecord) {
-        match self.tasks.get(&key).map(|held| &held.phase) {
-            None => self.end(key, Vec::new(), exit),
-            Some(HeldPhase::Ended(exit)) => {
+        match self.tasks.get(&key).map(|task| &task.phase) {
+            None => self.record_exit(key, Vec::new(), exit),
+            Some(KeeperTaskPhase::Ended(exit)) => {
                 let exit = exit.clone();
                 self.announce_soon(Reply::Exited { key, exit });
             }
-            // It has a process after all; its own end will be announced.
-            Some(HeldPhase::Running(_)) => {}
+            // The task has a process after all, whose real exit will be announced.
+            Some(KeeperTaskPhase::Running(_)) => {}
         }
     }
 
@@ -304,42 +314,45 @@ impl Keeper {
         let ended = self
             .tasks
             .get(&key)
-            .is_some_and(|held| matches!(held.phase, HeldPhase::Ended(_)));
+            .is_some_and(|task| matches!(task.phase, KeeperTaskPhase::Ended(_)));
         if ended {
             self.tasks.remove(&key);
-            self.note(&Record::Forgotten { key });
+            self.append_record(&JournalRecord::Forgotten { key });
         }
     }
 
     fn signal(&mut self, key: TaskKey, kill: bool) {
-        if let Some(Held {
-            phase: HeldPhase::Running(running),
+        if let Some(KeeperTask {
+            phase: KeeperTaskPhase::Running(running),
             ..
         }) = self.tasks.get_mut(&key)
         {
-            running.asked = !kill;
+            running.stop_requested = !kill;
             let group = to_pid(running.pid);
             if kill {
-                // The number is ours until the task is reaped.
+                // The PID cannot be reused until the task is reaped.
                 let _ = kill_process_group(group, Signal::KILL);
                 self.confinement.kill(key);
-                self.lingering.hurry();
+                self.lingering.poll_soon();
             } else {
-                self.lingering.ask(key, group);
+                self.lingering.terminate(key, group);
             }
         }
     }
 
     fn on_lease(&mut self, until_ms: u64) {
-        let until_ms = until_ms.min(boot_ms().saturating_add(MOST_MS));
-        self.lease_over_ms = Some(until_ms);
+        let until_ms = until_ms.min(boot_ms().saturating_add(MAX_DURATION_MS));
+        self.lease_expiry_ms = Some(until_ms);
         self.guard.renew(self.layout.root(), until_ms);
     }
 
-    /// Without a renewed lease the `fence` tasks are killed, also while the agent is dead; so are those that start
-    /// late.
+    /// Kills the `fence` tasks if the lease has expired, including any that started after that. Works even while the
+    /// agent is down.
     pub(crate) fn enforce_lease(&mut self) {
-        if self.lease_over_ms.is_none_or(|over_ms| boot_ms() < over_ms) {
+        if self
+            .lease_expiry_ms
+            .is_none_or(|expiry_ms| boot_ms() < expiry_ms)
+        {
             return;
         }
         let fenced: Vec<TaskKey> = self.running_fenced().collect();
@@ -348,35 +361,36 @@ impl Keeper {
                 tasks = fenced.len(),
                 "the lease is over: `fence` tasks are killed"
             );
-            self.lease_over_ms = Some(boot_ms().saturating_add(KILL_AGAIN_MS));
+            self.lease_expiry_ms = Some(boot_ms().saturating_add(KILL_RETRY_MS));
         }
         for key in fenced {
-            self.blame_node(key);
+            self.mark_lease_expired(key);
             self.signal(key, true);
         }
     }
 
-    /// Running tasks that the lease is about.
+    /// The running tasks that the lease applies to.
     pub(crate) fn running_fenced(&self) -> impl Iterator<Item = TaskKey> {
         self.tasks
             .iter()
-            .filter(|(_, held)| held.fence && matches!(held.phase, HeldPhase::Running(_)))
+            .filter(|(_, task)| task.fence && matches!(task.phase, KeeperTaskPhase::Running(_)))
             .map(|(key, _)| *key)
     }
 
     fn on_shutdown(&mut self, grace_ms: u64) {
         tracing::info!(grace_ms, "asked to end all tasks");
-        self.stopping = Some(Instant::now() + Duration::from_millis(grace_ms.min(MOST_MS)));
+        self.shutdown_kill_at =
+            Some(Instant::now() + Duration::from_millis(grace_ms.min(MAX_DURATION_MS)));
         self.signal_all(false);
     }
 
     pub(crate) fn enforce_stop(&mut self) {
         if self
-            .stopping
+            .shutdown_kill_at
             .is_some_and(|kill_at| Instant::now() >= kill_at)
         {
             self.signal_all(true);
-            self.stopping = Some(Instant::now() + Duration::from_millis(KILL_AGAIN_MS));
+            self.shutdown_kill_at = Some(Instant::now() + Duration::from_millis(KILL_RETRY_MS));
         }
     }
 

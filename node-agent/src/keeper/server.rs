@@ -1,4 +1,5 @@
-//! The keeper's process: start-up, and the loop that waits, acts, records, then announces.
+//! The keeper's start-up and main loop, which waits for events, handles them, writes the journal, and only then
+//! announces the results.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -14,77 +15,71 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fs::{FlockOperation, flock};
 use thiserror::Error;
 
-use crate::cgroup::Limits;
+use crate::cgroup::CgroupLimits;
 use crate::clock::{boot_ms, wall_ms};
-use crate::keeper::confinement::{Confinement, Groups};
-use crate::keeper::connection::Connection;
-use crate::keeper::guard::Guard;
-use crate::keeper::journal::{Records, RecordsError, Remembered};
-use crate::keeper::lingering::Lingering;
+use crate::keeper::confinement::{CgroupMode, TaskConfinement};
+use crate::keeper::connection::ClientConnection;
+use crate::keeper::guard::GuardHandle;
+use crate::keeper::journal::{JournalledTask, KeeperJournal, KeeperJournalError};
+use crate::keeper::lingering::LingeringTasks;
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply};
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 
-/// Events taken at once.
-const BATCH: usize = 256;
-/// Pause before a failed write of the records is tried again.
-const RETRY: Duration = Duration::from_secs(1);
-/// How long the start of a task may stay unannounced: tasks that end within it are told, recorded and reported as one,
-/// which saves each party a wake-up.
-const HOLD: Duration = Duration::from_millis(3);
-/// Open files that a keeper wants: one pidfd per task and some.
-const MOST_FILES: u64 = 65_536;
+/// Events per `epoll_wait`.
+const MAX_EVENTS: usize = 256;
+const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the announcement of a start may be deferred. If the task exits within this time, both events are recorded
+/// and reported together, which saves each party a wake-up.
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(3);
+/// Target for the open file limit: one pidfd per task, and some spare.
+const MAX_OPEN_FILES: u64 = 65_536;
 
 /// Why a keeper cannot run.
 #[derive(Debug, Error)]
 pub enum KeeperError {
-    /// Another keeper serves this directory.
     #[error("a keeper already runs for {0}")]
-    AlreadyRuns(PathBuf),
-    /// The records cannot be used.
+    AlreadyRunning(PathBuf),
     #[error("the keeper's records cannot be used")]
-    Records(#[from] RecordsError),
-    /// Tasks of an earlier keeper do not end.
+    Journal(#[from] KeeperJournalError),
+    /// Processes of an earlier keeper's tasks could not be killed.
     #[error("{0}")]
     Survivors(String),
-    /// The system said no.
-    #[error("{what}")]
+    #[error("{action}")]
     Io {
-        /// What was tried.
-        what: String,
-        /// The system's words.
+        action: String,
         #[source]
         source: std::io::Error,
     },
 }
 
 impl KeeperError {
-    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
-        let what = what.into();
-        move |source| KeeperError::Io { what, source }
+    pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+        let action = action.into();
+        move |source| KeeperError::Io { action, source }
     }
 }
 
-/// What an event is about.
+/// The object that an epoll token stands for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Source {
+pub(crate) enum PollSource {
     Listener,
     Client,
     Task(TaskKey),
-    /// A program beside a task, by its process id.
-    Beside(u32),
+    /// A step's process, by PID.
+    Step(u32),
 }
 
-/// A task as the keeper holds it.
+/// A running task, or an ended one that is not yet forgotten.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct KeeperTask {
     pub(crate) memo: Vec<u8>,
     pub(crate) fence: bool,
-    pub(crate) phase: HeldPhase,
+    pub(crate) phase: KeeperTaskPhase,
 }
 
 #[derive(Debug)]
-pub(crate) enum HeldPhase {
+pub(crate) enum KeeperTaskPhase {
     Running(RunningTask),
     Ended(ExitRecord),
 }
@@ -96,80 +91,75 @@ pub(crate) struct RunningTask {
     pub(crate) boot_ms: u64,
     /// Removed from the poll set by being closed.
     pub(crate) pidfd: OwnedFd,
-    /// Its token in the poll set.
+    /// The pidfd's epoll token.
     pub(crate) token: u64,
-    /// The node has stopped it by itself, for its lease.
-    pub(crate) by_node: bool,
-    /// It was asked to stop, and not killed: every process of it has the grace.
-    pub(crate) asked: bool,
-    /// Its bounds.
-    pub(crate) limits: Limits,
-    /// What its finished steps have used.
+    /// Whether the node stopped the task because its lease expired.
+    pub(crate) lease_expired: bool,
+    /// Whether the task got SIGTERM but no SIGKILL, so that all its processes are in the grace period.
+    pub(crate) stop_requested: bool,
+    pub(crate) limits: CgroupLimits,
+    /// Resource usage of the task's finished steps.
     pub(crate) step_usage: berth_types::HostUsage,
 }
 
 /// A running keeper.
 #[derive(Debug)]
 pub struct Keeper {
-    pub(crate) layout: Layout,
+    pub(crate) layout: DataLayout,
     pub(crate) epoll: OwnedFd,
     listener: UnixListener,
-    pub(crate) null: File,
-    pub(crate) sources: BTreeMap<u64, Source>,
-    pub(crate) clients: BTreeMap<u64, Connection>,
+    pub(crate) dev_null: File,
+    pub(crate) sources: BTreeMap<u64, PollSource>,
+    pub(crate) clients: BTreeMap<u64, ClientConnection>,
     next_token: u64,
-    pub(crate) tasks: BTreeMap<TaskKey, Held>,
-    pub(crate) records: Records,
+    pub(crate) tasks: BTreeMap<TaskKey, KeeperTask>,
+    pub(crate) journal: KeeperJournal,
     pub(crate) incarnation: u64,
-    /// Said to subscribers once the records are written.
+    /// Notifications to send to subscribers once the journal is written.
     pub(crate) announcements: Vec<Reply>,
-    /// The announcements hold an end: the records must be flushed first.
+    /// Set if `announcements` includes an exit, which must be durable first.
     pub(crate) must_sync: bool,
-    /// When they are made at the latest.
+    /// The deadline for sending `announcements`.
     pub(crate) announce_at: Option<Instant>,
-    records_failed: bool,
+    journal_failed: bool,
     /// When `fence` tasks are killed, in milliseconds since the machine's boot.
-    pub(crate) lease_over_ms: Option<u64>,
-    /// Set by a shutdown: when the tasks are killed.
-    pub(crate) stopping: Option<Instant>,
-    pub(crate) confinement: Confinement,
-    /// Tasks that were asked to stop, and whose first process is gone while others of theirs may still save.
-    pub(crate) lingering: Lingering,
-    pub(crate) guard: Guard,
-    /// Programs beside tasks, until they are reaped.
-    pub(crate) beside: BTreeMap<u32, (TaskKey, OwnedFd)>,
+    pub(crate) lease_expiry_ms: Option<u64>,
+    /// Set during a shutdown: when the remaining tasks get SIGKILL.
+    pub(crate) shutdown_kill_at: Option<Instant>,
+    pub(crate) confinement: TaskConfinement,
+    /// Stopping tasks whose first process has exited while others may still be checkpointing.
+    pub(crate) lingering: LingeringTasks,
+    pub(crate) guard: GuardHandle,
+    /// Unreaped steps, by PID.
+    pub(crate) steps: BTreeMap<u32, (TaskKey, OwnedFd)>,
     _lock: File,
 }
 
-/// Runs a keeper for this data directory until it is shut down. Leaves the caller's session. Tasks get control groups
-/// where `groups` says.
-///
-/// # Errors
-/// If it cannot start.
-pub fn run(root: &Path, groups: &Groups) -> Result<(), KeeperError> {
-    // Fails only for a group leader, as when started from a shell; then the caller has seen to it.
+/// Runs a keeper for this data directory, in a new session, until it is shut down.
+pub fn run(root: &Path, cgroup_mode: &CgroupMode) -> Result<(), KeeperError> {
+    // Fails only for a process group leader, as when started from a shell. Detaching is then up to the caller.
     let _ = rustix::process::setsid();
     raise_file_limit();
-    let mut keeper = Keeper::start(root, groups)?;
+    let mut keeper = Keeper::start(root, cgroup_mode)?;
     keeper.serve()
 }
 
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    let most = limit.maximum.unwrap_or(MOST_FILES).min(MOST_FILES);
-    if limit.current.is_some_and(|current| current < most) {
+    let target = limit.maximum.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES);
+    if limit.current.is_some_and(|current| current < target) {
         let raised = Rlimit {
-            current: Some(most),
+            current: Some(target),
             maximum: limit.maximum,
         };
-        // Without it the keeper can only hold fewer tasks.
+        // A failure only limits how many tasks the keeper can run.
         let _ = setrlimit(Resource::Nofile, raised);
     }
 }
 
-/// Takes the lock of a data directory's keeper, or says that one runs.
-pub(crate) fn lock(layout: &Layout) -> Result<File, KeeperError> {
+/// Takes the data directory's keeper lock. Fails with `AlreadyRunning` if it is held.
+pub(crate) fn acquire_lock(layout: &DataLayout) -> Result<File, KeeperError> {
     let dir = layout.keeper_dir();
     std::fs::create_dir_all(&dir).map_err(KeeperError::io(format!("make {}", dir.display())))?;
     let path = layout.keeper_lock();
@@ -182,7 +172,7 @@ pub(crate) fn lock(layout: &Layout) -> Result<File, KeeperError> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {
-            Err(KeeperError::AlreadyRuns(layout.root().to_path_buf()))
+            Err(KeeperError::AlreadyRunning(layout.root().to_path_buf()))
         }
         Err(e) => Err(KeeperError::io(format!("lock {}", path.display()))(
             e.into(),
@@ -191,48 +181,49 @@ pub(crate) fn lock(layout: &Layout) -> Result<File, KeeperError> {
 }
 
 impl Keeper {
-    fn start(root: &Path, groups: &Groups) -> Result<Self, KeeperError> {
+    fn start(root: &Path, cgroup_mode: &CgroupMode) -> Result<Self, KeeperError> {
         let root = root
             .canonicalize()
             .map_err(KeeperError::io(format!("find {}", root.display())))?;
-        let layout = Layout::new(root);
-        let lock = lock(&layout)?;
-        let (mut records, remembered) = Records::open(&layout.keeper_records())?;
-        let killed =
-            orphans::end_survivors(&layout.tasks(), &remembered).map_err(KeeperError::Survivors)?;
-        let confinement = Confinement::begin(&layout, groups).map_err(KeeperError::Survivors)?;
+        let layout = DataLayout::new(root);
+        let lock = acquire_lock(&layout)?;
+        let (mut journal, replayed) = KeeperJournal::open(&layout.keeper_journal())?;
+        let killed = orphans::kill_survivors(&layout.tasks_dir(), &replayed)
+            .map_err(KeeperError::Survivors)?;
+        let confinement =
+            TaskConfinement::open(&layout, cgroup_mode).map_err(KeeperError::Survivors)?;
         let isolation = confinement.isolation();
-        tracing::info!(records = remembered.len(), killed, %isolation, "keeper starts");
-        let tasks = settle(remembered);
-        records.rewrite(&snapshot(&tasks))?;
+        tracing::info!(records = replayed.len(), killed, %isolation, "keeper starts");
+        let tasks = recover_tasks(replayed);
+        journal.rewrite(&snapshot(&tasks))?;
         let listener = listen(&layout)?;
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
             .map_err(|e| KeeperError::io("create epoll")(e.into()))?;
-        let null = File::open("/dev/null").map_err(KeeperError::io("open /dev/null"))?;
+        let dev_null = File::open("/dev/null").map_err(KeeperError::io("open /dev/null"))?;
         let mut keeper = Self {
             layout,
             epoll,
             listener,
-            null,
+            dev_null,
             sources: BTreeMap::new(),
             clients: BTreeMap::new(),
             next_token: 1,
             tasks,
-            records,
-            incarnation: draw_incarnation()?,
+            journal,
+            incarnation: random_incarnation()?,
             announcements: Vec::new(),
             must_sync: false,
             announce_at: None,
-            records_failed: false,
-            lease_over_ms: None,
-            stopping: None,
+            journal_failed: false,
+            lease_expiry_ms: None,
+            shutdown_kill_at: None,
             confinement,
-            lingering: Lingering::default(),
-            guard: Guard::default(),
-            beside: BTreeMap::new(),
+            lingering: LingeringTasks::default(),
+            guard: GuardHandle::default(),
+            steps: BTreeMap::new(),
             _lock: lock,
         };
-        keeper.sources.insert(0, Source::Listener);
+        keeper.sources.insert(0, PollSource::Listener);
         epoll::add(
             &keeper.epoll,
             &keeper.listener,
@@ -246,10 +237,10 @@ impl Keeper {
     }
 
     fn serve(&mut self) -> Result<(), KeeperError> {
-        let mut events = Vec::with_capacity(BATCH);
+        let mut events = Vec::with_capacity(MAX_EVENTS);
         loop {
             events.clear();
-            let timeout = self.timeout();
+            let timeout = self.poll_timeout();
             let space = rustix::buffer::spare_capacity(&mut events);
             match epoll::wait(&self.epoll, space, timeout.as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -261,13 +252,13 @@ impl Keeper {
             self.reap_before_announcing(&mut events);
             self.enforce_lease();
             self.enforce_stop();
-            self.end_lingering();
+            self.poll_lingering();
             self.record_and_announce();
-            self.confinement.clear();
-            if self.stopping.is_some() && !self.any_running() && !self.records_failed {
+            self.confinement.clean_up();
+            if self.shutdown_kill_at.is_some() && !self.any_running() && !self.journal_failed {
                 self.confinement.finish();
                 self.guard.finish();
-                self.tell(&Reply::Stopped);
+                self.broadcast(&Reply::Stopped);
                 self.flush_clients();
                 tracing::info!("keeper ends");
                 return Ok(());
@@ -275,39 +266,40 @@ impl Keeper {
         }
     }
 
-    /// Starting a batch takes longer than [`HOLD`]. Tasks that have ended meanwhile are reported once, with one flush for all.
+    /// Reaps tasks that exited while their batch was being started, which takes longer than [`ANNOUNCE_DELAY`], so that
+    /// they are reported once and share a flush.
     fn reap_before_announcing(&mut self, events: &mut Vec<epoll::Event>) {
         if self.announce_at.is_none_or(|at| Instant::now() < at) {
             return;
         }
         events.clear();
-        // The next wait reports an error, and the events that are passed over here.
+        // The next wait reports any error, and the events that are skipped here.
         let _ = epoll::wait(
             &self.epoll,
             rustix::buffer::spare_capacity(events),
             Some(&Timespec::default()),
         );
         for event in events {
-            if let Some(Source::Task(key)) = self.sources.get(&event.data.u64()).copied() {
-                self.on_ended(key);
+            if let Some(PollSource::Task(key)) = self.sources.get(&event.data.u64()).copied() {
+                self.on_process_exited(key);
             }
         }
     }
 
     fn on_event(&mut self, token: u64, flags: EventFlags) {
-        // An event of something that an earlier event of this batch has closed.
+        // An earlier event in this batch may have closed the source.
         let Some(source) = self.sources.get(&token).copied() else {
             return;
         };
         match source {
-            Source::Listener => self.accept(),
-            Source::Client => self.on_client(token, flags),
-            Source::Task(key) => self.on_ended(key),
-            Source::Beside(pid) => self.on_beside_ended(pid, token),
+            PollSource::Listener => self.accept(),
+            PollSource::Client => self.on_client(token, flags),
+            PollSource::Task(key) => self.on_process_exited(key),
+            PollSource::Step(pid) => self.on_step_exited(pid, token),
         }
     }
 
-    pub(crate) fn watch(&mut self, fd: impl AsFd, source: Source) -> rustix::io::Result<u64> {
+    pub(crate) fn watch(&mut self, fd: impl AsFd, source: PollSource) -> rustix::io::Result<u64> {
         let token = self.next_token;
         epoll::add(&self.epoll, fd, EventData::new_u64(token), EventFlags::IN)?;
         self.next_token += 1;
@@ -322,9 +314,9 @@ impl Keeper {
                     if stream.set_nonblocking(true).is_err() {
                         continue;
                     }
-                    match self.watch(&stream, Source::Client) {
+                    match self.watch(&stream, PollSource::Client) {
                         Ok(token) => {
-                            self.clients.insert(token, Connection::new(stream));
+                            self.clients.insert(token, ClientConnection::new(stream));
                         }
                         Err(error) => tracing::warn!(%error, "a client cannot be polled"),
                     }
@@ -362,29 +354,30 @@ impl Keeper {
         }
     }
 
-    /// A start is to be announced, soon.
+    /// Queues a notification, to be sent within `ANNOUNCE_DELAY`.
     pub(crate) fn announce_soon(&mut self, reply: Reply) {
         self.announcements.push(reply);
         self.announce_at
-            .get_or_insert_with(|| Instant::now() + HOLD);
+            .get_or_insert_with(|| Instant::now() + ANNOUNCE_DELAY);
     }
 
-    /// Writes the records, then tells. A failure is retried; until then nothing is announced.
+    /// Writes the journal and then sends the announcements. After a failure, nothing is announced until a retry
+    /// succeeds.
     fn record_and_announce(&mut self) {
         let due = self.announce_at.is_some_and(|at| Instant::now() >= at);
-        if !due && !self.must_sync && !self.records_failed {
+        if !due && !self.must_sync && !self.journal_failed {
             self.flush_clients();
             return;
         }
-        let written = if self.records_failed || self.records.wants_rewrite() {
-            // After a failed flush the system may have dropped what was written: only a fresh file is sure.
-            self.records.rewrite(&snapshot(&self.tasks))
+        let written = if self.journal_failed || self.journal.needs_compaction() {
+            // After a failed fsync the kernel may have dropped the data, so only a new file can be trusted.
+            self.journal.rewrite(&snapshot(&self.tasks))
         } else if self.must_sync {
-            self.records.sync()
+            self.journal.sync()
         } else {
-            self.records.write()
+            self.journal.write()
         };
-        self.records_failed = written.is_err();
+        self.journal_failed = written.is_err();
         if let Err(error) = written {
             let error = &error as &dyn std::error::Error;
             tracing::error!(
@@ -396,7 +389,7 @@ impl Keeper {
         self.must_sync = false;
         self.announce_at = None;
         for reply in std::mem::take(&mut self.announcements) {
-            self.tell(&reply);
+            self.broadcast(&reply);
         }
         self.flush_clients();
     }
@@ -408,7 +401,7 @@ impl Keeper {
         }
     }
 
-    fn tell(&mut self, reply: &Reply) {
+    fn broadcast(&mut self, reply: &Reply) {
         for client in self.clients.values_mut().filter(|c| c.subscribed) {
             if let Err(reason) = client.send(reply) {
                 tracing::warn!(%reason, "a client does not keep up");
@@ -428,8 +421,8 @@ impl Keeper {
                 } else {
                     EventFlags::IN | EventFlags::OUT
                 };
-                if client.wants_out == done {
-                    client.wants_out = !done;
+                if client.awaits_writable == done {
+                    client.awaits_writable = !done;
                     let data = EventData::new_u64(token);
                     // A client that cannot be polled is found broken at its next write.
                     let _ = epoll::modify(&self.epoll, client.stream(), data, flags);
@@ -443,44 +436,46 @@ impl Keeper {
         }
     }
 
-    fn timeout(&self) -> Option<Timespec> {
-        let retry = self.records_failed.then(|| Instant::now() + RETRY);
+    fn poll_timeout(&self) -> Option<Timespec> {
+        let retry = self
+            .journal_failed
+            .then(|| Instant::now() + JOURNAL_RETRY_DELAY);
         let lease = self
-            .lease_over_ms
+            .lease_expiry_ms
             .filter(|_| self.running_fenced().next().is_some())
-            .map(|over_ms| {
-                Instant::now() + Duration::from_millis(over_ms.saturating_sub(boot_ms()))
+            .map(|expiry_ms| {
+                Instant::now() + Duration::from_millis(expiry_ms.saturating_sub(boot_ms()))
             });
-        let clearing = self.confinement.clear_at();
-        let lingering = self.lingering.look_at();
+        let cleanup = self.confinement.next_cleanup();
+        let lingering = self.lingering.next_poll();
         let next = [
             lease,
-            self.stopping,
+            self.shutdown_kill_at,
             retry,
             self.announce_at,
-            clearing,
+            cleanup,
             lingering,
         ]
         .into_iter()
         .flatten()
         .min()?;
-        // Just past the moment, lest the loop spins in front of it.
-        let left = next.saturating_duration_since(Instant::now()) + Duration::from_micros(50);
+        // Wake just after the deadline, so that the loop does not spin before it.
+        let remaining = next.saturating_duration_since(Instant::now()) + Duration::from_micros(50);
         Some(Timespec {
-            tv_sec: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
-            tv_nsec: left.subsec_nanos().into(),
+            tv_sec: i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
+            tv_nsec: remaining.subsec_nanos().into(),
         })
     }
 
     pub(crate) fn any_running(&self) -> bool {
         self.tasks
             .values()
-            .any(|t| matches!(t.phase, HeldPhase::Running(_)))
+            .any(|t| matches!(t.phase, KeeperTaskPhase::Running(_)))
     }
 }
 
-/// After a start no task is alive: those that were are lost.
-fn settle(remembered: BTreeMap<TaskKey, Remembered>) -> BTreeMap<TaskKey, Held> {
+/// Converts the replayed journal. No task survives a keeper restart, so those that were alive are recorded as lost.
+fn recover_tasks(replayed: BTreeMap<TaskKey, JournalledTask>) -> BTreeMap<TaskKey, KeeperTask> {
     let at_ms = wall_ms();
     let lost = || ExitRecord {
         code: -1,
@@ -489,37 +484,39 @@ fn settle(remembered: BTreeMap<TaskKey, Remembered>) -> BTreeMap<TaskKey, Held> 
         node_fault: true,
         usage: None,
     };
-    remembered
+    replayed
         .into_iter()
         .map(|(key, task)| {
             let exit = match task {
-                Remembered::Alive(_) => lost(),
-                Remembered::Ended(exit) => exit,
+                JournalledTask::Alive(_) => lost(),
+                JournalledTask::Ended(exit) => exit,
             };
-            let held = Held {
+            let recovered = KeeperTask {
                 memo: Vec::new(),
                 fence: false,
-                phase: HeldPhase::Ended(exit),
+                phase: KeeperTaskPhase::Ended(exit),
             };
-            (key, held)
+            (key, recovered)
         })
         .collect()
 }
 
-fn snapshot(tasks: &BTreeMap<TaskKey, Held>) -> BTreeMap<TaskKey, Remembered> {
-    let remember = |held: &Held| match &held.phase {
-        HeldPhase::Running(running) => Remembered::Alive(Some((running.pid, running.boot_ms))),
-        HeldPhase::Ended(exit) => Remembered::Ended(exit.clone()),
+fn snapshot(tasks: &BTreeMap<TaskKey, KeeperTask>) -> BTreeMap<TaskKey, JournalledTask> {
+    let to_journal = |task: &KeeperTask| match &task.phase {
+        KeeperTaskPhase::Running(running) => {
+            JournalledTask::Alive(Some((running.pid, running.boot_ms)))
+        }
+        KeeperTaskPhase::Ended(exit) => JournalledTask::Ended(exit.clone()),
     };
     tasks
         .iter()
-        .map(|(key, held)| (*key, remember(held)))
+        .map(|(key, task)| (*key, to_journal(task)))
         .collect()
 }
 
-fn listen(layout: &Layout) -> Result<UnixListener, KeeperError> {
+fn listen(layout: &DataLayout) -> Result<UnixListener, KeeperError> {
     let path = layout.keeper_socket();
-    // The lock is held, so a socket that lies there is a dead keeper's.
+    // This process holds the lock, so an existing socket is stale.
     match std::fs::remove_file(&path) {
         Err(e) if e.kind() != ErrorKind::NotFound => {
             return Err(KeeperError::io(format!("remove {}", path.display()))(e));
@@ -534,7 +531,7 @@ fn listen(layout: &Layout) -> Result<UnixListener, KeeperError> {
     Ok(listener)
 }
 
-fn draw_incarnation() -> Result<u64, KeeperError> {
+fn random_incarnation() -> Result<u64, KeeperError> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")
         .and_then(|mut f| f.read_exact(&mut bytes))

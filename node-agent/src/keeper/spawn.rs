@@ -1,7 +1,7 @@
-//! Starting one process, and saying clearly why it did not start.
+//! Spawns a task's process, and explains spawn failures.
 //!
-//! Without control groups, accounts and `fence`, everything here stays on std's `posix_spawn` path (absolute program, no hooks), which does
-//! not copy the keeper's page tables.
+//! Without cgroups, accounts and `fence`, this stays on std's `posix_spawn` path (absolute program, no hooks), which
+//! does not copy the keeper's page tables.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind};
@@ -12,68 +12,69 @@ use std::process::{Command, ExitStatus};
 use rustix::io::Errno;
 
 use crate::cgroup::enter;
-use crate::impersonate::acting;
+use crate::impersonate::as_account;
 use crate::keeper::protocol::{ExitRecord, SpawnRequest};
 use crate::launch::shebang;
 
-/// The shell's code for a program that is not there.
+/// The shell's exit code for a missing program.
 const NOT_FOUND: i32 = 127;
-/// The shell's code for a program that cannot be run.
+/// The shell's exit code for a program that cannot be executed.
 const NOT_EXECUTABLE: i32 = 126;
 
-/// Starts the task in its own process group and returns its process id, or how its start ended. `procs` is the way into
-/// its control group, if it has one.
+/// Starts a task in its own process group. Returns its PID, or an exit record if it could not start. `procs` is its
+/// cgroup's `cgroup.procs`, if it has one.
 pub fn spawn(
     request: &SpawnRequest,
-    null: &File,
+    dev_null: &File,
     procs: Option<File>,
     now_ms: u64,
 ) -> Result<u32, ExitRecord> {
-    let node = |what: String| ExitRecord {
+    let node_fault = |reason: String| ExitRecord {
         code: -1,
         at_ms: now_ms,
-        reason: what,
+        reason,
         node_fault: true,
         usage: None,
     };
-    let stdin = null
+    let stdin = dev_null
         .try_clone()
-        .map_err(|e| node(format!("no file for stdin: {e}")))?;
+        .map_err(|e| node_fault(format!("no file for stdin: {e}")))?;
     let account = request
         .entry
         .as_ref()
-        .and_then(|entry| entry.account.as_ref());
+        .and_then(|setup| setup.account.as_ref());
     let failed = |error| {
-        acting(account, || not_started(request, &error, now_ms))
-            .unwrap_or_else(|_| node(error.to_string()))
+        as_account(account, || spawn_failure(request, &error, now_ms))
+            .unwrap_or_else(|_| node_fault(error.to_string()))
     };
-    let mut command = command(request, procs, request.fence).map_err(failed)?;
+    let mut command = build_command(request, procs, request.fence).map_err(failed)?;
     if request.entry.is_none() {
         let dir = Path::new(&request.task_dir);
-        let log = |name: &str| {
+        let open_log = |name: &str| {
             let path = dir.join(name);
             let open = || OpenOptions::new().create(true).append(true).open(&path);
-            // As a rule the agent has made the directory.
+            // The agent has usually created the directory already.
             let file = open().or_else(|_| std::fs::create_dir_all(dir).and_then(|()| open()));
-            file.map_err(|e| node(format!("cannot write {}: {e}", path.display())))
+            file.map_err(|e| node_fault(format!("cannot write {}: {e}", path.display())))
         };
         command
-            .stdout(log("stdout.log")?)
-            .stderr(log("stderr.log")?);
+            .stdout(open_log("stdout.log")?)
+            .stderr(open_log("stderr.log")?);
     }
     let child = command.stdin(stdin).process_group(0).spawn();
     child.map(|child| child.id()).map_err(failed)
 }
 
-/// When all tasks together run out of memory, the kernel kills the largest process. A task without a limit is to go before one that keeps
-/// its own, as Kubernetes has it for best-effort pods.
+/// Makes a task without a memory limit the OOM killer's first choice, as Kubernetes does for best-effort pods.
+/// Otherwise, when all tasks together run out of memory, the kernel kills the largest process even if it is within its
+/// limit.
 pub(super) fn prefer_for_oom_kill(pid: u32) {
-    // It may have ended already.
+    // The process may already have exited.
     let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
 }
 
-/// What tasks and steps have in common.
-pub(super) fn command(
+/// Builds the command for a task or a step.
+pub(super) fn build_command(
     request: &SpawnRequest,
     procs: Option<File>,
     fence: bool,
@@ -86,13 +87,13 @@ pub(super) fn command(
         .env_clear()
         .envs(request.env.iter().map(|(k, v)| (k, v)));
     if let Some(procs) = procs {
-        enter::before_exec(&mut command, procs);
+        enter::enter_before_exec(&mut command, procs);
     }
     if fence {
-        enter::die_with_us(&mut command);
+        enter::kill_on_parent_exit(&mut command);
     }
     match &request.entry {
-        Some(entry) => entry.apply(&mut command)?,
+        Some(setup) => setup.apply(&mut command)?,
         None => _ = command.current_dir(&request.work_dir),
     }
     if Path::new(&request.program).ends_with(berth_types::slurm_job::SCRIPT_FILE) {
@@ -105,11 +106,11 @@ pub(super) fn command(
     Ok(command)
 }
 
-fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord {
+fn spawn_failure(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord {
     if let Some((reason, node_fault)) = request
         .entry
         .as_ref()
-        .and_then(|entry| entry.failure(error))
+        .and_then(|setup| setup.describe_failure(error))
     {
         return ExitRecord {
             code: -1,
@@ -128,8 +129,8 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
         Some(Errno::NOENT) if Path::new(program).exists() => {
             let name = shebang::missing_interpreter(Path::new(program));
             let name = name.map(|name| format!(": {name}")).unwrap_or_default();
-            let what = "the interpreter named in its first line does not exist";
-            let reason = format!("cannot run {program}: {what}{name}");
+            let problem = "the interpreter named in its first line does not exist";
+            let reason = format!("cannot run {program}: {problem}{name}");
             (NOT_EXECUTABLE, reason)
         }
         Some(Errno::NOENT) => (
@@ -150,12 +151,12 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
             NOT_EXECUTABLE,
             format!("cannot run {program}: arguments and environment are too large together"),
         ),
-        Some(enter::NOT_ENTERED) => (-1, "the node cannot put it into its cgroup".into()),
+        Some(enter::ENTER_FAILED) => (-1, "the node cannot put it into its cgroup".into()),
         _ => (-1, format!("cannot start {program}: {error}")),
     };
     let node_fault = matches!(
         Errno::from_io_error(error),
-        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE | enter::NOT_ENTERED)
+        Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE | enter::ENTER_FAILED)
     ) || error.kind() == ErrorKind::OutOfMemory;
     ExitRecord {
         code,
@@ -166,7 +167,6 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
     }
 }
 
-/// An exit status as it is recorded.
 pub fn exit_record(status: ExitStatus, at_ms: u64) -> ExitRecord {
     use std::os::unix::process::ExitStatusExt;
     let (code, reason) = match (status.code(), status.signal()) {

@@ -1,7 +1,9 @@
-//! Who is asked to end first: the processes of a task that handle SIGTERM, because they may have something to save.
+//! Sends SIGTERM to a task in two stages, starting with the processes that handle it, since they may write a
+//! checkpoint.
 //!
-//! In `python train.py | tee log` SIGTERM would end `tee` at once, and then the program that saves could not print any more. So `tee`
-//! is asked once the program has ended. The shell that waits for both is asked with it: it must not go on with its next command.
+//! In `python train.py | tee log`, SIGTERM would kill `tee` at once, and the training program could no longer print. So
+//! `tee` is signalled only after the program has exited. The waiting shell is signalled with the program, so that it
+//! does not run its next command.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,72 +11,77 @@ use std::time::{Duration, Instant};
 use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::gpu::procfs::{children, handles, is_around_container, state_and_on};
-use crate::keeper::orphans::lives_in;
+use crate::gpu::procfs::{children, has_signal_handler, is_container_wrapper, stat_after_name};
+use crate::keeper::orphans::is_alive_in_group;
 
-/// Most processes of a task that are looked at.
-const MOST: usize = 4_096;
-/// The longest that the others may take to pass on the last output of the savers.
-const FLUSH: Duration = Duration::from_secs(1);
+/// Limit on the processes inspected per task.
+const MAX_PROCESSES: usize = 4_096;
+/// How long the remaining processes get to forward the handlers' last output.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tasks of which only those were asked so far.
+/// Tasks that are between the first and the second stage.
 #[derive(Debug, Default)]
-pub(crate) struct Savers(BTreeMap<TaskKey, Asked>);
+pub(crate) struct StagedStops(BTreeMap<TaskKey, StagedStop>);
 
 #[derive(Debug)]
-struct Asked {
+struct StagedStop {
     group: Pid,
-    savers: Vec<Pid>,
+    handlers: Vec<Pid>,
     others: Vec<Pid>,
-    /// When the last saver was seen to have ended.
-    saved: Option<Instant>,
+    /// When the last handler was seen to have exited.
+    handlers_exited_at: Option<Instant>,
 }
 
-impl Savers {
-    /// Asks a task to end, of which this is the first process. True if the others are still to be asked.
-    pub(crate) fn ask(&mut self, key: TaskKey, group: Pid) -> bool {
-        let savers = savers(group);
-        // Not where nobody has anything to save, or everybody has.
-        let is_partial =
-            (!savers.others.is_empty() || savers.contained) && !savers.handle.is_empty();
-        if !is_partial {
-            // The number is ours until the task is reaped.
+impl StagedStops {
+    /// Sends SIGTERM to the task whose first process is `group`. Returns true if a second stage is pending.
+    pub(crate) fn terminate(&mut self, key: TaskKey, group: Pid) -> bool {
+        let processes = classify_processes(group);
+        // Staging is pointless if no process handles SIGTERM, or all do.
+        let is_staged = (!processes.others.is_empty() || processes.in_container)
+            && !processes.handlers.is_empty();
+        if !is_staged {
+            // The PID cannot be reused until the task is reaped.
             let _ = kill_process_group(group, Signal::TERM);
             return false;
         }
-        // The image goes with the shell that waits, so there it is asked with the others.
-        for pid in savers
-            .wait
+        // In a container, the image disappears when the waiting shell exits, so the shell is left for the second stage.
+        for pid in processes
+            .parents
             .iter()
-            .filter(|_| !savers.contained)
-            .chain(&savers.handle)
+            .filter(|_| !processes.in_container)
+            .chain(&processes.handlers)
         {
-            // Gone in between is as good.
+            // The process may have exited meanwhile.
             let _ = kill_process(*pid, Signal::TERM);
         }
-        let asked = Asked {
+        let stop = StagedStop {
             group,
-            savers: savers.handle,
-            others: savers.others,
-            saved: None,
+            handlers: processes.handlers,
+            others: processes.others,
+            handlers_exited_at: None,
         };
-        self.0.insert(key, asked);
+        self.0.insert(key, stop);
         true
     }
 
-    /// Asks the others of the tasks whose savers have ended. `is_live` says which first processes are still ours. True if some are
-    /// left to look at.
-    pub(crate) fn ask_others(&mut self, is_live: impl Fn(&TaskKey) -> bool) -> bool {
-        self.0.retain(|key, asked| {
+    /// Runs the second stage for tasks whose handlers have exited. `is_live` says which tasks are not yet reaped.
+    /// Returns true if any task is still pending.
+    pub(crate) fn terminate_remaining(&mut self, is_live: impl Fn(&TaskKey) -> bool) -> bool {
+        self.0.retain(|key, stop| {
             if !is_live(key) {
                 return false;
             }
-            asked.savers.retain(|pid| lives_in(*pid, asked.group));
-            let is_due = asked.savers.is_empty()
-                && (asked.saved.get_or_insert_with(Instant::now).elapsed() >= FLUSH
-                    || !asked.others.iter().copied().any(is_busy));
+            stop.handlers
+                .retain(|pid| is_alive_in_group(*pid, stop.group));
+            let is_due = stop.handlers.is_empty()
+                && (stop
+                    .handlers_exited_at
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
+                    >= FLUSH_TIMEOUT
+                    || !stop.others.iter().copied().any(is_busy));
             if is_due {
-                let _ = kill_process_group(asked.group, Signal::TERM);
+                let _ = kill_process_group(stop.group, Signal::TERM);
             }
             !is_due
         });
@@ -83,53 +90,52 @@ impl Savers {
 }
 
 #[derive(Default)]
-struct Found {
-    handle: Vec<Pid>,
-    /// Those that do not handle the signal, and have started others.
-    wait: Vec<Pid>,
+struct TaskProcesses {
+    handlers: Vec<Pid>,
+    /// Processes that have children but no SIGTERM handler.
+    parents: Vec<Pid>,
     /// Processes of neither kind.
     others: Vec<Pid>,
-    /// They are in a container.
-    contained: bool,
+    in_container: bool,
 }
 
-/// Looks at the first process of a task and what it has started in its group.
-fn savers(first: Pid) -> Found {
-    let mut found = Found::default();
-    let mut left = vec![first];
+/// Classifies a task's first process, and those of its descendants that are in its process group.
+fn classify_processes(first: Pid) -> TaskProcesses {
+    let mut processes = TaskProcesses::default();
+    let mut stack = vec![first];
     let mut seen = 0;
-    while let Some(pid) = left.pop() {
+    while let Some(pid) = stack.pop() {
         seen += 1;
-        if seen > MOST {
-            // Too many to choose among: all are asked.
-            found.handle.clear();
-            return found;
+        if seen > MAX_PROCESSES {
+            // Too many to classify, so signal all at once.
+            processes.handlers.clear();
+            return processes;
         }
         let mut children = children(pid);
-        children.extend(stands_for(pid));
-        let waits = !children.is_empty();
-        left.extend(children);
-        if !lives_in(pid, first) {
+        children.extend(standby_fork(pid));
+        let has_children = !children.is_empty();
+        stack.extend(children);
+        if !is_alive_in_group(pid, first) {
             continue;
         }
-        match handles(pid, Signal::TERM.as_raw().unsigned_abs()) {
-            true if is_around_container(pid) => found.contained = true,
-            true => found.handle.push(pid),
-            false if waits => found.wait.push(pid),
-            false => found.others.push(pid),
+        match has_signal_handler(pid, Signal::TERM.as_raw().unsigned_abs()) {
+            true if is_container_wrapper(pid) => processes.in_container = true,
+            true => processes.handlers.push(pid),
+            false if has_children => processes.parents.push(pid),
+            false => processes.others.push(pid),
         }
     }
-    found
+    processes
 }
 
 /// True if a process is runnable or waits for the disk, as the reader of a pipe is while it has input.
 fn is_busy(pid: Pid) -> bool {
-    let stat = state_and_on(pid.as_raw_nonzero().get().unsigned_abs());
+    let stat = stat_after_name(pid.as_raw_nonzero().get().unsigned_abs());
     stat.is_some_and(|stat| stat.trim_start().starts_with(['R', 'D']))
 }
 
-/// A program that has left its work to a copy of a standby has that one's id in its name.
-fn stands_for(pid: Pid) -> Option<Pid> {
+/// The standby fork that a program has handed its work to. The program puts the fork's PID in its own name.
+fn standby_fork(pid: Pid) -> Option<Pid> {
     let name = std::fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero())).ok()?;
     Pid::from_raw(
         name.trim_end()
@@ -151,12 +157,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reader_of_a_pipe_outlives_the_program_that_saves() {
-        let saves =
+    fn pipe_reader_outlives_checkpointing_program() {
+        let script =
             "trap 'sleep 0.2; echo saved; exit 3' TERM; echo ready; while :; do sleep 0.05; done";
         let mut child = Command::new("sh")
             .args(["-c", "sh -c \"$SAVES\" | cat; echo next"])
-            .env("SAVES", saves)
+            .env("SAVES", script)
             .stdout(Stdio::piped())
             .process_group(0)
             .spawn()
@@ -169,11 +175,11 @@ mod tests {
             epoch: Epoch(1),
             rank: Rank(0),
         };
-        let mut savers = Savers::default();
+        let mut stops = StagedStops::default();
         let group = Pid::from_child(&child);
-        assert!(savers.ask(key, group));
-        let until = Instant::now() + Duration::from_secs(10);
-        while savers.ask_others(|_| true) && Instant::now() < until {
+        assert!(stops.terminate(key, group));
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while stops.terminate_remaining(|_| true) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
         line.clear();

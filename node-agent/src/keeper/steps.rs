@@ -1,5 +1,5 @@
-//! Programs beside a running task: steps. They are in its process group and its control group, so whatever ends the task ends them, and
-//! a task that was asked to stop lasts until they are done.
+//! Steps: extra programs in a running task. They share its process group and cgroup, so whatever kills the task kills
+//! them too, and a stopping task lasts until they finish.
 
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
@@ -10,26 +10,27 @@ use rustix::process::{PidfdFlags, pidfd_open};
 
 use crate::keeper::protocol::SpawnRequest;
 use crate::keeper::requests::to_pid;
-use crate::keeper::server::{HeldPhase, Keeper, Source};
+use crate::keeper::server::{Keeper, KeeperTaskPhase, PollSource};
 use crate::keeper::spawn;
 use crate::task::usage;
 
 impl Keeper {
-    /// Starts one, if its task runs and was not asked to stop.
-    pub(crate) fn on_spawn_beside(&mut self, request: &SpawnRequest) {
-        let Some(held) = self.tasks.get(&request.key) else {
+    /// Starts a step, provided that its task is running and has not been asked to stop.
+    pub(crate) fn on_spawn_step(&mut self, request: &SpawnRequest) {
+        let Some(task) = self.tasks.get(&request.key) else {
             return;
         };
-        let HeldPhase::Running(running) = &held.phase else {
+        let KeeperTaskPhase::Running(running) = &task.phase else {
             return;
         };
-        if running.asked || self.stopping.is_some() {
+        if running.stop_requested || self.shutdown_kill_at.is_some() {
             return;
         }
-        let (group, fence) = (running.pid, held.fence);
-        let started = self.confinement.enter(request.key).and_then(|procs| {
-            let mut command = spawn::command(request, procs, fence).map_err(|e| e.to_string())?;
-            let stdin = self.null.try_clone().map_err(|e| e.to_string())?;
+        let (group, fence) = (running.pid, task.fence);
+        let started = self.confinement.open_procs(request.key).and_then(|procs| {
+            let mut command =
+                spawn::build_command(request, procs, fence).map_err(|e| e.to_string())?;
+            let stdin = self.dev_null.try_clone().map_err(|e| e.to_string())?;
             command
                 .stdin(stdin)
                 .stdout(Stdio::null())
@@ -37,40 +38,40 @@ impl Keeper {
             command.spawn().map_err(|e| e.to_string())
         });
         match started {
-            Ok(child) => self.hold_beside(request.key, child.id()),
+            Ok(child) => self.track_step(request.key, child.id()),
             Err(reason) => tracing::warn!(reason, "a step cannot be started"),
         }
     }
 
-    /// Remembers it until it is over, so that its number is given back.
-    fn hold_beside(&mut self, key: TaskKey, pid: u32) {
+    /// Watches a step's process, so that it is reaped when it exits.
+    fn track_step(&mut self, key: TaskKey, pid: u32) {
         let watched = pidfd_open(to_pid(pid), PidfdFlags::empty())
-            .and_then(|pidfd| Ok((self.watch(&pidfd, Source::Beside(pid))?, pidfd)));
+            .and_then(|pidfd| Ok((self.watch(&pidfd, PollSource::Step(pid))?, pidfd)));
         match watched {
-            Ok((_, pidfd)) => _ = self.beside.insert(pid, (key, pidfd)),
+            Ok((_, pidfd)) => _ = self.steps.insert(pid, (key, pidfd)),
             Err(error) => tracing::warn!(%error, pid, "a step cannot be watched"),
         }
     }
 
-    pub(crate) fn on_beside_ended(&mut self, pid: u32, token: u64) {
+    pub(crate) fn on_step_exited(&mut self, pid: u32, token: u64) {
         let Some(reaped) = usage::reap(to_pid(pid)).transpose() else {
             return;
         };
         self.sources.remove(&token);
-        if let Some((key, _)) = self.beside.remove(&pid)
+        if let Some((key, _)) = self.steps.remove(&pid)
             && let Ok((_, used)) = reaped
-            && let Some(held) = self.tasks.get_mut(&key)
-            && let HeldPhase::Running(running) = &mut held.phase
+            && let Some(task) = self.tasks.get_mut(&key)
+            && let KeeperTaskPhase::Running(running) = &mut task.phase
         {
             running.step_usage = running.step_usage.merged(used);
         }
     }
 
     /// The CPU time of a task's steps that are not reaped yet. Reading their memory could block the keeper, so the agent samples that.
-    pub(crate) fn usage_beside(&self, task: TaskKey) -> HostUsage {
-        let steps = self.beside.iter().filter(|(_, (key, _))| *key == task);
+    pub(crate) fn live_step_usage(&self, task: TaskKey) -> HostUsage {
+        let steps = self.steps.iter().filter(|(_, (key, _))| *key == task);
         HostUsage {
-            cpu_ms: ProcessTree::of(steps.map(|(pid, _)| to_pid(*pid)).collect()).cpu_ms(),
+            cpu_ms: ProcessTree::from_roots(steps.map(|(pid, _)| to_pid(*pid)).collect()).cpu_ms(),
             mem_peak_bytes: 0,
         }
     }

@@ -1,21 +1,22 @@
-//! Under which account this agent runs a user's tasks.
+//! Decides which local account runs a user's tasks.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use berth_accounts::{Refusal, Rules};
-use berth_agent_core::PrepareFault;
-use berth_types::Account;
-use berth_types::admission::{MAX_NODE_USERS, ONLY_PODS};
+use berth_accounts::{AccountError, AccountRules};
+use berth_agent_core::PrepareError;
+use berth_types::UnixAccount;
+use berth_types::admission::{MAX_NODE_USERS, PODS_ONLY_USER};
 
-use crate::config::{Config, RunAs};
+use crate::config::{DaemonConfig, RunAs};
 
-/// The ranks of a gang share one question to the name service; an account that is locked is refused a moment later.
-const FRESH: Duration = Duration::from_secs(1);
+/// Long enough for a gang's ranks to share one name service lookup, and short enough that a locked account is soon
+/// refused.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) enum Accounts {
+pub(crate) enum AccountResolver {
     /// The node takes only pods, so no task runs, whatever a master sends. Holds a name that no certificate can have: a kubelet's
     /// report overwrites `only_pods`, but masters of every version keep jobs off a node that is reserved for another user.
     OnlyPods([String; 1]),
@@ -24,99 +25,103 @@ pub(crate) enum Accounts {
     /// The agent is not root: it runs the tasks of these users, as itself.
     Personal(Vec<String>),
     /// The agent is root: each task gets its user's account.
-    Separate {
-        rules: Rules,
-        known: Mutex<BTreeMap<String, (Instant, Account)>>,
+    PerUser {
+        rules: AccountRules,
+        cache: Mutex<BTreeMap<String, (Instant, UnixAccount)>>,
     },
 }
 
-impl Accounts {
-    pub(crate) fn new(config: &Config) -> Self {
+impl AccountResolver {
+    pub(crate) fn new(config: &DaemonConfig) -> Self {
         let (uid, rules) = (rustix::process::geteuid(), config.account_rules.clone());
         match config.accounts {
-            _ if config.node.admission.only_pods => Self::OnlyPods([ONLY_PODS.into()]),
+            _ if config.node.admission.only_pods => Self::OnlyPods([PODS_ONLY_USER.into()]),
             RunAs::Agent => Self::Shared,
-            RunAs::Submitter if uid.is_root() => Self::Separate {
+            RunAs::Submitter if uid.is_root() => Self::PerUser {
                 rules,
-                known: Mutex::default(),
+                cache: Mutex::default(),
             },
             RunAs::Submitter => {
-                let own = berth_accounts::by_uid(uid.as_raw()).ok().flatten();
-                let nameless = format!("uid-{}", uid.as_raw());
-                let mut users = rules.users_of(own.as_ref().map_or(&nameless, |own| &own.name));
+                let agent = berth_accounts::lookup_by_uid(uid.as_raw()).ok().flatten();
+                let fallback_name = format!("uid-{}", uid.as_raw());
+                let mut users =
+                    rules.users_of(agent.as_ref().map_or(&fallback_name, |agent| &agent.name));
                 // An empty list would mean everybody.
-                users.resize(users.len().clamp(1, MAX_NODE_USERS), nameless);
+                users.resize(users.len().clamp(1, MAX_NODE_USERS), fallback_name);
                 Self::Personal(users)
             }
         }
     }
 
-    pub(crate) fn are_separate(&self) -> bool {
-        matches!(self, Self::Separate { .. })
+    pub(crate) fn is_per_user(&self) -> bool {
+        matches!(self, Self::PerUser { .. })
     }
 
-    /// Why an account whose task runs may not start more: it has been locked since.
-    pub(crate) fn refusal_of(&self, account: &Account) -> Option<String> {
-        let Self::Separate { rules, .. } = self else {
+    /// Rechecks the account of a running task. Returns why it may not start more processes, for example because it has
+    /// since been locked.
+    pub(crate) fn refusal_reason(&self, account: &UnixAccount) -> Option<String> {
+        let Self::PerUser { rules, .. } = self else {
             return None;
         };
-        let (Refusal::Denied(why) | Refusal::Unanswered(why)) = rules.check(account).err()?;
-        Some(why)
+        let (AccountError::Denied(reason) | AccountError::Unanswered(reason)) =
+            rules.check(account).err()?;
+        Some(reason)
     }
 
-    /// Whose jobs it takes; everybody's if empty.
-    pub(crate) fn users(&self) -> &[String] {
+    /// The users whose jobs this node accepts; empty means all.
+    pub(crate) fn allowed_users(&self) -> &[String] {
         match self {
             Self::Personal(users) => users,
-            Self::OnlyPods(nobody) => nobody,
-            Self::Shared | Self::Separate { .. } => &[],
+            Self::OnlyPods(placeholder) => placeholder,
+            Self::Shared | Self::PerUser { .. } => &[],
         }
     }
 
-    /// The account for a user's task, which masters may have `sent`; `None` is the agent's own. Blocks if accounts are separate.
-    pub(crate) fn of(
+    /// Resolves the account for a user's task, using the one that masters `sent`, if any. `None` means the agent's
+    /// account. May block with per-user accounts.
+    pub(crate) fn resolve(
         &self,
         user: &str,
-        sent: Option<&Account>,
-    ) -> Result<Option<Account>, PrepareFault> {
-        let found = match (self, sent) {
+        sent: Option<&UnixAccount>,
+    ) -> Result<Option<UnixAccount>, PrepareError> {
+        let result = match (self, sent) {
             (Self::OnlyPods(_), _) => {
-                return Err(PrepareFault::of_node(
+                return Err(PrepareError::node_error(
                     "this node takes only pods".to_owned(),
                 ));
             }
-            (Self::Personal(users), _) if !users.iter().any(|own| own == user) => {
-                return Err(PrepareFault::of_node(format!(
+            (Self::Personal(users), _) if !users.iter().any(|allowed| allowed == user) => {
+                return Err(PrepareError::node_error(format!(
                     "this node takes jobs of {} alone",
                     users.join(", ")
                 )));
             }
             (Self::Shared | Self::Personal(_), _) => return Ok(None),
-            (Self::Separate { rules, .. }, Some(sent)) => rules.check(sent).map(|()| sent.clone()),
-            (Self::Separate { rules, known }, None) => {
-                let lock = || known.lock().unwrap_or_else(PoisonError::into_inner);
-                lock().retain(|_, (at, _)| at.elapsed() < FRESH);
+            (Self::PerUser { rules, .. }, Some(sent)) => rules.check(sent).map(|()| sent.clone()),
+            (Self::PerUser { rules, cache }, None) => {
+                let lock = || cache.lock().unwrap_or_else(PoisonError::into_inner);
+                lock().retain(|_, (cached_at, _)| cached_at.elapsed() < CACHE_TTL);
                 if let Some((_, account)) = lock().get(user) {
                     return Ok(Some(account.clone()));
                 }
-                rules.account_of(user).inspect(|account| {
+                rules.resolve_account(user).inspect(|account| {
                     _ = lock().insert(user.to_owned(), (Instant::now(), account.clone()))
                 })
             }
         };
-        found.map(Some).map_err(|refusal| match refusal {
-            Refusal::Denied(why) => PrepareFault::of_job(why),
-            Refusal::Unanswered(why) => {
-                tracing::error!(user, why, "no task starts without its account");
-                PrepareFault::of_node(why)
+        result.map(Some).map_err(|refusal| match refusal {
+            AccountError::Denied(reason) => PrepareError::job_error(reason),
+            AccountError::Unanswered(reason) => {
+                tracing::error!(user, why = reason, "no task starts without its account");
+                PrepareError::node_error(reason)
             }
         })
     }
 }
 
 /// The variables that a login sets.
-pub(crate) fn login_env(account: Option<&Account>) -> impl Iterator<Item = (String, String)> {
-    let all = account.into_iter().flat_map(|a| {
+pub(crate) fn login_env(account: Option<&UnixAccount>) -> impl Iterator<Item = (String, String)> {
+    let variables = account.into_iter().flat_map(|a| {
         [
             ("HOME", &a.home),
             ("USER", &a.name),
@@ -124,5 +129,5 @@ pub(crate) fn login_env(account: Option<&Account>) -> impl Iterator<Item = (Stri
             ("SHELL", &a.shell),
         ]
     });
-    all.map(|(name, value)| (name.to_owned(), value.clone()))
+    variables.map(|(name, value)| (name.to_owned(), value.clone()))
 }

@@ -1,68 +1,81 @@
-//! Texts for a shell are written for bash. `/bin/sh` is dash on Debian and Ubuntu, which passes over much of them and goes on.
+//! Runs shell commands with bash, which is what users write them for. On Debian and Ubuntu `/bin/sh` is dash, which
+//! skips much of bash's syntax and carries on.
 
 use std::path::PathBuf;
 
-/// First words that bash has alone or takes differently.
-const OF_THE_SHELL: [&str; 14] = [
+/// Builtins that only bash has, or that behave differently in bash.
+const SHELL_BUILTINS: [&str; 14] = [
     ".", "source", "time", "ulimit", "printf", "test", "read", "let", "declare", "shopt", "pushd",
     "exec", "command", "eval",
 ];
 
-/// Only the image knows whether it has bash. The arguments are the text, and then those of bash.
-const IN_IMAGE: &str = r#"_text=$1; shift; command -v bash > /dev/null && exec bash "$@" -c "$_text" bash; exec /bin/sh -c "$_text""#;
+/// Picks the shell inside the image, the only place where bash can be detected. Its arguments are the script and then
+/// bash's options.
+const IMAGE_WRAPPER: &str = r#"_text=$1; shift; command -v bash > /dev/null && exec bash "$@" -c "$_text" bash; exec /bin/sh -c "$_text""#;
 
-/// What a task has of bash.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Bash {
+pub(super) enum BashLocation {
     #[default]
-    None,
+    Unavailable,
     At(PathBuf),
-    OfImage,
+    InImage,
 }
 
-/// The text of a command that is one for bash.
-pub(super) fn text_of(command: &[String]) -> Option<&str> {
+/// The script of a `/bin/sh -c` command, unless any shell would run it alike.
+pub(super) fn script_needing_bash(command: &[String]) -> Option<&str> {
     match command {
-        [shell, flag, text] if shell == "/bin/sh" && flag == "-c" && !is_plain(text) => Some(text),
+        [shell, flag, script]
+            if shell == "/bin/sh" && flag == "-c" && !is_simple_command(script) =>
+        {
+            Some(script)
+        }
         _ => None,
     }
 }
 
-/// The command, by bash if it is a text for that.
-pub(super) fn command(command: &[String], bash: &Bash) -> Vec<String> {
-    let Some(text) = text_of(command) else {
-        return command.to_vec();
+/// Rewrites a command to use bash, if it needs bash and that is available.
+pub(super) fn rewrite_command(rewrite_command: &[String], bash: &BashLocation) -> Vec<String> {
+    let Some(script) = script_needing_bash(rewrite_command) else {
+        return rewrite_command.to_vec();
     };
-    // Without `--norc` it takes a socket at its input for a login.
+    // Without `--norc`, bash takes a socket on stdin for a remote login.
     let mut options = vec!["--norc"];
-    options.extend(options_of(text));
+    options.extend(shebang_options(script));
     let words = match bash {
-        Bash::None => return command.to_vec(),
-        Bash::At(file) => {
+        BashLocation::Unavailable => return rewrite_command.to_vec(),
+        BashLocation::At(file) => {
             let file = file.to_str().unwrap_or("bash");
-            [&[file], &options[..], &["-c", text, "bash"]].concat()
+            [&[file], &options[..], &["-c", script, "bash"]].concat()
         }
-        Bash::OfImage => [&["/bin/sh", "-c", IN_IMAGE, "sh", text], &options[..]].concat(),
+        BashLocation::InImage => [
+            &["/bin/sh", "-c", IMAGE_WRAPPER, "sh", script],
+            &options[..],
+        ]
+        .concat(),
     };
     words.into_iter().map(String::from).collect()
 }
 
-/// A program and its arguments, which every shell starts alike, and dash sooner.
-fn is_plain(text: &str) -> bool {
-    let is_letter = |c: char| c.is_alphanumeric() || " -_=./:,@%".contains(c);
-    let program = text
+/// Whether the script is just a program and its arguments, which every shell runs alike and dash starts faster.
+fn is_simple_command(script: &str) -> bool {
+    let is_literal = |c: char| c.is_alphanumeric() || " -_=./:,@%".contains(c);
+    let program = script
         .split(' ')
         .find(|word| !word.is_empty() && !word.contains('='));
     // A script without `#!` is read by the shell that starts it.
-    let is_shells = |program: &str| OF_THE_SHELL.contains(&program) || program.contains('/');
-    text.trim_end().chars().all(is_letter)
-        && !program.is_some_and(is_shells)
-        && !text.starts_with("echo -")
+    let depends_on_shell =
+        |program: &str| SHELL_BUILTINS.contains(&program) || program.contains('/');
+    script.trim_end().chars().all(is_literal)
+        && !program.is_some_and(depends_on_shell)
+        && !script.starts_with("echo -")
 }
 
-/// Those of a first line such as `#!/bin/bash -euo pipefail`. Unless that names bash, `echo` reads backslashes as that of dash does.
-fn options_of(text: &str) -> Vec<&str> {
-    let first = text.strip_prefix("#!").and_then(|rest| rest.lines().next());
+/// The options from a shebang such as `#!/bin/bash -euo pipefail`. Unless the shebang names bash, `echo` is made to
+/// interpret backslashes as in dash.
+fn shebang_options(script: &str) -> Vec<&str> {
+    let first = script
+        .strip_prefix("#!")
+        .and_then(|rest| rest.lines().next());
     let words = first.unwrap_or_default().split_whitespace();
     let mut words = words.skip_while(|word| !word.ends_with("sh"));
     let mut options = match words.next() {
@@ -89,21 +102,21 @@ mod tests {
 
     use super::*;
 
-    fn shell(text: &str) -> [String; 3] {
-        ["/bin/sh", "-c", text].map(String::from)
+    fn shell(script: &str) -> [String; 3] {
+        ["/bin/sh", "-c", script].map(String::from)
     }
 
-    fn printed(text: &str, bash: &Bash, path: &str) -> String {
-        let words = command(&shell(text), bash);
+    fn stdout_of(script: &str, bash: &BashLocation, path: &str) -> String {
+        let words = rewrite_command(&shell(script), bash);
         let mut program = Command::new(&words[0]);
         let output = program.args(&words[1..]).env("PATH", path).output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     }
 
     #[test]
-    fn what_dash_would_get_wrong_is_run_by_bash() {
-        for bash in [Bash::At("/bin/bash".into()), Bash::OfImage] {
-            for (text, expected) in [
+    fn bashisms_are_run_by_bash() {
+        for bash in [BashLocation::At("/bin/bash".into()), BashLocation::InImage] {
+            for (script, expected) in [
                 ("source /dev/null && [[ a == a ]] && echo {1..3}", "1 2 3\n"),
                 ("(( 3 > 2 )) && echo $((2**10))", "1024\n"),
                 ("trap 'echo saved' SIGUSR1; kill -USR1 $$", "saved\n"),
@@ -119,21 +132,25 @@ mod tests {
                 ),
                 ("#!/bin/bash\necho '\\beta' $(dirname $0)", "\\beta .\n"),
             ] {
-                assert_eq!(printed(text, &bash, "/usr/bin:/bin"), expected, "{text}");
+                assert_eq!(
+                    stdout_of(script, &bash, "/usr/bin:/bin"),
+                    expected,
+                    "{script}"
+                );
             }
         }
     }
 
     #[test]
-    fn without_bash_the_text_goes_to_sh() {
-        for bash in [Bash::None, Bash::OfImage] {
-            assert_eq!(printed("echo $((1 + 2))", &bash, "/absent"), "3\n");
+    fn script_falls_back_to_sh_without_bash() {
+        for bash in [BashLocation::Unavailable, BashLocation::InImage] {
+            assert_eq!(stdout_of("echo $((1 + 2))", &bash, "/absent"), "3\n");
         }
     }
 
     #[test]
-    fn a_program_and_its_arguments_need_no_bash() {
-        assert!(text_of(&shell("LR=0.1 python train.py --source=a/b\n")).is_none());
-        assert!(text_of(&shell("./train.sh")).is_some());
+    fn simple_command_needs_no_bash() {
+        assert!(script_needing_bash(&shell("LR=0.1 python train.py --source=a/b\n")).is_none());
+        assert!(script_needing_bash(&shell("./train.sh")).is_some());
     }
 }

@@ -1,60 +1,60 @@
-//! A program inside an image, as a command line of the runtime that the node has. All three run without a daemon, as whoever starts
-//! them, with the host's network and process ids.
+//! Builds the Apptainer, podman or enroot command line that runs a program in an image. All three run without a daemon,
+//! as the calling user, with the host's network and PIDs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use berth_types::Mount;
+use berth_types::BindMount;
 use serde::{Deserialize, Serialize};
 
-use crate::keeper::orphans::MARK;
+use crate::keeper::orphans::TASK_DIR_VARIABLE;
 
-/// Stands for the image's own `PATH` in that of a task.
-pub(crate) const IMAGE_PATH: &str = "{image}";
-/// Tells a step host the task's [`Container`].
-pub(crate) const TOLD: &str = "BERTH_CONTAINER";
-/// Runs first in the image, since only there it is known what the image has set.
-const START: &str = r#"cd "$1" || exit 126; export HOME="$2" PATH="$3${4:+$PATH}$5"; [ -z "$6" ] || export PYTHONPATH="$6${PYTHONPATH:+:$PYTHONPATH}"; [ -z "$7" ] || command -v "$8" > /dev/null || { echo "berth: $7" >&2; exit 127; }; shift 7; exec "$@""#;
-/// The best shell that an image has.
-pub(crate) const SHELL: [&str; 3] = [
+/// Stands for the image's own `PATH` within a task's `PATH`.
+pub(crate) const IMAGE_PATH_PLACEHOLDER: &str = "{image}";
+/// Passes the task's [`ContainerSpec`] to a step host.
+pub(crate) const CONTAINER_VARIABLE: &str = "BERTH_CONTAINER";
+/// Runs first in the container, to merge the task's paths with the image's, which are known only there.
+const ENTRY_SCRIPT: &str = r#"cd "$1" || exit 126; export HOME="$2" PATH="$3${4:+$PATH}$5"; [ -z "$6" ] || export PYTHONPATH="$6${PYTHONPATH:+:$PYTHONPATH}"; [ -z "$7" ] || command -v "$8" > /dev/null || { echo "berth: $7" >&2; exit 127; }; shift 7; exec "$@""#;
+/// Starts bash if the image has it, and sh otherwise.
+pub(crate) const IMAGE_SHELL: [&str; 3] = [
     "/bin/sh",
     "-c",
     "command -v bash > /dev/null && exec bash; exec sh",
 ];
-/// What enroot brings of the driver. It replaces the image's own list, so it has what NVIDIA's images name.
-const CAPABILITIES: &str = "compute,utility,video";
+/// The driver capabilities that enroot mounts. This replaces the image's own list, so it includes what NVIDIA's images
+/// ask for.
+const DRIVER_CAPABILITIES: &str = "compute,utility,video";
 const INFINIBAND: &str = "/dev/infiniband";
 
 type Env = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub(crate) enum RuntimeKind {
     Apptainer,
     Podman,
     Enroot,
 }
 
-/// A program that starts containers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Runtime {
-    pub(crate) kind: Kind,
+pub(crate) struct ContainerRuntime {
+    pub(crate) kind: RuntimeKind,
     pub(crate) program: PathBuf,
 }
 
-impl Runtime {
-    const KINDS: [(&str, Kind); 3] = [
-        ("apptainer", Kind::Apptainer),
-        ("podman", Kind::Podman),
-        ("enroot", Kind::Enroot),
+impl ContainerRuntime {
+    const KINDS: [(&str, RuntimeKind); 3] = [
+        ("apptainer", RuntimeKind::Apptainer),
+        ("podman", RuntimeKind::Podman),
+        ("enroot", RuntimeKind::Enroot),
     ];
 
-    /// The best one in `PATH`.
+    /// Finds the most preferred runtime in `PATH`.
     pub(crate) fn detect() -> Option<Self> {
-        Self::KINDS.iter().find_map(|(name, _)| Self::named(name))
+        Self::KINDS.iter().find_map(|(name, _)| Self::find(name))
     }
 
-    /// By its name or path.
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    /// Finds a runtime by name or path.
+    pub(crate) fn find(name: &str) -> Option<Self> {
         let program = crate::launch::program::find(
             name,
             &std::env::var("PATH").unwrap_or_default(),
@@ -67,36 +67,37 @@ impl Runtime {
         Some(Self { kind, program })
     }
 
-    /// `PATH` for it: its helpers may lie beside it.
-    pub(crate) fn path(&self) -> String {
-        let beside = self.program.parent().unwrap_or(Path::new("/bin")).display();
-        format!("{beside}:{}", crate::launch::program::DEFAULT_PATH)
+    /// The `PATH` for the runtime, starting with its own directory, where its helpers may be.
+    pub(crate) fn search_path(&self) -> String {
+        let dir = self.program.parent().unwrap_or(Path::new("/bin")).display();
+        format!("{dir}:{}", crate::launch::program::DEFAULT_PATH)
     }
 }
 
 /// All that is needed to start a program in a task's image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Container {
-    pub(crate) runtime: Runtime,
-    /// A file, or a directory.
+pub(crate) struct ContainerSpec {
+    pub(crate) runtime: ContainerRuntime,
+    /// Path of the image file or root directory.
     pub(crate) image: String,
     pub(crate) is_directory: bool,
-    pub(crate) mounts: Vec<Mount>,
-    /// For the runtime's own files; goes with the task.
+    pub(crate) mounts: Vec<BindMount>,
+    /// Directory for the runtime's own files, deleted with the task.
     pub(crate) scratch: String,
     /// The account's uid and gid.
     pub(crate) ids: (u32, u32),
-    /// The account may mount the image. Otherwise it is unpacked.
+    /// Whether the account can mount the image with FUSE. Otherwise the image is unpacked.
     pub(crate) has_fuse: bool,
-    /// The task has GPUs of a driver.
+    /// Whether the task has real, not simulated, GPUs.
     pub(crate) has_gpus: bool,
-    /// The node has such devices. Manifests of older agents do not say.
+    /// Detected on loading for manifests of older agents, which lack the field.
     #[serde(default = "has_infiniband")]
     pub(crate) has_infiniband: bool,
-    /// The job's GPUs on the node: UUIDs, or AMD's render nodes. Where manifests of older agents do not say, the task's variable has its own.
+    /// The job's GPUs on this node, as UUIDs or AMD render nodes. Empty in manifests of older agents;
+    /// `CUDA_VISIBLE_DEVICES` is used then.
     #[serde(default)]
     pub(crate) gpus: Vec<String>,
-    /// The job's, if it is not the usual one.
+    /// The job's umask, if it is not the default.
     #[serde(default)]
     pub(crate) umask: Option<u32>,
 }
@@ -105,59 +106,72 @@ pub(super) fn has_infiniband() -> bool {
     Path::new(INFINIBAND).exists()
 }
 
-impl Container {
-    /// Command and environment that run `command` inside with `env`. No value of a variable becomes an argument but paths.
-    /// `if_missing` is said if the image lacks the program.
+impl ContainerSpec {
+    /// Returns the command and environment that run `command` in the container with `env`. No variable's value appears
+    /// in the arguments, except paths. `if_missing` is printed if the image lacks the program.
     pub(crate) fn wrap(
         &self,
         command: &[String],
         mut env: Env,
         work_dir: &str,
-        at_terminal: bool,
+        has_tty: bool,
         if_missing: Option<&str>,
     ) -> (Vec<String>, Env) {
         let [home, path, python] =
             ["HOME", "PATH", "PYTHONPATH"].map(|name| env.remove(name).unwrap_or_default());
-        let (before, own, after) = path
-            .split_once(IMAGE_PATH)
+        let (before, keep_path, after) = path
+            .split_once(IMAGE_PATH_PLACEHOLDER)
             .map_or((&*path, "", ""), |(before, after)| (before, "1", after));
         // A program that is in a container already may have passed these on.
         env.retain(|name, _| {
-            name != TOLD && !name.starts_with("APPTAINER") && !name.starts_with("SINGULARITY")
+            name != CONTAINER_VARIABLE
+                && !name.starts_with("APPTAINER")
+                && !name.starts_with("SINGULARITY")
         });
         let mut args = vec![self.runtime.program.display().to_string()];
-        let mut outer = match self.runtime.kind {
-            Kind::Apptainer => self.apptainer(&mut args, env),
-            Kind::Podman => self.podman(&mut args, env, at_terminal),
-            Kind::Enroot => self.enroot(&mut args, env),
+        let mut runtime_env = match self.runtime.kind {
+            RuntimeKind::Apptainer => self.build_apptainer(&mut args, env),
+            RuntimeKind::Podman => self.build_podman(&mut args, env, has_tty),
+            RuntimeKind::Enroot => self.build_enroot(&mut args, env),
         };
-        outer.extend([
-            ("PATH".into(), self.runtime.path()),
+        runtime_env.extend([
+            ("PATH".into(), self.runtime.search_path()),
             ("HOME".into(), self.scratch.clone()),
         ]);
         args.extend(
             [
-                "/bin/sh", "-c", START, "berth", work_dir, &home, before, own, after, &python,
+                "/bin/sh",
+                "-c",
+                ENTRY_SCRIPT,
+                "berth",
+                work_dir,
+                &home,
+                before,
+                keep_path,
+                after,
+                &python,
             ]
             .map(String::from),
         );
         args.push(if_missing.unwrap_or_default().to_owned());
         args.extend_from_slice(command);
-        (args, outer)
+        (args, runtime_env)
     }
 
     /// True if the host's `/dev` is inside, and not only the job's GPUs.
     pub(crate) fn has_all_devices(&self) -> bool {
-        self.runtime.kind == Kind::Apptainer || self.runtime.kind == Kind::Enroot && self.is_amd()
+        self.runtime.kind == RuntimeKind::Apptainer
+            || self.runtime.kind == RuntimeKind::Enroot && self.is_amd()
     }
 
     fn is_amd(&self) -> bool {
         self.gpus.iter().any(|gpu| gpu.starts_with("/dev/dri/"))
     }
 
-    /// The host's `/dev` is inside, with InfiniBand.
-    fn apptainer(&self, args: &mut Vec<String>, env: Env) -> Env {
-        // It finds its files by the path of its program, which is lost when it is the last to leave the task's mount namespace.
+    /// Apptainer mounts the host's `/dev`, which includes InfiniBand.
+    fn build_apptainer(&self, args: &mut Vec<String>, env: Env) -> Env {
+        // Hold the task's mount namespace open. Apptainer finds its files by its executable's path, which is lost if it
+        // is the last to leave that namespace.
         args.splice(
             ..0,
             ["/bin/sh", "-c", r#"exec "$0" "$@" 9< /proc/self/ns/mnt"#].map(String::from),
@@ -175,38 +189,42 @@ impl Container {
         let vendor = if self.is_amd() { "--rocm" } else { "--nv" };
         args.extend(self.has_gpus.then(|| vendor.into()));
         args.extend((!self.has_fuse && !self.is_directory).then(|| "--unsquash".into()));
-        // As root it would ask for all capabilities, of which the agent's unit takes some away.
+        // As root, Apptainer would request all capabilities, some of which the agent's unit drops.
         args.extend((self.ids.0 == 0).then(|| "--userns".into()));
         args.extend(self.mounts.iter().map(|mount| format!("--bind={mount}")));
         args.push(self.image.clone());
-        let mut outer: Env = env
+        let mut runtime_env: Env = env
             .iter()
             .map(|(name, value)| (format!("APPTAINERENV_{name}"), value.clone()))
             .collect();
-        outer.extend(env.into_iter().filter(|(name, _)| name == MARK));
-        outer.extend(
+        runtime_env.extend(
+            env.into_iter()
+                .filter(|(name, _)| name == TASK_DIR_VARIABLE),
+        );
+        runtime_env.extend(
             ["APPTAINER_TMPDIR", "APPTAINER_CONFIGDIR"]
                 .map(|name| (name.into(), self.scratch.clone())),
         );
-        outer
+        runtime_env
     }
 
-    fn podman(&self, args: &mut Vec<String>, mut env: Env, at_terminal: bool) -> Env {
-        let always = "--log-level=error --cgroup-manager=cgroupfs --events-backend=none run --rm --quiet --interactive --log-driver=none --entrypoint= \
+    fn build_podman(&self, args: &mut Vec<String>, mut env: Env, has_tty: bool) -> Env {
+        let base_args = "--log-level=error --cgroup-manager=cgroupfs --events-backend=none run --rm --quiet --interactive --log-driver=none --entrypoint= \
             --network=host --ipc=host --uts=host --security-opt=label=disable --group-add=keep-groups";
-        args.extend(always.split_whitespace().map(String::from));
+        args.extend(base_args.split_whitespace().map(String::from));
         args.push(format!("--user={}:{}", self.ids.0, self.ids.1));
-        // It must stay in the task's control group. A user cannot leave that; for root podman then insists on own process ids.
+        // The container must stay in the task's cgroup. A user cannot leave it anyway; for root, disabling cgroups
+        // makes podman insist on a PID namespace.
         match self.ids.0 {
             0 => args.push("--cgroups=disabled".into()),
             _ => args.extend(
                 ["--userns=keep-id", "--cgroups=no-conmon", "--pid=host"].map(String::from),
             ),
         }
-        args.extend(at_terminal.then(|| "--tty".into()));
+        args.extend(has_tty.then(|| "--tty".into()));
         args.extend(self.umask.map(|umask| format!("--umask={umask:04o}")));
         args.extend(
-            self.gpus(&env)
+            self.gpu_list(&env)
                 .iter()
                 .flat_map(|gpus| gpus.split(','))
                 .map(|gpu| match self.is_amd() {
@@ -225,22 +243,22 @@ impl Container {
             true => args.extend(["--rootfs".into(), format!("{}:O", self.image)]),
             false => args.push(format!("oci-archive:{}", self.image)),
         }
-        // Its own, or it would join the mount namespace of the account's first task.
+        // With a shared runtime directory, podman would join the mount namespace of the account's first task.
         env.insert("XDG_RUNTIME_DIR".into(), self.scratch.clone());
         env
     }
 
-    fn enroot(&self, args: &mut Vec<String>, mut env: Env) -> Env {
-        let gpus = self.gpus(&env).filter(|_| !self.is_amd());
+    fn build_enroot(&self, args: &mut Vec<String>, mut env: Env) -> Env {
+        let gpus = self.gpu_list(&env).filter(|_| !self.is_amd());
         let gpus = gpus.unwrap_or_else(|| "void".to_owned());
         env.insert("NVIDIA_VISIBLE_DEVICES".into(), gpus);
-        // Without it, an image that is not NVIDIA's gets `nvidia-smi` and no CUDA.
+        // Without this variable, an image that is not NVIDIA's gets `nvidia-smi` and no CUDA.
         if self.has_gpus {
             env.entry("NVIDIA_DRIVER_CAPABILITIES".into())
-                .or_insert_with(|| CAPABILITIES.into());
+                .or_insert_with(|| DRIVER_CAPABILITIES.into());
         }
         args.extend(["start".into(), format!("--rc={}/rc", self.scratch)]);
-        for Mount {
+        for BindMount {
             source,
             target,
             read_only,
@@ -272,7 +290,7 @@ impl Container {
         env
     }
 
-    fn gpus(&self, env: &Env) -> Option<String> {
+    fn gpu_list(&self, env: &Env) -> Option<String> {
         let gpus = match self.gpus.is_empty() {
             true => env.get("CUDA_VISIBLE_DEVICES")?.clone(),
             false => self.gpus.join(","),

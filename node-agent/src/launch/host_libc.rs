@@ -1,49 +1,56 @@
-//! The node's C library in a step's image, so that `berth` starts the step's tasks whatever library the image has, if any.
+//! Mounts the node's C library into a step's image, so that `berth` can start the step's tasks whichever C library the
+//! image has, if any.
 
 use std::path::Path;
 use std::process::Command;
 
-use berth_types::Mount;
+use berth_types::BindMount;
 use berth_types::slurm_job::TASKS_COMMAND;
 
-use super::setup::BERTH_INSIDE;
+use super::setup::CONTAINER_BIN_DIR;
 
-fn dir() -> String {
-    format!("{BERTH_INSIDE}-lib")
+fn library_dir() -> String {
+    format!("{CONTAINER_BIN_DIR}-lib")
 }
 
-/// Named like what it runs, by which signals find a step's tasks.
-fn loader() -> String {
-    format!("{}/{TASKS_COMMAND}", dir())
+/// The loader is named after the program that it runs, because signal delivery finds a step's tasks by that name.
+fn loader_path() -> String {
+    format!("{}/{TASKS_COMMAND}", library_dir())
 }
 
-/// The loader of a program and its libraries; none if it is static.
-pub(super) fn mounts(program: &Path) -> Vec<Mount> {
+/// Mounts for a program's dynamic loader and libraries; empty if it is statically linked.
+pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
     let mut ldd = Command::new(program);
-    let listed = ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1").output();
-    let listed = listed.map(|own| own.stdout).unwrap_or_default();
+    let listing = ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1").output();
+    let listing = listing.map(|output| output.stdout).unwrap_or_default();
     let mount = |line: &str| {
         let (source, target) = match Vec::from_iter(line.split_whitespace())[..] {
-            [name, "=>", file, _] => (file, format!("{}/{name}", dir())),
-            [file, _] => (file, loader()),
+            [name, "=>", file, _] => (file, format!("{}/{name}", library_dir())),
+            [file, _] => (file, loader_path()),
             _ => return None,
         };
-        Some(Mount {
+        Some(BindMount {
             source: source.starts_with('/').then(|| source.to_owned())?,
             target,
             read_only: true,
         })
     };
-    Vec::from_iter(String::from_utf8_lossy(&listed).lines().filter_map(mount))
+    Vec::from_iter(String::from_utf8_lossy(&listing).lines().filter_map(mount))
 }
 
-/// `command` by the node's loader, if that is among the mounts and it is what starts tasks.
-pub(crate) fn command(command: Vec<String>, mounts: &[Mount], path: &str) -> Vec<String> {
-    if command != [TASKS_COMMAND] || mounts.iter().all(|own| own.target != loader()) {
+/// Rewrites the step's task launcher to run through the node's loader, if that is mounted. Other commands are returned
+/// unchanged.
+pub(crate) fn command(command: Vec<String>, mounts: &[BindMount], path: &str) -> Vec<String> {
+    if command != [TASKS_COMMAND] || mounts.iter().all(|mount| mount.target != loader_path()) {
         return command;
     }
-    // Slurm's commands come first, and the loader searches no `PATH`.
-    let first = path.split(':').next().unwrap_or_default();
-    let program = format!("{first}/{TASKS_COMMAND}");
-    vec![loader(), "--library-path".to_owned(), dir(), program]
+    // The loader does not search `PATH`. The Slurm commands are in its first directory.
+    let commands_dir = path.split(':').next().unwrap_or_default();
+    let program = format!("{commands_dir}/{TASKS_COMMAND}");
+    vec![
+        loader_path(),
+        "--library-path".to_owned(),
+        library_dir(),
+        program,
+    ]
 }

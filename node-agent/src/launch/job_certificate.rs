@@ -5,20 +5,24 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
-use berth_proto::env_vars::JOB_TLS;
-use berth_tls::{AUTHORITY, IDENTITY};
+use berth_proto::env_vars::JOB_TLS_DIR;
+use berth_tls::{CA_FILE, IDENTITY_FILE};
 use berth_types::TaskSecret;
 
-/// Its files travel among the task's secrets, under names that no user can give one.
-pub(crate) fn is_file(secret: &TaskSecret) -> bool {
+/// The certificate's files are delivered among the task's secrets, under names that users cannot choose.
+pub(crate) fn is_certificate_file(secret: &TaskSecret) -> bool {
     let name = secret.name.split_once('/');
-    matches!(name, Some((JOB_TLS, AUTHORITY | IDENTITY)))
+    matches!(name, Some((JOB_TLS_DIR, CA_FILE | IDENTITY_FILE)))
 }
 
-/// Writes it into the task's directory, if the masters have sent one.
+/// Writes the certificate into the task's directory, if the masters sent one.
 pub(crate) fn write(launch: &LaunchTask, task_dir: &Path) -> io::Result<()> {
-    for secret in launch.secrets.iter().filter(|secret| is_file(secret)) {
-        std::fs::create_dir_all(task_dir.join(JOB_TLS))?;
+    for secret in launch
+        .secrets
+        .iter()
+        .filter(|secret| is_certificate_file(secret))
+    {
+        std::fs::create_dir_all(task_dir.join(JOB_TLS_DIR))?;
         let mut options = std::fs::File::options();
         options.create(true).write(true).truncate(true).mode(0o600);
         let mut file = options.open(task_dir.join(&secret.name))?;

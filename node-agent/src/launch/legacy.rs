@@ -1,44 +1,47 @@
-//! Jobs from before [`Origin`] was a field, and orders of masters from that time: they say the same in variables.
+//! Compatibility with older jobs and masters, which pass the [`SubmitContext`] in environment variables rather than as a
+//! field.
 //!
-//! Their generated scripts need nothing here: they run as the commands that they are.
+//! Their generated scripts need no handling here, and run as ordinary commands.
 
 use berth_agent_protocol::LaunchTask;
 use berth_proto::{env_vars, step};
-use berth_types::{Origin, Terminal};
+use berth_types::{SubmitContext, TerminalSpec};
 
 /// The task's origin, from its fields or else from its variables.
-pub(crate) fn origin(launch: &LaunchTask) -> Origin {
+pub(crate) fn origin(launch: &LaunchTask) -> SubmitContext {
     let mut origin = launch.origin.as_deref().cloned().unwrap_or_default();
     let variable = |name| launch.env.get(name);
     if origin.directory.is_empty() {
-        origin.directory = variable(env_vars::DIRECTORY).cloned().unwrap_or_default();
+        origin.directory = variable(env_vars::SUBMIT_DIR).cloned().unwrap_or_default();
     }
-    // A job file that sets this variable has always won over the submitter's own umask.
+    // A umask set through this variable in a job file overrides the submitter's.
     let umask = variable(env_vars::UMASK).and_then(|text| u32::from_str_radix(text, 8).ok());
     origin.umask = umask.or(origin.umask);
-    if asks_for_input_port(launch) {
-        origin.input.get_or_insert_with(|| step::INPUT_ID.into());
+    if uses_input_port(launch) {
+        origin
+            .input
+            .get_or_insert_with(|| step::STDIN_STEP_ID.into());
     }
     if origin.terminal.is_none() {
-        origin.terminal = variable(env_vars::TERMINAL).map(|text| terminal(text));
+        origin.terminal = variable(env_vars::TERMINAL).map(|text| parse_terminal(text));
     }
     origin
 }
 
 /// True if the task's caller may send input the old way: see [`crate::attach::legacy_input`].
-pub(crate) fn asks_for_input_port(launch: &LaunchTask) -> bool {
+pub(crate) fn uses_input_port(launch: &LaunchTask) -> bool {
     launch.env.contains_key(env_vars::INPUT)
 }
 
-/// From `ID ROWS COLUMNS`.
-fn terminal(text: &str) -> Terminal {
+/// Parses `ID ROWS COLUMNS`.
+fn parse_terminal(text: &str) -> TerminalSpec {
     let mut words = text.split_whitespace();
     let step = words.next().unwrap_or_default().to_owned();
-    let mut cells = |usual| {
+    let mut cells = |default| {
         let cells = words.next().and_then(|cells| cells.parse().ok());
-        cells.unwrap_or(usual)
+        cells.unwrap_or(default)
     };
-    Terminal {
+    TerminalSpec {
         step,
         rows: cells(24),
         columns: cells(80),
@@ -51,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    fn origin_of(fields: Option<Origin>, variables: &[(&str, &str)]) -> Origin {
+    fn origin_of(fields: Option<SubmitContext>, variables: &[(&str, &str)]) -> SubmitContext {
         let env = variables.iter().map(|(k, v)| ((*k).into(), (*v).into()));
         origin(&LaunchTask {
             origin: fields.map(Arc::new),
@@ -61,19 +64,19 @@ mod tests {
     }
 
     #[test]
-    fn variables_stand_for_fields() {
-        assert_eq!(origin_of(None, &[]), Origin::default());
+    fn variables_substitute_for_missing_fields() {
+        assert_eq!(origin_of(None, &[]), SubmitContext::default());
         let variables = [
             ("BERTH_SUBMIT_DIR", "/home/ada"),
             ("BERTH_UMASK", "077"),
             ("BERTH_INPUT", "1"),
             ("BERTH_TERMINAL", "abcdefghi 33 wide"),
         ];
-        let expected = Origin {
+        let expected = SubmitContext {
             directory: "/home/ada".into(),
             umask: Some(0o077),
-            input: Some(step::INPUT_ID.into()),
-            terminal: Some(Terminal {
+            input: Some(step::STDIN_STEP_ID.into()),
+            terminal: Some(TerminalSpec {
                 step: "abcdefghi".into(),
                 rows: 33,
                 columns: 80,
@@ -83,14 +86,17 @@ mod tests {
     }
 
     #[test]
-    fn fields_win_but_for_a_umask_that_the_job_sets() {
-        let fields = Origin {
+    fn fields_take_precedence_except_for_umask() {
+        let fields = SubmitContext {
             directory: "/new".into(),
             umask: Some(0o002),
-            ..Origin::default()
+            ..SubmitContext::default()
         };
         let variables = [("BERTH_SUBMIT_DIR", "/old"), ("BERTH_UMASK", "027")];
-        let found = origin_of(Some(fields), &variables);
-        assert_eq!((&*found.directory, found.umask), ("/new", Some(0o027)));
+        let resolved = origin_of(Some(fields), &variables);
+        assert_eq!(
+            (&*resolved.directory, resolved.umask),
+            ("/new", Some(0o027))
+        );
     }
 }

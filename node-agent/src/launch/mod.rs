@@ -1,7 +1,7 @@
-//! From a leader's order to the request that the keeper starts a task with.
+//! Turns a leader's launch order into a spawn request for the keeper.
 //!
 //! ```text
-//! event loop      NodeFacts --.                                           .--> Spawn: the request goes to the keeper
+//! event loop  LaunchContext --.                                           .--> Spawn: the request goes to the keeper
 //! blocking pool               `--> prepare, setup --> plan --> program --'
 //!                                  (account, files)   (pure)   (found in PATH)
 //! ```

@@ -1,155 +1,167 @@
-//! The plan of a start: command, environment, account, devices, image and standard input of one task.
+//! Plans a task's launch: its command, environment, account, devices, image and stdin.
 //!
-//! Pure: it reads no file, no clock and no variable. What had to be looked up or made is in its arguments.
+//! Planning is pure: it reads no files, clocks or environment variables. Everything that had to be looked up or created
+//! is passed in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_core::env::{LocalEnv, open_gpus, seen_gpus, task_env};
-use berth_agent_core::{PrepareFault, Prepared};
+use berth_agent_core::env::{LocalEnv, accessible_gpus, task_env, visible_gpus};
+use berth_agent_core::{PrepareError, PreparedTask};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::{env_vars, step};
-use berth_types::{Origin, Rank, Recipients, TaskKey, Terminal};
+use berth_types::{Rank, SignalTarget, SubmitContext, TaskKey, TerminalSpec};
 
 use super::accounts::login_env;
-use super::bash::{self, Bash};
-use super::container::{Container, IMAGE_PATH};
-use super::cpu_affinity::Cores;
+use super::bash::{self, BashLocation};
+use super::container::{ContainerSpec, IMAGE_PATH_PLACEHOLDER};
+use super::cpu_affinity::NumaCpus;
 use super::program::{NOT_FOUND, NotRunnable};
-use super::setup::{BERTH_INSIDE, secret_variables};
+use super::setup::{CONTAINER_BIN_DIR, secret_variables};
 use super::{legacy, python, slurm};
 use crate::exec_setup::trampoline;
 use crate::keeper::protocol::SpawnRequest;
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 use crate::task::manifest::{InputStep, TaskManifest};
 
 pub(crate) type Env = BTreeMap<String, String>;
 
-/// What a task inherits of the node inside an image.
+/// The node's variables that a task inherits inside an image.
 const INHERITED_IN_IMAGE: [&str; 5] = ["HOME", "USER", "LOGNAME", "TZ", "GLOO_SOCKET_IFNAME"];
 
-/// What the event loop knows of the node when a task is accepted.
+/// A snapshot of the node's state, taken by the event loop when a task is accepted.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeFacts {
-    pub(crate) layout: Layout,
-    /// This binary.
+pub(crate) struct LaunchContext {
+    pub(crate) layout: DataLayout,
+    /// Path of the agent binary.
     pub(crate) program: PathBuf,
-    /// What tasks inherit of the agent's environment.
+    /// The variables that tasks inherit from the agent.
     pub(crate) base_env: Env,
-    /// As `host:port`.
+    /// The masters' addresses, as `host:port`.
     pub(crate) masters: Vec<String>,
-    /// By index in the node's offer; empty where GPUs are declared.
+    /// UUIDs by the node's GPU index; empty if the configuration declares the GPUs.
     pub(crate) gpu_uuids: Vec<String>,
-    /// CUDA's numbers by the same index; empty where they are not certain.
-    pub(crate) cuda_numbers: Vec<String>,
-    /// If the node hides the GPUs of other tasks: their device files by the same index, as far as the driver has told them.
+    /// CUDA device ordinals by GPU index; empty if they are uncertain.
+    pub(crate) cuda_ordinals: Vec<String>,
+    /// Device files by GPU index, where known. `None` if the node does not hide other jobs' GPUs.
     pub(crate) gpu_files: Option<Vec<Option<Vec<String>>>>,
-    /// If its GPUs are AMD's: their render nodes by the same index.
+    /// Render nodes by GPU index; `None` unless the GPUs are AMD's.
     pub(crate) render_nodes: Option<Vec<String>>,
     /// The NUMA node of each GPU, as far as it is known.
     pub(crate) gpu_numa: Vec<Option<u16>>,
-    /// Empty if tasks are not bound.
-    pub(crate) cores: Arc<Cores>,
-    /// It hides them by a `/dev` without them, for lack of a filter.
-    pub(crate) gives_own_dev: bool,
-    /// A terminal is closed after so long without use.
+    /// Empty if core binding is disabled.
+    pub(crate) cores: Arc<NumaCpus>,
+    /// Whether GPUs are hidden with a private `/dev`, for lack of a cgroup device filter.
+    pub(crate) uses_private_dev: bool,
+    /// Idle timeout for terminals.
     pub(crate) terminal_idle: Duration,
     /// Whether the task's job has a standby here, or why not; `None` if none was asked for.
     pub(crate) standby: Option<Result<(), String>>,
 }
 
-/// What preparation has made and found for one task.
+/// The files and facts that preparation has gathered for one task.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) prepared: Prepared,
-    /// With account, output files, task mounts and image.
+pub(super) struct PreparedResources {
+    pub(super) prepared: PreparedTask,
+    /// The manifest, with account, output files, task mounts and image filled in.
     pub(super) manifest: TaskManifest,
-    pub(super) bash: Bash,
+    pub(super) bash: BashLocation,
     /// The device files of GPUs that exist.
     pub(super) device_files: Vec<String>,
     /// The node's clock, in seconds since 1970.
     pub(super) now_s: u64,
-    /// See [`LocalEnv::ids`].
+    /// See [`LocalEnv::uid_gid`].
     pub(super) ids: (u32, u32),
     /// See [`LocalEnv::etc_hosts`].
     pub(super) etc_hosts: String,
 }
 
-/// What a task's program reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Stdin {
+pub(super) enum StdinSource {
     Null,
-    /// What the caller sends to this step.
+    /// Input that the caller sends to the step with this ID.
     Step(String),
-    Terminal(Terminal),
+    Terminal(TerminalSpec),
 }
 
-/// How one task starts. Only the file of its program is left to find.
+/// Everything needed to start a task, except resolving its program in `PATH`.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct LaunchPlan {
     key: TaskKey,
-    /// With the supervisor and the container's runtime in front.
+    /// The full command, including any supervisor and container runtime.
     pub(super) command: Vec<String>,
     pub(super) env: Env,
-    /// The environment inside the image, if there is one: no process has it for steps to inherit.
+    /// The environment inside the image, if any. Saved for steps, since no process has it for them to inherit.
     pub(super) image_env: Option<Env>,
-    pub(super) stdin: Stdin,
+    pub(super) stdin: StdinSource,
     pub(super) manifest: TaskManifest,
-    /// False for a plain task, which the keeper starts by its fastest way and of which nothing is written down.
+    /// False for a plain task, which needs no manifest file and takes the keeper's fast spawn path.
     pub(super) needs_manifest: bool,
-    /// What to say if the first word of `command` is not found, where that is not the user's.
-    missing: Option<String>,
+    /// Replaces the "command not found" message if the program is a wrapper rather than the user's.
+    not_found_message: Option<String>,
 }
 
-impl Plan {
+impl LaunchPlan {
     /// # Errors
     /// If a secret is missing, or the device files of the task's GPUs are not known.
     pub(super) fn new(
         launch: &LaunchTask,
-        node: &NodeFacts,
-        mut found: Found,
-    ) -> Result<Self, PrepareFault> {
-        let (origin, mut manifest) = (legacy::origin(launch), std::mem::take(&mut found.manifest));
+        node: &LaunchContext,
+        mut resources: PreparedResources,
+    ) -> Result<Self, PrepareError> {
+        let (origin, mut manifest) = (
+            legacy::origin(launch),
+            std::mem::take(&mut resources.manifest),
+        );
         manifest.entry.cpus =
-            (node.cores).near(&seen_gpus(launch), launch.millicpu, &node.gpu_numa);
+            (node.cores).affinity_for(&visible_gpus(launch), launch.millicpu, &node.gpu_numa);
         if let Some(files) = &node.gpu_files {
-            manifest.entry.hidden = hidden_devices(launch, files, &found.device_files)?;
-            if node.gives_own_dev {
-                manifest.entry.cover = node.layout.cover().display().to_string();
+            manifest.entry.hidden = hidden_devices(launch, files, &resources.device_files)?;
+            if node.uses_private_dev {
+                manifest.entry.cover = node.layout.cover_file().display().to_string();
             }
         }
         // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
         let names = node.render_nodes.as_ref().unwrap_or(&node.gpu_uuids);
         let uuid = |gpu: u16| names.get(usize::from(gpu)).cloned();
         if launch.batch.is_some() {
-            manifest.gpus = launch.gpus.iter().filter_map(|own| uuid(own.gpu)).collect();
+            manifest.gpus = launch
+                .gpus
+                .iter()
+                .filter_map(|share| uuid(share.gpu))
+                .collect();
         }
         if let Some(container) = &mut manifest.container {
-            container.gpus = open_gpus(launch).into_iter().filter_map(uuid).collect();
+            container.gpus = accessible_gpus(launch)
+                .into_iter()
+                .filter_map(uuid)
+                .collect();
             container.umask = origin.umask;
         }
-        manifest.warned = (launch.batch.as_ref())
-            .and_then(|own| own.spec.batch.as_ref())
-            .map(|own| match own.signals_script {
-                true => Recipients::Script,
-                false => Recipients::Steps,
+        manifest.warning_recipients = (launch.batch.as_ref())
+            .and_then(|job| job.spec.batch.as_ref())
+            .map(|batch| match batch.signals_script {
+                true => SignalTarget::Script,
+                false => SignalTarget::Steps,
             });
-        let stdin = stdin(launch.key, &origin)?;
-        if let Stdin::Step(id) = &stdin {
+        let stdin = choose_stdin(launch.key, &origin)?;
+        if let StdinSource::Step(id) = &stdin {
             let (id, secret) = (id.clone(), None);
             manifest.input = Some(InputStep { id, secret });
         }
-        let mut env = environment(launch, &origin, node, &found, &manifest)?;
-        let (mut command, mut missing) = supervised(launch, &env, &found.bash, &node.layout);
+        let mut env = environment(launch, &origin, node, &resources, &manifest)?;
+        let (mut command, mut not_found_message) =
+            supervised_command(launch, &env, &resources.bash, &node.layout);
         let image_env = manifest.container.as_ref().map(|_| env.clone());
-        let starter = slurm::starter(launch, node, &env, image_env.is_some());
-        command.splice(..0, starter.into_iter().flatten());
+        let wrapper = slurm::script_wrapper(launch, node, &env, image_env.is_some());
+        command.splice(..0, wrapper.into_iter().flatten());
         if let Some(container) = &manifest.container {
-            let at_terminal = matches!(stdin, Stdin::Terminal(_));
-            let (dir, missing) = (&manifest.entry.work_dir, missing.take());
-            (command, env) = container.wrap(&command, env, dir, at_terminal, missing.as_deref());
+            let has_tty = matches!(stdin, StdinSource::Terminal(_));
+            let (dir, not_found_message) = (&manifest.entry.work_dir, not_found_message.take());
+            (command, env) =
+                container.wrap(&command, env, dir, has_tty, not_found_message.as_deref());
         }
         Ok(Self {
             key: launch.key,
@@ -164,27 +176,27 @@ impl Plan {
                 || launch.batch.is_some()
                 || launch.setup.is_some(),
             manifest,
-            missing,
+            not_found_message,
         })
     }
 
-    /// Why the task does not start, in the words of its job.
-    pub(super) fn explain(&self, problem: NotRunnable) -> NotRunnable {
-        match self.missing.clone() {
-            Some(reason) if problem.code == NOT_FOUND => NotRunnable { reason, ..problem },
-            _ => problem,
+    /// Rephrases a lookup error in terms of the job's settings.
+    pub(super) fn explain_error(&self, error: NotRunnable) -> NotRunnable {
+        match self.not_found_message.clone() {
+            Some(reason) if error.code == NOT_FOUND => NotRunnable { reason, ..error },
+            _ => error,
         }
     }
 
-    /// The request to the keeper, once the first word of the command is found to be `file`. `fence` and `memo` are the core's to fill.
-    pub(super) fn request(self, node: &NodeFacts, file: &Path) -> SpawnRequest {
+    /// Builds the spawn request, with `file` as the resolved program. The core supplies `fence` and `memo` later.
+    pub(super) fn into_request(self, node: &LaunchContext, file: &Path) -> SpawnRequest {
         let (program, args) = match &self.stdin {
-            Stdin::Terminal(terminal) => {
+            StdinSource::Terminal(terminal) => {
                 let socket = node.layout.step_socket(self.manifest.uid(), &terminal.step);
-                let host = terminal_host(terminal, &socket, node.terminal_idle, file);
+                let host = terminal_host_args(terminal, &socket, node.terminal_idle, file);
                 (&*node.program, [host, self.command].concat())
             }
-            Stdin::Null | Stdin::Step(_) => (file, self.command),
+            StdinSource::Null | StdinSource::Step(_) => (file, self.command),
         };
         let request = SpawnRequest {
             key: self.key,
@@ -198,102 +210,122 @@ impl Plan {
             entry: self.needs_manifest.then_some(self.manifest.entry),
         };
         match self.stdin {
-            Stdin::Step(_) => trampoline::through(&node.program, &node.layout, request, true),
-            Stdin::Null | Stdin::Terminal(_) => request,
+            StdinSource::Step(_) => {
+                trampoline::wrap_request(&node.program, &node.layout, request, true)
+            }
+            StdinSource::Null | StdinSource::Terminal(_) => request,
         }
     }
 }
 
-/// Only rank 0 has a caller, and a terminal has its input.
-fn stdin(key: TaskKey, origin: &Origin) -> Result<Stdin, PrepareFault> {
+/// Only rank 0 gets input, and a terminal takes precedence over piped input.
+fn choose_stdin(key: TaskKey, origin: &SubmitContext) -> Result<StdinSource, PrepareError> {
     let (stdin, id) = match (&origin.terminal, &origin.input) {
-        _ if key.rank != Rank(0) => return Ok(Stdin::Null),
-        (None, None) => return Ok(Stdin::Null),
-        (Some(terminal), _) => (Stdin::Terminal(terminal.clone()), &terminal.step),
-        (None, Some(id)) => (Stdin::Step(id.clone()), id),
+        _ if key.rank != Rank(0) => return Ok(StdinSource::Null),
+        (None, None) => return Ok(StdinSource::Null),
+        (Some(terminal), _) => (StdinSource::Terminal(terminal.clone()), &terminal.step),
+        (None, Some(id)) => (StdinSource::Step(id.clone()), id),
     };
-    let wrong = || format!("origin: `{id}` is no step's id, which has nine letters or digits");
-    step::is_id(id)
+    let message = || format!("origin: `{id}` is no step's id, which has nine letters or digits");
+    step::is_valid_id(id)
         .then_some(stdin)
-        .ok_or_else(|| PrepareFault::of_job(wrong()))
+        .ok_or_else(|| PrepareError::job_error(message()))
 }
 
-/// The device files of all GPUs that are not its job's.
+/// The device files of all GPUs that do not belong to the task's job.
 fn hidden_devices(
     launch: &LaunchTask,
     files: &[Option<Vec<String>>],
     present: &[String],
-) -> Result<Vec<String>, PrepareFault> {
-    let of_gpu = |gpu: u16| files.get(usize::from(gpu))?.as_ref();
-    let own: Option<Vec<&Vec<String>>> = open_gpus(launch).into_iter().map(of_gpu).collect();
+) -> Result<Vec<String>, PrepareError> {
+    let files_of = |gpu: u16| files.get(usize::from(gpu))?.as_ref();
+    let allowed: Option<Vec<&Vec<String>>> =
+        accessible_gpus(launch).into_iter().map(files_of).collect();
     let unknown = "the node cannot start it: the driver has not told the device files of its GPUs";
-    let own = own.ok_or_else(|| PrepareFault::of_node(unknown))?;
-    let is_other = |file: &&String| !own.iter().any(|files| files.contains(file));
+    let allowed = allowed.ok_or_else(|| PrepareError::node_error(unknown))?;
+    let is_other = |file: &&String| !allowed.iter().any(|files| files.contains(file));
     Ok(present.iter().filter(is_other).cloned().collect())
 }
 
-/// CUDA's numbers of the node's GPUs for this task. It counts those that it can open, in the order of the PCI bus.
-fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) -> Vec<String> {
+/// Each GPU's CUDA ordinal as this task sees it. CUDA numbers only the GPUs that it can open, in PCI bus order.
+fn cuda_ordinals(
+    launch: &LaunchTask,
+    node: &LaunchContext,
+    manifest: &TaskManifest,
+) -> Vec<String> {
     let container = manifest.container.as_ref();
-    match manifest.entry.hidden.is_empty() && container.is_none_or(Container::has_all_devices) {
-        true => node.cuda_numbers.clone(),
-        false => numbers_among_open(launch, node),
+    match manifest.entry.hidden.is_empty() && container.is_none_or(ContainerSpec::has_all_devices) {
+        true => node.cuda_ordinals.clone(),
+        false => ordinals_within_job(launch, node),
     }
 }
 
-/// The numbers of the node's GPUs for a process that finds only those of its job.
-fn numbers_among_open(launch: &LaunchTask, node: &NodeFacts) -> Vec<String> {
-    let on_bus = |gpu: u16| node.cuda_numbers.get(usize::from(gpu))?.parse::<u32>().ok();
-    let open: Vec<Option<u32>> = open_gpus(launch).into_iter().map(on_bus).collect();
-    let number = |gpu| {
+/// Each GPU's ordinal for a process that can open only its job's GPUs.
+fn ordinals_within_job(launch: &LaunchTask, node: &LaunchContext) -> Vec<String> {
+    let bus_ordinal = |gpu: u16| {
+        node.cuda_ordinals
+            .get(usize::from(gpu))?
+            .parse::<u32>()
+            .ok()
+    };
+    let open: Vec<Option<u32>> = accessible_gpus(launch)
+        .into_iter()
+        .map(bus_ordinal)
+        .collect();
+    let ordinal = |gpu| {
         open.iter()
-            .filter(|other| **other < on_bus(gpu))
+            .filter(|other| **other < bus_ordinal(gpu))
             .count()
             .to_string()
     };
-    (0u16..).take(node.cuda_numbers.len()).map(number).collect()
+    (0u16..)
+        .take(node.cuda_ordinals.len())
+        .map(ordinal)
+        .collect()
 }
 
-/// The job's GPUs on the node in ROCm's numbers, ascending. Like CUDA, it counts those that it can open.
-fn rocr_devices(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) -> String {
-    let numbers = cuda_numbers(launch, node, manifest);
-    let number = |gpu: u16| numbers.get(usize::from(gpu))?.parse::<u32>().ok();
-    let own = BTreeSet::from_iter(open_gpus(launch).into_iter().filter_map(number));
-    Vec::from_iter(own.iter().map(u32::to_string)).join(",")
+/// The value of `ROCR_VISIBLE_DEVICES`: the job's GPUs on this node, in ascending order. Like CUDA, ROCm numbers only
+/// those that it can open.
+fn rocr_devices(launch: &LaunchTask, node: &LaunchContext, manifest: &TaskManifest) -> String {
+    let ordinals = cuda_ordinals(launch, node, manifest);
+    let ordinal = |gpu: u16| ordinals.get(usize::from(gpu))?.parse::<u32>().ok();
+    let visible = BTreeSet::from_iter(accessible_gpus(launch).into_iter().filter_map(ordinal));
+    Vec::from_iter(visible.iter().map(u32::to_string)).join(",")
 }
 
-/// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
-fn supervised(
+/// The task's command. With watched checkpoints it is wrapped in the supervisor, and comes with the error message for a
+/// missing Python.
+fn supervised_command(
     launch: &LaunchTask,
     env: &Env,
-    bash: &Bash,
-    layout: &Layout,
+    bash: &BashLocation,
+    layout: &DataLayout,
 ) -> (Vec<String>, Option<String>) {
-    let command = slurm::command(launch, layout)
-        .unwrap_or_else(|| bash::command(&python::keep_hooks(&launch.command, env), bash));
+    let command = slurm::batch_command(launch, layout)
+        .unwrap_or_else(|| bash::rewrite_command(&python::keep_hooks(&launch.command, env), bash));
     let Some(watch) = launch
         .watch
         .as_ref()
-        .filter(|_| !env_vars::only_waits(launch))
+        .filter(|_| !env_vars::is_idle_worker(launch))
     else {
         return (command, None);
     };
     let node = launch.node_names.get(launch.node_rank as usize);
     let node = node.map_or("this node", String::as_str);
-    let missing =
+    let not_found_message =
         format!("checkpoint.watch needs python3 on {node}, or in the image if there is one");
-    let command = python::supervisor(&layout.python(), watch, &command);
-    (command, Some(missing))
+    let command = python::supervisor_command(&layout.python_dir(), watch, &command);
+    (command, Some(not_found_message))
 }
 
 fn environment(
     launch: &LaunchTask,
-    origin: &Origin,
-    node: &NodeFacts,
-    found: &Found,
+    origin: &SubmitContext,
+    node: &LaunchContext,
+    resources: &PreparedResources,
     manifest: &TaskManifest,
-) -> Result<Env, PrepareFault> {
-    let (in_image, prepared) = (manifest.container.is_some(), &found.prepared);
+) -> Result<Env, PrepareError> {
+    let (in_image, prepared) = (manifest.container.is_some(), &resources.prepared);
     let base = base_environment(launch, node, manifest)?;
     let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
     let local = LocalEnv {
@@ -305,18 +337,18 @@ fn environment(
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
         // HIP applies `CUDA_VISIBLE_DEVICES` to the GPUs that `ROCR_VISIBLE_DEVICES` leaves.
-        gpu_numbers: match node.render_nodes {
-            Some(_) => numbers_among_open(launch, node),
-            None => cuda_numbers(launch, node, manifest),
+        cuda_ordinals: match node.render_nodes {
+            Some(_) => ordinals_within_job(launch, node),
+            None => cuda_ordinals(launch, node, manifest),
         },
         work_dir: manifest.entry.work_dir.clone(),
-        now_s: found.now_s,
-        ids: found.ids,
-        etc_hosts: found.etc_hosts.clone(),
+        now_s: resources.now_s,
+        uid_gid: resources.ids,
+        etc_hosts: resources.etc_hosts.clone(),
     };
     let mut env = task_env(launch, &local);
     env.retain(|name, _| name != env_vars::INPUT && name != env_vars::TERMINAL);
-    env_vars::publish(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
+    env_vars::set_public_vars(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
     if node.render_nodes.is_some() {
         env.insert(
             "ROCR_VISIBLE_DEVICES".into(),
@@ -325,41 +357,44 @@ fn environment(
     }
     if node.standby == Some(Ok(())) && manifest.entry.binds.is_empty() {
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
-        env.insert(python::STANDBY.into(), socket.display().to_string());
+        env.insert(
+            python::STANDBY_VARIABLE.into(),
+            socket.display().to_string(),
+        );
     }
-    python::describe(launch, &mut env);
-    python::offer(&node.layout.python(), &mut env);
-    // Whatever `PATH` a job brings, `berth` works in it where the node has it.
-    let programs = match in_image {
-        true => Some(Path::new(BERTH_INSIDE)),
+    python::set_task_variables(launch, &mut env);
+    python::enable_hooks(&node.layout.python_dir(), &mut env);
+    // Keep `berth` available whatever `PATH` the job sets.
+    let bin_dir = match in_image {
+        true => Some(Path::new(CONTAINER_BIN_DIR)),
         false => node.program.parent(),
     };
-    if let (Some(path), Some(dir)) = (env.get_mut("PATH"), programs) {
+    if let (Some(path), Some(dir)) = (env.get_mut("PATH"), bin_dir) {
         path.push(':');
         path.push_str(&dir.to_string_lossy());
     }
-    slurm::offer_commands(launch, &node.layout.slurm_commands(in_image), &mut env);
+    slurm::expose_commands(launch, &node.layout.slurm_commands(in_image), &mut env);
     Ok(env)
 }
 
-/// What a task has before the job's own variables and Berth's.
+/// A task's environment before the job's and Berth's variables are added.
 fn base_environment(
     launch: &LaunchTask,
-    node: &NodeFacts,
+    node: &LaunchContext,
     manifest: &TaskManifest,
-) -> Result<Env, PrepareFault> {
+) -> Result<Env, PrepareError> {
     let in_image = manifest.container.is_some();
     let mut base = node.base_env.clone();
     base.extend(login_env(manifest.account()));
     if in_image {
         base.retain(|name, _| INHERITED_IN_IMAGE.contains(&name.as_str()));
-        base.insert("PATH".into(), IMAGE_PATH.into());
+        base.insert("PATH".into(), IMAGE_PATH_PLACEHOLDER.into());
     }
-    // The image's programs are not where the submitter's are.
-    let sent = slurm::parcel(launch)
+    // The submitter's `PATH` does not apply inside an image.
+    let submitted = slurm::script_payload(launch)
         .into_iter()
-        .flat_map(|parcel| parcel.env);
-    base.extend(sent.filter(|(name, _)| !(in_image && name == "PATH")));
+        .flat_map(|payload| payload.env);
+    base.extend(submitted.filter(|(name, _)| !(in_image && name == "PATH")));
     if launch.batch.is_some() {
         base.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
         for name in ["USER", "LOGNAME"] {
@@ -375,8 +410,13 @@ fn base_environment(
     Ok(base)
 }
 
-/// The arguments, up to the task's command, with which this binary runs `file` at a terminal.
-fn terminal_host(terminal: &Terminal, socket: &Path, idle: Duration, file: &Path) -> Vec<String> {
+/// The arguments that precede the task's command when the agent binary runs `file` in a terminal.
+fn terminal_host_args(
+    terminal: &TerminalSpec,
+    socket: &Path,
+    idle: Duration,
+    file: &Path,
+) -> Vec<String> {
     [
         "berth-agent",
         "step",

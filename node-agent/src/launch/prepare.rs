@@ -1,5 +1,5 @@
-//! Making a task ready: port, account, directories, the checkpoint to resume from, its [setup](super::setup), and the files that its
-//! [plan](super::plan) asks for. Everything here blocks: a user's directories may lie on a file system that hangs.
+//! Prepares a task: its port, account, directories, resume checkpoint, [setup](super::setup), and the files that its
+//! [plan](super::plan) needs. All I/O here is blocking, and a user's directories may be on a hung file system.
 
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -8,127 +8,127 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
-use berth_agent_core::{PrepareFault, Prepared};
+use berth_agent_core::{PrepareError, PreparedTask};
 use berth_agent_protocol::LaunchTask;
-use berth_types::{Account, JobId, TaskKey};
+use berth_types::{JobId, TaskKey, UnixAccount};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use crate::attach::legacy_input;
 use crate::cache::NodeCache;
-use crate::checkpoint::copies::Copies;
-use crate::exec_setup::Entry;
-use crate::impersonate::acting;
+use crate::checkpoint::copies::CheckpointCopier;
+use crate::exec_setup::ExecSetup;
+use crate::impersonate::as_account;
 use crate::keeper::protocol::SpawnRequest;
-use crate::launch::accounts::Accounts;
-use crate::launch::bash::{self, Bash};
+use crate::launch::accounts::AccountResolver;
+use crate::launch::bash::{self, BashLocation};
 use crate::launch::job_certificate;
-use crate::launch::plan::{Env, Found, NodeFacts, Plan, Stdin};
+use crate::launch::plan::{Env, LaunchContext, LaunchPlan, PreparedResources, StdinSource};
 use crate::launch::program::{self, NotRunnable};
 use crate::launch::{devices, legacy, slurm};
-use crate::layout::{INPUT_SOCKET, Layout};
+use crate::layout::{DataLayout, INPUT_SOCKET};
 use crate::task::directories;
 use crate::task::manifest::{self, TaskManifest};
 use crate::task::mounts::TaskMounts;
-use crate::task::scratch::Scratch;
+use crate::task::scratch::ScratchDirs;
 use berth_agent_core::is_standby;
 
 /// Variables that name a virtual environment of Python.
-const ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+const VIRTUALENV_VARS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
-/// What to ask the keeper for, or why the task ends as a shell's command would that cannot be run.
-pub(crate) type Start = Result<Box<SpawnRequest>, NotRunnable>;
+/// The request for the keeper, or a shell-style error if the program cannot be run.
+pub(crate) type SpawnResult = Result<Box<SpawnRequest>, NotRunnable>;
 
-/// What preparing needs of the node.
+/// The node's resources for preparing tasks.
 #[derive(Debug)]
-pub(crate) struct Preparer {
-    pub(crate) layout: Layout,
-    pub(crate) accounts: Accounts,
-    pub(crate) copies: Arc<Copies>,
+pub(crate) struct TaskPreparer {
+    pub(crate) layout: DataLayout,
+    pub(crate) accounts: AccountResolver,
+    pub(crate) copies: Arc<CheckpointCopier>,
     pub(crate) cache: NodeCache,
-    /// Files with secrets: in memory, where the agent is a service.
+    /// Per-task secret files, kept in memory if the agent runs as a service.
     pub(crate) secrets: TaskMounts,
-    /// The node's GPUs are those of a driver.
+    /// Whether the node's GPUs are real rather than simulated.
     pub(crate) has_driver: bool,
-    /// The program `berth`, if the node has it.
-    pub(crate) berth: Option<PathBuf>,
+    /// Path of the `berth` binary, if it is installed.
+    pub(crate) cli_path: Option<PathBuf>,
     /// Where the images of steps are kept for their tasks.
     pub(crate) step_images: TaskMounts,
-    /// If tasks run under their own accounts.
-    pub(crate) scratch: Option<Scratch>,
-    pub(crate) fetching: super::step_image::Fetching,
+    /// Per-job scratch directories; `None` unless tasks run under their users' accounts.
+    pub(crate) scratch: Option<ScratchDirs>,
+    pub(crate) image_fetches: super::step_image::ImageFetches,
 }
 
-pub(crate) fn of_directory(dir: &Path) -> impl Fn(std::io::Error) -> PrepareFault {
-    |error| PrepareFault::NodeDirectory {
+pub(crate) fn directory_error(dir: &Path) -> impl Fn(std::io::Error) -> PrepareError {
+    |error| PrepareError::NodeDirectory {
         path: dir.display().to_string(),
         error: error.to_string(),
     }
 }
 
-impl Preparer {
+impl TaskPreparer {
     pub(crate) fn task_mounts(&self) -> [&TaskMounts; 4] {
         [
             &self.step_images,
             &self.secrets,
-            &self.cache.items.task_mounts,
+            &self.cache.store.task_mounts,
             &self.copies.task_mounts,
         ]
     }
 
-    /// No process of a container has the environment from which it was made. It may have secrets, so it lies with them.
+    /// The file with a container's initial environment, which none of its processes retains. Stored with the secrets,
+    /// since it may contain some.
     pub(crate) fn image_env_file(&self, key: TaskKey) -> PathBuf {
-        self.secrets.of(key).join("environment")
+        self.secrets.path(key).join("environment")
     }
 
-    /// Makes a task ready.
-    ///
-    /// # Errors
-    /// Why it cannot start.
+    /// Prepares a task and builds its spawn request.
     pub(crate) fn prepare(
         &self,
         launch: &LaunchTask,
-        node: &NodeFacts,
-    ) -> Result<(Prepared, Start), PrepareFault> {
-        let mut found = self.make_files(launch, node.standby == Some(Ok(())))?;
-        if let Some(known) = &node.gpu_files {
-            found.device_files = devices::present(known, node.render_nodes.is_some());
+        node: &LaunchContext,
+    ) -> Result<(PreparedTask, SpawnResult), PrepareError> {
+        let mut resources = self.prepare_resources(launch, node.standby == Some(Ok(())))?;
+        if let Some(gpu_files) = &node.gpu_files {
+            resources.device_files =
+                devices::existing_device_files(gpu_files, node.render_nodes.is_some());
         }
-        if let Some(Err(why)) = &node.standby {
-            manifest::tell(
+        if let Some(Err(reason)) = &node.standby {
+            manifest::log_notice(
                 &self.layout,
                 launch.key,
-                &format!("this is a cold start: {why}"),
+                &format!("this is a cold start: {reason}"),
             );
         }
-        let prepared = found.prepared.clone();
-        let mut plan = Plan::new(launch, node, found)?;
-        let of_node = |error| PrepareFault::of_node(format!("the node cannot start it: {error}"));
-        self.write_down(launch, &mut plan).map_err(of_node)?;
-        let wanted = plan.command.first().map_or("", String::as_str);
+        let prepared = resources.prepared.clone();
+        let mut plan = LaunchPlan::new(launch, node, resources)?;
+        let node_error =
+            |error| PrepareError::node_error(format!("the node cannot start it: {error}"));
+        self.persist_plan(launch, &mut plan).map_err(node_error)?;
+        let name = plan.command.first().map_or("", String::as_str);
         let path = plan.env.get("PATH").map_or("", String::as_str);
-        let find = || program::find(wanted, path, prepared.work_dir.as_ref());
-        let start = match acting(plan.manifest.account(), find).map_err(of_node)? {
-            Ok(file) => Ok(Box::new(plan.request(node, &file))),
-            Err(problem) => Err(plan.explain(problem)),
+        let find = || program::find(name, path, prepared.work_dir.as_ref());
+        let start = match as_account(plan.manifest.account(), find).map_err(node_error)? {
+            Ok(file) => Ok(Box::new(plan.into_request(node, &file))),
+            Err(error) => Err(plan.explain_error(error)),
         };
         Ok((prepared, start))
     }
 
-    /// What steps, logs and checkpoints need of a plan, also after a restart of the agent.
-    fn write_down(&self, launch: &LaunchTask, plan: &mut Plan) -> std::io::Result<()> {
+    /// Saves the parts of a plan that steps, logs and checkpoints need, so that they survive an agent restart.
+    fn persist_plan(&self, launch: &LaunchTask, plan: &mut LaunchPlan) -> std::io::Result<()> {
         let manifest = &mut plan.manifest;
         if manifest.input.is_some() {
-            // A cluster that was restored from a backup gives ids of jobs again, and a dead socket means that the input is over.
+            // A cluster restored from a backup reuses job IDs, and a stale socket would signal the end of input.
             let _ = std::fs::remove_file(self.layout.task_dir(launch.key).join(INPUT_SOCKET));
         }
         if let Some(input) = &mut manifest.input
-            && legacy::asks_for_input_port(launch)
+            && legacy::uses_input_port(launch)
         {
             input.secret = Some(legacy_input::new_secret(launch.key)?);
         }
-        if let Stdin::Terminal(_) = plan.stdin {
-            directories::give(&self.layout.steps(manifest.uid()), manifest.account())?;
+        if let StdinSource::Terminal(_) = plan.stdin {
+            directories::create_owned(&self.layout.steps_dir(manifest.uid()), manifest.account())?;
         }
         if let Some(env) = &plan.image_env {
             save_env(&self.image_env_file(launch.key), env)?;
@@ -139,38 +139,44 @@ impl Preparer {
         }
     }
 
-    fn make_files(&self, launch: &LaunchTask, has_standby: bool) -> Result<Found, PrepareFault> {
+    fn prepare_resources(
+        &self,
+        launch: &LaunchTask,
+        has_standby: bool,
+    ) -> Result<PreparedResources, PrepareError> {
         let is_first = launch.rank() == 0 && !launch.group.independent;
         if is_first && launch.master_port != 0 {
-            test_bind(&launch.master_addr, launch.master_port)?;
+            check_port_free(&launch.master_addr, launch.master_port)?;
         }
         let setup = launch.setup.as_deref();
         let account = self
             .accounts
-            .of(&launch.user, setup.and_then(|setup| setup.account.as_ref()))?;
+            .resolve(&launch.user, setup.and_then(|setup| setup.account.as_ref()))?;
         let (account, key) = (account.as_ref(), launch.key);
-        let own = self.layout.task_dir(key);
-        let mut manifest = self.make_own(launch, account).map_err(of_directory(&own))?;
+        let task_dir = self.layout.task_dir(key);
+        let mut manifest = self
+            .create_task_dirs(launch, account)
+            .map_err(directory_error(&task_dir))?;
         if let Some(scratch) = self.scratch.as_ref().filter(|_| !is_standby(key)) {
             let failed =
-                |e| PrepareFault::of_node(format!("cannot make its scratch directory: {e}"));
+                |e| PrepareError::node_error(format!("cannot make its scratch directory: {e}"));
             scratch
-                .make(launch, has_standby, &mut manifest)
+                .create(launch, has_standby, &mut manifest)
                 .map_err(failed)?;
         }
-        let mut remarks = Vec::new();
+        let mut warnings = Vec::new();
         let checkpoint_dir = self
             .layout
             .checkpoint_dir(&launch.checkpoint_dir, key.job, key.epoch);
-        let work_dir = acting(account, || {
-            if !launch.seats.is_empty() {
-                std::fs::write(own.join(HOST_FILE), host_file(launch))
-                    .map_err(of_directory(&own))?;
+        let work_dir = as_account(account, || {
+            if !launch.rank_blocks.is_empty() {
+                std::fs::write(task_dir.join(HOST_FILE), host_file(launch))
+                    .map_err(directory_error(&task_dir))?;
             }
-            job_certificate::write(launch, &own)
+            job_certificate::write(launch, &task_dir)
                 .and_then(|()| slurm::write_script(launch, &self.layout))
-                .map_err(of_directory(&own))?;
-            let work_dir = work_dir(launch, &mut remarks)?;
+                .map_err(directory_error(&task_dir))?;
+            let work_dir = choose_work_dir(launch, &mut warnings)?;
             let mode = if account.is_some() {
                 0o777 & !manifest.entry.umask
             } else {
@@ -185,66 +191,77 @@ impl Preparer {
             Ok(work_dir)
         });
         manifest.entry.work_dir = work_dir
-            .map_err(PrepareFault::of_node)
+            .map_err(PrepareError::node_error)
             .flatten()?
-            .unwrap_or_else(|| own.display().to_string());
-        let (resume, damaged) = self.copies.choose(launch, account)?;
-        let mut prepared = Prepared {
+            .unwrap_or_else(|| task_dir.display().to_string());
+        let (resume, damaged) = self.copies.choose_resume_checkpoint(launch, account)?;
+        let mut prepared = PreparedTask {
             checkpoint_dir: checkpoint_dir.display().to_string(),
             resume,
             damaged,
             work_dir: String::new(),
         };
         if let Some(setup) = setup {
-            self.set_up(launch, setup, &prepared, (&mut manifest, &mut remarks))?;
+            self.set_up_environment(launch, setup, &prepared, (&mut manifest, &mut warnings))?;
             manifest
                 .save(&self.layout, key)
-                .map_err(of_directory(&own))?;
+                .map_err(directory_error(&task_dir))?;
         }
-        remarks
+        warnings
             .iter()
-            .for_each(|remark| manifest::tell(&self.layout, key, remark));
+            .for_each(|warning| manifest::log_notice(&self.layout, key, warning));
         prepared.work_dir.clone_from(&manifest.entry.work_dir);
-        Ok(found(launch, prepared, manifest))
+        Ok(collect_resources(launch, prepared, manifest))
     }
 
-    /// The task's directories on the agent's disk.
-    fn make_own(
+    /// Creates the task's directories under the data directory, and returns its initial manifest.
+    fn create_task_dirs(
         &self,
         launch: &LaunchTask,
-        account: Option<&Account>,
+        account: Option<&UnixAccount>,
     ) -> std::io::Result<TaskManifest> {
-        let own = self.layout.task_dir(launch.key);
-        let mut entry = Entry::of(account);
+        let task_dir = self.layout.task_dir(launch.key);
+        let mut entry = ExecSetup::for_account(account);
         entry.umask = legacy::origin(launch).umask.unwrap_or(entry.umask);
-        entry.output =
-            Some(["stdout.log", "stderr.log"].map(|name| own.join(name).display().to_string()));
+        entry.output = Some(
+            ["stdout.log", "stderr.log"].map(|name| task_dir.join(name).display().to_string()),
+        );
         let manifest = TaskManifest {
             entry,
             ..TaskManifest::default()
         };
-        if let Some(attempt) = own.parent().filter(|_| account.is_some()) {
-            directories::make(attempt, directories::PASSABLE)?;
+        if let Some(attempt) = task_dir.parent().filter(|_| account.is_some()) {
+            directories::ensure_dir(attempt, directories::MODE_TRAVERSABLE)?;
             manifest.save(&self.layout, launch.key)?;
             if launch.checkpoint_dir.is_empty() {
-                directories::give(
-                    &self.layout.checkpoints().join(launch.key.job.to_string()),
+                directories::create_owned(
+                    &self
+                        .layout
+                        .checkpoints_dir()
+                        .join(launch.key.job.to_string()),
                     account,
                 )?;
             }
         } else {
-            // From the top: most jobs are new here, and a recursive `mkdir` would fail twice first. `give` reports errors.
-            for above in [2, 1].into_iter().filter_map(|up| own.ancestors().nth(up)) {
-                let _ = std::fs::create_dir(above);
+            // Create top-down: most jobs are new here, and a recursive `mkdir` would fail twice first. `give` reports errors.
+            for parent in [2, 1]
+                .into_iter()
+                .filter_map(|up| task_dir.ancestors().nth(up))
+            {
+                let _ = std::fs::create_dir(parent);
             }
         }
-        directories::give(&own, account)?;
+        directories::create_owned(&task_dir, account)?;
         Ok(manifest)
     }
 }
 
-fn found(launch: &LaunchTask, prepared: Prepared, manifest: TaskManifest) -> Found {
-    let own = || {
+fn collect_resources(
+    launch: &LaunchTask,
+    prepared: PreparedTask,
+    manifest: TaskManifest,
+) -> PreparedResources {
+    let agent_ids = || {
         (
             rustix::process::geteuid().as_raw(),
             rustix::process::getegid().as_raw(),
@@ -254,12 +271,12 @@ fn found(launch: &LaunchTask, prepared: Prepared, manifest: TaskManifest) -> Fou
         .batch
         .as_ref()
         .and_then(|_| std::fs::read_to_string("/etc/hosts").ok());
-    Found {
+    PreparedResources {
         prepared,
         bash: find_bash(launch, &manifest),
         ids: manifest
             .account()
-            .map_or_else(own, |account| (account.uid, account.gid)),
+            .map_or_else(agent_ids, |account| (account.uid, account.gid)),
         manifest,
         device_files: Vec::new(),
         now_s: berth_tls::now_ms() / 1_000,
@@ -267,18 +284,18 @@ fn found(launch: &LaunchTask, prepared: Prepared, manifest: TaskManifest) -> Fou
     }
 }
 
-/// The node's own, whatever `PATH` the job has.
-fn find_bash(launch: &LaunchTask, manifest: &TaskManifest) -> Bash {
+/// Finds the node's bash, ignoring the job's `PATH`.
+fn find_bash(launch: &LaunchTask, manifest: &TaskManifest) -> BashLocation {
     if manifest.container.is_some() {
-        return Bash::OfImage;
+        return BashLocation::InImage;
     }
     let find = |_| {
-        let own = std::env::var("PATH").unwrap_or_default();
-        let mut paths = [program::DEFAULT_PATH, &own].into_iter();
+        let agent_path = std::env::var("PATH").unwrap_or_default();
+        let mut paths = [program::DEFAULT_PATH, &agent_path].into_iter();
         paths.find_map(|path| program::find("bash", path, Path::new("/")).ok())
     };
-    let found = bash::text_of(&launch.command).and_then(find);
-    found.map_or(Bash::None, Bash::At)
+    let path = bash::script_needing_bash(&launch.command).and_then(find);
+    path.map_or(BashLocation::Unavailable, BashLocation::At)
 }
 
 fn save_env(path: &Path, env: &Env) -> std::io::Result<()> {
@@ -288,64 +305,69 @@ fn save_env(path: &Path, env: &Env) -> std::io::Result<()> {
     options.open(path)?.write_all(&pairs)
 }
 
-/// True if this thread may do that with a file.
-pub(crate) fn may(path: &str, access: Access) -> std::io::Result<()> {
+/// Checks whether this thread's effective IDs allow `access` to a path.
+pub(crate) fn check_access(path: &str, access: Access) -> std::io::Result<()> {
     match accessat(CWD, path, access, AtFlags::EACCESS) {
-        // Before Linux 5.8 only the real ids can be asked about.
+        // Linux before 5.8 can check only the real IDs.
         Err(Errno::NOSYS) => std::fs::metadata(path).map(drop),
         allowed => Ok(allowed?),
     }
 }
 
-/// The directory that the job names, or else the one that it was submitted in if the task can work there. If not, that is said where
-/// it is read: a program that does not find its files would not tell why.
-fn work_dir(
+/// Picks the job's `choose_work_dir`, or else the submit directory if it is usable. If it is not, adds a warning for the
+/// task's log, since a program that misses its files would not say why.
+fn choose_work_dir(
     launch: &LaunchTask,
-    remarks: &mut Vec<String>,
-) -> Result<Option<String>, PrepareFault> {
+    warnings: &mut Vec<String>,
+) -> Result<Option<String>, PrepareError> {
     let setup = launch.setup.as_deref();
     let image = setup.and_then(|setup| setup.image.as_ref());
-    for name in ENVIRONMENTS {
+    for name in VIRTUALENV_VARS {
         if let Some(dir) = launch
             .env
             .get(name)
             .filter(|dir| !dir.is_empty() && image.is_none())
             && !Path::new(dir).is_dir()
         {
-            remarks.push(format!(
+            warnings.push(format!(
                 "this node has no {dir} ({name}): programs are the node's own"
             ));
         }
     }
     let usable = |dir: &str, access| match std::fs::metadata(dir) {
-        Ok(found) if !found.is_dir() => Err("is not a directory".to_owned()),
-        _ => may(dir, access).map_err(|error| error.to_string()),
+        Ok(metadata) if !metadata.is_dir() => Err("is not a directory".to_owned()),
+        _ => check_access(dir, access).map_err(|error| error.to_string()),
     };
     if !launch.work_dir.is_empty() {
         let path = launch.work_dir.clone();
         return match usable(&path, Access::EXEC_OK) {
             Ok(()) => Ok(Some(path)),
-            Err(error) => Err(PrepareFault::WorkDir { path, error }),
+            Err(error) => Err(PrepareError::WorkDir { path, error }),
         };
     }
-    let called = Some(legacy::origin(launch).directory)
+    let submit_dir = Some(legacy::origin(launch).directory)
         .filter(|dir| !dir.is_empty() && setup.is_none_or(|setup| setup.upload.is_none()));
-    if let Some(dir) = &called
-        && let Err(why) = usable(dir, Access::WRITE_OK | Access::EXEC_OK)
+    if let Some(dir) = &submit_dir
+        && let Err(reason) = usable(dir, Access::WRITE_OK | Access::EXEC_OK)
     {
-        let (what, hint) = match usable(dir, Access::EXEC_OK) {
+        let (action, hint) = match usable(dir, Access::EXEC_OK) {
             Ok(()) => ("write to", "; `work_dir` starts it there all the same"),
             Err(_) => ("use", ""),
         };
-        remarks.push(format!(
-            "this node cannot {what} {dir} ({why}): the program starts in a directory of its own, whose files are deleted after some days{hint}"
+        warnings.push(format!(
+            "this node cannot {action} {dir} ({reason}): the program starts in a directory of its own, whose files are deleted after some days{hint}"
         ));
         return Ok(None);
     }
-    Ok(called)
+    Ok(submit_dir)
 }
 
-fn make_checkpoint_dir(dir: &Path, job: JobId, mode: u32, own: bool) -> Result<(), PrepareFault> {
+fn make_checkpoint_dir(
+    dir: &Path,
+    job: JobId,
+    mode: u32,
+    in_data_dir: bool,
+) -> Result<(), PrepareError> {
     let make = |dir: &Path, mode| {
         std::fs::DirBuilder::new()
             .recursive(true)
@@ -353,27 +375,27 @@ fn make_checkpoint_dir(dir: &Path, job: JobId, mode: u32, own: bool) -> Result<(
             .create(dir)
     };
     // The job's own directory, and all below it, is private. Those above are the user's, and follow the umask.
-    let of_job = dir
+    let job_dir = dir
         .ancestors()
         .skip(1)
-        .find(|dir| own || dir.ends_with(format!("job-{job}")));
-    // All that a job's first task needs as a rule. What follows handles the other cases, and reports errors.
+        .find(|dir| in_data_dir || dir.ends_with(format!("job-{job}")));
+    // Fast path, which usually suffices for a job's first task. The code below handles other cases, and reports errors.
     let make_one = |dir: &Path| {
         std::fs::DirBuilder::new()
-            .mode(directories::PRIVATE)
+            .mode(directories::MODE_PRIVATE)
             .create(dir)
             .is_ok()
     };
-    if of_job.is_some_and(make_one) && make_one(dir) {
+    if job_dir.is_some_and(make_one) && make_one(dir) {
         return Ok(());
     }
-    of_job
+    job_dir
         .and_then(Path::parent)
-        .map_or(Ok(()), |above| {
+        .map_or(Ok(()), |parent| {
             let is_new = |dir: &&Path| !dir.exists();
-            let new = Vec::from_iter(above.ancestors().take_while(is_new));
-            make(above, mode)?;
-            // The agent's own umask may have taken the group's right to write.
+            let new = Vec::from_iter(parent.ancestors().take_while(is_new));
+            make(parent, mode)?;
+            // The agent's umask may have removed the group's write permission.
             for dir in new
                 .into_iter()
                 .filter(|_| mode & 0o022 != 0 && mode != 0o777)
@@ -384,28 +406,28 @@ fn make_checkpoint_dir(dir: &Path, job: JobId, mode: u32, own: bool) -> Result<(
             }
             Ok(())
         })
-        .and_then(|()| make(dir, directories::PRIVATE))
+        .and_then(|()| make(dir, directories::MODE_PRIVATE))
         .map_err(|error| {
-            let nodes = own
+            let is_node_fault = in_data_dir
                 || matches!(
                     Errno::from_io_error(&error),
                     Some(Errno::NOSPC | Errno::IO | Errno::DQUOT | Errno::STALE)
                 );
             let (path, error) = (dir.display().to_string(), error.to_string());
-            if nodes {
-                PrepareFault::NodeDirectory { path, error }
+            if is_node_fault {
+                PrepareError::NodeDirectory { path, error }
             } else {
-                PrepareFault::CheckpointDir { path, error }
+                PrepareError::CheckpointDir { path, error }
             }
         })
 }
 
-/// The scheduler leases ports; something that it does not know of may still hold one.
-fn test_bind(address: &str, port: u16) -> Result<(), PrepareFault> {
+/// The scheduler allocates ports, but a process unknown to it may still hold one.
+fn check_port_free(address: &str, port: u16) -> Result<(), PrepareError> {
     let ip = address.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     match TcpListener::bind((ip, port)) {
-        Err(e) if e.kind() == ErrorKind::AddrInUse => Err(PrepareFault::PortInUse { port }),
-        // Any other trouble is for the task to meet and to tell.
+        Err(e) if e.kind() == ErrorKind::AddrInUse => Err(PrepareError::PortInUse { port }),
+        // Leave other errors for the task to encounter and report.
         _ => Ok(()),
     }
 }
@@ -415,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_teams_directory_follows_the_umask_and_the_jobs_own_is_private() {
+    fn team_directory_follows_umask_and_job_directory_is_private() {
         let dir = tempfile::tempdir().unwrap();
         make_checkpoint_dir(&dir.path().join("team/job-7/1"), JobId(7), 0o775, false).unwrap();
         let mode = |name| {

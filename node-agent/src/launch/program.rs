@@ -1,37 +1,33 @@
-//! Finding a task's program the way a shell does, and saying clearly what is wrong if it is not there.
+//! Resolves a task's program as a shell would, with clear errors.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::launch::shebang;
 
-/// Where there is no other `PATH`.
+/// Used if no `PATH` is set.
 pub(crate) const DEFAULT_PATH: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The shell's code for a program that is not there.
+/// The shell's exit code for a missing program.
 pub(crate) const NOT_FOUND: i32 = 127;
 
-/// Why there is nothing to run: the shell's exit code and the words.
+/// A program that cannot be run, with a shell-style exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NotRunnable {
-    /// 127 if it is not there, 126 if it is but cannot be run.
+    /// 127 if the program is missing, 126 if it cannot be executed.
     pub(crate) code: i32,
-    /// In words.
     pub(crate) reason: String,
 }
 
-/// The absolute path of `program`: looked up in `path` if it has no slash, else relative to `work_dir`.
-///
-/// # Errors
-/// If there is no such program, or it is not executable.
+/// The absolute path of `program`: looked up in `path` if it has no slash, and otherwise relative to `work_dir`.
 pub(crate) fn find(program: &str, path: &str, work_dir: &Path) -> Result<PathBuf, NotRunnable> {
     if program.contains('/') {
         let file = work_dir.join(program);
-        return match kind(&file) {
-            Kind::Program => Ok(file),
-            Kind::Absent => Err(not_found(format!("{} does not exist", file.display()))),
-            Kind::NotExecutable(why) => Err(not_executable(&file, why)),
+        return match classify(&file) {
+            FileKind::Executable => Ok(file),
+            FileKind::Absent => Err(not_found(format!("{} does not exist", file.display()))),
+            FileKind::NotExecutable(reason) => Err(not_executable(&file, reason)),
         };
     }
     let mut blocked = None;
@@ -42,18 +38,18 @@ pub(crate) fn find(program: &str, path: &str, work_dir: &Path) -> Result<PathBuf
             Path::new(dir)
         };
         let file = dir.join(program);
-        match kind(&file) {
-            Kind::Program if file.is_absolute() => return Ok(file),
-            Kind::Program => return Ok(work_dir.join(file)),
-            Kind::NotExecutable(why) => blocked = Some(not_executable(&file, why)),
-            Kind::Absent => {}
+        match classify(&file) {
+            FileKind::Executable if file.is_absolute() => return Ok(file),
+            FileKind::Executable => return Ok(work_dir.join(file)),
+            FileKind::NotExecutable(reason) => blocked = Some(not_executable(&file, reason)),
+            FileKind::Absent => {}
         }
     }
     if let Some(blocked) = blocked {
         return Err(blocked);
     }
-    let hint = match kind(&work_dir.join(program)) {
-        Kind::Absent => String::new(),
+    let hint = match classify(&work_dir.join(program)) {
+        FileKind::Absent => String::new(),
         _ => format!("; it is in the working directory: say `./{program}` or name an interpreter"),
     };
     Err(not_found(format!(
@@ -61,37 +57,37 @@ pub(crate) fn find(program: &str, path: &str, work_dir: &Path) -> Result<PathBuf
     )))
 }
 
-enum Kind {
-    Program,
+enum FileKind {
+    Executable,
     Absent,
     NotExecutable(&'static str),
 }
 
-fn kind(file: &Path) -> Kind {
+fn classify(file: &Path) -> FileKind {
     match std::fs::metadata(file) {
-        Err(_) => Kind::Absent,
-        Ok(metadata) if metadata.is_dir() => Kind::NotExecutable("it is a directory"),
+        Err(_) => FileKind::Absent,
+        Ok(metadata) if metadata.is_dir() => FileKind::NotExecutable("it is a directory"),
         Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => {
-            Kind::NotExecutable("it is not executable (chmod +x)")
+            FileKind::NotExecutable("it is not executable (chmod +x)")
         }
-        Ok(_) => match shebang::fault(file) {
-            Some(why) => Kind::NotExecutable(why),
-            None => Kind::Program,
+        Ok(_) => match shebang::encoding_problem(file) {
+            Some(reason) => FileKind::NotExecutable(reason),
+            None => FileKind::Executable,
         },
     }
 }
 
-fn not_found(what: String) -> NotRunnable {
+fn not_found(detail: String) -> NotRunnable {
     NotRunnable {
         code: NOT_FOUND,
-        reason: format!("command not found: {what}"),
+        reason: format!("command not found: {detail}"),
     }
 }
 
-fn not_executable(file: &Path, why: &str) -> NotRunnable {
+fn not_executable(file: &Path, reason: &str) -> NotRunnable {
     NotRunnable {
         code: 126,
-        reason: format!("cannot run {}: {why}", file.display()),
+        reason: format!("cannot run {}: {reason}", file.display()),
     }
 }
 
@@ -106,13 +102,13 @@ mod tests {
         for d in [&bin, &work] {
             std::fs::create_dir(d).unwrap();
         }
-        let put = |file: &Path, mode| {
+        let write_script = |file: &Path, mode| {
             std::fs::write(file, "#!/bin/sh\n").unwrap();
             std::fs::set_permissions(file, PermissionsExt::from_mode(mode)).unwrap();
         };
-        put(&bin.join("good"), 0o755);
-        put(&bin.join("plain"), 0o644);
-        put(&work.join("train.py"), 0o755);
+        write_script(&bin.join("good"), 0o755);
+        write_script(&bin.join("plain"), 0o644);
+        write_script(&work.join("train.py"), 0o755);
         let path = format!("/absent:{}", bin.display());
         let find = |program| find(program, &path, &work);
         assert_eq!(find("good"), Ok(bin.join("good")));

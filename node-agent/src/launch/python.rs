@@ -1,4 +1,5 @@
-//! Berth's Python package for tasks that have not installed it, so that a training reports its progress without a line of code.
+//! Provides Berth's Python package to tasks that have not installed it, so that training jobs report progress without
+//! code changes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,7 +7,7 @@ use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
 use berth_proto::env_vars::PROGRESS;
-use berth_types::{GpuBinding, Watch, shell_words};
+use berth_types::{CheckpointWatch, GpuBinding, shell_words};
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
@@ -69,14 +70,14 @@ const FILES: &[(&str, &str)] = files![
     "watch/sitecustomize.py",
 ];
 /// Python runs the `sitecustomize` that it finds here.
-const WATCH: &str = "watch";
-/// Tells it where the job's standby listens.
-pub(super) const STANDBY: &str = "BERTH_STANDBY";
-/// The directory that has to stay first on `PYTHONPATH`.
-const HOOKS: &str = "BERTH_PYTHON_HOOKS";
+const HOOKS_DIR: &str = "watch";
+/// Gives the hooks the path of the job's standby socket.
+pub(super) const STANDBY_VARIABLE: &str = "BERTH_STANDBY";
+/// Names the directory that must stay first on `PYTHONPATH`.
+const HOOKS_VARIABLE: &str = "BERTH_PYTHON_HOOKS";
 /// With the value `1`, frameworks start their own processes as on a workstation. A job opts out with `0`.
 const SINGLE_WORKER: &str = "BERTH_SINGLE_WORKER";
-const SETS_PATH: &str = "PYTHONPATH=";
+const PATH_ASSIGNMENT: &str = "PYTHONPATH=";
 /// Words after which `NAME=VALUE` still sets a variable.
 const BEFORE_ASSIGNMENTS: [&str; 12] = [
     "export",
@@ -97,22 +98,22 @@ const BEFORE_ASSIGNMENTS: [&str; 12] = [
 pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
     for (name, text) in FILES {
         let file = directory.join(name);
-        if std::fs::read_to_string(&file).is_ok_and(|there| there == *text) {
+        if std::fs::read_to_string(&file).is_ok_and(|existing| existing == *text) {
             continue;
         }
         if let Some(parent) = file.parent() {
             std::fs::create_dir_all(parent)?;
         }
-        // Tasks may be reading it.
-        let new = file.with_extension("new");
-        std::fs::write(&new, text)?;
-        std::fs::rename(&new, &file)?;
+        // Replace atomically, since tasks may be reading the file.
+        let temp = file.with_extension("new");
+        std::fs::write(&temp, text)?;
+        std::fs::rename(&temp, &file)?;
     }
     Ok(())
 }
 
 /// Tells the hooks what kind of task this is. In a batch script, frameworks behave as under Slurm.
-pub(super) fn describe(launch: &LaunchTask, env: &mut BTreeMap<String, String>) {
+pub(super) fn set_task_variables(launch: &LaunchTask, env: &mut BTreeMap<String, String>) {
     if launch.batch.is_some() {
         return;
     }
@@ -137,20 +138,20 @@ pub(super) fn describe(launch: &LaunchTask, env: &mut BTreeMap<String, String>) 
     }
 }
 
-/// Lets Python find them if the task wants that.
-pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
-    let has_hooks = [STANDBY, "BERTH_GRADIENT_COMPRESSION"]
+/// Puts the hooks first on `PYTHONPATH` if the task uses a feature that needs them.
+pub(crate) fn enable_hooks(directory: &Path, env: &mut BTreeMap<String, String>) {
+    let has_hooks = [STANDBY_VARIABLE, "BERTH_GRADIENT_COMPRESSION"]
         .iter()
         .any(|name| env.contains_key(*name))
         || env.get(SINGLE_WORKER).is_some_and(|value| value == "1");
     if !has_hooks && env.get(PROGRESS).is_none_or(|value| value != "auto") {
         return;
     }
-    let watch = directory.join(WATCH).display().to_string();
-    env.insert(HOOKS.into(), watch.clone());
+    let hooks_dir = directory.join(HOOKS_DIR).display().to_string();
+    env.insert(HOOKS_VARIABLE.into(), hooks_dir.clone());
     let path = match env.get("PYTHONPATH").filter(|path| !path.is_empty()) {
-        Some(path) => format!("{watch}:{path}"),
-        None => watch,
+        Some(path) => format!("{hooks_dir}:{path}"),
+        None => hooks_dir,
     };
     env.insert("PYTHONPATH".into(), path);
 }
@@ -158,7 +159,8 @@ pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
 /// The command with the hooks in front of each `PYTHONPATH` that it sets, if the task has hooks.
 pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> Vec<String> {
     let mut command = command.to_vec();
-    let (Some(hooks), Some((program, arguments))) = (env.get(HOOKS), command.split_first_mut())
+    let (Some(hooks), Some((program, arguments))) =
+        (env.get(HOOKS_VARIABLE), command.split_first_mut())
     else {
         return command;
     };
@@ -166,15 +168,17 @@ pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> 
         (Some("sh" | "bash"), [flags, text, ..])
             if flags.starts_with('-') && flags.ends_with('c') =>
         {
-            let places = path_values(&shell_words::split(text));
-            for (at, separator) in places.into_iter().rev() {
-                text.insert_str(at, &format!("\"${HOOKS}\"{separator}"));
+            let insertions = find_path_assignments(&shell_words::split(text));
+            for (offset, separator) in insertions.into_iter().rev() {
+                text.insert_str(offset, &format!("\"${HOOKS_VARIABLE}\"{separator}"));
             }
         }
         (Some("env"), words) => {
             for word in words.iter_mut().take_while(|word| word.contains('=')) {
-                if let Some(&(at, separator)) = path_values(&[(0, word.as_str())]).first() {
-                    word.insert_str(at, &format!("{hooks}{separator}"));
+                if let Some(&(offset, separator)) =
+                    find_path_assignments(&[(0, word.as_str())]).first()
+                {
+                    word.insert_str(offset, &format!("{hooks}{separator}"));
                 }
             }
         }
@@ -183,23 +187,32 @@ pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> 
     command
 }
 
-/// Where values of `PYTHONPATH` begin, and what goes between the hooks and each. An empty entry would mean the working directory.
-fn path_values(words: &[(usize, &str)]) -> Vec<(usize, &'static str)> {
-    let (mut places, mut may_assign) = (Vec::new(), true);
-    for (at, word) in words {
-        if let Some(value) = word.strip_prefix(SETS_PATH).filter(|_| may_assign) {
+/// The offset of each value assigned to `PYTHONPATH`, and the separator to insert after the hooks. An empty value gets
+/// none, since an empty entry means the working directory.
+fn find_path_assignments(words: &[(usize, &str)]) -> Vec<(usize, &'static str)> {
+    let (mut insertions, mut may_assign) = (Vec::new(), true);
+    for (offset, word) in words {
+        if let Some(value) = word.strip_prefix(PATH_ASSIGNMENT).filter(|_| may_assign) {
             let is_empty = matches!(value, "" | "''" | "\"\"");
-            places.push((at + SETS_PATH.len(), if is_empty { "" } else { ":" }));
+            insertions.push((
+                offset + PATH_ASSIGNMENT.len(),
+                if is_empty { "" } else { ":" },
+            ));
         }
         may_assign &= shell_words::is_assignment(word) || BEFORE_ASSIGNMENTS.contains(word);
         may_assign |= shell_words::is_operator(word);
     }
-    places
+    insertions
 }
 
-/// `command` under the supervisor of watched checkpoints. With `-I -S`, no module of the job takes the place of one of Python's own.
-pub(super) fn supervisor(directory: &Path, watch: &Watch, command: &[String]) -> Vec<String> {
-    let script = directory.join(WATCH).join("berth_supervisor.py");
+/// Wraps `command` in the supervisor for watched checkpoints. `-I -S` keeps the job's modules from shadowing the
+/// standard library.
+pub(super) fn supervisor_command(
+    directory: &Path,
+    watch: &CheckpointWatch,
+    command: &[String],
+) -> Vec<String> {
+    let script = directory.join(HOOKS_DIR).join("berth_supervisor.py");
     let mut words = vec!["python3".to_owned(), "-I".to_owned(), "-S".to_owned()];
     words.push(script.display().to_string());
     words.push(format!("--watch={}", watch.pattern));
@@ -211,9 +224,9 @@ pub(super) fn supervisor(directory: &Path, watch: &Watch, command: &[String]) ->
     words
 }
 
-/// The command of a standby, but for its socket.
-pub(crate) fn standby(directory: &Path, python: &str, recipe: &Path) -> Vec<String> {
-    let script = directory.join(WATCH).join("berth_standby.py");
+/// The command that starts a standby. The caller appends the socket path.
+pub(crate) fn standby_command(directory: &Path, python: &str, recipe: &Path) -> Vec<String> {
+    let script = directory.join(HOOKS_DIR).join("berth_standby.py");
     vec![
         python.to_owned(),
         script.display().to_string(),
@@ -228,17 +241,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_sets_the_module_path_keeps_the_hooks() {
-        let env = BTreeMap::from([(HOOKS.to_owned(), "/our hooks".to_owned())]);
-        let printed = |words: &[&str]| {
+    fn command_that_sets_pythonpath_keeps_hooks() {
+        let env = BTreeMap::from([(HOOKS_VARIABLE.to_owned(), "/our hooks".to_owned())]);
+        let stdout_of = |words: &[&str]| {
             let written = Vec::from_iter(words.iter().map(|word| (*word).to_owned()));
             assert_eq!(keep_hooks(&written, &BTreeMap::new()), written);
             let words = keep_hooks(&written, &env);
-            let done = Command::new(&words[0])
+            let output = Command::new(&words[0])
                 .args(&words[1..])
                 .envs(&env)
                 .output();
-            String::from_utf8(done.unwrap().stdout)
+            String::from_utf8(output.unwrap().stdout)
                 .unwrap()
                 .trim_end()
                 .to_owned()
@@ -260,47 +273,52 @@ mod tests {
             ),
             ("cat <<E\nPYTHONPATH=.\nE", "PYTHONPATH=."),
         ] {
-            assert_eq!(printed(&["/bin/sh", "-c", text]), expected, "{text}");
+            assert_eq!(stdout_of(&["/bin/sh", "-c", text]), expected, "{text}");
         }
         assert_eq!(
-            printed(&["env", "A=1", "PYTHONPATH=.", "printenv", "PYTHONPATH"]),
+            stdout_of(&["env", "A=1", "PYTHONPATH=.", "printenv", "PYTHONPATH"]),
             "/our hooks:."
         );
     }
 
     #[test]
-    fn every_file_of_the_package_comes_along() {
+    fn every_package_file_is_embedded() {
         let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/berth");
         for file in std::fs::read_dir(package).unwrap().flatten() {
             let name = format!("berth/{}", file.file_name().display());
-            let known = FILES.iter().any(|(known, _)| *known == name);
-            assert!(known || !name.ends_with(".py"), "{name}");
+            let embedded = FILES.iter().any(|(embedded, _)| *embedded == name);
+            assert!(embedded || !name.ends_with(".py"), "{name}");
         }
     }
 
     #[test]
-    fn python_starts_with_it_and_with_what_it_hides() {
+    fn hooks_load_and_chain_to_user_sitecustomize() {
         let dir = tempfile::tempdir().unwrap();
-        let (ours, own) = (dir.path().join("ours"), dir.path().join("own"));
-        unpack(&ours).unwrap();
-        unpack(&ours).unwrap();
-        std::fs::create_dir(&own).unwrap();
-        std::fs::write(own.join("sitecustomize.py"), "print('own')").unwrap();
+        let (bundled, user_dir) = (dir.path().join("ours"), dir.path().join("own"));
+        unpack(&bundled).unwrap();
+        unpack(&bundled).unwrap();
+        std::fs::create_dir(&user_dir).unwrap();
+        std::fs::write(user_dir.join("sitecustomize.py"), "print('own')").unwrap();
         let mut env: BTreeMap<String, String> = [
             (PROGRESS, "auto"),
-            ("PYTHONPATH", own.to_str().unwrap()),
+            ("PYTHONPATH", user_dir.to_str().unwrap()),
             ("BERTH_SOCKET", "/nowhere"),
         ]
         .map(|(name, value)| (name.into(), value.into()))
         .into();
-        offer(&ours, &mut env);
+        enable_hooks(&bundled, &mut env);
         let script = "import berth, sys; print(len([f for f in sys.meta_path if type(f).__name__ == 'After']))";
         let run = Command::new("python3")
             .args(["-c", script])
             .envs(&env)
             .output();
         let run = run.unwrap();
-        let told = String::from_utf8_lossy(&run.stdout).into_owned();
-        assert_eq!(told, "own\n6\n", "{}", String::from_utf8_lossy(&run.stderr));
+        let stdout = String::from_utf8_lossy(&run.stdout).into_owned();
+        assert_eq!(
+            stdout,
+            "own\n6\n",
+            "{}",
+            String::from_utf8_lossy(&run.stderr)
+        );
     }
 }

@@ -1,35 +1,35 @@
-//! What a job wants around a task: secrets, upload, output files, datasets and image, the cheapest first. Everything here blocks.
+//! Sets up a task's secrets, upload, output files, datasets and image, cheapest first. All I/O here is blocking.
 
 use std::path::{Path, PathBuf};
 
-use berth_agent_core::{PrepareFault, Prepared};
+use berth_agent_core::{PrepareError, PreparedTask};
 use berth_agent_protocol::LaunchTask;
-use berth_types::{Image, Mount, Setup};
+use berth_types::{BindMount, ContainerImage, JobEnvironment};
 use rustix::fs::Access;
 use rustix::process::{getegid, geteuid};
 
-use crate::impersonate::acting;
-use crate::launch::container::{self, Container};
+use crate::impersonate::as_account;
+use crate::launch::container::{self, ContainerSpec};
 use crate::launch::job_certificate;
 use crate::launch::legacy;
-use crate::launch::prepare::{Preparer, may, of_directory};
+use crate::launch::prepare::{TaskPreparer, check_access, directory_error};
 use crate::task::directories;
 use crate::task::manifest::TaskManifest;
 use crate::task::mounts;
 use crate::task::output;
 
-/// Where `berth` is inside a container.
-pub(crate) const BERTH_INSIDE: &str = "/.berth";
+/// The directory in which `berth` is mounted inside a container.
+pub(crate) const CONTAINER_BIN_DIR: &str = "/.berth";
 
-impl Preparer {
-    /// Sets it up, and writes into the manifest where everything is.
-    pub(crate) fn set_up(
+impl TaskPreparer {
+    /// Sets up the job's environment for one task, and records the resulting paths in the manifest.
+    pub(crate) fn set_up_environment(
         &self,
         launch: &LaunchTask,
-        setup: &Setup,
-        prepared: &Prepared,
-        (manifest, remarks): (&mut TaskManifest, &mut Vec<String>),
-    ) -> Result<(), PrepareFault> {
+        setup: &JobEnvironment,
+        prepared: &PreparedTask,
+        (manifest, warnings): (&mut TaskManifest, &mut Vec<String>),
+    ) -> Result<(), PrepareError> {
         self.write_secrets(launch, setup, manifest)?;
         let mut base = Some(legacy::origin(launch).directory)
             .filter(|dir| !dir.is_empty() && launch.work_dir.is_empty());
@@ -41,7 +41,7 @@ impl Preparer {
                 manifest.account(),
             );
             manifest.entry.work_dir = dir
-                .map_err(|fault| fault.about("the upload"))?
+                .map_err(|error| error.with_subject("the upload"))?
                 .display()
                 .to_string();
             base = None;
@@ -57,38 +57,38 @@ impl Preparer {
         if setup.datasets.is_empty() && setup.image.is_none() {
             return Ok(());
         }
-        self.mount_inputs(launch, setup, prepared, (manifest, remarks))
-            .map_err(|fault| self.cache.items.blame(launch.key.job, fault))
+        self.mount_inputs(launch, setup, prepared, (manifest, warnings))
+            .map_err(|error| self.cache.store.attribute_error(launch.key.job, error))
     }
 
     fn mount_inputs(
         &self,
         launch: &LaunchTask,
-        setup: &Setup,
-        prepared: &Prepared,
-        (manifest, remarks): (&mut TaskManifest, &mut Vec<String>),
-    ) -> Result<(), PrepareFault> {
-        let task_mounts = &self.cache.items.task_mounts;
+        setup: &JobEnvironment,
+        prepared: &PreparedTask,
+        (manifest, warnings): (&mut TaskManifest, &mut Vec<String>),
+    ) -> Result<(), PrepareError> {
+        let task_mounts = &self.cache.store.task_mounts;
         let task_mount = task_mounts
-            .begin(launch.key)
-            .map_err(of_directory(&task_mounts.of(launch.key)))?;
+            .create(launch.key)
+            .map_err(directory_error(&task_mounts.path(launch.key)))?;
         for (name, source) in &setup.datasets {
-            let (dir, doubt) = self
+            let (dir, warning) = self
                 .cache
                 .dataset(source, &task_mount)
-                .map_err(|fault| fault.about(&format!("dataset {name}")))?;
-            remarks.extend(doubt.map(|doubt| format!("dataset {name} {doubt}")));
+                .map_err(|error| error.with_subject(&format!("dataset {name}")))?;
+            warnings.extend(warning.map(|warning| format!("dataset {name} {warning}")));
             manifest.env.insert(
                 format!("BERTH_DATASET_{}", name.to_uppercase()),
                 dir.display().to_string(),
             );
         }
         if let Some(image) = &setup.image {
-            let mounts = acting(manifest.account(), || {
-                self.mounts(image, prepared, manifest)
+            let mounts = as_account(manifest.account(), || {
+                self.container_mounts(image, prepared, manifest)
             })
-            .map_err(PrepareFault::of_node)??;
-            manifest.container = Some(self.container(
+            .map_err(PrepareError::node_error)??;
+            manifest.container = Some(self.prepare_container(
                 !launch.gpus.is_empty(),
                 image,
                 mounts,
@@ -96,25 +96,29 @@ impl Preparer {
                 manifest,
             )?);
         }
-        mounts::hand_over(&task_mount, manifest.account()).map_err(of_directory(&task_mount))
+        mounts::chown_to_account(&task_mount, manifest.account())
+            .map_err(directory_error(&task_mount))
     }
 
     fn write_secrets(
         &self,
         launch: &LaunchTask,
-        setup: &Setup,
+        setup: &JobEnvironment,
         manifest: &mut TaskManifest,
-    ) -> Result<(), PrepareFault> {
+    ) -> Result<(), PrepareError> {
         secret_variables(launch)?;
         if setup.secret_files.is_empty() && setup.image.is_none() {
             return Ok(());
         }
-        let task_mount = self.secrets.of(launch.key);
+        let task_mount = self.secrets.path(launch.key);
         let mut write = || {
-            // The task mount itself stays the agent's, which keeps the environment of a container there.
-            directories::set_mode(&self.secrets.begin(launch.key)?, directories::PASSABLE)?;
+            // The agent keeps ownership of the task mount itself, where it stores a container's environment.
+            directories::set_mode(
+                &self.secrets.create(launch.key)?,
+                directories::MODE_TRAVERSABLE,
+            )?;
             let dir = task_mount.join("secrets");
-            directories::make(&dir, directories::PRIVATE)?;
+            directories::ensure_dir(&dir, directories::MODE_PRIVATE)?;
             for secret in launch
                 .secrets
                 .iter()
@@ -127,31 +131,32 @@ impl Preparer {
                     .env
                     .insert(secret.name.clone(), file.display().to_string());
             }
-            directories::give(&dir, manifest.account())
+            directories::create_owned(&dir, manifest.account())
         };
-        write().map_err(of_directory(&task_mount))
+        write().map_err(directory_error(&task_mount))
     }
 
-    pub(super) fn container(
+    pub(super) fn prepare_container(
         &self,
         has_gpus: bool,
-        image: &Image,
-        mounts: Vec<Mount>,
+        image: &ContainerImage,
+        mounts: Vec<BindMount>,
         task_mount: &Path,
         manifest: &TaskManifest,
-    ) -> Result<Container, PrepareFault> {
+    ) -> Result<ContainerSpec, PrepareError> {
         let account = manifest.account();
         let file = self
             .cache
             .image(&image.source, &image.pinned, account, task_mount)
-            .map_err(|fault| fault.about(&image.source))?;
+            .map_err(|error| error.with_subject(&image.source))?;
         let scratch = task_mount.join("tmp");
         // enroot runs this instead of the image's entry point.
-        let made = std::fs::create_dir(&scratch)
+        let created = std::fs::create_dir(&scratch)
             .and_then(|()| std::fs::write(scratch.join("rc"), "exec \"$@\"\n"));
-        made.and_then(|()| directories::give(&scratch, account))
-            .map_err(of_directory(&scratch))?;
-        Ok(Container {
+        created
+            .and_then(|()| directories::create_owned(&scratch, account))
+            .map_err(directory_error(&scratch))?;
+        Ok(ContainerSpec {
             runtime: self.cache.runtime()?.clone(),
             is_directory: file.is_none(),
             image: file.map_or_else(|| image.pinned.clone(), |file| file.display().to_string()),
@@ -160,7 +165,7 @@ impl Preparer {
             ids: account.map_or((geteuid().as_raw(), getegid().as_raw()), |account| {
                 (account.uid, account.gid)
             }),
-            has_fuse: acting(account, || may("/dev/fuse", Access::WRITE_OK))
+            has_fuse: as_account(account, || check_access("/dev/fuse", Access::WRITE_OK))
                 .flatten()
                 .is_ok(),
             has_gpus: self.has_driver && has_gpus,
@@ -170,14 +175,14 @@ impl Preparer {
         })
     }
 
-    /// What the job names, and all that its variables lead to, at the same paths as outside.
-    pub(super) fn mounts(
+    /// The job's explicit mounts, plus every path that its variables refer to, mounted at the same path as on the host.
+    pub(super) fn container_mounts(
         &self,
-        image: &Image,
-        prepared: &Prepared,
+        image: &ContainerImage,
+        prepared: &PreparedTask,
         manifest: &TaskManifest,
-    ) -> Result<Vec<Mount>, PrepareFault> {
-        // The whole data directory, because the socket in it is a new one after a restart of the agent.
+    ) -> Result<Vec<BindMount>, PrepareError> {
+        // Mount the whole data directory, because the task socket in it is recreated when the agent restarts.
         let mut paths = vec![
             self.layout.root().to_owned(),
             (&manifest.entry.work_dir).into(),
@@ -201,28 +206,35 @@ impl Preparer {
         paths.sort();
         paths.dedup_by(|inner, outer| inner.starts_with(outer));
         let paths = paths.iter().map(|path| path.display().to_string());
-        let mut mounts: Vec<Mount> = paths
-            .map(|path| Mount {
+        let mut mounts: Vec<BindMount> = paths
+            .map(|path| BindMount {
                 source: path.clone(),
                 target: path,
                 read_only: false,
             })
             .collect();
-        let berth = self.berth.iter().filter(|berth| berth.exists());
-        mounts.extend(berth.map(|berth| Mount {
+        let berth = self.cli_path.iter().filter(|berth| berth.exists());
+        mounts.extend(berth.map(|berth| BindMount {
             source: berth.display().to_string(),
-            target: format!("{BERTH_INSIDE}/berth"),
+            target: format!("{CONTAINER_BIN_DIR}/berth"),
             read_only: true,
         }));
-        mounts.retain(|own| image.mounts.iter().all(|named| named.target != own.target));
+        mounts.retain(|implicit| {
+            image
+                .mounts
+                .iter()
+                .all(|explicit| explicit.target != implicit.target)
+        });
         mounts.extend(image.mounts.iter().cloned());
-        for Mount { source, .. } in &mounts {
-            let fault = |why: &dyn std::fmt::Display| {
-                PrepareFault::of_job(format!("cannot mount {source}: {why}"))
+        for BindMount { source, .. } in &mounts {
+            let mount_error = |reason: &dyn std::fmt::Display| {
+                PrepareError::job_error(format!("cannot mount {source}: {reason}"))
             };
-            std::fs::metadata(source).map_err(|error| fault(&error))?;
+            std::fs::metadata(source).map_err(|error| mount_error(&error))?;
             if source.contains([':', ',']) {
-                return Err(fault(&"container runtimes take no path with `:` or `,`"));
+                return Err(mount_error(
+                    &"container runtimes take no path with `:` or `,`",
+                ));
             }
         }
         Ok(mounts)
@@ -230,22 +242,22 @@ impl Preparer {
 }
 
 /// The secrets that become variables. An error if any secret of the task is missing.
-pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, String)>, PrepareFault> {
+pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, String)>, PrepareError> {
     let mut variables = Vec::new();
     for secret in launch
         .secrets
         .iter()
-        .filter(|secret| !job_certificate::is_file(secret))
+        .filter(|secret| !job_certificate::is_certificate_file(secret))
     {
         let (name, value) = (
             &secret.name,
-            secret.value.clone().map_err(PrepareFault::of_job)?,
+            secret.value.clone().map_err(PrepareError::job_error)?,
         );
-        if name == berth_types::slurm_job::PARCEL {
+        if name == berth_types::slurm_job::PAYLOAD_SECRET {
             continue;
         }
-        if let Some(fault) = berth_types::secret::variable_fault("secrets", name) {
-            return Err(PrepareFault::of_job(fault));
+        if let Some(error) = berth_types::secret::variable_name_error("secrets", name) {
+            return Err(PrepareError::job_error(error));
         }
         if launch
             .setup
@@ -255,12 +267,12 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
             let text = String::from_utf8(value.0)
                 .ok()
                 .filter(|text| !text.contains('\0'));
-            let no_text = || {
-                PrepareFault::of_job(format!(
+            let not_text = || {
+                PrepareError::job_error(format!(
                     "the secret `{name}` is no text: name it in `secret_files`"
                 ))
             };
-            variables.push((name.clone(), text.ok_or_else(no_text)?));
+            variables.push((name.clone(), text.ok_or_else(not_text)?));
         }
     }
     Ok(variables)

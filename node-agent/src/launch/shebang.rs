@@ -1,13 +1,13 @@
-//! The first line of a script, which the kernel reads to find its interpreter.
+//! Diagnoses problems with a script's shebang (`#!`) line.
 
 use std::io::Read;
 use std::path::Path;
 
-/// Bytes of the first line that the kernel looks at.
-const LOOKED_AT: u64 = 256;
+/// The kernel reads no more than this.
+const MAX_SHEBANG_BYTES: u64 = 256;
 
-/// Why the kernel would not find the interpreter of a script, if it has one and the editor is to blame.
-pub(crate) fn fault(file: &Path) -> Option<&'static str> {
+/// Detects a byte order mark or CRLF line end that would keep the kernel from finding the interpreter.
+pub(crate) fn encoding_problem(file: &Path) -> Option<&'static str> {
     let line = first_line(file)?;
     if line.starts_with(b"\xef\xbb\xbf#!") {
         return Some("a byte order mark hides its `#!` line; save it as UTF-8 without BOM");
@@ -33,15 +33,15 @@ fn exists(path: &[u8]) -> bool {
     std::str::from_utf8(path).is_ok_and(|path| Path::new(path).exists())
 }
 
-/// Without its `\n`.
+/// The file's first line, without the newline.
 fn first_line(file: &Path) -> Option<Vec<u8>> {
     // Opening a pipe would wait for its other end.
     if !file.metadata().ok()?.is_file() {
         return None;
     }
     let mut start = Vec::new();
-    let file = crate::impersonate::open_plain(file).ok()?;
-    file.take(LOOKED_AT).read_to_end(&mut start).ok()?;
+    let file = crate::impersonate::open_regular(file).ok()?;
+    file.take(MAX_SHEBANG_BYTES).read_to_end(&mut start).ok()?;
     let end = start.iter().position(|byte| *byte == b'\n');
     start.truncate(end.unwrap_or(start.len()));
     Some(start)
@@ -52,12 +52,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_editors_do_to_scripts_is_told() {
+    fn crlf_and_byte_order_mark_are_diagnosed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("train");
-        let told = |text: &[u8]| {
+        let problem = |text: &[u8]| {
             std::fs::write(&file, text).unwrap();
-            fault(&file).unwrap_or_default()
+            encoding_problem(&file).unwrap_or_default()
         };
         for text in [
             "#!/bin/sh\r\necho\r\n",
@@ -65,24 +65,24 @@ mod tests {
             "#!/usr/bin/env python3\r\n",
         ] {
             assert!(
-                told(text.as_bytes()).contains("Windows line ends"),
+                problem(text.as_bytes()).contains("Windows line ends"),
                 "{text}"
             );
         }
-        assert!(told(b"\xef\xbb\xbf#!/bin/sh\n").contains("byte order mark"));
+        assert!(problem(b"\xef\xbb\xbf#!/bin/sh\n").contains("byte order mark"));
         for text in [
             "#!/bin/sh\necho\r\n",
             "#!/usr/bin/perl -w\r\n",
             "\x7fELF\r\n",
             "",
         ] {
-            assert_eq!(told(text.as_bytes()), "", "{text}");
+            assert_eq!(problem(text.as_bytes()), "", "{text}");
         }
-        assert_eq!(fault(&dir.path().join("absent")), None);
+        assert_eq!(encoding_problem(&dir.path().join("absent")), None);
     }
 
     #[test]
-    fn a_missing_interpreter_is_named() {
+    fn missing_interpreter_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("train");
         std::fs::write(&file, "#!/no/such/python -u\n").unwrap();

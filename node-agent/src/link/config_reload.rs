@@ -1,5 +1,5 @@
-//! The masters that the configuration names, read again whenever the file changes: a cluster that moved as a whole, or was
-//! restored elsewhere, is found without a restart of its agents.
+//! Reloads the `masters` key when the configuration file changes, so that agents find a cluster that has moved or been
+//! restored elsewhere without a restart.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -7,29 +7,31 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::config::{Config, Host};
+use crate::config::{DaemonConfig, HostDefaults};
 
-/// How often the file is looked at.
-const INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What tells one state of a file from another.
-type Stamp = Option<(SystemTime, u64)>;
+/// The file's modification time and size; `None` if they cannot be read.
+type ConfigStamp = Option<(SystemTime, u64)>;
 
-/// `masters` now, and whatever the file says later. Other keys need a restart.
-pub(crate) fn follow(file: Option<PathBuf>, masters: Vec<String>) -> watch::Receiver<Vec<String>> {
+/// Returns a channel that starts with `masters` and follows changes to the file. Other keys need a restart.
+pub(crate) fn watch_masters(
+    file: Option<PathBuf>,
+    masters: Vec<String>,
+) -> watch::Receiver<Vec<String>> {
     let (sender, receiver) = watch::channel(masters);
     if let Some(file) = file {
         tokio::spawn(async move {
-            // It may have changed since `masters` was read: finding the keeper can take long.
-            let mut known = None;
+            // Always reload once: connecting to the keeper can take long, so `masters` may be stale.
+            let mut last_stamp = None;
             while !sender.is_closed() {
                 let file = file.clone();
-                // The disk may be slow, or another host's.
-                let look = crate::blocking::spawn(move || look(&file, known));
-                let Ok((now, masters)) = look.await else {
+                // The file may be on a slow or remote disk.
+                let reload = crate::blocking::spawn(move || reload_if_changed(&file, last_stamp));
+                let Ok((current, masters)) = reload.await else {
                     return;
                 };
-                known = now;
+                last_stamp = current;
                 if let Some(masters) = masters {
                     sender.send_if_modified(|before| {
                         let changed = *before != masters;
@@ -40,31 +42,31 @@ pub(crate) fn follow(file: Option<PathBuf>, masters: Vec<String>) -> watch::Rece
                         changed
                     });
                 }
-                sleep(INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         });
     }
     receiver
 }
 
-fn stamp(file: &Path) -> Stamp {
+fn stamp(file: &Path) -> ConfigStamp {
     let metadata = std::fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-/// What the file names if it has changed and is sound.
-fn look(file: &Path, known: Stamp) -> (Stamp, Option<Vec<String>>) {
-    let now = stamp(file);
-    if now == known || now.is_none() {
-        return (now, None);
+/// Returns the file's stamp and, if the file has changed and is valid, its masters.
+fn reload_if_changed(file: &Path, last_stamp: ConfigStamp) -> (ConfigStamp, Option<Vec<String>>) {
+    let current = stamp(file);
+    if current == last_stamp || current.is_none() {
+        return (current, None);
     }
-    match Config::load(file, &Host::detect()) {
-        Ok(config) => (now, Some(config.masters)),
-        Err(faults) => {
-            let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-            let (file, faults) = (file.display(), faults.join("; "));
-            tracing::warn!(%file, faults, "the configuration has changed and has errors: the masters stay as they were");
-            (now, None)
+    match DaemonConfig::load(file, &HostDefaults::detect()) {
+        Ok(config) => (current, Some(config.masters)),
+        Err(errors) => {
+            let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            let (file, errors) = (file.display(), errors.join("; "));
+            tracing::warn!(%file, faults = errors, "the configuration has changed and has errors: the masters stay as they were");
+            (current, None)
         }
     }
 }
@@ -74,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_changes_is_read_and_one_with_faults_is_not_heeded() {
+    fn changed_file_is_reloaded_unless_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("agent.toml");
         let write = |masters: &str| {
@@ -82,25 +84,25 @@ mod tests {
             std::fs::write(&file, text).unwrap();
         };
         write("\"127.0.0.1:7401\"");
-        let (first, masters) = look(&file, None);
+        let (first, masters) = reload_if_changed(&file, None);
         assert_eq!(masters, Some(vec!["127.0.0.1:7401".into()]));
-        assert_eq!(look(&file, first), (first, None), "as it was");
+        assert_eq!(reload_if_changed(&file, first), (first, None), "as it was");
         write("");
-        let (faulty, masters) = look(&file, first);
-        assert!(faulty != first && masters.is_none());
+        let (invalid, masters) = reload_if_changed(&file, first);
+        assert!(invalid != first && masters.is_none());
         write("\"127.0.0.1:7402\", \"127.0.0.1:7403\"");
-        let (_, masters) = look(&file, faulty);
+        let (_, masters) = reload_if_changed(&file, invalid);
         assert_eq!(masters.map(|masters| masters.len()), Some(2));
         std::fs::remove_file(&file).unwrap();
-        assert_eq!(look(&file, faulty), (None, None));
+        assert_eq!(reload_if_changed(&file, invalid), (None, None));
     }
     #[tokio::test]
-    async fn what_has_changed_since_the_agent_read_it_is_found() {
+    async fn change_before_watch_starts_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("agent.toml");
         let text = "data_dir = \"/d\"\nmasters = [\"127.0.0.1:7402\"]\n";
         std::fs::write(&file, text).unwrap();
-        let mut masters = follow(Some(file), vec!["127.0.0.1:7401".into()]);
+        let mut masters = watch_masters(Some(file), vec!["127.0.0.1:7401".into()]);
         masters.changed().await.unwrap();
         assert_eq!(*masters.borrow(), ["127.0.0.1:7402"]);
     }

@@ -1,8 +1,8 @@
-//! The stream to a master: find the leader, keep one stream open, and look elsewhere as soon as it is silent.
+//! Finds the leader and keeps one stream to it open, moving on to another master as soon as the stream goes silent.
 
 use std::time::Duration;
 
-use berth_agent_core::{KnownMasters, Route};
+use berth_agent_core::{KnownMasters, MasterSelector};
 use berth_agent_protocol::NAME_TAKEN;
 use berth_proto::v1;
 use berth_proto::v1::agents_client::AgentsClient;
@@ -11,193 +11,195 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::daemon::event::{Event, EventSender};
-use crate::link::outage_log::Complaint;
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::link::outage_log::OutageLog;
 
-/// Messages to a master that may wait; a master that takes none of so many is given up.
-const OUTBOX: usize = 1_024;
-/// How long dialling may take; another master may answer meanwhile.
-const DIAL: Duration = Duration::from_millis(500);
-/// After a refusal, which after a fast reboot ends by itself.
-const REFUSED_PAUSE: Duration = Duration::from_secs(2);
-/// Shortest and longest pause after a try that led nowhere.
-const PAUSE_MS: (u64, u64) = (50, 200);
-/// Looks for the leader, and talks to it.
+/// The stream is dropped if this many messages to the master are waiting.
+const OUTBOX_CAPACITY: usize = 1_024;
+/// Short, because another master may be able to answer.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay after the node's name was refused as taken. After a fast reboot that resolves by itself.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Minimum and maximum delay after a failed attempt.
+const RETRY_DELAY_MS: (u64, u64) = (50, 200);
 #[derive(Debug)]
-pub(crate) struct Dialler {
-    route: Route,
+pub(crate) struct LeaderDialler {
+    route: MasterSelector,
     configured: watch::Receiver<Vec<String>>,
     learned: watch::Receiver<KnownMasters>,
     tls: berth_tls::Dialler,
-    silence: Duration,
+    idle_timeout: Duration,
     session: u64,
-    dice: u64,
-    complaint: Complaint,
+    rng_state: u64,
+    outage_log: OutageLog,
 }
 
-enum End {
+enum SessionEnd {
     /// Another machine has this node's name.
     Refused(String),
-    /// The master sent us on.
+    /// The master is not the leader. Holds the leader's address, or is empty if there is none.
     Redirected(String),
-    /// The stream stood and ended.
+    /// An established stream ended.
     Lost,
-    /// It never stood, for this reason.
+    /// No stream was established.
     Failed(String),
 }
 
-impl Dialler {
-    /// Tries these masters, and those that leaders name, in turn, beginning anywhere.
+impl LeaderDialler {
+    /// The dialler tries the configured and the announced masters in rotation, starting at a position that `seed`
+    /// picks.
     pub(crate) fn new(
         configured: watch::Receiver<Vec<String>>,
         learned: watch::Receiver<KnownMasters>,
         tls: berth_tls::Dialler,
-        silence: Duration,
+        idle_timeout: Duration,
         seed: u64,
     ) -> Self {
-        let route = Route::new(configured.borrow().clone(), &learned.borrow(), seed);
+        let route = MasterSelector::new(configured.borrow().clone(), &learned.borrow(), seed);
         Self {
             route,
             configured,
             learned,
             tls,
-            silence,
+            idle_timeout,
             session: 0,
-            dice: seed | 1,
-            complaint: Complaint::default(),
+            rng_state: seed | 1,
+            outage_log: OutageLog::default(),
         }
     }
 
     /// Keeps a stream open for ever.
-    pub(crate) async fn run(mut self, out: EventSender) {
+    pub(crate) async fn run(mut self, events: EventSender) {
         loop {
             self.route.configure(&self.configured.borrow());
             self.route.learn(&self.learned.borrow_and_update());
             let address = self.route.choose().unwrap_or_default();
-            let again = match self.serve(&address, &out).await {
-                End::Redirected(leader) => {
+            let retry_now = match self.run_session(&address, &events).await {
+                SessionEnd::Redirected(leader) => {
                     if leader.is_empty() {
-                        let why = "it knows no leader: is a majority of the masters running and connected?";
-                        self.complaint.failed(Instant::now(), &address, why);
+                        let reason = "it knows no leader: is a majority of the masters running and connected?";
+                        self.outage_log.on_failure(Instant::now(), &address, reason);
                     }
-                    self.route.redirected(&address, &leader)
+                    self.route.on_redirect(&address, &leader)
                 }
-                End::Failed(why) => {
-                    self.complaint.failed(Instant::now(), &address, &why);
-                    self.route.failed(&address);
+                SessionEnd::Failed(reason) => {
+                    self.outage_log
+                        .on_failure(Instant::now(), &address, &reason);
+                    self.route.on_failure(&address);
                     false
                 }
-                End::Refused(why) => {
-                    self.complaint.failed(Instant::now(), &address, &why);
-                    sleep(REFUSED_PAUSE).await;
+                SessionEnd::Refused(reason) => {
+                    self.outage_log
+                        .on_failure(Instant::now(), &address, &reason);
+                    sleep(REFUSED_RETRY_DELAY).await;
                     true
                 }
-                End::Lost => {
-                    self.route.failed(&address);
+                SessionEnd::Lost => {
+                    self.route.on_failure(&address);
                     false
                 }
             };
-            if !again {
-                let pause = self.pause();
-                sleep(pause).await;
+            if !retry_now {
+                let delay = self.retry_delay();
+                sleep(delay).await;
             }
         }
     }
 
-    /// A pause between the bounds, so that the agents of a cluster do not come all at once.
-    fn pause(&mut self) -> Duration {
-        self.dice ^= self.dice << 13;
-        self.dice ^= self.dice >> 7;
-        self.dice ^= self.dice << 17;
-        let (least, most) = PAUSE_MS;
-        Duration::from_millis(least + self.dice % (most - least))
+    /// A random delay (xorshift), so that a cluster's agents do not all reconnect at once.
+    fn retry_delay(&mut self) -> Duration {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        let (min, max) = RETRY_DELAY_MS;
+        Duration::from_millis(min + self.rng_state % (max - min))
     }
 
-    async fn serve(&mut self, address: &str, out: &EventSender) -> End {
-        let channel = match timeout(DIAL, self.tls.connect(address, DIAL)).await {
+    async fn run_session(&mut self, address: &str, events: &EventSender) -> SessionEnd {
+        let channel = match timeout(DIAL_TIMEOUT, self.tls.connect(address, DIAL_TIMEOUT)).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return End::Failed(berth_tls::why(&error)),
-            Err(_) => return End::Failed(format!("no answer within {DIAL:?}")),
+            Ok(Err(error)) => return SessionEnd::Failed(berth_tls::describe_failure(&error)),
+            Err(_) => return SessionEnd::Failed(format!("no answer within {DIAL_TIMEOUT:?}")),
         };
         self.session += 1;
         let session = self.session;
-        let (outbox, messages) = mpsc::channel(OUTBOX);
+        let (outbox, messages) = mpsc::channel(OUTBOX_CAPACITY);
         let (close, closed) = oneshot::channel();
-        out.send(Event::Connected {
+        events.send(AgentEvent::Connected {
             session,
             address: address.to_owned(),
             outbox,
             close,
         });
         let mut client =
-            AgentsClient::new(channel).max_decoding_message_size(berth_proto::MAX_ANSWER_BYTES);
+            AgentsClient::new(channel).max_decoding_message_size(berth_proto::MAX_RESPONSE_BYTES);
         let stream = client.session(ReceiverStream::new(messages));
         let end = tokio::select! {
-            end = listen(session, stream, self.silence, out, &mut self.complaint) => end,
-            _ = closed => End::Lost,
+            end = receive_messages(session, stream, self.idle_timeout, events, &mut self.outage_log) => end,
+            _ = closed => SessionEnd::Lost,
         };
-        if let End::Redirected(leader) = &end {
+        if let SessionEnd::Redirected(leader) = &end {
             tracing::debug!(address, leader, "redirected");
         }
-        out.send(Event::Gone { session });
+        events.send(AgentEvent::Disconnected { session });
         end
     }
 }
 
-async fn listen(
+async fn receive_messages(
     session: u64,
     stream: impl Future<
         Output = Result<tonic::Response<tonic::Streaming<v1::MasterMessage>>, tonic::Status>,
     >,
-    silence: Duration,
-    out: &EventSender,
-    complaint: &mut Complaint,
-) -> End {
-    // One that has never spoken gets less time than one that leads: with it two frozen masters fit into the time that a
-    // node may be out of contact.
-    let first_word = silence / 2;
-    let mut stream = match timeout(first_word, stream).await {
+    idle_timeout: Duration,
+    events: &EventSender,
+    outage_log: &mut OutageLog,
+) -> SessionEnd {
+    // The first response gets half the timeout, so that two frozen masters can be tried within the time that a node may
+    // be out of contact.
+    let first_timeout = idle_timeout / 2;
+    let mut stream = match timeout(first_timeout, stream).await {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
             if status.details().is_empty() {
-                return End::Failed(berth_tls::why(&status));
+                return SessionEnd::Failed(berth_tls::describe_failure(&status));
             }
-            let told = berth_proto::from_status(&status);
-            return End::Failed(match told.hint.as_str() {
-                "" => told.message,
-                hint => format!("{}; {hint}", told.message),
+            let error = berth_proto::from_status(&status);
+            return SessionEnd::Failed(match error.hint.as_str() {
+                "" => error.message,
+                hint => format!("{}; {hint}", error.message),
             });
         }
-        Err(_) => return End::Failed(format!("no response for {first_word:?}")),
+        Err(_) => return SessionEnd::Failed(format!("no response for {first_timeout:?}")),
     };
     loop {
-        match timeout(silence, stream.message()).await {
+        match timeout(idle_timeout, stream.message()).await {
             Ok(Ok(Some(message))) => match message.kind {
                 Some(Kind::Redirect(redirect)) if redirect.reason.starts_with(NAME_TAKEN) => {
-                    return End::Refused(redirect.reason);
+                    return SessionEnd::Refused(redirect.reason);
                 }
                 Some(Kind::Redirect(redirect)) => {
                     tracing::debug!(reason = redirect.reason, "the master does not lead");
-                    return End::Redirected(redirect.leader_address);
+                    return SessionEnd::Redirected(redirect.leader_address);
                 }
                 _ => {
-                    complaint.over();
+                    outage_log.on_connected();
                     let message = Box::new(message);
-                    out.send(Event::Said { session, message });
+                    events.send(AgentEvent::MasterMessage { session, message });
                 }
             },
-            Ok(Ok(None)) => return End::Lost,
+            Ok(Ok(None)) => return SessionEnd::Lost,
             Ok(Err(status)) => {
                 tracing::info!(session, %status, "the stream to the leader broke");
-                return End::Lost;
+                return SessionEnd::Lost;
             }
             Err(_) => {
                 tracing::info!(
                     session,
-                    ?silence,
+                    silence = ?idle_timeout,
                     "the leader is silent; looking for another"
                 );
-                return End::Lost;
+                return SessionEnd::Lost;
             }
         }
     }
@@ -208,14 +210,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_are_short_and_within_bounds() {
+    fn retry_delays_stay_within_bounds() {
         let (_, learned) = watch::channel(KnownMasters::default());
         let (_, masters) = watch::channel(vec!["a:1".to_owned()]);
         let plain = berth_tls::Dialler::plain();
-        let mut dialler = Dialler::new(masters, learned, plain, Duration::from_secs(1), 3);
+        let mut dialler = LeaderDialler::new(masters, learned, plain, Duration::from_secs(1), 3);
         for _ in 0..100 {
-            let pause = dialler.pause();
-            assert!(pause >= Duration::from_millis(50) && pause < Duration::from_millis(200));
+            let delay = dialler.retry_delay();
+            assert!(delay >= Duration::from_millis(50) && delay < Duration::from_millis(200));
         }
     }
 }

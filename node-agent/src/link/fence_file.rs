@@ -1,8 +1,8 @@
-//! The newest directive seen, on disk: 28 bytes, written in place.
+//! Persists the position of the newest directive seen, in 28 bytes that are overwritten in place.
 //!
-//! Layout, little-endian: cluster id, term, applied index (`u64` each), CRC-32 of them (`u32`). A write this small is
-//! whole for whoever reads it after this process has died. It is flushed when the cluster or the term changes; an
-//! index that a machine's crash loses does not matter, because no task survives that.
+//! The layout is little-endian: cluster ID, term and applied index (`u64` each), then their CRC-32 (`u32`). A write
+//! this small cannot be torn by a process crash. The file is synced only when the cluster or term changes: losing the
+//! index in a machine crash is harmless, because no task survives one.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read;
@@ -11,9 +11,8 @@ use std::path::Path;
 
 use berth_agent_core::Fence;
 
-const BYTES: usize = 28;
+const FILE_BYTES: usize = 28;
 
-/// The open file.
 #[derive(Debug)]
 pub(crate) struct FenceFile {
     file: File,
@@ -21,10 +20,10 @@ pub(crate) struct FenceFile {
 }
 
 impl FenceFile {
-    /// Opens or creates it.
+    /// Opens or creates the file.
     ///
     /// # Errors
-    /// If the system says no, or the content is damaged: then the operator must say whom this node serves.
+    /// A corrupt file is an error, because the operator must then decide which cluster this node serves.
     pub(crate) fn open(path: &Path) -> std::io::Result<Self> {
         let mut file = OpenOptions::new()
             .read(true)
@@ -37,25 +36,20 @@ impl FenceFile {
         let saved = match bytes.len() {
             0 => Fence::default(),
             _ => decode(&bytes).ok_or_else(|| {
-                let what = format!(
+                let message = format!(
                     "{} is damaged; remove it if this node's tasks may be forgotten",
                     path.display()
                 );
-                std::io::Error::new(std::io::ErrorKind::InvalidData, what)
+                std::io::Error::new(std::io::ErrorKind::InvalidData, message)
             })?,
         };
         Ok(Self { file, saved })
     }
 
-    /// What was saved last.
     pub(crate) fn saved(&self) -> Fence {
         self.saved
     }
 
-    /// Saves a newer one.
-    ///
-    /// # Errors
-    /// If the system says no.
     pub(crate) fn save(&mut self, fence: Fence) -> std::io::Result<()> {
         self.file.write_all_at(&encode(fence), 0)?;
         if (fence.cluster_id, fence.term) != (self.saved.cluster_id, self.saved.term) {
@@ -66,8 +60,8 @@ impl FenceFile {
     }
 }
 
-fn encode(fence: Fence) -> [u8; BYTES] {
-    let mut bytes = [0; BYTES];
+fn encode(fence: Fence) -> [u8; FILE_BYTES] {
+    let mut bytes = [0; FILE_BYTES];
     bytes[..8].copy_from_slice(&fence.cluster_id.to_le_bytes());
     bytes[8..16].copy_from_slice(&fence.term.to_le_bytes());
     bytes[16..24].copy_from_slice(&fence.applied.to_le_bytes());
@@ -77,12 +71,16 @@ fn encode(fence: Fence) -> [u8; BYTES] {
 }
 
 fn decode(bytes: &[u8]) -> Option<Fence> {
-    let bytes: &[u8; BYTES] = bytes.try_into().ok()?;
-    let number = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
+    let bytes: &[u8; FILE_BYTES] = bytes.try_into().ok()?;
+    let u64_at = |offset: usize| {
+        Some(u64::from_le_bytes(
+            bytes.get(offset..offset + 8)?.try_into().ok()?,
+        ))
+    };
     let fence = Fence {
-        cluster_id: number(0)?,
-        term: number(8)?,
-        applied: number(16)?,
+        cluster_id: u64_at(0)?,
+        term: u64_at(8)?,
+        applied: u64_at(16)?,
     };
     (encode(fence) == *bytes).then_some(fence)
 }
@@ -92,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_is_read_back_and_damage_is_noticed() {
+    fn latest_fence_is_read_back_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fence");
         let fence = |term, applied| Fence {

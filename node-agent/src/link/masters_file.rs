@@ -1,7 +1,7 @@
-//! What leaders said of where the masters listen, on disk: one line of JSON, replaced as a whole.
+//! Persists the master addresses that leaders announce, as one line of JSON.
 //!
-//! It only helps to find a leader, so a file that is damaged or of a newer version is no reason not to start: the configured
-//! masters are there, and the next leader says it all again.
+//! The file only helps to find a leader, so a corrupt or newer one does not prevent start-up: the configured masters
+//! remain, and the next leader announces the addresses again.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,19 +9,18 @@ use std::path::{Path, PathBuf};
 use berth_agent_core::masters::KnownMasters;
 use serde::{Deserialize, Serialize};
 
-/// Of the format. A newer one may mean something else by the same names.
-const VERSION: u32 = 1;
-/// No sound file is larger.
-const MOST_BYTES: u64 = 64 * 1024;
+/// Other versions are rejected, since they may use the same keys differently.
+const FORMAT_VERSION: u32 = 1;
+/// No valid file is larger.
+const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct MastersFileContent {
     version: u32,
     #[serde(flatten)]
     learned: KnownMasters,
 }
 
-/// The file; not kept open.
 #[derive(Debug)]
 pub(crate) struct MastersFile {
     path: PathBuf,
@@ -32,9 +31,9 @@ impl MastersFile {
         Self { path }
     }
 
-    /// What was saved last; nothing if that cannot be told.
+    /// Returns the saved addresses, or none if the file is missing or invalid.
     pub(crate) fn read(&self) -> KnownMasters {
-        match read(&self.path) {
+        match read_file(&self.path) {
             Ok(learned) => learned,
             Err(error) if error.kind() == io::ErrorKind::NotFound => KnownMasters::default(),
             Err(error) => {
@@ -45,29 +44,26 @@ impl MastersFile {
         }
     }
 
-    /// Replaces it: after a crash there is the old one or the new one.
-    ///
-    /// # Errors
-    /// If the system says no.
+    /// Replaces the file atomically.
     pub(crate) fn save(&self, learned: &KnownMasters) -> io::Result<()> {
-        let content = Content {
-            version: VERSION,
+        let content = MastersFileContent {
+            version: FORMAT_VERSION,
             learned: learned.clone(),
         };
         let mut text = serde_json::to_vec(&content)?;
         text.push(b'\n');
-        berth_host::replace(&self.path, &text)
+        berth_host::write_atomically(&self.path, &text)
     }
 }
 
-fn read(path: &Path) -> io::Result<KnownMasters> {
-    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+fn read_file(path: &Path) -> io::Result<KnownMasters> {
+    let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
     let bytes = std::fs::metadata(path)?.len();
-    if bytes > MOST_BYTES {
+    if bytes > MAX_FILE_BYTES {
         return Err(invalid(format!("{bytes} bytes")));
     }
-    let content: Content = serde_json::from_slice(&std::fs::read(path)?)?;
-    if content.version != VERSION {
+    let content: MastersFileContent = serde_json::from_slice(&std::fs::read(path)?)?;
+    if content.version != FORMAT_VERSION {
         return Err(invalid(format!("version {}", content.version)));
     }
     Ok(content.learned)
@@ -78,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_is_read_back_and_nothing_is_better_than_nonsense() {
+    fn latest_addresses_are_read_back_and_invalid_files_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let file = MastersFile::new(dir.path().join("masters"));
         assert_eq!(file.read(), KnownMasters::default());
@@ -89,20 +85,20 @@ mod tests {
         file.save(&learned("a:1")).unwrap();
         file.save(&learned("b:1")).unwrap();
         assert_eq!(file.read(), learned("b:1"));
-        let sound = std::fs::read_to_string(&file.path).unwrap();
-        let strange = [
+        let valid = std::fs::read_to_string(&file.path).unwrap();
+        let invalid = [
             String::new(),
-            sound.replace("\"version\":1", "\"version\":2"),
-            sound.replace("b:1\"", ""),
+            valid.replace("\"version\":1", "\"version\":2"),
+            valid.replace("b:1\"", ""),
             "[]".to_owned(),
-            " ".repeat(100_000) + &sound,
+            " ".repeat(100_000) + &valid,
         ];
-        for text in strange {
+        for text in invalid {
             std::fs::write(&file.path, &text).unwrap();
             assert_eq!(file.read(), KnownMasters::default(), "{text}");
         }
-        let grown = sound.replace("{", "{\"since\":3,");
-        std::fs::write(&file.path, grown).unwrap();
+        let extended = valid.replace("{", "{\"since\":3,");
+        std::fs::write(&file.path, extended).unwrap();
         assert_eq!(file.read(), learned("b:1"), "unknown keys are passed over");
     }
 }

@@ -1,49 +1,48 @@
-//! What keeps this node from a leader: told once, and then rarely, however often it is tried.
+//! Rate-limited logging of why this node cannot reach a leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A leader that dies is replaced in less; nobody needs to hear of that.
+/// Shorter outages are not logged, since a leader failover takes less than this.
 const GRACE: Duration = Duration::from_secs(5);
-/// The same reason is told again after this.
-const TELL_AGAIN: Duration = Duration::from_secs(600);
-/// Most different reasons that are remembered.
+/// Minimum time before the same reason is logged again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_REASONS: usize = 16;
 
-/// Since when no leader has taken this node, and what was said of it.
+/// When the current outage began, and when each reason was last logged.
 #[derive(Debug, Default)]
-pub(crate) struct Complaint {
+pub(crate) struct OutageLog {
     since: Option<Instant>,
-    told: BTreeMap<String, Instant>,
+    logged: BTreeMap<String, Instant>,
 }
 
-impl Complaint {
-    /// A master was tried in vain. True if that is told.
-    pub(crate) fn failed(&mut self, now: Instant, address: &str, why: &str) -> bool {
+impl OutageLog {
+    /// Records a failed connection attempt. Returns whether it was logged.
+    pub(crate) fn on_failure(&mut self, now: Instant, address: &str, reason: &str) -> bool {
         let since = *self.since.get_or_insert(now);
-        let is_known = |at: &Instant| now < *at + TELL_AGAIN;
-        if now < since + GRACE || self.told.get(why).is_some_and(is_known) {
+        let is_recent = |logged_at: &Instant| now < *logged_at + REPEAT_INTERVAL;
+        if now < since + GRACE || self.logged.get(reason).is_some_and(is_recent) {
             return false;
         }
-        if self.told.len() >= MAX_REASONS {
-            self.told.clear();
+        if self.logged.len() >= MAX_REASONS {
+            self.logged.clear();
         }
-        self.told.insert(why.to_owned(), now);
+        self.logged.insert(reason.to_owned(), now);
         tracing::warn!(
             address,
-            why,
+            why = reason,
             for_s = (now - since).as_secs(),
             "no leader takes this node: its tasks go on, and it gets no new ones"
         );
         true
     }
 
-    /// A leader talks to this node.
-    pub(crate) fn over(&mut self) {
+    /// Ends the outage, and logs the recovery if the outage was logged.
+    pub(crate) fn on_connected(&mut self) {
         let since = self.since.take();
-        if !std::mem::take(&mut self.told).is_empty()
+        if !std::mem::take(&mut self.logged).is_empty()
             && let Some(since) = since
         {
             let for_s = since.elapsed().as_secs();
@@ -57,24 +56,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_is_told_once_and_then_rarely() {
-        let mut complaint = Complaint::default();
+    fn each_reason_is_logged_once_per_interval() {
+        let mut log = OutageLog::default();
         let start = Instant::now();
-        let mut told = Vec::new();
+        let mut logged = Vec::new();
         // Two masters, tried ten times a second for 20 minutes.
         for tenth in 0..12_000 {
             let now = start + Duration::from_millis(tenth * 100);
-            for why in ["refused", "expired"] {
-                if complaint.failed(now, "a:1", why) {
-                    told.push((tenth / 10, why));
+            for reason in ["refused", "expired"] {
+                if log.on_failure(now, "a:1", reason) {
+                    logged.push((tenth / 10, reason));
                 }
             }
         }
         let expected = [5, 605].map(|second| [(second, "refused"), (second, "expired")]);
-        assert_eq!(told, expected.concat());
-        complaint.over();
+        assert_eq!(logged, expected.concat());
+        log.on_connected();
         let later = start + Duration::from_secs(1_300);
-        assert!(!complaint.failed(later, "a:1", "refused"), "it may pass");
-        assert!(complaint.failed(later + GRACE, "a:1", "refused"));
+        assert!(!log.on_failure(later, "a:1", "refused"), "it may pass");
+        assert!(log.on_failure(later + GRACE, "a:1", "refused"));
     }
 }

@@ -1,8 +1,8 @@
-//! `/metrics` and `/healthz` for Prometheus and for whoever watches the agent: from this host as they are, from others over TLS, for
-//! those who may see the cluster.
+//! Serves `/metrics` and `/healthz`: as plain HTTP to this host, and over TLS to remote callers who may view the
+//! cluster.
 //!
-//! Every answer goes through the event loop, so an agent whose loop stands still is not healthy. [`table`] declares each
-//! metric once: what is served and what a test expects come from it.
+//! Responses go through the event loop, so an agent with a stalled loop is reported unhealthy. [`table`] declares each
+//! metric once, for both the endpoint and the tests.
 
 mod snapshot;
 pub mod table;
@@ -17,8 +17,8 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use berth_tls::{NodeAcceptor, Page, Readers};
-use berth_types::Role;
+use berth_tls::{CachedPage, MonitoringAuth, NodeAcceptor};
+use berth_types::AccessRole;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::registry::Registry;
@@ -26,98 +26,99 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::daemon::event::{Event, EventSender};
-pub(crate) use snapshot::{Counts, Snapshot};
+use crate::daemon::event::{AgentEvent, EventSender};
+pub(crate) use snapshot::{AgentCounters, MetricsSnapshot};
 
-/// A loop that does not answer for so long stands still.
-const ANSWER: Duration = Duration::from_secs(2);
-/// A port that is taken is tried again after this.
-const BIND_AGAIN: Duration = Duration::from_secs(30);
-/// What the encoding is called.
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// An event loop that does not answer within this time is considered stalled.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The OpenMetrics content type.
+const OPEN_METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Where metrics are served, and who is let in.
-pub(crate) struct Endpoint {
+/// The metrics server's address and authentication settings.
+pub(crate) struct MetricsEndpoint {
     pub(crate) address: SocketAddr,
     pub(crate) acceptor: NodeAcceptor,
-    /// Where the hashes of tokens are.
+    /// The directory that holds the token hashes.
     pub(crate) tls_dir: Option<PathBuf>,
 }
 
-/// What the pages are made from.
 #[derive(Clone)]
-struct Source {
-    out: EventSender,
-    page: Arc<Page>,
+struct HandlerState {
+    events: EventSender,
+    cache: Arc<CachedPage>,
 }
 
-/// Serves for ever.
-pub(crate) async fn serve(endpoint: Endpoint, out: EventSender) {
+/// Serves for ever, retrying while the port is taken.
+pub(crate) async fn serve(endpoint: MetricsEndpoint, events: EventSender) {
     let address = endpoint.address;
-    let source = Source {
-        out,
-        page: Arc::default(),
+    let state = HandlerState {
+        events,
+        cache: Arc::default(),
     };
-    let mut told = false;
+    let mut has_warned = false;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => {
                 tracing::info!(%address, "metrics are served");
                 let router = Router::new()
                     .route("/metrics", get(metrics))
-                    .route("/healthz", get(healthy))
-                    .with_state(source.clone());
+                    .route("/healthz", get(healthz))
+                    .with_state(state.clone());
                 let tls_dir = endpoint.tls_dir.as_deref();
-                let readers = Readers::of_node(&endpoint.acceptor, tls_dir, Role::MAY_SEE);
+                let readers =
+                    MonitoringAuth::for_node(&endpoint.acceptor, tls_dir, AccessRole::READERS);
                 let pages = readers.guard(router);
-                let served = berth_tls::serve_pages(listener, Some(&endpoint.acceptor), pages);
+                let served = berth_tls::serve_monitoring(listener, Some(&endpoint.acceptor), pages);
                 if let Err(error) = served.await {
                     tracing::warn!(%error, "metrics are no longer served");
                 }
             }
-            Err(error) if !told => {
-                told = true;
+            Err(error) if !has_warned => {
+                has_warned = true;
                 tracing::warn!(%address, %error, "no metrics: another program has the address; `metrics` in the configuration names another one");
             }
             Err(_) => {}
         }
-        sleep(BIND_AGAIN).await;
+        sleep(BIND_RETRY_DELAY).await;
     }
 }
 
-async fn metrics(State(source): State<Source>) -> Response {
-    let make = async {
-        let snapshot = ask(&source.out).await.ok_or_else(standing_still)?;
+async fn metrics(State(state): State<HandlerState>) -> Response {
+    let render = async {
+        let snapshot = request_snapshot(&state.events)
+            .await
+            .ok_or_else(stalled_response)?;
         encode(snapshot).map_err(|e| {
             let status = StatusCode::INTERNAL_SERVER_ERROR;
             (status, e.to_string()).into_response()
         })
     };
-    match source.page.get(make).await {
-        Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
-        Err(refusal) => refusal,
+    match state.cache.get_or_render(render).await {
+        Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS_TYPE)], text).into_response(),
+        Err(response) => response,
     }
 }
 
-async fn healthy(State(source): State<Source>) -> Response {
-    match ask(&source.out).await {
+async fn healthz(State(state): State<HandlerState>) -> Response {
+    match request_snapshot(&state.events).await {
         Some(_) => "ok\n".into_response(),
-        None => standing_still(),
+        None => stalled_response(),
     }
 }
 
-fn standing_still() -> Response {
-    let words = "the agent's event loop does not answer\n";
-    (StatusCode::SERVICE_UNAVAILABLE, words).into_response()
+fn stalled_response() -> Response {
+    let body = "the agent's event loop does not answer\n";
+    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
 
-async fn ask(out: &EventSender) -> Option<Snapshot> {
-    let (answer, answered) = oneshot::channel();
-    out.send(Event::Scrape(answer));
-    timeout(ANSWER, answered).await.ok()?.ok()
+async fn request_snapshot(events: &EventSender) -> Option<MetricsSnapshot> {
+    let (reply, response) = oneshot::channel();
+    events.send(AgentEvent::Scrape(reply));
+    timeout(SNAPSHOT_TIMEOUT, response).await.ok()?.ok()
 }
 
-fn encode(snapshot: Snapshot) -> Result<String, std::fmt::Error> {
+fn encode(snapshot: MetricsSnapshot) -> Result<String, std::fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(snapshot));
     let mut text = String::new();
@@ -125,7 +126,7 @@ fn encode(snapshot: Snapshot) -> Result<String, std::fmt::Error> {
     Ok(text)
 }
 
-impl Collector for Snapshot {
+impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), std::fmt::Error> {
         for metric in table::METRICS {
             metric.encode(self, &mut encoder)?;

@@ -1,78 +1,76 @@
-//! What the metrics are made of: the state of the agent at one moment.
+//! A point-in-time copy of the agent's state, from which metrics are rendered.
 
 use berth_types::TaskKey;
 use tokio::time::Instant;
 
 use crate::daemon::agent::Agent;
 use crate::daemon::event_loop::TICK;
-use crate::gpu::inventory::Gpu;
+use crate::gpu::inventory::GpuSlot;
 
-/// What is counted as it happens.
+/// Counters that the event loop updates.
 #[derive(Clone, Debug)]
-pub(crate) struct Counts {
-    /// Reports sent, heartbeats among them.
+pub(crate) struct AgentCounters {
+    /// Reports sent, including heartbeats.
     pub(crate) reports: u64,
-    /// Rounds of the loop's clock.
+    /// Event loop timer ticks.
     pub(crate) ticks: u64,
-    /// The latest of them came so much later than due, in seconds.
-    pub(crate) worst_late_s: f64,
-    /// All lateness together, in seconds.
-    pub(crate) late_s: f64,
-    last: Instant,
+    /// The longest delay of any tick.
+    pub(crate) max_delay_s: f64,
+    /// The sum of all tick delays.
+    pub(crate) total_delay_s: f64,
+    last_tick: Instant,
 }
 
-impl Default for Counts {
+impl Default for AgentCounters {
     fn default() -> Self {
         Self {
             reports: 0,
             ticks: 0,
-            worst_late_s: 0.0,
-            late_s: 0.0,
-            last: Instant::now(),
+            max_delay_s: 0.0,
+            total_delay_s: 0.0,
+            last_tick: Instant::now(),
         }
     }
 }
 
-impl Counts {
-    /// The clock's round: how late it is shows whether anything holds the loop up.
-    pub(crate) fn ticked(&mut self) {
+impl AgentCounters {
+    /// Records a tick and its delay, which shows whether anything is blocking the loop.
+    pub(crate) fn record_tick(&mut self) {
         let now = Instant::now();
-        let late = now
-            .duration_since(self.last)
+        let delay = now
+            .duration_since(self.last_tick)
             .saturating_sub(TICK)
             .as_secs_f64();
-        self.last = now;
+        self.last_tick = now;
         self.ticks += 1;
         if self.ticks > 1 {
-            self.late_s += late;
-            self.worst_late_s = self.worst_late_s.max(late);
+            self.total_delay_s += delay;
+            self.max_delay_s = self.max_delay_s.max(delay);
         }
     }
 }
 
-/// One GPU with what only the agent knows of it.
+/// One GPU's state, metric labels and tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct GpuSnapshot {
-    /// As the probe told.
-    pub(crate) gpu: Gpu,
+    pub(crate) state: GpuSlot,
     /// `gpu UUID device modelName Hostname`, as NVIDIA's exporter names them.
     pub(crate) labels: Vec<(&'static str, String)>,
-    /// Live tasks with a share of it.
-    pub(crate) tasks: Vec<Holder>,
+    /// The live tasks that hold a share of the GPU.
+    pub(crate) tasks: Vec<GpuHolder>,
 }
 
 /// A task that holds a share of a GPU.
 #[derive(Clone, Debug)]
-pub(crate) struct Holder {
+pub(crate) struct GpuHolder {
     pub(crate) key: TaskKey,
     /// The job's name.
     pub(crate) name: String,
     pub(crate) user: String,
 }
 
-/// The agent at one moment.
 #[derive(Clone, Debug)]
-pub(crate) struct Snapshot {
+pub(crate) struct MetricsSnapshot {
     pub(crate) node: String,
     pub(crate) version: String,
     pub(crate) driver_version: Option<String>,
@@ -80,20 +78,22 @@ pub(crate) struct Snapshot {
     pub(crate) live_tasks: usize,
     pub(crate) held_tasks: usize,
     pub(crate) offered_gpus: usize,
-    /// Absent where GPUs are declared.
-    pub(crate) probes: Option<u64>,
+    /// `None` if the configuration declares the GPUs, so that no probe runs.
+    pub(crate) probes_started: Option<u64>,
     pub(crate) probe_up: Option<bool>,
-    pub(crate) leftovers: Option<u64>,
-    pub(crate) counts: Counts,
+    pub(crate) leftovers_killed: Option<u64>,
+    pub(crate) counters: AgentCounters,
     pub(crate) gpus: Vec<GpuSnapshot>,
 }
 
-impl Snapshot {
-    pub(crate) fn of(agent: &Agent) -> Self {
+impl MetricsSnapshot {
+    pub(crate) fn capture(agent: &Agent) -> Self {
         let gpus = agent.gpus.as_ref();
-        let snapshots = gpus.map_or_else(Vec::new, |known| {
-            let each = known.gpus.iter().enumerate();
-            each.map(|(at, gpu)| gpu_snapshot(agent, at, gpu)).collect()
+        let snapshots = gpus.map_or_else(Vec::new, |inventory| {
+            let slots = inventory.slots.iter().enumerate();
+            slots
+                .map(|(slot, gpu)| gpu_snapshot(agent, slot, gpu))
+                .collect()
         });
         Self {
             node: agent.node.name.clone(),
@@ -101,38 +101,38 @@ impl Snapshot {
             driver_version: gpus
                 .and_then(|g| g.driver.as_ref())
                 .and_then(|driver| driver.version.clone()),
-            connected: agent.connected(),
-            live_tasks: agent.core.live().count(),
-            held_tasks: agent.core.held(),
+            connected: agent.is_connected(),
+            live_tasks: agent.core.live_tasks().count(),
+            held_tasks: agent.core.task_count(),
             offered_gpus: agent.node.gpus.len(),
-            probes: gpus.map(|g| g.probes),
+            probes_started: gpus.map(|g| g.probes_started),
             probe_up: gpus.map(|g| g.probe_pid.is_some()),
-            leftovers: gpus.map(|g| g.leftovers),
-            counts: agent.counts.clone(),
+            leftovers_killed: gpus.map(|g| g.leftovers_killed),
+            counters: agent.counters.clone(),
             gpus: snapshots,
         }
     }
 }
 
-fn gpu_snapshot(agent: &Agent, at: usize, gpu: &Gpu) -> GpuSnapshot {
-    let index = u16::try_from(at).unwrap_or(u16::MAX);
-    let info = agent.node.gpus.get(at);
+fn gpu_snapshot(agent: &Agent, slot: usize, gpu: &GpuSlot) -> GpuSnapshot {
+    let index = u16::try_from(slot).unwrap_or(u16::MAX);
+    let info = agent.node.gpus.get(slot);
     let identity = gpu.identity.as_ref();
     // NVIDIA's exporter names a device by its file.
     let device = identity
         .and_then(|i| i.minor)
-        .map_or(at, |minor| minor as usize);
+        .map_or(slot, |minor| minor as usize);
     let name = identity.map(|i| i.name.clone());
     let holders = agent.core.gpu_holders(index);
-    let holders = holders.map(|(key, memo)| Holder {
+    let holders = holders.map(|(key, metadata)| GpuHolder {
         key,
-        name: memo.job_name.clone(),
-        user: memo.user.clone(),
+        name: metadata.job_name.clone(),
+        user: metadata.user.clone(),
     });
     GpuSnapshot {
-        gpu: gpu.clone(),
+        state: gpu.clone(),
         labels: vec![
-            ("gpu", at.to_string()),
+            ("gpu", slot.to_string()),
             ("UUID", info.map(|i| i.uuid.clone()).unwrap_or_default()),
             ("device", format!("nvidia{device}")),
             (

@@ -1,76 +1,72 @@
 //! Every metric that an agent serves, declared once.
 //!
-//! Names that begin with `DCGM_FI_` are those of NVIDIA's exporter, with its units and labels, so that dashboards made
-//! for it show the same here. A reading that a GPU does not have has no series. Base units and full words stand in
-//! Berth's own.
+//! `DCGM_FI_` metrics have the names, units and labels of NVIDIA's exporter, so that its dashboards work unchanged.
+//! Berth's own metrics use base units and unabbreviated words. A value that a GPU does not support has no series.
 
 use berth_agent_core::telemetry::{GpuMemory, GpuReading};
 use berth_types::GpuCondition;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 
-use super::snapshot::{GpuSnapshot, Holder, Snapshot};
+use super::snapshot::{GpuHolder, GpuSnapshot, MetricsSnapshot};
 
 /// A label and its value.
 type Label = (&'static str, String);
-/// Takes one series.
-type Sink<'a> = &'a mut dyn FnMut(Vec<Label>, f64);
+/// Receives the labels and value of one series.
+type SeriesSink<'a> = &'a mut dyn FnMut(Vec<Label>, f64);
 
-/// What a value is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Goes up and down. NVIDIA's counters are among these, because the encoding would add to their names.
+pub enum MetricKind {
+    /// Also used for NVIDIA's counters, whose names must not gain a `_total` suffix.
     Gauge,
     /// Only grows; the served name ends in `_total`.
     Counter,
 }
 
-/// Where values come from.
+/// How a metric's series are computed.
 #[derive(Clone, Copy)]
-enum Source {
-    /// One for the node.
-    Node(fn(&Snapshot) -> Option<f64>),
-    /// One for each GPU.
+enum MetricSource {
+    /// One series for the node.
+    Node(fn(&MetricsSnapshot) -> Option<f64>),
+    /// One series per GPU.
     Gpu(fn(&GpuSnapshot) -> Option<f64>),
-    /// One for each GPU that was read.
+    /// One series per GPU that has a reading.
     Reading(fn(&GpuReading) -> Option<f64>),
-    /// Any number, with labels of their own beside those of the GPU.
-    Many(&'static [&'static str], fn(&GpuSnapshot, Sink)),
-    /// Any number, with labels of their own.
-    NodeMany(&'static [&'static str], fn(&Snapshot, Sink)),
+    /// Any number of series per GPU, with these extra labels.
+    GpuMulti(&'static [&'static str], fn(&GpuSnapshot, SeriesSink)),
+    /// Any number of series for the node, with these extra labels.
+    NodeMulti(&'static [&'static str], fn(&MetricsSnapshot, SeriesSink)),
 }
 
-/// One metric.
-pub struct Metric {
-    /// Its name; a counter is served with `_total`.
+pub struct AgentMetric {
+    /// The name, without a counter's `_total` suffix.
     pub name: &'static str,
-    /// What it is, with its unit.
+    /// The description, including the unit.
     pub help: &'static str,
-    /// What a value is.
-    pub kind: Kind,
-    source: Source,
+    pub kind: MetricKind,
+    source: MetricSource,
 }
 
-impl Metric {
-    /// The name that it is served under.
+impl AgentMetric {
+    /// The name as Prometheus sees it.
     pub fn served_name(&self) -> String {
         match self.kind {
-            Kind::Gauge => self.name.into(),
-            Kind::Counter => format!("{}_total", self.name),
+            MetricKind::Gauge => self.name.into(),
+            MetricKind::Counter => format!("{}_total", self.name),
         }
     }
 
-    /// The labels of its series, besides those of the node and the GPU.
+    /// The metric's labels, besides those that identify the node and the GPU.
     pub fn labels(&self) -> &'static [&'static str] {
         match self.source {
-            Source::Many(labels, _) | Source::NodeMany(labels, _) => labels,
-            Source::Node(_) | Source::Gpu(_) | Source::Reading(_) => &[],
+            MetricSource::GpuMulti(labels, _) | MetricSource::NodeMulti(labels, _) => labels,
+            MetricSource::Node(_) | MetricSource::Gpu(_) | MetricSource::Reading(_) => &[],
         }
     }
 
     pub(super) fn encode(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &MetricsSnapshot,
         encoder: &mut DescriptorEncoder,
     ) -> Result<(), std::fmt::Error> {
         let mut series: Vec<(Vec<Label>, f64)> = Vec::new();
@@ -79,29 +75,29 @@ impl Metric {
             return Ok(());
         }
         let kind = match self.kind {
-            Kind::Gauge => MetricType::Gauge,
-            Kind::Counter => MetricType::Counter,
+            MetricKind::Gauge => MetricType::Gauge,
+            MetricKind::Counter => MetricType::Counter,
         };
         let mut metric = encoder.encode_descriptor(self.name, self.help, None, kind)?;
         for (labels, value) in series {
-            Value(self.kind, value).encode(metric.encode_family(&labels)?)?;
+            MetricValue(self.kind, value).encode(metric.encode_family(&labels)?)?;
         }
         Ok(())
     }
 
-    fn collect(&self, snapshot: &Snapshot, sink: Sink) {
+    fn collect(&self, snapshot: &MetricsSnapshot, sink: SeriesSink) {
         for gpu in &snapshot.gpus {
             let value = match self.source {
-                Source::Gpu(value) => value(gpu),
-                Source::Reading(value) => gpu.gpu.reading.as_ref().and_then(value),
-                Source::Many(_, each) => {
-                    each(gpu, &mut |mut labels, value| {
+                MetricSource::Gpu(value) => value(gpu),
+                MetricSource::Reading(value) => gpu.state.reading.as_ref().and_then(value),
+                MetricSource::GpuMulti(_, emit) => {
+                    emit(gpu, &mut |mut labels, value| {
                         labels.splice(0..0, gpu.labels.iter().cloned());
                         sink(labels, value);
                     });
                     None
                 }
-                Source::Node(_) | Source::NodeMany(..) => break,
+                MetricSource::Node(_) | MetricSource::NodeMulti(..) => break,
             };
             if let Some(value) = value {
                 sink(gpu.labels.clone(), value);
@@ -109,92 +105,92 @@ impl Metric {
         }
         let node = || vec![("Hostname", snapshot.node.clone())];
         match self.source {
-            Source::Node(value) => {
+            MetricSource::Node(value) => {
                 if let Some(value) = value(snapshot) {
                     sink(node(), value);
                 }
             }
-            Source::NodeMany(_, each) => each(snapshot, &mut |mut labels, value| {
+            MetricSource::NodeMulti(_, emit) => emit(snapshot, &mut |mut labels, value| {
                 labels.splice(0..0, node());
                 sink(labels, value);
             }),
-            Source::Gpu(_) | Source::Reading(_) | Source::Many(..) => {}
+            MetricSource::Gpu(_) | MetricSource::Reading(_) | MetricSource::GpuMulti(..) => {}
         }
     }
 }
 
-struct Value(Kind, f64);
+struct MetricValue(MetricKind, f64);
 
-impl EncodeMetric for Value {
+impl EncodeMetric for MetricValue {
     fn encode(&self, mut encoder: MetricEncoder) -> Result<(), std::fmt::Error> {
         match self.0 {
-            Kind::Gauge => encoder.encode_gauge(&self.1),
-            Kind::Counter => encoder
+            MetricKind::Gauge => encoder.encode_gauge(&self.1),
+            MetricKind::Counter => encoder
                 .encode_counter::<prometheus_client::encoding::NoLabelSet, _, u64>(&self.1, None),
         }
     }
 
     fn metric_type(&self) -> MetricType {
         match self.0 {
-            Kind::Gauge => MetricType::Gauge,
-            Kind::Counter => MetricType::Counter,
+            MetricKind::Gauge => MetricType::Gauge,
+            MetricKind::Counter => MetricType::Counter,
         }
     }
 }
 
-const fn gauge(name: &'static str, help: &'static str, source: Source) -> Metric {
-    Metric {
+const fn gauge(name: &'static str, help: &'static str, source: MetricSource) -> AgentMetric {
+    AgentMetric {
         name,
         help,
-        kind: Kind::Gauge,
+        kind: MetricKind::Gauge,
         source,
     }
 }
 
-const fn counter(name: &'static str, help: &'static str, source: Source) -> Metric {
-    Metric {
+const fn counter(name: &'static str, help: &'static str, source: MetricSource) -> AgentMetric {
+    AgentMetric {
         name,
         help,
-        kind: Kind::Counter,
+        kind: MetricKind::Counter,
         source,
     }
 }
 
-/// A reading of the GPU.
-const fn read(
+/// A gauge taken from each GPU's latest reading.
+const fn gpu_gauge(
     name: &'static str,
     help: &'static str,
     value: fn(&GpuReading) -> Option<f64>,
-) -> Metric {
-    gauge(name, help, Source::Reading(value))
+) -> AgentMetric {
+    gauge(name, help, MetricSource::Reading(value))
 }
 
 /// Exact up to 2^53, which no counter here reaches in a machine's life.
-fn f(value: Option<u64>) -> Option<f64> {
+fn from_u64(value: Option<u64>) -> Option<f64> {
     value.map(|n| n as f64)
 }
 
-fn g(value: Option<u32>) -> Option<f64> {
+fn from_u32(value: Option<u32>) -> Option<f64> {
     value.map(f64::from)
 }
 
-fn b(value: Option<bool>) -> Option<f64> {
-    value.map(|yes| f64::from(u8::from(yes)))
+fn from_bool(value: Option<bool>) -> Option<f64> {
+    value.map(|flag| f64::from(u8::from(flag)))
 }
 
-fn mib(reading: &GpuReading, part: fn(&GpuMemory) -> u64) -> Option<f64> {
+fn mib(reading: &GpuReading, field: fn(&GpuMemory) -> u64) -> Option<f64> {
     reading
         .memory
         .as_ref()
-        .map(|memory| (part(memory) >> 20) as f64)
+        .map(|memory| (field(memory) >> 20) as f64)
 }
 
-fn bytes(reading: &GpuReading, part: fn(&GpuMemory) -> u64) -> Option<f64> {
-    reading.memory.as_ref().map(|memory| part(memory) as f64)
+fn bytes(reading: &GpuReading, field: fn(&GpuMemory) -> u64) -> Option<f64> {
+    reading.memory.as_ref().map(|memory| field(memory) as f64)
 }
 
-/// NVML's bits of reasons for lower clocks, by name.
-const THROTTLE: &[(u64, &str)] = &[
+/// The bits of NVML's clock throttle mask, with their label values.
+const THROTTLE_REASONS: &[(u64, &str)] = &[
     (0x1, "idle"),
     (0x2, "applications_clocks"),
     (0x4, "software_power_cap"),
@@ -214,188 +210,190 @@ const CONDITIONS: &[(GpuCondition, &str)] = &[
     (GpuCondition::ResetRequired, "reset_required"),
 ];
 
-/// All of them.
-pub const METRICS: &[Metric] = &[
-    read("DCGM_FI_DEV_SM_CLOCK", "SM clock frequency (in MHz)", |r| {
-        g(r.sm_mhz)
+pub const METRICS: &[AgentMetric] = &[
+    gpu_gauge("DCGM_FI_DEV_SM_CLOCK", "SM clock frequency (in MHz)", |r| {
+        from_u32(r.sm_mhz)
     }),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_MEM_CLOCK",
         "Memory clock frequency (in MHz)",
-        |r| g(r.mem_mhz),
+        |r| from_u32(r.mem_mhz),
     ),
-    read("DCGM_FI_DEV_GPU_TEMP", "GPU temperature (in C)", |r| {
-        g(r.temp_c)
+    gpu_gauge("DCGM_FI_DEV_GPU_TEMP", "GPU temperature (in C)", |r| {
+        from_u32(r.temp_c)
     }),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_MEMORY_TEMP",
         "Memory temperature (in C)",
-        |r| g(r.mem_temp_c),
+        |r| from_u32(r.mem_temp_c),
     ),
-    read("DCGM_FI_DEV_POWER_USAGE", "Power draw (in W)", |r| {
-        g(r.power_mw).map(|mw| mw / 1e3)
+    gpu_gauge("DCGM_FI_DEV_POWER_USAGE", "Power draw (in W)", |r| {
+        from_u32(r.power_mw).map(|mw| mw / 1e3)
     }),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ENFORCED_POWER_LIMIT",
         "Power limit in force (in W)",
-        |r| g(r.power_limit_mw).map(|mw| mw / 1e3),
+        |r| from_u32(r.power_limit_mw).map(|mw| mw / 1e3),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION",
         "Energy since the driver was loaded (in mJ)",
-        |r| f(r.energy_mj),
+        |r| from_u64(r.energy_mj),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_PCIE_TX_THROUGHPUT",
         "Sent over PCIe (in KB/s)",
-        |r| g(r.pcie.tx_kb_per_s),
+        |r| from_u32(r.pcie.tx_kb_per_s),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_PCIE_RX_THROUGHPUT",
         "Received over PCIe (in KB/s)",
-        |r| g(r.pcie.rx_kb_per_s),
+        |r| from_u32(r.pcie.rx_kb_per_s),
     ),
-    read("DCGM_FI_DEV_PCIE_REPLAY_COUNTER", "PCIe replays", |r| {
-        f(r.pcie.replays)
+    gpu_gauge("DCGM_FI_DEV_PCIE_REPLAY_COUNTER", "PCIe replays", |r| {
+        from_u64(r.pcie.replays)
     }),
-    read("DCGM_FI_DEV_PCIE_LINK_GEN", "PCIe generation now", |r| {
-        g(r.pcie.generation)
+    gpu_gauge("DCGM_FI_DEV_PCIE_LINK_GEN", "PCIe generation now", |r| {
+        from_u32(r.pcie.generation)
     }),
-    read("DCGM_FI_DEV_PCIE_LINK_WIDTH", "PCIe lanes now", |r| {
-        g(r.pcie.width)
+    gpu_gauge("DCGM_FI_DEV_PCIE_LINK_WIDTH", "PCIe lanes now", |r| {
+        from_u32(r.pcie.width)
     }),
-    read("DCGM_FI_DEV_GPU_UTIL", "GPU utilization (in %)", |r| {
-        g(r.gpu_util_pct)
+    gpu_gauge("DCGM_FI_DEV_GPU_UTIL", "GPU utilization (in %)", |r| {
+        from_u32(r.gpu_util_pct)
     }),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_MEM_COPY_UTIL",
         "Memory utilization (in %)",
-        |r| g(r.mem_util_pct),
+        |r| from_u32(r.mem_util_pct),
     ),
-    read("DCGM_FI_DEV_ENC_UTIL", "Encoder utilization (in %)", |r| {
-        g(r.encoder_util_pct)
+    gpu_gauge("DCGM_FI_DEV_ENC_UTIL", "Encoder utilization (in %)", |r| {
+        from_u32(r.encoder_util_pct)
     }),
-    read("DCGM_FI_DEV_DEC_UTIL", "Decoder utilization (in %)", |r| {
-        g(r.decoder_util_pct)
+    gpu_gauge("DCGM_FI_DEV_DEC_UTIL", "Decoder utilization (in %)", |r| {
+        from_u32(r.decoder_util_pct)
     }),
     gauge(
         "DCGM_FI_DEV_XID_ERRORS",
         "Newest XID since the agent started; 0 if there was none",
-        Source::Gpu(|gpu| Some(gpu.gpu.last_xid.unwrap_or(0) as f64)),
+        MetricSource::Gpu(|gpu| Some(gpu.state.last_xid.unwrap_or(0) as f64)),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_POWER_VIOLATION",
         "Power throttling duration (in ns)",
-        |r| f(r.power_violation_ns),
+        |r| from_u64(r.power_violation_ns),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_THERMAL_VIOLATION",
         "Thermal throttling duration (in ns)",
-        |r| f(r.thermal_violation_ns),
+        |r| from_u64(r.thermal_violation_ns),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_CLOCK_THROTTLE_REASONS",
         "Clock throttle reasons (NVML bitmask)",
-        |r| f(r.throttle),
+        |r| from_u64(r.throttle),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_PSTATE",
         "Performance state (0 is the fastest)",
-        |r| g(r.pstate),
+        |r| from_u32(r.pstate),
     ),
-    read("DCGM_FI_DEV_FB_TOTAL", "Framebuffer memory (in MiB)", |r| {
+    gpu_gauge("DCGM_FI_DEV_FB_TOTAL", "Framebuffer memory (in MiB)", |r| {
         mib(r, |m| m.total_bytes)
     }),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_FB_FREE",
         "Framebuffer memory free (in MiB)",
         |r| mib(r, |m| m.free_bytes),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_FB_USED",
         "Framebuffer memory used (in MiB)",
         |r| mib(r, |m| m.used_bytes),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_FB_RESERVED",
         "Framebuffer memory reserved (in MiB)",
         |r| mib(r, |m| m.reserved_bytes),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ECC_SBE_VOL_TOTAL",
         "Correctable ECC errors since the driver was loaded",
-        |r| f(r.ecc.corrected_volatile),
+        |r| from_u64(r.ecc.corrected_volatile),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ECC_DBE_VOL_TOTAL",
         "Uncorrectable ECC errors since the driver was loaded",
-        |r| f(r.ecc.uncorrected_volatile),
+        |r| from_u64(r.ecc.uncorrected_volatile),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ECC_SBE_AGG_TOTAL",
         "Correctable ECC errors over the GPU's lifetime",
-        |r| f(r.ecc.corrected_aggregate),
+        |r| from_u64(r.ecc.corrected_aggregate),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ECC_DBE_AGG_TOTAL",
         "Uncorrectable ECC errors over the GPU's lifetime",
-        |r| f(r.ecc.uncorrected_aggregate),
+        |r| from_u64(r.ecc.uncorrected_aggregate),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_CORRECTABLE_REMAPPED_ROWS",
         "Rows remapped for correctable errors",
-        |r| f(r.rows.corrected),
+        |r| from_u64(r.rows.corrected),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS",
         "Rows remapped for uncorrectable errors",
-        |r| f(r.rows.uncorrected),
+        |r| from_u64(r.rows.uncorrected),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ROW_REMAP_PENDING",
         "Whether a row remapping is pending",
-        |r| b(r.rows.pending),
+        |r| from_bool(r.rows.pending),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_ROW_REMAP_FAILURE",
         "Whether a row remapping has failed",
-        |r| b(r.rows.failed),
+        |r| from_bool(r.rows.failed),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL",
         "NVLink CRC errors in flow control",
-        |r| f(r.nvlink.and_then(|n| n.crc_flit)),
+        |r| from_u64(r.nvlink.and_then(|n| n.crc_flit)),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL",
         "NVLink CRC errors in data",
-        |r| f(r.nvlink.and_then(|n| n.crc_data)),
+        |r| from_u64(r.nvlink.and_then(|n| n.crc_data)),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL",
         "NVLink replays",
-        |r| f(r.nvlink.and_then(|n| n.replays)),
+        |r| from_u64(r.nvlink.and_then(|n| n.replays)),
     ),
-    read(
+    gpu_gauge(
         "DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL",
         "NVLink recoveries",
-        |r| f(r.nvlink.and_then(|n| n.recoveries)),
+        |r| from_u64(r.nvlink.and_then(|n| n.recoveries)),
     ),
     gauge(
         "berth_gpu_condition",
         "1 for the condition that the GPU is in: `answering`, `unresponsive`, `lost`, `reset_required` or `unknown`",
-        Source::Many(&["condition"], |gpu, sink| {
+        MetricSource::GpuMulti(&["condition"], |gpu, sink| {
             for (condition, name) in CONDITIONS {
-                let is = *condition == gpu.gpu.condition;
-                sink(vec![("condition", (*name).into())], f64::from(u8::from(is)));
+                let is_current = *condition == gpu.state.condition;
+                sink(
+                    vec![("condition", (*name).into())],
+                    f64::from(u8::from(is_current)),
+                );
             }
         }),
     ),
     gauge(
         "berth_gpu_task_info",
         "1 for each live task that holds a share of the GPU",
-        Source::Many(&["job", "attempt", "rank", "name", "user"], |gpu, sink| {
-            for Holder { key, name, user } in &gpu.tasks {
+        MetricSource::GpuMulti(&["job", "attempt", "rank", "name", "user"], |gpu, sink| {
+            for GpuHolder { key, name, user } in &gpu.tasks {
                 let labels = vec![
                     ("job", key.job.to_string()),
                     ("attempt", key.epoch.to_string()),
@@ -410,9 +408,9 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_reading_age_seconds",
         "Time since the GPU was last read",
-        Source::Gpu(|gpu| gpu.gpu.read_at.map(|at| at.elapsed().as_secs_f64())),
+        MetricSource::Gpu(|gpu| gpu.state.read_at.map(|at| at.elapsed().as_secs_f64())),
     ),
-    read(
+    gpu_gauge(
         "berth_gpu_reading_seconds",
         "Time that the last reading took",
         |r| Some(r.took_us as f64 / 1e6),
@@ -420,13 +418,13 @@ pub const METRICS: &[Metric] = &[
     counter(
         "berth_gpu_hangs",
         "Times that calls to the GPU's driver were found hanging",
-        Source::Gpu(|gpu| Some(gpu.gpu.hangs as f64)),
+        MetricSource::Gpu(|gpu| Some(gpu.state.hangs as f64)),
     ),
     counter(
         "berth_gpu_xid",
         "XIDs since the agent started",
-        Source::Many(&["xid"], |gpu, sink| {
-            for (xid, count) in &gpu.gpu.xids {
+        MetricSource::GpuMulti(&["xid"], |gpu, sink| {
+            for (xid, count) in &gpu.state.xids {
                 sink(vec![("xid", xid.to_string())], *count as f64);
             }
         }),
@@ -434,11 +432,11 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_throttled",
         "1 for each active clock throttle reason",
-        Source::Many(&["reason"], |gpu, sink| {
-            let Some(bits) = gpu.gpu.reading.as_ref().and_then(|r| r.throttle) else {
+        MetricSource::GpuMulti(&["reason"], |gpu, sink| {
+            let Some(bits) = gpu.state.reading.as_ref().and_then(|r| r.throttle) else {
                 return;
             };
-            for (bit, name) in THROTTLE {
+            for (bit, name) in THROTTLE_REASONS {
                 sink(
                     vec![("reason", (*name).into())],
                     f64::from(u8::from(bits & bit != 0)),
@@ -449,63 +447,67 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_processes",
         "Processes with a context on the GPU",
-        Source::Many(&["of"], |gpu, sink| {
-            let Some(processes) = gpu.gpu.reading.as_ref().and_then(|r| r.processes.as_ref())
+        MetricSource::GpuMulti(&["of"], |gpu, sink| {
+            let Some(processes) = gpu
+                .state
+                .reading
+                .as_ref()
+                .and_then(|r| r.processes.as_ref())
             else {
                 return;
             };
-            let ours = processes.iter().filter(|p| p.task.is_some()).count();
-            sink(vec![("of", "tasks".into())], ours as f64);
+            let in_tasks = processes.iter().filter(|p| p.task.is_some()).count();
+            sink(vec![("of", "tasks".into())], in_tasks as f64);
             sink(
                 vec![("of", "others".into())],
-                (processes.len() - ours) as f64,
+                (processes.len() - in_tasks) as f64,
             );
         }),
     ),
     gauge(
         "berth_gpu_process_memory_bytes",
         "Memory of the GPU that a task's processes hold",
-        Source::Many(&["job", "attempt", "rank"], process_memory),
+        MetricSource::GpuMulti(&["job", "attempt", "rank"], process_memory),
     ),
-    read("berth_gpu_memory_used_bytes", "Memory in use", |r| {
+    gpu_gauge("berth_gpu_memory_used_bytes", "Memory in use", |r| {
         bytes(r, |m| m.used_bytes)
     }),
-    read("berth_gpu_nvlinks", "Number of NVLinks", |r| {
+    gpu_gauge("berth_gpu_nvlinks", "Number of NVLinks", |r| {
         r.nvlink.map(|n| f64::from(n.links))
     }),
-    read("berth_gpu_nvlinks_up", "NVLinks that are up", |r| {
+    gpu_gauge("berth_gpu_nvlinks_up", "NVLinks that are up", |r| {
         r.nvlink.map(|n| f64::from(n.up))
     }),
-    read(
+    gpu_gauge(
         "berth_gpu_recovery_action",
         "What the driver advises to do about the GPU (NVML's number; 0: nothing)",
-        |r| f(r.recovery_action),
+        |r| from_u64(r.recovery_action),
     ),
-    read("berth_gpu_mig_enabled", "Whether MIG is enabled", |r| {
-        b(r.mig.as_ref().map(|m| m.enabled))
+    gpu_gauge("berth_gpu_mig_enabled", "Whether MIG is enabled", |r| {
+        from_bool(r.mig.as_ref().map(|m| m.enabled))
     }),
-    read("berth_gpu_mig_devices", "MIG instances of the GPU", |r| {
+    gpu_gauge("berth_gpu_mig_devices", "MIG instances of the GPU", |r| {
         r.mig.as_ref().map(|m| m.devices.len() as f64)
     }),
     counter(
         "berth_gpu_leftovers_ended",
         "Processes killed because they held a GPU after their task was over",
-        Source::Node(|s| f(s.leftovers)),
+        MetricSource::Node(|s| from_u64(s.leftovers_killed)),
     ),
     counter(
         "berth_gpu_probes_started",
         "NVML probe processes started; a probe restarts after a failure, or to release a GPU",
-        Source::Node(|s| f(s.probes)),
+        MetricSource::Node(|s| from_u64(s.probes_started)),
     ),
     gauge(
         "berth_gpu_probe_up",
         "Whether the NVML probe responds",
-        Source::Node(|s| b(s.probe_up)),
+        MetricSource::Node(|s| from_bool(s.probe_up)),
     ),
     gauge(
         "berth_agent_info",
         "The agent, and the driver that it reads GPUs from",
-        Source::NodeMany(&["version", "driver_version"], |s, sink| {
+        MetricSource::NodeMulti(&["version", "driver_version"], |s, sink| {
             let labels = vec![
                 ("version", s.version.clone()),
                 (
@@ -519,48 +521,48 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_agent_connected",
         "Whether the agent is connected to a master",
-        Source::Node(|s| b(Some(s.connected))),
+        MetricSource::Node(|s| from_bool(Some(s.connected))),
     ),
     gauge(
         "berth_agent_tasks",
         "Tasks that may have a process",
-        Source::Node(|s| Some(s.live_tasks as f64)),
+        MetricSource::Node(|s| Some(s.live_tasks as f64)),
     ),
     gauge(
         "berth_agent_tasks_held",
         "Tasks and records of ended ones",
-        Source::Node(|s| Some(s.held_tasks as f64)),
+        MetricSource::Node(|s| Some(s.held_tasks as f64)),
     ),
     gauge(
         "berth_agent_gpus",
         "GPUs that the node offers",
-        Source::Node(|s| Some(s.offered_gpus as f64)),
+        MetricSource::Node(|s| Some(s.offered_gpus as f64)),
     ),
     counter(
         "berth_agent_reports",
         "Reports and heartbeats sent",
-        Source::Node(|s| Some(s.counts.reports as f64)),
+        MetricSource::Node(|s| Some(s.counters.reports as f64)),
     ),
     counter(
         "berth_agent_loop_ticks",
         "Event loop ticks",
-        Source::Node(|s| Some(s.counts.ticks as f64)),
+        MetricSource::Node(|s| Some(s.counters.ticks as f64)),
     ),
     counter(
         "berth_agent_loop_late_seconds",
         "Total delay of event loop ticks",
-        Source::Node(|s| Some(s.counts.late_s)),
+        MetricSource::Node(|s| Some(s.counters.total_delay_s)),
     ),
     gauge(
         "berth_agent_loop_worst_late_seconds",
         "Longest delay of an event loop tick",
-        Source::Node(|s| Some(s.counts.worst_late_s)),
+        MetricSource::Node(|s| Some(s.counters.max_delay_s)),
     ),
 ];
 
-fn process_memory(gpu: &GpuSnapshot, sink: Sink) {
+fn process_memory(gpu: &GpuSnapshot, sink: SeriesSink) {
     let processes = gpu
-        .gpu
+        .state
         .reading
         .iter()
         .flat_map(|r| r.processes.iter().flatten());

@@ -1,4 +1,5 @@
-//! The file by which step hosts know that their node has a leader, and callers in a job know where it is.
+//! The leader file. It tells step hosts that their agent is connected to a leader, and gives clients inside a job the
+//! leader's address.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -8,21 +9,23 @@ use std::{fs, io};
 use berth_agent_protocol::step::LEADER_FILE;
 
 /// How often an agent that has a leader rewrites the file. A dead agent cannot remove it, so its age is what counts.
-pub(crate) const EVERY: Duration = Duration::from_secs(10);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Replaces the file, without a flush: after a reboot nobody needs it.
+/// Atomically replaces the leader file. It is not synced, because it is useless after a reboot.
 pub(crate) fn publish(task_socket: &Path, address: &str) -> io::Result<()> {
     let file = task_socket.with_file_name(LEADER_FILE);
-    let new = file.with_extension("new");
-    fs::write(&new, address)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(0o644))?;
-    fs::rename(new, file)
+    let temp_file = file.with_extension("new");
+    fs::write(&temp_file, address)?;
+    fs::set_permissions(&temp_file, fs::Permissions::from_mode(0o644))?;
+    fs::rename(temp_file, file)
 }
 
-/// For a process of a task: true if its agent has had a leader a moment ago.
-pub(super) fn is_in_contact() -> bool {
+/// Whether the agent has refreshed the leader file recently. Call this from a process of a task.
+pub(super) fn agent_has_leader() -> bool {
     let socket = std::env::var_os("BERTH_SOCKET").unwrap_or_default();
-    let written = fs::metadata(Path::new(&socket).with_file_name(LEADER_FILE))
+    let modified = fs::metadata(Path::new(&socket).with_file_name(LEADER_FILE))
         .and_then(|file| file.modified());
-    written.is_ok_and(|at| at.elapsed().unwrap_or_else(|ahead| ahead.duration()) < 3 * EVERY)
+    modified.is_ok_and(|time| {
+        time.elapsed().unwrap_or_else(|ahead| ahead.duration()) < 3 * REFRESH_INTERVAL
+    })
 }

@@ -1,12 +1,13 @@
-//! A step: a program beside a running task, or a task with a terminal, held by a process of its own.
+//! The step host: a process that supervises one step, which is either a program run beside a task or a task with a
+//! terminal.
 //!
 //! ```text
 //! keeper --starts--> berth-agent step --starts--> the program
 //!                         ^ Unix socket
 //!      agent --pipe--> masters --pipe--> whoever called `berth run`, `berth shell`
 //! ```
-//! The step host keeps what was printed until the caller has it, so agents and masters may die in between. It is a process of its task:
-//! in its process group and its control group. The program has a session of its own, as in a terminal.
+//! The step host buffers output until the caller acknowledges it, so agents and masters may die in between. It is a process of its task:
+//! in its process group and its cgroup. The program has a session of its own, as in a terminal.
 //!
 //! A task's standard [`input`] is a step that takes input and prints nothing.
 
@@ -25,13 +26,13 @@ use std::time::Duration;
 
 use berth_agent_core::env::step_env;
 use berth_agent_protocol::step::DEADLINE_VARIABLE;
-use berth_agent_protocol::{GroupOfTask, LaunchTask, Seats};
+use berth_agent_protocol::{LaunchTask, RankBlock, TaskGroupInfo};
 use berth_proto::v1;
 use berth_types::{Epoch, GpuShare, JobId, MILLI, Rank, TaskKey, TaskRules};
 
 /// How a step is started.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Options {
+pub struct StepHostOptions {
     /// Where it listens.
     #[arg(long)]
     pub socket: PathBuf,
@@ -49,37 +50,40 @@ pub struct Options {
     pub command: Vec<String>,
 }
 
-/// Holds a step until it is over. Returns the program's code if it is a task.
+/// Hosts a step until it ends. Returns the program's exit code if the step is a task.
 ///
 /// # Errors
-/// If it cannot listen.
-pub fn run(options: &Options) -> io::Result<ExitCode> {
+/// If the socket cannot be bound.
+pub fn run(options: &StepHostOptions) -> io::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let code = runtime.block_on(serve::serve(options))?;
-    // What still reads standard input may be left behind.
+    // Do not wait for a thread that is still blocked on standard input.
     runtime.shutdown_background();
-    // Signals are told as shells tell them.
+    // Death by signal is encoded as in a shell.
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-/// The environment of a rank: that of its task, its place in the step, and what the caller asks for.
-fn environment(begin: &v1::Begin) -> BTreeMap<String, String> {
-    let own = std::env::vars_os();
-    let own = own.filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
-    let base: BTreeMap<String, String> = own.collect();
+/// Builds a rank's environment from its task's variables, its position in the step and the caller's overrides.
+fn rank_env(begin: &v1::Begin) -> BTreeMap<String, String> {
+    let task_vars = std::env::vars_os();
+    let task_vars =
+        task_vars.filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
+    let task_env: BTreeMap<String, String> = task_vars.collect();
     let mut env = match &begin.cast {
         Some(cast) => {
-            let launch = launch_of(cast, &base);
-            let mut env = step_env(&base, &launch);
+            let launch = launch_for_rank(cast, &task_env);
+            let mut env = step_env(&task_env, &launch);
             let cpus = launch.millicpu / MILLI;
             for name in ["BERTH_CPUS", "OMP_NUM_THREADS"]
                 .into_iter()
                 .filter(|_| cast.cpu_share > 0)
             {
-                let own = base.get(name).and_then(|text| text.parse::<u32>().ok());
-                env.extend(own.map(|own| (name.to_owned(), own.min(cpus).to_string())));
+                let task_cpus = task_env.get(name).and_then(|text| text.parse::<u32>().ok());
+                env.extend(
+                    task_cpus.map(|task_cpus| (name.to_owned(), task_cpus.min(cpus).to_string())),
+                );
             }
             for name in ["SLURM_STEP_ID", "SLURM_STEPID"] {
                 env.entry(name.to_owned())
@@ -87,14 +91,14 @@ fn environment(begin: &v1::Begin) -> BTreeMap<String, String> {
             }
             env
         }
-        None => base,
+        None => task_env,
     };
-    // A caller in the job has the threads of its whole worker, unless it has set others.
+    // A caller inside the job inherits its whole worker's thread count. Honour the value only if the caller changed it.
     let threads = std::env::var("OMP_NUM_THREADS").ok();
     let is_inherited =
         |name: &str, value| name == "OMP_NUM_THREADS" && threads.as_ref() == Some(value);
-    let asked = (begin.env.iter()).filter(|(name, value)| !is_inherited(name, value));
-    env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));
+    let overrides = (begin.env.iter()).filter(|(name, value)| !is_inherited(name, value));
+    env.extend(overrides.map(|(name, value)| (name.clone(), value.clone())));
     if begin.time_limit_ms > 0 {
         let deadline_s = crate::clock::wall_ms().saturating_add(begin.time_limit_ms) / 1_000;
         env.insert(DEADLINE_VARIABLE.to_owned(), deadline_s.to_string());
@@ -102,60 +106,64 @@ fn environment(begin: &v1::Begin) -> BTreeMap<String, String> {
     env
 }
 
-/// The nodes, and which ranks each has.
-fn seats(places: &[v1::Place]) -> (Vec<&v1::Place>, Vec<Seats>) {
+/// Returns the distinct nodes, and the runs of consecutive ranks that share a node.
+fn group_ranks_by_node(places: &[v1::Place]) -> (Vec<&v1::Place>, Vec<RankBlock>) {
     let mut nodes: Vec<&v1::Place> = Vec::new();
-    let mut seats: Vec<Seats> = Vec::new();
+    let mut rank_runs: Vec<RankBlock> = Vec::new();
     for place in places {
-        let known = nodes.iter().position(|node| *node == place);
-        let node = known.unwrap_or_else(|| {
+        let existing = nodes.iter().position(|node| *node == place);
+        let node = existing.unwrap_or_else(|| {
             nodes.push(place);
             nodes.len() - 1
         });
         let node_rank = u32::try_from(node).unwrap_or(u32::MAX);
-        match seats
+        match rank_runs
             .last_mut()
-            .filter(|seats| seats.node_rank == node_rank)
+            .filter(|rank_runs| rank_runs.node_rank == node_rank)
         {
-            Some(seats) => seats.tasks += 1,
-            None => seats.push(Seats {
+            Some(rank_runs) => rank_runs.tasks += 1,
+            None => rank_runs.push(RankBlock {
                 node_rank,
                 tasks: 1,
             }),
         }
     }
-    (nodes, seats)
+    (nodes, rank_runs)
 }
 
-/// The rank as if it were a task of its own job.
-fn launch_of(cast: &v1::Cast, base: &BTreeMap<String, String>) -> LaunchTask {
-    let text = |name: &str| base.get(name).cloned().unwrap_or_default();
-    let number = |name: &str| text(name).parse::<u32>().unwrap_or_default();
-    let (nodes, seats) = seats(&cast.places);
-    let own = cast.places.get(cast.rank as usize);
-    let here = cast.places.iter().enumerate();
-    let here = here.filter(|(_, place)| Some(*place) == own);
-    let ranks: Vec<usize> = here.map(|(rank, _)| rank).collect();
-    let local_rank = ranks.iter().position(|rank| *rank == cast.rank as usize);
-    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    let size = count(cast.places.len());
+/// Describes a step's rank as if it were a task of a separate job.
+fn launch_for_rank(cast: &v1::Cast, task_env: &BTreeMap<String, String>) -> LaunchTask {
+    let var = |name: &str| task_env.get(name).cloned().unwrap_or_default();
+    let numeric_var = |name: &str| var(name).parse::<u32>().unwrap_or_default();
+    let (nodes, rank_runs) = group_ranks_by_node(&cast.places);
+    let rank_place = cast.places.get(cast.rank as usize);
+    let colocated = cast.places.iter().enumerate();
+    let colocated = colocated.filter(|(_, place)| Some(*place) == rank_place);
+    let local_ranks: Vec<usize> = colocated.map(|(rank, _)| rank).collect();
+    let local_rank = local_ranks
+        .iter()
+        .position(|rank| *rank == cast.rank as usize);
+    let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    let world_size = to_u32(cast.places.len());
     let cpus = match (
-        number("BERTH_CPUS").max(number("OMP_NUM_THREADS")),
+        numeric_var("BERTH_CPUS").max(numeric_var("OMP_NUM_THREADS")),
         cast.cpu_share,
     ) {
-        (all, 0) => all,
-        (all, share) => (all.saturating_mul(share).saturating_add(MILLI / 2) / MILLI).max(1),
+        (task_cpus, 0) => task_cpus,
+        (task_cpus, share) => {
+            (task_cpus.saturating_mul(share).saturating_add(MILLI / 2) / MILLI).max(1)
+        }
     };
-    let visible = text("CUDA_VISIBLE_DEVICES");
+    let visible = var("CUDA_VISIBLE_DEVICES");
     let gpus = visible.split(',').filter(|name| !name.is_empty());
     LaunchTask {
         key: TaskKey {
-            job: JobId(text("BERTH_JOB_ID").parse().unwrap_or_default()),
-            epoch: Epoch(number("BERTH_ATTEMPT")),
+            job: JobId(var("BERTH_JOB_ID").parse().unwrap_or_default()),
+            epoch: Epoch(numeric_var("BERTH_ATTEMPT")),
             rank: Rank(cast.rank),
         },
-        job_name: text("BERTH_JOB_NAME"),
-        user: text("BERTH_USER"),
+        job_name: var("BERTH_JOB_NAME"),
+        user: var("BERTH_USER"),
         gpus: (0u16..)
             .zip(gpus)
             .map(|(gpu, _)| GpuShare {
@@ -164,23 +172,23 @@ fn launch_of(cast: &v1::Cast, base: &BTreeMap<String, String>) -> LaunchTask {
             })
             .collect(),
         millicpu: cpus.saturating_mul(MILLI),
-        world_size: size,
-        local_rank: local_rank.map_or(0, count),
-        local_world_size: count(ranks.len()),
+        world_size,
+        local_rank: local_rank.map_or(0, to_u32),
+        local_world_size: to_u32(local_ranks.len()),
         node_rank: nodes
             .iter()
-            .position(|node| Some(*node) == own)
-            .map_or(0, count),
+            .position(|node| Some(*node) == rank_place)
+            .map_or(0, to_u32),
         node_names: nodes.iter().map(|node| node.node_name.clone()).collect(),
         addresses: nodes.iter().map(|node| node.address.clone()).collect(),
-        seats: seats.into(),
+        rank_blocks: rank_runs.into(),
         master_addr: (cast.places.first()).map_or(String::new(), |first| first.address.clone()),
         master_port: u16::try_from(cast.master_port).unwrap_or_default(),
-        group: GroupOfTask {
-            name: text("BERTH_GROUP"),
+        group: TaskGroupInfo {
+            name: var("BERTH_GROUP"),
             first_rank: 0,
-            size,
-            ..GroupOfTask::default()
+            size: world_size,
+            ..TaskGroupInfo::default()
         },
         rules: TaskRules {
             ..TaskRules::default()

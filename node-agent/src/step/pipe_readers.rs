@@ -1,4 +1,4 @@
-//! Who waits for more from a pipe, as far as `/proc` tells without the right to trace.
+//! Finds processes that are blocked reading a pipe, using only what `/proc` shows without ptrace permission.
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -8,36 +8,37 @@ use rustix::process::Pid;
 
 use crate::task::directories::entries;
 
-/// Processes that surely wait for this pipe: their main thread sleeps in a read of a pipe, and they read no other. One that polls, or
-/// reads on another thread, is not among them: it may have work that needs no input.
+/// Returns the processes that are certainly blocked on `pipe`: the main thread sleeps in a pipe read, and no other pipe
+/// is open for reading. Processes that poll, or read on another thread, are left out, because they may have work that
+/// needs no input.
 pub(super) fn blocked_on(pipe: impl AsFd) -> Vec<Pid> {
     let Ok(pipe) = rustix::fs::fstat(pipe) else {
         return Vec::new();
     };
-    let waits = |process: &Path| {
-        let text = |name| std::fs::read_to_string(process.join(name)).unwrap_or_default();
-        let sleeps_in = text("wchan");
+    let is_blocked = |process: &Path| {
+        let read_file = |name| std::fs::read_to_string(process.join(name)).unwrap_or_default();
+        let wchan = read_file("wchan");
         // podman reads ahead for its container, whatever the program in it does.
-        (sleeps_in.ends_with("pipe_read") || sleeps_in == "pipe_wait_readable")
-            && text("comm") != "podman\n"
+        (wchan.ends_with("pipe_read") || wchan == "pipe_wait_readable")
+            && read_file("comm") != "podman\n"
             && reads_only(process, (pipe.st_dev, pipe.st_ino))
     };
-    let numbered = entries(Path::new("/proc")).filter_map(|process| {
+    let pids = entries(Path::new("/proc")).filter_map(|process| {
         let pid = Pid::from_raw(process.file_name()?.to_str()?.parse().ok()?)?;
-        waits(&process).then_some(pid)
+        is_blocked(&process).then_some(pid)
     });
-    numbered.collect()
+    pids.collect()
 }
 
 fn reads_only(process: &Path, pipe: (u64, u64)) -> bool {
-    let mut read = entries(&process.join("fd"))
-        // The link's mode says how the file is open.
+    let mut read_pipes = entries(&process.join("fd"))
+        // The link's permission bits reflect the descriptor's access mode.
         .filter(|link| link.symlink_metadata().is_ok_and(|l| l.mode() & 0o400 != 0))
         .filter_map(|link| link.metadata().ok())
         .filter(|file| file.file_type().is_fifo())
         .map(|file| (file.dev(), file.ino()))
         .peekable();
-    read.peek().is_some() && read.all(|other| other == pipe)
+    read_pipes.peek().is_some() && read_pipes.all(|other| other == pipe)
 }
 
 #[cfg(test)]
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_of_the_pipe_is_found_and_one_of_another_is_not() {
+    fn blocked_on_ignores_readers_of_other_pipes() {
         let (reader, writer) = std::io::pipe().unwrap();
         let start = |script: &str, stderr: Stdio| {
             let mut command = Command::new("sh");
@@ -61,16 +62,16 @@ mod tests {
             child
         };
         let (other, other_writer) = std::io::pipe().unwrap();
-        // As a shell in `$(…)`: it has the pipe, and waits for another.
-        let mut elsewhere = start("exec 3<&0 <&2; echo up; read line", other.into());
-        let mut here = start("echo up; read line", Stdio::null());
+        // Like a shell in `$(…)`, this process has the pipe open but blocks on another.
+        let mut other_reader = start("exec 3<&0 <&2; echo up; read line", other.into());
+        let mut pipe_reader = start("echo up; read line", Stdio::null());
         let deadline = Instant::now() + Duration::from_secs(60);
         while blocked_on(&writer).is_empty() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));
         }
-        assert_eq!(blocked_on(&writer), [Pid::from_child(&here)]);
+        assert_eq!(blocked_on(&writer), [Pid::from_child(&pipe_reader)]);
         drop((writer, other_writer));
-        here.wait().unwrap();
-        elsewhere.wait().unwrap();
+        pipe_reader.wait().unwrap();
+        other_reader.wait().unwrap();
     }
 }

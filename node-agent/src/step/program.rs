@@ -1,4 +1,4 @@
-//! The program of a step: its start, its input, its output and its end.
+//! Spawns a step's program, forwards its input and output, and reports its exit.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,28 +16,29 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot};
 
-use super::environment;
-use crate::cgroup::enter::die_with_us;
+use super::rank_env;
+use crate::cgroup::enter::kill_on_parent_exit;
 use crate::keeper::spawn::exit_record;
-use crate::launch::container::{self, Container};
+use crate::launch::container::{self, ContainerSpec};
 use crate::launch::program;
 
 /// The shell's code for a program that cannot be run.
 const NOT_EXECUTABLE: i32 = 126;
-/// Where there is no other.
-const SHELL: &str = "/bin/sh";
+/// Used if `$SHELL` is unset or does not exist.
+const DEFAULT_SHELL: &str = "/bin/sh";
 
-/// What is heard of a program.
 #[derive(Debug)]
-pub(super) enum News {
-    /// It has printed this, to standard error if `error`.
-    Printed { data: Bytes, error: bool },
-    /// It has taken so much of its input.
-    Typed(u64),
+pub(super) enum ProgramEvent {
+    Output {
+        data: Bytes,
+        is_stderr: bool,
+    },
+    /// This many more bytes of input were written to the program.
+    InputConsumed(u64),
 }
 
-/// What to run, found out before.
-pub(super) struct Order {
+/// A command that is resolved and ready to spawn.
+pub(super) struct ProgramSpec {
     program: PathBuf,
     command: Vec<String>,
     work_dir: PathBuf,
@@ -45,12 +46,12 @@ pub(super) struct Order {
     terminal: Option<TerminalSize>,
 }
 
-/// Why there is nothing to run.
-pub(super) type NotStarted = End;
+/// The exit code and reason reported for a program that could not be started.
+pub(super) type StartFailure = CodeAndReason;
 
-impl Order {
-    /// A task's own program.
-    pub(super) fn of_task(program: PathBuf, command: Vec<String>, terminal: TerminalSize) -> Self {
+impl ProgramSpec {
+    /// Describes the main program of a task with a terminal.
+    pub(super) fn for_task(program: PathBuf, command: Vec<String>, terminal: TerminalSize) -> Self {
         Self {
             program,
             command,
@@ -60,47 +61,47 @@ impl Order {
         }
     }
 
-    /// What a caller wants.
-    pub(super) fn of(begin: Begin) -> Result<Self, NotStarted> {
-        let mut env = environment(&begin);
-        let asked = Path::new(&begin.work_dir);
-        let work_dir = match begin.work_dir.is_empty() || !asked.is_dir() {
+    /// Resolves a caller's request, wrapping the command in the task's container if it has one.
+    pub(super) fn from_request(begin: Begin) -> Result<Self, StartFailure> {
+        let mut env = rank_env(&begin);
+        let requested_dir = Path::new(&begin.work_dir);
+        let work_dir = match begin.work_dir.is_empty() || !requested_dir.is_dir() {
             true => std::env::current_dir().unwrap_or_default(),
-            false => asked.to_owned(),
+            false => requested_dir.to_owned(),
         };
         let mut command = begin.command;
-        if let Ok(told) = std::env::var(container::TOLD) {
-            let image: Container = serde_json::from_str(&told)
+        if let Ok(container_json) = std::env::var(container::CONTAINER_VARIABLE) {
+            let image: ContainerSpec = serde_json::from_str(&container_json)
                 .map_err(|e| (NOT_EXECUTABLE, format!("its container is not known: {e}")))?;
             if command.is_empty() {
-                command = container::SHELL.map(String::from).into();
+                command = container::IMAGE_SHELL.map(String::from).into();
             }
             let path = env.get("PATH").map_or("", String::as_str);
             command = crate::launch::host_libc::command(command, &image.mounts, path);
-            let is_inside = image
+            let is_mounted = image
                 .mounts
                 .iter()
-                .any(|mount| asked.starts_with(&mount.target));
-            let inside = if is_inside {
-                asked.to_owned()
+                .any(|mount| requested_dir.starts_with(&mount.target));
+            let container_dir = if is_mounted {
+                requested_dir.to_owned()
             } else {
                 std::env::current_dir().unwrap_or_default()
             };
             (command, env) = image.wrap(
                 &command,
                 env,
-                &inside.to_string_lossy(),
+                &container_dir.to_string_lossy(),
                 begin.terminal.is_some(),
                 None,
             );
         }
         if command.is_empty() {
             let shell = env.get("SHELL").filter(|shell| Path::new(shell).exists());
-            command.push(shell.map_or(SHELL, String::as_str).to_owned());
+            command.push(shell.map_or(DEFAULT_SHELL, String::as_str).to_owned());
         }
         let path = env.get("PATH").map(String::as_str).unwrap_or_default();
         let program = program::find(&command[0], path, &work_dir);
-        let program = program.map_err(|problem| (problem.code, problem.reason))?;
+        let program = program.map_err(|error| (error.code, error.reason))?;
         Ok(Self {
             program,
             command,
@@ -111,54 +112,51 @@ impl Order {
     }
 }
 
-/// Exit code and words.
-pub(super) type End = (i32, String);
+pub(super) type CodeAndReason = (i32, String);
 
-/// A program that runs.
+/// Handle to a running program.
 #[derive(Debug)]
-pub(super) struct Program {
-    group: Option<Pid>,
+pub(super) struct StepProgram {
+    process_group: Option<Pid>,
     terminal: Option<Arc<OwnedFd>>,
     input: Option<mpsc::UnboundedSender<Bytes>>,
-    was_asked: bool,
+    sigterm_sent: bool,
 }
 
-/// What a program tells.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct ProgramChannels {
     /// Closed once all output has been read.
-    pub(super) news: mpsc::Receiver<News>,
-    pub(super) end: oneshot::Receiver<End>,
+    pub(super) events: mpsc::Receiver<ProgramEvent>,
+    pub(super) exit: oneshot::Receiver<CodeAndReason>,
 }
 
-impl Program {
-    /// Starts it.
-    pub(super) fn start(order: Order) -> Result<(Self, Told), NotStarted> {
-        let name = order.program.display().to_string();
-        Self::try_start(order).map_err(|error| {
+impl StepProgram {
+    pub(super) fn start(spec: ProgramSpec) -> Result<(Self, ProgramChannels), StartFailure> {
+        let name = spec.program.display().to_string();
+        Self::try_start(spec).map_err(|error| {
             let text = format!("cannot run {name}: {error}");
             (NOT_EXECUTABLE, text)
         })
     }
 
-    fn try_start(order: Order) -> io::Result<(Self, Told)> {
-        let mut command = Command::new(&order.program);
-        if let Some((name, args)) = order.command.split_first() {
+    fn try_start(spec: ProgramSpec) -> io::Result<(Self, ProgramChannels)> {
+        let mut command = Command::new(&spec.program);
+        if let Some((name, args)) = spec.command.split_first() {
             std::os::unix::process::CommandExt::arg0(&mut command, name);
             command.args(args);
         }
-        if let Some(env) = order.env {
+        if let Some(env) = spec.env {
             command.env_clear().envs(env);
         }
-        if !order.work_dir.as_os_str().is_empty() {
-            command.current_dir(order.work_dir);
+        if !spec.work_dir.as_os_str().is_empty() {
+            command.current_dir(spec.work_dir);
         }
-        let mut ours = None;
-        match &order.terminal {
+        let mut pty = None;
+        match &spec.terminal {
             Some(size) => {
-                let (this, theirs) = terminal::open((size.rows, size.columns))?;
-                terminal::attach(&mut command, theirs)?;
-                ours = Some(this);
+                let (master, slave) = terminal::open((size.rows, size.columns))?;
+                terminal::attach(&mut command, slave)?;
+                pty = Some(master);
             }
             None => {
                 command
@@ -167,60 +165,60 @@ impl Program {
                     .stderr(Stdio::piped());
             }
         }
-        terminal::own_session(&mut command, ours.is_some());
-        die_with_us(&mut command);
+        terminal::start_new_session(&mut command, pty.is_some());
+        kill_on_parent_exit(&mut command);
         let mut command = tokio::process::Command::from(command);
         let mut child = command.spawn()?;
-        // Its copies of the terminal's other side would keep that open.
+        // `command` holds copies of the pty's slave side, which would keep it open.
         drop(command);
-        let group = child.id().and_then(|id| i32::try_from(id).ok());
-        let (tell, news) = mpsc::channel(1);
-        let (input, typed) = mpsc::unbounded_channel();
-        let terminal = match ours {
-            Some(ours) => {
-                let terminal = Arc::new(ours);
+        let process_group = child.id().and_then(|id| i32::try_from(id).ok());
+        let (event_tx, events) = mpsc::channel(1);
+        let (input, input_rx) = mpsc::unbounded_channel();
+        let terminal = match pty {
+            Some(pty) => {
+                let terminal = Arc::new(pty);
                 let (reader, writer) = (Arc::clone(&terminal), Arc::clone(&terminal));
-                let weak = tell.downgrade();
-                // They may wait in a call for ever, and end with the process.
-                std::thread::spawn(move || read_terminal(&reader, &tell));
-                std::thread::spawn(move || type_into_terminal(&writer, typed, &weak));
+                let weak_tx = event_tx.downgrade();
+                // These threads may block for ever. They end with the process.
+                std::thread::spawn(move || read_terminal(&reader, &event_tx));
+                std::thread::spawn(move || write_terminal(&writer, input_rx, &weak_tx));
                 Some(terminal)
             }
             None => {
                 if let Some(stdout) = child.stdout.take() {
-                    tokio::spawn(read(stdout, false, tell.clone()));
+                    tokio::spawn(forward_output(stdout, false, event_tx.clone()));
                 }
                 if let Some(stderr) = child.stderr.take() {
-                    tokio::spawn(read(stderr, true, tell.clone()));
+                    tokio::spawn(forward_output(stderr, true, event_tx.clone()));
                 }
                 if let Some(stdin) = child.stdin.take() {
-                    tokio::spawn(write(stdin, typed, tell.downgrade()));
+                    tokio::spawn(forward_input(stdin, input_rx, event_tx.downgrade()));
                 }
                 None
             }
         };
-        let end = end_of(child);
+        let exit = watch_exit(child);
         let program = Self {
-            group: group.and_then(Pid::from_raw),
+            process_group: process_group.and_then(Pid::from_raw),
             terminal,
             input: Some(input),
-            was_asked: false,
+            sigterm_sent: false,
         };
-        Ok((program, Told { news, end }))
+        Ok((program, ProgramChannels { events, exit }))
     }
 
     pub(super) fn has_terminal(&self) -> bool {
         self.terminal.is_some()
     }
 
-    pub(super) fn type_in(&self, data: Bytes) {
+    pub(super) fn write_input(&self, data: Bytes) {
         if let Some(input) = &self.input {
-            // A program that has closed its input misses it.
+            // Input is dropped if the program has closed its end.
             let _ = input.send(data);
         }
     }
 
-    /// Nothing more will be typed.
+    /// Sends EOF to the program, unless it runs in a terminal.
     pub(super) fn close_input(&mut self) {
         if self.terminal.is_none() {
             self.input = None;
@@ -229,25 +227,26 @@ impl Program {
 
     pub(super) fn resize(&self, size: &TerminalSize) {
         if let Some(terminal) = &self.terminal {
-            // The program then draws for another size.
+            // On failure, the program merely keeps drawing at the old size.
             let _ = terminal::resize(terminal, (size.rows, size.columns));
         }
     }
 
-    /// Sends a signal to the program and whatever it has started in its group.
+    /// Signals the program's process group.
     pub(super) fn signal(&mut self, number: i32) {
         let signal = Signal::from_named_raw(number);
-        // Its caller and its node both ask when the job is stopped. A second time would begin its saving anew.
-        if signal == Some(Signal::TERM) && std::mem::replace(&mut self.was_asked, true) {
+        // Both the caller and the node send SIGTERM when the job is stopped. A second one would restart the program's
+        // checkpoint.
+        if signal == Some(Signal::TERM) && std::mem::replace(&mut self.sigterm_sent, true) {
             return;
         }
-        if let (Some(group), Some(signal)) = (self.group, signal) {
-            // It may be over.
-            let _ = kill_process_group(group, signal);
+        if let (Some(process_group), Some(signal)) = (self.process_group, signal) {
+            // The group may have exited already.
+            let _ = kill_process_group(process_group, signal);
         }
     }
 
-    /// Asks it to end. A shell at a terminal ends for nothing but the loss of that.
+    /// Asks the program to exit. An interactive shell exits only on a hang-up.
     pub(super) fn stop(&mut self) {
         if self.terminal.is_some() {
             self.signal(Signal::HUP.as_raw());
@@ -257,16 +256,16 @@ impl Program {
     }
 }
 
-fn end_of(child: Child) -> oneshot::Receiver<End> {
-    let (over, end) = oneshot::channel();
+fn watch_exit(child: Child) -> oneshot::Receiver<CodeAndReason> {
+    let (exit_tx, exit) = oneshot::channel();
     tokio::spawn(async move {
-        // Who holds the step may have ended first.
-        let _ = over.send(ended(child).await);
+        // The step host may have finished first.
+        let _ = exit_tx.send(wait_for_exit(child).await);
     });
-    end
+    exit
 }
 
-async fn ended(mut child: Child) -> End {
+async fn wait_for_exit(mut child: Child) -> CodeAndReason {
     match child.wait().await {
         Ok(status) => {
             let record = exit_record(status, 0);
@@ -276,38 +275,53 @@ async fn ended(mut child: Child) -> End {
     }
 }
 
-async fn read(mut from: impl AsyncRead + Unpin, error: bool, tell: mpsc::Sender<News>) {
+async fn forward_output(
+    mut pipe: impl AsyncRead + Unpin,
+    is_stderr: bool,
+    event_tx: mpsc::Sender<ProgramEvent>,
+) {
     let mut chunk = vec![0; CHUNK_BYTES];
-    while let Ok(bytes @ 1..) = from.read(&mut chunk).await {
+    while let Ok(bytes @ 1..) = pipe.read(&mut chunk).await {
         let data = Bytes::copy_from_slice(&chunk[..bytes]);
-        if tell.send(News::Printed { data, error }).await.is_err() {
+        if event_tx
+            .send(ProgramEvent::Output { data, is_stderr })
+            .await
+            .is_err()
+        {
             return;
         }
     }
 }
 
-async fn write(
-    mut to: impl AsyncWrite + Unpin,
-    mut typed: mpsc::UnboundedReceiver<Bytes>,
-    tell: mpsc::WeakSender<News>,
+async fn forward_input(
+    mut stdin: impl AsyncWrite + Unpin,
+    mut input_rx: mpsc::UnboundedReceiver<Bytes>,
+    event_tx: mpsc::WeakSender<ProgramEvent>,
 ) {
-    while let Some(data) = typed.recv().await {
-        // What a program does not read any more is done with as well.
-        let _ = to.write_all(&data).await;
-        let Some(tell) = tell.upgrade() else { return };
-        let _ = tell.send(News::Typed(data.len() as u64)).await;
+    while let Some(data) = input_rx.recv().await {
+        // Input that the program no longer reads also counts as consumed.
+        let _ = stdin.write_all(&data).await;
+        let Some(event_tx) = event_tx.upgrade() else {
+            return;
+        };
+        let _ = event_tx
+            .send(ProgramEvent::InputConsumed(data.len() as u64))
+            .await;
     }
 }
 
-/// Ends when nobody has the other side open any more, which the system tells as an error.
-fn read_terminal(terminal: &OwnedFd, tell: &mpsc::Sender<News>) {
+/// Forwards output until the last holder closes the slave side, which the kernel reports as a read error.
+fn read_terminal(terminal: &OwnedFd, event_tx: &mpsc::Sender<ProgramEvent>) {
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         match rustix::io::read(terminal, &mut chunk) {
             Ok(bytes @ 1..) => {
                 let data = Bytes::copy_from_slice(&chunk[..bytes]);
-                let news = News::Printed { data, error: false };
-                if tell.blocking_send(news).is_err() {
+                let event = ProgramEvent::Output {
+                    data,
+                    is_stderr: false,
+                };
+                if event_tx.blocking_send(event).is_err() {
                     return;
                 }
             }
@@ -317,22 +331,27 @@ fn read_terminal(terminal: &OwnedFd, tell: &mpsc::Sender<News>) {
     }
 }
 
-fn type_into_terminal(
+fn write_terminal(
     terminal: &OwnedFd,
-    mut typed: mpsc::UnboundedReceiver<Bytes>,
-    tell: &mpsc::WeakSender<News>,
+    mut input_rx: mpsc::UnboundedReceiver<Bytes>,
+    event_tx: &mpsc::WeakSender<ProgramEvent>,
 ) {
-    while let Some(data) = typed.blocking_recv() {
-        let mut left = &data[..];
-        while !left.is_empty() {
-            match rustix::io::write(terminal, left) {
-                Ok(written) => left = &left[written..],
+    while let Some(data) = input_rx.blocking_recv() {
+        let mut remaining = &data[..];
+        while !remaining.is_empty() {
+            match rustix::io::write(terminal, remaining) {
+                Ok(written) => remaining = &remaining[written..],
                 Err(Errno::INTR) => {}
                 Err(_) => return,
             }
         }
-        let Some(tell) = tell.upgrade() else { return };
-        if tell.blocking_send(News::Typed(data.len() as u64)).is_err() {
+        let Some(event_tx) = event_tx.upgrade() else {
+            return;
+        };
+        if event_tx
+            .blocking_send(ProgramEvent::InputConsumed(data.len() as u64))
+            .is_err()
+        {
             return;
         }
     }

@@ -1,4 +1,4 @@
-//! The shell around [`Host`]: a socket, a clock and the program.
+//! The step host's event loop, which connects the [`StepHost`] state machine to a socket, a clock and the program.
 
 use std::fs::File;
 use std::future::pending;
@@ -7,65 +7,65 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use berth_proto::v1::{Begin, Place, TerminalSize, from_step};
-use berth_step::host::{Effect, Host, Input};
+use berth_step::host::{HostEffect, HostInput, StepHost};
 use rustix::fs::{FlockOperation, flock};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::connection::{Caller, is_trusted, next};
-use super::program::{End, News, Order, Program, Told};
-use super::{Options, leader};
+use super::connection::{CallerConnection, is_trusted, next_message};
+use super::program::{CodeAndReason, ProgramChannels, ProgramEvent, ProgramSpec, StepProgram};
+use super::{StepHostOptions, leader};
 
-/// How long output may follow the program's end: others may have its files open.
-const LATE: Duration = Duration::from_millis(500);
+/// How long to keep reading after the program exits. Other processes may still hold its output open.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-struct Shell<'a> {
-    options: &'a Options,
-    host: Host,
+struct StepServer<'a> {
+    options: &'a StepHostOptions,
+    host: StepHost,
     started: Instant,
-    caller: Option<Caller>,
-    program: Option<Program>,
-    /// Until all of its output is read.
-    news: Option<mpsc::Receiver<News>>,
-    /// Until it is over.
-    end: Option<oneshot::Receiver<End>>,
+    caller: Option<CallerConnection>,
+    program: Option<StepProgram>,
+    /// `None` before the program starts, and once all its output is read.
+    events: Option<mpsc::Receiver<ProgramEvent>>,
+    /// `None` unless the program is running.
+    exit: Option<oneshot::Receiver<CodeAndReason>>,
 }
 
-/// Serves until the program's end is known to the caller. Returns its code.
-pub(super) async fn serve(options: &Options) -> io::Result<i32> {
-    let _held = hold(options);
+/// Serves callers until one has received the program's exit. Returns the exit code.
+pub(super) async fn serve(options: &StepHostOptions) -> io::Result<i32> {
+    let _gpu_lock = lock_gpus(options);
     let listener = UnixListener::bind(&options.socket)?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut shell = Shell {
+    let mut server = StepServer {
         options,
-        host: Host::new(0),
+        host: StepHost::new(0),
         started: Instant::now(),
         caller: None,
         program: None,
-        news: None,
-        end: None,
+        events: None,
+        exit: None,
     };
     if let Some(program) = &options.program {
         let size = options.terminal.as_deref().unwrap_or(&[24, 80]);
-        let cells = |at: usize| size.get(at).copied().map_or(80, u32::from);
+        let dimension = |index: usize| size.get(index).copied().map_or(80, u32::from);
         let size = TerminalSize {
-            rows: cells(0),
-            columns: cells(1),
+            rows: dimension(0),
+            columns: dimension(1),
         };
-        shell.host = Host::of_task(0);
-        shell.start(Ok(Order::of_task(
+        server.host = StepHost::for_task(0);
+        server.start(Ok(ProgramSpec::for_task(
             program.clone(),
             options.command.clone(),
             size,
         )));
     }
     let code = loop {
-        if let Some(code) = shell.host.done() {
+        if let Some(code) = server.host.exit_code() {
             break code;
         }
-        let due = shell
+        let due = server
             .host
             .due_ms()
             .map_or(Duration::MAX, Duration::from_millis);
@@ -74,58 +74,57 @@ pub(super) async fn serve(options: &Options) -> io::Result<i32> {
                 if let Ok((stream, _)) = accepted
                     && is_trusted(&stream)
                 {
-                    shell.connect(Some(Caller::new(stream)));
+                    server.set_caller(Some(CallerConnection::new(stream)));
                 }
             }
-            message = next(&mut shell.caller) => match message {
-                Some(message) => shell.feed(Input::Message(message.into())),
-                None => shell.connect(None),
+            message = next_message(&mut server.caller) => match message {
+                Some(message) => server.feed(HostInput::Message(message.into())),
+                None => server.set_caller(None),
             },
-            news = news_of(&mut shell.news), if shell.host.has_room() => shell.on_news(news),
-            end = end_of(&mut shell.end) => shell.on_end(end).await,
-            _ = terminate.recv() => shell.feed(Input::AttemptStopping),
-            () = sleep(due.saturating_sub(shell.started.elapsed())) => {}
+            event = next_event(&mut server.events), if server.host.has_spool_space() => server.on_event(event),
+            exit = wait_for_exit(&mut server.exit) => server.on_exit(exit).await,
+            _ = terminate.recv() => server.feed(HostInput::AttemptStopping),
+            () = sleep(due.saturating_sub(server.started.elapsed())) => {}
         }
         // A program that prints without a pause never lets the timer expire.
-        if shell.started.elapsed() >= due {
-            shell.tick();
+        if server.started.elapsed() >= due {
+            server.tick();
         }
     };
-    forget(options);
-    if let Some(caller) = shell.caller {
+    remove_files(options);
+    if let Some(caller) = server.caller {
         caller.close().await;
     }
     Ok(code)
 }
 
-/// Says that this step lives, for as long as the file is open.
-fn hold(options: &Options) -> Option<File> {
+/// Locks the step's GPU file, which marks the step as alive until the file is closed.
+fn lock_gpus(options: &StepHostOptions) -> Option<File> {
     let file = File::open(options.socket.with_extension("gpus")).ok()?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
     Some(file)
 }
 
-/// Nobody need look here any more.
-fn forget(options: &Options) {
+fn remove_files(options: &StepHostOptions) {
     let _ = std::fs::remove_file(&options.socket);
     release_gpus(options);
 }
 
-/// Others may have them.
-fn release_gpus(options: &Options) {
+/// Makes this step's GPUs available to other steps.
+fn release_gpus(options: &StepHostOptions) {
     let _ = std::fs::remove_file(options.socket.with_extension("gpus"));
 }
 
-async fn news_of(news: &mut Option<mpsc::Receiver<News>>) -> Option<News> {
-    match news {
-        Some(news) => news.recv().await,
+async fn next_event(events: &mut Option<mpsc::Receiver<ProgramEvent>>) -> Option<ProgramEvent> {
+    match events {
+        Some(events) => events.recv().await,
         None => pending().await,
     }
 }
 
-async fn end_of(end: &mut Option<oneshot::Receiver<End>>) -> End {
-    match end {
-        Some(end) => (end.await).unwrap_or_else(|_| (-1, "its end is not known".to_owned())),
+async fn wait_for_exit(exit: &mut Option<oneshot::Receiver<CodeAndReason>>) -> CodeAndReason {
+    match exit {
+        Some(exit) => (exit.await).unwrap_or_else(|_| (-1, "its end is not known".to_owned())),
         None => pending().await,
     }
 }
@@ -134,86 +133,86 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Shell<'_> {
-    fn feed(&mut self, input: Input<Begin>) {
+impl StepServer<'_> {
+    fn feed(&mut self, input: HostInput<Begin>) {
         for effect in self.host.step(millis(self.started.elapsed()), input) {
             match (effect, &mut self.program) {
-                (Effect::Send(message), _) => self.send(message.into()),
-                (Effect::Start(begin), _) => self.start(Order::of(begin)),
+                (HostEffect::Send(message), _) => self.send(message.into()),
+                (HostEffect::Start(begin), _) => self.start(ProgramSpec::from_request(begin)),
                 (_, None) => {}
-                (Effect::Write(data), Some(program)) => program.type_in(data.into()),
-                (Effect::CloseInput, Some(program)) => program.close_input(),
-                (Effect::Resize(rows, columns), Some(program)) => {
+                (HostEffect::Write(data), Some(program)) => program.write_input(data.into()),
+                (HostEffect::CloseInput, Some(program)) => program.close_input(),
+                (HostEffect::Resize(rows, columns), Some(program)) => {
                     program.resize(&TerminalSize { rows, columns })
                 }
-                (Effect::Signal(number), Some(program)) => program.signal(number.cast_signed()),
-                (Effect::Stop, Some(program)) => program.stop(),
+                (HostEffect::Signal(number), Some(program)) => program.signal(number.cast_signed()),
+                (HostEffect::Stop, Some(program)) => program.stop(),
             }
         }
     }
 
     fn tick(&mut self) {
-        self.feed(Input::Tick {
-            has_leader: leader::is_in_contact(),
+        self.feed(HostInput::Tick {
+            has_leader: leader::agent_has_leader(),
         });
     }
 
-    fn connect(&mut self, caller: Option<Caller>) {
-        self.feed(Input::Disconnected);
+    fn set_caller(&mut self, caller: Option<CallerConnection>) {
+        self.feed(HostInput::Disconnected);
         self.caller = caller;
     }
 
     fn send(&self, mut kind: from_step::Kind) {
         if let from_step::Kind::Ready(ready) = &mut kind {
-            let text = |name| std::env::var(name).unwrap_or_default();
-            let (node_name, address) = (text("BERTH_NODE_NAME"), text("BERTH_ADDRESS"));
+            let var = |name| std::env::var(name).unwrap_or_default();
+            let (node_name, address) = (var("BERTH_NODE_NAME"), var("BERTH_ADDRESS"));
             ready.port = free_port(&address).unwrap_or(0).into();
             ready.place = Some(Place { node_name, address });
         }
         if let Some(caller) = &self.caller {
-            caller.tell(kind);
+            caller.send(kind);
         }
     }
 
-    fn start(&mut self, order: Result<Order, End>) {
-        match order.and_then(Program::start) {
-            Ok((program, Told { news, end })) => {
+    fn start(&mut self, spec: Result<ProgramSpec, CodeAndReason>) {
+        match spec.and_then(StepProgram::start) {
+            Ok((program, ProgramChannels { events, exit })) => {
                 if program.has_terminal() {
-                    self.host.limit_idle(millis(self.options.idle));
+                    self.host.set_idle_limit(millis(self.options.idle));
                 }
-                (self.program, self.news, self.end) = (Some(program), Some(news), Some(end));
+                (self.program, self.events, self.exit) = (Some(program), Some(events), Some(exit));
             }
             Err((code, reason)) => {
                 release_gpus(self.options);
-                self.feed(Input::Exited(code, reason));
+                self.feed(HostInput::Exited(code, reason));
             }
         }
     }
 
-    fn on_news(&mut self, news: Option<News>) {
-        match news {
-            Some(News::Printed { data, error }) => {
+    fn on_event(&mut self, event: Option<ProgramEvent>) {
+        match event {
+            Some(ProgramEvent::Output { data, is_stderr }) => {
                 if self.options.program.is_some() {
                     // For `berth logs`.
                     let _ = io::stdout().write_all(&data);
                     let _ = io::stdout().flush();
                 }
-                self.feed(Input::Printed(data.into(), error));
+                self.feed(HostInput::Printed(data.into(), is_stderr));
             }
-            Some(News::Typed(bytes)) => self.feed(Input::Read(bytes)),
-            None => self.news = None,
+            Some(ProgramEvent::InputConsumed(bytes)) => self.feed(HostInput::Read(bytes)),
+            None => self.events = None,
         }
     }
 
-    async fn on_end(&mut self, (code, reason): End) {
+    async fn on_exit(&mut self, (code, reason): CodeAndReason) {
         release_gpus(self.options);
-        (self.end, self.program) = (None, None);
-        let until = Instant::now() + LATE;
-        while let Some(news) = &mut self.news {
-            let news = tokio::time::timeout_at(until, news.recv()).await;
-            self.on_news(news.unwrap_or_default());
+        (self.exit, self.program) = (None, None);
+        let deadline = Instant::now() + OUTPUT_DRAIN_TIMEOUT;
+        while let Some(events) = &mut self.events {
+            let event = tokio::time::timeout_at(deadline, events.recv()).await;
+            self.on_event(event.unwrap_or_default());
         }
-        self.feed(Input::Exited(code, reason));
+        self.feed(HostInput::Exited(code, reason));
     }
 }
 

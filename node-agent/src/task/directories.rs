@@ -1,5 +1,5 @@
-//! Who may enter which of the agent's directories. Accounts pass through those of the agent, cannot list or change them, and own
-//! the last one on the way.
+//! Permissions of the agent's directories. User accounts may traverse them but not list or modify them, and own only
+//! the leaf directories.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -7,28 +7,28 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use berth_types::Account;
+use berth_types::UnixAccount;
 use rustix::fs::Mode;
 
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 
-pub(crate) const PASSABLE: u32 = 0o711;
-pub(crate) const PRIVATE: u32 = 0o700;
+pub(crate) const MODE_TRAVERSABLE: u32 = 0o711;
+pub(crate) const MODE_PRIVATE: u32 = 0o700;
 
 pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Makes a directory with this mode, or gives it to the one that is there.
-pub(crate) fn make(dir: &Path, mode: u32) -> io::Result<()> {
+/// Creates `dir` if necessary, and sets its mode.
+pub(crate) fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
-        .mode(PASSABLE)
+        .mode(MODE_TRAVERSABLE)
         .create(dir)?;
     set_mode(dir, mode)
 }
 
-/// What a directory has; nothing if it cannot be read.
+/// Lists `dir`. Yields nothing if it is unreadable.
 pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = std::path::PathBuf> + use<> {
     fs::read_dir(dir)
         .into_iter()
@@ -37,10 +37,10 @@ pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = std::path::PathBuf> + 
         .map(|entry| entry.path())
 }
 
-/// Lets accounts through the data directory, once all that is not theirs is closed.
-pub(crate) fn open_to_accounts(layout: &Layout) -> io::Result<()> {
+/// Locks down everything that user accounts must not see, then lets them traverse the data directory.
+pub(crate) fn open_to_accounts(layout: &DataLayout) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    if !layout.cover().exists() && layout.fence().exists() {
+    if !layout.cover_file().exists() && layout.fence_file().exists() {
         tracing::warn!(
             "this agent ran all tasks as root, and now starts each under its submitter's account. Tasks that run go on. A job whose user \
              has no account here, or is root, fails at its next start: make the accounts or set [account_rules], and give users the \
@@ -51,83 +51,84 @@ pub(crate) fn open_to_accounts(layout: &Layout) -> io::Result<()> {
     if let Some(closed) = layout.root().ancestors().skip(1).find(is_closed) {
         tracing::error!(dir = %closed.display(), "accounts cannot pass this directory, so their tasks cannot start: chmod o+x it, or choose another data_dir");
     }
-    make(&layout.keeper_dir(), PRIVATE)?;
+    ensure_dir(&layout.keeper_dir(), MODE_PRIVATE)?;
     set_mode(&layout.agent_lock(), 0o600)?;
-    let tasks = entries(&layout.tasks())
+    let tasks = entries(&layout.tasks_dir())
         .flat_map(|job| entries(&job))
         .filter(|dir| dir.metadata().is_ok_and(|dir| dir.uid() == 0));
-    let tasks = tasks.flat_map(|epoch| match is_number(&epoch) {
+    let tasks = tasks.flat_map(|epoch| match has_numeric_name(&epoch) {
         true => entries(&epoch).collect(),
         false => vec![epoch],
     });
     for dir in tasks
-        .chain(entries(&layout.checkpoints()))
+        .chain(entries(&layout.checkpoints_dir()))
         .filter(|path| path.is_dir())
     {
-        set_mode(&dir, PRIVATE)?;
+        set_mode(&dir, MODE_PRIVATE)?;
     }
-    fs::write(layout.cover(), "")?;
-    set_mode(&layout.cover(), 0)?;
+    fs::write(layout.cover_file(), "")?;
+    set_mode(&layout.cover_file(), 0)?;
     [
-        &layout.tasks(),
-        &layout.checkpoints(),
-        &layout.steps(None),
+        &layout.tasks_dir(),
+        &layout.checkpoints_dir(),
+        &layout.steps_dir(None),
         layout.root(),
     ]
     .iter()
-    .try_for_each(|dir| make(dir, PASSABLE))
+    .try_for_each(|dir| ensure_dir(dir, MODE_TRAVERSABLE))
 }
 
-pub(crate) fn is_number(path: &Path) -> bool {
+pub(crate) fn has_numeric_name(path: &Path) -> bool {
     path.file_name()
         .is_some_and(|name| name.as_encoded_bytes().iter().all(u8::is_ascii_digit))
 }
 
-/// Where all tasks run as the agent, nobody else has anything to do there.
-pub(crate) fn close_to_accounts(layout: &Layout) -> io::Result<()> {
+/// Makes the data directory private, for agents that run all tasks under their own account.
+pub(crate) fn close_to_accounts(layout: &DataLayout) -> io::Result<()> {
     match layout.root().metadata()?.uid() == rustix::process::geteuid().as_raw() {
-        true => set_mode(layout.root(), PRIVATE),
+        true => set_mode(layout.root(), MODE_PRIVATE),
         false => Ok(()),
     }
 }
 
-/// Makes a directory that is the account's alone, below one that is the agent's. What root has put there becomes the account's.
-pub(crate) fn give(dir: &Path, account: Option<&Account>) -> io::Result<()> {
+/// Creates a directory private to `account` below one of the agent's. Anything that root put there is chowned to the
+/// account.
+pub(crate) fn create_owned(dir: &Path, account: Option<&UnixAccount>) -> io::Result<()> {
     // Root must not walk a directory that another thread has just given away.
-    static TURN: Mutex<()> = Mutex::new(());
+    static CHOWN_LOCK: Mutex<()> = Mutex::new(());
     let Some(account) = account else {
         return fs::create_dir_all(dir);
     };
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    match dir.metadata().map(|found| found.uid()) {
+    let _guard = CHOWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    match dir.metadata().map(|metadata| metadata.uid()) {
         Ok(uid) if uid == account.uid => return Ok(()),
-        // A cluster that was restored from a backup gives ids of jobs again.
+        // A cluster restored from a backup reuses job ids.
         Ok(uid @ 1..) => fs::rename(dir, dir.with_extension(format!("of-{uid}")))?,
         _ => {}
     }
-    make(dir, PRIVATE)?;
+    ensure_dir(dir, MODE_PRIVATE)?;
     walk(dir, &mut |path, _| {
         lchown(path, Some(account.uid), Some(account.gid))
     })
 }
 
-/// Visits a tree, a directory after what it has. Follows no link.
+/// Visits a tree in post-order, without following symlinks.
 pub(crate) fn walk(
     path: &Path,
     visit: &mut dyn FnMut(&Path, &fs::Metadata) -> io::Result<()>,
 ) -> io::Result<()> {
-    // No recursion: users decide how deep it goes.
-    let mut left = vec![(path.to_owned(), false)];
-    while let Some((path, is_listed)) = left.pop() {
-        let found = path.symlink_metadata()?;
-        if is_listed || !found.is_dir() {
-            visit(&path, &found)?;
+    // Iterative, because users control the depth.
+    let mut stack = vec![(path.to_owned(), false)];
+    while let Some((path, is_listed)) = stack.pop() {
+        let metadata = path.symlink_metadata()?;
+        if is_listed || !metadata.is_dir() {
+            visit(&path, &metadata)?;
             continue;
         }
-        let inside = fs::read_dir(&path)?;
-        left.push((path, true));
-        for entry in inside {
-            left.push((entry?.path(), false));
+        let children = fs::read_dir(&path)?;
+        stack.push((path, true));
+        for entry in children {
+            stack.push((entry?.path(), false));
         }
     }
     Ok(())
@@ -136,7 +137,7 @@ pub(crate) fn walk(
 /// True if `remove_dir_all`, which recurses, might run out of stack.
 fn is_too_deep(dir: &Path, levels_left: u32) -> bool {
     match fs::read_dir(dir) {
-        Ok(inside) => inside.flatten().any(|entry| {
+        Ok(children) => children.flatten().any(|entry| {
             entry.file_type().is_ok_and(|kind| kind.is_dir())
                 && (levels_left == 0 || is_too_deep(&entry.path(), levels_left - 1))
         }),
@@ -144,12 +145,13 @@ fn is_too_deep(dir: &Path, levels_left: u32) -> bool {
     }
 }
 
-/// Deletes a tree, also one with read-only directories.
+/// Deletes a tree, even if it contains read-only directories.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     if !dir.is_symlink() && is_too_deep(dir, 200) {
-        let is_acting = rustix::process::geteuid() != rustix::process::getuid();
+        let is_impersonating = rustix::process::geteuid() != rustix::process::getuid();
         let mut rm = std::process::Command::new("/bin/rm");
-        return match !is_acting && rm.args(["-rf", "--"]).arg(dir).output()?.status.success() {
+        return match !is_impersonating && rm.args(["-rf", "--"]).arg(dir).output()?.status.success()
+        {
             true => Ok(()),
             false => Err(io::Error::other("it is too deep")),
         };
@@ -157,9 +159,9 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(_) if !rustix::process::geteuid().is_root() => {
-            walk(dir, &mut |path, found| {
-                if found.is_dir() {
-                    set_mode(path, PRIVATE)
+            walk(dir, &mut |path, metadata| {
+                if metadata.is_dir() {
+                    set_mode(path, MODE_PRIVATE)
                 } else {
                     Ok(())
                 }
@@ -175,7 +177,7 @@ mod tests {
     use rustix::fs::{Mode, OFlags, mkdirat, openat};
 
     #[test]
-    fn a_tree_of_any_depth_is_deleted() {
+    fn remove_handles_very_deep_trees() {
         let top = tempfile::tempdir().unwrap();
         let mut dir = std::fs::File::open(top.path()).unwrap();
         for _ in 0..20_000 {

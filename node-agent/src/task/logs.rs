@@ -1,5 +1,5 @@
-//! Log files on their way to a reader: chunks of at most 64 KiB, never more than the reader has given credit for,
-//! and, if asked, until the task has ended.
+//! Streams task logs to readers in chunks of at most 64 KiB, with credit-based flow control. A reader may follow a log
+//! until the task ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,31 +15,28 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use crate::attach::legacy_input::InputAddress;
-use crate::impersonate::{acting, open_plain};
-use crate::layout::Layout;
+use crate::attach::legacy_input::LegacyInputEndpoint;
+use crate::impersonate::{as_account, open_regular};
+use crate::layout::DataLayout;
 use crate::task::manifest::TaskManifest;
 use crate::task::output;
 use crate::task::results;
 
-/// In the directory of a task that an older agent has started: where its input is taken.
-const INPUT: &str = ".input";
-/// Largest chunk.
-const CHUNK_BYTES: u64 = 64 << 10;
-/// Readers served at once.
-const MOST_READERS: usize = 256;
-/// How often a followed file is looked at: often while something comes, then ever more seldom.
+/// File with the address that accepts a task's standard input. Only tasks started by an older agent have it.
+const LEGACY_INPUT_FILE: &str = ".input";
+const MAX_CHUNK_BYTES: u64 = 64 << 10;
+const MAX_READERS: usize = 256;
+/// Minimum and maximum polling interval for a followed file. Polling backs off while there is no output.
 const POLL_MS: (u64, u64) = (5, 100);
 
 /// The tasks that may still write, shared with the readers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Writers(Arc<Mutex<BTreeSet<TaskKey>>>);
+pub(crate) struct LogWriters(Arc<Mutex<BTreeSet<TaskKey>>>);
 
-impl Writers {
-    /// This task may write now, or will not any more.
-    pub(crate) fn set(&self, key: TaskKey, writes: bool) {
+impl LogWriters {
+    pub(crate) fn set(&self, key: TaskKey, is_writing: bool) {
         let mut tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if writes {
+        if is_writing {
             tasks.insert(key);
         } else {
             tasks.remove(&key);
@@ -54,18 +51,21 @@ impl Writers {
     }
 }
 
-/// Readers of the current stream to a master.
+/// Serves the log readers of the current stream to a master.
 #[derive(Debug)]
-pub(crate) struct Logs {
-    layout: Layout,
-    writers: Writers,
-    input_address: Arc<InputAddress>,
+pub(crate) struct LogServer {
+    layout: DataLayout,
+    writers: LogWriters,
+    input_address: Arc<LegacyInputEndpoint>,
     readers: BTreeMap<u64, (mpsc::UnboundedSender<u64>, AbortHandle)>,
 }
 
-impl Logs {
-    /// Serves files below this directory.
-    pub(crate) fn new(layout: Layout, writers: Writers, input_address: InputAddress) -> Self {
+impl LogServer {
+    pub(crate) fn new(
+        layout: DataLayout,
+        writers: LogWriters,
+        input_address: LegacyInputEndpoint,
+    ) -> Self {
         Self {
             layout,
             writers,
@@ -74,40 +74,42 @@ impl Logs {
         }
     }
 
-    /// Begins to serve a reader.
-    pub(crate) fn read(&mut self, request: v1::ReadLog, outbox: mpsc::Sender<v1::AgentMessage>) {
+    pub(crate) fn start_reader(
+        &mut self,
+        request: v1::ReadLog,
+        outbox: mpsc::Sender<v1::AgentMessage>,
+    ) {
         let id = request.request_id;
         self.readers.retain(|_, (_, task)| !task.is_finished());
-        let refused = match request.key.map(TaskKey::try_from) {
-            _ if self.readers.len() >= MOST_READERS => "too many readers on this node".to_owned(),
+        let refusal = match request.key.map(TaskKey::try_from) {
+            _ if self.readers.len() >= MAX_READERS => "too many readers on this node".to_owned(),
             Some(Ok(key)) => {
-                let (credits, credit) = mpsc::unbounded_channel();
-                let reader = Reader::new(self, key, &request, outbox, credit);
+                let (credit_tx, credit_rx) = mpsc::unbounded_channel();
+                let reader = LogReader::new(self, key, &request, outbox, credit_rx);
                 let task = tokio::spawn(reader.run());
-                self.readers.insert(id, (credits, task.abort_handle()));
+                self.readers.insert(id, (credit_tx, task.abort_handle()));
                 return;
             }
             Some(Err(error)) => error.to_string(),
             None => "no task is named".to_owned(),
         };
-        let _ = outbox.try_send(data(id, 0, 0, Bytes::new(), Some(refused)));
+        let _ = outbox.try_send(log_message(id, 0, 0, Bytes::new(), Some(refusal)));
     }
 
-    /// The reader took so many bytes.
-    pub(crate) fn credit(&mut self, id: u64, bytes: u64) {
-        if let Some((credits, _)) = self.readers.get(&id) {
-            let _ = credits.send(bytes);
+    /// Allows `bytes` more to be sent to reader `id`.
+    pub(crate) fn add_credit(&mut self, id: u64, bytes: u64) {
+        if let Some((credit_tx, _)) = self.readers.get(&id) {
+            let _ = credit_tx.send(bytes);
         }
     }
 
-    /// The reader is gone.
     pub(crate) fn close(&mut self, id: u64) {
         if let Some((_, task)) = self.readers.remove(&id) {
             task.abort();
         }
     }
 
-    /// The stream is gone, and its readers with it.
+    /// Aborts all readers, after the stream to the master has closed.
     pub(crate) fn close_all(&mut self) {
         for (_, (_, task)) in std::mem::take(&mut self.readers) {
             task.abort();
@@ -115,118 +117,117 @@ impl Logs {
     }
 }
 
-struct Output {
+struct LogFile {
     stream: LogStream,
     path: PathBuf,
     file: Option<Arc<File>>,
     offset: u64,
     tail: Option<u64>,
-    /// The task's part of the file.
-    part: Range<u64>,
-    /// Why a file that the job has named cannot be read.
-    fault: Option<String>,
+    /// The byte range that belongs to this task.
+    range: Range<u64>,
+    /// Why the job's custom output file cannot be read.
+    open_error: Option<String>,
 }
 
-struct Reader {
+struct LogReader {
     id: u64,
     key: TaskKey,
-    layout: Layout,
+    layout: DataLayout,
     wants_results: bool,
-    /// If that is what the reader wants.
-    input_address: Option<Arc<InputAddress>>,
-    writers: Writers,
-    outputs: Vec<Output>,
+    /// Set only if the reader requested the address for standard input.
+    input_address: Option<Arc<LegacyInputEndpoint>>,
+    writers: LogWriters,
+    files: Vec<LogFile>,
     follow: bool,
-    left: u64,
-    credit: mpsc::UnboundedReceiver<u64>,
+    credit_bytes: u64,
+    credit_rx: mpsc::UnboundedReceiver<u64>,
     outbox: mpsc::Sender<v1::AgentMessage>,
 }
 
-/// The reader is gone.
-struct Gone;
+struct ReaderGone;
 
-impl Reader {
+impl LogReader {
     fn new(
-        logs: &Logs,
+        logs: &LogServer,
         key: TaskKey,
         request: &v1::ReadLog,
         outbox: mpsc::Sender<v1::AgentMessage>,
-        credit: mpsc::UnboundedReceiver<u64>,
+        credit_rx: mpsc::UnboundedReceiver<u64>,
     ) -> Self {
         let task_dir = logs.layout.task_dir(key);
-        let wanted = LogStream::try_from(request.stream).unwrap_or(LogStream::Unspecified);
-        let outputs = [
+        let requested = LogStream::try_from(request.stream).unwrap_or(LogStream::Unspecified);
+        let files = [
             (LogStream::Stdout, "stdout.log"),
             (LogStream::Stderr, "stderr.log"),
-            (LogStream::Input, INPUT),
+            (LogStream::Input, LEGACY_INPUT_FILE),
         ]
         .into_iter()
-        .filter(|(stream, _)| match wanted {
+        .filter(|(stream, _)| match requested {
             LogStream::Unspecified => *stream != LogStream::Input,
-            wanted => wanted == *stream,
+            requested => requested == *stream,
         })
-        .map(|(stream, name)| Output {
+        .map(|(stream, name)| LogFile {
             stream,
             path: task_dir.join(name),
             file: None,
             offset: request.offset,
             tail: request.tail_bytes,
-            part: 0..0,
-            fault: None,
+            range: 0..0,
+            open_error: None,
         })
         .collect();
         Self {
             id: request.request_id,
             key,
             layout: logs.layout.clone(),
-            wants_results: wanted == LogStream::Results,
+            wants_results: requested == LogStream::Results,
             writers: logs.writers.clone(),
-            input_address: (wanted == LogStream::Input).then(|| Arc::clone(&logs.input_address)),
-            outputs,
+            input_address: (requested == LogStream::Input).then(|| Arc::clone(&logs.input_address)),
+            files,
             follow: request.follow,
-            left: request.credit_bytes,
-            credit,
+            credit_bytes: request.credit_bytes,
+            credit_rx,
             outbox,
         }
     }
 
     async fn run(mut self) {
-        let error = match self.copy().await {
+        let error = match self.send_all().await {
             Ok(()) => String::new(),
             Err(Some(error)) => error,
             Err(None) => return,
         };
-        let end = data(self.id, 0, 0, Bytes::new(), Some(error));
+        let end = log_message(self.id, 0, 0, Bytes::new(), Some(error));
         let _ = self.outbox.send(end).await;
     }
 
-    /// Sends everything there is. `Err(None)` if the reader is gone.
-    async fn copy(&mut self) -> Result<(), Option<String>> {
+    /// Sends all requested data. `Err(None)` means that the reader has disconnected.
+    async fn send_all(&mut self) -> Result<(), Option<String>> {
         if self.wants_results {
-            return self.copy_results().await;
+            return self.send_results().await;
         }
         if let Some(line) = self.input_line().await {
             let line = line.map_err(|error| format!("no port for standard input: {error}"))?;
-            let message = data(self.id, LogStream::Input as i32, 0, line.into(), None);
+            let message = log_message(self.id, LogStream::Input as i32, 0, line.into(), None);
             return self.outbox.send(message).await.map_err(|_| None);
         }
         let mut pause_ms = POLL_MS.0;
         let mut found = false;
         loop {
-            // Asked before reading, so that what was written before the end is read.
+            // Check liveness before reading, so that the task's last output is not missed.
             let live = self.writers.contains(self.key);
-            let (mut sent, had_begun) = (false, found);
-            for at in 0..self.outputs.len() {
-                sent |= self.copy_output(at).await?;
-                found |= self.outputs[at].file.is_some();
+            let (mut sent, found_before) = (false, found);
+            for index in 0..self.files.len() {
+                sent |= self.send_file(index).await?;
+                found |= self.files[index].file.is_some();
             }
-            if let Some(fault) = self
-                .outputs
+            if let Some(open_error) = self
+                .files
                 .iter()
-                .find_map(|output| output.fault.clone())
+                .find_map(|output| output.open_error.clone())
                 .filter(|_| !live)
             {
-                return Err(Some(fault));
+                return Err(Some(open_error));
             }
             if !live && !found {
                 let dir = self.layout.task_dir(self.key).display().to_string();
@@ -234,11 +235,11 @@ impl Reader {
                     "no output of this task is left on its node ({dir})"
                 )));
             }
-            if !self.follow || !live && had_begun {
+            if !self.follow || !live && found_before {
                 return Ok(());
             }
             if !live {
-                // It may have begun since it was asked for, rather than ended before.
+                // The task may have started since the liveness check, rather than ended before it.
                 continue;
             }
             pause_ms = if sent {
@@ -252,73 +253,78 @@ impl Reader {
 
     async fn input_line(&self) -> Option<std::io::Result<String>> {
         let (address, key) = (self.input_address.clone()?, self.key);
-        let line = crate::blocking::spawn(move || address.line(key));
+        let line = crate::blocking::spawn(move || address.endpoint_line(key));
         line.await.ok()?
     }
 
-    async fn copy_results(&mut self) -> Result<(), Option<String>> {
-        let manifest = TaskManifest::of(&self.layout, self.key).map_err(|e| e.to_string())?;
-        let (mut pieces, mut offset) = (results::archive(manifest), 0);
-        while let Some(piece) = pieces.recv().await {
-            let mut piece = piece.map_err(|e| e.to_string())?;
-            while !piece.is_empty() {
-                self.wait_for_credit().await.map_err(|Gone| None)?;
-                let bytes = self.left.min(CHUNK_BYTES).min(piece.len() as u64);
-                let message = data(
+    async fn send_results(&mut self) -> Result<(), Option<String>> {
+        let manifest = TaskManifest::load(&self.layout, self.key).map_err(|e| e.to_string())?;
+        let (mut chunks, mut offset) = (results::stream_archive(manifest), 0);
+        while let Some(chunk) = chunks.recv().await {
+            let mut chunk = chunk.map_err(|e| e.to_string())?;
+            while !chunk.is_empty() {
+                self.wait_for_credit().await.map_err(|ReaderGone| None)?;
+                let bytes = self
+                    .credit_bytes
+                    .min(MAX_CHUNK_BYTES)
+                    .min(chunk.len() as u64);
+                let message = log_message(
                     self.id,
                     LogStream::Results as i32,
                     offset,
-                    piece.split_to(bytes as usize),
+                    chunk.split_to(bytes as usize),
                     None,
                 );
                 self.outbox.send(message).await.map_err(|_| None)?;
-                self.left -= bytes;
+                self.credit_bytes -= bytes;
                 offset += bytes;
             }
         }
         Ok(())
     }
 
-    /// Opens a file with the rights of the task's account, if it is there by now.
-    async fn open(&mut self, at: usize) {
-        let output = &mut self.outputs[at];
-        let (layout, key, stream, own) = (
+    /// Opens a log file as the task's account, if the file exists yet.
+    async fn open(&mut self, index: usize) {
+        let output = &mut self.files[index];
+        let (layout, key, stream, default_path) = (
             self.layout.clone(),
             self.key,
             output.stream,
             output.path.clone(),
         );
-        match crate::blocking::spawn(move || open_part(&layout, key, stream, &own)).await {
-            Ok(Ok((file, part))) => {
-                (output.file, output.part, output.fault) = (Some(Arc::new(file)), part, None);
+        match crate::blocking::spawn(move || open_range(&layout, key, stream, &default_path)).await
+        {
+            Ok(Ok((file, range))) => {
+                (output.file, output.range, output.open_error) =
+                    (Some(Arc::new(file)), range, None);
             }
-            Ok(Err(fault)) => output.fault = fault,
+            Ok(Err(open_error)) => output.open_error = open_error,
             Err(_) => {}
         }
     }
 
     /// Sends one file up to its present end. True if anything was sent.
-    async fn copy_output(&mut self, at: usize) -> Result<bool, Option<String>> {
-        if self.outputs[at].file.is_none() {
-            self.open(at).await;
+    async fn send_file(&mut self, index: usize) -> Result<bool, Option<String>> {
+        if self.files[index].file.is_none() {
+            self.open(index).await;
         }
-        let output = &mut self.outputs[at];
+        let output = &mut self.files[index];
         let (
             Some(file),
             Range {
                 start: from,
                 end: to,
             },
-        ) = (output.file.clone(), output.part.clone())
+        ) = (output.file.clone(), output.range.clone())
         else {
             return Ok(false);
         };
-        // The job's own file may lie on a file system that hangs.
-        let measured = Arc::clone(&file);
-        let found = crate::blocking::spawn(move || measured.metadata())
+        // A custom output file may be on a hung file system.
+        let handle = Arc::clone(&file);
+        let metadata = crate::blocking::spawn(move || handle.metadata())
             .await
             .map_err(|_| None)?;
-        let end = found
+        let end = metadata
             .map_err(|e| Some(e.to_string()))?
             .len()
             .min(to)
@@ -327,82 +333,86 @@ impl Reader {
             output.offset = output.offset.max(end.saturating_sub(tail));
         }
         let mut sent = false;
-        while self.outputs[at].offset < end {
-            let (offset, stream) = (self.outputs[at].offset, self.outputs[at].stream);
-            self.wait_for_credit().await.map_err(|Gone| None)?;
-            let want = (end - offset).min(CHUNK_BYTES).min(self.left);
-            let chunk = read_chunk(Arc::clone(&file), from + offset, want)
+        while self.files[index].offset < end {
+            let (offset, stream) = (self.files[index].offset, self.files[index].stream);
+            self.wait_for_credit().await.map_err(|ReaderGone| None)?;
+            let max_bytes = (end - offset).min(MAX_CHUNK_BYTES).min(self.credit_bytes);
+            let chunk = read_chunk(Arc::clone(&file), from + offset, max_bytes)
                 .await
                 .map_err(Some)?;
             let read = chunk.len() as u64;
             if read == 0 {
                 break;
             }
-            self.left -= read;
-            self.outputs[at].offset += read;
-            let message = data(self.id, stream as i32, offset, chunk, None);
+            self.credit_bytes -= read;
+            self.files[index].offset += read;
+            let message = log_message(self.id, stream as i32, offset, chunk, None);
             self.outbox.send(message).await.map_err(|_| None)?;
             sent = true;
         }
         Ok(sent)
     }
 
-    async fn wait_for_credit(&mut self) -> Result<(), Gone> {
-        while let Ok(more) = self.credit.try_recv() {
-            self.left = self.left.saturating_add(more);
+    async fn wait_for_credit(&mut self) -> Result<(), ReaderGone> {
+        while let Ok(granted) = self.credit_rx.try_recv() {
+            self.credit_bytes = self.credit_bytes.saturating_add(granted);
         }
-        while self.left == 0 {
-            let more = self.credit.recv().await.ok_or(Gone)?;
-            self.left = self.left.saturating_add(more);
+        while self.credit_bytes == 0 {
+            let granted = self.credit_rx.recv().await.ok_or(ReaderGone)?;
+            self.credit_bytes = self.credit_bytes.saturating_add(granted);
         }
         Ok(())
     }
 }
 
-/// A stream's file, and the task's part of it. The error has a text if the job has named the file.
-fn open_part(
-    layout: &Layout,
+/// Opens a stream's file and returns the task's byte range in it. Errors carry a message only for custom output files.
+fn open_range(
+    layout: &DataLayout,
     key: TaskKey,
     stream: LogStream,
-    own: &Path,
+    default_path: &Path,
 ) -> Result<(File, Range<u64>), Option<String>> {
-    // The manifest is there before the directory is.
+    // The manifest is written before the directory is created.
     let manifest = layout
         .task_dir(key)
         .metadata()
-        .and_then(|_| TaskManifest::of(layout, key));
+        .and_then(|_| TaskManifest::load(layout, key));
     let manifest = manifest.map_err(|_| None)?;
-    let open = |path: &Path| acting(manifest.account(), || open_plain(path)).flatten();
-    let (at, path) = match (stream, &manifest.entry.output) {
-        // Standard output has all of it.
+    let open = |path: &Path| as_account(manifest.account(), || open_regular(path)).flatten();
+    let (index, path) = match (stream, &manifest.entry.output) {
+        // Both streams share one file, which is sent as standard output.
         (LogStream::Stderr, Some([out, error])) if error == out => {
             return open(out.as_ref())
                 .map(|file| (file, 0..0))
                 .map_err(|_| None);
         }
-        (LogStream::Stdout, Some([out, _])) if own != out => (0, out),
-        (LogStream::Stderr, Some([_, error])) if own != error => (1, error),
-        _ => return open(own).map(|file| (file, 0..u64::MAX)).map_err(|_| None),
+        (LogStream::Stdout, Some([out, _])) if default_path != out => (0, out),
+        (LogStream::Stderr, Some([_, error])) if default_path != error => (1, error),
+        _ => {
+            return open(default_path)
+                .map(|file| (file, 0..u64::MAX))
+                .map_err(|_| None);
+        }
     };
     let file = open(path.as_ref()).map_err(|error| match error.kind() {
-        // Such as /dev/null, of which nothing is left.
+        // Not a regular file (such as /dev/null), so there is nothing to read.
         std::io::ErrorKind::Other => None,
         _ => Some(format!("{path}: {error}")),
     })?;
-    if output::emptied_by(&file) != manifest.emptied_by[at] {
+    if output::emptied_by(&file) != manifest.emptied_by[index] {
         let hint = "`%j` in its name or `append = true` keeps each job's";
         return Err(Some(format!("{path} has been replaced since; {hint}")));
     }
     Ok((
         file,
-        manifest.output_from[at]..manifest.output_to[at].unwrap_or(u64::MAX),
+        manifest.output_from[index]..manifest.output_to[index].unwrap_or(u64::MAX),
     ))
 }
 
-/// Reads beside the event loop, because a disk may be slow.
-async fn read_chunk(file: Arc<File>, offset: u64, want: u64) -> Result<Bytes, String> {
+/// Reads on a blocking thread, because the disk may be slow.
+async fn read_chunk(file: Arc<File>, offset: u64, max_bytes: u64) -> Result<Bytes, String> {
     let reading = crate::blocking::spawn(move || {
-        let mut chunk = vec![0; usize::try_from(want).unwrap_or(0)];
+        let mut chunk = vec![0; usize::try_from(max_bytes).unwrap_or(0)];
         let read = file.read_at(&mut chunk, offset)?;
         chunk.truncate(read);
         Ok(Bytes::from(chunk))
@@ -414,8 +424,14 @@ async fn read_chunk(file: Arc<File>, offset: u64, want: u64) -> Result<Bytes, St
     }
 }
 
-/// A message to the reader; `end` is its last, with what went wrong or an empty text.
-fn data(id: u64, stream: i32, offset: u64, data: Bytes, end: Option<String>) -> v1::AgentMessage {
+/// Builds a message to the reader. `end` marks the last one, and holds the error or an empty string.
+fn log_message(
+    id: u64,
+    stream: i32,
+    offset: u64,
+    data: Bytes,
+    end: Option<String>,
+) -> v1::AgentMessage {
     v1::AgentMessage {
         kind: Some(v1::agent_message::Kind::Log(v1::LogData {
             request_id: id,

@@ -1,4 +1,4 @@
-//! What the agent keeps and does for a task once it is accepted: its directories, logs, socket and signals.
+//! Per-task resources that the agent manages: directories, logs, the task socket and signals.
 
 pub(crate) mod directories;
 mod limit_warning;

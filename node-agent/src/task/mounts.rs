@@ -1,84 +1,85 @@
-//! Task mounts: what a task has only while it lives. A task mount is a directory that the agent fills and then hands to the task's account, with
-//! secrets, or with links to files that lie where no account may go.
+//! Task mounts: directories that exist only while their task runs. The agent fills one with secrets, or with hard links
+//! to files that accounts cannot otherwise reach, and then hands it to the task's account.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use berth_types::{Account, JobId, TaskKey};
+use berth_types::{JobId, TaskKey, UnixAccount};
 
-use crate::task::directories::{self, PASSABLE, PRIVATE, entries};
+use crate::task::directories::{self, MODE_PRIVATE, MODE_TRAVERSABLE, entries};
 
 /// The task mounts on one disk.
 #[derive(Clone, Debug)]
 pub(crate) struct TaskMounts(PathBuf);
 
 impl TaskMounts {
-    pub(crate) fn below(dir: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         Self(dir.join("lent"))
     }
 
-    /// Those for the steps of the same tasks, on the same disk.
-    pub(crate) fn of_steps(&self) -> Self {
+    /// Returns the mounts for the same tasks' steps, on the same disk.
+    pub(crate) fn for_steps(&self) -> Self {
         Self(self.0.with_extension("steps"))
     }
 
-    pub(crate) fn of(&self, key: TaskKey) -> PathBuf {
+    pub(crate) fn path(&self, key: TaskKey) -> PathBuf {
         self.0
             .join(format!("{}.{}.{}", key.job, key.epoch, key.rank))
     }
 
-    pub(crate) fn is_of(task_mount: &Path, job: JobId) -> bool {
+    pub(crate) fn belongs_to(task_mount: &Path, job: JobId) -> bool {
         let name = task_mount.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with(&format!("{job}."))
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = PathBuf> + use<> {
+    pub(crate) fn list(&self) -> impl Iterator<Item = PathBuf> + use<> {
         entries(&self.0)
     }
 
-    /// An empty one, still the agent's.
-    pub(crate) fn begin(&self, key: TaskKey) -> io::Result<PathBuf> {
-        let dir = self.of(key);
+    /// Creates an empty mount, still owned by the agent.
+    pub(crate) fn create(&self, key: TaskKey) -> io::Result<PathBuf> {
+        let dir = self.path(key);
         directories::remove(&dir)?;
-        directories::make(&dir, PRIVATE)?;
-        for above in self.0.ancestors().take(2) {
-            let mode = std::os::unix::fs::MetadataExt::mode(&above.metadata()?);
-            if mode & PASSABLE != PASSABLE {
-                directories::set_mode(above, mode | PASSABLE)?;
+        directories::ensure_dir(&dir, MODE_PRIVATE)?;
+        for ancestor in self.0.ancestors().take(2) {
+            let mode = std::os::unix::fs::MetadataExt::mode(&ancestor.metadata()?);
+            if mode & MODE_TRAVERSABLE != MODE_TRAVERSABLE {
+                directories::set_mode(ancestor, mode | MODE_TRAVERSABLE)?;
             }
         }
         Ok(dir)
     }
 
-    pub(crate) fn end(&self, key: TaskKey) {
-        if let Err(error) = directories::remove(&self.of(key)) {
-            tracing::warn!(%error, dir = %self.of(key).display(), "a task mount cannot be deleted");
+    pub(crate) fn remove(&self, key: TaskKey) {
+        if let Err(error) = directories::remove(&self.path(key)) {
+            tracing::warn!(%error, dir = %self.path(key).display(), "a task mount cannot be deleted");
         }
     }
 
-    /// Ends those of tasks that have ended while no agent ran.
+    /// Removes the mounts of tasks that ended while the agent was down.
     pub(crate) fn keep_only(&self, live: &[TaskKey]) {
-        let live: BTreeSet<PathBuf> = live.iter().map(|key| self.of(*key)).collect();
-        for dir in self.all().filter(|dir| !live.contains(dir)) {
+        let live: BTreeSet<PathBuf> = live.iter().map(|key| self.path(*key)).collect();
+        for dir in self.list().filter(|dir| !live.contains(dir)) {
             // The next start tries again.
             let _ = directories::remove(&dir);
         }
     }
 }
 
-/// The directory alone: files in it stay the agent's, so that the account cannot change what others get.
-pub(crate) fn hand_over(task_mount: &Path, account: Option<&Account>) -> io::Result<()> {
+/// Chowns only the directory. The agent keeps owning its files, so that the account cannot modify what other tasks
+/// share.
+pub(crate) fn chown_to_account(task_mount: &Path, account: Option<&UnixAccount>) -> io::Result<()> {
     account.map_or(Ok(()), |account| {
         std::os::unix::fs::lchown(task_mount, Some(account.uid), Some(account.gid))
     })
 }
 
-/// Links all files of a tree into a task mount.
+/// Hard-links all files of a tree into a task mount.
 pub(crate) fn link_tree(tree: &Path, to: &Path) -> io::Result<()> {
-    directories::walk(tree, &mut |path, found| {
+    directories::walk(tree, &mut |path, metadata| {
         let link = to.join(path.strip_prefix(tree).map_err(io::Error::other)?);
-        if let Some(dir) = link.parent().filter(|_| found.is_file()) {
+        if let Some(dir) = link.parent().filter(|_| metadata.is_file()) {
             std::fs::create_dir_all(dir)?;
             directories::set_mode(path, 0o644)?;
             std::fs::hard_link(path, link)?;

@@ -1,63 +1,65 @@
-//! The files that a job names for its output, made ready with its account's rights. Everything here blocks.
+//! Prepares a job's custom output files, acting as the job's account. All functions here block.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-use berth_agent_core::PrepareFault;
+use berth_agent_core::PrepareError;
 use berth_agent_core::env::placeholders;
 use berth_agent_protocol::LaunchTask;
-use berth_types::output_pattern::Placeholders;
-use berth_types::{Setup, TaskKey};
+use berth_types::output_pattern::OutputPlaceholders;
+use berth_types::{JobEnvironment, TaskKey};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fgetxattr, fsetxattr, fstatvfs};
 use rustix::io::Errno;
 
-use crate::impersonate::{acting, append_to};
-use crate::layout::Layout;
+use crate::impersonate::{append_to, as_account};
+use crate::layout::DataLayout;
 use crate::task::manifest::TaskManifest;
 
-/// Says which job has emptied a file last.
-const EMPTIED_BY: &str = "user.berth.job";
-/// A disk that cannot give so much is full.
-const FIRST_BYTES: u64 = 4096;
+/// Extended attribute that names the job that last truncated a file.
+const EMPTIED_BY_XATTR: &str = "user.berth.job";
+/// A disk counts as full if this much cannot be allocated.
+const MIN_FREE_BYTES: u64 = 4096;
 
-/// Puts the job's files in the place of the agent's own. Relative paths start at `base`.
+/// Redirects the task's output from the default logs to the job's custom files. Relative paths are resolved against
+/// `base`.
 pub(crate) fn open(
     launch: &LaunchTask,
-    setup: &Setup,
+    setup: &JobEnvironment,
     base: &Path,
     manifest: &mut TaskManifest,
-) -> Result<(), PrepareFault> {
-    // Only the script writes there.
-    if launch.batch.is_some() && berth_proto::env_vars::only_waits(launch) {
+) -> Result<(), PrepareError> {
+    // In a batch job, only the script writes to these files.
+    if launch.batch.is_some() && berth_proto::env_vars::is_idle_worker(launch) {
         return Ok(());
     }
     let task = placeholders(launch);
-    let error = if setup.error.is_empty() {
+    let error_pattern = if setup.error.is_empty() {
         &setup.output
     } else {
         &setup.error
     };
-    for (stream, pattern) in [&setup.output, error]
+    for (stream, pattern) in [&setup.output, error_pattern]
         .into_iter()
         .enumerate()
         .filter(|(_, pattern)| !pattern.is_empty())
     {
-        let name = task.fill(pattern).map_err(PrepareFault::of_job)?;
+        let name = task.fill(pattern).map_err(PrepareError::job_error)?;
         let path = base.join(&name);
-        let is_same = |other: Placeholders<'_>| other.fill(pattern).as_ref() == Ok(&name);
+        let has_same_name =
+            |other: OutputPlaceholders<'_>| other.fill(pattern).as_ref() == Ok(&name);
         let is_first = task.rank == 0
-            || !is_same(Placeholders { rank: 0, ..task })
+            || !has_same_name(OutputPlaceholders { rank: 0, ..task })
             || launch.local_rank == 0
-                && !is_same(Placeholders {
+                && !has_same_name(OutputPlaceholders {
                     node: "",
                     node_rank: u32::MAX,
                     ..task
                 });
-        let replaces = !setup.append && !launch.env.contains_key("BERTH_COPY");
-        let ready = acting(manifest.account(), || {
-            // Nobody can make a directory beforehand whose name has the job's number.
+        let truncates = !setup.append && !launch.env.contains_key("BERTH_COPY");
+        let prepared = as_account(manifest.account(), || {
+            // Users cannot create the directory in advance if its name contains the job id.
             if let Some(dir) = path.parent() {
                 let mode = 0o777 & !manifest.entry.umask;
                 DirBuilder::new().recursive(true).mode(mode).create(dir)?;
@@ -66,18 +68,18 @@ pub(crate) fn open(
             if !file.metadata()?.is_file() {
                 return Ok((0, String::new()));
             }
-            if replaces {
-                empty_once(
+            if truncates {
+                truncate_once(
                     &file,
                     &format!("{} {}", task.array, launch.submitted_ms),
                     is_first && launch.restart_count == 0,
                 )?;
             }
-            Ok((room_behind(&file)?, emptied_by(&file)))
+            Ok((length_if_not_full(&file)?, emptied_by(&file)))
         });
         (manifest.output_from[stream], manifest.emptied_by[stream]) =
-            ready.flatten().map_err(|error| {
-                PrepareFault::of_job(format!(
+            prepared.flatten().map_err(|error| {
+                PrepareError::job_error(format!(
                     "cannot write output to {}: {error}",
                     path.display()
                 ))
@@ -89,24 +91,24 @@ pub(crate) fn open(
     Ok(())
 }
 
-/// Notes where the output of a task that has ended stops: later attempts and jobs may append to the same files.
-pub(crate) fn close(layout: &Layout, key: TaskKey) {
-    let Ok(mut manifest) = TaskManifest::of(layout, key) else {
+/// Records where an ended task's output stops, because later attempts and jobs may append to the same files.
+pub(crate) fn close(layout: &DataLayout, key: TaskKey) {
+    let Ok(mut manifest) = TaskManifest::load(layout, key) else {
         return;
     };
-    let is_own = |file: &String| Path::new(file).starts_with(layout.task_dir(key));
-    let named = manifest
+    let is_default = |file: &String| Path::new(file).starts_with(layout.task_dir(key));
+    let custom_files = manifest
         .entry
         .output
         .as_ref()
-        .filter(|files| !files.iter().all(is_own));
-    let Some(files) = named.filter(|_| manifest.output_to == [None; 2]) else {
+        .filter(|files| !files.iter().all(is_default));
+    let Some(files) = custom_files.filter(|_| manifest.output_to == [None; 2]) else {
         return;
     };
     let length = |file: &String| Some(std::fs::metadata(file).ok()?.len());
-    if let Ok(lengths) = acting(manifest.account(), || files.each_ref().map(length)) {
+    if let Ok(lengths) = as_account(manifest.account(), || files.each_ref().map(length)) {
         manifest.output_to = lengths;
-        // Without it, readers get the files to their ends.
+        // If saving fails, readers get the files up to their ends.
         let _ = manifest.save(layout, key);
     }
 }
@@ -115,16 +117,16 @@ fn create(path: &Path, umask: Option<u32>) -> io::Result<File> {
     let (is_new, mode) = (!path.exists(), 0o666 & !umask.unwrap_or(0));
     let file = append_to(path, mode)?;
     if is_new && umask.is_some() {
-        // The agent's own umask has counted, too. Not every file system has modes.
+        // Undo the agent's own umask. Best effort: not every file system supports modes.
         let _ = file.set_permissions(Permissions::from_mode(mode));
     }
     Ok(file)
 }
 
-/// Ranks that share a file start at different times, and none may delete what another has written. Where the file system has no
-/// extended attributes, the first rank empties it, as under Slurm.
-fn empty_once(file: &File, job: &str, is_first: bool) -> io::Result<()> {
-    // Held until the file is closed. Bounded, since anybody who reads the file can hold it.
+/// Truncates `file` once per job. Ranks that share a file start at different times, and none may erase another's
+/// output. Without extended attributes, the first rank truncates, as under Slurm.
+fn truncate_once(file: &File, job: &str, is_first: bool) -> io::Result<()> {
+    // The lock lasts until the file is closed. The wait is bounded, because any reader of the file can hold the lock.
     for _ in 0..500 {
         match file.try_lock() {
             Err(std::fs::TryLockError::WouldBlock) => {
@@ -136,23 +138,24 @@ fn empty_once(file: &File, job: &str, is_first: bool) -> io::Result<()> {
     if emptied_by(file) == job {
         return Ok(());
     }
-    match fsetxattr(file, EMPTIED_BY, job.as_bytes(), XattrFlags::empty()).is_ok() || is_first {
+    match fsetxattr(file, EMPTIED_BY_XATTR, job.as_bytes(), XattrFlags::empty()).is_ok() || is_first
+    {
         true => file.set_len(0),
         false => Ok(()),
     }
 }
 
-/// Empty if no job has, or the file system does not keep it.
+/// The job that last truncated `file`. Empty if there is none, or without extended attributes.
 pub(crate) fn emptied_by(file: &File) -> String {
     let mut job = [0; 64];
-    let bytes = fgetxattr(file, EMPTIED_BY, &mut job).unwrap_or(0);
+    let bytes = fgetxattr(file, EMPTIED_BY_XATTR, &mut job).unwrap_or(0);
     String::from_utf8_lossy(&job[..bytes]).into_owned()
 }
 
-/// The file's length, if more can be written.
-fn room_behind(file: &File) -> io::Result<u64> {
+/// Returns the file's length, or an error if the disk or the quota is exhausted.
+fn length_if_not_full(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
-    match fallocate(file, FallocateFlags::KEEP_SIZE, length, FIRST_BYTES) {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, length, MIN_FREE_BYTES) {
         Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
         Err(_) if fstatvfs(file).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0) => {
             Err(Errno::NOSPC.into())

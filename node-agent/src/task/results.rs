@@ -1,4 +1,4 @@
-//! What `berth fetch` brings back: the files of a task's working directory that `download` names, as a tar archive.
+//! Builds the tar archive for `berth fetch` from the files in a task's working directory that match `download`.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
@@ -9,14 +9,14 @@ use ignore::WalkBuilder;
 use ignore::gitignore::GitignoreBuilder;
 use tokio::sync::mpsc;
 
-use crate::impersonate::{acting, open_plain};
+use crate::impersonate::{as_account, open_regular};
 use crate::task::manifest::TaskManifest;
 
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
-struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+struct ChunkSender(mpsc::Sender<io::Result<Bytes>>);
 
-impl Write for Pieces {
+impl Write for ChunkSender {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(data)));
         sent.map(|()| data.len())
@@ -28,74 +28,80 @@ impl Write for Pieces {
     }
 }
 
-/// The archive in pieces, made as fast as they are taken.
-pub(crate) fn archive(manifest: TaskManifest) -> mpsc::Receiver<io::Result<Bytes>> {
-    let (pieces, taken) = mpsc::channel(4);
+/// Produces the archive in chunks, no faster than they are received.
+pub(crate) fn stream_archive(manifest: TaskManifest) -> mpsc::Receiver<io::Result<Bytes>> {
+    let (sender, receiver) = mpsc::channel(4);
     crate::blocking::spawn(move || {
-        let out = BufWriter::with_capacity(PIECE_BYTES, Pieces(pieces.clone()));
-        if let Err(error) = acting(manifest.account(), || pack(&manifest, out)).flatten() {
+        let out = BufWriter::with_capacity(CHUNK_BYTES, ChunkSender(sender.clone()));
+        if let Err(error) =
+            as_account(manifest.account(), || write_archive(&manifest, out)).flatten()
+        {
             // The reader may be gone.
-            let _ = pieces.blocking_send(Err(error));
+            let _ = sender.blocking_send(Err(error));
         }
     });
-    taken
+    receiver
 }
 
-/// What cannot be read is told after all else has been sent.
-fn pack(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
+/// Archives every readable match first, and only then reports unreadable ones.
+fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
     if manifest.download.is_empty() {
         return Err(io::Error::other(
             "no results of this task are left on its node",
         ));
     }
     let root = Path::new(&manifest.entry.work_dir).canonicalize()?;
-    let mut wanted = GitignoreBuilder::new(&root);
+    let mut patterns = GitignoreBuilder::new(&root);
     for pattern in &manifest.download {
-        wanted.add_line(None, pattern).map_err(io::Error::other)?;
+        patterns.add_line(None, pattern).map_err(io::Error::other)?;
     }
-    let wanted = wanted.build().map_err(io::Error::other)?;
-    let is_wanted = {
+    let patterns = patterns.build().map_err(io::Error::other)?;
+    let is_selected = {
         let root = root.clone();
         move |path: &Path| {
-            path.starts_with(&root) && wanted.matched_path_or_any_parents(path, false).is_ignore()
+            path.starts_with(&root)
+                && patterns
+                    .matched_path_or_any_parents(path, false)
+                    .is_ignore()
         }
     };
-    let may_hold = {
-        let is_wanted = is_wanted.clone();
-        move |path: &Path| is_wanted(path) || is_wanted(&path.join("any"))
+    let may_contain_results = {
+        let is_selected = is_selected.clone();
+        move |path: &Path| is_selected(path) || is_selected(&path.join("any"))
     };
-    // Links that no pattern means may lead to all of a dataset.
+    // Skip symlinks that match no pattern: they may lead to a whole dataset.
     let mut walk = WalkBuilder::new(&root);
     walk.standard_filters(false)
         .follow_links(true)
         .filter_entry({
-            let may_hold = may_hold.clone();
-            move |entry| !entry.path_is_symlink() || may_hold(entry.path())
+            let may_contain_results = may_contain_results.clone();
+            move |entry| !entry.path_is_symlink() || may_contain_results(entry.path())
         });
-    let (mut archive, mut unread) = (tar::Builder::new(out), Vec::new());
+    let (mut archive, mut errors) = (tar::Builder::new(out), Vec::new());
     for entry in walk.build() {
         match entry {
             Ok(entry)
                 if entry.file_type().is_some_and(|kind| kind.is_file())
-                    && is_wanted(entry.path()) =>
+                    && is_selected(entry.path()) =>
             {
                 let name = entry.path().strip_prefix(&root).map_err(io::Error::other)?;
-                let named = |error| format!("{}: {error}", name.display());
-                match open_plain(entry.path()) {
-                    Ok(file) => {
-                        add(&mut archive, file, name).map_err(|e| io::Error::other(named(e)))?
-                    }
-                    Err(error) => unread.push(named(error)),
+                let with_name = |error| format!("{}: {error}", name.display());
+                match open_regular(entry.path()) {
+                    Ok(file) => append_file(&mut archive, file, name)
+                        .map_err(|e| io::Error::other(with_name(e)))?,
+                    Err(error) => errors.push(with_name(error)),
                 }
             }
-            Err(error) if path_of(&error).is_none_or(&may_hold) => unread.push(error.to_string()),
+            Err(error) if error_path(&error).is_none_or(&may_contain_results) => {
+                errors.push(error.to_string())
+            }
             _ => {}
         }
     }
     archive.into_inner()?.flush()?;
-    match unread.as_slice() {
+    match errors.as_slice() {
         [] => Ok(()),
-        [one] => Err(io::Error::other(one.clone())),
+        [only] => Err(io::Error::other(only.clone())),
         [first, more @ ..] => Err(io::Error::other(format!(
             "{first}; and {} more",
             more.len()
@@ -103,17 +109,17 @@ fn pack(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
     }
 }
 
-fn path_of(error: &ignore::Error) -> Option<&Path> {
+fn error_path(error: &ignore::Error) -> Option<&Path> {
     match error {
         ignore::Error::WithPath { path, .. } | ignore::Error::Loop { child: path, .. } => {
             Some(path)
         }
-        ignore::Error::WithDepth { err, .. } => path_of(err),
+        ignore::Error::WithDepth { err, .. } => error_path(err),
         _ => None,
     }
 }
 
-fn add(archive: &mut tar::Builder<impl Write>, file: File, name: &Path) -> io::Result<()> {
+fn append_file(archive: &mut tar::Builder<impl Write>, file: File, name: &Path) -> io::Result<()> {
     let mut header = tar::Header::new_gnu();
     header.set_metadata(&file.metadata()?);
     // The job may still be writing it.

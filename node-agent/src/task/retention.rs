@@ -1,4 +1,4 @@
-//! Directories of tasks whose end is committed: kept for their logs, up to a number and an age.
+//! Retains the directories of ended tasks for their logs, up to a maximum count and age.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -6,77 +6,81 @@ use std::time::{Duration, SystemTime};
 
 use berth_types::{Epoch, JobId, Rank, TaskKey};
 
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 use crate::task::directories;
 
-/// Deleted in one go, so that the event loop is not held up.
-const AT_ONCE: usize = 64;
+/// Keeps a single pass from stalling the event loop.
+const MAX_DELETIONS_PER_PASS: usize = 64;
 
-/// What is kept, oldest first.
+/// The retained task directories, oldest first.
 #[derive(Debug)]
-pub(crate) struct Retention {
-    layout: Layout,
-    kept: VecDeque<(SystemTime, TaskKey)>,
-    most: usize,
-    longest: Duration,
+pub(crate) struct TaskDirRetention {
+    layout: DataLayout,
+    retained: VecDeque<(SystemTime, TaskKey)>,
+    max_count: usize,
+    max_age: Duration,
 }
 
-impl Retention {
-    /// Starts with what lies on disk and is not `held` by the agent.
+impl TaskDirRetention {
+    /// Starts with the task directories on disk that the agent no longer uses.
     pub(crate) fn open(
-        layout: &Layout,
-        most: usize,
-        longest: Duration,
-        held: impl Fn(TaskKey) -> bool,
+        layout: &DataLayout,
+        max_count: usize,
+        max_age: Duration,
+        is_in_use: impl Fn(TaskKey) -> bool,
     ) -> Self {
-        let mut found: Vec<(SystemTime, TaskKey)> =
-            on_disk(layout).filter(|(_, key)| !held(*key)).collect();
+        let mut found: Vec<(SystemTime, TaskKey)> = scan_task_dirs(layout)
+            .filter(|(_, key)| !is_in_use(*key))
+            .collect();
         found.sort();
         Self {
             layout: layout.clone(),
-            kept: found.into(),
-            most,
-            longest,
+            retained: found.into(),
+            max_count,
+            max_age,
         }
     }
 
-    /// This task's end is committed.
+    /// Starts retaining the directory of a task whose end is committed.
     pub(crate) fn keep(&mut self, key: TaskKey) {
-        self.kept.push_back((SystemTime::now(), key));
+        self.retained.push_back((SystemTime::now(), key));
     }
 
-    /// Takes what is due for deletion, a bounded number at once.
-    pub(crate) fn due(&mut self) -> Vec<PathBuf> {
-        let oldest = SystemTime::now().checked_sub(self.longest);
-        let mut due = Vec::new();
-        while due.len() < AT_ONCE
-            && let Some((since, key)) = self.kept.front().copied()
-            && (self.kept.len() > self.most || oldest.is_some_and(|oldest| since < oldest))
+    /// Returns a bounded batch of directories that are due for deletion.
+    pub(crate) fn take_expired(&mut self) -> Vec<PathBuf> {
+        let cutoff = SystemTime::now().checked_sub(self.max_age);
+        let mut expired = Vec::new();
+        while expired.len() < MAX_DELETIONS_PER_PASS
+            && let Some((since, key)) = self.retained.front().copied()
+            && (self.retained.len() > self.max_count || cutoff.is_some_and(|cutoff| since < cutoff))
         {
-            self.kept.pop_front();
-            due.push(self.layout.task_dir(key));
+            self.retained.pop_front();
+            expired.push(self.layout.task_dir(key));
         }
-        due
+        expired
     }
 }
 
-/// Deletes task directories and what becomes empty above them. Blocks.
+/// Deletes task directories, and parents that become empty. Blocks.
 pub(crate) fn delete(dirs: Vec<PathBuf>) {
     for dir in dirs {
         if let Err(error) = directories::remove(&dir) {
             tracing::debug!(dir = %dir.display(), %error, "a task's directory cannot be deleted");
         }
         let _ = std::fs::remove_file(dir.with_extension("json"));
-        // The attempt's directory once nothing else is in it, and the job's with its upload once it has no attempt.
+        // Remove the attempt's directory once it is empty, and the job's (with its upload) once no attempt is left.
         let attempt = dir
             .parent()
             .filter(|attempt| std::fs::remove_dir(attempt).is_ok());
         if let Some(job) = attempt.and_then(|attempt| attempt.parent())
             && std::fs::remove_dir(job).is_err()
         {
-            let left: Vec<PathBuf> = directories::entries(job).collect();
-            if !left.iter().any(|dir| directories::is_number(dir)) {
-                let _ = left
+            let remaining: Vec<PathBuf> = directories::entries(job).collect();
+            if !remaining
+                .iter()
+                .any(|dir| directories::has_numeric_name(dir))
+            {
+                let _ = remaining
                     .iter()
                     .try_for_each(|dir| directories::remove(dir))
                     .and_then(|()| std::fs::remove_dir(job));
@@ -85,25 +89,25 @@ pub(crate) fn delete(dirs: Vec<PathBuf>) {
     }
 }
 
-fn on_disk(layout: &Layout) -> impl Iterator<Item = (SystemTime, TaskKey)> {
-    let numbers = |dir: PathBuf| {
+fn scan_task_dirs(layout: &DataLayout) -> impl Iterator<Item = (SystemTime, TaskKey)> {
+    let numeric_entries = |dir: PathBuf| {
         std::fs::read_dir(dir)
             .into_iter()
             .flatten()
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok())
             .collect::<Vec<_>>()
     };
-    let tasks = layout.tasks();
-    let small = |number: u64| u32::try_from(number).ok();
+    let tasks = layout.tasks_dir();
+    let to_u32 = |number: u64| u32::try_from(number).ok();
     let mut keys = Vec::new();
-    for job in numbers(tasks.clone()) {
-        for epoch in numbers(tasks.join(job.to_string()))
+    for job in numeric_entries(tasks.clone()) {
+        for epoch in numeric_entries(tasks.join(job.to_string()))
             .into_iter()
-            .filter_map(small)
+            .filter_map(to_u32)
         {
-            for rank in numbers(tasks.join(format!("{job}/{epoch}")))
+            for rank in numeric_entries(tasks.join(format!("{job}/{epoch}")))
                 .into_iter()
-                .filter_map(small)
+                .filter_map(to_u32)
             {
                 keys.push(TaskKey {
                     job: JobId(job),
@@ -115,11 +119,11 @@ fn on_disk(layout: &Layout) -> impl Iterator<Item = (SystemTime, TaskKey)> {
     }
     let layout = layout.clone();
     keys.into_iter().filter_map(move |key| {
-        let changed = std::fs::metadata(layout.task_dir(key))
+        let modified = std::fs::metadata(layout.task_dir(key))
             .ok()?
             .modified()
             .ok()?;
-        Some((changed, key))
+        Some((modified, key))
     })
 }
 
@@ -128,9 +132,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_beyond_the_bound_go() {
+    fn oldest_directories_expire_by_count_and_age() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(dir.path());
+        let layout = DataLayout::new(dir.path());
         let key = |job| TaskKey {
             job: JobId(job),
             epoch: Epoch(1),
@@ -144,16 +148,17 @@ mod tests {
                 .set_modified(time)
                 .unwrap();
         }
-        let held = |k: TaskKey| k.job == JobId(1);
-        let mut retention = Retention::open(&layout, 2, Duration::from_secs(1 << 40), held);
-        delete(retention.due());
-        let left = |job| layout.job_dir(JobId(job)).exists();
-        assert!(left(1) && !left(2) && left(3) && left(4));
+        let is_in_use = |k: TaskKey| k.job == JobId(1);
+        let mut retention =
+            TaskDirRetention::open(&layout, 2, Duration::from_secs(1 << 40), is_in_use);
+        delete(retention.take_expired());
+        let exists = |job| layout.job_dir(JobId(job)).exists();
+        assert!(exists(1) && !exists(2) && exists(3) && exists(4));
         retention.keep(key(1));
-        delete(retention.due());
-        assert!(left(1) && !left(3) && left(4));
-        retention.longest = Duration::from_secs(60);
-        delete(retention.due());
-        assert!(left(1) && !left(4), "too old, though within the number");
+        delete(retention.take_expired());
+        assert!(exists(1) && !exists(3) && exists(4));
+        retention.max_age = Duration::from_secs(60);
+        delete(retention.take_expired());
+        assert!(exists(1) && !exists(4), "too old, though within the number");
     }
 }

@@ -1,4 +1,4 @@
-//! What an attempt has to itself on a node while it runs: a scratch directory, `/dev/shm`, and `/tmp` if the operator wants.
+//! An attempt's private temporary directories on a node: scratch space, `/dev/shm` and, if configured, `/tmp`.
 //!
 //! ```text
 //! SCRATCH/JOB.EPOCH/{scratch,tmp}
@@ -14,97 +14,96 @@ use std::process::Command;
 use berth_agent_protocol::LaunchTask;
 use berth_types::TaskKey;
 
-use super::directories::{self, PASSABLE, PRIVATE};
+use super::directories::{self, MODE_PRIVATE, MODE_TRAVERSABLE};
 use super::manifest::TaskManifest;
-use crate::config::Config;
-use crate::exec_setup::Entry;
+use crate::config::DaemonConfig;
+use crate::exec_setup::ExecSetup;
 
-/// The variable that names the scratch directory.
-const VARIABLE: &str = "BERTH_SCRATCH";
+const SCRATCH_VARIABLE: &str = "BERTH_SCRATCH";
 const SHM: &str = "/dev/shm";
 const TMP: &str = "/tmp";
 /// The mode of `/tmp`. Processes in rootless containers have other ids than the job's account.
-const SHARED: u32 = 0o1777;
-/// Ends the name of a directory that is being deleted.
-const GONE: &str = "gone";
+const MODE_SHARED: u32 = 0o1777;
+/// Suffix of a directory that is being deleted.
+const TRASH_SUFFIX: &str = "gone";
 
-/// The directories of all attempts.
+/// Manages the temporary directories of all attempts on this node.
 #[derive(Clone, Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct ScratchDirs {
     dir: PathBuf,
-    /// If jobs have a private `/dev/shm`.
+    /// Parent of the private `/dev/shm` directories. `None` if jobs share the node's.
     shm: Option<PathBuf>,
     has_tmp: bool,
 }
 
-fn name(key: TaskKey) -> String {
+fn attempt_dir_name(key: TaskKey) -> String {
     format!("{}.{}", key.job, key.epoch)
 }
 
-fn is_attempt(name: &str) -> bool {
+fn is_attempt_dir_name(name: &str) -> bool {
     let numbers = name.split_once('.');
     numbers.is_some_and(|(job, epoch)| job.parse::<u64>().is_ok() && epoch.parse::<u32>().is_ok())
 }
 
-/// Anybody can make a name in `/dev/shm` first.
-fn make_for_root(dir: &Path) -> io::Result<()> {
-    let _ = std::fs::DirBuilder::new().mode(PRIVATE).create(dir);
+/// Creates `dir` and verifies that root owns it, since any user could have claimed the name in `/dev/shm` first.
+fn ensure_root_owned(dir: &Path) -> io::Result<()> {
+    let _ = std::fs::DirBuilder::new().mode(MODE_PRIVATE).create(dir);
     match dir.symlink_metadata()? {
-        found if found.is_dir() && found.uid() == 0 => Ok(()),
+        metadata if metadata.is_dir() && metadata.uid() == 0 => Ok(()),
         _ => Err(io::Error::other(format!("{} is not root's", dir.display()))),
     }
 }
 
-impl Scratch {
-    /// For an agent that is root.
-    pub(crate) fn open(config: &Config) -> io::Result<Self> {
-        let keys = &config.isolation;
+impl ScratchDirs {
+    /// Sets up the scratch area. The agent must be root.
+    pub(crate) fn open(config: &DaemonConfig) -> io::Result<Self> {
+        let isolation = &config.isolation;
         std::fs::DirBuilder::new()
             .recursive(true)
-            .mode(PASSABLE)
-            .create(&keys.scratch)?;
-        let mut trial = Command::new("/bin/true");
-        let entry = Entry {
+            .mode(MODE_TRAVERSABLE)
+            .create(&isolation.scratch)?;
+        let mut probe = Command::new("/bin/true");
+        let entry = ExecSetup {
             binds: vec![[SHM.to_owned(), SHM.to_owned()]],
-            ..Entry::default()
+            ..ExecSetup::default()
         };
-        let can_mount = entry.apply(&mut trial).and_then(|()| trial.status());
+        let can_mount = entry.apply(&mut probe).and_then(|()| probe.status());
         let can_mount = can_mount
             .inspect_err(
                 |error| tracing::warn!(%error, "no mount namespaces: jobs share /dev/shm and /tmp"),
             )
             .is_ok();
         // Several agents may share a machine.
-        let own = crc32fast::hash(config.data_dir.as_os_str().as_encoded_bytes());
-        let has_shm = can_mount && keys.private_shm && !config.data_dir.starts_with(SHM);
+        let agent_hash = crc32fast::hash(config.data_dir.as_os_str().as_encoded_bytes());
+        let has_shm = can_mount && isolation.private_shm && !config.data_dir.starts_with(SHM);
         Ok(Self {
-            dir: keys.scratch.clone(),
-            shm: has_shm.then(|| Path::new(SHM).join(format!("berth-{own:08x}"))),
-            has_tmp: can_mount && keys.private_tmp,
+            dir: isolation.scratch.clone(),
+            shm: has_shm.then(|| Path::new(SHM).join(format!("berth-{agent_hash:08x}"))),
+            has_tmp: can_mount && isolation.private_tmp,
         })
     }
 
-    /// The size of its file system, in whole GiB so that equal machines make equal offers.
-    pub(crate) fn bytes(&self) -> u64 {
-        let found = rustix::fs::statvfs(&self.dir);
-        found.map_or(0, |found| (found.f_blocks * found.f_frsize) >> 30 << 30)
+    /// Size of the scratch file system, rounded down to whole GiB so that identical machines report identical capacity.
+    pub(crate) fn capacity_bytes(&self) -> u64 {
+        let stats = rustix::fs::statvfs(&self.dir);
+        stats.map_or(0, |stats| (stats.f_blocks * stats.f_frsize) >> 30 << 30)
     }
 
-    /// Makes what a task needs, and notes it in its manifest. A standby's copies cannot enter a mount namespace, so an attempt that
-    /// begins with one keeps the node's `/dev/shm` and `/tmp`.
-    pub(crate) fn make(
+    /// Creates a task's directories and records them in its manifest. Processes forked from a standby cannot enter a
+    /// mount namespace, so an attempt that begins with a standby keeps the node's `/dev/shm` and `/tmp`.
+    pub(crate) fn create(
         &self,
         launch: &LaunchTask,
         has_standby: bool,
         manifest: &mut TaskManifest,
     ) -> io::Result<()> {
-        let own = self.dir.join(name(launch.key));
-        let is_first = !own.join("scratch").exists();
-        let shm = (self.shm.as_ref()).map(|dir| (dir.join(name(launch.key)), SHM));
-        let tmp = self.has_tmp.then(|| (own.join("tmp"), TMP));
-        directories::make(&own, PASSABLE)?;
+        let attempt_dir = self.dir.join(attempt_dir_name(launch.key));
+        let is_first = !attempt_dir.join("scratch").exists();
+        let shm = (self.shm.as_ref()).map(|dir| (dir.join(attempt_dir_name(launch.key)), SHM));
+        let tmp = self.has_tmp.then(|| (attempt_dir.join("tmp"), TMP));
+        directories::ensure_dir(&attempt_dir, MODE_TRAVERSABLE)?;
         for (source, target) in shm.into_iter().chain(tmp) {
-            // Masters and other jobs must find what is there.
+            // Do not hide a working or checkpoint directory: masters and other jobs must see its contents.
             let mut paths = [&launch.work_dir, &launch.checkpoint_dir].into_iter();
             let is_needed = paths.any(|path| Path::new(path).starts_with(target));
             if is_needed || !source.exists() && (has_standby || !is_first) {
@@ -112,66 +111,71 @@ impl Scratch {
             }
             match target {
                 SHM => {
-                    self.shm.as_deref().map_or(Ok(()), make_for_root)?;
-                    directories::make(&source, SHARED)?;
+                    self.shm.as_deref().map_or(Ok(()), ensure_root_owned)?;
+                    directories::ensure_dir(&source, MODE_SHARED)?;
                 }
-                _ => directories::give(&source, manifest.account())?,
+                _ => directories::create_owned(&source, manifest.account())?,
             }
             let bind = [source.display().to_string(), target.to_owned()];
             manifest.entry.binds.push(bind);
         }
-        // Last, so that the other tasks find what was decided above.
-        let scratch = own.join("scratch");
-        directories::give(&scratch, manifest.account())?;
-        (manifest.env).insert(VARIABLE.to_owned(), scratch.display().to_string());
+        // Created last, because its existence tells the attempt's other tasks that the mounts above are decided.
+        let scratch = attempt_dir.join("scratch");
+        directories::create_owned(&scratch, manifest.account())?;
+        (manifest.env).insert(SCRATCH_VARIABLE.to_owned(), scratch.display().to_string());
         Ok(())
     }
 
     fn parents(&self) -> impl Iterator<Item = &PathBuf> {
-        let is_own = |dir: &&PathBuf| {
+        let is_root_owned = |dir: &&PathBuf| {
             dir.symlink_metadata()
                 .is_ok_and(|d| d.is_dir() && d.uid() == 0)
         };
-        std::iter::once(&self.dir).chain(self.shm.iter().filter(is_own))
+        std::iter::once(&self.dir).chain(self.shm.iter().filter(is_root_owned))
     }
 
-    /// The attempt's last task on this node is over. Its directories are out of the way at once, and deleted in the background.
-    pub(crate) fn end(&self, key: TaskKey) {
-        let dirs = self.parents().map(|parent| parent.join(name(key)));
+    /// Renames an attempt's directories at once and deletes them in the background. Call this when its last task on the
+    /// node has ended.
+    pub(crate) fn remove(&self, key: TaskKey) {
+        let dirs = self
+            .parents()
+            .map(|parent| parent.join(attempt_dir_name(key)));
         self.discard(dirs.collect());
     }
 
-    /// The agent has started: only these tasks still run.
+    /// At agent start-up, removes the directories of attempts without a `live` task.
     pub(crate) fn keep_only(&self, live: &[TaskKey]) {
-        let live = Vec::from_iter(live.iter().copied().map(name));
+        let live = Vec::from_iter(live.iter().copied().map(attempt_dir_name));
         let mut dirs = Vec::from_iter(
             self.parents()
                 .flat_map(|parent| directories::entries(parent)),
         );
         dirs.retain(|dir| {
-            let own = dir.file_name().unwrap_or_default().to_string_lossy();
-            let is_gone = own
-                .strip_suffix(GONE)
+            let name = dir.file_name().unwrap_or_default().to_string_lossy();
+            let trashed_name = name
+                .strip_suffix(TRASH_SUFFIX)
                 .and_then(|rest| rest.rsplitn(3, '.').nth(2));
-            is_gone.is_some_and(is_attempt) || is_attempt(&own) && !live.contains(&own.into_owned())
+            trashed_name.is_some_and(is_attempt_dir_name)
+                || is_attempt_dir_name(&name) && !live.contains(&name.into_owned())
         });
         self.discard(dirs);
     }
 
     fn discard(&self, dirs: Vec<PathBuf>) {
-        let moved = |dir: PathBuf| {
-            if dir.extension().is_some_and(|end| end == GONE) {
+        let move_to_trash = |dir: PathBuf| {
+            if dir.extension().is_some_and(|suffix| suffix == TRASH_SUFFIX) {
                 return Some(dir);
             }
-            let gone = dir.with_added_extension(format!("{}.{GONE}", crate::clock::wall_ms()));
-            std::fs::rename(&dir, &gone).ok().map(|()| gone)
+            let trash =
+                dir.with_added_extension(format!("{}.{TRASH_SUFFIX}", crate::clock::wall_ms()));
+            std::fs::rename(&dir, &trash).ok().map(|()| trash)
         };
-        let gone = Vec::from_iter(dirs.into_iter().filter_map(moved));
-        if gone.is_empty() {
+        let trash = Vec::from_iter(dirs.into_iter().filter_map(move_to_trash));
+        if trash.is_empty() {
             return;
         }
         crate::blocking::spawn(move || {
-            for dir in gone {
+            for dir in trash {
                 // Processes that are being killed may still make files.
                 let removed = std::fs::remove_dir_all(&dir).or_else(|_| {
                     std::thread::sleep(std::time::Duration::from_secs(1));

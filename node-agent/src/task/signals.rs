@@ -1,34 +1,34 @@
-//! Signals that people send to a job. In a batch job they reach what Slurm's do: the programs that steps have started, without their
-//! children, or the script.
+//! Delivers user-requested signals to a job. In a batch job they reach the same processes as under Slurm: the programs
+//! started by steps (but not their children), or the script.
 
 use std::fs;
 use std::path::Path;
 
 use berth_agent_protocol::step::ID_VARIABLE;
 use berth_types::slurm_job::TASKS_COMMAND;
-use berth_types::{Recipients, TaskKey};
+use berth_types::{SignalTarget, TaskKey};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 
 use super::limit_warning;
 use super::manifest::TaskManifest;
-use crate::keeper::orphans::{marked_task, processes_of};
+use crate::keeper::orphans::{job_processes, task_from_environ};
 use crate::launch::slurm::script_file;
-use crate::layout::Layout;
+use crate::layout::DataLayout;
 
-/// The signal before the time limit. `first` is the task's first process. False if the signal has to wait for a handler.
-pub(crate) fn before_limit(
+/// Sends the signal that precedes the time limit. Returns false if it must wait until a handler is installed.
+pub(crate) fn send_limit_warning(
     key: TaskKey,
-    first: Option<u32>,
+    main_pid: Option<u32>,
     number: u8,
     is_retry: bool,
-    layout: &Layout,
+    layout: &DataLayout,
 ) -> bool {
-    match TaskManifest::of(layout, key)
+    match TaskManifest::load(layout, key)
         .ok()
-        .and_then(|manifest| manifest.warned)
+        .and_then(|manifest| manifest.warning_recipients)
     {
-        Some(to) => {
-            deliver(key, first, (number, to), layout);
+        Some(recipients) => {
+            deliver(key, main_pid, (number, recipients), layout);
             true
         }
         None => limit_warning::send(key, number, is_retry, layout),
@@ -37,107 +37,125 @@ pub(crate) fn before_limit(
 
 pub(crate) fn deliver(
     key: TaskKey,
-    first: Option<u32>,
-    (number, to): (u8, Recipients),
-    layout: &Layout,
+    main_pid: Option<u32>,
+    (number, recipients): (u8, SignalTarget),
+    layout: &DataLayout,
 ) {
     let (Some(signal), Ok(manifest)) = (
         Signal::from_named_raw(number.into()),
-        TaskManifest::of(layout, key),
+        TaskManifest::load(layout, key),
     ) else {
         return;
     };
-    let tasks_dir = layout.tasks();
-    let own = processes_of(key.job, manifest.uid(), &tasks_dir).filter_map(Process::of);
-    let own =
-        Vec::from_iter(own.filter(|process| marked_task(process.pid, &tasks_dir) == Some(key)));
-    let is_of_srun = |process: &Process| {
-        own.iter()
+    let tasks_dir = layout.tasks_dir();
+    let processes =
+        job_processes(key.job, manifest.uid(), &tasks_dir).filter_map(TaskProcess::read);
+    let processes = Vec::from_iter(
+        processes.filter(|process| task_from_environ(process.pid, &tasks_dir) == Some(key)),
+    );
+    let is_srun_task = |process: &TaskProcess| {
+        processes
+            .iter()
             .any(|other| other.is_named(TASKS_COMMAND) && Some(other.pid) == process.parent)
     };
-    // A task of `berth run` is the first process that has its step's number.
-    let is_of_step = |process: &Process| {
-        let is_outside = |other: &Process| {
-            Some(other.pid) == process.parent && other.number(ID_VARIABLE).is_none()
+    // A task of `berth run` is the topmost process that has a step id in its environment.
+    let is_step_task = |process: &TaskProcess| {
+        let is_non_step_parent = |other: &TaskProcess| {
+            Some(other.pid) == process.parent && other.env_number(ID_VARIABLE).is_none()
         };
-        is_of_srun(process) || (process.number(ID_VARIABLE).is_some() && own.iter().any(is_outside))
+        is_srun_task(process)
+            || (process.env_number(ID_VARIABLE).is_some()
+                && processes.iter().any(is_non_step_parent))
     };
-    let script = script(&own, first, &script_file(layout, key)).filter(|_| key.rank.0 == 0);
-    let gets_it = |process: &&Process| match to {
-        Recipients::Step(step) => {
-            is_of_step(process)
+    let script = find_script_pid(&processes, main_pid, &script_file(layout, key))
+        .filter(|_| key.rank.0 == 0);
+    let is_recipient = |process: &&TaskProcess| match recipients {
+        SignalTarget::Step(step) => {
+            is_step_task(process)
                 && process
-                    .number(ID_VARIABLE)
-                    .or_else(|| process.number("SLURM_STEP_ID"))
+                    .env_number(ID_VARIABLE)
+                    .or_else(|| process.env_number("SLURM_STEP_ID"))
                     == Some(step)
         }
         // A task that runs no script is a step by itself.
-        _ if manifest.warned.is_none() => {
+        _ if manifest.warning_recipients.is_none() => {
             !process.is_berth()
-                && (limit_warning::is_handled_by(process.pid, number) || is_of_srun(process))
+                && (limit_warning::is_handled_by(process.pid, number) || is_srun_task(process))
         }
-        Recipients::Steps => is_of_step(process),
-        Recipients::Script => Some(process.pid) == script,
-        // `srun` would pass it on a second time.
-        Recipients::All => {
-            is_of_step(process)
+        SignalTarget::Steps => is_step_task(process),
+        SignalTarget::Script => Some(process.pid) == script,
+        // Skip `srun`, which would forward the signal a second time.
+        SignalTarget::All => {
+            is_step_task(process)
                 || (!process.is_berth()
                     && script
                         .is_some_and(|script| getpgid(Some(script)) == getpgid(Some(process.pid))))
         }
     };
-    let mut all = Vec::from_iter(own.iter().filter(gets_it).map(|process| process.pid));
-    if all.is_empty() && manifest.warned.is_none() && !matches!(to, Recipients::Step(_)) {
-        all.extend(first.and_then(pid));
+    let mut pids = Vec::from_iter(
+        processes
+            .iter()
+            .filter(is_recipient)
+            .map(|process| process.pid),
+    );
+    if pids.is_empty()
+        && manifest.warning_recipients.is_none()
+        && !matches!(recipients, SignalTarget::Step(_))
+    {
+        pids.extend(main_pid.and_then(to_pid));
     }
-    let sent = all
+    let sent = pids
         .into_iter()
         .filter(|pid| kill_process(*pid, signal).is_ok())
         .count();
     tracing::info!(job = %key.job, rank = %key.rank, signal = number, processes = sent, "a signal is delivered");
 }
 
-/// The task's first process, unless that is a container's runtime or a supervisor, which has the script far back in its arguments.
-fn script(own: &[Process], first: Option<u32>, file: &Path) -> Option<Pid> {
-    let first = pid(first?)?;
-    let place = |process: &Process| process.args.iter().position(|arg| Path::new(arg) == file);
-    let runs_it = |process: &&Process| place(process).is_some_and(|at| at <= 2);
-    let is_wrapper = own
-        .iter()
-        .any(|process| process.pid == first && place(process).is_some_and(|at| at > 2));
-    let is_subshell = |process: &Process| {
-        own.iter()
-            .filter(runs_it)
+/// Finds the batch script's process. This is the task's main process, unless that is a container runtime or a
+/// supervisor, recognised by having the script late in its arguments.
+fn find_script_pid(processes: &[TaskProcess], main_pid: Option<u32>, file: &Path) -> Option<Pid> {
+    let main_pid = to_pid(main_pid?)?;
+    let script_arg_index =
+        |process: &TaskProcess| process.args.iter().position(|arg| Path::new(arg) == file);
+    let runs_script =
+        |process: &&TaskProcess| script_arg_index(process).is_some_and(|index| index <= 2);
+    let is_wrapper = processes.iter().any(|process| {
+        process.pid == main_pid && script_arg_index(process).is_some_and(|index| index > 2)
+    });
+    let is_subshell = |process: &TaskProcess| {
+        processes
+            .iter()
+            .filter(runs_script)
             .any(|other| Some(other.pid) == process.parent)
     };
-    let inner = own
+    let inner = processes
         .iter()
-        .filter(runs_it)
+        .filter(runs_script)
         .find(|process| is_wrapper && !is_subshell(process));
-    Some(inner.map_or(first, |process| process.pid))
+    Some(inner.map_or(main_pid, |process| process.pid))
 }
 
-fn pid(number: u32) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(number).ok()?)
+fn to_pid(raw_pid: u32) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(raw_pid).ok()?)
 }
 
-struct Process {
+struct TaskProcess {
     pid: Pid,
     parent: Option<Pid>,
     args: Vec<String>,
 }
 
-impl Process {
-    fn of(number: u32) -> Option<Self> {
-        let status = fs::read_to_string(format!("/proc/{number}/status")).ok()?;
+impl TaskProcess {
+    fn read(raw_pid: u32) -> Option<Self> {
+        let status = fs::read_to_string(format!("/proc/{raw_pid}/status")).ok()?;
         let parent = status
             .lines()
             .find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
-        let line = fs::read(format!("/proc/{number}/cmdline")).ok()?;
+        let cmdline = fs::read(format!("/proc/{raw_pid}/cmdline")).ok()?;
         Some(Self {
-            pid: pid(number)?,
-            parent: parent.and_then(pid),
-            args: String::from_utf8_lossy(&line)
+            pid: to_pid(raw_pid)?,
+            parent: parent.and_then(to_pid),
+            args: String::from_utf8_lossy(&cmdline)
                 .split('\0')
                 .map(str::to_owned)
                 .collect(),
@@ -147,7 +165,7 @@ impl Process {
     fn is_named(&self, name: &str) -> bool {
         self.args
             .first()
-            .is_some_and(|own| Path::new(own).ends_with(name))
+            .is_some_and(|arg0| Path::new(arg0).ends_with(name))
     }
 
     fn is_berth(&self) -> bool {
@@ -156,10 +174,10 @@ impl Process {
             .any(|name| self.is_named(name))
     }
 
-    fn number(&self, variable: &str) -> Option<u32> {
-        let all =
+    fn env_number(&self, variable: &str) -> Option<u32> {
+        let environ =
             fs::read(format!("/proc/{}/environ", self.pid.as_raw_nonzero())).unwrap_or_default();
-        String::from_utf8_lossy(&all)
+        String::from_utf8_lossy(&environ)
             .split('\0')
             .find_map(|pair| pair.strip_prefix(variable)?.strip_prefix('=')?.parse().ok())
     }

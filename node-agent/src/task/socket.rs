@@ -1,16 +1,18 @@
-//! The socket that tasks report to (`docs/reference/task-socket.md`): one for the whole node, newline-delimited JSON.
+//! The task socket (`docs/reference/task-socket.md`): one per node, on which tasks report in newline-delimited JSON.
 //!
-//! Which task speaks is told by the peer's environment (`BERTH_TASK_DIR`, read from `/proc` by the peer's process id),
-//! else by what it says in its hello. Both only choose among the tasks of the account that the kernel names for the peer.
+//! A peer's task is identified by its environment (`BERTH_TASK_DIR`, read from `/proc`), or else by its hello. Either
+//! can only select a task of the account in the peer's kernel credentials.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use berth_agent_core::{Input, ReportedCheckpoint, TaskMessage};
-use berth_agent_protocol::Imports;
+use berth_agent_core::{AgentInput, ReportedCheckpoint, TaskMessage};
+use berth_agent_protocol::PythonImports;
 use berth_agent_protocol::standby::MAX_RECIPE_BYTES;
-use berth_types::metric_series::{Figure, FigureReport};
-use berth_types::{BatchReport, CheckpointFile, Membership, StepTimes, TaskKey, TaskProgress};
+use berth_types::metric_series::{MetricReport, MetricValue};
+use berth_types::{
+    BatchSizeReport, CheckpointFile, MembershipReport, StepTimes, TaskKey, TaskProgress,
+};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -18,23 +20,22 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::daemon::event::{Event, EventSender};
-use crate::keeper::orphans::marked_task;
-use crate::task::stacks::ByItself;
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::keeper::orphans::task_from_environ;
+use crate::task::stacks::StackDumpHandler;
 
-/// Longest line before the hello.
+/// Line length limit until the peer has identified itself.
 const MAX_HELLO_BYTES: usize = 1 << 20;
-/// Longest line of a task: the report of a checkpoint of 100,000 files.
+/// Large enough for the report of a checkpoint with 100,000 files.
 const MAX_LINE_BYTES: usize = 64 << 20;
-/// So much of a line that cannot be read is looked at to tell what it was.
+/// Prefix of an unparseable line that is inspected to guess its message type.
 const HEAD_BYTES: usize = 4096;
-/// Version of the protocol.
-const VERSION: u64 = 1;
-/// Lines that may wait for a task that does not read; more closes its connection.
-const OUTBOX: usize = 256;
+const PROTOCOL_VERSION: u64 = 1;
+/// Lines queued for a task that is not reading. Overflow closes its connection.
+const OUTBOX_CAPACITY: usize = 256;
 
-/// Lines for one connection.
-pub(crate) type Outbox = mpsc::Sender<String>;
+/// Queue of outgoing lines for one connection.
+pub(crate) type TaskOutbox = mpsc::Sender<String>;
 
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
@@ -42,7 +43,7 @@ enum FromTask {
     Hello {
         version: u64,
         #[serde(default)]
-        job: Option<Number>,
+        job: Option<JobIdValue>,
         #[serde(default)]
         epoch: Option<u32>,
         #[serde(default)]
@@ -75,13 +76,13 @@ enum FromTask {
         #[serde(default)]
         step_ms: Option<f64>,
         #[serde(default)]
-        times: Option<Times>,
+        times: Option<ReportedStepTimes>,
         #[serde(default)]
         pause_ms: Option<u64>,
         #[serde(default)]
         balances: bool,
         #[serde(default)]
-        batch: Option<BatchReport>,
+        batch: Option<BatchSizeReport>,
     },
     Checkpoint {
         step: u64,
@@ -91,13 +92,14 @@ enum FromTask {
         seconds: f64,
         #[serde(default)]
         shard: u32,
-        #[serde(default = "one")]
+        #[serde(default = "default_shards")]
         shards: u32,
         #[serde(default)]
         trains_on: bool,
     },
-    Figures {
-        /// Steps and values by name. JSON has `null` for what is not finite.
+    #[serde(rename = "figures")]
+    Metrics {
+        /// `(step, value)` pairs by metric name. Non-finite values arrive as `null`.
         points: BTreeMap<String, Vec<(u64, Option<f64>)>>,
     },
     NotResumed,
@@ -105,10 +107,10 @@ enum FromTask {
     Unknown,
 }
 
-/// What the task's steps took so far.
+/// Cumulative time spent in the task's training steps.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Times {
+struct ReportedStepTimes {
     total_ms: f64,
     compute_ms: f64,
     input_ms: f64,
@@ -116,14 +118,14 @@ struct Times {
     samples: u64,
 }
 
-fn one() -> u32 {
+fn default_shards() -> u32 {
     1
 }
 
-/// Job ids are numbers; some languages send texts.
+/// A job id, which clients in some languages send as a string.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-enum Number {
+enum JobIdValue {
     Number(u64),
     Text(String),
 }
@@ -168,35 +170,37 @@ enum ToTask<'a> {
     },
 }
 
-fn line(message: &ToTask<'_>) -> String {
+fn encode_line(message: &ToTask<'_>) -> String {
     let mut text = serde_json::to_string(message).expect("plain data is JSON");
     text.push('\n');
     text
 }
 
-/// A message as a line; deadlines become what is left of them.
-pub(crate) fn message_line(message: &TaskMessage, now_ms: u64) -> String {
+/// Encodes a message as a line, converting absolute deadlines to remaining time.
+pub(crate) fn encode_message(message: &TaskMessage, now_ms: u64) -> String {
     match message {
         TaskMessage::Ack {
             step,
             accepted,
             reason,
-        } => line(&ToTask::Ack {
+        } => encode_line(&ToTask::Ack {
             step: *step,
             accepted: *accepted,
             reason,
         }),
-        TaskMessage::Shares { from_step, parts } => line(&ToTask::Shares {
+        TaskMessage::Shares { from_step, parts } => encode_line(&ToTask::Shares {
             from_step: *from_step,
             parts,
         }),
-        TaskMessage::CheckpointInterval { interval_ms } => line(&ToTask::CheckpointInterval {
-            interval_ms: *interval_ms,
-        }),
-        TaskMessage::SaveCheckpoint { deadline_ms } => line(&ToTask::CheckpointRequest {
+        TaskMessage::CheckpointInterval { interval_ms } => {
+            encode_line(&ToTask::CheckpointInterval {
+                interval_ms: *interval_ms,
+            })
+        }
+        TaskMessage::SaveCheckpoint { deadline_ms } => encode_line(&ToTask::CheckpointRequest {
             deadline_ms: deadline_ms.saturating_sub(now_ms),
         }),
-        TaskMessage::Generation { rank, order } => line(&ToTask::Generation {
+        TaskMessage::Generation { rank, order } => encode_line(&ToTask::Generation {
             number: order.number,
             rank: *rank,
             world_size: order.members.len(),
@@ -205,11 +209,11 @@ pub(crate) fn message_line(message: &TaskMessage, now_ms: u64) -> String {
             has_loss: order.has_loss,
             is_broken: order.is_broken,
         }),
-        TaskMessage::ShowStacks => line(&ToTask::ShowStacks),
+        TaskMessage::ShowStacks => encode_line(&ToTask::ShowStacks),
         TaskMessage::Stop {
             deadline_ms,
             reason,
-        } => line(&ToTask::Stop {
+        } => encode_line(&ToTask::Stop {
             deadline_ms: deadline_ms.saturating_sub(now_ms),
             reason,
         }),
@@ -217,11 +221,11 @@ pub(crate) fn message_line(message: &TaskMessage, now_ms: u64) -> String {
 }
 
 /// Accepts connections for ever.
-pub(crate) async fn serve(listener: UnixListener, tasks_dir: PathBuf, out: EventSender) {
+pub(crate) async fn serve(listener: UnixListener, tasks_dir: PathBuf, events: EventSender) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                tokio::spawn(connection(stream, tasks_dir.clone(), out.clone()));
+                tokio::spawn(handle_connection(stream, tasks_dir.clone(), events.clone()));
             }
             Err(error) => {
                 tracing::warn!(%error, "a task cannot be accepted");
@@ -231,58 +235,58 @@ pub(crate) async fn serve(listener: UnixListener, tasks_dir: PathBuf, out: Event
     }
 }
 
-async fn connection(stream: UnixStream, tasks_dir: PathBuf, out: EventSender) {
-    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+async fn handle_connection(stream: UnixStream, tasks_dir: PathBuf, events: EventSender) {
+    let pid = stream.peer_cred().ok().and_then(|cred| cred.pid());
     let pid = pid.and_then(Pid::from_raw);
-    // The environment of a process that waits for a file system that hangs can be as long in coming.
-    let marked = crate::blocking::spawn(move || marked_task(pid?, &tasks_dir));
-    let marked = marked.await.ok().flatten();
-    let uid = stream.peer_cred().ok().map(|peer| peer.uid());
-    let speaker = Speaker { pid, uid, marked };
+    // Reading a process's environment can block while that process waits on a hung file system.
+    let env_task = crate::blocking::spawn(move || task_from_environ(pid?, &tasks_dir));
+    let env_task = env_task.await.ok().flatten();
+    let uid = stream.peer_cred().ok().map(|cred| cred.uid());
+    let peer = PeerIdentity { pid, uid, env_task };
     let (reader, writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
-    let (outbox, lines) = mpsc::channel(OUTBOX);
-    let (hung_up, end) = oneshot::channel();
-    tokio::spawn(write_lines(writer, lines, end));
-    if let Err(reason) = converse(&mut reader, speaker, &outbox, &out).await {
+    let (outbox, lines) = mpsc::channel(OUTBOX_CAPACITY);
+    let (closed_tx, closed) = oneshot::channel();
+    tokio::spawn(write_lines(writer, lines, closed));
+    if let Err(reason) = read_messages(&mut reader, peer, &outbox, &events).await {
         // If its queue is full the task does not read anyway.
-        let _ = outbox.try_send(line(&ToTask::Error { reason: &reason }));
+        let _ = outbox.try_send(encode_line(&ToTask::Error { reason: &reason }));
     }
     // The event loop holds an outbox too, so the writer does not end by itself.
-    let _ = hung_up.send(());
+    let _ = closed_tx.send(());
 }
 
-/// Reads until the task hangs up. An error is what the task is told before the connection closes.
-async fn converse(
+/// Handles messages until the task disconnects. An error is sent to the task before the connection closes.
+async fn read_messages(
     reader: &mut BufReader<OwnedReadHalf>,
-    speaker: Speaker,
-    outbox: &Outbox,
-    out: &EventSender,
+    peer: PeerIdentity,
+    outbox: &TaskOutbox,
+    events: &EventSender,
 ) -> Result<(), String> {
-    let (mut key, mut process) = (None::<TaskKey>, None);
-    let most = |known: bool| match known {
+    let (mut key, mut process_rank) = (None::<TaskKey>, None);
+    let max_bytes = |is_identified: bool| match is_identified {
         true => MAX_LINE_BYTES,
         false => MAX_HELLO_BYTES,
     };
-    while let Some((text, whole)) = read_line(reader, most(key.is_some())).await {
-        let said = match whole {
+    while let Some((text, is_complete)) = read_line(reader, max_bytes(key.is_some())).await {
+        let message = match is_complete {
             true => serde_json::from_slice(&text).map_err(|e| format!("not understood: {e}")),
             false => Err(format!(
                 "a line has more than {} bytes",
-                most(key.is_some())
+                max_bytes(key.is_some())
             )),
         };
-        let said = match said {
-            Ok(said) => said,
-            // Cut off, it would say the same again, and nothing of what comes after it would be heard.
+        let message = match message {
+            Ok(message) => message,
+            // Keep the connection: after reconnecting, the task would resend this line and never get past it.
             Err(reason) if key.is_some() => {
                 tracing::info!(?key, reason, "cannot parse a message from a task");
-                let _ = outbox.try_send(refusal(&text, &reason));
+                let _ = outbox.try_send(parse_error_reply(&text, &reason));
                 continue;
             }
             Err(reason) => return Err(reason),
         };
-        match (said, key) {
+        match (message, key) {
             (
                 FromTask::Hello {
                     version,
@@ -295,13 +299,13 @@ async fn converse(
                 },
                 _,
             ) => {
-                if version != VERSION {
+                if version != PROTOCOL_VERSION {
                     return Err(format!(
-                        "version {version} is not known; this agent speaks {VERSION}"
+                        "version {version} is not known; this agent speaks {PROTOCOL_VERSION}"
                     ));
                 }
-                let claim = Claim {
-                    speaker,
+                let claim = HelloClaim {
+                    peer,
                     stack_signal,
                     shows_stacks,
                     from_standby,
@@ -309,32 +313,39 @@ async fn converse(
                     epoch,
                     rank,
                 };
-                (key, process) = (Some(welcome(claim, outbox, out).await?), rank);
+                (key, process_rank) = (Some(accept_hello(claim, outbox, events).await?), rank);
             }
             (FromTask::Unknown, _) => {}
             (_, None) => return Err("say hello first".into()),
-            (said, Some(key)) => {
-                let fact = fact(key, process.unwrap_or(key.rank.0), said);
-                fact.into_iter()
-                    .for_each(|fact| out.send(Event::Fact(fact)));
+            (message, Some(key)) => {
+                let input = to_core_input(key, process_rank.unwrap_or(key.rank.0), message);
+                input
+                    .into_iter()
+                    .for_each(|input| events.send(AgentEvent::CoreInput(input)));
             }
         }
     }
     Ok(())
 }
 
-async fn welcome(claim: Claim, outbox: &Outbox, out: &EventSender) -> Result<TaskKey, String> {
-    let key = out.ask_task(claim, outbox.clone()).await?;
-    let welcome = line(&ToTask::Welcome { version: VERSION });
+async fn accept_hello(
+    claim: HelloClaim,
+    outbox: &TaskOutbox,
+    events: &EventSender,
+) -> Result<TaskKey, String> {
+    let key = events.identify_task(claim, outbox.clone()).await?;
+    let welcome = encode_line(&ToTask::Welcome {
+        version: PROTOCOL_VERSION,
+    });
     outbox
         .try_send(welcome)
         .map_err(|_| "the task is not reading its socket".to_owned())?;
-    // Now, so that what it has missed comes after the welcome.
-    out.send(Event::Fact(Input::Greeted { key }));
+    // Notify the core only now, so that messages that the task missed follow the welcome.
+    events.send(AgentEvent::CoreInput(AgentInput::TaskConnected { key }));
     Ok(key)
 }
 
-fn step_times(times: &Times) -> StepTimes {
+fn step_times(times: &ReportedStepTimes) -> StepTimes {
     StepTimes {
         total_us: micros(times.total_ms),
         compute_us: micros(times.compute_ms),
@@ -344,19 +355,19 @@ fn step_times(times: &Times) -> StepTimes {
     }
 }
 
-/// What a task that has said who it is tells the core.
-fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
-    match said {
+/// Converts a message from an identified task into an input for the agent core.
+fn to_core_input(key: TaskKey, rank: u32, message: FromTask) -> Option<AgentInput> {
+    match message {
         FromTask::Hello { .. } | FromTask::Unknown => None,
-        FromTask::Figures { points } => Some(Input::Figures(key, figures(rank, points))),
+        FromTask::Metrics { points } => Some(AgentInput::Metrics(key, metric_report(rank, points))),
         FromTask::Membership {
             generation,
             port,
             survives,
             pause_ms,
-        } => Some(Input::Membership(
+        } => Some(AgentInput::Membership(
             key,
-            Membership {
+            MembershipReport {
                 generation,
                 port,
                 survives,
@@ -364,8 +375,8 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
             },
         )),
         FromTask::Imports { python, recipe } => (python.len() + recipe.len() <= MAX_RECIPE_BYTES)
-            .then(|| Input::Imports(key, Imports { python, recipe }.into())),
-        FromTask::NotResumed => Some(Input::NotResumed { key }),
+            .then(|| AgentInput::Imports(key, PythonImports { python, recipe }.into())),
+        FromTask::NotResumed => Some(AgentInput::NotResumed { key }),
         FromTask::Progress {
             step,
             samples,
@@ -386,7 +397,7 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
                 balances,
                 batch,
             };
-            Some(Input::Progress { key, progress })
+            Some(AgentInput::Progress { key, progress })
         }
         FromTask::Checkpoint {
             step,
@@ -406,16 +417,17 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
                 shards,
                 trains_on,
             };
-            Some(Input::CheckpointReported { key, checkpoint })
+            Some(AgentInput::CheckpointReported { key, checkpoint })
         }
     }
 }
 
-fn figures(rank: u32, points: BTreeMap<String, Vec<(u64, Option<f64>)>>) -> FigureReport {
-    let point = |(step, value): (u64, Option<f64>)| (step, Figure::new(value.unwrap_or(f64::NAN)));
-    let all = points.into_iter();
-    let points = all.map(|(name, own)| (name, own.into_iter().map(point).collect()));
-    FigureReport {
+fn metric_report(rank: u32, points: BTreeMap<String, Vec<(u64, Option<f64>)>>) -> MetricReport {
+    let point =
+        |(step, value): (u64, Option<f64>)| (step, MetricValue::new(value.unwrap_or(f64::NAN)));
+    let metrics = points.into_iter();
+    let points = metrics.map(|(name, series)| (name, series.into_iter().map(point).collect()));
+    MetricReport {
         rank,
         points: points.collect(),
     }
@@ -425,66 +437,71 @@ fn micros(ms: f64) -> u64 {
     (ms * 1e3) as u64
 }
 
-/// One line, or the beginning of one that has more than `most` bytes and is passed over; `None` at the end of the stream.
-async fn read_line(reader: &mut BufReader<OwnedReadHalf>, most: usize) -> Option<(Vec<u8>, bool)> {
+/// Reads a line, and returns it with whether it is complete. A line over `max_bytes` is discarded except for its head.
+/// `None` at the end of the stream.
+async fn read_line(
+    reader: &mut BufReader<OwnedReadHalf>,
+    max_bytes: usize,
+) -> Option<(Vec<u8>, bool)> {
     let mut text = Vec::new();
-    let mut bounded = reader.take(most as u64 + 1);
+    let mut bounded = reader.take(max_bytes as u64 + 1);
     bounded.read_until(b'\n', &mut text).await.ok()?;
     if text.last() == Some(&b'\n') {
         return Some((text, true));
     }
-    if text.len() <= most {
-        // Cut off in the middle of a line: not a whole message.
+    if text.len() <= max_bytes {
+        // The stream ended in the middle of a line.
         return None;
     }
     text.truncate(HEAD_BYTES);
     loop {
-        let more = reader.fill_buf().await.ok().filter(|b| !b.is_empty())?;
-        let end = more.iter().position(|byte| *byte == b'\n');
-        let passed = end.map_or(more.len(), |end| end + 1);
-        reader.consume(passed);
-        if end.is_some() {
+        let buffered = reader.fill_buf().await.ok().filter(|b| !b.is_empty())?;
+        let newline = buffered.iter().position(|byte| *byte == b'\n');
+        let skipped = newline.map_or(buffered.len(), |newline| newline + 1);
+        reader.consume(skipped);
+        if newline.is_some() {
             return Some((text, false));
         }
     }
 }
 
-/// The answer to a line that cannot be read: the report of a checkpoint is refused, so that the task knows.
-fn refusal(text: &[u8], reason: &str) -> String {
+/// Builds the reply to an unparseable line. A checkpoint report gets a negative acknowledgement, so that the task knows
+/// that it failed.
+fn parse_error_reply(text: &[u8], reason: &str) -> String {
     let head = String::from_utf8_lossy(&text[..text.len().min(HEAD_BYTES)]);
-    let plain: String = head.chars().filter(|c| !c.is_whitespace()).collect();
-    let step = plain.split_once(r#""step":"#).map(|(_, rest)| {
+    let compact: String = head.chars().filter(|c| !c.is_whitespace()).collect();
+    let step = compact.split_once(r#""step":"#).map(|(_, rest)| {
         let digits = rest.split(|c: char| !c.is_ascii_digit()).next();
         digits.and_then(|digits| digits.parse::<u64>().ok())
     });
     match step.flatten() {
-        Some(step) if plain.contains(r#""type":"checkpoint""#) => {
+        Some(step) if compact.contains(r#""type":"checkpoint""#) => {
             let hint = match reason.contains("surrogate") {
                 true => "the name of a file is no UTF-8",
                 false => reason,
             };
             let reason = &format!("its report cannot be read: {hint}");
             let accepted = false;
-            line(&ToTask::Ack {
+            encode_line(&ToTask::Ack {
                 step,
                 accepted,
                 reason,
             })
         }
-        _ => line(&ToTask::Error { reason }),
+        _ => encode_line(&ToTask::Error { reason }),
     }
 }
 
 async fn write_lines(
     mut writer: OwnedWriteHalf,
     mut lines: mpsc::Receiver<String>,
-    mut end: oneshot::Receiver<()>,
+    mut closed: oneshot::Receiver<()>,
 ) {
     loop {
         let text = tokio::select! {
             biased;
             text = lines.recv() => text,
-            _ = &mut end => None,
+            _ = &mut closed => None,
         };
         match text {
             Some(text) if writer.write_all(text.as_bytes()).await.is_ok() => {}
@@ -493,78 +510,78 @@ async fn write_lines(
     }
 }
 
-/// Who is at the other end of a connection, as the system says.
+/// The process at the other end of a connection, according to the kernel.
 #[derive(Clone, Copy, Debug, Default)]
-struct Speaker {
+struct PeerIdentity {
     pid: Option<Pid>,
     uid: Option<u32>,
-    /// By the environment that it was started with.
-    marked: Option<TaskKey>,
+    /// The task named in the peer's initial environment.
+    env_task: Option<TaskKey>,
 }
 
-/// Who a connection says it is.
+/// The identity and capabilities that a peer claims in its hello.
 #[derive(Debug)]
-pub(crate) struct Claim {
-    speaker: Speaker,
+pub(crate) struct HelloClaim {
+    peer: PeerIdentity,
     stack_signal: Option<i32>,
     shows_stacks: bool,
     from_standby: bool,
-    job: Option<Number>,
+    job: Option<JobIdValue>,
     epoch: Option<u32>,
     rank: Option<u32>,
 }
 
-impl Claim {
-    /// The speaker, if it wants to become a process of the task.
-    pub(crate) fn copy_of_standby(&self) -> Option<Pid> {
-        self.speaker.pid.filter(|_| self.from_standby)
+impl HelloClaim {
+    /// The peer's pid, if it was forked from a standby and wants to join the task.
+    pub(crate) fn standby_fork_pid(&self) -> Option<Pid> {
+        self.peer.pid.filter(|_| self.from_standby)
     }
 
-    /// How the task shows its stacks itself, if it does.
-    pub(crate) fn stacks(&self) -> Option<ByItself> {
+    /// How to make the task dump its own stacks, if it can.
+    pub(crate) fn stack_dump_handler(&self) -> Option<StackDumpHandler> {
         if self.shows_stacks {
-            return Some(ByItself::asked(self.speaker.pid?));
+            return Some(StackDumpHandler::by_message(self.peer.pid?));
         }
-        ByItself::new(self.speaker.pid?, self.stack_signal?)
+        StackDumpHandler::by_signal(self.peer.pid?, self.stack_signal?)
     }
 
-    /// The live task that is meant. `uid_of` tells under which user id a task runs.
+    /// Finds the live task that this claim refers to. `uid_of` returns the user id that a task runs as.
     ///
     /// # Errors
-    /// Why none is; told to the task.
+    /// A message for the peer, unless exactly one task matches.
     pub(crate) fn resolve(
         &self,
         live: impl Iterator<Item = TaskKey>,
         uid_of: impl Fn(TaskKey) -> Option<u32>,
     ) -> Result<TaskKey, String> {
-        if let Some(marked) = self.speaker.marked
-            && self.epoch.is_some_and(|epoch| epoch != marked.epoch.0)
+        if let Some(env_task) = self.peer.env_task
+            && self.epoch.is_some_and(|epoch| epoch != env_task.epoch.0)
         {
             let epoch = self.epoch.unwrap_or_default();
             return Err(format!(
                 "epoch {epoch} is not yours: your attempt is {}",
-                marked.epoch
+                env_task.epoch
             ));
         }
         let job = self.job.as_ref().and_then(|job| match job {
-            Number::Number(job) => Some(*job),
-            Number::Text(job) => job.parse().ok(),
+            JobIdValue::Number(job) => Some(*job),
+            JobIdValue::Text(job) => job.parse().ok(),
         });
-        let fits = |key: &TaskKey| match self.speaker.marked {
-            Some(marked) => *key == marked,
+        let matches_claim = |key: &TaskKey| match self.peer.env_task {
+            Some(env_task) => *key == env_task,
             None => {
                 job.is_none_or(|job| job == key.job.0)
                     && self.epoch.is_none_or(|epoch| epoch == key.epoch.0)
                     && self.rank.is_none_or(|rank| rank == key.rank.0)
             }
         };
-        let is_own = |key: &TaskKey| {
-            self.speaker
+        let is_permitted = |key: &TaskKey| {
+            self.peer
                 .uid
                 .is_some_and(|uid| uid == 0 || uid_of(*key) == Some(uid))
         };
-        let mut fitting = live.filter(fits).filter(is_own);
-        match (fitting.next(), fitting.next()) {
+        let mut candidates = live.filter(matches_claim).filter(is_permitted);
+        match (candidates.next(), candidates.next()) {
             (Some(key), None) => Ok(key),
             (None, _) => Err("no such task runs on this node".into()),
             (Some(_), Some(_)) => Err("several tasks fit: say your job, epoch and rank".into()),
@@ -586,16 +603,16 @@ mod tests {
         }
     }
 
-    fn claim(marked: Option<TaskKey>, job: Option<&str>, epoch: u32, rank: u32) -> Claim {
-        Claim {
-            speaker: Speaker {
+    fn claim(env_task: Option<TaskKey>, job: Option<&str>, epoch: u32, rank: u32) -> HelloClaim {
+        HelloClaim {
+            peer: PeerIdentity {
                 pid: None,
                 uid: Some(1_000),
-                marked,
+                env_task,
             },
             stack_signal: None,
             shows_stacks: false,
-            job: job.map(|j| Number::Text(j.into())),
+            job: job.map(|j| JobIdValue::Text(j.into())),
             epoch: Some(epoch),
             rank: Some(rank),
             from_standby: false,
@@ -603,12 +620,12 @@ mod tests {
     }
 
     #[test]
-    fn a_speaker_is_recognised() {
+    fn claim_resolves_to_one_task_of_the_peers_user() {
         let live = [key(1, 1, 0), key(2, 1, 0), key(2, 1, 1)];
-        let resolve = |claim: Claim| claim.resolve(live.into_iter(), |_| Some(1_000));
-        let of_another =
+        let resolve = |claim: HelloClaim| claim.resolve(live.into_iter(), |_| Some(1_000));
+        let other_user =
             claim(Some(live[0]), None, 1, 0).resolve(live.into_iter(), |_| Some(1_001));
-        assert!(of_another.is_err());
+        assert!(other_user.is_err());
         assert_eq!(
             resolve(claim(Some(key(2, 1, 1)), None, 1, 0)),
             Ok(key(2, 1, 1))
@@ -633,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_as_documented() {
+    fn messages_match_the_documented_format() {
         let parse = |text| serde_json::from_str::<FromTask>(text);
         for good in [
             r#"{"type":"hello","version":1,"rank":0,"epoch":3,"pid":123}"#,
@@ -666,7 +683,7 @@ mod tests {
             reason: String::new(),
         };
         assert_eq!(
-            message_line(&ack, 0),
+            encode_message(&ack, 0),
             "{\"type\":\"ack\",\"step\":100,\"accepted\":true,\"reason\":\"\"}\n"
         );
         let stop = TaskMessage::Stop {
@@ -674,12 +691,12 @@ mod tests {
             reason: "cancelled".into(),
         };
         assert_eq!(
-            message_line(&stop, 2_000),
+            encode_message(&stop, 2_000),
             "{\"type\":\"stop\",\"deadline_ms\":3000,\"reason\":\"cancelled\"}\n"
         );
         let save = TaskMessage::SaveCheckpoint { deadline_ms: 5_000 };
         assert_eq!(
-            message_line(&save, 2_000),
+            encode_message(&save, 2_000),
             "{\"type\":\"checkpoint_request\",\"deadline_ms\":3000}\n"
         );
     }

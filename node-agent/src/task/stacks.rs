@@ -1,7 +1,7 @@
-//! Where a task that hangs is: the stacks of its threads go to its standard error, and so to its log.
+//! Writes the thread stacks of a hung task to its standard error, and so to its log.
 //!
-//! A task may write them itself when it is told to, as Berth's Python package does, or name a signal for it. Of others `py-spy` is
-//! asked, if it is installed and may look.
+//! A task may dump them itself on a socket message, as Berth's Python package does, or on a signal of its choice. For
+//! other tasks `py-spy` is used, if it is installed and permitted to attach.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,80 +13,80 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::exec_setup::Entry;
+use crate::exec_setup::ExecSetup;
 use crate::gpu::procfs::{parent_and_start, real_uid};
-use crate::keeper::orphans::marked_task;
-use crate::layout::Layout;
+use crate::keeper::orphans::task_from_environ;
+use crate::layout::DataLayout;
 use crate::task::manifest::{self, TaskManifest};
 
-/// How long looking into a process may take.
+/// Time limit for `py-spy`, per process.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most processes of a task that are looked into.
-const PROCESSES: usize = 16;
+/// Limit on the processes dumped per task.
+const MAX_PROCESSES: usize = 16;
 
-/// How a task shows its stacks itself.
+/// How to make a task dump its own stacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ByItself {
-    /// The process that said so.
+pub(crate) struct StackDumpHandler {
+    /// The process that registered the handler.
     pub(crate) pid: Pid,
-    /// What it wants to be sent; a message if `None`.
+    /// The signal that triggers a dump. `None` if a socket message does.
     pub(crate) signal: Option<Signal>,
 }
 
-impl ByItself {
-    /// If it may choose this signal: one of the two that are for programs' own use.
-    pub(crate) fn new(pid: Pid, signal: i32) -> Option<Self> {
-        let mut own = [Signal::USR1, Signal::USR2].into_iter();
-        let signal = Some(own.find(|own| own.as_raw() == signal)?);
+impl StackDumpHandler {
+    /// Returns `None` unless `signal` is SIGUSR1 or SIGUSR2, the two reserved for applications.
+    pub(crate) fn by_signal(pid: Pid, signal: i32) -> Option<Self> {
+        let mut allowed = [Signal::USR1, Signal::USR2].into_iter();
+        let signal = Some(allowed.find(|candidate| candidate.as_raw() == signal)?);
         Some(Self { pid, signal })
     }
 
-    /// By a message.
-    pub(crate) fn asked(pid: Pid) -> Self {
+    pub(crate) fn by_message(pid: Pid) -> Self {
         Self { pid, signal: None }
     }
 }
 
-/// Has the stacks of a task written to its log. `ask` sends it the message.
-pub(crate) async fn show(
-    by_itself: Option<ByItself>,
-    ask: impl FnOnce() + Send + 'static,
+/// Dumps a task's stacks to its log. `send_request` sends the socket message, for handlers that want one.
+pub(crate) async fn dump_stacks(
+    handler: Option<StackDumpHandler>,
+    send_request: impl FnOnce() + Send + 'static,
     pid: u32,
-    layout: Layout,
+    layout: DataLayout,
     key: TaskKey,
 ) {
-    let found = crate::blocking::spawn(move || {
-        // A process that is gone may have left its number to another one.
-        let by_itself = by_itself.filter(|by| marked_task(by.pid, &layout.tasks()) == Some(key));
-        match by_itself.map(|by| (by.pid, by.signal)) {
+    let targets = crate::blocking::spawn(move || {
+        // Guard against pid reuse.
+        let handler = handler
+            .filter(|handler| task_from_environ(handler.pid, &layout.tasks_dir()) == Some(key));
+        match handler.map(|handler| (handler.pid, handler.signal)) {
             Some((_, None)) => {
-                ask();
+                send_request();
                 return None;
             }
             Some((pid, Some(signal))) if kill_process(pid, signal).is_ok() => return None,
             _ => {}
         }
-        let manifest = TaskManifest::of(&layout, key).ok()?;
-        // Behind a shell or a launcher it is a child that hangs.
-        let (uid, mut family) = (manifest.uid(), family(pid));
-        family.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
-        let log = manifest::error_log(&layout, key).ok()?;
-        Some((family, log, Entry::of(manifest.account())))
+        let manifest = TaskManifest::load(&layout, key).ok()?;
+        // Under a shell or a launcher, the hung process is a descendant.
+        let (uid, mut pids) = (manifest.uid(), process_tree(pid));
+        pids.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
+        let log = manifest::open_error_log(&layout, key).ok()?;
+        Some((pids, log, ExecSetup::for_account(manifest.account())))
     });
-    let Ok(Some((family, log, entry))) = found.await else {
+    let Ok(Some((pids, log, entry))) = targets.await else {
         return;
     };
-    let mut any = false;
-    for pid in family {
-        any |= dump(pid, &log, &entry).await;
+    let mut any_dumped = false;
+    for pid in pids {
+        any_dumped |= run_py_spy(pid, &log, &entry).await;
     }
-    if !any {
+    if !any_dumped {
         tracing::info!(pid, "the stacks of a task cannot be seen");
     }
 }
 
-/// Has `py-spy` write the stacks of one process; false if it cannot, or if that is no Python.
-async fn dump(pid: u32, log: &File, entry: &Entry) -> bool {
+/// Dumps the stacks of one process. Returns false if that fails, or if the process is not Python.
+async fn run_py_spy(pid: u32, log: &File, entry: &ExecSetup) -> bool {
     let Ok(log) = log.try_clone() else {
         return false;
     };
@@ -97,7 +97,7 @@ async fn dump(pid: u32, log: &File, entry: &Entry) -> bool {
         .stdout(log)
         .stderr(Stdio::null());
     command.kill_on_drop(true);
-    // It reads what the user has made, and the user can read its environment.
+    // py-spy parses user-controlled data, and the user can read its environment.
     if entry.account.is_some() {
         command
             .env_clear()
@@ -106,26 +106,26 @@ async fn dump(pid: u32, log: &File, entry: &Entry) -> bool {
     if entry.apply(command.as_std_mut()).is_err() {
         return false;
     }
-    let ended = timeout(DUMP_TIMEOUT, command.status()).await;
-    matches!(ended, Ok(Ok(status)) if status.success())
+    let result = timeout(DUMP_TIMEOUT, command.status()).await;
+    matches!(result, Ok(Ok(status)) if status.success())
 }
 
 /// A process and its descendants, parents first.
-fn family(pid: u32) -> Vec<u32> {
-    let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+fn process_tree(pid: u32) -> Vec<u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let all_pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-    for pid in all {
+    for pid in all_pids {
         if let Some((parent, _)) = parent_and_start(pid) {
             children.entry(parent).or_default().push(pid);
         }
     }
-    let mut family = vec![pid];
-    let mut at = 0;
-    while let Some(pid) = family.get(at).filter(|_| family.len() < PROCESSES) {
-        family.extend(children.remove(pid).unwrap_or_default());
-        at += 1;
+    let mut pids = vec![pid];
+    let mut next = 0;
+    while let Some(pid) = pids.get(next).filter(|_| pids.len() < MAX_PROCESSES) {
+        pids.extend(children.remove(pid).unwrap_or_default());
+        next += 1;
     }
-    family.truncate(PROCESSES);
-    family
+    pids.truncate(MAX_PROCESSES);
+    pids
 }

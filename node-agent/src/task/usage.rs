@@ -1,4 +1,4 @@
-//! What the processes of tasks use of the host: sampled while they run, and as the kernel has counted it when they end.
+//! CPU and memory usage of tasks: sampled while they run, and taken from the kernel's accounting when they exit.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -7,75 +7,77 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use berth_agent_core::{AgentCore, Input};
-use berth_host::process_tree::{ProcessTree, children_of_ancestors, sum_fields, throttled};
+use berth_agent_core::{AgentCore, AgentInput};
+use berth_host::process_tree::{ProcessTree, children_of_ancestors, sample_throttled, sum_fields};
 use berth_types::{HostUsage, TaskKey};
 use rustix::process::Pid;
 use tokio::task::JoinHandle;
 
-use crate::cgroup::hierarchy::Mount;
-use crate::cgroup::tree::group_name;
-use crate::daemon::event::{Event, EventSender};
-use crate::gpu::procfs::{real_uid, state_and_on};
-use crate::keeper::orphans::marked_task;
-use crate::layout::Layout;
+use crate::cgroup::hierarchy::CgroupMount;
+use crate::cgroup::tree::cgroup_name;
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::gpu::procfs::{real_uid, stat_after_name};
+use crate::keeper::orphans::task_from_environ;
+use crate::layout::DataLayout;
 
-const INTERVAL: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Takes samples beside the event loop, one at a time.
+/// Samples usage on a blocking thread, one pass at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Sampler {
-    /// Has the tasks' control groups.
-    groups: Option<PathBuf>,
-    /// Ends when the next sample is due.
-    newest: Option<JoinHandle<()>>,
+pub(crate) struct UsageSampler {
+    /// Parent directory of the tasks' cgroups.
+    cgroup_dir: Option<PathBuf>,
+    /// The current pass, which finishes when the next one is due.
+    in_flight: Option<JoinHandle<()>>,
 }
 
-impl Sampler {
-    /// As `/proc/PID/cgroup` names it; empty if there is none.
-    pub(crate) fn set_group(&mut self, group: &str) {
-        let mount = Mount::of_host().filter(|_| !group.is_empty());
-        self.groups = mount
-            .and_then(|mount| mount.named(group))
-            .map(|place| place.dir);
+impl UsageSampler {
+    /// Sets the tasks' parent cgroup, named as in `/proc/PID/cgroup`. Empty means none.
+    pub(crate) fn set_cgroup(&mut self, cgroup: &str) {
+        let mount = CgroupMount::detect().filter(|_| !cgroup.is_empty());
+        self.cgroup_dir = mount
+            .and_then(|mount| mount.by_name(cgroup))
+            .map(|group| group.dir);
     }
 
-    pub(crate) fn tick(&mut self, core: &AgentCore, layout: &Layout, out: &EventSender) {
+    pub(crate) fn tick(&mut self, core: &AgentCore, layout: &DataLayout, events: &EventSender) {
         if self
-            .newest
+            .in_flight
             .as_ref()
-            .is_some_and(|newest| !newest.is_finished())
+            .is_some_and(|in_flight| !in_flight.is_finished())
         {
             return;
         }
-        let tasks = Vec::from_iter(core.running());
+        let tasks = Vec::from_iter(core.running_tasks());
         if tasks.is_empty() {
             return;
         }
-        let (groups, tasks_dir, out) = (self.groups.clone(), layout.tasks(), out.clone());
+        let (cgroup_dir, tasks_dir, events) =
+            (self.cgroup_dir.clone(), layout.tasks_dir(), events.clone());
         let report = move || {
-            let samples = sample(groups.as_deref(), &tasks, &tasks_dir);
-            out.send(Event::Fact(Input::HostUsage(samples)));
+            let samples = sample(cgroup_dir.as_deref(), &tasks, &tasks_dir);
+            events.send(AgentEvent::CoreInput(AgentInput::HostUsage(samples)));
         };
-        self.newest = Some(tokio::spawn(async move {
-            let pause = crate::blocking::spawn(|| throttled(INTERVAL, report)).await;
-            tokio::time::sleep(pause.unwrap_or(INTERVAL)).await;
+        self.in_flight = Some(tokio::spawn(async move {
+            let pause = crate::blocking::spawn(|| sample_throttled(SAMPLE_INTERVAL, report)).await;
+            tokio::time::sleep(pause.unwrap_or(SAMPLE_INTERVAL)).await;
         }));
     }
 }
 
 fn sample(
-    groups: Option<&Path>,
+    cgroup_dir: Option<&Path>,
     tasks: &[(TaskKey, u32)],
     tasks_dir: &Path,
 ) -> Vec<(TaskKey, HostUsage)> {
     let roots = LazyCell::new(|| root_processes(tasks, tasks_dir));
-    let measure = |&(key, first): &(TaskKey, u32)| {
-        let counted = groups.and_then(|groups| of_group(&groups.join(group_name(key))));
-        let usage = counted.or_else(|| {
+    let measure = |&(key, main_pid): &(TaskKey, u32)| {
+        let from_cgroup =
+            cgroup_dir.and_then(|cgroup_dir| cgroup_usage(&cgroup_dir.join(cgroup_name(key))));
+        let usage = from_cgroup.or_else(|| {
             let mut roots = roots.get(&key).cloned().unwrap_or_default();
-            roots.push(Pid::from_raw(first.cast_signed())?);
-            let tree = ProcessTree::of(roots);
+            roots.push(Pid::from_raw(main_pid.cast_signed())?);
+            let tree = ProcessTree::from_roots(roots);
             Some(HostUsage {
                 cpu_ms: tree.cpu_ms(),
                 mem_peak_bytes: tree.memory_bytes(),
@@ -86,28 +88,29 @@ fn sample(
     tasks.iter().filter_map(measure).collect()
 }
 
-/// Finds the steps and daemons of tasks, which do not descend from their first processes: by process group, or else by environment.
+/// Finds each task's steps and daemons, which do not descend from its main process. They are matched by process group,
+/// or else by environment.
 fn root_processes(tasks: &[(TaskKey, u32)], tasks_dir: &Path) -> BTreeMap<TaskKey, Vec<Pid>> {
-    let by_group = BTreeMap::from_iter(tasks.iter().map(|&(key, first)| (first, key)));
+    let by_pgid = BTreeMap::from_iter(tasks.iter().map(|&(key, main_pid)| (main_pid, key)));
     let task_of = |pid: Pid| {
-        let number = pid.as_raw_nonzero().get().cast_unsigned();
-        let group: u32 = state_and_on(number)?
+        let raw_pid = pid.as_raw_nonzero().get().cast_unsigned();
+        let pgid: u32 = stat_after_name(raw_pid)?
             .split_whitespace()
             .nth(2)?
             .parse()
             .ok()?;
-        by_group.get(&group).copied().or_else(|| {
-            let marked = marked_task(pid, tasks_dir)?;
-            let (_, first) = tasks.iter().find(|(key, _)| *key == marked)?;
-            // Any user can copy the mark.
-            (real_uid(number) == real_uid(*first)).then_some(marked)
+        by_pgid.get(&pgid).copied().or_else(|| {
+            let env_task = task_from_environ(pid, tasks_dir)?;
+            let (_, main_pid) = tasks.iter().find(|(key, _)| *key == env_task)?;
+            // Any user can forge the environment variable, so compare owners too.
+            (real_uid(raw_pid) == real_uid(*main_pid)).then_some(env_task)
         })
     };
     // All tasks are children of the keeper, so any that is alive has the same ancestors.
-    let firsts = by_group
+    let main_pids = by_pgid
         .keys()
-        .filter_map(|first| Pid::from_raw(first.cast_signed()));
-    let candidates = firsts
+        .filter_map(|main_pid| Pid::from_raw(main_pid.cast_signed()));
+    let candidates = main_pids
         .map(children_of_ancestors)
         .find(|pids| !pids.is_empty());
     let mut roots = BTreeMap::<_, Vec<_>>::new();
@@ -119,31 +122,31 @@ fn root_processes(tasks: &[(TaskKey, u32)], tasks_dir: &Path) -> BTreeMap<TaskKe
     roots
 }
 
-/// Not `memory.peak`: cached files fill that up to any limit.
-fn of_group(dir: &Path) -> Option<HostUsage> {
+/// Reads a cgroup's usage. Avoids `memory.peak`, which the page cache inflates up to any limit.
+fn cgroup_usage(dir: &Path) -> Option<HostUsage> {
     Some(HostUsage {
         cpu_ms: sum_fields(&dir.join("cpu.stat"), &["usage_usec"])? / 1_000,
         mem_peak_bytes: sum_fields(&dir.join("memory.stat"), &["anon", "shmem"])?,
     })
 }
 
-/// How a child has ended and what it has used, if it has ended.
+/// Reaps a child without blocking. Returns its exit status and usage, or `None` if it is still running.
 #[expect(unsafe_code, reason = "rustix has no wait4")]
 pub(crate) fn reap(pid: Pid) -> std::io::Result<Option<(ExitStatus, HostUsage)>> {
     let mut status = 0;
     // SAFETY: `rusage` is plain numbers, and all pointers are to values that outlive the call.
-    let (reaped, used, own) = unsafe {
-        let [mut used, mut own]: [libc::rusage; 2] = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_SELF, &raw mut own);
+    let (reaped, usage, parent) = unsafe {
+        let [mut usage, mut parent]: [libc::rusage; 2] = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_SELF, &raw mut parent);
         (
             libc::wait4(
                 pid.as_raw_nonzero().get(),
                 &raw mut status,
                 libc::WNOHANG,
-                &raw mut used,
+                &raw mut usage,
             ),
-            used,
-            own,
+            usage,
+            parent,
         )
     };
     if reaped < 0 {
@@ -152,16 +155,16 @@ pub(crate) fn reap(pid: Pid) -> std::io::Result<Option<(ExitStatus, HostUsage)>>
     let ms = |time: libc::timeval| {
         u64::try_from(time.tv_sec * 1_000 + time.tv_usec / 1_000).unwrap_or(0)
     };
-    let used = HostUsage {
-        cpu_ms: ms(used.ru_utime) + ms(used.ru_stime),
-        // A child begins as a copy of this process, so a peak that is no higher is not its program's.
-        mem_peak_bytes: u64::try_from(used.ru_maxrss)
+    let usage = HostUsage {
+        cpu_ms: ms(usage.ru_utime) + ms(usage.ru_stime),
+        // A child starts as a fork of this process, so a peak no higher than ours says nothing about its program.
+        mem_peak_bytes: u64::try_from(usage.ru_maxrss)
             .ok()
-            .filter(|_| used.ru_maxrss > own.ru_maxrss)
+            .filter(|_| usage.ru_maxrss > parent.ru_maxrss)
             .unwrap_or(0)
             << 10,
     };
-    Ok((reaped > 0).then(|| (ExitStatus::from_raw(status), used)))
+    Ok((reaped > 0).then(|| (ExitStatus::from_raw(status), usage)))
 }
 
 #[cfg(test)]
@@ -169,12 +172,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cached_files_of_a_control_group_do_not_count() {
+    fn cgroup_usage_excludes_page_cache() {
         let dir = tempfile::tempdir().expect("a directory");
         let write = |name, text| std::fs::write(dir.path().join(name), text).expect("a file");
         write("cpu.stat", "usage_usec 2500000\nuser_usec 2000000\n");
         assert_eq!(
-            of_group(dir.path()),
+            cgroup_usage(dir.path()),
             None,
             "the host has no controller for memory"
         );
@@ -183,7 +186,7 @@ mod tests {
             "anon 1000\nfile 900000\nshmem 24\nanon_thp 512\n",
         );
         assert_eq!(
-            of_group(dir.path()),
+            cgroup_usage(dir.path()),
             Some(HostUsage {
                 cpu_ms: 2_500,
                 mem_peak_bytes: 1_024

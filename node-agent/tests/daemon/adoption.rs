@@ -1,20 +1,20 @@
-//! Agents and keepers that die under running tasks.
+//! Tests of agents and keepers that crash while tasks are running.
 
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use berth_fake_host::clock::Dial;
-use berth_types::{LostNodeRule, TaskInventory};
+use berth_fake_host::clock::SkewedClock;
+use berth_types::{LostNodePolicy, TaskInventory};
 use rustix::process::Signal;
 
-use crate::harness::{FakeMaster, Node, alive, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_agents_tasks_go_on_and_are_adopted() {
+async fn restarted_agent_adopts_surviving_tasks() {
     let master = FakeMaster::start().await;
-    let mut node = Node::start(&[&master.address]);
-    let (during, after) = (key(1, 1, 0), key(2, 1, 0));
+    let mut node = TestNode::start(&[&master.address]);
+    let (ends_during, ends_after) = (key(1, 1, 0), key(2, 1, 0));
     let gate = |name: &str| node.dir.path().join(name);
     let (first, second) = (gate("first"), gate("second"));
     let wait_for = |gate: &std::path::Path, code: u32| {
@@ -25,67 +25,67 @@ async fn a_killed_agents_tasks_go_on_and_are_adopted() {
     };
     master
         .launch([
-            shell(during, &wait_for(&first, 3)),
-            shell(after, &wait_for(&second, 4)),
+            shell(ends_during, &wait_for(&first, 3)),
+            shell(ends_after, &wait_for(&second, 4)),
         ])
         .await;
-    master.running(during).await;
-    master.running(after).await;
+    master.wait_running(ends_during).await;
+    master.wait_running(ends_after).await;
     let keeper = node.keeper_pid();
     let incarnation = master.registration(0).await.incarnation;
     node.kill_agent();
     std::fs::write(first, "").unwrap();
-    // Nobody tells of an end without an agent; its process is gone when the keeper has recorded it.
+    // The keeper records the exit, but only an agent can report it.
     node.start_agent();
-    assert_eq!(master.ended(during).await.code, 3);
+    assert_eq!(master.wait_ended(ends_during).await.code, 3);
     let inventory = master.inventory(1).await;
     assert!(
         inventory
             .iter()
-            .any(|(k, s)| *k == after && matches!(s, TaskInventory::Running { .. }))
+            .any(|(k, s)| *k == ends_after && matches!(s, TaskInventory::Running { .. }))
     );
     assert_eq!(master.registration(1).await.incarnation, incarnation);
     assert_eq!(node.keeper_pid(), keeper);
     std::fs::write(second, "").unwrap();
-    assert_eq!(master.ended(after).await.code, 4);
+    assert_eq!(master.wait_ended(ends_after).await.code, 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_adopted_task_can_be_stopped() {
+async fn adopted_task_can_be_stopped() {
     let master = FakeMaster::start().await;
-    let mut node = Node::start(&[&master.address]);
+    let mut node = TestNode::start(&[&master.address]);
     let task = key(1, 1, 0);
     let mut launch = shell(task, "trap '' TERM; while :; do sleep 0.05; done");
     launch.grace_ms = 200;
     master.launch([launch]).await;
-    master.running(task).await;
+    master.wait_running(task).await;
     node.stop_agent();
     node.start_agent();
     master.registration(1).await;
     master.tombstone(task).await;
-    assert_eq!(master.ended(task).await.code, 137);
+    assert_eq!(master.wait_ended(task).await.code, 137);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tasks_of_a_killed_keeper_end_and_are_told_as_lost() {
+async fn tasks_of_killed_keeper_are_reported_lost() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let (live, ended) = (key(1, 1, 0), key(2, 1, 0));
     master
         .launch([shell(live, "echo $$; sleep 1000"), shell(ended, "exit 3")])
         .await;
-    master.running(live).await;
-    master.ended(ended).await;
+    master.wait_running(live).await;
+    master.wait_ended(ended).await;
     until("it prints", || node.stdout(live).ends_with('\n')).await;
     let pid: u32 = node.stdout(live).trim().parse().unwrap();
     let incarnation = master.registration(0).await.incarnation;
     crate::harness::signal(node.keeper_pid(), Signal::KILL);
-    let exit = master.ended(live).await;
+    let exit = master.wait_ended(live).await;
     assert_eq!(
         (exit.code, exit.reason.as_str()),
         (-1, "lost with the keeper")
     );
-    assert!(!alive(pid), "a new keeper leaves no older task alive");
+    assert!(!is_alive(pid), "a new keeper leaves no older task alive");
     assert_ne!(master.registration(1).await.incarnation, incarnation);
     let inventory = master.inventory(1).await;
     assert!(
@@ -93,60 +93,60 @@ async fn tasks_of_a_killed_keeper_end_and_are_told_as_lost() {
             .iter()
             .any(|(k, s)| *k == ended && matches!(s, TaskInventory::Ended(e) if e.code == 3))
     );
-    // And the node works on.
+    // The node still runs new tasks.
     master.launch([shell(key(3, 1, 0), "exit 5")]).await;
-    assert_eq!(master.ended(key(3, 1, 0)).await.code, 5);
+    assert_eq!(master.wait_ended(key(3, 1, 0)).await.code, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lease_of_fence_tasks_holds_while_the_agent_is_dead() {
+async fn keeper_enforces_fence_lease_while_agent_is_down() {
     let master = FakeMaster::start().await;
     master.set_lease(1_500);
-    let mut node = Node::start(&[&master.address]);
-    let (fenced, free) = (key(1, 1, 0), key(2, 1, 0));
+    let mut node = TestNode::start(&[&master.address]);
+    let (fenced, unfenced) = (key(1, 1, 0), key(2, 1, 0));
     let mut launch = shell(fenced, "echo $$; sleep 1000");
-    launch.lost_node = LostNodeRule::Fence;
+    launch.lost_node = LostNodePolicy::Fence;
     master
-        .launch([launch, shell(free, "echo $$; sleep 1000")])
+        .launch([launch, shell(unfenced, "echo $$; sleep 1000")])
         .await;
-    for task in [fenced, free] {
-        master.running(task).await;
+    for task in [fenced, unfenced] {
+        master.wait_running(task).await;
         until("it prints", || node.stdout(task).ends_with('\n')).await;
     }
     node.kill_agent();
     let pid = |task| node.stdout(task).trim().parse::<u32>().unwrap();
-    let (fenced_pid, free_pid) = (pid(fenced), pid(free));
-    until("the keeper kills it", || !alive(fenced_pid)).await;
-    assert!(alive(free_pid));
+    let (fenced_pid, unfenced_pid) = (pid(fenced), pid(unfenced));
+    until("the keeper kills it", || !is_alive(fenced_pid)).await;
+    assert!(is_alive(unfenced_pid));
     node.start_agent();
-    assert_eq!(master.ended(fenced).await.code, 137);
+    assert_eq!(master.wait_ended(fenced).await.code, 137);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_without_a_leader_stops_fence_tasks_alone() {
+async fn leaderless_agent_stops_only_fence_tasks() {
     let mut master = FakeMaster::start().await;
     master.set_lease(1_500);
-    let node = Node::start(&[&master.address]);
-    let (fenced, free) = (key(1, 1, 0), key(2, 1, 0));
+    let node = TestNode::start(&[&master.address]);
+    let (fenced, unfenced) = (key(1, 1, 0), key(2, 1, 0));
     let mut launch = shell(
         fenced,
         "trap 'echo asked; exit 0' TERM; while :; do sleep 0.02; done",
     );
-    launch.lost_node = LostNodeRule::Fence;
+    launch.lost_node = LostNodePolicy::Fence;
     launch.grace_ms = 500;
     master
-        .launch([launch, shell(free, "echo $$; sleep 1000")])
+        .launch([launch, shell(unfenced, "echo $$; sleep 1000")])
         .await;
-    for task in [fenced, free] {
-        master.running(task).await;
+    for task in [fenced, unfenced] {
+        master.wait_running(task).await;
     }
     let address = master.address.clone();
     master.crash();
     until("it is asked", || node.stdout(fenced) == "asked\n").await;
-    let free_pid = node.stdout(free).trim().parse().unwrap();
-    assert!(alive(free_pid));
-    let next = FakeMaster::start_at(&address, 2).await;
-    let exit = next.ended(fenced).await;
+    let unfenced_pid = node.stdout(unfenced).trim().parse().unwrap();
+    assert!(is_alive(unfenced_pid));
+    let next_master = FakeMaster::start_at(&address, 2).await;
+    let exit = next_master.wait_ended(fenced).await;
     assert_eq!(exit.code, 0);
     assert!(exit.reason.contains("no leader was heard"), "{exit:?}");
 }
@@ -154,7 +154,7 @@ async fn an_agent_without_a_leader_stops_fence_tasks_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keeper_stop_ends_keeper_and_tasks() {
     let master = FakeMaster::start().await;
-    let mut node = Node::start(&[&master.address]);
+    let mut node = TestNode::start(&[&master.address]);
     let tasks = [key(1, 1, 0), key(2, 1, 0)];
     // One child has a session of its own, as a daemon would.
     let script = "trap '' TERM; setsid sleep 600 & echo $$ $!; while :; do sleep 0.05; done";
@@ -166,45 +166,45 @@ async fn keeper_stop_ends_keeper_and_tasks() {
     node.kill_agent();
     let output = node.keeper_stop("100ms");
     assert!(output.status.success(), "{output:?}");
-    until("the keeper ends", || !alive(keeper)).await;
+    until("the keeper ends", || !is_alive(keeper)).await;
     for task in tasks {
         let pids = node.stdout(task);
         let mut pids = pids.split_whitespace().map(|pid| pid.parse().unwrap());
-        assert!(!pids.any(alive));
+        assert!(!pids.any(is_alive));
     }
-    let again = node.keeper_stop("0s");
+    let second_stop = node.keeper_stop("0s");
     assert!(
-        String::from_utf8_lossy(&again.stderr).contains("no keeper runs"),
-        "{again:?}"
+        String::from_utf8_lossy(&second_stop.stderr).contains("no keeper runs"),
+        "{second_stop:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_ended_while_its_agent_was_frozen_has_ended_whatever_the_clock_says() {
+async fn exit_during_agent_freeze_succeeds_despite_clock_jump() {
     let master = FakeMaster::start().await;
     master.set_lease(3_000);
     let dir = tempfile::tempdir().unwrap();
-    let (clock, gate) = (Dial::new(dir.path()), dir.path().join("gate"));
+    let (clock, gate) = (SkewedClock::new(dir.path()), dir.path().join("gate"));
     let mut program = Command::new("agent");
-    clock.hold(&mut program).unwrap();
+    clock.attach_to(&mut program).unwrap();
     let env: Vec<(&str, &Path)> = program
         .get_envs()
         .map(|(name, value)| (name.to_str().unwrap(), Path::new(value.unwrap())))
         .collect();
-    let node = Node::start_in(dir, &[&master.address], "", &env);
+    let node = TestNode::start_in(dir, &[&master.address], "", &env);
     let task = key(1, 1, 0);
     let script = format!("until [ -e {} ]; do sleep 0.02; done", gate.display());
     let mut launch = shell(task, &script);
-    launch.lost_node = LostNodeRule::Fence;
+    launch.lost_node = LostNodePolicy::Fence;
     master.launch([launch]).await;
-    master.running(task).await;
-    // Somebody sets the machine's clock, after the agent has read it.
-    clock.set(3_600_000).unwrap();
+    master.wait_running(task).await;
+    // Step the wall clock after the agent has read it.
+    clock.set_offset(3_600_000).unwrap();
     node.freeze_agent();
     std::fs::write(gate, "").unwrap();
-    // Until the lease is over.
+    // Wait for the lease to expire.
     tokio::time::sleep(Duration::from_millis(3_500)).await;
     node.thaw_agent();
-    let exit = master.ended(task).await;
+    let exit = master.wait_ended(task).await;
     assert!(exit.code == 0 && !exit.node_fault, "{exit:?}");
 }

@@ -1,4 +1,4 @@
-//! Checkpoints from a task's report to the next attempt's resume.
+//! Tests of checkpoints, from a task's report until the next attempt resumes.
 
 use std::path::{Path, PathBuf};
 
@@ -6,10 +6,11 @@ use berth_agent_protocol::TaskEvent;
 use berth_types::{CheckpointRecord, Epoch, JobId};
 use sha2::{Digest, Sha256};
 
-use crate::harness::{FakeMaster, Node, key, shell, until};
-use crate::socket::Talk;
+use crate::harness::{FakeMaster, TestNode, key, shell, until};
+use crate::socket::TaskSocketClient;
 
-fn report(dir: &Path, step: u64, content: &str, extra: &str) -> String {
+/// Writes a one-file checkpoint and returns the JSON line that reports it.
+fn write_checkpoint(dir: &Path, step: u64, content: &str, extra: &str) -> String {
     std::fs::create_dir_all(dir).unwrap();
     let name = format!("weights{}", extra.len());
     std::fs::write(dir.join(&name), content).unwrap();
@@ -23,9 +24,9 @@ fn report(dir: &Path, step: u64, content: &str, extra: &str) -> String {
     )
 }
 
-async fn verified(master: &FakeMaster, step: u64) -> CheckpointRecord {
+async fn wait_verified(master: &FakeMaster, step: u64) -> CheckpointRecord {
     master
-        .event("a verified checkpoint", |event| match event {
+        .wait_for_event("a verified checkpoint", |event| match event {
             TaskEvent::CheckpointVerified {
                 job: JobId(1),
                 record,
@@ -36,39 +37,45 @@ async fn verified(master: &FakeMaster, step: u64) -> CheckpointRecord {
         .await
 }
 
-async fn save(node: &Node, master: &FakeMaster, talk: &mut Talk, step: u64) -> CheckpointRecord {
+async fn save_checkpoint(
+    node: &TestNode,
+    master: &FakeMaster,
+    client: &mut TaskSocketClient,
+    step: u64,
+) -> CheckpointRecord {
     let base = node.layout().checkpoint_dir("", JobId(1), Epoch(1));
-    talk.say(&report(
-        &base.join(format!("step-{step}")),
-        step,
-        &format!("w{step}"),
-        "",
-    ))
-    .await;
-    let record = verified(master, step).await;
+    client
+        .send(&write_checkpoint(
+            &base.join(format!("step-{step}")),
+            step,
+            &format!("w{step}"),
+            "",
+        ))
+        .await;
+    let record = wait_verified(master, step).await;
     assert_eq!(
         (record.epoch, record.bytes, record.save_ms),
         (Epoch(1), 3, 250)
     );
     master
-        .direct(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), step)))
+        .send_directive(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), step)))
         .await;
     let ack = format!(r#"{{"type":"ack","step":{step},"accepted":true,"reason":""}}"#);
-    assert_eq!(talk.hear().await, Some(ack));
+    assert_eq!(client.recv().await, Some(ack));
     record
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_resumes_from_the_newest_checkpoint_that_verifies() {
+async fn job_resumes_from_newest_valid_checkpoint() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     master.launch([shell(key(1, 1, 0), "sleep 1000")]).await;
-    master.running(key(1, 1, 0)).await;
-    let mut talk = Talk::open(&node).await;
-    talk.hello(1, 1, 0).await;
+    master.wait_running(key(1, 1, 0)).await;
+    let mut client = TaskSocketClient::connect(&node).await;
+    client.hello(1, 1, 0).await;
     let mut records = Vec::new();
     for step in [10, 20, 30] {
-        records.insert(0, save(&node, &master, &mut talk, step).await);
+        records.insert(0, save_checkpoint(&node, &master, &mut client, step).await);
     }
     // Two are kept; the oldest goes once a newer one is recorded.
     until("the oldest is deleted", || {
@@ -83,11 +90,14 @@ async fn a_job_resumes_from_the_newest_checkpoint_that_verifies() {
     );
     next.resume_from = records.clone().into();
     master.launch([next]).await;
-    assert_eq!(master.ended(key(1, 2, 0)).await.code, 0);
-    let told = node.stdout(key(1, 2, 0));
-    let own = node.layout().checkpoint_dir("", JobId(1), Epoch(2));
-    assert_eq!(told, format!("{}\n{}\n", records[1].path, own.display()));
-    let damaged = master.event("damage", |event| match event {
+    assert_eq!(master.wait_ended(key(1, 2, 0)).await.code, 0);
+    let stdout = node.stdout(key(1, 2, 0));
+    let new_dir = node.layout().checkpoint_dir("", JobId(1), Epoch(2));
+    assert_eq!(
+        stdout,
+        format!("{}\n{}\n", records[1].path, new_dir.display())
+    );
+    let damaged = master.wait_for_event("damage", |event| match event {
         TaskEvent::CheckpointDamaged {
             job,
             epoch,
@@ -102,9 +112,9 @@ async fn a_job_resumes_from_the_newest_checkpoint_that_verifies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lies_are_refused_and_shards_are_put_together() {
+async fn false_reports_are_rejected_and_shards_are_merged() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let shared = node.dir.path().join("shared");
     let tasks = [key(1, 1, 0), key(1, 1, 1)];
     let launches = tasks.map(|task| {
@@ -113,53 +123,69 @@ async fn lies_are_refused_and_shards_are_put_together() {
         launch
     });
     master.launch(launches).await;
-    let mut talks = Vec::new();
+    let mut clients = Vec::new();
     for task in tasks {
-        master.running(task).await;
-        let mut talk = Talk::open(&node).await;
-        talk.hello(1, 1, task.rank.0).await;
-        talks.push(talk);
+        master.wait_running(task).await;
+        let mut client = TaskSocketClient::connect(&node).await;
+        client.hello(1, 1, task.rank.0).await;
+        clients.push(client);
     }
     let base = shared.join("1/epoch-1");
     assert!(base.is_dir());
-    let good = report(&base.join("step-5"), 5, "content", "");
-    let outside = report(&node.dir.path().join("elsewhere"), 6, "content", "");
+    let valid = write_checkpoint(&base.join("step-5"), 5, "content", "");
+    let outside = write_checkpoint(&node.dir.path().join("elsewhere"), 6, "content", "");
     for (text, reason) in [
         (
-            good.replace("\"bytes\":7", "\"bytes\":8"),
+            valid.replace("\"bytes\":7", "\"bytes\":8"),
             "has 7 bytes, not 8",
         ),
         (
-            good.replace("\"weights0\"", "\"../../epoch-1/step-5/weights0\""),
+            valid.replace("\"weights0\"", "\"../../epoch-1/step-5/weights0\""),
             "is not relative",
         ),
         (outside, "is not inside this attempt's checkpoint directory"),
     ] {
-        talks[0].say(&text).await;
-        let told = talks[0].hear().await.unwrap();
+        clients[0].send(&text).await;
+        let reply = clients[0].recv().await.unwrap();
         assert!(
-            told.contains("\"accepted\":false") && told.contains(reason),
-            "{told}"
+            reply.contains("\"accepted\":false") && reply.contains(reason),
+            "{reply}"
         );
     }
     let dir = base.join("step-7");
-    talks[1]
-        .say(&report(&dir, 7, "bb", r#","shard": 1,"shards":2"#))
+    clients[1]
+        .send(&write_checkpoint(
+            &dir,
+            7,
+            "bb",
+            r#","shard": 1,"shards":2"#,
+        ))
         .await;
-    talks[0]
-        .say(&report(&dir, 7, "a", r#","shard":0,"shards":2"#))
+    clients[0]
+        .send(&write_checkpoint(&dir, 7, "a", r#","shard":0,"shards":2"#))
         .await;
-    assert_eq!(verified(&master, 7).await.bytes, 3);
+    assert_eq!(wait_verified(&master, 7).await.bytes, 3);
     master
-        .direct(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), 7)))
+        .send_directive(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), 7)))
         .await;
-    for talk in &mut talks {
-        let ack = talk.hear().await.unwrap();
+    for client in &mut clients {
+        let ack = client.recv().await.unwrap();
         assert!(ack.contains("\"step\":7,\"accepted\":true"), "{ack}");
     }
-    // Said again by a task that missed the answer.
-    talks[1]
-        .say(&report(&dir, 7, "bb", r#","shard": 1,"shards":2"#))
+    // A task that missed the acknowledgement repeats its report.
+    clients[1]
+        .send(&write_checkpoint(
+            &dir,
+            7,
+            "bb",
+            r#","shard": 1,"shards":2"#,
+        ))
         .await;
-    assert!(talks[1].hear().await.unwrap().contains("\"accepted\":true"));
+    assert!(
+        clients[1]
+            .recv()
+            .await
+            .unwrap()
+            .contains("\"accepted\":true")
+    );
 }

@@ -1,4 +1,4 @@
-//! Agents with GPUs from a driver: the library with scenarios is loaded as the driver's would be.
+//! Tests of agents with GPUs, using the fake NVML library in place of the driver's.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -6,49 +6,47 @@ use std::time::Duration;
 
 use berth_agent::metrics::table::METRICS;
 use berth_agent_protocol::LaunchTask;
-use berth_fake_nvml::Stage;
-use berth_fake_nvml::scenario::{Curve, Event, Hang, Mig, Process, Scenario};
+use berth_fake_nvml::ScenarioPlayer;
+use berth_fake_nvml::scenario::{
+    FakeMigDevice, FakeProcess, HangingCall, NvmlScenario, ValueCurve, XidEvent,
+};
 use berth_types::{GpuShare, NodeSpec, TaskKey};
 
-use crate::harness::{FakeMaster, Node, alive, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
 
-struct Machine {
-    node: Node,
-    stage: Stage,
-    metrics: u16,
+struct GpuNode {
+    node: TestNode,
+    player: ScenarioPlayer,
+    port: u16,
 }
 
-impl Machine {
-    fn start(master: &FakeMaster, scenario: &Scenario) -> Self {
+impl GpuNode {
+    fn start(master: &FakeMaster, scenario: &NvmlScenario) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut stage = Stage::new(dir.path());
-        stage.play(scenario).unwrap();
-        let metrics = TcpListener::bind("127.0.0.1:0")
+        let mut player = ScenarioPlayer::new(dir.path());
+        player.play(scenario).unwrap();
+        let port = TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap()
             .port();
-        let more = format!(
-            "gpus = \"auto\"\nmetrics = \"127.0.0.1:{metrics}\"\n[telemetry]\ninterval = \"50ms\"\ndeadline = \"1500ms\"\nlibrary = {:?}\n",
-            berth_fake_nvml::library().unwrap()
+        let extra_config = format!(
+            "gpus = \"auto\"\nmetrics = \"127.0.0.1:{port}\"\n[telemetry]\ninterval = \"50ms\"\ndeadline = \"1500ms\"\nlibrary = {:?}\n",
+            berth_fake_nvml::library_path().unwrap()
         );
-        let file = stage.file().to_path_buf();
+        let file = player.file().to_path_buf();
         let env = [("FAKE_NVML_SCENARIO", file.as_path())];
-        let node = Node::start_in(dir, &[&master.address], &more, &env);
-        Self {
-            node,
-            stage,
-            metrics,
-        }
+        let node = TestNode::start_in(dir, &[&master.address], &extra_config, &env);
+        Self { node, player, port }
     }
 
-    fn play(&mut self, scenario: &Scenario) {
-        self.stage.play(scenario).unwrap();
+    fn play(&mut self, scenario: &NvmlScenario) {
+        self.player.play(scenario).unwrap();
     }
 
-    /// What is served under a path; nothing while nobody listens.
-    fn get(&self, path: &str) -> String {
-        let Ok(mut stream) = TcpStream::connect(("127.0.0.1", self.metrics)) else {
+    /// Fetches `path` from the metrics server. Empty if it is not listening yet.
+    fn http_get(&self, path: &str) -> String {
+        let Ok(mut stream) = TcpStream::connect(("127.0.0.1", self.port)) else {
             return String::new();
         };
         stream
@@ -64,12 +62,12 @@ impl Machine {
         text
     }
 
-    /// Waits for a line of the metrics that begins so and holds the other words, and ends so.
-    async fn series(&self, name: &str, with: &[&str], value: &str) {
-        until(&format!("{name} {with:?} {value}"), || {
-            self.get("/metrics").lines().any(|line| {
+    /// Waits until `/metrics` has a series with this name, these labels and this value.
+    async fn wait_for_series(&self, name: &str, labels: &[&str], value: &str) {
+        until(&format!("{name} {labels:?} {value}"), || {
+            self.http_get("/metrics").lines().any(|line| {
                 line.starts_with(&format!("{name}{{"))
-                    && with.iter().all(|part| line.contains(part))
+                    && labels.iter().all(|part| line.contains(part))
                     && line.ends_with(&format!(" {value}"))
             })
         })
@@ -77,16 +75,16 @@ impl Machine {
     }
 }
 
-/// Waits until so many GPUs are offered: they are found one by one, and the agent registers anew with more of them.
-async fn offers(master: &FakeMaster, gpus: usize) {
-    let mut number = 0;
-    while spec(master, number).await.gpus.len() < gpus {
-        number += 1;
+/// Waits for a registration with at least `gpus` GPUs. The agent registers again as it discovers them one by one.
+async fn wait_for_gpus(master: &FakeMaster, gpus: usize) {
+    let mut index = 0;
+    while registered_spec(master, index).await.gpus.len() < gpus {
+        index += 1;
     }
 }
 
-async fn spec(master: &FakeMaster, number: usize) -> NodeSpec {
-    let register = master.registration(number).await;
+async fn registered_spec(master: &FakeMaster, index: usize) -> NodeSpec {
+    let register = master.registration(index).await;
     NodeSpec::try_from(register.spec.unwrap()).unwrap()
 }
 
@@ -101,15 +99,15 @@ fn on_gpu(key: TaskKey, gpu: u16, script: &str) -> LaunchTask {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_driver_lists_is_offered() {
+async fn agent_registers_the_gpus_that_the_driver_lists() {
     let master = FakeMaster::start().await;
-    let mut scenario = Scenario::healthy(3);
+    let mut scenario = NvmlScenario::healthy(3);
     scenario.gpu[2].numa = Some(1);
     scenario.gpu[2].nvlink = None;
-    let mut machine = Machine::start(&master, &scenario);
-    let offer = spec(&master, 0).await;
-    assert!(!offer.simulated_gpus);
-    let gpus: Vec<_> = offer
+    let mut machine = GpuNode::start(&master, &scenario);
+    let spec = registered_spec(&master, 0).await;
+    assert!(!spec.simulated_gpus);
+    let gpus: Vec<_> = spec
         .gpus
         .iter()
         .map(|gpu| {
@@ -128,25 +126,28 @@ async fn what_the_driver_lists_is_offered() {
     master
         .launch([on_gpu(key(1, 1, 0), 1, "echo $CUDA_VISIBLE_DEVICES")])
         .await;
-    assert_eq!(master.ended(key(1, 1, 0)).await.code, 0);
-    // By its number once all GPUs have been heard of.
-    let seen = machine.node.stdout(key(1, 1, 0));
-    assert!(["1", &offer.gpus[1].uuid].contains(&seen.trim()), "{seen}");
-    // Numbers outlive a restart, also of a machine that comes back with one GPU less.
+    assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 0);
+    // The GPU is named by UUID until all GPUs are discovered, and by index afterwards.
+    let visible = machine.node.stdout(key(1, 1, 0));
+    assert!(
+        ["1", &spec.gpus[1].uuid].contains(&visible.trim()),
+        "{visible}"
+    );
+    // GPU indices survive a restart, even if a GPU has disappeared.
     machine.node.stop_agent();
     scenario.gpu.remove(0);
     machine.play(&scenario);
     machine.node.start_agent();
-    assert_eq!(spec(&master, 1).await.gpus, offer.gpus);
+    assert_eq!(registered_spec(&master, 1).await.gpus, spec.gpus);
     machine
-        .series(
+        .wait_for_series(
             "berth_gpu_condition",
             &["gpu=\"0\"", "condition=\"lost\""],
             "1.0",
         )
         .await;
     master.launch([on_gpu(key(2, 1, 0), 0, "true")]).await;
-    let exit = master.ended(key(2, 1, 0)).await;
+    let exit = master.wait_ended(key(2, 1, 0)).await;
     assert!(
         exit.node_fault && exit.reason.contains("GPU 0 fell off"),
         "{exit:?}"
@@ -156,16 +157,16 @@ async fn what_the_driver_lists_is_offered() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_declared_metric_is_served() {
     let master = FakeMaster::start().await;
-    let mut scenario = Scenario::healthy(2);
-    scenario.event = vec![Event {
+    let mut scenario = NvmlScenario::healthy(2);
+    scenario.event = vec![XidEvent {
         at: 2.0,
         gpu: 1,
         xid: 31,
     }];
-    let mut machine = Machine::start(&master, &scenario);
-    offers(&master, 2).await;
-    scenario.set(0, "mig_mode", 1.0);
-    scenario.gpu[0].mig = vec![Mig {
+    let mut machine = GpuNode::start(&master, &scenario);
+    wait_for_gpus(&master, 2).await;
+    scenario.set_reading(0, "mig_mode", 1.0);
+    scenario.gpu[0].mig = vec![FakeMigDevice {
         gpu_instance: 3,
         compute_instance: 3,
         memory_mib: 40_192,
@@ -174,29 +175,33 @@ async fn each_declared_metric_is_served() {
     master
         .launch([on_gpu(key(7, 2, 0), 1, "echo $$; exec sleep 600")])
         .await;
-    master.running(key(7, 2, 0)).await;
+    master.wait_running(key(7, 2, 0)).await;
     until("the task's number", || {
         machine.node.stdout(key(7, 2, 0)).ends_with('\n')
     })
     .await;
     let pid = machine.node.stdout(key(7, 2, 0)).trim().parse().unwrap();
     let memory = Some(3 << 30);
-    scenario.gpu[1].process = vec![Process {
+    scenario.gpu[1].process = vec![FakeProcess {
         pid,
         memory,
         from: 0.0,
         until: None,
-        ..Process::default()
+        ..FakeProcess::default()
     }];
     machine.play(&scenario);
-    let task = ["gpu=\"1\"", "job=\"7\"", "attempt=\"2\"", "rank=\"0\""];
+    let task_labels = ["gpu=\"1\"", "job=\"7\"", "attempt=\"2\"", "rank=\"0\""];
     machine
-        .series("berth_gpu_process_memory_bytes", &task, "3221225472.0")
+        .wait_for_series(
+            "berth_gpu_process_memory_bytes",
+            &task_labels,
+            "3221225472.0",
+        )
         .await;
     machine
-        .series("berth_gpu_xid_total", &["gpu=\"1\"", "xid=\"31\""], "1.0")
+        .wait_for_series("berth_gpu_xid_total", &["gpu=\"1\"", "xid=\"31\""], "1.0")
         .await;
-    let text = machine.get("/metrics");
+    let text = machine.http_get("/metrics");
     for metric in METRICS {
         let name = metric.served_name();
         let series = text
@@ -209,23 +214,25 @@ async fn each_declared_metric_is_served() {
     }
     let line = "DCGM_FI_DEV_GPU_TEMP{gpu=\"1\",UUID=\"GPU-fa4e0000-0000-4000-8000-000000000001\",device=\"nvidia1\",modelName=\"NVIDIA H100 80GB HBM3\",Hostname=\"n1\"} 61.0";
     assert!(text.contains(line), "{text}");
-    machine.series("berth_gpu_task_info", &task, "1.0").await;
     machine
-        .series("DCGM_FI_DEV_XID_ERRORS", &["gpu=\"1\""], "31.0")
+        .wait_for_series("berth_gpu_task_info", &task_labels, "1.0")
         .await;
-    assert!(machine.get("/healthz").ends_with("ok\n"));
+    machine
+        .wait_for_series("DCGM_FI_DEV_XID_ERRORS", &["gpu=\"1\""], "31.0")
+        .await;
+    assert!(machine.http_get("/healthz").ends_with("ok\n"));
     master.tombstone(key(7, 2, 0)).await;
-    master.ended(key(7, 2, 0)).await;
+    master.wait_ended(key(7, 2, 0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_gpu_does_not_support_has_no_series() {
+async fn unsupported_readings_have_no_series() {
     let master = FakeMaster::start().await;
-    let machine = Machine::start(&master, &Scenario::bare(1));
+    let machine = GpuNode::start(&master, &NvmlScenario::bare(1));
     machine
-        .series("berth_gpu_condition", &["condition=\"answering\""], "1.0")
+        .wait_for_series("berth_gpu_condition", &["condition=\"answering\""], "1.0")
         .await;
-    let text = machine.get("/metrics");
+    let text = machine.http_get("/metrics");
     let served: Vec<&str> = METRICS
         .iter()
         .map(|metric| metric.name)
@@ -235,18 +242,18 @@ async fn what_a_gpu_does_not_support_has_no_series() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hang_makes_one_gpu_unresponsive_and_nothing_late() {
+async fn driver_hang_affects_only_its_gpu() {
     let master = FakeMaster::start().await;
-    let mut scenario = Scenario::healthy(2);
-    let mut machine = Machine::start(&master, &scenario);
+    let mut scenario = NvmlScenario::healthy(2);
+    let mut machine = GpuNode::start(&master, &scenario);
     machine
-        .series(
+        .wait_for_series(
             "berth_gpu_condition",
             &["gpu=\"1\"", "condition=\"answering\""],
             "1.0",
         )
         .await;
-    scenario.hang = vec![Hang {
+    scenario.hang = vec![HangingCall {
         call: "*".into(),
         gpu: Some(1),
         from: 0.0,
@@ -254,14 +261,14 @@ async fn a_hang_makes_one_gpu_unresponsive_and_nothing_late() {
     }];
     machine.play(&scenario);
     machine
-        .series(
+        .wait_for_series(
             "berth_gpu_condition",
             &["gpu=\"1\"", "condition=\"unresponsive\""],
             "1.0",
         )
         .await;
     machine
-        .series(
+        .wait_for_series(
             "berth_gpu_condition",
             &["gpu=\"0\"", "condition=\"answering\""],
             "1.0",
@@ -274,50 +281,50 @@ async fn a_hang_makes_one_gpu_unresponsive_and_nothing_late() {
             on_gpu(key(2, 1, 0), 1, "true"),
         ])
         .await;
-    assert_eq!(master.ended(key(1, 1, 0)).await.code, 0);
+    assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 0);
     assert!(machine.node.stdout(key(2, 1, 0)).is_empty());
     scenario.hang.clear();
     machine.play(&scenario);
-    assert_eq!(master.ended(key(2, 1, 0)).await.code, 0);
-    assert_eq!(master.registrations(), 1, "no stream was lost over it");
+    assert_eq!(master.wait_ended(key(2, 1, 0)).await.code, 0);
+    assert_eq!(master.registration_count(), 1, "no stream was lost over it");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_outlives_its_task_is_ended_before_its_gpu_is_used_again() {
+async fn leftover_process_is_killed_before_gpu_is_reused() {
     let master = FakeMaster::start().await;
-    let mut scenario = Scenario::healthy(1);
-    let mut machine = Machine::start(&master, &scenario);
-    offers(&master, scenario.gpu.len()).await;
+    let mut scenario = NvmlScenario::healthy(1);
+    let mut machine = GpuNode::start(&master, &scenario);
+    wait_for_gpus(&master, scenario.gpu.len()).await;
     // Its task ended under an earlier keeper, so this one does not look for it.
-    let earlier = machine.node.layout().task_dir(key(9, 1, 0));
+    let old_task_dir = machine.node.layout().task_dir(key(9, 1, 0));
     let mut process = std::process::Command::new("sleep")
         .arg("600")
-        .env("BERTH_TASK_DIR", earlier)
+        .env("BERTH_TASK_DIR", old_task_dir)
         .spawn()
         .unwrap();
     let pid = process.id();
     master.launch([on_gpu(key(1, 1, 0), 0, "sleep 1")]).await;
-    master.running(key(1, 1, 0)).await;
+    master.wait_running(key(1, 1, 0)).await;
     let memory = Some(30 << 30);
-    scenario.gpu[0].process = vec![Process {
+    scenario.gpu[0].process = vec![FakeProcess {
         pid,
         memory,
         from: 0.0,
         until: None,
-        ..Process::default()
+        ..FakeProcess::default()
     }];
     scenario.gpu[0].values.insert(
         "mem_used".into(),
-        Curve::Constant(f64::from(30u32 << 10) * 1_048_576.0),
+        ValueCurve::Constant(f64::from(30u32 << 10) * 1_048_576.0),
     );
     machine.play(&scenario);
-    assert_eq!(master.ended(key(1, 1, 0)).await.code, 0);
-    until("the leftover is gone", || !alive(pid)).await;
+    assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 0);
+    until("the leftover is gone", || !is_alive(pid)).await;
     process.wait().unwrap();
     machine
-        .series("berth_gpu_leftovers_ended_total", &[], "1.0")
+        .wait_for_series("berth_gpu_leftovers_ended_total", &[], "1.0")
         .await;
-    // Its memory is still there: nobody gets the GPU.
+    // The GPU's memory is still in use, so the next task must wait.
     master
         .launch([on_gpu(key(2, 1, 0), 0, "echo started; exit 5")])
         .await;
@@ -325,18 +332,18 @@ async fn a_process_that_outlives_its_task_is_ended_before_its_gpu_is_used_again(
     assert!(machine.node.stdout(key(2, 1, 0)).is_empty());
     scenario.gpu[0]
         .values
-        .insert("mem_used".into(), Curve::Constant(0.0));
+        .insert("mem_used".into(), ValueCurve::Constant(0.0));
     machine.play(&scenario);
-    assert_eq!(master.ended(key(2, 1, 0)).await.code, 5);
+    assert_eq!(master.wait_ended(key(2, 1, 0)).await.code, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_without_a_driver_serves_without_gpus() {
+async fn node_without_driver_runs_without_gpus() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let more = "gpus = \"auto\"\n[telemetry]\nlibrary = \"/does/not/exist.so\"\n";
-    let _node = Node::start_in(dir, &[&master.address], more, &[]);
-    assert_eq!(spec(&master, 0).await.gpus, []);
+    let extra_config = "gpus = \"auto\"\n[telemetry]\nlibrary = \"/does/not/exist.so\"\n";
+    let _node = TestNode::start_in(dir, &[&master.address], extra_config, &[]);
+    assert_eq!(registered_spec(&master, 0).await.gpus, []);
     master.launch([shell(key(1, 1, 0), "exit 4")]).await;
-    assert_eq!(master.ended(key(1, 1, 0)).await.code, 4);
+    assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 4);
 }

@@ -1,36 +1,37 @@
-//! `fence` tasks whose keeper or guard is frozen. The keeper is told here what an agent of 0.1.0 would tell it, which knows no guard.
+//! Tests of `fence` tasks whose keeper or guard is frozen. They drive the keeper as a 0.1.0 agent would, which is
+//! unaware of the guard.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use berth_agent::keeper::client::KeeperClient;
-use berth_agent::keeper::confinement::Groups;
+use berth_agent::keeper::confinement::CgroupMode;
 use berth_agent::keeper::protocol::{Reply, Request, SpawnRequest};
-use berth_agent::layout::Layout;
+use berth_agent::layout::DataLayout;
 use berth_types::TaskKey;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use crate::harness::{alive, key, signal, until};
+use crate::harness::{is_alive, key, signal, until};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_berth-agent");
+const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_berth-agent");
 
 /// A keeper without an agent.
-struct Keeper {
+struct TestKeeper {
     dir: TempDir,
     client: KeeperClient,
-    /// To be thawed in the end.
+    /// Stopped processes, which are resumed on drop.
     frozen: Vec<u32>,
 }
 
-impl Keeper {
+impl TestKeeper {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(dir.path().canonicalize().unwrap());
-        let program = Path::new(PROGRAM);
-        let client = KeeperClient::connect_or_start(&layout, program, &Groups::Off).await;
+        let layout = DataLayout::new(dir.path().canonicalize().unwrap());
+        let program = Path::new(AGENT_BINARY);
+        let client = KeeperClient::connect_or_start(&layout, program, &CgroupMode::Off).await;
         Self {
             dir,
             client: client.unwrap(),
@@ -38,11 +39,11 @@ impl Keeper {
         }
     }
 
-    fn tell(&self, requests: &[Request]) {
+    fn send(&self, requests: &[Request]) {
         self.client.send(requests).unwrap();
     }
 
-    /// A `fence` task, and after it the lease.
+    /// Spawns a `fence` task, then grants the lease.
     fn start_task(&self, key: TaskKey, script: &str, lease_ms: u64) {
         let task_dir = self.task_dir(key).display().to_string();
         let spawn = SpawnRequest {
@@ -57,52 +58,52 @@ impl Keeper {
             memo: Vec::new(),
         };
         let lease = Request::Lease { ms: lease_ms };
-        self.tell(&[Request::Spawn(Box::new(spawn)), lease]);
+        self.send(&[Request::Spawn(Box::new(spawn)), lease]);
     }
 
     fn task_dir(&self, key: TaskKey) -> PathBuf {
-        Layout::new(self.dir.path().canonicalize().unwrap()).task_dir(key)
+        DataLayout::new(self.dir.path().canonicalize().unwrap()).task_dir(key)
     }
 
-    async fn reply<T>(&mut self, test: impl Fn(&Reply) -> Option<T>) -> T {
+    async fn wait_for_reply<T>(&mut self, extract: impl Fn(&Reply) -> Option<T>) -> T {
         loop {
             let replies = self.client.replies.recv().await.unwrap();
-            if let Some(found) = replies.iter().find_map(&test) {
+            if let Some(found) = replies.iter().find_map(&extract) {
                 return found;
             }
         }
     }
 
-    async fn running(&mut self, task: TaskKey) -> u32 {
-        self.reply(|reply| match reply {
+    async fn wait_running(&mut self, task: TaskKey) -> u32 {
+        self.wait_for_reply(|reply| match reply {
             Reply::Spawned { key, pid, .. } if *key == task => Some(*pid),
             _ => None,
         })
         .await
     }
 
-    async fn ended(&mut self, task: TaskKey) {
-        self.reply(|reply| match reply {
+    async fn wait_ended(&mut self, task: TaskKey) {
+        self.wait_for_reply(|reply| match reply {
             Reply::Exited { key, .. } if *key == task => Some(()),
             _ => None,
         })
         .await;
     }
 
-    /// The process that guards this keeper's tasks.
-    async fn guard(&self) -> u32 {
-        let ours = self.dir.path().canonicalize().unwrap();
-        let is_ours = |pid: &u32| {
-            let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let mut words = line.split(|byte| *byte == 0);
-            words.next() == Some(b"berth-guard")
-                && words.any(|w| w == ours.as_os_str().as_encoded_bytes())
+    /// Waits for this keeper's guard process to start.
+    async fn guard_pid(&self) -> u32 {
+        let data_dir = self.dir.path().canonicalize().unwrap();
+        let is_our_guard = |pid: &u32| {
+            let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let mut args = cmdline.split(|byte| *byte == 0);
+            args.next() == Some(b"berth-guard")
+                && args.any(|w| w == data_dir.as_os_str().as_encoded_bytes())
         };
         let mut found = None;
         until("the guard runs", || {
             let processes = std::fs::read_dir("/proc").unwrap().flatten();
             let mut pids = processes.filter_map(|p| p.file_name().to_str()?.parse().ok());
-            found = pids.find(is_ours);
+            found = pids.find(is_our_guard);
             found.is_some()
         })
         .await;
@@ -115,19 +116,19 @@ impl Keeper {
     }
 
     fn thaw(&mut self) {
-        for pid in self.frozen.drain(..).filter(|pid| alive(*pid)) {
+        for pid in self.frozen.drain(..).filter(|pid| is_alive(*pid)) {
             signal(pid, Signal::CONT);
         }
     }
 
     fn stop(&self) -> std::process::Output {
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(AGENT_BINARY);
         command.args(["keeper-stop", "--grace", "0s", "--dir"]);
         command.arg(self.dir.path()).output().unwrap()
     }
 }
 
-impl Drop for Keeper {
+impl Drop for TestKeeper {
     fn drop(&mut self) {
         self.thaw();
         self.stop();
@@ -135,70 +136,73 @@ impl Drop for Keeper {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guard_ends_a_task_with_its_lease_while_the_keeper_is_frozen() {
-    let mut keeper = Keeper::start().await;
+async fn guard_enforces_lease_while_keeper_is_frozen() {
+    let mut keeper = TestKeeper::start().await;
     let task = key(1, 1, 0);
-    // One process leaves the group, and is found by what it was started with.
+    // One process leaves the process group, and must be found by its environment.
     let script = "setsid sleep 600 & echo $!; wait";
     keeper.start_task(task, script, 5_000);
-    let pid = keeper.running(task).await;
-    keeper.guard().await;
+    let pid = keeper.wait_running(task).await;
+    keeper.guard_pid().await;
     let log = keeper.task_dir(task).join("stdout.log");
     let child = || std::fs::read_to_string(&log).unwrap().trim().parse().ok();
     until("the task has a child", || child().is_some()).await;
     let child: u32 = child().unwrap();
     keeper.freeze(keeper.client.pid);
-    until("nothing of it is left", || !alive(pid) && !alive(child)).await;
+    until("nothing of it is left", || {
+        !is_alive(pid) && !is_alive(child)
+    })
+    .await;
     keeper.thaw();
-    keeper.ended(task).await;
+    keeper.wait_ended(task).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guard_that_stood_still_hears_of_the_renewals_before_it_judges() {
-    let mut keeper = Keeper::start().await;
+async fn thawed_guard_reads_renewals_before_expiring_lease() {
+    let mut keeper = TestKeeper::start().await;
     let task = key(1, 1, 0);
     keeper.start_task(task, "sleep 600", 3_000);
-    let pid = keeper.running(task).await;
-    let guard = keeper.guard().await;
+    let pid = keeper.wait_running(task).await;
+    let guard = keeper.guard_pid().await;
     for _ in 0..2 {
-        // Let it hear of the task first.
+        // Let the guard learn of the task first.
         sleep(Duration::from_millis(500)).await;
         keeper.freeze(guard);
         for _ in 0..10 {
-            keeper.tell(&[Request::Lease { ms: 3_000 }]);
+            keeper.send(&[Request::Lease { ms: 3_000 }]);
             sleep(Duration::from_millis(400)).await;
         }
         keeper.thaw();
     }
-    keeper.tell(&[Request::Lease { ms: 60_000 }]);
+    keeper.send(&[Request::Lease { ms: 60_000 }]);
     sleep(Duration::from_millis(500)).await;
-    assert!(alive(pid) && alive(guard));
+    assert!(is_alive(pid) && is_alive(guard));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lease_of_a_task_that_is_over_does_not_end_the_next_one() {
-    let mut keeper = Keeper::start().await;
+async fn lease_of_ended_task_does_not_kill_the_next() {
+    let mut keeper = TestKeeper::start().await;
     let (first, second) = (key(1, 1, 0), key(2, 1, 0));
     keeper.start_task(first, "exit 0", 500);
-    keeper.ended(first).await;
-    keeper.guard().await;
+    keeper.wait_ended(first).await;
+    keeper.guard_pid().await;
     // Nobody renews a lease while there are no tasks.
     sleep(Duration::from_millis(1_500)).await;
     keeper.start_task(second, "sleep 600", 60_000);
-    let pid = keeper.running(second).await;
+    let pid = keeper.wait_running(second).await;
     sleep(Duration::from_millis(1_000)).await;
-    assert!(alive(pid));
+    assert!(is_alive(pid));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keeper_ends_without_its_frozen_guard() {
-    let mut keeper = Keeper::start().await;
+async fn keeper_stops_despite_frozen_guard() {
+    let mut keeper = TestKeeper::start().await;
     let task = key(1, 1, 0);
     keeper.start_task(task, "sleep 600", 60_000);
-    keeper.running(task).await;
-    let guard = keeper.guard().await;
+    keeper.wait_running(task).await;
+    let guard = keeper.guard_pid().await;
     keeper.freeze(guard);
     let stopped = keeper.stop();
     assert!(stopped.status.success(), "{stopped:?}");
-    until("the guard is gone", || !alive(guard)).await;
+    until("the guard is gone", || !is_alive(guard)).await;
 }

@@ -1,24 +1,28 @@
-//! Isolation and hooks with real processes.
+//! Tests of task isolation and hooks, with real processes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use berth_agent::cgroup::hierarchy::Mount;
+use berth_agent::cgroup::hierarchy::CgroupMount;
 use berth_agent_protocol::TaskEvent;
-use berth_types::{Hook, HostReport, IsolationKind, TaskInventory};
+use berth_types::{HostReport, IsolationKind, NodeHook, TaskInventory};
 
-use crate::harness::{FakeMaster, Node, alive, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
 
-/// What the node last said of itself that passes.
-async fn host(master: &FakeMaster, what: &str, test: impl Fn(&HostReport) -> bool) -> HostReport {
-    let of = |event: &TaskEvent| match event {
-        TaskEvent::Host(report) if test(report) => Some(report.clone()),
+/// Waits for a host report that satisfies `predicate`.
+async fn wait_for_report(
+    master: &FakeMaster,
+    description: &str,
+    predicate: impl Fn(&HostReport) -> bool,
+) -> HostReport {
+    let matching = |event: &TaskEvent| match event {
+        TaskEvent::Host(report) if predicate(report) => Some(report.clone()),
         _ => None,
     };
-    master.event(what, of).await
+    master.wait_for_event(description, matching).await
 }
 
-fn newest(master: &FakeMaster) -> Option<HostReport> {
+fn latest_report(master: &FakeMaster) -> Option<HostReport> {
     let events = master.events();
     events.iter().rev().find_map(|event| match event {
         TaskEvent::Host(report) => Some(report.clone()),
@@ -26,26 +30,26 @@ fn newest(master: &FakeMaster) -> Option<HostReport> {
     })
 }
 
-fn script(dir: &Path, name: &str, text: &str) -> PathBuf {
+fn write_script(dir: &Path, name: &str, text: &str) -> PathBuf {
     let path = dir.join(name);
-    // Written beside and renamed, so that no run ever sees half of it.
-    let fresh = dir.join(format!("{name}.new"));
-    std::fs::write(&fresh, format!("#!/bin/sh\n{text}\n")).unwrap();
-    std::fs::set_permissions(&fresh, PermissionsExt::from_mode(0o755)).unwrap();
-    std::fs::rename(&fresh, &path).unwrap();
+    // Replace the script atomically, so that the agent never runs half of it.
+    let temp_file = dir.join(format!("{name}.new"));
+    std::fs::write(&temp_file, format!("#!/bin/sh\n{text}\n")).unwrap();
+    std::fs::set_permissions(&temp_file, PermissionsExt::from_mode(0o755)).unwrap();
+    std::fs::rename(&temp_file, &path).unwrap();
     path
 }
 
-fn pid_in(node: &Node, task: berth_types::TaskKey) -> Option<u32> {
+fn printed_pid(node: &TestNode, task: berth_types::TaskKey) -> Option<u32> {
     node.stdout(task).trim().parse().ok()
 }
 
-/// A control group for one agent; removed with the test.
-struct Group(PathBuf);
+/// A cgroup for one agent, removed on drop.
+struct TestCgroup(PathBuf);
 
-impl Group {
-    fn make() -> Self {
-        let mount = Mount::of_host().expect("this test needs control groups of version 2");
+impl TestCgroup {
+    fn create() -> Self {
+        let mount = CgroupMount::detect().expect("this test needs control groups of version 2");
         let dir = mount
             .point
             .join(format!("berth-test-agent-{}", std::process::id()));
@@ -54,22 +58,22 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for TestCgroup {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir(&self.0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_control_groups_the_node_says_so_and_ends_process_groups() {
+async fn node_without_cgroups_falls_back_to_process_groups() {
     let master = FakeMaster::start().await;
-    let node = Node::start_with(&[&master.address], "[isolation]\ncgroup = \"off\"\n");
-    let told = host(&master, "how tasks are isolated", |_| true).await;
-    assert_eq!(told.isolation.kind, IsolationKind::ProcessGroup);
-    assert!(told.isolation.enforced.is_empty());
-    assert!(told.isolation.note.contains("switched off"), "{told:?}");
+    let node = TestNode::start_with(&[&master.address], "[isolation]\ncgroup = \"off\"\n");
+    let report = wait_for_report(&master, "how tasks are isolated", |_| true).await;
+    assert_eq!(report.isolation.kind, IsolationKind::ProcessGroup);
+    assert!(report.isolation.enforced.is_empty());
+    assert!(report.isolation.note.contains("switched off"), "{report:?}");
     let (task, other) = (key(1, 1, 0), key(2, 1, 0));
-    // The second child is heard of once it has a session of its own, so it has left the group before its task ends.
+    // The second child prints its pid only after `setsid`, so it has left the process group before its task ends.
     let script =
         "sleep 600 & echo $!; echo $(setsid sh -c 'echo $$; exec sleep 600 > /dev/null' &)";
     master
@@ -83,55 +87,55 @@ async fn without_control_groups_the_node_says_so_and_ends_process_groups() {
         let pids = text.lines().map(|line| line.parse::<u32>().unwrap());
         pids.collect::<Vec<_>>()
     };
-    assert_eq!(master.ended(task).await.code, 0);
+    assert_eq!(master.wait_ended(task).await.code, 0);
     for task in [task, other] {
         until("the task's children", || pids(task).len() == 2).await;
     }
     until("the children end with their task", || {
-        !pids(task).into_iter().any(alive)
+        !pids(task).into_iter().any(is_alive)
     })
     .await;
-    assert!(pids(other).into_iter().all(alive), "another task's");
+    assert!(pids(other).into_iter().all(is_alive), "another task's");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hooks_run_around_an_attempt_and_are_told_whose_it_is() {
+async fn hooks_run_around_attempt_with_its_environment() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let seen = dir.path().join("seen");
-    let note = format!(
+    let log_file = dir.path().join("seen");
+    let hook_body = format!(
         "echo $BERTH_HOOK $BERTH_JOB_ID $BERTH_ATTEMPT $BERTH_USER $BERTH_NODE_NAME ${{SECRET_OF_THE_AGENT-none}} >> {}",
-        seen.display()
+        log_file.display()
     );
-    let prolog = script(dir.path(), "prolog", &note);
-    let epilog = script(dir.path(), "epilog", &note);
-    let keys = format!("[hooks]\nprolog = {prolog:?}\nepilog = {epilog:?}\n");
-    let _node = Node::start_with(&[&master.address], &keys);
+    let prolog = write_script(dir.path(), "prolog", &hook_body);
+    let epilog = write_script(dir.path(), "epilog", &hook_body);
+    let config = format!("[hooks]\nprolog = {prolog:?}\nepilog = {epilog:?}\n");
+    let _node = TestNode::start_with(&[&master.address], &config);
     let (a, b) = (key(7, 2, 0), key(7, 2, 1));
-    let line = format!("echo task >> {}", seen.display());
+    let line = format!("echo task >> {}", log_file.display());
     master.launch([shell(a, &line), shell(b, &line)]).await;
-    master.ended(a).await;
-    master.ended(b).await;
-    let told = std::fs::read_to_string(&seen).unwrap();
+    master.wait_ended(a).await;
+    master.wait_ended(b).await;
+    let recorded = std::fs::read_to_string(&log_file).unwrap();
     let expected = [
         "prolog 7 2 tester n1 none",
         "task",
         "task",
         "epilog 7 2 tester n1 none",
     ];
-    assert_eq!(told.lines().collect::<Vec<_>>(), expected);
+    assert_eq!(recorded.lines().collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_prolog_is_the_nodes_fault_and_told_before_the_end() {
+async fn failed_prolog_is_node_fault_reported_before_exit() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let prolog = script(dir.path(), "prolog", "echo scratch is full >&2; exit 9");
-    let keys = format!("[hooks]\nprolog = {prolog:?}\n");
-    let node = Node::start_with(&[&master.address], &keys);
+    let prolog = write_script(dir.path(), "prolog", "echo scratch is full >&2; exit 9");
+    let config = format!("[hooks]\nprolog = {prolog:?}\n");
+    let node = TestNode::start_with(&[&master.address], &config);
     let task = key(3, 1, 0);
     master.launch([shell(task, "echo started")]).await;
-    let exit = master.ended(task).await;
+    let exit = master.wait_ended(task).await;
     assert!(exit.node_fault && exit.code == -1, "{exit:?}");
     assert!(
         exit.reason.contains("ended with 9: scratch is full"),
@@ -139,7 +143,7 @@ async fn a_failing_prolog_is_the_nodes_fault_and_told_before_the_end() {
     );
     let events = master.events();
     let failed = events.iter().position(|event| {
-        matches!(event, TaskEvent::HookFailed { hook: Hook::Prolog, reason, .. } if reason.contains("scratch is full"))
+        matches!(event, TaskEvent::HookFailed { hook: NodeHook::Prolog, reason, .. } if reason.contains("scratch is full"))
     });
     let ended = events.iter().position(
         |event| matches!(event, TaskEvent::State(k, TaskInventory::Ended(_)) if *k == task),
@@ -149,52 +153,56 @@ async fn a_failing_prolog_is_the_nodes_fault_and_told_before_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_health_check_is_told_and_so_is_its_recovery() {
+async fn health_check_failure_and_recovery_are_reported() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let check = script(dir.path(), "health", "exit 0");
-    let keys = format!("[hooks]\nhealth_check = {check:?}\nhealth_check_interval = \"50ms\"\n");
-    let node = Node::start_with(&[&master.address], &keys);
-    host(&master, "a sound node", |report| report.unfit.is_none()).await;
-    script(dir.path(), "health", "echo link of ib0 is down; exit 1");
-    let words = "ended with 1: link of ib0 is down";
-    let unfit = |report: &HostReport| {
+    let check = write_script(dir.path(), "health", "exit 0");
+    let config = format!("[hooks]\nhealth_check = {check:?}\nhealth_check_interval = \"50ms\"\n");
+    let node = TestNode::start_with(&[&master.address], &config);
+    wait_for_report(&master, "a sound node", |report| {
+        report.unhealthy_reason.is_none()
+    })
+    .await;
+    write_script(dir.path(), "health", "echo link of ib0 is down; exit 1");
+    let expected = "ended with 1: link of ib0 is down";
+    let is_unhealthy = |report: &HostReport| {
         report
-            .unfit
+            .unhealthy_reason
             .as_ref()
-            .is_some_and(|why| why.ends_with(words))
+            .is_some_and(|reason| reason.ends_with(expected))
     };
-    let unfit = host(&master, "an unfit node", unfit).await;
-    script(dir.path(), "health", "exit 0");
+    let unhealthy = wait_for_report(&master, "an unfit node", is_unhealthy).await;
+    write_script(dir.path(), "health", "exit 0");
     let recovered = || {
-        newest(&master)
-            .is_some_and(|last| last.unfit.is_none() && last.isolation == unfit.isolation)
+        latest_report(&master).is_some_and(|last| {
+            last.unhealthy_reason.is_none() && last.isolation == unhealthy.isolation
+        })
     };
     until("the node recovers", recovered).await;
     drop(node);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_keeps_new_tasks_away_until_there_is_room() {
+async fn full_disk_makes_node_unhealthy_until_space_is_free() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let (scratch, room) = (dir.path().join("scratch"), dir.path().join("room"));
-    std::fs::create_dir(&room).unwrap();
-    // Has no room at all.
+    let (scratch, free_dir) = (dir.path().join("scratch"), dir.path().join("room"));
+    std::fs::create_dir(&free_dir).unwrap();
+    // /proc reports no free space.
     std::os::unix::fs::symlink("/proc", &scratch).unwrap();
-    let keys = format!("[disk]\nreserve = 1\ndirs = [{scratch:?}]\n");
-    let node = Node::start_in(dir, &[&master.address], &keys, &[]);
-    let full = |report: &HostReport| {
-        let why = report.unfit.as_deref().unwrap_or_default();
-        why.contains("scratch has 0 MiB left on its disk")
+    let config = format!("[disk]\nreserve = 1\ndirs = [{scratch:?}]\n");
+    let node = TestNode::start_in(dir, &[&master.address], &config, &[]);
+    let is_full = |report: &HostReport| {
+        let reason = report.unhealthy_reason.as_deref().unwrap_or_default();
+        reason.contains("scratch has 0 MiB left on its disk")
     };
-    host(&master, "a full disk", full).await;
-    // What the leader had given it before it knew runs all the same.
+    wait_for_report(&master, "a full disk", is_full).await;
+    // A task that the leader assigned before it learned of the full disk still runs.
     master.launch([shell(key(1, 1, 0), "exit 3")]).await;
-    assert_eq!(master.ended(key(1, 1, 0)).await.code, 3);
+    assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 3);
     std::fs::remove_file(&scratch).unwrap();
-    std::os::unix::fs::symlink(&room, &scratch).unwrap();
-    let recovered = || newest(&master).is_some_and(|last| last.unfit.is_none());
+    std::os::unix::fs::symlink(&free_dir, &scratch).unwrap();
+    let recovered = || latest_report(&master).is_some_and(|last| last.unhealthy_reason.is_none());
     until("there is room again", recovered).await;
     drop(node);
 }
@@ -203,13 +211,13 @@ mod cgroup_v2 {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_leaves_its_session_ends_with_its_task() {
-        let group = Group::make();
+    async fn detached_process_is_killed_with_its_task() {
+        let group = TestCgroup::create();
         let master = FakeMaster::start().await;
-        let keys = format!("[isolation]\ncgroup = {:?}\n", group.0);
-        let mut node = Node::start_with(&[&master.address], &keys);
-        let told = host(&master, "how tasks are isolated", |_| true).await;
-        assert_eq!(told.isolation.kind, IsolationKind::Cgroup, "{told:?}");
+        let config = format!("[isolation]\ncgroup = {:?}\n", group.0);
+        let mut node = TestNode::start_with(&[&master.address], &config);
+        let report = wait_for_report(&master, "how tasks are isolated", |_| true).await;
+        assert_eq!(report.isolation.kind, IsolationKind::Cgroup, "{report:?}");
         let (task, other) = (key(1, 1, 0), key(2, 1, 0));
         master
             .launch([
@@ -217,22 +225,22 @@ mod cgroup_v2 {
                 shell(other, "setsid sleep 600 & echo $!; wait"),
             ])
             .await;
-        assert_eq!(master.ended(task).await.code, 0);
-        until("the task's child", || pid_in(&node, task).is_some()).await;
-        let pid = pid_in(&node, task).unwrap();
-        until("the child ends with its task", || !alive(pid)).await;
-        master.running(other).await;
-        // An agent that was upgraded knows how its tasks are held, and still ends all of a gang.
+        assert_eq!(master.wait_ended(task).await.code, 0);
+        until("the task's child", || printed_pid(&node, task).is_some()).await;
+        let pid = printed_pid(&node, task).unwrap();
+        until("the child ends with its task", || !is_alive(pid)).await;
+        master.wait_running(other).await;
+        // A restarted agent knows how its tasks are isolated, and still kills all their processes.
         node.kill_agent();
         node.start_agent();
         master.registration(1).await;
-        until("the other's child", || pid_in(&node, other).is_some()).await;
-        let pid = pid_in(&node, other).unwrap();
-        assert!(alive(pid) && group.0.join("task-2.1.0").is_dir());
+        until("the other's child", || printed_pid(&node, other).is_some()).await;
+        let pid = printed_pid(&node, other).unwrap();
+        assert!(is_alive(pid) && group.0.join("task-2.1.0").is_dir());
         master.tombstone(other).await;
-        master.ended(other).await;
+        master.wait_ended(other).await;
         until("nothing is left", || {
-            !alive(pid) && !group.0.join("task-2.1.0").exists()
+            !is_alive(pid) && !group.0.join("task-2.1.0").exists()
         })
         .await;
         drop(node);

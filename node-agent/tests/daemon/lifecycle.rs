@@ -1,4 +1,4 @@
-//! From launch to a forgotten record.
+//! Tests of a task's lifecycle, from its launch until its record is forgotten.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::{GpuShare, TaskInventory, TaskKey};
 
-use crate::harness::{FakeMaster, Node, alive, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_end_with_their_codes_and_signals() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let scripts = [
         "exit 0",
         "exit 3",
@@ -32,7 +32,7 @@ async fn tasks_end_with_their_codes_and_signals() {
         (4, 139, "killed by signal 11 (SEGV)"),
         (5, 75, ""),
     ] {
-        let exit = master.ended(key(job, 1, 0)).await;
+        let exit = master.wait_ended(key(job, 1, 0)).await;
         assert_eq!(exit.code, code);
         assert!(exit.reason.starts_with(reason), "{exit:?}");
         assert!(!exit.node_fault);
@@ -43,9 +43,9 @@ async fn tasks_end_with_their_codes_and_signals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_process_has_the_grace() {
+async fn grace_period_covers_every_process() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     // The shell dies of SIGTERM at once, and the program that it waits for does not.
     let saves = "(trap 'sleep 0.5; echo saved; exit 0' TERM; echo ready; while :; do sleep 0.05; done); true";
     let never_ends = "(trap '' TERM; echo ready; while :; do sleep 0.05; done); true";
@@ -58,20 +58,20 @@ async fn every_process_has_the_grace() {
         }))
         .await;
     for (task, _) in tasks {
-        master.running(task).await;
+        master.wait_running(task).await;
         until("it is ready", || node.stdout(task) == "ready\n").await;
         master.tombstone(task).await;
     }
     for (task, _) in tasks {
-        assert_eq!(master.ended(task).await.code, 143);
+        assert_eq!(master.wait_ended(task).await.code, 143);
     }
     assert_eq!(node.stdout(key(1, 1, 0)), "ready\nsaved\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_start_is_told_clearly() {
+async fn launch_failures_are_explained() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let work = node.dir.path().join("work");
     std::fs::create_dir(&work).unwrap();
     std::fs::write(work.join("noexec"), "echo hi").unwrap();
@@ -81,7 +81,7 @@ async fn what_cannot_start_is_told_clearly() {
         let mode = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(work.join(name), mode).unwrap();
     }
-    let held = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let commands = ["trian.py", "./noexec", "./noshebang", "./badshebang"];
     let mut launches: Vec<_> = (1..)
         .zip(commands)
@@ -92,11 +92,11 @@ async fn what_cannot_start_is_told_clearly() {
             launch
         })
         .collect();
-    let mut port = shell(key(5, 1, 0), "true");
-    port.master_port = held.local_addr().unwrap().port();
-    let mut elsewhere = shell(key(6, 1, 0), "true");
-    elsewhere.work_dir = "/does/not/exist".into();
-    launches.extend([port, elsewhere]);
+    let mut port_in_use = shell(key(5, 1, 0), "true");
+    port_in_use.master_port = listener.local_addr().unwrap().port();
+    let mut missing_dir = shell(key(6, 1, 0), "true");
+    missing_dir.work_dir = "/does/not/exist".into();
+    launches.extend([port_in_use, missing_dir]);
     master.launch(launches).await;
     for (job, code, node_fault, reason) in [
         (
@@ -121,7 +121,7 @@ async fn what_cannot_start_is_told_clearly() {
         (5, -1, true, "is in use on this node"),
         (6, -1, false, "working directory /does/not/exist"),
     ] {
-        let exit = master.ended(key(job, 1, 0)).await;
+        let exit = master.wait_ended(key(job, 1, 0)).await;
         assert_eq!((exit.code, exit.node_fault), (code, node_fault), "{exit:?}");
         assert!(
             exit.reason.contains(reason),
@@ -153,12 +153,12 @@ fn second_worker_of_two_nodes(task: TaskKey) -> LaunchTask {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_environment_is_exactly_what_is_promised() {
+async fn task_environment_is_as_documented() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let task = key(42, 3, 5);
     master.launch([second_worker_of_two_nodes(task)]).await;
-    assert_eq!(master.ended(task).await.code, 0);
+    assert_eq!(master.wait_ended(task).await.code, 0);
     let text = node.stdout(task);
     let env: BTreeMap<&str, &str> = text
         .lines()
@@ -204,27 +204,27 @@ async fn the_environment_is_exactly_what_is_promised() {
     }
     assert!(env.contains_key("PATH"));
     let rest: Vec<&str> = text.lines().filter(|line| !line.contains('=')).collect();
-    // No file of the keeper, of the agent, or of whoever started them; 3 is the directory that is listed.
+    // No descriptor leaks from the keeper, the agent or their parent. 3 is the directory that `ls` is listing.
     assert_eq!(rest, [task_dir.as_str(), "0", "1", "2", "3"]);
     assert!(std::path::Path::new(&checkpoints).is_dir());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tombstone_asks_then_kills_the_whole_group() {
+async fn tombstone_terminates_then_kills_process_group() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let (polite, stubborn) = (key(1, 1, 0), key(2, 1, 0));
     let script = "sleep 1000 & echo $! $$; exec 1>&-; wait";
     let mut ignoring = shell(stubborn, &format!("trap '' TERM; {script}; sleep 1000"));
     ignoring.grace_ms = 300;
     master.launch([shell(polite, script), ignoring]).await;
     for task in [polite, stubborn] {
-        master.running(task).await;
+        master.wait_running(task).await;
         until("it prints", || node.stdout(task).ends_with('\n')).await;
         master.tombstone(task).await;
     }
     for (task, code, signal) in [(polite, 143, "TERM"), (stubborn, 137, "KILL")] {
-        let exit = master.ended(task).await;
+        let exit = master.wait_ended(task).await;
         assert_eq!(exit.code, code);
         assert!(
             exit.reason.contains("scheduler") && exit.reason.contains(signal),
@@ -236,51 +236,54 @@ async fn a_tombstone_asks_then_kills_the_whole_group() {
             .map(|p| p.parse().unwrap())
             .collect();
         assert_eq!(pids.len(), 2);
-        until("its children end", || !pids.iter().any(|pid| alive(*pid))).await;
+        until("its children end", || {
+            !pids.iter().any(|pid| is_alive(*pid))
+        })
+        .await;
     }
-    // Nothing that a tombstone has named starts, and a newer epoch does.
+    // A tombstoned epoch never starts, but a newer one does.
     master
         .launch([shell(key(1, 1, 1), "exit 9"), shell(key(1, 2, 0), "exit 4")])
         .await;
-    assert_eq!(master.ended(key(1, 2, 0)).await.code, 4);
+    assert_eq!(master.wait_ended(key(1, 2, 0)).await.code, 4);
     assert!(!node.layout().task_dir(key(1, 1, 1)).exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn children_left_behind_end_with_their_task() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let task = key(1, 1, 0);
     master
         .launch([shell(task, "sleep 1000 & echo $!; exit 6")])
         .await;
-    assert_eq!(master.ended(task).await.code, 6);
+    assert_eq!(master.wait_ended(task).await.code, 6);
     let pid = node.stdout(task).trim().parse().unwrap();
-    until("the child ends", || !alive(pid)).await;
+    until("the child ends", || !is_alive(pid)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_stacks_of_a_task_behind_a_shell_are_in_its_log() {
+async fn stack_dump_reaches_process_behind_shell() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let tool = dir.path().join("py-spy");
+    let py_spy = dir.path().join("py-spy");
     let script =
         "#!/bin/sh\nread name < /proc/$3/comm\n[ $name = sleep ] && echo it hangs in $name\n";
-    std::fs::write(&tool, script).unwrap();
-    std::fs::set_permissions(&tool, std::fs::Permissions::from_mode(0o755)).unwrap();
+    std::fs::write(&py_spy, script).unwrap();
+    std::fs::set_permissions(&py_spy, std::fs::Permissions::from_mode(0o755)).unwrap();
     let path = format!(
         "{}:{}",
         dir.path().display(),
         std::env::var("PATH").unwrap()
     );
-    let node = Node::start_in(dir, &[&master.address], "", &[("PATH", path.as_ref())]);
+    let node = TestNode::start_in(dir, &[&master.address], "", &[("PATH", path.as_ref())]);
     let task = key(1, 1, 0);
     master
         .launch([shell(task, "sleep 1000 & echo up; wait")])
         .await;
-    master.running(task).await;
+    master.wait_running(task).await;
     until("it is up", || node.stdout(task) == "up\n").await;
-    master.direct(|d| d.show_stacks.push(task)).await;
+    master.send_directive(|d| d.show_stacks.push(task)).await;
     let log = node.task_file(task, "stderr.log");
     until("the log says where it hangs", || {
         std::fs::read_to_string(&log).is_ok_and(|text| text == "it hangs in sleep\n")
@@ -289,24 +292,24 @@ async fn the_stacks_of_a_task_behind_a_shell_are_in_its_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_epoch_waits_for_the_older_one() {
+async fn newer_epoch_waits_for_older_one() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
-    let mark = node.dir.path().join("alone");
+    let node = TestNode::start(&[&master.address]);
+    let lock_dir = node.dir.path().join("alone");
     let script = format!(
         "mkdir {0} || exit 9; trap 'sleep 0.2; rmdir {0}; exit 0' TERM; echo up; while :; do sleep 0.05; done",
-        mark.display()
+        lock_dir.display()
     );
     master.launch([shell(key(1, 1, 0), &script)]).await;
     until("the first is up", || node.stdout(key(1, 1, 0)) == "up\n").await;
-    let script = format!("mkdir {} && exit 5", mark.display());
+    let script = format!("mkdir {} && exit 5", lock_dir.display());
     master.launch([shell(key(1, 2, 0), &script)]).await;
     assert_eq!(
-        master.ended(key(1, 2, 0)).await.code,
+        master.wait_ended(key(1, 2, 0)).await.code,
         5,
         "it found the place empty"
     );
-    let first = master.ended(key(1, 1, 0)).await;
+    let first = master.wait_ended(key(1, 1, 0)).await;
     assert!(
         first.reason.contains("superseded by attempt 2"),
         "{first:?}"
@@ -316,11 +319,11 @@ async fn a_newer_epoch_waits_for_the_older_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_stay_until_they_are_forgotten() {
     let master = FakeMaster::start().await;
-    let mut node = Node::start(&[&master.address]);
+    let mut node = TestNode::start(&[&master.address]);
     let tasks = [key(1, 1, 0), key(2, 1, 0)];
     master.launch(tasks.map(|task| shell(task, "exit 7"))).await;
     for task in tasks {
-        master.ended(task).await;
+        master.wait_ended(task).await;
     }
     // A repeated launch of an ended task starts nothing.
     master.launch([shell(tasks[0], "exit 8")]).await;
@@ -336,7 +339,7 @@ async fn records_stay_until_they_are_forgotten() {
     }
     master.forget(tasks[0]).await;
     master.launch([shell(key(3, 1, 0), "exit 0")]).await;
-    master.ended(key(3, 1, 0)).await;
+    master.wait_ended(key(3, 1, 0)).await;
     node.stop_agent();
     node.start_agent();
     let keys: Vec<_> = master
@@ -346,7 +349,7 @@ async fn records_stay_until_they_are_forgotten() {
         .map(|(k, _)| k)
         .collect();
     assert_eq!(keys, [tasks[1], key(3, 1, 0)]);
-    let ends = |task| {
+    let start_count = |task| {
         let events = master.events();
         events
             .iter()
@@ -355,5 +358,5 @@ async fn records_stay_until_they_are_forgotten() {
             )
             .count()
     };
-    assert_eq!(ends(tasks[0]), 1, "it ran once");
+    assert_eq!(start_count(tasks[0]), 1, "it ran once");
 }

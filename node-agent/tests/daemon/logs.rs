@@ -1,9 +1,9 @@
-//! Logs as a reader gets them.
+//! Tests of log streaming from the agent.
 
 use berth_proto::v1::{LogData, LogStream, ReadLog};
 use berth_types::TaskKey;
 
-use crate::harness::{FakeMaster, Node, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, key, shell, until};
 
 fn request(id: u64, task: TaskKey) -> ReadLog {
     ReadLog {
@@ -15,7 +15,7 @@ fn request(id: u64, task: TaskKey) -> ReadLog {
     }
 }
 
-fn text(logs: &[LogData], id: u64) -> String {
+fn log_text(logs: &[LogData], id: u64) -> String {
     let bytes: Vec<u8> = logs
         .iter()
         .filter(|l| l.request_id == id)
@@ -24,23 +24,23 @@ fn text(logs: &[LogData], id: u64) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-fn whole(id: u64) -> impl Fn(&[LogData]) -> Option<(String, String)> {
+fn complete_log(id: u64) -> impl Fn(&[LogData]) -> Option<(String, String)> {
     move |logs| {
         let end = logs.iter().find(|l| l.request_id == id && l.eof)?;
-        Some((text(logs, id), end.error.clone()))
+        Some((log_text(logs, id), end.error.clone()))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_are_read_after_the_end_and_of_earlier_attempts() {
+async fn logs_of_ended_and_earlier_attempts_are_readable() {
     let master = FakeMaster::start().await;
-    let _node = Node::start(&[&master.address]);
+    let _node = TestNode::start(&[&master.address]);
     master
         .launch([shell(key(1, 1, 0), "echo one; echo oops >&2; exit 1")])
         .await;
-    master.ended(key(1, 1, 0)).await;
+    master.wait_ended(key(1, 1, 0)).await;
     master.launch([shell(key(1, 2, 0), "echo two")]).await;
-    master.ended(key(1, 2, 0)).await;
+    master.wait_ended(key(1, 2, 0)).await;
     master.forget(key(1, 1, 0)).await;
     for (id, task, edit, expected) in [
         (1, key(1, 1, 0), (|_| {}) as fn(&mut ReadLog), "one\n"),
@@ -59,7 +59,7 @@ async fn logs_are_read_after_the_end_and_of_earlier_attempts() {
         let mut read = request(id, task);
         edit(&mut read);
         master.read_log(read);
-        let (text, error) = master.log("the log", whole(id)).await;
+        let (text, error) = master.wait_for_log("the log", complete_log(id)).await;
         assert_eq!(
             (text.as_str(), error.as_str()),
             (expected, ""),
@@ -67,14 +67,14 @@ async fn logs_are_read_after_the_end_and_of_earlier_attempts() {
         );
     }
     master.read_log(request(9, key(8, 1, 0)));
-    let (_, error) = master.log("an error", whole(9)).await;
+    let (_, error) = master.wait_for_log("an error", complete_log(9)).await;
     assert!(error.contains("no output of this task"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_sees_lines_as_they_come_until_the_end() {
+async fn followed_log_streams_until_task_ends() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let gate = node.dir.path().join("gate");
     let task = key(1, 1, 0);
     let script = format!(
@@ -82,37 +82,37 @@ async fn a_follower_sees_lines_as_they_come_until_the_end() {
         gate.display()
     );
     master.launch([shell(task, &script)]).await;
-    master.running(task).await;
+    master.wait_running(task).await;
     let mut read = request(1, task);
     read.follow = true;
     master.read_log(read);
     master
-        .log("the first line", |logs| {
-            (text(logs, 1) == "first\n").then_some(())
+        .wait_for_log("the first line", |logs| {
+            (log_text(logs, 1) == "first\n").then_some(())
         })
         .await;
     assert!(!master.logs().iter().any(|l| l.eof));
     std::fs::write(gate, "").unwrap();
-    let (text, _) = master.log("the end", whole(1)).await;
+    let (text, _) = master.wait_for_log("the end", complete_log(1)).await;
     assert_eq!(text, "first\nlast\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_reader_holds_the_sender_back() {
+async fn slow_reader_applies_backpressure() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
+    let node = TestNode::start(&[&master.address]);
     let task = key(1, 1, 0);
     master
         .launch([shell(task, "head -c 300000 /dev/zero")])
         .await;
-    master.ended(task).await;
+    master.wait_ended(task).await;
     until("all is written", || node.stdout(task).len() == 300_000).await;
     let mut read = request(1, task);
     read.credit_bytes = 100_000;
     master.read_log(read);
     let sent = |logs: &[LogData]| logs.iter().map(|l| l.data.len()).sum::<usize>();
     master
-        .log("the credit is used up", |logs| {
+        .wait_for_log("the credit is used up", |logs| {
             (sent(logs) == 100_000).then_some(())
         })
         .await;
@@ -120,10 +120,10 @@ async fn a_slow_reader_holds_the_sender_back() {
     let mut other = request(2, task);
     other.tail_bytes = Some(1);
     master.read_log(other);
-    master.log("the other ends", whole(2)).await;
+    master.wait_for_log("the other ends", complete_log(2)).await;
     assert_eq!(sent(&master.logs()), 100_001);
-    master.credit(1, 1 << 20);
-    master.log("the rest", whole(1)).await;
+    master.grant_credit(1, 1 << 20);
+    master.wait_for_log("the rest", complete_log(1)).await;
     assert_eq!(sent(&master.logs()), 300_001);
     assert!(master.logs().iter().all(|l| l.data.len() <= 64 << 10));
 }

@@ -1,6 +1,6 @@
-//! Real agents, keepers and tasks against a master that only records and says what a test wants.
+//! Integration tests that run real agents, keepers and tasks against a fake master.
 
-// Helpers of tests may fail like tests.
+// Test helpers may panic, like the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod adoption;

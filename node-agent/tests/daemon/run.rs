@@ -1,4 +1,4 @@
-//! Tasks of `berth run`: where they start, and what they read from an older `berth`.
+//! Tests of `berth run` tasks: their working directory, and standard input from older clients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,43 +8,51 @@ use berth_fake_host::mount::HangingMount;
 use berth_proto::env_vars;
 use berth_proto::v1::input_client::InputClient;
 use berth_proto::v1::{InputPiece, LogStream, ReadLog};
-use berth_types::{TaskKey, Watch};
+use berth_types::{CheckpointWatch, TaskKey};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::harness::{FakeMaster, Node, key, shell, until};
+use crate::harness::{FakeMaster, TestNode, key, shell, until};
 
-fn told(key: TaskKey, script: &str, name: &str, value: &str) -> LaunchTask {
+fn shell_with_env(key: TaskKey, script: &str, name: &str, value: &str) -> LaunchTask {
     let mut launch = shell(key, script);
     Arc::make_mut(&mut launch.env).insert(name.to_owned(), value.to_owned());
     launch
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_starts_where_it_was_called_if_it_can() {
+async fn task_starts_in_callers_directory_if_it_exists() {
     let master = FakeMaster::start().await;
-    let node = Node::start(&[&master.address]);
-    let here = node.dir.path().join("here");
-    std::fs::create_dir(&here).unwrap();
-    let (here, absent) = (here.canonicalize().unwrap(), "/absent/here");
+    let node = TestNode::start(&[&master.address]);
+    let caller_dir = node.dir.path().join("here");
+    std::fs::create_dir(&caller_dir).unwrap();
+    let (caller_dir, absent) = (caller_dir.canonicalize().unwrap(), "/absent/here");
     let (found, lost) = (key(1, 1, 0), key(2, 1, 0));
     master
         .launch([
-            told(found, "pwd", env_vars::DIRECTORY, here.to_str().unwrap()),
-            told(lost, "pwd", env_vars::DIRECTORY, absent),
+            shell_with_env(
+                found,
+                "pwd",
+                env_vars::SUBMIT_DIR,
+                caller_dir.to_str().unwrap(),
+            ),
+            shell_with_env(lost, "pwd", env_vars::SUBMIT_DIR, absent),
         ])
         .await;
-    assert_eq!(master.ended(found).await.code, 0);
-    assert_eq!(master.ended(lost).await.code, 0);
-    assert_eq!(Path::new(node.stdout(found).trim()), here);
-    let own = node.task_file(lost, "").canonicalize().unwrap();
-    assert_eq!(Path::new(node.stdout(lost).trim()), own);
-    let said = std::fs::read_to_string(node.task_file(lost, "stderr.log")).unwrap();
-    assert!(said.contains("this node cannot use /absent/here"), "{said}");
+    assert_eq!(master.wait_ended(found).await.code, 0);
+    assert_eq!(master.wait_ended(lost).await.code, 0);
+    assert_eq!(Path::new(node.stdout(found).trim()), caller_dir);
+    let task_dir = node.task_file(lost, "").canonicalize().unwrap();
+    assert_eq!(Path::new(node.stdout(lost).trim()), task_dir);
+    let stderr = std::fs::read_to_string(node.task_file(lost, "stderr.log")).unwrap();
+    assert!(
+        stderr.contains("this node cannot use /absent/here"),
+        "{stderr}"
+    );
 }
 
-/// Where the task takes its input, and the word that it wants.
-async fn place(master: &FakeMaster, task: TaskKey, first_id: u64) -> (String, String) {
+/// Returns the address that accepts the task's input, and the secret that it requires.
+async fn input_endpoint(master: &FakeMaster, task: TaskKey, first_id: u64) -> (String, String) {
     for request_id in first_id.. {
         master.read_log(ReadLog {
             request_id,
@@ -53,10 +61,10 @@ async fn place(master: &FakeMaster, task: TaskKey, first_id: u64) -> (String, St
             credit_bytes: 1 << 20,
             ..ReadLog::default()
         });
-        let text = master.log("where input is taken", |logs| {
-            let own = || logs.iter().filter(|l| l.request_id == request_id);
-            let ended = own().any(|l| l.eof);
-            ended.then(|| own().flat_map(|l| l.data.to_vec()).collect::<Vec<u8>>())
+        let text = master.wait_for_log("where input is taken", |logs| {
+            let chunks = || logs.iter().filter(|l| l.request_id == request_id);
+            let ended = chunks().any(|l| l.eof);
+            ended.then(|| chunks().flat_map(|l| l.data.to_vec()).collect::<Vec<u8>>())
         });
         let text = String::from_utf8(text.await).unwrap();
         if let Some((address, secret)) = text.trim().split_once(' ') {
@@ -68,21 +76,21 @@ async fn place(master: &FakeMaster, task: TaskKey, first_id: u64) -> (String, St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn input_of_an_older_caller_arrives_once_and_outlives_the_agent() {
+async fn legacy_input_arrives_once_across_agent_restart() {
     for config in ["", "[copies]\nlisten = 'off'\n"] {
-        sends_as_an_older_caller(&format!("address = '127.0.0.11'\n{config}")).await;
+        send_legacy_input(&format!("address = '127.0.0.11'\n{config}")).await;
     }
 }
 
-async fn sends_as_an_older_caller(config: &str) {
+async fn send_legacy_input(config: &str) {
     let master = FakeMaster::start().await;
-    let mut node = Node::start_with(&[&master.address], config);
+    let mut node = TestNode::start_with(&[&master.address], config);
     let task = key(1, 1, 0);
     master
-        .launch([told(task, "cat", env_vars::INPUT, "1")])
+        .launch([shell_with_env(task, "cat", env_vars::INPUT, "1")])
         .await;
-    let (address, secret) = place(&master, task, 1).await;
-    let piece = |offset, text: &'static str, last| InputPiece {
+    let (address, secret) = input_endpoint(&master, task, 1).await;
+    let chunk = |offset, text: &'static str, last| InputPiece {
         secret: secret.clone(),
         offset,
         data: text.into(),
@@ -90,67 +98,67 @@ async fn sends_as_an_older_caller(config: &str) {
     };
     let client = InputClient::connect(format!("http://{address}")).await;
     let mut client = client.unwrap();
-    let stranger = InputPiece {
+    let wrong_secret = InputPiece {
         secret: "1.1.guess".into(),
-        ..piece(0, "no", true)
+        ..chunk(0, "no", true)
     };
-    let refused = client.write(tokio_stream::iter([stranger])).await;
+    let refused = client.write(tokio_stream::iter([wrong_secret])).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
 
-    let (pieces, stream) = tokio::sync::mpsc::channel(1);
+    let (sender, stream) = tokio::sync::mpsc::channel(1);
     let mut other = client.clone();
-    let broken = tokio::spawn(async move { other.write(ReceiverStream::new(stream)).await });
-    pieces.send(piece(0, "first\n", false)).await.unwrap();
+    let interrupted = tokio::spawn(async move { other.write(ReceiverStream::new(stream)).await });
+    sender.send(chunk(0, "first\n", false)).await.unwrap();
     until("the first line", || node.stdout(task) == "first\n").await;
     node.kill_agent();
-    broken.abort();
+    interrupted.abort();
     node.start_agent();
     master.registration(1).await;
-    // After a break it asks for the address again, and sends from the start.
-    let (address, _) = place(&master, task, 1_000_000).await;
+    // After a disconnect, the client asks for the address again and resends from the start.
+    let (address, _) = input_endpoint(&master, task, 1_000_000).await;
     let client = InputClient::connect(format!("http://{address}")).await;
     let mut client = client.unwrap();
-    let again = [piece(0, "first\nsec", false), piece(9, "ond\n", true)];
-    let taken = client.write(tokio_stream::iter(again)).await.unwrap();
-    assert_eq!(taken.into_inner().bytes, 13);
-    assert_eq!(master.ended(task).await.code, 0);
+    let resent = [chunk(0, "first\nsec", false), chunk(9, "ond\n", true)];
+    let response = client.write(tokio_stream::iter(resent)).await.unwrap();
+    assert_eq!(response.into_inner().bytes, 13);
+    assert_eq!(master.wait_ended(task).await.code, 0);
     assert_eq!(node.stdout(task), "first\nsecond\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_home_that_hangs_stops_its_own_tasks_alone() {
+async fn hung_home_directory_blocks_only_its_tasks() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("home");
     let mount = HangingMount::new(&home).unwrap();
     std::os::unix::fs::symlink("/bin/sh", home.join("sh")).unwrap();
     let mut agent = std::process::Command::new("agent");
-    mount.hold(&mut agent).unwrap();
+    mount.attach_to(&mut agent).unwrap();
     let env: Vec<(&str, &Path)> = agent
         .get_envs()
         .map(|(name, value)| (name.to_str().unwrap(), Path::new(value.unwrap())))
         .collect();
-    let _node = Node::start_in(dir, &[&master.address], "", &env);
+    let _node = TestNode::start_in(dir, &[&master.address], "", &env);
     let (late, cancelled, other) = (key(1, 1, 0), key(2, 1, 0), key(3, 1, 0));
-    let at_home = |task| told(task, "exit 5", "PATH", home.to_str().unwrap());
+    let at_home = |task| shell_with_env(task, "exit 5", "PATH", home.to_str().unwrap());
     master.launch([at_home(late), at_home(cancelled)]).await;
-    until("the search for the program", || mount.is_awaited()).await;
+    until("the search for the program", || mount.has_blocked_call()).await;
 
     master.launch([shell(other, "exit 7")]).await;
-    assert_eq!(master.ended(other).await.code, 7);
+    assert_eq!(master.wait_ended(other).await.code, 7);
     master.tombstone(cancelled).await;
-    let reason = master.ended(cancelled).await.reason;
+    let reason = master.wait_ended(cancelled).await.reason;
     assert!(reason.starts_with("never started"), "{reason}");
-    mount.go_on().unwrap();
-    assert_eq!(master.ended(late).await.code, 5);
+    mount.resume().unwrap();
+    assert_eq!(master.wait_ended(late).await.code, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_agent_starts_the_supervisor_of_watched_checkpoints() {
+async fn agent_starts_supervisor_for_watched_checkpoints() {
     let master = FakeMaster::start().await;
-    let _node = Node::start(&[&master.address]);
-    let watched = |mut launch: LaunchTask| {
-        launch.watch = Some(Arc::new(Watch {
+    let _node = TestNode::start(&[&master.address]);
+    let with_watch = |mut launch: LaunchTask| {
+        launch.watch = Some(Arc::new(CheckpointWatch {
             pattern: "it's-*".into(),
             complete: "done".into(),
         }));
@@ -158,14 +166,14 @@ async fn the_agent_starts_the_supervisor_of_watched_checkpoints() {
     };
     let (saves, no_python) = (key(1, 1, 0), key(2, 1, 0));
     let script = "mkdir \"it's-5\" && cd it*5 && echo 5 > weights && touch done && sleep 1000";
-    let without = told(no_python, "true", "PATH", "/absent");
+    let without_python = shell_with_env(no_python, "true", "PATH", "/absent");
     master
-        .launch([shell(saves, script), without].map(watched))
+        .launch([shell(saves, script), without_python].map(with_watch))
         .await;
     let verified =
         |event: &TaskEvent| matches!(event, TaskEvent::CheckpointVerified { .. }).then_some(());
-    master.event("a checkpoint", verified).await;
-    let exit = master.ended(no_python).await;
+    master.wait_for_event("a checkpoint", verified).await;
+    let exit = master.wait_ended(no_python).await;
     assert_eq!(exit.code, 127);
     assert!(exit.reason.contains("needs python3 on n1"), "{exit:?}");
 }

@@ -1,35 +1,37 @@
-//! `best-fit-decreasing`: the order of `fifo`, with slots chosen for all jobs of the round together so that nodes fill up.
+//! `best-fit-decreasing`: the order of `fifo`, with all of a round's jobs placed together so that nodes fill up.
 //!
-//! Source: best fit decreasing; Johnson, "Fast algorithms for bin packing", Journal of Computer and System Sciences 8
-//! (1974).
+//! Source: Johnson, "Fast algorithms for bin packing", Journal of Computer and System Sciences 8 (1974).
 //!
-//! Who starts is decided in the order of priority and arrival, as in `fifo`. Where they start is decided for all of
-//! them at once, the largest first, each into the node that it leaves fullest; small jobs then fill the gaps instead of
-//! breaking up nodes that a larger one in the same round needs whole. If the second pass cannot seat everybody that
-//! the first one admitted, the first one's places stand.
+//! The first pass admits jobs by priority and arrival, as `fifo` does. The second places them again, largest first,
+//! each on the node that it leaves fullest. Small jobs then fill gaps instead of breaking up nodes that a larger job in
+//! the same round needs whole. If the second pass cannot place every admitted job, the first pass's placements stand.
 //!
-//! Deviations: bins are several-dimensional (GPUs, CPUs, memory), and size is measured in GPUs first. Jobs that the
-//! planner lets go behind a promise may get other slots than proposed.
+//! Deviations: bins are multi-dimensional (GPUs, CPUs, memory), and size is measured in GPUs first. Jobs that the
+//! planner backfills may get other placements than those proposed.
 
 use std::cmp::Reverse;
 
-use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, View};
-use berth_planner::{Capacity, Job, Leeway, Placed, ShapeId, Shapes, largest, place};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,
+};
+use berth_planner::{
+    BackfillMask, ClusterCapacity, Job, JobPlacement, ShapeId, ShapeTable, place, place_largest,
+};
 use berth_types::{JobId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
-/// Most jobs that get slots of its choice in one round: as many as a plan starts.
+/// Limit on jobs placed per round, equal to the starts in one plan.
 const MAX_PLACED: usize = 512;
 
-/// Priority and arrival for the order, best fit decreasing for the places.
+/// The `best-fit-decreasing` policy.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BestFitDecreasing;
 
-/// A job that fits, with the places found so far.
-struct Admitted<'a> {
+/// A job that fits, with its placement so far.
+struct AdmittedJob<'a> {
     job: &'a Job,
     shape: ShapeId,
-    placed: Placed,
+    placed: JobPlacement,
 }
 
 impl Policy for BestFitDecreasing {
@@ -37,19 +39,19 @@ impl Policy for BestFitDecreasing {
         "best-fit-decreasing"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
-        let empty = Capacity::of(&view.state);
-        let mut shapes = Shapes::new();
-        let mut admitted = admit(view, empty.clone(), &mut shapes);
-        if let Some(tighter) = pack(&admitted, empty, &shapes) {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
+        let free = ClusterCapacity::from_state(&view.state);
+        let mut shapes = ShapeTable::new();
+        let mut admitted = admit(view, free.clone(), &mut shapes);
+        if let Some(tighter) = repack(&admitted, free, &shapes) {
             for (entry, placed) in admitted.iter_mut().zip(tighter) {
                 entry.placed = placed;
             }
         }
-        let mut places = admitted.into_iter().peekable();
+        let mut entries = admitted.into_iter().peekable();
         let bundles = (view.state.pending.iter())
             .map(
-                |key| match places.next_if(|entry| entry.job.id == key.job) {
+                |key| match entries.next_if(|entry| entry.job.id == key.job) {
                     Some(entry) => start_at(key.job, entry.placed.tasks),
                     None => ProposedBundle::start(key.job),
                 },
@@ -57,14 +59,18 @@ impl Policy for BestFitDecreasing {
             .collect();
         Proposal {
             bundles,
-            backfill: Backfill::BehindReservation,
+            backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         }
     }
 }
 
-/// Jobs that fit beside each other, in order.
-fn admit<'a>(view: &'a View, mut capacity: Capacity, shapes: &mut Shapes<'a>) -> Vec<Admitted<'a>> {
+/// Returns the pending jobs that fit together, in queue order.
+fn admit<'a>(
+    view: &'a ClusterSnapshot,
+    mut capacity: ClusterCapacity,
+    shapes: &mut ShapeTable<'a>,
+) -> Vec<AdmittedJob<'a>> {
     let mut admitted = Vec::new();
     let mut failed: Vec<bool> = Vec::new();
     let mut checks = 0;
@@ -75,7 +81,7 @@ fn admit<'a>(view: &'a View, mut capacity: Capacity, shapes: &mut Shapes<'a>) ->
         let Some(job) = view.state.jobs.get(&key.job) else {
             continue;
         };
-        if job.not_before_ms > view.now_ms || view.state.reservations.contains_key(&job.id) {
+        if job.not_before_ms > view.now_ms || view.state.nominations.contains_key(&job.id) {
             continue;
         }
         let shape = shapes.intern(&job.spec, &capacity);
@@ -83,10 +89,10 @@ fn admit<'a>(view: &'a View, mut capacity: Capacity, shapes: &mut Shapes<'a>) ->
         if failed[shape.index()] {
             continue;
         }
-        match largest(&capacity, shapes.get(shape), Leeway::ALL, &mut checks) {
+        match place_largest(&capacity, shapes.get(shape), BackfillMask::ALL, &mut checks) {
             Some(placed) => {
-                capacity.take(&job.spec.groups, &placed.tasks, Leeway::ALL);
-                admitted.push(Admitted { job, shape, placed });
+                capacity.allocate(&job.spec.groups, &placed.tasks, BackfillMask::ALL);
+                admitted.push(AdmittedJob { job, shape, placed });
             }
             None => failed[shape.index()] = true,
         }
@@ -94,15 +100,15 @@ fn admit<'a>(view: &'a View, mut capacity: Capacity, shapes: &mut Shapes<'a>) ->
     admitted
 }
 
-/// Places for the same jobs at the same sizes, found largest first; `None` if that does not seat them all.
-fn pack(
-    admitted: &[Admitted<'_>],
-    mut capacity: Capacity,
-    shapes: &Shapes<'_>,
-) -> Option<Vec<Placed>> {
+/// Places the admitted jobs again at the same sizes, largest first. Returns `None` if any does not fit.
+fn repack(
+    admitted: &[AdmittedJob<'_>],
+    mut capacity: ClusterCapacity,
+    shapes: &ShapeTable<'_>,
+) -> Option<Vec<JobPlacement>> {
     let mut order: Vec<usize> = (0..admitted.len()).collect();
     order.sort_by_cached_key(|&index| Reverse(demand(&admitted[index])));
-    let mut packed: Vec<Option<Placed>> = vec![None; admitted.len()];
+    let mut packed: Vec<Option<JobPlacement>> = vec![None; admitted.len()];
     let mut checks = 0;
     for index in order {
         let entry = &admitted[index];
@@ -111,21 +117,21 @@ fn pack(
             &capacity,
             shape,
             &entry.placed.sizes,
-            Leeway::ALL,
+            BackfillMask::ALL,
             &mut checks,
         )?;
-        capacity.take(shape.groups, &placed.tasks, Leeway::ALL);
+        capacity.allocate(shape.groups, &placed.tasks, BackfillMask::ALL);
         packed[index] = Some(placed);
     }
     packed.into_iter().collect()
 }
 
-/// GPUs of all workers, then of one worker, then CPUs.
-fn demand(entry: &Admitted<'_>) -> (u64, u32, u64) {
+/// Sort key: total GPUs, then GPUs of the largest worker, then total CPUs.
+fn demand(entry: &AdmittedJob<'_>) -> (u64, u32, u64) {
     let groups = &entry.job.spec.groups;
-    let total = |each: fn(&berth_types::Resources) -> u32| -> u64 {
+    let total = |amount: fn(&berth_types::WorkerResources) -> u32| -> u64 {
         (groups.iter().zip(&entry.placed.sizes))
-            .map(|(group, &size)| u64::from(each(&group.resources)) * u64::from(size))
+            .map(|(group, &size)| u64::from(amount(&group.resources)) * u64::from(size))
             .sum()
     };
     let largest_worker = groups.iter().map(|group| group.resources.milligpu).max();
@@ -138,7 +144,7 @@ fn demand(entry: &Admitted<'_>) -> (u64, u32, u64) {
 
 fn start_at(job: JobId, slots: Vec<TaskPlacement>) -> ProposedBundle {
     ProposedBundle {
-        actions: vec![Action::Start {
+        actions: vec![PolicyAction::Start {
             job,
             workers: None,
             slots: Some(slots),

@@ -1,6 +1,6 @@
 //! `easy`, `easy++` and `multifactor`: the backfilling schedulers of HPC centres. They are as published under `--no-guarantees`.
 //!
-//! - `easy` goes by arrival, and plans with the times that users state (Lifka, "The ANL/IBM SP scheduling system", 1995).
+//! - `easy` orders by arrival, and plans with the times that users state (Lifka, "The ANL/IBM SP scheduling system", 1995).
 //! - `easy++` plans with the mean of the user's last two runtimes, and backfills the shortest job first (Tsafrir, Etsion and Feitelson,
 //!   TPDS 2007).
 //! - `multifactor` is `easy` in an order like that of Slurm's `priority/multifactor`: fair share, age and size, weighted 10 : 1 : 1.
@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::{Policy, Proposal, ProposedBundle, View};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal, ProposedBundle};
 use berth_planner::{Job, RuntimePredictions};
-use berth_policy::changes::{Change, Changes};
+use berth_policy::changes::{JobChangeTracker, JobDelta};
 use berth_policy::duration;
 use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
@@ -21,7 +21,6 @@ use rand_chacha::ChaCha8Rng;
 const WEEK_MS: f64 = 7.0 * 86_400_000.0;
 const FAIR_SHARE_WEIGHT: f64 = 10.0;
 
-/// Which of the three.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EasyVariant {
     /// `easy`.
@@ -33,22 +32,20 @@ pub enum EasyVariant {
     Multifactor,
 }
 
-/// EASY backfill.
 #[derive(Clone, Debug, Default)]
-pub struct Easy {
+pub struct EasyBackfill {
     variant: EasyVariant,
-    changes: Changes,
+    changes: JobChangeTracker,
     /// Fixed at each job's submission.
     estimates_ms: BTreeMap<JobId, Option<u64>>,
-    /// By user.
+    /// Each user's last two runtimes.
     last_runtimes_ms: BTreeMap<String, [Option<u64>; 2]>,
     /// By user: the decayed GPU time of their finished jobs, as of `decayed_ms`.
     usage: BTreeMap<String, f64>,
     decayed_ms: u64,
 }
 
-impl Easy {
-    /// With no history.
+impl EasyBackfill {
     pub fn new(variant: EasyVariant) -> Self {
         Self {
             variant,
@@ -56,34 +53,36 @@ impl Easy {
         }
     }
 
-    fn observe(&mut self, view: &View) {
-        let since_ms = view
+    fn observe(&mut self, view: &ClusterSnapshot) {
+        let elapsed_ms = view
             .now_ms
             .saturating_sub(std::mem::replace(&mut self.decayed_ms, view.now_ms));
-        let kept = (-(since_ms as f64) / WEEK_MS).exp2();
-        self.usage.values_mut().for_each(|usage| *usage *= kept);
+        let decay = (-(elapsed_ms as f64) / WEEK_MS).exp2();
+        self.usage.values_mut().for_each(|usage| *usage *= decay);
         self.changes.observe(view, |change| match change {
-            Change::Is(job) => {
+            JobDelta::Updated(job) => {
                 let last = self
                     .last_runtimes_ms
                     .get(&job.spec.user)
                     .filter(|_| self.variant == EasyVariant::PlusPlus);
-                let mean_ms = last.and_then(|[one, other]| Some(u64::midpoint((*one)?, (*other)?)));
-                let estimate_ms = mean_ms.into_iter().chain(duration::said_ms(job)).min();
+                let mean_ms = last
+                    .and_then(|[latest, previous]| Some(u64::midpoint((*latest)?, (*previous)?)));
+                let estimate_ms = mean_ms.into_iter().chain(duration::declared_ms(job)).min();
                 self.estimates_ms.entry(job.id).or_insert(estimate_ms);
             }
-            Change::Ended(job, ran_ms) => {
+            JobDelta::Ended(job, runtime_ms) => {
                 self.estimates_ms.remove(&job.id);
-                if let Some(ran_ms) = ran_ms {
+                if let Some(runtime_ms) = runtime_ms {
                     let last = self
                         .last_runtimes_ms
                         .entry(job.spec.user.clone())
                         .or_default();
-                    *last = [Some(ran_ms), last[0]];
-                    *self.usage.entry(job.spec.user.clone()).or_default() += gpu_time(job, ran_ms);
+                    *last = [Some(runtime_ms), last[0]];
+                    *self.usage.entry(job.spec.user.clone()).or_default() +=
+                        gpu_time(job, runtime_ms);
                 }
             }
-            Change::Reported(_) | Change::Completed(..) => {}
+            JobDelta::Progressed(_) | JobDelta::Completed(..) => {}
         });
     }
 
@@ -103,15 +102,15 @@ impl Easy {
         Some(started_ms.saturating_add(runtime_ms.unwrap_or(2 * age_ms)))
     }
 
-    fn sort_by_factors(&self, view: &View, jobs: &mut [&Job]) {
+    fn sort_by_factors(&self, view: &ClusterSnapshot, jobs: &mut [&Job]) {
         let mut usage = BTreeMap::from_iter(self.usage.iter().map(|(user, usage)| (user, *usage)));
         for job in view.state.active_jobs() {
             *usage.entry(&job.spec.user).or_default() +=
                 gpu_time(job, duration::worked_ms(job, view.now_ms));
         }
-        let share = usage.values().sum::<f64>().max(1.0) / usage.len().max(1) as f64;
+        let mean_usage = usage.values().sum::<f64>().max(1.0) / usage.len().max(1) as f64;
         jobs.sort_by_cached_key(|job| {
-            let fair_share = (-usage.get(&job.spec.user).unwrap_or(&0.0) / share).exp2();
+            let fair_share = (-usage.get(&job.spec.user).unwrap_or(&0.0) / mean_usage).exp2();
             let age = (view.now_ms.saturating_sub(job.submitted_ms) as f64 / WEEK_MS).min(1.0);
             let size = job.spec.min_milligpu() as f64
                 / view.state.index.nodes.usable_milligpu.max(1) as f64;
@@ -123,7 +122,7 @@ impl Easy {
     }
 
     /// Sorts the jobs behind the first one for which too few GPUs are free.
-    fn sort_backfill(&self, view: &View, jobs: &mut [&Job]) {
+    fn sort_backfill(&self, view: &ClusterSnapshot, jobs: &mut [&Job]) {
         let nodes = &view.state.index.nodes;
         let mut used_milligpu = nodes.used_milligpu;
         let blocked = jobs.iter().position(|job| {
@@ -136,11 +135,11 @@ impl Easy {
     }
 }
 
-fn gpu_time(job: &Job, ran_ms: u64) -> f64 {
-    job.spec.min_milligpu() as f64 * ran_ms as f64
+fn gpu_time(job: &Job, runtime_ms: u64) -> f64 {
+    job.spec.min_milligpu() as f64 * runtime_ms as f64
 }
 
-impl Policy for Easy {
+impl Policy for EasyBackfill {
     fn name(&self) -> &str {
         match self.variant {
             EasyVariant::Plain => "easy",
@@ -149,7 +148,7 @@ impl Policy for Easy {
         }
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         self.observe(view);
         let state = &view.state;
         let mut jobs = Vec::from_iter(
@@ -177,7 +176,7 @@ impl Policy for Easy {
                 .collect(),
             runtimes: Some(RuntimePredictions {
                 ends: ends.collect(),
-                waiting: jobs
+                pending_ms: jobs
                     .iter()
                     .filter_map(|job| Some((job.id, self.estimate_ms(job)?)))
                     .collect(),

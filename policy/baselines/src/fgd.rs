@@ -1,80 +1,84 @@
-//! `fgd`: the place that adds least to fragmentation.
+//! `fgd`: picks the placement that adds least to fragmentation.
 //!
 //! Source: Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient Descent",
 //! USENIX ATC 2023, sections 3 and 4 (algorithm 1). A worker goes where the cluster's fragmentation
-//! ([`fragment`]) grows least or falls most. As in the authors' simulator, the score of a place is
-//! `100 * sigmoid((F before - F after) / 1000)`, cut to an integer, and a part of a GPU goes to the GPU of the node with
+//! ([`fragment`]) grows least or falls most. As in the authors' simulator, the score of a placement is
+//! `100 * sigmoid((F before - F after) / 1000)`, truncated to an integer, and a part of a GPU goes to the GPU of the node with
 //! the best score, ties to the first.
 //!
 //! Deviations:
-//! - Typical workers are those of the newest 2,000 unfinished jobs, looked at again after every 100 submissions,
-//!   unless a workload is given. The published figures take the distribution of the whole list, which a scheduler does
-//!   not know in advance: reproducing them gives it.
+//! - Typical workers are those of the newest 2,000 unfinished jobs, sampled again after every 100 submissions,
+//!   unless a workload is given. The published results use the distribution of the whole trace, which a scheduler does
+//!   not know in advance: the reproduction supplies it.
 //! - `F` is exact, in integers.
 
-use berth_planner::policy::View;
-use berth_policy::packing::cluster::{Fleet, Scale};
-use berth_policy::packing::fragment::{self, Gauge};
-use berth_policy::packing::node::Seat;
-use berth_policy::packing::packer::Rule;
-use berth_policy::packing::request::Ask;
-use berth_policy::packing::workload::{Typical, Workload};
+use berth_planner::policy::ClusterSnapshot;
+use berth_policy::packing::cluster::{NodeScale, PackingCluster};
+use berth_policy::packing::fragment::{self, FragmentationModel};
+use berth_policy::packing::node::PackingNode;
+use berth_policy::packing::packer::PackingRule;
+use berth_policy::packing::request::PackingRequest;
+use berth_policy::packing::workload::{TypicalWorkload, WorkloadSource};
 use berth_types::MILLI;
 use rand_chacha::ChaCha8Rng;
 
 /// Fragmentation gradient descent.
 #[derive(Clone, Debug, Default)]
 pub struct Fgd {
-    typical: Typical,
-    gauge: Gauge,
+    workload_source: WorkloadSource,
+    model: FragmentationModel,
 }
 
 impl Fgd {
-    /// By what jobs typically ask for.
-    pub fn new(typical: Typical) -> Self {
+    pub fn new(workload_source: WorkloadSource) -> Self {
         Self {
-            typical,
-            gauge: Gauge::default(),
+            workload_source,
+            model: FragmentationModel::default(),
         }
     }
 
-    /// Takes this workload as what is typical.
-    pub fn with_workload(workload: Workload) -> Self {
-        Self::new(Typical::given(workload))
+    /// Uses a fixed typical workload.
+    pub fn with_workload(workload: TypicalWorkload) -> Self {
+        Self::new(WorkloadSource::fixed(workload))
     }
 
-    /// The best GPUs and their score.
-    fn best(&self, seat: &Seat, ask: &Ask) -> (i32, Vec<u16>) {
-        let before = fragment::of_seat(&self.gauge, seat);
-        seat.best_gpus(ask, |free| {
-            let millicpu = seat.millicpu - ask.millicpu;
-            let after = self.gauge.node(&seat.parts, millicpu, free);
-            let gained = before as f64 - after as f64;
-            let gained = gained / (self.gauge.weight() as f64 * f64::from(MILLI));
-            (100.0 / (1.0 + (-gained).exp())) as i32
+    /// Returns the best score on `node`, and its GPUs.
+    fn best_gpus(&self, node: &PackingNode, request: &PackingRequest) -> (i32, Vec<u16>) {
+        let before = fragment::node_fragmentation(&self.model, node);
+        node.best_gpus(request, |free| {
+            let millicpu = node.free_millicpu - request.millicpu;
+            let after = self.model.of_node(&node.gpu_groups, millicpu, free);
+            let reduction = before as f64 - after as f64;
+            let reduction = reduction / (self.model.weight() as f64 * f64::from(MILLI));
+            (100.0 / (1.0 + (-reduction).exp())) as i32
         })
     }
 }
 
-impl Rule for Fgd {
+impl PackingRule for Fgd {
     fn name(&self) -> &'static str {
         "fgd"
     }
 
-    fn observe(&mut self, view: &View, fleet: &Fleet) -> bool {
-        let is_known = self.gauge.covers(fleet.models());
-        let Some(workload) = self.typical.renew(&view.state, is_known) else {
+    fn observe(&mut self, view: &ClusterSnapshot, cluster: &PackingCluster) -> bool {
+        let is_current = self.model.covers(cluster.models());
+        let Some(workload) = self.workload_source.refresh(&view.state, is_current) else {
             return false;
         };
-        self.gauge = Gauge::new(&workload, fleet.models());
+        self.model = FragmentationModel::new(&workload, cluster.models());
         true
     }
 
-    fn score(&self, seat: &Seat, ask: &Ask, _scale: Scale) -> i32 {
-        self.best(seat, ask).0
+    fn score(&self, node: &PackingNode, request: &PackingRequest, _scale: NodeScale) -> i32 {
+        self.best_gpus(node, request).0
     }
 
-    fn gpus(&self, seat: &Seat, ask: &Ask, _rng: &mut ChaCha8Rng) -> Vec<u16> {
-        self.best(seat, ask).1
+    fn pick_gpus(
+        &self,
+        node: &PackingNode,
+        request: &PackingRequest,
+        _rng: &mut ChaCha8Rng,
+    ) -> Vec<u16> {
+        self.best_gpus(node, request).1
     }
 }

@@ -3,8 +3,7 @@
 //! Source: Gu et al., "Tiresias: A GPU cluster manager for distributed deep learning", NSDI 2019, section 3.3 (discretised
 //! two-dimensional LAS). A job's service is the GPUs that it holds times the time for which it has held them. Jobs begin
 //! in the first queue and move to the next as their service passes a threshold (`queues`, in GPU-seconds, `/` between
-//! them). Within a queue, jobs that have started go first, in the order of their first starts, then the others as they
-//! came. No durations are needed.
+//! them). Within a queue, jobs that have started go first, in the order of their first starts, then the others by arrival. No durations are needed.
 //!
 //! `starvation` is the paper's PROMOTEKNOB: a job that has waited, since it was last evicted, for this many times as long
 //! as it has run goes back to the first queue, and its service is counted anew; 0 is never.
@@ -12,7 +11,7 @@
 //! Defaults: two queues, as in the paper's evaluation, with the threshold of 18,000 GPU-seconds that later comparisons
 //! take from its artifact; no promotion.
 //!
-//! Deviations: priorities come before queues. Queues are looked at in each round, so a cluster needs rounds at intervals
+//! Deviations: priorities come before queues. Queues are reassigned only in rounds, so a cluster needs rounds at intervals
 //! (published comparisons use 60 s) to notice a job that passes a threshold while nothing else happens. The profile-based
 //! placement of section 3.4 is left to the planner, which always consolidates. Promotions are remembered by the leader
 //! only: after a change of leader, a promoted job counts its whole service again. Evictions as in
@@ -22,44 +21,40 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
-use berth_planner::policy::{Policy, Proposal, View};
-use berth_policy::options::{NameError, Options};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
+use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_policy::{duration, preempt};
 use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
 
-/// Service up to which a job stays in the first queue, in GPU-seconds.
-const QUEUE_GPU_S: u64 = 18_000;
+/// Service up to which a job stays in the first queue.
+const DEFAULT_THRESHOLD_GPU_S: u64 = 18_000;
 
 /// Least attained service.
 #[derive(Clone, Debug)]
 pub struct Las {
     /// Upper ends of all queues but the last, in GPU-milliseconds.
     thresholds: Vec<u64>,
-    /// Waits this many times what it ran before it is promoted; 0 for never.
+    /// Ratio of wait to runtime at which a job is promoted. 0 disables promotion.
     starvation: f64,
-    /// Service and time of those that were promoted, as they were then.
-    promoted: BTreeMap<JobId, Promoted>,
+    promoted: BTreeMap<JobId, PromotionBaseline>,
 }
 
-/// What is not counted any more.
+/// A job's service and runtime at its last promotion, which no longer count.
 #[derive(Clone, Copy, Debug, Default)]
-struct Promoted {
+struct PromotionBaseline {
     gpu_ms: u64,
     worked_ms: u64,
     at_ms: u64,
 }
 
-/// Sort key: priority, queue, started ones first and by start, then arrival.
-type Rank = (Reverse<i32>, usize, u64, JobId);
+/// Sort key: priority, queue, first start (jobs that never started go last), then arrival.
+type LasRank = (Reverse<i32>, usize, u64, JobId);
 
 impl Las {
-    /// With settings: `queues`, `starvation`.
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        let thresholds = options.ascending("queues", &[QUEUE_GPU_S])?;
+    /// Reads the options `queues` and `starvation`.
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        let thresholds = options.ascending("queues", &[DEFAULT_THRESHOLD_GPU_S])?;
         Ok(Self {
             thresholds: (thresholds.iter())
                 .map(|gpu_s| gpu_s.saturating_mul(1_000))
@@ -69,13 +64,13 @@ impl Las {
         })
     }
 
-    fn rank(&mut self, job: &Job, now_ms: u64) -> Rank {
-        let since = self.promoted.get(&job.id).copied().unwrap_or_default();
-        let gpu_ms = duration::attained_gpu_ms(job, now_ms).saturating_sub(since.gpu_ms);
+    fn rank(&mut self, job: &Job, now_ms: u64) -> LasRank {
+        let baseline = self.promoted.get(&job.id).copied().unwrap_or_default();
+        let gpu_ms = duration::attained_gpu_ms(job, now_ms).saturating_sub(baseline.gpu_ms);
         let mut queue = self.thresholds.partition_point(|&end| end <= gpu_ms);
-        if queue > 0 && self.starves(job, since, now_ms) {
-            let promoted = Promoted {
-                gpu_ms: gpu_ms.saturating_add(since.gpu_ms),
+        if queue > 0 && self.is_starving(job, baseline, now_ms) {
+            let promoted = PromotionBaseline {
+                gpu_ms: gpu_ms.saturating_add(baseline.gpu_ms),
                 worked_ms: duration::worked_ms(job, now_ms),
                 at_ms: now_ms,
             };
@@ -86,12 +81,12 @@ impl Las {
         (Reverse(job.spec.priority), queue, started_ms, job.id)
     }
 
-    fn starves(&self, job: &Job, since: Promoted, now_ms: u64) -> bool {
+    fn is_starving(&self, job: &Job, baseline: PromotionBaseline, now_ms: u64) -> bool {
         let Some(last) = job.past.last().filter(|_| job.attempt.is_none()) else {
             return false;
         };
-        let waited_ms = now_ms.saturating_sub(last.ended_ms.max(since.at_ms));
-        let worked_ms = duration::worked_ms(job, now_ms).saturating_sub(since.worked_ms);
+        let waited_ms = now_ms.saturating_sub(last.ended_ms.max(baseline.at_ms));
+        let worked_ms = duration::worked_ms(job, now_ms).saturating_sub(baseline.worked_ms);
         let patience_ms = self.starvation * worked_ms as f64;
         self.starvation > 0.0 && worked_ms > 0 && waited_ms as f64 >= patience_ms
     }
@@ -102,12 +97,12 @@ impl Policy for Las {
         "las"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let state = &view.state;
         self.promoted.retain(|job, _| state.jobs.contains_key(job));
         let pending = state.pending.iter().map(|key| key.job);
-        let all = pending.chain(state.active.iter().copied());
-        let mut ranks: Vec<Rank> = all
+        let unfinished = pending.chain(state.active.iter().copied());
+        let mut ranks: Vec<LasRank> = unfinished
             .filter_map(|id| state.jobs.get(&id))
             .map(|job| self.rank(job, view.now_ms))
             .collect();

@@ -1,49 +1,54 @@
-//! `random`: any node with room, any GPU with room. The floor that other policies are measured from.
+//! `random`: any node and GPU that fits. The floor against which other policies are measured.
 //!
 //! Source: the random placement that Weng et al. compare (USENIX ATC 2023, section 6.1): uniform over the nodes where the
 //! worker fits; a part of a GPU comes from any GPU that holds it, also uniformly.
 
-use berth_policy::packing::cluster::Scale;
-use berth_policy::packing::node::Seat;
-use berth_policy::packing::packer::{Rule, Scored};
-use berth_policy::packing::request::Ask;
+use berth_policy::packing::cluster::NodeScale;
+use berth_policy::packing::node::PackingNode;
+use berth_policy::packing::packer::{CachedScore, PackingRule};
+use berth_policy::packing::request::PackingRequest;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
 
-/// Anywhere.
+/// The `random` packing rule.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Random;
+pub struct RandomFit;
 
-impl Rule for Random {
+impl PackingRule for RandomFit {
     fn name(&self) -> &'static str {
         "random"
     }
 
-    fn score(&self, _seat: &Seat, _ask: &Ask, _scale: Scale) -> i32 {
+    fn score(&self, _node: &PackingNode, _request: &PackingRequest, _scale: NodeScale) -> i32 {
         0
     }
 
-    fn gpus(&self, seat: &Seat, ask: &Ask, rng: &mut ChaCha8Rng) -> Vec<u16> {
-        if !ask.is_fraction() {
-            return seat.tightest(ask);
+    fn pick_gpus(
+        &self,
+        node: &PackingNode,
+        request: &PackingRequest,
+        rng: &mut ChaCha8Rng,
+    ) -> Vec<u16> {
+        if !request.is_fraction() {
+            return node.tightest_gpus(request);
         }
-        let fitting: Vec<u16> = seat.gpus_for(ask).collect();
-        (below(fitting.len(), rng))
+        let fitting: Vec<u16> = node.eligible_gpus(request).collect();
+        (random_index(fitting.len(), rng))
             .map(|nth| vec![fitting[nth]])
             .unwrap_or_default()
     }
 
-    fn pick(&self, scores: &[Scored], rng: &mut ChaCha8Rng) -> Option<usize> {
-        let fits = |(_, scored): &(usize, &Scored)| scored.score().is_some();
+    fn pick_node(&self, scores: &[CachedScore], rng: &mut ChaCha8Rng) -> Option<usize> {
+        let fits = |(_, cached): &(usize, &CachedScore)| cached.score().is_some();
         let count = scores.iter().enumerate().filter(fits).count();
-        let nth = below(count, rng)?;
+        let nth = random_index(count, rng)?;
         let mut fitting = scores.iter().enumerate().filter(fits);
         fitting.nth(nth).map(|(index, _)| index)
     }
 }
 
-/// A number below `count`; none if that is 0. The bias is at most `count / 2^64`.
-fn below(count: usize, rng: &mut ChaCha8Rng) -> Option<usize> {
+/// Returns a value in `0..count`, or `None` if `count` is 0. The bias is at most `count / 2^64`.
+fn random_index(count: usize, rng: &mut ChaCha8Rng) -> Option<usize> {
     let wide = u128::from(rng.next_u64()) * u128::try_from(count).ok()?;
     usize::try_from(wide >> 64).ok().filter(|_| count > 0)
 }

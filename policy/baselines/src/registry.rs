@@ -1,114 +1,134 @@
-//! Policies by name, as a configuration names them: `NAME`, `NAME:KEY=VALUE,...`, or either behind `soft+` or
+//! Builds policies from their configured names: `NAME` or `NAME:KEY=VALUE,...`, optionally prefixed with `soft+` or
 //! `autoscale+`.
 
-use berth_planner::Notes;
-use berth_planner::policy::{Foreseen, Note, Policy, Proposal, View};
-use berth_policy::options::{self, NameError, Open, Options};
-use berth_policy::packing::{LearnedPacking, Packer, Typical, Workload};
-use berth_policy::{Autoscale, Fifo, Flow, Learned};
+use berth_planner::LearnedState;
+use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, Policy, Proposal, StartEstimates};
+use berth_policy::options::{self, PolicyNameError, PolicyOptions, ReadFileFn};
+use berth_policy::packing::{BinPacker, LearnedPacking, TypicalWorkload, WorkloadSource};
+use berth_policy::{Autoscale, Fifo, Flow, LearnedPolicy};
 use rand_chacha::ChaCha8Rng;
 
-use crate::easy::{Easy, EasyVariant};
+use crate::easy::{EasyBackfill, EasyVariant};
 use crate::{
     BestFit, BestFitDecreasing, DotProduct, Fgd, Gavel, GpuClustering, GpuPacking, Las, Pollux,
-    Qssf, Random, Sia, Sjf, Soft, Srtf,
+    Qssf, RandomFit, Sia, Sjf, SoftPreemption, Srtf,
 };
 
-/// Makes a policy of its settings.
-type Make = fn(&mut Options) -> Result<Box<dyn Policy>, NameError>;
+type PolicyFactory = fn(&mut PolicyOptions) -> Result<Box<dyn Policy>, PolicyNameError>;
 
-/// All policies by name. What stands first is the default.
-const POLICIES: [(&str, Make); 21] = [
-    ("fifo", |options| Ok(Box::new(Fifo::with(options)?))),
-    ("srtf", |options| Ok(Box::new(Srtf::with(options)?))),
-    ("best-fit", |_| Ok(Box::new(Packer::new(BestFit)))),
+/// All policies by name. The first is the default.
+const POLICIES: [(&str, PolicyFactory); 21] = [
+    ("fifo", |options| Ok(Box::new(Fifo::from_options(options)?))),
+    ("srtf", |options| Ok(Box::new(Srtf::from_options(options)?))),
+    ("best-fit", |_| Ok(Box::new(BinPacker::new(BestFit)))),
     ("best-fit-decreasing", |_| Ok(Box::new(BestFitDecreasing))),
-    ("dot-product", |_| Ok(Box::new(Packer::new(DotProduct)))),
-    ("gpu-packing", |_| Ok(Box::new(Packer::new(GpuPacking)))),
+    ("dot-product", |_| Ok(Box::new(BinPacker::new(DotProduct)))),
+    ("gpu-packing", |_| Ok(Box::new(BinPacker::new(GpuPacking)))),
     ("gpu-clustering", |_| {
-        Ok(Box::new(Packer::new(GpuClustering)))
+        Ok(Box::new(BinPacker::new(GpuClustering)))
     }),
-    ("random", |_| Ok(Box::new(Packer::new(Random)))),
+    ("random", |_| Ok(Box::new(BinPacker::new(RandomFit)))),
     ("fgd", |options| {
-        Ok(Box::new(Packer::new(Fgd::new(options.typical()))))
+        Ok(Box::new(BinPacker::new(Fgd::new(options.workload()))))
     }),
     ("learned-packing", |options| {
-        Ok(Box::new(Packer::new(LearnedPacking::with(options)?)))
+        Ok(Box::new(BinPacker::new(LearnedPacking::from_options(
+            options,
+        )?)))
     }),
-    ("easy", |_| Ok(Box::new(Easy::new(EasyVariant::Plain)))),
-    ("easy++", |_| Ok(Box::new(Easy::new(EasyVariant::PlusPlus)))),
+    ("easy", |_| {
+        Ok(Box::new(EasyBackfill::new(EasyVariant::Plain)))
+    }),
+    ("easy++", |_| {
+        Ok(Box::new(EasyBackfill::new(EasyVariant::PlusPlus)))
+    }),
     ("multifactor", |_| {
-        Ok(Box::new(Easy::new(EasyVariant::Multifactor)))
+        Ok(Box::new(EasyBackfill::new(EasyVariant::Multifactor)))
     }),
-    ("sjf", |options| Ok(Box::new(Sjf::with(options)?))),
-    ("las", |options| Ok(Box::new(Las::with(options)?))),
-    ("qssf", |options| Ok(Box::new(Qssf::with(options)?))),
-    ("gavel", |options| Ok(Box::new(Gavel::with(options)?))),
-    ("pollux", |options| Ok(Box::new(Pollux::with(options)?))),
-    ("sia", |options| Ok(Box::new(Sia::with(options)?))),
-    ("flow", |options| Ok(Box::new(Flow::with(options)?))),
-    ("learned", |options| Ok(Box::new(Learned::with(options)?))),
+    ("sjf", |options| Ok(Box::new(Sjf::from_options(options)?))),
+    ("las", |options| Ok(Box::new(Las::from_options(options)?))),
+    ("qssf", |options| Ok(Box::new(Qssf::from_options(options)?))),
+    ("gavel", |options| {
+        Ok(Box::new(Gavel::from_options(options)?))
+    }),
+    ("pollux", |options| {
+        Ok(Box::new(Pollux::from_options(options)?))
+    }),
+    ("sia", |options| Ok(Box::new(Sia::from_options(options)?))),
+    ("flow", |options| Ok(Box::new(Flow::from_options(options)?))),
+    ("learned", |options| {
+        Ok(Box::new(LearnedPolicy::from_options(options)?))
+    }),
 ];
 
-/// Makes a policy of another one, its whole name and its settings.
-type Wrap = fn(Box<dyn Policy>, &str, &mut Options) -> Result<Box<dyn Policy>, NameError>;
+/// Builds a wrapper from the inner policy, the full name and the wrapper's settings.
+type WrapperFactory =
+    fn(Box<dyn Policy>, &str, &mut PolicyOptions) -> Result<Box<dyn Policy>, PolicyNameError>;
 
-/// What can stand in front of a policy's name, with `+` in between.
-const WRAPPERS: [(&str, Wrap); 2] = [
+/// The wrappers that may precede a policy's name, joined by `+`.
+const WRAPPERS: [(&str, WrapperFactory); 2] = [
     ("soft", |inner, name, options| {
-        Ok(Box::new(Soft::with(inner, name, options)?))
+        Ok(Box::new(SoftPreemption::from_options(
+            inner, name, options,
+        )?))
     }),
     ("autoscale", |inner, name, options| {
-        Ok(Box::new(Autoscale::with(inner, name, options)?))
+        Ok(Box::new(Autoscale::from_options(inner, name, options)?))
     }),
 ];
 
 /// Names of all policies, without settings.
 pub const NAMES: [&str; POLICIES.len()] = {
     let mut names = [""; POLICIES.len()];
-    let mut at = 0;
-    while at < names.len() {
-        names[at] = POLICIES[at].0;
-        at += 1;
+    let mut index = 0;
+    while index < names.len() {
+        names[index] = POLICIES[index].0;
+        index += 1;
     }
     names
 };
 
-/// A new policy of this name, with the settings that stand behind it.
+/// Builds the policy that `text` names.
 ///
 /// # Errors
-/// If there is none, or a setting does not hold.
-pub fn by_name(text: &str) -> Result<Box<dyn Policy>, NameError> {
-    by_name_with(text, options::no_files)
+/// If the name is unknown, or a setting is invalid or names a file.
+pub fn by_name(text: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
+    by_name_with_files(text, options::no_files)
 }
 
-/// The same, with files that its settings may name.
-///
-/// # Errors
-/// As [`by_name`], or if a file does not hold.
-pub fn by_name_with(text: &str, open: Open) -> Result<Box<dyn Policy>, NameError> {
-    by_name_for(text, open, &Workload::default())
+/// Like [`by_name`], but settings may name files, which `read_file` loads.
+pub fn by_name_with_files(
+    text: &str,
+    read_file: ReadFileFn,
+) -> Result<Box<dyn Policy>, PolicyNameError> {
+    by_name_with_workload(text, read_file, &TypicalWorkload::default())
 }
 
-/// The same, told beforehand what jobs will ask for, if anything is known of that. For reproducing what was published.
-///
-/// # Errors
-/// As [`by_name_with`].
-pub fn by_name_for(text: &str, open: Open, known: &Workload) -> Result<Box<dyn Policy>, NameError> {
-    if let Some((wrap, settings, inner)) = wrapped(text) {
-        let (_, mut options) = Options::parse(settings)?;
-        let policy = wrap(by_name_for(inner, open, known)?, text, &mut options)?;
+/// Like [`by_name_with_files`], but supplies the typical workload in advance, to reproduce published results. An empty
+/// workload is ignored.
+pub fn by_name_with_workload(
+    text: &str,
+    read_file: ReadFileFn,
+    workload: &TypicalWorkload,
+) -> Result<Box<dyn Policy>, PolicyNameError> {
+    if let Some((wrap, settings, inner)) = split_wrapper(text) {
+        let (_, mut options) = PolicyOptions::parse(settings)?;
+        let policy = wrap(
+            by_name_with_workload(inner, read_file, workload)?,
+            text,
+            &mut options,
+        )?;
         options.finish()?;
         return Ok(policy);
     }
-    let (name, options) = Options::parse(text)?;
-    let typical = Typical::given(known.clone());
-    let mut options = options.opening(open).knowing(typical);
-    let Some((_, make)) = POLICIES.iter().find(|(known, _)| *known == name) else {
-        return Err(NameError::Unknown {
+    let (name, options) = PolicyOptions::parse(text)?;
+    let source = WorkloadSource::fixed(workload.clone());
+    let mut options = options.with_file_reader(read_file).with_workload(source);
+    let Some((_, make)) = POLICIES.iter().find(|(candidate, _)| *candidate == name) else {
+        return Err(PolicyNameError::UnknownPolicy {
             name: name.to_owned(),
-            nearest: nearest(name),
-            known: NAMES.join(", "),
+            nearest: nearest_name(name),
+            available: NAMES.join(", "),
         });
     };
     let inner = make(&mut options)?;
@@ -117,58 +137,58 @@ pub fn by_name_for(text: &str, open: Open, known: &Workload) -> Result<Box<dyn P
         return Ok(inner);
     }
     let name = text.to_owned();
-    Ok(Box::new(Named { name, inner }))
+    Ok(Box::new(NamedPolicy { name, inner }))
 }
 
-/// True if the policy of this name sizes pools: `autoscale+` is among what stands in front of it.
+/// True if `text` includes the `autoscale` wrapper.
 pub fn sizes_pools(text: &str) -> bool {
     let mut parts = text.split('+');
     parts.any(|part| part.split(':').next() == Some("autoscale"))
 }
 
-/// A policy that goes by its name with its settings.
-struct Named {
+/// Makes a policy report its full name, including its settings.
+struct NamedPolicy {
     name: String,
     inner: Box<dyn Policy>,
 }
 
-impl Policy for Named {
+impl Policy for NamedPolicy {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn set_duty(&mut self, duty: berth_planner::policy::Duty) {
-        self.inner.set_duty(duty);
+    fn set_scope(&mut self, scope: berth_planner::policy::PolicyScope) {
+        self.inner.set_scope(scope);
     }
 
-    fn recall(&mut self, notes: &Notes) {
-        self.inner.recall(notes);
+    fn restore_state(&mut self, state: &LearnedState) {
+        self.inner.restore_state(state);
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        self.inner.note(news)
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
+        self.inner.export_state(updates)
     }
 
-    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
-        self.inner.foresee(view)
+    fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
+        self.inner.estimate_starts(view)
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         self.inner.propose(view, rng)
     }
 }
 
-/// A wrapper, its settings and what it wraps: `soft+NAME` or `soft:KEY=VALUE,...+NAME`.
-fn wrapped(text: &str) -> Option<(Wrap, &str, &str)> {
+/// Splits `soft+NAME` or `soft:KEY=VALUE,...+NAME` into the wrapper's factory, its text and the inner name.
+fn split_wrapper(text: &str) -> Option<(WrapperFactory, &str, &str)> {
     let (outer, inner) = text.split_once('+')?;
     let name = outer.split(':').next().unwrap_or(outer);
-    let (_, wrap) = WRAPPERS.iter().find(|(known, _)| *known == name)?;
+    let (_, wrap) = WRAPPERS.iter().find(|(candidate, _)| *candidate == name)?;
     Some((*wrap, outer, inner))
 }
 
-fn nearest(name: &str) -> &'static str {
+fn nearest_name(name: &str) -> &'static str {
     let name = name.to_lowercase();
-    let distance = |known: &&&str| strsim::damerau_levenshtein(known, &name);
+    let distance = |candidate: &&&str| strsim::damerau_levenshtein(candidate, &name);
     NAMES.iter().min_by_key(distance).copied().unwrap_or("fifo")
 }
 
@@ -177,21 +197,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_that_of_its_policy() {
+    fn policy_reports_name_it_was_built_from() {
         let with_settings = ["fifo:backfill=none", "soft:price=9+las:queues=5"];
         for name in NAMES.into_iter().chain(with_settings) {
             assert_eq!(by_name(name).expect("it is listed").name(), name);
         }
         for name in NAMES {
             for wrapper in ["soft", "autoscale", "autoscale:idle=0+soft"] {
-                let whole = format!("{wrapper}+{name}");
-                assert_eq!(by_name(&whole).expect("it can be wrapped").name(), whole);
+                let full_name = format!("{wrapper}+{name}");
+                assert_eq!(
+                    by_name(&full_name).expect("it can be wrapped").name(),
+                    full_name
+                );
             }
         }
     }
 
     #[test]
-    fn a_name_says_whether_pools_are_sized() {
+    fn autoscale_wrapper_is_detected_in_name() {
         for (name, sizes) in [
             ("fifo", false),
             ("soft+las:queues=5", false),
@@ -203,19 +226,19 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_an_error_with_the_nearest_one() {
-        for (asked, expected) in [("best_fit", "best-fit"), ("FIFO", "fifo"), ("strf", "srtf")] {
-            let error = by_name(asked).err().expect("there is no such policy");
-            let NameError::Unknown { name, nearest, .. } = error else {
+    fn unknown_name_suggests_nearest_one() {
+        for (input, expected) in [("best_fit", "best-fit"), ("FIFO", "fifo"), ("strf", "srtf")] {
+            let error = by_name(input).err().expect("there is no such policy");
+            let PolicyNameError::UnknownPolicy { name, nearest, .. } = error else {
                 panic!("{error}")
             };
-            assert_eq!((name.as_str(), nearest), (asked, expected));
+            assert_eq!((name.as_str(), nearest), (input, expected));
         }
     }
 
     #[test]
-    fn settings_that_do_not_hold_say_what_would() {
-        for (asked, says) in [
+    fn invalid_settings_give_helpful_errors() {
+        for (input, expected) in [
             ("fifo:backfill=none", None),
             ("las:queues=3250/7200,starvation=8", None),
             ("soft:min_run=60+las:queues=100", None),
@@ -229,11 +252,13 @@ mod tests {
             ("fifo:backfill=none,backfill=easy", Some("is not a setting")),
             ("soft:min_run=60+lass", Some("did you mean `las`?")),
         ] {
-            let said = by_name(asked).err().map(|error| error.to_string());
-            match (&said, says) {
+            let message = by_name(input).err().map(|error| error.to_string());
+            match (&message, expected) {
                 (None, None) => {}
-                (Some(said), Some(says)) => assert!(said.contains(says), "{asked}: {said}"),
-                _ => panic!("{asked}: {said:?}"),
+                (Some(message), Some(expected)) => {
+                    assert!(message.contains(expected), "{input}: {message}")
+                }
+                _ => panic!("{input}: {message:?}"),
             }
         }
     }

@@ -1,146 +1,151 @@
-//! `soft+NAME`: any policy, with evictions priced. For clusters that serve people; reproductions leave it off.
+//! `soft+NAME`: wraps any policy and vetoes costly evictions. It is meant for production; reproductions of papers leave
+//! it off.
 //!
-//! A policy that ranks jobs evicts whenever the ranking says so. Two rules stand between it and the planner:
-//! - **Price.** What an eviction throws away (work since the victim's last checkpoint, and the start of its next attempt)
-//!   may be at most `price` times the GPU time of what it lets start. Unknown durations count as the time that the job has
-//!   waited, so whoever waits long enough becomes worth it.
-//! - **Rest.** A victim must have run for `min_run` seconds, twice as long after each eviction that it has been through
-//!   (up to 64 times), so that two jobs do not take turns.
+//! A ranking policy evicts whenever its ranking changes. This wrapper adds two rules:
+//! - **Price.** The GPU time that an eviction wastes (work since the victim's last checkpoint, plus its restart) may be
+//!   at most `price` times the GPU time of the job that it lets start. An unknown runtime counts as the job's wait so
+//!   far, so every job qualifies eventually.
+//! - **Minimum runtime.** A victim must have run for `min_run` seconds, doubled for each earlier eviction (up to a
+//!   factor of 64), so that two jobs do not keep displacing each other.
 //!
-//! A bundle that breaks a rule is not carried out; what it wanted to start may still start where there is room. A running
-//! job that was to be resized keeps its size.
+//! A bundle that breaks a rule is dropped, but its jobs may still start on free capacity. A running job that was to be
+//! resized keeps its size.
 //!
-//! `soft:price=0.5,min_run=300+NAME` are the defaults. Source: our own, after the discussion of preemption costs in
+//! The defaults are `soft:price=0.5,min_run=300+NAME`. Source: Berth's own, after the discussion of preemption costs in
 //! Tiresias (NSDI 2019, section 5.2) and the hysteresis of time slices in Gandiva (OSDI 2018, section 3).
 
-use berth_planner::policy::{Action, Foreseen, Note, Policy, Proposal, ProposedBundle, View};
-use berth_planner::{Job, Notes};
-use berth_policy::options::{NameError, Options};
+use berth_planner::policy::{
+    ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, Proposal, ProposedBundle,
+    StartEstimates,
+};
+use berth_planner::{Job, LearnedState};
+use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_policy::{duration, price};
 use berth_types::{AttemptEnd, JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
-/// Evictions after which the rest that a victim is due grows no more, as a power of two.
-const MOST_DOUBLINGS: u32 = 6;
+/// The minimum runtime doubles with each eviction, at most this many times.
+const MAX_DOUBLINGS: u32 = 6;
 
-/// Rules around a policy.
-pub struct Soft {
+/// Filters the evictions of an inner policy.
+pub struct SoftPreemption {
     inner: Box<dyn Policy>,
     name: String,
-    price: f64,
+    max_cost_ratio: f64,
     min_run_ms: u64,
 }
 
-impl Soft {
-    /// Around a policy, with settings: `price`, `min_run`.
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(
+impl SoftPreemption {
+    /// Wraps `inner`, reading the options `price` and `min_run` (seconds).
+    pub fn from_options(
         inner: Box<dyn Policy>,
         name: &str,
-        options: &mut Options,
-    ) -> Result<Self, NameError> {
+        options: &mut PolicyOptions,
+    ) -> Result<Self, PolicyNameError> {
         Ok(Self {
             inner,
             name: name.to_owned(),
-            price: options.number("price", 0.5, 0.0..=1e9)?,
+            max_cost_ratio: options.number("price", 0.5, 0.0..=1e9)?,
             min_run_ms: options.number("min_run", 300, 0..=86_400u64)? * 1_000,
         })
     }
 
-    fn allows(&self, bundle: &ProposedBundle, view: &View) -> bool {
+    fn allows(&self, bundle: &ProposedBundle, view: &ClusterSnapshot) -> bool {
         let job = |id: &JobId| view.state.jobs.get(id).map(|job| &**job);
-        let (mut lost_gpu_ms, mut worth_gpu_ms) = (0u64, 0u64);
+        let (mut lost_gpu_ms, mut gain_gpu_ms) = (0u64, 0u64);
         for action in &bundle.actions {
             match action {
-                Action::Stop(id)
-                | Action::Resize { job: id, .. }
-                | Action::Move { job: id, .. } => {
+                PolicyAction::Stop(id)
+                | PolicyAction::Resize { job: id, .. }
+                | PolicyAction::Move { job: id, .. } => {
                     let Some(victim) = job(id) else { continue };
-                    if !self.is_rested(victim, view.now_ms) {
+                    if !self.has_min_runtime(victim, view.now_ms) {
                         return false;
                     }
                     lost_gpu_ms = lost_gpu_ms.saturating_add(price::lost_gpu_ms(victim, view));
-                    if !matches!(action, Action::Stop(_)) {
-                        worth_gpu_ms = worth_gpu_ms.saturating_add(worth(victim, view));
+                    if !matches!(action, PolicyAction::Stop(_)) {
+                        gain_gpu_ms = gain_gpu_ms.saturating_add(benefit_gpu_ms(victim, view));
                     }
                 }
-                Action::Start { job: id, .. } => {
-                    let worth = job(id).map_or(0, |job| worth(job, view));
-                    worth_gpu_ms = worth_gpu_ms.saturating_add(worth);
+                PolicyAction::Start { job: id, .. } => {
+                    let gain = job(id).map_or(0, |job| benefit_gpu_ms(job, view));
+                    gain_gpu_ms = gain_gpu_ms.saturating_add(gain);
                 }
-                Action::Keep(_) | Action::Wait(_) | Action::Share { .. } | Action::Part(_) => {}
+                PolicyAction::Keep(_)
+                | PolicyAction::Wait(_)
+                | PolicyAction::Share { .. }
+                | PolicyAction::Unshare(_) => {}
             }
         }
-        lost_gpu_ms as f64 <= self.price * worth_gpu_ms as f64
+        lost_gpu_ms as f64 <= self.max_cost_ratio * gain_gpu_ms as f64
     }
 
-    fn is_rested(&self, victim: &Job, now_ms: u64) -> bool {
+    fn has_min_runtime(&self, victim: &Job, now_ms: u64) -> bool {
         let Some(attempt) = &victim.attempt else {
             return false;
         };
-        let evicted = (victim.past.iter()).filter(|p| matches!(p.end, AttemptEnd::Evicted { .. }));
+        let evicted =
+            (victim.past.iter()).filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
         let doublings = u32::try_from(evicted.count()).unwrap_or(u32::MAX);
-        let due_ms = self.min_run_ms << doublings.min(MOST_DOUBLINGS);
-        now_ms.saturating_sub(attempt.started_ms) >= due_ms
+        let required_ms = self.min_run_ms << doublings.min(MAX_DOUBLINGS);
+        now_ms.saturating_sub(attempt.started_ms) >= required_ms
     }
 }
 
-impl Policy for Soft {
+impl Policy for SoftPreemption {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn recall(&mut self, notes: &Notes) {
-        self.inner.recall(notes);
+    fn restore_state(&mut self, state: &LearnedState) {
+        self.inner.restore_state(state);
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        self.inner.note(news)
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
+        self.inner.export_state(updates)
     }
 
-    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
-        self.inner.foresee(view)
+    fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
+        self.inner.estimate_starts(view)
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = self.inner.propose(view, rng);
         let bundles = std::mem::take(&mut proposal.bundles);
         let evicts = |bundle: &ProposedBundle| {
-            let evicting = |action: &Action| {
+            let evicting = |action: &PolicyAction| {
                 matches!(
                     action,
-                    Action::Stop(_) | Action::Resize { .. } | Action::Move { .. }
+                    PolicyAction::Stop(_) | PolicyAction::Resize { .. } | PolicyAction::Move { .. }
                 )
             };
             bundle.actions.iter().any(evicting)
         };
-        let mut soft = Vec::with_capacity(bundles.len());
+        let mut allowed = Vec::with_capacity(bundles.len());
         for bundle in bundles {
             if !evicts(&bundle) || self.allows(&bundle, view) {
-                soft.push(bundle);
+                allowed.push(bundle);
                 continue;
             }
             let starts = bundle.actions.iter().filter_map(|action| match action {
-                Action::Start { job, .. } => Some(ProposedBundle::start(*job)),
-                Action::Stop(_)
-                | Action::Resize { .. }
-                | Action::Move { .. }
-                | Action::Keep(_)
-                | Action::Wait(_)
-                | Action::Share { .. }
-                | Action::Part(_) => None,
+                PolicyAction::Start { job, .. } => Some(ProposedBundle::start(*job)),
+                PolicyAction::Stop(_)
+                | PolicyAction::Resize { .. }
+                | PolicyAction::Move { .. }
+                | PolicyAction::Keep(_)
+                | PolicyAction::Wait(_)
+                | PolicyAction::Share { .. }
+                | PolicyAction::Unshare(_) => None,
             });
-            soft.extend(starts);
+            allowed.extend(starts);
         }
-        proposal.bundles = soft;
+        proposal.bundles = allowed;
         proposal
     }
 }
 
-/// GPU time that a job has before it, as far as is known; else what it would have had while it waited.
-fn worth(job: &Job, view: &View) -> u64 {
+/// Returns the job's remaining GPU time or, if that is unknown, the GPU time that it has missed by waiting.
+fn benefit_gpu_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
     let worked_ms = duration::worked_ms(job, view.now_ms);
     let ms = match duration::total_ms(job, view) {
         Some(total_ms) => total_ms.saturating_sub(worked_ms),
@@ -152,5 +157,5 @@ fn worth(job: &Job, view: &View) -> u64 {
             view.now_ms.saturating_sub(since_ms)
         }
     };
-    ms.saturating_mul(duration::asked_milligpu(job)) / u64::from(MILLI)
+    ms.saturating_mul(duration::requested_milligpu(job)) / u64::from(MILLI)
 }

@@ -1,78 +1,74 @@
 //! `srtf`: within a priority, the job with the shortest remaining time first.
 //!
 //! Source: Schrage and Miller, "The queue M/G/1 with the shortest remaining processing time discipline", Operations
-//! Research 14 (1966): it minimises the mean time in the system when durations are known.
+//! Research 14 (1966): it minimises the mean time in the system when runtimes are known.
 //!
-//! By default it is fit for clusters that serve people:
-//! - It does not preempt: a running job stays. Work that an eviction throws away has a price that this rule does not
-//!   know.
-//! - Remaining time is what is known of the duration, or predicted (see [`estimates`](crate::estimates)), less what
-//!   earlier attempts ran, if a checkpoint kept it. Jobs of unknown duration go last.
-//! - Plain SRTF starves long jobs for as long as short ones arrive. Jobs that have waited for [`AGED_MS`] therefore go
-//!   first, by arrival. So a job's wait is bounded by that, plus the time that those which aged before it need.
+//! The defaults suit production clusters:
+//! - There is no preemption, because SRTF ignores the cost of the work that an eviction discards.
+//! - The remaining time is the estimated runtime (see [`estimates`](crate::estimates)), less earlier attempts if a
+//!   checkpoint kept their work. Jobs without an estimate go last.
+//! - Plain SRTF starves long jobs while short ones keep arriving. Jobs that have waited for [`STARVATION_AGE_MS`]
+//!   therefore go first, by arrival. This bounds a wait by that age plus the runtime of the jobs that aged earlier.
 //!
-//! `preempt=yes` is the published policy (as in Helios, SC 2021, section 4.2): running jobs are ranked with those that
-//! wait, nobody ages, and who has less before it takes the place of who has more ([`preempt`] tells how
-//! evictions deviate). Work up to an eviction counts as kept, since a job has notice to save.
+//! `preempt=yes` is the published policy (as in Helios, SC 2021, section 4.2). Running and pending jobs are ranked
+//! together, without ageing, and shorter jobs evict longer ones ([`preempt`] describes the deviations). Work up to an
+//! eviction counts as kept, since the job has notice to checkpoint.
 
 use std::cmp::Reverse;
 
 use berth_planner::Job;
-use berth_planner::policy::{Backfill, Policy, Proposal, ProposedBundle, View};
-use berth_policy::duration::{self, AGED_MS};
-use berth_policy::options::{NameError, Options};
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, ProposedBundle};
+use berth_policy::duration::{self, STARVATION_AGE_MS};
+use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_policy::preempt;
 use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
 
-use crate::estimates::Estimates;
+use crate::estimates::RuntimeEstimator;
 
-/// A job is never taken to be closer to its end than this share of its duration: estimates are not that good.
-const LEAST_REMAINING_PERCENT: u64 = 5;
+/// Floor on the remaining time, relative to the total. Estimates are no more accurate than this.
+const MIN_REMAINING_PERCENT: u64 = 5;
 
 /// Shortest remaining time first.
 #[derive(Clone, Debug, Default)]
 pub struct Srtf {
     preempts: bool,
-    backfill: Backfill,
-    estimates: Estimates,
+    backfill: BackfillMode,
+    estimator: RuntimeEstimator,
 }
 
 impl Srtf {
-    /// With settings: `preempt`, `backfill` (of no effect if it preempts), `durations`.
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
+    /// Reads the options `preempt`, `backfill` (ignored with `preempt=yes`) and `durations`.
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
         Ok(Self {
             preempts: options.flag("preempt", false)?,
             backfill: options.backfill()?,
-            estimates: Estimates::with(options)?,
+            estimator: RuntimeEstimator::from_options(options)?,
         })
     }
 }
 
-/// Sort key: priority, aged ones first and by arrival, then remaining time.
-type Turn = (Reverse<i32>, bool, u64, JobId);
+/// Priority, then aged jobs first, then remaining time (0 for aged jobs), then arrival.
+type SrtfSortKey = (Reverse<i32>, bool, u64, JobId);
 
 impl Policy for Srtf {
     fn name(&self) -> &str {
         "srtf"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
-        self.estimates.observe(view);
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
+        self.estimator.observe(view);
         if self.preempts {
-            return preempting(view, &mut self.estimates);
+            return propose_preemptive(view, &mut self.estimator);
         }
         let pending = view.state.pending.iter();
-        let mut turns: Vec<Turn> = pending
+        let mut order: Vec<SrtfSortKey> = pending
             .filter_map(|key| view.state.jobs.get(&key.job))
-            .map(|job| turn(job, self.estimates.total_ms(job, view), view.now_ms))
+            .map(|job| sort_key(job, self.estimator.total_ms(job, view), view.now_ms))
             .collect();
-        turns.sort_unstable();
+        order.sort_unstable();
         Proposal {
-            bundles: (turns.iter())
+            bundles: (order.iter())
                 .map(|&(.., job)| ProposedBundle::start(job))
                 .collect(),
             backfill: self.backfill,
@@ -81,20 +77,20 @@ impl Policy for Srtf {
     }
 }
 
-/// Running and waiting jobs in one order; among equals those that run stay.
-fn preempting(view: &View, estimates: &mut Estimates) -> Proposal {
+/// Ranks running and pending jobs together. Running jobs win ties.
+fn propose_preemptive(view: &ClusterSnapshot, estimator: &mut RuntimeEstimator) -> Proposal {
     let state = &view.state;
     let pending = state.pending.iter().map(|key| key.job);
-    let all = pending.chain(state.active.iter().copied());
-    let mut ranks: Vec<(Reverse<i32>, u64, bool, JobId)> = all
+    let unfinished = pending.chain(state.active.iter().copied());
+    let mut ranks: Vec<(Reverse<i32>, u64, bool, JobId)> = unfinished
         .filter_map(|id| state.jobs.get(&id))
         .map(|job| {
-            let left_ms = estimates.total_ms(job, view).map_or(u64::MAX, |total_ms| {
+            let remaining_ms = estimator.total_ms(job, view).map_or(u64::MAX, |total_ms| {
                 total_ms.saturating_sub(duration::worked_ms(job, view.now_ms))
             });
             (
                 Reverse(job.spec.priority),
-                left_ms,
+                remaining_ms,
                 job.attempt.is_none(),
                 job.id,
             )
@@ -109,8 +105,8 @@ fn preempting(view: &View, estimates: &mut Estimates) -> Proposal {
     )
 }
 
-fn turn(job: &Job, total_ms: Option<u64>, now_ms: u64) -> Turn {
-    let is_aged = now_ms.saturating_sub(job.submitted_ms) >= AGED_MS;
+fn sort_key(job: &Job, total_ms: Option<u64>, now_ms: u64) -> SrtfSortKey {
+    let is_aged = now_ms.saturating_sub(job.submitted_ms) >= STARVATION_AGE_MS;
     let remaining = match total_ms {
         _ if is_aged => 0,
         Some(total_ms) => remaining_ms(job, total_ms),
@@ -119,14 +115,18 @@ fn turn(job: &Job, total_ms: Option<u64>, now_ms: u64) -> Turn {
     (Reverse(job.spec.priority), !is_aged, remaining, job.id)
 }
 
-/// Expected time to the end of a job that waits, once it runs.
+/// Returns the expected remaining runtime of a pending job.
 fn remaining_ms(job: &Job, total_ms: u64) -> u64 {
-    let ran = (job.past.iter())
+    let ran_ms = (job.past.iter())
         .map(|past| past.ended_ms.saturating_sub(past.started_ms))
         .fold(0u64, u64::saturating_add);
-    let kept = if job.checkpoints.is_empty() { 0 } else { ran };
-    let least = total_ms / 100 * LEAST_REMAINING_PERCENT;
-    total_ms.saturating_sub(kept).max(least)
+    let kept_ms = if job.checkpoints.is_empty() {
+        0
+    } else {
+        ran_ms
+    };
+    let floor_ms = total_ms / 100 * MIN_REMAINING_PERCENT;
+    total_ms.saturating_sub(kept_ms).max(floor_ms)
 }
 
 #[cfg(test)]
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_durations_go_last_and_limits_stand_in_for_expectations() {
+    fn unknown_runtime_goes_last_and_time_limit_serves_as_estimate() {
         let unknown = job(1, JobSpec::default());
         let limited = job(
             2,
@@ -170,10 +170,10 @@ mod tests {
                 ..JobSpec::default()
             },
         );
-        let mut turns =
-            [&unknown, &limited, &expected].map(|job| turn(job, duration::said_ms(job), 0));
-        turns.sort_unstable();
-        assert_eq!(turns.map(|turn| turn.3.0), [3, 2, 1]);
+        let mut order =
+            [&unknown, &limited, &expected].map(|job| sort_key(job, duration::declared_ms(job), 0));
+        order.sort_unstable();
+        assert_eq!(order.map(|key| key.3.0), [3, 2, 1]);
     }
 
     #[test]
@@ -199,16 +199,17 @@ mod tests {
                 ..JobSpec::default()
             },
         );
-        young.submitted_ms = AGED_MS;
-        high.submitted_ms = AGED_MS;
+        young.submitted_ms = STARVATION_AGE_MS;
+        high.submitted_ms = STARVATION_AGE_MS;
         let jobs = [&old, &young, &high];
-        let mut turns = jobs.map(|job| turn(job, duration::said_ms(job), AGED_MS));
-        turns.sort_unstable();
-        assert_eq!(turns.map(|turn| turn.3.0), [3, 1, 2]);
+        let mut order =
+            jobs.map(|job| sort_key(job, duration::declared_ms(job), STARVATION_AGE_MS));
+        order.sort_unstable();
+        assert_eq!(order.map(|key| key.3.0), [3, 1, 2]);
     }
 
     #[test]
-    fn what_ran_counts_only_if_a_checkpoint_kept_it() {
+    fn past_runtime_counts_only_with_checkpoint() {
         let mut job = job(
             1,
             JobSpec {
@@ -226,7 +227,7 @@ mod tests {
             nodes: Vec::new(),
             resumed_step: None,
             usage: None,
-            beside: None,
+            shared_with: None,
             gpus: Vec::new(),
             workers: 0,
         });

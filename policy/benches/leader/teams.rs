@@ -1,23 +1,24 @@
-//! What teams cost: two leaders with the same 10,000 users and the same jobs, one of them with 1,000 teams, in turns.
+//! Measures the overhead of teams by alternating between two leaders with the same 10,000 users and the same jobs, one
+//! of which has 1,000 teams.
 
 use std::time::Duration;
 
 use berth_api::Request;
-use berth_planner::{LARGE_CLUSTER, Planner, Reviewer};
-use berth_types::{Budget, Period, SiteConfig, Team};
+use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Planner};
+use berth_types::{CalendarPeriod, GpuBudget, SiteConfig, Team};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::busy::{Busy, default_policy};
+use crate::busy::{BusyLeader, default_policy};
 
 const USERS_PER_TEAM: u64 = 10;
 const TEAMS_PER_DEPARTMENT: u64 = 25;
 const ROUNDS: u32 = 200;
-const REVIEWS: u32 = 5;
+const BACKGROUND_PASSES: u32 = 5;
 /// Batches of submissions, and the size of each.
 const SUBMISSIONS: (u32, u32) = (200, 64);
 
-/// Teams have weights, limits and budgets, and their departments quotas.
-fn site(teams: u64) -> SiteConfig {
+/// Builds teams with weights, limits and budgets, under departments with quotas.
+fn site_config(teams: u64) -> SiteConfig {
     let mut site = SiteConfig::default();
     for number in 0..teams {
         let parent = format!("department{}", number / TEAMS_PER_DEPARTMENT);
@@ -28,9 +29,9 @@ fn site(teams: u64) -> SiteConfig {
             parent,
             members: users.map(|user| format!("user{user}")).collect(),
             weight: 1 + (number % 3) as u32,
-            budget: Some(Budget {
+            budget: Some(GpuBudget {
                 gpu_ms: 10_000 * 3_600_000,
-                period: Period::Month,
+                period: CalendarPeriod::Month,
                 is_strict: false,
             }),
             ..Team::default()
@@ -41,23 +42,23 @@ fn site(teams: u64) -> SiteConfig {
     site
 }
 
-/// A master has its reviewer on another thread. Here it runs between rounds, and is timed on its own.
-struct Leader {
-    busy: Busy,
-    reviewer: Reviewer,
+/// A master runs background passes on another thread. Here they run between rounds, and are timed separately.
+struct BenchLeader {
+    cluster: BusyLeader,
+    background: BackgroundPlanner,
 }
 
-impl Leader {
-    /// With a node and ten waiting jobs for each team, whether or not the teams are configured.
+impl BenchLeader {
+    /// Creates one node and ten pending jobs per team, whether or not `config` defines the teams.
     fn new(teams: u64, config: SiteConfig) -> Self {
         let mut leader = Self {
-            busy: Busy::new(teams, Planner::with_reviews(LARGE_CLUSTER)),
-            reviewer: Reviewer::new(default_policy()),
+            cluster: BusyLeader::new(teams, Planner::with_background_passes(LARGE_CLUSTER_SIZE)),
+            background: BackgroundPlanner::new(default_policy()),
         };
-        leader.busy.users = teams * USERS_PER_TEAM;
-        leader.apply(config);
-        leader.busy.warm_up(10 * teams as usize, |_, _| ());
-        let state = leader.busy.replica.state();
+        leader.cluster.users = teams * USERS_PER_TEAM;
+        leader.apply_config(config);
+        leader.cluster.warm_up(10 * teams as usize, |_, _| ());
+        let state = leader.cluster.replica.state();
         println!(
             "{} teams, {} jobs running, {} waiting",
             state.teams.config.teams.len(),
@@ -67,24 +68,24 @@ impl Leader {
         leader
     }
 
-    fn apply(&mut self, config: SiteConfig) {
-        self.busy.call(Request::ApplyConfig {
+    fn apply_config(&mut self, config: SiteConfig) {
+        self.cluster.call(Request::ApplyConfig {
             config: config.into(),
             revision: None,
         });
-        self.busy.tick(20);
+        self.cluster.tick(20);
     }
 
-    fn replace_job(&mut self, with_review: bool) {
-        let (busy, reviewer) = (&mut self.busy, &mut self.reviewer);
-        busy.end_one();
-        busy.submit();
-        busy.tick(25);
-        let limits = busy.limits.clone();
-        busy.round(
+    fn replace_job(&mut self, with_pass: bool) {
+        let (cluster, background) = (&mut self.cluster, &mut self.background);
+        cluster.end_random_job();
+        cluster.submit();
+        cluster.tick(25);
+        let limits = cluster.limits.clone();
+        cluster.round(
             |planner, view| {
-                if with_review && let Some(request) = planner.review_request(view) {
-                    planner.heed(reviewer.review(request, &limits));
+                if with_pass && let Some(request) = planner.background_request(view) {
+                    planner.accept_background_result(background.run_pass(request, &limits));
                 }
             },
             |_| (),
@@ -96,35 +97,43 @@ fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("it is positive")
 }
 
-fn compare(what: &str, leaders: &mut [Leader; 2], turns: u32, step: impl Fn(&mut Leader)) {
+fn compare(
+    label: &str,
+    leaders: &mut [BenchLeader; 2],
+    iterations: u32,
+    step: impl Fn(&mut BenchLeader),
+) {
     let mut times: [Vec<Duration>; 2] = Default::default();
-    for _ in 0..turns {
+    for _ in 0..iterations {
         for (leader, times) in leaders.iter_mut().zip(&mut times) {
-            let began = cpu_time();
+            let started = cpu_time();
             step(leader);
-            times.push(cpu_time() - began);
+            times.push(cpu_time() - started);
         }
     }
-    let [(without, plain), (with, teams)] = times.map(|mut times| {
+    let [(without, plain_stats), (with, team_stats)] = times.map(|mut times| {
         times.sort_unstable();
-        let [median, tail] = [50, 99].map(|percent| times[times.len() * percent / 100]);
-        let mean = times.iter().sum::<Duration>() / turns;
+        let [median, p99] = [50, 99].map(|percent| times[times.len() * percent / 100]);
+        let mean = times.iter().sum::<Duration>() / iterations;
         (
             median,
-            format!("mean {mean:.2?}, 99th percentile {tail:.2?}"),
+            format!("mean {mean:.2?}, 99th percentile {p99:.2?}"),
         )
     });
     let ratio = with.div_duration_f64(without);
     println!(
-        "{what}: median {without:.2?} without teams ({plain}), {with:.2?} with them ({teams}): {ratio:.2}"
+        "{label}: median {without:.2?} without teams ({plain_stats}), {with:.2?} with them ({team_stats}): {ratio:.2}"
     );
 }
 
 pub(crate) fn measure(teams: u64) {
-    let mut leaders = [0, teams].map(|configured| Leader::new(teams, site(configured)));
-    compare("a round with a review", &mut leaders, REVIEWS, |leader| {
-        leader.replace_job(true)
-    });
+    let mut leaders = [0, teams].map(|configured| BenchLeader::new(teams, site_config(configured)));
+    compare(
+        "a round with a review",
+        &mut leaders,
+        BACKGROUND_PASSES,
+        |leader| leader.replace_job(true),
+    );
     compare(
         "a job's end and the round after it",
         &mut leaders,
@@ -135,12 +144,12 @@ pub(crate) fn measure(teams: u64) {
         &format!("{} submissions", SUBMISSIONS.1),
         &mut leaders,
         SUBMISSIONS.0,
-        |Leader { busy, .. }| {
-            (0..SUBMISSIONS.1).for_each(|_| busy.submit());
-            busy.tick(1);
+        |BenchLeader { cluster, .. }| {
+            (0..SUBMISSIONS.1).for_each(|_| cluster.submit());
+            cluster.tick(1);
         },
     );
-    let (config, began) = (site(teams + 1), cpu_time());
-    leaders[1].apply(config);
-    println!("adding a team: {:.2?}", cpu_time() - began);
+    let (config, started) = (site_config(teams + 1), cpu_time());
+    leaders[1].apply_config(config);
+    println!("adding a team: {:.2?}", cpu_time() - started);
 }

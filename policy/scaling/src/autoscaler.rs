@@ -1,67 +1,66 @@
-//! From what gateways count of one service to its number of replicas. Leaders and the request-level simulator both run this.
+//! Turns the gateways' counters for one service into a replica count. Leaders and the request-level simulator both run
+//! this.
 
-use berth_types::gateway::{CROWDS, Counts};
+use berth_types::gateway::{CONCURRENCY_BUCKETS, RequestCounts};
 
-use crate::capacity::{Capacity, Measure};
+use crate::capacity::{CapacityEstimator, ReplicaCapacity};
 use crate::misses::MissFloor;
-use crate::network::Network;
-use crate::observer::{Observer, Sight};
-use crate::scaler::{Basis, Decision, Scaler, Situation, Terms};
-use crate::{MINUTE, TICK_S};
+use crate::network::ScalerNetwork;
+use crate::observer::{LoadObservation, LoadObserver};
+use crate::scaler::{
+    ReplicaScaler, ScalingDecision, ScalingParams, ScalingReason, ServiceTickStats,
+};
+use crate::{TICK_S, TICKS_PER_MINUTE};
 
-/// What stays of a measured capacity after a tick, which halves it in a day.
-const KEPT: f64 = 0.999_92;
+/// Decay of the capacity measurements, for a half-life of one day.
+const DECAY_PER_TICK: f64 = 0.999_92;
 /// A settled capacity rises by at most this factor in a tick. A wrong rise would stop replicas that take long to start again.
-const MOST_RISE: f64 = 1.02;
-/// Replicas that are full miss the target for at least this share of the requests.
+const MAX_CAPACITY_RISE: f64 = 1.02;
+/// Saturated replicas miss the target for at least this share of the requests.
 const LATE_SHARE: f64 = 0.1;
 /// Multiples of the error budget beyond which sustained misses add replicas: under the reactive rule, and under the forecast, whose
 /// margin spends the budget over a day.
 const MISS_TOLERANCE: (f64, f64) = (1.5, 5.0);
 /// A server that may handle only one request at a time is not scaled down beyond this utilisation.
 const SERIAL_UTILISATION: f64 = 0.8;
-/// Stands for a capacity that is not known yet.
-const UNKNOWN: f64 = 1e12;
+const UNKNOWN_CAPACITY: f64 = 1e12;
 
-/// What is known of a service at the end of a tick, apart from its requests.
+/// A service's configuration and state at the end of a tick, apart from its requests.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Facts {
-    /// Fewest and most replicas.
-    pub range: (u32, u32),
-    /// Share of requests that may miss.
-    pub budget: f64,
-    /// The latency target.
-    pub within_s: f64,
-    /// From a start until a replica is ready.
-    pub start_s: f64,
-    /// Replicas that serve.
+pub struct ServiceConditions {
+    /// Minimum and maximum replica count.
+    pub replica_range: (u32, u32),
+    /// Share of the requests that may miss the latency target.
+    pub miss_budget: f64,
+    pub latency_target_s: f64,
+    /// Time from a replica's start until it is ready.
+    pub startup_s: f64,
+    /// Replicas that are serving.
     pub ready: u32,
-    /// Replicas that were asked for.
-    pub wanted: u32,
+    /// The current target replica count.
+    pub desired: u32,
     /// The owner's limit on the in-flight requests of a replica.
     pub max_concurrency: Option<u32>,
     /// Mean utilisation of the replicas' GPUs, from 0 to 1.
     pub gpu_utilisation: Option<f64>,
     /// Mean power draw of the replicas' GPUs, in watts.
     pub gpu_watts: Option<f64>,
-    /// What a GPU is worth to jobs: 0 if none waits, up to 1.
-    pub worth: f64,
+    /// The value of a GPU to batch jobs, from 0 (no job is pending) to 1.
+    pub gpu_price: f64,
 }
 
-/// A tick that is over.
+/// A finished tick's measurements, from which the scaler decides.
 #[derive(Clone, Copy, Debug)]
-pub struct Review {
-    /// What the scaler was told of the service.
-    pub terms: Terms,
-    /// What it was told of the tick.
-    pub situation: Situation,
-    /// What it was told of the past.
-    pub sight: Sight,
+pub struct TickSummary {
+    pub params: ScalingParams,
+    pub stats: ServiceTickStats,
+    /// The recent load and its forecast.
+    pub observed: LoadObservation,
     /// `None` before the first response.
-    pub measure: Option<Measure>,
-    /// All requests that came, and all that missed the target.
+    pub capacity: Option<ReplicaCapacity>,
+    /// All requests that arrived.
     pub requests: u64,
-    /// See `requests`.
+    /// All requests that missed the latency target.
     pub missed: u64,
     /// Mean number of requests at the gateways and the replicas together.
     pub in_flight: f64,
@@ -70,105 +69,110 @@ pub struct Review {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Tally {
+struct TickCounters {
     requests: u64,
     light: u64,
     answered: u64,
     /// Requests that probably waited too long inside a replica, which gateways cannot see without a stream.
     queued_late: u64,
     missed: u64,
-    /// Looks at the gateways, with the sums of the requests at replicas and in queues.
-    looks: u64,
-    open: u64,
-    held: u64,
-    /// The shortest queue of all looks. A queue that empties is no backlog.
-    least_held: Option<u32>,
-    /// Requests at replicas, at the last look.
-    last_open: u32,
+    /// Number of `sample` calls, over which the next two fields are summed.
+    samples: u64,
+    in_flight_sum: u64,
+    queued_sum: u64,
+    /// The shortest sampled queue. A queue that empties is not a backlog.
+    min_queued: Option<u32>,
+    /// Requests at replicas in the last sample.
+    last_in_flight: u32,
     /// Requests at replicas when the tick began.
-    first_open: u32,
+    first_in_flight: u32,
 }
 
-impl Tally {
-    /// The late ones among so many misses. Requests without an answer may have failed, which no further replica prevents.
-    fn late(&self, missed: f64) -> f64 {
-        let unanswered = (self.requests - self.light + u64::from(self.first_open))
-            .saturating_sub(self.answered + u64::from(self.last_open));
+impl TickCounters {
+    /// Returns how many of the `missed` requests were late. Unanswered ones may have failed, which more replicas would
+    /// not prevent.
+    fn late_requests(&self, missed: f64) -> f64 {
+        let unanswered = (self.requests - self.light + u64::from(self.first_in_flight))
+            .saturating_sub(self.answered + u64::from(self.last_in_flight));
         (missed - unanswered as f64).max(self.queued_late as f64)
     }
 }
 
-/// Of one service.
+/// The autoscaling state of one service.
 #[derive(Clone, Debug, Default)]
-pub struct Autoscaler {
-    /// Has the history and the forecast.
-    pub observer: Observer,
-    /// Decides.
-    pub scaler: Scaler,
-    /// What a replica can serve.
-    pub capacity: Capacity,
-    tally: Tally,
+pub struct ServiceAutoscaler {
+    /// Holds the load history and the forecast.
+    pub observer: LoadObserver,
+    pub scaler: ReplicaScaler,
+    /// Measures the throughput of one replica.
+    pub capacity: CapacityEstimator,
+    counters: TickCounters,
     miss_floor: MissFloor,
-    /// The requests in flight over about a minute.
+    /// Moving average of the requests in flight, over about a minute.
     mean_in_flight: f64,
     /// The latency target at the last tick.
-    within_s: Option<f64>,
+    latency_target_s: Option<f64>,
     idle_ticks: u32,
     peak_watts: f64,
     peak_utilisation: f64,
-    /// The capacity of the last tick.
-    each: Option<f64>,
-    /// The replicas that were ready at the last tick, and for how many ticks in a row requests have queued.
+    /// One replica's capacity at the last tick, in requests per minute.
+    replica_rpm: Option<f64>,
+    /// Ready replicas at the last tick.
     ready: u32,
+    /// Consecutive ticks with a queue and an unchanged number of ready replicas.
     saturated_ticks: u32,
 }
 
-impl Autoscaler {
-    /// Takes a gateway's report.
-    pub fn count(&mut self, counts: &Counts) {
-        self.tally.requests += u64::from(counts.requests);
-        self.tally.light += u64::from(counts.light.min(counts.requests));
-        self.tally.missed += u64::from(counts.missed);
-        for (size, level) in CROWDS.into_iter().zip(&counts.answered) {
-            self.tally.answered += u64::from(level.requests);
+impl ServiceAutoscaler {
+    /// Adds a gateway's counters to the current tick.
+    pub fn record_report(&mut self, counts: &RequestCounts) {
+        self.counters.requests += u64::from(counts.requests);
+        self.counters.light += u64::from(counts.light.min(counts.requests));
+        self.counters.missed += u64::from(counts.missed);
+        for (concurrency, level) in CONCURRENCY_BUCKETS.into_iter().zip(&counts.answered) {
+            self.counters.answered += u64::from(level.requests);
             let seconds = level.busy_us as f64 / 1e6;
             self.capacity
-                .take(size, level.requests, level.late, seconds);
+                .record(concurrency, level.requests, level.late, seconds);
             let queueing_s = self
                 .capacity
                 .slots
-                .queueing_s(size, seconds / f64::from(level.requests.max(1)));
-            if self.within_s.is_some_and(|within_s| queueing_s > within_s) {
-                self.tally.queued_late += u64::from(level.requests);
+                .queueing_s(concurrency, seconds / f64::from(level.requests.max(1)));
+            if self
+                .latency_target_s
+                .is_some_and(|target_s| queueing_s > target_s)
+            {
+                self.counters.queued_late += u64::from(level.requests);
             }
         }
     }
 
-    /// Takes the requests that are at each replica and in queues now, summed over all gateways. To be called several times in a tick.
-    pub fn look(&mut self, replicas: impl Iterator<Item = u32>, held: u32) {
-        let mut open = 0u32;
+    /// Samples the requests at each replica and in queues, summed over all gateways. Call several times per tick.
+    pub fn sample(&mut self, replicas: impl Iterator<Item = u32>, queued: u32) {
+        let mut in_flight = 0u32;
         for at_replica in replicas {
             self.capacity.slots.sample(at_replica);
-            open = open.saturating_add(at_replica);
+            in_flight = in_flight.saturating_add(at_replica);
         }
-        let tally = &mut self.tally;
-        tally.looks += 1;
-        tally.open += u64::from(open);
-        tally.held += u64::from(held);
-        tally.least_held = Some(tally.least_held.map_or(held, |least| least.min(held)));
-        tally.last_open = open;
-        self.capacity.take_open(open);
+        let counters = &mut self.counters;
+        counters.samples += 1;
+        counters.in_flight_sum += u64::from(in_flight);
+        counters.queued_sum += u64::from(queued);
+        counters.min_queued = Some(counters.min_queued.map_or(queued, |min| min.min(queued)));
+        counters.last_in_flight = in_flight;
+        self.capacity.record_in_flight(in_flight);
     }
 
     /// Throughput counts once the queue has lasted as long as a request does, since responses lag behind arrivals by that.
-    fn measure_saturation(&mut self, tally: &Tally, ready: u32, has_queue: bool) {
+    fn measure_saturation(&mut self, counters: &TickCounters, ready: u32, has_queue: bool) {
         let has_changed = std::mem::replace(&mut self.ready, ready) != ready;
         let lasted_s = f64::from(self.saturated_ticks) * TICK_S as f64;
         if has_queue
             && !has_changed
-            && (self.capacity.duration_s()).is_some_and(|lag_s| lasted_s >= lag_s)
+            && (self.capacity.mean_duration_s()).is_some_and(|lag_s| lasted_s >= lag_s)
         {
-            (self.capacity).take_saturated(tally.answered as f64, f64::from(ready) * TICK_S as f64);
+            (self.capacity)
+                .record_saturated(counters.answered as f64, f64::from(ready) * TICK_S as f64);
         }
         self.saturated_ticks = if has_queue && !has_changed && ready > 0 {
             self.saturated_ticks + 1
@@ -178,108 +182,120 @@ impl Autoscaler {
     }
 
     /// GPUs that idle between bursts say nothing of the headroom during one, so their peak utilisation counts.
-    fn measure(&mut self, facts: &Facts) -> Option<Measure> {
-        self.within_s = Some(facts.within_s);
-        self.capacity.fade(KEPT);
+    fn estimate_capacity(&mut self, conditions: &ServiceConditions) -> Option<ReplicaCapacity> {
+        self.latency_target_s = Some(conditions.latency_target_s);
+        self.capacity.decay(DECAY_PER_TICK);
         self.peak_utilisation =
-            (facts.gpu_utilisation.unwrap_or(0.0)).max(self.peak_utilisation * KEPT);
-        let measure =
-            (self.capacity).measure_within(facts.max_concurrency, Some(self.peak_utilisation))?;
-        let settled = self.each.filter(|_| self.capacity.is_settled());
-        let most = settled.map_or(UNKNOWN, |before| before * MOST_RISE);
-        Some(Measure {
-            each: measure.each.min(most),
-            observed: measure.observed.min(most),
-            ..measure
+            (conditions.gpu_utilisation.unwrap_or(0.0)).max(self.peak_utilisation * DECAY_PER_TICK);
+        let capacity = (self.capacity)
+            .estimate_with_limit(conditions.max_concurrency, Some(self.peak_utilisation))?;
+        let settled = self.replica_rpm.filter(|_| self.capacity.is_settled());
+        let max_rpm = settled.map_or(UNKNOWN_CAPACITY, |previous| previous * MAX_CAPACITY_RISE);
+        Some(ReplicaCapacity {
+            rpm: capacity.rpm.min(max_rpm),
+            observed_rpm: capacity.observed_rpm.min(max_rpm),
+            ..capacity
         })
     }
 
-    /// Ends a tick, which is counted since 1970.
-    pub fn review(&mut self, tick: u64, facts: &Facts) -> Review {
-        let tally = std::mem::take(&mut self.tally);
-        self.tally.first_open = tally.last_open;
-        let requests = (tally.requests - tally.light) as f64;
-        let mut sight = self.observer.count(tick, requests as f32, facts.start_s);
-        self.idle_ticks = match tally.requests {
+    /// Closes `tick`, which counts from the Unix epoch.
+    pub fn end_tick(&mut self, tick: u64, conditions: &ServiceConditions) -> TickSummary {
+        let counters = std::mem::take(&mut self.counters);
+        self.counters.first_in_flight = counters.last_in_flight;
+        let requests = (counters.requests - counters.light) as f64;
+        let mut observed = self
+            .observer
+            .record_tick(tick, requests as f32, conditions.startup_s);
+        self.idle_ticks = match counters.requests {
             0 => self.idle_ticks.saturating_add(1),
             _ => 0,
         };
-        sight.idle = self.idle_ticks;
-        let measure = self.measure(facts);
-        self.each = measure.map(|measure| measure.each);
-        let each = self.each.unwrap_or(UNKNOWN);
-        let at_once = (facts.max_concurrency.map(f64::from))
-            .or(measure.map(|measure| measure.at_once))
-            .unwrap_or(UNKNOWN);
-        let late_alone = measure.map_or(0.0, |measure| measure.late_alone);
-        let [open, held] =
-            [tally.open, tally.held].map(|sum| sum as f64 / tally.looks.max(1) as f64);
-        let ready = f64::from(facts.ready);
-        let busy = (requests * MINUTE as f64 / each / ready.max(1.0)).min(1.0);
-        self.peak_watts = facts.gpu_watts.unwrap_or(0.0).max(self.peak_watts * KEPT);
-        let missed = (tally.missed as f64 - late_alone * requests).max(0.0);
-        // Open requests may be idle streams, so they pass for a queue only while requests miss the target.
-        let inside = match missed > facts.budget.max(LATE_SHARE) * requests {
-            true => (open - ready * at_once).max(0.0),
+        observed.idle_ticks = self.idle_ticks;
+        let capacity = self.estimate_capacity(conditions);
+        self.replica_rpm = capacity.map(|capacity| capacity.rpm);
+        let replica_rpm = self.replica_rpm.unwrap_or(UNKNOWN_CAPACITY);
+        let concurrency = (conditions.max_concurrency.map(f64::from))
+            .or(capacity.map(|capacity| capacity.concurrency))
+            .unwrap_or(UNKNOWN_CAPACITY);
+        let base_late = capacity.map_or(0.0, |capacity| capacity.base_late_share);
+        let [in_flight, queued] = [counters.in_flight_sum, counters.queued_sum]
+            .map(|sum| sum as f64 / counters.samples.max(1) as f64);
+        let ready = f64::from(conditions.ready);
+        let busy = (requests * TICKS_PER_MINUTE as f64 / replica_rpm / ready.max(1.0)).min(1.0);
+        self.peak_watts = conditions
+            .gpu_watts
+            .unwrap_or(0.0)
+            .max(self.peak_watts * DECAY_PER_TICK);
+        let missed = (counters.missed as f64 - base_late * requests).max(0.0);
+        // In-flight requests may be idle streams, so they count as a queue only while requests miss the target.
+        let hidden_queue = match missed > conditions.miss_budget.max(LATE_SHARE) * requests {
+            true => (in_flight - ready * concurrency).max(0.0),
             false => 0.0,
         };
-        let situation = Situation {
-            ready: facts.ready,
-            wanted: facts.wanted,
-            queue: f64::from(tally.least_held.unwrap_or(0)) + inside,
-            in_flight: (open / at_once).min(ready),
-            has_requests: tally.last_open > 0 || held > 0.0,
+        let stats = ServiceTickStats {
+            ready: conditions.ready,
+            desired: conditions.desired,
+            queued: f64::from(counters.min_queued.unwrap_or(0)) + hidden_queue,
+            in_flight: (in_flight / concurrency).min(ready),
+            has_requests: counters.last_in_flight > 0 || queued > 0.0,
             requests,
             missed,
             busy,
-            gpu_utilisation: facts.gpu_utilisation,
-            gpu_power: (facts.gpu_watts).map(|watts| watts / self.peak_watts.max(1.0)),
-            worth: facts.worth,
+            gpu_utilisation: conditions.gpu_utilisation,
+            gpu_power: (conditions.gpu_watts).map(|watts| watts / self.peak_watts.max(1.0)),
+            gpu_price: conditions.gpu_price,
         };
-        self.measure_saturation(&tally, facts.ready, situation.queue >= 1.0);
-        Review {
-            terms: Terms {
-                least: facts.range.0,
-                most: facts.range.1,
-                budget: facts.budget,
-                each,
-                start_s: facts.start_s,
+        self.measure_saturation(&counters, conditions.ready, stats.queued >= 1.0);
+        TickSummary {
+            params: ScalingParams {
+                min_replicas: conditions.replica_range.0,
+                max_replicas: conditions.replica_range.1,
+                miss_budget: conditions.miss_budget,
+                replica_rpm,
+                startup_s: conditions.startup_s,
             },
-            situation,
-            sight,
-            measure,
-            requests: tally.requests,
-            missed: tally.missed,
-            in_flight: open + held,
-            late: tally.late(missed),
+            stats,
+            observed,
+            capacity,
+            requests: counters.requests,
+            missed: counters.missed,
+            in_flight: in_flight + queued,
+            late: counters.late_requests(missed),
         }
     }
 
-    /// The number of replicas after that tick. Without a network, the reactive rule decides.
-    pub fn decide(&mut self, review: &Review, network: Option<&Network>) -> Decision {
-        let (terms, now) = (&review.terms, &review.situation);
-        let mut decision = self.scaler.decide(network, terms, &review.sight, now);
-        let tolerance = if decision.basis == Basis::Learned {
+    /// Decides the replica count after a tick. Without a network, the reactive rule decides.
+    pub fn decide(
+        &mut self,
+        summary: &TickSummary,
+        network: Option<&ScalerNetwork>,
+    ) -> ScalingDecision {
+        let (params, stats) = (&summary.params, &summary.stats);
+        let mut decision = self
+            .scaler
+            .decide(network, params, &summary.observed, stats);
+        let tolerance = if decision.reason == ScalingReason::Learned {
             MISS_TOLERANCE.1
         } else {
             MISS_TOLERANCE.0
         };
         let floor = self
             .miss_floor
-            .update(now, review.late, tolerance * terms.budget);
-        self.mean_in_flight += (review.in_flight - self.mean_in_flight) / MINUTE as f64;
-        if decision.basis == Basis::Idle {
+            .update(stats, summary.late, tolerance * params.miss_budget);
+        self.mean_in_flight += (summary.in_flight - self.mean_in_flight) / TICKS_PER_MINUTE as f64;
+        if decision.reason == ScalingReason::Idle {
             return decision;
         }
         if !self.capacity.has_seen_concurrency() {
-            let busy = review.in_flight.max(self.mean_in_flight);
+            let busy = summary.in_flight.max(self.mean_in_flight);
             let serial = (busy / SERIAL_UTILISATION).ceil() as u32;
             decision.replicas = decision
                 .replicas
-                .max(serial.min(now.wanted).min(terms.most));
+                .max(serial.min(stats.desired).min(params.max_replicas));
         }
-        if floor.min(terms.most) > decision.replicas {
-            (decision.replicas, decision.basis) = (floor.min(terms.most), Basis::Misses);
+        if floor.min(params.max_replicas) > decision.replicas {
+            (decision.replicas, decision.reason) =
+                (floor.min(params.max_replicas), ScalingReason::Misses);
         }
         decision
     }

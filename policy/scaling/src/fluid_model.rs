@@ -1,4 +1,4 @@
-//! Services in the twin: a fluid queue in front of replicas that take a while to start.
+//! Simulates a service as a fluid queue in front of replicas with a start-up delay, to train and compare autoscalers.
 
 pub mod baselines;
 pub mod compare;
@@ -7,4 +7,6 @@ mod queue;
 pub mod synthetic;
 pub mod training;
 
-pub use queue::{Control, Learned, Outcome, Queue, gpu_readings, run};
+pub use queue::{
+    BerthController, FluidQueue, ScalingController, ScalingOutcome, gpu_readings, simulate,
+};

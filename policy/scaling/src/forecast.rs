@@ -1,83 +1,81 @@
-//! What the next minutes will bring, and how far that may be off: ridge regressions on a service's own past.
+//! Forecasts a service's load, with upper bounds, by ridge regression on its own history.
 //!
-//! All values are square roots of requests in a minute. In those, chance is about as large at night as by day, and one burst does not
-//! decide the fit.
+//! All values are square roots of requests per minute. On that scale, noise is about as large at night as by day, and
+//! one burst does not dominate the fit.
 
-use crate::DAY;
-use crate::ridge::{Ridge, dot, expectile};
+use crate::MINUTES_PER_DAY;
+use crate::ridge::{RidgeSolver, dot, expectile};
 
-/// Minutes that the first fit needs.
-pub const LEAST_MINUTES: usize = 360;
-/// The newest so many minutes are fitted.
-const MOST_ROWS: usize = 14 * DAY;
-const PENALTY: f64 = 3e-4;
-/// [`Outlook::soon`] looks so many minutes beyond a start.
-const SOON: usize = 10;
-/// Minutes over which the past is averaged, and its peak is taken.
-const MEANS: [usize; 6] = [1, 2, 5, 15, 60, 240];
-const PEAKS: [usize; 3] = [5, 15, 60];
-/// Hour, the service's own period, day and week, each with the cycles that are averaged.
+pub const MIN_HISTORY_MINUTES: usize = 360;
+/// Only this many of the newest minutes are fitted.
+const MAX_FIT_MINUTES: usize = 14 * MINUTES_PER_DAY;
+const RIDGE_PENALTY: f64 = 3e-4;
+/// How far [`LoadForecast::horizon_peak`] looks beyond a replica's start-up.
+const HORIZON_MINUTES: usize = 10;
+/// Windows, in minutes, for the mean and the peak features.
+const MEAN_WINDOWS: [usize; 6] = [1, 2, 5, 15, 60, 240];
+const PEAK_WINDOWS: [usize; 3] = [5, 15, 60];
+/// Number of seasonal feature sets, which cover the hour, the service's own period, the day and the week.
 const CYCLES: usize = 6;
-const COLUMNS: usize = 2 + MEANS.len() + PEAKS.len() + 4 * CYCLES;
-/// How much more a bound that is too low counts than one that is too high, for each level of bounds.
-const ODDS: [f32; LEVELS] = [1.0, 4.0, 16.0, 64.0, 300.0, 2_000.0];
-/// Levels of bounds.
+const COLUMNS: usize = 2 + MEAN_WINDOWS.len() + PEAK_WINDOWS.len() + 4 * CYCLES;
+/// For each level, how much more an underestimate weighs than an overestimate.
+const EXPECTILE_ODDS: [f32; LEVELS] = [1.0, 4.0, 16.0, 64.0, 300.0, 2_000.0];
+/// Number of values in a `LoadEstimate`.
 pub const LEVELS: usize = 6;
-/// Bounds are fitted to: a constant, the forecast, the last errors, and how restless the load was and will be.
+/// Features for the bounds: a constant, the forecast, recent errors, and the load's past and expected volatility.
 const ERROR_COLUMNS: usize = 8;
-/// What the newest error counts in each of the running means of errors.
-const RECENT: [f32; 3] = [0.3, 0.05, 0.005];
+/// Weight of the newest error in the fast, medium and slow moving averages.
+const ERROR_SMOOTHING: [f32; 3] = [0.3, 0.05, 0.005];
 
-/// One forecast: what is expected, then bounds that are passed ever more seldom.
+/// The expected load, followed by upper bounds that are exceeded ever more rarely.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Estimate(pub [f32; LEVELS]);
+pub struct LoadEstimate(pub [f32; LEVELS]);
 
-impl Estimate {
-    /// What is expected.
+impl LoadEstimate {
     pub fn mean(&self) -> f32 {
         self.0[0]
     }
 
-    /// About its standard deviation.
-    pub fn error(&self) -> f32 {
+    /// Approximates the forecast's standard deviation.
+    pub fn std_error(&self) -> f32 {
         self.0[2] - self.0[0]
     }
 
-    /// The bound of any level, also between two and beyond all.
-    pub fn at(&self, level: f32) -> f32 {
-        let within = level.clamp(0.0, (LEVELS - 1) as f32);
-        let below = (within as usize).min(LEVELS - 2);
+    /// Returns the bound at `level`, interpolating between levels and extrapolating beyond them.
+    pub fn bound_at(&self, level: f32) -> f32 {
+        let clamped = level.clamp(0.0, (LEVELS - 1) as f32);
+        let below = (clamped as usize).min(LEVELS - 2);
         let step = self.0[below + 1] - self.0[below];
-        (self.0[below] + (within - below as f32) * step) * (1.0 + 0.06 * (level - within))
+        (self.0[below] + (clamped - below as f32) * step) * (1.0 + 0.06 * (level - clamped))
     }
 }
 
-/// The forecasts of a minute.
+/// The forecasts made in one minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Outlook {
-    /// The minute in which a replica is ready that starts now.
-    pub ahead: Estimate,
-    /// The expected peak up to then.
-    pub until: f32,
-    /// The peak up to ten minutes later.
-    pub soon: Estimate,
+pub struct LoadForecast {
+    /// The load in the minute in which a replica started now would be ready.
+    pub at_ready: LoadEstimate,
+    /// The expected peak from now until a new replica is ready.
+    pub startup_peak: f32,
+    /// The peak from now until `HORIZON_MINUTES` after a new replica is ready.
+    pub horizon_peak: LoadEstimate,
 }
 
-/// Fitted to one service.
+/// The regressions fitted to one service.
 #[derive(Clone, Debug)]
-pub struct Forecast {
-    shape: Shape,
-    means: [[f32; COLUMNS]; 3],
-    /// Beyond the means of `ahead` and `soon`.
-    bounds: [[[f32; ERROR_COLUMNS]; LEVELS]; 2],
-    recent: [f32; 3],
-    /// The last forecast of the very next minute's peak, to be held against what came.
-    next: [f32; COLUMNS],
+pub struct LoadForecaster {
+    layout: FeatureLayout,
+    mean_weights: [[f32; COLUMNS]; 3],
+    /// Weights for the bounds' distance above the means of `at_ready` and `horizon_peak`.
+    bound_weights: [[[f32; ERROR_COLUMNS]; LEVELS]; 2],
+    recent_errors: [f32; 3],
+    /// Weights of a one-minute-ahead forecast, whose errors feed `recent_errors`.
+    next_weights: [f32; COLUMNS],
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Shape {
-    /// Minutes that a start takes.
+struct FeatureLayout {
+    /// A replica's start-up time in minutes.
     lead: usize,
     period: usize,
 }
@@ -90,42 +88,49 @@ fn peak(values: &[f32]) -> f32 {
     values.iter().copied().fold(0.0, f32::max)
 }
 
-fn last(past: &[f32], minutes: usize) -> &[f32] {
+fn tail(past: &[f32], minutes: usize) -> &[f32] {
     &past[past.len().saturating_sub(minutes)..]
 }
 
-/// The lag at which changes repeat most, for load that comes by a timer.
-fn period(past: &[f32]) -> usize {
-    let past = last(past, 4 * DAY);
-    let changes = Vec::from_iter(past.windows(3).map(|three| three[2] - three[0]));
-    let alike = |lag: usize| dot(&changes, &changes[lag..]) / (changes.len() - lag) as f32;
-    let lags = (3..=(DAY / 2).min(changes.len() / 4)).map(|lag| (alike(lag), lag));
-    let best = lags.max_by(|one, other| one.0.total_cmp(&other.0).then(other.1.cmp(&one.1)));
+/// Returns the lag with the highest autocorrelation of load changes, which detects timer-driven load.
+fn dominant_period(past: &[f32]) -> usize {
+    let past = tail(past, 4 * MINUTES_PER_DAY);
+    let changes = Vec::from_iter(past.windows(3).map(|window| window[2] - window[0]));
+    let autocorrelation =
+        |lag: usize| dot(&changes, &changes[lag..]) / (changes.len() - lag) as f32;
+    let lags =
+        (3..=(MINUTES_PER_DAY / 2).min(changes.len() / 4)).map(|lag| (autocorrelation(lag), lag));
+    let best = lags.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.cmp(&a.1)));
     best.map_or(30, |(_, lag)| lag)
 }
 
-impl Shape {
-    /// What is forecast, of the minutes from now on.
-    fn targets(self, next: &[f32]) -> [f32; 3] {
-        let until = peak(&next[..=self.lead]);
-        let later = peak(&next[self.lead..=self.lead + SOON]);
-        [next[self.lead], until, until.max(later)]
+impl FeatureLayout {
+    /// Extracts the three regression targets from the minutes in `future`.
+    fn targets(self, future: &[f32]) -> [f32; 3] {
+        let startup_peak = peak(&future[..=self.lead]);
+        let later = peak(&future[self.lead..=self.lead + HORIZON_MINUTES]);
+        [future[self.lead], startup_peak, startup_peak.max(later)]
     }
 
-    /// The minute before and the targets, as they were in earlier cycles; without any, the present level.
-    fn earlier(self, past: &[f32], period: usize, cycles: usize) -> [f32; 4] {
-        let step = period * (self.lead + SOON + 1).div_ceil(period);
+    /// Averages the preceding level and the targets over earlier cycles. Without any, returns the current level.
+    fn seasonal(self, past: &[f32], period: usize, cycles: usize) -> [f32; 4] {
+        let step = period * (self.lead + HORIZON_MINUTES + 1).div_ceil(period);
         let starts = (1..=cycles).map_while(|back| past.len().checked_sub(back * step + 2));
         let (mut sums, mut count) = ([0.0; 4], 0.0);
         for from in starts {
-            let [ahead, until, soon] = self.targets(&past[from + 2..]);
-            let values = [mean(&past[from..from + 2]), ahead, until, soon];
-            (0..4).for_each(|at| sums[at] += values[at]);
+            let [at_ready, startup_peak, horizon_peak] = self.targets(&past[from + 2..]);
+            let values = [
+                mean(&past[from..from + 2]),
+                at_ready,
+                startup_peak,
+                horizon_peak,
+            ];
+            (0..4).for_each(|index| sums[index] += values[index]);
             count += 1.0;
         }
         match count > 0.0 {
             true => sums.map(|sum| sum / count),
-            false => [mean(last(past, 15)); 4],
+            false => [mean(tail(past, 15)); 4],
         }
     }
 
@@ -134,16 +139,22 @@ impl Shape {
             (60, 12),
             (self.period, 1),
             (self.period, 6),
-            (DAY, 1),
-            (DAY, 7),
-            (7 * DAY, 2),
+            (MINUTES_PER_DAY, 1),
+            (MINUTES_PER_DAY, 7),
+            (7 * MINUTES_PER_DAY, 2),
         ];
-        let earlier = cycles.map(|(period, cycles)| self.earlier(past, period, cycles));
-        // Against the present level, so that the penalty pulls towards "as it is now".
-        let level = mean(last(past, 5));
-        let values = (MEANS.iter().map(|minutes| mean(last(past, *minutes))))
-            .chain(PEAKS.iter().map(|minutes| peak(last(past, *minutes))))
-            .chain(earlier.into_iter().flatten());
+        let seasonal = cycles.map(|(period, cycles)| self.seasonal(past, period, cycles));
+        // Features are relative to the current level, so that the penalty pulls towards no change.
+        let level = mean(tail(past, 5));
+        let values = (MEAN_WINDOWS
+            .iter()
+            .map(|minutes| mean(tail(past, *minutes))))
+        .chain(
+            PEAK_WINDOWS
+                .iter()
+                .map(|minutes| peak(tail(past, *minutes))),
+        )
+        .chain(seasonal.into_iter().flatten());
         let mut row = [1.0; COLUMNS];
         row[1] = level;
         for (column, value) in row[2..].iter_mut().zip(values) {
@@ -154,94 +165,106 @@ impl Shape {
 }
 
 fn error_row(row: &[f32; COLUMNS], means: [f32; 3], recent: [f32; 3]) -> [f32; ERROR_COLUMNS] {
-    let [ahead, _, soon] = means;
+    let [at_ready, _, horizon_peak] = means;
     let [fast, middle, slow] = recent;
-    let hour_peak = row[1 + MEANS.len() + PEAKS.len()];
-    let rise = (ahead - row[1]).abs();
+    let hour_peak = row[1 + MEAN_WINDOWS.len() + PEAK_WINDOWS.len()];
+    let rise = (at_ready - row[1]).abs();
     [
         1.0,
-        ahead,
+        at_ready,
         fast,
         middle,
         slow,
-        soon - ahead,
+        horizon_peak - at_ready,
         rise,
         hour_peak,
     ]
 }
 
-fn remember(recent: &mut [f32; 3], error: f32) {
-    for (mean, share) in recent.iter_mut().zip(RECENT) {
+fn track_error(recent: &mut [f32; 3], error: f32) {
+    for (mean, share) in recent.iter_mut().zip(ERROR_SMOOTHING) {
         *mean += share * (error.abs() - *mean);
     }
 }
 
-impl Forecast {
-    /// `None` if the past is too short. A start takes `lead` minutes.
+impl LoadForecaster {
+    /// Fits for a start-up time of `lead` minutes. Returns `None` if the history is too short.
     pub fn fit(past: &[f32], lead: usize) -> Option<Self> {
-        let minutes =
-            past.len().saturating_sub(MOST_ROWS).max(60)..past.len().checked_sub(lead + SOON)?;
-        if past.len() < LEAST_MINUTES || minutes.len() < LEAST_MINUTES / 2 {
+        let minutes = past.len().saturating_sub(MAX_FIT_MINUTES).max(60)
+            ..past.len().checked_sub(lead + HORIZON_MINUTES)?;
+        if past.len() < MIN_HISTORY_MINUTES || minutes.len() < MIN_HISTORY_MINUTES / 2 {
             return None;
         }
-        let shape = Shape {
+        let layout = FeatureLayout {
             lead,
-            period: period(past),
+            period: dominant_period(past),
         };
-        let rows = Vec::from_iter(minutes.clone().map(|now| shape.row(&past[..now])));
-        let targets = Vec::from_iter(minutes.clone().map(|now| shape.targets(&past[now..])));
-        let ridge = Ridge::of(&rows, PENALTY);
-        let column = |of: &[[f32; 3]], at: usize| Vec::from_iter(of.iter().map(|three| three[at]));
-        let means = [0, 1, 2].map(|at| ridge.solve(&rows, &column(&targets, at)));
-        let next = ridge.solve(&rows, &past[minutes.clone()]);
-        let (mut recent, mut error_rows, mut off) = ([0.0; 3], Vec::new(), Vec::new());
-        for ((row, target), came) in rows.iter().zip(&targets).zip(&past[minutes]) {
-            let expected = means.map(|weights| dot(&weights, row).max(0.0));
-            error_rows.push(error_row(row, expected, recent));
-            off.push([0, 1, 2].map(|at| target[at] - expected[at]));
-            remember(&mut recent, came - dot(&next, row));
+        let rows = Vec::from_iter(minutes.clone().map(|now| layout.row(&past[..now])));
+        let targets = Vec::from_iter(minutes.clone().map(|now| layout.targets(&past[now..])));
+        let ridge = RidgeSolver::new(&rows, RIDGE_PENALTY);
+        let column =
+            |table: &[[f32; 3]], index: usize| Vec::from_iter(table.iter().map(|row| row[index]));
+        let mean_weights = [0, 1, 2].map(|index| ridge.solve(&rows, &column(&targets, index)));
+        let next_weights = ridge.solve(&rows, &past[minutes.clone()]);
+        let (mut recent_errors, mut error_rows, mut residuals) = ([0.0; 3], Vec::new(), Vec::new());
+        for ((row, target), actual) in rows.iter().zip(&targets).zip(&past[minutes]) {
+            let expected = mean_weights.map(|weights| dot(&weights, row).max(0.0));
+            error_rows.push(error_row(row, expected, recent_errors));
+            residuals.push([0, 1, 2].map(|index| target[index] - expected[index]));
+            track_error(&mut recent_errors, actual - dot(&next_weights, row));
         }
-        let bounds = [0, 2].map(|at| {
-            let (off, mut weights) = (column(&off, at), [0.0; ERROR_COLUMNS]);
-            ODDS.map(|odds| {
+        let bound_weights = [0, 2].map(|index| {
+            let (residuals, mut weights) = (column(&residuals, index), [0.0; ERROR_COLUMNS]);
+            EXPECTILE_ODDS.map(|odds| {
                 if odds > 1.0 {
-                    weights = expectile(&error_rows, &off, (odds, 10.0 * PENALTY), weights);
+                    weights = expectile(
+                        &error_rows,
+                        &residuals,
+                        (odds, 10.0 * RIDGE_PENALTY),
+                        weights,
+                    );
                 }
                 weights
             })
         });
         Some(Self {
-            shape,
-            means,
-            bounds,
-            recent,
-            next,
+            layout,
+            mean_weights,
+            bound_weights,
+            recent_errors,
+            next_weights,
         })
     }
 
-    /// Minutes that a start takes, as it was fitted.
+    /// Returns the start-up time, in minutes, that the fit assumed.
     pub fn lead(&self) -> usize {
-        self.shape.lead
+        self.layout.lead
     }
 
-    /// To be called once for each minute that `past` has grown by.
-    pub fn outlook(&mut self, past: &[f32]) -> Outlook {
-        if let Some((came, before)) = past.split_last() {
-            let expected = dot(&self.next, &self.shape.row(before));
-            remember(&mut self.recent, came - expected);
+    /// Call exactly once per new minute in `past`, since this also updates the recent errors.
+    pub fn predict(&mut self, past: &[f32]) -> LoadForecast {
+        if let Some((actual, before)) = past.split_last() {
+            let expected = dot(&self.next_weights, &self.layout.row(before));
+            track_error(&mut self.recent_errors, actual - expected);
         }
-        let row = self.shape.row(past);
-        let means = self.means.map(|weights| dot(&weights, &row).max(0.0));
-        let errors = error_row(&row, means, self.recent);
-        let [ahead, soon] = [0, 1].map(|at| {
+        let row = self.layout.row(past);
+        let means = self
+            .mean_weights
+            .map(|weights| dot(&weights, &row).max(0.0));
+        let errors = error_row(&row, means, self.recent_errors);
+        let [at_ready, horizon_peak] = [0, 1].map(|index| {
             let mut bound = 0.0f32;
-            Estimate(self.bounds[at].map(|weights| {
-                bound = bound.max(means[2 * at] + dot(&weights, &errors));
+            LoadEstimate(self.bound_weights[index].map(|weights| {
+                bound = bound.max(means[2 * index] + dot(&weights, &errors));
                 bound
             }))
         });
-        let until = means[1];
-        Outlook { ahead, until, soon }
+        let startup_peak = means[1];
+        LoadForecast {
+            at_ready,
+            startup_peak,
+            horizon_peak,
+        }
     }
 }
 
@@ -250,16 +273,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn load_by_a_timer_is_seen_before_it_comes() {
+    fn periodic_spike_is_forecast_in_advance() {
         let load = |minute: usize| if minute.is_multiple_of(47) { 30.0 } else { 2.0 };
         let past = Vec::from_iter((0..47 * 60).map(load));
-        assert!(Forecast::fit(&past[..LEAST_MINUTES - 1], 2).is_none());
-        let mut forecast = Forecast::fit(&past[..47 * 50], 2).unwrap();
+        assert!(LoadForecaster::fit(&past[..MIN_HISTORY_MINUTES - 1], 2).is_none());
+        let mut forecaster = LoadForecaster::fit(&past[..47 * 50], 2).unwrap();
         for now in 47 * 55..47 * 56 {
-            let ahead = forecast.outlook(&past[..now]).ahead;
+            let at_ready = forecaster.predict(&past[..now]).at_ready;
             assert!(
-                (ahead.mean() - load(now + 2)).abs() < 1.5,
-                "{now}: {ahead:?}"
+                (at_ready.mean() - load(now + 2)).abs() < 1.5,
+                "{now}: {at_ready:?}"
             );
         }
     }

@@ -1,11 +1,12 @@
-//! How many replicas a service needs: a forecast from its own past, a network that weighs it, and a rule for when they have no say.
+//! Autoscaling for services: a load forecast, a network that corrects it, and a reactive rule as the fallback.
 //!
-//! PURE: no I/O, no clock, no unseeded randomness, no threads, ordered containers only. Leaders and the simulator run the same code.
+//! PURE: no I/O, no clock, no unseeded randomness, no threads, ordered containers only. Leaders and the simulator run
+//! the same code.
 //!
 //! Must not know: jobs, nodes, the log, how requests are routed.
 //!
-//! Start reading at [`autoscaler`], which takes what gateways count. It tells [`scaler`] what [`observer`] has seen, in replicas as
-//! [`capacity`] has measured them. [`fluid_model`] has a fluid model for training, the baselines, and learning.
+//! Start reading at [`autoscaler`], which receives the gateways' counters. It passes the load from [`observer`] and the
+//! replica throughput from [`capacity`] to [`scaler`]. [`fluid_model`] has the simulation for training, and the baselines.
 
 pub mod autoscaler;
 pub mod capacity;
@@ -20,9 +21,7 @@ mod ridge;
 pub mod scaler;
 mod slots;
 
-/// Requests are counted, and replicas decided, so often.
+/// Interval at which requests are counted and replica counts are decided.
 pub const TICK_S: u64 = 10;
-/// Ticks of a minute.
-pub const MINUTE: usize = 60 / TICK_S as usize;
-/// Minutes of a day.
-pub const DAY: usize = 1_440;
+pub const TICKS_PER_MINUTE: usize = 60 / TICK_S as usize;
+pub const MINUTES_PER_DAY: usize = 1_440;

@@ -1,76 +1,75 @@
-//! The network: from what is seen of a service to corrections of the band that its replicas are kept in.
+//! A small network that corrects the bounds of the band in which a service's replica count is kept.
 
 use std::iter::repeat_n;
 
 use safetensors::{Dtype, SafeTensors};
 
-use crate::random::Random;
+use crate::random::ScalingRng;
 use crate::ridge::dot;
 
-/// Numbers that it sees.
 pub const INPUTS: usize = 26;
-/// Inputs of weights from before GPU utilisation and power were added at the end.
-const FORMER_INPUTS: usize = 24;
-/// Its hidden units.
+/// Input count of older weights, which lack the last two inputs: GPU utilisation and power.
+const LEGACY_INPUTS: usize = 24;
 pub const HIDDEN: usize = 16;
-/// Where to grow to, and how far above that to keep what there is.
+/// The outputs correct the band's lower and upper bound.
 pub const OUTPUTS: usize = 2;
-/// Weights of the hidden layer. Those of the outputs follow, which see the inputs too.
-pub const FIRST: usize = HIDDEN * INPUTS;
-/// All weights.
-pub const WEIGHTS: usize = FIRST + OUTPUTS * (HIDDEN + INPUTS);
-/// In an artifact, the tensor of a service's own weights has this before `USER/NAME`.
-pub const PREFIX: &str = "scaler.";
-/// The tensor in the file of the shipped weights.
-pub const SHIPPED: &str = "scaler";
+/// Number of hidden-layer weights. The output weights follow them, and include skip connections from the inputs.
+pub const HIDDEN_WEIGHTS: usize = HIDDEN * INPUTS;
+/// Total number of weights.
+pub const WEIGHTS: usize = HIDDEN_WEIGHTS + OUTPUTS * (HIDDEN + INPUTS);
+/// In an artifact, a service's own weights are in the tensor named by this prefix and `USER/NAME`.
+pub const TENSOR_PREFIX: &str = "scaler.";
+/// Name of the tensor in the built-in weights file.
+pub const SHIPPED_TENSOR: &str = "scaler";
 
-/// What it sees. The first input is always 1.
-pub type Row = [f32; INPUTS];
+/// The first input is always 1, and serves as the bias.
+pub type ScalerInputs = [f32; INPUTS];
 
-/// Its weights, in one list.
+/// A perceptron with one hidden layer, stored as a flat array of weights.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Network(pub Box<[f32; WEIGHTS]>);
+pub struct ScalerNetwork(pub Box<[f32; WEIGHTS]>);
 
 fn softsign(value: f32) -> f32 {
     value / (1.0 + value.abs())
 }
 
-impl Network {
-    /// One that corrects nothing.
+impl ScalerNetwork {
+    /// Returns a network that makes no corrections.
     pub fn zeros() -> Self {
         Self(Box::new([0.0; WEIGHTS]))
     }
 
-    /// The same, with hidden units that differ, so that it can learn.
+    /// Returns a network that makes no corrections, but has random hidden weights, so that it can be trained.
     pub fn untrained(seed: u64) -> Self {
-        let (mut network, mut random) = (Self::zeros(), Random::new(seed, 1));
-        network.0[..FIRST].fill_with(|| (random.normal() / (INPUTS as f64).sqrt()) as f32);
+        let (mut network, mut rng) = (Self::zeros(), ScalingRng::new(seed, 1));
+        network.0[..HIDDEN_WEIGHTS].fill_with(|| (rng.normal() / (INPUTS as f64).sqrt()) as f32);
         network
     }
 
-    /// What `berth-train scaler` has made.
+    /// Returns the built-in weights, produced by `berth-train scaler`.
     pub fn shipped() -> Self {
         let file = include_bytes!("../scaler.safetensors");
-        Self::read(file, SHIPPED).unwrap_or_else(Self::zeros)
+        Self::from_safetensors(file, SHIPPED_TENSOR).unwrap_or_else(Self::zeros)
     }
 
-    /// A tensor of a safetensors file, if it has the right size.
-    pub fn read(file: &[u8], name: &str) -> Option<Self> {
+    /// Loads the tensor `name`. Returns `None` if it is missing or invalid.
+    pub fn from_safetensors(file: &[u8], name: &str) -> Option<Self> {
         let tensors = SafeTensors::deserialize(file).ok()?;
         let tensor = tensors.tensor(name).ok()?;
-        let numbers = tensor.data().as_chunks().0.iter().copied();
-        let weights = Vec::from_iter(numbers.map(f32::from_le_bytes));
-        Self::of(&weights).filter(|_| tensor.dtype() == Dtype::F32)
+        let words = tensor.data().as_chunks().0.iter().copied();
+        let weights = Vec::from_iter(words.map(f32::from_le_bytes));
+        Self::from_weights(&weights).filter(|_| tensor.dtype() == Dtype::F32)
     }
 
-    /// From a list of weights, if that is valid. Weights for fewer inputs ignore the others.
-    pub fn of(weights: &[f32]) -> Option<Self> {
+    /// Returns `None` for a wrong length or a non-finite weight. Legacy weights are padded with zeros for the newer
+    /// inputs.
+    pub fn from_weights(weights: &[f32]) -> Option<Self> {
         let size = |inputs: usize| HIDDEN * inputs + OUTPUTS * (HIDDEN + inputs);
-        let inputs = [INPUTS, FORMER_INPUTS]
+        let inputs = [INPUTS, LEGACY_INPUTS]
             .into_iter()
             .find(|inputs| size(*inputs) == weights.len())?;
-        let (first, second) = weights.split_at(HIDDEN * inputs);
-        let rows = first.chunks(inputs).chain(second.chunks(HIDDEN + inputs));
+        let (hidden, output) = weights.split_at(HIDDEN * inputs);
+        let rows = hidden.chunks(inputs).chain(output.chunks(HIDDEN + inputs));
         let padded =
             rows.flat_map(|row| (row.iter().copied()).chain(repeat_n(0.0, INPUTS - inputs)));
         let padded: Box<[f32]> = padded.collect();
@@ -78,31 +77,31 @@ impl Network {
         padded.try_into().ok().filter(|_| is_valid).map(Self)
     }
 
-    fn hidden(&self, row: &Row) -> [f32; HIDDEN] {
+    fn hidden(&self, row: &ScalerInputs) -> [f32; HIDDEN] {
         let units = self.0.as_chunks::<INPUTS>().0;
         std::array::from_fn(|unit| {
-            // In lanes, which the compiler may not do by itself.
+            // Sum in eight SIMD lanes, since the compiler may not reorder the additions itself.
             let mut lanes = [0.0; 8];
             for (weights, values) in
                 (units[unit].as_chunks::<8>().0.iter()).zip(row.as_chunks::<8>().0)
             {
-                (0..8).for_each(|at| lanes[at] += weights[at] * values[at]);
+                (0..8).for_each(|lane| lanes[lane] += weights[lane] * values[lane]);
             }
             let rest = INPUTS / 8 * 8;
             softsign(lanes.iter().sum::<f32>() + dot(&units[unit][rest..], &row[rest..]))
         })
     }
 
-    fn of_output(&self, output: usize) -> (&[f32], &[f32]) {
-        self.0[FIRST + output * (HIDDEN + INPUTS)..][..HIDDEN + INPUTS].split_at(HIDDEN)
+    fn output_weights(&self, output: usize) -> (&[f32], &[f32]) {
+        self.0[HIDDEN_WEIGHTS + output * (HIDDEN + INPUTS)..][..HIDDEN + INPUTS].split_at(HIDDEN)
     }
 
-    /// In units of the forecast's error.
-    pub fn outputs(&self, row: &Row) -> [f32; OUTPUTS] {
+    /// Returns the corrections, in units of the forecast's error.
+    pub fn outputs(&self, row: &ScalerInputs) -> [f32; OUTPUTS] {
         let hidden = self.hidden(row);
         std::array::from_fn(|output| {
-            let (of_hidden, of_row) = self.of_output(output);
-            dot(of_hidden, &hidden) + dot(of_row, row)
+            let (hidden_weights, skip_weights) = self.output_weights(output);
+            dot(hidden_weights, &hidden) + dot(skip_weights, row)
         })
     }
 }
@@ -112,18 +111,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shipped_weights_are_read_and_other_bytes_are_not() {
-        assert_ne!(Network::shipped(), Network::zeros());
-        assert_eq!(Network::read(b"anything", SHIPPED), None);
+    fn shipped_weights_load_and_garbage_is_rejected() {
+        assert_ne!(ScalerNetwork::shipped(), ScalerNetwork::zeros());
+        assert_eq!(
+            ScalerNetwork::from_safetensors(b"anything", SHIPPED_TENSOR),
+            None
+        );
     }
 
     #[test]
-    fn weights_for_fewer_inputs_ignore_the_new_ones() {
-        let former = vec![0.125; HIDDEN * FORMER_INPUTS + OUTPUTS * (HIDDEN + FORMER_INPUTS)];
+    fn legacy_weights_ignore_newer_inputs() {
+        let legacy = vec![0.125; HIDDEN * LEGACY_INPUTS + OUTPUTS * (HIDDEN + LEGACY_INPUTS)];
         let mut row = [1.0; INPUTS];
-        row[FORMER_INPUTS..].fill(4.0);
-        let outputs = Network::of(&former).unwrap().outputs(&row);
+        row[LEGACY_INPUTS..].fill(4.0);
+        let outputs = ScalerNetwork::from_weights(&legacy).unwrap().outputs(&row);
         assert_eq!(outputs, [16.0 * 0.125 * 0.75 + 3.0; OUTPUTS]);
-        assert_eq!(Network::of(&former[1..]), None);
+        assert_eq!(ScalerNetwork::from_weights(&legacy[1..]), None);
     }
 }

@@ -1,13 +1,12 @@
-//! Seeded numbers for made-up loads, lessons and directions.
+//! Seeded random numbers for simulated loads, training episodes and weight perturbations.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-/// A stream of random numbers.
 #[derive(Clone, Debug)]
-pub struct Random(ChaCha8Rng);
+pub struct ScalingRng(ChaCha8Rng);
 
-impl Random {
+impl ScalingRng {
     /// Stream `label` of `seed`; streams of one seed are independent.
     pub fn new(seed: u64, label: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -15,24 +14,24 @@ impl Random {
         Self(rng)
     }
 
-    /// From 0 up to 1.
-    pub fn share(&mut self) -> f64 {
+    /// Samples uniformly from `[0, 1)`.
+    pub fn uniform(&mut self) -> f64 {
         (self.0.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Between two numbers above 0, all orders of magnitude alike.
-    pub fn magnitude(&mut self, low: f64, high: f64) -> f64 {
-        low * (high / low).powf(self.share())
+    /// Samples between two positive bounds, uniformly in the logarithm.
+    pub fn log_uniform(&mut self, low: f64, high: f64) -> f64 {
+        low * (high / low).powf(self.uniform())
     }
 
-    /// From the standard normal distribution (Box and Muller, 1958).
+    /// Samples the standard normal distribution (Box and Muller, 1958).
     pub fn normal(&mut self) -> f64 {
-        let radius = (-2.0 * (1.0 - self.share()).ln()).sqrt();
-        radius * (std::f64::consts::TAU * self.share()).cos()
+        let radius = (-2.0 * (1.0 - self.uniform()).ln()).sqrt();
+        radius * (std::f64::consts::TAU * self.uniform()).cos()
     }
 
-    /// One of so many; 0 if there is none.
+    /// Samples from `0..count`, or returns 0 if `count` is 0.
     pub fn index(&mut self, count: usize) -> usize {
-        ((self.share() * count as f64) as usize).min(count.saturating_sub(1))
+        ((self.uniform() * count as f64) as usize).min(count.saturating_sub(1))
     }
 }

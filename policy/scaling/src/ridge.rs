@@ -1,38 +1,38 @@
-//! Least squares with a penalty on large weights (Hoerl and Kennard, 1970), for several targets of the same rows.
+//! Ridge regression (Hoerl and Kennard, 1970), for several targets over the same rows.
 
-/// The rows' products, factored once.
-pub(crate) struct Ridge<const N: usize> {
+/// The penalised Gram matrix of the rows, factored once for all targets.
+pub(crate) struct RidgeSolver<const N: usize> {
     /// Lower triangle of the Cholesky factor.
     factor: [[f64; N]; N],
 }
 
-impl<const N: usize> Ridge<N> {
+impl<const N: usize> RidgeSolver<N> {
     /// `penalty` is relative to each column's own sum of squares.
-    pub(crate) fn of(rows: &[[f32; N]], penalty: f64) -> Self {
+    pub(crate) fn new(rows: &[[f32; N]], penalty: f64) -> Self {
         let mut factor = [[0.0; N]; N];
         for row in rows {
             let row = row.map(f64::from);
-            for (at, sums) in factor.iter_mut().enumerate() {
-                for (sum, other) in sums.iter_mut().zip(&row) {
-                    *sum += row[at] * other;
+            for (i, sums) in factor.iter_mut().enumerate() {
+                for (sum, value) in sums.iter_mut().zip(&row) {
+                    *sum += row[i] * value;
                 }
             }
         }
-        for at in 0..N {
-            factor[at][at] = factor[at][at] * (1.0 + penalty) + 1e-9;
-            for other in 0..=at {
-                let known: f64 = (0..other).map(|k| factor[at][k] * factor[other][k]).sum();
-                let rest = factor[at][other] - known;
-                factor[at][other] = match other == at {
-                    true => rest.max(1e-12).sqrt(),
-                    false => rest / factor[other][other],
+        for i in 0..N {
+            factor[i][i] = factor[i][i] * (1.0 + penalty) + 1e-9;
+            for j in 0..=i {
+                let partial: f64 = (0..j).map(|k| factor[i][k] * factor[j][k]).sum();
+                let residual = factor[i][j] - partial;
+                factor[i][j] = match j == i {
+                    true => residual.max(1e-12).sqrt(),
+                    false => residual / factor[j][j],
                 };
             }
         }
         Self { factor }
     }
 
-    /// The weights for a target of each row.
+    /// Fits weights to `targets`. `rows` must be those passed to `new`.
     pub(crate) fn solve(&self, rows: &[[f32; N]], targets: &[f32]) -> [f32; N] {
         let mut weights = [0.0; N];
         for (row, target) in rows.iter().zip(targets) {
@@ -40,19 +40,20 @@ impl<const N: usize> Ridge<N> {
                 *sum += f64::from(*value) * f64::from(*target);
             }
         }
-        for at in 0..N {
-            let known: f64 = (0..at).map(|k| self.factor[at][k] * weights[k]).sum();
-            weights[at] = (weights[at] - known) / self.factor[at][at];
+        for i in 0..N {
+            let partial: f64 = (0..i).map(|k| self.factor[i][k] * weights[k]).sum();
+            weights[i] = (weights[i] - partial) / self.factor[i][i];
         }
-        for at in (0..N).rev() {
-            let known: f64 = (at + 1..N).map(|k| self.factor[k][at] * weights[k]).sum();
-            weights[at] = (weights[at] - known) / self.factor[at][at];
+        for i in (0..N).rev() {
+            let partial: f64 = (i + 1..N).map(|k| self.factor[k][i] * weights[k]).sum();
+            weights[i] = (weights[i] - partial) / self.factor[i][i];
         }
         weights.map(|weight| weight as f32)
     }
 }
 
-/// Weights whose errors count `odds` times as much where they are too low: an expectile (Newey and Powell, 1987), found from `weights`.
+/// Fits an expectile (Newey and Powell, 1987), where underestimates weigh `odds` times as much, by iterating from
+/// `weights`.
 pub(crate) fn expectile<const N: usize>(
     rows: &[[f32; N]],
     targets: &[f32],
@@ -69,13 +70,13 @@ pub(crate) fn expectile<const N: usize>(
             (row.map(|value| scale * value), scale * target)
         });
         let (rows, targets): (Vec<_>, Vec<_>) = scaled.unzip();
-        weights = Ridge::of(&rows, penalty).solve(&rows, &targets);
+        weights = RidgeSolver::new(&rows, penalty).solve(&rows, &targets);
     }
     weights
 }
 
-pub(crate) fn dot(one: &[f32], other: &[f32]) -> f32 {
-    one.iter().zip(other).map(|(one, other)| one * other).sum()
+pub(crate) fn dot(a: &[f32], b: &[f32]) -> f32 {
+    a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
 #[cfg(test)]
@@ -83,10 +84,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_found_beside_a_column_that_says_nothing() {
+    fn line_is_fitted_despite_all_zero_column() {
         let rows = Vec::from_iter((0..50).map(|x| [1.0, x as f32, 0.0]));
         let targets = Vec::from_iter(rows.iter().map(|row| 3.0 + 2.0 * row[1]));
-        let [base, slope, none] = Ridge::of(&rows, 1e-9).solve(&rows, &targets);
-        assert!((base - 3.0).abs() < 1e-3 && (slope - 2.0).abs() < 1e-3 && none == 0.0);
+        let [intercept, slope, unused] = RidgeSolver::new(&rows, 1e-9).solve(&rows, &targets);
+        assert!((intercept - 3.0).abs() < 1e-3 && (slope - 2.0).abs() < 1e-3 && unused == 0.0);
     }
 }

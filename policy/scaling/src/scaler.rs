@@ -1,330 +1,365 @@
-//! The number of replicas, tick by tick.
+//! Decides a service's replica count at each tick.
 //!
-//! Replicas are kept in a band: fewer than its lower end grow to that, more than its upper end shrink to that. The forecast and a margin
-//! give the band, in units of the forecast's own error, and the network corrects both ends. The margin follows the budget of misses, so
-//! nobody has to tune it. Without a forecast, or while the guard has tripped, a reactive rule decides.
+//! The count is clamped to a band. The band comes from the forecast plus a safety margin, in units of the forecast's
+//! error, and the network corrects both bounds. The margin adapts to the miss budget, so it needs no tuning. Without a
+//! forecast, or while the guard is tripped, a reactive rule decides.
 //!
-//! Whatever was learned, the work in flight is a lower bound, and a lasting backlog adds replicas.
+//! In every mode, the work in flight is a lower bound, and a persistent backlog adds replicas.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use crate::forecast::{Estimate, LEVELS, Outlook};
-use crate::network::Network;
-use crate::observer::Sight;
-use crate::{DAY, MINUTE, TICK_S};
+use crate::forecast::{LEVELS, LoadEstimate, LoadForecast};
+use crate::network::ScalerNetwork;
+use crate::observer::LoadObservation;
+use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
 
-/// The margin aims at this share of the misses that are allowed.
-const AIM: f64 = 0.8;
-/// A day's budget that is missed beyond the aim raises the margin by so much.
-const GAIN: f64 = 1.0;
-/// One tick raises it by at most so much: a burst out of nowhere says little about the next.
-const MOST_RISE: f64 = 0.05;
-const MARGINS: (f64, f64) = (-3.0, 16.0);
-const FIRST_MARGIN: f64 = 3.0;
-/// The guard trips when so many more ticks have missed a tenth of their requests than have not, and holds for so many.
-const GUARD: (u32, u32) = (20 * MINUTE as u32, 60 * MINUTE as u32);
-/// The reactive rule wants so much more than the load.
+/// The share of the miss budget that the margin aims to use.
+const TARGET_BUDGET_SHARE: f64 = 0.8;
+/// The margin's rise per daily miss budget that is spent beyond the target.
+const MARGIN_GAIN: f64 = 1.0;
+/// The margin's largest rise in one tick. An unexpected burst says little about the next one.
+const MAX_MARGIN_RISE: f64 = 0.05;
+const MARGIN_RANGE: (f64, f64) = (-3.0, 16.0);
+const INITIAL_MARGIN: f64 = 3.0;
+/// `(threshold, duration)`. The guard trips when bad ticks, which miss at least a tenth of their requests, outnumber
+/// the others by the threshold.
+const GUARD_TICKS: (u32, u32) = (20 * TICKS_PER_MINUTE as u32, 60 * TICKS_PER_MINUTE as u32);
+/// The reactive rule's ratio of capacity to load.
 const HEADROOM: f64 = 1.3;
-/// Times as long as a start takes, and the least and most seconds: for which the reactive rule remembers a peak, and for which the last
-/// replica stays without a request.
-const HOLD: (f64, f64, f64) = (2.5, 30.0, 900.0);
-const IDLE: (f64, f64, f64) = (10.0, 60.0, 3_600.0);
+/// How long the reactive rule remembers a peak: `(multiple of the start-up time, min seconds, max seconds)`.
+const PEAK_WINDOW: (f64, f64, f64) = (2.5, 30.0, 900.0);
+/// How long the last replica stays without a request, in the form of `PEAK_WINDOW`.
+const IDLE_TIMEOUT: (f64, f64, f64) = (10.0, 60.0, 3_600.0);
 /// Ticks of misses with a queue that does not shrink, after which replicas are added.
 const BACKLOG_TICKS: u32 = 3;
-/// A queue shrinks if less than this share of it is left after a tick.
-const SHRINKING: f64 = 0.9;
+/// A queue counts as shrinking if less than this share of it is left after a tick.
+const SHRINK_RATIO: f64 = 0.9;
 
-/// What the owner has stated, and what was measured of the replicas.
+/// A service's configured limits and the measured performance of its replicas.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Terms {
-    /// Fewest replicas.
-    pub least: u32,
-    /// Most replicas.
-    pub most: u32,
-    /// Share of requests that may miss.
-    pub budget: f64,
-    /// Requests a minute that one replica serves.
-    pub each: f64,
-    /// From a start until a replica is ready.
-    pub start_s: f64,
+pub struct ScalingParams {
+    pub min_replicas: u32,
+    pub max_replicas: u32,
+    /// The share of requests that may miss the latency target.
+    pub miss_budget: f64,
+    /// Requests per minute that one replica serves.
+    pub replica_rpm: f64,
+    /// The time from a replica's start until it is ready.
+    pub startup_s: f64,
 }
 
-/// How a service has fared in the last tick.
+/// A service's measurements for the last tick.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Situation {
-    /// Replicas that serve.
+pub struct ServiceTickStats {
+    /// Replicas that are serving.
     pub ready: u32,
-    /// Replicas that were asked for.
-    pub wanted: u32,
-    /// Requests that wait for room.
-    pub queue: f64,
-    /// Replicas that the requests in flight fill; at most `ready`.
+    /// The current target replica count.
+    pub desired: u32,
+    /// Requests waiting for a free replica.
+    pub queued: f64,
+    /// The load in flight, in replicas; at most `ready`.
     pub in_flight: f64,
-    /// Some request is in flight or waits, so the last replica must stay.
+    /// Whether any request is in flight or queued, in which case the last replica must stay.
     pub has_requests: bool,
-    /// Requests that came, and those that missed.
+    /// Requests that arrived.
     pub requests: f64,
-    /// See `requests`.
+    /// Requests that missed the latency target.
     pub missed: f64,
     /// How busy the ready replicas were, from 0 to 1.
     pub busy: f64,
-    /// NVML's utilisation of their GPUs, from 0 to 1.
+    /// The replicas' GPU utilisation according to NVML, from 0 to 1.
     pub gpu_utilisation: Option<f64>,
-    /// NVML's power draw of their GPUs, as a share of its recent peak.
+    /// The replicas' GPU power draw according to NVML, as a share of its recent peak.
     pub gpu_power: Option<f64>,
-    /// What a GPU is worth to jobs: 0 if none waits, up to 1.
-    pub worth: f64,
+    /// The value of a GPU to batch jobs, from 0 (no job is pending) to 1.
+    pub gpu_price: f64,
 }
 
-/// Who decided.
+/// The rule that determined a replica count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Basis {
-    /// The reactive rule, since the learned policy has no say.
+pub enum ScalingReason {
+    /// The reactive rule, because the learned policy is not in use.
     Rule,
-    /// The same, since there is no forecast yet.
+    /// The reactive rule, because there is no forecast yet.
     #[default]
     NoHistory,
-    /// The same, since too much was missed for too long.
+    /// The reactive rule, because persistent misses tripped the guard.
     Guard,
-    /// Forecast and network.
+    /// The forecast, corrected by the network.
     Learned,
     /// No request has come for a while, and none is expected.
     Idle,
     /// Requests have queued and missed the target for a while.
-    Backlog,
+    BacklogState,
     /// With fewer replicas, requests kept missing the target, though no queue lasted.
     Misses,
 }
 
-/// A number of replicas, with its reasons.
+/// A replica count and the reasons for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Decision {
-    /// How many.
+pub struct ScalingDecision {
     pub replicas: u32,
-    /// Who decided.
-    pub basis: Basis,
-    /// Replicas that the last minute's requests kept busy, or that those in flight fill while others wait.
+    pub reason: ScalingReason,
+    /// The last minute's load, in replicas. While requests are queued, at least the load in flight.
     pub load: f64,
-    /// The same as forecast for when a new one is ready, or the recent peak that the rule goes by.
+    /// The forecast load, in replicas, for when a new replica would be ready. Under the reactive rule, the recent peak.
     pub expected: f64,
-    /// The band.
+    /// The lower and upper bound on the replica count.
     pub band: (u32, u32),
 }
 
-/// What a scaler has learned of a service beside its history.
+/// The learned headroom above the forecast, in units of the forecast's error.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Margin(pub f64);
+pub struct SafetyMargin(pub f64);
 
-impl Default for Margin {
+impl Default for SafetyMargin {
     fn default() -> Self {
-        Self(FIRST_MARGIN)
+        Self(INITIAL_MARGIN)
     }
 }
 
-/// Of one service.
+/// The scaling state of one service.
 #[derive(Clone, Debug, Default)]
-pub struct Scaler {
-    /// In units of the forecast's error.
-    pub margin: Margin,
-    /// The margin stays as it is: for lessons.
-    pub is_fixed: bool,
-    /// Peaks of the load that no later one has passed, each with its tick.
+pub struct ReplicaScaler {
+    pub margin: SafetyMargin,
+    /// Disables margin adaptation, for training.
+    pub is_margin_fixed: bool,
+    /// `(tick, load)` of each recent peak that no later load has reached.
     peaks: VecDeque<(u64, f64)>,
     tick: u64,
-    grown_at: u64,
+    last_scale_up_tick: u64,
     bad_ticks: u32,
     guarded_until: u64,
-    backlog: Backlog,
+    backlog: BacklogState,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Backlog {
-    /// For how many ticks in a row it has not shrunk.
+struct BacklogState {
+    /// Consecutive ticks in which the queue has not shrunk.
     ticks: u32,
-    /// Its requests, and whether they miss the target.
-    queue: f64,
+    queued: f64,
+    /// Whether the queued requests are missing the latency target.
     is_late: bool,
 }
 
-/// Replicas that work off the queue while one more would start.
-fn to_work_off(terms: &Terms, now: &Situation) -> f64 {
-    now.queue / terms.each * 60.0 / terms.start_s.max(60.0)
+/// The replicas needed to drain the queue within one start-up time.
+fn replicas_to_drain(params: &ScalingParams, stats: &ServiceTickStats) -> f64 {
+    stats.queued / params.replica_rpm * 60.0 / params.startup_s.max(60.0)
 }
 
-fn ticks_of((times, least_s, most_s): (f64, f64, f64), start_s: f64) -> u64 {
-    (times * start_s).clamp(least_s, most_s) as u64 / TICK_S
+fn window_ticks((factor, min_s, max_s): (f64, f64, f64), startup_s: f64) -> u64 {
+    (factor * startup_s).clamp(min_s, max_s) as u64 / TICK_S
 }
 
-/// Like a logarithm for large values, and like the value for small ones.
+/// Compresses large values, and is nearly linear for small ones.
 fn squash(value: f32) -> f32 {
     2.0 * value / (1.0 + (1.0 + 2.0 * value.abs()).sqrt()) / 1.5
 }
 
-fn replicas(root: f32, terms: &Terms) -> u32 {
-    (f64::from(root.max(0.0)).powi(2) / terms.each).ceil() as u32
+fn replicas_for(sqrt_rate: f32, params: &ScalingParams) -> u32 {
+    (f64::from(sqrt_rate.max(0.0)).powi(2) / params.replica_rpm).ceil() as u32
 }
 
-/// No forecast is taken to be better than a few percent.
-fn unit(estimate: Estimate, sight: &Sight) -> f32 {
-    estimate.error() + 0.01 * estimate.mean() + 0.005 * sight.day + 1e-3
+/// The forecast's error plus a floor, since no forecast is trusted to better than a few percent.
+fn error_scale(estimate: LoadEstimate, observed: &LoadObservation) -> f32 {
+    estimate.std_error() + 0.01 * estimate.mean() + 0.005 * observed.day_mean + 1e-3
 }
 
-impl Scaler {
-    /// Without a network, the reactive rule decides.
+impl ReplicaScaler {
+    /// Decides the replica count after one tick. Without a network, the reactive rule decides.
     pub fn decide(
         &mut self,
-        network: Option<&Network>,
-        terms: &Terms,
-        sight: &Sight,
-        now: &Situation,
-    ) -> Decision {
+        network: Option<&ScalerNetwork>,
+        params: &ScalingParams,
+        observed: &LoadObservation,
+        stats: &ServiceTickStats,
+    ) -> ScalingDecision {
         self.tick += 1;
-        let mut decision = self.by_rule(terms, sight, now);
-        let mut is_expected = false;
-        if let Some((network, outlook)) = network.zip(sight.outlook) {
-            self.heed_misses(terms, sight, now);
-            let band = self.band(network, terms, (sight, &outlook), now);
-            is_expected = outlook.soon.at(self.margin.0 as f32) > 0.7;
+        let mut decision = self.reactive_decision(params, observed, stats);
+        let mut expects_requests = false;
+        if let Some((network, forecast)) = network.zip(observed.forecast) {
+            self.update_margin(params, observed, stats);
+            let band = self.learned_band(network, params, (observed, &forecast), stats);
+            expects_requests = forecast.horizon_peak.bound_at(self.margin.0 as f32) > 0.7;
             if self.tick < self.guarded_until {
-                decision.basis = Basis::Guard;
+                decision.reason = ScalingReason::Guard;
                 decision.band = (decision.band.0.max(band.0), decision.band.1.max(band.1));
             } else {
-                (decision.basis, decision.band) = (Basis::Learned, band);
-                decision.expected = f64::from(outlook.ahead.mean()).powi(2) / terms.each;
+                (decision.reason, decision.band) = (ScalingReason::Learned, band);
+                decision.expected =
+                    f64::from(forecast.at_ready.mean()).powi(2) / params.replica_rpm;
             }
         } else if network.is_none() {
-            decision.basis = Basis::Rule;
+            decision.reason = ScalingReason::Rule;
         }
-        let (grow, keep) = decision.band;
+        let (lower, upper) = decision.band;
         // A new leader has seen neither the recent peaks nor all of its first tick.
-        let is_new = self.tick <= ticks_of(HOLD, terms.start_s);
-        let keep = if now.queue > 0.0 || is_new {
+        let is_new = self.tick <= window_ticks(PEAK_WINDOW, params.startup_s);
+        let upper = if stats.queued > 0.0 || is_new {
             u32::MAX
         } else {
-            keep
+            upper
         };
-        let in_use = now.in_flight.ceil() as u32;
-        let mut replicas = (now.wanted).clamp(grow.max(1), keep.max(in_use).max(grow).max(1));
-        if let Some(needed) = (self.for_backlog(terms, now)).filter(|needed| *needed > replicas) {
-            (replicas, decision.basis) = (needed, Basis::Backlog);
+        let in_use = stats.in_flight.ceil() as u32;
+        let mut replicas = (stats.desired).clamp(lower.max(1), upper.max(in_use).max(lower).max(1));
+        if let Some(needed) =
+            (self.replicas_for_backlog(params, stats)).filter(|needed| *needed > replicas)
+        {
+            (replicas, decision.reason) = (needed, ScalingReason::BacklogState);
         }
-        let is_idle = u64::from(sight.idle) >= ticks_of(IDLE, terms.start_s)
-            || now.wanted == 0 && sight.idle > 0;
-        if is_idle && !is_expected && now.queue == 0.0 && !now.has_requests {
-            (replicas, decision.basis) = (0, Basis::Idle);
+        let is_idle = u64::from(observed.idle_ticks)
+            >= window_ticks(IDLE_TIMEOUT, params.startup_s)
+            || stats.desired == 0 && observed.idle_ticks > 0;
+        if is_idle && !expects_requests && stats.queued == 0.0 && !stats.has_requests {
+            (replicas, decision.reason) = (0, ScalingReason::Idle);
         }
-        decision.replicas = replicas.clamp(terms.least, terms.most);
-        if decision.replicas > now.wanted {
-            self.grown_at = self.tick;
+        decision.replicas = replicas.clamp(params.min_replicas, params.max_replicas);
+        if decision.replicas > stats.desired {
+            self.last_scale_up_tick = self.tick;
         }
         decision
     }
 
-    /// The replicas that a lasting backlog needs. They follow from the ready ones, so no more are added while those start.
-    fn for_backlog(&mut self, terms: &Terms, now: &Situation) -> Option<u32> {
+    /// The replicas that a persistent backlog needs. The count derives from the ready replicas, so it does not keep
+    /// growing while new ones start.
+    fn replicas_for_backlog(
+        &mut self,
+        params: &ScalingParams,
+        stats: &ServiceTickStats,
+    ) -> Option<u32> {
         let backlog = &mut self.backlog;
         // A request counts as missed once, so a tick without arrivals has no new misses.
-        let is_still_late = backlog.is_late && now.requests == 0.0;
-        backlog.is_late =
-            now.queue >= 1.0 && (is_still_late || now.missed > terms.budget * now.requests);
-        let lasts = now.ready > 0 && backlog.is_late && now.queue >= SHRINKING * backlog.queue;
-        (backlog.ticks, backlog.queue) = (if lasts { backlog.ticks + 1 } else { 0 }, now.queue);
-        let needed = now.requests * MINUTE as f64 / terms.each + to_work_off(terms, now);
-        (backlog.ticks >= BACKLOG_TICKS).then(|| match needed > f64::from(now.ready) {
+        let is_still_late = backlog.is_late && stats.requests == 0.0;
+        backlog.is_late = stats.queued >= 1.0
+            && (is_still_late || stats.missed > params.miss_budget * stats.requests);
+        let persists =
+            stats.ready > 0 && backlog.is_late && stats.queued >= SHRINK_RATIO * backlog.queued;
+        (backlog.ticks, backlog.queued) =
+            (if persists { backlog.ticks + 1 } else { 0 }, stats.queued);
+        let needed = stats.requests * TICKS_PER_MINUTE as f64 / params.replica_rpm
+            + replicas_to_drain(params, stats);
+        (backlog.ticks >= BACKLOG_TICKS).then(|| match needed > f64::from(stats.ready) {
             true => needed.ceil() as u32,
-            // By the measured capacity there would be no backlog, so that is no guide.
-            false => now.ready + now.ready.div_ceil(2).min(now.queue as u32),
+            // The measured capacity does not explain the backlog, so it cannot size the step.
+            false => stats.ready + stats.ready.div_ceil(2).min(stats.queued as u32),
         })
     }
 
-    /// The recent peak with some headroom, and room to work off the queue.
-    fn by_rule(&mut self, terms: &Terms, sight: &Sight, now: &Situation) -> Decision {
-        let [half_minute, load] = [1, 2].map(|at| f64::from(sight.means[at]).powi(2) / terms.each);
-        let load = if now.queue > 0.0 {
-            load.max(now.in_flight)
+    /// Sizes the service for the recent peak plus headroom, and for draining the queue.
+    fn reactive_decision(
+        &mut self,
+        params: &ScalingParams,
+        observed: &LoadObservation,
+        stats: &ServiceTickStats,
+    ) -> ScalingDecision {
+        let [half_minute, load] =
+            [1, 2].map(|index| f64::from(observed.means[index]).powi(2) / params.replica_rpm);
+        let load = if stats.queued > 0.0 {
+            load.max(stats.in_flight)
         } else {
             load
         };
-        let (newest, hold) = (load.max(half_minute), ticks_of(HOLD, terms.start_s));
+        let (newest, window) = (
+            load.max(half_minute),
+            window_ticks(PEAK_WINDOW, params.startup_s),
+        );
         while self.peaks.pop_back_if(|peak| peak.1 <= newest).is_some() {}
         self.peaks.push_back((self.tick, newest));
-        while (self.peaks.pop_front_if(|peak| peak.0 + hold < self.tick)).is_some() {}
+        while (self.peaks.pop_front_if(|peak| peak.0 + window < self.tick)).is_some() {}
         let peak = self.peaks.front().map_or(newest, |peak| peak.1);
-        let grow = (HEADROOM * newest + to_work_off(terms, now)).ceil() as u32;
-        Decision {
+        let lower = (HEADROOM * newest + replicas_to_drain(params, stats)).ceil() as u32;
+        ScalingDecision {
             load,
             expected: peak,
-            band: (grow, grow.max((1.1 * HEADROOM * peak).ceil() as u32)),
-            ..Decision::default()
+            band: (lower, lower.max((1.1 * HEADROOM * peak).ceil() as u32)),
+            ..ScalingDecision::default()
         }
     }
 
-    /// Misses count only as far as more replicas could have helped.
-    fn heed_misses(&mut self, terms: &Terms, sight: &Sight, now: &Situation) {
-        if self.is_fixed || now.wanted >= terms.most && now.missed > 0.0 {
+    /// Updates the margin and the guard. Misses count only if more replicas could have helped.
+    fn update_margin(
+        &mut self,
+        params: &ScalingParams,
+        observed: &LoadObservation,
+        stats: &ServiceTickStats,
+    ) {
+        if self.is_margin_fixed || stats.desired >= params.max_replicas && stats.missed > 0.0 {
             return;
         }
-        let a_day = terms.budget * (f64::from(sight.day).powi(2) * DAY as f64).max(1.0);
-        let beyond = (now.missed - AIM * terms.budget * now.requests) / a_day;
-        let rise = (GAIN * beyond).min(MOST_RISE);
-        self.margin.0 = (self.margin.0 + rise).clamp(MARGINS.0, MARGINS.1);
-        self.bad_ticks = match now.missed > now.requests * terms.budget.max(0.02) * 5.0 {
+        let daily_budget = params.miss_budget
+            * (f64::from(observed.day_mean).powi(2) * MINUTES_PER_DAY as f64).max(1.0);
+        let excess = (stats.missed - TARGET_BUDGET_SHARE * params.miss_budget * stats.requests)
+            / daily_budget;
+        let rise = (MARGIN_GAIN * excess).min(MAX_MARGIN_RISE);
+        self.margin.0 = (self.margin.0 + rise).clamp(MARGIN_RANGE.0, MARGIN_RANGE.1);
+        self.bad_ticks = match stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0 {
             true => self.bad_ticks + 1,
             false => self.bad_ticks.saturating_sub(1),
         };
-        if self.bad_ticks >= GUARD.0 {
-            (self.bad_ticks, self.guarded_until) = (0, self.tick + u64::from(GUARD.1));
+        if self.bad_ticks >= GUARD_TICKS.0 {
+            (self.bad_ticks, self.guarded_until) = (0, self.tick + u64::from(GUARD_TICKS.1));
         }
     }
 
-    fn band(
+    fn learned_band(
         &self,
-        network: &Network,
-        terms: &Terms,
-        (sight, outlook): (&Sight, &Outlook),
-        now: &Situation,
+        network: &ScalerNetwork,
+        params: &ScalingParams,
+        (observed, forecast): (&LoadObservation, &LoadForecast),
+        stats: &ServiceTickStats,
     ) -> (u32, u32) {
-        let (ahead, error) = (outlook.ahead.mean(), unit(outlook.ahead, sight));
+        let (ahead, error) = (
+            forecast.at_ready.mean(),
+            error_scale(forecast.at_ready, observed),
+        );
         let margin = self.margin.0 as f32;
-        let (grow, keep) = (outlook.ahead.at(margin), outlook.soon.at(margin));
-        let off = |root: f32| squash((root - ahead) / error);
-        let serves = |replicas: u32| (f64::from(replicas) * terms.each).sqrt() as f32;
-        let minutes = |ticks: u64| (ticks as f32 / MINUTE as f32).min(120.0).ln_1p() / 2.0 - 1.0;
-        let row = [
+        let (lower, upper) = (
+            forecast.at_ready.bound_at(margin),
+            forecast.horizon_peak.bound_at(margin),
+        );
+        let deviation = |sqrt_rate: f32| squash((sqrt_rate - ahead) / error);
+        let sqrt_capacity =
+            |replicas: u32| (f64::from(replicas) * params.replica_rpm).sqrt() as f32;
+        let minutes =
+            |ticks: u64| (ticks as f32 / TICKS_PER_MINUTE as f32).min(120.0).ln_1p() / 2.0 - 1.0;
+        let features = [
             1.0,
-            off(sight.means[0]),
-            off(sight.means[1]),
-            off(sight.means[2]),
-            off(sight.peaks[0]),
-            off(sight.peaks[1]),
-            off(sight.busiest[0]),
-            off(sight.busiest[1]),
-            off(sight.busiest[2]),
-            off(sight.busiest[3]),
-            off(sight.day),
-            off(outlook.until),
-            off(outlook.soon.mean()),
-            (unit(outlook.soon, sight) / error).ln(),
+            deviation(observed.means[0]),
+            deviation(observed.means[1]),
+            deviation(observed.means[2]),
+            deviation(observed.peaks[0]),
+            deviation(observed.peaks[1]),
+            deviation(observed.busiest[0]),
+            deviation(observed.busiest[1]),
+            deviation(observed.busiest[2]),
+            deviation(observed.busiest[3]),
+            deviation(observed.day_mean),
+            deviation(forecast.startup_peak),
+            deviation(forecast.horizon_peak.mean()),
+            (error_scale(forecast.horizon_peak, observed) / error).ln(),
             (error / (ahead + error)).ln() / 1.5 + 1.5,
-            (error / (sight.day + error)).ln() / 1.5 + 1.5,
-            squash(serves(1) / error) / 2.0 - 1.0,
-            off(outlook.ahead.0[LEVELS - 1]) - 1.0,
-            squash((serves(now.wanted) - grow) / error),
-            squash((now.queue as f32).sqrt() / error),
-            2.0 * now.busy as f32 - 1.0,
-            minutes(self.tick - self.grown_at),
-            (terms.start_s as f32 / 120.0).ln() / 1.5,
-            now.worth as f32 - 1.0,
-            (now.gpu_utilisation).map_or(0.0, |share| 2.0 * share as f32 - 1.0),
-            (now.gpu_power).map_or(0.0, |share| 2.0 * share as f32 - 1.0),
+            (error / (observed.day_mean + error)).ln() / 1.5 + 1.5,
+            squash(sqrt_capacity(1) / error) / 2.0 - 1.0,
+            deviation(forecast.at_ready.0[LEVELS - 1]) - 1.0,
+            squash((sqrt_capacity(stats.desired) - lower) / error),
+            squash((stats.queued as f32).sqrt() / error),
+            2.0 * stats.busy as f32 - 1.0,
+            minutes(self.tick - self.last_scale_up_tick),
+            (params.startup_s as f32 / 120.0).ln() / 1.5,
+            stats.gpu_price as f32 - 1.0,
+            (stats.gpu_utilisation).map_or(0.0, |share| 2.0 * share as f32 - 1.0),
+            (stats.gpu_power).map_or(0.0, |share| 2.0 * share as f32 - 1.0),
         ]
         .map(|value| value.clamp(-4.0, 4.0));
-        let [up, wide] = network
-            .outputs(&row)
+        let [lower_shift, upper_shift] = network
+            .outputs(&features)
             .map(|output| output.clamp(-20.0, 20.0));
-        let (grow, keep) = (grow + error * up, keep + error * wide);
-        (replicas(grow, terms), replicas(grow.max(keep), terms))
+        let (lower, upper) = (lower + error * lower_shift, upper + error * upper_shift);
+        (
+            replicas_for(lower, params),
+            replicas_for(lower.max(upper), params),
+        )
     }
 }

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 /// Gateways count concurrencies exactly up to this one. With more slots, a partly done request matters little.
 const MAX_SLOTS: usize = 4;
-/// The number of newest requests that count.
+/// The number of recent requests that the estimate covers.
 const WINDOW: f64 = 2_000.0;
-/// Requests that must have found a free slot, and as many that have not.
+/// The minimum number of both direct requests (which found a free slot) and queued requests.
 const MIN_REQUESTS: f64 = 8.0;
-/// Standard errors by which the latter must be slower.
+/// Standard errors by which queued requests must be slower than direct ones.
 const CONFIDENCE: f64 = 2.5;
-/// The share of requests, for each slot, that must have found one free. In deep queues, any server can fit by chance.
+/// The minimum share of direct requests, per slot. With deep queues, any server can fit the model by chance.
 const MIN_DIRECT_SHARE: f64 = 0.06;
 /// The measured delay, as a multiple of the waiting time that the slots imply.
 const DELAY_RATIO: Range<f64> = 0.6..1.7;
@@ -34,7 +34,7 @@ struct DurationSums {
 }
 
 impl DurationSums {
-    fn plus(self, weight: f64, other: &Self) -> Self {
+    fn add_weighted(self, weight: f64, other: &Self) -> Self {
         Self {
             reports: self.reports + weight * other.reports,
             requests: self.requests + weight * other.requests,
@@ -46,7 +46,7 @@ impl DurationSums {
     fn total(levels: &[Self]) -> Self {
         levels
             .iter()
-            .fold(Self::default(), |sum, level| sum.plus(1.0, level))
+            .fold(Self::default(), |sum, level| sum.add_weighted(1.0, level))
     }
 
     fn mean(&self) -> f64 {
@@ -60,10 +60,10 @@ impl DurationSums {
     }
 }
 
-/// The evidence on the slots of one service's replicas.
+/// Estimates how many requests each replica of a service processes at once.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SlotEstimator {
-    /// By the concurrency at arrival, from 1. The last has all beyond [`MAX_SLOTS`].
+    /// Indexed by the concurrency at arrival, minus 1. The last entry covers everything beyond [`MAX_SLOTS`].
     durations: [DurationSums; MAX_SLOTS + 1],
     /// How often a replica was seen with a first request, a second, and so on. The last counts all further requests.
     occupancy: [f64; MAX_SLOTS + 1],
@@ -71,7 +71,7 @@ pub(crate) struct SlotEstimator {
 }
 
 impl SlotEstimator {
-    /// Takes requests that arrived at this concurrency, and their total duration.
+    /// Records requests that arrived at this concurrency, and their total duration.
     pub(crate) fn record(&mut self, concurrency: u32, requests: f64, seconds: f64) {
         let report = DurationSums {
             reports: 1.0,
@@ -80,33 +80,33 @@ impl SlotEstimator {
             squares: seconds * seconds / requests,
         };
         let level = &mut self.durations[(concurrency as usize).clamp(1, MAX_SLOTS + 1) - 1];
-        *level = level.plus(1.0, &report);
+        *level = level.add_weighted(1.0, &report);
     }
 
-    /// Takes the requests in flight at one replica.
-    pub(crate) fn sample(&mut self, open: u32) {
-        let counted = (open as usize).min(MAX_SLOTS);
+    /// Records the number of requests in flight at one replica.
+    pub(crate) fn sample(&mut self, in_flight: u32) {
+        let counted = (in_flight as usize).min(MAX_SLOTS);
         self.occupancy[..counted]
             .iter_mut()
-            .for_each(|seen| *seen += 1.0);
-        self.occupancy[MAX_SLOTS] += f64::from(open) - counted as f64;
+            .for_each(|count| *count += 1.0);
+        self.occupancy[MAX_SLOTS] += f64::from(in_flight) - counted as f64;
     }
 
-    /// Judges the evidence, and then keeps at most this share of it.
-    pub(crate) fn review(&mut self, share: f64) {
-        // A load that queues nowhere says nothing against an earlier finding.
-        let stands =
+    /// Updates the slot count, then scales the samples by `decay` or less.
+    pub(crate) fn update(&mut self, decay: f64) {
+        // A load without queueing is no evidence against an earlier estimate.
+        let still_fits =
             |slots: &u32| self.split(*slots).1.requests < MIN_REQUESTS || self.fits(*slots, 0.0);
-        let found = || (1..=MAX_SLOTS as u32).find(|slots| self.fits(*slots, CONFIDENCE));
-        self.slots = self.slots.filter(stands).or_else(found);
-        let share = share.min(WINDOW / DurationSums::total(&self.durations).requests);
+        let detect = || (1..=MAX_SLOTS as u32).find(|slots| self.fits(*slots, CONFIDENCE));
+        self.slots = self.slots.filter(still_fits).or_else(detect);
+        let decay = decay.min(WINDOW / DurationSums::total(&self.durations).requests);
         self.durations = self
             .durations
-            .map(|level| DurationSums::default().plus(share, &level));
-        self.occupancy = self.occupancy.map(|seen| share * seen);
+            .map(|level| DurationSums::default().add_weighted(decay, &level));
+        self.occupancy = self.occupancy.map(|count| decay * count);
     }
 
-    /// The requests that found one of so many slots free, and the others.
+    /// Splits the requests into direct and queued ones, assuming `slots` slots.
     fn split(&self, slots: u32) -> (DurationSums, DurationSums) {
         let (direct, queued) = self.durations.split_at((slots as usize).min(MAX_SLOTS));
         (DurationSums::total(direct), DurationSums::total(queued))
@@ -114,9 +114,9 @@ impl SlotEstimator {
 
     fn fits(&self, slots: u32, confidence: f64) -> bool {
         let (direct, queued) = self.split(slots);
-        let all = direct.plus(1.0, &queued);
-        let beyond: f64 = self.occupancy.iter().skip(slots as usize).sum();
-        let waiting_s = all.seconds * beyond / self.occupancy.iter().sum::<f64>();
+        let all = direct.add_weighted(1.0, &queued);
+        let excess: f64 = self.occupancy.iter().skip(slots as usize).sum();
+        let waiting_s = all.seconds * excess / self.occupancy.iter().sum::<f64>();
         let delay_s = queued.mean() - direct.mean();
         direct.requests.min(queued.requests) >= MIN_REQUESTS
             && direct.requests >= MIN_DIRECT_SHARE * f64::from(slots) * all.requests
@@ -131,7 +131,8 @@ impl SlotEstimator {
         Some(f64::from(slots) / self.split(slots).0.mean()).filter(|rate| rate.is_finite())
     }
 
-    /// How much of this duration a request that arrived at this concurrency has probably waited inside the replica.
+    /// Estimates how much of `duration_s` a request spent queued inside the replica, given the concurrency at its
+    /// arrival.
     pub(crate) fn queueing_s(&self, concurrency: u32, duration_s: f64) -> f64 {
         self.slots.map_or(0.0, |slots| {
             let share = f64::from(concurrency.saturating_sub(slots)) / f64::from(concurrency);
@@ -143,33 +144,36 @@ impl SlotEstimator {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Random;
+    use crate::random::ScalingRng;
 
-    /// Random arrivals, `load` a second, at one server whose requests take a second on average.
-    fn observed(slots: usize, load: f64) -> SlotEstimator {
-        let (mut estimator, mut random) = (SlotEstimator::default(), Random::new(1, 0));
+    /// Simulates `load` random arrivals per second at one server whose requests take a second on average.
+    fn simulate(slots: usize, load: f64) -> SlotEstimator {
+        let (mut estimator, mut rng) = (SlotEstimator::default(), ScalingRng::new(1, 0));
         let (mut now, mut ends) = (0.0, Vec::<f64>::new());
         for request in 1..=1_000 {
-            now -= (1.0 - random.share()).ln() / load;
+            now -= (1.0 - rng.uniform()).ln() / load;
             ends.retain(|end| *end > now);
             estimator.sample(ends.len() as u32);
-            let start = ends.len().checked_sub(slots).map_or(now, |at| ends[at]);
-            let end = start + 0.5 + random.share();
+            let start = ends
+                .len()
+                .checked_sub(slots)
+                .map_or(now, |index| ends[index]);
+            let end = start + 0.5 + rng.uniform();
             ends.push(end);
             ends.sort_by(f64::total_cmp);
             estimator.record(ends.len() as u32, 1.0, end - now);
             if request % 50 == 0 {
-                estimator.review(1.0);
+                estimator.update(1.0);
             }
         }
         estimator
     }
 
     #[test]
-    fn few_slots_are_counted_and_many_are_not() {
+    fn only_small_slot_counts_are_detected() {
         for slots in 1..=MAX_SLOTS {
             for utilisation in [0.5, 0.65, 0.8] {
-                let estimator = observed(slots, utilisation * slots as f64);
+                let estimator = simulate(slots, utilisation * slots as f64);
                 let ratio = estimator.throughput().unwrap_or(0.0) / slots as f64;
                 assert!(
                     (0.93..1.07).contains(&ratio),
@@ -180,7 +184,7 @@ mod tests {
             }
         }
         for (slots, load) in [(8, 0.5), (8, 4.0), (8, 7.5), (64, 30.0)] {
-            assert_eq!(observed(slots, load).slots, None, "{slots} {load}");
+            assert_eq!(simulate(slots, load).slots, None, "{slots} {load}");
         }
     }
 }

@@ -1,62 +1,62 @@
-//! How long an idle node is worth keeping, by how soon nodes of its pool were needed again.
+//! Learns a pool's idle timeout from how soon its idle nodes were needed again.
 //!
-//! To keep a node costs its time until somebody needs it; to give it back costs a boot, and jobs that wait for it. The time
-//! to keep it for is the one that would have been cheapest for the gaps seen last.
+//! Keeping an idle node costs node time. Releasing it costs a later boot, for which jobs wait. The timeout is the one
+//! that would have been cheapest for the recent gaps.
 //!
-//! Source: Karlin, Li, Manasse and Owicki, "Empirical studies of competitive spinning for a shared-memory multiprocessor",
-//! SOSP 1991: the same choice between spinning and blocking.
+//! Source: Karlin, Li, Manasse and Owicki, "Empirical studies of competitive spinning for a shared-memory
+//! multiprocessor", SOSP 1991: the same choice between spinning and blocking.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Gaps that are remembered of a pool.
-const MOST: usize = 256;
-/// Gaps that have to be known before they count.
-const LEAST: usize = 16;
-/// Shortest time to keep a node, in milliseconds: who is about to get a job waits for a round.
-const LEAST_MS: u64 = 30_000;
-/// What a boot costs, in its own length of a node's time: the node itself, and as much for who waits.
+/// Gaps remembered per pool.
+const MAX_SAMPLES: usize = 256;
+/// Gaps needed before a timeout is derived.
+const MIN_SAMPLES: usize = 16;
+/// A node that is about to get a job may have to wait for a scheduling round.
+const MIN_IDLE_TIMEOUT_MS: u64 = 30_000;
+/// Cost of a boot in node time, as a multiple of the boot time: once for the node and once for the waiting job.
 const BOOT_COST: u64 = 2;
 
-/// Times between a node of a pool becoming idle and somebody needing one.
+/// Recent intervals between a pool's node becoming idle and the pool needing a node again.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Gaps {
+pub(super) struct IdleGaps {
     seen_ms: VecDeque<u64>,
-    /// Since when nodes had been idle that were given back and not yet missed.
+    /// When each released node had become idle. A scale-up consumes the newest entry.
     gone_since_ms: VecDeque<u64>,
     #[serde(skip)]
-    has_news: bool,
+    is_dirty: bool,
 }
 
-impl Gaps {
-    /// A node that had been idle since then is needed.
-    pub(super) fn used(&mut self, since_ms: u64, now_ms: u64) {
-        push(&mut self.seen_ms, now_ms.saturating_sub(since_ms));
-        self.has_news = true;
+impl IdleGaps {
+    /// Records that a node that was idle since `since_ms` is needed again.
+    pub(super) fn record_reuse(&mut self, since_ms: u64, now_ms: u64) {
+        push_bounded(&mut self.seen_ms, now_ms.saturating_sub(since_ms));
+        self.is_dirty = true;
     }
 
-    /// A node that had been idle since then is given back.
-    pub(super) fn gone(&mut self, since_ms: u64) {
-        push(&mut self.gone_since_ms, since_ms);
-        self.has_news = true;
+    /// Records the release of a node that was idle since `since_ms`.
+    pub(super) fn record_scale_down(&mut self, since_ms: u64) {
+        push_bounded(&mut self.gone_since_ms, since_ms);
+        self.is_dirty = true;
     }
 
-    /// True if it has changed since this was asked last.
-    pub(super) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    /// Returns whether the gaps have changed since the last call.
+    pub(super) fn take_dirty(&mut self) -> bool {
+        std::mem::take(&mut self.is_dirty)
     }
 
-    /// One more node is asked for: whichever was given back last would have been of use.
-    pub(super) fn missed(&mut self, now_ms: u64) {
+    /// Records a request for one more node, which the most recently released node could have served.
+    pub(super) fn record_scale_up(&mut self, now_ms: u64) {
         if let Some(since_ms) = self.gone_since_ms.pop_back() {
-            self.used(since_ms, now_ms);
+            self.record_reuse(since_ms, now_ms);
         }
     }
 
-    /// How long to keep an idle node, if enough is known.
-    pub(super) fn keep_ms(&self, boot_ms: u64) -> Option<u64> {
-        if self.seen_ms.len() < LEAST {
+    /// Returns the cheapest timeout, or `None` if there are too few samples.
+    pub(super) fn idle_timeout_ms(&self, boot_ms: u64) -> Option<u64> {
+        if self.seen_ms.len() < MIN_SAMPLES {
             return None;
         }
         let mut gaps: Vec<u64> = self.seen_ms.iter().copied().collect();
@@ -64,58 +64,65 @@ impl Gaps {
         let mut waited_ms = 0;
         let costs = (1..).zip(&gaps).map(|(count, &gap_ms)| {
             waited_ms += gap_ms;
-            // Whoever comes later finds it gone, after as long.
-            let later = gaps.len() as u64 - count;
-            (waited_ms + later * (gap_ms + BOOT_COST * boot_ms), gap_ms)
+            // Each longer gap costs the full timeout plus a boot.
+            let longer_gaps = gaps.len() as u64 - count;
+            (
+                waited_ms + longer_gaps * (gap_ms + BOOT_COST * boot_ms),
+                gap_ms,
+            )
         });
-        // Or everybody finds it gone.
-        let all = gaps.len() as u64 * BOOT_COST * boot_ms;
-        let (_, keep_ms) = costs.chain([(all, 0)]).min()?;
-        Some(keep_ms.max(LEAST_MS))
+        // With a timeout of 0, every gap costs a boot.
+        let release_now_cost = gaps.len() as u64 * BOOT_COST * boot_ms;
+        let (_, timeout_ms) = costs.chain([(release_now_cost, 0)]).min()?;
+        Some(timeout_ms.max(MIN_IDLE_TIMEOUT_MS))
     }
 }
 
-fn push(known: &mut VecDeque<u64>, value: u64) {
-    if known.len() == MOST {
-        known.pop_front();
+fn push_bounded(samples: &mut VecDeque<u64>, value: u64) {
+    if samples.len() == MAX_SAMPLES {
+        samples.pop_front();
     }
-    known.push_back(value);
+    samples.push_back(value);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn keep_ms(gaps_ms: &[u64], boot_ms: u64) -> Option<u64> {
-        let mut gaps = Gaps::default();
+    fn idle_timeout_ms(gaps_ms: &[u64], boot_ms: u64) -> Option<u64> {
+        let mut gaps = IdleGaps::default();
         for gap_ms in gaps_ms {
-            gaps.used(1_000, 1_000 + gap_ms);
+            gaps.record_reuse(1_000, 1_000 + gap_ms);
         }
-        gaps.keep_ms(boot_ms)
+        gaps.idle_timeout_ms(boot_ms)
     }
 
     #[test]
-    fn nodes_are_kept_for_as_long_as_somebody_comes_soon() {
-        assert_eq!(keep_ms(&[10; LEAST - 1], 100), None, "too little is known");
-        let soon_or_late = [[40_000; 8], [60_000; 8], [9_000_000; 8]].concat();
-        assert_eq!(keep_ms(&soon_or_late, 100_000), Some(60_000));
+    fn idle_timeout_balances_gaps_against_boot_cost() {
         assert_eq!(
-            keep_ms(&soon_or_late, 100),
-            Some(LEAST_MS),
+            idle_timeout_ms(&[10; MIN_SAMPLES - 1], 100),
+            None,
+            "too little is known"
+        );
+        let mixed_gaps = [[40_000; 8], [60_000; 8], [9_000_000; 8]].concat();
+        assert_eq!(idle_timeout_ms(&mixed_gaps, 100_000), Some(60_000));
+        assert_eq!(
+            idle_timeout_ms(&mixed_gaps, 100),
+            Some(MIN_IDLE_TIMEOUT_MS),
             "boots are cheap"
         );
-        let dear = keep_ms(&soon_or_late, 10_000_000);
-        assert_eq!(dear, Some(9_000_000), "boots are dear");
+        let timeout_ms = idle_timeout_ms(&mixed_gaps, 10_000_000);
+        assert_eq!(timeout_ms, Some(9_000_000), "boots are dear");
     }
 
     #[test]
-    fn who_was_given_back_last_is_missed_first() {
-        let mut gaps = Gaps::default();
-        gaps.gone(100);
-        gaps.gone(300);
-        gaps.missed(1_000);
-        gaps.missed(1_000);
-        gaps.missed(1_000);
+    fn scale_up_ends_gap_of_last_released_node() {
+        let mut gaps = IdleGaps::default();
+        gaps.record_scale_down(100);
+        gaps.record_scale_down(300);
+        gaps.record_scale_up(1_000);
+        gaps.record_scale_up(1_000);
+        gaps.record_scale_up(1_000);
         assert_eq!(gaps.seen_ms, [700, 900]);
     }
 }

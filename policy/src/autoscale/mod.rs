@@ -1,20 +1,20 @@
-//! `autoscale+NAME`: any policy, with pools that grow when jobs wait and shrink when nodes are idle.
+//! `autoscale+NAME`: wraps any policy, growing pools when jobs are pending and shrinking them when nodes are idle.
 //!
-//! Every `scan` seconds, jobs that wait and do not fit are placed on nodes that there could be, by the planner itself:
-//! cheapest pool first, nodes that are on their way counted as there. What they sit on is asked for. A pool that was
-//! denied a node is left out until it may be asked again. A node on which nothing has run for `idle` seconds is given
-//! back, down to the pool's least size.
+//! Every `scan` seconds, the planner places the jobs that do not fit on hypothetical nodes, cheapest pool first.
+//! Booting nodes count as present. The hypothetical nodes that receive jobs are requested. A pool whose request was
+//! denied is skipped until its back-off ends. A node that has been idle for `idle` seconds is released, down to the
+//! pool's minimum size.
 //!
-//! With `learn=yes`, a pool learns how soon its idle nodes are needed again, and gives them back once another boot is cheaper than
-//! waiting for that, no later than after `idle` seconds; `gaps` tells how.
+//! With `learn=yes`, each pool learns an idle timeout of at most `idle` seconds (see `gaps`). With `consolidate=yes`,
+//! jobs are moved where that frees a node (see `consolidate`).
 //!
-//! With `consolidate=yes`, jobs move together where that lets a node go; `consolidate` tells when.
-//!
-//! `autoscale:scan=10,idle=600,learn=no,consolidate=no+NAME` are the defaults. Source: the Kubernetes cluster-autoscaler's documentation
-//! (`--scan-interval` 10 s, `--scale-down-unneeded-time` 10 min, the `price` expander). Deviations: gangs are placed
-//! whole; nodes that are busy are emptied by that price alone, not below a share in use; nothing waits after a node was added before another
-//! one is removed, since a node counts as idle only from its own start. Sizes are told after a scan and not in between: what
-//! has changed since is for the next one to judge.
+//! The defaults are `autoscale:scan=10,idle=600,learn=no,consolidate=no+NAME`. Source: the Kubernetes
+//! cluster-autoscaler's documentation (`--scan-interval` 10 s, `--scale-down-unneeded-time` 10 min, the `price`
+//! expander). Deviations:
+//! - Gangs are placed whole.
+//! - Busy nodes are emptied by break-even cost alone, without a utilisation threshold.
+//! - There is no delay between a scale-up and a scale-down, since a node counts as idle only from its own start.
+//! - Pool sizes are proposed only by a scan. Changes in between wait for the next scan.
 
 mod consolidate;
 mod gaps;
@@ -22,191 +22,202 @@ mod gaps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::Notes;
+use berth_planner::LearnedState;
 use berth_planner::PlanLimits;
-use berth_planner::WhatIf;
-use berth_planner::policy::{Action, Backfill, Policy, Pool, Proposal, ProposedBundle, Rest, View};
-use berth_planner::policy::{Foreseen, Note};
+use berth_planner::WhatIfCluster;
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, NodePool, Policy, PolicyAction, Proposal, ProposedBundle,
+    RemainingJobs,
+};
+use berth_planner::policy::{LearnedStateEntry, StartEstimates};
 use berth_planner::{Node, State};
 use berth_types::{NodeId, NodeState};
 use rand_chacha::ChaCha8Rng;
 
-use crate::options::{NameError, Options};
-use consolidate::Spare;
-use gaps::Gaps;
+use crate::options::{PolicyNameError, PolicyOptions};
+use consolidate::Consolidator;
+use gaps::IdleGaps;
 
-/// The subject of its notes.
-const POOLS: &str = "pools";
+/// The subject under which idle gaps are stored in the learned state.
+const STATE_SUBJECT: &str = "pools";
 
-/// Sizes of pools around a policy.
+/// Adds target pool sizes to the proposals of an inner policy.
 pub struct Autoscale {
     inner: Box<dyn Policy>,
     name: String,
-    scan_ms: u64,
-    idle_ms: u64,
-    /// When to scan again.
+    scan_interval_ms: u64,
+    max_idle_ms: u64,
     next_scan_ms: u64,
-    /// Idle nodes of pools.
-    idle: BTreeMap<NodeId, Idle>,
-    /// How soon nodes are needed again, by pool, if that is learned.
-    gaps: Option<BTreeMap<String, Gaps>>,
-    /// True if the newest scan found something to ask for, which may be denied.
-    is_wanting: bool,
-    /// Nodes that could be emptied, if that is to be done.
-    spare: Option<Spare>,
+    idle_nodes: BTreeMap<NodeId, IdleNode>,
+    /// Idle gaps by pool name. `None` with `learn=no`.
+    gaps: Option<BTreeMap<String, IdleGaps>>,
+    /// True if the last scan requested nodes. The request may still be denied.
+    is_scaling_up: bool,
+    /// `None` with `consolidate=no`.
+    consolidator: Option<Consolidator>,
 }
 
-/// A node on which nothing runs.
-struct Idle {
-    /// As it was when that began: one that has changed was in use meanwhile.
+struct IdleNode {
+    /// The node's record when it became idle. A different record means that the node has been used since.
     node: Arc<Node>,
     pool: String,
     since_ms: u64,
-    /// How long it may stay so.
-    keep_ms: u64,
+    timeout_ms: u64,
 }
 
-impl Idle {
-    fn until_ms(&self) -> u64 {
-        self.since_ms.saturating_add(self.keep_ms)
+impl IdleNode {
+    fn expires_ms(&self) -> u64 {
+        self.since_ms.saturating_add(self.timeout_ms)
     }
 }
 
 impl Autoscale {
-    /// Around a policy, with settings: `scan`, `idle`, `learn`, `consolidate`.
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(
+    /// Wraps `inner`, reading the options `scan`, `idle`, `learn` and `consolidate`.
+    pub fn from_options(
         inner: Box<dyn Policy>,
         name: &str,
-        options: &mut Options,
-    ) -> Result<Self, NameError> {
+        options: &mut PolicyOptions,
+    ) -> Result<Self, PolicyNameError> {
         Ok(Self {
             inner,
             name: name.to_owned(),
-            scan_ms: options.number("scan", 10, 1..=86_400u64)? * 1_000,
-            idle_ms: options.number("idle", 600, 0..=604_800u64)? * 1_000,
+            scan_interval_ms: options.number("scan", 10, 1..=86_400u64)? * 1_000,
+            max_idle_ms: options.number("idle", 600, 0..=604_800u64)? * 1_000,
             next_scan_ms: 0,
-            idle: BTreeMap::new(),
+            idle_nodes: BTreeMap::new(),
             gaps: options.flag("learn", false)?.then(BTreeMap::new),
-            is_wanting: false,
-            spare: options.flag("consolidate", false)?.then(Spare::default),
+            is_scaling_up: false,
+            consolidator: options
+                .flag("consolidate", false)?
+                .then(Consolidator::default),
         })
     }
 
-    /// Notes which nodes of pools are idle, and since when. One that is unwell is as idle as any other, and costs as much.
-    fn watch(&mut self, view: &View) {
-        let kept = |id: &NodeId| {
-            let reservations = view.state.reservations.values();
-            let mut places = reservations.flat_map(|kept| &kept.placements);
-            places.any(|place| place.node == *id)
+    /// Records which pool nodes are idle, and since when. Unhealthy nodes count too, because they cost as much.
+    fn track_idle_nodes(&mut self, view: &ClusterSnapshot) {
+        let is_nominated = |id: &NodeId| {
+            let nominations = view.state.nominations.values();
+            let mut placements = nominations.flat_map(|nomination| &nomination.placements);
+            placements.any(|placement| placement.node == *id)
         };
-        let mut before = std::mem::take(&mut self.idle);
+        let mut previous = std::mem::take(&mut self.idle_nodes);
         for (id, node) in &view.state.nodes {
-            let is_idle = node.state() == NodeState::Ready && node.jobs.is_empty() && !kept(id);
+            let is_idle =
+                node.state() == NodeState::Ready && node.jobs.is_empty() && !is_nominated(id);
             let mut pools = view.pools.iter();
             if is_idle && let Some(pool) = pools.find(|pool| pool.owns(&node.spec)) {
-                let same = before
+                let unchanged = previous
                     .remove(id)
                     .filter(|idle| Arc::ptr_eq(&idle.node, node));
-                let idle = same.unwrap_or_else(|| Idle {
+                let idle = unchanged.unwrap_or_else(|| IdleNode {
                     node: Arc::clone(node),
                     pool: pool.name.clone(),
                     since_ms: view.now_ms,
-                    keep_ms: self.keep_ms(pool),
+                    timeout_ms: self.idle_timeout_ms(pool),
                 });
-                self.idle.insert(*id, idle);
+                self.idle_nodes.insert(*id, idle);
             }
         }
         let Some(gaps) = &mut self.gaps else { return };
-        for (id, idle) in before {
+        for (id, idle) in previous {
             let gaps = gaps.entry(idle.pool).or_default();
             match view.state.nodes.get(&id) {
-                Some(node) if !node.jobs.is_empty() => gaps.used(idle.since_ms, view.now_ms),
-                _ => gaps.gone(idle.since_ms),
+                Some(node) if !node.jobs.is_empty() => {
+                    gaps.record_reuse(idle.since_ms, view.now_ms)
+                }
+                _ => gaps.record_scale_down(idle.since_ms),
             }
         }
     }
 
-    /// How long an idle node of this pool stays.
-    fn keep_ms(&self, pool: &Pool) -> u64 {
+    fn idle_timeout_ms(&self, pool: &NodePool) -> u64 {
         let gaps = self.gaps.as_ref().and_then(|gaps| gaps.get(&pool.name));
-        let learned = gaps.and_then(|gaps| gaps.keep_ms(pool.boot_ms));
-        learned.map_or(self.idle_ms, |keep_ms| keep_ms.min(self.idle_ms))
+        let learned = gaps.and_then(|gaps| gaps.idle_timeout_ms(pool.boot_ms));
+        learned.map_or(self.max_idle_ms, |timeout_ms| {
+            timeout_ms.min(self.max_idle_ms)
+        })
     }
 
-    /// Until when each idle node of a pool stays.
-    fn idle_of<'s>(&'s self, pool: &'s Pool) -> impl Iterator<Item = u64> + 's {
-        let idle = self.idle.values().filter(|idle| idle.pool == pool.name);
-        idle.map(Idle::until_ms)
+    fn idle_expiries_ms<'s>(&'s self, pool: &'s NodePool) -> impl Iterator<Item = u64> + 's {
+        let idle = self
+            .idle_nodes
+            .values()
+            .filter(|idle| idle.pool == pool.name);
+        idle.map(IdleNode::expires_ms)
     }
 
-    /// Sizes for all pools, unless the policy behind has given some.
-    fn scan(&mut self, view: &View, proposal: &mut Proposal) {
-        let Wanted {
-            more: wanted,
-            used,
-            starts,
-        } = wanted(view, proposal);
-        // Room that somebody waits for is not for who has some, and who moves jobs by itself has other plans.
+    /// Proposes a target size for each pool for which the inner policy has not set one.
+    fn scan(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
+        let NodeDemand {
+            extra_nodes: demand,
+            used_nodes,
+            has_starts,
+        } = node_demand(view, proposal);
+        // Consolidation must not take capacity that pending jobs need, or interfere with the inner policy's own moves.
         let mut actions = proposal.bundles.iter().flat_map(|bundle| &bundle.actions);
-        let moves = actions.any(|action| matches!(action, Action::Stop(_) | Action::Resize { .. }));
-        if let Some(spare) = self.spare.as_mut().filter(|_| !starts && !moves) {
-            proposal.bundles.extend(spare.scan(view));
+        let has_moves = actions
+            .any(|action| matches!(action, PolicyAction::Stop(_) | PolicyAction::Resize { .. }));
+        if let Some(consolidator) = self
+            .consolidator
+            .as_mut()
+            .filter(|_| !has_starts && !has_moves)
+        {
+            proposal.bundles.extend(consolidator.scan(view));
         }
-        // Whoever will get a job once others are there does not idle.
-        for (id, idle) in &mut self.idle {
-            if used.contains(id) {
+        // A node that will get a job once the requested nodes have arrived is not idle.
+        for (id, idle) in &mut self.idle_nodes {
+            if used_nodes.contains(id) {
                 idle.since_ms = view.now_ms;
             }
         }
         if let Some(gaps) = &mut self.gaps {
-            for (pool, more) in &wanted {
+            for (pool, count) in &demand {
                 let gaps = gaps.entry(pool.clone()).or_default();
-                (0..*more).for_each(|_| gaps.missed(view.now_ms));
+                (0..*count).for_each(|_| gaps.record_scale_up(view.now_ms));
             }
         }
-        self.is_wanting = !wanted.is_empty();
-        let idle = self.idle.iter();
-        let short = idle.filter(|(_, idle)| idle.until_ms() > view.now_ms);
-        proposal.keep_nodes.extend(short.map(|(id, _)| *id));
+        self.is_scaling_up = !demand.is_empty();
+        let idle = self.idle_nodes.iter();
+        let unexpired = idle.filter(|(_, idle)| idle.expires_ms() > view.now_ms);
+        proposal.keep_nodes.extend(unexpired.map(|(id, _)| *id));
         for pool in view.pools.iter() {
-            let held = pool.nodes + pool.coming;
-            let target = match wanted.get(&pool.name) {
-                Some(more) => held.saturating_add(*more).min(pool.max_nodes),
+            let size = pool.nodes + pool.provisioning;
+            let target = match demand.get(&pool.name) {
+                Some(count) => size.saturating_add(*count).min(pool.max_nodes),
                 None => {
-                    let over = self
-                        .idle_of(pool)
-                        .filter(|&until_ms| until_ms <= view.now_ms);
-                    let over = u32::try_from(over.count()).unwrap_or(u32::MAX);
-                    // Nodes that are on their way were wanted a moment ago.
-                    held.saturating_sub(over).max(pool.min_nodes)
+                    let expired = self
+                        .idle_expiries_ms(pool)
+                        .filter(|&expires_ms| expires_ms <= view.now_ms);
+                    let expired = u32::try_from(expired.count()).unwrap_or(u32::MAX);
+                    // Booting nodes stay in the target: they were needed a moment ago.
+                    size.saturating_sub(expired).max(pool.min_nodes)
                 }
             };
             let targets = &mut proposal.pools;
             targets.entry(pool.name.clone()).or_insert(target);
         }
-        self.next_scan_ms = view.now_ms.saturating_add(self.scan_ms);
+        self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
     }
 
-    /// When something may have to be done though nothing happens: a scan that is due, a node that has been idle for long
-    /// enough.
-    fn wake_ms(&self, view: &View, has_scanned: bool) -> Option<u64> {
-        // Whoever wanted something may be gone: then the next scan says so.
-        let is_open = self.is_wanting || !has_scanned && !view.state.pending.is_empty();
-        let scan = is_open.then_some(self.next_scan_ms);
+    /// Returns when a round is needed even without an event, such as for a due scan or an idle timeout.
+    fn wake_ms(&self, view: &ClusterSnapshot, has_scanned: bool) -> Option<u64> {
+        // The jobs behind a scale-up may be gone, which only the next scan can detect.
+        let needs_scan = self.is_scaling_up || !has_scanned && !view.state.pending.is_empty();
+        let scan = needs_scan.then_some(self.next_scan_ms);
         let shrinking = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
-        let idle = shrinking.flat_map(|pool| self.idle_of(pool));
-        let spare = self.spare.as_ref().and_then(|spare| match has_scanned {
-            true => spare.next_ms,
-            // Whatever has just happened may have made room.
-            false => Some(view.now_ms),
-        });
-        // One whose time is over may have to stay for now, and is tried again.
+        let idle = shrinking.flat_map(|pool| self.idle_expiries_ms(pool));
+        let consolidation =
+            self.consolidator
+                .as_ref()
+                .and_then(|consolidation| match has_scanned {
+                    true => consolidation.next_scan_ms,
+                    // The event behind this round may have freed capacity.
+                    false => Some(view.now_ms),
+                });
+        // An expired node may not be releasable yet, so it is retried at the next scan.
         let idle = idle
-            .chain(spare)
-            .map(|until_ms| until_ms.max(self.next_scan_ms));
+            .chain(consolidation)
+            .map(|expires_ms| expires_ms.max(self.next_scan_ms));
         let denied = view.pools.iter().map(|pool| pool.denied_until_ms);
         let denied = denied.filter(|&at_ms| at_ms > view.now_ms).min();
         scan.into_iter().chain(idle).chain(denied).min()
@@ -218,39 +229,43 @@ impl Policy for Autoscale {
         &self.name
     }
 
-    fn recall(&mut self, notes: &Notes) {
+    fn restore_state(&mut self, state: &LearnedState) {
         if let Some(gaps) = &mut self.gaps {
             gaps.extend(
-                crate::learned_state::read(notes, POOLS)
-                    .map(|(pool, known)| (pool.to_owned(), known)),
+                crate::learned_state::decode_entries(state, STATE_SUBJECT)
+                    .map(|(pool, stored)| (pool.to_owned(), stored)),
             );
         }
-        self.inner.recall(notes);
+        self.inner.restore_state(state);
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
         for (pool, gaps) in self.gaps.iter_mut().flatten() {
-            if gaps.take_news() {
-                news.push(crate::learned_state::write(POOLS, pool, gaps));
+            if gaps.take_dirty() {
+                updates.push(crate::learned_state::encode_entry(
+                    STATE_SUBJECT,
+                    pool,
+                    gaps,
+                ));
             }
         }
-        self.inner.note(news) || self.gaps.is_some()
+        self.inner.export_state(updates) || self.gaps.is_some()
     }
 
-    fn set_duty(&mut self, duty: berth_planner::policy::Duty) {
-        self.inner.set_duty(duty);
+    fn set_scope(&mut self, scope: berth_planner::policy::PolicyScope) {
+        self.inner.set_scope(scope);
     }
 
-    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
-        self.inner.foresee(view)
+    fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
+        self.inner.estimate_starts(view)
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = self.inner.propose(view, rng);
         if view.pools.is_empty() {
             return proposal;
         }
-        self.watch(view);
+        self.track_idle_nodes(view);
         let is_due = self.next_scan_ms <= view.now_ms;
         if is_due {
             self.scan(view, &mut proposal);
@@ -261,109 +276,110 @@ impl Policy for Autoscale {
     }
 }
 
-/// What jobs that wait would start on.
-struct Wanted {
-    /// Nodes that there are not and that do not come, by pool.
-    more: BTreeMap<String, u32>,
-    /// Nodes that there are.
-    used: BTreeSet<NodeId>,
-    /// True if anybody would start.
-    starts: bool,
+/// The nodes on which pending jobs would start.
+struct NodeDemand {
+    /// Nodes needed beyond those that are present or booting, by pool.
+    extra_nodes: BTreeMap<String, u32>,
+    /// Nodes that would have a job.
+    used_nodes: BTreeSet<NodeId>,
+    /// True if any pending job would start.
+    has_starts: bool,
 }
 
-/// What jobs would start on that cannot start on what there is.
-fn wanted(view: &View, proposal: &Proposal) -> Wanted {
-    let mut dream = Dream::of(view);
-    for pool in view.pools.iter().filter(|pool| pool.coming > 0) {
-        dream.add(pool, pool.coming);
+/// Finds the nodes that pending jobs need, by planning on a cluster with hypothetical nodes.
+fn node_demand(view: &ClusterSnapshot, proposal: &Proposal) -> NodeDemand {
+    let mut cluster = HypotheticalCluster::new(view);
+    for pool in view.pools.iter().filter(|pool| pool.provisioning > 0) {
+        cluster.add_nodes(pool, pool.provisioning);
     }
-    dream.start(proposal);
-    let mut pools: Vec<&Pool> = view.pools.iter().collect();
+    cluster.start_jobs(proposal);
+    let mut pools: Vec<&NodePool> = view.pools.iter().collect();
     pools.sort_by(|a, b| {
         let by_price = a.price_per_hour.total_cmp(&b.price_per_hour);
         by_price.then_with(|| a.name.cmp(&b.name))
     });
-    let mut more = BTreeMap::new();
+    let mut pool_by_node = BTreeMap::new();
     for pool in pools {
-        let room = pool.max_nodes.saturating_sub(pool.nodes + pool.coming);
-        let most = room.min(dream.waiting_workers());
-        if most > 0 && pool.denied_until_ms <= view.now_ms {
-            let added = dream.add(pool, most).into_iter();
-            more.extend(added.map(|id| (id, &pool.name)));
-            dream.start(proposal);
+        let headroom = pool
+            .max_nodes
+            .saturating_sub(pool.nodes + pool.provisioning);
+        let count = headroom.min(cluster.pending_workers());
+        if count > 0 && pool.denied_until_ms <= view.now_ms {
+            let added = cluster.add_nodes(pool, count).into_iter();
+            pool_by_node.extend(added.map(|id| (id, &pool.name)));
+            cluster.start_jobs(proposal);
         }
     }
-    let used = (dream.state().nodes.values()).filter(|node| !node.jobs.is_empty());
-    let used: BTreeSet<NodeId> = used.map(|node| node.id).collect();
-    let mut wanted = BTreeMap::new();
-    for (id, pool) in more {
-        if used.contains(&id) {
-            *wanted.entry(pool.clone()).or_insert(0) += 1;
+    let used_nodes = (cluster.state().nodes.values()).filter(|node| !node.jobs.is_empty());
+    let used_nodes: BTreeSet<NodeId> = used_nodes.map(|node| node.id).collect();
+    let mut extra_nodes = BTreeMap::new();
+    for (id, pool) in pool_by_node {
+        if used_nodes.contains(&id) {
+            *extra_nodes.entry(pool.clone()).or_insert(0) += 1;
         }
     }
-    Wanted {
-        more: wanted,
-        used,
-        starts: dream.state().pending.len() < view.state.pending.len(),
+    NodeDemand {
+        extra_nodes,
+        used_nodes,
+        has_starts: cluster.state().pending.len() < view.state.pending.len(),
     }
 }
 
-/// A cluster with nodes that there are not.
-struct Dream {
-    imagined: WhatIf,
-    /// Names given so far.
-    names: u64,
+/// A copy of the cluster to which pool nodes can be added.
+struct HypotheticalCluster {
+    what_if: WhatIfCluster,
+    name_counter: u64,
 }
 
-impl Dream {
-    fn of(view: &View) -> Self {
+impl HypotheticalCluster {
+    fn new(view: &ClusterSnapshot) -> Self {
         Self {
-            imagined: WhatIf::new(view),
-            names: 0,
+            what_if: WhatIfCluster::new(view),
+            name_counter: 0,
         }
     }
 
     fn state(&self) -> &State {
-        &self.imagined.view().state
+        &self.what_if.view().state
     }
 
-    /// Adds empty nodes. Their ids.
-    fn add(&mut self, pool: &Pool, count: u32) -> BTreeSet<NodeId> {
+    /// Adds `count` empty nodes and returns their ids.
+    fn add_nodes(&mut self, pool: &NodePool, count: u32) -> BTreeSet<NodeId> {
         let mut added = BTreeSet::new();
         for _ in 0..count {
-            let name = self.free_name();
+            let name = self.unused_name();
             let mut spec = (*pool.node).clone();
             spec.name.clone_from(&name);
             spec.address.clone_from(&name);
             for (index, gpu) in spec.gpus.iter_mut().enumerate() {
                 gpu.uuid = format!("{name}/{index}");
             }
-            added.extend(self.imagined.join(spec));
+            added.extend(self.what_if.add_node(spec));
         }
         added
     }
 
-    fn free_name(&mut self) -> String {
+    fn unused_name(&mut self) -> String {
         loop {
-            self.names += 1;
-            let name = format!("imagined-{}", self.names);
+            self.name_counter += 1;
+            let name = format!("imagined-{}", self.name_counter);
             if self.state().node_named(&name).is_none() {
                 return name;
             }
         }
     }
 
-    /// Starts what fits, in the order of the proposal, then in the order of the queue.
-    fn start(&mut self, proposal: &Proposal) {
+    /// Starts the jobs that fit, in proposal order and then in queue order.
+    fn start_jobs(&mut self, proposal: &Proposal) {
         let is_start =
-            |bundle: &&ProposedBundle| matches!(bundle.actions[..], [Action::Start { .. }]);
+            |bundle: &&ProposedBundle| matches!(bundle.actions[..], [PolicyAction::Start { .. }]);
         let greedy = Proposal {
             bundles: (proposal.bundles.iter())
                 .filter(is_start)
                 .cloned()
                 .collect(),
-            rest: Rest::InTurn,
-            backfill: Backfill::Greedy,
+            remaining: RemainingJobs::InQueueOrder,
+            backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
         let limits = PlanLimits {
@@ -371,12 +387,12 @@ impl Dream {
             explain: false,
             ..PlanLimits::default()
         };
-        let plan = berth_planner::plan(self.imagined.view(), &greedy, &limits);
-        self.imagined.carry_out(plan.bundles);
+        let plan = berth_planner::plan(self.what_if.view(), &greedy, &limits);
+        self.what_if.apply_bundles(plan.bundles);
     }
 
-    /// Workers of all jobs that wait: no more nodes than these can be of use.
-    fn waiting_workers(&self) -> u32 {
+    /// Counts the workers of all pending jobs, which bounds the number of useful new nodes.
+    fn pending_workers(&self) -> u32 {
         let State { pending, jobs, .. } = self.state();
         let waiting = pending.iter().filter_map(|key| jobs.get(&key.job));
         let groups = waiting.flat_map(|job| &job.spec.groups);

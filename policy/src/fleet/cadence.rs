@@ -1,74 +1,74 @@
-//! How often a policy decides that decides about all jobs at once.
+//! The decision interval of policies that reallocate all jobs at once.
 
 use berth_planner::PlanLimits;
-use berth_planner::policy::{Action, ProposedBundle};
+use berth_planner::policy::{PolicyAction, ProposedBundle};
 
-/// With nothing to wait for, a policy still leaves jobs alone for so long.
-const LEAST_MS: u64 = 1_000;
+/// Even with an interval of 0, the timer wakes the policy no sooner than this.
+const MIN_WAKE_INTERVAL_MS: u64 = 1_000;
 
-/// Decisions that are so far apart.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Cadence {
+pub struct DecisionTimer {
     interval_ms: u64,
-    last_ms: Option<u64>,
+    last_decision_ms: Option<u64>,
 }
 
-impl Cadence {
-    /// Of this interval; 0 for a decision whenever there is a round.
+impl DecisionTimer {
+    /// With an interval of 0, a decision is due in every round.
     pub fn new(interval_ms: u64) -> Self {
         Self {
             interval_ms,
-            last_ms: None,
+            last_decision_ms: None,
         }
     }
 
-    /// The interval.
     pub fn interval_ms(&self) -> u64 {
         self.interval_ms
     }
 
-    /// True if the interval is over.
-    pub fn is_over(&self, now_ms: u64) -> bool {
-        let early = |last: u64| (last..last.saturating_add(self.interval_ms)).contains(&now_ms);
-        !self.last_ms.is_some_and(early)
+    pub fn has_elapsed(&self, now_ms: u64) -> bool {
+        let is_within_interval =
+            |last: u64| (last..last.saturating_add(self.interval_ms)).contains(&now_ms);
+        !self.last_decision_ms.is_some_and(is_within_interval)
     }
 
-    /// True if a decision is due, which then counts as made.
-    pub fn is_due(&mut self, now_ms: u64) -> bool {
-        let due = self.is_over(now_ms);
+    /// Returns whether a decision is due, and if so starts the next interval.
+    pub fn restart_if_due(&mut self, now_ms: u64) -> bool {
+        let due = self.has_elapsed(now_ms);
         if due {
-            self.begin(now_ms);
+            self.restart(now_ms);
         }
         due
     }
 
-    /// A decision is made.
-    pub fn begin(&mut self, now_ms: u64) {
-        self.last_ms = Some(now_ms);
+    /// Records a decision at `now_ms`.
+    pub fn restart(&mut self, now_ms: u64) {
+        self.last_decision_ms = Some(now_ms);
     }
 
-    /// When the next one is due, even if nothing else happens until then.
+    /// Returns when the next decision is due if no event comes first.
     pub fn wake_ms(&self) -> Option<u64> {
-        let interval_ms = self.interval_ms.max(LEAST_MS);
-        self.last_ms.map(|last| last.saturating_add(interval_ms))
+        let interval_ms = self.interval_ms.max(MIN_WAKE_INTERVAL_MS);
+        self.last_decision_ms
+            .map(|last| last.saturating_add(interval_ms))
     }
 
-    /// The next one is due at once.
-    pub fn hurry(&mut self) {
-        self.last_ms = None;
+    /// Makes the next decision due at once.
+    pub fn expire(&mut self) {
+        self.last_decision_ms = None;
     }
 
-    /// The same, if these are more starts than a plan takes.
-    pub fn hurry_after(&mut self, bundles: &[ProposedBundle]) {
+    /// Makes the next decision due at once if the starts in `bundles` do not fit into one plan.
+    pub fn expire_if_plan_overflows(&mut self, bundles: &[ProposedBundle]) {
         let actions = bundles.iter().flat_map(|bundle| &bundle.actions);
         let starts = actions.filter(|action| {
             matches!(
                 action,
-                Action::Start { slots: Some(_), .. } | Action::Resize { slots: Some(_), .. }
+                PolicyAction::Start { slots: Some(_), .. }
+                    | PolicyAction::Resize { slots: Some(_), .. }
             )
         });
         if starts.count() > PlanLimits::default().max_starts {
-            self.hurry();
+            self.expire();
         }
     }
 }

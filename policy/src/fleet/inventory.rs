@@ -1,343 +1,349 @@
-//! GPUs by kind, and the jobs that are moved around on them.
+//! The cluster's GPUs grouped by kind, and the jobs that a policy may resize and move among them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::estimate::Insight;
+use berth_planner::estimate::JobEstimate;
 use berth_planner::health;
-use berth_planner::policy::View;
+use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{Job, Node};
 use berth_types::{
-    Admission, AttemptPhase, GpuShare, GroupSpec, JobId, MILLI, NodeId, Offer, TaskPlacement,
+    AttemptPhase, GpuShare, GroupSpec, JobId, MILLI, NodeAdmission, NodeAttributes, NodeId,
+    TaskPlacement,
 };
 
-use super::host::Host;
+use super::host::HostResources;
 
 const GIB: u64 = 1 << 30;
 
-/// Nodes with GPUs of the same model, memory and count, which take the same jobs.
+/// A class of nodes with the same GPU model, GPU memory, GPU count and admission rules.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Kind {
+pub struct GpuKind {
     /// GPU model, as nodes report it.
     pub gpu_model: String,
-    /// Memory that each GPU has at least, in bytes.
+    /// Memory of the smallest GPU.
     pub gpu_mem_bytes: u64,
-    /// GPUs of each node.
     pub gpus_per_node: u32,
-    /// Labels that all nodes have.
+    /// Labels common to all of the nodes.
     pub labels: BTreeMap<String, String>,
-    /// Which jobs they take.
-    pub admission: Admission,
-    /// CPUs, in thousandths, and bytes of host memory for each GPU where there are most.
+    pub admission: NodeAdmission,
+    /// Highest millicpu, and highest bytes of host memory, per GPU among the nodes.
     pub host_per_gpu: (f64, f64),
-    /// The nodes.
-    pub nodes: Vec<KindNode>,
+    pub nodes: Vec<FleetNode>,
 }
 
-/// A node with the GPUs that may be given to jobs here.
+/// The part of a node that is available to managed jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KindNode {
-    /// The node.
+pub struct FleetNode {
     pub node: NodeId,
-    /// Indices of its GPUs that no other job holds.
+    /// Indices of the GPUs that no unmanaged job holds.
     pub gpus: Vec<u16>,
-    /// How many more there are that nobody gets anew.
-    pub spared: u32,
-    /// CPUs and memory that no other job holds.
-    pub host: Host,
+    /// Number of further GPUs, which are withheld from new allocations.
+    pub avoided_gpus: u32,
+    /// CPUs and memory that no unmanaged job holds.
+    pub host: HostResources,
 }
 
 /// A job that may get any number of whole GPUs of one kind.
 #[derive(Clone, Debug)]
-pub struct Managed<'a> {
-    /// Its record.
+pub struct ManagedJob<'a> {
     pub job: &'a Arc<Job>,
-    /// What is known of it.
-    pub insight: Option<&'a Arc<Insight>>,
-    /// Fewest and most GPUs.
-    pub bounds: (u32, u32),
-    /// What it holds now: index of the kind, and GPUs by node.
-    pub held: Option<Held>,
-    /// True if it must stay as it is: it is being launched or stopped, waits for its reserved place or for the size that somebody
-    /// has asked for, or backs off.
+    pub estimate: Option<&'a Arc<JobEstimate>>,
+    /// Minimum and maximum GPU count.
+    pub gpu_range: (u32, u32),
+    pub allocation: Option<GpuAllocation>,
+    /// True if the job must not change in this round: it is launching, stopping or backing off, or awaits a nominated
+    /// placement or a requested resize.
     pub pinned: bool,
-    /// How many of the GPUs that it holds are spared: it may stay on them, but nobody gets them anew.
-    pub spared: u32,
-    /// True if it is of another shape: it gets room, and where it sits in it is the planner's to find.
-    pub is_other: bool,
-    /// For one of another shape: indices of the kinds on which it can start.
-    pub fits_on: Vec<usize>,
-    /// For one that runs and [selects nodes](berth_types::GroupSpec::selects_nodes): those of its kind, and of its domain, that it
-    /// may use.
-    pub only_on: Option<BTreeSet<NodeId>>,
-    /// True if it stays where it is until it ends, or for long.
-    pub stays: bool,
+    /// Number of the job's GPUs that it may keep, but that are withheld from new allocations.
+    pub avoided_gpus: u32,
+    /// True if the job is not a plain gang with one GPU per worker. Capacity is freed for it, and the planner places
+    /// it.
+    pub is_irregular: bool,
+    /// For an irregular job, the indices of the kinds on which it can start.
+    pub eligible_kinds: Vec<usize>,
+    /// For a running job that [selects nodes](berth_types::GroupSpec::selects_nodes), the nodes of its kind and
+    /// topology domain that it may use.
+    pub allowed_nodes: Option<BTreeSet<NodeId>>,
+    /// True if the job is pinned for a long time, or until it ends.
+    pub is_immovable: bool,
 }
 
 /// GPUs that a job holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// Index of the kind.
+pub struct GpuAllocation {
+    /// Index into `GpuFleet::kinds`.
     pub kind: usize,
-    /// Ascending by node and GPU.
+    /// Sorted by node and GPU index.
     pub gpus: Vec<(NodeId, u16)>,
 }
 
-/// What there is.
+/// The GPUs and jobs of one allocation round.
 #[derive(Clone, Debug)]
-pub struct Fleet<'a> {
-    pub(super) view: &'a View,
-    /// In the order in which nodes of them first registered.
-    pub kinds: Vec<Kind>,
-    /// In the order of submission.
-    pub jobs: Vec<Managed<'a>>,
-    /// Pending jobs of other shapes, in the order of their turn.
-    pub others: Vec<JobId>,
-    /// GPUs whose clocks hardware holds down, with the share that is left of the speed that half of their kind have.
-    pub slowed: BTreeMap<(NodeId, u16), f64>,
-    /// What jobs may have together. Empty unless a policy looks at that.
-    pub limits: Vec<Limit>,
+pub struct GpuFleet<'a> {
+    pub(super) view: &'a ClusterSnapshot,
+    /// GPU kinds, in the order in which their first node registered.
+    pub kinds: Vec<GpuKind>,
+    /// Managed jobs, in submission order.
+    pub jobs: Vec<ManagedJob<'a>>,
+    /// Pending jobs that are left to the planner, in queue order.
+    pub unmanaged: Vec<JobId>,
+    /// Hardware-throttled GPUs, with their speed relative to the median of their kind.
+    pub throttled: BTreeMap<(NodeId, u16), f64>,
+    /// Empty unless the policy fills it in.
+    pub limits: Vec<SharedGpuLimit>,
 }
 
-/// Jobs that may not have more GPUs than so many together.
+/// A cap on the total GPUs of a set of jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Limit {
-    /// By index, the first to get some first.
+pub struct SharedGpuLimit {
+    /// Job indices, in the order in which the jobs get GPUs.
     pub jobs: Vec<usize>,
-    /// GPUs.
     pub gpus: u32,
 }
 
-impl<'a> Fleet<'a> {
-    /// Sorts nodes and jobs out.
-    pub fn of(view: &'a View) -> Self {
-        Self::among(view, |_| true, &[])
+impl<'a> GpuFleet<'a> {
+    pub fn from_view(view: &'a ClusterSnapshot) -> Self {
+        Self::filtered(view, |_| true, &[])
     }
 
-    /// The same with only some of the jobs that wait, and without some free GPUs.
-    pub fn among(
-        view: &'a View,
-        is_wanted: impl Fn(&Job) -> bool,
-        without: &[(NodeId, u16)],
+    /// Builds a fleet with only the pending jobs that `include` accepts, and without the free GPUs in `excluded`.
+    pub fn filtered(
+        view: &'a ClusterSnapshot,
+        include: impl Fn(&Job) -> bool,
+        excluded: &[(NodeId, u16)],
     ) -> Self {
-        let (kinds, kind_of) = kinds(view);
+        let (kinds, kind_of) = group_by_kind(view);
         let mut fleet = Self {
             view,
-            slowed: slowed(view, &kinds),
+            throttled: throttled_gpus(view, &kinds),
             kinds,
             jobs: Vec::new(),
-            others: Vec::new(),
+            unmanaged: Vec::new(),
             limits: Vec::new(),
         };
-        let mut taken: Vec<(NodeId, u16)> = without.to_vec();
-        let mut hosted: BTreeMap<NodeId, Host> = BTreeMap::new();
-        // Arrays have no places of their own, and who waits for others is not to have one.
-        let counts = |job: &&Arc<Job>| {
-            let has_place = job.attempt.is_some() || view.state.reservations.contains_key(&job.id);
-            has_place || job.is_free() && is_wanted(job)
+        let mut taken: Vec<(NodeId, u16)> = excluded.to_vec();
+        let mut host_usage: BTreeMap<NodeId, HostResources> = BTreeMap::new();
+        // Array parents have no placement of their own, and jobs that wait for other jobs must not get one.
+        let is_relevant = |job: &&Arc<Job>| {
+            let is_placed = job.attempt.is_some() || view.state.nominations.contains_key(&job.id);
+            is_placed || job.is_eligible() && include(job)
         };
-        for job in view.state.jobs.values().filter(counts) {
-            match managed(job, view, &kind_of) {
+        for job in view.state.jobs.values().filter(is_relevant) {
+            match managed_job(job, view, &kind_of) {
                 Some(managed) => fleet.jobs.push(managed),
                 None => {
-                    taken.extend(places(job, view));
+                    taken.extend(occupied_gpus(job, view));
                     for placement in placements(job, view) {
                         let group = job.spec.groups.get(usize::from(placement.group));
-                        let needed = group.map_or(Host::default(), |g| Host::needed(&g.resources));
-                        let hosted = hosted.entry(placement.node).or_default();
-                        *hosted = hosted.with(needed);
+                        let needed = group.map_or(HostResources::default(), |g| {
+                            HostResources::for_worker(&g.resources)
+                        });
+                        let host_usage = host_usage.entry(placement.node).or_default();
+                        *host_usage = host_usage.plus(needed);
                     }
                 }
             }
         }
-        fleet.count_once();
-        fleet.others = (view.state.pending.iter().map(|key| key.job))
-            .filter(|id| view.state.jobs.get(id).is_some_and(|job| is_wanted(job)))
+        fleet.dedup_pinned_gpus();
+        fleet.unmanaged = (view.state.pending.iter().map(|key| key.job))
+            .filter(|id| view.state.jobs.get(id).is_some_and(|job| include(job)))
             .filter(|id| fleet.position(*id).is_none())
             .collect();
-        // What uses a GPU that is out of service leaves it by itself, at its next checkpoint.
-        for (node, gpu) in blocked(view) {
-            let holds = |held: &Held| held.gpus.contains(&(node, gpu));
+        // A job on a blocked GPU leaves it anyway, at its next checkpoint.
+        for (node, gpu) in blocked_gpus(view) {
+            let holds = |allocation: &GpuAllocation| allocation.gpus.contains(&(node, gpu));
             let mut jobs = fleet.jobs.iter_mut();
-            match jobs.find(|job| job.held.as_ref().is_some_and(holds)) {
+            match jobs.find(|job| job.allocation.as_ref().is_some_and(holds)) {
                 Some(job) => job.pinned = true,
                 None => taken.push((node, gpu)),
             }
         }
         for (node, gpu) in taken {
-            fleet.withdraw(node, gpu);
+            fleet.remove_gpu(node, gpu);
         }
-        fleet.host(&hosted);
+        fleet.subtract_host_usage(&host_usage);
         fleet
     }
 
-    /// Counts what others hold of the CPUs and the memory, by node.
-    fn host(&mut self, others: &BTreeMap<NodeId, Host>) {
+    /// Subtracts the CPUs and memory of unmanaged jobs, and computes `host_per_gpu`.
+    fn subtract_host_usage(&mut self, usage: &BTreeMap<NodeId, HostResources>) {
         for kind in &mut self.kinds {
             for node in &mut kind.nodes {
-                if let Some(held) = others.get(&node.node) {
-                    node.host = node.host.without(*held);
+                if let Some(used) = usage.get(&node.node) {
+                    node.host = node.host.minus(*used);
                 }
                 if node.gpus.is_empty() {
                     continue;
                 }
                 let per_gpu = |amount: i64| amount.max(0) as f64 / node.gpus.len() as f64;
                 let (cpu, mem) = kind.host_per_gpu;
-                let (here, there) = (per_gpu(node.host.millicpu), per_gpu(node.host.mem_bytes));
-                kind.host_per_gpu = (cpu.max(here), mem.max(there));
+                let (node_cpu, node_mem) =
+                    (per_gpu(node.host.millicpu), per_gpu(node.host.mem_bytes));
+                kind.host_per_gpu = (cpu.max(node_cpu), mem.max(node_mem));
             }
         }
     }
 
-    /// Share of its speed that a job has on the GPUs that it holds: a gang is as fast as its slowest one.
-    pub fn pace(&self, job: &Managed<'_>) -> f64 {
-        let gpus = job.held.iter().flat_map(|held| &held.gpus);
-        gpus.filter_map(|gpu| self.slowed.get(gpu))
-            .fold(1.0, |least, pace| least.min(*pace))
+    /// Returns the fraction of full speed that a job reaches on its GPUs. A gang is as fast as its slowest GPU.
+    pub fn speed_factor(&self, job: &ManagedJob<'_>) -> f64 {
+        let gpus = job
+            .allocation
+            .iter()
+            .flat_map(|allocation| &allocation.gpus);
+        gpus.filter_map(|gpu| self.throttled.get(gpu))
+            .fold(1.0, |min, factor| min.min(*factor))
     }
 
-    /// The same, with running jobs pinned of which nobody knows how fast they would be elsewhere: no change would have a
-    /// known gain.
-    pub fn keeping_unknown(mut self) -> Self {
+    /// Pins the running jobs that have no speed model, since no change to them has a known gain.
+    pub fn pin_unprofiled(mut self) -> Self {
         for job in &mut self.jobs {
-            let is_known = job.insight.is_some_and(|insight| insight.speed.is_some());
-            job.stays |= job.held.is_some() && !is_known;
-            job.pinned |= job.stays;
+            let has_speed_model = job
+                .estimate
+                .is_some_and(|estimate| estimate.speed.is_some());
+            job.is_immovable |= job.allocation.is_some() && !has_speed_model;
+            job.pinned |= job.is_immovable;
         }
         self
     }
 
     /// True if a job may get GPUs of the kind with this index.
-    pub fn suits(&self, job: &Managed<'_>, kind: usize) -> bool {
-        match job.is_other {
-            true => job.fits_on.contains(&kind),
+    pub fn suits(&self, job: &ManagedJob<'_>, kind: usize) -> bool {
+        match job.is_irregular {
+            true => job.eligible_kinds.contains(&kind),
             false => job.suits(&self.kinds[kind]),
         }
     }
 
-    /// The same without these GPUs. Who is free to change and has some may keep them.
-    pub fn sparing(mut self, gpus: impl Iterator<Item = (NodeId, u16)>) -> Self {
+    /// Withholds `gpus` from new allocations. A job that already holds one may keep it.
+    pub fn avoiding(mut self, gpus: impl Iterator<Item = (NodeId, u16)>) -> Self {
         for (node, gpu) in gpus {
-            let holds = |held: &Held| held.gpus.contains(&(node, gpu));
+            let holds = |allocation: &GpuAllocation| allocation.gpus.contains(&(node, gpu));
             let mut jobs = self.jobs.iter_mut();
-            match jobs.find(|job| job.held.as_ref().is_some_and(holds)) {
+            match jobs.find(|job| job.allocation.as_ref().is_some_and(holds)) {
                 Some(job) if job.pinned => continue,
-                Some(job) => job.spared += 1,
+                Some(job) => job.avoided_gpus += 1,
                 None => {}
             }
-            if self.withdraw(node, gpu)
-                && let Some(found) = self.node_mut(node)
+            if self.remove_gpu(node, gpu)
+                && let Some(entry) = self.node_mut(node)
             {
-                found.spared += 1;
+                entry.avoided_gpus += 1;
             }
         }
         self
     }
 
-    /// The same once these jobs have decided to keep what is spared.
-    pub fn keeping_spared(&self, jobs: impl Iterator<Item = usize>) -> Cow<'_, Self> {
+    /// Returns the fleet with those of `jobs` that hold avoided GPUs pinned to them.
+    pub fn keeping_avoided(&self, jobs: impl Iterator<Item = usize>) -> Cow<'_, Self> {
         let mut fleet = Cow::Borrowed(self);
-        for index in jobs.filter(|&index| self.jobs[index].spared > 0) {
+        for index in jobs.filter(|&index| self.jobs[index].avoided_gpus > 0) {
             let fleet = fleet.to_mut();
             fleet.jobs[index].pinned = true;
-            let held = fleet.jobs[index].held.clone();
-            for (node, gpu) in held.into_iter().flat_map(|held| held.gpus) {
-                if let Some(found) = fleet.node_mut(node)
-                    && let Err(at) = found.gpus.binary_search(&gpu)
+            let allocation = fleet.jobs[index].allocation.clone();
+            for (node, gpu) in allocation
+                .into_iter()
+                .flat_map(|allocation| allocation.gpus)
+            {
+                if let Some(entry) = fleet.node_mut(node)
+                    && let Err(position) = entry.gpus.binary_search(&gpu)
                 {
-                    found.gpus.insert(at, gpu);
+                    entry.gpus.insert(position, gpu);
                 }
             }
         }
         fleet
     }
 
-    /// A job that moves to a reserved place holds it together with whoever is leaving it: each GPU counts for one of them.
-    fn count_once(&mut self) {
+    /// A nominated placement overlaps with the jobs that are leaving it. Counts each such GPU for one job only.
+    fn dedup_pinned_gpus(&mut self) {
         let mut counted = BTreeSet::new();
         for job in self.jobs.iter_mut().filter(|job| job.pinned) {
-            if let Some(held) = &mut job.held {
-                held.gpus.retain(|gpu| counted.insert(*gpu));
+            if let Some(allocation) = &mut job.allocation {
+                allocation.gpus.retain(|gpu| counted.insert(*gpu));
             }
-            job.held.take_if(|held| held.gpus.is_empty());
+            job.allocation
+                .take_if(|allocation| allocation.gpus.is_empty());
         }
     }
 
-    /// GPUs of each kind without those of jobs that stay.
-    pub fn open(&self) -> Vec<u32> {
-        let mut open: Vec<u32> = self.kinds.iter().map(Kind::gpus).collect();
-        let staying = self.jobs.iter().filter(|job| job.stays);
-        for (kind, gpus) in staying.filter_map(Managed::share) {
-            open[kind] = open[kind].saturating_sub(gpus);
+    /// Returns the GPU count of each kind, less the GPUs of immovable jobs.
+    pub fn movable_gpus(&self) -> Vec<u32> {
+        let mut movable: Vec<u32> = self.kinds.iter().map(GpuKind::gpus).collect();
+        let immovable = self.jobs.iter().filter(|job| job.is_immovable);
+        for (kind, gpus) in immovable.filter_map(ManagedJob::kind_and_gpus) {
+            movable[kind] = movable[kind].saturating_sub(gpus);
         }
-        open
+        movable
     }
 
-    /// Index of a job.
     pub fn position(&self, job: JobId) -> Option<usize> {
         self.jobs
             .binary_search_by_key(&job, |managed| managed.job.id)
             .ok()
     }
 
-    fn node_mut(&mut self, node: NodeId) -> Option<&mut KindNode> {
+    fn node_mut(&mut self, node: NodeId) -> Option<&mut FleetNode> {
         self.kinds.iter_mut().find_map(|kind| {
-            let at = kind.nodes.binary_search_by_key(&node, |own| own.node);
-            kind.nodes.get_mut(at.ok()?)
+            let position = kind.nodes.binary_search_by_key(&node, |entry| entry.node);
+            kind.nodes.get_mut(position.ok()?)
         })
     }
 
-    /// True if it was there.
-    fn withdraw(&mut self, node: NodeId, gpu: u16) -> bool {
-        let Some(found) = self.node_mut(node) else {
+    /// Returns whether the GPU was present.
+    fn remove_gpu(&mut self, node: NodeId, gpu: u16) -> bool {
+        let Some(entry) = self.node_mut(node) else {
             return false;
         };
-        let before = found.gpus.len();
-        found.gpus.retain(|&known| known != gpu);
-        found.gpus.len() < before
+        let before = entry.gpus.len();
+        entry.gpus.retain(|&other| other != gpu);
+        entry.gpus.len() < before
     }
 }
 
-impl Kind {
+impl GpuKind {
     /// GPUs that can be given to jobs.
     pub fn gpus(&self) -> u32 {
         self.nodes.iter().map(|node| node.gpus.len() as u32).sum()
     }
 
-    /// GPUs that workers with these needs could have at once: there may be CPUs or memory for fewer than there are.
-    pub fn gpus_for(&self, needed: &Host) -> u32 {
+    /// Counts the GPUs that workers of size `needed` could use at once. CPUs or memory may run out first.
+    pub fn usable_gpus(&self, needed: &HostResources) -> u32 {
         let nodes = self.nodes.iter();
-        let gpus = nodes.map(|node| node.host.holds(needed).min(node.gpus.len()) as u32);
+        let gpus = nodes.map(|node| node.host.fit_count(needed).min(node.gpus.len()) as u32);
         gpus.sum()
     }
 
-    /// Nodes that so many GPUs span if they are packed.
-    pub fn span(&self, gpus: u32) -> u32 {
-        let least = gpus.div_ceil(self.gpus_per_node.max(1));
-        let own = self.nodes.iter().map(|node| node.gpus.len() as u32);
-        let whole = own.clone().filter(|own| *own == self.gpus_per_node);
-        if whole.take(least as usize).count() == least as usize {
-            return least;
+    /// Returns the number of nodes that `gpus` packed GPUs span.
+    pub fn nodes_spanned(&self, gpus: u32) -> u32 {
+        let min_nodes = gpus.div_ceil(self.gpus_per_node.max(1));
+        let counts = self.nodes.iter().map(|node| node.gpus.len() as u32);
+        let whole = counts.clone().filter(|count| *count == self.gpus_per_node);
+        if whole.take(min_nodes as usize).count() == min_nodes as usize {
+            return min_nodes;
         }
-        let sums = sums(own.collect());
+        let sums = descending_prefix_sums(counts.collect());
         let last = sums.iter().position(|sum| *sum >= gpus);
-        // Who has more than there is to give sits on whole nodes.
-        last.map_or(least, |last| last as u32 + 1)
+        // A size above the available GPUs is assumed to occupy whole nodes.
+        last.map_or(min_nodes, |last| last as u32 + 1)
     }
 
-    /// Sizes worth trying, ascending: powers of two up to a node, a node, and whole nodes. A node of which GPUs are spared is whole
-    /// without them.
-    pub fn sizes(&self) -> Vec<u32> {
-        let each = self.gpus_per_node;
-        let gpus = |node: &KindNode| node.gpus.len() as u32;
-        let most = self.nodes.iter().map(gpus).max().unwrap_or(0);
+    /// Returns the job sizes worth trying, ascending: powers of two below a node, then whole nodes. A node counts as
+    /// whole without its avoided GPUs.
+    pub fn candidate_sizes(&self) -> Vec<u32> {
+        let per_node = self.gpus_per_node;
+        let gpus = |node: &FleetNode| node.gpus.len() as u32;
+        let largest = self.nodes.iter().map(gpus).max().unwrap_or(0);
         let whole = self.nodes.iter();
-        let whole = whole.filter(|node| gpus(node) > 0 && gpus(node) + node.spared == each);
+        let whole =
+            whole.filter(|node| gpus(node) > 0 && gpus(node) + node.avoided_gpus == per_node);
         let whole: Vec<u32> = whole.map(gpus).collect();
-        let within = (0..31).map(|power| 1u32 << power);
-        let within = within.take_while(|size| *size < each && *size <= most);
-        let mut sizes: Vec<u32> = within.chain(sums(whole.clone())).collect();
+        let powers = (0..31).map(|power| 1u32 << power);
+        let powers = powers.take_while(|size| *size < per_node && *size <= largest);
+        let mut sizes: Vec<u32> = powers
+            .chain(descending_prefix_sums(whole.clone()))
+            .collect();
         sizes.extend(whole);
         sizes.sort_unstable();
         sizes.dedup();
@@ -345,12 +351,12 @@ impl Kind {
     }
 }
 
-impl Offer for Kind {
+impl NodeAttributes for GpuKind {
     fn name(&self) -> Option<&str> {
         None
     }
 
-    fn admission(&self) -> Option<&Admission> {
+    fn admission(&self) -> Option<&NodeAdmission> {
         Some(&self.admission)
     }
 
@@ -363,31 +369,33 @@ impl Offer for Kind {
     }
 }
 
-impl Managed<'_> {
-    /// True if it may have GPUs of this kind, unless it is of another shape.
-    pub fn suits(&self, kind: &Kind) -> bool {
-        match &self.only_on {
-            Some(nodes) => kind.nodes.iter().any(|own| nodes.contains(&own.node)),
-            None => (self.job.spec.groups.iter()).all(|group| group.constraints().allow(kind)),
+impl ManagedJob<'_> {
+    /// True if the job may use GPUs of `kind`. Not valid for irregular jobs.
+    pub fn suits(&self, kind: &GpuKind) -> bool {
+        match &self.allowed_nodes {
+            Some(nodes) => kind.nodes.iter().any(|entry| nodes.contains(&entry.node)),
+            None => {
+                (self.job.spec.groups.iter()).all(|group| group.constraints().accepts_node(kind))
+            }
         }
     }
 
-    /// True if it may have GPUs of this node, given that its kind suits.
+    /// True if the job may use `node`, given that the node's kind suits it.
     pub fn may_use(&self, node: NodeId) -> bool {
-        (self.only_on.as_ref()).is_none_or(|nodes| nodes.contains(&node))
+        (self.allowed_nodes.as_ref()).is_none_or(|nodes| nodes.contains(&node))
     }
 
-    /// CPUs and host memory that each of its workers needs. What those of another shape need is the planner's to find.
-    pub fn needed(&self) -> Host {
+    /// Returns the CPUs and host memory per worker. Zero for irregular jobs, which the planner accounts for.
+    pub fn worker_request(&self) -> HostResources {
         match self.job.spec.groups.as_slice() {
-            [group] if !self.is_other => Host::needed(&group.resources),
-            _ => Host::default(),
+            [group] if !self.is_irregular => HostResources::for_worker(&group.resources),
+            _ => HostResources::default(),
         }
     }
 
-    /// So many GPUs' share of the CPUs or of the memory, whichever its workers need more of, in GPUs.
-    fn weight(&self, kind: &Kind, gpus: u32) -> f64 {
-        let needed = self.needed();
+    /// Returns the larger of the CPU and the memory demand of `gpus` workers, in units of one GPU's share of a node.
+    fn dominant_share(&self, kind: &GpuKind, gpus: u32) -> f64 {
+        let needed = self.worker_request();
         let (cpu, mem) = kind.host_per_gpu;
         let share = |needed: i64, per_gpu: f64| match needed {
             0 => 0.0,
@@ -396,28 +404,27 @@ impl Managed<'_> {
         share(needed.millicpu, cpu).max(share(needed.mem_bytes, mem))
     }
 
-    /// GPUs that are of no use to others once it has so many: more than it has, if it takes more than their share of the CPUs or
-    /// of the memory.
-    pub fn takes(&self, kind: &Kind, gpus: u32) -> u32 {
-        // The nearest number, as the errors of many jobs would add up.
-        gpus.max(self.weight(kind, gpus).round() as u32)
+    /// Counts the GPUs that other jobs lose if this one gets `gpus`, including those stranded by its CPU or memory
+    /// demand.
+    pub fn effective_gpus(&self, kind: &GpuKind, gpus: u32) -> u32 {
+        // Round to nearest, or the errors of many jobs would add up.
+        gpus.max(self.dominant_share(kind, gpus).round() as u32)
     }
 
-    /// True if there are nodes that have enough for each of its workers.
-    pub fn is_served(&self, kind: &Kind) -> bool {
-        self.weight(kind, 1) <= f64::from(kind.gpus_per_node)
+    /// True if a node of `kind` has enough CPUs and memory for one worker.
+    pub fn worker_fits(&self, kind: &GpuKind) -> bool {
+        self.dominant_share(kind, 1) <= f64::from(kind.gpus_per_node)
     }
 
-    /// GPUs held now, and their kind.
-    pub fn share(&self) -> Option<(usize, u32)> {
-        self.held
+    /// Returns the kind index and GPU count of the current allocation.
+    pub fn kind_and_gpus(&self) -> Option<(usize, u32)> {
+        self.allocation
             .as_ref()
-            .map(|held| (held.kind, held.gpus.len() as u32))
+            .map(|allocation| (allocation.kind, allocation.gpus.len() as u32))
     }
 }
 
-/// What the first, the first two, and so on have together, the largest first.
-fn sums(mut gpus: Vec<u32>) -> Vec<u32> {
+fn descending_prefix_sums(mut gpus: Vec<u32>) -> Vec<u32> {
     gpus.sort_unstable_by(|a, b| b.cmp(a));
     let mut sum = 0;
     for gpus in &mut gpus {
@@ -427,9 +434,9 @@ fn sums(mut gpus: Vec<u32>) -> Vec<u32> {
     gpus
 }
 
-/// Nodes in service by kind, and the index of each node's kind.
-fn kinds(view: &View) -> (Vec<Kind>, BTreeMap<NodeId, usize>) {
-    let mut kinds: Vec<Kind> = Vec::new();
+/// Groups the schedulable nodes by kind. Also returns each node's kind index.
+fn group_by_kind(view: &ClusterSnapshot) -> (Vec<GpuKind>, BTreeMap<NodeId, usize>) {
+    let mut kinds: Vec<GpuKind> = Vec::new();
     let mut kind_of: BTreeMap<NodeId, usize> = BTreeMap::new();
     for node in view
         .state
@@ -437,18 +444,18 @@ fn kinds(view: &View) -> (Vec<Kind>, BTreeMap<NodeId, usize>) {
         .values()
         .filter(|node| node.is_schedulable())
     {
-        let Some((gpu_model, gpu_mem_bytes)) = alike(node) else {
+        let Some((gpu_model, gpu_mem_bytes)) = uniform_gpus(node) else {
             continue;
         };
         let gpus_per_node = node.spec.gpus.len() as u32;
-        // Drivers reserve a little more or less of it.
-        let same = |kind: &Kind| {
+        // Memory is compared in whole GiB, because drivers reserve slightly different amounts.
+        let is_same_kind = |kind: &GpuKind| {
             (&*kind.gpu_model, kind.gpus_per_node) == (gpu_model, gpus_per_node)
                 && kind.gpu_mem_bytes.div_ceil(GIB) == gpu_mem_bytes.div_ceil(GIB)
-                && kind.admission.is_like(&node.spec.admission)
+                && kind.admission.admits_same_jobs(&node.spec.admission)
         };
-        let index = kinds.iter().position(same).unwrap_or_else(|| {
-            kinds.push(Kind {
+        let index = kinds.iter().position(is_same_kind).unwrap_or_else(|| {
+            kinds.push(GpuKind {
                 gpu_model: gpu_model.to_owned(),
                 gpu_mem_bytes,
                 gpus_per_node,
@@ -463,47 +470,49 @@ fn kinds(view: &View) -> (Vec<Kind>, BTreeMap<NodeId, usize>) {
         let kind = &mut kinds[index];
         (kind.labels).retain(|name, value| node.spec.labels.get(name) == Some(value));
         kind.gpu_mem_bytes = kind.gpu_mem_bytes.min(gpu_mem_bytes);
-        kind.nodes.push(KindNode {
+        kind.nodes.push(FleetNode {
             node: node.id,
             gpus: (0..node.spec.gpus.len() as u16).collect(),
-            spared: 0,
-            host: Host::of(&node.spec),
+            avoided_gpus: 0,
+            host: HostResources::from_node(&node.spec),
         });
     }
     (kinds, kind_of)
 }
 
-fn slowed(view: &View, kinds: &[Kind]) -> BTreeMap<(NodeId, u16), f64> {
+fn throttled_gpus(view: &ClusterSnapshot, kinds: &[GpuKind]) -> BTreeMap<(NodeId, u16), f64> {
     let digests = view.telemetry.iter();
     let digests = digests.flat_map(|(node, digests)| digests.iter().map(|d| (*node, d)));
-    let paces = digests.map(|(node, digest)| ((node, digest.gpu), health::pace(digest)));
-    let mut slowed: BTreeMap<(NodeId, u16), f64> = paces.filter(|(_, pace)| *pace < 1.0).collect();
-    if slowed.is_empty() {
-        return slowed;
+    let factors =
+        digests.map(|(node, digest)| ((node, digest.gpu), health::throttled_speed(digest)));
+    let mut throttled: BTreeMap<(NodeId, u16), f64> =
+        factors.filter(|(_, factor)| *factor < 1.0).collect();
+    if throttled.is_empty() {
+        return throttled;
     }
-    // Where all have to do with less, nobody would be better off elsewhere.
+    // Speeds are relative to the median: if a whole kind is throttled, moving gains nothing.
     for kind in kinds {
         let gpus =
             (kind.nodes.iter()).flat_map(|node| node.gpus.iter().map(|gpu| (node.node, *gpu)));
         let gpus: Vec<(NodeId, u16)> = gpus.collect();
-        let pace = |gpu| slowed.get(gpu).copied().unwrap_or(1.0);
-        let mut paces: Vec<f64> = gpus.iter().map(pace).collect();
-        let half = paces.len() / 2;
-        let (_, usual, _) = paces.select_nth_unstable_by(half, f64::total_cmp);
+        let factor = |gpu| throttled.get(gpu).copied().unwrap_or(1.0);
+        let mut factors: Vec<f64> = gpus.iter().map(factor).collect();
+        let half = factors.len() / 2;
+        let (_, median, _) = factors.select_nth_unstable_by(half, f64::total_cmp);
         for gpu in &gpus {
-            slowed
+            throttled
                 .entry(*gpu)
-                .and_modify(|pace| *pace /= usual.max(f64::MIN_POSITIVE));
+                .and_modify(|factor| *factor /= median.max(f64::MIN_POSITIVE));
         }
     }
-    slowed.retain(|_, pace| *pace < 1.0);
-    slowed
+    throttled.retain(|_, factor| *factor < 1.0);
+    throttled
 }
 
 /// GPUs out of service on nodes that are in service.
-fn blocked(view: &View) -> impl Iterator<Item = (NodeId, u16)> + '_ {
-    let known = view.state.health.keys();
-    let nodes = known.filter_map(|id| view.state.nodes.get(id));
+fn blocked_gpus(view: &ClusterSnapshot) -> impl Iterator<Item = (NodeId, u16)> + '_ {
+    let node_ids = view.state.health.keys();
+    let nodes = node_ids.filter_map(|id| view.state.nodes.get(id));
     nodes.flat_map(|node| {
         let gpus = 0..node.spec.gpus.len() as u16;
         gpus.filter(|gpu| node.is_blocked(*gpu))
@@ -511,32 +520,32 @@ fn blocked(view: &View) -> impl Iterator<Item = (NodeId, u16)> + '_ {
     })
 }
 
-/// The model of all of a node's GPUs, if it has some and they are alike, and the memory that each has at least.
-fn alike(node: &Node) -> Option<(&str, u64)> {
+/// Returns the node's GPU model and smallest GPU memory, or `None` if it has no GPUs or mixed models.
+fn uniform_gpus(node: &Node) -> Option<(&str, u64)> {
     let gpus = &node.spec.gpus;
     let first = gpus.first()?;
-    let alike = gpus.iter().all(|gpu| gpu.model == first.model);
+    let is_uniform = gpus.iter().all(|gpu| gpu.model == first.model);
     let mem_bytes = gpus.iter().map(|gpu| gpu.mem_bytes).min()?;
-    alike.then_some((&*first.model, mem_bytes))
+    is_uniform.then_some((&*first.model, mem_bytes))
 }
 
-/// A job of one gang of workers with a whole GPU each, on one kind or on none. Who selects nodes is one only while it runs: a
-/// count of GPUs does not tell where it can start.
-fn managed<'a>(
+/// Returns `None` unless the job is a single gang with one whole GPU per worker, on at most one kind. A job that
+/// selects nodes qualifies only while it runs, because a GPU count does not show where it can start.
+fn managed_job<'a>(
     job: &'a Arc<Job>,
-    view: &'a View,
+    view: &'a ClusterSnapshot,
     kind_of: &BTreeMap<NodeId, usize>,
-) -> Option<Managed<'a>> {
+) -> Option<ManagedJob<'a>> {
     let [group] = job.spec.groups.as_slice() else {
         return None;
     };
-    let plain = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
+    let is_plain_gang = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
     let fixed = fixed_size(job, view);
-    // It will keep the size that it starts with, so the planner gives it the largest that fits.
+    // Such a job keeps its initial size, so the planner gives it the largest that fits.
     let takes_largest = fixed.is_none()
         && group.min_workers < group.max_workers
         && !berth_planner::may_resize(view, job);
-    if !plain
+    if !is_plain_gang
         || takes_largest
         || job.fencing.is_some()
         || job.spec.start_now
@@ -544,64 +553,67 @@ fn managed<'a>(
     {
         return None;
     }
-    let gpus: Vec<(NodeId, u16)> = places(job, view).collect();
-    let held = match gpus.first() {
+    let gpus: Vec<(NodeId, u16)> = occupied_gpus(job, view).collect();
+    let allocation = match gpus.first() {
         None => None,
         Some((node, _)) => {
             let kind = *kind_of.get(node)?;
-            let same = gpus
+            let is_same_kind = gpus
                 .iter()
                 .all(|(node, _)| kind_of.get(node) == Some(&kind));
             let mut gpus = gpus;
             gpus.sort_unstable();
-            // What runs on GPUs of several kinds stays as it is.
-            Some(Held {
-                kind: same.then_some(kind)?,
+            // A job that spans several kinds is left unmanaged.
+            Some(GpuAllocation {
+                kind: is_same_kind.then_some(kind)?,
                 gpus,
             })
         }
     };
-    let (mut only_on, mut most) = (None, group.max_workers);
+    let (mut allowed_nodes, mut max_gpus) = (None, group.max_workers);
     if group.selects_nodes() {
-        // Sizes are chosen for workers that are packed, so one that is spread keeps its own.
-        let held = held.as_ref().filter(|_| group.resources.per_node == 0)?;
-        let nodes = nodes_for(group, held, view, kind_of);
-        most = most.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
-        only_on = Some(nodes.iter().map(|node| node.id).collect());
+        // Sizes assume packed workers, so a job that spreads its workers keeps its size.
+        let allocation = allocation
+            .as_ref()
+            .filter(|_| group.resources.per_node == 0)?;
+        let nodes = reachable_nodes(group, allocation, view, kind_of);
+        max_gpus = max_gpus.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
+        allowed_nodes = Some(nodes.iter().map(|node| node.id).collect());
     }
-    let (least, most) = fixed.map_or((group.min_workers.max(1), most), |size| (size, size));
-    let stays = must_stay(job, view);
-    let insight = view.insights.get(&job.id);
-    let pinned = view.state.reservations.contains_key(&job.id)
+    let (min_gpus, max_gpus) =
+        fixed.map_or((group.min_workers.max(1), max_gpus), |size| (size, size));
+    let is_immovable = must_stay(job, view);
+    let estimate = view.estimates.get(&job.id);
+    let pinned = view.state.nominations.contains_key(&job.id)
         || view.state.next_specs.contains_key(&job.id)
         || job.not_before_ms > view.now_ms
-        || job.is_asked_to_save()
+        || job.is_checkpoint_requested()
         || (job.attempt.as_ref())
             .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Running));
-    Some(Managed {
+    Some(ManagedJob {
         job,
-        insight,
-        bounds: (least, most.max(least)),
-        held,
-        pinned: pinned || stays,
-        spared: 0,
-        is_other: false,
-        fits_on: Vec::new(),
-        only_on,
-        stays: stays && !pinned,
+        estimate,
+        gpu_range: (min_gpus, max_gpus.max(min_gpus)),
+        allocation,
+        pinned: pinned || is_immovable,
+        avoided_gpus: 0,
+        is_irregular: false,
+        eligible_kinds: Vec::new(),
+        allowed_nodes,
+        is_immovable: is_immovable && !pinned,
     })
 }
 
 /// The only size that the planner gives a job which may not be resized.
-fn fixed_size(job: &Job, view: &View) -> Option<u32> {
+fn fixed_size(job: &Job, view: &ClusterSnapshot) -> Option<u32> {
     match &job.attempt {
         Some(attempt) => (!berth_planner::may_resize(view, job)).then(|| attempt.size() as u32),
-        None => berth_planner::kept_size(view, job),
+        None => berth_planner::required_size(view, job),
     }
 }
 
 /// True if the planner would refuse to stop or move a running job.
-fn must_stay(job: &Job, view: &View) -> bool {
+fn must_stay(job: &Job, view: &ClusterSnapshot) -> bool {
     let is_outranked = || {
         view.state
             .pending
@@ -609,49 +621,55 @@ fn must_stay(job: &Job, view: &View) -> bool {
             .is_some_and(|key| key.priority.0 > job.spec.priority)
     };
     job.attempt.is_some()
-        && !berth_planner::can_restart(view, job)
+        && !berth_planner::can_restart_losslessly(view, job)
         && !job.can_regroup(false)
         && !is_outranked()
 }
 
 /// The nodes to which a running group can spread.
-fn nodes_for<'a>(
+fn reachable_nodes<'a>(
     group: &GroupSpec,
-    held: &Held,
-    view: &'a View,
+    allocation: &GpuAllocation,
+    view: &'a ClusterSnapshot,
     kind_of: &BTreeMap<NodeId, usize>,
 ) -> Vec<&'a Node> {
     let node = |id: &NodeId| view.state.nodes.get(id).map(|node| &**node);
-    let first = held.gpus.first().and_then(|(id, _)| node(id));
-    let is_near = |other: &Node| {
-        let near = group.within.zip(first);
-        near.is_none_or(|(within, first)| within.joins(&first.spec, &other.spec))
+    let first = allocation.gpus.first().and_then(|(id, _)| node(id));
+    let in_domain = |other: &Node| {
+        let domain = group.within.zip(first);
+        domain.is_none_or(|(within, first)| within.is_same_domain(&first.spec, &other.spec))
     };
-    let of_kind = kind_of.iter().filter(|(_, kind)| **kind == held.kind);
+    let of_kind = kind_of.iter().filter(|(_, kind)| **kind == allocation.kind);
     let nodes = of_kind.filter_map(|(id, _)| node(id));
     nodes
-        .filter(|node| group.constraints().allow(&*node.spec) && is_near(node))
+        .filter(|node| group.constraints().accepts_node(&*node.spec) && in_domain(node))
         .collect()
 }
 
-/// GPUs that a job's tasks hold, or that are reserved for it.
-fn places<'a>(job: &'a Job, view: &'a View) -> impl Iterator<Item = (NodeId, u16)> + 'a {
+/// Returns the GPUs that are allocated to or nominated for a job.
+fn occupied_gpus<'a>(
+    job: &'a Job,
+    view: &'a ClusterSnapshot,
+) -> impl Iterator<Item = (NodeId, u16)> + 'a {
     placements(job, view).flat_map(|placement| {
         let gpu = |share: &GpuShare| (placement.node, share.gpu);
         placement.gpus.iter().map(gpu)
     })
 }
 
-/// Where a job's tasks are, or are to be.
-fn placements<'a>(job: &'a Job, view: &'a View) -> impl Iterator<Item = &'a TaskPlacement> + 'a {
+/// Returns a job's current and nominated task placements.
+fn placements<'a>(
+    job: &'a Job,
+    view: &'a ClusterSnapshot,
+) -> impl Iterator<Item = &'a TaskPlacement> + 'a {
     let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
-    let held = tasks.map(|task| &task.placement);
-    let reserved = view.state.reservations.get(&job.id);
-    // A job that moves to a reserved place holds both until it is gone from the first.
-    let reserved = reserved
+    let allocated = tasks.map(|task| &task.placement);
+    let nominated = view.state.nominations.get(&job.id);
+    // A moving job holds both placements until it has left the old one.
+    let nominated = nominated
         .into_iter()
-        .flat_map(|reservation| &reservation.placements);
-    held.chain(reserved)
+        .flat_map(|nomination| &nomination.placements);
+    allocated.chain(nominated)
 }
 
 #[cfg(test)]
@@ -659,26 +677,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_with_spared_gpus_is_whole_without_them() {
-        let node = |node, gpus: u16, spared| KindNode {
+    fn node_with_avoided_gpus_counts_as_whole() {
+        let node = |node, gpus: u16, avoided_gpus| FleetNode {
             node: NodeId(node),
             gpus: (0..gpus).collect(),
-            spared,
-            host: Host::default(),
+            avoided_gpus,
+            host: HostResources::default(),
         };
-        let kind = Kind {
+        let kind = GpuKind {
             gpu_model: "a100".into(),
             gpu_mem_bytes: 80 << 30,
             gpus_per_node: 8,
             labels: BTreeMap::new(),
-            admission: Admission::default(),
+            admission: NodeAdmission::default(),
             host_per_gpu: (0.0, 0.0),
-            // The last one is partly held by somebody who is not moved.
+            // An unmanaged job holds part of the last node.
             nodes: vec![node(1, 7, 1), node(2, 8, 0), node(3, 5, 0)],
         };
-        assert_eq!(kind.sizes(), [1, 2, 4, 7, 8, 15]);
+        assert_eq!(kind.candidate_sizes(), [1, 2, 4, 7, 8, 15]);
         assert_eq!(
-            [7, 8, 9, 16, 20].map(|gpus| kind.span(gpus)),
+            [7, 8, 9, 16, 20].map(|gpus| kind.nodes_spanned(gpus)),
             [1, 1, 2, 3, 3]
         );
     }

@@ -1,8 +1,7 @@
-//! What policies share that decide for all jobs at once how many GPUs of which model each gets: the GPUs by kind, where
-//! jobs sit, and which changes depend on each other.
+//! Building blocks for policies that decide, for all jobs at once, how many GPUs of which model each gets.
 //!
-//! Such a policy looks at [`Fleet`], decides on a [`Share`] for each job, has them [seated](seat), and [exchanges](transition)
-//! places: each set of changes that need each other's room is a bundle of its own, so that one that is refused does
+//! Such a policy builds a [`GpuFleet`], picks a [`TargetAllocation`] for each job, places the jobs with `place_jobs`,
+//! and calls `transition_bundles`. Each set of interdependent changes becomes its own bundle, so that one refusal does
 //! not spoil the round.
 
 mod assign;
@@ -13,9 +12,9 @@ mod irregular;
 mod placement;
 mod transition;
 
-pub use assign::{Candidate, Choice, assign, assign_from, undominated};
-pub use cadence::Cadence;
-pub use host::Host;
-pub use inventory::{Fleet, Kind, Limit, Managed};
-pub use placement::{Order, Seated, Share, seat};
-pub use transition::{exchange, rest, waits_for_others};
+pub use assign::{AssignmentOption, JobAssignment, assign, assign_warm, undominated};
+pub use cadence::DecisionTimer;
+pub use host::HostResources;
+pub use inventory::{GpuFleet, GpuKind, ManagedJob, SharedGpuLimit};
+pub use placement::{GpuPlacement, PlacementStrategy, TargetAllocation, place_jobs};
+pub use transition::{transition_bundles, unplaced_bundles, waits_for_capacity};

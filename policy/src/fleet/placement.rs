@@ -1,44 +1,43 @@
-//! Seats for all jobs at once: whole nodes first, then what fits into one node, and whoever can stay, stays.
+//! Places all jobs at once, largest first, leaving jobs where they are if possible.
 //!
-//! Sizes of powers of two up to a node, and whole nodes above, always fit if the sum does: in the order of decreasing
-//! size, what is left of each node is a multiple of the size at hand. Other sizes are split over nodes where they must.
+//! Powers of two up to a node, and whole nodes above that, always fit if their sum does: in order of decreasing size,
+//! each node's remainder is a multiple of the current size. Other sizes are split across nodes where necessary.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{GpuShare, JobId, MILLI, NodeId, Rank, TaskPlacement};
 
-use super::host::Host;
-use super::inventory::{Fleet, Kind, Managed};
-use super::irregular::Taken;
+use super::host::HostResources;
+use super::inventory::{GpuFleet, GpuKind, ManagedJob};
+use super::irregular::IrregularPlacement;
 
-/// What a job is to have: index of the kind, and GPUs.
+/// The kind and number of GPUs that a job is to get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Share {
-    /// Index of the kind.
+pub struct TargetAllocation {
+    /// Index into `GpuFleet::kinds`.
     pub kind: usize,
-    /// GPUs.
     pub gpus: u32,
 }
 
-/// How seats are found for jobs that do not stay.
+/// How to choose GPUs for jobs that start or move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// On as few nodes as possible, where the fewest others have to move.
+pub enum PlacementStrategy {
+    /// Uses as few nodes, and displaces as few jobs, as possible.
     Packed,
-    /// The first free GPUs in the order of nodes.
-    ByNode,
+    /// Takes the first free GPUs in node order.
+    FirstFit,
 }
 
-/// Where a job is to sit: GPUs, ascending by node and index.
+/// The GPUs chosen for a job, sorted by node and index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seated(pub Vec<(NodeId, u16)>);
+pub struct GpuPlacement(pub Vec<(NodeId, u16)>);
 
-impl Seated {
-    /// A task for each GPU.
-    pub fn slots(&self) -> Vec<TaskPlacement> {
+impl GpuPlacement {
+    /// Returns one task per GPU.
+    pub fn task_placements(&self) -> Vec<TaskPlacement> {
         let ranked = self.0.iter().zip(0u32..);
-        let slot = |((node, gpu), rank): (&(NodeId, u16), u32)| TaskPlacement {
+        let task = |((node, gpu), rank): (&(NodeId, u16), u32)| TaskPlacement {
             rank: Rank(rank),
             group: 0,
             node: *node,
@@ -48,186 +47,200 @@ impl Seated {
             }],
             slice_milligpu: 0,
         };
-        ranked.map(slot).collect()
+        ranked.map(task).collect()
     }
 }
 
-/// Seats for jobs with these shares, by job. Jobs that do not fit after all are left out.
-pub fn seat(
-    fleet: &Fleet<'_>,
-    shares: &[(usize, Share)],
-    order_of: Order,
-) -> BTreeMap<JobId, Seated> {
-    let mut seated = BTreeMap::new();
-    let others = fleet.place_others(shares);
-    let shares = fleet.beside(&others, shares);
+/// Chooses GPUs for each pair of job index and target. Jobs that turn out not to fit are omitted.
+pub fn place_jobs(
+    fleet: &GpuFleet<'_>,
+    targets: &[(usize, TargetAllocation)],
+    strategy: PlacementStrategy,
+) -> BTreeMap<JobId, GpuPlacement> {
+    let mut placements = BTreeMap::new();
+    let irregular = fleet.place_irregular(targets);
+    let targets = fleet.plain_gang_targets(&irregular, targets);
     for (index, kind) in fleet.kinds.iter().enumerate() {
-        let mut room = Room::of(kind);
-        let here = shares.iter().filter(|(_, share)| share.kind == index);
-        let mut order: Vec<(&Managed<'_>, u32)> = here
-            .map(|&(job, share)| (&fleet.jobs[job], share.gpus))
+        let mut capacity = KindCapacity::new(kind);
+        let on_kind = targets.iter().filter(|(_, target)| target.kind == index);
+        let mut order: Vec<(&ManagedJob<'_>, u32)> = on_kind
+            .map(|&(job, target)| (&fleet.jobs[job], target.gpus))
             .collect();
-        let keeps = |job: &Managed<'_>, gpus: u32| job.share() == Some((index, gpus));
+        let keeps = |job: &ManagedJob<'_>, gpus: u32| job.kind_and_gpus() == Some((index, gpus));
         for (job, gpus) in &order {
             if keeps(job, *gpus) {
-                room.claim(job);
+                capacity.claim(job);
             }
         }
-        others.values().for_each(|taken| room.leave_to(taken));
-        // Pinned jobs first, as nothing can move them, and those that select nodes; then the larger, and of equal ones those that
-        // can stay.
+        irregular
+            .values()
+            .for_each(|placement| capacity.take_irregular(placement));
+        // Pinned jobs go first, as they cannot move, then jobs that select nodes, then larger jobs. Among equals, jobs
+        // that can stay go first.
         order.sort_by_key(|(job, gpus)| {
-            let choice = (!job.pinned, job.only_on.is_none());
-            let may_grow = job.only_on.is_some() && !keeps(job, *gpus);
-            (choice, may_grow, Reverse(*gpus), !keeps(job, *gpus))
+            let flexibility = (!job.pinned, job.allowed_nodes.is_none());
+            let may_grow = job.allowed_nodes.is_some() && !keeps(job, *gpus);
+            (flexibility, may_grow, Reverse(*gpus), !keeps(job, *gpus))
         });
         for (job, gpus) in order {
-            let stays = keeps(job, gpus) && room.still_there(job);
-            room.disclaim(job);
+            let stays = keeps(job, gpus) && capacity.can_stay(job);
+            capacity.drop_claims(job);
             let found = match stays {
-                true => job.held.as_ref().map(|held| held.gpus.clone()),
-                false => match order_of {
-                    Order::Packed => room.find(kind, gpus, job),
-                    Order::ByNode => room.first(gpus, job),
+                true => job
+                    .allocation
+                    .as_ref()
+                    .map(|allocation| allocation.gpus.clone()),
+                false => match strategy {
+                    PlacementStrategy::Packed => capacity.best_fit(kind, gpus, job),
+                    PlacementStrategy::FirstFit => capacity.first_fit(gpus, job),
                 },
             };
-            // Who finds no place of the new size stays.
-            let own = || (job.held.as_ref()).filter(|_| room.still_there(job));
-            let Some(mut found) = found.or_else(|| Some(own()?.gpus.clone())) else {
+            // A job that cannot be placed at its new size keeps its GPUs.
+            let current = || (job.allocation.as_ref()).filter(|_| capacity.can_stay(job));
+            let Some(mut found) = found.or_else(|| Some(current()?.gpus.clone())) else {
                 continue;
             };
             found.sort_unstable();
-            room.take(&found, job.needed());
-            seated.insert(job.job.id, Seated(found));
+            capacity.take(&found, job.worker_request());
+            placements.insert(job.job.id, GpuPlacement(found));
         }
     }
-    for (job, taken) in others {
-        seated.insert(fleet.jobs[job].job.id, Seated(taken.gpus));
+    for (job, placement) in irregular {
+        placements.insert(fleet.jobs[job].job.id, GpuPlacement(placement.gpus));
     }
-    seated
+    placements
 }
 
-/// What is left of a kind while its jobs are seated.
-struct Room {
+/// The remaining capacity of one GPU kind during placement.
+struct KindCapacity {
     free: BTreeMap<NodeId, BTreeSet<u16>>,
-    /// GPUs that jobs would rather keep, with what each needs there.
-    claimed: BTreeMap<(NodeId, u16), (JobId, Host)>,
-    /// CPUs and memory that nobody has or claims.
-    host: BTreeMap<NodeId, Host>,
-    /// Nodes with free GPUs, by how many of those nobody claims; and that number by node.
-    by_open: BTreeSet<(usize, NodeId)>,
-    open: BTreeMap<NodeId, usize>,
-    /// Nodes for which those two are out of date.
-    changed: Vec<NodeId>,
+    /// GPUs that their jobs would prefer to keep, with the CPUs and memory of the worker on each.
+    claimed: BTreeMap<(NodeId, u16), (JobId, HostResources)>,
+    /// CPUs and memory that are neither taken nor claimed.
+    host: BTreeMap<NodeId, HostResources>,
+    /// Nodes with free GPUs, ordered by their count in `unclaimed`.
+    by_unclaimed: BTreeSet<(usize, NodeId)>,
+    unclaimed: BTreeMap<NodeId, usize>,
+    /// Nodes whose entries in `by_unclaimed` and `unclaimed` are stale.
+    dirty: Vec<NodeId>,
 }
 
-impl Room {
-    fn of(kind: &Kind) -> Self {
+impl KindCapacity {
+    fn new(kind: &GpuKind) -> Self {
         let nodes = kind.nodes.iter();
         Self {
             free: nodes
                 .map(|node| (node.node, node.gpus.iter().copied().collect()))
                 .collect(),
             claimed: BTreeMap::new(),
-            by_open: BTreeSet::new(),
-            open: BTreeMap::new(),
-            changed: kind.nodes.iter().map(|node| node.node).collect(),
+            by_unclaimed: BTreeSet::new(),
+            unclaimed: BTreeMap::new(),
+            dirty: kind.nodes.iter().map(|node| node.node).collect(),
             host: (kind.nodes.iter())
                 .map(|node| (node.node, node.host))
                 .collect(),
         }
     }
 
-    fn claim(&mut self, job: &Managed<'_>) {
-        let gpus = job.held.iter().flat_map(|held| &held.gpus);
+    fn claim(&mut self, job: &ManagedJob<'_>) {
+        let gpus = job
+            .allocation
+            .iter()
+            .flat_map(|allocation| &allocation.gpus);
         for gpu in gpus {
-            self.claimed.insert(*gpu, (job.job.id, job.needed()));
-            self.change(gpu.0, |host| host.without(job.needed()));
+            self.claimed
+                .insert(*gpu, (job.job.id, job.worker_request()));
+            self.update_host(gpu.0, |host| host.minus(job.worker_request()));
         }
     }
 
-    fn disclaim(&mut self, job: &Managed<'_>) {
-        let gpus = job.held.iter().flat_map(|held| &held.gpus);
+    fn drop_claims(&mut self, job: &ManagedJob<'_>) {
+        let gpus = job
+            .allocation
+            .iter()
+            .flat_map(|allocation| &allocation.gpus);
         for gpu in gpus {
-            let own = |(claimer, _): &(JobId, Host)| *claimer == job.job.id;
-            if self.claimed.get(gpu).is_some_and(own) {
-                self.release(*gpu);
+            let is_by_job = |(claimer, _): &(JobId, HostResources)| *claimer == job.job.id;
+            if self.claimed.get(gpu).is_some_and(is_by_job) {
+                self.drop_claim(*gpu);
             }
         }
     }
 
-    fn release(&mut self, gpu: (NodeId, u16)) {
+    fn drop_claim(&mut self, gpu: (NodeId, u16)) {
         if let Some((_, needed)) = self.claimed.remove(&gpu) {
-            self.change(gpu.0, |host| host.with(needed));
+            self.update_host(gpu.0, |host| host.plus(needed));
         }
     }
 
-    fn change(&mut self, node: NodeId, change: impl Fn(Host) -> Host) {
-        self.changed.push(node);
+    fn update_host(&mut self, node: NodeId, update_host: impl Fn(HostResources) -> HostResources) {
+        self.dirty.push(node);
         if let Some(host) = self.host.get_mut(&node) {
-            *host = change(*host);
+            *host = update_host(*host);
         }
     }
 
-    fn refile(&mut self) {
-        for node in BTreeSet::from_iter(self.changed.drain(..)) {
-            if let Some(before) = self.open.remove(&node) {
-                self.by_open.remove(&(before, node));
+    fn reindex(&mut self) {
+        for node in BTreeSet::from_iter(self.dirty.drain(..)) {
+            if let Some(before) = self.unclaimed.remove(&node) {
+                self.by_unclaimed.remove(&(before, node));
             }
             if let Some(free) = self.free.get(&node).filter(|free| !free.is_empty()) {
-                let open = free
+                let unclaimed = free
                     .iter()
                     .filter(|gpu| !self.claimed.contains_key(&(node, **gpu)))
                     .count();
-                self.open.insert(node, open);
-                self.by_open.insert((open, node));
+                self.unclaimed.insert(node, unclaimed);
+                self.by_unclaimed.insert((unclaimed, node));
             }
         }
     }
 
-    fn still_there(&self, job: &Managed<'_>) -> bool {
-        let mut gpus = job.held.iter().flat_map(|held| &held.gpus);
+    fn can_stay(&self, job: &ManagedJob<'_>) -> bool {
+        let mut gpus = job
+            .allocation
+            .iter()
+            .flat_map(|allocation| &allocation.gpus);
         gpus.all(|(node, gpu)| self.free.get(node).is_some_and(|free| free.contains(gpu)))
     }
 
-    fn take(&mut self, gpus: &[(NodeId, u16)], needed: Host) {
+    fn take(&mut self, gpus: &[(NodeId, u16)], needed: HostResources) {
         for (node, gpu) in gpus {
-            self.release((*node, *gpu));
-            self.change(*node, |host| host.without(needed));
+            self.drop_claim((*node, *gpu));
+            self.update_host(*node, |host| host.minus(needed));
             if let Some(free) = self.free.get_mut(node) {
                 free.remove(gpu);
             }
         }
     }
 
-    /// GPUs of a node that workers with these needs can use at once, those that nobody claims first.
-    fn usable(&self, node: NodeId, free: &BTreeSet<u16>, needed: &Host) -> Vec<u16> {
+    /// Returns the GPUs of `node` that workers of size `needed` can use at once, unclaimed ones first.
+    fn usable_gpus(&self, node: NodeId, free: &BTreeSet<u16>, needed: &HostResources) -> Vec<u16> {
         let claim = |gpu: &u16| self.claimed.get(&(node, *gpu)).map(|(_, needed)| *needed);
-        let mut gpus: Vec<(Option<Host>, u16)> =
+        let mut gpus: Vec<(Option<HostResources>, u16)> =
             free.iter().map(|gpu| (claim(gpu), *gpu)).collect();
         gpus.sort_by_key(|(claim, gpu)| (claim.is_some(), *gpu));
         let mut host = self.host.get(&node).copied().unwrap_or_default();
         let usable = gpus.into_iter().filter(|(claim, _)| {
-            let freed = host.with(claim.unwrap_or_default());
-            let is_enough = freed.holds(needed) > 0;
+            let freed = host.plus(claim.unwrap_or_default());
+            let is_enough = freed.fit_count(needed) > 0;
             if is_enough {
-                host = freed.without(*needed);
+                host = freed.minus(*needed);
             }
             is_enough
         });
         usable.map(|(_, gpu)| gpu).collect()
     }
 
-    /// How many GPUs that is.
-    fn room(&self, node: NodeId, free: &BTreeSet<u16>, needed: &Host) -> usize {
+    fn usable_count(&self, node: NodeId, free: &BTreeSet<u16>, needed: &HostResources) -> usize {
         let host = self.host.get(&node).copied().unwrap_or_default();
-        match host.holds(needed) {
-            enough if enough >= free.len() => free.len(),
-            _ => self.usable(node, free, needed).len(),
+        match host.fit_count(needed) {
+            workers if workers >= free.len() => free.len(),
+            _ => self.usable_gpus(node, free, needed).len(),
         }
     }
 
-    fn first(&self, gpus: u32, job: &Managed<'_>) -> Option<Vec<(NodeId, u16)>> {
+    fn first_fit(&self, gpus: u32, job: &ManagedJob<'_>) -> Option<Vec<(NodeId, u16)>> {
         let free = self
             .free
             .iter()
@@ -237,68 +250,80 @@ impl Room {
         (found.len() == gpus as usize).then_some(found)
     }
 
-    /// A job of another shape has its place.
-    fn leave_to(&mut self, other: &Taken) {
-        self.take(&other.gpus, Host::default());
-        for (node, needed) in &other.hosts {
-            self.change(*node, |host| host.without(*needed));
+    fn take_irregular(&mut self, placement: &IrregularPlacement) {
+        self.take(&placement.gpus, HostResources::default());
+        for (node, needed) in &placement.hosts {
+            self.update_host(*node, |host| host.minus(*needed));
         }
     }
 
-    fn find(&mut self, kind: &Kind, gpus: u32, job: &Managed<'_>) -> Option<Vec<(NodeId, u16)>> {
-        self.refile();
-        let (each, needed) = (kind.gpus_per_node.max(1), job.needed());
+    fn best_fit(
+        &mut self,
+        kind: &GpuKind,
+        gpus: u32,
+        job: &ManagedJob<'_>,
+    ) -> Option<Vec<(NodeId, u16)>> {
+        self.reindex();
+        let (per_node, needed) = (kind.gpus_per_node.max(1), job.worker_request());
         let mut found = Vec::with_capacity(gpus as usize);
-        // Nodes that it has already, or may not have.
-        let mut used: BTreeSet<NodeId> = BTreeSet::new();
-        if let Some(nodes) = &job.only_on {
-            used.extend(self.free.keys().filter(|node| !nodes.contains(node)));
+        // Nodes that the job has already been given, or may not use.
+        let mut excluded: BTreeSet<NodeId> = BTreeSet::new();
+        if let Some(nodes) = &job.allowed_nodes {
+            excluded.extend(self.free.keys().filter(|node| !nodes.contains(node)));
         }
-        let mut left = gpus;
-        while left > 0 {
-            let wanted = left.min(each) as usize;
-            // A node that holds it at once; else, for odd sizes, as much as the emptiest has.
+        let mut remaining = gpus;
+        while remaining > 0 {
+            let count = remaining.min(per_node) as usize;
+            // Prefer a node that fits the whole chunk. Odd sizes fall back to the emptiest node.
             let (node, free) = self
-                .node_for(wanted, &used, &needed)
-                .or_else(|| self.emptiest(&used, &needed))?;
-            used.insert(node);
-            let mut usable = self.usable(node, free, &needed);
-            usable.truncate(wanted);
-            left -= usable.len() as u32;
+                .tightest_node(count, &excluded, &needed)
+                .or_else(|| self.emptiest_node(&excluded, &needed))?;
+            excluded.insert(node);
+            let mut usable = self.usable_gpus(node, free, &needed);
+            usable.truncate(count);
+            remaining -= usable.len() as u32;
             found.extend(usable.into_iter().map(|gpu| (node, gpu)));
         }
         Some(found)
     }
 
-    /// The node that holds so many with the fewest claims in the way, and then with the least left over.
-    fn node_for(
+    /// Returns the node that fits `count` workers while overriding the fewest claims, and then with the least left
+    /// over.
+    fn tightest_node(
         &self,
-        wanted: usize,
-        used: &BTreeSet<NodeId>,
-        needed: &Host,
+        count: usize,
+        excluded: &BTreeSet<NodeId>,
+        needed: &HostResources,
     ) -> Option<(NodeId, &BTreeSet<u16>)> {
-        let from = |open: usize| (open, NodeId(0));
-        let with_claims = (0..wanted)
-            .rev()
-            .flat_map(|open| self.by_open.range(from(open)..from(open + 1)));
+        let range_start = |unclaimed: usize| (unclaimed, NodeId(0));
+        let with_claims = (0..count).rev().flat_map(|unclaimed| {
+            self.by_unclaimed
+                .range(range_start(unclaimed)..range_start(unclaimed + 1))
+        });
         let mut nodes = self
-            .by_open
-            .range(from(wanted)..)
+            .by_unclaimed
+            .range(range_start(count)..)
             .chain(with_claims)
             .map(|(_, node)| (*node, &self.free[node]));
         nodes.find(|(node, free)| {
-            free.len() >= wanted && !used.contains(node) && self.room(*node, free, needed) >= wanted
+            free.len() >= count
+                && !excluded.contains(node)
+                && self.usable_count(*node, free, needed) >= count
         })
     }
 
-    fn emptiest(&self, used: &BTreeSet<NodeId>, needed: &Host) -> Option<(NodeId, &BTreeSet<u16>)> {
-        let open = self
+    fn emptiest_node(
+        &self,
+        excluded: &BTreeSet<NodeId>,
+        needed: &HostResources,
+    ) -> Option<(NodeId, &BTreeSet<u16>)> {
+        let nodes = self
             .free
             .iter()
-            .filter(|(node, free)| !free.is_empty() && !used.contains(node));
-        let open = open.map(|(node, free)| (self.room(*node, free, needed), *node, free));
-        let most = open.max_by_key(|(room, node, _)| (*room, Reverse(*node)));
-        most.filter(|(room, ..)| *room > 0)
+            .filter(|(node, free)| !free.is_empty() && !excluded.contains(node));
+        let nodes = nodes.map(|(node, free)| (self.usable_count(*node, free, needed), *node, free));
+        let best = nodes.max_by_key(|(usable, node, _)| (*usable, Reverse(*node)));
+        best.filter(|(usable, ..)| *usable > 0)
             .map(|(_, node, free)| (node, free))
     }
 }

@@ -1,39 +1,43 @@
-//! From seats to bundles: who starts, moves and stops, and whose changes need whose.
+//! Turns target placements into bundles of starts, resizes and stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::policy::{Action, ProposedBundle};
+use berth_planner::policy::{PolicyAction, ProposedBundle};
 use berth_types::{JobId, NodeId};
 
-use super::inventory::{Fleet, Kind, Managed};
-use super::placement::Seated;
+use super::inventory::{GpuFleet, GpuKind, ManagedJob};
+use super::placement::GpuPlacement;
 
-/// The changes that lead from what jobs hold to these seats. Changes that need each other's room make one bundle; those
-/// that do not have one each. A job without a seat stops only if somebody takes its place.
-pub fn exchange(
-    fleet: &Fleet<'_>,
-    seats: &BTreeMap<JobId, Seated>,
-    reason: impl Fn(&Managed<'_>) -> String,
+/// Returns the actions that take jobs from their current GPUs to `placements`. Changes that need each other's GPUs
+/// share a bundle. A job without a placement is stopped only if another job takes its GPUs.
+pub fn transition_bundles(
+    fleet: &GpuFleet<'_>,
+    placements: &BTreeMap<JobId, GpuPlacement>,
+    reason: impl Fn(&ManagedJob<'_>) -> String,
 ) -> Vec<ProposedBundle> {
-    let changes = changes(fleet, seats);
+    let changes = changes(fleet, placements);
     let mut holders: BTreeMap<(NodeId, u16), usize> = BTreeMap::new();
     for (index, (job, _)) in changes.iter().enumerate() {
-        let gpus = job.held.iter().flat_map(|held| &held.gpus);
+        let gpus = job
+            .allocation
+            .iter()
+            .flat_map(|allocation| &allocation.gpus);
         holders.extend(gpus.map(|gpu| (*gpu, index)));
     }
-    let mut groups = Groups::new(changes.len());
-    for (index, (_, seat)) in changes.iter().enumerate() {
-        let gpus = seat.iter().flat_map(|seated| &seated.0);
+    let mut groups = UnionFind::new(changes.len());
+    for (index, (_, placement)) in changes.iter().enumerate() {
+        let gpus = placement.iter().flat_map(|placement| &placement.0);
         for holder in gpus.filter_map(|gpu| holders.get(gpu)) {
-            groups.join(index, *holder);
+            groups.union(index, *holder);
         }
     }
     let mut bundles: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for index in 0..changes.len() {
         bundles.entry(groups.root(index)).or_default().push(index);
     }
-    let useful = |members: &Vec<usize>| members.iter().any(|&member| changes[member].1.is_some());
-    let bundles = bundles.into_values().filter(useful);
+    let has_placement =
+        |members: &Vec<usize>| members.iter().any(|&member| changes[member].1.is_some());
+    let bundles = bundles.into_values().filter(has_placement);
     let bundle = |members: Vec<usize>| ProposedBundle {
         actions: members
             .iter()
@@ -48,32 +52,31 @@ pub fn exchange(
     bundles.map(bundle).collect()
 }
 
-/// Tells of a job without a seat if it waits for others: if GPUs of one kind would do for it once those are gone that can be
-/// moved. Who has no seat although it was `chosen` to have one waits for nobody, and neither does a gang that fits on several
-/// kinds at most.
-pub fn waits_for_others<'f>(
-    fleet: &'f Fleet<'_>,
-    seats: &'f BTreeMap<JobId, Seated>,
+/// Returns a predicate on job indices: would this unplaced job fit on one GPU kind if all movable jobs left? It is
+/// false for a job that was `chosen` but could not be placed, and for a gang that fits only across kinds.
+pub fn waits_for_capacity<'f>(
+    fleet: &'f GpuFleet<'_>,
+    placements: &'f BTreeMap<JobId, GpuPlacement>,
     chosen: impl Iterator<Item = usize>,
 ) -> impl Fn(usize) -> bool + 'f {
-    let open = fleet.open();
-    let has_seat = |index: &usize| seats.contains_key(&fleet.jobs[*index].job.id);
-    let unseated: BTreeSet<usize> = chosen.filter(|index| !has_seat(index)).collect();
+    let movable = fleet.movable_gpus();
+    let is_placed = |index: &usize| placements.contains_key(&fleet.jobs[*index].job.id);
+    let unplaced: BTreeSet<usize> = chosen.filter(|index| !is_placed(index)).collect();
     move |index| {
         let job = &fleet.jobs[index];
-        let would_do = |(kind, open): (&Kind, &u32)| {
-            let gpus = (*open).min(kind.gpus_for(&job.needed()));
-            gpus >= job.bounds.0 && job.suits(kind)
+        let would_fit = |(kind, movable): (&GpuKind, &u32)| {
+            let gpus = (*movable).min(kind.usable_gpus(&job.worker_request()));
+            gpus >= job.gpu_range.0 && job.suits(kind)
         };
-        !unseated.contains(&index) && fleet.kinds.iter().zip(&open).any(would_do)
+        !unplaced.contains(&index) && fleet.kinds.iter().zip(&movable).any(would_fit)
     }
 }
 
-/// What is left: jobs without a seat that wait for others do so, and say why; the rest, and those of other shapes, are the
-/// planner's to place, and so is to say why they wait.
-pub fn rest(
-    fleet: &Fleet<'_>,
-    seats: &BTreeMap<JobId, Seated>,
+/// Returns bundles for the pending jobs without a placement. Plain gangs for which `waits` holds are told to wait, with
+/// `reason`. All others go to the planner, which places them or explains their wait.
+pub fn unplaced_bundles(
+    fleet: &GpuFleet<'_>,
+    placements: &BTreeMap<JobId, GpuPlacement>,
     waits: impl Fn(usize) -> bool,
     reason: &str,
 ) -> Vec<ProposedBundle> {
@@ -81,64 +84,66 @@ pub fn rest(
         .jobs
         .iter()
         .enumerate()
-        .filter(|(_, job)| job.held.is_none());
-    let seatless = jobs.filter(|(_, job)| !seats.contains_key(&job.job.id));
-    let left = seatless.map(|(index, job)| match waits(index) && !job.is_other {
+        .filter(|(_, job)| job.allocation.is_none());
+    let unplaced = jobs.filter(|(_, job)| !placements.contains_key(&job.job.id));
+    let bundles = unplaced.map(|(index, job)| match waits(index) && !job.is_irregular {
         true => ProposedBundle {
-            actions: vec![Action::Wait(job.job.id)],
+            actions: vec![PolicyAction::Wait(job.job.id)],
             score: 0.0,
             reason: reason.to_owned(),
         },
         false => ProposedBundle::start(job.job.id),
     });
-    let others = fleet.others.iter().map(|job| ProposedBundle::start(*job));
-    left.chain(others).collect()
+    let unmanaged = fleet
+        .unmanaged
+        .iter()
+        .map(|job| ProposedBundle::start(*job));
+    bundles.chain(unmanaged).collect()
 }
 
-type Change<'f, 'a> = (&'f Managed<'a>, Option<&'f Seated>);
+type PlacementChange<'f, 'a> = (&'f ManagedJob<'a>, Option<&'f GpuPlacement>);
 
-/// Jobs whose seat is not what they hold.
+/// Returns the unpinned jobs whose target placement differs from their allocation.
 fn changes<'f, 'a>(
-    fleet: &'f Fleet<'a>,
-    seats: &'f BTreeMap<JobId, Seated>,
-) -> Vec<Change<'f, 'a>> {
+    fleet: &'f GpuFleet<'a>,
+    placements: &'f BTreeMap<JobId, GpuPlacement>,
+) -> Vec<PlacementChange<'f, 'a>> {
     let jobs = fleet.jobs.iter().filter(|job| !job.pinned);
-    let wanted = jobs.map(|job| (job, seats.get(&job.job.id)));
-    wanted
-        .filter(|(job, seat)| match (&job.held, seat) {
+    let targets = jobs.map(|job| (job, placements.get(&job.job.id)));
+    targets
+        .filter(|(job, placement)| match (&job.allocation, placement) {
             (None, None) => false,
-            (Some(held), Some(seat)) => held.gpus != seat.0,
+            (Some(allocation), Some(placement)) => allocation.gpus != placement.0,
             _ => true,
         })
         .collect()
 }
 
-fn action((job, seat): &Change<'_, '_>) -> Action {
+fn action((job, placement): &PlacementChange<'_, '_>) -> PolicyAction {
     let id = job.job.id;
-    match (&job.held, seat) {
-        (_, None) => Action::Stop(id),
-        (None, Some(_)) if job.is_other => Action::Start {
+    match (&job.allocation, placement) {
+        (_, None) => PolicyAction::Stop(id),
+        (None, Some(_)) if job.is_irregular => PolicyAction::Start {
             job: id,
             workers: None,
             slots: None,
         },
-        (None, Some(seat)) => Action::Start {
+        (None, Some(placement)) => PolicyAction::Start {
             job: id,
-            workers: Some(vec![seat.0.len() as u32]),
-            slots: Some(seat.slots()),
+            workers: Some(vec![placement.0.len() as u32]),
+            slots: Some(placement.task_placements()),
         },
-        (Some(_), Some(seat)) => Action::Resize {
+        (Some(_), Some(placement)) => PolicyAction::Resize {
             job: id,
-            workers: vec![seat.0.len() as u32],
-            slots: Some(seat.slots()),
+            workers: vec![placement.0.len() as u32],
+            slots: Some(placement.task_placements()),
         },
     }
 }
 
-/// Sets that are joined.
-struct Groups(Vec<usize>);
+struct UnionFind(Vec<usize>);
 
-impl Groups {
+impl UnionFind {
     fn new(count: usize) -> Self {
         Self((0..count).collect())
     }
@@ -151,7 +156,7 @@ impl Groups {
         index
     }
 
-    fn join(&mut self, a: usize, b: usize) {
+    fn union(&mut self, a: usize, b: usize) {
         let (a, b) = (self.root(a), self.root(b));
         self.0[a.max(b)] = a.min(b);
     }

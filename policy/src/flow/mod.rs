@@ -1,19 +1,20 @@
-//! `flow`: shares of several GPU models that shorten the time jobs spend in the system, with what like jobs have shown.
+//! `flow`: allocates GPUs of several models to minimise the mean job completion time.
 //!
-//! Each round, every job gets one configuration (a GPU model and a number of GPUs) or none, so that the sum of what its
-//! jobs get on is worth most. A configuration is worth how much of the job's speed, alone on the cluster, it gives; of
-//! two jobs, the one with less left counts more, and the more so the more jobs compete; a change counts for what is left
-//! of the gain after the restart.
+//! In each round, every job gets one configuration (a GPU model and count) or none, so that the total utility is
+//! highest. A configuration's utility is its speed relative to the job's speed alone on the cluster. Jobs with less
+//! remaining time weigh more, increasingly so under load. A change is discounted by its restart cost.
 //!
-//! Sources: that the allocation which minimises mean completion time of jobs with concave speed-ups favours those with
-//! little left without starving the others, and by their rank rather than their size, is Berg, Vesilo and Harchol-Balter,
-//! "heSRPT: Parallel scheduling to minimize mean slowdown", Performance Evaluation 144, 2020; configurations, rounds and
-//! the integer program are those of Sia (Jayaram Subramanya et al., SOSP 2023, sections 3.2 to 3.4). Speeds and remaining
-//! work come from [`Priors`]: jobs of the same family, then the job itself.
+//! Sources: Berg, Vesilo and Harchol-Balter, "heSRPT: Parallel scheduling to minimize mean slowdown", Performance
+//! Evaluation 144, 2020, show that with concave speed-ups the optimal allocation favours short jobs, by rank rather
+//! than size, without starving the others. Configurations, rounds and the integer program are those of Sia (Jayaram
+//! Subramanya et al., SOSP 2023, sections 3.2 to 3.4). Speeds and remaining work come from [`FamilyPriors`]: first from jobs
+//! of the same family, then from the job itself.
 //!
-//! Deviations from both: several GPU models have no common speed-up, so a job's speed is taken relative to the fastest
-//! configuration that there is; sizes are predicted; and weights fall with the remaining time to a power that grows with
-//! the load instead of following ranks, which change with every arrival and would move jobs for nothing.
+//! Deviations from both:
+//! - GPU models have no common speed-up function, so speed is relative to the job's fastest configuration.
+//! - Job sizes are predicted.
+//! - Weights fall with the remaining time, to a power that grows with the load. Ranks would change with every arrival
+//!   and move jobs needlessly.
 
 mod choice;
 mod entitlements;
@@ -23,37 +24,41 @@ mod utility;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::Notes;
-use berth_planner::policy::Note;
-use berth_planner::policy::{Backfill, ByPriority, Policy, Proposal, ProposedBundle, View};
-use berth_planner::{Job, would_lose};
+use berth_planner::LearnedState;
+use berth_planner::policy::LearnedStateEntry;
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, Policy, PriorityPreemption, Proposal, ProposedBundle,
+};
+use berth_planner::{Job, would_lose_work};
 use berth_types::{JobId, NodeId};
 use rand_chacha::ChaCha8Rng;
 
-use crate::fleet::{Cadence, Fleet, Order, Seated, Share, exchange, rest, seat};
-use crate::options::{NameError, Options};
-use crate::priors::Priors;
+use crate::fleet::{
+    DecisionTimer, GpuFleet, GpuPlacement, PlacementStrategy, TargetAllocation, place_jobs,
+    transition_bundles, unplaced_bundles,
+};
+use crate::options::{PolicyNameError, PolicyOptions};
+use crate::priors::FamilyPriors;
 
-pub use choice::{choose, choose_from};
-use throttling::Hot;
+pub use choice::{choose, choose_warm};
+use throttling::ThrottleTracker;
 
-pub use utility::{Option_, Prospect, Worth, crowd};
+pub use utility::{JobOptionSet, ScoredOption, UtilityModel, cluster_load};
 
-/// Why a job waits that gets nothing.
-const WAITS: &str = "other jobs make more progress with these GPUs";
+const WAIT_REASON: &str = "other jobs make more progress with these GPUs";
 
-/// Parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FlowConfig {
-    /// Power to which the remaining time counts against a job where there are eight GPUs for each.
+    /// Exponent by which remaining time lowers a job's weight, at a load of one job per eight GPUs.
     pub brevity: f64,
-    /// What that grows by with the logarithm of the jobs per eight GPUs.
+    /// Growth of the `brevity` exponent with the logarithm of the load.
     pub crowding: f64,
-    /// Time over which a change has to pay for its restart, in seconds, if the job runs that long.
+    /// Time over which a restart is amortised, if the job runs that long.
     pub horizon_s: f64,
-    /// What staying is worth beyond its speed, as a share of the speed alone on the cluster, if a change costs a whole start.
+    /// Bonus for keeping the current allocation, as a fraction of the job's best speed, if a change costs a full
+    /// restart.
     pub keep: f64,
-    /// Longest time between two decisions while there are jobs, in milliseconds.
+    /// Maximum time between decisions while there are jobs.
     pub interval_ms: u64,
 }
 
@@ -70,148 +75,148 @@ impl Default for FlowConfig {
 }
 
 impl FlowConfig {
-    /// From settings: `brevity`, `crowding`, `horizon` (seconds), `keep`, `interval` (seconds; 0 for every round).
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        let usual = Self::default();
-        let interval_s: u64 = options.number("interval", usual.interval_ms / 1000, 0..=86_400)?;
+    /// Reads the options `brevity`, `crowding`, `horizon` (seconds), `keep` and `interval` (seconds; 0 for every
+    /// round).
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        let defaults = Self::default();
+        let interval_s: u64 =
+            options.number("interval", defaults.interval_ms / 1000, 0..=86_400)?;
         Ok(Self {
-            brevity: options.number("brevity", usual.brevity, 0.0..=2.0)?,
-            crowding: options.number("crowding", usual.crowding, 0.0..=2.0)?,
-            horizon_s: options.number("horizon", usual.horizon_s, 1.0..=1e9)?,
-            keep: options.number("keep", usual.keep, 0.0..=1.0)?,
+            brevity: options.number("brevity", defaults.brevity, 0.0..=2.0)?,
+            crowding: options.number("crowding", defaults.crowding, 0.0..=2.0)?,
+            horizon_s: options.number("horizon", defaults.horizon_s, 1.0..=1e9)?,
+            keep: options.number("keep", defaults.keep, 0.0..=1.0)?,
             interval_ms: interval_s * 1000,
         })
     }
 }
 
-/// Shortens the time that jobs spend in the system.
+/// The `flow` policy.
 #[derive(Clone, Debug)]
 pub struct Flow {
     config: FlowConfig,
-    worth: Worth,
-    hot: Hot,
-    cadence: Cadence,
-    /// The next job's id, and how many jobs there were, when it decided last.
-    met: (u64, usize),
-    /// The first event since then.
+    utility: UtilityModel,
+    throttling: ThrottleTracker,
+    timer: DecisionTimer,
+    /// The result of `job_counts` at the last decision.
+    last_job_counts: (u64, usize),
+    /// Sequence number of the first event after the last decision.
     next_event: u64,
 }
 
 impl Flow {
-    /// With these parameters, and what is known of families of jobs.
-    pub fn new(config: FlowConfig, priors: Priors) -> Self {
+    pub fn new(config: FlowConfig, priors: FamilyPriors) -> Self {
         Self {
             config,
-            worth: Worth::new(priors),
-            hot: Hot::default(),
-            cadence: Cadence::new(config.interval_ms),
-            met: (0, 0),
+            utility: UtilityModel::new(priors),
+            throttling: ThrottleTracker::default(),
+            timer: DecisionTimer::new(config.interval_ms),
+            last_job_counts: (0, 0),
             next_event: 0,
         }
     }
 
-    /// With settings, see [`FlowConfig::with`].
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        Ok(Self::new(FlowConfig::with(options)?, Priors::default()))
+    /// Reads the options of [`FlowConfig::from_options`].
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        Ok(Self::new(
+            FlowConfig::from_options(options)?,
+            FamilyPriors::default(),
+        ))
     }
 
-    /// What it has learned of families of jobs.
-    pub fn into_priors(self) -> Priors {
-        self.worth.into_priors()
+    pub fn into_priors(self) -> FamilyPriors {
+        self.utility.into_priors()
     }
 
-    /// A round in which `judge` has the last word on what configurations are worth.
-    pub fn round(
+    /// Runs a round in which `rescore` may adjust the utilities before configurations are chosen.
+    pub fn propose_with(
         &mut self,
-        view: &View,
-        judge: impl FnOnce(&Fleet<'_>, &mut [Prospect]),
+        view: &ClusterSnapshot,
+        rescore: impl FnOnce(&GpuFleet<'_>, &mut [JobOptionSet]),
     ) -> Proposal {
-        let found = self.look(view, |_| true, &[]);
-        let bundles = found.map(|(fleet, mut prospects)| {
-            judge(&fleet, &mut prospects);
-            let bundles = carry_out(&fleet, &prospects, &choose(&fleet, &prospects));
-            self.hurry_after(&bundles);
+        let prepared = self.prepare_round(view, |_| true, &[]);
+        let bundles = prepared.map(|(fleet, mut job_options)| {
+            rescore(&fleet, &mut job_options);
+            let bundles = bundles_for_choice(&fleet, &job_options, &choose(&fleet, &job_options));
+            self.expire_if_plan_overflows(&bundles);
             bundles
         });
         Proposal {
-            backfill: Backfill::Greedy,
+            backfill: BackfillMode::Greedy,
             bundles: bundles.unwrap_or_default(),
             wake_ms: self.wake_ms(),
             sizes_jobs: true,
-            by_priority: ByPriority::IfCheap,
+            priority_preemption: PriorityPreemption::IfCheap,
             ..Proposal::default()
         }
     }
 
-    /// All jobs that run or are free to change, and what those may be given beside the GPUs that are `taken`, if a round is due.
-    pub fn look<'v>(
+    /// If a decision is due, returns the fleet without the `excluded` GPUs, and the options of each job that may
+    /// change.
+    pub fn prepare_round<'v>(
         &mut self,
-        view: &'v View,
-        is_free: impl Fn(&Job) -> bool,
-        taken: &[(NodeId, u16)],
-    ) -> Option<(Fleet<'v>, Vec<Prospect>)> {
-        self.worth.observe(view);
+        view: &'v ClusterSnapshot,
+        may_change: impl Fn(&Job) -> bool,
+        excluded: &[(NodeId, u16)],
+    ) -> Option<(GpuFleet<'v>, Vec<JobOptionSet>)> {
+        self.utility.observe(view);
         if !self.is_due(view) {
             return None;
         }
-        self.met = met(view);
+        self.last_job_counts = job_counts(view);
         self.next_event = view.state.next_event;
-        self.cadence.begin(view.now_ms);
-        let mut fleet = Fleet::among(view, &is_free, taken);
+        self.timer.restart(view.now_ms);
+        let mut fleet = GpuFleet::filtered(view, &may_change, excluded);
         for job in &mut fleet.jobs {
-            // What has just been moved is given the time to begin.
-            job.pinned |= job.insight.is_some_and(|insight| insight.starting);
-            job.stays |= job.held.is_some() && would_lose(job.job, view);
-            job.pinned |= job.stays || !is_free(job.job);
+            // A job that has just moved gets time to start up.
+            job.pinned |= job.estimate.is_some_and(|estimate| estimate.is_starting);
+            job.is_immovable |= job.allocation.is_some() && would_lose_work(job.job, view);
+            job.pinned |= job.is_immovable || !may_change(job.job);
         }
-        let mut fleet = fleet.with_others();
-        for job in fleet.jobs.iter_mut().filter(|job| job.is_other) {
-            job.pinned |= !is_free(job.job);
+        let mut fleet = fleet.with_irregular_jobs();
+        for job in fleet.jobs.iter_mut().filter(|job| job.is_irregular) {
+            job.pinned |= !may_change(job.job);
         }
-        self.hot.observe(&fleet.slowed, view.now_ms);
-        fleet.limits = entitlements::limits(&fleet, view);
-        let fleet = fleet.sparing(self.hot.spared());
-        let prospects = self.worth.prospects(&fleet, view, &self.config);
-        Some((fleet, prospects))
+        self.throttling.observe(&fleet.throttled, view.now_ms);
+        fleet.limits = entitlements::queue_limits(&fleet, view);
+        let fleet = fleet.avoiding(self.throttling.gpus_to_avoid());
+        let job_options = self.utility.job_options(&fleet, view, &self.config);
+        Some((fleet, job_options))
     }
 
-    /// When it decides again even if no job comes or goes until then.
+    /// Returns when the next decision is due if no job arrives or ends first.
     pub fn wake_ms(&self) -> Option<u64> {
-        self.cadence.wake_ms()
+        self.timer.wake_ms()
     }
 
-    /// The next round is due at once.
-    pub fn hurry(&mut self) {
-        self.cadence.hurry();
+    /// Makes the next decision due at once.
+    pub fn expire_timer(&mut self) {
+        self.timer.expire();
     }
 
-    /// The same, if these are more starts than a plan takes.
-    pub fn hurry_after(&mut self, bundles: &[ProposedBundle]) {
-        self.cadence.hurry_after(bundles);
+    /// Makes the next decision due at once if the starts in `bundles` do not fit into one plan.
+    pub fn expire_if_plan_overflows(&mut self, bundles: &[ProposedBundle]) {
+        self.timer.expire_if_plan_overflows(bundles);
     }
 
-    /// True if jobs have come or gone since the last decision, or it is too long ago.
-    fn is_due(&self, view: &View) -> bool {
-        // A job that saves on its own schedule can change only right after a checkpoint.
+    /// True if jobs have arrived or ended since the last decision, or the interval has elapsed.
+    fn is_due(&self, view: &ClusterSnapshot) -> bool {
+        // A job that checkpoints on its own schedule can change only right after a checkpoint.
         let recent = view.state.events.iter().rev().take_while(|event| {
             event.seq >= self.next_event
-                && view.now_ms.abs_diff(event.at_ms) <= berth_planner::FRESH_MS
+                && view.now_ms.abs_diff(event.at_ms) <= berth_planner::CHECKPOINT_FRESH_MS
         });
         let mut jobs = recent.filter_map(|event| view.state.job(event.job?));
-        self.met != met(view)
-            || self.cadence.is_over(view.now_ms)
-            || jobs.any(|job| job.saves_on_own_schedule() && job.has_just_saved(view.now_ms))
+        self.last_job_counts != job_counts(view)
+            || self.timer.has_elapsed(view.now_ms)
+            || jobs.any(|job| {
+                job.ignores_checkpoint_requests() && job.has_fresh_checkpoint(view.now_ms)
+            })
     }
 }
 
-/// The next job's id, and how many jobs there are.
-fn met(view: &View) -> (u64, usize) {
+/// Returns the next job id and the number of jobs. Any arrival or end changes this pair.
+fn job_counts(view: &ClusterSnapshot) -> (u64, usize) {
     (view.state.next_job, view.state.jobs.len())
 }
 
@@ -220,116 +225,126 @@ impl Policy for Flow {
         "flow"
     }
 
-    fn recall(&mut self, notes: &Notes) {
-        self.worth.priors.recall(notes);
+    fn restore_state(&mut self, state: &LearnedState) {
+        self.utility.priors.restore_state(state);
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        self.worth.priors.note(news);
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
+        self.utility.priors.export_state(updates);
         true
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
-        self.round(view, |_, _| {})
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
+        self.propose_with(view, |_, _| {})
     }
 }
 
-/// The bundles that give each job the chosen configuration. If a job of another shape has no place in what was chosen for it, the
-/// GPUs are shared out again without it, so that nobody waits or shrinks for nothing.
-pub fn carry_out(
-    fleet: &Fleet<'_>,
-    prospects: &[Prospect],
+/// Returns the bundles that give each job its chosen configuration. If an irregular job cannot be placed, the choice is
+/// repeated without it, so that no job waits or shrinks for nothing.
+pub fn bundles_for_choice(
+    fleet: &GpuFleet<'_>,
+    job_options: &[JobOptionSet],
     chosen: &[Option<usize>],
 ) -> Vec<ProposedBundle> {
-    let first = Seating::of(fleet, prospects, chosen);
-    let is_unseated = |job: usize| fleet.jobs[job].is_other && !first.has_seat(job);
-    if !first.shares.iter().any(|(job, _)| is_unseated(*job)) {
-        return bundles(fleet, prospects, &first);
+    let first = PlacedChoice::new(fleet, job_options, chosen);
+    let is_unplaced = |job: usize| fleet.jobs[job].is_irregular && !first.is_placed(job);
+    if !first.targets.iter().any(|(job, _)| is_unplaced(*job)) {
+        return build_bundles(fleet, job_options, &first);
     }
-    let mut prospects = prospects.to_vec();
-    for prospect in prospects.iter_mut().filter(|p| is_unseated(p.job)) {
-        prospect.options.clear();
-        prospect.precedence = 0.0;
+    let mut job_options = job_options.to_vec();
+    for entry in job_options.iter_mut().filter(|p| is_unplaced(p.job)) {
+        entry.options.clear();
+        entry.precedence = 0.0;
     }
-    let second = Seating::of(fleet, &prospects, &choose(fleet, &prospects));
-    bundles(fleet, &prospects, &second)
+    let second = PlacedChoice::new(fleet, &job_options, &choose(fleet, &job_options));
+    build_bundles(fleet, &job_options, &second)
 }
 
-/// Where a choice puts jobs.
-struct Seating<'f, 'a> {
-    /// Once jobs have decided whether to keep what is spared.
-    fleet: Cow<'f, Fleet<'a>>,
-    shares: Vec<(usize, Share)>,
-    seats: BTreeMap<JobId, Seated>,
+/// The placements that result from a choice of configurations.
+struct PlacedChoice<'f, 'a> {
+    /// The fleet, with jobs pinned that keep their avoided GPUs.
+    fleet: Cow<'f, GpuFleet<'a>>,
+    targets: Vec<(usize, TargetAllocation)>,
+    placements: BTreeMap<JobId, GpuPlacement>,
 }
 
-impl<'f, 'a> Seating<'f, 'a> {
-    fn of(fleet: &'f Fleet<'a>, prospects: &[Prospect], chosen: &[Option<usize>]) -> Self {
-        let keeps = prospects.iter().zip(chosen).filter(|(prospect, chosen)| {
-            chosen.is_some_and(|chosen| prospect.options[chosen].keeps)
+impl<'f, 'a> PlacedChoice<'f, 'a> {
+    fn new(
+        fleet: &'f GpuFleet<'a>,
+        job_options: &[JobOptionSet],
+        chosen: &[Option<usize>],
+    ) -> Self {
+        let keeps = job_options.iter().zip(chosen).filter(|(entry, chosen)| {
+            chosen.is_some_and(|chosen| entry.options[chosen].is_current)
         });
-        let fleet = fleet.keeping_spared(keeps.map(|(prospect, _)| prospect.job));
-        let share = |(kind, gpus)| Share { kind, gpus };
-        let kept = pinned(&fleet).filter_map(|(index, held)| Some((index, share(held?))));
-        let given = prospects
+        let fleet = fleet.keeping_avoided(keeps.map(|(entry, _)| entry.job));
+        let target = |(kind, gpus)| TargetAllocation { kind, gpus };
+        let kept =
+            pinned_jobs(&fleet).filter_map(|(index, current)| Some((index, target(current?))));
+        let assigned = job_options
             .iter()
             .zip(chosen)
-            .filter(|(prospect, _)| !fleet.jobs[prospect.job].pinned)
-            .filter_map(|(prospect, chosen)| {
-                let option = &prospect.options[(*chosen)?];
-                Some((prospect.job, share((option.kind, option.gpus))))
+            .filter(|(entry, _)| !fleet.jobs[entry.job].pinned)
+            .filter_map(|(entry, chosen)| {
+                let option = &entry.options[(*chosen)?];
+                Some((entry.job, target((option.kind, option.gpus))))
             });
-        let shares: Vec<(usize, Share)> = kept.chain(given).collect();
-        let seats = seat(&fleet, &shares, Order::Packed);
+        let targets: Vec<(usize, TargetAllocation)> = kept.chain(assigned).collect();
+        let placements = place_jobs(&fleet, &targets, PlacementStrategy::Packed);
         Self {
             fleet,
-            shares,
-            seats,
+            targets,
+            placements,
         }
     }
 
-    fn has_seat(&self, job: usize) -> bool {
-        self.seats.contains_key(&self.fleet.jobs[job].job.id)
+    fn is_placed(&self, job: usize) -> bool {
+        self.placements.contains_key(&self.fleet.jobs[job].job.id)
     }
 }
 
-fn bundles(
-    all: &Fleet<'_>,
-    prospects: &[Prospect],
-    seating: &Seating<'_, '_>,
+fn build_bundles(
+    full_fleet: &GpuFleet<'_>,
+    job_options: &[JobOptionSet],
+    placed: &PlacedChoice<'_, '_>,
 ) -> Vec<ProposedBundle> {
-    let Seating {
+    let PlacedChoice {
         fleet,
-        shares,
-        seats,
-    } = seating;
-    let mut bundles = exchange(fleet, seats, |_| String::new());
-    // Where somebody has no place for the GPUs that were chosen for it, they are anybody's whom the planner finds a place for.
-    let all_sit = (shares.iter()).all(|(job, _)| seating.has_seat(*job));
-    // Who is owed GPUs gets back what others borrow, where they would not be moved.
-    let owed = prospects.iter().filter(|prospect| prospect.is_owed);
-    let owed: BTreeSet<usize> = owed.map(|prospect| prospect.job).collect();
-    let open = all.open();
-    let placeable = |index: usize| {
-        if !all_sit || owed.contains(&index) {
+        targets,
+        placements,
+    } = placed;
+    let mut bundles = transition_bundles(fleet, placements, |_| String::new());
+    // If a chosen job could not be placed, its GPUs go to any job that the planner can place.
+    let all_placed = (targets.iter()).all(|(job, _)| placed.is_placed(*job));
+    // Jobs within their quota go to the planner, which reclaims borrowed GPUs from jobs that this policy would not
+    // move.
+    let within_quota = job_options.iter().filter(|entry| entry.is_within_quota);
+    let within_quota: BTreeSet<usize> = within_quota.map(|entry| entry.job).collect();
+    let movable = full_fleet.movable_gpus();
+    let waits = |index: usize| {
+        if !all_placed || within_quota.contains(&index) {
             return false;
         }
-        let mine = prospects.binary_search_by_key(&index, |prospect| prospect.job);
-        // Who needs more than there is without what is spared may have that, too, and a gang may fit on several kinds: the
-        // planner finds out.
-        let fits = |option: &Option_| {
-            let taken = fleet.jobs[index].takes(&all.kinds[option.kind], option.gpus);
-            taken <= open[option.kind]
+        let position = job_options.binary_search_by_key(&index, |entry| entry.job);
+        // A job that fits only with avoided GPUs, or across several kinds, is left to the planner.
+        let fits = |option: &ScoredOption| {
+            let taken =
+                fleet.jobs[index].effective_gpus(&full_fleet.kinds[option.kind], option.gpus);
+            taken <= movable[option.kind]
         };
-        mine.map_or(true, |mine| prospects[mine].options.iter().any(fits))
+        position.map_or(true, |position| {
+            job_options[position].options.iter().any(fits)
+        })
     };
-    bundles.extend(rest(fleet, seats, placeable, WAITS));
+    bundles.extend(unplaced_bundles(fleet, placements, waits, WAIT_REASON));
     bundles
 }
 
-/// Jobs that stay as they are, by index, with what they hold.
-fn pinned<'f>(fleet: &'f Fleet<'_>) -> impl Iterator<Item = (usize, Option<(usize, u32)>)> + 'f {
+/// Returns each pinned job's index, with the kind and count of its GPUs.
+fn pinned_jobs<'f>(
+    fleet: &'f GpuFleet<'_>,
+) -> impl Iterator<Item = (usize, Option<(usize, u32)>)> + 'f {
     let jobs = fleet.jobs.iter().enumerate();
     let jobs = jobs.filter(|(_, job)| job.pinned);
-    jobs.map(|(index, job)| (index, job.share()))
+    jobs.map(|(index, job)| (index, job.kind_and_gpus()))
 }

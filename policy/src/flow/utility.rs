@@ -1,317 +1,336 @@
-//! What each configuration of each job is worth.
+//! Computes the utility of each configuration of each job.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use berth_planner::estimate::{Configuration, Speed};
-use berth_planner::policy::View;
+use berth_planner::estimate::{JobSpeed, WorkerConfiguration};
+use berth_planner::policy::ClusterSnapshot;
 use berth_types::JobId;
 
 use super::FlowConfig;
-use super::entitlements::{Claim, claims};
+use super::entitlements::{JobEntitlement, entitlements};
 use crate::duration;
-use crate::fleet::{Fleet, Kind, Managed};
-use crate::history::History;
-use crate::priors::{Outlook, Priors};
+use crate::fleet::{GpuFleet, GpuKind, ManagedJob};
+use crate::history::RuntimeHistory;
+use crate::priors::{FamilyPriors, WorkForecast};
 
-/// Goodputs below this are taken for none.
-const LEAST_GOODPUT: f64 = 1e-4;
-/// Remaining time of a job of which nothing is known, in seconds.
-const UNKNOWN_S: f64 = 1800.0;
-/// Remaining times are counted from here, so that the last seconds of a job do not outweigh everything, in seconds.
-const SETTLED_S: f64 = 30.0;
-/// Unit of remaining times.
-const LONG_S: f64 = 1000.0;
-/// GPUs for each job that make an ordinary load.
-const ROOMY_GPUS: f64 = 8.0;
-/// What each GPU is worth that a job gets before others get anything: more than several of them could make of it.
-const FIRST: f64 = 300.0;
-/// The same for each GPU that it has of a quota: more than one of them could make of it.
-const KEPT: f64 = 10.0;
+/// Goodputs below this count as zero.
+const MIN_GOODPUT: f64 = 1e-4;
+/// Remaining time assumed for a job without any estimate.
+const DEFAULT_REMAINING_S: f64 = 1800.0;
+/// Added to remaining times, so that a job's last seconds do not outweigh everything else.
+const REMAINING_OFFSET_S: f64 = 30.0;
+const REMAINING_UNIT_S: f64 = 1000.0;
+/// GPUs per job at a load of 1.
+const NOMINAL_GPUS_PER_JOB: f64 = 8.0;
+/// Utility per guaranteed GPU: more than several other jobs together could gain from it.
+const GUARANTEED_GPU_BONUS: f64 = 300.0;
+/// Utility per extra GPU held within a quota: more than one other job could gain from it.
+const QUOTA_GPU_BONUS: f64 = 10.0;
 
-/// A job that may be given another configuration, with all that it may be given.
+/// The configurations open to one unpinned job.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Prospect {
-    /// Index among the jobs of the fleet.
+pub struct JobOptionSet {
+    /// Index into `GpuFleet::jobs`.
     pub job: usize,
-    /// Time that is left if it were alone on the cluster, in seconds.
-    pub left_s: f64,
-    /// Standard deviation of the logarithm of all its work.
+    /// Remaining time if the job had the cluster to itself.
+    pub remaining_s: f64,
+    /// Standard deviation of the logarithm of the job's total work.
     pub log_sd: f64,
-    /// What it is worth to have any GPUs at all, beyond what an option is worth.
+    /// Bonus for getting any GPUs at all, added to each option's utility.
     pub precedence: f64,
-    /// GPUs that it has of a quota, beyond its least size.
-    pub kept: u32,
-    /// True if a quota covers its least size.
-    pub is_owed: bool,
-    /// What it may have: what it has first, then by GPUs.
-    pub options: Vec<Option_>,
+    /// GPUs that the job holds beyond its minimum size and within its quota.
+    pub extra_quota_gpus: u32,
+    /// True if a quota covers the job's minimum size.
+    pub is_within_quota: bool,
+    /// The current configuration first, then the others by GPU count.
+    pub options: Vec<ScoredOption>,
 }
 
-impl Prospect {
-    /// What an option is worth with all that comes before it.
-    pub fn worth(&self, least: u32, option: &Option_) -> f64 {
-        let kept = option.gpus.saturating_sub(least).min(self.kept);
-        option.worth + self.precedence + KEPT * f64::from(kept)
+impl JobOptionSet {
+    /// Returns the option's utility plus the precedence and quota bonuses.
+    pub fn total_utility(&self, min_gpus: u32, option: &ScoredOption) -> f64 {
+        let quota_gpus = option
+            .gpus
+            .saturating_sub(min_gpus)
+            .min(self.extra_quota_gpus);
+        option.utility + self.precedence + QUOTA_GPU_BONUS * f64::from(quota_gpus)
     }
 }
 
-/// A configuration, and what it is worth.
+/// A configuration and its utility.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Option_ {
-    /// Index of the kind.
+pub struct ScoredOption {
+    /// Index into `GpuFleet::kinds`.
     pub kind: usize,
-    /// GPUs.
     pub gpus: u32,
-    /// Speed, as a share of that alone on the cluster.
+    /// Speed relative to the job's fastest configuration.
     pub speed: f64,
-    /// True if it is what the job has.
-    pub keeps: bool,
-    /// For how long getting it keeps the job from working, in seconds.
-    pub price_s: f64,
-    /// What it is worth; more is better, and 0 is going without.
-    pub worth: f64,
+    pub is_current: bool,
+    /// Time for which switching to this configuration stalls the job.
+    pub switch_cost_s: f64,
+    /// Higher is better. Getting no GPUs has utility 0.
+    pub utility: f64,
 }
 
-/// What a job can do where.
 #[derive(Clone, Debug)]
-struct Speeds {
-    /// What it was computed from: its family's version and the noise of its gradient, and the fewest and most GPUs of the job.
-    of: ((u64, i64), (u32, u32)),
-    /// Kind, GPUs, samples per second that count.
+struct CachedGoodputs {
+    /// Cache key: the family's version and the gradient noise, and the job's GPU range.
+    key: ((u64, i64), (u32, u32)),
+    /// Kind index, GPU count and goodput in samples per second.
     options: Vec<(usize, u32, f64)>,
 }
 
-/// What there is of a kind, as far as speeds depend on it: its model, GPUs, sizes, and CPUs and memory for each GPU.
-type Offer = (String, u32, Vec<u32>, (f64, f64));
+/// The properties of a kind on which goodputs depend: model, GPU count, sizes, and CPUs and memory per GPU.
+type KindFingerprint = (String, u32, Vec<u32>, (f64, f64));
 
-/// Knows what configurations are worth.
 #[derive(Clone, Debug, Default)]
-pub struct Worth {
-    pub(super) priors: Priors,
-    history: History,
-    speeds: BTreeMap<JobId, Speeds>,
-    kinds: Vec<Offer>,
+pub struct UtilityModel {
+    pub(super) priors: FamilyPriors,
+    history: RuntimeHistory,
+    goodput_cache: BTreeMap<JobId, CachedGoodputs>,
+    kinds: Vec<KindFingerprint>,
 }
 
-/// Jobs for each eight GPUs.
-pub fn crowd(fleet: &Fleet<'_>) -> f64 {
+/// Returns the number of jobs per eight GPUs.
+pub fn cluster_load(fleet: &GpuFleet<'_>) -> f64 {
     let gpus: u32 = fleet.kinds.iter().map(|kind| kind.gpus()).sum();
-    fleet.jobs.len() as f64 * ROOMY_GPUS / f64::from(gpus.max(1))
+    fleet.jobs.len() as f64 * NOMINAL_GPUS_PER_JOB / f64::from(gpus.max(1))
 }
 
-/// The speed that such a job is taken to keep without what it was lent: so much that whoever waits comes first.
-const WITHOUT_LOAN: f64 = 0.9;
+/// Relative speed assumed for a job without a speed model once it returns its borrowed GPUs. High enough that pending
+/// jobs come first.
+const SPEED_WITHOUT_BORROWED: f64 = 0.9;
 
-/// The same speed on GPUs of each kind, at the size that the job has, or at its least size while it has none.
-fn alike(fleet: &Fleet<'_>, job: &Managed<'_>) -> Vec<(usize, u32, f64)> {
-    let held = job.share();
-    let gpus = held.map_or(job.bounds.0, |(_, gpus)| gpus);
-    let has_room = |index, kind: &Kind| {
-        let is_free = kind.gpus() >= gpus && job.is_served(kind);
-        is_free || held == Some((index, gpus))
+/// Fallback without a speed model: equal speed on every kind, at the job's current size, or its minimum size if
+/// pending.
+fn uniform_speeds(fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<(usize, u32, f64)> {
+    let current = job.kind_and_gpus();
+    let gpus = current.map_or(job.gpu_range.0, |(_, gpus)| gpus);
+    let fits = |index, kind: &GpuKind| {
+        let is_free = kind.gpus() >= gpus && job.worker_fits(kind);
+        is_free || current == Some((index, gpus))
     };
     let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(index, kind)| fleet.suits(job, *index) && has_room(*index, kind));
-    let own = held.filter(|_| job.job.lent_milligpu() > 0 && gpus > job.bounds.0);
-    let without_loan = own.map(|(index, _)| (index, job.bounds.0, WITHOUT_LOAN));
+    let kinds = kinds.filter(|(index, kind)| fleet.suits(job, *index) && fits(*index, kind));
+    let borrowing = current.filter(|_| job.job.borrowed_milligpu() > 0 && gpus > job.gpu_range.0);
+    let shrunk = borrowing.map(|(index, _)| (index, job.gpu_range.0, SPEED_WITHOUT_BORROWED));
     kinds
         .map(|(index, _)| (index, gpus, 1.0))
-        .chain(without_loan)
+        .chain(shrunk)
         .collect()
 }
 
-impl Worth {
-    /// With what is known of families of jobs.
-    pub fn new(priors: Priors) -> Self {
+impl UtilityModel {
+    pub fn new(priors: FamilyPriors) -> Self {
         Self {
             priors,
             ..Self::default()
         }
     }
 
-    /// What it has learned of families of jobs.
-    pub fn into_priors(self) -> Priors {
+    pub fn into_priors(self) -> FamilyPriors {
         self.priors
     }
 
-    /// Learns from what happened since the last view.
-    pub fn observe(&mut self, view: &View) {
+    /// Learns from the changes since the previous snapshot.
+    pub fn observe(&mut self, view: &ClusterSnapshot) {
         self.priors.observe(view);
         for id in self.history.observe(view) {
-            self.speeds.remove(&id);
+            self.goodput_cache.remove(&id);
         }
     }
 
-    /// What each job that is free to change may be given.
-    pub fn prospects(
+    /// Scores the configurations of every unpinned job.
+    pub fn job_options(
         &mut self,
-        fleet: &Fleet<'_>,
-        view: &View,
+        fleet: &GpuFleet<'_>,
+        view: &ClusterSnapshot,
         config: &FlowConfig,
-    ) -> Vec<Prospect> {
+    ) -> Vec<JobOptionSet> {
         let kinds = fleet.kinds.iter();
-        let kinds = kinds.map(|k| (k.gpu_model.clone(), k.gpus(), k.sizes(), k.host_per_gpu));
+        let kinds = kinds.map(|k| {
+            (
+                k.gpu_model.clone(),
+                k.gpus(),
+                k.candidate_sizes(),
+                k.host_per_gpu,
+            )
+        });
         let kinds: Vec<_> = kinds.collect();
         if kinds != self.kinds {
-            self.speeds.clear();
+            self.goodput_cache.clear();
             self.kinds = kinds;
         }
-        let power = config.brevity + config.crowding * crowd(fleet).max(1.0).ln();
-        let power = power.min(1.0);
-        let claims = claims(fleet, view);
-        let free = fleet.jobs.iter().enumerate().filter(|(_, job)| !job.pinned);
-        free.map(|(index, job)| {
-            self.prospect(fleet, (index, claims[index]), job, view, power, config)
-        })
-        .collect()
+        let exponent = config.brevity + config.crowding * cluster_load(fleet).max(1.0).ln();
+        let exponent = exponent.min(1.0);
+        let entitlements = entitlements(fleet, view);
+        let unpinned = fleet.jobs.iter().enumerate().filter(|(_, job)| !job.pinned);
+        unpinned
+            .map(|(index, job)| {
+                self.score_job(
+                    fleet,
+                    (index, entitlements[index]),
+                    job,
+                    view,
+                    exponent,
+                    config,
+                )
+            })
+            .collect()
     }
 
-    fn prospect(
+    fn score_job(
         &mut self,
-        fleet: &Fleet<'_>,
-        (index, claim): (usize, Claim),
-        job: &Managed<'_>,
-        view: &View,
-        power: f64,
+        fleet: &GpuFleet<'_>,
+        (index, entitlement): (usize, JobEntitlement),
+        job: &ManagedJob<'_>,
+        view: &ClusterSnapshot,
+        exponent: f64,
         config: &FlowConfig,
-    ) -> Prospect {
-        let outlook = (self.priors).outlook(job.job, job.insight.map(|insight| &**insight));
-        let speeds = self.speeds(fleet, job, &outlook);
+    ) -> JobOptionSet {
+        let prediction = (self.priors).forecast(job.job, job.estimate.map(|estimate| &**estimate));
+        let speeds = self.goodputs(fleet, job, &prediction);
         let fastest = speeds.iter().map(|(.., speed)| *speed).fold(0.0, f64::max);
-        let known = outlook.speed.is_some() && fastest > 0.0;
-        let left_s = match known {
-            true => outlook.left / (fastest * outlook.pace),
-            false => self.said_s(job, view),
+        let has_model = prediction.speed.is_some() && fastest > 0.0;
+        let remaining_s = match has_model {
+            true => prediction.remaining_work / (fastest * prediction.calibration),
+            false => self.fallback_remaining_s(job, view),
         };
-        let weight = ((left_s + SETTLED_S) / LONG_S).powf(-power);
-        let believed_s = job.insight.map_or(0.0, |i| i.restart_ms as f64 / 1000.0);
-        let start_s = outlook.start_s.unwrap_or(believed_s);
-        let held = job.share();
-        // Of a job whose speed is unknown, nobody knows what it would lose by a move.
-        let is_held_up = known && job.spared > 0;
-        let pace = if is_held_up { fleet.pace(job) } else { 1.0 };
-        let price_s = |direction| outlook.price_s(direction).unwrap_or(start_s);
-        // Staying is worth the less, the less a change costs beside a start.
-        let dearness = (price_s(Ordering::Greater) + price_s(Ordering::Less)) / (2.0 * start_s);
-        let keep = config.keep * dearness.min(1.0);
-        let option = |&(kind, gpus, speed): &(usize, u32, f64), keeps: bool| {
-            let speed = speed / fastest * if keeps { pace } else { 1.0 };
-            let pays_s = config.horizon_s.min(left_s / speed).max(1.0);
-            let (price_s, kept) = match held {
+        let weight = ((remaining_s + REMAINING_OFFSET_S) / REMAINING_UNIT_S).powf(-exponent);
+        let restart_s = job.estimate.map_or(0.0, |i| i.restart_ms as f64 / 1000.0);
+        let start_s = prediction.start_s.unwrap_or(restart_s);
+        let current = job.kind_and_gpus();
+        // Without a speed model, the cost of a move is unknown, so throttling is ignored.
+        let is_throttled = has_model && job.avoided_gpus > 0;
+        let speed_factor = if is_throttled {
+            fleet.speed_factor(job)
+        } else {
+            1.0
+        };
+        let switch_cost_s = |direction| prediction.switch_cost_s(direction).unwrap_or(start_s);
+        // The bonus for staying shrinks if a resize is cheaper than a restart.
+        let relative_cost =
+            (switch_cost_s(Ordering::Greater) + switch_cost_s(Ordering::Less)) / (2.0 * start_s);
+        let keep_bonus = config.keep * relative_cost.min(1.0);
+        let option = |&(kind, gpus, speed): &(usize, u32, f64), is_current: bool| {
+            let speed = speed / fastest * if is_current { speed_factor } else { 1.0 };
+            let horizon_s = config.horizon_s.min(remaining_s / speed).max(1.0);
+            let (switch_cost_s, discount) = match current {
                 None => (start_s, 1.0),
-                Some(_) if keeps => (0.0, 1.0),
-                Some((_, has)) => {
-                    let price_s = price_s(gpus.cmp(&has));
-                    (price_s, pays_s / (pays_s + price_s))
+                Some(_) if is_current => (0.0, 1.0),
+                Some((_, current_gpus)) => {
+                    let switch_cost_s = switch_cost_s(gpus.cmp(&current_gpus));
+                    (switch_cost_s, horizon_s / (horizon_s + switch_cost_s))
                 }
             };
-            let bonus = if keeps { keep } else { 0.0 };
-            Option_ {
+            let bonus = if is_current { keep_bonus } else { 0.0 };
+            ScoredOption {
                 kind,
                 gpus,
                 speed,
-                keeps,
-                price_s,
-                worth: weight * (speed * kept + bonus),
+                is_current,
+                switch_cost_s,
+                utility: weight * (speed * discount + bonus),
             }
         };
         let options = speeds.iter().flat_map(|shape| {
-            let keeps = held == Some((shape.0, shape.1));
-            // Instead of GPUs that hold it up, it may have as many others.
-            let anew = (keeps && job.spared > 0).then(|| option(shape, false));
-            [option(shape, keeps)].into_iter().chain(anew)
+            let is_current = current == Some((shape.0, shape.1));
+            // A job on throttled GPUs may also move to the same number of other GPUs.
+            let moved = (is_current && job.avoided_gpus > 0).then(|| option(shape, false));
+            [option(shape, is_current)].into_iter().chain(moved)
         });
-        let mut options: Vec<Option_> = options.collect();
-        options.sort_by_key(|option| (!option.keeps, option.gpus));
-        Prospect {
+        let mut options: Vec<ScoredOption> = options.collect();
+        options.sort_by_key(|option| (!option.is_current, option.gpus));
+        JobOptionSet {
             job: index,
-            left_s,
-            log_sd: outlook.log_sd,
-            precedence: FIRST * f64::from(claim.first),
-            kept: claim.kept,
-            is_owed: claim.is_owed,
+            remaining_s,
+            log_sd: prediction.log_sd,
+            precedence: GUARANTEED_GPU_BONUS * f64::from(entitlement.guaranteed_gpus),
+            extra_quota_gpus: entitlement.extra_quota_gpus,
+            is_within_quota: entitlement.is_within_quota,
             options,
         }
     }
 
-    /// Remaining time by what its submitter says, or by what like jobs took.
-    fn said_s(&self, job: &Managed<'_>, view: &View) -> f64 {
+    /// Estimates the remaining time from the declared runtime, or else from similar jobs.
+    fn fallback_remaining_s(&self, job: &ManagedJob<'_>, view: &ClusterSnapshot) -> f64 {
         let total_ms = duration::total_ms(job.job, view);
-        let total_ms = total_ms.or_else(|| self.history.predict_alike_ms(job.job));
+        let total_ms = total_ms.or_else(|| self.history.predict_by_name_ms(job.job));
         let worked_ms = duration::worked_ms(job.job, view.now_ms);
-        let left_ms = total_ms.map(|total_ms| total_ms.saturating_sub(worked_ms));
-        left_ms.map_or(UNKNOWN_S, |ms| ms as f64 / 1000.0)
+        let remaining_ms = total_ms.map(|total_ms| total_ms.saturating_sub(worked_ms));
+        remaining_ms.map_or(DEFAULT_REMAINING_S, |ms| ms as f64 / 1000.0)
     }
 
-    /// Samples per second that count, by configuration.
-    fn speeds(
+    /// Returns the kind index, GPU count and goodput (samples per second) of each configuration.
+    fn goodputs(
         &mut self,
-        fleet: &Fleet<'_>,
-        job: &Managed<'_>,
-        outlook: &Outlook,
+        fleet: &GpuFleet<'_>,
+        job: &ManagedJob<'_>,
+        prediction: &WorkForecast,
     ) -> Vec<(usize, u32, f64)> {
-        let (least, most) = job.bounds;
-        let held = job.share();
+        let (min_gpus, max_gpus) = job.gpu_range;
+        let current = job.kind_and_gpus();
         let kinds = fleet.kinds.iter().enumerate();
         let kinds = kinds.filter(|(index, _)| fleet.suits(job, *index));
-        let own = job.insight.and_then(|insight| insight.speed.as_deref());
-        let of = (outlook.version, job.bounds);
-        let speed: &dyn Speed = match (&outlook.speed, own) {
+        let estimated = job.estimate.and_then(|estimate| estimate.speed.as_deref());
+        let key = (prediction.version, job.gpu_range);
+        let speed: &dyn JobSpeed = match (&prediction.speed, estimated) {
             (Some(speed), _) => &**speed,
-            (None, Some(own)) => own,
-            (None, None) => return alike(fleet, job),
+            (None, Some(estimated)) => estimated,
+            (None, None) => return uniform_speeds(fleet, job),
         };
         let goodput = |index: usize, gpus: u32| {
             let kind = &fleet.kinds[index];
-            let goodput = speed.goodput(&Configuration {
+            let goodput = speed.goodput(&WorkerConfiguration {
                 gpu_model: &kind.gpu_model,
-                nodes: kind.span(gpus),
+                nodes: kind.nodes_spanned(gpus),
                 workers: gpus,
             });
-            let goodput = goodput.filter(|goodput| *goodput > LEAST_GOODPUT);
+            let goodput = goodput.filter(|goodput| *goodput > MIN_GOODPUT);
             goodput.map(|goodput| (index, gpus, goodput))
         };
-        let known = self.speeds.get(&job.job.id);
-        // Where a job of another shape, or one that selects nodes, fits changes from round to round.
-        let is_plain = !job.is_other && job.only_on.is_none();
-        let known = known.filter(|known| known.of == of && outlook.speed.is_some() && is_plain);
-        let mut options = match known {
-            Some(known) => known.options.clone(),
+        let cached = self.goodput_cache.get(&job.job.id);
+        // Irregular jobs and jobs that select nodes bypass the cache: where they fit changes from round to round.
+        let is_plain = !job.is_irregular && job.allowed_nodes.is_none();
+        let cached =
+            cached.filter(|cached| cached.key == key && prediction.speed.is_some() && is_plain);
+        let mut options = match cached {
+            Some(cached) => cached.options.clone(),
             None => {
-                let listed = job.job.only_gang().map(|group| &group.sizes);
-                let listed = listed.filter(|sizes| !sizes.is_empty() && !job.is_other);
+                let listed = job.job.sole_gang().map(|group| &group.sizes);
+                let listed = listed.filter(|sizes| !sizes.is_empty() && !job.is_irregular);
                 let sizes = kinds.clone().flat_map(|(index, kind)| {
-                    let mut sizes = listed.map_or_else(|| kind.sizes(), Vec::clone);
-                    if least == most && !sizes.contains(&least) {
-                        sizes.push(least);
+                    let mut sizes = listed.map_or_else(|| kind.candidate_sizes(), Vec::clone);
+                    if min_gpus == max_gpus && !sizes.contains(&min_gpus) {
+                        sizes.push(min_gpus);
                     }
                     sizes.into_iter().map(move |gpus| (index, gpus))
                 });
                 let sizes = sizes.filter(|(index, gpus)| {
-                    (least..=most).contains(gpus) && job.is_served(&fleet.kinds[*index])
+                    (min_gpus..=max_gpus).contains(gpus) && job.worker_fits(&fleet.kinds[*index])
                 });
                 let options: Vec<_> = sizes
                     .filter_map(|(index, gpus)| goodput(index, gpus))
                     .collect();
-                let speeds = Speeds {
-                    of,
+                let entry = CachedGoodputs {
+                    key,
                     options: options.clone(),
                 };
-                self.speeds.insert(job.job.id, speeds);
+                self.goodput_cache.insert(job.job.id, entry);
                 options
             }
         };
-        // What it has is worth keeping, even where nobody would get so many today.
-        if let Some((index, gpus)) = held
+        // The current size is always an option, even if it is no longer a candidate size.
+        if let Some((index, gpus)) = current
             && !options
                 .iter()
-                .any(|known| (known.0, known.1) == (index, gpus))
+                .any(|option| (option.0, option.1) == (index, gpus))
         {
             options.extend(goodput(index, gpus));
         }
         if options.is_empty() {
-            return alike(fleet, job);
+            return uniform_speeds(fleet, job);
         }
         options
     }

@@ -1,57 +1,57 @@
-//! One decision of the learned policy, with every reason not to follow it.
+//! Runs the learned policy for one round, and checks whether the guard must fall back.
 
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
-use berth_planner::policy::{Fallback, Proposal, ProposedBundle, View};
+use berth_planner::policy::{ClusterSnapshot, FallbackReason, Proposal, ProposedBundle};
 use berth_planner::{Plan, PlanLimits, Planner};
 use berth_types::{JobId, PolicyExplanation, PolicyMode};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
-use super::{Both, Clock};
-use crate::flow::{Prospect, carry_out, choose_from};
+use super::{ClockFn, JoinFn};
+use crate::flow::{JobOptionSet, bundles_for_choice, choose_warm};
 use crate::learned::{
-    Card, Examined, Learned, Order, Weighed, correct, explain, features, urgency,
+    LearnedPolicy, ModelCard, OrderDecision, RankedJob, SizingRound, apply_scores, explain,
+    features, urgency,
 };
 
-/// A round whose features are so many deviations from those of training is unfamiliar.
-const MOST_DISTANCE: f64 = 4.0;
-/// Share of what all jobs' shares are worth that a single decision may give away.
-const MOST_REGRET: f64 = 0.1;
-/// Logarithm of the factor between two urgencies that no training should turn around.
-const FAR: f64 = 3.0;
-/// One in so many of its wishes may break a hard rule: the state it saw is a moment old.
-const REFUSED: usize = 10;
-/// Most jobs that it explains in a round; those about which the policies differ come first.
+/// A round is out of distribution if its features are further than this from the training mean, in standard deviations.
+const MAX_FEATURE_DISTANCE: f64 = 4.0;
+/// Fraction of the total utility that a single decision may lose.
+const MAX_DECISION_REGRET: f64 = 0.1;
+/// Difference in log urgency that no network should be able to reverse.
+const MAX_LOG_INVERSION: f64 = 3.0;
+/// The planner may refuse one bundle in this many, because the policy's snapshot is slightly stale.
+const BUNDLES_PER_REFUSAL: usize = 10;
+/// Limit on explanations per round. Jobs on which the policies differ come first.
 const MAX_EXPLAINED: usize = 1_000;
-/// Bounds of a trial plan: it only has to show what would begin.
-const TRIAL: PlanLimits = PlanLimits {
+/// A dry run only has to show which jobs would start.
+const DRY_RUN_LIMITS: PlanLimits = PlanLimits {
     max_starts: 512,
-    max_looked_at: 10_000,
+    max_examined: 10_000,
     max_node_checks: 1_000_000,
     explain: false,
-    patience_ms: 600_000,
-    keep_notes: false,
-    lends: false,
+    trust_expected_ms: 600_000,
+    export_learned_state: false,
+    lend_idle_gpus: false,
 };
 
-/// What the learned policy is asked.
-pub(super) struct Asked<'a> {
-    pub(super) view: &'a View,
+/// The inputs to one guarded decision.
+pub(super) struct GuardContext<'a> {
+    pub(super) view: &'a ClusterSnapshot,
     pub(super) mode: &'a PolicyMode,
-    pub(super) clock: &'a Clock,
-    pub(super) both: &'a Both,
+    pub(super) clock: &'a ClockFn,
+    pub(super) join: &'a JoinFn,
     pub(super) deadline_ms: u64,
 }
 
-impl Asked<'_> {
-    /// Milliseconds since then.
-    fn since(&self, began_ms: u64) -> u64 {
-        (self.clock)().saturating_sub(began_ms)
+impl GuardContext<'_> {
+    fn elapsed_ms(&self, start_ms: u64) -> u64 {
+        (self.clock)().saturating_sub(start_ms)
     }
 
-    /// True if its word would count for this job.
+    /// True if the learned policy decides for `job` in the current mode.
     pub(super) fn covers(&self, job: &Job) -> bool {
         match self.mode {
             PolicyMode::Off | PolicyMode::Shadow => false,
@@ -61,21 +61,20 @@ impl Asked<'_> {
     }
 }
 
-/// What it wants, and what is to be said of that.
+/// A decision of the learned policy, with the outcome of the guard's checks.
 #[derive(Debug, Default)]
-pub(super) struct Decision {
-    /// What it wants of sizes and GPU models.
+pub(super) struct CheckedDecision {
+    /// Bundles that set job sizes and GPU models.
     pub(super) sizes: Vec<ProposedBundle>,
-    pub(super) fallback: Option<Fallback>,
+    pub(super) fallback: Option<FallbackReason>,
     pub(super) regret: f64,
-    pub(super) jobs: u64,
-    pub(super) differing: u64,
-    pub(super) explained: BTreeMap<JobId, PolicyExplanation>,
+    pub(super) compared_jobs: u64,
+    pub(super) differing_jobs: u64,
+    pub(super) explanations: BTreeMap<JobId, PolicyExplanation>,
 }
 
-impl Decision {
-    /// One that does not count.
-    pub(super) fn failed(fallback: Fallback) -> Self {
+impl CheckedDecision {
+    pub(super) fn failed(fallback: FallbackReason) -> Self {
         Self {
             fallback: Some(fallback),
             ..Self::default()
@@ -83,244 +82,268 @@ impl Decision {
     }
 }
 
-/// What a plan would do about a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Deed {
+enum PlannedAction {
     Start(usize),
-    Change(usize),
+    Restart(usize),
     Stop,
 }
 
-type Deeds = BTreeMap<JobId, Deed>;
+type PlannedActions = BTreeMap<JobId, PlannedAction>;
 
-/// What the learned policy wants, before anybody has looked at what would come of it.
-pub(super) struct Considered<'v> {
-    took_ms: u64,
-    examined: Examined<'v>,
-    /// Configuration of each job.
+/// The learned policy's output, before the regret check and the dry run.
+pub(super) struct UncheckedDecision<'v> {
+    elapsed_ms: u64,
+    sizing: SizingRound<'v>,
+    /// Index of each job's chosen configuration.
     chosen: Vec<Option<usize>>,
-    /// Of GPUs, by kind.
+    /// The solver's price per GPU kind, for a warm start.
     prices: Vec<f64>,
     sizes: Vec<ProposedBundle>,
-    weighed: Vec<Weighed>,
+    ranked: Vec<RankedJob>,
     proposal: Proposal,
 }
 
-/// Asks the learned policy; `None` if it is not due.
-pub(super) fn consider<'v>(
-    learned: &mut Learned,
-    order: &mut Order,
-    card: Option<&Card>,
+/// Runs the learned policy and updates `order`. Returns `None` if no check is due.
+pub(super) fn run_learned<'v>(
+    learned: &mut LearnedPolicy,
+    order: &mut OrderDecision,
+    card: Option<&ModelCard>,
     is_due: bool,
-    asked: &Asked<'v>,
-) -> Option<Result<Considered<'v>, Fallback>> {
-    let began_ms = (asked.clock)();
-    // In shadow it decides about all jobs, as it would live.
-    let is_free = |job: &Job| !asked.mode.decides() || asked.covers(job);
-    *order = learned.order(
-        asked.view,
-        is_free,
-        &mut ChaCha8Rng::seed_from_u64(asked.view.seed),
+    context: &GuardContext<'v>,
+) -> Option<Result<UncheckedDecision<'v>, FallbackReason>> {
+    let start_ms = (context.clock)();
+    // In shadow mode, the policy decides for all jobs, as it would when live.
+    let may_change = |job: &Job| !context.mode.decides() || context.covers(job);
+    *order = learned.decide_order(
+        context.view,
+        may_change,
+        &mut ChaCha8Rng::seed_from_u64(context.view.seed),
     );
-    (is_due || learned.has_sized()).then_some(())?;
-    let examined = learned.examine(asked.view, order, is_free)?;
-    let mut numbers = examined
+    (is_due || learned.has_resizable()).then_some(())?;
+    let sizing = learned.score_sizes(context.view, order, may_change)?;
+    let mut outputs = sizing
         .scores
         .iter()
         .chain(learned.order_weights())
         .chain(learned.placement_weights());
     let fallback = match card {
-        None => Some(Fallback::Artifact),
-        _ if asked.since(began_ms) > asked.deadline_ms => Some(Fallback::Deadline),
-        _ if numbers.any(|number| !number.is_finite()) => Some(Fallback::NotFinite),
-        // A network that says nothing has learned nothing, so nothing is unlike it.
-        Some(_) if examined.scores.iter().all(|score| *score == 0.0) => None,
+        None => Some(FallbackReason::Artifact),
+        _ if context.elapsed_ms(start_ms) > context.deadline_ms => Some(FallbackReason::Deadline),
+        _ if outputs.any(|position| !position.is_finite()) => Some(FallbackReason::NotFinite),
+        // A network that scores everything 0 is untrained, so no input is out of distribution.
+        Some(_) if sizing.scores.iter().all(|score| *score == 0.0) => None,
         Some(card) => {
-            let distance = card.usual.as_ref().map(|u| u.distance(&examined.rows));
-            let is_far = distance.is_none_or(|distance| distance > MOST_DISTANCE);
-            is_far.then_some(Fallback::Unfamiliar)
+            let distance = card
+                .feature_stats
+                .as_ref()
+                .map(|stats| stats.distance(&sizing.rows));
+            let is_far = distance.is_none_or(|distance| distance > MAX_FEATURE_DISTANCE);
+            is_far.then_some(FallbackReason::Unfamiliar)
         }
     };
     if let Some(fallback) = fallback {
         return Some(Err(fallback));
     }
-    let mut corrected = examined.prospects.clone();
-    correct(&mut corrected, &examined.scores);
+    let mut corrected = sizing.job_options.clone();
+    apply_scores(&mut corrected, &sizing.scores);
     let mut prices = Vec::new();
-    let chosen = choose_from(&mut prices, &examined.fleet, &corrected);
-    let sizes = carry_out(&examined.fleet, &corrected, &chosen);
-    if asked.mode.decides() {
-        learned.hurry_after(&sizes);
+    let chosen = choose_warm(&mut prices, &sizing.fleet, &corrected);
+    let sizes = bundles_for_choice(&sizing.fleet, &corrected, &chosen);
+    if context.mode.decides() {
+        learned.expire_if_plan_overflows(&sizes);
     }
-    let proposal = learned.join(asked.view, order, sizes.clone());
-    let took_ms = asked.since(began_ms);
-    if took_ms > asked.deadline_ms {
-        return Some(Err(Fallback::Deadline));
+    let proposal = learned.build_proposal(context.view, order, sizes.clone());
+    let elapsed_ms = context.elapsed_ms(start_ms);
+    if elapsed_ms > context.deadline_ms {
+        return Some(Err(FallbackReason::Deadline));
     }
-    Some(Ok(Considered {
-        took_ms,
-        examined,
+    Some(Ok(UncheckedDecision {
+        elapsed_ms,
+        sizing,
         chosen,
         prices,
         sizes,
-        weighed: std::mem::take(&mut order.weighed),
+        ranked: std::mem::take(&mut order.ranked),
         proposal,
     }))
 }
 
-/// Looks at what it gives away, and at what would come of it beside what the configured policy wants.
-pub(super) fn conclude(
-    considered: Considered<'_>,
-    learned: &Learned,
-    card: Option<&Card>,
-    trial: &mut Planner,
-    asked: &Asked<'_>,
+/// Computes the decision's regret, and compares its dry run with that of the `configured` proposal.
+pub(super) fn check(
+    unchecked: UncheckedDecision<'_>,
+    learned: &LearnedPolicy,
+    card: Option<&ModelCard>,
+    planner: &mut Planner,
+    context: &GuardContext<'_>,
     configured: &Proposal,
-) -> Decision {
-    let began_ms = (asked.clock)();
-    let Considered {
-        took_ms,
-        examined,
+) -> CheckedDecision {
+    let start_ms = (context.clock)();
+    let UncheckedDecision {
+        elapsed_ms,
+        sizing,
         chosen,
         mut prices,
         sizes,
-        weighed,
+        ranked,
         proposal,
-    } = considered;
-    let (mut given_away, mut theirs, mut ours) = (0.0, Plan::default(), Plan::default());
-    (asked.both)(
+    } = unchecked;
+    let (mut regret, mut configured_plan, mut learned_plan) =
+        (0.0, Plan::default(), Plan::default());
+    (context.join)(
         &mut || {
-            let usual = choose_from(&mut prices, &examined.fleet, &examined.prospects);
-            given_away = regret(&examined.prospects, &usual, &chosen);
+            let baseline = choose_warm(&mut prices, &sizing.fleet, &sizing.job_options);
+            regret = sizing_regret(&sizing.job_options, &baseline, &chosen);
         },
         &mut || {
-            theirs = trial.plan(asked.view, configured, &TRIAL);
-            ours = trial.plan(asked.view, &proposal, &TRIAL);
+            configured_plan = planner.plan(context.view, configured, &DRY_RUN_LIMITS);
+            learned_plan = planner.plan(context.view, &proposal, &DRY_RUN_LIMITS);
         },
     );
-    let given_away = given_away.max(out_of_turn(&weighed));
-    let fallback = if took_ms + asked.since(began_ms) > asked.deadline_ms {
-        Some(Fallback::Deadline)
-    } else if ours.stats.refused * REFUSED > proposal.bundles.len() {
-        Some(Fallback::Refused)
+    let regret = regret.max(inversion_rate(&ranked));
+    let fallback = if elapsed_ms + context.elapsed_ms(start_ms) > context.deadline_ms {
+        Some(FallbackReason::Deadline)
+    } else if learned_plan.stats.refused * BUNDLES_PER_REFUSAL > proposal.bundles.len() {
+        Some(FallbackReason::Refused)
     } else {
-        (given_away > MOST_REGRET).then_some(Fallback::Regret)
+        (regret > MAX_DECISION_REGRET).then_some(FallbackReason::Regret)
     };
-    let (ours, theirs) = (deeds(&ours), deeds(&theirs));
-    // A canary has no say about other jobs, and wants nothing for them.
-    let state = &asked.view.state;
-    let counts = |id: &&JobId| {
-        !asked.mode.decides() || state.jobs.get(*id).is_some_and(|job| asked.covers(job))
+    let (by_learned, by_configured) = (
+        planned_actions(&learned_plan),
+        planned_actions(&configured_plan),
+    );
+    // A canary proposes nothing for jobs outside it, so they are not compared.
+    let state = &context.view.state;
+    let is_covered = |id: &&JobId| {
+        !context.mode.decides() || state.jobs.get(*id).is_some_and(|job| context.covers(job))
     };
-    let mut jobs: Vec<&JobId> = ours.keys().chain(theirs.keys()).filter(counts).collect();
+    let mut jobs: Vec<&JobId> = by_learned
+        .keys()
+        .chain(by_configured.keys())
+        .filter(is_covered)
+        .collect();
     jobs.sort_unstable();
     jobs.dedup();
-    let differing = jobs.iter().filter(|id| ours.get(**id) != theirs.get(**id));
-    let both = (&ours, &theirs);
-    let mut all = of_order(learned, asked.view, &weighed, both);
-    all.extend(explained(
-        learned, card, asked.view, &examined, &chosen, both,
+    let differing = jobs
+        .iter()
+        .filter(|id| by_learned.get(**id) != by_configured.get(**id));
+    let actions = (&by_learned, &by_configured);
+    let mut explanations = explain_order(learned, context.view, &ranked, actions);
+    explanations.extend(explain_sizes(
+        learned,
+        card,
+        context.view,
+        &sizing,
+        &chosen,
+        actions,
     ));
-    Decision {
+    CheckedDecision {
         fallback,
-        regret: given_away,
-        jobs: jobs.len() as u64,
-        differing: differing.count() as u64,
-        explained: all,
+        regret,
+        compared_jobs: jobs.len() as u64,
+        differing_jobs: differing.count() as u64,
+        explanations,
         sizes,
     }
 }
 
-/// Share of what the heuristic's choice is worth, by its own estimate, that another choice gives away.
-fn regret(prospects: &[Prospect], usual: &[Option<usize>], chosen: &[Option<usize>]) -> f64 {
-    let worth = |choice: &[Option<usize>]| -> f64 {
-        let options = prospects.iter().zip(choice);
+/// Returns the fraction of the `baseline` choice's utility that `chosen` loses, by the heuristic's own estimate.
+fn sizing_regret(
+    job_options: &[JobOptionSet],
+    baseline: &[Option<usize>],
+    chosen: &[Option<usize>],
+) -> f64 {
+    let utility = |choice: &[Option<usize>]| -> f64 {
+        let options = job_options.iter().zip(choice);
         options
-            .filter_map(|(job, chosen)| Some(job.options[(*chosen)?].worth))
+            .filter_map(|(job, chosen)| Some(job.options[(*chosen)?].utility))
             .sum()
     };
-    let best = worth(usual);
+    let best = utility(baseline);
     if best > 0.0 {
-        (1.0 - worth(chosen) / best).max(0.0)
+        (1.0 - utility(chosen) / best).max(0.0)
     } else {
         0.0
     }
 }
 
-/// The share of the jobs that go before one which the rules hold to be far more urgent.
-fn out_of_turn(weighed: &[Weighed]) -> f64 {
+/// Returns the fraction of jobs that overtake a job which the rules consider far more urgent.
+fn inversion_rate(ranked: &[RankedJob]) -> f64 {
     let mut count = 0;
-    for alike in weighed.chunk_by(|a, b| a.rank == b.rank) {
-        // The best behind it, and what the network has made of that one.
-        let mut best: Option<&Weighed> = None;
-        for job in alike.iter().rev() {
-            let is_passed = |best: &Weighed| {
-                (best.urgency.plain - job.urgency.plain).min(job.urgency.score - best.urgency.score)
-                    > FAR
+    for same_rank in ranked.chunk_by(|a, b| a.rank == b.rank) {
+        // Among the later jobs, the most urgent one by the rules alone.
+        let mut best: Option<&RankedJob> = None;
+        for job in same_rank.iter().rev() {
+            let is_overtaken = |best: &RankedJob| {
+                (best.urgency.base - job.urgency.base).min(job.urgency.score - best.urgency.score)
+                    > MAX_LOG_INVERSION
             };
-            count += usize::from(best.is_some_and(is_passed));
+            count += usize::from(best.is_some_and(is_overtaken));
             best = best
-                .filter(|best| best.urgency.plain >= job.urgency.plain)
+                .filter(|best| best.urgency.base >= job.urgency.base)
                 .or(Some(job));
         }
     }
-    count as f64 / weighed.len().max(1) as f64
+    count as f64 / ranked.len().max(1) as f64
 }
 
-fn deeds(plan: &Plan) -> Deeds {
-    let mut deeds = BTreeMap::new();
+fn planned_actions(plan: &Plan) -> PlannedActions {
+    let mut actions = BTreeMap::new();
     for bundle in &plan.bundles {
         let stops = bundle
             .evictions
             .iter()
-            .map(|eviction| (eviction.job, Deed::Stop));
-        deeds.extend(stops);
+            .map(|eviction| (eviction.job, PlannedAction::Stop));
+        actions.extend(stops);
         for start in &bundle.starts {
             let workers = start.placements.len();
-            let before = deeds.insert(start.job, Deed::Start(workers));
-            if before == Some(Deed::Stop) {
-                deeds.insert(start.job, Deed::Change(workers));
+            let previous = actions.insert(start.job, PlannedAction::Start(workers));
+            if previous == Some(PlannedAction::Stop) {
+                actions.insert(start.job, PlannedAction::Restart(workers));
             }
         }
     }
-    deeds
+    actions
 }
 
-fn words(deed: Option<&Deed>, job: &Job) -> String {
-    match deed {
-        Some(Deed::Start(1)) => "starts with 1 worker".to_owned(),
-        Some(Deed::Start(workers)) => format!("starts with {workers} workers"),
-        Some(Deed::Change(1)) => "restarts with 1 worker".to_owned(),
-        Some(Deed::Change(workers)) => format!("restarts with {workers} workers"),
-        Some(Deed::Stop) => "is preempted".to_owned(),
+fn describe_action(action: Option<&PlannedAction>, job: &Job) -> String {
+    match action {
+        Some(PlannedAction::Start(1)) => "starts with 1 worker".to_owned(),
+        Some(PlannedAction::Start(workers)) => format!("starts with {workers} workers"),
+        Some(PlannedAction::Restart(1)) => "restarts with 1 worker".to_owned(),
+        Some(PlannedAction::Restart(workers)) => format!("restarts with {workers} workers"),
+        Some(PlannedAction::Stop) => "is preempted".to_owned(),
         None if job.is_pending() => "waits".to_owned(),
         None => "keeps its allocation".to_owned(),
     }
 }
 
-/// Of jobs that have a size of their own, and need only their turn.
-fn of_order(
-    learned: &Learned,
-    view: &View,
-    weighed: &[Weighed],
-    (ours, theirs): (&Deeds, &Deeds),
+/// Explains the queue position of each fixed-size job.
+fn explain_order(
+    learned: &LearnedPolicy,
+    view: &ClusterSnapshot,
+    ranked: &[RankedJob],
+    (by_learned, by_configured): (&PlannedActions, &PlannedActions),
 ) -> BTreeMap<JobId, PolicyExplanation> {
-    let explanation = |(number, weighed): (usize, &Weighed)| {
-        let Weighed {
+    let explanation = |(position, ranked): (usize, &RankedJob)| {
+        let RankedJob {
             job: id,
-            left_s,
+            remaining_s,
             urgency,
             ..
-        } = weighed;
+        } = ranked;
         let job = view.state.jobs.get(id)?;
-        let (deed, minutes) = (words(ours.get(id), job), (left_s / 60.0).ceil());
+        let (action, minutes) = (
+            describe_action(by_learned.get(id), job),
+            (remaining_s / 60.0).ceil(),
+        );
         let explanation = PolicyExplanation {
             job: *id,
             at_ms: view.now_ms,
             learned: format!(
-                "{deed}, at position {number} in the order; predicted remaining runtime: {minutes} min"
+                "{action}, at position {position} in the order; predicted remaining runtime: {minutes} min"
             ),
-            configured: words(theirs.get(id), job),
+            configured: describe_action(by_configured.get(id), job),
             score: urgency.score,
             features: explain::contributions(
                 &urgency::NAMES,
@@ -332,59 +355,59 @@ fn of_order(
         };
         Some((*id, explanation))
     };
-    (1..).zip(weighed).filter_map(explanation).collect()
+    (1..).zip(ranked).filter_map(explanation).collect()
 }
 
-fn explained(
-    learned: &Learned,
-    card: Option<&Card>,
-    view: &View,
-    examined: &Examined<'_>,
+fn explain_sizes(
+    learned: &LearnedPolicy,
+    card: Option<&ModelCard>,
+    view: &ClusterSnapshot,
+    sizing: &SizingRound<'_>,
     chosen: &[Option<usize>],
-    (ours, theirs): (&Deeds, &Deeds),
+    (by_learned, by_configured): (&PlannedActions, &PlannedActions),
 ) -> BTreeMap<JobId, PolicyExplanation> {
-    let weights = (learned.network()).weights(&examined.rows, &examined.jobs);
-    let usual = card.and_then(|card| card.usual.as_ref());
+    let weights = (learned.sizing_network()).feature_weights(&sizing.rows, &sizing.row_counts);
+    let stats = card.and_then(|card| card.feature_stats.as_ref());
     let mut first_row = 0;
-    let mut jobs = Vec::with_capacity(examined.prospects.len());
-    for (prospect, chosen) in examined.prospects.iter().zip(chosen) {
-        // Who goes without is explained by what it would have had first.
+    let mut jobs = Vec::with_capacity(sizing.job_options.len());
+    for (entry, chosen) in sizing.job_options.iter().zip(chosen) {
+        // A job that gets no GPUs is explained by its first option.
         let option = chosen.unwrap_or(0);
-        if option < prospect.options.len() {
-            jobs.push((prospect, option, first_row + option));
+        if option < entry.options.len() {
+            jobs.push((entry, option, first_row + option));
         }
-        first_row += prospect.options.len();
+        first_row += entry.options.len();
     }
-    let job_of = |prospect: &Prospect| examined.fleet.jobs[prospect.job].job;
-    jobs.sort_by_key(|(prospect, ..)| {
-        let id = job_of(prospect).id;
-        (ours.get(&id) == theirs.get(&id), id)
+    let job_of = |entry: &JobOptionSet| sizing.fleet.jobs[entry.job].job;
+    jobs.sort_by_key(|(entry, ..)| {
+        let id = job_of(entry).id;
+        (by_learned.get(&id) == by_configured.get(&id), id)
     });
     jobs.truncate(MAX_EXPLAINED);
-    let explanation = |(prospect, option, row): (&Prospect, usize, usize)| {
-        let job = job_of(prospect);
-        let option = &prospect.options[option];
-        let mut learned = words(ours.get(&job.id), job);
-        let pace = examined.fleet.pace(&examined.fleet.jobs[prospect.job]);
-        if pace < 1.0 {
+    let explanation = |(entry, option, row): (&JobOptionSet, usize, usize)| {
+        let job = job_of(entry);
+        let option = &entry.options[option];
+        let mut learned = describe_action(by_learned.get(&job.id), job);
+        let speed_factor = sizing.fleet.speed_factor(&sizing.fleet.jobs[entry.job]);
+        if speed_factor < 1.0 {
             learned += &format!(
                 "; thermal throttling limits it to {:.0} % of its speed",
-                pace * 100.0
+                speed_factor * 100.0
             );
         }
         let width = weights.len();
-        let row_of = &examined.rows[row * width..(row + 1) * width];
+        let values = &sizing.rows[row * width..(row + 1) * width];
         let explanation = PolicyExplanation {
             job: job.id,
             at_ms: view.now_ms,
             learned,
-            configured: words(theirs.get(&job.id), job),
+            configured: describe_action(by_configured.get(&job.id), job),
             configuration: format!(
                 "{} x {}",
-                option.gpus, examined.fleet.kinds[option.kind].gpu_model
+                option.gpus, sizing.fleet.kinds[option.kind].gpu_model
             ),
-            score: f64::from(examined.scores[row]),
-            features: explain::contributions(&features::NAMES, &weights, row_of, usual),
+            score: f64::from(sizing.scores[row]),
+            features: explain::contributions(&features::NAMES, &weights, values, stats),
             ..PolicyExplanation::default()
         };
         (job.id, explanation)

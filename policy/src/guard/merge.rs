@@ -1,18 +1,20 @@
-//! A canary: one proposal out of two, each policy with a say about its own jobs.
+//! Merges the proposals of the learned and the configured policy during a canary rollout.
 
 use std::collections::BTreeSet;
 
 use std::sync::Arc;
 
-use berth_planner::policy::{Action, Proposal, ProposedBundle, Rest, View};
-use berth_planner::{Choice, Job, Offers, Placer, Suspects};
-use berth_types::{Canary, JobId};
+use berth_planner::policy::{
+    ClusterSnapshot, PolicyAction, Proposal, ProposedBundle, RemainingJobs,
+};
+use berth_planner::{Job, PlacementCandidates, PlacementChoice, PlacementScorer, SuspectHardware};
+use berth_types::{CanaryScope, JobId};
 
-/// What the learned policy wants for the jobs that the canary covers, and the configured one for all others. Both keep their
-/// order, and neither goes first.
-pub(super) fn merged(
-    view: &View,
-    canary: &Canary,
+/// Takes the learned policy's bundles for jobs in the canary, and the configured policy's for all others. Both keep
+/// their order, and neither takes precedence.
+pub(super) fn merge_proposals(
+    view: &ClusterSnapshot,
+    canary: &CanaryScope,
     configured: Proposal,
     learned: Proposal,
 ) -> Proposal {
@@ -20,13 +22,13 @@ pub(super) fn merged(
         let job = view.state.jobs.get(id);
         job.is_some_and(|job| canary.covers(*id, &job.spec.queue))
     };
-    let placer = learned.placer.clone().map(|learned| {
-        let (canary, configured) = (canary.clone(), configured.placer.clone());
-        Arc::new(SplitPlacer {
+    let scorer = learned.scorer.clone().map(|learned| {
+        let (canary, configured) = (canary.clone(), configured.scorer.clone());
+        Arc::new(CanaryScorer {
             canary,
             learned,
             configured,
-        }) as Arc<dyn Placer>
+        }) as Arc<dyn PlacementScorer>
     });
     let mut resizes = configured.resizes;
     resizes.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
@@ -40,86 +42,91 @@ pub(super) fn merged(
     let learned = learned.filter(|bundle| jobs_of(bundle).all(|id| covers(&id)));
     let mut others: Vec<ProposedBundle> = configured.bundles;
     others.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
-    if configured.rest == Rest::InTurn {
+    if configured.remaining == RemainingJobs::InQueueOrder {
         let named: BTreeSet<JobId> = others.iter().flat_map(jobs_of).collect();
         let pending = view.state.pending.iter().map(|key| key.job);
         let rest = pending.filter(|id| !covers(id) && !named.contains(id));
         others.extend(rest.map(ProposedBundle::start));
     }
     Proposal {
-        bundles: interleaved(others, learned.collect()),
-        rest: Rest::Nothing,
+        bundles: interleave(others, learned.collect()),
+        remaining: RemainingJobs::Skip,
         sizes_jobs: true,
         resizes,
-        placer: placer.or(configured.placer),
+        scorer: scorer.or(configured.scorer),
         ..configured
     }
 }
 
-/// Each policy places its own jobs.
+/// Delegates each placement to the policy that is responsible for the job.
 #[derive(Debug)]
-struct SplitPlacer {
-    canary: Canary,
-    learned: Arc<dyn Placer>,
-    configured: Option<Arc<dyn Placer>>,
+struct CanaryScorer {
+    canary: CanaryScope,
+    learned: Arc<dyn PlacementScorer>,
+    configured: Option<Arc<dyn PlacementScorer>>,
 }
 
-impl Placer for SplitPlacer {
-    fn suspects(&self) -> &Suspects {
+impl PlacementScorer for CanaryScorer {
+    fn suspects(&self) -> &SuspectHardware {
         self.learned.suspects()
     }
 
-    fn follows_starts(&self) -> bool {
-        self.learned.follows_starts()
+    fn needs_round_after_start(&self) -> bool {
+        self.learned.needs_round_after_start()
     }
 
-    fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice {
+    fn choose(
+        &self,
+        view: &ClusterSnapshot,
+        job: &Job,
+        offers: &PlacementCandidates,
+        explain: bool,
+    ) -> PlacementChoice {
         match &self.configured {
             _ if self.canary.covers(job.id, &job.spec.queue) => {
                 self.learned.choose(view, job, offers, explain)
             }
             Some(configured) => configured.choose(view, job, offers, explain),
-            None => Choice {
-                placement: offers.without_placer(),
-                ..Choice::default()
+            None => PlacementChoice {
+                index: offers.default_choice(),
+                ..PlacementChoice::default()
             },
         }
     }
 }
 
-/// The jobs that a bundle is about.
 fn jobs_of(bundle: &ProposedBundle) -> impl Iterator<Item = JobId> + '_ {
-    bundle.actions.iter().map(Action::job)
+    bundle.actions.iter().map(PolicyAction::job)
 }
 
-/// Each list evenly spread over the whole.
-fn interleaved<T>(a: Vec<T>, b: Vec<T>) -> Vec<T> {
-    let (all_a, all_b) = (a.len(), b.len());
+/// Merges two lists, spreading each evenly over the result.
+fn interleave<T>(a: Vec<T>, b: Vec<T>) -> Vec<T> {
+    let (len_a, len_b) = (a.len(), b.len());
     let (mut a, mut b) = (a.into_iter(), b.into_iter());
-    let mut all = Vec::with_capacity(all_a + all_b);
+    let mut merged = Vec::with_capacity(len_a + len_b);
     loop {
-        let (done_a, done_b) = (all_a - a.len(), all_b - b.len());
-        let is_a_behind = (done_a + 1) * all_b <= (done_b + 1) * all_a;
+        let (done_a, done_b) = (len_a - a.len(), len_b - b.len());
+        let is_a_behind = (done_a + 1) * len_b <= (done_b + 1) * len_a;
         let next = match is_a_behind {
             true => a.next().or_else(|| b.next()),
             false => b.next().or_else(|| a.next()),
         };
         let Some(next) = next else {
-            return all;
+            return merged;
         };
-        all.push(next);
+        merged.push(next);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::interleaved;
+    use super::interleave;
 
     #[test]
-    fn two_lists_are_spread_over_each_other() {
-        let merged = interleaved(vec![1, 2, 3, 4], vec![10, 20]);
+    fn interleave_spreads_both_lists_evenly() {
+        let merged = interleave(vec![1, 2, 3, 4], vec![10, 20]);
         assert_eq!(merged, [1, 2, 10, 3, 4, 20]);
-        assert_eq!(interleaved(vec![1, 2], vec![]), [1, 2]);
-        assert_eq!(interleaved(vec![], vec![1, 2]), [1, 2]);
+        assert_eq!(interleave(vec![1, 2], vec![]), [1, 2]);
+        assert_eq!(interleave(vec![], vec![1, 2]), [1, 2]);
     }
 }

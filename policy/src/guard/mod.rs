@@ -1,15 +1,15 @@
-//! The guard: lets the [learned policy](crate::learned) decide as far as the rollout in the replicated state says, and the
-//! configured policy wherever that one may not, cannot or should not.
+//! The guard lets the [learned policy](crate::learned) decide as far as the replicated rollout allows, and otherwise
+//! falls back to the configured policy.
 //!
 //! ```text
 //! view --> configured policy ------------------------------------------+--> proposal
-//!     '--> learned policy --in time, finite, familiar, legal, worth it-'    (which one: the rollout's mode)
-//!                 '--otherwise: a fallback, counted--> too many, or too much given away: a demotion to `shadow`
+//!     '--> learned policy --in time, finite, familiar, legal, useful---'    (which one: the rollout's mode)
+//!                 '--otherwise: a fallback, counted--> too many, or too much regret: a demotion to `shadow`
 //! ```
 //!
-//! The configured policy is asked whenever the learned one is judged, so that it can step in, in the same round. Nothing here
-//! weakens the planner: it checks every hard rule, whoever proposed. PURE, so a simulation runs the very same guard; the clock
-//! that measures decisions and the thread that lets both policies think at the same time are the shell's.
+//! The configured policy runs whenever the learned one is checked, so that it can take over in the same round. Nothing here
+//! weakens the planner: it checks every hard rule for either policy. The guard is pure, so simulations run it too; the clock
+//! that measures decisions and the thread that lets both policies run in parallel come from the caller.
 
 mod decision;
 mod merge;
@@ -20,176 +20,187 @@ use std::sync::Arc;
 
 use berth_planner::Planner;
 use berth_planner::policy::{
-    Approval, Duty, Fallback, Foreseen, Note, Policy, Proposal, Verdict, View,
+    ClusterSnapshot, FallbackReason, GuardApproval, GuardVerdict, LearnedStateEntry, Policy,
+    PolicyScope, Proposal, StartEstimates,
 };
-use berth_planner::{Job, Notes};
-use berth_types::{AttemptEnd, PolicyMode, PolicyStage, SHIPPED};
+use berth_planner::{Job, LearnedState};
+use berth_types::{AttemptEnd, PolicyMode, PolicyStage, SHIPPED_ARTIFACT};
 use rand_chacha::ChaCha8Rng;
 
-use crate::learned::{Artifact, Learned, Order, shipped};
-use crate::priors::Priors;
-use decision::{Asked, Considered, Decision};
-use stats::Standing;
+use crate::learned::{LearnedPolicy, ModelArtifact, OrderDecision, shipped};
+use crate::priors::FamilyPriors;
+use decision::{CheckedDecision, GuardContext, UncheckedDecision};
+use stats::GuardStats;
 
-/// Whoever was late or panicked is not asked again for so long: a round that waits for nothing delays every start.
-const REST_MS: u64 = 600_000;
-/// A judgement costs several rounds. Where there is only an order to decide, one comes no sooner than this, and later with many jobs.
-const JUDGED_EVERY_MS: u64 = 250;
+/// How long the learned policy is skipped after a missed deadline or a panic. Waiting for it in vain delays every
+/// start.
+const SUSPENSION_MS: u64 = 600_000;
+/// A check costs as much as several rounds. If only the order is decided, checks are at least this far apart, and
+/// further with many jobs.
+const MIN_CHECK_INTERVAL_MS: u64 = 250;
 
-/// Milliseconds since any moment, for measuring.
-pub type Clock = Box<dyn Fn() -> u64 + Send>;
+/// Returns milliseconds since an arbitrary origin.
+pub type ClockFn = Box<dyn Fn() -> u64 + Send>;
 
-/// Does two things, in any order or at the same time.
-pub type Both = Box<dyn Fn(&mut (dyn FnMut() + Send), &mut dyn FnMut()) + Send>;
+/// Runs two closures, in any order or in parallel.
+pub type JoinFn = Box<dyn Fn(&mut (dyn FnMut() + Send), &mut dyn FnMut()) + Send>;
 
-/// Both policies behind one. See the [module](self).
-pub struct Guard {
+/// Combines the configured and the learned policy. See the [module](self).
+pub struct PolicyGuard {
     configured: Box<dyn Policy>,
-    clock: Clock,
-    both: Both,
+    clock: ClockFn,
+    join: JoinFn,
     deadline_ms: u64,
-    duty: Duty,
-    /// The configured policy remembers jobs, and so keeps their records in memory.
+    scope: PolicyScope,
+    /// True while the configured policy tracks jobs, which keeps their records in memory.
     is_configured_warm: bool,
     /// `None` while the learned policy is off.
-    served: Option<Served>,
-    /// The same with the weights that are on trial, above both others.
-    candidate: Option<Served>,
+    current: Option<GuardedPolicy>,
+    /// The learned policy with the weights that are on trial. It overrides the other two policies.
+    candidate: Option<GuardedPolicy>,
 }
 
-/// The learned policy, as far as it is switched on.
-struct Served {
+/// An instance of the learned policy, with the guard's state for it.
+struct GuardedPolicy {
     serial: u64,
     artifact: String,
     /// `None` if this binary cannot read the artifact.
-    loaded: Option<Artifact>,
-    learned: Learned,
-    /// Its order in the round at hand. That is decided in every round, and sizes only now and then.
-    order: Order,
-    standing: Standing,
-    /// Finds out what comes of proposals.
-    trial: Planner,
-    /// When it decided last, if that counted.
-    decided_ms: Option<u64>,
-    rests_until_ms: u64,
-    /// Before this, its order is not judged again.
-    judged_from_ms: u64,
+    loaded: Option<ModelArtifact>,
+    learned: LearnedPolicy,
+    /// The current round's order. The order is decided in every round, sizes only periodically.
+    order: OrderDecision,
+    stats: GuardStats,
+    /// Plans proposals without applying them.
+    dry_run: Planner,
+    /// Time of the last checked decision, or `None` if it fell back.
+    accepted_ms: Option<u64>,
+    suspended_until_ms: u64,
+    /// Earliest time at which the order is checked again.
+    next_check_ms: u64,
 }
 
-impl Guard {
-    /// Around the configured policy. A decision of the learned one may take `deadline_ms` by this clock.
-    pub fn new(configured: Box<dyn Policy>, clock: Clock, both: Both, deadline_ms: u64) -> Self {
+impl PolicyGuard {
+    /// Wraps `configured`. A decision of the learned policy may take `deadline_ms`, measured by `clock`.
+    pub fn new(
+        configured: Box<dyn Policy>,
+        clock: ClockFn,
+        join: JoinFn,
+        deadline_ms: u64,
+    ) -> Self {
         Self {
             configured,
             clock,
-            both,
+            join,
             deadline_ms,
-            served: None,
-            duty: Duty::All,
+            current: None,
+            scope: PolicyScope::All,
             is_configured_warm: false,
             candidate: None,
         }
     }
 
-    /// Tells the learned policies what they do in this round, and whether the latest review has approved of them.
-    fn assign_duty(&mut self, view: &View) {
-        let approval = match self.duty {
-            Duty::Starts(approval) => {
+    /// Passes this round's scope, and the approval of the latest background pass, to the learned policies.
+    fn apply_scope(&mut self, view: &ClusterSnapshot) {
+        let approval = match self.scope {
+            PolicyScope::Starts(approval) => {
                 approval.filter(|approval| approval.serial == view.state.rollout.serial)
             }
-            Duty::All | Duty::Review => None,
+            PolicyScope::All | PolicyScope::Background => None,
         };
-        for (served, is_approved) in [
-            (&mut self.served, approval.map(|of| of.current)),
-            (&mut self.candidate, approval.map(|of| of.candidate)),
+        for (policy, is_approved) in [
+            (&mut self.current, approval.map(|approval| approval.current)),
+            (
+                &mut self.candidate,
+                approval.map(|approval| approval.candidate),
+            ),
         ] {
-            let Some(served) = served else { continue };
-            served.learned.set_duty(self.duty);
+            let Some(policy) = policy else { continue };
+            policy.learned.set_scope(self.scope);
             if let Some(is_approved) = is_approved {
-                served.decided_ms =
-                    (is_approved && served.rests_until_ms <= view.now_ms).then_some(view.now_ms);
+                policy.accepted_ms = (is_approved && policy.suspended_until_ms <= view.now_ms)
+                    .then_some(view.now_ms);
             }
         }
         let is_idle = approval.is_some()
             && self
-                .served
+                .current
                 .as_ref()
-                .is_some_and(|served| served.decides_alone(view));
+                .is_some_and(|policy| policy.decides_alone(view));
         if std::mem::replace(&mut self.is_configured_warm, !is_idle) && is_idle {
-            self.configured.recall(&view.state.notes);
+            self.configured.restore_state(&view.state.learned_state);
         }
     }
 
-    /// Without a deadline: for simulations, where nothing takes time, and for reviews, which no start waits for.
-    pub fn timeless(configured: Box<dyn Policy>) -> Self {
-        let one_after_the_other: Both = Box::new(|one, other| {
-            one();
-            other();
+    /// Builds a guard for simulations, where decisions take no time, and for background passes, which delay no start.
+    pub fn without_deadline(configured: Box<dyn Policy>) -> Self {
+        let sequential: JoinFn = Box::new(|first, second| {
+            first();
+            second();
         });
-        Self::new(configured, Box::new(|| 0), one_after_the_other, u64::MAX)
+        Self::new(configured, Box::new(|| 0), sequential, u64::MAX)
     }
 }
 
-impl Policy for Guard {
+impl Policy for PolicyGuard {
     fn name(&self) -> &str {
         self.configured.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let rollout = Arc::clone(&view.state.rollout);
         let stage = Some(&rollout.stage).filter(|stage| stage.mode != PolicyMode::Off);
         let trial = rollout.trial.as_ref().map(|trial| &trial.stage);
-        Served::follow(&mut self.served, stage, view);
-        Served::follow(&mut self.candidate, trial, view);
-        self.assign_duty(view);
-        let asked = |mode| Asked {
+        GuardedPolicy::sync_with_rollout(&mut self.current, stage, view);
+        GuardedPolicy::sync_with_rollout(&mut self.candidate, trial, view);
+        self.apply_scope(view);
+        let context_for = |mode| GuardContext {
             view,
             mode,
             clock: &self.clock,
-            both: &self.both,
+            join: &self.join,
             deadline_ms: self.deadline_ms,
         };
-        let mut proposal = match &mut self.served {
+        let mut proposal = match &mut self.current {
             None => self.configured.propose(view, rng),
-            Some(served) => {
-                let asked = asked(&rollout.stage.mode);
-                let (mut configured, mut considered) = (Proposal::default(), None);
-                if served.decides_alone(view) {
-                    considered = served.consider(&asked);
-                    if considered.is_some() {
+            Some(policy) => {
+                let context = context_for(&rollout.stage.mode);
+                let (mut configured, mut unchecked) = (Proposal::default(), None);
+                if policy.decides_alone(view) {
+                    unchecked = policy.run_learned(&context);
+                    if unchecked.is_some() {
                         configured = self.configured.propose(view, rng);
                     }
                 } else {
-                    (self.both)(
+                    (self.join)(
                         &mut || configured = self.configured.propose(view, rng),
-                        &mut || considered = served.consider(&asked),
+                        &mut || unchecked = policy.run_learned(&context),
                     );
                 }
-                served.overlay(considered, &asked, configured)
+                policy.overlay(unchecked, &context, configured)
             }
         };
         if let Some((candidate, stage)) = self.candidate.as_mut().zip(trial) {
-            let (asked, demotion) = (
-                asked(&stage.mode),
+            let (context, demotion) = (
+                context_for(&stage.mode),
                 proposal
                     .verdict
                     .take()
                     .filter(|verdict| verdict.demotion.is_some()),
             );
-            let considered = candidate.consider(&asked);
-            proposal = candidate.overlay(considered, &asked, proposal);
+            let unchecked = candidate.run_learned(&context);
+            proposal = candidate.overlay(unchecked, &context, proposal);
             if let Some(verdict) = &mut proposal.verdict {
                 verdict.candidate = Some(stage.artifact.clone());
-                verdict.demotion = candidate.standing.demotion();
+                verdict.demotion = candidate.stats.demotion_reason();
             }
             proposal.verdict = demotion.or(proposal.verdict);
         }
-        let [current, candidate] = [&self.served, &self.candidate].map(|served| {
-            served
+        let [current, candidate] = [&self.current, &self.candidate].map(|policy| {
+            policy
                 .as_ref()
-                .is_some_and(|served| served.decided_ms.is_some())
+                .is_some_and(|policy| policy.accepted_ms.is_some())
         });
-        proposal.approval = Some(Approval {
+        proposal.approval = Some(GuardApproval {
             serial: rollout.serial,
             current,
             candidate,
@@ -197,149 +208,157 @@ impl Policy for Guard {
         proposal
     }
 
-    fn set_duty(&mut self, duty: Duty) {
-        self.duty = duty;
-        self.configured.set_duty(duty);
+    fn set_scope(&mut self, scope: PolicyScope) {
+        self.scope = scope;
+        self.configured.set_scope(scope);
     }
 
-    fn recall(&mut self, notes: &Notes) {
-        self.configured.recall(notes);
-        (self.served, self.candidate) = (None, None);
+    fn restore_state(&mut self, state: &LearnedState) {
+        self.configured.restore_state(state);
+        (self.current, self.candidate) = (None, None);
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        // Of two notes with one key the later counts, and the learned policy has seen every round.
-        let learns = self.configured.note(news);
-        let served = self.served.as_mut().or(self.candidate.as_mut());
-        served.is_some_and(|served| served.learned.note(news)) || learns
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
+        // Of two updates with the same key, the later wins. The learned policy goes last, as it has seen every round.
+        let learns = self.configured.export_state(updates);
+        let policy = self.current.as_mut().or(self.candidate.as_mut());
+        policy.is_some_and(|policy| policy.learned.export_state(updates)) || learns
     }
 
-    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
+    fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
         let is_live = view.state.rollout.stage.mode == PolicyMode::Live;
         match self
-            .served
+            .current
             .as_mut()
-            .filter(|served| is_live && served.decided_ms.is_some())
+            .filter(|policy| is_live && policy.accepted_ms.is_some())
         {
-            Some(served) => served
-                .caught(|served| served.learned.foresee(view))
+            Some(policy) => policy
+                .catch_panic(|policy| policy.learned.estimate_starts(view))
                 .ok()
                 .flatten(),
-            // What the learned policy has foreseen holds no more.
+            // The learned policy's start estimates are no longer valid.
             None => self
                 .configured
-                .foresee(view)
-                .or_else(|| (!is_rules(self.configured.name())).then(Foreseen::new)),
+                .estimate_starts(view)
+                .or_else(|| (!is_rules_only(self.configured.name())).then(StartEstimates::new)),
         }
     }
 }
 
 /// The learned policy with weights of zero.
-const RULES: &str = "learned:weights=no";
+const RULES_ONLY: &str = "learned:weights=no";
 
-fn is_rules(name: &str) -> bool {
-    name.ends_with(RULES)
+fn is_rules_only(name: &str) -> bool {
+    name.ends_with(RULES_ONLY)
 }
 
-/// What a guard falls back on where this is configured, if it is the learned policy itself: its rules alone.
-pub fn rules_for(configured: &str) -> Option<String> {
+/// If `configured` names the learned policy itself, returns the name of its rules-only variant, to which the guard
+/// falls back.
+pub fn fallback_for(configured: &str) -> Option<String> {
     let wrappers = configured.strip_suffix("learned")?;
-    let only_pools = wrappers
+    let only_autoscale = wrappers
         .split_terminator('+')
         .all(|wrapper| wrapper.split(':').next() == Some("autoscale"));
-    only_pools.then(|| format!("{wrappers}{RULES}"))
+    only_autoscale.then(|| format!("{wrappers}{RULES_ONLY}"))
 }
 
-impl Served {
-    fn new(notes: &Notes) -> Self {
-        let mut learned = Learned::of(&Artifact::untrained(), Priors::default());
-        learned.recall(notes);
+impl GuardedPolicy {
+    fn new(state: &LearnedState) -> Self {
+        let mut learned =
+            LearnedPolicy::from_artifact(&ModelArtifact::untrained(), FamilyPriors::default());
+        learned.restore_state(state);
         Self {
             serial: 0,
             artifact: String::new(),
             loaded: None,
             learned,
-            order: Order::default(),
-            standing: Standing::default(),
-            trial: Planner::new(),
-            decided_ms: None,
-            rests_until_ms: 0,
-            judged_from_ms: 0,
+            order: OrderDecision::default(),
+            stats: GuardStats::default(),
+            dry_run: Planner::new(),
+            accepted_ms: None,
+            suspended_until_ms: 0,
+            next_check_ms: 0,
         }
     }
 
     /// True if the configured policy is needed only for comparisons.
-    fn decides_alone(&self, view: &View) -> bool {
+    fn decides_alone(&self, view: &ClusterSnapshot) -> bool {
         view.state.rollout.stage.mode == PolicyMode::Live
-            && self.decided_ms.is_some()
+            && self.accepted_ms.is_some()
             && view.pools.is_empty()
     }
 
-    /// Takes over what the rollout says now.
-    fn follow(slot: &mut Option<Self>, stage: Option<&PolicyStage>, view: &View) {
+    /// Creates, updates or drops the instance in `slot` to match the rollout's `stage`.
+    fn sync_with_rollout(
+        slot: &mut Option<Self>,
+        stage: Option<&PolicyStage>,
+        view: &ClusterSnapshot,
+    ) {
         let Some(stage) = stage else {
             *slot = None;
             return;
         };
         let rollout = &view.state.rollout;
-        let served = slot.get_or_insert_with(|| Self::new(&view.state.notes));
-        if served.serial != rollout.serial {
-            served.serial = rollout.serial;
-            served.standing = Standing::default();
-            (served.decided_ms, served.judged_from_ms) = (None, 0);
-            // Whoever switches it on wants to see something.
-            served.learned.hurry();
+        let policy = slot.get_or_insert_with(|| Self::new(&view.state.learned_state));
+        if policy.serial != rollout.serial {
+            policy.serial = rollout.serial;
+            policy.stats = GuardStats::default();
+            (policy.accepted_ms, policy.next_check_ms) = (None, 0);
+            // Decide at once, so that the operator sees the effect of the change.
+            policy.learned.expire_timer();
         }
-        if served.artifact == stage.artifact {
+        if policy.artifact == stage.artifact {
             return;
         }
-        served.artifact.clone_from(&stage.artifact);
-        served.loaded = match stage.artifact.as_str() {
-            SHIPPED => Some(shipped()),
-            version => (rollout.artifact(version)).and_then(|a| Artifact::read(&a.file).ok()),
+        policy.artifact.clone_from(&stage.artifact);
+        policy.loaded = match stage.artifact.as_str() {
+            SHIPPED_ARTIFACT => Some(shipped()),
+            version => {
+                (rollout.artifact(version)).and_then(|a| ModelArtifact::from_bytes(&a.file).ok())
+            }
         };
-        served
+        policy
             .loaded
             .iter()
-            .for_each(|artifact| served.learned.set_weights(artifact));
+            .for_each(|artifact| policy.learned.set_weights(artifact));
     }
 
-    /// What is proposed once it has had its say, as far as it has one.
+    /// Returns `configured`, overridden by the learned policy as far as the mode and the checks allow.
     fn overlay(
         &mut self,
-        considered: Option<Result<Considered<'_>, Fallback>>,
-        asked: &Asked<'_>,
+        unchecked: Option<Result<UncheckedDecision<'_>, FallbackReason>>,
+        context: &GuardContext<'_>,
         configured: Proposal,
     ) -> Proposal {
-        let view = asked.view;
-        let (decision, verdict) = match considered {
-            Some(considered) => self.conclude(considered, asked, &configured),
+        let view = context.view;
+        let (decision, verdict) = match unchecked {
+            Some(unchecked) => self.check(unchecked, context, &configured),
             None => (None, None),
         };
         let sizes = match decision {
             Some(decision) => decision.sizes,
-            None if self.learned.starts_sized() => self.failed(view),
+            None if self.learned.starts_jobs_in_sizing() => self.restart_failed_jobs(view),
             None => Vec::new(),
         };
-        let own = self
+        let learned = self
             .learned
-            .join(view, &std::mem::take(&mut self.order), sizes);
-        let put_off_ms =
-            Some(self.judged_from_ms).filter(|ms| verdict.is_none() && *ms > view.now_ms);
+            .build_proposal(view, &std::mem::take(&mut self.order), sizes);
+        let deferred_ms =
+            Some(self.next_check_ms).filter(|ms| verdict.is_none() && *ms > view.now_ms);
         let wakes = [
             configured.wake_ms,
-            own.wake_ms,
+            learned.wake_ms,
             self.learned.wake_ms(),
-            put_off_ms,
+            deferred_ms,
         ];
         let wake_ms = wakes.into_iter().flatten().min();
-        let proposal = match asked.mode {
-            _ if !asked.mode.decides() || self.decided_ms.is_none() => configured,
-            PolicyMode::Canary(canary) => merge::merged(view, canary, configured, own),
+        let proposal = match context.mode {
+            _ if !context.mode.decides() || self.accepted_ms.is_none() => configured,
+            PolicyMode::Canary(canary) => merge::merge_proposals(view, canary, configured, learned),
             _ => Proposal {
                 pools: configured.pools,
                 keep_nodes: configured.keep_nodes,
-                ..own
+                ..learned
             },
         };
         Proposal {
@@ -349,82 +368,94 @@ impl Served {
         }
     }
 
-    /// Asks the learned policy, if it is due.
-    fn consider<'v>(&mut self, asked: &Asked<'v>) -> Option<Result<Considered<'v>, Fallback>> {
-        if asked.view.now_ms < self.rests_until_ms {
+    /// Runs the learned policy unless it is suspended. Returns `None` if no check is due.
+    fn run_learned<'v>(
+        &mut self,
+        context: &GuardContext<'v>,
+    ) -> Option<Result<UncheckedDecision<'v>, FallbackReason>> {
+        if context.view.now_ms < self.suspended_until_ms {
             return None;
         }
-        self.caught(|served| {
-            decision::consider(
-                &mut served.learned,
-                &mut served.order,
-                served.loaded.as_ref().map(|artifact| &artifact.card),
-                asked.view.now_ms >= served.judged_from_ms,
-                asked,
+        self.catch_panic(|policy| {
+            decision::run_learned(
+                &mut policy.learned,
+                &mut policy.order,
+                policy.loaded.as_ref().map(|artifact| &artifact.card),
+                context.view.now_ms >= policy.next_check_ms,
+                context,
             )
         })
-        .unwrap_or(Some(Err(Fallback::Panic)))
+        .unwrap_or(Some(Err(FallbackReason::Panic)))
     }
 
-    /// What it does, unless it panics.
-    fn caught<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, Fallback> {
+    fn catch_panic<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, FallbackReason> {
         catch_unwind(AssertUnwindSafe(|| work(self))).map_err(|_| {
-            // What it remembers may be half of something.
-            let artifact = self.loaded.clone().unwrap_or_else(Artifact::untrained);
-            self.learned = Learned::of(&artifact, Priors::default());
-            self.trial = Planner::new();
-            Fallback::Panic
+            // The panic may have left the policy's state inconsistent.
+            let artifact = self.loaded.clone().unwrap_or_else(ModelArtifact::untrained);
+            self.learned = LearnedPolicy::from_artifact(&artifact, FamilyPriors::default());
+            self.dry_run = Planner::new();
+            FallbackReason::Panic
         })
     }
 
-    /// What comes of it: its decision, if that is to count, and what there is to say of it.
-    fn conclude(
+    /// Checks a decision and records the outcome. Returns the decision if it is accepted, and the verdict to report.
+    fn check(
         &mut self,
-        considered: Result<Considered<'_>, Fallback>,
-        asked: &Asked<'_>,
+        unchecked: Result<UncheckedDecision<'_>, FallbackReason>,
+        context: &GuardContext<'_>,
         configured: &Proposal,
-    ) -> (Option<Decision>, Option<Verdict>) {
-        let now_ms = asked.view.now_ms;
-        let decision = considered.and_then(|considered| {
-            self.caught(|served| {
+    ) -> (Option<CheckedDecision>, Option<GuardVerdict>) {
+        let now_ms = context.view.now_ms;
+        let decision = unchecked.and_then(|unchecked| {
+            self.catch_panic(|policy| {
                 let (learned, card) = (
-                    &served.learned,
-                    served.loaded.as_ref().map(|artifact| &artifact.card),
+                    &policy.learned,
+                    policy.loaded.as_ref().map(|artifact| &artifact.card),
                 );
-                let trial = &mut served.trial;
-                decision::conclude(considered, learned, card, trial, asked, configured)
+                let planner = &mut policy.dry_run;
+                decision::check(unchecked, learned, card, planner, context, configured)
             })
         });
-        let mut decision = decision.unwrap_or_else(Decision::failed);
+        let mut decision = decision.unwrap_or_else(CheckedDecision::failed);
         let fallback = decision.fallback;
-        if matches!(fallback, Some(Fallback::Deadline | Fallback::Panic)) {
-            self.rests_until_ms = now_ms.saturating_add(REST_MS);
+        if matches!(
+            fallback,
+            Some(FallbackReason::Deadline | FallbackReason::Panic)
+        ) {
+            self.suspended_until_ms = now_ms.saturating_add(SUSPENSION_MS);
         }
-        self.judged_from_ms = now_ms + JUDGED_EVERY_MS + asked.view.state.jobs.len() as u64 / 10;
-        self.standing.note(fallback, decision.regret);
-        self.decided_ms = fallback.is_none().then_some(now_ms);
-        let mut explained = std::mem::take(&mut decision.explained);
-        for (id, explanation) in &mut explained {
-            let job = asked.view.state.jobs.get(id);
+        self.next_check_ms =
+            now_ms + MIN_CHECK_INTERVAL_MS + context.view.state.jobs.len() as u64 / 10;
+        self.stats.record(fallback, decision.regret);
+        self.accepted_ms = fallback.is_none().then_some(now_ms);
+        let mut explanations = std::mem::take(&mut decision.explanations);
+        for (id, explanation) in &mut explanations {
+            let job = context.view.state.jobs.get(id);
             explanation.artifact.clone_from(&self.artifact);
-            explanation.counted = fallback.is_none() && job.is_some_and(|job| asked.covers(job));
+            explanation.counted = fallback.is_none() && job.is_some_and(|job| context.covers(job));
         }
-        let verdict = Verdict {
+        let verdict = GuardVerdict {
             serial: self.serial,
             candidate: None,
             fallback,
-            jobs: decision.jobs,
-            differing: decision.differing,
-            regret: self.standing.regret(),
-            demotion: self.standing.demotion().filter(|_| asked.mode.decides()),
-            explained,
+            jobs: decision.compared_jobs,
+            differing: decision.differing_jobs,
+            regret: self.stats.mean_regret(),
+            demotion: self
+                .stats
+                .demotion_reason()
+                .filter(|_| context.mode.decides()),
+            explanations,
         };
         (fallback.is_none().then_some(decision), Some(verdict))
     }
 
-    /// Between two of its decisions, who failed since the last one starts at its least size where there is room.
-    fn failed(&self, view: &View) -> Vec<berth_planner::policy::ProposedBundle> {
-        let since_ms = self.decided_ms.unwrap_or(u64::MAX);
+    /// Restarts the jobs that have failed since the last sizing decision, at their minimum size.
+    fn restart_failed_jobs(
+        &self,
+        view: &ClusterSnapshot,
+    ) -> Vec<berth_planner::policy::ProposedBundle> {
+        let since_ms = self.accepted_ms.unwrap_or(u64::MAX);
         let has_failed = |job: &&Arc<Job>| {
             job.past.last().is_some_and(|past| {
                 past.ended_ms >= since_ms && !matches!(past.end, AttemptEnd::Evicted { .. })
@@ -433,7 +464,7 @@ impl Served {
         let pending = view.state.pending.iter();
         let jobs = pending.filter_map(|key| view.state.jobs.get(&key.job));
         jobs.filter(has_failed)
-            .map(|job| crate::preempt::least(job))
+            .map(|job| crate::preempt::start_at_min_size(job))
             .collect()
     }
 }

@@ -1,124 +1,109 @@
-//! A trained network with what has to be known of it, as one file.
+//! The file format for trained networks and their model card.
 //!
-//! The file is in the safetensors format, so PyTorch and libtorch read and write it, too. Its metadata has one entry, `card`,
-//! a JSON object with the fields of [`Card`] and the hash of the weights. Reading takes any bytes: what is no sound artifact
-//! is an error.
+//! The format is safetensors, so PyTorch and libtorch can read and write it too. The metadata has one entry, `card`: a
+//! JSON object with the fields of [`ModelCard`] and the hash of the weights. Malformed input yields an error, never a
+//! panic.
 
 use std::collections::BTreeMap;
 
-use berth_scaling::network::PREFIX as SCALER;
+use berth_scaling::network::TENSOR_PREFIX as SCALER;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors, serialize};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-use super::feature_stats::Usual;
+use super::feature_stats::FeatureStats;
 use super::features::{COUNT, SCHEMA};
-use super::network::Network;
+use super::network::ScoringNetwork;
 
-/// Largest file that is read.
-const MAX_BYTES: usize = 2 << 20;
-/// Name of the metadata's entry.
-const CARD: &str = "card";
-/// Before the names of the tensors for the order, and for placement.
-const ORDER: &str = "order.";
-const PLACEMENT: &str = "placement.";
+const MAX_FILE_BYTES: usize = 2 << 20;
+const CARD_KEY: &str = "card";
+/// Prefixes of the tensor names of the order and the placement network.
+const ORDER_PREFIX: &str = "order.";
+const PLACEMENT_PREFIX: &str = "placement.";
 
-/// What has to be known of a network.
+/// The provenance of an artifact.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Card {
-    /// Its name and version, as people call it.
+pub struct ModelCard {
+    /// Human-readable name and version.
     pub version: String,
-    /// Which features it was trained on: [`SCHEMA`].
+    /// The feature [`SCHEMA`] on which the networks were trained.
     pub schema: u32,
-    /// How it was made: the command that makes it again.
+    /// The command that reproduces the artifact.
     pub recipe: String,
-    /// What it was measured to do, as a table in Markdown.
+    /// Evaluation results, as a Markdown table.
     pub results: String,
-    /// What the features were like in training. Without it every round is unfamiliar, and a network that has learned anything
-    /// never decides on a live cluster.
-    #[serde(default)]
-    pub usual: Option<Usual>,
+    /// The feature distribution in training. Without it, every round counts as out of distribution, so a trained
+    /// network never decides on a live cluster.
+    #[serde(default, rename = "usual")]
+    pub feature_stats: Option<FeatureStats>,
 }
 
-/// A network that can be served.
+/// The learned policy's networks, with their model card.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Artifact {
-    /// What has to be known of it.
-    pub card: Card,
-    /// For sizes.
-    pub network: Network,
-    /// For the order.
-    pub order: Network,
-    /// For placement.
-    pub placement: Network,
-    /// The weights of services that have their own, by `USER/NAME`. Leaders read them from the file.
+pub struct ModelArtifact {
+    pub card: ModelCard,
+    /// Scores job sizes and GPU models.
+    pub sizing: ScoringNetwork,
+    /// Scores jobs for the queue order.
+    pub order: ScoringNetwork,
+    /// Scores candidate placements.
+    pub placement: ScoringNetwork,
+    /// Per-service autoscaler weights, by `USER/NAME`. Leaders read them directly from the file.
     pub scalers: BTreeMap<String, Vec<f32>>,
 }
 
-/// Bytes that are no artifact for this binary.
+/// The reason why this binary cannot load an artifact.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ArtifactError {
-    /// No file of this kind.
-    #[error("not a learned policy artifact: {why}; hint: berth-train writes them")]
-    Unreadable {
-        /// What is wrong.
-        why: String,
-    },
-    /// Trained on other features.
+    #[error("not a learned policy artifact: {reason}; hint: berth-train writes them")]
+    Unreadable { reason: String },
     #[error(
         "the artifact `{version}` was trained on features of schema {schema}, and this binary has schema {SCHEMA}; \
          hint: train it again"
     )]
-    Schema {
-        /// Its version.
-        version: String,
-        /// Its schema.
-        schema: u32,
-    },
-    /// Weights that are not those that were written.
+    SchemaMismatch { version: String, schema: u32 },
     #[error(
-        "the artifact `{version}` is damaged: its weights have the hash {found} instead of {wanted}"
+        "the artifact `{version}` is damaged: its weights have the hash {found} instead of {expected}"
     )]
-    Hash {
-        /// Its version.
+    HashMismatch {
         version: String,
-        /// What the weights have.
         found: String,
-        /// What the card says.
-        wanted: String,
+        expected: String,
     },
 }
 
-/// The card as it lies in the file.
 #[derive(Serialize, Deserialize)]
-struct Sealed {
+struct StoredCard {
     #[serde(flatten)]
-    card: Card,
+    card: ModelCard,
     sha256: String,
 }
 
-impl Artifact {
-    /// A network that changes nothing yet.
+impl ModelArtifact {
+    /// Returns all-zero networks, which leave every decision to the rules.
     pub fn untrained() -> Self {
         Self {
-            card: Card {
+            card: ModelCard {
                 version: "untrained".into(),
                 schema: SCHEMA,
-                ..Card::default()
+                ..ModelCard::default()
             },
-            network: Network::zeros(COUNT),
-            order: Network::zeros(super::urgency::COUNT),
-            placement: Network::zeros(super::placement::features::COUNT),
+            sizing: ScoringNetwork::zeros(COUNT),
+            order: ScoringNetwork::zeros(super::urgency::COUNT),
+            placement: ScoringNetwork::zeros(super::placement::features::COUNT),
             scalers: BTreeMap::new(),
         }
     }
 
-    /// A network for the order or for placement that has nothing in it is left out, so that such a file is what it was before there was one.
+    /// An all-zero order or placement network is omitted, so that files without one keep their bytes and hash.
     fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
-        let optional = [(ORDER, &self.order), (PLACEMENT, &self.placement)];
-        let tensors = [("", &self.network)]
+        let optional = [
+            (ORDER_PREFIX, &self.order),
+            (PLACEMENT_PREFIX, &self.placement),
+        ];
+        let tensors = [("", &self.sizing)]
             .into_iter()
             .chain(
                 optional
@@ -135,12 +120,12 @@ impl Artifact {
         tensors.chain(scalers).collect()
     }
 
-    /// Hash of the weights, in hexadecimal digits.
-    pub fn hash(&self) -> String {
+    /// Returns the SHA-256 of the weights, in hexadecimal.
+    pub fn weights_hash(&self) -> String {
         let mut hasher = Sha256::new();
         for (name, _, values) in self.tensors() {
             hasher.update(name);
-            hasher.update(bytes(values));
+            hasher.update(encode_f32s(values));
         }
         hasher
             .finalize()
@@ -149,33 +134,33 @@ impl Artifact {
             .collect()
     }
 
-    /// The file. The same artifact gives the same bytes.
-    pub fn write(&self) -> Vec<u8> {
-        let sealed = Sealed {
+    /// Equal artifacts yield identical bytes.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let stored = StoredCard {
             card: self.card.clone(),
-            sha256: self.hash(),
+            sha256: self.weights_hash(),
         };
-        let card = serde_json::to_string(&sealed).expect("strings and numbers are JSON");
+        let card = serde_json::to_string(&stored).expect("strings and numbers are JSON");
         let tensors = self.tensors().into_iter();
         let data =
-            Vec::from_iter(tensors.map(|(name, shape, values)| (name, shape, bytes(values))));
+            Vec::from_iter(tensors.map(|(name, shape, values)| (name, shape, encode_f32s(values))));
         let views = data.iter().map(|(name, shape, bytes)| {
             let view = TensorView::new(Dtype::F32, shape.clone(), bytes);
             (name, view.expect("shapes are those of the weights"))
         });
         // One entry only: the format keeps no order among several.
-        let metadata = [(CARD.to_owned(), card)].into_iter().collect();
+        let metadata = [(CARD_KEY.to_owned(), card)].into_iter().collect();
         serialize(views, Some(metadata)).expect("the header is small")
     }
 
-    /// Reads a file.
+    /// Parses an artifact file.
     ///
     /// # Errors
-    /// If it is none, is damaged, or was trained on other features.
-    pub fn read(file: &[u8]) -> Result<Self, ArtifactError> {
-        let unreadable = |why: String| ArtifactError::Unreadable { why };
-        if file.len() > MAX_BYTES {
-            return Err(unreadable(format!("more than {MAX_BYTES} bytes")));
+    /// If the file is malformed or damaged, or was trained on another feature schema.
+    pub fn from_bytes(file: &[u8]) -> Result<Self, ArtifactError> {
+        let unreadable = |reason: String| ArtifactError::Unreadable { reason };
+        if file.len() > MAX_FILE_BYTES {
+            return Err(unreadable(format!("more than {MAX_FILE_BYTES} bytes")));
         }
         let (_, header) =
             SafeTensors::read_metadata(file).map_err(|e| unreadable(e.to_string()))?;
@@ -183,17 +168,21 @@ impl Artifact {
         let card = header
             .metadata()
             .as_ref()
-            .and_then(|entries| entries.get(CARD));
+            .and_then(|entries| entries.get(CARD_KEY));
         let card = card.ok_or_else(|| unreadable("its metadata has no model card".into()))?;
-        let Sealed { card, sha256 } = serde_json::from_str(card)
+        let StoredCard { card, sha256 } = serde_json::from_str(card)
             .map_err(|e| unreadable(format!("invalid model card: {e}")))?;
         if card.schema != SCHEMA {
-            let Card {
+            let ModelCard {
                 version, schema, ..
             } = card;
-            return Err(ArtifactError::Schema { version, schema });
+            return Err(ArtifactError::SchemaMismatch { version, schema });
         }
-        if card.usual.as_ref().is_some_and(|usual| !usual.is_sound()) {
+        if card
+            .feature_stats
+            .as_ref()
+            .is_some_and(|stats| !stats.is_valid())
+        {
             return Err(unreadable(format!(
                 "its model card does not have {COUNT} means and deviations"
             )));
@@ -202,13 +191,13 @@ impl Artifact {
             card,
             ..Self::untrained()
         };
-        fill(&mut artifact.network, "", &tensors).map_err(unreadable)?;
+        load_network(&mut artifact.sizing, "", &tensors).map_err(unreadable)?;
         for (prefix, network) in [
-            (ORDER, &mut artifact.order),
-            (PLACEMENT, &mut artifact.placement),
+            (ORDER_PREFIX, &mut artifact.order),
+            (PLACEMENT_PREFIX, &mut artifact.placement),
         ] {
             if tensors.names().iter().any(|name| name.starts_with(prefix)) {
-                fill(network, prefix, &tensors).map_err(unreadable)?;
+                load_network(network, prefix, &tensors).map_err(unreadable)?;
             }
         }
         for (name, tensor) in tensors.iter() {
@@ -224,35 +213,39 @@ impl Artifact {
                     .map(|name| (name.to_owned(), weights.collect())),
             );
         }
-        let found = artifact.hash();
+        let found = artifact.weights_hash();
         if found != sha256 {
-            let (version, wanted) = (artifact.card.version, sha256);
-            return Err(ArtifactError::Hash {
+            let (version, expected) = (artifact.card.version, sha256);
+            return Err(ArtifactError::HashMismatch {
                 version,
                 found,
-                wanted,
+                expected,
             });
         }
         Ok(artifact)
     }
 }
 
-fn fill(network: &mut Network, prefix: &str, tensors: &SafeTensors<'_>) -> Result<(), String> {
+fn load_network(
+    network: &mut ScoringNetwork,
+    prefix: &str,
+    tensors: &SafeTensors<'_>,
+) -> Result<(), String> {
     let shapes = network.tensors().map(|(_, shape, _)| shape);
     for ((name, weights), shape) in network.tensors_mut().into_iter().zip(shapes) {
         let name = format!("{prefix}{name}");
-        let found = tensors.tensor(&name).map_err(|e| e.to_string())?;
-        if found.dtype() != Dtype::F32 || found.shape() != shape {
+        let tensor = tensors.tensor(&name).map_err(|e| e.to_string())?;
+        if tensor.dtype() != Dtype::F32 || tensor.shape() != shape {
             return Err(format!("{name} is not {shape:?} of f32"));
         }
-        for (weight, bytes) in weights.iter_mut().zip(found.data().as_chunks().0) {
+        for (weight, bytes) in weights.iter_mut().zip(tensor.data().as_chunks().0) {
             *weight = f32::from_le_bytes(*bytes);
         }
     }
     Ok(())
 }
 
-fn bytes(values: &[f32]) -> Vec<u8> {
+fn encode_f32s(values: &[f32]) -> Vec<u8> {
     values
         .iter()
         .flat_map(|value| value.to_le_bytes())
@@ -263,11 +256,11 @@ fn bytes(values: &[f32]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn artifact() -> Artifact {
-        let mut artifact = Artifact::untrained();
-        for (_, weights) in artifact.network.tensors_mut() {
-            for (weight, at) in weights.iter_mut().zip(0u16..) {
-                *weight = f32::from(at) / 7.0 - 3.0;
+    fn sample_artifact() -> ModelArtifact {
+        let mut artifact = ModelArtifact::untrained();
+        for (_, weights) in artifact.sizing.tensors_mut() {
+            for (weight, index) in weights.iter_mut().zip(0u16..) {
+                *weight = f32::from(index) / 7.0 - 3.0;
             }
         }
         artifact.order.linear[3] = 0.5;
@@ -278,36 +271,40 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_to_the_bit() {
-        let file = artifact().write();
-        assert_eq!(Artifact::read(&file), Ok(artifact()));
-        assert_eq!(file, artifact().write(), "equal artifacts are equal files");
+    fn artifact_round_trips_exactly() {
+        let file = sample_artifact().to_bytes();
+        assert_eq!(ModelArtifact::from_bytes(&file), Ok(sample_artifact()));
+        assert_eq!(
+            file,
+            sample_artifact().to_bytes(),
+            "equal artifacts are equal files"
+        );
     }
 
     #[test]
-    fn a_changed_weight_and_another_schema_are_noticed() {
-        let mut file = artifact().write();
+    fn changed_weight_and_wrong_schema_are_rejected() {
+        let mut file = sample_artifact().to_bytes();
         *file.last_mut().expect("it has weights") ^= 1;
         assert!(matches!(
-            Artifact::read(&file),
-            Err(ArtifactError::Hash { .. })
+            ModelArtifact::from_bytes(&file),
+            Err(ArtifactError::HashMismatch { .. })
         ));
-        let mut older = artifact();
+        let mut older = sample_artifact();
         older.card.schema = 0;
-        let error = Artifact::read(&older.write()).expect_err("another schema");
+        let error = ModelArtifact::from_bytes(&older.to_bytes()).expect_err("another schema");
         assert!(error.to_string().contains("schema 0"), "{error}");
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
-        let file = artifact().write();
+    fn truncated_or_corrupted_file_does_not_panic() {
+        let file = sample_artifact().to_bytes();
         for length in (0..file.len()).step_by(97) {
-            assert!(Artifact::read(&file[..length]).is_err());
+            assert!(ModelArtifact::from_bytes(&file[..length]).is_err());
         }
-        for at in 0..600.min(file.len()) {
-            let mut bent = file.clone();
-            bent[at] ^= 0x15;
-            let _ = Artifact::read(&bent);
+        for index in 0..600.min(file.len()) {
+            let mut corrupted = file.clone();
+            corrupted[index] ^= 0x15;
+            let _ = ModelArtifact::from_bytes(&corrupted);
         }
     }
 }

@@ -1,168 +1,182 @@
-//! All unfinished jobs, with those that wait in lines of equal ones. A round costs what lines there are, not what jobs there are.
+//! The learned policy's index of unfinished jobs. Equivalent pending jobs form groups, so that a round's cost grows
+//! with the number of groups, not of jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::estimate::Insights;
-use berth_planner::policy::{Duty, View};
-use berth_planner::{Asked, Job};
-use berth_types::{AttemptPhase, JobId, MILLI, Sharing};
+use berth_planner::estimate::JobEstimates;
+use berth_planner::policy::{ClusterSnapshot, PolicyScope};
+use berth_planner::{Job, RequestKey};
+use berth_types::{AttemptPhase, GpuSharing, JobId, MILLI};
 use imbl::ordmap::DiffItem;
 
-use super::durations::{Durations, Forecast, ForecastBasis, Kind, Left, span, start_of};
-use super::families::Families;
-use super::fifo_wait::Turn;
-use super::order::MOVES_EVERY_MS;
-use super::placement::Knowledge;
+use super::durations::{
+    ForecastBasis, RemainingRuntime, RuntimeClass, RuntimeForecast, RuntimeModel, bucket_start_s,
+    runtime_bucket,
+};
+use super::families::FamilyProfiles;
+use super::fifo_wait::FifoWaitEstimator;
+use super::order::MOVE_SEARCH_INTERVAL_MS;
+use super::placement::PlacementMeasurements;
 use super::rank_cache::RankCache;
 use super::runtimes::PredictedEnds;
-use super::timers::Timers;
-use super::victims::Victims;
-use crate::changes::{Change, Changes};
+use super::timers::JobTimers;
+use super::victims::VictimIndex;
+use crate::changes::{JobChangeTracker, JobDelta};
 use crate::duration;
 
-/// How often it is counted how far running jobs have come.
-const COUNT_EVERY_MS: u64 = 120_000;
-/// Beyond so many lines, jobs of a new kind share one line with their user's other such jobs that ask for the same. Otherwise a
-/// queue in which every job has another name would be read whole in every round.
-const MAX_LINES: usize = 2_048;
+/// Interval at which the ages of running jobs are added to the life tables.
+const RECOUNT_INTERVAL_MS: u64 = 120_000;
+/// Beyond this many groups, jobs of a new runtime class share one group with their user's other such jobs that have the
+/// same request. Otherwise, a queue of uniquely named jobs would be read in full in every round.
+const MAX_GROUPS: usize = 2_048;
 
-/// What the jobs of a line have in common. They start in the order of their ids.
+/// The attributes that the jobs of a group share. Within a group, jobs start in id order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Line {
-    kind: Kind,
-    span: u8,
+pub(super) struct PendingGroupKey {
+    class: RuntimeClass,
+    bucket: u8,
     priority: i32,
-    asked: Asked,
+    request: RequestKey,
     share_gpus: Option<bool>,
-    serves: bool,
+    is_replica: bool,
 }
 
-pub(super) type Lines = BTreeMap<Arc<Line>, BTreeSet<JobId>>;
+pub(super) type PendingGroups = BTreeMap<Arc<PendingGroupKey>, BTreeSet<JobId>>;
 
-impl Line {
+impl PendingGroupKey {
     pub(super) fn queue(&self) -> &str {
-        &self.asked.spec().queue
+        &self.request.spec().queue
     }
 
-    fn of_any_kind(&self) -> Self {
+    fn without_class(&self) -> Self {
         Self {
-            kind: Kind::default(),
+            class: RuntimeClass::default(),
             ..self.clone()
         }
     }
 }
 
-/// Small, since there may be a million.
+/// Per-job state. Kept small, since there may be a million jobs.
 #[derive(Clone, Debug)]
-struct Entry {
-    /// The one that it waits in, or did last; or that [of any kind](Line::of_any_kind) like it.
-    line: Arc<Line>,
-    is_in_line: bool,
-    /// The spans before this one have been counted for it.
-    counted: u8,
-    /// True while it waits for its first start.
+struct BacklogEntry {
+    /// The job's current or last group. The job may be filed under [this key without its
+    /// class](PendingGroupKey::without_class) instead.
+    group: Arc<PendingGroupKey>,
+    is_queued: bool,
+    /// The job's survival of all earlier runtime buckets has been recorded.
+    counted_until: u8,
+    /// True while the job waits for its first start.
     is_new: bool,
-    /// Since when it does; afterwards, how long it has.
+    /// While `is_new`, the time at which the wait began. Afterwards, the length of that wait.
     wait_ms: u64,
-    /// Its median runtime, as predicted before any of it was counted; 0 until then.
+    /// The median runtime, predicted just before the job first entered the life tables. 0 until then.
     predicted_s: f32,
 }
 
-/// Follows the views.
+/// Job indexes and learned models, updated incrementally from each snapshot.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Backlog {
-    changes: Changes,
-    pub(super) durations: Durations,
-    pub(super) families: Families,
-    pub(super) placement: Knowledge,
-    entries: BTreeMap<JobId, Entry>,
-    lines: Lines,
+pub(super) struct JobBacklog {
+    changes: JobChangeTracker,
+    pub(super) runtimes: RuntimeModel,
+    pub(super) families: FamilyProfiles,
+    pub(super) placement: PlacementMeasurements,
+    entries: BTreeMap<JobId, BacklogEntry>,
+    groups: PendingGroups,
     rank_cache: RankCache,
-    pub(super) duty: Duty,
-    pub(super) victims: Victims,
+    pub(super) scope: PolicyScope,
+    pub(super) victims: VictimIndex,
     /// When a round last looked for preemptions that only gain speed.
-    pub(super) sped_ms: u64,
-    /// On a large cluster: the GPUs of each model that were then being freed in a second.
+    pub(super) last_speed_search_ms: u64,
+    /// GPUs freed per second, by model, as of `last_speed_search_ms`. Large clusters reuse it between searches.
     pub(super) release_rates: Vec<f64>,
-    /// When one last looked for jobs to move.
-    moved_ms: u64,
-    /// When running jobs may reach their next span.
-    spans: Timers,
-    ends: PredictedEnds,
-    /// Jobs whose end is to be predicted anew.
+    last_move_search_ms: u64,
+    /// When each running job may reach its next runtime bucket.
+    bucket_timers: JobTimers,
+    predicted_ends: PredictedEnds,
+    /// Jobs whose predicted end must be recomputed.
     stale_ends: BTreeSet<JobId>,
-    /// When pending jobs reach their begin time or the end of their back-off. Until then they are in no line.
-    begins: Timers,
-    /// As of the last count.
-    insights: Insights,
-    /// What sized jobs hold beyond their least size, and the sum.
+    /// When pending jobs reach their begin time or the end of their back-off. Until then they are in no group.
+    begin_timers: JobTimers,
+    /// The job estimates as of the last recount.
+    estimates: JobEstimates,
+    /// Milli-GPUs that each resizable job holds beyond its minimum size.
     surplus: BTreeMap<JobId, u64>,
     pub(super) surplus_milligpu: u64,
-    /// Jobs whose size or GPU model is there to be chosen.
-    sized: BTreeSet<JobId>,
+    /// Jobs whose size or GPU model the sizing phase chooses.
+    resizable: BTreeSet<JobId>,
     /// Running jobs that save checkpoints.
-    saving: BTreeSet<JobId>,
+    checkpointing: BTreeSet<JobId>,
     /// Jobs whose attempt is being stopped.
     stopping: BTreeSet<JobId>,
     /// Jobs that have shared their GPUs in the current attempt.
     pub(super) sharing: BTreeSet<JobId>,
-    /// The sum over jobs that wait.
+    /// Total minimum request of the queued jobs.
     pub(super) waiting_milligpu: u64,
-    /// By queue.
-    turns: BTreeMap<String, Turn>,
-    counted_ms: u64,
+    /// Keyed by queue name.
+    fifo_waits: BTreeMap<String, FifoWaitEstimator>,
+    last_recount_ms: u64,
 }
 
-/// True for a gang of workers with a GPU each that can have more of them, or tells how fast it is on each model.
-fn is_sized(job: &Job, view: &View) -> bool {
+/// True for a gang with one GPU per worker that is elastic, or that reports its speed, so that a GPU model can be
+/// chosen for it.
+fn is_resizable(job: &Job, view: &ClusterSnapshot) -> bool {
     let [group] = job.spec.groups.as_slice() else {
         return false;
     };
-    let reports = || (view.insights.get(&job.id)).is_some_and(|insight| insight.record.is_some());
+    let reports_speed =
+        || (view.estimates.get(&job.id)).is_some_and(|estimate| estimate.history.is_some());
     group.resources.milligpu == MILLI
         && (group.gang || group.max_workers == 1)
         && !job.spec.start_now
         && job.replica.is_none()
         && (group.max_workers > group.min_workers && berth_planner::may_resize(view, job)
-            || reports() && view.state.sharing(job) == Sharing::Off)
+            || reports_speed() && view.state.sharing_mode(job) == GpuSharing::Off)
 }
 
-impl Backlog {
-    pub(super) fn observe(&mut self, view: &View) {
+impl JobBacklog {
+    pub(super) fn observe(&mut self, view: &ClusterSnapshot) {
         self.placement.observe(view);
         let mut changes = std::mem::take(&mut self.changes);
         changes.observe(view, |change| match change {
-            // Arrays and services have no places of their own.
-            Change::Is(job) | Change::Reported(job)
+            // The parent jobs of arrays and services are never placed themselves.
+            JobDelta::Updated(job) | JobDelta::Progressed(job)
                 if job.spec.array.is_some() || job.service.is_some() => {}
-            // The most frequent change. Timers see to the rest.
-            Change::Reported(job) => {
+            // This is the most frequent change, so the remaining updates are left to timers.
+            JobDelta::Progressed(job) => {
                 self.measure(job, view);
                 self.victims.on_report(job.id);
             }
-            Change::Is(job) => {
+            JobDelta::Updated(job) => {
                 self.measure(job, view);
                 self.placement.on_change(job);
                 self.update(job, view);
             }
-            Change::Completed(job, ran_ms) => self.placement.on_completed(job, view, ran_ms),
-            Change::Ended(job, ran_ms) => {
-                self.families.ended(job, ran_ms, view);
-                self.remove(job, ran_ms.filter(|_| job.replica.is_none()), view.now_ms);
+            JobDelta::Completed(job, runtime_ms) => {
+                self.placement.on_completed(job, view, runtime_ms)
+            }
+            JobDelta::Ended(job, runtime_ms) => {
+                self.families.on_ended(job, runtime_ms, view);
+                self.remove(
+                    job,
+                    runtime_ms.filter(|_| job.replica.is_none()),
+                    view.now_ms,
+                );
             }
         });
         self.changes = changes;
-        while let Some(id) = self.begins.pop(view.now_ms) {
+        while let Some(id) = self.begin_timers.pop_due(view.now_ms) {
             if let Some(job) = view.state.job(id) {
                 self.update(job, view);
             }
         }
-        if view.now_ms.abs_diff(self.counted_ms) >= COUNT_EVERY_MS {
-            self.counted_ms = view.now_ms;
-            let before = std::mem::replace(&mut self.insights, view.insights.clone());
-            let mut due = BTreeSet::from_iter(std::iter::from_fn(|| self.spans.pop(view.now_ms)));
-            due.extend(before.diff(&view.insights).map(
+        if view.now_ms.abs_diff(self.last_recount_ms) >= RECOUNT_INTERVAL_MS {
+            self.last_recount_ms = view.now_ms;
+            let previous = std::mem::replace(&mut self.estimates, view.estimates.clone());
+            let mut due = BTreeSet::from_iter(std::iter::from_fn(|| {
+                self.bucket_timers.pop_due(view.now_ms)
+            }));
+            due.extend(previous.diff(&view.estimates).map(
                 |(DiffItem::Add(id, _)
                  | DiffItem::Remove(id, _)
                  | DiffItem::Update { new: (id, _), .. })| *id,
@@ -170,190 +184,208 @@ impl Backlog {
             let jobs = due.into_iter().filter_map(|id| view.state.job(id));
             jobs.filter(|job| job.attempt.is_some())
                 .for_each(|job| self.update(job, view));
-            self.turns.retain(|_, turn| !turn.is_idle(view.now_ms));
+            self.fifo_waits.retain(|_, fifo| !fifo.is_idle(view.now_ms));
         }
     }
 
-    fn measure(&mut self, job: &Job, view: &View) {
+    fn measure(&mut self, job: &Job, view: &ClusterSnapshot) {
         if let Some(steps_per_s) = self.families.update(job, view) {
             self.placement.on_step_rate(job, view, steps_per_s);
         }
     }
 
-    /// Begins anew with the next view, and keeps what it has learned.
+    /// Drops the job indexes, which the next snapshot rebuilds, and keeps the learned models.
     pub(super) fn forget_jobs(&mut self) {
         self.families.forget_jobs();
         *self = Self {
-            durations: std::mem::take(&mut self.durations),
+            runtimes: std::mem::take(&mut self.runtimes),
             families: std::mem::take(&mut self.families),
             placement: std::mem::take(&mut self.placement),
-            duty: self.duty,
+            scope: self.scope,
             ..Self::default()
         };
     }
 
-    fn update(&mut self, job: &Job, view: &View) {
+    fn update(&mut self, job: &Job, view: &ClusterSnapshot) {
         let worked_ms = duration::worked_ms(job, view.now_ms);
-        let (span, before) = (span(worked_ms), self.entries.get(&job.id).cloned());
-        let kind = before
-            .as_ref()
-            .map_or_else(|| Kind::of(job, view), |entry| entry.line.kind);
-        if let Some(entry) = &before {
-            self.leave(entry, job.id);
-        }
-        let is_in_line = job.is_pending() && job.not_before_ms <= view.now_ms;
-        self.begins.set(
-            job.id,
-            (job.is_pending() && !is_in_line).then_some(job.not_before_ms),
+        let (bucket, previous) = (
+            runtime_bucket(worked_ms),
+            self.entries.get(&job.id).cloned(),
         );
-        let line = match &before {
-            Some(entry) if !is_in_line => Arc::clone(&entry.line),
-            _ => self.line_up(job, kind, span, is_in_line),
+        let class = previous.as_ref().map_or_else(
+            || RuntimeClass::for_job(job, view),
+            |entry| entry.group.class,
+        );
+        if let Some(entry) = &previous {
+            self.dequeue(entry, job.id);
+        }
+        let is_queued = job.is_pending() && job.not_before_ms <= view.now_ms;
+        self.begin_timers.set(
+            job.id,
+            (job.is_pending() && !is_queued).then_some(job.not_before_ms),
+        );
+        let group = match &previous {
+            Some(entry) if !is_queued => Arc::clone(&entry.group),
+            _ => self.group_for(job, class, bucket, is_queued),
         };
-        // What it has run before this leader has met it is not counted: those that ended meanwhile would be missing.
-        let (counted, was_new, mut wait_ms) = before.as_ref().map_or((span, false, 0), |entry| {
-            (entry.counted, entry.is_new, entry.wait_ms)
-        });
-        let mut predicted_s = before.as_ref().map_or(0.0, |entry| entry.predicted_s);
+        // Runtime from before this leader first saw the job is not counted: the jobs that ended in that time would be
+        // missing.
+        let (counted_until, was_new, mut wait_ms) =
+            previous.as_ref().map_or((bucket, false, 0), |entry| {
+                (entry.counted_until, entry.is_new, entry.wait_ms)
+            });
+        let mut predicted_s = previous.as_ref().map_or(0.0, |entry| entry.predicted_s);
         if job.replica.is_none() {
-            if counted == 0 && span > 0 {
-                predicted_s = self.predict(&kind);
+            if counted_until == 0 && bucket > 0 {
+                predicted_s = self.median_runtime_s(&class);
             }
-            self.durations.passed(&kind, counted..span);
+            self.runtimes.record_survival(&class, counted_until..bucket);
         }
         let is_new = job.is_pending() && job.first_started_ms.is_none();
         if is_new != was_new {
-            let turn = self.turns.entry(job.spec.queue.clone()).or_default();
+            let fifo = self.fifo_waits.entry(job.spec.queue.clone()).or_default();
             if is_new {
-                // What it was held for, or came after, is no wait for room.
-                let is_met = before.is_some() || job.element.is_some();
-                wait_ms = job.not_before_ms.max(job.submitted_ms).max(if is_met {
+                // Time on hold or behind a dependency does not count as waiting for capacity.
+                let was_held = previous.is_some() || job.element.is_some();
+                wait_ms = job.not_before_ms.max(job.submitted_ms).max(if was_held {
                     view.now_ms
                 } else {
                     0
                 });
-                turn.arrives(wait_ms, duration::asked_milligpu(job));
+                fifo.on_arrival(wait_ms, duration::requested_milligpu(job));
             } else {
                 wait_ms = job
                     .first_started_ms
                     .map_or(0, |at_ms| at_ms.saturating_sub(wait_ms));
-                turn.leaves(duration::asked_milligpu(job));
+                fifo.on_departure(duration::requested_milligpu(job));
             }
         }
         self.entries.insert(
             job.id,
-            Entry {
-                line,
-                is_in_line,
-                counted: counted.max(span),
+            BacklogEntry {
+                group,
+                is_queued,
+                counted_until: counted_until.max(bucket),
                 is_new,
                 wait_ms,
                 predicted_s,
             },
         );
-        self.await_span(job, worked_ms, view.now_ms);
+        self.set_bucket_timer(job, worked_ms, view.now_ms);
         match job.attempt {
             Some(_) => drop(self.stale_ends.insert(job.id)),
-            None => self.ends.set(job.id, None),
+            None => self.predicted_ends.set(job.id, None),
         }
         self.victims.on_change(job.id, job.attempt.is_some());
-        self.sort(job, view);
+        self.update_sets(job, view);
     }
 
-    /// All running jobs by their predicted ends.
-    pub(super) fn predict_ends(&mut self, view: &View) -> imbl::OrdSet<(u64, JobId)> {
-        self.stale_ends.extend(self.ends.overrun(view.now_ms));
+    /// Returns all running jobs, ordered by predicted end.
+    pub(super) fn predict_ends(&mut self, view: &ClusterSnapshot) -> imbl::OrdSet<(u64, JobId)> {
+        self.stale_ends
+            .extend(self.predicted_ends.overrun(view.now_ms));
         while let Some(id) = self.stale_ends.pop_first() {
             let end_ms = view
                 .state
                 .job(id)
-                .and_then(|job| self.lines().1.end_ms(job, view.now_ms));
-            self.ends.set(id, end_ms);
+                .and_then(|job| self.ranking_parts().1.end_ms(job, view.now_ms));
+            self.predicted_ends.set(id, end_ms);
         }
-        self.ends.by_time.clone()
+        self.predicted_ends.by_time.clone()
     }
 
-    fn predict(&mut self, kind: &Kind) -> f32 {
-        self.durations.forecast(kind).quantile_s(0, 0.5) as f32
+    fn median_runtime_s(&mut self, class: &RuntimeClass) -> f32 {
+        self.runtimes.forecast(class).quantile_s(0, 0.5) as f32
     }
 
-    fn await_span(&mut self, job: &Job, worked_ms: u64, now_ms: u64) {
-        let span = span(worked_ms);
-        self.spans.set(
+    fn set_bucket_timer(&mut self, job: &Job, worked_ms: u64, now_ms: u64) {
+        let bucket = runtime_bucket(worked_ms);
+        self.bucket_timers.set(
             job.id,
             job.attempt.as_ref().map(|_| {
-                let left_ms =
-                    ((1000.0 * start_of(usize::from(span) + 1)) as u64).saturating_sub(worked_ms);
-                // With more GPUs than it asks for, it gets there sooner.
-                let speed =
-                    duration::held_milligpu(job).div_ceil(duration::asked_milligpu(job).max(1));
-                now_ms + left_ms / speed.max(1)
+                let remaining_ms = ((1000.0 * bucket_start_s(usize::from(bucket) + 1)) as u64)
+                    .saturating_sub(worked_ms);
+                // A job with more GPUs than it requested reaches the next bucket sooner.
+                let speed = duration::allocated_milligpu(job)
+                    .div_ceil(duration::requested_milligpu(job).max(1));
+                now_ms + remaining_ms / speed.max(1)
             }),
         );
     }
 
-    /// A job's line, which it may also join.
-    fn line_up(&mut self, job: &Job, kind: Kind, span: u8, joins: bool) -> Arc<Line> {
-        let line = Arc::new(Line {
-            kind,
-            span,
+    /// Returns the job's group key and, if `enqueue` is set, adds the job to the group.
+    fn group_for(
+        &mut self,
+        job: &Job,
+        class: RuntimeClass,
+        bucket: u8,
+        enqueue: bool,
+    ) -> Arc<PendingGroupKey> {
+        let group = Arc::new(PendingGroupKey {
+            class,
+            bucket,
             priority: job.spec.priority,
             share_gpus: job.spec.share_gpus,
-            serves: job.replica.is_some(),
-            asked: Asked::by(job, Some(job.spec.queue.as_str().into())),
+            is_replica: job.replica.is_some(),
+            request: RequestKey::for_job(job, Some(job.spec.queue.as_str().into())),
         });
-        if !joins {
-            return line;
+        if !enqueue {
+            return group;
         }
         self.waiting_milligpu += job.spec.min_milligpu();
-        if self.lines.len() >= MAX_LINES && !self.lines.contains_key(&line) {
-            let shared = self.lines.entry(Arc::new(line.of_any_kind()));
+        if self.groups.len() >= MAX_GROUPS && !self.groups.contains_key(&group) {
+            let shared = self.groups.entry(Arc::new(group.without_class()));
             self.rank_cache.invalidate(shared.key());
             shared.or_default().insert(job.id);
-            return line;
+            return group;
         }
-        self.rank_cache.invalidate(&line);
-        let entry = self.lines.entry(line);
+        self.rank_cache.invalidate(&group);
+        let entry = self.groups.entry(group);
         let shared = Arc::clone(entry.key());
         entry.or_default().insert(job.id);
         shared
     }
 
     fn set_surplus(&mut self, id: JobId, milligpu: u64) {
-        let before = if milligpu > 0 {
+        let previous = if milligpu > 0 {
             self.surplus.insert(id, milligpu)
         } else {
             self.surplus.remove(&id)
         };
-        self.surplus_milligpu = self.surplus_milligpu + milligpu - before.unwrap_or(0);
+        self.surplus_milligpu = self.surplus_milligpu + milligpu - previous.unwrap_or(0);
     }
 
-    fn sort(&mut self, job: &Job, view: &View) {
-        let stops = job.is_asked_to_save()
+    fn update_sets(&mut self, job: &Job, view: &ClusterSnapshot) {
+        let is_stopping = job.is_checkpoint_requested()
             || (job.attempt.as_ref())
-                .is_some_and(|own| matches!(own.phase, AttemptPhase::Stopping(_)));
-        let is_sized = is_sized(job, view);
-        let held = if is_sized {
-            duration::held_milligpu(job)
+                .is_some_and(|attempt| matches!(attempt.phase, AttemptPhase::Stopping(_)));
+        let is_resizable = is_resizable(job, view);
+        let allocated = if is_resizable {
+            duration::allocated_milligpu(job)
         } else {
             0
         };
-        self.set_surplus(job.id, held.saturating_sub(duration::asked_milligpu(job)));
+        self.set_surplus(
+            job.id,
+            allocated.saturating_sub(duration::requested_milligpu(job)),
+        );
         for (set, belongs) in [
-            (&mut self.sized, is_sized),
-            (&mut self.stopping, stops),
+            (&mut self.resizable, is_resizable),
+            (&mut self.stopping, is_stopping),
             (
-                &mut self.saving,
+                &mut self.checkpointing,
                 job.attempt.is_some()
                     && (!job.checkpoints.is_empty()
                         || view
-                            .insights
+                            .estimates
                             .get(&job.id)
-                            .is_some_and(|insight| insight.saves)),
+                            .is_some_and(|estimate| estimate.checkpoints_on_stop)),
             ),
             (
                 &mut self.sharing,
-                job.attempt.as_ref().is_some_and(|own| own.beside.is_some()),
+                job.attempt
+                    .as_ref()
+                    .is_some_and(|attempt| attempt.shared_with.is_some()),
             ),
         ] {
             match belongs {
@@ -363,98 +395,112 @@ impl Backlog {
         }
     }
 
-    fn remove(&mut self, job: &Job, ran_ms: Option<u64>, now_ms: u64) {
+    fn remove(&mut self, job: &Job, runtime_ms: Option<u64>, now_ms: u64) {
         let id = job.id;
-        self.sized.remove(&id);
+        self.resizable.remove(&id);
         self.stopping.remove(&id);
-        self.saving.remove(&id);
+        self.checkpointing.remove(&id);
         self.sharing.remove(&id);
-        self.spans.set(id, None);
-        self.ends.set(id, None);
+        self.bucket_timers.set(id, None);
+        self.predicted_ends.set(id, None);
         self.stale_ends.remove(&id);
-        self.begins.set(id, None);
+        self.begin_timers.set(id, None);
         self.set_surplus(id, 0);
         self.victims.on_change(id, false);
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
-        self.leave(&entry, id);
+        self.dequeue(&entry, id);
         if entry.is_new
-            && let Some(turn) = self.turns.get_mut(&job.spec.queue)
+            && let Some(fifo) = self.fifo_waits.get_mut(&job.spec.queue)
         {
-            turn.leaves(duration::asked_milligpu(job));
+            fifo.on_departure(duration::requested_milligpu(job));
         }
-        if let Some(ran_ms) = ran_ms {
-            let predicted_s = if entry.counted == 0 {
-                self.predict(&entry.line.kind)
+        if let Some(runtime_ms) = runtime_ms {
+            let predicted_s = if entry.counted_until == 0 {
+                self.median_runtime_s(&entry.group.class)
             } else {
                 entry.predicted_s
             };
             if predicted_s > 0.0 {
-                self.durations.judge(predicted_s.into(), ran_ms, now_ms);
+                self.runtimes
+                    .record_error(predicted_s.into(), runtime_ms, now_ms);
             }
-            let last = span(ran_ms);
-            self.durations.passed(&entry.line.kind, entry.counted..last);
-            self.durations
-                .ended(&entry.line.kind, last.max(entry.counted));
+            let last_bucket = runtime_bucket(runtime_ms);
+            self.runtimes
+                .record_survival(&entry.group.class, entry.counted_until..last_bucket);
+            self.runtimes
+                .record_end(&entry.group.class, last_bucket.max(entry.counted_until));
         }
     }
 
-    fn leave(&mut self, entry: &Entry, id: JobId) {
-        if !entry.is_in_line {
+    fn dequeue(&mut self, entry: &BacklogEntry, id: JobId) {
+        if !entry.is_queued {
             return;
         }
-        let line = &entry.line;
-        self.waiting_milligpu -= line.asked.spec().min_milligpu();
-        if !self.leave_line(line, id) {
-            self.leave_line(&line.of_any_kind(), id);
+        let group = &entry.group;
+        self.waiting_milligpu -= group.request.spec().min_milligpu();
+        if !self.remove_from_group(group, id) {
+            self.remove_from_group(&group.without_class(), id);
         }
     }
 
-    /// False if the job is not in it.
-    fn leave_line(&mut self, line: &Line, id: JobId) -> bool {
-        let Some(jobs) = self.lines.get_mut(line) else {
+    /// Returns whether the job was in the group.
+    fn remove_from_group(&mut self, group: &PendingGroupKey, id: JobId) -> bool {
+        let Some(jobs) = self.groups.get_mut(group) else {
             return false;
         };
-        self.rank_cache.invalidate(line);
-        let was_in = jobs.remove(&id);
+        self.rank_cache.invalidate(group);
+        let was_member = jobs.remove(&id);
         if jobs.is_empty() {
-            self.lines.remove(line);
+            self.groups.remove(group);
         }
-        was_in
+        was_member
     }
 
-    pub(super) fn sized(&self) -> &BTreeSet<JobId> {
-        &self.sized
+    pub(super) fn resizable(&self) -> &BTreeSet<JobId> {
+        &self.resizable
     }
 
     /// False if each running job keeps its GPUs, unless a higher priority needs them. Quotas may wait for a minimum runtime.
-    pub(super) fn has_movable_jobs(&self, view: &View) -> bool {
-        let mut terms = view.state.queues.values().flat_map(|queue| &queue.terms);
-        !self.saving.is_empty() || !self.sized.is_empty() || terms.any(|terms| terms.min_run_ms > 0)
+    pub(super) fn has_movable_jobs(&self, view: &ClusterSnapshot) -> bool {
+        let mut limits = view.state.queues.values().flat_map(|queue| &queue.limits);
+        !self.checkpointing.is_empty()
+            || !self.resizable.is_empty()
+            || limits.any(|limits| limits.min_run_ms > 0)
     }
 
-    /// True if the second part of a round decides about all jobs.
-    pub(super) fn has_only_sized(&self) -> bool {
-        self.duty == Duty::All && self.sized.len() == self.entries.len()
+    /// True if the sizing phase decides for all jobs.
+    pub(super) fn has_only_resizable(&self) -> bool {
+        self.scope == PolicyScope::All && self.resizable.len() == self.entries.len()
     }
 
-    /// True if sizes are left to reviews, so that the first part of a round starts all kinds of jobs.
-    pub(super) fn only_starts(&self) -> bool {
-        matches!(self.duty, Duty::Starts(_))
+    /// True if sizing is left to background passes, so that the ordering phase also starts resizable jobs.
+    pub(super) fn is_starts_only(&self) -> bool {
+        matches!(self.scope, PolicyScope::Starts(_))
     }
 
-    /// Whether this round looks for jobs to move, and if it is too early, when to come back. Large clusters leave that to reviews.
-    /// Where nodes come and go with the demand, an idle one is meant to go.
-    pub(super) fn look_for_moves(&mut self, view: &View, may_move: bool) -> (bool, Option<u64>) {
-        if !may_move || self.only_starts() || !view.pools.is_empty() || view.state.active.is_empty()
+    /// Returns whether this round searches for jobs to move and, if it is too early, when to try again. Large clusters
+    /// leave moves to background passes. Autoscaled clusters skip them, since their idle nodes should be released.
+    pub(super) fn poll_move_search(
+        &mut self,
+        view: &ClusterSnapshot,
+        may_move: bool,
+    ) -> (bool, Option<u64>) {
+        if !may_move
+            || self.is_starts_only()
+            || !view.pools.is_empty()
+            || view.state.active.is_empty()
         {
             return (false, None);
         }
-        if view.now_ms.abs_diff(self.moved_ms) < MOVES_EVERY_MS {
-            return (false, Some(self.moved_ms + MOVES_EVERY_MS));
+        if view.now_ms.abs_diff(self.last_move_search_ms) < MOVE_SEARCH_INTERVAL_MS {
+            return (
+                false,
+                Some(self.last_move_search_ms + MOVE_SEARCH_INTERVAL_MS),
+            );
         }
-        self.moved_ms = view.now_ms;
+        self.last_move_search_ms = view.now_ms;
         (true, None)
     }
 
@@ -462,81 +508,85 @@ impl Backlog {
         &self.stopping
     }
 
-    /// The jobs of each line, and what is known of any job.
-    pub(super) fn lines(&mut self) -> (&Lines, Known<'_>, &mut RankCache) {
-        let known = Known {
-            durations: &mut self.durations,
-            turns: &mut self.turns,
+    /// Splits the backlog into the borrows that ranking needs.
+    pub(super) fn ranking_parts(&mut self) -> (&PendingGroups, JobPredictor<'_>, &mut RankCache) {
+        let predictor = JobPredictor {
+            runtimes: &mut self.runtimes,
+            fifo_waits: &mut self.fifo_waits,
             entries: &self.entries,
-            sized: &self.sized,
+            resizable: &self.resizable,
             families: &self.families,
         };
-        (&self.lines, known, &mut self.rank_cache)
+        (&self.groups, predictor, &mut self.rank_cache)
     }
 }
 
-/// Answers questions during a round.
-pub(super) struct Known<'b> {
-    durations: &'b mut Durations,
-    turns: &'b mut BTreeMap<String, Turn>,
-    entries: &'b BTreeMap<JobId, Entry>,
-    pub(super) sized: &'b BTreeSet<JobId>,
-    pub(super) families: &'b Families,
+/// Predicts runtimes and waits during a round.
+pub(super) struct JobPredictor<'b> {
+    runtimes: &'b mut RuntimeModel,
+    fifo_waits: &'b mut BTreeMap<String, FifoWaitEstimator>,
+    entries: &'b BTreeMap<JobId, BacklogEntry>,
+    pub(super) resizable: &'b BTreeSet<JobId>,
+    pub(super) families: &'b FamilyProfiles,
 }
 
-impl Known<'_> {
-    /// What is left of a job, and all the seconds in which it could have run and did not.
-    pub(super) fn of(&mut self, job: &Job, now_ms: u64) -> (Left, f64) {
+impl JobPredictor<'_> {
+    /// Returns the job's remaining runtime, and the total seconds for which it was eligible but not running.
+    pub(super) fn remaining_and_waited(
+        &mut self,
+        job: &Job,
+        now_ms: u64,
+    ) -> (RemainingRuntime, f64) {
         let worked_ms = duration::worked_ms(job, now_ms);
         let Some(entry) = self.entries.get(&job.id) else {
-            return (Left::default(), 0.0);
+            return (RemainingRuntime::default(), 0.0);
         };
-        let (since_ms, before_ms) = match entry.is_new {
+        let (since_ms, initial_wait_ms) = match entry.is_new {
             true => (entry.wait_ms, 0),
             false => (job.first_started_ms.unwrap_or(now_ms), entry.wait_ms),
         };
-        let waited_ms = now_ms.saturating_sub(since_ms).saturating_sub(worked_ms) + before_ms;
-        let left = match self.families.left_s(job) {
-            Some(left_s) => Left::known(left_s),
+        let waited_ms = now_ms.saturating_sub(since_ms).saturating_sub(worked_ms) + initial_wait_ms;
+        let remaining = match self.families.remaining_s(job) {
+            Some(remaining_s) => RemainingRuntime::exact(remaining_s),
             None => self
-                .durations
-                .forecast(&entry.line.kind)
-                .left(span(worked_ms)),
+                .runtimes
+                .forecast(&entry.group.class)
+                .remaining(runtime_bucket(worked_ms)),
         };
-        (left, waited_ms as f64 / 1000.0)
+        (remaining, waited_ms as f64 / 1000.0)
     }
 
-    pub(super) fn kind(&self, job: JobId) -> Option<&Kind> {
-        Some(&self.entries.get(&job)?.line.kind)
+    pub(super) fn class(&self, job: JobId) -> Option<&RuntimeClass> {
+        Some(&self.entries.get(&job)?.group.class)
     }
 
-    /// How long jobs like it run.
-    pub(super) fn forecast(&mut self, job: &Job) -> Option<&Forecast> {
+    /// Returns the runtime distribution of similar jobs.
+    pub(super) fn forecast(&mut self, job: &Job) -> Option<&RuntimeForecast> {
         Some(
-            self.durations
-                .forecast(&self.entries.get(&job.id)?.line.kind),
+            self.runtimes
+                .forecast(&self.entries.get(&job.id)?.group.class),
         )
     }
 
-    /// The same, unless it is only the built-in prior.
-    pub(super) fn evidence(
+    /// Like `forecast`, but returns `None` if the forecast is only the built-in prior.
+    pub(super) fn informed_forecast(
         &mut self,
         job: &Job,
         worked_ms: u64,
-        evidence: ForecastBasis,
-    ) -> Option<&Forecast> {
+        basis: ForecastBasis,
+    ) -> Option<&RuntimeForecast> {
         self.forecast(job)
-            .filter(|forecast| forecast.has_evidence(worked_ms, evidence))
+            .filter(|forecast| forecast.has_evidence(worked_ms, basis))
     }
 
-    /// Whose jobs that mostly rests on, and about how many of them.
+    /// Describes the jobs on which the forecast mostly rests, and returns their approximate number.
     pub(super) fn basis(&self, job: &Job) -> Option<(&'static str, u32)> {
-        self.durations.basis(&self.entries.get(&job.id)?.line.kind)
+        self.runtimes.basis(&self.entries.get(&job.id)?.group.class)
     }
 
-    /// How long jobs of its queue would lately have waited at most in the order of their arrival, in seconds.
-    pub(super) fn longest_turn_s(&mut self, job: &Job, now_ms: u64) -> f64 {
-        let turn = self.turns.get_mut(&job.spec.queue);
-        turn.map_or(0.0, |turn| turn.longest_s(now_ms))
+    /// Returns the longest recent wait that the job's queue would have had under FIFO.
+    pub(super) fn max_fifo_wait_s(&mut self, job: &Job, now_ms: u64) -> f64 {
+        let fifo = self.fifo_waits.get_mut(&job.spec.queue);
+        fifo.map_or(0.0, |fifo| fifo.max_wait_s(now_ms))
     }
 }

@@ -1,169 +1,170 @@
-//! How long jobs will run, with the uncertainty of that.
+//! Predicts the distribution of a job's runtime.
 //!
-//! Time is cut into spans that grow by the root of two. For each kind of job this counts how many have reached a span and how many
-//! have ended in it: a life table (Kaplan and Meier, 1958), in which jobs that still run count, too. A kind of which little is known
-//! leans on the next wider one: the same name, the same user, the same size, all jobs. Each of these
-//! counts only jobs with a comparable time limit.
+//! Runtimes fall into buckets that grow by a factor of √2. For each class of job, a life table (Kaplan and Meier, 1958)
+//! counts the jobs that reached each bucket and those that ended in it, so running jobs count too. A class with few
+//! samples shrinks towards the next wider one: same name, same user, same size, all jobs. Each level counts only jobs
+//! with a comparable time limit.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use berth_planner::policy::{Note, View};
-use berth_planner::{Job, Notes};
-use berth_types::RuntimeError;
+use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
+use berth_planner::{Job, LearnedState};
+use berth_types::RuntimePredictionError;
 use serde::{Deserialize, Serialize};
 
-use crate::learned_state::{Memory, hash};
+use crate::learned_state::{LearnedMap, stable_hash};
 use crate::{duration, history};
 
-/// The subject of its notes.
-const DURATIONS: &str = "durations";
-const ESTIMATES: &str = "estimates";
-const ERRORS: &str = "errors";
-/// Days for which the errors of predictions are kept, each in the place of the one so long before.
+/// Subjects under which the model is stored in the learned state.
+const DURATIONS_SUBJECT: &str = "durations";
+const ESTIMATES_SUBJECT: &str = "estimates";
+const ERRORS_SUBJECT: &str = "errors";
+/// Length of the ring buffer of daily prediction errors.
 const ERROR_DAYS: u64 = 28;
 const DAY_MS: u64 = 86_400_000;
-/// Most ended jobs by which a user's estimates are judged; older ones fade.
-const ESTIMATES_MEMORY: f32 = 20.0;
-/// Time limits are comparable within bands of so many spans: a factor of four.
-const LIMIT_SPANS: u8 = 4;
+/// Effective number of finished jobs by which a user's estimates are calibrated. Older ones decay.
+const OVERRUN_WINDOW: f32 = 20.0;
+/// Time limits are comparable within a band, which covers a factor of four.
+const BUCKETS_PER_LIMIT_BAND: u8 = 4;
 
-/// The last one ends after half a year.
-const SPANS: usize = 49;
-/// End of the first span.
-const FIRST_S: f64 = 1.0;
-/// No end comes cheaper than so many seconds: a start takes its time, too.
-const LEAST_PER_END_S: f64 = 16.0;
-/// A wider kind counts as much as so many jobs of the narrower one.
-const LEAN: f32 = 4.0;
-/// Most jobs that count for a span; older ones fade.
-const MEMORY: f32 = 200.0;
-/// Most kinds remembered.
-const MAX_KINDS: usize = 16_384;
-/// After so many ends, all forecasts are made anew. Those of a job's own kind are at each.
-const STALE_AFTER: u64 = 32;
-/// Standard deviation of the logarithm of a duration around what its submitter expects.
+/// The last bucket ends after half a year.
+const BUCKETS: usize = 49;
+const FIRST_BUCKET_END_S: f64 = 1.0;
+/// Lower bound on the time per completion, since starting a job also takes time.
+const MIN_COMPLETION_S: f64 = 16.0;
+/// Weight of the next wider class, in jobs.
+const PRIOR_WEIGHT: f32 = 4.0;
+/// Effective number of jobs per bucket. Older ones decay.
+const BUCKET_WINDOW: f32 = 200.0;
+const MAX_CLASSES: usize = 16_384;
+/// All cached forecasts are dropped after this many job ends. That of the job's own class is dropped at every end.
+const STALE_AFTER_ENDS: u64 = 32;
+/// Standard deviation of the log runtime around the submitter's estimate.
 const EXPECTED_LOG_SD: f64 = 0.7;
 
-/// What jobs have in common, as hashes, the widest first.
+/// The attributes from which a job's runtime is predicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Kind {
+pub(super) struct RuntimeClass {
+    /// Hashes that identify the job's life tables, from the widest class to the narrowest.
     levels: [u64; 5],
     user: u64,
-    /// The span in which it is said to end, and how surely, in hundredths of the logarithm's deviation.
+    /// The bucket of the expected runtime, and its log standard deviation in hundredths.
     expected: Option<(u8, u16)>,
-    /// The span of its time limit.
+    /// The bucket of the time limit.
     limit: Option<u8>,
 }
 
-/// Jobs that have reached each span, and those that have ended in it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Table {
-    /// Up to the last span that was reached.
+struct LifeTable {
+    /// For each bucket up to the last one reached: the jobs that reached it, and the jobs that ended in it.
     spans: Vec<(f32, f32)>,
 }
 
-/// What may be expected of a job, by the span that it is in.
+/// The runtime distribution of one class.
 #[derive(Clone, Debug)]
-pub(super) struct Forecast {
-    /// Worked out when first asked for, since few spans ever are.
-    left: [OnceCell<Left>; SPANS],
-    /// The chance that a job ends in each span, once it has reached that.
-    hazard: [f32; SPANS],
-    /// By [`ForecastBasis`]: enough jobs have ended in this span or later.
+pub(super) struct RuntimeForecast {
+    /// Remaining runtime by current bucket. Computed lazily, since few buckets are ever queried.
+    remaining: [OnceCell<RemainingRuntime>; BUCKETS],
+    /// Probability that a job ends in each bucket, given that it has reached it.
+    hazard: [f32; BUCKETS],
+    /// For each [`ForecastBasis`], the last bucket in or after which enough jobs have ended.
     evidence_until: [Option<u8>; 2],
 }
 
 /// Which finished jobs a forecast must rest on.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ForecastBasis {
-    /// Anybody's with a comparable time limit. That is right on average, and enough for scheduling.
+    /// Any user's jobs with a comparable time limit. This is right on average, which is enough for scheduling.
     Comparable,
-    /// The same user's with a comparable limit, or without one the same name. People plan by what rests on these.
+    /// The same user's jobs with a comparable limit or, without a limit, the same name. Required for estimates that
+    /// people plan by.
     Similar,
 }
 
-/// Two measures of what is left of a job, as logarithms of seconds.
+/// Two measures of a job's remaining runtime, as natural logarithms of seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Left {
-    /// The mean.
-    pub(super) mean: f64,
-    /// The time that one end takes if jobs like it are given up at the best moment: the inverse of the Gittins index.
-    pub(super) per_end: f64,
+pub(super) struct RemainingRuntime {
+    pub(super) log_mean: f64,
+    /// The inverse Gittins index: the time spent per completion if such jobs are stopped at the optimal moment.
+    pub(super) log_per_completion: f64,
 }
 
-impl Left {
-    /// Of a job that ends in so many seconds.
-    pub(super) fn known(left_s: f64) -> Self {
-        let left = left_s.max(LEAST_PER_END_S).ln();
+impl RemainingRuntime {
+    pub(super) fn exact(remaining_s: f64) -> Self {
+        let log_s = remaining_s.max(MIN_COMPLETION_S).ln();
         Self {
-            mean: left,
-            per_end: left,
+            log_mean: log_s,
+            log_per_completion: log_s,
         }
     }
 }
 
-/// What is known of all kinds.
+/// The life tables of all classes, with cached forecasts.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Durations {
-    tables: Memory<Table, MAX_KINDS>,
-    forecasts: BTreeMap<Kind, Box<Forecast>>,
-    /// By user, whatever their jobs are called: how many have ended with an `expected`, and by how many spans they have overrun it in all.
-    overruns: Memory<(f32, f32), MAX_KINDS>,
+pub(super) struct RuntimeModel {
+    tables: LearnedMap<LifeTable, MAX_CLASSES>,
+    forecasts: BTreeMap<RuntimeClass, Box<RuntimeForecast>>,
+    /// Per user: the number of finished jobs that had an `expected`, and their total overrun in buckets.
+    overruns: LearnedMap<(f32, f32), MAX_CLASSES>,
     /// The day's number, the jobs that ended on it, and the sum of the absolute logarithms of their prediction errors.
-    errors: Memory<(u64, u32, f64), 64>,
-    ends: u64,
+    errors: LearnedMap<(u64, u32, f64), 64>,
+    ended_jobs: u64,
 }
 
-/// The span of a job that has run for so long.
-pub(super) fn span(ms: u64) -> u8 {
+pub(super) fn runtime_bucket(ms: u64) -> u8 {
     if ms == 0 {
         return 0;
     }
-    let doublings = (ms as f64 / 1000.0 / FIRST_S).log2();
-    (2.0 * doublings + 1.0).clamp(0.0, (SPANS - 1) as f64) as u8
+    let doublings = (ms as f64 / 1000.0 / FIRST_BUCKET_END_S).log2();
+    (2.0 * doublings + 1.0).clamp(0.0, (BUCKETS - 1) as f64) as u8
 }
 
-/// In seconds.
-pub(super) fn start_of(span: usize) -> f64 {
-    static STARTS: LazyLock<[f64; SPANS + 1]> = LazyLock::new(|| {
-        std::array::from_fn(|span| match span {
+pub(super) fn bucket_start_s(bucket: usize) -> f64 {
+    static STARTS: LazyLock<[f64; BUCKETS + 1]> = LazyLock::new(|| {
+        std::array::from_fn(|bucket| match bucket {
             0 => 0.0,
-            _ => FIRST_S * ((span - 1) as f64 / 2.0).exp2(),
+            _ => FIRST_BUCKET_END_S * ((bucket - 1) as f64 / 2.0).exp2(),
         })
     });
-    STARTS[span]
+    STARTS[bucket]
 }
 
-impl Kind {
-    /// Of this job, by what is known when it is first seen.
-    pub(super) fn of(job: &Job, view: &View) -> Self {
+impl RuntimeClass {
+    /// Classifies a job by what is known when it is first seen.
+    pub(super) fn for_job(job: &Job, view: &ClusterSnapshot) -> Self {
         let spec = &job.spec;
-        let insight = view.insights.get(&job.id);
-        let known = insight.and_then(|insight| insight.duration);
-        let known = known.map(|known| (known.median_ms, known.log_sd));
-        let said = (spec.expected_ms > 0).then_some((spec.expected_ms, EXPECTED_LOG_SD));
-        let expected = known
-            .or(said)
-            .map(|(ms, log_sd)| (span(ms), (100.0 * log_sd) as u16));
+        let estimate = view.estimates.get(&job.id);
+        let predicted = estimate.and_then(|estimate| estimate.duration);
+        let predicted = predicted.map(|predicted| (predicted.median_ms, predicted.log_sd));
+        let declared = (spec.expected_ms > 0).then_some((spec.expected_ms, EXPECTED_LOG_SD));
+        let expected = predicted
+            .or(declared)
+            .map(|(ms, log_sd)| (runtime_bucket(ms), (100.0 * log_sd) as u16));
         let is_final = spec.time_limit_ms > 0 && spec.restart.after_time_limit != Some(true);
-        let limit = is_final.then(|| span(spec.time_limit_ms));
+        let limit = is_final.then(|| runtime_bucket(spec.time_limit_ms));
         let family = spec.labels.get("family").cloned();
-        let family = family.unwrap_or_else(|| history::family(&spec.name));
-        let size = duration::asked_milligpu(job).to_le_bytes();
-        let of_user = |wider| hash(hash(wider, b"user"), spec.user.as_bytes());
-        let any = hash(0, limit.map(|span| span / LIMIT_SPANS).as_slice());
-        let user = of_user(hash(0, b""));
-        let name = hash(user, family.as_bytes());
-        let said = [expected.map(|(span, _)| span), limit].map(|span| span.unwrap_or(u8::MAX));
+        let family = family.unwrap_or_else(|| history::family_name(&spec.name));
+        let size = duration::requested_milligpu(job).to_le_bytes();
+        let with_user = |wider| stable_hash(stable_hash(wider, b"user"), spec.user.as_bytes());
+        let any = stable_hash(
+            0,
+            limit
+                .map(|bucket| bucket / BUCKETS_PER_LIMIT_BAND)
+                .as_slice(),
+        );
+        let user = with_user(stable_hash(0, b""));
+        let name = stable_hash(user, family.as_bytes());
+        let declared =
+            [expected.map(|(bucket, _)| bucket), limit].map(|bucket| bucket.unwrap_or(u8::MAX));
         Self {
             levels: [
                 any,
-                hash(any, &size),
-                of_user(any),
-                limit.map_or(name, |span| hash(name, &[span])),
-                hash(hash(name, &size), &said),
+                stable_hash(any, &size),
+                with_user(any),
+                limit.map_or(name, |bucket| stable_hash(name, &[bucket])),
+                stable_hash(stable_hash(name, &size), &declared),
             ],
             user,
             expected,
@@ -172,94 +173,100 @@ impl Kind {
     }
 }
 
-impl Durations {
-    /// A job has run through these spans.
-    pub(super) fn passed(&mut self, kind: &Kind, spans: std::ops::Range<u8>) {
-        if !spans.is_empty() {
-            self.count(kind, spans, 0.0);
+impl RuntimeModel {
+    /// Records that a job has run through `buckets` without ending.
+    pub(super) fn record_survival(&mut self, class: &RuntimeClass, buckets: std::ops::Range<u8>) {
+        if !buckets.is_empty() {
+            self.add_counts(class, buckets, 0.0);
         }
     }
 
-    /// A job has ended in this span.
-    pub(super) fn ended(&mut self, kind: &Kind, span: u8) {
-        self.ends += 1;
-        self.count(kind, span..span + 1, 1.0);
-        if let Some((expected, _)) = kind.expected {
-            let before = self.overrun(kind);
-            let (jobs, spans) = self.overruns.change(kind.user);
-            let kept = ESTIMATES_MEMORY / jobs.max(ESTIMATES_MEMORY);
-            (*jobs, *spans) = (
-                *jobs * kept + 1.0,
-                *spans * kept + f32::from(span) - f32::from(expected),
+    pub(super) fn record_end(&mut self, class: &RuntimeClass, bucket: u8) {
+        self.ended_jobs += 1;
+        self.add_counts(class, bucket..bucket + 1, 1.0);
+        if let Some((expected, _)) = class.expected {
+            let before = self.overrun_buckets(class);
+            let (jobs, buckets) = self.overruns.entry_mut(class.user);
+            let decay = OVERRUN_WINDOW / jobs.max(OVERRUN_WINDOW);
+            (*jobs, *buckets) = (
+                *jobs * decay + 1.0,
+                *buckets * decay + f32::from(bucket) - f32::from(expected),
             );
-            if self.overrun(kind) != before {
-                self.forecasts.retain(|other, _| other.user != kind.user);
+            if self.overrun_buckets(class) != before {
+                self.forecasts.retain(|other, _| other.user != class.user);
             }
         }
-        self.forecasts.remove(kind);
-        if self.ends.is_multiple_of(STALE_AFTER) || self.ends < STALE_AFTER {
+        self.forecasts.remove(class);
+        if self.ended_jobs.is_multiple_of(STALE_AFTER_ENDS) || self.ended_jobs < STALE_AFTER_ENDS {
             self.forecasts.clear();
         }
     }
 
-    /// A job has ended whose median runtime was predicted before it started.
-    pub(super) fn judge(&mut self, predicted_s: f64, ran_ms: u64, now_ms: u64) {
+    /// Records the error of a finished job's initial median prediction.
+    pub(super) fn record_error(&mut self, predicted_s: f64, runtime_ms: u64, now_ms: u64) {
         let today = now_ms / DAY_MS;
-        let errors = self.errors.change(today % ERROR_DAYS);
+        let errors = self.errors.entry_mut(today % ERROR_DAYS);
         if errors.0 != today {
             *errors = (today, 0, 0.0);
         }
         errors.1 += 1;
-        errors.2 += (predicted_s.max(FIRST_S) / (ran_ms as f64 / 1000.0).max(FIRST_S))
-            .ln()
-            .abs();
+        errors.2 += (predicted_s.max(FIRST_BUCKET_END_S)
+            / (runtime_ms as f64 / 1000.0).max(FIRST_BUCKET_END_S))
+        .ln()
+        .abs();
     }
 
-    /// How far predictions were off on the last days on which jobs ended.
-    pub(super) fn errors(&self) -> Vec<RuntimeError> {
-        let mut days = Vec::from_iter(self.errors.values().map(|&(day, jobs, sum)| RuntimeError {
-            day_ms: day * DAY_MS,
-            jobs,
-            factor: (sum / f64::from(jobs.max(1))).exp(),
-        }));
+    /// Returns the prediction errors of the most recent days on which jobs ended.
+    pub(super) fn daily_errors(&self) -> Vec<RuntimePredictionError> {
+        let mut days =
+            Vec::from_iter(
+                self.errors
+                    .values()
+                    .map(|&(day, jobs, sum)| RuntimePredictionError {
+                        day_ms: day * DAY_MS,
+                        jobs,
+                        factor: (sum / f64::from(jobs.max(1))).exp(),
+                    }),
+            );
         days.sort_by_key(|day| day.day_ms);
         days
     }
 
-    /// By how many spans the jobs of this kind's user outlast their `expected`. Early ends earn nothing: many are crashes.
-    fn overrun(&self, kind: &Kind) -> u8 {
+    /// Returns by how many buckets the user's jobs outlast their `expected`. Early ends earn no credit, since many are
+    /// crashes.
+    fn overrun_buckets(&self, class: &RuntimeClass) -> u8 {
         self.overruns
-            .get(kind.user)
-            .map_or(0, |(jobs, spans)| (spans / (jobs + 0.5)).round() as u8)
+            .get(class.user)
+            .map_or(0, |(jobs, buckets)| (buckets / (jobs + 0.5)).round() as u8)
     }
 
-    fn count(&mut self, kind: &Kind, spans: std::ops::Range<u8>, ends: f32) {
-        let spans = usize::from(spans.start)..usize::from(spans.end);
-        for level in kind.levels {
-            let table = &mut self.tables.change(level).spans;
-            table.resize(table.len().max(spans.end), (0.0, 0.0));
-            for (reached, ended) in &mut table[spans.clone()] {
-                let kept = MEMORY / reached.max(MEMORY);
-                (*reached, *ended) = (*reached * kept + 1.0, *ended * kept + ends);
+    fn add_counts(&mut self, class: &RuntimeClass, buckets: std::ops::Range<u8>, ends: f32) {
+        let buckets = usize::from(buckets.start)..usize::from(buckets.end);
+        for level in class.levels {
+            let table = &mut self.tables.entry_mut(level).spans;
+            table.resize(table.len().max(buckets.end), (0.0, 0.0));
+            for (reached, ended) in &mut table[buckets.clone()] {
+                let decay = BUCKET_WINDOW / reached.max(BUCKET_WINDOW);
+                (*reached, *ended) = (*reached * decay + 1.0, *ended * decay + ends);
             }
         }
     }
 
-    pub(super) fn note(&mut self, news: &mut Vec<Note>) {
-        self.tables.note(DURATIONS, news);
-        self.overruns.note(ESTIMATES, news);
-        self.errors.note(ERRORS, news);
+    pub(super) fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
+        self.tables.export_state(DURATIONS_SUBJECT, updates);
+        self.overruns.export_state(ESTIMATES_SUBJECT, updates);
+        self.errors.export_state(ERRORS_SUBJECT, updates);
     }
 
-    pub(super) fn recall(&mut self, notes: &Notes) {
-        self.tables.recall(DURATIONS, notes);
-        self.overruns.recall(ESTIMATES, notes);
-        self.errors.recall(ERRORS, notes);
+    pub(super) fn restore_state(&mut self, state: &LearnedState) {
+        self.tables.restore_state(DURATIONS_SUBJECT, state);
+        self.overruns.restore_state(ESTIMATES_SUBJECT, state);
+        self.errors.restore_state(ERRORS_SUBJECT, state);
         self.forecasts.clear();
     }
 
-    /// Which jobs the forecast of a kind mostly rests on, and about how many of them.
-    pub(super) fn basis(&self, kind: &Kind) -> Option<(&'static str, u32)> {
+    /// Describes the jobs on which the forecast for `class` mostly rests, and returns their approximate number.
+    pub(super) fn basis(&self, class: &RuntimeClass) -> Option<(&'static str, u32)> {
         let names = [
             "across the cluster",
             "of this size",
@@ -268,7 +275,7 @@ impl Durations {
         ];
         names
             .into_iter()
-            .zip(kind.levels)
+            .zip(class.levels)
             .rev()
             .find_map(|(name, level)| {
                 let ended: f32 = self
@@ -278,113 +285,125 @@ impl Durations {
                     .iter()
                     .map(|(_, ended)| ended)
                     .sum();
-                (ended >= LEAN / 2.0).then_some((name, ended.round() as u32))
+                (ended >= PRIOR_WEIGHT / 2.0).then_some((name, ended.round() as u32))
             })
     }
 
-    /// What may be expected of jobs of a kind.
-    pub(super) fn forecast(&mut self, kind: &Kind) -> &Forecast {
-        if self.forecasts.len() > MAX_KINDS {
+    pub(super) fn forecast(&mut self, class: &RuntimeClass) -> &RuntimeForecast {
+        if self.forecasts.len() > MAX_CLASSES {
             self.forecasts.clear();
         }
-        let expected = kind
+        let expected = class
             .expected
-            .map(|(span, log_sd)| (span.saturating_add(self.overrun(kind)), log_sd));
+            .map(|(bucket, log_sd)| (bucket.saturating_add(self.overrun_buckets(class)), log_sd));
         let make = || {
-            Box::new(Forecast {
-                left: [const { OnceCell::new() }; SPANS],
-                hazard: hazards(&self.tables, &Kind { expected, ..*kind }),
-                evidence_until: [0, if kind.limit.is_some() { 2 } else { 3 }].map(|widest| {
-                    // Of jobs with a time limit, learned state from before 0.5.0 has only the narrowest level.
-                    let levels = [kind.levels[widest], kind.levels[4]].into_iter();
+            Box::new(RuntimeForecast {
+                remaining: [const { OnceCell::new() }; BUCKETS],
+                hazard: hazards(&self.tables, &RuntimeClass { expected, ..*class }),
+                evidence_until: [0, if class.limit.is_some() { 2 } else { 3 }].map(|widest| {
+                    // For jobs with a time limit, learned state from before 0.5.0 has only the narrowest level.
+                    let levels = [class.levels[widest], class.levels[4]].into_iter();
                     levels
                         .filter_map(|level| self.tables.get(level)?.evidence_until())
                         .max()
                 }),
             })
         };
-        self.forecasts.entry(*kind).or_insert_with(make)
+        self.forecasts.entry(*class).or_insert_with(make)
     }
 }
 
-fn hazards(tables: &Memory<Table, MAX_KINDS>, kind: &Kind) -> [f32; SPANS] {
-    // Before anything is known: half of all jobs end within five minutes, and a few run for days, as in published traces.
-    let mut hazard: [f32; SPANS] = std::array::from_fn(|span| match span {
+fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) -> [f32; BUCKETS] {
+    // The prior: half of all jobs end within five minutes, and a few run for days, as in published traces.
+    let mut hazard: [f32; BUCKETS] = std::array::from_fn(|bucket| match bucket {
         ..9 => 0.01,
         9..32 => 0.08,
         _ => 0.4,
     });
-    for (at, level) in kind.levels.iter().enumerate() {
-        if let Some((span, log_sd)) = kind.expected.filter(|_| at + 1 == kind.levels.len()) {
-            hazard = around(span, f32::from(log_sd) / 100.0);
+    for (depth, level) in class.levels.iter().enumerate() {
+        if let Some((bucket, log_sd)) = class.expected.filter(|_| depth + 1 == class.levels.len()) {
+            hazard = log_logistic_hazards(bucket, f32::from(log_sd) / 100.0);
         }
-        let spans = tables
+        let buckets = tables
             .get(*level)
             .into_iter()
             .flat_map(|table| &table.spans);
-        for (hazard, (reached, ended)) in hazard.iter_mut().zip(spans) {
-            *hazard = (ended + LEAN * *hazard) / (reached + LEAN);
+        for (hazard, (reached, ended)) in hazard.iter_mut().zip(buckets) {
+            *hazard = (ended + PRIOR_WEIGHT * *hazard) / (reached + PRIOR_WEIGHT);
         }
     }
-    hazard[kind.limit.map_or(SPANS - 1, usize::from)..].fill(1.0);
+    hazard[class.limit.map_or(BUCKETS - 1, usize::from)..].fill(1.0);
     hazard
 }
 
-/// The hazards of a log-logistic distribution with its median in this span. Its tail is heavy: who is late may be very late.
-fn around(median: u8, log_sd: f32) -> [f32; SPANS] {
+/// Returns the hazards of a log-logistic distribution with its median in bucket `median`. The tail is heavy: a late job
+/// may be very late.
+fn log_logistic_hazards(median: u8, log_sd: f32) -> [f32; BUCKETS] {
     let scale = (log_sd * 0.55).max(0.01) / 2f32.sqrt().ln();
-    let log_beyond = |span: usize| {
-        let off = (span as f32 - f32::from(median) - 0.5) / scale;
-        -(off.max(0.0) + (-off.abs()).exp().ln_1p())
+    let log_survival = |bucket: usize| {
+        let z = (bucket as f32 - f32::from(median) - 0.5) / scale;
+        -(z.max(0.0) + (-z.abs()).exp().ln_1p())
     };
-    let before = |span| if span == 0 { 0.0 } else { log_beyond(span) };
-    std::array::from_fn(|span| 1.0 - (log_beyond(span + 1) - before(span)).exp())
+    let before = |bucket| {
+        if bucket == 0 {
+            0.0
+        } else {
+            log_survival(bucket)
+        }
+    };
+    std::array::from_fn(|bucket| 1.0 - (log_survival(bucket + 1) - before(bucket)).exp())
 }
 
-impl Table {
+impl LifeTable {
     fn evidence_until(&self) -> Option<u8> {
         let mut later = 0.0;
-        let span = self.spans.iter().rposition(|(_, ended)| {
+        let bucket = self.spans.iter().rposition(|(_, ended)| {
             later += ended;
-            later >= LEAN / 2.0
+            later >= PRIOR_WEIGHT / 2.0
         });
-        span.map(|span| span as u8)
+        bucket.map(|bucket| bucket as u8)
     }
 }
 
-impl Forecast {
+impl RuntimeForecast {
     /// True if enough comparable jobs have finished after running at least this long. Otherwise this is only the built-in prior.
-    pub(super) fn has_evidence(&self, worked_ms: u64, evidence: ForecastBasis) -> bool {
-        self.evidence_until[evidence as usize] >= Some(span(worked_ms))
+    pub(super) fn has_evidence(&self, worked_ms: u64, basis: ForecastBasis) -> bool {
+        self.evidence_until[basis as usize] >= Some(runtime_bucket(worked_ms))
     }
 
-    /// The seconds within which this share of the jobs end that have run for so long.
-    pub(super) fn quantile_s(&self, worked_ms: u64, share: f64) -> f64 {
+    /// Returns a quantile of the remaining runtime of a job that has run for `worked_ms`.
+    pub(super) fn quantile_s(&self, worked_ms: u64, quantile: f64) -> f64 {
         let (worked_s, mut alive) = (worked_ms as f64 / 1000.0, 1.0);
-        for span in usize::from(span(worked_ms))..SPANS {
-            let (from_s, to_s) = (start_of(span).max(worked_s), start_of(span + 1));
-            let ends = alive * f64::from(self.hazard[span]);
-            if ends > 0.0 && alive - ends <= 1.0 - share {
-                return from_s - worked_s + (to_s - from_s).max(0.0) * (alive - 1.0 + share) / ends;
+        for bucket in usize::from(runtime_bucket(worked_ms))..BUCKETS {
+            let (from_s, to_s) = (
+                bucket_start_s(bucket).max(worked_s),
+                bucket_start_s(bucket + 1),
+            );
+            let ends = alive * f64::from(self.hazard[bucket]);
+            if ends > 0.0 && alive - ends <= 1.0 - quantile {
+                return from_s - worked_s
+                    + (to_s - from_s).max(0.0) * (alive - 1.0 + quantile) / ends;
             }
             alive -= ends;
         }
-        start_of(SPANS)
+        bucket_start_s(BUCKETS)
     }
 
-    /// Of a job in this span.
-    pub(super) fn left(&self, span: u8) -> Left {
-        *self.left[usize::from(span)].get_or_init(|| {
+    /// Returns the remaining runtime of a job that has reached `bucket`.
+    pub(super) fn remaining(&self, bucket: u8) -> RemainingRuntime {
+        *self.remaining[usize::from(bucket)].get_or_init(|| {
             let (mut alive, mut time_s, mut rate) = (1.0, 0.0, 0.0_f64);
-            for span in usize::from(span)..SPANS {
-                let hazard = f64::from(self.hazard[span]);
-                time_s += alive * ((start_of(span + 1) - start_of(span)) * (1.0 - hazard / 2.0));
+            for bucket in usize::from(bucket)..BUCKETS {
+                let hazard = f64::from(self.hazard[bucket]);
+                time_s += alive
+                    * ((bucket_start_s(bucket + 1) - bucket_start_s(bucket))
+                        * (1.0 - hazard / 2.0));
                 alive *= 1.0 - hazard;
                 rate = rate.max((1.0 - alive) / time_s);
             }
-            Left {
-                mean: f64::ln(time_s),
-                per_end: (1.0 / rate).max(LEAST_PER_END_S).ln(),
+            RemainingRuntime {
+                log_mean: f64::ln(time_s),
+                log_per_completion: (1.0 / rate).max(MIN_COMPLETION_S).ln(),
             }
         })
     }
@@ -396,9 +415,9 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    /// Of one size; those of one user have the same second level.
-    fn kind(user: u64, name: u64) -> Kind {
-        Kind {
+    /// All test classes have the same size, and those of one user share the user level.
+    fn class(user: u64, name: u64) -> RuntimeClass {
+        RuntimeClass {
             levels: [0, 1, 10 + user, 100 * user + name, 10_000 * user + name],
             user,
             expected: None,
@@ -406,72 +425,83 @@ mod tests {
         }
     }
 
-    fn learn(durations: &mut Durations, kind: &Kind, ms: u64, times: usize) {
+    fn learn(model: &mut RuntimeModel, class: &RuntimeClass, ms: u64, times: usize) {
         for _ in 0..times {
-            durations.passed(kind, 0..span(ms));
-            durations.ended(kind, span(ms));
+            model.record_survival(class, 0..runtime_bucket(ms));
+            model.record_end(class, runtime_bucket(ms));
         }
     }
 
-    fn mean_minutes(durations: &mut Durations, kind: &Kind, after_ms: u64) -> f64 {
-        durations.forecast(kind).left(span(after_ms)).mean.exp() / 60.0
+    fn mean_minutes(model: &mut RuntimeModel, class: &RuntimeClass, after_ms: u64) -> f64 {
+        model
+            .forecast(class)
+            .remaining(runtime_bucket(after_ms))
+            .log_mean
+            .exp()
+            / 60.0
     }
 
     #[test]
-    fn a_new_name_leans_on_its_user() {
-        let mut durations = Durations::default();
-        learn(&mut durations, &kind(1, 1), 10 * MINUTE_MS, 100);
-        learn(&mut durations, &kind(2, 1), 600 * MINUTE_MS, 100);
-        assert!((8.0..13.0).contains(&mean_minutes(&mut durations, &kind(1, 1), 0)));
-        assert!((480.0..780.0).contains(&mean_minutes(&mut durations, &kind(2, 1), 0)));
-        let [short, long] = [1, 2].map(|user| mean_minutes(&mut durations, &kind(user, 2), 0));
+    fn new_job_name_falls_back_to_its_user() {
+        let mut model = RuntimeModel::default();
+        learn(&mut model, &class(1, 1), 10 * MINUTE_MS, 100);
+        learn(&mut model, &class(2, 1), 600 * MINUTE_MS, 100);
+        assert!((8.0..13.0).contains(&mean_minutes(&mut model, &class(1, 1), 0)));
+        assert!((480.0..780.0).contains(&mean_minutes(&mut model, &class(2, 1), 0)));
+        let [short, long] = [1, 2].map(|user| mean_minutes(&mut model, &class(user, 2), 0));
         assert!(10.0 * short < long, "{short} {long}");
     }
 
     #[test]
-    fn a_job_that_outlives_the_short_ones_is_taken_for_a_long_one() {
-        let (mut durations, kind) = (Durations::default(), kind(1, 1));
+    fn job_that_outlives_short_ones_is_predicted_long() {
+        let (mut model, class) = (RuntimeModel::default(), class(1, 1));
         for _ in 0..30 {
-            learn(&mut durations, &kind, MINUTE_MS, 4);
-            learn(&mut durations, &kind, 600 * MINUTE_MS, 1);
+            learn(&mut model, &class, MINUTE_MS, 4);
+            learn(&mut model, &class, 600 * MINUTE_MS, 1);
         }
-        let left = |durations: &mut Durations, ms| {
-            durations.forecast(&kind).left(span(ms)).per_end.exp() / 60.0
+        let remaining = |model: &mut RuntimeModel, ms| {
+            model
+                .forecast(&class)
+                .remaining(runtime_bucket(ms))
+                .log_per_completion
+                .exp()
+                / 60.0
         };
-        assert!(left(&mut durations, 0) < 2.0);
-        assert!(left(&mut durations, 10 * MINUTE_MS) > 400.0);
+        assert!(remaining(&mut model, 0) < 2.0);
+        assert!(remaining(&mut model, 10 * MINUTE_MS) > 400.0);
     }
 
     #[test]
-    fn what_is_said_counts_until_jobs_show_otherwise_and_a_limit_always() {
-        let mut durations = Durations::default();
-        let said = Kind {
-            expected: Some((span(5 * MINUTE_MS), 70)),
-            ..kind(1, 1)
+    fn history_overrides_expected_runtime_but_not_time_limit() {
+        let mut model = RuntimeModel::default();
+        let declared = RuntimeClass {
+            expected: Some((runtime_bucket(5 * MINUTE_MS), 70)),
+            ..class(1, 1)
         };
-        assert!(mean_minutes(&mut durations, &said, 0) < 10.0);
-        learn(&mut durations, &said, 600 * MINUTE_MS, 200);
-        assert!(mean_minutes(&mut durations, &said, 0) > 300.0);
-        let limited = Kind {
-            limit: Some(span(20 * MINUTE_MS)),
-            ..kind(1, 2)
+        assert!(mean_minutes(&mut model, &declared, 0) < 10.0);
+        learn(&mut model, &declared, 600 * MINUTE_MS, 200);
+        assert!(mean_minutes(&mut model, &declared, 0) > 300.0);
+        let limited = RuntimeClass {
+            limit: Some(runtime_bucket(20 * MINUTE_MS)),
+            ..class(1, 2)
         };
-        assert!(mean_minutes(&mut durations, &limited, 0) < 25.0);
+        assert!(mean_minutes(&mut model, &limited, 0) < 25.0);
     }
 
     #[test]
-    fn four_of_five_jobs_end_between_the_quantiles() {
-        let (mut durations, kind) = (Durations::default(), kind(1, 1));
+    fn quantiles_match_observed_runtimes() {
+        let (mut model, class) = (RuntimeModel::default(), class(1, 1));
         for minutes in 1..=100 {
-            learn(&mut durations, &kind, minutes * MINUTE_MS, 1);
+            learn(&mut model, &class, minutes * MINUTE_MS, 1);
         }
-        let forecast = durations.forecast(&kind);
-        let [low, middle, high] = [0.1, 0.5, 0.9].map(|share| forecast.quantile_s(0, share) / 60.0);
+        let forecast = model.forecast(&class);
+        let [low, median, high] =
+            [0.1, 0.5, 0.9].map(|quantile| forecast.quantile_s(0, quantile) / 60.0);
         assert!(
             (8.0..12.0).contains(&low)
-                && (45.0..56.0).contains(&middle)
+                && (45.0..56.0).contains(&median)
                 && (85.0..115.0).contains(&high),
-            "{low} {middle} {high}"
+            "{low} {median} {high}"
         );
         assert!(forecast.quantile_s(80 * MINUTE_MS, 0.5) < 25.0 * 60.0);
     }

@@ -1,121 +1,124 @@
-//! What jobs of a family use of their GPUs, how many steps they make and how fast, and what two families do to each other on one GPU.
+//! Profiles job families: GPU utilisation and memory, step counts and rates, and the interference between two families
+//! on one GPU.
 //!
-//! Source: Hu et al., "Lucid", ASPLOS 2023, section 3.3: the sum of two jobs' utilisations tells best what they will lose together.
+//! Source: Hu et al., "Lucid", ASPLOS 2023, section 3.3: the sum of two jobs' utilisations best predicts their slowdown
+//! when sharing.
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::{Note, View};
-use berth_planner::{Job, Notes};
-use berth_types::{Epoch, JobId, Progress, Usage};
+use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
+use berth_planner::{Job, LearnedState};
+use berth_types::{Epoch, JobId, JobProgress, MeasuredUsage};
 use serde::{Deserialize, Serialize};
 
-use crate::learned_state::{Memory, hash};
+use crate::learned_state::{LearnedMap, stable_hash};
 use crate::{duration, priors};
 
-/// The subjects of its notes.
-const FAMILIES: &str = "families";
-const PAIRS: &str = "pairs";
-/// Before a job has been read for so long, it may only be starting.
-const SETTLED_MS: u64 = 180_000;
-/// A speed is measured over at least so long, and so many steps.
-const MEASURED_MS: u64 = 60_000;
-const MEASURED_STEPS: u64 = 5;
+/// Subjects under which the profiles are stored in the learned state.
+const FAMILIES_SUBJECT: &str = "families";
+const PAIRS_SUBJECT: &str = "pairs";
+/// A job with less telemetry than this may still be starting up.
+const WARM_UP_MS: u64 = 180_000;
+/// Minimum time and steps over which a step rate is measured.
+const MIN_RATE_WINDOW_MS: u64 = 60_000;
+const MIN_RATE_STEPS: u64 = 5;
 /// Weight of the newest job in its family's utilisation.
-const NEWEST: f64 = 0.3;
-/// What is left of a family's peak of memory after a job that has stayed below it.
-const PEAK_KEPT: f64 = 0.98;
-/// Share of a GPU's memory that both peaks may fill.
-const FILLED: f64 = 0.9;
-/// What is left of a job's speed beside another even if both have time to spare.
-const SWITCHING: f64 = 0.95;
-/// A GPU that is so busy may have more to do than it can.
+const EWMA_WEIGHT: f64 = 0.3;
+/// Factor by which a family's peak memory decays after a job that stayed below it.
+const PEAK_DECAY: f64 = 0.98;
+/// Fraction of a GPU's memory that the peaks of two jobs may fill together.
+const MAX_FILL: f64 = 0.9;
+/// Relative speed of a job on a shared GPU, even if the GPU has time to spare.
+const MAX_SHARED_SPEED: f64 = 0.95;
+/// Utilisation above which a GPU may be overloaded.
 const SATURATED: f64 = 0.95;
-/// A family's steps tell what is left of a job once so many have ended, with at most this deviation of the logarithm.
-const ALIKE: (f64, f64) = (3.0, 0.25);
-/// Most jobs that count for that; older ones fade.
-const MOST_ENDED: f64 = 20.0;
+/// A family's step count predicts remaining runtime given at least this many finished jobs, and at most this log
+/// standard deviation.
+const STEADY_STEPS: (f64, f64) = (3.0, 0.25);
+/// Effective number of jobs in the step statistics. Older ones decay.
+const STEPS_WINDOW: f64 = 20.0;
 
-/// Of the jobs of one family and size.
+/// Statistics of one family at one job size.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Family {
-    /// Their utilisation, and their peak of memory on a GPU.
+struct FamilyProfile {
+    /// Utilisation, and peak memory per GPU in bytes.
     gpu: Option<(f64, f64)>,
-    /// Alone on their GPUs.
+    /// Step rate on unshared GPUs.
     steps_per_s: Option<f64>,
-    /// Of the logarithms of the steps at their ends: count, mean and variance.
+    /// Count, mean and variance of the logarithm of the final step count.
     steps: (f64, f64, f64),
 }
 
-/// Of a job that has reported steps or was read.
+/// Measurement state of a job that has reported steps or has telemetry.
 #[derive(Clone, Debug, Default)]
-struct Watch {
+struct JobMonitor {
     family: u64,
-    /// Of the family at this size.
+    /// Hash of the family and the job size.
     key: u64,
-    /// The attempt and its neighbour, while the marks count.
+    /// The attempt and its GPU neighbour. A change restarts the measurement.
     setting: (Epoch, Option<JobId>),
-    newest: Option<Progress>,
-    first_steps: Option<Progress>,
-    first_usage: Usage,
+    last_progress: Option<JobProgress>,
+    first_progress: Option<JobProgress>,
+    first_usage: MeasuredUsage,
     steps_per_s: Option<f64>,
-    /// Its use counts for its family already.
-    is_counted: bool,
-    /// Its step rate in this setting has been passed on.
-    is_rated: bool,
-    /// The share of its speed that it has beside its neighbour, once that is measured.
-    speed: Option<f64>,
+    /// True once the job's usage has been added to its family's profile.
+    is_usage_recorded: bool,
+    /// True once `update` has returned the step rate for this `setting`.
+    is_rate_reported: bool,
+    /// The job's measured speed beside its neighbour, relative to running alone.
+    shared_speed: Option<f64>,
 }
 
-/// What a job does to GPUs that it has to itself.
+/// A job's load on GPUs that it does not share.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Need {
+pub(super) struct GpuFootprint {
     family: u64,
     pub(super) utilisation: f64,
     mem_bytes: f64,
 }
 
-/// Follows the jobs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Families {
-    known: Memory<Family, 8_192>,
-    /// The share of its speed that a family keeps beside another.
-    pairs: Memory<f64, 16_384>,
-    watches: BTreeMap<JobId, Watch>,
+pub(super) struct FamilyProfiles {
+    profiles: LearnedMap<FamilyProfile, 8_192>,
+    /// Relative speed of one family beside another, by `pair_key`.
+    pair_speeds: LearnedMap<f64, 16_384>,
+    monitors: BTreeMap<JobId, JobMonitor>,
 }
 
-fn keys(job: &Job) -> (u64, u64) {
-    let family = hash(0, priors::family(job).as_bytes());
+fn family_keys(job: &Job) -> (u64, u64) {
+    let family = stable_hash(0, priors::family_of(job).as_bytes());
     (
         family,
-        hash(family, &duration::asked_milligpu(job).to_le_bytes()),
+        stable_hash(family, &duration::requested_milligpu(job).to_le_bytes()),
     )
 }
 
-fn pair(own: u64, other: u64) -> u64 {
-    hash(own, &other.to_le_bytes())
+fn pair_key(family: u64, other: u64) -> u64 {
+    stable_hash(family, &other.to_le_bytes())
 }
 
-/// Of the current attempt, or else of the last one that had its GPUs to itself for a while.
-fn usage_of(job: &Job) -> Option<&Usage> {
+/// Returns the usage of the newest attempt that had its GPUs to itself for a while.
+fn solo_usage(job: &Job) -> Option<&MeasuredUsage> {
     let past = job.past.iter().rev().map(|past| &past.usage);
-    let all = job.attempt.iter().map(|attempt| &attempt.usage).chain(past);
-    all.flatten()
+    let usages = job.attempt.iter().map(|attempt| &attempt.usage).chain(past);
+    usages
+        .flatten()
         .map(|usage| &**usage)
         .find(|usage| usage.read_ms > 0)
 }
 
-fn is_settled(usage: &Usage, job: &Job) -> bool {
-    usage.read_ms >= SETTLED_MS * duration::asked_milligpu(job).div_ceil(1_000)
+fn is_warmed_up(usage: &MeasuredUsage, job: &Job) -> bool {
+    usage.read_ms >= WARM_UP_MS * duration::requested_milligpu(job).div_ceil(1_000)
 }
 
-impl Family {
-    fn learn(&mut self, usage: &Usage) {
+impl FamilyProfile {
+    fn learn(&mut self, usage: &MeasuredUsage) {
         let peak = usage.gpu_mem_peak_bytes as f64;
-        if let Some((busy, most)) = &mut self.gpu {
-            *busy += NEWEST * (usage.utilisation().unwrap_or(*busy) - *busy);
-            *most = peak.max(*most * PEAK_KEPT);
+        if let Some((busy, max_bytes)) = &mut self.gpu {
+            *busy += EWMA_WEIGHT * (usage.utilisation().unwrap_or(*busy) - *busy);
+            *max_bytes = peak.max(*max_bytes * PEAK_DECAY);
         } else {
-            // One that never came to a kernel says nothing of those that do.
+            // A job that never launched a kernel says nothing about those that do.
             self.gpu = usage
                 .utilisation()
                 .filter(|busy| *busy > 0.0)
@@ -124,75 +127,94 @@ impl Family {
     }
 }
 
-impl Families {
+impl FamilyProfiles {
     /// Returns the job's steps per second, when those are first measured in an attempt that has its GPUs to itself.
-    pub(super) fn update(&mut self, job: &Job, view: &View) -> Option<f64> {
+    pub(super) fn update(&mut self, job: &Job, view: &ClusterSnapshot) -> Option<f64> {
         let attempt = job
             .attempt
             .as_ref()
             .filter(|a| a.usage.is_some() || job.progress.is_some())?;
-        let mut watch = self.watches.remove(&job.id).unwrap_or_else(|| {
-            let (family, key) = keys(job);
-            Watch {
+        let mut monitor = self.monitors.remove(&job.id).unwrap_or_else(|| {
+            let (family, key) = family_keys(job);
+            JobMonitor {
                 family,
                 key,
-                ..Watch::default()
+                ..JobMonitor::default()
             }
         });
         let (usage, neighbour) = (
             attempt.usage.as_deref().copied().unwrap_or_default(),
-            view.state.neighbour(job),
+            view.state.sharing_partner(job),
         );
         let setting = (attempt.epoch, neighbour.map(|other| other.id));
-        if std::mem::replace(&mut watch.setting, setting) != setting {
-            (watch.first_steps, watch.first_usage, watch.speed) = (None, usage, None);
-            (watch.newest, watch.is_rated) = (job.progress.as_deref().copied(), false);
+        if std::mem::replace(&mut monitor.setting, setting) != setting {
+            (
+                monitor.first_progress,
+                monitor.first_usage,
+                monitor.shared_speed,
+            ) = (None, usage, None);
+            (monitor.last_progress, monitor.is_rate_reported) =
+                (job.progress.as_deref().copied(), false);
         }
-        if !watch.is_counted && is_settled(&usage, job) {
-            watch.is_counted = true;
-            self.known.change(watch.key).learn(&usage);
+        if !monitor.is_usage_recorded && is_warmed_up(&usage, job) {
+            monitor.is_usage_recorded = true;
+            self.profiles.entry_mut(monitor.key).learn(&usage);
         }
         let rate = job
             .progress
             .as_deref()
-            .and_then(|progress| watch.rate(*progress));
-        let alone = watch
+            .and_then(|progress| monitor.step_rate(*progress));
+        let alone = monitor
             .steps_per_s
-            .or_else(|| self.known.get(watch.key)?.steps_per_s);
+            .or_else(|| self.profiles.get(monitor.key)?.steps_per_s);
         match neighbour {
             None if rate.is_some() => {
-                if watch.steps_per_s.is_none() {
-                    self.known.change(watch.key).steps_per_s = rate;
+                if monitor.steps_per_s.is_none() {
+                    self.profiles.entry_mut(monitor.key).steps_per_s = rate;
                 }
-                watch.steps_per_s = rate;
+                monitor.steps_per_s = rate;
             }
             None => {}
             Some(other) => {
                 let by_steps = rate.zip(alone).map(|(rate, alone)| (rate / alone).min(1.0));
                 let has_steps = job.progress.is_some() && alone.is_some();
-                let by_readings = || self.speed_by_readings(job, other, &usage, &watch.first_usage);
-                if let Some(speed) = if has_steps { by_steps } else { by_readings() } {
-                    watch.speed = Some(speed);
-                    *self.pairs.change(pair(watch.family, keys(other).0)) = speed;
+                let by_utilisation =
+                    || self.speed_from_utilisation(job, other, &usage, &monitor.first_usage);
+                if let Some(speed) = if has_steps {
+                    by_steps
+                } else {
+                    by_utilisation()
+                } {
+                    monitor.shared_speed = Some(speed);
+                    *self
+                        .pair_speeds
+                        .entry_mut(pair_key(monitor.family, family_keys(other).0)) = speed;
                 }
             }
         }
-        let is_news =
-            neighbour.is_none() && rate.is_some() && !std::mem::replace(&mut watch.is_rated, true);
-        self.watches.insert(job.id, watch);
-        rate.filter(|_| is_news)
+        let is_first_rate = neighbour.is_none()
+            && rate.is_some()
+            && !std::mem::replace(&mut monitor.is_rate_reported, true);
+        self.monitors.insert(job.id, monitor);
+        rate.filter(|_| is_first_rate)
     }
 
-    /// Kernels take turns, so what the GPU has done less than both would have alone, they have lost.
-    fn speed_by_readings(&self, job: &Job, other: &Job, now: &Usage, first: &Usage) -> Option<f64> {
+    /// Kernels are time-sliced, so the pair's speed is the shared utilisation over the sum of both solo utilisations.
+    fn speed_from_utilisation(
+        &self,
+        job: &Job,
+        other: &Job,
+        now: &MeasuredUsage,
+        first: &MeasuredUsage,
+    ) -> Option<f64> {
         let read_ms = now.shared_read_ms.saturating_sub(first.shared_read_ms);
-        if read_ms < SETTLED_MS * duration::asked_milligpu(job).div_ceil(1_000) {
+        if read_ms < WARM_UP_MS * duration::requested_milligpu(job).div_ceil(1_000) {
             return None;
         }
         let busy = now.shared_busy_ms.saturating_sub(first.shared_busy_ms) as f64 / read_ms as f64;
-        let alone = self.need(job)?.utilisation + self.need(other)?.utilisation;
-        // One of them needs more than it did, and nobody can tell how much.
-        let has_grown = busy >= SATURATED && alone < FILLED * SATURATED;
+        let alone = self.footprint(job)?.utilisation + self.footprint(other)?.utilisation;
+        // One job's demand has grown, and saturation hides by how much.
+        let has_grown = busy >= SATURATED && alone < MAX_FILL * SATURATED;
         Some(if has_grown {
             0.5
         } else {
@@ -200,67 +222,69 @@ impl Families {
         })
     }
 
-    /// A job is gone, after it has run for so long.
-    pub(super) fn ended(&mut self, job: &Job, ran_ms: Option<u64>, view: &View) {
-        let watch = self.watches.remove(&job.id);
+    /// Adds a finished job's usage and step count to its family's profile.
+    pub(super) fn on_ended(&mut self, job: &Job, runtime_ms: Option<u64>, view: &ClusterSnapshot) {
+        let monitor = self.monitors.remove(&job.id);
         let newest = view.state.ended_usage.iter().rev();
-        let mut own = newest.filter(|_| duration::asked_milligpu(job) > 0);
-        if let Some(last) = own.find(|ended| ended.0 == job.id) {
-            self.known.change(keys(job).1).learn(&last.1);
+        let mut usages = newest.filter(|_| duration::requested_milligpu(job) > 0);
+        if let Some(last) = usages.find(|ended| ended.0 == job.id) {
+            self.profiles.entry_mut(family_keys(job).1).learn(&last.1);
         }
         let steps = || {
-            let (watch, progress) = watch.as_ref().zip(job.progress.as_deref())?;
-            let unseen_ms = ran_ms?.saturating_sub(duration::worked_ms(job, progress.at_ms));
+            let (monitor, progress) = monitor.as_ref().zip(job.progress.as_deref())?;
+            let unseen_ms = runtime_ms?.saturating_sub(duration::worked_ms(job, progress.at_ms));
             Some((
-                watch.key,
-                progress.step as f64 + watch.steps_per_s? * unseen_ms as f64 / 1000.0,
+                monitor.key,
+                progress.step as f64 + monitor.steps_per_s? * unseen_ms as f64 / 1000.0,
             ))
         };
         if let Some((key, steps)) = steps() {
-            let (count, mean, variance) = &mut self.known.change(key).steps;
-            *count = (*count + 1.0).min(MOST_ENDED);
-            let off = steps.ln() - *mean;
-            *mean += off / *count;
-            *variance += (off * (steps.ln() - *mean) - *variance) / *count;
+            let (count, mean, variance) = &mut self.profiles.entry_mut(key).steps;
+            *count = (*count + 1.0).min(STEPS_WINDOW);
+            let delta = steps.ln() - *mean;
+            *mean += delta / *count;
+            *variance += (delta * (steps.ln() - *mean) - *variance) / *count;
         }
     }
 
-    /// The seconds that are left of a job at its own speed, if those of its family all make about as many steps.
-    pub(super) fn left_s(&self, job: &Job) -> Option<f64> {
+    /// Predicts the remaining runtime from the job's step rate, if its family's jobs all run for about the same number
+    /// of steps.
+    pub(super) fn remaining_s(&self, job: &Job) -> Option<f64> {
         let done = job.progress.as_ref()?.step as f64;
-        let watch = self.watches.get(&job.id)?;
-        let (count, mean, variance) = self.known.get(watch.key)?.steps;
-        let is_alike = count >= ALIKE.0 && variance.sqrt() <= ALIKE.1 && done < mean.exp();
-        is_alike
-            .then_some((mean.exp() - done).max(variance.sqrt() * mean.exp()) / watch.steps_per_s?)
+        let monitor = self.monitors.get(&job.id)?;
+        let (count, mean, variance) = self.profiles.get(monitor.key)?.steps;
+        let is_predictable =
+            count >= STEADY_STEPS.0 && variance.sqrt() <= STEADY_STEPS.1 && done < mean.exp();
+        is_predictable
+            .then_some((mean.exp() - done).max(variance.sqrt() * mean.exp()) / monitor.steps_per_s?)
     }
 
-    /// `None` unless it or its family was read.
-    pub(super) fn need(&self, job: &Job) -> Option<Need> {
+    /// Returns `None` if there is no telemetry for the job or its family.
+    pub(super) fn footprint(&self, job: &Job) -> Option<GpuFootprint> {
         let (family, key) = self
-            .watches
+            .monitors
             .get(&job.id)
-            .map_or_else(|| keys(job), |watch| (watch.family, watch.key));
-        let usual = self.known.get(key).and_then(|known| known.gpu);
-        let own =
-            usage_of(job).and_then(|usage| Some((usage.utilisation()?, is_settled(usage, job))));
-        let utilisation = match own {
+            .map_or_else(|| family_keys(job), |monitor| (monitor.family, monitor.key));
+        let typical = self.profiles.get(key).and_then(|profile| profile.gpu);
+        let measured = solo_usage(job)
+            .and_then(|usage| Some((usage.utilisation()?, is_warmed_up(usage, job))));
+        let utilisation = match measured {
             Some((busy, true)) => busy,
-            Some((busy, false)) => usual?.0.max(busy),
-            None => usual?.0,
+            Some((busy, false)) => typical?.0.max(busy),
+            None => typical?.0,
         };
-        let all = job
+        let usages = job
             .past
             .iter()
             .map(|past| &past.usage)
             .chain(job.attempt.iter().map(|attempt| &attempt.usage));
-        let peak = all
+        let peak = usages
             .flatten()
             .map(|usage| usage.gpu_mem_peak_bytes)
             .max()
             .unwrap_or(0);
-        let mem_bytes = usual.map_or(0.0, |usual| usual.1).max(peak as f64);
-        (mem_bytes > 0.0).then_some(Need {
+        let mem_bytes = typical.map_or(0.0, |typical| typical.1).max(peak as f64);
+        (mem_bytes > 0.0).then_some(GpuFootprint {
             family,
             utilisation,
             mem_bytes,
@@ -269,60 +293,71 @@ impl Families {
 
     /// The most memory that a job or its family has used on one GPU.
     pub(super) fn peak_bytes(&self, job: &Job) -> Option<f64> {
-        let usual = self.known.get(keys(job).1).and_then(|known| known.gpu);
+        let typical = self
+            .profiles
+            .get(family_keys(job).1)
+            .and_then(|profile| profile.gpu);
         let past = job.past.iter().map(|past| &past.usage);
-        let own = (past.chain(job.attempt.iter().map(|attempt| &attempt.usage)))
+        let peaks = (past.chain(job.attempt.iter().map(|attempt| &attempt.usage)))
             .filter_map(|usage| Some(usage.as_ref()?.gpu_mem_peak_bytes as f64));
-        own.chain(usual.map(|(_, peak)| peak))
+        peaks
+            .chain(typical.map(|(_, peak)| peak))
             .reduce(f64::max)
             .filter(|peak| *peak > 0.0)
     }
 
-    /// The shares of their speeds that two jobs would keep on a GPU with so much memory; `None` if they do not both fit.
-    pub(super) fn speeds(&self, one: Need, other: Need, mem_bytes: u64) -> Option<[f64; 2]> {
-        let by_turns = SWITCHING.min(1.0 / (one.utilisation + other.utilisation));
-        let speed = |own: Need, beside: Need| {
-            self.pairs
-                .get(pair(own.family, beside.family))
+    /// Predicts the relative speeds of two jobs that share a GPU with `mem_bytes`. Returns `None` if they do not both
+    /// fit.
+    pub(super) fn predict_shared_speeds(
+        &self,
+        first: GpuFootprint,
+        second: GpuFootprint,
+        mem_bytes: u64,
+    ) -> Option<[f64; 2]> {
+        let time_sliced = MAX_SHARED_SPEED.min(1.0 / (first.utilisation + second.utilisation));
+        let speed = |job: GpuFootprint, beside: GpuFootprint| {
+            self.pair_speeds
+                .get(pair_key(job.family, beside.family))
                 .copied()
-                .unwrap_or(by_turns)
+                .unwrap_or(time_sliced)
         };
-        (one.mem_bytes + other.mem_bytes <= FILLED * mem_bytes as f64)
-            .then(|| [speed(one, other), speed(other, one)])
+        (first.mem_bytes + second.mem_bytes <= MAX_FILL * mem_bytes as f64)
+            .then(|| [speed(first, second), speed(second, first)])
     }
 
-    /// The share of its speed that a job was measured to have beside its present neighbour.
-    pub(super) fn speed(&self, job: JobId) -> Option<f64> {
-        self.watches.get(&job)?.speed
+    /// Returns the job's measured relative speed beside its current neighbour.
+    pub(super) fn shared_speed(&self, job: JobId) -> Option<f64> {
+        self.monitors.get(&job)?.shared_speed
     }
 
     pub(super) fn forget_jobs(&mut self) {
-        self.watches.clear();
+        self.monitors.clear();
     }
 
-    pub(super) fn note(&mut self, news: &mut Vec<Note>) {
-        self.known.note(FAMILIES, news);
-        self.pairs.note(PAIRS, news);
+    pub(super) fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
+        self.profiles.export_state(FAMILIES_SUBJECT, updates);
+        self.pair_speeds.export_state(PAIRS_SUBJECT, updates);
     }
 
-    pub(super) fn recall(&mut self, notes: &Notes) {
-        self.known.recall(FAMILIES, notes);
-        self.pairs.recall(PAIRS, notes);
+    pub(super) fn restore_state(&mut self, state: &LearnedState) {
+        self.profiles.restore_state(FAMILIES_SUBJECT, state);
+        self.pair_speeds.restore_state(PAIRS_SUBJECT, state);
     }
 }
 
-impl Watch {
-    /// Steps in a second since it was first seen to get on in this setting, if that is long enough.
-    fn rate(&mut self, progress: Progress) -> Option<f64> {
-        let before = self.newest.replace(progress);
-        if before.is_some_and(|before| before.step < progress.step) {
-            self.first_steps.get_or_insert(progress);
+impl JobMonitor {
+    /// Returns the steps per second since the job first advanced in this `setting`, once that window is long enough.
+    fn step_rate(&mut self, progress: JobProgress) -> Option<f64> {
+        let previous = self.last_progress.replace(progress);
+        if previous.is_some_and(|previous| previous.step < progress.step) {
+            self.first_progress.get_or_insert(progress);
         }
-        let first = self.first_steps?;
+        let first = self.first_progress?;
         let (steps, ms) = (
             progress.step.checked_sub(first.step)?,
             progress.at_ms.checked_sub(first.at_ms)?,
         );
-        (steps >= MEASURED_STEPS && ms >= MEASURED_MS).then(|| steps as f64 * 1000.0 / ms as f64)
+        (steps >= MIN_RATE_STEPS && ms >= MIN_RATE_WINDOW_MS)
+            .then(|| steps as f64 * 1000.0 / ms as f64)
     }
 }

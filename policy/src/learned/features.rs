@@ -1,18 +1,15 @@
-//! What the network sees of a configuration of a job: one row of numbers, mostly logarithms, none beyond 4.
+//! Input features of the sizing network: one row per configuration of a job, mostly logarithms, clamped to ±4.
 
-use crate::fleet::Fleet;
-use crate::flow::{Option_, Prospect, crowd};
+use crate::fleet::GpuFleet;
+use crate::flow::{JobOptionSet, ScoredOption, cluster_load};
 
-/// Version of what a row means. An artifact for another one is refused.
+/// Version of the row layout. An artifact with another version is refused.
 pub const SCHEMA: u32 = 2;
-/// Numbers in a row.
 pub const COUNT: usize = NAMES.len();
-/// Bound of each number, either way.
-const MOST: f64 = 4.0;
-/// Unit of times.
-const LONG_S: f64 = 1000.0;
+const MAX_ABS_VALUE: f64 = 4.0;
+const TIME_UNIT_S: f64 = 1000.0;
 
-/// Their names, in the order of a row. docs/design/learned.md says what each one is, with its unit.
+/// Feature names in row order. docs/design/learned.md defines each one, with its unit.
 pub const NAMES: [&str; 17] = [
     "speed",
     "left",
@@ -33,81 +30,96 @@ pub const NAMES: [&str; 17] = [
     "crowd_thrift",
 ];
 
-/// Rows of all configurations, job by job, and how many each job has.
-pub fn rows(fleet: &Fleet<'_>, now_ms: u64, prospects: &[Prospect]) -> (Vec<f32>, Vec<usize>) {
-    let crowd = crowd(fleet).max(1e-3).ln();
-    let count: usize = prospects.iter().map(|job| job.options.len()).sum();
+/// Returns the rows of all configurations, job by job, and each job's row count.
+pub fn rows(
+    fleet: &GpuFleet<'_>,
+    now_ms: u64,
+    job_options: &[JobOptionSet],
+) -> (Vec<f32>, Vec<usize>) {
+    let load = cluster_load(fleet).max(1e-3).ln();
+    let count: usize = job_options.iter().map(|job| job.options.len()).sum();
     let mut rows = Vec::with_capacity(count * COUNT);
-    for prospect in prospects {
-        let thriftiest = prospect.options.iter().map(thrift).fold(0.0, f64::max);
-        let job = &fleet.jobs[prospect.job];
+    for entry in job_options {
+        let max_efficiency = entry.options.iter().map(efficiency).fold(0.0, f64::max);
+        let job = &fleet.jobs[entry.job];
         let age_s = now_ms.saturating_sub(job.job.submitted_ms) as f64 / 1000.0;
-        let restarts = job.insight.map_or(0, |insight| insight.restarts);
-        // What the job has stands first.
-        let now = prospect.options.first().filter(|first| first.keeps);
-        let all = Common {
-            left: (prospect.left_s / LONG_S).max(1e-9).ln(),
-            now: now.map(|now| now.speed.max(1e-9).ln()),
-            age: (age_s / LONG_S).ln_1p(),
+        let restarts = job.estimate.map_or(0, |estimate| estimate.restarts);
+        // The current configuration, if any, comes first.
+        let current = entry.options.first().filter(|first| first.is_current);
+        let common = JobFeatures {
+            remaining: (entry.remaining_s / TIME_UNIT_S).max(1e-9).ln(),
+            current_speed: current.map(|current| current.speed.max(1e-9).ln()),
+            age: (age_s / TIME_UNIT_S).ln_1p(),
             restarts: f64::from(restarts).ln_1p(),
-            thriftiest,
-            crowd,
+            max_efficiency,
+            load,
         };
-        for option in &prospect.options {
-            let row = row(fleet, prospect, option, &all);
-            rows.extend(row.map(|value| value.clamp(-MOST, MOST) as f32));
+        for option in &entry.options {
+            let row = row(fleet, entry, option, &common);
+            rows.extend(row.map(|value| value.clamp(-MAX_ABS_VALUE, MAX_ABS_VALUE) as f32));
         }
     }
     (
         rows,
-        prospects.iter().map(|job| job.options.len()).collect(),
+        job_options.iter().map(|job| job.options.len()).collect(),
     )
 }
 
-/// Speed for each GPU.
-fn thrift(option: &Option_) -> f64 {
+/// Returns the speed per GPU.
+fn efficiency(option: &ScoredOption) -> f64 {
     option.speed / f64::from(option.gpus.max(1))
 }
 
-/// What all rows of a job have in common.
-struct Common {
-    left: f64,
-    /// Logarithm of the speed that it has now.
-    now: Option<f64>,
+/// The features that all rows of a job share.
+struct JobFeatures {
+    remaining: f64,
+    /// Logarithm of the job's current speed. `None` without a current configuration.
+    current_speed: Option<f64>,
     age: f64,
     restarts: f64,
-    thriftiest: f64,
-    crowd: f64,
+    max_efficiency: f64,
+    load: f64,
 }
 
-fn row(fleet: &Fleet<'_>, prospect: &Prospect, option: &Option_, all: &Common) -> [f64; COUNT] {
-    let job = &fleet.jobs[prospect.job];
-    let &Common { left, crowd, .. } = all;
-    let flag = |holds: bool| f64::from(u8::from(holds));
+fn row(
+    fleet: &GpuFleet<'_>,
+    entry: &JobOptionSet,
+    option: &ScoredOption,
+    common: &JobFeatures,
+) -> [f64; COUNT] {
+    let job = &fleet.jobs[entry.job];
+    let &JobFeatures {
+        remaining, load, ..
+    } = common;
+    let flag = |value: bool| f64::from(u8::from(value));
     let speed = option.speed.max(1e-9).ln();
-    let thrift = (thrift(option) / all.thriftiest).max(1e-9).ln();
-    let begins = job.held.is_none();
-    let rest_s = prospect.left_s / option.speed.max(1e-9);
-    let toil = option.price_s / (option.price_s + rest_s).max(1e-9);
-    let pace = if option.keeps { fleet.pace(job) } else { 1.0 };
+    let efficiency = (efficiency(option) / common.max_efficiency).max(1e-9).ln();
+    let is_start = job.allocation.is_none();
+    let run_s = entry.remaining_s / option.speed.max(1e-9);
+    let restart_cost = option.switch_cost_s / (option.switch_cost_s + run_s).max(1e-9);
+    let speed_factor = if option.is_current {
+        fleet.speed_factor(job)
+    } else {
+        1.0
+    };
     [
         speed,
-        left,
+        remaining,
         f64::from(option.gpus.max(1)).ln(),
         f64::from(option.gpus) / f64::from(fleet.kinds[option.kind].gpus().max(1)),
-        thrift,
-        flag(option.keeps),
-        flag(begins),
-        toil,
-        all.now.map_or(0.0, |now| speed - now),
-        prospect.log_sd,
-        all.age,
-        all.restarts,
-        -pace.max(1e-9).ln(),
-        crowd,
-        crowd * speed,
-        crowd * left,
-        crowd * thrift,
+        efficiency,
+        flag(option.is_current),
+        flag(is_start),
+        restart_cost,
+        common.current_speed.map_or(0.0, |current| speed - current),
+        entry.log_sd,
+        common.age,
+        common.restarts,
+        -speed_factor.max(1e-9).ln(),
+        load,
+        load * speed,
+        load * remaining,
+        load * efficiency,
     ]
 }
 

@@ -1,30 +1,31 @@
-//! How long the jobs of a queue would wait if they started in the order of their arrival. Nobody is to wait much longer.
+//! Estimates how long a queue's jobs would wait under FIFO. No job should wait much longer than that.
 //!
-//! That order would have started as many GPUs as were really started, so it would now be at the job where arrivals add up to that.
+//! FIFO would have started as many GPUs as were actually started, so its head would be the job at which the arrivals
+//! add up to that number.
 
 use std::collections::VecDeque;
 
-/// A long wait is forgotten within about so many milliseconds.
-const FADE_MS: f64 = 7.0 * 86_400_000.0;
+/// Time constant with which a long wait is forgotten.
+const DECAY_MS: f64 = 7.0 * 86_400_000.0;
 
-/// Of one queue.
+/// A virtual FIFO queue that shadows one real queue.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Turn {
-    /// When each job came that would still wait, and its thousandths of GPUs.
+pub(super) struct FifoWaitEstimator {
+    /// Arrival time and milli-GPUs of each job that would still be pending.
     waiting: VecDeque<(u64, u64)>,
-    /// What was started beyond the jobs that would have been.
+    /// GPUs actually started beyond those of the jobs that FIFO would have started.
     started_milligpu: u64,
-    longest_ms: f64,
-    at_ms: u64,
+    max_wait_ms: f64,
+    updated_ms: u64,
 }
 
-impl Turn {
-    pub(super) fn arrives(&mut self, at_ms: u64, milligpu: u64) {
+impl FifoWaitEstimator {
+    pub(super) fn on_arrival(&mut self, at_ms: u64, milligpu: u64) {
         self.waiting.push_back((at_ms, milligpu));
     }
 
-    /// A job has started for the first time, or has gone without.
-    pub(super) fn leaves(&mut self, milligpu: u64) {
+    /// Records that a job has started for the first time, or has ended without starting.
+    pub(super) fn on_departure(&mut self, milligpu: u64) {
         self.started_milligpu += milligpu;
         while let Some((_, first)) = self
             .waiting
@@ -34,23 +35,23 @@ impl Turn {
         }
     }
 
-    /// The longest wait lately, in seconds.
-    pub(super) fn longest_s(&mut self, now_ms: u64) -> f64 {
-        let since_ms = now_ms.saturating_sub(std::mem::replace(&mut self.at_ms, now_ms));
-        let now = self
+    /// Returns the decaying maximum of the head's wait.
+    pub(super) fn max_wait_s(&mut self, now_ms: u64) -> f64 {
+        let elapsed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.updated_ms, now_ms));
+        let head_wait_ms = self
             .waiting
             .front()
             .map_or(0, |(at_ms, _)| now_ms.saturating_sub(*at_ms));
-        if since_ms > 0 {
-            self.longest_ms *= (-(since_ms as f64) / FADE_MS).exp();
+        if elapsed_ms > 0 {
+            self.max_wait_ms *= (-(elapsed_ms as f64) / DECAY_MS).exp();
         }
-        self.longest_ms = self.longest_ms.max(now as f64);
-        self.longest_ms / 1000.0
+        self.max_wait_ms = self.max_wait_ms.max(head_wait_ms as f64);
+        self.max_wait_ms / 1000.0
     }
 
-    /// True if nothing is lost by forgetting it.
+    /// True if the estimator can be dropped without loss.
     pub(super) fn is_idle(&mut self, now_ms: u64) -> bool {
-        self.waiting.is_empty() && self.longest_s(now_ms) < 60.0
+        self.waiting.is_empty() && self.max_wait_s(now_ms) < 60.0
     }
 }
 
@@ -59,17 +60,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_at_the_job_where_arrivals_add_up_to_what_was_started() {
-        let mut turn = Turn::default();
+    fn fifo_head_is_where_arrivals_sum_to_started_gpus() {
+        let mut fifo = FifoWaitEstimator::default();
         for (at_ms, gpus) in [(0, 8), (1_000, 4), (2_000, 4)] {
-            turn.arrives(at_ms, gpus);
+            fifo.on_arrival(at_ms, gpus);
         }
-        // The two small ones have passed, and the large one would have had their GPUs.
-        turn.leaves(4);
-        turn.leaves(4);
-        assert_eq!(turn.longest_s(100_000), 99.0);
-        turn.leaves(8);
-        assert!(turn.longest_s(200_000) > 98.0 && !turn.is_idle(200_000));
-        assert!(turn.is_idle(30 * 86_400_000));
+        // The two small jobs overtake. Under FIFO, the large one would have had their GPUs.
+        fifo.on_departure(4);
+        fifo.on_departure(4);
+        assert_eq!(fifo.max_wait_s(100_000), 99.0);
+        fifo.on_departure(8);
+        assert!(fifo.max_wait_s(200_000) > 98.0 && !fifo.is_idle(200_000));
+        assert!(fifo.is_idle(30 * 86_400_000));
     }
 }

@@ -1,16 +1,17 @@
-//! `learned`: one policy for every kind of job. A round has two parts.
+//! `learned`: one policy for every kind of job. A round has two phases.
 //!
-//! The first decides order, evictions, places and neighbours for jobs of a fixed size, by how long jobs like them have run on this cluster
-//! and what they have used. Start reading at `order.rs`, then `ranking.rs`, [`urgency`] and `durations.rs`.
+//! The ordering phase decides the order, evictions, placements and GPU sharing of fixed-size jobs, from the runtimes
+//! and usage of similar jobs on this cluster. Start reading at `order.rs`, then `ranking.rs`, [`urgency`] and
+//! `durations.rs`.
 //!
-//! The second gives elastic jobs, and those that report their speed, their sizes and GPU models: [`flow`](crate::flow) says what every
-//! configuration is worth.
+//! The sizing phase chooses sizes and GPU models for elastic jobs and for jobs that report their speed.
+//! [`flow`](crate::flow) supplies the utility of each configuration.
 //!
-//! Where GPUs differ, [`placement`] chooses those of each start.
+//! Where GPUs differ, [`placement`] chooses the GPUs for each start.
 //!
-//! Three [`network`]s were trained in the simulator. They score jobs ([`urgency`]), configurations ([`features`]) and placements; an
-//! urgency, a worth or a speed is multiplied by e to the power of the score. Their last layers begin at zero, so that the rules alone decide then.
-//! [`artifact`] is the file that they come in. They are trained by `berth-train`.
+//! Three [`network`]s, trained in the simulator by `berth-train`, score jobs ([`urgency`]), configurations
+//! ([`features`]) and placements. The urgency, utility or speed is multiplied by `exp(score)`. The last layers start at
+//! zero, so without training the rules alone decide. [`artifact`] defines the file format.
 
 pub mod artifact;
 mod backlog;
@@ -32,283 +33,293 @@ pub mod urgency;
 mod victims;
 
 use berth_planner::policy::{
-    Action, Backfill, ByPriority, Duty, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest,
-    View,
+    BackfillMode, ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, PolicyScope,
+    PriorityPreemption, Proposal, ProposedBundle, RemainingJobs, StartEstimates,
 };
-use berth_planner::{CapacityCache, Job, JobIndex, Notes, Placer};
+use berth_planner::{CapacityCache, Job, JobIndex, LearnedState, PlacementScorer};
 use berth_types::{JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
-pub use artifact::{Artifact, ArtifactError, Card};
-pub use feature_stats::Usual;
-pub use network::Network;
-pub use order::Order;
-pub use placement::Placement;
+pub use artifact::{ArtifactError, ModelArtifact, ModelCard};
+pub use feature_stats::FeatureStats;
+pub use network::ScoringNetwork;
+pub use order::OrderDecision;
+pub use placement::PlacementMode;
 
-use crate::fleet::Fleet;
-use crate::flow::{Flow, FlowConfig, Prospect, carry_out, choose};
-use crate::options::{NameError, Options};
-use crate::packing::{LearnedPacking, Packer, Typical, Weights};
-use crate::priors::Priors;
-use backlog::Backlog;
-use network::MOST;
-pub(crate) use order::Weighed;
-use ranking::Ranking;
-use start_estimates::Starts;
+use crate::fleet::GpuFleet;
+use crate::flow::{Flow, FlowConfig, JobOptionSet, bundles_for_choice, choose};
+use crate::options::{PolicyNameError, PolicyOptions};
+use crate::packing::{BinPacker, LearnedPacking, PackingWeights, WorkloadSource};
+use crate::priors::FamilyPriors;
+use backlog::JobBacklog;
+use network::MAX_SCORE;
+pub(crate) use order::RankedJob;
+use ranking::PendingRanking;
+use start_estimates::StartEstimator;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use urgency::Scales;
+use urgency::UrgencyParams;
 
-/// The artifact that comes with the program.
-const SHIPPED: &[u8] = include_bytes!("shipped.safetensors");
-/// What features count for the order stays for so long: it must not change with every job, or jobs would evict each other.
-const WEIGHTS_MS: u64 = 600_000;
-/// Most jobs that the network sees for that.
-const MAX_ROWS: usize = 64;
+const SHIPPED_ARTIFACT: &[u8] = include_bytes!("shipped.safetensors");
+/// How long feature weights are kept. If they changed with every job, jobs would evict each other.
+const WEIGHTS_TTL_MS: u64 = 600_000;
+/// Limit on the jobs from which the order network computes its feature weights.
+const MAX_ORDER_ROWS: usize = 64;
 
-/// The policy, with all that it has learned of its cluster.
+/// The `learned` policy, with everything that it has learned about its cluster.
 #[derive(Debug)]
-pub struct Learned {
-    backlog: Backlog,
+pub struct LearnedPolicy {
+    backlog: JobBacklog,
     cache: CapacityCache,
     index: JobIndex,
-    packer: Packer<LearnedPacking>,
+    packer: BinPacker<LearnedPacking>,
     flow: Flow,
-    /// There were jobs for `flow` when it looked last.
-    had_sized: bool,
-    /// Reviews have learned in the place of `flow` and `starts`.
+    /// True if the previous round had jobs for `flow`.
+    had_resizable: bool,
+    /// True if background passes have been learning instead of this instance's `flow` and `start_estimator`.
     has_stale_sizes: bool,
-    network: Network,
-    order_network: Network,
-    placement_network: Network,
+    sizing_network: ScoringNetwork,
+    order_network: ScoringNetwork,
+    placement_network: ScoringNetwork,
     /// How whole GPUs are placed.
-    pub placement: Placement,
-    /// What the features of a placement count, and when that was found.
+    pub placement_mode: PlacementMode,
+    /// The placement feature weights, and when they were computed.
     placement_weights: ([f32; placement::features::COUNT], Option<u64>),
-    scales: Scales,
-    /// When their weights were found.
-    weighed_ms: Option<u64>,
-    starts: Starts,
-    /// Those that the newest round has started.
+    urgency_params: UrgencyParams,
+    /// When the weights in `urgency_params` were computed.
+    order_weights_at_ms: Option<u64>,
+    start_estimator: StartEstimator,
+    /// The jobs that the latest round started.
     started: BTreeSet<JobId>,
-    /// For sizes, for the order, and for placement.
-    pub probes: [Probe; 3],
+    /// Hooks into the sizing, order and placement networks, in that order.
+    pub training_hooks: [TrainingHook; 3],
 }
 
-/// Where a trainer reaches into one of the networks.
+/// Lets a trainer perturb a network's output and read its input.
 #[derive(Clone, Debug, Default)]
-pub struct Probe {
-    /// Is added to what the network says that features count.
+pub struct TrainingHook {
+    /// Added to the network's feature weights.
     pub offset: Vec<f32>,
-    /// The rows that it saw last, with how many each job has. They are kept only while there is an offset.
-    pub seen: Option<(Vec<f32>, Vec<usize>)>,
+    /// The latest rows, and each job's row count. Recorded only while `offset` is not empty.
+    pub last_input: Option<(Vec<f32>, Vec<usize>)>,
 }
 
-impl Probe {
-    fn weights(&mut self, network: &Network, rows: &[f32], jobs: &[usize]) -> Vec<f32> {
-        let mut weights = network.weights(rows, jobs);
+impl TrainingHook {
+    fn weights(
+        &mut self,
+        network: &ScoringNetwork,
+        rows: &[f32],
+        row_counts: &[usize],
+    ) -> Vec<f32> {
+        let mut weights = network.feature_weights(rows, row_counts);
         weights
             .iter_mut()
             .zip(&self.offset)
-            .for_each(|(weight, more)| *weight += more);
+            .for_each(|(weight, offset)| *weight += offset);
         if !self.offset.is_empty() && !rows.is_empty() {
-            self.seen = Some((rows.to_vec(), jobs.to_vec()));
+            self.last_input = Some((rows.to_vec(), row_counts.to_vec()));
         }
         weights
     }
 }
 
-/// A round before it is decided: what the heuristic makes of it, and what the network says of that.
+/// The input to a sizing decision: the heuristic's utilities and the network's scores.
 #[derive(Clone, Debug)]
-pub struct Examined<'v> {
-    /// All jobs.
-    pub fleet: Fleet<'v>,
-    /// What those that are free to change may be given, and what the heuristic thinks that is worth.
-    pub prospects: Vec<Prospect>,
-    /// What the network sees: rows of [`features::COUNT`] numbers, one for each configuration.
+pub struct SizingRound<'v> {
+    pub fleet: GpuFleet<'v>,
+    /// The configurations of each unpinned job, with their heuristic utilities.
+    pub job_options: Vec<JobOptionSet>,
+    /// The network's input: [`features::COUNT`] values per configuration.
     pub rows: Vec<f32>,
-    /// How many rows each job has.
-    pub jobs: Vec<usize>,
-    /// What it says of each row.
+    /// Number of rows per job.
+    pub row_counts: Vec<usize>,
+    /// The network's score for each row.
     pub scores: Vec<f32>,
 }
 
-impl Learned {
-    /// With these weights, and what is known of families of jobs.
-    pub fn new(config: FlowConfig, network: Network, priors: Priors) -> Self {
+impl LearnedPolicy {
+    /// Uses `network` for sizing, and untrained networks for order and placement.
+    pub fn new(config: FlowConfig, network: ScoringNetwork, priors: FamilyPriors) -> Self {
         Self {
-            backlog: Backlog::default(),
+            backlog: JobBacklog::default(),
             cache: CapacityCache::default(),
             index: JobIndex::default(),
             has_stale_sizes: false,
-            packer: Packer::new(LearnedPacking::new(Weights::shipped(), Typical::default())),
+            packer: BinPacker::new(LearnedPacking::new(
+                PackingWeights::shipped(),
+                WorkloadSource::default(),
+            )),
             flow: Flow::new(config, priors),
-            had_sized: false,
-            network,
-            order_network: Network::zeros(urgency::COUNT),
-            placement_network: Network::zeros(placement::features::COUNT),
-            placement: Placement::default(),
+            had_resizable: false,
+            sizing_network: network,
+            order_network: ScoringNetwork::zeros(urgency::COUNT),
+            placement_network: ScoringNetwork::zeros(placement::features::COUNT),
+            placement_mode: PlacementMode::default(),
             placement_weights: Default::default(),
-            scales: Scales::default(),
-            weighed_ms: None,
-            starts: Starts::default(),
+            urgency_params: UrgencyParams::default(),
+            order_weights_at_ms: None,
+            start_estimator: StartEstimator::default(),
             started: BTreeSet::new(),
-            probes: Default::default(),
+            training_hooks: Default::default(),
         }
     }
 
-    /// With the weights of an artifact, and what is known of families of jobs.
-    pub fn of(artifact: &Artifact, priors: Priors) -> Self {
-        let mut learned = Self::new(FlowConfig::default(), artifact.network.clone(), priors);
+    pub fn from_artifact(artifact: &ModelArtifact, priors: FamilyPriors) -> Self {
+        let mut learned = Self::new(FlowConfig::default(), artifact.sizing.clone(), priors);
         learned.set_weights(artifact);
         learned
     }
 
-    /// With settings: `artifact` (a file; without it, the one that comes with the program), `weights` (`no` for the rules alone),
-    /// `placement` (`learned`, `tightest` or `fastest`) and those of `flow`.
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        let artifact = options.file("artifact", Artifact::read)?;
+    /// Reads the options `artifact` (a file; by default the built-in one), `weights` (`no` for the rules alone),
+    /// `placement` (`learned`, `tightest` or `fastest`), and those of `flow`.
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        let artifact = options.file("artifact", ModelArtifact::from_bytes)?;
         let artifact = match options.flag("weights", true)? {
             true => artifact.unwrap_or_else(shipped),
-            false => Artifact::untrained(),
+            false => ModelArtifact::untrained(),
         };
         let modes = [
-            ("learned", Placement::Learned),
-            ("tightest", Placement::Tightest),
-            ("fastest", Placement::Fastest),
+            ("learned", PlacementMode::Learned),
+            ("tightest", PlacementMode::Tightest),
+            ("fastest", PlacementMode::Fastest),
         ];
         let placement = options.choice("placement", &modes)?;
-        let config = FlowConfig::with(options)?;
+        let config = FlowConfig::from_options(options)?;
         Ok(Self {
-            packer: Packer::new(LearnedPacking::new(Weights::shipped(), options.typical())),
+            packer: BinPacker::new(LearnedPacking::new(
+                PackingWeights::shipped(),
+                options.workload(),
+            )),
             order_network: artifact.order,
             placement_network: artifact.placement,
-            placement,
-            ..Self::new(config, artifact.network, Priors::default())
+            placement_mode: placement,
+            ..Self::new(config, artifact.sizing, FamilyPriors::default())
         })
     }
 
-    /// The weights.
-    pub fn network(&self) -> &Network {
-        &self.network
+    pub fn sizing_network(&self) -> &ScoringNetwork {
+        &self.sizing_network
     }
 
-    /// Decides by other weights from now on, and remembers what it knows.
-    pub fn set_weights(&mut self, artifact: &Artifact) {
-        self.network = artifact.network.clone();
+    /// Switches to the networks of `artifact`, keeping the learned state.
+    pub fn set_weights(&mut self, artifact: &ModelArtifact) {
+        self.sizing_network = artifact.sizing.clone();
         self.order_network = artifact.order.clone();
         self.placement_network = artifact.placement.clone();
-        (self.weighed_ms, self.placement_weights.1) = (None, None);
+        (self.order_weights_at_ms, self.placement_weights.1) = (None, None);
     }
 
-    /// What each feature counts for placement now.
     pub(crate) fn placement_weights(&self) -> &[f32] {
         &self.placement_weights.0
     }
 
-    /// The agent that places this round's starts.
-    fn agent(&mut self, view: &View) -> Option<placement::Agent> {
+    /// Builds the placer for this round's starts.
+    fn placer(&mut self, view: &ClusterSnapshot) -> Option<placement::LearnedPlacer> {
         let (weights, at_ms) = &mut self.placement_weights;
-        let agent = |weights| {
-            self.backlog.placement.agent(
-                self.placement,
+        let placer = |weights| {
+            self.backlog.placement.placer(
+                self.placement_mode,
                 weights,
                 view,
                 self.backlog.waiting_milligpu,
             )
         };
-        if at_ms.is_some_and(|at_ms| view.now_ms.abs_diff(at_ms) < WEIGHTS_MS) {
-            return agent(*weights);
+        if at_ms.is_some_and(|at_ms| view.now_ms.abs_diff(at_ms) < WEIGHTS_TTL_MS) {
+            return placer(*weights);
         }
         let (rows, counts) = self.backlog.placement.recent_rows();
-        weights.copy_from_slice(&self.probes[2].weights(&self.placement_network, &rows, &counts));
+        weights.copy_from_slice(&self.training_hooks[2].weights(
+            &self.placement_network,
+            &rows,
+            &counts,
+        ));
         *at_ms = Some(view.now_ms);
-        agent(*weights)
+        placer(*weights)
     }
 
-    /// What each feature counts for the order now.
     pub(crate) fn order_weights(&self) -> &[f32] {
-        &self.scales.weights
+        &self.urgency_params.weights
     }
 
-    /// True if the second part has anything to decide.
-    pub(crate) fn has_sized(&self) -> bool {
-        !self.backlog.sized().is_empty()
+    /// True if the sizing phase has anything to decide.
+    pub(crate) fn has_resizable(&self) -> bool {
+        !self.backlog.resizable().is_empty()
     }
 
-    /// True if some jobs start only in the second part.
-    pub(crate) fn starts_sized(&self) -> bool {
-        self.has_sized() && self.backlog.duty == Duty::All
+    /// True if some jobs start only in the sizing phase.
+    pub(crate) fn starts_jobs_in_sizing(&self) -> bool {
+        self.has_resizable() && self.backlog.scope == PolicyScope::All
     }
 
-    fn weigh(&mut self, view: &View) {
+    fn refresh_order_weights(&mut self, view: &ClusterSnapshot) {
         let is_due = self
-            .weighed_ms
-            .is_none_or(|at_ms| view.now_ms.abs_diff(at_ms) >= WEIGHTS_MS);
-        if !is_due || view.state.pending.is_empty() || self.backlog.has_only_sized() {
+            .order_weights_at_ms
+            .is_none_or(|at_ms| view.now_ms.abs_diff(at_ms) >= WEIGHTS_TTL_MS);
+        if !is_due || view.state.pending.is_empty() || self.backlog.has_only_resizable() {
             return;
         }
-        self.weighed_ms = Some(view.now_ms);
+        self.order_weights_at_ms = Some(view.now_ms);
         let gpus: u64 = view
             .state
             .shapes
             .iter()
             .map(|(shape, nodes)| u64::from(shape.gpu_count()) * u64::from(*nodes))
             .sum();
-        self.scales.queue =
+        self.urgency_params.pending_ratio =
             self.backlog.waiting_milligpu as f64 / (gpus.max(1) * u64::from(MILLI)) as f64;
-        let rows = Ranking::new(&mut self.backlog, view, self.scales, &|_| true).rows(MAX_ROWS);
-        let weights = self.probes[1].weights(
+        let rows = PendingRanking::new(&mut self.backlog, view, self.urgency_params, &|_| true)
+            .sample_rows(MAX_ORDER_ROWS);
+        let weights = self.training_hooks[1].weights(
             &self.order_network,
             &rows,
             &vec![1; rows.len() / urgency::COUNT],
         );
-        self.scales.weights.copy_from_slice(&weights);
+        self.urgency_params.weights.copy_from_slice(&weights);
     }
 
-    /// The next round is due at once.
-    pub fn hurry(&mut self) {
-        self.flow.hurry();
+    /// Makes the next sizing decision due at once.
+    pub fn expire_timer(&mut self) {
+        self.flow.expire_timer();
     }
 
-    /// The same, if these are more starts than a plan takes.
-    pub fn hurry_after(&mut self, bundles: &[ProposedBundle]) {
-        self.flow.hurry_after(bundles);
+    /// Makes the next sizing decision due at once if the starts in `bundles` do not fit into one plan.
+    pub fn expire_if_plan_overflows(&mut self, bundles: &[ProposedBundle]) {
+        self.flow.expire_if_plan_overflows(bundles);
     }
 
-    /// When the next round is due.
+    /// Returns when the next sizing decision is due.
     pub fn wake_ms(&self) -> Option<u64> {
-        self.flow.wake_ms().filter(|_| !self.backlog.only_starts())
+        self.flow
+            .wake_ms()
+            .filter(|_| !self.backlog.is_starts_only())
     }
 
-    /// The first part of a round: order, evictions and places. Who is not free keeps what it has.
-    pub fn order(
+    /// Runs the ordering phase. Jobs that `may_change` rejects keep their allocation.
+    pub fn decide_order(
         &mut self,
-        view: &View,
-        is_free: impl Fn(&Job) -> bool,
+        view: &ClusterSnapshot,
+        may_change: impl Fn(&Job) -> bool,
         rng: &mut ChaCha8Rng,
-    ) -> Order {
+    ) -> OrderDecision {
         self.backlog.observe(view);
-        self.index.follow(&view.state, view.now_ms);
-        let only_starts = self.backlog.only_starts();
-        if std::mem::replace(&mut self.has_stale_sizes, only_starts) && !only_starts {
-            self.starts.recall(&view.state.notes);
-            self.flow.recall(&view.state.notes);
+        self.index.sync(&view.state, view.now_ms);
+        let is_starts_only = self.backlog.is_starts_only();
+        if std::mem::replace(&mut self.has_stale_sizes, is_starts_only) && !is_starts_only {
+            self.start_estimator
+                .restore_state(&view.state.learned_state);
+            self.flow.restore_state(&view.state.learned_state);
         }
-        self.weigh(view);
-        let agent = self.agent(view);
+        self.refresh_order_weights(view);
+        let placer = self.placer(view);
         let mut order = order::decide(
             &mut self.backlog,
             (&mut self.cache, &self.index),
             view,
-            (self.scales, agent),
-            &is_free,
+            (self.urgency_params, placer),
+            &may_change,
         );
         order
-            .scored
+            .placement_rows
             .drain(..)
             .for_each(|rows| self.backlog.placement.on_decision(rows));
         self.started.clone_from(&order.started);
@@ -316,205 +327,215 @@ impl Learned {
         order
     }
 
-    /// Parts of GPUs, and jobs that start now or never, go where they leave most to others.
-    fn pack(&mut self, view: &View, order: &mut Order, rng: &mut ChaCha8Rng) {
+    /// Bin-packs fractional-GPU jobs and start-now jobs, so that they leave the most usable capacity.
+    fn pack(&mut self, view: &ClusterSnapshot, order: &mut OrderDecision, rng: &mut ChaCha8Rng) {
         let is_packed = |job: &Job| {
             let mut groups = job.spec.groups.iter();
             job.spec.start_now || groups.any(|group| (1..MILLI).contains(&group.resources.milligpu))
         };
-        let mut has_begun = false;
-        for bundle in order.first.iter_mut().chain(&mut order.last) {
+        let mut is_refreshed = false;
+        for bundle in order.leading.iter_mut().chain(&mut order.trailing) {
             if let [
-                Action::Start {
+                PolicyAction::Start {
                     job, slots: None, ..
                 },
             ] = bundle.actions.as_slice()
-                // The packer looks at all nodes, which a job that does not fit is not worth on a large cluster.
-&& (self.backlog.duty == Duty::All || order.started.contains(job))
+                // The packer scans all nodes. On a large cluster, that is too costly for a job that does not fit.
+&& (self.backlog.scope == PolicyScope::All || order.started.contains(job))
 && let Some(job) = view.state.jobs.get(job).filter(|job| is_packed(job))
             {
-                if !std::mem::replace(&mut has_begun, true) {
+                if !std::mem::replace(&mut is_refreshed, true) {
                     self.packer.refresh(view);
                 }
-                *bundle = self.packer.start(job, rng);
+                *bundle = self.packer.propose_start(job, rng);
             }
         }
     }
 
-    /// The second part, if it is due: sizes and GPU models, beside what the first has decided.
-    pub fn examine<'v>(
+    /// If sizing is due, scores the configurations that remain open after the ordering phase.
+    pub fn score_sizes<'v>(
         &mut self,
-        view: &'v View,
-        order: &Order,
-        is_free: impl Fn(&Job) -> bool,
-    ) -> Option<Examined<'v>> {
-        if self.backlog.only_starts() {
+        view: &'v ClusterSnapshot,
+        order: &OrderDecision,
+        may_change: impl Fn(&Job) -> bool,
+    ) -> Option<SizingRound<'v>> {
+        if self.backlog.is_starts_only() {
             return None;
         }
-        let sized = self.backlog.sized();
-        let is_free = |job: &Job| {
-            // Seats are found in the view, which does not have this round's starts yet.
+        let resizable = self.backlog.resizable();
+        let may_change = |job: &Job| {
+            // Placements are computed from the snapshot, which lacks this round's starts.
             let may_displace = order.started.is_empty() && order.blocked.contains(&job.id);
-            // Rounds start the pending ones, so a review needs only those that are next and do not fit.
-            let is_in_reach = self.backlog.duty == Duty::All
+            // Rounds start the pending jobs, so a background pass needs only those that are next and do not fit.
+            let is_in_reach = self.backlog.scope == PolicyScope::All
                 || !job.is_pending()
                 || order.blocked.contains(&job.id);
-            let is_open = sized.contains(&job.id) && is_in_reach || may_displace;
-            is_open && !order.started.contains(&job.id) && is_free(job)
+            let is_eligible = resizable.contains(&job.id) && is_in_reach || may_displace;
+            is_eligible && !order.started.contains(&job.id) && may_change(job)
         };
-        let (fleet, prospects) = self.flow.look(view, is_free, &order.taken)?;
-        let (rows, jobs) = features::rows(&fleet, view.now_ms, &prospects);
-        let scores = network::scores(&self.probes[0].weights(&self.network, &rows, &jobs), &rows);
-        Some(Examined {
+        let (fleet, job_options) = self
+            .flow
+            .prepare_round(view, may_change, &order.taken_gpus)?;
+        let (rows, row_counts) = features::rows(&fleet, view.now_ms, &job_options);
+        let scores = network::scores(
+            &self.training_hooks[0].weights(&self.sizing_network, &rows, &row_counts),
+            &rows,
+        );
+        Some(SizingRound {
             fleet,
-            prospects,
+            job_options,
             rows,
-            jobs,
+            row_counts,
             scores,
         })
     }
 
-    /// Both parts as one proposal.
-    pub fn join(&self, view: &View, order: &Order, mut sizes: Vec<ProposedBundle>) -> Proposal {
-        let sized = self.backlog.sized();
-        if self.backlog.has_only_sized() {
+    /// Combines the results of both phases.
+    pub fn build_proposal(
+        &self,
+        view: &ClusterSnapshot,
+        order: &OrderDecision,
+        mut sizes: Vec<ProposedBundle>,
+    ) -> Proposal {
+        let resizable = self.backlog.resizable();
+        if self.backlog.has_only_resizable() {
             return Proposal {
                 bundles: sizes,
                 sizes_jobs: true,
-                backfill: Backfill::Greedy,
-                by_priority: ByPriority::IfCheap,
+                backfill: BackfillMode::Greedy,
+                priority_preemption: PriorityPreemption::IfCheap,
                 ..Proposal::default()
             };
         }
-        // Of the others, only that they may take the place of these is decided in the second part.
+        // For fixed-size jobs, the sizing phase decides only whether they displace resizable ones.
         sizes.retain(|bundle| {
             bundle
                 .actions
                 .iter()
-                .any(|action| sized.contains(&action.job()))
+                .any(|action| resizable.contains(&action.job()))
         });
-        let waits = |id: &JobId| view.state.jobs.get(id).is_some_and(|job| job.is_pending());
+        let is_pending = |id: &JobId| view.state.jobs.get(id).is_some_and(|job| job.is_pending());
         let resizes = sizes.iter().filter(|bundle| {
-            self.backlog.duty == Duty::Review
-                && bundle
-                    .actions
-                    .iter()
-                    .any(|action| matches!(action, Action::Stop(_) | Action::Resize { .. }))
+            self.backlog.scope == PolicyScope::Background
+                && bundle.actions.iter().any(|action| {
+                    matches!(action, PolicyAction::Stop(_) | PolicyAction::Resize { .. })
+                })
         });
-        let reviewed = order
+        let background_moves = order
             .moves
             .iter()
-            .filter(|_| self.backlog.duty == Duty::Review);
+            .filter(|_| self.backlog.scope == PolicyScope::Background);
         Proposal {
-            resizes: resizes.chain(reviewed).cloned().collect(),
-            bundles: [&order.first[..], &sizes, &order.last, &order.moves].concat(),
-            rest: if !self.backlog.only_starts() && sized.iter().rev().any(waits) {
-                Rest::Nothing
+            resizes: resizes.chain(background_moves).cloned().collect(),
+            bundles: [&order.leading[..], &sizes, &order.trailing, &order.moves].concat(),
+            remaining: if !self.backlog.is_starts_only() && resizable.iter().rev().any(is_pending) {
+                RemainingJobs::Skip
             } else {
-                Rest::InTurn
+                RemainingJobs::InQueueOrder
             },
-            backfill: Backfill::BehindReservation,
-            by_priority: ByPriority::IfCheap,
+            backfill: BackfillMode::BehindReservation,
+            priority_preemption: PriorityPreemption::IfCheap,
             wake_ms: order.wake_ms,
-            sizes_jobs: !sized.is_empty(),
+            sizes_jobs: !resizable.is_empty(),
             runtimes: Some(order.runtimes.clone()),
             expedited: order.expedited.clone(),
             avoided_models: order.avoided_models.clone(),
-            placer: order
-                .agent
+            scorer: order
+                .placer
                 .clone()
-                .map(|agent| Arc::new(agent) as Arc<dyn Placer>),
+                .map(|placer| Arc::new(placer) as Arc<dyn PlacementScorer>),
             ..Proposal::default()
         }
     }
 }
 
-/// The artifact that comes with the program.
-pub fn shipped() -> Artifact {
-    Artifact::read(SHIPPED).expect("a test reads it")
+/// Returns the artifact that is built into the binary.
+pub fn shipped() -> ModelArtifact {
+    ModelArtifact::from_bytes(SHIPPED_ARTIFACT).expect("a test reads it")
 }
 
-impl Policy for Learned {
+impl Policy for LearnedPolicy {
     fn name(&self) -> &str {
         "learned"
     }
 
-    fn recall(&mut self, notes: &Notes) {
-        // Jobs that have ended under other leaders are in the notes already.
+    fn restore_state(&mut self, state: &LearnedState) {
+        // Jobs that ended under other leaders are already in the learned state.
         self.backlog.forget_jobs();
         (self.cache, self.index) = Default::default();
-        self.backlog.durations.recall(notes);
-        self.backlog.families.recall(notes);
-        self.backlog.placement.recall(notes);
-        self.starts.recall(notes);
-        self.flow.recall(notes);
+        self.backlog.runtimes.restore_state(state);
+        self.backlog.families.restore_state(state);
+        self.backlog.placement.restore_state(state);
+        self.start_estimator.restore_state(state);
+        self.flow.restore_state(state);
     }
 
-    fn set_duty(&mut self, duty: Duty) {
-        self.backlog.duty = duty;
+    fn set_scope(&mut self, scope: PolicyScope) {
+        self.backlog.scope = scope;
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        // Reviews miss the jobs that come and go between them.
-        if self.backlog.duty != Duty::Review {
-            self.backlog.durations.note(news);
-            self.backlog.families.note(news);
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
+        // Background passes miss the jobs that come and go between them.
+        if self.backlog.scope != PolicyScope::Background {
+            self.backlog.runtimes.export_state(updates);
+            self.backlog.families.export_state(updates);
             self.backlog
                 .placement
-                .note(self.backlog.durations.errors(), news);
+                .export_state(self.backlog.runtimes.daily_errors(), updates);
         }
-        self.starts.note(news);
-        self.flow.note(news)
+        self.start_estimator.export_state(updates);
+        self.flow.export_state(updates)
     }
 
-    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
-        self.starts.is_due(view).then_some(())?;
-        self.starts.settle(view);
+    fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
+        self.start_estimator.restart_if_due(view).then_some(())?;
+        self.start_estimator.record_errors(view);
 
         let capacity = self.cache.take(&view.state);
-        let foreseen = self.starts.foresee(
+        let estimates = self.start_estimator.estimate_starts(
             view,
-            Ranking::new(&mut self.backlog, view, self.scales, &|_| true),
+            PendingRanking::new(&mut self.backlog, view, self.urgency_params, &|_| true),
             &capacity,
             &self.started,
         );
         self.cache.put_back(capacity);
-        Some(foreseen)
+        Some(estimates)
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
-        let order = self.order(view, |_| true, rng);
-        // It looks once more after the last of its jobs, to learn from that one's end.
-        let has_sized = !self.backlog.sized().is_empty();
-        let looks = std::mem::replace(&mut self.had_sized, has_sized) || has_sized;
-        let examined = looks
-            .then(|| self.examine(view, &order, |_| true))
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        let order = self.decide_order(view, |_| true, rng);
+        // Sizing runs once more after the last resizable job is gone, to learn from its end.
+        let has_resizable = !self.backlog.resizable().is_empty();
+        let needs_sizing =
+            std::mem::replace(&mut self.had_resizable, has_resizable) || has_resizable;
+        let sizing = needs_sizing
+            .then(|| self.score_sizes(view, &order, |_| true))
             .flatten();
-        let sizes = examined.map(
-            |Examined {
+        let sizes = sizing.map(
+            |SizingRound {
                  fleet,
-                 mut prospects,
+                 mut job_options,
                  scores,
                  ..
              }| {
-                correct(&mut prospects, &scores);
-                carry_out(&fleet, &prospects, &choose(&fleet, &prospects))
+                apply_scores(&mut job_options, &scores);
+                bundles_for_choice(&fleet, &job_options, &choose(&fleet, &job_options))
             },
         );
         let sizes = sizes.unwrap_or_default();
-        self.hurry_after(&sizes);
-        let mut proposal = self.join(view, &order, sizes);
-        let next_ms = self.wake_ms().filter(|_| has_sized);
+        self.expire_if_plan_overflows(&sizes);
+        let mut proposal = self.build_proposal(view, &order, sizes);
+        let next_ms = self.wake_ms().filter(|_| has_resizable);
         proposal.wake_ms = proposal.wake_ms.into_iter().chain(next_ms).min();
         proposal
     }
 }
 
-/// Multiplies worths by what the network makes of them. A score that is no number changes nothing.
-pub fn correct(prospects: &mut [Prospect], scores: &[f32]) {
-    let options = prospects.iter_mut().flat_map(|job| &mut job.options);
+/// Multiplies each option's utility by `exp(score)`. Non-finite scores are ignored.
+pub fn apply_scores(job_options: &mut [JobOptionSet], scores: &[f32]) {
+    let options = job_options.iter_mut().flat_map(|job| &mut job.options);
     for (option, score) in options.zip(scores).filter(|(_, score)| score.is_finite()) {
-        option.worth *= f64::from(score.clamp(-MOST, MOST)).exp();
+        option.utility *= f64::from(score.clamp(-MAX_SCORE, MAX_SCORE)).exp();
     }
 }
 
@@ -523,7 +544,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shipped_artifact_can_be_read() {
-        assert!(Artifact::read(SHIPPED).is_ok());
+    fn shipped_artifact_is_readable() {
+        assert!(ModelArtifact::from_bytes(SHIPPED_ARTIFACT).is_ok());
     }
 }

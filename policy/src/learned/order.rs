@@ -1,7 +1,8 @@
-//! Which waiting jobs start, for whom others are evicted, and for whom room is kept.
+//! The ordering phase: which pending jobs start, preempt other jobs, or get a backfill reservation.
 //!
-//! Jobs are taken by priority and then by urgency. One that does not fit may take the place of running jobs that have
-//! a lower priority, or are far less urgent and have saved. If there are none and it has waited long, the planner promises it a place.
+//! Jobs are taken by priority, then by urgency. A job that does not fit may preempt running jobs that have a lower
+//! priority, or that are far less urgent and have checkpointed. Failing that, it gets a backfill reservation from the
+//! planner once it has waited long.
 
 mod gpu_sharing;
 mod moves;
@@ -9,189 +10,190 @@ mod placing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::policy::{ProposedBundle, View};
+use berth_planner::policy::{ClusterSnapshot, ProposedBundle};
 use berth_planner::{
-    CapacityCache, Declined, GpuModel, Job, JobIndex, Preemptions, RuntimePredictions, ShapeId,
-    can_wait, may_preempt, would_lose,
+    CapacityCache, DeclinedJobs, GpuModel, Job, JobIndex, PreemptionRules, RuntimePredictions,
+    ShapeId, can_afford_wait, may_preempt, would_lose_work,
 };
-use berth_types::{JobId, NodeId, Sharing};
+use berth_types::{GpuSharing, JobId, NodeId};
 
-use super::backlog::Backlog;
-use super::placement::Agent;
-use super::ranking::{Head, PATIENCE_S, Ranking, Tier, is_brief};
-use super::urgency::{Scales, Urgency};
-use super::victims::{self, Victims};
+use super::backlog::JobBacklog;
+use super::placement::LearnedPlacer;
+use super::ranking::{GroupHead, PendingRanking, RESERVE_AFTER_S, RankTier, is_short};
+use super::urgency::{JobUrgency, UrgencyParams};
+use super::victims::{self, VictimIndex};
 use crate::duration;
-use crate::preempt::{MAX_PLACED, bundle, least};
-use crate::scratch_capacity::{Claimant, Clearing, Scratch};
+use crate::preempt::{MAX_PLACED, preemption_bundle, start_at_min_size};
+use crate::scratch_capacity::{PreemptionPlan, PreemptorKey, ScratchCapacity};
 
-/// Most lines whose first job is found not to fit in a round. The planner goes through the others in their order.
+/// Limit on group heads per round that are found not to fit. The planner takes the remaining groups in queue order.
 const MAX_BLOCKED: usize = 256;
-/// Most further lines that are tried because they may preempt by priority: of one queue and priority, and in a round.
+/// Limits on further groups that are tried because they may preempt by priority: per queue and priority, and per round.
 const MAX_OUTRANKING: (usize, usize) = (64, 512);
-/// Most running jobs that are tried for one start.
+/// Limit on the victims tried for one start.
 const MAX_VICTIMS: usize = 4_096;
-/// Most running jobs that are looked at for preemptions that only gain speed: for one start, and in a round.
-const MAX_SPEED_LOOKS: (usize, usize) = (512, 2_048);
-/// How often a large cluster looks for such preemptions.
-const SPEED_EVERY_MS: u64 = 1_000;
-/// Time between two looks for jobs to move, each of which walks all running jobs.
-pub(super) const MOVES_EVERY_MS: u64 = 300_000;
-/// While somebody waits, urgencies are compared again after so long.
-const LOOK_AGAIN_MS: u64 = 120_000;
-/// The same if no running job could be preempted, resized or shared, so that time alone changes little.
-const LOOK_AGAIN_RIGID_MS: u64 = 3_600_000;
-/// For so long a job waits for elastic ones to shrink, before it evicts others.
-const SHRINKING_S: f64 = 120.0;
-/// A job evicts only those that are less than half as urgent.
-const MARGIN: f64 = std::f64::consts::LN_2;
-const FOR_SPEED: &str = "preempted for a job that is predicted to finish sooner";
+/// Limits on the running jobs examined for preemptions that only gain speed: per start, and per round.
+const MAX_SPEED_CHECKS: (usize, usize) = (512, 2_048);
+/// Interval at which a large cluster searches for preemptions that only gain speed.
+const SPEED_SEARCH_INTERVAL_MS: u64 = 1_000;
+/// Interval between searches for jobs to move. Each search walks all running jobs.
+pub(super) const MOVE_SEARCH_INTERVAL_MS: u64 = 300_000;
+/// Interval at which urgencies are compared again while jobs are pending.
+const RECHECK_MS: u64 = 120_000;
+/// Replaces `RECHECK_MS` if no running job could be preempted, resized or shared, so that time alone changes little.
+const RIGID_RECHECK_MS: u64 = 3_600_000;
+/// How long a job waits for elastic jobs to shrink before it evicts others.
+const SHRINK_WAIT_S: f64 = 120.0;
+/// A job evicts only jobs that are less than half as urgent.
+const LOG_URGENCY_MARGIN: f64 = std::f64::consts::LN_2;
+const SPEED_REASON: &str = "preempted for a job that is predicted to finish sooner";
 
-/// What a round has decided about order.
+/// The result of the ordering phase.
 #[derive(Clone, Debug, Default)]
-pub struct Order {
-    /// Starts, evictions, and starts that are to be promised a place.
-    pub(super) first: Vec<ProposedBundle>,
-    /// Starts that were not found to fit, and must delay nobody.
-    pub(super) last: Vec<ProposedBundle>,
-    /// Running jobs that go to better GPUs.
+pub struct OrderDecision {
+    /// Starts, evictions, and blocked starts that should get a backfill reservation.
+    pub(super) leading: Vec<ProposedBundle>,
+    /// Starts that were not found to fit, and must not delay other jobs.
+    pub(super) trailing: Vec<ProposedBundle>,
+    /// Moves of running jobs to better GPUs.
     pub(super) moves: Vec<ProposedBundle>,
     /// GPUs that the starts take.
-    pub(super) taken: Vec<(NodeId, u16)>,
-    /// Jobs that start.
+    pub(super) taken_gpus: Vec<(NodeId, u16)>,
     pub(super) started: BTreeSet<JobId>,
     /// Jobs for which elastic ones may have to shrink.
     pub(super) blocked: BTreeSet<JobId>,
-    /// The jobs that were looked at, in their order.
-    pub(crate) weighed: Vec<Weighed>,
+    /// The jobs that were considered, in order.
+    pub(crate) ranked: Vec<RankedJob>,
     /// Jobs that stop, move or get a neighbour.
     pub(super) touched: BTreeSet<JobId>,
     pub(super) wake_ms: Option<u64>,
     pub(super) runtimes: RuntimePredictions,
     pub(super) avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
-    /// Brief jobs that start, by their position.
+    /// Short jobs that start, each with its position in the order.
     pub(super) expedited: BTreeMap<JobId, usize>,
     /// Places this round's starts, unless all GPUs are equally good.
-    pub(super) agent: Option<Agent>,
-    /// The rows that the agent's network saw, for each of its decisions.
-    pub(super) scored: Vec<Vec<f32>>,
+    pub(super) placer: Option<LearnedPlacer>,
+    /// The placement network's input for each decision.
+    pub(super) placement_rows: Vec<Vec<f32>>,
 }
 
-/// A job that was looked at.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Weighed {
+pub(crate) struct RankedJob {
     pub(crate) job: JobId,
-    /// What it is expected to have left.
-    pub(crate) left_s: f64,
-    pub(crate) urgency: Urgency,
-    /// What comes before that.
-    pub(crate) rank: (i32, Tier),
+    /// Predicted mean remaining runtime.
+    pub(crate) remaining_s: f64,
+    pub(crate) urgency: JobUrgency,
+    /// Priority and tier, which take precedence over urgency.
+    pub(crate) rank: (i32, RankTier),
 }
 
 /// A running job that can be stopped now.
 #[derive(Clone, Copy)]
-struct Victim<'v> {
+struct CheckedVictim<'v> {
     job: &'v Job,
-    /// Worked out when first needed.
+    /// Computed lazily.
     urgency: Option<f64>,
-    /// It may be evicted for a more urgent job.
+    /// True if the job may be evicted for a more urgent one.
     yields: bool,
 }
 
-struct Round<'v, 'r> {
-    view: &'v View,
-    ranking: Ranking<'v, 'r>,
-    /// Running jobs that would take a guest, by workers and the GPUs of each; found when first needed.
-    hosts: Option<gpu_sharing::Hosts<'v>>,
-    is_free: &'r dyn Fn(&Job) -> bool,
-    scratch: Scratch<'v>,
-    victims: Victims,
+struct OrderingRound<'v, 'r> {
+    view: &'v ClusterSnapshot,
+    ranking: PendingRanking<'v, 'r>,
+    /// Running jobs that could share their GPUs. Computed lazily.
+    hosts: Option<gpu_sharing::HostsByLayout<'v>>,
+    may_change: &'r dyn Fn(&Job) -> bool,
+    scratch: ScratchCapacity<'v>,
+    victims: VictimIndex,
     has_ranked_victims: bool,
-    /// Those of them that were looked at.
-    checked: BTreeMap<JobId, Option<Victim<'v>>>,
-    speed_looks: usize,
-    /// See [`Backlog::only_starts`].
-    only_starts: bool,
+    /// The running jobs examined so far. `None` marks one that cannot be evicted.
+    checked_victims: BTreeMap<JobId, Option<CheckedVictim<'v>>>,
+    speed_checks: usize,
+    /// See [`JobBacklog::is_starts_only`].
+    is_starts_only: bool,
     has_movable_jobs: bool,
-    /// What elastic jobs hold beyond their least size.
+    /// GPUs that elastic jobs hold beyond their minimum size.
     surplus_milligpu: u64,
-    /// What this round's starts take, by queue.
+    /// GPUs that this round's starts take, by queue.
     used_milligpu: BTreeMap<&'v str, u64>,
-    /// Requests that found no room.
-    failed: BTreeSet<Claimant<'v>>,
-    preemptions: Preemptions<'v>,
-    declined: Declined,
-    /// What the jobs ask for that avoid slow models.
+    /// Requests that did not fit.
+    failed_requests: BTreeSet<PreemptorKey<'v>>,
+    preemptions: PreemptionRules<'v>,
+    declined: DeclinedJobs,
+    /// Total GPUs requested by the jobs that avoid slow models.
     avoiding_gpus: f64,
-    /// GPUs that will be freed in a second. By model for jobs that run, found when first needed; and with its model for each start.
+    /// GPUs that running jobs free per second, by model. Computed lazily.
     running_rates: Vec<f64>,
+    /// Model index and GPUs freed per second, for each of this round's starts.
     started_rates: Vec<(usize, f64)>,
-    order: Order,
+    order: OrderDecision,
 }
 
-/// Decides about the jobs that are free to change.
+/// Runs the ordering phase for the jobs that `may_change` accepts.
 pub(super) fn decide(
-    backlog: &mut Backlog,
+    backlog: &mut JobBacklog,
     (cache, index): (&mut CapacityCache, &JobIndex),
-    view: &View,
-    (scales, agent): (Scales, Option<Agent>),
-    is_free: &dyn Fn(&Job) -> bool,
-) -> Order {
-    let moves_jobs = agent.as_ref().is_some_and(Agent::moves_jobs);
-    let (looks_for_moves, wake_ms) = backlog.look_for_moves(view, moves_jobs);
-    let mut order = Order {
+    view: &ClusterSnapshot,
+    (params, placer): (UrgencyParams, Option<LearnedPlacer>),
+    may_change: &dyn Fn(&Job) -> bool,
+) -> OrderDecision {
+    let moves_jobs = placer.as_ref().is_some_and(LearnedPlacer::moves_jobs);
+    let (searches_moves, wake_ms) = backlog.poll_move_search(view, moves_jobs);
+    let mut order = OrderDecision {
         wake_ms,
-        ..Order::default()
+        ..OrderDecision::default()
     };
-    let is_quiet = view.state.pending.is_empty() && backlog.sharing.is_empty() && !looks_for_moves;
-    if is_quiet || backlog.has_only_sized() {
+    let is_quiet = view.state.pending.is_empty() && backlog.sharing.is_empty() && !searches_moves;
+    if is_quiet || backlog.has_only_resizable() {
         return order;
     }
     let job = |id: &JobId| view.state.jobs.get(id);
-    let mut scratch = Scratch::with(cache.take(&view.state));
-    // What these will free counts as free, or others would be evicted for it once more.
-    (backlog.stopping().iter().filter_map(job)).for_each(|job| scratch.give_up(job));
-    let (surplus_milligpu, only_starts) = (backlog.surplus_milligpu, backlog.only_starts());
+    let mut scratch = ScratchCapacity::new(cache.take(&view.state));
+    // Count the resources of stopping jobs as free, or further jobs would be evicted for the same start.
+    (backlog.stopping().iter().filter_map(job)).for_each(|job| scratch.release(job));
+    let (surplus_milligpu, is_starts_only) = (backlog.surplus_milligpu, backlog.is_starts_only());
     let victims = std::mem::take(&mut backlog.victims);
-    let skips_speed = only_starts && view.now_ms.abs_diff(backlog.sped_ms) < SPEED_EVERY_MS;
+    let skips_speed = is_starts_only
+        && view.now_ms.abs_diff(backlog.last_speed_search_ms) < SPEED_SEARCH_INTERVAL_MS;
     if !skips_speed {
-        backlog.sped_ms = view.now_ms;
+        backlog.last_speed_search_ms = view.now_ms;
     }
     let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
     let mut running_rates = std::mem::take(&mut backlog.release_rates);
-    if !skips_speed || agent.as_ref().map(Agent::model_count) != Some(running_rates.len()) {
+    if !skips_speed || placer.as_ref().map(LearnedPlacer::model_count) != Some(running_rates.len())
+    {
         running_rates.clear();
     }
-    (order.agent, order.runtimes.ends) = (agent, backlog.predict_ends(view));
-    let mut round = Round {
+    (order.placer, order.runtimes.ends) = (placer, backlog.predict_ends(view));
+    let mut round = OrderingRound {
         view,
         has_movable_jobs: backlog.has_movable_jobs(view),
-        ranking: Ranking::new(backlog, view, scales, is_free),
+        ranking: PendingRanking::new(backlog, view, params, may_change),
         hosts: None,
-        is_free,
+        may_change,
         scratch,
         victims,
         has_ranked_victims: false,
-        checked: BTreeMap::new(),
-        speed_looks: if skips_speed { MAX_SPEED_LOOKS.1 } else { 0 },
-        only_starts,
+        checked_victims: BTreeMap::new(),
+        speed_checks: if skips_speed { MAX_SPEED_CHECKS.1 } else { 0 },
+        is_starts_only,
         surplus_milligpu,
         used_milligpu: BTreeMap::new(),
-        failed: BTreeSet::new(),
-        preemptions: Preemptions::with(view, index),
-        declined: Declined::default(),
+        failed_requests: BTreeSet::new(),
+        preemptions: PreemptionRules::with_index(view, index),
+        declined: DeclinedJobs::default(),
         avoiding_gpus: 0.0,
         running_rates,
         started_rates: Vec::new(),
         order,
     };
-    round.take_heads();
-    round.scratch.bar(view, 0);
-    sharing.into_iter().for_each(|job| round.review_pair(job));
-    if looks_for_moves {
+    round.schedule_heads();
+    round.scratch.exclude_reserved(view, 0);
+    sharing.into_iter().for_each(|job| round.check_pair(job));
+    if searches_moves {
         round.move_jobs();
     }
-    let Round {
+    let OrderingRound {
         scratch,
         victims,
         order,
@@ -203,79 +205,83 @@ pub(super) fn decide(
     order
 }
 
-impl<'v> Round<'v, '_> {
-    fn take_heads(&mut self) {
+impl<'v> OrderingRound<'v, '_> {
+    fn schedule_heads(&mut self) {
         let mut blocked = 0;
         while let Some(head) = self.ranking.pop() {
-            self.order.weighed.push(Weighed {
+            self.order.ranked.push(RankedJob {
                 job: head.job.id,
-                left_s: head.left_s,
+                remaining_s: head.remaining_s,
                 urgency: head.urgency,
                 rank: (head.job.spec.priority, head.tier),
             });
-            self.foretell(&head);
-            let backfill_ms = self.ranking.known.backfill_ms(head.job, self.view.now_ms);
+            self.record_prediction(&head);
+            let backfill_ms = self
+                .ranking
+                .predictor
+                .backfill_ms(head.job, self.view.now_ms);
             self.order
                 .runtimes
-                .waiting
+                .pending_ms
                 .extend(backfill_ms.map(|ms| (head.job.id, ms)));
-            if self.start(&head) || self.start_beside(&head) {
-                if backfill_ms.is_some_and(|ms| is_brief(head.job, ms as f64 / 1000.0)) {
+            if self.try_start(&head) || self.try_start_shared(&head) {
+                if backfill_ms.is_some_and(|ms| is_short(head.job, ms as f64 / 1000.0)) {
                     self.order
                         .expedited
-                        .insert(head.job.id, self.order.weighed.len());
+                        .insert(head.job.id, self.order.ranked.len());
                 }
-                self.ranking.follow(&head);
+                self.ranking.advance(&head);
             } else {
                 blocked += 1;
-                self.block(&head);
+                self.mark_blocked(&head);
                 match self.order.avoided_models.contains_key(&head.job.id) {
-                    // The next one would wait longer, and may take the slow GPUs.
-                    true => self.ranking.follow(&head),
+                    // The group's next job would wait longer, so it may accept the slow GPUs.
+                    true => self.ranking.advance(&head),
                     false => self.offer_for_backfill(&head, backfill_ms),
                 }
             }
-            // If the planner makes so many starts, it asks again at once by itself.
-            if self.order.weighed.len() - blocked >= MAX_PLACED {
+            // After this many starts, the planner runs another round at once.
+            if self.order.ranked.len() - blocked >= MAX_PLACED {
                 break;
             }
             if blocked >= MAX_BLOCKED {
-                return self.take_outranking_heads();
+                return self.schedule_preemptors();
             }
         }
     }
 
-    /// Only this policy preempts for priorities and services, so the lines that may do so get their turn behind any number of
-    /// blocked ones.
-    fn take_outranking_heads(&mut self) {
+    /// Only this policy preempts for priorities and services, so groups that may do so are tried however many others
+    /// are blocked.
+    fn schedule_preemptors(&mut self) {
         self.rank_victims();
         let (view, victims) = (self.view, &self.victims);
         self.ranking
             .retain_above(victims.lowest_priority(), |head| {
-                let mut lower = victims.below(view, head.job, (head.job.spec.priority, f64::MIN));
-                head.tier == Tier::Serves
+                let mut lower =
+                    victims.ranked_below(view, head.job, (head.job.spec.priority, f64::MIN));
+                head.tier == RankTier::Replica
                     || (lower.next()).is_some_and(|(priority, _)| priority < head.job.spec.priority)
             });
-        let (mut tries, mut all_tries) = (BTreeMap::new(), 0);
-        while all_tries < MAX_OUTRANKING.1
+        let (mut tries, mut total_tries) = (BTreeMap::new(), 0);
+        while total_tries < MAX_OUTRANKING.1
             && self.order.started.len() < MAX_PLACED
             && let Some(head) = self.ranking.pop()
         {
             let job = head.job;
             let tries = tries
-                .entry((self.queue(job), job.spec.priority, head.tier))
+                .entry((self.queue_name(job), job.spec.priority, head.tier))
                 .or_insert(0);
             if *tries >= MAX_OUTRANKING.0 {
                 continue;
             }
-            let failed_before = self.failed.len();
-            let starts = self.start(&head);
+            let failed_before = self.failed_requests.len();
+            let starts = self.try_start(&head);
             if starts {
-                self.ranking.follow(&head);
+                self.ranking.advance(&head);
             }
             // A request that has failed already, or is over its queue's limit, costs nothing.
-            if starts || self.failed.len() > failed_before {
-                (*tries, all_tries) = (*tries + usize::from(!starts), all_tries + 1);
+            if starts || self.failed_requests.len() > failed_before {
+                (*tries, total_tries) = (*tries + usize::from(!starts), total_tries + 1);
             }
         }
     }
@@ -290,156 +296,163 @@ impl<'v> Round<'v, '_> {
         self.order.wake_ms = Some(self.order.wake_ms.map_or(at_ms, |ms| ms.min(at_ms)));
     }
 
-    /// The queue whose rules hold for a job; empty if none has any.
-    fn queue(&self, job: &Job) -> &'v str {
+    /// Returns the queue whose quota applies to `job`, or an empty name if there is none.
+    fn queue_name(&self, job: &Job) -> &'v str {
         self.view.state.queue_of(&job.spec).map_or("", |name| name)
     }
 
     fn is_within_limit(&self, job: &Job) -> bool {
-        let name = self.queue(job);
+        let name = self.queue_name(job);
         self.view.state.queues.get(name).is_none_or(|queue| {
             let used = self.used_milligpu.get(name).copied().unwrap_or(0);
-            queue.held_milligpu() + used + duration::asked_milligpu(job)
-                <= queue.rules.limit_milligpu
+            queue.allocated_milligpu() + used + duration::requested_milligpu(job)
+                <= queue.quota.limit_milligpu
         })
     }
 
-    /// True if there is room for it, or is made, even if it then waits for a better placement.
-    fn start(&mut self, head: &Head<'v>) -> bool {
+    /// Returns true if the job fits, with or without preemption, even if it then waits for a better placement.
+    fn try_start(&mut self, head: &GroupHead<'v>) -> bool {
         let job = head.job;
-        let (shape, queue) = (self.scratch.shape(job), self.queue(job));
+        let (shape, queue) = (self.scratch.intern_shape(job), self.queue_name(job));
         let avoided = self.order.avoided_models.get(&job.id);
         let shape = avoided.map_or(shape, |models| self.scratch.avoiding(shape, models));
-        let claimant = self.scratch.search_for(self.view, job, shape);
-        if self.failed.contains(&claimant) || !self.is_within_limit(job) {
+        let key = self.scratch.prepare_search(self.view, job, shape);
+        if self.failed_requests.contains(&key) || !self.is_within_limit(job) {
             return false;
         }
-        let is_sized = self.ranking.known.sized.contains(&job.id);
-        let free = match is_sized {
-            _ if self.scratch.is_asleep(shape) => None,
-            true => self.scratch.fit_least(shape),
-            false => self.scratch.fit(shape),
+        let is_resizable = self.ranking.predictor.resizable.contains(&job.id);
+        let free = match is_resizable {
+            _ if self.scratch.is_unplaceable(shape) => None,
+            true => self.scratch.fit_smallest(shape),
+            false => self.scratch.fit_largest(shape),
         };
-        let found = free.or_else(|| self.clear(head, shape));
-        let found = found.filter(|clearing| !self.preemptions.is_futile(job, &clearing.evicted));
-        let Some(clearing) = found else {
-            self.scratch.put_to_sleep(shape);
-            self.failed.insert(claimant);
+        let found = free.or_else(|| self.plan_preemption(head, shape));
+        let found = found.filter(|plan| !self.preemptions.is_futile(job, &plan.evicted));
+        let Some(plan) = found else {
+            self.scratch.mark_unplaceable(shape);
+            self.failed_requests.insert(key);
             return false;
         };
-        let is_chosen_here = clearing.evicted.is_empty() && (!is_sized || self.only_starts);
+        let is_chosen_here = plan.evicted.is_empty() && (!is_resizable || self.is_starts_only);
         let chosen = if is_chosen_here {
-            self.choose(job, shape, clearing)
+            self.choose_placement(job, shape, plan)
         } else {
-            Some(clearing)
+            Some(plan)
         };
-        let Some(clearing) = chosen else {
-            // It keeps its place in the order, where the planner makes it the same offers.
-            self.order.first.push(if is_sized {
-                least(job)
+        let Some(plan) = chosen else {
+            // The job keeps its position in the order, where the planner finds the same candidate placements for it.
+            self.order.leading.push(if is_resizable {
+                start_at_min_size(job)
             } else {
                 ProposedBundle::start(job.id)
             });
             return true;
         };
-        self.scratch.carry_out(shape, &clearing);
-        *self.used_milligpu.entry(queue).or_default() += duration::asked_milligpu(job);
-        if is_sized && !self.only_starts && clearing.evicted.is_empty() {
-            // How much of what is free it gets is not decided here.
+        self.scratch.apply(shape, &plan);
+        *self.used_milligpu.entry(queue).or_default() += duration::requested_milligpu(job);
+        if is_resizable && !self.is_starts_only && plan.evicted.is_empty() {
+            // The sizing phase decides how much of the free capacity the job gets.
             return true;
         }
-        for task in &clearing.placed.tasks {
-            (self.order.taken).extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
+        for task in &plan.placed.tasks {
+            (self.order.taken_gpus).extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
         }
         self.order.started.insert(job.id);
-        (self.order.touched).extend(clearing.evicted.iter().map(|victim| victim.id));
+        (self.order.touched).extend(plan.evicted.iter().map(|victim| victim.id));
         let is_for_speed =
-            (clearing.evicted.iter()).any(|victim| victim.spec.priority == job.spec.priority);
-        let why = match head.tier {
-            Tier::Serves => "a service needs the GPUs",
+            (plan.evicted.iter()).any(|victim| victim.spec.priority == job.spec.priority);
+        let reason = match head.tier {
+            RankTier::Replica => "a service needs the GPUs",
             _ if is_for_speed && self.view.state.is_overdue(job, self.view.now_ms) => {
                 "preempted for an overdue job"
             }
-            _ if is_for_speed => FOR_SPEED,
+            _ if is_for_speed => SPEED_REASON,
             _ => "",
         };
-        self.order.first.push(match clearing.evicted.is_empty() {
-            // It leaves room for the others, and a review may let it grow.
-            true if is_sized && self.view.state.pending.len() > 1 => least(job),
+        self.order.leading.push(match plan.evicted.is_empty() {
+            // The minimum size leaves capacity for other jobs. A background pass may grow the job later.
+            true if is_resizable && self.view.state.pending.len() > 1 => start_at_min_size(job),
             true => ProposedBundle::start(job.id),
-            false => bundle(job.id, clearing, why),
+            false => preemption_bundle(job.id, plan, reason),
         });
         true
     }
 
-    fn block(&mut self, head: &Head<'v>) {
+    fn mark_blocked(&mut self, head: &GroupHead<'v>) {
         let job = head.job;
         let may_gain = self.has_movable_jobs
-            || self.order.avoided_models.contains_key(&job.id) && head.waited_s < PATIENCE_S
+            || self.order.avoided_models.contains_key(&job.id) && head.waited_s < RESERVE_AFTER_S
             || job.replica.is_some()
-            || self.view.state.sharing(job) != Sharing::Off
+            || self.view.state.sharing_mode(job) != GpuSharing::Off
             || self
                 .victims
-                .below(self.view, job, (job.spec.priority, f64::MIN))
+                .ranked_below(self.view, job, (job.spec.priority, f64::MIN))
                 .next()
                 .is_some();
         self.wake_at(
             self.view.now_ms
                 + if may_gain {
-                    LOOK_AGAIN_MS
+                    RECHECK_MS
                 } else {
-                    LOOK_AGAIN_RIGID_MS
+                    RIGID_RECHECK_MS
                 },
         );
         self.order.blocked.insert(head.job.id);
-        self.queue_up(head);
+        self.propose_blocked(head);
     }
 
-    /// The planner may hold back the starts that have taken this job's place. Then it can backfill, and so can those behind it.
-    fn offer_for_backfill(&mut self, head: &Head<'v>, backfill_ms: Option<u64>) {
-        let Some(ms) = backfill_ms.filter(|_| !self.ranking.known.sized.contains(&head.job.id))
+    /// The planner may hold back the starts that took this job's capacity. The job and its group can then backfill.
+    fn offer_for_backfill(&mut self, head: &GroupHead<'v>, backfill_ms: Option<u64>) {
+        let Some(ms) =
+            backfill_ms.filter(|_| !self.ranking.predictor.resizable.contains(&head.job.id))
         else {
             return;
         };
         let taken_milligpu: u64 = self.used_milligpu.values().sum();
         let fitting = taken_milligpu
-            .checked_div(duration::asked_milligpu(head.job))
+            .checked_div(duration::requested_milligpu(head.job))
             .unwrap_or(0) as usize;
-        let most = fitting
+        let max_jobs = fitting
             .saturating_sub(1)
-            .min(MAX_PLACED.saturating_sub(self.order.last.len()));
-        for id in self.ranking.equal_jobs_behind(head).take(most) {
-            self.order.runtimes.waiting.insert(id, ms);
-            self.order.last.push(ProposedBundle::start(id));
+            .min(MAX_PLACED.saturating_sub(self.order.trailing.len()));
+        for id in self.ranking.equal_jobs_behind(head).take(max_jobs) {
+            self.order.runtimes.pending_ms.insert(id, ms);
+            self.order.trailing.push(ProposedBundle::start(id));
         }
     }
 
-    fn queue_up(&mut self, head: &Head<'v>) {
+    fn propose_blocked(&mut self, head: &GroupHead<'v>) {
         let start = ProposedBundle::start(head.job.id);
-        if matches!(head.tier, Tier::Overdue | Tier::First | Tier::Serves)
-            || head.job.past.is_empty() && head.waited_s >= PATIENCE_S
+        if matches!(
+            head.tier,
+            RankTier::Overdue | RankTier::Starving | RankTier::Replica
+        ) || head.job.past.is_empty() && head.waited_s >= RESERVE_AFTER_S
         {
-            self.order.first.push(start);
-        } else if self.only_starts || !self.ranking.known.sized.contains(&head.job.id) {
-            self.order.last.push(start);
+            self.order.leading.push(start);
+        } else if self.is_starts_only || !self.ranking.predictor.resizable.contains(&head.job.id) {
+            self.order.trailing.push(start);
         }
     }
 
-    /// Room in the place of others.
-    fn clear(&mut self, head: &Head<'v>, shape: ShapeId) -> Option<Clearing<'v>> {
-        let (job, needed) = (head.job, duration::asked_milligpu(head.job));
-        let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINKING_S;
+    /// Finds running jobs whose eviction lets `head` start.
+    fn plan_preemption(
+        &mut self,
+        head: &GroupHead<'v>,
+        shape: ShapeId,
+    ) -> Option<PreemptionPlan<'v>> {
+        let (job, needed) = (head.job, duration::requested_milligpu(head.job));
+        let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINK_WAIT_S;
         if job.spec.start_now || may_shrink || !may_preempt(job) {
             return None;
         }
         self.rank_victims();
-        let serves = head.tier == Tier::Serves;
-        // All later jobs queue up behind an overdue one, so it takes the place of whoever can afford to wait.
+        let is_replica = head.tier == RankTier::Replica;
+        // All later jobs queue behind an overdue one, so it may preempt any job that can afford to wait.
         let is_overdue = self.view.state.is_overdue(job, self.view.now_ms);
-        let most = if serves || is_overdue {
+        let max_urgency = if is_replica || is_overdue {
             f64::INFINITY
         } else {
-            head.urgency.sum() - MARGIN
+            head.urgency.total() - LOG_URGENCY_MARGIN
         };
         let is_raised = job
             .spec
@@ -448,90 +461,90 @@ impl<'v> Round<'v, '_> {
             .is_some_and(|pods| pods.completes_gang);
         let priority = job.spec.priority.saturating_sub(is_raised.into());
         let ranked = std::mem::take(&mut self.victims);
-        let found = self.clear_among(
-            ranked.below(self.view, job, (priority, most)),
+        let found = self.preempt_among(
+            ranked.ranked_below(self.view, job, (priority, max_urgency)),
             job,
             shape,
-            (priority, most),
+            (priority, max_urgency),
         );
         self.victims = ranked;
         found
     }
 
     /// Takes candidates in growing batches, since the first few are usually enough.
-    fn clear_among(
+    fn preempt_among(
         &mut self,
         mut candidates: impl Iterator<Item = (i32, JobId)>,
         job: &'v Job,
         shape: ShapeId,
-        below: (i32, f64),
-    ) -> Option<Clearing<'v>> {
-        let most_looks = (self.speed_looks + MAX_SPEED_LOOKS.0).min(MAX_SPEED_LOOKS.1);
+        threshold: (i32, f64),
+    ) -> Option<PreemptionPlan<'v>> {
+        let max_checks = (self.speed_checks + MAX_SPEED_CHECKS.0).min(MAX_SPEED_CHECKS.1);
         let mut victims = Vec::new();
         for batch in [8, 128, MAX_VICTIMS] {
             let tried = victims.len();
             while victims.len() < batch
                 && let Some((priority, id)) = candidates.next()
             {
-                if priority == below.0 && job.replica.is_none() {
-                    if self.speed_looks >= most_looks {
+                if priority == threshold.0 && job.replica.is_none() {
+                    if self.speed_checks >= max_checks {
                         break;
                     }
-                    self.speed_looks += 1;
+                    self.speed_checks += 1;
                 }
-                victims.extend(self.victim(id, job, shape, below));
+                victims.extend(self.eligible_victim(id, job, shape, threshold));
             }
             if victims.len() == tried {
                 break;
             }
-            if let Some(found) = self.scratch.clear(shape, &victims) {
+            if let Some(found) = self.scratch.plan_preemption(shape, &victims) {
                 return Some(found);
             }
         }
         None
     }
 
-    /// A running job, if it may be preempted for `job` and that would be of use.
-    fn victim(
+    /// Returns the running job `id` if it may be preempted for `job` and holds a node that `job` could use.
+    fn eligible_victim(
         &mut self,
         id: JobId,
         job: &'v Job,
         shape: ShapeId,
-        (priority, most): (i32, f64),
+        (priority, max_urgency): (i32, f64),
     ) -> Option<&'v Job> {
         let view = self.view;
         let victim = self
-            .checked
+            .checked_victims
             .entry(id)
             .or_insert_with(|| {
                 let job = view.state.job(id)?;
-                (berth_planner::is_evictable(&view.state, job) && (self.is_free)(job)).then(|| {
-                    Victim {
+                (berth_planner::is_evictable(&view.state, job) && (self.may_change)(job)).then(
+                    || CheckedVictim {
                         job,
                         urgency: None,
-                        yields: victims::yields(view, job),
-                    }
-                })
+                        yields: victims::yields_to_urgency(view, job),
+                    },
+                )
             })
             .as_mut()?;
         let (other, is_outranked) = (victim.job, victim.job.spec.priority < priority);
-        let may_go = if is_outranked {
+        let may_evict = if is_outranked {
             victim.yields || victims::yields_to_priority(view, other)
         } else if job.replica.is_some() {
-            victim.yields || other.replica.is_none() && !would_lose(other, view)
+            victim.yields || other.replica.is_none() && !would_lose_work(other, view)
         } else {
-            victim.yields && can_wait(view, other)
+            victim.yields && can_afford_wait(view, other)
         };
-        (may_go
+        (may_evict
             && !self.order.touched.contains(&id)
-            && self.scratch.is_in_the_way(shape, other)
-            && self.preemptions.ground(other, job).is_some()
+            && self.scratch.holds_usable_node(shape, other)
+            && self.preemptions.cause(other, job).is_some()
             && (is_outranked
-                || most.is_infinite()
+                || max_urgency.is_infinite()
                 || *victim
                     .urgency
-                    .get_or_insert_with(|| self.ranking.urgency(other).sum())
-                    < most))
+                    .get_or_insert_with(|| self.ranking.urgency(other).total())
+                    < max_urgency))
             .then_some(other)
     }
 }

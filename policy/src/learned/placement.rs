@@ -1,8 +1,8 @@
-//! Which GPUs a job gets, or whether it waits for better ones.
+//! Chooses a job's GPUs, or lets the job wait for better ones.
 //!
-//! The planner makes the [offers](berth_planner::Offers), and the agent scores them: by the job's expected time to completion
-//! (`rule.rs`), corrected by a network ([`features`]). Both go by what was measured: `speeds.rs` has each job family's speed on each
-//! GPU model, and `conditions.rs` each GPU's clock and risk of failure.
+//! The planner finds [candidate placements](berth_planner::PlacementCandidates). The placer scores them by the job's expected time
+//! to completion (`rule.rs`), corrected by a network ([`features`]). Both use measurements: `speeds.rs` tracks each job
+//! family's speed on each GPU model, and `conditions.rs` each GPU's clock and failure risk.
 
 mod attempts;
 mod clocks;
@@ -18,29 +18,32 @@ mod speeds;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::policy::View;
-use berth_planner::{Choice, GpuModel, Job, Offers, Placer, Suspects};
+use berth_planner::policy::ClusterSnapshot;
+use berth_planner::{
+    GpuModel, Job, PlacementCandidates, PlacementChoice, PlacementScorer, SuspectHardware,
+};
 use berth_types::{JobId, NodeId};
 
-use super::network::{MOST, dot};
+use super::network::{MAX_SCORE, dot};
 use crate::priors;
-use conditions::Summary;
-use features::{COUNT, Load};
-pub(super) use measurements::Knowledge;
+use conditions::ConditionSummary;
+use features::{COUNT, ClusterLoad};
+pub(super) use measurements::PlacementMeasurements;
 pub use measurements::measured_speeds;
-use rule::{Candidate, Evaluation};
-pub(super) use rule::{Outlook, WORTH_MOVING};
-use speeds::Speeds;
+use rule::{CostedCandidate, PlacementEvaluation};
+pub(super) use rule::{JobPrediction, MIN_MOVE_GAIN};
+use speeds::FamilySpeedModel;
 
-/// The network may choose what the rule expects to take at most e to this power as long as the best.
-const MAX_DETOUR: f64 = 1.5;
-/// The same while at least half of the best model's GPUs stay free, since no other job gains from a detour then.
-const IDLE_DETOUR: f64 = 0.05;
+/// The network may choose a candidate whose log cost exceeds that of the rule's best by at most this much.
+const MAX_LOG_REGRET: f64 = 1.5;
+/// Replaces `MAX_LOG_REGRET` while at least half of the best model's GPUs stay free, since no other job then gains from
+/// a worse choice.
+const IDLE_LOG_REGRET: f64 = 0.05;
 
 /// How `learned` places whole GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Placement {
-    /// By the agent.
+pub enum PlacementMode {
+    /// By expected time to completion, corrected by the network.
     #[default]
     Learned,
     /// The tightest fit, whatever the GPUs are.
@@ -49,29 +52,29 @@ pub enum Placement {
     Fastest,
 }
 
-/// Scores the offers of one round.
+/// Scores the candidate placements of one round.
 #[derive(Clone, Debug)]
-pub(super) struct Agent {
-    mode: Placement,
-    speeds: Arc<Speeds>,
-    conditions: Arc<Summary>,
+pub(super) struct LearnedPlacer {
+    mode: PlacementMode,
+    speeds: Arc<FamilySpeedModel>,
+    conditions: Arc<ConditionSummary>,
     weights: [f32; COUNT],
-    load: Load,
-    /// False on clusters from before 0.5.0, whose jobs may never have met the slow models.
-    probes: bool,
-    /// Of the jobs that the policy has looked at in this round.
-    pub(super) outlooks: BTreeMap<JobId, Outlook>,
+    load: ClusterLoad,
+    /// False on clusters from before 0.5.0, whose jobs may never have run on the slow models.
+    may_probe: bool,
+    /// Predictions for the jobs that the policy has considered in this round.
+    pub(super) predictions: BTreeMap<JobId, JobPrediction>,
 }
 
-/// A choice, with what the network saw.
-pub(super) struct Scored {
-    pub(super) choice: Choice,
+/// A placement choice, with the network's input.
+pub(super) struct ScoredPlacement {
+    pub(super) choice: PlacementChoice,
     /// A row of features for each candidate.
     pub(super) rows: Vec<f32>,
 }
 
-impl Agent {
-    /// The index of a GPU model in [`Outlook::release_rates`].
+impl LearnedPlacer {
+    /// The index of a GPU model in [`JobPrediction::release_rates`].
     pub(super) fn model_index(&self, name: &str) -> Option<usize> {
         self.speeds.index_of(name)
     }
@@ -81,30 +84,30 @@ impl Agent {
         self.speeds.models().len()
     }
 
-    /// True if waiting could get a job something that is not on offer now.
-    pub(super) fn could_wait(&self, offers: &Offers) -> bool {
-        let is_offered = |model: usize| {
-            offers
+    /// True if waiting could get a job GPUs that are not available now.
+    pub(super) fn could_wait(&self, available: &PlacementCandidates) -> bool {
+        let is_available = |model: usize| {
+            available
                 .placements
                 .iter()
-                .any(|offer| offer.models == [model])
+                .any(|candidate| candidate.models == [model])
         };
-        let mut supply = offers.supply.iter().enumerate();
-        self.mode == Placement::Learned
-            && offers.waiting_ahead.is_some()
+        let mut supply = available.supply.iter().enumerate();
+        self.mode == PlacementMode::Learned
+            && available.waiting_ahead.is_some()
             && (!self.conditions.suspects.is_empty()
-                || supply.any(|(model, supply)| supply.gpus > 0 && !is_offered(model)))
+                || supply.any(|(model, supply)| supply.gpus > 0 && !is_available(model)))
     }
 
     /// False for the baselines.
     pub(super) fn moves_jobs(&self) -> bool {
-        self.mode == Placement::Learned
+        self.mode == PlacementMode::Learned
     }
 
-    /// How many times as fast a running job could at best be: anywhere, and on the GPUs that are `free`.
+    /// Returns a running job's best possible speed-up: on any GPUs, and on those that are `free`.
     pub(super) fn speedups(
         &self,
-        view: &View,
+        view: &ClusterSnapshot,
         job: &Job,
         free: &[(GpuModel, u32)],
     ) -> Option<(f64, f64)> {
@@ -112,43 +115,52 @@ impl Agent {
         gpus.sort_unstable();
         let mut nodes = Vec::from_iter(gpus.iter().map(|(node, _)| *node));
         nodes.dedup();
-        let paces = (self.conditions.of(&nodes, &gpus)).map(|(_, condition)| condition.pace);
-        let pace = paces.fold(1.0, f64::min);
-        let speeds = self.speeds.of(speeds::key(&priors::family(job)));
+        let factors =
+            (self.conditions.affecting(&nodes, &gpus)).map(|(_, condition)| condition.speed_factor);
+        let speed_factor = factors.fold(1.0, f64::min);
+        let speeds = self
+            .speeds
+            .for_family(speeds::family_key(&priors::family_of(job)));
         let model = |(node, gpu): &(NodeId, u16)| {
             let gpus = &view.state.nodes.get(node)?.spec.gpus;
             self.model_index(&gpus.get(usize::from(*gpu))?.model)
         };
-        let own = gpus
+        let current = gpus
             .iter()
             .filter_map(model)
             .min_by(|a, b| speeds[*a].log.total_cmp(&speeds[*b].log))?;
-        let (mut ever, mut now) = (1.0, 1.0);
+        let (mut potential, mut immediate) = (1.0, 1.0);
         for (model, count) in free {
             let index = self.model_index(&model.name).filter(|index| {
-                *index == own || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
+                *index == current || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
             });
             let Some(index) = index else { continue };
-            let speedup = (speeds[index].log - speeds[own].log).exp() / pace;
-            ever = speedup.max(ever);
-            // On its own model it may keep its healthy GPUs.
-            if *count as usize >= if index == own { 1 } else { gpus.len() } {
-                now = speedup.max(now);
+            let speedup = (speeds[index].log - speeds[current].log).exp() / speed_factor;
+            potential = speedup.max(potential);
+            // On its current model, the job may keep its healthy GPUs.
+            if *count as usize >= if index == current { 1 } else { gpus.len() } {
+                immediate = speedup.max(immediate);
             }
         }
-        Some((ever, now))
+        Some((potential, immediate))
     }
 
-    pub(super) fn score(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Scored {
+    pub(super) fn score(
+        &self,
+        view: &ClusterSnapshot,
+        job: &Job,
+        available: &PlacementCandidates,
+        explain: bool,
+    ) -> ScoredPlacement {
         let fallback;
-        let outlook = match self.outlooks.get(&job.id) {
-            Some(outlook) => outlook,
+        let prediction = match self.predictions.get(&job.id) {
+            Some(prediction) => prediction,
             None => {
-                fallback = Outlook::stated(job);
+                fallback = JobPrediction::from_spec(job);
                 &fallback
             }
         };
-        let evaluation = Evaluation::of(self, view, job, outlook, offers);
+        let evaluation = PlacementEvaluation::new(self, view, job, prediction, available);
         let candidates = &evaluation.candidates;
         let rows = Vec::from_iter(
             candidates
@@ -157,23 +169,27 @@ impl Agent {
         );
         let corrections = Vec::from_iter(rows.chunks_exact(COUNT).map(|row| {
             let score = Some(dot(&self.weights, row)).filter(|score| score.is_finite());
-            f64::from(score.unwrap_or(0.0).clamp(-MOST, MOST))
+            f64::from(score.unwrap_or(0.0).clamp(-MAX_SCORE, MAX_SCORE))
         }));
         let best = |waits: bool| match self.mode {
-            Placement::Fastest => least(candidates, |at| {
-                (!candidates[at].waits()).then(|| -candidates[at].usual_log_speed)
+            PlacementMode::Fastest => argmin(candidates, |index| {
+                (!candidates[index].waits()).then(|| -candidates[index].average_log_speed)
             }),
-            Placement::Learned | Placement::Tightest => best(&evaluation, &corrections, waits),
+            PlacementMode::Learned | PlacementMode::Tightest => {
+                best_candidate(&evaluation, &corrections, waits)
+            }
         };
         let (placement, overall) = (best(false).unwrap_or(0), best(true).unwrap_or(0));
-        let reason = match explain && (outlook.restart_s.is_none() || overall > 0) {
-            true => explain::reason(view, &self.conditions, &evaluation, overall, placement),
+        let reason = match explain && (prediction.restart_s.is_none() || overall > 0) {
+            true => {
+                explain::placement_reason(view, &self.conditions, &evaluation, overall, placement)
+            }
             false => String::new(),
         };
-        let waits = candidates.get(overall).is_some_and(Candidate::waits);
-        Scored {
-            choice: Choice {
-                placement,
+        let waits = candidates.get(overall).is_some_and(CostedCandidate::waits);
+        ScoredPlacement {
+            choice: PlacementChoice {
+                index: placement,
                 waits,
                 reason,
             },
@@ -183,50 +199,68 @@ impl Agent {
 }
 
 /// The candidate with the best corrected score, among those that the network may choose.
-fn best(evaluation: &Evaluation<'_>, corrections: &[f64], may_wait: bool) -> Option<usize> {
+fn best_candidate(
+    evaluation: &PlacementEvaluation<'_>,
+    corrections: &[f64],
+    may_wait: bool,
+) -> Option<usize> {
     let candidates = &evaluation.candidates;
-    let is_open = |candidate: &Candidate| candidate.is_eligible && (may_wait || !candidate.waits());
+    let is_eligible =
+        |candidate: &CostedCandidate| candidate.is_eligible && (may_wait || !candidate.waits());
     if may_wait && evaluation.must_wait {
-        return candidates.iter().position(Candidate::waits);
+        return candidates.iter().position(CostedCandidate::waits);
     }
-    let by_rule = &candidates[least(candidates, |at| {
-        is_open(&candidates[at]).then_some(candidates[at].cost)
+    let by_rule = &candidates[argmin(candidates, |index| {
+        is_eligible(&candidates[index]).then_some(candidates[index].cost)
     })?];
     let is_idle = !by_rule.waits() && by_rule.free_share >= 0.5;
-    let detour = if is_idle { IDLE_DETOUR } else { MAX_DETOUR };
-    let is_allowed = |candidate: &Candidate| {
+    let max_regret = if is_idle {
+        IDLE_LOG_REGRET
+    } else {
+        MAX_LOG_REGRET
+    };
+    let is_allowed = |candidate: &CostedCandidate| {
         // Among GPUs of one model the readings alone decide: no weights should prefer a throttled or failing one.
         let is_dominated = candidates.iter().any(|other| {
             (&other.models, other.waits()) == (&candidate.models, candidate.waits())
                 && other.cost < candidate.cost
         });
         let is_slower = candidate.log_speed < by_rule.log_speed;
-        candidate.cost <= by_rule.cost + detour
+        candidate.cost <= by_rule.cost + max_regret
             && !is_dominated
             && !(is_slower && candidate.risks_time_limit)
     };
-    least(candidates, |at| {
-        let candidate = &candidates[at];
-        (is_open(candidate) && is_allowed(candidate)).then(|| candidate.cost - corrections[at])
+    argmin(candidates, |index| {
+        let candidate = &candidates[index];
+        (is_eligible(candidate) && is_allowed(candidate))
+            .then(|| candidate.cost - corrections[index])
     })
 }
 
-/// The first index with the least cost.
-fn least(candidates: &[Candidate], cost: impl Fn(usize) -> Option<f64>) -> Option<usize> {
-    let costs = (0..candidates.len()).filter_map(|at| Some((cost(at)?, at)));
-    costs.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, at)| at)
+/// Returns the first index with the lowest cost, skipping those for which `cost` is `None`.
+fn argmin(candidates: &[CostedCandidate], cost: impl Fn(usize) -> Option<f64>) -> Option<usize> {
+    let costs = (0..candidates.len()).filter_map(|index| Some((cost(index)?, index)));
+    costs
+        .min_by(|a, b| a.0.total_cmp(&b.0))
+        .map(|(_, index)| index)
 }
 
-impl Placer for Agent {
-    fn suspects(&self) -> &Suspects {
+impl PlacementScorer for LearnedPlacer {
+    fn suspects(&self) -> &SuspectHardware {
         &self.conditions.suspects
     }
 
-    fn follows_starts(&self) -> bool {
+    fn needs_round_after_start(&self) -> bool {
         self.model_count() > 1
     }
 
-    fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice {
-        self.score(view, job, offers, explain).choice
+    fn choose(
+        &self,
+        view: &ClusterSnapshot,
+        job: &Job,
+        available: &PlacementCandidates,
+        explain: bool,
+    ) -> PlacementChoice {
+        self.score(view, job, available, explain).choice
     }
 }

@@ -1,93 +1,94 @@
-//! With thousands of lines, their ranks are kept between rounds, so that a round reads only the best.
+//! Caches the ranks of pending groups between rounds, so that with thousands of groups a round reads only the best.
 //!
-//! A line is ranked anew when its jobs change, and all are in rotation. A stale rank only decides when its line is read.
+//! A group is re-ranked when its jobs change, and all groups are refreshed in rotation. A stale rank affects only when
+//! its group is read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::JobId;
 
-use super::backlog::{Line, Lines};
-use super::ranking::Tier;
+use super::backlog::{PendingGroupKey, PendingGroups};
+use super::ranking::RankTier;
 
-/// With fewer lines, each round ranks them all.
-const MIN_LINES: usize = 1_024;
-/// Every line is ranked anew within this time.
+/// With fewer groups, each round ranks them all.
+const MIN_GROUPS: usize = 1_024;
+/// Every group is re-ranked within this time.
 const REFRESH_MS: u64 = 60_000;
 
 /// Priority, tier, and a value that waiting alone does not change. The greatest goes first.
-pub(super) type StableRank = (i32, Tier, i64, std::cmp::Reverse<JobId>);
+pub(super) type StableRank = (i32, RankTier, i64, std::cmp::Reverse<JobId>);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RankCache {
-    ranks: BTreeMap<Arc<Line>, StableRank>,
-    pub(super) ordered: BTreeMap<StableRank, Arc<Line>>,
-    /// By queue: the lines in [`Tier::Gathers`].
+    ranks: BTreeMap<Arc<PendingGroupKey>, StableRank>,
+    pub(super) ordered: BTreeMap<StableRank, Arc<PendingGroupKey>>,
+    /// Number of groups in [`RankTier::Gathering`], by queue.
     pub(super) gathering: BTreeMap<String, usize>,
-    changed: BTreeSet<Arc<Line>>,
-    /// Where the rotation goes on.
-    cursor: Option<Arc<Line>>,
+    changed: BTreeSet<Arc<PendingGroupKey>>,
+    /// The next group in the rotation.
+    cursor: Option<Arc<PendingGroupKey>>,
     /// `None` while the cache is not in use.
     refreshed_ms: Option<u64>,
 }
 
 impl RankCache {
-    /// A job has joined or left this line.
-    pub(super) fn invalidate(&mut self, line: &Line) {
+    /// Marks `group` for re-ranking after a job has joined or left it.
+    pub(super) fn invalidate(&mut self, group: &PendingGroupKey) {
         if self.refreshed_ms.is_some() {
-            self.remove(line);
-            self.changed.insert(Arc::new(line.clone()));
+            self.remove(group);
+            self.changed.insert(Arc::new(group.clone()));
         }
     }
 
-    fn remove(&mut self, line: &Line) {
-        if let Some(rank) = self.ranks.remove(line) {
+    fn remove(&mut self, group: &PendingGroupKey) {
+        if let Some(rank) = self.ranks.remove(group) {
             self.ordered.remove(&rank);
-            if rank.1 == Tier::Gathers
-                && let Some(count) = self.gathering.get_mut(line.queue())
+            if rank.1 == RankTier::Gathering
+                && let Some(count) = self.gathering.get_mut(group.queue())
             {
                 *count -= 1;
             }
         }
     }
 
-    /// Ranks the lines that are due. False if there are too few for a cache.
+    /// Re-ranks the groups that are due. Returns false if there are too few groups to use the cache.
     pub(super) fn refresh(
         &mut self,
-        lines: &Lines,
+        groups: &PendingGroups,
         now_ms: u64,
         mut rank: impl FnMut(JobId) -> Option<StableRank>,
     ) -> bool {
-        if lines.len() < MIN_LINES {
+        if groups.len() < MIN_GROUPS {
             *self = Self::default();
             return false;
         }
-        let passed_ms = self
+        let elapsed_ms = self
             .refreshed_ms
             .replace(now_ms)
             .map_or(REFRESH_MS, |ms| now_ms.abs_diff(ms).min(REFRESH_MS));
-        let count = (lines.len() as u64 * passed_ms).div_ceil(REFRESH_MS) as usize;
+        let count = (groups.len() as u64 * elapsed_ms).div_ceil(REFRESH_MS) as usize;
         let mut rotation = self
             .cursor
             .take()
             .into_iter()
-            .flat_map(|from| lines.range(from..))
-            .chain(lines);
+            .flat_map(|from| groups.range(from..))
+            .chain(groups);
         let changed = std::mem::take(&mut self.changed)
             .into_iter()
-            .filter_map(|line| lines.get_key_value(&line));
-        for (line, jobs) in changed.chain(rotation.by_ref().take(count)) {
-            self.remove(line);
+            .filter_map(|group| groups.get_key_value(&group));
+        for (group, jobs) in changed.chain(rotation.by_ref().take(count)) {
+            self.remove(group);
             if let Some(rank) = jobs.first().copied().and_then(&mut rank) {
-                self.ranks.insert(Arc::clone(line), rank);
-                self.ordered.insert(rank, Arc::clone(line));
-                if rank.1 == Tier::Gathers {
-                    *self.gathering.entry(line.queue().to_owned()).or_default() += 1;
+                self.ranks.insert(Arc::clone(group), rank);
+                self.ordered.insert(rank, Arc::clone(group));
+                if rank.1 == RankTier::Gathering {
+                    *self.gathering.entry(group.queue().to_owned()).or_default() += 1;
                 }
             }
         }
         self.gathering.retain(|_, count| *count > 0);
-        self.cursor = rotation.next().map(|(line, _)| Arc::clone(line));
+        self.cursor = rotation.next().map(|(group, _)| Arc::clone(group));
         true
     }
 }

@@ -1,70 +1,70 @@
-//! In which order waiting jobs are taken: by priority, then by how long they have been passed over, then by urgency.
+//! Ranks pending jobs: by priority, then by a tier that reflects how long they have been overtaken, then by urgency.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeSet, BinaryHeap, btree_map, btree_set};
 use std::sync::Arc;
 
 use berth_planner::Job;
-use berth_planner::policy::View;
+use berth_planner::policy::ClusterSnapshot;
 use berth_types::{JobId, MILLI};
 
-use super::backlog::{Backlog, Known, Line, Lines};
-use super::durations::Left;
+use super::backlog::{JobBacklog, JobPredictor, PendingGroupKey, PendingGroups};
+use super::durations::RemainingRuntime;
 use super::rank_cache::StableRank;
-use super::urgency::{self, Scales, Urgency};
+use super::urgency::{self, JobUrgency, UrgencyParams};
 use crate::duration;
 
-/// A job that has waited so long for its first start is promised a place.
-pub(super) const PATIENCE_S: f64 = 900.0;
-/// A job is overdue once it has waited so many times as long as any would have in the order of arrival.
-const OVERDUE: f64 = 1.5;
-/// But not before so many seconds for its first start, and for a later one.
-const OVERDUE_S: f64 = 3_600.0;
-const OVERDUE_AGAIN_S: f64 = 86_400.0;
-/// A job is brief if it should take less than so many GPU-seconds.
-const BRIEF_S: f64 = 14_400.0;
+/// A job that has waited this long for its first start gets a backfill reservation.
+pub(super) const RESERVE_AFTER_S: f64 = 900.0;
+/// A job is overdue once it has waited this multiple of its queue's longest wait under FIFO.
+const OVERDUE_FACTOR: f64 = 1.5;
+/// Minimum waits before a job is overdue: for its first start, and for a restart.
+const MIN_OVERDUE_S: f64 = 3_600.0;
+const MIN_OVERDUE_RESTART_S: f64 = 86_400.0;
+/// A job is short if it is predicted to take fewer GPU-seconds than this.
+const SHORT_JOB_GPU_S: f64 = 14_400.0;
 
-pub(super) fn is_brief(job: &Job, runtime_s: f64) -> bool {
-    runtime_s * duration::asked_milligpu(job) as f64 / f64::from(MILLI) < BRIEF_S
+pub(super) fn is_short(job: &Job, runtime_s: f64) -> bool {
+    runtime_s * duration::requested_milligpu(job) as f64 / f64::from(MILLI) < SHORT_JOB_GPU_S
 }
 
-/// What comes before urgency; the last goes first.
+/// Takes precedence over urgency. Later variants are scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Tier {
-    /// It could take the nodes that are being gathered for a gang.
-    Behind,
-    /// A gang of several nodes that has waited for a while. It is in no way of jobs for one node, which are many and take little.
-    Gathers,
-    Usual,
-    /// It has waited far longer than it would have in the order of arrival.
+pub(crate) enum RankTier {
+    /// A job that could take the nodes that are being gathered for a gang.
+    BehindGang,
+    /// A multi-node gang that has waited for a while. It does not block single-node jobs, which are many and small.
+    Gathering,
+    Normal,
+    /// A job that has waited far longer than it would have under FIFO.
     Overdue,
-    /// It is new, fits on one node and should soon be over. In an overload all others become overdue, and it delays them little.
-    Brief,
-    /// It is overdue, and is a gang that needs its nodes kept, has run before, or has waited twice as long.
-    First,
-    /// A replica: requests do not wait as jobs do.
-    Serves,
+    /// A new, short, single-node job. Under overload all other jobs become overdue, and this one delays them little.
+    Short,
+    /// An overdue job that is a gang in need of reserved nodes, has run before, or has waited twice as long.
+    Starving,
+    /// A service replica. Requests cannot wait as jobs can.
+    Replica,
 }
 
-/// The first job of a line.
-pub(super) struct Head<'v> {
+/// The first job of a pending group, with its rank.
+pub(super) struct GroupHead<'v> {
     pub(super) job: &'v Job,
-    pub(super) tier: Tier,
-    pub(super) urgency: Urgency,
-    pub(super) left_s: f64,
+    pub(super) tier: RankTier,
+    pub(super) urgency: JobUrgency,
+    pub(super) remaining_s: f64,
     pub(super) waited_s: f64,
-    pub(super) line: usize,
+    pub(super) group: usize,
 }
 
-impl Head<'_> {
+impl GroupHead<'_> {
     fn stable_rank(&self, now_ms: u64) -> StableRank {
         let now_s = now_ms as f64 / 1000.0;
         let value = match self.tier {
-            Tier::Gathers | Tier::Overdue | Tier::First | Tier::Serves => {
+            RankTier::Gathering | RankTier::Overdue | RankTier::Starving | RankTier::Replica => {
                 (self.waited_s - now_s) * 1e3
             }
-            Tier::Behind | Tier::Usual | Tier::Brief => {
-                (self.urgency.sum() - now_s / urgency::AGING_S) * 1e8
+            RankTier::BehindGang | RankTier::Normal | RankTier::Short => {
+                (self.urgency.total() - now_s / urgency::AGING_S) * 1e8
             }
         };
         (
@@ -76,59 +76,60 @@ impl Head<'_> {
     }
 }
 
-impl Ord for Head<'_> {
+impl Ord for GroupHead<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         (self.job.spec.priority.cmp(&other.job.spec.priority))
             .then(self.tier.cmp(&other.tier))
             .then(match self.tier {
-                Tier::Gathers | Tier::Overdue | Tier::First | Tier::Serves => {
-                    self.waited_s.total_cmp(&other.waited_s)
-                }
-                Tier::Behind | Tier::Usual | Tier::Brief => {
-                    self.urgency.sum().total_cmp(&other.urgency.sum())
+                RankTier::Gathering
+                | RankTier::Overdue
+                | RankTier::Starving
+                | RankTier::Replica => self.waited_s.total_cmp(&other.waited_s),
+                RankTier::BehindGang | RankTier::Normal | RankTier::Short => {
+                    self.urgency.total().total_cmp(&other.urgency.total())
                 }
             })
             .then(other.job.id.cmp(&self.job.id))
     }
 }
 
-impl PartialOrd for Head<'_> {
+impl PartialOrd for GroupHead<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Head<'_> {
+impl PartialEq for GroupHead<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.job.id == other.job.id
     }
 }
 
-impl Eq for Head<'_> {}
+impl Eq for GroupHead<'_> {}
 
-/// The first jobs of all lines, the best at hand.
-pub(super) struct Ranking<'v, 'r> {
-    view: &'v View,
-    pub(super) known: Known<'r>,
-    scales: Scales,
-    is_free: &'r dyn Fn(&Job) -> bool,
-    /// The most that one node has.
+/// A priority queue of the heads of all pending groups.
+pub(super) struct PendingRanking<'v, 'r> {
+    view: &'v ClusterSnapshot,
+    pub(super) predictor: JobPredictor<'r>,
+    params: UrgencyParams,
+    may_change: &'r dyn Fn(&Job) -> bool,
+    /// GPU capacity of the largest node.
     pub(super) node_milligpu: u64,
-    /// Queues in which a gang [gathers](Tier::Gathers) nodes.
+    /// Queues in which a gang [gathers](RankTier::Gathering) nodes.
     gathering: BTreeSet<String>,
-    lines: Vec<btree_set::Iter<'r, JobId>>,
-    heads: BinaryHeap<Head<'v>>,
-    all_lines: &'r Lines,
-    /// Lines with a cached rank that are not among the heads yet, the best last.
-    unread: btree_map::Iter<'r, StableRank, Arc<Line>>,
+    groups: Vec<btree_set::Iter<'r, JobId>>,
+    heads: BinaryHeap<GroupHead<'v>>,
+    all_groups: &'r PendingGroups,
+    /// Groups with a cached rank that are not in `heads` yet, the best last.
+    unread: btree_map::Iter<'r, StableRank, Arc<PendingGroupKey>>,
 }
 
-impl<'v, 'r> Ranking<'v, 'r> {
+impl<'v, 'r> PendingRanking<'v, 'r> {
     pub(super) fn new(
-        backlog: &'r mut Backlog,
-        view: &'v View,
-        scales: Scales,
-        is_free: &'r dyn Fn(&Job) -> bool,
+        backlog: &'r mut JobBacklog,
+        view: &'v ClusterSnapshot,
+        params: UrgencyParams,
+        may_change: &'r dyn Fn(&Job) -> bool,
     ) -> Self {
         let node_gpus = view
             .state
@@ -136,39 +137,45 @@ impl<'v, 'r> Ranking<'v, 'r> {
             .keys()
             .map(|shape| shape.gpu_count())
             .max();
-        let (all_lines, known, cache) = backlog.lines();
+        let (all_groups, predictor, cache) = backlog.ranking_parts();
         let mut ranking = Self {
             view,
-            known,
-            scales,
-            is_free,
+            predictor,
+            params,
+            may_change,
             node_milligpu: u64::from(node_gpus.unwrap_or(0)) * u64::from(MILLI),
             gathering: BTreeSet::new(),
-            lines: Vec::new(),
-            all_lines,
+            groups: Vec::new(),
+            all_groups,
             unread: btree_map::Iter::default(),
             heads: BinaryHeap::new(),
         };
         let rank = |id| {
             Some(
                 ranking
-                    .head_of(view.state.job(id)?, 0)
+                    .rank_job(view.state.job(id)?, 0)
                     .stable_rank(view.now_ms),
             )
         };
-        if cache.refresh(all_lines, view.now_ms, rank) {
+        if cache.refresh(all_groups, view.now_ms, rank) {
             ranking.gathering.extend(cache.gathering.keys().cloned());
             ranking.unread = cache.ordered.iter();
             return ranking;
         }
-        ranking.lines.extend(all_lines.values().map(BTreeSet::iter));
-        let heads = Vec::from_iter((0..ranking.lines.len()).filter_map(|line| ranking.head(line)));
-        ranking.heads = heads.into_iter().map(|head| ranking.behind(head)).collect();
+        ranking
+            .groups
+            .extend(all_groups.values().map(BTreeSet::iter));
+        let heads =
+            Vec::from_iter((0..ranking.groups.len()).filter_map(|group| ranking.next_head(group)));
+        ranking.heads = heads
+            .into_iter()
+            .map(|head| ranking.defer_to_gangs(head))
+            .collect();
         ranking
     }
 
-    /// The others of its line come up only after [`follow`](Self::follow).
-    pub(super) fn pop(&mut self) -> Option<Head<'v>> {
+    /// Removes the best head. Its group's next job is considered only after [`advance`](Self::advance).
+    pub(super) fn pop(&mut self) -> Option<GroupHead<'v>> {
         while self
             .read_above(|ranking| Some(ranking.heads.peek()?.stable_rank(ranking.view.now_ms)))
         {
@@ -176,124 +183,135 @@ impl<'v, 'r> Ranking<'v, 'r> {
         self.heads.pop()
     }
 
-    /// Reads the best unread line, unless its cached rank is below a bound.
+    /// Reads the best unread group, unless its cached rank is below a bound.
     fn read_above(&mut self, bound: impl FnOnce(&Self) -> Option<StableRank>) -> bool {
         let next = self.unread.clone().next_back();
-        let Some((_, line)) = next.filter(|(rank, _)| Some(**rank) > bound(self)) else {
+        let Some((_, group)) = next.filter(|(rank, _)| Some(**rank) > bound(self)) else {
             return false;
         };
         self.unread.next_back();
-        self.lines.push(self.all_lines[line].iter());
+        self.groups.push(self.all_groups[group].iter());
         let head = self
-            .head(self.lines.len() - 1)
-            .map(|head| self.behind(head));
+            .next_head(self.groups.len() - 1)
+            .map(|head| self.defer_to_gangs(head));
         self.heads.extend(head);
         true
     }
 
-    /// Keeps some of the lines that outrank this priority, or are replicas with it.
-    pub(super) fn retain_above(&mut self, priority: i32, keeps: impl FnMut(&Head<'v>) -> bool) {
-        while self.read_above(|_| Some((priority, Tier::Serves, i64::MIN, Reverse(JobId(0))))) {}
+    /// Reads the groups that outrank `priority` or are replicas at it, and keeps only the heads that `keep` accepts.
+    pub(super) fn retain_above(&mut self, priority: i32, keep: impl FnMut(&GroupHead<'v>) -> bool) {
+        while self.read_above(|_| Some((priority, RankTier::Replica, i64::MIN, Reverse(JobId(0)))))
+        {
+        }
         self.unread = btree_map::Iter::default();
-        self.heads.retain(keeps);
+        self.heads.retain(keep);
     }
 
-    pub(super) fn follow(&mut self, head: &Head<'v>) {
-        let next = self.head(head.line).map(|next| self.behind(next));
+    pub(super) fn advance(&mut self, head: &GroupHead<'v>) {
+        let next = self
+            .next_head(head.group)
+            .map(|next| self.defer_to_gangs(next));
         self.heads.extend(next);
     }
 
-    /// The next jobs of a head's line, as long as they have its forecast.
-    pub(super) fn equal_jobs_behind(&self, head: &Head<'v>) -> impl Iterator<Item = JobId> {
-        let behind = self.lines[head.line].clone().copied();
-        behind.take_while(|id| self.known.kind(*id) == self.known.kind(head.job.id))
+    /// Returns the following jobs of the head's group, as long as they share its forecast.
+    pub(super) fn equal_jobs_behind(&self, head: &GroupHead<'v>) -> impl Iterator<Item = JobId> {
+        let behind = self.groups[head.group].clone().copied();
+        behind.take_while(|id| self.predictor.class(*id) == self.predictor.class(head.job.id))
     }
 
-    /// What the network sees of some of them.
-    pub(super) fn rows(mut self, most: usize) -> Vec<f32> {
-        let skipped = self.unread.len() / most;
+    /// Returns the network's input rows for an even sample of the heads.
+    pub(super) fn sample_rows(mut self, max_rows: usize) -> Vec<f32> {
+        let skipped = self.unread.len() / max_rows;
         while self.read_above(|_| None) {
             self.unread.by_ref().rev().take(skipped).for_each(drop);
         }
         let heads = self
             .heads
             .iter()
-            .step_by(self.heads.len().div_ceil(most).max(1));
+            .step_by(self.heads.len().div_ceil(max_rows).max(1));
         heads.flat_map(|head| head.urgency.row).collect()
     }
 
-    /// Of any job.
-    pub(super) fn urgency(&mut self, job: &Job) -> Urgency {
-        Urgency::of(
+    /// Returns the urgency of a pending or running job.
+    pub(super) fn urgency(&mut self, job: &Job) -> JobUrgency {
+        JobUrgency::new(
             job,
-            self.known.of(job, self.view.now_ms),
-            &self.scales,
+            self.predictor.remaining_and_waited(job, self.view.now_ms),
+            &self.params,
             self.view.now_ms,
         )
     }
 
-    /// The next job of a line that could start.
-    fn head(&mut self, line: usize) -> Option<Head<'v>> {
+    /// Returns the group's next job that could start.
+    fn next_head(&mut self, group: usize) -> Option<GroupHead<'v>> {
         let state = &self.view.state;
-        while let Some(job) = self.lines[line].find_map(|id| state.jobs.get(id)) {
-            if (self.is_free)(job) && !state.reservations.contains_key(&job.id) {
-                return Some(self.head_of(job, line));
+        while let Some(job) = self.groups[group].find_map(|id| state.jobs.get(id)) {
+            if (self.may_change)(job) && !state.nominations.contains_key(&job.id) {
+                return Some(self.rank_job(job, group));
             }
         }
         None
     }
 
-    fn head_of(&mut self, job: &'v Job, line: usize) -> Head<'v> {
+    fn rank_job(&mut self, job: &'v Job, group: usize) -> GroupHead<'v> {
         let now_ms = self.view.now_ms;
-        let (left, waited_s) = self.known.of(job, now_ms);
-        Head {
+        let (remaining, waited_s) = self.predictor.remaining_and_waited(job, now_ms);
+        GroupHead {
             job,
-            tier: self.tier(job, left, waited_s),
-            urgency: Urgency::of(job, (left, waited_s), &self.scales, now_ms),
-            left_s: left.mean.exp(),
+            tier: self.tier(job, remaining, waited_s),
+            urgency: JobUrgency::new(job, (remaining, waited_s), &self.params, now_ms),
+            remaining_s: remaining.log_mean.exp(),
             waited_s,
-            line,
+            group,
         }
     }
 
-    fn tier(&mut self, job: &'v Job, left: Left, waited_s: f64) -> Tier {
+    fn tier(&mut self, job: &'v Job, remaining: RemainingRuntime, waited_s: f64) -> RankTier {
         let now_ms = self.view.now_ms;
-        let (waited_s, least_s) = match job.past.last() {
-            None => (waited_s, OVERDUE_S),
+        let (waited_s, min_s) = match job.past.last() {
+            None => (waited_s, MIN_OVERDUE_S),
             Some(last) => (
                 now_ms.saturating_sub(last.ended_ms) as f64 / 1000.0,
-                OVERDUE_AGAIN_S,
+                MIN_OVERDUE_RESTART_S,
             ),
         };
-        let overdue_s = least_s.max(OVERDUE * self.known.longest_turn_s(job, now_ms));
-        let milligpu = duration::asked_milligpu(job);
+        let overdue_s = min_s.max(OVERDUE_FACTOR * self.predictor.max_fifo_wait_s(job, now_ms));
+        let milligpu = duration::requested_milligpu(job);
         let (is_new, is_gang) = (job.past.is_empty(), milligpu > self.node_milligpu);
         if job.replica.is_some() {
-            Tier::Serves
+            RankTier::Replica
         } else if self.view.state.is_overdue(job, now_ms)
             || waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 }
         {
-            Tier::First
-        } else if is_new && !is_gang && is_brief(job, urgency::time(left).exp()) {
-            Tier::Brief
+            RankTier::Starving
+        } else if is_new
+            && !is_gang
+            && is_short(job, urgency::effective_log_runtime(remaining).exp())
+        {
+            RankTier::Short
         } else if waited_s > overdue_s {
-            Tier::Overdue
-        } else if is_new && is_gang && waited_s >= PATIENCE_S {
+            RankTier::Overdue
+        } else if is_new && is_gang && waited_s >= RESERVE_AFTER_S {
             if !self.gathering.contains(&job.spec.queue) {
                 self.gathering.insert(job.spec.queue.clone());
             }
-            Tier::Gathers
+            RankTier::Gathering
         } else {
-            Tier::Usual
+            RankTier::Normal
         }
     }
 
-    /// Puts it behind the gangs that gather nodes, unless it is new and fits on one.
-    fn behind(&self, mut head: Head<'v>) -> Head<'v> {
+    /// Demotes `head` behind its queue's gathering gangs, unless it is new and fits on one node.
+    fn defer_to_gangs(&self, mut head: GroupHead<'v>) -> GroupHead<'v> {
         let job = head.job;
-        let passes = job.past.is_empty() && duration::asked_milligpu(job) <= self.node_milligpu;
-        if head.tier == Tier::Usual && !passes && self.gathering.contains(&*job.spec.queue) {
-            head.tier = Tier::Behind;
+        let may_overtake =
+            job.past.is_empty() && duration::requested_milligpu(job) <= self.node_milligpu;
+        if head.tier == RankTier::Normal
+            && !may_overtake
+            && self.gathering.contains(&*job.spec.queue)
+        {
+            head.tier = RankTier::BehindGang;
         }
         head
     }

@@ -1,4 +1,4 @@
-//! The runtimes that the planner backfills by.
+//! Runtime predictions for the planner's backfill.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use berth_planner::{Job, RuntimePredictions};
 use berth_types::{AttemptPhase, JobId};
 use imbl::OrdSet;
 
-use super::backlog::Known;
+use super::backlog::JobPredictor;
 use super::durations::ForecastBasis;
 use crate::duration;
 
@@ -15,7 +15,7 @@ const QUANTILE: f64 = 0.7;
 /// A job with a time limit may overshoot a gap by this factor, since the limit bounds the harm.
 const OVERSHOOT: f64 = 1.5;
 /// No running job is predicted to end sooner, so that predictions are not renewed in every round.
-const MIN_LEFT_MS: u64 = 1_000;
+const MIN_REMAINING_MS: u64 = 1_000;
 
 /// The predicted end of each running job.
 #[derive(Clone, Debug, Default)]
@@ -26,8 +26,8 @@ pub(super) struct PredictedEnds {
 
 impl PredictedEnds {
     pub(super) fn set(&mut self, job: JobId, at_ms: Option<u64>) {
-        if let Some(before) = self.by_job.remove(&job) {
-            self.by_time.remove(&(before, job));
+        if let Some(previous) = self.by_job.remove(&job) {
+            self.by_time.remove(&(previous, job));
         }
         if let Some(at_ms) = at_ms {
             self.by_job.insert(job, at_ms);
@@ -43,30 +43,30 @@ impl PredictedEnds {
     }
 }
 
-impl Known<'_> {
-    /// `None` unless finished jobs say something about this one.
-    fn predicted_left_ms(&mut self, job: &Job, now_ms: u64) -> Option<f64> {
+impl JobPredictor<'_> {
+    /// Returns `None` unless finished jobs provide evidence for this one.
+    fn predicted_remaining_ms(&mut self, job: &Job, now_ms: u64) -> Option<f64> {
         let worked_ms = duration::worked_ms(job, now_ms);
-        let by_steps = self.families.left_s(job);
-        let left_s = by_steps.or_else(|| {
+        let by_steps = self.families.remaining_s(job);
+        let remaining_s = by_steps.or_else(|| {
             Some(
-                self.evidence(job, worked_ms, ForecastBasis::Comparable)?
+                self.informed_forecast(job, worked_ms, ForecastBasis::Comparable)?
                     .quantile_s(worked_ms, QUANTILE),
             )
         })?;
-        job.replica.is_none().then_some(1000.0 * left_s)
+        job.replica.is_none().then_some(1000.0 * remaining_s)
     }
 
     /// The gap that a waiting job needs to backfill.
     pub(super) fn backfill_ms(&mut self, job: &Job, now_ms: u64) -> Option<u64> {
-        let left_ms = self.predicted_left_ms(job, now_ms)?;
+        let remaining_ms = self.predicted_remaining_ms(job, now_ms)?;
         Some(match job.spec.time_limit_ms {
-            0 => left_ms,
-            limit_ms => left_ms.min(limit_ms as f64) / OVERSHOOT,
+            0 => remaining_ms,
+            limit_ms => remaining_ms.min(limit_ms as f64) / OVERSHOOT,
         } as u64)
     }
 
-    /// `None` if the job does not run.
+    /// Predicts when a job ends. Returns `None` if it is not running.
     pub(super) fn end_ms(&mut self, job: &Job, now_ms: u64) -> Option<u64> {
         let (spec, attempt) = (&job.spec, job.attempt.as_ref()?);
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
@@ -74,13 +74,13 @@ impl Known<'_> {
         }
         // A job that has outlasted its estimate is taken to need as long again.
         let worked_ms = duration::worked_ms(job, now_ms);
-        let stated_ms = (spec.expected_ms > 0)
+        let declared_ms = (spec.expected_ms > 0)
             .then(|| spec.expected_ms.checked_sub(worked_ms).unwrap_or(worked_ms));
-        let left_ms = self
-            .predicted_left_ms(job, now_ms)
+        let remaining_ms = self
+            .predicted_remaining_ms(job, now_ms)
             .map(|ms| ms as u64)
-            .or(stated_ms);
-        let end_ms = left_ms.map(|ms| now_ms.saturating_add(ms.max(MIN_LEFT_MS)));
+            .or(declared_ms);
+        let end_ms = remaining_ms.map(|ms| now_ms.saturating_add(ms.max(MIN_REMAINING_MS)));
         let latest_ms = job.deadline_ms().map(|ms| ms.saturating_add(spec.grace_ms));
         Some(
             end_ms

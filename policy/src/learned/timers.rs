@@ -5,27 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::JobId;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Timers {
+pub(super) struct JobTimers {
     by_job: BTreeMap<JobId, u64>,
     by_time: BTreeSet<(u64, JobId)>,
 }
 
-impl Timers {
+impl JobTimers {
     pub(super) fn set(&mut self, job: JobId, at_ms: Option<u64>) {
-        let before = match at_ms {
+        let previous = match at_ms {
             Some(at_ms) => self.by_job.insert(job, at_ms),
             None => self.by_job.remove(&job),
         };
-        if before != at_ms {
-            if let Some(before) = before {
-                self.by_time.remove(&(before, job));
+        if previous != at_ms {
+            if let Some(previous) = previous {
+                self.by_time.remove(&(previous, job));
             }
             self.by_time.extend(at_ms.map(|at_ms| (at_ms, job)));
         }
     }
 
     /// Removes a timer that is due.
-    pub(super) fn pop(&mut self, now_ms: u64) -> Option<JobId> {
+    pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<JobId> {
         let (_, job) = *self.by_time.first().filter(|(at_ms, _)| *at_ms <= now_ms)?;
         self.set(job, None);
         Some(job)

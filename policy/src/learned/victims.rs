@@ -1,36 +1,37 @@
-//! Running jobs that could be preempted, the least urgent first.
+//! An index of preemptible running jobs, the least urgent first.
 //!
-//! A job is ranked anew when its record changes, and as it ages. That only orders the search: whether a job may be preempted is
-//! decided from the view at hand.
+//! A job is re-ranked when its record changes, and as it ages. The rank only orders the search: the current snapshot
+//! decides whether a job may be preempted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::policy::View;
-use berth_planner::{Job, can_restart, would_lose};
+use berth_planner::policy::ClusterSnapshot;
+use berth_planner::{Job, can_restart_losslessly, would_lose_work};
 use berth_types::{AttemptEnd, JobId, TeamId};
 
-use super::ranking::Ranking;
-use super::timers::Timers;
+use super::ranking::PendingRanking;
+use super::timers::JobTimers;
 
-/// A job runs at least so long before it is evicted for speed, and so many times as long as its start takes.
-const REST_MS: u64 = 300_000;
-const RUNS_PER_START: u64 = 10;
-/// Evictions after which the rest that a job is due grows no more, as a power of two.
-const MOST_DOUBLINGS: usize = 4;
-/// A rank holds for so long, or for this part of the attempt's age: forecasts change with the logarithm of the age.
-const RANK_HOLDS_MS: u64 = 300_000;
-const RANK_HOLDS_PART: u64 = 5;
+/// Minimum runtime before a job is evicted for speed: absolute, and as a multiple of its start-up time.
+const MIN_RUN_MS: u64 = 300_000;
+const MIN_RUN_PER_STARTUP: u64 = 10;
+/// The minimum runtime doubles with each eviction, at most this many times.
+const MAX_DOUBLINGS: usize = 4;
+/// A rank is valid for this long, or for a fraction of the attempt's age if that is longer: forecasts change with the
+/// logarithm of the age.
+const RANK_TTL_MS: u64 = 300_000;
+const RANK_TTL_AGE_DIVISOR: u64 = 5;
 /// More than any urgency, so that pods under a disruption budget go last within their priority.
 const BUDGET_URGENCY: f64 = 1e6;
 
 /// Priority, urgency in millionths, and job.
-type Rank = (i32, i64, JobId);
+type VictimRank = (i32, i64, JobId);
 
 /// An index into the queues, and a team.
-type Lane = (usize, TeamId);
+type TeamQueueIndex = (usize, TeamId);
 
-static NOBODY: Ranked = Ranked {
+static NO_VICTIMS: RankedVictims = RankedVictims {
     all: BTreeSet::new(),
     yielding: BTreeSet::new(),
 };
@@ -39,29 +40,29 @@ fn millionths(urgency: f64) -> i64 {
     (urgency * 1e6) as i64
 }
 
-/// Of one queue and team.
+/// The preemptible jobs of one queue and team.
 #[derive(Clone, Debug, Default)]
-struct Ranked {
-    all: BTreeSet<Rank>,
-    /// Those that also yield to jobs of their own priority.
-    yielding: BTreeSet<Rank>,
+struct RankedVictims {
+    all: BTreeSet<VictimRank>,
+    /// The jobs that also yield to jobs of their own priority.
+    yielding: BTreeSet<VictimRank>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Victims {
-    /// Sorted. Empty if any job may preempt any other.
+pub(super) struct VictimIndex {
+    /// Sorted queue names. Empty if any job may preempt any other.
     queues: Vec<Arc<str>>,
-    /// Empty before the first look.
-    ranked: BTreeMap<Lane, Ranked>,
-    ranks: BTreeMap<JobId, (Lane, Rank)>,
+    /// Empty before the first `refresh`.
+    ranked: BTreeMap<TeamQueueIndex, RankedVictims>,
+    ranks: BTreeMap<JobId, (TeamQueueIndex, VictimRank)>,
     changed: BTreeSet<JobId>,
-    timers: Timers,
+    timers: JobTimers,
     now_ms: u64,
 }
 
-impl Victims {
-    pub(super) fn on_change(&mut self, job: JobId, runs: bool) {
-        if runs {
+impl VictimIndex {
+    pub(super) fn on_change(&mut self, job: JobId, is_running: bool) {
+        if is_running {
             self.changed.insert(job);
         } else {
             self.changed.remove(&job);
@@ -70,7 +71,7 @@ impl Victims {
         }
     }
 
-    /// A job that had too much to lose may have saved it now.
+    /// A job that had too much work to lose may now have checkpointed.
     pub(super) fn on_report(&mut self, job: JobId) {
         if !self.ranks.contains_key(&job) {
             self.changed.insert(job);
@@ -78,14 +79,14 @@ impl Victims {
     }
 
     fn unrank(&mut self, job: JobId) {
-        if let Some((lane, rank)) = self.ranks.remove(&job) {
-            let ranked = self.ranked.entry(lane).or_default();
+        if let Some((key, rank)) = self.ranks.remove(&job) {
+            let ranked = self.ranked.entry(key).or_default();
             ranked.all.remove(&rank);
             ranked.yielding.remove(&rank);
         }
     }
 
-    fn lane_of(&self, view: &View, job: &Job) -> Lane {
+    fn team_queue_of(&self, view: &ClusterSnapshot, job: &Job) -> TeamQueueIndex {
         let index = self
             .queues
             .binary_search_by(|name| (**name).cmp(view.state.queue_name(&job.spec)))
@@ -94,7 +95,7 @@ impl Victims {
     }
 
     /// Ranks the jobs that have changed or are due.
-    pub(super) fn refresh(&mut self, view: &View, ranking: &mut Ranking<'_, '_>) {
+    pub(super) fn refresh(&mut self, view: &ClusterSnapshot, ranking: &mut PendingRanking<'_, '_>) {
         let (state, now_ms) = (&view.state, view.now_ms);
         let queues = || state.queues.keys().filter(|_| state.has_guarantees());
         if self.ranked.is_empty() || now_ms < self.now_ms || queues().ne(&self.queues) {
@@ -106,7 +107,11 @@ impl Victims {
             };
         }
         self.now_ms = now_ms;
-        while let Some(id) = self.changed.pop_first().or_else(|| self.timers.pop(now_ms)) {
+        while let Some(id) = self
+            .changed
+            .pop_first()
+            .or_else(|| self.timers.pop_due(now_ms))
+        {
             self.unrank(id);
             let Some((job, attempt)) = state
                 .job(id)
@@ -114,26 +119,29 @@ impl Victims {
             else {
                 continue;
             };
-            let holds_ms =
-                RANK_HOLDS_MS.max(now_ms.saturating_sub(attempt.started_ms) / RANK_HOLDS_PART);
-            let rested_ms = rested_ms(view, job);
+            let ttl_ms =
+                RANK_TTL_MS.max(now_ms.saturating_sub(attempt.started_ms) / RANK_TTL_AGE_DIVISOR);
+            let protected_until_ms = protected_until_ms(view, job);
             self.timers.set(
                 id,
                 Some(
-                    rested_ms
+                    protected_until_ms
                         .filter(|at_ms| *at_ms > now_ms)
                         .unwrap_or(u64::MAX)
-                        .min(now_ms + holds_ms),
+                        .min(now_ms + ttl_ms),
                 ),
             );
-            let yields = rested_ms.is_some_and(|at_ms| at_ms <= now_ms) && can_restart(view, job);
-            if (yields || yields_to_priority(view, job)) && !ranking.known.sized.contains(&id) {
-                let (lane, rank) = (
-                    self.lane_of(view, job),
+            let yields = protected_until_ms.is_some_and(|at_ms| at_ms <= now_ms)
+                && can_restart_losslessly(view, job);
+            if (yields || yields_to_priority(view, job))
+                && !ranking.predictor.resizable.contains(&id)
+            {
+                let (key, rank) = (
+                    self.team_queue_of(view, job),
                     (
                         job.spec.priority,
                         millionths(
-                            ranking.urgency(job).sum()
+                            ranking.urgency(job).total()
                                 + if job.spec.has_disruption_budget() {
                                     BUDGET_URGENCY
                                 } else {
@@ -143,8 +151,8 @@ impl Victims {
                         id,
                     ),
                 );
-                self.ranks.insert(id, (lane, rank));
-                let ranked = self.ranked.entry(lane).or_default();
+                self.ranks.insert(id, (key, rank));
+                let ranked = self.ranked.entry(key).or_default();
                 ranked.all.insert(rank);
                 ranked.yielding.extend(yields.then_some(rank));
             }
@@ -159,14 +167,18 @@ impl Victims {
             .unwrap_or(i32::MAX)
     }
 
-    /// Those in a job's queue and team that have a lower priority than this, or the same and less urgency. Each with its priority.
-    pub(super) fn below(
+    /// Returns the priority and id of each job in the queue and team of `job` that has a lower priority, or the same
+    /// priority and less urgency.
+    pub(super) fn ranked_below(
         &self,
-        view: &View,
+        view: &ClusterSnapshot,
         job: &Job,
         (priority, urgency): (i32, f64),
     ) -> impl Iterator<Item = (i32, JobId)> + use<'_> {
-        let ranked = self.ranked.get(&self.lane_of(view, job)).unwrap_or(&NOBODY);
+        let ranked = self
+            .ranked
+            .get(&self.team_queue_of(view, job))
+            .unwrap_or(&NO_VICTIMS);
         let equals = if job.replica.is_some() {
             &ranked.all
         } else {
@@ -181,32 +193,38 @@ impl Victims {
     }
 }
 
-pub(super) fn has_saved(view: &View, job: &Job) -> bool {
-    let is_told = || (view.insights.get(&job.id)).is_some_and(|insight| insight.saves);
-    // One that reports its steps would have reported a checkpoint, too.
+pub(super) fn has_checkpointed(view: &ClusterSnapshot, job: &Job) -> bool {
+    let is_reported =
+        || (view.estimates.get(&job.id)).is_some_and(|insight| insight.checkpoints_on_stop);
+    // A job that reports its steps would also have reported a checkpoint.
     match job.checkpoints.is_empty() {
-        true => job.progress.is_none() && is_told(),
-        false => job.spec.grace_ms > 0 || is_told(),
+        true => job.progress.is_none() && is_reported(),
+        false => job.spec.grace_ms > 0 || is_reported(),
     }
 }
 
-/// If a job has shown that it saves: when it has run for long enough, which is twice as long after each eviction.
-fn rested_ms(view: &View, job: &Job) -> Option<u64> {
-    let attempt = job.attempt.as_ref().filter(|_| has_saved(view, job))?;
+/// Returns when the job's minimum runtime ends, which doubles with each eviction, or `None` if it has not checkpointed.
+fn protected_until_ms(view: &ClusterSnapshot, job: &Job) -> Option<u64> {
+    let attempt = job
+        .attempt
+        .as_ref()
+        .filter(|_| has_checkpointed(view, job))?;
     let evictions = (job.past.iter()).filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
-    let rest_ms = REST_MS.max(RUNS_PER_START * berth_planner::start_ms(job, view));
+    let min_run_ms =
+        MIN_RUN_MS.max(MIN_RUN_PER_STARTUP * berth_planner::restart_cost_ms(job, view));
     Some(
         attempt
             .started_ms
-            .saturating_add(rest_ms << evictions.count().min(MOST_DOUBLINGS)),
+            .saturating_add(min_run_ms << evictions.count().min(MAX_DOUBLINGS)),
     )
 }
 
 /// True if a job may be evicted for a more urgent one.
-pub(super) fn yields(view: &View, job: &Job) -> bool {
-    rested_ms(view, job).is_some_and(|at_ms| at_ms <= view.now_ms) && can_restart(view, job)
+pub(super) fn yields_to_urgency(view: &ClusterSnapshot, job: &Job) -> bool {
+    protected_until_ms(view, job).is_some_and(|at_ms| at_ms <= view.now_ms)
+        && can_restart_losslessly(view, job)
 }
 
-pub(super) fn yields_to_priority(view: &View, job: &Job) -> bool {
-    job.kind().always_yields_to_priority() || !would_lose(job, view)
+pub(super) fn yields_to_priority(view: &ClusterSnapshot, job: &Job) -> bool {
+    job.kind().always_yields_to_priority() || !would_lose_work(job, view)
 }

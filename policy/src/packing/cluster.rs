@@ -1,65 +1,62 @@
-//! All nodes as the packing rules see them, kept from round to round.
+//! The free capacity of all nodes, cached between rounds for the packing rules.
 //!
-//! A round changes few nodes, so only those whose record is another one than last time are read again. A stamp per node
-//! tells whoever remembers something about it whether that still holds.
+//! A round changes few nodes, so only those with a new record are read again. A version per node tells dependent caches
+//! whether their entries are still valid.
 
 use std::sync::Arc;
 
 use berth_planner::State;
 
-use super::node::Seat;
-use super::request::Ask;
+use super::node::PackingNode;
+use super::request::PackingRequest;
 
-/// The size of the largest node in service: what a score is measured by.
+/// The size of the largest schedulable node, which normalises scores. Both amounts are at least 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scale {
-    /// CPUs in thousandths, at least 1.
+pub struct NodeScale {
     pub millicpu: u32,
-    /// GPUs in thousandths, at least 1.
     pub milligpu: u32,
 }
 
-/// The nodes, by id.
+/// All nodes, in id order.
 #[derive(Debug, Default)]
-pub struct Fleet {
-    seats: Vec<Seat>,
-    /// By seat: another number after every change.
-    stamps: Vec<u64>,
-    newest: u64,
-    /// Seats as they were before each thing that this round has placed, in order.
-    journal: Vec<(usize, Seat)>,
-    /// Names of GPU models, by number.
+pub struct PackingCluster {
+    nodes: Vec<PackingNode>,
+    /// Per node, a number that changes whenever the node does.
+    versions: Vec<u64>,
+    last_version: u64,
+    /// The node's index and previous state for each of this round's allocations.
+    undo_log: Vec<(usize, PackingNode)>,
     models: Vec<String>,
-    scale: Scale,
+    scale: NodeScale,
 }
 
-impl Fleet {
-    /// Reads what changed since the last round. True if seats have other numbers now or are measured by another scale:
-    /// then nothing that was remembered holds.
+impl PackingCluster {
+    /// Reads the changes since the last round. Returns true if node indices or the scale have changed, which
+    /// invalidates all dependent caches.
     pub fn refresh(&mut self, state: &State) -> bool {
         self.roll_back(0);
-        let same_nodes = self.seats.len() == state.nodes.len()
-            && (self.seats.iter().zip(state.nodes.keys())).all(|(seat, id)| seat.node == *id);
+        let same_nodes = self.nodes.len() == state.nodes.len()
+            && (self.nodes.iter().zip(state.nodes.keys())).all(|(node, id)| node.id == *id);
         if !same_nodes {
-            self.seats = (state.nodes.values())
-                .map(|node| Seat::of(node, state, &mut self.models))
+            self.nodes = (state.nodes.values())
+                .map(|node| PackingNode::new(node, state, &mut self.models))
                 .collect();
-            self.stamps = (self.newest + 1..).take(self.seats.len()).collect();
-            self.newest += self.seats.len() as u64;
-            self.scale = self.measure();
+            self.versions = (self.last_version + 1..).take(self.nodes.len()).collect();
+            self.last_version += self.nodes.len() as u64;
+            self.scale = self.compute_scale();
             return true;
         }
         let mut specs_changed = false;
         for (index, node) in state.nodes.values().enumerate() {
-            if !Arc::ptr_eq(&self.seats[index].record, node) {
-                let before = Arc::clone(&self.seats[index].record);
+            if !Arc::ptr_eq(&self.nodes[index].record, node) {
+                let previous = Arc::clone(&self.nodes[index].record);
                 self.reload(index, state, node);
-                let is_open = before.is_schedulable() == node.is_schedulable();
-                specs_changed |= !is_open || !Arc::ptr_eq(&before.spec, &node.spec);
+                let same_status = previous.is_schedulable() == node.is_schedulable();
+                specs_changed |= !same_status || !Arc::ptr_eq(&previous.spec, &node.spec);
             }
         }
         let scale = if specs_changed {
-            self.measure()
+            self.compute_scale()
         } else {
             self.scale
         };
@@ -67,64 +64,68 @@ impl Fleet {
     }
 
     fn reload(&mut self, index: usize, state: &State, node: &Arc<berth_planner::Node>) {
-        self.seats[index] = Seat::of(node, state, &mut self.models);
-        self.restamp(index);
+        self.nodes[index] = PackingNode::new(node, state, &mut self.models);
+        self.bump_version(index);
     }
 
-    fn restamp(&mut self, index: usize) {
-        self.newest += 1;
-        self.stamps[index] = self.newest;
+    fn bump_version(&mut self, index: usize) {
+        self.last_version += 1;
+        self.versions[index] = self.last_version;
     }
 
-    fn measure(&self) -> Scale {
-        let open = || self.seats.iter().filter(|seat| seat.is_open());
-        let millicpu = open().map(Seat::total_millicpu).max().unwrap_or(0);
-        let gpus = open().map(|seat| seat.gpus.len()).max().unwrap_or(0);
+    fn compute_scale(&self) -> NodeScale {
+        let schedulable = || self.nodes.iter().filter(|node| node.is_schedulable());
+        let millicpu = schedulable()
+            .map(PackingNode::total_millicpu)
+            .max()
+            .unwrap_or(0);
+        let gpus = schedulable()
+            .map(|node| node.free_per_gpu.len())
+            .max()
+            .unwrap_or(0);
         let gpus = u32::try_from(gpus).unwrap_or(u32::MAX);
-        Scale {
+        NodeScale {
             millicpu: millicpu.max(1),
             milligpu: gpus.saturating_mul(berth_types::MILLI).max(1),
         }
     }
 
-    /// The nodes, by id.
-    pub fn seats(&self) -> &[Seat] {
-        &self.seats
+    pub fn nodes(&self) -> &[PackingNode] {
+        &self.nodes
     }
 
-    /// By seat: a number that is another one whenever the seat has changed.
-    pub fn stamps(&self) -> &[u64] {
-        &self.stamps
+    /// Returns, per node, a number that changes whenever the node does.
+    pub fn versions(&self) -> &[u64] {
+        &self.versions
     }
 
-    /// Names of GPU models, by the number that [`Part`](super::node::Part) has for them.
+    /// Returns the GPU model names, indexed by the `model` of a node's GPU group.
     pub fn models(&self) -> &[String] {
         &self.models
     }
 
-    /// The size of the largest node in service.
-    pub fn scale(&self) -> Scale {
+    pub fn scale(&self) -> NodeScale {
         self.scale
     }
 
-    /// Takes what workers need, for this round.
-    pub(super) fn take(&mut self, index: usize, ask: &Ask, gpus: &[u16]) {
-        self.journal.push((index, self.seats[index].clone()));
-        self.seats[index].take(ask, gpus);
-        self.restamp(index);
+    /// Allocates `request` on a node until the next `refresh`.
+    pub(super) fn allocate(&mut self, index: usize, request: &PackingRequest, gpus: &[u16]) {
+        self.undo_log.push((index, self.nodes[index].clone()));
+        self.nodes[index].allocate(request, gpus);
+        self.bump_version(index);
     }
 
-    /// How much has been placed in this round.
-    pub(super) fn mark(&self) -> usize {
-        self.journal.len()
+    /// Returns a position in the undo log for `roll_back`.
+    pub(super) fn savepoint(&self) -> usize {
+        self.undo_log.len()
     }
 
-    /// Takes back what was placed since a mark.
-    pub(super) fn roll_back(&mut self, mark: usize) {
-        while self.journal.len() > mark {
-            if let Some((index, seat)) = self.journal.pop() {
-                self.seats[index] = seat;
-                self.restamp(index);
+    /// Undoes the allocations made since `savepoint`.
+    pub(super) fn roll_back(&mut self, savepoint: usize) {
+        while self.undo_log.len() > savepoint {
+            if let Some((index, node)) = self.undo_log.pop() {
+                self.nodes[index] = node;
+                self.bump_version(index);
             }
         }
     }

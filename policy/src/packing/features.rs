@@ -1,121 +1,129 @@
-//! What is left of a node, in numbers that say what it is still good for. [`learned`](super::learned) weighs them.
+//! Features that describe how useful a node's free capacity is. [`learned`](super::learned) weights them.
 //!
-//! All go by the typical workload and the fleet, and none by what a GPU or a worker is called, so that weights learned on
-//! one cluster mean the same on another. GPUs of each model are looked at by themselves, with all free CPUs of the node.
+//! They depend on the typical workload and the cluster, never on the name of a GPU or a worker, so that weights
+//! transfer between clusters. Each GPU model on a node is evaluated separately, with all of the node's free CPUs.
 
 use berth_types::MILLI;
 
-use super::cluster::Fleet;
-use super::fragment::Gauge;
-use super::node::{Part, Seat};
-use super::workload::Workload;
+use super::cluster::PackingCluster;
+use super::fragment::FragmentationModel;
+use super::node::{GpuGroup, PackingNode};
+use super::workload::TypicalWorkload;
 
-/// How many numbers there are.
-pub const COUNT: usize = NUMBERS.len();
+pub const COUNT: usize = FEATURES.len();
 
-/// The numbers in order: their names, and how large they usually are. Amounts are in GPUs.
-pub const NUMBERS: [(&str, f64); 15] = [
-    // Free, and of no use to the next worker: `F` of `fragment`.
+/// Each feature's name and typical magnitude, in order. Amounts are in GPUs.
+pub const FEATURES: [(&str, f64); 15] = [
+    // Free capacity that the next worker could not use: `F` in `fragment`.
     ("fragmented", 8.0),
     ("free", 8.0),
-    // Free on GPUs of which nothing is used.
+    // Completely free GPUs.
     ("whole", 8.0),
-    // An eighth of its square: whole GPUs side by side are worth more.
+    // `whole`² / 8: free GPUs on the same node are worth more.
     ("together", 8.0),
-    // Sum of the squares of what is free on each GPU in use.
+    // Sum of the squared free fractions of the partly used GPUs.
     ("large_parts", 2.0),
-    // What will be left on GPUs in use once typical parts have filled them, if CPUs suffice.
+    // Expected remainder on the partly used GPUs once typical fractional workers have filled them, if CPUs suffice.
     ("leftover", 1.0),
-    // Free beyond what the free CPUs serve, if workers ask for as few CPUs as the most modest tenth of what is asked for
-    // of GPUs, as its middle, and as its least modest tenth.
+    // Free GPUs that the free CPUs cannot serve, at each of `CPU_QUANTILES`.
     ("starved_modest", 4.0),
     ("starved_middle", 4.0),
     ("starved_greedy", 4.0),
-    // What the free CPUs would serve in the middle.
+    // GPUs that the free CPUs would serve at the median CPU request.
     ("served", 8.0),
-    // 1 if nothing uses the GPUs and the CPUs.
+    // 1 if all GPUs and CPUs are free.
     ("untouched", 1.0),
-    // An eighth of the GPUs, if nothing uses any of them.
+    // The GPU count / 8, if all GPUs are free.
     ("all_whole", 1.0),
-    // 1 if two are whole.
+    // 1 if at least two GPUs are completely free.
     ("pair", 1.0),
-    // `free` and `whole`, times how much more than the mean the model is sought after.
+    // `free` and `whole`, times the model's excess demand.
     ("sought", 2.0),
     ("sought_whole", 2.0),
 ];
 
-/// Where CPUs per GPU are read off: at these shares of the GPUs that are asked for.
-const SHARES: [f64; 3] = [0.1, 0.5, 0.9];
+/// Quantiles of the CPUs requested per GPU, weighted by GPU demand.
+const CPU_QUANTILES: [f64; 3] = [0.1, 0.5, 0.9];
 
-/// A yardstick for the nodes of a fleet.
+/// Computes node features for one workload and cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Outlook {
-    gauge: Gauge,
-    /// By number of the GPU model.
-    models: Vec<Model>,
-    /// GPUs of each model when this was made.
-    there: Vec<usize>,
+pub struct NodeFeatureExtractor {
+    fragmentation: FragmentationModel,
+    /// Indexed by GPU model.
+    models: Vec<ModelDemand>,
+    /// GPUs per model at construction.
+    gpu_counts: Vec<usize>,
 }
 
-/// What workers ask of GPUs of a model.
+/// The workload's demand for one GPU model.
 #[derive(Clone, Debug)]
-struct Model {
-    /// By what is free on a GPU: what will be left of it.
+struct ModelDemand {
+    /// Expected unusable remainder of a GPU, indexed by its free thousandths.
     leftover: Vec<f32>,
-    /// CPUs per GPU at [`SHARES`].
-    cpus: [f32; SHARES.len()],
-    /// GPUs asked for per GPU there is, over the mean of all models, less 1.
-    sought: f32,
+    /// CPUs per GPU at [`CPU_QUANTILES`].
+    cpus_per_gpu: [f32; CPU_QUANTILES.len()],
+    /// Demand per GPU of this model, divided by the mean over all models, minus 1.
+    excess_demand: f32,
 }
 
-impl Outlook {
-    /// Prepares a workload for the nodes of a fleet.
-    pub fn new(workload: &Workload, fleet: &Fleet) -> Self {
-        let names = fleet.models();
-        let there = there(fleet);
-        let sought = sought(workload, names, &there);
-        let models = names.iter().zip(sought).map(|(name, sought)| Model {
-            leftover: leftover(workload, name),
-            cpus: cpus_per_gpu(workload, name),
-            sought,
-        });
+impl NodeFeatureExtractor {
+    pub fn new(workload: &TypicalWorkload, cluster: &PackingCluster) -> Self {
+        let names = cluster.models();
+        let gpu_counts = count_gpus(cluster);
+        let excess_demand = excess_demand_by_model(workload, names, &gpu_counts);
+        let models = names
+            .iter()
+            .zip(excess_demand)
+            .map(|(name, excess_demand)| ModelDemand {
+                leftover: expected_leftover(workload, name),
+                cpus_per_gpu: cpus_per_gpu(workload, name),
+                excess_demand,
+            });
         Self {
-            gauge: Gauge::new(workload, names),
+            fragmentation: FragmentationModel::new(workload, names),
             models: models.collect(),
-            there,
+            gpu_counts,
         }
     }
 
-    /// True if the fleet has the GPUs that this was made for.
-    pub fn covers(&self, fleet: &Fleet) -> bool {
-        self.there == there(fleet)
+    /// True if the cluster's GPU counts have not changed since construction.
+    pub fn covers(&self, cluster: &PackingCluster) -> bool {
+        self.gpu_counts == count_gpus(cluster)
     }
 
-    /// The numbers for GPUs of one model of a seat, if so many CPUs and so much of each GPU were free there.
-    pub fn numbers(&self, seat: &Seat, part: &Part, millicpu: u32, gpus: &[u32]) -> [f32; COUNT] {
-        let Some(model) = self.models.get(part.model) else {
+    /// Returns the features of one GPU group of `node`, if `millicpu` and, per device, `gpus` were free.
+    pub fn features(
+        &self,
+        node: &PackingNode,
+        group: &GpuGroup,
+        millicpu: u32,
+        gpus: &[u32],
+    ) -> [f32; COUNT] {
+        let Some(model) = self.models.get(group.model) else {
             return [0.0; COUNT];
         };
         let unit = MILLI as f32;
-        let fragmented = self.gauge.node(std::slice::from_ref(part), millicpu, gpus) as f64;
-        let fragmented = fragmented / (self.gauge.weight() as f64 * f64::from(MILLI));
+        let fragmented = self
+            .fragmentation
+            .of_node(std::slice::from_ref(group), millicpu, gpus) as f64;
+        let fragmented = fragmented / (self.fragmentation.weight() as f64 * f64::from(MILLI));
         let (mut free, mut whole, mut large_parts, mut leftover) = (0.0, 0.0, 0.0, 0.0);
-        for &gpu in &part.gpus {
+        for &gpu in &group.gpus {
             let milli = gpus[usize::from(gpu)].min(MILLI);
-            let left = milli as f32 / unit;
-            free += left;
+            let fraction = milli as f32 / unit;
+            free += fraction;
             if milli == MILLI {
                 whole += 1.0;
             } else {
-                large_parts += left * left;
+                large_parts += fraction * fraction;
                 leftover += model.leftover[milli as usize];
             }
         }
-        let count = part.gpus.len() as f32;
+        let count = group.gpus.len() as f32;
         let cpus = millicpu as f32 / unit;
-        let [modest, middle, greedy] = model.cpus.map(|each| cpus / each);
+        let [modest, median, greedy] = model.cpus_per_gpu.map(|per_gpu| cpus / per_gpu);
         let all_whole = whole == count;
-        let flag = |holds: bool| f32::from(u8::from(holds));
+        let flag = |value: bool| f32::from(u8::from(value));
         [
             fragmented as f32,
             free,
@@ -124,104 +132,112 @@ impl Outlook {
             large_parts,
             leftover,
             (free - modest).max(0.0),
-            (free - middle).max(0.0),
+            (free - median).max(0.0),
             (free - greedy).max(0.0),
-            middle,
-            flag(all_whole && millicpu == seat.total_millicpu()),
+            median,
+            flag(all_whole && millicpu == node.total_millicpu()),
             flag(all_whole) * count / 8.0,
             flag(whole >= 2.0),
-            free * model.sought,
-            whole * model.sought,
+            free * model.excess_demand,
+            whole * model.excess_demand,
         ]
     }
 }
 
 /// GPUs of each model on nodes in service.
-fn there(fleet: &Fleet) -> Vec<usize> {
-    let mut there = vec![0; fleet.models().len()];
-    let open = fleet.seats().iter().filter(|seat| seat.is_open());
-    for part in open.flat_map(|seat| &seat.parts) {
-        there[part.model] += part.gpus.len();
+fn count_gpus(cluster: &PackingCluster) -> Vec<usize> {
+    let mut gpu_counts = vec![0; cluster.models().len()];
+    let schedulable = cluster.nodes().iter().filter(|node| node.is_schedulable());
+    for group in schedulable.flat_map(|node| &node.gpu_groups) {
+        gpu_counts[group.model] += group.gpus.len();
     }
-    there
+    gpu_counts
 }
 
-/// By what is free on a GPU, in thousandths: the mean of what is left, in GPUs, when parts come as often as is typical until
-/// none fits.
-fn leftover(workload: &Workload, model: &str) -> Vec<f32> {
-    let parts = workload.tasks().iter().filter(|(task, _)| {
-        task.gpus == 1 && (1..MILLI).contains(&task.share) && task.accepts_model(model)
+/// For each free amount in thousandths, returns the expected remainder in GPUs after typical fractional workers have
+/// arrived until none fits.
+fn expected_leftover(workload: &TypicalWorkload, model: &str) -> Vec<f32> {
+    let fractions = workload.tasks().iter().filter(|(task, _)| {
+        task.gpus == 1 && (1..MILLI).contains(&task.milligpu_each) && task.accepts_model(model)
     });
-    let parts: Vec<(usize, f32)> = parts
-        .map(|(task, count)| (task.share as usize, *count as f32))
+    let fractions: Vec<(usize, f32)> = fractions
+        .map(|(task, count)| (task.milligpu_each as usize, *count as f32))
         .collect();
-    let mut left: Vec<f32> = Vec::with_capacity(MILLI as usize + 1);
+    let mut leftover: Vec<f32> = Vec::with_capacity(MILLI as usize + 1);
     for free in 0..=MILLI as usize {
-        let fitting = parts.iter().filter(|(share, _)| *share <= free);
+        let fitting = fractions.iter().filter(|(size, _)| *size <= free);
         let (mut sum, mut weight) = (0.0, 0.0);
-        for &(share, count) in fitting {
-            sum += count * left[free - share];
+        for &(size, count) in fitting {
+            sum += count * leftover[free - size];
             weight += count;
         }
-        let none_fits = free as f32 / MILLI as f32;
-        left.push(if weight > 0.0 {
-            sum / weight
-        } else {
-            none_fits
-        });
+        let stranded = free as f32 / MILLI as f32;
+        leftover.push(if weight > 0.0 { sum / weight } else { stranded });
     }
-    left
+    leftover
 }
 
-/// CPUs per GPU at [`SHARES`] of the GPUs that are asked for, at least a tenth; 1 if none are.
-fn cpus_per_gpu(workload: &Workload, model: &str) -> [f32; SHARES.len()] {
-    let asked = workload.tasks().iter();
-    let asked = asked.filter(|(task, _)| task.milligpu() > 0 && task.accepts_model(model));
-    let mut asked: Vec<(f64, f64)> = asked
+/// Returns the CPUs requested per GPU at [`CPU_QUANTILES`]: at least 0.1, and 1 if no worker requests the model.
+fn cpus_per_gpu(workload: &TypicalWorkload, model: &str) -> [f32; CPU_QUANTILES.len()] {
+    let requests = workload.tasks().iter();
+    let requests = requests.filter(|(task, _)| task.milligpu() > 0 && task.accepts_model(model));
+    let mut requests: Vec<(f64, f64)> = requests
         .map(|(task, count)| {
             let gpus = task.milligpu() as f64;
             (f64::from(task.millicpu) / gpus, gpus * *count as f64)
         })
         .collect();
-    asked.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let all: f64 = asked.iter().map(|(_, gpus)| gpus).sum();
-    SHARES.map(|share| {
-        let mut up_to = 0.0;
-        let at = asked.iter().find(|(_, gpus)| {
-            up_to += gpus;
-            up_to >= share * all
+    requests.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let total: f64 = requests.iter().map(|(_, gpus)| gpus).sum();
+    CPU_QUANTILES.map(|quantile| {
+        let mut cumulative = 0.0;
+        let found = requests.iter().find(|(_, gpus)| {
+            cumulative += gpus;
+            cumulative >= quantile * total
         });
-        at.map_or(1.0, |(cpus, _)| cpus.max(0.1) as f32)
+        found.map_or(1.0, |(cpus, _)| cpus.max(0.1) as f32)
     })
 }
 
-/// By model: GPUs asked for per GPU there is, over the mean of all models, less 1. Who accepts several models asks for as
-/// much of each GPU of them.
-fn sought(workload: &Workload, models: &[String], there: &[usize]) -> Vec<f32> {
-    let mut each = vec![0.0; models.len()];
-    let mut all = 0.0;
+/// A request that accepts several models is spread evenly over all of their GPUs.
+fn excess_demand_by_model(
+    workload: &TypicalWorkload,
+    models: &[String],
+    gpu_counts: &[usize],
+) -> Vec<f32> {
+    let mut per_gpu = vec![0.0; models.len()];
+    let mut total = 0.0;
     for (task, count) in workload.tasks() {
         let accepted = models.iter().map(|model| task.accepts_model(model));
         let accepted: Vec<bool> = accepted.collect();
-        let held = there.iter().zip(&accepted);
-        let gpus: usize = held
+        let counts = gpu_counts.iter().zip(&accepted);
+        let gpus: usize = counts
             .filter(|(_, accepted)| **accepted)
-            .map(|(n, _)| n)
+            .map(|(count, _)| count)
             .sum();
         if gpus == 0 {
             continue;
         }
-        let asked = task.milligpu() as f64 * *count as f64;
-        all += asked;
-        for (each, _) in each
+        let demand = task.milligpu() as f64 * *count as f64;
+        total += demand;
+        for (per_gpu, _) in per_gpu
             .iter_mut()
             .zip(&accepted)
             .filter(|(_, accepted)| **accepted)
         {
-            *each += asked / gpus as f64;
+            *per_gpu += demand / gpus as f64;
         }
     }
-    let mean = all / there.iter().sum::<usize>().max(1) as f64;
-    let ratio = |each: f64| if mean > 0.0 { each / mean - 1.0 } else { 0.0 };
-    each.into_iter().map(|each| ratio(each) as f32).collect()
+    let mean = total / gpu_counts.iter().sum::<usize>().max(1) as f64;
+    let ratio = |per_gpu: f64| {
+        if mean > 0.0 {
+            per_gpu / mean - 1.0
+        } else {
+            0.0
+        }
+    };
+    per_gpu
+        .into_iter()
+        .map(|per_gpu| ratio(per_gpu) as f32)
+        .collect()
 }

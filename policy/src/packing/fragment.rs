@@ -1,39 +1,38 @@
-//! Fragmentation: how much of what is free would be of no use to the next worker.
+//! Fragmentation: the free GPU capacity that the next worker could not use.
 //!
 //! Weng et al. (USENIX ATC 2023, section 3.2): for a node, `F = sum over typical workers m of p_m * f_m`, where `f_m` is
 //! all that is free on the node's GPUs if `m` cannot run there (too little CPU, too little GPU, a model that it does not
 //! accept, or it asks for no GPU), else what is free on GPUs that have less left than `m` takes of each.
 //!
-//! Here `F` is kept as an integer, multiplied by the workload's weight, so that equal nodes have equal figures. A node
+//! Here `F` is kept as an integer, multiplied by the workload's weight, so that equal nodes have equal values. A node
 //! with GPUs of several models counts as one node per model, each with all of the node's free CPUs.
 
 use berth_planner::State;
 
-use super::cluster::Fleet;
-use super::node::{Part, Seat};
-use super::workload::Workload;
+use super::cluster::PackingCluster;
+use super::node::{GpuGroup, PackingNode};
+use super::workload::TypicalWorkload;
 
-/// A workload, prepared for nodes of given GPU models.
+/// A typical workload, indexed for computing `F` on each GPU model.
 #[derive(Clone, Debug, Default)]
-pub struct Gauge {
-    /// Workers counted in all.
+pub struct FragmentationModel {
+    /// Total number of workers in the workload.
     weight: u64,
-    /// By number of the GPU model.
-    by_model: Vec<Vec<Demand>>,
+    /// Indexed by GPU model.
+    by_model: Vec<Vec<GpuDemand>>,
 }
 
-/// Typical workers that ask for the same of GPUs, and accept a model.
+/// The typical workers that have the same GPU request and accept one model.
 #[derive(Clone, Debug)]
-struct Demand {
-    share: u32,
+struct GpuDemand {
+    milligpu_each: u32,
     gpus: u32,
-    /// CPUs that they ask for, ascending, each with the weight of all up to it.
+    /// Milli-CPU requests in ascending order, each with the cumulative weight.
     cpus: Vec<(u32, u64)>,
 }
 
-impl Gauge {
-    /// Prepares a workload.
-    pub fn new(workload: &Workload, models: &[String]) -> Self {
+impl FragmentationModel {
+    pub fn new(workload: &TypicalWorkload, models: &[String]) -> Self {
         Self {
             weight: workload.weight(),
             by_model: models
@@ -43,72 +42,72 @@ impl Gauge {
         }
     }
 
-    /// True if it knows these many models.
+    /// True if no GPU model has been added since construction.
     pub fn covers(&self, models: &[String]) -> bool {
         self.by_model.len() == models.len()
     }
 
-    /// Workers counted in all: what [`node`](Self::node) is multiplied by, at least 1.
+    /// Returns the factor by which `F` is scaled: the number of workers, and at least 1.
     pub fn weight(&self) -> u64 {
         self.weight.max(1)
     }
 
     /// `F` of a node with these free amounts, in thousandths of a GPU times [`weight`](Self::weight).
-    pub fn node(&self, parts: &[Part], millicpu: u32, gpus: &[u32]) -> u64 {
-        parts
+    pub fn of_node(&self, groups: &[GpuGroup], millicpu: u32, gpus: &[u32]) -> u64 {
+        groups
             .iter()
-            .map(|part| self.part(part, millicpu, gpus))
+            .map(|group| self.of_group(group, millicpu, gpus))
             .sum()
     }
 
-    fn part(&self, part: &Part, millicpu: u32, gpus: &[u32]) -> u64 {
-        let free = || part.gpus.iter().map(|&gpu| gpus[usize::from(gpu)]);
+    fn of_group(&self, of_group: &GpuGroup, millicpu: u32, gpus: &[u32]) -> u64 {
+        let free = || of_group.gpus.iter().map(|&gpu| gpus[usize::from(gpu)]);
         let total: u64 = free().map(u64::from).sum();
         if total == 0 {
             return 0;
         }
         let mut usable = 0;
-        let (mut share, mut below, mut holding) = (0, 0, u32::MAX);
-        for demand in self.by_model.get(part.model).into_iter().flatten() {
-            if demand.share != share {
-                (share, below, holding) = (demand.share, 0, 0);
+        let (mut milligpu_each, mut stranded, mut fitting) = (0, 0, u32::MAX);
+        for demand in self.by_model.get(of_group.model).into_iter().flatten() {
+            if demand.milligpu_each != milligpu_each {
+                (milligpu_each, stranded, fitting) = (demand.milligpu_each, 0, 0);
                 for free in free() {
-                    let holds = free >= share;
-                    below += if holds { 0 } else { u64::from(free) };
-                    holding += u32::from(holds);
+                    let fits = free >= milligpu_each;
+                    stranded += if fits { 0 } else { u64::from(free) };
+                    fitting += u32::from(fits);
                 }
             }
-            if holding >= demand.gpus {
-                usable += demand.weight_within(millicpu) * (total - below);
+            if fitting >= demand.gpus {
+                usable += demand.weight_within(millicpu) * (total - stranded);
             }
         }
         (self.weight() * total).saturating_sub(usable)
     }
 }
 
-impl Demand {
-    /// Weight of those that ask for at most so many CPUs.
+impl GpuDemand {
+    /// Returns the weight of the workers that request at most `millicpu`.
     fn weight_within(&self, millicpu: u32) -> u64 {
         let within = self.cpus.partition_point(|(cpu, _)| *cpu <= millicpu);
         within.checked_sub(1).map_or(0, |last| self.cpus[last].1)
     }
 }
 
-fn demands(workload: &Workload, model: &str) -> Vec<Demand> {
+fn demands(workload: &TypicalWorkload, model: &str) -> Vec<GpuDemand> {
     let mut tasks: Vec<(u32, u32, u32, u64)> = (workload.tasks().iter())
         .filter(|(task, _)| task.gpus > 0 && task.accepts_model(model))
-        .map(|(task, count)| (task.share, task.gpus, task.millicpu, *count))
+        .map(|(task, count)| (task.milligpu_each, task.gpus, task.millicpu, *count))
         .collect();
     tasks.sort_unstable();
-    let mut demands: Vec<Demand> = Vec::new();
-    for (share, gpus, millicpu, count) in tasks {
+    let mut demands: Vec<GpuDemand> = Vec::new();
+    for (milligpu_each, gpus, millicpu, count) in tasks {
         match demands.last_mut() {
-            Some(last) if (last.share, last.gpus) == (share, gpus) => {
-                let before = last.cpus.last().map_or(0, |(_, weight)| *weight);
-                last.cpus.push((millicpu, before + count));
+            Some(last) if (last.milligpu_each, last.gpus) == (milligpu_each, gpus) => {
+                let cumulative = last.cpus.last().map_or(0, |(_, weight)| *weight);
+                last.cpus.push((millicpu, cumulative + count));
             }
-            _ => demands.push(Demand {
-                share,
+            _ => demands.push(GpuDemand {
+                milligpu_each,
                 gpus,
                 cpus: vec![(millicpu, count)],
             }),
@@ -119,25 +118,24 @@ fn demands(workload: &Workload, model: &str) -> Vec<Demand> {
 
 /// Measures the fragmentation of a cluster from time to time. Reads only the nodes that changed since the last time.
 #[derive(Debug)]
-pub struct FragmentMeter {
-    workload: Workload,
-    fleet: Fleet,
-    gauge: Gauge,
-    /// By seat: stamp, `F`, and what is free.
-    known: Vec<(u64, u64, u64)>,
+pub struct FragmentationMeter {
+    workload: TypicalWorkload,
+    cluster: PackingCluster,
+    model: FragmentationModel,
+    /// Per node: version, `F`, and free milli-GPUs.
+    cache: Vec<(u64, u64, u64)>,
 }
 
-/// What is free on a cluster's GPUs, and what of it is in fragments.
+/// A cluster's free GPU capacity, and the part of it that is fragmented.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Fragmentation {
     /// Sum of `F` over the nodes in service, in thousandths of a GPU.
     pub fragmented_milligpu: f64,
-    /// Free on their GPUs, in thousandths.
     pub free_milligpu: u64,
 }
 
 impl Fragmentation {
-    /// The share of what is free that is in fragments, 0 to 1; 0 if nothing is free.
+    /// Returns the fragmented fraction of the free capacity, or 0 if nothing is free.
     pub fn ratio(&self) -> f64 {
         if self.free_milligpu == 0 {
             return 0.0;
@@ -146,47 +144,47 @@ impl Fragmentation {
     }
 }
 
-impl FragmentMeter {
-    /// Measures by this workload.
-    pub fn new(workload: Workload) -> Self {
+impl FragmentationMeter {
+    pub fn new(workload: TypicalWorkload) -> Self {
         Self {
             workload,
-            fleet: Fleet::default(),
-            gauge: Gauge::default(),
-            known: Vec::new(),
+            cluster: PackingCluster::default(),
+            model: FragmentationModel::default(),
+            cache: Vec::new(),
         }
     }
 
-    /// The fragmentation now.
     pub fn measure(&mut self, state: &State) -> Fragmentation {
-        let renumbered = self.fleet.refresh(state);
-        if renumbered || !self.gauge.covers(self.fleet.models()) {
-            self.gauge = Gauge::new(&self.workload, self.fleet.models());
-            self.known.clear();
+        let renumbered = self.cluster.refresh(state);
+        if renumbered || !self.model.covers(self.cluster.models()) {
+            self.model = FragmentationModel::new(&self.workload, self.cluster.models());
+            self.cache.clear();
         }
-        self.known.resize(self.fleet.seats().len(), (0, 0, 0));
-        let seats = self.fleet.seats().iter().zip(self.fleet.stamps());
+        self.cache.resize(self.cluster.nodes().len(), (0, 0, 0));
+        let nodes = self.cluster.nodes().iter().zip(self.cluster.versions());
         let (mut sum, mut free_milligpu) = (0u128, 0);
-        for (known, (seat, &stamp)) in self.known.iter_mut().zip(seats) {
-            if known.0 != stamp {
-                let open = seat.is_open();
-                let fragments = self.gauge.node(&seat.parts, seat.millicpu, &seat.gpus);
-                *known = match open {
-                    true => (stamp, fragments, seat.free_milligpu()),
-                    false => (stamp, 0, 0),
+        for (cached, (node, &version)) in self.cache.iter_mut().zip(nodes) {
+            if cached.0 != version {
+                let is_schedulable = node.is_schedulable();
+                let fragments =
+                    self.model
+                        .of_node(&node.gpu_groups, node.free_millicpu, &node.free_per_gpu);
+                *cached = match is_schedulable {
+                    true => (version, fragments, node.free_milligpu()),
+                    false => (version, 0, 0),
                 };
             }
-            sum += u128::from(known.1);
-            free_milligpu += known.2;
+            sum += u128::from(cached.1);
+            free_milligpu += cached.2;
         }
         Fragmentation {
-            fragmented_milligpu: sum as f64 / self.gauge.weight() as f64,
+            fragmented_milligpu: sum as f64 / self.model.weight() as f64,
             free_milligpu,
         }
     }
 }
 
-/// `F` of a seat as it is.
-pub fn of_seat(gauge: &Gauge, seat: &Seat) -> u64 {
-    gauge.node(&seat.parts, seat.millicpu, &seat.gpus)
+/// Returns the current `F` of a node.
+pub fn node_fragmentation(model: &FragmentationModel, node: &PackingNode) -> u64 {
+    model.of_node(&node.gpu_groups, node.free_millicpu, &node.free_per_gpu)
 }

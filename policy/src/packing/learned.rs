@@ -1,94 +1,81 @@
-//! `learned-packing`: the place whose loss costs the cluster least, by a learned measure of what nodes are still good for.
+//! `learned-packing`: bin packing by a learned linear value function.
 //!
-//! What is free on a node is worth the weighted sum of its [`features`](super::features). A worker goes where that falls least or grows most,
-//! and a part of a GPU to the GPU of that node with the best score. Scores are whole: places that are equal to a
-//! twenty-fifth of a GPU are equal, and the first of them wins, which keeps the rest of the cluster free.
+//! The value of a node's free capacity is the dot product of its [`features`](super::features) with the weights. A
+//! worker goes to the node, and a fractional worker to the GPU, where that value falls least. Scores are rounded to
+//! 1/25 of a GPU, and ties go to the first node, which keeps the rest of the cluster free.
 //!
-//! The weights were found by `berth-train packing`, which fills a cluster with recorded workloads again and again. With a
-//! weight of -1 for `fragmented` alone this is `fgd` to within its rounding.
+//! `berth-train packing` finds the weights by repeatedly filling a cluster with recorded workloads. With a weight of -1
+//! for `fragmented` and no others, this is `fgd` up to rounding.
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::View;
+use berth_planner::policy::ClusterSnapshot;
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::cluster::{Fleet, Scale};
-use super::features::{COUNT, NUMBERS, Outlook};
-use super::node::Seat;
-use super::packer::Rule;
-use super::request::Ask;
-use super::workload::Typical;
-use crate::options::{NameError, Options};
+use super::cluster::{NodeScale, PackingCluster};
+use super::features::{COUNT, FEATURES, NodeFeatureExtractor};
+use super::node::PackingNode;
+use super::packer::PackingRule;
+use super::request::PackingRequest;
+use super::workload::WorkloadSource;
+use crate::options::{PolicyNameError, PolicyOptions};
 
-/// The weights that come with the program.
-const SHIPPED: &[u8] = include_bytes!("learned.json");
-/// Scores of one GPU's worth.
-const FINENESS: f32 = 25.0;
-/// Score of a node without GPUs for a worker that needs none: beyond what any loss or gain of GPUs can come to.
-const NO_GPU_AT_STAKE: i32 = 1_000_000;
+const SHIPPED_WEIGHTS: &[u8] = include_bytes!("learned.json");
+/// Score points for a change in value of one GPU.
+const POINTS_PER_GPU: f32 = 25.0;
+/// Score of a node without GPUs for a worker that needs none. It beats that of any node with GPUs.
+const CPU_ONLY_NODE_SCORE: i32 = 1_000_000;
 
-/// What the numbers of an [`features`](super::features) are worth, in GPUs.
+/// The weight of each of a node's [`features`](super::features), in GPUs.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Weights(pub [f32; COUNT]);
+pub struct PackingWeights(pub [f32; COUNT]);
 
-/// A file of weights that does not hold.
 #[derive(Debug, Error)]
-pub enum WeightsError {
-    /// No JSON, or not of this kind.
+pub enum PackingWeightsError {
     #[error("invalid packing weights: {0}; hint: berth-train packing writes them")]
     Unreadable(#[from] serde_json::Error),
-    /// The names are others.
     #[error(
-        "the weights for packing are {found}, and this binary has {wanted}; hint: train them again"
+        "the weights for packing are {found}, and this binary has {expected}; hint: train them again"
     )]
-    Names {
-        /// What there is.
-        found: String,
-        /// What there should be.
-        wanted: String,
-    },
+    FeatureMismatch { found: String, expected: String },
 }
 
-/// Weights as a file has them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    /// The command that makes them again.
+struct WeightsFile {
+    /// The command that reproduces the weights.
     recipe: String,
-    /// What they were measured to do.
+    /// Evaluation results.
     results: String,
     weights: BTreeMap<String, f32>,
 }
 
-impl Weights {
-    /// Those that come with the program.
+impl PackingWeights {
+    /// Returns the weights that are built into the binary.
     pub fn shipped() -> Self {
-        Self::read(SHIPPED).expect("a test reads them")
+        Self::from_json(SHIPPED_WEIGHTS).expect("a test reads them")
     }
 
-    /// Reads a file.
-    ///
-    /// # Errors
-    /// If it is none, or has weights for other numbers.
-    pub fn read(file: &[u8]) -> Result<Self, WeightsError> {
-        let File { weights, .. } = serde_json::from_slice(file)?;
-        let found = NUMBERS.map(|(name, _)| weights.get(name).copied().filter(|w| w.is_finite()));
-        if weights.len() != COUNT || found.contains(&None) {
+    /// Parses a weights file, which must have exactly one finite weight per feature.
+    pub fn from_json(file: &[u8]) -> Result<Self, PackingWeightsError> {
+        let WeightsFile { weights, .. } = serde_json::from_slice(file)?;
+        let values = FEATURES.map(|(name, _)| weights.get(name).copied().filter(|w| w.is_finite()));
+        if weights.len() != COUNT || values.contains(&None) {
             let found: Vec<&str> = weights.keys().map(String::as_str).collect();
-            return Err(WeightsError::Names {
+            return Err(PackingWeightsError::FeatureMismatch {
                 found: found.join(", "),
-                wanted: NUMBERS.map(|(name, _)| name).join(", "),
+                expected: FEATURES.map(|(name, _)| name).join(", "),
             });
         }
-        Ok(Self(found.map(Option::unwrap_or_default)))
+        Ok(Self(values.map(Option::unwrap_or_default)))
     }
 
-    /// The file, with the command that makes them again and what they were measured to do.
-    pub fn write(&self, recipe: String, results: String) -> String {
-        let names = NUMBERS.iter().map(|(name, _)| (*name).to_owned());
-        let file = File {
+    /// Serialises the weights with the command that reproduces them and their evaluation results.
+    pub fn to_json(&self, recipe: String, results: String) -> String {
+        let names = FEATURES.iter().map(|(name, _)| (*name).to_owned());
+        let file = WeightsFile {
             recipe,
             results,
             weights: names.zip(self.0).collect(),
@@ -97,76 +84,77 @@ impl Weights {
     }
 }
 
-/// The learned rule.
+/// Scores a placement by the change in the node's value.
 #[derive(Clone, Debug)]
 pub struct LearnedPacking {
-    weights: Weights,
-    typical: Typical,
-    outlook: Outlook,
+    weights: PackingWeights,
+    workload_source: WorkloadSource,
+    extractor: NodeFeatureExtractor,
 }
 
 impl LearnedPacking {
-    /// By these weights.
-    pub fn new(weights: Weights, typical: Typical) -> Self {
+    pub fn new(weights: PackingWeights, workload_source: WorkloadSource) -> Self {
         Self {
             weights,
-            typical,
-            outlook: Outlook::default(),
+            workload_source,
+            extractor: NodeFeatureExtractor::default(),
         }
     }
 
-    /// With settings: `weights` (a file; without it, those that come with the program).
-    ///
-    /// # Errors
-    /// If it does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        let weights = options.file("weights", Weights::read)?;
-        let weights = weights.unwrap_or_else(Weights::shipped);
-        Ok(Self::new(weights, options.typical()))
+    /// Reads the option `weights`: a file, by default the built-in one.
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        let weights = options.file("weights", PackingWeights::from_json)?;
+        let weights = weights.unwrap_or_else(PackingWeights::shipped);
+        Ok(Self::new(weights, options.workload()))
     }
 
-    /// What a seat is worth with so much free.
-    fn worth(&self, seat: &Seat, millicpu: u32, gpus: &[u32]) -> f32 {
-        let parts = seat.parts.iter().map(|part| {
-            let numbers = self.outlook.numbers(seat, part, millicpu, gpus);
-            let each = numbers.iter().zip(&self.weights.0);
-            each.map(|(number, weight)| number * weight).sum::<f32>()
+    /// Returns the value of `node` if `millicpu` and, per device, `gpus` were free.
+    fn node_value(&self, node: &PackingNode, millicpu: u32, gpus: &[u32]) -> f32 {
+        let values = node.gpu_groups.iter().map(|group| {
+            let features = self.extractor.features(node, group, millicpu, gpus);
+            let terms = features.iter().zip(&self.weights.0);
+            terms.map(|(feature, weight)| feature * weight).sum::<f32>()
         });
-        parts.sum()
+        values.sum()
     }
 
-    fn best(&self, seat: &Seat, ask: &Ask) -> (i32, Vec<u16>) {
-        if ask.gpus == 0 && seat.gpus.is_empty() {
-            return (NO_GPU_AT_STAKE, Vec::new());
+    fn best_gpus(&self, node: &PackingNode, request: &PackingRequest) -> (i32, Vec<u16>) {
+        if request.gpus == 0 && node.free_per_gpu.is_empty() {
+            return (CPU_ONLY_NODE_SCORE, Vec::new());
         }
-        let before = self.worth(seat, seat.millicpu, &seat.gpus);
-        seat.best_gpus(ask, |free| {
-            let after = self.worth(seat, seat.millicpu - ask.millicpu, free);
-            ((after - before) * FINENESS).round() as i32
+        let before = self.node_value(node, node.free_millicpu, &node.free_per_gpu);
+        node.best_gpus(request, |free| {
+            let after = self.node_value(node, node.free_millicpu - request.millicpu, free);
+            ((after - before) * POINTS_PER_GPU).round() as i32
         })
     }
 }
 
-impl Rule for LearnedPacking {
+impl PackingRule for LearnedPacking {
     fn name(&self) -> &'static str {
         "learned-packing"
     }
 
-    fn observe(&mut self, view: &View, fleet: &Fleet) -> bool {
-        let is_known = self.outlook.covers(fleet);
-        let Some(workload) = self.typical.renew(&view.state, is_known) else {
+    fn observe(&mut self, view: &ClusterSnapshot, cluster: &PackingCluster) -> bool {
+        let is_current = self.extractor.covers(cluster);
+        let Some(workload) = self.workload_source.refresh(&view.state, is_current) else {
             return false;
         };
-        self.outlook = Outlook::new(&workload, fleet);
+        self.extractor = NodeFeatureExtractor::new(&workload, cluster);
         true
     }
 
-    fn score(&self, seat: &Seat, ask: &Ask, _scale: Scale) -> i32 {
-        self.best(seat, ask).0
+    fn score(&self, node: &PackingNode, request: &PackingRequest, _scale: NodeScale) -> i32 {
+        self.best_gpus(node, request).0
     }
 
-    fn gpus(&self, seat: &Seat, ask: &Ask, _rng: &mut ChaCha8Rng) -> Vec<u16> {
-        self.best(seat, ask).1
+    fn pick_gpus(
+        &self,
+        node: &PackingNode,
+        request: &PackingRequest,
+        _rng: &mut ChaCha8Rng,
+    ) -> Vec<u16> {
+        self.best_gpus(node, request).1
     }
 }
 
@@ -175,14 +163,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_are_read_as_written_and_others_refused() {
-        let shipped = Weights::shipped();
-        let file = shipped.write("again".into(), "better".into());
-        assert_eq!(Weights::read(file.as_bytes()).expect("as written"), shipped);
-        let other = file.replace("leftover", "remains");
-        let error = Weights::read(other.as_bytes()).expect_err("another name");
+    fn weights_round_trip_and_invalid_files_are_rejected() {
+        let shipped = PackingWeights::shipped();
+        let file = shipped.to_json("again".into(), "better".into());
+        assert_eq!(
+            PackingWeights::from_json(file.as_bytes()).expect("as written"),
+            shipped
+        );
+        let renamed = file.replace("leftover", "remains");
+        let error = PackingWeights::from_json(renamed.as_bytes()).expect_err("another name");
         assert!(error.to_string().contains("remains"), "{error}");
-        assert!(Weights::read(&file.as_bytes()[1..]).is_err());
-        assert!(Weights::read(file.replace("-", "-1e99").as_bytes()).is_err());
+        assert!(PackingWeights::from_json(&file.as_bytes()[1..]).is_err());
+        assert!(PackingWeights::from_json(file.replace("-", "-1e99").as_bytes()).is_err());
     }
 }

@@ -1,12 +1,11 @@
-//! Packing: policies that choose a node for every worker by a score, so that little of the GPUs is left in pieces that
-//! nobody can use.
+//! Bin-packing policies, which choose a node for each worker by a score, so as to limit GPU fragmentation.
 //!
-//! One walk, one rule for each policy. [`packer`] goes through the queue in order and seats each job's workers one after the other on
-//! the node with the highest score; a [`Rule`] is the score and the choice of GPUs on that node. The rules are those
-//! that Weng et al. compare in "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
-//! Descent" (USENIX ATC 2023), in `berth-baselines`, and [`learned`], which was trained to beat them.
+//! [`packer`] is the shared loop: it takes jobs in queue order, and places each worker on the node with the highest
+//! score. Each policy is a [`PackingRule`], which supplies the score and picks the GPUs on the node. `berth-baselines`
+//! has the rules that Weng et al. compare in "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with
+//! Fragmentation Gradient Descent" (USENIX ATC 2023). [`learned`] was trained to beat them.
 //!
-//! Start reading at [`packer`]; [`cluster`] is what rules look at.
+//! Start reading at [`packer`]. [`cluster`] holds the state that the rules see.
 
 pub mod cluster;
 pub mod features;
@@ -17,7 +16,7 @@ pub mod packer;
 pub mod request;
 pub mod workload;
 
-pub use fragment::FragmentMeter;
-pub use learned::{LearnedPacking, Weights};
-pub use packer::{Packer, Rule};
-pub use workload::{Typical, Workload};
+pub use fragment::FragmentationMeter;
+pub use learned::{LearnedPacking, PackingWeights};
+pub use packer::{BinPacker, PackingRule};
+pub use workload::{TypicalWorkload, WorkloadSource};

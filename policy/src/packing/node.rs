@@ -5,136 +5,140 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::{Node, State};
-use berth_types::Counts;
+use berth_types::ResourceCounts;
 use berth_types::{MILLI, NodeId};
 
-use super::request::{Ask, Kind};
+use super::request::{PackingRequest, WorkerKind};
 
 /// GPUs of one model on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
-    /// Number of the model in its [`Fleet`](super::cluster::Fleet).
+pub struct GpuGroup {
+    /// Index into the models of the [`PackingCluster`](super::cluster::PackingCluster).
     pub model: usize,
-    /// Their indexes.
+    /// Device indices on the node.
     pub gpus: Vec<u16>,
 }
 
-/// A node's free amounts, with what this round has placed there taken off.
+/// A node's free capacity, less this round's placements.
 #[derive(Clone, Debug)]
-pub struct Seat {
-    /// The node.
-    pub node: NodeId,
-    /// Free CPUs in thousandths.
-    pub millicpu: u32,
-    /// Free memory.
-    pub mem_bytes: u64,
-    /// Free thousandths by GPU.
-    pub gpus: Vec<u32>,
-    /// Its GPUs by model; one part on most nodes.
-    pub parts: Vec<Part>,
-    /// Kinds of workers with GPUs that sit there, with how many.
-    pub kinds: BTreeMap<Kind, u32>,
-    /// The record that this was read from. Holding it means that nobody changes it in place: a changed node is another
-    /// record.
+pub struct PackingNode {
+    pub id: NodeId,
+    pub free_millicpu: u32,
+    pub free_mem_bytes: u64,
+    /// Free thousandths of each GPU.
+    pub free_per_gpu: Vec<u32>,
+    /// The GPUs by model. Most nodes have one group.
+    pub gpu_groups: Vec<GpuGroup>,
+    /// Number of GPU workers on the node, by kind.
+    pub workers_by_kind: BTreeMap<WorkerKind, u32>,
+    /// The source record. Holding it prevents in-place changes, so a changed node always has a different pointer.
     pub(super) record: Arc<Node>,
-    is_open: bool,
-    used_counted: Counts,
+    is_schedulable: bool,
+    used_counted: ResourceCounts,
 }
 
-impl Seat {
-    /// Reads a node.
-    pub(super) fn of(node: &Arc<Node>, state: &State, models: &mut Vec<String>) -> Self {
+impl PackingNode {
+    /// Reads a node, appending any new GPU model names to `models`.
+    pub(super) fn new(node: &Arc<Node>, state: &State, models: &mut Vec<String>) -> Self {
         let spec = &node.spec;
         let gpus = spec.gpus.iter().enumerate().map(|(index, _)| {
-            let held = (node.gpus.get(index)).map_or(0, |gpu| gpu.milligpu + gpu.reserved);
-            MILLI.saturating_sub(held)
+            let used = (node.gpus.get(index)).map_or(0, |gpu| gpu.milligpu + gpu.reserved);
+            MILLI.saturating_sub(used)
         });
         Self {
-            node: node.id,
-            millicpu: spec.millicpu.saturating_sub(node.used_millicpu),
-            mem_bytes: spec.mem_bytes.saturating_sub(node.used_mem_bytes),
-            gpus: gpus.collect(),
-            parts: parts(node, models),
-            kinds: kinds(node, state),
+            id: node.id,
+            free_millicpu: spec.millicpu.saturating_sub(node.used_millicpu),
+            free_mem_bytes: spec.mem_bytes.saturating_sub(node.used_mem_bytes),
+            free_per_gpu: gpus.collect(),
+            gpu_groups: group_by_model(node, models),
+            workers_by_kind: count_workers(node, state),
             record: Arc::clone(node),
-            is_open: node.is_schedulable(),
+            is_schedulable: node.is_schedulable(),
             used_counted: node.used_counted.clone(),
         }
     }
 
-    /// CPUs of the whole node, in thousandths.
     pub fn total_millicpu(&self) -> u32 {
         self.record.spec.millicpu
     }
 
-    /// True if new tasks may be placed there.
-    pub fn is_open(&self) -> bool {
-        self.is_open
+    pub fn is_schedulable(&self) -> bool {
+        self.is_schedulable
     }
 
-    /// True if the master of a gang can meet its workers there.
+    /// True if the node has a free rendezvous port.
     pub(super) fn has_port(&self) -> bool {
         self.record.ports.len() < usize::from(self.record.spec.port_count)
     }
 
-    /// Free thousandths of all GPUs together.
     pub fn free_milligpu(&self) -> u64 {
-        self.gpus.iter().map(|&free| u64::from(free)).sum()
+        self.free_per_gpu.iter().map(|&free| u64::from(free)).sum()
     }
 
-    /// Number of a GPU's model.
+    /// Returns the index of a GPU's model.
     pub(super) fn model_of(&self, gpu: u16) -> usize {
-        let part = self.parts.iter().find(|part| part.gpus.contains(&gpu));
-        part.map_or(0, |part| part.model)
+        let group = self
+            .gpu_groups
+            .iter()
+            .find(|group| group.gpus.contains(&gpu));
+        group.map_or(0, |group| group.model)
     }
 
-    /// GPUs of which nothing is used.
+    /// Counts the completely free GPUs.
     pub fn whole_gpus(&self) -> usize {
-        self.gpus.iter().filter(|&&free| free == MILLI).count()
+        self.free_per_gpu
+            .iter()
+            .filter(|&&free| free == MILLI)
+            .count()
     }
 
-    /// True if a worker fits.
-    pub fn fits(&self, ask: &Ask) -> bool {
-        self.is_open
-            && self.millicpu >= ask.millicpu
-            && self.mem_bytes >= ask.mem_bytes
-            && ask
+    pub fn fits(&self, request: &PackingRequest) -> bool {
+        self.is_schedulable
+            && self.free_millicpu >= request.millicpu
+            && self.free_mem_bytes >= request.mem_bytes
+            && request
                 .counted
-                .times_in(&self.record.spec.counted, &self.used_counted)
+                .fit_count(&self.record.spec.counted, &self.used_counted)
                 > 0
-            && ask.constraints().allow_host(&*self.record.spec)
-            && (ask.gpus == 0 || self.gpus_for(ask).count() >= ask.gpus as usize)
+            && request.constraints().accepts_host(&*self.record.spec)
+            && (request.gpus == 0 || self.eligible_gpus(request).count() >= request.gpus as usize)
     }
 
-    /// GPUs with enough left of a model and memory that will do, ascending.
-    pub fn gpus_for<'a>(&'a self, ask: &'a Ask) -> impl Iterator<Item = u16> + 'a {
+    /// Returns the GPUs with an acceptable model and memory, and enough free capacity, ascending.
+    pub fn eligible_gpus<'a>(
+        &'a self,
+        request: &'a PackingRequest,
+    ) -> impl Iterator<Item = u16> + 'a {
         (0u16..)
-            .zip(self.gpus.iter().zip(&self.record.spec.gpus))
+            .zip(self.free_per_gpu.iter().zip(&self.record.spec.gpus))
             .filter(|(_, (free, info))| {
-                **free >= ask.share && ask.constraints().accepts_gpu(&info.model, info.mem_bytes)
+                **free >= request.milligpu_each
+                    && request
+                        .constraints()
+                        .accepts_gpu(&info.model, info.mem_bytes)
             })
             .map(|(index, _)| index)
     }
 
-    /// The GPUs that every rule takes that has no opinion: a part from the fullest one that holds it, whole ones from
-    /// the NVLink group that holds them all and has fewest to spare, else from as few groups as possible. Ascending.
-    pub fn tightest(&self, ask: &Ask) -> Vec<u16> {
-        let count = ask.gpus as usize;
-        if ask.is_fraction() {
-            let fitting = self.gpus_for(ask);
+    /// The default GPU choice, in ascending order. A fraction goes to the fullest GPU that holds it. Whole GPUs come
+    /// from the tightest NVLink group that holds them all, or else from as few groups as possible.
+    pub fn tightest_gpus(&self, request: &PackingRequest) -> Vec<u16> {
+        let count = request.gpus as usize;
+        if request.is_fraction() {
+            let fitting = self.eligible_gpus(request);
             return fitting
-                .min_by_key(|&gpu| self.gpus[usize::from(gpu)])
+                .min_by_key(|&gpu| self.free_per_gpu[usize::from(gpu)])
                 .into_iter()
                 .collect();
         }
         let mut links: BTreeMap<u16, Vec<u16>> = BTreeMap::new();
-        for gpu in self.gpus_for(ask) {
+        for gpu in self.eligible_gpus(request) {
             let link = self.record.spec.gpus[usize::from(gpu)].nvlink_group;
             links.entry(link).or_default().push(gpu);
         }
         let mut links: Vec<Vec<u16>> = links.into_values().collect();
-        let holding = links.iter().filter(|link| link.len() >= count);
-        if let Some(link) = holding.min_by_key(|link| link.len()) {
+        let large_enough = links.iter().filter(|link| link.len() >= count);
+        if let Some(link) = large_enough.min_by_key(|link| link.len()) {
             return link[..count].to_vec();
         }
         links.sort_by_key(|link| Reverse(link.len()));
@@ -143,29 +147,33 @@ impl Seat {
         taken
     }
 
-    /// The GPUs whose loss has the best score, with that score. `score` is told what would be free on each GPU. Whole GPUs are
-    /// the [`tightest`](Self::tightest); of GPUs with equally much left only the first is looked at for a part.
-    pub fn best_gpus(&self, ask: &Ask, score: impl Fn(&[u32]) -> i32) -> (i32, Vec<u16>) {
-        let mut free = self.gpus.clone();
-        if !ask.is_fraction() {
-            let gpus = self.tightest(ask);
+    /// Returns the best score and its GPUs. `score` receives what would remain free on each GPU. Whole GPUs come from
+    /// [`tightest_gpus`](Self::tightest_gpus). For a fraction, only the first of equivalent GPUs is scored.
+    pub fn best_gpus(
+        &self,
+        request: &PackingRequest,
+        score: impl Fn(&[u32]) -> i32,
+    ) -> (i32, Vec<u16>) {
+        let mut free = self.free_per_gpu.clone();
+        if !request.is_fraction() {
+            let gpus = self.tightest_gpus(request);
             for &gpu in &gpus {
-                free[usize::from(gpu)] -= ask.share;
+                free[usize::from(gpu)] -= request.milligpu_each;
             }
             return (score(&free), gpus);
         }
         let mut best: Option<(i32, u16)> = None;
         let mut tried: Vec<(u32, usize)> = Vec::new();
-        for gpu in self.gpus_for(ask) {
+        for gpu in self.eligible_gpus(request) {
             let index = usize::from(gpu);
-            let kind = (free[index], self.model_of(gpu));
-            if tried.contains(&kind) {
+            let key = (free[index], self.model_of(gpu));
+            if tried.contains(&key) {
                 continue;
             }
-            tried.push(kind);
-            free[index] -= ask.share;
+            tried.push(key);
+            free[index] -= request.milligpu_each;
             let score = score(&free);
-            free[index] += ask.share;
+            free[index] += request.milligpu_each;
             if best.is_none_or(|(top, _)| score > top) {
                 best = Some((score, gpu));
             }
@@ -173,50 +181,53 @@ impl Seat {
         best.map_or((0, Vec::new()), |(score, gpu)| (score, vec![gpu]))
     }
 
-    pub(super) fn take(&mut self, ask: &Ask, gpus: &[u16]) {
-        self.millicpu = self.millicpu.saturating_sub(ask.millicpu);
-        self.mem_bytes = self.mem_bytes.saturating_sub(ask.mem_bytes);
-        self.used_counted.add(&ask.counted, 1);
+    pub(super) fn allocate(&mut self, request: &PackingRequest, gpus: &[u16]) {
+        self.free_millicpu = self.free_millicpu.saturating_sub(request.millicpu);
+        self.free_mem_bytes = self.free_mem_bytes.saturating_sub(request.mem_bytes);
+        self.used_counted.add(&request.counted, 1);
         for &gpu in gpus {
-            let free = &mut self.gpus[usize::from(gpu)];
-            *free = free.saturating_sub(ask.share);
+            let free = &mut self.free_per_gpu[usize::from(gpu)];
+            *free = free.saturating_sub(request.milligpu_each);
         }
-        if let Some(kind) = ask.kind() {
-            *self.kinds.entry(kind).or_insert(0) += ask.workers;
+        if let Some(kind) = request.kind() {
+            *self.workers_by_kind.entry(kind).or_insert(0) += request.workers;
         }
     }
 }
 
-fn parts(node: &Node, models: &mut Vec<String>) -> Vec<Part> {
-    let mut parts: Vec<Part> = Vec::new();
+fn group_by_model(node: &Node, models: &mut Vec<String>) -> Vec<GpuGroup> {
+    let mut groups: Vec<GpuGroup> = Vec::new();
     for (index, gpu) in (0u16..).zip(&node.spec.gpus) {
-        let known = (models.iter()).position(|model| model.eq_ignore_ascii_case(&gpu.model));
-        let model = known.unwrap_or_else(|| {
+        let existing = (models.iter()).position(|model| model.eq_ignore_ascii_case(&gpu.model));
+        let model = existing.unwrap_or_else(|| {
             models.push(gpu.model.clone());
             models.len() - 1
         });
-        match parts.iter_mut().find(|part| part.model == model) {
-            Some(part) => part.gpus.push(index),
-            None => parts.push(Part {
+        match groups.iter_mut().find(|group| group.model == model) {
+            Some(group) => group.gpus.push(index),
+            None => groups.push(GpuGroup {
                 model,
                 gpus: vec![index],
             }),
         }
     }
-    parts
+    groups
 }
 
-/// Workers on a node by kind. Jobs of one group need no look at their tasks.
-fn kinds(node: &Node, state: &State) -> BTreeMap<Kind, u32> {
-    let mut kinds = BTreeMap::new();
+/// Counts a node's workers by kind. Single-group jobs are counted without reading their tasks.
+fn count_workers(node: &Node, state: &State) -> BTreeMap<WorkerKind, u32> {
+    let mut counts = BTreeMap::new();
     for (id, ranks) in &node.jobs {
         let Some(job) = state.jobs.get(id) else {
             continue;
         };
         let groups = &job.spec.groups;
         let mut add = |group: usize, count: u32| {
-            if let Some(kind) = groups.get(group).and_then(|group| Ask::of(group).kind()) {
-                *kinds.entry(kind).or_insert(0) += count;
+            if let Some(kind) = groups
+                .get(group)
+                .and_then(|group| PackingRequest::for_worker(group).kind())
+            {
+                *counts.entry(kind).or_insert(0) += count;
             }
         };
         if groups.len() == 1 {
@@ -227,5 +238,5 @@ fn kinds(node: &Node, state: &State) -> BTreeMap<Kind, u32> {
             add(usize::from(task.placement.group), 1);
         }
     }
-    kinds
+    counts
 }

@@ -1,69 +1,76 @@
-//! The walk that all packing policies share: jobs in the order of the queue, each worker on the node with the highest
-//! score.
+//! The loop that all packing policies share: jobs in queue order, each worker on the node with the highest score.
 //!
-//! A job of several workers is seated all or none, an elastic one as large as fits; as many of its workers with whole
-//! GPUs as any node holds go to one node together, so that gangs stay close. A job that finds no place is left to the
-//! planner, which promises it one and lets others pass only where they do not delay it, so that large jobs do not
-//! starve; a job that asked to start now or never is turned away. A job whose tasks must be near each other stays around the
-//! place of its first worker, and is left to the planner if the best few such places lack room.
+//! A job's workers are placed all or none, and an elastic job at the largest size that fits. Whole-GPU workers are
+//! placed in batches as large as any node holds, so that gangs stay compact.
+//!
+//! A job that does not fit is left to the planner, whose backfill reservation keeps large jobs from starving. A job
+//! that asked to start now or never is rejected. A job with a topology constraint stays in the domain of its first
+//! worker, and is left to the planner if the best few domains are too full.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, Rest, View};
-use berth_planner::{Job, Turns};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle, RemainingJobs,
+};
+use berth_planner::{Job, PendingCursor};
 use berth_types::{
-    Epoch, GpuShare, JobId, MILLI, NodeSpec, Rank, Resources, TaskPlacement, Within,
+    Epoch, GpuShare, JobId, MILLI, NodeSpec, Rank, TaskPlacement, TopologyScope, WorkerResources,
 };
 use rand_chacha::ChaCha8Rng;
 
-use super::cluster::{Fleet, Scale};
-use super::node::Seat;
-use super::request::Ask;
+use super::cluster::{NodeScale, PackingCluster};
+use super::node::PackingNode;
+use super::request::PackingRequest;
 
-/// Most jobs seated in one round: as many as a plan starts.
-const MAX_SEATED: usize = 512;
-/// Most jobs of several groups or with `within` that find no place, per round; each is a search of its own.
-const MAX_TRIED: usize = 512;
-/// Most different requests remembered, so that memory stays bounded whatever users submit.
-const MAX_ASKS: usize = 512;
-/// Most of them in one round, in which none is forgotten: each takes 16 bytes for every node.
-const MAX_ASKS_TRIED: usize = 2_048;
-/// Most workers of a job that are tried on one node together.
-const MAX_TOGETHER: u32 = 16;
+/// Limit on jobs placed per round, equal to the starts in one plan.
+const MAX_PLACED: usize = 512;
+/// Limit per round on unplaced jobs with several groups or with `within`, each of which costs a search of its own.
+const MAX_FAILED_SEARCHES: usize = 512;
+/// Limit on distinct requests cached between rounds, so that memory stays bounded whatever users submit.
+const MAX_CACHED_REQUESTS: usize = 512;
+/// Limit on distinct requests within a round, during which none is evicted. Each takes 16 bytes per node.
+const MAX_REQUESTS_PER_ROUND: usize = 2_048;
+/// Limit on a job's workers that are tried on one node together.
+const MAX_BATCH: u32 = 16;
 
-/// Most domains in which a job with `within` is tried.
+/// Limit on the topology domains tried for a job with `within`.
 const MAX_DOMAINS: usize = 8;
 
-/// A score for places, and the choice of GPUs.
-pub trait Rule: Send {
-    /// Name, as configured and shown.
+/// Scores nodes for a request, and picks the GPUs on the chosen node.
+pub trait PackingRule: Send {
+    /// The policy's name, as configured and displayed.
     fn name(&self) -> &'static str;
 
-    /// Looks at the workload before a round. True if scores given before no longer hold.
-    fn observe(&mut self, _view: &View, _fleet: &Fleet) -> bool {
+    /// Called before each round. Returns true if cached scores are now invalid.
+    fn observe(&mut self, _view: &ClusterSnapshot, _cluster: &PackingCluster) -> bool {
         false
     }
 
-    /// True if all jobs that start in a round get their places again, the largest first, where that seats them all.
+    /// True if a round's starts should be placed again, largest first.
     fn repacks(&self) -> bool {
         false
     }
 
-    /// How good a seat is for a worker that fits there; higher is better.
-    fn score(&self, seat: &Seat, ask: &Ask, scale: Scale) -> i32;
+    /// Scores a node on which `request` fits. Higher is better.
+    fn score(&self, node: &PackingNode, request: &PackingRequest, scale: NodeScale) -> i32;
 
-    /// Which of the seat's GPUs the worker gets, ascending.
-    fn gpus(&self, seat: &Seat, ask: &Ask, _rng: &mut ChaCha8Rng) -> Vec<u16> {
-        seat.tightest(ask)
+    /// Returns the indices of the GPUs that `request` gets, ascending.
+    fn pick_gpus(
+        &self,
+        node: &PackingNode,
+        request: &PackingRequest,
+        _rng: &mut ChaCha8Rng,
+    ) -> Vec<u16> {
+        node.tightest_gpus(request)
     }
 
-    /// Which seat gets the worker. By default the highest score, ties to the node that registered first.
-    fn pick(&self, scores: &[Scored], _rng: &mut ChaCha8Rng) -> Option<usize> {
+    /// Returns the index of the chosen node: by default the highest score, with ties to the node that registered first.
+    fn pick_node(&self, scores: &[CachedScore], _rng: &mut ChaCha8Rng) -> Option<usize> {
         let mut best: Option<(i32, usize)> = None;
-        for (index, scored) in scores.iter().enumerate() {
-            if let Some(score) = scored.score()
+        for (index, cached) in scores.iter().enumerate() {
+            if let Some(score) = cached.score()
                 && best.is_none_or(|(top, _)| score > top)
             {
                 best = Some((score, index));
@@ -73,252 +80,262 @@ pub trait Rule: Send {
     }
 }
 
-/// A remembered score of one seat.
+/// A node's score, valid for one version of that node.
 #[derive(Clone, Copy, Debug)]
-pub struct Scored {
-    stamp: u64,
+pub struct CachedScore {
+    version: u64,
     score: i32,
 }
 
-/// In place of a score: the worker does not fit.
-const NO_ROOM: i32 = i32::MIN;
+/// Sentinel score.
+const DOES_NOT_FIT: i32 = i32::MIN;
 
-impl Scored {
-    /// The score, if the worker fits there.
+impl CachedScore {
+    /// Returns `None` if the request does not fit on the node.
     pub fn score(&self) -> Option<i32> {
-        (self.score != NO_ROOM).then_some(self.score)
+        (self.score != DOES_NOT_FIT).then_some(self.score)
     }
 }
 
-/// A request with its scores.
+/// A request, with its score on every node.
 #[derive(Debug)]
-struct Row {
-    ask: Ask,
-    scores: Vec<Scored>,
-    /// So many workers or more find no place in this round.
-    too_many: Option<u32>,
+struct ScoreRow {
+    request: PackingRequest,
+    scores: Vec<CachedScore>,
+    /// The smallest worker count that is known not to fit in this round.
+    min_unplaceable: Option<u32>,
 }
 
-/// A packing policy: the walk, with a rule.
+/// The policy that packs by rule `R`.
 #[derive(Debug)]
-pub struct Packer<R> {
+pub struct BinPacker<R> {
     rule: R,
-    fleet: Fleet,
-    rows: Vec<Row>,
-    by_ask: BTreeMap<Ask, usize>,
+    cluster: PackingCluster,
+    rows: Vec<ScoreRow>,
+    row_by_request: BTreeMap<PackingRequest, usize>,
 }
 
-/// Where a job's workers sit.
-struct Seated {
+struct PackedJob {
     tasks: Vec<TaskPlacement>,
     /// Workers by group.
     sizes: Vec<u32>,
-    /// Score of the last place.
+    /// Score of the last node chosen.
     score: i32,
 }
 
-/// Which seats the next workers of a job may have.
+/// Restricts the nodes that a job's next workers may use.
 #[derive(Default)]
-struct Reach {
-    /// A gang meets on a port, and any of its nodes may become that of rank 0.
+struct NodeFilter {
+    /// A gang needs a rendezvous port, and any of its nodes may get rank 0.
     needs_port: bool,
-    within: Option<Within>,
-    /// The node of its first worker, if it has to stay near that.
-    first: Option<Arc<NodeSpec>>,
-    /// Nodes around which it has found too little room.
-    failed: Vec<Arc<NodeSpec>>,
+    within: Option<TopologyScope>,
+    /// The first worker's node, if the others must stay in its domain.
+    anchor: Option<Arc<NodeSpec>>,
+    /// Nodes whose domains had too little capacity.
+    failed_anchors: Vec<Arc<NodeSpec>>,
 }
 
-impl Reach {
-    fn has(&self, seat: &Seat) -> bool {
-        let is_near = |node: &Arc<NodeSpec>| {
-            (self.within).is_some_and(|within| within.joins(node, &seat.record.spec))
+impl NodeFilter {
+    fn allows(&self, node: &PackingNode) -> bool {
+        let is_near = |anchor: &Arc<NodeSpec>| {
+            (self.within).is_some_and(|within| within.is_same_domain(anchor, &node.record.spec))
         };
-        (!self.needs_port || seat.has_port())
+        (!self.needs_port || node.has_port())
             && self
-                .first
+                .anchor
                 .as_ref()
-                .map_or_else(|| !self.failed.iter().any(is_near), is_near)
+                .map_or_else(|| !self.failed_anchors.iter().any(is_near), is_near)
     }
 }
 
-impl<R: Rule> Packer<R> {
-    /// Packs by this rule.
+impl<R: PackingRule> BinPacker<R> {
     pub fn new(rule: R) -> Self {
         Self {
             rule,
-            fleet: Fleet::default(),
+            cluster: PackingCluster::default(),
             rows: Vec::new(),
-            by_ask: BTreeMap::new(),
+            row_by_request: BTreeMap::new(),
         }
     }
 
-    /// A job's start beside those since the last [`refresh`](Self::refresh), in its place if it finds one.
-    pub(crate) fn start(&mut self, job: &Job, rng: &mut ChaCha8Rng) -> ProposedBundle {
-        match self.seat_job(job, None, rng) {
-            Some(seated) => start_at(job.id, seated, self.rule.name()),
-            None => without_room(job),
+    /// Proposes a start, with a placement if the job fits beside those placed since the last
+    /// [`refresh`](Self::refresh).
+    pub(crate) fn propose_start(&mut self, job: &Job, rng: &mut ChaCha8Rng) -> ProposedBundle {
+        match self.place_job(job, None, rng) {
+            Some(packed) => start_at(job.id, packed, self.rule.name()),
+            None => unplaced_bundle(job),
         }
     }
 
     /// Begins a round.
-    pub(crate) fn refresh(&mut self, view: &View) {
-        let renumbered = self.fleet.refresh(&view.state);
-        let rescored = self.rule.observe(view, &self.fleet);
-        if self.rows.len() > MAX_ASKS {
+    pub(crate) fn refresh(&mut self, view: &ClusterSnapshot) {
+        let renumbered = self.cluster.refresh(&view.state);
+        let rescored = self.rule.observe(view, &self.cluster);
+        if self.rows.len() > MAX_CACHED_REQUESTS {
             self.rows.clear();
-            self.by_ask.clear();
+            self.row_by_request.clear();
         }
         for row in &mut self.rows {
-            row.too_many = None;
+            row.min_unplaceable = None;
             if renumbered || rescored {
                 row.scores.clear();
             }
         }
     }
 
-    /// Seats workers one after the other on the nodes of a view, and answers who found a place. Nobody waits and nobody leaves:
-    /// the quickest way to see what a rule does to a cluster.
-    pub fn fill(&mut self, view: &View, asks: &[&Ask], rng: &mut ChaCha8Rng) -> Vec<bool> {
+    /// Places `requests` one by one, and returns which of them fit. Nothing queues or ends, which makes this the
+    /// quickest way to evaluate a rule.
+    pub fn fill(
+        &mut self,
+        view: &ClusterSnapshot,
+        requests: &[&PackingRequest],
+        rng: &mut ChaCha8Rng,
+    ) -> Vec<bool> {
         self.refresh(view);
-        let mut seat = |ask: &Ask| {
-            let row = self.row(ask);
-            let Some(seat) = self.pick(row, &Reach::default(), rng) else {
+        let mut place = |request: &PackingRequest| {
+            let row = self.row_index(request);
+            let Some(node) = self.pick_node(row, &NodeFilter::default(), rng) else {
                 return false;
             };
-            let gpus = self.rule.gpus(&self.fleet.seats()[seat], ask, rng);
-            self.fleet.take(seat, ask, &gpus);
+            let gpus = self
+                .rule
+                .pick_gpus(&self.cluster.nodes()[node], request, rng);
+            self.cluster.allocate(node, request, &gpus);
             true
         };
-        asks.iter().map(|ask| seat(ask)).collect()
+        requests.iter().map(|request| place(request)).collect()
     }
 
-    fn row(&mut self, ask: &Ask) -> usize {
-        if let Some(&row) = self.by_ask.get(ask) {
+    fn row_index(&mut self, request: &PackingRequest) -> usize {
+        if let Some(&row) = self.row_by_request.get(request) {
             return row;
         }
-        self.rows.push(Row {
-            ask: ask.clone(),
+        self.rows.push(ScoreRow {
+            request: request.clone(),
             scores: Vec::new(),
-            too_many: None,
+            min_unplaceable: None,
         });
-        self.by_ask.insert(ask.clone(), self.rows.len() - 1);
+        self.row_by_request
+            .insert(request.clone(), self.rows.len() - 1);
         self.rows.len() - 1
     }
 
-    /// Places for a job at the largest size that fits, or at these sizes; or nothing.
-    fn seat_job(
+    /// Places a job at `sizes`, or without them at the largest size that fits.
+    fn place_job(
         &mut self,
         job: &Job,
         sizes: Option<&[u32]>,
         rng: &mut ChaCha8Rng,
-    ) -> Option<Seated> {
+    ) -> Option<PackedJob> {
         let groups = &job.spec.groups;
-        if self.has_no_room(job) {
+        if self.is_unplaceable(job) {
             return None;
         }
-        let mut reach = Reach {
+        let mut filter = NodeFilter {
             needs_port: groups.len() > 1 || groups.iter().any(|group| group.max_workers > 1),
             within: job.spec.within(),
-            ..Reach::default()
+            ..NodeFilter::default()
         };
-        while reach.failed.len() < MAX_DOMAINS {
-            if let Some(seated) = self.seat_groups(job, sizes, &mut reach, rng) {
-                return Some(seated);
+        while filter.failed_anchors.len() < MAX_DOMAINS {
+            if let Some(packed) = self.place_groups(job, sizes, &mut filter, rng) {
+                return Some(packed);
             }
-            let first = reach.first.take()?;
-            reach.failed.push(first);
+            let anchor = filter.anchor.take()?;
+            filter.failed_anchors.push(anchor);
         }
         None
     }
 
-    fn seat_groups(
+    fn place_groups(
         &mut self,
         job: &Job,
         sizes: Option<&[u32]>,
-        reach: &mut Reach,
+        filter: &mut NodeFilter,
         rng: &mut ChaCha8Rng,
-    ) -> Option<Seated> {
+    ) -> Option<PackedJob> {
         let groups = &job.spec.groups;
-        let asks: Vec<Ask> = groups.iter().map(Ask::of).collect();
-        let mark = self.fleet.mark();
-        let mut seated = Seated {
+        let requests: Vec<PackingRequest> = groups.iter().map(PackingRequest::for_worker).collect();
+        let savepoint = self.cluster.savepoint();
+        let mut packed = PackedJob {
             tasks: Vec::new(),
             sizes: Vec::new(),
             score: 0,
         };
-        for (index, (group, ask)) in groups.iter().zip(&asks).enumerate() {
-            let most = sizes.map_or(group.max_workers, |sizes| sizes[index]);
-            let least = sizes.map_or(group.min_workers, |sizes| sizes[index]);
-            let size = self.seat_group(index, ask, most, reach, &mut seated, rng);
-            if size < least {
-                self.fleet.roll_back(mark);
-                if groups.len() == 1 && self.reaches_all(reach) {
-                    let row = self.row(ask);
-                    self.rows[row].too_many = Some(size + 1);
+        for (index, (group, request)) in groups.iter().zip(&requests).enumerate() {
+            let max_workers = sizes.map_or(group.max_workers, |sizes| sizes[index]);
+            let min_workers = sizes.map_or(group.min_workers, |sizes| sizes[index]);
+            let size = self.place_group(index, request, max_workers, filter, &mut packed, rng);
+            if size < min_workers {
+                self.cluster.roll_back(savepoint);
+                if groups.len() == 1 && self.allows_all(filter) {
+                    let row = self.row_index(request);
+                    self.rows[row].min_unplaceable = Some(size + 1);
                 }
                 return None;
             }
-            seated.sizes.push(size);
+            packed.sizes.push(size);
         }
-        Some(seated)
+        Some(packed)
     }
 
-    /// True if as many workers of one of its groups have found no place in this round already: nothing is freed within one.
-    fn has_no_room(&self, job: &Job) -> bool {
+    /// True if an equal request has already failed in this round with no more workers. Nothing is freed within a round.
+    fn is_unplaceable(&self, job: &Job) -> bool {
         job.spec.groups.iter().any(|group| {
-            let row = self.by_ask.get(&Ask::of(group)).map(|&row| &self.rows[row]);
-            let too_many = row.and_then(|row| row.too_many);
-            too_many.is_some_and(|too_many| group.min_workers >= too_many)
+            let row = self
+                .row_by_request
+                .get(&PackingRequest::for_worker(group))
+                .map(|&row| &self.rows[row]);
+            let min_unplaceable = row.and_then(|row| row.min_unplaceable);
+            min_unplaceable.is_some_and(|min_unplaceable| group.min_workers >= min_unplaceable)
         })
     }
 
-    /// Seats workers of a group, at most `most`, as many together as a node holds. Answers with how many it seated.
-    fn seat_group(
+    /// Places up to `max_workers` of a group in node-sized batches, and returns how many it placed.
+    fn place_group(
         &mut self,
         group: usize,
-        ask: &Ask,
-        most: u32,
-        reach: &mut Reach,
-        seated: &mut Seated,
+        request: &PackingRequest,
+        max_workers: u32,
+        filter: &mut NodeFilter,
+        packed: &mut PackedJob,
         rng: &mut ChaCha8Rng,
     ) -> u32 {
         let mut size = 0;
-        let largest = self.fleet.scale().milligpu / MILLI;
-        let mut together = match ask.is_fraction() {
+        let largest = self.cluster.scale().milligpu / MILLI;
+        let mut batch = match request.is_fraction() {
             true => 1,
             false => largest
-                .checked_div(ask.gpus)
+                .checked_div(request.gpus)
                 .unwrap_or(1)
-                .clamp(1, MAX_TOGETHER),
+                .clamp(1, MAX_BATCH),
         };
-        while size < most {
-            together = together.min(most - size);
-            let of_all = ask.times(together);
-            let row = self.row(&of_all);
-            let Some(seat) = self.pick(row, reach, rng) else {
-                if together == 1 {
+        while size < max_workers {
+            batch = batch.min(max_workers - size);
+            let combined = request.for_workers(batch);
+            let row = self.row_index(&combined);
+            let Some(node) = self.pick_node(row, filter, rng) else {
+                if batch == 1 {
                     break;
                 }
-                together -= 1;
+                batch -= 1;
                 continue;
             };
-            let here = &self.fleet.seats()[seat];
-            if reach.within.is_some() && reach.first.is_none() {
-                reach.first = Some(Arc::clone(&here.record.spec));
+            let chosen = &self.cluster.nodes()[node];
+            if filter.within.is_some() && filter.anchor.is_none() {
+                filter.anchor = Some(Arc::clone(&chosen.record.spec));
             }
-            let gpus = self.rule.gpus(here, &of_all, rng);
-            seated.score = self.rows[row].scores[seat].score;
-            let mut shares = gpus.chunks((ask.gpus as usize).max(1));
-            for _ in 0..together {
+            let gpus = self.rule.pick_gpus(chosen, &combined, rng);
+            packed.score = self.rows[row].scores[node].score;
+            let mut shares = gpus.chunks((request.gpus as usize).max(1));
+            for _ in 0..batch {
                 let share = |&gpu: &u16| GpuShare {
                     gpu,
-                    milligpu: ask.share,
+                    milligpu: request.milligpu_each,
                 };
-                seated.tasks.push(TaskPlacement {
-                    rank: Rank(u32::try_from(seated.tasks.len()).unwrap_or(u32::MAX)),
+                packed.tasks.push(TaskPlacement {
+                    rank: Rank(u32::try_from(packed.tasks.len()).unwrap_or(u32::MAX)),
                     group: u16::try_from(group).unwrap_or(u16::MAX),
-                    node: here.node,
+                    node: chosen.id,
                     gpus: shares
                         .next()
                         .unwrap_or_default()
@@ -328,144 +345,154 @@ impl<R: Rule> Packer<R> {
                     slice_milligpu: 0,
                 });
             }
-            self.fleet.take(seat, &of_all, &gpus);
-            size += together;
+            self.cluster.allocate(node, &combined, &gpus);
+            size += batch;
         }
         size
     }
 
-    /// Gives all that were seated in this round their places again, the largest first. If that does not seat them all,
-    /// the first places stand.
-    fn repack(&mut self, jobs: &mut [(&Job, Seated)], rng: &mut ChaCha8Rng) {
-        self.fleet.roll_back(0);
+    /// Places this round's jobs again, largest first. If any no longer fits, the original placements stand.
+    fn repack(&mut self, jobs: &mut [(&Job, PackedJob)], rng: &mut ChaCha8Rng) {
+        self.cluster.roll_back(0);
         for row in &mut self.rows {
-            row.too_many = None;
+            row.min_unplaceable = None;
         }
-        let mut again: Vec<Option<Seated>> = jobs.iter().map(|_| None).collect();
+        let mut repacked: Vec<Option<PackedJob>> = jobs.iter().map(|_| None).collect();
         for index in largest_first(jobs) {
-            let (job, seated) = &jobs[index];
-            let sizes = seated.sizes.clone();
-            again[index] = self.seat_job(job, Some(&sizes), rng);
-            if again[index].is_none() {
+            let (job, packed) = &jobs[index];
+            let sizes = packed.sizes.clone();
+            repacked[index] = self.place_job(job, Some(&sizes), rng);
+            if repacked[index].is_none() {
                 return;
             }
         }
-        for ((_, places), better) in jobs.iter_mut().zip(again.into_iter().flatten()) {
-            *places = better;
+        for ((_, packed), better) in jobs.iter_mut().zip(repacked.into_iter().flatten()) {
+            *packed = better;
         }
     }
 
-    fn reaches_all(&self, reach: &Reach) -> bool {
-        let mut seats = self.fleet.seats().iter();
-        reach.within.is_none() && (!reach.needs_port || seats.all(Seat::has_port))
+    fn allows_all(&self, filter: &NodeFilter) -> bool {
+        let mut nodes = self.cluster.nodes().iter();
+        filter.within.is_none() && (!filter.needs_port || nodes.all(PackingNode::has_port))
     }
 
-    /// The best seat for workers that go together. Seats that have not changed keep the score that they had.
-    fn pick(&mut self, row: usize, reach: &Reach, rng: &mut ChaCha8Rng) -> Option<usize> {
-        let reaches_all = self.reaches_all(reach);
+    /// Returns the best node for the request in `row`. Only nodes that have changed are rescored.
+    fn pick_node(
+        &mut self,
+        row: usize,
+        filter: &NodeFilter,
+        rng: &mut ChaCha8Rng,
+    ) -> Option<usize> {
+        let allows_all = self.allows_all(filter);
         let row = &mut self.rows[row];
-        let seats = self.fleet.seats();
-        let unknown = Scored { stamp: 0, score: 0 };
-        row.scores.resize(seats.len(), unknown);
-        for (index, (scored, &stamp)) in
-            (row.scores.iter_mut().zip(self.fleet.stamps())).enumerate()
+        let nodes = self.cluster.nodes();
+        let stale = CachedScore {
+            version: 0,
+            score: 0,
+        };
+        row.scores.resize(nodes.len(), stale);
+        for (index, (cached, &version)) in
+            (row.scores.iter_mut().zip(self.cluster.versions())).enumerate()
         {
-            if scored.stamp == stamp {
+            if cached.version == version {
                 continue;
             }
-            let seat = &seats[index];
-            let fits = seat.fits(&row.ask);
+            let node = &nodes[index];
+            let fits = node.fits(&row.request);
             let score = if fits {
-                self.rule.score(seat, &row.ask, self.fleet.scale())
+                self.rule.score(node, &row.request, self.cluster.scale())
             } else {
-                NO_ROOM
+                DOES_NOT_FIT
             };
-            *scored = Scored { stamp, score };
+            *cached = CachedScore { version, score };
         }
-        if reaches_all {
-            return self.rule.pick(&row.scores, rng);
+        if allows_all {
+            return self.rule.pick_node(&row.scores, rng);
         }
-        let mut in_reach = row.scores.clone();
-        for (scored, _) in (in_reach.iter_mut().zip(seats)).filter(|(_, seat)| !reach.has(seat)) {
-            scored.score = NO_ROOM;
+        let mut allowed = row.scores.clone();
+        for (cached, _) in (allowed.iter_mut().zip(nodes)).filter(|(_, node)| !filter.allows(node))
+        {
+            cached.score = DOES_NOT_FIT;
         }
-        self.rule.pick(&in_reach, rng)
+        self.rule.pick_node(&allowed, rng)
     }
 }
 
-impl<R: Rule> Policy for Packer<R> {
+impl<R: PackingRule> Policy for BinPacker<R> {
     fn name(&self) -> &str {
         self.rule.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         self.refresh(view);
-        let mut admitted: Vec<(&Job, Seated)> = Vec::new();
+        let mut admitted: Vec<(&Job, PackedJob)> = Vec::new();
         let (mut tried, mut last, mut is_complete) = (0, None, true);
-        let mut turns = Turns::of(view.state.lines.iter(), None);
-        while let Some((key, line)) = turns.pop() {
-            let has_tried_enough = tried >= MAX_TRIED || self.rows.len() >= MAX_ASKS_TRIED;
-            if admitted.len() >= MAX_SEATED || has_tried_enough {
+        let mut cursor = PendingCursor::new(view.state.request_groups.iter(), None);
+        while let Some((key, group)) = cursor.pop() {
+            let is_over_budget =
+                tried >= MAX_FAILED_SEARCHES || self.rows.len() >= MAX_REQUESTS_PER_ROUND;
+            if admitted.len() >= MAX_PLACED || is_over_budget {
                 is_complete = false;
                 break;
             }
             let job = view.state.jobs.get(&key.job);
-            let job = job.filter(|job| is_idle(job, view));
-            let seated = job.and_then(|job| Some((job, self.seat_job(job, None, rng)?)));
-            if let Some((job, seated)) = seated {
-                admitted.push((job, seated));
+            let job = job.filter(|job| is_startable(job, view));
+            let packed = job.and_then(|job| Some((job, self.place_job(job, None, rng)?)));
+            if let Some((job, packed)) = packed {
+                admitted.push((job, packed));
                 last = Some(key);
             } else if let Some(job) = job {
-                let is_near = job.spec.within().is_some();
-                tried += usize::from(job.spec.groups.len() > 1 || is_near);
-                last = last.max(is_for_now(job).then_some(key));
-                if turns.asked(line).is_plain() && (is_near || self.has_no_room(job)) {
+                let has_domain = job.spec.within().is_some();
+                tried += usize::from(job.spec.groups.len() > 1 || has_domain);
+                last = last.max(is_now_or_never(job).then_some(key));
+                if cursor.request_key(group).is_plain() && (has_domain || self.is_unplaceable(job))
+                {
                     continue;
                 }
             }
-            turns.move_up(line);
+            cursor.advance(group);
         }
         if self.rule.repacks() && admitted.len() > 1 {
             self.repack(&mut admitted, rng);
         }
         let mut admitted = admitted.into_iter().peekable();
         let bundle = |job: &Arc<Job>| match admitted.next_if(|(next, _)| next.id == job.id) {
-            Some((_, seated)) => start_at(job.id, seated, self.rule.name()),
-            None if is_complete && is_idle(job, view) => without_room(job),
+            Some((_, packed)) => start_at(job.id, packed, self.rule.name()),
+            None if is_complete && is_startable(job, view) => unplaced_bundle(job),
             None => ProposedBundle::start(job.id),
         };
-        // Behind the last one of whom there is something to say, the queue's order says the same.
+        // Jobs after the last placed or rejected one need no bundle, since the planner takes them in queue order.
         let pending = view.state.pending.iter();
         let pending = pending.take_while(|key| Some(**key) <= last);
         Proposal {
             bundles: (pending.filter_map(|key| view.state.jobs.get(&key.job)))
                 .map(bundle)
                 .collect(),
-            rest: Rest::InTurn,
-            backfill: Backfill::BehindReservation,
+            remaining: RemainingJobs::InQueueOrder,
+            backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         }
     }
 }
 
-/// True if it could start now, as far as it is up to the job.
-fn is_idle(job: &Job, view: &View) -> bool {
-    job.not_before_ms <= view.now_ms && !view.state.reservations.contains_key(&job.id)
+/// True unless the job is deferred or already has a nominated placement.
+fn is_startable(job: &Job, view: &ClusterSnapshot) -> bool {
+    job.not_before_ms <= view.now_ms && !view.state.nominations.contains_key(&job.id)
 }
 
-/// The indexes of `jobs` by falling demand.
-fn largest_first(jobs: &[(&Job, Seated)]) -> Vec<usize> {
+/// Returns the indices of `jobs` by descending demand.
+fn largest_first(jobs: &[(&Job, PackedJob)]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..jobs.len()).collect();
     order.sort_by_cached_key(|&index| Reverse(demand(jobs[index].0, &jobs[index].1.sizes)));
     order
 }
 
-/// GPUs of all workers, then of one worker, then CPUs.
+/// Sort key: total GPUs, then GPUs of the largest worker, then total CPUs.
 fn demand(job: &Job, sizes: &[u32]) -> (u64, u32, u64) {
     let groups = &job.spec.groups;
-    let total = |each: fn(&Resources) -> u32| -> u64 {
+    let total = |amount: fn(&WorkerResources) -> u32| -> u64 {
         (groups.iter().zip(sizes))
-            .map(|(group, &size)| u64::from(each(&group.resources)) * u64::from(size))
+            .map(|(group, &size)| u64::from(amount(&group.resources)) * u64::from(size))
             .sum()
     };
     let largest_worker = groups.iter().map(|group| group.resources.milligpu).max();
@@ -476,29 +503,28 @@ fn demand(job: &Job, sizes: &[u32]) -> (u64, u32, u64) {
     )
 }
 
-fn start_at(job: JobId, seated: Seated, rule: &str) -> ProposedBundle {
+fn start_at(job: JobId, packed: PackedJob, rule: &str) -> ProposedBundle {
     ProposedBundle {
-        actions: vec![Action::Start {
+        actions: vec![PolicyAction::Start {
             job,
             workers: None,
-            slots: Some(seated.tasks),
+            slots: Some(packed.tasks),
         }],
-        score: f64::from(seated.score),
-        reason: format!("{rule}, score {}", seated.score),
+        score: f64::from(packed.score),
+        reason: format!("{rule}, score {}", packed.score),
     }
 }
 
-/// True for a job that starts now or never.
-fn is_for_now(job: &Job) -> bool {
+fn is_now_or_never(job: &Job) -> bool {
     job.spec.start_now && job.epoch == Epoch(0)
 }
 
-/// A job for now or never is turned away; the planner decides about any other.
-fn without_room(job: &Job) -> ProposedBundle {
-    // Not every domain was tried.
-    if is_for_now(job) && job.spec.within().is_none() {
+/// Rejects a now-or-never job, and leaves any other to the planner.
+fn unplaced_bundle(job: &Job) -> ProposedBundle {
+    // With `within`, not every domain was tried, so the planner decides.
+    if is_now_or_never(job) && job.spec.within().is_none() {
         return ProposedBundle {
-            actions: vec![Action::Wait(job.id)],
+            actions: vec![PolicyAction::Wait(job.id)],
             score: 0.0,
             reason: "no node has room for it now".to_owned(),
         };

@@ -1,49 +1,45 @@
-//! What one worker, or several together, ask of a node.
+//! The resources that one or more workers request from a single node.
 
 use std::collections::BTreeMap;
 
-use berth_types::Counts;
-use berth_types::{Constraints, GroupSpec, MILLI, Needs};
+use berth_types::ResourceCounts;
+use berth_types::{AdmissionNeeds, GroupSpec, MILLI, WorkerConstraints};
 
-/// What kind of worker it is: 0 for a part of a GPU, else the number of its GPUs.
-pub type Kind = u32;
+/// A worker's number of whole GPUs, or 0 for a fractional GPU.
+pub type WorkerKind = u32;
 
-/// What some workers of a group ask of one node. Those that ask for the same share what is known about them.
+/// The request of some workers of a group on one node. Equal requests share cached scores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ask {
-    /// How many workers; the amounts are those of all together.
+pub struct PackingRequest {
+    /// Number of workers. The amounts below are their totals.
     pub workers: u32,
-    /// CPUs in thousandths.
     pub millicpu: u32,
     /// Host memory.
     pub mem_bytes: u64,
-    /// Counted resources.
-    pub counted: Counts,
-    /// GPU devices that it touches.
+    pub counted: ResourceCounts,
+    /// Number of GPU devices, used wholly or in part.
     pub gpus: u32,
-    /// What it takes of each of them, in thousandths.
-    pub share: u32,
+    /// Thousandths taken of each device.
+    pub milligpu_each: u32,
     /// Acceptable GPU models, without regard to case; any if empty.
     pub gpu_types: Vec<String>,
-    /// Least memory of each GPU.
+    /// Minimum memory per GPU.
     pub gpu_mem_bytes: u64,
     /// Labels that the node must have.
     pub node_labels: BTreeMap<String, String>,
-    /// Names of the nodes that will do; any if empty.
+    /// Names of the allowed nodes. Empty allows any.
     pub nodes: Vec<String>,
-    /// Names of nodes that will not do.
     pub exclude_nodes: Vec<String>,
-    /// What the node must admit.
-    pub needs: Needs,
-    /// See [`Constraints::features`].
+    /// Requirements that the node's admission rules must accept.
+    pub needs: AdmissionNeeds,
+    /// See [`WorkerConstraints::features`].
     pub features: Vec<String>,
-    /// See [`Constraints::whole_millicpu`].
+    /// See [`WorkerConstraints::whole_millicpu`].
     pub whole_millicpu: Option<u32>,
 }
 
-impl Ask {
-    /// What one worker of a group asks for.
-    pub fn of(group: &GroupSpec) -> Self {
+impl PackingRequest {
+    pub fn for_worker(group: &GroupSpec) -> Self {
         let resources = &group.resources;
         Self {
             workers: 1,
@@ -51,7 +47,7 @@ impl Ask {
             mem_bytes: resources.mem_bytes,
             counted: resources.counted.clone(),
             gpus: resources.devices(),
-            share: resources.milligpu.min(MILLI),
+            milligpu_each: resources.milligpu.min(MILLI),
             gpu_types: resources.gpu_types.clone(),
             gpu_mem_bytes: resources.gpu_mem_bytes,
             node_labels: group.node_labels.clone(),
@@ -63,9 +59,9 @@ impl Ask {
         }
     }
 
-    /// What so many workers like this one ask for together; only for workers with whole GPUs.
-    pub fn times(&self, workers: u32) -> Self {
-        let mut counted = Counts::default();
+    /// Multiplies the request by `workers`. Valid only for workers with whole GPUs.
+    pub fn for_workers(&self, workers: u32) -> Self {
+        let mut counted = ResourceCounts::default();
         counted.add(&self.counted, workers);
         Self {
             counted,
@@ -77,28 +73,28 @@ impl Ask {
         }
     }
 
-    /// Thousandths of GPUs in all.
+    /// Returns the total over all devices.
     pub fn milligpu(&self) -> u64 {
-        u64::from(self.gpus) * u64::from(self.share)
+        u64::from(self.gpus) * u64::from(self.milligpu_each)
     }
 
-    /// True if it takes a part of one GPU.
+    /// True if the request is for part of one GPU.
     pub fn is_fraction(&self) -> bool {
-        self.gpus == 1 && self.share < MILLI
+        self.gpus == 1 && self.milligpu_each < MILLI
     }
 
-    /// What kind of worker this is; none if it takes no GPU.
-    pub fn kind(&self) -> Option<Kind> {
+    /// Returns `None` for a worker without GPUs.
+    pub fn kind(&self) -> Option<WorkerKind> {
         match self.gpus {
             0 => None,
-            _ if self.share < MILLI => Some(0),
+            _ if self.milligpu_each < MILLI => Some(0),
             gpus => Some(gpus / self.workers.max(1)),
         }
     }
 
-    /// What it demands of a node, apart from free room.
-    pub fn constraints(&self) -> Constraints<'_> {
-        Constraints {
+    /// Returns the requirements on a node other than free capacity.
+    pub fn constraints(&self) -> WorkerConstraints<'_> {
+        WorkerConstraints {
             labels: &self.node_labels,
             nodes: &self.nodes,
             exclude_nodes: &self.exclude_nodes,

@@ -1,7 +1,7 @@
-//! What a cluster's workers typically ask for: the yardstick of fragmentation.
+//! The distribution of typical worker requests, against which fragmentation is measured.
 //!
-//! Weng et al. (USENIX ATC 2023, section 3.2) measure fragments by the tasks of the target workload, by their
-//! popularity. As in their simulator, the most frequent requests count that together make up 95 % of all workers.
+//! Weng et al. (USENIX ATC 2023, section 3.2) weight fragments by the popularity of the target workload's tasks. As in
+//! their simulator, only the most frequent requests are kept, which together cover 95 % of all workers.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,21 @@ use berth_planner::State;
 use berth_types::suitability::accepts_model;
 use berth_types::{JobSpec, MILLI};
 
-/// The most frequent requests that together reach this share of all workers count.
+/// Share of all workers that the kept requests must cover.
 const POPULAR_PERCENT: u64 = 95;
-/// Newest unfinished jobs that [`Workload::recent`] looks at.
+/// Number of unfinished jobs that [`TypicalWorkload::recent`] samples.
 const RECENT_JOBS: usize = 2_000;
-/// Most workers of one job that count, so that one large job does not hide all others.
-const MOST_WORKERS: u32 = 64;
-/// Submissions after which the recent workload is looked at again.
-const RELEARN_EVERY: u64 = 100;
+/// Caps a group's weight, so that one large job does not hide all others.
+const MAX_WORKERS_PER_GROUP: u32 = 64;
+/// Submissions after which the recent workload is sampled again.
+const REFRESH_EVERY_JOBS: u64 = 100;
 
 /// A request as far as fragmentation is concerned: memory and labels do not count.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypicalTask {
-    /// CPUs in thousandths.
     pub millicpu: u32,
-    /// What it takes of each GPU, in thousandths.
-    pub share: u32,
+    /// Thousandths taken of each device.
+    pub milligpu_each: u32,
     /// GPU devices.
     pub gpus: u32,
     /// Acceptable GPU models; any if empty.
@@ -32,57 +31,57 @@ pub struct TypicalTask {
 }
 
 impl TypicalTask {
-    /// True if GPUs of this model will do.
     pub fn accepts_model(&self, model: &str) -> bool {
         accepts_model(&self.gpu_types, model)
     }
 
-    /// Thousandths of GPUs in all.
+    /// Returns the total over all devices.
     pub fn milligpu(&self) -> u64 {
-        u64::from(self.gpus) * u64::from(self.share)
+        u64::from(self.gpus) * u64::from(self.milligpu_each)
     }
 }
 
 /// Typical requests with their weights.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Workload {
+pub struct TypicalWorkload {
     tasks: Vec<(TypicalTask, u64)>,
     weight: u64,
 }
 
-impl Workload {
-    /// The popular requests of these jobs. Each worker that a job needs at least counts, up to 64.
-    pub fn of<'a>(jobs: impl Iterator<Item = &'a JobSpec>) -> Self {
+impl TypicalWorkload {
+    /// Collects the popular requests of `jobs`. Each group weighs its minimum worker count, up to 64.
+    pub fn from_specs<'a>(jobs: impl Iterator<Item = &'a JobSpec>) -> Self {
         let mut counts: BTreeMap<TypicalTask, u64> = BTreeMap::new();
         for group in jobs.flat_map(|job| &job.groups) {
             let resources = &group.resources;
             let task = TypicalTask {
                 millicpu: resources.millicpu,
-                share: resources.milligpu.min(MILLI),
+                milligpu_each: resources.milligpu.min(MILLI),
                 gpus: resources.devices(),
                 gpu_types: resources.gpu_types.clone(),
             };
-            *counts.entry(task).or_insert(0) += u64::from(group.min_workers.min(MOST_WORKERS));
+            *counts.entry(task).or_insert(0) +=
+                u64::from(group.min_workers.min(MAX_WORKERS_PER_GROUP));
         }
         let total: u64 = counts.values().sum();
         let mut tasks: Vec<(TypicalTask, u64)> = counts.into_iter().collect();
-        // Equally frequent ones: the larger first, as in the authors' simulator.
+        // Ties go to the larger request, as in the authors' simulator.
         tasks.sort_by(|(a, a_count), (b, b_count)| b_count.cmp(a_count).then_with(|| b.cmp(a)));
         let mut weight = 0;
         let popular = tasks.iter().take_while(|(_, count)| {
-            let is_short = weight * 100 < total * POPULAR_PERCENT;
-            weight += if is_short { count } else { &0 };
-            is_short
+            let needs_more = weight * 100 < total * POPULAR_PERCENT;
+            weight += if needs_more { count } else { &0 };
+            needs_more
         });
         let popular = popular.count();
         tasks.truncate(popular);
         Self { tasks, weight }
     }
 
-    /// That of the newest unfinished jobs.
+    /// Samples the newest unfinished jobs.
     pub fn recent(state: &State) -> Self {
         let newest = state.jobs.values().rev().take(RECENT_JOBS);
-        Self::of(newest.map(|job| &*job.spec))
+        Self::from_specs(newest.map(|job| &*job.spec))
     }
 
     /// Typical requests, the most frequent first, each with the number of workers that asked for it.
@@ -90,48 +89,48 @@ impl Workload {
         &self.tasks
     }
 
-    /// Workers counted in all.
+    /// Returns the total number of workers behind `tasks`.
     pub fn weight(&self) -> u64 {
         self.weight
     }
 }
 
-/// The workload that counts: one that was given, or what jobs asked for lately.
+/// Supplies the typical workload: either a fixed one, or a sample of recent jobs.
 #[derive(Clone, Debug, Default)]
-pub struct Typical {
-    given: Option<Workload>,
-    /// Next job's id when the workload was last looked at.
-    learned_at: Option<u64>,
+pub struct WorkloadSource {
+    fixed: Option<TypicalWorkload>,
+    /// The next job id at the last refresh.
+    refreshed_at_job: Option<u64>,
 }
 
-impl Typical {
-    /// Always this one, unless it is empty.
-    pub fn given(workload: Workload) -> Self {
+impl WorkloadSource {
+    /// Always supplies `workload`, unless it is empty.
+    pub fn fixed(workload: TypicalWorkload) -> Self {
         Self {
-            given: (workload.weight() > 0).then_some(workload),
-            learned_at: None,
+            fixed: (workload.weight() > 0).then_some(workload),
+            refreshed_at_job: None,
         }
     }
 
-    /// What counts from now on, if that is due or nobody knows yet what counts.
-    pub fn renew(&mut self, state: &State, is_known: bool) -> Option<Workload> {
+    /// Returns the workload if a refresh is due, or if the caller's copy is not current.
+    pub fn refresh(&mut self, state: &State, is_current: bool) -> Option<TypicalWorkload> {
         let next = state.next_job;
-        let is_due = match self.learned_at {
+        let is_due = match self.refreshed_at_job {
             None => true,
-            Some(at) => self.given.is_none() && next.abs_diff(at) >= RELEARN_EVERY,
+            Some(last) => self.fixed.is_none() && next.abs_diff(last) >= REFRESH_EVERY_JOBS,
         };
-        if !is_due && is_known {
+        if !is_due && is_current {
             return None;
         }
-        self.learned_at = Some(next);
-        let given = self.given.clone();
-        Some(given.unwrap_or_else(|| Workload::recent(state)))
+        self.refreshed_at_job = Some(next);
+        let fixed = self.fixed.clone();
+        Some(fixed.unwrap_or_else(|| TypicalWorkload::recent(state)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use berth_types::{GroupSpec, Resources};
+    use berth_types::{GroupSpec, WorkerResources};
 
     use super::*;
 
@@ -142,10 +141,10 @@ mod tests {
             min_workers: 1,
             max_workers: 1,
             gang: true,
-            resources: Resources {
+            resources: WorkerResources {
                 millicpu,
                 milligpu,
-                ..Resources::default()
+                ..WorkerResources::default()
             },
             node_labels: BTreeMap::new(),
             ..GroupSpec::default()
@@ -157,28 +156,28 @@ mod tests {
         vec![spec; count]
     }
 
-    fn shares(workload: &Workload) -> Vec<(u32, u32, u64)> {
+    fn gpu_requests(workload: &TypicalWorkload) -> Vec<(u32, u32, u64)> {
         (workload.tasks().iter())
-            .map(|(task, count)| (task.share, task.gpus, *count))
+            .map(|(task, count)| (task.milligpu_each, task.gpus, *count))
             .collect()
     }
 
     #[test]
-    fn the_most_frequent_requests_count_until_95_percent_are_covered() {
+    fn frequent_requests_are_kept_until_95_percent_are_covered() {
         let mut specs = jobs(60, 1_000, 500);
         specs.extend(jobs(35, 1_000, 2_000));
         specs.extend(jobs(5, 1_000, 0));
-        let workload = Workload::of(specs.iter());
-        assert_eq!(shares(&workload), [(500, 1, 60), (1_000, 2, 35)]);
+        let workload = TypicalWorkload::from_specs(specs.iter());
+        assert_eq!(gpu_requests(&workload), [(500, 1, 60), (1_000, 2, 35)]);
         assert_eq!(workload.weight(), 95);
     }
 
     #[test]
-    fn one_short_of_95_percent_takes_the_next_request_and_of_equals_the_larger() {
+    fn tie_at_the_cutoff_goes_to_larger_request() {
         let mut specs = jobs(94, 1_000, 500);
         specs.extend(jobs(3, 2_000, 1_000));
         specs.extend(jobs(3, 4_000, 1_000));
-        let workload = Workload::of(specs.iter());
+        let workload = TypicalWorkload::from_specs(specs.iter());
         assert_eq!(workload.tasks().len(), 2);
         assert_eq!(workload.tasks()[1].0.millicpu, 4_000);
     }

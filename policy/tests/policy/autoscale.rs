@@ -1,20 +1,20 @@
-//! What `autoscale+` says of a pool from one round to the next.
+//! Tests of how `autoscale+` sizes a node pool across scheduling rounds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_baselines::by_name;
-use berth_planner::policy::{POOL_LABEL, Policy, Pool, View};
+use berth_planner::policy::{ClusterSnapshot, NodePool, POOL_LABEL, Policy};
 use berth_planner::{Plan, PlanLimits, decide};
 use berth_state::State;
 use berth_state::apply::apply;
 use berth_state::command::{Command, LogEntry, ProposalTag};
-use berth_types::{GroupSpec, JobSpec, NodeSpec, Resources};
+use berth_types::{GroupSpec, JobSpec, NodeSpec, WorkerResources};
 
-struct Lab {
+struct AutoscaleFixture {
     state: State,
     policy: Box<dyn Policy>,
-    log: u64,
+    log_index: u64,
 }
 
 fn node(name: &str) -> NodeSpec {
@@ -30,12 +30,12 @@ fn node(name: &str) -> NodeSpec {
     }
 }
 
-fn pool(nodes: u32) -> Pool {
-    Pool {
+fn pool(nodes: u32) -> NodePool {
+    NodePool {
         name: "p".to_owned(),
         node: Arc::new(node("")),
         nodes,
-        coming: 0,
+        provisioning: 0,
         min_nodes: 0,
         max_nodes: 4,
         boot_ms: 1,
@@ -44,35 +44,35 @@ fn pool(nodes: u32) -> Pool {
     }
 }
 
-impl Lab {
+impl AutoscaleFixture {
     fn new(nodes: u32) -> Self {
         let policy = by_name("autoscale:scan=10,idle=30+fifo").expect("it is listed");
         let state = State::new();
-        let mut lab = Self {
+        let mut fixture = Self {
             state,
             policy,
-            log: 0,
+            log_index: 0,
         };
         for number in 0..nodes {
-            lab.commit(Command::RegisterNode {
+            fixture.commit(Command::RegisterNode {
                 spec: Arc::new(node(&format!("p-{number}"))),
                 incarnation: 1,
             });
         }
-        lab
+        fixture
     }
 
     fn commit(&mut self, command: Command) {
-        self.log += 1;
+        self.log_index += 1;
         let entry = LogEntry {
             tag: ProposalTag::default(),
             stamp_ms: 0,
             commands: vec![command],
         };
-        apply(&mut self.state, self.log, &entry);
+        apply(&mut self.state, self.log_index, &entry);
     }
 
-    /// A job of one CPU for each worker.
+    /// Submits a job with one CPU per worker.
     fn submit(&mut self, workers: u32) {
         let group = GroupSpec {
             name: "worker".to_owned(),
@@ -80,9 +80,9 @@ impl Lab {
             min_workers: workers,
             max_workers: workers,
             gang: true,
-            resources: Resources {
+            resources: WorkerResources {
                 millicpu: 1_000,
-                ..Resources::default()
+                ..WorkerResources::default()
             },
             node_labels: BTreeMap::new(),
             ..GroupSpec::default()
@@ -94,20 +94,20 @@ impl Lab {
             ..JobSpec::default()
         });
         self.commit(Command::SubmitJob {
-            key: 7 << 76 | 2 << 62 | u128::from(self.log),
+            key: 7 << 76 | 2 << 62 | u128::from(self.log_index),
             hash: 0,
             spec,
         });
     }
 
-    fn ask(&mut self, now_s: u64) -> Plan {
+    fn plan_at(&mut self, now_s: u64) -> Plan {
         let pool = pool(self.state.nodes.len() as u32);
-        let view = View {
+        let view = ClusterSnapshot {
             round: 1,
             seed: 1,
             now_ms: now_s * 1_000,
             state: self.state.clone(),
-            insights: Default::default(),
+            estimates: Default::default(),
             pools: [pool].into(),
             telemetry: Default::default(),
         };
@@ -115,73 +115,84 @@ impl Lab {
     }
 }
 
-fn sized(plan: &Plan) -> Option<u32> {
+fn pool_size(plan: &Plan) -> Option<u32> {
     plan.pools.get("p").copied()
 }
 
 #[test]
-fn sizes_are_told_by_scans_and_idle_nodes_are_tried_until_they_are_gone() {
-    let mut lab = Lab::new(2);
-    let first = lab.ask(100);
-    assert_eq!((sized(&first), first.keep_nodes.len()), (Some(2), 2));
+fn pool_is_sized_at_scans_and_idle_node_removal_is_retried() {
+    let mut fixture = AutoscaleFixture::new(2);
+    let first = fixture.plan_at(100);
+    assert_eq!((pool_size(&first), first.keep_nodes.len()), (Some(2), 2));
     assert_eq!(first.wake_ms, Some(130_000), "both idle since then");
-    let between = lab.ask(105);
-    assert_eq!(sized(&between), None, "nobody has looked");
-    assert_eq!(sized(&lab.ask(125)), Some(2));
-    // Their time is over before the next scan, which has to come all the same.
-    assert_eq!(lab.ask(131).wake_ms, Some(135_000));
-    let over = lab.ask(135);
-    assert_eq!((sized(&over), over.keep_nodes.len()), (Some(0), 0));
-    assert_eq!(over.wake_ms, Some(145_000));
+    let between = fixture.plan_at(105);
+    assert_eq!(pool_size(&between), None, "nobody has looked");
+    assert_eq!(pool_size(&fixture.plan_at(125)), Some(2));
+    // The idle timeout expires between scans, so the policy must still wake for the next scan.
+    assert_eq!(fixture.plan_at(131).wake_ms, Some(135_000));
+    let expired = fixture.plan_at(135);
+    assert_eq!(
+        (pool_size(&expired), expired.keep_nodes.len()),
+        (Some(0), 0)
+    );
+    assert_eq!(expired.wake_ms, Some(145_000));
 }
 
 #[test]
-fn nodes_that_wait_for_the_others_of_a_gang_are_kept() {
-    let mut lab = Lab::new(2);
-    lab.ask(100);
-    lab.submit(3);
-    let wanting = lab.ask(140);
-    assert_eq!((sized(&wanting), wanting.keep_nodes.len()), (Some(3), 2));
+fn idle_nodes_are_kept_for_a_pending_gang() {
+    let mut fixture = AutoscaleFixture::new(2);
+    fixture.plan_at(100);
+    fixture.submit(3);
+    let plan = fixture.plan_at(140);
+    assert_eq!((pool_size(&plan), plan.keep_nodes.len()), (Some(3), 2));
 }
 
 #[test]
 fn consolidation_wakes_at_the_break_even_time() {
     use crate::lab;
-    let mut lab = lab::Lab::new();
+    let mut cluster = lab::TestCluster::new();
     let mut policy = crate::policy("autoscale:scan=1,consolidate=yes+fifo");
-    let mut round = |lab: &mut lab::Lab| {
-        let mut view = lab.view();
-        for job in lab.state.jobs.keys() {
-            let insight = berth_planner::estimate::Insight {
+    let mut round = |cluster: &mut lab::TestCluster| {
+        let mut view = cluster.view();
+        for job in cluster.state.jobs.keys() {
+            let estimate = berth_planner::estimate::JobEstimate {
                 restart_ms: 5_000,
                 ..Default::default()
             };
-            view.insights.insert(*job, Arc::new(insight));
+            view.estimates.insert(*job, Arc::new(estimate));
         }
         let plan = decide(&mut *policy, &view, &PlanLimits::default());
-        lab.carry_out(&plan);
+        cluster.apply_plan(&plan);
         plan
     };
     for name in ["p-0", "p-1"] {
-        lab.add_node(NodeSpec {
+        cluster.add_node(NodeSpec {
             labels: node(name).labels,
             ..lab::node(name, 2, "a100")
         });
     }
-    lab.pools.push(pool(2));
-    let jobs = [(); 3].map(|()| lab.submit(lab::job(1, 1_000)).unwrap());
-    round(&mut lab);
-    lab.now_ms += 5_000;
-    jobs.iter().for_each(|job| lab.run(*job));
-    let full = lab.state.nodes.values().find(|node| node.jobs.len() == 2);
+    cluster.pools.push(pool(2));
+    let jobs = [(); 3].map(|()| cluster.submit(lab::job(1, 1_000)).unwrap());
+    round(&mut cluster);
+    cluster.now_ms += 5_000;
+    jobs.iter().for_each(|job| cluster.report_running(*job));
+    let full = cluster
+        .state
+        .nodes
+        .values()
+        .find(|node| node.jobs.len() == 2);
     let ended = *full.unwrap().jobs.keys().next().unwrap();
-    lab.end(ended, 0);
-    assert_eq!(round(&mut lab).wake_ms, None, "no job has a checkpoint");
-    lab.now_ms += 1_000;
-    lab.save(jobs.into_iter().find(|job| *job != ended).unwrap());
-    let early = round(&mut lab);
+    cluster.report_exit(ended, 0);
+    assert_eq!(round(&mut cluster).wake_ms, None, "no job has a checkpoint");
+    cluster.now_ms += 1_000;
+    cluster.report_checkpoint(jobs.into_iter().find(|job| *job != ended).unwrap());
+    let early = round(&mut cluster);
     assert!(early.bundles.is_empty());
-    assert_eq!(early.wake_ms, Some(lab.now_ms + 5_001), "a start takes 5 s");
-    lab.now_ms += 5_001;
-    assert_eq!(round(&mut lab).bundles.len(), 1);
+    assert_eq!(
+        early.wake_ms,
+        Some(cluster.now_ms + 5_001),
+        "a start takes 5 s"
+    );
+    cluster.now_ms += 5_001;
+    assert_eq!(round(&mut cluster).bundles.len(), 1);
 }

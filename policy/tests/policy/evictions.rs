@@ -1,27 +1,27 @@
-//! Nobody is evicted for a job that does not start: at least 20,000 small clusters (100,000 under `make soak`), a tenth of them in
-//! each test, under every policy that evicts.
+//! Checks that no job is evicted for a job that then fails to start, under every policy that evicts. Ten shards cover
+//! at least 20,000 small random clusters (100,000 under `make soak`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_baselines::by_name;
-use berth_planner::estimate::{Configuration, Insight, Insights, Speed};
-use berth_planner::policy::{Backfill, Policy, Proposal, Rest, View};
+use berth_planner::estimate::{JobEstimate, JobEstimates, JobSpeed, WorkerConfiguration};
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, RemainingJobs};
 use berth_planner::{Plan, PlanLimits, decide, plan};
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, ProposalTag};
 use berth_state::{Command, LogEntry, State};
 use berth_types::{
-    GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, Resources, TaskExit, TaskInventory, TaskKey,
+    GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, TaskExit, TaskInventory, TaskKey, WorkerResources,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-/// Most clusters of one test.
-const CLUSTERS: u32 = 10_000;
-/// Fewest evictions of each policy in one test.
-const LEAST: usize = 50;
-/// Policies that evict, in turn.
+/// The limit on clusters per shard.
+const MAX_CLUSTERS: u32 = 10_000;
+/// The eviction count that each policy must exceed in each shard.
+const MIN_EVICTIONS: usize = 50;
+/// The policies that evict, used in rotation.
 const POLICIES: [&str; 9] = [
     "fifo:preempt=yes",
     "fifo:preempt=yes,patience=0",
@@ -35,33 +35,33 @@ const POLICIES: [&str; 9] = [
 ];
 const MODELS: [&str; 2] = ["a100", "v100"];
 
-/// Speed of a job's workers by GPU model; more of them are worth less each.
+/// A job's speed by GPU model, with diminishing returns for more workers.
 #[derive(Debug)]
-struct Pace([f64; 2]);
+struct SpeedByModel([f64; 2]);
 
-impl Speed for Pace {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
+impl JobSpeed for SpeedByModel {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let model = MODELS.iter().position(|m| *m == configuration.gpu_model)?;
         Some(self.0[model] * f64::from(configuration.workers).sqrt())
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         self.goodput(configuration)
     }
 }
 
-struct Lab {
-    insights: Insights,
+struct RandomCluster {
+    estimates: JobEstimates,
     state: State,
     now_ms: u64,
     rng: ChaCha8Rng,
     limits: PlanLimits,
 }
 
-impl Lab {
+impl RandomCluster {
     fn new(seed: u64) -> Self {
-        let mut lab = Self {
-            insights: Insights::new(),
+        let mut cluster = Self {
+            estimates: JobEstimates::new(),
             state: State {
                 cluster_version: CLUSTER_VERSION,
                 ..State::new()
@@ -73,19 +73,19 @@ impl Lab {
                 ..PlanLimits::default()
             },
         };
-        let nodes = 1 + lab.below(4);
-        let nodes: Vec<Command> = (0..nodes).map(|n| lab.node(n)).collect();
-        lab.commit(nodes);
-        lab
+        let nodes = 1 + cluster.random_below(4);
+        let nodes: Vec<Command> = (0..nodes).map(|n| cluster.random_node(n)).collect();
+        cluster.commit(nodes);
+        cluster
     }
 
-    fn below(&mut self, bound: u32) -> u32 {
+    fn random_below(&mut self, bound: u32) -> u32 {
         self.rng.next_u32() % bound
     }
 
-    fn node(&mut self, number: u32) -> Command {
+    fn random_node(&mut self, number: u32) -> Command {
         let name = format!("n{number}");
-        let model = MODELS[self.below(4) as usize / 3];
+        let model = MODELS[self.random_below(4) as usize / 3];
         let gpu = |index: u32| GpuInfo {
             uuid: format!("{name}/{index}"),
             model: model.to_owned(),
@@ -93,10 +93,10 @@ impl Lab {
             nvlink_group: 0,
             numa: 0,
         };
-        let gpus = 1 + self.below(4);
+        let gpus = 1 + self.random_below(4);
         let spec = NodeSpec {
             address: "127.0.0.1".to_owned(),
-            millicpu: 1_000 * (1 + self.below(8)),
+            millicpu: 1_000 * (1 + self.random_below(8)),
             mem_bytes: 1 << 30,
             gpus: (0..gpus).map(gpu).collect(),
             port_first: 20_000,
@@ -110,27 +110,27 @@ impl Lab {
         }
     }
 
-    fn job(&mut self) -> Command {
-        let workers = 1 + self.below(3);
-        let resources = Resources {
-            milligpu: [500, 1_000, 1_000, 2_000][self.below(4) as usize],
-            millicpu: 1_000 * self.below(3),
-            gpu_types: match self.below(4) {
-                0 => vec![MODELS[self.below(2) as usize].to_owned()],
+    fn random_job(&mut self) -> Command {
+        let workers = 1 + self.random_below(3);
+        let resources = WorkerResources {
+            milligpu: [500, 1_000, 1_000, 2_000][self.random_below(4) as usize],
+            millicpu: 1_000 * self.random_below(3),
+            gpu_types: match self.random_below(4) {
+                0 => vec![MODELS[self.random_below(2) as usize].to_owned()],
                 _ => Vec::new(),
             },
-            ..Resources::default()
+            ..WorkerResources::default()
         };
         let spec = JobSpec {
             name: "job".to_owned(),
             user: "ann".to_owned(),
-            priority: self.below(4) as i32,
-            expected_ms: 1_000 * u64::from(1 + self.below(1_000)),
+            priority: self.random_below(4) as i32,
+            expected_ms: 1_000 * u64::from(1 + self.random_below(1_000)),
             groups: vec![GroupSpec {
                 name: "worker".to_owned(),
                 command: vec!["train".to_owned()],
                 min_workers: workers,
-                max_workers: workers + self.below(2),
+                max_workers: workers + self.random_below(2),
                 gang: true,
                 resources,
                 node_labels: Default::default(),
@@ -148,7 +148,7 @@ impl Lab {
 
     fn submit(&mut self, jobs: u32) {
         for _ in 0..jobs {
-            let job = self.job();
+            let job = self.random_job();
             self.commit(vec![job]);
         }
     }
@@ -169,36 +169,39 @@ impl Lab {
         }
     }
 
-    fn view(&self) -> View {
-        View {
+    fn view(&self) -> ClusterSnapshot {
+        ClusterSnapshot {
             round: 1,
             seed: 1,
             now_ms: self.now_ms,
             state: self.state.clone(),
-            insights: self.insights.clone(),
+            estimates: self.estimates.clone(),
             pools: Arc::default(),
             telemetry: Default::default(),
         }
     }
 
-    /// Starts what fits, in the order of the queue; without `queue`, only who has a place kept.
-    fn start(&mut self, queue: bool) {
+    /// Starts the jobs with nominated placements and, if `include_queue`, all others that fit, in queue order.
+    fn start_jobs(&mut self, include_queue: bool) {
         let proposal = Proposal {
-            rest: if queue { Rest::InTurn } else { Rest::Nothing },
-            backfill: Backfill::Greedy,
+            remaining: if include_queue {
+                RemainingJobs::InQueueOrder
+            } else {
+                RemainingJobs::Skip
+            },
+            backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
         let plan = plan(&self.view(), &proposal, &self.limits);
-        self.carry_out(&plan);
+        self.apply_plan(&plan);
     }
 
-    fn carry_out(&mut self, plan: &Plan) {
+    fn apply_plan(&mut self, plan: &Plan) {
         let bundles = plan.bundles.clone();
         self.commit(vec![Command::ApplyPlan { plan: 1, bundles }]);
     }
 
-    /// Every task of a job ends.
-    fn end(&mut self, job: JobId, code: i32) {
+    fn end_job(&mut self, job: JobId, code: i32) {
         let exit = TaskExit {
             code,
             at_ms: self.now_ms,
@@ -206,11 +209,11 @@ impl Lab {
             node_fault: false,
             usage: None,
         };
-        self.record(job, &TaskInventory::Ended(exit));
+        self.report_tasks(job, &TaskInventory::Ended(exit));
     }
 
-    /// The same is told of every task of a job.
-    fn record(&mut self, job: JobId, told: &TaskInventory) {
+    /// Reports the same status for every task of a job.
+    fn report_tasks(&mut self, job: JobId, status: &TaskInventory) {
         let record = Arc::clone(self.state.job(job).expect("it is there"));
         let attempt = record.attempt.as_ref().expect("it is placed");
         let tasks = attempt.tasks.iter().map(|task| {
@@ -221,46 +224,47 @@ impl Lab {
             };
             Command::RecordTasks {
                 node: task.placement.node,
-                tasks: vec![(key, told.clone())],
+                tasks: vec![(key, status.clone())],
             }
         });
         let tasks = tasks.collect();
         self.commit(tasks);
     }
 
-    /// All jobs were seen to run before, and how fast on which GPUs.
-    fn observe(&mut self) {
+    /// Gives every job a random measured speed on each GPU model.
+    fn add_estimates(&mut self) {
         for job in self.state.jobs.keys().copied().collect::<Vec<_>>() {
-            let mut speed = || f64::from(1 + self.below(8));
-            let insight = Insight {
-                speed: Some(Arc::new(Pace([speed(), speed()]))),
-                saves: true,
-                resizes: true,
-                ..Insight::default()
+            let mut speed = || f64::from(1 + self.random_below(8));
+            let estimate = JobEstimate {
+                speed: Some(Arc::new(SpeedByModel([speed(), speed()]))),
+                checkpoints_on_stop: true,
+                is_resize_safe: true,
+                ..JobEstimate::default()
             };
-            self.insights.insert(job, Arc::new(insight));
+            self.estimates.insert(job, Arc::new(estimate));
         }
     }
 
-    /// One round of a policy on a busy cluster, then everybody who was evicted is gone. How many evictions there were.
+    /// Runs one round on a busy cluster, ends the victims, and checks that the preemptors start. Returns the number of
+    /// evictions.
     fn round(&mut self, policy: &mut dyn Policy) -> usize {
         self.submit(6);
-        self.start(true);
+        self.start_jobs(true);
         self.now_ms += 1_000 * u64::from(1 + self.rng.next_u32() % 100);
         let running: Vec<JobId> = self.state.active.iter().copied().collect();
         for job in running {
-            // Leaves holes.
-            if self.below(4) == 0 {
-                self.end(job, 0);
+            // End some jobs, to fragment the free capacity.
+            if self.random_below(4) == 0 {
+                self.end_job(job, 0);
             } else {
                 let since_ms = self.now_ms;
-                self.record(job, &TaskInventory::Running { since_ms });
+                self.report_tasks(job, &TaskInventory::Running { since_ms });
             }
         }
         self.submit(3);
-        self.observe();
+        self.add_estimates();
         let plan = decide(policy, &self.view(), &self.limits);
-        self.carry_out(&plan);
+        self.apply_plan(&plan);
         let evicting = || plan.bundles.iter().filter(|b| !b.evictions.is_empty());
         assert!(evicting().all(|bundle| !bundle.starts.is_empty()));
         let evicted: Vec<JobId> = evicting()
@@ -268,9 +272,9 @@ impl Lab {
             .map(|e| e.job)
             .collect();
         for job in &evicted {
-            self.end(*job, 143);
+            self.end_job(*job, 143);
         }
-        self.start(false);
+        self.start_jobs(false);
         for start in evicting().flat_map(|bundle| &bundle.starts) {
             let job = self.state.job(start.job).expect("it is unfinished");
             let placed = job.attempt.as_ref().map(|attempt| attempt.tasks.len());
@@ -285,32 +289,34 @@ impl Lab {
     }
 }
 
-fn nobody_goes_in_vain(tenth: u64) {
+fn assert_no_futile_evictions(shard: u64) {
     let mut evictions: BTreeMap<&str, usize> = BTreeMap::new();
-    let enough = berth_testkit::seeds(2_000, CLUSTERS.into());
-    for number in 0..CLUSTERS {
-        if u64::from(number) >= enough && evictions.values().all(|count| *count > LEAST) {
+    let min_clusters = berth_testkit::seed_count(2_000, MAX_CLUSTERS.into());
+    for number in 0..MAX_CLUSTERS {
+        if u64::from(number) >= min_clusters
+            && evictions.values().all(|count| *count > MIN_EVICTIONS)
+        {
             break;
         }
-        let seed = tenth << 32 | u64::from(number);
+        let seed = shard << 32 | u64::from(number);
         let name = POLICIES[number as usize % POLICIES.len()];
         let mut policy = by_name(name).expect("it is listed");
-        *evictions.entry(name).or_default() += Lab::new(seed).round(policy.as_mut());
+        *evictions.entry(name).or_default() += RandomCluster::new(seed).round(policy.as_mut());
     }
     for (name, evictions) in evictions {
         assert!(
-            evictions > LEAST,
+            evictions > MIN_EVICTIONS,
             "only {evictions} evictions by {name}: the test tests little"
         );
     }
 }
 
-/// One test for each tenth, so that they run side by side.
+/// Defines one test per shard, so that they run in parallel.
 macro_rules! tenths {
     ($($name:ident: $tenth:literal,)*) => {
         $(#[test]
         fn $name() {
-            nobody_goes_in_vain($tenth);
+            assert_no_futile_evictions($tenth);
         })*
     };
 }

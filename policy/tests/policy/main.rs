@@ -1,4 +1,4 @@
-//! Policies alone, in whole rounds, and behind a replica.
+//! Integration tests of the policies: alone, in full scheduling rounds, and behind a replica.
 
 mod autoscale;
 mod evictions;
@@ -7,9 +7,9 @@ mod live;
 mod packing;
 mod rounds;
 
-// The language of `scripts/*.txt` is that of berth-planner's own, and `policy NAME` says whom rounds ask.
+// `scripts/*.txt` use berth-planner's script language. `policy NAME` selects the policy for the rounds.
 #[path = "../../../scheduler/planner/tests/planner/lab.rs"]
-#[allow(dead_code)] // berth-planner's laws use the rest
+#[allow(dead_code)] // berth-planner's property tests use the rest
 mod lab;
 #[path = "../../../scheduler/planner/tests/planner/script.rs"]
 mod script;

@@ -1,11 +1,11 @@
-//! Which account of the operating system a user of the cluster has, and whether tasks may run under it.
+//! Maps cluster users to Unix accounts, and decides whether tasks may run under them.
 //!
-//! Owns the operator's [`Rules`] and the questions to the host's name service. Must not know who asks, or how a process becomes
-//! the account. Everything here blocks: a name service may be far away.
+//! Owns the operator's [`AccountRules`] and the queries to the host's name service. Must not know who is calling, or
+//! how a process switches to the account. All calls block, because the name service may be remote.
 
 mod nss;
 mod rules;
 
-pub use nss::{NSSWITCH, remote_source};
-pub use nss::{by_name, by_uid};
-pub use rules::{Refusal, Rules};
+pub use nss::{NSSWITCH_PATH, remote_source};
+pub use nss::{lookup_by_name, lookup_by_uid};
+pub use rules::{AccountError, AccountRules};

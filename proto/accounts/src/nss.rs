@@ -1,29 +1,22 @@
-//! The host's name service: files, LDAP, SSSD, whatever `nsswitch.conf` names.
+//! Account lookups through the host's name service: files, LDAP, SSSD or any other source in `nsswitch.conf`.
 
 use std::ffi::{CStr, CString};
 use std::io;
 use std::time::UNIX_EPOCH;
 
-use berth_types::Account;
+use berth_types::UnixAccount;
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
-/// For one entry of the shadow database.
-const ENTRY_BYTES: usize = 16 << 10;
+const SHADOW_BUFFER_BYTES: usize = 16 << 10;
 const DAY_S: u64 = 86_400;
 
-/// The account of this name.
-///
-/// # Errors
-/// If the name service does not answer.
-pub fn by_name(name: &str) -> io::Result<Option<Account>> {
+/// Returns `None` if there is no such account, and an error if the name service fails.
+pub fn lookup_by_name(name: &str) -> io::Result<Option<UnixAccount>> {
     User::from_name(name)?.map(with_groups).transpose()
 }
 
-/// The account with this user id.
-///
-/// # Errors
-/// If the name service does not answer.
-pub fn by_uid(uid: u32) -> io::Result<Option<Account>> {
+/// Returns `None` if no account has this id, and an error if the name service fails.
+pub fn lookup_by_uid(uid: u32) -> io::Result<Option<UnixAccount>> {
     User::from_uid(Uid::from_raw(uid))?
         .map(with_groups)
         .transpose()
@@ -32,7 +25,7 @@ pub fn by_uid(uid: u32) -> io::Result<Option<Account>> {
 /// The sorted names of an account's groups; none if there is no such account.
 pub(crate) fn group_names(account: &str) -> io::Result<Vec<String>> {
     let mut names = std::collections::BTreeSet::new();
-    for gid in by_name(account)?
+    for gid in lookup_by_name(account)?
         .into_iter()
         .flat_map(|account| account.groups)
     {
@@ -41,9 +34,9 @@ pub(crate) fn group_names(account: &str) -> io::Result<Vec<String>> {
     Ok(Vec::from_iter(names))
 }
 
-fn with_groups(user: User) -> io::Result<Account> {
+fn with_groups(user: User) -> io::Result<UnixAccount> {
     let groups = getgrouplist(&CString::new(user.name.as_str())?, user.gid)?;
-    Ok(Account {
+    Ok(UnixAccount {
         uid: user.uid.as_raw(),
         gid: user.gid.as_raw(),
         groups: groups.iter().map(|gid| gid.as_raw()).collect(),
@@ -56,50 +49,49 @@ fn with_groups(user: User) -> io::Result<Account> {
     })
 }
 
-/// What the shadow database can have against an account.
-pub(crate) enum Lock {
+/// The ways in which the shadow database can disable an account.
+pub(crate) enum AccountLock {
     Password,
     Expired,
 }
 
-/// Only root can read that database.
-pub(crate) fn lock_of(name: &str) -> Option<Lock> {
-    let (password, expires_day) = shadow(name)?;
+/// Returns `None` also if the shadow database is unreadable, as it is for anyone but root.
+pub(crate) fn account_lock(name: &str) -> Option<AccountLock> {
+    let (password, expires_day) = read_shadow_entry(name)?;
     let today = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / DAY_S;
     if expires_day.is_some_and(|day| day <= today) {
-        return Some(Lock::Expired);
+        return Some(AccountLock::Expired);
     }
     // `!` alone is an account that never had a password, and logs in with keys.
     (password.starts_with('!') && !password.trim_start_matches('!').is_empty())
-        .then_some(Lock::Password)
+        .then_some(AccountLock::Password)
 }
 
 #[allow(unsafe_code)]
-fn shadow(name: &str) -> Option<(String, Option<u64>)> {
+fn read_shadow_entry(name: &str) -> Option<(String, Option<u64>)> {
     let name = CString::new(name).ok()?;
-    let mut texts = vec![0; ENTRY_BYTES];
+    let mut buffer = vec![0; SHADOW_BUFFER_BYTES];
     let mut entry = std::mem::MaybeUninit::<libc::spwd>::uninit();
-    let mut found = std::ptr::null_mut();
-    // SAFETY: all pointers are to live memory of the stated sizes. `found` stays null or points to `entry`, which is then filled in,
-    // with texts in `texts` that end in a zero.
+    let mut result = std::ptr::null_mut();
+    // SAFETY: all pointers are to live memory of the stated sizes. `result` stays null or points to `entry`, which is
+    // then initialised, with NUL-terminated strings in `buffer`.
     unsafe {
         libc::getspnam_r(
             name.as_ptr(),
             entry.as_mut_ptr(),
-            texts.as_mut_ptr(),
-            texts.len(),
-            &raw mut found,
+            buffer.as_mut_ptr(),
+            buffer.len(),
+            &raw mut result,
         );
-        let entry = found.as_ref().filter(|entry| !entry.sp_pwdp.is_null())?;
+        let entry = result.as_ref().filter(|entry| !entry.sp_pwdp.is_null())?;
         let password = CStr::from_ptr(entry.sp_pwdp).to_string_lossy().into_owned();
         Some((password, u64::try_from(entry.sp_expire).ok()))
     }
 }
 
-/// Says where accounts are looked up.
-pub const NSSWITCH: &str = "/etc/nsswitch.conf";
+pub const NSSWITCH_PATH: &str = "/etc/nsswitch.conf";
 
-/// The first source of accounts in that file's text that needs a daemon or the network.
+/// Returns the first `passwd` source in the text of `nsswitch.conf` that needs a daemon or the network.
 pub fn remote_source(nsswitch: &str) -> Option<&str> {
     let mut lines = nsswitch.lines().filter_map(|line| line.split('#').next());
     let sources = lines.find_map(|line| line.trim_start().strip_prefix("passwd:"))?;
@@ -112,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_that_may_be_down_is_found() {
+    fn remote_passwd_source_is_detected() {
         assert_eq!(
             remote_source("# passwd: ldap\npasswd:  sss files systemd\n"),
             Some("sss")

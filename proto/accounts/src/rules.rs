@@ -1,45 +1,43 @@
-//! `[account_rules]` of a master or an agent: from an authenticated name to an account. What is in doubt is refused.
+//! The `[account_rules]` of a master or an agent, which map an authenticated user to a Unix account. They fail closed.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
-use berth_config::Section;
-use berth_types::Account;
+use berth_config::ConfigSection;
+use berth_types::UnixAccount;
 
-use crate::nss::{self, Lock};
+use crate::nss::{self, AccountLock};
 
-/// Where Debian and Red Hat begin to number people.
+/// The first uid of regular users on Debian and Red Hat.
 const MIN_UID: u32 = 1_000;
 /// `nobody`, and the numbers that mean "no change" to the kernel.
-const NOBODY: [u32; 4] = [65_534, 65_535, u32::MAX - 1, u32::MAX];
-/// For the operator's command, in seconds.
-const PATIENCE: &str = "5";
+const RESERVED_UIDS: [u32; 4] = [65_534, 65_535, u32::MAX - 1, u32::MAX];
+const COMMAND_TIMEOUT_S: &str = "5";
 
-/// The operator's rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rules {
-    /// Accounts by user; comes first.
+pub struct AccountRules {
+    /// Account names by user. Takes precedence over `command` and `same_name`.
     pub map: BTreeMap<String, String>,
-    /// Gets a user's name and prints the account's. With it, `same_name` does not count.
+    /// A program that takes a user name and prints the account name. Overrides `same_name`.
     pub command: Option<String>,
-    /// A user has the account of the same name.
+    /// Whether an unmapped user gets the account of the same name.
     pub same_name: bool,
-    /// Accounts that may run tasks though they are root or the system's.
+    /// Accounts that may run tasks despite being root, system or no-login accounts.
     pub allow: Vec<String>,
-    /// Smaller ids are the system's.
+    /// Lower uids are system accounts.
     pub min_uid: u32,
 }
 
 /// Why a user gets no account.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// The rules say no.
+pub enum AccountError {
+    /// The account does not exist, or the rules forbid it.
     Denied(String),
-    /// This host cannot find out now.
+    /// The lookup failed on this host, perhaps only temporarily.
     Unanswered(String),
 }
 
-impl Default for Rules {
+impl Default for AccountRules {
     fn default() -> Self {
         Self {
             map: BTreeMap::new(),
@@ -51,14 +49,14 @@ impl Default for Rules {
     }
 }
 
-impl Rules {
+impl AccountRules {
     /// Reads `[account_rules]`.
-    pub fn read(root: &mut Section<'_>) -> Self {
+    pub fn read(root: &mut ConfigSection<'_>) -> Self {
         let mut table = root.table("account_rules");
         let min_uid = table.count("min_uid", 1..=u32::MAX.into());
         Self {
-            map: table.named_texts("map"),
-            command: table.absolute("command"),
+            map: table.text_map("map"),
+            command: table.absolute_path("command"),
             same_name: table.flag("same_name").unwrap_or(true),
             allow: table.texts("allow").unwrap_or_default(),
             min_uid: min_uid
@@ -67,65 +65,62 @@ impl Rules {
         }
     }
 
-    /// The account under which a user's tasks run.
-    ///
-    /// # Errors
-    /// Why there is none.
-    pub fn account_of(&self, user: &str) -> Result<Account, Refusal> {
-        let name = self.name_of(user)?;
-        let found = nss::by_name(&name).map_err(|error| {
-            Refusal::Unanswered(format!("the account `{name}` cannot be looked up: {error}"))
+    /// Looks up and checks the account under which a user's tasks run.
+    pub fn resolve_account(&self, user: &str) -> Result<UnixAccount, AccountError> {
+        let name = self.account_name(user)?;
+        let found = nss::lookup_by_name(&name).map_err(|error| {
+            AccountError::Unanswered(format!("the account `{name}` cannot be looked up: {error}"))
         })?;
         let account = found.ok_or_else(|| {
-            let what = format!("there is no account `{name}`");
+            let problem = format!("there is no account `{name}`");
             let hint = format!(
                 "an admin makes it, or names another one for {user} in `account_rules.map`"
             );
-            // A name service that is not up says the same.
-            match nss::remote_source(&std::fs::read_to_string(nss::NSSWITCH).unwrap_or_default()) {
-                Some(source) => {
-                    Refusal::Unanswered(format!("{what}, or {source} does not answer: {hint}"))
-                }
-                None => Refusal::Denied(format!("{what}: {hint}")),
+            // A remote name service that is down also reports no such account.
+            match nss::remote_source(
+                &std::fs::read_to_string(nss::NSSWITCH_PATH).unwrap_or_default(),
+            ) {
+                Some(source) => AccountError::Unanswered(format!(
+                    "{problem}, or {source} does not answer: {hint}"
+                )),
+                None => AccountError::Denied(format!("{problem}: {hint}")),
             }
         })?;
         self.check(&account)?;
         Ok(account)
     }
 
-    /// The names of a user's Unix groups. A user without an account has none.
-    ///
-    /// # Errors
-    /// Why this host cannot find out.
+    /// Returns the names of a user's Unix groups. A user without an account has none.
     pub fn groups_of(&self, user: &str) -> Result<Vec<String>, String> {
-        match self.name_of(user) {
+        match self.account_name(user) {
             Ok(name) => nss::group_names(&name).map_err(|error| error.to_string()),
-            Err(Refusal::Denied(_)) => Ok(Vec::new()),
-            Err(Refusal::Unanswered(why)) => Err(why),
+            Err(AccountError::Denied(_)) => Ok(Vec::new()),
+            Err(AccountError::Unanswered(reason)) => Err(reason),
         }
     }
 
-    /// Whether tasks may run under an account, wherever it was looked up.
-    ///
-    /// # Errors
-    /// Why not.
-    pub fn check(&self, account: &Account) -> Result<(), Refusal> {
-        let Account {
+    /// Checks that tasks may run under an account, which may have been looked up on another host.
+    pub fn check(&self, account: &UnixAccount) -> Result<(), AccountError> {
+        let UnixAccount {
             name, uid, shell, ..
         } = account;
-        let denied = |why: String| Err(Refusal::Denied(format!("the account `{name}` {why}")));
-        let lock = nss::lock_of(name);
-        let is_system = *uid < self.min_uid || NOBODY.contains(uid);
+        let denied = |reason: String| {
+            Err(AccountError::Denied(format!(
+                "the account `{name}` {reason}"
+            )))
+        };
+        let lock = nss::account_lock(name);
+        let is_system = *uid < self.min_uid || RESERVED_UIDS.contains(uid);
         let unless = "unless an admin names it in `account_rules.allow`";
         match lock {
             // Passwords of system accounts are locked as a rule.
-            None | Some(Lock::Password) if is_system && self.allow.contains(name) => Ok(()),
-            Some(Lock::Expired) => denied("has expired: ask an admin".to_owned()),
+            None | Some(AccountLock::Password) if is_system && self.allow.contains(name) => Ok(()),
+            Some(AccountLock::Expired) => denied("has expired: ask an admin".to_owned()),
             _ if *uid == 0 => denied(format!("is root, which runs no tasks {unless}")),
             _ if is_system => denied(format!(
                 "is a system account (uid {uid}), which runs no tasks {unless}"
             )),
-            Some(Lock::Password) => denied("is locked: ask an admin".to_owned()),
+            Some(AccountLock::Password) => denied("is locked: ask an admin".to_owned()),
             None if !self.allow.contains(name)
                 && (shell.ends_with("/nologin") || shell.ends_with("/false")) =>
             {
@@ -137,23 +132,27 @@ impl Rules {
         }
     }
 
-    /// The users who have this account by the map or by its name.
+    /// The users that `map` or `same_name` assigns to this account.
     pub fn users_of(&self, account: &str) -> Vec<String> {
         let mapped = self
             .map
             .iter()
-            .filter(|(_, to)| *to == account)
+            .filter(|(_, target)| *target == account)
             .map(|(user, _)| user.as_str());
-        let own = (self.same_name && !self.map.contains_key(account)).then_some(account);
-        own.into_iter().chain(mapped).map(str::to_owned).collect()
+        let namesake = (self.same_name && !self.map.contains_key(account)).then_some(account);
+        namesake
+            .into_iter()
+            .chain(mapped)
+            .map(str::to_owned)
+            .collect()
     }
 
-    fn name_of(&self, user: &str) -> Result<String, Refusal> {
+    fn account_name(&self, user: &str) -> Result<String, AccountError> {
         match (self.map.get(user), &self.command) {
             (Some(name), _) => Ok(name.clone()),
-            (None, Some(command)) => ask(command, user),
+            (None, Some(command)) => run_mapping_command(command, user),
             (None, None) if self.same_name => Ok(user.to_owned()),
-            (None, None) => Err(Refusal::Denied(format!(
+            (None, None) => Err(AccountError::Denied(format!(
                 "{user} has no account: an admin names one in `account_rules.map`"
             ))),
         }
@@ -161,20 +160,20 @@ impl Rules {
 }
 
 /// The command exits 0 with a name, or 1 with a reason.
-fn ask(command: &str, user: &str) -> Result<String, Refusal> {
-    let mut bounded = Command::new("timeout");
-    bounded
-        .args(["-s", "KILL", PATIENCE, command, user])
+fn run_mapping_command(command: &str, user: &str) -> Result<String, AccountError> {
+    let mut child = Command::new("timeout");
+    child
+        .args(["-s", "KILL", COMMAND_TIMEOUT_S, command, user])
         .stdin(Stdio::null());
-    let unanswered = |how: String| {
-        Refusal::Unanswered(format!(
-            "{command} did not name the account of {user}: {how}"
+    let unanswered = |detail: String| {
+        AccountError::Unanswered(format!(
+            "{command} did not name the account of {user}: {detail}"
         ))
     };
-    let done = bounded
+    let output = child
         .output()
         .map_err(|error| unanswered(error.to_string()))?;
-    let line = |bytes: &[u8]| {
+    let first_line = |bytes: &[u8]| {
         String::from_utf8_lossy(bytes)
             .lines()
             .next()
@@ -182,15 +181,15 @@ fn ask(command: &str, user: &str) -> Result<String, Refusal> {
             .trim()
             .to_owned()
     };
-    let (name, why) = (line(&done.stdout), line(&done.stderr));
-    match done.status.code() {
+    let (name, reason) = (first_line(&output.stdout), first_line(&output.stderr));
+    match output.status.code() {
         Some(0) if !name.is_empty() => Ok(name),
-        Some(0 | 1) => Err(Refusal::Denied(
-            format!("{command} gives {user} no account. {why}")
+        Some(0 | 1) => Err(AccountError::Denied(
+            format!("{command} gives {user} no account. {reason}")
                 .trim_end()
                 .to_owned(),
         )),
-        _ => Err(unanswered(format!("{} {why}", done.status))),
+        _ => Err(unanswered(format!("{} {reason}", output.status))),
     }
 }
 
@@ -199,18 +198,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_leads_to_an_account_or_is_refused() {
-        let rules = |command: Option<&str>, same_name| Rules {
+    fn user_resolves_to_an_account_or_is_rejected() {
+        let rules = |command: Option<&str>, same_name| AccountRules {
             map: [("ops@example.org".to_owned(), "root".to_owned())].into(),
             command: command.map(str::to_owned),
             same_name,
             allow: vec!["root".to_owned()],
-            ..Rules::default()
+            ..AccountRules::default()
         };
         for (rules, user, expected) in [
-            (Rules::default(), "root", "is root"),
-            (Rules::default(), "nobody", "system account"),
-            (Rules::default(), "no-such-user", "there is no account"),
+            (AccountRules::default(), "root", "is root"),
+            (AccountRules::default(), "nobody", "system account"),
+            (
+                AccountRules::default(),
+                "no-such-user",
+                "there is no account",
+            ),
             (rules(None, false), "ops@example.org", "Ok(0)"),
             (rules(None, false), "root", "has no account"),
             (rules(Some("/bin/echo"), false), "root", "Ok(0)"),
@@ -218,8 +221,11 @@ mod tests {
             (rules(Some("/bin/true"), true), "root", "Denied"),
             (rules(Some("/no/such/program"), true), "root", "Unanswered"),
         ] {
-            let found = format!("{:?}", rules.account_of(user).map(|account| account.uid));
-            assert!(found.contains(expected), "{user} by {rules:?}: {found}");
+            let actual = format!(
+                "{:?}",
+                rules.resolve_account(user).map(|account| account.uid)
+            );
+            assert!(actual.contains(expected), "{user} by {rules:?}: {actual}");
         }
     }
 }

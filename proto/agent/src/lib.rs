@@ -9,8 +9,8 @@ pub mod standby;
 pub mod step;
 
 pub use agent::{
-    AgentReport, CheckpointInterval, Completion, Directive, ElementOfTask, GroupOfTask, LaunchTask,
-    MAX_TASKS, MAX_TASKS_BEFORE, NAME_TAKEN, Notice, PeersOfGroup, Seats, SignalTime, TaskEvent,
-    Tombstone,
+    AgentReport, ArrayElementInfo, CheckpointInterval, Directive, EpilogAck, GroupPorts,
+    LEGACY_MAX_TASKS, LaunchTask, MAX_TASKS, NAME_TAKEN, PreemptionNotice, RankBlock, SignalTime,
+    TaskEvent, TaskGroupInfo, Tombstone,
 };
-pub use standby::{Imports, StandbyOrder};
+pub use standby::{PythonImports, StandbyOrder};

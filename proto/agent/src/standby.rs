@@ -1,4 +1,4 @@
-//! Standbys: what a node makes ready for a job's next tasks while the present ones run.
+//! Standbys, with which a node prepares for a job's next tasks while the current ones run.
 
 use std::sync::Arc;
 
@@ -6,25 +6,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::LaunchTask;
 
-/// Most bytes of [`Imports::recipe`].
+/// Maximum size of [`PythonImports::recipe`].
 pub const MAX_RECIPE_BYTES: usize = 128 << 10;
 
-/// What a job's program had imported by its first step. It may have values of variables, so it is in no log and no answer.
+/// What a job's program had imported by its first step. May contain values of environment variables, so it must not
+/// appear in logs or API responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Imports {
-    /// The interpreter.
+pub struct PythonImports {
     pub python: String,
-    /// For the Python package alone.
+    /// Opaque data that only Berth's Python package interprets.
     pub recipe: String,
 }
 
-/// A node is to get ready for a job.
+/// Asks a node to prepare a standby for a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyOrder {
-    /// Any task of the job: for its account, variables and files.
+    /// Any task of the job, which supplies the account, variables and files.
     pub launch: LaunchTask,
-    /// Without them, only its files are fetched.
-    pub imports: Option<Arc<Imports>>,
-    /// Tasks will start there soon. Otherwise it is for a failure.
+    /// If `None`, only the job's files are fetched.
+    pub imports: Option<Arc<PythonImports>>,
+    /// Whether tasks will start on the node soon. If not, the standby is a precaution against failures.
     pub is_planned: bool,
 }

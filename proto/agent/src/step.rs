@@ -1,90 +1,82 @@
-//! What the caller of a step and the step's host on a node tell each other. `step.proto` is the wire form.
+//! Messages between the caller of a step and the step's host on a node. `step.proto` is the wire form.
 
-/// Output that may be on its way to the caller, and input that may be on its way to the program.
+/// The flow-control window: the maximum of unacknowledged data in each direction.
 pub const WINDOW_BYTES: u64 = 256 << 10;
-/// Most bytes of data in one message.
+/// Maximum data in one message.
 pub const CHUNK_BYTES: usize = 32 << 10;
 
-/// The variable with the step's number, in each of its tasks.
+/// The environment variable that gives each task its step's number.
 pub const ID_VARIABLE: &str = "BERTH_STEP_ID";
-/// The variable with the step's time limit, in seconds since 1970.
+/// The environment variable with the step's deadline, in Unix seconds.
 pub const DEADLINE_VARIABLE: &str = "BERTH_STEP_DEADLINE";
 /// The file beside `BERTH_SOCKET` with the leader's address. The agent rewrites it for as long as it has one.
 pub const LEADER_FILE: &str = "leader";
 
-/// From the caller. `B` describes the program to start.
+/// A message from the caller. `B` describes the program to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ToHost<B> {
+pub enum ToStepHost<B> {
     /// The first message of each connection.
     Resume {
-        /// Bytes of output that have arrived.
-        taken: u64,
-        /// The caller's death will be announced by `Abandon`.
+        /// Bytes of output that the caller has received.
+        output_acked: u64,
+        /// Whether a guard sends `Abandon` if the caller dies.
         guarded: bool,
     },
     /// Starts the program, with a time limit in milliseconds unless that is 0.
     Begin(B, u64),
-    /// For standard input.
+    /// Data for the program's standard input.
     Input {
-        /// Where `data` starts.
+        /// Position of `data` in the input stream.
         offset: u64,
-        /// The input.
         data: Vec<u8>,
-        /// Nothing follows.
-        last: bool,
+        is_last: bool,
     },
     /// Rows and columns of the terminal.
-    Size(u32, u32),
+    Resize(u32, u32),
     /// A signal, as Linux numbers it.
     Signal(u32),
-    /// Bytes of output that have arrived.
-    Taken(u64),
-    /// The end has arrived.
-    Over,
+    /// Total bytes of output that the caller has received.
+    OutputAck(u64),
+    /// The caller has received `Exited`.
+    ExitAck,
     /// From the agent: the leader has seen the caller's connection close.
-    Left,
-    /// The caller is dead, or wants the program no more.
+    CallerDisconnected,
+    /// The caller has died or no longer wants the program.
     Abandon,
 }
 
-/// From the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FromHost {
+pub enum FromStepHost {
     /// The first message of each connection.
     Ready {
-        /// Bytes of input that the program has taken.
-        typed: u64,
-        /// `Begin` has arrived.
+        /// Bytes of input that the program has consumed.
+        input_acked: u64,
+        /// Whether the host has already received `Begin`.
         begun: bool,
-        /// Signals that have arrived; `None` from an older host, which knows neither `Abandon` nor time limits.
+        /// Number of signals received. `None` from an older host, which supports neither `Abandon` nor time limits.
         signals: Option<u64>,
     },
-    /// Output of the program.
-    Output(Output),
-    /// Bytes of input that the program has taken.
-    Typed(u64),
-    /// The program's end, behind all its output.
-    Ended(Ended),
+    Output(OutputChunk),
+    /// Total bytes of input that the program has consumed.
+    InputAck(u64),
+    /// Sent after all of the program's output.
+    Exited(ProgramExit),
 }
 
-/// A piece of a program's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Output {
-    /// Where `data` starts, counted over both streams.
+pub struct OutputChunk {
+    /// Position of `data`, counted over both output streams.
     pub offset: u64,
-    /// The output.
     pub data: Vec<u8>,
-    /// True for standard error.
-    pub error: bool,
+    pub is_stderr: bool,
 }
 
-/// The end of a program.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
-    /// Its exit code: 128 + n for signal n, negative if it could not start.
+pub struct ProgramExit {
+    /// The exit code: 128 + n for signal n, negative if it could not start.
     pub code: i32,
-    /// Empty if the code says it all.
+    /// An explanation, or empty if the code is enough.
     pub reason: String,
-    /// Its time limit has stopped it.
+    /// Whether the step's time limit stopped the program.
     pub timed_out: bool,
 }

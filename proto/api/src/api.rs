@@ -1,4 +1,4 @@
-//! What clients ask a cluster and what it answers, free of any wire format.
+//! Client requests and the cluster's responses, independent of any wire format.
 //!
 //! Any master accepts any [`Request`]; followers pass it to the leader as it is, so these types are also what travels
 //! between masters.
@@ -8,451 +8,374 @@ mod cluster;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::identity::{CertificateView, Grant, Identity};
+use berth_types::identity::{CertIdentity, CertificateGrant, CertificateView};
 use berth_types::{
-    ApiError, Drain, Epoch, Event, ExpectedStart, HealthOrder, Import, JobChange, JobFilter, JobId,
-    JobLedger, JobSpec, JobState, JobView, MasterId, MasterInfo, NodeId, NodeView, PolicyChange,
-    PolicyExplanation, PolicyView, QueueChange, QueueView, Rank, Report, SealedSecret,
-    SecretChange, SupplyNote, Workflow,
+    ApiError, ClusterEvent, Epoch, ExpectedStart, GoodputReport, HealthOrder, ImageImport,
+    InputUpdate, JobChange, JobFilter, JobId, JobLedger, JobSpec, JobState, JobView, MasterId,
+    MasterInfo, NodeDrain, NodeId, NodeView, PolicyChange, PolicyExplanation, PolicyView,
+    QueueChange, QueueView, Rank, SealedSecret, SecretChange, WorkflowSpec,
 };
 use serde::{Deserialize, Serialize};
 
 pub use cluster::{MasterView, NodeCounts, StatusView};
 
-/// A call.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    /// Submit a job. The same key with the same payload is the same submission.
+    /// Submit a job. Idempotent for the same key and payload.
     Submit {
-        /// UUIDv7 as a number.
+        /// Idempotency key: a UUIDv7 as a number.
         key: u128,
-        /// The job.
         spec: Arc<JobSpec>,
     },
     /// Cancel a job; cancelling a finished or cancelled one changes nothing and says so.
     Cancel {
-        /// The job.
         job: JobId,
-        /// Who asks.
+        /// The caller.
         user: String,
     },
-    /// One job, finished ones too.
+    /// Get one job, whether finished or not.
     GetJob {
-        /// The job.
         job: JobId,
     },
-    /// Jobs, unfinished first, newest first.
+    /// List jobs, unfinished before finished, and newest first.
     ListJobs(JobFilter),
-    /// Why a job waits, or sits where it sits.
+    /// Explain why a job is pending, or why it got its placement.
     Why {
-        /// The job.
         job: JobId,
     },
-    /// All nodes.
     ListNodes,
-    /// One node by name.
     GetNode {
-        /// Its name.
         name: String,
     },
     /// Take a node out of service, or put it back.
     SetDrain {
-        /// Its name.
         name: String,
-        /// What for; `None` puts it back.
-        drain: Option<Drain>,
+        /// `None` returns the node to service.
+        drain: Option<NodeDrain>,
     },
-    /// Say that a lost node is certainly not running anything.
+    /// Confirm that a lost node is not running anything.
     FenceNode {
-        /// Its name.
         name: String,
     },
-    /// The cluster at a glance.
+    /// Get a summary of the cluster.
     Status,
-    /// Events from `since_seq` on, oldest first.
+    /// List events, oldest first.
     Events {
-        /// First sequence number wanted.
+        /// The first sequence number to return.
         since_seq: u64,
-        /// At most so many, up to [`MAX_PAGE`](berth_types::MAX_PAGE).
+        /// Page size, up to [`MAX_PAGE_SIZE`](berth_types::MAX_PAGE_SIZE).
         limit: u32,
     },
-    /// Where the log files of a task are.
+    /// Find the node that has a task's log files.
     LocateLogs {
-        /// The job.
         job: JobId,
-        /// Which attempt; the newest if `None`.
+        /// The attempt, or the newest if `None`.
         epoch: Option<Epoch>,
-        /// Which task.
         rank: Rank,
     },
     /// Let a new master join as a learner and become a voter when it has caught up.
     AddMaster {
         /// A new id, never used before.
         id: MasterId,
-        /// Where it listens.
         info: MasterInfo,
-        /// The master whose place it takes, if any: removed once the new one votes.
+        /// A master to remove once the new one votes.
         replaces: Option<MasterId>,
     },
-    /// Remove a master.
     RemoveMaster {
-        /// Which.
         id: MasterId,
     },
-    /// A consistent copy of the replicated state, for `backup` and `what-if`.
+    /// Get a consistent copy of the replicated state, for `backup` and `what-if`.
     Snapshot,
     /// Record a new certificate, which the master that took the call then signs.
     IssueCertificate {
-        /// For whom.
-        identity: Identity,
-        /// How long it is to be good.
+        identity: CertIdentity,
         lifetime_ms: u64,
-        /// By what right.
-        grant: Grant,
+        /// The authorisation for the certificate.
+        grant: CertificateGrant,
     },
-    /// Every certificate that an identity holds is no longer good.
+    /// Revoke every certificate of an identity.
     RevokeCertificates {
-        /// Whose.
-        identity: Identity,
+        identity: CertIdentity,
     },
-    /// Certificates on record that have not expired.
+    /// List the recorded certificates that have not expired.
     ListCertificates,
-    /// Take a node or one of its GPUs out of service, or return it. Told apart from a drain by what ends it: a test.
+    /// Quarantine a node or one of its GPUs, or return it to service. Unlike a drain, a quarantine ends with a health
+    /// check.
     SetHealth {
         /// The node's name.
         name: String,
         /// Index or UUID of one GPU; the whole node if `None`.
         gpu: Option<String>,
-        /// What to do.
         order: HealthOrder,
     },
-    /// What the GPU time that a job held was for.
+    /// Get the breakdown of a job's allocated GPU time.
     GetLedger {
-        /// The job.
         job: JobId,
     },
-    /// What the GPU time of the whole cluster was for.
+    /// Get the breakdown of the whole cluster's GPU time.
     Report {
-        /// In how many milliseconds up to now.
+        /// Length of the period, which ends now.
         last_ms: u64,
     },
-    /// All queues that have rules, and `default`.
+    /// List all configured queues, and `default`.
     ListQueues,
-    /// Set some of a queue's rules. A queue that had none gets the usual ones for the rest.
+    /// Change some of a queue's settings. A new queue gets the defaults for the rest.
     SetQueue {
-        /// Its name.
         name: String,
-        /// What is to change.
         change: QueueChange,
     },
-    /// A queue's rules end; its jobs belong to `default` then.
+    /// Delete a queue's settings. Its jobs then belong to `default`.
     DeleteQueue {
-        /// Its name.
         name: String,
     },
-    /// Give an unfinished job another number of workers. One that runs moves to it once there is room.
+    /// Change an unfinished job's number of workers. A running job is resized once capacity is free.
     Scale {
-        /// The job.
         job: JobId,
-        /// One of its groups; may be left out if there is only one.
+        /// The group to resize. Optional if the job has only one.
         group: Option<String>,
-        /// Fewest workers that make sense.
         min_workers: u32,
-        /// Most workers that help.
         max_workers: u32,
-        /// Who asks.
+        /// The caller.
         user: String,
     },
-    /// How much say the learned policy has, and what came of it.
+    /// Get the learned policy's rollout stage and statistics.
     GetPolicy,
-    /// Another mode or artifact of the learned policy.
+    /// Change the learned policy's mode or artifact.
     ChangePolicy {
-        /// What is to be different.
         change: PolicyChange,
-        /// Why, for people.
         reason: String,
-        /// Who asks.
+        /// The caller.
         user: String,
     },
-    /// Why the learned policy wants what it wants for a job.
+    /// Explain the learned policy's decision for a job.
     ExplainPolicy {
-        /// The job.
         job: JobId,
     },
     /// Hold, release or requeue a job, or change an array.
     ChangeJob {
-        /// The job.
         job: JobId,
-        /// What is to be different.
         change: JobChange,
-        /// Who asks.
+        /// The caller.
         user: String,
     },
     /// Set or delete a secret.
     ChangeSecret(SecretChange),
-    /// Secrets, sealed.
+    /// List secrets in encrypted form.
     ListSecrets {
-        /// Whose; everybody's if `None`.
+        /// The owner, or `None` for all users.
         user: Option<String>,
     },
-    /// From a master itself: what a node has told it.
-    RecordSupply(SupplyNote),
-    /// From a master itself: jobs that wait for their images.
+    /// Internal to masters: record a node's stored datasets, or the result of an image import.
+    RecordSupply(InputUpdate),
+    /// Internal to masters: list the jobs that wait for an image import.
     ListImports,
-    /// From a master itself: the uploads that unfinished jobs need.
+    /// Internal to masters: list the uploads that unfinished jobs need.
     ListUploads,
-    /// Submit several jobs, all or none. The same key with the same workflow is the same submission.
+    /// Submit several jobs atomically. Idempotent for the same key and workflow.
     SubmitWorkflow {
-        /// UUIDv7 as a number.
+        /// Idempotency key: a UUIDv7 as a number.
         key: u128,
-        /// The jobs.
-        workflow: Arc<Workflow>,
-        /// What the master that took the call has found for names that mean no job of the workflow. A repeated call may find
-        /// others, and is the same submission.
+        workflow: Arc<WorkflowSpec>,
+        /// Dependencies outside the workflow, as the receiving master resolved them by name. A retry may resolve them
+        /// differently, and still counts as the same submission.
         earlier: BTreeMap<String, JobId>,
     },
-    /// Services that are not over.
+    /// List unfinished services.
     ListServices,
-    /// From a gateway: what it has counted, for where requests go.
+    /// From a gateway: report traffic and get the current routes.
     Route(Box<crate::GatewayReport>),
-    /// Add or delete a key to a user's services.
+    /// Add or delete an API key for a user's services.
     ChangeKey(berth_types::AccessKey),
     /// Change an API key's scope or expiry.
     UpdateKey(berth_types::gateway::KeyUpdate),
-    /// The keys of a user.
+    /// List a user's API keys.
     ListKeys {
-        /// Whose.
         user: String,
     },
-    /// The cluster's GPUs.
+    /// Get the state of the cluster's GPUs.
     Overview(crate::views::OverviewRequest),
-    /// How a job does over time.
+    /// Get a job's metric series.
     GetCurves {
-        /// The job.
         job: JobId,
     },
-    /// Who held which GPU.
-    ListHoldings(crate::views::HoldingsRequest),
-    /// From a master itself: the certificates on record of the people with this name.
+    /// List which attempts were allocated which GPUs.
+    ListHoldings(crate::views::AllocationsRequest),
+    /// Internal to masters: list the recorded certificates of people with this name.
     FindPerson {
-        /// The name.
         name: String,
     },
-    /// Something about messages.
-    OrderMessages(berth_types::notifications::MessageOrder),
-    /// What a user has asked to be told of.
+    /// Change a subscription or the queue of notifications.
+    OrderMessages(berth_types::notifications::NotificationChange),
+    /// Get a user's notification settings.
     GetSubscription {
-        /// Who.
         user: String,
     },
-    /// From a master itself: messages that wait, oldest first.
+    /// Internal to masters: list undelivered notifications, oldest first.
     ListMessages {
-        /// Only those with a larger id.
+        /// Exclusive lower bound on the notification id.
         after: u64,
     },
-    /// Set nodes aside, or change the reservation of that name.
-    SetWindow(Arc<berth_types::Window>),
-    /// End the reservation of this name.
+    /// Create a node reservation, or replace the one with the same name.
+    SetWindow(Arc<berth_types::NodeReservation>),
+    /// Delete a node reservation by name.
     DeleteWindow(String),
-    /// Reservations that are not over.
+    /// List current and future node reservations.
     ListWindows,
-    /// From a bridge: jobs of pods, and nodes.
+    /// From a bridge: list pod jobs and nodes.
     ListPods(berth_types::pods::PodQuery),
-    /// From a bridge: what it has seen.
+    /// From a bridge: report the observed state of pods and nodes.
     ReportPods(Box<berth_types::pods::PodReport>),
-    /// From a master itself: a page of the scripts of unfinished jobs, sealed.
+    /// Internal to masters: list a page of the encrypted scripts of unfinished jobs.
     ListScripts {
-        /// Only of jobs with a larger id.
+        /// Exclusive lower bound on the job id.
         after: JobId,
     },
-    /// From a master itself: the same script under another key.
+    /// Internal to masters: store a script that was re-encrypted under another key.
     ResealScript(berth_types::secret::SealedScript),
-    /// What the trainer's replays of the last week gave.
+    /// Record the results of the trainer's replay of the last week.
     RecordReplay(berth_types::WeekReplay),
     /// Reboot or remove a node.
     ChangeNode {
-        /// Its name.
         name: String,
-        /// What to do.
         change: berth_types::NodeChange,
     },
-    /// All queues, teams and QOS.
+    /// Get all queues, teams and QOS.
     GetConfig,
-    /// Replace all of them, or nothing.
+    /// Atomically replace all queues, teams and QOS.
     ApplyConfig {
-        /// The new ones.
         config: Arc<berth_types::SiteConfig>,
-        /// The revision that it is to replace; any if `None`.
+        /// The expected current revision. `None` replaces any.
         revision: Option<u64>,
     },
-    /// How the teams stand.
+    /// List teams with their usage and budgets.
     ListTeams,
-    /// Allocated time by team and user.
+    /// Get the allocated time by team and user.
     GetTeamUsage {
-        /// The start of the period.
         from_ms: u64,
-        /// Its end.
         to_ms: u64,
     },
 }
 
-/// An answer.
+/// The answer to a `Request`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Response {
-    /// To `Submit`.
     Submitted {
-        /// The job's id.
         job: JobId,
-        /// True if this key had been used for it before.
+        /// Whether the job had already been submitted with this key.
         duplicate: bool,
     },
-    /// Done (cancel, drain, members, …), with a sentence for people.
+    /// Success without a payload, with a human-readable message.
     Done(String),
-    /// To `GetJob`.
     Job(Box<JobView>),
-    /// To `ListJobs`.
     Jobs {
-        /// The page.
         jobs: Vec<JobView>,
-        /// Where the next page starts, if there is one.
+        /// The token of the next page, if there is one.
         next: Option<u64>,
     },
-    /// To `Why`.
     Why(WhyView),
-    /// To `ListNodes` and `GetNode`.
+    /// Answers `ListNodes` and `GetNode`.
     Nodes(Vec<NodeView>),
-    /// To `Status`.
     Status(Box<StatusView>),
-    /// To `Events`.
     Events {
-        /// The page.
-        events: Vec<Event>,
+        events: Vec<ClusterEvent>,
         /// Sequence number to ask for next.
         next_seq: u64,
     },
-    /// To `LocateLogs`.
+    /// Answers `LocateLogs`.
     Logs {
-        /// The node that has them.
+        /// The node that has the log files.
         node: NodeId,
-        /// Its name.
         node_name: String,
-        /// The attempt.
         epoch: Epoch,
         /// True if the task can still write.
         live: bool,
     },
-    /// To `Snapshot`: encoded replicated state, and the log index it stands at.
     Snapshot {
-        /// Log index.
+        /// The log index of the state.
         index: u64,
-        /// Encoded by the core's codec.
+        /// The replicated state, encoded by the core's codec.
         data: Vec<u8>,
     },
     /// The call failed and changed nothing.
     Error(ApiError),
-    /// To `IssueCertificate`.
     CertificateIssued {
-        /// The certificate's number.
         serial: u64,
-        /// State time.
+        /// Issue time, on the replicated state's clock.
         issued_ms: u64,
-        /// When it ends.
         expires_ms: u64,
     },
-    /// To `ListCertificates`.
     Certificates(Vec<CertificateView>),
-    /// To `GetLedger`.
     Ledger(JobLedger),
-    /// To `Report`.
-    Report(Report),
-    /// To `ListQueues`, by name.
+    Report(GoodputReport),
+    /// Queues sorted by name.
     Queues(Vec<QueueView>),
-    /// To `GetPolicy`.
     Policy(Box<PolicyView>),
-    /// To `ExplainPolicy`.
     PolicyExplained(Box<PolicyExplanation>),
-    /// To [`Request::ListSecrets`].
     Secrets(Vec<SealedSecret>),
-    /// To [`Request::ListImports`].
-    Imports(Vec<Import>),
-    /// To [`Request::ListUploads`]: user and index of each.
+    Imports(Vec<ImageImport>),
+    /// The user and index hash of each upload.
     Uploads(Vec<(String, String)>),
-    /// To [`Request::SubmitWorkflow`].
-    WorkflowSubmitted(Accepted),
-    /// To [`Request::Route`].
-    Routes(berth_types::Routes),
-    /// To [`Request::ListKeys`].
+    WorkflowSubmitted(AcceptedWorkflow),
+    Routes(berth_types::GatewayRoutes),
     Keys(Vec<berth_types::AccessKey>),
-    /// To [`Request::Overview`].
-    Overview(Box<crate::views::Overview>),
-    /// To [`Request::GetCurves`].
-    Curves(Box<crate::views::JobCurves>),
-    /// To [`Request::ListHoldings`].
-    Holdings(crate::views::Holdings),
-    /// To [`Request::GetSubscription`].
-    Subscription(berth_types::notifications::Subscription),
-    /// To [`Request::ListMessages`].
-    Messages(Vec<berth_types::notifications::Message>),
-    /// To [`Request::ListWindows`].
-    Windows(Vec<berth_types::Window>),
-    /// To [`Request::ListPods`].
-    Pods(Box<berth_types::pods::PodWork>),
-    /// To [`Request::ListScripts`]; empty after the last page.
+    Overview(Box<crate::views::ClusterOverview>),
+    Curves(Box<crate::views::JobMetricsView>),
+    Holdings(crate::views::AllocationsPage),
+    Subscription(berth_types::notifications::SubscriptionView),
+    /// Undelivered notifications.
+    Messages(Vec<berth_types::notifications::Notification>),
+    /// Node reservations.
+    Windows(Vec<berth_types::NodeReservation>),
+    Pods(Box<berth_types::pods::PodSync>),
+    /// A page of scripts. Empty after the last page.
     Scripts(Vec<berth_types::secret::SealedScript>),
-    /// To a [`Request::ListJobs`] that allows briefs.
+    /// Answers a [`Request::ListJobs`] that allows briefs.
     Briefs {
         /// The jobs that have a brief.
         briefs: Vec<berth_types::JobBrief>,
-        /// The others.
+        /// The jobs that need a full view.
         jobs: Vec<JobView>,
         /// The token of the next page.
         next: Option<u64>,
     },
-    /// To [`Request::GetConfig`].
     Config {
-        /// The configuration.
         config: Box<berth_types::SiteConfig>,
         /// Grows with each change.
         revision: u64,
     },
-    /// To [`Request::ListTeams`].
     Teams(Vec<berth_types::TeamView>),
-    /// To [`Request::GetTeamUsage`].
     TeamUsage(berth_types::TeamUsage),
 }
 
-/// A workflow that the cluster has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accepted {
-    /// What its jobs have as [`StartRules::workflow`](berth_types::StartRules::workflow).
+pub struct AcceptedWorkflow {
+    /// The value of each job's [`StartRules::workflow`](berth_types::StartRules::workflow).
     pub workflow: String,
-    /// The ids of its jobs, as they were given.
+    /// The ids of the jobs, in the order of the request.
     pub jobs: Vec<JobId>,
-    /// True if this key had been used for it before.
+    /// Whether the workflow had already been submitted with this key.
     pub duplicate: bool,
 }
 
-/// The answer to `why`.
+/// The explanation that `berth why` shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhyView {
-    /// The job.
     pub job: JobId,
-    /// Where it is in its life.
     pub state: JobState,
-    /// The one reason, machine-readable.
+    /// The main reason, as a machine-readable code.
     pub reason: String,
-    /// The one reason, for people.
+    /// The main reason, in human-readable form.
     pub text: String,
-    /// The nearest change that would start it; empty if it runs or is over.
+    /// The smallest change that would start the job. Empty if it runs or has finished.
     pub unblock: String,
-    /// Jobs ahead of it in the queue, if it waits.
+    /// Number of jobs ahead in the queue, if the job is pending.
     pub ahead: Option<u32>,
-    /// What was looked at: a line per group of equal nodes, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one node`.
+    /// One line per group of equal nodes, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one node`.
     pub evidence: Vec<String>,
-    /// How the policy ranks it, if it waits and the policy says.
-    #[serde(default)]
-    pub turn: String,
-    /// When the policy expects it to start.
+    /// How the policy ranks a pending job. Empty if the policy does not report that.
+    #[serde(default, rename = "turn")]
+    pub ranking: String,
+    /// When the policy expects the job to start.
     #[serde(default)]
     pub expected: Option<ExpectedStart>,
 }

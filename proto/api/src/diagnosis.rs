@@ -1,29 +1,28 @@
-//! What `berth doctor` finds. A node tells it as JSON, one on a line.
+//! The results of `berth doctor`. A node reports them as JSON, one per line.
 
 use serde::{Deserialize, Serialize};
 
-/// How a check came out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
-    /// As it should be.
+pub enum DiagnosisStatus {
     Ok,
-    /// It could not be looked at.
+    /// The check could not be run.
     Untested,
     /// Some jobs cannot run, or run without a protection.
     Warning,
     /// Common jobs fail.
-    Fault,
+    #[serde(rename = "fault")]
+    Failed,
 }
 
-impl Verdict {
-    /// For people. JSON keeps the released name `fault`.
+impl DiagnosisStatus {
+    /// The name to display. JSON keeps the released name `fault`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Untested => "untested",
             Self::Warning => "warning",
-            Self::Fault => "error",
+            Self::Failed => "error",
         }
     }
 }
@@ -33,48 +32,48 @@ impl Verdict {
 pub struct Diagnosis {
     /// What was checked, such as `driver`.
     pub check: String,
-    /// How it came out.
-    pub verdict: Verdict,
-    /// What was seen.
+    pub verdict: DiagnosisStatus,
+    /// What the check observed.
     pub finding: String,
-    /// What to do about it; empty if it is as it should be.
-    pub cure: String,
+    /// The suggested fix. Empty if the check passed.
+    #[serde(rename = "cure")]
+    pub fix: String,
 }
 
 impl Diagnosis {
     /// A check that has passed.
     pub fn ok(check: &str, finding: impl Into<String>) -> Self {
-        Self::new(check, Verdict::Ok, finding, "")
+        Self::new(check, DiagnosisStatus::Ok, finding, "")
     }
 
-    /// Any check.
     pub fn new(
         check: &str,
-        verdict: Verdict,
+        verdict: DiagnosisStatus,
         finding: impl Into<String>,
-        cure: impl Into<String>,
+        fix: impl Into<String>,
     ) -> Self {
         Self {
             check: check.to_owned(),
             verdict,
             finding: finding.into(),
-            cure: cure.into(),
+            fix: fix.into(),
         }
     }
 }
 
-/// The GPUs that a process finds.
+/// The number of GPUs that a process finds by each method.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GpusSeen {
-    /// How many the machine's PCI bus has.
+pub struct GpuProbeCounts {
+    /// GPUs on the PCI bus.
     #[serde(default)]
     pub on_bus: u32,
-    /// How many NVIDIA's library lists.
+    /// GPUs that NVML lists.
     pub listed: u32,
-    /// How many of those it gives no handle for.
-    pub silent: u32,
-    /// How many device files can be opened.
+    /// Listed GPUs for which NVML returns no handle.
+    #[serde(rename = "silent")]
+    pub without_handle: u32,
+    /// Device files that can be opened.
     pub open: u32,
-    /// Why the library cannot be used.
+    /// Why NVML is unusable, if it is.
     pub failure: Option<String>,
 }

@@ -1,11 +1,10 @@
 //! Finds the error in the last lines of a task's output.
 
-/// So much of the end of a log is read. The traces of a launcher follow those of its processes.
+/// How much of a log's end to read. It must reach past a launcher's tracebacks, which follow those of its processes.
 pub const TAIL_BYTES: u64 = 64 << 10;
-/// Characters that are kept of a line.
-const LINE_CHARS: usize = 400;
-/// What follows from the failure of somebody else, in small letters.
-const SYMPTOMS: [&str; 16] = [
+const MAX_LINE_CHARS: usize = 400;
+/// Lower-case fragments of errors that only result from another process's failure.
+const PEER_FAILURE_PATTERNS: [&str; 16] = [
     "reset by peer",
     "closed by peer",
     "connection closed",
@@ -24,8 +23,8 @@ const SYMPTOMS: [&str; 16] = [
     "rendezvous",
 ];
 
-/// Errors that are no exceptions.
-const CRASHES: [&str; 6] = [
+/// Fragments of errors that are not reported as exceptions.
+const CRASH_PATTERNS: [&str; 6] = [
     "out of memory",
     "CUDA error",
     "what():",
@@ -34,36 +33,38 @@ const CRASHES: [&str; 6] = [
     "Floating point exception",
 ];
 
-/// The lines that are not empty; of a progress bar, what was drawn last.
-pub fn lines_of(bytes: &[u8]) -> Vec<String> {
+/// Splits output into non-empty lines, keeping only the last redraw of a progress bar.
+pub fn visible_lines(bytes: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(bytes);
     let lines = text
         .lines()
         .filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()));
     lines
-        .map(|line| line.chars().take(LINE_CHARS).collect())
+        .map(|line| line.chars().take(MAX_LINE_CHARS).collect())
         .collect()
 }
 
-/// True if a line only tells that a peer has failed.
-pub fn is_symptom(line: &str) -> bool {
+/// Whether a line only reports that a peer has failed.
+pub fn is_peer_failure(line: &str) -> bool {
     let line = line.to_lowercase();
-    SYMPTOMS.iter().any(|symptom| line.contains(symptom))
+    PEER_FAILURE_PATTERNS
+        .iter()
+        .any(|pattern| line.contains(pattern))
 }
 
-/// The last line that names an error of the worker's own, such as `torch.OutOfMemoryError: CUDA out of memory`.
-pub fn error_in(lines: &[String]) -> Option<usize> {
-    let is_name = |word: &str| {
+/// Finds the last line with the worker's own error, such as `torch.OutOfMemoryError: CUDA out of memory`.
+pub fn find_error_line(lines: &[String]) -> Option<usize> {
+    let is_exception_name = |word: &str| {
         let name = word.trim_end_matches(':');
         name.len() > "Error".len() && (name.ends_with("Error") || name.ends_with("Exception"))
     };
     // PyTorch puts `[rank3]:` before each line.
     let is_error = |line: &String| {
-        let is_traced = line.contains("raise ") || line.contains("except ");
-        !is_traced && line.split_whitespace().take(2).any(is_name)
-            || CRASHES.iter().any(|words| line.contains(words))
+        let is_source_line = line.contains("raise ") || line.contains("except ");
+        !is_source_line && line.split_whitespace().take(2).any(is_exception_name)
+            || CRASH_PATTERNS.iter().any(|pattern| line.contains(pattern))
     };
     lines
         .iter()
-        .rposition(|line| is_error(line) && !is_symptom(line))
+        .rposition(|line| is_error(line) && !is_peer_failure(line))
 }

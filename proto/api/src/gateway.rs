@@ -1,28 +1,28 @@
 //! What gateways report to the leader.
 
-pub use berth_types::gateway::{Answered, CROWDS, Counts};
-use berth_types::gateway::{Endpoint, KeyUsage};
+pub use berth_types::gateway::{BucketStats, CONCURRENCY_BUCKETS, RequestCounts};
+use berth_types::gateway::{KeyUsage, ReplicaEndpoint};
 use serde::{Deserialize, Serialize};
 
-/// What a gateway tells the leader, one report at a time.
+/// A gateway's report to the leader. Only one is in flight at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayReport {
-    /// Drawn at its start.
+    /// A random id that the gateway chooses at start-up.
     pub gateway: u64,
-    /// Counts up. A report that comes twice counts once.
+    /// Increases with each report, so that a duplicate counts once.
     pub serial: u64,
-    /// Where clients reach it.
+    /// The URL at which clients reach the gateway.
     pub url: String,
-    /// Every replica that it may still send a request to, or has one open at.
-    pub holds: Vec<Endpoint>,
-    /// Of the services that there is news of.
-    pub counts: Vec<Counts>,
-    /// It is its last.
+    /// Every replica that the gateway may still route to, or has a request in flight at.
+    pub holds: Vec<ReplicaEndpoint>,
+    /// Traffic counts of the services that have updates.
+    pub counts: Vec<RequestCounts>,
+    /// Whether this is the gateway's final report.
     pub is_last: bool,
     /// Requests and tokens by key. The same batch is sent until a report is answered.
     #[serde(default)]
     pub usage: Vec<KeyUsage>,
-    /// Counts up with each batch of `usage`, so that a repeated batch counts once.
+    /// Increases with each batch of `usage`, so that a repeated batch counts once.
     #[serde(default)]
     pub usage_serial: u64,
 }

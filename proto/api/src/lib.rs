@@ -11,5 +11,5 @@ pub mod gateway;
 pub mod planning;
 pub mod views;
 
-pub use api::{Accepted, MasterView, NodeCounts, Request, Response, StatusView, WhyView};
+pub use api::{AcceptedWorkflow, MasterView, NodeCounts, Request, Response, StatusView, WhyView};
 pub use gateway::GatewayReport;

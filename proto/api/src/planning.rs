@@ -1,173 +1,183 @@
-//! What another scheduler or simulator tells to have a round planned by one of Berth's policies.
+//! The request with which an external scheduler or simulator has a Berth policy plan one round, and its validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{
-    Fault, GroupSpec, JobId, JobSpec, MILLI, NodeId, NodeSpec, QueueRules, Resources, TaskPlacement,
+    GroupSpec, JobId, JobSpec, MILLI, NodeId, NodeSpec, QueueQuota, TaskPlacement, ValidationError,
+    WorkerResources,
 };
 
-/// Most nodes in one question.
-pub const MAX_KNOWN_NODES: usize = 100_000;
-/// Most jobs in one question: a round looks at no more.
-pub const MAX_KNOWN_JOBS: usize = 100_000;
-/// Most queues in one question: a round looks at all of them.
-pub const MAX_KNOWN_QUEUES: usize = 1_000;
-/// Most speeds of one job.
+pub const MAX_REQUEST_NODES: usize = 100_000;
+/// A scheduling round considers no more jobs than this.
+pub const MAX_REQUEST_JOBS: usize = 100_000;
+/// Bounded because a scheduling round visits every queue.
+pub const MAX_REQUEST_QUEUES: usize = 1_000;
+/// Maximum number of throughput points per job.
 pub const MAX_SPEEDS: usize = 1_024;
-/// Latest time and longest duration: a thousand years, also after 1970.
-pub const MAX_MS: u64 = 1 << 45;
-/// Longest name of a session, and of a policy with its settings, in bytes.
-pub const MAX_CHOICE_BYTES: usize = 1_024;
-/// Most faults that are told at once, and most characters of what each one quotes: gRPC has 8 KiB for them.
-const MAX_FAULTS: usize = 8;
-const MAX_QUOTED: usize = 100;
+/// Limit on times and durations: about a thousand years, so Unix timestamps fit.
+pub const MAX_TIME_MS: u64 = 1 << 45;
+/// Maximum length of a session name, and of a policy name with its settings.
+pub const MAX_LABEL_BYTES: usize = 1_024;
+/// With `MAX_ERROR_CHARS`, keeps the errors within the 8 KiB that gRPC allows for them.
+const MAX_ERRORS: usize = 8;
+const MAX_ERROR_CHARS: usize = 100;
 
-/// A cluster at one moment, and who is to decide about it. Times are milliseconds on the caller's clock.
+/// A snapshot of a cluster, and the policy to run on it. Times are milliseconds on the caller's clock.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Question {
-    /// Whose memory the policy uses; none if empty.
+pub struct PlanningRequest {
+    /// Requests of one session share the policy's state. Empty for a stateless request.
     pub session: String,
-    /// The policy's name with its settings; the usual one if empty.
+    /// The policy's name with its settings, or empty for the default.
     pub policy: String,
-    /// Where all randomness comes from.
     pub seed: u64,
-    /// Now.
     pub now_ms: u64,
-    /// Those that can be used, and those that still run something.
-    pub nodes: Vec<KnownNode>,
-    /// Those that run or wait.
-    pub jobs: Vec<KnownJob>,
-    /// Rules of queues, by name.
-    pub queues: Vec<(String, QueueRules)>,
+    /// Nodes that are usable or still run tasks.
+    pub nodes: Vec<ExternalNode>,
+    /// Running and pending jobs.
+    pub jobs: Vec<ExternalJob>,
+    pub queues: Vec<(String, QueueQuota)>,
 }
 
-/// A node.
+/// A node of the caller's cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct KnownNode {
-    /// From 1.
+pub struct ExternalNode {
+    /// Unique, and at least 1.
     pub id: NodeId,
-    /// What it offers.
     pub spec: NodeSpec,
-    /// It takes nothing new.
+    /// Whether the node rejects new tasks.
     pub draining: bool,
 }
 
-/// A job that runs or waits.
+/// A running or pending job of the caller's cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct KnownJob {
-    /// From 1, and higher the later it came.
+pub struct ExternalJob {
+    /// At least 1, and increasing in submission order.
     pub id: JobId,
-    /// What was submitted.
     pub spec: JobSpec,
-    /// When.
     pub submitted_ms: u64,
-    /// Where it runs, by rank; it waits if empty.
+    /// The placement by rank. Empty if the job is pending.
     pub tasks: Vec<TaskPlacement>,
-    /// Since when it has run there, or waited.
+    /// When the job started on this placement, or began to wait.
     pub since_ms: u64,
-    /// Not to be started before this time.
+    /// The earliest allowed start.
     pub not_before_ms: u64,
-    /// How long it ran before it was last stopped, in all; that work is saved.
+    /// Total runtime before the last stop. That work counts as checkpointed.
     pub ran_ms: u64,
-    /// Starts after the first one.
+    /// Number of starts after the first.
     pub restarts: u32,
-    /// What a restart takes before work goes on.
+    /// The time that a restart takes before work resumes.
     pub restart_ms: u64,
-    /// How fast it is where; unknown if empty.
-    pub speeds: Vec<KnownSpeed>,
-    /// What is left to do, in the unit of `speeds`.
+    /// Throughput by GPU model and number of workers. Empty if unknown.
+    pub speeds: Vec<ThroughputPoint>,
+    /// Remaining work, in the unit of `speeds`.
     pub work_left: Option<f64>,
 }
 
-/// What a job gets done with so many workers.
+/// A job's throughput for one GPU model and number of workers.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct KnownSpeed {
-    /// As nodes call it; empty for all models that no other entry names.
+pub struct ThroughputPoint {
+    /// The model as nodes name it. Empty matches all models that no other entry names.
     pub gpu_model: String,
-    /// Of all groups, from 1.
+    /// Number of workers over all groups, at least 1.
     pub workers: u32,
     /// Units of work per second, above 0.
     pub per_s: f64,
 }
 
-/// What is left of a node.
+/// A node's unallocated resources.
 #[derive(Default)]
-struct Room {
+struct FreeResources {
     milligpu: Vec<u32>,
     millicpu: u32,
     mem_bytes: u64,
 }
 
-impl Question {
-    /// The first faults of the question by itself. If there are none, everything that runs fits where it is said to run.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        for (field, found, most, unit) in [
-            ("session", self.session.len(), MAX_CHOICE_BYTES, "bytes"),
-            ("policy", self.policy.len(), MAX_CHOICE_BYTES, "bytes"),
-            ("nodes", self.nodes.len(), MAX_KNOWN_NODES, "nodes"),
-            ("jobs", self.jobs.len(), MAX_KNOWN_JOBS, "jobs"),
-            ("queues", self.queues.len(), MAX_KNOWN_QUEUES, "queues"),
+impl PlanningRequest {
+    /// Returns up to `MAX_ERRORS` errors. If there are none, every running task fits its stated placement.
+    pub fn validation_errors(&self) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        for (field, count, max, unit) in [
+            ("session", self.session.len(), MAX_LABEL_BYTES, "bytes"),
+            ("policy", self.policy.len(), MAX_LABEL_BYTES, "bytes"),
+            ("nodes", self.nodes.len(), MAX_REQUEST_NODES, "nodes"),
+            ("jobs", self.jobs.len(), MAX_REQUEST_JOBS, "jobs"),
+            ("queues", self.queues.len(), MAX_REQUEST_QUEUES, "queues"),
         ] {
-            if found > most {
-                let what = format!("{found} {unit}");
-                faults.push(Fault::new(field, what, format!("at most {most}")));
-                return faults;
+            if count > max {
+                let problem = format!("{count} {unit}");
+                errors.push(ValidationError::new(
+                    field,
+                    problem,
+                    format!("at most {max}"),
+                ));
+                return errors;
             }
         }
-        time_fault("now_ms", self.now_ms, &mut faults);
-        let mut room = self.node_faults(&mut faults);
-        self.job_faults(&mut room, &mut faults);
-        self.queue_faults(&mut faults);
-        faults.truncate(MAX_FAULTS);
-        for fault in &mut faults {
-            fault.what = fault.what.chars().take(MAX_QUOTED).collect();
+        validate_time("now_ms", self.now_ms, &mut errors);
+        let mut free = self.validate_nodes(&mut errors);
+        self.validate_jobs(&mut free, &mut errors);
+        self.validate_queues(&mut errors);
+        errors.truncate(MAX_ERRORS);
+        for error in &mut errors {
+            error.problem = error.problem.chars().take(MAX_ERROR_CHARS).collect();
         }
-        faults
+        errors
     }
 
-    /// Returns what the nodes have.
-    fn node_faults(&self, faults: &mut Vec<Fault>) -> BTreeMap<NodeId, Room> {
-        let mut room = BTreeMap::new();
+    /// Validates the nodes and returns their capacities.
+    fn validate_nodes(&self, errors: &mut Vec<ValidationError>) -> BTreeMap<NodeId, FreeResources> {
+        let mut free = BTreeMap::new();
         let mut names = BTreeSet::new();
         for (i, node) in self.nodes.iter().enumerate() {
-            if faults.len() >= MAX_FAULTS {
+            if errors.len() >= MAX_ERRORS {
                 break;
             }
-            let at = format!("nodes[{i}]");
-            faults.extend(within(&format!("{at}.spec"), node.spec.faults()));
+            let path = format!("nodes[{i}]");
+            errors.extend(nest_errors(&format!("{path}.spec"), node.spec.validate()));
             if !names.insert(&node.spec.name) {
-                let what = format!("`{}` is there twice", node.spec.name);
+                let problem = format!("`{}` is there twice", node.spec.name);
                 let hint = "give each node a name of its own";
-                faults.push(Fault::new(format!("{at}.spec.name"), what, hint));
+                errors.push(ValidationError::new(
+                    format!("{path}.spec.name"),
+                    problem,
+                    hint,
+                ));
             }
-            let offered = Room {
+            let capacity = FreeResources {
                 milligpu: vec![MILLI; node.spec.gpus.len()],
                 millicpu: node.spec.millicpu,
                 mem_bytes: node.spec.mem_bytes,
             };
-            let is_known = room.insert(node.id, offered).is_some();
-            id_fault(&at, u64::from(node.id.0), is_known, faults);
+            let is_duplicate = free.insert(node.id, capacity).is_some();
+            validate_id(&path, u64::from(node.id.0), is_duplicate, errors);
         }
-        room
+        free
     }
 
-    fn job_faults(&self, room: &mut BTreeMap<NodeId, Room>, faults: &mut Vec<Fault>) {
+    fn validate_jobs(
+        &self,
+        free: &mut BTreeMap<NodeId, FreeResources>,
+        errors: &mut Vec<ValidationError>,
+    ) {
         let mut ids = BTreeSet::new();
         for (i, job) in self.jobs.iter().enumerate() {
-            if faults.len() >= MAX_FAULTS {
+            if errors.len() >= MAX_ERRORS {
                 return;
             }
-            let at = format!("jobs[{i}]");
-            id_fault(&at, job.id.0, !ids.insert(job.id), faults);
+            let path = format!("jobs[{i}]");
+            validate_id(&path, job.id.0, !ids.insert(job.id), errors);
             for (field, ms) in [
                 ("submitted_ms", job.submitted_ms),
                 ("since_ms", job.since_ms),
             ] {
                 if ms > self.now_ms {
-                    let what = format!("{ms} is later than now_ms, {}", self.now_ms);
+                    let problem = format!("{ms} is later than now_ms, {}", self.now_ms);
                     let hint = "all times are milliseconds on one clock";
-                    faults.push(Fault::new(format!("{at}.{field}"), what, hint));
+                    errors.push(ValidationError::new(
+                        format!("{path}.{field}"),
+                        problem,
+                        hint,
+                    ));
                 }
             }
             for (field, ms) in [
@@ -175,165 +185,195 @@ impl Question {
                 ("ran_ms", job.ran_ms),
                 ("restart_ms", job.restart_ms),
             ] {
-                time_fault(&format!("{at}.{field}"), ms, faults);
+                validate_time(&format!("{path}.{field}"), ms, errors);
             }
-            job.speed_faults(&at, faults);
-            let of_spec = job.spec.faults();
-            let is_sound = of_spec.is_empty();
-            let of_spec = of_spec.into_iter().map(as_in_message).collect();
-            faults.extend(within(&format!("{at}.spec"), of_spec));
-            if is_sound && !job.tasks.is_empty() {
-                let fault = job.sizes_fault().or_else(|| job.place(room));
-                faults.extend(fault.map(|fault| fault.within(&at)));
+            job.validate_speeds(&path, errors);
+            let spec_errors = job.spec.validate();
+            let is_valid = spec_errors.is_empty();
+            let spec_errors = spec_errors.into_iter().map(with_proto_field_name).collect();
+            errors.extend(nest_errors(&format!("{path}.spec"), spec_errors));
+            if is_valid && !job.tasks.is_empty() {
+                let error = job.validate_sizes().or_else(|| job.allocate_tasks(free));
+                errors.extend(error.map(|error| error.nested_in(&path)));
             }
         }
     }
 
-    fn queue_faults(&self, faults: &mut Vec<Fault>) {
+    fn validate_queues(&self, errors: &mut Vec<ValidationError>) {
         let mut names = BTreeSet::new();
         for (i, (name, rules)) in self.queues.iter().enumerate() {
-            let at = format!("queues[{i}]");
-            faults.extend(within(&at, rules.faults(name)));
+            let path = format!("queues[{i}]");
+            errors.extend(nest_errors(&path, rules.validate(name)));
             if !names.insert(name) {
-                let what = format!("`{name}` is there twice");
-                faults.push(Fault::new(format!("{at}.name"), what, "name each one once"));
+                let problem = format!("`{name}` is there twice");
+                errors.push(ValidationError::new(
+                    format!("{path}.name"),
+                    problem,
+                    "name each one once",
+                ));
             }
         }
     }
 }
 
-impl KnownJob {
-    fn speed_faults(&self, at: &str, faults: &mut Vec<Fault>) {
+impl ExternalJob {
+    fn validate_speeds(&self, path: &str, errors: &mut Vec<ValidationError>) {
         if self.speeds.len() > MAX_SPEEDS {
-            let what = format!("{} speeds", self.speeds.len());
+            let problem = format!("{} speeds", self.speeds.len());
             let hint = format!("at most {MAX_SPEEDS}");
-            faults.push(Fault::new(format!("{at}.speeds"), what, hint));
+            errors.push(ValidationError::new(
+                format!("{path}.speeds"),
+                problem,
+                hint,
+            ));
             return;
         }
         for (i, speed) in self.speeds.iter().enumerate() {
-            let at = format!("{at}.speeds[{i}]");
+            let path = format!("{path}.speeds[{i}]");
             if speed.workers == 0 {
-                let field = format!("{at}.workers");
-                faults.push(Fault::new(field, "0", "from 1"));
+                let field = format!("{path}.workers");
+                errors.push(ValidationError::new(field, "0", "from 1"));
             }
             if !(speed.per_s.is_finite() && speed.per_s > 0.0) {
-                let field = format!("{at}.per_s");
+                let field = format!("{path}.per_s");
                 let hint = "above 0; leave out what is not known";
-                faults.push(Fault::new(field, speed.per_s.to_string(), hint));
+                errors.push(ValidationError::new(field, speed.per_s.to_string(), hint));
             }
         }
         let Some(left) = self.work_left else { return };
-        let field = || format!("{at}.work_left");
+        let field = || format!("{path}.work_left");
         if !(left.is_finite() && left >= 0.0) {
-            faults.push(Fault::new(field(), left.to_string(), "0 or more"));
+            errors.push(ValidationError::new(field(), left.to_string(), "0 or more"));
         } else if self.speeds.is_empty() {
             let hint = "give speeds, or say in spec.expected_ms how long it runs in all";
-            faults.push(Fault::new(field(), "says nothing without speeds", hint));
+            errors.push(ValidationError::new(
+                field(),
+                "says nothing without speeds",
+                hint,
+            ));
         }
     }
 
-    /// Ranks count from 0, groups come in order, each as large as it may be.
-    fn sizes_fault(&self) -> Option<Fault> {
+    /// Checks that ranks count from 0, that groups are in order, and that each group's size is within its range.
+    fn validate_sizes(&self) -> Option<ValidationError> {
         let mut workers = vec![0u32; self.spec.groups.len()];
         let mut group = 0;
         for (rank, task) in (0u32..).zip(&self.tasks) {
-            let known = workers.get_mut(usize::from(task.group));
-            let (Some(count), true) = (known, task.rank.0 == rank && task.group >= group) else {
-                let what = format!("rank {} of group {}", task.rank, task.group);
+            let counter = workers.get_mut(usize::from(task.group));
+            let (Some(count), true) = (counter, task.rank.0 == rank && task.group >= group) else {
+                let problem = format!("rank {} of group {}", task.rank, task.group);
                 let hint = "ranks count from 0 without gaps, groups come as in the spec";
-                return Some(Fault::new(format!("tasks[{rank}]"), what, hint));
+                return Some(ValidationError::new(
+                    format!("tasks[{rank}]"),
+                    problem,
+                    hint,
+                ));
             };
             *count += 1;
             group = task.group;
         }
         let mut sizes = self.spec.groups.iter().zip(workers);
-        let is_off = |(group, count): &(&GroupSpec, u32)| {
+        let is_out_of_range = |(group, count): &(&GroupSpec, u32)| {
             !(group.min_workers..=group.max_workers).contains(count)
         };
-        let (group, count) = sizes.find(is_off)?;
-        let what = format!("group {} has {count} workers", group.name);
+        let (group, count) = sizes.find(is_out_of_range)?;
+        let problem = format!("group {} has {count} workers", group.name);
         let hint = format!("from {} to {}", group.min_workers, group.max_workers);
-        Some(Fault::new("tasks", what, hint))
+        Some(ValidationError::new("tasks", problem, hint))
     }
 
-    /// Takes what the tasks hold; the first one that does not fit is at fault.
-    fn place(&self, room: &mut BTreeMap<NodeId, Room>) -> Option<Fault> {
+    /// Subtracts the tasks' resources from `free`, and reports the first task that does not fit.
+    fn allocate_tasks(
+        &self,
+        free: &mut BTreeMap<NodeId, FreeResources>,
+    ) -> Option<ValidationError> {
         let mut tasks = self.tasks.iter().enumerate();
         tasks.find_map(|(i, task)| {
             let resources = &self.spec.groups.get(usize::from(task.group))?.resources;
-            let fault = match room.get_mut(&task.node) {
-                Some(room) => room.take(resources, task),
+            let error = match free.get_mut(&task.node) {
+                Some(free) => free.allocate(resources, task),
                 None => {
-                    let what = format!("there is no node {}", task.node);
+                    let problem = format!("there is no node {}", task.node);
                     let hint = "list it in nodes, or say that the job waits";
-                    Some(Fault::new("node", what, hint))
+                    Some(ValidationError::new("node", problem, hint))
                 }
             };
-            fault.map(|fault| fault.within(&format!("tasks[{i}]")))
+            error.map(|error| error.nested_in(&format!("tasks[{i}]")))
         })
     }
 }
 
-impl Room {
-    fn take(&mut self, resources: &Resources, task: &TaskPlacement) -> Option<Fault> {
+impl FreeResources {
+    fn allocate(
+        &mut self,
+        resources: &WorkerResources,
+        task: &TaskPlacement,
+    ) -> Option<ValidationError> {
         let share = resources.milligpu.min(MILLI);
-        let is_whole = task.gpus.len() == resources.devices() as usize
+        let matches_request = task.gpus.len() == resources.devices() as usize
             && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
-            && task.gpus.iter().all(|held| held.milligpu == share);
-        if !is_whole {
-            let what = format!("not the {} milligpu that it asks for", resources.milligpu);
+            && task
+                .gpus
+                .iter()
+                .all(|allocated| allocated.milligpu == share);
+        if !matches_request {
+            let problem = format!("not the {} milligpu that it asks for", resources.milligpu);
             let hint = format!("{} different GPUs, ascending", resources.devices());
             let hint = format!("{hint}, with {share} milligpu of each");
-            return Some(Fault::new("gpus", what, hint));
+            return Some(ValidationError::new("gpus", problem, hint));
         }
-        for (i, held) in task.gpus.iter().enumerate() {
-            let left = self.milligpu.get_mut(usize::from(held.gpu));
-            match left.and_then(|left| Some((left.checked_sub(held.milligpu)?, left))) {
+        for (i, allocated) in task.gpus.iter().enumerate() {
+            let left = self.milligpu.get_mut(usize::from(allocated.gpu));
+            match left.and_then(|left| Some((left.checked_sub(allocated.milligpu)?, left))) {
                 Some((rest, left)) => *left = rest,
                 None => {
-                    let what = format!("GPU {} of node {} is not free", held.gpu, task.node);
+                    let problem =
+                        format!("GPU {} of node {} is not free", allocated.gpu, task.node);
                     let hint = "indices count from 0; no GPU is held for more than 1000 milligpu";
-                    return Some(Fault::new(format!("gpus[{i}]"), what, hint));
+                    return Some(ValidationError::new(format!("gpus[{i}]"), problem, hint));
                 }
             }
         }
         let millicpu = self.millicpu.checked_sub(resources.millicpu);
         let mem_bytes = self.mem_bytes.checked_sub(resources.mem_bytes);
         let (Some(millicpu), Some(mem_bytes)) = (millicpu, mem_bytes) else {
-            let what = format!("node {} has too little CPU or memory left", task.node);
+            let problem = format!("node {} has too little CPU or memory left", task.node);
             let hint = "say what the node has, or leave both out of the jobs' resources";
-            return Some(Fault::new("node", what, hint));
+            return Some(ValidationError::new("node", problem, hint));
         };
         (self.millicpu, self.mem_bytes) = (millicpu, mem_bytes);
         None
     }
 }
 
-fn time_fault(field: &str, ms: u64, faults: &mut Vec<Fault>) {
-    if ms > MAX_MS {
-        let hint = format!("at most {MAX_MS}, which is a thousand years");
-        faults.push(Fault::new(field, format!("{ms} ms"), hint));
+fn validate_time(field: &str, ms: u64, errors: &mut Vec<ValidationError>) {
+    if ms > MAX_TIME_MS {
+        let hint = format!("at most {MAX_TIME_MS}, which is a thousand years");
+        errors.push(ValidationError::new(field, format!("{ms} ms"), hint));
     }
 }
 
-fn id_fault(at: &str, id: u64, is_known: bool, faults: &mut Vec<Fault>) {
-    let what = match (id, is_known) {
+fn validate_id(path: &str, id: u64, is_duplicate: bool, errors: &mut Vec<ValidationError>) {
+    let problem = match (id, is_duplicate) {
         (0, _) => "missing".to_owned(),
         (_, true) => format!("{id} is there twice"),
         (_, false) => return,
     };
     let hint = "give each one a number of its own, from 1";
-    faults.push(Fault::new(format!("{at}.id"), what, hint));
+    errors.push(ValidationError::new(format!("{path}.id"), problem, hint));
 }
 
-/// Faults of specs name the keys of job files, which count GPUs; the message counts thousandths.
-fn as_in_message(mut fault: Fault) -> Fault {
-    if let Some(resources) = fault.field.strip_suffix(".gpus") {
-        fault.field = format!("{resources}.milligpu");
+/// Spec errors name the job file's key `gpus`, but the protobuf field is `milligpu`.
+fn with_proto_field_name(mut error: ValidationError) -> ValidationError {
+    if let Some(resources) = error.field.strip_suffix(".gpus") {
+        error.field = format!("{resources}.milligpu");
     }
-    fault
+    error
 }
 
-fn within(parent: &str, faults: Vec<Fault>) -> impl Iterator<Item = Fault> {
-    faults.into_iter().map(move |fault| fault.within(parent))
+fn nest_errors(
+    parent: &str,
+    errors: Vec<ValidationError>,
+) -> impl Iterator<Item = ValidationError> {
+    errors.into_iter().map(move |error| error.nested_in(parent))
 }

@@ -1,166 +1,154 @@
-//! Answers for those who watch a cluster all the time: short, and in parts.
+//! Compact, incremental responses for dashboards that poll a cluster.
 
 use std::collections::BTreeMap;
 
-use berth_types::metric_series::Curves;
+use berth_types::metric_series::JobMetricSeries;
 use berth_types::{Epoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Which nodes an [`Overview`] is to have.
+/// Selects the nodes of a [`ClusterOverview`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverviewRequest {
-    /// [`Overview::version`] of the last one: those that have changed since. All if 0.
+    /// Selects nodes that changed after this [`ClusterOverview::version`], or all if 0.
     pub changed_after: u64,
-    /// So many more, for their readings, from this id on.
+    /// First id and number of further nodes to include, to refresh their telemetry.
     pub more: (NodeId, u32),
 }
 
-/// The cluster's GPUs.
+/// The state of the cluster's GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Overview {
+pub struct ClusterOverview {
     /// Grows with every change.
     pub version: u64,
-    /// It has all nodes.
+    /// Whether `nodes` has all nodes, and not only the changed ones.
     pub is_whole: bool,
-    /// By id.
+    /// Sorted by id.
     pub nodes: Vec<NodeTiles>,
-    /// Those that hold GPUs of these nodes.
+    /// The jobs that have GPUs on `nodes`.
     pub jobs: BTreeMap<JobId, JobName>,
-    /// Jobs without a place, and with one.
+    /// Numbers of pending and of placed jobs.
     pub counts: (u64, u64),
-    /// The number of the next event.
+    /// Sequence number of the next event.
     pub next_event: u64,
-    /// State time.
+    /// The replicated state's clock.
     pub time_ms: u64,
     /// A broken invariant that stopped scheduling; empty if all is well.
     pub alarm: String,
 }
 
-/// What everybody may know of a job.
+/// The fields of a job that all users may see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobName {
-    /// Its name.
     pub name: String,
-    /// Its owner.
     pub user: String,
-    /// Its queue.
     pub queue: String,
 }
 
-/// One node.
+/// A node in the overview, with one tile per GPU.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeTiles {
-    /// Its id.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
-    /// Of its first GPU.
+    /// The model of the node's first GPU.
     pub model: String,
-    /// Its GPUs are pretended.
+    /// Whether the GPUs are simulated.
     pub simulated: bool,
     /// `ready`, `draining`, `quarantined` or `lost`.
     pub state: String,
-    /// Why it is not ready.
+    /// Why the node is not ready.
     pub reason: String,
-    /// By index.
+    /// Ordered by GPU index.
     pub gpus: Vec<GpuTile>,
 }
 
-/// One GPU. What was not read is `None`.
+/// A GPU in the overview. Unavailable readings are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuTile {
-    /// Who holds it.
+    /// The jobs that the GPU is allocated to.
     pub jobs: Vec<JobId>,
-    /// How much of it is held.
+    /// The allocated share.
     pub milligpu: u32,
-    /// Time with a kernel running.
+    /// Share of the time in which a kernel ran.
     pub util_pct: Option<u32>,
-    /// Memory in use.
+    /// Share of the GPU's memory in use.
     pub mem_pct: Option<u32>,
-    /// Its temperature.
     pub temp_c: Option<u32>,
-    /// Empty if it is healthy.
+    /// The health stage, or empty if the GPU is healthy.
     pub fault: String,
 }
 
-/// How one job does over time.
+/// A job's metrics over time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobCurves {
-    /// Its owner.
+pub struct JobMetricsView {
     pub user: String,
-    /// What it has reported, and what was measured.
-    pub curves: Curves,
-    /// Those of its current attempt that have reported steps.
-    pub ranks: Vec<RankPace>,
-    /// Of a service, oldest first.
+    /// Both reported and measured metrics.
+    #[serde(rename = "curves")]
+    pub series: JobMetricSeries,
+    /// The current attempt's ranks that have reported steps.
+    pub ranks: Vec<RankProgress>,
+    /// Traffic per minute, oldest first, if the job is a service.
     pub minutes: Vec<ServiceMinute>,
 }
 
-/// How far a rank is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RankPace {
-    /// Which.
+pub struct RankProgress {
     pub rank: u32,
-    /// Steps done.
+    /// Number of completed steps.
     pub step: u64,
-    /// Duration of the last one.
+    /// Duration of the last step.
     pub step_us: Option<u64>,
-    /// Why it holds the others up; empty if it does not.
-    pub slow: String,
+    /// Empty unless the rank is a straggler.
+    #[serde(rename = "slow")]
+    pub straggler_reason: String,
 }
 
-/// A minute of a service.
+/// A service's traffic in one minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceMinute {
-    /// Since 1970.
+    /// Minutes since the Unix epoch.
     pub minute: u64,
-    /// Requests that came.
     pub requests: u64,
-    /// Those that failed or were late.
+    /// Requests that failed or missed the latency target.
     pub missed: u64,
-    /// Ready replicas at its end.
+    /// Ready replicas at the end of the minute.
     pub ready: u32,
-    /// Requests that were forecast for it.
+    /// The number of requests that was forecast.
     pub forecast: Option<u64>,
 }
 
-/// Which attempts to list: first those of unfinished jobs, then those of finished ones from the newest back.
+/// Selects attempts. Those of unfinished jobs come first, then those of finished jobs, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldingsRequest {
-    /// Jobs that ended before are left out.
+pub struct AllocationsRequest {
+    /// Skips jobs that ended before this time.
     pub from_ms: u64,
-    /// So are the first so many that have finished: [`Holdings::finished`] of an earlier list's first page.
+    /// Skips this many of the earliest finished jobs. Pass [`AllocationsPage::finished`] from an earlier listing's
+    /// first page.
     pub after_finished: u64,
-    /// Of the page before.
+    /// The previous page's `next`.
     pub page_token: Option<u64>,
 }
 
-/// A page of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holdings {
-    /// The page.
-    pub attempts: Vec<Holding>,
-    /// Where the next page starts, if there is one.
+pub struct AllocationsPage {
+    pub attempts: Vec<AttemptAllocation>,
+    /// The token of the next page, if there is one.
     pub next: Option<u64>,
-    /// Jobs that have finished so far.
+    /// Number of jobs that have finished so far.
     pub finished: u64,
 }
 
-/// The GPUs that an attempt held.
+/// The GPUs that were allocated to an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holding {
-    /// Its job.
+pub struct AttemptAllocation {
     pub job: JobId,
-    /// Its epoch.
     pub epoch: Epoch,
-    /// Of its job.
     pub name: JobName,
-    /// When it was placed.
+    /// When the attempt was placed.
     pub started_ms: u64,
-    /// `None` while it has them.
+    /// `None` while the GPUs are still allocated.
     pub ended_ms: Option<u64>,
-    /// From its job's submission, if it is the first.
+    /// Time from submission to placement. Set only for a job's first attempt.
     pub waited_ms: Option<u64>,
-    /// Each by node and index. Empty for attempts from before release 0.3.0.
+    /// Node and index of each GPU. Empty for attempts from before release 0.3.0.
     pub gpus: Vec<(NodeId, u16)>,
 }

@@ -1,11 +1,11 @@
-//! How many fields the records of 0.1.0 had. Complete, and never changed again: what came later is behind them.
+//! The number of fields that each record had in 0.1.0. This table is frozen, because later fields are only appended.
 //!
-//! A record is found by the name that serde gives it. `cargo xtask tidy` holds each of these names to its type, see `released.txt`.
+//! Records are looked up by their serde name. `cargo xtask tidy` checks each name against its type; see `released.txt`.
 
-/// Fields of a record, or of a variant, at that version; `None` if it did not exist.
-pub(crate) fn fields(name: &str, variant: &str) -> Option<usize> {
-    let at = FIELDS.binary_search_by(|(n, v, _)| (*n, *v).cmp(&(name, variant)));
-    at.ok().map(|at| FIELDS[at].2)
+/// Returns the number of fields that a struct or variant had in 0.1.0, or `None` if it did not exist.
+pub(crate) fn field_count(name: &str, variant: &str) -> Option<usize> {
+    let index = FIELDS.binary_search_by(|(n, v, _)| (*n, *v).cmp(&(name, variant)));
+    index.ok().map(|index| FIELDS[index].2)
 }
 
 /// Type, variant and number of fields, sorted.

@@ -1,16 +1,16 @@
-//! Bytes of records that can grow: what is kept on disks and what the daemons tell each other.
+//! An extensible binary encoding for records on disk and between daemons.
 //!
-//! The number of a field is its place in the Rust type, from 0, and the rules are protobuf's: a new field goes to the end and has
-//! `#[serde(default)]`; a field is never moved, removed or given another type. Whoever does not know a field passes it over, and
-//! one that is not there has its default. So old bytes read with new types, and new bytes with old ones. Variants of enums are
-//! numbered in the same way; an unknown one is an error, since nobody can act on half an order.
+//! A field's number is its position in the Rust type, from 0, and protobuf's rules apply: append new fields with
+//! `#[serde(default)]`, and never move, remove or retype one. Readers skip unknown fields and use defaults for missing
+//! ones, so old and new versions can read each other's data. Enum variants are numbered in the same way, but an unknown
+//! variant is an error, since a partly understood command cannot be executed.
 //!
 //! ```text
-//! record (struct, variant with fields)   bytes in it, then its fields in order
-//! everything else                        as postcard has it: varints, lengths before text, lists and maps
+//! record (struct, variant with fields)   length in bytes, then its fields in order
+//! everything else                        as in postcard: varints, lengths before text, lists and maps
 //! ```
 //!
-//! Berth 0.1.0 wrote records without their lengths, so that they could never grow. [`Layout::Fixed`] reads and writes these.
+//! Berth 0.1.0 wrote records without their lengths, so that they could never grow. [`RecordLayout::Fixed`] reads and writes these.
 //!
 //! PURE. Must not know what the records mean.
 
@@ -24,40 +24,40 @@ use thiserror::Error;
 
 /// How records are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
-    /// With their lengths.
+pub enum RecordLayout {
+    /// Records have a length prefix, so fields can be added.
     Growing,
-    /// As 0.1.0 did: no lengths, and only the fields that it knew.
+    /// The format of 0.1.0: no length prefix, and only the fields of that release.
     Fixed,
 }
 
-/// Bytes that are no record of the type asked for, or a value that cannot be written.
+/// A failure to decode or encode a value.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Error {
+pub enum RecordError {
     /// Bytes are missing, or a number is out of range.
     #[error(transparent)]
     Bytes(#[from] postcard::Error),
-    /// What a type says of it.
+    /// A custom error from a type's serde implementation, or trailing bytes.
     #[error("{0}")]
     Type(String),
 }
 
-/// The value as bytes.
+/// Encodes a value.
 ///
 /// # Panics
-/// If the type has lists of unknown length or leaves out fields: plain data does not.
-pub fn to_vec<T: Serialize + ?Sized>(layout: Layout, value: &T) -> Vec<u8> {
+/// If the type has sequences of unknown length or skips fields, which plain data never does.
+pub fn to_vec<T: Serialize + ?Sized>(layout: RecordLayout, value: &T) -> Vec<u8> {
     extend(layout, value, Vec::new())
 }
 
-/// The value as bytes behind others.
+/// Appends the encoding of a value to `bytes`.
 ///
 /// # Panics
 /// As [`to_vec`].
-pub fn extend<T: Serialize + ?Sized>(layout: Layout, value: &T, bytes: Vec<u8>) -> Vec<u8> {
-    let mut writer = write::Writer::new(layout, bytes);
-    let written = value.serialize(&mut writer);
-    written.expect("plain data in memory serialises");
+pub fn extend<T: Serialize + ?Sized>(layout: RecordLayout, value: &T, bytes: Vec<u8>) -> Vec<u8> {
+    let mut writer = write::RecordEncoder::new(layout, bytes);
+    let result = value.serialize(&mut writer);
+    result.expect("plain data in memory serialises");
     writer.into_bytes()
 }
 
@@ -71,46 +71,43 @@ pub fn extend_for_hash<T: Serialize + ?Sized>(
     added: &'static [&'static str],
     bytes: Vec<u8>,
 ) -> Vec<u8> {
-    let mut writer = write::Writer::new(Layout::Growing, bytes);
-    writer.optional = added;
-    let written = value.serialize(&mut writer);
-    written.expect("plain data in memory serialises");
+    let mut writer = write::RecordEncoder::new(RecordLayout::Growing, bytes);
+    writer.omit_if_zero = added;
+    let result = value.serialize(&mut writer);
+    result.expect("plain data in memory serialises");
     writer.into_bytes()
 }
 
-/// The value at the beginning of the bytes, and what is behind it. Never panics, and allocates no more than a small multiple of
-/// what it is given.
-///
-/// # Errors
-/// If the bytes do not begin with such a value.
-pub fn take<'de, T: Deserialize<'de>>(
-    layout: Layout,
+/// Decodes one value from the start of `bytes`, and returns it with the remaining bytes. Never panics, and allocates at
+/// most a small multiple of the input's size.
+pub fn take_from_slice<'de, T: Deserialize<'de>>(
+    layout: RecordLayout,
     bytes: &'de [u8],
-) -> Result<(T, &'de [u8]), Error> {
-    let mut reader = read::Reader::new(layout, bytes);
+) -> Result<(T, &'de [u8]), RecordError> {
+    let mut reader = read::RecordDecoder::new(layout, bytes);
     let value = T::deserialize(&mut reader)?;
     Ok((value, reader.rest()))
 }
 
-/// The value as 0.1.0 wrote it, and whether that is all of it: fields that came later say nothing.
+/// Encodes a value as 0.1.0 did. Also returns whether that is lossless, because all later fields are zero or empty.
 ///
 /// # Panics
 /// As [`to_vec`].
-pub fn as_released<T: Serialize + ?Sized>(value: &T) -> (Vec<u8>, bool) {
-    let mut writer = write::Writer::new(Layout::Fixed, Vec::with_capacity(256));
-    let written = value.serialize(&mut writer);
-    written.expect("plain data in memory serialises");
-    let whole = !writer.is_lossy();
-    (writer.into_bytes(), whole)
+pub fn to_fixed_layout<T: Serialize + ?Sized>(value: &T) -> (Vec<u8>, bool) {
+    let mut writer = write::RecordEncoder::new(RecordLayout::Fixed, Vec::with_capacity(256));
+    let result = value.serialize(&mut writer);
+    result.expect("plain data in memory serialises");
+    let is_lossless = !writer.is_lossy();
+    (writer.into_bytes(), is_lossless)
 }
 
-/// The value that all of the bytes are.
-///
-/// # Errors
-/// If they are no such value, or something is behind it.
-pub fn from_slice<'de, T: Deserialize<'de>>(layout: Layout, bytes: &'de [u8]) -> Result<T, Error> {
-    match take(layout, bytes)? {
+/// Decodes a value that fills all of `bytes`.
+pub fn from_slice<'de, T: Deserialize<'de>>(
+    layout: RecordLayout,
+    bytes: &'de [u8],
+) -> Result<T, RecordError> {
+    match take_from_slice(layout, bytes)? {
         (value, []) => Ok(value),
-        (_, rest) => Err(Error::Type(format!("{} bytes too many", rest.len()))),
+        (_, rest) => Err(RecordError::Type(format!("{} bytes too many", rest.len()))),
     }
 }

@@ -1,4 +1,4 @@
-//! Reads values.
+//! The serde deserialiser.
 
 use std::fmt::Display;
 
@@ -7,15 +7,15 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use crate::{Error, Layout, fixed};
+use crate::{RecordError, RecordLayout, fixed};
 
-pub(crate) struct Reader<'de> {
-    layout: Layout,
+pub(crate) struct RecordDecoder<'de> {
+    layout: RecordLayout,
     rest: &'de [u8],
 }
 
-impl<'de> Reader<'de> {
-    pub(crate) fn new(layout: Layout, rest: &'de [u8]) -> Self {
+impl<'de> RecordDecoder<'de> {
+    pub(crate) fn new(layout: RecordLayout, rest: &'de [u8]) -> Self {
         Self { layout, rest }
     }
 
@@ -23,128 +23,135 @@ impl<'de> Reader<'de> {
         self.rest
     }
 
-    /// What has no fields is read by postcard.
-    fn plain<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
+    /// Decodes a primitive with postcard.
+    fn read_primitive<T: Deserialize<'de>>(&mut self) -> Result<T, RecordError> {
         let (value, rest) = postcard::take_from_bytes(self.rest)?;
         self.rest = rest;
         Ok(value)
     }
 
-    fn record<V: Visitor<'de>>(
+    fn read_record<V: Visitor<'de>>(
         &mut self,
         name: &str,
         variant: &str,
         fields: usize,
         visitor: V,
-    ) -> Result<V::Value, Error> {
-        // One call of the visitor for both layouts: it is most of the code of a type.
-        let (left, behind) = match self.layout {
-            Layout::Fixed => (
-                fixed::fields(name, variant).map_or(fields, |known| known.min(fields)),
+    ) -> Result<V::Value, RecordError> {
+        // Call the visitor in one place for both layouts, because it makes up most of a type's generated code.
+        let (remaining, after) = match self.layout {
+            RecordLayout::Fixed => (
+                fixed::field_count(name, variant).map_or(fields, |count| count.min(fields)),
                 None,
             ),
-            Layout::Growing => (usize::MAX, Some(self.enter()?)),
+            RecordLayout::Growing => (usize::MAX, Some(self.enter_record()?)),
         };
-        let value = visitor.visit_seq(Fields { reader: self, left })?;
-        // Fields of a newer version are passed over.
-        self.rest = behind.unwrap_or(self.rest);
+        let value = visitor.visit_seq(FieldAccess {
+            reader: self,
+            remaining,
+        })?;
+        // Skip any fields that a newer version has added.
+        self.rest = after.unwrap_or(self.rest);
         Ok(value)
     }
 
-    /// Narrows the reader to a record with a length, and returns what is behind the record.
+    /// Narrows the input to one length-prefixed record, and returns the bytes that follow it.
     #[inline]
-    fn enter(&mut self) -> Result<&'de [u8], Error> {
-        let length: usize = self.plain()?;
-        let (own, behind) = (self.rest.split_at_checked(length))
+    fn enter_record(&mut self) -> Result<&'de [u8], RecordError> {
+        let length: usize = self.read_primitive()?;
+        let (body, after) = (self.rest.split_at_checked(length))
             .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
-        self.rest = own;
-        Ok(behind)
+        self.rest = body;
+        Ok(after)
     }
 }
 
 /// Elements of a list, a tuple or a map.
-struct Elements<'a, 'de> {
-    reader: &'a mut Reader<'de>,
-    left: usize,
+struct ElementAccess<'a, 'de> {
+    reader: &'a mut RecordDecoder<'de>,
+    remaining: usize,
 }
 
-impl<'de> Elements<'_, 'de> {
-    /// A length is only believed as far as there are bytes.
-    fn hint(&self) -> usize {
-        self.left.min(self.reader.rest.len())
+impl<'de> ElementAccess<'_, 'de> {
+    /// The declared length is untrusted, so it is capped by the size of the input.
+    fn bounded_len(&self) -> usize {
+        self.remaining.min(self.reader.rest.len())
     }
 }
 
-impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
-    type Error = Error;
+impl<'de> SeqAccess<'de> for ElementAccess<'_, 'de> {
+    type Error = RecordError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         seed: T,
-    ) -> Result<Option<T::Value>, Error> {
-        let Some(left) = self.left.checked_sub(1) else {
+    ) -> Result<Option<T::Value>, RecordError> {
+        let Some(remaining) = self.remaining.checked_sub(1) else {
             return Ok(None);
         };
-        self.left = left;
+        self.remaining = remaining;
         seed.deserialize(&mut *self.reader).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.hint())
+        Some(self.bounded_len())
     }
 }
 
-impl<'de> MapAccess<'de> for Elements<'_, 'de> {
-    type Error = Error;
+impl<'de> MapAccess<'de> for ElementAccess<'_, 'de> {
+    type Error = RecordError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         seed: K,
-    ) -> Result<Option<K::Value>, Error> {
+    ) -> Result<Option<K::Value>, RecordError> {
         self.next_element_seed(seed)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(
+        &mut self,
+        seed: V,
+    ) -> Result<V::Value, RecordError> {
         seed.deserialize(&mut *self.reader)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.hint())
+        Some(self.bounded_len())
     }
 }
 
-/// Fields of a record. One with a length also ends where its bytes do.
-struct Fields<'a, 'de> {
-    reader: &'a mut Reader<'de>,
-    left: usize,
+/// The fields of a record. In a length-prefixed record they also end when its bytes run out.
+struct FieldAccess<'a, 'de> {
+    reader: &'a mut RecordDecoder<'de>,
+    remaining: usize,
 }
 
-impl<'de> SeqAccess<'de> for Fields<'_, 'de> {
-    type Error = Error;
+impl<'de> SeqAccess<'de> for FieldAccess<'_, 'de> {
+    type Error = RecordError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         seed: T,
-    ) -> Result<Option<T::Value>, Error> {
-        if self.left == 0 || (self.reader.rest.is_empty() && self.reader.layout == Layout::Growing)
+    ) -> Result<Option<T::Value>, RecordError> {
+        if self.remaining == 0
+            || (self.reader.rest.is_empty() && self.reader.layout == RecordLayout::Growing)
         {
             return Ok(None);
         }
-        self.left -= 1;
+        self.remaining -= 1;
         seed.deserialize(&mut *self.reader).map(Some)
     }
 }
 
 macro_rules! plain {
     ($($name:ident: $visit:ident $type:ty),*) => {
-        $(fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            visitor.$visit(self.plain::<$type>()?)
+        $(fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
+            visitor.$visit(self.read_primitive::<$type>()?)
         })*
     };
 }
 
-impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
-    type Error = Error;
+impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
+    type Error = RecordError;
 
     plain! {
         deserialize_bool: visit_bool bool, deserialize_char: visit_char char,
@@ -161,27 +168,27 @@ impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
         false
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, RecordError> {
         Err(postcard::Error::WontImplement.into())
     }
 
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, RecordError> {
         Err(postcard::Error::WontImplement.into())
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+    fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, RecordError> {
         Err(postcard::Error::WontImplement.into())
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.plain::<u8>()? {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
+        match self.read_primitive::<u8>()? {
             0 => visitor.visit_none(),
             1 => visitor.visit_some(self),
             _ => Err(postcard::Error::DeserializeBadOption.into()),
         }
     }
 
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         visitor.visit_unit()
     }
 
@@ -189,7 +196,7 @@ impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, RecordError> {
         visitor.visit_unit()
     }
 
@@ -197,35 +204,47 @@ impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, RecordError> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let left = self.plain()?;
-        visitor.visit_seq(Elements { reader: self, left })
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
+        let remaining = self.read_primitive()?;
+        visitor.visit_seq(ElementAccess {
+            reader: self,
+            remaining,
+        })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(
         self,
-        left: usize,
+        remaining: usize,
         visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Elements { reader: self, left })
+    ) -> Result<V::Value, RecordError> {
+        visitor.visit_seq(ElementAccess {
+            reader: self,
+            remaining,
+        })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        left: usize,
+        remaining: usize,
         visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Elements { reader: self, left })
+    ) -> Result<V::Value, RecordError> {
+        visitor.visit_seq(ElementAccess {
+            reader: self,
+            remaining,
+        })
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let left = self.plain()?;
-        visitor.visit_map(Elements { reader: self, left })
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
+        let remaining = self.read_primitive()?;
+        visitor.visit_map(ElementAccess {
+            reader: self,
+            remaining,
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -233,8 +252,8 @@ impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
-        self.record(name, "", fields.len(), visitor)
+    ) -> Result<V::Value, RecordError> {
+        self.read_record(name, "", fields.len(), visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -242,8 +261,8 @@ impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_enum(Variant {
+    ) -> Result<V::Value, RecordError> {
+        visitor.visit_enum(VariantDecoder {
             reader: self,
             name,
             variants,
@@ -252,53 +271,63 @@ impl<'de> de::Deserializer<'de> for &mut Reader<'de> {
     }
 }
 
-struct Variant<'a, 'de> {
-    reader: &'a mut Reader<'de>,
+struct VariantDecoder<'a, 'de> {
+    reader: &'a mut RecordDecoder<'de>,
     name: &'static str,
     variants: &'static [&'static str],
     index: u32,
 }
 
-impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
-    type Error = Error;
+impl<'de> EnumAccess<'de> for VariantDecoder<'_, 'de> {
+    type Error = RecordError;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
-        self.index = self.reader.plain()?;
-        let number: de::value::U32Deserializer<Error> = self.index.into_deserializer();
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        mut self,
+        seed: V,
+    ) -> Result<(V::Value, Self), RecordError> {
+        self.index = self.reader.read_primitive()?;
+        let number: de::value::U32Deserializer<RecordError> = self.index.into_deserializer();
         Ok((seed.deserialize(number)?, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
-    type Error = Error;
+impl<'de> VariantAccess<'de> for VariantDecoder<'_, 'de> {
+    type Error = RecordError;
 
-    fn unit_variant(self) -> Result<(), Error> {
+    fn unit_variant(self) -> Result<(), RecordError> {
         Ok(())
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(
+        self,
+        seed: T,
+    ) -> Result<T::Value, RecordError> {
         seed.deserialize(self.reader)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value, Error> {
+    fn tuple_variant<V: Visitor<'de>>(
+        self,
+        remaining: usize,
+        visitor: V,
+    ) -> Result<V::Value, RecordError> {
         let reader = self.reader;
-        visitor.visit_seq(Elements { reader, left })
+        visitor.visit_seq(ElementAccess { reader, remaining })
     }
 
     fn struct_variant<V: Visitor<'de>>(
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, RecordError> {
         let variant = self.variants.get(self.index as usize).copied();
         let variant = variant.unwrap_or_default();
         self.reader
-            .record(self.name, variant, fields.len(), visitor)
+            .read_record(self.name, variant, fields.len(), visitor)
     }
 }
 
-impl de::Error for Error {
+impl de::Error for RecordError {
     fn custom<T: Display>(message: T) -> Self {
         Self::Type(message.to_string())
     }

@@ -1,4 +1,4 @@
-//! Writes values.
+//! The serde serialiser.
 
 use std::fmt::Display;
 
@@ -8,26 +8,26 @@ use serde::ser::{
     SerializeTuple, SerializeTupleStruct, SerializeTupleVariant,
 };
 
-use crate::{Error, Layout, fixed};
+use crate::{RecordError, RecordLayout, fixed};
 
-/// Bytes of a length that fits into seven bits, which is what most records have.
-const SHORT: usize = 1;
-/// Bytes of the longest length.
-const LONGEST: usize = 10;
+/// Bytes reserved for a record's length prefix. Most lengths fit into seven bits.
+const MIN_PREFIX: usize = 1;
+/// Bytes of the longest varint.
+const MAX_PREFIX: usize = 10;
 
-pub(crate) struct Writer {
-    layout: Layout,
+pub(crate) struct RecordEncoder {
+    layout: RecordLayout,
     bytes: Vec<u8>,
-    /// A field that the layout leaves out says something.
+    /// Whether a field that the layout omits had a non-zero value.
     lossy: bool,
     /// Names of fields that are left out while they are zero.
-    pub(crate) optional: &'static [&'static str],
+    pub(crate) omit_if_zero: &'static [&'static str],
 }
 
-/// Lets postcard write at the end.
-struct End<'a>(&'a mut Vec<u8>);
+/// Lets postcard append to an existing buffer.
+struct AppendFlavor<'a>(&'a mut Vec<u8>);
 
-impl Flavor for End<'_> {
+impl Flavor for AppendFlavor<'_> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
@@ -45,13 +45,13 @@ impl Flavor for End<'_> {
     }
 }
 
-impl Writer {
-    pub(crate) fn new(layout: Layout, bytes: Vec<u8>) -> Self {
+impl RecordEncoder {
+    pub(crate) fn new(layout: RecordLayout, bytes: Vec<u8>) -> Self {
         Self {
             layout,
             bytes,
             lossy: false,
-            optional: &[],
+            omit_if_zero: &[],
         }
     }
 
@@ -63,110 +63,115 @@ impl Writer {
         self.bytes
     }
 
-    /// What has no fields is written by postcard.
-    fn plain<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let output = End(&mut self.bytes);
+    /// Encodes a primitive with postcard.
+    fn write_primitive<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), RecordError> {
+        let output = AppendFlavor(&mut self.bytes);
         value.serialize(&mut postcard::Serializer { output })?;
         Ok(())
     }
 
-    fn length(&mut self, length: Option<usize>) -> Result<(), Error> {
+    fn write_length(&mut self, length: Option<usize>) -> Result<(), RecordError> {
         let length = length.ok_or(postcard::Error::SerializeSeqLengthUnknown)?;
-        self.plain(&length)
+        self.write_primitive(&length)
     }
 
-    fn record(&mut self, name: &str, variant: &str, fields: usize) -> Record<'_> {
-        let left = match self.layout {
-            Layout::Growing => fields,
-            Layout::Fixed => fixed::fields(name, variant).unwrap_or(fields),
+    fn begin_record(&mut self, name: &str, variant: &str, fields: usize) -> FieldEncoder<'_> {
+        let remaining = match self.layout {
+            RecordLayout::Growing => fields,
+            RecordLayout::Fixed => fixed::field_count(name, variant).unwrap_or(fields),
         };
         let start = self.bytes.len();
-        if self.layout == Layout::Growing {
-            self.bytes.extend([0; SHORT]);
+        if self.layout == RecordLayout::Growing {
+            self.bytes.extend([0; MIN_PREFIX]);
         }
-        Record {
+        FieldEncoder {
             writer: self,
             start,
-            left,
+            remaining,
         }
     }
 }
 
 /// A record whose fields are being written.
-pub(crate) struct Record<'a> {
-    writer: &'a mut Writer,
-    /// Where its length belongs.
+pub(crate) struct FieldEncoder<'a> {
+    writer: &'a mut RecordEncoder,
+    /// Offset of the record's length prefix.
     start: usize,
-    /// Fields that are yet to be written; of what comes then, the layout knows nothing.
-    left: usize,
+    /// Number of fields that the layout still expects. Any further ones are omitted.
+    remaining: usize,
 }
 
-impl Record<'_> {
-    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
-        let end = self.writer.bytes.len();
+impl FieldEncoder<'_> {
+    fn write_field<T: Serialize + ?Sized>(
+        &mut self,
+        name: &str,
+        value: &T,
+    ) -> Result<(), RecordError> {
+        let start = self.writer.bytes.len();
         value.serialize(&mut *self.writer)?;
-        if !self.writer.optional.is_empty() {
-            self.drop_if_optional(name, end);
+        if !self.writer.omit_if_zero.is_empty() {
+            self.drop_if_optional(name, start);
         }
-        match self.left.checked_sub(1) {
-            Some(left) => self.left = left,
-            None => self.leave_out(end),
+        match self.remaining.checked_sub(1) {
+            Some(remaining) => self.remaining = remaining,
+            None => self.omit_field(start),
         }
         Ok(())
     }
 
     #[inline(never)]
     fn drop_if_optional(&mut self, name: &str, start: usize) {
-        if self.writer.bytes[start..] == [0] && self.writer.optional.contains(&name) {
+        if self.writer.bytes[start..] == [0] && self.writer.omit_if_zero.contains(&name) {
             self.writer.bytes.truncate(start);
         }
     }
 
-    /// Nothing, none, no and zero are written as zeros: who does not know the field takes it for that.
-    fn leave_out(&mut self, end: usize) {
-        self.writer.lossy |= self.writer.bytes[end..].iter().any(|byte| *byte != 0);
-        self.writer.bytes.truncate(end);
+    /// Removes the field just written. Empty, `None`, `false` and 0 encode as zeros, and equal what a reader assumes,
+    /// so omitting them loses nothing.
+    fn omit_field(&mut self, start: usize) {
+        self.writer.lossy |= self.writer.bytes[start..].iter().any(|byte| *byte != 0);
+        self.writer.bytes.truncate(start);
     }
 
-    fn finish(self) -> Result<(), Error> {
-        if self.writer.layout == Layout::Fixed {
+    fn finish(self) -> Result<(), RecordError> {
+        if self.writer.layout == RecordLayout::Fixed {
             return Ok(());
         }
         let bytes = &mut self.writer.bytes;
-        let length = bytes.len() - self.start - SHORT;
+        let length = bytes.len() - self.start - MIN_PREFIX;
         if let Ok(short @ ..0x80) = u8::try_from(length) {
             bytes[self.start] = short;
             return Ok(());
         }
-        let mut text = [0; LONGEST];
-        let text = postcard::to_slice(&length, &mut text)?;
-        // Longer lengths need room that was not kept free.
-        let fields = self.start + SHORT;
-        bytes.resize(bytes.len() + text.len() - SHORT, 0);
-        bytes.copy_within(fields..fields + length, self.start + text.len());
-        bytes[self.start..self.start + text.len()].copy_from_slice(text);
+        let mut prefix = [0; MAX_PREFIX];
+        let prefix = postcard::to_slice(&length, &mut prefix)?;
+        // The prefix exceeds the reserved space, so shift the body.
+        let body = self.start + MIN_PREFIX;
+        bytes.resize(bytes.len() + prefix.len() - MIN_PREFIX, 0);
+        bytes.copy_within(body..body + length, self.start + prefix.len());
+        bytes[self.start..self.start + prefix.len()].copy_from_slice(prefix);
         Ok(())
     }
 }
 
 macro_rules! plain {
     ($($name:ident: $type:ty),*) => {
-        $(fn $name(self, value: $type) -> Result<(), Error> {
-            self.plain(&value)
+        $(fn $name(self, value: $type) -> Result<(), RecordError> {
+            self.write_primitive(&value)
         })*
     };
 }
 
-impl<'a> ser::Serializer for &'a mut Writer {
+impl<'a> ser::Serializer for &'a mut RecordEncoder {
     type Ok = ();
-    type Error = Error;
+    type Error = RecordError;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
     type SerializeMap = Self;
-    type SerializeStruct = Record<'a>;
-    type SerializeStructVariant = Record<'a>;
+    type SerializeStruct = FieldEncoder<'a>;
+    type SerializeStructVariant = FieldEncoder<'a>;
 
     plain! {
         serialize_bool: bool, serialize_char: char, serialize_str: &str,
@@ -179,27 +184,27 @@ impl<'a> ser::Serializer for &'a mut Writer {
         false
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
-        self.length(Some(bytes.len()))?;
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), RecordError> {
+        self.write_length(Some(bytes.len()))?;
         self.bytes.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn serialize_none(self) -> Result<(), Error> {
+    fn serialize_none(self) -> Result<(), RecordError> {
         self.bytes.push(0);
         Ok(())
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), RecordError> {
         self.bytes.push(1);
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Result<(), Error> {
+    fn serialize_unit(self) -> Result<(), RecordError> {
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Result<(), Error> {
+    fn serialize_unit_struct(self, _: &'static str) -> Result<(), RecordError> {
         Ok(())
     }
 
@@ -208,15 +213,15 @@ impl<'a> ser::Serializer for &'a mut Writer {
         _: &'static str,
         index: u32,
         _: &'static str,
-    ) -> Result<(), Error> {
-        self.plain(&index)
+    ) -> Result<(), RecordError> {
+        self.write_primitive(&index)
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
         self,
         _: &'static str,
         value: &T,
-    ) -> Result<(), Error> {
+    ) -> Result<(), RecordError> {
         value.serialize(self)
     }
 
@@ -226,21 +231,21 @@ impl<'a> ser::Serializer for &'a mut Writer {
         index: u32,
         _: &'static str,
         value: &T,
-    ) -> Result<(), Error> {
-        self.plain(&index)?;
+    ) -> Result<(), RecordError> {
+        self.write_primitive(&index)?;
         value.serialize(self)
     }
 
-    fn serialize_seq(self, length: Option<usize>) -> Result<Self, Error> {
-        self.length(length)?;
+    fn serialize_seq(self, length: Option<usize>) -> Result<Self, RecordError> {
+        self.write_length(length)?;
         Ok(self)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<Self, RecordError> {
         Ok(self)
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, Error> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, RecordError> {
         Ok(self)
     }
 
@@ -250,18 +255,22 @@ impl<'a> ser::Serializer for &'a mut Writer {
         index: u32,
         _: &'static str,
         _: usize,
-    ) -> Result<Self, Error> {
-        self.plain(&index)?;
+    ) -> Result<Self, RecordError> {
+        self.write_primitive(&index)?;
         Ok(self)
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Self, Error> {
-        self.length(length)?;
+    fn serialize_map(self, length: Option<usize>) -> Result<Self, RecordError> {
+        self.write_length(length)?;
         Ok(self)
     }
 
-    fn serialize_struct(self, name: &'static str, fields: usize) -> Result<Record<'a>, Error> {
-        Ok(self.record(name, "", fields))
+    fn serialize_struct(
+        self,
+        name: &'static str,
+        fields: usize,
+    ) -> Result<FieldEncoder<'a>, RecordError> {
+        Ok(self.begin_record(name, "", fields))
     }
 
     fn serialize_struct_variant(
@@ -270,23 +279,23 @@ impl<'a> ser::Serializer for &'a mut Writer {
         index: u32,
         variant: &'static str,
         fields: usize,
-    ) -> Result<Record<'a>, Error> {
-        self.plain(&index)?;
-        Ok(self.record(name, variant, fields))
+    ) -> Result<FieldEncoder<'a>, RecordError> {
+        self.write_primitive(&index)?;
+        Ok(self.begin_record(name, variant, fields))
     }
 }
 
 macro_rules! elements {
     ($($trait:ident: $method:ident),*) => {
-        $(impl $trait for &mut Writer {
+        $(impl $trait for &mut RecordEncoder {
             type Ok = ();
-            type Error = Error;
+            type Error = RecordError;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), RecordError> {
                 value.serialize(&mut **self)
             }
 
-            fn end(self) -> Result<(), Error> {
+            fn end(self) -> Result<(), RecordError> {
                 Ok(())
             }
         })*
@@ -298,42 +307,42 @@ elements! {
     SerializeTupleStruct: serialize_field, SerializeTupleVariant: serialize_field
 }
 
-impl SerializeMap for &mut Writer {
+impl SerializeMap for &mut RecordEncoder {
     type Ok = ();
-    type Error = Error;
+    type Error = RecordError;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), RecordError> {
         key.serialize(&mut **self)
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), RecordError> {
         value.serialize(&mut **self)
     }
 
-    fn end(self) -> Result<(), Error> {
+    fn end(self) -> Result<(), RecordError> {
         Ok(())
     }
 }
 
 macro_rules! fields {
     ($($trait:ident),*) => {
-        $(impl $trait for Record<'_> {
+        $(impl $trait for FieldEncoder<'_> {
             type Ok = ();
-            type Error = Error;
+            type Error = RecordError;
 
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
                 name: &'static str,
                 value: &T,
-            ) -> Result<(), Error> {
-                self.field(name, value)
+            ) -> Result<(), RecordError> {
+                self.write_field(name, value)
             }
 
-            fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {
+            fn skip_field(&mut self, name: &'static str) -> Result<(), RecordError> {
                 Err(ser::Error::custom(format!("field `{name}` has to be written: its place is its number")))
             }
 
-            fn end(self) -> Result<(), Error> {
+            fn end(self) -> Result<(), RecordError> {
                 self.finish()
             }
         })*
@@ -342,7 +351,7 @@ macro_rules! fields {
 
 fields! { SerializeStruct, SerializeStructVariant }
 
-impl ser::Error for Error {
+impl ser::Error for RecordError {
     fn custom<T: Display>(message: T) -> Self {
         Self::Type(message.to_string())
     }

@@ -1,14 +1,14 @@
-//! Old bytes with new types, new bytes with old types, and bytes that are none.
+//! Tests of backward and forward compatibility, and of invalid input.
 
 use std::collections::BTreeMap;
 
-use berth_codec::{Layout, extend, from_slice, take, to_vec};
+use berth_codec::{RecordLayout, extend, from_slice, take_from_slice, to_vec};
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-const GROWING: Layout = Layout::Growing;
-const FIXED: Layout = Layout::Fixed;
+const GROWING: RecordLayout = RecordLayout::Growing;
+const FIXED: RecordLayout = RecordLayout::Fixed;
 
 mod before {
     use super::*;
@@ -25,8 +25,12 @@ mod before {
 
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub(super) enum Phase {
-        Waits,
-        Runs { pid: u32 },
+        #[serde(rename = "Waits")]
+        Pending,
+        #[serde(rename = "Runs")]
+        Running {
+            pid: u32,
+        },
         Ended(i32),
     }
 }
@@ -50,8 +54,10 @@ mod after {
 
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub(super) enum Phase {
-        Waits,
-        Runs {
+        #[serde(rename = "Waits")]
+        Pending,
+        #[serde(rename = "Runs")]
+        Running {
             pid: u32,
             #[serde(default)]
             since_ms: u64,
@@ -61,29 +67,29 @@ mod after {
     }
 }
 
-fn old() -> before::Job {
+fn old_job() -> before::Job {
     use before::{Phase, Task};
     before::Job {
         name: "n".repeat(300),
         tasks: vec![
-            Task(0, Phase::Waits),
-            Task(1, Phase::Runs { pid: 70_000 }),
+            Task(0, Phase::Pending),
+            Task(1, Phase::Running { pid: 70_000 }),
             Task(2, Phase::Ended(-9)),
         ],
         limit: Some(u64::MAX),
     }
 }
 
-fn new() -> after::Job {
+fn new_job() -> after::Job {
     use after::{Phase, Task};
     let since_ms = 5;
     after::Job {
         name: "n".repeat(300),
         tasks: vec![
-            Task(0, Phase::Waits),
+            Task(0, Phase::Pending),
             Task(
                 1,
-                Phase::Runs {
+                Phase::Running {
                     pid: 70_000,
                     since_ms,
                 },
@@ -97,37 +103,46 @@ fn new() -> after::Job {
 }
 
 #[test]
-fn what_a_type_did_not_have_yet_is_its_default() {
-    let mut expected = new();
+fn missing_fields_get_their_defaults() {
+    let mut expected = new_job();
     expected.labels.clear();
     expected.ports = 0;
     let pid = 70_000;
-    expected.tasks[1].1 = after::Phase::Runs { pid, since_ms: 0 };
-    assert_eq!(from_slice(GROWING, &to_vec(GROWING, &old())), Ok(expected));
+    expected.tasks[1].1 = after::Phase::Running { pid, since_ms: 0 };
+    assert_eq!(
+        from_slice(GROWING, &to_vec(GROWING, &old_job())),
+        Ok(expected)
+    );
 }
 
 #[test]
-fn what_a_type_does_not_have_yet_is_passed_over() {
-    assert_eq!(from_slice(GROWING, &to_vec(GROWING, &new())), Ok(old()));
+fn unknown_fields_are_skipped_but_unknown_variants_fail() {
+    assert_eq!(
+        from_slice(GROWING, &to_vec(GROWING, &new_job())),
+        Ok(old_job())
+    );
     let task = after::Task(9, after::Phase::Frozen);
-    let read = from_slice::<before::Task>(GROWING, &to_vec(GROWING, &task));
-    assert!(read.is_err(), "half an order is none");
+    let decoded = from_slice::<before::Task>(GROWING, &to_vec(GROWING, &task));
+    assert!(decoded.is_err(), "half an order is none");
 }
 
 #[test]
-fn values_stand_behind_each_other() {
-    let bytes = extend(GROWING, &new(), to_vec(GROWING, &old()));
-    let (first, rest) = take::<before::Job>(GROWING, &bytes).unwrap();
-    assert_eq!((first, from_slice(GROWING, rest)), (old(), Ok(new())));
+fn concatenated_values_decode_in_order() {
+    let bytes = extend(GROWING, &new_job(), to_vec(GROWING, &old_job()));
+    let (first, rest) = take_from_slice::<before::Job>(GROWING, &bytes).unwrap();
+    assert_eq!(
+        (first, from_slice(GROWING, rest)),
+        (old_job(), Ok(new_job()))
+    );
     assert!(from_slice::<before::Job>(GROWING, &bytes).is_err());
 }
 
 #[test]
 fn records_of_0_1_0_have_no_lengths() {
-    // Types that it did not have are as they are.
-    let fixed = to_vec(FIXED, &new());
-    assert_eq!(fixed, postcard::to_stdvec(&new()).unwrap());
-    assert_eq!(from_slice(FIXED, &fixed), Ok(new()));
+    // With no fields to omit, the fixed layout equals postcard's encoding.
+    let fixed = to_vec(FIXED, &new_job());
+    assert_eq!(fixed, postcard::to_stdvec(&new_job()).unwrap());
+    assert_eq!(from_slice(FIXED, &fixed), Ok(new_job()));
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct GpuShare {
@@ -145,34 +160,36 @@ fn records_of_0_1_0_have_no_lengths() {
     };
     let fixed = to_vec(FIXED, &share);
     assert_eq!(fixed, postcard::to_stdvec(&(gpu, milligpu)).unwrap());
-    let read: GpuShare = from_slice(FIXED, &fixed).unwrap();
-    assert_eq!((read.gpu, read.milligpu), (gpu, milligpu));
-    assert!(read.later.is_empty());
+    let decoded: GpuShare = from_slice(FIXED, &fixed).unwrap();
+    assert_eq!((decoded.gpu, decoded.milligpu), (gpu, milligpu));
+    assert!(decoded.later.is_empty());
 }
 
-fn reads<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
+fn assert_stable_if_decodable<T: DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(
+    bytes: &[u8],
+) {
     for layout in [GROWING, FIXED] {
-        if let Ok(read) = from_slice::<T>(layout, bytes) {
-            assert_eq!(from_slice(layout, &to_vec(layout, &read)), Ok(read));
+        if let Ok(decoded) = from_slice::<T>(layout, bytes) {
+            assert_eq!(from_slice(layout, &to_vec(layout, &decoded)), Ok(decoded));
         }
     }
 }
 
 proptest! {
     #[test]
-    fn any_bytes_are_read_or_refused(
+    fn arbitrary_bytes_never_panic(
         bytes in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..80),
     ) {
-        reads::<after::Job>(&bytes);
-        reads::<BTreeMap<u8, Vec<Option<(char, bool, u128, i64)>>>>(&bytes);
+        assert_stable_if_decodable::<after::Job>(&bytes);
+        assert_stable_if_decodable::<BTreeMap<u8, Vec<Option<(char, bool, u128, i64)>>>>(&bytes);
     }
 
     #[test]
-    fn damage_is_read_or_refused(at in any::<proptest::sample::Index>(), byte in any::<u8>()) {
-        let mut bytes = to_vec(GROWING, &new());
-        let at = at.index(bytes.len());
-        bytes[at] = byte;
-        reads::<after::Job>(&bytes);
-        reads::<before::Job>(&bytes[..at]);
+    fn corrupt_records_never_panic(index in any::<proptest::sample::Index>(), byte in any::<u8>()) {
+        let mut bytes = to_vec(GROWING, &new_job());
+        let index = index.index(bytes.len());
+        bytes[index] = byte;
+        assert_stable_if_decodable::<after::Job>(&bytes);
+        assert_stable_if_decodable::<before::Job>(&bytes[..index]);
     }
 }

@@ -1,84 +1,79 @@
-//! A whole file: its lines, and what is wrong with it.
+//! A parsed configuration file, and the errors that are collected while it is read.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use berth_types::Fault;
+use berth_types::ValidationError;
 use toml::Spanned;
 use toml::de::{DeTable, Error};
 
-use crate::Section;
+use crate::ConfigSection;
 
-/// A fault and where it is.
+/// A validation error with its line in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Located {
-    /// The line, from 1: of the key, or of its table if the key is missing.
+pub struct LocatedError {
+    /// The 1-based line of the key, or of its table if the key is missing.
     pub line: u64,
-    /// What is wrong.
-    pub fault: Fault,
+    pub error: ValidationError,
 }
 
-/// A file that is TOML.
+/// A syntactically valid TOML file.
 #[derive(Debug)]
-pub struct Document<'t> {
-    top: Spanned<DeTable<'t>>,
-    notes: Notes,
+pub struct ConfigDocument<'t> {
+    root: Spanned<DeTable<'t>>,
+    collector: ErrorCollector,
 }
 
-/// What the sections of a file have in common.
+/// The error list and line index that all sections of a file share.
 #[derive(Debug)]
-pub(crate) struct Notes {
+pub(crate) struct ErrorCollector {
     /// Offsets at which lines end.
     line_ends: Vec<usize>,
-    faults: RefCell<Vec<Located>>,
+    errors: RefCell<Vec<LocatedError>>,
 }
 
-impl Notes {
-    /// The line of an offset.
-    pub(crate) fn line(&self, offset: usize) -> u64 {
+impl ErrorCollector {
+    /// Returns the 1-based line that contains a byte offset.
+    pub(crate) fn line_at(&self, offset: usize) -> u64 {
         1 + self.line_ends.partition_point(|end| *end < offset) as u64
     }
 
-    /// True if there is a fault of this field.
-    pub(crate) fn has(&self, field: &str) -> bool {
-        let faults = self.faults.borrow();
-        faults.iter().any(|found| found.fault.field == field)
+    pub(crate) fn has_error(&self, field: &str) -> bool {
+        let errors = self.errors.borrow();
+        errors.iter().any(|located| located.error.field == field)
     }
 
-    pub(crate) fn add(&self, line: u64, fault: Fault) {
-        self.faults.borrow_mut().push(Located { line, fault });
+    pub(crate) fn add(&self, line: u64, error: ValidationError) {
+        self.errors.borrow_mut().push(LocatedError { line, error });
     }
 }
 
-impl<'t> Document<'t> {
-    /// Parses the text of a file.
-    ///
-    /// # Errors
-    /// If it is no TOML; the error says where.
+impl<'t> ConfigDocument<'t> {
+    /// Parses TOML text. A syntax error includes its position.
     pub fn parse(text: &'t str) -> Result<Self, Error> {
-        let line_ends = text.match_indices('\n').map(|(at, _)| at).collect();
+        let line_ends = text.match_indices('\n').map(|(offset, _)| offset).collect();
         Ok(Self {
-            top: DeTable::parse(text)?,
-            notes: Notes {
+            root: DeTable::parse(text)?,
+            collector: ErrorCollector {
                 line_ends,
-                faults: RefCell::default(),
+                errors: RefCell::default(),
             },
         })
     }
 
-    /// What `read` makes of the keys. It answers `None` only together with a fault.
+    /// Runs `read` on the root table. `read` may return `None` only after recording an error.
     ///
     /// # Errors
-    /// Everything that is wrong, in the order in which it was found.
+    /// All validation errors, in the order in which they were found.
     pub fn read<T>(
         self,
-        read: impl FnOnce(&mut Section<'t>) -> Option<T>,
-    ) -> Result<T, Vec<Located>> {
-        let notes = Rc::new(self.notes);
-        let mut top = Section::new(&notes, String::new(), 1, self.top.into_inner());
-        let found = read(&mut top);
-        drop(top);
-        let faults = notes.faults.take();
-        found.filter(|_| faults.is_empty()).ok_or(faults)
+        read: impl FnOnce(&mut ConfigSection<'t>) -> Option<T>,
+    ) -> Result<T, Vec<LocatedError>> {
+        let collector = Rc::new(self.collector);
+        let mut root = ConfigSection::new(&collector, String::new(), 1, self.root.into_inner());
+        let value = read(&mut root);
+        drop(root);
+        let errors = collector.errors.take();
+        value.filter(|_| errors.is_empty()).ok_or(errors)
     }
 }

@@ -1,95 +1,106 @@
-//! One table of a file, from which keys are taken.
+//! Typed access to the keys of one TOML table.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
-use berth_types::{Fault, units};
+use berth_types::{ValidationError, units};
 use toml::de::{DeTable, DeValue};
 
-use crate::document::Notes;
-use crate::suggest;
+use crate::closest_match;
+use crate::document::ErrorCollector;
 
-/// Enough of a text to recognise it.
-const SHOWN: usize = 40;
+/// How much of a string an error message quotes.
+const MAX_QUOTED_CHARS: usize = 40;
 
-/// A table. Each read takes its key away and is `None` if there is none or it is faulty. Keys that nobody has asked for
-/// are faults as soon as the section is dropped, so ask for all of them before you turn back.
+/// A TOML table. Each getter consumes its key, and returns `None` if the key is absent or invalid.
+///
+/// Unread keys are reported as unknown when the section is dropped, so read all keys before returning early.
 #[derive(Debug)]
-pub struct Section<'t> {
-    notes: Rc<Notes>,
+pub struct ConfigSection<'t> {
+    collector: Rc<ErrorCollector>,
     path: String,
     line: u64,
     table: DeTable<'t>,
-    /// Keys that were asked for, each with its line or that of the table.
-    known: Vec<(&'static str, u64)>,
+    /// The keys read so far, each with its line, or the table's line if it is absent.
+    known_keys: Vec<(&'static str, u64)>,
 }
 
-impl<'t> Section<'t> {
-    pub(crate) fn new(notes: &Rc<Notes>, path: String, line: u64, table: DeTable<'t>) -> Self {
+impl<'t> ConfigSection<'t> {
+    pub(crate) fn new(
+        collector: &Rc<ErrorCollector>,
+        path: String,
+        line: u64,
+        table: DeTable<'t>,
+    ) -> Self {
         Self {
-            notes: Rc::clone(notes),
+            collector: Rc::clone(collector),
             path,
             line,
             table,
-            known: Vec::new(),
+            known_keys: Vec::new(),
         }
     }
 
-    /// The line where it begins.
+    /// The line at which the table begins.
     pub fn line(&self) -> u64 {
         self.line
     }
 
-    /// Its path; empty for the whole file.
+    /// The table's dotted path. Empty for the root.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// What is left is no fault, since nobody can tell what would belong here.
-    pub fn pass_over(&mut self) {
+    /// Discards the unread keys without errors, for when the valid keys cannot be determined.
+    pub fn ignore_remaining(&mut self) {
         self.table = DeTable::new();
     }
 
-    fn at(&self, key: &str) -> String {
+    fn key_path(&self, key: &str) -> String {
         match self.path.as_str() {
             "" => key.to_owned(),
             path => format!("{path}.{key}"),
         }
     }
 
-    /// Notes a fault of a key, or of a part of one, such as `labels.zone` and `dirs[2]`.
-    pub fn fault(&self, key: &str, what: impl Into<String>, hint: impl Into<String>) {
-        let whole = key.split(['.', '[']).next();
-        let asked = self.known.iter().find(|(known, _)| Some(*known) == whole);
-        let line = asked.map_or(self.line, |(_, line)| *line);
-        self.notes.add(line, Fault::new(self.at(key), what, hint));
+    /// Records an error for a key, or for a part of one such as `labels.zone` or `dirs[2]`.
+    pub fn add_error(&self, key: &str, problem: impl Into<String>, hint: impl Into<String>) {
+        let base_key = key.split(['.', '[']).next();
+        let entry = self
+            .known_keys
+            .iter()
+            .find(|(known, _)| Some(*known) == base_key);
+        let line = entry.map_or(self.line, |(_, line)| *line);
+        self.collector.add(
+            line,
+            ValidationError::new(self.key_path(key), problem, hint),
+        );
     }
 
-    /// True if a fault of a key was noted.
-    pub fn is_faulty(&self, key: &str) -> bool {
-        self.notes.has(&self.at(key))
+    pub fn has_error(&self, key: &str) -> bool {
+        self.collector.has_error(&self.key_path(key))
     }
 
-    /// What is sound, or nothing and a fault: what is wrong, and what would be right.
-    pub fn checked<T>(&self, key: &str, found: Result<T, (String, String)>) -> Option<T> {
-        found
-            .map_err(|(what, hint)| self.fault(key, what, hint))
+    /// Returns the value, or records the error, which is a pair of problem and hint.
+    pub fn ok_or_report<T>(&self, key: &str, result: Result<T, (String, String)>) -> Option<T> {
+        result
+            .map_err(|(problem, hint)| self.add_error(key, problem, hint))
             .ok()
     }
 
-    /// The line of a key and its value.
+    /// Removes a key, marks it as known, and returns its line and value.
     fn take(&mut self, key: &'static str) -> Option<(u64, DeValue<'t>)> {
-        let found = self.table.remove_entry(key).map(|(name, value)| {
-            let line = self.notes.line(name.span().start);
+        let entry = self.table.remove_entry(key).map(|(name, value)| {
+            let line = self.collector.line_at(name.span().start);
             (line, value.into_inner())
         });
-        if self.known.iter().all(|(known, _)| *known != key) {
-            let line = found.as_ref().map_or(self.line, |(line, _)| *line);
-            self.known.push((key, line));
+        if self.known_keys.iter().all(|(known, _)| *known != key) {
+            let line = entry.as_ref().map_or(self.line, |(line, _)| *line);
+            self.known_keys.push((key, line));
         }
-        found
+        entry
     }
 
     /// The line and value of a key whose type the caller checks.
@@ -97,7 +108,7 @@ impl<'t> Section<'t> {
         self.take(key)
     }
 
-    /// What `read` finds in a key, if anything; else `hint` says what belongs there.
+    /// Converts a key's value with `read`. If that fails, records an error with `hint`.
     fn read<T>(
         &mut self,
         key: &'static str,
@@ -105,88 +116,85 @@ impl<'t> Section<'t> {
         read: impl FnOnce(&DeValue<'t>) -> Option<T>,
     ) -> Option<T> {
         let (_, value) = self.take(key)?;
-        let found = read(&value);
-        if found.is_none() {
-            self.fault(key, impossible(&value), hint);
+        let parsed = read(&value);
+        if parsed.is_none() {
+            self.add_error(key, describe_invalid(&value), hint);
         }
-        found
+        parsed
     }
 
-    /// What `read` makes of a key that has to be there.
+    /// Reads a key with the getter `read`, and records an error if it is absent.
     pub fn required<T>(
         &mut self,
         key: &'static str,
         hint: &str,
         read: impl FnOnce(&mut Self, &'static str) -> Option<T>,
     ) -> Option<T> {
-        let found = read(self, key);
-        if found.is_none() {
-            self.missing(key, hint);
+        let parsed = read(self, key);
+        if parsed.is_none() {
+            self.report_missing(key, hint);
         }
-        found
+        parsed
     }
 
-    /// Notes that a key should say something, unless what it says is faulty.
-    pub fn missing(&self, key: &str, hint: &str) {
-        if !self.is_faulty(key) {
-            self.fault(key, "missing", hint);
+    /// Records a key as missing, unless it already has an error.
+    pub fn report_missing(&self, key: &str, hint: &str) {
+        if !self.has_error(key) {
+            self.add_error(key, "missing", hint);
         }
     }
 
-    /// A text.
     pub fn text(&mut self, key: &'static str) -> Option<String> {
         let read = |value: &DeValue<'_>| value.as_str().map(str::to_owned);
         self.read(key, "a string in quotes", read)
     }
 
-    /// A text that says something.
-    pub fn filled(&mut self, key: &'static str) -> Option<String> {
+    pub fn non_empty_text(&mut self, key: &'static str) -> Option<String> {
         let text = self.text(key)?;
         if text.is_empty() {
-            self.fault(key, "empty", "set it");
+            self.add_error(key, "empty", "set it");
             return None;
         }
         Some(text)
     }
 
-    /// An absolute path.
-    pub fn absolute(&mut self, key: &'static str) -> Option<String> {
+    pub fn absolute_path(&mut self, key: &'static str) -> Option<String> {
         let path = self.text(key)?;
         if !path.starts_with('/') {
-            self.fault(key, format!("`{path}` is not absolute"), "start with `/`");
+            self.add_error(key, format!("`{path}` is not absolute"), "start with `/`");
         }
         Some(path)
     }
 
-    /// True if the key is there and says just this. Otherwise it can still be read as something else.
-    pub fn says(&mut self, key: &'static str, text: &str) -> bool {
-        let says = self
+    /// Consumes the key only if its value is `text`. Otherwise it can still be read as another type.
+    pub fn take_if_equals(&mut self, key: &'static str, text: &str) -> bool {
+        let is_equal = self
             .table
             .get(key)
             .and_then(|value| value.get_ref().as_str())
             == Some(text);
-        if says {
+        if is_equal {
             self.take(key);
         }
-        says
+        is_equal
     }
 
-    /// One of a few words.
-    pub fn choice<'c>(&mut self, key: &'static str, words: &[&'c str]) -> Option<&'c str> {
+    /// Reads a string that must be one of `choices`.
+    pub fn choice<'c>(&mut self, key: &'static str, choices: &[&'c str]) -> Option<&'c str> {
         let text = self.text(key)?;
-        let found = words.iter().find(|word| **word == text).copied();
-        if found.is_none() {
-            let all = words.join(", ");
-            let hint = match nearest(&text, words.iter().copied()) {
-                Some(near) => format!("did you mean `{near}`? One of {all}"),
-                None => format!("one of {all}"),
+        let parsed = choices.iter().find(|word| **word == text).copied();
+        if parsed.is_none() {
+            let listed = choices.join(", ");
+            let hint = match closest_match(&text, choices.iter().copied()) {
+                Some(suggestion) => format!("did you mean `{suggestion}`? One of {listed}"),
+                None => format!("one of {listed}"),
             };
-            self.fault(key, format!("`{text}` is not known"), hint);
+            self.add_error(key, format!("`{text}` is not known"), hint);
         }
-        found
+        parsed
     }
 
-    /// A list of texts.
+    /// Reads a list of strings.
     pub fn texts(&mut self, key: &'static str) -> Option<Vec<String>> {
         self.read(key, "a list of strings", |value| {
             let texts = value.as_array()?.iter();
@@ -196,198 +204,210 @@ impl<'t> Section<'t> {
         })
     }
 
-    /// A table of texts with names of the writer's choice; empty if there is none.
-    pub fn named_texts(&mut self, key: &'static str) -> BTreeMap<String, String> {
+    /// Reads a table of strings with arbitrary keys. Empty if absent.
+    pub fn text_map(&mut self, key: &'static str) -> BTreeMap<String, String> {
         let read = |_: &Self, _: &str, _, value| match value {
             DeValue::String(text) => Ok(text.into_owned()),
-            other => Err((impossible(&other), "a string in quotes".to_owned())),
+            other => Err((describe_invalid(&other), "a string in quotes".to_owned())),
         };
-        self.table(key).named(read).collect()
+        self.table(key).read_entries(read).collect()
     }
 
-    /// A table of whole numbers with names of the writer's choice; empty if there is none.
-    pub fn named_counts(&mut self, key: &'static str) -> BTreeMap<String, u64> {
+    /// Reads a table of non-negative integers with arbitrary keys. Empty if absent.
+    pub fn count_map(&mut self, key: &'static str) -> BTreeMap<String, u64> {
         let read = |_: &Self, _: &str, _, value: DeValue<'t>| {
-            whole(&value).ok_or_else(|| (impossible(&value), "a whole number".to_owned()))
+            parse_u64(&value).ok_or_else(|| (describe_invalid(&value), "a whole number".to_owned()))
         };
-        self.table(key).named(read).collect()
+        self.table(key).read_entries(read).collect()
     }
 
-    /// Tables with names of the writer's choice, below one of this name.
-    pub fn named_tables(&mut self, key: &'static str) -> BTreeMap<String, Section<'t>> {
-        let read = |all: &Self, name: &str, line, value| match value {
-            DeValue::Table(table) => Ok(Section::new(&all.notes, all.at(name), line, table)),
-            other => Err((impossible(&other), format!("a table: [{}]", all.at(name)))),
+    /// Reads a table of subtables with arbitrary keys. Empty if absent.
+    pub fn table_map(&mut self, key: &'static str) -> BTreeMap<String, ConfigSection<'t>> {
+        let read = |parent: &Self, name: &str, line, value| match value {
+            DeValue::Table(table) => Ok(ConfigSection::new(
+                &parent.collector,
+                parent.key_path(name),
+                line,
+                table,
+            )),
+            other => Err((
+                describe_invalid(&other),
+                format!("a table: [{}]", parent.key_path(name)),
+            )),
         };
-        self.table(key).named(read).collect()
+        self.table(key).read_entries(read).collect()
     }
 
-    /// What `read` makes of every name with its line and value.
-    fn named<T>(
+    /// Converts every entry with `read`, which receives its name, line and value.
+    fn read_entries<T>(
         mut self,
         read: impl Fn(&Self, &str, u64, DeValue<'t>) -> Result<T, (String, String)>,
     ) -> impl Iterator<Item = (String, T)> {
         let table = std::mem::take(&mut self.table);
         table.into_iter().filter_map(move |(name, value)| {
-            let line = self.notes.line(name.span().start);
+            let line = self.collector.line_at(name.span().start);
             let name = name.into_inner().into_owned();
             match read(&self, &name, line, value.into_inner()) {
-                Ok(found) => Some((name, found)),
-                Err((what, hint)) => {
-                    let fault = Fault::new(self.at(&name), what, hint);
-                    self.notes.add(line, fault);
+                Ok(parsed) => Some((name, parsed)),
+                Err((problem, hint)) => {
+                    let error = ValidationError::new(self.key_path(&name), problem, hint);
+                    self.collector.add(line, error);
                     None
                 }
             }
         })
     }
 
-    /// `true` or `false`.
     pub fn flag(&mut self, key: &'static str) -> Option<bool> {
         self.read(key, "true or false, without quotes", DeValue::as_bool)
     }
 
-    /// A whole number.
+    /// Reads an integer within `range`.
     pub fn count(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
-        let most = (*range.end() < u64::MAX).then_some(range.end());
-        let hint = format!("a whole number {}", within(range.start(), most));
+        let max = (*range.end() < u64::MAX).then_some(range.end());
+        let hint = format!("a whole number {}", describe_range(range.start(), max));
         self.read(key, &hint, |value| {
-            whole(value).filter(|number| range.contains(number))
+            parse_u64(value).filter(|number| range.contains(number))
         })
     }
 
-    /// A number, whole or with a fraction.
+    /// Reads an integer or a float within `range`.
     pub fn number(&mut self, key: &'static str, range: RangeInclusive<f64>) -> Option<f64> {
-        let most = (*range.end() < f64::MAX).then_some(range.end());
-        let hint = format!("a number {}", within(range.start(), most));
+        let max = (*range.end() < f64::MAX).then_some(range.end());
+        let hint = format!("a number {}", describe_range(range.start(), max));
         self.read(key, &hint, |value| {
             let float = value.as_float().and_then(|f| f.as_str().parse().ok());
-            let number = float.or_else(|| whole(value).map(|n| n as f64));
+            let number = float.or_else(|| parse_u64(value).map(|n| n as f64));
             number.filter(|number| range.contains(number))
         })
     }
 
-    /// An amount with its unit, such as `80GiB`, in capital or small letters.
+    /// Reads a size with a case-insensitive unit, such as `80GiB`.
     pub fn bytes(&mut self, key: &'static str) -> Option<u64> {
-        self.read(key, "an amount such as \"80GiB\"", amount)
+        self.read(key, "an amount such as \"80GiB\"", parse_bytes)
     }
 
-    /// The same, or a bare number of bytes.
+    /// Reads a size with a unit, or a bare number of bytes.
     pub fn bytes_or_count(&mut self, key: &'static str) -> Option<u64> {
         self.read(key, "an amount such as \"80GiB\"", |value| {
-            whole(value).or_else(|| amount(value))
+            parse_u64(value).or_else(|| parse_bytes(value))
         })
     }
 
-    /// A duration with its unit, such as `250ms`.
+    /// Reads a duration with its unit, such as `250ms`.
     pub fn duration(&mut self, key: &'static str) -> Option<Duration> {
         const HINT: &str = "a duration with its unit, such as \"250ms\", \"4s\" or \"30days\"";
         let text = self.read(key, HINT, |value| value.as_str().map(str::to_owned))?;
-        let found = humantime::parse_duration(&text);
-        let told =
-            found.map_err(|error| (format!("`{text}` is no duration: {error}"), HINT.into()));
-        self.checked(key, told)
+        let parsed = humantime::parse_duration(&text);
+        let result =
+            parsed.map_err(|error| (format!("`{text}` is no duration: {error}"), HINT.into()));
+        self.ok_or_report(key, result)
     }
 
-    /// A duration that is neither shorter nor longer than that.
     pub fn duration_within(
         &mut self,
         key: &'static str,
         range: RangeInclusive<Duration>,
     ) -> Option<Duration> {
-        let found = self.duration(key)?;
-        if range.contains(&found) {
-            return Some(found);
+        let duration = self.duration(key)?;
+        if range.contains(&duration) {
+            return Some(duration);
         }
-        let [found, least, most] = [found, *range.start(), *range.end()]
+        let [duration, min, max] = [duration, *range.start(), *range.end()]
             .map(|d| humantime::format_duration(d).to_string());
-        let what = format!("{found} is not possible");
-        self.fault(key, what, within(&least, Some(&most)));
+        let problem = format!("{duration} is not possible");
+        self.add_error(key, problem, describe_range(&min, Some(&max)));
         None
     }
 
-    /// A table below this one; empty if it is not there.
-    pub fn table(&mut self, key: &'static str) -> Section<'t> {
-        let path = self.at(key);
+    /// Reads a subtable. Empty if absent.
+    pub fn table(&mut self, key: &'static str) -> ConfigSection<'t> {
+        let path = self.key_path(key);
         let (line, table) = match self.take(key) {
             None => (self.line, DeTable::new()),
             Some((line, DeValue::Table(table))) => (line, table),
             Some((line, other)) => {
-                self.fault(key, impossible(&other), format!("a table: [{path}]"));
+                self.add_error(key, describe_invalid(&other), format!("a table: [{path}]"));
                 (line, DeTable::new())
             }
         };
-        Section::new(&self.notes, path, line, table)
+        ConfigSection::new(&self.collector, path, line, table)
     }
 
-    /// A list of tables below this one.
-    pub fn tables(&mut self, key: &'static str) -> Vec<Section<'t>> {
-        let path = self.at(key);
+    /// Reads an array of tables. Empty if absent.
+    pub fn tables(&mut self, key: &'static str) -> Vec<ConfigSection<'t>> {
+        let path = self.key_path(key);
         let hint = format!("tables: [[{path}]]");
         let list = match self.take(key) {
             None => return Vec::new(),
             Some((_, DeValue::Array(list))) => list,
             Some((_, other)) => {
-                self.fault(key, impossible(&other), hint);
+                self.add_error(key, describe_invalid(&other), hint);
                 return Vec::new();
             }
         };
         let mut sections = Vec::new();
         for (index, entry) in list.into_iter().enumerate() {
-            let line = self.notes.line(entry.span().start);
+            let line = self.collector.line_at(entry.span().start);
             match entry.into_inner() {
                 DeValue::Table(table) => {
                     let path = format!("{path}[{index}]");
-                    sections.push(Section::new(&self.notes, path, line, table));
+                    sections.push(ConfigSection::new(&self.collector, path, line, table));
                 }
-                other => self.fault(&format!("{key}[{index}]"), impossible(&other), &hint),
+                other => {
+                    self.add_error(&format!("{key}[{index}]"), describe_invalid(&other), &hint)
+                }
             }
         }
         sections
     }
 }
 
-impl Drop for Section<'_> {
+impl Drop for ConfigSection<'_> {
     fn drop(&mut self) {
         for name in std::mem::take(&mut self.table)
             .into_iter()
             .map(|(name, _)| name)
         {
-            let known = self.known.iter().map(|(known, _)| *known);
-            let hint = match nearest(name.get_ref(), known.clone()) {
-                Some(near) => format!("did you mean `{near}`?"),
+            let known = self.known_keys.iter().map(|(known, _)| *known);
+            let hint = match closest_match(name.get_ref(), known.clone()) {
+                Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => format!("known keys: {}", known.collect::<Vec<_>>().join(", ")),
             };
-            let fault = Fault::new(self.at(name.get_ref()), "unknown key", hint);
-            self.notes.add(self.notes.line(name.span().start), fault);
+            let error = ValidationError::new(self.key_path(name.get_ref()), "unknown key", hint);
+            self.collector
+                .add(self.collector.line_at(name.span().start), error);
         }
     }
 }
 
-fn whole(value: &DeValue<'_>) -> Option<u64> {
+fn parse_u64(value: &DeValue<'_>) -> Option<u64> {
     let number = value.as_integer()?;
     let number = i64::from_str_radix(number.as_str(), number.radix()).ok()?;
     u64::try_from(number).ok()
 }
 
-fn amount(value: &DeValue<'_>) -> Option<u64> {
-    value.as_str().and_then(units::bytes)
+fn parse_bytes(value: &DeValue<'_>) -> Option<u64> {
+    value.as_str().and_then(units::parse_bytes)
 }
 
-fn within<T: std::fmt::Display>(least: &T, most: Option<&T>) -> String {
-    match most {
-        Some(most) => format!("from {least} to {most}"),
-        None => format!("from {least}"),
+fn describe_range<T: std::fmt::Display>(min: &T, max: Option<&T>) -> String {
+    match max {
+        Some(max) => format!("from {min} to {max}"),
+        None => format!("from {min}"),
     }
 }
 
-fn impossible(value: &DeValue<'_>) -> String {
-    let told = match value {
-        DeValue::String(text) => format!("`{}`", text.chars().take(SHOWN).collect::<String>()),
+fn describe_invalid(value: &DeValue<'_>) -> String {
+    let quoted = match value {
+        DeValue::String(text) => format!(
+            "`{}`",
+            text.chars().take(MAX_QUOTED_CHARS).collect::<String>()
+        ),
         DeValue::Integer(number) => format!("`{number}`"),
         DeValue::Float(number) => format!("`{number}`"),
         DeValue::Boolean(flag) => format!("`{flag}`"),
         other => format!("a value of type {}", other.type_str()),
     };
-    format!("{told} is not possible")
+    format!("{quoted} is not possible")
 }

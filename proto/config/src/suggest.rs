@@ -1,26 +1,27 @@
-//! Which name was meant.
+//! "Did you mean" suggestions for misspelt names.
 
-/// Names more alike than this (Jaro-Winkler) are taken for one another if two slips of the pen make one of the other,
-const ALIKE: f64 = 0.75;
-/// and those more alike than this in any case.
-const VERY_ALIKE: f64 = 0.85;
+/// Jaro-Winkler similarity above which a name that is two edits away is suggested.
+const SIMILAR: f64 = 0.75;
+/// Jaro-Winkler similarity above which a name is suggested at any edit distance.
+const VERY_SIMILAR: f64 = 0.85;
 
-/// The name that `name` was probably meant to be. None is better than a wrong one: then all can be listed.
-pub fn nearest<'n>(name: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+/// Returns the name that `name` is probably a misspelling of. Prefers `None` to a bad guess, since the caller can then
+/// list all names.
+pub fn closest_match<'n>(name: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     let name = name.to_lowercase();
-    let compared = names.into_iter().map(|known| {
-        let lower = known.to_lowercase();
-        let slips = strsim::damerau_levenshtein(&name, &lower);
-        (slips, strsim::jaro_winkler(&name, &lower), known)
+    let scored = names.into_iter().map(|candidate| {
+        let lower = candidate.to_lowercase();
+        let edits = strsim::damerau_levenshtein(&name, &lower);
+        (edits, strsim::jaro_winkler(&name, &lower), candidate)
     });
-    compared
-        .filter(|(slips, alike, _)| match slips {
+    scored
+        .filter(|(edits, similarity, _)| match edits {
             0 | 1 => true,
-            2 => *alike > ALIKE,
-            _ => *alike > VERY_ALIKE,
+            2 => *similarity > SIMILAR,
+            _ => *similarity > VERY_SIMILAR,
         })
         .min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)))
-        .map(|(_, _, known)| known)
+        .map(|(_, _, candidate)| candidate)
 }
 
 #[cfg(test)]
@@ -28,9 +29,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_of_the_pen_is_seen() {
+    fn typos_get_the_closest_name() {
         let names = ["id", "data_dir", "tls_dir", "heartbeat", "hooks"];
-        for (written, meant) in [
+        for (input, expected) in [
             ("di", Some("id")),
             ("ID", Some("id")),
             ("data_dri", Some("data_dir")),
@@ -40,7 +41,7 @@ mod tests {
             ("", None),
             ("policy", None),
         ] {
-            assert_eq!(nearest(written, names), meant, "{written}");
+            assert_eq!(closest_match(input, names), expected, "{input}");
         }
     }
 }

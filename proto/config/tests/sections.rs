@@ -1,19 +1,22 @@
-//! What is read from a file, and what is told of one with faults.
+//! Tests of the typed getters and their error messages.
 
 use std::time::Duration;
 
-use berth_config::{Document, Section};
+use berth_config::{ConfigDocument, ConfigSection};
 
-fn read<T>(text: &str, read: impl FnOnce(&mut Section<'_>) -> Option<T>) -> Result<T, String> {
-    let document = Document::parse(text).expect("it is TOML");
-    document.read(read).map_err(|faults| {
-        let told = faults.iter().map(|f| format!("{} {}\n", f.line, f.fault));
-        told.collect()
+fn read<T>(
+    text: &str,
+    read: impl FnOnce(&mut ConfigSection<'_>) -> Option<T>,
+) -> Result<T, String> {
+    let document = ConfigDocument::parse(text).expect("it is TOML");
+    document.read(read).map_err(|errors| {
+        let lines = errors.iter().map(|e| format!("{} {}\n", e.line, e.error));
+        lines.collect()
     })
 }
 
 #[test]
-fn every_type_is_read_as_it_may_be_written() {
+fn every_value_type_is_parsed() {
     let text = r#"
         count = 0x1F
         share = 1_000
@@ -31,31 +34,31 @@ fn every_type_is_read_as_it_may_be_written() {
         [[pools]]
         [[pools]]
     "#;
-    let read = read(text, |top| {
-        assert_eq!(top.count("count", 31..=31), Some(31));
-        assert_eq!(top.number("share", 0.0..=1e3), Some(1e3));
-        assert_eq!(top.bytes("small"), Some(2 << 30));
-        assert_eq!(top.bytes_or_count("bare"), Some(7));
-        assert_eq!(top.duration("lasts"), Some(Duration::from_secs(90)));
-        assert_eq!(top.choice("word", &["text", "json"]), Some("json"));
-        assert!(!top.says("mode", "off") && top.says("mode", "auto"));
-        assert_eq!(top.texts("dirs").map(|dirs| dirs.len()), Some(2));
-        assert_eq!(top.flag("is_on"), Some(true));
-        assert_eq!(top.named_texts("labels")["zone"], "a");
-        let call = top.table("timeouts").duration("call");
+    let result = read(text, |root| {
+        assert_eq!(root.count("count", 31..=31), Some(31));
+        assert_eq!(root.number("share", 0.0..=1e3), Some(1e3));
+        assert_eq!(root.bytes("small"), Some(2 << 30));
+        assert_eq!(root.bytes_or_count("bare"), Some(7));
+        assert_eq!(root.duration("lasts"), Some(Duration::from_secs(90)));
+        assert_eq!(root.choice("word", &["text", "json"]), Some("json"));
+        assert!(!root.take_if_equals("mode", "off") && root.take_if_equals("mode", "auto"));
+        assert_eq!(root.texts("dirs").map(|dirs| dirs.len()), Some(2));
+        assert_eq!(root.flag("is_on"), Some(true));
+        assert_eq!(root.text_map("labels")["zone"], "a");
+        let call = root.table("timeouts").duration("call");
         assert_eq!(call, Some(Duration::from_secs(2)));
-        let mut models = top.named_tables("models");
+        let mut models = root.table_map("models");
         let model = models.get_mut("t4")?;
         assert_eq!((model.line(), model.bytes("memory")), (13, Some(16 << 30)));
-        assert_eq!(top.tables("pools").len(), 2);
-        assert_eq!((top.text("absent"), top.tables("none").len()), (None, 0));
+        assert_eq!(root.tables("pools").len(), 2);
+        assert_eq!((root.text("absent"), root.tables("none").len()), (None, 0));
         Some(())
     });
-    assert_eq!(read, Ok(()));
+    assert_eq!(result, Ok(()));
 }
 
 #[test]
-fn every_fault_is_told_at_once_with_its_line_and_what_would_be_right() {
+fn all_errors_are_reported_with_line_and_hint() {
     let text = r#"
 count = -1
 share = nan
@@ -70,19 +73,19 @@ timeouts = 5
 [copies]
 bandwith = "1MiB"
 "#;
-    let told = read(text, |top| {
-        top.count("count", 0..=9);
-        top.number("share", 0.0..=f64::MAX);
-        top.bytes("memory");
-        top.duration("lasts");
-        top.duration_within("short", Duration::from_millis(1)..=Duration::from_secs(60));
-        top.choice("word", &["text", "json"]);
-        top.required("name", "set it", Section::filled);
-        top.required("listen", "such as 127.0.0.1:7101", Section::text);
-        top.named_texts("labels");
-        top.tables("pools");
-        top.table("timeouts").duration("call");
-        top.table("copies").bytes("bandwidth");
+    let result = read(text, |root| {
+        root.count("count", 0..=9);
+        root.number("share", 0.0..=f64::MAX);
+        root.bytes("memory");
+        root.duration("lasts");
+        root.duration_within("short", Duration::from_millis(1)..=Duration::from_secs(60));
+        root.choice("word", &["text", "json"]);
+        root.required("name", "set it", ConfigSection::non_empty_text);
+        root.required("listen", "such as 127.0.0.1:7101", ConfigSection::text);
+        root.text_map("labels");
+        root.tables("pools");
+        root.table("timeouts").duration("call");
+        root.table("copies").bytes("bandwidth");
         Some(())
     });
     let expected = "\
@@ -99,17 +102,17 @@ bandwith = "1MiB"
 11 timeouts: `5` is not possible (a table: [timeouts])
 13 copies.bandwith: unknown key (did you mean `bandwidth`?)
 ";
-    assert_eq!(told.expect_err("it has faults"), expected);
+    assert_eq!(result.expect_err("it has faults"), expected);
 }
 
 #[test]
-fn who_turns_back_early_says_so() {
+fn unread_keys_are_errors_unless_ignored() {
     let text = "kind = 'a'\nonly_of_a = 1";
-    let turned = |passes: bool| {
-        read::<()>(text, |top| {
-            top.choice("kind", &["b"]);
-            if passes {
-                top.pass_over();
+    let error_count = |ignores_rest: bool| {
+        read::<()>(text, |root| {
+            root.choice("kind", &["b"]);
+            if ignores_rest {
+                root.ignore_remaining();
             }
             None
         })
@@ -117,5 +120,5 @@ fn who_turns_back_early_says_so() {
         .lines()
         .count()
     };
-    assert_eq!((turned(true), turned(false)), (1, 2));
+    assert_eq!((error_count(true), error_count(false)), (1, 2));
 }

@@ -1,7 +1,7 @@
-//! Files that are there whole or not at all.
+//! Atomic, durable file replacement.
 //!
-//! `tempfile` makes the file beside, renames it and removes it on the way out. Here it also gets permissions and a name that
-//! tells what it is, and is flushed with its directory, so that all this holds for a power cut, too.
+//! `tempfile` creates a sibling file, renames it, and removes it on drop. This module adds permissions, a recognisable
+//! name, and syncs of the file and its directory, so that the replacement is also atomic across a power cut.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -10,58 +10,49 @@ use std::path::{Path, PathBuf};
 
 use tempfile::{Builder, NamedTempFile};
 
-/// How the names of files end that are being written. Only a writer that was killed leaves one.
-pub const UNFINISHED: &str = ".unfinished";
+/// Suffix of files that are being written. Only a killed writer leaves one behind.
+pub const UNFINISHED_SUFFIX: &str = ".unfinished";
 
-/// Whoever the process's mask lets.
-pub(crate) const ANYBODY: u32 = 0o666;
+/// Leaves the permissions to the umask.
+pub(crate) const DEFAULT_MODE: u32 = 0o666;
 
-/// A file that is being written. It gets its name when it is finished, and leaves nothing if it never is.
+/// A temporary file that replaces its target on `finish`, and is deleted if dropped before.
 #[derive(Debug)]
-pub struct NewFile {
+pub struct AtomicFile {
     file: NamedTempFile,
     path: PathBuf,
 }
 
-impl NewFile {
-    /// Begins a file that will replace what has this name.
-    ///
-    /// # Errors
-    /// If none can be made in that directory.
+impl AtomicFile {
+    /// Starts a file that will replace `path`.
     pub fn create(path: &Path) -> io::Result<Self> {
-        Self::with_mode(path, ANYBODY)
+        Self::with_mode(path, DEFAULT_MODE)
     }
 
-    /// The same for a file with these permissions, from its first byte on.
-    ///
-    /// # Errors
-    /// If none can be made in that directory.
+    /// Like `create`, but the file has the permissions `mode` from the moment it exists.
     pub fn with_mode(path: &Path, mode: u32) -> io::Result<Self> {
         let mut prefix = path.file_name().unwrap_or_default().to_owned();
         prefix.push(".");
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(mode);
-        let mut names = Builder::new();
-        names.prefix(&prefix).suffix(UNFINISHED);
+        let mut builder = Builder::new();
+        builder.prefix(&prefix).suffix(UNFINISHED_SUFFIX);
         Ok(Self {
-            file: names.make_in(folder_of(path), |beside| options.open(beside))?,
+            file: builder.make_in(parent_dir(path), |temp_path| options.open(temp_path))?,
             path: path.to_owned(),
         })
     }
 
-    /// Puts it in its place: after a crash there is what was there before, or all of this.
-    ///
-    /// # Errors
-    /// If it cannot be flushed or renamed.
+    /// Syncs the file and renames it over the target. A crash leaves either the old contents or all of the new.
     pub fn finish(self) -> io::Result<File> {
         self.file.as_file().sync_all()?;
         let file = self.file.persist(&self.path)?;
-        sync_dir(folder_of(&self.path))?;
+        sync_dir(parent_dir(&self.path))?;
         Ok(file)
     }
 }
 
-impl Write for NewFile {
+impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.as_file_mut().write(bytes)
     }
@@ -71,27 +62,21 @@ impl Write for NewFile {
     }
 }
 
-/// Writes a file, or replaces it.
-///
-/// # Errors
-/// If the system says no; what was there before then stays.
-pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = NewFile::create(path)?;
+/// Creates or replaces a file. A failed write leaves the old contents.
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = AtomicFile::create(path)?;
     file.write_all(bytes)?;
     file.finish().map(drop)
 }
 
-/// Makes what happened to a directory's names durable.
-///
-/// # Errors
-/// If the system says no.
+/// Makes the changes to a directory's entries durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn folder_of(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     }
 }
@@ -104,27 +89,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_finished_leaves_what_was_there() {
+    fn unfinished_file_leaves_the_old_contents() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        replace(&path, b"first").unwrap();
-        let mut second = NewFile::create(&path).unwrap();
+        write_atomically(&path, b"first").unwrap();
+        let mut second = AtomicFile::create(&path).unwrap();
         second.write_all(b"sec").unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
         drop(second);
         assert_eq!(fs::read(&path).unwrap(), b"first");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         fs::create_dir(dir.path().join("taken")).unwrap();
-        assert!(replace(&dir.path().join("taken"), b"x").is_err());
+        assert!(write_atomically(&dir.path().join("taken"), b"x").is_err());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]
-    fn a_secret_is_one_from_the_beginning() {
+    fn mode_applies_from_creation() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        replace(&path, b"old").unwrap();
-        let file = NewFile::with_mode(&path, 0o600).unwrap();
+        write_atomically(&path, b"old").unwrap();
+        let file = AtomicFile::with_mode(&path, 0o600).unwrap();
         let mode = |file: &File| file.metadata().unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(file.file.as_file()), 0o600);
         assert_eq!(mode(&file.finish().unwrap()), 0o600);

@@ -1,4 +1,4 @@
-//! Files that a user names, which may be the wrong ones and of any size.
+//! Size-limited reads of user-supplied paths, which may name a huge file by mistake.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,19 +17,16 @@ pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         .take(MAX_BYTES + 1)
         .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_BYTES {
-        let what = format!(
+        let message = format!(
             "larger than {} MiB; is this the right file?",
             MAX_BYTES >> 20
         );
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(bytes)
 }
 
-/// [`read_small`], as text.
-///
-/// # Errors
-/// Also if it is not UTF-8.
+/// Like [`read_small`], but also fails if the contents are not UTF-8.
 pub fn read_small_text(path: impl AsRef<Path>) -> io::Result<String> {
     io::read_to_string(read_small(path)?.as_slice())
 }
@@ -39,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_huge_file_is_refused() {
+    fn huge_file_is_rejected() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "n1").unwrap();
         assert_eq!(read_small_text(&file).unwrap(), "n1");

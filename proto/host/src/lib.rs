@@ -1,7 +1,8 @@
-//! What every program of ours asks of its host in the same way: to replace a file as a whole, to tell the service manager
-//! how it does, to run hooks, to measure processes, and to learn who calls.
+//! Operating system helpers that Berth's binaries share: atomic file replacement, service manager notifications,
+//! running hooks, measuring process trees, and identifying local callers.
 //!
-//! Must not know who asks, or what files mean. Start reading at [`NewFile`]; daemons also at [`service`].
+//! Must not know who is calling, or what files mean. Start reading at [`AtomicFile`], and for daemons also at
+//! [`service`].
 
 mod file;
 mod input;
@@ -14,8 +15,8 @@ pub mod service;
 pub mod subprocess;
 pub mod terminal;
 
-pub use file::{NewFile, UNFINISHED, replace, sync_dir};
+pub use file::{AtomicFile, UNFINISHED_SUFFIX, sync_dir, write_atomically};
 pub use input::{read_small, read_small_text};
-pub use output::Output;
+pub use output::OutputTarget;
 pub use peer::peer_uid;
 pub use pid::exec_with_pid;

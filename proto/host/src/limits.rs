@@ -1,9 +1,8 @@
-//! Soft resource limits as the variables in which Slurm's `--propagate` carries them to a node.
+//! Propagates soft resource limits to a node through environment variables, as Slurm's `--propagate` does.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Begins the name of each variable.
-pub const PREFIX: &str = "SLURM_RLIMIT_";
+pub const VARIABLE_PREFIX: &str = "SLURM_RLIMIT_";
 
 const RESOURCES: [(&str, Resource); 10] = [
     ("AS", Resource::As),
@@ -18,37 +17,39 @@ const RESOURCES: [(&str, Resource); 10] = [
     ("STACK", Resource::Stack),
 ];
 
-/// The variables for this process's limit of a name such as `STACK`, or for `ALL`; none for another name.
-pub fn variables(wanted: &str) -> Vec<(String, String)> {
-    let named = RESOURCES
+/// Returns this process's limits as variables. `selector` is a name such as `STACK`, or `ALL`. An unknown name selects
+/// nothing.
+pub fn variables(selector: &str) -> Vec<(String, String)> {
+    let selected = RESOURCES
         .into_iter()
-        .filter(|(name, _)| ["ALL", name].contains(&wanted));
-    named
+        .filter(|(name, _)| ["ALL", name].contains(&selector));
+    selected
         .map(|(name, resource)| {
             (
-                format!("{PREFIX}{name}"),
+                format!("{VARIABLE_PREFIX}{name}"),
                 getrlimit(resource).current.unwrap_or(u64::MAX).to_string(),
             )
         })
         .collect()
 }
 
-/// Has a command start with the limits that `take` has variables for. Returns a warning for each that exceeds its hard limit.
+/// Makes `command` start with the limits that `take_variable` returns. A limit above the hard limit is capped, and
+/// yields a warning.
 #[allow(unsafe_code)]
 pub fn apply(
     command: &mut std::process::Command,
-    mut take: impl FnMut(&str) -> Option<String>,
+    mut take_variable: impl FnMut(&str) -> Option<String>,
 ) -> Vec<String> {
     let (mut limits, mut warnings) = (Vec::new(), Vec::new());
     for (name, resource) in RESOURCES {
-        let Some(wanted) =
-            take(&format!("{PREFIX}{name}")).and_then(|text| text.parse::<u64>().ok())
+        let Some(requested) = take_variable(&format!("{VARIABLE_PREFIX}{name}"))
+            .and_then(|text| text.parse::<u64>().ok())
         else {
             continue;
         };
         let maximum = getrlimit(resource).maximum;
-        let soft = wanted.min(maximum.unwrap_or(u64::MAX));
-        if soft < wanted {
+        let soft = requested.min(maximum.unwrap_or(u64::MAX));
+        if soft < requested {
             warnings.push(format!(
                 "cannot propagate RLIMIT_{name}: the node allows {soft}"
             ));
@@ -56,12 +57,12 @@ pub fn apply(
         let current = (soft < u64::MAX).then_some(soft);
         limits.push((resource, Rlimit { current, maximum }));
     }
-    let set = move || {
+    let set_limits = move || {
         Ok(limits
             .iter()
             .try_for_each(|(resource, limit)| setrlimit(*resource, *limit))?)
     };
     // SAFETY: the closure runs between fork and exec, and only makes system calls.
-    unsafe { std::os::unix::process::CommandExt::pre_exec(command, set) };
+    unsafe { std::os::unix::process::CommandExt::pre_exec(command, set_limits) };
     warnings
 }

@@ -1,48 +1,43 @@
-//! What a person named to write to.
+//! Writes to a user-supplied output path.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::NewFile;
-use crate::file::ANYBODY;
+use crate::AtomicFile;
+use crate::file::DEFAULT_MODE;
 
-/// A file is replaced as a whole, behind whatever links lead to it. A pipe or a device takes what is written, and stays.
+/// An open output path. A regular file is replaced atomically, following symlinks. A pipe or device is written to
+/// directly.
 #[derive(Debug)]
-pub enum Output {
-    /// A file; nothing comes of it unless it is finished.
-    File(NewFile),
-    /// Anything else.
+pub enum OutputTarget {
+    /// A regular file, which is discarded unless `finish` is called.
+    File(AtomicFile),
+    /// A pipe or a device.
     Stream(File),
 }
 
-impl Output {
-    /// Begins to write.
-    ///
-    /// # Errors
-    /// If that cannot be written, as a directory cannot.
+impl OutputTarget {
+    /// Opens `path` for writing. Fails for a directory.
     pub fn open(path: &Path) -> io::Result<Self> {
-        Self::with_mode(path, ANYBODY)
+        Self::with_mode(path, DEFAULT_MODE)
     }
 
-    /// The same for a file with these permissions.
-    ///
-    /// # Errors
-    /// If that cannot be written.
+    /// Like `open`, but a regular file gets the permissions `mode`.
     pub fn with_mode(path: &Path, mode: u32) -> io::Result<Self> {
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
-            Ok(found) if !found.is_file() => {
+            Ok(metadata) if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+            Ok(metadata) if !metadata.is_file() => {
                 Ok(Self::Stream(File::options().write(true).open(path)?))
             }
-            _ => Ok(Self::File(NewFile::with_mode(&behind_links(path), mode)?)),
+            _ => Ok(Self::File(AtomicFile::with_mode(
+                &resolve_symlinks(path),
+                mode,
+            )?)),
         }
     }
 
-    /// All is written.
-    ///
-    /// # Errors
-    /// If the file cannot be put in its place.
+    /// Completes the output, which renames a regular file into place.
     pub fn finish(self) -> io::Result<()> {
         match self {
             Self::File(file) => file.finish().map(drop),
@@ -51,7 +46,7 @@ impl Output {
     }
 }
 
-impl Write for Output {
+impl Write for OutputTarget {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::File(file) => file.write(bytes),
@@ -67,14 +62,16 @@ impl Write for Output {
     }
 }
 
-/// The file that is meant, which need not be there yet.
-fn behind_links(path: &Path) -> PathBuf {
-    /// As many as the kernel follows.
-    const MOST: usize = 40;
+/// Follows symlinks to the final target, which need not exist.
+fn resolve_symlinks(path: &Path) -> PathBuf {
+    /// The kernel's limit.
+    const MAX_SYMLINKS: usize = 40;
     let mut path = path.to_owned();
-    for _ in 0..MOST {
-        let Ok(to) = fs::read_link(&path) else { break };
-        path = path.parent().unwrap_or(Path::new("")).join(to);
+    for _ in 0..MAX_SYMLINKS {
+        let Ok(target) = fs::read_link(&path) else {
+            break;
+        };
+        path = path.parent().unwrap_or(Path::new("")).join(target);
     }
     path
 }
@@ -86,28 +83,28 @@ mod tests {
     use super::*;
 
     fn write(path: &Path) -> io::Result<()> {
-        let mut output = Output::open(path)?;
+        let mut output = OutputTarget::open(path)?;
         output.write_all(b"new")?;
         output.finish()
     }
 
     #[test]
-    fn links_and_devices_stay_what_they_are() {
+    fn symlinks_and_devices_are_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        symlink("newest", at("link")).unwrap();
-        symlink("file", at("newest")).unwrap();
-        // The first time there is no file behind the links.
+        let path = |name: &str| dir.path().join(name);
+        symlink("newest", path("link")).unwrap();
+        symlink("file", path("newest")).unwrap();
+        // In the first round the target does not exist yet.
         for _ in 0..2 {
-            write(&at("link")).unwrap();
-            assert_eq!(fs::read(at("file")).unwrap(), b"new");
-            assert!(at("link").is_symlink() && at("newest").is_symlink());
+            write(&path("link")).unwrap();
+            assert_eq!(fs::read(path("file")).unwrap(), b"new");
+            assert!(path("link").is_symlink() && path("newest").is_symlink());
         }
-        // As whoever may not make files in /dev, this would fail if it tried to.
-        symlink("/dev/null", at("null")).unwrap();
-        write(&at("null")).unwrap();
+        // Without write access to /dev, an attempt to replace the device would fail.
+        symlink("/dev/null", path("null")).unwrap();
+        write(&path("null")).unwrap();
         let null = fs::metadata("/dev/null").unwrap().file_type();
-        assert!(at("null").is_symlink() && null.is_char_device());
+        assert!(path("null").is_symlink() && null.is_char_device());
         assert!(write(dir.path()).is_err(), "a directory");
     }
 }

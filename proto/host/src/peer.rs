@@ -1,6 +1,7 @@
-//! Who is at the other end of a TCP connection within this host: what `SO_PEERCRED` says of a Unix socket.
+//! Finds the user at the other end of a local TCP connection, as `SO_PEERCRED` does for a Unix socket.
 //!
-//! Only a socket that a process holds open counts. For one that is closed, or not accepted yet, the kernel names uid 0.
+//! Only a socket that a process holds open counts, because the kernel reports uid 0 for one that is closed or not yet
+//! accepted.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,15 +16,15 @@ const IPPROTO_TCP: u8 = 6;
 const ESTABLISHED: u8 = 1;
 /// `nlmsghdr` and `inet_diag_req_v2`, see sock_diag(7).
 const REQUEST_BYTES: u32 = 16 + 56;
-/// Where state, uid and inode stand in `nlmsghdr` and `inet_diag_msg`.
-const STATE_AT: usize = 17;
-const UID_AT: usize = 80;
-const INODE_AT: usize = 84;
+/// Offsets in the reply, which is an `nlmsghdr` followed by an `inet_diag_msg`.
+const STATE_OFFSET: usize = 17;
+const UID_OFFSET: usize = 80;
+const INODE_OFFSET: usize = 84;
 
-/// The user id of whoever has the socket at `theirs` that is connected to `ours`.
-pub fn peer_uid(ours: SocketAddr, theirs: SocketAddr) -> Option<u32> {
-    // The tables take milliseconds to read, but not every kernel has the quick way.
-    by_netlink(ours, theirs).unwrap_or_else(|_| by_tables(ours, theirs))
+/// Returns the uid that owns the socket at `peer` that is connected to `local`.
+pub fn peer_uid(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
+    // Reading procfs takes milliseconds, but not every kernel supports sock_diag.
+    uid_from_netlink(local, peer).unwrap_or_else(|_| uid_from_procfs(local, peer))
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {
@@ -33,8 +34,8 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-fn by_netlink(ours: SocketAddr, theirs: SocketAddr) -> io::Result<Option<u32>> {
-    let family = if theirs.is_ipv4() {
+fn uid_from_netlink(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
+    let family = if peer.is_ipv4() {
         AddressFamily::INET
     } else {
         AddressFamily::INET6
@@ -48,10 +49,10 @@ fn by_netlink(ours: SocketAddr, theirs: SocketAddr) -> io::Result<Option<u32>> {
     request.extend([0; 8]);
     request.extend([family.as_raw() as u8, IPPROTO_TCP, 0, 0]);
     request.extend((1u32 << ESTABLISHED).to_ne_bytes());
-    request.extend([theirs.port(), ours.port()].map(u16::to_be_bytes).concat());
-    for end in [theirs, ours] {
+    request.extend([peer.port(), local.port()].map(u16::to_be_bytes).concat());
+    for address in [peer, local] {
         request.extend(
-            octets(end.ip())
+            octets(address.ip())
                 .into_iter()
                 .chain(std::iter::repeat(0))
                 .take(16),
@@ -66,19 +67,22 @@ fn by_netlink(ours: SocketAddr, theirs: SocketAddr) -> io::Result<Option<u32>> {
         Some(netlink::SOCK_DIAG),
     )?;
     send(&kernel, &request, SendFlags::empty())?;
-    let mut answer = [0; 512];
-    recv(&kernel, &mut answer, RecvFlags::DONTWAIT)?;
-    if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+    let mut reply = [0; 512];
+    recv(&kernel, &mut reply, RecvFlags::DONTWAIT)?;
+    if reply[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|i| answer[at + i]));
-    Ok((answer[STATE_AT] == ESTABLISHED && number(INODE_AT) != 0).then(|| number(UID_AT)))
+    let read_u32 = |offset: usize| u32::from_ne_bytes(std::array::from_fn(|i| reply[offset + i]));
+    Ok(
+        (reply[STATE_OFFSET] == ESTABLISHED && read_u32(INODE_OFFSET) != 0)
+            .then(|| read_u32(UID_OFFSET)),
+    )
 }
 
-fn by_tables(ours: SocketAddr, theirs: SocketAddr) -> Option<u32> {
+fn uid_from_procfs(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
     ["tcp", "tcp6"].into_iter().find_map(|table| {
-        let written = |end: SocketAddr| {
-            let bytes = octets(match end.ip() {
+        let format_address = |address: SocketAddr| {
+            let bytes = octets(match address.ip() {
                 IpAddr::V4(ip) if table == "tcp6" => ip.to_ipv6_mapped().into(),
                 ip => ip,
             });
@@ -87,13 +91,17 @@ fn by_tables(ours: SocketAddr, theirs: SocketAddr) -> Option<u32> {
                 .0
                 .iter()
                 .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
-            format!("{}:{:04X}", words.collect::<String>(), end.port())
+            format!("{}:{:04X}", words.collect::<String>(), address.port())
         };
-        let wanted = format!(": {} {} {ESTABLISHED:02X} ", written(theirs), written(ours));
+        let pattern = format!(
+            ": {} {} {ESTABLISHED:02X} ",
+            format_address(peer),
+            format_address(local)
+        );
         let text = std::fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
         let fields: Vec<&str> = text
             .lines()
-            .find(|line| line.contains(&wanted))?
+            .find(|line| line.contains(&pattern))?
             .split_whitespace()
             .collect();
         (*fields.get(9)? != "0").then(|| fields[7].parse().ok())?
@@ -107,12 +115,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_open_socket_has_an_owner_and_a_closed_one_has_none() {
+    fn only_an_open_socket_has_an_owner() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let ours = listener.local_addr().unwrap();
-        let client = TcpStream::connect(ours).unwrap();
-        let (_accepted, theirs) = listener.accept().unwrap();
-        let both = || [peer_uid(ours, theirs), by_tables(ours, theirs)];
+        let local = listener.local_addr().unwrap();
+        let client = TcpStream::connect(local).unwrap();
+        let (_accepted, peer) = listener.accept().unwrap();
+        let both = || [peer_uid(local, peer), uid_from_procfs(local, peer)];
         assert_eq!(both(), [Some(rustix::process::geteuid().as_raw()); 2]);
         drop(client);
         assert_eq!(both(), [None; 2]);

@@ -1,4 +1,4 @@
-//! A variable with a child's own process id, which is known only after the fork.
+//! Passes a child its own process id in an environment variable. The id is known only after the fork.
 
 use std::ffi::{CString, OsStr};
 use std::io::{self, Write};
@@ -6,34 +6,34 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Has a command start under the name `arg0`, with its process id in `variable`.
+/// Makes `command` start under the name `arg0`, with its process id in `variable`.
 ///
 /// Call it last: later changes to the command's arguments, variables and `pre_exec` have no effect. The program is not looked up in
 /// `PATH`, and inherits no variable.
 ///
 /// # Errors
-/// If a text has a NUL byte.
+/// If an argument or variable contains a NUL byte.
 #[allow(unsafe_code)]
 pub fn exec_with_pid(command: &mut Command, arg0: &str, variable: &str) -> io::Result<()> {
-    let text = |word: &OsStr| CString::new(word.as_bytes());
-    let program = text(command.get_program())?;
+    let c_string = |word: &OsStr| CString::new(word.as_bytes());
+    let program = c_string(command.get_program())?;
     let args = [OsStr::new(arg0)].into_iter().chain(command.get_args());
-    let args = args.map(text).collect::<Result<Vec<_>, _>>()?;
+    let args = args.map(c_string).collect::<Result<Vec<_>, _>>()?;
     let env = command.get_envs().filter(|(name, _)| *name != variable);
-    let env = env.filter_map(|(name, value)| Some(text(&[name, value?].join(OsStr::new("=")))));
+    let env = env.filter_map(|(name, value)| Some(c_string(&[name, value?].join(OsStr::new("=")))));
     let env = env.collect::<Result<Vec<_>, _>>()?;
     // Room for ten digits and a NUL.
     let mut entry = [variable.as_bytes(), b"=", &[0; 11]].concat();
-    let digits_at = variable.len() + 1;
+    let digits_offset = variable.len() + 1;
     // Addresses, because pointers cannot be sent to the closure. The last of each list stays null.
     let (mut argv, mut envp) = (vec![0usize; args.len() + 1], vec![0usize; env.len() + 2]);
     let exec = move || {
-        write!(&mut entry[digits_at..], "{}", std::process::id())?;
+        write!(&mut entry[digits_offset..], "{}", std::process::id())?;
         for (slot, word) in argv.iter_mut().zip(&args).chain(envp.iter_mut().zip(&env)) {
             *slot = word.as_ptr().expose_provenance();
         }
         envp[env.len()] = entry.as_ptr().expose_provenance();
-        // SAFETY: both lists end with null, and point to texts that end with NUL and that the closure owns.
+        // SAFETY: both lists end with null, and point to NUL-terminated strings that the closure owns.
         unsafe { libc::execve(program.as_ptr(), argv.as_ptr().cast(), envp.as_ptr().cast()) };
         Err(io::Error::last_os_error())
     };

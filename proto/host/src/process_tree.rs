@@ -9,12 +9,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// `/proc` counts CPU time in these ticks on every Linux.
 const TICK_MS: u64 = 10;
-/// Sampling walks page tables, and may take one part in this many of a CPU.
+/// Sampling walks page tables, so the pause after a sample is this multiple of its CPU time.
 const PAUSE_FACTOR: u32 = 200;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Takes a sample, and returns the pause before the next. That depends on CPU time, so a busy host gets no fewer samples.
-pub fn throttled(min_pause: Duration, sample: impl FnOnce()) -> Duration {
+pub fn sample_throttled(min_pause: Duration, sample: impl FnOnce()) -> Duration {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let before = cpu_time();
     sample();
@@ -23,13 +23,13 @@ pub fn throttled(min_pause: Duration, sample: impl FnOnce()) -> Duration {
         .max(min_pause)
 }
 
-fn number(pid: Pid) -> u32 {
+fn raw_pid(pid: Pid) -> u32 {
     pid.as_raw_nonzero().get().cast_unsigned()
 }
 
 fn parent(pid: Pid) -> Option<Pid> {
     Pid::from_raw(
-        state_and_on(number(pid))?
+        stat_after_name(raw_pid(pid))?
             .split_whitespace()
             .nth(1)?
             .parse()
@@ -50,14 +50,14 @@ pub struct ProcessTree(BTreeSet<u32>);
 
 impl ProcessTree {
     /// Finds the descendants of `roots`, which may overlap.
-    pub fn of(mut roots: Vec<Pid>) -> Self {
-        let mut found = BTreeSet::new();
+    pub fn from_roots(mut roots: Vec<Pid>) -> Self {
+        let mut pids = BTreeSet::new();
         while let Some(pid) = roots.pop() {
-            if found.insert(number(pid)) {
+            if pids.insert(raw_pid(pid)) {
                 roots.extend(children(pid));
             }
         }
-        Self(found)
+        Self(pids)
     }
 
     /// User and system time, including that of children that were waited for.
@@ -71,7 +71,7 @@ impl ProcessTree {
         };
         self.0
             .iter()
-            .filter_map(|pid| state_and_on(*pid))
+            .filter_map(|pid| stat_after_name(*pid))
             .map(ticks)
             .sum::<u64>()
             * TICK_MS
@@ -89,7 +89,7 @@ impl ProcessTree {
     }
 }
 
-/// What a process has started and not waited for yet; nothing where the kernel does not say it.
+/// Returns a process's children, including unreaped ones. Empty if the kernel does not list them.
 pub fn children(pid: Pid) -> Vec<Pid> {
     let pid = pid.as_raw_nonzero();
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
@@ -103,21 +103,23 @@ pub fn children(pid: Pid) -> Vec<Pid> {
     numbers.filter_map(Pid::from_raw).collect()
 }
 
-/// What `/proc/PID/stat` says from the state on. Before it stands the process's name, which may hold anything: brackets,
-/// blanks, and bytes that are no text.
-pub fn state_and_on(pid: u32) -> Option<String> {
+/// Returns `/proc/PID/stat` from the state field on. The process name before it may contain brackets, spaces and
+/// invalid UTF-8.
+pub fn stat_after_name(pid: u32) -> Option<String> {
     let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let name_ends = stat.iter().rposition(|byte| *byte == b')')?;
-    String::from_utf8(stat.get(name_ends + 1..)?.to_vec()).ok()
+    let name_end = stat.iter().rposition(|byte| *byte == b')')?;
+    String::from_utf8(stat.get(name_end + 1..)?.to_vec()).ok()
 }
 
-/// The sum of the numbers behind these names, in a file with one in each line.
+/// Sums the values of `names` in a file of `name value` lines. `None` if none is found.
 pub fn sum_fields(path: &Path, names: &[&str]) -> Option<u64> {
     let text = std::fs::read_to_string(path).ok()?;
-    let number = |line: &str| {
+    let parse_line = |line: &str| {
         let mut words = line.split_whitespace();
         words.next().filter(|name| names.contains(name))?;
         words.next()?.parse::<u64>().ok()
     };
-    text.lines().filter_map(number).reduce(u64::saturating_add)
+    text.lines()
+        .filter_map(parse_line)
+        .reduce(u64::saturating_add)
 }

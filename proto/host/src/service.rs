@@ -1,6 +1,6 @@
-//! Words for the service manager: that this process serves, that it is well, and that it ends.
+//! Notifications to the service manager (sd_notify): readiness, watchdog pings, shutdown and stored sockets.
 //!
-//! Only the loop that does the work says so, so that a loop that is stuck is noticed and restarted.
+//! Only a daemon's main loop should send them, so that a stuck loop is detected and restarted.
 
 use std::io;
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
@@ -9,68 +9,63 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
-/// The manager hears from us so many times within the time that it allows.
-const TIMES: u32 = 8;
+const PINGS_PER_TIMEOUT: u32 = 8;
 
-/// Feeds the manager's watchdog, if it has one.
+/// Feeds the service manager's watchdog, if one is enabled.
 #[derive(Debug)]
-pub struct Watchdog {
-    every: Option<Duration>,
+pub struct ServiceWatchdog {
+    interval: Option<Duration>,
     due: Instant,
 }
 
-impl Watchdog {
-    /// As the environment says.
-    pub fn of_service_manager() -> Self {
+impl ServiceWatchdog {
+    pub fn from_env() -> Self {
         Self {
-            every: sd_notify::watchdog_enabled().map(|patience| patience / TIMES),
+            interval: sd_notify::watchdog_enabled().map(|timeout| timeout / PINGS_PER_TIMEOUT),
             due: Instant::now(),
         }
     }
 
-    /// The loop has turned once more.
-    pub fn turned(&mut self) {
+    /// Sends a ping if one is due. Call this in every iteration of the main loop.
+    pub fn feed(&mut self) {
         let now = Instant::now();
-        let Some(every) = self.every.filter(|_| now >= self.due) else {
+        let Some(interval) = self.interval.filter(|_| now >= self.due) else {
             return;
         };
-        self.due = now + every;
-        tell(&[NotifyState::Watchdog]);
+        self.due = now + interval;
+        notify(&[NotifyState::Watchdog]);
     }
 }
 
-/// This process serves from now on, which is more than that it runs; `status` says how, for people.
-///
-/// # Errors
-/// If there is a service manager that cannot be told.
-pub fn ready(status: &str) -> io::Result<()> {
+/// Reports that the process is ready to serve, with a human-readable `status`. Succeeds if there is no service manager.
+pub fn notify_ready(status: &str) -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)])
 }
 
-/// This process ends because it was asked to.
-pub fn stopping() {
-    tell(&[NotifyState::Stopping]);
+/// Reports that the process is shutting down on request.
+pub fn notify_stopping() {
+    notify(&[NotifyState::Stopping]);
 }
 
-/// The service manager is to watch this process from now on, in place of the one that it has started.
+/// Makes the service manager supervise this process instead of the one that it started.
 pub fn become_main_process() {
-    tell(&[NotifyState::MainPid(std::process::id())]);
+    notify(&[NotifyState::MainPid(std::process::id())]);
 }
 
-/// The service manager keeps a socket open while the unit restarts.
+/// Asks the service manager to keep a socket open while the unit restarts.
 pub fn store_socket(name: &str, socket: BorrowedFd<'_>) {
     let states = [NotifyState::FdStore, NotifyState::FdName(name)];
     let _ = sd_notify::notify_with_fds(&states, &[socket]);
 }
 
-/// The service manager closes the socket that it keeps under this name.
-pub fn forget_socket(name: &str) {
-    tell(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
+/// Asks the service manager to close the socket stored under `name`.
+pub fn remove_socket(name: &str) {
+    notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
 }
 
-/// The socket that an earlier run of the unit has stored under this name; `None` the second time.
+/// Takes the socket that an earlier run of the unit stored under `name`. A second call returns `None`.
 #[allow(unsafe_code)]
-pub fn stored_socket(name: &str) -> Option<OwnedFd> {
+pub fn take_stored_socket(name: &str) -> Option<OwnedFd> {
     static TAKEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut taken = TAKEN.lock().ok()?;
     if taken.iter().any(|taken| taken == name) {
@@ -78,12 +73,12 @@ pub fn stored_socket(name: &str) -> Option<OwnedFd> {
     }
     taken.push(name.to_owned());
     let (socket, _) =
-        (sd_notify::listen_fds_with_names().ok()?).find(|(_, given)| given == name)?;
+        (sd_notify::listen_fds_with_names().ok()?).find(|(_, fd_name)| fd_name == name)?;
     // SAFETY: the service manager has passed this descriptor to this process, and `TAKEN` gives it one owner.
     Some(unsafe { OwnedFd::from_raw_fd(socket) })
 }
 
-fn tell(states: &[NotifyState<'_>]) {
-    // Not run by a service manager: nobody to tell. Not told in time is the manager's to judge.
+fn notify(states: &[NotifyState<'_>]) {
+    // Errors are ignored: there may be no service manager, and if there is, it handles missed notifications.
     let _ = sd_notify::notify(states);
 }

@@ -10,19 +10,19 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::Command;
 
 const TAIL_BYTES: usize = 4 << 10;
-/// The most that a pipe holds by default (`fs.pipe-max-size`).
+/// The default maximum capacity of a pipe (`fs.pipe-max-size`).
 const MAX_PIPE_BYTES: usize = 1 << 20;
 
-/// What becomes of standard output.
+/// How standard output is captured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stdout {
-    /// It goes to `/dev/null`.
+pub enum StdoutMode {
+    /// Sends the output to `/dev/null`.
     Discard,
-    /// It is interleaved with standard error.
+    /// Interleaves the output with standard error.
     ToStderr,
-    /// The last 4 KiB are kept.
+    /// Keeps the last 4 KiB.
     Tail,
-    /// All is kept, and more than this many bytes are an error.
+    /// Keeps all output, and fails if it exceeds this many bytes.
     AtMost(usize),
 }
 
@@ -33,24 +33,23 @@ pub struct Subprocess<'a> {
     pub timeout: Duration,
     /// Standard input, which the process need not read.
     pub input: &'a [u8],
-    /// What to keep of standard output.
-    pub stdout: Stdout,
+    pub stdout: StdoutMode,
     /// Gives the process its own group, which is killed when the process ends or the future is dropped.
     pub kill_group: bool,
 }
 
 /// Why there is no exit status.
 #[derive(Debug)]
-pub enum RunError {
+pub enum SubprocessError {
     /// The process could not be started or waited for.
     Io(io::Error),
     /// See [`Subprocess::timeout`].
     TimedOut,
-    /// See [`Stdout::AtMost`].
+    /// See [`StdoutMode::AtMost`].
     TooMuchOutput,
 }
 
-impl From<io::Error> for RunError {
+impl From<io::Error> for SubprocessError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
@@ -59,9 +58,8 @@ impl From<io::Error> for RunError {
 /// The result of a run. It has the output even after a timeout.
 #[derive(Debug)]
 pub struct ProcessOutput {
-    /// How the process ended.
-    pub status: Result<ExitStatus, RunError>,
-    /// What [`Subprocess::stdout`] keeps.
+    pub status: Result<ExitStatus, SubprocessError>,
+    /// Standard output, as far as [`Subprocess::stdout`] captures it.
     pub stdout: Vec<u8>,
     /// The last 4 KiB of standard error.
     pub stderr: Vec<u8>,
@@ -92,13 +90,13 @@ impl Subprocess<'_> {
         mut command: Command,
         stdout: &mut Vec<u8>,
         stderr: &mut Vec<u8>,
-    ) -> Result<ExitStatus, RunError> {
-        let (mut stdout, stdout_writer) = Capture::open(stdout, self.stdout)?;
-        let (mut stderr, stderr_writer) = Capture::open(stderr, Stdout::Tail)?;
+    ) -> Result<ExitStatus, SubprocessError> {
+        let (mut stdout, stdout_writer) = PipeCapture::open(stdout, self.stdout)?;
+        let (mut stderr, stderr_writer) = PipeCapture::open(stderr, StdoutMode::Tail)?;
         command.stdout(match self.stdout {
-            Stdout::Discard => Stdio::null(),
-            Stdout::ToStderr => stderr_writer.try_clone()?.into(),
-            Stdout::Tail | Stdout::AtMost(_) => stdout_writer.into(),
+            StdoutMode::Discard => Stdio::null(),
+            StdoutMode::ToStderr => stderr_writer.try_clone()?.into(),
+            StdoutMode::Tail | StdoutMode::AtMost(_) => stdout_writer.into(),
         });
         command.stdin(match self.input {
             [] => Stdio::null(),
@@ -121,57 +119,59 @@ impl Subprocess<'_> {
         };
         let status = tokio::select! {
             status = tokio::time::timeout(self.timeout, child.wait()) => status,
-            Err(error) = async { tokio::try_join!(write, stdout.follow(), stderr.follow()) } => return Err(error),
+            Err(error) = async { tokio::try_join!(write, stdout.drain(), stderr.drain()) } => return Err(error),
         };
         drop(group);
         stderr.read_buffered()?;
         stdout.read_buffered()?;
-        Ok(status.map_err(|_| RunError::TimedOut)??)
+        Ok(status.map_err(|_| SubprocessError::TimedOut)??)
     }
 }
 
 /// The reading end of an output stream.
-struct Capture<'a> {
+struct PipeCapture<'a> {
     pipe: Receiver,
-    kept: &'a mut Vec<u8>,
-    mode: Stdout,
+    buffer: &'a mut Vec<u8>,
+    mode: StdoutMode,
 }
 
-impl<'a> Capture<'a> {
-    fn open(kept: &'a mut Vec<u8>, mode: Stdout) -> io::Result<(Self, io::PipeWriter)> {
+impl<'a> PipeCapture<'a> {
+    fn open(buffer: &'a mut Vec<u8>, mode: StdoutMode) -> io::Result<(Self, io::PipeWriter)> {
         let (reader, writer) = io::pipe()?;
         let pipe = Receiver::from_owned_fd(reader.into())?;
-        Ok((Self { pipe, kept, mode }, writer))
+        Ok((Self { pipe, buffer, mode }, writer))
     }
 
-    async fn follow(&mut self) -> Result<(), RunError> {
+    async fn drain(&mut self) -> Result<(), SubprocessError> {
         let mut chunk = vec![0; TAIL_BYTES];
         while let Ok(count @ 1..) = self.pipe.read(&mut chunk).await {
-            self.keep(&chunk[..count])?;
+            self.append(&chunk[..count])?;
         }
         Ok(())
     }
 
     /// Bypasses the runtime, which may learn of an exit before it learns of the last output.
-    fn read_buffered(&mut self) -> Result<(), RunError> {
+    fn read_buffered(&mut self) -> Result<(), SubprocessError> {
         let mut chunk = [0; TAIL_BYTES];
         for _ in 0..MAX_PIPE_BYTES / TAIL_BYTES {
             match rustix::io::read(&self.pipe, &mut chunk) {
-                Ok(count @ 1..) => self.keep(&chunk[..count])?,
+                Ok(count @ 1..) => self.append(&chunk[..count])?,
                 _ => break,
             }
         }
         Ok(())
     }
 
-    fn keep(&mut self, chunk: &[u8]) -> Result<(), RunError> {
-        self.kept.extend_from_slice(chunk);
+    fn append(&mut self, chunk: &[u8]) -> Result<(), SubprocessError> {
+        self.buffer.extend_from_slice(chunk);
         match self.mode {
-            Stdout::AtMost(max) if self.kept.len() > max => return Err(RunError::TooMuchOutput),
-            Stdout::AtMost(_) => {}
+            StdoutMode::AtMost(max) if self.buffer.len() > max => {
+                return Err(SubprocessError::TooMuchOutput);
+            }
+            StdoutMode::AtMost(_) => {}
             _ => drop(
-                self.kept
-                    .drain(..self.kept.len().saturating_sub(TAIL_BYTES)),
+                self.buffer
+                    .drain(..self.buffer.len().saturating_sub(TAIL_BYTES)),
             ),
         }
         Ok(())

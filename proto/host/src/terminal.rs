@@ -1,4 +1,4 @@
-//! A terminal for a program.
+//! Pseudo-terminals for child processes.
 
 use std::fs::File;
 use std::io;
@@ -10,19 +10,19 @@ use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// Makes a terminal of so many rows and columns: this side of it, and the program's.
+/// Opens a pseudo-terminal of `size` rows and columns. Returns the master side and the child's side.
 pub fn open(size: (u32, u32)) -> io::Result<(OwnedFd, OwnedFd)> {
-    let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
-    grantpt(&ours)?;
-    unlockpt(&ours)?;
-    let name = ptsname(&ours, Vec::new())?;
+    let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    grantpt(&master)?;
+    unlockpt(&master)?;
+    let name = ptsname(&master, Vec::new())?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let theirs = rustix::fs::open(name, flags, rustix::fs::Mode::empty())?;
-    resize(&ours, size)?;
-    Ok((ours, theirs))
+    let slave = rustix::fs::open(name, flags, rustix::fs::Mode::empty())?;
+    resize(&master, size)?;
+    Ok((master, slave))
 }
 
-/// The program gets a signal if the size has changed.
+/// Sets the window size. The child gets `SIGWINCH` if it has changed.
 pub fn resize(terminal: impl AsFd, (rows, columns): (u32, u32)) -> io::Result<()> {
     let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX).max(1);
     let size = Winsize {
@@ -34,7 +34,7 @@ pub fn resize(terminal: impl AsFd, (rows, columns): (u32, u32)) -> io::Result<()
     Ok(tcsetwinsize(terminal, size)?)
 }
 
-/// Has a program use the terminal for all three of its standard files.
+/// Connects all three standard streams of `command` to the terminal.
 pub fn attach(command: &mut Command, terminal: OwnedFd) -> io::Result<()> {
     let terminal = File::from(terminal);
     command
@@ -44,10 +44,10 @@ pub fn attach(command: &mut Command, terminal: OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives the program a session of its own, and if it has a terminal, that as the one which controls it. It ends with this process.
+/// Starts `command` in a new session. With `has_terminal`, its standard input becomes the controlling terminal.
 #[allow(unsafe_code)]
-pub fn own_session(command: &mut Command, has_terminal: bool) {
-    let begin = move || {
+pub fn start_new_session(command: &mut Command, has_terminal: bool) {
+    let set_up = move || {
         rustix::process::setsid()?;
         if has_terminal {
             rustix::process::ioctl_tiocsctty(rustix::stdio::stdin())?;
@@ -57,6 +57,6 @@ pub fn own_session(command: &mut Command, has_terminal: bool) {
     // SAFETY: the closure runs between fork and exec. It makes one setsid(2) and one ioctl(2) on a descriptor that is open there,
     // allocates nothing, takes no lock, and its error is a bare number.
     unsafe {
-        command.pre_exec(begin);
+        command.pre_exec(set_up);
     }
 }

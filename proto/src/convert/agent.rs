@@ -1,19 +1,21 @@
-//! What masters and agents say to each other.
+//! Protobuf conversions for directives and agent reports.
 
 use berth_agent_protocol::{
-    AgentReport, CheckpointInterval, Directive, Notice, SignalTime, TaskEvent, Tombstone,
+    AgentReport, CheckpointInterval, Directive, PreemptionNotice, SignalTime, TaskEvent, Tombstone,
 };
 use berth_types::orphan::TaskDescription;
-use berth_types::{Epoch, Identity, JobId, Rank, Shares, TaskExit, TaskInventory, TaskKey};
+use berth_types::{
+    BatchShares, CertIdentity, Epoch, JobId, Rank, TaskExit, TaskInventory, TaskKey,
+};
 use v1::task_event::Kind;
 use v1::task_state::{Inventory, Preparing, Running};
 
-use super::host::{hook_from, hook_to, short};
+use super::host::{bounded_text, decode_hook, encode_hook};
 use super::launch;
-use super::progress::{progress_from, progress_to};
+use super::progress::{decode_progress, encode_progress};
 use super::resizing;
-use super::security::role;
-use super::{DecodeError, list, required, wire};
+use super::security::decode_role;
+use super::{DecodeError, decode_list, encode_list, required};
 use crate::v1;
 
 impl From<&TaskKey> for v1::TaskKey {
@@ -56,8 +58,8 @@ impl From<v1::Tombstone> for Tombstone {
     }
 }
 
-impl From<&Notice> for v1::Notice {
-    fn from(n: &Notice) -> Self {
+impl From<&PreemptionNotice> for v1::Notice {
+    fn from(n: &PreemptionNotice) -> Self {
         Self {
             job: n.job.0,
             epoch: n.epoch.0,
@@ -66,7 +68,7 @@ impl From<&Notice> for v1::Notice {
     }
 }
 
-impl From<v1::Notice> for Notice {
+impl From<v1::Notice> for PreemptionNotice {
     fn from(n: v1::Notice) -> Self {
         Self {
             job: JobId(n.job),
@@ -107,7 +109,7 @@ impl From<&Directive> for v1::Directive {
             name: name.clone(),
             through: *through,
         };
-        let person = |(identity, through): (&Identity, &u64)| v1::RevokedPerson {
+        let person = |(identity, through): (&CertIdentity, &u64)| v1::RevokedPerson {
             role: v1::Role::from(identity.role).into(),
             name: identity.name.clone(),
             through: *through,
@@ -116,33 +118,33 @@ impl From<&Directive> for v1::Directive {
             cluster_id: d.cluster_id,
             term: d.term,
             applied: d.applied,
-            launch: wire(&d.launch),
-            stop: wire(&d.stop),
-            forget: wire(&d.forget),
+            launch: encode_list(&d.launch),
+            stop: encode_list(&d.stop),
+            forget: encode_list(&d.forget),
             checkpoints_recorded: d.checkpoints_recorded.iter().map(recorded).collect(),
             lease_ms: d.lease_ms,
             wants_usage: d.wants_usage,
-            check_orders: wire(&d.check_orders),
+            check_orders: encode_list(&d.check_orders),
             knows_resizing: d.knows_resizing,
             knows_epilogs: d.knows_epilogs,
             reboot: d.reboot,
-            generations: wire(&d.generations),
-            standbys: wire(&d.standbys),
+            generations: encode_list(&d.generations),
+            standbys: encode_list(&d.standbys),
             drop_standbys: d.drop_standbys.iter().map(|job| job.0).collect(),
-            describe: wire(&d.describe),
-            deliveries: wire(&d.deliveries),
-            stop_notes: wire(&d.stop_notes),
-            completions: wire(&d.completions),
+            describe: encode_list(&d.describe),
+            deliveries: encode_list(&d.deliveries),
+            stop_notes: encode_list(&d.stop_notes),
+            completions: encode_list(&d.completions),
             masters: d.masters.clone(),
-            checks: wire(&d.checks),
-            show_stacks: wire(&d.show_stacks),
-            shares: wire(&d.shares),
-            notices: wire(&d.notices),
-            intervals: wire(&d.intervals),
-            signals: wire(&d.signals),
-            copy: wire(&d.copy),
-            drop_copies: wire(&d.drop_copies),
-            stop_tasks: wire(&d.stop_tasks),
+            checks: encode_list(&d.checks),
+            show_stacks: encode_list(&d.show_stacks),
+            shares: encode_list(&d.shares),
+            notices: encode_list(&d.notices),
+            intervals: encode_list(&d.intervals),
+            signals: encode_list(&d.signals),
+            copy: encode_list(&d.copy),
+            drop_copies: encode_list(&d.drop_copies),
+            stop_tasks: encode_list(&d.stop_tasks),
             revoked: d.revoked.iter().map(revoked).collect(),
             launch_groups: Vec::new(),
             revoked_people: d.revoked_people.iter().map(person).collect(),
@@ -155,46 +157,46 @@ impl TryFrom<v1::Directive> for Directive {
 
     fn try_from(d: v1::Directive) -> Result<Self, DecodeError> {
         let recorded = |c: v1::CheckpointRecorded| (JobId(c.job), Epoch(c.epoch), c.step);
-        let mut launch = list(d.launch, "launch")?;
-        launch::members(d.launch_groups, &mut launch)?;
+        let mut launch = decode_list(d.launch, "launch")?;
+        launch::expand_groups(d.launch_groups, &mut launch)?;
         Ok(Self {
             cluster_id: d.cluster_id,
             term: d.term,
             applied: d.applied,
             launch,
             stop: d.stop.into_iter().map(Tombstone::from).collect(),
-            forget: list(d.forget, "forget")?,
+            forget: decode_list(d.forget, "forget")?,
             checkpoints_recorded: d.checkpoints_recorded.into_iter().map(recorded).collect(),
             lease_ms: d.lease_ms,
             wants_usage: d.wants_usage,
-            check_orders: list(d.check_orders, "check_orders")?,
+            check_orders: decode_list(d.check_orders, "check_orders")?,
             knows_resizing: d.knows_resizing,
             knows_epilogs: d.knows_epilogs,
             reboot: d.reboot,
-            generations: list(d.generations, "generations")?,
-            standbys: list(d.standbys, "standbys")?,
+            generations: decode_list(d.generations, "generations")?,
+            standbys: decode_list(d.standbys, "standbys")?,
             drop_standbys: d.drop_standbys.into_iter().map(JobId).collect(),
-            describe: list(d.describe, "describe")?,
-            deliveries: list(d.deliveries, "deliveries")?,
+            describe: decode_list(d.describe, "describe")?,
+            deliveries: decode_list(d.deliveries, "deliveries")?,
             completions: d.completions.into_iter().map(Into::into).collect(),
             stop_notes: d.stop_notes.into_iter().map(Into::into).collect(),
             masters: d.masters,
-            checks: list(d.checks, "checks")?,
-            show_stacks: list(d.show_stacks, "show_stacks")?,
-            shares: d.shares.into_iter().map(Shares::from).collect(),
-            notices: d.notices.into_iter().map(Notice::from).collect(),
+            checks: decode_list(d.checks, "checks")?,
+            show_stacks: decode_list(d.show_stacks, "show_stacks")?,
+            shares: d.shares.into_iter().map(BatchShares::from).collect(),
+            notices: d.notices.into_iter().map(PreemptionNotice::from).collect(),
             intervals: d.intervals.into_iter().map(Into::into).collect(),
             signals: d.signals.into_iter().map(Into::into).collect(),
-            copy: list(d.copy, "copy")?,
-            drop_copies: list(d.drop_copies, "drop_copies")?,
-            stop_tasks: list(d.stop_tasks, "stop_tasks")?,
+            copy: decode_list(d.copy, "copy")?,
+            drop_copies: decode_list(d.drop_copies, "drop_copies")?,
+            stop_tasks: decode_list(d.stop_tasks, "stop_tasks")?,
             revoked: (d.revoked.into_iter())
                 .map(|node| (node.name, node.through))
                 .collect(),
             revoked_people: (d.revoked_people.into_iter())
                 .map(|person| {
-                    let (role, name) = (role(person.role)?, person.name);
-                    Ok((Identity { role, name }, person.through))
+                    let (role, name) = (decode_role(person.role)?, person.name);
+                    Ok((CertIdentity { role, name }, person.through))
                 })
                 .collect::<Result<_, DecodeError>>()?,
         })
@@ -225,7 +227,7 @@ impl From<v1::TaskExit> for TaskExit {
     }
 }
 
-fn inventory_to(inventory: &TaskInventory) -> Inventory {
+fn encode_inventory(inventory: &TaskInventory) -> Inventory {
     match inventory {
         TaskInventory::Preparing => Inventory::Preparing(Preparing {}),
         TaskInventory::Running { since_ms } => Inventory::Running(Running {
@@ -235,7 +237,7 @@ fn inventory_to(inventory: &TaskInventory) -> Inventory {
     }
 }
 
-fn inventory_from(inventory: Inventory) -> TaskInventory {
+fn decode_inventory(inventory: Inventory) -> TaskInventory {
     match inventory {
         Inventory::Preparing(Preparing {}) => TaskInventory::Preparing,
         Inventory::Running(Running { since_ms }) => TaskInventory::Running { since_ms },
@@ -248,9 +250,9 @@ impl From<&TaskEvent> for v1::TaskEvent {
         let kind = match event {
             TaskEvent::State(key, inventory) => Kind::State(v1::TaskState {
                 key: Some(key.into()),
-                inventory: Some(inventory_to(inventory)),
+                inventory: Some(encode_inventory(inventory)),
             }),
-            TaskEvent::Progress { key, progress } => Kind::Progress(progress_to(key, progress)),
+            TaskEvent::Progress { key, progress } => Kind::Progress(encode_progress(key, progress)),
             TaskEvent::HostLoad(load) => Kind::HostLoad(load.into()),
             TaskEvent::CheckpointVerified {
                 job,
@@ -278,14 +280,16 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 usage: Some(report.usage.into()),
                 idle_ms: report.idle_ms,
             }),
-            TaskEvent::Figures(key, said) => Kind::Figures(super::views::figures_to(key, said)),
-            TaskEvent::Readiness(key, said) => {
-                Kind::Readiness(super::service::readiness_to(key, said))
+            TaskEvent::Metrics(key, report) => {
+                Kind::Figures(super::views::encode_metrics(key, report))
             }
-            TaskEvent::Membership(key, said) => {
-                Kind::Membership(resizing::membership_to(key, said))
+            TaskEvent::Readiness(key, report) => {
+                Kind::Readiness(super::service::encode_readiness(key, report))
             }
-            TaskEvent::Imports(key, said) => Kind::Imports(resizing::imports_to(key, said)),
+            TaskEvent::Membership(key, report) => {
+                Kind::Membership(resizing::encode_membership(key, report))
+            }
+            TaskEvent::Imports(key, report) => Kind::Imports(resizing::encode_imports(key, report)),
             TaskEvent::Standbys(jobs) => Kind::Standbys(v1::Standbys {
                 jobs: jobs.iter().map(|job| job.0).collect(),
             }),
@@ -294,7 +298,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
-                hook: hook_to(*hook),
+                hook: encode_hook(*hook),
                 reason: reason.clone(),
             }),
             TaskEvent::Gpu(event) => Kind::Gpu(event.into()),
@@ -318,11 +322,11 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                     let inventory = s
                         .inventory
                         .ok_or_else(|| DecodeError::missing("state.inventory"))?;
-                    TaskEvent::State(required(s.key, "state.key")?, inventory_from(inventory))
+                    TaskEvent::State(required(s.key, "state.key")?, decode_inventory(inventory))
                 }
                 Kind::Progress(p) => TaskEvent::Progress {
                     key: required(p.key, "progress.key")?,
-                    progress: progress_from(&p),
+                    progress: decode_progress(&p),
                 },
                 Kind::HostLoad(load) => TaskEvent::HostLoad(load.try_into()?),
                 Kind::CheckpointVerified(c) => TaskEvent::CheckpointVerified {
@@ -337,14 +341,14 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                     reason: c.reason,
                 },
                 Kind::Host(host) => TaskEvent::Host(host.try_into()?),
-                Kind::Figures(said) => super::views::figures_from(said)?,
-                Kind::Membership(said) => resizing::membership_from(said)?,
-                Kind::Imports(said) => resizing::imports_from(said)?,
-                Kind::Standbys(said) => {
-                    TaskEvent::Standbys(said.jobs.into_iter().map(JobId).collect())
+                Kind::Figures(report) => super::views::decode_metrics(report)?,
+                Kind::Membership(report) => resizing::decode_membership(report)?,
+                Kind::Imports(report) => resizing::decode_imports(report)?,
+                Kind::Standbys(report) => {
+                    TaskEvent::Standbys(report.jobs.into_iter().map(JobId).collect())
                 }
                 Kind::Described(task) => TaskEvent::Described(Box::new(task.try_into()?)),
-                Kind::Readiness(said) => super::service::readiness_from(said)?,
+                Kind::Readiness(report) => super::service::decode_readiness(report)?,
                 Kind::Completing(key) => TaskEvent::Completing(required(Some(key), "completing")?),
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {
@@ -356,8 +360,8 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 }
                 Kind::HookFailed(h) => TaskEvent::HookFailed {
                     key: required(h.key, "hook_failed.key")?,
-                    hook: hook_from(h.hook)?,
-                    reason: short(h.reason, "hook_failed.reason")?,
+                    hook: decode_hook(h.hook)?,
+                    reason: bounded_text(h.reason, "hook_failed.reason")?,
                 },
                 Kind::Gpu(event) => TaskEvent::Gpu(required(Some(event), "gpu")?),
                 Kind::CopyStore(store) => {
@@ -365,7 +369,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 }
                 Kind::CopyFailed(f) => TaskEvent::CopyFailed {
                     checkpoint: required(f.checkpoint, "copy_failed.checkpoint")?,
-                    reason: short(f.reason, "copy_failed.reason")?,
+                    reason: bounded_text(f.reason, "copy_failed.reason")?,
                 },
             },
         )
@@ -396,7 +400,7 @@ impl TryFrom<v1::TaskDescription> for TaskDescription {
         let gpus = t
             .gpus
             .into_iter()
-            .map(|gpu| super::narrow(gpu, "described.gpus"));
+            .map(|gpu| super::decode_u16(gpu, "described.gpus"));
         Ok(Self {
             key: required(t.key, "described.key")?,
             job_name: t.job_name,
@@ -410,7 +414,7 @@ impl TryFrom<v1::TaskDescription> for TaskDescription {
             ports: t
                 .ports
                 .into_iter()
-                .map(|port| super::narrow(port, "described.ports"))
+                .map(|port| super::decode_u16(port, "described.ports"))
                 .collect::<Result<_, _>>()?,
         })
     }
@@ -420,7 +424,7 @@ impl From<&AgentReport> for v1::AgentReport {
     fn from(r: &AgentReport) -> Self {
         Self {
             full_inventory: r.full_inventory,
-            events: wire(&r.events),
+            events: encode_list(&r.events),
         }
     }
 }
@@ -431,7 +435,7 @@ impl TryFrom<v1::AgentReport> for AgentReport {
     fn try_from(r: v1::AgentReport) -> Result<Self, DecodeError> {
         Ok(Self {
             full_inventory: r.full_inventory,
-            events: list(r.events, "events")?,
+            events: decode_list(r.events, "events")?,
         })
     }
 }

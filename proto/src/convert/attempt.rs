@@ -1,4 +1,4 @@
-//! Attempts and their tasks.
+//! Protobuf conversions for attempts and their tasks.
 
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Epoch, GpuShare, JobId, NodeId, PastAttempt, Rank,
@@ -7,7 +7,7 @@ use berth_types::{
 use v1::attempt_end::{Failed, GpuFault, Kind as EndKind, Plain};
 use v1::task_record::{Assigned, Ended, Phase, Running};
 
-use super::{DecodeError, list, narrow, required, wire};
+use super::{DecodeError, decode_list, decode_u16, encode_list, required};
 use crate::v1;
 
 impl From<&GpuShare> for v1::GpuShare {
@@ -24,7 +24,7 @@ impl TryFrom<v1::GpuShare> for GpuShare {
 
     fn try_from(s: v1::GpuShare) -> Result<Self, DecodeError> {
         Ok(Self {
-            gpu: narrow(s.gpu, "gpu")?,
+            gpu: decode_u16(s.gpu, "gpu")?,
             milligpu: s.milligpu,
         })
     }
@@ -36,7 +36,7 @@ impl From<&TaskPlacement> for v1::TaskPlacement {
             rank: p.rank.0,
             group: p.group.into(),
             node: p.node.0,
-            gpus: wire(&p.gpus),
+            gpus: encode_list(&p.gpus),
             slice_milligpu: p.slice_milligpu,
         }
     }
@@ -48,9 +48,9 @@ impl TryFrom<v1::TaskPlacement> for TaskPlacement {
     fn try_from(p: v1::TaskPlacement) -> Result<Self, DecodeError> {
         Ok(Self {
             rank: Rank(p.rank),
-            group: narrow(p.group, "group")?,
+            group: decode_u16(p.group, "group")?,
             node: NodeId(p.node),
-            gpus: list(p.gpus, "gpus")?,
+            gpus: decode_list(p.gpus, "gpus")?,
             slice_milligpu: p.slice_milligpu,
         })
     }
@@ -129,7 +129,7 @@ impl TryFrom<v1::AttemptEnd> for AttemptEnd {
             EndKind::TimedOut(Plain {}) => AttemptEnd::TimedOut,
             EndKind::GpuFault(f) => AttemptEnd::GpuFault {
                 node: NodeId(f.node),
-                gpu: narrow(f.gpu, "gpu_fault.gpu")?,
+                gpu: decode_u16(f.gpu, "gpu_fault.gpu")?,
                 reason: f.reason,
             },
             EndKind::Hung(reason) => AttemptEnd::Hung { reason },
@@ -148,14 +148,14 @@ impl From<&Attempt> for v1::Attempt {
             epoch: a.epoch.0,
             phase: phase.into(),
             ending,
-            tasks: wire(&a.tasks),
+            tasks: encode_list(&a.tasks),
             master_port: a.master_port.into(),
             started_ms: a.started_ms,
             resumed_step: a.resumed_step,
             placed_because: a.placed_because.clone(),
             ports: a.ports.iter().copied().map(u32::from).collect(),
             usage: a.usage.as_deref().map(|usage| (*usage).into()),
-            beside: a.beside.map(|job| job.0),
+            beside: a.shared_with.map(|job| job.0),
             generation: a.generation.as_deref().map(Into::into),
         }
     }
@@ -176,16 +176,16 @@ impl TryFrom<v1::Attempt> for Attempt {
         Ok(Self {
             epoch: Epoch(a.epoch),
             phase,
-            tasks: list(a.tasks, "tasks")?,
-            master_port: narrow(a.master_port, "master_port")?,
+            tasks: decode_list(a.tasks, "tasks")?,
+            master_port: decode_u16(a.master_port, "master_port")?,
             started_ms: a.started_ms,
             resumed_step: a.resumed_step,
             placed_because: a.placed_because,
             ports: (a.ports.into_iter())
-                .map(|port| narrow(port, "ports"))
+                .map(|port| decode_u16(port, "ports"))
                 .collect::<Result<_, _>>()?,
             usage: a.usage.map(|usage| Box::new(usage.into())),
-            beside: a.beside.map(JobId),
+            shared_with: a.beside.map(JobId),
             generation: super::optional(a.generation, "generation")?.map(Box::new),
         })
     }
@@ -202,7 +202,7 @@ impl From<&PastAttempt> for v1::PastAttempt {
             gpu_nodes: p.gpus.iter().map(|gpu| gpu.0.0).collect(),
             gpus: p.gpus.iter().map(|gpu| gpu.1.into()).collect(),
             usage: p.usage.as_deref().map(|usage| (*usage).into()),
-            beside: p.beside.map(|job| job.0),
+            beside: p.shared_with.map(|job| job.0),
             resumed_step: p.resumed_step,
             workers: p.workers,
         }
@@ -220,10 +220,10 @@ impl TryFrom<v1::PastAttempt> for PastAttempt {
             end: required(p.end, "end")?,
             nodes: p.nodes.into_iter().map(NodeId).collect(),
             gpus: (p.gpu_nodes.into_iter().zip(p.gpus))
-                .map(|(node, gpu)| Ok((NodeId(node), narrow(gpu, "gpus")?)))
+                .map(|(node, gpu)| Ok((NodeId(node), decode_u16(gpu, "gpus")?)))
                 .collect::<Result<_, DecodeError>>()?,
             usage: p.usage.map(|usage| Box::new(usage.into())),
-            beside: p.beside.map(JobId),
+            shared_with: p.beside.map(JobId),
             resumed_step: p.resumed_step,
             workers: p.workers,
         })

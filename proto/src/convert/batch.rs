@@ -1,11 +1,12 @@
-//! Jobs as Slurm has them: layouts, scripts, steps and signals.
+//! Protobuf conversions for Slurm-style batch jobs: layouts, scripts, steps and signals.
 
-use berth_agent_protocol::Completion;
+use berth_agent_protocol::EpilogAck;
 use berth_types::slurm_job::RecordedOption;
 use berth_types::{
-    Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, Epoch, HeldFor, HostUsage,
-    JobChange, JobId, JobUpdate, Layout, LimitSignal, Recipients, Requested, RequestedGroup,
-    SecretValue, StepExit, StepRecord, StopCause, StopNote,
+    AllocationKind, BatchLaunch, BatchSpec, ComponentNames, Epoch, HostUsage, JobAccounting,
+    JobAmendment, JobChange, JobId, JobUpdate, OriginalRequest, RequestedGroup, SecretValue,
+    SignalDelivery, SignalTarget, SlurmLayout, StepExit, StepRecord, StopCause, StopNotice,
+    TimeLimitSignal,
 };
 use prost::Message;
 
@@ -13,7 +14,7 @@ use super::{DecodeError, optional, required};
 use crate::v1;
 use crate::v1::change_job_request::{Change, Finish};
 
-alike!(Layout {
+convert_same_fields!(SlurmLayout as Layout {
     nodes,
     max_nodes,
     tasks,
@@ -33,7 +34,7 @@ alike!(Layout {
     overcommit,
     features
 });
-alike!(Booking {
+convert_same_fields!(JobAccounting as Booking {
     account,
     qos,
     comment,
@@ -41,43 +42,48 @@ alike!(Booking {
     reservation,
     other_queues
 });
-alike!(ComponentNames { name, queue });
-alike!(RecordedOption {
+convert_same_fields!(ComponentNames { name, queue });
+convert_same_fields!(RecordedOption {
     component,
     name,
     value
 });
-alike!(RequestedGroup {
+convert_same_fields!(RequestedGroup {
     queue,
     nodes,
     node_labels,
     default_memory,
     default_cpus
 });
-alike!(Amendment {
+convert_same_fields!(JobAmendment as Amendment {
     name,
     comment,
     priority
 });
 
-/// In the order of the wire's numbers.
-const HELD_FOR: [HeldFor; 3] = [HeldFor::Script, HeldFor::Step, HeldFor::Caller];
+/// Indexed by protobuf enum value.
+const HELD_FOR: [AllocationKind; 3] = [
+    AllocationKind::Script,
+    AllocationKind::Step,
+    AllocationKind::Caller,
+];
 
 impl v1::Parcel {
-    /// As [`Batch::parcel`] has it.
-    pub fn packed(&self) -> SecretValue {
+    /// Encodes the script payload in the form that [`BatchSpec::payload`] stores.
+    pub fn pack(&self) -> SecretValue {
         SecretValue(self.encode_to_vec())
     }
 
-    /// Pieces whose concatenation decodes to this parcel: the script, each long variable, and the others in groups by name. So jobs
-    /// that differ in a variable or two have most pieces in common. Those are short as a rule, so short ones have their own groups.
-    pub fn pieces(self) -> Vec<SecretValue> {
+    /// Splits the payload into pieces whose concatenation decodes to it: the script, each long variable, and the other
+    /// variables bucketed by name. Jobs that differ in a variable or two thus share most pieces. The differing
+    /// variables are usually short, so short ones have their own buckets.
+    pub fn into_pieces(self) -> Vec<SecretValue> {
         const SHORT_GROUPS: usize = 16;
         const OTHER_GROUPS: usize = 4;
         let mut pieces = vec![Self::default(); SHORT_GROUPS + OTHER_GROUPS];
         for (name, value) in self.env {
             let sum: usize = name.bytes().map(usize::from).sum();
-            let at = match value.len() {
+            let index = match value.len() {
                 ..256 => sum % SHORT_GROUPS,
                 256..1_024 => SHORT_GROUPS + sum % OTHER_GROUPS,
                 _ => {
@@ -85,7 +91,7 @@ impl v1::Parcel {
                     pieces.len() - 1
                 }
             };
-            pieces[at].env.insert(name, value);
+            pieces[index].env.insert(name, value);
         }
         pieces.push(Self {
             script: self.script,
@@ -93,24 +99,24 @@ impl v1::Parcel {
         });
         pieces
             .iter()
-            .map(Self::packed)
+            .map(Self::pack)
             .filter(|piece| !piece.0.is_empty())
             .collect()
     }
 
-    /// `None` for one that is empty or sealed.
-    pub fn unpacked(parcel: &SecretValue) -> Option<Self> {
-        Self::decode(&parcel.0[..])
+    /// Reverses `pack`. Returns `None` if the payload is empty or encrypted.
+    pub fn unpack(payload: &SecretValue) -> Option<Self> {
+        Self::decode(&payload.0[..])
             .ok()
-            .filter(|_| !parcel.0.is_empty())
+            .filter(|_| !payload.0.is_empty())
     }
 }
 
-impl From<&Batch> for v1::Batch {
-    fn from(b: &Batch) -> Self {
+impl From<&BatchSpec> for v1::Batch {
+    fn from(b: &BatchSpec) -> Self {
         Self {
             held_for: b.held_for as i32,
-            parcel: v1::Parcel::unpacked(&b.parcel),
+            parcel: v1::Parcel::unpack(&b.payload),
             export: b.export.clone(),
             signals_script: b.signals_script,
             submit_host: b.submit_host.clone(),
@@ -125,14 +131,14 @@ impl From<&Batch> for v1::Batch {
     }
 }
 
-impl TryFrom<v1::Batch> for Batch {
+impl TryFrom<v1::Batch> for BatchSpec {
     type Error = DecodeError;
 
     fn try_from(b: v1::Batch) -> Result<Self, DecodeError> {
         let held_for = usize::try_from(b.held_for)
             .ok()
-            .and_then(|at| HELD_FOR.get(at));
-        let mut variables = b.parcel.iter().flat_map(|parcel| &parcel.env);
+            .and_then(|index| HELD_FOR.get(index));
+        let mut variables = b.parcel.iter().flat_map(|payload| &payload.env);
         if variables.any(|(name, value)| {
             name.is_empty() || name.contains(['=', '\0']) || value.contains('\0')
         }) {
@@ -141,7 +147,7 @@ impl TryFrom<v1::Batch> for Batch {
         }
         Ok(Self {
             held_for: *held_for.ok_or_else(|| DecodeError::unknown("held_for", b.held_for))?,
-            parcel: b.parcel.map(|parcel| parcel.packed()).unwrap_or_default(),
+            payload: b.parcel.map(|payload| payload.pack()).unwrap_or_default(),
             export: b.export,
             signals_script: b.signals_script,
             submit_host: b.submit_host,
@@ -222,8 +228,8 @@ impl From<v1::StepRecord> for StepRecord {
     }
 }
 
-impl From<&Completion> for v1::Completion {
-    fn from(c: &Completion) -> Self {
+impl From<&EpilogAck> for v1::Completion {
+    fn from(c: &EpilogAck) -> Self {
         Self {
             job: c.job.0,
             epoch: c.epoch.0,
@@ -233,7 +239,7 @@ impl From<&Completion> for v1::Completion {
     }
 }
 
-impl From<v1::Completion> for Completion {
+impl From<v1::Completion> for EpilogAck {
     fn from(c: v1::Completion) -> Self {
         Self {
             job: JobId(c.job),
@@ -245,42 +251,41 @@ impl From<v1::Completion> for Completion {
 }
 
 impl v1::Signal {
-    /// This one, for these.
-    pub fn new(signal: u8, to: Recipients) -> Self {
+    pub fn new(signal: u8, recipients: SignalTarget) -> Self {
         Self {
             number: signal.into(),
-            script: matches!(to, Recipients::Script | Recipients::All),
-            all: to == Recipients::All,
-            step: match to {
-                Recipients::Step(number) => Some(number),
+            script: matches!(recipients, SignalTarget::Script | SignalTarget::All),
+            all: recipients == SignalTarget::All,
+            step: match recipients {
+                SignalTarget::Step(number) => Some(number),
                 _ => None,
             },
         }
     }
 
-    fn read(self) -> Result<(u8, Recipients), DecodeError> {
-        let known = u8::try_from(self.number)
+    fn to_signal(self) -> Result<(u8, SignalTarget), DecodeError> {
+        let signal = u8::try_from(self.number)
             .ok()
             .filter(|number| (1..=64).contains(number));
-        let wrong = || {
+        let invalid = || {
             DecodeError::new(
                 "signal.number",
                 format!("{} is no signal", self.number),
                 "from 1 to 64",
             )
         };
-        let to = match (self.step, self.script, self.all) {
-            (Some(number), ..) => Recipients::Step(number),
-            (None, true, true) => Recipients::All,
-            (None, true, false) => Recipients::Script,
-            (None, false, _) => Recipients::Steps,
+        let recipients = match (self.step, self.script, self.all) {
+            (Some(number), ..) => SignalTarget::Step(number),
+            (None, true, true) => SignalTarget::All,
+            (None, true, false) => SignalTarget::Script,
+            (None, false, _) => SignalTarget::Steps,
         };
-        Ok((known.ok_or_else(wrong)?, to))
+        Ok((signal.ok_or_else(invalid)?, recipients))
     }
 }
 
-impl From<&Delivery> for v1::Delivery {
-    fn from(d: &Delivery) -> Self {
+impl From<&SignalDelivery> for v1::Delivery {
+    fn from(d: &SignalDelivery) -> Self {
         Self {
             job: d.job.0,
             epoch: d.epoch.0,
@@ -290,22 +295,22 @@ impl From<&Delivery> for v1::Delivery {
     }
 }
 
-impl TryFrom<v1::Delivery> for Delivery {
+impl TryFrom<v1::Delivery> for SignalDelivery {
     type Error = DecodeError;
 
     fn try_from(d: v1::Delivery) -> Result<Self, DecodeError> {
-        let (signal, to) = d.signal.unwrap_or_default().read()?;
+        let (signal, recipients) = d.signal.unwrap_or_default().to_signal()?;
         Ok(Self {
             job: JobId(d.job),
             epoch: Epoch(d.epoch),
             serial: d.serial,
             signal,
-            to,
+            to: recipients,
         })
     }
 }
 
-/// In the order of the wire's numbers.
+/// Indexed by protobuf enum value.
 const CAUSES: [StopCause; 5] = [
     StopCause::Cancelled,
     StopCause::TimeLimit,
@@ -314,9 +319,9 @@ const CAUSES: [StopCause; 5] = [
     StopCause::NodeFailure,
 ];
 
-impl From<&StopNote> for v1::StopNote {
-    fn from(note: &StopNote) -> Self {
-        let number = (0..).zip(CAUSES).find(|(_, own)| *own == note.cause);
+impl From<&StopNotice> for v1::StopNote {
+    fn from(note: &StopNotice) -> Self {
+        let number = (0..).zip(CAUSES).find(|(_, cause)| *cause == note.cause);
         Self {
             job: note.job.0,
             epoch: note.epoch.0,
@@ -325,14 +330,14 @@ impl From<&StopNote> for v1::StopNote {
     }
 }
 
-impl From<v1::StopNote> for StopNote {
-    /// The cause of a newer master must not cost the directive its tombstones.
+impl From<v1::StopNote> for StopNotice {
+    /// An unknown cause from a newer master is no error, because rejecting the directive would lose its tombstones.
     fn from(note: v1::StopNote) -> Self {
-        let known = (0..).zip(CAUSES).find(|(number, _)| *number == note.cause);
+        let entry = (0..).zip(CAUSES).find(|(number, _)| *number == note.cause);
         Self {
             job: JobId(note.job),
             epoch: Epoch(note.epoch),
-            cause: known.map_or(StopCause::Cancelled, |(_, cause)| cause),
+            cause: entry.map_or(StopCause::Cancelled, |(_, cause)| cause),
         }
     }
 }
@@ -374,14 +379,16 @@ impl TryFrom<Change> for JobChange {
                 by_admin: false,
             },
             Change::Cancel(elements) => {
-                Self::CancelElements(super::rules::indices_from(elements.indices))
+                Self::CancelElements(super::rules::decode_indices(elements.indices))
             }
             Change::BeginStep(step) => Self::BeginStep(Box::new(step.into())),
             Change::EndStep(step) => Self::EndStep(step.key, step.exit.unwrap_or_default().into()),
             Change::Finish(Finish { attempt, exit }) => {
                 Self::Finish(Epoch(attempt), exit.unwrap_or_default().into())
             }
-            Change::Signal(signal) => signal.read().map(|(signal, to)| Self::Signal(signal, to))?,
+            Change::Signal(signal) => signal
+                .to_signal()
+                .map(|(signal, recipients)| Self::Signal(signal, recipients))?,
             Change::Update(update) if update == v1::JobUpdate::default() => {
                 return Err(DecodeError::new(
                     "update",
@@ -402,7 +409,7 @@ impl TryFrom<Change> for JobChange {
     }
 }
 
-/// An update with one part goes as the call that older masters know.
+/// An update of one field is sent as the specific change that older masters understand.
 impl From<&JobUpdate> for Change {
     fn from(update: &JobUpdate) -> Self {
         let amendment = update.amendment.clone().map(Into::into);
@@ -429,8 +436,8 @@ impl From<&JobUpdate> for Change {
     }
 }
 
-impl From<&Requested> for v1::Requested {
-    fn from(r: &Requested) -> Self {
+impl From<&OriginalRequest> for v1::Requested {
+    fn from(r: &OriginalRequest) -> Self {
         Self {
             queue: r.queue.clone(),
             default_time: r.default_time,
@@ -442,14 +449,14 @@ impl From<&Requested> for v1::Requested {
     }
 }
 
-impl From<v1::Requested> for Requested {
+impl From<v1::Requested> for OriginalRequest {
     fn from(r: v1::Requested) -> Self {
         let signal = u8::try_from(r.signal).ok().filter(|signal| *signal > 0);
         Self {
             queue: r.queue,
             default_time: r.default_time,
             qos_priority: r.qos_priority,
-            signal: signal.map(|signal| LimitSignal {
+            signal: signal.map(|signal| TimeLimitSignal {
                 signal,
                 before_ms: r.signal_before_ms,
             }),

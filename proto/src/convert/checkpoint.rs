@@ -1,11 +1,11 @@
-//! Checkpoints.
+//! Protobuf conversions for checkpoints and their copies.
 
 use berth_types::{
-    CheckpointHolder, CheckpointKey, CheckpointPlaces, CheckpointRecord, CopyOrder, CopyStore,
-    Epoch, JobId, NodeId,
+    CheckpointCopyOrder, CheckpointCopyStore, CheckpointHolder, CheckpointKey, CheckpointLocations,
+    CheckpointRecord, Epoch, JobId, NodeId,
 };
 
-use super::{DecodeError, list, required, wire};
+use super::{DecodeError, decode_list, encode_list, required};
 use crate::v1;
 
 impl From<&CheckpointRecord> for v1::CheckpointRecord {
@@ -82,50 +82,50 @@ impl TryFrom<v1::CheckpointHolder> for CheckpointHolder {
     }
 }
 
-impl From<&CopyOrder> for v1::CopyOrder {
-    fn from(o: &CopyOrder) -> Self {
+impl From<&CheckpointCopyOrder> for v1::CopyOrder {
+    fn from(o: &CheckpointCopyOrder) -> Self {
         Self {
             job: o.job.0,
             record: Some((&o.record).into()),
-            holders: wire(&o.holders),
+            holders: encode_list(&o.holders),
         }
     }
 }
 
-impl TryFrom<v1::CopyOrder> for CopyOrder {
+impl TryFrom<v1::CopyOrder> for CheckpointCopyOrder {
     type Error = DecodeError;
 
     fn try_from(o: v1::CopyOrder) -> Result<Self, DecodeError> {
         Ok(Self {
             job: JobId(o.job),
             record: required(o.record, "record")?,
-            holders: list(o.holders, "holders")?,
+            holders: decode_list(o.holders, "holders")?,
         })
     }
 }
 
-impl From<&CopyStore> for v1::CopyStore {
-    fn from(s: &CopyStore) -> Self {
+impl From<&CheckpointCopyStore> for v1::CopyStore {
+    fn from(s: &CheckpointCopyStore) -> Self {
         Self {
             address: s.address.clone(),
-            copies: wire(&s.copies),
+            copies: encode_list(&s.copies),
         }
     }
 }
 
-impl TryFrom<v1::CopyStore> for CopyStore {
+impl TryFrom<v1::CopyStore> for CheckpointCopyStore {
     type Error = DecodeError;
 
     fn try_from(s: v1::CopyStore) -> Result<Self, DecodeError> {
         Ok(Self {
             address: s.address,
-            copies: list(s.copies, "copies")?,
+            copies: decode_list(s.copies, "copies")?,
         })
     }
 }
 
-impl From<&CheckpointPlaces> for v1::CheckpointPlaces {
-    fn from(p: &CheckpointPlaces) -> Self {
+impl From<&CheckpointLocations> for v1::CheckpointPlaces {
+    fn from(p: &CheckpointLocations) -> Self {
         Self {
             epoch: p.epoch.0,
             step: p.step,
@@ -135,7 +135,7 @@ impl From<&CheckpointPlaces> for v1::CheckpointPlaces {
     }
 }
 
-impl TryFrom<v1::CheckpointPlaces> for CheckpointPlaces {
+impl TryFrom<v1::CheckpointPlaces> for CheckpointLocations {
     type Error = DecodeError;
 
     fn try_from(p: v1::CheckpointPlaces) -> Result<Self, DecodeError> {

@@ -1,10 +1,13 @@
-//! What is set up around a job's processes.
+//! Conversions for a job's environment: output files, uploads, datasets, secrets, image and Unix account.
 
-use berth_types::{Account, Image, Mount, SecretValue, Setup, TaskSecret, Upload};
+use berth_types::{
+    BindMount, ContainerImage, DirectoryUpload, JobEnvironment, SecretValue, TaskSecret,
+    UnixAccount,
+};
 
 use crate::v1;
 
-alike!(Account {
+convert_same_fields!(UnixAccount as Account {
     name,
     uid,
     gid,
@@ -12,20 +15,20 @@ alike!(Account {
     home,
     shell
 });
-alike!(Upload {
+convert_same_fields!(DirectoryUpload as Upload {
     directory,
     index,
     sha256,
     bytes
 });
-alike!(Mount {
+convert_same_fields!(BindMount as Mount {
     source,
     target,
     read_only
 });
 
-impl From<&Setup> for v1::Setup {
-    fn from(s: &Setup) -> Self {
+impl From<&JobEnvironment> for v1::Setup {
+    fn from(s: &JobEnvironment) -> Self {
         Self {
             output: s.output.clone(),
             error: s.error.clone(),
@@ -45,7 +48,7 @@ impl From<&Setup> for v1::Setup {
     }
 }
 
-impl From<v1::Setup> for Setup {
+impl From<v1::Setup> for JobEnvironment {
     fn from(s: v1::Setup) -> Self {
         Self {
             output: s.output,
@@ -56,7 +59,7 @@ impl From<v1::Setup> for Setup {
             datasets: s.datasets,
             secrets: s.secrets,
             secret_files: s.secret_files,
-            image: s.image.map(|image| Image {
+            image: s.image.map(|image| ContainerImage {
                 source: image.source,
                 pinned: image.pinned,
                 mounts: image.mounts.into_iter().map(Into::into).collect(),

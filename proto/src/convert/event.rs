@@ -1,12 +1,12 @@
-//! Events.
+//! Protobuf conversions for cluster events.
 
-use berth_types::{Event, JobId, NodeId};
+use berth_types::{ClusterEvent, JobId, NodeId};
 
 use super::DecodeError;
 use crate::v1;
 
-impl From<&Event> for v1::Event {
-    fn from(e: &Event) -> Self {
+impl From<&ClusterEvent> for v1::Event {
+    fn from(e: &ClusterEvent) -> Self {
         Self {
             seq: e.seq,
             at_ms: e.at_ms,
@@ -18,7 +18,7 @@ impl From<&Event> for v1::Event {
     }
 }
 
-impl TryFrom<v1::Event> for Event {
+impl TryFrom<v1::Event> for ClusterEvent {
     type Error = DecodeError;
 
     fn try_from(e: v1::Event) -> Result<Self, DecodeError> {

@@ -1,16 +1,16 @@
-//! What gateways and the leader tell each other, and keys.
+//! Protobuf conversions for gateway reports, routes and API keys.
 
-use berth_api::gateway::{Answered, Counts};
+use berth_api::gateway::{BucketStats, RequestCounts};
 use berth_api::{GatewayReport, Request, Response};
-use berth_types::gateway::{Endpoint, KeyUpdate, KeyUsage, Route, TokenCounts};
-use berth_types::{AccessKey, ApiError, Epoch, JobId, Routes, ServiceName};
+use berth_types::gateway::{KeyUpdate, KeyUsage, ReplicaEndpoint, ServiceRoute, TokenCounts};
+use berth_types::{AccessKey, ApiError, Epoch, GatewayRoutes, JobId, ServiceName};
 
-use super::response::unexpected;
-use super::{DecodeError, wire};
+use super::response::into_error;
+use super::{DecodeError, encode_list};
 use crate::v1;
 
-impl From<&Endpoint> for v1::Endpoint {
-    fn from(e: &Endpoint) -> Self {
+impl From<&ReplicaEndpoint> for v1::Endpoint {
+    fn from(e: &ReplicaEndpoint) -> Self {
         Self {
             job: e.job.0,
             epoch: e.epoch.0,
@@ -25,8 +25,8 @@ impl From<&Endpoint> for v1::Endpoint {
     }
 }
 
-fn endpoints(all: Vec<v1::Endpoint>) -> Vec<Endpoint> {
-    let endpoint = |e: v1::Endpoint| Endpoint {
+fn decode_endpoints(endpoints: Vec<v1::Endpoint>) -> Vec<ReplicaEndpoint> {
+    let endpoint = |e: v1::Endpoint| ReplicaEndpoint {
         job: JobId(e.job),
         epoch: Epoch(e.epoch),
         address: e.address,
@@ -37,7 +37,7 @@ fn endpoints(all: Vec<v1::Endpoint>) -> Vec<Endpoint> {
         ejections: e.ejections,
         is_canary: e.is_canary,
     };
-    all.into_iter().map(endpoint).collect()
+    endpoints.into_iter().map(endpoint).collect()
 }
 
 impl From<&AccessKey> for v1::AccessKey {
@@ -113,12 +113,12 @@ impl From<v1::KeyUsage> for KeyUsage {
 
 impl From<&GatewayReport> for v1::GatewayReport {
     fn from(r: &GatewayReport) -> Self {
-        let answered = |a: &Answered| v1::counts::Answered {
+        let answered = |a: &BucketStats| v1::counts::Answered {
             requests: a.requests,
             late: a.late,
             busy_us: a.busy_us,
         };
-        let counts = |c: &Counts| v1::Counts {
+        let counts = |c: &RequestCounts| v1::Counts {
             user: c.service.user.clone(),
             name: c.service.name.clone(),
             requests: c.requests,
@@ -132,10 +132,10 @@ impl From<&GatewayReport> for v1::GatewayReport {
             gateway: r.gateway,
             serial: r.serial,
             url: r.url.clone(),
-            holds: wire(&r.holds),
+            holds: encode_list(&r.holds),
             counts: r.counts.iter().map(counts).collect(),
             is_last: r.is_last,
-            usage: wire(&r.usage),
+            usage: encode_list(&r.usage),
             usage_serial: r.usage_serial,
         }
     }
@@ -145,12 +145,12 @@ impl TryFrom<v1::GatewayReport> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::GatewayReport) -> Result<Self, DecodeError> {
-        let answered = |a: v1::counts::Answered| Answered {
+        let answered = |a: v1::counts::Answered| BucketStats {
             requests: a.requests,
             late: a.late,
             busy_us: a.busy_us,
         };
-        let counts = |c: v1::Counts| Counts {
+        let counts = |c: v1::Counts| RequestCounts {
             service: ServiceName {
                 user: c.user,
                 name: c.name,
@@ -166,7 +166,7 @@ impl TryFrom<v1::GatewayReport> for Request {
             gateway: r.gateway,
             serial: r.serial,
             url: r.url,
-            holds: endpoints(r.holds),
+            holds: decode_endpoints(r.holds),
             counts: r.counts.into_iter().map(counts).collect(),
             is_last: r.is_last,
             usage: r.usage.into_iter().map(Into::into).collect(),
@@ -187,32 +187,32 @@ impl TryFrom<Response> for v1::Routes {
     type Error = ApiError;
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
-        let Response::Routes(all) = response else {
-            return Err(unexpected(response));
+        let Response::Routes(table) = response else {
+            return Err(into_error(response));
         };
-        let route = |r: Route| v1::Route {
+        let route = |r: ServiceRoute| v1::Route {
             user: r.service.user,
             name: r.service.name,
             models: r.models,
             within_ms: r.within_ms,
             hold_ms: r.hold_ms,
-            endpoints: wire(&r.endpoints),
+            endpoints: encode_list(&r.endpoints),
             max_concurrency: r.max_concurrency,
             waited_ms: r.waited_ms,
         };
         let (restricted, keys): (Vec<_>, Vec<_>) =
-            all.keys.into_iter().partition(AccessKey::is_restricted);
+            table.keys.into_iter().partition(AccessKey::is_restricted);
         Ok(Self {
-            routes: all.routes.into_iter().map(route).collect(),
-            keys: wire(&keys),
-            restricted_keys: wire(&restricted),
+            routes: table.routes.into_iter().map(route).collect(),
+            keys: encode_list(&keys),
+            restricted_keys: encode_list(&restricted),
         })
     }
 }
 
-impl From<v1::Routes> for Routes {
-    fn from(all: v1::Routes) -> Self {
-        let route = |r: v1::Route| Route {
+impl From<v1::Routes> for GatewayRoutes {
+    fn from(table: v1::Routes) -> Self {
+        let route = |r: v1::Route| ServiceRoute {
             service: ServiceName {
                 user: r.user,
                 name: r.name,
@@ -220,13 +220,13 @@ impl From<v1::Routes> for Routes {
             models: r.models,
             within_ms: r.within_ms,
             hold_ms: r.hold_ms,
-            endpoints: endpoints(r.endpoints),
+            endpoints: decode_endpoints(r.endpoints),
             max_concurrency: r.max_concurrency,
             waited_ms: r.waited_ms,
         };
         Self {
-            routes: all.routes.into_iter().map(route).collect(),
-            keys: (all.keys.into_iter().chain(all.restricted_keys))
+            routes: table.routes.into_iter().map(route).collect(),
+            keys: (table.keys.into_iter().chain(table.restricted_keys))
                 .map(Into::into)
                 .collect(),
         }
@@ -238,8 +238,10 @@ impl TryFrom<Response> for v1::ListKeysResponse {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
-            Response::Keys(keys) => Ok(Self { keys: wire(&keys) }),
-            other => Err(unexpected(other)),
+            Response::Keys(keys) => Ok(Self {
+                keys: encode_list(&keys),
+            }),
+            other => Err(into_error(other)),
         }
     }
 }

@@ -1,19 +1,19 @@
-//! Health: readings in short, tests, and how GPUs and nodes are doing.
+//! Protobuf conversions for GPU telemetry, health checks and health status.
 
 use berth_api::Request;
 use berth_types::{
-    GpuCondition, GpuDigest, GpuEvent, HealthCheck, HealthNote, HealthOrder, HealthStage,
+    GpuCondition, GpuDigest, GpuEvent, HealthCheck, HealthLogEntry, HealthOrder, HealthStage,
     HealthView,
 };
 use v1::gpu_event::{Checked, Digests, Kind, Xid};
 
-use super::{DecodeError, list, narrow, required, wire};
+use super::{DecodeError, decode_list, decode_u16, encode_list, required};
 use crate::v1;
 
-/// Most characters of the index or UUID that names a GPU in a call.
-const MAX_GPU_NAME: usize = 128;
+/// Limit on the index or UUID that names a GPU in a request.
+const MAX_GPU_NAME_BYTES: usize = 128;
 
-fn condition_to(condition: GpuCondition) -> i32 {
+fn encode_condition(condition: GpuCondition) -> i32 {
     let condition = match condition {
         GpuCondition::Unknown => v1::GpuCondition::Unspecified,
         GpuCondition::Answering => v1::GpuCondition::Answering,
@@ -24,7 +24,7 @@ fn condition_to(condition: GpuCondition) -> i32 {
     condition.into()
 }
 
-fn condition_from(condition: i32) -> Result<GpuCondition, DecodeError> {
+fn decode_condition(condition: i32) -> Result<GpuCondition, DecodeError> {
     match v1::GpuCondition::try_from(condition) {
         Ok(v1::GpuCondition::Unspecified) => Ok(GpuCondition::Unknown),
         Ok(v1::GpuCondition::Answering) => Ok(GpuCondition::Answering),
@@ -35,7 +35,7 @@ fn condition_from(condition: i32) -> Result<GpuCondition, DecodeError> {
     }
 }
 
-/// The readings that have the same name and shape on both sides.
+/// Implements both conversions of `GpuDigest`, given the readings that have the same name and type on both sides.
 macro_rules! digests {
     ($($reading:ident),* $(,)?) => {
         impl From<&GpuDigest> for v1::GpuDigest {
@@ -43,7 +43,7 @@ macro_rules! digests {
                 Self {
                     gpu: d.gpu.into(),
                     at_ms: d.at_ms,
-                    condition: condition_to(d.condition),
+                    condition: encode_condition(d.condition),
                     $($reading: d.$reading,)*
                     occupied: d.occupied.clone(),
                 }
@@ -55,9 +55,9 @@ macro_rules! digests {
 
             fn try_from(d: v1::GpuDigest) -> Result<Self, DecodeError> {
                 Ok(Self {
-                    gpu: narrow(d.gpu, "gpu")?,
+                    gpu: decode_u16(d.gpu, "gpu")?,
                     at_ms: d.at_ms,
-                    condition: condition_from(d.condition)?,
+                    condition: decode_condition(d.condition)?,
                     $($reading: d.$reading,)*
                     occupied: d.occupied,
                 })
@@ -107,7 +107,7 @@ impl TryFrom<v1::HealthCheck> for HealthCheck {
 
     fn try_from(c: v1::HealthCheck) -> Result<Self, DecodeError> {
         Ok(Self {
-            gpu: c.gpu.map(|gpu| narrow(gpu, "gpu")).transpose()?,
+            gpu: c.gpu.map(|gpu| decode_u16(gpu, "gpu")).transpose()?,
             number: c.number,
         })
     }
@@ -122,7 +122,7 @@ impl From<&GpuEvent> for v1::GpuEvent {
                 at_ms: *at_ms,
             }),
             GpuEvent::Digests(digests) => Kind::Digests(Digests {
-                digests: wire(digests),
+                digests: encode_list(digests),
             }),
             GpuEvent::Checked {
                 check,
@@ -145,11 +145,11 @@ impl TryFrom<v1::GpuEvent> for GpuEvent {
         Ok(
             match event.kind.ok_or_else(|| DecodeError::missing("kind"))? {
                 Kind::Xid(x) => GpuEvent::Xid {
-                    gpu: narrow(x.gpu, "xid.gpu")?,
+                    gpu: decode_u16(x.gpu, "xid.gpu")?,
                     xid: x.xid,
                     at_ms: x.at_ms,
                 },
-                Kind::Digests(d) => GpuEvent::Digests(list(d.digests, "digests")?),
+                Kind::Digests(d) => GpuEvent::Digests(decode_list(d.digests, "digests")?),
                 Kind::Checked(c) => GpuEvent::Checked {
                     check: required(c.check, "checked.check")?,
                     passed: c.passed,
@@ -160,7 +160,7 @@ impl TryFrom<v1::GpuEvent> for GpuEvent {
     }
 }
 
-fn stage_to(stage: HealthStage) -> i32 {
+fn encode_stage(stage: HealthStage) -> i32 {
     let stage = match stage {
         HealthStage::Healthy => v1::HealthStage::Healthy,
         HealthStage::Suspect => v1::HealthStage::Suspect,
@@ -171,7 +171,7 @@ fn stage_to(stage: HealthStage) -> i32 {
     stage.into()
 }
 
-fn stage_from(stage: i32) -> Result<HealthStage, DecodeError> {
+fn decode_stage(stage: i32) -> Result<HealthStage, DecodeError> {
     match v1::HealthStage::try_from(stage) {
         Ok(v1::HealthStage::Healthy) => Ok(HealthStage::Healthy),
         Ok(v1::HealthStage::Suspect) => Ok(HealthStage::Suspect),
@@ -182,8 +182,8 @@ fn stage_from(stage: i32) -> Result<HealthStage, DecodeError> {
     }
 }
 
-impl From<&HealthNote> for v1::HealthNote {
-    fn from(n: &HealthNote) -> Self {
+impl From<&HealthLogEntry> for v1::HealthNote {
+    fn from(n: &HealthLogEntry) -> Self {
         Self {
             at_ms: n.at_ms,
             text: n.text.clone(),
@@ -191,7 +191,7 @@ impl From<&HealthNote> for v1::HealthNote {
     }
 }
 
-impl TryFrom<v1::HealthNote> for HealthNote {
+impl TryFrom<v1::HealthNote> for HealthLogEntry {
     type Error = DecodeError;
 
     fn try_from(n: v1::HealthNote) -> Result<Self, DecodeError> {
@@ -206,13 +206,13 @@ impl From<&HealthView> for v1::Health {
     fn from(h: &HealthView) -> Self {
         Self {
             gpu: h.gpu.map(u32::from),
-            stage: stage_to(h.stage),
+            stage: encode_stage(h.stage),
             score: h.score,
             strikes: h.strikes,
             until_ms: h.until_ms,
             by_hand: h.by_hand,
-            evidence: wire(&h.evidence),
-            history: wire(&h.history),
+            evidence: encode_list(&h.evidence),
+            history: encode_list(&h.history),
         }
     }
 }
@@ -222,21 +222,21 @@ impl TryFrom<v1::Health> for HealthView {
 
     fn try_from(h: v1::Health) -> Result<Self, DecodeError> {
         Ok(Self {
-            gpu: h.gpu.map(|gpu| narrow(gpu, "gpu")).transpose()?,
-            stage: stage_from(h.stage)?,
+            gpu: h.gpu.map(|gpu| decode_u16(gpu, "gpu")).transpose()?,
+            stage: decode_stage(h.stage)?,
             score: h.score,
             strikes: h.strikes,
             until_ms: h.until_ms,
             by_hand: h.by_hand,
-            evidence: list(h.evidence, "evidence")?,
-            history: list(h.history, "history")?,
+            evidence: decode_list(h.evidence, "evidence")?,
+            history: decode_list(h.history, "history")?,
         })
     }
 }
 
-fn gpu_name(gpu: Option<String>) -> Result<Option<String>, DecodeError> {
+fn decode_gpu_name(gpu: Option<String>) -> Result<Option<String>, DecodeError> {
     match gpu {
-        Some(gpu) if gpu.is_empty() || gpu.len() > MAX_GPU_NAME => Err(DecodeError::new(
+        Some(gpu) if gpu.is_empty() || gpu.len() > MAX_GPU_NAME_BYTES => Err(DecodeError::new(
             "gpu",
             "not an index or UUID",
             "the GPU's number or UUID, as `berth node NAME` shows them",
@@ -250,8 +250,8 @@ impl TryFrom<v1::QuarantineRequest> for Request {
 
     fn try_from(r: v1::QuarantineRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetHealth {
-            name: super::request::name_from(r.name)?,
-            gpu: gpu_name(r.gpu)?,
+            name: super::request::decode_node_name(r.name)?,
+            gpu: decode_gpu_name(r.gpu)?,
             order: HealthOrder::Quarantine { reason: r.reason },
         })
     }
@@ -262,8 +262,8 @@ impl TryFrom<v1::ReturnRequest> for Request {
 
     fn try_from(r: v1::ReturnRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetHealth {
-            name: super::request::name_from(r.name)?,
-            gpu: gpu_name(r.gpu)?,
+            name: super::request::decode_node_name(r.name)?,
+            gpu: decode_gpu_name(r.gpu)?,
             order: HealthOrder::Return,
         })
     }

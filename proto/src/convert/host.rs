@@ -1,13 +1,13 @@
-//! What nodes say of themselves.
+//! Protobuf conversions for the status that a node reports about its host.
 
-use berth_types::host::{MAX_ENFORCED, MAX_HOST_TEXT_BYTES};
-use berth_types::{Hook, HostReport, Isolation, IsolationKind};
+use berth_types::host::{MAX_ENFORCED_LIMITS, MAX_HOST_TEXT_BYTES};
+use berth_types::{HostReport, IsolationKind, NodeHook, TaskIsolation};
 
 use super::DecodeError;
 use crate::v1;
 
-impl From<&Isolation> for v1::Isolation {
-    fn from(i: &Isolation) -> Self {
+impl From<&TaskIsolation> for v1::Isolation {
+    fn from(i: &TaskIsolation) -> Self {
         let kind = match i.kind {
             IsolationKind::Unknown => v1::IsolationKind::Unspecified,
             IsolationKind::ProcessGroup => v1::IsolationKind::ProcessGroup,
@@ -21,26 +21,26 @@ impl From<&Isolation> for v1::Isolation {
     }
 }
 
-impl TryFrom<v1::Isolation> for Isolation {
+impl TryFrom<v1::Isolation> for TaskIsolation {
     type Error = DecodeError;
 
     fn try_from(i: v1::Isolation) -> Result<Self, DecodeError> {
-        if i.enforced.len() > MAX_ENFORCED {
-            let hint = format!("at most {MAX_ENFORCED}");
+        if i.enforced.len() > MAX_ENFORCED_LIMITS {
+            let hint = format!("at most {MAX_ENFORCED_LIMITS}");
             return Err(DecodeError::new("isolation.enforced", "too many", hint));
         }
         let limits = i.enforced.into_iter();
         Ok(Self {
-            // A newer node's kind is none that this side could explain.
+            // A newer node may report a kind that this version does not know.
             kind: match v1::IsolationKind::try_from(i.kind) {
                 Ok(v1::IsolationKind::ProcessGroup) => IsolationKind::ProcessGroup,
                 Ok(v1::IsolationKind::Cgroup) => IsolationKind::Cgroup,
                 Ok(v1::IsolationKind::Unspecified) | Err(_) => IsolationKind::Unknown,
             },
             enforced: limits
-                .map(|name| short(name, "isolation.enforced"))
+                .map(|name| bounded_text(name, "isolation.enforced"))
                 .collect::<Result<_, _>>()?,
-            note: short(i.note, "isolation.note")?,
+            note: bounded_text(i.note, "isolation.note")?,
         })
     }
 }
@@ -49,7 +49,7 @@ impl From<&HostReport> for v1::HostReport {
     fn from(r: &HostReport) -> Self {
         Self {
             isolation: Some((&r.isolation).into()),
-            unfit: r.unfit.clone(),
+            unfit: r.unhealthy_reason.clone(),
             is_checking: r.is_checking,
             is_shutting_down: r.is_shutting_down,
             can_reboot: r.can_reboot,
@@ -62,37 +62,40 @@ impl TryFrom<v1::HostReport> for HostReport {
     type Error = DecodeError;
 
     fn try_from(r: v1::HostReport) -> Result<Self, DecodeError> {
-        let isolation = r.isolation.map(Isolation::try_from).transpose()?;
+        let isolation = r.isolation.map(TaskIsolation::try_from).transpose()?;
         Ok(Self {
             isolation: isolation.unwrap_or_default(),
-            unfit: r.unfit.map(|why| short(why, "host.unfit")).transpose()?,
+            unhealthy_reason: r
+                .unfit
+                .map(|reason| bounded_text(reason, "host.unfit"))
+                .transpose()?,
             is_checking: r.is_checking,
             is_shutting_down: r.is_shutting_down,
             can_reboot: r.can_reboot,
-            ports_down: short(r.ports_down, "host.ports_down")?,
+            ports_down: bounded_text(r.ports_down, "host.ports_down")?,
         })
     }
 }
 
-pub(super) fn hook_to(hook: Hook) -> i32 {
+pub(super) fn encode_hook(hook: NodeHook) -> i32 {
     let hook = match hook {
-        Hook::Prolog => v1::Hook::Prolog,
-        Hook::Epilog => v1::Hook::Epilog,
-        Hook::HealthCheck => v1::Hook::Unspecified,
+        NodeHook::Prolog => v1::Hook::Prolog,
+        NodeHook::Epilog => v1::Hook::Epilog,
+        NodeHook::HealthCheck => v1::Hook::Unspecified,
     };
     hook.into()
 }
 
-pub(super) fn hook_from(hook: i32) -> Result<Hook, DecodeError> {
+pub(super) fn decode_hook(hook: i32) -> Result<NodeHook, DecodeError> {
     match v1::Hook::try_from(hook) {
-        Ok(v1::Hook::Prolog) => Ok(Hook::Prolog),
-        Ok(v1::Hook::Epilog) => Ok(Hook::Epilog),
+        Ok(v1::Hook::Prolog) => Ok(NodeHook::Prolog),
+        Ok(v1::Hook::Epilog) => Ok(NodeHook::Epilog),
         Ok(v1::Hook::Unspecified) | Err(_) => Err(DecodeError::unknown("hook_failed.hook", hook)),
     }
 }
 
-/// Refuses what no node of ours would say at such length.
-pub(super) fn short(text: String, field: &'static str) -> Result<String, DecodeError> {
+/// Rejects text that is longer than any agent sends.
+pub(super) fn bounded_text(text: String, field: &'static str) -> Result<String, DecodeError> {
     if text.len() > MAX_HOST_TEXT_BYTES {
         let hint = format!("at most {MAX_HOST_TEXT_BYTES} bytes");
         return Err(DecodeError::new(

@@ -1,37 +1,37 @@
-//! What a user submits.
+//! Protobuf conversions for job specs. Decoding fills in the defaults of absent fields.
 
 use std::sync::Arc;
 
-use berth_types::inheritance::Inheritance;
+use berth_types::inheritance::CheckpointInheritance;
 use berth_types::{
-    CheckpointSpec, GroupSpec, JobSpec, LostNodeRule, Needs, Resources, RestartSpec, StartRules,
-    TaskRules,
+    AdmissionNeeds, CheckpointSpec, GroupSpec, JobSpec, LostNodePolicy, RestartSpec, StartRules,
+    TaskRules, WorkerResources,
 };
 
-use super::{DecodeError, list, narrow, optional, rules, wire};
+use super::{DecodeError, decode_list, decode_u16, encode_list, optional, rules};
 use crate::v1;
 
-pub(super) fn lost_node_to(rule: LostNodeRule) -> i32 {
+pub(super) fn encode_lost_node(rule: LostNodePolicy) -> i32 {
     let rule = match rule {
-        LostNodeRule::Restart => v1::LostNodeRule::Restart,
-        LostNodeRule::Fence => v1::LostNodeRule::Fence,
-        LostNodeRule::Wait => v1::LostNodeRule::Wait,
+        LostNodePolicy::Restart => v1::LostNodeRule::Restart,
+        LostNodePolicy::Fence => v1::LostNodeRule::Fence,
+        LostNodePolicy::Wait => v1::LostNodeRule::Wait,
     };
     rule.into()
 }
 
-pub(super) fn lost_node_from(rule: i32, field: &str) -> Result<LostNodeRule, DecodeError> {
+pub(super) fn decode_lost_node(rule: i32, field: &str) -> Result<LostNodePolicy, DecodeError> {
     match v1::LostNodeRule::try_from(rule) {
-        Ok(v1::LostNodeRule::Unspecified) => Ok(LostNodeRule::default()),
-        Ok(v1::LostNodeRule::Restart) => Ok(LostNodeRule::Restart),
-        Ok(v1::LostNodeRule::Fence) => Ok(LostNodeRule::Fence),
-        Ok(v1::LostNodeRule::Wait) => Ok(LostNodeRule::Wait),
+        Ok(v1::LostNodeRule::Unspecified) => Ok(LostNodePolicy::default()),
+        Ok(v1::LostNodeRule::Restart) => Ok(LostNodePolicy::Restart),
+        Ok(v1::LostNodeRule::Fence) => Ok(LostNodePolicy::Fence),
+        Ok(v1::LostNodeRule::Wait) => Ok(LostNodePolicy::Wait),
         Err(_) => Err(DecodeError::unknown(field, rule)),
     }
 }
 
-impl From<&Resources> for v1::Resources {
-    fn from(r: &Resources) -> Self {
+impl From<&WorkerResources> for v1::Resources {
+    fn from(r: &WorkerResources) -> Self {
         Self {
             milligpu: r.milligpu,
             millicpu: r.millicpu,
@@ -47,7 +47,7 @@ impl From<&Resources> for v1::Resources {
     }
 }
 
-impl From<v1::Resources> for Resources {
+impl From<v1::Resources> for WorkerResources {
     fn from(r: v1::Resources) -> Self {
         Self {
             milligpu: r.milligpu,
@@ -78,7 +78,7 @@ impl From<&GroupSpec> for v1::GroupSpec {
             node_labels: g.node_labels.clone(),
             nodes: g.nodes.clone(),
             exclude_nodes: g.exclude_nodes.clone(),
-            within: rules::within_to(g.within),
+            within: rules::encode_within(g.within),
             layout: g.layout.as_deref().cloned().map(Into::into),
         }
     }
@@ -96,12 +96,12 @@ impl TryFrom<v1::GroupSpec> for GroupSpec {
             sizes: g.sizes,
             role: optional(g.role, "role")?.map(Arc::new),
             gang: g.gang.unwrap_or(true),
-            resources: g.resources.map(Resources::from).unwrap_or_default(),
+            resources: g.resources.map(WorkerResources::from).unwrap_or_default(),
             node_labels: g.node_labels,
             nodes: g.nodes,
             exclude_nodes: g.exclude_nodes,
-            within: rules::within_from(g.within)?,
-            needs: Needs::default(),
+            within: rules::decode_within(g.within)?,
+            needs: AdmissionNeeds::default(),
             layout: g.layout.map(|layout| Arc::new(layout.into())),
         })
     }
@@ -138,7 +138,7 @@ impl From<v1::CheckpointSpec> for CheckpointSpec {
             watch: c.watch.map(|watch| Arc::new(watch.into())),
             resume: c.resume,
             inherits: (!c.from_jobs.is_empty()).then(|| {
-                Arc::new(Inheritance {
+                Arc::new(CheckpointInheritance {
                     from_jobs: c.from_jobs.into_iter().map(berth_types::JobId).collect(),
                     checkpoints: Vec::new(),
                 })
@@ -152,7 +152,7 @@ impl From<&RestartSpec> for v1::RestartSpec {
         Self {
             max_restarts: Some(r.max_restarts),
             backoff_ms: Some(r.backoff_ms),
-            on_lost_node: lost_node_to(r.on_lost_node),
+            on_lost_node: encode_lost_node(r.on_lost_node),
             hang_timeout_ms: r.hang_timeout_ms,
             cure_slow: r.cure_slow,
             after_time_limit: r.after_time_limit,
@@ -171,7 +171,7 @@ impl TryFrom<v1::RestartSpec> for RestartSpec {
         Ok(Self {
             max_restarts: r.max_restarts.unwrap_or(default.max_restarts),
             backoff_ms: r.backoff_ms.unwrap_or(default.backoff_ms),
-            on_lost_node: lost_node_from(r.on_lost_node, "on_lost_node")?,
+            on_lost_node: decode_lost_node(r.on_lost_node, "on_lost_node")?,
             hang_timeout_ms: r.hang_timeout_ms,
             cure_slow: r.cure_slow,
             after_time_limit: r.after_time_limit,
@@ -189,7 +189,7 @@ impl From<&JobSpec> for v1::JobSpec {
             user: s.user.clone(),
             queue: s.queue.clone(),
             priority: s.priority,
-            groups: wire(&s.groups),
+            groups: encode_list(&s.groups),
             env: s.env.clone(),
             work_dir: s.work_dir.clone(),
             checkpoint: Some((&s.checkpoint).into()),
@@ -198,14 +198,14 @@ impl From<&JobSpec> for v1::JobSpec {
             expected_ms: s.expected_ms,
             grace_ms: Some(s.grace_ms),
             start_now: s.start_now,
-            labels: s.told_labels().collect(),
+            labels: s.labels_with_legacy().collect(),
             speculation: s.speculation,
             share_gpus: s.share_gpus,
             service: s.service.as_deref().map(Into::into),
             borrow: s.borrow,
             preemptible: s.preemptible,
             requested: s.requested.as_deref().map(Into::into),
-            gradient_compression: super::resizing::compression_to(s.gradient_compression),
+            gradient_compression: super::resizing::encode_compression(s.gradient_compression),
             notify: s.notify.as_deref().map(Into::into),
             array: s.array.as_deref().map(Into::into),
             starts: (s.starts != StartRules::default()).then(|| (&s.starts).into()),
@@ -216,7 +216,7 @@ impl From<&JobSpec> for v1::JobSpec {
             origin: s.origin.as_deref().map(Into::into),
             dashboard: s.dashboard.map(Into::into),
             batch: s.batch.as_deref().map(Into::into),
-            booking: s.booking.as_deref().cloned().map(Into::into),
+            booking: s.accounting.as_deref().cloned().map(Into::into),
             pods: s.pods.as_deref().cloned().map(Into::into),
         }
     }
@@ -237,7 +237,7 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             user: s.user,
             queue,
             priority: s.priority,
-            groups: list(s.groups, "groups")?,
+            groups: decode_list(s.groups, "groups")?,
             env: s.env,
             work_dir: s.work_dir,
             checkpoint: s.checkpoint.map(CheckpointSpec::from).unwrap_or_default(),
@@ -252,9 +252,9 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             service: s.service.map(|service| Arc::new(service.into())),
             borrow: s.borrow,
             preemptible: s.preemptible,
-            clearance: None,
+            authorization: None,
             requested: s.requested.map(|requested| Arc::new(requested.into())),
-            gradient_compression: super::resizing::compression_from(s.gradient_compression)?,
+            gradient_compression: super::resizing::decode_compression(s.gradient_compression)?,
             notify: optional(s.notify, "notify")?.map(Arc::new),
             array: optional(s.array, "array")?.map(Box::new),
             starts: optional(s.starts, "starts")?.unwrap_or_default(),
@@ -264,14 +264,14 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             launcher: optional(s.launcher, "launcher")?.map(Arc::new),
             origin: optional(s.origin, "origin")?.map(Arc::new),
             batch: optional(s.batch, "batch")?.map(Arc::new),
-            booking: s.booking.map(|booking| Arc::new(booking.into())),
+            accounting: s.booking.map(|accounting| Arc::new(accounting.into())),
             pods: s.pods.map(|pods| Arc::new(pods.into())),
             dashboard: s
                 .dashboard
-                .map(|port| narrow(port, "dashboard"))
+                .map(|port| decode_u16(port, "dashboard"))
                 .transpose()?,
         };
-        spec.take_settings();
+        spec.migrate_legacy_labels();
         Ok(spec)
     }
 }

@@ -1,15 +1,15 @@
-//! Jobs as shown.
+//! Protobuf conversions for job status and for the explanations of `berth why`.
 
 use std::sync::Arc;
 
 use berth_api::WhyView;
-use berth_types::metric_series::Figure;
+use berth_types::metric_series::MetricValue;
 use berth_types::{
-    ArrayView, Element, ExpectedStart, JobBrief, JobId, JobSpec, JobState, JobView, NodeId,
-    Outcome, Progress,
+    ArrayElement, ArrayView, ExpectedStart, FinalOutcome, JobBrief, JobId, JobProgress, JobSpec,
+    JobState, JobView, NodeId,
 };
 
-use super::{DecodeError, list, optional, required, wire};
+use super::{DecodeError, decode_list, encode_list, optional, required};
 use crate::v1;
 
 impl From<JobState> for v1::JobState {
@@ -28,7 +28,7 @@ impl From<JobState> for v1::JobState {
     }
 }
 
-pub(super) fn job_state(state: i32, field: &str) -> Result<JobState, DecodeError> {
+pub(super) fn decode_job_state(state: i32, field: &str) -> Result<JobState, DecodeError> {
     Ok(match v1::JobState::try_from(state) {
         Ok(v1::JobState::Pending) => JobState::Pending,
         Ok(v1::JobState::Starting) => JobState::Starting,
@@ -43,15 +43,15 @@ pub(super) fn job_state(state: i32, field: &str) -> Result<JobState, DecodeError
     })
 }
 
-impl From<&Outcome> for v1::Outcome {
-    fn from(outcome: &Outcome) -> Self {
+impl From<&FinalOutcome> for v1::Outcome {
+    fn from(outcome: &FinalOutcome) -> Self {
         let (kind, code) = match outcome {
-            Outcome::Completed => (v1::OutcomeKind::Completed, 0),
-            Outcome::Failed { code } => (v1::OutcomeKind::Failed, *code),
-            Outcome::Cancelled => (v1::OutcomeKind::Cancelled, 0),
-            Outcome::TimedOut => (v1::OutcomeKind::TimedOut, 0),
-            Outcome::NodeLost => (v1::OutcomeKind::NodeLost, 0),
-            Outcome::Rejected => (v1::OutcomeKind::Rejected, 0),
+            FinalOutcome::Completed => (v1::OutcomeKind::Completed, 0),
+            FinalOutcome::Failed { code } => (v1::OutcomeKind::Failed, *code),
+            FinalOutcome::Cancelled => (v1::OutcomeKind::Cancelled, 0),
+            FinalOutcome::TimedOut => (v1::OutcomeKind::TimedOut, 0),
+            FinalOutcome::NodeLost => (v1::OutcomeKind::NodeLost, 0),
+            FinalOutcome::Rejected => (v1::OutcomeKind::Rejected, 0),
         };
         Self {
             kind: kind.into(),
@@ -60,17 +60,17 @@ impl From<&Outcome> for v1::Outcome {
     }
 }
 
-impl TryFrom<v1::Outcome> for Outcome {
+impl TryFrom<v1::Outcome> for FinalOutcome {
     type Error = DecodeError;
 
     fn try_from(o: v1::Outcome) -> Result<Self, DecodeError> {
         Ok(match v1::OutcomeKind::try_from(o.kind) {
-            Ok(v1::OutcomeKind::Completed) => Outcome::Completed,
-            Ok(v1::OutcomeKind::Failed) => Outcome::Failed { code: o.code },
-            Ok(v1::OutcomeKind::Cancelled) => Outcome::Cancelled,
-            Ok(v1::OutcomeKind::TimedOut) => Outcome::TimedOut,
-            Ok(v1::OutcomeKind::NodeLost) => Outcome::NodeLost,
-            Ok(v1::OutcomeKind::Rejected) => Outcome::Rejected,
+            Ok(v1::OutcomeKind::Completed) => FinalOutcome::Completed,
+            Ok(v1::OutcomeKind::Failed) => FinalOutcome::Failed { code: o.code },
+            Ok(v1::OutcomeKind::Cancelled) => FinalOutcome::Cancelled,
+            Ok(v1::OutcomeKind::TimedOut) => FinalOutcome::TimedOut,
+            Ok(v1::OutcomeKind::NodeLost) => FinalOutcome::NodeLost,
+            Ok(v1::OutcomeKind::Rejected) => FinalOutcome::Rejected,
             Ok(v1::OutcomeKind::Unspecified) | Err(_) => {
                 return Err(DecodeError::unknown("kind", o.kind));
             }
@@ -78,8 +78,8 @@ impl TryFrom<v1::Outcome> for Outcome {
     }
 }
 
-impl From<&Progress> for v1::Progress {
-    fn from(p: &Progress) -> Self {
+impl From<&JobProgress> for v1::Progress {
+    fn from(p: &JobProgress) -> Self {
         Self {
             step: p.step,
             samples: p.samples,
@@ -90,7 +90,7 @@ impl From<&Progress> for v1::Progress {
     }
 }
 
-impl From<v1::Progress> for Progress {
+impl From<v1::Progress> for JobProgress {
     fn from(p: v1::Progress) -> Self {
         Self {
             step: p.step,
@@ -124,7 +124,7 @@ impl From<v1::ExpectedStart> for ExpectedStart {
     }
 }
 
-alike!(JobBrief {
+convert_same_fields!(JobBrief {
     id,
     name,
     user,
@@ -151,34 +151,34 @@ impl From<&JobView> for v1::Job {
             ended_ms: j.ended_ms,
             outcome: j.outcome.as_ref().map(Into::into),
             attempt: j.attempt.as_ref().map(Into::into),
-            past: wire(&j.past),
+            past: encode_list(&j.past),
             restarts: j.restarts,
-            checkpoints: wire(&j.checkpoints),
-            places: wire(&j.places),
+            checkpoints: encode_list(&j.checkpoints),
+            places: encode_list(&j.checkpoint_locations),
             progress: j.progress.as_ref().map(Into::into),
             node_names: j
                 .node_names
                 .iter()
                 .map(|(id, name)| (id.0, name.clone()))
                 .collect(),
-            at_stake_ms: j.at_stake_ms,
-            saves_first: j.saves_first,
+            at_stake_ms: j.restart_cost_ms,
+            saves_first: j.checkpoints_first,
             array: j.array.as_ref().map(Into::into),
             element: j.element.map(|element| v1::Element {
                 array: element.array.0,
                 index: element.index,
             }),
-            waits_for: wire(&j.waits_for),
+            waits_for: encode_list(&j.waits_for),
             parameters: j.parameters.clone(),
             service: j.service.as_deref().map(Into::into),
             replica_of: j.replica_of.map(|job| job.0),
-            lent_milligpu: j.lent_milligpu,
+            lent_milligpu: j.borrowed_milligpu,
             position: j.position,
             unblocked_ms: j.unblocked_ms,
-            steps: wire(&j.steps),
+            steps: encode_list(&j.steps),
             cancelled_by: j.cancelled_by.clone(),
-            figures: (j.figures.iter())
-                .map(|(name, figure)| (name.clone(), figure.value()))
+            figures: (j.metrics.iter())
+                .map(|(name, metric)| (name.clone(), metric.value()))
                 .collect(),
             expected: j.expected.map(Into::into),
         }
@@ -196,7 +196,7 @@ impl From<&ArrayView> for v1::ArrayProgress {
             timed_out: a.timed_out,
             limit: a.limit,
             jobs: a.jobs,
-            skipped: wire(a.skipped.ranges()),
+            skipped: encode_list(a.skipped.ranges()),
         }
     }
 }
@@ -212,7 +212,7 @@ impl From<v1::ArrayProgress> for ArrayView {
             timed_out: a.timed_out,
             limit: a.limit,
             jobs: a.jobs,
-            skipped: super::rules::indices_from(a.skipped),
+            skipped: super::rules::decode_indices(a.skipped),
         }
     }
 }
@@ -225,7 +225,7 @@ impl TryFrom<v1::Job> for JobView {
         Ok(Self {
             id: JobId(j.id),
             spec: Arc::new(spec),
-            state: job_state(j.state, "state")?,
+            state: decode_job_state(j.state, "state")?,
             reason: j.reason,
             reason_text: j.reason_text,
             submitted_ms: j.submitted_ms,
@@ -233,34 +233,34 @@ impl TryFrom<v1::Job> for JobView {
             ended_ms: j.ended_ms,
             outcome: optional(j.outcome, "outcome")?,
             attempt: optional(j.attempt, "attempt")?,
-            past: list(j.past, "past")?,
+            past: decode_list(j.past, "past")?,
             restarts: j.restarts,
-            checkpoints: list(j.checkpoints, "checkpoints")?,
-            places: list(j.places, "places")?,
+            checkpoints: decode_list(j.checkpoints, "checkpoints")?,
+            checkpoint_locations: decode_list(j.places, "places")?,
             progress: j.progress.map(Into::into),
             node_names: j
                 .node_names
                 .into_iter()
                 .map(|(id, name)| (NodeId(id), name))
                 .collect(),
-            at_stake_ms: j.at_stake_ms,
-            saves_first: j.saves_first,
+            restart_cost_ms: j.at_stake_ms,
+            checkpoints_first: j.saves_first,
             array: j.array.map(Into::into),
-            element: j.element.map(|element| Element {
+            element: j.element.map(|element| ArrayElement {
                 array: JobId(element.array),
                 index: element.index,
             }),
-            waits_for: list(j.waits_for, "waits_for")?,
+            waits_for: decode_list(j.waits_for, "waits_for")?,
             parameters: j.parameters,
             service: j.service.map(|service| Box::new(service.into())),
             replica_of: j.replica_of.map(JobId),
-            lent_milligpu: j.lent_milligpu,
+            borrowed_milligpu: j.lent_milligpu,
             position: j.position,
             unblocked_ms: j.unblocked_ms,
             steps: j.steps.into_iter().map(Into::into).collect(),
             cancelled_by: j.cancelled_by,
-            figures: (j.figures.into_iter())
-                .map(|(name, value)| (name, Figure::new(value)))
+            metrics: (j.figures.into_iter())
+                .map(|(name, value)| (name, MetricValue::new(value)))
                 .collect(),
             expected: j.expected.map(Into::into),
         })
@@ -272,7 +272,7 @@ impl From<WhyView> for v1::WhyResponse {
         Self {
             job: w.job.0,
             state: v1::JobState::from(w.state).into(),
-            turn: w.turn,
+            turn: w.ranking,
             expected: w.expected.map(Into::into),
             reason: w.reason,
             text: w.text,
@@ -289,8 +289,8 @@ impl TryFrom<v1::WhyResponse> for WhyView {
     fn try_from(w: v1::WhyResponse) -> Result<Self, DecodeError> {
         Ok(Self {
             job: JobId(w.job),
-            state: job_state(w.state, "state")?,
-            turn: w.turn,
+            state: decode_job_state(w.state, "state")?,
+            ranking: w.turn,
             expected: w.expected.map(Into::into),
             reason: w.reason,
             text: w.text,

@@ -1,5 +1,5 @@
-//! Orders to run tasks, which may be thousands for one node: what they have in common goes once, and what is more than a
-//! message should have goes in several.
+//! Protobuf conversions for task launches. One node may get thousands, so common fields are sent once per group, and a
+//! large directive is split into several messages.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::vec::IntoIter;
 
 use berth_agent_protocol::{
-    Directive, ElementOfTask, GroupOfTask, LaunchTask, PeersOfGroup, Seats,
+    ArrayElementInfo, Directive, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo,
 };
-use berth_types::{Element, JobId, Rank, TaskKey};
+use berth_types::{ArrayElement, JobId, Rank, TaskKey};
 use prost::Message;
 
-use super::job::{lost_node_from, lost_node_to};
-use super::{DecodeError, list, narrow, optional, required, wire};
+use super::job::{decode_lost_node, encode_lost_node};
+use super::{DecodeError, decode_list, decode_u16, encode_list, optional, required};
 use crate::v1;
 
-/// A message takes no more tasks from this size on. One task has at most 3 MiB, so that all stay well below
-/// [`MAX_ANSWER_BYTES`](crate::MAX_ANSWER_BYTES).
+/// A message takes no more tasks once it has this size. A task has at most 3 MiB, so messages stay well below
+/// [`MAX_RESPONSE_BYTES`](crate::MAX_RESPONSE_BYTES).
 const PART_BYTES: usize = 4 << 20;
 
-/// What a leader tells an agent, as messages that it accepts. Almost always it is one. If not, the agent obeys each when it
-/// comes: what must end or be forgotten is in the first, what concerns tasks that are launched in the last.
+/// Splits a directive into messages within the agent's size limit, almost always just one. The agent executes each part
+/// on arrival, so stops and forgets go in the first, and orders about launched tasks in the last.
 #[derive(Debug)]
 pub struct DirectiveParts {
-    /// Empty once the last part was taken.
+    /// `None` once the last part has been returned.
     next: Option<v1::Directive>,
     last: v1::Directive,
     launch: Peekable<IntoIter<LaunchTask>>,
@@ -32,7 +32,7 @@ pub struct DirectiveParts {
 }
 
 impl DirectiveParts {
-    /// `reads_groups` is true if the agent says that it reads groups of tasks ([`v1::Register::reads_launch_groups`]).
+    /// `reads_groups` is true if the agent supports launch groups ([`v1::Register::reads_launch_groups`]).
     pub fn new(mut directive: Directive, reads_groups: bool) -> Self {
         let launch = std::mem::take(&mut directive.launch);
         let mut last = v1::Directive::from(&directive);
@@ -44,7 +44,7 @@ impl DirectiveParts {
             masters: std::mem::take(&mut last.masters),
             revoked: std::mem::take(&mut last.revoked),
             revoked_people: std::mem::take(&mut last.revoked_people),
-            ..marks(&last)
+            ..header_only(&last)
         };
         Self {
             next: Some(next),
@@ -54,7 +54,7 @@ impl DirectiveParts {
         }
     }
 
-    fn fill(&mut self, part: &mut v1::Directive) {
+    fn add_launches(&mut self, part: &mut v1::Directive) {
         let mut bytes = 0;
         while bytes < PART_BYTES {
             let Some(first) = self.launch.next() else {
@@ -67,14 +67,14 @@ impl DirectiveParts {
                 continue;
             }
             let mut group = v1::LaunchGroup {
-                common: Some(common(&first)),
-                members: vec![member(&first)],
+                common: Some(encode_common(&first)),
+                members: vec![encode_member(&first)],
             };
             bytes += group.encoded_len();
             while bytes < PART_BYTES
-                && let Some(other) = self.launch.next_if(|other| are_alike(&first, other))
+                && let Some(other) = self.launch.next_if(|other| can_share_group(&first, other))
             {
-                let member = member(&other);
+                let member = encode_member(&other);
                 bytes += member.encoded_len();
                 group.members.push(member);
             }
@@ -88,9 +88,9 @@ impl Iterator for DirectiveParts {
 
     fn next(&mut self) -> Option<v1::Directive> {
         let mut part = self.next.take()?;
-        self.fill(&mut part);
+        self.add_launches(&mut part);
         if self.launch.peek().is_some() {
-            self.next = Some(marks(&self.last));
+            self.next = Some(header_only(&self.last));
             return Some(part);
         }
         let last = std::mem::take(&mut self.last);
@@ -109,8 +109,8 @@ impl Iterator for DirectiveParts {
     }
 }
 
-/// Who speaks, and when.
-fn marks(directive: &v1::Directive) -> v1::Directive {
+/// Copies only the fields that every part must carry.
+fn header_only(directive: &v1::Directive) -> v1::Directive {
     v1::Directive {
         cluster_id: directive.cluster_id,
         term: directive.term,
@@ -124,7 +124,7 @@ fn marks(directive: &v1::Directive) -> v1::Directive {
     }
 }
 
-fn common(task: &LaunchTask) -> v1::LaunchTask {
+fn encode_common(task: &LaunchTask) -> v1::LaunchTask {
     let key = TaskKey {
         rank: Rank(0),
         ..task.key
@@ -138,31 +138,31 @@ fn common(task: &LaunchTask) -> v1::LaunchTask {
     }
 }
 
-fn member(task: &LaunchTask) -> v1::LaunchMember {
+fn encode_member(task: &LaunchTask) -> v1::LaunchMember {
     v1::LaunchMember {
         rank: task.key.rank.0,
         local_rank: task.local_rank,
-        gpus: wire(&task.gpus),
+        gpus: encode_list(&task.gpus),
         ports: task.ports.iter().copied().map(u32::from).collect(),
     }
 }
 
-/// True if they differ in nothing but what a member of a group has for itself. What is large is shared between the tasks of a gang:
-/// it is not compared, which would take longer than all else.
-fn are_alike(one: &LaunchTask, other: &LaunchTask) -> bool {
-    let share = Arc::ptr_eq(&one.env, &other.env)
-        && Arc::ptr_eq(&one.command, &other.command)
-        && Arc::ptr_eq(&one.node_names, &other.node_names)
-        && Arc::ptr_eq(&one.resume_from, &other.resume_from)
-        && Arc::ptr_eq(&one.holders, &other.holders)
-        && Arc::ptr_eq(&one.addresses, &other.addresses)
-        && Arc::ptr_eq(&one.seats, &other.seats)
-        && Arc::ptr_eq(&one.peers, &other.peers);
-    share && own(one) == own(other)
+/// Whether two tasks differ only in per-member fields. A gang's tasks share their large fields, so these are compared
+/// by pointer. Comparing their contents would dominate the cost.
+fn can_share_group(first: &LaunchTask, other: &LaunchTask) -> bool {
+    let shares_data = Arc::ptr_eq(&first.env, &other.env)
+        && Arc::ptr_eq(&first.command, &other.command)
+        && Arc::ptr_eq(&first.node_names, &other.node_names)
+        && Arc::ptr_eq(&first.resume_from, &other.resume_from)
+        && Arc::ptr_eq(&first.holders, &other.holders)
+        && Arc::ptr_eq(&first.addresses, &other.addresses)
+        && Arc::ptr_eq(&first.rank_blocks, &other.rank_blocks)
+        && Arc::ptr_eq(&first.peers, &other.peers);
+    shares_data && comparable_fields(first) == comparable_fields(other)
 }
 
-/// What a task has beside that and what a member says.
-fn own(task: &LaunchTask) -> LaunchTask {
+/// Copies a task without its per-member fields and its large shared fields.
+fn comparable_fields(task: &LaunchTask) -> LaunchTask {
     LaunchTask {
         key: TaskKey {
             rank: Rank(0),
@@ -172,7 +172,7 @@ fn own(task: &LaunchTask) -> LaunchTask {
         gpus: Vec::new(),
         ports: Vec::new(),
         addresses: Arc::default(),
-        seats: Arc::default(),
+        rank_blocks: Arc::default(),
         peers: Arc::default(),
         env: Arc::default(),
         command: Arc::default(),
@@ -183,14 +183,14 @@ fn own(task: &LaunchTask) -> LaunchTask {
     }
 }
 
-/// The tasks of groups, each whole again.
-pub(super) fn members(
+/// Expands launch groups into complete tasks, and appends them to `tasks`.
+pub(super) fn expand_groups(
     groups: Vec<v1::LaunchGroup>,
     tasks: &mut Vec<LaunchTask>,
 ) -> Result<(), DecodeError> {
     for (index, group) in groups.into_iter().enumerate() {
-        let at = format!("launch_groups[{index}]");
-        let common: LaunchTask = required(group.common, "common").map_err(|e| e.within(&at))?;
+        let path = format!("launch_groups[{index}]");
+        let common: LaunchTask = required(group.common, "common").map_err(|e| e.within(&path))?;
         tasks.reserve(group.members.len());
         for member in group.members {
             tasks.push(LaunchTask {
@@ -199,8 +199,8 @@ pub(super) fn members(
                     ..common.key
                 },
                 local_rank: member.local_rank,
-                gpus: list(member.gpus, "gpus").map_err(|e| e.within(&at))?,
-                ports: ports(member.ports).map_err(|e| e.within(&at))?,
+                gpus: decode_list(member.gpus, "gpus").map_err(|e| e.within(&path))?,
+                ports: decode_ports(member.ports).map_err(|e| e.within(&path))?,
                 ..common.clone()
             });
         }
@@ -217,7 +217,7 @@ impl From<&LaunchTask> for v1::LaunchTask {
             command: t.command.to_vec(),
             env: BTreeMap::clone(&t.env),
             work_dir: t.work_dir.clone(),
-            gpus: wire(&t.gpus),
+            gpus: encode_list(&t.gpus),
             millicpu: t.millicpu,
             mem_bytes: t.mem_bytes,
             world_size: t.world_size,
@@ -229,36 +229,36 @@ impl From<&LaunchTask> for v1::LaunchTask {
             master_port: t.master_port.into(),
             checkpoint_dir: t.checkpoint_dir.clone(),
             checkpoint_keep: t.checkpoint_keep,
-            resume_from: wire(&t.resume_from),
+            resume_from: encode_list(&t.resume_from),
             restart_count: t.restart_count,
-            lost_node: lost_node_to(t.lost_node),
+            lost_node: encode_lost_node(t.lost_node),
             grace_ms: t.grace_ms,
-            holders: wire(&t.holders),
+            holders: encode_list(&t.holders),
             addresses: t.addresses.to_vec(),
-            seats: t.seats.iter().map(seats_to).collect(),
+            seats: t.rank_blocks.iter().map(encode_rank_block).collect(),
             group: Some(v1::GroupOfTask {
                 name: t.group.name.clone(),
                 first_rank: t.group.first_rank,
                 size: t.group.size,
                 independent: t.group.independent,
-                outsiders: t.group.outsiders,
+                outsiders: t.group.rank_offset,
                 serves: t.group.serves,
-                all: t.group.all,
+                all: t.group.attempt_tasks,
             }),
             node_gpus: t.node_gpus.iter().copied().map(u32::from).collect(),
             rules: Some((&t.rules).into()),
             time_limit_ms: t.time_limit_ms,
             ports: t.ports.iter().copied().map(u32::from).collect(),
-            element: t.element.map(|of| v1::ElementOfTask {
-                array: of.element.array.0,
-                index: of.element.index,
-                count: of.count,
-                least: of.least,
-                most: of.most,
+            element: t.element.map(|info| v1::ElementOfTask {
+                array: info.element.array.0,
+                index: info.element.index,
+                count: info.count,
+                least: info.min_index,
+                most: info.max_index,
             }),
-            peers: t.peers.iter().map(peers_to).collect(),
+            peers: t.peers.iter().map(encode_peers).collect(),
             setup: t.setup.as_deref().map(Into::into),
-            secrets: wire(&t.secrets),
+            secrets: encode_list(&t.secrets),
             submitted_ms: t.submitted_ms,
             origin: t.origin.as_deref().map(Into::into),
             watch: t.watch.as_deref().map(Into::into),
@@ -266,58 +266,58 @@ impl From<&LaunchTask> for v1::LaunchTask {
             queue: t.queue.clone(),
             batch: t.batch.as_deref().map(Into::into),
             joins: t.joins,
-            gradient_compression: super::resizing::compression_to(t.gradient_compression),
+            gradient_compression: super::resizing::encode_compression(t.gradient_compression),
         }
     }
 }
 
-fn peers_to(peers: &PeersOfGroup) -> v1::PeersOfGroup {
+fn encode_peers(peers: &GroupPorts) -> v1::PeersOfGroup {
     v1::PeersOfGroup {
         group: peers.group.clone(),
         ports: peers.ports.iter().copied().map(u32::from).collect(),
     }
 }
 
-fn peers_from(peers: v1::PeersOfGroup) -> Result<PeersOfGroup, DecodeError> {
-    Ok(PeersOfGroup {
+fn decode_peers(peers: v1::PeersOfGroup) -> Result<GroupPorts, DecodeError> {
+    Ok(GroupPorts {
         group: peers.group,
-        ports: ports(peers.ports)?,
+        ports: decode_ports(peers.ports)?,
     })
 }
 
-fn seats_to(seats: &Seats) -> v1::Seats {
+fn encode_rank_block(block: &RankBlock) -> v1::Seats {
     v1::Seats {
-        node_rank: seats.node_rank,
-        tasks: seats.tasks,
+        node_rank: block.node_rank,
+        tasks: block.tasks,
     }
 }
 
-fn ports(ports: Vec<u32>) -> Result<Vec<u16>, DecodeError> {
+fn decode_ports(ports: Vec<u32>) -> Result<Vec<u16>, DecodeError> {
     let ports = ports.into_iter();
-    ports.map(|port| narrow(port, "ports")).collect()
+    ports.map(|port| decode_u16(port, "ports")).collect()
 }
 
-fn group_from(group: Option<v1::GroupOfTask>) -> GroupOfTask {
-    group.map_or_else(GroupOfTask::default, |group| GroupOfTask {
+fn decode_group(group: Option<v1::GroupOfTask>) -> TaskGroupInfo {
+    group.map_or_else(TaskGroupInfo::default, |group| TaskGroupInfo {
         name: group.name,
         first_rank: group.first_rank,
         size: group.size,
         independent: group.independent,
-        outsiders: group.outsiders,
+        rank_offset: group.outsiders,
         serves: group.serves,
-        all: group.all,
+        attempt_tasks: group.all,
     })
 }
 
-fn element_from(of: v1::ElementOfTask) -> ElementOfTask {
-    ElementOfTask {
-        element: Element {
-            array: JobId(of.array),
-            index: of.index,
+fn decode_element(info: v1::ElementOfTask) -> ArrayElementInfo {
+    ArrayElementInfo {
+        element: ArrayElement {
+            array: JobId(info.array),
+            index: info.index,
         },
-        count: of.count,
-        least: of.least,
-        most: of.most,
+        count: info.count,
+        min_index: info.least,
+        max_index: info.most,
     }
 }
 
@@ -332,7 +332,7 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             command: t.command.into(),
             env: t.env.into(),
             work_dir: t.work_dir,
-            gpus: list(t.gpus, "gpus")?,
+            gpus: decode_list(t.gpus, "gpus")?,
             millicpu: t.millicpu,
             mem_bytes: t.mem_bytes,
             world_size: t.world_size,
@@ -341,27 +341,27 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             node_rank: t.node_rank,
             node_names: t.node_names.into(),
             master_addr: t.master_addr,
-            master_port: narrow(t.master_port, "master_port")?,
+            master_port: decode_u16(t.master_port, "master_port")?,
             checkpoint_dir: t.checkpoint_dir,
             checkpoint_keep: t.checkpoint_keep,
-            resume_from: list(t.resume_from, "resume_from")?.into(),
+            resume_from: decode_list(t.resume_from, "resume_from")?.into(),
             restart_count: t.restart_count,
-            lost_node: lost_node_from(t.lost_node, "lost_node")?,
+            lost_node: decode_lost_node(t.lost_node, "lost_node")?,
             grace_ms: t.grace_ms,
-            holders: list(t.holders, "holders")?.into(),
+            holders: decode_list(t.holders, "holders")?.into(),
             addresses: t.addresses.into(),
-            seats: (t.seats.into_iter())
-                .map(|seats| Seats {
-                    node_rank: seats.node_rank,
-                    tasks: seats.tasks,
+            rank_blocks: (t.seats.into_iter())
+                .map(|block| RankBlock {
+                    node_rank: block.node_rank,
+                    tasks: block.tasks,
                 })
                 .collect(),
-            group: group_from(t.group),
-            node_gpus: ports(t.node_gpus)?.into(),
+            group: decode_group(t.group),
+            node_gpus: decode_ports(t.node_gpus)?.into(),
             rules: optional(t.rules, "rules")?.unwrap_or_default(),
             time_limit_ms: t.time_limit_ms,
-            ports: ports(t.ports)?,
-            element: t.element.map(element_from),
+            ports: decode_ports(t.ports)?,
+            element: t.element.map(decode_element),
             setup: t.setup.map(|setup| Arc::new(setup.into())),
             secrets: t.secrets.into_iter().map(Into::into).collect(),
             submitted_ms: t.submitted_ms,
@@ -371,9 +371,9 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             queue: t.queue,
             batch: optional(t.batch, "batch")?.map(Arc::new),
             joins: t.joins,
-            gradient_compression: super::resizing::compression_from(t.gradient_compression)?,
+            gradient_compression: super::resizing::decode_compression(t.gradient_compression)?,
             peers: (t.peers.into_iter())
-                .map(peers_from)
+                .map(decode_peers)
                 .collect::<Result<_, _>>()?,
         })
     }

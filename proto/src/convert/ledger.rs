@@ -1,17 +1,19 @@
-//! The goodput ledger.
+//! Protobuf conversions for the goodput ledger and usage reports.
 
 use berth_api::{Request, Response};
-use berth_types::{ApiError, JobId, JobLedger, Ledger, Report, ReportRow, TimeClass};
+use berth_types::{
+    ApiError, GoodputLedger, GoodputReport, GoodputRow, JobId, JobLedger, TimeClass,
+};
 
-use super::response::unexpected;
-use super::{DecodeError, list, required, wire};
+use super::response::into_error;
+use super::{DecodeError, decode_list, encode_list, required};
 use crate::v1;
 
 /// More rows could exceed the size that clients accept.
 const MAX_KEY_ROWS: usize = 10_000;
 
-impl From<&Ledger> for v1::Ledger {
-    fn from(l: &Ledger) -> Self {
+impl From<&GoodputLedger> for v1::Ledger {
+    fn from(l: &GoodputLedger) -> Self {
         Self {
             assembly_milligpu_ms: l[TimeClass::Assembly],
             startup_milligpu_ms: l[TimeClass::Startup],
@@ -26,11 +28,11 @@ impl From<&Ledger> for v1::Ledger {
     }
 }
 
-impl TryFrom<v1::Ledger> for Ledger {
+impl TryFrom<v1::Ledger> for GoodputLedger {
     type Error = DecodeError;
 
     fn try_from(l: v1::Ledger) -> Result<Self, DecodeError> {
-        Ok(Ledger::from([
+        Ok(GoodputLedger::from([
             (TimeClass::Assembly, l.assembly_milligpu_ms),
             (TimeClass::Startup, l.startup_milligpu_ms),
             (TimeClass::Productive, l.productive_milligpu_ms),
@@ -66,7 +68,7 @@ impl From<&JobLedger> for v1::JobLedger {
             job: l.job.0,
             classes: Some((&l.classes).into()),
             unsaved_milligpu_ms: l.unsaved,
-            lent_milligpu_ms: l.lent,
+            lent_milligpu_ms: l.borrowed,
         }
     }
 }
@@ -79,13 +81,13 @@ impl TryFrom<v1::JobLedger> for JobLedger {
             job: JobId(l.job),
             classes: required(l.classes, "classes")?,
             unsaved: l.unsaved_milligpu_ms,
-            lent: l.lent_milligpu_ms,
+            borrowed: l.lent_milligpu_ms,
         })
     }
 }
 
-impl From<&ReportRow> for v1::ReportRow {
-    fn from(r: &ReportRow) -> Self {
+impl From<&GoodputRow> for v1::ReportRow {
+    fn from(r: &GoodputRow) -> Self {
         Self {
             queue: r.queue.clone(),
             user: r.user.clone(),
@@ -95,7 +97,7 @@ impl From<&ReportRow> for v1::ReportRow {
     }
 }
 
-impl TryFrom<v1::ReportRow> for ReportRow {
+impl TryFrom<v1::ReportRow> for GoodputRow {
     type Error = DecodeError;
 
     fn try_from(r: v1::ReportRow) -> Result<Self, DecodeError> {
@@ -108,26 +110,26 @@ impl TryFrom<v1::ReportRow> for ReportRow {
     }
 }
 
-impl From<&Report> for v1::ReportResponse {
-    fn from(r: &Report) -> Self {
+impl From<&GoodputReport> for v1::ReportResponse {
+    fn from(r: &GoodputReport) -> Self {
         Self {
             from_ms: r.from_ms,
             to_ms: r.to_ms,
-            rows: wire(&r.rows),
+            rows: encode_list(&r.rows),
             others: Some((&r.others).into()),
-            keys: wire(&r.keys[..r.keys.len().min(MAX_KEY_ROWS)]),
+            keys: encode_list(&r.keys[..r.keys.len().min(MAX_KEY_ROWS)]),
         }
     }
 }
 
-impl TryFrom<v1::ReportResponse> for Report {
+impl TryFrom<v1::ReportResponse> for GoodputReport {
     type Error = DecodeError;
 
     fn try_from(r: v1::ReportResponse) -> Result<Self, DecodeError> {
         Ok(Self {
             from_ms: r.from_ms,
             to_ms: r.to_ms,
-            rows: list(r.rows, "rows")?,
+            rows: decode_list(r.rows, "rows")?,
             others: required(r.others, "others")?,
             keys: r.keys.into_iter().map(Into::into).collect(),
         })
@@ -140,7 +142,7 @@ impl TryFrom<Response> for v1::JobLedger {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Ledger(ledger) => Ok((&ledger).into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -151,7 +153,7 @@ impl TryFrom<Response> for v1::ReportResponse {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Report(report) => Ok((&report).into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }

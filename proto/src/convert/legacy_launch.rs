@@ -1,8 +1,10 @@
-//! Orders for an agent that does not read a task's origin and watched checkpoints ([`reads_origin`](crate::v1::Register::reads_origin)).
-//! It is told the variables and the script that it knows them by.
+//! Downgrades launches for older agents that ignore a task's `origin` and `watch`
+//! ([`reads_origin`](crate::v1::Register::reads_origin)). They get the equivalent environment variables and a wrapper
+//! script instead.
 //!
-//! Such an agent takes standard input only on a port of its own. It gives the task a pipe all the same, so that a program which
-//! reads nothing runs; a caller that attaches hears that the step is not there, and `berth run` then cancels the job and says why.
+//! Such an agent accepts standard input only on its own port. It still gives the task a pipe, so a program that reads
+//! nothing runs. A caller that attaches is told that the step does not exist, and `berth run` then cancels the job with
+//! an explanation.
 
 use std::sync::Arc;
 
@@ -11,63 +13,67 @@ use berth_agent_protocol::LaunchTask;
 use crate::env_vars;
 
 /// The command follows as arguments. The agent has put the supervisor's directory first on `PYTHONPATH`.
-const SUPERVISED: &str = r#"watch=${PYTHONPATH%%:*}/berth_supervisor.py
+const SUPERVISOR_SCRIPT: &str = r#"watch=${PYTHONPATH%%:*}/berth_supervisor.py
 [ -f "$watch" ] || { echo "berth: checkpoint.watch needs a newer agent on $BERTH_NODE_NAME" >&2; exit 127; }
 command -v python3 > /dev/null || { echo "berth: checkpoint.watch needs python3 on $BERTH_NODE_NAME, or in the image if there is one" >&2; exit 127; }
 exec python3 -I -S "$watch" "$@""#;
 
-/// Replaces the fields. Tasks of an attempt that shared their variables and command still do, so that these travel once.
-pub fn to_variables(tasks: &mut [LaunchTask]) {
+/// Replaces `origin` and `watch` in each task. Tasks that shared their variables and command still do, so these are
+/// sent once.
+pub fn downgrade_tasks(tasks: &mut [LaunchTask]) {
     let mut last: Option<(LaunchTask, LaunchTask)> = None;
     let has_fields = |task: &&mut LaunchTask| task.origin.is_some() || task.watch.is_some();
     for task in tasks.iter_mut().filter(has_fields) {
-        let known = last.take().filter(|(told, _)| are_alike(told, task));
-        let (_, lowered) = last.insert(known.unwrap_or_else(|| (task.clone(), lower(task))));
-        task.env = Arc::clone(&lowered.env);
-        task.command = Arc::clone(&lowered.command);
+        let cached = last
+            .take()
+            .filter(|(original, _)| can_reuse(original, task));
+        let (_, downgraded) =
+            last.insert(cached.unwrap_or_else(|| (task.clone(), downgrade(task))));
+        task.env = Arc::clone(&downgraded.env);
+        task.command = Arc::clone(&downgraded.command);
         (task.origin, task.watch) = (None, None);
     }
 }
 
-fn are_alike(one: &LaunchTask, other: &LaunchTask) -> bool {
-    one.key.job == other.key.job
-        && Arc::ptr_eq(&one.env, &other.env)
-        && Arc::ptr_eq(&one.command, &other.command)
-        && env_vars::only_waits(one) == env_vars::only_waits(other)
+fn can_reuse(first: &LaunchTask, other: &LaunchTask) -> bool {
+    first.key.job == other.key.job
+        && Arc::ptr_eq(&first.env, &other.env)
+        && Arc::ptr_eq(&first.command, &other.command)
+        && env_vars::is_idle_worker(first) == env_vars::is_idle_worker(other)
 }
 
-fn lower(task: &LaunchTask) -> LaunchTask {
-    let mut lowered = task.clone();
-    let env = Arc::make_mut(&mut lowered.env);
+fn downgrade(task: &LaunchTask) -> LaunchTask {
+    let mut downgraded = task.clone();
+    let env = Arc::make_mut(&mut downgraded.env);
     let origin = task.origin.as_deref().cloned().unwrap_or_default();
-    env_vars::publish(&origin, &task.work_dir, task.watch.as_deref(), env);
-    env_vars::name_caller(&origin, env);
-    if task.watch.is_some() && !env_vars::only_waits(task) {
-        let shell = ["/bin/sh", "-c", SUPERVISED, "berth"].map(String::from);
-        lowered.command = [&shell[..], &task.command[..]].concat().into();
+    env_vars::set_public_vars(&origin, &task.work_dir, task.watch.as_deref(), env);
+    env_vars::set_legacy_stdin_vars(&origin, env);
+    if task.watch.is_some() && !env_vars::is_idle_worker(task) {
+        let shell = ["/bin/sh", "-c", SUPERVISOR_SCRIPT, "berth"].map(String::from);
+        downgraded.command = [&shell[..], &task.command[..]].concat().into();
     }
-    lowered
+    downgraded
 }
 
 #[cfg(test)]
 mod tests {
-    use berth_types::{Origin, Rank, Terminal, Watch};
+    use berth_types::{CheckpointWatch, Rank, SubmitContext, TerminalSpec};
 
     use super::*;
 
-    fn gang(first: &LaunchTask, ranks: u32) -> Vec<LaunchTask> {
+    fn downgraded_gang(first: &LaunchTask, ranks: u32) -> Vec<LaunchTask> {
         let mut tasks = vec![first.clone(); ranks as usize];
         for (task, rank) in tasks.iter_mut().zip(0..) {
             task.key.rank = Rank(rank);
         }
-        to_variables(&mut tasks);
+        downgrade_tasks(&mut tasks);
         tasks
     }
 
-    fn watched() -> LaunchTask {
+    fn watched_task() -> LaunchTask {
         LaunchTask {
             command: ["train".into(), "it's".into()].into(),
-            watch: Some(Arc::new(Watch {
+            watch: Some(Arc::new(CheckpointWatch {
                 pattern: "out/*".into(),
                 complete: "done".into(),
             })),
@@ -77,21 +83,21 @@ mod tests {
 
     #[test]
     fn fields_become_variables_and_a_script() {
-        let origin = Origin {
+        let origin = SubmitContext {
             directory: "/home/ada".into(),
             umask: Some(0o027),
             input: Some("stdinput0".into()),
-            terminal: Some(Terminal {
+            terminal: Some(TerminalSpec {
                 step: "terminal0".into(),
                 rows: 33,
                 columns: 99,
             }),
         };
         let origin = Some(Arc::new(origin));
-        let tasks = gang(
+        let tasks = downgraded_gang(
             &LaunchTask {
                 origin,
-                ..watched()
+                ..watched_task()
             },
             2,
         );
@@ -108,7 +114,7 @@ mod tests {
         assert_eq!(env.collect::<Vec<_>>(), expected);
         assert_eq!(
             tasks[0].command[2..],
-            [SUPERVISED, "berth", "train", "it's"]
+            [SUPERVISOR_SCRIPT, "berth", "train", "it's"]
         );
         assert!(tasks[1].origin.is_none() && tasks[1].watch.is_none());
         assert!(Arc::ptr_eq(&tasks[0].env, &tasks[1].env));
@@ -116,21 +122,21 @@ mod tests {
     }
 
     #[test]
-    fn the_waiting_workers_of_an_allocation_get_the_variables_alone() {
-        let mut first = watched();
+    fn waiting_allocation_workers_get_only_the_variables() {
+        let mut first = watched_task();
         first.rules.allocation = true;
-        let tasks = gang(&first, 2);
+        let tasks = downgraded_gang(&first, 2);
         assert_eq!(tasks[0].command[0], "/bin/sh");
         assert_eq!(tasks[1].command, first.command);
-        assert_eq!(tasks[1].env[env_vars::WATCH], "out/*");
+        assert_eq!(tasks[1].env[env_vars::CHECKPOINT_WATCH], "out/*");
     }
 
     #[test]
-    fn a_task_without_the_fields_stays_as_it_is() {
+    fn task_without_origin_or_watch_is_unchanged() {
         let plain = LaunchTask {
             watch: None,
-            ..watched()
+            ..watched_task()
         };
-        assert_eq!(gang(&plain, 1), [plain]);
+        assert_eq!(downgraded_gang(&plain, 1), [plain]);
     }
 }

@@ -1,19 +1,22 @@
-//! Wire to vocabulary and back.
+//! Conversions between protobuf messages and domain types.
 //!
-//! Encoding is `From`, and cannot fail. Decoding is `TryFrom` with a [`DecodeError`] that names the field; whether a
-//! decoded job makes sense is [`JobSpec::faults`](berth_types::JobSpec::faults)' to say.
+//! Encoding uses `From` and cannot fail. Decoding uses `TryFrom`, with a [`DecodeError`] that names the field. Semantic
+//! checks of a decoded job are left to [`JobSpec::validate`](berth_types::JobSpec::validate).
 
-/// Both conversions of a record whose fields are the same on the wire.
-macro_rules! alike {
-    ($name:ident { $($field:ident),* }) => {
-        impl From<$name> for v1::$name {
+/// Implements both conversions for a struct whose fields match those of its protobuf message.
+macro_rules! convert_same_fields {
+    ($name:ident $fields:tt) => {
+        convert_same_fields!($name as $name $fields);
+    };
+    ($name:ident as $wire:ident { $($field:ident),* }) => {
+        impl From<$name> for v1::$wire {
             fn from(from: $name) -> Self {
                 Self { $($field: from.$field),* }
             }
         }
 
-        impl From<v1::$name> for $name {
-            fn from(from: v1::$name) -> Self {
+        impl From<v1::$wire> for $name {
+            fn from(from: v1::$wire) -> Self {
                 Self { $($field: from.$field),* }
             }
         }
@@ -54,31 +57,29 @@ mod usage;
 mod views;
 mod workflow;
 
-use berth_types::{ApiError, Fault};
+use berth_types::{ApiError, ValidationError};
 use thiserror::Error;
 
 pub use launch::DirectiveParts;
-pub use request::log_stream;
-pub use security::{identity, role};
+pub use request::decode_log_stream;
+pub use security::{decode_identity, decode_role};
 
-/// A message that is no value of the vocabulary.
+/// A protobuf message that has no valid domain value.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{field}: {what}")]
+#[error("{field}: {problem}")]
 pub struct DecodeError {
     /// Path of the field, such as `spec.groups[0].resources`.
     pub field: String,
-    /// What is wrong with it.
-    pub what: String,
-    /// What would be right.
+    pub problem: String,
+    /// How to fix the problem.
     pub hint: String,
 }
 
 impl DecodeError {
-    /// An error of `field`.
-    pub fn new(field: &str, what: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn new(field: &str, problem: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             field: field.to_owned(),
-            what: what.into(),
+            problem: problem.into(),
             hint: hint.into(),
         }
     }
@@ -95,7 +96,7 @@ impl DecodeError {
         )
     }
 
-    /// The same error, seen from the message that holds the field's message.
+    /// Prefixes the field's path with that of its parent message.
     pub(crate) fn within(mut self, parent: &str) -> Self {
         self.field = if self.field.is_empty() {
             parent.to_owned()
@@ -108,9 +109,9 @@ impl DecodeError {
 
 impl From<DecodeError> for ApiError {
     fn from(e: DecodeError) -> Self {
-        ApiError::faults(
+        ApiError::validation(
             "MALFORMED_REQUEST",
-            vec![Fault::new(e.field, e.what, e.hint)],
+            vec![ValidationError::new(e.field, e.problem, e.hint)],
         )
     }
 }
@@ -121,7 +122,7 @@ impl From<DecodeError> for tonic::Status {
     }
 }
 
-/// Decodes a message that must be there.
+/// Decodes a message that must be present.
 fn required<W, D>(value: Option<W>, field: &str) -> Result<D, DecodeError>
 where
     D: TryFrom<W, Error = DecodeError>,
@@ -140,21 +141,20 @@ where
         .transpose()
 }
 
-/// Decodes a list of messages.
-fn list<W, D>(items: Vec<W>, field: &str) -> Result<Vec<D>, DecodeError>
+fn decode_list<W, D>(items: Vec<W>, field: &str) -> Result<Vec<D>, DecodeError>
 where
     D: TryFrom<W, Error = DecodeError>,
 {
-    // `collect` would keep the wire's memory, which has room for four items at least.
-    let mut all = Vec::with_capacity(items.len());
+    // `collect` would reuse the input's allocation, which has capacity for at least four items.
+    let mut decoded = Vec::with_capacity(items.len());
     for (i, item) in items.into_iter().enumerate() {
-        all.push(D::try_from(item).map_err(|e| e.within(&format!("{field}[{i}]")))?);
+        decoded.push(D::try_from(item).map_err(|e| e.within(&format!("{field}[{i}]")))?);
     }
-    Ok(all)
+    Ok(decoded)
 }
 
-/// Decodes a number that the wire carries in 32 bits but that has 16.
-fn narrow(value: u32, field: &str) -> Result<u16, DecodeError> {
+/// Decodes a `u16`, which protobuf carries as a `uint32`.
+fn decode_u16(value: u32, field: &str) -> Result<u16, DecodeError> {
     u16::try_from(value).map_err(|_| {
         DecodeError::new(
             field,
@@ -164,14 +164,19 @@ fn narrow(value: u32, field: &str) -> Result<u16, DecodeError> {
     })
 }
 
-/// Decodes an enum whose values are listed in the order of the wire's numbers.
-fn named<D: Copy>(all: &[(&str, D)], number: i32, field: &str) -> Result<D, DecodeError> {
-    let known = usize::try_from(number).ok().and_then(|at| all.get(at));
-    (known.map(|(_, value)| *value)).ok_or_else(|| DecodeError::unknown(field, number))
+/// Decodes an enum from `variants`, which must be in the order of the protobuf values.
+fn decode_enum<D: Copy>(
+    variants: &[(&str, D)],
+    number: i32,
+    field: &str,
+) -> Result<D, DecodeError> {
+    let variant = usize::try_from(number)
+        .ok()
+        .and_then(|index| variants.get(index));
+    (variant.map(|(_, value)| *value)).ok_or_else(|| DecodeError::unknown(field, number))
 }
 
-/// Encodes a list.
-fn wire<'a, D, W>(items: &'a [D]) -> Vec<W>
+fn encode_list<'a, D, W>(items: &'a [D]) -> Vec<W>
 where
     W: From<&'a D>,
 {

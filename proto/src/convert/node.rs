@@ -1,12 +1,13 @@
-//! Nodes.
+//! Protobuf conversions for node specs and node status.
 
 use std::sync::Arc;
 
 use berth_types::{
-    Abilities, Admission, GpuInfo, Isolation, JobId, NodeId, NodeSpec, NodeState, NodeView,
+    AgentCapabilities, GpuInfo, JobId, NodeAdmission, NodeId, NodeSpec, NodeState, NodeView,
+    TaskIsolation,
 };
 
-use super::{DecodeError, list, narrow, required, wire};
+use super::{DecodeError, decode_list, decode_u16, encode_list, required};
 use crate::v1;
 
 impl From<&GpuInfo> for v1::GpuInfo {
@@ -29,8 +30,8 @@ impl TryFrom<v1::GpuInfo> for GpuInfo {
             uuid: g.uuid,
             model: g.model,
             mem_bytes: g.mem_bytes,
-            nvlink_group: narrow(g.nvlink_group, "nvlink_group")?,
-            numa: narrow(g.numa, "numa")?,
+            nvlink_group: decode_u16(g.nvlink_group, "nvlink_group")?,
+            numa: decode_u16(g.numa, "numa")?,
         })
     }
 }
@@ -44,7 +45,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             rack: s.rack.clone(),
             millicpu: s.millicpu,
             mem_bytes: s.mem_bytes,
-            gpus: wire(&s.gpus),
+            gpus: encode_list(&s.gpus),
             simulated_gpus: s.simulated_gpus,
             port_first: s.port_first.into(),
             port_count: s.port_count.into(),
@@ -76,18 +77,18 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             rack: s.rack,
             millicpu: s.millicpu,
             mem_bytes: s.mem_bytes,
-            gpus: list(s.gpus, "gpus")?,
+            gpus: decode_list(s.gpus, "gpus")?,
             simulated_gpus: s.simulated_gpus,
-            port_first: narrow(s.port_first, "port_first")?,
-            port_count: narrow(s.port_count, "port_count")?,
+            port_first: decode_u16(s.port_first, "port_first")?,
+            port_count: decode_u16(s.port_count, "port_count")?,
             agent_version: s.agent_version,
             metrics: s.metrics,
             counted: s.counted.into_iter().collect(),
-            admission: Admission {
+            admission: NodeAdmission {
                 users: s.users,
                 only_pods: s.only_pods,
                 pod_selectors: Vec::new(),
-                abilities: Abilities {
+                abilities: AgentCapabilities {
                     files: s.takes_files,
                     images: s.takes_images,
                     datasets: s.takes_datasets,
@@ -119,7 +120,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
     }
 }
 
-fn state_to(state: NodeState) -> i32 {
+fn encode_state(state: NodeState) -> i32 {
     let state = match state {
         NodeState::Ready => v1::NodeState::Ready,
         NodeState::Draining => v1::NodeState::Draining,
@@ -128,7 +129,7 @@ fn state_to(state: NodeState) -> i32 {
     state.into()
 }
 
-fn state_from(state: i32) -> Result<NodeState, DecodeError> {
+fn decode_state(state: i32) -> Result<NodeState, DecodeError> {
     match v1::NodeState::try_from(state) {
         Ok(v1::NodeState::Ready) => Ok(NodeState::Ready),
         Ok(v1::NodeState::Draining) => Ok(NodeState::Draining),
@@ -142,7 +143,7 @@ impl From<&NodeView> for v1::Node {
         Self {
             id: n.id.0,
             spec: Some(n.spec.as_ref().into()),
-            state: state_to(n.state),
+            state: encode_state(n.state),
             reason: n.reason.clone(),
             since_ms: n.since_ms,
             used_milligpu: n.used_milligpu.clone(),
@@ -153,9 +154,9 @@ impl From<&NodeView> for v1::Node {
             jobs: n.jobs.iter().map(|j| j.0).collect(),
             connected: n.connected,
             reboot: n.reboot.clone(),
-            isolation: (n.isolation != Isolation::default()).then(|| (&n.isolation).into()),
-            health: wire(&n.health),
-            telemetry: wire(&n.telemetry),
+            isolation: (n.isolation != TaskIsolation::default()).then(|| (&n.isolation).into()),
+            health: encode_list(&n.health),
+            telemetry: encode_list(&n.telemetry),
         }
     }
 }
@@ -168,7 +169,7 @@ impl TryFrom<v1::Node> for NodeView {
         Ok(Self {
             id: NodeId(n.id),
             spec: Arc::new(spec),
-            state: state_from(n.state)?,
+            state: decode_state(n.state)?,
             reason: n.reason,
             since_ms: n.since_ms,
             used_milligpu: n.used_milligpu,
@@ -181,10 +182,10 @@ impl TryFrom<v1::Node> for NodeView {
             reboot: n.reboot,
             isolation: match n.isolation {
                 Some(isolation) => isolation.try_into()?,
-                None => Isolation::default(),
+                None => TaskIsolation::default(),
             },
-            health: list(n.health, "health")?,
-            telemetry: list(n.telemetry, "telemetry")?,
+            health: decode_list(n.health, "health")?,
+            telemetry: decode_list(n.telemetry, "telemetry")?,
         })
     }
 }

@@ -1,18 +1,18 @@
-//! Pods, and what bridges and the leader tell each other.
+//! Protobuf conversions for pods, and for the messages between bridges and the leader.
 
 use berth_api::{Request, Response};
 use berth_types::pods::{
-    ForeignUse, Kubelet, OwnerResult, PodGpu, PodJob, PodNews, PodNode, PodQuery, PodRef,
-    PodReport, PodStep, PodStop, PodTakeover, PodTask, PodWork, Pods, StopKind,
+    ForeignUsage, JobPods, KubeletStatus, OwnerResult, PodGpu, PodJob, PodNode, PodQuery, PodRef,
+    PodReport, PodStop, PodStopKind, PodSync, PodTakeover, PodTask, PodTransition, PodUpdate,
 };
 use berth_types::{ApiError, Epoch, JobId};
 
-use super::response::unexpected;
-use super::{DecodeError, list, narrow, optional, required, wire};
+use super::response::into_error;
+use super::{DecodeError, decode_list, decode_u16, encode_list, optional, required};
 use crate::v1;
 use crate::v1::pod_stop::Kind;
 
-alike!(PodRef {
+convert_same_fields!(PodRef {
     name,
     uid,
     selector,
@@ -20,21 +20,21 @@ alike!(PodRef {
     is_vacant,
     is_late
 });
-alike!(PodGpu {
+convert_same_fields!(PodGpu {
     uuid,
     is_used,
     is_out
 });
 
-fn each<A: Into<B>, B>(all: Vec<A>) -> Vec<B> {
-    all.into_iter().map(Into::into).collect()
+fn convert_all<A: Into<B>, B>(items: Vec<A>) -> Vec<B> {
+    items.into_iter().map(Into::into).collect()
 }
 
-fn gpus_from(all: &[u32], field: &str) -> Result<Vec<u16>, DecodeError> {
-    all.iter().map(|gpu| narrow(*gpu, field)).collect()
+fn decode_gpus(gpus: &[u32], field: &str) -> Result<Vec<u16>, DecodeError> {
+    gpus.iter().map(|gpu| decode_u16(*gpu, field)).collect()
 }
 
-fn result_to(result: OwnerResult) -> i32 {
+fn encode_owner_result(result: OwnerResult) -> i32 {
     i32::from(match result {
         OwnerResult::Pending => v1::OwnerResult::Pending,
         OwnerResult::Succeeded => v1::OwnerResult::Succeeded,
@@ -44,7 +44,7 @@ fn result_to(result: OwnerResult) -> i32 {
     })
 }
 
-fn result_from(number: i32) -> Option<OwnerResult> {
+fn decode_owner_result(number: i32) -> Option<OwnerResult> {
     Some(match v1::OwnerResult::try_from(number).ok()? {
         v1::OwnerResult::Unspecified => return None,
         v1::OwnerResult::Pending => OwnerResult::Pending,
@@ -55,12 +55,12 @@ fn result_from(number: i32) -> Option<OwnerResult> {
     })
 }
 
-impl From<Pods> for v1::PodSet {
-    fn from(p: Pods) -> Self {
+impl From<JobPods> for v1::PodSet {
+    fn from(p: JobPods) -> Self {
         Self {
             cluster: p.cluster,
             namespace: p.namespace,
-            members: each(p.members),
+            members: convert_all(p.members),
             never_preempts: p.never_preempts,
             completes_gang: p.completes_gang,
             workload: p.workload,
@@ -69,12 +69,12 @@ impl From<Pods> for v1::PodSet {
     }
 }
 
-impl From<v1::PodSet> for Pods {
+impl From<v1::PodSet> for JobPods {
     fn from(p: v1::PodSet) -> Self {
         Self {
             cluster: p.cluster,
             namespace: p.namespace,
-            members: each(p.members),
+            members: convert_all(p.members),
             never_preempts: p.never_preempts,
             completes_gang: p.completes_gang,
             workload: p.workload,
@@ -86,15 +86,15 @@ impl From<v1::PodSet> for Pods {
     }
 }
 
-impl From<Kubelet> for v1::Kubelet {
-    fn from(k: Kubelet) -> Self {
+impl From<KubeletStatus> for v1::Kubelet {
+    fn from(k: KubeletStatus) -> Self {
         Self {
             cluster: k.cluster,
             millicpu: k.millicpu,
             mem_bytes: k.mem_bytes,
             picks_gpus: k.picks_gpus,
-            taken_gpus: each(k.taken_gpus),
-            foreign_gpus: each(k.foreign.gpus),
+            taken_gpus: convert_all(k.taken_gpus),
+            foreign_gpus: convert_all(k.foreign.gpus),
             foreign_millicpu: k.foreign.millicpu,
             foreign_mem_bytes: k.foreign.mem_bytes,
             selectors: k.selectors,
@@ -105,7 +105,7 @@ impl From<Kubelet> for v1::Kubelet {
     }
 }
 
-impl TryFrom<v1::Kubelet> for Kubelet {
+impl TryFrom<v1::Kubelet> for KubeletStatus {
     type Error = DecodeError;
 
     fn try_from(k: v1::Kubelet) -> Result<Self, DecodeError> {
@@ -114,9 +114,9 @@ impl TryFrom<v1::Kubelet> for Kubelet {
             millicpu: k.millicpu,
             mem_bytes: k.mem_bytes,
             picks_gpus: k.picks_gpus,
-            taken_gpus: gpus_from(&k.taken_gpus, "taken_gpus")?,
-            foreign: ForeignUse {
-                gpus: gpus_from(&k.foreign_gpus, "foreign_gpus")?,
+            taken_gpus: decode_gpus(&k.taken_gpus, "taken_gpus")?,
+            foreign: ForeignUsage {
+                gpus: decode_gpus(&k.foreign_gpus, "foreign_gpus")?,
                 millicpu: k.foreign_millicpu,
                 mem_bytes: k.foreign_mem_bytes,
             },
@@ -131,10 +131,10 @@ impl TryFrom<v1::Kubelet> for Kubelet {
 impl From<&PodStop> for v1::PodStop {
     fn from(s: &PodStop) -> Self {
         let kind = match s.kind {
-            StopKind::Withdraw => Kind::Withdraw,
-            StopKind::Retry => Kind::Retry,
-            StopKind::Evict => Kind::Evict,
-            StopKind::Resume => Kind::Resume,
+            PodStopKind::Withdraw => Kind::Withdraw,
+            PodStopKind::Retry => Kind::Retry,
+            PodStopKind::Evict => Kind::Evict,
+            PodStopKind::Resume => Kind::Resume,
         };
         Self {
             job: s.job.0,
@@ -150,10 +150,10 @@ impl TryFrom<v1::PodStop> for PodStop {
 
     fn try_from(s: v1::PodStop) -> Result<Self, DecodeError> {
         let kind = match s.kind() {
-            Kind::Withdraw => StopKind::Withdraw,
-            Kind::Retry => StopKind::Retry,
-            Kind::Evict => StopKind::Evict,
-            Kind::Resume => StopKind::Resume,
+            Kind::Withdraw => PodStopKind::Withdraw,
+            Kind::Retry => PodStopKind::Retry,
+            Kind::Evict => PodStopKind::Evict,
+            Kind::Resume => PodStopKind::Resume,
             Kind::Unspecified => return Err(DecodeError::unknown("kind", s.kind)),
         };
         Ok(Self {
@@ -165,17 +165,17 @@ impl TryFrom<v1::PodStop> for PodStop {
     }
 }
 
-impl From<&PodNews> for v1::PodNews {
-    fn from(n: &PodNews) -> Self {
+impl From<&PodUpdate> for v1::PodNews {
+    fn from(n: &PodUpdate) -> Self {
         Self {
             key: Some((&n.key).into()),
-            is_over: n.step != PodStep::Runs,
+            is_over: n.step != PodTransition::Runs,
             exit_code: match n.step {
-                PodStep::Exited(code) => Some(code),
+                PodTransition::Exited(code) => Some(code),
                 _ => None,
             },
-            is_aborted: matches!(n.step, PodStep::Dismissed | PodStep::Aborted)
-                .then_some(n.step == PodStep::Aborted),
+            is_aborted: matches!(n.step, PodTransition::Dismissed | PodTransition::Aborted)
+                .then_some(n.step == PodTransition::Aborted),
             at_ms: n.at_ms,
             reason: n.reason.clone(),
             uid: n.uid.clone(),
@@ -183,16 +183,16 @@ impl From<&PodNews> for v1::PodNews {
     }
 }
 
-impl TryFrom<v1::PodNews> for PodNews {
+impl TryFrom<v1::PodNews> for PodUpdate {
     type Error = DecodeError;
 
     fn try_from(n: v1::PodNews) -> Result<Self, DecodeError> {
         let step = match (n.exit_code, n.is_aborted) {
-            _ if !n.is_over => PodStep::Runs,
-            (Some(code), _) => PodStep::Exited(code),
-            (None, None) => PodStep::Left,
-            (None, Some(false)) => PodStep::Dismissed,
-            (None, Some(true)) => PodStep::Aborted,
+            _ if !n.is_over => PodTransition::Runs,
+            (Some(code), _) => PodTransition::Exited(code),
+            (None, None) => PodTransition::Left,
+            (None, Some(false)) => PodTransition::Dismissed,
+            (None, Some(true)) => PodTransition::Aborted,
         };
         Ok(Self {
             key: required(n.key, "key")?,
@@ -232,21 +232,25 @@ impl TryFrom<v1::PodTakeover> for PodTakeover {
 impl From<&PodReport> for v1::PodReport {
     fn from(r: &PodReport) -> Self {
         let nodes = r.kubelets.iter().cloned();
-        let nodes = nodes.map(|(name, own)| v1::pod_report::Node {
+        let nodes = nodes.map(|(name, kubelet)| v1::pod_report::Node {
             name,
-            kubelet: own.map(Into::into),
+            kubelet: kubelet.map(Into::into),
         });
         Self {
             nodes: nodes.collect(),
-            stops: wire(&r.stops),
-            tasks: wire(&r.tasks),
-            takeovers: wire(&r.takeovers),
+            stops: encode_list(&r.stops),
+            tasks: encode_list(&r.tasks),
+            takeovers: encode_list(&r.takeovers),
             owner_results: r
                 .owner_results
                 .iter()
-                .map(|(job, result)| (job.0, result_to(*result)))
+                .map(|(job, result)| (job.0, encode_owner_result(*result)))
                 .collect(),
-            protected: r.protected.iter().map(|(job, is)| (job.0, *is)).collect(),
+            protected: r
+                .protected
+                .iter()
+                .map(|(job, is_protected)| (job.0, *is_protected))
+                .collect(),
         }
     }
 }
@@ -258,19 +262,19 @@ impl TryFrom<v1::PodReport> for Request {
         let nodes = r.nodes.into_iter();
         let kubelets = nodes.map(|node| Ok((node.name, optional(node.kubelet, "nodes.kubelet")?)));
         let results = r.owner_results.into_iter().map(|(job, number)| {
-            let result = result_from(number).map(|result| (JobId(job), result));
+            let result = decode_owner_result(number).map(|result| (JobId(job), result));
             result.ok_or_else(|| DecodeError::unknown("owner_results", number))
         });
         Ok(Request::ReportPods(Box::new(PodReport {
             owner_results: results.collect::<Result<_, _>>()?,
             kubelets: kubelets.collect::<Result<_, DecodeError>>()?,
-            stops: list(r.stops, "stops")?,
-            tasks: list(r.tasks, "tasks")?,
-            takeovers: list(r.takeovers, "takeovers")?,
+            stops: decode_list(r.stops, "stops")?,
+            tasks: decode_list(r.tasks, "tasks")?,
+            takeovers: decode_list(r.takeovers, "takeovers")?,
             protected: r
                 .protected
                 .into_iter()
-                .map(|(job, is)| (JobId(job), is))
+                .map(|(job, is_protected)| (JobId(job), is_protected))
                 .collect(),
         })))
     }
@@ -303,7 +307,7 @@ impl From<PodJob> for v1::PodJob {
             millicpu: t.millicpu,
             mem_bytes: t.mem_bytes,
             node: t.node,
-            gpus: each(t.gpus),
+            gpus: convert_all(t.gpus),
             slice_milligpu: t.slice_milligpu,
             runs: t.runs,
             has_ended: t.has_ended,
@@ -314,7 +318,7 @@ impl From<PodJob> for v1::PodJob {
             cluster: j.cluster,
             namespace: j.namespace,
             tasks: j.tasks.into_iter().map(task).collect(),
-            owner_result: j.owner_result.map_or(0, result_to),
+            owner_result: j.owner_result.map_or(0, encode_owner_result),
             may_resume: j.may_resume,
             stop: j.stop,
             is_disrupted: j.is_disrupted,
@@ -334,7 +338,7 @@ impl TryFrom<v1::PodTask> for PodTask {
             millicpu: t.millicpu,
             mem_bytes: t.mem_bytes,
             node: t.node,
-            gpus: gpus_from(&t.gpus, "gpus")?,
+            gpus: decode_gpus(&t.gpus, "gpus")?,
             slice_milligpu: t.slice_milligpu,
             runs: t.runs,
             has_ended: t.has_ended,
@@ -351,8 +355,8 @@ impl TryFrom<v1::PodJob> for PodJob {
             epoch: Epoch(j.epoch),
             cluster: j.cluster,
             namespace: j.namespace,
-            tasks: list(j.tasks, "tasks")?,
-            owner_result: result_from(j.owner_result),
+            tasks: decode_list(j.tasks, "tasks")?,
+            owner_result: decode_owner_result(j.owner_result),
             may_resume: j.may_resume,
             stop: j.stop,
             is_disrupted: j.is_disrupted,
@@ -367,7 +371,7 @@ impl From<PodNode> for v1::PodNode {
     fn from(n: PodNode) -> Self {
         Self {
             name: n.name,
-            gpus: each(n.gpus),
+            gpus: convert_all(n.gpus),
             declares_gpus: n.declares_gpus,
             has_plain_jobs: n.has_plain_jobs,
             is_lost: n.is_lost,
@@ -383,7 +387,7 @@ impl TryFrom<v1::PodNode> for PodNode {
     fn try_from(n: v1::PodNode) -> Result<Self, DecodeError> {
         Ok(Self {
             name: n.name,
-            gpus: each(n.gpus),
+            gpus: convert_all(n.gpus),
             declares_gpus: n.declares_gpus,
             has_plain_jobs: n.has_plain_jobs,
             is_lost: n.is_lost,
@@ -398,7 +402,7 @@ impl TryFrom<Response> for v1::PodWork {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         let Response::Pods(w) = response else {
-            return Err(unexpected(response));
+            return Err(into_error(response));
         };
         let reason = |(JobId(job), code, text)| v1::pod_work::Reason { job, code, text };
         Ok(Self {
@@ -407,16 +411,16 @@ impl TryFrom<Response> for v1::PodWork {
             knows_workloads: w.knows_workloads,
             cluster_version: w.cluster_version,
             initial_version: w.initial_version,
-            jobs: each(w.jobs),
+            jobs: convert_all(w.jobs),
             ended: w.ended.iter().map(|job| job.0).collect(),
-            nodes: each(w.nodes),
+            nodes: convert_all(w.nodes),
             reasons: w.reasons.into_iter().map(reason).collect(),
             more_reasons: w.more_reasons.map(|job| job.0),
         })
     }
 }
 
-impl TryFrom<v1::PodWork> for PodWork {
+impl TryFrom<v1::PodWork> for PodSync {
     type Error = DecodeError;
 
     fn try_from(w: v1::PodWork) -> Result<Self, DecodeError> {
@@ -427,9 +431,9 @@ impl TryFrom<v1::PodWork> for PodWork {
             knows_workloads: w.knows_workloads,
             cluster_version: w.cluster_version,
             initial_version: w.initial_version,
-            jobs: list(w.jobs, "jobs")?,
+            jobs: decode_list(w.jobs, "jobs")?,
             ended: w.ended.into_iter().map(JobId).collect(),
-            nodes: list(w.nodes, "nodes")?,
+            nodes: decode_list(w.nodes, "nodes")?,
             reasons: reasons.map(|r| (JobId(r.job), r.code, r.text)).collect(),
             more_reasons: w.more_reasons.map(JobId),
         })

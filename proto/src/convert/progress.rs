@@ -1,11 +1,13 @@
-//! How tasks get on, and what their hosts take from them.
+//! Protobuf conversions for task progress, batch shares and host load.
 
-use berth_types::{BatchReport, Epoch, HostLoad, JobId, Shares, StepTimes, TaskKey, TaskProgress};
+use berth_types::{
+    BatchShares, BatchSizeReport, Epoch, HostLoad, JobId, StepTimes, TaskKey, TaskProgress,
+};
 
-use super::{DecodeError, narrow};
+use super::{DecodeError, decode_u16};
 use crate::v1;
 
-pub(super) fn progress_to(key: &TaskKey, p: &TaskProgress) -> v1::TaskProgress {
+pub(super) fn encode_progress(key: &TaskKey, p: &TaskProgress) -> v1::TaskProgress {
     v1::TaskProgress {
         key: Some(key.into()),
         step: p.step,
@@ -24,15 +26,15 @@ pub(super) fn progress_to(key: &TaskKey, p: &TaskProgress) -> v1::TaskProgress {
         batch: p.batch.map(|b| v1::BatchReport {
             local: b.local,
             accumulated: b.accumulated,
-            first: b.first,
-            most: b.most,
-            local_most: b.local_most,
+            first: b.initial_global,
+            most: b.max_global,
+            local_most: b.max_local,
             noise_scale: b.noise_scale,
         }),
     }
 }
 
-pub(super) fn progress_from(p: &v1::TaskProgress) -> TaskProgress {
+pub(super) fn decode_progress(p: &v1::TaskProgress) -> TaskProgress {
     TaskProgress {
         step: p.step,
         samples: p.samples,
@@ -47,19 +49,19 @@ pub(super) fn progress_from(p: &v1::TaskProgress) -> TaskProgress {
         }),
         pause_ms: p.pause_ms,
         balances: p.balances,
-        batch: p.batch.map(|b| BatchReport {
+        batch: p.batch.map(|b| BatchSizeReport {
             local: b.local,
             accumulated: b.accumulated,
-            first: b.first,
-            most: b.most,
-            local_most: b.local_most,
+            initial_global: b.first,
+            max_global: b.most,
+            max_local: b.local_most,
             noise_scale: b.noise_scale,
         }),
     }
 }
 
-impl From<&Shares> for v1::Shares {
-    fn from(s: &Shares) -> Self {
+impl From<&BatchShares> for v1::Shares {
+    fn from(s: &BatchShares) -> Self {
         Self {
             job: s.job.0,
             epoch: s.epoch.0,
@@ -69,7 +71,7 @@ impl From<&Shares> for v1::Shares {
     }
 }
 
-impl From<v1::Shares> for Shares {
+impl From<v1::Shares> for BatchShares {
     fn from(s: v1::Shares) -> Self {
         Self {
             job: JobId(s.job),
@@ -96,10 +98,10 @@ impl TryFrom<v1::HostLoad> for HostLoad {
 
     fn try_from(load: v1::HostLoad) -> Result<Self, DecodeError> {
         Ok(Self {
-            steal: narrow(load.steal, "host_load.steal")?,
-            cpu: narrow(load.cpu, "host_load.cpu")?,
-            memory: narrow(load.memory, "host_load.memory")?,
-            io: narrow(load.io, "host_load.io")?,
+            steal: decode_u16(load.steal, "host_load.steal")?,
+            cpu: decode_u16(load.cpu, "host_load.cpu")?,
+            memory: decode_u16(load.memory, "host_load.memory")?,
+            io: decode_u16(load.io, "host_load.io")?,
         })
     }
 }

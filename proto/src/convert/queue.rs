@@ -1,30 +1,31 @@
-//! Queues and reservations.
+//! Protobuf conversions for queues and node reservations.
 
 use berth_api::{Request, Response};
 use berth_types::{
-    ApiError, NO_LIMIT, QueueChange, QueueRules, QueueState, QueueTerms, QueueView, Sharing, Window,
+    ApiError, GpuSharing, NO_LIMIT, NodeReservation, QueueChange, QueueLimits, QueueQuota,
+    QueueState, QueueView,
 };
 
-use super::response::unexpected;
-use super::{DecodeError, list, named, wire};
+use super::response::into_error;
+use super::{DecodeError, decode_enum, decode_list, encode_list};
 use crate::v1;
 
-fn name_from(name: String) -> Result<String, DecodeError> {
+fn decode_queue_name(name: String) -> Result<String, DecodeError> {
     if name.is_empty() {
         return Err(DecodeError::new("name", "empty", "give a queue's name"));
     }
     Ok(name)
 }
 
-fn sharing_from(number: i32) -> Result<Sharing, DecodeError> {
-    named(&Sharing::ALL, number, "share_gpus")
+fn decode_sharing(number: i32) -> Result<GpuSharing, DecodeError> {
+    decode_enum(&GpuSharing::ALL, number, "share_gpus")
 }
 
 impl v1::SetQueueRequest {
-    /// A change of a queue's rules.
     pub fn new(name: &str, change: &QueueChange) -> Self {
-        let names = |all: &Option<Vec<String>>| {
-            all.clone()
+        let names = |field: &Option<Vec<String>>| {
+            field
+                .clone()
                 .map(|names| v1::set_queue_request::Users { names })
         };
         Self {
@@ -64,7 +65,7 @@ impl TryFrom<v1::SetQueueRequest> for Request {
             return Err(DecodeError::new("unlimited", "there is a limit, too", hint));
         }
         Ok(Request::SetQueue {
-            name: name_from(r.name)?,
+            name: decode_queue_name(r.name)?,
             change: QueueChange {
                 quota_milligpu: r.quota_milligpu,
                 weight: r.weight,
@@ -73,19 +74,19 @@ impl TryFrom<v1::SetQueueRequest> for Request {
                 max_priority: r.max_priority,
                 users: r.users.map(|users| users.names),
                 idle_limit_ms: r.idle_limit_ms,
-                nodes: r.nodes.map(|all| all.names),
-                node_labels: r.node_labels.map(|all| all.labels),
+                nodes: r.nodes.map(|field| field.names),
+                node_labels: r.node_labels.map(|field| field.labels),
                 is_default: r.is_default,
                 default_time_ms: r.default_time_ms,
                 mem_per_cpu_bytes: r.mem_per_cpu_bytes,
-                accounts: r.accounts.map(|all| all.names),
-                qos: r.qos.map(|all| all.names),
+                accounts: r.accounts.map(|field| field.names),
+                qos: r.qos.map(|field| field.names),
                 user_limit_milligpu: r.user_limit_milligpu,
                 user_limit_jobs: r.user_limit_jobs,
                 fair_share: r.fair_share,
                 min_run_ms: r.min_run_ms,
                 max_delay_ms: r.max_delay_ms,
-                share_gpus: r.share_gpus.map(sharing_from).transpose()?,
+                share_gpus: r.share_gpus.map(decode_sharing).transpose()?,
             },
         })
     }
@@ -95,7 +96,7 @@ impl TryFrom<v1::DeleteQueueRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::DeleteQueueRequest) -> Result<Self, DecodeError> {
-        let name = name_from(r.name)?;
+        let name = decode_queue_name(r.name)?;
         Ok(Request::DeleteQueue { name })
     }
 }
@@ -110,46 +111,46 @@ impl TryFrom<v1::ListQueuesRequest> for Request {
 
 impl From<&QueueView> for v1::Queue {
     fn from(q: &QueueView) -> Self {
-        let limit = q.rules.limit_milligpu;
+        let limit = q.quota.limit_milligpu;
         Self {
             name: q.name.clone(),
-            quota_milligpu: q.rules.quota_milligpu,
-            weight: q.rules.weight,
+            quota_milligpu: q.quota.quota_milligpu,
+            weight: q.quota.weight,
             limit_milligpu: (limit != NO_LIMIT).then_some(limit),
             used_milligpu: q.used_milligpu,
             pending: q.pending,
             served_per_mille: q.served_per_mille,
-            time_limit_ms: q.terms.time_limit_ms,
-            max_priority: q.terms.max_priority,
-            users: q.terms.users.clone(),
-            idle_limit_ms: q.terms.idle_limit_ms,
+            time_limit_ms: q.limits.time_limit_ms,
+            max_priority: q.limits.max_priority,
+            users: q.limits.users.clone(),
+            idle_limit_ms: q.limits.idle_limit_ms,
             averages: q.averages.clone(),
-            nodes: q.terms.nodes.clone(),
-            node_labels: q.terms.node_labels.clone(),
-            is_default: q.terms.is_default,
-            default_time_ms: q.terms.default_time_ms,
-            mem_per_cpu_bytes: q.terms.mem_per_cpu_bytes,
-            accounts: q.terms.accounts.clone(),
-            qos: q.terms.qos.clone(),
-            user_limit_milligpu: q.terms.user_limit_milligpu,
-            user_limit_jobs: q.terms.user_limit_jobs,
-            fair_share: q.terms.fair_share,
-            min_run_ms: q.terms.min_run_ms,
-            max_delay_ms: q.terms.max_delay_ms,
-            share_gpus: q.terms.share_gpus as i32,
-            state: q.terms.state as i32,
-            cpus_per_gpu: q.terms.cpus_per_gpu,
-            mem_per_gpu_bytes: q.terms.mem_per_gpu_bytes,
-            groups: q.terms.groups.clone(),
-            denied_accounts: q.terms.denied_accounts.clone(),
-            denied_qos: q.terms.denied_qos.clone(),
-            limits_qos: q.terms.limits_qos.clone(),
-            job_limit: q.terms.job_limit.clone(),
-            tier: q.terms.tier,
-            preemptible: q.terms.preemptible,
-            admins_raise: q.terms.admins_raise,
-            strict_backfill: q.terms.strict_backfill,
-            strict_fair_share: q.terms.strict_fair_share,
+            nodes: q.limits.nodes.clone(),
+            node_labels: q.limits.node_labels.clone(),
+            is_default: q.limits.is_default,
+            default_time_ms: q.limits.default_time_ms,
+            mem_per_cpu_bytes: q.limits.mem_per_cpu_bytes,
+            accounts: q.limits.accounts.clone(),
+            qos: q.limits.qos.clone(),
+            user_limit_milligpu: q.limits.user_limit_milligpu,
+            user_limit_jobs: q.limits.user_limit_jobs,
+            fair_share: q.limits.fair_share,
+            min_run_ms: q.limits.min_run_ms,
+            max_delay_ms: q.limits.max_delay_ms,
+            share_gpus: q.limits.share_gpus as i32,
+            state: q.limits.state as i32,
+            cpus_per_gpu: q.limits.cpus_per_gpu,
+            mem_per_gpu_bytes: q.limits.mem_per_gpu_bytes,
+            groups: q.limits.groups.clone(),
+            denied_accounts: q.limits.denied_accounts.clone(),
+            denied_qos: q.limits.denied_qos.clone(),
+            limits_qos: q.limits.limits_qos.clone(),
+            job_limit: q.limits.job_limit.clone(),
+            tier: q.limits.tier,
+            preemptible: q.limits.preemptible,
+            admins_raise: q.limits.admins_raise,
+            strict_backfill: q.limits.strict_backfill,
+            strict_fair_share: q.limits.strict_fair_share,
         }
     }
 }
@@ -159,8 +160,8 @@ impl TryFrom<v1::Queue> for QueueView {
 
     fn try_from(q: v1::Queue) -> Result<Self, DecodeError> {
         Ok(Self {
-            name: name_from(q.name)?,
-            rules: QueueRules {
+            name: decode_queue_name(q.name)?,
+            quota: QueueQuota {
                 quota_milligpu: q.quota_milligpu,
                 weight: q.weight,
                 limit_milligpu: q.limit_milligpu.unwrap_or(NO_LIMIT),
@@ -169,7 +170,7 @@ impl TryFrom<v1::Queue> for QueueView {
             pending: q.pending,
             served_per_mille: q.served_per_mille,
             averages: q.averages,
-            terms: QueueTerms {
+            limits: QueueLimits {
                 time_limit_ms: q.time_limit_ms,
                 max_priority: q.max_priority,
                 users: q.users,
@@ -187,8 +188,8 @@ impl TryFrom<v1::Queue> for QueueView {
                 fair_share_off: false,
                 min_run_ms: q.min_run_ms,
                 max_delay_ms: q.max_delay_ms,
-                share_gpus: sharing_from(q.share_gpus)?,
-                state: named(&QueueState::ALL, q.state, "state")?,
+                share_gpus: decode_sharing(q.share_gpus)?,
+                state: decode_enum(&QueueState::ALL, q.state, "state")?,
                 cpus_per_gpu: q.cpus_per_gpu,
                 mem_per_gpu_bytes: q.mem_per_gpu_bytes,
                 groups: q.groups,
@@ -210,7 +211,7 @@ impl TryFrom<v1::ListQueuesResponse> for Vec<QueueView> {
     type Error = DecodeError;
 
     fn try_from(r: v1::ListQueuesResponse) -> Result<Self, DecodeError> {
-        list(r.queues, "queues")
+        decode_list(r.queues, "queues")
     }
 }
 
@@ -220,29 +221,29 @@ impl TryFrom<Response> for v1::ListQueuesResponse {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Queues(queues) => Ok(Self {
-                queues: wire(&queues),
+                queues: encode_list(&queues),
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
 
-impl From<Window> for v1::Reservation {
-    fn from(w: Window) -> Self {
+impl From<NodeReservation> for v1::Reservation {
+    fn from(r: NodeReservation) -> Self {
         Self {
-            name: w.name,
-            from_ms: w.from_ms,
-            until_ms: w.until_ms,
-            nodes: w.nodes,
-            users: w.users,
-            accounts: w.accounts,
-            maintenance: w.maintenance,
-            repeat_ms: w.repeat_ms,
+            name: r.name,
+            from_ms: r.from_ms,
+            until_ms: r.until_ms,
+            nodes: r.nodes,
+            users: r.users,
+            accounts: r.accounts,
+            maintenance: r.maintenance,
+            repeat_ms: r.repeat_ms,
         }
     }
 }
 
-impl From<v1::Reservation> for Window {
+impl From<v1::Reservation> for NodeReservation {
     fn from(r: v1::Reservation) -> Self {
         Self {
             name: r.name,
@@ -286,10 +287,10 @@ impl TryFrom<Response> for v1::ListReservationsResponse {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
-            Response::Windows(all) => Ok(Self {
-                reservations: all.into_iter().map(Into::into).collect(),
+            Response::Windows(reservations) => Ok(Self {
+                reservations: reservations.into_iter().map(Into::into).collect(),
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }

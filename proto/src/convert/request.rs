@@ -1,31 +1,33 @@
-//! Calls.
+//! Protobuf conversions for requests about jobs, nodes and masters.
 
 use std::sync::Arc;
 
 use berth_api::Request;
-use berth_types::{Drain, Epoch, JobChange, JobFilter, JobId, JobSpec, MasterId, MasterInfo, Rank};
+use berth_types::{
+    Epoch, JobChange, JobFilter, JobId, JobSpec, MasterId, MasterInfo, NodeDrain, Rank,
+};
 use uuid::Uuid;
 
-use super::job_view::job_state;
+use super::job_view::decode_job_state;
 use super::{DecodeError, required};
 use crate::v1;
 
 const KEY_HINT: &str = "draw a UUIDv7 per submission and repeat it on retries";
 
-pub(super) fn key_from(key: &str) -> Result<u128, DecodeError> {
+pub(super) fn decode_key(key: &str) -> Result<u128, DecodeError> {
     if key.is_empty() {
         return Err(DecodeError::new("key", "missing", KEY_HINT));
     }
     let uuid = Uuid::try_parse(key)
         .map_err(|e| DecodeError::new("key", format!("no UUID: {e}"), KEY_HINT))?;
     if uuid.get_version_num() != 7 {
-        let what = format!("a UUID of version {}, not 7", uuid.get_version_num());
-        return Err(DecodeError::new("key", what, KEY_HINT));
+        let problem = format!("a UUID of version {}, not 7", uuid.get_version_num());
+        return Err(DecodeError::new("key", problem, KEY_HINT));
     }
     Ok(uuid.as_u128())
 }
 
-pub(super) fn name_from(name: String) -> Result<String, DecodeError> {
+pub(super) fn decode_node_name(name: String) -> Result<String, DecodeError> {
     if name.is_empty() {
         return Err(DecodeError::new("name", "empty", "give a node's name"));
     }
@@ -33,7 +35,7 @@ pub(super) fn name_from(name: String) -> Result<String, DecodeError> {
 }
 
 impl v1::SubmitRequest {
-    /// A submission under `key`, a UUIDv7 as a number.
+    /// Builds a submission with the idempotency `key`, a UUIDv7 as a number.
     pub fn new(key: u128, spec: &JobSpec) -> Self {
         Self {
             key: Uuid::from_u128(key).to_string(),
@@ -42,7 +44,7 @@ impl v1::SubmitRequest {
         }
     }
 
-    /// The same in a form that only a cluster of this version or a later one takes.
+    /// Wraps the spec so that only a cluster of at least this version accepts it.
     pub fn for_version(mut self, min_cluster_version: u32) -> Self {
         self.versioned = Some(Box::new(v1::VersionedSpec {
             spec: self.spec.take().map(|spec| *spec),
@@ -51,10 +53,10 @@ impl v1::SubmitRequest {
         self
     }
 
-    /// Undoes [`Self::for_version`], and returns the version; 0 if none is asked for.
+    /// Undoes [`Self::for_version`] and returns the required version, or 0 if there is none.
     ///
     /// # Errors
-    /// If it has a job in both forms.
+    /// If the request has both `spec` and `versioned`.
     pub fn take_version(&mut self) -> Result<u32, DecodeError> {
         let Some(versioned) = self.versioned.take() else {
             return Ok(0);
@@ -75,7 +77,7 @@ impl TryFrom<v1::SubmitRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::SubmitRequest) -> Result<Self, DecodeError> {
-        let key = key_from(&r.key)?;
+        let key = decode_key(&r.key)?;
         let spec: JobSpec = required(r.spec.map(|spec| *spec), "spec")?;
         Ok(Request::Submit {
             key,
@@ -109,7 +111,7 @@ impl From<&JobFilter> for v1::ListJobsRequest {
             page_size: f.limit,
             array: f.array.map(|array| array.0),
             workflow: f.workflow.clone(),
-            in_turn: f.in_turn,
+            in_turn: f.in_queue_order,
             elements: f.elements,
             steps: f.steps,
             outlines: false,
@@ -123,7 +125,7 @@ impl TryFrom<v1::ListJobsRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::ListJobsRequest) -> Result<Self, DecodeError> {
-        let state = |(i, s)| job_state(s, &format!("states[{i}]"));
+        let state = |(i, s)| decode_job_state(s, &format!("states[{i}]"));
         Ok(Request::ListJobs(JobFilter {
             states: r
                 .states
@@ -140,7 +142,7 @@ impl TryFrom<v1::ListJobsRequest> for Request {
             limit: r.page_size,
             array: r.array.map(JobId),
             workflow: r.workflow,
-            in_turn: r.in_turn,
+            in_queue_order: r.in_turn,
             elements: r.elements,
             steps: r.steps,
             ended_since_ms: r.ended_since_ms,
@@ -199,7 +201,7 @@ impl TryFrom<&v1::LogsRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: &v1::LogsRequest) -> Result<Self, DecodeError> {
-        log_stream(r.stream)?;
+        decode_log_stream(r.stream)?;
         Ok(Request::LocateLogs {
             job: JobId(r.job),
             epoch: r.attempt.map(Epoch),
@@ -208,11 +210,8 @@ impl TryFrom<&v1::LogsRequest> for Request {
     }
 }
 
-/// Which output is asked for; both if unspecified.
-///
-/// # Errors
-/// If the number is not known.
-pub fn log_stream(stream: i32) -> Result<v1::LogStream, DecodeError> {
+/// Decodes the requested log stream. `Unspecified` means both standard output and standard error.
+pub fn decode_log_stream(stream: i32) -> Result<v1::LogStream, DecodeError> {
     v1::LogStream::try_from(stream).map_err(|_| DecodeError::unknown("stream", stream))
 }
 
@@ -229,7 +228,7 @@ impl TryFrom<v1::GetNodeRequest> for Request {
 
     fn try_from(r: v1::GetNodeRequest) -> Result<Self, DecodeError> {
         Ok(Request::GetNode {
-            name: name_from(r.name)?,
+            name: decode_node_name(r.name)?,
         })
     }
 }
@@ -239,8 +238,8 @@ impl TryFrom<v1::DrainRequest> for Request {
 
     fn try_from(r: v1::DrainRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetDrain {
-            name: name_from(r.name)?,
-            drain: Some(Drain {
+            name: decode_node_name(r.name)?,
+            drain: Some(NodeDrain {
                 reason: r.reason,
                 evict: r.evict,
             }),
@@ -253,7 +252,7 @@ impl TryFrom<v1::UndrainRequest> for Request {
 
     fn try_from(r: v1::UndrainRequest) -> Result<Self, DecodeError> {
         Ok(Request::SetDrain {
-            name: name_from(r.name)?,
+            name: decode_node_name(r.name)?,
             drain: None,
         })
     }
@@ -264,7 +263,7 @@ impl TryFrom<v1::FenceRequest> for Request {
 
     fn try_from(r: v1::FenceRequest) -> Result<Self, DecodeError> {
         Ok(Request::FenceNode {
-            name: name_from(r.name)?,
+            name: decode_node_name(r.name)?,
         })
     }
 }
@@ -275,7 +274,7 @@ impl TryFrom<v1::RebootRequest> for Request {
     fn try_from(r: v1::RebootRequest) -> Result<Self, DecodeError> {
         let (at_once, evict) = (r.at_once.max(1), r.evict);
         Ok(Request::ChangeNode {
-            name: name_from(r.name)?,
+            name: decode_node_name(r.name)?,
             change: match r.cancel {
                 true => berth_types::NodeChange::CancelReboot,
                 false => berth_types::NodeChange::Reboot { at_once, evict },
@@ -289,7 +288,7 @@ impl TryFrom<v1::RemoveNodeRequest> for Request {
 
     fn try_from(r: v1::RemoveNodeRequest) -> Result<Self, DecodeError> {
         Ok(Request::ChangeNode {
-            name: name_from(r.name)?,
+            name: decode_node_name(r.name)?,
             change: berth_types::NodeChange::Remove,
         })
     }
@@ -311,7 +310,7 @@ impl TryFrom<v1::MembersRequest> for Request {
     }
 }
 
-fn master_from(id: u64, field: &str) -> Result<MasterId, DecodeError> {
+fn decode_master_id(id: u64, field: &str) -> Result<MasterId, DecodeError> {
     if id == 0 {
         return Err(DecodeError::new(
             field,
@@ -331,15 +330,15 @@ impl TryFrom<v1::AddMasterRequest> for Request {
             (!host.is_empty()).then_some(port)
         });
         if port.is_none_or(|p| p == 0) {
-            let what = format!("`{}` is no address", r.address);
-            return Err(DecodeError::new("address", what, "give host:port"));
+            let problem = format!("`{}` is no address", r.address);
+            return Err(DecodeError::new("address", problem, "give host:port"));
         }
         Ok(Request::AddMaster {
-            id: master_from(r.id, "id")?,
+            id: decode_master_id(r.id, "id")?,
             info: MasterInfo { address: r.address },
             replaces: r
                 .replaces
-                .map(|id| master_from(id, "replaces"))
+                .map(|id| decode_master_id(id, "replaces"))
                 .transpose()?,
         })
     }
@@ -350,7 +349,7 @@ impl TryFrom<v1::RemoveMasterRequest> for Request {
 
     fn try_from(r: v1::RemoveMasterRequest) -> Result<Self, DecodeError> {
         Ok(Request::RemoveMaster {
-            id: master_from(r.id, "id")?,
+            id: decode_master_id(r.id, "id")?,
         })
     }
 }

@@ -1,39 +1,39 @@
-//! Generations, standbys and the compression of gradients.
+//! Conversions for generations, standbys and gradient compression.
 
 use std::sync::Arc;
 
 use berth_agent_protocol::standby::MAX_RECIPE_BYTES;
-use berth_agent_protocol::{Imports, StandbyOrder, TaskEvent};
+use berth_agent_protocol::{PythonImports, StandbyOrder, TaskEvent};
 use berth_types::{
-    Compression, Epoch, Generation, GenerationOrder, JobId, Membership, Rank, TaskKey,
+    Epoch, Generation, GenerationOrder, GradientCompression, JobId, MembershipReport, Rank, TaskKey,
 };
 
-use super::{DecodeError, narrow, optional, required};
+use super::{DecodeError, decode_u16, optional, required};
 use crate::v1;
 
-fn ranks_to(ranks: &[Rank]) -> Vec<u32> {
+fn encode_ranks(ranks: &[Rank]) -> Vec<u32> {
     ranks.iter().map(|rank| rank.0).collect()
 }
 
-fn ranks_from(ranks: Vec<u32>) -> Vec<Rank> {
+fn decode_ranks(ranks: Vec<u32>) -> Vec<Rank> {
     ranks.into_iter().map(Rank).collect()
 }
 
-pub(super) fn compression_to(compression: Option<Compression>) -> i32 {
+pub(super) fn encode_compression(compression: Option<GradientCompression>) -> i32 {
     i32::from(match compression {
         None => v1::GradientCompression::Unspecified,
-        Some(Compression::Fp16) => v1::GradientCompression::Fp16,
-        Some(Compression::Bf16) => v1::GradientCompression::Bf16,
-        Some(Compression::PowerSgd) => v1::GradientCompression::Powersgd,
+        Some(GradientCompression::Fp16) => v1::GradientCompression::Fp16,
+        Some(GradientCompression::Bf16) => v1::GradientCompression::Bf16,
+        Some(GradientCompression::PowerSgd) => v1::GradientCompression::Powersgd,
     })
 }
 
-pub(super) fn compression_from(value: i32) -> Result<Option<Compression>, DecodeError> {
+pub(super) fn decode_compression(value: i32) -> Result<Option<GradientCompression>, DecodeError> {
     match v1::GradientCompression::try_from(value) {
         Ok(v1::GradientCompression::Unspecified) => Ok(None),
-        Ok(v1::GradientCompression::Fp16) => Ok(Some(Compression::Fp16)),
-        Ok(v1::GradientCompression::Bf16) => Ok(Some(Compression::Bf16)),
-        Ok(v1::GradientCompression::Powersgd) => Ok(Some(Compression::PowerSgd)),
+        Ok(v1::GradientCompression::Fp16) => Ok(Some(GradientCompression::Fp16)),
+        Ok(v1::GradientCompression::Bf16) => Ok(Some(GradientCompression::Bf16)),
+        Ok(v1::GradientCompression::Powersgd) => Ok(Some(GradientCompression::PowerSgd)),
         Err(_) => Err(DecodeError::unknown("gradient_compression", value)),
     }
 }
@@ -42,10 +42,10 @@ impl From<&Generation> for v1::Generation {
     fn from(g: &Generation) -> Self {
         Self {
             number: g.number,
-            members: ranks_to(&g.members),
+            members: encode_ranks(&g.members),
             newcomers: g.newcomers,
-            joining: ranks_to(&g.joining),
-            leaving: ranks_to(&g.leaving),
+            joining: encode_ranks(&g.joining),
+            leaving: encode_ranks(&g.leaving),
             is_forming: g.is_forming,
             loss: g.loss.as_ref().map(Into::into),
             survives: g.survives,
@@ -64,10 +64,10 @@ impl TryFrom<v1::Generation> for Generation {
     fn try_from(g: v1::Generation) -> Result<Self, DecodeError> {
         Ok(Self {
             number: g.number,
-            members: ranks_from(g.members),
+            members: decode_ranks(g.members),
             newcomers: g.newcomers,
-            joining: ranks_from(g.joining),
-            leaving: ranks_from(g.leaving),
+            joining: decode_ranks(g.joining),
+            leaving: decode_ranks(g.leaving),
             is_forming: g.is_forming,
             loss: optional(g.loss, "loss")?,
             survives: g.survives,
@@ -86,7 +86,7 @@ impl From<&GenerationOrder> for v1::GenerationOrder {
             job: o.job.0,
             epoch: o.epoch.0,
             number: o.number,
-            members: ranks_to(&o.members),
+            members: encode_ranks(&o.members),
             address: o.address.clone(),
             port: o.port.into(),
             has_loss: o.has_loss,
@@ -103,40 +103,40 @@ impl TryFrom<v1::GenerationOrder> for GenerationOrder {
             job: JobId(o.job),
             epoch: Epoch(o.epoch),
             number: o.number,
-            members: ranks_from(o.members),
+            members: decode_ranks(o.members),
             address: o.address,
-            port: narrow(o.port, "port")?,
+            port: decode_u16(o.port, "port")?,
             has_loss: o.has_loss,
             is_broken: o.is_broken,
         })
     }
 }
 
-pub(super) fn membership_to(key: &TaskKey, said: &Membership) -> v1::Membership {
+pub(super) fn encode_membership(key: &TaskKey, membership: &MembershipReport) -> v1::Membership {
     v1::Membership {
         key: Some(key.into()),
-        generation: said.generation,
-        port: said.port.into(),
-        survives: said.survives,
-        pause_ms: said.pause_ms,
+        generation: membership.generation,
+        port: membership.port.into(),
+        survives: membership.survives,
+        pause_ms: membership.pause_ms,
     }
 }
 
-pub(super) fn membership_from(m: v1::Membership) -> Result<TaskEvent, DecodeError> {
-    let said = Membership {
+pub(super) fn decode_membership(m: v1::Membership) -> Result<TaskEvent, DecodeError> {
+    let membership = MembershipReport {
         generation: m.generation,
-        port: narrow(m.port, "membership.port")?,
+        port: decode_u16(m.port, "membership.port")?,
         survives: m.survives,
         pause_ms: m.pause_ms,
     };
     Ok(TaskEvent::Membership(
         required(m.key, "membership.key")?,
-        said,
+        membership,
     ))
 }
 
-impl From<&Imports> for v1::Imports {
-    fn from(i: &Imports) -> Self {
+impl From<&PythonImports> for v1::Imports {
+    fn from(i: &PythonImports) -> Self {
         Self {
             python: i.python.clone(),
             recipe: i.recipe.clone(),
@@ -144,7 +144,7 @@ impl From<&Imports> for v1::Imports {
     }
 }
 
-impl TryFrom<v1::Imports> for Imports {
+impl TryFrom<v1::Imports> for PythonImports {
     type Error = DecodeError;
 
     fn try_from(v1::Imports { python, recipe }: v1::Imports) -> Result<Self, DecodeError> {
@@ -159,14 +159,14 @@ impl TryFrom<v1::Imports> for Imports {
     }
 }
 
-pub(super) fn imports_to(key: &TaskKey, imports: &Imports) -> v1::TaskImports {
+pub(super) fn encode_imports(key: &TaskKey, imports: &PythonImports) -> v1::TaskImports {
     v1::TaskImports {
         key: Some(key.into()),
         imports: Some(imports.into()),
     }
 }
 
-pub(super) fn imports_from(i: v1::TaskImports) -> Result<TaskEvent, DecodeError> {
+pub(super) fn decode_imports(i: v1::TaskImports) -> Result<TaskEvent, DecodeError> {
     let imports = Arc::new(required(i.imports, "imports.imports")?);
     Ok(TaskEvent::Imports(required(i.key, "imports.key")?, imports))
 }

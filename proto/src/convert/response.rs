@@ -1,16 +1,16 @@
-//! Answers. `TryFrom<Response>` fails with the error that the answer is, if it is one.
+//! Conversions for responses. `TryFrom<Response>` fails with the contained error if the response is `Response::Error`.
 
 use berth_api::{MasterView, NodeCounts, Response, StatusView};
-use berth_types::{ApiError, ErrorKind, Event, JobId, MasterId, MasterInfo};
+use berth_types::{ApiError, ClusterEvent, ErrorKind, JobId, MasterId, MasterInfo};
 use prost::Message;
 
-use super::job_view::job_state;
-use super::{DecodeError, list, wire};
+use super::job_view::decode_job_state;
+use super::{DecodeError, decode_list, encode_list};
 use crate::rpc::Encoded;
 use crate::{page, v1};
 
-/// The answer is an error, or of a kind that does not belong to the call.
-pub(super) fn unexpected(response: Response) -> ApiError {
+/// Returns the response's error, or an internal error if the response is of the wrong kind for the call.
+pub(super) fn into_error(response: Response) -> ApiError {
     match response {
         Response::Error(error) => error,
         _ => ApiError::new(
@@ -31,7 +31,7 @@ impl TryFrom<Response> for v1::SubmitResponse {
                 job: job.0,
                 duplicate,
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -51,7 +51,7 @@ impl TryFrom<Response> for v1::Done {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Done(text) => Ok(Self { text }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -62,7 +62,7 @@ impl TryFrom<Response> for v1::Job {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Job(job) => Ok(job.as_ref().into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -76,7 +76,7 @@ impl TryFrom<Response> for Encoded {
             Response::Briefs { briefs, jobs, next } => page::encode(briefs, jobs, next),
             Response::Nodes(_) => v1::ListNodesResponse::try_from(response)?.encode_to_vec(),
             Response::Overview(_) => v1::Overview::try_from(response)?.encode_to_vec(),
-            other => return Err(unexpected(other)),
+            other => return Err(into_error(other)),
         }))
     }
 }
@@ -86,8 +86,8 @@ impl TryFrom<Response> for v1::WhyResponse {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
-            Response::Why(why) => Ok(why.into()),
-            other => Err(unexpected(other)),
+            Response::Why(explanation) => Ok(explanation.into()),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -98,9 +98,9 @@ impl TryFrom<Response> for v1::ListNodesResponse {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Nodes(nodes) => Ok(Self {
-                nodes: wire(&nodes),
+                nodes: encode_list(&nodes),
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -111,7 +111,7 @@ impl TryFrom<Response> for v1::Node {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Nodes(nodes) if nodes.len() == 1 => Ok((&nodes[0]).into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -159,7 +159,7 @@ impl From<&StatusView> for v1::StatusResponse {
             cluster_version: s.cluster_version,
             term: s.term,
             applied: s.applied,
-            masters: wire(&s.masters),
+            masters: encode_list(&s.masters),
             jobs: s.jobs.iter().map(count).collect(),
             nodes_ready: s.nodes.ready,
             nodes_quarantined: s.nodes.quarantined,
@@ -181,14 +181,17 @@ impl TryFrom<v1::StatusResponse> for StatusView {
 
     fn try_from(s: v1::StatusResponse) -> Result<Self, DecodeError> {
         let count = |(i, c): (usize, v1::JobCount)| {
-            Ok((job_state(c.state, &format!("jobs[{i}].state"))?, c.jobs))
+            Ok((
+                decode_job_state(c.state, &format!("jobs[{i}].state"))?,
+                c.jobs,
+            ))
         };
         Ok(Self {
             cluster_id: s.cluster_id,
             cluster_version: s.cluster_version,
             term: s.term,
             applied: s.applied,
-            masters: list(s.masters, "masters")?,
+            masters: decode_list(s.masters, "masters")?,
             jobs: s
                 .jobs
                 .into_iter()
@@ -216,7 +219,7 @@ impl TryFrom<Response> for v1::StatusResponse {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Status(status) => Ok(status.as_ref().into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -229,9 +232,9 @@ impl TryFrom<Response> for v1::MembersResponse {
             Response::Status(status) => Ok(Self {
                 cluster_id: status.cluster_id,
                 term: status.term,
-                masters: wire(&status.masters),
+                masters: encode_list(&status.masters),
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -242,10 +245,10 @@ impl TryFrom<Response> for v1::EventsResponse {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Events { events, next_seq } => Ok(Self {
-                events: wire::<Event, _>(&events),
+                events: encode_list::<ClusterEvent, _>(&events),
                 next_seq,
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }

@@ -1,15 +1,15 @@
-//! The rollout of the learned policy.
+//! Conversions for the rollout of the learned policy.
 
 use berth_api::{Request, Response};
 use berth_types::{
-    ApiError, Canary, DegradedHardware, FamilySpeed, JobId, PlacementReport, PolicyArtifact,
-    PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode, PolicyStage, PolicyTally,
-    PolicyTrial, PolicyView, RuntimeError, WeekReplay,
+    ApiError, CanaryScope, DegradedHardware, FamilySpeed, JobId, PlacementReport, PolicyArtifact,
+    PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode, PolicyStage, PolicyStats,
+    PolicyTrial, PolicyView, RuntimePredictionError, WeekReplay,
 };
 use bytes::Bytes;
 
-use super::response::unexpected;
-use super::{DecodeError, list, narrow, optional, required, wire};
+use super::response::into_error;
+use super::{DecodeError, decode_list, decode_u16, encode_list, optional, required};
 use crate::v1;
 use v1::change_policy_request::Change;
 use v1::policy_mode::canary::Jobs;
@@ -17,10 +17,10 @@ use v1::policy_mode::{self, Mode};
 
 impl From<&PolicyMode> for v1::PolicyMode {
     fn from(mode: &PolicyMode) -> Self {
-        let canary = |canary: &Canary| {
+        let canary = |canary: &CanaryScope| {
             let jobs = match canary {
-                Canary::Queue(queue) => Jobs::Queue(queue.clone()),
-                Canary::Percent(percent) => Jobs::Percent(u32::from(*percent)),
+                CanaryScope::Queue(queue) => Jobs::Queue(queue.clone()),
+                CanaryScope::Percent(percent) => Jobs::Percent(u32::from(*percent)),
             };
             policy_mode::Canary { jobs: Some(jobs) }
         };
@@ -48,10 +48,10 @@ impl TryFrom<v1::PolicyMode> for PolicyMode {
                     DecodeError::new("canary.jobs", "missing", hint)
                 })?;
                 PolicyMode::Canary(match jobs {
-                    Jobs::Queue(queue) => Canary::Queue(queue),
-                    // What does not fit is no percentage either, and refused as such.
+                    Jobs::Queue(queue) => CanaryScope::Queue(queue),
+                    // A value above `u8::MAX` saturates, and is later rejected as an invalid percentage.
                     Jobs::Percent(percent) => {
-                        Canary::Percent(u8::try_from(percent).unwrap_or(u8::MAX))
+                        CanaryScope::Percent(u8::try_from(percent).unwrap_or(u8::MAX))
                     }
                 })
             }
@@ -118,8 +118,8 @@ impl TryFrom<v1::PolicyArtifact> for PolicyArtifact {
     }
 }
 
-impl From<&PolicyTally> for v1::PolicyTally {
-    fn from(t: &PolicyTally) -> Self {
+impl From<&PolicyStats> for v1::PolicyTally {
+    fn from(t: &PolicyStats) -> Self {
         Self {
             decisions: t.decisions,
             fallbacks: t.fallbacks.clone(),
@@ -130,7 +130,7 @@ impl From<&PolicyTally> for v1::PolicyTally {
     }
 }
 
-impl From<v1::PolicyTally> for PolicyTally {
+impl From<v1::PolicyTally> for PolicyStats {
     fn from(t: v1::PolicyTally) -> Self {
         Self {
             decisions: t.decisions,
@@ -151,7 +151,7 @@ impl From<&PolicyView> for v1::PolicyRollout {
             user: p.user.clone(),
             reason: p.reason.clone(),
             before: p.before.as_ref().map(Into::into),
-            artifacts: wire(&p.artifacts),
+            artifacts: encode_list(&p.artifacts),
             tally: Some((&p.tally).into()),
             trial: p.trial.as_ref().map(|trial| v1::PolicyTrial {
                 stage: Some((&trial.stage).into()),
@@ -160,7 +160,7 @@ impl From<&PolicyView> for v1::PolicyRollout {
             learned: p.learned.clone(),
             replay: p.replay.map(Into::into),
             speeds: p.placement.speeds.iter().cloned().map(Into::into).collect(),
-            degraded: wire(&p.placement.degraded),
+            degraded: encode_list(&p.placement.degraded),
             runtime_errors: p
                 .placement
                 .runtime_errors
@@ -172,7 +172,7 @@ impl From<&PolicyView> for v1::PolicyRollout {
     }
 }
 
-alike!(FamilySpeed {
+convert_same_fields!(FamilySpeed {
     family,
     user,
     gpu_model,
@@ -180,14 +180,14 @@ alike!(FamilySpeed {
     log_sd,
     runs
 });
-alike!(WeekReplay {
+convert_same_fields!(WeekReplay {
     at_ms,
     jobs,
     recorded_ms,
     replayed_ms,
     fifo_ms
 });
-alike!(RuntimeError {
+convert_same_fields!(RuntimePredictionError as RuntimeError {
     day_ms,
     jobs,
     factor
@@ -223,7 +223,7 @@ impl TryFrom<v1::DegradedHardware> for DegradedHardware {
             faults_per_month,
             evidence,
         } = d;
-        let gpu = gpu.map(|gpu| narrow(gpu, "gpu")).transpose()?;
+        let gpu = gpu.map(|gpu| decode_u16(gpu, "gpu")).transpose()?;
         Ok(Self {
             node,
             gpu,
@@ -246,14 +246,14 @@ impl TryFrom<v1::PolicyRollout> for PolicyView {
             user: p.user,
             reason: p.reason,
             before: p.before.map(TryInto::try_into).transpose()?,
-            artifacts: list(p.artifacts, "artifacts")?,
+            artifacts: decode_list(p.artifacts, "artifacts")?,
             tally: p.tally.unwrap_or_default().into(),
             trial: optional(p.trial, "trial")?,
             learned: p.learned,
             replay: p.replay.map(Into::into),
             placement: PlacementReport {
                 speeds: p.speeds.into_iter().map(Into::into).collect(),
-                degraded: list(p.degraded, "degraded")?,
+                degraded: decode_list(p.degraded, "degraded")?,
                 runtime_errors: p.runtime_errors.into_iter().map(Into::into).collect(),
             },
         })
@@ -261,7 +261,6 @@ impl TryFrom<v1::PolicyRollout> for PolicyView {
 }
 
 impl v1::ChangePolicyRequest {
-    /// A change of the rollout, and why.
     pub fn new(change: &PolicyChange, reason: &str, user: &str) -> Self {
         let change = match change {
             PolicyChange::Mode(mode) => Change::Mode(mode.into()),
@@ -288,7 +287,7 @@ impl From<WeekReplay> for v1::ChangePolicyRequest {
     }
 }
 
-/// Of an artifact, only the file is there: whoever knows the format reads its card.
+/// A loaded artifact has only its `file` set. Code that knows the file format fills in the metadata.
 impl TryFrom<v1::ChangePolicyRequest> for Request {
     type Error = DecodeError;
 
@@ -378,7 +377,7 @@ impl TryFrom<Response> for v1::PolicyRollout {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Policy(view) => Ok((&*view).into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
@@ -389,7 +388,7 @@ impl TryFrom<Response> for v1::PolicyExplanation {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::PolicyExplained(explanation) => Ok((&*explanation).into()),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }

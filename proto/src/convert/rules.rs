@@ -1,11 +1,12 @@
-//! Arrays, dependencies and what tasks are told.
+//! Conversions for job arrays, dependencies, job revisions, task rules and topology constraints.
 
 use berth_types::{
-    ArraySpec, Axis, Conditions, Dependency, GpuBinding, IndexRange, Indices, JobId, LimitSignal,
-    Revision, StartRules, TaskRules, Unmet, When, Within,
+    ArraySpec, DependencyKind, DependencyUpdate, GpuBinding, IndexRange, IndexRanges,
+    JobDependency, JobId, ParameterAxis, PendingJobUpdate, StartRules, TaskRules, TimeLimitSignal,
+    TopologyScope, UnmetDependencyAction,
 };
 
-use super::{DecodeError, list, wire};
+use super::{DecodeError, decode_list, encode_list};
 use crate::v1;
 
 impl From<&IndexRange> for v1::IndexRange {
@@ -18,14 +19,14 @@ impl From<&IndexRange> for v1::IndexRange {
     }
 }
 
-/// Ranges as they came; whether they make sense is the job's to say.
-pub(super) fn indices_from(ranges: Vec<v1::IndexRange>) -> Indices {
+/// Decodes index ranges without checking them; they are validated with the job.
+pub(super) fn decode_indices(ranges: Vec<v1::IndexRange>) -> IndexRanges {
     let range = |r: v1::IndexRange| IndexRange {
         first: r.first,
         last: r.last,
         step: r.step.max(1),
     };
-    Indices::of_ranges(ranges.into_iter().map(range).collect())
+    IndexRanges::from_ranges(ranges.into_iter().map(range).collect())
 }
 
 impl From<&ArraySpec> for v1::ArraySpec {
@@ -33,20 +34,20 @@ impl From<&ArraySpec> for v1::ArraySpec {
         let row = |row: &Vec<String>| v1::axis::Row {
             values: row.clone(),
         };
-        let axis = |axis: &Axis| v1::Axis {
+        let axis = |axis: &ParameterAxis| v1::Axis {
             names: axis.names.clone(),
             rows: axis.rows.iter().map(row).collect(),
         };
         Self {
-            indices: wire(a.indices.ranges()),
+            indices: encode_list(a.indices.ranges()),
             limit: a.limit,
             max_failures: a.max_failures,
             axes: a.axes.iter().map(axis).collect(),
             part_of: a.part_of.map(|whole| v1::WholeArray {
                 id: whole.id.0,
                 count: whole.count,
-                least: whole.least,
-                most: whole.most,
+                least: whole.min_index,
+                most: whole.max_index,
             }),
         }
     }
@@ -56,63 +57,63 @@ impl TryFrom<v1::ArraySpec> for ArraySpec {
     type Error = DecodeError;
 
     fn try_from(a: v1::ArraySpec) -> Result<Self, DecodeError> {
-        let axis = |axis: v1::Axis| Axis {
+        let axis = |axis: v1::Axis| ParameterAxis {
             names: axis.names,
             rows: axis.rows.into_iter().map(|row| row.values).collect(),
         };
         Ok(Self {
-            indices: indices_from(a.indices),
+            indices: decode_indices(a.indices),
             limit: a.limit,
             max_failures: a.max_failures,
             axes: a.axes.into_iter().map(axis).collect(),
-            part_of: a.part_of.map(|whole| berth_types::array::WholeArray {
+            part_of: a.part_of.map(|whole| berth_types::array::ArrayIdentity {
                 id: JobId(whole.id),
                 count: whole.count,
-                least: whole.least,
-                most: whole.most,
+                min_index: whole.least,
+                max_index: whole.most,
             }),
         })
     }
 }
 
-pub(super) fn when_to(when: When) -> i32 {
+pub(super) fn encode_when(when: DependencyKind) -> i32 {
     let when = match when {
-        When::Ok => v1::When::Ok,
-        When::Any => v1::When::Any,
-        When::Failed => v1::When::Failed,
-        When::Started => v1::When::Started,
-        When::Each => v1::When::Each,
+        DependencyKind::Ok => v1::When::Ok,
+        DependencyKind::Any => v1::When::Any,
+        DependencyKind::Failed => v1::When::Failed,
+        DependencyKind::Started => v1::When::Started,
+        DependencyKind::Each => v1::When::Each,
     };
     when.into()
 }
 
-pub(super) fn when_from(when: i32) -> Result<When, DecodeError> {
+pub(super) fn decode_when(when: i32) -> Result<DependencyKind, DecodeError> {
     match v1::When::try_from(when) {
-        Ok(v1::When::Ok) => Ok(When::Ok),
-        Ok(v1::When::Any) => Ok(When::Any),
-        Ok(v1::When::Failed) => Ok(When::Failed),
-        Ok(v1::When::Started) => Ok(When::Started),
-        Ok(v1::When::Each) => Ok(When::Each),
+        Ok(v1::When::Ok) => Ok(DependencyKind::Ok),
+        Ok(v1::When::Any) => Ok(DependencyKind::Any),
+        Ok(v1::When::Failed) => Ok(DependencyKind::Failed),
+        Ok(v1::When::Started) => Ok(DependencyKind::Started),
+        Ok(v1::When::Each) => Ok(DependencyKind::Each),
         Err(_) => Err(DecodeError::unknown("when", when)),
     }
 }
 
-impl From<&Dependency> for v1::Dependency {
-    fn from(d: &Dependency) -> Self {
+impl From<&JobDependency> for v1::Dependency {
+    fn from(d: &JobDependency) -> Self {
         Self {
             job: d.job.0,
-            when: when_to(d.when),
+            when: encode_when(d.when),
         }
     }
 }
 
-impl TryFrom<v1::Dependency> for Dependency {
+impl TryFrom<v1::Dependency> for JobDependency {
     type Error = DecodeError;
 
     fn try_from(d: v1::Dependency) -> Result<Self, DecodeError> {
         Ok(Self {
             job: JobId(d.job),
-            when: when_from(d.when)?,
+            when: decode_when(d.when)?,
         })
     }
 }
@@ -120,8 +121,8 @@ impl TryFrom<v1::Dependency> for Dependency {
 impl From<&StartRules> for v1::StartRules {
     fn from(s: &StartRules) -> Self {
         Self {
-            after: wire(&s.after),
-            hold_if_unmet: s.unmet == Unmet::Hold,
+            after: encode_list(&s.after),
+            hold_if_unmet: s.unmet == UnmetDependencyAction::Hold,
             one_at_a_time: s.one_at_a_time,
             begin_ms: s.begin_ms,
             held: s.held,
@@ -137,10 +138,10 @@ impl TryFrom<v1::StartRules> for StartRules {
 
     fn try_from(s: v1::StartRules) -> Result<Self, DecodeError> {
         Ok(Self {
-            after: list(s.after, "after")?,
+            after: decode_list(s.after, "after")?,
             unmet: match s.hold_if_unmet {
-                true => Unmet::Hold,
-                false => Unmet::End,
+                true => UnmetDependencyAction::Hold,
+                false => UnmetDependencyAction::End,
             },
             one_at_a_time: s.one_at_a_time,
             begin_ms: s.begin_ms,
@@ -152,11 +153,11 @@ impl TryFrom<v1::StartRules> for StartRules {
     }
 }
 
-impl From<&Revision> for v1::Revision {
-    fn from(r: &Revision) -> Self {
+impl From<&PendingJobUpdate> for v1::Revision {
+    fn from(r: &PendingJobUpdate) -> Self {
         Self {
             after: r.after.as_ref().map(|after| v1::revision::Conditions {
-                jobs: wire(&after.jobs),
+                jobs: encode_list(&after.jobs),
                 one_of: after.one_of,
                 delay_ms: after.delay_ms,
             }),
@@ -170,12 +171,12 @@ impl From<&Revision> for v1::Revision {
     }
 }
 
-impl TryFrom<v1::Revision> for Revision {
+impl TryFrom<v1::Revision> for PendingJobUpdate {
     type Error = DecodeError;
 
     fn try_from(r: v1::Revision) -> Result<Self, DecodeError> {
         let conditions = |after: v1::revision::Conditions| {
-            list(after.jobs, "after.jobs").map(|jobs| Conditions {
+            decode_list(after.jobs, "after.jobs").map(|jobs| DependencyUpdate {
                 jobs,
                 one_of: after.one_of,
                 delay_ms: after.delay_ms,
@@ -222,7 +223,7 @@ impl TryFrom<v1::TaskRules> for TaskRules {
         };
         let signal = match t.signal {
             0 => None,
-            signal => Some(LimitSignal {
+            signal => Some(TimeLimitSignal {
                 signal: u8::try_from(signal).unwrap_or(u8::MAX),
                 before_ms: t.signal_before_ms,
             }),
@@ -236,26 +237,26 @@ impl TryFrom<v1::TaskRules> for TaskRules {
     }
 }
 
-pub(super) fn within_to(within: Option<Within>) -> i32 {
+pub(super) fn encode_within(within: Option<TopologyScope>) -> i32 {
     let within = match within {
         None => v1::Within::Unspecified,
-        Some(Within::Node) => v1::Within::Node,
-        Some(Within::Nvlink) => v1::Within::Nvlink,
-        Some(Within::Rack) => v1::Within::Rack,
-        Some(Within::Pod) => v1::Within::Pod,
-        Some(Within::Spine) => v1::Within::Spine,
+        Some(TopologyScope::Node) => v1::Within::Node,
+        Some(TopologyScope::Nvlink) => v1::Within::Nvlink,
+        Some(TopologyScope::Rack) => v1::Within::Rack,
+        Some(TopologyScope::Pod) => v1::Within::Pod,
+        Some(TopologyScope::Spine) => v1::Within::Spine,
     };
     within.into()
 }
 
-pub(super) fn within_from(within: i32) -> Result<Option<Within>, DecodeError> {
+pub(super) fn decode_within(within: i32) -> Result<Option<TopologyScope>, DecodeError> {
     Ok(match v1::Within::try_from(within) {
         Ok(v1::Within::Unspecified) => None,
-        Ok(v1::Within::Node) => Some(Within::Node),
-        Ok(v1::Within::Nvlink) => Some(Within::Nvlink),
-        Ok(v1::Within::Rack) => Some(Within::Rack),
-        Ok(v1::Within::Pod) => Some(Within::Pod),
-        Ok(v1::Within::Spine) => Some(Within::Spine),
+        Ok(v1::Within::Node) => Some(TopologyScope::Node),
+        Ok(v1::Within::Nvlink) => Some(TopologyScope::Nvlink),
+        Ok(v1::Within::Rack) => Some(TopologyScope::Rack),
+        Ok(v1::Within::Pod) => Some(TopologyScope::Pod),
+        Ok(v1::Within::Spine) => Some(TopologyScope::Spine),
         Err(_) => return Err(DecodeError::unknown("within", within)),
     })
 }

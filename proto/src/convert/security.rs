@@ -1,41 +1,38 @@
-//! Roles, identities and certificates.
+//! Conversions for roles, identities and certificates.
 
 use berth_api::{Request, Response};
-use berth_types::{ApiError, CertificateView, Identity, Role};
+use berth_types::{AccessRole, ApiError, CertIdentity, CertificateView};
 
-use super::response::unexpected;
-use super::{DecodeError, list, wire};
+use super::response::into_error;
+use super::{DecodeError, decode_list, encode_list};
 use crate::v1;
 
-impl From<Role> for v1::Role {
-    fn from(role: Role) -> Self {
+impl From<AccessRole> for v1::Role {
+    fn from(role: AccessRole) -> Self {
         match role {
-            Role::Admin => v1::Role::Admin,
-            Role::Submitter => v1::Role::Submitter,
-            Role::Viewer => v1::Role::Viewer,
-            Role::Node => v1::Role::Node,
-            Role::Master => v1::Role::Master,
-            Role::Gateway => v1::Role::Gateway,
-            Role::Page => v1::Role::Page,
-            Role::Bridge => v1::Role::Bridge,
+            AccessRole::Admin => v1::Role::Admin,
+            AccessRole::Submitter => v1::Role::Submitter,
+            AccessRole::Viewer => v1::Role::Viewer,
+            AccessRole::Node => v1::Role::Node,
+            AccessRole::Master => v1::Role::Master,
+            AccessRole::Gateway => v1::Role::Gateway,
+            AccessRole::Page => v1::Role::Page,
+            AccessRole::Bridge => v1::Role::Bridge,
         }
     }
 }
 
-/// A role from its number.
-///
-/// # Errors
-/// If it is none.
-pub fn role(number: i32) -> Result<Role, DecodeError> {
+/// Decodes a `v1::Role` number. Fails if the role is unspecified or unknown.
+pub fn decode_role(number: i32) -> Result<AccessRole, DecodeError> {
     match v1::Role::try_from(number) {
-        Ok(v1::Role::Admin) => Ok(Role::Admin),
-        Ok(v1::Role::Submitter) => Ok(Role::Submitter),
-        Ok(v1::Role::Viewer) => Ok(Role::Viewer),
-        Ok(v1::Role::Node) => Ok(Role::Node),
-        Ok(v1::Role::Master) => Ok(Role::Master),
-        Ok(v1::Role::Gateway) => Ok(Role::Gateway),
-        Ok(v1::Role::Page) => Ok(Role::Page),
-        Ok(v1::Role::Bridge) => Ok(Role::Bridge),
+        Ok(v1::Role::Admin) => Ok(AccessRole::Admin),
+        Ok(v1::Role::Submitter) => Ok(AccessRole::Submitter),
+        Ok(v1::Role::Viewer) => Ok(AccessRole::Viewer),
+        Ok(v1::Role::Node) => Ok(AccessRole::Node),
+        Ok(v1::Role::Master) => Ok(AccessRole::Master),
+        Ok(v1::Role::Gateway) => Ok(AccessRole::Gateway),
+        Ok(v1::Role::Page) => Ok(AccessRole::Page),
+        Ok(v1::Role::Bridge) => Ok(AccessRole::Bridge),
         Ok(v1::Role::Unspecified) => Err(DecodeError::new(
             "role",
             "missing",
@@ -45,13 +42,10 @@ pub fn role(number: i32) -> Result<Role, DecodeError> {
     }
 }
 
-/// An identity from its parts.
-///
-/// # Errors
-/// If the role is none, or the name cannot stand in a certificate.
-pub fn identity(number: i32, name: String) -> Result<Identity, DecodeError> {
-    Identity::new(role(number)?, name)
-        .map_err(|what| DecodeError::new("name", what, "choose another name"))
+/// Decodes an identity. Fails if the role is invalid or the name is not allowed in a certificate.
+pub fn decode_identity(role: i32, name: String) -> Result<CertIdentity, DecodeError> {
+    CertIdentity::new(decode_role(role)?, name)
+        .map_err(|problem| DecodeError::new("name", problem, "choose another name"))
 }
 
 impl TryFrom<v1::ListCertificatesRequest> for Request {
@@ -67,7 +61,7 @@ impl TryFrom<v1::RevokeRequest> for Request {
 
     fn try_from(r: v1::RevokeRequest) -> Result<Self, DecodeError> {
         Ok(Request::RevokeCertificates {
-            identity: identity(r.role, r.name)?,
+            identity: decode_identity(r.role, r.name)?,
         })
     }
 }
@@ -90,7 +84,7 @@ impl TryFrom<v1::Certificate> for CertificateView {
 
     fn try_from(c: v1::Certificate) -> Result<Self, DecodeError> {
         Ok(Self {
-            identity: identity(c.role, c.name)?,
+            identity: decode_identity(c.role, c.name)?,
             serial: c.serial,
             issued_ms: c.issued_ms,
             expires_ms: c.expires_ms,
@@ -103,7 +97,7 @@ impl TryFrom<v1::ListCertificatesResponse> for Vec<CertificateView> {
     type Error = DecodeError;
 
     fn try_from(r: v1::ListCertificatesResponse) -> Result<Self, DecodeError> {
-        list(r.certificates, "certificates")
+        decode_list(r.certificates, "certificates")
     }
 }
 
@@ -113,9 +107,9 @@ impl TryFrom<Response> for v1::ListCertificatesResponse {
     fn try_from(response: Response) -> Result<Self, ApiError> {
         match response {
             Response::Certificates(certificates) => Ok(Self {
-                certificates: wire(&certificates),
+                certificates: encode_list(&certificates),
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }

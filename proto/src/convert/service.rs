@@ -1,34 +1,34 @@
-//! Services, and the checks of their replicas.
+//! Conversions for inference services and the health checks of their replicas.
 
-use berth_types::service::Traffic;
+use berth_types::service::ServiceTraffic;
 use berth_types::{
-    Check, CheckOrder, JobId, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
-    TaskKey,
+    JobId, ProbeOrder, ProbeStatus, ReplicaState, ReplicaView, ServiceProbe, ServiceSpec,
+    ServiceView, TaskKey,
 };
 
-use super::{DecodeError, narrow, required};
+use super::{DecodeError, decode_u16, required};
 use crate::v1;
 use crate::v1::check::Kind;
 
-impl From<&Check> for v1::Check {
-    fn from(check: &Check) -> Self {
+impl From<&ServiceProbe> for v1::Check {
+    fn from(check: &ServiceProbe) -> Self {
         let kind = match check.clone() {
-            Check::Port => None,
-            Check::Http(path) => Some(Kind::Http(path)),
-            Check::Grpc(service) => Some(Kind::Grpc(service)),
-            Check::Command(words) => Some(Kind::Command(v1::check::Command { words })),
+            ServiceProbe::Port => None,
+            ServiceProbe::Http(path) => Some(Kind::Http(path)),
+            ServiceProbe::Grpc(service) => Some(Kind::Grpc(service)),
+            ServiceProbe::Command(words) => Some(Kind::Command(v1::check::Command { words })),
         };
         Self { kind }
     }
 }
 
-impl From<v1::Check> for Check {
+impl From<v1::Check> for ServiceProbe {
     fn from(check: v1::Check) -> Self {
         match check.kind {
-            None => Check::Port,
-            Some(Kind::Http(path)) => Check::Http(path),
-            Some(Kind::Grpc(service)) => Check::Grpc(service),
-            Some(Kind::Command(command)) => Check::Command(command.words),
+            None => ServiceProbe::Port,
+            Some(Kind::Http(path)) => ServiceProbe::Http(path),
+            Some(Kind::Grpc(service)) => ServiceProbe::Grpc(service),
+            Some(Kind::Command(command)) => ServiceProbe::Command(command.words),
         }
     }
 }
@@ -82,7 +82,7 @@ impl From<&ServiceView> for v1::ServiceStatus {
             open: r.open,
         };
         Self {
-            wanted: s.wanted,
+            wanted: s.desired,
             replicas: s.replicas.iter().map(replica).collect(),
             last_replica: s.last_replica.map(|job| job.0),
             models: s.models.clone(),
@@ -109,13 +109,13 @@ impl From<v1::ServiceStatus> for ServiceView {
             open: r.open,
         };
         Self {
-            wanted: s.wanted,
+            desired: s.wanted,
             replicas: s.replicas.into_iter().map(replica).collect(),
             last_replica: s.last_replica.map(JobId),
             models: s.models,
             urls: s.urls,
             last_restart_cause: s.last_restart_cause,
-            traffic: s.traffic.map(|t| Traffic {
+            traffic: s.traffic.map(|t| ServiceTraffic {
                 span_ms: t.span_ms,
                 requests: t.requests,
                 missed: t.missed,
@@ -125,8 +125,8 @@ impl From<v1::ServiceStatus> for ServiceView {
     }
 }
 
-impl From<&CheckOrder> for v1::CheckOrder {
-    fn from(o: &CheckOrder) -> Self {
+impl From<&ProbeOrder> for v1::CheckOrder {
+    fn from(o: &ProbeOrder) -> Self {
         Self {
             key: Some((&o.key).into()),
             port: o.port.into(),
@@ -137,13 +137,13 @@ impl From<&CheckOrder> for v1::CheckOrder {
     }
 }
 
-impl TryFrom<v1::CheckOrder> for CheckOrder {
+impl TryFrom<v1::CheckOrder> for ProbeOrder {
     type Error = DecodeError;
 
     fn try_from(o: v1::CheckOrder) -> Result<Self, DecodeError> {
         Ok(Self {
             key: required(o.key, "key")?,
-            port: narrow(o.port, "port")?,
+            port: decode_u16(o.port, "port")?,
             ready: o.ready.map(Into::into).unwrap_or_default(),
             live: o.live.map(Into::into),
             was_ready: o.was_ready,
@@ -151,26 +151,26 @@ impl TryFrom<v1::CheckOrder> for CheckOrder {
     }
 }
 
-pub(super) fn readiness_to(key: &TaskKey, readiness: &Readiness) -> v1::Readiness {
+pub(super) fn encode_readiness(key: &TaskKey, readiness: &ProbeStatus) -> v1::Readiness {
     let mut wire = v1::Readiness {
         key: Some(key.into()),
         ..v1::Readiness::default()
     };
     match readiness.clone() {
-        Readiness::Ready(models) => (wire.ready, wire.models) = (true, models),
-        Readiness::NotReady(reason) => wire.reason = reason,
-        Readiness::Dead(reason) => (wire.dead, wire.reason) = (true, reason),
+        ProbeStatus::Ready(models) => (wire.ready, wire.models) = (true, models),
+        ProbeStatus::NotReady(reason) => wire.reason = reason,
+        ProbeStatus::Dead(reason) => (wire.dead, wire.reason) = (true, reason),
     }
     wire
 }
 
-pub(super) fn readiness_from(
+pub(super) fn decode_readiness(
     r: v1::Readiness,
 ) -> Result<berth_agent_protocol::TaskEvent, DecodeError> {
     let readiness = match (r.dead, r.ready) {
-        (true, _) => Readiness::Dead(r.reason),
-        (false, true) => Readiness::Ready(r.models),
-        (false, false) => Readiness::NotReady(r.reason),
+        (true, _) => ProbeStatus::Dead(r.reason),
+        (false, true) => ProbeStatus::Ready(r.models),
+        (false, false) => ProbeStatus::NotReady(r.reason),
     };
     Ok(berth_agent_protocol::TaskEvent::Readiness(
         required(r.key, "readiness.key")?,

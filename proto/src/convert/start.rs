@@ -1,13 +1,14 @@
-//! How the commands of a job start.
+//! Conversions for the settings that control how a job's commands start: launchers, roles, checkpoint watches and
+//! submission context.
 
-use berth_types::{Launcher, Origin, RoleSpec, Terminal, Watch};
+use berth_types::{CheckpointWatch, LauncherSpec, RoleSpec, SubmitContext, TerminalSpec};
 
-use super::{DecodeError, narrow, optional};
+use super::{DecodeError, decode_u16, optional};
 use crate::v1;
 use crate::v1::launcher::{Source, Template};
 
-impl From<&Launcher> for v1::Launcher {
-    fn from(l: &Launcher) -> Self {
+impl From<&LauncherSpec> for v1::Launcher {
+    fn from(l: &LauncherSpec) -> Self {
         let template = Template {
             drops: l.drops.clone(),
             prepare: l.prepare.clone(),
@@ -24,14 +25,14 @@ impl From<&Launcher> for v1::Launcher {
     }
 }
 
-impl TryFrom<v1::Launcher> for Launcher {
+impl TryFrom<v1::Launcher> for LauncherSpec {
     type Error = DecodeError;
 
     fn try_from(l: v1::Launcher) -> Result<Self, DecodeError> {
         let Some(Source::Template(t)) = l.source else {
-            let what = "missing: masters know no launcher by its name";
+            let problem = "missing: masters know no launcher by its name";
             let hint = "set `file` to what `berth launchers show NAME` prints, or fill `template`";
-            return Err(DecodeError::new("template", what, hint));
+            return Err(DecodeError::new("template", problem, hint));
         };
         Ok(Self {
             name: l.name,
@@ -47,13 +48,14 @@ impl TryFrom<v1::Launcher> for Launcher {
 }
 
 impl v1::JobSpec {
-    /// Takes out the launchers that are texts of files, which have to be read first. Each comes as the index of its group, unless
-    /// it is the job's, its name, and that text. The job's is last.
+    /// Removes the launchers that were given as file contents, which must be parsed before decoding.
+    ///
+    /// Returns `(group index, name, contents)` for each. The job-level launcher has no index and comes last.
     pub fn take_launcher_files(&mut self) -> Vec<(Option<usize>, String, String)> {
         let groups = self.groups.iter_mut().enumerate();
-        let of_roles = groups
+        let role_launchers = groups
             .filter_map(|(index, group)| Some((Some(index), &mut group.role.as_mut()?.launcher)));
-        let files = of_roles
+        let files = role_launchers
             .chain([(None, &mut self.launcher)])
             .filter_map(|(group, launcher)| {
                 let launcher = launcher.take_if(|l| matches!(l.source, Some(Source::File(_))))?;
@@ -96,8 +98,8 @@ impl TryFrom<v1::RoleSpec> for RoleSpec {
     }
 }
 
-impl From<&Watch> for v1::Watch {
-    fn from(w: &Watch) -> Self {
+impl From<&CheckpointWatch> for v1::Watch {
+    fn from(w: &CheckpointWatch) -> Self {
         Self {
             pattern: w.pattern.clone(),
             complete: w.complete.clone(),
@@ -105,7 +107,7 @@ impl From<&Watch> for v1::Watch {
     }
 }
 
-impl From<v1::Watch> for Watch {
+impl From<v1::Watch> for CheckpointWatch {
     fn from(w: v1::Watch) -> Self {
         Self {
             pattern: w.pattern,
@@ -114,8 +116,8 @@ impl From<v1::Watch> for Watch {
     }
 }
 
-impl From<&Origin> for v1::Origin {
-    fn from(o: &Origin) -> Self {
+impl From<&SubmitContext> for v1::Origin {
+    fn from(o: &SubmitContext) -> Self {
         Self {
             directory: o.directory.clone(),
             umask: o.umask,
@@ -129,7 +131,7 @@ impl From<&Origin> for v1::Origin {
     }
 }
 
-impl TryFrom<v1::Origin> for Origin {
+impl TryFrom<v1::Origin> for SubmitContext {
     type Error = DecodeError;
 
     fn try_from(o: v1::Origin) -> Result<Self, DecodeError> {
@@ -142,14 +144,14 @@ impl TryFrom<v1::Origin> for Origin {
     }
 }
 
-impl TryFrom<v1::Terminal> for Terminal {
+impl TryFrom<v1::Terminal> for TerminalSpec {
     type Error = DecodeError;
 
     fn try_from(t: v1::Terminal) -> Result<Self, DecodeError> {
         Ok(Self {
             step: t.step,
-            rows: narrow(t.rows, "rows")?,
-            columns: narrow(t.columns, "columns")?,
+            rows: decode_u16(t.rows, "rows")?,
+            columns: decode_u16(t.columns, "columns")?,
         })
     }
 }

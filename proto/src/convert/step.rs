@@ -1,61 +1,71 @@
-//! Messages between a step's caller and its hosts.
+//! Conversions for the messages between a step's caller and its host processes.
 
-use berth_agent_protocol::step::{Ended, FromHost, Output, ToHost};
+use berth_agent_protocol::step::{FromStepHost, OutputChunk, ProgramExit, ToStepHost};
 
 use crate::v1::to_step::Done;
 use crate::v1::{self, from_step, to_step};
 
-impl From<ToHost<v1::Begin>> for to_step::Kind {
-    fn from(message: ToHost<v1::Begin>) -> Self {
+impl From<ToStepHost<v1::Begin>> for to_step::Kind {
+    fn from(message: ToStepHost<v1::Begin>) -> Self {
         match message {
-            ToHost::Resume { taken, guarded } => Self::Resume(v1::Resume { taken, guarded }),
-            ToHost::Begin(begin, time_limit_ms) => Self::Begin(v1::Begin {
+            ToStepHost::Resume {
+                output_acked: taken,
+                guarded,
+            } => Self::Resume(v1::Resume { taken, guarded }),
+            ToStepHost::Begin(begin, time_limit_ms) => Self::Begin(v1::Begin {
                 time_limit_ms,
                 ..begin
             }),
-            ToHost::Input { offset, data, last } => Self::Typed(v1::Typed {
+            ToStepHost::Input {
+                offset,
+                data,
+                is_last: last,
+            } => Self::Typed(v1::Typed {
                 offset,
                 data: data.into(),
                 last,
             }),
-            ToHost::Size(rows, columns) => Self::Size(v1::TerminalSize { rows, columns }),
-            ToHost::Signal(number) => Self::Signal(number),
-            ToHost::Taken(bytes) => Self::Taken(bytes),
-            ToHost::Over => Self::Over(Done {}),
-            ToHost::Left => Self::Left(Done {}),
-            ToHost::Abandon => Self::Abandon(Done {}),
+            ToStepHost::Resize(rows, columns) => Self::Size(v1::TerminalSize { rows, columns }),
+            ToStepHost::Signal(number) => Self::Signal(number),
+            ToStepHost::OutputAck(bytes) => Self::Taken(bytes),
+            ToStepHost::ExitAck => Self::Over(Done {}),
+            ToStepHost::CallerDisconnected => Self::Left(Done {}),
+            ToStepHost::Abandon => Self::Abandon(Done {}),
         }
     }
 }
 
-impl From<to_step::Kind> for ToHost<v1::Begin> {
+impl From<to_step::Kind> for ToStepHost<v1::Begin> {
     fn from(kind: to_step::Kind) -> Self {
         use to_step::Kind;
         match kind {
-            Kind::Resume(v1::Resume { taken, guarded }) => Self::Resume { taken, guarded },
+            Kind::Resume(v1::Resume { taken, guarded }) => Self::Resume {
+                output_acked: taken,
+                guarded,
+            },
             Kind::Begin(begin @ v1::Begin { time_limit_ms, .. }) => {
                 Self::Begin(begin, time_limit_ms)
             }
             Kind::Typed(v1::Typed { offset, data, last }) => Self::Input {
                 offset,
                 data: data.into(),
-                last,
+                is_last: last,
             },
-            Kind::Size(size) => Self::Size(size.rows, size.columns),
+            Kind::Size(size) => Self::Resize(size.rows, size.columns),
             Kind::Signal(number) => Self::Signal(number),
-            Kind::Taken(bytes) => Self::Taken(bytes),
-            Kind::Over(_) => Self::Over,
-            Kind::Left(_) => Self::Left,
+            Kind::Taken(bytes) => Self::OutputAck(bytes),
+            Kind::Over(_) => Self::ExitAck,
+            Kind::Left(_) => Self::CallerDisconnected,
             Kind::Abandon(_) => Self::Abandon,
         }
     }
 }
 
-impl From<FromHost> for from_step::Kind {
-    fn from(message: FromHost) -> Self {
+impl From<FromStepHost> for from_step::Kind {
+    fn from(message: FromStepHost) -> Self {
         match message {
-            FromHost::Ready {
-                typed,
+            FromStepHost::Ready {
+                input_acked: typed,
                 begun,
                 signals,
             } => Self::Ready(v1::Ready {
@@ -64,17 +74,17 @@ impl From<FromHost> for from_step::Kind {
                 signals,
                 ..v1::Ready::default()
             }),
-            FromHost::Output(Output {
+            FromStepHost::Output(OutputChunk {
                 offset,
                 data,
-                error,
+                is_stderr: error,
             }) => Self::Printed(v1::Printed {
                 offset,
                 data: data.into(),
                 error,
             }),
-            FromHost::Typed(bytes) => Self::Typed(bytes),
-            FromHost::Ended(Ended {
+            FromStepHost::InputAck(bytes) => Self::Typed(bytes),
+            FromStepHost::Exited(ProgramExit {
                 code,
                 reason,
                 timed_out,
@@ -87,12 +97,12 @@ impl From<FromHost> for from_step::Kind {
     }
 }
 
-impl From<from_step::Kind> for FromHost {
+impl From<from_step::Kind> for FromStepHost {
     fn from(kind: from_step::Kind) -> Self {
         use from_step::Kind;
         match kind {
             Kind::Ready(ready) => Self::Ready {
-                typed: ready.typed,
+                input_acked: ready.typed,
                 begun: ready.begun,
                 signals: ready.signals,
             },
@@ -100,17 +110,17 @@ impl From<from_step::Kind> for FromHost {
                 offset,
                 data,
                 error,
-            }) => Self::Output(Output {
+            }) => Self::Output(OutputChunk {
                 offset,
                 data: data.into(),
-                error,
+                is_stderr: error,
             }),
-            Kind::Typed(bytes) => Self::Typed(bytes),
+            Kind::Typed(bytes) => Self::InputAck(bytes),
             Kind::Ended(v1::Ended {
                 code,
                 reason,
                 timed_out,
-            }) => Self::Ended(Ended {
+            }) => Self::Exited(ProgramExit {
                 code,
                 reason,
                 timed_out,

@@ -1,25 +1,25 @@
-//! Teams, QOS, and a site's whole configuration.
+//! Conversions for teams, QOS and the site configuration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_types::{
-    ApiError, Budget, MemberOverride, Period, Qos, QueueConfig, QueueView, SiteConfig, Team,
-    TeamUsage, TeamUsageRow, TeamView, UsageLimits,
+    ApiError, CalendarPeriod, GpuBudget, MemberOverride, Qos, QueueConfig, QueueView, SiteConfig,
+    Team, TeamUsage, TeamUsageRow, TeamView, UsageLimits,
 };
 
-use super::response::unexpected;
-use super::{DecodeError, list, named, optional, required};
+use super::response::into_error;
+use super::{DecodeError, decode_enum, decode_list, optional, required};
 use crate::v1;
 
-alike!(UsageLimits {
+convert_same_fields!(UsageLimits {
     total,
     per_user,
     per_job,
     time_limit_ms
 });
-alike!(TeamView {
+convert_same_fields!(TeamView {
     name,
     used,
     pending,
@@ -27,7 +27,7 @@ alike!(TeamView {
     spent_gpu_ms,
     renews_ms
 });
-alike!(TeamUsageRow {
+convert_same_fields!(TeamUsageRow {
     team,
     user,
     gpu_ms,
@@ -65,18 +65,18 @@ with_limits!(Qos {
     preempted_by
 });
 
-fn converted<A, B: From<A>>(map: BTreeMap<String, A>) -> BTreeMap<String, B> {
+fn convert_values<A, B: From<A>>(map: BTreeMap<String, A>) -> BTreeMap<String, B> {
     let entries = map.into_iter();
     entries.map(|(name, value)| (name, value.into())).collect()
 }
 
-impl TryFrom<v1::Budget> for Budget {
+impl TryFrom<v1::Budget> for GpuBudget {
     type Error = DecodeError;
 
     fn try_from(budget: v1::Budget) -> Result<Self, DecodeError> {
         Ok(Self {
             gpu_ms: budget.gpu_ms,
-            period: named(&Period::ALL, budget.period, "period")?,
+            period: decode_enum(&CalendarPeriod::ALL, budget.period, "period")?,
             is_strict: budget.is_strict,
         })
     }
@@ -99,7 +99,7 @@ impl From<Team> for v1::Team {
             }),
             qos: team.qos,
             default_qos: team.default_qos,
-            overrides: converted(team.overrides),
+            overrides: convert_values(team.overrides),
         }
     }
 }
@@ -119,25 +119,31 @@ impl TryFrom<v1::Team> for Team {
             budget: optional(team.budget, "budget")?,
             qos: team.qos,
             default_qos: team.default_qos,
-            overrides: converted(team.overrides),
+            overrides: convert_values(team.overrides),
         })
     }
 }
 
 impl From<SiteConfig> for v1::SiteConfig {
     fn from(config: SiteConfig) -> Self {
-        let queue = |(name, QueueConfig { rules, terms })| {
+        let queue = |(
+            name,
+            QueueConfig {
+                quota: rules,
+                limits: terms,
+            },
+        )| {
             v1::Queue::from(&QueueView {
                 name,
-                rules,
-                terms,
+                quota: rules,
+                limits: terms,
                 ..QueueView::default()
             })
         };
         Self {
             queues: config.queues.into_iter().map(queue).collect(),
-            teams: converted(config.teams),
-            qos: converted(config.qos),
+            teams: convert_values(config.teams),
+            qos: convert_values(config.qos),
             default_teams: config.default_teams,
         }
     }
@@ -148,19 +154,28 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
 
     fn try_from(wire: v1::SiteConfig) -> Result<Self, DecodeError> {
         let mut config = Self {
-            qos: converted(wire.qos),
+            qos: convert_values(wire.qos),
             default_teams: wire.default_teams,
             ..Self::default()
         };
         for QueueView {
-            name, rules, terms, ..
-        } in list(wire.queues, "queues")?
+            name,
+            quota: rules,
+            limits: terms,
+            ..
+        } in decode_list(wire.queues, "queues")?
         {
             if config.queues.contains_key(&name) {
-                let what = format!("`{name:.64}` is listed twice");
-                return Err(DecodeError::new("queues", what, "list each queue once"));
+                let problem = format!("`{name:.64}` is listed twice");
+                return Err(DecodeError::new("queues", problem, "list each queue once"));
             }
-            config.queues.insert(name, QueueConfig { rules, terms });
+            config.queues.insert(
+                name,
+                QueueConfig {
+                    quota: rules,
+                    limits: terms,
+                },
+            );
         }
         for (name, team) in wire.teams {
             let team = required(Some(team), &format!("teams.{name:.64}"))?;
@@ -185,7 +200,7 @@ impl TryFrom<v1::ApplyConfigRequest> for Request {
         let mut config: SiteConfig = required(request.config, "config")?;
         config
             .deduplicate()
-            .map_err(|fault| DecodeError::new(&fault.field, fault.what, fault.hint))?;
+            .map_err(|error| DecodeError::new(&error.field, error.problem, error.hint))?;
         Ok(Self::ApplyConfig {
             config: Arc::new(config),
             revision: request.revision,
@@ -222,7 +237,7 @@ impl TryFrom<Response> for v1::GetConfigResponse {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         let Response::Config { config, revision } = response else {
-            return Err(unexpected(response));
+            return Err(into_error(response));
         };
         let config = Some((*config).into());
         Ok(Self { config, revision })
@@ -234,7 +249,7 @@ impl TryFrom<Response> for v1::ListTeamsResponse {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         let Response::Teams(teams) = response else {
-            return Err(unexpected(response));
+            return Err(into_error(response));
         };
         let teams = teams.into_iter().map(Into::into).collect();
         Ok(Self { teams })
@@ -246,7 +261,7 @@ impl TryFrom<Response> for v1::TeamUsage {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         let Response::TeamUsage(usage) = response else {
-            return Err(unexpected(response));
+            return Err(into_error(response));
         };
         Ok(Self {
             from_ms: usage.from_ms,

@@ -1,11 +1,11 @@
-//! What tasks were measured to use.
+//! Conversions for the measured resource usage of tasks.
 
-use berth_types::{HostUsage, Usage};
+use berth_types::{HostUsage, MeasuredUsage};
 
 use crate::v1;
 
-impl From<Usage> for v1::Usage {
-    fn from(u: Usage) -> Self {
+impl From<MeasuredUsage> for v1::Usage {
+    fn from(u: MeasuredUsage) -> Self {
         Self {
             read_ms: u.read_ms,
             busy_ms: u.busy_ms,
@@ -26,7 +26,7 @@ impl From<Usage> for v1::Usage {
     }
 }
 
-impl From<v1::Usage> for Usage {
+impl From<v1::Usage> for MeasuredUsage {
     fn from(u: v1::Usage) -> Self {
         Self {
             read_ms: u.read_ms,

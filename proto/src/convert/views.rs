@@ -1,16 +1,19 @@
-//! Tiles, curves and holdings. Clients take them as they are on the wire.
+//! Conversions for the cluster overview, job metrics and GPU allocation history. Clients use the wire types of these
+//! responses directly.
 
 use berth_agent_protocol::TaskEvent;
-use berth_api::views::{Holding, HoldingsRequest, JobName, NodeTiles, OverviewRequest};
+use berth_api::views::{
+    AllocationsRequest, AttemptAllocation, JobName, NodeTiles, OverviewRequest,
+};
 use berth_api::{Request, Response};
-use berth_types::metric_series::{Figure, FigureReport, Point};
+use berth_types::metric_series::{MetricPoint, MetricReport, MetricValue};
 use berth_types::{ApiError, JobId, NodeId, TaskKey};
 
-use super::response::unexpected;
+use super::response::into_error;
 use super::{DecodeError, required};
 use crate::v1;
 
-fn curve(name: &str, points: &[Point]) -> v1::Curve {
+fn encode_series(name: &str, points: &[MetricPoint]) -> v1::Curve {
     v1::Curve {
         name: name.to_owned(),
         steps: points.iter().map(|point| point.0).collect(),
@@ -18,26 +21,28 @@ fn curve(name: &str, points: &[Point]) -> v1::Curve {
     }
 }
 
-pub(super) fn figures_to(key: &TaskKey, report: &FigureReport) -> v1::TaskFigures {
-    let all = report.points.iter();
+pub(super) fn encode_metrics(key: &TaskKey, report: &MetricReport) -> v1::TaskFigures {
+    let series = report.points.iter();
     v1::TaskFigures {
         key: Some(key.into()),
         rank: report.rank,
-        curves: all.map(|(name, points)| curve(name, points)).collect(),
+        curves: series
+            .map(|(name, points)| encode_series(name, points))
+            .collect(),
     }
 }
 
-pub(super) fn figures_from(said: v1::TaskFigures) -> Result<TaskEvent, DecodeError> {
-    let points = said.curves.into_iter().map(|curve| {
-        let values = curve.values.into_iter().map(Figure::new);
+pub(super) fn decode_metrics(wire: v1::TaskFigures) -> Result<TaskEvent, DecodeError> {
+    let points = wire.curves.into_iter().map(|curve| {
+        let values = curve.values.into_iter().map(MetricValue::new);
         (curve.name, curve.steps.into_iter().zip(values).collect())
     });
-    let report = FigureReport {
-        rank: said.rank,
+    let report = MetricReport {
+        rank: wire.rank,
         points: points.collect(),
     };
-    Ok(TaskEvent::Figures(
-        required(said.key, "figures.key")?,
+    Ok(TaskEvent::Metrics(
+        required(wire.key, "figures.key")?,
         report,
     ))
 }
@@ -66,7 +71,7 @@ impl TryFrom<v1::ListHoldingsRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(request: v1::ListHoldingsRequest) -> Result<Self, DecodeError> {
-        Ok(Self::ListHoldings(HoldingsRequest {
+        Ok(Self::ListHoldings(AllocationsRequest {
             from_ms: request.from_ms,
             after_finished: request.after_finished,
             page_token: request.page_token,
@@ -106,20 +111,20 @@ impl TryFrom<Response> for v1::Overview {
     type Error = ApiError;
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
-        let Response::Overview(all) = response else {
-            return Err(unexpected(response));
+        let Response::Overview(overview) = response else {
+            return Err(into_error(response));
         };
-        let jobs = all.jobs.into_iter();
+        let jobs = overview.jobs.into_iter();
         Ok(Self {
-            version: all.version,
-            whole: all.is_whole,
-            nodes: all.nodes.into_iter().map(Into::into).collect(),
+            version: overview.version,
+            whole: overview.is_whole,
+            nodes: overview.nodes.into_iter().map(Into::into).collect(),
             jobs: jobs.map(|(id, name)| (id.0, name.into())).collect(),
-            waiting: all.counts.0,
-            running: all.counts.1,
-            next_event: all.next_event,
-            time_ms: all.time_ms,
-            alarm: all.alarm,
+            waiting: overview.counts.0,
+            running: overview.counts.1,
+            next_event: overview.next_event,
+            time_ms: overview.time_ms,
+            alarm: overview.alarm,
         })
     }
 }
@@ -129,42 +134,45 @@ impl TryFrom<Response> for v1::JobCurves {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         let Response::Curves(job) = response else {
-            return Err(unexpected(response));
+            return Err(into_error(response));
         };
-        let figures = job.curves.figures.iter();
-        let ranks = job.ranks.into_iter().map(|one| v1::RankPace {
-            rank: one.rank,
-            step: one.step,
-            step_us: one.step_us,
-            slow: one.slow,
+        let metrics = job.series.series.iter();
+        let ranks = job.ranks.into_iter().map(|rate| v1::RankPace {
+            rank: rate.rank,
+            step: rate.step,
+            step_us: rate.step_us,
+            slow: rate.straggler_reason,
         });
-        let minutes = job.minutes.iter().map(|one| v1::ServiceMinute {
-            at_ms: one.minute.saturating_mul(60_000),
-            requests: one.requests,
-            missed: one.missed,
-            ready: one.ready,
-            forecast: one.forecast,
+        let minutes = job.minutes.iter().map(|stats| v1::ServiceMinute {
+            at_ms: stats.minute.saturating_mul(60_000),
+            requests: stats.requests,
+            missed: stats.missed,
+            ready: stats.ready,
+            forecast: stats.forecast,
         });
         Ok(Self {
-            figures: (figures.map(|(name, own)| curve(name, own.points()))).collect(),
-            gpu_use: Some(curve("gpu_use", job.curves.gpu_use.points())),
+            figures: (metrics.map(|(name, series)| encode_series(name, series.points()))).collect(),
+            gpu_use: Some(encode_series(
+                "gpu_use",
+                job.series.gpu_utilisation.points(),
+            )),
             ranks: ranks.collect(),
             minutes: minutes.collect(),
         })
     }
 }
 
-impl From<Holding> for v1::Holding {
-    fn from(held: Holding) -> Self {
+impl From<AttemptAllocation> for v1::Holding {
+    fn from(attempt: AttemptAllocation) -> Self {
         Self {
-            job: held.job.0,
-            epoch: held.epoch.0,
-            name: Some(held.name.into()),
-            started_ms: held.started_ms,
-            ended_ms: held.ended_ms,
-            waited_ms: held.waited_ms,
-            nodes: held.gpus.iter().map(|gpu| gpu.0.0).collect(),
-            gpus: held.gpus.iter().map(|gpu| gpu.1.into()).collect(),
+            job: attempt.job.0,
+            epoch: attempt.epoch.0,
+            name: Some(attempt.name.into()),
+            started_ms: attempt.started_ms,
+            ended_ms: attempt.ended_ms,
+            waited_ms: attempt.waited_ms,
+            nodes: attempt.gpus.iter().map(|gpu| gpu.0.0).collect(),
+            gpus: attempt.gpus.iter().map(|gpu| gpu.1.into()).collect(),
         }
     }
 }
@@ -174,7 +182,7 @@ impl TryFrom<Response> for v1::ListHoldingsResponse {
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
         let Response::Holdings(page) = response else {
-            return Err(unexpected(response));
+            return Err(into_error(response));
         };
         Ok(Self {
             attempts: page.attempts.into_iter().map(Into::into).collect(),

@@ -1,25 +1,25 @@
-//! Jobs that are submitted together.
+//! Conversions for workflows: jobs that are submitted together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_api::{Accepted, Request, Response};
-use berth_types::{After, ApiError, JobId, JobSpec, Workflow, WorkflowJob};
+use berth_api::{AcceptedWorkflow, Request, Response};
+use berth_types::{ApiError, JobId, JobSpec, NamedDependency, WorkflowJob, WorkflowSpec};
 use uuid::Uuid;
 
-use super::request::key_from;
-use super::response::unexpected;
-use super::rules::{when_from, when_to};
-use super::{DecodeError, list, required, wire};
+use super::request::decode_key;
+use super::response::into_error;
+use super::rules::{decode_when, encode_when};
+use super::{DecodeError, decode_list, encode_list, required};
 use crate::v1;
 
 impl v1::SubmitWorkflowRequest {
-    /// A submission under `key`, a UUIDv7 as a number.
-    pub fn new(key: u128, workflow: &Workflow) -> Self {
+    /// `key` is the idempotency key, a UUIDv7.
+    pub fn new(key: u128, workflow: &WorkflowSpec) -> Self {
         Self {
             key: Uuid::from_u128(key).to_string(),
             name: workflow.name.clone(),
-            jobs: wire(&workflow.jobs),
+            jobs: encode_list(&workflow.jobs),
         }
     }
 }
@@ -29,10 +29,10 @@ impl TryFrom<v1::SubmitWorkflowRequest> for Request {
 
     fn try_from(r: v1::SubmitWorkflowRequest) -> Result<Self, DecodeError> {
         Ok(Request::SubmitWorkflow {
-            key: key_from(&r.key)?,
-            workflow: Arc::new(Workflow {
+            key: decode_key(&r.key)?,
+            workflow: Arc::new(WorkflowSpec {
                 name: r.name,
-                jobs: list(r.jobs, "jobs")?,
+                jobs: decode_list(r.jobs, "jobs")?,
             }),
             earlier: BTreeMap::new(),
         })
@@ -41,9 +41,9 @@ impl TryFrom<v1::SubmitWorkflowRequest> for Request {
 
 impl From<&WorkflowJob> for v1::WorkflowJob {
     fn from(j: &WorkflowJob) -> Self {
-        let after = |after: &After| v1::After {
+        let after = |after: &NamedDependency| v1::After {
             name: after.name.clone(),
-            when: when_to(after.when),
+            when: encode_when(after.when),
         };
         Self {
             key: j.key.clone(),
@@ -64,18 +64,18 @@ impl TryFrom<v1::WorkflowJob> for WorkflowJob {
         Ok(Self {
             key: j.key,
             spec: Arc::new(spec),
-            after: list(j.after, "after")?,
+            after: decode_list(j.after, "after")?,
         })
     }
 }
 
-impl TryFrom<v1::After> for After {
+impl TryFrom<v1::After> for NamedDependency {
     type Error = DecodeError;
 
     fn try_from(a: v1::After) -> Result<Self, DecodeError> {
         Ok(Self {
             name: a.name,
-            when: when_from(a.when)?,
+            when: decode_when(a.when)?,
         })
     }
 }
@@ -90,12 +90,12 @@ impl TryFrom<Response> for v1::SubmitWorkflowResponse {
                 jobs: accepted.jobs.into_iter().map(|job| job.0).collect(),
                 duplicate: accepted.duplicate,
             }),
-            other => Err(unexpected(other)),
+            other => Err(into_error(other)),
         }
     }
 }
 
-impl From<v1::SubmitWorkflowResponse> for Accepted {
+impl From<v1::SubmitWorkflowResponse> for AcceptedWorkflow {
     fn from(r: v1::SubmitWorkflowResponse) -> Self {
         Self {
             workflow: r.workflow,

@@ -1,4 +1,4 @@
-//! A step at its caller: it gets all its hosts or none, is recorded, runs, and has its end recorded.
+//! The caller's state machine for a step: acquires all hosts or none, records the start, runs the tasks and records the exit.
 //!
 //! ```text
 //! Paused --> Placing --all ready--> Recording --> Running --all closed--> Closing --> Finished
@@ -6,63 +6,63 @@
 //!    '------ Releasing <----------------'                                                |
 //!               '-------------------------------- failed --------------------------------'
 //! ```
-//! No input says that masters are away, so no transition depends on it.
+//! No input reports that the masters are unreachable, so an outage causes no transition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_agent_protocol::step::Ended;
+use berth_agent_protocol::step::ProgramExit;
 use berth_types::StepExit;
 use berth_types::slurm_job::TASKS_COMMAND;
 
-use crate::{GRACE_MS, KILL, TERM};
+use crate::{KILL_GRACE_MS, SIGKILL, SIGTERM};
 
-/// Shortest and longest pause before busy workers are asked again.
-const PAUSE_MS: (u64, u64) = (20, 1_000);
+/// Minimum and maximum delay before busy workers are tried again.
+const RETRY_DELAY_RANGE_MS: (u64, u64) = (20, 1_000);
 /// Tasks that fail within this time are reported together.
-const TOGETHER_MS: u64 = 50;
-/// The shell's code for a program that cannot be run.
-const NOT_STARTED: u32 = 126;
+const FAILURE_BATCH_MS: u64 = 50;
+/// Shell exit code for a program that cannot be run.
+const EXIT_CANNOT_EXECUTE: u32 = 126;
 
-/// Chooses the worker of each host, avoiding the busy ones; `None` if the others will not do.
-pub type Placer = Box<dyn Fn(&BTreeSet<u32>) -> Option<Vec<u32>>>;
+/// Chooses a worker for each host, given the set of busy workers. Returns `None` if the remaining workers do not
+/// suffice.
+pub type WorkerSelector = Box<dyn Fn(&BTreeSet<u32>) -> Option<Vec<u32>>>;
 
-/// What a task's failure does to its step.
+/// The step's response to a failed task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
     /// The other tasks run on.
     #[default]
     Continue,
-    /// The others are stopped, and the worst exit is the step's.
+    /// The other tasks are stopped, and the step exits with the worst status.
     Stop,
-    /// The others are stopped, and this exit is the step's.
-    StopWithIt,
+    /// The other tasks are stopped, and the step exits with the status of the first failure.
+    StopWithFirstExit,
 }
 
-/// How a step behaves.
 #[derive(Clone, Debug, Default)]
-pub struct Spec {
+pub struct EngineConfig {
     /// The host of each task, by rank.
     pub hosts_by_rank: Vec<usize>,
-    /// A host's program starts the tasks and reports their exits. Otherwise it is the task.
+    /// True if each host runs a relay that starts the tasks and reports their exits; false if the host's program is the
+    /// task.
     pub is_relayed: bool,
-    /// See [`OnFailure`].
     pub on_failure: OnFailure,
-    /// The other tasks are killed so long after the first has ended.
-    pub wait_ms: Option<u64>,
-    /// The longest wait for busy workers.
-    pub patience_ms: Option<u64>,
-    /// None if 0.
+    /// Delay from the first task's exit until the remaining tasks are killed.
+    pub kill_after_exit_ms: Option<u64>,
+    /// Maximum wait for busy workers; unlimited if `None`.
+    pub busy_timeout_ms: Option<u64>,
+    /// 0 means no limit.
     pub time_limit_ms: u64,
-    /// Any number. Steps with different ones do not ask for workers at the same times.
+    /// Seeds the retry jitter, so that competing steps retry at different times.
     pub seed: u64,
 }
 
-/// Why the link to a host is over.
+/// Why the link to a host closed.
 #[derive(Clone, Debug)]
-pub enum Closed {
-    /// Its program has ended.
-    Ended(Ended),
-    /// Other steps have the worker's resources.
+pub enum CloseReason {
+    /// The host's program exited.
+    Ended(ProgramExit),
+    /// Other steps hold the worker's resources.
     Busy,
     /// The node is fetching the step's image.
     Fetching,
@@ -70,37 +70,37 @@ pub enum Closed {
     Lost(String),
 }
 
-/// What has happened. Hosts are numbered as in [`Effect::Open`].
+/// An event for the engine. Hosts are identified by their index in [`EngineEffect::Open`].
 #[derive(Clone, Debug)]
-pub enum Input {
+pub enum EngineInput {
     /// A host has its resources; true if it enforces time limits itself.
     Ready(usize, bool),
-    /// The link to a host is over, after all its output.
-    Closed(usize, Closed),
-    /// The answer to [`Effect::RecordBegin`]: the step's number, or why it is refused.
+    /// The link to a host closed, after delivering all its output.
+    Closed(usize, CloseReason),
+    /// The answer to [`EngineEffect::RecordBegin`]: the step's number, or why it is refused.
     BeginRecorded(Result<u32, String>),
-    /// The shell could not carry out [`Effect::Begin`].
+    /// The I/O shell could not carry out [`EngineEffect::Begin`].
     BeginFailed(String),
-    /// The answer to [`Effect::RecordEnd`].
+    /// The answer to [`EngineEffect::RecordEnd`].
     EndRecorded,
     /// The relayed task of this rank has ended.
     Exited(u32, StepExit),
-    /// All tasks of a host wait at an MPI fence, and bring this.
+    /// All tasks of a host have reached an MPI fence, and contribute this payload.
     Fence(usize, Vec<u8>),
-    /// All tasks are to be killed, and the step to exit with this code.
+    /// Kills all tasks, and makes the step exit with this code.
     Abort(u32),
-    /// The caller passes on a signal, and SIGKILL after so many milliseconds if they are given.
+    /// Forwards a signal, followed by SIGKILL after the optional grace period in milliseconds.
     Signal(u32, Option<u64>),
     /// The caller asks the tasks to end.
     Terminate,
-    /// [`Step::due_ms`] has come.
+    /// The time given by [`StepEngine::due_ms`] has been reached.
     Tick,
 }
 
-/// What the shell is to do.
+/// An action for the I/O shell to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// Make a new host beside each of these workers.
+pub enum EngineEffect {
+    /// Start a host process on each of these workers.
     Open(Vec<u32>),
     /// Cancel all links.
     Cancel,
@@ -110,31 +110,29 @@ pub enum Effect {
     Begin(u32),
     /// Send all tasks a signal.
     Signal(u32),
-    /// Release the fence with what all hosts have brought.
-    Fenced(Vec<u8>),
-    /// Tell the user.
-    Tell(Notice),
+    /// Release the MPI fence with the concatenated payloads of all hosts.
+    ReleaseFence(Vec<u8>),
+    Notify(StepNotice),
     /// Have the masters record the end, however long that takes.
     RecordEnd(StepExit),
-    /// The last effect.
-    Finish(Result<StepExit, NotBegun>),
+    /// Report the step's result. No effect follows.
+    Finish(Result<StepExit, StepStartError>),
 }
 
 /// Why no task was started.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotBegun {
-    /// [`Spec::patience_ms`] is over.
+pub enum StepStartError {
+    /// The workers stayed busy for [`EngineConfig::busy_timeout_ms`].
     Busy,
-    /// In words.
     Failed(String),
 }
 
-/// What each front end puts into its own words.
+/// A message for the user, which each front end formats in its own way.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
+pub enum StepNotice {
     /// The step waits for other steps.
     Waiting,
-    /// These ranks have failed, each with its exit and what its node says.
+    /// Failed tasks, as `(rank, exit status, reason given by the node)`.
     Failed(Vec<(u32, StepExit, String)>),
     /// The tasks of this host are gone without an exit, for this reason.
     Lost(usize, String),
@@ -147,7 +145,7 @@ pub enum Notice {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum EnginePhase {
     Paused { until_ms: u64 },
     Placing,
     Releasing,
@@ -157,77 +155,78 @@ enum Phase {
     Finished,
 }
 
-/// The step engine.
-pub struct Step {
-    spec: Spec,
-    placer: Placer,
-    phase: Phase,
+/// Drives one step from placement to its recorded exit.
+pub struct StepEngine {
+    config: EngineConfig,
+    select_workers: WorkerSelector,
+    phase: EnginePhase,
     created_ms: u64,
     now_ms: u64,
-    placement: Placement,
-    run: Run,
-    failure: Option<NotBegun>,
-    out: Vec<Effect>,
+    placement: HostPlacement,
+    run: RunState,
+    failure: Option<StepStartError>,
+    effects: Vec<EngineEffect>,
 }
 
 #[derive(Default)]
-struct Placement {
-    /// By host.
+struct HostPlacement {
+    /// The worker of each host.
     workers: Vec<u32>,
-    /// Hosts whose links are not over.
+    /// Hosts whose links are still open.
     open: BTreeSet<usize>,
     /// Hosts that are ready, and whether they enforce the time limit.
     ready: BTreeMap<usize, bool>,
     busy: BTreeSet<u32>,
     is_fetching: bool,
-    has_told: bool,
+    reported_waiting: bool,
 }
 
 #[derive(Default)]
-struct Run {
+struct RunState {
     is_recorded: bool,
     exits: BTreeMap<u32, StepExit>,
-    /// The exit that counts instead of the worst.
-    decisive: Option<StepExit>,
+    /// Exit status to report instead of the worst task's.
+    exit_override: Option<StepExit>,
     timed_out: bool,
     is_terminated: bool,
-    untold: Vec<(u32, StepExit, String)>,
+    unreported: Vec<(u32, StepExit, String)>,
     fence: BTreeMap<usize, Vec<u8>>,
-    tell_at_ms: Option<u64>,
+    report_at_ms: Option<u64>,
     stop_at_ms: Option<u64>,
     kill_at_ms: Option<u64>,
 }
 
-/// The exit of a task that its host ran itself. Hosts report a signal as shells do, and name it in the reason.
-pub fn exit_of(ended: &Ended) -> StepExit {
-    match u32::try_from(ended.code).unwrap_or(NOT_STARTED) {
-        code @ 129..=192 if ended.reason.contains("signal") => StepExit::of_signal(code - 128),
-        code => StepExit::of_code(code),
+/// Returns the exit status of a task that its host ran directly. Hosts report a signal as 128 plus its number, and
+/// mention it in the reason.
+pub fn task_exit(ended: &ProgramExit) -> StepExit {
+    match u32::try_from(ended.code).unwrap_or(EXIT_CANNOT_EXECUTE) {
+        code @ 129..=192 if ended.reason.contains("signal") => StepExit::from_signal(code - 128),
+        code => StepExit::from_code(code),
     }
 }
 
-impl Step {
-    /// A step that looks for workers at its first tick.
-    pub fn new(now_ms: u64, spec: Spec, placer: Placer) -> Self {
+impl StepEngine {
+    /// Creates an engine that starts placement on its first tick.
+    pub fn new(now_ms: u64, config: EngineConfig, select_workers: WorkerSelector) -> Self {
         Self {
-            spec,
-            placer,
-            phase: Phase::Paused { until_ms: now_ms },
+            config,
+            select_workers,
+            phase: EnginePhase::Paused { until_ms: now_ms },
             created_ms: now_ms,
             now_ms,
-            placement: Placement::default(),
-            run: Run::default(),
+            placement: HostPlacement::default(),
+            run: RunState::default(),
             failure: None,
-            out: Vec::new(),
+            effects: Vec::new(),
         }
     }
 
-    /// When the next [`Input::Tick`] is needed.
+    /// When the next [`EngineInput::Tick`] is needed.
     pub fn due_ms(&self) -> Option<u64> {
         match self.phase {
-            Phase::Paused { until_ms } => Some(until_ms),
-            Phase::Running => [
-                self.run.tell_at_ms,
+            EnginePhase::Paused { until_ms } => Some(until_ms),
+            EnginePhase::Running => [
+                self.run.report_at_ms,
                 self.run.stop_at_ms,
                 self.run.kill_at_ms,
             ]
@@ -238,85 +237,94 @@ impl Step {
         }
     }
 
-    /// Takes one input. One that comes too late for its phase changes nothing.
-    pub fn step(&mut self, now_ms: u64, input: Input) -> Vec<Effect> {
+    /// Handles one input. Inputs that belong to an earlier phase are ignored.
+    pub fn step(&mut self, now_ms: u64, input: EngineInput) -> Vec<EngineEffect> {
         self.now_ms = now_ms;
-        if let Input::Closed(host, _) = &input {
+        if let EngineInput::Closed(host, _) = &input {
             self.placement.open.remove(host);
         }
         match (self.phase, input) {
-            (Phase::Paused { until_ms }, Input::Tick) if until_ms <= now_ms => self.place(),
-            (Phase::Placing, Input::Ready(host, keeps_time)) => {
-                self.placement.ready.insert(host, keeps_time);
+            (EnginePhase::Paused { until_ms }, EngineInput::Tick) if until_ms <= now_ms => {
+                self.place()
+            }
+            (EnginePhase::Placing, EngineInput::Ready(host, enforces_limit)) => {
+                self.placement.ready.insert(host, enforces_limit);
                 if self.placement.ready.len() == self.placement.workers.len() {
-                    self.enter(Phase::Recording, Effect::RecordBegin);
+                    self.enter(EnginePhase::Recording, EngineEffect::RecordBegin);
                 }
             }
-            (Phase::Placing | Phase::Releasing | Phase::Recording, Input::Closed(host, why)) => {
-                self.on_unplaced(host, why)
+            (
+                EnginePhase::Placing | EnginePhase::Releasing | EnginePhase::Recording,
+                EngineInput::Closed(host, closed),
+            ) => self.on_closed_before_start(host, closed),
+            (EnginePhase::Recording, EngineInput::BeginRecorded(number)) => {
+                self.on_recorded(number)
             }
-            (Phase::Recording, Input::BeginRecorded(number)) => self.on_recorded(number),
-            (Phase::Running, input) => self.on_running(input),
-            (Phase::Closing, Input::EndRecorded) => self.finish(),
+            (EnginePhase::Running, input) => self.on_running(input),
+            (EnginePhase::Closing, EngineInput::EndRecorded) => self.finish(),
             _ => {}
         }
         match self.phase {
             _ if !self.placement.open.is_empty() => {}
-            Phase::Releasing | Phase::Running if self.run.is_recorded => {
-                self.tell_failures();
-                self.enter(Phase::Closing, Effect::RecordEnd(self.exit()));
+            EnginePhase::Releasing | EnginePhase::Running if self.run.is_recorded => {
+                self.report_failures();
+                self.enter(EnginePhase::Closing, EngineEffect::RecordEnd(self.exit()));
             }
-            Phase::Releasing if self.failure.is_some() => self.finish(),
-            Phase::Releasing => self.place(),
+            EnginePhase::Releasing if self.failure.is_some() => self.finish(),
+            EnginePhase::Releasing => self.place(),
             _ => {}
         }
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.effects)
     }
 
-    fn enter(&mut self, phase: Phase, effect: Effect) {
+    fn enter(&mut self, phase: EnginePhase, effect: EngineEffect) {
         self.phase = phase;
-        self.out.push(effect);
+        self.effects.push(effect);
     }
 
     fn place(&mut self) {
         let placement = &mut self.placement;
-        if let Some(workers) = (self.placer)(&placement.busy) {
+        if let Some(workers) = (self.select_workers)(&placement.busy) {
             placement.open = (0..workers.len()).collect();
             placement.ready.clear();
             placement.workers.clone_from(&workers);
-            return self.enter(Phase::Placing, Effect::Open(workers));
+            return self.enter(EnginePhase::Placing, EngineEffect::Open(workers));
         }
         placement.busy.clear();
         let waited_ms = self.now_ms - self.created_ms;
         if !std::mem::take(&mut placement.is_fetching) {
-            if self.spec.patience_ms.is_some_and(|most| waited_ms >= most) {
-                self.failure = Some(NotBegun::Busy);
+            if self
+                .config
+                .busy_timeout_ms
+                .is_some_and(|limit| waited_ms >= limit)
+            {
+                self.failure = Some(StepStartError::Busy);
                 return self.finish();
             }
-            if !std::mem::replace(&mut placement.has_told, true) {
-                self.out.push(Effect::Tell(Notice::Waiting));
+            if !std::mem::replace(&mut placement.reported_waiting, true) {
+                self.effects.push(EngineEffect::Notify(StepNotice::Waiting));
             }
         }
-        let pause_ms = (waited_ms / 8).clamp(PAUSE_MS.0, PAUSE_MS.1);
-        self.phase = Phase::Paused {
-            until_ms: self.now_ms + pause_ms + pause_ms * (self.spec.seed % 16) / 32,
+        let pause_ms = (waited_ms / 8).clamp(RETRY_DELAY_RANGE_MS.0, RETRY_DELAY_RANGE_MS.1);
+        self.phase = EnginePhase::Paused {
+            until_ms: self.now_ms + pause_ms + pause_ms * (self.config.seed % 16) / 32,
         };
     }
 
-    fn on_unplaced(&mut self, host: usize, why: Closed) {
-        match why {
-            Closed::Busy | Closed::Fetching => {
-                self.placement.is_fetching |= matches!(why, Closed::Fetching);
+    fn on_closed_before_start(&mut self, host: usize, closed: CloseReason) {
+        match closed {
+            CloseReason::Busy | CloseReason::Fetching => {
+                self.placement.is_fetching |= matches!(closed, CloseReason::Fetching);
                 self.placement.busy.extend(self.placement.workers.get(host));
             }
-            _ if self.phase == Phase::Releasing => {}
-            Closed::Lost(reason) | Closed::Ended(Ended { reason, .. }) => {
-                _ = self.failure.get_or_insert(NotBegun::Failed(reason))
+            _ if self.phase == EnginePhase::Releasing => {}
+            CloseReason::Lost(reason) | CloseReason::Ended(ProgramExit { reason, .. }) => {
+                _ = self.failure.get_or_insert(StepStartError::Failed(reason))
             }
         }
-        // A record that is under way is waited for, so that it can be closed.
-        if self.phase == Phase::Placing {
-            self.enter(Phase::Releasing, Effect::Cancel);
+        // While recording, wait for the masters' answer, so that the record can be closed.
+        if self.phase == EnginePhase::Placing {
+            self.enter(EnginePhase::Releasing, EngineEffect::Cancel);
         }
     }
 
@@ -324,95 +332,101 @@ impl Step {
         self.run.is_recorded = number.is_ok();
         match number {
             Ok(number) if self.failure.is_none() => {
-                let limit_ms = self.spec.time_limit_ms;
-                let keeps_time = limit_ms > 0 && !self.placement.ready.values().all(|keeps| *keeps);
-                self.run.stop_at_ms = keeps_time.then(|| self.now_ms.saturating_add(limit_ms));
-                self.enter(Phase::Running, Effect::Begin(number));
+                let limit_ms = self.config.time_limit_ms;
+                let needs_timer =
+                    limit_ms > 0 && !self.placement.ready.values().all(|enforces| *enforces);
+                self.run.stop_at_ms = needs_timer.then(|| self.now_ms.saturating_add(limit_ms));
+                self.enter(EnginePhase::Running, EngineEffect::Begin(number));
             }
             other => self.fail(other.err().unwrap_or_default()),
         }
     }
 
-    fn fail(&mut self, why: String) {
-        self.failure.get_or_insert(NotBegun::Failed(why));
-        self.run.decisive = Some(StepExit::of_code(1));
-        self.enter(Phase::Releasing, Effect::Cancel);
+    fn fail(&mut self, reason: String) {
+        self.failure.get_or_insert(StepStartError::Failed(reason));
+        self.run.exit_override = Some(StepExit::from_code(1));
+        self.enter(EnginePhase::Releasing, EngineEffect::Cancel);
     }
 
-    fn on_running(&mut self, input: Input) {
+    fn on_running(&mut self, input: EngineInput) {
         match input {
-            Input::BeginFailed(why) => self.fail(why),
-            Input::Closed(host, why) => self.on_closed(host, why),
-            Input::Exited(rank, exit) => self.on_exited(rank, exit, String::new()),
-            Input::Fence(host, data) => {
+            EngineInput::BeginFailed(reason) => self.fail(reason),
+            EngineInput::Closed(host, closed) => self.on_closed(host, closed),
+            EngineInput::Exited(rank, exit) => self.on_exited(rank, exit, String::new()),
+            EngineInput::Fence(host, data) => {
                 self.run.fence.insert(host, data);
                 if self.run.fence.len() == self.placement.workers.len() {
-                    let all = std::mem::take(&mut self.run.fence).into_values().flatten();
-                    self.out.push(Effect::Fenced(all.collect()));
+                    let payloads = std::mem::take(&mut self.run.fence).into_values().flatten();
+                    self.effects
+                        .push(EngineEffect::ReleaseFence(payloads.collect()));
                 }
             }
-            Input::Abort(code) => {
+            EngineInput::Abort(code) => {
                 self.run
-                    .decisive
-                    .get_or_insert(StepExit::of_code(code % 256));
-                self.out.push(Effect::Signal(KILL));
+                    .exit_override
+                    .get_or_insert(StepExit::from_code(code % 256));
+                self.effects.push(EngineEffect::Signal(SIGKILL));
             }
-            Input::Signal(number, grace_ms) => {
-                self.out.push(Effect::Signal(number));
+            EngineInput::Signal(number, grace_ms) => {
+                self.effects.push(EngineEffect::Signal(number));
                 self.kill_within(grace_ms);
             }
-            Input::Terminate => self.terminate(),
-            Input::Tick => self.on_tick(),
-            Input::Ready(..) | Input::BeginRecorded(_) | Input::EndRecorded => {}
+            EngineInput::Terminate => self.terminate(),
+            EngineInput::Tick => self.on_tick(),
+            EngineInput::Ready(..) | EngineInput::BeginRecorded(_) | EngineInput::EndRecorded => {}
         }
     }
 
     fn on_tick(&mut self) {
         let now_ms = self.now_ms;
-        self.tell_failures();
-        if self.run.stop_at_ms.take_if(|at| *at <= now_ms).is_some() {
+        self.report_failures();
+        if self.run.stop_at_ms.take_if(|due| *due <= now_ms).is_some() {
             self.time_out();
             self.terminate();
         }
-        if self.run.kill_at_ms.take_if(|at| *at <= now_ms).is_some() {
-            self.out
-                .extend([Effect::Tell(Notice::Killing), Effect::Signal(KILL)]);
+        if self.run.kill_at_ms.take_if(|due| *due <= now_ms).is_some() {
+            self.effects.extend([
+                EngineEffect::Notify(StepNotice::Killing),
+                EngineEffect::Signal(SIGKILL),
+            ]);
         }
     }
 
-    fn on_closed(&mut self, host: usize, why: Closed) {
+    fn on_closed(&mut self, host: usize, closed: CloseReason) {
         let ranks = (0..)
-            .zip(&self.spec.hosts_by_rank)
+            .zip(&self.config.hosts_by_rank)
             .filter(|(_, other)| **other == host)
             .map(|(rank, _)| rank);
-        let unheard: Vec<u32> = ranks
+        let live_ranks: Vec<u32> = ranks
             .filter(|rank| !self.run.exits.contains_key(rank))
             .collect();
-        if matches!(&why, Closed::Ended(ended) if ended.timed_out) {
+        if matches!(&closed, CloseReason::Ended(ended) if ended.timed_out) {
             self.time_out();
         }
-        let why = match why {
-            _ if unheard.is_empty() => return,
-            // At the end of the grace, a host kills relayed tasks together with the program that would report them.
-            Closed::Ended(ended) if !self.spec.is_relayed || ended.timed_out => {
-                for rank in unheard {
-                    self.on_exited(rank, exit_of(&ended), ended.reason.clone());
+        let reason = match closed {
+            _ if live_ranks.is_empty() => return,
+            // When the grace period ends, a host kills the relay along with its tasks, so their exits are never
+            // reported.
+            CloseReason::Ended(ended) if !self.config.is_relayed || ended.timed_out => {
+                for rank in live_ranks {
+                    self.on_exited(rank, task_exit(&ended), ended.reason.clone());
                 }
                 return;
             }
-            Closed::Ended(ended) => {
+            CloseReason::Ended(ended) => {
                 format!("{TASKS_COMMAND} ended with {} {}", ended.code, ended.reason)
                     .trim_end()
                     .to_owned()
             }
-            Closed::Lost(why) => why,
-            Closed::Busy | Closed::Fetching => "their host is gone".to_owned(),
+            CloseReason::Lost(reason) => reason,
+            CloseReason::Busy | CloseReason::Fetching => "their host is gone".to_owned(),
         };
-        self.out.push(Effect::Tell(Notice::Lost(host, why)));
+        self.effects
+            .push(EngineEffect::Notify(StepNotice::Lost(host, reason)));
         self.run.exits.extend(
-            unheard
+            live_ranks
                 .into_iter()
-                .map(|rank| (rank, StepExit::of_signal(KILL))),
+                .map(|rank| (rank, StepExit::from_signal(SIGKILL))),
         );
         // The other tasks would wait for the lost ones.
         self.terminate();
@@ -420,31 +434,35 @@ impl Step {
 
     fn on_exited(&mut self, rank: u32, exit: StepExit, reason: String) {
         self.run.exits.insert(rank, exit);
-        self.kill_within(self.spec.wait_ms);
-        let counts_alone = self.spec.on_failure == OnFailure::StopWithIt;
-        if exit.shell_code() == 0 || (counts_alone && self.run.decisive.is_some()) {
+        self.kill_within(self.config.kill_after_exit_ms);
+        let first_exit_wins = self.config.on_failure == OnFailure::StopWithFirstExit;
+        if exit.shell_code() == 0 || (first_exit_wins && self.run.exit_override.is_some()) {
             return;
         }
-        if counts_alone {
-            self.run.decisive = Some(exit);
+        if first_exit_wins {
+            self.run.exit_override = Some(exit);
         }
-        self.run.untold.push((rank, exit, reason));
-        self.run.tell_at_ms.get_or_insert(self.now_ms + TOGETHER_MS);
-        if self.spec.on_failure != OnFailure::Continue {
-            self.tell_failures();
+        self.run.unreported.push((rank, exit, reason));
+        self.run
+            .report_at_ms
+            .get_or_insert(self.now_ms + FAILURE_BATCH_MS);
+        if self.config.on_failure != OnFailure::Continue {
+            self.report_failures();
             self.terminate();
         }
     }
 
-    fn has_tasks(&self) -> bool {
-        self.run.exits.len() < self.spec.hosts_by_rank.len()
+    fn has_live_tasks(&self) -> bool {
+        self.run.exits.len() < self.config.hosts_by_rank.len()
     }
 
     fn terminate(&mut self) {
-        if self.has_tasks() && !std::mem::replace(&mut self.run.is_terminated, true) {
-            self.out
-                .extend([Effect::Tell(Notice::Terminating), Effect::Signal(TERM)]);
-            self.kill_within(Some(GRACE_MS));
+        if self.has_live_tasks() && !std::mem::replace(&mut self.run.is_terminated, true) {
+            self.effects.extend([
+                EngineEffect::Notify(StepNotice::Terminating),
+                EngineEffect::Signal(SIGTERM),
+            ]);
+            self.kill_within(Some(KILL_GRACE_MS));
         }
     }
 
@@ -454,35 +472,37 @@ impl Step {
             .into_iter()
             .chain(self.run.kill_at_ms)
             .min()
-            .filter(|_| self.has_tasks());
+            .filter(|_| self.has_live_tasks());
     }
 
     fn time_out(&mut self) {
         if !std::mem::replace(&mut self.run.timed_out, true) {
-            self.out.push(Effect::Tell(Notice::TimedOut));
+            self.effects
+                .push(EngineEffect::Notify(StepNotice::TimedOut));
         }
     }
 
-    fn tell_failures(&mut self) {
-        self.run.tell_at_ms = None;
-        if !self.run.untold.is_empty() {
-            self.out.push(Effect::Tell(Notice::Failed(std::mem::take(
-                &mut self.run.untold,
-            ))));
+    fn report_failures(&mut self) {
+        self.run.report_at_ms = None;
+        if !self.run.unreported.is_empty() {
+            self.effects
+                .push(EngineEffect::Notify(StepNotice::Failed(std::mem::take(
+                    &mut self.run.unreported,
+                ))));
         }
     }
 
     fn exit(&self) -> StepExit {
-        let all = StepExit::of_all(self.run.exits.values().copied());
+        let combined = StepExit::combine(self.run.exits.values().copied());
         StepExit {
-            usage: all.usage,
+            usage: combined.usage,
             timed_out: self.run.timed_out,
-            ..self.run.decisive.unwrap_or(all)
+            ..self.run.exit_override.unwrap_or(combined)
         }
     }
 
     fn finish(&mut self) {
         let outcome = self.failure.take().map_or(Ok(self.exit()), Err);
-        self.enter(Phase::Finished, Effect::Finish(outcome));
+        self.enter(EnginePhase::Finished, EngineEffect::Finish(outcome));
     }
 }

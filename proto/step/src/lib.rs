@@ -1,26 +1,24 @@
 //! Steps: programs that `berth run` and `srun` start in a running job. `docs/design/steps.md` has the design.
 //!
 //! ```text
-//! caller: engine::Step --- link::Link ==(masters, agent: may break)== host::Host --- program
-//!                      '-- link::Link ================================ host::Host --- program
+//! caller: StepEngine ----- HostLink ====(masters, agent: may break)== StepHost --- program
+//!                      '-- HostLink ================================= StepHost --- program
 //! ```
 //!
-//! PURE. Must not know the wire, processes, or which command has started a step.
+//! This crate does no I/O. It must not depend on the wire format, on processes, or on which command started a step.
 
 pub mod engine;
 pub mod host;
 pub mod link;
 
-/// Between SIGTERM and SIGKILL: Slurm's `KillWait`.
-pub const GRACE_MS: u64 = 30_000;
-/// SIGTERM.
-pub const TERM: u32 = 15;
-/// SIGKILL.
-pub const KILL: u32 = 9;
+/// Delay between SIGTERM and SIGKILL, like Slurm's `KillWait`.
+pub const KILL_GRACE_MS: u64 = 30_000;
+pub const SIGTERM: u32 = 15;
+pub const SIGKILL: u32 = 9;
 
-/// Drops what the receiver already has of `data`, which starts at `offset`: a new connection repeats what may have been lost.
-fn unseen(mut data: Vec<u8>, offset: u64, seen_bytes: u64) -> Vec<u8> {
-    let seen = usize::try_from(seen_bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
-    data.drain(..seen.min(data.len()));
+/// Drops the already received prefix of `data`, which starts at `offset`. Data may be resent after a reconnect.
+fn skip_received(mut data: Vec<u8>, offset: u64, received_bytes: u64) -> Vec<u8> {
+    let overlap = usize::try_from(received_bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
+    data.drain(..overlap.min(data.len()));
     data
 }

@@ -1,54 +1,53 @@
-//! The caller's end of the connection to one host. However often that breaks, the start, input, signals, output and the exit arrive once.
+//! The caller's end of the connection to one host. Delivers the start request, input, signals, output and exit status
+//! exactly once across reconnects.
 
 use std::collections::VecDeque;
 
-use berth_agent_protocol::step::{Ended, FromHost, ToHost, WINDOW_BYTES};
+use berth_agent_protocol::step::{FromStepHost, ProgramExit, ToStepHost, WINDOW_BYTES};
 use berth_types::{ApiError, ErrorKind};
 
-use crate::unseen;
+use crate::skip_received;
 
-/// Output is acknowledged in steps of this size.
-const ACKNOWLEDGE_BYTES: u64 = WINDOW_BYTES / 4;
+const ACK_INTERVAL_BYTES: u64 = WINDOW_BYTES / 4;
 /// How long the node may keep answering that it cannot find or start the host.
-const REFUSED_MS: u64 = 45_000;
+const REFUSED_TIMEOUT_MS: u64 = 45_000;
 /// How long masters may not know the task: after a restore, they wait ten minutes for the agents to report.
-const UNKNOWN_MS: u64 = 600_000;
+const UNKNOWN_TASK_TIMEOUT_MS: u64 = 600_000;
 
-/// What the program is to do, or to be told.
+/// A request from the caller to the remote program.
 #[derive(Clone, Debug)]
-pub enum Request<B> {
+pub enum LinkRequest<B> {
     /// Starts the program, with a time limit in milliseconds unless that is 0.
     Begin(Box<B>, u64),
-    /// Bytes for its standard input.
+    /// Bytes for standard input.
     Input(Vec<u8>),
-    /// Nothing more will be typed.
+    /// Closes standard input.
     EndInput,
-    /// Its terminal has these rows and columns now.
-    Size(u32, u32),
-    /// A signal, as Linux numbers it.
+    /// Resizes the terminal to `(rows, columns)`.
+    Resize(u32, u32),
+    /// Sends a signal, by its Linux number.
     Signal(u32),
-    /// It is not wanted any more.
+    /// Abandons the program.
     Cancel,
 }
 
-/// What the shell is to do.
+/// An action for the I/O shell to perform.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Effect<B> {
-    /// Tell the host.
-    Send(ToHost<B>),
+pub enum LinkEffect<B> {
+    Send(ToStepHost<B>),
     /// Pass output on; true for standard error.
     Print(Vec<u8>, bool),
-    /// Hang up for good, with the program's end unless an older host was cancelled.
-    Close(Option<Ended>),
+    /// Close the link permanently. Carries the program's exit status, unless an older host was cancelled.
+    Close(Option<ProgramExit>),
 }
 
-/// What must be repeated on a new connection, and what must not.
+/// Tracks what each side has received, to decide what to resend after a reconnect.
 #[derive(Debug, Default)]
-pub struct Link<B> {
+pub struct HostLink<B> {
     /// The host has answered on the present connection.
     is_ready: bool,
     was_ready: bool,
-    is_old_host: bool,
+    is_legacy_host: bool,
     is_cancelled: bool,
     begin: Option<(B, u64)>,
     size: Option<(u32, u32)>,
@@ -56,7 +55,7 @@ pub struct Link<B> {
     input: VecDeque<(u64, Vec<u8>)>,
     input_bytes: u64,
     read_bytes: u64,
-    ends_input: bool,
+    is_input_closed: bool,
     signals: Vec<u32>,
     sent_signals: usize,
     printed_bytes: u64,
@@ -64,9 +63,9 @@ pub struct Link<B> {
     refused_since_ms: Option<u64>,
 }
 
-impl<B: Clone> Link<B> {
-    /// True until a host has answered. From then on no other may be made, or the program could run twice.
-    pub fn may_make_host(&self) -> bool {
+impl<B: Clone> HostLink<B> {
+    /// True until a host has answered. From then on no other host may be created, or the program could run twice.
+    pub fn can_create_host(&self) -> bool {
         !self.was_ready
     }
 
@@ -76,152 +75,160 @@ impl<B: Clone> Link<B> {
     }
 
     /// The first message of a connection.
-    pub fn resume(&self) -> ToHost<B> {
-        ToHost::Resume {
-            taken: self.printed_bytes,
+    pub fn resume(&self) -> ToStepHost<B> {
+        ToStepHost::Resume {
+            output_acked: self.printed_bytes,
             guarded: true,
         }
     }
 
-    /// The connection has broken, with the error of whoever has answered. True if another is to be tried: silence never ends a link.
-    pub fn on_broken(&mut self, now_ms: u64, answer: Option<&ApiError>, makes_host: bool) -> bool {
+    /// Handles a broken connection, and returns whether to reconnect. `error` is `None` if nobody answered, which is
+    /// always retried.
+    pub fn on_broken(&mut self, now_ms: u64, error: Option<&ApiError>, creates_host: bool) -> bool {
         self.is_ready = false;
         let since_ms = self.refused_since_ms.take().unwrap_or(now_ms);
-        let Some(error) = answer else { return true };
-        let patience_ms = match (error.kind, error.reason.as_str()) {
-            (_, "NODE_FAILED") => REFUSED_MS,
-            (_, "NO_SUCH_TARGET") if makes_host || self.was_ready || self.is_cancelled => 0,
+        let Some(error) = error else { return true };
+        let timeout_ms = match (error.kind, error.reason.as_str()) {
+            (_, "NODE_FAILED") => REFUSED_TIMEOUT_MS,
+            (_, "NO_SUCH_TARGET") if creates_host || self.was_ready || self.is_cancelled => 0,
             // A task's own host may not listen yet.
-            (_, "NO_SUCH_TARGET") => REFUSED_MS,
+            (_, "NO_SUCH_TARGET") => REFUSED_TIMEOUT_MS,
             (ErrorKind::Unavailable | ErrorKind::ResourceExhausted, _)
             | (ErrorKind::Internal, "RPC_FAILED") => return true,
-            (ErrorKind::NotFound, _) if self.was_ready => UNKNOWN_MS,
+            (ErrorKind::NotFound, _) if self.was_ready => UNKNOWN_TASK_TIMEOUT_MS,
             _ => 0,
         };
         self.refused_since_ms = Some(since_ms);
-        now_ms < since_ms + patience_ms
+        now_ms < since_ms + timeout_ms
     }
 
-    /// Takes a request, which waits here while there is no connection.
-    pub fn on_request(&mut self, request: Request<B>) -> Vec<Effect<B>> {
+    /// Sends a request, or buffers it while disconnected.
+    pub fn on_request(&mut self, request: LinkRequest<B>) -> Vec<LinkEffect<B>> {
         let message = match request {
-            Request::Begin(program, limit_ms) => {
+            LinkRequest::Begin(program, limit_ms) => {
                 self.begin = Some(((*program).clone(), limit_ms));
-                ToHost::Begin(*program, limit_ms)
+                ToStepHost::Begin(*program, limit_ms)
             }
-            Request::Input(data) => {
+            LinkRequest::Input(data) => {
                 let offset = self.input_bytes;
                 self.input_bytes += data.len() as u64;
                 self.input.push_back((offset, data.clone()));
-                ToHost::Input {
+                ToStepHost::Input {
                     offset,
                     data,
-                    last: false,
+                    is_last: false,
                 }
             }
-            Request::EndInput => {
-                self.ends_input = true;
+            LinkRequest::EndInput => {
+                self.is_input_closed = true;
                 self.end_of_input()
             }
-            Request::Size(rows, columns) => {
+            LinkRequest::Resize(rows, columns) => {
                 self.size = Some((rows, columns));
-                ToHost::Size(rows, columns)
+                ToStepHost::Resize(rows, columns)
             }
-            Request::Signal(number) => {
+            LinkRequest::Signal(number) => {
                 self.signals.push(number);
                 self.sent_signals += usize::from(self.is_ready);
-                ToHost::Signal(number)
+                ToStepHost::Signal(number)
             }
-            Request::Cancel => {
+            LinkRequest::Cancel => {
                 self.is_cancelled = true;
                 return self.cancel();
             }
         };
-        Vec::from_iter(self.is_ready.then_some(Effect::Send(message)))
+        Vec::from_iter(self.is_ready.then_some(LinkEffect::Send(message)))
     }
 
-    /// Takes a message of the host.
-    pub fn on_message(&mut self, message: FromHost) -> Vec<Effect<B>> {
+    pub fn on_message(&mut self, message: FromStepHost) -> Vec<LinkEffect<B>> {
         match message {
-            FromHost::Ready {
-                typed,
+            FromStepHost::Ready {
+                input_acked: typed,
                 begun,
                 signals,
             } => {
                 (self.is_ready, self.was_ready, self.refused_since_ms) = (true, true, None);
-                self.is_old_host = signals.is_none();
+                self.is_legacy_host = signals.is_none();
                 self.on_read(typed);
                 match self.is_cancelled {
                     true => self.cancel(),
-                    false => self.catch_up(begun, signals),
+                    false => self.resend_missed(begun, signals),
                 }
             }
-            FromHost::Output(output) => {
+            FromStepHost::Output(output) => {
                 let end = output.offset.saturating_add(output.data.len() as u64);
-                let mut out = vec![Effect::Print(
-                    unseen(output.data, output.offset, self.printed_bytes),
-                    output.error,
+                let mut effects = vec![LinkEffect::Print(
+                    skip_received(output.data, output.offset, self.printed_bytes),
+                    output.is_stderr,
                 )];
                 self.printed_bytes = self.printed_bytes.max(end);
-                if self.printed_bytes - self.acknowledged_bytes >= ACKNOWLEDGE_BYTES {
+                if self.printed_bytes - self.acknowledged_bytes >= ACK_INTERVAL_BYTES {
                     self.acknowledged_bytes = self.printed_bytes;
-                    out.push(Effect::Send(ToHost::Taken(self.printed_bytes)));
+                    effects.push(LinkEffect::Send(ToStepHost::OutputAck(self.printed_bytes)));
                 }
-                out
+                effects
             }
-            FromHost::Typed(bytes) => {
+            FromStepHost::InputAck(bytes) => {
                 self.on_read(bytes);
                 Vec::new()
             }
-            FromHost::Ended(ended) => vec![Effect::Send(ToHost::Over), Effect::Close(Some(ended))],
+            FromStepHost::Exited(ended) => vec![
+                LinkEffect::Send(ToStepHost::ExitAck),
+                LinkEffect::Close(Some(ended)),
+            ],
         }
     }
 
-    /// What the host has missed.
-    fn catch_up(&mut self, begun: bool, signals: Option<u64>) -> Vec<Effect<B>> {
+    fn resend_missed(&mut self, begun: bool, signals: Option<u64>) -> Vec<LinkEffect<B>> {
         let begin = self.begin.clone().filter(|_| !begun);
-        let mut all =
-            Vec::from_iter(begin.map(|(program, limit_ms)| ToHost::Begin(program, limit_ms)));
-        all.extend(self.size.map(|(rows, columns)| ToHost::Size(rows, columns)));
-        all.extend(
+        let mut messages =
+            Vec::from_iter(begin.map(|(program, limit_ms)| ToStepHost::Begin(program, limit_ms)));
+        messages.extend(
+            self.size
+                .map(|(rows, columns)| ToStepHost::Resize(rows, columns)),
+        );
+        messages.extend(
             self.input
                 .iter()
                 .cloned()
-                .map(|(offset, data)| ToHost::Input {
+                .map(|(offset, data)| ToStepHost::Input {
                     offset,
                     data,
-                    last: false,
+                    is_last: false,
                 }),
         );
-        all.extend(self.ends_input.then(|| self.end_of_input()));
+        messages.extend(self.is_input_closed.then(|| self.end_of_input()));
         let arrived = signals
             .and_then(|count| usize::try_from(count).ok())
             .unwrap_or(self.sent_signals);
-        all.extend(
+        messages.extend(
             self.signals
                 .iter()
                 .skip(arrived)
                 .copied()
-                .map(ToHost::Signal),
+                .map(ToStepHost::Signal),
         );
         self.sent_signals = self.signals.len();
-        all.into_iter().map(Effect::Send).collect()
+        messages.into_iter().map(LinkEffect::Send).collect()
     }
 
-    fn cancel(&self) -> Vec<Effect<B>> {
-        match (self.is_ready, self.is_old_host) {
+    fn cancel(&self) -> Vec<LinkEffect<B>> {
+        match (self.is_ready, self.is_legacy_host) {
             (false, _) => Vec::new(),
-            (true, false) => vec![Effect::Send(ToHost::Abandon)],
+            (true, false) => vec![LinkEffect::Send(ToStepHost::Abandon)],
             // An older host stops its program when the connection closes.
-            (true, true) => vec![Effect::Send(ToHost::Over), Effect::Close(None)],
+            (true, true) => vec![
+                LinkEffect::Send(ToStepHost::ExitAck),
+                LinkEffect::Close(None),
+            ],
         }
     }
 
-    fn end_of_input(&self) -> ToHost<B> {
-        ToHost::Input {
+    fn end_of_input(&self) -> ToStepHost<B> {
+        ToStepHost::Input {
             offset: self.input_bytes,
             data: Vec::new(),
-            last: true,
+            is_last: true,
         }
     }
 

@@ -1,82 +1,95 @@
-//! Rules about long times and older hosts, which the chaos simulation does not reach.
+//! Tests of long timeouts and older hosts, which the chaos simulation does not cover.
 
-use berth_agent_protocol::step::{Ended, FromHost, ToHost};
-use berth_step::engine::{Closed, Effect, Input, NotBegun, Notice, OnFailure, Spec, Step};
-use berth_step::host::{self, GUARDED_AWAY_MS, Host, SPOOL_BYTES};
-use berth_step::link::{self, Link, Request};
-use berth_step::{GRACE_MS, KILL, TERM};
+use berth_agent_protocol::step::{FromStepHost, ProgramExit, ToStepHost};
+use berth_step::engine::{
+    CloseReason, EngineConfig, EngineEffect, EngineInput, OnFailure, StepEngine, StepNotice,
+    StepStartError,
+};
+use berth_step::host::{self, GUARDED_TIMEOUT_MS, SPOOL_BYTES, StepHost};
+use berth_step::link::{self, HostLink, LinkRequest};
+use berth_step::{KILL_GRACE_MS, SIGKILL, SIGTERM};
 use berth_types::{ApiError, ErrorKind, StepExit};
 
 const DAY_MS: u64 = 86_400_000;
 
 /// A running host whose caller's connection has closed.
-fn cut_off(guarded: bool, limit_ms: u64) -> Host {
-    let mut host = Host::new(0);
+fn disconnected_host(guarded: bool, limit_ms: u64) -> StepHost {
+    let mut host = StepHost::new(0);
     for message in [
-        ToHost::Resume { taken: 0, guarded },
-        ToHost::Begin((), limit_ms),
-        ToHost::Left,
+        ToStepHost::Resume {
+            output_acked: 0,
+            guarded,
+        },
+        ToStepHost::Begin((), limit_ms),
+        ToStepHost::CallerDisconnected,
     ] {
-        host.step(0, host::Input::Message(message));
+        host.step(0, host::HostInput::Message(message));
     }
-    host.step::<()>(0, host::Input::Disconnected);
+    host.step::<()>(0, host::HostInput::Disconnected);
     host
 }
 
-/// The first thing that the host does by itself, and when.
-fn first_act(host: &mut Host, until_ms: u64, has_leader: bool) -> Option<(u64, host::Effect<()>)> {
+/// Ticks the host until it emits an effect, and returns the time and the effect.
+fn next_timer_effect(
+    host: &mut StepHost,
+    until_ms: u64,
+    has_leader: bool,
+) -> Option<(u64, host::HostEffect<()>)> {
     loop {
         let now_ms = host.due_ms().filter(|due| *due <= until_ms)?;
-        if let Some(effect) = host.step(now_ms, host::Input::Tick { has_leader }).pop() {
+        if let Some(effect) = host
+            .step(now_ms, host::HostInput::Tick { has_leader })
+            .pop()
+        {
             return Some((now_ms, effect));
         }
     }
 }
 
 #[test]
-fn a_caller_s_absence_counts_only_while_there_is_a_leader() {
-    let mut host = cut_off(true, 0);
-    assert_eq!(first_act(&mut host, DAY_MS, false), None);
+fn reconnect_timeout_runs_only_with_leader() {
+    let mut host = disconnected_host(true, 0);
+    assert_eq!(next_timer_effect(&mut host, DAY_MS, false), None);
     assert_eq!(
-        first_act(&mut host, 2 * DAY_MS, true),
-        Some((DAY_MS + GUARDED_AWAY_MS, host::Effect::Stop))
+        next_timer_effect(&mut host, 2 * DAY_MS, true),
+        Some((DAY_MS + GUARDED_TIMEOUT_MS, host::HostEffect::Stop))
     );
     assert_eq!(
-        first_act(&mut cut_off(false, 0), DAY_MS, true),
-        Some((5_000, host::Effect::Stop))
+        next_timer_effect(&mut disconnected_host(false, 0), DAY_MS, true),
+        Some((5_000, host::HostEffect::Stop))
     );
 }
 
 #[test]
-fn the_time_limit_holds_without_masters_and_the_end_waits_for_the_caller() {
-    let mut host = cut_off(true, 60_000);
+fn time_limit_applies_without_masters_and_exit_waits_for_caller() {
+    let mut host = disconnected_host(true, 60_000);
     assert_eq!(
-        first_act(&mut host, DAY_MS, false),
-        Some((60_000, host::Effect::Stop))
+        next_timer_effect(&mut host, DAY_MS, false),
+        Some((60_000, host::HostEffect::Stop))
     );
     assert_eq!(
-        first_act(&mut host, DAY_MS, false),
-        Some((60_000 + GRACE_MS, host::Effect::Signal(KILL)))
+        next_timer_effect(&mut host, DAY_MS, false),
+        Some((60_000 + KILL_GRACE_MS, host::HostEffect::Signal(SIGKILL)))
     );
-    host.step::<()>(100_000, host::Input::Exited(137, String::new()));
-    assert_eq!(first_act(&mut host, DAY_MS, false), None);
-    let resume = host::Input::Message(Link::<()>::default().resume());
-    let ended = Ended {
+    host.step::<()>(100_000, host::HostInput::Exited(137, String::new()));
+    assert_eq!(next_timer_effect(&mut host, DAY_MS, false), None);
+    let resume = host::HostInput::Message(HostLink::<()>::default().resume());
+    let ended = ProgramExit {
         code: 137,
         timed_out: true,
-        ..Ended::default()
+        ..ProgramExit::default()
     };
     assert_eq!(
         host.step(DAY_MS, resume).pop(),
-        Some(host::Effect::Send(FromHost::Ended(ended)))
+        Some(host::HostEffect::Send(FromStepHost::Exited(ended)))
     );
 }
 
 #[test]
-fn output_for_an_absent_caller_is_bounded_and_dropped_when_it_is_dead() {
-    let (mut host, mut bytes) = (cut_off(true, 0), 0);
-    while host.has_room() && bytes < 2 * SPOOL_BYTES {
-        host.step::<()>(0, host::Input::Printed(vec![0; 100], false));
+fn output_spool_is_bounded_and_cleared_on_abandon() {
+    let (mut host, mut bytes) = (disconnected_host(true, 0), 0);
+    while host.has_spool_space() && bytes < 2 * SPOOL_BYTES {
+        host.step::<()>(0, host::HostInput::Printed(vec![0; 100], false));
         bytes += 100;
     }
     assert!(
@@ -84,15 +97,15 @@ fn output_for_an_absent_caller_is_bounded_and_dropped_when_it_is_dead() {
         "{bytes}"
     );
     assert_eq!(
-        host.step::<()>(0, host::Input::Message(ToHost::Abandon)),
-        [host::Effect::Stop]
+        host.step::<()>(0, host::HostInput::Message(ToStepHost::Abandon)),
+        [host::HostEffect::Stop]
     );
-    assert!(host.has_room());
+    assert!(host.has_spool_space());
 }
 
 #[test]
-fn only_an_answer_ends_a_link() {
-    for (kind, reason, at_first, later) in [
+fn link_gives_up_only_on_error_response() {
+    for (kind, reason, retries_first, retries_later) in [
         (ErrorKind::Unavailable, "NODE_UNREACHABLE", true, true),
         (ErrorKind::Internal, "RPC_FAILED", true, true),
         (ErrorKind::Unavailable, "NODE_FAILED", true, false),
@@ -100,132 +113,140 @@ fn only_an_answer_ends_a_link() {
         (ErrorKind::NotFound, "NO_SUCH_TARGET", false, false),
         (ErrorKind::FailedPrecondition, "NOT_RUNNING", false, false),
     ] {
-        let (mut link, error) = (Link::<()>::default(), ApiError::new(kind, reason, "", ""));
-        link.on_message(FromHost::Ready {
-            typed: 0,
+        let (mut link, error) = (
+            HostLink::<()>::default(),
+            ApiError::new(kind, reason, "", ""),
+        );
+        link.on_message(FromStepHost::Ready {
+            input_acked: 0,
             begun: true,
             signals: Some(0),
         });
         assert!(link.on_broken(0, None, true) && link.on_broken(DAY_MS, None, true));
         assert_eq!(
             [1, 2].map(|days| link.on_broken(days * DAY_MS, Some(&error), true)),
-            [at_first, later],
+            [retries_first, retries_later],
             "{reason}"
         );
     }
 }
 
 #[test]
-fn an_older_host_gets_no_signal_twice() {
+fn legacy_host_gets_no_duplicate_signal() {
     let (mut link, ready) = (
-        Link::<()>::default(),
-        FromHost::Ready {
-            typed: 0,
+        HostLink::<()>::default(),
+        FromStepHost::Ready {
+            input_acked: 0,
             begun: true,
             signals: None,
         },
     );
     link.on_message(ready.clone());
-    link.on_request(Request::Signal(10));
+    link.on_request(LinkRequest::Signal(10));
     link.on_broken(0, None, true);
-    link.on_request(Request::Signal(12));
+    link.on_request(LinkRequest::Signal(12));
     assert_eq!(
         link.on_message(ready),
-        [link::Effect::Send(ToHost::Signal(12))]
+        [link::LinkEffect::Send(ToStepHost::Signal(12))]
     );
 }
 
-fn placing(spec: Spec) -> Step {
-    let spec = Spec {
+fn placing_engine(config: EngineConfig) -> StepEngine {
+    let config = EngineConfig {
         hosts_by_rank: vec![0, 1],
-        ..spec
+        ..config
     };
-    let mut step = Step::new(
+    let mut engine = StepEngine::new(
         0,
-        spec,
+        config,
         Box::new(|busy| busy.is_empty().then(|| vec![0, 1])),
     );
-    assert_eq!(step.step(0, Input::Tick), [Effect::Open(vec![0, 1])]);
-    step
+    assert_eq!(
+        engine.step(0, EngineInput::Tick),
+        [EngineEffect::Open(vec![0, 1])]
+    );
+    engine
 }
 
-fn running(spec: Spec, keeps_time: bool) -> Step {
-    let mut step = placing(spec);
-    assert_eq!(step.step(0, Input::Ready(0, true)), []);
+fn running_engine(config: EngineConfig, enforces_limit: bool) -> StepEngine {
+    let mut engine = placing_engine(config);
+    assert_eq!(engine.step(0, EngineInput::Ready(0, true)), []);
     assert_eq!(
-        step.step(0, Input::Ready(1, keeps_time)),
-        [Effect::RecordBegin]
+        engine.step(0, EngineInput::Ready(1, enforces_limit)),
+        [EngineEffect::RecordBegin]
     );
     assert_eq!(
-        step.step(0, Input::BeginRecorded(Ok(4))),
-        [Effect::Begin(4)]
+        engine.step(0, EngineInput::BeginRecorded(Ok(4))),
+        [EngineEffect::Begin(4)]
     );
-    step
+    engine
 }
 
-fn ended(host: usize, code: i32) -> Input {
-    Input::Closed(
+fn ended(host: usize, code: i32) -> EngineInput {
+    EngineInput::Closed(
         host,
-        Closed::Ended(Ended {
+        CloseReason::Ended(ProgramExit {
             code,
-            ..Ended::default()
+            ..ProgramExit::default()
         }),
     )
 }
 
 #[test]
-fn a_step_gets_all_its_hosts_or_none() {
-    for (patience_ms, then) in [
-        (None, Effect::Tell(Notice::Waiting)),
-        (Some(0), Effect::Finish(Err(NotBegun::Busy))),
+fn step_acquires_all_hosts_or_none() {
+    for (busy_timeout_ms, expected) in [
+        (None, EngineEffect::Notify(StepNotice::Waiting)),
+        (Some(0), EngineEffect::Finish(Err(StepStartError::Busy))),
     ] {
-        let mut step = placing(Spec {
-            patience_ms,
-            ..Spec::default()
+        let mut engine = placing_engine(EngineConfig {
+            busy_timeout_ms,
+            ..EngineConfig::default()
         });
         assert_eq!(
-            step.step(0, Input::Closed(1, Closed::Busy)),
-            [Effect::Cancel]
+            engine.step(0, EngineInput::Closed(1, CloseReason::Busy)),
+            [EngineEffect::Cancel]
         );
-        assert_eq!(step.step(0, ended(0, 143)), [then]);
+        assert_eq!(engine.step(0, ended(0, 143)), [expected]);
     }
 }
 
 #[test]
-fn a_failure_stops_the_others_as_the_spec_says() {
+fn task_failure_follows_on_failure_setting() {
     for (on_failure, stops, code) in [
         (OnFailure::Continue, false, 9),
         (OnFailure::Stop, true, 9),
-        (OnFailure::StopWithIt, true, 3),
+        (OnFailure::StopWithFirstExit, true, 3),
     ] {
-        let mut step = running(
-            Spec {
+        let mut engine = running_engine(
+            EngineConfig {
                 on_failure,
-                ..Spec::default()
+                ..EngineConfig::default()
             },
             true,
         );
         assert_eq!(
-            step.step(0, ended(0, 3)).contains(&Effect::Signal(TERM)),
+            engine
+                .step(0, ended(0, 3))
+                .contains(&EngineEffect::Signal(SIGTERM)),
             stops
         );
         assert_eq!(
-            step.step(0, ended(1, 9)).pop(),
-            Some(Effect::RecordEnd(StepExit::of_code(code)))
+            engine.step(0, ended(1, 9)).pop(),
+            Some(EngineEffect::RecordEnd(StepExit::from_code(code)))
         );
     }
 }
 
 #[test]
-fn the_caller_enforces_the_time_limit_only_for_older_hosts() {
-    let spec = Spec {
+fn caller_enforces_time_limit_only_for_legacy_hosts() {
+    let config = EngineConfig {
         time_limit_ms: 60_000,
-        ..Spec::default()
+        ..EngineConfig::default()
     };
-    assert_eq!(running(spec.clone(), true).due_ms(), None);
-    let effects = running(spec, false).step(60_000, Input::Tick);
+    assert_eq!(running_engine(config.clone(), true).due_ms(), None);
+    let effects = running_engine(config, false).step(60_000, EngineInput::Tick);
     assert!(
-        effects.contains(&Effect::Tell(Notice::TimedOut))
-            && effects.contains(&Effect::Signal(TERM))
+        effects.contains(&EngineEffect::Notify(StepNotice::TimedOut))
+            && effects.contains(&EngineEffect::Signal(SIGTERM))
     );
 }

@@ -1,60 +1,54 @@
-//! Every text of a job that may have placeholders, filled.
+//! Expands the placeholders in a job's name, commands, environment and paths.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{Element, JobId, JobSpec, JobView, Setup, Watch};
+use berth_types::{ArrayElement, CheckpointWatch, JobEnvironment, JobId, JobSpec, JobView};
 
 use crate::placeholder;
-use crate::values::Values;
+use crate::values::TemplateValues;
 use crate::{launcher, resume};
 
-/// Which job of those that a spec describes.
+/// One concrete job of a spec: a plain job or an array element.
 #[derive(Clone, Copy, Debug)]
-pub struct Instance<'a> {
-    /// Its id.
+pub struct JobInstance<'a> {
     pub id: JobId,
-    /// Which element of which array it is.
-    pub element: Option<Element>,
-    /// The values of that element.
+    /// `None` outside an array.
+    pub element: Option<ArrayElement>,
+    /// The element's parameter values.
     pub parameters: &'a BTreeMap<String, String>,
 }
 
-/// What the tasks of a job are given.
+/// The fields of a job with all placeholders expanded, as its tasks receive them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Filled {
-    /// The job's name.
+pub struct ExpandedJob {
     pub name: String,
     /// Program and arguments, by group.
     pub commands: Vec<Arc<[String]>>,
     /// The job's variables, and its parameters.
     pub env: BTreeMap<String, String>,
-    /// What overrides `env`, by group; empty without roles.
+    /// Overrides of `env`, by group; empty without roles.
     pub role_envs: Vec<BTreeMap<String, String>>,
-    /// [`JobSpec::work_dir`].
     pub work_dir: String,
-    /// [`CheckpointSpec::dir`](berth_types::CheckpointSpec::dir).
     pub checkpoint_dir: String,
-    /// [`CheckpointSpec::watch`](berth_types::CheckpointSpec::watch).
-    pub watch: Option<Arc<Watch>>,
-    /// [`JobSpec::setup`].
-    pub setup: Option<Arc<Setup>>,
+    pub watch: Option<Arc<CheckpointWatch>>,
+    pub setup: Option<Arc<JobEnvironment>>,
 }
 
-/// The variable that has the port of a replica, or of a role with a check.
-pub const PORT: &str = "BERTH_PORT";
+/// Environment variable with the port of a replica, or of a role that has a health check.
+pub const PORT_VAR: &str = "BERTH_PORT";
 
-/// With a replica's port in the place of `$BERTH_PORT`, also where no shell reads the text.
-pub fn with_port(text: &str, port: u16) -> String {
+/// Replaces `$BERTH_PORT`, so that it also works in strings that no shell reads.
+pub fn expand_port(text: &str, port: u16) -> String {
     placeholder::replace(text, |found| {
-        (found.has_dollar() && found.name == PORT).then(|| port.to_string())
+        (found.has_dollar() && found.name == PORT_VAR).then(|| port.to_string())
     })
 }
 
-impl Filled {
-    /// For a replica: all its workers are told where the first one is to listen.
+impl ExpandedJob {
+    /// Gives all workers of a replica the port on which the first worker must listen.
     pub fn set_port(&mut self, port: u16) {
-        self.set_variables(BTreeMap::from([(PORT.to_owned(), port.to_string())]));
+        self.set_variables(BTreeMap::from([(PORT_VAR.to_owned(), port.to_string())]));
     }
 
     /// Adds variables that depend on the placement, and expands them also where no shell reads the text.
@@ -78,19 +72,23 @@ impl Filled {
     }
 }
 
-/// What the tasks of a sound job are given, with its groups at the sizes that the spec has now.
-pub fn fill(spec: &JobSpec, instance: Instance<'_>) -> Filled {
-    // Slurm knows no placeholders but those of output files.
+/// Expands a validated job, using the current group sizes in `spec`.
+pub fn expand_job(spec: &JobSpec, instance: JobInstance<'_>) -> ExpandedJob {
+    // Slurm jobs have placeholders only in output file names.
     if spec.batch.is_some() {
-        return pasted(spec, &[]);
+        return expand_legacy(spec, &[]);
     }
-    fill_with(spec, instance, &Values::new(spec, instance))
+    expand_with(spec, instance, &TemplateValues::new(spec, instance))
 }
 
-pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<'_>) -> Filled {
-    let variable = |(key, text): (&String, &String)| (key.clone(), values.variable(text));
+pub(crate) fn expand_with(
+    spec: &JobSpec,
+    instance: JobInstance<'_>,
+    values: &TemplateValues<'_>,
+) -> ExpandedJob {
+    let variable = |(key, text): (&String, &String)| (key.clone(), values.expand_env_value(text));
     let mut env: BTreeMap<String, String> = spec.env.iter().map(variable).collect();
-    let path = |text: &str, escape: fn(&str) -> String| values.path(text, &env, escape);
+    let path = |text: &str, escape: fn(&str) -> String| values.expand_path(text, &env, escape);
     let work_dir = path(&spec.work_dir, str::to_owned);
     let checkpoint_dir = path(&spec.checkpoint.dir, str::to_owned);
     let setup = spec.setup.as_deref().map(|setup| {
@@ -102,20 +100,21 @@ pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<
             *source = path(source, str::to_owned);
         }
         for pattern in &mut setup.download {
-            *pattern = path(pattern, as_in_gitignore);
+            *pattern = path(pattern, escape_gitignore);
         }
         Arc::new(setup)
     });
     let command = |(index, group)| match spec.launcher_of(group) {
-        Some(template) => launcher::command(template, (index, group), values).into(),
-        None => resume::arguments(&group.command, values).into(),
+        Some(template) => launcher::worker_command(template, (index, group), values).into(),
+        None => resume::expand_command(&group.command, values).into(),
     };
     let role_env = |group: &berth_types::GroupSpec| group.env().map(variable).collect();
     let roles = spec.groups.iter().filter(|_| spec.has_roles());
     env.extend(instance.parameters.clone());
-    Filled {
+    ExpandedJob {
         commands: spec.groups.iter().enumerate().map(command).collect(),
-        watch: (spec.checkpoint.watch.as_deref()).map(|own| Arc::new(watch(own, values))),
+        watch: (spec.checkpoint.watch.as_deref())
+            .map(|watch| Arc::new(expand_watch(watch, values))),
         role_envs: roles.map(role_env).collect(),
         name: values.name.clone(),
         env,
@@ -125,21 +124,21 @@ pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<
     }
 }
 
-/// The same for an element of an array from before cluster version 8, whose commands were written for this: each `{NAME}` is
-/// replaced in turn, as text.
-pub fn pasted(spec: &JobSpec, parameters: &[(&str, &str)]) -> Filled {
-    let paste = |text: &String| {
+/// Expands an element of an array submitted before cluster version 8. Such commands rely on plain textual replacement
+/// of each `{NAME}` in turn.
+pub fn expand_legacy(spec: &JobSpec, parameters: &[(&str, &str)]) -> ExpandedJob {
+    let substitute = |text: &String| {
         let named = parameters.iter().filter(|_| text.contains('{'));
         named.fold(text.clone(), |text, (name, value)| {
             text.replace(&format!("{{{name}}}"), value)
         })
     };
     let commands = spec.groups.iter();
-    let commands = commands.map(|group| group.command.iter().map(paste).collect());
+    let commands = commands.map(|group| group.command.iter().map(substitute).collect());
     let mut env = spec.env.clone();
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
     env.extend(parameters.iter().map(owned));
-    Filled {
+    ExpandedJob {
         name: spec.name.clone(),
         commands: commands.collect(),
         role_envs: Vec::new(),
@@ -151,41 +150,43 @@ pub fn pasted(spec: &JobSpec, parameters: &[(&str, &str)]) -> Filled {
     }
 }
 
-/// Gives the view of an element its own name and labels, which nobody but people reads.
-pub fn fill_view(view: &mut JobView) {
-    let has_some = |text: &String| text.contains(['{', '$']);
+/// Expands the name and labels in an array element's view, for display only.
+pub fn expand_view(view: &mut JobView) {
+    let has_placeholder = |text: &String| text.contains(['{', '$']);
     let spec = &view.spec;
-    if view.parameters.is_empty() || !(has_some(&spec.name) || spec.labels.values().any(has_some)) {
+    if view.parameters.is_empty()
+        || !(has_placeholder(&spec.name) || spec.labels.values().any(has_placeholder))
+    {
         return;
     }
-    let instance = Instance {
+    let instance = JobInstance {
         id: view.id,
         element: view.element,
         parameters: &view.parameters,
     };
-    let values = Values::new(spec, instance);
-    let mut own = JobSpec::clone(spec);
-    own.name.clone_from(&values.name);
-    for label in own.labels.values_mut() {
-        *label = values.text(label, str::to_owned);
+    let values = TemplateValues::new(spec, instance);
+    let mut expanded = JobSpec::clone(spec);
+    expanded.name.clone_from(&values.name);
+    for label in expanded.labels.values_mut() {
+        *label = values.expand_text(label, str::to_owned);
     }
-    view.spec = Arc::new(own);
+    view.spec = Arc::new(expanded);
 }
 
-/// Its other variables are the task's, and are read on the node.
-fn watch(own: &Watch, values: &Values<'_>) -> Watch {
-    let complete = placeholder::replace(&own.complete, |found| {
-        // That one is the checkpoint's name.
-        let found = Some(found).filter(|found| found.written != "{name}")?;
-        values.parameter(found.name).map(as_in_glob)
+/// Expands only parameters. Other variables come from the task's environment, and are resolved on the node.
+fn expand_watch(watch: &CheckpointWatch, values: &TemplateValues<'_>) -> CheckpointWatch {
+    let complete = placeholder::replace(&watch.complete, |found| {
+        // `{name}` is reserved for the checkpoint's name.
+        let found = Some(found).filter(|found| found.raw != "{name}")?;
+        values.parameter(found.name).map(escape_glob)
     });
-    Watch {
-        pattern: values.text(&own.pattern, as_in_glob),
+    CheckpointWatch {
+        pattern: values.expand_text(&watch.pattern, escape_glob),
         complete,
     }
 }
 
-fn as_in_glob(value: &str) -> String {
+fn escape_glob(value: &str) -> String {
     let escaped = value.chars().map(|c| match c {
         '*' | '?' | '[' | '$' => format!("[{c}]"),
         _ => c.to_string(),
@@ -193,7 +194,7 @@ fn as_in_glob(value: &str) -> String {
     escaped.collect()
 }
 
-fn as_in_gitignore(value: &str) -> String {
+fn escape_gitignore(value: &str) -> String {
     let escaped = value.chars().map(|c| match c {
         '*' | '?' | '[' | ']' | '{' | '}' | '\\' | '!' | '#' => format!("\\{c}"),
         _ => c.to_string(),

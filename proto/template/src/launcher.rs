@@ -1,58 +1,58 @@
-//! What the workers of a launcher run: scripts for bash, which can ask whether a port answers.
+//! Generates the script that each worker of a launcher runs. The scripts use bash, which can probe TCP ports.
 
-use berth_types::{GroupSpec, Launcher, MILLI};
+use berth_types::{GroupSpec, LauncherSpec, MILLI};
 
-use crate::shell::{Script, shell_text};
-use crate::values::Values;
+use crate::shell::{ScriptExpander, shell_script};
+use crate::values::TemplateValues;
 use crate::{placeholder, prefix, resume};
 
-/// True if something listens on a port.
-const LISTENS: &str = r#"listens() { (exec 3<> "/dev/tcp/$1/$2") 2> /dev/null; }"#;
-/// When the first worker is ready, unless its launcher knows better.
-const READY: &str = r#"listens "$MASTER_ADDR" "$MASTER_PORT""#;
-/// The first worker waits for its service, unless that has ended.
+/// Shell function that succeeds if a host and port accept connections.
+const LISTENS_FUNCTION: &str = r#"listens() { (exec 3<> "/dev/tcp/$1/$2") 2> /dev/null; }"#;
+/// Readiness check for the first worker, used if the launcher defines none.
+const DEFAULT_READY_CHECK: &str = r#"listens "$MASTER_ADDR" "$MASTER_PORT""#;
+/// Makes the first worker wait until its service is ready, or fail if the service exits.
 const AWAIT_SERVICE: &str = r#"berth_first=$!
 until ready; do kill -0 $berth_first 2> /dev/null || { wait $berth_first; code=$?; echo "berth: the launcher's service has ended before it was ready; it must stay in the foreground" >&2; exit $((code ? code : 1)); }; sleep 0.2; done"#;
-/// `ssh HOST COMMAND` of `mpirun` and others, without a server on the other worker.
-const SSH: &str = r#"berth_bin=$BERTH_TASK_DIR/bin; mkdir -p "$berth_bin"
+/// Provides `ssh HOST COMMAND` for `mpirun` and similar tools, without an SSH server on the other workers.
+const SSH_SHIM: &str = r#"berth_bin=$BERTH_TASK_DIR/bin; mkdir -p "$berth_bin"
 printf '#!/bin/sh\nexec berth rsh -- "$@"\n' > "$berth_bin/ssh"; chmod +x "$berth_bin/ssh"; ln -sf ssh "$berth_bin/rsh"
 PATH=$berth_bin:$PATH; export TMPDIR=$BERTH_TASK_DIR"#;
-/// Memory that a worker is told where the job names none.
-const MEMORY_MIB: u64 = 1024;
-const COMMAND: &str = "{command}";
-/// A job that sets it has chosen its threads.
-const THREADS: &str = "OMP_NUM_THREADS";
+/// Value of `{memory_mib}` if the job requests no memory.
+const DEFAULT_MEMORY_MIB: u64 = 1024;
+const COMMAND_PLACEHOLDER: &str = "{command}";
+/// If the job sets this variable, it overrides the computed `{threads}`.
+const THREADS_VAR: &str = "OMP_NUM_THREADS";
 
-/// The script of one group, while it is written.
-struct Worker<'a> {
-    launcher: &'a Launcher,
+/// Builds the launcher script of one group.
+struct WorkerScript<'a> {
+    launcher: &'a LauncherSpec,
     group: &'a GroupSpec,
-    values: &'a Values<'a>,
-    script: Script<'a>,
-    /// The job's command as text for a shell.
+    values: &'a TemplateValues<'a>,
+    script: ScriptExpander<'a>,
+    /// The job's command, as shell source.
     command: String,
 }
 
 /// Program and arguments for the workers of the group with this index.
-pub(crate) fn command(
-    launcher: &Launcher,
+pub(crate) fn worker_command(
+    launcher: &LauncherSpec,
     (index, group): (usize, &GroupSpec),
-    values: &Values<'_>,
+    values: &TemplateValues<'_>,
 ) -> Vec<String> {
-    let mut script = Script::new(values);
-    // Other launchers take a whole command, which may have its prefix where it is.
+    let mut script = ScriptExpander::new(values);
+    // Launchers that take a whole command, rather than a Python script, can leave its prefix in place.
     let takes_script = launcher.drops.iter().any(|word| word == "python");
     let (prefix, rest) = takes_script
         .then(|| prefix::split(&group.command, values))
         .flatten()
         .unzip();
-    let command = own_command(
+    let command = user_command(
         launcher,
         rest.as_ref().unwrap_or(&group.command),
         values,
         &mut script,
     );
-    let mut worker = Worker {
+    let mut worker = WorkerScript {
         launcher,
         group,
         values,
@@ -69,22 +69,22 @@ pub(crate) fn command(
     vec!["bash".to_owned(), "-c".to_owned(), script]
 }
 
-fn or<'a>(text: &'a str, otherwise: &'a str) -> &'a str {
-    if text.is_empty() { otherwise } else { text }
+fn non_empty_or<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
 }
 
-impl Worker<'_> {
+impl WorkerScript<'_> {
     fn lines(&mut self, is_first: bool) -> Vec<String> {
         let launcher = self.launcher;
         let mut lines = Vec::new();
-        lines.extend(launcher.has_head().then(|| LISTENS.to_owned()));
-        lines.extend(launcher.ssh.then(|| SSH.to_owned()));
-        lines.push(self.fill(&launcher.prepare));
+        lines.extend(launcher.has_head().then(|| LISTENS_FUNCTION.to_owned()));
+        lines.extend(launcher.ssh.then(|| SSH_SHIM.to_owned()));
+        lines.push(self.expand(&launcher.prepare));
         if launcher.has_head() {
-            let ready = self.fill(or(&launcher.ready, READY));
+            let ready = self.expand(non_empty_or(&launcher.ready, DEFAULT_READY_CHECK));
             lines.push(format!("ready() {{ {}\n}}", ready.trim()));
             if !is_first || self.group.has_head() {
-                let each = self.fill(or(&launcher.each, "sleep infinity"));
+                let each = self.expand(non_empty_or(&launcher.each, "sleep infinity"));
                 let serve = format!("until ready; do sleep 0.2; done\n{}", each.trim());
                 if !self.group.has_head() {
                     lines.push(serve);
@@ -104,47 +104,50 @@ impl Worker<'_> {
         lines.push(match self.group.command.is_empty() {
             // Without a command the job only serves.
             true => "wait".to_owned(),
-            false => self.fill(or(&launcher.command, COMMAND)),
+            false => self.expand(non_empty_or(&launcher.command, COMMAND_PLACEHOLDER)),
         });
         lines
     }
 
     fn in_background(&mut self, text: &str) -> String {
-        format!("{{\n{}\n}} &", self.fill(text).trim())
+        format!("{{\n{}\n}} &", self.expand(text).trim())
     }
 
-    /// Puts the job's values into a text of the template. The command is not looked at again, and `${name}` stays the shell's.
-    fn fill(&mut self, text: &str) -> String {
-        let (mut filled, mut start) = (String::new(), 0);
-        let places = text.match_indices(COMMAND).map(|(at, _)| at);
-        for at in places.filter(|at| !text[..*at].ends_with('$')) {
-            filled += &self.fill_sizes(&text[start..at]);
-            filled += self.values.counted(&self.command);
-            start = at + COMMAND.len();
+    /// Expands a part of the launcher's template. The inserted command is not rescanned, and `${name}` is left to the
+    /// shell.
+    fn expand(&mut self, text: &str) -> String {
+        let (mut expanded, mut start) = (String::new(), 0);
+        let offsets = text
+            .match_indices(COMMAND_PLACEHOLDER)
+            .map(|(offset, _)| offset);
+        for offset in offsets.filter(|offset| !text[..*offset].ends_with('$')) {
+            expanded += &self.expand_sizes(&text[start..offset]);
+            expanded += self.values.charge(&self.command);
+            start = offset + COMMAND_PLACEHOLDER.len();
         }
-        filled + &self.fill_sizes(&text[start..])
+        expanded + &self.expand_sizes(&text[start..])
     }
 
-    fn fill_sizes(&mut self, text: &str) -> String {
+    fn expand_sizes(&mut self, text: &str) -> String {
         let (group, resources) = (self.group, &self.group.resources);
         let gpus = resources.milligpu.div_ceil(MILLI);
         let cpus = resources.millicpu.div_ceil(MILLI).max(1);
         let spec = self.values.spec;
         let sized = placeholder::replace(text, |found| {
-            let number: u64 = match found.written {
+            let number: u64 = match found.raw {
                 "{gpus}" => gpus.into(),
                 "{processes}" => gpus.max(1).into(),
                 "{cpus}" => cpus.into(),
                 "{threads}"
-                    if spec.env.contains_key(THREADS)
-                        || group.env().any(|(name, _)| name == THREADS)
-                        || self.values.parameter(THREADS).is_some() =>
+                    if spec.env.contains_key(THREADS_VAR)
+                        || group.env().any(|(name, _)| name == THREADS_VAR)
+                        || self.values.parameter(THREADS_VAR).is_some() =>
                 {
-                    return Some(format!("${THREADS}"));
+                    return Some(format!("${THREADS_VAR}"));
                 }
                 "{threads}" => (cpus / gpus.max(1)).max(1).into(),
                 "{grace}" => spec.grace_ms.div_ceil(1_000),
-                "{memory_mib}" if resources.mem_bytes >> 20 == 0 => MEMORY_MIB,
+                "{memory_mib}" if resources.mem_bytes >> 20 == 0 => DEFAULT_MEMORY_MIB,
                 "{memory_mib}" | "{memory_limit_mib}" => resources.mem_bytes >> 20,
                 "{min_workers}" => group.min_workers.into(),
                 "{max_workers}" => group.max_workers.into(),
@@ -152,25 +155,25 @@ impl Worker<'_> {
             };
             Some(number.to_string())
         });
-        self.script.fill(&sized)
+        self.script.expand(&sized)
     }
 }
 
-/// The job's command as text for a shell, without the words that the launcher drops.
-fn own_command(
-    launcher: &Launcher,
+/// The job's command as shell source, without the words that the launcher drops.
+fn user_command(
+    launcher: &LauncherSpec,
     command: &[String],
-    values: &Values<'_>,
-    script: &mut Script<'_>,
+    values: &TemplateValues<'_>,
+    script: &mut ScriptExpander<'_>,
 ) -> String {
-    if let Some(text) = shell_text(command) {
+    if let Some(text) = shell_script(command) {
         let mut text = text.trim();
         for word in &launcher.drops {
             let rest = text.strip_prefix(word.as_str());
             let rest = rest.filter(|rest| rest.starts_with(char::is_whitespace));
             text = rest.map_or(text, str::trim_start);
         }
-        return script.fill(&resume::in_text(text, values));
+        return script.expand(&resume::expand_in_script(text, values));
     }
     let mut words = command;
     for dropped in &launcher.drops {
@@ -179,5 +182,5 @@ fn own_command(
             words = &words[count..];
         }
     }
-    resume::joined(words, values)
+    resume::to_shell_line(words, values)
 }

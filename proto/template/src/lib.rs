@@ -1,9 +1,10 @@
-//! From a job as it was written to what its tasks run.
+//! Expands a submitted job into the commands, environment and paths that its tasks run with.
 //!
-//! A leader calls [`fill`] for each attempt: parameters and the job's variables go into commands, `env` and paths, and the
-//! launcher's template is put around the commands. Whoever takes a job in calls [`faults`], which also judges what would result.
+//! The leader calls [`expand_job`] for each attempt, which substitutes parameters and job variables and wraps the
+//! commands in the launcher's template. Submission calls [`validate_job`], which also checks the result of expansion.
 //!
-//! PURE. Must not know: any framework, job files, the log. `apply` never calls it, so its rules need no cluster version.
+//! This crate does no I/O, and must not depend on any ML framework, on job files or on the Raft log. `apply` never
+//! calls it, so its rules need no cluster version.
 
 mod job;
 mod launcher;
@@ -17,8 +18,10 @@ mod validation;
 mod values;
 mod workflow;
 
-pub use job::{Filled, Instance, PORT, fill, fill_view, pasted, with_port};
-pub use shell::{is_shell_text, shell_text};
-pub use validation::{faults, needs_filling, unsplit, url_fault};
-pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};
-pub use workflow::workflow_faults;
+pub use job::{
+    ExpandedJob, JobInstance, PORT_VAR, expand_job, expand_legacy, expand_port, expand_view,
+};
+pub use shell::{is_script_argument, shell_script};
+pub use validation::{find_unsplit_options, needs_full_expansion, reject_url, validate_job};
+pub use values::{JOB_VARIABLES, MAX_EXPANDED_BYTES};
+pub use workflow::validate_workflow;

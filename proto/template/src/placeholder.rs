@@ -1,22 +1,21 @@
-//! The three ways to name a value in a text: `{NAME}`, `$NAME` and `${NAME}`.
+//! Parses and replaces placeholders of the forms `{NAME}`, `$NAME` and `${NAME}`.
 
-/// No name is longer, so that a text full of braces is still read in linear time.
+/// Bounds the search for a closing brace, so that parsing stays linear in a text full of braces.
 const MAX_NAME_BYTES: usize = 256;
 
-/// A name in a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placeholder<'a> {
-    /// Without braces and dollar sign.
+    /// The name, without braces or dollar sign.
     pub name: &'a str,
-    /// All of it, as it was written.
-    pub written: &'a str,
+    /// The whole placeholder as written.
+    pub raw: &'a str,
 }
 
 impl<'a> Placeholder<'a> {
-    /// The one with which a text begins.
-    pub fn leading(text: &'a str) -> Option<Self> {
+    /// Parses the placeholder at the start of `text`, if there is one.
+    pub fn parse_prefix(text: &'a str) -> Option<Self> {
         let rest = text.strip_prefix('$');
-        let (name, behind) = match rest.unwrap_or(text).strip_prefix('{') {
+        let (name, after) = match rest.unwrap_or(text).strip_prefix('{') {
             Some(inside) => {
                 let mut bytes = inside.bytes().take(MAX_NAME_BYTES + 1);
                 let end = bytes.position(|byte| matches!(byte, b'{' | b'}'))?;
@@ -24,85 +23,85 @@ impl<'a> Placeholder<'a> {
             }
             None => {
                 let rest = rest.filter(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))?;
-                rest.split_at(rest.find(|c| !is_of_name(c)).unwrap_or(rest.len()))
+                rest.split_at(rest.find(|c| !is_name_char(c)).unwrap_or(rest.len()))
             }
         };
-        let written = &text[..text.len() - behind.len()];
-        (!name.is_empty()).then_some(Self { name, written })
+        let raw = &text[..text.len() - after.len()];
+        (!name.is_empty()).then_some(Self { name, raw })
     }
 
     /// True for `$NAME` and `${NAME}`.
     pub fn has_dollar(&self) -> bool {
-        self.written.starts_with('$')
+        self.raw.starts_with('$')
     }
 }
 
-/// True for the characters of a variable's name.
-pub fn is_of_name(c: char) -> bool {
+pub fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// True for what a shell takes as the name of a variable.
+/// True for a valid shell variable name.
 pub fn is_identifier(name: &str) -> bool {
-    name.chars().all(is_of_name) && name.starts_with(|c: char| !c.is_ascii_digit())
+    name.chars().all(is_name_char) && name.starts_with(|c: char| !c.is_ascii_digit())
 }
 
-/// A text that is no script, with a value for each placeholder that has one. Values are not looked at again, and `$$` stays.
+/// Replaces each placeholder for which `lookup` returns a value. Inserted values are not rescanned, and `$$` is kept.
+/// Not for shell scripts, since it ignores quoting.
 pub fn replace<'a>(
     text: &'a str,
-    mut value: impl FnMut(Placeholder<'a>) -> Option<String>,
+    mut lookup: impl FnMut(Placeholder<'a>) -> Option<String>,
 ) -> String {
-    let (mut filled, mut rest) = (String::with_capacity(text.len()), text);
-    while let Some(at) = rest.find(['{', '$']) {
-        filled.push_str(&rest[..at]);
-        rest = &rest[at..];
-        let found = Placeholder::leading(rest);
-        let length = match found.and_then(|found| Some((found, value(found)?))) {
+    let (mut expanded, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some(offset) = rest.find(['{', '$']) {
+        expanded.push_str(&rest[..offset]);
+        rest = &rest[offset..];
+        let found = Placeholder::parse_prefix(rest);
+        let length = match found.and_then(|found| Some((found, lookup(found)?))) {
             Some((found, value)) => {
-                filled.push_str(&value);
-                found.written.len()
+                expanded.push_str(&value);
+                found.raw.len()
             }
             None => {
                 let is_pair = rest.starts_with("$$") || rest.starts_with("${");
                 let length = 1 + usize::from(is_pair);
-                filled.push_str(&rest[..length]);
+                expanded.push_str(&rest[..length]);
                 length
             }
         };
         rest = &rest[length..];
     }
-    filled + rest
+    expanded + rest
 }
 
-/// Every placeholder of a text, whether it names something or not.
-pub fn all(text: &str) -> Vec<Placeholder<'_>> {
-    let mut all = Vec::new();
+/// Returns every placeholder in `text`, defined or not.
+pub fn find_all(text: &str) -> Vec<Placeholder<'_>> {
+    let mut placeholders = Vec::new();
     if text.contains(['{', '$']) {
         replace(text, |found| {
-            all.push(found);
+            placeholders.push(found);
             None
         });
     }
-    all
+    placeholders
 }
 
-/// True for an argument or a value of `env` that is a path, or a list of paths: only there `~` and variables are expanded, since
-/// any other text may be a password, a pattern or a script.
+/// True if an argument or `env` value looks like a path or a list of paths. `~` and variables are expanded only in
+/// paths, since other text may be a password, a pattern or a script.
 pub fn is_path(text: &str) -> bool {
-    let begins_so = match Placeholder::leading(text) {
-        Some(found) => text[found.written.len()..].starts_with(['/', ':']),
+    let starts_like_path = match Placeholder::parse_prefix(text) {
+        Some(found) => text[found.raw.len()..].starts_with(['/', ':']),
         None => {
             let first = text.split('/').next().unwrap_or_default();
-            let is_plain = |c: char| is_of_name(c) || matches!(c, '.' | '-');
+            let is_plain = |c: char| is_name_char(c) || matches!(c, '.' | '-');
             // One letter before a slash is a command of sed.
             let is_sed = first.len() == 1 && first != ".";
             text.contains('/') && (first == "~" || (first.chars().all(is_plain) && !is_sed))
         }
     };
-    begins_so && is_word(text)
+    starts_like_path && is_word(text)
 }
 
-/// True for a text that can be no sentence and no script.
+/// True if `text` has no whitespace, quotes or shell operators.
 pub fn is_word(text: &str) -> bool {
     !text.contains(|c: char| c.is_whitespace() || "'\"`;|&<>()\\".contains(c))
 }

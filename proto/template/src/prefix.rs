@@ -1,81 +1,88 @@
-//! Words before a script that choose its environment: `cd`, `source`, `NAME=VALUE`, `uv run` and the like. They belong before the launcher's own program.
+//! Splits off the command prefix that selects a script's environment, such as `cd`, `source`, `NAME=VALUE` or `uv run`.
+//! The prefix must run before the launcher's program.
 
 use berth_types::shell_words;
 
 use crate::resume;
-use crate::shell::{Script, shell_text};
-use crate::values::Values;
+use crate::shell::{ScriptExpander, shell_script};
+use crate::values::TemplateValues;
 
 /// Options of `uv run` whose value is the next word.
-const UV_VALUES: &str = "--allow-insecure-host --cache-dir --color --config-file --config-setting --config-settings-package \
+const UV_OPTIONS_WITH_VALUE: &str = "--allow-insecure-host --cache-dir --color --config-file --config-setting --config-settings-package \
     --default-index --directory --env-file --exclude-newer --exclude-newer-package --extra --extra-index-url --find-links \
     --fork-strategy --group --index --index-strategy --index-url --keyring-provider --link-mode --no-binary-package \
     --no-build-isolation-package --no-build-package --no-extra --no-group --no-sources-package --only-group --package --prerelease \
     --project --python --python-platform --refresh-package --reinstall-package --resolution --upgrade-group --upgrade-package \
     --with --with-editable --with-requirements --no-editable-package --prerelease-package -C -P -f -i -p -w";
 
-/// Commands that prepare for the next one.
-const PREPARATIONS: [&str; 8] = [
+/// Commands that only set up the environment for later ones.
+const SETUP_COMMANDS: [&str; 8] = [
     "cd", "export", "unset", "source", ".", "module", "ulimit", "set",
 ];
 
-/// The prefix as a text for a shell that runs whatever is appended, and the command without it. `None` if there is no prefix.
-pub(crate) fn split(command: &[String], values: &Values<'_>) -> Option<(String, Vec<String>)> {
-    let Some(text) = shell_text(command) else {
-        let (prefix, rest) =
-            command.split_at(length(&Vec::from_iter(command.iter().map(String::as_str)))?);
+/// Returns the prefix, as shell source that runs whatever is appended, and the remaining command. `None` if there is no
+/// prefix.
+pub(crate) fn split(
+    command: &[String],
+    values: &TemplateValues<'_>,
+) -> Option<(String, Vec<String>)> {
+    let Some(text) = shell_script(command) else {
+        let (prefix, rest) = command.split_at(wrapper_word_count(&Vec::from_iter(
+            command.iter().map(String::as_str),
+        ))?);
         return Some((
-            format!("exec env {}", resume::joined(prefix, values)),
+            format!("exec env {}", resume::to_shell_line(prefix, values)),
             rest.to_vec(),
         ));
     };
     let text = text.trim();
     let (offsets, words): (Vec<usize>, Vec<&str>) = shell_words::split(text).into_iter().unzip();
-    let prepared = preparations(&words);
-    let count = prepared + length(&words[prepared..]).unwrap_or(0);
+    let setup_words = setup_word_count(&words);
+    let count = setup_words + wrapper_word_count(&words[setup_words..]).unwrap_or(0);
     let (prefix, rest) = text.split_at(*offsets.get(count).filter(|_| count > 0)?);
-    let mut script = Script::new(values);
-    let filled = script.fill(prefix);
+    let mut script = ScriptExpander::new(values);
+    let expanded = script.expand(prefix);
     Some((
-        script.finish(&filled),
+        script.finish(&expanded),
         [&command[..2], &[rest.to_owned()]].concat(),
     ))
 }
 
-/// How many words the leading commands have that only prepare, with their operators.
-fn preparations(words: &[&str]) -> usize {
-    let prepares = |command: &&[&str]| match command {
+/// Counts the words of the leading setup commands, including their operators.
+fn setup_word_count(words: &[&str]) -> usize {
+    let is_setup = |command: &&[&str]| match command {
         ["&" | "\n"] | ["uv", "sync", ..] | ["conda", "activate", ..] => true,
-        [first, .., "&" | ";" | "\n"] => PREPARATIONS.contains(first),
+        [first, .., "&" | ";" | "\n"] => SETUP_COMMANDS.contains(first),
         _ => false,
     };
     let commands = words.split_inclusive(|word| shell_words::is_operator(word));
-    commands.take_while(prepares).map(<[_]>::len).sum()
+    commands.take_while(is_setup).map(<[_]>::len).sum()
 }
 
-/// The place after uv's options, which begin at `at`.
-fn after_options(words: &[&str], mut at: usize) -> usize {
+/// Returns the index of the first word after the uv options that start at `index`.
+fn skip_uv_options(words: &[&str], mut index: usize) -> usize {
     while let Some(option) = words
-        .get(at)
+        .get(index)
         .filter(|word| word.starts_with('-') && !matches!(**word, "-m" | "--module"))
     {
-        at += 1 + usize::from(UV_VALUES.split(' ').any(|known| known == *option));
+        index += 1 + usize::from(UV_OPTIONS_WITH_VALUE.split(' ').any(|name| name == *option));
         if *option == "--" {
             break;
         }
     }
-    at
+    index
 }
 
-/// In words. At least one follows.
-fn length(words: &[&str]) -> Option<usize> {
+/// Counts the leading words that wrap the command: `env`, `exec`, assignments and `uv run`. `None` if there are none,
+/// or if no command follows.
+fn wrapper_word_count(words: &[&str]) -> Option<usize> {
     let words = words.split(|word| shell_words::is_operator(word)).next()?;
-    let mut at = words
+    let mut index = words
         .iter()
         .position(|word| !matches!(*word, "env" | "exec") && !shell_words::is_assignment(word))?;
-    let verb = after_options(words, at + 1);
-    if words[at].rsplit('/').next() == Some("uv") && words.get(verb) == Some(&"run") {
-        at = after_options(words, verb + 1);
+    let subcommand = skip_uv_options(words, index + 1);
+    if words[index].rsplit('/').next() == Some("uv") && words.get(subcommand) == Some(&"run") {
+        index = skip_uv_options(words, subcommand + 1);
     }
-    (1..words.len()).contains(&at).then_some(at)
+    (1..words.len()).contains(&index).then_some(index)
 }

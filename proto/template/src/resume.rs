@@ -1,38 +1,38 @@
-//! `{resume}` in a command: arguments that it has only if there is a checkpoint.
+//! Expands `{resume}` into arguments that a command gets only if a checkpoint exists.
 //!
-//! Which checkpoint is whole, and where it lies, is known only on the node. So the placeholder becomes a reference to the variable
-//! that says so.
+//! Only the node knows which checkpoint is complete and where it is stored, so the placeholder becomes a reference to
+//! an environment variable.
 
-use berth_types::job::{RESUME, RESUME_PATH, RESUME_STEP};
-use berth_types::{Fault, JobSpec};
+use berth_types::job::{PATH_PLACEHOLDER, RESUME_PLACEHOLDER, STEP_PLACEHOLDER};
+use berth_types::{JobSpec, ValidationError};
 
-use crate::shell::{self, shell_text};
-use crate::values::Values;
+use crate::shell::{self, shell_script};
+use crate::values::TemplateValues;
 
-/// An agent of an older release does not set the variable.
-const STEP: &str = "\"${BERTH_RESUME_STEP:?needs a newer agent}\"";
+/// Shell expansion of `{step}`. It fails under an older agent, which does not set the variable.
+const STEP_REFERENCE: &str = "\"${BERTH_RESUME_STEP:?needs a newer agent}\"";
 
-/// What is wrong with `checkpoint.resume`, or with the lack of it.
-pub(crate) fn fault(spec: &JobSpec) -> Option<Fault> {
+/// Validates `checkpoint.resume` against the use of `{resume}` in the commands.
+pub(crate) fn validate(spec: &JobSpec) -> Option<ValidationError> {
     let resume = &spec.checkpoint.resume;
     let commands = || spec.groups.iter().map(|group| group.command.as_slice());
-    let is_used = |command: &[String]| match shell_text(command) {
-        Some(text) => places(text).next().is_some(),
-        None => command.iter().any(|word| word == RESUME),
+    let is_used = |command: &[String]| match shell_script(command) {
+        Some(text) => resume_offsets(text).next().is_some(),
+        None => command.iter().any(|word| word == RESUME_PLACEHOLDER),
     };
     let is_parameter = || has_parameter(spec, "resume");
     if let Some(written) = resume
         .iter()
         .find_map(|word| unknown_placeholder(spec, word))
     {
-        let what = format!("`{written}` stands for nothing");
-        return Some(Fault::new(
+        let problem = format!("`{written}` stands for nothing");
+        return Some(ValidationError::new(
             "checkpoint.resume",
-            what,
+            problem,
             "write {path}, {step} or a parameter",
         ));
     }
-    let (what, hint) = match (resume.is_empty(), commands().any(is_used)) {
+    let (problem, hint) = match (resume.is_empty(), commands().any(is_used)) {
         (true, true) if !is_parameter() => (
             "missing, and the command has {resume}",
             "say what that stands for, such as \"--resume {path}\"",
@@ -48,95 +48,98 @@ pub(crate) fn fault(spec: &JobSpec) -> Option<Fault> {
         _ if resume.iter().any(|word| word.contains('\0')) => ("contains a NUL byte", "remove it"),
         _ => return None,
     };
-    Some(Fault::new("checkpoint.resume", what, hint))
+    Some(ValidationError::new("checkpoint.resume", problem, hint))
 }
 
 fn has_parameter(spec: &JobSpec, name: &str) -> bool {
     let mut axes = spec.array.iter().flat_map(|array| &array.axes);
-    axes.any(|axis| axis.names.iter().any(|own| own == name))
+    axes.any(|axis| axis.names.iter().any(|other| other == name))
 }
 
-/// A value that is nothing but an unknown name in braces. Within a longer text, braces may be the program's own.
+/// Finds a value that consists only of an unknown name in braces. Braces within a longer value may be meant for the
+/// program.
 fn unknown_placeholder<'w>(spec: &JobSpec, word: &'w str) -> Option<&'w str> {
     let value = word.rsplit('=').next()?;
     let name = value.strip_prefix('{')?.strip_suffix('}')?;
-    let is_known = [RESUME_PATH, RESUME_STEP].contains(&value) || has_parameter(spec, name);
+    let is_known =
+        [PATH_PLACEHOLDER, STEP_PLACEHOLDER].contains(&value) || has_parameter(spec, name);
     let is_formatted = name.starts_with("step:");
     ((crate::placeholder::is_identifier(name) || is_formatted) && !is_known).then_some(value)
 }
 
-/// Where the placeholder is a word of a text for a shell.
-fn places(text: &str) -> impl Iterator<Item = usize> {
-    let is_end = |c: Option<char>| c.is_none_or(|c| c.is_whitespace() || ";&|()<>".contains(c));
-    let all = text.match_indices(RESUME).map(|(at, _)| at);
-    all.filter(move |at| {
-        is_end(text[..*at].chars().next_back()) && is_end(text[at + RESUME.len()..].chars().next())
+/// Byte offsets at which `{resume}` is a whole shell word.
+fn resume_offsets(text: &str) -> impl Iterator<Item = usize> {
+    let is_boundary =
+        |c: Option<char>| c.is_none_or(|c| c.is_whitespace() || ";&|()<>".contains(c));
+    let offsets = text
+        .match_indices(RESUME_PLACEHOLDER)
+        .map(|(offset, _)| offset);
+    offsets.filter(move |offset| {
+        is_boundary(text[..*offset].chars().next_back())
+            && is_boundary(text[offset + RESUME_PLACEHOLDER.len()..].chars().next())
     })
 }
 
-fn quoted(word: &str) -> String {
-    // A NUL is a fault of the job, which is found before.
+fn quote(word: &str) -> String {
+    // Quoting fails only on NUL, which validation has already rejected.
     shlex::try_quote(word).unwrap_or_default().into_owned()
 }
 
-/// The arguments for a shell, which drops them if there is no checkpoint.
-fn optional(values: &Values<'_>) -> String {
+/// Returns the resume arguments as shell source that expands to nothing without a checkpoint.
+fn resume_arguments(values: &TemplateValues<'_>) -> String {
     let checkpoint = &values.spec.checkpoint;
     let variable = match checkpoint.watch {
         Some(_) => "BERTH_RESUME_PATH",
         None => "BERTH_RESUME_FROM",
     };
-    let literal = |part: &str| quoted(&values.text(part, str::to_owned));
+    let literal = |part: &str| quote(&values.expand_text(part, str::to_owned));
     let with_step = |part: &str| match has_parameter(values.spec, "step") {
         true => literal(part),
-        false => Vec::from_iter(part.split(RESUME_STEP).map(literal)).join(STEP),
+        false => Vec::from_iter(part.split(STEP_PLACEHOLDER).map(literal)).join(STEP_REFERENCE),
     };
     let words = checkpoint.resume.iter().map(|word| {
-        let parts = word.split(RESUME_PATH).map(with_step);
+        let parts = word.split(PATH_PLACEHOLDER).map(with_step);
         let word = Vec::from_iter(parts).join(&format!("\"${variable}\""));
         format!("${{{variable}:+{word}}}")
     });
     Vec::from_iter(words).join(" ")
 }
 
-/// A text for a shell, with the placeholder replaced.
-pub(crate) fn in_text(text: &str, values: &Values<'_>) -> String {
+pub(crate) fn expand_in_script(text: &str, values: &TemplateValues<'_>) -> String {
     if values.spec.checkpoint.resume.is_empty() {
         return text.to_owned();
     }
-    let (mut filled, mut start, optional) = (String::new(), 0, optional(values));
-    for at in places(text) {
-        filled += &text[start..at];
-        filled += values.counted(&optional);
-        start = at + RESUME.len();
+    let (mut expanded, mut start, arguments) = (String::new(), 0, resume_arguments(values));
+    for offset in resume_offsets(text) {
+        expanded += &text[start..offset];
+        expanded += values.charge(&arguments);
+        start = offset + RESUME_PLACEHOLDER.len();
     }
-    filled + &text[start..]
+    expanded + &text[start..]
 }
 
-/// Program and arguments, filled, as a text for a shell.
-pub(crate) fn joined(command: &[String], values: &Values<'_>) -> String {
-    let has_some = !values.spec.checkpoint.resume.is_empty();
-    let words = shell::arguments(command, values);
-    let words =
-        words
-            .iter()
-            .zip(command)
-            .map(|(word, written)| match has_some && written == RESUME {
-                true => optional(values),
-                false => quoted(word),
-            });
+/// Expands a command and joins it into one quoted shell line.
+pub(crate) fn to_shell_line(command: &[String], values: &TemplateValues<'_>) -> String {
+    let has_resume = !values.spec.checkpoint.resume.is_empty();
+    let words = shell::expand_arguments(command, values);
+    let words = words.iter().zip(command).map(|(word, written)| {
+        match has_resume && written == RESUME_PLACEHOLDER {
+            true => resume_arguments(values),
+            false => quote(word),
+        }
+    });
     Vec::from_iter(words).join(" ")
 }
 
-/// Program and arguments, filled.
-pub(crate) fn arguments(command: &[String], values: &Values<'_>) -> Vec<String> {
-    let by_shell = |text| vec!["/bin/sh".to_owned(), "-c".to_owned(), text];
-    match shell_text(command) {
-        _ if values.spec.checkpoint.resume.is_empty() => shell::arguments(command, values),
-        Some(text) => shell::arguments(&by_shell(in_text(text, values)), values),
-        None if command.iter().any(|word| word == RESUME) => {
-            by_shell(format!("exec {}", joined(command, values)))
+/// Expands a command, and wraps it in a shell if `{resume}` requires one.
+pub(crate) fn expand_command(command: &[String], values: &TemplateValues<'_>) -> Vec<String> {
+    let via_shell = |text| vec!["/bin/sh".to_owned(), "-c".to_owned(), text];
+    match shell_script(command) {
+        _ if values.spec.checkpoint.resume.is_empty() => shell::expand_arguments(command, values),
+        Some(text) => shell::expand_arguments(&via_shell(expand_in_script(text, values)), values),
+        None if command.iter().any(|word| word == RESUME_PLACEHOLDER) => {
+            via_shell(format!("exec {}", to_shell_line(command, values)))
         }
-        None => shell::arguments(command, values),
+        None => shell::expand_arguments(command, values),
     }
 }

@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use berth_types::role::VARIABLE_PREFIX;
-use berth_types::{Fault, GroupSpec, JobSpec};
+use berth_types::{GroupSpec, JobSpec, ValidationError};
 
-use crate::{MAX_FILLED_BYTES, placeholder};
+use crate::{MAX_EXPANDED_BYTES, placeholder};
 
 /// The host of a worker, and its first port if its group listens.
-pub type Endpoint<'a> = (&'a str, Option<u16>);
+pub type WorkerEndpoint<'a> = (&'a str, Option<u16>);
 
-fn address((host, port): &Endpoint<'_>) -> Option<String> {
+fn address((host, port): &WorkerEndpoint<'_>) -> Option<String> {
     port.map(|port| match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     })
 }
 
-/// Each role's size, and where its first worker is. `workers` is by group.
-pub fn variables(spec: &JobSpec, workers: &[Vec<Endpoint<'_>>]) -> BTreeMap<String, String> {
+/// Returns the variables with each role's size and the address of its first worker. `workers` is indexed by group.
+pub fn variables(spec: &JobSpec, workers: &[Vec<WorkerEndpoint<'_>>]) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     for (group, workers) in spec.groups.iter().zip(workers) {
         let Some(first @ (host, port)) = workers.first() else {
@@ -33,16 +33,16 @@ pub fn variables(spec: &JobSpec, workers: &[Vec<Endpoint<'_>>]) -> BTreeMap<Stri
         variables.extend(
             values
                 .into_iter()
-                .filter_map(|(suffix, value)| Some((group.variable(suffix), value?))),
+                .filter_map(|(suffix, value)| Some((group.variable_name(suffix), value?))),
         );
     }
     variables
 }
 
-/// `BERTH_PEERS` with all groups; `None` if none listens, or if it is too long for a variable.
-pub fn peers(spec: &JobSpec, workers: &[Vec<Endpoint<'_>>]) -> Option<String> {
+/// Returns the value of `BERTH_PEERS`; `None` if no group listens, or if the value is too long for a variable.
+pub fn peers_json(spec: &JobSpec, workers: &[Vec<WorkerEndpoint<'_>>]) -> Option<String> {
     let quoted = |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""));
-    let entry = |(group, workers): (&GroupSpec, &Vec<Endpoint<'_>>)| {
+    let entry = |(group, workers): (&GroupSpec, &Vec<WorkerEndpoint<'_>>)| {
         let addresses: Vec<String> = workers
             .iter()
             .filter_map(address)
@@ -53,11 +53,11 @@ pub fn peers(spec: &JobSpec, workers: &[Vec<Endpoint<'_>>]) -> Option<String> {
     let mut entries: Vec<String> = spec.groups.iter().zip(workers).map(entry).collect();
     entries.sort();
     let json = format!("{{{}}}", entries.join(","));
-    (spec.groups.iter().any(GroupSpec::listens) && json.len() < MAX_FILLED_BYTES).then_some(json)
+    (spec.groups.iter().any(GroupSpec::listens) && json.len() < MAX_EXPANDED_BYTES).then_some(json)
 }
 
 /// Refuses a role's variable that will not be set: a shell would silently make it empty.
-pub(crate) fn unknown_variable(spec: &JobSpec, field: &str, text: &str) -> Option<Fault> {
+pub(crate) fn check_variables(spec: &JobSpec, field: &str, text: &str) -> Option<ValidationError> {
     if !text.contains(VARIABLE_PREFIX) {
         return None;
     }
@@ -65,23 +65,23 @@ pub(crate) fn unknown_variable(spec: &JobSpec, field: &str, text: &str) -> Optio
     let workers: Vec<_> = roles
         .map(|group| vec![("", group.listens().then_some(0))])
         .collect();
-    let known = variables(spec, &workers);
-    let unknown = placeholder::all(text).into_iter().find(|found| {
+    let defined = variables(spec, &workers);
+    let unknown = placeholder::find_all(text).into_iter().find(|found| {
         found.has_dollar()
             && found.name.starts_with(VARIABLE_PREFIX)
             && placeholder::is_identifier(found.name)
-            && !known.contains_key(found.name)
+            && !defined.contains_key(found.name)
             && !spec.env.contains_key(found.name)
     })?;
-    let hint = match Vec::from_iter(known.into_keys()).join(", ") {
+    let hint = match Vec::from_iter(defined.into_keys()).join(", ") {
         names if names.is_empty() => {
             "give the server's group `ready`, or `world = \"group\"`".to_owned()
         }
         names => format!("a role has a port with `ready` or `ports`; the job has {names}"),
     };
-    Some(Fault::new(
+    Some(ValidationError::new(
         field,
-        format!("`{}` will not be set", unknown.written),
+        format!("`{}` will not be set", unknown.raw),
         hint,
     ))
 }

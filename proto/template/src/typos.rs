@@ -1,11 +1,13 @@
-//! Placeholders that nearly are a parameter's name. Any other braces and variables belong to awk, JSON or the shell.
+//! Heuristics that detect misspelt parameter names. All other braces and variables are assumed to belong to awk, JSON
+//! or the shell.
 
-use crate::placeholder::{Placeholder, is_of_name};
+use crate::placeholder::{Placeholder, is_name_char};
 
-/// Names of at least this length may have a wrong letter; shorter ones differ by design, as `wd` and `ws` do.
-const LONG: usize = 5;
-/// Variables that tasks have anyway, and that differ from everyday names of parameters only in case.
-const OF_TASKS: [&str; 18] = [
+/// Shortest name in which one substituted letter counts as a typo. Shorter names, such as `wd` and `ws`, differ on
+/// purpose.
+const MIN_SUBSTITUTION_LEN: usize = 5;
+/// Standard environment variables that differ from common parameter names only in case.
+const TASK_VARIABLES: [&str; 18] = [
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
@@ -26,16 +28,16 @@ const OF_TASKS: [&str; 18] = [
     "SECONDS",
 ];
 
-/// Without what people vary: case, `-`, `_` and spaces.
-pub(crate) fn folded(name: &str) -> String {
+/// Lowercases a name and removes `-`, `_` and spaces.
+pub(crate) fn normalise_name(name: &str) -> String {
     let letters = name.chars().filter(|c| !matches!(c, '-' | '_' | ' '));
     letters.flat_map(char::to_lowercase).collect()
 }
 
-/// True if somebody who wrote this probably meant the parameter. Both names are [`folded`].
-pub(crate) fn is_near(found: Placeholder<'_>, written: &str, parameter: &str) -> bool {
+/// True if `written` was probably meant to be `parameter`. Both names must come from [`normalise_name`].
+pub(crate) fn is_likely_typo(found: Placeholder<'_>, written: &str, parameter: &str) -> bool {
     if written == parameter {
-        return !(found.has_dollar() && OF_TASKS.contains(&found.name));
+        return !(found.has_dollar() && TASK_VARIABLES.contains(&found.name));
     }
     let shortest = written.len().min(parameter.len());
     if shortest < 2 || written.len().abs_diff(parameter.len()) > 1 {
@@ -47,20 +49,20 @@ pub(crate) fn is_near(found: Placeholder<'_>, written: &str, parameter: &str) ->
         letters
     };
     let digits = |name: &str| name.replace(|c: char| !c.is_ascii_digit(), "");
-    let is_slip = || match written.len() == parameter.len() {
+    let is_plausible_edit = || match written.len() == parameter.len() {
         true if sorted(written) == sorted(parameter) => true,
-        // Nodes and sourced scripts set variables that nobody here knows of.
+        // A `$NAME` may be set by the node or a sourced script, so only swapped letters count.
         _ if found.has_dollar() => false,
-        true => shortest >= LONG,
+        true => shortest >= MIN_SUBSTITUTION_LEN,
         false => true,
     };
     strsim::damerau_levenshtein(written, parameter) == 1
         && digits(written) == digits(parameter)
-        && is_slip()
+        && is_plausible_edit()
 }
 
-/// True for a parameter with something behind it that makes it another name: `$LR_run`, or a format as in `{LR:.2f}`.
-pub(crate) fn begins_with(found: Placeholder<'_>, parameter: &str, text: &str) -> bool {
+/// True if a suffix turns the parameter into another name, as in `$LR_run` or the format `{LR:.2f}`.
+pub(crate) fn is_suffixed_parameter(found: Placeholder<'_>, parameter: &str, text: &str) -> bool {
     let Some(rest) = found.name.strip_prefix(parameter) else {
         return false;
     };
@@ -69,26 +71,27 @@ pub(crate) fn begins_with(found: Placeholder<'_>, parameter: &str, text: &str) -
         return kind.len() < format.len() && ["d", "e", "f", "g"].contains(&kind);
     }
     // `$MODEL_DIR` may well be a variable of the node, and so may any that a script reads from a file.
-    let reads_some = || text.split_whitespace().any(|w| w == "source" || w == ".");
-    found.written.strip_prefix('$') == Some(found.name)
+    let sources_file = || text.split_whitespace().any(|w| w == "source" || w == ".");
+    found.raw.strip_prefix('$') == Some(found.name)
         && rest.starts_with('_')
         && rest.contains(char::is_lowercase)
-        && !reads_some()
+        && !sources_file()
 }
 
-/// True if a script gives this name a value of its own: `lr=0.1`, `for lr in`, `read lr`. `lr={lr}` is an argument, as for Hydra.
+/// True if the script itself assigns the variable: `lr=0.1`, `for lr in`, `read lr`. A Hydra-style argument, `lr={lr}`,
+/// does not count.
 pub(crate) fn is_assigned(text: &str, name: &str) -> bool {
-    text.match_indices(name).any(|(at, _)| {
-        let (before, behind) = (&text[..at], &text[at + name.len()..]);
-        let is_word = !behind.starts_with(is_of_name)
+    text.match_indices(name).any(|(offset, _)| {
+        let (before, after) = (&text[..offset], &text[offset + name.len()..]);
+        let is_word = !after.starts_with(is_name_char)
             && (before.chars().next_back())
                 .is_none_or(|c| c.is_whitespace() || ";(,'\"".contains(c));
         if !is_word {
             return false;
         }
-        if let Some(value) = behind.trim_start_matches(' ').strip_prefix('=') {
-            let own = Placeholder::leading(value.trim_start_matches(['"', '\'', ' ']));
-            return own.is_none_or(|own| own.name != name);
+        if let Some(value) = after.trim_start_matches(' ').strip_prefix('=') {
+            let leading = Placeholder::parse_prefix(value.trim_start_matches(['"', '\'', ' ']));
+            return leading.is_none_or(|leading| leading.name != name);
         }
         let mut words = before.rsplit(' ').take(8);
         words.any(|word| matches!(word.rsplit(['\n', ';']).next(), Some("for" | "read")))

@@ -1,81 +1,80 @@
-//! What is wrong with the placeholders of a job, and with what would result from them.
+//! Validates a job's placeholders, and the commands and paths that they expand to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{Element, Fault, JobId, JobSpec};
+use berth_types::{ArrayElement, JobId, JobSpec, ValidationError};
 
-use crate::job::fill_with;
+use crate::job::expand_with;
 use crate::placeholder::{self, Placeholder, is_word};
-use crate::shell::{Script, Uses, is_shell_text};
-use crate::typos::{begins_with, folded, is_assigned, is_near};
-use crate::values::{JOB_VARIABLES, MAX_FILLED_BYTES, Values};
-use crate::{Filled, Instance};
+use crate::shell::{ParameterUses, ScriptExpander, is_script_argument};
+use crate::typos::{is_assigned, is_likely_typo, is_suffixed_parameter, normalise_name};
+use crate::values::{JOB_VARIABLES, MAX_EXPANDED_BYTES, TemplateValues};
+use crate::{ExpandedJob, JobInstance};
 
-/// Most parameters of an array.
 const MAX_PARAMETERS: usize = 256;
 
 /// The values of each parameter.
-type Parameters<'a> = BTreeMap<&'a str, Vec<&'a str>>;
+type ParameterValues<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
-/// What a parameter means in a key.
+/// How a field of the job may use parameters.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
-    /// Any value will do.
+enum FieldKind {
+    /// Any value is allowed.
     Text,
     /// The value becomes part of a path.
     Path,
-    /// The key is the same for all elements.
+    /// The field is the same for all array elements, so parameters are not allowed.
     Shared,
 }
 
-/// Every fault of a job: [its own](JobSpec::faults), and those of its placeholders.
-pub fn faults(spec: &JobSpec) -> Vec<Fault> {
-    let mut faults = spec.faults();
-    if let Some(fault) = url_fault("checkpoint.dir", &spec.checkpoint.dir) {
-        faults.retain(|other| other.field != fault.field);
-        faults.push(fault);
+/// Returns the errors of [`JobSpec::validate`], plus those in the job's placeholders.
+pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
+    let mut errors = spec.validate();
+    if let Some(error) = reject_url("checkpoint.dir", &spec.checkpoint.dir) {
+        errors.retain(|other| other.field != error.field);
+        errors.push(error);
     }
-    faults.extend(crate::resume::fault(spec));
-    if faults.is_empty() && spec.groups.len() > 1 && spec.batch.is_none() {
-        faults.extend(
-            texts(spec)
+    errors.extend(crate::resume::validate(spec));
+    if errors.is_empty() && spec.groups.len() > 1 && spec.batch.is_none() {
+        errors.extend(
+            template_fields(spec)
                 .iter()
-                .filter_map(|(field, _, text)| crate::roles::unknown_variable(spec, field, text)),
+                .filter_map(|(field, _, text)| crate::roles::check_variables(spec, field, text)),
         );
     }
-    if !faults.is_empty() || spec.batch.is_some() || is_plain(spec) {
-        return faults;
+    if !errors.is_empty() || spec.batch.is_some() || is_literal(spec) {
+        return errors;
     }
-    let parameters = parameters(spec, &mut faults);
-    if !faults.is_empty() {
-        return faults;
+    let parameters = collect_parameters(spec, &mut errors);
+    if !errors.is_empty() {
+        return errors;
     }
     let names: Vec<_> = parameters
         .keys()
-        .map(|name| (*name, folded(name)))
+        .map(|name| (*name, normalise_name(name)))
         .collect();
-    for (field, used, text) in texts(spec) {
+    for (field, kind, text) in template_fields(spec) {
         let mut seen = BTreeSet::new();
-        let found = placeholder::all(text).into_iter();
-        let mut found = found.filter(|found| seen.insert(found.written));
-        let wrong = found.find_map(|found| match parameters.get(found.name) {
-            Some(values) => misused(found, (used, text), values),
-            None if used == Use::Shared || field == "checkpoint.complete" => None,
-            None => misspelt(found, text, &names, spec),
+        let found = placeholder::find_all(text).into_iter();
+        let mut found = found.filter(|found| seen.insert(found.raw));
+        let issue = found.find_map(|found| match parameters.get(found.name) {
+            Some(values) => check_parameter_use(found, (kind, text), values),
+            None if kind == FieldKind::Shared || field == "checkpoint.complete" => None,
+            None => check_spelling(found, text, &names, spec),
         });
-        faults.extend(wrong.map(|(what, hint)| Fault::new(field, what, hint)));
+        errors.extend(issue.map(|(problem, hint)| ValidationError::new(field, problem, hint)));
     }
-    faults.extend(shared_checkpoints(spec));
-    faults.extend(shared_input(spec));
-    faults.extend(as_code(spec, &parameters));
-    if faults.is_empty() {
-        result_faults(spec, &parameters, &mut faults);
+    errors.extend(check_shared_checkpoints(spec));
+    errors.extend(check_shared_input(spec));
+    errors.extend(check_heredoc_injection(spec, &parameters));
+    if errors.is_empty() {
+        validate_expansion(spec, &parameters, &mut errors);
     }
-    faults
+    errors
 }
 
 /// Refuses a URL where a directory belongs: it would become a local folder such as `s3:`.
-pub fn url_fault(field: &str, path: &str) -> Option<Fault> {
+pub fn reject_url(field: &str, path: &str) -> Option<ValidationError> {
     let (scheme, _) = path.split_once("://")?;
     let hint = match field.ends_with("checkpoint.dir") {
         true => {
@@ -84,9 +83,9 @@ pub fn url_fault(field: &str, path: &str) -> Option<Fault> {
         }
         false => "give a path on the nodes",
     };
-    // The rest may hold credentials.
+    // Report only the scheme: the rest of the URL may hold credentials.
     (!scheme.contains('/')).then(|| {
-        Fault::new(
+        ValidationError::new(
             field,
             format!("`{}://…` is a URL", scheme.escape_debug()),
             hint,
@@ -94,201 +93,220 @@ pub fn url_fault(field: &str, path: &str) -> Option<Fault> {
     })
 }
 
-/// True for most jobs: they run as they were written.
-fn is_plain(spec: &JobSpec) -> bool {
-    let has_some = |text: &str| text.contains(['{', '$']);
+/// True if the job runs exactly as written, as most jobs do.
+fn is_literal(spec: &JobSpec) -> bool {
+    let has_placeholder = |text: &str| text.contains(['{', '$']);
     spec.array.is_none()
         && spec.launcher.is_none()
         && !spec.has_roles()
         && spec.setup.is_none()
-        && !has_some(&spec.work_dir)
-        && !has_some(&spec.checkpoint.dir)
-        && !words(spec).any(|text| text.contains('$') && is_word(text))
+        && !has_placeholder(&spec.work_dir)
+        && !has_placeholder(&spec.checkpoint.dir)
+        && !args_and_env_values(spec).any(|text| text.contains('$') && is_word(text))
 }
 
-/// Arguments, and values of `env`.
-fn words(spec: &JobSpec) -> impl Iterator<Item = &String> {
+fn args_and_env_values(spec: &JobSpec) -> impl Iterator<Item = &String> {
     let commands = spec.groups.iter().flat_map(|group| &group.command);
     commands.chain(spec.env.values())
 }
 
-/// True if masters before cluster version 15 would run it wrongly: they know `{NAME}` in commands, and nothing else.
-pub fn needs_filling(spec: &JobSpec) -> bool {
-    let parameters = parameters(spec, &mut Vec::new());
+/// True if masters before cluster version 15 would run the job wrongly, because they expand only `{NAME}`, and only in
+/// commands.
+pub fn needs_full_expansion(spec: &JobSpec) -> bool {
+    let parameters = collect_parameters(spec, &mut Vec::new());
     let is_new = |field: &str, found: &Placeholder<'_>| {
         let is_parameter = parameters.contains_key(found.name);
         match field.ends_with(".command") {
-            true => is_parameter && found.written.starts_with("${"),
+            true => is_parameter && found.raw.starts_with("${"),
             false => is_parameter || (found.has_dollar() && JOB_VARIABLES.contains(&found.name)),
         }
     };
-    let has_new = |(field, _, text): &(String, Use, &str)| {
-        let mut found = placeholder::all(text).into_iter();
+    let has_new = |(field, _, text): &(String, FieldKind, &str)| {
+        let mut found = placeholder::find_all(text).into_iter();
         found.any(|found| is_new(field, &found))
     };
-    !is_plain(spec) && texts(spec).iter().any(has_new)
+    !is_literal(spec) && template_fields(spec).iter().any(has_new)
 }
 
-fn parameters<'a>(spec: &'a JobSpec, faults: &mut Vec<Fault>) -> Parameters<'a> {
-    let mut all = Parameters::new();
+fn collect_parameters<'a>(
+    spec: &'a JobSpec,
+    errors: &mut Vec<ValidationError>,
+) -> ParameterValues<'a> {
+    let mut parameters = ParameterValues::new();
     for axis in spec.array.iter().flat_map(|array| &array.axes) {
         for (column, name) in axis.names.iter().enumerate() {
             let values = axis.rows.iter().filter_map(|row| row.get(column));
             let values: Vec<&str> = values.map(String::as_str).collect();
             let field = format!("parameters.{}", name.escape_debug());
             if values.iter().any(|value| value.contains('\0')) {
-                faults.push(Fault::new(
+                errors.push(ValidationError::new(
                     field,
                     "a value contains a NUL byte",
                     "remove it",
                 ));
-            } else if all.insert(name, values).is_some() {
-                faults.push(Fault::new(field, "is given twice", "name it once"));
+            } else if parameters.insert(name, values).is_some() {
+                errors.push(ValidationError::new(
+                    field,
+                    "is given twice",
+                    "name it once",
+                ));
             }
         }
     }
-    if all.len() > MAX_PARAMETERS {
-        let (what, hint) = (
-            format!("{} of them", all.len()),
+    if parameters.len() > MAX_PARAMETERS {
+        let (problem, hint) = (
+            format!("{} of them", parameters.len()),
             format!("at most {MAX_PARAMETERS}"),
         );
-        faults.push(Fault::new("parameters", what, hint));
+        errors.push(ValidationError::new("parameters", problem, hint));
     }
-    all
+    parameters
 }
 
-/// Every text in which somebody might write a placeholder, with its field.
-fn texts(spec: &JobSpec) -> Vec<(String, Use, &str)> {
-    let mut texts: Vec<(String, Use, &str)> = Vec::new();
-    let mut add = |field: &str, used, text| texts.push((field.to_owned(), used, text));
-    add("name", Use::Text, &spec.name);
-    add("queue", Use::Shared, &spec.queue);
-    add("work_dir", Use::Path, &spec.work_dir);
-    add("checkpoint.dir", Use::Path, &spec.checkpoint.dir);
+/// Returns `(field, kind, text)` for every string in which a user might write a placeholder.
+fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
+    let mut fields: Vec<(String, FieldKind, &str)> = Vec::new();
+    let mut add = |field: &str, kind, text| fields.push((field.to_owned(), kind, text));
+    add("name", FieldKind::Text, &spec.name);
+    add("queue", FieldKind::Shared, &spec.queue);
+    add("work_dir", FieldKind::Path, &spec.work_dir);
+    add("checkpoint.dir", FieldKind::Path, &spec.checkpoint.dir);
     if let Some(watch) = &spec.checkpoint.watch {
-        add("checkpoint.watch", Use::Path, &watch.pattern);
-        add("checkpoint.complete", Use::Path, &watch.complete);
+        add("checkpoint.watch", FieldKind::Path, &watch.pattern);
+        add("checkpoint.complete", FieldKind::Path, &watch.complete);
     }
     for (index, group) in spec.groups.iter().enumerate() {
         for argument in &group.command {
-            add(&format!("groups[{index}].command"), Use::Text, argument);
+            add(
+                &format!("groups[{index}].command"),
+                FieldKind::Text,
+                argument,
+            );
         }
         for (name, value) in group.env() {
-            add(&format!("groups[{index}].env.{name}"), Use::Text, value);
+            add(
+                &format!("groups[{index}].env.{name}"),
+                FieldKind::Text,
+                value,
+            );
         }
         for model in &group.resources.gpu_types {
             add(
                 &format!("groups[{index}].resources.gpu_types"),
-                Use::Shared,
+                FieldKind::Shared,
                 model,
             );
         }
         for label in group.node_labels.values() {
-            add(&format!("groups[{index}].node_labels"), Use::Shared, label);
+            add(
+                &format!("groups[{index}].node_labels"),
+                FieldKind::Shared,
+                label,
+            );
         }
     }
     for (name, value) in &spec.env {
-        add(&format!("env.{name}"), Use::Text, value);
+        add(&format!("env.{name}"), FieldKind::Text, value);
     }
     for (name, value) in &spec.labels {
-        add(&format!("labels.{name}"), Use::Text, value);
+        add(&format!("labels.{name}"), FieldKind::Text, value);
     }
     if let Some(setup) = &spec.setup {
-        add("output", Use::Path, &setup.output);
-        add("error", Use::Path, &setup.error);
+        add("output", FieldKind::Path, &setup.output);
+        add("error", FieldKind::Path, &setup.error);
         for pattern in &setup.download {
-            add("download", Use::Path, pattern);
+            add("download", FieldKind::Path, pattern);
         }
         for (name, source) in &setup.datasets {
-            add(&format!("datasets.{name}"), Use::Path, source);
+            add(&format!("datasets.{name}"), FieldKind::Path, source);
         }
         if let Some(upload) = &setup.upload {
-            add("upload", Use::Shared, &upload.directory);
+            add("upload", FieldKind::Shared, &upload.directory);
         }
         if let Some(image) = &setup.image {
-            add("image", Use::Shared, &image.source);
+            add("image", FieldKind::Shared, &image.source);
             for path in image.mounts.iter().flat_map(|m| [&m.source, &m.target]) {
-                add("mounts", Use::Shared, path);
+                add("mounts", FieldKind::Shared, path);
             }
         }
     }
-    texts
+    fields
 }
 
-/// What is wrong with a parameter in this place, and what would be right.
-fn misused(
+/// Returns a problem and a hint if the parameter cannot be used as written in this field.
+fn check_parameter_use(
     found: Placeholder<'_>,
-    (used, text): (Use, &str),
+    (kind, text): (FieldKind, &str),
     values: &[&str],
 ) -> Option<(String, String)> {
-    let Placeholder { name, written } = found;
-    if used == Use::Shared {
-        let what = format!("has `{written}`, and is the same for all elements of an array");
-        return Some((what, "write a job for each value, in `jobs`".to_owned()));
+    let Placeholder { name, raw: written } = found;
+    if kind == FieldKind::Shared {
+        let problem = format!("has `{written}`, and is the same for all elements of an array");
+        return Some((problem, "write a job for each value, in `jobs`".to_owned()));
     }
     if text.contains(&format!("{{{{{name}}}}}")) {
-        let what = format!("has `{{{{{name}}}}}`, which would leave braces around the value");
-        return Some((what, format!("write `{{{name}}}`")));
+        let problem = format!("has `{{{{{name}}}}}`, which would leave braces around the value");
+        return Some((problem, format!("write `{{{name}}}`")));
     }
-    let is_odd = |value: &&&str| used == Use::Path && value.contains(char::is_control);
-    let odd = values.iter().find(is_odd)?.escape_debug();
-    let what = format!("`{written}` is `{odd}` for an element, which belongs in no path");
-    Some((what, "use $BERTH_ARRAY_INDEX here".to_owned()))
+    let is_invalid = |value: &&&str| kind == FieldKind::Path && value.contains(char::is_control);
+    let invalid = values.iter().find(is_invalid)?.escape_debug();
+    let problem = format!("`{written}` is `{invalid}` for an element, which belongs in no path");
+    Some((problem, "use $BERTH_ARRAY_INDEX here".to_owned()))
 }
 
-fn misspelt(
+fn check_spelling(
     found: Placeholder<'_>,
     text: &str,
     names: &[(&str, String)],
     spec: &JobSpec,
 ) -> Option<(String, String)> {
-    let written = folded(found.name);
-    let near = (names.iter()).find(|(_, name)| is_near(found, &written, name));
-    let is_longer = |(name, _): &&(&str, String)| begins_with(found, name, text);
-    let (near, _) = near.or_else(|| names.iter().find(is_longer))?;
+    let written = normalise_name(found.name);
+    let suggestion = (names.iter()).find(|(_, name)| is_likely_typo(found, &written, name));
+    let is_prefix = |(name, _): &&(&str, String)| is_suffixed_parameter(found, name, text);
+    let (suggestion, _) = suggestion.or_else(|| names.iter().find(is_prefix))?;
     let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
-    let mut of_roles = spec.groups.iter().flat_map(berth_types::GroupSpec::env);
+    let mut role_env = spec.groups.iter().flat_map(berth_types::GroupSpec::env);
     let is_set = spec.env.contains_key(found.name)
-        || of_roles.any(|(name, _)| name == found.name)
+        || role_env.any(|(name, _)| name == found.name)
         || secrets.any(|name| name == found.name);
     let name = found.name.split(':').next().unwrap_or_default();
     if (found.has_dollar() && is_set) || is_assigned(text, name) {
         return None;
     }
-    let what = format!("`{}` is no parameter", found.written.escape_debug());
-    let hint = format!("did you mean `{{{near}}}`? If not, give the parameter another name");
-    Some((what, hint))
+    let problem = format!("`{}` is no parameter", found.raw.escape_debug());
+    let hint = format!("did you mean `{{{suggestion}}}`? If not, give the parameter another name");
+    Some((problem, hint))
 }
 
-/// Standard input and a terminal are one caller's, and go to one task.
-fn shared_input(spec: &JobSpec) -> Option<Fault> {
+/// Rejects standard input or a terminal for an array: each connects one caller to one task.
+fn check_shared_input(spec: &JobSpec) -> Option<ValidationError> {
     let origin = spec.origin.as_ref().filter(|_| spec.array.is_some())?;
     (origin.input.is_some() || origin.terminal.is_some()).then(|| {
-        let what = "the elements of an array cannot share standard input or a terminal";
-        Fault::new("array", what, "let them read a file")
+        let problem = "the elements of an array cannot share standard input or a terminal";
+        ValidationError::new("array", problem, "let them read a file")
     })
 }
 
 /// The elements of an array must not find each other's checkpoints.
-fn shared_checkpoints(spec: &JobSpec) -> Option<Fault> {
+fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
     let (array, watch) = (spec.array.as_ref()?, spec.checkpoint.watch.as_ref()?);
     let is_relative = !watch.pattern.starts_with(['/', '~']);
     let has_upload = spec.setup.iter().any(|setup| setup.upload.is_some());
-    let mut found = placeholder::all(&watch.pattern);
+    let mut found = placeholder::find_all(&watch.pattern);
     if is_relative {
-        found.extend(placeholder::all(&spec.work_dir));
+        found.extend(placeholder::find_all(&spec.work_dir));
     }
-    let of_env = |found: &Placeholder<'_>| spec.env.get(found.name);
-    let of_env: Vec<&String> = found.iter().filter_map(of_env).collect();
-    for text in of_env {
-        let is_filled = |found: &Placeholder<'_>| {
-            let is_berths = found.name.starts_with("BERTH_") || found.name.starts_with("SLURM_");
-            !is_berths || (is_word(text) && JOB_VARIABLES.contains(&found.name))
+    let env_value = |found: &Placeholder<'_>| spec.env.get(found.name);
+    let env_values: Vec<&String> = found.iter().filter_map(env_value).collect();
+    for text in env_values {
+        let is_expanded = |found: &Placeholder<'_>| {
+            let is_builtin = found.name.starts_with("BERTH_") || found.name.starts_with("SLURM_");
+            !is_builtin || (is_word(text) && JOB_VARIABLES.contains(&found.name))
         };
-        found.extend(placeholder::all(text).into_iter().filter(is_filled));
+        found.extend(placeholder::find_all(text).into_iter().filter(is_expanded));
     }
-    let has = |name: &str| found.iter().any(|found| found.name == name);
-    let of_element = [
+    let mentions = |name: &str| found.iter().any(|found| found.name == name);
+    let per_element_vars = [
         "BERTH_ARRAY_INDEX",
         "SLURM_ARRAY_TASK_ID",
         "BERTH_JOB_ID",
@@ -297,166 +315,183 @@ fn shared_checkpoints(spec: &JobSpec) -> Option<Fault> {
         "BERTH_TASK_DIR",
         "BERTH_CHECKPOINT_DIR",
     ];
-    let tells_apart = |axis: &berth_types::Axis| {
-        let columns: Vec<bool> = axis.names.iter().map(|name| has(name)).collect();
+    let distinguishes_rows = |axis: &berth_types::ParameterAxis| {
+        let columns: Vec<bool> = axis.names.iter().map(|name| mentions(name)).collect();
         let named = |row: &'_ Vec<String>| -> Vec<String> {
             let named = row.iter().zip(&columns).filter(|(_, is_named)| **is_named);
             named.map(|(value, _)| value.clone()).collect()
         };
         axis.rows.iter().map(named).collect::<BTreeSet<_>>().len() == axis.rows.len()
     };
-    let is_own = array.len() == 1
+    let is_unique = array.len() == 1
         || (has_upload && is_relative)
-        || of_element.into_iter().any(has)
-        || (!array.axes.is_empty() && array.axes.iter().all(tells_apart));
-    (!is_own).then(|| {
-        let what = "the elements of the array would take each other's checkpoints";
+        || per_element_vars.into_iter().any(mentions)
+        || (!array.axes.is_empty() && array.axes.iter().all(distinguishes_rows));
+    (!is_unique).then(|| {
+        let problem = "the elements of the array would take each other's checkpoints";
         let hint = "give each its own place, such as \"out/$BERTH_ARRAY_INDEX/checkpoint-*\"";
-        Fault::new("checkpoint.watch", what, hint)
+        ValidationError::new("checkpoint.watch", problem, hint)
     })
 }
 
-/// Judges the largest element that there could be, and the beginnings of paths and programs for all.
-fn result_faults(spec: &JobSpec, parameters: &Parameters<'_>, faults: &mut Vec<Fault>) {
-    // Quoting takes up to four bytes more for each character that is no letter.
-    let weight =
+/// Checks the expanded size of the largest possible element, and that every element gets absolute paths and a program
+/// name.
+fn validate_expansion(
+    spec: &JobSpec,
+    parameters: &ParameterValues<'_>,
+    errors: &mut Vec<ValidationError>,
+) {
+    // Quoting adds up to four bytes per non-alphanumeric character.
+    let quoted_len =
         |value: &&&str| value.len() + 4 * value.matches(|c: char| !c.is_alphanumeric()).count();
     let largest = |(name, values): (&&str, &Vec<&str>)| {
-        let value = values.iter().max_by_key(weight).copied();
+        let value = values.iter().max_by_key(quoted_len).copied();
         ((*name).to_owned(), value.unwrap_or_default().to_owned())
     };
     let largest = parameters.iter().map(largest).collect();
-    let instance = instance(spec, &largest);
-    let values = Values::new(spec, instance);
-    let filled = fill_with(spec, instance, &values);
-    let bytes = values.used().max(size(&filled));
-    if bytes > MAX_FILLED_BYTES {
+    let instance = widest_instance(spec, &largest);
+    let values = TemplateValues::new(spec, instance);
+    let expanded = expand_with(spec, instance, &values);
+    let bytes = values.used_bytes().max(max_task_bytes(&expanded));
+    if bytes > MAX_EXPANDED_BYTES {
         let field = if parameters.is_empty() {
             "command"
         } else {
             "parameters"
         };
-        let what = format!("commands, env and paths take {bytes} bytes once they are filled in");
-        let hint = format!("at most {MAX_FILLED_BYTES}; put large values into files");
-        return faults.push(Fault::new(field, what, hint));
+        let problem = format!("commands, env and paths take {bytes} bytes once they are filled in");
+        let hint = format!("at most {MAX_EXPANDED_BYTES}; put large values into files");
+        return errors.push(ValidationError::new(field, problem, hint));
     }
     let leading =
-        |text: &str| Placeholder::leading(text).and_then(|found| parameters.get(found.name));
+        |text: &str| Placeholder::parse_prefix(text).and_then(|found| parameters.get(found.name));
     let directories = [
-        ("work_dir", &spec.work_dir, &filled.work_dir),
+        ("work_dir", &spec.work_dir, &expanded.work_dir),
         (
             "checkpoint.dir",
             &spec.checkpoint.dir,
-            &filled.checkpoint_dir,
+            &expanded.checkpoint_dir,
         ),
     ];
-    let sources = spec.setup.iter().zip(&filled.setup);
+    let sources = spec.setup.iter().zip(&expanded.setup);
     let sources =
-        sources.flat_map(|(own, filled)| own.datasets.values().zip(filled.datasets.values()));
-    let sources = sources.map(|(text, filled)| ("datasets", text, filled));
-    for (field, text, filled) in directories.into_iter().chain(sources) {
+        sources.flat_map(|(raw, expanded)| raw.datasets.values().zip(expanded.datasets.values()));
+    let sources = sources.map(|(text, expanded)| ("datasets", text, expanded));
+    for (field, text, expanded) in directories.into_iter().chain(sources) {
         let is_url = |path: &str| {
             field == "datasets" && path.starts_with(char::is_alphabetic) && path.contains("://")
         };
         let starts = leading(text).into_iter().flatten().copied();
-        let mut starts = starts.chain([filled.as_str()]);
+        let mut starts = starts.chain([expanded.as_str()]);
         if let Some(path) =
             starts.find(|path| !text.is_empty() && !path.starts_with('/') && !is_url(path))
         {
-            let what = format!("`{}` is not absolute", path.escape_debug());
-            faults.push(
-                url_fault(field, path).unwrap_or_else(|| Fault::new(field, what, "start with `/`")),
+            let problem = format!("`{}` is not absolute", path.escape_debug());
+            errors.push(
+                reject_url(field, path)
+                    .unwrap_or_else(|| ValidationError::new(field, problem, "start with `/`")),
             );
         }
     }
     for (index, group) in spec.groups.iter().enumerate() {
         let program = group.command.first().map_or("", String::as_str);
-        let is_whole = Placeholder::leading(program).is_some_and(|found| found.written == program);
+        let is_whole = Placeholder::parse_prefix(program).is_some_and(|found| found.raw == program);
         if is_whole && leading(program).is_some_and(|values| values.contains(&"")) {
-            let what = format!("`{program}` is empty for an element");
-            faults.push(Fault::new(
+            let problem = format!("`{program}` is empty for an element");
+            errors.push(ValidationError::new(
                 format!("groups[{index}].command"),
-                what,
+                problem,
                 "name a program",
             ));
         }
     }
 }
 
-/// A job of the spec, with numbers as long as they get.
-fn instance<'a>(spec: &JobSpec, parameters: &'a BTreeMap<String, String>) -> Instance<'a> {
+/// Returns an instance whose id and array index have the maximum number of digits.
+fn widest_instance<'a>(
+    spec: &JobSpec,
+    parameters: &'a BTreeMap<String, String>,
+) -> JobInstance<'a> {
     let (id, index) = (JobId(u64::MAX), u32::MAX);
-    Instance {
+    JobInstance {
         id,
-        element: spec.array.as_ref().map(|_| Element { array: id, index }),
+        element: spec
+            .array
+            .as_ref()
+            .map(|_| ArrayElement { array: id, index }),
         parameters,
     }
 }
 
-/// Bytes of what one task is given, at most.
-fn size(filled: &Filled) -> usize {
+/// Upper bound on the size of one task's command, environment and paths.
+fn max_task_bytes(expanded: &ExpandedJob) -> usize {
     let command =
         |command: &std::sync::Arc<[String]>| command.iter().map(String::len).sum::<usize>();
-    let env = filled
+    let env = expanded
         .env
         .iter()
-        .chain(filled.role_envs.iter().flatten())
+        .chain(expanded.role_envs.iter().flatten())
         .map(|(name, value)| name.len() + value.len());
-    filled.commands.iter().map(command).max().unwrap_or(0)
+    expanded.commands.iter().map(command).max().unwrap_or(0)
         + env.sum::<usize>()
-        + filled.work_dir.len()
-        + filled.checkpoint_dir.len()
+        + expanded.work_dir.len()
+        + expanded.checkpoint_dir.len()
 }
 
-/// How the texts of shells in a job's commands use its parameters.
-fn uses(spec: &JobSpec, parameters: &Parameters<'_>) -> Uses {
+/// Finds how the shell scripts in a job's commands use its parameters.
+fn shell_uses(spec: &JobSpec, parameters: &ParameterValues<'_>) -> ParameterUses {
     let empty = parameters
         .keys()
         .map(|name| ((*name).to_owned(), String::new()));
     let empty = empty.collect();
-    let values = Values::new(spec, instance(spec, &empty));
-    let mut script = Script::new(&values);
+    let values = TemplateValues::new(spec, widest_instance(spec, &empty));
+    let mut script = ScriptExpander::new(&values);
     for command in spec.groups.iter().map(|group| &group.command) {
         for (index, text) in command.iter().enumerate() {
-            if is_shell_text(command[..index].iter().rev().map(String::as_str)) {
-                script.fill(text);
+            if is_script_argument(command[..index].iter().rev().map(String::as_str)) {
+                script.expand(text);
             }
         }
     }
     script.uses
 }
 
-/// What one shell has expanded, the next one reads as code, and no quotes help against that.
-fn as_code(spec: &JobSpec, parameters: &Parameters<'_>) -> Option<Fault> {
+/// Rejects values that one shell would expand in a here-document and another would then parse as code. Quoting the
+/// value cannot prevent this.
+fn check_heredoc_injection(
+    spec: &JobSpec,
+    parameters: &ParameterValues<'_>,
+) -> Option<ValidationError> {
     let is_code = |value: &&&str| !value.split(' ').all(is_word) || value.contains(['$', '*', '#']);
-    uses(spec, parameters)
+    shell_uses(spec, parameters)
         .expanded_for_shell
         .iter()
         .find_map(|name| {
             let value = parameters.get(name.as_str())?.iter().find(is_code)?;
-            let what = format!(
+            let problem = format!(
                 "{name} stands in a here-document for a shell, which would read {value:?} as code"
             );
-            Some(Fault::new(
+            Some(ValidationError::new(
                 "command",
-                what,
+                problem,
                 "quote the document's word, as in <<'END'",
             ))
         })
 }
 
-/// A parameter and one of its values that looks like several options or like none, and that a shell's text gets as one argument.
-pub fn unsplit(spec: &JobSpec) -> Option<(&str, &str)> {
-    let parameters = parameters(spec, &mut Vec::new());
-    let uses = uses(spec, &parameters);
+/// Finds a parameter and value that seem to rely on word splitting (several options, or an empty one), although a shell
+/// script gets each value as one argument.
+pub fn find_unsplit_options(spec: &JobSpec) -> Option<(&str, &str)> {
+    let parameters = collect_parameters(spec, &mut Vec::new());
+    let uses = shell_uses(spec, &parameters);
     let is_option = |value: &&str| value.starts_with('-') || value.contains('=');
     let mut unquoted =
         (uses.unquoted.iter()).filter_map(|name| parameters.get_key_value(name.as_str()));
     unquoted.find_map(|(name, values)| {
-        let is_odd = |value: &&&str| match value.is_empty() {
+        let expects_splitting = |value: &&&str| match value.is_empty() {
             true => values.iter().any(is_option),
             false => value.contains(' ') && (is_option(value) || value.contains(" -")),
         };
-        Some((*name, *values.iter().find(is_odd)?))
+        Some((*name, *values.iter().find(expects_splitting)?))
     })
 }

@@ -1,4 +1,4 @@
-//! What the placeholders of one job stand for, and how much of it has been used.
+//! Resolves the placeholders of one job, within a limit on the expanded size.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use berth_types::JobSpec;
 use berth_types::job::MAX_NAME_LEN;
 
-use crate::Instance;
+use crate::JobInstance;
 use crate::placeholder::{self, Placeholder, is_path, is_word};
 
-/// Most bytes of a job's commands, `env` and paths once they are filled in. Linux takes no argument above 128 KiB.
-pub const MAX_FILLED_BYTES: usize = 120 * 1024;
+/// Maximum expanded size of a job's commands, `env` and paths. Linux accepts no argument above 128 KiB.
+pub const MAX_EXPANDED_BYTES: usize = 120 * 1024;
 
-/// Variables of tasks that are the same for a whole job, so that its paths may have them.
+/// Task variables that are constant across a job, and so may appear in its paths.
 pub const JOB_VARIABLES: [&str; 11] = [
     "BERTH_JOB_ID",
     "BERTH_JOB_NAME",
@@ -27,23 +27,23 @@ pub const JOB_VARIABLES: [&str; 11] = [
     "SLURM_ARRAY_TASK_ID",
 ];
 
-/// The values of one job.
-pub(crate) struct Values<'a> {
+/// The parameters and variables available to one job's placeholders.
+pub(crate) struct TemplateValues<'a> {
     pub(crate) spec: &'a JobSpec,
-    instance: Instance<'a>,
-    /// The job's, with its parameters.
+    instance: JobInstance<'a>,
+    /// The job's expanded name.
     pub(crate) name: String,
-    /// Bytes that were put in. Once they are past the limit no more are, so that a job costs little before it is refused.
-    used: Cell<usize>,
+    /// Bytes substituted so far. Substitution stops at the limit, so that rejecting an oversized job is cheap.
+    used_bytes: Cell<usize>,
 }
 
-impl<'a> Values<'a> {
-    pub(crate) fn new(spec: &'a JobSpec, instance: Instance<'a>) -> Self {
+impl<'a> TemplateValues<'a> {
+    pub(crate) fn new(spec: &'a JobSpec, instance: JobInstance<'a>) -> Self {
         let mut values = Self {
             spec,
             instance,
             name: String::new(),
-            used: Cell::new(0),
+            used_bytes: Cell::new(0),
         };
         values.name = values.job_name();
         values
@@ -51,8 +51,8 @@ impl<'a> Values<'a> {
 
     /// Names become parts of paths, so a value such as `org/model` loses its slash here.
     fn job_name(&self) -> String {
-        let plain = |value: &str| value.replace(|c: char| c == '/' || c.is_control(), "_");
-        let mut name = self.text(&self.spec.name, plain);
+        let sanitise = |value: &str| value.replace(|c: char| c == '/' || c.is_control(), "_");
+        let mut name = self.expand_text(&self.spec.name, sanitise);
         name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
         match name.as_str() {
             "" | "." | ".." => self.spec.name.clone(),
@@ -60,14 +60,15 @@ impl<'a> Values<'a> {
         }
     }
 
-    pub(crate) fn used(&self) -> usize {
-        self.used.get()
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.used_bytes.get()
     }
 
-    /// The value, while there is room for it.
-    pub(crate) fn counted<'v>(&self, value: &'v str) -> &'v str {
-        self.used.set(self.used().saturating_add(value.len()));
-        match self.used() <= MAX_FILLED_BYTES {
+    /// Counts `value` against the size limit. Returns it, or an empty string once the limit is exceeded.
+    pub(crate) fn charge<'v>(&self, value: &'v str) -> &'v str {
+        self.used_bytes
+            .set(self.used_bytes().saturating_add(value.len()));
+        match self.used_bytes() <= MAX_EXPANDED_BYTES {
             true => value,
             false => "",
         }
@@ -75,7 +76,7 @@ impl<'a> Values<'a> {
 
     pub(crate) fn parameter(&self, name: &str) -> Option<&'a str> {
         let value = self.instance.parameters.get(name)?;
-        Some(self.counted(value))
+        Some(self.charge(value))
     }
 
     pub(crate) fn has_parameters(&self) -> bool {
@@ -94,43 +95,49 @@ impl<'a> Values<'a> {
         })
     }
 
-    /// A text with the parameters, each as `escape` writes it.
-    pub(crate) fn text(&self, text: &str, escape: fn(&str) -> String) -> String {
+    /// Expands parameters only, passing each value through `escape`.
+    pub(crate) fn expand_text(&self, text: &str, escape: fn(&str) -> String) -> String {
         placeholder::replace(text, |found| self.parameter(found.name).map(escape))
     }
 
-    /// The same for a value of `env`, with the job's variables if it is one word.
-    pub(crate) fn variable(&self, text: &str) -> String {
+    /// Expands parameters, and also job variables if the value is a single word.
+    pub(crate) fn expand_env_value(&self, text: &str) -> String {
         match is_word(text) {
-            true => self.path(text, &BTreeMap::new(), str::to_owned),
-            false => self.text(text, str::to_owned),
+            true => self.expand_path(text, &BTreeMap::new(), str::to_owned),
+            false => self.expand_text(text, str::to_owned),
         }
     }
 
-    /// The same for an argument. Outside arrays only paths count: `grep '$SLURM_JOB_ID'` looks for that text.
-    pub(crate) fn argument(&self, text: &str) -> String {
+    /// Expands a command argument. Outside arrays, job variables are expanded only in paths, so that `grep
+    /// '$SLURM_JOB_ID'` keeps its pattern.
+    pub(crate) fn expand_argument(&self, text: &str) -> String {
         let value = text.split_once('=').map_or(text, |(_, value)| value);
         match self.instance.element.is_some() || is_path(text) || is_path(value) {
-            true => self.variable(text),
-            false => self.text(text, str::to_owned),
+            true => self.expand_env_value(text),
+            false => self.expand_text(text, str::to_owned),
         }
     }
 
-    pub(crate) fn all_are(&self, test: impl Fn(&str) -> bool) -> bool {
-        self.instance.parameters.values().all(|value| test(value))
+    pub(crate) fn all_parameters_match(&self, predicate: impl Fn(&str) -> bool) -> bool {
+        self.instance
+            .parameters
+            .values()
+            .all(|value| predicate(value))
     }
 
-    /// A path with the parameters, the job's variables and those of `env`.
-    pub(crate) fn path(
+    /// Expands parameters, job variables and the variables in `env`.
+    pub(crate) fn expand_path(
         &self,
         text: &str,
         env: &BTreeMap<String, String>,
         escape: fn(&str) -> String,
     ) -> String {
         let variable = |found: Placeholder<'_>| {
-            let own = self.job_variable(found.name);
-            let value = own.as_deref().or(env.get(found.name).map(String::as_str))?;
-            Some(escape(self.counted(value)))
+            let builtin = self.job_variable(found.name);
+            let value = builtin
+                .as_deref()
+                .or(env.get(found.name).map(String::as_str))?;
+            Some(escape(self.charge(value)))
         };
         placeholder::replace(text, |found| match self.parameter(found.name) {
             Some(value) => Some(escape(value)),

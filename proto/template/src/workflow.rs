@@ -1,23 +1,23 @@
-//! What is wrong with the arrays of a workflow together.
+//! Validation across the arrays of a workflow: their total size, and the pairing of their elements.
 
-use berth_types::array::READY_ELEMENTS;
-use berth_types::workflow::Graph;
-use berth_types::{ArraySpec, Fault, When, Workflow};
+use berth_types::array::MAX_READY_ELEMENTS;
+use berth_types::workflow::WorkflowGraph;
+use berth_types::{ArraySpec, DependencyKind, ValidationError, WorkflowSpec};
 
-/// Elements that are compared from each end of an array; grids that differ do so there.
-const COMPARED: u32 = 1_024;
+/// Number of elements compared at each end of an array. Different grids already differ there.
+const COMPARED_ELEMENTS: u32 = 1_024;
 
-/// Most elements that a workflow may turn into jobs at once. Every master stands still meanwhile.
+/// Maximum number of elements that a workflow may turn into jobs at once. Every master is blocked meanwhile.
 const MAX_READY: u64 = 250_000;
 
-/// Faults of a workflow whose jobs are sound.
-pub fn workflow_faults(workflow: &Workflow, graph: &Graph) -> Vec<Fault> {
-    let mut faults = pairing_faults(workflow, graph);
-    faults.extend(size_fault(workflow));
-    faults
+/// Validates a workflow whose individual jobs are valid.
+pub fn validate_workflow(workflow: &WorkflowSpec, graph: &WorkflowGraph) -> Vec<ValidationError> {
+    let mut errors = check_pairings(workflow, graph);
+    errors.extend(check_size(workflow));
+    errors
 }
 
-fn size_fault(workflow: &Workflow) -> Option<Fault> {
+fn check_size(workflow: &WorkflowSpec) -> Option<ValidationError> {
     let arrays = workflow
         .jobs
         .iter()
@@ -28,52 +28,53 @@ fn size_fault(workflow: &Workflow) -> Option<Fault> {
         } else {
             u32::MAX
         };
-        u64::from(array.len().min(limit).min(READY_ELEMENTS))
+        u64::from(array.len().min(limit).min(MAX_READY_ELEMENTS))
     });
     let ready: u64 = ready.sum();
     (ready > MAX_READY).then(|| {
-        let what = format!("its arrays could have {ready} elements ready at once");
+        let problem = format!("its arrays could have {ready} elements ready at once");
         let hint = format!(
-            "at most {MAX_READY}; an array has up to {READY_ELEMENTS}, or as many as its limit says, as in \"0-9999%50\""
+            "at most {MAX_READY}; an array has up to {MAX_READY_ELEMENTS}, or as many as its limit says, as in \"0-9999%50\""
         );
-        Fault::new("jobs", what, hint)
+        ValidationError::new("jobs", problem, hint)
     })
 }
 
 /// `each` pairs elements by index, which is only right if equal indices mean equal work.
-fn pairing_faults(workflow: &Workflow, graph: &Graph) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn check_pairings(workflow: &WorkflowSpec, graph: &WorkflowGraph) -> Vec<ValidationError> {
+    let mut errors = Vec::new();
     for (index, job) in workflow.jobs.iter().enumerate() {
-        let pairs = job.after.iter().zip(&graph.meant[index]);
-        let wrong = pairs.filter(|(after, _)| after.when == When::Each);
-        let mut wrong = wrong.filter_map(|(after, meant)| {
-            let other = workflow.jobs[(*meant)?].spec.array.as_deref()?;
+        let pairs = job.after.iter().zip(&graph.edges[index]);
+        let paired = pairs.filter(|(after, _)| after.when == DependencyKind::Each);
+        let mut mismatches = paired.filter_map(|(after, target)| {
+            let other = workflow.jobs[(*target)?].spec.array.as_deref()?;
             mismatch(job.spec.array.as_deref()?, other, &after.name)
         });
-        faults.extend(wrong.next().map(|what| {
+        errors.extend(mismatches.next().map(|problem| {
             let hint = "`each` pairs elements by index: give both jobs the same `array` and `parameters`, or use `ok`";
-            workflow.fault_of(index, Fault::new("after", what, hint))
+            workflow.qualify_error(index, ValidationError::new("after", problem, hint))
         }));
     }
-    faults
+    errors
 }
 
-fn mismatch(own: &ArraySpec, other: &ArraySpec, name: &str) -> Option<String> {
-    if own.indices == other.indices && own.axes == other.axes {
+fn mismatch(array: &ArraySpec, other: &ArraySpec, name: &str) -> Option<String> {
+    if array.indices == other.indices && array.axes == other.axes {
         return None;
     }
-    let (name, len) = (name.escape_debug(), own.len());
-    let positions = (0..len.min(COMPARED)).chain(len.saturating_sub(COMPARED).max(COMPARED)..len);
-    let mut indices = positions.filter_map(|position| own.indices.at(position));
+    let (name, len) = (name.escape_debug(), array.len());
+    let positions = (0..len.min(COMPARED_ELEMENTS))
+        .chain(len.saturating_sub(COMPARED_ELEMENTS).max(COMPARED_ELEMENTS)..len);
+    let mut indices = positions.filter_map(|position| array.indices.index_at(position));
     indices.find_map(|index| {
         if other.indices.position(index).is_none() {
             return Some(format!("`{name}` has no element {index} to wait for"));
         }
-        let theirs = other.parameters(index);
-        own.parameters(index).into_iter().find_map(|(key, value)| {
-            let (_, their) = theirs.iter().find(|(k, v)| *k == key && *v != value)?;
+        let other_values = other.parameters(index);
+        array.parameters(index).into_iter().find_map(|(key, value)| {
+            let (_, other_value) = other_values.iter().find(|(k, v)| *k == key && *v != value)?;
             Some(format!(
-                "element {index} has {key} = {value:?}, and would wait for the one of `{name}` with {their:?}"
+                "element {index} has {key} = {value:?}, and would wait for the one of `{name}` with {other_value:?}"
             ))
         })
     })

@@ -1,9 +1,9 @@
-//! Directives that launch thousands of tasks, for agents of both kinds.
+//! Tests of splitting large directives, for agents with and without support for launch groups.
 
 use berth_agent_protocol::{Directive, LaunchTask, Tombstone};
 use berth_proto::convert::DirectiveParts;
-use berth_proto::{MAX_ANSWER_BYTES, v1};
-use berth_types::{Epoch, GpuShare, JobId, LostNodeRule, Rank, TaskKey};
+use berth_proto::{MAX_RESPONSE_BYTES, v1};
+use berth_types::{Epoch, GpuShare, JobId, LostNodePolicy, Rank, TaskKey};
 use prost::Message;
 
 fn key(job: u64, rank: u32) -> TaskKey {
@@ -14,7 +14,7 @@ fn key(job: u64, rank: u32) -> TaskKey {
     }
 }
 
-/// All of one attempt, with 20 KiB of environment that they share.
+/// Builds the tasks of one attempt, which share 20 KiB of environment.
 fn tasks(job: u64, count: u32) -> Vec<LaunchTask> {
     let env = [("LARGE".to_owned(), "x".repeat(20 << 10))];
     let first = LaunchTask {
@@ -39,7 +39,7 @@ fn tasks(job: u64, count: u32) -> Vec<LaunchTask> {
         resume_from: Default::default(),
         holders: Default::default(),
         restart_count: 0,
-        lost_node: LostNodeRule::Restart,
+        lost_node: LostNodePolicy::Restart,
         grace_ms: 10_000,
         ..LaunchTask::default()
     };
@@ -55,15 +55,15 @@ fn tasks(job: u64, count: u32) -> Vec<LaunchTask> {
     (0..count).map(task).collect()
 }
 
-/// What an agent makes of it, message by message.
-fn sent(directive: &Directive, reads_groups: bool) -> Vec<(usize, Directive)> {
-    let parts = DirectiveParts::new(directive.clone(), reads_groups);
+/// Returns the encoded size and decoded content of each message that an agent receives.
+fn send_in_parts(directive: &Directive, supports_groups: bool) -> Vec<(usize, Directive)> {
+    let parts = DirectiveParts::new(directive.clone(), supports_groups);
     parts
         .map(|part| {
             let bytes = part.encode_to_vec();
-            let read = v1::Directive::decode(bytes.as_slice()).expect("it was just encoded");
-            assert!(reads_groups || read.launch_groups.is_empty());
-            (bytes.len(), read.try_into().expect("it is sound"))
+            let decoded = v1::Directive::decode(bytes.as_slice()).expect("it was just encoded");
+            assert!(supports_groups || decoded.launch_groups.is_empty());
+            (bytes.len(), decoded.try_into().expect("it is sound"))
         })
         .collect()
 }
@@ -87,14 +87,17 @@ fn directive(launch: Vec<LaunchTask>) -> Directive {
 }
 
 #[test]
-fn thousands_of_tasks_with_much_environment_stay_below_the_limit_of_a_message() {
+fn large_gang_stays_below_message_limit() {
     let directive = directive(tasks(2, 3_500));
-    let whole = v1::Directive::from(&directive).encoded_len();
-    assert!(whole > MAX_ANSWER_BYTES, "one message would be refused");
-    for reads_groups in [false, true] {
-        let parts = sent(&directive, reads_groups);
-        assert_eq!(parts.len() == 1, reads_groups, "{} parts", parts.len());
-        let mut seen = Vec::new();
+    let unsplit_len = v1::Directive::from(&directive).encoded_len();
+    assert!(
+        unsplit_len > MAX_RESPONSE_BYTES,
+        "one message would be refused"
+    );
+    for supports_groups in [false, true] {
+        let parts = send_in_parts(&directive, supports_groups);
+        assert_eq!(parts.len() == 1, supports_groups, "{} parts", parts.len());
+        let mut received = Vec::new();
         let last = parts.len() - 1;
         for (index, (bytes, part)) in parts.into_iter().enumerate() {
             assert!(bytes < 8 << 20, "{bytes} bytes");
@@ -103,33 +106,33 @@ fn thousands_of_tasks_with_much_environment_stay_below_the_limit_of_a_message() 
             assert_eq!(part.stop.is_empty(), index != 0, "what ends goes first");
             assert_eq!(part.forget.is_empty(), index != 0);
             assert_eq!(part.show_stacks.is_empty(), index != last);
-            seen.extend(part.launch);
+            received.extend(part.launch);
         }
         assert!(
-            seen == directive.launch,
+            received == directive.launch,
             "all tasks, in order, as they were"
         );
     }
 }
 
 #[test]
-fn many_jobs_for_one_node_go_in_parts() {
+fn directive_with_many_jobs_is_split() {
     let jobs = (10..4_000).flat_map(|job| tasks(job, 1));
     let directive = directive(jobs.collect());
-    for reads_groups in [false, true] {
-        let parts = sent(&directive, reads_groups);
+    for supports_groups in [false, true] {
+        let parts = send_in_parts(&directive, supports_groups);
         assert!(parts.len() > 1 && parts.iter().all(|(bytes, _)| *bytes < 8 << 20));
-        let seen = parts.into_iter().flat_map(|(_, part)| part.launch);
-        assert!(seen.eq(directive.launch.iter().cloned()));
+        let received = parts.into_iter().flat_map(|(_, part)| part.launch);
+        assert!(received.eq(directive.launch.iter().cloned()));
     }
 }
 
 #[test]
-fn a_small_directive_is_one_message() {
+fn small_directive_is_one_message() {
     for launch in [Vec::new(), tasks(2, 2)] {
         let directive = directive(launch);
-        for reads_groups in [false, true] {
-            let parts = sent(&directive, reads_groups);
+        for supports_groups in [false, true] {
+            let parts = send_in_parts(&directive, supports_groups);
             let [(_, only)] = parts.as_slice() else {
                 panic!("{} parts", parts.len())
             };

@@ -1,4 +1,4 @@
-//! What goes onto the wire, and what comes off it.
+//! Tests of encoding and decoding `berth.v1` messages.
 
 mod launches;
 mod malformed;

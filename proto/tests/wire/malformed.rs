@@ -1,17 +1,17 @@
-//! Malformed messages: an error that names the field, never a panic.
+//! Tests that a malformed message yields an error that names the field, and never a panic.
 
 use berth_agent_protocol::{AgentReport, Directive};
-use berth_api::planning::Question;
+use berth_api::planning::PlanningRequest;
 use berth_api::{Request, StatusView, WhyView};
 use berth_proto::{DecodeError, v1};
 use berth_types::{Attempt, JobView, NodeSpec, NodeView, PolicyView, QueueView};
 use proptest::prelude::*;
 use prost::Message;
 
-fn field<T: std::fmt::Debug>(result: Result<T, DecodeError>) -> String {
+fn error_field<T: std::fmt::Debug>(result: Result<T, DecodeError>) -> String {
     let error = result.expect_err("it is malformed");
     assert!(
-        !error.what.is_empty() && !error.hint.is_empty(),
+        !error.problem.is_empty() && !error.hint.is_empty(),
         "{error:?}"
     );
     error.field
@@ -25,13 +25,13 @@ fn submit(key: &str) -> v1::SubmitRequest {
     }
 }
 
-const V7: &str = "01920000-0000-7000-8000-000000000001";
+const UUID_V7: &str = "01920000-0000-7000-8000-000000000001";
 
 #[test]
 fn errors_name_the_field() {
     let no_spec = v1::SubmitRequest {
         spec: None,
-        ..submit(V7)
+        ..submit(UUID_V7)
     };
     let restart = v1::RestartSpec {
         on_lost_node: 99,
@@ -43,7 +43,7 @@ fn errors_name_the_field() {
     };
     let bad_rule = v1::SubmitRequest {
         spec: Some(Box::new(rule)),
-        ..submit(V7)
+        ..submit(UUID_V7)
     };
     let list = v1::ListJobsRequest {
         states: vec![1, 99],
@@ -58,7 +58,7 @@ fn errors_name_the_field() {
         address: address.into(),
         replaces,
     };
-    let rows = [
+    let cases = [
         (Request::try_from(submit("")), "key"),
         (Request::try_from(submit("no-uuid")), "key"),
         // A version 4 UUID.
@@ -88,13 +88,13 @@ fn errors_name_the_field() {
             "stream",
         ),
     ];
-    for (result, expected) in rows {
-        assert_eq!(field(result), expected);
+    for (result, expected) in cases {
+        assert_eq!(error_field(result), expected);
     }
 }
 
 #[test]
-fn errors_of_rollouts_name_the_field() {
+fn rollout_errors_name_the_field() {
     use v1::policy_mode::{Canary, Mode};
     let canary = v1::PolicyMode {
         mode: Some(Mode::Canary(Canary { jobs: None })),
@@ -104,33 +104,33 @@ fn errors_of_rollouts_name_the_field() {
         change: Some(change),
         ..v1::ChangePolicyRequest::default()
     };
-    let rows = [
+    let cases = [
         (
             Request::try_from(v1::ChangePolicyRequest::default()),
             "change",
         ),
         (Request::try_from(canary), "canary.jobs"),
     ];
-    for (result, expected) in rows {
-        assert_eq!(field(result), expected);
+    for (result, expected) in cases {
+        assert_eq!(error_field(result), expected);
     }
 }
 
 #[test]
-fn errors_of_queues_name_the_field() {
+fn queue_errors_name_the_field() {
     let both = v1::SetQueueRequest {
         name: "night".into(),
         limit_milligpu: Some(1),
         unlimited: true,
         ..v1::SetQueueRequest::default()
     };
-    let rows = [
+    let cases = [
         (Request::try_from(v1::SetQueueRequest::default()), "name"),
         (Request::try_from(v1::DeleteQueueRequest::default()), "name"),
         (Request::try_from(both), "unlimited"),
     ];
-    for (result, expected) in rows {
-        assert_eq!(field(result), expected);
+    for (result, expected) in cases {
+        assert_eq!(error_field(result), expected);
     }
 }
 
@@ -155,7 +155,7 @@ fn nested_errors_name_the_whole_path() {
         ..v1::Attempt::default()
     };
     assert_eq!(
-        field(Attempt::try_from(attempt)),
+        error_field(Attempt::try_from(attempt)),
         "tasks[0].placement.gpus[0].gpu"
     );
     let gpu = v1::GpuInfo {
@@ -170,20 +170,23 @@ fn nested_errors_name_the_whole_path() {
         ..v1::NodeSpec::default()
     };
     assert_eq!(
-        field(NodeSpec::try_from(node(vec![gpu], 0, 0))),
+        error_field(NodeSpec::try_from(node(vec![gpu], 0, 0))),
         "gpus[0].numa"
     );
     assert_eq!(
-        field(NodeSpec::try_from(node(vec![], 65_535, 2))),
+        error_field(NodeSpec::try_from(node(vec![], 65_535, 2))),
         "port_count"
     );
-    assert_eq!(field(NodeSpec::try_from(v1::NodeSpec::default())), "name");
+    assert_eq!(
+        error_field(NodeSpec::try_from(v1::NodeSpec::default())),
+        "name"
+    );
     let event = v1::TaskEvent { kind: None };
     let report = v1::AgentReport {
         full_inventory: false,
         events: vec![event],
     };
-    assert_eq!(field(AgentReport::try_from(report)), "events[0].kind");
+    assert_eq!(error_field(AgentReport::try_from(report)), "events[0].kind");
 }
 
 /// Decodes `bytes` as a message and converts it; `Err` is fine, a panic is not.
@@ -193,7 +196,7 @@ fn convert<W: Message + Default, D: TryFrom<W>>(bytes: &[u8]) {
     }
 }
 
-fn all(bytes: &[u8]) {
+fn convert_all(bytes: &[u8]) {
     convert::<v1::SubmitRequest, Request>(bytes);
     convert::<v1::SubmitWorkflowRequest, Request>(bytes);
     convert::<v1::ListJobsRequest, Request>(bytes);
@@ -210,15 +213,15 @@ fn all(bytes: &[u8]) {
     convert::<v1::WhyResponse, WhyView>(bytes);
     convert::<v1::Directive, Directive>(bytes);
     convert::<v1::AgentReport, AgentReport>(bytes);
-    if let Ok(question) = v1::ProposeRequest::decode(bytes)
-        && let Ok(question) = Question::try_from(question)
+    if let Ok(request) = v1::ProposeRequest::decode(bytes)
+        && let Ok(request) = PlanningRequest::try_from(request)
     {
-        let _ = question.faults();
+        let _ = request.validation_errors();
     }
 }
 
-/// Something that prost takes for fields more often than noise: tags of small fields with plausible contents.
-fn fields(depth: u32) -> BoxedStrategy<Vec<u8>> {
+/// Generates well-formed fields with small tags, which prost accepts more often than random bytes.
+fn arbitrary_fields(depth: u32) -> BoxedStrategy<Vec<u8>> {
     let varint = (1u8..24, any::<u64>()).prop_map(|(tag, n)| {
         let mut out = Vec::new();
         prost::encoding::encode_varint(u64::from(tag) << 3, &mut out);
@@ -228,7 +231,7 @@ fn fields(depth: u32) -> BoxedStrategy<Vec<u8>> {
     let content = if depth == 0 {
         proptest::collection::vec(any::<u8>(), 0..12).boxed()
     } else {
-        fields(depth - 1)
+        arbitrary_fields(depth - 1)
     };
     let bytes = (1u8..24, content).prop_map(|(tag, content)| {
         let mut out = Vec::new();
@@ -245,16 +248,16 @@ fn fields(depth: u32) -> BoxedStrategy<Vec<u8>> {
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
-        all(&bytes);
+        convert_all(&bytes);
     }
 
     #[test]
-    fn arbitrary_fields_never_panic(bytes in fields(3)) {
-        all(&bytes);
+    fn arbitrary_fields_never_panic(bytes in arbitrary_fields(3)) {
+        convert_all(&bytes);
     }
 
     #[test]
-    fn arbitrary_details_never_panic(bytes in fields(2), code in 0i32..20) {
+    fn arbitrary_details_never_panic(bytes in arbitrary_fields(2), code in 0i32..20) {
         let status = tonic::Status::with_details(tonic::Code::from_i32(code), "x", bytes.into());
         let _ = berth_proto::from_status(&status);
     }

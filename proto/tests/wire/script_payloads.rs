@@ -1,10 +1,10 @@
-//! Scripts and environments in pieces.
+//! Tests of splitting a batch job's script and environment into chunks that jobs can share.
 
 use berth_proto::v1::Parcel;
 use berth_types::SecretValue;
 
 #[test]
-fn a_changed_short_variable_leaves_the_longer_ones_shared() {
+fn changing_short_variable_keeps_other_chunks_shared() {
     let [first, second] = ["1", "2"].map(|seed| {
         let modules = (0..100).map(|n| (format!("MODULE_{n}"), "x".repeat(400)));
         Parcel {
@@ -12,9 +12,9 @@ fn a_changed_short_variable_leaves_the_longer_ones_shared() {
             ..Parcel::default()
         }
     });
-    let (known, pieces) = (first.pieces(), second.clone().pieces());
-    let new = pieces.iter().filter(|piece| !known.contains(piece));
-    assert!(new.map(|piece| piece.0.len()).sum::<usize>() < 100);
-    let whole = SecretValue(pieces.iter().flat_map(|piece| piece.0.clone()).collect());
-    assert!(Parcel::unpacked(&whole) == Some(second));
+    let (stored, chunks) = (first.into_pieces(), second.clone().into_pieces());
+    let new = chunks.iter().filter(|chunk| !stored.contains(chunk));
+    assert!(new.map(|chunk| chunk.0.len()).sum::<usize>() < 100);
+    let joined = SecretValue(chunks.iter().flat_map(|chunk| chunk.0.clone()).collect());
+    assert!(Parcel::unpack(&joined) == Some(second));
 }

@@ -1,7 +1,7 @@
-//! How a master accepts connections: in the clear on one host, or with TLS and a certificate from whoever dials.
+//! Accepts connections: plaintext on a single host, or mutual TLS.
 //!
-//! Who has no certificate may still connect: joining needs that. What it may call is the master's to say. A connection
-//! ends when the certificate on it ends or is revoked.
+//! A client without a certificate may still connect, because joining requires that; the master decides what it may
+//! call. A connection is closed when its certificate expires or is revoked.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use berth_types::{Identity, Role};
+use berth_types::{AccessRole, CertIdentity};
 use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -23,114 +23,110 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use crate::dial::{private, provider, roots};
-use crate::{Authority, DAEMON_MS, Dialler, Leaf, NodeAcceptor, Signed, TlsError, now_ms};
+use crate::dial::{private_key, provider, root_store};
+use crate::{
+    CertAuthority, DAEMON_CERT_LIFETIME_MS, Dialler, IssuedCert, LeafCert, NodeAcceptor, TlsError,
+    now_ms,
+};
 
-/// A handshake may take so long.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Handshakes at once: each costs a signature and a check of one.
-const HANDSHAKES: usize = 256;
-/// Who joins is done by then.
-const ANONYMOUS_MS: u64 = 30_000;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit on concurrent handshakes: each costs one signature and one verification.
+const MAX_HANDSHAKES: usize = 256;
+/// Lifetime of a connection without a valid certificate: long enough to join.
+const ANONYMOUS_LIFETIME_MS: u64 = 30_000;
 /// Accepted connections that wait for the server.
 const BACKLOG: usize = 64;
-/// After the system refused a connection (too many open files).
-const PAUSE: Duration = Duration::from_millis(50);
-/// Every TLS connection begins with this byte.
-const TLS: u8 = 0x16;
-/// Longest request that such a client may send before it is answered.
-const REQUEST: usize = 16_384;
-/// For a browser or a scraper that says `http://` to a port that speaks TLS.
-const SPEAKS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
+/// Delay after `accept` fails, for example with too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+const TLS_FIRST_BYTE: u8 = 0x16;
+/// Maximum number of bytes read from a plain HTTP client before it is answered.
+const MAX_PLAIN_REQUEST_BYTES: usize = 16_384;
+/// Response to a browser or scraper that uses `http://` on a TLS port.
+const USE_HTTPS_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port speaks TLS: write https://, and show a certificate or a token (see docs/operate/monitoring.md of Berth)\n";
 
-/// The other end of a connection; in the extensions of every request.
+/// The remote end of a connection, available in the extensions of every request.
 #[derive(Clone, Debug)]
-pub struct Remote {
-    /// Who it is.
-    pub peer: Peer,
-    /// Where it is; `None` on a Unix socket.
+pub struct ConnectionInfo {
+    pub peer: PeerAuth,
+    /// `None` on a Unix socket.
     pub address: Option<SocketAddr>,
-    /// At a master without TLS: its user id, if the kernel tells it.
+    /// The peer's user id on a master without TLS, if the kernel reports it.
     pub uid: Option<u32>,
 }
 
-/// Who is at the other end.
+/// How the peer of a connection was authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Peer {
-    /// Somebody on this host: there is no TLS.
+pub enum PeerAuth {
+    /// A process on this host, without TLS.
     Local,
-    /// Somebody without a certificate.
+    /// A TLS client without a certificate.
     Anonymous,
-    /// Whom a certificate names.
-    Certified(Arc<Leaf>),
+    /// A TLS client with a verified certificate.
+    Certified(Arc<LeafCert>),
 }
 
-/// A master's side of TLS.
+/// The TLS server side of a master.
 #[derive(Debug)]
-pub struct Acceptor {
-    authority: Authority,
-    master: Identity,
+pub struct MasterAcceptor {
+    authority: CertAuthority,
+    master: CertIdentity,
     config: RwLock<Arc<ServerConfig>>,
     dialler: Dialler,
-    registry: Arc<Registry>,
+    registry: Arc<ConnectionRegistry>,
 }
 
-impl Acceptor {
-    /// For master `id`, which signs its own certificate.
-    ///
-    /// # Errors
-    /// If there is no randomness, or the authority cannot be used.
-    pub fn new(authority: Authority, id: u64) -> Result<Self, TlsError> {
-        let master = Identity::new(Role::Master, id.to_string()).map_err(TlsError::Certificate)?;
-        let signed = authority.issue(&master, now_ms(), DAEMON_MS)?;
+impl MasterAcceptor {
+    /// Creates the acceptor of master `id`, which issues its own certificate.
+    pub fn new(authority: CertAuthority, id: u64) -> Result<Self, TlsError> {
+        let master =
+            CertIdentity::new(AccessRole::Master, id.to_string()).map_err(TlsError::Certificate)?;
+        let signed = authority.issue(&master, now_ms(), DAEMON_CERT_LIFETIME_MS)?;
         Ok(Self {
             config: RwLock::new(server_config(&authority, &signed)?),
-            dialler: Dialler::held(&authority, &signed)?,
+            dialler: Dialler::for_master(&authority, &signed)?,
             authority,
             master,
             registry: Arc::default(),
         })
     }
 
-    /// What signs and seals.
-    pub fn authority(&self) -> &Authority {
+    pub fn authority(&self) -> &CertAuthority {
         &self.authority
     }
 
-    /// The way to other masters.
+    /// The dialler for connections to other masters.
     pub fn dialler(&self) -> &Dialler {
         &self.dialler
     }
 
-    /// Replaces its own certificate at two thirds of its life, and ends connections whose certificates have ended.
-    ///
-    /// # Errors
-    /// If a new one is due and cannot be made.
+    /// Renews the master's certificate at two thirds of its lifetime, and closes connections whose certificates have
+    /// expired.
     pub fn tick(&self, now_ms: u64) -> Result<(), TlsError> {
-        self.registry.sweep(now_ms);
+        self.registry.close_expired(now_ms);
         if self
             .dialler
             .leaf()
-            .is_some_and(|own| own.renew_at_ms() > now_ms)
+            .is_some_and(|leaf| leaf.renew_at_ms() > now_ms)
         {
             return Ok(());
         }
-        let signed = self.authority.issue(&self.master, now_ms, DAEMON_MS)?;
+        let signed = self
+            .authority
+            .issue(&self.master, now_ms, DAEMON_CERT_LIFETIME_MS)?;
         let config = server_config(&self.authority, &signed)?;
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = config;
-        self.dialler.hold(&self.authority, &signed)?;
+        self.dialler.set_certificate(&self.authority, &signed)?;
         tracing::info!("this master has a new certificate");
         Ok(())
     }
 
-    /// Certificates of these identities are void up to these numbers; connections with them end.
-    pub fn set_revoked(&self, revoked: BTreeMap<Identity, u64>) {
+    /// Sets the highest revoked serial number of each identity, and closes the affected connections.
+    pub fn set_revoked(&self, revoked: BTreeMap<CertIdentity, u64>) {
         self.registry.set_revoked(revoked);
     }
 
-    /// True if the certificate is void.
-    pub fn is_revoked(&self, leaf: &Leaf) -> bool {
+    pub fn is_revoked(&self, leaf: &LeafCert) -> bool {
         self.registry.is_revoked(leaf)
     }
 
@@ -139,29 +135,32 @@ impl Acceptor {
         Arc::clone(&config)
     }
 
-    pub(crate) fn registry(&self) -> &Arc<Registry> {
+    pub(crate) fn registry(&self) -> &Arc<ConnectionRegistry> {
         &self.registry
     }
 
-    async fn shake_hands(&self, stream: TcpStream) -> io::Result<Connection> {
-        let stream = tls_only(stream).await?;
+    async fn handshake(&self, stream: TcpStream) -> io::Result<AcceptedConnection> {
+        let stream = reject_plain_http(stream).await?;
         let stream = TlsAcceptor::from(self.config()).accept(stream).await?;
         let (_, session) = stream.get_ref();
         let leaf = match session.peer_certificates().and_then(<[_]>::first) {
             None => None,
-            Some(der) => Some(Leaf::read(der).map_err(io::Error::other)?),
+            Some(der) => Some(LeafCert::parse(der).map_err(io::Error::other)?),
         };
-        Ok(Connection::held(stream, leaf, &self.registry))
+        Ok(AcceptedConnection::tls(stream, leaf, &self.registry))
     }
 }
 
-fn server_config(authority: &Authority, signed: &Signed) -> Result<Arc<ServerConfig>, TlsError> {
-    let roots = Arc::new(roots(&authority.certificates)?);
+fn server_config(
+    authority: &CertAuthority,
+    signed: &IssuedCert,
+) -> Result<Arc<ServerConfig>, TlsError> {
+    let roots = Arc::new(root_store(&authority.certificates)?);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .allow_unauthenticated()
         .build()
         .map_err(|e| TlsError::Certificate(e.to_string()))?;
-    // Who joins knows the authority by its fingerprint alone, so it is sent along.
+    // A joining client knows only the CA's fingerprint, so the chain includes the CA certificate.
     let chain = vec![
         signed.certificate.clone(),
         authority.certificates[0].clone(),
@@ -169,254 +168,271 @@ fn server_config(authority: &Authority, signed: &Signed) -> Result<Arc<ServerCon
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, private(signed))?;
-    // gRPC, and whoever reads metrics.
+        .with_single_cert(chain, private_key(signed))?;
+    // HTTP/2 for gRPC, HTTP/1.1 for metrics scrapers.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    // A resumed session would bring its certificate along unchecked.
+    // A resumed session would skip certificate verification.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
-fn is_revoked(revoked: &BTreeMap<Identity, u64>, leaf: &Leaf) -> bool {
-    let through = revoked.get(&leaf.identity);
-    through.is_some_and(|through| leaf.serial <= *through)
+fn is_revoked(revoked: &BTreeMap<CertIdentity, u64>, leaf: &LeafCert) -> bool {
+    let max_serial = revoked.get(&leaf.identity);
+    max_serial.is_some_and(|max_serial| leaf.serial <= *max_serial)
 }
 
-/// Open connections, so that they can be ended.
+/// Tracks open connections, to close them on certificate expiry or revocation.
 #[derive(Debug, Default)]
-pub(crate) struct Registry(Mutex<Open>);
+pub(crate) struct ConnectionRegistry(Mutex<RegistryState>);
 
 #[derive(Debug, Default)]
-struct Open {
-    revoked: BTreeMap<Identity, u64>,
+struct RegistryState {
+    revoked: BTreeMap<CertIdentity, u64>,
     connections: BTreeMap<u64, OpenConnection>,
-    last: u64,
+    last_id: u64,
 }
 
 #[derive(Debug)]
 struct OpenConnection {
-    leaf: Option<Arc<Leaf>>,
-    until_ms: u64,
-    /// Dropped to end it.
-    _end: oneshot::Sender<()>,
+    leaf: Option<Arc<LeafCert>>,
+    expires_ms: u64,
+    /// Dropping this sender closes the connection.
+    _close: oneshot::Sender<()>,
 }
 
-/// Leaves the registry when dropped.
+/// Removes a connection from the registry when dropped.
 #[derive(Debug)]
-struct Entry {
-    registry: Arc<Registry>,
+struct RegistryGuard {
+    registry: Arc<ConnectionRegistry>,
     id: u64,
 }
 
-impl Registry {
-    fn lock(&self) -> MutexGuard<'_, Open> {
-        // Every change is complete in itself.
+impl ConnectionRegistry {
+    fn lock(&self) -> MutexGuard<'_, RegistryState> {
+        // Poisoning is harmless: every update leaves the state consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One that is revoked may stay until it has been told so: it may not call anything.
-    fn open(self: &Arc<Self>, leaf: Option<Arc<Leaf>>) -> (Entry, oneshot::Receiver<()>) {
-        let soon = now_ms().saturating_add(ANONYMOUS_MS);
-        let (end, ended) = oneshot::channel();
-        let mut open = self.lock();
-        open.last += 1;
-        let id = open.last;
-        let good = leaf
+    /// Registers a connection. A revoked peer stays connected briefly so that it can learn why its calls are refused.
+    fn register(
+        self: &Arc<Self>,
+        leaf: Option<Arc<LeafCert>>,
+    ) -> (RegistryGuard, oneshot::Receiver<()>) {
+        let cutoff_ms = now_ms().saturating_add(ANONYMOUS_LIFETIME_MS);
+        let (close, closed) = oneshot::channel();
+        let mut state = self.lock();
+        state.last_id += 1;
+        let id = state.last_id;
+        let valid = leaf
             .as_ref()
-            .filter(|leaf| !is_revoked(&open.revoked, leaf));
+            .filter(|leaf| !is_revoked(&state.revoked, leaf));
         let connection = OpenConnection {
-            until_ms: good.map_or(soon, |leaf| leaf.until_ms),
+            expires_ms: valid.map_or(cutoff_ms, |leaf| leaf.not_after_ms),
             leaf,
-            _end: end,
+            _close: close,
         };
-        open.connections.insert(id, connection);
+        state.connections.insert(id, connection);
         let registry = Arc::clone(self);
-        (Entry { registry, id }, ended)
+        (RegistryGuard { registry, id }, closed)
     }
 
-    pub(crate) fn is_revoked(&self, leaf: &Leaf) -> bool {
+    pub(crate) fn is_revoked(&self, leaf: &LeafCert) -> bool {
         is_revoked(&self.lock().revoked, leaf)
     }
 
-    /// The same as before, and these.
-    pub(crate) fn revoke(&self, more: impl Iterator<Item = (Identity, u64)>) {
+    /// Adds revocations to the existing ones.
+    pub(crate) fn revoke(&self, revocations: impl Iterator<Item = (CertIdentity, u64)>) {
         let mut revoked = self.lock().revoked.clone();
-        for (identity, through) in more {
-            let known = revoked.entry(identity).or_default();
-            *known = through.max(*known);
+        for (identity, max_serial) in revocations {
+            let current = revoked.entry(identity).or_default();
+            *current = max_serial.max(*current);
         }
         self.set_revoked(revoked);
     }
 
-    fn sweep(&self, now_ms: u64) {
-        self.lock().connections.retain(|_, c| c.until_ms > now_ms);
+    fn close_expired(&self, now_ms: u64) {
+        self.lock().connections.retain(|_, c| c.expires_ms > now_ms);
     }
 
-    fn set_revoked(&self, revoked: BTreeMap<Identity, u64>) {
-        let mut open = self.lock();
-        let void = |c: &OpenConnection| {
+    fn set_revoked(&self, revoked: BTreeMap<CertIdentity, u64>) {
+        let mut state = self.lock();
+        let must_close = |c: &OpenConnection| {
             c.leaf
                 .as_ref()
                 .is_some_and(|leaf| is_revoked(&revoked, leaf))
         };
-        open.connections.retain(|_, c| !void(c));
-        open.revoked = revoked;
+        state.connections.retain(|_, c| !must_close(c));
+        state.revoked = revoked;
     }
 }
 
-impl Drop for Entry {
+impl Drop for RegistryGuard {
     fn drop(&mut self) {
         self.registry.lock().connections.remove(&self.id);
     }
 }
 
-/// An accepted connection.
+/// A TCP, Unix or TLS stream, with its peer's identity.
 #[derive(Debug)]
-pub struct Connection {
-    io: Io,
-    remote: Remote,
-    ended: Option<oneshot::Receiver<()>>,
-    _entry: Option<Entry>,
-    /// Only for readers of metrics: how long it may last, and its place among them.
-    until: Option<Pin<Box<Sleep>>>,
-    _place: Option<OwnedSemaphorePermit>,
+pub struct AcceptedConnection {
+    io: ConnectionStream,
+    remote: ConnectionInfo,
+    closed: Option<oneshot::Receiver<()>>,
+    _registration: Option<RegistryGuard>,
+    /// Only metrics connections have a deadline and a concurrency permit.
+    deadline: Option<Pin<Box<Sleep>>>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
-enum Io {
+enum ConnectionStream {
     Plain(TcpStream),
     Unix(UnixStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// Accepted connections.
-pub type Incoming = ReceiverStream<io::Result<Connection>>;
+pub type IncomingConnections = ReceiverStream<io::Result<AcceptedConnection>>;
 
 /// Accepts connections until the stream is dropped: with TLS if there is an acceptor, and in the clear otherwise. Must be
 /// called within a tokio runtime.
-pub fn incoming(listener: TcpListener, acceptor: Option<Arc<Acceptor>>) -> Incoming {
-    through(listener, acceptor.map_or(Door::Local, Door::Master), None)
+pub fn incoming(
+    listener: TcpListener,
+    acceptor: Option<Arc<MasterAcceptor>>,
+) -> IncomingConnections {
+    spawn_accept_loop(
+        listener,
+        acceptor.map_or(AcceptMode::Local, AcceptMode::Master),
+        None,
+    )
 }
 
-/// How many connections there may be, and how long each may last.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    pub(crate) at_once: usize,
-    pub(crate) each: Duration,
+pub(crate) struct ConnectionLimits {
+    pub(crate) max_connections: usize,
+    pub(crate) max_age: Duration,
 }
 
-/// Who is let in, and how.
+/// Which peers a listener admits, and how it authenticates them.
 #[derive(Clone, Debug)]
-pub(crate) enum Door {
-    /// Everybody on this host.
+pub(crate) enum AcceptMode {
+    /// Plaintext, for any process on this host.
     Open,
-    /// The same, known by their user ids.
+    /// Plaintext, recording each peer's user id.
     Local,
-    /// Root and this user id, on this host.
-    Own(u32),
-    /// Whom the authority knows, and who wants to join.
-    Master(Arc<Acceptor>),
-    /// Other nodes.
+    /// Plaintext, for root and this user id only.
+    OwnerOnly(u32),
+    /// TLS, for certificate holders and joining clients.
+    Master(Arc<MasterAcceptor>),
+    /// Mutual TLS between nodes.
     Node(NodeAcceptor),
-    /// Whoever reads a node's metrics.
-    Reader(NodeAcceptor),
+    /// Clients of a node's metrics endpoint.
+    MetricsReader(NodeAcceptor),
 }
 
-impl Door {
-    async fn shake_hands(&self, stream: TcpStream) -> io::Result<Connection> {
+impl AcceptMode {
+    async fn handshake(&self, stream: TcpStream) -> io::Result<AcceptedConnection> {
         match self {
-            Door::Open => Ok(Connection::plain(stream)),
-            Door::Own(own) => match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?)
-            {
-                Some(uid) if uid == 0 || uid == *own => Ok(Connection::plain(stream)),
-                _ => Err(io::Error::new(
-                    io::ErrorKind::PermissionDenied,
-                    "another account",
-                )),
-            },
-            Door::Local => {
-                let theirs = stream.peer_addr()?;
-                let uid = berth_host::peer_uid(stream.local_addr()?, theirs);
-                Ok(Connection::local(Io::Plain(stream), Some(theirs), uid))
+            AcceptMode::Open => Ok(AcceptedConnection::plain(stream)),
+            AcceptMode::OwnerOnly(owner) => {
+                match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?) {
+                    Some(uid) if uid == 0 || uid == *owner => Ok(AcceptedConnection::plain(stream)),
+                    _ => Err(io::Error::new(
+                        io::ErrorKind::PermissionDenied,
+                        "another account",
+                    )),
+                }
             }
-            Door::Master(acceptor) => acceptor.shake_hands(stream).await,
-            Door::Node(acceptor) => acceptor.shake_hands(stream).await,
-            Door::Reader(acceptor) => acceptor.admit_reader(stream).await,
+            AcceptMode::Local => {
+                let address = stream.peer_addr()?;
+                let uid = berth_host::peer_uid(stream.local_addr()?, address);
+                Ok(AcceptedConnection::local(
+                    ConnectionStream::Plain(stream),
+                    Some(address),
+                    uid,
+                ))
+            }
+            AcceptMode::Master(acceptor) => acceptor.handshake(stream).await,
+            AcceptMode::Node(acceptor) => acceptor.handshake(stream).await,
+            AcceptMode::MetricsReader(acceptor) => acceptor.accept_metrics_client(stream).await,
         }
     }
 }
 
-/// True if the other side begins as TLS does.
+/// Peeks at the first byte to detect a TLS handshake.
 pub(crate) async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     let read = stream.peek(&mut first).await?;
-    Ok(read == 1 && first[0] == TLS)
+    Ok(read == 1 && first[0] == TLS_FIRST_BYTE)
 }
 
-/// Tells who sends plain HTTP/1 what to write instead. All else that is no TLS fails in the handshake.
-pub(crate) async fn tls_only(mut stream: TcpStream) -> io::Result<TcpStream> {
+/// Answers a plain HTTP/1 request with a hint to use HTTPS. Any other non-TLS traffic fails in the handshake.
+pub(crate) async fn reject_plain_http(mut stream: TcpStream) -> io::Result<TcpStream> {
     let mut first = [0];
     stream.peek(&mut first).await?;
     if !matches!(first, [b'G' | b'H']) {
         return Ok(stream);
     }
-    // What is left unread would break the connection before the answer is there.
-    let mut request = Vec::with_capacity(REQUEST);
-    while request.len() < REQUEST && !request.ends_with(b"\r\n\r\n") {
+    // Read the whole request: unread data would reset the connection before the response arrives.
+    let mut request = Vec::with_capacity(MAX_PLAIN_REQUEST_BYTES);
+    while request.len() < MAX_PLAIN_REQUEST_BYTES && !request.ends_with(b"\r\n\r\n") {
         if stream.read_buf(&mut request).await? == 0 {
             break;
         }
     }
-    stream.write_all(SPEAKS_TLS.as_bytes()).await?;
+    stream.write_all(USE_HTTPS_RESPONSE.as_bytes()).await?;
     stream.shutdown().await?;
     Err(io::Error::new(io::ErrorKind::InvalidData, "plain HTTP"))
 }
 
-pub(crate) fn through(listener: TcpListener, door: Door, bounds: Option<Bounds>) -> Incoming {
+pub(crate) fn spawn_accept_loop(
+    listener: TcpListener,
+    mode: AcceptMode,
+    limits: Option<ConnectionLimits>,
+) -> IncomingConnections {
     let (accepted, connections) = mpsc::channel(BACKLOG);
     tokio::spawn(async move {
         tokio::select! {
             () = accepted.closed() => {}
-            () = accept(listener, door, bounds, accepted.clone()) => {}
+            () = accept_loop(listener, mode, limits, accepted.clone()) => {}
         }
     });
     ReceiverStream::new(connections)
 }
 
-async fn accept(
+async fn accept_loop(
     listener: TcpListener,
-    door: Door,
-    bounds: Option<Bounds>,
-    accepted: mpsc::Sender<io::Result<Connection>>,
+    mode: AcceptMode,
+    limits: Option<ConnectionLimits>,
+    accepted: mpsc::Sender<io::Result<AcceptedConnection>>,
 ) {
-    let handshakes = bounds.map_or(HANDSHAKES, |bounds| bounds.at_once);
+    let handshakes = limits.map_or(MAX_HANDSHAKES, |limits| limits.max_connections);
     let handshakes = Arc::new(Semaphore::new(handshakes));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         if stream.set_nodelay(true).is_err() {
-            // It is gone already.
+            // The peer has already disconnected.
             continue;
         }
         let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await else {
             return;
         };
         let mut permit = Some(permit);
-        let (accepted, door) = (accepted.clone(), door.clone());
+        let (accepted, mode) = (accepted.clone(), mode.clone());
         tokio::spawn(async move {
             let from = stream.peer_addr().ok();
-            match timeout(HANDSHAKE, door.shake_hands(stream)).await {
+            match timeout(HANDSHAKE_TIMEOUT, mode.handshake(stream)).await {
                 Ok(Ok(mut connection)) => {
-                    if let Some(bounds) = bounds {
-                        connection.until = Some(Box::pin(sleep(bounds.each)));
-                        connection._place = permit.take();
+                    if let Some(limits) = limits {
+                        connection.deadline = Some(Box::pin(sleep(limits.max_age)));
+                        connection._permit = permit.take();
                     }
                     // The server may be gone.
                     let _ = accepted.send(Ok(connection)).await;
@@ -429,123 +445,124 @@ async fn accept(
     }
 }
 
-impl Connection {
-    /// One of a program on this host.
+impl AcceptedConnection {
+    /// Wraps a plaintext connection from this host.
     pub(crate) fn plain(stream: TcpStream) -> Self {
         let address = stream.peer_addr().ok();
-        Self::local(Io::Plain(stream), address, None)
+        Self::local(ConnectionStream::Plain(stream), address, None)
     }
 
-    /// One that has come over a Unix socket.
     pub fn unix(stream: UnixStream) -> Self {
         let uid = stream.peer_cred().ok().map(|peer| peer.uid());
-        Self::local(Io::Unix(stream), None, uid)
+        Self::local(ConnectionStream::Unix(stream), None, uid)
     }
 
-    fn local(io: Io, address: Option<SocketAddr>, uid: Option<u32>) -> Self {
-        let peer = Peer::Local;
+    fn local(io: ConnectionStream, address: Option<SocketAddr>, uid: Option<u32>) -> Self {
+        let peer = PeerAuth::Local;
         Self {
             io,
-            remote: Remote { peer, address, uid },
-            ended: None,
-            _entry: None,
-            until: None,
-            _place: None,
+            remote: ConnectionInfo { peer, address, uid },
+            closed: None,
+            _registration: None,
+            deadline: None,
+            _permit: None,
         }
     }
 
-    /// Fails once the connection has had its time.
-    fn check_time(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if let Some(until) = &mut self.until
-            && until.as_mut().poll(cx).is_ready()
+    fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if let Some(deadline) = &mut self.deadline
+            && deadline.as_mut().poll(cx).is_ready()
         {
-            let over = "this connection has reached its maximum age";
-            return Err(io::Error::new(io::ErrorKind::TimedOut, over));
+            let message = "this connection has reached its maximum age";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
         Ok(())
     }
 
-    /// One that ends when the certificate on it does.
-    pub(crate) fn held(
+    /// Wraps a TLS connection, which is closed when its certificate expires or is revoked.
+    pub(crate) fn tls(
         stream: TlsStream<TcpStream>,
-        leaf: Option<Leaf>,
-        registry: &Arc<Registry>,
+        leaf: Option<LeafCert>,
+        registry: &Arc<ConnectionRegistry>,
     ) -> Self {
         let leaf = leaf.map(Arc::new);
-        let (entry, ended) = registry.open(leaf.clone());
+        let (guard, closed) = registry.register(leaf.clone());
         Self {
-            remote: Remote {
-                peer: leaf.map_or(Peer::Anonymous, Peer::Certified),
+            remote: ConnectionInfo {
+                peer: leaf.map_or(PeerAuth::Anonymous, PeerAuth::Certified),
                 address: stream.get_ref().0.peer_addr().ok(),
                 uid: None,
             },
-            io: Io::Tls(Box::new(stream)),
-            ended: Some(ended),
-            _entry: Some(entry),
-            until: None,
-            _place: None,
+            io: ConnectionStream::Tls(Box::new(stream)),
+            closed: Some(closed),
+            _registration: Some(guard),
+            deadline: None,
+            _permit: None,
         }
     }
 }
 
-impl Connected for Connection {
-    type ConnectInfo = Remote;
+impl Connected for AcceptedConnection {
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> Remote {
+    fn connect_info(&self) -> ConnectionInfo {
         self.remote.clone()
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for AcceptedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(ended) = &mut self.ended
-            && Pin::new(ended).poll(cx).is_ready()
+        if let Some(closed) = &mut self.closed
+            && Pin::new(closed).poll(cx).is_ready()
         {
-            self.ended = None;
-            let over = "the certificate has ended or is revoked";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, over)));
+            self.closed = None;
+            let message = "the certificate has ended or is revoked";
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                message,
+            )));
         }
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         match &mut self.io {
-            Io::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Io::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
-            Io::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+            ConnectionStream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            ConnectionStream::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
+            ConnectionStream::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for AcceptedConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         match &mut self.io {
-            Io::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
-            Io::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
-            Io::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
+            ConnectionStream::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
+            ConnectionStream::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
+            ConnectionStream::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         match &mut self.io {
-            Io::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Io::Unix(stream) => Pin::new(stream).poll_flush(cx),
-            Io::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            ConnectionStream::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            ConnectionStream::Unix(stream) => Pin::new(stream).poll_flush(cx),
+            ConnectionStream::Tls(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.io {
-            Io::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Io::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-            Io::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+            ConnectionStream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            ConnectionStream::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
+            ConnectionStream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 
@@ -554,19 +571,19 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_time(cx)?;
+        self.check_deadline(cx)?;
         match &mut self.io {
-            Io::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Io::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Io::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            ConnectionStream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            ConnectionStream::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            ConnectionStream::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match &self.io {
-            Io::Plain(stream) => stream.is_write_vectored(),
-            Io::Unix(stream) => stream.is_write_vectored(),
-            Io::Tls(stream) => stream.is_write_vectored(),
+            ConnectionStream::Plain(stream) => stream.is_write_vectored(),
+            ConnectionStream::Unix(stream) => stream.is_write_vectored(),
+            ConnectionStream::Tls(stream) => stream.is_write_vectored(),
         }
     }
 }
@@ -574,33 +591,40 @@ impl AsyncWrite for Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::why;
+    use crate::describe_failure;
 
     const DAY_MS: u64 = 24 * 3_600_000;
 
     #[tokio::test]
-    async fn a_wrong_clock_is_named() {
+    async fn clock_skew_is_named_in_error() {
         let now = now_ms();
-        let authority = Authority::generate(now).unwrap();
+        let authority = CertAuthority::generate(now).unwrap();
         let sign = |role, name: &str, at_ms| {
-            let identity = Identity::new(role, name.to_owned()).unwrap();
+            let identity = CertIdentity::new(role, name.to_owned()).unwrap();
             authority.issue(&identity, at_ms, DAY_MS).unwrap()
         };
-        let dialler = Dialler::held(&authority, &sign(Role::Node, "n1", now)).unwrap();
-        for (at_ms, says) in [
+        let dialler = Dialler::for_master(&authority, &sign(AccessRole::Node, "n1", now)).unwrap();
+        for (at_ms, expected) in [
             (now + 3 * DAY_MS, "is not valid yet: set the clock"),
             (now - 3 * DAY_MS, "has expired: is the clock right?"),
         ] {
-            let config = server_config(&authority, &sign(Role::Master, "1", at_ms)).unwrap();
+            let config = server_config(&authority, &sign(AccessRole::Master, "1", at_ms)).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             tokio::spawn(async move {
                 let (stream, _) = listener.accept().await.unwrap();
-                // It is refused.
+                // The client rejects the handshake.
                 drop(TlsAcceptor::from(config).accept(stream).await);
             });
-            let error = dialler.connect(&address, HANDSHAKE).await.unwrap_err();
-            assert!(why(&error).ends_with(says), "{}", why(&error));
+            let error = dialler
+                .connect(&address, HANDSHAKE_TIMEOUT)
+                .await
+                .unwrap_err();
+            assert!(
+                describe_failure(&error).ends_with(expected),
+                "{}",
+                describe_failure(&error)
+            );
         }
     }
 }

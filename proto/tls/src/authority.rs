@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use berth_types::{Identity, JobId, Role};
+use berth_types::{AccessRole, CertIdentity, JobId};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -12,54 +12,50 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use time::OffsetDateTime;
 
-use crate::leaf::SERIAL_PREFIX;
+use crate::leaf::SERIAL_PREFIX_BYTES;
 use crate::{TlsError, files};
 
-/// What a master's certificate is checked for.
-pub(crate) const MASTER_NAME: &str = "master.berth";
-/// What a node's certificate is checked for, by other nodes.
-pub(crate) const NODE_NAME: &str = "node.berth";
-/// How long the authority is good: ten years. Replacing it takes every certificate along.
-const AUTHORITY_MS: u64 = 10 * 365 * 24 * 3_600_000;
-/// A job's certificate is not renewed. It opens nothing once its job has ended.
-const JOB_MS: u64 = 2 * 365 * 24 * 3_600_000;
-/// Certificates are good before they are issued: for clocks that are behind, and for those that a master issued while its own
-/// was ahead.
-pub(crate) const SKEW_MS: u64 = 2 * 24 * 3_600_000;
+/// Name that clients verify in a master's certificate.
+pub(crate) const MASTER_DNS_NAME: &str = "master.berth";
+/// Name that other nodes verify in a node's certificate.
+pub(crate) const NODE_DNS_NAME: &str = "node.berth";
+/// Ten years, because replacing the CA invalidates every certificate.
+const CA_LIFETIME_MS: u64 = 10 * 365 * 24 * 3_600_000;
+/// A job's certificate is never renewed. It grants no access once the job has ended.
+const JOB_CERT_LIFETIME_MS: u64 = 2 * 365 * 24 * 3_600_000;
+/// How far certificates are backdated, in case the verifier's clock is behind or the issuing master's clock was ahead.
+pub(crate) const CLOCK_SKEW_MS: u64 = 2 * 24 * 3_600_000;
 
-/// The certificate authority: what signs certificates and seals join tokens.
-pub struct Authority {
-    /// The one that signs, then others that are trusted too.
+/// Signs certificates and join tokens.
+pub struct CertAuthority {
+    /// The signing certificate, followed by any other trusted CAs.
     pub(crate) certificates: Vec<CertificateDer<'static>>,
     issuer: Issuer<'static, KeyPair>,
-    pub(crate) seal: ring::hmac::Key,
+    pub(crate) token_key: ring::hmac::Key,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Authority").finish_non_exhaustive()
     }
 }
 
-/// A certificate with its own key.
+/// A certificate with its private key.
 #[derive(Debug)]
-pub struct Signed {
+pub struct IssuedCert {
     pub(crate) certificate: CertificateDer<'static>,
     pub(crate) key: KeyPair,
 }
 
-impl Authority {
-    /// A new one.
-    ///
-    /// # Errors
-    /// If there is no randomness.
+impl CertAuthority {
+    /// Generates a key and a self-signed certificate.
     pub fn generate(now_ms: u64) -> Result<Self, TlsError> {
         let key = KeyPair::generate()?;
-        let from_ms = now_ms.saturating_sub(SKEW_MS);
-        let mut params = params("Berth", "cluster authority", from_ms, AUTHORITY_MS)?;
+        let from_ms = now_ms.saturating_sub(CLOCK_SKEW_MS);
+        let mut params = base_params("Berth", "cluster authority", from_ms, CA_LIFETIME_MS)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(serial(0)?);
+        params.serial_number = Some(serial_number(0)?);
         let certificate = params.self_signed(&key)?.der().clone();
         Self::new(vec![certificate], key)
     }
@@ -71,78 +67,70 @@ impl Authority {
         let Some(first) = certificates.first() else {
             return Err(TlsError::Certificate("there is no authority".to_owned()));
         };
-        // A key of its own for tokens, which only a holder of the authority's key can derive.
+        // Derive a separate token key from the CA key.
         let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key.serialized_der());
         let derived = ring::hmac::sign(&secret, b"berth join token 1");
         Ok(Self {
-            seal: ring::hmac::Key::new(ring::hmac::HMAC_SHA256, derived.as_ref()),
+            token_key: ring::hmac::Key::new(ring::hmac::HMAC_SHA256, derived.as_ref()),
             issuer: Issuer::from_ca_cert_der(first, key)?,
             certificates,
         })
     }
 
-    /// Reads `ca.pem` and `ca-key.pem`.
-    ///
-    /// # Errors
-    /// If they are not there, do not belong together, or others may read the key.
+    /// Reads `ca.pem` and `ca-key.pem`. Fails if they do not match, or if other users can read the key.
     pub fn load(dir: &Path) -> Result<Self, TlsError> {
         let certificates = files::read_authorities(dir)?;
-        let path = dir.join(files::AUTHORITY_KEY);
+        let path = dir.join(files::CA_KEY_FILE);
         let text = files::read_secret(&path)?;
         let hint = "copy ca.pem and ca-key.pem from another master, or `berth join` as a master";
-        let content = |what: &str| TlsError::Content {
+        let invalid = |problem: &str| TlsError::Content {
             path: path.clone(),
-            what: what.to_owned(),
+            problem: problem.to_owned(),
             hint,
         };
-        let key = KeyPair::from_pem(&text).map_err(|_| content("holds no private key"))?;
+        let key = KeyPair::from_pem(&text).map_err(|_| invalid("holds no private key"))?;
         let first = &certificates[0];
         let (_, parsed) = x509_parser::parse_x509_certificate(first)
-            .map_err(|_| content("ca.pem beside it holds no certificate"))?;
+            .map_err(|_| invalid("ca.pem beside it holds no certificate"))?;
         if parsed.public_key().raw != key.subject_public_key_info() {
-            return Err(content("is not the key of ca.pem beside it"));
+            return Err(invalid("is not the key of ca.pem beside it"));
         }
         Self::new(certificates, key)
     }
 
-    /// Writes `ca.pem` and `ca-key.pem` into a directory, which is made if need be. Replaces nothing.
-    ///
-    /// # Errors
-    /// If one is there already, or cannot be written.
+    /// Writes `ca.pem` and `ca-key.pem`, creating `dir` if needed. Fails if either file exists.
     pub fn save(&self, dir: &Path) -> Result<(), TlsError> {
-        files::check_absent(&dir.join(files::AUTHORITY_KEY))?;
-        files::check_absent(&dir.join(files::AUTHORITY))?;
-        self.replace(dir)
+        files::check_absent(&dir.join(files::CA_KEY_FILE))?;
+        files::check_absent(&dir.join(files::CA_FILE))?;
+        self.overwrite(dir)
     }
 
-    /// The same, in the place of what is there.
-    pub(crate) fn replace(&self, dir: &Path) -> Result<(), TlsError> {
-        files::make_dir(dir)?;
+    /// Like `save`, but replaces existing files.
+    pub(crate) fn overwrite(&self, dir: &Path) -> Result<(), TlsError> {
+        files::create_private_dir(dir)?;
         let key = self.issuer.key().serialize_pem();
-        files::replace(&dir.join(files::AUTHORITY_KEY), &key, 0o600)?;
+        files::replace(&dir.join(files::CA_KEY_FILE), &key, 0o600)?;
         let certificates = files::certificates_pem(&self.certificates);
-        files::replace(&dir.join(files::AUTHORITY), &certificates, 0o644)
+        files::replace(&dir.join(files::CA_FILE), &certificates, 0o644)
     }
 
-    /// The authority's key, PKCS #8: for a master that joins.
+    /// The CA key as PKCS #8, for a joining master.
     pub fn key_der(&self) -> Vec<u8> {
         self.issuer.key().serialize_der()
     }
 
-    /// What its certificates are, DER, the one that signs first.
+    /// The trusted CA certificates as DER, with the signing one first.
     pub fn certificates(&self) -> impl Iterator<Item = &[u8]> {
         self.certificates.iter().map(AsRef::as_ref)
     }
 
-    /// Signs the key of a request for an identity; all else that the request says is ignored.
-    ///
-    /// # Errors
-    /// If it is no request, or not signed with its own key.
+    /// Certifies the public key of a signing request for `identity`, ignoring the request's other contents. Fails if
+    /// the request is malformed or not signed with its own key.
     pub fn sign_request(
         &self,
         request: &[u8],
-        identity: &Identity,
-        number: u64,
+        identity: &CertIdentity,
+        serial: u64,
         now_ms: u64,
         until_ms: u64,
     ) -> Result<CertificateDer<'static>, TlsError> {
@@ -152,65 +140,66 @@ impl Authority {
         self.sign(
             &request.public_key,
             (identity, None),
-            number,
+            serial,
             now_ms,
             until_ms,
         )
     }
 
-    /// A certificate beside the log, with a key of its own: a master's own, or the first admin's.
-    ///
-    /// # Errors
-    /// If there is no randomness.
+    /// Issues a key and certificate without recording them in the Raft log: for a master itself, or for the first
+    /// admin.
     pub fn issue(
         &self,
-        identity: &Identity,
+        identity: &CertIdentity,
         now_ms: u64,
-        life_ms: u64,
-    ) -> Result<Signed, TlsError> {
+        lifetime_ms: u64,
+    ) -> Result<IssuedCert, TlsError> {
         let key = KeyPair::generate()?;
-        let until = now_ms.saturating_add(life_ms);
+        let until = now_ms.saturating_add(lifetime_ms);
         let certificate = self.sign(&key, (identity, None), 0, now_ms, until)?;
-        Ok(Signed { certificate, key })
+        Ok(IssuedCert { certificate, key })
     }
 
-    /// The files of a `tls_dir` for a job of this user, by name.
-    ///
-    /// # Errors
-    /// If there is no randomness.
+    /// Issues a certificate for one of the user's jobs. Returns the files of a `tls_dir` as `(name, contents)`.
     pub fn issue_to_job(
         &self,
-        user: &Identity,
+        user: &CertIdentity,
         job: JobId,
         now_ms: u64,
     ) -> Result<[(&'static str, String); 2], TlsError> {
         let key = KeyPair::generate()?;
-        // Above every revocation: those of a person leave running jobs alone.
-        let certificate = self.sign(&key, (user, Some(job)), u64::MAX, now_ms, now_ms + JOB_MS)?;
+        // The maximum serial number, so that revoking a user does not affect their running jobs.
+        let certificate = self.sign(
+            &key,
+            (user, Some(job)),
+            u64::MAX,
+            now_ms,
+            now_ms + JOB_CERT_LIFETIME_MS,
+        )?;
         Ok([
+            (files::CA_FILE, files::certificates_pem(&self.certificates)),
             (
-                files::AUTHORITY,
-                files::certificates_pem(&self.certificates),
+                files::IDENTITY_FILE,
+                files::identity_pem(&certificate, &key),
             ),
-            (files::IDENTITY, files::identity_pem(&certificate, &key)),
         ])
     }
 
     fn sign(
         &self,
         key: &impl PublicKeyData,
-        (identity, job): (&Identity, Option<JobId>),
-        number: u64,
+        (identity, job): (&CertIdentity, Option<JobId>),
+        serial: u64,
         now_ms: u64,
         until_ms: u64,
     ) -> Result<CertificateDer<'static>, TlsError> {
-        let from_ms = now_ms.saturating_sub(SKEW_MS);
-        let life = until_ms.saturating_sub(now_ms);
-        let mut params = params(
+        let from_ms = now_ms.saturating_sub(CLOCK_SKEW_MS);
+        let lifetime_ms = until_ms.saturating_sub(now_ms);
+        let mut params = base_params(
             identity.role.as_str(),
             &identity.name,
             from_ms,
-            life + SKEW_MS,
+            lifetime_ms + CLOCK_SKEW_MS,
         )?;
         if let Some(job) = job {
             let unit = DnType::OrganizationalUnitName;
@@ -218,58 +207,58 @@ impl Authority {
         }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let served = match identity.role {
-            Role::Master => Some(MASTER_NAME),
-            Role::Node => Some(NODE_NAME),
-            Role::Admin
-            | Role::Submitter
-            | Role::Viewer
-            | Role::Gateway
-            | Role::Page
-            | Role::Bridge => None,
+        let dns_name = match identity.role {
+            AccessRole::Master => Some(MASTER_DNS_NAME),
+            AccessRole::Node => Some(NODE_DNS_NAME),
+            AccessRole::Admin
+            | AccessRole::Submitter
+            | AccessRole::Viewer
+            | AccessRole::Gateway
+            | AccessRole::Page
+            | AccessRole::Bridge => None,
         };
-        if let Some(name) = served {
+        if let Some(name) = dns_name {
             params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into()?)];
             params
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        params.serial_number = Some(serial(number)?);
+        params.serial_number = Some(serial_number(serial)?);
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(key, &self.issuer)?.der().clone())
     }
 }
 
-fn params(
+fn base_params(
     role: &str,
     name: &str,
     from_ms: u64,
-    life_ms: u64,
+    lifetime_ms: u64,
 ) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::default();
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, role);
     subject.push(DnType::CommonName, name);
     params.distinguished_name = subject;
-    params.not_before = point(from_ms)?;
-    params.not_after = point(from_ms.saturating_add(life_ms))?;
+    params.not_before = to_datetime(from_ms)?;
+    params.not_after = to_datetime(from_ms.saturating_add(lifetime_ms))?;
     Ok(params)
 }
 
-fn point(ms: u64) -> Result<OffsetDateTime, TlsError> {
+fn to_datetime(ms: u64) -> Result<OffsetDateTime, TlsError> {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds)
         .map_err(|_| TlsError::Certificate(format!("{ms} ms is no time for a certificate")))
 }
 
-/// Random bytes, then the log's number.
-fn serial(number: u64) -> Result<SerialNumber, TlsError> {
-    let mut bytes = [0; SERIAL_PREFIX + 8];
+/// Builds an X.509 serial number: random bytes, followed by the serial assigned in the Raft log.
+fn serial_number(serial: u64) -> Result<SerialNumber, TlsError> {
+    let mut bytes = [0; SERIAL_PREFIX_BYTES + 8];
     SystemRandom::new()
-        .fill(&mut bytes[..SERIAL_PREFIX])
+        .fill(&mut bytes[..SERIAL_PREFIX_BYTES])
         .map_err(|_| TlsError::Random)?;
-    // Positive, and of a fixed length.
+    // Keep the number positive and its length fixed.
     bytes[0] = bytes[0] & 0x7f | 0x40;
-    bytes[SERIAL_PREFIX..].copy_from_slice(&number.to_be_bytes());
+    bytes[SERIAL_PREFIX_BYTES..].copy_from_slice(&serial.to_be_bytes());
     Ok(SerialNumber::from_slice(&bytes))
 }

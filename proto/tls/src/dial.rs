@@ -1,4 +1,4 @@
-//! How everybody dials a master: in the clear on one host, or with a certificate.
+//! Dials masters: plaintext on a single host, or mutual TLS.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use berth_proto::channel;
-use berth_types::Role;
+use berth_types::AccessRole;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
@@ -19,137 +19,136 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 
-use crate::authority::MASTER_NAME;
-use crate::nodes::Served;
-use crate::{Authority, Leaf, Signed, TlsError, files};
+use crate::authority::MASTER_DNS_NAME;
+use crate::nodes::NodeServerConfigs;
+use crate::{CertAuthority, IssuedCert, LeafCert, TlsError, files};
 
-/// Dials masters. Cheap to clone; clones share the certificate, also a new one.
+/// Dials masters. Cheap to clone; clones share the certificate, including renewals.
 #[derive(Clone, Debug, Default)]
 pub struct Dialler {
-    pub(crate) trust: Option<Arc<Trust>>,
-    /// Without TLS: under which account a master must run.
-    pub(crate) believes: Option<Believed>,
+    pub(crate) tls: Option<Arc<TlsCredentials>>,
+    /// Without TLS, the accounts under which a master must run.
+    pub(crate) trusted_uids: Option<TrustedUids>,
 }
 
-/// Whom an agent without certificates takes for a master.
+/// The accounts that an agent without certificates accepts as a master's.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Believed {
-    /// Whoever has a smaller user id than this.
+pub(crate) enum TrustedUids {
+    /// Any user id below this one.
     System(u32),
-    /// Root and this user id. The same goes for other nodes.
-    Own(u32),
+    /// Root and this user id. Also applies to other nodes.
+    Owner(u32),
 }
 
 #[derive(Debug)]
-pub(crate) struct Trust {
-    /// Where the files are; masters have none.
+pub(crate) struct TlsCredentials {
+    /// Directory of the certificate files; `None` on masters, whose certificate is in memory.
     dir: Option<PathBuf>,
-    loaded: Mutex<Loaded>,
+    loaded: Mutex<LoadedCredentials>,
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct LoadedCredentials {
     config: Arc<ClientConfig>,
-    /// For who dials this node.
-    served: Option<Served>,
-    leaf: Leaf,
-    /// Of the files when they were read.
+    /// Present only with a node's certificate.
+    server_configs: Option<NodeServerConfigs>,
+    leaf: LeafCert,
+    /// Stamps of the CA and identity files when they were read.
     stamps: [Option<(SystemTime, u64)>; 2],
 }
 
 impl Dialler {
-    /// Without TLS: for masters on this host.
+    /// Dials in plaintext, for masters on this host.
     pub fn plain() -> Self {
         Self::default()
     }
 
-    /// Without TLS, for an agent that starts tasks as anybody: any user can listen on a master's port while it is down, so only root
-    /// and system accounts are believed.
+    /// Dials in plaintext, for an agent that can start tasks as any user. Only root and system accounts are trusted,
+    /// because any user can listen on a master's port while the master is down.
     pub fn plain_to_system(min_uid: u32) -> Self {
         Self {
-            trust: None,
-            believes: Some(Believed::System(min_uid)),
+            tls: None,
+            trusted_uids: Some(TrustedUids::System(min_uid)),
         }
     }
 
-    /// Without TLS, for an agent of a cluster that belongs to one account: masters and nodes of others are not believed.
-    pub fn plain_to_own(uid: u32) -> Self {
+    /// Dials in plaintext, for an agent of a single-user cluster. Masters and nodes of other accounts are rejected.
+    pub fn plain_to_owner(uid: u32) -> Self {
         Self {
-            trust: None,
-            believes: Some(Believed::Own(uid)),
+            tls: None,
+            trusted_uids: Some(TrustedUids::Owner(uid)),
         }
     }
 
-    /// With the authorities and the certificate of a directory, read again whenever they are replaced.
-    ///
-    /// # Errors
-    /// If something is missing there or makes no sense.
+    /// Dials with the CA and identity in `dir`, which are reloaded whenever the files are replaced.
     pub fn from_dir(dir: &Path) -> Result<Self, TlsError> {
         let loaded = Mutex::new(load(dir)?);
         let dir = Some(dir.to_owned());
-        let trust = Some(Arc::new(Trust { dir, loaded }));
+        let tls = Some(Arc::new(TlsCredentials { dir, loaded }));
         Ok(Self {
-            trust,
+            tls,
             ..Self::default()
         })
     }
 
-    /// As a master.
-    pub(crate) fn held(authority: &Authority, signed: &Signed) -> Result<Self, TlsError> {
-        let loaded = Mutex::new(hold(authority, signed)?);
-        let trust = Some(Arc::new(Trust { dir: None, loaded }));
+    pub(crate) fn for_master(
+        authority: &CertAuthority,
+        signed: &IssuedCert,
+    ) -> Result<Self, TlsError> {
+        let loaded = Mutex::new(master_credentials(authority, signed)?);
+        let tls = Some(Arc::new(TlsCredentials { dir: None, loaded }));
         Ok(Self {
-            trust,
+            tls,
             ..Self::default()
         })
     }
 
-    /// A master has a new certificate.
-    pub(crate) fn hold(&self, authority: &Authority, signed: &Signed) -> Result<(), TlsError> {
-        if let Some(trust) = &self.trust {
-            *trust.lock() = hold(authority, signed)?;
+    /// Installs a master's renewed certificate.
+    pub(crate) fn set_certificate(
+        &self,
+        authority: &CertAuthority,
+        signed: &IssuedCert,
+    ) -> Result<(), TlsError> {
+        if let Some(tls) = &self.tls {
+            *tls.lock() = master_credentials(authority, signed)?;
         }
         Ok(())
     }
 
-    /// True if it speaks TLS.
     pub fn is_tls(&self) -> bool {
-        self.trust.is_some()
+        self.tls.is_some()
     }
 
-    /// The certificate that it shows now.
-    pub fn leaf(&self) -> Option<Leaf> {
-        let trust = self.trust.as_ref()?;
-        trust.reload();
-        Some(trust.lock().leaf.clone())
+    /// The current client certificate; `None` without TLS.
+    pub fn leaf(&self) -> Option<LeafCert> {
+        let tls = self.tls.as_ref()?;
+        tls.reload();
+        Some(tls.lock().leaf.clone())
     }
 
-    /// Where its certificate lies.
+    /// The directory from which the certificate is loaded.
     pub(crate) fn dir(&self) -> Option<&Path> {
-        self.trust.as_ref()?.dir.as_deref()
+        self.tls.as_ref()?.dir.as_deref()
     }
 
     /// A channel that dials on first use, and again whenever the connection is lost. Must be called within a tokio
     /// runtime.
     ///
     /// # Errors
-    /// If `address` is no `host:port`.
-    pub fn lazy(&self, address: &str) -> Result<Channel, Error> {
+    /// If `address` is not `host:port`.
+    pub fn connect_lazy(&self, address: &str) -> Result<Channel, Error> {
         let endpoint = channel::endpoint(address)?;
-        Ok(match &self.trust {
-            None if let Some(believed) = self.believes => {
-                endpoint.connect_with_connector_lazy(plain_connector(believed))
+        Ok(match &self.tls {
+            None if let Some(trusted) = self.trusted_uids => {
+                endpoint.connect_with_connector_lazy(plain_connector(trusted))
             }
             None => endpoint.connect_lazy(),
-            Some(trust) => endpoint.connect_with_connector_lazy(connector(trust)),
+            Some(tls) => endpoint.connect_with_connector_lazy(tls_connector(tls)),
         })
     }
 
-    /// A bare connection, for a caller that speaks HTTP/2 itself.
-    ///
-    /// # Errors
-    /// If `address` is no `host:port`, or no trusted master answers there.
-    pub async fn stream(
+    /// Opens a raw connection to a trusted master, for a caller that speaks HTTP/2 itself.
+    pub async fn connect_stream(
         &self,
         address: &str,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
@@ -157,49 +156,46 @@ impl Dialler {
         impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
         let uri: Uri = address.parse().map_err(io::Error::other)?;
-        let stream: Box<dyn Stream> = match (&self.trust, self.believes) {
-            (Some(trust), _) => Box::new(
-                encrypted(uri, trust.config(), MASTER_NAME)
+        let stream: Box<dyn Stream> = match (&self.tls, self.trusted_uids) {
+            (Some(tls), _) => Box::new(
+                dial_tls(uri, tls.config(), MASTER_DNS_NAME)
                     .await?
                     .into_inner(),
             ),
-            (None, Some(believed)) => Box::new(to_believed(uri, believed).await?.into_inner()),
-            (None, None) => Box::new(dial(&uri).await?),
+            (None, Some(trusted)) => Box::new(dial_trusted_uid(uri, trusted).await?.into_inner()),
+            (None, None) => Box::new(dial_tcp(&uri).await?),
         };
         Ok(stream)
     }
 
-    /// Dials now.
-    ///
-    /// # Errors
-    /// If `address` is no `host:port`, or nobody there answers in time.
+    /// Connects immediately to `address`, a `host:port`.
     pub fn connect<'a>(
         &'a self,
         address: &'a str,
-        within: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<Channel, Error>> {
         Box::pin(async move {
-            let endpoint = channel::endpoint(address)?.connect_timeout(within);
-            match &self.trust {
-                None if let Some(believed) = self.believes => {
+            let endpoint = channel::endpoint(address)?.connect_timeout(timeout);
+            match &self.tls {
+                None if let Some(trusted) = self.trusted_uids => {
                     endpoint
-                        .connect_with_connector(plain_connector(believed))
+                        .connect_with_connector(plain_connector(trusted))
                         .await
                 }
                 None => endpoint.connect().await,
-                Some(trust) => endpoint.connect_with_connector(connector(trust)).await,
+                Some(tls) => endpoint.connect_with_connector(tls_connector(tls)).await,
             }
         })
     }
 }
 
-impl Trust {
-    fn lock(&self) -> MutexGuard<'_, Loaded> {
-        // Replaced as a whole.
+impl TlsCredentials {
+    fn lock(&self) -> MutexGuard<'_, LoadedCredentials> {
+        // Poisoning is harmless: the value is only ever replaced whole.
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the files again if they were replaced; keeps what it has if they make no sense.
+    /// Reloads the files if they were replaced. Keeps the current credentials if the new ones are invalid.
     fn reload(&self) {
         let Some(dir) = &self.dir else { return };
         let stamps = files::stamps(dir);
@@ -210,7 +206,7 @@ impl Trust {
         match load(dir) {
             Ok(fresh) => *loaded = fresh,
             Err(error) => {
-                let cause = crate::error::root(&error);
+                let cause = crate::error::root_cause(&error);
                 tracing::warn!(dir = %dir.display(), %error, cause, "the new certificate cannot be used; the old one stays");
                 loaded.stamps = stamps;
             }
@@ -222,53 +218,58 @@ impl Trust {
         Arc::clone(&self.lock().config)
     }
 
-    pub(crate) fn served(&self) -> Option<Served> {
+    pub(crate) fn server_configs(&self) -> Option<NodeServerConfigs> {
         self.reload();
-        self.lock().served.clone()
+        self.lock().server_configs.clone()
     }
 }
 
-fn load(dir: &Path) -> Result<Loaded, TlsError> {
+fn load(dir: &Path) -> Result<LoadedCredentials, TlsError> {
     let stamps = files::stamps(dir);
     let authorities = files::read_authorities(dir)?;
     let (certificate, key) = files::read_identity(dir)?;
-    let leaf = Leaf::read(&certificate)?;
-    let roots = roots(&authorities)?;
-    let served = match leaf.identity.role {
-        Role::Node => Some(Served::new(roots.clone(), &certificate, &key)?),
-        Role::Master
-        | Role::Admin
-        | Role::Submitter
-        | Role::Viewer
-        | Role::Gateway
-        | Role::Page
-        | Role::Bridge => None,
+    let leaf = LeafCert::parse(&certificate)?;
+    let roots = root_store(&authorities)?;
+    let server_configs = match leaf.identity.role {
+        AccessRole::Node => Some(NodeServerConfigs::new(roots.clone(), &certificate, &key)?),
+        AccessRole::Master
+        | AccessRole::Admin
+        | AccessRole::Submitter
+        | AccessRole::Viewer
+        | AccessRole::Gateway
+        | AccessRole::Page
+        | AccessRole::Bridge => None,
     };
-    Ok(Loaded {
+    Ok(LoadedCredentials {
         config: client_config(roots, certificate, key)?,
-        served,
+        server_configs,
         leaf,
         stamps,
     })
 }
 
-fn hold(authority: &Authority, signed: &Signed) -> Result<Loaded, TlsError> {
+fn master_credentials(
+    authority: &CertAuthority,
+    signed: &IssuedCert,
+) -> Result<LoadedCredentials, TlsError> {
     let certificate = signed.certificate.clone();
-    let leaf = Leaf::read(&certificate)?;
-    let roots = roots(&authority.certificates)?;
-    Ok(Loaded {
-        config: client_config(roots, certificate, private(signed))?,
-        served: None,
+    let leaf = LeafCert::parse(&certificate)?;
+    let roots = root_store(&authority.certificates)?;
+    Ok(LoadedCredentials {
+        config: client_config(roots, certificate, private_key(signed))?,
+        server_configs: None,
         leaf,
         stamps: [None, None],
     })
 }
 
-pub(crate) fn private(signed: &Signed) -> PrivateKeyDer<'static> {
+pub(crate) fn private_key(signed: &IssuedCert) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(signed.key.serialize_der()).into()
 }
 
-pub(crate) fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
+pub(crate) fn root_store(
+    authorities: &[CertificateDer<'static>],
+) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
         roots.add(authority.clone())?;
@@ -289,54 +290,54 @@ fn client_config(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate], key)?;
-    Ok(finish(config))
+    Ok(finish_client_config(config))
 }
 
-/// What all clients have in common: HTTP/2, and a full handshake each time, so that a certificate is always looked at.
-pub(crate) fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
+/// Selects HTTP/2 and disables session resumption, so that every handshake verifies the certificates.
+pub(crate) fn finish_client_config(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 
-pub(crate) type Encrypted = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
+pub(crate) type TlsIo = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
-/// One type for all ways to dial a stream `S`: tonic compiles its transport for each connector type.
-pub(crate) struct Connector<S>(Box<dyn Fn(Uri) -> Dialling<S> + Send>);
+/// Type-erased connector, because tonic compiles its transport once per connector type.
+pub(crate) struct BoxedConnector<S>(Box<dyn Fn(Uri) -> DialFuture<S> + Send>);
 
-type Dialling<S> = BoxFuture<'static, io::Result<S>>;
+type DialFuture<S> = BoxFuture<'static, io::Result<S>>;
 
-impl<S> tower::Service<Uri> for Connector<S> {
+impl<S> tower::Service<Uri> for BoxedConnector<S> {
     type Response = S;
     type Error = io::Error;
-    type Future = Dialling<S>;
+    type Future = DialFuture<S>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, uri: Uri) -> Dialling<S> {
+    fn call(&mut self, uri: Uri) -> DialFuture<S> {
         self.0(uri)
     }
 }
 
-pub(crate) fn dial_with<S, F>(dial: impl Fn(Uri) -> F + Send + 'static) -> Connector<S>
+pub(crate) fn dial_with<S, F>(dial: impl Fn(Uri) -> F + Send + 'static) -> BoxedConnector<S>
 where
     F: Future<Output = io::Result<S>> + Send + 'static,
 {
-    Connector(Box::new(move |uri| Box::pin(dial(uri))))
+    BoxedConnector(Box::new(move |uri| Box::pin(dial(uri))))
 }
 
-fn connector(trust: &Arc<Trust>) -> Connector<Encrypted> {
-    let trust = Arc::clone(trust);
-    dial_with(move |uri| encrypted(uri, trust.config(), MASTER_NAME))
+fn tls_connector(tls: &Arc<TlsCredentials>) -> BoxedConnector<TlsIo> {
+    let tls = Arc::clone(tls);
+    dial_with(move |uri| dial_tls(uri, tls.config(), MASTER_DNS_NAME))
 }
 
-fn plain_connector(believed: Believed) -> Connector<TokioIo<TcpStream>> {
-    dial_with(move |uri| to_believed(uri, believed))
+fn plain_connector(trusted: TrustedUids) -> BoxedConnector<TokioIo<TcpStream>> {
+    dial_with(move |uri| dial_trusted_uid(uri, trusted))
 }
 
-async fn dial(uri: &Uri) -> io::Result<TcpStream> {
+async fn dial_tcp(uri: &Uri) -> io::Result<TcpStream> {
     let no_address = || io::Error::new(io::ErrorKind::InvalidInput, "no address");
     let address = uri.authority().ok_or_else(no_address)?.as_str();
     let stream = TcpStream::connect(address).await?;
@@ -344,21 +345,26 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn to_believed(uri: Uri, believed: Believed) -> io::Result<TokioIo<TcpStream>> {
-    let stream = dial(&uri).await?;
-    // The other end has an owner once it is accepted, and a server of HTTP/2 that also speaks HTTP/1 says nothing before the client.
+async fn dial_trusted_uid(uri: Uri, trusted: TrustedUids) -> io::Result<TokioIo<TcpStream>> {
+    let stream = dial_tcp(&uri).await?;
+    // Poll, because the peer's socket has an owner only once accepted, and a server that also speaks HTTP/1 sends
+    // nothing before the client does.
     for pause_ms in [1, 2, 5, 20, 100, 400, 1_000] {
         match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?) {
             Some(uid) => {
-                let whom = match believed {
-                    Believed::System(below) if uid >= below => "a system account",
-                    Believed::Own(own) if uid != own && uid != 0 => "the account of this agent",
-                    Believed::System(_) | Believed::Own(_) => return Ok(TokioIo::new(stream)),
+                let required = match trusted {
+                    TrustedUids::System(min_uid) if uid >= min_uid => "a system account",
+                    TrustedUids::Owner(owner) if uid != owner && uid != 0 => {
+                        "the account of this agent"
+                    }
+                    TrustedUids::System(_) | TrustedUids::Owner(_) => {
+                        return Ok(TokioIo::new(stream));
+                    }
                 };
-                let why = format!(
-                    "what listens there runs as uid {uid}: without certificates, a master must run as root or {whom}"
+                let message = format!(
+                    "what listens there runs as uid {uid}: without certificates, a master must run as root or {required}"
                 );
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
             }
             None => tokio::time::sleep(Duration::from_millis(pause_ms)).await,
         }
@@ -368,22 +374,22 @@ async fn to_believed(uri: Uri, believed: Believed) -> io::Result<TokioIo<TcpStre
     ))
 }
 
-pub(crate) async fn encrypted(
+pub(crate) async fn dial_tls(
     uri: Uri,
     config: Arc<ClientConfig>,
     name: &'static str,
-) -> io::Result<Encrypted> {
-    let stream = dial(&uri).await?;
+) -> io::Result<TlsIo> {
+    let stream = dial_tcp(&uri).await?;
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     Ok(TokioIo::new(stream))
 }
 
-/// A channel over one TLS configuration.
+/// Connects to a master with a fixed TLS configuration.
 pub(crate) async fn connect_with(
     endpoint: Endpoint,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, Error> {
-    let connector = dial_with(move |uri| encrypted(uri, Arc::clone(&config), MASTER_NAME));
+    let connector = dial_with(move |uri| dial_tls(uri, Arc::clone(&config), MASTER_DNS_NAME));
     endpoint.connect_with_connector(connector).await
 }

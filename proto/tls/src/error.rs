@@ -1,59 +1,42 @@
-//! What can go wrong with keys and certificates.
+//! Errors from keys, certificates and TLS connections.
 
 use std::path::PathBuf;
 
 use thiserror::Error;
 
-/// Why there is no TLS.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// A file cannot be read or written.
     #[error("cannot {verb} {path}")]
     File {
-        /// What was tried.
         verb: &'static str,
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// A file does not hold what it should.
-    #[error("{path}: {what}; {hint}")]
+    /// A file's contents or permissions are invalid.
+    #[error("{path}: {problem}; {hint}")]
     Content {
-        /// Which.
         path: PathBuf,
-        /// What is wrong.
-        what: String,
-        /// What to do.
+        problem: String,
         hint: &'static str,
     },
-    /// A key could not be made or used.
     #[error("cannot make a key or sign with it")]
     Key(#[from] rcgen::Error),
-    /// The operating system gave no randomness.
     #[error("the operating system gives no randomness")]
     Random,
-    /// rustls refuses.
     #[error("the certificates cannot be used")]
     Tls(#[from] rustls::Error),
-    /// What was received is no certificate of this cluster.
+    /// A certificate is malformed, or does not belong to this cluster.
     #[error("{0}")]
     Certificate(String),
-    /// A join token that cannot be one.
+    /// A join token is invalid.
     #[error("the join token {0}")]
     Token(&'static str),
-    /// The call failed.
+    /// A gRPC call failed.
     #[error("{}", .0.message)]
     Call(Box<berth_types::ApiError>),
-    /// No connection.
-    #[error("cannot reach {address}: {why}")]
-    Connect {
-        /// Where.
-        address: String,
-        /// Why.
-        why: String,
-    },
+    #[error("cannot reach {address}: {reason}")]
+    Connect { address: String, reason: String },
 }
 
 impl From<tonic::Status> for TlsError {
@@ -62,8 +45,7 @@ impl From<tonic::Status> for TlsError {
     }
 }
 
-/// The last cause, which says most.
-pub(crate) fn root(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -71,25 +53,25 @@ pub(crate) fn root(error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-/// Why a connection or a call failed, in words that stay the same while the reason does.
-pub fn why(error: &(dyn std::error::Error + 'static)) -> String {
+/// Describes a failed connection or call. The text is stable for as long as the cause stays the same.
+pub fn describe_failure(error: &(dyn std::error::Error + 'static)) -> String {
     let mut next = Some(error);
     while let Some(error) = next {
-        // What such an error carries is not among its sources.
-        let carried = error
+        // `io::Error::source` skips the wrapped error itself.
+        let inner = error
             .downcast_ref::<std::io::Error>()
             .and_then(|e| e.get_ref());
-        let tls = error.downcast_ref().or_else(|| carried?.downcast_ref());
-        if let Some(what) = tls.and_then(by_the_clock) {
-            return what.to_owned();
+        let tls = error.downcast_ref().or_else(|| inner?.downcast_ref());
+        if let Some(hint) = tls.and_then(clock_skew_hint) {
+            return hint.to_owned();
         }
         next = error.source();
     }
-    root(error)
+    root_cause(error)
 }
 
-/// What a wrong clock looks like: certificates are good for a time.
-fn by_the_clock(error: &rustls::Error) -> Option<&'static str> {
+/// Explains errors about a certificate's validity period, which may come from a wrong clock.
+fn clock_skew_hint(error: &rustls::Error) -> Option<&'static str> {
     use rustls::{AlertDescription, CertificateError, Error};
     match error {
         Error::InvalidCertificate(

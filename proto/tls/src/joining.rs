@@ -1,11 +1,11 @@
-//! Joining: a connection to a master of which only the authority's fingerprint is known, from the token.
+//! Joins a cluster. The master is authenticated by the CA fingerprint pinned in the join token.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
-use berth_types::{Identity, Role};
+use berth_types::{AccessRole, CertIdentity};
 use futures_util::future::BoxFuture;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -15,123 +15,122 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureSch
 
 use tonic::transport::Channel;
 
-use crate::authority::MASTER_NAME;
-use crate::dial::{connect_with, finish, provider, roots};
-use crate::error::root;
-use crate::renew::{Request, authorities};
+use crate::authority::MASTER_DNS_NAME;
+use crate::dial::{connect_with, finish_client_config, provider, root_store};
+use crate::error::root_cause;
+use crate::renew::{KeyRequest, ca_certificates};
 use crate::token::fingerprint;
-use crate::{Claims, TlsError, files};
+use crate::{TlsError, TokenClaims, files};
 
-/// What a join has brought.
 #[derive(Debug)]
-pub struct Joined {
-    /// Who joined.
-    pub identity: Identity,
-    /// When the certificate ends.
+pub struct JoinOutcome {
+    pub identity: CertIdentity,
+    /// When the new certificate expires.
     pub expires_ms: u64,
-    /// Where masters listen.
+    /// The masters' addresses.
     pub masters: Vec<String>,
 }
 
-/// Joins at the master at `address`, under `name` or the only one that the token lets in, and writes what came into
-/// `dir`: for a master the authority and its key, for all others `ca.pem` and `identity.pem`. Who joins again gets new
-/// files in the place of the old ones.
+/// Joins through the master at `address`, and writes the credentials to `dir`: the CA and its key for a master,
+/// otherwise `ca.pem` and `identity.pem`. Joining again replaces the files. `name` may be empty if the token allows
+/// only one name.
 ///
-/// # Errors
-/// If the token is none, the master is not of the cluster that made it, or refuses, or the files cannot be written. If
-/// `dir` holds something else, the master is not asked, so that the token stays good.
+/// `dir` is checked before the master is contacted, so that an unusable directory does not use up the token.
 pub fn join<'a>(
     address: &'a str,
     token: &'a str,
     name: &'a str,
     dir: &'a Path,
-) -> BoxFuture<'a, Result<Joined, TlsError>> {
+) -> BoxFuture<'a, Result<JoinOutcome, TlsError>> {
     Box::pin(async move {
-        let claims = Claims::read(token)?;
+        let claims = TokenClaims::parse_unverified(token)?;
         let identity = claims.identity(name)?;
-        files::make_dir(dir)?;
+        files::create_private_dir(dir)?;
         check_dir(dir, claims.authority, &identity)?;
-        let channel = anonymous(address, claims.authority).await?;
-        let request = Request::new()?;
+        let channel = connect_pinned(address, claims.authority).await?;
+        let request = KeyRequest::new()?;
         let call = v1::JoinRequest {
             token: token.trim().to_owned(),
             name: identity.name.clone(),
             signing_request: request.der.clone().into(),
         };
-        let answer = SecurityClient::new(channel).join(call).await?.into_inner();
-        let known = authorities(&answer);
-        if known.first().map(|c| fingerprint(c)) != Some(claims.authority) {
-            let what = "the master answers with another authority than the token's";
-            return Err(TlsError::Certificate(what.to_owned()));
+        let response = SecurityClient::new(channel).join(call).await?.into_inner();
+        let ca_certs = ca_certificates(&response);
+        if ca_certs.first().map(|c| fingerprint(c)) != Some(claims.authority) {
+            let message = "the master answers with another authority than the token's";
+            return Err(TlsError::Certificate(message.to_owned()));
         }
-        if identity.role == Role::Master {
-            files::save_master(dir, &known, &answer.authority_key)?;
+        if identity.role == AccessRole::Master {
+            files::save_master(dir, &ca_certs, &response.authority_key)?;
         } else {
-            request.save(dir, &answer, &identity)?;
+            request.save(dir, &response, &identity)?;
         }
-        Ok(Joined {
+        Ok(JoinOutcome {
             identity,
-            expires_ms: answer.expires_ms,
-            masters: answer.masters,
+            expires_ms: response.expires_ms,
+            masters: response.masters,
         })
     })
 }
 
-/// Refuses a directory that cannot take what a join brings, or would lose somebody else's certificate or authority by it.
-fn check_dir(dir: &Path, authority: [u8; 32], identity: &Identity) -> Result<(), TlsError> {
-    let known = files::read_authorities(dir).unwrap_or_default();
-    let same_cluster = known.iter().any(|c| fingerprint(c) == authority);
-    let holder = files::holder(dir);
-    let held = match &holder {
-        _ if !same_cluster && dir.join(files::AUTHORITY_KEY).exists() => {
+/// Rejects a directory that is not writable, or in which joining would overwrite another identity's certificate or
+/// another CA.
+fn check_dir(
+    dir: &Path,
+    ca_fingerprint: [u8; 32],
+    identity: &CertIdentity,
+) -> Result<(), TlsError> {
+    let ca_certs = files::read_authorities(dir).unwrap_or_default();
+    let same_cluster = ca_certs.iter().any(|c| fingerprint(c) == ca_fingerprint);
+    let stored = files::stored_identity(dir);
+    let conflict = match &stored {
+        _ if !same_cluster && dir.join(files::CA_KEY_FILE).exists() => {
             "the key of another cluster's authority".to_owned()
         }
-        Some(other) if !same_cluster && !known.is_empty() => {
+        Some(other) if !same_cluster && !ca_certs.is_empty() => {
             format!("the certificate of {other} in another cluster")
         }
-        // A master's files are others, and may lie beside a node's.
-        Some(other) if other != identity && identity.role != Role::Master => {
+        // A master uses different files, so it may share a directory with a node.
+        Some(other) if other != identity && identity.role != AccessRole::Master => {
             format!("the certificate of {other}")
         }
         _ => return files::check_writable(dir),
     };
     Err(TlsError::Content {
         path: dir.to_owned(),
-        what: format!("holds {held}"),
+        problem: format!("holds {conflict}"),
         hint: "give another directory with --tls-dir, or move this one away if nobody needs it any more",
     })
 }
 
-/// A connection without a certificate to a master of the authority with this fingerprint. Good for joining only.
-///
-/// # Errors
-/// If nobody is there, or somebody else.
-pub async fn anonymous(address: &str, authority: [u8; 32]) -> Result<Channel, TlsError> {
-    let no_connection = |e: tonic::transport::Error| TlsError::Connect {
+/// Connects without a client certificate to a master whose CA has this fingerprint. The channel is only usable for
+/// joining.
+pub async fn connect_pinned(address: &str, ca_fingerprint: [u8; 32]) -> Result<Channel, TlsError> {
+    let connect_error = |e: tonic::transport::Error| TlsError::Connect {
         address: address.to_owned(),
-        why: root(&e),
+        reason: root_cause(&e),
     };
-    let endpoint = berth_proto::channel::endpoint(address).map_err(no_connection)?;
-    let channel = connect_with(endpoint, pinned(authority)?).await;
-    channel.map_err(no_connection)
+    let endpoint = berth_proto::channel::endpoint(address).map_err(connect_error)?;
+    let channel = connect_with(endpoint, pinned_config(ca_fingerprint)?).await;
+    channel.map_err(connect_error)
 }
 
-fn pinned(authority: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
+fn pinned_config(ca_fingerprint: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned { authority }))
+        .with_custom_certificate_verifier(Arc::new(PinnedCaVerifier { ca_fingerprint }))
         .with_no_client_auth();
-    Ok(finish(config))
+    Ok(finish_client_config(config))
 }
 
-/// Trusts the one authority with this fingerprint, which the master sends along, and checks all else as ever.
+/// Finds the pinned CA in the chain that the master sends, and then verifies the certificate against it as usual.
 #[derive(Debug)]
-struct Pinned {
-    authority: [u8; 32],
+struct PinnedCaVerifier {
+    ca_fingerprint: [u8; 32],
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -140,16 +139,17 @@ impl ServerCertVerifier for Pinned {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let known = |c: &&CertificateDer<'_>| fingerprint(c) == self.authority;
-        let Some(authority) = intermediates.iter().find(known) else {
+        let is_pinned = |c: &&CertificateDer<'_>| fingerprint(c) == self.ca_fingerprint;
+        let Some(authority) = intermediates.iter().find(is_pinned) else {
             return Err(CertificateError::UnknownIssuer.into());
         };
         let unknown = |_| rustls::Error::from(CertificateError::UnknownIssuer);
-        let roots = roots(&[authority.clone().into_owned()]).map_err(|e| unknown(e.to_string()))?;
+        let roots =
+            root_store(&[authority.clone().into_owned()]).map_err(|e| unknown(e.to_string()))?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|e| unknown(e.to_string()))?;
-        let name = ServerName::try_from(MASTER_NAME).map_err(|e| unknown(e.to_string()))?;
+        let name = ServerName::try_from(MASTER_DNS_NAME).map_err(|e| unknown(e.to_string()))?;
         verifier.verify_server_cert(end_entity, &[], &name, ocsp_response, now)
     }
 
@@ -159,8 +159,8 @@ impl ServerCertVerifier for Pinned {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = provider().signature_verification_algorithms;
-        verify_tls12_signature(message, cert, dss, &known)
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls12_signature(message, cert, dss, &algorithms)
     }
 
     fn verify_tls13_signature(
@@ -169,8 +169,8 @@ impl ServerCertVerifier for Pinned {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = provider().signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, &known)
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls13_signature(message, cert, dss, &algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,52 +1,47 @@
-//! What a certificate of the cluster says.
+//! Parses the cluster's leaf certificates.
 
-use berth_types::{Identity, JobId, Role};
+use berth_types::{AccessRole, CertIdentity, JobId};
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::TlsError;
-use crate::authority::SKEW_MS;
+use crate::authority::CLOCK_SKEW_MS;
 
-/// A certificate's subject, number and time. Says nothing about who signed it: the handshake has checked that.
+/// A certificate's subject, serial number and validity period. The signature is checked by the handshake, not here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leaf {
-    /// Who.
-    pub identity: Identity,
-    /// The number that the log gave to it; 0 if it was issued beside the log.
+pub struct LeafCert {
+    pub identity: CertIdentity,
+    /// Serial number assigned in the Raft log; 0 if the certificate was issued outside the log.
     pub serial: u64,
-    /// Good from then on.
-    pub from_ms: u64,
-    /// Good until then.
-    pub until_ms: u64,
-    /// Not the person's own, but that of this job of theirs.
+    pub not_before_ms: u64,
+    pub not_after_ms: u64,
+    /// Set if the certificate belongs to one of the user's jobs rather than to the user.
     pub job: Option<JobId>,
 }
 
-/// Bytes in front of the log's number, drawn at random: a cluster restored from a backup gives numbers anew.
-pub(crate) const SERIAL_PREFIX: usize = 8;
+/// Length of a serial number's random prefix, needed because a cluster restored from a backup reuses numbers.
+pub(crate) const SERIAL_PREFIX_BYTES: usize = 8;
 
-impl Leaf {
-    /// Reads a certificate.
-    ///
-    /// # Errors
-    /// If it is none of a cluster's.
-    pub fn read(der: &CertificateDer<'_>) -> Result<Self, TlsError> {
-        let fault = |what: &str| TlsError::Certificate(format!("the certificate {what}"));
+impl LeafCert {
+    /// Fails unless the certificate has the form that Berth issues.
+    pub fn parse(der: &CertificateDer<'_>) -> Result<Self, TlsError> {
+        let invalid = |problem: &str| TlsError::Certificate(format!("the certificate {problem}"));
         let (rest, certificate) =
-            X509Certificate::from_der(der).map_err(|_| fault("cannot be read"))?;
+            X509Certificate::from_der(der).map_err(|_| invalid("cannot be read"))?;
         if !rest.is_empty() {
-            return Err(fault("is followed by something else"));
+            return Err(invalid("is followed by something else"));
         }
         let subject = certificate.subject();
-        let organisation = first(subject.iter_organization());
-        let name = first(subject.iter_common_name());
+        let organisation = single_value(subject.iter_organization());
+        let name = single_value(subject.iter_common_name());
         let (Some(role), Some(name)) = (organisation, name) else {
-            return Err(fault("names no role and no name"));
+            return Err(invalid("names no role and no name"));
         };
-        let role: Role = role.parse().map_err(|why: String| fault(&why))?;
-        let identity = Identity::new(role, name).map_err(|why| fault(&why))?;
-        let job = first(subject.iter_organizational_unit()).map(|job| job.parse().map(JobId));
-        let job = job.transpose().map_err(|_| fault("names no job"))?;
+        let role: AccessRole = role.parse().map_err(|reason: String| invalid(&reason))?;
+        let identity = CertIdentity::new(role, name).map_err(|reason| invalid(&reason))?;
+        let job =
+            single_value(subject.iter_organizational_unit()).map(|job| job.parse().map(JobId));
+        let job = job.transpose().map_err(|_| invalid("names no job"))?;
         let raw = certificate.raw_serial();
         let counter = raw.get(raw.len().saturating_sub(8)..).unwrap_or_default();
         let serial = counter.iter().fold(0u64, |n, b| (n << 8) | u64::from(*b));
@@ -55,21 +50,23 @@ impl Leaf {
         Ok(Self {
             identity,
             serial,
-            from_ms: ms(validity.not_before.timestamp()),
-            until_ms: ms(validity.not_after.timestamp()),
+            not_before_ms: ms(validity.not_before.timestamp()),
+            not_after_ms: ms(validity.not_after.timestamp()),
             job,
         })
     }
 
-    /// When a new one is due: two thirds after it was issued.
+    /// When renewal is due: at two thirds of the lifetime, counted from issuance.
     pub fn renew_at_ms(&self) -> u64 {
-        let life = self.until_ms.saturating_sub(self.from_ms + SKEW_MS);
-        self.until_ms.saturating_sub(life / 3)
+        let lifetime_ms = self
+            .not_after_ms
+            .saturating_sub(self.not_before_ms + CLOCK_SKEW_MS);
+        self.not_after_ms.saturating_sub(lifetime_ms / 3)
     }
 }
 
-/// The value of an attribute that is there once.
-fn first<'a>(
+/// Returns the value of an attribute that occurs exactly once.
+fn single_value<'a>(
     mut attributes: impl Iterator<Item = &'a x509_parser::x509::AttributeTypeAndValue<'a>>,
 ) -> Option<String> {
     let value = attributes.next()?.as_str().ok()?.to_owned();
@@ -79,20 +76,20 @@ fn first<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Authority;
+    use crate::CertAuthority;
 
     const NOW: u64 = 1_700_000_000_000;
     const HOUR: u64 = 3_600_000;
 
     #[test]
-    fn what_a_clock_a_day_off_has_issued_is_good_when_it_is_right_again() {
-        let identity = Identity::new(Role::Node, "gpu-1").unwrap();
-        for wrong_ms in [NOW + 24 * HOUR, NOW, NOW - 24 * HOUR] {
-            let authority = Authority::generate(wrong_ms).unwrap();
-            let signed = authority.issue(&identity, wrong_ms, 72 * HOUR).unwrap();
-            let leaf = Leaf::read(&signed.certificate).unwrap();
-            assert!((leaf.from_ms..leaf.until_ms).contains(&NOW));
-            assert_eq!(leaf.renew_at_ms(), wrong_ms + 48 * HOUR);
+    fn certificate_tolerates_one_day_of_issuer_clock_skew() {
+        let identity = CertIdentity::new(AccessRole::Node, "gpu-1").unwrap();
+        for issued_ms in [NOW + 24 * HOUR, NOW, NOW - 24 * HOUR] {
+            let authority = CertAuthority::generate(issued_ms).unwrap();
+            let signed = authority.issue(&identity, issued_ms, 72 * HOUR).unwrap();
+            let leaf = LeafCert::parse(&signed.certificate).unwrap();
+            assert!((leaf.not_before_ms..leaf.not_after_ms).contains(&NOW));
+            assert_eq!(leaf.renew_at_ms(), issued_ms + 48 * HOUR);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Pages for whoever watches a cluster, such as its metrics: who may read them, and how much that may cost.
+//! Access control and resource limits for HTTP monitoring endpoints, such as metrics.
 //!
-//! A program on this host reads them as it is, on ports that are for this host. All others show a certificate of a role that may, or
-//! a [metrics token](crate::new_metrics_token).
+//! Local processes need no credentials on ports that accept local plaintext connections. All other clients must present
+//! a certificate with an allowed role, or a [metrics token](crate::new_metrics_token).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,149 +12,150 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use berth_types::Role;
+use berth_types::AccessRole;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::accept::{Bounds, Door, Registry, through};
+use crate::accept::{AcceptMode, ConnectionLimits, ConnectionRegistry, spawn_accept_loop};
 use crate::metrics_tokens::MetricsTokens;
-use crate::{Acceptor, Leaf, METRICS_TOKENS, NodeAcceptor, Peer, now_ms};
+use crate::{LeafCert, METRICS_TOKENS_FILE, MasterAcceptor, NodeAcceptor, PeerAuth, now_ms};
 
-/// Connections at once. A Prometheus needs one; more wait until one ends.
-const AT_ONCE: usize = 32;
-/// A connection ends after this as soon as nothing is asked on it.
-const AGE: Duration = Duration::from_secs(60);
-/// And after this in any case: nobody reads so slowly.
-const LONGEST: Duration = Duration::from_secs(90);
-/// Pages asked for at once on one connection.
-const STREAMS: u32 = 8;
-/// What was made so lately is given to the next reader, too.
-const FRESH: Duration = Duration::from_millis(250);
+/// Prometheus needs one connection. Clients beyond the limit wait.
+const MAX_CONNECTIONS: usize = 32;
+/// Age at which a connection is closed once it has no request in flight.
+const SOFT_MAX_AGE: Duration = Duration::from_secs(60);
+/// Age at which a connection is closed even during a request.
+const HARD_MAX_AGE: Duration = Duration::from_secs(90);
+/// Concurrent requests per connection.
+const MAX_STREAMS: u32 = 8;
+const CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// Who may read pages.
+/// Decides who may read the monitoring endpoints.
 #[derive(Debug)]
-pub struct Readers {
-    roles: &'static [Role],
+pub struct MonitoringAuth {
+    roles: &'static [AccessRole],
     /// Absent without TLS.
-    registry: Option<Arc<Registry>>,
+    registry: Option<Arc<ConnectionRegistry>>,
     tokens: MetricsTokens,
-    /// Of this host, only root and this user id read.
+    /// If set, the only local user besides root who may read.
     owner: Option<u32>,
 }
 
-type Refusal = (StatusCode, String);
+type AuthRejection = (StatusCode, String);
 
-impl Readers {
-    /// Of a master: these roles, and who has a token of `tls_dir`.
-    pub fn of_master(
-        acceptor: Option<&Acceptor>,
+impl MonitoringAuth {
+    /// Allows certificates with these roles, and the tokens in `tls_dir`.
+    pub fn for_master(
+        acceptor: Option<&MasterAcceptor>,
         tls_dir: Option<&Path>,
-        roles: &'static [Role],
+        roles: &'static [AccessRole],
     ) -> Self {
         Self {
             roles,
             registry: acceptor.map(|acceptor| Arc::clone(acceptor.registry())),
-            tokens: MetricsTokens::of(tls_dir),
+            tokens: MetricsTokens::new(tls_dir),
             owner: None,
         }
     }
 
-    /// Of a node.
-    pub fn of_node(
+    pub fn for_node(
         acceptor: &NodeAcceptor,
         tls_dir: Option<&Path>,
-        roles: &'static [Role],
+        roles: &'static [AccessRole],
     ) -> Self {
         Self {
             roles,
             registry: Some(Arc::clone(acceptor.registry())),
-            tokens: MetricsTokens::of(tls_dir),
+            tokens: MetricsTokens::new(tls_dir),
             owner: None,
         }
     }
 
-    /// Of the accounts of this host, leaves only root and this one.
-    pub fn only(self, owner: Option<u32>) -> Self {
+    /// Restricts local access to root and `owner`.
+    pub fn restrict_to_owner(self, owner: Option<u32>) -> Self {
         Self { owner, ..self }
     }
 
-    /// Lets them read these pages, and tells everybody else why not.
-    pub fn guard(self, pages: Router) -> Router {
-        let readers = Arc::new(self);
-        pages.layer(from_fn(move |request: Request, next: Next| {
-            let remote = request.extensions().get::<crate::Remote>();
-            let is_stranger = |remote: &&crate::Remote| {
+    /// Adds middleware that rejects unauthorised requests with an explanation.
+    pub fn guard(self, router: Router) -> Router {
+        let auth = Arc::new(self);
+        router.layer(from_fn(move |request: Request, next: Next| {
+            let remote = request.extensions().get::<crate::ConnectionInfo>();
+            let is_other_user = |remote: &&crate::ConnectionInfo| {
                 let is_other = |owner| ![Some(0), Some(owner)].contains(&remote.uid);
-                matches!(remote.peer, Peer::Local) && readers.owner.is_some_and(is_other)
+                matches!(remote.peer, PeerAuth::Local) && auth.owner.is_some_and(is_other)
             };
             let peer = remote
-                .filter(|remote| !is_stranger(remote))
+                .filter(|remote| !is_other_user(remote))
                 .map(|remote| &remote.peer);
-            let checked = readers.check(peer, token(request.headers()));
+            let checked = auth.check(peer, bearer_token(request.headers()));
             async move {
                 match checked {
                     Ok(()) => next.run(request).await,
-                    Err(refusal) => refuse(refusal),
+                    Err(rejection) => reject(rejection),
                 }
             }
         }))
     }
 
-    fn check(&self, peer: Option<&Peer>, token: Option<&str>) -> Result<(), Refusal> {
+    fn check(&self, peer: Option<&PeerAuth>, token: Option<&str>) -> Result<(), AuthRejection> {
         let by_certificate = match peer {
-            Some(Peer::Local) => return Ok(()),
-            Some(Peer::Certified(leaf)) => self.check_leaf(leaf),
-            Some(Peer::Anonymous) | None => {
-                let roles = self.names();
-                let what = format!(
+            Some(PeerAuth::Local) => return Ok(()),
+            Some(PeerAuth::Certified(leaf)) => self.check_leaf(leaf),
+            Some(PeerAuth::Anonymous) | None => {
+                let roles = self.role_names();
+                let message = format!(
                     "show a certificate (of role {roles}) or a token from `berth token metrics`"
                 );
-                Err((StatusCode::UNAUTHORIZED, what))
+                Err((StatusCode::UNAUTHORIZED, message))
             }
         };
         match token {
-            Some(token) if by_certificate.is_err() => match self.tokens.know(token) {
+            Some(token) if by_certificate.is_err() => match self.tokens.contains(token) {
                 true => Ok(()),
                 false => {
-                    let what = format!(
-                        "this token is not known here: {METRICS_TOKENS} must lie in `tls_dir` of every master and agent"
+                    let message = format!(
+                        "this token is not known here: {METRICS_TOKENS_FILE} must lie in `tls_dir` of every master and agent"
                     );
-                    Err((StatusCode::UNAUTHORIZED, what))
+                    Err((StatusCode::UNAUTHORIZED, message))
                 }
             },
             _ => by_certificate,
         }
     }
 
-    fn check_leaf(&self, leaf: &Leaf) -> Result<(), Refusal> {
-        let who = &leaf.identity;
+    fn check_leaf(&self, leaf: &LeafCert) -> Result<(), AuthRejection> {
+        let identity = &leaf.identity;
         let registry = self.registry.as_ref();
-        let ended = match registry.is_some_and(|registry| registry.is_revoked(leaf)) {
+        let problem = match registry.is_some_and(|registry| registry.is_revoked(leaf)) {
             true => Some("is revoked"),
-            false if leaf.until_ms <= now_ms() => Some("has ended"),
+            false if leaf.not_after_ms <= now_ms() => Some("has ended"),
             false => None,
         };
-        if let Some(ended) = ended {
-            let what = format!("the certificate of {who} {ended}: join again with a new token");
-            return Err((StatusCode::UNAUTHORIZED, what));
+        if let Some(problem) = problem {
+            let message =
+                format!("the certificate of {identity} {problem}: join again with a new token");
+            return Err((StatusCode::UNAUTHORIZED, message));
         }
-        if !self.roles.contains(&who.role) {
-            let what = format!("{who} may not read this: it is for {}", self.names());
-            return Err((StatusCode::FORBIDDEN, what));
+        if !self.roles.contains(&identity.role) {
+            let message = format!(
+                "{identity} may not read this: it is for {}",
+                self.role_names()
+            );
+            return Err((StatusCode::FORBIDDEN, message));
         }
         Ok(())
     }
 
-    fn names(&self) -> String {
+    fn role_names(&self) -> String {
         let names: Vec<&str> = self.roles.iter().map(|role| role.as_str()).collect();
         names.join(", ")
     }
 }
 
-/// The token that a request shows.
-fn token(headers: &HeaderMap) -> Option<&str> {
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim();
     match value.split_once(' ') {
         Some((scheme, token)) => {
@@ -166,8 +167,8 @@ fn token(headers: &HeaderMap) -> Option<&str> {
     }
 }
 
-fn refuse((status, what): Refusal) -> Response {
-    let mut response = (status, what + "\n").into_response();
+fn reject((status, message): AuthRejection) -> Response {
+    let mut response = (status, message + "\n").into_response();
     if status == StatusCode::UNAUTHORIZED {
         let bearer = header::HeaderValue::from_static("Bearer");
         let headers = response.headers_mut();
@@ -176,51 +177,48 @@ fn refuse((status, what): Refusal) -> Response {
     response
 }
 
-/// Serves pages until the server fails, on a port for nothing else: a node's as it lets readers in, or else one of this host alone.
-/// However many there are and however slowly they read, it costs little.
-///
-/// # Errors
-/// If the server fails.
-pub async fn serve_pages(
+/// Serves `router` on a dedicated port until the server fails. `node` authenticates connections; without it, the port
+/// is for local clients only. Connection count and age are limited, so that many or slow clients cost little.
+pub async fn serve_monitoring(
     listener: TcpListener,
     node: Option<&NodeAcceptor>,
-    pages: Router,
+    router: Router,
 ) -> Result<(), tonic::transport::Error> {
-    let bounds = Bounds {
-        at_once: AT_ONCE,
-        each: LONGEST,
+    let limits = ConnectionLimits {
+        max_connections: MAX_CONNECTIONS,
+        max_age: HARD_MAX_AGE,
     };
     let incoming = match node {
-        Some(node) => node.readers(listener, bounds),
-        None => through(listener, Door::Open, Some(bounds)),
+        Some(node) => node.metrics_incoming(listener, limits),
+        None => spawn_accept_loop(listener, AcceptMode::Open, Some(limits)),
     };
     Server::builder()
         .accept_http1(true)
-        .max_concurrent_streams(STREAMS)
-        .max_connection_age(AGE)
-        .add_routes(Routes::from(pages))
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_connection_age(SOFT_MAX_AGE)
+        .add_routes(Routes::from(router))
         .serve_with_incoming(incoming)
         .await
 }
 
-/// A page that is made once for all who ask at about the same time.
+/// A response body that is rendered once for all requests within `CACHE_TTL`.
 #[derive(Debug, Default)]
-pub struct Page(Mutex<Option<(Instant, Arc<str>)>>);
+pub struct CachedPage(Mutex<Option<(Instant, Arc<str>)>>);
 
-impl Page {
-    /// Its text: that of a moment ago, or what `make` gives.
-    ///
-    /// # Errors
-    /// What `make` says; the next reader has it made again.
-    pub async fn get<E>(&self, make: impl Future<Output = Result<String, E>>) -> Result<String, E> {
-        let mut last = self.0.lock().await;
-        if let Some((made, text)) = &*last
-            && made.elapsed() < FRESH
+impl CachedPage {
+    /// Returns the cached text if it is fresh, and otherwise awaits `render`. Errors are not cached.
+    pub async fn get_or_render<E>(
+        &self,
+        render: impl Future<Output = Result<String, E>>,
+    ) -> Result<String, E> {
+        let mut cached = self.0.lock().await;
+        if let Some((rendered_at, text)) = &*cached
+            && rendered_at.elapsed() < CACHE_TTL
         {
             return Ok(text.to_string());
         }
-        let text = make.await?;
-        *last = Some((Instant::now(), Arc::from(text.as_str())));
+        let text = render.await?;
+        *cached = Some((Instant::now(), Arc::from(text.as_str())));
         Ok(text)
     }
 }

@@ -1,7 +1,7 @@
-//! How nodes speak with each other: both sides show a node's certificate, and who dials checks the other's name.
+//! Mutual TLS between nodes. Both sides present a node certificate, and the client also checks the server's node name.
 //!
-//! Nodes hear of revocations from the leader, so later than masters. What one gives to another must not depend on the
-//! certificate alone.
+//! Nodes learn of revocations from the leader, and so later than masters. Access to a node's data must not depend on
+//! the certificate alone.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_proto::channel;
-use berth_types::{Identity, Role};
+use berth_types::{AccessRole, CertIdentity};
 use futures_util::future::BoxFuture;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientCertVerifierBuilder, NoServerSessionStorage, WebPkiClientVerifier};
@@ -20,116 +20,129 @@ use tokio_rustls::server::TlsStream;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Error};
 
-use crate::accept::{Bounds, Connection, Door, Registry, begins_with_tls, through, tls_only};
-use crate::authority::NODE_NAME;
-use crate::dial::{Believed, dial_with, encrypted, provider};
-use crate::{Dialler, Incoming, Leaf, TlsError};
+use crate::accept::{
+    AcceptMode, AcceptedConnection, ConnectionLimits, ConnectionRegistry, begins_with_tls,
+    reject_plain_http, spawn_accept_loop,
+};
+use crate::authority::NODE_DNS_NAME;
+use crate::dial::{TrustedUids, dial_tls, dial_with, provider};
+use crate::{Dialler, IncomingConnections, LeafCert, TlsError};
 
-/// A node's side of connections that other nodes open.
+/// The TLS server side of a node.
 #[derive(Clone, Debug)]
 pub struct NodeAcceptor {
-    own: Dialler,
-    registry: Arc<Registry>,
-    /// Lets people in, too.
-    people: bool,
+    dialler: Dialler,
+    registry: Arc<ConnectionRegistry>,
+    allows_users: bool,
 }
 
 impl NodeAcceptor {
-    /// With this node's certificate; in the clear if it has none.
-    pub fn new(own: Dialler) -> Self {
+    /// Uses the dialler's certificate, or plaintext if it has none.
+    pub fn new(dialler: Dialler) -> Self {
         let registry = Arc::default();
         Self {
-            own,
+            dialler,
             registry,
-            people: false,
+            allows_users: false,
         }
     }
 
-    /// Lets in whoever has a certificate of the cluster. What they may do must depend on more than that.
-    pub fn for_people(self) -> Self {
-        let people = true;
-        Self { people, ..self }
+    /// Admits any holder of a cluster certificate. The caller must authorise requests separately.
+    pub fn allow_users(self) -> Self {
+        let allows_users = true;
+        Self {
+            allows_users,
+            ..self
+        }
     }
 
     /// Accepts connections until the stream is dropped. Must be called within a tokio runtime.
-    pub fn incoming(&self, listener: TcpListener) -> Incoming {
-        let door = match self.own.is_tls() {
-            true => Door::Node(self.clone()),
-            false if let Some(Believed::Own(uid)) = self.own.believes => Door::Own(uid),
-            false => Door::Open,
+    pub fn incoming(&self, listener: TcpListener) -> IncomingConnections {
+        let mode = match self.dialler.is_tls() {
+            true => AcceptMode::Node(self.clone()),
+            false if let Some(TrustedUids::Owner(uid)) = self.dialler.trusted_uids => {
+                AcceptMode::OwnerOnly(uid)
+            }
+            false => AcceptMode::Open,
         };
-        through(listener, door, None)
+        spawn_accept_loop(listener, mode, None)
     }
 
-    /// Accepts connections of whoever reads this node's metrics: with a certificate or without one, and in the clear from this host.
-    pub(crate) fn readers(&self, listener: TcpListener, bounds: Bounds) -> Incoming {
-        let door = match self.own.is_tls() {
-            true => Door::Reader(self.clone()),
-            false => Door::Open,
+    /// Accepts connections to the node's metrics endpoint: TLS with an optional client certificate, or plaintext from
+    /// this host.
+    pub(crate) fn metrics_incoming(
+        &self,
+        listener: TcpListener,
+        limits: ConnectionLimits,
+    ) -> IncomingConnections {
+        let mode = match self.dialler.is_tls() {
+            true => AcceptMode::MetricsReader(self.clone()),
+            false => AcceptMode::Open,
         };
-        through(listener, door, Some(bounds))
+        spawn_accept_loop(listener, mode, Some(limits))
     }
 
-    /// Certificates of these identities are void up to these numbers, and connections with them end. What was void stays so.
-    pub fn revoke(&self, identities: BTreeMap<Identity, u64>) {
+    /// Revokes each identity's certificates up to the given serial number, and closes their connections. Earlier
+    /// revocations remain.
+    pub fn revoke(&self, identities: BTreeMap<CertIdentity, u64>) {
         self.registry.revoke(identities.into_iter());
     }
 
-    pub(crate) fn registry(&self) -> &Arc<Registry> {
+    pub(crate) fn registry(&self) -> &Arc<ConnectionRegistry> {
         &self.registry
     }
 
-    pub(crate) async fn admit_reader(&self, stream: TcpStream) -> io::Result<Connection> {
-        let from = stream.peer_addr()?.ip().to_canonical();
-        if from.is_loopback() && !begins_with_tls(&stream).await? {
-            return Ok(Connection::plain(stream));
+    pub(crate) async fn accept_metrics_client(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<AcceptedConnection> {
+        let peer_ip = stream.peer_addr()?.ip().to_canonical();
+        if peer_ip.is_loopback() && !begins_with_tls(&stream).await? {
+            return Ok(AcceptedConnection::plain(stream));
         }
-        let stream = tls_only(stream).await?;
-        let (stream, leaf) = self.own.admit_reader(stream).await?;
-        Ok(Connection::held(stream, leaf, &self.registry))
+        let stream = reject_plain_http(stream).await?;
+        let (stream, leaf) = self.dialler.accept_metrics_client(stream).await?;
+        Ok(AcceptedConnection::tls(stream, leaf, &self.registry))
     }
 
-    /// Lets another node in, or a person.
-    pub(crate) async fn shake_hands(&self, stream: TcpStream) -> io::Result<Connection> {
-        let (stream, leaf) = self.own.admit(stream).await?;
-        if !self.people {
-            must_be_node(&leaf)?;
+    /// Authenticates another node or, if allowed, a user.
+    pub(crate) async fn handshake(&self, stream: TcpStream) -> io::Result<AcceptedConnection> {
+        let (stream, leaf) = self.dialler.accept_certified(stream).await?;
+        if !self.allows_users {
+            require_node(&leaf)?;
         }
         if self.registry.is_revoked(&leaf) {
-            let what = format!("the certificate of {} is revoked", leaf.identity);
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
+            let message = format!("the certificate of {} is revoked", leaf.identity);
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
-        Ok(Connection::held(stream, Some(leaf), &self.registry))
+        Ok(AcceptedConnection::tls(stream, Some(leaf), &self.registry))
     }
 }
 
 impl Dialler {
-    /// Dials the agent of another node now.
-    ///
-    /// # Errors
-    /// If `address` is no `host:port`, nobody there answers in time, or it is not this node.
+    /// Connects to the agent at `address`, a `host:port`. With TLS, fails unless its certificate names `node`.
     pub fn connect_node<'a>(
         &'a self,
         node: &'a str,
         address: &'a str,
-        within: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<Channel, Error>> {
         Box::pin(async move {
-            let endpoint = channel::endpoint(address)?.connect_timeout(within);
-            let Some(trust) = self.trust.clone() else {
+            let endpoint = channel::endpoint(address)?.connect_timeout(timeout);
+            let Some(tls) = self.tls.clone() else {
                 return endpoint.connect().await;
             };
             let node: Arc<str> = Arc::from(node);
             let connector = dial_with(move |uri: Uri| {
-                let (config, node) = (trust.config(), Arc::clone(&node));
+                let (config, node) = (tls.config(), Arc::clone(&node));
                 async move {
-                    let stream = encrypted(uri, config, NODE_NAME).await?;
+                    let stream = dial_tls(uri, config, NODE_DNS_NAME).await?;
                     let (_, session) = stream.inner().get_ref();
                     let leaf = first_leaf(session.peer_certificates())?;
-                    must_be_node(&leaf)?;
+                    require_node(&leaf)?;
                     if *leaf.identity.name != *node {
-                        let what = format!("{} answers, not node {node}", leaf.identity);
-                        return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
+                        let message = format!("{} answers, not node {node}", leaf.identity);
+                        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
                     }
                     Ok(stream)
                 }
@@ -138,62 +151,64 @@ impl Dialler {
         })
     }
 
-    /// Takes a connection of whoever has a certificate.
-    async fn admit(&self, stream: TcpStream) -> io::Result<(TlsStream<TcpStream>, Leaf)> {
-        let config = self.served()?.nodes;
+    /// Performs a handshake that requires a client certificate.
+    async fn accept_certified(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(TlsStream<TcpStream>, LeafCert)> {
+        let config = self.server_configs()?.nodes;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let (_, session) = stream.get_ref();
         let leaf = first_leaf(session.peer_certificates())?;
         Ok((stream, leaf))
     }
 
-    /// Takes a connection of somebody who may have no certificate.
-    async fn admit_reader(
+    /// Performs a handshake in which the client certificate is optional.
+    async fn accept_metrics_client(
         &self,
         stream: TcpStream,
-    ) -> io::Result<(TlsStream<TcpStream>, Option<Leaf>)> {
-        let config = self.served()?.readers;
+    ) -> io::Result<(TlsStream<TcpStream>, Option<LeafCert>)> {
+        let config = self.server_configs()?.metrics;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let (_, session) = stream.get_ref();
-        let shown = session.peer_certificates();
-        let leaf = shown.map(|shown| first_leaf(Some(shown))).transpose()?;
+        let chain = session.peer_certificates();
+        let leaf = chain.map(|chain| first_leaf(Some(chain))).transpose()?;
         Ok((stream, leaf))
     }
 
-    fn served(&self) -> io::Result<Served> {
-        let served = self.trust.as_ref().and_then(|trust| trust.served());
-        served.ok_or_else(|| io::Error::other("this is no node's certificate"))
+    fn server_configs(&self) -> io::Result<NodeServerConfigs> {
+        let configs = self.tls.as_ref().and_then(|tls| tls.server_configs());
+        configs.ok_or_else(|| io::Error::other("this is no node's certificate"))
     }
 }
 
-fn first_leaf(certificates: Option<&[CertificateDer<'static>]>) -> io::Result<Leaf> {
+fn first_leaf(certificates: Option<&[CertificateDer<'static>]>) -> io::Result<LeafCert> {
     let first = certificates.and_then(<[_]>::first);
     let first = first.ok_or_else(|| io::Error::other("no certificate"))?;
-    let leaf = Leaf::read(first).map_err(io::Error::other)?;
+    let leaf = LeafCert::parse(first).map_err(io::Error::other)?;
     match leaf.job {
         None => Ok(leaf),
         Some(_) => Err(io::Error::other("a job's certificate is for masters alone")),
     }
 }
 
-fn must_be_node(leaf: &Leaf) -> io::Result<()> {
-    if leaf.identity.role == Role::Node {
+fn require_node(leaf: &LeafCert) -> io::Result<()> {
+    if leaf.identity.role == AccessRole::Node {
         return Ok(());
     }
-    let what = format!("{} is no node", leaf.identity);
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, what))
+    let message = format!("{} is no node", leaf.identity);
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
 }
 
-/// How a node lets others in.
 #[derive(Clone, Debug)]
-pub(crate) struct Served {
-    /// Other nodes, by their certificates.
+pub(crate) struct NodeServerConfigs {
+    /// Requires a client certificate.
     nodes: Arc<ServerConfig>,
-    /// Whoever reads metrics; the pages ask who it is.
-    readers: Arc<ServerConfig>,
+    /// Admits anonymous clients; each request is authorised later.
+    metrics: Arc<ServerConfig>,
 }
 
-impl Served {
+impl NodeServerConfigs {
     pub(crate) fn new(
         roots: RootCertStore,
         certificate: &CertificateDer<'static>,
@@ -209,14 +224,14 @@ impl Served {
                 .with_client_cert_verifier(verifier)
                 .with_single_cert(vec![certificate.clone()], key.clone_key())?;
             config.alpn_protocols = protocols.iter().map(|p| p.to_vec()).collect();
-            // A resumed session would bring its certificate along unchecked.
+            // A resumed session would skip certificate verification.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             Ok::<_, TlsError>(Arc::new(config))
         };
         Ok(Self {
             nodes: config(verifier(), &[b"h2"])?,
-            readers: config(verifier().allow_unauthenticated(), &[b"h2", b"http/1.1"])?,
+            metrics: config(verifier().allow_unauthenticated(), &[b"h2", b"http/1.1"])?,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! TLS for clients outside the cluster, with a certificate of the operator's own.
+//! TLS for clients outside the cluster, with a certificate supplied by the operator.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
-/// Reads its files again when the certificate's has changed, so a renewal needs no restart.
+/// A TLS acceptor that reloads its files when the certificate file changes, so that renewal needs no restart.
 pub struct PublicAcceptor {
     chain: PathBuf,
     key: PathBuf,
     loaded: Mutex<(Option<SystemTime>, TlsAcceptor)>,
 }
 
-fn changed(path: &Path) -> Option<SystemTime> {
+fn modified_time(path: &Path) -> Option<SystemTime> {
     std::fs::metadata(path)
         .and_then(|file| file.modified())
         .ok()
@@ -46,36 +46,30 @@ fn load(chain: &Path, key: &Path) -> Result<TlsAcceptor, String> {
 }
 
 impl PublicAcceptor {
-    /// From a chain of certificates and its key, in PEM.
-    ///
-    /// # Errors
-    /// What is wrong with which file.
+    /// Loads a PEM certificate chain and its key. An error names the offending file.
     pub fn open(chain: &Path, key: &Path) -> Result<Self, String> {
         Ok(Self {
-            loaded: Mutex::new((changed(chain), load(chain, key)?)),
+            loaded: Mutex::new((modified_time(chain), load(chain, key)?)),
             chain: chain.to_owned(),
             key: key.to_owned(),
         })
     }
 
-    /// The handshake.
-    ///
-    /// # Errors
-    /// If it fails.
+    /// Performs the TLS handshake.
     pub async fn accept(
         &self,
         stream: TcpStream,
     ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
         let acceptor = {
-            let (mut loaded, now) = (
+            let (mut loaded, modified) = (
                 self.loaded.lock().unwrap_or_else(PoisonError::into_inner),
-                changed(&self.chain),
+                modified_time(&self.chain),
             );
-            // Between the two files of a renewal, the old pair stays.
-            if now != loaded.0
-                && let Ok(new) = load(&self.chain, &self.key)
+            // If only one of the two files has been replaced so far, loading fails and the old pair stays in use.
+            if modified != loaded.0
+                && let Ok(reloaded) = load(&self.chain, &self.key)
             {
-                *loaded = (now, new);
+                *loaded = (modified, reloaded);
             }
             loaded.1.clone()
         };

@@ -1,7 +1,8 @@
-//! The keys under which masters keep secrets.
+//! Encrypts the secrets that masters store.
 //!
-//! A sealed value is a version byte, a nonce, and the value under ChaCha20-Poly1305. User and name are authenticated with it, so
-//! it opens for nobody else. A key file has one key a line, in Base64: the first seals, and all open.
+//! A sealed value is a version byte, a nonce and a ChaCha20-Poly1305 ciphertext. The user and the secret's name are
+//! associated data, so the value cannot be opened under any other. A key file has one Base64 key per line: the first
+//! encrypts, and all can decrypt.
 
 use std::path::Path;
 
@@ -12,31 +13,31 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::{Authority, SigningKey, TlsError, files};
+use crate::{CertAuthority, TlsError, WebhookSigningKey, files};
 
 const VERSION: u8 = 1;
 const KEY_BYTES: usize = 32;
 
-/// Keys, newest first.
+/// The encryption keys, newest first, and the root key from which webhook signing keys are derived.
 #[derive(Debug)]
-pub struct SealingKeys(Vec<Key>, Option<hmac::Key>);
+pub struct SealingKeys(Vec<SealingKey>, Option<hmac::Key>);
 
 #[derive(Clone, Debug)]
-struct Key {
+struct SealingKey {
     cipher: LessSafeKey,
-    /// Derives the nonces of [`SealingKeys::seal_repeatably`].
-    nonces: hmac::Key,
+    /// Derives the nonces of [`SealingKeys::seal_deterministic`].
+    nonce_key: hmac::Key,
 }
 
-fn key(bytes: &[u8]) -> Option<Key> {
-    let nonces = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"berth nonces 1");
-    Some(Key {
+fn key_from_bytes(bytes: &[u8]) -> Option<SealingKey> {
+    let nonce_key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"berth nonces 1");
+    Some(SealingKey {
         cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, bytes).ok()?),
-        nonces: hmac::Key::new(hmac::HMAC_SHA256, nonces.as_ref()),
+        nonce_key: hmac::Key::new(hmac::HMAC_SHA256, nonce_key.as_ref()),
     })
 }
 
-fn random<const N: usize>() -> [u8; N] {
+fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -44,10 +45,7 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Puts a new key first into a key file, which is made if need be.
-///
-/// # Errors
-/// If the file cannot be read or written.
+/// Prepends a new key to a key file, creating the file if needed.
 pub fn add_sealing_key(file: &Path) -> Result<(), TlsError> {
     let older = match file.exists() {
         true => files::read_secret(file)?,
@@ -55,17 +53,15 @@ pub fn add_sealing_key(file: &Path) -> Result<(), TlsError> {
     };
     files::replace(
         file,
-        &format!("{}\n{older}", STANDARD.encode(random::<KEY_BYTES>())),
+        &format!("{}\n{older}", STANDARD.encode(random_bytes::<KEY_BYTES>())),
         0o600,
     )
 }
 
 impl SealingKeys {
-    /// Those of a file, and behind them one that is derived from the authority's key.
-    ///
-    /// # Errors
-    /// If the file cannot be read, others may read it, or a line is no key.
-    pub fn load(file: Option<&Path>, authority: Option<&Authority>) -> Result<Self, TlsError> {
+    /// Loads the keys in `file`, followed by one derived from the CA key. Fails if other users can read the file or a
+    /// line is invalid.
+    pub fn load(file: Option<&Path>, authority: Option<&CertAuthority>) -> Result<Self, TlsError> {
         let (mut keys, mut root) = (Vec::new(), None);
         if let Some(file) = file {
             let text = files::read_secret(file)?;
@@ -75,40 +71,43 @@ impl SealingKeys {
             {
                 let bytes = STANDARD.decode(line).unwrap_or_default();
                 root.get_or_insert_with(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes));
-                keys.push(key(&bytes).ok_or_else(|| TlsError::Content {
+                keys.push(key_from_bytes(&bytes).ok_or_else(|| TlsError::Content {
                     path: file.to_owned(),
-                    what: format!("line {number} is no key"),
+                    problem: format!("line {number} is no key"),
                     hint: "`berth secret new-key FILE` makes one",
                 })?);
             }
         }
         if let Some(authority) = authority {
             let root = root.insert(hmac::Key::new(hmac::HMAC_SHA256, &authority.key_der()));
-            keys.extend(key(hmac::sign(root, b"berth secrets 1").as_ref()));
+            keys.extend(key_from_bytes(
+                hmac::sign(root, b"berth secrets 1").as_ref(),
+            ));
         }
         Ok(Self(keys, root))
     }
 
-    /// The key of a user's webhooks: derived from the authority's key, or else from the first. `None` if there is neither.
-    pub fn signing_key(&self, user: &str) -> Option<SigningKey> {
-        let about = format!("berth webhooks 1 {user}");
-        let derived = hmac::sign(self.1.as_ref()?, about.as_bytes());
-        Some(SigningKey(derived.as_ref().to_vec()))
+    /// Derives a user's webhook signing key from the CA key, or else from the file's first key. `None` if there is
+    /// neither.
+    pub fn signing_key(&self, user: &str) -> Option<WebhookSigningKey> {
+        let context = format!("berth webhooks 1 {user}");
+        let derived = hmac::sign(self.1.as_ref()?, context.as_bytes());
+        Some(WebhookSigningKey(derived.as_ref().to_vec()))
     }
 
-    /// `None` if there is no key.
+    /// Encrypts a value with the newest key; `None` if there is no key.
     pub fn seal(&self, user: &str, name: &str, value: &SecretValue) -> Option<SecretValue> {
-        self.seal_with(random(), user, name, value)
+        self.seal_with(random_bytes(), user, name, value)
     }
 
     /// Like [`seal`](Self::seal), but equal values of one user give equal bytes. The nonce is a keyed hash of all the input, as in SIV mode.
-    pub fn seal_repeatably(
+    pub fn seal_deterministic(
         &self,
         user: &str,
         name: &str,
         value: &SecretValue,
     ) -> Option<SecretValue> {
-        let mut hash = hmac::Context::with_key(&self.0.first()?.nonces);
+        let mut hash = hmac::Context::with_key(&self.0.first()?.nonce_key);
         for part in [user.as_bytes(), name.as_bytes(), &value.0] {
             hash.update(&(part.len() as u64).to_be_bytes());
             hash.update(part);
@@ -116,7 +115,6 @@ impl SealingKeys {
         self.seal_with(*hash.sign().as_ref().first_chunk()?, user, name, value)
     }
 
-    /// True if there is no key.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -133,26 +131,26 @@ impl SealingKeys {
         self.0
             .first()?
             .cipher
-            .seal_in_place_append_tag(unique, whose(user, name), &mut body)
+            .seal_in_place_append_tag(unique, associated_data(user, name), &mut body)
             .ok()?;
         Some(SecretValue([&[VERSION][..], &nonce, &body].concat()))
     }
 
-    /// True if the key that seals now has sealed this.
-    pub fn is_under_first(&self, user: &str, name: &str, sealed: &SecretValue) -> bool {
+    /// True if the value was sealed with the newest key.
+    pub fn uses_current_key(&self, user: &str, name: &str, sealed: &SecretValue) -> bool {
         Self(self.0.first().cloned().into_iter().collect(), None)
             .open(user, name, sealed)
             .is_some()
     }
 
-    /// `None` if none of the keys has sealed this for this user and name.
+    /// Decrypts a value; `None` unless one of the keys sealed it for this user and name.
     pub fn open(&self, user: &str, name: &str, sealed: &SecretValue) -> Option<SecretValue> {
         let (nonce, body) = sealed.0.strip_prefix(&[VERSION])?.split_first_chunk()?;
         self.0.iter().find_map(|key| {
             let mut body = body.to_vec();
             let value = key.cipher.open_in_place(
                 Nonce::assume_unique_for_key(*nonce),
-                whose(user, name),
+                associated_data(user, name),
                 &mut body,
             );
             Some(SecretValue(value.ok()?.to_vec()))
@@ -160,7 +158,7 @@ impl SealingKeys {
     }
 }
 
-fn whose(user: &str, name: &str) -> Aad<String> {
+fn associated_data(user: &str, name: &str) -> Aad<String> {
     Aad::from(format!("{user}/{name}"))
 }
 
@@ -169,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_opens_for_its_user_and_name_with_any_key_of_the_file() {
+    fn sealed_value_survives_rotation_and_is_bound_to_user_and_name() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("keys");
         let rotated = || {

@@ -1,4 +1,4 @@
-//! Calls to receivers outside the cluster: TLS by the system's authorities, and signatures as Standard Webhooks has them.
+//! Support for calls to receivers outside the cluster: TLS with the system's CAs, and Standard Webhooks signatures.
 
 use std::io;
 use std::path::Path;
@@ -14,19 +14,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// Where Debian, Red Hat and SUSE keep the authorities that they trust.
-const BUNDLES: [&str; 3] = [
+/// CA bundle paths on Debian, Red Hat and SUSE.
+const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
 ];
 
 /// Signs the webhooks of one user.
-pub struct SigningKey(pub(crate) Vec<u8>);
+pub struct WebhookSigningKey(pub(crate) Vec<u8>);
 
-impl SigningKey {
-    /// As receivers are given it.
-    pub fn text(&self) -> String {
+impl WebhookSigningKey {
+    /// The key in the form that receivers are configured with.
+    pub fn to_secret_string(&self) -> String {
         format!("whsec_{}", STANDARD.encode(&self.0))
     }
 
@@ -38,24 +38,25 @@ impl SigningKey {
     }
 }
 
-/// TLS to a host that the system trusts, or an authority in this file.
-///
-/// # Errors
-/// If there are no authorities, or the handshake fails.
+/// Performs a TLS handshake with `host`, trusting the system's CAs and those in `extra_ca_file`.
 pub async fn connect_public(
     stream: TcpStream,
     host: &str,
-    authorities: Option<&Path>,
+    extra_ca_file: Option<&Path>,
 ) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
     let mut roots = RootCertStore::empty();
-    for file in BUNDLES.map(Path::new).into_iter().chain(authorities) {
-        let found = CertificateDer::pem_file_iter(file).into_iter().flatten();
-        roots.add_parsable_certificates(found.flatten());
+    for file in SYSTEM_CA_BUNDLES
+        .map(Path::new)
+        .into_iter()
+        .chain(extra_ca_file)
+    {
+        let certificates = CertificateDer::pem_file_iter(file).into_iter().flatten();
+        roots.add_parsable_certificates(certificates.flatten());
     }
     if roots.is_empty() {
-        let what =
+        let message =
             "this master has no trusted CA certificates; install the package ca-certificates";
-        return Err(io::Error::other(what));
+        return Err(io::Error::other(message));
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
@@ -72,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_the_standards_libraries_has_its_signature() {
-        let key = SigningKey(STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap());
+    fn signature_matches_standard_webhooks_example() {
+        let key = WebhookSigningKey(STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap());
         let body = r#"{"test": 2432232314}"#;
         assert_eq!(
             key.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, body),

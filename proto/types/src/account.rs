@@ -1,22 +1,18 @@
-//! Accounts: who a process is on its node.
+//! The Unix account that a task runs as.
 
 use serde::{Deserialize, Serialize};
 
-/// An account of the operating system, as a login gets it.
+/// A Unix account, with the attributes that a login would get.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// The codec knows records by name, and the ledger has an `Account`.
+// The codec identifies records by name, and `UnixAccount` is the name of a ledger record.
 #[serde(rename = "UnixAccount")]
-pub struct Account {
-    /// Its login name.
+pub struct UnixAccount {
     pub name: String,
-    /// Its user id.
     pub uid: u32,
-    /// Its primary group.
+    /// The primary group.
     pub gid: u32,
-    /// All its groups.
+    /// All groups that the user belongs to.
     pub groups: Vec<u32>,
-    /// Its home directory.
     pub home: String,
-    /// Its login shell.
     pub shell: String,
 }

@@ -1,94 +1,92 @@
-//! Which jobs a node takes, whatever room it has.
+//! Node admission: which jobs a node accepts, regardless of its free capacity.
 
 use serde::{Deserialize, Serialize};
 
-/// Most users that a node may be kept for.
+/// Maximum number of users that a node can be restricted to.
 pub const MAX_NODE_USERS: usize = 16;
 
-/// What an agent can do beyond starting a program.
+/// Optional features of an agent, beyond starting a program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Abilities {
+pub struct AgentCapabilities {
     /// Output files, uploads and secrets. An agent of 0.1.0 would start the job without them.
     pub files: bool,
-    /// It has a container runtime.
+    /// A container runtime is installed.
     pub images: bool,
-    /// It has a program that fetches datasets.
+    /// A program for fetching datasets is configured.
     pub datasets: bool,
-    /// It checks whether replicas are ready.
+    /// Readiness checks of replicas.
     #[serde(default)]
     pub services: bool,
-    /// It runs batch jobs.
+    /// Slurm batch jobs.
     #[serde(default)]
     pub scripts: bool,
 }
 
-/// A node's side.
+/// Describes which jobs a node accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Admission {
-    /// It takes jobs of these users alone; of everybody if empty.
+pub struct NodeAdmission {
+    /// Users whose jobs the node accepts; all users if empty.
     pub users: Vec<String>,
-    /// What it can do.
-    pub abilities: Abilities,
-    /// See [`Kubelet::picks_gpus`](crate::pods::Kubelet::picks_gpus).
+    pub abilities: AgentCapabilities,
+    /// See [`KubeletStatus::picks_gpus`](crate::pods::KubeletStatus::picks_gpus).
     #[serde(default)]
     pub only_pods: bool,
-    /// See [`Kubelet::selectors`](crate::pods::Kubelet::selectors).
+    /// See [`KubeletStatus::selectors`](crate::pods::KubeletStatus::selectors).
     #[serde(default)]
     pub pod_selectors: Vec<u64>,
 }
 
-/// A job's side. Masters derive it from the job.
+/// A job's requirements for node admission. Masters derive them from the job's spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Needs {
-    /// The job's user, if some node is kept for that user. Otherwise empty, so that equal jobs of different users are planned as one
-    /// shape.
+pub struct AdmissionNeeds {
+    /// The job's user, if some node is restricted to that user. Otherwise empty, so that equal jobs of different users
+    /// are planned as one request shape.
     pub user: String,
-    /// What the node must be able to do.
-    pub abilities: Abilities,
-    /// The [selector](crate::pods::PodRef::selector) of its pods; 0 if it has none.
+    pub abilities: AgentCapabilities,
+    /// The [selector](crate::pods::PodRef::selector) of the job's pods; 0 without pods.
     #[serde(default)]
     pub pod_selector: u64,
-    /// Its queue or reservation no longer has any of the nodes that it requests.
+    /// The job's queue or reservation no longer contains any of the requested nodes.
     #[serde(default)]
     pub outside_queue: bool,
 }
 
 /// The only user of an agent that runs in a pod. No account has such a name, so masters of any release send it no job.
-pub const ONLY_PODS: &str = "(pods)";
+pub const PODS_ONLY_USER: &str = "(pods)";
 
-impl Admission {
-    /// True if both take the same jobs, pods apart.
-    pub fn is_like(&self, other: &Self) -> bool {
+impl NodeAdmission {
+    /// True if both nodes accept the same jobs, ignoring pod selectors.
+    pub fn admits_same_jobs(&self, other: &Self) -> bool {
         (&self.users, self.abilities, self.only_pods)
             == (&other.users, other.abilities, other.only_pods)
     }
 
-    /// Why the node does not take such a job; `None` if it does.
-    pub fn refusal(&self, needs: &Needs) -> Option<&'static str> {
-        let (has, wanted) = (self.abilities, needs.abilities);
+    /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
+    pub fn rejection_reason(&self, needs: &AdmissionNeeds) -> Option<&'static str> {
+        let (supported, required) = (self.abilities, needs.abilities);
         if needs.outside_queue {
             Some("the requested nodes have left the job's queue or reservation")
         } else if needs.pod_selector != 0 {
-            let is_out = self
+            let is_excluded = self
                 .pod_selectors
                 .binary_search(&needs.pod_selector)
                 .is_err();
-            is_out.then_some("ruled out for its pods, as `kubectl describe pod` tells")
-        } else if self.users == [ONLY_PODS] {
+            is_excluded.then_some("ruled out for its pods, as `kubectl describe pod` tells")
+        } else if self.users == [PODS_ONLY_USER] {
             Some("it takes only pods, since its agent runs in a pod")
         } else if self.only_pods {
             Some("it takes pods alone, since a device plugin hands out its GPUs")
         } else if !self.users.is_empty() && !self.users.contains(&needs.user) {
             Some("the agent is not root, and takes jobs of its own account alone")
-        } else if wanted.files && !has.files {
+        } else if required.files && !supported.files {
             Some("the agent is too old for output files, uploads, secrets, datasets and images")
-        } else if wanted.images && !has.images {
+        } else if required.images && !supported.images {
             Some("no container runtime is installed (Apptainer, podman or enroot)")
-        } else if wanted.datasets && !has.datasets {
+        } else if required.datasets && !supported.datasets {
             Some("no program fetches datasets (`store.fetch_dataset` of the agent)")
-        } else if wanted.services && !has.services {
+        } else if required.services && !supported.services {
             Some("the agent is too old for services and roles")
-        } else if wanted.scripts && !has.scripts {
+        } else if required.scripts && !supported.scripts {
             Some("the agent is too old for Slurm's jobs, or `berth` is not installed beside it")
         } else {
             None

@@ -8,39 +8,33 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, GpuShare, JobId, NodeId, Outcome, Rank, Usage};
+use crate::{Epoch, FinalOutcome, GpuShare, JobId, MeasuredUsage, NodeId, Rank};
 
-/// Where one task sits and what it holds there.
+/// A task's node and GPUs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskPlacement {
-    /// The task.
     pub rank: Rank,
     /// Index into [`JobSpec::groups`](crate::JobSpec::groups).
     pub group: u16,
-    /// The node.
     pub node: NodeId,
-    /// GPU shares held, ordered by GPU.
+    /// Allocated GPU shares, ordered by GPU index.
     pub gpus: Vec<GpuShare>,
-    /// Its group's [`slice_milligpu`](crate::Resources::slice_milligpu).
+    /// The group's [`slice_milligpu`](crate::WorkerResources::slice_milligpu).
     #[serde(default)]
     pub slice_milligpu: u32,
 }
 
-/// How far a task has come, as committed.
+/// A task's phase, as committed to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskPhase {
-    /// Placed; the agent has not yet said that it runs.
+    /// Placed, but the agent has not reported a start yet.
     Assigned,
-    /// Its process was started at this time.
-    Running {
-        /// When.
-        since_ms: u64,
-    },
-    /// Its process is gone and its resources are free.
+    /// The process has started.
+    Running { since_ms: u64 },
+    /// The process has exited, and its resources are released.
     Ended {
         /// Exit code, 128+n for signal n, or -1 if it never ran or was lost.
         code: i32,
-        /// When.
         at_ms: u64,
     },
 }
@@ -48,20 +42,18 @@ pub enum TaskPhase {
 /// A task of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRecord {
-    /// Where it sits.
     pub placement: TaskPlacement,
-    /// How far it is.
     pub phase: TaskPhase,
 }
 
-/// How far an attempt has come.
+/// The lifecycle phase of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptPhase {
-    /// Directives are out; not every task runs yet.
+    /// Directives have been sent, but not every task is running yet.
     Starting,
-    /// Every task runs or has ended well.
+    /// Every task is running or has succeeded.
     Running,
-    /// Its tasks are being stopped; when all are gone the attempt ends so.
+    /// Tasks are being stopped. Once all have exited, the attempt ends with this cause.
     Stopping(AttemptEnd),
 }
 
@@ -70,125 +62,120 @@ pub enum AttemptPhase {
 pub enum AttemptEnd {
     /// Every task exited 0.
     Completed,
-    /// A task failed: the first one, with its code and the agent's words.
+    /// A task failed.
     Failed {
         /// The first task that failed.
         rank: Rank,
         /// Exit code, 128+n for signal n, -1 if it could not start.
         code: i32,
-        /// What the agent said, such as `command not found: trian.py`.
+        /// The agent's message, such as `command not found: trian.py`.
         reason: String,
     },
-    /// A node was lost under it.
-    NodeLost {
-        /// The node.
-        node: NodeId,
-    },
-    /// A task could not be started for a cause that is the node's (a port in use, say); not charged to the job.
+    /// One of the attempt's nodes was lost.
+    NodeLost { node: NodeId },
+    /// A problem of the node, such as a port in use, kept a task from starting. Not charged to the job's restart
+    /// budget.
     NotStarted {
-        /// The agent's words.
+        /// The agent's message.
         reason: String,
     },
-    /// Evicted by the scheduler in favour of something else; not charged to the job.
-    Evicted {
-        /// Why.
-        reason: String,
-    },
+    /// Evicted by the scheduler. Not charged to the job's restart budget.
+    Evicted { reason: String },
     /// Cancelled by a user.
     Cancelled,
     /// Ran longer than its time limit.
     TimedOut,
-    /// A GPU failed under it; not charged to the job.
+    /// One of the attempt's GPUs failed. Not charged to the job's restart budget.
     GpuFault {
-        /// Its node.
         node: NodeId,
-        /// Its index in the node's offer.
+        /// Index into the node's GPUs.
         gpu: u16,
-        /// What was seen.
+        /// The observed symptom.
         reason: String,
     },
-    /// It made no more steps.
+    /// Training stopped making progress.
     Hung {
-        /// For how long, after which step.
+        /// Describes the duration of the stall and the last step.
         reason: String,
     },
 }
 
-/// Exit code of a job that hung, as `timeout` gives it.
+/// Exit code of a hung job; the same as that of `timeout(1)`.
 pub const EXIT_HUNG: i32 = 124;
 
 /// One incarnation of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Its epoch.
     pub epoch: Epoch,
-    /// How far it is.
     pub phase: AttemptPhase,
-    /// Its tasks, by rank.
+    /// Indexed by rank.
     pub tasks: Vec<TaskRecord>,
     /// Port on rank 0's node, leased for the gang's rendezvous.
     pub master_port: u16,
-    /// When it was placed.
+    /// When the attempt was placed.
     pub started_ms: u64,
-    /// The checkpoint step that it resumed from, if any.
+    /// The step of the checkpoint that the attempt resumed from.
     pub resumed_step: Option<u64>,
-    /// Why it sits where it sits, in the policy's words.
+    /// The policy's explanation of the placement.
     pub placed_because: String,
-    /// Ports that its tasks asked for, by rank: as many for each as its group says.
+    /// Ports leased to the tasks, concatenated in rank order. Each task's group determines how many it has.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// What it was measured to use.
+    /// Measured resource usage.
     #[serde(default)]
-    pub usage: Option<Box<Usage>>,
-    /// The last job that had the same GPUs at the same time.
-    #[serde(default)]
-    pub beside: Option<JobId>,
-    /// Who trains together, once its tasks have said that they can regroup.
+    pub usage: Option<Box<MeasuredUsage>>,
+    /// The most recent job that shared the attempt's GPUs.
+    #[serde(default, rename = "beside")]
+    pub shared_with: Option<JobId>,
+    /// The current set of workers; `None` until the tasks report that they can regroup.
     #[serde(default)]
     pub generation: Option<Box<crate::Generation>>,
 }
 
-/// An attempt that is over, kept short.
+/// A compact record of a finished attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastAttempt {
-    /// Its epoch.
     pub epoch: Epoch,
-    /// When it was placed.
+    /// When the attempt was placed.
     pub started_ms: u64,
-    /// When its last task was gone.
+    /// When the last task exited.
     pub ended_ms: u64,
-    /// Why it ended.
     pub end: AttemptEnd,
-    /// Where its tasks sat, by rank, so that their logs are found.
+    /// Nodes by rank, for locating the tasks' logs.
     pub nodes: Vec<NodeId>,
-    /// The checkpoint step that it resumed from, if any.
+    /// The step of the checkpoint that the attempt resumed from.
     pub resumed_step: Option<u64>,
-    /// What it was measured to use.
+    /// Measured resource usage.
     #[serde(default)]
-    pub usage: Option<Box<Usage>>,
-    /// The last job that had the same GPUs at the same time.
-    #[serde(default)]
-    pub beside: Option<JobId>,
-    /// The GPUs that it held, each by node and index.
+    pub usage: Option<Box<MeasuredUsage>>,
+    /// The most recent job that shared the attempt's GPUs.
+    #[serde(default, rename = "beside")]
+    pub shared_with: Option<JobId>,
+    /// Allocated GPUs, as node and GPU index.
     #[serde(default)]
     pub gpus: Vec<(NodeId, u16)>,
-    /// How many workers it had at its end, if they have regrouped; else 0.
+    /// The final number of workers if the attempt regrouped; otherwise 0.
     #[serde(default)]
     pub workers: u32,
 }
 
 impl Attempt {
-    /// The GPUs that its tasks were given, each by node and index.
+    /// The GPUs of all tasks, as node and GPU index.
     pub fn gpus(&self) -> Vec<(NodeId, u16)> {
-        let places = self.tasks.iter().map(|task| &task.placement);
-        places
-            .flat_map(|place| place.gpus.iter().map(|share| (place.node, share.gpu)))
+        let placements = self.tasks.iter().map(|task| &task.placement);
+        placements
+            .flat_map(|placement| {
+                placement
+                    .gpus
+                    .iter()
+                    .map(|share| (placement.node, share.gpu))
+            })
             .collect()
     }
 }
 
 impl PastAttempt {
-    /// How many workers it had at its end.
+    /// The final number of workers.
     pub fn size(&self) -> usize {
         match self.workers {
             0 => self.nodes.len(),
@@ -198,7 +185,7 @@ impl PastAttempt {
 }
 
 impl TaskPlacement {
-    /// Thousandths of GPUs that it holds.
+    /// Allocated thousandths of GPUs, including slices.
     pub fn milligpu(&self) -> u64 {
         let shares = self.gpus.iter().map(|share| u64::from(share.milligpu));
         shares.sum::<u64>() + u64::from(self.slice_milligpu)
@@ -206,8 +193,8 @@ impl TaskPlacement {
 }
 
 impl Attempt {
-    /// Thousandths of GPUs that its tasks hold which have not ended.
-    pub fn held_milligpu(&self) -> u64 {
+    /// Thousandths of GPUs allocated to tasks that have not ended.
+    pub fn allocated_milligpu(&self) -> u64 {
         let live = (self.tasks.iter()).filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
         live.map(|task| task.placement.milligpu()).sum()
     }
@@ -215,17 +202,17 @@ impl Attempt {
 
 impl AttemptEnd {
     /// The job's outcome if this end is final.
-    pub fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> FinalOutcome {
         match self {
-            AttemptEnd::Completed => Outcome::Completed,
-            AttemptEnd::Failed { code, .. } => Outcome::Failed { code: *code },
-            AttemptEnd::NodeLost { .. } => Outcome::NodeLost,
-            AttemptEnd::NotStarted { .. } => Outcome::Failed { code: -1 },
-            AttemptEnd::Evicted { .. } => Outcome::Cancelled,
-            AttemptEnd::Cancelled => Outcome::Cancelled,
-            AttemptEnd::TimedOut => Outcome::TimedOut,
-            AttemptEnd::GpuFault { .. } => Outcome::Failed { code: -1 },
-            AttemptEnd::Hung { .. } => Outcome::Failed { code: EXIT_HUNG },
+            AttemptEnd::Completed => FinalOutcome::Completed,
+            AttemptEnd::Failed { code, .. } => FinalOutcome::Failed { code: *code },
+            AttemptEnd::NodeLost { .. } => FinalOutcome::NodeLost,
+            AttemptEnd::NotStarted { .. } => FinalOutcome::Failed { code: -1 },
+            AttemptEnd::Evicted { .. } => FinalOutcome::Cancelled,
+            AttemptEnd::Cancelled => FinalOutcome::Cancelled,
+            AttemptEnd::TimedOut => FinalOutcome::TimedOut,
+            AttemptEnd::GpuFault { .. } => FinalOutcome::Failed { code: -1 },
+            AttemptEnd::Hung { .. } => FinalOutcome::Failed { code: EXIT_HUNG },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Checkpoints: what a job saved and an agent verified.
+//! Records of verified checkpoints, and of their copies on other nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,95 +9,87 @@ use crate::{Epoch, JobId, NodeId};
 pub struct CheckpointFile {
     /// Path relative to the checkpoint's directory.
     pub path: String,
-    /// Size.
     pub bytes: u64,
     /// Lower-case hexadecimal SHA-256 of the content.
     pub sha256: String,
 }
 
-/// A checkpoint whose manifest an agent verified. The files' manifest stays beside the files; the log keeps this.
+/// The log's record of a checkpoint that an agent has verified. The manifest itself stays with the files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointRecord {
-    /// The attempt that wrote it.
+    /// The attempt that wrote the checkpoint.
     pub epoch: Epoch,
-    /// Training step that it restores.
+    /// The training step at which the checkpoint was taken.
     pub step: u64,
-    /// Absolute directory that holds it.
+    /// Absolute path of the checkpoint's directory.
     pub path: String,
-    /// Sum of its files' sizes.
+    /// Total size of the files.
     pub bytes: u64,
-    /// SHA-256 over its manifest, so that a changed manifest is noticed.
+    /// Hash of the manifest, to detect changes to it.
     pub manifest_sha256: String,
     /// How long saving took.
     pub save_ms: u64,
 }
 
-/// Names a checkpoint.
+/// Identifies a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CheckpointKey {
-    /// The job.
     pub job: JobId,
-    /// The attempt that wrote it.
+    /// The attempt that wrote the checkpoint.
     pub epoch: Epoch,
-    /// Its step.
     pub step: u64,
 }
 
-/// A node that has a checkpoint on its own disk, and where other nodes fetch it.
+/// A node that has a checkpoint on its local disk and serves it to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointHolder {
     /// The attempt that wrote the checkpoint.
     pub epoch: Epoch,
-    /// Its step.
     pub step: u64,
-    /// The node's name, which its certificate must have.
+    /// The node's name, which must match its certificate.
     pub node: String,
-    /// `host:port` of its agent.
+    /// `host:port` of the node's agent.
     pub address: String,
 }
 
-/// An order to keep a copy of another node's checkpoint.
+/// Instructs an agent to keep a copy of another node's checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyOrder {
-    /// The job.
+#[serde(rename = "CopyOrder")]
+pub struct CheckpointCopyOrder {
     pub job: JobId,
-    /// What the log has of the checkpoint.
     pub record: CheckpointRecord,
-    /// Who has it, nearest first.
+    /// Nodes to fetch from, nearest first.
     pub holders: Vec<CheckpointHolder>,
 }
 
-impl CopyOrder {
-    /// What is to be copied.
+impl CheckpointCopyOrder {
     pub fn key(&self) -> CheckpointKey {
         self.record.key(self.job)
     }
 }
 
-/// What an agent keeps for others.
+/// The checkpoint copies that an agent keeps for other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyStore {
-    /// Where other nodes fetch checkpoints from this one, `host:port`.
+#[serde(rename = "CopyStore")]
+pub struct CheckpointCopyStore {
+    /// The `host:port` from which other nodes fetch checkpoints.
     pub address: String,
-    /// Every copy that it has.
     pub copies: Vec<CheckpointKey>,
 }
 
-/// Where a job's checkpoint lies, as shown.
+/// The nodes that have a checkpoint, for job views.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckpointPlaces {
-    /// The attempt that wrote it.
+#[serde(rename = "CheckpointPlaces")]
+pub struct CheckpointLocations {
+    /// The attempt that wrote the checkpoint.
     pub epoch: Epoch,
-    /// Its step.
     pub step: u64,
-    /// The node that wrote it.
     pub written_on: Option<NodeId>,
     /// Nodes that have a copy, ascending.
     pub copied_to: Vec<NodeId>,
 }
 
 impl CheckpointRecord {
-    /// Names this checkpoint of a job.
     pub fn key(&self, job: JobId) -> CheckpointKey {
         CheckpointKey {
             job,

@@ -1,36 +1,35 @@
-//! How gradients are made smaller before ranks exchange them.
+//! Gradient compression methods for data-parallel training.
 
 use serde::{Deserialize, Serialize};
 
-/// One of PyTorch's hooks for `DistributedDataParallel`. Written to the log: the list is append-only.
+/// One of PyTorch's communication hooks for `DistributedDataParallel`. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Compression {
+pub enum GradientCompression {
     /// Half precision.
     Fp16,
     /// Half precision with the range of single precision.
     Bf16,
-    /// Factors of low rank (Vogels et al., 2019).
+    /// Low-rank approximation (Vogels et al., 2019).
     PowerSgd,
 }
 
-impl Compression {
-    /// With their names.
-    pub const ALL: [(&'static str, Compression); 3] = [
-        ("fp16", Compression::Fp16),
-        ("bf16", Compression::Bf16),
-        ("powersgd", Compression::PowerSgd),
+impl GradientCompression {
+    /// All methods with their names.
+    pub const ALL: [(&'static str, GradientCompression); 3] = [
+        ("fp16", GradientCompression::Fp16),
+        ("bf16", GradientCompression::Bf16),
+        ("powersgd", GradientCompression::PowerSgd),
     ];
 
-    /// The one of this name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
-            .find_map(|(own, found)| (own == name).then_some(found))
+            .find_map(|(candidate, method)| (candidate == name).then_some(method))
     }
 
-    /// As written in job files.
+    /// The name used in job files.
     pub fn name(self) -> &'static str {
-        let found = Self::ALL.into_iter().find(|(_, own)| *own == self);
-        found.map_or("", |(name, _)| name)
+        let entry = Self::ALL.into_iter().find(|(_, method)| *method == self);
+        entry.map_or("", |(name, _)| name)
     }
 }

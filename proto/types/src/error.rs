@@ -2,25 +2,23 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
+use crate::ValidationError;
 
 /// Why a call failed; maps one to one to a gRPC status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiError {
-    /// Class of the error.
     pub kind: ErrorKind,
     /// Machine-readable reason, upper case, such as `JOB_NOT_FOUND`. Stable.
     pub reason: String,
-    /// What is wrong.
+    /// Describes the problem.
     pub message: String,
-    /// What to do.
+    /// Suggests a fix.
     pub hint: String,
-    /// The fields at fault: path, what is wrong, what would be right.
+    /// Invalid fields, as path, problem and hint.
     pub fields: Vec<(String, String, String)>,
 }
 
 impl ApiError {
-    /// An error of `kind`.
     pub fn new(
         kind: ErrorKind,
         reason: &str,
@@ -36,16 +34,16 @@ impl ApiError {
         }
     }
 
-    /// An error for every fault of a request.
-    pub fn faults(reason: &str, faults: Vec<Fault>) -> Self {
-        let message = faults
+    /// An `InvalidArgument` error that lists all validation errors of a request.
+    pub fn validation(reason: &str, validation: Vec<ValidationError>) -> Self {
+        let message = validation
             .iter()
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join("; ");
-        let fields = faults
+        let fields = validation
             .into_iter()
-            .map(|f| (f.field, f.what, f.hint))
+            .map(|f| (f.field, f.problem, f.hint))
             .collect();
         let hint = "correct the fields named and submit again".to_owned();
         Self {
@@ -69,21 +67,21 @@ impl std::error::Error for ApiError {}
 /// Class of an [`ApiError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ErrorKind {
-    /// The request itself is wrong.
+    /// The request itself is invalid.
     InvalidArgument,
-    /// What it names does not exist.
+    /// The named object does not exist.
     NotFound,
-    /// It contradicts what exists (a key used with another payload, a master that exists).
+    /// The request conflicts with an existing object, such as a master or an idempotency key with another payload.
     AlreadyExists,
-    /// Not in this state.
+    /// The operation is not allowed in the current state.
     FailedPrecondition,
     /// A limit is reached; try later.
     ResourceExhausted,
-    /// No leader, leadership lost on the way; try again with the same key.
+    /// There is no leader, or leadership changed during the call. Retry with the same idempotency key.
     Unavailable,
-    /// Berth is at fault.
+    /// An error in Berth itself.
     Internal,
-    /// The caller did not say who it is, or what says so is no longer good.
+    /// The caller's credentials are missing or no longer valid.
     Unauthenticated,
     /// The caller may not do this.
     PermissionDenied,

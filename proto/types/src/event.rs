@@ -4,19 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{JobId, NodeId};
 
-/// Something that happened, as committed.
+/// A committed entry of the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
-    /// Counted from 1 over the cluster's life.
+#[serde(rename = "Event")]
+pub struct ClusterEvent {
+    /// Sequence number, from 1 over the cluster's lifetime.
     pub seq: u64,
-    /// State time.
+    /// The replicated state's time when the event happened.
     pub at_ms: u64,
-    /// What kind, such as `job.submitted`. Stable.
+    /// A stable identifier, such as `job.submitted`.
     pub kind: String,
-    /// The job concerned.
     pub job: Option<JobId>,
-    /// The node concerned.
     pub node: Option<NodeId>,
-    /// For people.
+    /// Human-readable description.
     pub text: String,
 }

@@ -1,30 +1,26 @@
-//! The routes to services, what gateways count, and the API keys that they ask for.
+//! Data that gateways exchange with the masters: routes to services, request counts and API keys.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Epoch, JobId};
 
-/// Most keys of one user.
-pub const MAX_KEYS_OF_USER: usize = 100;
-/// Most services in the scope of one key.
+pub const MAX_KEYS_PER_USER: usize = 100;
+/// Maximum number of services in one key's scope.
 pub const MAX_KEY_SERVICES: usize = 64;
 /// Lower bounds of the buckets in which requests are counted, by the concurrency at their replica when they were sent.
-pub const CROWDS: [u32; 20] = [
+pub const CONCURRENCY_BUCKETS: [u32; 20] = [
     1, 2, 3, 4, 5, 7, 9, 13, 17, 25, 33, 49, 65, 97, 129, 193, 257, 385, 513, 1_025,
 ];
 
-/// A service, whichever job it is at the moment.
+/// Identifies a service across the jobs that are its successive versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ServiceName {
-    /// Its owner.
     pub user: String,
-    /// Its name.
     pub name: String,
 }
 
 impl ServiceName {
-    /// Of a job.
-    pub fn of(spec: &crate::JobSpec) -> Self {
+    pub fn from_spec(spec: &crate::JobSpec) -> Self {
         Self {
             user: spec.user.clone(),
             name: spec.name.clone(),
@@ -38,59 +34,56 @@ impl std::fmt::Display for ServiceName {
     }
 }
 
-/// A replica's attempt, with the requests that are open at it.
+/// A replica's attempt with its in-flight requests. Used both in routes and in gateways' reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoint {
-    /// The replica.
+pub struct ReplicaEndpoint {
+    /// The replica's job.
     pub job: JobId,
-    /// Its attempt.
     pub epoch: Epoch,
     /// `host:port`; empty in a report.
     pub address: String,
-    /// In a report, those of that gateway. In a route, those of all others.
+    /// In-flight requests: of the reporting gateway in a report, and of all other gateways in a route.
     pub open: u32,
-    /// In a route, the models that it lists, if those are not the service's.
+    /// In a route: the replica's models, if they differ from the service's.
     #[serde(default)]
     pub models: Vec<String>,
-    /// In a report, requests that it has answered since the last report.
+    /// In a report: requests that succeeded since the previous report.
     #[serde(default)]
     pub succeeded: u32,
-    /// In a report, requests that it has failed since the last report.
+    /// In a report: requests that failed since the previous report.
     #[serde(default)]
     pub failed: u32,
-    /// In a report, how often the gateway has ejected it without a recovery in between.
+    /// In a report: how often the gateway has ejected the replica without a recovery in between.
     #[serde(default)]
     pub ejections: u32,
-    /// In a route, an update waits for it to answer requests.
+    /// In a route: a rolling update is waiting for this replica to answer requests.
     #[serde(default)]
     pub is_canary: bool,
 }
 
-/// Requests that were answered at one level of concurrency.
+/// Statistics of the answered requests in one concurrency bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered {
-    /// How many.
+pub struct BucketStats {
     pub requests: u32,
-    /// Those that their replica was too late for.
+    /// Requests for which the replica missed the latency target.
     pub late: u32,
-    /// From passing them on to their last bytes, summed.
+    /// Total time from forwarding each request to its last response byte.
     pub busy_us: u64,
 }
 
-/// What a gateway has counted of a service since its last report.
+/// A gateway's counts for one service since its previous report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counts {
-    /// Of which.
+pub struct RequestCounts {
     pub service: ServiceName,
-    /// Requests that came.
+    /// Requests received.
     pub requests: u32,
     /// Requests that failed or were late.
     pub missed: u32,
-    /// Requests that wait for a replica now.
+    /// Requests currently waiting for a replica.
     pub held: u32,
-    /// By [`CROWDS`].
-    pub answered: Vec<Answered>,
-    /// Those of `requests` that cost next to nothing, such as a monitor's polls.
+    /// One entry per bucket of [`CONCURRENCY_BUCKETS`].
+    pub answered: Vec<BucketStats>,
+    /// The part of `requests` with negligible cost, such as a monitor's polls.
     #[serde(default)]
     pub light: u32,
     /// For how long the oldest request has waited for `max_concurrency`.
@@ -103,9 +96,8 @@ pub struct Counts {
 pub struct KeyUsage {
     /// The service, whose owner also owns the key.
     pub service: ServiceName,
-    /// The key's name; empty at a gateway that asks for no keys.
+    /// The key's name; empty at a gateway that requires no keys.
     pub key: String,
-    /// What was counted.
     pub tokens: TokenCounts,
 }
 
@@ -116,14 +108,13 @@ pub struct TokenCounts {
     pub requests: u64,
     /// Requests whose response stated its tokens.
     pub counted: u64,
-    /// Prompt tokens of those.
+    /// Prompt tokens of the `counted` requests.
     pub input: u64,
-    /// Generated tokens of those.
+    /// Generated tokens of the `counted` requests.
     pub output: u64,
 }
 
 impl TokenCounts {
-    /// Adds other counts.
     pub fn add(&mut self, other: &Self) {
         self.requests = self.requests.saturating_add(other.requests);
         self.counted = self.counted.saturating_add(other.counted);
@@ -134,60 +125,56 @@ impl TokenCounts {
 
 /// Where the requests of a service go.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Route {
-    /// Of which.
+pub struct ServiceRoute {
     pub service: ServiceName,
-    /// As its replicas list them.
+    /// The models that the replicas list.
     pub models: Vec<String>,
     /// The latency target: time to first token for streams, and queueing time otherwise.
     pub within_ms: u64,
-    /// A request waits for so long while no replica is ready.
+    /// How long a request may wait while no replica is ready.
     pub hold_ms: u64,
     /// Replicas that are ready.
-    pub endpoints: Vec<Endpoint>,
+    pub endpoints: Vec<ReplicaEndpoint>,
     /// [`ServiceSpec::max_concurrency`](crate::ServiceSpec::max_concurrency).
     #[serde(default)]
     pub max_concurrency: Option<u32>,
-    /// The longest [`Counts::waited_ms`] of the other gateways.
+    /// The longest [`RequestCounts::waited_ms`] of the other gateways.
     #[serde(default)]
     pub waited_ms: u64,
 }
 
-/// An API key to services of a user. The key itself is known to its holder alone.
+/// An API key for a user's services. Only the key's holder knows the secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKey {
-    /// Whose.
+    /// The key's owner.
     pub user: String,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// Of the key, in hexadecimal digits; empty to delete it.
+    /// Hexadecimal hash of the secret. An empty hash requests deletion of the key.
     pub sha256: String,
-    /// When it was made.
     pub created_ms: u64,
-    /// Names of the services that it opens; all of its owner's if empty.
+    /// The services that the key grants access to; all of the owner's if empty.
     #[serde(default)]
     pub services: Vec<String>,
-    /// When it stops working.
+    /// `None` if the key never expires.
     #[serde(default)]
     pub expires_ms: Option<u64>,
-    /// When a request with it was last recorded.
+    /// When a request with this key was last recorded.
     #[serde(default)]
     pub used_ms: Option<u64>,
 }
 
 impl AccessKey {
-    /// True if it has a scope or an expiry, which older masters and gateways would ignore.
+    /// True if the key has a scope or an expiry, which older masters and gateways would ignore.
     pub fn is_restricted(&self) -> bool {
         !self.services.is_empty() || self.expires_ms.is_some()
     }
 
-    /// True if it may call this service.
-    pub fn opens(&self, service: &ServiceName) -> bool {
+    pub fn grants_access(&self, service: &ServiceName) -> bool {
         self.user == service.user
             && (self.services.is_empty() || self.services.contains(&service.name))
     }
 
-    /// True once it no longer works.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.expires_ms.is_some_and(|ms| ms <= now_ms)
     }
@@ -198,7 +185,6 @@ impl AccessKey {
 pub struct KeyUpdate {
     /// The key's owner.
     pub user: String,
-    /// The key's name.
     pub name: String,
     /// The new [`AccessKey::services`]; unchanged if `None`.
     pub services: Option<Vec<String>>,
@@ -206,11 +192,11 @@ pub struct KeyUpdate {
     pub expires_ms: Option<Option<u64>>,
 }
 
-/// All that a gateway needs.
+/// The routes and keys that a gateway needs to serve requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Routes {
-    /// By user and name.
-    pub routes: Vec<Route>,
-    /// Of all users who have a service.
+pub struct GatewayRoutes {
+    /// Sorted by user and name.
+    pub routes: Vec<ServiceRoute>,
+    /// The keys of all users who have a service.
     pub keys: Vec<AccessKey>,
 }

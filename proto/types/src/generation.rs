@@ -1,49 +1,51 @@
-//! Attempts whose processes regroup: they take in workers and let others go without ending.
+//! Elastic attempts, whose processes regroup: workers join and leave without a restart.
 //!
-//! Tasks keep their numbers, and a new one gets the next. What the program calls its rank is a task's place among the members.
+//! A task keeps its `Rank`, and a new task gets the next one. The rank that the training program sees is the task's
+//! position among the members.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Attempt, AttemptEnd, Epoch, JobId, Rank, TaskRecord};
 
-/// So many tasks of an attempt may have come and gone. The next change is a restart, which keeps its record short.
+/// Maximum number of tasks that may have left an attempt. The next resize is then a restart, which bounds the attempt's
+/// record.
 pub const MAX_FORMER_TASKS: usize = 256;
 
-/// Who trains together in an attempt.
+/// The set of workers that train together in an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
-    /// From 1.
+    /// Starts at 1.
     pub number: u32,
-    /// In the order of their ranks in the program.
+    /// The tasks that train, ordered by their rank in the program.
     pub members: Vec<Rank>,
-    /// So many of the last members have no state yet.
+    /// How many of the last `members` have no training state yet.
     pub newcomers: u32,
-    /// Tasks that start while the members train on.
+    /// Tasks that are starting while the members continue training.
     pub joining: Vec<Rank>,
-    /// Members of the generation before, which go at its last step.
+    /// Members of the previous generation, which leave after its last step.
     pub leaving: Vec<Rank>,
-    /// Not every member has entered it yet.
+    /// Some members have not entered this generation yet.
     pub is_forming: bool,
-    /// Why no steps are made: a member is gone, and the others have not regrouped yet.
+    /// Set while training is stalled because a member was lost and the others have not regrouped.
     pub loss: Option<AttemptEnd>,
-    /// Every member has the whole state, so the others can go on without one.
+    /// Every member has the full training state, so the attempt survives the loss of one.
     pub survives: bool,
-    /// A newcomer has failed, so it takes no more.
+    /// A newcomer has failed, so the attempt accepts no more.
     pub is_full: bool,
-    /// A member has finished, so nothing changes any more.
+    /// A member has finished, so membership is frozen.
     pub is_final: bool,
-    /// When anything of this has changed last.
+    /// When this record last changed.
     pub since_ms: u64,
     /// When the oldest of `joining` was placed.
     pub joining_ms: u64,
-    /// For how long the last planned change has kept the members from training.
+    /// How long the last planned resize paused training.
     pub pause_ms: Option<u64>,
 }
 
 impl Generation {
     /// The rank that a task has in the program, or will have.
     pub fn position(&self, task: Rank) -> Option<usize> {
-        (self.members.iter().chain(&self.joining)).position(|own| *own == task)
+        (self.members.iter().chain(&self.joining)).position(|rank| *rank == task)
     }
 
     /// True if the task has the training's state.
@@ -52,94 +54,95 @@ impl Generation {
         self.members[..holders].contains(&task)
     }
 
-    /// True if the task has no part in this generation or the one before.
-    pub fn is_rid_of(&self, task: Rank) -> bool {
+    /// True if the task is neither a member, nor joining, nor leaving.
+    pub fn has_removed(&self, task: Rank) -> bool {
         self.position(task).is_none() && !self.leaving.contains(&task)
     }
 }
 
 impl Attempt {
-    /// Its tasks in the order of the program's ranks, without those that it has let go.
+    /// The members and joining tasks, ordered by their rank in the program.
     pub fn workers(&self) -> impl Iterator<Item = &TaskRecord> + Clone {
         let generation = self.generation.as_deref();
-        let all = generation.map_or(self.tasks.as_slice(), |_| &[]);
-        let ranks = (generation.into_iter()).flat_map(|own| own.members.iter().chain(&own.joining));
-        all.iter()
+        let static_tasks = generation.map_or(self.tasks.as_slice(), |_| &[]);
+        let ranks = (generation.into_iter())
+            .flat_map(|generation| generation.members.iter().chain(&generation.joining));
+        static_tasks
+            .iter()
             .chain(ranks.filter_map(|rank| self.tasks.get(rank.0 as usize)))
     }
 
-    /// How many those are.
+    /// The number of workers, including those that are joining.
     pub fn size(&self) -> usize {
-        let size = |own: &Generation| own.members.len() + own.joining.len();
+        let size = |generation: &Generation| generation.members.len() + generation.joining.len();
         self.generation.as_deref().map_or(self.tasks.len(), size)
     }
 
-    /// The number of its generation, and how many train in it; 1 and all tasks if it does not regroup.
-    pub fn training(&self) -> (u32, usize) {
-        let of = |own: &Generation| (own.number, own.members.len());
-        self.generation.as_deref().map_or((1, self.tasks.len()), of)
+    /// The generation's number and member count; 1 and the task count if the attempt does not regroup.
+    pub fn generation_and_size(&self) -> (u32, usize) {
+        let summary = |generation: &Generation| (generation.number, generation.members.len());
+        self.generation
+            .as_deref()
+            .map_or((1, self.tasks.len()), summary)
     }
 
-    /// The rank in the program of a task that trains.
-    pub fn member(&self, task: Rank) -> Option<usize> {
+    /// A task's rank in the program; `None` if the task is not a member.
+    pub fn member_rank(&self, task: Rank) -> Option<usize> {
         match &self.generation {
-            Some(own) => own.members.iter().position(|member| *member == task),
+            Some(generation) => generation.members.iter().position(|member| *member == task),
             None => Some(task.0 as usize).filter(|index| *index < self.tasks.len()),
         }
     }
 }
 
-/// What a task that can regroup says of itself.
+/// Status reported by a task that can regroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
-    /// The generation that it has entered; 0 while it waits for its first.
+pub struct MembershipReport {
+    /// The generation that the task has entered; 0 while it waits for its first.
     pub generation: u32,
-    /// Where the others meet if it is their rank 0.
+    /// The rendezvous port, in case this task becomes rank 0.
     pub port: u16,
     /// See [`Generation::survives`].
     pub survives: bool,
-    /// For how long entering has kept it from training.
+    /// How long entering the generation paused training.
     pub pause_ms: u64,
 }
 
-/// A generation, as agents are told.
+/// A generation as it is sent to agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenerationOrder {
-    /// The job.
     pub job: JobId,
-    /// The attempt.
     pub epoch: Epoch,
     /// See [`Generation::number`].
     pub number: u32,
     /// See [`Generation::members`].
     pub members: Vec<Rank>,
-    /// The node on which they meet.
+    /// Address of the rendezvous node.
     pub address: String,
-    /// Its port.
     pub port: u16,
-    /// It follows on the loss of a member, so the step under way will not end.
+    /// This generation follows the loss of a member, so the current step will not finish.
     pub has_loss: bool,
-    /// It has lost a member itself, and the others wait for a replacement.
+    /// This generation has itself lost a member, and the others are waiting for a replacement.
     pub is_broken: bool,
 }
 
-/// GPUs that a job holds beyond the fewest that it asks for, and gives back when others wait.
+/// GPUs allocated to a job beyond its minimum, which it returns when other jobs are waiting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loan {
-    /// Thousandths of GPUs, now.
+pub struct BorrowedGpus {
+    /// Thousandths of GPUs currently borrowed.
     pub milligpu: u64,
-    /// Since when it is so many.
+    /// When `milligpu` last changed.
     pub since_ms: u64,
-    /// Thousandths of GPUs times milliseconds before that, in all attempts.
+    /// Milli-GPU-milliseconds borrowed before `since_ms`, over all attempts.
     pub before: u64,
 }
 
-impl Loan {
-    /// Thousandths of GPUs times milliseconds in all.
-    pub fn until(&self, now_ms: u64) -> u64 {
-        let lately = self
+impl BorrowedGpus {
+    /// Total milli-GPU-milliseconds borrowed up to `now_ms`.
+    pub fn total_until(&self, now_ms: u64) -> u64 {
+        let current = self
             .milligpu
             .saturating_mul(now_ms.saturating_sub(self.since_ms));
-        self.before.saturating_add(lately)
+        self.before.saturating_add(current)
     }
 }

@@ -1,27 +1,27 @@
 //! Names of GPU models: the driver's, Slurm's and the short ones that nodes offer.
 
-/// Words of the driver's names that are no part of a model.
+/// Brand words in driver names, which are not part of the model.
 const BRANDS: [&str; 6] = ["nvidia", "tesla", "geforce", "quadro", "graphics", "device"];
-/// How words begin that end the model: its socket or kind of memory.
-const SOCKETS: [&str; 5] = ["sxm", "pcie", "hbm", "nvl", "oam"];
+/// Prefixes of words that follow the model: its socket or memory type.
+const VARIANT_PREFIXES: [&str; 5] = ["sxm", "pcie", "hbm", "nvl", "oam"];
 
 fn words(name: &str) -> impl Iterator<Item = &str> {
     name.split([' ', '-', '_']).filter(|word| !word.is_empty())
 }
 
-/// The short name, from the driver's name of a model: `NVIDIA A100-SXM4-80GB` is an `a100`. Memory, socket and brand are left
-/// out, since memory is asked for by itself.
-pub fn short(name: &str) -> String {
+/// Shortens a driver's model name: `NVIDIA A100-SXM4-80GB` becomes `a100`. Brand, socket and memory are dropped; jobs
+/// request memory separately.
+pub fn short_name(name: &str) -> String {
     let lower = name.to_ascii_lowercase();
-    let ends = |word: &&str| {
-        let memory = word
+    let ends_model = |word: &&str| {
+        let is_memory = word
             .strip_suffix("gb")
             .is_some_and(|n| n.parse::<u32>().is_ok());
-        memory || SOCKETS.iter().any(|s| word.starts_with(s)) || *word == "generation"
+        is_memory || VARIANT_PREFIXES.iter().any(|s| word.starts_with(s)) || *word == "generation"
     };
     let model: String = words(&lower)
         .filter(|word| !BRANDS.contains(word))
-        .take_while(|word| !ends(word))
+        .take_while(|word| !ends_model(word))
         .collect();
     match model.as_str() {
         "" => lower.split_whitespace().collect(),
@@ -30,59 +30,61 @@ pub fn short(name: &str) -> String {
 }
 
 /// Joins a model and a MIG profile.
-const MIG: &str = "-mig-";
+const MIG_SEPARATOR: &str = "-mig-";
 
 /// The model of a MIG instance: `h100-mig-1g.10gb`.
-pub fn of_instance(parent: &str, profile: &str) -> String {
-    format!("{}{MIG}{profile}", short(parent))
+pub fn mig_model(parent: &str, profile: &str) -> String {
+    format!("{}{MIG_SEPARATOR}{profile}", short_name(parent))
 }
 
-/// The GPU and the profile of a MIG instance's model.
-pub fn as_instance(model: &str) -> Option<(&str, &str)> {
-    // Planning asks this of every GPU, and most names are too short for a search.
-    (model.len() > 10).then(|| model.split_once(MIG)).flatten()
+/// Splits a MIG instance's model into GPU and profile.
+pub fn split_mig_model(model: &str) -> Option<(&str, &str)> {
+    // The planner calls this for every GPU, and most names are too short to need the search.
+    (model.len() > 10)
+        .then(|| model.split_once(MIG_SEPARATOR))
+        .flatten()
 }
 
 /// True if a name means this model of a MIG instance: `1g.10gb`, Kubernetes' `mig-1g.10gb`, or Slurm's `nvidia_h100_80gb_hbm3_1g.10gb`.
-pub fn names_instance(name: &str, model: &str) -> bool {
+pub fn matches_mig_model(name: &str, model: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    as_instance(model).is_some_and(|(gpu, profile)| {
+    split_mig_model(model).is_some_and(|(gpu, profile)| {
         let separators = [' ', '-', '_'];
         let before = name.strip_suffix(profile);
         let before = before.filter(|rest| rest.is_empty() || rest.ends_with(separators));
-        let named = before.map(|rest| rest.trim_end_matches(separators).trim_end_matches("mig"));
-        named.is_some_and(|named| named.is_empty() || is_same(named, gpu))
+        let gpu_name = before.map(|rest| rest.trim_end_matches(separators).trim_end_matches("mig"));
+        gpu_name.is_some_and(|gpu_name| gpu_name.is_empty() || is_same(gpu_name, gpu))
     })
 }
 
 /// True if both are names of one model: `nvidia_a100-sxm4-40gb` and `a100`, `RTX A6000` and `a6000`.
 pub fn is_same(a: &str, b: &str) -> bool {
-    let core = |name: &str| {
-        let known: Vec<&str> = words(name)
+    let normalise = |name: &str| {
+        let parts: Vec<&str> = words(name)
             .filter(|word| gigabytes(word).is_none())
             .collect();
-        let short = short(&known.join(" "));
+        let short = short_name(&parts.join(" "));
         let series = ["rtx", "gtx"].iter().find_map(|s| short.strip_prefix(s));
         series.unwrap_or(&short).to_owned()
     };
-    a.eq_ignore_ascii_case(b) || core(a) == core(b)
+    a.eq_ignore_ascii_case(b) || normalise(a) == normalise(b)
 }
 
-/// True for a name with its brand, as drivers tell it.
-pub fn is_long(name: &str) -> bool {
+/// True if the name includes a brand, as driver names do.
+pub fn has_brand(name: &str) -> bool {
     let lower = name.to_ascii_lowercase();
     words(&lower).any(|word| BRANDS.contains(&word))
 }
 
-/// The memory that a name tells: `A100-SXM4-80GB` has 80 GB.
+/// The memory size in a name: `A100-SXM4-80GB` has 80 GB.
 pub fn memory_bytes(name: &str) -> Option<u64> {
-    // What these names tell is the memory of the CPU beside the GPU.
-    let is_superchip = short(name).starts_with("gh");
-    let told = words(name).find_map(gigabytes).filter(|_| !is_superchip)?;
-    Some(u64::from(told) * 1_000_000_000)
+    // The size in a Grace Hopper name is the CPU's memory.
+    let is_superchip = short_name(name).starts_with("gh");
+    let size_gb = words(name).find_map(gigabytes).filter(|_| !is_superchip)?;
+    Some(u64::from(size_gb) * 1_000_000_000)
 }
 
-/// `80GB`, or `80g` as some sites call it.
+/// Parses `80GB`, or `80g` as some sites write it.
 fn gigabytes(word: &str) -> Option<u32> {
     let word = word.to_ascii_lowercase();
     let number = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'))?;
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_names_are_what_jobs_ask_for() {
+    fn short_name_drops_brand_socket_and_memory() {
         for (name, model) in [
             ("NVIDIA H100 80GB HBM3", "h100"),
             ("NVIDIA H200", "h200"),
@@ -110,12 +112,12 @@ mod tests {
             ("NVIDIA Graphics Device", "nvidiagraphicsdevice"),
             ("", ""),
         ] {
-            assert_eq!(short(name), model, "{name}");
+            assert_eq!(short_name(name), model, "{name}");
         }
     }
 
     #[test]
-    fn a_model_has_many_names() {
+    fn aliases_match_their_model() {
         for (name, model) in [
             ("A100", "a100"),
             ("NVIDIA A100-SXM4-40GB", "a100"),
@@ -147,21 +149,21 @@ mod tests {
     }
 
     #[test]
-    fn a_mig_instance_is_named_by_its_profile() {
-        let model = of_instance("NVIDIA H100 80GB HBM3", "1g.10gb");
+    fn mig_instance_matches_by_profile() {
+        let model = mig_model("NVIDIA H100 80GB HBM3", "1g.10gb");
         assert_eq!(model, "h100-mig-1g.10gb");
         let slurm = "nvidia_h100_80gb_hbm3_1g.10gb";
         for name in ["1g.10gb", "MIG-1g.10gb", "h100_1g.10gb", slurm, &model] {
-            assert!(names_instance(name, &model), "{name}");
+            assert!(matches_mig_model(name, &model), "{name}");
         }
         for name in ["h100", "2g.20gb", "a100_1g.10gb", "11g.10gb", "1c.1g.10gb"] {
-            assert!(!names_instance(name, &model), "{name}");
+            assert!(!matches_mig_model(name, &model), "{name}");
         }
         assert!(!is_same("h100", &model));
     }
 
     #[test]
-    fn names_tell_memory() {
+    fn memory_is_parsed_from_name() {
         assert_eq!(memory_bytes("nvidia_a100-sxm4-40gb"), Some(40_000_000_000));
         assert_eq!(memory_bytes("a100_80g"), Some(80_000_000_000));
         assert_eq!(memory_bytes("NVIDIA H200"), None);

@@ -1,271 +1,251 @@
-//! Health: what agents tell of their GPUs for it, what of that is kept as evidence, and what people are shown.
+//! Hardware health: agents' GPU telemetry, the evidence derived from it, and health views.
 //!
-//! A [`GpuDigest`] is a reading in short, in integers, for the leader's memory. An [`Evidence`] is what a leader made of
-//! it, and goes into the log; that list is append-only.
+//! A [`GpuDigest`] is a compact, integer-only reading that the leader keeps in memory. The leader derives
+//! [`HealthEvidence`] from it and commits that to the log.
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
+use crate::ValidationError;
 
-/// Most bytes of free text in one piece of evidence.
 pub const MAX_EVIDENCE_BYTES: usize = 200;
 
-/// One GPU's readings in short. What the driver does not say is absent.
+/// A summary of one GPU's telemetry. Values that the driver does not report are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuDigest {
-    /// Index in the node's offer.
+    /// Index into the node's GPUs.
     pub gpu: u16,
-    /// When the look began, by the node's clock.
+    /// When sampling began, by the node's clock.
     pub at_ms: u64,
-    /// Whether it answers.
     pub condition: GpuCondition,
-    /// How long the look took.
+    /// How long sampling took.
     pub took_us: Option<u64>,
-    /// Part of the time with a kernel running.
+    /// Percentage of time with a kernel running.
     pub util_pct: Option<u64>,
     /// Memory that processes hold.
     pub mem_used_bytes: Option<u64>,
-    /// All of its memory.
     pub mem_total_bytes: Option<u64>,
     /// Temperature of the chip.
     pub temp_c: Option<u64>,
-    /// Temperature from which it slows itself down.
+    /// The threshold for thermal throttling.
     pub slowdown_temp_c: Option<u64>,
     /// Temperature of the memory.
     pub mem_temp_c: Option<u64>,
-    /// Power draw.
     pub power_mw: Option<u64>,
-    /// Clock of the multiprocessors.
+    /// Clock of the streaming multiprocessors.
     pub sm_mhz: Option<u64>,
-    /// The highest it can do.
     pub max_sm_mhz: Option<u64>,
-    /// Why clocks are lower than they could be: NVML's bits.
+    /// NVML's bit mask of clock throttle reasons.
     pub throttle: Option<u64>,
     /// Memory errors corrected since the driver was loaded.
     pub ecc_corrected: Option<u64>,
     /// Memory errors not corrected since the driver was loaded.
     pub ecc_uncorrected: Option<u64>,
-    /// Rows of memory replaced, ever.
+    /// Memory rows remapped over the GPU's lifetime.
     pub rows_replaced: Option<u64>,
-    /// 1 if a replacement waits for a reset.
+    /// 1 if a row remapping is waiting for a reset.
     pub rows_pending: Option<u64>,
-    /// 1 if a replacement failed.
+    /// 1 if a row remapping has failed.
     pub rows_failed: Option<u64>,
     /// PCIe lanes in use.
     pub pcie_width: Option<u64>,
-    /// PCIe lanes there are.
     pub pcie_max_width: Option<u64>,
-    /// PCIe packets sent again.
+    /// Retransmitted PCIe packets.
     pub pcie_replays: Option<u64>,
-    /// NVLinks there are.
+    /// Total number of NVLinks.
     pub nvlinks: Option<u64>,
-    /// Of them up.
     pub nvlinks_up: Option<u64>,
     /// NVLink errors of all kinds.
     pub nvlink_errors: Option<u64>,
-    /// XIDs heard since the agent started.
+    /// XID errors since the agent started.
     pub xids: Option<u64>,
-    /// Why it takes no task though it answers and none is there, such as `has its memory held by process 7, python`.
+    /// Why a responsive GPU without tasks is unavailable, such as `has its memory held by process 7, python`.
     pub occupied: Option<String>,
-    /// What the driver advises to do about it: NVML's number, see [`GpuAdvice`].
+    /// NVML's code for the recommended [`GpuRecoveryAction`].
     #[serde(default)]
     pub recovery_action: Option<u64>,
 }
 
-/// What an agent tells of its GPUs.
+/// An agent's report about its GPUs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GpuEvent {
-    /// The driver announced an error. Repeated in each inventory.
+    /// The driver reported an XID error. Repeated in each inventory.
     Xid {
-        /// Index in the node's offer.
+        /// Index into the node's GPUs.
         gpu: u16,
-        /// NVIDIA's number of the error.
+        /// NVIDIA's error code.
         xid: u32,
-        /// When it was heard, by the node's clock.
+        /// When the agent received the error, by the node's clock.
         at_ms: u64,
     },
     /// Newest readings of some or all GPUs.
     Digests(Vec<GpuDigest>),
-    /// Answer to a [`HealthCheck`].
+    /// The result of a [`HealthCheck`].
     Checked {
-        /// What was asked.
         check: HealthCheck,
-        /// Fit for work.
         passed: bool,
-        /// What was found, for people.
+        /// Human-readable details.
         text: String,
     },
 }
 
-/// A test that an agent is asked for before something that was out of service is used again.
+/// A test that an agent runs before a quarantined GPU or node returns to service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HealthCheck {
-    /// One GPU, by its index in the node's offer; the whole node if absent.
+    /// The GPU's index; `None` for the whole node.
     pub gpu: Option<u16>,
-    /// Tells this test from earlier ones of the same thing.
+    /// Distinguishes this test from earlier ones of the same GPU or node.
     pub number: u64,
 }
 
-/// A GPU that cannot be used at all.
+/// Why a GPU is completely unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Outage {
-    /// Calls to its driver do not return.
+pub enum GpuOutage {
+    /// Driver calls do not return.
     Unresponsive,
-    /// It fell off the bus, or the driver no longer lists it.
+    /// The GPU fell off the bus, or the driver no longer lists it.
     Lost,
-    /// The driver wants it reset.
+    /// The driver requires a GPU reset.
     ResetRequired,
-    /// It answers, but something that is no task has it.
+    /// A process that is not a task is using the GPU.
     Occupied,
-    /// The driver wants the machine restarted. Since cluster version 5.
+    /// The driver requires a reboot. Since cluster version 5.
     RestartRequired,
 }
 
-/// What a reading gives away.
+/// A symptom of failing hardware, derived from telemetry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Sign {
+pub enum HealthSymptom {
     /// Memory errors that could not be corrected.
     UncorrectedErrors,
     /// Very many memory errors that were corrected.
     CorrectedErrors,
-    /// A row of memory is replaced at the next reset.
+    /// A memory row will be remapped at the next reset.
     RowsPending,
-    /// No rows are left to replace a bad one.
+    /// No spare rows are left for remapping.
     RowsFailed,
-    /// Fewer PCIe lanes than it had.
+    /// The PCIe link has lost lanes.
     PcieWidth,
-    /// Many PCIe packets sent again.
+    /// Many PCIe packets were retransmitted.
     PcieReplays,
     /// An NVLink is down.
     NvlinkDown,
     /// Many errors on NVLinks.
     NvlinkErrors,
-    /// As hot as where it slows itself down.
+    /// The GPU has reached its thermal throttling threshold.
     Hot,
-    /// Hardware holds its clocks down.
+    /// The hardware is throttling the clocks.
     Slowed,
-    /// Looking at it takes very long.
+    /// Sampling the GPU takes very long.
     SlowToAnswer,
-    /// Slower than GPUs under the same load, for long.
+    /// Persistently slower than other GPUs under the same load.
     SlowerThanPeers,
-    /// Several jobs are slowed down by their ranks there.
+    /// Several jobs have stragglers on this hardware.
     SlowsJobs,
-    /// The driver advises to give it nothing new. Since cluster version 5.
+    /// The driver recommends draining the GPU. Since cluster version 5.
     DrainAdvised,
 }
 
-/// A piece of evidence about a GPU or a node. Written to the log: the list is append-only.
+/// A piece of evidence about a GPU or node. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Evidence {
-    /// The driver announced an error.
+#[serde(rename = "Evidence")]
+pub enum HealthEvidence {
+    /// The driver reported an XID error.
     Xid {
-        /// NVIDIA's number.
+        /// NVIDIA's error code.
         xid: u32,
-        /// When, by the node's clock: one that is repeated counts once.
+        /// Time by the node's clock, which deduplicates repeated reports.
         at_ms: u64,
     },
-    /// It cannot be used.
-    Out(Outage),
-    /// It can be used again, as far as its driver says.
+    /// The GPU is unusable.
+    Out(GpuOutage),
+    /// The GPU is usable again, according to its driver.
     Back,
-    /// A reading gave something away.
+    /// Telemetry showed a symptom.
     Sign {
-        /// What.
-        sign: Sign,
-        /// How much that adds to the score.
+        sign: HealthSymptom,
+        /// The amount added to the health score.
         points: u32,
-        /// The reading, for people.
+        /// The reading in human-readable form.
         text: String,
     },
-    /// It will probably fail soon.
+    /// A failure is predicted.
     Forecast {
-        /// How probably within a day, in thousandths.
+        /// Probability of failure within a day, in thousandths.
         per_mille: u32,
-        /// From what, for people.
+        /// The basis of the prediction.
         text: String,
     },
-    /// A test was answered.
+    /// A health check finished.
     Checked {
-        /// Which test.
+        /// The check's `HealthCheck::number`.
         number: u64,
-        /// Fit for work.
         passed: bool,
-        /// What was found.
         text: String,
     },
-    /// Something that is no task has it. [`Evidence::Back`] ends that.
+    /// A process that is not a task is using the GPU. Cleared by [`HealthEvidence::Back`].
     Occupied {
-        /// What, for people.
+        /// Describes the process.
         text: String,
     },
-    /// A soft sign or a forecast: it makes suspect, and never takes out of service. Since cluster version 17.
-    Warning {
-        /// What was seen, for people.
-        text: String,
-    },
-    /// [`Outage::Unresponsive`], with what the driver said. Since cluster version 17.
-    DriverError {
-        /// The driver's words.
-        text: String,
-    },
+    /// A mild symptom or a forecast, which marks hardware as suspect but never quarantines it. Since cluster version
+    /// 17.
+    Warning { text: String },
+    /// [`GpuOutage::Unresponsive`] with the driver's error message. Since cluster version 17.
+    DriverError { text: String },
 }
 
-impl Evidence {
-    /// True of what only the trend of readings gives away.
+impl HealthEvidence {
+    /// True if the evidence comes from a trend rather than a single reading.
     pub fn is_trend(&self) -> bool {
         match self {
-            Evidence::Forecast { .. } => true,
-            Evidence::Sign { sign, .. } => *sign == Sign::SlowerThanPeers,
-            Evidence::Xid { .. }
-            | Evidence::Out(_)
-            | Evidence::Back
-            | Evidence::Checked { .. }
-            | Evidence::Occupied { .. }
-            | Evidence::Warning { .. }
-            | Evidence::DriverError { .. } => false,
+            HealthEvidence::Forecast { .. } => true,
+            HealthEvidence::Sign { sign, .. } => *sign == HealthSymptom::SlowerThanPeers,
+            HealthEvidence::Xid { .. }
+            | HealthEvidence::Out(_)
+            | HealthEvidence::Back
+            | HealthEvidence::Checked { .. }
+            | HealthEvidence::Occupied { .. }
+            | HealthEvidence::Warning { .. }
+            | HealthEvidence::DriverError { .. } => false,
         }
     }
 }
 
-/// A piece of evidence and what it is about.
+/// A piece of evidence with the hardware that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    /// One GPU, by its index in the node's offer; the whole node if absent.
+#[serde(rename = "Finding")]
+pub struct HealthFinding {
+    /// The GPU's index; `None` for the whole node.
     pub gpu: Option<u16>,
-    /// What.
-    pub evidence: Evidence,
+    pub evidence: HealthEvidence,
 }
 
-/// What an operator wants.
+/// An operator's command for a GPU or node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HealthOrder {
-    /// Take it out of service until it is returned by hand.
-    Quarantine {
-        /// Why, for people.
-        reason: String,
-    },
-    /// Test it now, and use it again if it passes.
+    /// Takes the hardware out of service until an operator returns it.
+    Quarantine { reason: String },
+    /// Tests the hardware now, and returns it to service if it passes.
     Return,
 }
 
-/// Whether something can be used.
+/// The stage of a GPU or node in the quarantine cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum HealthStage {
-    /// Used.
     #[default]
     Healthy,
-    /// Used, but there is evidence against it.
+    /// In service, but with evidence of a problem.
     Suspect,
-    /// Takes no new tasks; what runs there moves away at its next checkpoint.
+    /// Accepts no new tasks; running jobs migrate at their next checkpoint.
     Leaving,
-    /// Takes no tasks until it has cooled down.
+    /// Out of service until a cool-down period has passed.
     Quarantined,
-    /// Takes no tasks until it has passed a test.
+    /// Out of service until a health check passes.
     Testing,
 }
 
 impl HealthStage {
-    /// True if new tasks may be placed there.
+    /// True if new tasks may be placed on the hardware.
     pub fn is_usable(self) -> bool {
         match self {
             HealthStage::Healthy | HealthStage::Suspect => true,
@@ -273,7 +253,7 @@ impl HealthStage {
         }
     }
 
-    /// For people and scripts. Stable.
+    /// The stable name used in output.
     pub fn as_str(self) -> &'static str {
         match self {
             HealthStage::Healthy => "healthy",
@@ -285,90 +265,86 @@ impl HealthStage {
     }
 }
 
-/// The health of a GPU, or of a node as a whole, as shown to people and scripts.
+/// The health of a GPU or a whole node, as the API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthView {
-    /// One GPU, by its index in the node's offer; the whole node if absent.
+    /// The GPU's index; `None` for the whole node.
     pub gpu: Option<u16>,
-    /// Whether it can be used.
     pub stage: HealthStage,
-    /// Weight of the evidence against it: 1000 is too much.
+    /// Accumulated weight of the evidence; the quarantine threshold is 1000.
     pub score: u32,
-    /// How often it was taken out of service, less what good time has made up for.
+    /// The number of quarantines, reduced by time spent healthy.
     pub strikes: u32,
-    /// When it is tested; 0 if it is not out of service, 0 also if only an operator returns it.
+    /// When the next test is due; 0 if the hardware is in service or `by_hand` is set.
     pub until_ms: u64,
-    /// True if only an operator returns it.
+    /// Only an operator can return the hardware to service.
     pub by_hand: bool,
     /// Newest evidence first.
-    pub evidence: Vec<HealthNote>,
+    pub evidence: Vec<HealthLogEntry>,
     /// Changes of stage, newest first.
-    pub history: Vec<HealthNote>,
+    pub history: Vec<HealthLogEntry>,
 }
 
 /// A line of evidence or history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HealthNote {
-    /// When, in state time.
+#[serde(rename = "HealthNote")]
+pub struct HealthLogEntry {
+    /// The replicated state's time.
     pub at_ms: u64,
-    /// What, for people.
     pub text: String,
 }
 
 impl HealthOrder {
-    /// Every fault of it.
-    pub fn faults(&self) -> Vec<Fault> {
+    pub fn validate(&self) -> Vec<ValidationError> {
         match self {
             HealthOrder::Quarantine { reason } if reason.trim().is_empty() => {
                 let hint = "say why, for whoever finds it out of service";
-                vec![Fault::new("reason", "empty", hint)]
+                vec![ValidationError::new("reason", "empty", hint)]
             }
             HealthOrder::Quarantine { .. } | HealthOrder::Return => Vec::new(),
         }
     }
 }
 
-/// Whether a GPU answers.
+/// Whether a GPU responds to driver calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GpuCondition {
-    /// Nothing was heard of it yet.
+    /// No reading has arrived yet.
     #[default]
     Unknown,
-    /// It answers.
     Answering,
-    /// A call to its driver does not return.
+    /// A driver call does not return.
     Unresponsive,
-    /// It fell off the bus, or the driver no longer lists it.
+    /// The GPU fell off the bus, or the driver no longer lists it.
     Lost,
-    /// The driver wants it reset before it can be used.
+    /// The driver requires a reset before the GPU can be used.
     ResetRequired,
 }
 
-/// What a driver advises to do about a GPU. XID 154 says that the advice has changed.
+/// The recovery action that the driver recommends for a GPU. XID 154 signals a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GpuAdvice {
-    /// Nothing, or nothing that concerns this GPU alone.
+pub enum GpuRecoveryAction {
+    /// No action, or none that is specific to this GPU.
     Nothing,
-    /// End what runs on it and reset it.
+    /// Stop the GPU's tasks and reset it.
     Reset,
-    /// Restart the machine.
     RestartMachine,
-    /// Give it nothing new, and reset it once nothing runs on it.
+    /// Place no new tasks on the GPU, and reset it once it is idle.
     Drain,
 }
 
-impl GpuAdvice {
-    /// By NVML's number (`nvmlDeviceGpuRecoveryAction_t`).
-    pub fn of(recovery_action: u64) -> Self {
+impl GpuRecoveryAction {
+    /// Converts an `nvmlDeviceGpuRecoveryAction_t`.
+    pub fn from_nvml(recovery_action: u64) -> Self {
         match recovery_action {
-            // The GPU, its bus.
+            // A reset of the GPU or its bus.
             1 | 6 => Self::Reset,
-            // The node, the system.
+            // A reboot of the node or the system.
             2 | 7 => Self::RestartMachine,
-            // Traffic between GPUs has to end, or part of the GPU is out of order.
+            // Peer-to-peer traffic must stop, or part of the GPU has failed.
             3 | 4 => Self::Drain,
-            // 5 concerns the machines that NVLink joins, as a whole.
+            // Code 5 concerns a whole multi-node NVLink domain.
             _ => Self::Nothing,
         }
     }

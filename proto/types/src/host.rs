@@ -1,47 +1,46 @@
-//! What a node says of itself beside its offer: how it isolates tasks, and whether it is fit for work.
+//! A node's report about its host: task isolation and health.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Longest text that a node says of itself, in bytes.
+/// Maximum length of each text in a host report.
 pub const MAX_HOST_TEXT_BYTES: usize = 400;
-/// Why a node is unfit while its machine shuts down.
+/// The unhealthy reason of a node that is shutting down.
 pub const SHUTTING_DOWN: &str = "the node is shutting down";
-/// Most limits that a node names.
-pub const MAX_ENFORCED: usize = 8;
+pub const MAX_ENFORCED_LIMITS: usize = 8;
 
-/// What holds a task's processes together.
+/// The mechanism that groups a task's processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IsolationKind {
-    /// The node has not said.
+    /// Not reported by the node.
     #[default]
     Unknown,
     /// A process group: no limit is enforced, and a process that leaves the group is found by its environment only.
     ProcessGroup,
-    /// A control group of its own for each task.
+    /// One cgroup per task.
     Cgroup,
 }
 
 /// How a node isolates tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Isolation {
-    /// What holds a task together.
+#[serde(rename = "Isolation")]
+pub struct TaskIsolation {
     pub kind: IsolationKind,
     /// The limits that are enforced, such as `cpu`, `memory`, `pids`, `devices`.
     pub enforced: Vec<String>,
-    /// What an operator should know: why there are no control groups, or what is not enforced.
+    /// Tells operators why cgroups are unavailable, or which limits are not enforced.
     pub note: String,
 }
 
-/// What a node says of itself; the whole of it each time.
+/// A node's host status. Each report is complete, not a delta.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostReport {
-    /// How it isolates tasks.
-    pub isolation: Isolation,
-    /// Why it should get no new work, in the words of its health check; absent while that passes.
-    pub unfit: Option<String>,
-    /// It has a health check, which has not ended since the agent started.
+    pub isolation: TaskIsolation,
+    /// The health check's reason why the node should get no new work; `None` while the check passes.
+    #[serde(rename = "unfit")]
+    pub unhealthy_reason: Option<String>,
+    /// A health check is configured, and has not finished since the agent started.
     #[serde(default)]
     pub is_checking: bool,
     /// The machine shuts down, and its jobs must leave now.
@@ -55,31 +54,31 @@ pub struct HostReport {
     pub ports_down: String,
 }
 
-/// A program of the operator that a node runs beside tasks.
+/// An operator-supplied program that a node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Hook {
-    /// Before the first task of an attempt on the node.
+pub enum NodeHook {
+    /// Runs before an attempt's first task on the node.
     Prolog,
-    /// After the last one.
+    /// Runs after an attempt's last task on the node.
     Epilog,
-    /// Every so often.
+    /// Runs periodically.
     HealthCheck,
 }
 
-impl Hook {
-    /// As configurations and environments name it.
+impl NodeHook {
+    /// The name used in configuration files and environment variables.
     pub fn name(self) -> &'static str {
         match self {
-            Hook::Prolog => "prolog",
-            Hook::Epilog => "epilog",
-            Hook::HealthCheck => "health_check",
+            NodeHook::Prolog => "prolog",
+            NodeHook::Epilog => "epilog",
+            NodeHook::HealthCheck => "health_check",
         }
     }
 }
 
-impl Isolation {
+impl TaskIsolation {
     /// One word for tables; empty if unknown.
-    pub fn word(&self) -> &'static str {
+    pub fn kind_name(&self) -> &'static str {
         match self.kind {
             IsolationKind::Unknown => "",
             IsolationKind::ProcessGroup => "process-group",
@@ -88,9 +87,9 @@ impl Isolation {
     }
 }
 
-impl fmt::Display for Isolation {
+impl fmt::Display for TaskIsolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())?;
+        f.write_str(self.kind_name())?;
         if !self.enforced.is_empty() {
             write!(f, " with limits of {}", self.enforced.join(", "))?;
         }
@@ -101,10 +100,12 @@ impl fmt::Display for Isolation {
     }
 }
 
-/// Cuts a text to at most `most` bytes, at a character's end.
-pub fn shorten(text: &mut String, most: usize) {
-    if text.len() > most {
-        let cut = (0..=most).rev().find(|at| text.is_char_boundary(*at));
+/// Truncates `text` to at most `max_bytes`, at a character boundary.
+pub fn truncate_utf8(text: &mut String, max_bytes: usize) {
+    if text.len() > max_bytes {
+        let cut = (0..=max_bytes)
+            .rev()
+            .find(|index| text.is_char_boundary(*index));
         text.truncate(cut.unwrap_or(0));
     }
 }
@@ -114,8 +115,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn isolation_reads_like_a_sentence() {
-        let mut isolation = Isolation::default();
+    fn isolation_displays_kind_limits_and_note() {
+        let mut isolation = TaskIsolation::default();
         assert_eq!(isolation.to_string(), "");
         isolation.kind = IsolationKind::Cgroup;
         isolation.enforced = vec!["cpu".into(), "pids".into()];

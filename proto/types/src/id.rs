@@ -1,4 +1,4 @@
-//! Newtypes for identities. All but node names are counters handed out by the replicated state.
+//! Newtypes for ids. Apart from node names, all identities are counters assigned by the replicated state.
 
 use std::fmt;
 
@@ -26,17 +26,17 @@ macro_rules! counter_id {
 }
 
 counter_id!(
-    /// A job, for ever: counted from 1 and never reused in a cluster.
+    /// Identifies a job. Starts at 1, and is never reused in a cluster.
     JobId,
     u64
 );
 counter_id!(
-    /// Which incarnation of a job: counted from 1, only grows. Only the newest epoch of a job counts.
+    /// The number of a job's attempt. Starts at 1 and only grows; only a job's newest epoch is valid.
     Epoch,
     u32
 );
 counter_id!(
-    /// A node, for ever: given when its name first registers, counted from 1.
+    /// Identifies a node permanently. Starts at 1, and is assigned when the node's name first registers.
     NodeId,
     u32
 );

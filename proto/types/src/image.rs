@@ -1,32 +1,31 @@
-//! Images of containers, and what is mounted into them.
+//! Container images and their bind mounts.
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
+use crate::ValidationError;
 use crate::job_inputs::is_sha256;
 
-/// Where an image without a registry comes from.
+/// The default registry.
 pub const DOCKER_HUB: &str = "docker.io";
 
 /// The container that a job's tasks run in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Image {
-    /// As the user names it: see [`ImageSource`].
+pub struct ContainerImage {
+    /// The image as the user specified it; see [`ImageSource`].
     pub source: String,
-    /// What that was when the job was imported, so that all ranks and attempts run the same. Empty before.
+    /// The exact image that `source` resolved to on import, so that all ranks and attempts run the same one. Empty
+    /// until then.
     pub pinned: String,
-    /// Files of the node inside it.
-    pub mounts: Vec<Mount>,
+    pub mounts: Vec<BindMount>,
 }
 
-/// A file or directory of the node inside a container.
+/// A host file or directory that is mounted into a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mount {
-    /// On the node.
+pub struct BindMount {
+    /// Path on the node.
     pub source: String,
-    /// In the container.
+    /// Path in the container.
     pub target: String,
-    /// Nothing can be written there.
     pub read_only: bool,
 }
 
@@ -34,7 +33,7 @@ pub struct Mount {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageSource<'a> {
     /// `docker://[REGISTRY/]REPOSITORY[:TAG][@DIGEST]`.
-    Registry(Reference),
+    Registry(ImageReference),
     /// An absolute path: an image file, or a directory.
     Path(&'a str),
     /// `sha256:HEX`: an image file that some node has.
@@ -43,7 +42,7 @@ pub enum ImageSource<'a> {
 
 /// An image in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reference {
+pub struct ImageReference {
     /// `host[:port]`.
     pub registry: String,
     /// Such as `library/python`.
@@ -53,25 +52,25 @@ pub struct Reference {
 }
 
 impl<'a> ImageSource<'a> {
-    /// `None` if it is none of them.
+    /// Returns `None` if `text` has none of the supported forms.
     pub fn parse(text: &'a str) -> Option<Self> {
         if let Some(hex) = text.strip_prefix("sha256:") {
             return is_sha256(hex).then_some(Self::Digest(hex));
         }
         match text.strip_prefix("docker://") {
-            Some(rest) => Reference::parse(rest).map(Self::Registry),
+            Some(rest) => ImageReference::parse(rest).map(Self::Registry),
             None => (text.starts_with('/') && !text.contains('\0')).then_some(Self::Path(text)),
         }
     }
 }
 
-impl Reference {
+impl ImageReference {
     fn parse(text: &str) -> Option<Self> {
-        let is_word = |word: &str, more: &str| {
+        let is_valid_part = |word: &str, extra_chars: &str| {
             word.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
                 && word
                     .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+                    .all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
         };
         let (name, digest) = text
             .split_once('@')
@@ -81,13 +80,13 @@ impl Reference {
             _ => (DOCKER_HUB, name),
         };
         let (repository, tag) = name.split_once(':').unwrap_or((name, "latest"));
-        let is_sound = is_word(registry, ".-:")
+        let is_valid = is_valid_part(registry, ".-:")
             && repository
                 .split('/')
                 .chain([tag])
-                .all(|part| is_word(part, "._-"))
+                .all(|part| is_valid_part(part, "._-"))
             && digest.is_none_or(|digest| digest.strip_prefix("sha256:").is_some_and(is_sha256));
-        is_sound.then(|| Self {
+        is_valid.then(|| Self {
             registry: registry.to_owned(),
             repository: match registry == DOCKER_HUB && !repository.contains('/') {
                 true => format!("library/{repository}"),
@@ -98,43 +97,43 @@ impl Reference {
     }
 }
 
-impl std::fmt::Display for Reference {
+impl std::fmt::Display for ImageReference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let before = if self.version.contains(':') { '@' } else { ':' };
+        let separator = if self.version.contains(':') { '@' } else { ':' };
         write!(
             f,
-            "docker://{}/{}{before}{}",
+            "docker://{}/{}{separator}{}",
             self.registry, self.repository, self.version
         )
     }
 }
 
-impl std::fmt::Display for Mount {
+impl std::fmt::Display for BindMount {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mode = if self.read_only { "ro" } else { "rw" };
         write!(f, "{}:{}:{mode}", self.source, self.target)
     }
 }
 
-impl Image {
-    pub(crate) fn faults(&self, faults: &mut Vec<Fault>) {
+impl ContainerImage {
+    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
         if ImageSource::parse(&self.source).is_none() {
-            let what = format!("`{}` names no image", self.source.escape_debug());
+            let problem = format!("`{}` names no image", self.source.escape_debug());
             let hint = "docker://REPOSITORY:TAG, the path of an image file or directory, or sha256: and 64 hexadecimal digits";
-            faults.push(Fault::new("image", what, hint));
+            errors.push(ValidationError::new("image", problem, hint));
         }
         let paths = self
             .mounts
             .iter()
             .flat_map(|mount| [&mount.source, &mount.target]);
-        // Runtimes separate mounts and their parts by these.
+        // Container runtimes use these characters as separators in mount options.
         let is_bad =
             |path: &&String| !path.starts_with('/') || path.contains([':', ',', '\0', '\n']);
         for path in paths.filter(is_bad) {
-            let what = format!("`{}` cannot be mounted", path.escape_debug());
-            faults.push(Fault::new(
+            let problem = format!("`{}` cannot be mounted", path.escape_debug());
+            errors.push(ValidationError::new(
                 "mounts",
-                what,
+                problem,
                 "an absolute path without `:` and `,`",
             ));
         }
@@ -146,19 +145,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_read_as_docker_reads_them() {
-        let full = |text: &str| Reference::parse(text).map(|found| found.to_string());
+    fn references_parse_like_docker() {
+        let canonical =
+            |text: &str| ImageReference::parse(text).map(|reference| reference.to_string());
         assert_eq!(
-            full("python").unwrap(),
+            canonical("python").unwrap(),
             "docker://docker.io/library/python:latest"
         );
         assert_eq!(
-            full("team/train:2.1-cuda").unwrap(),
+            canonical("team/train:2.1-cuda").unwrap(),
             "docker://docker.io/team/train:2.1-cuda"
         );
         let digest = format!("sha256:{}", "a".repeat(64));
         assert_eq!(
-            full(&format!("localhost:5000/a:1@{digest}")),
+            canonical(&format!("localhost:5000/a:1@{digest}")),
             Some(format!("docker://localhost:5000/a@{digest}"))
         );
         for bad in [
@@ -171,7 +171,7 @@ mod tests {
             "a:1?x=\"",
             "r.example/",
         ] {
-            assert_eq!(full(bad), None, "{bad}");
+            assert_eq!(canonical(bad), None, "{bad}");
         }
     }
 }

@@ -1,57 +1,59 @@
-//! Checkpoints that a requeued job takes over from jobs that have ended.
+//! Checkpoints that a requeued job inherits from finished jobs.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{CheckpointRecord, Epoch, JobId, JobView, NodeId};
 
-/// Most jobs that one submission inherits from; their records must fit a log entry.
+/// Maximum number of jobs that one submission inherits from; their records must fit into a log entry.
 pub const MAX_SOURCES: usize = 1_500;
 
-/// What a job goes on from before it has saved anything itself.
+/// The checkpoints that a job resumes from until it has written its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inheritance {
-    /// One ended job of the same user; for an array, one ended element for each index that goes on.
+pub struct CheckpointInheritance {
+    /// A finished job of the same user. For an array, one finished element per resumed index.
     pub from_jobs: Vec<JobId>,
-    /// Their checkpoints, each job's newest first. Set by the master that takes the submission, never by a client.
-    pub checkpoints: Vec<Inherited>,
+    /// The checkpoints of `from_jobs`, each job's newest first. Set by the master that receives the submission, never
+    /// by a client.
+    pub checkpoints: Vec<InheritedCheckpoint>,
 }
 
-/// One such checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inherited {
-    /// The job that had it.
+pub struct InheritedCheckpoint {
+    /// The job that the checkpoint comes from.
     pub job: JobId,
-    /// The index of the element that gets it.
+    /// The index of the array element that inherits the checkpoint.
     pub index: Option<u32>,
-    /// With epoch 0, which sorts it before all that the new job saves.
+    /// Has epoch 0, so that it sorts before all of the new job's checkpoints.
     pub record: CheckpointRecord,
-    /// The node that has it on its own disk.
+    /// The node that has the checkpoint on its local disk.
     pub node: Option<NodeId>,
-    /// How many workers wrote it; 0 if that is not known.
+    /// How many workers wrote the checkpoint; 0 if unknown.
     pub workers: u32,
 }
 
-impl Inherited {
-    /// What an ended job leaves, newest first.
-    pub fn of(job: &JobView) -> Vec<Self> {
-        let mut all: Vec<Self> = Vec::new();
+impl InheritedCheckpoint {
+    /// The checkpoints that can be inherited from a finished job, newest first.
+    pub fn from_job(job: &JobView) -> Vec<Self> {
+        let mut inherited: Vec<Self> = Vec::new();
         for record in &job.checkpoints {
-            // Without epochs, steps alone give the order. An older attempt may have been further.
-            if all
+            // Without epochs, only steps give the order, and an older attempt may have reached a later step.
+            if inherited
                 .last()
                 .is_some_and(|newer| newer.record.step <= record.step)
             {
                 continue;
             }
             let attempt = job.past.iter().find(|past| past.epoch == record.epoch);
-            let place = job
-                .places
+            let location = job
+                .checkpoint_locations
                 .iter()
-                .find(|place| (place.epoch, place.step) == (record.epoch, record.step));
-            // Records of older releases have no places. Rank 0 nearly always saves.
-            let first = attempt.and_then(|past| past.nodes.first().copied());
-            let node = place.and_then(|place| place.written_on).or(first);
-            all.push(Self {
+                .find(|location| (location.epoch, location.step) == (record.epoch, record.step));
+            // Records of older releases have no locations. Rank 0 nearly always writes the checkpoint.
+            let first_node = attempt.and_then(|past| past.nodes.first().copied());
+            let node = location
+                .and_then(|location| location.written_on)
+                .or(first_node);
+            inherited.push(Self {
                 job: job.id,
                 index: job.element.map(|element| element.index),
                 record: CheckpointRecord {
@@ -62,7 +64,7 @@ impl Inherited {
                 workers: attempt.map_or_else(
                     || {
                         job.spec
-                            .inherited()
+                            .inherited_checkpoints()
                             .first()
                             .map_or(0, |first| first.workers)
                     },
@@ -70,17 +72,17 @@ impl Inherited {
                 ),
             });
         }
-        all
+        inherited
     }
 }
 
-impl Inheritance {
-    /// The part of one element of an array, if it has one.
-    pub fn of_element(&self, index: u32) -> Option<Self> {
+impl CheckpointInheritance {
+    /// The checkpoints for one array element; `None` if it has none.
+    pub fn for_element(&self, index: u32) -> Option<Self> {
         let checkpoints = Vec::from_iter(
             self.checkpoints
                 .iter()
-                .filter(|one| one.index == Some(index))
+                .filter(|checkpoint| checkpoint.index == Some(index))
                 .cloned(),
         );
         Some(Self {
@@ -91,8 +93,7 @@ impl Inheritance {
 }
 
 impl crate::JobSpec {
-    /// The checkpoints that it was submitted with.
-    pub fn inherited(&self) -> &[Inherited] {
+    pub fn inherited_checkpoints(&self) -> &[InheritedCheckpoint] {
         self.checkpoint
             .inherits
             .as_ref()

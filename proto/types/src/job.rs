@@ -1,4 +1,4 @@
-//! Jobs: what a user submits, and where a job is in its life.
+//! Job specs with their validation, and the states and outcomes of jobs.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,36 +8,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::resources::MAX_PORTS;
 use crate::units::exact_duration;
-use crate::unreleased::AS_WRITTEN_SINCE;
+use crate::unreleased::TEMPLATES_SINCE;
 use crate::{
-    ArraySpec, Fault, Launcher, MILLI, Needs, Origin, Resources, Setup, StartRules, TaskRules,
-    TextMap, Watch, Within,
+    AdmissionNeeds, ArraySpec, CheckpointWatch, JobEnvironment, LauncherSpec, MILLI, StartRules,
+    SubmitContext, TaskRules, TextMap, TopologyScope, ValidationError, WorkerResources,
 };
 
-/// Most workers in one job; bounds a log entry and an attempt's record.
+/// Maximum number of workers in one job; bounds a log entry and an attempt's record.
 pub const MAX_WORKERS: u32 = 16_384;
-/// Most groups in one job.
 pub const MAX_GROUPS: usize = 32;
 /// Longest name of a job, queue, group or user.
 pub const MAX_NAME_LEN: usize = 128;
-/// Most bytes of commands, environment and labels together; keeps entries small.
+/// Maximum total size of commands, environment and labels; keeps log entries small.
 pub const MAX_TEXT_BYTES: usize = 24 * 1024;
-/// Most arguments of one command, and most GPU types of one group.
+/// Maximum length of a list, such as a command's arguments or a group's GPU types.
 pub const MAX_ITEMS: usize = 1024;
 /// Longest time that a task may take to stop: an eviction, a drain or a cancel waits for it.
 pub const MAX_GRACE_MS: u64 = 3_600_000;
 
-/// In a command: [`CheckpointSpec::resume`] if there is a checkpoint, and nothing otherwise.
-pub const RESUME: &str = "{resume}";
-/// In [`CheckpointSpec::resume`]: the checkpoint.
-pub const RESUME_PATH: &str = "{path}";
-/// In [`CheckpointSpec::resume`]: the checkpoint's step.
-pub const RESUME_STEP: &str = "{step}";
+/// In a command, expands to [`CheckpointSpec::resume`] if there is a checkpoint, and to nothing otherwise.
+pub const RESUME_PLACEHOLDER: &str = "{resume}";
+/// In [`CheckpointSpec::resume`], expands to the checkpoint's path.
+pub const PATH_PLACEHOLDER: &str = "{path}";
+/// In [`CheckpointSpec::resume`], expands to the checkpoint's step.
+pub const STEP_PLACEHOLDER: &str = "{step}";
 
-/// What happens to an attempt when a node that holds part of it is lost.
+/// How a job reacts to the loss of one of its nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LostNodeRule {
+pub enum LostNodePolicy {
     /// A new epoch starts elsewhere once that is cheaper than waiting; an isolated older copy is stopped on contact.
     #[default]
     Restart,
@@ -54,41 +53,39 @@ pub struct GroupSpec {
     pub name: String,
     /// Program and arguments, as the user wrote them; each worker runs it. Empty for workers that only serve under a launcher.
     pub command: Vec<String>,
-    /// Fewest workers that make sense.
     pub min_workers: u32,
-    /// Most workers that help; more than `min_workers` makes the group elastic.
+    /// A value above `min_workers` makes the group elastic.
     pub max_workers: u32,
     /// All workers start together or none does.
     pub gang: bool,
-    /// What each worker needs.
-    pub resources: Resources,
+    /// Resources per worker.
+    pub resources: WorkerResources,
     /// Labels that a node must have.
     pub node_labels: BTreeMap<String, String>,
-    /// Names of the nodes that will do; any if empty.
+    /// Names of the allowed nodes; all nodes if empty.
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// Names of nodes that will not do.
     #[serde(default)]
     pub exclude_nodes: Vec<String>,
-    /// How near its tasks must be.
+    /// The topology domain that all tasks must share.
     #[serde(default)]
-    pub within: Option<Within>,
-    /// Which nodes take it at all.
+    pub within: Option<TopologyScope>,
+    /// Requirements for node admission, derived by the masters.
     #[serde(default)]
-    pub needs: Needs,
-    /// Nodes and tasks, from which the leader derives the workers and their resources.
+    pub needs: AdmissionNeeds,
+    /// A Slurm-style request, from which the leader derives the workers and their resources.
     #[serde(default)]
-    pub layout: Option<Arc<crate::Layout>>,
+    pub layout: Option<Arc<crate::SlurmLayout>>,
     /// The only numbers of workers that the program supports, ascending; any if empty.
     #[serde(default)]
     pub sizes: Vec<u32>,
-    /// Its own launcher, variables, world and checks.
+    /// The group's own launcher, environment, world and checks.
     #[serde(default)]
     pub role: Option<Arc<crate::RoleSpec>>,
 }
 
 impl Default for GroupSpec {
-    /// One worker that needs nothing and runs nothing.
+    /// One worker with no resources and no command.
     fn default() -> Self {
         Self {
             name: "worker".into(),
@@ -96,12 +93,12 @@ impl Default for GroupSpec {
             min_workers: 1,
             max_workers: 1,
             gang: true,
-            resources: Resources::default(),
+            resources: WorkerResources::default(),
             node_labels: BTreeMap::new(),
             nodes: Vec::new(),
             exclude_nodes: Vec::new(),
             within: None,
-            needs: Needs::default(),
+            needs: AdmissionNeeds::default(),
             layout: None,
             sizes: Vec::new(),
             role: None,
@@ -114,17 +111,16 @@ impl Default for GroupSpec {
 pub struct RestartSpec {
     /// Restarts after failures before the job fails. Evictions and start-up faults of a node do not count.
     pub max_restarts: u32,
-    /// Pause before the second restart after a failure (the first has none); doubles each time up to 32 times.
+    /// Delay before the second restart after a failure (the first has none). Doubles each time, up to a factor of 32.
     pub backoff_ms: u64,
-    /// What to do when a node is lost.
-    pub on_lost_node: LostNodeRule,
-    /// Ends an attempt that has made no step for so long.
+    pub on_lost_node: LostNodePolicy,
+    /// Ends an attempt that makes no training step for this long.
     #[serde(default)]
     pub hang_timeout_ms: Option<u64>,
-    /// False leaves the job alone when a rank slows it down; that is told all the same.
+    /// `false` disables straggler mitigation. Stragglers are still reported.
     #[serde(default)]
     pub cure_slow: Option<bool>,
-    /// True starts the job again after its time limit, from what it has saved meanwhile.
+    /// `true` restarts the job from its newest checkpoint when it reaches its time limit.
     #[serde(default)]
     pub after_time_limit: Option<bool>,
     /// False starts every attempt cold: no process imports its libraries beforehand.
@@ -144,7 +140,7 @@ impl Default for RestartSpec {
         Self {
             max_restarts: 3,
             backoff_ms: 1_000,
-            on_lost_node: LostNodeRule::Restart,
+            on_lost_node: LostNodePolicy::Restart,
             hang_timeout_ms: None,
             cure_slow: None,
             after_time_limit: None,
@@ -155,31 +151,32 @@ impl Default for RestartSpec {
     }
 }
 
-/// Where checkpoints go.
+/// A job's checkpoint settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSpec {
     /// Directory that every node can reach; each epoch writes below it. Empty: the cluster's default.
     pub dir: String,
     /// How many checkpoints to keep.
     pub keep: u32,
-    /// Pins the time between two checkpoints, which is the cluster's to choose otherwise.
+    /// A fixed checkpoint interval. If `None`, the cluster chooses one.
     #[serde(default)]
     pub every_ms: Option<u64>,
-    /// How long the job may save before it is moved; a time that suits its last checkpoints if `None`.
+    /// Time allowed for a checkpoint before the job is moved. If `None`, it is derived from recent checkpoints.
     #[serde(default)]
     pub grace_ms: Option<u64>,
-    /// On how many other nodes each checkpoint is copied.
+    /// The number of other nodes that keep a copy of each checkpoint.
     #[serde(default)]
     pub copies: Option<u32>,
     /// Checkpoints that the program writes by itself.
     #[serde(default)]
-    pub watch: Option<Arc<Watch>>,
-    /// Arguments that [`RESUME`] in a command stands for if there is a checkpoint. In them, [`RESUME_PATH`] is where it lies.
+    pub watch: Option<Arc<CheckpointWatch>>,
+    /// The arguments that [`RESUME_PLACEHOLDER`] expands to if there is a checkpoint. They may contain
+    /// [`PATH_PLACEHOLDER`].
     #[serde(default)]
     pub resume: Vec<String>,
-    /// Checkpoints of ended jobs that it goes on from.
+    /// Checkpoints of finished jobs to resume from.
     #[serde(default)]
-    pub inherits: Option<Arc<crate::inheritance::Inheritance>>,
+    pub inherits: Option<Arc<crate::inheritance::CheckpointInheritance>>,
 }
 
 impl Default for CheckpointSpec {
@@ -197,26 +194,22 @@ impl Default for CheckpointSpec {
     }
 }
 
-/// What a user submits.
+/// The specification of a job, as a user submits it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// Name, for people.
+    /// Display name.
     pub name: String,
-    /// Who submits.
+    /// The submitting user.
     pub user: String,
-    /// Queue.
     pub queue: String,
     /// Higher goes first within the cluster; ties by arrival.
     pub priority: i32,
-    /// Workers.
     pub groups: Vec<GroupSpec>,
     /// Environment for every task.
     pub env: BTreeMap<String, String>,
     /// Working directory of every task; a scratch directory per task if empty.
     pub work_dir: String,
-    /// Checkpoints.
     pub checkpoint: CheckpointSpec,
-    /// Restarts.
     pub restart: RestartSpec,
     /// Longest time an attempt may run; none if 0.
     pub time_limit_ms: u64,
@@ -226,68 +219,69 @@ pub struct JobSpec {
     pub grace_ms: u64,
     /// Start in the next round or be rejected, instead of waiting.
     pub start_now: bool,
-    /// Free-form labels.
     pub labels: TextMap,
-    /// True lets tasks that take much longer than the others have a second copy; the first result counts.
+    /// `true` allows speculative copies of straggling tasks; the first result wins.
     #[serde(default)]
     pub speculation: Option<bool>,
-    /// Its elements, if it is an array.
+    /// Set if the job is an array.
     #[serde(default)]
     pub array: Option<Box<ArraySpec>>,
-    /// What must have happened before it starts.
+    /// Conditions that must hold before the job starts.
     #[serde(default)]
     pub starts: StartRules,
-    /// Name of the group whose end is the job's end; without one, all groups end by themselves.
+    /// The group whose end also ends the job. If `None`, every group runs to completion.
     #[serde(default)]
     pub ends_with: Option<String>,
-    /// What its tasks are told and sent.
+    /// GPU binding, signals and other settings for all tasks.
     #[serde(default)]
     pub tasks: TaskRules,
-    /// What is set up around its processes.
+    /// Files, secrets, datasets and the container image.
     #[serde(default)]
-    pub setup: Option<Arc<Setup>>,
+    pub setup: Option<Arc<JobEnvironment>>,
     /// Starts a framework around the commands.
     #[serde(default)]
-    pub launcher: Option<Arc<Launcher>>,
-    /// Where and how it was submitted.
+    pub launcher: Option<Arc<LauncherSpec>>,
+    /// The submitter's directory, umask and terminal.
     #[serde(default)]
-    pub origin: Option<Arc<Origin>>,
-    /// Where its dashboard listens: the n-th of its first worker's own ports, from 1, or a port if it has fewer.
+    pub origin: Option<Arc<SubmitContext>>,
+    /// The dashboard's port: a 1-based index into the first worker's leased ports, or a port number if it has fewer
+    /// ports than that.
     #[serde(default)]
     pub dashboard: Option<u16>,
-    /// Whether its GPUs may be another job's at the same time, while both leave them mostly idle; its queue says if `None`.
+    /// Whether the job may share GPUs with another while both leave them mostly idle. If `None`, the queue decides.
     #[serde(default)]
     pub share_gpus: Option<bool>,
-    /// Makes it a service. Its replicas have it, too.
+    /// Set for a service and for its replicas.
     #[serde(default)]
     pub service: Option<Arc<crate::ServiceSpec>>,
-    /// What its owner is told of it; what they have asked for all their jobs if `None`.
+    /// Notification settings. If `None`, the owner's subscription applies.
     #[serde(default)]
-    pub notify: Option<Arc<crate::notifications::Notify>>,
-    /// Whether Berth may resize it unasked, as by lending it idle GPUs; only if it can regroup if `None`.
+    pub notify: Option<Arc<crate::notifications::NotifySettings>>,
+    /// Whether Berth may resize the job on its own, for example by lending it idle GPUs. If `None`, only a job that can
+    /// regroup is resized.
     #[serde(default)]
     pub borrow: Option<bool>,
-    /// What its gradients are compressed with.
     #[serde(default)]
-    pub gradient_compression: Option<crate::Compression>,
-    /// Makes it a job of Slurm's kind.
+    pub gradient_compression: Option<crate::GradientCompression>,
+    /// Set for Slurm-style jobs.
     #[serde(default)]
-    pub batch: Option<Arc<crate::Batch>>,
-    /// Account, reservation and other names.
+    pub batch: Option<Arc<crate::BatchSpec>>,
+    /// Account, QOS, reservation and related attributes.
+    #[serde(default, rename = "booking")]
+    pub accounting: Option<Arc<crate::JobAccounting>>,
+    /// Set if the tasks are Kubernetes pods.
     #[serde(default)]
-    pub booking: Option<Arc<crate::Booking>>,
-    /// Makes its tasks pods of Kubernetes.
-    #[serde(default)]
-    pub pods: Option<Arc<crate::pods::Pods>>,
-    /// With `false`, Berth never stops it for speed. A higher priority, a quota or a drain still can.
+    pub pods: Option<Arc<crate::pods::JobPods>>,
+    /// If `false`, Berth never preempts the job as an optimisation. A higher priority, a quota or a drain still can.
     #[serde(default)]
     pub preemptible: Option<bool>,
-    /// What was submitted, if masters have put the nodes or defaults of a queue into the fields above. No caller sets it.
+    /// The submitted values of the fields that masters have resolved from a queue's nodes or defaults. Never set by
+    /// clients.
     #[serde(default)]
-    pub requested: Option<Arc<crate::Requested>>,
-    /// What masters have verified about its submitter.
-    #[serde(default)]
-    pub clearance: Option<Arc<crate::Clearance>>,
+    pub requested: Option<Arc<crate::OriginalRequest>>,
+    /// Facts about the submitter that masters have verified.
+    #[serde(default, rename = "clearance")]
+    pub authorization: Option<Arc<crate::JobAuthorization>>,
 }
 
 impl Default for JobSpec {
@@ -322,21 +316,22 @@ impl Default for JobSpec {
             borrow: None,
             gradient_compression: None,
             batch: None,
-            booking: None,
+            accounting: None,
             pods: None,
             preemptible: None,
             requested: None,
-            clearance: None,
+            authorization: None,
         }
     }
 }
 
 /// How a job ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+#[serde(rename = "Outcome")]
+pub enum FinalOutcome {
     /// Every task of one attempt exited 0.
     Completed,
-    /// Out of restarts; the last code.
+    /// The last attempt failed, and no restarts were left.
     Failed {
         /// Exit code, 128+n for signal n, -1 if it could not start.
         code: i32,
@@ -347,12 +342,12 @@ pub enum Outcome {
     TimedOut,
     /// A node was lost and no restart was left.
     NodeLost,
-    /// Asked to start now or be rejected, and could not.
+    /// The job had `start_now` and could not start.
     Rejected,
 }
 
-impl Outcome {
-    /// The kind of the event that tells of it, and its verb.
+impl FinalOutcome {
+    /// The event kind for this outcome, and the verb for the event's text.
     pub fn event(self) -> (&'static str, &'static str) {
         match self {
             Self::Completed => ("job.finished", "completed"),
@@ -364,7 +359,7 @@ impl Outcome {
     }
 }
 
-/// Where a job is in its life; derived from the replicated record.
+/// A job's lifecycle state, derived from the replicated record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
@@ -373,48 +368,44 @@ pub enum JobState {
     Pending,
     /// Placed; its tasks are being started.
     Starting,
-    /// All its tasks run.
+    /// All tasks are running.
     Running,
-    /// Its tasks are being stopped.
+    /// The job's tasks are being stopped.
     Stopping,
     /// Waits for a lost node to be fenced or to return.
     Fencing,
-    /// Ended well.
     Completed,
-    /// Ended badly.
     Failed,
-    /// Cancelled.
     Cancelled,
     /// Ended by its time limit.
     TimedOut,
 }
 
 impl JobState {
-    /// Those of jobs that hold something.
+    /// The states in which a job has resources allocated.
     pub const PLACED: [Self; 4] = [Self::Running, Self::Starting, Self::Stopping, Self::Fencing];
-    /// Those of jobs that are over.
-    pub const OVER: [Self; 4] = [
+    /// The terminal states.
+    pub const FINISHED: [Self; 4] = [
         Self::Completed,
         Self::Failed,
         Self::Cancelled,
         Self::TimedOut,
     ];
 
-    /// True if nothing can change any more.
     pub fn is_final(self) -> bool {
-        Self::OVER.contains(&self)
+        Self::FINISHED.contains(&self)
     }
 }
 
 impl JobSpec {
-    /// Fewest workers over all groups.
+    /// The minimum number of workers, summed over all groups.
     pub fn min_workers(&self) -> u32 {
         self.groups
             .iter()
             .fold(0, |n, g| g.min_workers.saturating_add(n))
     }
 
-    /// Fewest thousandths of GPUs over all groups.
+    /// Thousandths of GPUs at the job's minimum size.
     pub fn min_milligpu(&self) -> u64 {
         let groups = self.groups.iter();
         groups
@@ -422,212 +413,244 @@ impl JobSpec {
             .fold(0, u64::saturating_add)
     }
 
-    /// Every fault of the spec by itself (whether it fits any node is the cluster's to say). Empty if it is sound.
-    pub fn faults(&self) -> Vec<Fault> {
-        self.faults_at(u32::MAX)
+    /// Returns all validation errors. Does not check whether the job fits any node.
+    pub fn validate(&self) -> Vec<ValidationError> {
+        self.validate_for_version(u32::MAX)
     }
 
-    /// The faults for which a cluster of this version refuses it. All masters of that version must agree on them, so a rule or
-    /// limit only ever changes with a new version: a test holds what each one refuses.
-    pub fn faults_at(&self, version: u32) -> Vec<Fault> {
-        let mut faults = Vec::new();
+    /// Validates the spec by the rules of a cluster version. All masters of that version must agree on the result, so a
+    /// rule or limit may change only with a new version. A test pins what each version rejects.
+    pub fn validate_for_version(&self, version: u32) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
         match &self.batch {
-            // Scripts name their jobs after models and directories.
+            // Slurm scripts name their jobs after models and directories, so `/` is allowed.
             Some(batch) => {
-                let most = match version < crate::job_rules::RELEASE_0_3 {
+                let max_len = match version < crate::job_rules::RELEASE_0_3 {
                     true => MAX_NAME_LEN,
-                    false => crate::slurm_job::MAX_NOTE_BYTES,
+                    false => crate::slurm_job::MAX_COMMENT_BYTES,
                 };
-                name_faults_up_to("name", &self.name.replace('/', "_"), most, &mut faults);
-                batch.faults(self, &mut faults);
+                validate_name_up_to("name", &self.name.replace('/', "_"), max_len, &mut errors);
+                batch.errors(self, &mut errors);
             }
-            None => name_faults("name", &self.name, &mut faults),
+            None => validate_name("name", &self.name, &mut errors),
         }
-        if let Some(booking) = &self.booking {
-            booking.faults(&mut faults);
+        if let Some(accounting) = &self.accounting {
+            accounting.errors(&mut errors);
         }
         if let Some(pods) = &self.pods {
-            pods.faults(self, &mut faults);
+            pods.errors(self, &mut errors);
         } else if self.has_slices() {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "slice_milligpu",
                 "only pods have GPU slices",
                 "request a share of a GPU with `milligpu`",
             ));
         }
-        name_faults("queue", &self.queue, &mut faults);
-        name_faults("user", &self.user, &mut faults);
-        let as_written = version >= AS_WRITTEN_SINCE;
-        self.group_faults(as_written && self.has_head(), &mut faults);
-        self.text_faults(as_written, &mut faults);
-        if as_written {
-            self.start_faults(&mut faults);
+        validate_name("queue", &self.queue, &mut errors);
+        validate_name("user", &self.user, &mut errors);
+        let has_templates = version >= TEMPLATES_SINCE;
+        self.validate_groups(has_templates && self.has_head(), &mut errors);
+        self.validate_text(has_templates, &mut errors);
+        if has_templates {
+            self.validate_launch(&mut errors);
         }
-        self.setting_faults(&mut faults);
-        self.order_faults(&mut faults);
-        self.role_faults(&mut faults);
+        self.validate_legacy_settings(&mut errors);
+        self.validate_lifecycle(&mut errors);
+        self.validate_roles(&mut errors);
         if let Some(service) = &self.service {
-            service.faults(self, &mut faults);
+            service.errors(self, &mut errors);
         }
-        let of_notify = self.notify.iter().flat_map(|notify| notify.faults(true));
-        faults.extend(of_notify.map(|fault| fault.within("notify")));
+        let notify_errors = self.notify.iter().flat_map(|notify| notify.validate(true));
+        errors.extend(notify_errors.map(|error| error.nested_in("notify")));
         if let Some(setup) = &self.setup {
-            setup.faults(self, as_written, &mut faults);
+            setup.errors(self, has_templates, &mut errors);
         }
         if self.checkpoint.keep == 0 {
             let hint = "keep at least 1";
-            faults.push(Fault::new("checkpoint.keep", "0 checkpoints", hint));
+            errors.push(ValidationError::new(
+                "checkpoint.keep",
+                "0 checkpoints",
+                hint,
+            ));
         }
         if self.grace_ms > MAX_GRACE_MS {
-            let what = format!("{} is too long", exact_duration(self.grace_ms));
+            let problem = format!("{} is too long", exact_duration(self.grace_ms));
             let hint = format!("at most {}", exact_duration(MAX_GRACE_MS));
-            faults.push(Fault::new("grace", what, hint));
+            errors.push(ValidationError::new("grace", problem, hint));
         }
-        faults
+        errors
     }
 
-    /// What is wrong with the settings that say how its commands start.
-    fn start_faults(&self, faults: &mut Vec<Fault>) {
+    /// Validates the settings that determine how commands are launched.
+    fn validate_launch(&self, errors: &mut Vec<ValidationError>) {
         if let Some(launcher) = &self.launcher {
-            launcher.faults(self, faults);
+            launcher.errors(self, errors);
         }
         if let Some(origin) = &self.origin {
-            origin.faults(faults);
+            origin.errors(errors);
         }
         if let Some(watch) = &self.checkpoint.watch {
-            watch.faults(faults);
-            // With that value, tasks find the part of the Python package that saves on request.
+            watch.errors(errors);
+            // Tasks need the value `auto` to load the Python hook that checkpoints on request.
             if let Some(other) = self.env.get("BERTH_PROGRESS").filter(|v| *v != "auto") {
-                let what = format!("given beside env.BERTH_PROGRESS = {other:?}");
+                let problem = format!("given beside env.BERTH_PROGRESS = {other:?}");
                 let hint = "drop that variable, or set it to \"auto\"";
-                faults.push(Fault::new("checkpoint.watch", what, hint));
+                errors.push(ValidationError::new("checkpoint.watch", problem, hint));
             }
         }
         if self.dashboard == Some(0) {
             let hint = "a port, or 1 for the first of the worker's own ports";
-            faults.push(Fault::new("dashboard", "0 is no port", hint));
+            errors.push(ValidationError::new("dashboard", "0 is no port", hint));
         }
     }
 
-    /// What is wrong with arrays, dependencies and ends.
-    fn order_faults(&self, faults: &mut Vec<Fault>) {
+    /// Validates arrays, dependencies, and the settings that determine how the job ends.
+    fn validate_lifecycle(&self, errors: &mut Vec<ValidationError>) {
         if let Some(array) = &self.array {
-            array.faults(faults);
+            array.errors(errors);
             if self.start_now {
                 let hint = "drop one of them";
-                faults.push(Fault::new(
+                errors.push(ValidationError::new(
                     "start_now",
                     "array elements start as resources become free",
                     hint,
                 ));
             }
         }
-        self.starts.faults(self.array.is_some(), faults);
-        let of_name = |name: &String| self.groups.iter().any(|group| group.name == *name);
-        if let Some(name) = self.ends_with.as_ref().filter(|name| !of_name(name)) {
-            let what = format!("no group is named `{}`", name.escape_debug());
+        self.starts.errors(self.array.is_some(), errors);
+        let is_group = |name: &String| self.groups.iter().any(|group| group.name == *name);
+        if let Some(name) = self.ends_with.as_ref().filter(|name| !is_group(name)) {
+            let problem = format!("no group is named `{}`", name.escape_debug());
             let names: Vec<&str> = self
                 .groups
                 .iter()
                 .map(|group| group.name.as_str())
                 .collect();
             let hint = format!("the job has {}", names.join(", "));
-            faults.push(Fault::new("ends_with", what, hint));
+            errors.push(ValidationError::new("ends_with", problem, hint));
         }
         if self.tasks.allocation {
             let several =
                 (self.groups.len() > 1 && self.batch.is_none()) || self.ends_with.is_some();
             if several || self.groups.iter().any(|group| !group.gang) {
-                let what = "an allocation has one group of workers, which start together";
+                let problem = "an allocation has one group of workers, which start together";
                 let hint = "drop `groups`, `ends_with` and `gang`, or `allocation`";
-                faults.push(Fault::new("allocation", what, hint));
+                errors.push(ValidationError::new("allocation", problem, hint));
             }
         }
         if let Some(signal) = self.tasks.signal {
             if self.batch.is_some() {
-                // As under Slurm; the leader makes it fit the limit that the job gets.
+                // Accepted as in Slurm; the leader adjusts the signal to the job's eventual time limit.
             } else if self.time_limit_ms == 0 {
                 let hint = "add time_limit";
-                faults.push(Fault::new("signal", "there is no time limit", hint));
+                errors.push(ValidationError::new(
+                    "signal",
+                    "there is no time limit",
+                    hint,
+                ));
             } else if signal.before_ms >= self.time_limit_ms {
-                let what = format!(
+                let problem = format!(
                     "{} before a limit of {}",
                     exact_duration(signal.before_ms),
                     exact_duration(self.time_limit_ms)
                 );
-                faults.push(Fault::new("signal", what, "less time before the limit"));
+                errors.push(ValidationError::new(
+                    "signal",
+                    problem,
+                    "less time before the limit",
+                ));
             }
             if !(1..=64).contains(&signal.signal) {
-                let what = format!("signal {} does not exist", signal.signal);
-                faults.push(Fault::new("signal", what, "a name such as USR1"));
+                let problem = format!("signal {} does not exist", signal.signal);
+                errors.push(ValidationError::new(
+                    "signal",
+                    problem,
+                    "a name such as USR1",
+                ));
             }
         }
         if self.restart.after_time_limit == Some(true) && self.time_limit_ms == 0 {
             let hint = "add time_limit";
             let field = "restart.after_time_limit";
-            faults.push(Fault::new(field, "there is no time limit", hint));
+            errors.push(ValidationError::new(field, "there is no time limit", hint));
         }
     }
 
-    fn group_faults(&self, may_serve: bool, faults: &mut Vec<Fault>) {
+    fn validate_groups(&self, command_optional: bool, errors: &mut Vec<ValidationError>) {
         if self.groups.is_empty() {
             let hint = "add [[groups]] with a command";
-            faults.push(Fault::new("groups", "no group of workers", hint));
+            errors.push(ValidationError::new("groups", "no group of workers", hint));
         }
         if self.groups.len() > MAX_GROUPS {
-            let what = format!("{} groups", self.groups.len());
-            faults.push(Fault::new("groups", what, format!("at most {MAX_GROUPS}")));
+            let problem = format!("{} groups", self.groups.len());
+            errors.push(ValidationError::new(
+                "groups",
+                problem,
+                format!("at most {MAX_GROUPS}"),
+            ));
             return;
         }
         for (i, group) in self.groups.iter().enumerate() {
-            let may_serve = group.has_head() || may_serve && !group.has_own_world();
-            group.faults(format_args!("groups[{i}]"), may_serve, faults);
+            let command_optional = group.has_head() || command_optional && !group.has_own_world();
+            group.errors(format_args!("groups[{i}]"), command_optional, errors);
             if self.groups[..i].iter().any(|g| g.name == group.name) {
-                let what = format!(
+                let problem = format!(
                     "another group is named `{}`, too",
                     group.name.escape_debug()
                 );
                 let field = format!("groups[{i}].name");
-                faults.push(Fault::new(field, what, "give each group a name of its own"));
+                errors.push(ValidationError::new(
+                    field,
+                    problem,
+                    "give each group a name of its own",
+                ));
             }
         }
-        let most = self
+        let max_workers = self
             .groups
             .iter()
             .fold(0u64, |n, g| n + u64::from(g.max_workers));
-        if most > u64::from(MAX_WORKERS) {
-            let what = format!("{most} workers in all");
-            faults.push(Fault::new("groups", what, format!("at most {MAX_WORKERS}")));
+        if max_workers > u64::from(MAX_WORKERS) {
+            let problem = format!("{max_workers} workers in all");
+            errors.push(ValidationError::new(
+                "groups",
+                problem,
+                format!("at most {MAX_WORKERS}"),
+            ));
         }
     }
 
-    fn text_faults(&self, has_placeholders: bool, faults: &mut Vec<Fault>) {
+    fn validate_text(&self, has_placeholders: bool, errors: &mut Vec<ValidationError>) {
         if self.text_bytes() > MAX_TEXT_BYTES {
-            let what = format!("commands, env and labels take {} bytes", self.text_bytes());
+            let problem = format!("commands, env and labels take {} bytes", self.text_bytes());
             let hint = format!("at most {MAX_TEXT_BYTES}; put large data into files");
-            faults.push(Fault::new("env", what, hint));
+            errors.push(ValidationError::new("env", problem, hint));
         }
-        env_faults(&self.env, faults);
+        validate_env(&self.env, errors);
         let directories = [
             ("work_dir", &self.work_dir),
             ("checkpoint.dir", &self.checkpoint.dir),
         ];
         for (field, directory) in directories {
-            // Whether a placeholder stands for an absolute path is checked with its values.
-            let is_open = has_placeholders && directory.starts_with(['{', '$']);
-            if !directory.is_empty() && !directory.starts_with('/') && !is_open {
-                let what = format!("`{}` is not absolute", directory.escape_debug());
-                faults.push(Fault::new(field, what, "start with `/`"));
+            // Whether a placeholder expands to an absolute path is checked once its value is known.
+            let is_templated = has_placeholders && directory.starts_with(['{', '$']);
+            if !directory.is_empty() && !directory.starts_with('/') && !is_templated {
+                let problem = format!("`{}` is not absolute", directory.escape_debug());
+                errors.push(ValidationError::new(field, problem, "start with `/`"));
             }
             if directory.contains('\0') {
-                faults.push(Fault::new(field, "contains a NUL byte", "remove it"));
+                errors.push(ValidationError::new(
+                    field,
+                    "contains a NUL byte",
+                    "remove it",
+                ));
             }
         }
     }
 
     /// Bytes of free text, which is what makes a spec large.
     pub fn text_bytes(&self) -> usize {
-        let map =
+        let map_bytes =
             |m: &BTreeMap<String, String>| m.iter().map(|(k, v)| k.len() + v.len()).sum::<usize>();
         let groups: usize = self
             .groups
@@ -638,11 +661,11 @@ impl JobSpec {
                 let nodes: usize = nodes.map(String::len).sum();
                 let command = g.command.iter().map(String::len).sum::<usize>();
                 let role = g.role.as_deref().map_or(0, crate::RoleSpec::text_bytes);
-                command + map(&g.node_labels) + types + nodes + role
+                command + map_bytes(&g.node_labels) + types + nodes + role
             })
             .sum();
         groups
-            + map(&self.env)
+            + map_bytes(&self.env)
             + self
                 .labels
                 .iter()
@@ -652,7 +675,7 @@ impl JobSpec {
             + self.checkpoint.dir.len()
             + (self.checkpoint.resume.iter().map(|word| word.len() + 1)).sum::<usize>()
             + self.starts.workflow.len()
-            + self.setup.as_deref().map_or(0, Setup::text_bytes)
+            + self.setup.as_deref().map_or(0, JobEnvironment::text_bytes)
             + self.array.as_deref().map_or(0, ArraySpec::text_bytes)
             + (self.origin.as_ref()).map_or(0, |origin| origin.directory.len())
             + (self.checkpoint.watch.as_ref()).map_or(0, |w| w.pattern.len() + w.complete.len())
@@ -660,18 +683,32 @@ impl JobSpec {
 }
 
 impl GroupSpec {
-    fn faults(&self, at: impl Display + Copy, may_serve: bool, faults: &mut Vec<Fault>) {
-        name_faults_up_to(format_args!("{at}.name"), &self.name, MAX_NAME_LEN, faults);
-        if self.command.first().map_or(!may_serve, String::is_empty) {
-            faults.push(Fault::new(
-                format!("{at}.command"),
+    fn errors(
+        &self,
+        path: impl Display + Copy,
+        command_optional: bool,
+        errors: &mut Vec<ValidationError>,
+    ) {
+        validate_name_up_to(
+            format_args!("{path}.name"),
+            &self.name,
+            MAX_NAME_LEN,
+            errors,
+        );
+        if self
+            .command
+            .first()
+            .map_or(!command_optional, String::is_empty)
+        {
+            errors.push(ValidationError::new(
+                format!("{path}.command"),
                 "no program",
                 "give a list such as [\"python3\", \"train.py\"]",
             ));
         }
         if self.command.iter().any(|c| c.contains('\0')) {
-            faults.push(Fault::new(
-                format!("{at}.command"),
+            errors.push(ValidationError::new(
+                format!("{path}.command"),
                 "contains a NUL byte",
                 "remove it",
             ));
@@ -684,30 +721,38 @@ impl GroupSpec {
         ];
         for (field, count) in items {
             if count > MAX_ITEMS {
-                let what = format!("{count} items");
+                let problem = format!("{count} items");
                 let hint = format!("at most {MAX_ITEMS}");
-                faults.push(Fault::new(format!("{at}.{field}"), what, hint));
+                errors.push(ValidationError::new(
+                    format!("{path}.{field}"),
+                    problem,
+                    hint,
+                ));
             }
         }
         if self.resources.ports > MAX_PORTS {
-            let what = format!("{} ports", self.resources.ports);
+            let problem = format!("{} ports", self.resources.ports);
             let hint = format!("at most {MAX_PORTS}");
-            faults.push(Fault::new(format!("{at}.resources.ports"), what, hint));
+            errors.push(ValidationError::new(
+                format!("{path}.resources.ports"),
+                problem,
+                hint,
+            ));
         }
         if !self.resources.counted.is_empty() {
-            let field = format!("{at}.resources.custom_resources");
-            self.resources.counted.faults(&field, faults);
+            let field = format!("{path}.resources.custom_resources");
+            self.resources.counted.errors(&field, errors);
         }
-        self.size_faults(at, faults);
+        self.validate_sizes(path, errors);
         if let Some(layout) = &self.layout {
-            layout.faults(&at.to_string(), faults);
+            layout.errors(&path.to_string(), errors);
         }
         let milligpu = self.resources.milligpu;
         if milligpu > MILLI && !milligpu.is_multiple_of(MILLI) {
-            let what = format!("{} GPUs", f64::from(milligpu) / f64::from(MILLI));
-            faults.push(Fault::new(
-                format!("{at}.resources.gpus"),
-                what,
+            let problem = format!("{} GPUs", f64::from(milligpu) / f64::from(MILLI));
+            errors.push(ValidationError::new(
+                format!("{path}.resources.gpus"),
+                problem,
                 "a whole number, or a fraction below 1",
             ));
         }
@@ -715,12 +760,12 @@ impl GroupSpec {
             && self
                 .layout
                 .as_ref()
-                .is_none_or(|own| own.share(1).gpus == 0)
+                .is_none_or(|layout| layout.node_share(1).gpus == 0)
             && (!self.resources.gpu_types.is_empty() || self.resources.gpu_mem_bytes > 0)
         {
             let hint = "add gpus = 1, or drop gpu_types and gpu_memory";
-            faults.push(Fault::new(
-                format!("{at}.resources.gpus"),
+            errors.push(ValidationError::new(
+                format!("{path}.resources.gpus"),
                 "the kind of GPU is given, but no number of GPUs",
                 hint,
             ));
@@ -728,16 +773,16 @@ impl GroupSpec {
     }
 }
 
-pub(crate) fn env_faults(env: &BTreeMap<String, String>, faults: &mut Vec<Fault>) {
+pub(crate) fn validate_env(env: &BTreeMap<String, String>, errors: &mut Vec<ValidationError>) {
     for key in env.keys() {
         if key.is_empty() || key.contains(['=', '\0']) {
-            let what = format!("`{}` is no variable name", key.escape_debug());
+            let problem = format!("`{}` is no variable name", key.escape_debug());
             let hint = "use letters, digits and `_`";
-            faults.push(Fault::new("env", what, hint));
+            errors.push(ValidationError::new("env", problem, hint));
         }
     }
     if env.values().any(|v| v.contains('\0')) {
-        faults.push(Fault::new(
+        errors.push(ValidationError::new(
             "env",
             "a value contains a NUL byte",
             "remove it",
@@ -745,26 +790,35 @@ pub(crate) fn env_faults(env: &BTreeMap<String, String>, faults: &mut Vec<Fault>
     }
 }
 
-/// What is wrong with the name of a job, queue, group or user.
-pub fn name_faults(field: &str, name: &str, faults: &mut Vec<Fault>) {
-    name_faults_up_to(field, name, MAX_NAME_LEN, faults);
+/// Validates the name of a job, queue, group or user.
+pub fn validate_name(field: &str, name: &str, errors: &mut Vec<ValidationError>) {
+    validate_name_up_to(field, name, MAX_NAME_LEN, errors);
 }
 
-fn name_faults_up_to(field: impl Display, name: &str, most: usize, faults: &mut Vec<Fault>) {
+fn validate_name_up_to(
+    field: impl Display,
+    name: &str,
+    max_len: usize,
+    errors: &mut Vec<ValidationError>,
+) {
     if name.is_empty() {
-        faults.push(Fault::new(field.to_string(), "empty", "give a name"));
-    } else if name.len() > most {
-        faults.push(Fault::new(
+        errors.push(ValidationError::new(
+            field.to_string(),
+            "empty",
+            "give a name",
+        ));
+    } else if name.len() > max_len {
+        errors.push(ValidationError::new(
             field.to_string(),
             format!("{} bytes long", name.len()),
-            format!("at most {most}"),
+            format!("at most {max_len}"),
         ));
     } else if name == "." || name == ".." || name.chars().any(|c| c.is_control() || c == '/') {
-        let what = match name.contains('/') {
+        let problem = match name.contains('/') {
             true => format!("`{}` contains `/`", name.escape_debug()),
             false => format!("`{}` is no name", name.escape_debug()),
         };
         let hint = "use letters, digits, `-`, `_` and `.`";
-        faults.push(Fault::new(field.to_string(), what, hint));
+        errors.push(ValidationError::new(field.to_string(), problem, hint));
     }
 }

@@ -1,30 +1,30 @@
-//! What a job needs around its processes: files, secrets, an image, an account.
+//! A job's runtime environment: files, secrets, datasets, container image and Unix account.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::job_inputs::{MAX_SOURCE_BYTES, is_sha256};
-use crate::output_pattern::Placeholders;
-use crate::secret::variable_fault;
-use crate::{Abilities, Account, Fault, Image, JobSpec};
+use crate::output_pattern::OutputPlaceholders;
+use crate::secret::variable_name_error;
+use crate::{AgentCapabilities, ContainerImage, JobSpec, UnixAccount, ValidationError};
 
-/// The cluster version that brought setups.
+/// The cluster version that introduced `JobEnvironment`.
 pub const SETUP_SINCE: u32 = 7;
-/// Most secrets, datasets, mounts or patterns of one job.
+/// Maximum number of secrets, datasets, mounts or download patterns per job.
 pub const MAX_SETUP_ITEMS: usize = 64;
 
-/// What a node sets up before a task starts.
+/// Everything that a node prepares before a task starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Setup {
+pub struct JobEnvironment {
     /// File for standard output, as a [pattern](crate::output_pattern); the agent's own if empty.
     pub output: String,
     /// File for standard error; `output` if empty.
     pub error: String,
-    /// Keep what these files held before the job.
+    /// Appends to the output files instead of truncating them.
     pub append: bool,
-    /// A directory that travels with the job.
-    pub upload: Option<Upload>,
+    /// A directory that is uploaded with the job.
+    pub upload: Option<DirectoryUpload>,
     /// Files of the working directory that `berth fetch` brings back, as in `.gitignore`.
     pub download: Vec<String>,
     /// Paths or URLs by name.
@@ -33,16 +33,15 @@ pub struct Setup {
     pub secrets: Vec<String>,
     /// Secrets that become files; the variable has the path.
     pub secret_files: Vec<String>,
-    /// The container.
-    pub image: Option<Image>,
-    /// The user's account, where masters send it.
-    pub account: Option<Account>,
+    pub image: Option<ContainerImage>,
+    /// The user's Unix account, on clusters whose masters send it.
+    pub account: Option<UnixAccount>,
 }
 
 /// A directory as an archive that masters keep in chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Upload {
-    /// Where it came from, on the submitter's machine.
+pub struct DirectoryUpload {
+    /// The source path on the submitter's machine.
     pub directory: String,
     /// SHA-256 of the chunk that lists the others; empty until it is sent.
     pub index: String,
@@ -52,27 +51,25 @@ pub struct Upload {
     pub bytes: u64,
 }
 
-impl Setup {
-    /// True if a node has something to fetch for it.
+impl JobEnvironment {
+    /// True if a node must fetch something before tasks can start.
     pub fn has_inputs(&self) -> bool {
         self.image.is_some() || self.upload.is_some() || !self.datasets.is_empty()
     }
 
-    /// What a node must be able to do for it.
-    pub fn abilities(&self) -> Abilities {
+    pub fn required_capabilities(&self) -> AgentCapabilities {
         let only_account = Self {
             account: self.account.clone(),
             ..Self::default()
         };
-        Abilities {
+        AgentCapabilities {
             files: *self != only_account,
             images: self.image.is_some(),
             datasets: !self.datasets.is_empty(),
-            ..Abilities::default()
+            ..AgentCapabilities::default()
         }
     }
 
-    /// Names of all its secrets.
     pub fn secret_names(&self) -> impl Iterator<Item = &String> {
         self.secrets.iter().chain(&self.secret_files)
     }
@@ -89,7 +86,12 @@ impl Setup {
         texts.into_iter().map(String::len).sum()
     }
 
-    pub(crate) fn faults(&self, spec: &JobSpec, has_placeholders: bool, faults: &mut Vec<Fault>) {
+    pub(crate) fn errors(
+        &self,
+        spec: &JobSpec,
+        has_placeholders: bool,
+        errors: &mut Vec<ValidationError>,
+    ) {
         for (field, count) in [
             ("download", self.download.len()),
             ("datasets", self.datasets.len()),
@@ -101,16 +103,16 @@ impl Setup {
         ] {
             if count > MAX_SETUP_ITEMS {
                 let hint = format!("at most {MAX_SETUP_ITEMS}");
-                return faults.push(Fault::new(field, format!("{count} items"), hint));
+                return errors.push(ValidationError::new(field, format!("{count} items"), hint));
             }
         }
-        self.file_faults(spec, faults);
+        self.validate_files(spec, errors);
         for (field, names) in [
             ("secrets", &self.secrets),
             ("secret_files", &self.secret_files),
         ] {
             for name in names {
-                faults.extend(variable_fault(field, name));
+                errors.extend(variable_name_error(field, name));
                 if spec.env.contains_key(name)
                     || spec
                         .groups
@@ -119,33 +121,37 @@ impl Setup {
                         .any(|(key, _)| key == name)
                     || self.secret_names().filter(|other| *other == name).count() > 1
                 {
-                    let what = format!("the variable `{}` is set twice", name.escape_debug());
-                    faults.push(Fault::new(
+                    let problem = format!("the variable `{}` is set twice", name.escape_debug());
+                    errors.push(ValidationError::new(
                         field,
-                        what,
+                        problem,
                         "name it once in `env`, `secrets` and `secret_files`",
                     ));
                 }
             }
         }
         for (name, source) in &self.datasets {
-            faults.extend(variable_fault("datasets", name));
+            errors.extend(variable_name_error("datasets", name));
             let is_url =
                 source.starts_with(|c: char| c.is_ascii_alphabetic()) && source.contains("://");
-            let is_open = has_placeholders && source.starts_with(['{', '$']);
-            if !(source.starts_with('/') || is_url || is_open)
+            let is_templated = has_placeholders && source.starts_with(['{', '$']);
+            if !(source.starts_with('/') || is_url || is_templated)
                 || source.len() > MAX_SOURCE_BYTES
                 || source.contains(char::is_control)
             {
-                let what = format!("`{}` is no source", source.escape_debug());
+                let problem = format!("`{}` is no source", source.escape_debug());
                 let hint = format!("an absolute path or a URL of at most {MAX_SOURCE_BYTES} bytes");
-                faults.push(Fault::new(format!("datasets.{name}"), what, hint));
+                errors.push(ValidationError::new(
+                    format!("datasets.{name}"),
+                    problem,
+                    hint,
+                ));
             }
         }
         if let Some(image) = &self.image {
-            image.faults(faults);
+            image.errors(errors);
             if spec.start_now {
-                faults.push(Fault::new(
+                errors.push(ValidationError::new(
                     "start_now",
                     "a job with an image waits for its import",
                     "drop one of them",
@@ -154,14 +160,14 @@ impl Setup {
         }
     }
 
-    fn file_faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
+    fn validate_files(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         for (field, pattern) in [("output", &self.output), ("error", &self.error)] {
-            if let Err(unknown) = Placeholders::default().fill(pattern) {
-                let what = format!("`{}` is no placeholder", unknown.escape_debug());
+            if let Err(unknown) = OutputPlaceholders::default().fill(pattern) {
+                let problem = format!("`{}` is no placeholder", unknown.escape_debug());
                 let hint = "%j job, %x name, %u user, %A array, %a index, %t rank, %N node, %n its number, %r restarts, %% for %";
-                faults.push(Fault::new(field, what, hint));
+                errors.push(ValidationError::new(field, problem, hint));
             } else if pattern.ends_with('/') || pattern.contains('\0') {
-                faults.push(Fault::new(
+                errors.push(ValidationError::new(
                     field,
                     "names no file",
                     "such as \"logs/%x-%j.txt\"",
@@ -173,16 +179,20 @@ impl Setup {
                 || pattern.starts_with('/')
                 || pattern.split('/').any(|part| part == "..")
             {
-                let what = format!(
+                let problem = format!(
                     "`{}` is not below the working directory",
                     pattern.escape_debug()
                 );
-                faults.push(Fault::new("download", what, "such as \"out/**\""));
+                errors.push(ValidationError::new(
+                    "download",
+                    problem,
+                    "such as \"out/**\"",
+                ));
             }
         }
         let Some(upload) = &self.upload else { return };
         if !spec.work_dir.is_empty() {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "work_dir",
                 "tasks start in the directory of `upload`",
                 "drop one of them",
@@ -192,7 +202,7 @@ impl Setup {
             .iter()
             .any(|hash| !hash.is_empty() && !is_sha256(hash))
         {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "upload",
                 "a hash is no SHA-256",
                 "64 hexadecimal digits in lower case",
@@ -203,12 +213,12 @@ impl Setup {
 
 impl JobSpec {
     /// The image that has to be imported before the job may be placed.
-    pub fn awaited_image(&self) -> Option<&Image> {
+    pub fn unpinned_image(&self) -> Option<&ContainerImage> {
         let image = self.setup.as_ref()?.image.as_ref()?;
         image.pinned.is_empty().then_some(image)
     }
 
-    /// Paths and URLs of its datasets.
+    /// The paths and URLs of the job's datasets.
     pub fn dataset_sources(&self) -> impl Iterator<Item = &String> {
         self.setup.iter().flat_map(|setup| setup.datasets.values())
     }

@@ -1,45 +1,43 @@
-//! Supplies: the uploads, images and datasets that nodes keep in their stores.
+//! Job inputs that nodes cache: uploads, images and datasets.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Account, JobId};
+use crate::{JobId, UnixAccount};
 
-/// Most datasets of one node that masters know of.
+/// Maximum number of cached datasets that masters track per node.
 pub const MAX_STORED_DATASETS: usize = 64;
 /// Longest path or URL of a dataset.
 pub const MAX_SOURCE_BYTES: usize = 400;
 
-/// What the log is told about supplies. The list is append-only.
+/// An update about images or cached datasets. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SupplyNote {
-    /// A job's image is in the cluster, or cannot be had.
+pub enum InputUpdate {
+    /// The import of a job's image has succeeded or failed.
     Imported {
-        /// The job.
         job: JobId,
-        /// What it is pinned to, or why the job fails.
+        /// The pinned image, or the error that fails the job.
         result: Result<String, String>,
     },
-    /// A node has these datasets and no others.
+    /// The complete list of a node's cached datasets.
     Datasets {
-        /// Its name.
+        /// The node's name.
         node: String,
-        /// Their paths or URLs.
+        /// The datasets' paths or URLs.
         sources: Vec<String>,
     },
 }
 
-/// A job that waits for its image.
+/// A pending import of a job's image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Import {
-    /// The job.
+pub struct ImageImport {
     pub job: JobId,
-    /// Whose rights count.
+    /// The user whose permissions apply.
     pub user: String,
-    /// That user's account, where masters send it.
-    pub account: Option<Account>,
+    /// The user's Unix account, on clusters whose masters send it.
+    pub account: Option<UnixAccount>,
     /// The image as the job names it.
     pub source: String,
-    /// Some nodes that can import it, best first.
+    /// Candidate nodes for the import, best first.
     pub nodes: Vec<String>,
 }
 
@@ -48,7 +46,7 @@ pub fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Lower-case hexadecimal.
+/// Encodes bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -1,25 +1,26 @@
-//! When a job may start, where, and what its tasks are told: settings that most jobs leave alone.
+//! Optional job settings (start conditions, task rules, topology), changes to jobs, and the cluster versions that they
+//! require.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Amendment, Epoch, Fault, GroupSpec, Indices, JobId, JobSpec, Recipients, Revision, StepExit,
-    StepRecord,
+    Epoch, GroupSpec, IndexRanges, JobAmendment, JobId, JobSpec, PendingJobUpdate, SignalTarget,
+    StepExit, StepRecord, ValidationError,
 };
 
-/// Most jobs that one job waits for.
+/// Maximum number of dependencies per job.
 pub const MAX_DEPENDENCIES: usize = 1_024;
 
-/// The cluster version that brought these settings, and arrays.
+/// The cluster version that introduced start rules, task rules, placement rules and arrays.
 const RULES_SINCE: u32 = 6;
-/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: jobs as they were written, workflows, queue limits,
+/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: job templates, workflows, queue limits,
 /// usage, services, metrics, notifications, resizing, batch jobs, revisions and pods. Versions 8 to 14 are [`crate::unreleased`].
 pub const RELEASE_0_3: u32 = 15;
 /// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for all steps.
 pub const GUARANTEES_SINCE: u32 = 16;
-/// The cluster version from which on masters keep a job's request as it was submitted, and resolve its queues when they plan. It also
-/// brought atomic updates, roles with their own launcher and world, warnings about hardware, the reboot and removal of nodes, and for
-/// services restricted API keys, their usage, and models by replica; and teams, QOS and holds by admins.
+/// The cluster version from which masters keep a job's original request, and resolve its queues when they plan. It also
+/// introduced atomic updates, roles with their own launcher and world, hardware warnings, node reboot and removal,
+/// restricted API keys and their usage, per-replica models, teams, QOS and admin holds.
 pub const REQUESTS_SINCE: u32 = 17;
 /// The cluster version of release 0.5.0. Commands and rules of `apply` that 0.4.0 lacks need it.
 pub const RELEASE_0_5: u32 = 18;
@@ -29,17 +30,19 @@ impl JobSpec {
         self.preemptible.is_some()
             || self.groups.iter().any(|group| !group.sizes.is_empty())
             || self.checkpoint.inherits.is_some()
-            || (self.checkpoint.resume.iter()).any(|word| word.contains(crate::job::RESUME_STEP))
+            || (self.checkpoint.resume.iter())
+                .any(|word| word.contains(crate::job::STEP_PLACEHOLDER))
     }
 
-    /// True if it has a setting of [`RELEASE_0_3`] other than origin and dashboard, which older masters take in another form.
-    pub fn has_settings_of_0_3(&self) -> bool {
-        let is_open = |path: &str| !path.is_empty() && !path.starts_with('/');
+    /// True if the spec uses a setting of [`RELEASE_0_3`] other than origin and dashboard, which older masters accept
+    /// in another form.
+    pub fn needs_release_0_3(&self) -> bool {
+        let is_templated = |path: &str| !path.is_empty() && !path.starts_with('/');
         self.pods.is_some()
             || self.starts.one_of
             || self.starts.delay_ms > 0
             || self.batch.is_some()
-            || self.booking.is_some()
+            || self.accounting.is_some()
             || self.restart.requeue.is_some()
             || self.restart.standby.is_some()
             || self.borrow.is_some()
@@ -50,8 +53,8 @@ impl JobSpec {
             || self.launcher.is_some()
             || self.checkpoint.watch.is_some()
             || !self.checkpoint.resume.is_empty()
-            || is_open(&self.work_dir)
-            || is_open(&self.checkpoint.dir)
+            || is_templated(&self.work_dir)
+            || is_templated(&self.checkpoint.dir)
             || (self.groups.iter())
                 .any(|group| group.layout.is_some() || group.resources.per_node > 0)
             || (self.array.as_ref())
@@ -60,20 +63,20 @@ impl JobSpec {
     }
 
     fn has_rules(&self) -> bool {
-        let places = |group: &GroupSpec| {
-            let names = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
-            names || group.within.is_some() || group.resources.ports > 0
+        let has_placement_rules = |group: &GroupSpec| {
+            let lists_nodes = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
+            lists_nodes || group.within.is_some() || group.resources.ports > 0
         };
         self.array.is_some()
             || self.starts != StartRules::default()
             || self.ends_with.is_some()
             || self.tasks != TaskRules::default()
             || self.restart.after_time_limit.is_some()
-            || self.groups.iter().any(places)
+            || self.groups.iter().any(has_placement_rules)
     }
 
-    /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
-    pub fn since(&self) -> u32 {
+    /// The first cluster version that supports everything in this spec. Older masters would ignore the newer settings.
+    pub fn min_cluster_version(&self) -> u32 {
         if self.has_slices() {
             return RELEASE_0_5;
         }
@@ -85,7 +88,7 @@ impl JobSpec {
                 .pods
                 .as_ref()
                 .is_some_and(|pods| pods.needs_workloads())
-            || self.clearance.is_some()
+            || self.authorization.is_some()
         {
             return REQUESTS_SINCE;
         }
@@ -100,7 +103,7 @@ impl JobSpec {
         if self.needs_guarantees() {
             return GUARANTEES_SINCE;
         }
-        if self.has_settings_of_0_3() || self.origin.is_some() || self.dashboard.is_some() {
+        if self.needs_release_0_3() || self.origin.is_some() || self.dashboard.is_some() {
             return RELEASE_0_3;
         }
         match (&self.setup, self.has_rules()) {
@@ -111,141 +114,137 @@ impl JobSpec {
     }
 }
 
-/// What must have happened before a job starts.
+/// Conditions that must hold before a job starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRules {
-    /// Jobs that come first.
-    pub after: Vec<Dependency>,
-    /// What becomes of the job if that can never be.
-    pub unmet: Unmet,
+    pub after: Vec<JobDependency>,
+    /// Applies if a dependency can never be met.
+    pub unmet: UnmetDependencyAction,
     /// Jobs of the same user and name run one at a time, in order.
     pub one_at_a_time: bool,
-    /// Not before this time.
+    /// The earliest start time.
     pub begin_ms: u64,
-    /// Not before somebody says so.
+    /// The job does not start until it is released.
     pub held: bool,
-    /// Jobs with the same text were submitted together.
+    /// The id shared by jobs that were submitted together.
     pub workflow: String,
     /// One of `after` is enough.
     #[serde(default)]
     pub one_of: bool,
-    /// Not before a job whose start it waits for has run so long.
+    /// How long a job must have run to satisfy a dependency on its start.
     #[serde(default)]
     pub delay_ms: u64,
 }
 
-/// A job that comes first.
+/// A dependency on another job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Dependency {
-    /// Which; an array counts once all of its elements do.
+pub struct JobDependency {
+    /// The job to wait for. An array satisfies the dependency once all its elements do.
     pub job: JobId,
-    /// What it must have done.
-    pub when: When,
+    pub when: DependencyKind,
 }
 
-/// What a job must have done.
+/// The condition that the other job must meet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum When {
-    /// Ended well.
+pub enum DependencyKind {
+    /// The job succeeded.
     #[default]
     Ok,
-    /// Ended, in whatever way.
+    /// The job finished, with any outcome.
     Any,
-    /// Ended badly.
+    /// The job finished without success.
     Failed,
-    /// Started.
     Started,
-    /// For each element of an array: the element with the same index has ended well.
+    /// For each array element, the element with the same index succeeded.
     Each,
 }
 
-/// What becomes of a job that can never start.
+/// How to handle a job whose dependencies can never be met.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Unmet {
-    /// It ends as cancelled.
+pub enum UnmetDependencyAction {
+    /// Cancels the job.
     #[default]
     End,
-    /// It is held.
+    /// Holds the job.
     Hold,
 }
 
-impl When {
-    /// With their names.
-    pub const ALL: [(&'static str, When); 5] = [
-        ("ok", When::Ok),
-        ("any", When::Any),
-        ("failed", When::Failed),
-        ("started", When::Started),
-        ("each", When::Each),
+impl DependencyKind {
+    /// All kinds with their names.
+    pub const ALL: [(&'static str, DependencyKind); 5] = [
+        ("ok", DependencyKind::Ok),
+        ("any", DependencyKind::Any),
+        ("failed", DependencyKind::Failed),
+        ("started", DependencyKind::Started),
+        ("each", DependencyKind::Each),
     ];
 
-    /// As written in job files.
+    /// The name used in job files.
     pub fn name(self) -> &'static str {
-        let found = Self::ALL.into_iter().find(|(_, when)| *when == self);
-        found.map_or("", |(name, _)| name)
+        let entry = Self::ALL.into_iter().find(|(_, when)| *when == self);
+        entry.map_or("", |(name, _)| name)
     }
 }
 
-/// What somebody wants of a job that is not over.
+/// A requested change to an unfinished job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobChange {
-    /// It waits until it is released.
+    /// Keeps the job pending until it is released.
     Hold,
-    /// It need not wait any more.
+    /// Releases a hold.
     Release,
-    /// It is stopped and goes back to the queue.
+    /// Stops the job and returns it to the queue.
     Requeue {
-        /// And is held there.
+        /// Also holds the job.
         hold: bool,
     },
-    /// So many elements of an array may have places at a time; 0 lifts the limit.
+    /// Sets how many array elements may be placed at a time; 0 means unlimited.
     Limit(u32),
-    /// These elements of an array are cancelled.
-    CancelElements(Indices),
-    /// Something to be remembered of a step.
+    /// Cancels these array elements.
+    CancelElements(IndexRanges),
+    /// Records a message about a step.
     Step(String),
-    /// Its attempts, the current one included, may run for so long; without a limit if 0.
+    /// Sets the time limit, also for the current attempt; 0 means unlimited.
     TimeLimit {
-        /// The new limit.
         limit_ms: u64,
-        /// Masters vouch that an admin asks, who may give a running job more time and go beyond its queue's limit.
+        /// Set by masters if the caller is an admin, who may extend a running job and exceed its queue's limit.
         by_admin: bool,
     },
-    /// A step begins. The log gives it its number and its time.
+    /// Records the start of a step. Its number and time are assigned when the change is applied.
     BeginStep(Box<StepRecord>),
-    /// The step with this key is over.
+    /// Records the end of the step with this key.
     EndStep(String, StepExit),
-    /// The caller for whom the nodes of this attempt are held is done.
+    /// Ends an allocation, because its interactive caller has finished.
     Finish(Epoch, StepExit),
-    /// A signal for what runs now.
-    Signal(u8, Recipients),
-    /// Another name, comment or priority.
-    Amend(Amendment),
-    /// It waits for something else, or elsewhere.
-    Revise(Box<Revision>),
+    /// Signals the running attempt.
+    Signal(u8, SignalTarget),
+    /// Changes the name, comment or priority.
+    Amend(JobAmendment),
+    /// Changes a pending job's dependencies, queue or similar settings.
+    Revise(Box<PendingJobUpdate>),
     /// Several settings at once. `Limit`, `TimeLimit`, `Amend` and `Revise` are updates with one part.
     Update(Box<crate::JobUpdate>),
-    /// Masters vouch that an admin asks for this.
+    /// A change whose caller the masters have verified to be an admin.
     ByAdmin(AdminChange),
 }
 
-/// Written to the log: the list is append-only.
+/// A hold or release by an admin. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminChange {
     /// A hold that only admins release, unless it is the admin's own job.
     Hold,
-    /// The same after a requeue.
+    /// Requeues the job, then applies `Hold`.
     RequeueAndHold,
-    /// A hold that the owner can release, in the place of an admin's.
+    /// A hold that the owner can release. It replaces an admin hold.
     HoldForOwner,
     /// Ends any hold.
     Release,
 }
 
 impl JobChange {
-    /// The same change without an admin's rights.
+    /// The equivalent change without admin rights.
     pub fn unprivileged(&self) -> &Self {
         match self {
             Self::ByAdmin(AdminChange::Hold | AdminChange::HoldForOwner) => &Self::Hold,
@@ -255,8 +254,8 @@ impl JobChange {
         }
     }
 
-    /// The first cluster version whose masters know it.
-    pub fn since(&self) -> u32 {
+    /// The first cluster version that supports this change.
+    pub fn min_cluster_version(&self) -> u32 {
         match self {
             JobChange::Update(_) | JobChange::ByAdmin(_) => REQUESTS_SINCE,
             JobChange::Revise(revision) if !revision.other_queues.is_empty() => REQUESTS_SINCE,
@@ -275,44 +274,43 @@ impl JobChange {
     }
 }
 
-/// Which GPUs the tasks of a node see.
+/// Determines which GPUs are visible to each task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GpuBinding {
-    /// Each task its own, as if it were alone on its node.
+    /// Each task sees only its own GPUs, as if it were alone on its node.
     #[default]
     Task,
-    /// Those of all tasks of the job on the node, in the order of `LOCAL_RANK`.
+    /// Each task sees all of the job's GPUs on the node, in the order of `LOCAL_RANK`.
     Node,
 }
 
 /// A signal before the time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LimitSignal {
-    /// Its number.
+pub struct TimeLimitSignal {
+    /// The signal number.
     pub signal: u8,
-    /// So long before.
+    /// How long before the limit the signal is sent.
     pub before_ms: u64,
 }
 
-/// What tasks are told and sent.
+/// Settings that apply to all tasks of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRules {
-    /// Which GPUs they see.
     pub gpu_binding: GpuBinding,
-    /// Leaves Slurm's variables out.
+    /// Omits Slurm's environment variables.
     pub without_slurm: bool,
     /// Sent before the time limit.
-    pub signal: Option<LimitSignal>,
+    pub signal: Option<TimeLimitSignal>,
     /// Rank 0 runs the command, and the others wait for steps. The job is over when rank 0 is.
     #[serde(default)]
     pub allocation: bool,
 }
 
-/// How near the tasks of a job must be.
+/// The topology domain that all tasks of a job must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Within {
+pub enum TopologyScope {
     /// On one node.
     Node,
     /// On one node, or on nodes that NVLink joins: those with the same label `nvlink`.
@@ -325,40 +323,50 @@ pub enum Within {
     Spine,
 }
 
-impl Within {
-    /// With their names.
-    pub const ALL: [(&'static str, Within); 5] = [
-        ("node", Within::Node),
-        ("nvlink", Within::Nvlink),
-        ("rack", Within::Rack),
-        ("pod", Within::Pod),
-        ("spine", Within::Spine),
+impl TopologyScope {
+    /// All scopes with their names.
+    pub const ALL: [(&'static str, TopologyScope); 5] = [
+        ("node", TopologyScope::Node),
+        ("nvlink", TopologyScope::Nvlink),
+        ("rack", TopologyScope::Rack),
+        ("pod", TopologyScope::Pod),
+        ("spine", TopologyScope::Spine),
     ];
 
-    /// As written in job files.
+    /// The name used in job files.
     pub fn name(self) -> &'static str {
-        let found = Self::ALL.into_iter().find(|(_, within)| *within == self);
-        found.map_or("", |(name, _)| name)
+        let entry = Self::ALL.into_iter().find(|(_, within)| *within == self);
+        entry.map_or("", |(name, _)| name)
     }
 }
 
 impl StartRules {
-    pub(crate) fn faults(&self, has_array: bool, faults: &mut Vec<Fault>) {
+    pub(crate) fn errors(&self, has_array: bool, errors: &mut Vec<ValidationError>) {
         if self.after.len() > MAX_DEPENDENCIES {
-            let what = format!("{} jobs", self.after.len());
-            faults.push(Fault::new(
+            let problem = format!("{} jobs", self.after.len());
+            errors.push(ValidationError::new(
                 "after",
-                what,
+                problem,
                 format!("at most {MAX_DEPENDENCIES}"),
             ));
         }
-        if !has_array && self.after.iter().any(|d| d.when == When::Each) {
-            let what = "`each` is for the elements of an array, and this job is none";
-            faults.push(Fault::new("after", what, "use `ok`, or add `array`"));
+        if !has_array && self.after.iter().any(|d| d.when == DependencyKind::Each) {
+            let problem = "`each` is for the elements of an array, and this job is none";
+            errors.push(ValidationError::new(
+                "after",
+                problem,
+                "use `ok`, or add `array`",
+            ));
         }
-        if self.one_of && (self.one_at_a_time || self.after.iter().any(|d| d.when == When::Each)) {
-            let what = "goes with neither `each` nor `one_at_a_time`";
-            faults.push(Fault::new("after_one_of", what, "drop one of them"));
+        if self.one_of
+            && (self.one_at_a_time || self.after.iter().any(|d| d.when == DependencyKind::Each))
+        {
+            let problem = "goes with neither `each` nor `one_at_a_time`";
+            errors.push(ValidationError::new(
+                "after_one_of",
+                problem,
+                "drop one of them",
+            ));
         }
     }
 }

@@ -4,34 +4,34 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Amendment, Dependency, JobChange, JobSpec};
+use crate::{JobAmendment, JobChange, JobDependency, JobSpec};
 
-/// Changes to a job that take effect together or not at all. What is `None` stays.
+/// An atomic update of a job. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobUpdate {
-    /// What can change at any time.
-    pub amendment: Option<Amendment>,
-    /// What can change only while the job is pending.
-    pub revision: Option<Revision>,
+    /// Settings that can change at any time.
+    pub amendment: Option<JobAmendment>,
+    /// Settings that can change only while the job is pending.
+    pub revision: Option<PendingJobUpdate>,
     /// The time limit, also of the current attempt; 0 lifts it.
     pub time_limit_ms: Option<u64>,
     /// How many elements of an array may run at a time; 0 lifts the limit.
     pub array_limit: Option<u32>,
-    /// Masters vouch that an admin asks, who may give a running job more time and exceed its queue's time limit.
+    /// Set by masters if the caller is an admin, who may extend a running job and exceed its queue's time limit.
     pub by_admin: bool,
 }
 
 impl JobUpdate {
-    /// With those of the two that change something.
-    pub fn of(amendment: Amendment, revision: Revision) -> Self {
+    /// Builds an update, omitting parts that change nothing.
+    pub fn new(amendment: JobAmendment, revision: PendingJobUpdate) -> Self {
         Self {
-            amendment: Some(amendment).filter(|amendment| *amendment != Amendment::default()),
-            revision: Some(revision).filter(|revision| *revision != Revision::default()),
+            amendment: Some(amendment).filter(|amendment| *amendment != JobAmendment::default()),
+            revision: Some(revision).filter(|revision| *revision != PendingJobUpdate::default()),
             ..Self::default()
         }
     }
 
-    /// Changes a spec. Its queues are not resolved.
+    /// Applies the update to `spec`, without resolving its queues.
     pub fn apply(&self, spec: &mut JobSpec) {
         self.amendment
             .iter()
@@ -51,34 +51,32 @@ impl JobUpdate {
 /// A time limit as users give it, in milliseconds. Clients work out the total, so that a repeated call adds nothing twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewTimeLimit {
-    /// The total; 0 for none.
-    Whole(u64),
-    /// Added to the present limit.
-    More(u64),
-    /// Taken from it.
-    Less(u64),
+    /// Replaces the limit; 0 means unlimited.
+    Total(u64),
+    Increase(u64),
+    Decrease(u64),
 }
 
 impl NewTimeLimit {
-    /// The total; `None` if there is no limit to add to or take from.
-    pub fn after(self, before_ms: u64) -> Option<u64> {
+    /// The new limit; `None` for a relative change to a job without a limit.
+    pub fn resolve(self, current_ms: u64) -> Option<u64> {
         match self {
-            Self::Whole(ms) => Some(ms),
-            _ if before_ms == 0 => None,
-            Self::More(ms) => Some(before_ms.saturating_add(ms)),
-            Self::Less(ms) => Some(before_ms.saturating_sub(ms).max(1)),
+            Self::Total(ms) => Some(ms),
+            _ if current_ms == 0 => None,
+            Self::Increase(ms) => Some(current_ms.saturating_add(ms)),
+            Self::Decrease(ms) => Some(current_ms.saturating_sub(ms).max(1)),
         }
     }
 }
 
 impl JobChange {
-    /// The update that it stands for, if it changes settings.
+    /// The equivalent update, if this change only affects settings.
     pub fn as_update(&self) -> Option<JobUpdate> {
         let mut update = JobUpdate::default();
         match self {
-            Self::Update(whole) => update.clone_from(whole),
+            Self::Update(full) => update.clone_from(full),
             Self::Amend(amendment) => update.amendment = Some(amendment.clone()),
-            Self::Revise(revision) => update.revision = Some(Revision::clone(revision)),
+            Self::Revise(revision) => update.revision = Some(PendingJobUpdate::clone(revision)),
             Self::Limit(limit) => update.array_limit = Some(*limit),
             Self::TimeLimit { limit_ms, by_admin } => {
                 (update.time_limit_ms, update.by_admin) = (Some(*limit_ms), *by_admin)
@@ -89,52 +87,48 @@ impl JobChange {
     }
 }
 
-/// What of a job without an attempt is to be different. What is `None` stays.
+/// Changes that apply only to a job without an attempt. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revision {
-    /// What it waits for, in the place of all that it did.
-    pub after: Option<Conditions>,
-    /// Not before this time; at once if 0.
+pub struct PendingJobUpdate {
+    /// Replaces all dependencies.
+    pub after: Option<DependencyUpdate>,
+    /// The earliest start time; 0 means immediately.
     pub begin_ms: Option<u64>,
-    /// Its queue.
     pub queue: Option<String>,
-    /// Who pays.
     pub account: Option<String>,
-    /// Its class of service.
     pub qos: Option<String>,
-    /// Nodes that none of its groups may have.
+    /// Replaces the excluded nodes of every group.
     pub exclude_nodes: Option<Vec<String>>,
-    /// The job as the leader has admitted it anew, if [`Self::moves`]. No caller sets it.
+    /// The spec as the leader has readmitted it, if [`Self::needs_readmission`]. Never set by clients.
     pub admitted: Option<Arc<JobSpec>>,
-    /// With `queue`: [`Booking::other_queues`](crate::Booking::other_queues).
+    /// With `queue`: [`JobAccounting::other_queues`](crate::JobAccounting::other_queues).
     #[serde(default)]
     pub other_queues: Vec<String>,
-    /// The owner's Unix groups as a master has just looked them up. No caller sets it.
+    /// The owner's Unix groups, freshly looked up by a master. Never set by clients.
     #[serde(default)]
     pub unix_groups: Option<Vec<String>>,
 }
 
-/// Jobs that come first.
+/// A job's new dependencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conditions {
+pub struct DependencyUpdate {
     /// [`StartRules::after`](crate::StartRules::after).
-    pub jobs: Vec<Dependency>,
+    pub jobs: Vec<JobDependency>,
     /// [`StartRules::one_of`](crate::StartRules::one_of).
     pub one_of: bool,
     /// [`StartRules::delay_ms`](crate::StartRules::delay_ms).
     pub delay_ms: u64,
 }
 
-impl Revision {
-    /// True if the job may come to other nodes, or under other terms.
-    pub fn moves(&self) -> bool {
+impl PendingJobUpdate {
+    /// True if the update may change the job's eligible nodes or its limits.
+    pub fn needs_readmission(&self) -> bool {
         self.queue.is_some()
             || self.account.is_some()
             || self.qos.is_some()
             || self.exclude_nodes.is_some()
     }
 
-    /// Makes it so.
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(after) = &self.after {
             spec.starts.after.clone_from(&after.jobs);
@@ -142,13 +136,13 @@ impl Revision {
         }
         spec.starts.begin_ms = self.begin_ms.unwrap_or(spec.starts.begin_ms);
         if let Some(groups) = &self.unix_groups {
-            (Arc::make_mut(spec.clearance.get_or_insert_default()).groups).clone_from(groups);
+            (Arc::make_mut(spec.authorization.get_or_insert_default()).groups).clone_from(groups);
         }
         if let Some(account) = &self.account {
-            (Arc::make_mut(spec.booking.get_or_insert_default()).account).clone_from(account);
+            (Arc::make_mut(spec.accounting.get_or_insert_default()).account).clone_from(account);
         }
         if let Some(qos) = &self.qos {
-            (Arc::make_mut(spec.booking.get_or_insert_default()).qos).clone_from(qos);
+            (Arc::make_mut(spec.accounting.get_or_insert_default()).qos).clone_from(qos);
         }
         if let Some(queue) = &self.queue {
             spec.queue.clone_from(queue);
@@ -162,7 +156,7 @@ impl Revision {
                     .iter_mut()
                     .for_each(|group| group.queue.clear());
                 if spec.has_several_queues() || !self.other_queues.is_empty() {
-                    Arc::make_mut(spec.booking.get_or_insert_default())
+                    Arc::make_mut(spec.accounting.get_or_insert_default())
                         .other_queues
                         .clone_from(&self.other_queues);
                 }
@@ -172,23 +166,24 @@ impl Revision {
             (spec.groups.iter_mut()).for_each(|group| group.exclude_nodes.clone_from(nodes));
         }
         if let Some(admitted) = &self.admitted {
-            take_place(spec, admitted);
+            copy_admitted_fields(spec, admitted);
         }
     }
 }
 
-/// Only what admission decides: other changes may have come between the leader's look and the log.
-fn take_place(spec: &mut JobSpec, admitted: &JobSpec) {
+/// Copies only the fields that admission decides, since other updates may have been committed after the leader read the
+/// job.
+fn copy_admitted_fields(spec: &mut JobSpec, admitted: &JobSpec) {
     spec.queue.clone_from(&admitted.queue);
     if spec.time_limit_ms == 0 {
         spec.time_limit_ms = admitted.time_limit_ms;
     }
-    for (own, new) in spec.groups.iter_mut().zip(&admitted.groups) {
-        own.nodes.clone_from(&new.nodes);
-        own.node_labels.clone_from(&new.node_labels);
-        if own.layout.is_some() {
-            (own.layout, own.resources) = (new.layout.clone(), new.resources.clone());
-            (own.min_workers, own.max_workers) = (new.min_workers, new.max_workers);
+    for (group, new) in spec.groups.iter_mut().zip(&admitted.groups) {
+        group.nodes.clone_from(&new.nodes);
+        group.node_labels.clone_from(&new.node_labels);
+        if group.layout.is_some() {
+            (group.layout, group.resources) = (new.layout.clone(), new.resources.clone());
+            (group.min_workers, group.max_workers) = (new.min_workers, new.max_workers);
         }
     }
 }

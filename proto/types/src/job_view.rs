@@ -1,4 +1,4 @@
-//! Jobs as the state and the history show them, and the filter that lists them.
+//! Views of live and finished jobs, and the filter for listing them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,31 +6,28 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Attempt, CheckpointPlaces, CheckpointRecord, Dependency, Element, JobId, JobSpec, JobState,
-    NodeId, Outcome, PastAttempt,
+    ArrayElement, Attempt, CheckpointLocations, CheckpointRecord, FinalOutcome, JobDependency,
+    JobId, JobSpec, JobState, NodeId, PastAttempt,
 };
 
-/// Most jobs or events in one page of an answer.
-pub const MAX_PAGE: u32 = 1_000;
+/// Maximum number of jobs or events in one page of a response.
+pub const MAX_PAGE_SIZE: u32 = 1_000;
 
-/// Which jobs to list.
+/// Selects and pages the jobs of a listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobFilter {
     /// Only these states; all if empty.
     pub states: Vec<JobState>,
-    /// Only this user's.
     pub user: Option<String>,
-    /// Only this queue's.
     pub queue: Option<String>,
-    /// Only names that start so.
     pub name_prefix: Option<String>,
-    /// Only ids whose decimal form starts so.
+    /// Matches the decimal form of ids.
     pub id_prefix: Option<String>,
-    /// Finished ones too.
+    /// Includes finished jobs.
     pub finished: bool,
-    /// Continue after this token of the page before.
+    /// The token that the previous page returned.
     pub page_token: Option<u64>,
-    /// At most so many, up to [`MAX_PAGE`]; 0 is the default of 100.
+    /// Page size, up to [`MAX_PAGE_SIZE`]; 0 selects the default of 100.
     pub limit: u32,
     /// The elements of this array or the replicas of this service, which are left out otherwise.
     #[serde(default)]
@@ -38,16 +35,16 @@ pub struct JobFilter {
     /// Only jobs that were submitted together under this name.
     #[serde(default)]
     pub workflow: Option<String>,
-    /// Jobs that wait come in the order of their turn, instead of the newest first.
-    #[serde(default)]
-    pub in_turn: bool,
-    /// Elements of arrays too, without naming one.
+    /// Sorts pending jobs in queue order instead of newest first.
+    #[serde(default, rename = "in_turn")]
+    pub in_queue_order: bool,
+    /// Includes the elements of all arrays.
     #[serde(default)]
     pub elements: bool,
-    /// With the records of steps, which lists leave out otherwise.
+    /// Includes step records, which lists omit by default.
     #[serde(default)]
     pub steps: bool,
-    /// Of finished jobs, only those that ended at this time or later.
+    /// Omits jobs that finished before this time.
     #[serde(default)]
     pub ended_since_ms: u64,
     /// Pending jobs may come as [`JobBrief`]s.
@@ -61,7 +58,7 @@ impl JobFilter {
         Self {
             states: vec![JobState::Starting, JobState::Running, JobState::Fencing],
             elements: true,
-            limit: MAX_PAGE,
+            limit: MAX_PAGE_SIZE,
             ..Self::default()
         }
     }
@@ -70,23 +67,16 @@ impl JobFilter {
 /// The usual table columns of a pending job with one group and one queue, outside any array or service. All users may see them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobBrief {
-    /// Its id.
     pub id: u64,
-    /// Its name.
     pub name: String,
-    /// Its owner.
     pub user: String,
-    /// Its queue.
     pub queue: String,
-    /// Its priority.
     pub priority: i32,
-    /// 0 if it has none.
+    /// 0 means no limit.
     pub time_limit_ms: u64,
-    /// The fewest workers that it starts with.
     pub min_workers: u32,
-    /// As [`Resources::per_node`](crate::Resources::per_node).
+    /// As [`WorkerResources::per_node`](crate::WorkerResources::per_node).
     pub per_node: u32,
-    /// When it was accepted.
     pub submitted_ms: u64,
     /// As [`JobView::reason`].
     pub reason: String,
@@ -95,7 +85,7 @@ pub struct JobBrief {
 }
 
 impl JobBrief {
-    /// Writes its fields into a view, reusing the view's memory.
+    /// Copies the fields into `view`, reusing its allocations.
     pub fn fill(&self, view: &mut JobView) {
         (view.id, view.state) = (JobId(self.id), JobState::Pending);
         (view.submitted_ms, view.position) = (self.submitted_ms, self.position);
@@ -113,7 +103,8 @@ impl JobBrief {
 
 /// The newest progress that a job reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+#[serde(rename = "Progress")]
+pub struct JobProgress {
     /// Steps done.
     pub step: u64,
     /// Samples seen.
@@ -122,96 +113,90 @@ pub struct Progress {
     pub loss_micros: Option<i64>,
     /// Duration of the last step in microseconds.
     pub step_us: Option<u64>,
-    /// When it was reported.
+    /// When the progress was reported.
     pub at_ms: u64,
 }
 
-/// A job as shown to people and scripts.
+/// A job as the API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobView {
-    /// Its id.
     pub id: JobId,
-    /// What was submitted.
     pub spec: Arc<JobSpec>,
-    /// Where it is in its life.
     pub state: JobState,
-    /// Machine-readable reason while it waits (`Resources`, `Priority`, …, Slurm's names where the meaning is the
-    /// same), or for its end; empty if there is nothing to say.
+    /// Machine-readable reason why the job is pending or has ended, such as `Resources` or `Priority`; may be empty.
+    /// Uses Slurm's names where the meaning is the same.
     pub reason: String,
-    /// The same for people.
+    /// Human-readable form of `reason`.
     pub reason_text: String,
-    /// When it was accepted.
     pub submitted_ms: u64,
-    /// When its first attempt was placed.
+    /// When the first attempt was placed.
     pub started_ms: Option<u64>,
-    /// When it ended.
     pub ended_ms: Option<u64>,
-    /// How it ended.
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<FinalOutcome>,
     /// The current attempt.
     pub attempt: Option<Attempt>,
-    /// Attempts before, oldest first, the newest 16.
+    /// The last 16 finished attempts, oldest first.
     pub past: Vec<PastAttempt>,
-    /// Restarts charged to its budget.
+    /// Restarts charged to the job's restart budget.
     pub restarts: u32,
     /// Registered checkpoints, newest first.
     pub checkpoints: Vec<CheckpointRecord>,
-    /// Where those lie that nodes have on their own disks.
-    pub places: Vec<CheckpointPlaces>,
-    /// Newest progress.
-    pub progress: Option<Progress>,
-    /// Names of the nodes that appear in its attempts.
+    /// Locations of the checkpoints that are on nodes' local disks.
+    #[serde(rename = "places")]
+    pub checkpoint_locations: Vec<CheckpointLocations>,
+    pub progress: Option<JobProgress>,
+    /// Names of the nodes that appear in the attempts.
     pub node_names: BTreeMap<NodeId, String>,
-    /// How long it would take to be as far again, were it stopped now; `None` unless it runs or waits for a
-    /// lost node.
-    #[serde(default)]
-    pub at_stake_ms: Option<u64>,
-    /// True if it would be asked for a checkpoint before it is moved.
-    #[serde(default)]
-    pub saves_first: bool,
-    /// How far its elements are, if it is an array.
+    /// The time needed to regain the current progress if the job were stopped now. `None` unless it is running or
+    /// waiting for a lost node.
+    #[serde(default, rename = "at_stake_ms")]
+    pub restart_cost_ms: Option<u64>,
+    /// The job would be asked for a checkpoint before it is moved.
+    #[serde(default, rename = "saves_first")]
+    pub checkpoints_first: bool,
+    /// Element counts, if the job is an array.
     #[serde(default)]
     pub array: Option<ArrayView>,
-    /// Which element of which array it is.
+    /// Set if the job is an array element.
     #[serde(default)]
-    pub element: Option<Element>,
-    /// Jobs that it still waits for.
+    pub element: Option<ArrayElement>,
+    /// Dependencies that are not met yet.
     #[serde(default)]
-    pub waits_for: Vec<Dependency>,
-    /// Its values, if it is an element of an array with parameters.
+    pub waits_for: Vec<JobDependency>,
+    /// Parameter values, if the job is an array element.
     #[serde(default)]
     pub parameters: BTreeMap<String, String>,
-    /// Its replicas, if it is a service.
+    /// Replica status, if the job is a service.
     #[serde(default)]
     pub service: Option<Box<crate::ServiceView>>,
-    /// The service that it is a replica of.
+    /// The parent service, if the job is a replica.
     #[serde(default)]
     pub replica_of: Option<JobId>,
-    /// The newest value of each figure that it has reported.
-    #[serde(default)]
-    pub figures: BTreeMap<String, crate::metric_series::Figure>,
-    /// When the policy expects it to start.
+    /// The newest value of each reported metric.
+    #[serde(default, rename = "figures")]
+    pub metrics: BTreeMap<String, crate::metric_series::MetricValue>,
+    /// The policy's estimate of the start time.
     #[serde(default)]
     pub expected: Option<ExpectedStart>,
-    /// Thousandths of GPUs that it holds on loan.
-    #[serde(default)]
-    pub lent_milligpu: u64,
-    /// Its newest steps, oldest first.
+    /// Thousandths of GPUs borrowed beyond the job's minimum.
+    #[serde(default, rename = "lent_milligpu")]
+    pub borrowed_milligpu: u64,
+    /// The most recent steps, oldest first.
     #[serde(default)]
     pub steps: Vec<crate::StepRecord>,
-    /// Who has cancelled it, if it is a batch job.
+    /// The user who cancelled the job. Recorded only for batch jobs.
     #[serde(default)]
     pub cancelled_by: String,
-    /// Its position in the planner's order, from 1, if it is among the first jobs that wait for resources.
+    /// The 1-based position in the planner's order. Set only for the first jobs that are waiting for resources.
     #[serde(default)]
     pub position: Option<u32>,
-    /// When a hold or a dependency last stopped blocking its first start; 0 if none has.
+    /// When a hold or a dependency last stopped blocking the first start; 0 if none has.
     #[serde(default)]
     pub unblocked_ms: u64,
 }
 
 impl JobView {
-    /// A job that waits, and of which nothing else is known.
+    /// A pending job with all other fields empty.
     pub fn new(id: JobId, spec: Arc<JobSpec>) -> Self {
         Self {
             id,
@@ -227,19 +212,19 @@ impl JobView {
             past: Vec::new(),
             restarts: 0,
             checkpoints: Vec::new(),
-            places: Vec::new(),
+            checkpoint_locations: Vec::new(),
             progress: None,
             node_names: BTreeMap::new(),
-            at_stake_ms: None,
-            saves_first: false,
+            restart_cost_ms: None,
+            checkpoints_first: false,
             array: None,
             element: None,
             waits_for: Vec::new(),
             parameters: BTreeMap::new(),
             service: None,
             replica_of: None,
-            lent_milligpu: 0,
-            figures: BTreeMap::new(),
+            borrowed_milligpu: 0,
+            metrics: BTreeMap::new(),
             expected: None,
             steps: Vec::new(),
             cancelled_by: String::new(),
@@ -249,37 +234,32 @@ impl JobView {
     }
 }
 
-/// How far the elements of an array are.
+/// Counts of an array's elements by state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrayView {
-    /// Elements that wait.
     pub pending: u32,
-    /// Elements that have places.
+    /// Elements that are placed.
     pub running: u32,
-    /// Elements that ended well.
     pub completed: u32,
-    /// Elements that failed.
     pub failed: u32,
-    /// Elements that were cancelled.
     pub cancelled: u32,
-    /// Elements that ran out of time.
     pub timed_out: u32,
-    /// Most elements that have places at a time; 0 if that does not matter.
+    /// Maximum number of elements that are placed at a time; 0 means unlimited.
     pub limit: u32,
-    /// Positions below this one are of elements that have become jobs, with the array's id, 1 and the position as their ids.
+    /// Elements at positions below this have become jobs, each with the id `array + 1 + position`.
     pub jobs: u32,
-    /// Positions from `jobs` on of elements that were cancelled.
+    /// Positions of cancelled elements that have not become jobs.
     #[serde(default)]
-    pub skipped: crate::Indices,
+    pub skipped: crate::IndexRanges,
 }
 
-/// When a job is expected to start, and how far such estimates were off on this cluster.
+/// An estimated start time, with the error that such estimates have had on this cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpectedStart {
-    /// As likely earlier as later.
+    /// The median estimate.
     pub at_ms: u64,
-    /// Four of five jobs started within the times that were given here; none before enough were seen to start.
+    /// The empirical 80 % interval; `None` until enough starts have been observed.
     pub between_ms: Option<(u64, u64)>,
-    /// Estimates that were compared with the real start.
+    /// The number of estimates that were compared with actual starts.
     pub measured: u64,
 }

@@ -1,35 +1,36 @@
-//! How a framework starts on the workers of a job. The job keeps the template, and the leader fills it for each attempt.
+//! Launchers, which start a framework on a job's workers. The job stores the template, and the leader fills it in for
+//! each attempt.
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::name_faults;
-use crate::{Fault, JobSpec};
+use crate::job::validate_name;
+use crate::{JobSpec, ValidationError};
 
-/// Most bytes of a launcher's texts.
+/// Maximum total size of a launcher's scripts.
 pub const MAX_TEMPLATE_BYTES: usize = 24 * 1024;
 
-/// A launcher as it was when its job was submitted. Its texts are scripts for bash; one that is empty is not there.
+/// A launcher's template at the time of submission. Its scripts are for bash; an empty script is skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Launcher {
-    /// For people; nothing depends on it.
+pub struct LauncherSpec {
+    /// Display name; has no effect on behaviour.
     pub name: String,
-    /// First words of a command that mean nothing here, such as `python` before a script.
+    /// Leading words to strip from the command, such as `python` before a script.
     pub drops: Vec<String>,
-    /// Runs at the beginning of each worker's script, for variables and files.
+    /// Runs at the start of each worker's script, to set up variables and files.
     pub prepare: String,
-    /// A service on the first worker. With one, the command runs on that worker alone.
+    /// Starts a head service on the first worker. If set, the command runs only on that worker.
     pub first: String,
-    /// Runs on every worker as soon as `ready` is true.
+    /// Runs on every worker once `ready` succeeds.
     pub each: String,
-    /// True once the service can be used; if empty, once something listens on `MASTER_PORT`.
+    /// Succeeds once the head service is usable. If empty, readiness means that something listens on `MASTER_PORT`.
     pub ready: String,
-    /// What the job's command becomes; `{command}` stands for it.
+    /// Wraps the job's command, for which `{command}` stands.
     pub command: String,
-    /// Programs that call `ssh` reach the other workers.
+    /// Lets programs reach the other workers by calling `ssh`.
     pub ssh: bool,
 }
 
-impl Launcher {
+impl LauncherSpec {
     /// True if the first worker runs the command, and the others serve it.
     pub fn has_head(&self) -> bool {
         !self.first.is_empty()
@@ -45,60 +46,68 @@ impl Launcher {
         ]
     }
 
-    /// True if one of its scripts has the name of this variable.
+    /// True if any script contains the variable's name.
     pub fn mentions(&self, variable: &str) -> bool {
         self.scripts()
             .iter()
             .any(|script| script.contains(variable))
     }
 
-    pub(crate) fn text_faults(&self, faults: &mut Vec<Fault>) {
-        name_faults("launcher.name", &self.name, faults);
+    pub(crate) fn validate_text(&self, errors: &mut Vec<ValidationError>) {
+        validate_name("launcher.name", &self.name, errors);
         let texts = || self.scripts().into_iter().chain(&self.drops);
         let bytes: usize = texts().map(|text| text.len() + 1).sum();
         if bytes > MAX_TEMPLATE_BYTES {
-            let what = format!("its texts take {bytes} bytes");
+            let problem = format!("its texts take {bytes} bytes");
             let hint = format!("at most {MAX_TEMPLATE_BYTES}; put long scripts into files");
-            faults.push(Fault::new("launcher", what, hint));
+            errors.push(ValidationError::new("launcher", problem, hint));
         }
         if texts().any(|text| text.contains('\0')) {
-            faults.push(Fault::new("launcher", "contains a NUL byte", "remove it"));
+            errors.push(ValidationError::new(
+                "launcher",
+                "contains a NUL byte",
+                "remove it",
+            ));
         }
         if !self.has_head() && (!self.each.is_empty() || !self.ready.is_empty()) {
-            let what = "`each` and `ready` belong to `first`, which is not there";
-            faults.push(Fault::new("launcher", what, "add `first`, or drop them"));
+            let problem = "`each` and `ready` belong to `first`, which is not there";
+            errors.push(ValidationError::new(
+                "launcher",
+                problem,
+                "add `first`, or drop them",
+            ));
         }
     }
 
-    /// What is wrong with the launcher of a whole job.
-    pub(crate) fn faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
-        self.text_faults(faults);
+    /// Validates a job-level launcher against the job's groups.
+    pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
+        self.validate_text(errors);
         if !self.has_head() {
             return;
         }
         if let Some(head) = spec.groups.first().filter(|head| head.max_workers > 1) {
-            let what = format!("{} to {} workers", head.min_workers, head.max_workers);
+            let problem = format!("{} to {} workers", head.min_workers, head.max_workers);
             let hint = "the first group has one worker, on which the command runs";
-            faults.push(Fault::new("groups[0].workers", what, hint));
+            errors.push(ValidationError::new("groups[0].workers", problem, hint));
         }
         for (index, group) in spec.groups.iter().enumerate().skip(1) {
             if !group.command.is_empty() && !group.has_own_world() {
-                let at = format!("groups[{index}].command");
+                let field = format!("groups[{index}].command");
                 let hint = "drop it: the launcher says what the other groups run";
-                faults.push(Fault::new(at, "given beside `launcher`", hint));
+                errors.push(ValidationError::new(field, "given beside `launcher`", hint));
             }
         }
     }
 }
 
 impl JobSpec {
-    /// True if its launcher starts a service on the first worker.
+    /// True if the job's launcher starts a head service on the first worker.
     pub fn has_head(&self) -> bool {
-        self.launcher.as_deref().is_some_and(Launcher::has_head)
+        self.launcher.as_deref().is_some_and(LauncherSpec::has_head)
     }
 
-    /// Gives the head of a launcher a group of its own, with which the job ends. Changes nothing when it is repeated.
-    pub fn arrange_head(&mut self) {
+    /// Moves the launcher's head into its own group, whose end also ends the job. Idempotent.
+    pub fn split_off_head(&mut self) {
         if !self.has_head() {
             return;
         }
@@ -124,7 +133,7 @@ impl JobSpec {
             }
         }
         if let Some(head) = self.groups.first_mut() {
-            // The job is nothing without it, whatever `gang` says of the others.
+            // The job cannot run without its head, even if the other workers are independent.
             head.gang = true;
             self.ends_with.get_or_insert_with(|| head.name.clone());
         }

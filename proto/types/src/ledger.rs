@@ -1,7 +1,6 @@
-//! The goodput ledger: what GPU time was for. One vocabulary for live clusters and simulated ones.
+//! The goodput ledger, which classifies allocated GPU time. Shared by real and simulated clusters.
 //!
-//! Amounts are thousandths of a GPU times milliseconds, in integers, so that the classes of an attempt sum exactly to
-//! what it held.
+//! Amounts are integer milli-GPU-milliseconds, so that an attempt's classes sum exactly to its allocation.
 
 use std::ops::{Index, IndexMut};
 
@@ -9,31 +8,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::JobId;
 
-/// What GPU time was for. Append-only: the log's state and the history keep one amount for each, in this order.
+/// How GPU time was spent. Append-only: the state and the history store one amount per class, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TimeClass {
-    /// Placed, while some rank of the gang does not run yet.
+    /// The gang is placed, but some rank is not running yet.
     Assembly,
-    /// Every rank runs, and the first step is not begun: imports, data, compilation, loading a checkpoint.
+    /// All ranks are running, but the first step has not begun: imports, data, compilation, loading a checkpoint.
     Startup,
-    /// Work that counts.
+    /// Useful work.
     Productive,
     /// Saving checkpoints.
     Checkpoint,
-    /// Work that an end threw away, and that a later attempt has to do again.
+    /// Work lost when an attempt ended, which a later attempt must repeat.
     Rework,
-    /// Lost to a slow rank, for which the others waited.
+    /// Time spent waiting for a straggler.
     Straggling,
-    /// No rank got any further.
+    /// No rank made progress.
     Hung,
-    /// Held, though nothing ran any more.
+    /// Still allocated after everything has stopped running.
     Idle,
-    /// Work that the job's failure threw away: nobody does it again.
+    /// Work lost when the job failed, which is never repeated.
     Failed,
 }
 
 impl TimeClass {
-    /// All of them, in the order in which they are kept and shown.
+    /// All classes, in storage and display order.
     pub const ALL: [TimeClass; 9] = [
         TimeClass::Assembly,
         TimeClass::Startup,
@@ -46,7 +45,7 @@ impl TimeClass {
         TimeClass::Failed,
     ];
 
-    /// Its stable name.
+    /// The stable name used in output.
     pub fn as_str(self) -> &'static str {
         match self {
             TimeClass::Assembly => "assembly",
@@ -64,71 +63,67 @@ impl TimeClass {
 
 /// An amount of time for each class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger([u64; TimeClass::ALL.len()]);
+pub struct GoodputLedger([u64; TimeClass::ALL.len()]);
 
-/// What one job's attempts have held up to now.
+/// The GPU time of all of a job's attempts so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobLedger {
-    /// The job.
     pub job: JobId,
-    /// By class.
-    pub classes: Ledger,
-    /// Of the productive time, what no checkpoint has kept: stopping the job would throw it away.
+    pub classes: GoodputLedger,
+    /// Productive time not covered by a checkpoint, which stopping the job would lose.
     pub unsaved: u64,
-    /// Of all classes, what it has held on loan.
-    #[serde(default)]
-    pub lent: u64,
+    /// Time on borrowed GPUs, over all classes.
+    #[serde(default, rename = "lent")]
+    pub borrowed: u64,
 }
 
-/// What the GPU time of the cluster was for.
+/// How the cluster's GPU time was spent in a period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
-    /// Begin of the first hour that counts.
+#[serde(rename = "Report")]
+pub struct GoodputReport {
+    /// The start of the first hour covered.
     pub from_ms: u64,
-    /// Up to here.
     pub to_ms: u64,
-    /// By queue and user, those that held most first; at most [`MAX_PAGE`](crate::MAX_PAGE).
-    pub rows: Vec<ReportRow>,
-    /// Everybody else, together.
-    pub others: Ledger,
-    /// Requests to services by API key, the most first.
+    /// One row per queue and user, largest first; at most [`MAX_PAGE_SIZE`](crate::MAX_PAGE_SIZE).
+    pub rows: Vec<GoodputRow>,
+    /// The sum of the rows that did not fit.
+    pub others: GoodputLedger,
+    /// Requests to services by API key, busiest first.
     #[serde(default)]
     pub keys: Vec<crate::gateway::KeyUsage>,
 }
 
 /// The GPU time of one user in one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReportRow {
-    /// The queue.
+#[serde(rename = "ReportRow")]
+pub struct GoodputRow {
     pub queue: String,
-    /// The user.
     pub user: String,
-    /// By class.
-    pub classes: Ledger,
-    /// What was measured meanwhile.
+    pub classes: GoodputLedger,
+    /// Measured resource usage in the same period.
     #[serde(default)]
-    pub usage: crate::Usage,
+    pub usage: crate::MeasuredUsage,
 }
 
-impl Ledger {
-    /// All classes together: what was held.
-    pub fn held(&self) -> u64 {
+impl GoodputLedger {
+    /// The sum of all classes, which equals the allocated GPU time.
+    pub fn total(&self) -> u64 {
         self.0.iter().fold(0, |sum, time| sum.wrapping_add(*time))
     }
 
-    /// Adds another one. 64 bits last for five thousand million GPU-hours; beyond, sums wrap and stay comparable.
-    pub fn add(&mut self, other: &Ledger) {
+    /// Adds another ledger. 64 bits hold five billion GPU-hours; beyond that, sums wrap and stay comparable.
+    pub fn add(&mut self, other: &GoodputLedger) {
         for (sum, time) in self.0.iter_mut().zip(other.0) {
             *sum = sum.wrapping_add(time);
         }
     }
 
-    /// The time of an allocation as GPU time: `self` in milliseconds, of which each took so many thousandths of GPUs.
-    pub fn times(&self, milligpu: u64) -> Self {
+    /// Converts a ledger of milliseconds into GPU time, for an allocation of `milligpu`.
+    pub fn scaled_by(&self, milligpu: u64) -> Self {
         Self(self.0.map(|ms| ms.wrapping_mul(milligpu)))
     }
 
-    /// Takes an amount, of which there must be as much, from one class to another.
+    /// Moves time between classes. `from` must contain at least `amount`.
     pub fn move_time(&mut self, from: TimeClass, to: TimeClass, amount: u64) {
         self[from] -= amount;
         self[to] += amount;
@@ -140,8 +135,8 @@ impl Ledger {
     }
 }
 
-impl<const N: usize> From<[(TimeClass, u64); N]> for Ledger {
-    /// So much of these classes and nothing of the others.
+impl<const N: usize> From<[(TimeClass, u64); N]> for GoodputLedger {
+    /// Classes that are not listed are 0.
     fn from(amounts: [(TimeClass, u64); N]) -> Self {
         let mut ledger = Self::default();
         for (class, amount) in amounts {
@@ -151,7 +146,7 @@ impl<const N: usize> From<[(TimeClass, u64); N]> for Ledger {
     }
 }
 
-impl Index<TimeClass> for Ledger {
+impl Index<TimeClass> for GoodputLedger {
     type Output = u64;
 
     fn index(&self, class: TimeClass) -> &u64 {
@@ -159,7 +154,7 @@ impl Index<TimeClass> for Ledger {
     }
 }
 
-impl IndexMut<TimeClass> for Ledger {
+impl IndexMut<TimeClass> for GoodputLedger {
     fn index_mut(&mut self, class: TimeClass) -> &mut u64 {
         &mut self.0[class as usize]
     }
@@ -170,13 +165,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_class_has_its_place_and_its_name() {
-        for (at, class) in TimeClass::ALL.into_iter().enumerate() {
-            assert_eq!(class as usize, at);
-            let ledger = Ledger::from([(class, 7)]);
-            assert_eq!(ledger.held(), 7);
-            let named = ledger.classes().find(|(_, time)| *time > 0);
-            assert_eq!(named, Some((class, 7)));
+    fn classes_are_indexed_in_declaration_order() {
+        for (index, class) in TimeClass::ALL.into_iter().enumerate() {
+            assert_eq!(class as usize, index);
+            let ledger = GoodputLedger::from([(class, 7)]);
+            assert_eq!(ledger.total(), 7);
+            let nonzero = ledger.classes().find(|(_, time)| *time > 0);
+            assert_eq!(nonzero, Some((class, 7)));
         }
     }
 }

@@ -1,19 +1,19 @@
-//! Settings of a job that Berth 0.1.0 had no fields for: there they were labels, each with a whole number.
+//! Job settings that Berth 0.1.0 stored as labels with integer values.
 //!
-//! Programs of that time send them so and look for them there. So labels become fields on their way in, and are told beside them
-//! on their way out. New settings are just fields.
+//! Binaries of that release still send and expect those labels. So incoming labels are converted to fields, and
+//! outgoing specs carry both forms. New settings are plain fields.
 
 use crate::units::exact_duration;
-use crate::{Fault, JobSpec, LostNodeRule};
+use crate::{JobSpec, LostNodePolicy, ValidationError};
 
-/// Labels that begin so are the scheduler's own.
-const PREFIX: &str = "berth.";
-/// Where programs that know no [`JobSpec::dashboard`] put it, and look for it.
+/// Labels with this prefix are reserved for the scheduler.
+const RESERVED_PREFIX: &str = "berth.";
+/// The label that older binaries use instead of [`JobSpec::dashboard`].
 pub const DASHBOARD_LABEL: &str = "dashboard";
 
-struct Setting {
+struct LegacySetting {
     label: &'static str,
-    /// Its key in the job file.
+    /// The key in the job file.
     key: &'static str,
     /// Smallest and largest value.
     range: (u64, u64),
@@ -21,43 +21,43 @@ struct Setting {
     set: fn(&mut JobSpec, u64),
 }
 
-const SETTINGS: &[Setting] = &[
-    Setting {
+const SETTINGS: &[LegacySetting] = &[
+    LegacySetting {
         label: "berth.checkpoint-copies",
         key: "checkpoint.copies",
         range: (0, 3),
         get: |spec| spec.checkpoint.copies.map(u64::from),
         set: |spec, value| spec.checkpoint.copies = u32::try_from(value).ok(),
     },
-    Setting {
+    LegacySetting {
         label: "berth.checkpoint-every-ms",
         key: "checkpoint.every",
         range: (1_000, 30 * 24 * 3_600_000),
         get: |spec| spec.checkpoint.every_ms,
         set: |spec, value| spec.checkpoint.every_ms = Some(value),
     },
-    Setting {
+    LegacySetting {
         label: "berth.checkpoint-grace-ms",
         key: "checkpoint.grace",
         range: (0, 3_600_000),
         get: |spec| spec.checkpoint.grace_ms,
         set: |spec, value| spec.checkpoint.grace_ms = Some(value),
     },
-    Setting {
+    LegacySetting {
         label: "berth.cure-slow",
         key: "restart.cure_slow",
         range: (0, 1),
         get: |spec| spec.restart.cure_slow.map(u64::from),
         set: |spec, value| spec.restart.cure_slow = Some(value != 0),
     },
-    Setting {
+    LegacySetting {
         label: "berth.hang-timeout-ms",
         key: "restart.hang_timeout",
         range: (1_000, 7 * 24 * 3_600_000),
         get: |spec| spec.restart.hang_timeout_ms,
         set: |spec, value| spec.restart.hang_timeout_ms = Some(value),
     },
-    Setting {
+    LegacySetting {
         label: "berth.speculation",
         key: "speculation",
         range: (0, 1),
@@ -67,20 +67,24 @@ const SETTINGS: &[Setting] = &[
 ];
 
 impl JobSpec {
-    /// Takes settings out of the labels. What has a field already keeps that; what makes no sense stays a label, and is a
-    /// [fault](JobSpec::faults).
-    pub fn take_settings(&mut self) {
+    /// Moves settings from labels into fields, unless the field is already set. An invalid value stays a label, and
+    /// fails [validation](JobSpec::validate).
+    pub fn migrate_legacy_labels(&mut self) {
         if self.dashboard.is_some() {
             self.labels.remove(DASHBOARD_LABEL);
         }
-        if !self.labels.keys().any(|label| label.starts_with(PREFIX)) {
+        if !self
+            .labels
+            .keys()
+            .any(|label| label.starts_with(RESERVED_PREFIX))
+        {
             return;
         }
         for setting in SETTINGS {
             let value = self.labels.get(setting.label);
             let value = value.and_then(|text| text.parse::<u64>().ok());
-            let (least, most) = setting.range;
-            let Some(value) = value.filter(|value| (least..=most).contains(value)) else {
+            let (min, max) = setting.range;
+            let Some(value) = value.filter(|value| (min..=max).contains(value)) else {
                 continue;
             };
             self.labels.remove(setting.label);
@@ -90,31 +94,32 @@ impl JobSpec {
         }
     }
 
-    /// The labels, with those of the settings that 0.1.0 looks for there.
-    pub fn told_labels(&self) -> impl Iterator<Item = (String, String)> + '_ {
-        let own = self.labels.iter();
-        let own = own.map(|(label, text)| (label.clone(), text.clone()));
+    /// The job's labels, plus the settings that 0.1.0 expects as labels.
+    pub fn labels_with_legacy(&self) -> impl Iterator<Item = (String, String)> + '_ {
+        let labels = self.labels.iter();
+        let labels = labels.map(|(label, text)| (label.clone(), text.clone()));
         let dashboard = (self.dashboard).map(|port| (DASHBOARD_LABEL.to_owned(), port.to_string()));
-        own.chain(dashboard)
+        labels
+            .chain(dashboard)
             .chain(SETTINGS.iter().filter_map(|setting| {
                 let value = (setting.get)(self)?;
                 Some((setting.label.to_owned(), value.to_string()))
             }))
     }
 
-    /// The number of its dashboard's port, also if it was given as a label.
+    /// The dashboard's port, from the field or the legacy label.
     pub fn dashboard_port(&self) -> Option<u16> {
         let label = || self.labels.get(DASHBOARD_LABEL)?.parse().ok();
         self.dashboard.or_else(label)
     }
 
-    /// The same job for 0.1.0; `None` if there is no difference.
-    pub fn without_settings(&self) -> Option<Self> {
+    /// The spec as 0.1.0 expects it; `None` if no conversion is needed.
+    pub fn to_legacy_labels(&self) -> Option<Self> {
         if SETTINGS.iter().all(|setting| (setting.get)(self).is_none()) {
             return None;
         }
         let mut spec = self.clone();
-        spec.labels = self.told_labels().collect();
+        spec.labels = self.labels_with_legacy().collect();
         spec.speculation = None;
         let checkpoint = &mut spec.checkpoint;
         (checkpoint.every_ms, checkpoint.grace_ms, checkpoint.copies) = (None, None, None);
@@ -122,57 +127,61 @@ impl JobSpec {
         Some(spec)
     }
 
-    pub(crate) fn setting_faults(&self, faults: &mut Vec<Fault>) {
-        let reserved = self.labels.iter().filter(|(l, _)| l.starts_with(PREFIX));
+    pub(crate) fn validate_legacy_settings(&self, errors: &mut Vec<ValidationError>) {
+        let reserved = self
+            .labels
+            .iter()
+            .filter(|(l, _)| l.starts_with(RESERVED_PREFIX));
         for (label, text) in reserved {
             match SETTINGS.iter().find(|setting| setting.label == label) {
-                Some(setting) => faults.push(setting.fault(&text.escape_debug().to_string())),
+                Some(setting) => errors.push(setting.range_error(&text.escape_debug().to_string())),
                 None => {
-                    let what = format!("`{}` is no setting", label.escape_debug());
-                    let hint = format!("labels of your own must not begin with `{PREFIX}`");
-                    faults.push(Fault::new("labels", what, hint));
+                    let problem = format!("`{}` is no setting", label.escape_debug());
+                    let hint =
+                        format!("labels of your own must not begin with `{RESERVED_PREFIX}`");
+                    errors.push(ValidationError::new("labels", problem, hint));
                 }
             }
         }
         for setting in SETTINGS {
-            let (least, most) = setting.range;
+            let (min, max) = setting.range;
             let value = (setting.get)(self);
-            if let Some(value) = value.filter(|value| !(least..=most).contains(value)) {
-                faults.push(setting.fault(&value.to_string()));
+            if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
+                errors.push(setting.range_error(&value.to_string()));
             }
         }
         if self.speculation == Some(true) {
-            self.speculation_faults(faults);
+            self.validate_speculation(errors);
         }
     }
 
-    fn speculation_faults(&self, faults: &mut Vec<Fault>) {
+    fn validate_speculation(&self, errors: &mut Vec<ValidationError>) {
         if self.groups.iter().all(|group| group.gang) {
-            let what = "the ranks of a gang work together, so one cannot run twice";
+            let problem = "the ranks of a gang work together, so one cannot run twice";
             let hint = "add `gang = false` if the tasks are independent, or drop `speculation`";
-            faults.push(Fault::new("speculation", what, hint));
+            errors.push(ValidationError::new("speculation", problem, hint));
         }
-        if self.restart.on_lost_node != LostNodeRule::Restart {
-            let what = "`restart.on_lost_node` guarantees that no task ever runs twice";
+        if self.restart.on_lost_node != LostNodePolicy::Restart {
+            let problem = "`restart.on_lost_node` guarantees that no task ever runs twice";
             let hint = "drop `restart.on_lost_node` or `speculation`";
-            faults.push(Fault::new("speculation", what, hint));
+            errors.push(ValidationError::new("speculation", problem, hint));
         }
     }
 }
 
-impl Setting {
-    fn fault(&self, value: &str) -> Fault {
-        let (least, most) = self.range;
+impl LegacySetting {
+    fn range_error(&self, value: &str) -> ValidationError {
+        let (min, max) = self.range;
         let ms = value.parse::<u64>().ok();
         match ms.filter(|_| self.label.ends_with("-ms")) {
             Some(ms) => {
-                let what = format!("{} is not possible", exact_duration(ms));
-                let [least, most] = [least, most].map(exact_duration);
-                Fault::new(self.key, what, format!("from {least} to {most}"))
+                let problem = format!("{} is not possible", exact_duration(ms));
+                let [min, max] = [min, max].map(exact_duration);
+                ValidationError::new(self.key, problem, format!("from {min} to {max}"))
             }
             None => {
-                let hint = format!("a whole number from {least} to {most}");
-                Fault::new(self.key, format!("`{value}` is not possible"), hint)
+                let hint = format!("a whole number from {min} to {max}");
+                ValidationError::new(self.key, format!("`{value}` is not possible"), hint)
             }
         }
     }
@@ -182,47 +191,47 @@ impl Setting {
 mod tests {
     use super::*;
 
-    fn fields(spec: &JobSpec) -> Vec<String> {
-        let mut faults = Vec::new();
-        spec.setting_faults(&mut faults);
-        faults.into_iter().map(|fault| fault.field).collect()
+    fn invalid_fields(spec: &JobSpec) -> Vec<String> {
+        let mut errors = Vec::new();
+        spec.validate_legacy_settings(&mut errors);
+        errors.into_iter().map(|error| error.field).collect()
     }
 
     #[test]
-    fn labels_of_0_1_0_are_settings() {
+    fn legacy_labels_become_fields() {
         let mut spec = JobSpec::default();
-        let all = [
+        let labels = [
             ("berth.checkpoint-every-ms", "60000"),
             ("berth.checkpoint-copies", "2"),
             ("berth.cure-slow", "0"),
             ("team", "vision"),
         ];
-        spec.labels = all.map(|(l, v)| (l.to_owned(), v.to_owned())).into();
+        spec.labels = labels.map(|(l, v)| (l.to_owned(), v.to_owned())).into();
         let sent = spec.clone();
-        spec.take_settings();
+        spec.migrate_legacy_labels();
         assert_eq!(spec.checkpoint.every_ms, Some(60_000));
         assert_eq!(spec.checkpoint.copies, Some(2));
         assert_eq!(spec.restart.cure_slow, Some(false));
         assert_eq!(spec.labels.len(), 1);
-        assert!(fields(&spec).is_empty());
-        assert_eq!(spec.without_settings(), Some(sent.clone()));
-        assert_eq!(spec.told_labels().collect::<Vec<_>>().len(), 4);
-        // A program of today says both.
+        assert!(invalid_fields(&spec).is_empty());
+        assert_eq!(spec.to_legacy_labels(), Some(sent.clone()));
+        assert_eq!(spec.labels_with_legacy().collect::<Vec<_>>().len(), 4);
+        // A current client sends both forms, and the field wins.
         spec.labels = sent.labels;
         spec.checkpoint.copies = Some(1);
-        spec.take_settings();
+        spec.migrate_legacy_labels();
         assert_eq!(spec.checkpoint.copies, Some(1));
     }
 
     #[test]
-    fn what_makes_no_sense_is_a_fault() {
+    fn invalid_settings_are_rejected() {
         let mut spec = JobSpec::default();
         let labels = [("berth.checkpoint-every-ms", "1"), ("berth.colour", "blue")];
         spec.labels = labels.map(|(l, v)| (l.to_owned(), v.to_owned())).into();
-        spec.take_settings();
-        assert_eq!(fields(&spec), ["checkpoint.every", "labels"]);
+        spec.migrate_legacy_labels();
+        assert_eq!(invalid_fields(&spec), ["checkpoint.every", "labels"]);
         spec.labels = Default::default();
         spec.restart.hang_timeout_ms = Some(1);
-        assert_eq!(fields(&spec), ["restart.hang_timeout"]);
+        assert_eq!(invalid_fields(&spec), ["restart.hang_timeout"]);
     }
 }

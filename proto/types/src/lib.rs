@@ -1,11 +1,11 @@
-//! The vocabulary of Berth: ids, units, resources, job specs, and the records that the replicated state holds.
+//! Berth's shared domain types: ids, units, resources, job specs, and the records in the replicated state.
 //!
-//! Owns plain data and the rules that a value must obey by itself ([`JobSpec::faults`](job::JobSpec::faults)).
-//! Must not know: the wire format, the log format, any policy, any clock. Times are milliseconds since the Unix
-//! epoch, UTC, and are handed in.
+//! This crate holds plain data and its self-contained validation ([`JobSpec::validate`](job::JobSpec::validate)). It
+//! must not depend on the wire format, the log format, a policy or a clock. Times are milliseconds since the Unix
+//! epoch, and are passed in by callers.
 //!
-//! Start reading at [`job`] (what a user submits), then [`attempt`] (one incarnation of it). Nearly every crate is
-//! rebuilt when this one changes, so what only travels belongs in `berth-api` or `berth-agent-protocol`.
+//! Start reading at [`job`] (what a user submits), then [`attempt`] (one run of a job). Nearly every crate is rebuilt
+//! when this one changes, so types that are only sent in messages belong in `berth-api` or `berth-agent-protocol`.
 
 pub mod account;
 pub mod admission;
@@ -73,77 +73,87 @@ pub mod usage;
 pub mod validation;
 pub mod workflow;
 
-pub use account::Account;
-pub use admission::{Abilities, Admission, Needs};
-pub use array::{ArraySpec, Axis, Element, IndexRange, Indices};
+pub use account::UnixAccount;
+pub use admission::{AdmissionNeeds, AgentCapabilities, NodeAdmission};
+pub use array::{ArrayElement, ArraySpec, IndexRange, IndexRanges, ParameterAxis};
 pub use attempt::{
     Attempt, AttemptEnd, AttemptPhase, PastAttempt, TaskPhase, TaskPlacement, TaskRecord,
 };
-pub use batch_size::BatchReport;
+pub use batch_size::BatchSizeReport;
 pub use checkpoint::{
-    CheckpointFile, CheckpointHolder, CheckpointKey, CheckpointPlaces, CheckpointRecord, CopyOrder,
-    CopyStore,
+    CheckpointCopyOrder, CheckpointCopyStore, CheckpointFile, CheckpointHolder, CheckpointKey,
+    CheckpointLocations, CheckpointRecord,
 };
-pub use checkpoint_watch::Watch;
-pub use compression::Compression;
-pub use custom_resources::Counts;
+pub use checkpoint_watch::CheckpointWatch;
+pub use compression::GradientCompression;
+pub use custom_resources::ResourceCounts;
 pub use error::{ApiError, ErrorKind};
-pub use event::Event;
-pub use gateway::{AccessKey, Routes, ServiceName};
-pub use generation::{Generation, GenerationOrder, Loan, Membership};
+pub use event::ClusterEvent;
+pub use gateway::{AccessKey, GatewayRoutes, ServiceName};
+pub use generation::{BorrowedGpus, Generation, GenerationOrder, MembershipReport};
 pub use health::{
-    Evidence, Finding, GpuAdvice, GpuCondition, GpuDigest, GpuEvent, HealthCheck, HealthNote,
-    HealthOrder, HealthStage, HealthView, Outage, Sign,
+    GpuCondition, GpuDigest, GpuEvent, GpuOutage, GpuRecoveryAction, HealthCheck, HealthEvidence,
+    HealthFinding, HealthLogEntry, HealthOrder, HealthStage, HealthSymptom, HealthView,
 };
-pub use host::{Hook, HostReport, Isolation, IsolationKind};
+pub use host::{HostReport, IsolationKind, NodeHook, TaskIsolation};
 pub use id::{Epoch, JobId, MasterId, NodeId, Rank};
-pub use identity::{CertificateView, Grant, Identity, JoinToken, Role};
-pub use image::{Image, ImageSource, Mount};
-pub use job::{CheckpointSpec, GroupSpec, JobSpec, JobState, LostNodeRule, Outcome, RestartSpec};
-pub use job_environment::{Setup, Upload};
-pub use job_inputs::{Import, SupplyNote};
+pub use identity::{AccessRole, CertIdentity, CertificateGrant, CertificateView, JoinToken};
+pub use image::{BindMount, ContainerImage, ImageSource};
+pub use job::{
+    CheckpointSpec, FinalOutcome, GroupSpec, JobSpec, JobState, LostNodePolicy, RestartSpec,
+};
+pub use job_environment::{DirectoryUpload, JobEnvironment};
+pub use job_inputs::{ImageImport, InputUpdate};
 pub use job_rules::{
-    AdminChange, Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet,
-    When, Within,
+    AdminChange, DependencyKind, GpuBinding, JobChange, JobDependency, StartRules, TaskRules,
+    TimeLimitSignal, TopologyScope, UnmetDependencyAction,
 };
-pub use job_update::{Conditions, JobUpdate, NewTimeLimit, Revision};
-pub use job_view::{ArrayView, ExpectedStart, JobBrief, JobFilter, JobView, MAX_PAGE, Progress};
-pub use launcher::Launcher;
-pub use layout::{Layout, NodeShare};
-pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
-pub use limits::{Amounts, Budget, Resource, UsageLimits};
-pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeChange, NodeSpec, NodeState, NodeView};
-pub use node_reservation::Window;
-pub use origin::{Origin, Terminal};
-pub use period::Period;
+pub use job_update::{DependencyUpdate, JobUpdate, NewTimeLimit, PendingJobUpdate};
+pub use job_view::{
+    ArrayView, ExpectedStart, JobBrief, JobFilter, JobProgress, JobView, MAX_PAGE_SIZE,
+};
+pub use launcher::LauncherSpec;
+pub use layout::{NodeShare, SlurmLayout};
+pub use ledger::{GoodputLedger, GoodputReport, GoodputRow, JobLedger, TimeClass};
+pub use limits::{GpuBudget, ResourceAmounts, TrackedResource, UsageLimits};
+pub use node::{
+    GpuInfo, MasterInfo, NodeChange, NodeDrain, NodeSpec, NodeState, NodeView, TopologyLayer,
+};
+pub use node_reservation::NodeReservation;
+pub use origin::{SubmitContext, TerminalSpec};
+pub use period::CalendarPeriod;
 pub use placement_report::{
-    DegradedHardware, FamilySpeed, PlacementReport, RuntimeError, WeekReplay,
+    DegradedHardware, FamilySpeed, PlacementReport, RuntimePredictionError, WeekReplay,
 };
-pub use progress::{HostLoad, Shares, StepTimes, TaskProgress};
+pub use progress::{BatchShares, HostLoad, StepTimes, TaskProgress};
 pub use queue::{
-    DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueState, QueueTerms, QueueView, Sharing,
+    DEFAULT_QUEUE, GpuSharing, NO_LIMIT, QueueChange, QueueLimits, QueueQuota, QueueState,
+    QueueView,
 };
-pub use requested::{Requested, RequestedGroup};
-pub use resources::{GpuShare, MILLI, Resources};
+pub use requested::{OriginalRequest, RequestedGroup};
+pub use resources::{GpuShare, MILLI, WorkerResources};
 pub use role::RoleSpec;
 pub use rollout::{
-    Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
-    PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView, SHIPPED, Training,
+    CanaryScope, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation,
+    PolicyFeature, PolicyMode, PolicyStage, PolicyStats, PolicyTrial, PolicyView, SHIPPED_ARTIFACT,
+    TrainingResult,
 };
 pub use secret::{SealedSecret, SecretChange, SecretValue, TaskSecret};
 pub use service::{
-    Check, CheckOrder, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
+    ProbeOrder, ProbeStatus, ReplicaState, ReplicaView, ServiceProbe, ServiceSpec, ServiceView,
 };
 pub use site::{QueueConfig, SiteConfig};
 pub use slurm_job::{
-    Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, HeldFor, Recipients,
-    StepExit, StepRecord,
+    AllocationKind, BatchLaunch, BatchSpec, ComponentNames, JobAccounting, JobAmendment,
+    SignalDelivery, SignalTarget, StepExit, StepRecord,
 };
-pub use stop::{StopCause, StopNote};
-pub use suitability::{Constraints, Mismatch, Offer};
+pub use stop::{StopCause, StopNotice};
+pub use suitability::{NodeAttributes, NodeMismatch, WorkerConstraints};
 pub use task::{TaskExit, TaskInventory, TaskKey};
-pub use team::{Clearance, MemberOverride, Qos, Team, TeamId, TeamUsage, TeamUsageRow, TeamView};
+pub use team::{
+    JobAuthorization, MemberOverride, Qos, Team, TeamId, TeamUsage, TeamUsageRow, TeamView,
+};
 pub use text_map::TextMap;
-pub use usage::{HostUsage, Usage, UsageReport};
-pub use validation::Fault;
-pub use workflow::{After, Workflow, WorkflowJob};
+pub use usage::{HostUsage, MeasuredUsage, UsageReport};
+pub use validation::ValidationError;
+pub use workflow::{NamedDependency, WorkflowJob, WorkflowSpec};

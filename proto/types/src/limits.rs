@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::units::counted;
-use crate::{Fault, MILLI, Period, gpu_model};
+use crate::units::pluralise;
+use crate::{CalendarPeriod, MILLI, ValidationError, gpu_model};
 
-/// Most resources in one [`Amounts`].
+/// Maximum number of entries in one [`ResourceAmounts`].
 const MAX_RESOURCES: usize = 64;
 
-/// By the [name](Resource::parse) of a resource. What is absent has no limit, or no quota.
-pub type Amounts = BTreeMap<String, u64>;
+/// Amounts by resource [name](TrackedResource::parse). An absent resource has no limit, or no quota.
+pub type ResourceAmounts = BTreeMap<String, u64>;
 
-/// What can be limited, like Slurm's TRES.
+/// A resource that can be limited, like a TRES in Slurm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Resource<'a> {
+pub enum TrackedResource<'a> {
     /// `gpus`, in thousandths.
     Gpus,
     /// `gpus:MODEL`, in thousandths.
@@ -32,11 +32,10 @@ pub enum Resource<'a> {
     Submitted,
 }
 
-impl<'a> Resource<'a> {
+impl<'a> TrackedResource<'a> {
     /// All names, for hints.
     pub const NAMES: &'static str = "gpus, gpus:MODEL, cpus, memory, nodes, jobs, submitted";
 
-    /// From its name.
     pub fn parse(name: &'a str) -> Option<Self> {
         Some(match name {
             "gpus" => Self::Gpus,
@@ -49,98 +48,109 @@ impl<'a> Resource<'a> {
         })
     }
 
-    /// The entries of `amounts`.
-    pub fn each(amounts: &'a Amounts) -> impl Iterator<Item = (Self, u64)> {
+    /// Parses the entries of `amounts`, skipping unknown names.
+    pub fn entries(amounts: &'a ResourceAmounts) -> impl Iterator<Item = (Self, u64)> {
         (amounts.iter()).filter_map(|(name, amount)| Some((Self::parse(name)?, *amount)))
     }
 
-    /// Such as `4 h100 GPUs`.
-    pub fn text(self, amount: u64) -> String {
-        let whole = amount as f64 / f64::from(MILLI);
+    /// Formats an amount, such as `4 h100 GPUs`.
+    pub fn format_amount(self, amount: u64) -> String {
+        let units = amount as f64 / f64::from(MILLI);
         match self {
-            Self::Gpus => counted(whole, "GPU"),
-            Self::Model(model) => counted(whole, &format!("{model} GPU")),
-            Self::Cpus => counted(whole, "CPU"),
+            Self::Gpus => pluralise(units, "GPU"),
+            Self::Model(model) => pluralise(units, &format!("{model} GPU")),
+            Self::Cpus => pluralise(units, "CPU"),
             Self::Memory => format!("{} MiB of memory", amount >> 20),
-            Self::Nodes => counted(amount, "node"),
-            Self::Jobs => counted(amount, "running job"),
-            Self::Submitted => counted(amount, "unfinished job"),
+            Self::Nodes => pluralise(amount, "node"),
+            Self::Jobs => pluralise(amount, "running job"),
+            Self::Submitted => pluralise(amount, "unfinished job"),
         }
     }
 }
 
 /// True if the model in a limit means the one that a node reports. Variants such as `h100-sxm` and `h100-pcie` stay apart.
-pub fn names_model(name: &str, model: &str) -> bool {
+pub fn matches_model(name: &str, model: &str) -> bool {
     let is_generic =
-        || gpu_model::is_long(name) || gpu_model::short(name).eq_ignore_ascii_case(name);
+        || gpu_model::has_brand(name) || gpu_model::short_name(name).eq_ignore_ascii_case(name);
     name.eq_ignore_ascii_case(model)
-        || gpu_model::names_instance(name, model)
+        || gpu_model::matches_mig_model(name, model)
         || is_generic() && gpu_model::is_same(name, model)
 }
 
-/// What the jobs of a team or a QOS may hold.
+/// Limits on the resources allocated to the jobs of a team or QOS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageLimits {
-    /// All jobs together.
-    pub total: Amounts,
-    /// The jobs of each user.
-    pub per_user: Amounts,
-    /// Each job.
-    pub per_job: Amounts,
-    /// The longest time limit, which jobs without one get; 0 if there is none.
+    /// The limit for all jobs together.
+    pub total: ResourceAmounts,
+    pub per_user: ResourceAmounts,
+    pub per_job: ResourceAmounts,
+    /// The maximum time limit, which is also the default; 0 means unlimited.
     pub time_limit_ms: u64,
 }
 
 /// GPU time that a team may use in a period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Budget {
+pub struct GpuBudget {
     /// GPUs times milliseconds.
     pub gpu_ms: u64,
-    /// After which it is renewed.
-    pub period: Period,
-    /// A job starts only if the rest covers its time limit, and those of the running jobs.
+    /// The budget resets at the start of each period.
+    pub period: CalendarPeriod,
+    /// A job starts only if the remaining budget covers its time limit, and those of the running jobs.
     pub is_strict: bool,
 }
 
 impl UsageLimits {
-    pub(crate) fn faults(&self, at: &str, faults: &mut Vec<Fault>) {
-        amount_faults(&format!("{at}.limit"), &self.total, |_| true, faults);
-        amount_faults(
-            &format!("{at}.user_limit"),
+    pub(crate) fn errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
+        validate_amounts(&format!("{path}.limit"), &self.total, |_| true, errors);
+        validate_amounts(
+            &format!("{path}.user_limit"),
             &self.per_user,
             |_| true,
-            faults,
+            errors,
         );
-        job_limit_faults(&format!("{at}.job_limit"), &self.per_job, faults);
+        validate_job_limit(&format!("{path}.job_limit"), &self.per_job, errors);
     }
 }
 
-pub(crate) fn job_limit_faults(field: &str, amounts: &Amounts, faults: &mut Vec<Fault>) {
-    let applies =
-        |resource: Resource<'_>| !matches!(resource, Resource::Jobs | Resource::Submitted);
-    amount_faults(field, amounts, applies, faults);
+pub(crate) fn validate_job_limit(
+    field: &str,
+    amounts: &ResourceAmounts,
+    errors: &mut Vec<ValidationError>,
+) {
+    let applies = |resource: TrackedResource<'_>| {
+        !matches!(resource, TrackedResource::Jobs | TrackedResource::Submitted)
+    };
+    validate_amounts(field, amounts, applies, errors);
 }
 
-pub(crate) fn amount_faults(
+pub(crate) fn validate_amounts(
     field: &str,
-    amounts: &Amounts,
-    applies: fn(Resource<'_>) -> bool,
-    faults: &mut Vec<Fault>,
+    amounts: &ResourceAmounts,
+    applies: fn(TrackedResource<'_>) -> bool,
+    errors: &mut Vec<ValidationError>,
 ) {
     if amounts.len() > MAX_RESOURCES {
-        let what = format!("{} resources", amounts.len());
-        return faults.push(Fault::new(field, what, format!("at most {MAX_RESOURCES}")));
+        let problem = format!("{} resources", amounts.len());
+        return errors.push(ValidationError::new(
+            field,
+            problem,
+            format!("at most {MAX_RESOURCES}"),
+        ));
     }
-    let is_valid = |name: &&str| Resource::parse(name).is_some_and(applies);
+    let is_valid = |name: &&str| TrackedResource::parse(name).is_some_and(applies);
     for name in amounts.keys() {
-        crate::job::name_faults(field, name, faults);
+        crate::job::validate_name(field, name, errors);
         if !is_valid(&name.as_str()) {
-            let valid = Vec::from_iter(Resource::NAMES.split(", ").filter(is_valid));
-            let what = format!(
+            let valid = Vec::from_iter(TrackedResource::NAMES.split(", ").filter(is_valid));
+            let problem = format!(
                 "`{:.64}` cannot be set here",
                 name.escape_debug().to_string()
             );
-            faults.push(Fault::new(field, what, format!("use {}", valid.join(", "))));
+            errors.push(ValidationError::new(
+                field,
+                problem,
+                format!("use {}", valid.join(", ")),
+            ));
         }
     }
 }

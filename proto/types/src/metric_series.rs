@@ -1,165 +1,178 @@
-//! Figures that a job reports, by step. Each curve is bounded: it keeps evenly spaced points, and always the newest.
+//! Metrics that a job reports, by step. Each series is downsampled to a bounded number of evenly spaced points, and
+//! always keeps the newest.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Points of a curve.
+/// Maximum number of points in one series.
 pub const MAX_POINTS: usize = 256;
-/// Curves of a job; later names are left out.
-pub const MAX_FIGURES: usize = 32;
-/// Longest name of a figure.
+/// Maximum number of metrics per job; further names are dropped.
+pub const MAX_METRICS: usize = 32;
+/// Maximum length of a metric's name.
 pub const MAX_NAME_BYTES: usize = 64;
 
-/// A value as it was reported. Kept as bits, because the state only stores it.
+/// A reported `f64`, kept as its bits because the state only stores it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Figure(u64);
+pub struct MetricValue(u64);
 
-impl Figure {
-    /// Also one that is not finite.
+impl MetricValue {
+    /// Non-finite values are allowed.
     pub fn new(value: f64) -> Self {
         Self(value.to_bits())
     }
 
-    /// What it was made of.
     pub fn value(self) -> f64 {
         f64::from_bits(self.0)
     }
 }
 
 /// A step and its value.
-pub type Point = (u64, Figure);
-/// Points by the name of their figure, in the order in which they were reported.
-pub type Points = BTreeMap<String, Vec<Point>>;
+pub type MetricPoint = (u64, MetricValue);
+/// Points by metric name, each list in the order of reporting.
+pub type PointsByMetric = BTreeMap<String, Vec<MetricPoint>>;
 
-/// One figure over time.
+/// The values of one metric over time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Curve {
-    points: Vec<Point>,
-    /// Of the steps that are equal but for so many low bits, only the first is kept.
-    coarse: u32,
+pub struct MetricSeries {
+    points: Vec<MetricPoint>,
+    /// Steps that differ only in this many low bits form a bucket, of which only the first point is kept.
+    #[serde(rename = "coarse")]
+    bucket_shift: u32,
 }
 
-impl Curve {
-    /// By step.
-    pub fn points(&self) -> &[Point] {
+impl MetricSeries {
+    /// The points in ascending order of step.
+    pub fn points(&self) -> &[MetricPoint] {
         &self.points
     }
 
-    /// A step that comes again replaces all from there on: the job has gone back to a checkpoint.
-    pub fn push(&mut self, point: Point) {
+    /// Appends a point. A repeated step discards all points from that step on, since the job has resumed from a
+    /// checkpoint.
+    pub fn push(&mut self, point: MetricPoint) {
         self.points
             .truncate(self.points.partition_point(|(step, _)| *step < point.0));
-        let span = |point: &Point| point.0.checked_shr(self.coarse).unwrap_or(0);
+        let bucket = |point: &MetricPoint| point.0.checked_shr(self.bucket_shift).unwrap_or(0);
         match &self.points[..] {
-            [] => self.coarse = 0,
-            [.., before, last] if span(before) == span(last) => drop(self.points.pop()),
+            [] => self.bucket_shift = 0,
+            [.., before, last] if bucket(before) == bucket(last) => drop(self.points.pop()),
             _ => {}
         }
         while self.points.len() >= MAX_POINTS {
-            self.coarse += 1;
-            let coarse = self.coarse;
-            (self.points).dedup_by_key(|(step, _)| step.checked_shr(coarse).unwrap_or(0));
+            self.bucket_shift += 1;
+            let shift = self.bucket_shift;
+            (self.points).dedup_by_key(|(step, _)| step.checked_shr(shift).unwrap_or(0));
         }
         self.points.push(point);
     }
 }
 
-/// What a job keeps.
+/// All metric series stored for a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Curves {
-    /// By name.
-    pub figures: BTreeMap<String, Curve>,
-    /// Percent of the time in which its GPUs ran a kernel, by seconds since its submission.
-    pub gpu_use: Curve,
+pub struct JobMetricSeries {
+    /// Reported metrics, by name.
+    #[serde(rename = "figures")]
+    pub series: BTreeMap<String, MetricSeries>,
+    /// Percentage of time in which the job's GPUs ran a kernel, by seconds since submission.
+    #[serde(rename = "gpu_use")]
+    pub gpu_utilisation: MetricSeries,
 }
 
-fn has_room<T>(all: &BTreeMap<String, T>, name: &str) -> bool {
-    let is_name = (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
-    all.contains_key(name) || is_name && all.len() < MAX_FIGURES
+fn accepts_metric<T>(metrics: &BTreeMap<String, T>, name: &str) -> bool {
+    let is_valid_name =
+        (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+    metrics.contains_key(name) || is_valid_name && metrics.len() < MAX_METRICS
 }
 
-impl Curves {
-    /// Leaves out what is beyond the limits.
-    pub fn add(&mut self, news: &Points) {
-        for (name, points) in news {
-            if !points.is_empty() && has_room(&self.figures, name) {
-                let curve = self.figures.entry(name.clone()).or_default();
-                points.iter().for_each(|point| curve.push(*point));
+impl JobMetricSeries {
+    /// Appends points, dropping metrics that have invalid names or exceed `MAX_METRICS`.
+    pub fn add(&mut self, update: &PointsByMetric) {
+        for (name, points) in update {
+            if !points.is_empty() && accepts_metric(&self.series, name) {
+                let series = self.series.entry(name.clone()).or_default();
+                points.iter().for_each(|point| series.push(*point));
             }
         }
     }
 
-    /// The newest value of each figure.
-    pub fn newest(&self) -> BTreeMap<String, Figure> {
-        let all = self.figures.iter();
-        all.filter_map(|(name, curve)| Some((name.clone(), curve.points.last()?.1)))
+    /// The newest value of each metric.
+    pub fn newest(&self) -> BTreeMap<String, MetricValue> {
+        let entries = self.series.iter();
+        entries
+            .filter_map(|(name, series)| Some((name.clone(), series.points.last()?.1)))
             .collect()
     }
 }
 
-/// What one process has reported.
+/// Metric points reported by one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FigureReport {
-    /// Among all processes of its attempt.
+pub struct MetricReport {
+    /// The process's rank among all processes of the attempt.
     pub rank: u32,
-    /// Its points.
-    pub points: Points,
+    pub points: PointsByMetric,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Heard {
+struct BufferedSeries {
     rank: u32,
-    curve: Curve,
-    /// The first step that was not passed on yet.
-    new_from: Option<u64>,
+    series: MetricSeries,
+    /// The first step that has not been forwarded yet.
+    first_unsent: Option<u64>,
 }
 
-/// Figures on their way to the log. Each is taken from the lowest rank that reports it.
+/// Buffers metrics on their way to the log. Each metric is taken from the lowest rank that reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Gathered(BTreeMap<String, Heard>);
+pub struct MetricBuffer(BTreeMap<String, BufferedSeries>);
 
-impl Gathered {
-    /// Points of one figure.
-    pub fn hear(&mut self, rank: u32, name: &str, points: &[Point]) {
-        if !self.0.contains_key(name) && has_room(&self.0, name) {
+impl MetricBuffer {
+    /// Records points of one metric, unless a lower rank reports it.
+    pub fn record(&mut self, rank: u32, name: &str, points: &[MetricPoint]) {
+        if !self.0.contains_key(name) && accepts_metric(&self.0, name) {
             let rank = u32::MAX;
-            let new = Heard {
+            let empty = BufferedSeries {
                 rank,
-                ..Heard::default()
+                ..BufferedSeries::default()
             };
-            self.0.insert(name.to_owned(), new);
+            self.0.insert(name.to_owned(), empty);
         }
-        let Some(heard) = self.0.get_mut(name).filter(|heard| rank <= heard.rank) else {
+        let Some(buffered) = self
+            .0
+            .get_mut(name)
+            .filter(|buffered| rank <= buffered.rank)
+        else {
             return;
         };
-        heard.rank = rank;
+        buffered.rank = rank;
         for point in points {
-            heard.curve.push(*point);
-            heard.new_from = Some(heard.new_from.map_or(point.0, |from| from.min(point.0)));
+            buffered.series.push(*point);
+            buffered.first_unsent = Some(
+                buffered
+                    .first_unsent
+                    .map_or(point.0, |from| from.min(point.0)),
+            );
         }
     }
 
-    /// What was not passed on yet, and at least so many of each curve's newest points.
-    pub fn news(&mut self, at_least: usize) -> Vec<FigureReport> {
-        let mut by_rank = BTreeMap::<u32, Points>::new();
-        for (name, heard) in &mut self.0 {
-            let (all, from) = (heard.curve.points(), heard.new_from.take());
-            let old = all.partition_point(|(step, _)| from.is_none_or(|from| *step < from));
-            let new = &all[old.min(all.len().saturating_sub(at_least))..];
+    /// Returns the unsent points, but at least the newest `min_points` of each series, and marks them as sent.
+    pub fn take_reports(&mut self, min_points: usize) -> Vec<MetricReport> {
+        let mut by_rank = BTreeMap::<u32, PointsByMetric>::new();
+        for (name, buffered) in &mut self.0 {
+            let (stored, from) = (buffered.series.points(), buffered.first_unsent.take());
+            let sent = stored.partition_point(|(step, _)| from.is_none_or(|from| *step < from));
+            let new = &stored[sent.min(stored.len().saturating_sub(min_points))..];
             if !new.is_empty() {
-                let points = by_rank.entry(heard.rank).or_default();
+                let points = by_rank.entry(buffered.rank).or_default();
                 points.insert(name.clone(), new.to_vec());
             }
         }
-        let all = by_rank.into_iter();
-        all.map(|(rank, points)| FigureReport { rank, points })
+        let entries = by_rank.into_iter();
+        entries
+            .map(|(rank, points)| MetricReport { rank, points })
             .collect()
     }
 
-    /// All that it has.
-    pub fn curves(&self) -> impl Iterator<Item = (&String, &[Point])> {
-        (self.0.iter()).map(|(name, heard)| (name, heard.curve.points()))
+    pub fn all_series(&self) -> impl Iterator<Item = (&String, &[MetricPoint])> {
+        (self.0.iter()).map(|(name, buffered)| (name, buffered.series.points()))
     }
 }
 
@@ -167,42 +180,47 @@ impl Gathered {
 mod tests {
     use super::*;
 
-    fn points(steps: impl IntoIterator<Item = u64>) -> Vec<Point> {
-        let point = |step| (step, Figure::new(step as f64));
+    fn points(steps: impl IntoIterator<Item = u64>) -> Vec<MetricPoint> {
+        let point = |step| (step, MetricValue::new(step as f64));
         steps.into_iter().map(point).collect()
     }
 
-    fn steps_of(steps: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        let mut curve = Curve::default();
-        points(steps).into_iter().for_each(|one| curve.push(one));
-        curve.points().iter().map(|point| point.0).collect()
+    fn retained_steps(steps: impl IntoIterator<Item = u64>) -> Vec<u64> {
+        let mut series = MetricSeries::default();
+        points(steps)
+            .into_iter()
+            .for_each(|point| series.push(point));
+        series.points().iter().map(|point| point.0).collect()
     }
 
     #[test]
-    fn a_long_curve_keeps_its_first_point_its_newest_and_even_ones_between() {
-        assert_eq!(steps_of(0..200), Vec::from_iter(0..200));
-        let long = steps_of(1..=100_001);
+    fn downsampling_keeps_both_ends_and_even_spacing() {
+        assert_eq!(retained_steps(0..200), Vec::from_iter(0..200));
+        let long = retained_steps(1..=100_001);
         assert!((MAX_POINTS / 2..=MAX_POINTS).contains(&long.len()));
         assert_eq!((long[0], long[long.len() - 1]), (1, 100_001));
         assert!(long[1..long.len() - 1].iter().all(|step| step % 512 == 0));
-        assert_eq!(steps_of([1, 2, 3, 4, 2, 3]), [1, 2, 3]);
-        assert!(steps_of((0..999).map(|at| u64::MAX / 999 * at)).len() <= MAX_POINTS);
+        assert_eq!(retained_steps([1, 2, 3, 4, 2, 3]), [1, 2, 3]);
+        assert!(retained_steps((0..999).map(|i| u64::MAX / 999 * i)).len() <= MAX_POINTS);
     }
 
     #[test]
-    fn a_figure_comes_from_its_lowest_rank_and_is_passed_on_once() {
-        let mut gathered = Gathered::default();
-        gathered.hear(3, "loss", &points(1..3));
-        gathered.hear(0, "loss", &points(1..2));
-        gathered.hear(3, "loss", &points(3..9));
-        gathered.hear(3, "last stage", &points(1..3));
-        gathered.hear(0, "line\nbreak", &points(1..3));
-        let mut curves = Curves::default();
-        (gathered.news(0).iter()).for_each(|report| curves.add(&report.points));
-        let newest = Vec::from_iter(curves.newest().into_values().map(Figure::value));
+    fn metric_comes_from_lowest_rank_and_is_reported_once() {
+        let mut buffer = MetricBuffer::default();
+        buffer.record(3, "loss", &points(1..3));
+        buffer.record(0, "loss", &points(1..2));
+        buffer.record(3, "loss", &points(3..9));
+        buffer.record(3, "last stage", &points(1..3));
+        buffer.record(0, "line\nbreak", &points(1..3));
+        let mut metrics = JobMetricSeries::default();
+        (buffer.take_reports(0).iter()).for_each(|report| metrics.add(&report.points));
+        let newest = Vec::from_iter(metrics.newest().into_values().map(MetricValue::value));
         assert_eq!(newest, [2.0, 1.0]);
-        assert_eq!((gathered.news(0).len(), gathered.news(1).len()), (0, 2));
-        curves.add(&(0..99).map(|at| (at.to_string(), points([1]))).collect());
-        assert_eq!(curves.figures.len(), MAX_FIGURES);
+        assert_eq!(
+            (buffer.take_reports(0).len(), buffer.take_reports(1).len()),
+            (0, 2)
+        );
+        metrics.add(&(0..99).map(|i| (i.to_string(), points([1]))).collect());
+        assert_eq!(metrics.series.len(), MAX_METRICS);
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes: what an agent offers when it registers, and what callers see of it. Also the address of a master.
+//! Node specs that agents register, node views and operator commands. Also the address of a master.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,19 +6,19 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::admission::MAX_NODE_USERS;
-use crate::job::name_faults;
-use crate::{Admission, Fault, GpuDigest, HealthView, Isolation, JobId, NodeId};
+use crate::job::validate_name;
+use crate::{GpuDigest, HealthView, JobId, NodeAdmission, NodeId, TaskIsolation, ValidationError};
 
-/// Most GPUs of one node.
+/// Maximum number of GPUs per node.
 pub const MAX_GPUS: usize = 256;
-/// Most CPUs of one node, in thousandths.
+/// Maximum CPUs per node, in thousandths.
 pub const MAX_MILLICPU: u32 = 1_000_000_000;
-/// Most memory of one node.
+/// Maximum memory per node.
 pub const MAX_MEM_BYTES: u64 = 1 << 60;
-/// Most bytes of names, labels and addresses of one node together.
+/// Maximum total size of a node's names, labels and addresses.
 pub const MAX_NODE_TEXT_BYTES: usize = 32 * 1024;
 
-/// Begins the reason of a lost node that cannot connect without a new certificate.
+/// Prefix of the reason of a lost node that needs a new certificate to connect.
 pub const CERTIFICATE_EXPIRED: &str = "its certificate has expired";
 
 /// One GPU of a node.
@@ -28,20 +28,20 @@ pub struct GpuInfo {
     pub uuid: String,
     /// Model, such as `a100`.
     pub model: String,
-    /// Device memory; 0 if its driver does not say.
+    /// Device memory; 0 if the driver does not report it.
     pub mem_bytes: u64,
-    /// GPUs of one node with the same number talk over NVLink; each GPU its own number if there is none.
+    /// GPUs of a node with the same number are connected by NVLink. Without NVLink, each GPU has its own number.
     pub nvlink_group: u16,
     /// NUMA node of the host.
     pub numa: u16,
 }
 
-/// What an agent offers. Registered once per agent start, and again when it changes.
+/// A node's resources and attributes. The agent registers them when it starts, and again when they change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
     /// The node's name, unique in the cluster; the agent's identity across restarts.
     pub name: String,
-    /// Address that other nodes reach its tasks at.
+    /// The address at which other nodes reach this node's tasks.
     pub address: String,
     /// Free-form labels that jobs may ask for.
     pub labels: BTreeMap<String, String>,
@@ -57,25 +57,24 @@ pub struct NodeSpec {
     pub simulated_gpus: bool,
     /// First port that the scheduler may lease to gangs.
     pub port_first: u16,
-    /// How many ports from there.
+    /// The number of leasable ports, starting at `port_first`.
     pub port_count: u16,
-    /// The agent's version, for people.
+    /// For display only.
     pub agent_version: String,
-    /// Where its metrics are served, `host:port`; empty if nowhere, or for its own host alone.
+    /// `host:port` of the metrics endpoint; empty if it is disabled or local to the host.
     #[serde(default)]
     pub metrics: String,
-    /// Which jobs it takes.
     #[serde(default)]
-    pub admission: Admission,
+    pub admission: NodeAdmission,
     /// Scratch space, bandwidth and custom resources.
     #[serde(default)]
-    pub counted: crate::Counts,
+    pub counted: crate::ResourceCounts,
 }
 
-/// A layer of the network. Nodes below one switch of a layer are a domain: what goes between domains shares their
-/// uplinks, so it is slower the higher the layer.
+/// A layer of the network topology. The nodes below one switch of a layer form a domain. Traffic between domains shares
+/// their uplinks, so higher layers are slower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Layer {
+pub enum TopologyLayer {
     /// Switches of NVLink that join nodes: label `nvlink`.
     Nvlink,
     /// Top-of-rack switches: [`NodeSpec::rack`].
@@ -86,17 +85,22 @@ pub enum Layer {
     Spine,
 }
 
-impl Layer {
-    /// From the nodes upwards.
-    pub const ALL: [Layer; 4] = [Layer::Nvlink, Layer::Rack, Layer::Pod, Layer::Spine];
+impl TopologyLayer {
+    /// All layers, lowest first.
+    pub const ALL: [TopologyLayer; 4] = [
+        TopologyLayer::Nvlink,
+        TopologyLayer::Rack,
+        TopologyLayer::Pod,
+        TopologyLayer::Spine,
+    ];
 
     /// `nvlink`, `rack`, `pod` or `spine`; all but `rack` are labels of nodes.
     pub fn name(self) -> &'static str {
         match self {
-            Layer::Nvlink => "nvlink",
-            Layer::Rack => "rack",
-            Layer::Pod => "pod",
-            Layer::Spine => "spine",
+            TopologyLayer::Nvlink => "nvlink",
+            TopologyLayer::Rack => "rack",
+            TopologyLayer::Pod => "pod",
+            TopologyLayer::Spine => "spine",
         }
     }
 }
@@ -106,167 +110,173 @@ impl Layer {
 pub enum NodeState {
     /// Registered and in contact.
     Ready,
-    /// No new work; what runs may finish.
+    /// Accepts no new work; running tasks may finish.
     Draining,
     /// Out of contact for longer than the node timeout; its tasks count as lost.
     Lost,
 }
 
 impl NodeSpec {
-    /// The domain of a layer that this node is in; `None` if it does not say.
-    pub fn domain(&self, layer: Layer) -> Option<&str> {
+    /// The node's domain in a layer; `None` if it reports none.
+    pub fn domain(&self, layer: TopologyLayer) -> Option<&str> {
         let name = match layer {
-            Layer::Rack => Some(&self.rack),
-            Layer::Nvlink | Layer::Pod | Layer::Spine => self.labels.get(layer.name()),
+            TopologyLayer::Rack => Some(&self.rack),
+            TopologyLayer::Nvlink | TopologyLayer::Pod | TopologyLayer::Spine => {
+                self.labels.get(layer.name())
+            }
         };
         name.map(String::as_str).filter(|name| !name.is_empty())
     }
 
-    /// The same with the names of the layers above, since only both together are unique: racks of different pods may be
-    /// called alike.
-    pub fn domain_path(&self, layer: Layer) -> Option<[&str; Layer::ALL.len()]> {
+    /// The node's domains in `layer` and all layers above. Only the full path is unique, since racks in different pods
+    /// may share a name.
+    pub fn domain_path(&self, layer: TopologyLayer) -> Option<[&str; TopologyLayer::ALL.len()]> {
         self.domain(layer)?;
-        Some(Layer::ALL.map(|other| match other < layer {
+        Some(TopologyLayer::ALL.map(|other| match other < layer {
             true => "",
             false => self.domain(other).unwrap_or_default(),
         }))
     }
 
-    /// Every fault of the offer by itself. Empty if it is sound.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        name_faults("name", &self.name, &mut faults);
+    /// Returns all validation errors.
+    pub fn validate(&self) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        validate_name("name", &self.name, &mut errors);
         if self.address.is_empty() {
             let hint = "give the host name or IP address of this machine";
-            faults.push(Fault::new("address", "empty", hint));
+            errors.push(ValidationError::new("address", "empty", hint));
         }
-        let mut at_most = |field: &str, found: u64, most: u64| {
-            if found > most {
-                faults.push(Fault::new(
+        let mut check_limit = |field: &str, value: u64, max: u64| {
+            if value > max {
+                errors.push(ValidationError::new(
                     field,
-                    format!("{found}"),
-                    format!("at most {most}"),
+                    format!("{value}"),
+                    format!("at most {max}"),
                 ));
             }
         };
-        at_most("gpus", self.gpus.len() as u64, MAX_GPUS as u64);
-        at_most(
+        check_limit("gpus", self.gpus.len() as u64, MAX_GPUS as u64);
+        check_limit(
             "users",
             self.admission.users.len() as u64,
             MAX_NODE_USERS as u64,
         );
-        at_most(
+        check_limit(
             "millicpu",
             u64::from(self.millicpu),
             u64::from(MAX_MILLICPU),
         );
-        at_most("mem_bytes", self.mem_bytes, MAX_MEM_BYTES);
-        at_most(
+        check_limit("mem_bytes", self.mem_bytes, MAX_MEM_BYTES);
+        check_limit(
             "labels",
             self.text_bytes() as u64,
             MAX_NODE_TEXT_BYTES as u64,
         );
-        self.counted.faults("resources", &mut faults);
+        self.counted.errors("resources", &mut errors);
         for user in &self.admission.users {
-            name_faults("users", user, &mut faults);
+            validate_name("users", user, &mut errors);
         }
         let last_port = u32::from(self.port_first) + u32::from(self.port_count);
         if self.port_count > 0 && (self.port_first == 0 || last_port > 1 << 16) {
-            let what = format!("{} ports from {}", self.port_count, self.port_first);
-            faults.push(Fault::new("port_first", what, "ports are 1 to 65535"));
+            let problem = format!("{} ports from {}", self.port_count, self.port_first);
+            errors.push(ValidationError::new(
+                "port_first",
+                problem,
+                "ports are 1 to 65535",
+            ));
         }
         for (i, gpu) in self.gpus.iter().enumerate() {
-            let twin = self.gpus[..i].iter().any(|g| g.uuid == gpu.uuid);
-            if twin && !gpu.uuid.is_empty() {
-                let what = format!("`{}` is there twice", gpu.uuid);
+            let is_duplicate = self.gpus[..i].iter().any(|g| g.uuid == gpu.uuid);
+            if is_duplicate && !gpu.uuid.is_empty() {
+                let problem = format!("`{}` is there twice", gpu.uuid);
                 let hint = "each GPU has its own uuid";
-                faults.push(Fault::new(format!("gpus[{i}].uuid"), what, hint));
+                errors.push(ValidationError::new(
+                    format!("gpus[{i}].uuid"),
+                    problem,
+                    hint,
+                ));
             }
         }
-        faults
+        errors
     }
 
-    /// Bytes of free text, which is what makes an offer large.
+    /// Bytes of free text, which dominate the spec's size.
     pub fn text_bytes(&self) -> usize {
         let labels: usize = self.labels.iter().map(|(k, v)| k.len() + v.len()).sum();
         let gpus: usize = self.gpus.iter().map(|g| g.uuid.len() + g.model.len()).sum();
-        let own = [
+        let texts = [
             &self.address,
             &self.rack,
             &self.agent_version,
             &self.metrics,
         ];
-        labels + gpus + own.iter().map(|text| text.len()).sum::<usize>()
+        labels + gpus + texts.iter().map(|text| text.len()).sum::<usize>()
     }
 }
 
-/// A node is to be taken out of service.
+/// A request to take a node out of service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drain {
-    /// Why, for people.
+#[serde(rename = "Drain")]
+pub struct NodeDrain {
     pub reason: String,
     /// Move running jobs away instead of letting them finish.
     pub evict: bool,
 }
 
-/// What an operator wants of a node. Written to the log: the list is append-only.
+/// An operator's command for a node. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeChange {
-    /// Reboot it once it is idle.
+    /// Reboots the node once it is idle.
     Reboot {
-        /// It reboots only while fewer nodes than this do; at least 1.
+        /// Maximum number of nodes that reboot concurrently; at least 1.
         at_once: u32,
-        /// Move its jobs away instead of letting them finish.
+        /// Evicts running jobs instead of letting them finish.
         evict: bool,
     },
-    /// Forget a requested reboot.
+    /// Cancels a requested reboot.
     CancelReboot,
-    /// Forget a node whose agent is gone.
+    /// Removes a node whose agent is gone.
     Remove,
 }
 
 /// Where a master listens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterInfo {
-    /// `host:port` of its gRPC service, for clients, agents and other masters.
+    /// `host:port` of the master's gRPC service, for clients, agents and other masters.
     pub address: String,
 }
 
-/// A node as shown to people and scripts.
+/// A node as the API returns it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeView {
-    /// Its id.
     pub id: NodeId,
-    /// What it offers.
     pub spec: Arc<NodeSpec>,
-    /// Whether it can be used.
     pub state: NodeState,
-    /// Why it drains or is lost.
+    /// Why the node is draining or lost.
     pub reason: String,
-    /// Since when it is in this state.
+    /// When the node entered `state`.
     pub since_ms: u64,
     /// Share used of each GPU in thousandths, by index.
     pub used_milligpu: Vec<u32>,
     /// CPUs in use, in thousandths.
     pub used_millicpu: u32,
-    /// Memory in use.
     pub used_mem_bytes: u64,
-    /// Tasks on it.
+    /// The number of tasks on the node.
     pub tasks: u32,
-    /// Jobs on it, ascending.
+    /// Jobs on the node, in ascending order.
     pub jobs: Vec<JobId>,
-    /// True if the leader hears it now.
+    /// The agent is currently connected to the leader.
     pub connected: bool,
-    /// How it isolates tasks, while it is connected.
-    pub isolation: Isolation,
-    /// The node's own health first, then that of its GPUs; what was never unwell is not listed.
+    /// Known only while the node is connected.
+    pub isolation: TaskIsolation,
+    /// The node's own health first, then that of its GPUs. Hardware that has always been healthy is omitted.
     pub health: Vec<HealthView>,
-    /// Newest readings of its GPUs, as far as the leader has heard any.
+    /// The newest GPU readings that the leader has received.
     pub telemetry: Vec<GpuDigest>,
     /// `requested`, `draining` or `rebooting`; empty if no reboot is requested.
     #[serde(default)]
     pub reboot: String,
     /// Counted resources in use.
     #[serde(default)]
-    pub used_counted: crate::Counts,
+    pub used_counted: crate::ResourceCounts,
 }

@@ -1,53 +1,50 @@
-//! Times for which nodes are set aside. Users call them reservations; in the code that word is a place kept during evictions.
+//! Node reservations, as in Slurm: periods in which nodes are set aside for certain users or for maintenance.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::{MAX_ITEMS, name_faults};
-use crate::{Fault, JobSpec, JobView, NodeState, NodeView};
+use crate::job::{MAX_ITEMS, validate_name};
+use crate::{JobSpec, JobView, NodeState, NodeView, ValidationError};
 
-/// No job starts on its nodes that could still run when it begins, unless the job names it.
+/// Reserves nodes for a period. A job that could still be running at its start is not placed on them, unless it
+/// requests the reservation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Window {
-    /// What jobs name it by.
+pub struct NodeReservation {
     pub name: String,
-    /// Its start.
     pub from_ms: u64,
-    /// Its end.
     pub until_ms: u64,
-    /// Names of its nodes; all if empty.
+    /// Names of the reserved nodes; all nodes if empty.
     pub nodes: Vec<String>,
-    /// Who may run in it.
+    /// Users who may use the reservation.
     pub users: Vec<String>,
-    /// Accounts that may.
+    /// Accounts that may use the reservation.
     pub accounts: Vec<String>,
-    /// It is for maintenance.
     pub maintenance: bool,
-    /// Once it is over, it comes again so long after its start; never if 0.
+    /// The interval between the starts of a repeating reservation; 0 if it does not repeat.
     #[serde(default)]
     pub repeat_ms: u64,
 }
 
 /// The shortest time between the starts of a repeating reservation.
-const LEAST_REPEAT_MS: u64 = 3_600_000;
+const MIN_REPEAT_MS: u64 = 3_600_000;
 
-impl Window {
-    /// What is wrong with it.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        name_faults("name", &self.name, &mut faults);
+impl NodeReservation {
+    /// Returns all validation errors.
+    pub fn validate(&self) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        validate_name("name", &self.name, &mut errors);
         if self.until_ms <= self.from_ms {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "end",
                 "is not after the start",
                 "give a later one",
             ));
         }
-        if (1..LEAST_REPEAT_MS.max(self.until_ms.saturating_sub(self.from_ms)))
+        if (1..MIN_REPEAT_MS.max(self.until_ms.saturating_sub(self.from_ms)))
             .contains(&self.repeat_ms)
         {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "repeat",
                 "too short",
                 "at least its duration, and an hour",
@@ -59,27 +56,31 @@ impl Window {
             ("accounts", &self.accounts),
         ] {
             if names.len() > MAX_ITEMS {
-                let what = format!("{} names", names.len());
-                faults.push(Fault::new(field, what, format!("at most {MAX_ITEMS}")));
+                let problem = format!("{} names", names.len());
+                errors.push(ValidationError::new(
+                    field,
+                    problem,
+                    format!("at most {MAX_ITEMS}"),
+                ));
                 continue;
             }
             names
                 .iter()
-                .for_each(|name| name_faults(field, name, &mut faults));
+                .for_each(|name| validate_name(field, name, &mut errors));
         }
-        faults
+        errors
     }
 
-    /// The next time of a repeating reservation that is over.
-    pub fn renewed(&self, now_ms: u64) -> Option<Self> {
-        let times = now_ms
+    /// The next occurrence; `None` unless the reservation repeats and has ended.
+    pub fn next_occurrence(&self, now_ms: u64) -> Option<Self> {
+        let periods = now_ms
             .checked_sub(self.until_ms)?
             .checked_div(self.repeat_ms)?;
-        let later =
-            |ms: u64| ms.saturating_add(self.repeat_ms.saturating_mul(times.saturating_add(1)));
+        let shift =
+            |ms: u64| ms.saturating_add(self.repeat_ms.saturating_mul(periods.saturating_add(1)));
         Some(Self {
-            from_ms: later(self.from_ms),
-            until_ms: later(self.until_ms),
+            from_ms: shift(self.from_ms),
+            until_ms: shift(self.until_ms),
             ..self.clone()
         })
     }
@@ -92,26 +93,28 @@ impl Window {
             0 => u64::MAX,
             limit_ms => started_ms.saturating_add(limit_ms),
         };
-        let named = job.spec.booked(|booking| &booking.reservation);
+        let named = job
+            .spec
+            .accounting_field(|accounting| &accounting.reservation);
         let belongs = !named.is_empty() && named == self.name;
         (end_ms > self.from_ms && !belongs && job.replica_of.is_none()).then_some(end_ms)
     }
 
-    /// Keeps so many of its nodes, among those in service that no other reservation may need at the same time. Nodes that the running
-    /// `jobs` will have left at its start come first, then those that are free soonest.
+    /// Narrows the reservation to `count` nodes that are in service and not needed by an overlapping reservation.
+    /// Prefers nodes that the running `jobs` will have left by the start, then those that become free soonest.
     ///
     /// # Errors
-    /// If there are too few.
-    pub fn keep_nodes(
+    /// Fails if too few nodes are available.
+    pub fn select_nodes(
         &mut self,
         count: usize,
         nodes: &[NodeView],
         jobs: &[JobView],
         others: &[Self],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ValidationError> {
         let lasts_into =
-            |one: &Self, other: &Self| one.repeat_ms > 0 || other.from_ms < one.until_ms;
-        let rivals = others.iter().filter(|other| {
+            |this: &Self, other: &Self| this.repeat_ms > 0 || other.from_ms < this.until_ms;
+        let overlapping = others.iter().filter(|other| {
             other.name != self.name
                 && lasts_into(self, other)
                 && lasts_into(other, self)
@@ -121,11 +124,11 @@ impl Window {
             let name = &node.spec.name;
             node.state == NodeState::Ready
                 && self.covers(name)
-                && !rivals.clone().any(|other| other.covers(name))
+                && !overlapping.clone().any(|other| other.covers(name))
         }));
         if !(1..=free.len()).contains(&count) {
             let hint = format!("at least 1; {} are in service and not reserved", free.len());
-            return Err(Fault::new(
+            return Err(ValidationError::new(
                 "node count",
                 format!("{count} cannot be reserved"),
                 hint,
@@ -146,27 +149,27 @@ impl Window {
         Ok(())
     }
 
-    /// True if this job may run in it. `teams` are its team and those above that.
+    /// True if the job may use the reservation. `teams` are the job's team and its ancestors.
     pub fn admits(&self, spec: &JobSpec, teams: &[&str]) -> bool {
-        let account = spec.booked(|booking| &booking.account);
-        let is_its = |name: &String| name == account || teams.contains(&name.as_str());
-        self.users.contains(&spec.user) || self.accounts.iter().any(is_its)
+        let account = spec.accounting_field(|accounting| &accounting.account);
+        let applies = |name: &String| name == account || teams.contains(&name.as_str());
+        self.users.contains(&spec.user) || self.accounts.iter().any(applies)
     }
 
-    /// True while it lasts.
-    pub fn is_open(&self, now_ms: u64) -> bool {
+    pub fn is_active(&self, now_ms: u64) -> bool {
         (self.from_ms..self.until_ms).contains(&now_ms)
     }
 
-    /// True if it has the node of this name.
     pub fn covers(&self, node: &str) -> bool {
-        self.nodes.is_empty() || self.nodes.iter().any(|own| own == node)
+        self.nodes.is_empty() || self.nodes.iter().any(|name| name == node)
     }
 
-    /// True if it keeps a job that would start now off its nodes.
-    pub fn bars(&self, spec: &JobSpec, now_ms: u64) -> bool {
+    /// True if a job that starts now must stay off the reserved nodes.
+    pub fn excludes(&self, spec: &JobSpec, now_ms: u64) -> bool {
         let ends_before =
             spec.time_limit_ms > 0 && now_ms.saturating_add(spec.time_limit_ms) <= self.from_ms;
-        now_ms < self.until_ms && !ends_before && spec.booked(|own| &own.reservation) != self.name
+        now_ms < self.until_ms
+            && !ends_before
+            && spec.accounting_field(|accounting| &accounting.reservation) != self.name
     }
 }

@@ -1,25 +1,25 @@
-//! Who wants to be told of what, and the messages that wait to be sent.
+//! Notification settings, and notifications that are waiting for delivery.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Fault, JobId};
+use crate::{JobId, ValidationError};
 
-/// Addresses of one wish.
+/// Maximum number of addresses in one `NotifySettings`.
 pub const MAX_ADDRESSES: usize = 8;
 const MAX_ADDRESS_BYTES: usize = 1_024;
 
-/// What somebody can be told of. Written to the log: the list is append-only.
+/// An event that can trigger a notification. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Occasion {
-    /// A job is over, however.
+pub enum NotifyTrigger {
+    /// A job has finished, with any outcome.
     End,
-    /// It has failed, run out of time, or was held without its owner's asking.
+    /// A job has failed, timed out, or was held without its owner's request.
     Failure,
-    /// It has not started for long.
+    /// A job has been pending for a long time.
     Wait,
-    /// One of its GPUs has been idle for long.
+    /// One of a job's GPUs has been idle for a long time.
     Idle,
     /// A node or GPU goes out of service, or returns.
     Nodes,
@@ -27,8 +27,8 @@ pub enum Occasion {
     Policy,
 }
 
-impl Occasion {
-    /// All, in the order of [`Self::NAMES`].
+impl NotifyTrigger {
+    /// All triggers, in the order of [`Self::NAMES`].
     pub const ALL: [Self; 6] = [
         Self::End,
         Self::Failure,
@@ -37,42 +37,40 @@ impl Occasion {
         Self::Nodes,
         Self::Policy,
     ];
-    /// As people write them.
+    /// The names that users write.
     pub const NAMES: [&str; 6] = ["end", "failure", "wait", "idle", "nodes", "policy"];
 
-    /// As people write it.
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
 
-    /// By its name, in any letter case.
-    pub fn named(name: &str) -> Option<Self> {
-        (Self::ALL.into_iter()).find(|one| one.name().eq_ignore_ascii_case(name))
+    /// Parses a name, ignoring case.
+    pub fn from_name(name: &str) -> Option<Self> {
+        (Self::ALL.into_iter()).find(|trigger| trigger.name().eq_ignore_ascii_case(name))
     }
 
-    /// True for what concerns operators, and no job.
-    pub fn is_of_cluster(self) -> bool {
+    /// True for triggers that concern operators rather than a job.
+    pub fn is_cluster_wide(self) -> bool {
         self >= Self::Nodes
     }
 }
 
-/// A wish to be told: of one job, or of all that a user has.
+/// Notification settings for one job, or for all jobs of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notify {
-    /// Of what.
-    pub on: Vec<Occasion>,
-    /// Webhooks and mail addresses. A job that names none has its user's.
+pub struct NotifySettings {
+    pub on: Vec<NotifyTrigger>,
+    /// Webhooks and email addresses. If a job lists none, its user's apply.
     pub to: Vec<String>,
-    /// How long a wait is long.
+    /// The threshold of the `Wait` trigger.
     pub wait_ms: u64,
-    /// The same of an idle GPU.
+    /// The threshold of the `Idle` trigger.
     pub idle_ms: u64,
 }
 
-impl Default for Notify {
+impl Default for NotifySettings {
     fn default() -> Self {
         Self {
-            on: vec![Occasion::End],
+            on: vec![NotifyTrigger::End],
             to: Vec::new(),
             wait_ms: 3_600_000,
             idle_ms: 1_800_000,
@@ -80,113 +78,133 @@ impl Default for Notify {
     }
 }
 
-/// Scheme, host and port of a webhook, which is all of it that may be shown: its path is a secret. `None` for anything else.
-pub fn origin_of(to: &str) -> Option<&str> {
-    let rest = (to.strip_prefix("https://")).or_else(|| to.strip_prefix("http://"))?;
-    let host = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-    Some(&to[..to.len() - rest.len() + host])
+/// A webhook's scheme, host and port; `None` for other addresses. Only this part may be shown, since the path is a
+/// secret.
+pub fn webhook_origin(address: &str) -> Option<&str> {
+    let rest = (address.strip_prefix("https://")).or_else(|| address.strip_prefix("http://"))?;
+    let host_len = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+    Some(&address[..address.len() - rest.len() + host_len])
 }
 
-/// True for a webhook or a mail address that can be used as it is.
-pub fn is_address(to: &str) -> bool {
-    let is_of = |text: &str, more: &str| {
-        let allowed = |c: char| c.is_ascii_alphanumeric() || more.contains(c);
+/// True for a webhook or email address that is safe to use verbatim.
+pub fn is_valid_address(address: &str) -> bool {
+    let has_only = |text: &str, extra_chars: &str| {
+        let allowed = |c: char| c.is_ascii_alphanumeric() || extra_chars.contains(c);
         !text.is_empty() && text.chars().all(allowed)
     };
-    let is_sound = match origin_of(to).and_then(|origin| origin.split_once("://")) {
-        Some((_, host)) => is_of(host, "-._:[]") && to.bytes().all(|byte| byte.is_ascii_graphic()),
-        None => is_of(to, "-._+@'=") && !to.starts_with(['-', '@']) && to.matches('@').count() < 2,
+    let is_valid = match webhook_origin(address).and_then(|origin| origin.split_once("://")) {
+        Some((_, host)) => {
+            has_only(host, "-._:[]") && address.bytes().all(|byte| byte.is_ascii_graphic())
+        }
+        None => {
+            has_only(address, "-._+@'=")
+                && !address.starts_with(['-', '@'])
+                && address.matches('@').count() < 2
+        }
     };
-    is_sound && to.len() <= MAX_ADDRESS_BYTES
+    is_valid && address.len() <= MAX_ADDRESS_BYTES
 }
 
-impl Notify {
-    /// What is wrong with it, as a job's or as a user's.
-    pub fn faults(&self, of_job: bool) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        for (at, _) in self.to.iter().enumerate().filter(|(_, to)| !is_address(to)) {
+impl NotifySettings {
+    /// Validates the settings as a job's if `for_job`, and otherwise as a user's.
+    pub fn validate(&self, for_job: bool) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        for (index, _) in self
+            .to
+            .iter()
+            .enumerate()
+            .filter(|(_, to)| !is_valid_address(to))
+        {
             let hint = "give https://HOST/PATH without a password or spaces, or a mail address";
-            faults.push(Fault::new(format!("to[{at}]"), "this is no address", hint));
+            errors.push(ValidationError::new(
+                format!("to[{index}]"),
+                "this is no address",
+                hint,
+            ));
         }
-        if self.to.len() > MAX_ADDRESSES || self.to.is_empty() && !of_job {
-            let what = format!("{} addresses", self.to.len());
-            faults.push(Fault::new("to", what, format!("give 1 to {MAX_ADDRESSES}")));
+        if self.to.len() > MAX_ADDRESSES || self.to.is_empty() && !for_job {
+            let problem = format!("{} addresses", self.to.len());
+            errors.push(ValidationError::new(
+                "to",
+                problem,
+                format!("give 1 to {MAX_ADDRESSES}"),
+            ));
         }
-        if self.on.len() > Occasion::ALL.len() {
-            faults.push(Fault::new("on", "has something twice", "name each once"));
+        if self.on.len() > NotifyTrigger::ALL.len() {
+            errors.push(ValidationError::new(
+                "on",
+                "has something twice",
+                "name each once",
+            ));
         }
-        if let Some(one) = self.on.iter().find(|one| of_job && one.is_of_cluster()) {
-            let what = format!("`{}` concerns no job", one.name());
+        if let Some(trigger) = self
+            .on
+            .iter()
+            .find(|trigger| for_job && trigger.is_cluster_wide())
+        {
+            let problem = format!("`{}` concerns no job", trigger.name());
             let hint = "an admin asks for it with `berth notify set`";
-            faults.push(Fault::new("on", what, hint));
+            errors.push(ValidationError::new("on", problem, hint));
         }
-        faults
+        errors
     }
 }
 
-/// Something to be sent.
+/// A notification that is waiting for delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Message {
-    /// Counted from 1 over the cluster's life.
+pub struct Notification {
+    /// Sequence number, from 1 over the cluster's lifetime.
     pub id: u64,
-    /// When it happened.
+    /// When the event happened.
     pub at_ms: u64,
-    /// Who has asked for it.
+    /// The subscriber.
     pub user: String,
-    /// One address.
+    /// A webhook or email address.
     pub to: String,
-    /// That of the event, such as `job.failed`.
+    /// The event's kind, such as `job.failed`.
     pub kind: String,
-    /// The job concerned.
     pub job: Option<JobId>,
-    /// For people.
+    /// Human-readable description.
     pub text: String,
     /// The failed job or element whose error line the sender adds.
     #[serde(default)]
     pub failed_job: Option<JobId>,
 }
 
-/// About messages. Written to the log: the list is append-only.
+/// A change to subscriptions or pending notifications. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MessageOrder {
-    /// What a user wants from now on; nothing if `None`.
+pub enum NotificationChange {
+    /// Replaces a user's settings; `None` unsubscribes.
     Subscribe {
-        /// Who.
         user: String,
-        /// What.
-        notify: Option<Arc<Notify>>,
+        notify: Option<Arc<NotifySettings>>,
     },
-    /// A message to each address of a user.
-    Test {
-        /// Who.
-        user: String,
-    },
-    /// A job has waited for as long as its owner finds long.
+    /// Sends a test notification to each of a user's addresses.
+    Test { user: String },
+    /// Records that a job has been pending for its owner's `wait_ms`.
     RecordWait {
-        /// The job.
         job: JobId,
-        /// What for.
+        /// The job's pending reason.
         reason: String,
     },
-    /// A message has arrived, or is given up.
+    /// Records that a notification was delivered or abandoned.
     Settle {
-        /// Which.
         id: u64,
-        /// Why it is given up; empty if it has arrived.
+        /// Why delivery was abandoned; empty on success.
         error: String,
     },
 }
 
-/// What a user has asked for, and how that goes.
+/// A user's notification settings and delivery status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscription {
-    /// For all their jobs.
-    pub notify: Option<Arc<Notify>>,
-    /// Messages that have not arrived yet.
+pub struct SubscriptionView {
+    /// The settings for all of the user's jobs.
+    pub notify: Option<Arc<NotifySettings>>,
+    /// The number of undelivered notifications.
     pub waiting: u32,
-    /// When one has last arrived; 0 if none has.
+    /// The time of the last delivery; 0 if there was none.
     pub arrived_ms: u64,
-    /// When one was last given up, and why.
+    /// The time and error of the last abandoned delivery.
     pub failed: Option<(u64, String)>,
 }
 
@@ -195,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_nothing_that_a_mail_program_or_a_parser_could_read_otherwise() {
+    fn ambiguous_or_unsafe_addresses_are_rejected() {
         for good in [
             "https://h.example/a?b=c,d",
             "http://[::1]:80",
             "a+b@x.org",
             "root",
         ] {
-            assert!(is_address(good), "{good}");
+            assert!(is_valid_address(good), "{good}");
         }
         for bad in [
             "",
@@ -216,8 +234,8 @@ mod tests {
             "https:///path",
             "ftp://h/",
         ] {
-            assert!(!is_address(bad), "{bad}");
+            assert!(!is_valid_address(bad), "{bad}");
         }
-        assert_eq!(origin_of("https://h:8/a/b"), Some("https://h:8"));
+        assert_eq!(webhook_origin("https://h:8/a/b"), Some("https://h:8"));
     }
 }

@@ -2,13 +2,13 @@
 
 /// Widest padding, as in Slurm.
 const MAX_WIDTH: usize = 10;
-/// What Slurm writes for `%a` outside an array.
+/// Slurm's value of `%a` outside an array.
 pub const NO_INDEX: u32 = 4_294_967_294;
 
-/// What the placeholders stand for.
+/// The values of the placeholders.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Placeholders<'a> {
-    /// `%j`, and `%J`, which Slurm follows with the number of a step only in steps.
+pub struct OutputPlaceholders<'a> {
+    /// `%j` and `%J`. Within a step, `%J` also includes the step's number.
     pub job: u64,
     /// `%x`.
     pub name: &'a str,
@@ -30,11 +30,11 @@ pub struct Placeholders<'a> {
     pub step: Option<u32>,
 }
 
-impl Placeholders<'_> {
-    /// The path that a pattern means.
+impl OutputPlaceholders<'_> {
+    /// Expands a pattern into a path.
     ///
     /// # Errors
-    /// The placeholder that is not known.
+    /// Returns the first unknown placeholder.
     pub fn fill(&self, pattern: &str) -> Result<String, String> {
         // As in Slurm, a backslash anywhere turns all placeholders off, and is dropped.
         if pattern.contains('\\') {
@@ -77,15 +77,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_filled_once() {
-        let task = Placeholders {
+    fn placeholders_are_expanded_once() {
+        let task = OutputPlaceholders {
             job: 12,
             name: "50%j",
             array: 7,
             index: 4,
             rank: 3,
             node: "n1",
-            ..Placeholders::default()
+            ..OutputPlaceholders::default()
         };
         for (pattern, expected) in [
             ("logs/%x-%j_%a-%t.txt", Ok("logs/50%j-12_4-3.txt")),

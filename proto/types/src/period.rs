@@ -1,4 +1,4 @@
-//! Calendar periods, in UTC. They are part of the log's meaning, so no time zone database has a say.
+//! Calendar periods in UTC. Replaying the log depends on them, so they must not use a time zone database.
 
 use std::ops::Range;
 
@@ -8,23 +8,20 @@ const DAY_MS: u64 = 86_400_000;
 /// Days from 1 March of the year 0 to 1970.
 const EPOCH_DAYS: u64 = 719_468;
 /// Days and months in 400 years.
-const CYCLE: (u64, u64) = (146_097, 4_800);
+const GREGORIAN_CYCLE: (u64, u64) = (146_097, 4_800);
 
-/// Written to the log: the list is append-only.
+/// A recurring calendar period. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Period {
+pub enum CalendarPeriod {
     /// All time.
     #[default]
     Total,
-    /// From midnight.
     Day,
-    /// From Monday.
+    /// Starts on Monday.
     Week,
-    /// From the first.
     Month,
-    /// From January, April, July or October.
+    /// Starts in January, April, July or October.
     Quarter,
-    /// From January.
     Year,
 }
 
@@ -34,8 +31,8 @@ fn first_day(month: u64) -> u64 {
     365 * year + year / 4 - year / 100 + year / 400 + (153 * (month % 12) + 2) / 5
 }
 
-impl Period {
-    /// With their names.
+impl CalendarPeriod {
+    /// All periods with their names.
     pub const ALL: [(&'static str, Self); 6] = [
         ("total", Self::Total),
         ("day", Self::Day),
@@ -45,16 +42,16 @@ impl Period {
         ("year", Self::Year),
     ];
 
-    /// As written in files.
+    /// The name used in configuration files.
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].0
     }
 
-    /// The period that contains a time.
-    pub fn around(self, at_ms: u64) -> Range<u64> {
+    /// The time range of the period that contains `at_ms`.
+    pub fn containing(self, at_ms: u64) -> Range<u64> {
         let day = at_ms / DAY_MS + EPOCH_DAYS;
         let months = |count: u64| {
-            let latest = day * CYCLE.1 / CYCLE.0 + 1;
+            let latest = day * GREGORIAN_CYCLE.1 / GREGORIAN_CYCLE.0 + 1;
             let month = (0..=latest).rfind(|month| first_day(*month) <= day);
             let first = (month.unwrap_or(latest) + 2) / count * count - 2;
             [first, first + count].map(first_day)
@@ -62,7 +59,7 @@ impl Period {
         let days = match self {
             Self::Total => return 0..u64::MAX,
             Self::Day => [day, day + 1],
-            Self::Week => [0, 7].map(|later| day - (day + 2) % 7 + later),
+            Self::Week => [0, 7].map(|offset| day - (day + 2) % 7 + offset),
             Self::Month => months(1),
             Self::Quarter => months(3),
             Self::Year => months(12),
@@ -81,18 +78,18 @@ mod tests {
         // Thursday, 29 February 2024, in days since 1970.
         let leap_day = 19_782;
         for (period, days) in [
-            (Period::Day, 19_782..19_783),
-            (Period::Week, 19_779..19_786),
-            (Period::Month, 19_754..19_783),
-            (Period::Quarter, 19_723..19_814),
-            (Period::Year, 19_723..20_089),
+            (CalendarPeriod::Day, 19_782..19_783),
+            (CalendarPeriod::Week, 19_779..19_786),
+            (CalendarPeriod::Month, 19_754..19_783),
+            (CalendarPeriod::Quarter, 19_723..19_814),
+            (CalendarPeriod::Year, 19_723..20_089),
         ] {
             let range = days.start * DAY_MS..days.end * DAY_MS;
             for at_ms in [leap_day * DAY_MS, range.start, range.end - 1] {
-                assert_eq!(period.around(at_ms), range, "{period:?}");
+                assert_eq!(period.containing(at_ms), range, "{period:?}");
             }
-            assert_eq!(period.around(0).start, 0);
-            assert_eq!(period.around(u64::MAX).end, u64::MAX);
+            assert_eq!(period.containing(0).start, 0);
+            assert_eq!(period.containing(u64::MAX).end, u64::MAX);
         }
     }
 }

@@ -1,22 +1,22 @@
-//! What the learned policy has measured for placement, as operators see it.
+//! Reports for operators on the learned policy's placement measurements.
 
 use serde::{Deserialize, Serialize};
 
-/// The leader's policy writes it into the learned state, under [`PlacementReport::SUBJECT`].
+/// Measurements that the leader's policy writes into the learned state, under [`PlacementReport::SUBJECT`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PlacementReport {
-    /// Of the families that ran most recently.
+    /// Speeds of the job families that ran most recently.
     pub speeds: Vec<FamilySpeed>,
-    /// The worst first.
+    /// Sorted worst first.
     pub degraded: Vec<DegradedHardware>,
     /// By day, oldest first.
-    pub runtime_errors: Vec<RuntimeError>,
+    pub runtime_errors: Vec<RuntimePredictionError>,
 }
 
 impl PlacementReport {
-    /// The subject of its entry in the learned state.
+    /// The subject of the report's entry in the learned state.
     pub const SUBJECT: &str = "report";
-    /// The key of that entry.
+    /// The key of the report's entry in the learned state.
     pub const KEY: &str = "placement";
 }
 
@@ -25,7 +25,7 @@ impl PlacementReport {
 pub struct FamilySpeed {
     /// The label `family`, or else the user and the job name without digits.
     pub family: String,
-    /// Who ran it last.
+    /// The user who last ran a job of the family.
     pub user: String,
     /// In lower case.
     pub gpu_model: String,
@@ -48,13 +48,13 @@ pub struct DegradedHardware {
     pub speed: f64,
     /// Predicted faults in 30 days at the present risk, beyond those of healthy hardware.
     pub faults_per_month: f64,
-    /// The readings behind both, for people.
+    /// Human-readable readings behind `speed` and `faults_per_month`.
     pub evidence: String,
 }
 
 /// How far runtime predictions were off for the jobs that ended on one day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct RuntimeError {
+pub struct RuntimePredictionError {
     /// Midnight, UTC.
     pub day_ms: u64,
     /// Jobs that ended.
@@ -63,14 +63,14 @@ pub struct RuntimeError {
     pub factor: f64,
 }
 
-/// Mean completion times of the jobs of a cluster's last week: what happened, and what the trainer's replays gave.
+/// Mean job completion times over a cluster's last week: as recorded, and as the trainer's replays simulated them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WeekReplay {
-    /// When the leader was told.
+    /// When the leader received the result.
     pub at_ms: u64,
     /// Finished jobs that were submitted within a week of the newest one.
     pub jobs: u64,
-    /// What happened.
+    /// The actual mean completion time.
     pub recorded_ms: u64,
     /// Simulated under the policy that decided at `at_ms`. Its distance from `recorded_ms` is the simulation's error.
     pub replayed_ms: u64,
@@ -79,10 +79,10 @@ pub struct WeekReplay {
 }
 
 impl WeekReplay {
-    /// The key of its entry in the learned state, under [`PlacementReport::SUBJECT`].
+    /// The key of the replay's entry in the learned state, under [`PlacementReport::SUBJECT`].
     pub const KEY: &str = "replay";
 
-    /// The share by which the simulation is slower than what happened; negative if it is faster.
+    /// The simulation's relative error: positive if it is slower than the recorded week.
     pub fn error(&self) -> f64 {
         self.replayed_ms as f64 / self.recorded_ms.max(1) as f64 - 1.0
     }

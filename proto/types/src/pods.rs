@@ -1,53 +1,57 @@
-//! Jobs whose tasks are pods of Kubernetes, and what a bridge and the masters tell each other about them.
+//! Jobs whose tasks are Kubernetes pods, and the messages that a bridge and the masters exchange about them.
 //!
-//! No agent starts such a task. It holds its place until a bridge has seen its pod end, whatever becomes of the node's agent.
+//! No agent starts such a task. It keeps its placement until a bridge sees its pod end, whatever happens to the node's
+//! agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::name_faults;
+use crate::job::validate_name;
 use crate::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::node::MAX_GPUS;
-use crate::{Epoch, Fault, JobId, JobSpec, Layer, LostNodeRule, MILLI, RestartSpec, TaskKey};
+use crate::{
+    Epoch, JobId, JobSpec, LostNodePolicy, MILLI, RestartSpec, TaskKey, TopologyLayer,
+    ValidationError,
+};
 
-/// Most pods of one job.
+/// Maximum number of pods per job.
 pub const MAX_PODS: usize = 4_096;
-/// Most selectors that one node matches.
+/// Maximum number of selectors that one node matches.
 pub const MAX_SELECTORS: usize = 4_096;
 /// Kubernetes' own limit.
 const MAX_NAME_BYTES: usize = 253;
-/// Of a workload's name, and of a rejection.
+/// Maximum length of a workload's name or a kubelet's rejection.
 const MAX_TEXT_BYTES: usize = 1_024;
 
 /// The pods of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pods {
-    /// Tells one Kubernetes from another.
+pub struct JobPods {
+    /// Identifies the Kubernetes cluster.
     pub cluster: String,
-    /// Of all of them.
     pub namespace: String,
-    /// By rank.
+    /// Indexed by rank.
     pub members: Vec<PodRef>,
-    /// No job is preempted for them.
+    /// No job is preempted for these pods.
     pub never_preempts: bool,
-    /// The rest of their gang holds GPUs and waits for them. The leader raises their priority by one, for which it evicts no pod.
+    /// The rest of the gang holds GPUs and is waiting for these pods. The leader raises their priority by one, but
+    /// evicts no pod because of that.
     pub completes_gang: bool,
-    /// Names the gang whose later pods may take over its placements. Empty if none may.
+    /// Names the gang whose later pods may take over the job's placements; empty if none may.
     #[serde(default)]
     pub workload: String,
-    /// A disruption budget covers one of them, or their gang has surplus pods, so other jobs are preempted first.
+    /// A disruption budget covers one of the pods, or their gang has surplus pods, so other jobs are preempted first.
     #[serde(default)]
     pub is_protected: bool,
-    /// As a bridge has last reported it. Without one, the job completes once one role has exited 0.
+    /// The result that a bridge last reported. If `None`, the job completes once one role has exited 0.
     #[serde(default)]
     pub owner_result: Option<OwnerResult>,
-    /// The job is being preempted for one that has started elsewhere, so a bridge may [resume](StopKind::Resume) it.
+    /// The job is being preempted for one that has started elsewhere, so a bridge may [resume](PodStopKind::Resume) it.
     #[serde(default)]
     pub may_resume: bool,
 }
 
-/// What the owner of a workload says of it. Written to the log: the list is append-only.
+/// The result reported by a workload's owner object. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OwnerResult {
     /// The owner has not finished.
@@ -73,34 +77,33 @@ impl OwnerResult {
     }
 }
 
-/// One pod.
+/// Identifies the pod of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodRef {
-    /// In its namespace.
     pub name: String,
-    /// Tells it from others that had this name.
+    /// Distinguishes pods that have had the same name.
     pub uid: String,
-    /// Stands for all that it demands of a node and only a bridge can judge. The same in a group, and never 0.
+    /// Identifies the pod's node constraints that only a bridge can evaluate. Equal within a group, and never 0.
     pub selector: u64,
-    /// In its workload, such as `launcher`.
+    /// The pod's role in its workload, such as `launcher`.
     #[serde(default)]
     pub role: String,
     /// No pod holds this placement. The name and the UID are placeholders.
     #[serde(default)]
     pub is_vacant: bool,
-    /// It has taken over a placement of the current attempt.
+    /// The pod has taken over a placement of the current attempt.
     #[serde(default)]
     pub is_late: bool,
 }
 
-/// What Kubernetes says of a node.
+/// A node's state according to Kubernetes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kubelet {
-    /// See [`Pods::cluster`].
+pub struct KubeletStatus {
+    /// See [`JobPods::cluster`].
     pub cluster: String,
-    /// What is left by the pods that Berth has not placed.
+    /// CPUs that remain after the pods that Berth has not placed.
     pub millicpu: u32,
-    /// The same.
+    /// Memory that remains after the pods that Berth has not placed.
     pub mem_bytes: u64,
     /// A device plugin hands out the GPUs, so only their number is Berth's choice.
     pub picks_gpus: bool,
@@ -111,21 +114,22 @@ pub struct Kubelet {
     /// The node takes no new work of any kind.
     #[serde(default)]
     pub is_cordoned: bool,
-    /// Why the kubelet has rejected a pod, while the node gets no pods for that.
+    /// Why the kubelet rejected a pod. While this is set, the node gets no pods.
     #[serde(default)]
     pub rejection: String,
-    /// Its domains by layer (nvlink, rack, pod, spine), which count where its agent names none.
+    /// Topology domains by layer (nvlink, rack, pod, spine), used where the agent reports none.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
-    /// What becomes available once the pods of other schedulers have ended.
+    /// Resources that become available once other schedulers' pods have ended.
     #[serde(default)]
-    pub foreign: ForeignUse,
+    pub foreign: ForeignUsage,
 }
 
-/// What other schedulers' pods use of a node. DaemonSets and other system pods are left out, because they never end.
+/// The resources that other schedulers' pods use on a node. Excludes DaemonSets and other system pods, because they
+/// never end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForeignUse {
-    /// A part of [`Kubelet::taken_gpus`].
+pub struct ForeignUsage {
+    /// A part of [`KubeletStatus::taken_gpus`].
     pub gpus: Vec<u16>,
     /// CPUs in thousandths.
     pub millicpu: u32,
@@ -133,22 +137,22 @@ pub struct ForeignUse {
     pub mem_bytes: u64,
 }
 
-/// What a bridge has seen. Repeating it changes nothing.
+/// A bridge's observations. Applying a report is idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodReport {
-    /// By node; `None` for one that Kubernetes no longer has.
-    pub kubelets: Vec<(String, Option<Kubelet>)>,
-    /// Carried out before `tasks`.
+    /// Status by node name; `None` for a node that Kubernetes no longer has.
+    pub kubelets: Vec<(String, Option<KubeletStatus>)>,
+    /// Applied before `tasks`.
     pub stops: Vec<PodStop>,
-    /// News of pods that have places.
-    pub tasks: Vec<PodNews>,
-    /// Carried out between `stops` and `tasks`.
+    /// Updates of placed pods.
+    pub tasks: Vec<PodUpdate>,
+    /// Applied between `stops` and `tasks`.
     #[serde(default)]
     pub takeovers: Vec<PodTakeover>,
-    /// By job: see [`Pods::is_protected`].
+    /// New values of [`JobPods::is_protected`].
     #[serde(default)]
     pub protected: BTreeMap<JobId, bool>,
-    /// By job. Recorded before `tasks`.
+    /// Applied before `tasks`.
     #[serde(default)]
     pub owner_results: BTreeMap<JobId, OwnerResult>,
 }
@@ -156,96 +160,90 @@ pub struct PodReport {
 /// A task gets another pod, and keeps its placement. It does not run until that pod does; with the same UID, it waits for a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodTakeover {
-    /// The task.
     pub key: TaskKey,
-    /// The UID that it has now. Nothing happens if it has another.
+    /// The UID of the task's current pod. The takeover is ignored if this does not match.
     pub before: String,
     /// The task's selector and role stay as they are.
     pub pod: PodRef,
 }
 
-/// A job cannot go on as it is.
+/// A bridge's request to stop, retry or resume a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodStop {
-    /// Which.
     pub job: JobId,
-    /// Its newest attempt, as the bridge has seen it.
+    /// The newest attempt that the bridge has seen.
     pub epoch: Epoch,
-    /// What becomes of it.
-    pub kind: StopKind,
-    /// For people.
+    pub kind: PodStopKind,
     pub reason: String,
 }
 
-/// Written to the log: the list is append-only.
+/// The effect of a `PodStop`. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StopKind {
-    /// It ends, if it still waits.
+pub enum PodStopKind {
+    /// Ends the job if it is still pending.
     Withdraw,
-    /// Its places will not do, so it waits again.
+    /// Requeues the job, because its placements are unusable.
     Retry,
-    /// It leaves with the rest of its gang.
+    /// Evicts the job with the rest of its gang.
     Evict,
-    /// Its eviction has not begun and is cancelled, if it [may resume](Pods::may_resume).
+    /// Cancels an eviction that has not begun, if the job [may resume](JobPods::may_resume).
     Resume,
 }
 
-/// A pod has come further.
+/// A change in a pod's lifecycle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodNews {
-    /// Its task.
+pub struct PodUpdate {
     pub key: TaskKey,
-    /// How far.
-    pub step: PodStep,
-    /// When, if Kubernetes says.
+    pub step: PodTransition,
+    /// The time of the change, if Kubernetes reports it.
     pub at_ms: Option<u64>,
-    /// Of its end, for people.
+    /// Human-readable reason why the pod ended.
     pub reason: String,
-    /// If it is not empty, the news counts only while this pod has the task.
+    /// If not empty, the update applies only while the task belongs to this pod.
     #[serde(default)]
     pub uid: String,
 }
 
-/// Written to the log: the list is append-only.
+/// A pod's new state. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PodStep {
-    /// Its containers have started.
+pub enum PodTransition {
+    /// The containers have started.
     Runs,
-    /// It has ended by itself, with this code.
+    /// The pod exited by itself, with this code.
     Exited(i32),
-    /// It was deleted, or will never be bound to this place.
+    /// The pod was deleted, or will never be bound to this placement.
     Left,
-    /// The same, and its workload has succeeded or goes on without it.
+    /// Like `Left`, and the workload has succeeded or continues without the pod.
     Dismissed,
-    /// The same, and its workload has failed, or was deleted or suspended.
+    /// Like `Left`, and the workload has failed, or was deleted or suspended.
     Aborted,
 }
 
-/// A bridge's question.
+/// A bridge's request for the state of pod jobs and nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodQuery {
-    /// [`PodWork::version`] of the last answer; 0 for everything.
+    /// [`PodSync::version`] of the previous response; 0 requests the full state.
     pub changed_after: u64,
-    /// Asks for a page of reasons, from this job on.
+    /// Requests a page of pending reasons, starting at this job.
     pub reasons_from: Option<JobId>,
 }
 
-/// Jobs of pods, and nodes.
+/// The response to a `PodQuery`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodWork {
-    /// For the next question.
+pub struct PodSync {
+    /// The `changed_after` for the next query.
     pub version: u64,
-    /// False if only what has changed is here.
+    /// True for the full state, false for a delta.
     pub is_whole: bool,
-    /// Unfinished ones.
+    /// Unfinished jobs.
     pub jobs: Vec<PodJob>,
-    /// Those that have ended since.
+    /// Jobs that have ended since `changed_after`.
     pub ended: Vec<JobId>,
-    /// Also those without a kubelet.
+    /// Includes nodes without a kubelet.
     pub nodes: Vec<PodNode>,
-    /// Why jobs wait: the code, and the text.
+    /// Pending reasons, as job, code and text.
     pub reasons: Vec<(JobId, String, String)>,
-    /// Where the next page of them begins.
+    /// The first job of the next page of `reasons`.
     pub more_reasons: Option<JobId>,
     /// The cluster version allows workloads, takeovers, cordons, topology and disruption budgets.
     #[serde(default)]
@@ -258,94 +256,91 @@ pub struct PodWork {
     pub initial_version: u32,
 }
 
-/// A job as a bridge needs it.
+/// A bridge's view of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodJob {
-    /// Which.
     pub id: JobId,
-    /// Its newest attempt.
+    /// The newest attempt.
     pub epoch: Epoch,
-    /// See [`Pods::cluster`].
+    /// See [`JobPods::cluster`].
     pub cluster: String,
-    /// Of its pods.
     pub namespace: String,
-    /// By rank.
+    /// Indexed by rank.
     pub tasks: Vec<PodTask>,
-    /// Why its pods must leave, if they must.
+    /// Why the pods must be stopped; `None` if they may keep running.
     pub stop: Option<String>,
-    /// That is no fault of theirs.
+    /// The stop is a disruption, not a failure of the pods.
     pub is_disrupted: bool,
-    /// And it is for good.
+    /// The disruption is permanent.
     pub is_evicted: bool,
-    /// As it was submitted.
+    /// See `JobPods::workload`.
     #[serde(default)]
     pub workload: String,
-    /// As last reported.
+    /// See `JobPods::is_protected`.
     #[serde(default)]
     pub is_protected: bool,
-    /// See [`Pods::owner_result`].
+    /// See [`JobPods::owner_result`].
     #[serde(default)]
     pub owner_result: Option<OwnerResult>,
-    /// See [`Pods::may_resume`].
+    /// See [`JobPods::may_resume`].
     #[serde(default)]
     pub may_resume: bool,
 }
 
-/// A pod and its place.
+/// A pod and its placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodTask {
-    /// Which.
     pub pod: PodRef,
-    /// What is booked for it.
+    /// Allocated CPUs in thousandths.
     pub millicpu: u32,
-    /// The same.
+    /// Allocated memory.
     pub mem_bytes: u64,
-    /// Empty while it waits.
+    /// Empty while the job is pending.
     pub node: String,
-    /// By index.
+    /// Indices of the allocated GPUs.
     pub gpus: Vec<u16>,
-    /// The log has that it runs.
+    /// The log records the task as running.
     pub runs: bool,
-    /// The log has its end.
+    /// The log records the task as ended.
     pub has_ended: bool,
-    /// See [`Resources::slice_milligpu`](crate::Resources::slice_milligpu).
+    /// See [`WorkerResources::slice_milligpu`](crate::WorkerResources::slice_milligpu).
     #[serde(default)]
     pub slice_milligpu: u32,
 }
 
-/// A node as a bridge needs it.
+/// A bridge's view of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodNode {
-    /// The same in Kubernetes.
+    /// The node's name, both in Berth and in Kubernetes.
     pub name: String,
-    /// By index.
+    /// In index order.
     pub gpus: Vec<PodGpu>,
-    /// The UUIDs are not a driver's.
+    /// The GPUs are declared in a configuration, so their UUIDs do not come from a driver.
     pub declares_gpus: bool,
-    /// A job that is no pod has one of them.
+    /// A job without pods is using one of the GPUs.
     pub has_plain_jobs: bool,
-    /// Its agent is out of contact.
+    /// The agent is out of contact.
     pub is_lost: bool,
-    /// As last reported.
-    pub kubelet: Option<Kubelet>,
-    /// It takes no new tasks.
+    /// The status that a bridge last reported.
+    pub kubelet: Option<KubeletStatus>,
+    /// The node accepts no new tasks.
     #[serde(default)]
     pub is_closed: bool,
 }
 
-/// One of its GPUs.
+/// A bridge's view of a GPU.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodGpu {
-    /// As its agent says.
+    /// The UUID that the agent reports.
     pub uuid: String,
-    /// A task holds it.
+    /// Allocated to a task.
     pub is_used: bool,
-    /// Out of service for its health.
+    /// Out of service for health reasons.
     pub is_out: bool,
 }
 
 impl PodRef {
-    /// True if it has a name, a UID and a selector, and nothing is too long.
+    /// True if the pod has a name, a UID and a selector, and nothing is too long.
     pub fn is_valid(&self) -> bool {
         let is_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
         is_name(&self.name)
@@ -356,12 +351,15 @@ impl PodRef {
 }
 
 impl PodReport {
-    /// The first cluster version whose masters know all that it says.
-    pub fn since(&self) -> u32 {
+    /// The first cluster version that supports everything in this report.
+    pub fn min_cluster_version(&self) -> u32 {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
         if !self.owner_results.is_empty()
-            || self.stops.iter().any(|stop| stop.kind == StopKind::Resume)
-            || kubelets.any(|kubelet| kubelet.foreign != ForeignUse::default())
+            || self
+                .stops
+                .iter()
+                .any(|stop| stop.kind == PodStopKind::Resume)
+            || kubelets.any(|kubelet| kubelet.foreign != ForeignUsage::default())
         {
             RELEASE_0_5
         } else if self.needs_workloads() {
@@ -371,13 +369,17 @@ impl PodReport {
         }
     }
 
-    /// True if it says something that needs [`PodWork::knows_workloads`].
+    /// True if the report uses a feature that needs [`PodSync::knows_workloads`].
     fn needs_workloads(&self) -> bool {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
         !self.takeovers.is_empty()
             || !self.protected.is_empty()
-            || self.tasks.iter().any(|news| {
-                !news.uid.is_empty() || matches!(news.step, PodStep::Dismissed | PodStep::Aborted)
+            || self.tasks.iter().any(|update| {
+                !update.uid.is_empty()
+                    || matches!(
+                        update.step,
+                        PodTransition::Dismissed | PodTransition::Aborted
+                    )
             })
             || kubelets.any(|kubelet| {
                 kubelet.is_cordoned || !kubelet.rejection.is_empty() || !kubelet.topology.is_empty()
@@ -385,7 +387,7 @@ impl PodReport {
     }
 }
 
-impl Pods {
+impl JobPods {
     pub(crate) fn needs_workloads(&self) -> bool {
         !self.workload.is_empty()
             || self.is_protected
@@ -395,19 +397,20 @@ impl Pods {
                 .any(|pod| !pod.role.is_empty() || pod.is_vacant || pod.is_late)
     }
 
-    /// The user of their job. No certificate can have such a name.
+    /// The user who owns the job. No certificate can have such a name.
     pub fn user(&self) -> String {
         format!("kube:{}", self.namespace)
     }
 
-    /// Their job, without name and groups. Their controller replaces them, so Berth neither restarts nor copies them.
+    /// Builds the job's spec, without name and groups. The pods' controller replaces them, so Berth neither restarts
+    /// nor copies them.
     pub fn into_job(self) -> JobSpec {
         JobSpec {
             user: self.user(),
             queue: self.namespace.clone(),
             restart: RestartSpec {
                 max_restarts: 0,
-                on_lost_node: LostNodeRule::Wait,
+                on_lost_node: LostNodePolicy::Wait,
                 standby: Some(false),
                 requeue: Some(false),
                 ..RestartSpec::default()
@@ -418,21 +421,23 @@ impl Pods {
         }
     }
 
-    pub(crate) fn faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
-        name_faults("pods.cluster", &self.cluster, faults);
-        let mut fault = |what: String, hint: String| faults.push(Fault::new("pods", what, hint));
+    pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
+        validate_name("pods.cluster", &self.cluster, errors);
+        let mut reject = |problem: String, hint: String| {
+            errors.push(ValidationError::new("pods", problem, hint))
+        };
         let count = self.members.len();
         if count > MAX_PODS {
-            return fault(format!("{count} in one job"), format!("at most {MAX_PODS}"));
+            return reject(format!("{count} in one job"), format!("at most {MAX_PODS}"));
         }
         if self.workload.len() > MAX_TEXT_BYTES {
-            fault(
+            reject(
                 "the name of their workload is too long".into(),
                 format!("at most {MAX_TEXT_BYTES} bytes"),
             );
         }
-        let sound = self.members.iter().filter(|pod| pod.is_valid());
-        let distinct = BTreeSet::from_iter(sound.map(|pod| &pod.uid)).len();
+        let valid = self.members.iter().filter(|pod| pod.is_valid());
+        let distinct = BTreeSet::from_iter(valid.map(|pod| &pod.uid)).len();
         let is_rigid = spec.groups.iter().all(|group| {
             let is_whole = group.resources.milligpu.is_multiple_of(MILLI);
             group.gang
@@ -442,7 +447,7 @@ impl Pods {
         });
         if distinct != count || count != spec.min_workers() as usize || !is_rigid {
             let hint = "gangs of one size with whole GPUs, and for each worker a pod of its own with name, uid and selector";
-            fault("they are not the job's workers".into(), hint.into());
+            reject("they are not the job's workers".into(), hint.into());
         }
         let allowed = JobSpec {
             name: spec.name.clone(),
@@ -452,14 +457,14 @@ impl Pods {
             time_limit_ms: spec.time_limit_ms,
             expected_ms: spec.expected_ms,
             grace_ms: spec.grace_ms,
-            booking: spec.booking.clone(),
+            accounting: spec.accounting.clone(),
             requested: spec.requested.clone(),
-            clearance: spec.clearance.clone(),
+            authorization: spec.authorization.clone(),
             ..self.clone().into_job()
         };
         if *spec != allowed {
             let hint = "leave the job to `berth-kube`";
-            fault(
+            reject(
                 "their job has a user or settings that pods cannot have".into(),
                 hint.into(),
             );
@@ -467,57 +472,58 @@ impl Pods {
     }
 }
 
-impl Kubelet {
-    /// Empty if it is sound.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        name_faults("kubelet.cluster", &self.cluster, &mut faults);
+impl KubeletStatus {
+    /// Returns all validation errors.
+    pub fn validate(&self) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        validate_name("kubelet.cluster", &self.cluster, &mut errors);
         if self.selectors.len() > MAX_SELECTORS || !self.selectors.is_sorted() {
             let hint = format!("at most {MAX_SELECTORS}, ascending");
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "kubelet.selectors",
                 "too many, or out of order",
                 hint,
             ));
         }
         if self.rejection.len() > MAX_TEXT_BYTES {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "kubelet.rejection",
                 "too long",
                 format!("at most {MAX_TEXT_BYTES} bytes"),
             ));
         }
         if self.topology.iter().any(|(name, domain)| {
-            Layer::ALL.iter().all(|layer| layer.name() != name) || domain.len() > MAX_NAME_BYTES
+            TopologyLayer::ALL.iter().all(|layer| layer.name() != name)
+                || domain.len() > MAX_NAME_BYTES
         }) {
             let hint =
                 format!("nvlink, rack, pod or spine, with at most {MAX_NAME_BYTES} bytes each");
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "kubelet.topology",
                 "an unknown layer, or too long a domain",
                 hint,
             ));
         }
         if self.taken_gpus.len().max(self.foreign.gpus.len()) > MAX_GPUS {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "kubelet.taken_gpus",
                 "too many",
                 format!("at most {MAX_GPUS}"),
             ));
         }
-        faults
+        errors
     }
 }
 
 impl JobSpec {
-    /// True if a group is charged for [GPU slices](crate::Resources::slice_milligpu).
+    /// True if a group is charged for [GPU slices](crate::WorkerResources::slice_milligpu).
     pub(crate) fn has_slices(&self) -> bool {
         self.groups
             .iter()
             .any(|group| group.resources.slice_milligpu > 0)
     }
 
-    /// See [`Pods::is_protected`].
+    /// See [`JobPods::is_protected`].
     pub fn has_disruption_budget(&self) -> bool {
         self.pods.as_ref().is_some_and(|pods| pods.is_protected)
     }

@@ -1,60 +1,55 @@
-//! How training gets on and where its time goes, as tasks and their nodes tell it.
+//! Training progress, step times and host load, as reported by tasks and nodes.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BatchReport, Epoch, JobId};
+use crate::{BatchSizeReport, Epoch, JobId};
 
-/// How far a task is, in its own words.
+/// A task's report of its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskProgress {
     /// Steps done.
     pub step: u64,
     /// Samples seen.
     pub samples: u64,
-    /// Loss in millionths, if it said one.
+    /// Loss in millionths.
     pub loss_micros: Option<i64>,
-    /// Duration of the last step in microseconds, if it said one.
+    /// Duration of the last step.
     pub step_us: Option<u64>,
-    /// What its steps took, if it said so.
     pub times: Option<StepTimes>,
-    /// It does something else than steps now (it saves, evaluates, compiles), for at most so long.
+    /// The task is checkpointing, evaluating or compiling, and will make no step for at most this long.
     pub pause_ms: Option<u64>,
-    /// It works on the part of each batch that [`Shares`] give it.
+    /// The task splits its batches according to [`BatchShares`].
     pub balances: bool,
-    /// How its job makes up its batches, if it said so.
-    pub batch: Option<BatchReport>,
+    pub batch: Option<BatchSizeReport>,
 }
 
-/// Which part of each batch every rank works on.
+/// The fraction of each batch that every rank processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shares {
-    /// The job.
+#[serde(rename = "Shares")]
+pub struct BatchShares {
     pub job: JobId,
-    /// The attempt.
     pub epoch: Epoch,
-    /// The first step that they are for: far enough ahead that every rank has heard of them by then.
+    /// The first step that the shares apply to, far enough ahead that every rank has received them by then.
     pub from_step: u64,
-    /// By rank, in thousandths of an equal part.
+    /// Each rank's share, in thousandths of an equal share.
     pub parts: Vec<u32>,
 }
 
-/// What a task's steps took so far, in microseconds: totals since it began, so that a report that is lost or merged with
-/// the next loses nothing. What is left of `total_us` is time spent waiting for other ranks.
+/// A breakdown of a task's step time. Values are cumulative, so a lost or merged report loses nothing. The remainder of
+/// `total_us` was spent waiting for other ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepTimes {
-    /// All of it.
     pub total_us: u64,
-    /// Computing.
     pub compute_us: u64,
-    /// Waiting for its own input.
+    /// Time spent waiting for input data.
     pub input_us: u64,
-    /// Moving data to other ranks. It may include waiting for them, where a program cannot tell the two apart.
+    /// Time spent on communication. It may include waiting for other ranks, if the program cannot tell the two apart.
     pub network_us: u64,
-    /// Samples that this task itself has worked on.
+    /// Samples processed by this task alone.
     pub samples: u64,
 }
 
-/// What a node's host takes from its tasks, in thousandths of the time.
+/// Resource pressure on a node, in thousandths of wall time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostLoad {
     /// CPU time that the hypervisor gave to others.

@@ -1,38 +1,38 @@
-//! Queues: how the cluster's GPUs are divided between those who submit.
+//! Queue settings: GPU quotas, access control and limits on jobs.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::name_faults;
+use crate::job::validate_name;
 use crate::units::exact_duration;
-use crate::{Amounts, Fault, JobSpec};
+use crate::{JobSpec, ResourceAmounts, ValidationError};
 
-/// The queue of jobs that name none, and of those that name one for which there are no rules.
+/// The queue of jobs that specify none, or one that is not configured.
 pub const DEFAULT_QUEUE: &str = "default";
-/// For [`QueueRules::limit_milligpu`]: there is none.
+/// The value of [`QueueQuota::limit_milligpu`] that means unlimited.
 pub const NO_LIMIT: u64 = u64::MAX;
-/// Largest weight.
 pub const MAX_WEIGHT: u32 = 1_000_000;
-/// Most users that a queue names.
+/// Maximum number of users that a queue lists.
 pub const MAX_QUEUE_USERS: usize = 1_000;
-/// Most nodes that a queue names, since each of its jobs carries the names. Labels select any number.
+/// Maximum number of nodes that a queue lists, since each of its jobs carries the names. Labels can select any number.
 pub const MAX_QUEUE_NODES: usize = 128;
-/// The default of [`QueueTerms::max_delay_ms`].
+/// The default of [`QueueLimits::max_delay_ms`].
 pub const DEFAULT_MAX_DELAY_MS: u64 = 2 * 3_600_000;
 
-/// What a queue may have. Amounts are thousandths of GPUs, whatever their model.
+/// A queue's share of the cluster. Amounts are thousandths of GPUs of any model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueRules {
-    /// It gets this much whenever it asks; others may borrow what it leaves idle.
+#[serde(rename = "QueueRules")]
+pub struct QueueQuota {
+    /// The guaranteed amount. Other queues may borrow the idle part.
     pub quota_milligpu: u64,
-    /// Its part of what is beyond all quotas or idle, against the other queues' weights.
+    /// The queue's relative share of GPUs that are idle or beyond all quotas.
     pub weight: u32,
-    /// It never gets more than this; [`NO_LIMIT`] if that is not bounded.
+    /// The hard cap, or [`NO_LIMIT`].
     pub limit_milligpu: u64,
 }
 
-impl Default for QueueRules {
+impl Default for QueueQuota {
     fn default() -> Self {
         Self {
             quota_milligpu: 0,
@@ -42,83 +42,65 @@ impl Default for QueueRules {
     }
 }
 
-/// Some of a queue's rules are to be others. What is `None` stays as it is.
+/// A partial update of a queue's `QueueQuota` and `QueueLimits`, which document the fields. `None` leaves a setting
+/// unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChange {
-    /// See [`QueueRules::quota_milligpu`].
     pub quota_milligpu: Option<u64>,
-    /// See [`QueueRules::weight`].
     pub weight: Option<u32>,
-    /// See [`QueueRules::limit_milligpu`].
     pub limit_milligpu: Option<u64>,
-    /// See [`QueueTerms::time_limit_ms`].
     #[serde(default)]
     pub time_limit_ms: Option<u64>,
-    /// See [`QueueTerms::max_priority`]; the largest number lifts it.
+    /// `i32::MAX` removes the limit.
     #[serde(default)]
     pub max_priority: Option<i32>,
-    /// See [`QueueTerms::users`].
     #[serde(default)]
     pub users: Option<Vec<String>>,
-    /// See [`QueueTerms::idle_limit_ms`].
     #[serde(default)]
     pub idle_limit_ms: Option<u64>,
-    /// See [`QueueTerms::share_gpus`].
     #[serde(default)]
-    pub share_gpus: Option<Sharing>,
-    /// See [`QueueTerms::nodes`].
+    pub share_gpus: Option<GpuSharing>,
     #[serde(default)]
     pub nodes: Option<Vec<String>>,
-    /// See [`QueueTerms::node_labels`].
     #[serde(default)]
     pub node_labels: Option<BTreeMap<String, String>>,
-    /// See [`QueueTerms::is_default`].
     #[serde(default)]
     pub is_default: Option<bool>,
-    /// See [`QueueTerms::default_time_ms`].
     #[serde(default)]
     pub default_time_ms: Option<u64>,
-    /// See [`QueueTerms::mem_per_cpu_bytes`].
     #[serde(default)]
     pub mem_per_cpu_bytes: Option<u64>,
-    /// See [`QueueTerms::accounts`].
     #[serde(default)]
     pub accounts: Option<Vec<String>>,
-    /// See [`QueueTerms::qos`].
     #[serde(default)]
     pub qos: Option<Vec<String>>,
-    /// See [`QueueTerms::user_limit_milligpu`].
     #[serde(default)]
     pub user_limit_milligpu: Option<u64>,
-    /// See [`QueueTerms::user_limit_jobs`].
     #[serde(default)]
     pub user_limit_jobs: Option<u32>,
-    /// See [`QueueTerms::fair_share`].
     #[serde(default)]
     pub fair_share: Option<bool>,
-    /// See [`QueueTerms::min_run_ms`].
     #[serde(default)]
     pub min_run_ms: Option<u64>,
-    /// See [`QueueTerms::max_delay_ms`].
     #[serde(default)]
     pub max_delay_ms: Option<u64>,
 }
 
-impl From<QueueRules> for QueueChange {
-    fn from(rules: QueueRules) -> Self {
+impl From<QueueQuota> for QueueChange {
+    fn from(quota: QueueQuota) -> Self {
         Self {
-            quota_milligpu: Some(rules.quota_milligpu),
-            weight: Some(rules.weight),
-            limit_milligpu: Some(rules.limit_milligpu),
+            quota_milligpu: Some(quota.quota_milligpu),
+            weight: Some(quota.weight),
+            limit_milligpu: Some(quota.limit_milligpu),
             ..Self::default()
         }
     }
 }
 
 impl QueueChange {
-    /// The first cluster version whose masters know all that it says.
-    pub fn since(&self) -> u32 {
-        let of_0_3 = [
+    /// The first cluster version that supports everything in this change.
+    pub fn min_cluster_version(&self) -> u32 {
+        let fields_of_0_3 = [
             self.time_limit_ms.is_some(),
             self.max_priority.is_some(),
             self.users.is_some(),
@@ -137,7 +119,7 @@ impl QueueChange {
         ];
         if self.min_run_ms.or(self.max_delay_ms).is_some() {
             crate::job_rules::GUARANTEES_SINCE
-        } else if of_0_3.contains(&true) {
+        } else if fields_of_0_3.contains(&true) {
             crate::job_rules::RELEASE_0_3
         } else {
             3
@@ -145,114 +127,110 @@ impl QueueChange {
     }
 }
 
-/// With whom a job shares its GPUs. Written to the log: the list is append-only.
+/// Which jobs may share a job's GPUs. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Sharing {
-    /// With nobody.
+pub enum GpuSharing {
     #[default]
     Off,
-    /// With jobs of the same user.
+    /// Jobs of the same user.
     User,
-    /// With anybody's.
+    /// Jobs of any user.
     All,
 }
 
-impl Sharing {
-    /// With their names.
-    pub const ALL: [(&'static str, Sharing); 3] = [
-        ("off", Sharing::Off),
-        ("user", Sharing::User),
-        ("all", Sharing::All),
+impl GpuSharing {
+    /// All modes with their names.
+    pub const ALL: [(&'static str, GpuSharing); 3] = [
+        ("off", GpuSharing::Off),
+        ("user", GpuSharing::User),
+        ("all", GpuSharing::All),
     ];
 
-    /// As written on the command line.
+    /// The name used on the command line.
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].0
     }
 }
 
-/// Who may submit to a queue, and what their jobs may ask for.
+/// A queue's access control, job limits, defaults and scheduling settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueTerms {
-    /// Longest time limit, and that of jobs which name none; 0 if there is none.
+pub struct QueueLimits {
+    /// The maximum time limit, which jobs without one also get; 0 means unlimited.
     pub time_limit_ms: u64,
-    /// Highest priority.
     pub max_priority: Option<i32>,
-    /// Everybody if empty.
+    /// Users who may submit. If this and `groups` are empty, everybody may.
     pub users: Vec<String>,
-    /// A job is evicted and held once one of its GPUs has run no kernel for so long; never if 0.
+    /// A job is evicted and held once one of its GPUs has run no kernel for this long; never if 0.
     #[serde(default)]
     pub idle_limit_ms: u64,
-    /// With whom its jobs share GPUs, unless they say that they do not.
+    /// The GPU sharing mode of jobs that do not opt out.
     #[serde(default)]
-    pub share_gpus: Sharing,
-    /// Its jobs run on these nodes alone; on any if empty.
+    pub share_gpus: GpuSharing,
+    /// Restricts jobs to these nodes; unrestricted if empty.
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// And only on nodes with these labels.
+    /// Restricts jobs to nodes with these labels.
     #[serde(default)]
     pub node_labels: BTreeMap<String, String>,
-    /// It takes the jobs that name no queue.
+    /// The queue receives the jobs that specify none.
     #[serde(default)]
     pub is_default: bool,
-    /// The time limit of jobs that name none; the longest if 0.
+    /// The default time limit; `time_limit_ms` if 0.
     #[serde(default)]
     pub default_time_ms: u64,
-    /// For layouts that say nothing of memory; no limit if 0.
+    /// The default for layouts that request no memory; 0 means no limit.
     #[serde(default)]
     pub mem_per_cpu_bytes: u64,
-    /// The only accounts that it takes; any if empty.
+    /// Allowed accounts; all if empty.
     #[serde(default)]
     pub accounts: Vec<String>,
-    /// The only classes of service that it takes; any if empty.
+    /// Allowed QOS; all if empty.
     #[serde(default)]
     pub qos: Vec<String>,
-    /// Most that the jobs of one user hold at a time; no limit if 0.
+    /// Maximum GPUs allocated to one user at a time; 0 means unlimited.
     #[serde(default)]
     pub user_limit_milligpu: u64,
-    /// Most jobs of one user that have places at a time; no limit if 0.
+    /// Maximum number of placed jobs per user; 0 means unlimited.
     #[serde(default)]
     pub user_limit_jobs: u32,
-    /// Among equal priorities, the user goes first who has had fewer GPUs.
+    /// Among equal priorities, the user with the lower GPU usage goes first.
     #[serde(default)]
     pub fair_share: bool,
     /// An admin has switched fair share off since it became the default. Views show the result in `fair_share` alone.
     #[serde(default)]
     pub fair_share_off: bool,
-    /// An attempt runs at least so long before it is preempted.
+    /// How long an attempt runs before it can be preempted.
     #[serde(default)]
     pub min_run_ms: u64,
-    /// How long later submissions may keep a job waiting past its first-come turn.
+    /// How long later submissions may delay a job past its FIFO start time.
     #[serde(default)]
     pub max_delay_ms: Option<u64>,
-    /// Whether it takes jobs, and starts them.
     #[serde(default)]
     pub state: QueueState,
-    /// For layouts that say nothing of CPUs; 0 if there is no default.
+    /// The default for layouts that request no CPUs; 0 if there is none.
     #[serde(default)]
     pub cpus_per_gpu: u32,
-    /// For layouts with GPUs that say nothing of memory; 0 if there is no default.
+    /// The default for layouts that request GPUs but no memory; 0 if there is none.
     #[serde(default)]
     pub mem_per_gpu_bytes: u64,
-    /// Unix groups that may submit, beside `users`.
+    /// Unix groups that may submit, in addition to `users`.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// Teams that it does not take, nor those below them.
+    /// Teams that may not submit, including their descendants.
     #[serde(default)]
     pub denied_accounts: Vec<String>,
-    /// QOS that it does not take.
     #[serde(default)]
     pub denied_qos: Vec<String>,
-    /// A QOS whose limits hold for its jobs, beside those of their own; none if empty.
+    /// A QOS whose limits apply in addition to those of each job's own QOS; none if empty.
     #[serde(default)]
     pub limits_qos: String,
-    /// The most that one job may have.
+    /// Maximum resources per job.
     #[serde(default)]
-    pub job_limit: Amounts,
+    pub job_limit: ResourceAmounts,
     /// Jobs of a higher tier go first, whatever their QOS and fair share.
     #[serde(default)]
     pub tier: i32,
-    /// As for a QOS, for jobs whose QOS does not say.
+    /// The default for jobs whose QOS does not set `preemptible`.
     #[serde(default)]
     pub preemptible: Option<bool>,
     /// Only admins set a priority above 0.
@@ -266,22 +244,23 @@ pub struct QueueTerms {
     pub strict_fair_share: Option<bool>,
 }
 
-/// Slurm's UP, DOWN, DRAIN and INACTIVE. Running jobs continue in all of them. Written to the log: the list is append-only.
+/// Slurm's UP, DOWN, DRAIN and INACTIVE. Running jobs continue in all of them. Stored in the log, so variants are
+/// append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueState {
-    /// It takes jobs and starts them.
+    /// Accepts and starts jobs.
     #[default]
     Open,
-    /// It takes jobs, and starts none.
+    /// Accepts jobs, but starts none.
     Paused,
-    /// It takes no jobs, and starts those that it has.
+    /// Rejects new jobs, but starts pending ones.
     Draining,
-    /// It neither takes jobs nor starts them.
+    /// Neither accepts nor starts jobs.
     Closed,
 }
 
 impl QueueState {
-    /// With their names.
+    /// All states with their names.
     pub const ALL: [(&'static str, Self); 4] = [
         ("open", Self::Open),
         ("paused", Self::Paused),
@@ -289,24 +268,23 @@ impl QueueState {
         ("closed", Self::Closed),
     ];
 
-    /// As written on the command line.
+    /// The name used on the command line.
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].0
     }
 }
 
-impl QueueTerms {
-    /// True if they have a setting that masters before 0.5.0 would ignore.
-    pub fn need_0_5(&self) -> bool {
+impl QueueLimits {
+    /// True if a setting is used that masters before 0.5.0 would ignore.
+    pub fn needs_release_0_5(&self) -> bool {
         self.strict_backfill.or(self.strict_fair_share).is_some()
     }
 
-    /// These terms with a change.
-    pub fn with(self, change: &QueueChange) -> Self {
+    pub fn with_change(self, change: &QueueChange) -> Self {
         let max_priority = change.max_priority.or(self.max_priority);
         Self {
             time_limit_ms: change.time_limit_ms.unwrap_or(self.time_limit_ms),
-            max_priority: max_priority.filter(|most| *most < i32::MAX),
+            max_priority: max_priority.filter(|max| *max < i32::MAX),
             users: change.users.clone().unwrap_or(self.users),
             idle_limit_ms: change.idle_limit_ms.unwrap_or(self.idle_limit_ms),
             share_gpus: change.share_gpus.unwrap_or(self.share_gpus),
@@ -328,10 +306,10 @@ impl QueueTerms {
         }
     }
 
-    /// What is wrong with them.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        for (field, names, most) in [
+    /// Returns all validation errors.
+    pub fn validate(&self) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        for (field, names, max) in [
             ("users", &self.users, MAX_QUEUE_USERS),
             ("accounts", &self.accounts, MAX_QUEUE_USERS),
             ("qos", &self.qos, MAX_QUEUE_USERS),
@@ -340,58 +318,67 @@ impl QueueTerms {
             ("denied_accounts", &self.denied_accounts, MAX_QUEUE_USERS),
             ("denied_qos", &self.denied_qos, MAX_QUEUE_USERS),
         ] {
-            if names.len() > most {
-                let what = format!("{} names", names.len());
-                return vec![Fault::new(field, what, format!("at most {most}"))];
+            if names.len() > max {
+                let problem = format!("{} names", names.len());
+                return vec![ValidationError::new(
+                    field,
+                    problem,
+                    format!("at most {max}"),
+                )];
             }
             names
                 .iter()
-                .for_each(|name| name_faults(field, name, &mut faults));
+                .for_each(|name| validate_name(field, name, &mut errors));
         }
-        crate::limits::job_limit_faults("job_limit", &self.job_limit, &mut faults);
+        crate::limits::validate_job_limit("job_limit", &self.job_limit, &mut errors);
         let labels = self
             .node_labels
             .iter()
             .map(|(name, value)| name.len() + value.len());
         if labels.sum::<usize>() > crate::job::MAX_ITEMS {
             let hint = format!("at most {} bytes", crate::job::MAX_ITEMS);
-            faults.push(Fault::new("node_labels", "too long", hint));
+            errors.push(ValidationError::new("node_labels", "too long", hint));
         }
         if self.time_limit_ms > 0 && self.default_time_ms > self.time_limit_ms {
             let hint = "lower it, or raise the time limit";
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "default_time",
                 "longer than the time limit",
                 hint,
             ));
         }
-        faults
+        errors
     }
 
-    /// Why the queue of this name does not take a job. `teams` are the job's team and those above it.
-    pub fn refusals(&self, name: &str, spec: &JobSpec, teams: &[&str]) -> Vec<Fault> {
-        let mut faults = Vec::new();
+    /// Returns the reasons why queue `name` rejects a job. `teams` are the job's team and its ancestors.
+    pub fn admission_errors(
+        &self,
+        name: &str,
+        spec: &JobSpec,
+        teams: &[&str],
+    ) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
         if matches!(self.state, QueueState::Draining | QueueState::Closed) {
-            let what = match name {
+            let problem = match name {
                 DEFAULT_QUEUE => "there is no default queue".to_owned(),
                 _ => format!("`{name}` is {}", self.state.name()),
             };
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "queue",
-                what,
+                problem,
                 "name an open one of `berth queues`",
             ));
         }
         let is_listed = self.users.contains(&spec.user)
             || (spec.unix_groups().iter()).any(|group| self.groups.contains(group));
         if !is_listed && self.users.len() + self.groups.len() > 0 {
-            let what = format!("`{name}` is not open to {}", spec.user);
+            let problem = format!("`{name}` is not open to {}", spec.user);
             let hint = "`berth queues` lists the queues and their users";
-            faults.push(Fault::new("queue", what, hint));
+            errors.push(ValidationError::new("queue", problem, hint));
         }
-        faults.extend(self.too_high(name, spec));
+        errors.extend(self.priority_error(name, spec));
         let account = crate::slurm_env::account(spec);
-        for (field, [allowed, denied], own, above) in [
+        for (field, [allowed, denied], value, ancestors) in [
             (
                 "account",
                 [&self.accounts, &self.denied_accounts],
@@ -400,46 +387,49 @@ impl QueueTerms {
             ),
             ("qos", [&self.qos, &self.denied_qos], spec.qos(), &[]),
         ] {
-            let is_its = |name: &String| name == own || above.contains(&name.as_str());
-            let hint = if denied.iter().any(is_its) {
+            let applies = |name: &String| name == value || ancestors.contains(&name.as_str());
+            let hint = if denied.iter().any(applies) {
                 "name another one, or another queue".to_owned()
-            } else if allowed.is_empty() || allowed.iter().any(is_its) {
+            } else if allowed.is_empty() || allowed.iter().any(applies) {
                 continue;
             } else {
                 format!("it takes {}", allowed[..allowed.len().min(8)].join(", "))
             };
-            let what = format!("queue `{name}` does not take `{}`", own.escape_debug());
-            faults.push(Fault::new(field, what, hint));
+            let problem = format!("queue `{name}` does not take `{}`", value.escape_debug());
+            errors.push(ValidationError::new(field, problem, hint));
         }
-        faults.extend(self.too_long(name, spec.time_limit_ms));
-        faults
+        errors.extend(self.time_limit_error(name, spec.time_limit_ms));
+        errors
     }
 
-    /// Why the queue of this name does not allow a job's priority.
-    pub fn too_high(&self, name: &str, spec: &JobSpec) -> Option<Fault> {
-        let priority = spec.own_priority();
-        let most = self.max_priority.filter(|most| priority > *most)?;
-        let what = format!("{priority} is more than queue `{name}` allows");
-        Some(Fault::new("priority", what, format!("at most {most}")))
+    /// Checks a job's priority against the maximum of queue `name`.
+    pub fn priority_error(&self, name: &str, spec: &JobSpec) -> Option<ValidationError> {
+        let priority = spec.base_priority();
+        let max = self.max_priority.filter(|max| priority > *max)?;
+        let problem = format!("{priority} is more than queue `{name}` allows");
+        Some(ValidationError::new(
+            "priority",
+            problem,
+            format!("at most {max}"),
+        ))
     }
 
-    /// Why the queue of this name does not allow a time limit, where 0 is none.
-    pub fn too_long(&self, name: &str, limit_ms: u64) -> Option<Fault> {
-        let most_ms = self.time_limit_ms;
-        (most_ms > 0 && !(1..=most_ms).contains(&limit_ms)).then(|| {
-            let what = format!("longer than queue `{name}` allows");
-            let most = exact_duration(most_ms);
+    /// Checks a time limit, where 0 means unlimited, against the maximum of queue `name`.
+    pub fn time_limit_error(&self, name: &str, limit_ms: u64) -> Option<ValidationError> {
+        let max_ms = self.time_limit_ms;
+        (max_ms > 0 && !(1..=max_ms).contains(&limit_ms)).then(|| {
+            let problem = format!("longer than queue `{name}` allows");
+            let max = exact_duration(max_ms);
             let hint = format!(
-                "at most {most}; `restart.after_time_limit` lets a job go on from its checkpoint"
+                "at most {max}; `restart.after_time_limit` lets a job go on from its checkpoint"
             );
-            Fault::new("time_limit", what, hint)
+            ValidationError::new("time_limit", problem, hint)
         })
     }
 }
 
-impl QueueRules {
-    /// These rules with a change.
-    pub fn with(self, change: &QueueChange) -> Self {
+impl QueueQuota {
+    pub fn with_change(self, change: &QueueChange) -> Self {
         Self {
             quota_milligpu: change.quota_milligpu.unwrap_or(self.quota_milligpu),
             weight: change.weight.unwrap_or(self.weight),
@@ -447,47 +437,49 @@ impl QueueRules {
         }
     }
 
-    /// Every fault of the rules of a queue of this name. Empty if they are sound.
-    pub fn faults(&self, name: &str) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        name_faults("name", name, &mut faults);
+    /// Validates the quota and the queue's name.
+    pub fn validate(&self, name: &str) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
+        validate_name("name", name, &mut errors);
         if !(1..=MAX_WEIGHT).contains(&self.weight) {
             let hint = format!("from 1 to {MAX_WEIGHT}; queues of equal weight get equal parts");
-            faults.push(Fault::new("weight", self.weight.to_string(), hint));
+            errors.push(ValidationError::new(
+                "weight",
+                self.weight.to_string(),
+                hint,
+            ));
         }
         if self.quota_milligpu > self.limit_milligpu {
-            let what = "more than the queue's limit";
+            let problem = "more than the queue's limit";
             let hint = "lower the quota or raise the limit";
-            faults.push(Fault::new("quota", what, hint));
+            errors.push(ValidationError::new("quota", problem, hint));
         }
-        faults
+        errors
     }
 }
 
-/// A queue as shown to people and scripts.
+/// A queue as the API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueView {
-    /// Its name.
     pub name: String,
-    /// Its rules.
-    pub rules: QueueRules,
-    /// What its jobs hold now, in thousandths of GPUs.
+    #[serde(rename = "rules")]
+    pub quota: QueueQuota,
+    /// Thousandths of GPUs currently allocated to the queue's jobs.
     pub used_milligpu: u64,
-    /// Jobs that wait.
+    /// The number of pending jobs.
     pub pending: u64,
-    /// What it has had up to now against what its weight entitles it to, in thousandths: who has less goes first.
+    /// Past usage relative to the share that the weight entitles the queue to, in thousandths. The lowest goes first.
     pub served_per_mille: u64,
-    /// Who may submit what.
-    #[serde(default)]
-    pub terms: QueueTerms,
-    /// Under fair share: the thousandths of GPUs that each user has held on average.
+    #[serde(default, rename = "terms")]
+    pub limits: QueueLimits,
+    /// Under fair share, each user's average allocation in thousandths of GPUs.
     #[serde(default)]
     pub averages: BTreeMap<String, u64>,
 }
 
 impl QueueView {
-    /// What it holds beyond its quota.
+    /// The allocation beyond the queue's quota.
     pub fn borrowed_milligpu(&self) -> u64 {
-        self.used_milligpu.saturating_sub(self.rules.quota_milligpu)
+        self.used_milligpu.saturating_sub(self.quota.quota_milligpu)
     }
 }

@@ -1,29 +1,29 @@
-//! What a job was submitted with, where its spec has values from a queue or a reservation.
+//! The submitted values of the spec fields that masters resolve from a queue or reservation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{GroupSpec, JobSpec, LimitSignal};
+use crate::{GroupSpec, JobSpec, TimeLimitSignal};
 
 /// The submitted value of each field that masters resolve. All other fields of a [`JobSpec`] are the user's own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Requested {
-    /// The first queue that it names.
+pub struct OriginalRequest {
+    /// The first queue that the job lists.
     pub queue: String,
-    /// It has no time limit of its own.
+    /// The job specified no time limit.
     pub default_time: bool,
     /// The signal before the time limit.
-    pub signal: Option<LimitSignal>,
+    pub signal: Option<TimeLimitSignal>,
     /// One for each group.
     pub groups: Vec<RequestedGroup>,
-    /// What its QOS has added to its priority.
+    /// The amount that the QOS added to the job's priority.
     #[serde(default)]
     pub qos_priority: i32,
 }
 
-/// The same for one group.
+/// The submitted values for one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestedGroup {
     /// The queue of a script's component; the job's if empty.
@@ -32,16 +32,16 @@ pub struct RequestedGroup {
     pub nodes: Vec<String>,
     /// [`GroupSpec::node_labels`].
     pub node_labels: BTreeMap<String, String>,
-    /// Its layout requests no memory.
+    /// The layout requests no memory.
     pub default_memory: bool,
-    /// Its layout requests no CPUs by task or GPU.
+    /// The layout requests no CPUs per task or GPU.
     #[serde(default)]
     pub default_cpus: bool,
 }
 
-impl Requested {
-    /// Of a spec in which nothing is resolved yet.
-    pub fn of(spec: &JobSpec) -> Self {
+impl OriginalRequest {
+    /// Captures the values of a spec that is not resolved yet.
+    pub fn from_spec(spec: &JobSpec) -> Self {
         let group = |(index, group): (usize, &GroupSpec)| {
             let component = spec
                 .batch
@@ -56,11 +56,11 @@ impl Requested {
                 default_memory: group
                     .layout
                     .as_ref()
-                    .is_some_and(|layout| !layout.names_memory()),
+                    .is_some_and(|layout| !layout.specifies_memory()),
                 default_cpus: group
                     .layout
                     .as_ref()
-                    .is_some_and(|layout| !layout.names_cpus()),
+                    .is_some_and(|layout| !layout.specifies_cpus()),
             }
         };
         Self {
@@ -82,7 +82,7 @@ impl JobSpec {
         };
         spec.queue.clone_from(&requested.queue);
         spec.tasks.signal = requested.signal;
-        spec.priority = self.own_priority();
+        spec.priority = self.base_priority();
         if requested.default_time {
             spec.time_limit_ms = 0;
         }
@@ -104,10 +104,10 @@ impl JobSpec {
         spec
     }
 
-    /// The queues in which it may start, in its owner's order.
+    /// The queues in which the job may start, in its owner's order.
     pub fn queues(&self) -> impl Iterator<Item = &str> {
         let others = self
-            .booking
+            .accounting
             .as_ref()
             .map_or(&[][..], |booking| &booking.other_queues);
         let requested = self.requested.as_ref().filter(|_| !others.is_empty());
@@ -115,9 +115,8 @@ impl JobSpec {
         [first].into_iter().chain(others).map(String::as_str)
     }
 
-    /// True if it names more than one queue.
     pub fn has_several_queues(&self) -> bool {
-        self.booking
+        self.accounting
             .as_ref()
             .is_some_and(|booking| !booking.other_queues.is_empty())
     }

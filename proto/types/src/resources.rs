@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 /// Thousandths in one whole GPU or CPU.
 pub const MILLI: u32 = 1000;
 
-/// What one worker needs, and what a node offers apart from its GPU list.
+/// The resources that one worker needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resources {
+#[serde(rename = "Resources")]
+pub struct WorkerResources {
     /// GPUs per worker in thousandths: any multiple of 1000, or a fraction of one GPU below 1000.
     pub milligpu: u32,
     /// CPUs per worker in thousandths.
@@ -16,30 +17,30 @@ pub struct Resources {
     pub mem_bytes: u64,
     /// Acceptable GPU models (any if empty), compared without case.
     pub gpu_types: Vec<String>,
-    /// Least memory of each GPU; 0 is any.
+    /// Minimum memory of each GPU; 0 accepts any.
     pub gpu_mem_bytes: u64,
-    /// Ports of its own.
+    /// The number of ports leased to each worker.
     #[serde(default)]
     pub ports: u32,
-    /// The job names no CPUs: beyond the `millicpu` that are kept for it, it may use its GPUs' share of the node's.
+    /// The job requested no CPUs. Beyond the reserved `millicpu`, it may use the node's CPUs in proportion to its GPUs.
     #[serde(default)]
     pub cpus_by_gpus: bool,
-    /// Most workers of the group on one node; any number if 0.
+    /// Maximum number of the group's workers on one node; 0 means unlimited.
     #[serde(default)]
     pub per_node: u32,
     /// Scratch space, bandwidth and custom resources per worker.
     #[serde(default)]
-    pub counted: crate::Counts,
-    /// What a pod's MIG instances, time-sliced replicas and VFIO devices count as against limits, quotas and budgets. Kubernetes
-    /// allocates those, so they take none of the GPUs that the masters place.
+    pub counted: crate::ResourceCounts,
+    /// The charge against limits, quotas and budgets for a pod's MIG instances, time-sliced replicas and VFIO devices.
+    /// Kubernetes allocates those, so they use none of the GPUs that the masters place.
     #[serde(default)]
     pub slice_milligpu: u32,
 }
 
-/// Most ports that one worker may ask for.
+/// Maximum number of ports per worker.
 pub const MAX_PORTS: u32 = 64;
 
-impl Resources {
+impl WorkerResources {
     /// Thousandths of GPUs that one worker is charged for.
     pub fn charged_milligpu(&self) -> u64 {
         u64::from(self.milligpu) + u64::from(self.slice_milligpu)
@@ -50,21 +51,22 @@ impl Resources {
         self.milligpu.div_ceil(MILLI)
     }
 
-    /// Thousandths of CPUs that one worker may use on a node with so many of them, and so many GPUs.
-    pub fn usable_millicpu(&self, of_millicpu: u32, of_gpus: usize) -> u32 {
-        let all = (of_gpus as u64).saturating_mul(MILLI.into());
-        let share = (u64::from(of_millicpu) * u64::from(self.milligpu)).checked_div(all);
+    /// Thousandths of CPUs that one worker may use on a node of the given size.
+    pub fn usable_millicpu(&self, node_millicpu: u32, node_gpus: usize) -> u32 {
+        let node_milligpu = (node_gpus as u64).saturating_mul(MILLI.into());
+        let share =
+            (u64::from(node_millicpu) * u64::from(self.milligpu)).checked_div(node_milligpu);
         let share = share.filter(|_| self.cpus_by_gpus).unwrap_or(0);
-        let share = u32::try_from(share).unwrap_or(of_millicpu);
+        let share = u32::try_from(share).unwrap_or(node_millicpu);
         // Programs count threads in whole CPUs.
         self.millicpu.max(share - share % MILLI)
     }
 
-    /// [`Self::per_node`] as a bound.
-    pub fn most_per_node(&self) -> u32 {
+    /// [`Self::per_node`], with `u32::MAX` for unlimited.
+    pub fn max_per_node(&self) -> u32 {
         match self.per_node {
             0 => u32::MAX,
-            most => most,
+            max => max,
         }
     }
 }

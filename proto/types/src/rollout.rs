@@ -1,62 +1,62 @@
-//! The rollout of the learned policy: how much say it has, and by which artifact it decides.
+//! The rollout of the learned policy: its mode, its artifacts, and statistics on its decisions.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::name_faults;
-use crate::{Fault, JobId};
+use crate::job::validate_name;
+use crate::{JobId, ValidationError};
 
-/// The artifact that comes with the program.
-pub const SHIPPED: &str = "shipped";
-/// Largest artifact: it travels through the log, which takes no entry beyond a megabyte.
+/// The version name of the artifact built into the binary.
+pub const SHIPPED_ARTIFACT: &str = "shipped";
+/// Artifacts are replicated through the log, whose entries are limited to a megabyte.
 pub const MAX_ARTIFACT_BYTES: usize = 256 << 10;
 
-/// How much say the learned policy has beside the configured one.
+/// How much control the learned policy has, relative to the configured policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyMode {
-    /// None: it is not asked.
+    /// The learned policy does not run.
     #[default]
     Off,
-    /// It is asked and its answers are counted, but only the configured policy decides.
+    /// The learned policy runs and is evaluated, but only the configured policy decides.
     Shadow,
-    /// It decides about some jobs, and the configured policy about all others.
-    Canary(Canary),
-    /// It decides.
+    /// The learned policy decides for some jobs, and the configured policy for the rest.
+    Canary(CanaryScope),
+    /// The learned policy decides for all jobs.
     Live,
 }
 
-/// For which jobs the learned policy decides.
+/// Selects the jobs for which the learned policy decides.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Canary {
-    /// Those of a queue.
+pub enum CanaryScope {
+    /// All jobs of a queue.
     Queue(String),
-    /// So many of a hundred, by their ids.
+    /// A percentage of jobs, chosen by a hash of their ids.
     Percent(u8),
 }
 
-impl Canary {
+impl CanaryScope {
     /// True if the learned policy decides about this job.
     pub fn covers(&self, job: JobId, queue: &str) -> bool {
         match self {
-            Canary::Queue(name) => *name == queue,
-            // Spreads ids that follow each other; the same jobs stay covered when the share grows.
-            Canary::Percent(percent) => {
-                let mixed = job.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-                mixed % 100 < u64::from(*percent)
+            CanaryScope::Queue(name) => *name == queue,
+            // The hash spreads consecutive ids. Covered jobs stay covered when the percentage grows.
+            CanaryScope::Percent(percent) => {
+                let hash = job.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+                hash % 100 < u64::from(*percent)
             }
         }
     }
 }
 
 impl PolicyMode {
-    /// True if its decisions count for some jobs at least.
+    /// True if the learned policy decides for at least some jobs.
     pub fn decides(&self) -> bool {
         matches!(self, PolicyMode::Canary(_) | PolicyMode::Live)
     }
 
-    /// Its name, without what it covers. Stable.
+    /// The mode's stable name, without a canary's scope.
     pub fn name(&self) -> &'static str {
         match self {
             PolicyMode::Off => "off",
@@ -66,26 +66,27 @@ impl PolicyMode {
         }
     }
 
-    /// Every fault of it.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
+    pub fn validate(&self) -> Vec<ValidationError> {
+        let mut errors = Vec::new();
         match self {
-            PolicyMode::Canary(Canary::Queue(queue)) => name_faults("queue", queue, &mut faults),
-            PolicyMode::Canary(Canary::Percent(percent)) if !(1..=99).contains(percent) => {
+            PolicyMode::Canary(CanaryScope::Queue(queue)) => {
+                validate_name("queue", queue, &mut errors)
+            }
+            PolicyMode::Canary(CanaryScope::Percent(percent)) if !(1..=99).contains(percent) => {
                 let hint = "from 1 to 99; `live` covers all jobs and `shadow` none";
-                faults.push(Fault::new("percent", percent.to_string(), hint));
+                errors.push(ValidationError::new("percent", percent.to_string(), hint));
             }
             _ => {}
         }
-        faults
+        errors
     }
 }
 
 impl fmt::Display for PolicyMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PolicyMode::Canary(Canary::Queue(queue)) => write!(f, "canary for queue {queue}"),
-            PolicyMode::Canary(Canary::Percent(percent)) => {
+            PolicyMode::Canary(CanaryScope::Queue(queue)) => write!(f, "canary for queue {queue}"),
+            PolicyMode::Canary(CanaryScope::Percent(percent)) => {
                 write!(f, "canary for {percent}% of jobs")
             }
             other => f.write_str(other.name()),
@@ -93,12 +94,11 @@ impl fmt::Display for PolicyMode {
     }
 }
 
-/// What can be returned to: a mode and an artifact.
+/// A mode and an artifact: the unit of rollback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyStage {
-    /// How much say the learned policy has.
     pub mode: PolicyMode,
-    /// Version of the artifact that it decides by, or [`SHIPPED`].
+    /// The artifact's version, or [`SHIPPED_ARTIFACT`].
     pub artifact: String,
 }
 
@@ -106,48 +106,48 @@ impl Default for PolicyStage {
     fn default() -> Self {
         Self {
             mode: PolicyMode::Off,
-            artifact: SHIPPED.to_owned(),
+            artifact: SHIPPED_ARTIFACT.to_owned(),
         }
     }
 }
 
-/// Weights of the learned policy, with what their card says.
+/// Weights of the learned policy, with their model card.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyArtifact {
-    /// Its name and version, unique in the cluster.
+    /// Name and version, unique in the cluster.
     pub version: String,
     /// Hash of the weights, in hexadecimal digits.
     pub sha256: String,
-    /// Version of the features that it was trained on.
+    /// Version of the feature schema used in training.
     pub schema: u32,
-    /// The command that makes it again.
+    /// The command that reproduces the artifact.
     pub recipe: String,
-    /// What it was measured to do, as a table in Markdown.
+    /// Evaluation results, as a Markdown table.
     pub results: String,
-    /// The whole file.
+    /// The contents of the artifact's file.
     pub file: Vec<u8>,
 }
 
-/// A change of the rollout. Written to the log: the list is append-only.
+/// A change to the rollout. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyChange {
-    /// Another mode.
     Mode(PolicyMode),
-    /// An artifact is there to be promoted.
+    /// Stores an artifact for later promotion.
     Load(PolicyArtifact),
-    /// The learned policy decides by this artifact, a loaded one or [`SHIPPED`].
+    /// Activates a loaded artifact or [`SHIPPED_ARTIFACT`].
     Promote(String),
-    /// Back to the mode and the artifact before.
+    /// Restores the previous mode and artifact.
     RollBack,
-    /// An artifact goes through shadow and canary to live by itself, while what decides now goes on.
+    /// Starts a trial, which moves an artifact through shadow and canary to live automatically. The current policy
+    /// continues meanwhile.
     Try(String),
-    /// A candidate of this version is given up, and its trial if it has one.
+    /// Discards the candidate of this version, and ends its trial.
     Drop(String),
 }
 
 impl PolicyChange {
-    /// The first cluster version whose masters know it.
-    pub fn since(&self) -> u32 {
+    /// The first cluster version that supports this change.
+    pub fn min_cluster_version(&self) -> u32 {
         match self {
             PolicyChange::Try(_) | PolicyChange::Drop(_) => crate::job_rules::RELEASE_0_3,
             _ => 3,
@@ -155,29 +155,29 @@ impl PolicyChange {
     }
 }
 
-/// What `berth-train site` has found, as it writes it into [`Training::FILE`].
+/// The result that `berth-train site` writes to [`TrainingResult::FILE`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Training {
-    /// Of the candidate, which is in [`Training::CANDIDATE`].
+pub struct TrainingResult {
+    /// The version of the candidate in [`TrainingResult::CANDIDATE`].
     pub version: String,
-    /// It is better than the present policy on the newest jobs, beyond chance.
+    /// The candidate is significantly better than the current policy on the newest jobs.
     pub wins: bool,
-    /// How they compare, in a sentence.
+    /// A one-sentence summary of the comparison.
     pub summary: String,
-    /// Only of a backup.
+    /// Present only if training ran on a backup.
     #[serde(default)]
     pub replay: Option<crate::WeekReplay>,
 }
 
-impl Training {
-    /// How the trainer is started on a backup.
+impl TrainingResult {
+    /// The trainer's arguments for running on a backup.
     pub const ARGUMENTS: [&str; 4] = ["site", "--format", "berth", "--skip-oversized"];
-    /// In the trainer's folder, as JSON.
+    /// The result's JSON file in the trainer's directory.
     pub const FILE: &str = "comparison.json";
-    /// In the same folder.
+    /// The candidate's weights in the trainer's directory.
     pub const CANDIDATE: &str = "candidate.safetensors";
 
-    /// What follows for the cluster, given the candidate's file.
+    /// The rollout changes that follow from this result, given the candidate's file.
     pub fn changes(&self, file: Vec<u8>) -> Vec<PolicyChange> {
         let version = self.version.clone();
         match self.wins {
@@ -193,95 +193,92 @@ impl Training {
     }
 }
 
-/// A candidate on its way to live.
+/// A candidate artifact that is being evaluated for promotion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTrial {
     /// The candidate, in shadow or as a canary.
     pub stage: PolicyStage,
-    /// Since when.
+    /// When the candidate entered this stage.
     pub since_ms: u64,
 }
 
-/// The rollout as shown to people and scripts.
+/// The rollout as the API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PolicyView {
     /// The configured policy.
     pub configured: String,
-    /// What holds.
+    /// The current mode and artifact.
     pub stage: PolicyStage,
-    /// Since when; 0 if it was never changed.
+    /// When `stage` last changed; 0 if it never has.
     pub since_ms: u64,
-    /// Who changed it last, and why.
+    /// The user who made the last change.
     pub user: String,
-    /// See `user`.
+    /// The reason for the last change.
     pub reason: String,
-    /// What a rollback returns to.
+    /// The stage that a rollback restores.
     pub before: Option<PolicyStage>,
-    /// In the order in which they were loaded; their files are left out. Clients see the one that comes with the program first.
+    /// Artifacts in load order, without their files. Clients see the shipped artifact first.
     pub artifacts: Vec<PolicyArtifact>,
-    /// What came of it since then, or since this leader began.
-    pub tally: PolicyTally,
-    /// The candidate that is being tried; the tally is about that one then.
+    /// Statistics since the last change, or since this leader was elected.
+    pub tally: PolicyStats,
+    /// The running trial. If set, `tally` describes its candidate.
     #[serde(default)]
     pub trial: Option<PolicyTrial>,
-    /// How many notes the cluster has of what its leaders have learned, by subject.
+    /// The number of entries in the learned state, by subject.
     #[serde(default)]
     pub learned: BTreeMap<String, u64>,
-    /// What has been measured for placement.
     #[serde(default)]
     pub placement: crate::PlacementReport,
-    /// From the last training.
+    /// The replay from the last training run.
     #[serde(default)]
     pub replay: Option<crate::WeekReplay>,
 }
 
-/// What came of the decisions of the learned policy since the last change of it, or since the leader began.
+/// Statistics on the learned policy's decisions since its last change, or since the leader was elected.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct PolicyTally {
-    /// Rounds in which it was asked and due.
+#[serde(rename = "PolicyTally")]
+pub struct PolicyStats {
+    /// Rounds in which the learned policy was due and ran.
     pub decisions: u64,
-    /// Those of which nothing counted, by reason.
+    /// Rounds whose decision was discarded, by reason.
     pub fallbacks: BTreeMap<String, u64>,
-    /// Jobs that would have started, stopped or changed, by it or by the configured policy.
+    /// Jobs that either policy would have started, stopped or changed.
     pub jobs: u64,
-    /// Those of them about which the two did not agree.
+    /// The part of `jobs` on which the two policies disagreed.
     pub differing: u64,
-    /// Share of the worth of all jobs that it gave away by the heuristic's own estimate, on average over its newest
-    /// decisions.
+    /// The fraction of total utility lost, by the heuristic's estimate, averaged over recent decisions.
     pub regret: f64,
 }
 
-/// Why the learned policy wants what it wants for a job.
+/// Explains the learned policy's decision for a job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PolicyExplanation {
-    /// The job.
     pub job: JobId,
-    /// When it was decided.
+    /// When the decision was made.
     pub at_ms: u64,
-    /// By which artifact.
+    /// The version of the artifact that made the decision.
     pub artifact: String,
-    /// What it wanted, for people.
+    /// The learned policy's decision, in human-readable form.
     pub learned: String,
-    /// What the configured policy wanted in the same round.
+    /// The configured policy's decision in the same round.
     pub configured: String,
-    /// True if the learned policy's word counted for this job.
+    /// The learned policy's decision was the one applied.
     pub counted: bool,
-    /// The configuration that the score is of, such as `4 x a100`.
+    /// The scored configuration, such as `4 x a100`.
     pub configuration: String,
-    /// Natural logarithm of the factor by which the network changed what the configuration is worth.
+    /// Natural logarithm of the factor by which the network scaled the configuration's utility.
     pub score: f64,
-    /// What moved the score, the strongest first.
+    /// Contributions to the score, strongest first.
     pub features: Vec<PolicyFeature>,
 }
 
-/// A feature's part of a score.
+/// A feature's contribution to a score.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PolicyFeature {
-    /// Its name, as documented.
+    /// The feature's documented name.
     pub name: String,
-    /// What it was.
     pub value: f64,
-    /// How much lower the score would be with what is usual in training.
+    /// How much lower the score would be if the feature had its typical value in training.
     pub moved: f64,
 }
 
@@ -290,9 +287,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_canary_covers_its_share_and_keeps_it_when_it_grows() {
+    fn canary_covers_its_percentage_and_keeps_jobs_as_it_grows() {
         let covered = |percent| {
-            let canary = Canary::Percent(percent);
+            let canary = CanaryScope::Percent(percent);
             let jobs = (1..=10_000).map(JobId);
             jobs.filter(|job| canary.covers(*job, "any"))
                 .collect::<Vec<_>>()

@@ -6,57 +6,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::{MAX_GRACE_MS, MAX_NAME_LEN};
 use crate::units::exact_duration;
-use crate::{Fault, JobId, JobSpec, TaskKey};
+use crate::{JobId, JobSpec, TaskKey, ValidationError};
 
-/// Most replicas of a service.
 pub const MAX_REPLICAS: u32 = 1_000;
-/// Most models of a service.
 pub const MAX_MODELS: usize = 1_024;
-/// Most models of a service before cluster version 17.
+/// The value of `MAX_MODELS` before cluster version 17.
 pub const MAX_MODELS_BEFORE_17: usize = 64;
-/// Longest name of a model.
 pub const MAX_MODEL_BYTES: usize = 256;
-/// Most bytes of a check.
-const MAX_CHECK_BYTES: usize = 4_096;
-/// All of the requests, in the unit of [`ServiceSpec::share_ppm`].
+const MAX_PROBE_BYTES: usize = 4_096;
+/// 100 % in the unit of [`ServiceSpec::share_ppm`].
 pub const MILLION: u32 = 1_000_000;
 
-/// How a replica's first worker is asked whether it serves.
+/// A readiness or liveness probe of a replica's first worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Check {
-    /// Its port takes a connection.
+pub enum ServiceProbe {
+    /// The worker's port accepts a connection.
     #[default]
     Port,
     /// A GET of this path is answered with 2xx or 3xx.
     Http(String),
     /// `grpc.health.v1` says that this service is serving; the whole server if empty.
     Grpc(String),
-    /// This program exits with 0 beside it.
+    /// This command, run alongside the worker, exits with 0.
     Command(Vec<String>),
 }
 
-/// What makes a job a service.
+/// The settings of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
-    /// Fewest replicas.
     pub min_replicas: u32,
-    /// Most replicas.
     pub max_replicas: u32,
     /// A replica gets requests while this passes.
-    pub ready: Check,
-    /// A replica is started again if this fails for long; `ready` if `None`.
-    pub live: Option<Check>,
+    pub ready: ServiceProbe,
+    /// A replica is restarted if this keeps failing. Defaults to `ready`.
+    pub live: Option<ServiceProbe>,
     /// Longest time from a replica's start until it is ready.
     pub start_timeout_ms: u64,
-    /// Longest time that a replica's open requests get before it is stopped.
+    /// How long a stopping replica may take to finish its in-flight requests.
     pub drain_ms: u64,
-    /// So many of a million requests are to have their first token, or to leave the queue,
+    /// The fraction of requests that must meet `within_ms`, in parts per million.
     pub share_ppm: u32,
-    /// within this time.
+    /// The latency target for a request to get its first token, or to leave the queue.
     pub within_ms: u64,
     /// In an update, an old replica is stopped before a new one is ready.
     pub in_place: bool,
-    /// Most in-flight requests at one replica; gateways measure a limit if `None`.
+    /// Maximum in-flight requests per replica. If `None`, gateways measure a limit.
     #[serde(default)]
     pub max_concurrency: Option<u32>,
     /// Identifies the code and weights that replicas load, including the upload. Only versions with equal digests share replicas.
@@ -69,7 +63,7 @@ impl Default for ServiceSpec {
         Self {
             min_replicas: 1,
             max_replicas: 1,
-            ready: Check::Port,
+            ready: ServiceProbe::Port,
             live: None,
             start_timeout_ms: 1_800_000,
             drain_ms: 600_000,
@@ -82,50 +76,50 @@ impl Default for ServiceSpec {
     }
 }
 
-/// An order to check a task until it ends.
+/// Instructs an agent to probe a task until it ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckOrder {
+pub struct ProbeOrder {
     /// The first task of a replica, or a task of a role.
     pub key: TaskKey,
-    /// Where it is to listen.
+    /// The port that the task should listen on.
     pub port: u16,
     /// [`ServiceSpec::ready`].
-    pub ready: Check,
+    pub ready: ServiceProbe,
     /// [`ServiceSpec::live`].
-    pub live: Option<Check>,
-    /// It was ready before, so its start is over.
+    pub live: Option<ServiceProbe>,
+    /// The task has been ready before, so its start-up phase is over.
     pub was_ready: bool,
 }
 
-/// What the checks of a replica say.
+/// The result of a replica's probes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Readiness {
-    /// It serves, with the models that it lists.
+pub enum ProbeStatus {
+    /// The replica is serving the listed models.
     Ready(Vec<String>),
-    /// It does not, and why.
+    /// The replica is not serving, for this reason.
     NotReady(String),
-    /// It is to be started again, and why.
+    /// The replica must be restarted, for this reason.
     Dead(String),
 }
 
-/// Where a replica is in its life.
+/// The lifecycle state of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaState {
-    /// For room, or for its back-off.
+    /// Waiting for capacity, or for a back-off to end.
     #[default]
     Waiting,
-    /// It has not been ready yet.
+    /// Placed, but has never been ready.
     Starting,
-    /// It gets requests.
+    /// Receiving requests.
     Ready,
-    /// It was ready, and fails its check or is out of contact.
+    /// Was ready, but fails its probe or is out of contact.
     NotReady,
-    /// It gets no more requests, and is stopped once it has answered its last.
+    /// Receives no new requests, and stops once it has answered the last one.
     Stopping,
 }
 
 impl ReplicaState {
-    /// In the order of their numbers on the wire.
+    /// All states, in the order of their wire numbers.
     pub const ALL: [Self; 5] = [
         Self::Waiting,
         Self::Starting,
@@ -134,57 +128,56 @@ impl ReplicaState {
         Self::Stopping,
     ];
 
-    /// For people and JSON.
+    /// The name used in text and JSON output.
     pub fn name(self) -> &'static str {
         ["waiting", "starting", "ready", "not-ready", "stopping"][self as usize]
     }
 }
 
-/// A replica as shown.
+/// A replica as the API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaView {
-    /// Its job.
     pub job: JobId,
-    /// Where it is in its life.
     pub state: ReplicaState,
-    /// `host:port`; empty without a place.
+    /// `host:port`; empty while the replica is not placed.
     pub address: String,
-    /// Name of its first node.
+    /// The name of the replica's first node.
     pub node: String,
-    /// Why it is not ready, or leaves.
+    /// Why the replica is not ready or is stopping.
     pub text: String,
-    /// Requests that gateways have open at it.
+    /// In-flight requests from all gateways.
     pub open: u32,
 }
 
-/// What gateways have counted of a service lately.
+/// A service's recent traffic, as counted by gateways.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic {
-    /// For how long they were counted; an hour at most.
+pub struct ServiceTraffic {
+    /// The length of the counting window; at most an hour.
     pub span_ms: u64,
-    /// In that time.
+    /// Requests in the window.
     pub requests: u64,
-    /// Those of them that failed or were late.
+    /// Requests in the window that failed or were late.
     pub missed: u64,
     /// Requests that wait for a replica now.
     pub held: u32,
 }
 
-/// A service as shown.
+/// A service as the API returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceView {
-    /// Replicas that it is to have.
-    pub wanted: u32,
+    /// The desired number of replicas.
+    #[serde(rename = "wanted")]
+    pub desired: u32,
     /// Oldest first.
     pub replicas: Vec<ReplicaView>,
-    /// The replica that has failed last, or else the newest that there was.
+    /// The replica that failed last, or else the most recently created one.
     pub last_replica: Option<JobId>,
-    /// As its replicas list them.
+    /// The models that the replicas list.
     pub models: Vec<String>,
-    /// Its URL at each gateway.
+    /// The service's URL at each gateway.
     pub urls: Vec<String>,
-    /// `None` while no gateway counts.
-    pub traffic: Option<Traffic>,
+    /// `None` while no gateway reports counts.
+    pub traffic: Option<ServiceTraffic>,
     /// Why a replica was last restarted; empty if none was.
     #[serde(default)]
     pub last_restart_cause: String,
@@ -197,33 +190,33 @@ impl ServiceView {
     }
 }
 
-impl std::fmt::Display for Check {
+impl std::fmt::Display for ServiceProbe {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Check::Port => f.write_str("its port is open"),
-            Check::Http(path) => write!(f, "GET {path}"),
-            Check::Grpc(service) => f.write_str(format!("gRPC health {service}").trim_end()),
-            Check::Command(words) => f.write_str(&words.join(" ")),
+            ServiceProbe::Port => f.write_str("its port is open"),
+            ServiceProbe::Http(path) => write!(f, "GET {path}"),
+            ServiceProbe::Grpc(service) => f.write_str(format!("gRPC health {service}").trim_end()),
+            ServiceProbe::Command(words) => f.write_str(&words.join(" ")),
         }
     }
 }
 
-impl Check {
-    pub(crate) fn fault(&self) -> Option<(&'static str, String)> {
-        let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
-        let (what, hint) = match self {
-            _ if self.to_string().len() > MAX_CHECK_BYTES => {
-                return Some(("too long", format!("at most {MAX_CHECK_BYTES} bytes")));
+impl ServiceProbe {
+    pub(crate) fn validation_error(&self) -> Option<(&'static str, String)> {
+        let is_printable = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+        let (problem, hint) = match self {
+            _ if self.to_string().len() > MAX_PROBE_BYTES => {
+                return Some(("too long", format!("at most {MAX_PROBE_BYTES} bytes")));
             }
-            Check::Http(path) if !path.starts_with('/') || !is_plain(path) => (
+            ServiceProbe::Http(path) if !path.starts_with('/') || !is_printable(path) => (
                 "no path",
                 "such as \"/health\", without spaces; a program is written { command = \"…\" }",
             ),
-            Check::Grpc(service) if !is_plain(service) => (
+            ServiceProbe::Grpc(service) if !is_printable(service) => (
                 "no name of a gRPC service",
                 "leave it empty for the whole server",
             ),
-            Check::Command(words)
+            ServiceProbe::Command(words)
                 if words.first().is_none_or(String::is_empty)
                     || words.iter().any(|word| word.contains('\0')) =>
             {
@@ -231,12 +224,12 @@ impl Check {
             }
             _ => return None,
         };
-        Some((what, hint.to_owned()))
+        Some((problem, hint.to_owned()))
     }
 }
 
 impl ServiceSpec {
-    /// Such as `2` or `0-8`.
+    /// The replica range, such as `2` or `0-8`.
     pub fn replicas_text(&self) -> String {
         match self.min_replicas == self.max_replicas {
             true => self.min_replicas.to_string(),
@@ -244,47 +237,47 @@ impl ServiceSpec {
         }
     }
 
-    /// Such as `99% within 2s`.
+    /// The latency target, such as `99% within 2s`.
     pub fn target_text(&self) -> String {
         let percent = f64::from(self.share_ppm) / 10_000.0;
         format!("{percent}% within {}", exact_duration(self.within_ms))
     }
 
-    /// Share of requests that may miss.
-    pub fn budget(&self) -> f64 {
+    /// The fraction of requests that may miss the latency target.
+    pub fn error_budget(&self) -> f64 {
         f64::from(MILLION.saturating_sub(self.share_ppm)) / f64::from(MILLION)
     }
 
-    pub(crate) fn faults(&self, job: &JobSpec, faults: &mut Vec<Fault>) {
-        let mut refuse = |is_wrong: bool, field: &str, what: &str, hint: &str| {
-            faults.extend(is_wrong.then(|| Fault::new(field, what, hint)));
+    pub(crate) fn errors(&self, job: &JobSpec, errors: &mut Vec<ValidationError>) {
+        let mut reject_if = |is_invalid: bool, field: &str, problem: &str, hint: &str| {
+            errors.extend(is_invalid.then(|| ValidationError::new(field, problem, hint)));
         };
-        let is_wrong = self.min_replicas > self.max_replicas || self.max_replicas > MAX_REPLICAS;
+        let is_invalid = self.min_replicas > self.max_replicas || self.max_replicas > MAX_REPLICAS;
         let hint = format!("a number or a range such as \"0-8\", up to {MAX_REPLICAS}");
-        refuse(is_wrong, "replicas", &self.replicas_text(), &hint);
-        let is_wrong = !(MILLION / 2..MILLION).contains(&self.share_ppm) || self.within_ms == 0;
+        reject_if(is_invalid, "replicas", &self.replicas_text(), &hint);
+        let is_invalid = !(MILLION / 2..MILLION).contains(&self.share_ppm) || self.within_ms == 0;
         let hint = "from 50% to less than 100%, within some time, such as \"99% within 2s\"";
-        refuse(is_wrong, "target", &self.target_text(), hint);
-        refuse(
+        reject_if(is_invalid, "target", &self.target_text(), hint);
+        reject_if(
             self.start_timeout_ms == 0,
             "start_timeout",
             "no time at all",
             "as long as a start may take, such as \"30m\"",
         );
         let hint = "at least 1; leave it out to have it measured";
-        let is_wrong = self.max_concurrency == Some(0);
-        refuse(is_wrong, "max_concurrency", "no request at all", hint);
+        let is_invalid = self.max_concurrency == Some(0);
+        reject_if(is_invalid, "max_concurrency", "no request at all", hint);
         let hint = format!("at most {}", exact_duration(MAX_GRACE_MS));
-        refuse(self.drain_ms > MAX_GRACE_MS, "drain", "too long", &hint);
+        reject_if(self.drain_ms > MAX_GRACE_MS, "drain", "too long", &hint);
         for (field, check) in [("ready", Some(&self.ready)), ("live", self.live.as_ref())] {
-            if let Some((what, hint)) = check.and_then(Check::fault) {
-                refuse(true, field, what, &hint);
+            if let Some((problem, hint)) = check.and_then(ServiceProbe::validation_error) {
+                reject_if(true, field, problem, &hint);
             }
         }
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let is_wrong = job.name.len() <= MAX_NAME_LEN && !job.name.chars().all(is_plain);
-        refuse(
-            is_wrong,
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        let is_invalid = job.name.len() <= MAX_NAME_LEN && !job.name.chars().all(is_allowed);
+        reject_if(
+            is_invalid,
             "name",
             "a service's name is part of its address",
             "use letters, digits, `-`, `_` and `.`",
@@ -300,12 +293,12 @@ impl ServiceSpec {
             (job.speculation == Some(true), "speculation"),
             (has_input, "input"),
         ] {
-            refuse(is_given, field, "not for a service", "drop it");
+            reject_if(is_given, field, "not for a service", "drop it");
         }
         let is_elastic = (job.groups.iter()).any(|group| group.min_workers != group.max_workers);
         let hint =
             "give `workers` for the size of one replica, and `replicas` for how many there are";
-        refuse(
+        reject_if(
             is_elastic,
             "max_workers",
             "a replica has a fixed size",
@@ -324,7 +317,7 @@ impl JobSpec {
     }
 }
 
-/// `host:port`, with brackets around an address of IPv6.
+/// Formats `host:port`, with brackets around an IPv6 address.
 pub fn address(host: &str, port: u16) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),

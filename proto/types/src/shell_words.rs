@@ -1,23 +1,23 @@
-//! Where the words of a shell's text begin and end. Nothing is expanded or unquoted.
+//! Splits shell text into words, without expanding or unquoting anything.
 
 const OPERATORS: &str = ";&|()\n";
 
-/// The words as written, each with its offset; a character that ends a command is a word too. Comments are left out. It stops at a
-/// here-document, whose lines are no commands.
+/// Returns each word verbatim with its byte offset. Operators count as words, and comments are skipped. Splitting stops
+/// at a here-document, whose lines are not commands.
 pub fn split(text: &str) -> Vec<(usize, &str)> {
-    let (mut words, mut at) = (Vec::new(), 0);
-    while let Some(first) = text[at..].chars().next() {
-        let rest = &text[at..];
-        at += match first {
+    let (mut words, mut offset) = (Vec::new(), 0);
+    while let Some(first) = text[offset..].chars().next() {
+        let rest = &text[offset..];
+        offset += match first {
             ' ' | '\t' => 1,
             '\\' if rest.starts_with("\\\n") => 2,
             '#' => rest.find('\n').unwrap_or(rest.len()),
             _ => {
-                let word = &rest[..word_bytes(rest).max(1)];
+                let word = &rest[..word_len(rest).max(1)];
                 if word.contains("<<") {
                     break;
                 }
-                words.push((at, word));
+                words.push((offset, word));
                 word.len()
             }
         };
@@ -25,18 +25,18 @@ pub fn split(text: &str) -> Vec<(usize, &str)> {
     words
 }
 
-fn word_bytes(text: &str) -> usize {
+fn word_len(text: &str) -> usize {
     let (mut closers, mut chars) = (Vec::new(), text.char_indices());
-    while let Some((at, c)) = chars.next() {
+    while let Some((offset, c)) = chars.next() {
         match (closers.last().copied(), c) {
             (Some(closer), _) if c == closer => _ = closers.pop(),
             (Some('\''), _) => {}
             (_, '\\') => _ = chars.next(),
-            (_, '(') if text[..at].ends_with(['$', '(']) => closers.push(')'),
-            (_, '{') if text[..at].ends_with('$') => closers.push('}'),
+            (_, '(') if text[..offset].ends_with(['$', '(']) => closers.push(')'),
+            (_, '{') if text[..offset].ends_with('$') => closers.push('}'),
             (Some('"'), '\'') => {}
             (_, '\'' | '"' | '`') => closers.push(c),
-            (None, _) if c == ' ' || c == '\t' || OPERATORS.contains(c) => return at,
+            (None, _) if c == ' ' || c == '\t' || OPERATORS.contains(c) => return offset,
             _ => {}
         }
     }

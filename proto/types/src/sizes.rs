@@ -1,13 +1,13 @@
 //! The numbers of workers that a group can run with.
 
-use crate::{Fault, GroupSpec};
+use crate::{GroupSpec, ValidationError};
 
-/// Longest list of sizes.
+/// Maximum length of `GroupSpec::sizes`.
 pub const MAX_SIZES: usize = 256;
 
 impl GroupSpec {
-    /// True if the group can run with so many workers.
-    pub fn supports(&self, workers: u32) -> bool {
+    /// True if the group can run with this number of workers.
+    pub fn supports_size(&self, workers: u32) -> bool {
         (self.min_workers..=self.max_workers).contains(&workers)
             && (self.sizes.is_empty() || self.sizes.contains(&workers))
     }
@@ -18,42 +18,54 @@ impl GroupSpec {
         below.copied().unwrap_or(workers)
     }
 
-    pub(crate) fn size_faults(&self, at: impl std::fmt::Display, faults: &mut Vec<Fault>) {
+    pub(crate) fn validate_sizes(
+        &self,
+        path: impl std::fmt::Display,
+        errors: &mut Vec<ValidationError>,
+    ) {
         if self.min_workers == 0 {
-            faults.push(Fault::new(
-                format!("{at}.min_workers"),
+            errors.push(ValidationError::new(
+                format!("{path}.min_workers"),
                 "0 workers",
                 "at least 1",
             ));
         }
         if self.max_workers < self.min_workers {
-            let what = format!(
+            let problem = format!(
                 "{} is less than min_workers {}",
                 self.max_workers, self.min_workers
             );
-            faults.push(Fault::new(
-                format!("{at}.max_workers"),
-                what,
+            errors.push(ValidationError::new(
+                format!("{path}.max_workers"),
+                problem,
                 "raise it or lower min_workers",
             ));
         }
         if !self.sizes.is_empty() {
-            faults.extend(self.list_fault(&at.to_string()));
+            errors.extend(self.size_list_error(&path.to_string()));
         }
     }
 
-    fn list_fault(&self, at: &str) -> Option<Fault> {
-        let field = format!("{at}.sizes");
+    fn size_list_error(&self, path: &str) -> Option<ValidationError> {
+        let field = format!("{path}.sizes");
         if self.sizes.len() > MAX_SIZES {
-            let what = format!("{} sizes", self.sizes.len());
-            return Some(Fault::new(field, what, format!("at most {MAX_SIZES}")));
+            let problem = format!("{} sizes", self.sizes.len());
+            return Some(ValidationError::new(
+                field,
+                problem,
+                format!("at most {MAX_SIZES}"),
+            ));
         }
         if self.sizes.contains(&0) || !self.sizes.is_sorted_by(|a, b| a < b) {
             let hint = "list numbers of workers from 1 up, in ascending order";
-            return Some(Fault::new(field, format!("{:?}", self.sizes), hint));
+            return Some(ValidationError::new(
+                field,
+                format!("{:?}", self.sizes),
+                hint,
+            ));
         }
         if self.layout.is_some() {
-            return Some(Fault::new(
+            return Some(ValidationError::new(
                 field,
                 "given beside `layout`",
                 "drop one of them",
@@ -61,10 +73,10 @@ impl GroupSpec {
         }
         let mut bounds = [self.min_workers, self.max_workers].into_iter();
         let unlisted = bounds.find(|size| !self.sizes.contains(size))?;
-        let what = format!("{:?} does not list {unlisted} workers", self.sizes);
-        Some(Fault::new(
+        let problem = format!("{:?} does not list {unlisted} workers", self.sizes);
+        Some(ValidationError::new(
             field,
-            what,
+            problem,
             "ask for listed sizes, or add this one",
         ))
     }

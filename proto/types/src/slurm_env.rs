@@ -1,44 +1,48 @@
-//! What a batch job has got, and the variables by which Slurm tells a script so.
+//! A batch job's allocation, and the `SLURM_*` environment variables that describe it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::layout::spread;
-use crate::{GroupSpec, JobId, JobSpec, Layout, MILLI, NodeShare, hostlist};
+use crate::{GroupSpec, JobId, JobSpec, MILLI, NodeShare, SlurmLayout, hostlist};
 
-/// What Slurm calls a cluster that has no name.
+/// The cluster name that Slurm's commands and variables report.
 pub const CLUSTER_NAME: &str = "berth";
-/// The class of service of jobs that name none.
-pub const USUAL_QOS: &str = "normal";
+/// The QOS of jobs that specify none.
+pub const DEFAULT_QOS: &str = "normal";
 
-/// The nodes of one group.
+/// The nodes allocated to one group: a component of a heterogeneous Slurm job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Component {
-    /// Which of the job's groups.
+pub struct AllocationComponent {
+    /// Index into the job's groups.
     pub index: usize,
-    /// What was asked for.
-    pub layout: Layout,
-    /// The rank of its first worker.
+    /// The requested layout.
+    pub layout: SlurmLayout,
+    /// The rank of the group's first worker.
     pub first_rank: u32,
-    /// What others call its nodes, by rank.
+    /// Host names, by rank.
     pub hosts: Vec<String>,
-    /// What it has on the fullest. Only GPUs differ between them.
+    /// Resources on the fullest node. Only the number of GPUs differs between nodes.
     pub share: NodeShare,
-    /// The GPUs on each, if they differ.
+    /// GPUs by node, if the numbers differ.
     pub uneven_gpus: Option<Vec<u32>>,
 }
 
-impl Component {
-    /// Of groups of these sizes, whose workers are on these hosts.
-    pub fn all(spec: &JobSpec, sizes: &[u32], hosts: impl Iterator<Item = String>) -> Vec<Self> {
-        let (mut hosts, mut next) = (hosts, 0);
+impl AllocationComponent {
+    /// Builds one component per group, from the number of workers in each group and the workers' hosts in rank order.
+    pub fn for_job(
+        spec: &JobSpec,
+        sizes: &[u32],
+        hosts: impl Iterator<Item = String>,
+    ) -> Vec<Self> {
+        let (mut hosts, mut next_rank) = (hosts, 0);
         let component = |(index, (group, size)): (usize, (&GroupSpec, &u32))| {
-            next += size;
+            next_rank += size;
             let hosts = hosts.by_ref().take(*size as usize).collect();
             Self {
                 index,
                 uneven_gpus: spec.uneven_gpus(group),
-                ..Self::of(group, next - size, hosts)
+                ..Self::for_group(group, next_rank - size, hosts)
             }
         };
         spec.groups
@@ -50,7 +54,7 @@ impl Component {
     }
 
     /// A group without a layout has a task for each worker.
-    pub fn of(group: &GroupSpec, first_rank: u32, hosts: Vec<String>) -> Self {
+    pub fn for_group(group: &GroupSpec, first_rank: u32, hosts: Vec<String>) -> Self {
         Self {
             index: 0,
             uneven_gpus: None,
@@ -65,53 +69,57 @@ impl Component {
         }
     }
 
-    /// How many nodes it has.
-    pub fn nodes(&self) -> u32 {
+    pub fn node_count(&self) -> u32 {
         u32::try_from(self.hosts.len()).unwrap_or(u32::MAX)
     }
 
-    /// Its nodes in Slurm's notation.
+    /// The nodes as a Slurm host list.
     pub fn host_list(&self) -> String {
         hostlist::fold_in_order(&Vec::from_iter(self.hosts.iter().map(String::as_str)))
     }
 
-    /// Tasks by node; as many as there are CPUs for, if the job names no number.
+    /// Tasks by node. If the job specifies no number, each node gets as many as its CPUs allow.
     pub fn tasks_per_node(&self) -> Vec<u32> {
-        match self.layout.tasks_on(self.nodes()) {
-            Some(tasks) => spread(tasks, self.nodes()).collect(),
+        match self.layout.tasks_on(self.node_count()) {
+            Some(tasks) => spread(tasks, self.node_count()).collect(),
             None => vec![self.share.cpus / self.layout.cpus_per_task.max(1); self.hosts.len()],
         }
     }
 
     fn variables(&self, id: JobId, spec: &JobSpec) -> Vec<(&'static str, String)> {
         let layout = &self.layout;
-        let qos = Some(spec.booked(|own| &own.qos)).filter(|qos| !qos.is_empty());
-        let mut all = vec![
+        let qos =
+            Some(spec.accounting_field(|accounting| &accounting.qos)).filter(|qos| !qos.is_empty());
+        let mut vars = vec![
             ("SLURM_JOB_ID", id.to_string()),
-            ("SLURM_JOB_NAME", spec.names_of(self.index).0.to_owned()),
+            (
+                "SLURM_JOB_NAME",
+                spec.name_and_queue(self.index).0.to_owned(),
+            ),
             (
                 "SLURM_JOB_PARTITION",
-                spec.names_of(self.index).1.to_owned(),
+                spec.name_and_queue(self.index).1.to_owned(),
             ),
             ("SLURM_JOB_ACCOUNT", account(spec).to_owned()),
-            ("SLURM_JOB_QOS", qos.unwrap_or(USUAL_QOS).to_owned()),
+            ("SLURM_JOB_QOS", qos.unwrap_or(DEFAULT_QOS).to_owned()),
             (
                 "SLURM_JOB_RESERVATION",
-                spec.booked(|own| &own.reservation).to_owned(),
+                spec.accounting_field(|accounting| &accounting.reservation)
+                    .to_owned(),
             ),
             ("SLURM_JOB_NODELIST", self.host_list()),
-            ("SLURM_JOB_NUM_NODES", self.nodes().to_string()),
+            ("SLURM_JOB_NUM_NODES", self.node_count().to_string()),
             (
                 "SLURM_JOB_CPUS_PER_NODE",
-                runs(self.hosts.iter().map(|_| self.share.cpus)),
+                run_length_encode(self.hosts.iter().map(|_| self.share.cpus)),
             ),
             (
                 "SLURM_TASKS_PER_NODE",
-                runs(self.tasks_per_node().into_iter()),
+                run_length_encode(self.tasks_per_node().into_iter()),
             ),
         ];
-        all.retain(|(_, value)| !value.is_empty());
-        let tasks = layout.tasks_on(self.nodes()).unwrap_or(0).into();
+        vars.retain(|(_, value)| !value.is_empty());
+        let tasks = layout.tasks_on(self.node_count()).unwrap_or(0).into();
         let numbers = [
             ("SLURM_NTASKS", tasks),
             ("SLURM_NPROCS", tasks),
@@ -127,20 +135,21 @@ impl Component {
             ("SLURM_MEM_PER_GPU", layout.mem_per_gpu_bytes >> 20),
             ("SLURM_OVERCOMMIT", layout.overcommit.into()),
         ];
-        let said = numbers.into_iter().filter(|(_, number)| *number > 0);
-        all.extend(said.map(|(name, number): (_, u64)| (name, number.to_string())));
-        all.extend(layout.all_memory.then(|| {
+        let specified = numbers.into_iter().filter(|(_, number)| *number > 0);
+        vars.extend(specified.map(|(name, number): (_, u64)| (name, number.to_string())));
+        vars.extend(layout.all_memory.then(|| {
             (
                 "SLURM_MEM_PER_NODE",
                 (self.share.mem_bytes >> 20).to_string(),
             )
         }));
-        all
+        vars
     }
 }
 
-/// True if other programs cannot find these nodes by their names: they share one host, and its `/etc/hosts` lacks them.
-pub fn are_made_up<'a>(
+/// True if other programs cannot resolve some node's name: it has a loopback address and is not in `/etc/hosts`.
+/// `nodes` yields names with their addresses.
+pub fn has_unresolvable_names<'a>(
     mut nodes: impl Iterator<Item = (&'a str, &'a str)>,
     etc_hosts: &str,
 ) -> bool {
@@ -155,38 +164,46 @@ pub fn are_made_up<'a>(
     })
 }
 
-/// The account that a job names, or else one with the name of its user.
+/// The job's Slurm account, which defaults to the user's name.
 pub fn account(spec: &JobSpec) -> &str {
-    match spec.booked(|own| &own.account) {
+    match spec.accounting_field(|accounting| &accounting.account) {
         "" => &spec.user,
         named => named,
     }
 }
 
-/// What is the same wherever a job's script, steps or caller run.
-pub fn variables(id: JobId, spec: &JobSpec, components: &[Component]) -> BTreeMap<String, String> {
-    let mut all = BTreeMap::new();
+/// The variables that are common to a job's script, steps and interactive caller.
+pub fn variables(
+    id: JobId,
+    spec: &JobSpec,
+    components: &[AllocationComponent],
+) -> BTreeMap<String, String> {
+    let mut vars = BTreeMap::new();
     for (index, component) in components.iter().enumerate() {
         for (name, value) in component.variables(id, spec) {
             if components.len() > 1 {
-                all.insert(format!("{name}_HET_GROUP_{index}"), value.clone());
+                vars.insert(format!("{name}_HET_GROUP_{index}"), value.clone());
             }
             if index == 0 {
-                all.insert(name.to_owned(), value);
+                vars.insert(name.to_owned(), value);
             }
         }
     }
-    let mut set = |name: &str, value: &str| _ = all.insert(name.to_owned(), value.to_owned());
+    let mut set = |name: &str, value: &str| _ = vars.insert(name.to_owned(), value.to_owned());
     if let Some(first) = components.first() {
         set("SLURM_NODELIST", &first.host_list());
-        set("SLURM_NNODES", &first.nodes().to_string());
+        set("SLURM_NNODES", &first.node_count().to_string());
     }
     if components.len() > 1 {
         set("SLURM_HET_SIZE", &components.len().to_string());
     }
     set("SLURM_JOBID", &id.to_string());
     set("SLURM_CLUSTER_NAME", CLUSTER_NAME);
-    if let Some(origin) = spec.origin.as_ref().filter(|own| !own.directory.is_empty()) {
+    if let Some(origin) = spec
+        .origin
+        .as_ref()
+        .filter(|origin| !origin.directory.is_empty())
+    {
         set("SLURM_SUBMIT_DIR", &origin.directory);
     }
     if let Some(batch) = &spec.batch {
@@ -195,7 +212,7 @@ pub fn variables(id: JobId, spec: &JobSpec, components: &[Component]) -> BTreeMa
             set("SLURM_EXPORT_ENV", &batch.export);
         }
     }
-    // By these, `mpirun` starts its daemons with `srun`, and those take nothing from other steps.
+    // These make `mpirun` start its daemons through `srun`, without taking resources from other steps.
     for name in ["HYDRA_BOOTSTRAP", "I_MPI_HYDRA_BOOTSTRAP"] {
         set(name, "slurm");
     }
@@ -207,52 +224,57 @@ pub fn variables(id: JobId, spec: &JobSpec, components: &[Component]) -> BTreeMa
     ] {
         set(name, "--external-launcher");
     }
-    all
+    vars
 }
 
-/// In a step on some of several components, the job's variables are about those: the first for what was asked, all for the nodes.
-pub fn narrow(
+/// Adjusts `env` for a step that uses only some components of a heterogeneous job. Variables about the request then
+/// describe the first used component, and those about nodes cover all used components.
+pub fn narrow_to_components(
     env: &mut BTreeMap<String, String>,
     id: JobId,
     spec: &JobSpec,
-    (all, used): (&[Component], &[usize]),
+    (components, used): (&[AllocationComponent], &[usize]),
 ) {
-    let used = Vec::from_iter(used.iter().filter_map(|index| all.get(*index)));
-    let ([usual, _, ..], Some(first)) = (all, used.first()) else {
+    let used = Vec::from_iter(used.iter().filter_map(|index| components.get(*index)));
+    let ([primary, _, ..], Some(first)) = (components, used.first()) else {
         return;
     };
-    for (name, _) in usual.variables(id, spec) {
+    for (name, _) in primary.variables(id, spec) {
         env.remove(name);
     }
-    let hosts = Vec::from_iter(used.iter().flat_map(|own| &own.hosts).map(String::as_str));
+    let hosts = Vec::from_iter(
+        used.iter()
+            .flat_map(|component| &component.hosts)
+            .map(String::as_str),
+    );
     let cpus = used
         .iter()
-        .flat_map(|own| own.hosts.iter().map(|_| own.share.cpus));
-    let of_nodes = [
+        .flat_map(|component| component.hosts.iter().map(|_| component.share.cpus));
+    let node_vars = [
         ("SLURM_JOB_NODELIST", hostlist::fold_in_order(&hosts)),
         ("SLURM_NODELIST", hostlist::fold_in_order(&hosts)),
         ("SLURM_JOB_NUM_NODES", hosts.len().to_string()),
-        ("SLURM_JOB_CPUS_PER_NODE", runs(cpus)),
+        ("SLURM_JOB_CPUS_PER_NODE", run_length_encode(cpus)),
     ];
-    let own = first.variables(id, spec).into_iter().chain(of_nodes);
-    env.extend(own.map(|(name, value)| (name.to_owned(), value)));
+    let vars = first.variables(id, spec).into_iter().chain(node_vars);
+    env.extend(vars.map(|(name, value)| (name.to_owned(), value)));
 }
 
-/// Slurm's notation for numbers by node: `2(x3),1`.
-pub fn runs(numbers: impl Iterator<Item = u32>) -> String {
+/// Formats per-node counts in Slurm's notation: `2(x3),1`.
+pub fn run_length_encode(numbers: impl Iterator<Item = u32>) -> String {
     let mut runs: Vec<(u32, u32)> = Vec::new();
     for number in numbers {
         match runs.last_mut() {
-            Some((last, times)) if *last == number => *times += 1,
+            Some((last, count)) if *last == number => *count += 1,
             _ => runs.push((number, 1)),
         }
     }
     let mut text = String::new();
-    for (number, times) in runs {
+    for (number, count) in runs {
         let comma = if text.is_empty() { "" } else { "," };
-        let _ = match times {
+        let _ = match count {
             1 => write!(text, "{comma}{number}"),
-            _ => write!(text, "{comma}{number}(x{times})"),
+            _ => write!(text, "{comma}{number}(x{count})"),
         };
     }
     text
@@ -263,14 +285,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_by_node_are_written_as_slurm_does() {
+    fn run_length_encoding_matches_slurm() {
         for (numbers, expected) in [
             (&[][..], ""),
             (&[4], "4"),
             (&[2, 2, 2], "2(x3)"),
             (&[2, 2, 1, 2], "2(x2),1,2"),
         ] {
-            assert_eq!(runs(numbers.iter().copied()), expected);
+            assert_eq!(run_length_encode(numbers.iter().copied()), expected);
         }
     }
 }

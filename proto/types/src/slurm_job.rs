@@ -1,70 +1,70 @@
-//! Jobs as Slurm has them: nodes that are held for a script or for a caller, the steps that run on them, and signals for both.
+//! Slurm-style jobs: allocations for a script or an interactive caller, the steps that run in them, and signals.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::name_faults;
-use crate::{Epoch, Fault, GroupSpec, HostUsage, JobId, JobSpec, SecretValue};
+use crate::job::validate_name;
+use crate::{Epoch, GroupSpec, HostUsage, JobId, JobSpec, SecretValue, ValidationError};
 
-/// Most bytes of a script and its environment together: half of what a log entry holds, less the rest of a job.
-pub const MAX_PARCEL_BYTES: usize = 448 << 10;
-/// Under this name a parcel is sealed, and travels among the secrets of a task. No user can give a secret that name.
-pub const PARCEL: &str = "batch/parcel";
-/// A script's name in its task's directory, as Slurm has it.
+/// Maximum size of a script plus its environment: half of a log entry, minus the rest of the job.
+pub const MAX_PAYLOAD_BYTES: usize = 448 << 10;
+/// The secret name under which a script payload is encrypted and sent to a task. Users cannot create a secret with this
+/// name.
+pub const PAYLOAD_SECRET: &str = "batch/parcel";
+/// The script's file name in the task's directory, as in Slurm.
 pub const SCRIPT_FILE: &str = "slurm_script";
 /// Longest comment or command line that is kept.
-pub const MAX_NOTE_BYTES: usize = 1_024;
-/// Most recorded options of a job.
+pub const MAX_COMMENT_BYTES: usize = 1_024;
 pub const MAX_RECORDED_OPTIONS: usize = 64;
-/// With the value `1` in a parcel, the node adds the user's login environment.
+/// If this is `1` in a script payload, the node adds the user's login environment.
 pub const LOGIN_VARIABLE: &str = "SLURM_GET_USER_ENV";
 /// The reason of a job whose tasks have ended, while nodes run its epilog.
 pub const EPILOG_REASON: &str = "Epilog";
 /// The reason of a job that could not have ended by its deadline.
 pub const DEADLINE_REASON: &str = "DeadLine";
-/// The number of the step that is the script.
+/// The step number of the batch script itself.
 pub const SCRIPT_STEP: u32 = u32::MAX;
-/// Slurm's commands, as which `berth` answers when it is called by their names.
+/// The Slurm commands that `berth` emulates when it is invoked under their names.
 pub const SLURM_COMMANDS: [&str; 13] = [
     "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "sprio", "squeue",
     "srun", "sshare", "sreport", "sstat",
 ];
 
-/// By this name `berth` starts the tasks of a step on one node.
+/// Invoked under this name, `berth` starts a step's tasks on one node.
 pub const TASKS_COMMAND: &str = "berth-tasks";
 
-/// What the nodes are held for. Written to the log: the list is append-only.
+/// The purpose of an allocation. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HeldFor {
+pub enum AllocationKind {
     /// A script, which runs on the first node. The job ends with it.
     #[default]
     Script,
     /// One step. The job ends with it.
     Step,
-    /// Whoever submitted it, until they say that they are done.
+    /// An interactive caller. The job ends when the caller releases it.
     Caller,
 }
 
-/// Makes a job one of Slurm's kind. The command of its first group has the script's name and arguments.
+/// The settings of a Slurm-style job. The first group's command holds the script's name and arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Batch {
-    /// What its nodes are held for.
-    pub held_for: HeldFor,
-    /// The script and its environment: open from the submitter, sealed in the log, and empty once the job is accepted.
-    pub parcel: SecretValue,
-    /// Which variables were taken along, as `--export` says it; all if empty.
+pub struct BatchSpec {
+    pub held_for: AllocationKind,
+    /// The script and its environment: plaintext from the submitter, encrypted in the log, and empty once the job is
+    /// accepted.
+    #[serde(rename = "parcel")]
+    pub payload: SecretValue,
+    /// The value of `--export`; empty if all variables are exported.
     pub export: String,
     /// The signal before the time limit is for the script instead of the steps.
     pub signals_script: bool,
-    /// The host that it was submitted on.
     pub submit_host: String,
-    /// The command that submitted it.
+    /// The command line that submitted the job.
     pub submit_line: String,
-    /// By group, if they differ.
+    /// Names and queues by group; empty if they do not differ.
     #[serde(default)]
     pub components: Vec<ComponentNames>,
-    /// The file that the script reads, with the placeholders of output files; none if empty.
+    /// The script's standard input, with the placeholders of output files; none if empty.
     #[serde(default)]
     pub input: String,
     /// The job must have ended by this time, or it does not start; none if 0.
@@ -84,69 +84,60 @@ pub struct Batch {
 /// An option of a submission, such as `--gpu-bind`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedOption {
-    /// The group that it is for.
+    /// The index of the group that the option applies to.
     pub component: u32,
-    /// Its long name.
+    /// The option's long name.
     pub name: String,
     /// Empty for a flag.
     pub value: String,
 }
 
-/// What one group of a batch job has of its own. What is empty is the job's.
+/// The name and queue of one component of a heterogeneous job. Empty fields default to the job's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentNames {
-    /// For people.
     pub name: String,
-    /// The queue whose nodes it gets.
+    /// The queue whose nodes the component uses.
     pub queue: String,
 }
 
-/// Names under which a job is booked.
+/// A job's accounting attributes, as in Slurm.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Booking {
-    /// Who pays.
+pub struct JobAccounting {
     pub account: String,
-    /// Its class of service.
     pub qos: String,
-    /// Free text.
     pub comment: String,
-    /// Slurm's key for a kind of workload.
+    /// Slurm's workload characterisation key.
     pub wckey: String,
-    /// The reservation that it runs in.
     pub reservation: String,
-    /// Further queues. It starts in the one that has room first.
+    /// Additional queues. The job starts in the first one that has free capacity.
     pub other_queues: Vec<String>,
 }
 
-/// Programs that were started together in a job.
+/// A step: tasks that were started together within a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRecord {
-    /// Drawn by whoever starts it, so that a repeated call makes no second one.
+    /// An idempotency key, chosen by the caller that starts the step.
     pub key: String,
     /// Counted from 0 over the job's attempts, or [`SCRIPT_STEP`].
     pub number: u32,
-    /// The attempt.
     pub epoch: Epoch,
-    /// For people.
     pub name: String,
-    /// Ranks of the workers that it runs beside.
+    /// Ranks of the workers that host the step.
     pub workers: Vec<u32>,
-    /// Its programs.
+    /// The number of tasks.
     pub tasks: u32,
     /// CPUs on all nodes.
     pub cpus: u32,
     /// GPUs on all nodes.
     pub gpus: u32,
-    /// When it began.
     pub started_ms: u64,
-    /// When it ended.
     pub ended_ms: Option<u64>,
-    /// How; `None` while it runs, and if its attempt was over before anybody told.
+    /// `None` while the step runs, or if its attempt ended before the exit was reported.
     pub exit: Option<StepExit>,
-    /// Its own time limit; none if 0.
+    /// The step's own time limit; 0 means unlimited.
     #[serde(default)]
     pub time_limit_ms: u64,
-    /// The memory that it has requested on all nodes; the job's if 0.
+    /// Memory requested on all nodes; the job's if 0.
     #[serde(default)]
     pub mem_bytes: u64,
 }
@@ -154,11 +145,11 @@ pub struct StepRecord {
 /// How a step has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepExit {
-    /// The highest exit code of its programs.
+    /// The highest exit code of the step's tasks.
     pub code: u32,
-    /// The signal that has ended one of them; 0 if none has.
+    /// The signal that killed one of the tasks; 0 if none did.
     pub signal: u32,
-    /// CPU time of all, and the most memory of one.
+    /// Total CPU time, and the peak memory of the largest task.
     pub usage: Option<HostUsage>,
     /// The step's own time limit has stopped it.
     #[serde(default)]
@@ -166,38 +157,36 @@ pub struct StepExit {
 }
 
 impl StepExit {
-    /// Of a step whose programs have ended so.
-    pub fn of_all(exits: impl Iterator<Item = Self>) -> Self {
-        exits.fold(Self::default(), |all, own| Self {
-            code: all.code.max(own.code),
-            signal: all.signal.max(own.signal),
-            timed_out: all.timed_out || own.timed_out,
-            usage: all
+    /// Combines the exits of a step's tasks.
+    pub fn combine(exits: impl Iterator<Item = Self>) -> Self {
+        exits.fold(Self::default(), |total, exit| Self {
+            code: total.code.max(exit.code),
+            signal: total.signal.max(exit.signal),
+            timed_out: total.timed_out || exit.timed_out,
+            usage: total
                 .usage
                 .into_iter()
-                .chain(own.usage)
+                .chain(exit.usage)
                 .reduce(HostUsage::merged),
         })
     }
 
-    /// Of a program that has exited with this code.
-    pub fn of_code(code: u32) -> Self {
+    pub fn from_code(code: u32) -> Self {
         Self {
             code,
             ..Self::default()
         }
     }
 
-    /// Of a program that this signal has ended.
-    pub fn of_signal(signal: u32) -> Self {
+    pub fn from_signal(signal: u32) -> Self {
         Self {
             signal,
             ..Self::default()
         }
     }
 
-    /// For people, such as `exited with 3`.
-    pub fn text(self) -> String {
+    /// A phrase such as `exited with 3`.
+    pub fn describe(self) -> String {
         match (self.timed_out, self.signal) {
             (true, _) => "reached its time limit".to_owned(),
             (false, 0) => format!("exited with {}", self.code),
@@ -205,7 +194,7 @@ impl StepExit {
         }
     }
 
-    /// As a shell tells it.
+    /// The exit status as a shell reports it: 128+n for signal n.
     pub fn shell_code(self) -> i32 {
         let code = match self.signal {
             0 => self.code,
@@ -215,69 +204,65 @@ impl StepExit {
     }
 }
 
-/// Who gets a signal. Written to the log: the list is append-only.
+/// The processes that receive a signal. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Recipients {
-    /// The programs of all steps.
+pub enum SignalTarget {
+    /// The tasks of all steps.
     #[default]
     Steps,
     /// The script itself.
     Script,
-    /// Both, and what the script has started.
+    /// All steps, the script, and the script's descendants.
     All,
-    /// The programs of the step with this number.
+    /// The tasks of the step with this number.
     Step(u32),
 }
 
 /// A signal on its way to the nodes of an attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delivery {
-    /// The job.
+pub struct SignalDelivery {
     pub job: JobId,
-    /// The attempt.
     pub epoch: Epoch,
     /// Counted from 1 for each job. A node delivers each once.
     pub serial: u32,
-    /// Its number on Linux.
+    /// The Linux signal number.
     pub signal: u8,
-    /// Who gets it.
-    pub to: Recipients,
+    pub to: SignalTarget,
 }
 
-/// What of a job is to be different. What is `None` stays.
+/// Changes that are allowed at any time. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Amendment {
+pub struct JobAmendment {
     /// [`JobSpec::name`].
     pub name: Option<String>,
-    /// [`Booking::comment`].
+    /// [`JobAccounting::comment`].
     pub comment: Option<String>,
     /// [`JobSpec::priority`].
     pub priority: Option<i32>,
 }
 
-/// For the tasks of a batch job: all of the job, since its script is told of every node.
+/// Launch data for the tasks of a batch job. It includes the whole spec, since the script's environment describes every
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchLaunch {
-    /// The job.
     pub spec: Arc<JobSpec>,
     /// Workers by group.
     pub sizes: Vec<u32>,
-    /// Between two indices of its array.
+    /// The stride between the indices of the job's array.
     pub array_step: u32,
 }
 
-impl Amendment {
-    /// Makes it so.
+impl JobAmendment {
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.name {
             spec.name.clone_from(name);
             spec.components_mut()
                 .iter_mut()
-                .for_each(|own| own.name.clear());
+                .for_each(|component| component.name.clear());
         }
         if let Some(comment) = &self.comment {
-            let booking = Arc::make_mut(spec.booking.get_or_insert_default());
-            booking.comment.clone_from(comment);
+            let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
+            accounting.comment.clone_from(comment);
         }
         if let Some(priority) = self.priority {
             spec.priority = priority.saturating_add(spec.qos_priority());
@@ -285,38 +270,44 @@ impl Amendment {
     }
 }
 
-fn note_fault(field: &str, text: &str) -> Option<Fault> {
-    (text.len() > MAX_NOTE_BYTES || text.contains('\0')).then(|| {
-        let hint = format!("at most {MAX_NOTE_BYTES} bytes, and no NUL");
-        Fault::new(field, "is too long, or no text", hint)
+fn text_error(field: &str, text: &str) -> Option<ValidationError> {
+    (text.len() > MAX_COMMENT_BYTES || text.contains('\0')).then(|| {
+        let hint = format!("at most {MAX_COMMENT_BYTES} bytes, and no NUL");
+        ValidationError::new(field, "is too long, or no text", hint)
     })
 }
 
-impl Batch {
-    pub(crate) fn faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
+impl BatchSpec {
+    pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         if !spec.tasks.allocation || spec.launcher.is_some() || spec.service.is_some() {
-            let what = "a script has an allocation, and neither a launcher nor replicas";
-            faults.push(Fault::new("script", what, "use `command` for those"));
+            let problem = "a script has an allocation, and neither a launcher nor replicas";
+            errors.push(ValidationError::new(
+                "script",
+                problem,
+                "use `command` for those",
+            ));
         }
-        // Sealing adds a nonce and a tag.
-        if self.parcel.0.len() > MAX_PARCEL_BYTES + 64 {
-            let what = format!("it takes {} bytes with its variables", self.parcel.0.len());
-            let hint = format!("at most {MAX_PARCEL_BYTES}; export fewer, or put data into files");
-            faults.push(Fault::new("script", what, hint));
+        // Encryption adds a nonce and a tag.
+        if self.payload.0.len() > MAX_PAYLOAD_BYTES + 64 {
+            let problem = format!("it takes {} bytes with its variables", self.payload.0.len());
+            let hint = format!("at most {MAX_PAYLOAD_BYTES}; export fewer, or put data into files");
+            errors.push(ValidationError::new("script", problem, hint));
         }
-        faults.extend(note_fault("submit_host", &self.submit_host));
-        faults.extend(note_fault("submit_line", &self.submit_line));
-        faults.extend(note_fault("export", &self.export));
-        faults.extend(note_fault("input", &self.input));
-        if let Err(what) = crate::output_pattern::Placeholders::default().fill(&self.input) {
-            faults.push(Fault::new(
+        errors.extend(text_error("submit_host", &self.submit_host));
+        errors.extend(text_error("submit_line", &self.submit_line));
+        errors.extend(text_error("export", &self.export));
+        errors.extend(text_error("input", &self.input));
+        if let Err(placeholder) =
+            crate::output_pattern::OutputPlaceholders::default().fill(&self.input)
+        {
+            errors.push(ValidationError::new(
                 "input",
-                format!("has {what}"),
+                format!("has {placeholder}"),
                 "write `%%` for a percent sign",
             ));
         }
         if self.options.len() > MAX_RECORDED_OPTIONS {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "options",
                 "too many",
                 format!("at most {MAX_RECORDED_OPTIONS}"),
@@ -326,25 +317,25 @@ impl Batch {
             .options
             .iter()
             .flat_map(|option| [&option.name, &option.value]);
-        faults.extend(texts.find_map(|text| note_fault("options", text)));
+        errors.extend(texts.find_map(|text| text_error("options", text)));
         if ![0, spec.groups.len()].contains(&self.components.len()) {
-            return faults.push(Fault::new(
+            return errors.push(ValidationError::new(
                 "components",
                 "not one for each group",
                 "or give none",
             ));
         }
-        for own in &self.components {
-            faults.extend(note_fault("components.name", &own.name));
-            if !own.queue.is_empty() {
-                name_faults("components.queue", &own.queue, faults);
+        for component in &self.components {
+            errors.extend(text_error("components.name", &component.name));
+            if !component.queue.is_empty() {
+                validate_name("components.queue", &component.queue, errors);
             }
         }
     }
 }
 
-impl Booking {
-    pub(crate) fn faults(&self, faults: &mut Vec<Fault>) {
+impl JobAccounting {
+    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
         for (field, text) in [
             ("account", &self.account),
             ("qos", &self.qos),
@@ -352,25 +343,24 @@ impl Booking {
             ("wckey", &self.wckey),
             ("reservation", &self.reservation),
         ] {
-            faults.extend(note_fault(field, text));
+            errors.extend(text_error(field, text));
         }
         if self.other_queues.len() > crate::job::MAX_GROUPS {
             let hint = format!("at most {}", crate::job::MAX_GROUPS);
-            return faults.push(Fault::new("queue", "too many queues", hint));
+            return errors.push(ValidationError::new("queue", "too many queues", hint));
         }
         for queue in &self.other_queues {
-            name_faults("queue", queue, faults);
+            validate_name("queue", queue, errors);
         }
     }
 }
 
 impl JobSpec {
-    /// True if its nodes are held for this.
-    pub fn is_held_for(&self, what: HeldFor) -> bool {
-        (self.batch.as_ref()).is_some_and(|batch| batch.held_for == what)
+    pub fn is_held_for(&self, kind: AllocationKind) -> bool {
+        (self.batch.as_ref()).is_some_and(|batch| batch.held_for == kind)
     }
 
-    /// The GPUs that each worker of one of its groups holds, fullest first, if some hold fewer than the group's resources say.
+    /// GPUs by worker of `group`, fullest first, if some workers get fewer than the group's resources specify.
     ///
     /// Plans place equal workers. The surplus is left free when the attempt starts.
     pub fn uneven_gpus(&self, group: &GroupSpec) -> Option<Vec<u32>> {
@@ -379,15 +369,15 @@ impl JobSpec {
             .layout
             .as_ref()
             .filter(|layout| !layout.whole_nodes && !layout.is_per_node())?;
-        let (gpus, most) = (
+        let (gpus, max) = (
             layout.gpus_by_node(group.min_workers),
             group.resources.devices(),
         );
-        (gpus.first() == Some(&most) && gpus.last() != Some(&most)).then_some(gpus)
+        (gpus.first() == Some(&max) && gpus.last() != Some(&max)).then_some(gpus)
     }
 
-    /// All GPUs that so many workers of one of its groups hold.
-    pub fn gpus_of(&self, group: &GroupSpec, workers: u32) -> u32 {
+    /// The GPUs allocated to `workers` workers of `group`.
+    pub fn total_gpus(&self, group: &GroupSpec, workers: u32) -> u32 {
         match self.uneven_gpus(group) {
             Some(gpus) => gpus.into_iter().fold(0, u32::saturating_add),
             None => group.resources.devices().saturating_mul(workers),
@@ -402,25 +392,31 @@ impl JobSpec {
         Some(batch.deadline_ms.saturating_sub(needs_ms))
     }
 
-    /// True if nobody would be there for a second attempt, or its owner wants none.
+    /// True if the job is never restarted: requeueing is off, or no caller would be attached to a second attempt.
     pub fn runs_once(&self) -> bool {
         self.restart.requeue == Some(false)
-            || (self.batch.as_ref()).is_some_and(|batch| batch.held_for != HeldFor::Script)
+            || (self.batch.as_ref()).is_some_and(|batch| batch.held_for != AllocationKind::Script)
     }
 
-    /// One of the names under which it is booked; empty if it has none.
-    pub fn booked(&self, name: fn(&Booking) -> &String) -> &str {
-        self.booking.as_deref().map_or("", |booking| name(booking))
+    /// The selected accounting attribute; empty if it is not set.
+    pub fn accounting_field(&self, field: fn(&JobAccounting) -> &String) -> &str {
+        self.accounting
+            .as_deref()
+            .map_or("", |accounting| field(accounting))
     }
 
-    /// The name and the queue of one of its groups.
-    pub fn names_of(&self, group: usize) -> (&str, &str) {
-        let own = self
+    /// A group's name and queue, which default to the job's.
+    pub fn name_and_queue(&self, group: usize) -> (&str, &str) {
+        let component = self
             .batch
             .as_ref()
             .and_then(|batch| batch.components.get(group));
-        let name = own.map(|own| &own.name).filter(|name| !name.is_empty());
-        let queue = own.map(|own| &own.queue).filter(|queue| !queue.is_empty());
+        let name = component
+            .map(|names| &names.name)
+            .filter(|name| !name.is_empty());
+        let queue = component
+            .map(|names| &names.queue)
+            .filter(|queue| !queue.is_empty());
         (name.unwrap_or(&self.name), queue.unwrap_or(&self.queue))
     }
 
@@ -433,14 +429,14 @@ impl JobSpec {
         batch.map_or(&mut [], |batch| &mut Arc::make_mut(batch).components)
     }
 
-    /// The same job without its parcel, if it has one.
-    pub fn without_parcel(&self) -> Option<JobSpec> {
+    /// A copy of the spec without the script payload; `None` if there is no payload.
+    pub fn without_payload(&self) -> Option<JobSpec> {
         let batch = self
             .batch
             .as_deref()
-            .filter(|own| !own.parcel.0.is_empty())?;
-        let batch = Batch {
-            parcel: SecretValue::default(),
+            .filter(|batch| !batch.payload.0.is_empty())?;
+        let batch = BatchSpec {
+            payload: SecretValue::default(),
             export: batch.export.clone(),
             submit_host: batch.submit_host.clone(),
             submit_line: batch.submit_line.clone(),

@@ -1,38 +1,38 @@
-//! Teams (Slurm's accounts) and QOS: who may use how much, whatever the nodes.
+//! Teams (Slurm's accounts) and QOS, which limit usage independently of nodes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Amounts, Budget, JobSpec, UsageLimits};
+use crate::{GpuBudget, JobSpec, ResourceAmounts, UsageLimits};
 
-/// As a member: every user.
+/// The member name that matches every user.
 pub const EVERYBODY: &str = "*";
 
-/// A node of the tree. Its quota, total limits and budget cover the teams below it.
+/// A team in the hierarchy. Its quota, total limits and budget also cover its descendants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Team {
-    /// Empty at the top.
+    /// Empty for a top-level team.
     pub parent: String,
-    /// Users who may submit to this team, but not to those above or below it.
+    /// Users who may submit to this team. Membership does not extend to ancestors or descendants.
     pub members: Vec<String>,
-    /// Unix groups whose users may.
+    /// Unix groups whose users may submit to this team.
     pub groups: Vec<String>,
-    /// Its fair share among its siblings.
+    /// Fair-share weight among sibling teams.
     pub weight: u32,
-    /// The same for single GPU models, by `gpus:MODEL`.
-    pub model_weights: Amounts,
+    /// Fair-share weights for individual GPU models, keyed by `gpus:MODEL`.
+    pub model_weights: ResourceAmounts,
     /// Guaranteed GPUs: those of each `gpus:MODEL`, and in addition `gpus` of any model.
-    pub quota: Amounts,
-    /// A limit by user or job holds for the teams below, unless they have their own.
+    pub quota: ResourceAmounts,
+    /// Descendants inherit per-user and per-job limits, unless they set their own.
     pub limits: UsageLimits,
-    /// No job with GPUs starts once it is spent.
-    pub budget: Option<Budget>,
-    /// The QOS that its jobs may use. If empty, those of its parent, or any.
+    /// No GPU job starts once the budget is spent.
+    pub budget: Option<GpuBudget>,
+    /// Allowed QOS. If empty, the parent's apply, or any is allowed.
     pub qos: Vec<String>,
-    /// For jobs that name none. If empty, that of its parent, or `normal`.
+    /// The QOS of jobs that specify none. If empty, the parent's applies, or `normal`.
     pub default_qos: String,
-    /// What differs for single members.
+    /// Settings for individual members, by user.
     pub overrides: BTreeMap<String, MemberOverride>,
 }
 
@@ -43,8 +43,8 @@ impl Default for Team {
             members: Vec::new(),
             groups: Vec::new(),
             weight: 1,
-            model_weights: Amounts::new(),
-            quota: Amounts::new(),
+            model_weights: ResourceAmounts::new(),
+            quota: ResourceAmounts::new(),
             limits: UsageLimits::default(),
             budget: None,
             qos: Vec::new(),
@@ -54,10 +54,10 @@ impl Default for Team {
     }
 }
 
-/// Settings of one user in one team, like a Slurm association. What is empty comes from the team.
+/// Settings of one user in one team, like a Slurm association. Empty fields default to the team's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberOverride {
-    /// Without totals.
+    /// `total` must be empty.
     pub limits: UsageLimits,
     /// See [`Team::qos`].
     pub qos: Vec<String>,
@@ -67,20 +67,20 @@ pub struct MemberOverride {
     pub queues: Vec<String>,
 }
 
-/// A service class.
+/// A quality-of-service class, as in Slurm.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Qos {
-    /// Added to the priority of its jobs. Unlike that, it also counts between teams and queues.
+    /// Added to each job's priority. Unlike a job's own priority, it also applies across teams and queues.
     pub priority: i32,
-    /// Over all teams.
+    /// Limits across all teams.
     pub limits: UsageLimits,
-    /// For the jobs of each team.
-    pub per_team: Amounts,
-    /// The only users who may use it; any if empty.
+    /// The limit for each team's jobs.
+    pub per_team: ResourceAmounts,
+    /// Users who may use this QOS; all if empty.
     pub users: Vec<String>,
     /// True: jobs of a higher QOS priority or queue tier preempt its jobs, and no quota protects them. False: nothing preempts them.
     pub preemptible: Option<bool>,
-    /// The only QOS whose jobs do so; any if empty.
+    /// The QOS whose jobs may preempt this one's; all if empty.
     pub preempted_by: Vec<String>,
 }
 
@@ -92,71 +92,70 @@ impl TeamId {
     /// The top of the tree, and the team of jobs that have none.
     pub const ROOT: Self = Self(0);
 
-    /// For lists by team.
+    /// The index into per-team vectors.
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// What masters have verified about a job's submitter. It is not on the wire, so no caller can set it.
+/// Facts about a job's submitter that masters have verified. The type is not on the wire, so clients cannot set it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Clearance {
-    /// The user's Unix groups at submission, of those that the configuration names.
+pub struct JobAuthorization {
+    /// The user's Unix groups at submission, limited to those that the configuration mentions.
     pub groups: Vec<String>,
-    /// The submitter is no admin. Set only for jobs with a raised priority.
+    /// The submitter is not an admin. Set only for jobs with a raised priority.
     pub is_unprivileged: bool,
     /// The team that the job's account names.
     pub team: TeamId,
-    /// Its user has since lost the right to the team.
+    /// The user has lost access to the team since submission.
     pub lost_team: bool,
-    /// Its user has since lost the right to the QOS.
+    /// The user has lost access to the QOS since submission.
     pub lost_qos: bool,
 }
 
 impl JobSpec {
-    /// The team that it counts for.
+    /// The team that the job is charged to.
     pub fn team(&self) -> TeamId {
-        (self.clearance.as_ref()).map_or(TeamId::ROOT, |clearance| clearance.team)
+        (self.authorization.as_ref()).map_or(TeamId::ROOT, |auth| auth.team)
     }
 
-    /// See [`Clearance::groups`].
+    /// See [`JobAuthorization::groups`].
     pub fn unix_groups(&self) -> &[String] {
-        (self.clearance.as_ref()).map_or(&[], |clearance| &clearance.groups)
+        (self.authorization.as_ref()).map_or(&[], |auth| &auth.groups)
     }
 
-    /// The name of its QOS.
+    /// The name of the job's QOS.
     pub fn qos(&self) -> &str {
-        match self.booked(|booking| &booking.qos) {
-            "" => crate::slurm_env::USUAL_QOS,
+        match self.accounting_field(|accounting| &accounting.qos) {
+            "" => crate::slurm_env::DEFAULT_QOS,
             name => name,
         }
     }
 
-    /// The part of its priority that comes from its QOS.
+    /// The part of the job's priority that comes from its QOS.
     pub fn qos_priority(&self) -> i32 {
         (self.requested.as_ref()).map_or(0, |requested| requested.qos_priority)
     }
 
-    /// Its priority without that of its QOS.
-    pub fn own_priority(&self) -> i32 {
+    /// The job's priority without the QOS's part.
+    pub fn base_priority(&self) -> i32 {
         self.priority.saturating_sub(self.qos_priority())
     }
 }
 
-/// How a team stands, with the teams below it.
+/// The status of a team, including its descendants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TeamView {
-    /// Its name.
     pub name: String,
-    /// What its jobs hold now. Models are listed if some setting names them.
-    pub used: Amounts,
+    /// Currently allocated resources. A GPU model is listed only if some setting mentions it.
+    pub used: ResourceAmounts,
     /// Jobs that wait for resources.
     pub pending: u64,
-    /// Thousandths of GPUs that it has held on average, with a half-life of a week.
+    /// Average allocation in thousandths of GPUs, decayed with a half-life of a week.
     pub average_milligpu: u64,
-    /// GPUs times milliseconds in the current period of its budget; 0 without one.
+    /// GPU time used in the current budget period; 0 without a budget.
     pub spent_gpu_ms: u64,
-    /// When its budget is renewed; 0 if never.
+    /// When the budget resets; 0 if never.
     pub renews_ms: u64,
 }
 
@@ -176,7 +175,6 @@ pub struct TeamUsage {
 pub struct TeamUsageRow {
     /// Empty for jobs without a team.
     pub team: String,
-    /// The user.
     pub user: String,
     /// GPUs times milliseconds.
     pub gpu_ms: u64,

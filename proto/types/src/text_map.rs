@@ -1,5 +1,5 @@
-//! A few texts by name, in the memory that they need: a `BTreeMap` takes 544 bytes for its first entry, which is a quarter of a
-//! waiting job.
+//! A compact string map. A `BTreeMap` allocates 544 bytes for its first entry, which is a quarter of a pending job's
+//! memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,10 +7,10 @@ use std::fmt;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Entries that are made room for before they have been read: a length in a message may be a lie.
-const MAX_RESERVED: usize = 16;
+/// Caps preallocation during deserialisation, since a message's length prefix is untrusted.
+const MAX_PREALLOCATED: usize = 16;
 
-/// A map in a sorted list. Its order, and its bytes in any format, are those of a `BTreeMap<String, String>`.
+/// A map stored as a sorted vector. It iterates and serialises exactly like a `BTreeMap<String, String>`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct TextMap(Vec<(String, String)>);
 
@@ -19,68 +19,61 @@ type Iter<'a> =
     std::iter::Map<std::slice::Iter<'a, (String, String)>, fn(&'a (String, String)) -> Entry<'a>>;
 
 impl TextMap {
-    fn find(&self, name: &str) -> Result<usize, usize> {
-        self.0.binary_search_by(|(own, _)| own.as_str().cmp(name))
+    fn find(&self, key: &str) -> Result<usize, usize> {
+        self.0
+            .binary_search_by(|(entry, _)| entry.as_str().cmp(key))
     }
 
-    /// The text of this name.
-    pub fn get(&self, name: &str) -> Option<&String> {
-        Some(&self.0[self.find(name).ok()?].1)
+    pub fn get(&self, key: &str) -> Option<&String> {
+        Some(&self.0[self.find(key).ok()?].1)
     }
 
-    /// True if there is a text of this name.
-    pub fn contains_key(&self, name: &str) -> bool {
-        self.find(name).is_ok()
+    pub fn contains_key(&self, key: &str) -> bool {
+        self.find(key).is_ok()
     }
 
-    /// Sets a text, and returns the one that it replaces. Many are sooner collected than inserted.
-    pub fn insert(&mut self, name: String, text: String) -> Option<String> {
-        match self.find(&name) {
-            Ok(at) => Some(std::mem::replace(&mut self.0[at].1, text)),
-            Err(at) => {
-                self.0.insert(at, (name, text));
+    /// Inserts a value, and returns the one that it replaces. For many entries, collecting is faster.
+    pub fn insert(&mut self, key: String, value: String) -> Option<String> {
+        match self.find(&key) {
+            Ok(index) => Some(std::mem::replace(&mut self.0[index].1, value)),
+            Err(index) => {
+                self.0.insert(index, (key, value));
                 None
             }
         }
     }
 
-    /// Takes a text out.
-    pub fn remove(&mut self, name: &str) -> Option<String> {
-        Some(self.0.remove(self.find(name).ok()?).1)
+    pub fn remove(&mut self, key: &str) -> Option<String> {
+        Some(self.0.remove(self.find(key).ok()?).1)
     }
 
-    /// Names with their texts, ascending by name.
+    /// Iterates in ascending order of keys.
     pub fn iter(&self) -> Iter<'_> {
-        self.0.iter().map(|(name, text)| (name, text))
+        self.0.iter().map(|(key, value)| (key, value))
     }
 
-    /// The names, ascending.
     pub fn keys(&self) -> impl Iterator<Item = &String> {
-        self.0.iter().map(|(name, _)| name)
+        self.0.iter().map(|(key, _)| key)
     }
 
-    /// The texts, in the order of their names.
     pub fn values(&self) -> impl Iterator<Item = &String> {
-        self.0.iter().map(|(_, text)| text)
+        self.0.iter().map(|(_, value)| value)
     }
 
-    /// The same, to be changed.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        self.0.iter_mut().map(|(_, text)| text)
+        self.0.iter_mut().map(|(_, value)| value)
     }
 
-    /// The number of names.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// True without any name.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Of several texts with one name the last counts.
+/// For duplicate keys, the last value wins.
 impl FromIterator<(String, String)> for TextMap {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(entries: I) -> Self {
         let mut entries: Vec<(String, String)> = entries.into_iter().collect();
@@ -131,8 +124,8 @@ impl<'a> IntoIterator for &'a TextMap {
 impl std::ops::Index<&str> for TextMap {
     type Output = String;
 
-    fn index(&self, name: &str) -> &String {
-        self.get(name).expect("only names that it has are indexed")
+    fn index(&self, key: &str) -> &String {
+        self.get(key).expect("only names that it has are indexed")
     }
 }
 
@@ -150,13 +143,13 @@ impl Serialize for TextMap {
 
 impl<'de> Deserialize<'de> for TextMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Entries)
+        deserializer.deserialize_map(TextMapVisitor)
     }
 }
 
-struct Entries;
+struct TextMapVisitor;
 
-impl<'de> Visitor<'de> for Entries {
+impl<'de> Visitor<'de> for TextMapVisitor {
     type Value = TextMap;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -164,7 +157,7 @@ impl<'de> Visitor<'de> for Entries {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<TextMap, A::Error> {
-        let mut entries = Vec::with_capacity(map.size_hint().unwrap_or(0).min(MAX_RESERVED));
+        let mut entries = Vec::with_capacity(map.size_hint().unwrap_or(0).min(MAX_PREALLOCATED));
         while let Some(entry) = map.next_entry()? {
             entries.push(entry);
         }
@@ -179,14 +172,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_has_what_a_tree_would_have() {
+    fn text_map_behaves_like_btree_map() {
         let entries = [("b", "1"), ("a", "2"), ("b", "3"), ("c", "4"), ("a", "5")];
-        let entries = entries.map(|(name, text)| (name.to_owned(), text.to_owned()));
+        let entries = entries.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let (mut tree, mut map) = (BTreeMap::new(), TextMap::default());
-        for (name, text) in entries.clone() {
+        for (key, value) in entries.clone() {
             assert_eq!(
-                map.insert(name.clone(), text.clone()),
-                tree.insert(name, text)
+                map.insert(key.clone(), value.clone()),
+                tree.insert(key, value)
             );
         }
         assert!(map.iter().eq(&tree));

@@ -1,7 +1,7 @@
-//! Amounts as people write them.
+//! Parsing and formatting of sizes, counts and durations.
 
-/// Bytes from `80GiB`, `80G`, `512 MiB` or a plain number.
-pub fn bytes(text: &str) -> Option<u64> {
+/// Parses a size such as `80GiB`, `80G`, `512 MiB` or a plain number.
+pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.len()
         - text
@@ -34,15 +34,15 @@ pub fn bytes(text: &str) -> Option<u64> {
     }
 }
 
-/// A number with its noun: `1 GPU`, `0.5 GPUs`.
-pub fn counted(number: impl ToString, noun: &str) -> String {
+/// Formats a number with its noun: `1 GPU`, `0.5 GPUs`.
+pub fn pluralise(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
     let plural = if number == "1" { "" } else { "s" };
     format!("{number} {noun}{plural}")
 }
 
-/// A duration for people, in the unit that suits it: `5 min`.
-pub fn duration(ms: u64) -> String {
+/// Formats a duration roughly, in a suitable unit: `5 min`.
+pub fn approx_duration(ms: u64) -> String {
     match ms / 1000 {
         0..=1 => "a second".to_owned(),
         s @ 2..=119 => format!("{s} s"),
@@ -52,7 +52,7 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// A duration to the millisecond, as a job file says it: `90s`, `500ms`, `30days`.
+/// Formats a duration exactly, in job-file syntax: `90s`, `500ms`, `30days`.
 pub fn exact_duration(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] = [
         (86_400_000, "days"),
@@ -60,10 +60,10 @@ pub fn exact_duration(ms: u64) -> String {
         (60_000, "m"),
         (1_000, "s"),
     ];
-    let whole = UNITS
+    let divisor = UNITS
         .iter()
         .find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
-    match whole {
+    match divisor {
         Some((unit, "days")) if ms == *unit => "1day".to_owned(),
         Some((unit, name)) => format!("{}{name}", ms / unit),
         None => format!("{ms}ms"),
@@ -72,10 +72,10 @@ pub fn exact_duration(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{bytes, exact_duration};
+    use super::{exact_duration, parse_bytes};
 
     #[test]
-    fn durations_are_told_to_the_millisecond() {
+    fn exact_duration_loses_no_precision() {
         for (ms, text) in [
             (0, "0ms"),
             (1_500, "1500ms"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_have_units() {
+    fn byte_sizes_parse_with_units() {
         for (text, expected) in [
             ("80GiB", Some(80 << 30)),
             (" 1.5G ", Some(3 << 29)),
@@ -100,7 +100,7 @@ mod tests {
             ("5 apples", None),
             ("99999999999T", None),
         ] {
-            assert_eq!(bytes(text), expected, "{text}");
+            assert_eq!(parse_bytes(text), expected, "{text}");
         }
     }
 }

@@ -5,14 +5,14 @@
 //! what a command of such a log does, so it cannot be raised. Versions 11 and 14 left none. Gate nothing new on these.
 
 /// Jobs may have placeholders in paths, and a launcher instead of a command. The parameters of a new array are values.
-pub const AS_WRITTEN_SINCE: u32 = 8;
+pub const TEMPLATES_SINCE: u32 = 8;
 /// Recorded times stay when the cluster's time is set forward. The earliest failure of a gang is its cause, the signal before a time
-/// limit affects how an attempt ends, arrays record their failed elements, and events tell of resizes and watched checkpoints.
-pub const TERMS_SINCE: u32 = 9;
+/// limit affects how an attempt ends, arrays record their failed elements, and events report resizes and watched checkpoints.
+pub const QUEUE_LIMITS_SINCE: u32 = 9;
 /// Plans may share GPUs. A task's exit records its usage, a speculative copy records its earlier nodes, and a rollout that the
 /// configuration began has no stage to return to.
 pub const USAGE_SINCE: u32 = 10;
 /// Past attempts keep their GPUs, and usage reports extend a job's chart of GPU utilisation.
-pub const CURVES_SINCE: u32 = 12;
+pub const METRICS_SINCE: u32 = 12;
 /// Workers beyond a job's minimum count as borrowed.
 pub const RESIZE_SINCE: u32 = 13;

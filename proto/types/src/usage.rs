@@ -1,57 +1,57 @@
-//! What tasks were measured to use of what they held.
+//! Measured utilisation of allocated GPUs, CPUs and memory.
 
 use serde::{Deserialize, Serialize};
 
-/// Sums and peaks of readings. Times of GPUs count once for each GPU. What was never read is 0, and the methods say `None`.
+/// Sums and peaks of samples. GPU times count once per GPU. Values that were never sampled are 0, and their accessors
+/// return `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usage {
-    /// Time in which GPUs were read that it had to itself.
+pub struct MeasuredUsage {
+    /// Sampled time on exclusively allocated GPUs.
     pub read_ms: u64,
-    /// Of that, with a kernel running.
+    /// The part of `read_ms` with a kernel running.
     pub busy_ms: u64,
-    /// The highest utilisation of one of them.
+    /// The highest utilisation of any exclusively allocated GPU.
     pub peak_pct: u32,
     /// GPUs on which a kernel ever ran.
     pub busy_gpus: u32,
-    /// Time in which GPUs were read that others had, too. A driver tells only what all of them do together.
+    /// Sampled time on shared GPUs, for which the driver reports only the combined activity of all jobs.
     pub shared_read_ms: u64,
-    /// Of that, with anybody's kernel running.
+    /// The part of `shared_read_ms` with any job's kernel running.
     pub shared_busy_ms: u64,
-    /// Time in which its memory on GPUs was read.
+    /// Time over which GPU memory was sampled.
     pub gpu_mem_read_ms: u64,
-    /// That memory in MiB, times milliseconds.
+    /// GPU memory integrated over that time, in MiB-milliseconds.
     pub gpu_mem_mib_ms: u64,
-    /// The most on one GPU.
+    /// Peak memory use on any one GPU.
     pub gpu_mem_peak_bytes: u64,
-    /// What the largest of them has.
+    /// The capacity of the largest GPU.
     pub gpu_mem_total_bytes: u64,
-    /// Of its GPUs; jobs on the same GPU get equal parts.
+    /// GPU energy in millijoules. Jobs that share a GPU get equal parts.
     pub energy_mj: u64,
-    /// Time of the tasks that have ended and told their CPU time.
+    /// Run time of the tasks that have ended and reported their CPU time.
     pub task_ms: u64,
-    /// That CPU time.
+    /// CPU time used during `task_ms`.
     pub cpu_ms: u64,
-    /// What they could have used in that time.
+    /// CPU time available during `task_ms`.
     pub held_cpu_ms: u64,
-    /// The most host memory of one task.
+    /// Peak host memory of any one task.
     pub mem_peak_bytes: u64,
 }
 
-/// What the processes of one task have used of their host since it began.
+/// The host resources that one task's processes have used since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostUsage {
-    /// In user mode and in the kernel.
+    /// User plus system time.
     pub cpu_ms: u64,
-    /// The most memory.
     pub mem_peak_bytes: u64,
 }
 
-/// News of a task or an attempt.
+/// A usage update for a task or an attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReport {
-    /// Since the last report, but for [`Usage::busy_gpus`].
-    pub usage: Usage,
-    /// For how long one of its GPUs has run no kernel.
+    /// The delta since the previous report, except for [`MeasuredUsage::busy_gpus`].
+    pub usage: MeasuredUsage,
+    /// How long one of the GPUs has gone without running a kernel.
     pub idle_ms: u64,
 }
 
@@ -59,10 +59,10 @@ fn ratio(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| part as f64 / whole as f64)
 }
 
-impl Usage {
-    /// Takes in later readings.
-    pub fn add(&mut self, other: &Usage) {
-        for (sum, more) in [
+impl MeasuredUsage {
+    /// Accumulates later samples.
+    pub fn add(&mut self, other: &MeasuredUsage) {
+        for (sum, delta) in [
             (&mut self.read_ms, other.read_ms),
             (&mut self.busy_ms, other.busy_ms),
             (&mut self.shared_read_ms, other.shared_read_ms),
@@ -74,7 +74,7 @@ impl Usage {
             (&mut self.cpu_ms, other.cpu_ms),
             (&mut self.held_cpu_ms, other.held_cpu_ms),
         ] {
-            *sum = sum.saturating_add(more);
+            *sum = sum.saturating_add(delta);
         }
         self.peak_pct = self.peak_pct.max(other.peak_pct);
         self.busy_gpus = self.busy_gpus.max(other.busy_gpus);
@@ -83,17 +83,17 @@ impl Usage {
         self.mem_peak_bytes = self.mem_peak_bytes.max(other.mem_peak_bytes);
     }
 
-    /// The mean utilisation of GPUs that it had to itself, from 0 to 1.
+    /// Mean utilisation of exclusively allocated GPUs, from 0 to 1.
     pub fn utilisation(&self) -> Option<f64> {
         ratio(self.busy_ms, self.read_ms)
     }
 
-    /// The same of those that others had, too.
+    /// Mean utilisation of shared GPUs, from 0 to 1.
     pub fn shared_utilisation(&self) -> Option<f64> {
         ratio(self.shared_busy_ms, self.shared_read_ms)
     }
 
-    /// The mean of its memory on one GPU.
+    /// Mean memory use per GPU.
     pub fn gpu_mem_mean_bytes(&self) -> Option<u64> {
         let mib = self.gpu_mem_mib_ms.checked_div(self.gpu_mem_read_ms)?;
         Some(mib.saturating_mul(1 << 20))
@@ -104,7 +104,7 @@ impl Usage {
         ratio(self.cpu_ms, self.task_ms)
     }
 
-    /// The share of its CPUs that it used.
+    /// The fraction of available CPU time that was used.
     pub fn cpu_utilisation(&self) -> Option<f64> {
         ratio(self.cpu_ms, self.held_cpu_ms)
     }
@@ -115,12 +115,12 @@ impl HostUsage {
     pub fn merged(self, other: HostUsage) -> Self {
         Self {
             cpu_ms: self.cpu_ms.saturating_add(other.cpu_ms),
-            ..self.at_least(other)
+            ..self.fieldwise_max(other)
         }
     }
 
-    /// Each measure can only miss something, so the larger one counts.
-    pub fn at_least(self, other: HostUsage) -> Self {
+    /// Combines two measurements of the same processes. Either can only undercount, so the larger value wins.
+    pub fn fieldwise_max(self, other: HostUsage) -> Self {
         Self {
             cpu_ms: self.cpu_ms.max(other.cpu_ms),
             mem_peak_bytes: self.mem_peak_bytes.max(other.mem_peak_bytes),

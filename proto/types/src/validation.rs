@@ -1,38 +1,40 @@
-//! One thing that is wrong with an input: where, what, and what to do.
+//! The error type for validating job files, configurations and requests.
 
 use std::fmt;
 
-/// A fault in a document or request. Validators return all faults at once.
+/// An invalid field of a document or request. Validators return all errors at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct ValidationError {
     /// The field's path, such as `groups[0].resources.gpus`.
     pub field: String,
-    /// What is wrong with it.
-    pub what: String,
-    /// What would be right.
+    pub problem: String,
+    /// How to fix the problem; may be empty.
     pub hint: String,
 }
 
-impl Fault {
-    /// A fault of `field`.
-    pub fn new(field: impl Into<String>, what: impl Into<String>, hint: impl Into<String>) -> Self {
+impl ValidationError {
+    pub fn new(
+        field: impl Into<String>,
+        problem: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> Self {
         Self {
             field: field.into(),
-            what: what.into(),
+            problem: problem.into(),
             hint: hint.into(),
         }
     }
 
-    /// The same fault, seen from what holds the field.
-    pub fn within(mut self, parent: &str) -> Self {
+    /// Prefixes the field's path with `parent`.
+    pub fn nested_in(mut self, parent: &str) -> Self {
         self.field = format!("{parent}.{}", self.field);
         self
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.field, self.what)?;
+        write!(f, "{}: {}", self.field, self.problem)?;
         if !self.hint.is_empty() {
             write!(f, " ({})", self.hint)?;
         }

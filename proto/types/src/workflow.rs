@@ -1,4 +1,4 @@
-//! Jobs that are submitted together, whole or not at all, and that name each other.
+//! Workflows: jobs that are submitted atomically and depend on each other by name.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -6,54 +6,52 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job::name_faults;
+use crate::job::validate_name;
 use crate::job_rules::MAX_DEPENDENCIES;
-use crate::{Fault, JobId, JobSpec, When};
+use crate::{DependencyKind, JobId, JobSpec, ValidationError};
 
-/// Most jobs of a workflow; an array counts as one.
+/// Maximum number of jobs per workflow; an array counts as one.
 pub const MAX_WORKFLOW_JOBS: usize = 10_000;
-/// Most bytes of a workflow, which is one entry of the log.
+/// Maximum size of a workflow, which must fit into one log entry.
 pub const MAX_WORKFLOW_BYTES: usize = 15 << 20;
-/// Most keys that a fault lists.
-const LISTED: usize = 8;
+/// Maximum number of job keys in an error message.
+const MAX_LISTED_KEYS: usize = 8;
 
-/// What a user submits in one call.
+/// The jobs that a user submits in one call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Workflow {
-    /// For people. If it is empty, the jobs are not listed as a workflow.
+pub struct WorkflowSpec {
+    /// Display name. If empty, the jobs are not listed as a workflow.
     pub name: String,
     /// In any order.
     pub jobs: Vec<WorkflowJob>,
 }
 
-/// A job, and the names of those that come first.
+/// A job of a workflow, with its dependencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkflowJob {
-    /// What the other jobs call it; may be empty if there are none.
+    /// The name by which the other jobs refer to this one; may be empty if it is the only job.
     pub key: String,
-    /// The job itself.
     pub spec: Arc<JobSpec>,
-    /// Jobs that come first, beside those that `spec` names by their ids.
-    pub after: Vec<After>,
+    /// Dependencies by name, in addition to those that `spec` lists by id.
+    pub after: Vec<NamedDependency>,
 }
 
-/// A job that comes first, by name.
+/// A dependency whose job is not yet resolved to an id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct After {
+pub struct NamedDependency {
     /// The key or name of a job of the same workflow; otherwise an id, an element such as `7_3`, or the name of one of the user's jobs.
     pub name: String,
-    /// What it must have done.
-    pub when: When,
+    pub when: DependencyKind,
 }
 
-/// Finds the jobs of a workflow by what `after` calls them.
-struct Names<'a> {
+/// Looks up a workflow's jobs by key or name.
+struct JobNameIndex<'a> {
     keys: BTreeMap<&'a str, usize>,
     names: BTreeMap<&'a str, Vec<usize>>,
 }
 
-impl<'a> Names<'a> {
-    fn of(workflow: &'a Workflow) -> Self {
+impl<'a> JobNameIndex<'a> {
+    fn new(workflow: &'a WorkflowSpec) -> Self {
         let (mut keys, mut names) = (BTreeMap::new(), BTreeMap::<_, Vec<usize>>::new());
         for (index, job) in workflow.jobs.iter().enumerate() {
             keys.entry(job.key.as_str()).or_insert(index);
@@ -62,13 +60,14 @@ impl<'a> Names<'a> {
         Self { keys, names }
     }
 
-    /// What a job means by a name: `Err` if there are several. Its own name means an earlier job of that name.
-    fn find(&self, name: &str, asker: usize) -> Result<Option<usize>, ()> {
+    /// Resolves a name for the job at index `dependent`; `Err` if it is ambiguous. A job's own name refers to an
+    /// earlier job of that name.
+    fn find(&self, name: &str, dependent: usize) -> Result<Option<usize>, ()> {
         if let Some(index) = self.keys.get(name) {
             return Ok(Some(*index));
         }
         let named = self.names.get(name).into_iter().flatten();
-        let mut others = named.filter(|index| **index != asker);
+        let mut others = named.filter(|index| **index != dependent);
         match (others.next(), others.next()) {
             (only, None) => Ok(only.copied()),
             _ => Err(()),
@@ -76,23 +75,24 @@ impl<'a> Names<'a> {
     }
 }
 
-/// In which order the jobs of a workflow get their ids, and whom they wait for.
+/// A workflow's dependency graph, with the order in which its jobs get ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Graph {
-    /// Indices of the jobs: each behind those that it names, otherwise as they were given.
+pub struct WorkflowGraph {
+    /// Job indices in topological order, with ties in submission order.
     pub order: Vec<usize>,
-    /// By job and item of its `after`: the index of the job that is meant, or `None` for one outside the workflow.
-    pub meant: Vec<Vec<Option<usize>>>,
+    /// For each job and each item of its `after`, the index of the job depended on; `None` for a job outside the
+    /// workflow.
+    pub edges: Vec<Vec<Option<usize>>>,
 }
 
-impl Workflow {
-    /// The first cluster version whose masters know all that it says.
-    pub fn since(&self) -> u32 {
-        let each = self.jobs.iter().map(|job| job.spec.since());
-        each.fold(crate::job_rules::RELEASE_0_3, u32::max)
+impl WorkflowSpec {
+    /// The first cluster version that supports everything in this workflow.
+    pub fn min_cluster_version(&self) -> u32 {
+        let versions = self.jobs.iter().map(|job| job.spec.min_cluster_version());
+        versions.fold(crate::job_rules::RELEASE_0_3, u32::max)
     }
 
-    /// What its jobs have as [`StartRules::workflow`](crate::StartRules::workflow) when it is submitted under this key.
+    /// The jobs' [`StartRules::workflow`](crate::StartRules::workflow) for a submission with this idempotency key.
     pub fn id(&self, key: u128) -> String {
         match self.name.is_empty() {
             true => String::new(),
@@ -100,141 +100,154 @@ impl Workflow {
         }
     }
 
-    /// A fault of one of its jobs, with the job's key before its field.
-    pub fn fault_of(&self, index: usize, fault: Fault) -> Fault {
+    /// Prefixes an error's field with the key of the job at `index`.
+    pub fn qualify_error(&self, index: usize, error: ValidationError) -> ValidationError {
         match self.jobs.get(index).filter(|job| !job.key.is_empty()) {
-            Some(job) => fault.within(&format!("jobs.{}", job.key)),
-            None => fault,
+            Some(job) => error.nested_in(&format!("jobs.{}", job.key)),
+            None => error,
         }
     }
 
-    /// How its jobs depend on each other.
+    /// Builds the dependency graph.
     ///
     /// # Errors
-    /// What is wrong with the workflow as a whole; the faults of each spec are its own to tell.
-    pub fn graph(&self) -> Result<Graph, Vec<Fault>> {
+    /// Returns the errors of the workflow's structure. Individual specs are not validated here.
+    pub fn graph(&self) -> Result<WorkflowGraph, Vec<ValidationError>> {
         if !(1..=MAX_WORKFLOW_JOBS).contains(&self.jobs.len()) {
-            return Err(vec![count_fault(self.jobs.len())]);
+            return Err(vec![job_count_error(self.jobs.len())]);
         }
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         if !self.name.is_empty() {
-            name_faults("name", &self.name, &mut faults);
+            validate_name("name", &self.name, &mut errors);
         }
-        let names = Names::of(self);
-        let meant = (0..self.jobs.len()).map(|index| self.meant_by(index, &names, &mut faults));
-        let meant: Vec<_> = meant.collect();
-        if !faults.is_empty() {
-            return Err(faults);
+        let names = JobNameIndex::new(self);
+        let edges =
+            (0..self.jobs.len()).map(|index| self.resolve_dependencies(index, &names, &mut errors));
+        let edges: Vec<_> = edges.collect();
+        if !errors.is_empty() {
+            return Err(errors);
         }
-        let order = sorted(&meant);
+        let order = topological_order(&edges);
         match order.len() == self.jobs.len() {
-            true => Ok(Graph { order, meant }),
-            false => Err(vec![self.circle(&meant, &order)]),
+            true => Ok(WorkflowGraph { order, edges }),
+            false => Err(vec![self.cycle_error(&edges, &order)]),
         }
     }
 
-    fn meant_by(
+    fn resolve_dependencies(
         &self,
         index: usize,
-        names: &Names<'_>,
-        faults: &mut Vec<Fault>,
+        names: &JobNameIndex<'_>,
+        errors: &mut Vec<ValidationError>,
     ) -> Vec<Option<usize>> {
         let job = &self.jobs[index];
         let key = format!("jobs[{index}].key");
         if names.keys.get(job.key.as_str()) != Some(&index) {
-            let what = format!("another job has the key `{}`, too", job.key.escape_debug());
-            faults.push(Fault::new(key, what, "give each job a key of its own"));
+            let problem = format!("another job has the key `{}`, too", job.key.escape_debug());
+            errors.push(ValidationError::new(
+                key,
+                problem,
+                "give each job a key of its own",
+            ));
         } else if job.key.is_empty() && self.jobs.len() > 1 {
-            faults.push(Fault::new(key, "empty", "give each job a key of its own"));
+            errors.push(ValidationError::new(
+                key,
+                "empty",
+                "give each job a key of its own",
+            ));
         }
-        let mut wrong = |what: String, hint: String| {
-            faults.push(self.fault_of(index, Fault::new("after", what, hint)));
+        let mut reject = |problem: String, hint: String| {
+            errors.push(self.qualify_error(index, ValidationError::new("after", problem, hint)));
         };
         let count = job.after.len() + job.spec.starts.after.len();
         if count > MAX_DEPENDENCIES {
-            wrong(
+            reject(
                 format!("{count} jobs"),
                 format!("at most {MAX_DEPENDENCIES}"),
             );
             return Vec::new();
         }
-        let mut meant = Vec::with_capacity(job.after.len());
-        for After { name, when } in &job.after {
-            if *when == When::Each && job.spec.array.is_none() {
-                let what = "`each` is for the elements of an array, and this job is none";
-                wrong(what.into(), "use `ok`, or add `array`".into());
+        let mut edges = Vec::with_capacity(job.after.len());
+        for NamedDependency { name, when } in &job.after {
+            if *when == DependencyKind::Each && job.spec.array.is_none() {
+                let problem = "`each` is for the elements of an array, and this job is none";
+                reject(problem.into(), "use `ok`, or add `array`".into());
             }
             if name.is_empty() {
-                wrong("an empty name".into(), "name a job, or drop it".into());
+                reject("an empty name".into(), "name a job, or drop it".into());
             }
-            meant.push(names.find(name, index).unwrap_or_else(|()| {
-                let what = format!("several jobs are called `{}`", name.escape_debug());
-                wrong(what, "give the key of one".into());
+            edges.push(names.find(name, index).unwrap_or_else(|()| {
+                let problem = format!("several jobs are called `{}`", name.escape_debug());
+                reject(problem, "give the key of one".into());
                 None
             }));
         }
-        meant
+        edges
     }
 
-    /// Names the jobs of one circle, and not all that wait behind it.
-    fn circle(&self, meant: &[Vec<Option<usize>>], order: &[usize]) -> Fault {
+    /// Reports the jobs of one cycle, without those that merely depend on it.
+    fn cycle_error(&self, edges: &[Vec<Option<usize>>], order: &[usize]) -> ValidationError {
         let sorted: BTreeSet<usize> = order.iter().copied().collect();
-        let is_left = |index: &usize| !sorted.contains(index);
+        let is_unsorted = |index: &usize| !sorted.contains(index);
         let (mut path, mut seen) = (Vec::new(), BTreeMap::new());
-        let mut next = (0..self.jobs.len()).find(is_left);
+        let mut next = (0..self.jobs.len()).find(is_unsorted);
         while let Some(index) = next {
             if let Some(start) = seen.insert(index, path.len()) {
                 path.drain(..start);
                 break;
             }
             path.push(self.jobs[index].key.as_str());
-            next = meant[index].iter().flatten().copied().find(is_left);
+            next = edges[index].iter().flatten().copied().find(is_unsorted);
         }
-        let more = if path.len() > LISTED { ", …" } else { "" };
-        path.truncate(LISTED);
-        let what = match path.as_slice() {
-            [only] => format!("{only} waits for itself"),
-            keys => format!("{}{more} wait for each other", keys.join(", ")),
+        let ellipsis = if path.len() > MAX_LISTED_KEYS {
+            ", …"
+        } else {
+            ""
         };
-        Fault::new("jobs", what, "one of them has to come first")
+        path.truncate(MAX_LISTED_KEYS);
+        let problem = match path.as_slice() {
+            [only] => format!("{only} waits for itself"),
+            keys => format!("{}{ellipsis} wait for each other", keys.join(", ")),
+        };
+        ValidationError::new("jobs", problem, "one of them has to come first")
     }
 
-    /// The id of each job, as they were given, if the first in the order has this one.
-    pub fn ids(&self, graph: &Graph, first: JobId) -> Vec<JobId> {
+    /// The jobs' ids in submission order, assigned in topological order from `first`.
+    pub fn ids(&self, graph: &WorkflowGraph, first: JobId) -> Vec<JobId> {
         let (mut ids, mut next) = (vec![first; self.jobs.len()], first);
         for index in &graph.order {
             ids[*index] = next;
-            next = self.jobs[*index].spec.id_behind(next);
+            next = self.jobs[*index].spec.next_free_id(next);
         }
         ids
     }
 }
 
-/// The fault of a workflow with no job, or with too many.
-pub fn count_fault(jobs: usize) -> Fault {
+/// The error for a workflow with no jobs, or too many.
+pub fn job_count_error(jobs: usize) -> ValidationError {
     let hint = format!("1 to {MAX_WORKFLOW_JOBS}; an array of any size counts as one job");
-    Fault::new("jobs", format!("{jobs} jobs"), hint)
+    ValidationError::new("jobs", format!("{jobs} jobs"), hint)
 }
 
-/// Kahn's topological sort. What is in or behind a circle is left out.
-fn sorted(meant: &[Vec<Option<usize>>]) -> Vec<usize> {
-    let mut followers = vec![Vec::new(); meant.len()];
-    let mut waits = vec![0usize; meant.len()];
-    for (index, before) in meant.iter().enumerate() {
-        for other in before.iter().flatten() {
-            followers[*other].push(index);
-            waits[index] += 1;
+/// Kahn's algorithm. Omits jobs that are in a cycle or depend on one.
+fn topological_order(edges: &[Vec<Option<usize>>]) -> Vec<usize> {
+    let mut dependents = vec![Vec::new(); edges.len()];
+    let mut in_degree = vec![0usize; edges.len()];
+    for (index, dependencies) in edges.iter().enumerate() {
+        for other in dependencies.iter().flatten() {
+            dependents[*other].push(index);
+            in_degree[index] += 1;
         }
     }
-    let free = (0..meant.len()).filter(|index| waits[*index] == 0);
-    let mut free: BinaryHeap<_> = free.map(Reverse).collect();
-    let mut order = Vec::with_capacity(meant.len());
-    while let Some(Reverse(index)) = free.pop() {
+    let ready = (0..edges.len()).filter(|index| in_degree[*index] == 0);
+    let mut ready: BinaryHeap<_> = ready.map(Reverse).collect();
+    let mut order = Vec::with_capacity(edges.len());
+    while let Some(Reverse(index)) = ready.pop() {
         order.push(index);
-        for follower in &followers[index] {
-            waits[*follower] -= 1;
-            if waits[*follower] == 0 {
-                free.push(Reverse(*follower));
+        for dependent in &dependents[index] {
+            in_degree[*dependent] -= 1;
+            if in_degree[*dependent] == 0 {
+                ready.push(Reverse(*dependent));
             }
         }
     }
@@ -242,8 +255,8 @@ fn sorted(meant: &[Vec<Option<usize>>]) -> Vec<usize> {
 }
 
 impl JobSpec {
-    /// The next free id if this job has `id`: the elements of an array have those behind it.
-    pub fn id_behind(&self, id: JobId) -> JobId {
+    /// The next free id if this job has `id`. An array's elements take the ids that follow its own.
+    pub fn next_free_id(&self, id: JobId) -> JobId {
         let elements = self.array.as_ref().map_or(0, |array| array.len());
         JobId(id.0.saturating_add(1).saturating_add(elements.into()))
     }

@@ -1,10 +1,10 @@
-//! How long it takes to make one small entry durable, and what it costs: the bare disk, the engines flushed directly, and
-//! the store on each of them.
+//! Measures the latency and CPU cost of making one small entry durable: on the bare disk, on each engine directly, and
+//! through the store.
 //!
 //! ```text
 //! cargo run --release -p berth-raft-store --example flush_latency -- [DIRECTORY] [COUNT]
 //! ```
-#![allow(clippy::print_stdout, missing_docs)]
+#![allow(clippy::print_stdout)]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -12,17 +12,17 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use berth_raft::{Entry, HardState, Persist};
-use berth_raft_store::{Backend, StoreOptions, open};
+use berth_raft::{HardState, PersistBatch, RaftEntry};
+use berth_raft_store::{StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 
 const ENTRY_BYTES: usize = 300;
-const GROUP: u64 = 64;
-const WARM_UP: u64 = 200;
+const GROUP_SIZE: u64 = 64;
+const WARM_UP_ROUNDS: u64 = 200;
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type BenchResult = Result<(), Box<dyn std::error::Error>>;
 
-fn main() -> Outcome {
+fn main() -> BenchResult {
     let mut args = std::env::args().skip(1);
     let base = args.next().map_or_else(std::env::temp_dir, PathBuf::from);
     let count: u64 = args.next().map_or(Ok(3_000), |n| n.parse())?;
@@ -33,16 +33,16 @@ fn main() -> Outcome {
         "{:<34} {:>8} {:>8} {:>8} {:>8} {:>10}",
         "", "min ms", "p50", "p90", "p99", "cpu ms/op"
     );
-    bare_disk(dir, count)?;
-    sled_alone(&dir.join("sled-alone"), count)?;
-    redb_alone(&dir.join("redb-alone"), count)?;
-    for backend in [Backend::Sled, Backend::Redb] {
-        store(&dir.join(backend.name()), backend, count)?;
+    bench_disk(dir, count)?;
+    bench_sled(&dir.join("sled-alone"), count)?;
+    bench_redb(&dir.join("redb-alone"), count)?;
+    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
+        bench_store(&dir.join(backend.name()), backend, count)?;
     }
     Ok(())
 }
 
-fn bare_disk(dir: &Path, count: u64) -> Outcome {
+fn bench_disk(dir: &Path, count: u64) -> BenchResult {
     let payload = [7; ENTRY_BYTES];
     let mut growing = File::create(dir.join("growing"))?;
     measure("append, fdatasync", count, |_| {
@@ -50,7 +50,10 @@ fn bare_disk(dir: &Path, count: u64) -> Outcome {
         Ok(growing.sync_data()?)
     })?;
     let path = dir.join("preallocated");
-    fs::write(&path, vec![0; (count + WARM_UP) as usize * ENTRY_BYTES])?;
+    fs::write(
+        &path,
+        vec![0; (count + WARM_UP_ROUNDS) as usize * ENTRY_BYTES],
+    )?;
     let preallocated = OpenOptions::new().write(true).open(&path)?;
     preallocated.sync_all()?;
     measure("preallocated, fdatasync", count, |i| {
@@ -59,7 +62,7 @@ fn bare_disk(dir: &Path, count: u64) -> Outcome {
     })
 }
 
-fn sled_alone(dir: &Path, count: u64) -> Outcome {
+fn bench_sled(dir: &Path, count: u64) -> BenchResult {
     let db = sled::Config::new()
         .path(dir)
         .flush_every_ms(None)
@@ -77,7 +80,7 @@ fn sled_alone(dir: &Path, count: u64) -> Outcome {
     })
 }
 
-fn redb_alone(path: &Path, count: u64) -> Outcome {
+fn bench_redb(path: &Path, count: u64) -> BenchResult {
     const TABLE: redb::TableDefinition<'_, u64, &[u8]> = redb::TableDefinition::new("raft");
     let db = redb::Database::create(path)?;
     measure("redb commit", count, |i| {
@@ -88,14 +91,14 @@ fn redb_alone(path: &Path, count: u64) -> Outcome {
     })
 }
 
-fn store(dir: &Path, backend: Backend, count: u64) -> Outcome {
+fn bench_store(dir: &Path, backend: StoreBackend, count: u64) -> BenchResult {
     let (_, mut log, _history) = open(dir, backend, StoreOptions::new(1))?;
     let mut index = 0;
-    let mut one = |number: u64| {
+    let mut next_batch = |number: u64| {
         index += 1;
-        Persist {
+        PersistBatch {
             number,
-            entries: vec![Entry::normal(
+            entries: vec![RaftEntry::normal(
                 index,
                 1,
                 Bytes::from_static(&[7; ENTRY_BYTES]),
@@ -106,19 +109,19 @@ fn store(dir: &Path, backend: Backend, count: u64) -> Outcome {
                 commit: index - 1,
             }),
             must_sync: true,
-            ..Persist::default()
+            ..PersistBatch::default()
         }
     };
     measure(
         &format!("store on {}, one batch", backend.name()),
         count,
-        |i| Ok(log.persist(&[one(i)])?),
+        |i| Ok(log.persist(&[next_batch(i)])?),
     )?;
     measure(
-        &format!("store on {}, {GROUP} batches", backend.name()),
+        &format!("store on {}, {GROUP_SIZE} batches", backend.name()),
         count / 8,
         |i| {
-            let group: Vec<Persist> = (0..GROUP).map(|_| one(i)).collect();
+            let group: Vec<PersistBatch> = (0..GROUP_SIZE).map(|_| next_batch(i)).collect();
             Ok(log.persist(&group)?)
         },
     )?;
@@ -150,31 +153,31 @@ fn disk_bytes(dir: &Path) -> std::io::Result<u64> {
     Ok(sum)
 }
 
-fn measure(name: &str, count: u64, mut step: impl FnMut(u64) -> Outcome) -> Outcome {
-    for i in 0..WARM_UP {
+fn measure(name: &str, count: u64, mut step: impl FnMut(u64) -> BenchResult) -> BenchResult {
+    for i in 0..WARM_UP_ROUNDS {
         step(i)?;
     }
     let cpu = cpu_time()?;
     let mut times = Vec::new();
     for i in 0..count {
         let started = Instant::now();
-        step(WARM_UP + i)?;
+        step(WARM_UP_ROUNDS + i)?;
         times.push(started.elapsed());
     }
     let cpu = (cpu_time()? - cpu).as_secs_f64() * 1e3 / count as f64;
     times.sort_unstable();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
+    let percentile = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1e3;
     println!(
         "{name:<34} {:>8.3} {:>8.3} {:>8.3} {:>8.3} {cpu:>10.3}",
-        at(0),
-        at(50),
-        at(90),
-        at(99)
+        percentile(0),
+        percentile(50),
+        percentile(90),
+        percentile(99)
     );
     Ok(())
 }
 
-/// Processor time of this process, from its scheduler statistics.
+/// CPU time of this process, from its scheduler statistics.
 fn cpu_time() -> Result<Duration, Box<dyn std::error::Error>> {
     let mut sum = 0;
     for task in fs::read_dir("/proc/self/task")? {

@@ -1,19 +1,19 @@
-//! How long a store takes to open with many finished jobs:
+//! Measures how long a store with many finished jobs takes to open.
 //!
 //! ```text
 //! cargo run --release -p berth-raft-store --example start_time -- [JOBS]
 //! ```
-#![allow(clippy::print_stdout, missing_docs)]
+#![allow(clippy::print_stdout)]
 
 use std::time::Instant;
 
-use berth_raft::{Entry, HardState, Persist};
-use berth_raft_store::{Backend, StoreOptions, open};
+use berth_raft::{HardState, PersistBatch, RaftEntry};
+use berth_raft_store::{StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 
-/// What a finished job of one task takes.
+/// Size of the record of a finished single-task job.
 const ROW_BYTES: usize = 700;
-const ROWS_AT_ONCE: u64 = 1_000;
+const ROWS_PER_BATCH: u64 = 1_000;
 /// Entries since the last snapshot.
 const ENTRIES: u64 = 20_000;
 const STARTS: usize = 3;
@@ -21,39 +21,39 @@ const STARTS: usize = 3;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let jobs: u64 = std::env::args().nth(1).map_or(Ok(100_000), |n| n.parse())?;
     println!("{jobs} finished jobs, {ENTRIES} log entries");
-    for backend in [Backend::Redb, Backend::Sled] {
-        let place = tempfile::tempdir()?;
-        let began = Instant::now();
-        let (_, mut log, history) = open(place.path(), backend, StoreOptions::new(1))?;
-        for first in (1..=jobs).step_by(ROWS_AT_ONCE as usize) {
+    for backend in [StoreBackend::Redb, StoreBackend::Sled] {
+        let dir = tempfile::tempdir()?;
+        let started = Instant::now();
+        let (_, mut log, history) = open(dir.path(), backend, StoreOptions::new(1))?;
+        for first in (1..=jobs).step_by(ROWS_PER_BATCH as usize) {
             let row = |seq| (seq, seq, Bytes::from(vec![seq as u8; ROW_BYTES]));
-            let rows: Vec<_> = (first..(first + ROWS_AT_ONCE).min(jobs + 1))
+            let rows: Vec<_> = (first..(first + ROWS_PER_BATCH).min(jobs + 1))
                 .map(row)
                 .collect();
             history.append(&rows)?;
         }
         for first in (1..=ENTRIES).step_by(64) {
-            let entry = |index| Entry::normal(index, 1, Bytes::from(vec![7; ROW_BYTES]));
-            log.persist(&[Persist {
+            let entry = |index| RaftEntry::normal(index, 1, Bytes::from(vec![7; ROW_BYTES]));
+            log.persist(&[PersistBatch {
                 entries: (first..(first + 64).min(ENTRIES + 1)).map(entry).collect(),
                 hard_state: Some(HardState {
                     term: 1,
                     ..HardState::default()
                 }),
                 must_sync: true,
-                ..Persist::default()
+                ..PersistBatch::default()
             }])?;
         }
         drop((log, history));
         println!(
             "{:<6} written and closed in {:.2?}",
             backend.name(),
-            began.elapsed()
+            started.elapsed()
         );
         for _ in 0..STARTS {
-            let began = Instant::now();
-            let opened = open(place.path(), backend, StoreOptions::new(1))?;
-            println!("{:<6} opened in {:.2?}", backend.name(), began.elapsed());
+            let started = Instant::now();
+            let opened = open(dir.path(), backend, StoreOptions::new(1))?;
+            println!("{:<6} opened in {:.2?}", backend.name(), started.elapsed());
             drop(opened);
         }
     }

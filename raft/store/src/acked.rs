@@ -1,6 +1,7 @@
-//! `berth.acked`: how far this member has acknowledged. Written after every durable step, so it never promises too much;
-//! not synced itself, so after a power cut it may be a little old. A journal that ends before it has lost something that
-//! others rely on.
+//! The file `berth.acked`, which records how far this member has acknowledged the log.
+//!
+//! The file is written after each durable write, so it never overstates. That write is not synced, so it may lag after
+//! a power cut. A journal that ends before the recorded position has lost data that other members rely on.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -10,10 +11,9 @@ use berth_raft::PeerId;
 
 use crate::{StoreError, file};
 
-/// Name of the file.
-pub(crate) const FILE: &str = "berth.acked";
+pub(crate) const FILE_NAME: &str = "berth.acked";
 
-/// Two slots, written in turn, so that a torn write leaves the other one.
+/// The file has two slots that are written alternately, so that a torn write leaves one intact.
 const SLOT_BYTES: usize = 64;
 
 /// The acknowledged position.
@@ -21,7 +21,7 @@ const SLOT_BYTES: usize = 64;
 pub(crate) struct Acked {
     /// Number of the last journal record that is durable.
     pub(crate) seq: u64,
-    /// Term, vote and last index after it; for people who look at the file, and compared after recovery.
+    /// Term, vote and last index as of `seq` are kept for diagnosis, and are checked after recovery.
     pub(crate) term: u64,
     pub(crate) vote: u64,
     pub(crate) last_index: u64,
@@ -47,21 +47,20 @@ impl Acked {
         if !body.starts_with(b"brthackd") || crc32fast::hash(body).to_le_bytes() != crc {
             return None;
         }
-        let number = |i: usize| {
+        let read_u64 = |i: usize| {
             Some(u64::from_le_bytes(
                 body.get(8 + 8 * i..16 + 8 * i)?.try_into().ok()?,
             ))
         };
         Some(Acked {
-            seq: number(0)?,
-            term: number(1)?,
-            vote: number(2)?,
-            last_index: number(3)?,
+            seq: read_u64(0)?,
+            term: read_u64(1)?,
+            vote: read_u64(2)?,
+            last_index: read_u64(3)?,
         })
     }
 }
 
-/// The open file.
 #[derive(Debug)]
 pub(crate) struct AckedFile {
     file: File,
@@ -70,21 +69,21 @@ pub(crate) struct AckedFile {
 }
 
 impl AckedFile {
-    /// Makes the file of a new store.
+    /// Creates the file for a new store.
     pub(crate) fn create(dir: &Path) -> Result<(), StoreError> {
         let slot = Acked::default().encode();
-        file::write_atomically(&dir.join(FILE), &[&slot, &slot])
+        file::write_atomically(&dir.join(FILE_NAME), &[&slot, &slot])
     }
 
     /// Opens the file of an existing store.
     pub(crate) fn open(dir: &Path, member: PeerId) -> Result<(AckedFile, Acked), StoreError> {
-        let path = dir.join(FILE);
-        let damaged = |what: &str| StoreError::corrupt(what, &path, member);
+        let path = dir.join(FILE_NAME);
+        let corrupt = |reason: &str| StoreError::corrupt(reason, &path, member);
         let bytes = file::read_if_exists(&path)?
-            .ok_or_else(|| damaged("the record of what was acknowledged is missing"))?;
+            .ok_or_else(|| corrupt("the record of what was acknowledged is missing"))?;
         let slots: Vec<Option<Acked>> = bytes.chunks(SLOT_BYTES).map(Acked::decode).collect();
         if bytes.len() != 2 * SLOT_BYTES || slots.iter().all(Option::is_none) {
-            return Err(damaged(
+            return Err(corrupt(
                 "the record of what was acknowledged is torn or empty",
             ));
         }
@@ -109,7 +108,7 @@ impl AckedFile {
         ))
     }
 
-    /// Records a new position.
+    /// Records a new position without syncing it.
     pub(crate) fn write(&mut self, acked: &Acked) -> Result<(), StoreError> {
         self.file
             .write_all_at(&acked.encode(), self.next_slot * SLOT_BYTES as u64)

@@ -1,113 +1,112 @@
-//! The thread that carries durable batches from the journal into the engine, off the path of acknowledgements.
+//! The thread that applies durable batches from the journal to the engine, so that acknowledgements do not wait for it.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use crate::StoreError;
-use crate::engine::Engine;
-use crate::log_table::Image;
+use crate::engine::StorageEngine;
+use crate::log_table::LogTable;
 use crate::record::BatchRecord;
 
-/// Groups of batches that may wait. The writer waits when there are more: a bound on memory.
-const QUEUED_GROUPS: usize = 16;
+/// Bounds memory: the writer blocks when the queue is full.
+const MAX_QUEUED_GROUPS: usize = 16;
 
 /// Batches up to journal record `seq`.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct BatchGroup {
     pub(crate) seq: u64,
     pub(crate) batches: Vec<BatchRecord>,
-    /// Flush the engine after them.
+    /// Whether to flush the engine after applying the batches.
     pub(crate) flush: bool,
 }
 
 #[derive(Debug, Default)]
-struct Progress {
+struct ApplierProgress {
     /// The engine has flushed everything up to this journal record.
-    flushed: u64,
+    flushed_seq: u64,
     failure: Option<String>,
-    ended: bool,
+    has_exited: bool,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    progress: Mutex<Progress>,
+struct SharedProgress {
+    progress: Mutex<ApplierProgress>,
     changed: Condvar,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Progress> {
+impl SharedProgress {
+    fn lock(&self) -> MutexGuard<'_, ApplierProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Handle of the thread. Dropping it waits until everything queued is applied.
-pub(crate) struct Applier {
-    queue: Option<SyncSender<Group>>,
+pub(crate) struct EngineApplier {
+    queue: Option<SyncSender<BatchGroup>>,
     thread: Option<JoinHandle<()>>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedProgress>,
 }
 
-impl Applier {
-    /// Starts the thread on an engine that has flushed everything up to `flushed`.
+impl EngineApplier {
+    /// Starts the thread on an engine that has flushed everything up to `flushed_seq`.
     pub(crate) fn start(
-        engine: Arc<dyn Engine>,
-        image: Image,
-        flushed: u64,
-    ) -> Result<Applier, StoreError> {
-        let (queue, groups) = sync_channel(QUEUED_GROUPS);
-        let shared = Arc::new(Shared::default());
-        shared.lock().flushed = flushed;
-        let in_thread = Arc::clone(&shared);
+        engine: Arc<dyn StorageEngine>,
+        table: LogTable,
+        flushed_seq: u64,
+    ) -> Result<EngineApplier, StoreError> {
+        let (queue, groups) = sync_channel(MAX_QUEUED_GROUPS);
+        let shared = Arc::new(SharedProgress::default());
+        shared.lock().flushed_seq = flushed_seq;
+        let thread_shared = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("berth-store-apply".to_owned())
-            .spawn(move || run(&*engine, image, &groups, &in_thread))
+            .spawn(move || run(&*engine, table, &groups, &thread_shared))
             .map_err(|e| StoreError::Engine {
-                what: "start a thread",
+                operation: "start a thread",
                 message: e.to_string(),
             })?;
-        Ok(Applier {
+        Ok(EngineApplier {
             queue: Some(queue),
             thread: Some(thread),
             shared,
         })
     }
 
-    /// Queues a group; waits while too many are queued.
-    pub(crate) fn push(&self, group: Group) -> Result<(), StoreError> {
+    /// Queues a group, blocking while the queue is full.
+    pub(crate) fn push(&self, group: BatchGroup) -> Result<(), StoreError> {
         let sent = self
             .queue
             .as_ref()
             .is_some_and(|queue| queue.send(group).is_ok());
         if sent {
-            self.check()
+            self.check_failure()
         } else {
-            self.check()
+            self.check_failure()
                 .and(Err(StoreError::Failed("the engine thread is gone".into())))
         }
     }
 
-    /// The failure of the thread, if it failed.
-    pub(crate) fn check(&self) -> Result<(), StoreError> {
+    /// Returns the thread's error if it has failed.
+    pub(crate) fn check_failure(&self) -> Result<(), StoreError> {
         match &self.shared.lock().failure {
             Some(failure) => Err(StoreError::Failed(failure.clone())),
             None => Ok(()),
         }
     }
 
-    /// How far the engine has flushed.
-    pub(crate) fn flushed(&self) -> u64 {
-        self.shared.lock().flushed
+    pub(crate) fn flushed_seq(&self) -> u64 {
+        self.shared.lock().flushed_seq
     }
 
     /// Waits until the engine has flushed journal record `seq`.
     pub(crate) fn wait_flushed(&self, seq: u64) -> Result<(), StoreError> {
         let mut progress = self.shared.lock();
-        while progress.flushed < seq {
+        while progress.flushed_seq < seq {
             if let Some(failure) = &progress.failure {
                 return Err(StoreError::Failed(failure.clone()));
             }
-            if progress.ended {
+            if progress.has_exited {
                 return Err(StoreError::Failed("the engine thread is gone".to_owned()));
             }
             progress = self
@@ -120,7 +119,7 @@ impl Applier {
     }
 }
 
-impl Drop for Applier {
+impl Drop for EngineApplier {
     fn drop(&mut self) {
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {
@@ -129,16 +128,21 @@ impl Drop for Applier {
     }
 }
 
-fn run(engine: &dyn Engine, mut image: Image, groups: &Receiver<Group>, shared: &Shared) {
+fn run(
+    engine: &dyn StorageEngine,
+    mut table: LogTable,
+    groups: &Receiver<BatchGroup>,
+    shared: &SharedProgress,
+) {
     for group in groups {
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            apply(engine, &mut image, &group)
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            apply(engine, &mut table, &group)
         }));
-        let outcome = outcome
+        let result = result
             .unwrap_or_else(|_| Err(StoreError::Failed("the storage engine panicked".to_owned())));
         let mut progress = shared.lock();
-        match outcome {
-            Ok(()) if group.flush => progress.flushed = group.seq,
+        match result {
+            Ok(()) if group.flush => progress.flushed_seq = group.seq,
             Ok(()) => {}
             Err(e) => {
                 tracing::error!(error = %e, "the storage engine failed");
@@ -150,13 +154,17 @@ fn run(engine: &dyn Engine, mut image: Image, groups: &Receiver<Group>, shared: 
             break;
         }
     }
-    shared.lock().ended = true;
+    shared.lock().has_exited = true;
     shared.changed.notify_all();
 }
 
-fn apply(engine: &dyn Engine, image: &mut Image, group: &Group) -> Result<(), StoreError> {
-    group.batches.iter().for_each(|batch| image.stage(batch));
-    image.write(engine, group.seq)?;
-    while image.sweep(engine)? {}
+fn apply(
+    engine: &dyn StorageEngine,
+    table: &mut LogTable,
+    group: &BatchGroup,
+) -> Result<(), StoreError> {
+    group.batches.iter().for_each(|batch| table.stage(batch));
+    table.write(engine, group.seq)?;
+    while table.sweep(engine)? {}
     if group.flush { engine.flush() } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! A whole cluster's state in one file, and a fresh store from it.
+//! Writes a cluster's state to one backup file, and restores a new store from it.
 //!
 //! ```text
 //! magic | length, checksum of the header | header | snapshot | history rows ... | checksum of the whole file
@@ -8,13 +8,13 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::Path;
 
-use berth_host::NewFile;
-use berth_raft::{HardState, Membership, Persist, Snapshot, SnapshotMeta};
+use berth_host::AtomicFile;
+use berth_raft::{HardState, Membership, PersistBatch, RaftSnapshot, SnapshotMeta};
 use bytes::{Buf, Bytes};
 use prost::Message;
 
 use crate::open::open_store;
-use crate::options::{Backend, StoreOptions};
+use crate::options::{StoreBackend, StoreOptions};
 use crate::record::SnapshotRecord;
 use crate::{HistoryRecord, HistoryStore, LogStore, StoreError, file};
 
@@ -31,7 +31,7 @@ const MAX_HEADER_BYTES: u32 = 1 << 20;
 const HISTORY_CHUNK: usize = 1_000;
 
 #[derive(Clone, PartialEq, Message)]
-struct Header {
+struct BackupHeader {
     #[prost(string, tag = "1")]
     cluster: String,
     #[prost(uint64, tag = "2")]
@@ -54,70 +54,65 @@ struct HistoryRow {
     data: Bytes,
 }
 
-/// What a backup holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupInfo {
-    /// The cluster it was taken of.
     pub cluster: String,
-    /// When, in milliseconds since 1970, UTC; given by whoever took it.
+    /// Creation time, as supplied by the caller.
     pub created_unix_ms: u64,
-    /// Position and membership of the state.
+    /// Log position and membership of the snapshot.
     pub meta: SnapshotMeta,
-    /// Records of finished jobs.
+    /// Number of finished-job records.
     pub history_count: u64,
     /// Size of the file.
     pub bytes: u64,
 }
 
-/// Writes a backup of `snapshot` and the history up to now; the file is there whole and durable, or not at all.
-///
-/// # Errors
-/// What the system or the engine says.
+/// Atomically and durably writes a backup of `snapshot` and the current history.
 pub fn backup(
     path: &Path,
     cluster: &str,
     created_unix_ms: u64,
-    snapshot: &Snapshot,
+    snapshot: &RaftSnapshot,
     history: &dyn HistoryStore,
 ) -> Result<BackupInfo, StoreError> {
     let last_seq = history.last_seq();
-    let header = Header {
+    let header = BackupHeader {
         cluster: cluster.to_owned(),
         created_unix_ms,
         snapshot: Some(SnapshotRecord::from(&snapshot.meta)),
         snapshot_bytes: snapshot.data.len() as u64,
         history_count: history.count(),
     };
-    let out = NewFile::create(path).map_err(StoreError::io("create", path))?;
-    let mut out = Summing {
+    let out = AtomicFile::create(path).map_err(StoreError::io("create", path))?;
+    let mut out = ChecksumWriter {
         out: BufWriter::new(out),
-        sum: crc32fast::Hasher::new(),
+        crc: crc32fast::Hasher::new(),
         bytes: 0,
         path,
     };
     let encoded = header.encode_to_vec();
-    out.put(MAGIC)?;
-    out.put(&(encoded.len() as u32).to_le_bytes())?;
-    out.put(&crc32fast::hash(&encoded).to_le_bytes())?;
-    out.put(&encoded)?;
-    out.put(&snapshot.data)?;
-    let written = put_history(&mut out, history, last_seq)?;
+    out.write(MAGIC)?;
+    out.write(&(encoded.len() as u32).to_le_bytes())?;
+    out.write(&crc32fast::hash(&encoded).to_le_bytes())?;
+    out.write(&encoded)?;
+    out.write(&snapshot.data)?;
+    let written = write_history(&mut out, history, last_seq)?;
     if written != header.history_count {
         return Err(StoreError::Engine {
-            what: "read",
+            operation: "read",
             message: "the history is not complete".to_owned(),
         });
     }
-    let sum = out.sum.clone().finalize();
-    out.put(&sum.to_le_bytes())?;
+    let crc = out.crc.clone().finalize();
+    out.write(&crc.to_le_bytes())?;
     let bytes = out.bytes;
     let out = out.out.into_inner().map_err(|e| e.into_error());
-    let finished = out.and_then(NewFile::finish);
+    let finished = out.and_then(AtomicFile::finish);
     finished.map_err(StoreError::io("write", path))?;
-    Ok(info(header, bytes))
+    Ok(backup_info(header, bytes))
 }
 
-fn info(header: Header, bytes: u64) -> BackupInfo {
+fn backup_info(header: BackupHeader, bytes: u64) -> BackupInfo {
     BackupInfo {
         cluster: header.cluster,
         created_unix_ms: header.created_unix_ms,
@@ -127,8 +122,8 @@ fn info(header: Header, bytes: u64) -> BackupInfo {
     }
 }
 
-fn put_history(
-    out: &mut Summing<'_>,
+fn write_history(
+    out: &mut ChecksumWriter<'_>,
     history: &dyn HistoryStore,
     last_seq: Option<u64>,
 ) -> Result<u64, StoreError> {
@@ -144,7 +139,7 @@ fn put_history(
                 job: *job,
                 data: data.clone(),
             };
-            out.put(&row.encode_length_delimited_to_vec())?;
+            out.write(&row.encode_length_delimited_to_vec())?;
             count += 1;
         }
         match rows.last() {
@@ -154,16 +149,16 @@ fn put_history(
     }
 }
 
-struct Summing<'a> {
-    out: BufWriter<NewFile>,
-    sum: crc32fast::Hasher,
+struct ChecksumWriter<'a> {
+    out: BufWriter<AtomicFile>,
+    crc: crc32fast::Hasher,
     bytes: u64,
     path: &'a Path,
 }
 
-impl Summing<'_> {
-    fn put(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
-        self.sum.update(bytes);
+impl ChecksumWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+        self.crc.update(bytes);
         self.bytes += bytes.len() as u64;
         self.out
             .write_all(bytes)
@@ -172,52 +167,53 @@ impl Summing<'_> {
 }
 
 /// A backup that has been read and checked.
-struct Backup {
-    header: Header,
+struct BackupContents {
+    header: BackupHeader,
     data: Bytes,
     history: Vec<HistoryRecord>,
     bytes: u64,
 }
 
-/// Reads a backup, checks all of it, and says what it holds.
+/// Verifies a whole backup and returns its summary.
 ///
 /// # Errors
-/// [`StoreError::Backup`] when the file is damaged, cut short or no backup.
+/// [`StoreError::Backup`] if the file is corrupt, truncated or not a backup.
 pub fn read_backup_info(path: &Path) -> Result<BackupInfo, StoreError> {
     let backup = read(path)?;
-    Ok(info(backup.header, backup.bytes))
+    Ok(backup_info(backup.header, backup.bytes))
 }
 
-/// Reads a backup, checks all of it, and gives the encoded state and the history, oldest first, to whoever understands
-/// them.
+/// Verifies a whole backup and returns its summary, the encoded state and the history, oldest first.
 ///
 /// # Errors
-/// [`StoreError::Backup`] when the file is damaged, cut short or no backup.
+/// [`StoreError::Backup`] if the file is corrupt, truncated or not a backup.
 pub fn read_backup(path: &Path) -> Result<(BackupInfo, Bytes, Vec<HistoryRecord>), StoreError> {
     let backup = read(path)?;
     Ok((
-        info(backup.header, backup.bytes),
+        backup_info(backup.header, backup.bytes),
         backup.data,
         backup.history,
     ))
 }
 
-fn read(path: &Path) -> Result<Backup, StoreError> {
-    let unusable = |what: &str| StoreError::Backup {
-        what: what.to_owned(),
+fn read(path: &Path) -> Result<BackupContents, StoreError> {
+    let unusable = |reason: &str| StoreError::Backup {
+        reason: reason.to_owned(),
         path: path.to_owned(),
     };
-    let failed = |error: io::Error| match error.kind() {
+    let to_store_error = |error: io::Error| match error.kind() {
         ErrorKind::NotFound => unusable("there is no such file"),
         ErrorKind::InvalidData => unusable("it is damaged or cut short"),
         _ => StoreError::io("read", path)(error),
     };
-    let mut reader = Reader {
-        file: BufReader::new(File::open(path).map_err(failed)?),
-        sum: crc32fast::Hasher::new(),
+    let mut reader = BackupReader {
+        file: BufReader::new(File::open(path).map_err(to_store_error)?),
+        crc: crc32fast::Hasher::new(),
         bytes: 0,
     };
-    let magic = reader.at_most(MAGIC.len() as u64).map_err(failed)?;
+    let magic = reader
+        .read_up_to(MAGIC.len() as u64)
+        .map_err(to_store_error)?;
     if magic.len() < MAGIC.len() || !magic.starts_with(&MAGIC[..7]) {
         return Err(unusable("it is not a backup of berth"));
     }
@@ -226,13 +222,14 @@ fn read(path: &Path) -> Result<Backup, StoreError> {
             "it was written by a version of berth that this one does not know",
         ));
     }
-    reader.backup().map_err(failed)
+    reader.read_contents().map_err(to_store_error)
 }
 
-/// Reads only as much as the parts so far announce, so that a wrong file is refused at once whatever its size.
-struct Reader {
+/// Reads only the lengths that earlier fields declare, so that an unrelated file is rejected at once, whatever its
+/// size.
+struct BackupReader {
     file: BufReader<File>,
-    sum: crc32fast::Hasher,
+    crc: crc32fast::Hasher,
     bytes: u64,
 }
 
@@ -240,47 +237,47 @@ fn require(is_intact: bool) -> io::Result<()> {
     is_intact.then_some(()).ok_or(ErrorKind::InvalidData.into())
 }
 
-impl Reader {
-    fn at_most(&mut self, length: u64) -> io::Result<Bytes> {
-        // The length is not trusted with a large allocation.
+impl BackupReader {
+    fn read_up_to(&mut self, length: u64) -> io::Result<Bytes> {
+        // The length is untrusted, so cap the initial allocation.
         let mut part = Vec::with_capacity(length.min(1 << 20) as usize);
         self.bytes += (&mut self.file).take(length).read_to_end(&mut part)? as u64;
-        self.sum.update(&part);
+        self.crc.update(&part);
         Ok(part.into())
     }
 
-    fn exactly(&mut self, length: u64) -> io::Result<Bytes> {
-        let part = self.at_most(length)?;
+    fn read_exact(&mut self, length: u64) -> io::Result<Bytes> {
+        let part = self.read_up_to(length)?;
         require(part.len() as u64 == length)?;
         Ok(part)
     }
 
-    fn row(&mut self) -> io::Result<HistoryRecord> {
+    fn read_row(&mut self) -> io::Result<HistoryRecord> {
         // A varint has at most ten bytes, and ends with the first whose high bit is clear.
         let mut varint: Vec<u8> = Vec::new();
         while varint.len() < 10 && varint.last().is_none_or(|byte| byte & 0x80 != 0) {
-            varint.push(self.exactly(1)?.get_u8());
+            varint.push(self.read_exact(1)?.get_u8());
         }
         let length = prost::decode_length_delimiter(varint.as_slice())?;
-        let row = HistoryRow::decode(self.exactly(length as u64)?)?;
+        let row = HistoryRow::decode(self.read_exact(length as u64)?)?;
         Ok((row.seq, row.job, row.data))
     }
 
-    /// Everything after the magic.
-    fn backup(mut self) -> io::Result<Backup> {
-        let header_bytes = self.exactly(4)?.get_u32_le();
-        let header_sum = self.exactly(4)?.get_u32_le();
+    /// Reads everything after the magic.
+    fn read_contents(mut self) -> io::Result<BackupContents> {
+        let header_bytes = self.read_exact(4)?.get_u32_le();
+        let header_crc = self.read_exact(4)?.get_u32_le();
         require(header_bytes <= MAX_HEADER_BYTES)?;
-        let encoded = self.exactly(header_bytes.into())?;
-        require(crc32fast::hash(&encoded) == header_sum)?;
-        let header = Header::decode(encoded)?;
+        let encoded = self.read_exact(header_bytes.into())?;
+        require(crc32fast::hash(&encoded) == header_crc)?;
+        let header = BackupHeader::decode(encoded)?;
         require(header.snapshot.is_some())?;
-        let data = self.exactly(header.snapshot_bytes)?;
-        let rows = (0..header.history_count).map(|_| self.row());
+        let data = self.read_exact(header.snapshot_bytes)?;
+        let rows = (0..header.history_count).map(|_| self.read_row());
         let history = rows.collect::<io::Result<_>>()?;
-        let sum = self.sum.clone().finalize();
-        require(self.exactly(4)?.get_u32_le() == sum && self.at_most(1)?.is_empty())?;
-        Ok(Backup {
+        let crc = self.crc.clone().finalize();
+        require(self.read_exact(4)?.get_u32_le() == crc && self.read_up_to(1)?.is_empty())?;
+        Ok(BackupContents {
             header,
             data,
             history,
@@ -298,7 +295,7 @@ impl Reader {
 pub fn restore(
     path: &Path,
     dir: &Path,
-    backend: Backend,
+    backend: StoreBackend,
     options: StoreOptions,
     voters: Membership,
 ) -> Result<BackupInfo, StoreError> {
@@ -311,7 +308,7 @@ pub fn restore(
             "a restored cluster starts with voters only, this member among them".into(),
         ));
     }
-    if dir.exists() && !file::names_in(dir)?.is_empty() {
+    if dir.exists() && !file::list_dir(dir)?.is_empty() {
         return Err(StoreError::NotEmpty {
             path: dir.to_owned(),
         });
@@ -323,7 +320,7 @@ pub fn restore(
         term,
         membership: voters.clone(),
     };
-    let batch = Persist {
+    let batch = PersistBatch {
         number: 1,
         reset_log: true,
         hard_state: Some(HardState {
@@ -332,12 +329,12 @@ pub fn restore(
             commit: meta.index,
         }),
         membership: Some(voters),
-        snapshot: Some(Snapshot {
+        snapshot: Some(RaftSnapshot {
             meta,
             data: backup.data.clone(),
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     };
     let (_, mut store, history) = open_store(dir, backend, &options)?;
     for chunk in backup.history.chunks(HISTORY_CHUNK) {
@@ -345,5 +342,5 @@ pub fn restore(
     }
     store.persist(&[batch])?;
     store.finish()?;
-    Ok(info(backup.header, backup.bytes))
+    Ok(backup_info(backup.header, backup.bytes))
 }

@@ -1,7 +1,7 @@
-//! Every change of the log's keys, in files of Berth's own that are synced: what an engine is built from again.
+//! A synced record of every change to the log's keys, from which an engine can be rebuilt.
 //!
-//! The files are called `changes-NUMBER`, after their first record. Records are numbered without gaps and carry checksums.
-//! Only the end of the last file may be torn: what was synced lies before it. A file goes once nothing in it counts.
+//! Each file is named `changes-NUMBER` after its first record. Records are numbered consecutively and checksummed. Only
+//! the unsynced end of the last file may be torn. A file is deleted once it holds no live key.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{File, OpenOptions};
@@ -12,11 +12,11 @@ use berth_raft::PeerId;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::engine::Change;
+use crate::engine::KeyChange;
 use crate::{StoreError, file, frame};
 
-/// A file is followed by the next one at this size.
-const FILE_BYTES: u64 = 16 << 20;
+/// A new file is started when the current one reaches this size.
+const ROTATE_BYTES: u64 = 16 << 20;
 
 /// Changes that were made together.
 #[derive(Clone, PartialEq, Message)]
@@ -29,62 +29,63 @@ struct ChangeSet {
 struct ChangeRecord {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
-    /// Absent: the key is removed.
+    /// `None` removes the key.
     #[prost(bytes = "vec", optional, tag = "2")]
     value: Option<Vec<u8>>,
 }
 
-/// Which files still hold something of the present.
+/// Tracks which file holds the current value of each key.
 #[derive(Debug, Default)]
-struct Live {
-    file_of: HashMap<Vec<u8>, u64>,
-    keys_in: BTreeMap<u64, u64>,
+struct LiveKeys {
+    file_by_key: HashMap<Vec<u8>, u64>,
+    count_by_file: BTreeMap<u64, u64>,
 }
 
-impl Live {
-    fn note(&mut self, change: &ChangeRecord, file: u64) {
-        let before = match &change.value {
-            Some(_) => self.file_of.insert(change.key.clone(), file),
-            None => self.file_of.remove(&change.key),
+impl LiveKeys {
+    fn record(&mut self, change: &ChangeRecord, file: u64) {
+        let old_file = match &change.value {
+            Some(_) => self.file_by_key.insert(change.key.clone(), file),
+            None => self.file_by_key.remove(&change.key),
         };
-        if let Some(keys) = before.and_then(|f| self.keys_in.get_mut(&f)) {
-            *keys -= 1;
+        if let Some(count) = old_file.and_then(|f| self.count_by_file.get_mut(&f)) {
+            *count -= 1;
         }
         if change.value.is_some() {
-            *self.keys_in.entry(file).or_default() += 1;
+            *self.count_by_file.entry(file).or_default() += 1;
         }
     }
 
-    /// Whether nothing in this file counts any more.
-    fn is_over(&self, file: u64) -> bool {
-        self.keys_in.get(&file).is_none_or(|keys| *keys == 0)
+    fn is_obsolete(&self, file: u64) -> bool {
+        self.count_by_file
+            .get(&file)
+            .is_none_or(|count| *count == 0)
     }
 }
 
-/// The changes, open for appending.
+/// A changelog that is open for appending.
 #[derive(Debug)]
 pub(crate) struct Changelog {
     dir: PathBuf,
-    /// First records of all files, oldest first; never empty.
+    /// The first sequence number of each file, oldest first. Never empty.
     files: Vec<u64>,
-    /// The last of them.
+    /// The newest file.
     file: File,
     path: PathBuf,
-    /// Where its last whole record ends.
+    /// Offset in `file` at which the last complete record ends.
     end: u64,
-    /// Something lies behind that, which has to go before the next record.
+    /// Whether bytes follow `end`. They must be truncated before the next append.
     is_torn: bool,
-    next: u64,
+    next_seq: u64,
     is_synced: bool,
-    live: Live,
+    live: LiveKeys,
     buffer: Vec<u8>,
 }
 
 const PREFIX: &str = "changes-";
 
-/// Removes all changes, of a store whose making was cut short.
+/// Deletes all changelog files, after an interrupted creation or migration.
 pub(crate) fn remove(dir: &Path) -> Result<(), StoreError> {
-    for name in file::names_in(dir)? {
+    for name in file::list_dir(dir)? {
         if name.starts_with(PREFIX) {
             file::remove_if_exists(&dir.join(name))?;
         }
@@ -93,9 +94,8 @@ pub(crate) fn remove(dir: &Path) -> Result<(), StoreError> {
 }
 
 impl Changelog {
-    /// Makes the first file.
     pub(crate) fn create(dir: &Path) -> Result<Changelog, StoreError> {
-        let (file, path) = new_file(dir, 1)?;
+        let (file, path) = create_file(dir, 1)?;
         Ok(Changelog {
             dir: dir.to_owned(),
             files: vec![1],
@@ -103,43 +103,54 @@ impl Changelog {
             path,
             end: 0,
             is_torn: false,
-            next: 1,
+            next_seq: 1,
             is_synced: true,
-            live: Live::default(),
+            live: LiveKeys::default(),
             buffer: Vec::new(),
         })
     }
 
-    /// Reads all changes, hands them out in the order in which they were made, and goes on after the last one. Nothing is written
-    /// before the first append.
+    /// Replays all changes through `apply` in order, and opens the changelog for appending. Writes nothing.
     pub(crate) fn open(
         dir: &Path,
         member: PeerId,
-        make: &mut dyn FnMut(Vec<Change>) -> Result<(), StoreError>,
+        apply: &mut dyn FnMut(Vec<KeyChange>) -> Result<(), StoreError>,
     ) -> Result<Changelog, StoreError> {
-        let names = file::names_in(dir)?;
+        let names = file::list_dir(dir)?;
         let mut files: Vec<u64> = names
             .iter()
             .filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok())
             .collect();
         files.sort_unstable();
         let last = *files.last().ok_or_else(|| {
-            let what = format!("the files {PREFIX}* are missing");
-            StoreError::corrupt(what, dir, member)
+            let reason = format!("the files {PREFIX}* are missing");
+            StoreError::corrupt(reason, dir, member)
         })?;
-        let mut live = Live::default();
-        let mut end = End::default();
-        for (i, first) in files.iter().enumerate() {
-            end = read(&path_of(dir, *first), *first, member, &mut |set| {
-                set.changes.iter().for_each(|c| live.note(c, *first));
-                make(set.changes.into_iter().map(|c| (c.key, c.value)).collect())
-            })?;
-            if files.get(i + 1).is_some_and(|next| *next != end.next) {
-                let what = format!("change {} is unreadable", end.next);
-                return Err(StoreError::corrupt(what, &path_of(dir, *first), member));
+        let mut live = LiveKeys::default();
+        let mut end = FileEnd::default();
+        for (i, first_seq) in files.iter().enumerate() {
+            end = read_file(
+                &file_path(dir, *first_seq),
+                *first_seq,
+                member,
+                &mut |set| {
+                    set.changes.iter().for_each(|c| live.record(c, *first_seq));
+                    apply(set.changes.into_iter().map(|c| (c.key, c.value)).collect())
+                },
+            )?;
+            if files
+                .get(i + 1)
+                .is_some_and(|next_seq| *next_seq != end.next_seq)
+            {
+                let reason = format!("change {} is unreadable", end.next_seq);
+                return Err(StoreError::corrupt(
+                    reason,
+                    &file_path(dir, *first_seq),
+                    member,
+                ));
             }
         }
-        let path = path_of(dir, last);
+        let path = file_path(dir, last);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -150,17 +161,17 @@ impl Changelog {
             files,
             file,
             path,
-            end: end.at,
+            end: end.offset,
             is_torn: end.is_torn,
-            next: end.next,
+            next_seq: end.next_seq,
             is_synced: false,
             live,
             buffer: Vec::new(),
         })
     }
 
-    /// Writes changes down. They are durable after the next [`Changelog::sync`].
-    pub(crate) fn append(&mut self, changes: &[Change]) -> Result<(), StoreError> {
+    /// Appends changes. They are durable after the next [`Changelog::sync`].
+    pub(crate) fn append(&mut self, changes: &[KeyChange]) -> Result<(), StoreError> {
         let changes = changes.iter().map(|(key, value)| ChangeRecord {
             key: key.clone(),
             value: value.clone(),
@@ -169,43 +180,43 @@ impl Changelog {
             changes: changes.collect(),
         };
         if self.is_torn {
-            let io = StoreError::io("cut", &self.path);
-            let cut = self
+            let io_error = StoreError::io("cut", &self.path);
+            let truncated = self
                 .file
                 .set_len(self.end)
                 .and_then(|()| self.file.sync_all());
-            cut.map_err(io)?;
+            truncated.map_err(io_error)?;
             self.is_torn = false;
         }
-        if self.end >= FILE_BYTES {
-            self.begin_file()?;
+        if self.end >= ROTATE_BYTES {
+            self.rotate()?;
         }
         self.buffer.clear();
-        frame::write(&mut self.buffer, self.next, &set)?;
+        frame::write(&mut self.buffer, self.next_seq, &set)?;
         self.file
             .write_all_at(&self.buffer, self.end)
             .map_err(StoreError::io("write", &self.path))?;
         self.end += self.buffer.len() as u64;
         self.buffer.shrink_to(1 << 20);
-        self.next += 1;
+        self.next_seq += 1;
         self.is_synced = false;
         let file = self.files.last().copied().unwrap_or_default();
-        set.changes.iter().for_each(|c| self.live.note(c, file));
+        set.changes.iter().for_each(|c| self.live.record(c, file));
         Ok(())
     }
 
-    /// Goes on in a new file, and removes those that hold nothing of the present.
-    fn begin_file(&mut self) -> Result<(), StoreError> {
-        // The one before must be whole: only the last one may be torn.
+    /// Starts a new file and deletes obsolete ones.
+    fn rotate(&mut self) -> Result<(), StoreError> {
+        // Sync the current file first, because only the last file may be torn.
         self.sync()?;
-        (self.file, self.path) = new_file(&self.dir, self.next)?;
+        (self.file, self.path) = create_file(&self.dir, self.next_seq)?;
         self.end = 0;
-        self.files.push(self.next);
-        // Oldest first, and each removal for itself: a removed key must not come back from a file before its removal.
-        while self.files.len() > 1 && self.live.is_over(self.files[0]) {
-            let first = self.files.remove(0);
-            self.live.keys_in.remove(&first);
-            file::remove_if_exists(&path_of(&self.dir, first))?;
+        self.files.push(self.next_seq);
+        // Delete oldest first and sync each deletion, or a crash could resurrect a removed key from an older file.
+        while self.files.len() > 1 && self.live.is_obsolete(self.files[0]) {
+            let first_seq = self.files.remove(0);
+            self.live.count_by_file.remove(&first_seq);
+            file::remove_if_exists(&file_path(&self.dir, first_seq))?;
             file::sync_dir(&self.dir)?;
         }
         Ok(())
@@ -223,47 +234,46 @@ impl Changelog {
     }
 }
 
-/// Where the whole records of a file end.
+/// The position after the last complete record of a file.
 #[derive(Debug, Default)]
-struct End {
-    at: u64,
-    /// Number of the next record.
-    next: u64,
-    /// Something else lies behind them.
+struct FileEnd {
+    offset: u64,
+    next_seq: u64,
+    /// Whether more bytes follow `offset`.
     is_torn: bool,
 }
 
-fn read(
+fn read_file(
     path: &Path,
-    first: u64,
+    first_seq: u64,
     member: PeerId,
-    take: &mut dyn FnMut(ChangeSet) -> Result<(), StoreError>,
-) -> Result<End, StoreError> {
+    visit: &mut dyn FnMut(ChangeSet) -> Result<(), StoreError>,
+) -> Result<FileEnd, StoreError> {
     let bytes = file::read_if_exists(path)?
         .ok_or_else(|| StoreError::corrupt("a change log file is missing", path, member))?;
     let bytes = Bytes::from(bytes);
-    let (mut at, mut next) = (0, first);
-    while let Some(found) = frame::read(&bytes, at).filter(|r| r.seq == next) {
-        at += found.bytes();
-        next += 1;
-        let set = ChangeSet::decode(found.payload);
-        take(
+    let (mut offset, mut next_seq) = (0, first_seq);
+    while let Some(record) = frame::read(&bytes, offset).filter(|r| r.seq == next_seq) {
+        offset += record.size_bytes();
+        next_seq += 1;
+        let set = ChangeSet::decode(record.payload);
+        visit(
             set.map_err(|_| StoreError::corrupt("a change log record is invalid", path, member))?,
         )?;
     }
-    Ok(End {
-        at: at as u64,
-        next,
-        is_torn: at < bytes.len(),
+    Ok(FileEnd {
+        offset: offset as u64,
+        next_seq,
+        is_torn: offset < bytes.len(),
     })
 }
 
-fn path_of(dir: &Path, first: u64) -> PathBuf {
-    dir.join(format!("{PREFIX}{first:012}"))
+fn file_path(dir: &Path, first_seq: u64) -> PathBuf {
+    dir.join(format!("{PREFIX}{first_seq:012}"))
 }
 
-fn new_file(dir: &Path, first: u64) -> Result<(File, PathBuf), StoreError> {
-    let path = path_of(dir, first);
+fn create_file(dir: &Path, first_seq: u64) -> Result<(File, PathBuf), StoreError> {
+    let path = file_path(dir, first_seq);
     let file = OpenOptions::new()
         .read(true)
         .write(true)

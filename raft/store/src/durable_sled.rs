@@ -1,8 +1,8 @@
-//! The log in sled, built anew at every start from [changes](crate::changelog) that are synced.
+//! The sled backend, which is rebuilt at every start from a synced [changelog](crate::changelog).
 //!
-//! sled writes its pages in place, and some of its files it never syncs, so after a power cut it may refuse to open, or open
-//! with something else than it had. Hence nothing rests on its files: what counts is in the changes, and the history of
-//! finished jobs, which only grows, is in redb.
+//! sled writes pages in place and never syncs some of its files, so after a power cut it may fail to open, or open with
+//! different contents. No data therefore depends on its files: the changelog is authoritative for the log, and the
+//! ever-growing history of finished jobs is in redb.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::path::Path;
@@ -14,62 +14,59 @@ use berth_raft::PeerId;
 
 use crate::StoreError;
 use crate::changelog::Changelog;
-use crate::engine::{Change, Engine, Pair, Range, Space};
+use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue, StorageEngine};
 use crate::redb_engine::RedbEngine;
 use crate::sled_engine::{self, SledEngine};
 
-/// Finished jobs.
-pub(crate) const HISTORY: &str = "history.redb";
+pub(crate) const HISTORY_FILE: &str = "history.redb";
 
-/// Held by the process that uses the directory.
-const LOCK: &str = "sled.lock";
+/// Locked by the process that uses the directory.
+const LOCK_FILE: &str = "sled.lock";
 
-/// How long sled may take to end. On a disk that is full or hangs it would never do so.
-const END_PATIENCE: Duration = Duration::from_secs(5);
+/// sled never finishes closing on a full or hung disk.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an open waits for the one before: a process that was just killed lets go a moment later.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+/// A process that was just killed takes a moment to release its lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An open sled, the changes that it was built from, and the history beside it.
 pub(crate) struct DurableSled {
     /// `None` only while this is being dropped.
     sled: Option<SledEngine>,
-    changes: Mutex<Changelog>,
+    changelog: Mutex<Changelog>,
     history: RedbEngine,
     has_failed: AtomicBool,
     _lock: File,
 }
 
 impl DurableSled {
-    /// Makes an empty one.
     pub(crate) fn create(
         dir: &Path,
         cache_bytes: u64,
         member: PeerId,
     ) -> Result<DurableSled, StoreError> {
-        let lock = lock(dir)?;
+        let lock = lock_dir(dir)?;
         Ok(DurableSled {
-            sled: Some(build(dir, cache_bytes, member)?),
-            changes: Mutex::new(Changelog::create(dir)?),
-            history: RedbEngine::open(&dir.join(HISTORY), true, cache_bytes, member)?,
+            sled: Some(recreate_sled(dir, cache_bytes, member)?),
+            changelog: Mutex::new(Changelog::create(dir)?),
+            history: RedbEngine::open(&dir.join(HISTORY_FILE), true, cache_bytes, member)?,
             has_failed: AtomicBool::new(false),
             _lock: lock,
         })
     }
 
-    /// Opens what is there.
+    /// Opens an existing store and rebuilds sled from the changelog.
     pub(crate) fn open(
         dir: &Path,
         cache_bytes: u64,
         member: PeerId,
     ) -> Result<DurableSled, StoreError> {
-        let lock = lock(dir)?;
-        let history = RedbEngine::open(&dir.join(HISTORY), false, cache_bytes, member)?;
-        let sled = build(dir, cache_bytes, member)?;
-        let changes = Changelog::open(dir, member, &mut |set| sled.apply(Space::Log, set))?;
+        let lock = lock_dir(dir)?;
+        let history = RedbEngine::open(&dir.join(HISTORY_FILE), false, cache_bytes, member)?;
+        let sled = recreate_sled(dir, cache_bytes, member)?;
+        let changelog = Changelog::open(dir, member, &mut |set| sled.apply(KeySpace::Log, set))?;
         Ok(DurableSled {
             sled: Some(sled),
-            changes: Mutex::new(changes),
+            changelog: Mutex::new(changelog),
             history,
             has_failed: AtomicBool::new(false),
             _lock: lock,
@@ -82,23 +79,26 @@ impl DurableSled {
             .ok_or_else(|| StoreError::Failed("sled is closed".to_owned()))
     }
 
-    fn changes(&self) -> MutexGuard<'_, Changelog> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn changelog(&self) -> MutexGuard<'_, Changelog> {
+        self.changelog
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// After a failed write nothing is known of what the disk holds, and the system tells of it only once.
-    fn check(&self) -> Result<(), StoreError> {
+    /// Failures are sticky: after a failed write the disk's contents are unknown, and the OS reports the error only
+    /// once.
+    fn check_failure(&self) -> Result<(), StoreError> {
         match self.has_failed.load(Ordering::Relaxed) {
             true => Err(StoreError::Failed("a write failed".to_owned())),
             false => Ok(()),
         }
     }
 
-    fn noted<T>(&self, outcome: Result<T, StoreError>) -> Result<T, StoreError> {
-        if outcome.is_err() {
+    fn record_failure<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+        if result.is_err() {
             self.has_failed.store(true, Ordering::Relaxed);
         }
-        outcome
+        result
     }
 }
 
@@ -108,94 +108,93 @@ impl Drop for DurableSled {
             return;
         };
         if self.has_failed.load(Ordering::Relaxed) {
-            // Its threads would wait for ever for what cannot be written; the end of the process ends them.
+            // sled's threads would wait for ever on the failed write, so leak them until the process exits.
             std::mem::forget(sled);
             return;
         }
-        end(sled);
+        close_with_timeout(sled);
     }
 }
 
-/// Ends sled, as far as it lets itself be ended.
-pub(crate) fn end(sled: SledEngine) {
-    let (done, ended) = mpsc::channel();
+pub(crate) fn close_with_timeout(sled: SledEngine) {
+    let (done, closed) = mpsc::channel();
     let thread = std::thread::Builder::new().name("berth-store-end".to_owned());
-    let started = thread.spawn(move || done.send(sled.end()));
-    if started.is_err() || !matches!(ended.recv_timeout(END_PATIENCE), Ok(Ok(()))) {
+    let started = thread.spawn(move || done.send(sled.close()));
+    if started.is_err() || !matches!(closed.recv_timeout(CLOSE_TIMEOUT), Ok(Ok(()))) {
         tracing::warn!("sled did not shut down cleanly; no data depends on its files");
     }
 }
 
-impl Engine for DurableSled {
-    fn apply(&self, space: Space, changes: Vec<Change>) -> Result<(), StoreError> {
+impl StorageEngine for DurableSled {
+    fn apply(&self, space: KeySpace, changes: Vec<KeyChange>) -> Result<(), StoreError> {
         match space {
-            Space::Log => {
-                // Held over both, so that they see the same order.
-                let mut log = self.changes();
-                self.check()?;
-                self.noted(log.append(&changes))?;
-                self.noted(self.sled()?.apply(space, changes))
+            KeySpace::Log => {
+                // Hold the lock across both writes, so that the changelog and sled see the same order.
+                let mut log = self.changelog();
+                self.check_failure()?;
+                self.record_failure(log.append(&changes))?;
+                self.record_failure(self.sled()?.apply(space, changes))
             }
-            Space::History => self.history.apply(space, changes),
+            KeySpace::History => self.history.apply(space, changes),
         }
     }
 
     fn flush(&self) -> Result<(), StoreError> {
-        self.noted(self.history.flush())?;
-        let mut log = self.changes();
-        self.check()?;
-        self.noted(log.sync())
+        self.record_failure(self.history.flush())?;
+        let mut log = self.changelog();
+        self.check_failure()?;
+        self.record_failure(log.sync())
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         match space {
-            Space::Log => self.sled()?.get(space, key),
-            Space::History => self.history.get(space, key),
+            KeySpace::Log => self.sled()?.get(space, key),
+            KeySpace::History => self.history.get(space, key),
         }
     }
 
-    fn range(&self, space: Space, range: Range<'_>) -> Result<Vec<Pair>, StoreError> {
+    fn range(&self, space: KeySpace, range: KeyRange<'_>) -> Result<Vec<KeyValue>, StoreError> {
         match space {
-            Space::Log => self.sled()?.range(space, range),
-            Space::History => self.history.range(space, range),
+            KeySpace::Log => self.sled()?.range(space, range),
+            KeySpace::History => self.history.range(space, range),
         }
     }
 }
 
-fn build(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<SledEngine, StoreError> {
-    let sled = dir.join(sled_engine::DIR);
-    if sled.exists() {
-        fs::remove_dir_all(&sled).map_err(StoreError::io("remove", &sled))?;
+fn recreate_sled(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<SledEngine, StoreError> {
+    let sled_dir = dir.join(sled_engine::DIR_NAME);
+    if sled_dir.exists() {
+        fs::remove_dir_all(&sled_dir).map_err(StoreError::io("remove", &sled_dir))?;
     }
-    // It was empty a moment ago, so whatever sled complains of is the disk.
-    SledEngine::open(&sled, true, cache_bytes, member).map_err(|e| match e {
-        StoreError::Corrupt { what, .. } => StoreError::Engine {
-            what: "rebuild sled",
-            message: what,
+    // The directory was empty a moment ago, so an error means a disk problem and not a corrupt store.
+    SledEngine::open(&sled_dir, true, cache_bytes, member).map_err(|e| match e {
+        StoreError::Corrupt { reason, .. } => StoreError::Engine {
+            operation: "rebuild sled",
+            message: reason,
         },
         other => other,
     })
 }
 
-/// Only one process may use the directory: another one would take its sled away.
-pub(crate) fn lock(dir: &Path) -> Result<File, StoreError> {
-    let path = dir.join(LOCK);
+/// Locks the directory exclusively, because a second process would delete the first one's sled files.
+pub(crate) fn lock_dir(dir: &Path) -> Result<File, StoreError> {
+    let path = dir.join(LOCK_FILE);
     let file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .open(&path)
         .map_err(StoreError::io("open", &path))?;
-    let until = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if Instant::now() < until => {
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             Err(TryLockError::WouldBlock) => {
                 return Err(StoreError::Engine {
-                    what: "open",
+                    operation: "open",
                     message: format!("another process uses {}", dir.display()),
                 });
             }

@@ -1,10 +1,9 @@
-//! What a storage engine has to offer: two spaces of ordered keys, atomic changes, and an explicit flush.
+//! The interface of a storage engine: two ordered key spaces, atomic changes and an explicit flush.
 
 use crate::StoreError;
 
-/// The two spaces of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Space {
+pub(crate) enum KeySpace {
     /// Log, hard state, membership.
     Log,
     /// Finished jobs.
@@ -12,32 +11,28 @@ pub(crate) enum Space {
 }
 
 /// A key and its new value, or `None` to remove it.
-pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
+pub(crate) type KeyChange = (Vec<u8>, Option<Vec<u8>>);
 
-/// A key and its value.
-pub(crate) type Pair = (Vec<u8>, Vec<u8>);
+pub(crate) type KeyValue = (Vec<u8>, Vec<u8>);
 
-/// Which pairs of a space to read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Range<'a> {
+pub(crate) struct KeyRange<'a> {
     /// First key, inclusive.
     pub(crate) from: &'a [u8],
     /// Last key, exclusive.
     pub(crate) to: &'a [u8],
-    /// At most this many.
+    /// Maximum number of pairs to return.
     pub(crate) limit: usize,
-    /// From the last key downwards.
+    /// Whether to scan in descending key order.
     pub(crate) backwards: bool,
 }
 
 /// A storage engine. Changes are visible at once and durable after the next flush.
-pub(crate) trait Engine: Send + Sync {
-    /// Makes all changes or none.
-    fn apply(&self, space: Space, changes: Vec<Change>) -> Result<(), StoreError>;
-    /// Everything applied so far is on the disk when this returns.
+pub(crate) trait StorageEngine: Send + Sync {
+    /// Applies the changes atomically.
+    fn apply(&self, space: KeySpace, changes: Vec<KeyChange>) -> Result<(), StoreError>;
+    /// Makes everything applied so far durable.
     fn flush(&self) -> Result<(), StoreError>;
-    /// Reads one value.
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
-    /// Reads a range, in order.
-    fn range(&self, space: Space, range: Range<'_>) -> Result<Vec<Pair>, StoreError>;
+    fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
+    fn range(&self, space: KeySpace, range: KeyRange<'_>) -> Result<Vec<KeyValue>, StoreError>;
 }

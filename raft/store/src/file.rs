@@ -1,29 +1,28 @@
-//! Files that are there whole or not at all.
+//! File system helpers that report failures as `StoreError`.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
-use berth_host::NewFile;
+use berth_host::AtomicFile;
 
 use crate::StoreError;
 
-/// Makes what happened to a directory's names durable.
+/// Makes the changes to a directory's entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     berth_host::sync_dir(dir).map_err(StoreError::io("sync", dir))
 }
 
-/// Writes a file so that a crash leaves either all of it, durable under its name, or nothing of that name.
+/// Writes a file durably, so that a crash never leaves a partial file under its name.
 pub(crate) fn write_atomically(path: &Path, parts: &[&[u8]]) -> Result<(), StoreError> {
     let write = || {
-        let mut file = NewFile::create(path)?;
+        let mut file = AtomicFile::create(path)?;
         parts.iter().try_for_each(|part| file.write_all(part))?;
         file.finish().map(drop)
     };
     write().map_err(StoreError::io("write", path))
 }
 
-/// Reads a whole file; `None` if there is none.
 pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     let mut file = match File::open(path) {
         Ok(file) => file,
@@ -36,8 +35,8 @@ pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, StoreError>
     Ok(Some(bytes))
 }
 
-/// True if the system refused something, and the files may be as good as ever.
-pub(crate) fn is_refusal(error: &std::io::Error) -> bool {
+/// Whether the error comes from a lack of resources or permissions, and so does not imply corruption.
+pub(crate) fn is_environment_error(error: &std::io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::StorageFull
@@ -48,7 +47,6 @@ pub(crate) fn is_refusal(error: &std::io::Error) -> bool {
     ) || matches!(error.raw_os_error(), Some(23 | 24)) // ENFILE, EMFILE
 }
 
-/// Removes a file if it is there.
 pub(crate) fn remove_if_exists(path: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != ErrorKind::NotFound => Err(StoreError::io("remove", path)(e)),
@@ -56,8 +54,8 @@ pub(crate) fn remove_if_exists(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Names of the files and directories in `dir`.
-pub(crate) fn names_in(dir: &Path) -> Result<Vec<String>, StoreError> {
+/// Returns the sorted names of the entries in `dir`.
+pub(crate) fn list_dir(dir: &Path) -> Result<Vec<String>, StoreError> {
     let entries = fs::read_dir(dir).map_err(StoreError::io("list", dir))?;
     let mut names = Vec::new();
     for entry in entries {

@@ -1,4 +1,4 @@
-//! How records lie in files that are only ever appended to: magic, length, number and checksum before each.
+//! Framing for append-only files: each record is preceded by magic, length, sequence number and checksum.
 
 use bytes::Bytes;
 
@@ -7,19 +7,19 @@ use crate::StoreError;
 /// The first bytes of every record.
 pub(crate) const MAGIC: &[u8; 4] = b"brec";
 
-/// Magic, length, number, checksum.
+/// Magic, length, sequence number and checksum.
 pub(crate) const HEADER_BYTES: usize = 4 + 4 + 8 + 4;
 
-/// A record as found on disk.
+/// A record read from disk, with its checksum verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct RecordFrame {
     pub(crate) seq: u64,
     pub(crate) payload: Bytes,
 }
 
-impl Found {
-    /// What it takes in the file.
-    pub(crate) fn bytes(&self) -> usize {
+impl RecordFrame {
+    /// Size on disk, including the header.
+    pub(crate) fn size_bytes(&self) -> usize {
         HEADER_BYTES + self.payload.len()
     }
 }
@@ -31,20 +31,21 @@ fn checksum(seq: u64, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The record that begins at `at`; `None` if none does, or only a part of one.
-pub(crate) fn read(bytes: &Bytes, at: usize) -> Option<Found> {
-    let header = bytes.get(at..at.checked_add(HEADER_BYTES)?)?;
+/// Reads the record at `offset`. Returns `None` if there is no complete, valid one.
+pub(crate) fn read(bytes: &Bytes, offset: usize) -> Option<RecordFrame> {
+    let header = bytes.get(offset..offset.checked_add(HEADER_BYTES)?)?;
     if &header[..4] != MAGIC {
         return None;
     }
     let length = u32::from_le_bytes(header[4..8].try_into().ok()?) as usize;
     let seq = u64::from_le_bytes(header[8..16].try_into().ok()?);
-    let start = at + HEADER_BYTES;
+    let start = offset + HEADER_BYTES;
     let end = start
         .checked_add(length)
         .filter(|end| *end <= bytes.len())?;
     let payload = bytes.slice(start..end);
-    (checksum(seq, &payload).to_le_bytes() == header[16..20]).then_some(Found { seq, payload })
+    (checksum(seq, &payload).to_le_bytes() == header[16..20])
+        .then_some(RecordFrame { seq, payload })
 }
 
 /// Appends a record to a buffer.

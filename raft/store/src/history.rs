@@ -1,4 +1,4 @@
-//! Records of finished jobs, by their number in the replicated history and by job.
+//! Records of finished jobs, indexed by their sequence number in the replicated history and by job id.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,74 +7,54 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::StoreError;
-use crate::engine::{Change, Engine, Range, Space};
-use crate::record::{seal, unseal};
+use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine};
+use crate::record::{decode_value, encode_value};
 
-/// Number, job and bytes of a record.
+/// Sequence number, job id and payload.
 pub type HistoryRecord = (u64, u64, Bytes);
 
-/// What a [`verify`](HistoryStore::verify) found.
+/// The result of [`verify`](HistoryStore::verify).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Verified {
-    /// Where to go on; `None` if there was nothing.
-    pub next: Option<u64>,
-    /// Records that are as they were written.
-    pub sound: u64,
-    /// Records that were not, and are gone now.
+pub struct VerifyReport {
+    /// The sequence number to resume from. `None` if the range held no record.
+    pub next_seq: Option<u64>,
+    /// Number of intact records.
+    pub valid: u64,
+    /// Number of corrupt records, which have been deleted.
     pub damaged: u64,
 }
 
-/// Records of finished jobs. Appending the same number again changes nothing, so applying the log once more is harmless.
+/// Stores the records of finished jobs. Appends are idempotent, so replaying the log is harmless.
 ///
-/// A record is durable when a later snapshot is, and until then comes back with the log; so records of entries that a
-/// snapshot covers must be appended before the snapshot is handed to `LogStore::persist`.
+/// A record becomes durable with the next snapshot, and until then is recreated from the log. So the records of all
+/// entries that a snapshot covers must be appended before it is passed to `LogStore::persist`.
+///
+/// Engine failures and unreadable records are reported as `StoreError::Engine`.
 pub trait HistoryStore: Send + Sync {
-    /// Adds records. Those whose number is there already are skipped.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses.
+    /// Adds records, skipping those whose sequence number is already stored.
     fn append(&self, records: &[HistoryRecord]) -> Result<(), StoreError>;
-    /// The newest record of a job.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses or the record is unreadable.
+    /// Returns the newest record of a job.
     fn get(&self, job: u64) -> Result<Option<Bytes>, StoreError>;
-    /// Up to `limit` records from number `from_seq` on: upwards, or downwards if `newest_first`.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses or a record is unreadable.
+    /// Returns up to `limit` records starting at `from_seq`, in ascending order unless `newest_first` is set.
     fn scan(
         &self,
         from_seq: u64,
         limit: usize,
         newest_first: bool,
     ) -> Result<Vec<HistoryRecord>, StoreError>;
-    /// How many records there are.
     fn count(&self) -> u64;
-    /// Looks at up to `limit` records with these numbers. Damaged ones are taken out, so that they count as a gap, which
-    /// [`append`](HistoryStore::append) fills; a job that cannot be found by its number is found again.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses.
-    fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<Verified, StoreError>;
-    /// Takes note that so many records are not there that were counted.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses.
-    fn note_missing(&self, records: u64) -> Result<(), StoreError>;
-    /// The highest number.
+    /// Checks up to `limit` records in `seqs` and repairs their job index. Corrupt records are deleted, which leaves a
+    /// gap for [`append`](HistoryStore::append) to fill.
+    fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<VerifyReport, StoreError>;
+    /// Subtracts records that have turned out to be missing from the stored count.
+    fn record_missing(&self, count: u64) -> Result<(), StoreError>;
     fn last_seq(&self) -> Option<u64>;
-    /// Deletes these records, which must be the oldest and not the newest. Their numbers and all below are never taken again.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses.
+    /// Deletes `oldest`, which must be the oldest records and must not include the newest. Sequence numbers up to
+    /// theirs are never accepted again.
     fn purge(&self, oldest: &[HistoryRecord]) -> Result<(), StoreError>;
-    /// The highest number that was purged; 0 if none was.
+    /// The highest purged sequence number, or 0 if nothing was purged.
     fn purged_through(&self) -> u64;
-    /// Removes everything, before the history of a backup is taken over.
-    ///
-    /// # Errors
-    /// [`StoreError::Engine`] when the engine refuses.
+    /// Deletes all records, before the history of a backup is imported.
     fn clear(&self) -> Result<(), StoreError>;
 }
 
@@ -82,11 +62,10 @@ const HEAD_KEY: &[u8] = &[0x00];
 const SEQ_TAG: u8 = 0x01;
 const JOB_TAG: u8 = 0x02;
 
-/// Keys removed at a time by `clear`.
-const CLEAR_KEYS: usize = 2_000;
+const CLEAR_BATCH_KEYS: usize = 2_000;
 
 #[derive(Clone, Copy, PartialEq, Message)]
-struct Head {
+struct HistoryHead {
     #[prost(uint64, tag = "1")]
     count: u64,
     #[prost(uint64, optional, tag = "2")]
@@ -96,7 +75,7 @@ struct Head {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Row {
+struct StoredRecord {
     #[prost(uint64, tag = "1")]
     job: u64,
     #[prost(bytes = "bytes", tag = "2")]
@@ -104,7 +83,7 @@ struct Row {
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-struct JobRow {
+struct JobIndexRow {
     #[prost(uint64, tag = "1")]
     seq: u64,
 }
@@ -116,25 +95,27 @@ fn key(tag: u8, number: u64) -> Vec<u8> {
     key
 }
 
-/// The first key after all of this tag and number.
+/// The smallest key that is greater than `key(tag, number)`.
 fn key_after(tag: u8, number: u64) -> Vec<u8> {
     let mut key = key(tag, number);
     key.push(0);
     key
 }
 
-/// History in the engine's second space.
+/// A `HistoryStore` in the engine's history key space.
 pub(crate) struct EngineHistory {
-    engine: Arc<dyn Engine>,
-    head: Mutex<Head>,
+    engine: Arc<dyn StorageEngine>,
+    head: Mutex<HistoryHead>,
 }
 
 impl EngineHistory {
     /// Reads the head and checks that the newest record is there.
-    pub(crate) fn load(engine: Arc<dyn Engine>) -> Result<EngineHistory, StoreError> {
-        let head = match engine.get(Space::History, HEAD_KEY)? {
-            Some(sealed) => unseal::<Head>(HEAD_KEY, Bytes::from(sealed)).ok_or_else(unreadable)?,
-            None => Head::default(),
+    pub(crate) fn load(engine: Arc<dyn StorageEngine>) -> Result<EngineHistory, StoreError> {
+        let head = match engine.get(KeySpace::History, HEAD_KEY)? {
+            Some(value) => {
+                decode_value::<HistoryHead>(HEAD_KEY, Bytes::from(value)).ok_or_else(unreadable)?
+            }
+            None => HistoryHead::default(),
         };
         let history = EngineHistory {
             engine,
@@ -153,41 +134,41 @@ impl EngineHistory {
 }
 
 impl EngineHistory {
-    /// What makes a job's newest record be found by the job, if it is not.
-    fn repair_of(&self, seq: u64, job: u64) -> Option<Change> {
-        let known = self.seq_of(job).ok().flatten();
+    /// Returns a change that points the job's index row at `seq`, if that row is missing, unreadable or older.
+    fn job_index_repair(&self, seq: u64, job: u64) -> Option<KeyChange> {
+        let indexed_seq = self.latest_seq(job).ok().flatten();
         let job_key = key(JOB_TAG, job);
-        known.is_none_or(|newest| newest < seq).then(|| {
-            let row = seal(&job_key, &JobRow { seq });
+        indexed_seq.is_none_or(|newest| newest < seq).then(|| {
+            let row = encode_value(&job_key, &JobIndexRow { seq });
             (job_key, Some(row))
         })
     }
 
-    fn change(&self, mut changes: Vec<Change>, head: Head) -> Result<(), StoreError> {
-        changes.push((HEAD_KEY.to_vec(), Some(seal(HEAD_KEY, &head))));
-        self.engine.apply(Space::History, changes)
+    fn commit(&self, mut changes: Vec<KeyChange>, head: HistoryHead) -> Result<(), StoreError> {
+        changes.push((HEAD_KEY.to_vec(), Some(encode_value(HEAD_KEY, &head))));
+        self.engine.apply(KeySpace::History, changes)
     }
 
-    /// Number of the newest record of a job.
-    fn seq_of(&self, job: u64) -> Result<Option<u64>, StoreError> {
+    /// Looks up the sequence number of a job's newest record.
+    fn latest_seq(&self, job: u64) -> Result<Option<u64>, StoreError> {
         let job_key = key(JOB_TAG, job);
-        let Some(sealed) = self.engine.get(Space::History, &job_key)? else {
+        let Some(value) = self.engine.get(KeySpace::History, &job_key)? else {
             return Ok(None);
         };
-        let row: JobRow = unseal(&job_key, Bytes::from(sealed)).ok_or_else(unreadable)?;
+        let row: JobIndexRow = decode_value(&job_key, Bytes::from(value)).ok_or_else(unreadable)?;
         Ok(Some(row.seq))
     }
 }
 
 fn unreadable() -> StoreError {
     StoreError::Engine {
-        what: "read",
+        operation: "read",
         message: "a history record is missing or unreadable".to_owned(),
     }
 }
 
-fn decode(seq_key: &[u8], sealed: Vec<u8>) -> Result<HistoryRecord, StoreError> {
-    let row: Row = unseal(seq_key, Bytes::from(sealed)).ok_or_else(unreadable)?;
+fn decode(seq_key: &[u8], value: Vec<u8>) -> Result<HistoryRecord, StoreError> {
+    let row: StoredRecord = decode_value(seq_key, Bytes::from(value)).ok_or_else(unreadable)?;
     let seq = seq_key
         .get(1..9)
         .and_then(|b| b.try_into().ok())
@@ -200,7 +181,7 @@ impl HistoryStore for EngineHistory {
     fn append(&self, records: &[HistoryRecord]) -> Result<(), StoreError> {
         let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = *head;
-        let mut changes: Vec<Change> = Vec::with_capacity(2 * records.len() + 1);
+        let mut changes: Vec<KeyChange> = Vec::with_capacity(2 * records.len() + 1);
         let mut records: Vec<&HistoryRecord> = records.iter().collect();
         records.retain(|(seq, _, _)| head.purged_through == 0 || *seq > head.purged_through);
         records.sort_by_key(|(seq, _, _)| *seq);
@@ -208,21 +189,21 @@ impl HistoryStore for EngineHistory {
         for (seq, job, data) in records {
             let seq_key = key(SEQ_TAG, *seq);
             let is_new = next.last_seq.is_none_or(|last| *seq > last);
-            if !is_new && self.engine.get(Space::History, &seq_key)?.is_some() {
+            if !is_new && self.engine.get(KeySpace::History, &seq_key)?.is_some() {
                 continue;
             }
-            let sealed = seal(
+            let value = encode_value(
                 &seq_key,
-                &Row {
+                &StoredRecord {
                     job: *job,
                     data: data.clone(),
                 },
             );
-            changes.push((seq_key, Some(sealed)));
-            // A gap that is filled later holds older records than the one that the job points to.
-            if is_new || self.seq_of(*job)?.is_none_or(|newest| newest < *seq) {
+            changes.push((seq_key, Some(value)));
+            // A record that fills a gap may be older than the one in the job index.
+            if is_new || self.latest_seq(*job)?.is_none_or(|newest| newest < *seq) {
                 let job_key = key(JOB_TAG, *job);
-                let job_row = seal(&job_key, &JobRow { seq: *seq });
+                let job_row = encode_value(&job_key, &JobIndexRow { seq: *seq });
                 changes.push((job_key, Some(job_row)));
             }
             next.count += 1;
@@ -231,21 +212,21 @@ impl HistoryStore for EngineHistory {
         if changes.is_empty() {
             return Ok(());
         }
-        self.change(changes, next)?;
+        self.commit(changes, next)?;
         *head = next;
         Ok(())
     }
 
     fn get(&self, job: u64) -> Result<Option<Bytes>, StoreError> {
-        let Some(seq) = self.seq_of(job)? else {
+        let Some(seq) = self.latest_seq(job)? else {
             return Ok(None);
         };
         let seq_key = key(SEQ_TAG, seq);
-        let sealed = self
+        let value = self
             .engine
-            .get(Space::History, &seq_key)?
+            .get(KeySpace::History, &seq_key)?
             .ok_or_else(unreadable)?;
-        decode(&seq_key, sealed).map(|(_, _, data)| Some(data))
+        decode(&seq_key, value).map(|(_, _, data)| Some(data))
     }
 
     fn scan(
@@ -259,59 +240,59 @@ impl HistoryStore for EngineHistory {
         } else {
             (key(SEQ_TAG, from_seq), key_after(SEQ_TAG, u64::MAX))
         };
-        let range = Range {
+        let range = KeyRange {
             from: &from,
             to: &to,
             limit,
             backwards: newest_first,
         };
-        let pairs = self.engine.range(Space::History, range)?;
+        let pairs = self.engine.range(KeySpace::History, range)?;
         pairs
             .into_iter()
-            .map(|(key, sealed)| decode(&key, sealed))
+            .map(|(key, value)| decode(&key, value))
             .collect()
     }
 
-    fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<Verified, StoreError> {
+    fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<VerifyReport, StoreError> {
         let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
         let (from, to) = (key(SEQ_TAG, *seqs.start()), key_after(SEQ_TAG, *seqs.end()));
-        let range = Range {
+        let range = KeyRange {
             from: &from,
             to: &to,
             limit,
             backwards: false,
         };
-        let pairs = self.engine.range(Space::History, range)?;
-        let mut found = Verified::default();
+        let pairs = self.engine.range(KeySpace::History, range)?;
+        let mut report = VerifyReport::default();
         let mut changes = Vec::new();
-        for (seq_key, sealed) in pairs {
+        for (seq_key, value) in pairs {
             let number = seq_key.get(1..9).and_then(|b| b.try_into().ok());
-            found.next = number.map(|b| u64::from_be_bytes(b).saturating_add(1));
-            match decode(&seq_key, sealed) {
+            report.next_seq = number.map(|b| u64::from_be_bytes(b).saturating_add(1));
+            match decode(&seq_key, value) {
                 Ok((seq, job, _)) => {
-                    found.sound += 1;
-                    changes.extend(self.repair_of(seq, job));
+                    report.valid += 1;
+                    changes.extend(self.job_index_repair(seq, job));
                 }
                 Err(_) => {
-                    found.damaged += 1;
+                    report.damaged += 1;
                     changes.push((seq_key, None));
                 }
             }
         }
         if !changes.is_empty() {
-            let count = head.count.saturating_sub(found.damaged);
-            let next = Head { count, ..*head };
-            self.change(changes, next)?;
+            let count = head.count.saturating_sub(report.damaged);
+            let next = HistoryHead { count, ..*head };
+            self.commit(changes, next)?;
             *head = next;
         }
-        Ok(found)
+        Ok(report)
     }
 
-    fn note_missing(&self, records: u64) -> Result<(), StoreError> {
+    fn record_missing(&self, count: u64) -> Result<(), StoreError> {
         let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = head.count.saturating_sub(records);
-        let next = Head { count, ..*head };
-        self.change(Vec::new(), next)?;
+        let count = head.count.saturating_sub(count);
+        let next = HistoryHead { count, ..*head };
+        self.commit(Vec::new(), next)?;
         *head = next;
         Ok(())
     }
@@ -335,13 +316,13 @@ impl HistoryStore for EngineHistory {
         let (mut next, mut changes) = (*head, Vec::new());
         for (seq, job, _) in oldest {
             changes.push((key(SEQ_TAG, *seq), None));
-            if self.seq_of(*job)? == Some(*seq) {
+            if self.latest_seq(*job)? == Some(*seq) {
                 changes.push((key(JOB_TAG, *job), None));
             }
             next.count = next.count.saturating_sub(1);
             next.purged_through = next.purged_through.max(*seq);
         }
-        self.change(changes, next)?;
+        self.commit(changes, next)?;
         *head = next;
         Ok(())
     }
@@ -354,20 +335,20 @@ impl HistoryStore for EngineHistory {
     fn clear(&self) -> Result<(), StoreError> {
         let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
-            let range = Range {
+            let range = KeyRange {
                 from: &[0],
                 to: &[0xff],
-                limit: CLEAR_KEYS,
+                limit: CLEAR_BATCH_KEYS,
                 backwards: false,
             };
-            let pairs = self.engine.range(Space::History, range)?;
+            let pairs = self.engine.range(KeySpace::History, range)?;
             if pairs.is_empty() {
                 break;
             }
             let changes = pairs.into_iter().map(|(key, _)| (key, None)).collect();
-            self.engine.apply(Space::History, changes)?;
+            self.engine.apply(KeySpace::History, changes)?;
         }
-        *head = Head::default();
+        *head = HistoryHead::default();
         Ok(())
     }
 }

@@ -1,75 +1,71 @@
-//! `berth.format`: whose store this is, and in which format. Written last when a store is made, so that its presence
-//! means: there was a complete store here.
+//! The marker file `berth.format`, which names a store's owner and format. It is written last during creation, so its
+//! presence proves that the store was once complete.
 
 use std::path::{Path, PathBuf};
 
 use berth_raft::PeerId;
 
-use crate::options::{Backend, StoreOptions};
+use crate::options::{StoreBackend, StoreOptions};
 use crate::{StoreError, file};
 
-/// Name of the marker.
-pub(crate) const FILE: &str = "berth.format";
+pub(crate) const FILE_NAME: &str = "berth.format";
 
-/// Version of everything in a directory. With sled, 1 kept all in sled's own files; it is read and turned into 2.
-fn version_of(backend: Backend) -> u32 {
+/// The current on-disk format. sled's format 1 kept everything in sled's own files, and is migrated on opening.
+fn format_version(backend: StoreBackend) -> u32 {
     match backend {
-        Backend::Sled => 2,
-        Backend::Redb => 1,
+        StoreBackend::Sled => 2,
+        StoreBackend::Redb => 1,
     }
 }
 
-/// Which engine a store was made with; `None` if there is no store, or its marker cannot be read.
-///
-/// # Errors
-/// What the system says.
-pub fn backend_in(dir: &Path) -> Result<Option<Backend>, StoreError> {
-    field_in(dir, "backend ")
+/// Returns the backend of the store in `dir`, or `None` if its marker is missing or unreadable.
+pub fn read_backend(dir: &Path) -> Result<Option<StoreBackend>, StoreError> {
+    read_field(dir, "backend ")
 }
 
-/// Whose store it is; `None` as for [`backend_in`].
-///
-/// # Errors
-/// What the system says.
-pub fn member_in(dir: &Path) -> Result<Option<PeerId>, StoreError> {
-    field_in(dir, "member ")
+/// Returns the member that owns the store in `dir`, or `None` if its marker is missing or unreadable.
+pub fn read_member_id(dir: &Path) -> Result<Option<PeerId>, StoreError> {
+    read_field(dir, "member ")
 }
 
-fn field_in<T: std::str::FromStr>(dir: &Path, prefix: &str) -> Result<Option<T>, StoreError> {
-    let marker = file::read_if_exists(&dir.join(FILE))?.unwrap_or_default();
+fn read_field<T: std::str::FromStr>(dir: &Path, prefix: &str) -> Result<Option<T>, StoreError> {
+    let marker = file::read_if_exists(&dir.join(FILE_NAME))?.unwrap_or_default();
     let text = String::from_utf8_lossy(&marker);
     let value = text.lines().find_map(|l| l.strip_prefix(prefix));
     Ok(value.and_then(|value| value.parse().ok()))
 }
 
-/// What the marker says.
+/// The contents of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct StoreIdentity {
     pub(crate) member: PeerId,
     pub(crate) cluster: Option<String>,
-    pub(crate) backend: Backend,
+    pub(crate) backend: StoreBackend,
     pub(crate) version: u32,
 }
 
-impl Identity {
-    pub(crate) fn of(options: &StoreOptions, backend: Backend) -> Identity {
-        Identity {
+impl StoreIdentity {
+    pub(crate) fn new(options: &StoreOptions, backend: StoreBackend) -> StoreIdentity {
+        StoreIdentity {
             member: options.member,
             cluster: options.cluster.clone(),
             backend,
-            version: version_of(backend),
+            version: format_version(backend),
         }
     }
 
     fn path(dir: &Path) -> PathBuf {
-        dir.join(FILE)
+        dir.join(FILE_NAME)
     }
 
     /// Writes the marker, durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StoreError> {
         let body = self.body();
-        let sum = format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
-        file::write_atomically(&Identity::path(dir), &[body.as_bytes(), sum.as_bytes()])
+        let crc_line = format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
+        file::write_atomically(
+            &StoreIdentity::path(dir),
+            &[body.as_bytes(), crc_line.as_bytes()],
+        )
     }
 
     fn body(&self) -> String {
@@ -83,71 +79,70 @@ impl Identity {
     }
 
     /// Reads the marker and compares it with what the caller expects; `None` if there is no store.
-    pub(crate) fn check(&self, dir: &Path) -> Result<Option<Identity>, StoreError> {
-        let path = Identity::path(dir);
+    pub(crate) fn check(&self, dir: &Path) -> Result<Option<StoreIdentity>, StoreError> {
+        let path = StoreIdentity::path(dir);
         let Some(bytes) = file::read_if_exists(&path)? else {
             return Ok(None);
         };
-        let damaged = |what: &str| StoreError::corrupt(what, &path, self.member);
-        let text = String::from_utf8(bytes).map_err(|_| damaged("the format file is not text"))?;
-        let (body, sum) = text.split_at(text.rfind("crc32 ").unwrap_or(0));
-        if sum != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
-            return Err(damaged("the format file is torn or empty"));
+        let corrupt = |reason: &str| StoreError::corrupt(reason, &path, self.member);
+        let text = String::from_utf8(bytes).map_err(|_| corrupt("the format file is not text"))?;
+        let (body, crc_line) = text.split_at(text.rfind("crc32 ").unwrap_or(0));
+        if crc_line != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
+            return Err(corrupt("the format file is torn or empty"));
         }
         let field = |name: &str| {
             body.lines()
                 .find_map(|l| l.strip_prefix(name))
                 .map(str::trim)
         };
-        let differs = |what: String| StoreError::Mismatch {
-            what,
+        let mismatch = |reason: String| StoreError::Mismatch {
+            reason,
             path: dir.to_owned(),
         };
         let version = field("berth-raft-store ").and_then(|v| v.parse::<u32>().ok());
-        let version = version.ok_or_else(|| damaged("no version"))?;
+        let version = version.ok_or_else(|| corrupt("no version"))?;
         let member = field("member ")
             .and_then(|m| m.parse().ok())
-            .ok_or_else(|| damaged("no member id"))?;
+            .ok_or_else(|| corrupt("no member id"))?;
         let backend = field("backend ")
             .and_then(|b| b.parse().ok())
-            .ok_or_else(|| damaged("no backend"))?;
-        let known = version_of(backend);
-        if !(1..=known).contains(&version) {
-            return Err(differs(format!(
-                "format {version}, and this version of berth reads up to {known}: upgrade it"
+            .ok_or_else(|| corrupt("no backend"))?;
+        let max_version = format_version(backend);
+        if !(1..=max_version).contains(&version) {
+            return Err(mismatch(format!(
+                "format {version}, and this version of berth reads up to {max_version}: upgrade it"
             )));
         }
         let cluster = field("cluster ").filter(|c| *c != "-").map(str::to_owned);
-        let found = Identity {
+        let stored = StoreIdentity {
             member,
             cluster,
             backend,
             version,
         };
-        match self.difference(&found) {
-            Some(what) => Err(differs(what)),
-            None => Ok(Some(found)),
+        match self.describe_mismatch(&stored) {
+            Some(reason) => Err(mismatch(reason)),
+            None => Ok(Some(stored)),
         }
     }
 
-    /// In which way a store is not the one that the caller expects.
-    fn difference(&self, found: &Identity) -> Option<String> {
-        if found.member != self.member {
+    fn describe_mismatch(&self, stored: &StoreIdentity) -> Option<String> {
+        if stored.member != self.member {
             return Some(format!(
                 "it is member {}, not {}",
-                found.member, self.member
+                stored.member, self.member
             ));
         }
-        if found.backend != self.backend {
+        if stored.backend != self.backend {
             return Some(format!(
                 "it was made by {}, not {}",
-                found.backend.name(),
+                stored.backend.name(),
                 self.backend.name()
             ));
         }
-        match (&found.cluster, &self.cluster) {
-            (Some(theirs), Some(ours)) if theirs != ours => {
-                Some(format!("it is of cluster {theirs}, not {ours}"))
+        match (&stored.cluster, &self.cluster) {
+            (Some(actual), Some(expected)) if actual != expected => {
+                Some(format!("it is of cluster {actual}, not {expected}"))
             }
             (Some(_) | None, Some(_) | None) => None,
         }

@@ -1,7 +1,7 @@
-//! Berth's durable memory of a master: log, hard state, membership, snapshots and history.
+//! A master's durable storage: log, hard state, membership, snapshots and job history.
 //!
-//! **Owns** every file in a master's store directory, what "durable" means, and the judgement whether what is found there
-//! after a crash is all that was ever acknowledged.
+//! **Owns** every file in a master's store directory, the durability guarantees, and the check after a crash that no
+//! acknowledged data is missing.
 //!
 //! **Must not know** what an entry, a snapshot or a history record means.
 //!
@@ -46,8 +46,8 @@ mod store;
 
 pub use backup::{BackupInfo, backup, read_backup, read_backup_info, restore};
 pub use error::StoreError;
-pub use history::{HistoryRecord, HistoryStore, Verified};
-pub use identity::{backend_in, member_in};
+pub use history::{HistoryRecord, HistoryStore, VerifyReport};
+pub use identity::{read_backend, read_member_id};
 pub use open::open;
-pub use options::{Backend, StoreOptions};
+pub use options::{StoreBackend, StoreOptions};
 pub use store::LogStore;

@@ -1,4 +1,4 @@
-//! What the engine holds of the log, and how a batch changes it.
+//! The layout of the log in the storage engine, and how a batch changes it.
 //!
 //! ```text
 //! 0x00           one value: applied record, bounds of the log, hard state, membership, snapshot position
@@ -8,14 +8,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use berth_raft::{Entry, HardState, Membership, PeerId, Recovered, Snapshot, SnapshotMeta};
+use berth_raft::{
+    HardState, Membership, PeerId, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta,
+};
 use bytes::Bytes;
 use prost::Message;
 
 use crate::StoreError;
-use crate::engine::{Change, Engine, Range, Space};
+use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine};
 use crate::record::{
-    BatchRecord, EntryRecord, HardStateRecord, MembershipRecord, SnapshotRecord, seal, unseal,
+    BatchRecord, EntryRecord, HardStateRecord, MembershipRecord, SnapshotRecord, decode_value,
+    encode_value,
 };
 
 const HEAD_KEY: &[u8] = &[0x00];
@@ -27,16 +30,16 @@ pub(crate) const SWEEP_ENTRIES: u64 = 2_000;
 /// Entries read at a time when a store is opened.
 const LOAD_ENTRIES: usize = 4_096;
 
-/// Everything about the log but its entries.
+/// The log's metadata, stored under one key.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Head {
-    /// Last journal record that is applied here.
+pub(crate) struct LogHead {
+    /// The last journal record applied to the engine.
     #[prost(uint64, tag = "1")]
     pub(crate) applied: u64,
-    /// Entries up to here are no longer needed; those still there are swept.
+    /// Entries up to this index are obsolete, and `sweep` deletes them.
     #[prost(uint64, tag = "2")]
     pub(crate) floor: u64,
-    /// Last entry; equal to `floor` without entries.
+    /// Index of the last entry. Equal to `floor` if the log is empty.
     #[prost(uint64, tag = "3")]
     pub(crate) last: u64,
     #[prost(message, optional, tag = "4")]
@@ -45,7 +48,7 @@ pub(crate) struct Head {
     pub(crate) membership: Option<MembershipRecord>,
     #[prost(message, optional, tag = "6")]
     pub(crate) snapshot: Option<SnapshotRecord>,
-    /// Entries from here to `floor` may still be there.
+    /// Entries up to this index are deleted. Later ones up to `floor` may still be stored.
     #[prost(uint64, tag = "7")]
     pub(crate) swept: u64,
 }
@@ -57,93 +60,92 @@ fn entry_key(index: u64) -> Vec<u8> {
     key
 }
 
-/// Collects batches for the engine, so that what a later one replaces is never written.
+/// Stages batches for the engine, so that values that a later batch overwrites are never written.
 #[derive(Debug)]
-pub(crate) struct Image {
-    head: Head,
+pub(crate) struct LogTable {
+    head: LogHead,
     changes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
-impl Image {
-    /// Reads the head. `None` from a database that never was a store.
+impl LogTable {
+    /// Reads the head. Returns `None` if the database was never initialised as a store.
     pub(crate) fn load(
-        engine: &dyn Engine,
+        engine: &dyn StorageEngine,
         path: &Path,
         member: PeerId,
-    ) -> Result<Option<Image>, StoreError> {
-        let Some(sealed) = engine.get(Space::Log, HEAD_KEY)? else {
+    ) -> Result<Option<LogTable>, StoreError> {
+        let Some(value) = engine.get(KeySpace::Log, HEAD_KEY)? else {
             return Ok(None);
         };
-        let head = unseal(HEAD_KEY, Bytes::from(sealed)).ok_or_else(|| {
+        let head = decode_value(HEAD_KEY, Bytes::from(value)).ok_or_else(|| {
             StoreError::corrupt("vote and log bounds are unreadable", path, member)
         })?;
-        Ok(Some(Image {
+        Ok(Some(LogTable {
             head,
             changes: BTreeMap::new(),
         }))
     }
 
-    /// The image of a new store, to be written.
-    pub(crate) fn blank() -> Image {
-        Image {
-            head: Head::default(),
+    pub(crate) fn empty() -> LogTable {
+        LogTable {
+            head: LogHead::default(),
             changes: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn head(&self) -> &Head {
+    pub(crate) fn head(&self) -> &LogHead {
         &self.head
     }
 
-    /// Everything the engine holds, its snapshot without payload.
-    pub(crate) fn recovered(
+    /// Reads the whole log from the engine. The snapshot's payload is left empty.
+    pub(crate) fn recover(
         &self,
-        engine: &dyn Engine,
+        engine: &dyn StorageEngine,
         path: &Path,
         member: PeerId,
-    ) -> Result<Recovered, StoreError> {
+    ) -> Result<RecoveredLog, StoreError> {
         let head = &self.head;
         let membership = head
             .membership
             .clone()
             .map_or_else(Membership::default, Membership::from);
         let snapshot = head.snapshot.clone().map(SnapshotMeta::from);
-        Ok(Recovered {
+        Ok(RecoveredLog {
             hard_state: head
                 .hard_state
                 .map_or_else(HardState::default, HardState::from),
-            snapshot: snapshot.map(|meta| Snapshot {
+            snapshot: snapshot.map(|meta| RaftSnapshot {
                 meta,
                 data: Bytes::new(),
             }),
             membership,
-            entries: self.entries(engine, path, member)?,
+            entries: self.load_entries(engine, path, member)?,
         })
     }
 
-    fn entries(
+    fn load_entries(
         &self,
-        engine: &dyn Engine,
+        engine: &dyn StorageEngine,
         path: &Path,
         member: PeerId,
-    ) -> Result<Vec<Entry>, StoreError> {
+    ) -> Result<Vec<RaftEntry>, StoreError> {
         let head = &self.head;
         let mut entries = Vec::new();
         let mut next = head.floor + 1;
         while next <= head.last {
             let (from, to) = (entry_key(next), entry_key(head.last + 1));
-            let range = Range {
+            let range = KeyRange {
                 from: &from,
                 to: &to,
                 limit: LOAD_ENTRIES,
                 backwards: false,
             };
-            let pairs = engine.range(Space::Log, range)?;
+            let pairs = engine.range(KeySpace::Log, range)?;
             if pairs.is_empty() {
-                let what = format!("log entries {next} to {} are missing", head.last);
-                return Err(StoreError::corrupt(what, path, member));
+                let reason = format!("log entries {next} to {} are missing", head.last);
+                return Err(StoreError::corrupt(reason, path, member));
             }
-            for (key, sealed) in pairs {
+            for (key, value) in pairs {
                 if key != entry_key(next) {
                     return Err(StoreError::corrupt(
                         format!("log entry {next} is missing"),
@@ -151,24 +153,24 @@ impl Image {
                         member,
                     ));
                 }
-                let record =
-                    unseal::<EntryRecord>(&key, Bytes::from(sealed)).filter(|e| e.index == next);
+                let record = decode_value::<EntryRecord>(&key, Bytes::from(value))
+                    .filter(|e| e.index == next);
                 let record = record.ok_or_else(|| {
                     StoreError::corrupt(format!("log entry {next} is unreadable"), path, member)
                 })?;
-                entries.push(Entry::from(record));
+                entries.push(RaftEntry::from(record));
                 next += 1;
             }
         }
         Ok(entries)
     }
 
-    /// Takes a batch in. Applied in the order of `Recovered::apply`.
+    /// Stages a batch, handling its parts in the same order as `RecoveredLog::apply`.
     pub(crate) fn stage(&mut self, batch: &BatchRecord) {
         let head = &mut self.head;
         if batch.reset_log {
             let keep_to = batch.snapshot.as_ref().map_or(head.last, |s| s.index);
-            // Older entries are swept later; newer ones would be taken for part of the new log.
+            // Older entries are swept later. Newer ones must go now, or they would be mistaken for part of the new log.
             for index in keep_to.max(head.floor) + 1..=head.last {
                 self.changes.insert(entry_key(index), None);
             }
@@ -179,12 +181,12 @@ impl Image {
             for index in last.index + 1..=head.last {
                 self.changes.insert(entry_key(index), None);
             }
-            for e in &batch.entries {
-                let key = entry_key(e.index);
-                let sealed = seal(&key, e);
-                self.changes.insert(key, Some(sealed));
+            for entry in &batch.entries {
+                let key = entry_key(entry.index);
+                let value = encode_value(&key, entry);
+                self.changes.insert(key, Some(value));
             }
-            // A log that starts anew (restored, or joined by snapshot) starts where its first entry is.
+            // An empty log, as after a restore or a join by snapshot, starts at its first appended entry.
             if head.last == head.floor {
                 head.floor = first.index - 1;
             }
@@ -200,27 +202,31 @@ impl Image {
     }
 
     /// Writes what is staged, as of journal record `applied`.
-    pub(crate) fn write(&mut self, engine: &dyn Engine, applied: u64) -> Result<(), StoreError> {
+    pub(crate) fn write(
+        &mut self,
+        engine: &dyn StorageEngine,
+        applied: u64,
+    ) -> Result<(), StoreError> {
         self.head.applied = applied;
         let staged = std::mem::take(&mut self.changes);
-        let mut changes: Vec<Change> = staged.into_iter().collect();
-        changes.push((HEAD_KEY.to_vec(), Some(seal(HEAD_KEY, &self.head))));
-        engine.apply(Space::Log, changes)
+        let mut changes: Vec<KeyChange> = staged.into_iter().collect();
+        changes.push((HEAD_KEY.to_vec(), Some(encode_value(HEAD_KEY, &self.head))));
+        engine.apply(KeySpace::Log, changes)
     }
 
-    /// Removes some entries that are no longer needed; returns whether there are more.
-    pub(crate) fn sweep(&mut self, engine: &dyn Engine) -> Result<bool, StoreError> {
+    /// Deletes one batch of obsolete entries, and returns whether more remain.
+    pub(crate) fn sweep(&mut self, engine: &dyn StorageEngine) -> Result<bool, StoreError> {
         let from = self.head.swept;
         let to = self.head.floor.min(from + SWEEP_ENTRIES);
         if from >= to {
             return Ok(false);
         }
-        let mut changes: Vec<Change> = (from + 1..=to)
+        let mut changes: Vec<KeyChange> = (from + 1..=to)
             .map(|index| (entry_key(index), None))
             .collect();
         self.head.swept = to;
-        changes.push((HEAD_KEY.to_vec(), Some(seal(HEAD_KEY, &self.head))));
-        engine.apply(Space::Log, changes)?;
+        changes.push((HEAD_KEY.to_vec(), Some(encode_value(HEAD_KEY, &self.head))));
+        engine.apply(KeySpace::Log, changes)?;
         Ok(to < self.head.floor)
     }
 }

@@ -1,6 +1,6 @@
-//! A directory of format 1, where sled alone kept everything, becomes one of format 2.
+//! Migrates a store from format 1, in which sled held everything, to format 2.
 //!
-//! sled's files stay as they are until the format file says 2, so a start that is cut short begins anew.
+//! sled's files are kept until the format file says 2, so an interrupted migration starts again.
 
 use std::fs;
 use std::path::Path;
@@ -9,60 +9,63 @@ use std::time::Instant;
 use berth_raft::PeerId;
 
 use crate::changelog::{self, Changelog};
-use crate::durable_sled::{self, HISTORY};
-use crate::engine::{Change, Engine, Range, Space};
+use crate::durable_sled::{self, HISTORY_FILE};
+use crate::engine::{KeyChange, KeyRange, KeySpace, StorageEngine};
 use crate::redb_engine::RedbEngine;
 use crate::sled_engine::{self, SledEngine};
 use crate::{StoreError, file};
 
-/// Keys taken over at a time.
-const KEYS: usize = 1_000;
+const BATCH_KEYS: usize = 1_000;
 
-type Take<'a> = &'a mut dyn FnMut(Vec<Change>) -> Result<(), StoreError>;
+type ChangeSink<'a> = &'a mut dyn FnMut(Vec<KeyChange>) -> Result<(), StoreError>;
 
-/// Copies what sled holds.
-pub(crate) fn adopt(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<(), StoreError> {
-    let _lock = durable_sled::lock(dir)?;
-    let began = Instant::now();
-    // Left by an earlier try that was cut short.
+/// Copies the log from sled into the changelog, and the history into redb.
+pub(crate) fn migrate_from_v1(
+    dir: &Path,
+    cache_bytes: u64,
+    member: PeerId,
+) -> Result<(), StoreError> {
+    let _lock = durable_sled::lock_dir(dir)?;
+    let started = Instant::now();
+    // An interrupted migration may have left partial copies.
     remove_copies(dir)?;
-    let bytes = size(&dir.join(sled_engine::DIR))?;
-    check_room(dir, bytes)?;
+    let bytes = dir_size(&dir.join(sled_engine::DIR_NAME))?;
+    check_free_space(dir, bytes)?;
     tracing::info!(bytes, "migrating a store of format 1");
-    let sled = SledEngine::open(&dir.join(sled_engine::DIR), false, cache_bytes, member)?;
+    let sled = SledEngine::open(&dir.join(sled_engine::DIR_NAME), false, cache_bytes, member)?;
     if let Err(error) = copy(&sled, dir, cache_bytes, member) {
         remove_copies(dir)?;
         return Err(error);
     }
-    durable_sled::end(sled);
-    let took_ms = began.elapsed().as_millis();
+    durable_sled::close_with_timeout(sled);
+    let took_ms = started.elapsed().as_millis();
     tracing::info!(took_ms, "migrated the store");
     Ok(())
 }
 
 fn remove_copies(dir: &Path) -> Result<(), StoreError> {
     changelog::remove(dir)?;
-    file::remove_if_exists(&dir.join(HISTORY))
+    file::remove_if_exists(&dir.join(HISTORY_FILE))
 }
 
-fn size(dir: &Path) -> Result<u64, StoreError> {
+fn dir_size(dir: &Path) -> Result<u64, StoreError> {
     let mut bytes = 0;
-    for name in file::names_in(dir)? {
+    for name in file::list_dir(dir)? {
         let path = dir.join(name);
-        let found = fs::metadata(&path).map_err(StoreError::io("read", &path))?;
-        bytes += if found.is_dir() {
-            size(&path)?
+        let metadata = fs::metadata(&path).map_err(StoreError::io("read", &path))?;
+        bytes += if metadata.is_dir() {
+            dir_size(&path)?
         } else {
-            found.len()
+            metadata.len()
         };
     }
     Ok(bytes)
 }
 
-/// Until it is done there are two copies.
-fn check_room(dir: &Path, needed: u64) -> Result<(), StoreError> {
-    let found = rustix::fs::statvfs(dir).map_err(|e| StoreError::io("look at", dir)(e.into()))?;
-    let free = found.f_bavail.saturating_mul(found.f_frsize);
+/// The migration needs space for a second copy of the data.
+fn check_free_space(dir: &Path, needed: u64) -> Result<(), StoreError> {
+    let stats = rustix::fs::statvfs(dir).map_err(|e| StoreError::io("look at", dir)(e.into()))?;
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     if free >= needed {
         return Ok(());
     }
@@ -75,27 +78,32 @@ fn check_room(dir: &Path, needed: u64) -> Result<(), StoreError> {
 }
 
 fn copy(sled: &SledEngine, dir: &Path, cache_bytes: u64, member: PeerId) -> Result<(), StoreError> {
-    let mut changes = Changelog::create(dir)?;
-    upwards(sled, Space::Log, &mut |set| changes.append(&set)).map_err(|(_, e)| e)?;
-    changes.sync()?;
-    let history = RedbEngine::open(&dir.join(HISTORY), true, cache_bytes, member)?;
-    let take: Take<'_> = &mut |set| history.apply(Space::History, set);
-    if let Err((from, error)) = upwards(sled, Space::History, take) {
-        // Other masters have what lies between; it is fetched once this one runs.
+    let mut changelog = Changelog::create(dir)?;
+    copy_forwards(sled, KeySpace::Log, &mut |batch| changelog.append(&batch))
+        .map_err(|(_, e)| e)?;
+    changelog.sync()?;
+    let history = RedbEngine::open(&dir.join(HISTORY_FILE), true, cache_bytes, member)?;
+    let sink: ChangeSink<'_> = &mut |batch| history.apply(KeySpace::History, batch);
+    if let Err((from, error)) = copy_forwards(sled, KeySpace::History, sink) {
+        // The records in the gap are fetched from other masters once this one runs.
         tracing::warn!(%error, "some finished jobs are unreadable");
-        downwards(sled, Space::History, &from, take)?;
+        copy_backwards(sled, KeySpace::History, &from, sink)?;
     }
     history.flush()
 }
 
-/// Hands out all pairs of a space, some at a time; or else tells where it had to stop.
-fn upwards(sled: &SledEngine, space: Space, take: Take<'_>) -> Result<(), (Vec<u8>, StoreError)> {
+/// Passes all pairs of a key space to `sink` in batches. An error carries the key at which copying stopped.
+fn copy_forwards(
+    sled: &SledEngine,
+    space: KeySpace,
+    sink: ChangeSink<'_>,
+) -> Result<(), (Vec<u8>, StoreError)> {
     let mut from = Vec::new();
     loop {
-        let range = Range {
+        let range = KeyRange {
             from: &from,
             to: &[u8::MAX],
-            limit: KEYS,
+            limit: BATCH_KEYS,
             backwards: false,
         };
         let pairs = sled.range(space, range).map_err(|e| (from.clone(), e))?;
@@ -104,24 +112,24 @@ fn upwards(sled: &SledEngine, space: Space, take: Take<'_>) -> Result<(), (Vec<u
         };
         let next = [&last[..], &[0]].concat();
         let pairs = pairs.into_iter().map(|(k, v)| (k, Some(v))).collect();
-        take(pairs).map_err(|e| (from, e))?;
+        sink(pairs).map_err(|e| (from, e))?;
         from = next;
     }
 }
 
-/// Hands out the pairs from the last one down to `from`, or to the first that is unreadable.
-fn downwards(
+/// Passes pairs to `sink` from the last key down to `from`, stopping at the first unreadable batch.
+fn copy_backwards(
     sled: &SledEngine,
-    space: Space,
+    space: KeySpace,
     from: &[u8],
-    take: Take<'_>,
+    sink: ChangeSink<'_>,
 ) -> Result<(), StoreError> {
     let mut to = vec![u8::MAX];
     loop {
-        let range = Range {
+        let range = KeyRange {
             from,
             to: &to,
-            limit: KEYS,
+            limit: BATCH_KEYS,
             backwards: true,
         };
         let pairs = match sled.range(space, range) {
@@ -132,6 +140,6 @@ fn downwards(
             return Ok(());
         };
         to.clone_from(last);
-        take(pairs.into_iter().map(|(k, v)| (k, Some(v))).collect())?;
+        sink(pairs.into_iter().map(|(k, v)| (k, Some(v))).collect())?;
     }
 }

@@ -1,100 +1,101 @@
-//! Opening a store: making a new one, or judging whether an old one is whole.
+//! Creates a new store, or recovers an existing one and checks that it is complete.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_raft::Recovered;
+use berth_raft::RecoveredLog;
 use prost::Message;
 
 use crate::acked::{self, Acked, AckedFile};
-use crate::applier::Applier;
+use crate::applier::EngineApplier;
 use crate::durable_sled::{self, DurableSled};
-use crate::engine::Engine;
+use crate::engine::StorageEngine;
 use crate::history::EngineHistory;
-use crate::identity::{self, Identity};
-use crate::journal::{self, Journal, Scan};
-use crate::log_table::Image;
-use crate::options::{Backend, StoreOptions};
+use crate::identity::{self, StoreIdentity};
+use crate::journal::{self, JournalScan, WriteAheadJournal};
+use crate::log_table::LogTable;
+use crate::options::{StoreBackend, StoreOptions};
 use crate::record::JournalRecord;
 use crate::redb_engine::{self, RedbEngine};
 use crate::sled_engine;
-use crate::store::{Store, note_acked};
+use crate::store::{JournalledStore, advance_acked};
 use crate::{HistoryStore, LogStore, StoreError, changelog, file, migrate, snapshot_file};
 
-/// Opens the store in `dir`, making a new one in an empty or missing directory. A new store is [`Recovered::is_blank`].
-/// Both handles must be dropped before the directory can be opened again.
+/// Opens the store in `dir`, or creates one if the directory is empty or missing. A new store is
+/// [`RecoveredLog::is_blank`]. Both handles must be dropped before the directory can be opened again.
 ///
 /// # Errors
-/// [`StoreError::Corrupt`] when something that was acknowledged is missing or damaged: this member must not vote again.
-/// [`StoreError::Mismatch`] for another member's store. Else what the system or the engine says.
+/// [`StoreError::Corrupt`] if acknowledged data is missing or damaged, in which case this member must not vote again.
+/// [`StoreError::Mismatch`] for another member's store.
 #[allow(clippy::type_complexity)]
 pub fn open(
     dir: &Path,
-    backend: Backend,
+    backend: StoreBackend,
     options: StoreOptions,
-) -> Result<(Recovered, Box<dyn LogStore>, Arc<dyn HistoryStore>), StoreError> {
+) -> Result<(RecoveredLog, Box<dyn LogStore>, Arc<dyn HistoryStore>), StoreError> {
     let (recovered, store, history) = open_store(dir, backend, &options)?;
     Ok((recovered, Box::new(store), Arc::new(history)))
 }
 
 pub(crate) fn open_store(
     dir: &Path,
-    backend: Backend,
+    backend: StoreBackend,
     options: &StoreOptions,
-) -> Result<(Recovered, Store, EngineHistory), StoreError> {
+) -> Result<(RecoveredLog, JournalledStore, EngineHistory), StoreError> {
     options.validate()?;
     fs::create_dir_all(dir).map_err(StoreError::io("create", dir))?;
-    // It has everybody's commands and variables. A directory of another owner, such as a mounted volume, stays as it is.
+    // The store holds all users' commands and environment variables. This fails harmlessly on a directory with another
+    // owner, such as a mounted volume.
     let _ = fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700));
     remove_unfinished(dir)?;
-    let identity = Identity::of(options, backend);
+    let identity = StoreIdentity::new(options, backend);
     match identity.check(dir)? {
         None => create(dir, &identity, options)?,
-        Some(found) => renew(dir, found, &identity, options)?,
+        Some(stored) => upgrade(dir, stored, &identity, options)?,
     }
     load(dir, backend, options)
 }
 
-/// Brings an older store to today's format, and writes down what was not known of it.
-fn renew(
+/// Migrates an older store to the current format, and records the cluster id if it was unknown.
+fn upgrade(
     dir: &Path,
-    found: Identity,
-    now: &Identity,
+    stored: StoreIdentity,
+    current: &StoreIdentity,
     options: &StoreOptions,
 ) -> Result<(), StoreError> {
-    if found.version < now.version {
-        migrate::adopt(dir, options.cache_bytes, options.member)?;
+    if stored.version < current.version {
+        migrate::migrate_from_v1(dir, options.cache_bytes, options.member)?;
     }
-    let renewed = Identity {
-        cluster: found.cluster.clone().or_else(|| now.cluster.clone()),
-        ..now.clone()
+    let upgraded = StoreIdentity {
+        cluster: stored.cluster.clone().or_else(|| current.cluster.clone()),
+        ..current.clone()
     };
-    if renewed == found {
+    if upgraded == stored {
         Ok(())
     } else {
-        renewed.write(dir)
+        upgraded.write(dir)
     }
 }
 
 fn remove_unfinished(dir: &Path) -> Result<(), StoreError> {
-    for name in file::names_in(dir)?
+    for name in file::list_dir(dir)?
         .iter()
-        .filter(|n| n.ends_with(berth_host::UNFINISHED))
+        .filter(|n| n.ends_with(berth_host::UNFINISHED_SUFFIX))
     {
         file::remove_if_exists(&dir.join(name))?;
     }
     Ok(())
 }
 
-/// Makes a new store. The format file comes last: before it, nothing was ever acknowledged.
-fn create(dir: &Path, identity: &Identity, options: &StoreOptions) -> Result<(), StoreError> {
+/// Creates a store. The format file is written last, and nothing is acknowledged before it exists.
+fn create(dir: &Path, identity: &StoreIdentity, options: &StoreOptions) -> Result<(), StoreError> {
     remove_interrupted_creation(dir, options)?;
     AckedFile::create(dir)?;
-    Journal::create(dir, options.journal_bytes)?;
+    WriteAheadJournal::create(dir, options.journal_bytes)?;
     {
         let engine = open_engine(dir, identity.backend, options, true)?;
-        Image::blank().write(&*engine, 0)?;
+        LogTable::empty().write(&*engine, 0)?;
         engine.flush()?;
     }
     if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
@@ -103,59 +104,60 @@ fn create(dir: &Path, identity: &Identity, options: &StoreOptions) -> Result<(),
     identity.write(dir)
 }
 
-/// Without its format file a directory holds no store, or one whose making was cut short, or one that was tampered with.
+/// Cleans up a directory that has no format file. Fails if data was ever acknowledged, because the store was then
+/// tampered with.
 fn remove_interrupted_creation(dir: &Path, options: &StoreOptions) -> Result<(), StoreError> {
-    let names = file::names_in(dir)?;
-    let ours = [
-        acked::FILE,
-        journal::FILES[0],
-        journal::FILES[1],
-        sled_engine::DIR,
-        redb_engine::FILE,
+    let names = file::list_dir(dir)?;
+    let store_files = [
+        acked::FILE_NAME,
+        journal::FILE_NAMES[0],
+        journal::FILE_NAMES[1],
+        sled_engine::DIR_NAME,
+        redb_engine::FILE_NAME,
     ];
-    if !names.iter().any(|n| ours.contains(&n.as_str())) {
+    if !names.iter().any(|n| store_files.contains(&n.as_str())) {
         return Ok(());
     }
-    let path = dir.join(identity::FILE);
-    let damaged = || {
+    let path = dir.join(identity::FILE_NAME);
+    let corrupt = || {
         StoreError::corrupt(
             "the format file of a store in use is missing",
             &path,
             options.member,
         )
     };
-    let (_, acked) = AckedFile::open(dir, options.member).map_err(|_| damaged())?;
+    let (_, acked) = AckedFile::open(dir, options.member).map_err(|_| corrupt())?;
     if acked != Acked::default() {
-        return Err(damaged());
+        return Err(corrupt());
     }
-    let made = journal::FILES
+    let created = journal::FILE_NAMES
         .iter()
         .copied()
-        .chain([redb_engine::FILE, durable_sled::HISTORY]);
-    for name in made {
+        .chain([redb_engine::FILE_NAME, durable_sled::HISTORY_FILE]);
+    for name in created {
         file::remove_if_exists(&dir.join(name))?;
     }
     changelog::remove(dir)?;
-    let sled = dir.join(sled_engine::DIR);
-    if sled.exists() {
-        fs::remove_dir_all(&sled).map_err(StoreError::io("remove", &sled))?;
+    let sled_dir = dir.join(sled_engine::DIR_NAME);
+    if sled_dir.exists() {
+        fs::remove_dir_all(&sled_dir).map_err(StoreError::io("remove", &sled_dir))?;
     }
-    // Last: it says that nothing of all that was ever acknowledged.
-    file::remove_if_exists(&dir.join(acked::FILE))
+    // Remove this file last, because it is the proof that nothing was acknowledged.
+    file::remove_if_exists(&dir.join(acked::FILE_NAME))
 }
 
 fn open_engine(
     dir: &Path,
-    backend: Backend,
+    backend: StoreBackend,
     options: &StoreOptions,
     create: bool,
-) -> Result<Arc<dyn Engine>, StoreError> {
+) -> Result<Arc<dyn StorageEngine>, StoreError> {
     let (cache, member) = (options.cache_bytes, options.member);
     Ok(match backend {
-        Backend::Sled if create => Arc::new(DurableSled::create(dir, cache, member)?),
-        Backend::Sled => Arc::new(DurableSled::open(dir, cache, member)?),
-        Backend::Redb => Arc::new(RedbEngine::open(
-            &dir.join(redb_engine::FILE),
+        StoreBackend::Sled if create => Arc::new(DurableSled::create(dir, cache, member)?),
+        StoreBackend::Sled => Arc::new(DurableSled::open(dir, cache, member)?),
+        StoreBackend::Redb => Arc::new(RedbEngine::open(
+            &dir.join(redb_engine::FILE_NAME),
             create,
             cache,
             member,
@@ -165,47 +167,47 @@ fn open_engine(
 
 fn load(
     dir: &Path,
-    backend: Backend,
+    backend: StoreBackend,
     options: &StoreOptions,
-) -> Result<(Recovered, Store, EngineHistory), StoreError> {
+) -> Result<(RecoveredLog, JournalledStore, EngineHistory), StoreError> {
     let member = options.member;
     let engine = open_engine(dir, backend, options, false)?;
     let engine_path = dir.join(backend.name());
-    let mut image = Image::load(&*engine, &engine_path, member)?
+    let mut table = LogTable::load(&*engine, &engine_path, member)?
         .ok_or_else(|| StoreError::corrupt("vote and log are gone", &engine_path, member))?;
     let (acked_file, acked) = AckedFile::open(dir, member)?;
     let scan = journal::scan(dir, options.journal_bytes, member)?;
-    check_complete(dir, image.head().applied, &scan, acked, options)?;
+    check_complete(dir, table.head().applied, &scan, acked, options)?;
 
-    let mut recovered = image.recovered(&*engine, &engine_path, member)?;
-    let mut position = acked_position(&recovered, image.head().applied);
+    let mut recovered = table.recover(&*engine, &engine_path, member)?;
+    let mut position = acked_position(&recovered, table.head().applied);
     replay(
         dir,
         &scan,
-        &mut image,
+        &mut table,
         &mut recovered,
         &mut position,
         options,
     )?;
     check_acked(dir, acked, position, options)?;
     recovered
-        .check()
-        .map_err(|what| StoreError::corrupt(what, &engine_path, member))?;
+        .validate()
+        .map_err(|reason| StoreError::corrupt(reason, &engine_path, member))?;
     if let Some(snapshot) = &mut recovered.snapshot {
         *snapshot = snapshot_file::read(dir, &snapshot.meta, member)?;
     }
     snapshot_file::remove_others(dir, recovered.snapshot.as_ref().map(|s| &s.meta))?;
 
-    image.write(&*engine, position.seq)?;
+    table.write(&*engine, position.seq)?;
     engine.flush()?;
     let history = EngineHistory::load(Arc::clone(&engine)).map_err(|e| match e {
         StoreError::Engine { message, .. } => StoreError::corrupt(message, &engine_path, member),
         other => other,
     })?;
-    let journal = Journal::open(dir, &scan, position.seq)?;
+    let journal = WriteAheadJournal::open(dir, &scan, position.seq)?;
     let snapshot_index = recovered.snapshot.as_ref().map_or(0, |s| s.meta.index);
-    let applier = Applier::start(Arc::clone(&engine), image, position.seq)?;
-    let store = Store::new(
+    let applier = EngineApplier::start(Arc::clone(&engine), table, position.seq)?;
+    let store = JournalledStore::new(
         dir.to_owned(),
         engine,
         journal,
@@ -220,11 +222,11 @@ fn load(
 fn check_complete(
     dir: &Path,
     applied: u64,
-    scan: &Scan,
+    scan: &JournalScan,
     acked: Acked,
     options: &StoreOptions,
 ) -> Result<(), StoreError> {
-    let lost = |what: String| Err(StoreError::corrupt(what, dir, options.member));
+    let lost = |reason: String| Err(StoreError::corrupt(reason, dir, options.member));
     if scan.engine_flushed > applied {
         return lost(format!(
             "the storage engine lost what it had flushed: it ends at record {applied}, not {}",
@@ -232,54 +234,54 @@ fn check_complete(
         ));
     }
     let mut next = applied + 1;
-    for found in scan.records.iter().filter(|r| r.seq > applied) {
-        if found.seq != next {
+    for frame in scan.records.iter().filter(|r| r.seq > applied) {
+        if frame.seq != next {
             return lost(format!(
                 "acknowledged journal records {next} to {} are gone",
-                found.seq - 1
+                frame.seq - 1
             ));
         }
         next += 1;
     }
     let end = next - 1;
-    if end < scan.top.max(acked.seq) {
+    if end < scan.required_seq.max(acked.seq) {
         return lost(format!(
             "acknowledged journal records {next} to {} are gone",
-            scan.top.max(acked.seq)
+            scan.required_seq.max(acked.seq)
         ));
     }
     Ok(())
 }
 
-/// Carries what only the journal holds over into the engine's image and the result.
+/// Applies the journal records that the engine lacks to `table`, `recovered` and `position`.
 fn replay(
     dir: &Path,
-    scan: &Scan,
-    image: &mut Image,
-    recovered: &mut Recovered,
+    scan: &JournalScan,
+    table: &mut LogTable,
+    recovered: &mut RecoveredLog,
     position: &mut Acked,
     options: &StoreOptions,
 ) -> Result<(), StoreError> {
-    let applied = image.head().applied;
-    for found in scan.records.iter().filter(|r| r.seq > applied) {
-        let record = JournalRecord::decode(found.payload.clone()).map_err(|_| {
+    let applied = table.head().applied;
+    for frame in scan.records.iter().filter(|r| r.seq > applied) {
+        let record = JournalRecord::decode(frame.payload.clone()).map_err(|_| {
             StoreError::corrupt(
-                format!("journal record {} is unreadable", found.seq),
+                format!("journal record {} is unreadable", frame.seq),
                 dir,
                 options.member,
             )
         })?;
         for batch in record.batches {
-            image.stage(&batch);
-            note_acked(position, &batch);
+            table.stage(&batch);
+            advance_acked(position, &batch);
             recovered.apply(&batch.into_persist());
         }
-        position.seq = found.seq;
+        position.seq = frame.seq;
     }
     Ok(())
 }
 
-fn acked_position(recovered: &Recovered, applied: u64) -> Acked {
+fn acked_position(recovered: &RecoveredLog, applied: u64) -> Acked {
     Acked {
         seq: applied,
         term: recovered.hard_state.term,
@@ -288,7 +290,7 @@ fn acked_position(recovered: &Recovered, applied: u64) -> Acked {
     }
 }
 
-/// When nothing was written after the last acknowledgement, term, vote and end of the log must be what it says.
+/// If nothing was written after the last acknowledgement, the recovered term, vote and last index must match it.
 fn check_acked(
     dir: &Path,
     acked: Acked,
@@ -296,8 +298,8 @@ fn check_acked(
     options: &StoreOptions,
 ) -> Result<(), StoreError> {
     if acked.seq > 0 && acked.seq == position.seq && acked != position {
-        let what = format!("recovered {position:?}, but had acknowledged {acked:?}");
-        return Err(StoreError::corrupt(what, dir, options.member));
+        let reason = format!("recovered {position:?}, but had acknowledged {acked:?}");
+        return Err(StoreError::corrupt(reason, dir, options.member));
     }
     Ok(())
 }

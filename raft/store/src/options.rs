@@ -2,33 +2,32 @@
 
 use berth_raft::PeerId;
 
-/// Which storage engine keeps the tables.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Backend {
-    /// redb 4, the default: what it keeps needs no second copy.
+pub enum StoreBackend {
+    /// redb 4, the default, which needs no second copy of its data.
     #[default]
     Redb,
-    /// sled 0.34 for the log, built anew at every start.
+    /// sled 0.34 for the log, rebuilt at every start.
     Sled,
 }
 
-impl Backend {
+impl StoreBackend {
     /// The name used in configuration files.
     pub fn name(self) -> &'static str {
         match self {
-            Backend::Sled => "sled",
-            Backend::Redb => "redb",
+            StoreBackend::Sled => "sled",
+            StoreBackend::Redb => "redb",
         }
     }
 }
 
-impl std::str::FromStr for Backend {
+impl std::str::FromStr for StoreBackend {
     type Err = String;
 
-    fn from_str(s: &str) -> Result<Backend, String> {
+    fn from_str(s: &str) -> Result<StoreBackend, String> {
         match s {
-            "sled" => Ok(Backend::Sled),
-            "redb" => Ok(Backend::Redb),
+            "sled" => Ok(StoreBackend::Sled),
+            "redb" => Ok(StoreBackend::Redb),
             other => Err(format!(
                 "unknown storage `{other}`; there are redb and sled"
             )),
@@ -36,16 +35,15 @@ impl std::str::FromStr for Backend {
     }
 }
 
-/// Settings of a store.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// The member that the directory belongs to; written at creation and compared ever after.
+    /// The member that owns the directory. Recorded at creation and checked at every start.
     pub member: PeerId,
-    /// The cluster, where it is known; compared when both the directory and the caller know it.
+    /// The cluster id, if known. Checked only if both the directory and the caller have one.
     pub cluster: Option<String>,
     /// Memory of the engine's page cache. The log is read only at a start, and the kernel caches the history.
     pub cache_bytes: u64,
-    /// Size of each of the two journals. A journal is written over again once the engine has flushed what it holds.
+    /// Size of each of the two journals. A journal is reused once the engine has flushed what it holds.
     pub journal_bytes: u64,
 }
 
@@ -61,19 +59,19 @@ impl StoreOptions {
     }
 
     pub(crate) fn validate(&self) -> Result<(), crate::StoreError> {
-        let bad = |what: &str| Err(crate::StoreError::Invalid(what.to_owned()));
+        let invalid = |reason: &str| Err(crate::StoreError::Invalid(reason.to_owned()));
         if self.member == 0 {
-            return bad("a member id is never 0");
+            return invalid("a member id is never 0");
         }
         if self.journal_bytes < 4096 {
-            return bad("a journal is never smaller than 4096 bytes");
+            return invalid("a journal is never smaller than 4096 bytes");
         }
         if self
             .cluster
             .as_ref()
             .is_some_and(|c| c.is_empty() || c.contains('\n'))
         {
-            return bad("a cluster id is one line of text");
+            return invalid("a cluster id is one line of text");
         }
         Ok(())
     }

@@ -1,17 +1,19 @@
-//! Bytes of journal records and of the engine's values. Every stored value carries a checksum over its key and itself.
+//! The encoding of journal records and engine values. Every engine value carries a checksum over its key and itself.
 
-use berth_raft::{Entry, EntryKind, HardState, Membership, Persist, Snapshot, SnapshotMeta};
+use berth_raft::{
+    EntryKind, HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot, SnapshotMeta,
+};
 use bytes::Bytes;
 use prost::Message;
 
-/// One `persist` call: all its batches.
+/// All batches of one `persist` call.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct JournalRecord {
     #[prost(message, repeated, tag = "1")]
     pub(crate) batches: Vec<BatchRecord>,
 }
 
-/// One batch. Snapshot payloads are in files of their own.
+/// The stored form of a `PersistBatch`. Snapshot payloads are in separate files.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct BatchRecord {
     #[prost(bool, tag = "1")]
@@ -35,7 +37,7 @@ pub(crate) struct EntryRecord {
     #[prost(uint64, tag = "2")]
     pub(crate) term: u64,
     #[prost(bool, tag = "3")]
-    pub(crate) membership: bool,
+    pub(crate) is_membership: bool,
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) data: Bytes,
     #[prost(bytes = "bytes", tag = "5")]
@@ -70,51 +72,51 @@ pub(crate) struct SnapshotRecord {
     pub(crate) membership: Option<MembershipRecord>,
 }
 
-impl From<&Entry> for EntryRecord {
-    fn from(e: &Entry) -> EntryRecord {
+impl From<&RaftEntry> for EntryRecord {
+    fn from(entry: &RaftEntry) -> EntryRecord {
         EntryRecord {
-            index: e.index,
-            term: e.term,
-            membership: e.kind == EntryKind::Membership,
-            data: e.data.clone(),
-            change: e.change.clone(),
+            index: entry.index,
+            term: entry.term,
+            is_membership: entry.kind == EntryKind::Membership,
+            data: entry.data.clone(),
+            change: entry.change.clone(),
         }
     }
 }
 
-impl From<EntryRecord> for Entry {
-    fn from(e: EntryRecord) -> Entry {
-        let kind = if e.membership {
+impl From<EntryRecord> for RaftEntry {
+    fn from(entry: EntryRecord) -> RaftEntry {
+        let kind = if entry.is_membership {
             EntryKind::Membership
         } else {
             EntryKind::Normal
         };
-        Entry {
-            index: e.index,
-            term: e.term,
+        RaftEntry {
+            index: entry.index,
+            term: entry.term,
             kind,
-            data: e.data,
-            change: e.change,
+            data: entry.data,
+            change: entry.change,
         }
     }
 }
 
 impl From<HardState> for HardStateRecord {
-    fn from(h: HardState) -> HardStateRecord {
+    fn from(state: HardState) -> HardStateRecord {
         HardStateRecord {
-            term: h.term,
-            vote: h.vote,
-            commit: h.commit,
+            term: state.term,
+            vote: state.vote,
+            commit: state.commit,
         }
     }
 }
 
 impl From<HardStateRecord> for HardState {
-    fn from(h: HardStateRecord) -> HardState {
+    fn from(state: HardStateRecord) -> HardState {
         HardState {
-            term: h.term,
-            vote: h.vote,
-            commit: h.commit,
+            term: state.term,
+            vote: state.vote,
+            commit: state.commit,
         }
     }
 }
@@ -155,29 +157,32 @@ impl From<SnapshotRecord> for SnapshotMeta {
     }
 }
 
-impl From<&Persist> for BatchRecord {
-    fn from(p: &Persist) -> BatchRecord {
+impl From<&PersistBatch> for BatchRecord {
+    fn from(batch: &PersistBatch) -> BatchRecord {
         BatchRecord {
-            reset_log: p.reset_log,
-            entries: p.entries.iter().map(EntryRecord::from).collect(),
-            hard_state: p.hard_state.map(HardStateRecord::from),
-            membership: p.membership.as_ref().map(MembershipRecord::from),
-            snapshot: p.snapshot.as_ref().map(|s| SnapshotRecord::from(&s.meta)),
-            compact_to: p.compact_to,
+            reset_log: batch.reset_log,
+            entries: batch.entries.iter().map(EntryRecord::from).collect(),
+            hard_state: batch.hard_state.map(HardStateRecord::from),
+            membership: batch.membership.as_ref().map(MembershipRecord::from),
+            snapshot: batch
+                .snapshot
+                .as_ref()
+                .map(|s| SnapshotRecord::from(&s.meta)),
+            compact_to: batch.compact_to,
         }
     }
 }
 
 impl BatchRecord {
-    /// The batch again, its snapshot without payload.
-    pub(crate) fn into_persist(self) -> Persist {
-        Persist {
+    /// Converts back to a batch, whose snapshot has an empty payload.
+    pub(crate) fn into_persist(self) -> PersistBatch {
+        PersistBatch {
             number: 0,
             reset_log: self.reset_log,
-            entries: self.entries.into_iter().map(Entry::from).collect(),
+            entries: self.entries.into_iter().map(RaftEntry::from).collect(),
             hard_state: self.hard_state.map(HardState::from),
             membership: self.membership.map(Membership::from),
-            snapshot: self.snapshot.map(|s| Snapshot {
+            snapshot: self.snapshot.map(|s| RaftSnapshot {
                 meta: s.into(),
                 data: Bytes::new(),
             }),
@@ -186,18 +191,18 @@ impl BatchRecord {
         }
     }
 
-    /// Payload bytes, for deciding when a group of batches is large.
+    /// Estimated size, used to decide when a group of batches is large enough to apply.
     pub(crate) fn payload_bytes(&self) -> usize {
         self.entries
             .iter()
-            .map(|e| e.data.len() + e.change.len() + 32)
+            .map(|entry| entry.data.len() + entry.change.len() + 32)
             .sum::<usize>()
             + 64
     }
 }
 
-/// Puts a checksum over key and value in front of the value.
-pub(crate) fn seal(key: &[u8], value: &impl Message) -> Vec<u8> {
+/// Encodes a value, prefixed by a checksum over key and value.
+pub(crate) fn encode_value(key: &[u8], value: &impl Message) -> Vec<u8> {
     let mut out = vec![0; 4];
     out.reserve(value.encoded_len());
     value.encode_raw(&mut out);
@@ -206,10 +211,10 @@ pub(crate) fn seal(key: &[u8], value: &impl Message) -> Vec<u8> {
     out
 }
 
-/// Takes a sealed value apart; `None` if it is not as it was written.
-pub(crate) fn unseal<M: Message + Default>(key: &[u8], sealed: Bytes) -> Option<M> {
-    let crc = sealed.get(..4)?;
-    let value = sealed.slice(4..);
+/// Decodes the output of `encode_value`. Returns `None` if it is corrupt.
+pub(crate) fn decode_value<M: Message + Default>(key: &[u8], stored: Bytes) -> Option<M> {
+    let crc = stored.get(..4)?;
+    let value = stored.slice(4..);
     (checksum(key, &value).to_le_bytes() == crc)
         .then(|| M::decode(value).ok())
         .flatten()

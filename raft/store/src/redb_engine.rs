@@ -1,4 +1,4 @@
-//! redb 4: the engine of new stores, and the place of finished jobs for both.
+//! The redb engine. It is the default for new stores, and holds the job history under both backends.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,24 +7,23 @@ use std::path::Path;
 use berth_raft::PeerId;
 use redb::{Database, Durability, ReadableDatabase, TableDefinition};
 
-use crate::engine::{Change, Engine, Pair, Range, Space};
+use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue, StorageEngine};
 use crate::{StoreError, file};
 
-/// File of the engine inside the store.
-pub(crate) const FILE: &str = "redb";
+pub(crate) const FILE_NAME: &str = "redb";
 
-type Table = TableDefinition<'static, &'static [u8], &'static [u8]>;
+type BytesTable = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
-const LOG: Table = TableDefinition::new("raft");
-const HISTORY: Table = TableDefinition::new("history");
+const LOG: BytesTable = TableDefinition::new("raft");
+const HISTORY: BytesTable = TableDefinition::new("history");
 
-/// An open redb database.
 pub(crate) struct RedbEngine {
     db: Database,
 }
 
 impl RedbEngine {
-    /// Opens the database at `path`, making it if `create`. Anything but a database that can be read is damage.
+    /// Opens the database at `path`, or creates it if `create` is set. A missing or unreadable file counts as
+    /// corruption.
     pub(crate) fn open(
         path: &Path,
         create: bool,
@@ -52,9 +51,9 @@ impl RedbEngine {
             Ok(Err(e @ redb::DatabaseError::DatabaseAlreadyOpen)) => {
                 return Err(engine_error("open", e));
             }
-            // A disk that is full or refuses is no damage.
+            // A full disk or a denied permission is not corruption.
             Ok(Err(redb::DatabaseError::Storage(redb::StorageError::Io(e))))
-                if file::is_refusal(&e) =>
+                if file::is_environment_error(&e) =>
             {
                 return Err(StoreError::io("open", path)(e));
             }
@@ -75,37 +74,39 @@ impl RedbEngine {
         };
         let engine = RedbEngine { db };
         if create {
-            engine.apply(Space::Log, Vec::new())?;
-            engine.apply(Space::History, Vec::new())?;
+            engine.apply(KeySpace::Log, Vec::new())?;
+            engine.apply(KeySpace::History, Vec::new())?;
             engine.flush()?;
         }
         Ok(engine)
     }
 }
 
-fn table(space: Space) -> Table {
+fn table(space: KeySpace) -> BytesTable {
     match space {
-        Space::Log => LOG,
-        Space::History => HISTORY,
+        KeySpace::Log => LOG,
+        KeySpace::History => HISTORY,
     }
 }
 
-fn engine_error(what: &'static str, e: impl std::fmt::Display) -> StoreError {
+fn engine_error(operation: &'static str, e: impl std::fmt::Display) -> StoreError {
     StoreError::Engine {
-        what,
+        operation,
         message: e.to_string(),
     }
 }
 
-type Guard<'a> = redb::AccessGuard<'a, &'static [u8]>;
+type BytesGuard<'a> = redb::AccessGuard<'a, &'static [u8]>;
 
-fn pair_of(found: Result<(Guard<'_>, Guard<'_>), redb::StorageError>) -> Result<Pair, StoreError> {
-    let (key, value) = found.map_err(|e| engine_error("read", e))?;
+fn to_key_value(
+    row: Result<(BytesGuard<'_>, BytesGuard<'_>), redb::StorageError>,
+) -> Result<KeyValue, StoreError> {
+    let (key, value) = row.map_err(|e| engine_error("read", e))?;
     Ok((key.value().to_vec(), value.value().to_vec()))
 }
 
-impl Engine for RedbEngine {
-    fn apply(&self, space: Space, changes: Vec<Change>) -> Result<(), StoreError> {
+impl StorageEngine for RedbEngine {
+    fn apply(&self, space: KeySpace, changes: Vec<KeyChange>) -> Result<(), StoreError> {
         let mut tx = self
             .db
             .begin_write()
@@ -139,7 +140,7 @@ impl Engine for RedbEngine {
         tx.commit().map_err(|e| engine_error("flush", e))
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let tx = self.db.begin_read().map_err(|e| engine_error("begin", e))?;
         let table = tx
             .open_table(table(space))
@@ -148,18 +149,18 @@ impl Engine for RedbEngine {
         Ok(value.map(|v| v.value().to_vec()))
     }
 
-    fn range(&self, space: Space, range: Range<'_>) -> Result<Vec<Pair>, StoreError> {
+    fn range(&self, space: KeySpace, range: KeyRange<'_>) -> Result<Vec<KeyValue>, StoreError> {
         let tx = self.db.begin_read().map_err(|e| engine_error("begin", e))?;
         let table = tx
             .open_table(table(space))
             .map_err(|e| engine_error("open a table", e))?;
-        let found = table
+        let rows = table
             .range(range.from..range.to)
             .map_err(|e| engine_error("read", e))?;
         if range.backwards {
-            found.rev().take(range.limit).map(pair_of).collect()
+            rows.rev().take(range.limit).map(to_key_value).collect()
         } else {
-            found.take(range.limit).map(pair_of).collect()
+            rows.take(range.limit).map(to_key_value).collect()
         }
     }
 }

@@ -1,7 +1,7 @@
-//! sled 0.34.7 as it is, with repairs of what a process that was killed during its start can leave behind.
+//! A thin wrapper of sled 0.34.7, which also repairs what a process killed during start-up leaves behind.
 //!
-//! Its flush waits for `sync_file_range`, which neither flushes the disk's cache nor commits the file's size, and values above
-//! some 128 KiB lie in files that it never syncs. So nothing here is durable.
+//! Nothing here is durable. sled's flush waits for `sync_file_range`, which neither flushes the disk's cache nor
+//! commits the file's size, and values above about 128 KiB go into files that it never syncs.
 
 use std::fs::{self, File};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,16 +10,14 @@ use std::time::{Duration, Instant};
 
 use berth_raft::PeerId;
 
-use crate::engine::{Change, Pair, Range, Space};
+use crate::engine::{KeyChange, KeyRange, KeySpace, KeyValue};
 use crate::{StoreError, file};
 
-/// Directory of the engine inside the store.
-pub(crate) const DIR: &str = "sled";
+pub(crate) const DIR_NAME: &str = "sled";
 
-/// sled's own file of pages.
+/// sled's page file.
 const DB_FILE: &str = "db";
 
-/// An open sled database.
 pub(crate) struct SledEngine {
     db: sled::Db,
     log: sled::Tree,
@@ -28,7 +26,8 @@ pub(crate) struct SledEngine {
 }
 
 impl SledEngine {
-    /// Opens the database in `dir`, making it if `create`. Anything but a database that can be read is damage.
+    /// Opens the database in `dir`, or creates it if `create` is set. A missing or unreadable file counts as
+    /// corruption.
     pub(crate) fn open(
         dir: &Path,
         create: bool,
@@ -55,8 +54,8 @@ impl SledEngine {
         })
     }
 
-    /// Waits until sled has let go of its files; on a disk that takes nothing, for ever.
-    pub(crate) fn end(self) -> Result<(), StoreError> {
+    /// Closes the database and waits until sled has released its files. Blocks for ever if the disk accepts no writes.
+    pub(crate) fn close(self) -> Result<(), StoreError> {
         let SledEngine {
             db,
             log,
@@ -64,21 +63,21 @@ impl SledEngine {
             dir,
         } = self;
         // sled asserts where it could return an error.
-        let ended = catch_unwind(AssertUnwindSafe(|| drop((log, history, db))));
-        ended.map_err(|_| StoreError::Failed("sled panicked while closing".to_owned()))?;
-        await_end(&dir.join(DB_FILE))
+        let closed = catch_unwind(AssertUnwindSafe(|| drop((log, history, db))));
+        closed.map_err(|_| StoreError::Failed("sled panicked while closing".to_owned()))?;
+        wait_for_unlock(&dir.join(DB_FILE))
     }
 
-    fn tree(&self, space: Space) -> &sled::Tree {
+    fn tree(&self, space: KeySpace) -> &sled::Tree {
         match space {
-            Space::Log => &self.log,
-            Space::History => &self.history,
+            KeySpace::Log => &self.log,
+            KeySpace::History => &self.history,
         }
     }
 }
 
 impl SledEngine {
-    pub(crate) fn apply(&self, space: Space, changes: Vec<Change>) -> Result<(), StoreError> {
+    pub(crate) fn apply(&self, space: KeySpace, changes: Vec<KeyChange>) -> Result<(), StoreError> {
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
             match value {
@@ -91,7 +90,7 @@ impl SledEngine {
             .map_err(|e| engine_error("write", e))
     }
 
-    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let value = self
             .tree(space)
             .get(key)
@@ -99,28 +98,32 @@ impl SledEngine {
         Ok(value.map(|v| v.to_vec()))
     }
 
-    pub(crate) fn range(&self, space: Space, range: Range<'_>) -> Result<Vec<Pair>, StoreError> {
+    pub(crate) fn range(
+        &self,
+        space: KeySpace,
+        range: KeyRange<'_>,
+    ) -> Result<Vec<KeyValue>, StoreError> {
         let pair = |r: sled::Result<(sled::IVec, sled::IVec)>| {
             r.map(|(k, v)| (k.to_vec(), v.to_vec()))
                 .map_err(|e| engine_error("read", e))
         };
-        let found = self
+        let rows = self
             .tree(space)
             .range(range.from.to_vec()..range.to.to_vec());
         if range.backwards {
-            found.rev().take(range.limit).map(pair).collect()
+            rows.rev().take(range.limit).map(pair).collect()
         } else {
-            found.take(range.limit).map(pair).collect()
+            rows.take(range.limit).map(pair).collect()
         }
     }
 }
 
 /// sled's own threads hold its files for a moment after the database is dropped.
-fn await_end(pages: &Path) -> Result<(), StoreError> {
+fn wait_for_unlock(pages: &Path) -> Result<(), StoreError> {
     let file = File::open(pages).map_err(StoreError::io("open", pages))?;
-    let until = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     while file.try_lock().is_err() {
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             return Err(StoreError::Failed("sled's threads do not end".to_owned()));
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -128,14 +131,14 @@ fn await_end(pages: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn engine_error(what: &'static str, e: sled::Error) -> StoreError {
+fn engine_error(operation: &'static str, e: sled::Error) -> StoreError {
     StoreError::Engine {
-        what,
+        operation,
         message: e.to_string(),
     }
 }
 
-/// sled takes a missing or empty file for a new database.
+/// sled would treat a missing or empty file as a new database.
 fn check_pages(path: &Path, member: PeerId) -> Result<(), StoreError> {
     match fs::metadata(path).map(|m| m.len()) {
         Ok(0) => Err(StoreError::corrupt("sled's file is empty", path, member)),
@@ -153,49 +156,48 @@ fn open_or_repair(
 ) -> Result<sled::Db, StoreError> {
     let first = match open_database(dir, cache_bytes) {
         Ok(db) => return Ok(db),
-        Err(OpenError::Busy(message)) => {
+        Err(SledOpenError::Busy(message)) => {
             return Err(StoreError::Engine {
-                what: "open",
+                operation: "open",
                 message,
             });
         }
-        Err(OpenError::Refused(e)) => return Err(StoreError::io("open", dir)(e)),
-        Err(OpenError::Damaged(first)) => first,
+        Err(SledOpenError::Io(e)) => return Err(StoreError::io("open", dir)(e)),
+        Err(SledOpenError::Corrupt(first)) => first,
     };
     set_snapshots_aside(dir)?;
     open_database(dir, cache_bytes).map_err(|second| {
-        let what = format!("sled cannot read its file: {first}; without its snapshots: {second}");
-        StoreError::corrupt(what, pages_path, member)
+        let reason = format!("sled cannot read its file: {first}; without its snapshots: {second}");
+        StoreError::corrupt(reason, pages_path, member)
     })
 }
 
 #[derive(Debug, thiserror::Error)]
-enum OpenError {
+enum SledOpenError {
     #[error("{0}")]
     Busy(String),
     #[error("{0}")]
-    Refused(std::io::Error),
+    Io(std::io::Error),
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
-/// How long an open waits for the lock: sled's own threads, or a process that was just killed, let go of it a moment
-/// after the database is closed.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+/// sled's threads, or a process that was just killed, release the lock only a moment after the database is closed.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn open_database(dir: &Path, cache_bytes: u64) -> Result<sled::Db, OpenError> {
-    let until = Instant::now() + LOCK_PATIENCE;
+fn open_database(dir: &Path, cache_bytes: u64) -> Result<sled::Db, SledOpenError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match try_open(dir, cache_bytes) {
-            Err(OpenError::Busy(_)) if Instant::now() < until => {
+            Err(SledOpenError::Busy(_)) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            outcome => return outcome,
+            result => return result,
         }
     }
 }
 
-fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, OpenError> {
+fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, SledOpenError> {
     let config = sled::Config::new()
         .path(dir)
         .cache_capacity(cache_bytes)
@@ -205,12 +207,12 @@ fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, OpenError> {
     // sled asserts where it could return an error.
     match catch_unwind(AssertUnwindSafe(|| config.open())) {
         Ok(Ok(db)) => Ok(db),
-        Ok(Err(sled::Error::Io(e))) if e.to_string().contains("lock") => Err(OpenError::Busy(
+        Ok(Err(sled::Error::Io(e))) if e.to_string().contains("lock") => Err(SledOpenError::Busy(
             format!("another process uses {}: {e}", dir.display()),
         )),
-        Ok(Err(sled::Error::Io(e))) if file::is_refusal(&e) => Err(OpenError::Refused(e)),
-        Ok(Err(e)) => Err(OpenError::Damaged(e.to_string())),
-        Err(panic) => Err(OpenError::Damaged(
+        Ok(Err(sled::Error::Io(e))) if file::is_environment_error(&e) => Err(SledOpenError::Io(e)),
+        Ok(Err(e)) => Err(SledOpenError::Corrupt(e.to_string())),
+        Err(panic) => Err(SledOpenError::Corrupt(
             panic
                 .downcast_ref::<String>()
                 .cloned()
@@ -219,8 +221,7 @@ fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, OpenError> {
     }
 }
 
-/// sled writes `snap.<lsn>.generating` but skips only `*.in___motion` when it looks for snapshots, so one that was cut
-/// short makes it refuse to open.
+/// sled writes `snap.<lsn>.generating` but skips only `*.in___motion` when it looks for snapshots, so a partial one makes it refuse to open.
 fn remove_half_written_snapshots(dir: &Path) -> Result<(), StoreError> {
     for name in sled_snapshots(dir)?.filter(|n| n.ends_with(".generating")) {
         let path = dir.join(name);
@@ -241,7 +242,7 @@ fn set_snapshots_aside(dir: &Path) -> Result<(), StoreError> {
 }
 
 fn sled_snapshots(dir: &Path) -> Result<impl Iterator<Item = String>, StoreError> {
-    Ok(file::names_in(dir)?
+    Ok(file::list_dir(dir)?
         .into_iter()
         .filter(|n| n.starts_with("snap.")))
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use berth_raft::{PeerId, Snapshot, SnapshotMeta};
+use berth_raft::{PeerId, RaftSnapshot, SnapshotMeta};
 use bytes::Bytes;
 use prost::Message;
 
@@ -20,7 +20,7 @@ fn path(dir: &Path, meta: &SnapshotMeta) -> PathBuf {
 }
 
 /// Writes a snapshot; it is durable on return.
-pub(crate) fn write(dir: &Path, snapshot: &Snapshot) -> Result<(), StoreError> {
+pub(crate) fn write(dir: &Path, snapshot: &RaftSnapshot) -> Result<(), StoreError> {
     let path = path(dir, &snapshot.meta);
     let position = SnapshotRecord::from(&snapshot.meta).encode_to_vec();
     let mut header = Vec::with_capacity(HEADER_BYTES);
@@ -32,50 +32,50 @@ pub(crate) fn write(dir: &Path, snapshot: &Snapshot) -> Result<(), StoreError> {
     file::write_atomically(&path, &[&header, &position, &snapshot.data])
 }
 
-/// Reads the snapshot at `meta`; anything but exactly that snapshot is damage.
+/// Reads the snapshot at `meta`. A missing, torn or different snapshot counts as corruption.
 pub(crate) fn read(
     dir: &Path,
     meta: &SnapshotMeta,
     member: PeerId,
-) -> Result<Snapshot, StoreError> {
+) -> Result<RaftSnapshot, StoreError> {
     let path = path(dir, meta);
-    let damaged = |what: &str| StoreError::corrupt(what, &path, member);
-    let bytes = file::read_if_exists(&path)?.ok_or_else(|| damaged("the snapshot is missing"))?;
+    let corrupt = |reason: &str| StoreError::corrupt(reason, &path, member);
+    let bytes = file::read_if_exists(&path)?.ok_or_else(|| corrupt("the snapshot is missing"))?;
     let bytes = Bytes::from(bytes);
-    let snapshot = decode(&bytes).ok_or_else(|| damaged("the snapshot is torn or damaged"))?;
+    let snapshot = decode(&bytes).ok_or_else(|| corrupt("the snapshot is torn or damaged"))?;
     if snapshot.meta != *meta {
-        return Err(damaged("the snapshot is of another position"));
+        return Err(corrupt("the snapshot is of another position"));
     }
     Ok(snapshot)
 }
 
-fn decode(bytes: &Bytes) -> Option<Snapshot> {
+fn decode(bytes: &Bytes) -> Option<RaftSnapshot> {
     let header = bytes.get(..HEADER_BYTES)?;
     let position_bytes = u32::from_le_bytes(header[8..12].try_into().ok()?) as usize;
     let data_bytes = usize::try_from(u64::from_le_bytes(header[16..24].try_into().ok()?)).ok()?;
-    let data_at = HEADER_BYTES.checked_add(position_bytes)?;
-    if &header[..8] != MAGIC || bytes.len() != data_at.checked_add(data_bytes)? {
+    let data_offset = HEADER_BYTES.checked_add(position_bytes)?;
+    if &header[..8] != MAGIC || bytes.len() != data_offset.checked_add(data_bytes)? {
         return None;
     }
-    let position = bytes.slice(HEADER_BYTES..data_at);
-    let data = bytes.slice(data_at..);
-    let sums = [&position, &data].map(|part| crc32fast::hash(part).to_le_bytes());
-    if sums[0] != header[12..16] || sums[1] != header[24..28] {
+    let position = bytes.slice(HEADER_BYTES..data_offset);
+    let data = bytes.slice(data_offset..);
+    let crcs = [&position, &data].map(|part| crc32fast::hash(part).to_le_bytes());
+    if crcs[0] != header[12..16] || crcs[1] != header[24..28] {
         return None;
     }
-    Some(Snapshot {
+    Some(RaftSnapshot {
         meta: SnapshotRecord::decode(position).ok()?.into(),
         data,
     })
 }
 
-/// Removes every snapshot but the one at `keep`; only while none is being written.
+/// Removes every snapshot except `keep`. Must not run while a snapshot is being written.
 pub(crate) fn remove_others(dir: &Path, keep: Option<&SnapshotMeta>) -> Result<(), StoreError> {
     let kept = keep.map(|meta| path(dir, meta));
     remove_where(dir, |path, _| Some(path) != kept.as_deref())
 }
 
-/// Removes the snapshots before `keep`. A newer one may be under way.
+/// Removes the snapshots before `keep`. Safe while a newer one is being written.
 pub(crate) fn remove_older(dir: &Path, keep: &SnapshotMeta) -> Result<(), StoreError> {
     remove_where(dir, |_, index| {
         index.is_some_and(|index| index < keep.index)
@@ -84,15 +84,15 @@ pub(crate) fn remove_older(dir: &Path, keep: &SnapshotMeta) -> Result<(), StoreE
 
 fn remove_where(
     dir: &Path,
-    is_removed: impl Fn(&Path, Option<u64>) -> bool,
+    should_remove: impl Fn(&Path, Option<u64>) -> bool,
 ) -> Result<(), StoreError> {
-    for name in file::names_in(dir)? {
+    for name in file::list_dir(dir)? {
         let Some(position) = name.strip_prefix(PREFIX) else {
             continue;
         };
         let index = position.split('-').next().and_then(|n| n.parse().ok());
         let path = dir.join(&name);
-        if is_removed(&path, index) {
+        if should_remove(&path, index) {
             file::remove_if_exists(&path)?;
         }
     }

@@ -1,23 +1,23 @@
-//! Writing batches: journal first, engine later.
+//! The write path: batches go to the journal first, and to the engine later.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread::JoinHandle;
 
-use berth_raft::{Persist, Snapshot};
+use berth_raft::{PersistBatch, RaftSnapshot};
 
 use crate::acked::{Acked, AckedFile};
-use crate::applier::{Applier, Group};
-use crate::engine::Engine;
-use crate::journal::Journal;
+use crate::applier::{BatchGroup, EngineApplier};
+use crate::engine::StorageEngine;
+use crate::journal::WriteAheadJournal;
 use crate::record::{BatchRecord, JournalRecord, MembershipRecord, SnapshotRecord};
 use crate::{StoreError, snapshot_file};
 
-/// Batches are carried into the engine in groups of at least this many records ...
+/// Pending batches are passed to the engine once they span this many journal records, or `GROUP_BYTES`.
 const GROUP_RECORDS: usize = 128;
 
-/// ... or this many bytes: the more, the less the engine writes that is replaced soon after.
+/// Larger groups save engine writes that would be overwritten soon after.
 const GROUP_BYTES: usize = 256 << 10;
 
 /// The durable log of a member.
@@ -28,46 +28,46 @@ pub trait LogStore: Send {
     ///
     /// # Errors
     /// Any error is final: the member must stop, because it no longer knows what the disk holds.
-    fn persist(&mut self, batches: &[Persist]) -> Result<(), StoreError>;
+    fn persist(&mut self, batches: &[PersistBatch]) -> Result<(), StoreError>;
 }
 
 /// A compaction whose snapshot is being written.
-struct Compaction {
+struct RunningCompaction {
     batch: BatchRecord,
     done: Receiver<Result<(), StoreError>>,
     thread: JoinHandle<()>,
 }
 
-/// The store on journal and engine.
-pub(crate) struct Store {
+/// A `LogStore` made of a write-ahead journal in front of a storage engine.
+pub(crate) struct JournalledStore {
     pub(crate) dir: PathBuf,
-    pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) journal: Journal,
+    pub(crate) engine: Arc<dyn StorageEngine>,
+    pub(crate) journal: WriteAheadJournal,
     pub(crate) acked_file: AckedFile,
     pub(crate) acked: Acked,
     /// Index of the newest snapshot that the log refers to.
     pub(crate) snapshot_index: u64,
     /// `None` only while the store is being dropped.
-    applier: Option<Applier>,
+    applier: Option<EngineApplier>,
     pending: Vec<BatchRecord>,
     pending_records: usize,
     pending_bytes: usize,
-    compaction: Option<Compaction>,
-    /// The newest compaction that came while another was under way.
-    queued: Option<(Snapshot, BatchRecord)>,
+    compaction: Option<RunningCompaction>,
+    /// The latest compaction that waits for the running one to finish.
+    queued: Option<(RaftSnapshot, BatchRecord)>,
     failure: Option<String>,
 }
 
-impl Store {
+impl JournalledStore {
     pub(crate) fn new(
         dir: PathBuf,
-        engine: Arc<dyn Engine>,
-        journal: Journal,
+        engine: Arc<dyn StorageEngine>,
+        journal: WriteAheadJournal,
         acked: (AckedFile, Acked),
         snapshot_index: u64,
-        applier: Applier,
-    ) -> Store {
-        Store {
+        applier: EngineApplier,
+    ) -> JournalledStore {
+        JournalledStore {
             dir,
             engine,
             journal,
@@ -84,14 +84,14 @@ impl Store {
         }
     }
 
-    fn applier(&self) -> Result<&Applier, StoreError> {
+    fn applier(&self) -> Result<&EngineApplier, StoreError> {
         self.applier
             .as_ref()
             .ok_or_else(|| StoreError::Failed("the store is closed".to_owned()))
     }
 
-    fn write(&mut self, batches: &[Persist]) -> Result<(), StoreError> {
-        self.applier()?.check()?;
+    fn write(&mut self, batches: &[PersistBatch]) -> Result<(), StoreError> {
+        self.applier()?.check_failure()?;
         let mut record = JournalRecord::default();
         let mut installed = None;
         for persist in batches {
@@ -103,11 +103,11 @@ impl Store {
                     installed = Some(snapshot.meta.clone());
                 }
                 Some(snapshot) => {
-                    let mut later = take_compaction(&mut batch);
-                    // The one it replaces may have given up more of the log.
-                    let given_up = self.queued.take().and_then(|(_, b)| b.compact_to);
-                    later.compact_to = later.compact_to.max(given_up);
-                    self.queued = Some((snapshot.clone(), later));
+                    let mut deferred = take_compaction(&mut batch);
+                    // The queued compaction that this one replaces may have dropped more of the log.
+                    let superseded = self.queued.take().and_then(|(_, b)| b.compact_to);
+                    deferred.compact_to = deferred.compact_to.max(superseded);
+                    self.queued = Some((snapshot.clone(), deferred));
                 }
                 None => {}
             }
@@ -115,7 +115,7 @@ impl Store {
                 record.batches.push(batch);
             }
         }
-        let compacted = self.finished_compaction()?;
+        let compacted = self.poll_compaction()?;
         let finished = compacted
             .as_ref()
             .and_then(|c| c.snapshot.clone())
@@ -130,7 +130,7 @@ impl Store {
         Ok(())
     }
 
-    /// One record, one flush.
+    /// Writes one journal record with one flush, and queues its batches for the engine.
     fn append(&mut self, record: JournalRecord) -> Result<(), StoreError> {
         if record.batches.is_empty() {
             return Ok(());
@@ -141,11 +141,11 @@ impl Store {
         {
             self.switch_journal()?;
         }
-        let flushed = self.applier()?.flushed();
+        let flushed = self.applier()?.flushed_seq();
         let seq = self.journal.append(&record, flushed)?;
         self.acked.seq = seq;
         for batch in &record.batches {
-            note_acked(&mut self.acked, batch);
+            advance_acked(&mut self.acked, batch);
         }
         self.acked_file.write(&self.acked)?;
         self.pending_records += 1;
@@ -161,13 +161,14 @@ impl Store {
         Ok(())
     }
 
-    /// Goes on in the other file, once the engine has flushed what that one holds, and has this one flushed meanwhile.
+    /// Switches journal files once the engine has flushed the inactive file's records. Also requests a flush of the
+    /// active file's.
     fn switch_journal(&mut self) -> Result<(), StoreError> {
         self.push_pending(true)?;
         self.applier()?
-            .wait_flushed(self.journal.last_seq_of_other())?;
+            .wait_flushed(self.journal.inactive_last_seq())?;
         self.acked_file.sync()?;
-        self.journal.switch();
+        self.journal.switch_file();
         Ok(())
     }
 
@@ -175,15 +176,15 @@ impl Store {
         let batches = std::mem::take(&mut self.pending);
         (self.pending_records, self.pending_bytes) = (0, 0);
         let seq = self.journal.last_seq();
-        self.applier()?.push(Group {
+        self.applier()?.push(BatchGroup {
             seq,
             batches,
             flush,
         })
     }
 
-    /// The batch of a compaction whose snapshot is durable now.
-    fn finished_compaction(&mut self) -> Result<Option<BatchRecord>, StoreError> {
+    /// Returns the running compaction's batch once its snapshot is durable.
+    fn poll_compaction(&mut self) -> Result<Option<BatchRecord>, StoreError> {
         let Some(compaction) = &self.compaction else {
             return Ok(None);
         };
@@ -192,7 +193,7 @@ impl Store {
             Err(TryRecvError::Disconnected) => {
                 return Err(StoreError::Failed("the snapshot thread is gone".to_owned()));
             }
-            Ok(outcome) => outcome?,
+            Ok(result) => result?,
         }
         let done = self.compaction.take().map(|c| c.batch);
         Ok(done.filter(|b| {
@@ -212,18 +213,18 @@ impl Store {
             return Ok(());
         };
         let (dir, engine) = (self.dir.clone(), Arc::clone(&self.engine));
-        let (send, done) = channel();
+        let (sender, done) = channel();
         let thread = std::thread::Builder::new()
             .name("berth-store-snapshot".to_owned())
             .spawn(move || {
-                let outcome = snapshot_file::write(&dir, &snapshot).and_then(|()| engine.flush());
-                let _ = send.send(outcome);
+                let result = snapshot_file::write(&dir, &snapshot).and_then(|()| engine.flush());
+                let _ = sender.send(result);
             })
             .map_err(|e| StoreError::Engine {
-                what: "start a thread",
+                operation: "start a thread",
                 message: e.to_string(),
             })?;
-        self.compaction = Some(Compaction {
+        self.compaction = Some(RunningCompaction {
             batch,
             done,
             thread,
@@ -239,22 +240,22 @@ impl Store {
         }
     }
 
-    /// Closes the store and says whether that worked.
+    /// Closes the store and, unlike dropping it, reports errors.
     pub(crate) fn finish(mut self) -> Result<(), StoreError> {
         self.close()
             .inspect_err(|e| self.failure = Some(e.to_string()))
     }
 
-    /// Finishes what is under way and flushes the engine.
+    /// Completes all compactions and flushes the engine.
     fn close(&mut self) -> Result<(), StoreError> {
         loop {
             self.start_queued_compaction()?;
             let Some(compaction) = self.compaction.take() else {
                 break;
             };
-            let outcome = compaction.done.recv();
+            let result = compaction.done.recv();
             let _ = compaction.thread.join();
-            outcome.map_err(|_| StoreError::Failed("the snapshot thread is gone".to_owned()))??;
+            result.map_err(|_| StoreError::Failed("the snapshot thread is gone".to_owned()))??;
             let meta = compaction
                 .batch
                 .snapshot
@@ -274,8 +275,8 @@ impl Store {
     }
 }
 
-impl LogStore for Store {
-    fn persist(&mut self, batches: &[Persist]) -> Result<(), StoreError> {
+impl LogStore for JournalledStore {
+    fn persist(&mut self, batches: &[PersistBatch]) -> Result<(), StoreError> {
         if let Some(failure) = &self.failure {
             return Err(StoreError::Failed(failure.clone()));
         }
@@ -284,19 +285,19 @@ impl LogStore for Store {
     }
 }
 
-impl Drop for Store {
+impl Drop for JournalledStore {
     fn drop(&mut self) {
         if self.failure.is_none()
             && let Err(e) = self.close()
         {
-            // The journal has everything; the next start carries it over.
+            // No data is lost, because the next start replays the journal.
             tracing::warn!(error = %e, "closing the store");
         }
         drop(self.applier.take());
     }
 }
 
-/// Takes out of a batch what has to wait for its snapshot.
+/// Splits off the parts of a batch that must wait until its snapshot is durable.
 fn take_compaction(batch: &mut BatchRecord) -> BatchRecord {
     let (snapshot, membership): (Option<SnapshotRecord>, Option<MembershipRecord>) =
         (batch.snapshot.take(), batch.membership.take());
@@ -308,8 +309,8 @@ fn take_compaction(batch: &mut BatchRecord) -> BatchRecord {
     }
 }
 
-/// What a batch adds to what is acknowledged.
-pub(crate) fn note_acked(acked: &mut Acked, batch: &BatchRecord) {
+/// Updates the acknowledged term, vote and last index from a batch.
+pub(crate) fn advance_acked(acked: &mut Acked, batch: &BatchRecord) {
     if let (true, Some(snapshot)) = (batch.reset_log, &batch.snapshot) {
         acked.last_index = snapshot.index;
     }

@@ -1,21 +1,21 @@
-//! The shortest way through the facade.
+//! Minimal use of the facade, without faults.
 
-use berth_raft::{Config, EntryKind, Membership, Raft, Ready, Recovered, Role};
+use berth_raft::{EntryKind, Membership, RaftConfig, RaftNode, RaftReady, RaftRole, RecoveredLog};
 use bytes::Bytes;
 
-/// Executes everything at once, with a disk that never fails; returns what was applied.
-fn settle(nodes: &mut [(Raft, Recovered)], applied: &mut [Vec<(u64, Bytes)>]) {
+/// Executes all outputs at once, with a disk that never fails, and appends committed entries to `applied`.
+fn run_until_idle(nodes: &mut [(RaftNode, RecoveredLog)], applied: &mut [Vec<(u64, Bytes)>]) {
     loop {
         let mut idle = true;
         for i in 0..nodes.len() {
-            let ready: Ready = nodes[i].0.ready();
+            let ready: RaftReady = nodes[i].0.ready();
             if ready.is_empty() {
                 continue;
             }
             idle = false;
             if let Some(batch) = &ready.persist {
                 nodes[i].1.apply(batch);
-                nodes[i].0.persisted(batch.number).unwrap();
+                nodes[i].0.on_persisted(batch.number).unwrap();
             }
             for entry in ready.committed {
                 if entry.kind == EntryKind::Membership {
@@ -24,11 +24,11 @@ fn settle(nodes: &mut [(Raft, Recovered)], applied: &mut [Vec<(u64, Bytes)>]) {
                 nodes[i].0.on_applied(entry.index);
                 applied[i].push((entry.index, entry.data));
             }
-            for m in ready.messages {
-                let to = m.to as usize - 1;
-                let m = berth_raft::Message::decode(m.encode()).unwrap();
+            for message in ready.messages {
+                let to = message.to as usize - 1;
+                let message = berth_raft::RaftMessage::decode(message.encode()).unwrap();
                 if let Some(node) = nodes.get_mut(to) {
-                    node.0.step(m).unwrap();
+                    node.0.step(message).unwrap();
                 }
             }
         }
@@ -40,34 +40,37 @@ fn settle(nodes: &mut [(Raft, Recovered)], applied: &mut [Vec<(u64, Bytes)>]) {
 
 #[test]
 fn three_members_elect_a_leader_and_agree() {
-    let members = Membership::of_voters([1, 2, 3]);
-    let mut nodes: Vec<(Raft, Recovered)> = (1..=3)
+    let members = Membership::from_voters([1, 2, 3]);
+    let mut nodes: Vec<(RaftNode, RecoveredLog)> = (1..=3)
         .map(|id| {
-            let config = Config {
+            let config = RaftConfig {
                 id,
                 seed: id,
-                ..Config::default()
+                ..RaftConfig::default()
             };
-            let recovered = Recovered::bootstrap(members.clone());
-            (Raft::new(config, recovered.clone()).unwrap(), recovered)
+            let recovered = RecoveredLog::bootstrap(members.clone());
+            (RaftNode::new(config, recovered.clone()).unwrap(), recovered)
         })
         .collect();
     let mut applied = vec![Vec::new(); 3];
     let leader = loop {
-        if let Some(leader) = nodes.iter().position(|n| n.0.role() == Role::Leader) {
+        if let Some(leader) = nodes
+            .iter()
+            .position(|node| node.0.role() == RaftRole::Leader)
+        {
             break leader;
         }
-        for n in &mut nodes {
-            n.0.tick();
+        for node in &mut nodes {
+            node.0.tick();
         }
-        settle(&mut nodes, &mut applied);
+        run_until_idle(&mut nodes, &mut applied);
     };
-    assert!(nodes[leader].0.ready_to_lead());
+    assert!(nodes[leader].0.is_ready_to_lead());
     nodes[leader].0.propose(Bytes::from_static(b"a")).unwrap();
-    settle(&mut nodes, &mut applied);
+    run_until_idle(&mut nodes, &mut applied);
     for _ in 0..3 {
         nodes[leader].0.tick();
-        settle(&mut nodes, &mut applied);
+        run_until_idle(&mut nodes, &mut applied);
     }
     for log in &applied {
         assert_eq!(log.last().unwrap(), &(2, Bytes::from_static(b"a")));
@@ -78,8 +81,8 @@ fn three_members_elect_a_leader_and_agree() {
         for i in 0..3 {
             let ready = nodes[i].0.ready();
             read = ready.reads.first().copied().or(read);
-            for m in ready.messages {
-                nodes[m.to as usize - 1].0.step(m).unwrap();
+            for message in ready.messages {
+                nodes[message.to as usize - 1].0.step(message).unwrap();
             }
         }
     }
@@ -88,12 +91,12 @@ fn three_members_elect_a_leader_and_agree() {
 }
 
 #[test]
-fn a_single_member_leads_itself() {
-    let recovered = Recovered::bootstrap(Membership::of_voters([1]));
-    let raft = Raft::new(
-        Config {
+fn single_member_elects_itself() {
+    let recovered = RecoveredLog::bootstrap(Membership::from_voters([1]));
+    let raft = RaftNode::new(
+        RaftConfig {
             id: 1,
-            ..Config::default()
+            ..RaftConfig::default()
         },
         recovered.clone(),
     )
@@ -102,22 +105,22 @@ fn a_single_member_leads_itself() {
     let mut applied = vec![Vec::new()];
     for _ in 0..30 {
         nodes[0].0.tick();
-        settle(&mut nodes, &mut applied);
+        run_until_idle(&mut nodes, &mut applied);
     }
-    assert_eq!(nodes[0].0.role(), Role::Leader);
+    assert_eq!(nodes[0].0.role(), RaftRole::Leader);
     nodes[0]
         .0
         .propose_all(["x", "y"].map(|s| Bytes::from(s.to_owned())))
         .unwrap();
-    settle(&mut nodes, &mut applied);
+    run_until_idle(&mut nodes, &mut applied);
     assert_eq!(applied[0].len(), 3);
-    let again = Raft::new(
-        Config {
+    let restarted = RaftNode::new(
+        RaftConfig {
             id: 1,
-            ..Config::default()
+            ..RaftConfig::default()
         },
         nodes[0].1.clone(),
     )
     .unwrap();
-    assert_eq!((again.term(), again.status().last_index), (1, 3));
+    assert_eq!((restarted.term(), restarted.status().last_index), (1, 3));
 }

@@ -1,5 +1,5 @@
-//! One member and its messages, and whole groups of members.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+//! Integration tests of single Raft members and of whole groups.
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod cluster;
 mod happy_path;

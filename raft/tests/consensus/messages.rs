@@ -1,15 +1,15 @@
-//! Peer messages: the wire form, and that nothing a peer sends brings a member down.
+//! Tests of the wire form of peer messages, and that no message makes raft-rs panic.
 
 use berth_raft::{
-    Config, Membership, Message, MessageKind, Raft, RaftError, Recovered, Role, Snapshot,
-    SnapshotMeta,
+    Membership, RaftConfig, RaftError, RaftMessage, RaftMessageKind, RaftNode, RaftRole,
+    RaftSnapshot, RecoveredLog, SnapshotMeta,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// Protobuf by hand: a number field.
-fn number(out: &mut Vec<u8>, tag: u64, value: u64) {
+/// Appends a protobuf varint field.
+fn varint_field(out: &mut Vec<u8>, tag: u64, value: u64) {
     varint(out, tag << 3);
     varint(out, value);
 }
@@ -30,7 +30,7 @@ fn bytes_field(out: &mut Vec<u8>, tag: u64, value: &[u8]) {
 
 /// The fields of a message, mostly plausible, so that the checks behind the decoder are reached.
 #[derive(Debug, Clone)]
-struct Fields {
+struct RawMessage {
     kind: u64,
     from: u64,
     to: u64,
@@ -47,7 +47,7 @@ struct Fields {
     context: Vec<u8>,
 }
 
-impl Fields {
+impl RawMessage {
     fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         for (tag, value) in [
@@ -63,23 +63,23 @@ impl Fields {
             (13, self.request_snapshot),
             (15, self.commit_term),
         ] {
-            number(&mut out, tag, value);
+            varint_field(&mut out, tag, value);
         }
         for (kind, term, index, data) in &self.entries {
             let mut entry = Vec::new();
-            number(&mut entry, 1, *kind);
-            number(&mut entry, 2, *term);
-            number(&mut entry, 3, *index);
+            varint_field(&mut entry, 1, *kind);
+            varint_field(&mut entry, 2, *term);
+            varint_field(&mut entry, 3, *index);
             bytes_field(&mut entry, 4, data);
             bytes_field(&mut out, 7, &entry);
         }
         if let Some((index, term, voters, learners)) = &self.snapshot {
             let (mut conf, mut meta, mut snapshot) = (Vec::new(), Vec::new(), Vec::new());
-            voters.iter().for_each(|v| number(&mut conf, 1, *v));
-            learners.iter().for_each(|l| number(&mut conf, 2, *l));
+            voters.iter().for_each(|v| varint_field(&mut conf, 1, *v));
+            learners.iter().for_each(|l| varint_field(&mut conf, 2, *l));
             bytes_field(&mut meta, 1, &conf);
-            number(&mut meta, 2, *index);
-            number(&mut meta, 3, *term);
+            varint_field(&mut meta, 2, *index);
+            varint_field(&mut meta, 3, *term);
             bytes_field(&mut snapshot, 1, b"state");
             bytes_field(&mut snapshot, 2, &meta);
             bytes_field(&mut out, 9, &snapshot);
@@ -89,42 +89,52 @@ impl Fields {
     }
 }
 
-fn small() -> impl Strategy<Value = u64> {
+fn mostly_small() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0..12u64, 1 => any::<u64>(), 1 => Just(u64::MAX)]
 }
 
-fn fields() -> impl Strategy<Value = Fields> {
-    let entry = (0..4u64, small(), small(), vec(any::<u8>(), 0..20));
-    let consecutive = (small(), 1..6u64, 0..4u64).prop_map(|(from, term, n)| {
+fn fields() -> impl Strategy<Value = RawMessage> {
+    let entry = (
+        0..4u64,
+        mostly_small(),
+        mostly_small(),
+        vec(any::<u8>(), 0..20),
+    );
+    let consecutive = (mostly_small(), 1..6u64, 0..4u64).prop_map(|(from, term, n)| {
         (1..=n)
             .map(|i| (0, term, from.wrapping_add(i), b"x".to_vec()))
             .collect::<Vec<_>>()
     });
     let entries = prop_oneof![3 => consecutive, 1 => vec(entry, 0..4)];
-    let snapshot = (small(), small(), vec(0..6u64, 0..4), vec(0..6u64, 0..3));
+    let snapshot = (
+        mostly_small(),
+        mostly_small(),
+        vec(0..6u64, 0..4),
+        vec(0..6u64, 0..3),
+    );
     (
         (
             0..20u64,
             0..5u64,
-            prop_oneof![9 => Just(1u64), 1 => small()],
-            small(),
-            small(),
-            small(),
+            prop_oneof![9 => Just(1u64), 1 => mostly_small()],
+            mostly_small(),
+            mostly_small(),
+            mostly_small(),
         ),
         (
             entries,
-            small(),
+            mostly_small(),
             proptest::option::of(snapshot),
             any::<bool>(),
-            small(),
+            mostly_small(),
         ),
         (
-            prop_oneof![9 => Just(0u64), 1 => small()],
-            small(),
+            prop_oneof![9 => Just(0u64), 1 => mostly_small()],
+            mostly_small(),
             vec(any::<u8>(), 0..18),
         ),
     )
-        .prop_map(|(a, b, c)| Fields {
+        .prop_map(|(a, b, c)| RawMessage {
             kind: a.0,
             from: a.1,
             to: a.2,
@@ -142,30 +152,30 @@ fn fields() -> impl Strategy<Value = Fields> {
         })
 }
 
-/// Member 1 of three, or the only member and leader.
-fn member(leader: bool) -> Raft {
-    let voters = if leader {
+/// Starts member 1, either as the sole voter and leader, or as one of three voters.
+fn start_member(is_leader: bool) -> RaftNode {
+    let voters = if is_leader {
         Membership::new([1], [2])
     } else {
-        Membership::of_voters([1, 2, 3])
+        Membership::from_voters([1, 2, 3])
     };
-    let mut raft = Raft::new(
-        Config {
+    let mut raft = RaftNode::new(
+        RaftConfig {
             id: 1,
-            ..Config::default()
+            ..RaftConfig::default()
         },
-        Recovered::bootstrap(voters),
+        RecoveredLog::bootstrap(voters),
     )
     .unwrap();
     for _ in 0..40 {
         raft.tick();
         drain(&mut raft);
     }
-    assert_eq!(raft.role() == Role::Leader, leader);
+    assert_eq!(raft.role() == RaftRole::Leader, is_leader);
     raft
 }
 
-fn drain(raft: &mut Raft) {
+fn drain(raft: &mut RaftNode) {
     loop {
         let ready = raft.ready();
         if ready.is_empty() {
@@ -183,13 +193,13 @@ fn drain(raft: &mut Raft) {
             raft.on_applied(entry.index);
         }
         if let Some(batch) = ready.persist {
-            raft.persisted(batch.number).unwrap();
+            raft.on_persisted(batch.number).unwrap();
         }
     }
 }
 
-/// Panics inside raft-rs are caught; this tells that one happened.
-fn panicked(raft: &Raft) -> bool {
+/// Whether the member stopped because of a caught panic in raft-rs.
+fn has_panicked(raft: &RaftNode) -> bool {
     raft.failure()
         .is_some_and(|f| !f.contains("lost acknowledged") && !f.contains("membership"))
 }
@@ -198,42 +208,42 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_bytes_are_an_error_or_a_message(bytes in vec(any::<u8>(), 0..300)) {
-        if let Ok(m) = Message::decode(bytes.into()) {
-            let mut raft = member(false);
-            let _ = raft.step(m);
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
+        if let Ok(message) = RaftMessage::decode(bytes.into()) {
+            let mut raft = start_member(false);
+            let _ = raft.step(message);
             drain(&mut raft);
-            prop_assert!(!panicked(&raft));
+            prop_assert!(!has_panicked(&raft));
         }
     }
 
     #[test]
-    fn messages_survive_the_wire(fields in fields()) {
-        let m = Message::decode(fields.encode()).unwrap();
-        prop_assert_eq!((m.from, m.to, m.term()), (fields.from, fields.to, fields.term));
-        let again = Message::decode(m.encode()).unwrap();
-        prop_assert_eq!(m, again);
+    fn messages_round_trip(fields in fields()) {
+        let message = RaftMessage::decode(fields.encode()).unwrap();
+        prop_assert_eq!((message.from, message.to, message.term()), (fields.from, fields.to, fields.term));
+        let decoded = RaftMessage::decode(message.encode()).unwrap();
+        prop_assert_eq!(message, decoded);
     }
 
     #[test]
-    fn no_sequence_of_messages_brings_a_member_down(leader in any::<bool>(), messages in vec(fields(), 1..20)) {
-        let mut raft = member(leader);
+    fn arbitrary_messages_never_panic(is_leader in any::<bool>(), messages in vec(fields(), 1..20)) {
+        let mut raft = start_member(is_leader);
         for (i, fields) in messages.iter().enumerate() {
-            let m = Message::decode(fields.encode()).unwrap();
-            let _ = raft.step(m);
+            let message = RaftMessage::decode(fields.encode()).unwrap();
+            let _ = raft.step(message);
             if i % 3 == 0 {
                 raft.tick();
             }
             if i % 2 == 0 {
                 drain(&mut raft);
             }
-            prop_assert!(!panicked(&raft), "{:?} by {:?}", raft.failure(), fields);
+            prop_assert!(!has_panicked(&raft), "{:?} by {:?}", raft.failure(), fields);
         }
     }
 }
 
-fn plain(kind: u64) -> Fields {
-    Fields {
+fn of_kind(kind: u64) -> RawMessage {
+    RawMessage {
         kind,
         from: 2,
         to: 1,
@@ -251,108 +261,114 @@ fn plain(kind: u64) -> Fields {
     }
 }
 
-/// Messages that no member sends, whatever they carry.
-fn malformed() -> Vec<(Fields, &'static str)> {
+/// Messages with an invalid header, each with the expected reason for its rejection.
+fn invalid_headers() -> Vec<(RawMessage, &'static str)> {
     vec![
-        (Fields { to: 2, ..plain(8) }, "addressed to another member"),
         (
-            Fields {
+            RawMessage {
+                to: 2,
+                ..of_kind(8)
+            },
+            "addressed to another member",
+        ),
+        (
+            RawMessage {
                 from: 0,
-                ..plain(8)
+                ..of_kind(8)
             },
             "no valid sender",
         ),
         (
-            Fields {
+            RawMessage {
                 from: 1,
-                ..plain(8)
+                ..of_kind(8)
             },
             "no valid sender",
         ),
         (
-            Fields {
+            RawMessage {
                 term: 0,
-                ..plain(8)
+                ..of_kind(8)
             },
             "number out of range",
         ),
         (
-            Fields {
+            RawMessage {
                 index: u64::MAX,
-                ..plain(3)
+                ..of_kind(3)
             },
             "number out of range",
         ),
         (
-            Fields {
+            RawMessage {
                 index: 4,
-                ..plain(3)
+                ..of_kind(3)
             },
             "a position that no log has",
         ),
-        (plain(2), "unknown kind of message"),
-        (plain(15), "unknown kind of message"),
-        (plain(99), "unknown kind of message"),
+        (of_kind(2), "unknown kind of message"),
+        (of_kind(15), "unknown kind of message"),
+        (of_kind(99), "unknown kind of message"),
     ]
 }
 
-/// Messages whose payload makes no sense.
-fn senseless() -> Vec<(Fields, &'static str)> {
+/// Messages with an invalid payload, each with the expected reason for its rejection.
+fn invalid_payloads() -> Vec<(RawMessage, &'static str)> {
     vec![
-        (plain(7), "snapshot without metadata"),
+        (of_kind(7), "snapshot without metadata"),
         (
-            Fields {
+            RawMessage {
                 snapshot: Some((5, 1, vec![], vec![])),
-                ..plain(7)
+                ..of_kind(7)
             },
             "snapshot with an invalid membership",
         ),
         (
-            Fields {
+            RawMessage {
                 snapshot: Some((5, 1, vec![1, 2], vec![2])),
-                ..plain(7)
+                ..of_kind(7)
             },
             "snapshot with an invalid membership",
         ),
         (
-            Fields {
+            RawMessage {
                 snapshot: Some((5, 9, vec![1, 2], vec![])),
-                ..plain(7)
+                ..of_kind(7)
             },
             "snapshot position out of range",
         ),
         (
-            Fields {
+            RawMessage {
                 entries: vec![(0, 1, 2, vec![])],
-                ..plain(3)
+                ..of_kind(3)
             },
             "entries are not consecutive",
         ),
         (
-            Fields {
+            RawMessage {
                 entries: vec![(0, 2, 1, vec![])],
-                ..plain(3)
+                ..of_kind(3)
             },
             "entries are not in the order of their terms",
         ),
         (
-            Fields {
+            RawMessage {
                 entries: vec![(1, 1, 1, vec![])],
-                ..plain(3)
+                ..of_kind(3)
             },
             "unknown kind of entry",
         ),
         (
-            Fields {
+            RawMessage {
                 entries: vec![(0, 1, 1, vec![])],
-                ..plain(8)
+                ..of_kind(8)
             },
             "carries what its kind never carries",
         ),
         (
-            Fields {
+            RawMessage {
                 request_snapshot: 1,
-                ..plain(4)
+                ..of_kind(4)
             },
             "asks for a snapshot, which this version never does",
         ),
@@ -360,14 +376,14 @@ fn senseless() -> Vec<(Fields, &'static str)> {
 }
 
 #[test]
-fn nonsense_is_refused_with_a_reason() {
-    let cases = malformed().into_iter().chain(senseless());
+fn invalid_message_is_rejected_with_a_reason() {
+    let cases = invalid_headers().into_iter().chain(invalid_payloads());
     for (fields, reason) in cases {
-        let mut raft = member(false);
+        let mut raft = start_member(false);
         let before = raft.status();
-        match raft.step(Message::decode(fields.encode()).unwrap()) {
-            Err(RaftError::Refused { reason: given, .. }) => {
-                assert_eq!(given, reason, "{fields:?}")
+        match raft.step(RaftMessage::decode(fields.encode()).unwrap()) {
+            Err(RaftError::Refused { reason: actual, .. }) => {
+                assert_eq!(actual, reason, "{fields:?}")
             }
             other => panic!("{other:?} for {fields:?}"),
         }
@@ -376,14 +392,14 @@ fn nonsense_is_refused_with_a_reason() {
 }
 
 #[test]
-fn a_member_that_lost_its_log_stops() {
-    let mut raft = member(false);
-    let heartbeat = Fields {
+fn member_that_lost_its_log_stops() {
+    let mut raft = start_member(false);
+    let heartbeat = RawMessage {
         commit: 7,
-        ..plain(8)
+        ..of_kind(8)
     };
     let error = raft
-        .step(Message::decode(heartbeat.encode()).unwrap())
+        .step(RaftMessage::decode(heartbeat.encode()).unwrap())
         .unwrap_err();
     assert!(
         matches!(
@@ -396,23 +412,23 @@ fn a_member_that_lost_its_log_stops() {
         ),
         "{error}"
     );
-    let again = raft
-        .step(Message::decode(plain(8).encode()).unwrap())
+    let next_error = raft
+        .step(RaftMessage::decode(of_kind(8).encode()).unwrap())
         .unwrap_err();
-    assert!(matches!(again, RaftError::Fatal(_)));
+    assert!(matches!(next_error, RaftError::Fatal(_)));
     assert!(raft.ready().is_empty() && raft.propose(Bytes::new()).is_err());
 }
 
 #[test]
-fn a_snapshot_payload_travels_apart() {
+fn snapshot_payload_can_be_sent_separately() {
     let membership = Membership::new([1], [2]);
-    let recovered = Recovered {
+    let recovered = RecoveredLog {
         hard_state: berth_raft::HardState {
             term: 3,
             vote: 1,
             commit: 9,
         },
-        snapshot: Some(Snapshot {
+        snapshot: Some(RaftSnapshot {
             meta: SnapshotMeta {
                 index: 9,
                 term: 3,
@@ -423,10 +439,10 @@ fn a_snapshot_payload_travels_apart() {
         membership,
         entries: Vec::new(),
     };
-    let mut raft = Raft::new(
-        Config {
+    let mut raft = RaftNode::new(
+        RaftConfig {
             id: 1,
-            ..Config::default()
+            ..RaftConfig::default()
         },
         recovered,
     )
@@ -436,32 +452,32 @@ fn a_snapshot_payload_travels_apart() {
         raft.tick();
         let ready = raft.ready();
         if let Some(batch) = &ready.persist {
-            raft.persisted(batch.number).unwrap();
+            raft.on_persisted(batch.number).unwrap();
         }
-        for m in ready.messages.into_iter().chain(raft.ready().messages) {
-            if m.snapshot_data().is_some() {
-                sent = Some(m);
-            } else if m.kind() == MessageKind::Append {
-                // The learner has nothing.
-                let answer = Fields {
-                    term: m.term(),
+        for message in ready.messages.into_iter().chain(raft.ready().messages) {
+            if message.snapshot_data().is_some() {
+                sent = Some(message);
+            } else if message.kind() == RaftMessageKind::Append {
+                // The learner's log is empty, so it rejects the append.
+                let answer = RawMessage {
+                    term: message.term(),
                     reject: true,
                     index: 9,
-                    ..plain(4)
+                    ..of_kind(4)
                 };
-                raft.step(Message::decode(answer.encode()).unwrap())
+                raft.step(RaftMessage::decode(answer.encode()).unwrap())
                     .unwrap();
             }
         }
     }
-    let mut m = sent.expect("a snapshot for the learner");
-    assert_eq!(m.kind(), MessageKind::Snapshot);
-    let whole = m.clone();
-    let data = m.take_snapshot_data().unwrap();
+    let mut message = sent.expect("a snapshot for the learner");
+    assert_eq!(message.kind(), RaftMessageKind::Snapshot);
+    let original = message.clone();
+    let data = message.take_snapshot_data().unwrap();
     assert_eq!(
-        (&data[..], m.encoded_len() < whole.encoded_len()),
+        (&data[..], message.encoded_len() < original.encoded_len()),
         (&b"the state"[..], true)
     );
-    m.put_snapshot_data(data);
-    assert_eq!(m, whole);
+    message.put_snapshot_data(data);
+    assert_eq!(message, original);
 }

@@ -1,4 +1,4 @@
-//! Jobs that do not fit: the first is promised a place, and those behind it start only where they do not delay it.
+//! Backfill: the first job that does not fit gets a reservation, and later jobs start only where they do not delay it.
 
 pub(crate) mod blocked;
 pub(crate) mod predicted;

@@ -1,104 +1,112 @@
-//! Work that grows with the cluster runs beside the rounds, where it delays no start: sizes of elastic jobs, the guard's comparison,
-//! expected starts, the order that people see, and first-come turns.
+//! Background passes do the work that grows with the cluster, so that it delays no start: sizing elastic jobs, the
+//! guard's comparison, start estimates, the displayed queue order and FIFO starts.
 //!
 //! ```text
-//! Planner::decide --view--> Reviewer::review (another thread, another instance of the policy)
-//!        ^------------------ Planner::heed: the next plan carries what still holds
+//! Planner::decide --view--> BackgroundPlanner::run_pass (another thread, another instance of the policy)
+//!        ^------------------ Planner::accept_background_result: the next plan includes what is still valid
 //! ```
 //!
-//! On a small cluster all this takes little, and the round does it.
+//! On a small cluster this work is cheap, and the round does it itself.
 
-use berth_state::{Job, Notes, Table};
+use berth_state::{Job, LearnedState, TrackedMap};
 use berth_types::JobId;
 
-use crate::policy::{Approval, Duty, Policy, Proposal, ProposedBundle, View};
-use crate::round::Round;
+use crate::policy::{
+    ClusterSnapshot, GuardApproval, Policy, PolicyScope, Proposal, ProposedBundle,
+};
+use crate::round::SchedulingRound;
 use crate::{IDLE_PAUSE_MS, Plan, PlanLimits, Planner};
 
-/// From so many nodes and unfinished jobs together, a master has reviews.
-pub const LARGE_CLUSTER: usize = 2_000;
+/// The number of nodes plus unfinished jobs from which a master uses background passes.
+pub const LARGE_CLUSTER_SIZE: usize = 2_000;
 
-/// How often a round of a large cluster goes through the whole queue, and tells why jobs wait.
-const FULL_PASS_EVERY_MS: u64 = 400;
+/// How often a round on a large cluster examines the whole queue and collects wait reasons.
+const FULL_PASS_INTERVAL_MS: u64 = 400;
 
-/// What the planner leaves out of a round.
+/// The work that a round skips.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Omitted {
-    /// What a [`Reviewer`] does.
-    pub(crate) review: bool,
-    /// New loans, which come with the first round after a review.
-    pub(crate) loans: bool,
-    /// Why jobs wait, and jobs beyond the [queue depth](crate::queues::depth), until this time.
+pub(crate) struct SkippedWork {
+    /// Skip the work that a [`BackgroundPlanner`] does.
+    pub(crate) background: bool,
+    /// Skip lending GPUs, which happens only in the first round after a background pass.
+    pub(crate) lending: bool,
+    /// Skip wait reasons and the jobs beyond the [queue depth](crate::queues::depth) until this time.
     pub(crate) full_pass_until_ms: Option<u64>,
 }
 
-/// What a review has found.
 #[derive(Debug, Default)]
-pub struct Review {
-    /// As it has seen them.
-    jobs: Table<JobId, Job>,
-    series: u64,
+pub struct BackgroundPassResult {
+    /// The jobs as the pass saw them, for detecting stale results.
+    jobs: TrackedMap<JobId, Job>,
+    session: u64,
     resizes: Vec<ProposedBundle>,
-    approval: Option<Approval>,
-    /// Without bundles.
-    findings: Plan,
+    approval: Option<GuardApproval>,
+    /// The pass's other results, as a plan without bundles.
+    plan: Plan,
 }
 
-/// A view that is to be reviewed.
+/// The snapshot for a background pass to work on.
 #[derive(Debug)]
-pub struct ReviewRequest {
-    view: View,
-    series: u64,
+pub struct BackgroundPassRequest {
+    view: ClusterSnapshot,
+    session: u64,
 }
 
-/// The planner's side.
+/// The foreground planner's bookkeeping for background passes.
 #[derive(Debug, Default)]
-pub(crate) struct Reviews {
-    from_size: Option<usize>,
-    is_on: bool,
-    /// Counts up whenever reviews begin anew, which voids earlier ones.
-    series: u64,
-    approval: Option<Approval>,
-    unread: Option<Review>,
-    full_pass_ms: u64,
+pub(crate) struct BackgroundPassState {
+    min_size: Option<usize>,
+    is_active: bool,
+    /// Incremented whenever background passes restart, which invalidates earlier results.
+    session: u64,
+    approval: Option<GuardApproval>,
+    pending_result: Option<BackgroundPassResult>,
+    last_full_pass_ms: u64,
 }
 
-impl Reviews {
+impl BackgroundPassState {
     pub(crate) fn restart(&mut self) {
         *self = Self {
-            from_size: self.from_size,
-            series: self.series + 1,
+            min_size: self.min_size,
+            session: self.session + 1,
             ..Self::default()
         };
     }
 
-    /// What policy and planner do in this round, and the review that it carries out.
-    pub(crate) fn begin(&mut self, view: &View) -> (Duty, Omitted, Option<Review>) {
-        // They end only at half the size, so that a cluster near the threshold does not flap.
-        let size = (view.state.jobs.len() + view.state.nodes.len()) << usize::from(self.is_on);
-        if self.from_size.is_none_or(|from| size < from) {
-            if self.is_on {
+    /// Returns the policy's scope for this round, the work to skip, and the background result to apply.
+    pub(crate) fn begin_round(
+        &mut self,
+        view: &ClusterSnapshot,
+    ) -> (PolicyScope, SkippedWork, Option<BackgroundPassResult>) {
+        // Background passes stop only at half the threshold, so that a cluster near it does not flap.
+        let size = (view.state.jobs.len() + view.state.nodes.len()) << usize::from(self.is_active);
+        if self.min_size.is_none_or(|min_size| size < min_size) {
+            if self.is_active {
                 self.restart();
             }
-            return (Duty::All, Omitted::default(), None);
+            return (PolicyScope::All, SkippedWork::default(), None);
         }
-        self.is_on = true;
-        let is_quick = view.now_ms.abs_diff(self.full_pass_ms) < FULL_PASS_EVERY_MS;
+        self.is_active = true;
+        let is_quick = view.now_ms.abs_diff(self.last_full_pass_ms) < FULL_PASS_INTERVAL_MS;
         if !is_quick {
-            self.full_pass_ms = view.now_ms;
+            self.last_full_pass_ms = view.now_ms;
         }
-        let omitted = Omitted {
-            review: true,
-            loans: self.unread.is_none(),
-            full_pass_until_ms: is_quick.then_some(self.full_pass_ms + FULL_PASS_EVERY_MS),
+        let skipped = SkippedWork {
+            background: true,
+            lending: self.pending_result.is_none(),
+            full_pass_until_ms: is_quick.then_some(self.last_full_pass_ms + FULL_PASS_INTERVAL_MS),
         };
-        (Duty::Starts(self.approval), omitted, self.unread.take())
+        (
+            PolicyScope::Starts(self.approval),
+            skipped,
+            self.pending_result.take(),
+        )
     }
 }
 
-impl Review {
-    /// True if a job has neither started, stopped nor been updated since the review.
-    fn is_current(&self, view: &View, id: JobId) -> bool {
+impl BackgroundPassResult {
+    /// True if a job has not started, stopped or been updated since the pass.
+    fn is_unchanged(&self, view: &ClusterSnapshot, id: JobId) -> bool {
         let stage = |job: &Job| {
             (
                 job.epoch,
@@ -109,11 +117,11 @@ impl Review {
         self.jobs
             .get(&id)
             .zip(view.state.job(id))
-            .is_some_and(|(then, now)| stage(then) == stage(now) && then.spec == now.spec)
+            .is_some_and(|(old, new)| stage(old) == stage(new) && old.spec == new.spec)
     }
 
-    /// The planner checks these like any other bundle.
-    pub(crate) fn propose(&mut self, view: &View, proposal: &mut Proposal) {
+    /// Adds the resizes that are still valid to a proposal. The planner checks them like any other bundle.
+    pub(crate) fn add_resizes(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
         if self
             .approval
             .is_none_or(|approval| approval.serial == view.state.rollout.serial)
@@ -123,56 +131,59 @@ impl Review {
                 bundle
                     .actions
                     .iter()
-                    .all(|action| self.is_current(view, action.job()))
+                    .all(|action| self.is_unchanged(view, action.job()))
             }));
         }
     }
 
-    pub(crate) fn report(self, view: &View, plan: &mut Plan) {
-        plan.turns.extend(
-            self.findings
-                .turns
+    pub(crate) fn merge_into(self, view: &ClusterSnapshot, plan: &mut Plan) {
+        plan.fifo_starts.extend(
+            self.plan
+                .fifo_starts
                 .iter()
-                .filter(|id| self.is_current(view, **id)),
+                .filter(|id| self.is_unchanged(view, **id)),
         );
-        plan.verdict = plan.verdict.take().or(self.findings.verdict);
-        (plan.foreseen, plan.order) = (self.findings.foreseen, self.findings.order);
-        if let Some(notes) = self.findings.notes {
-            plan.notes.get_or_insert_default().splice(..0, notes);
+        plan.verdict = plan.verdict.take().or(self.plan.verdict);
+        (plan.start_estimates, plan.order) = (self.plan.start_estimates, self.plan.order);
+        if let Some(learned_state) = self.plan.learned_state {
+            plan.learned_state
+                .get_or_insert_default()
+                .splice(..0, learned_state);
         }
     }
 }
 
 impl Planner {
-    /// One that leaves the slow work to a [`Reviewer`] once there are so many nodes and unfinished jobs together.
-    pub fn with_reviews(from_size: usize) -> Self {
+    /// Creates a planner that leaves slow work to a [`BackgroundPlanner`] once nodes plus unfinished jobs reach
+    /// `min_size`.
+    pub fn with_background_passes(min_size: usize) -> Self {
         Self {
-            reviews: Reviews {
-                from_size: Some(from_size),
-                ..Reviews::default()
+            background: BackgroundPassState {
+                min_size: Some(min_size),
+                ..BackgroundPassState::default()
             },
             ..Self::default()
         }
     }
 
-    /// What an idle reviewer is to do with this view, if the last round has left anything to it.
-    pub fn review_request(&self, view: &View) -> Option<ReviewRequest> {
-        self.reviews.is_on.then(|| ReviewRequest {
+    /// Returns the request for the next background pass, or `None` while rounds do all the work.
+    pub fn background_request(&self, view: &ClusterSnapshot) -> Option<BackgroundPassRequest> {
+        self.background.is_active.then(|| BackgroundPassRequest {
             view: view.clone(),
-            series: self.reviews.series,
+            session: self.background.session,
         })
     }
 
-    /// Takes a finished review for the next round.
-    pub fn heed(&mut self, review: Review) {
-        if review.series == self.reviews.series {
-            self.reviews.approval = review.approval;
-            self.reviews.unread = Some(review);
+    /// Stores a finished pass's result for the next round.
+    pub fn accept_background_result(&mut self, result: BackgroundPassResult) {
+        if result.session == self.background.session {
+            self.background.approval = result.approval;
+            self.background.pending_result = Some(result);
         }
     }
 
-    /// Only rounds collect reviews, so they go on while no job waits.
-    pub(crate) fn wake_for_review(view: &View, plan: &mut Plan) {
+    /// Keeps rounds running even while no job waits, since only rounds collect background results.
+    pub(crate) fn wake_for_background(view: &ClusterSnapshot, plan: &mut Plan) {
         plan.wake_ms = Some(
             plan.wake_ms
                 .unwrap_or(u64::MAX)
@@ -181,63 +192,63 @@ impl Planner {
     }
 }
 
-/// Reviews one view after the other, with an instance of the policy that does nothing else.
-pub struct Reviewer {
+/// Runs background passes with a dedicated policy instance.
+pub struct BackgroundPlanner {
     policy: Box<dyn Policy>,
     planner: Planner,
-    series: Option<u64>,
+    session: Option<u64>,
 }
 
-impl Reviewer {
-    /// With a policy that is configured like that of the rounds.
+impl BackgroundPlanner {
+    /// `policy` must be configured like the one that the rounds use.
     pub fn new(policy: Box<dyn Policy>) -> Self {
         Self {
             policy,
             planner: Planner::new(),
-            series: None,
+            session: None,
         }
     }
 
-    /// Lets go of the last view, whose jobs may have ended long ago. The next review begins anew.
-    pub fn forget(&mut self) {
-        (self.planner, self.series) = (Planner::new(), None);
-        self.policy.recall(&Notes::default());
+    /// Drops the last snapshot, whose jobs may have ended long ago. The next pass starts from scratch.
+    pub fn reset(&mut self) {
+        (self.planner, self.session) = (Planner::new(), None);
+        self.policy.restore_state(&LearnedState::default());
     }
 
-    /// Takes time in proportion to the cluster's size.
-    pub fn review(
+    /// Runs one pass, in time proportional to the cluster's size.
+    pub fn run_pass(
         &mut self,
-        ReviewRequest { view, series }: ReviewRequest,
+        BackgroundPassRequest { view, session }: BackgroundPassRequest,
         limits: &PlanLimits,
-    ) -> Review {
+    ) -> BackgroundPassResult {
         let (policy, planner) = (&mut *self.policy, &mut self.planner);
-        // Unset meanwhile, so that the review after one that has panicked begins anew.
-        if self.series.take() != Some(series) {
+        // The session stays unset during the pass, so that the next pass starts from scratch after a panic.
+        if self.session.take() != Some(session) {
             *planner = Planner::new();
-            policy.recall(&view.state.notes);
+            policy.restore_state(&view.state.learned_state);
         }
-        policy.set_duty(Duty::Review);
-        let (mut proposal, notes) = planner.consult(policy, &view, limits);
-        let mut round = Round::new(&view, limits, &mut planner.cache, &mut planner.index);
+        policy.set_scope(PolicyScope::Background);
+        let (mut proposal, learned_state) = planner.query_policy(policy, &view, limits);
+        let mut round = SchedulingRound::new(&view, limits, &mut planner.cache, &mut planner.index);
         if view.state.has_guarantees() {
-            round.find_all_turns();
+            round.find_all_fifo_starts();
         }
-        let mut findings = Plan {
+        let mut plan = Plan {
             verdict: proposal.verdict.take(),
-            notes,
+            learned_state,
             ..round.finish()
         };
         if limits.explain {
-            findings.foreseen = policy.foresee(&view);
-            findings.order = planner.order(&view, &proposal, &findings);
+            plan.start_estimates = policy.estimate_starts(&view);
+            plan.order = planner.queue_order(&view, &proposal, &plan);
         }
-        self.series = Some(series);
-        Review {
+        self.session = Some(session);
+        BackgroundPassResult {
             jobs: view.state.jobs,
-            series,
+            session,
             resizes: proposal.resizes,
             approval: proposal.approval,
-            findings,
+            plan,
         }
     }
 }

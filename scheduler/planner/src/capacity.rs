@@ -1,9 +1,9 @@
-//! What is free in a round: a scratch copy of the nodes' free amounts, indexed so that a search looks only at nodes
-//! that can matter.
+//! The free capacity of a round: a scratch copy of each node's free resources, indexed so that a search visits only
+//! relevant nodes.
 //!
-//! Two rooms are kept. `now` is what is free this moment. `long` is what is free for a job that may still run when a
-//! promise falls due: it leaves out what was promised. Which one a job sees, it sees per class of nodes (its
-//! [`Leeway`]), since each promise covers classes of its own.
+//! There are two views. `free` is what is free now. `unreserved` leaves out backfill reservations, and applies to jobs
+//! that may still run when a reservation starts. Each reservation covers its own node classes, so a job's
+//! [`BackfillMask`] selects the view per class.
 
 pub(crate) mod cache;
 pub(crate) mod class;
@@ -22,435 +22,464 @@ use std::sync::Arc;
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
-use crate::capacity::class::{Class, ClassKey, links};
-use crate::capacity::domains::Domains;
-use crate::capacity::free::{Amounts, Claim, Look, Room, bytes};
-use crate::capacity::models::Models;
-use crate::capacity::node::{Access, PortRange, Seat};
-use crate::capacity::request_cache::Requests;
+use crate::capacity::class::{NodeClass, NodeClassKey, nvlink_groups};
+use crate::capacity::domains::TopologyDomains;
+use crate::capacity::free::{CapacityMode, FreeAmounts, FreeCapacity, TaskClaim, signed_bytes};
+use crate::capacity::models::GpuModelTable;
+use crate::capacity::node::{NodeAccess, NodeCapacity, PortRange};
+use crate::capacity::request_cache::RequestCache;
 use berth_state::{Node, State};
 
-/// Which promises a job may borrow from, because it ends before they fall due. One bit per promise.
+/// The backfill reservations whose resources a job may use because it ends before they start, one bit each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leeway(u8);
+pub struct BackfillMask(u8);
 
-impl Leeway {
-    /// May take everything that is free.
-    pub const ALL: Leeway = Leeway(u8::MAX);
+impl BackfillMask {
+    /// Allows everything that is free.
+    pub const ALL: BackfillMask = BackfillMask(u8::MAX);
 
-    /// May borrow from no promise made so far; those yet to be made do not concern it.
-    pub(crate) fn none_of(promises: usize) -> Self {
-        Leeway(
+    /// Excludes the first `count` reservations and allows those not yet made.
+    pub(crate) fn excluding_first(count: usize) -> Self {
+        BackfillMask(
             u8::MAX
-                .checked_shl(u32::try_from(promises).unwrap_or(u32::MAX))
+                .checked_shl(u32::try_from(count).unwrap_or(u32::MAX))
                 .unwrap_or(0),
         )
     }
 
-    /// The same, and it may borrow from this promise.
-    pub(crate) fn with(self, promise: usize) -> Self {
-        Leeway(self.0 | 1 << promise)
+    /// Returns the mask with `reservation` also allowed.
+    pub(crate) fn with(self, reservation: usize) -> Self {
+        BackfillMask(self.0 | 1 << reservation)
     }
 
-    pub(crate) fn has(self, promise: u8) -> bool {
-        self.0 & (1 << promise) != 0
+    pub(crate) fn contains(self, reservation: u8) -> bool {
+        self.0 & (1 << reservation) != 0
     }
 
-    /// True if whatever `other` may borrow, this may as well.
-    pub(crate) fn covers(self, other: Leeway) -> bool {
+    pub(crate) fn is_superset(self, other: BackfillMask) -> bool {
         self.0 & other.0 == other.0
     }
 }
 
-/// What promises leave to jobs that may outlast the time they fall due.
+/// The capacity that backfill reservations leave to jobs that may run past their start.
 #[derive(Clone, Debug)]
-struct Kept {
-    /// By class: the promise that covers it.
-    promise: Vec<Option<u8>>,
-    /// Seats on which something is promised.
-    seats: BTreeSet<u32>,
-    /// What those have free when the promise falls due, without what was promised. For other seats, what is free now.
-    later: Amounts,
-    /// The smaller of now and later.
-    long: Room,
+struct ReservedCapacity {
+    /// The reservation that covers each node class.
+    by_class: Vec<Option<u8>>,
+    /// Indexes of the nodes with reserved resources.
+    nodes: BTreeSet<u32>,
+    /// For those nodes, what is still free once the reserved job starts. For other nodes, what is free now.
+    at_start: FreeAmounts,
+    /// The minimum of what is free now and `at_start`.
+    unreserved: FreeCapacity,
 }
 
-/// Free amounts of the nodes in service, for one round.
+/// Free resources of the schedulable nodes during one round.
 #[derive(Clone, Debug)]
-pub struct Capacity {
-    pub(crate) seats: Vec<Seat>,
-    pub(crate) classes: Vec<Class>,
-    pub(crate) domains: Arc<Domains>,
-    pub(crate) models: Arc<Models>,
-    pub(crate) now: Room,
-    kept: Option<Kept>,
-    leased: BTreeMap<(u32, u16), JobId>,
-    /// Seats that are [barred](Seat::barred).
-    barred: Vec<u32>,
-    pub(crate) access: Access,
-    requests: Requests,
+pub struct ClusterCapacity {
+    pub(crate) nodes: Vec<NodeCapacity>,
+    pub(crate) classes: Vec<NodeClass>,
+    pub(crate) domains: Arc<TopologyDomains>,
+    pub(crate) models: Arc<GpuModelTable>,
+    pub(crate) free: FreeCapacity,
+    reserved: Option<ReservedCapacity>,
+    leased_ports: BTreeMap<(u32, u16), JobId>,
+    /// Indexes of the [excluded](NodeCapacity::excluded) nodes.
+    excluded: Vec<u32>,
+    pub(crate) access: NodeAccess,
+    requests: RequestCache,
 }
 
-impl Capacity {
-    /// What is free on the nodes in service.
-    pub fn of(state: &State) -> Self {
-        Self::of_nodes(
+impl ClusterCapacity {
+    pub fn from_state(state: &State) -> Self {
+        Self::from_nodes(
             state.nodes.values().filter(|node| node.is_schedulable()),
-            Look::Now,
+            CapacityMode::Current,
         )
     }
 
-    /// What these nodes, in ascending order of their ids, have free, or would have.
-    pub(crate) fn of_nodes<'n>(nodes: impl Iterator<Item = &'n Arc<Node>>, look: Look) -> Self {
-        let (mut seats, mut classes, mut amounts) = (Vec::new(), Vec::new(), Amounts::default());
-        let (mut numbers, mut first_gpu) = (BTreeMap::new(), 0);
-        for node in nodes {
-            let spec = &node.spec;
-            let class = *numbers
-                .entry(ClassKey(spec, node.named.then_some(&*spec.name)))
+    /// Builds the capacity of these nodes, which must be sorted by id.
+    pub(crate) fn from_nodes<'n>(
+        records: impl Iterator<Item = &'n Arc<Node>>,
+        mode: CapacityMode,
+    ) -> Self {
+        let (mut nodes, mut classes, mut amounts) =
+            (Vec::new(), Vec::new(), FreeAmounts::default());
+        let (mut class_ids, mut first_gpu) = (BTreeMap::new(), 0);
+        for record in records {
+            let spec = &record.spec;
+            let class = *class_ids
+                .entry(NodeClassKey(spec, record.is_named.then_some(&*spec.name)))
                 .or_insert_with(|| {
-                    classes.push(Class {
+                    classes.push(NodeClass {
                         spec: Arc::clone(spec),
-                        nodes: 0,
-                        links: links(spec),
+                        node_count: 0,
+                        nvlink_groups: nvlink_groups(spec),
                     });
                     u32::try_from(classes.len() - 1).unwrap_or(u32::MAX)
                 });
-            classes[class as usize].nodes += 1;
+            classes[class as usize].node_count += 1;
             let gpu_count = u16::try_from(spec.gpus.len()).unwrap_or(u16::MAX);
-            let mut seat = Seat {
-                id: node.id,
-                node: Arc::clone(node),
+            let mut node = NodeCapacity {
+                id: record.id,
+                record: Arc::clone(record),
                 class,
                 first_gpu,
                 gpu_count,
                 ports_left: 0,
-                full: false,
+                at_task_limit: false,
                 closed: false,
-                barred: false,
+                excluded: false,
             };
-            seat.reset(look);
-            seats.push(seat);
-            amounts.push_node(node, look);
+            node.reset(mode);
+            nodes.push(node);
+            amounts.push_node(record, mode);
             first_gpu += u32::from(gpu_count);
         }
         Self {
-            domains: Arc::new(Domains::of(&Vec::from_iter(
-                seats.iter().map(|seat| &*seat.node),
+            domains: Arc::new(TopologyDomains::from_nodes(&Vec::from_iter(
+                nodes.iter().map(|node| &*node.record),
             ))),
-            models: Arc::new(Models::of(&classes)),
-            now: Room::build(amounts, &seats, classes.len()),
-            seats,
+            models: Arc::new(GpuModelTable::from_classes(&classes)),
+            free: FreeCapacity::build(amounts, &nodes, classes.len()),
+            nodes,
             classes,
-            kept: None,
-            leased: BTreeMap::new(),
-            barred: Vec::new(),
-            access: Access::Now,
-            requests: Requests::default(),
+            reserved: None,
+            leased_ports: BTreeMap::new(),
+            excluded: Vec::new(),
+            access: NodeAccess::Now,
+            requests: RequestCache::default(),
         }
     }
 
-    /// Undoes what a round has tried, and reads the touched seats from their records.
-    fn reset(&mut self, lines: usize) {
-        self.set_barred(Vec::new());
-        let mut touched = std::mem::take(&mut self.now.touched);
+    /// Undoes a round's changes by reloading the touched nodes from their records.
+    fn reset(&mut self, request_groups: usize) {
+        self.set_excluded(Vec::new());
+        let mut touched = std::mem::take(&mut self.free.touched);
         touched.extend(
-            std::mem::take(&mut self.leased)
+            std::mem::take(&mut self.leased_ports)
                 .into_keys()
-                .map(|(seat, _)| seat),
+                .map(|(node_index, _)| node_index),
         );
         touched.sort_unstable();
         touched.dedup();
         for &index in &touched {
-            let seat = &mut self.seats[index as usize];
-            seat.reset(Look::Now);
-            self.now.reset(index, seat);
-            if let Some(kept) = &mut self.kept {
-                kept.later.copy_seat(index, seat, &self.now.amounts);
-                kept.long
-                    .set_least(index, seat, &self.now.amounts, &kept.later);
+            let node = &mut self.nodes[index as usize];
+            node.reset(CapacityMode::Current);
+            self.free.reset(index, node);
+            if let Some(reserved) = &mut self.reserved {
+                reserved.at_start.copy_node(index, node, &self.free.amounts);
+                reserved
+                    .unreserved
+                    .set_to_min(index, node, &self.free.amounts, &reserved.at_start);
             }
         }
-        if let Some(kept) = &mut self.kept {
-            kept.promise.fill(None);
-            kept.seats.clear();
+        if let Some(reserved) = &mut self.reserved {
+            reserved.by_class.fill(None);
+            reserved.nodes.clear();
         }
-        self.requests.on_changed(&touched, lines);
+        self.requests.on_nodes_changed(&touched, request_groups);
         touched.clear();
-        self.now.touched = touched;
+        self.free.touched = touched;
     }
 
-    /// The same amounts at a later time, when nodes that take no task just now do so again.
+    /// Lets searches also use nodes that are temporarily out of ports or task slots.
     #[must_use]
-    pub fn later(self) -> Self {
+    pub fn with_future_access(self) -> Self {
         Self {
-            access: Access::Later,
+            access: NodeAccess::Later,
             ..self
         }
     }
 
-    /// Runs a trial that gives back all that it takes, so that no seat counts as changed.
-    pub(crate) fn undone<T>(&mut self, trial: impl FnOnce(&mut Self) -> T) -> T {
-        let (touched, access) = (self.now.touched.len(), self.access);
+    /// Runs `trial` without marking any node as touched. It must release everything that it allocates.
+    pub(crate) fn dry_run<T>(&mut self, trial: impl FnOnce(&mut Self) -> T) -> T {
+        let (touched, access) = (self.free.touched.len(), self.access);
         let result = trial(self);
-        self.now.touched.truncate(touched);
+        self.free.touched.truncate(touched);
         self.access = access;
         result
     }
 
-    /// Index of a node in service.
-    pub(crate) fn seat_of(&self, node: NodeId) -> Option<u32> {
-        // Ids count from 1, so this is its seat unless an earlier node is out of service.
-        let usual = node.0.wrapping_sub(1);
+    /// Returns a node's index, or `None` if it is not schedulable.
+    pub(crate) fn node_index(&self, node: NodeId) -> Option<u32> {
+        // Ids count from 1, so this is the index unless an earlier node is out of service.
+        let guess = node.0.wrapping_sub(1);
         if self
-            .seats
-            .get(usual as usize)
-            .is_some_and(|seat| seat.id == node)
+            .nodes
+            .get(guess as usize)
+            .is_some_and(|entry| entry.id == node)
         {
-            return Some(usual);
+            return Some(guess);
         }
-        let found = self.seats.binary_search_by_key(&node, |seat| seat.id);
+        let found = self.nodes.binary_search_by_key(&node, |entry| entry.id);
         found.ok().and_then(|index| u32::try_from(index).ok())
     }
 
-    /// Bars these seats, and no others.
-    pub(crate) fn set_barred(&mut self, seats: Vec<u32>) {
-        for seat in std::mem::replace(&mut self.barred, seats) {
-            self.seats[seat as usize].barred = false;
+    /// Replaces the set of excluded nodes.
+    pub(crate) fn set_excluded(&mut self, nodes: Vec<u32>) {
+        for node_index in std::mem::replace(&mut self.excluded, nodes) {
+            self.nodes[node_index as usize].excluded = false;
         }
-        for seat in &self.barred {
-            self.seats[*seat as usize].barred = true;
+        for node_index in &self.excluded {
+            self.nodes[*node_index as usize].excluded = true;
         }
     }
 
-    /// The class of a node in service.
     pub(crate) fn class_of(&self, node: NodeId) -> Option<u32> {
-        self.seat_of(node)
-            .map(|seat| self.seats[seat as usize].class)
+        self.node_index(node)
+            .map(|node_index| self.nodes[node_index as usize].class)
     }
 
-    /// True if some group of a request can run on this node once it is free.
-    pub fn suits(&self, shape: &shape::Shape<'_>, node: NodeId) -> bool {
+    /// True if some group of the shape can run on this node once it is free.
+    pub fn can_host(&self, shape: &shape::RequestShape<'_>, node: NodeId) -> bool {
         let class = self
-            .seat_of(node)
-            .map(|seat| self.seats[seat as usize].class as usize);
+            .node_index(node)
+            .map(|node_index| self.nodes[node_index as usize].class as usize);
         class.is_some_and(|class| {
             (shape.matches.iter()).any(|by_class| by_class[class] != shape::GpuMatch::No)
         })
     }
 
-    /// Leaves nodes out of searches, or lets them take part again.
+    /// Closes nodes to searches, or reopens them.
     pub fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
         for node in nodes {
-            if let Some(seat) = self.seat_of(*node) {
-                self.seats[seat as usize].closed = closed;
+            if let Some(node_index) = self.node_index(*node) {
+                self.nodes[node_index as usize].closed = closed;
             }
         }
     }
 
-    /// Classes of the nodes where these tasks sit, ascending.
+    /// Returns the sorted, distinct classes of these tasks' nodes.
     pub(crate) fn classes_of(&self, tasks: &[TaskPlacement]) -> Vec<u32> {
-        let seats = tasks.iter().filter_map(|task| self.seat_of(task.node));
-        let mut classes: Vec<u32> = seats.map(|seat| self.seats[seat as usize].class).collect();
+        let indexes = tasks.iter().filter_map(|task| self.node_index(task.node));
+        let mut classes: Vec<u32> = indexes
+            .map(|node_index| self.nodes[node_index as usize].class)
+            .collect();
         classes.sort_unstable();
         classes.dedup();
         classes
     }
 
-    /// The room that a job with this leeway sees in a class.
-    pub(crate) fn room(&self, class: u32, leeway: Leeway) -> &Room {
-        match &self.kept {
-            Some(kept) => match kept.promise[class as usize] {
-                Some(promise) if !leeway.has(promise) => &kept.long,
-                _ => &self.now,
+    /// Returns the free capacity that a job with this mask may use in a node class.
+    pub(crate) fn free_for(&self, class: u32, mask: BackfillMask) -> &FreeCapacity {
+        match &self.reserved {
+            Some(reserved) => match reserved.by_class[class as usize] {
+                Some(reservation) if !mask.contains(reservation) => &reserved.unreserved,
+                _ => &self.free,
             },
-            None => &self.now,
+            None => &self.free,
         }
     }
 
-    /// What a placement claims; `None` on a node that is not in service.
+    /// Returns the resources that a task occupies, or `None` if its node is not schedulable.
     pub(crate) fn claim<'p>(
         &self,
         groups: &'p [GroupSpec],
         task: &'p TaskPlacement,
-    ) -> Option<Claim<'p>> {
-        let seat = self.seat_of(task.node)?;
+    ) -> Option<TaskClaim<'p>> {
+        let node_index = self.node_index(task.node)?;
         let resources = groups
             .get(usize::from(task.group))
             .map(|group| &group.resources);
-        Some(Claim {
-            seat,
+        Some(TaskClaim {
+            node_index,
             gpus: &task.gpus,
-            cpu: resources.map_or(0, |r| i64::from(r.millicpu)),
-            mem: resources.map_or(0, |r| bytes(r.mem_bytes)),
-            counted: resources.map_or(&NO_COUNTS, |r| &r.counted),
+            cpu: resources.map_or(0, |resources| i64::from(resources.millicpu)),
+            mem: resources.map_or(0, |resources| signed_bytes(resources.mem_bytes)),
+            counted: resources.map_or(&NO_COUNTS, |resources| &resources.counted),
         })
     }
 
-    /// Takes what these tasks need. `leeway` is that of the job: what it borrows is back when the promise falls due.
-    pub fn take(&mut self, groups: &[GroupSpec], tasks: &[TaskPlacement], leeway: Leeway) {
+    /// Allocates the tasks' resources. They do not count against the reservations in `mask`, which start after the job
+    /// ends.
+    pub fn allocate(&mut self, groups: &[GroupSpec], tasks: &[TaskPlacement], mask: BackfillMask) {
         for task in tasks {
             if let Some(claim) = self.claim(groups, task) {
-                self.now.change(&self.seats, claim, -1);
-                self.keep_in_step(claim, leeway);
+                self.free.adjust(&self.nodes, claim, -1);
+                self.sync_reserved(claim, mask);
             }
         }
     }
 
-    /// Gives back what these tasks hold now; undoes a [`take`](Self::take) with [`Leeway::ALL`].
-    pub fn give(&mut self, groups: &[GroupSpec], tasks: &[TaskPlacement]) {
+    /// Releases the tasks' resources. Undoes an [`allocate`](Self::allocate) with [`BackfillMask::ALL`].
+    pub fn release(&mut self, groups: &[GroupSpec], tasks: &[TaskPlacement]) {
         for task in tasks {
             if let Some(claim) = self.claim(groups, task) {
-                self.now.change(&self.seats, claim, 1);
-                self.keep_in_step(claim, Leeway::ALL);
+                self.free.adjust(&self.nodes, claim, 1);
+                self.sync_reserved(claim, BackfillMask::ALL);
             }
         }
     }
 
-    /// The same for one task, taken or given as `sign` says, as if there were no promises.
-    pub(crate) fn shift(&mut self, groups: &[GroupSpec], task: &TaskPlacement, sign: i32) {
+    /// Releases (`sign` 1) or allocates (`sign` -1) one task's resources, ignoring reservations.
+    pub(crate) fn adjust_free(&mut self, groups: &[GroupSpec], task: &TaskPlacement, sign: i32) {
         if let Some(claim) = self.claim(groups, task) {
-            self.now.change(&self.seats, claim, sign);
+            self.free.adjust(&self.nodes, claim, sign);
         }
     }
 
-    /// True if nothing that these tasks touch is less than nothing, after a [`take`](Self::take) of more than there was.
-    pub fn is_sound(&self, groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
+    /// True if none of these tasks' resources is overcommitted. [`allocate`](Self::allocate) does not check that.
+    pub fn is_within_capacity(&self, groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
         let mut claims = tasks.iter().filter_map(|task| self.claim(groups, task));
-        claims.all(|claim| self.now.amounts.is_sound(&self.seats, claim))
+        claims.all(|claim| self.free.amounts.is_within_capacity(&self.nodes, claim))
     }
 
-    fn keep_in_step(&mut self, claim: Claim<'_>, leeway: Leeway) {
-        let seat = &self.seats[claim.seat as usize];
-        let Some(kept) = &mut self.kept else { return };
-        let Some(promise) = kept.promise[seat.class as usize] else {
+    fn sync_reserved(&mut self, claim: TaskClaim<'_>, mask: BackfillMask) {
+        let node = &self.nodes[claim.node_index as usize];
+        let Some(reserved) = &mut self.reserved else {
             return;
         };
-        if !kept.seats.contains(&claim.seat) {
-            kept.later.copy_seat(claim.seat, seat, &self.now.amounts);
-        } else if !leeway.has(promise) {
-            kept.later.take(&self.seats, claim);
+        let Some(reservation) = reserved.by_class[node.class as usize] else {
+            return;
+        };
+        if !reserved.nodes.contains(&claim.node_index) {
+            reserved
+                .at_start
+                .copy_node(claim.node_index, node, &self.free.amounts);
+        } else if !mask.contains(reservation) {
+            reserved.at_start.allocate(&self.nodes, claim);
         }
-        kept.long
-            .set_least(claim.seat, seat, &self.now.amounts, &kept.later);
+        reserved.unreserved.set_to_min(
+            claim.node_index,
+            node,
+            &self.free.amounts,
+            &reserved.at_start,
+        );
     }
 
-    /// Keeps what a promise needs in these classes: when it falls due, `released` is free and `promised` is taken.
-    pub(crate) fn keep(
+    /// Adds a reservation that covers `classes`. When it starts, `released` has been freed and `claims` are allocated.
+    pub(crate) fn reserve(
         &mut self,
-        promise: u8,
+        reservation: u8,
         classes: &[u32],
-        released: &[Claim<'_>],
-        promised: &[Claim<'_>],
+        released: &[TaskClaim<'_>],
+        claims: &[TaskClaim<'_>],
     ) {
-        let (seats, now) = (&self.seats, &mut self.now);
-        let kept = self.kept.get_or_insert_with(|| Kept {
-            promise: vec![None; self.classes.len()],
-            seats: BTreeSet::new(),
-            later: now.amounts.clone(),
-            long: now.clone(),
+        let (nodes, free) = (&self.nodes, &mut self.free);
+        let reserved = self.reserved.get_or_insert_with(|| ReservedCapacity {
+            by_class: vec![None; self.classes.len()],
+            nodes: BTreeSet::new(),
+            at_start: free.amounts.clone(),
+            unreserved: free.clone(),
         });
         for &class in classes {
-            kept.promise[class as usize] = Some(promise);
+            reserved.by_class[class as usize] = Some(reservation);
         }
-        let is_covered =
-            |seat: u32| kept.promise[seats[seat as usize].class as usize] == Some(promise);
-        now.touched.extend(promised.iter().map(|claim| claim.seat));
-        kept.seats.extend(promised.iter().map(|claim| claim.seat));
-        now.touched.sort_unstable();
-        now.touched.dedup();
-        // On all other seats, the three amounts are equal.
-        let touched = || now.touched.iter().copied().filter(|seat| is_covered(*seat));
+        let is_covered = |node_index: u32| {
+            reserved.by_class[nodes[node_index as usize].class as usize] == Some(reservation)
+        };
+        free.touched
+            .extend(claims.iter().map(|claim| claim.node_index));
+        reserved
+            .nodes
+            .extend(claims.iter().map(|claim| claim.node_index));
+        free.touched.sort_unstable();
+        free.touched.dedup();
+        // On untouched nodes, `free`, `at_start` and `unreserved` are already equal.
+        let touched = || {
+            free.touched
+                .iter()
+                .copied()
+                .filter(|node_index| is_covered(*node_index))
+        };
         for index in touched() {
-            kept.later
-                .copy_seat(index, &seats[index as usize], &now.amounts);
+            reserved
+                .at_start
+                .copy_node(index, &nodes[index as usize], &free.amounts);
         }
-        for claim in released
-            .iter()
-            .filter(|claim| is_covered(claim.seat) && kept.seats.contains(&claim.seat))
-        {
-            kept.later.give(seats, *claim);
+        for claim in released.iter().filter(|claim| {
+            is_covered(claim.node_index) && reserved.nodes.contains(&claim.node_index)
+        }) {
+            reserved.at_start.release(nodes, *claim);
         }
-        for claim in promised {
-            kept.later.take(seats, *claim);
+        for claim in claims {
+            reserved.at_start.allocate(nodes, *claim);
         }
         for index in touched() {
-            kept.long
-                .set_least(index, &seats[index as usize], &now.amounts, &kept.later);
+            reserved.unreserved.set_to_min(
+                index,
+                &nodes[index as usize],
+                &free.amounts,
+                &reserved.at_start,
+            );
         }
     }
 
-    /// True if a promise covers this class already.
-    pub(crate) fn is_promised(&self, class: u32) -> bool {
-        (self.kept.as_ref()).is_some_and(|kept| kept.promise[class as usize].is_some())
+    /// True if a backfill reservation already covers this class.
+    pub(crate) fn is_reserved(&self, class: u32) -> bool {
+        (self.reserved.as_ref()).is_some_and(|reserved| reserved.by_class[class as usize].is_some())
     }
 
-    /// Leases a port for these tasks' rendezvous on rank 0's node: 0 for a single task where none is left, `None` for
-    /// a gang there. The ports that the state will give the tasks themselves are kept from later starts of this round.
-    pub(crate) fn lease_for(
+    /// Leases and returns the rendezvous port on rank 0's node. If none is left, returns 0 for a single task and `None`
+    /// for a gang. Also withholds the tasks' own ports, which the state assigns, from later starts of this round.
+    pub(crate) fn lease_ports(
         &mut self,
         (groups, tasks): (&[GroupSpec], &[TaskPlacement]),
         job: JobId,
         epoch: Epoch,
     ) -> Option<u16> {
-        // Another port each time, since the one used last may linger in the kernel.
-        let from = job.0.wrapping_add(u64::from(epoch.0).wrapping_mul(97));
-        let port = self.lease_port(tasks.first()?.node, job, |_| from);
+        // Vary the port by epoch, since the previous one may linger in the kernel.
+        let start = job.0.wrapping_add(u64::from(epoch.0).wrapping_mul(97));
+        let port = self.lease_port(tasks.first()?.node, job, |_| start);
         let port = port.or((tasks.len() == 1).then_some(0))?;
-        let behind = |range: &PortRange| {
+        let after_master_port = |range: &PortRange| {
             let offset = u32::from(port.saturating_sub(range.first));
             u64::from(offset.min(range.count))
         };
         for task in tasks {
             let group = groups.get(usize::from(task.group));
             for _ in 0..group.map_or(0, GroupSpec::leased_ports) {
-                self.lease_port(task.node, job, behind);
+                self.lease_port(task.node, job, after_master_port);
             }
         }
         Some(port)
     }
 
-    /// True if each node has the ports that these tasks ask for themselves.
+    /// True if each node has enough free ports for the tasks' own requests.
     pub(crate) fn has_ports(&self, groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
-        let mut wanted: BTreeMap<NodeId, u32> = BTreeMap::new();
+        let mut requested: BTreeMap<NodeId, u32> = BTreeMap::new();
         for task in tasks {
             let group = groups.get(usize::from(task.group));
             let ports = group.map_or(0, GroupSpec::leased_ports);
             if ports > 0 {
-                *wanted.entry(task.node).or_default() += ports;
+                *requested.entry(task.node).or_default() += ports;
             }
         }
-        wanted.into_iter().all(|(node, ports)| {
-            let seat = self.seat_of(node).map(|index| &self.seats[index as usize]);
-            seat.is_some_and(|seat| seat.ports_left >= ports)
+        requested.into_iter().all(|(node, ports)| {
+            let entry = self
+                .node_index(node)
+                .map(|index| &self.nodes[index as usize]);
+            entry.is_some_and(|entry| entry.ports_left >= ports)
         })
     }
 
-    /// Takes back a job's leases of this round.
-    pub(crate) fn end_leases(&mut self, job: JobId) {
-        for ((index, _), _) in self.leased.extract_if(.., |_, holder| *holder == job) {
-            self.seats[index as usize].ports_left += 1;
+    /// Releases the ports that a job leased in this round.
+    pub(crate) fn release_ports(&mut self, job: JobId) {
+        for ((index, _), _) in self.leased_ports.extract_if(.., |_, holder| *holder == job) {
+            self.nodes[index as usize].ports_left += 1;
         }
     }
 
-    /// The first free port from a place in the node's range on.
+    /// Leases the first free port at or after offset `start` in the node's range, wrapping around.
     fn lease_port(
         &mut self,
         node: NodeId,
         job: JobId,
-        from: impl Fn(&PortRange) -> u64,
+        start: impl Fn(&PortRange) -> u64,
     ) -> Option<u16> {
-        let index = self.seat_of(node)?;
-        let seat = &mut self.seats[index as usize];
-        let range = PortRange::of(&seat.node);
-        let from = from(&range);
+        let index = self.node_index(node)?;
+        let entry = &mut self.nodes[index as usize];
+        let range = PortRange::for_node(&entry.record);
+        let start = start(&range);
         let port = (0..u64::from(range.count))
-            .map(|step| range.port(from.wrapping_add(step)))
+            .map(|step| range.nth_port(start.wrapping_add(step)))
             .find(|port| {
-                !seat.node.is_port_leased(*port) && !self.leased.contains_key(&(index, *port))
+                !entry.record.is_port_leased(*port)
+                    && !self.leased_ports.contains_key(&(index, *port))
             })?;
-        self.leased.insert((index, port), job);
-        seat.ports_left = seat.ports_left.saturating_sub(1);
+        self.leased_ports.insert((index, port), job);
+        entry.ports_left = entry.ports_left.saturating_sub(1);
         Some(port)
     }
 }

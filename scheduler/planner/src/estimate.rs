@@ -1,6 +1,7 @@
-//! What the scheduler knows or believes about a job beyond its record: how long it will run, and how fast in which
-//! configuration. Filled by whoever observes the job (a leader from reports, the simulator from its own); read by
-//! policies through a [`View`](crate::policy::View).
+//! Estimates that go beyond a job's record: its runtime, and its speed in each configuration.
+//!
+//! The leader derives them from progress reports, and the simulator from its own jobs. Policies read them through a
+//! [`ClusterSnapshot`](crate::policy::ClusterSnapshot).
 
 mod estimator;
 mod gpu_speeds;
@@ -10,99 +11,97 @@ use std::sync::Arc;
 
 use berth_types::JobId;
 
-use crate::goodput::{GpuSpeedModel, GradientNoise, Observation};
+use crate::goodput::{GpuSpeedModel, GradientNoise, StepObservation};
 use imbl::OrdMap;
 
-pub use estimator::Reported;
+pub use estimator::JobEstimator;
 
-/// By job. A persistent map, so a view shares it.
-pub type Insights = OrdMap<JobId, Arc<Insight>>;
+/// Estimates by job. The map is persistent, so snapshots share it cheaply.
+pub type JobEstimates = OrdMap<JobId, Arc<JobEstimate>>;
 
-/// What is known of one job.
+/// Observed and predicted properties of one job.
 #[derive(Clone, Debug, Default)]
-pub struct Insight {
-    /// How long it will run in all, once it runs at the size it asks for.
-    pub duration: Option<Prediction>,
-    /// How fast it runs where.
-    pub speed: Option<Arc<dyn Speed>>,
-    /// What a start, restart, move or resize costs before work goes on, in milliseconds of its allocation.
+pub struct JobEstimate {
+    /// Total runtime at the requested size.
+    pub duration: Option<RuntimeEstimate>,
+    /// Speed as a function of GPU model and size.
+    pub speed: Option<Arc<dyn JobSpeed>>,
+    /// Allocated time that a start, restart, move or resize takes before work resumes.
     pub restart_ms: u64,
-    /// True if it saves all that it has done whenever it is asked to stop.
-    pub saves: bool,
-    /// True if it trains the same at every size although its record does not show it. Only a simulation knows that.
-    pub resizes: bool,
-    /// Most workers worth trying next; 0 if nothing says so.
+    /// True if the job checkpoints all its progress whenever it is asked to stop.
+    pub checkpoints_on_stop: bool,
+    /// True if the job trains the same at every size although its record does not show it. Only simulations set this.
+    pub is_resize_safe: bool,
+    /// The largest worker count worth trying next, or 0 if unknown.
     pub max_workers: u32,
-    /// Starts beyond the first that cost `restart_ms`.
+    /// Number of starts after the first that cost `restart_ms`.
     pub restarts: u32,
-    /// True while its newest attempt starts, or loads what an earlier one saved, and makes no progress yet.
-    pub starting: bool,
-    /// What it was seen to do, for whoever learns across jobs.
-    pub record: Option<Arc<Record>>,
-    /// Its last change while it ran.
-    pub change: Option<Change>,
+    /// True while the latest attempt is starting or loading a checkpoint, and makes no progress yet.
+    pub is_starting: bool,
+    /// The job's measurements, for models that learn across jobs.
+    pub history: Option<Arc<TrainingHistory>>,
+    /// The cost of the latest resize or move.
+    pub last_resize: Option<ResizeCost>,
 }
 
-/// By identity, so that the difference of two [`Insights`] names those that were replaced.
-impl PartialEq for Insight {
+/// Compares by identity, so that diffing two [`JobEstimates`] yields the replaced entries.
+impl PartialEq for JobEstimate {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
     }
 }
 
-/// What it has cost a job that ran to get other GPUs.
+/// The measured cost of resizing or moving a running job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change {
-    /// Whether it had more workers afterwards, as many, or fewer.
+pub struct ResizeCost {
+    /// The new worker count compared with the old one.
     pub direction: std::cmp::Ordering,
-    /// In milliseconds of its new allocation.
-    pub ms: u64,
-    /// When; tells one change from the next.
+    /// Time lost on the new allocation.
+    pub cost_ms: u64,
+    /// When the change happened, which also identifies it.
     pub at_ms: u64,
 }
 
-/// What a job was seen to do up to now.
+/// A job's measurements so far.
 #[derive(Clone, Debug, Default)]
-pub struct Record {
-    /// Useful progress: samples that counted as much as those of its first batch.
-    pub done: f64,
-    /// All of it, if that is known beforehand. Where the truth is asked for.
+pub struct TrainingHistory {
+    /// Samples processed, weighted by statistical efficiency relative to the initial batch size.
+    pub progress: f64,
+    /// The progress at which the job completes. Set only where ground truth is requested and known.
     pub total: Option<f64>,
-    /// When that was, in milliseconds of state time.
+    /// State time of the latest measurement.
     pub at_ms: u64,
-    /// Statistics of its gradient when it was seen last.
+    /// The latest gradient statistics.
     pub noise: Option<GradientNoise>,
-    /// By GPU model: what fits there, and what was measured. The fits are the job's own.
-    pub models: Vec<(GpuSpeedModel, Arc<Vec<Observation>>)>,
-    /// Largest batch of all workers together that it was seen to run.
-    pub most_batch: u32,
+    /// The job's own fitted model and observations for each GPU model.
+    pub models: Vec<(GpuSpeedModel, Arc<Vec<StepObservation>>)>,
+    /// The largest global batch size observed.
+    pub max_batch: u32,
 }
 
-/// A prediction with its uncertainty.
+/// A predicted runtime with its uncertainty.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Prediction {
-    /// Median, in milliseconds.
+pub struct RuntimeEstimate {
     pub median_ms: u64,
     /// Standard deviation of the natural logarithm; 0 if it is known exactly.
     pub log_sd: f64,
 }
 
-/// A shape that a job could run in: so many workers, all on GPUs of one model, over so many nodes.
+/// A way to run a job: a number of workers on one GPU model, spread over a number of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Configuration<'a> {
-    /// GPU model, as nodes report it; empty for any, whoever does not tell them apart.
+pub struct WorkerConfiguration<'a> {
+    /// The GPU model as nodes report it, or empty for any model.
     pub gpu_model: &'a str,
-    /// Nodes that it spans.
     pub nodes: u32,
-    /// Workers in all.
+    /// Total workers over all nodes.
     pub workers: u32,
 }
 
-/// How fast a job runs. Figures are comparable within one job only.
-pub trait Speed: Debug + Send + Sync {
-    /// Useful progress per second, at the best batch size that the job may use; `None` if it cannot run so.
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64>;
+/// A job's speed by configuration. Values are comparable only within one job.
+pub trait JobSpeed: Debug + Send + Sync {
+    /// Returns useful progress per second at the best allowed batch size, or `None` if the job cannot run this way.
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64>;
 
-    /// Steps per second at the batch size that the job asked for; `None` if it cannot run so.
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64>;
+    /// Returns steps per second at the requested batch size, or `None` if the job cannot run this way.
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64>;
 }

@@ -1,4 +1,4 @@
-//! Evictions: only inside a bundle whose starts are proven to fit once the evicted are gone.
+//! Evictions. A job is evicted only as part of a bundle whose starts are proven to fit once the victims are gone.
 
 mod bypass;
 pub(crate) mod cost;
@@ -9,78 +9,80 @@ use std::collections::BTreeMap;
 
 use berth_types::{AttemptPhase, JobId, Rank, TaskPhase, TaskPlacement};
 
-use crate::capacity::Leeway;
+use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use crate::guarantees::preemption::{can_restart, needs_checkpoint};
+use crate::guarantees::preemption::{can_restart_losslessly, needs_checkpoint};
 use crate::guarantees::size::may_resize;
-use crate::place::Placed;
-use crate::policy::{Action, Proposal};
-use crate::queues::own_milligpu;
-use crate::resize::in_place::{self, overlap};
-use crate::round::{Refused, Round, StartRequest};
-use berth_state::apply::MAX_RESERVATIONS;
-use berth_state::command::{Bundle, Eviction, Start};
-use berth_state::{Job, State, held_milligpu};
+use crate::place::JobPlacement;
+use crate::policy::{PolicyAction, Proposal};
+use crate::queues::base_milligpu;
+use crate::resize::in_place::{self, shares_gpu};
+use crate::round::{RequestRefused, SchedulingRound, StartRequest};
+use berth_state::apply::MAX_NOMINATIONS;
+use berth_state::command::{Eviction, JobStart, PlanBundle};
+use berth_state::{Job, State, allocated_milligpu};
 
-const SCALED: &str = "gets the number of workers that was asked for";
+const SCALED_REASON: &str = "gets the number of workers that was asked for";
 
-impl<'a> Round<'a> {
-    /// Reservations come first: what they waited for is gone, so their jobs start exactly there.
+impl<'a> SchedulingRound<'a> {
+    /// Starts nominated jobs whose victims have ended, on exactly their nominated placements. Runs first in a round.
     ///
-    /// Given the round's proposal, jobs whose victims are slow to end may [`bypass`] them.
-    pub(crate) fn start_reserved(&mut self, proposal: Option<&Proposal>) {
-        let mut rivals = proposal.map(bypass::CompetingStarts::new);
+    /// If `proposal` is given, jobs whose victims are slow to end may [`bypass`] them.
+    pub(crate) fn start_nominated(&mut self, proposal: Option<&Proposal>) {
+        let mut competing = proposal.map(bypass::CompetingStarts::new);
         let state = &self.view.state;
-        for (id, reservation) in &state.reservations {
+        for (id, nomination) in &state.nominations {
             let Some(job) = state.jobs.get(id).filter(|job| job.is_pending()) else {
                 continue;
             };
-            if !reservation.waits_for.is_empty() {
-                if let Some(rivals) = &mut rivals
-                    && self.bypass(job, reservation, rivals).is_some()
+            if !nomination.waits_for.is_empty() {
+                if let Some(competing) = &mut competing
+                    && self.bypass_victims(job, nomination, competing).is_some()
                 {
                     continue;
                 }
-                let ids: Vec<JobId> = reservation.waits_for.iter().map(|(job, _)| *job).collect();
+                let ids: Vec<JobId> = nomination.waits_for.iter().map(|(job, _)| *job).collect();
                 let text = format!(
                     "its reserved resources are being vacated by {}",
-                    reason::jobs(&ids)
+                    reason::list_jobs(&ids)
                 );
-                self.wait(*id, WaitReason::new(WaitCode::Resources, text));
+                self.record_wait(*id, WaitReason::new(WaitCode::Resources, text));
                 continue;
             }
-            let places = &reservation.placements;
-            let nodes_serve = places
+            let placements = &nomination.placements;
+            let are_schedulable = placements
                 .iter()
-                .all(|task| self.capacity.seat_of(task.node).is_some());
-            let next = self.view.state.next_epoch(job).filter(|_| nodes_serve);
-            let leased = next.and_then(|epoch| {
+                .all(|task| self.capacity.node_index(task.node).is_some());
+            let next_epoch = self.view.state.next_epoch(job).filter(|_| are_schedulable);
+            let leased = next_epoch.and_then(|epoch| {
                 let groups = &self.view.state.next_spec(job).groups;
-                let port = self.capacity.lease_for((groups, places), *id, epoch)?;
+                let port = self
+                    .capacity
+                    .lease_ports((groups, placements), *id, epoch)?;
                 Some((epoch, port))
             });
             let Some((epoch, master_port)) = leased else {
                 let text = "a node reserved for it is out of service or has no free port";
-                self.wait(*id, WaitReason::new(WaitCode::ReqNodeNotAvail, text));
+                self.record_wait(*id, WaitReason::new(WaitCode::ReqNodeNotAvail, text));
                 continue;
             };
-            let start = Start {
+            let start = JobStart {
                 job: *id,
                 epoch,
-                placements: reservation.placements.clone(),
+                placements: nomination.placements.clone(),
                 master_port,
-                because: reservation.because.clone(),
-                beside: None,
+                reason: nomination.reason.clone(),
+                shared_with: None,
             };
-            self.push(Bundle {
+            self.push_bundle(PlanBundle {
                 evictions: Vec::new(),
                 starts: vec![start],
             });
         }
     }
 
-    /// Moves jobs off nodes that drain with eviction, each as soon as it can restart elsewhere and not before.
+    /// Moves jobs off nodes that are draining with eviction, each only once it can restart elsewhere.
     pub(crate) fn evict_drained(&mut self) {
         let state = &self.view.state;
         if state.index.nodes.evicting == 0 {
@@ -95,22 +97,22 @@ impl<'a> Round<'a> {
                 continue;
             };
             for id in node.jobs.keys() {
-                if self.is_spent() {
+                if self.is_budget_exhausted() {
                     return;
                 }
-                // A replica leaves by itself, once its successor is ready.
+                // A replica stops on its own once its replacement is ready.
                 let Some(job) = self.evictable(*id).filter(|job| job.replica.is_none()) else {
                     continue;
                 };
-                // A reboot is to move jobs, and would end this one.
-                if job.spec.runs_once() && berth_state::reboot::is_its_drain(drain) {
+                // A reboot should only move jobs, but evicting this one would end it.
+                if job.spec.runs_once() && berth_state::reboot::is_reboot_drain(drain) {
                     continue;
                 }
-                // Only the copy of a task may sit here, which is stopped by itself.
-                if held(job).iter().all(|task| task.node != node.id) {
+                // The node may host only a speculative copy of a task, which is stopped separately.
+                if live_placements(job).iter().all(|task| task.node != node.id) {
                     continue;
                 }
-                let why = match drain.reason.as_str() {
+                let reason = match drain.reason.as_str() {
                     "" => format!("{} is draining", node.spec.name),
                     reason => format!("{} is draining ({reason})", node.spec.name),
                 };
@@ -118,89 +120,96 @@ impl<'a> Round<'a> {
                     job: *id,
                     workers: None,
                     slots: None,
-                    why: &why,
+                    reason: &reason,
                 };
-                // What does not fit elsewhere now stays where it is until it does.
-                let _ = self.try_bundle(&[job], &[(job, request)], &[], &why);
+                // A job that does not fit elsewhere stays until it does.
+                let _ = self.try_bundle(&[job], &[(job, request)], &[], &reason);
             }
         }
     }
 
-    /// Gives jobs the number of workers that was asked for while they ran, as soon as they can restart with it and not before.
+    /// Resizes running jobs that were scaled, each only once it fits at the new size.
     pub(crate) fn resize_scaled(&mut self) {
         for id in self.view.state.next_specs.keys() {
-            if self.is_spent() {
+            if self.is_budget_exhausted() {
                 return;
             }
             let Some(job) = self.evictable(*id) else {
                 continue;
             };
-            let why = match job.can_regroup(true) {
-                true => SCALED,
+            let reason = match job.can_regroup(true) {
+                true => SCALED_REASON,
                 false => "restarts with the number of workers that was asked for",
             };
             let request = StartRequest {
                 job: *id,
                 workers: None,
                 slots: None,
-                why: "",
+                reason: "",
             };
-            let grows = self.view.state.next_spec(job).min_workers() as usize > held(job).len();
+            let grows =
+                self.view.state.next_spec(job).min_workers() as usize > live_placements(job).len();
             if grows {
-                self.hold_ahead_of(job);
+                self.add_holds_ahead_of(job);
             }
             if self
-                .try_bundle(&[job], &[(job, request)], &[], why)
+                .try_bundle(&[job], &[(job, request)], &[], reason)
                 .is_err()
                 && grows
             {
                 self.reclaim_for_growth(job);
             }
-            // They must not keep the next job from shrinking.
+            // These holds must not keep the next job from shrinking.
             self.drop_holds();
         }
     }
 
-    /// A job whose attempt can be asked to stop: placed, not stopping, not torn apart by a lost node.
+    /// Returns the job if it can be evicted and this round has not yet decided on it.
     pub(crate) fn evictable(&self, job: JobId) -> Option<&'a Job> {
         let state = &self.view.state;
         let record = state.jobs.get(&job)?;
-        let free = is_evictable(state, record) && !self.decided.contains(&job);
-        free.then_some(&**record)
+        let is_available = is_evictable(state, record) && !self.decided.contains(&job);
+        is_available.then_some(&**record)
     }
 
-    /// Carries out a bundle of several actions, or of one that is not a plain start.
-    pub(crate) fn carry_out(&mut self, actions: &[Action], why: &str) -> Result<(), Refused> {
-        self.promise_deferred();
+    /// Plans a proposed bundle other than a single plain start.
+    pub(crate) fn plan_actions(
+        &mut self,
+        actions: &[PolicyAction],
+        reason: &str,
+    ) -> Result<(), RequestRefused> {
+        self.reserve_deferred();
         let (mut evicted, mut requests) = (Vec::new(), Vec::new());
         for action in actions {
             let (record, workers, slots) = match action {
-                Action::Keep(_) | Action::Wait(_) => continue,
-                Action::Share { .. } | Action::Part(_) => return Err(Refused),
-                Action::Stop(job) => {
-                    evicted.push(self.evictable(*job).ok_or(Refused)?);
+                PolicyAction::Keep(_) | PolicyAction::Wait(_) => continue,
+                PolicyAction::Share { .. } | PolicyAction::Unshare(_) => {
+                    return Err(RequestRefused);
+                }
+                PolicyAction::Stop(job) => {
+                    evicted.push(self.evictable(*job).ok_or(RequestRefused)?);
                     continue;
                 }
-                Action::Resize {
+                PolicyAction::Resize {
                     job,
                     workers,
                     slots,
                 } => {
-                    let record = self.evictable(*job).ok_or(Refused)?;
+                    let record = self.evictable(*job).ok_or(RequestRefused)?;
                     evicted.push(record);
                     (record, Some(&workers[..]), slots.as_deref())
                 }
-                Action::Move { job, slots } => {
-                    let record = self.evictable(*job).ok_or(Refused)?;
+                PolicyAction::Move { job, slots } => {
+                    let record = self.evictable(*job).ok_or(RequestRefused)?;
                     evicted.push(record);
                     (record, None, Some(&slots[..]))
                 }
-                Action::Start {
+                PolicyAction::Start {
                     job,
                     workers,
                     slots,
                 } => (
-                    self.startable(*job).ok_or(Refused)?,
+                    self.startable(*job).ok_or(RequestRefused)?,
                     workers.as_deref(),
                     slots.as_deref(),
                 ),
@@ -211,262 +220,274 @@ impl<'a> Round<'a> {
                     job: record.id,
                     workers,
                     slots,
-                    why,
+                    reason,
                 },
             ));
         }
         if requests.is_empty() {
-            // An eviction that serves no start is not proven to be of use.
-            return evicted.is_empty().then_some(()).ok_or(Refused);
+            // An eviction without a start has no proven benefit.
+            return evicted.is_empty().then_some(()).ok_or(RequestRefused);
         }
-        let Some(lossless) = self.judge(&evicted, &requests) else {
+        let Some(lossless) = self.check_evictions(&evicted, &requests) else {
             self.has_overruled = true;
-            return Err(Refused);
+            return Err(RequestRefused);
         };
         for (job, _) in &requests {
-            self.hold_ahead_of(job);
+            self.add_holds_ahead_of(job);
             self.has_overruled |= !self.holds_against(job).is_empty();
         }
-        self.try_bundle(&evicted, &requests, &lossless, why)
+        self.try_bundle(&evicted, &requests, &lossless, reason)
     }
 
-    /// True if a queue would lose what its quota covers, for the sake of another one.
-    fn breaks_quota(&self, evicted: &[&'a Job], requests: &[(&'a Job, StartRequest<'_>)]) -> bool {
+    /// True if a queue would lose GPUs within its quota to another queue.
+    fn violates_quota(
+        &self,
+        evicted: &[&'a Job],
+        requests: &[(&'a Job, StartRequest<'_>)],
+    ) -> bool {
         if self.queues.is_empty() {
             return false;
         }
         let mut lost: BTreeMap<_, u64> = BTreeMap::new();
-        // The largest first: if a queue borrows nothing any more without them, its quota covers the small ones.
+        // Largest first: if a queue no longer borrows without the large jobs, its quota covers the small ones.
         let mut evicted = evicted.to_vec();
         evicted.retain(|job| self.view.state.is_preemptible(&job.spec) != Some(true));
-        evicted.sort_by_key(|job| Reverse(held_milligpu(job)));
+        evicted.sort_by_key(|job| Reverse(allocated_milligpu(job)));
         for job in evicted {
             let mut restarts = requests.iter().filter(|(other, _)| other.id == job.id);
             let spec = self.view.state.next_spec(job);
-            // Who restarts with as much, loans aside, leaves the queue what it has.
-            if restarts.any(|(_, request)| request.milligpu(spec) >= own_milligpu(job)) {
+            // A job that restarts with as many GPUs, not counting borrowed ones, costs its queue nothing.
+            if restarts.any(|(_, request)| request.milligpu(spec) >= base_milligpu(job)) {
                 continue;
             }
-            let serves_own = (requests.iter()).all(|(other, _)| {
+            let is_same_queue = (requests.iter()).all(|(other, _)| {
                 self.queues.index_of(&other.spec) == self.queues.index_of(&job.spec)
             });
             let lost = lost.entry(self.queues.index_of(&job.spec)).or_default();
-            if !serves_own && *lost >= self.queues.borrowed(&job.spec) {
+            if !is_same_queue && *lost >= self.queues.over_quota(&job.spec) {
                 return true;
             }
-            *lost += own_milligpu(job);
+            *lost += base_milligpu(job);
         }
         false
     }
 
-    /// Adds a bundle if its starts fit once the evicted are gone; else changes nothing. The evictions of the `lossless` jobs are
-    /// Berth's own idea, and must change neither their work nor their result.
+    /// Adds a bundle if its starts fit once the victims are gone, and otherwise changes nothing. The `lossless` jobs
+    /// are evicted on Berth's own initiative, which must neither lose work nor change their result.
     pub(crate) fn try_bundle(
         &mut self,
         evicted: &[&'a Job],
         requests: &[(&'a Job, StartRequest<'_>)],
         lossless: &[JobId],
-        why: &str,
-    ) -> Result<(), Refused> {
+        reason: &str,
+    ) -> Result<(), RequestRefused> {
         if has_duplicates(evicted.iter().map(|job| job.id))
             || has_duplicates(requests.iter().map(|(job, _)| job.id))
-            || self.breaks_quota(evicted, requests)
-            || !evicted.is_empty() && self.reserved + requests.len() > MAX_RESERVATIONS
+            || self.violates_quota(evicted, requests)
+            || !evicted.is_empty() && self.nomination_count + requests.len() > MAX_NOMINATIONS
         {
-            return Err(Refused);
+            return Err(RequestRefused);
         }
-        let held: Vec<(&Job, Vec<TaskPlacement>)> =
-            evicted.iter().map(|job| (*job, held(job))).collect();
-        for (job, tasks) in &held {
-            self.give(job, tasks);
+        let current: Vec<(&Job, Vec<TaskPlacement>)> = evicted
+            .iter()
+            .map(|job| (*job, live_placements(job)))
+            .collect();
+        for (job, tasks) in &current {
+            self.release(job, tasks);
         }
-        let mut keeps = BTreeMap::new();
+        let mut kept_ranks = BTreeMap::new();
         let found = self.place_all(evicted, requests).and_then(|mut found| {
-            for ((job, request), (placed, _)) in requests.iter().zip(&mut found) {
-                let kept = self.kept_tasks(job, request, placed, lossless.contains(&job.id))?;
-                keeps.insert(job.id, kept);
+            for ((job, request), (placement, _)) in requests.iter().zip(&mut found) {
+                let kept = self.kept_tasks(job, request, placement, lossless.contains(&job.id))?;
+                kept_ranks.insert(job.id, kept);
             }
             Ok(found)
         });
         let starts = found.as_ref().ok().and_then(|found| {
-            let starts = (requests.iter().zip(found))
-                .map(|((job, request), (placed, _))| self.start(job, placed, request.why));
-            starts.collect::<Option<Vec<Start>>>()
+            let starts = (requests.iter().zip(found)).map(|((job, request), (placement, _))| {
+                self.build_start(job, placement, request.reason)
+            });
+            starts.collect::<Option<Vec<JobStart>>>()
         });
-        // Until the evicted are gone, both they and the starts hold their places.
-        for (job, tasks) in &held {
-            self.take(job, tasks, Leeway::ALL);
+        // Until the victims have ended, both they and the starts occupy their resources.
+        for (job, tasks) in &current {
+            self.allocate(job, tasks, BackfillMask::ALL);
         }
         let (found, Some(starts)) = (found?, starts) else {
-            return Err(Refused);
+            return Err(RequestRefused);
         };
         if !evicted.is_empty() {
-            // A reservation keeps no port: one is leased when it is redeemed.
+            // A nomination holds no port. One is leased when the job starts.
             for start in &starts {
-                self.capacity.end_leases(start.job);
+                self.capacity.release_ports(start.job);
             }
         }
-        for ((job, _), (placed, leeway)) in requests.iter().zip(&found) {
-            let kept = keeps.get(&job.id).map_or(0, Vec::len);
-            self.take(job, &placed.tasks[kept..], *leeway);
+        for ((job, _), (placement, mask)) in requests.iter().zip(&found) {
+            let kept = kept_ranks.get(&job.id).map_or(0, Vec::len);
+            self.allocate(job, &placement.tasks[kept..], *mask);
         }
-        let ends = |job: &&&Job| keeps.get(&job.id).is_none_or(Vec::is_empty);
-        (evicted.iter().filter(ends)).for_each(|job| self.queues.evict(job));
+        let stops_fully = |job: &&&Job| kept_ranks.get(&job.id).is_none_or(Vec::is_empty);
+        (evicted.iter().filter(stops_fully)).for_each(|job| self.queues.record_eviction(job));
         let evictions: Vec<Eviction> = (evicted.iter())
             .map(|job| Eviction {
                 job: job.id,
                 epoch: job.epoch,
-                reason: eviction_reason(&self.view.state, job.id, requests, why),
+                reason: eviction_reason(&self.view.state, job.id, requests, reason),
                 at_checkpoint: lossless.contains(&job.id)
                     && needs_checkpoint(&self.view.state, job)
-                    && keeps.get(&job.id).is_none_or(Vec::is_empty),
-                keeps: keeps.remove(&job.id).unwrap_or_default(),
+                    && kept_ranks.get(&job.id).is_none_or(Vec::is_empty),
+                keeps: kept_ranks.remove(&job.id).unwrap_or_default(),
             })
             .collect();
         if !evictions.is_empty() {
-            self.reserved += starts.len();
+            self.nomination_count += starts.len();
         }
-        self.push(Bundle { evictions, starts });
+        self.push_bundle(PlanBundle { evictions, starts });
         Ok(())
     }
 
-    /// The tasks of a job that go on in these places. Refuses a change that is to be lossless and is not.
+    /// Returns the ranks that keep running in the new placement. Refuses a change that must be lossless but is not.
     fn kept_tasks(
         &mut self,
         job: &Job,
         request: &StartRequest<'_>,
-        placed: &mut Placed,
+        placement: &mut JobPlacement,
         is_lossless: bool,
-    ) -> Result<Vec<Rank>, Refused> {
-        let least = self.view.state.next_spec(job).min_workers();
-        let keeps = in_place::keep(job, least, &mut placed.tasks);
+    ) -> Result<Vec<Rank>, RequestRefused> {
+        let min_workers = self.view.state.next_spec(job).min_workers();
+        let kept_ranks = in_place::keep_running_tasks(job, min_workers, &mut placement.tasks);
         let Some(attempt) = job.attempt.as_ref().filter(|_| is_lossless) else {
-            return Ok(keeps);
+            return Ok(kept_ranks);
         };
         let groups = attempt.workers().map(|task| task.placement.group);
-        let is_allowed = match groups.eq(placed.tasks.iter().map(|task| task.group)) {
-            // A resize to a size that the job does not take, or a move to other slots, must not become a restart for nothing.
+        let is_allowed = match groups.eq(placement.tasks.iter().map(|task| task.group)) {
+            // The size is unchanged. If the requested size or slots were not obtained, the restart would be pointless.
             true => match request.workers {
-                Some(workers) => workers == placed.sizes,
-                None => request.slots.is_none_or(|slots| slots == placed.tasks),
+                Some(workers) => workers == placement.sizes,
+                None => request.slots.is_none_or(|slots| slots == placement.tasks),
             },
             false => may_resize(self.view, job),
         };
-        if !is_allowed || keeps.is_empty() && !can_restart(self.view, job) {
+        if !is_allowed || kept_ranks.is_empty() && !can_restart_losslessly(self.view, job) {
             self.has_overruled = true;
-            return Err(Refused);
+            return Err(RequestRefused);
         }
-        Ok(keeps)
+        Ok(kept_ranks)
     }
 
-    /// For a job that can regroup: places that keep its tasks where they are.
-    fn own_slots(
+    /// Returns slots that leave a job's tasks where they are, or `None` if it cannot regroup.
+    fn in_place_slots(
         &mut self,
         job: &Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
-        all: &[(&'a Job, StartRequest<'_>)],
+        requests: &[(&'a Job, StartRequest<'_>)],
     ) -> Option<Vec<TaskPlacement>> {
         if !job.can_regroup(false) {
             return None;
         }
         let Some(slots) = request.slots else {
-            return self.around_workers(job, shape, request);
+            return self.place_around_workers(job, shape, request);
         };
-        let others = all.iter().filter(|(other, _)| other.id != job.id);
-        let wanted = others.flat_map(|(_, other)| other.slots).flatten();
-        let is_taken = |own: &TaskPlacement| wanted.clone().any(|slot| overlap(slot, own));
-        Some(in_place::with_own_gpus(job, slots, is_taken))
+        let others = requests.iter().filter(|(other, _)| other.id != job.id);
+        let requested = others.flat_map(|(_, other)| other.slots).flatten();
+        let is_taken = |task: &TaskPlacement| requested.clone().any(|slot| shares_gpu(slot, task));
+        Some(in_place::prefer_current_gpus(job, slots, is_taken))
     }
 
-    /// Leaves running jobs out of the limits of their teams for a while, or counts them again.
-    pub(crate) fn count_for_teams(&mut self, jobs: &[&Job], counts: bool) {
+    /// Temporarily removes running jobs from their teams' usage, or charges them again.
+    pub(crate) fn set_team_charges(&mut self, jobs: &[&Job], is_charged: bool) {
         if let Some(teams) = &mut self.queues.teams {
             jobs.iter()
-                .for_each(|job| teams.room.change_charge(job, counts));
+                .for_each(|job| teams.headroom.adjust_charge(job, is_charged));
         }
     }
 
-    /// Places for all requests beside each other. Leaves the capacity as it was.
+    /// Places all requests together. Leaves the capacity unchanged.
     fn place_all(
         &mut self,
         evicted: &[&Job],
         requests: &[(&'a Job, StartRequest<'_>)],
-    ) -> Result<Vec<(Placed, Leeway)>, Refused> {
-        let mut found: Vec<(Placed, Leeway)> = Vec::with_capacity(requests.len());
+    ) -> Result<Vec<(JobPlacement, BackfillMask)>, RequestRefused> {
+        let mut found: Vec<(JobPlacement, BackfillMask)> = Vec::with_capacity(requests.len());
         let mut refused = false;
-        self.count_for_teams(evicted, false);
+        self.set_team_charges(evicted, false);
         self.holds
-            .served
+            .exempt
             .extend(requests.iter().map(|(job, _)| job.id));
         for (job, request) in requests {
             let shape = self.shape_of(job);
-            let own = self.own_slots(job, shape, request, requests);
+            let in_place = self.in_place_slots(job, shape, request, requests);
             let request = &StartRequest {
-                slots: own.as_deref().or(request.slots),
+                slots: in_place.as_deref().or(request.slots),
                 ..*request
             };
-            // Where it sits already, it delays nobody more than before.
-            let held = held(job);
+            // A job that stays on its current slots causes no additional delay.
+            let current = live_placements(job);
             let stays = |slot: &TaskPlacement| {
-                held.iter()
-                    .any(|own| (own.node, &own.gpus) == (slot.node, &slot.gpus))
+                current
+                    .iter()
+                    .any(|task| (task.node, &task.gpus) == (slot.node, &slot.gpus))
             };
-            let shrinks = job.lent_milligpu() > 0 || own.is_some();
-            let (leeway, headroom) =
+            let shrinks = job.borrowed_milligpu() > 0 || in_place.is_some();
+            let (mask, headroom) =
                 if shrinks && request.slots.is_some_and(|slots| slots.iter().all(stays)) {
-                    self.search_for(job);
-                    (Leeway::ALL, self.queues.headroom(&job.spec))
+                    self.prepare_search(job);
+                    (BackfillMask::ALL, self.queues.headroom(&job.spec))
                 } else {
-                    self.search_behind_holds(job);
-                    (self.leeway(job), self.headroom(job))
+                    self.prepare_search_with_holds(job);
+                    (self.backfill_mask(job), self.headroom(job))
                 };
-            let wanted = request.milligpu(self.view.state.next_spec(job));
-            if wanted.max(self.shapes.get(shape).least_milligpu()) > headroom
+            let requested = request.milligpu(self.view.state.next_spec(job));
+            if requested.max(self.shapes.get(shape).min_milligpu()) > headroom
                 || !self.has_job_slot(job)
             {
                 refused = true;
                 break;
             }
-            match self.find(job, shape, request, leeway) {
-                Ok(Some(placed)) if self.team_allows(job, &placed.tasks) => {
-                    self.try_for_team(job, &placed.tasks, true);
-                    self.take(job, &placed.tasks, Leeway::ALL);
-                    found.push((placed, leeway));
+            match self.find_placement(job, shape, request, mask) {
+                Ok(Some(placement)) if self.team_allows(job, &placement.tasks) => {
+                    self.charge_team(job, &placement.tasks, true);
+                    self.allocate(job, &placement.tasks, BackfillMask::ALL);
+                    found.push((placement, mask));
                 }
-                Ok(_) | Err(Refused) => {
+                Ok(_) | Err(RequestRefused) => {
                     refused = true;
                     break;
                 }
             }
         }
-        for ((job, _), (placed, _)) in requests.iter().zip(&found) {
-            self.give(job, &placed.tasks);
-            self.try_for_team(job, &placed.tasks, false);
+        for ((job, _), (placement, _)) in requests.iter().zip(&found) {
+            self.release(job, &placement.tasks);
+            self.charge_team(job, &placement.tasks, false);
         }
-        self.count_for_teams(evicted, true);
-        self.holds.served.clear();
-        if refused { Err(Refused) } else { Ok(found) }
+        self.set_team_charges(evicted, true);
+        self.holds.exempt.clear();
+        if refused {
+            Err(RequestRefused)
+        } else {
+            Ok(found)
+        }
     }
 }
 
-/// Why a job is evicted, in the policy's words if it has any.
+/// Returns the reason to record for an eviction, preferring the policy's text.
 fn eviction_reason(
     state: &State,
     job: JobId,
     requests: &[(&Job, StartRequest<'_>)],
-    why: &str,
+    reason: &str,
 ) -> String {
-    // Where others make room for its growth, `why` is their reason.
+    // If others are evicted so that this job can grow, `reason` applies only to them.
     if let Some((last, request)) = requests.last()
         && last.id == job
         && request.slots.is_some()
         && state.next_specs.contains_key(&job)
     {
-        return SCALED.to_owned();
+        return SCALED_REASON.to_owned();
     }
-    if !why.is_empty() {
-        return why.to_owned();
+    if !reason.is_empty() {
+        return reason.to_owned();
     }
     let mut others = requests
         .iter()
@@ -484,19 +505,22 @@ fn has_duplicates(ids: impl Iterator<Item = JobId>) -> bool {
     ids.windows(2).any(|pair| pair[0] == pair[1])
 }
 
-/// True if a job's attempt can be asked to stop: placed, not stopping, not torn apart by a lost node, not spoken for.
+/// True if a job's attempt can be asked to stop: it is placed, and is not stopping, fencing, checkpointing, regrouping,
+/// nominated or already complete.
 pub fn is_evictable(state: &State, job: &Job) -> bool {
     let attempt = job.attempt.as_ref();
     attempt.is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)))
         && job.fencing.is_none()
-        && !job.is_asked_to_save()
-        && job.generation().is_none_or(|own| !own.is_forming)
-        && !state.reservations.contains_key(&job.id)
+        && !job.is_checkpoint_requested()
+        && job
+            .generation()
+            .is_none_or(|generation| !generation.is_forming)
+        && !state.nominations.contains_key(&job.id)
         && !state.has_result(job)
 }
 
-/// What a job holds: the places of its tasks that have not ended.
-pub fn held(job: &Job) -> Vec<TaskPlacement> {
+/// Returns the placements of a job's tasks that have not ended.
+pub fn live_placements(job: &Job) -> Vec<TaskPlacement> {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     let live = tasks.filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
     live.map(|task| task.placement.clone()).collect()

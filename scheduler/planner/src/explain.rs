@@ -1,4 +1,4 @@
-//! What people are told: why a job waits, why it sits where it sits, and what would start it.
+//! User-facing explanations: why a job waits, why it got its placement, and what would let it start.
 
 pub(crate) mod evidence;
 pub(crate) mod reason;

@@ -1,87 +1,95 @@
-//! Two jobs on the same whole GPUs. [`State::may_start_beside`](berth_state::State::may_start_beside) says who may.
+//! Co-locates two jobs on the same whole GPUs. [`State::may_share_gpus`](berth_state::State::may_share_gpus)
+//! decides which jobs may share.
 
-use berth_state::command::{Bundle, Eviction, Start};
+use berth_state::command::{Eviction, JobStart, PlanBundle};
 use berth_types::{JobId, TaskPlacement};
 
-use crate::capacity::shape::Shape;
-use crate::capacity::{Capacity, Leeway};
-use crate::evict::held;
-use crate::guarantees::preemption::{can_restart, needs_checkpoint};
-use crate::place::{Placed, slots};
-use crate::round::Round;
+use crate::capacity::shape::RequestShape;
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::evict::live_placements;
+use crate::guarantees::preemption::{can_restart_losslessly, needs_checkpoint};
+use crate::place::{JobPlacement, slots};
+use crate::round::SchedulingRound;
 
-/// The places of another job, if every hard rule holds there but that the GPUs are taken.
+/// Places a shape on another job's `tasks`, if every hard constraint holds except that the GPUs are in use.
 pub fn place_beside(
-    capacity: &mut Capacity,
-    shape: &Shape<'_>,
+    capacity: &mut ClusterCapacity,
+    shape: &RequestShape<'_>,
     tasks: &[TaskPlacement],
-) -> Option<Placed> {
-    // Without groups, only GPUs change hands.
-    capacity.give(&[], tasks);
-    let placed = slots::check(capacity, shape, tasks, Leeway::ALL);
-    capacity.take(&[], tasks, Leeway::ALL);
-    placed
+) -> Option<JobPlacement> {
+    // With no groups given, only the GPUs are released.
+    capacity.release(&[], tasks);
+    let placement = slots::validate(capacity, shape, tasks, BackfillMask::ALL);
+    capacity.allocate(&[], tasks, BackfillMask::ALL);
+    placement
 }
 
-impl Round<'_> {
-    /// A job that cannot start there goes on waiting.
-    pub(crate) fn start_beside(&mut self, job: JobId, beside: JobId, why: &str) {
-        self.promise_deferred();
+impl SchedulingRound<'_> {
+    /// Starts `job` on the GPUs of `beside`, or leaves it pending if that is not possible.
+    pub(crate) fn start_beside(&mut self, job: JobId, beside: JobId, reason: &str) {
+        self.reserve_deferred();
         let Some((guest, host)) = self.startable(job).zip(self.evictable(beside)) else {
             return;
         };
-        if !self.view.state.may_start_beside(guest, host) {
+        if !self.view.state.may_share_gpus(guest, host) {
             self.plan.stats.refused += 1;
             return;
         }
-        let tasks = held(host);
-        self.hold_ahead_of(guest);
-        let mut promised = self.promises.iter().flat_map(|promise| &promise.told.nodes);
-        let is_promised = promised.any(|node| tasks.iter().any(|task| task.node == *node));
-        if is_promised
-            || self.stopped
+        let tasks = live_placements(host);
+        self.add_holds_ahead_of(guest);
+        let mut reserved = self
+            .reservations
+            .iter()
+            .flat_map(|reservation| &reservation.details.nodes);
+        let is_reserved = reserved.any(|node| tasks.iter().any(|task| task.node == *node));
+        if is_reserved
+            || self.is_head_blocking
             || !self.team_allows(guest, &tasks)
             || guest.spec.min_milligpu() > self.headroom(guest)
         {
             return;
         }
-        self.search_behind_holds(guest);
+        self.prepare_search_with_holds(guest);
         let shape = self.shape_of(guest);
-        let placed = place_beside(&mut self.capacity, self.shapes.get(shape), &tasks);
-        let Some(start) = placed.and_then(|placed| self.start(guest, &placed, why)) else {
+        let placement = place_beside(&mut self.capacity, self.shapes.get(shape), &tasks);
+        let Some(start) =
+            placement.and_then(|placement| self.build_start(guest, &placement, reason))
+        else {
             return;
         };
-        self.take(guest, &tasks, Leeway::ALL);
+        self.allocate(guest, &tasks, BackfillMask::ALL);
         self.decided.insert(beside);
-        self.push(Bundle {
+        self.push_bundle(PlanBundle {
             evictions: Vec::new(),
-            starts: vec![Start {
-                beside: Some(beside),
-                because: why.to_owned(),
+            starts: vec![JobStart {
+                shared_with: Some(beside),
+                reason: reason.to_owned(),
                 ..start
             }],
         });
     }
 
-    pub(crate) fn part(&mut self, job: JobId, why: &str) {
-        let leaves = self.evictable(job);
-        let stays = leaves.and_then(|job| self.evictable(self.view.state.neighbour(job)?.id));
-        let Some((leaves, stays)) = leaves.zip(stays) else {
+    /// Evicts one of two jobs that share GPUs, provided that it loses no work.
+    pub(crate) fn unshare(&mut self, job: JobId, reason: &str) {
+        let victim = self.evictable(job);
+        let neighbour =
+            victim.and_then(|job| self.evictable(self.view.state.sharing_partner(job)?.id));
+        let Some((victim, neighbour)) = victim.zip(neighbour) else {
             self.plan.stats.refused += 1;
             return;
         };
-        if !can_restart(self.view, leaves) {
+        if !can_restart_losslessly(self.view, victim) {
             return;
         }
-        self.queues.evict(leaves);
-        self.decided.insert(stays.id);
-        self.push(Bundle {
+        self.queues.record_eviction(victim);
+        self.decided.insert(neighbour.id);
+        self.push_bundle(PlanBundle {
             evictions: vec![Eviction {
                 keeps: Vec::new(),
-                at_checkpoint: needs_checkpoint(&self.view.state, leaves),
+                at_checkpoint: needs_checkpoint(&self.view.state, victim),
                 job,
-                epoch: leaves.epoch,
-                reason: why.to_owned(),
+                epoch: victim.epoch,
+                reason: reason.to_owned(),
             }],
             starts: Vec::new(),
         });

@@ -1,13 +1,14 @@
-//! What holds under every policy from cluster version 16 on. `docs/operate/priorities.md` states it for users.
+//! Scheduling guarantees that hold under every policy from cluster version 16 on. `docs/operate/priorities.md`
+//! describes them for users.
 //!
 //! | guarantee | enforced in |
 //! | --- | --- |
-//! | who may be preempted for whom, and only at a checkpoint if it is for speed | [`preemption`] |
+//! | preemption needs a valid cause, and waits for a checkpoint if the cause is speed | [`preemption`] |
 //! | a job keeps its size unless it is known to train the same at another | [`size`] |
 //! | backfill delays no higher priority, and an overdue job only within its window | [`holds`] |
-//! | a job that later submissions pass becomes overdue | [`fifo_start`] |
+//! | a job that later submissions overtake becomes overdue | [`fifo_start`] |
 //! | under sustained overload, users get equal shares | [`overload`] |
-//! | priority, then overdue jobs, then fair share, then the policy | [`lane`](crate::queues::lane) |
+//! | priority, then overdue jobs, then fair share, then the policy | [`team_queue`](crate::queues::team_queue) |
 
 pub(crate) mod fifo_start;
 pub(crate) mod holds;

@@ -1,7 +1,7 @@
-//! Indexes of jobs that follow from one view to the next, at the cost of what has changed.
+//! Job indexes that are updated incrementally from one snapshot to the next.
 //!
-//! Each has at most one entry for a job. An entry is a function of the job's record and the time, and says until when it holds, so
-//! an index that has followed many views equals one that is built from the last. None is built before it is first read.
+//! Each index has at most one entry per job. An entry depends only on the job's record and the time, and has an expiry,
+//! so an updated index equals one built from scratch. Indexes are built on first use.
 
 mod allocations;
 pub(crate) mod pending;
@@ -11,33 +11,33 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_state::teams::Tree;
-use berth_state::{Asked, Job, PendingKey, State, Table};
-use berth_types::{JobId, JobSpec, QueueTerms, TeamId};
+use berth_state::teams::TeamTree;
+use berth_state::{Job, PendingKey, RequestKey, State, TrackedMap};
+use berth_types::{JobId, JobSpec, QueueLimits, TeamId};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
-use crate::backfill::release::{self, Trust, When};
-use allocations::{Holdings, Share};
+use crate::backfill::release::{self, ReleaseTime, RuntimeSource};
+use allocations::{AllocationsByQueue, JobAllocation};
 use pending::PendingIndex;
-pub(crate) use shortest::Length;
-use shortest::Shortest;
+pub(crate) use shortest::RuntimeMeasure;
+use shortest::ShortestJobIndex;
 
 /// The expiry of an entry that changes only with its job.
 pub(crate) const NEVER: u64 = u64::MAX;
 
-/// Pending jobs by what they ask for.
-pub(crate) type Lines = OrdMap<Asked, OrdSet<PendingKey>>;
+/// Pending jobs, grouped by request.
+pub(crate) type RequestGroupMap = OrdMap<RequestKey, OrdSet<PendingKey>>;
 
-/// A job's entry at a time, and the first later time at which it may differ.
-type Rule<E> = fn(&State, &Job, u64) -> (Option<E>, u64);
+/// Computes a job's entry at a given time, and the time at which that entry expires.
+type EntryRule<E> = fn(&State, &Job, u64) -> (Option<E>, u64);
 
-trait Store<E>: Default {
-    fn put(&mut self, state: &State, entry: E, is_present: bool);
+trait IndexStore<E>: Default {
+    fn set(&mut self, state: &State, entry: E, is_present: bool);
 }
 
-impl<E: Ord> Store<E> for BTreeSet<E> {
-    fn put(&mut self, _: &State, entry: E, is_present: bool) {
+impl<E: Ord> IndexStore<E> for BTreeSet<E> {
+    fn set(&mut self, _: &State, entry: E, is_present: bool) {
         if is_present {
             self.insert(entry);
         } else {
@@ -46,64 +46,64 @@ impl<E: Ord> Store<E> for BTreeSet<E> {
     }
 }
 
-impl Store<(Asked, PendingKey)> for Lines {
-    fn put(&mut self, _: &State, (asked, key): (Asked, PendingKey), is_present: bool) {
+impl IndexStore<(RequestKey, PendingKey)> for RequestGroupMap {
+    fn set(&mut self, _: &State, (request, key): (RequestKey, PendingKey), is_present: bool) {
         if is_present {
-            self.entry(asked).or_default().insert(key);
+            self.entry(request).or_default().insert(key);
         } else if self
-            .get_mut(&asked)
-            .is_some_and(|line| line.remove(&key).is_some() && line.is_empty())
+            .get_mut(&request)
+            .is_some_and(|group| group.remove(&key).is_some() && group.is_empty())
         {
-            self.remove(&asked);
+            self.remove(&request);
         }
     }
 }
 
 #[derive(Clone, Debug)]
-struct Index<E, S = BTreeSet<E>> {
-    rule: Rule<E>,
+struct IncrementalIndex<E, S = BTreeSet<E>> {
+    rule: EntryRule<E>,
     store: S,
     expiries: BTreeSet<(u64, JobId)>,
 }
 
-/// A job's record in the last view and in this one.
-type Change<'a> = (JobId, Option<&'a Job>, Option<&'a Job>);
+/// A job's id with its old and new record.
+type JobDiff<'a> = (JobId, Option<&'a Job>, Option<&'a Job>);
 
-/// From the last view to this one.
-struct Step<'a> {
+/// The job changes and elapsed time between two snapshots.
+struct SnapshotDiff<'a> {
     state: &'a State,
     from_ms: u64,
     to_ms: u64,
-    changes: Vec<Change<'a>>,
+    changes: Vec<JobDiff<'a>>,
 }
 
-impl<E: PartialEq, S: Store<E>> Index<E, S> {
-    fn of<'a>(
+impl<E: PartialEq, S: IndexStore<E>> IncrementalIndex<E, S> {
+    fn build<'a>(
         state: &State,
         now_ms: u64,
         jobs: impl Iterator<Item = &'a Arc<Job>>,
-        rule: Rule<E>,
+        rule: EntryRule<E>,
     ) -> Self {
         let mut index = Self {
             rule,
             store: S::default(),
             expiries: BTreeSet::new(),
         };
-        let step = Step {
+        let diff = SnapshotDiff {
             state,
             from_ms: now_ms,
             to_ms: now_ms,
             changes: Vec::new(),
         };
-        jobs.for_each(|job| index.change(&step, (job.id, None, Some(job))));
+        jobs.for_each(|job| index.update_job(&diff, (job.id, None, Some(job))));
         index
     }
 
-    fn change(&mut self, step: &Step<'_>, (id, old, new): Change<'_>) {
+    fn update_job(&mut self, diff: &SnapshotDiff<'_>, (id, old, new): JobDiff<'_>) {
         let entry = |job: Option<&Job>, at_ms| {
-            job.map_or((None, NEVER), |job| (self.rule)(step.state, job, at_ms))
+            job.map_or((None, NEVER), |job| (self.rule)(diff.state, job, at_ms))
         };
-        let ((old, old_ms), (new, new_ms)) = (entry(old, step.from_ms), entry(new, step.to_ms));
+        let ((old, old_ms), (new, new_ms)) = (entry(old, diff.from_ms), entry(new, diff.to_ms));
         if old_ms != new_ms {
             self.expiries.remove(&(old_ms, id));
             self.expiries
@@ -111,23 +111,26 @@ impl<E: PartialEq, S: Store<E>> Index<E, S> {
         }
         if old != new {
             old.into_iter()
-                .for_each(|entry| self.store.put(step.state, entry, false));
+                .for_each(|entry| self.store.set(diff.state, entry, false));
             new.into_iter()
-                .for_each(|entry| self.store.put(step.state, entry, true));
+                .for_each(|entry| self.store.set(diff.state, entry, true));
         }
     }
 }
 
-impl Step<'_> {
-    /// Returns the jobs whose entries have expired.
-    fn update<E: PartialEq, S: Store<E>>(&self, index: &mut OnceCell<Index<E, S>>) -> Vec<JobId> {
+impl SnapshotDiff<'_> {
+    /// Updates an index if it has been built. Returns the jobs whose entries expired.
+    fn apply_to<E: PartialEq, S: IndexStore<E>>(
+        &self,
+        index: &mut OnceCell<IncrementalIndex<E, S>>,
+    ) -> Vec<JobId> {
         let mut expired = Vec::new();
         let Some(index) = index.get_mut() else {
             return expired;
         };
         self.changes
             .iter()
-            .for_each(|change| index.change(self, *change));
+            .for_each(|change| index.update_job(self, *change));
         while index
             .expiries
             .first()
@@ -135,101 +138,102 @@ impl Step<'_> {
             && let Some((_, id)) = index.expiries.pop_first()
         {
             let job = self.state.job(id).map(AsRef::as_ref);
-            index.change(self, (id, job, job));
+            index.update_job(self, (id, job, job));
             expired.push(id);
         }
         expired
     }
 }
 
-/// Expected ends, usage by user, overdue jobs and more. Its methods take the state that it has last followed.
+/// Lazily built indexes of expected ends, usage per user, overdue jobs and more. Methods must be given the state that
+/// the index was last synced to.
 #[derive(Clone, Debug, Default)]
 pub struct JobIndex {
-    jobs: Table<JobId, Job>,
+    jobs: TrackedMap<JobId, Job>,
     pub(crate) now_ms: u64,
-    /// Entries depend on these, too.
-    queues: Vec<(Arc<str>, Option<Arc<QueueTerms>>)>,
-    tree: Option<Arc<Tree>>,
+    /// Entries also depend on the queue limits and the team tree, so a change to either resets all indexes.
+    queues: Vec<(Arc<str>, Option<Arc<QueueLimits>>)>,
+    team_tree: Option<Arc<TeamTree>>,
     /// False until an index is read.
     is_used: OnceCell<()>,
-    expected_ends: OnceCell<Index<(When, JobId)>>,
-    enforced_ends: OnceCell<Index<(When, JobId)>>,
-    priorities: OnceCell<Index<(TeamId, i32, JobId)>>,
-    preemptible: OnceCell<Index<JobId>>,
-    loans: OnceCell<Index<JobId>>,
-    short: OnceCell<Index<JobId>>,
-    holdings: OnceCell<Index<Share, Holdings>>,
-    overdue: OnceCell<Index<(Asked, PendingKey), Lines>>,
-    /// Jobs outside the plain lines whose begin time or back-off is over.
-    eligible: OnceCell<Index<(Asked, PendingKey), Lines>>,
-    shortest: RefCell<Shortest>,
+    expected_ends: OnceCell<IncrementalIndex<(ReleaseTime, JobId)>>,
+    enforced_ends: OnceCell<IncrementalIndex<(ReleaseTime, JobId)>>,
+    priorities: OnceCell<IncrementalIndex<(TeamId, i32, JobId)>>,
+    preemptible: OnceCell<IncrementalIndex<JobId>>,
+    borrowers: OnceCell<IncrementalIndex<JobId>>,
+    missing_workers: OnceCell<IncrementalIndex<JobId>>,
+    allocations: OnceCell<IncrementalIndex<JobAllocation, AllocationsByQueue>>,
+    overdue: OnceCell<IncrementalIndex<(RequestKey, PendingKey), RequestGroupMap>>,
+    /// Jobs outside the plain request groups whose begin time or back-off has passed.
+    eligible: OnceCell<IncrementalIndex<(RequestKey, PendingKey), RequestGroupMap>>,
+    shortest: RefCell<ShortestJobIndex>,
     pending: OnceCell<PendingIndex>,
 }
 
 impl JobIndex {
-    pub(crate) fn at(state: &State, now_ms: u64) -> Self {
+    pub(crate) fn new(state: &State, now_ms: u64) -> Self {
         let queues = state
             .queues
             .iter()
-            .map(|(name, queue)| (Arc::clone(name), queue.terms.clone()));
+            .map(|(name, queue)| (Arc::clone(name), queue.limits.clone()));
         Self {
             jobs: state.jobs.clone(),
             now_ms,
             queues: queues.collect(),
-            tree: Some(Arc::clone(&state.teams.tree)),
+            team_tree: Some(Arc::clone(&state.teams.tree)),
             ..Self::default()
         }
     }
 
-    /// Moves on to any other state and time.
-    pub fn follow(&mut self, state: &State, now_ms: u64) {
+    /// Updates the indexes to any other state and time.
+    pub fn sync(&mut self, state: &State, now_ms: u64) {
         let queues = state
             .queues
             .iter()
-            .map(|(name, queue)| (name, &queue.terms));
+            .map(|(name, queue)| (name, &queue.limits));
         if self.is_used.get().is_none()
             || now_ms < self.now_ms
             || self
-                .tree
+                .team_tree
                 .as_ref()
-                .is_none_or(|tree| !Arc::ptr_eq(tree, &state.teams.tree))
-            || queues.ne(self.queues.iter().map(|(name, terms)| (name, terms)))
+                .is_none_or(|team_tree| !Arc::ptr_eq(team_tree, &state.teams.tree))
+            || queues.ne(self.queues.iter().map(|(name, limits)| (name, limits)))
         {
-            *self = Self::at(state, now_ms);
+            *self = Self::new(state, now_ms);
             return;
         }
-        let before = std::mem::replace(&mut self.jobs, state.jobs.clone());
-        let changes = before.diff(&state.jobs).map(|change| match change {
+        let previous = std::mem::replace(&mut self.jobs, state.jobs.clone());
+        let changes = previous.diff(&state.jobs).map(|change| match change {
             DiffItem::Add(id, new) => (*id, None, Some(&**new)),
             DiffItem::Update { old, new } => (*old.0, Some(&**old.1), Some(&**new.1)),
             DiffItem::Remove(id, old) => (*id, Some(&**old), None),
         });
-        let step = Step {
+        let diff = SnapshotDiff {
             state,
             from_ms: std::mem::replace(&mut self.now_ms, now_ms),
             to_ms: now_ms,
             changes: changes.collect(),
         };
-        step.update(&mut self.expected_ends);
-        step.update(&mut self.enforced_ends);
-        step.update(&mut self.priorities);
-        step.update(&mut self.preemptible);
-        step.update(&mut self.loans);
-        step.update(&mut self.short);
-        let mut expired = step.update(&mut self.holdings);
-        step.update(&mut self.overdue);
-        expired.extend(step.update(&mut self.eligible));
-        self.shortest.get_mut().update(&step);
-        self.update_pending(&step, &expired);
+        diff.apply_to(&mut self.expected_ends);
+        diff.apply_to(&mut self.enforced_ends);
+        diff.apply_to(&mut self.priorities);
+        diff.apply_to(&mut self.preemptible);
+        diff.apply_to(&mut self.borrowers);
+        diff.apply_to(&mut self.missing_workers);
+        let mut expired = diff.apply_to(&mut self.allocations);
+        diff.apply_to(&mut self.overdue);
+        expired.extend(diff.apply_to(&mut self.eligible));
+        self.shortest.get_mut().update(&diff);
+        self.update_pending(&diff, &expired);
     }
 
-    fn update_pending(&mut self, step: &Step<'_>, expired: &[JobId]) {
+    fn update_pending(&mut self, diff: &SnapshotDiff<'_>, expired: &[JobId]) {
         let Some(mut pending) = self.pending.take() else {
             return;
         };
-        let (state, mut lines) = (step.state, BTreeSet::new());
-        pending.follow_shares(state, step.from_ms, step.to_ms);
-        let changed = step
+        let (state, mut groups) = (diff.state, BTreeSet::new());
+        pending.sync_usage(state, diff.from_ms, diff.to_ms);
+        let changed = diff
             .changes
             .iter()
             .flat_map(|(_, old, new)| [*old, *new])
@@ -241,63 +245,75 @@ impl JobIndex {
                 .map(AsRef::as_ref),
         ) {
             if job.is_pending() {
-                lines.insert(line_of(state, job));
+                groups.insert(request_key_of(state, job));
             } else {
                 pending.invalidate_usage(state.queue_name(&job.spec), &job.spec.user);
             }
         }
-        // All go first, since the head of one line may now be that of another.
-        lines.iter().for_each(|asked| _ = pending.remove(asked));
-        for asked in &lines {
-            let jobs = match asked.is_plain() {
-                true => state.lines.get(asked),
+        // Remove all before reinserting, since the head of one group may now be the head of another.
+        groups
+            .iter()
+            .for_each(|request| _ = pending.remove(request));
+        for request in &groups {
+            let jobs = match request.is_plain() {
+                true => state.request_groups.get(request),
                 false => self
                     .eligible(state)
-                    .and_then(|index| index.store.get(asked)),
+                    .and_then(|index| index.store.get(request)),
             };
             if let Some(jobs) = jobs {
-                pending.insert((asked, jobs));
+                pending.insert((request, jobs));
             }
         }
         self.pending = pending.into();
     }
 
-    /// The same jobs as [`lines`](Self::lines), by queue, team and user.
+    /// Returns the jobs of [`eligible_groups`](Self::eligible_groups) by queue, team and user.
     pub(crate) fn pending(&self, state: &State) -> &PendingIndex {
         self.is_used.get_or_init(|| ());
         self.pending
-            .get_or_init(|| PendingIndex::of(state, self.lines(state)))
+            .get_or_init(|| PendingIndex::build(state, self.eligible_groups(state)))
     }
 
-    fn running<'i, E: PartialEq, S: Store<E>>(
+    fn running_index<'i, E: PartialEq, S: IndexStore<E>>(
         &self,
-        index: &'i OnceCell<Index<E, S>>,
+        index: &'i OnceCell<IncrementalIndex<E, S>>,
         state: &State,
-        rule: Rule<E>,
+        rule: EntryRule<E>,
     ) -> &'i S {
         self.is_used.get_or_init(|| ());
         &index
-            .get_or_init(|| Index::of(state, self.now_ms, state.active_jobs(), rule))
+            .get_or_init(|| IncrementalIndex::build(state, self.now_ms, state.active_jobs(), rule))
             .store
     }
 
-    /// Running jobs by their ends.
-    pub(crate) fn ends(&self, state: &State, trust: Trust) -> &BTreeSet<(When, JobId)> {
-        match trust {
-            Trust::Expected | Trust::Predicted => {
-                self.running(&self.expected_ends, state, |_, job, now_ms| {
-                    release::end(job, now_ms, Trust::Expected)
+    /// Running jobs, ordered by end time.
+    pub(crate) fn ends(
+        &self,
+        state: &State,
+        source: RuntimeSource,
+    ) -> &BTreeSet<(ReleaseTime, JobId)> {
+        match source {
+            RuntimeSource::Expected | RuntimeSource::Predicted => {
+                self.running_index(&self.expected_ends, state, |_, job, now_ms| {
+                    release::expected_end(job, now_ms, RuntimeSource::Expected)
                 })
             }
-            Trust::Enforced => self.running(&self.enforced_ends, state, |_, job, now_ms| {
-                release::end(job, now_ms, Trust::Enforced)
-            }),
+            RuntimeSource::Enforced => {
+                self.running_index(&self.enforced_ends, state, |_, job, now_ms| {
+                    release::expected_end(job, now_ms, RuntimeSource::Enforced)
+                })
+            }
         }
     }
 
-    /// Running jobs of this one's team with a lower priority.
-    pub(crate) fn below(&self, state: &State, spec: &JobSpec) -> impl Iterator<Item = JobId> {
-        let all = self.running(&self.priorities, state, |_, job, _| {
+    /// Running jobs of the same team as `spec` with a lower priority.
+    pub(crate) fn lower_priority_jobs(
+        &self,
+        state: &State,
+        spec: &JobSpec,
+    ) -> impl Iterator<Item = JobId> {
+        let by_priority = self.running_index(&self.priorities, state, |_, job, _| {
             (
                 job.attempt
                     .as_ref()
@@ -307,59 +323,60 @@ impl JobIndex {
         });
         let [from, to] =
             [i32::MIN, spec.priority].map(|priority| (spec.team(), priority, JobId(0)));
-        all.range(from..to).map(|(.., id)| *id)
+        by_priority.range(from..to).map(|(.., id)| *id)
     }
 
     /// Running jobs of a preemptible QOS or queue.
     pub(crate) fn preemptible(&self, state: &State) -> &BTreeSet<JobId> {
-        self.running(&self.preemptible, state, |state, job, _| {
-            let is_it = job.attempt.is_some() && state.is_preemptible(&job.spec) == Some(true);
-            (is_it.then_some(job.id), NEVER)
+        self.running_index(&self.preemptible, state, |state, job, _| {
+            let is_preemptible =
+                job.attempt.is_some() && state.is_preemptible(&job.spec) == Some(true);
+            (is_preemptible.then_some(job.id), NEVER)
         })
     }
 
     /// Running jobs with borrowed GPUs.
-    pub(crate) fn loans(&self, state: &State) -> &BTreeSet<JobId> {
-        self.running(&self.loans, state, |_, job, _| {
+    pub(crate) fn borrowers(&self, state: &State) -> &BTreeSet<JobId> {
+        self.running_index(&self.borrowers, state, |_, job, _| {
             (
-                (job.attempt.is_some() && job.lent_milligpu() > 0).then_some(job.id),
+                (job.attempt.is_some() && job.borrowed_milligpu() > 0).then_some(job.id),
                 NEVER,
             )
         })
     }
 
     /// Running jobs that lack workers.
-    pub(crate) fn short(&self, state: &State) -> &BTreeSet<JobId> {
-        self.running(&self.short, state, |_, job, _| {
-            (job.is_short().then_some(job.id), NEVER)
+    pub(crate) fn missing_workers(&self, state: &State) -> &BTreeSet<JobId> {
+        self.running_index(&self.missing_workers, state, |_, job, _| {
+            (job.lacks_workers().then_some(job.id), NEVER)
         })
     }
 
-    pub(crate) fn holdings(&self, state: &State) -> &Holdings {
-        self.running(&self.holdings, state, |_, job, now_ms| {
-            Share::of(job, now_ms)
+    pub(crate) fn allocations(&self, state: &State) -> &AllocationsByQueue {
+        self.running_index(&self.allocations, state, |_, job, now_ms| {
+            JobAllocation::for_job(job, now_ms)
         })
     }
 
-    /// The overdue jobs, by what they ask for.
+    /// The overdue jobs, by request group.
     pub(crate) fn overdue(
         &self,
         state: &State,
-    ) -> impl Iterator<Item = (&Asked, &OrdSet<PendingKey>)> + use<'_> {
-        let rule: Rule<_> =
+    ) -> impl Iterator<Item = (&RequestKey, &OrdSet<PendingKey>)> + use<'_> {
+        let rule: EntryRule<_> =
             |state, job, now_ms| match state.overdue_at_ms(job).filter(|_| job.is_pending()) {
                 Some(at_ms) if at_ms <= now_ms => {
-                    (Some((line_of(state, job), job.pending_key())), NEVER)
+                    (Some((request_key_of(state, job), job.pending_key())), NEVER)
                 }
                 at_ms => (None, at_ms.unwrap_or(NEVER)),
             };
-        let index = (!state.passed.is_empty()).then(|| {
+        let index = (!state.overtaken.is_empty()).then(|| {
             self.is_used.get_or_init(|| ());
             self.overdue.get_or_init(|| {
-                Index::of(
+                IncrementalIndex::build(
                     state,
                     self.now_ms,
-                    state.passed.iter().filter_map(|key| state.job(key.job)),
+                    state.overtaken.iter().filter_map(|key| state.job(key.job)),
                     rule,
                 )
             })
@@ -367,65 +384,73 @@ impl JobIndex {
         index.into_iter().flat_map(|index| &index.store)
     }
 
-    fn eligible(&self, state: &State) -> Option<&Index<(Asked, PendingKey), Lines>> {
-        // Plain lines sort last.
+    fn eligible(
+        &self,
+        state: &State,
+    ) -> Option<&IncrementalIndex<(RequestKey, PendingKey), RequestGroupMap>> {
+        // Plain request groups sort last.
         state
-            .lines
+            .request_groups
             .get_min()
-            .filter(|(asked, _)| !asked.is_plain())?;
-        let rule: Rule<_> = |state, job, now_ms| {
-            if !job.is_pending() || Asked::is_plain_of(job) {
+            .filter(|(request, _)| !request.is_plain())?;
+        let rule: EntryRule<_> = |state, job, now_ms| {
+            if !job.is_pending() || RequestKey::is_plain_job(job) {
                 (None, NEVER)
             } else if job.not_before_ms > now_ms {
                 (None, job.not_before_ms)
             } else {
-                (Some((line_of(state, job), job.pending_key())), NEVER)
+                (Some((request_key_of(state, job), job.pending_key())), NEVER)
             }
         };
         self.is_used.get_or_init(|| ());
         Some(self.eligible.get_or_init(|| {
-            let lines = state
-                .lines
+            let groups = state
+                .request_groups
                 .iter()
-                .take_while(|(asked, _)| !asked.is_plain());
-            let jobs = lines
-                .flat_map(|(_, line)| line)
+                .take_while(|(request, _)| !request.is_plain());
+            let jobs = groups
+                .flat_map(|(_, group)| group)
                 .filter_map(|key| state.job(key.job));
-            Index::of(state, self.now_ms, jobs, rule)
+            IncrementalIndex::build(state, self.now_ms, jobs, rule)
         }))
     }
 
-    /// The state's lines, without the jobs whose begin time or back-off is not over.
-    pub(crate) fn lines<'a>(
+    /// The state's request groups, without the jobs whose begin time or back-off has not passed.
+    pub(crate) fn eligible_groups<'a>(
         &'a self,
         state: &'a State,
-    ) -> impl Iterator<Item = (&'a Asked, &'a OrdSet<PendingKey>)> {
+    ) -> impl Iterator<Item = (&'a RequestKey, &'a OrdSet<PendingKey>)> {
         let timed = self
             .eligible(state)
             .into_iter()
             .flat_map(|index| &index.store);
         timed.chain(
             state
-                .lines
+                .request_groups
                 .iter()
-                .skip_while(|(asked, _)| !asked.is_plain()),
+                .skip_while(|(request, _)| !request.is_plain()),
         )
     }
 
-    /// When the next begin time or back-off is over.
+    /// The next time at which a begin time or back-off passes.
     pub(crate) fn next_begin_ms(&self, state: &State) -> Option<u64> {
         Some(self.eligible(state)?.expiries.first()?.0)
     }
 
-    /// The least of a length in a pending job's line, if any job has one.
-    pub(crate) fn shortest_ms(&self, state: &State, job: &Job, length: Length) -> Option<u64> {
+    /// The shortest runtime in a pending job's request group, or `None` if no job there states one.
+    pub(crate) fn shortest_ms(
+        &self,
+        state: &State,
+        job: &Job,
+        measure: RuntimeMeasure,
+    ) -> Option<u64> {
         self.is_used.get_or_init(|| ());
         self.shortest
             .borrow_mut()
-            .of(state, line_of(state, job), length)
+            .shortest_ms(state, request_key_of(state, job), measure)
     }
 }
 
-pub(crate) fn line_of(state: &State, job: &Job) -> Asked {
-    Asked::by(job, state.queue_of(&job.spec).cloned())
+pub(crate) fn request_key_of(state: &State, job: &Job) -> RequestKey {
+    RequestKey::for_job(job, state.queue_of(&job.spec).cloned())
 }

@@ -1,20 +1,20 @@
-//! The planner: turns a policy's proposal into a plan that holds, and says why the rest waits.
+//! The planner turns a policy's proposal into a valid plan, and explains why the remaining jobs wait.
 //!
-//! A policy says what should run, in order; the planner finds the places and enforces the hard rules: capacity, gangs,
-//! `min..max`, GPU model and memory, labels, CPU, memory, ports, nodes out of service, back-off times, limits and quotas
-//! of queues, and evictions only inside a bundle whose starts are proven to fit. It reads a [`View`], writes a [`Plan`], and remembers nothing
-//! that matters: the same view and proposal give the same plan, whatever a [`Planner`] has seen before.
+//! A policy says what should run, in order. The planner finds placements and enforces the hard constraints: capacity,
+//! gangs, `min..max`, GPU model and memory, labels, CPU, memory, ports, unschedulable nodes, back-off times, queue
+//! limits and quotas. It evicts only in a bundle whose starts are proven to fit. It reads a [`ClusterSnapshot`] and
+//! returns a [`Plan`]. The same snapshot and proposal always give the same plan, whatever a [`Planner`] has cached.
 //!
 //! ```text
-//! reservations that are ready -> drains, sizes asked for -> the proposal in order -> loans -> Plan
+//! nominations that are ready -> drains, scaling requests -> the proposal in order -> lending -> Plan
 //!                                                             |  fits: a bundle
-//!                                                             |  first that does not: a promise (see `backfill/reservation.rs`)
-//!                                                             `  behind it: only what does not delay the promise
+//!                                                             |  first that does not: a backfill reservation
+//!                                                             `  later jobs: only if they do not delay it
 //! ```
 //!
-//! Start reading at `round.rs` (the walk), then `capacity.rs` (what is free), `place.rs` (where a job goes) and
-//! `backfill/reservation.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is, with `teams.rs`. `guarantees.rs`
-//! lists what no policy can break. [`why()`] explains one job to people.
+//! Start reading at `round.rs` (the main loop), then `capacity.rs` (free resources), `place.rs` (placement) and
+//! `backfill/reservation.rs` (why a large gang never starves). `queues.rs` and `teams.rs` handle fair share. `guarantees.rs`
+//! lists what no policy can break. [`explain_job()`] explains one job to its user.
 
 pub mod estimate;
 pub mod goodput;
@@ -43,294 +43,309 @@ use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
-use crate::background::{Omitted, Reviews};
-use crate::policy::{Foreseen, Note, Policy, Verdict};
-use berth_state::command::Bundle;
+use crate::background::{BackgroundPassState, SkippedWork};
+use crate::policy::{GuardVerdict, LearnedStateEntry, Policy, StartEstimates};
+use berth_state::command::PlanBundle;
 
-pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
+pub use policy::{BackfillMode, ClusterSnapshot, NodePool, PolicyAction, Proposal, RemainingJobs};
 
 pub use backfill::predicted::RuntimePredictions;
-pub use background::{LARGE_CLUSTER, Review, ReviewRequest, Reviewer};
+pub use background::{
+    BackgroundPassRequest, BackgroundPassResult, BackgroundPlanner, LARGE_CLUSTER_SIZE,
+};
 pub use capacity::cache::CapacityCache;
 pub use capacity::models::GpuModel;
-pub use capacity::shape::{Shape, ShapeId, Shapes};
-pub use capacity::what_if::WhatIf;
-pub use capacity::{Capacity, Leeway};
-pub use evict::cost::{lost_gpu_ms, resize_ms, start_ms, would_lose};
-pub use evict::{held, is_evictable};
+pub use capacity::shape::{RequestShape, ShapeId, ShapeTable};
+pub use capacity::what_if::WhatIfCluster;
+pub use capacity::{BackfillMask, ClusterCapacity};
+pub use evict::cost::{lost_gpu_ms, resize_cost_ms, restart_cost_ms, would_lose_work};
+pub use evict::{is_evictable, live_placements};
 pub use explain::reason::{WaitCode, WaitReason};
-pub use explain::why::{WhyParts, why};
+pub use explain::why::{JobExplanation, explain_job};
 pub use gpu_sharing::place_beside;
-pub use guarantees::preemption::{Ground, Preemptions, can_restart, can_wait, may_preempt};
-pub use guarantees::size::{kept_size, may_resize};
+pub use guarantees::preemption::{
+    PreemptionCause, PreemptionRules, can_afford_wait, can_restart_losslessly, may_preempt,
+};
+pub use guarantees::size::{may_resize, required_size};
 pub use index::JobIndex;
-pub use node_reservations::barring;
+pub use node_reservations::excluding_reservations;
 pub use place::candidates::{
-    Choice, Declined, Hardware, MAX_DECLINED, Offer, OfferSearch, Offers, Placer, Supply, Suspects,
-    may_avoid_models,
+    CandidatePlacement, CandidateSearch, DeclinedJobs, GpuSupply, HardwareId, MAX_DECLINED,
+    PlacementCandidates, PlacementChoice, PlacementScorer, SuspectHardware, may_avoid_models,
 };
-pub use place::failover::Elsewhere;
+pub use place::failover::FailoverPlanner;
 pub use place::relocate::relocate;
-pub use place::spare::{Spare, free_places, spare_places};
-pub use place::{Placed, largest, place};
-pub use queues::order::{QueueOrder, arrange};
+pub use place::spare::{SpareCapacity, all_free_capacity, uncontended_capacity};
+pub use place::{JobPlacement, place, place_largest};
+pub use queues::order::{QueueOrder, order_pending};
 
-/// What a view shows of the replicated state. Policies name nothing else of it.
+/// The parts of the replicated state that snapshots expose. Policies use no others.
 pub use berth_state::{
-    Asked, FRESH_MS, Job, JobEvent, MAX_NOTE_BYTES, Node, NodeEvent, NodeShape, Notes, Rollout,
-    State, Table, Turns, health,
+    CHECKPOINT_FRESH_MS, Job, JobEvent, LearnedState, MAX_LEARNED_ENTRY_BYTES, Node, NodeEvent,
+    NodeShape, PendingCursor, PolicyRollout, RequestKey, State, TrackedMap, health,
 };
 
-/// Most jobs whose reason to wait is told in full; those behind them wait for their turn.
-pub const MAX_WAITING: usize = 1_000;
+/// Maximum number of jobs that get a detailed wait reason in one plan.
+pub const MAX_WAIT_REASONS: usize = 1_000;
 
-/// A policy is asked for its notes at most so often.
-pub const NOTES_EVERY_MS: u64 = 5_000;
+/// Minimum interval between exports of a policy's learned state.
+pub const STATE_EXPORT_INTERVAL_MS: u64 = 5_000;
 
-/// Most promises in one round, each over node classes of its own.
-pub const MAX_PROMISES: usize = 8;
-/// After a round that has changed nothing, a policy's own wish brings the next one no sooner than this.
+/// Maximum number of backfill reservations in one round. Each covers its own node classes.
+pub const MAX_BACKFILL_RESERVATIONS: usize = 8;
+/// Minimum delay before a policy-requested round if the previous round changed nothing.
 pub const IDLE_PAUSE_MS: u64 = 1_000;
-/// The order of waiting jobs is worked out for people at most so often, and less often with many jobs.
-const ORDER_EVERY_MS: u64 = 200;
-/// Expected starts are renewed at least so often.
-const FORESEE_EVERY_MS: u64 = 120_000;
+/// Minimum interval between updates of the displayed queue order. It grows with the number of jobs.
+const QUEUE_ORDER_INTERVAL_MS: u64 = 200;
+/// Maximum interval between updates of the estimated start times.
+const START_ESTIMATE_INTERVAL_MS: u64 = 120_000;
 
-/// Bounds of one round.
+/// Work limits and options of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanLimits {
-    /// Most starts in one plan: keeps a plan at a few log entries and the time until it is applied short. The next
-    /// round continues.
+    /// Maximum starts per plan. Keeps a plan to a few log entries that apply quickly; the next round continues.
     pub max_starts: usize,
-    /// Most jobs looked at after the first bundle is planned.
-    pub max_looked_at: usize,
-    /// Most node checks after that, about 20 ns each.
+    /// Maximum jobs examined after the first bundle is planned.
+    pub max_examined: usize,
+    /// Maximum node checks after the first bundle is planned, at about 20 ns each.
     pub max_node_checks: u64,
-    /// True if the plan tells why jobs wait and sit where they sit, and what is promised. Without it the plan starts and
-    /// stops the same jobs in the same places, and says less, which is most of a round's work when little fits.
+    /// Whether to explain waits, placements and reservations. This never changes decisions, but is most of a round's
+    /// work when few jobs fit.
     pub explain: bool,
-    /// With strict backfill: while the head has waited for less than this, the `expected` of its user's jobs counts for its promise.
-    pub patience_ms: u64,
-    /// True if plans have what the policy has learned.
-    pub keep_notes: bool,
-    /// True if idle GPUs are lent to jobs that can grow, and taken back for those that wait.
-    pub lends: bool,
+    /// Under strict backfill, the head's reservation trusts the `expected` runtimes of its user's jobs until it has
+    /// waited this long.
+    pub trust_expected_ms: u64,
+    /// Whether plans include the policy's learned state.
+    pub export_learned_state: bool,
+    /// Whether idle GPUs are lent to elastic jobs, and reclaimed for pending ones.
+    pub lend_idle_gpus: bool,
 }
 
 impl Default for PlanLimits {
     fn default() -> Self {
         Self {
             max_starts: 512,
-            max_looked_at: 100_000,
+            max_examined: 100_000,
             max_node_checks: 20_000_000,
-            patience_ms: 600_000,
+            trust_expected_ms: 600_000,
             explain: true,
-            keep_notes: false,
-            lends: true,
+            export_learned_state: false,
+            lend_idle_gpus: true,
         }
     }
 }
 
-/// What a round decided.
+/// The decisions of one round.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Jobs that go to another of their queues before the bundles are carried out.
-    pub moves: Vec<(JobId, String)>,
-    /// In order; each is carried out whole or not at all.
-    pub bundles: Vec<Bundle>,
-    /// Why jobs wait; the first [`MAX_WAITING`] in order. Any other pending job waits for its turn (`Priority`).
-    pub waiting: BTreeMap<JobId, WaitReason>,
-    /// The promise to the blocked head of the queue.
-    pub reservation: Option<HeadReservation>,
-    /// Promises to blocked jobs further back that can only use other classes of nodes.
-    pub further: Vec<HeadReservation>,
+    /// Jobs to move to another of their queues before the bundles are applied.
+    pub queue_moves: Vec<(JobId, String)>,
+    /// Atomic sets of evictions and starts, applied in order.
+    pub bundles: Vec<PlanBundle>,
+    /// Reasons for the first [`MAX_WAIT_REASONS`] waiting jobs. All other pending jobs have the reason `Priority`.
+    pub wait_reasons: BTreeMap<JobId, WaitReason>,
+    /// The backfill reservation of the first blocked job.
+    pub reservation: Option<BackfillReservation>,
+    /// Reservations of later blocked jobs that can only use other node classes.
+    pub other_reservations: Vec<BackfillReservation>,
     /// Jobs with `start_now` that could not start.
     pub rejects: Vec<(JobId, String)>,
-    /// When the next back-off ends or the policy wants to be asked, whichever is first: a round is due then.
+    /// When the next round is due even without an event, such as when a back-off ends or the policy asks for one.
     pub wake_ms: Option<u64>,
-    /// How many nodes pools should have, within their bounds; see [`Proposal::pools`].
+    /// Target node counts, clamped to each pool's bounds. See [`Proposal::pools`].
     pub pools: BTreeMap<String, u32>,
-    /// Idle nodes that stay all the same.
+    /// Idle nodes that must not be scaled down.
     pub keep_nodes: BTreeSet<NodeId>,
-    /// What came of the learned policy, if it was asked.
-    pub verdict: Option<Box<Verdict>>,
-    /// What the policy has learned since it said so last; `None` if it does not learn, or nobody keeps it.
-    pub notes: Option<Vec<Note>>,
-    /// When waiting jobs will have their turn, if the policy has looked ahead.
-    pub foreseen: Option<Foreseen>,
-    /// The order of waiting jobs, if this round has worked it out.
+    /// The guard's verdict, if the learned policy was consulted.
+    pub verdict: Option<Box<GuardVerdict>>,
+    /// Changes to the policy's learned state since the last export. `None` if the policy does not learn or export is
+    /// off.
+    pub learned_state: Option<Vec<LearnedStateEntry>>,
+    /// Estimated starts of pending jobs, if the policy computed them.
+    pub start_estimates: Option<StartEstimates>,
+    /// The displayed order of pending jobs, if this round computed it.
     pub order: Option<QueueOrder>,
-    /// Waiting jobs whose first-come turn has come with this plan.
-    pub turns: Vec<JobId>,
+    /// Pending jobs that reach their FIFO start with this plan.
+    pub fifo_starts: Vec<JobId>,
     /// Waiting jobs whose backfill window opens with this plan, each with its predicted wait in milliseconds.
     pub backfill_windows: BTreeMap<JobId, u64>,
-    /// Starts that only a predicted runtime lets use a backfill reservation.
+    /// Jobs that could backfill into a reservation only because of a predicted runtime.
     pub backfilled_by_prediction: BTreeSet<JobId>,
     /// The policy's [`Proposal::expedited`].
     pub expedited: BTreeMap<JobId, usize>,
-    /// Jobs that wait for a better placement than they may have been offered.
+    /// Jobs that are holding out for a better placement.
     pub declined: BTreeSet<JobId>,
-    /// What the round did.
     pub stats: PlanStats,
 }
 
-/// The place and time promised to a job that cannot start yet. Lives for one round and is found anew in the next.
+/// The placement and start time reserved for a job that does not fit yet. Recomputed in every round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeadReservation {
-    /// The job.
+pub struct BackfillReservation {
     pub job: JobId,
-    /// When it can start, if the durations of what it waits for are known.
+    /// The start time, if the runtimes of the jobs in `waits_for` are known.
     pub start_ms: Option<u64>,
-    /// Nodes that it will use, ascending.
+    /// The reserved nodes, sorted.
     pub nodes: Vec<NodeId>,
-    /// Where it will sit.
     pub placements: Vec<TaskPlacement>,
-    /// Jobs that must end first, in the order in which they are expected to.
+    /// Jobs that must end first, in order of expected end.
     pub waits_for: Vec<JobId>,
 }
 
 /// Counters of one round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlanStats {
-    /// Proposed bundles looked at.
-    pub looked_at: usize,
-    /// Distinct request shapes among them.
+    /// Proposed bundles and pending jobs examined.
+    pub examined: usize,
+    /// Distinct request shapes seen.
     pub shapes: usize,
-    /// Starts planned.
     pub starts: usize,
-    /// Evictions planned.
     pub evictions: usize,
-    /// Starts behind a promise.
+    /// Starts planned while a backfill reservation existed.
     pub backfilled: usize,
-    /// Proposed bundles that broke a hard rule.
+    /// Proposed bundles that violated a hard constraint.
     pub refused: usize,
-    /// Starts whose proposed slots did not hold, so that the planner chose others.
+    /// Starts whose proposed slots were invalid, so that the planner chose others.
     pub replaced: usize,
-    /// Node checks made.
     pub node_checks: u64,
     /// True if a limit ended the round early; the next round continues.
-    pub cut: bool,
+    pub truncated: bool,
 }
 
-/// Makes plans, round after round. What it keeps in between makes the next round cheap and decides nothing: each plan
-/// is what [`plan()`] makes of the same view and proposal.
+/// Plans successive rounds. Its caches only save time: each plan equals the result of [`plan()`] for the same snapshot
+/// and proposal.
 #[derive(Debug, Default)]
 pub struct Planner {
     cache: CapacityCache,
     index: JobIndex,
-    reviews: Reviews,
-    /// That of the round at hand.
-    omitted: Omitted,
+    background: BackgroundPassState,
+    /// The work that the current round skips.
+    skipped: SkippedWork,
     /// See [`audited`](Self::audited).
     is_audited: bool,
-    /// The newest round that a policy was asked in. A leader counts from 1.
+    /// The latest round number seen. Each leader counts from 1.
     round: Option<u64>,
-    /// When it was asked for its notes, and whether it learns.
-    noted: (u64, bool),
-    /// When it last worked out the order from a proposal.
-    ordered_ms: u64,
-    /// The policy tells the order itself when it looks ahead.
-    is_foreseen: bool,
+    /// When the learned state was last exported, and whether the policy learns.
+    last_export: (u64, bool),
+    /// When the queue order was last computed from a proposal.
+    last_order_ms: u64,
+    /// True if the policy estimates starts, which then also define the queue order.
+    has_start_estimates: bool,
 }
 
 impl Planner {
-    /// One that has seen nothing yet.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// For tests: it makes each plan a second time with nothing kept, and panics if the two differ.
+    /// For tests: computes each plan a second time without caches, and panics if the two differ.
     #[must_use]
     pub fn audited(self, is_audited: bool) -> Self {
         Self { is_audited, ..self }
     }
 
-    /// One round: asks the policy and makes a plan of its answer. In a leader's first one, the policy recalls its notes.
-    pub fn decide(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
+    /// Runs one round: queries the policy and plans its proposal. A leader's first round also restores the policy's
+    /// learned state.
+    pub fn decide(
+        &mut self,
+        policy: &mut dyn Policy,
+        view: &ClusterSnapshot,
+        limits: &PlanLimits,
+    ) -> Plan {
         if self
             .round
             .replace(view.round)
-            .is_none_or(|before| view.round <= before)
+            .is_none_or(|previous| view.round <= previous)
         {
-            policy.recall(&view.state.notes);
-            self.reviews.restart();
+            policy.restore_state(&view.state.learned_state);
+            self.background.restart();
         }
-        self.ask(policy, view, limits)
+        self.run_round(policy, view, limits)
     }
 
-    fn ask(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
-        let (duty, omitted, mut review) = self.reviews.begin(view);
-        self.omitted = omitted;
-        policy.set_duty(duty);
+    fn run_round(
+        &mut self,
+        policy: &mut dyn Policy,
+        view: &ClusterSnapshot,
+        limits: &PlanLimits,
+    ) -> Plan {
+        let (scope, skipped, mut background) = self.background.begin_round(view);
+        self.skipped = skipped;
+        policy.set_scope(scope);
         let moves = self.choose_queues(view, limits);
-        let moved = (!moves.is_empty()).then(|| WhatIf::with_moves(view, &moves));
-        let view = moved.as_ref().map_or(view, WhatIf::view);
-        let (mut proposal, notes) = self.consult(policy, view, limits);
-        if let Some(review) = &mut review {
-            review.propose(view, &mut proposal);
+        let moved = (!moves.is_empty()).then(|| WhatIfCluster::with_moves(view, &moves));
+        let view = moved.as_ref().map_or(view, WhatIfCluster::view);
+        let (mut proposal, learned_state) = self.query_policy(policy, view, limits);
+        if let Some(background) = &mut background {
+            background.add_resizes(view, &mut proposal);
         }
         let mut plan = Plan {
-            moves,
+            queue_moves: moves,
             verdict: proposal.verdict.take(),
-            notes,
+            learned_state,
             ..self.plan(view, &proposal, limits)
         };
-        if let Some(review) = review {
-            review.report(view, &mut plan);
+        if let Some(background) = background {
+            background.merge_into(view, &mut plan);
         }
-        if omitted.review {
-            Self::wake_for_review(view, &mut plan);
+        if skipped.background {
+            Self::wake_for_background(view, &mut plan);
         } else if limits.explain {
-            plan.foreseen = policy.foresee(view);
-            plan.order = self.order(view, &proposal, &plan);
-            if self.is_foreseen {
+            plan.start_estimates = policy.estimate_starts(view);
+            plan.order = self.queue_order(view, &proposal, &plan);
+            if self.has_start_estimates {
                 plan.wake_ms = plan
                     .wake_ms
-                    .map(|ms| ms.min(view.now_ms + FORESEE_EVERY_MS));
+                    .map(|ms| ms.min(view.now_ms + START_ESTIMATE_INTERVAL_MS));
             }
         }
         plan
     }
 
-    /// A policy's proposal, and its new notes if it learns.
-    fn consult(
+    /// Returns the policy's proposal and, if it learns, the changes to its learned state.
+    fn query_policy(
         &mut self,
         policy: &mut dyn Policy,
-        view: &View,
+        view: &ClusterSnapshot,
         limits: &PlanLimits,
-    ) -> (Proposal, Option<Vec<Note>>) {
+    ) -> (Proposal, Option<Vec<LearnedStateEntry>>) {
         let proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
-        let mut notes = Vec::new();
-        let keeps = limits.keep_notes && view.state.cluster_version >= RELEASE_0_3;
-        if keeps && view.now_ms.abs_diff(self.noted.0) >= NOTES_EVERY_MS {
-            self.noted = (view.now_ms, policy.note(&mut notes));
+        let mut learned_state = Vec::new();
+        let exports = limits.export_learned_state && view.state.cluster_version >= RELEASE_0_3;
+        if exports && view.now_ms.abs_diff(self.last_export.0) >= STATE_EXPORT_INTERVAL_MS {
+            self.last_export = (view.now_ms, policy.export_state(&mut learned_state));
         }
-        (proposal, self.noted.1.then_some(notes))
+        (proposal, self.last_export.1.then_some(learned_state))
     }
 
-    fn order(&mut self, view: &View, proposal: &Proposal, plan: &Plan) -> Option<QueueOrder> {
-        self.is_foreseen = plan
-            .foreseen
+    fn queue_order(
+        &mut self,
+        view: &ClusterSnapshot,
+        proposal: &Proposal,
+        plan: &Plan,
+    ) -> Option<QueueOrder> {
+        self.has_start_estimates = plan
+            .start_estimates
             .as_ref()
-            .map_or(self.is_foreseen, |foreseen| !foreseen.is_empty());
-        let mut jobs = if self.is_foreseen {
-            let foreseen = plan.foreseen.as_ref()?;
-            let mut jobs = Vec::from_iter(foreseen.keys().copied());
-            jobs.sort_by_key(|job| foreseen[job].ahead);
+            .map_or(self.has_start_estimates, |estimates| !estimates.is_empty());
+        let mut jobs = if self.has_start_estimates {
+            let estimates = plan.start_estimates.as_ref()?;
+            let mut jobs = Vec::from_iter(estimates.keys().copied());
+            jobs.sort_by_key(|job| estimates[job].ahead);
             jobs
         } else {
-            let is_due = view.now_ms.abs_diff(self.ordered_ms)
-                >= ORDER_EVERY_MS + view.state.jobs.len() as u64 / 10;
-            let has_decided = proposal.rest == Rest::InTurn || !proposal.bundles.is_empty();
-            self.ordered_ms = (is_due && has_decided).then_some(view.now_ms)?;
-            arrange(view, queues::order::proposed(proposal))
+            let is_due = view.now_ms.abs_diff(self.last_order_ms)
+                >= QUEUE_ORDER_INTERVAL_MS + view.state.jobs.len() as u64 / 10;
+            let has_decided =
+                proposal.remaining == RemainingJobs::InQueueOrder || !proposal.bundles.is_empty();
+            self.last_order_ms = (is_due && has_decided).then_some(view.now_ms)?;
+            order_pending(view, queues::order::proposed_jobs(proposal))
         };
-        let at_once = plan
+        let immediate = plan
             .bundles
             .iter()
             .filter(|bundle| bundle.evictions.is_empty());
         let started = BTreeSet::from_iter(
-            at_once
+            immediate
                 .flat_map(|bundle| &bundle.starts)
                 .map(|start| start.job),
         );
@@ -338,16 +353,21 @@ impl Planner {
         Some(QueueOrder::new(&view.state, jobs))
     }
 
-    /// Makes a plan of a proposal.
-    pub fn plan(&mut self, view: &View, proposal: &Proposal, limits: &PlanLimits) -> Plan {
-        // Taken out, so that a round that panics leaves no half-updated index.
+    /// Turns a proposal into a plan.
+    pub fn plan(
+        &mut self,
+        view: &ClusterSnapshot,
+        proposal: &Proposal,
+        limits: &PlanLimits,
+    ) -> Plan {
+        // Take the index out, so that a round that panics leaves no half-updated one behind.
         let mut index = std::mem::take(&mut self.index);
-        let plan = round::Round::new(view, limits, &mut self.cache, &mut index)
-            .run(proposal, self.omitted);
+        let plan = round::SchedulingRound::new(view, limits, &mut self.cache, &mut index)
+            .run(proposal, self.skipped);
         self.index = index;
         if self.is_audited {
             let mut fresh = Self {
-                omitted: self.omitted,
+                skipped: self.skipped,
                 ..Self::default()
             }
             .plan(view, proposal, limits);
@@ -358,12 +378,12 @@ impl Planner {
     }
 }
 
-/// One round of a planner that keeps nothing: asks the policy and makes a plan of its answer.
-pub fn decide(policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
-    Planner::new().ask(policy, view, limits)
+/// Queries the policy and plans its proposal, without caches.
+pub fn decide(policy: &mut dyn Policy, view: &ClusterSnapshot, limits: &PlanLimits) -> Plan {
+    Planner::new().run_round(policy, view, limits)
 }
 
-/// Makes a plan of a proposal, with nothing kept.
-pub fn plan(view: &View, proposal: &Proposal, limits: &PlanLimits) -> Plan {
+/// Turns a proposal into a plan, without caches.
+pub fn plan(view: &ClusterSnapshot, proposal: &Proposal, limits: &PlanLimits) -> Plan {
     Planner::new().plan(view, proposal, limits)
 }

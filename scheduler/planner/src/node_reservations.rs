@@ -1,168 +1,193 @@
-//! Reservations keep jobs off nodes, whatever a policy proposes.
+//! Enforces node reservations, which exclude jobs from nodes regardless of the policy.
 
 use berth_state::{Job, State};
 use berth_types::JobSpec;
 
-use crate::capacity::shape::{Shape, ShapeId};
-use crate::capacity::{Capacity, Leeway};
+use crate::capacity::shape::{RequestShape, ShapeId};
+use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use crate::index::Length;
+use crate::index::RuntimeMeasure;
 use crate::place::place;
-use crate::round::Round;
+use crate::round::SchedulingRound;
 
-/// A bit for each reservation that keeps a job off its nodes.
-pub fn barring(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
-    let bits = state.windows.values().zip(0..u64::BITS);
-    bits.filter(|(window, _)| state.bars(window, spec, now_ms))
-        .fold(0, |all, (_, bit)| all | 1 << bit)
+/// Returns a bit for each node reservation that excludes the job from its nodes.
+pub fn excluding_reservations(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
+    let bits = state.node_reservations.values().zip(0..u64::BITS);
+    bits.filter(|(reservation, _)| state.is_excluded_by(reservation, spec, now_ms))
+        .fold(0, |mask, (_, bit)| mask | 1 << bit)
 }
 
-/// The seats of these reservations.
-fn covered(capacity: &Capacity, state: &State, bits: u64) -> Vec<u32> {
-    let mut seats = Vec::new();
-    let all = state.windows.values().zip(0..u64::BITS);
-    for (window, _) in all.filter(|(_, bit)| bits >> bit & 1 == 1) {
-        if window.nodes.is_empty() {
-            return (0..).take(capacity.seats.len()).collect();
+/// Returns the node indexes of the reservations in `bits`.
+fn reserved_nodes(capacity: &ClusterCapacity, state: &State, bits: u64) -> Vec<u32> {
+    let mut indexes = Vec::new();
+    let reservations = state.node_reservations.values().zip(0..u64::BITS);
+    for (reservation, _) in reservations.filter(|(_, bit)| bits >> bit & 1 == 1) {
+        if reservation.nodes.is_empty() {
+            return (0..).take(capacity.nodes.len()).collect();
         }
-        let nodes = window
+        let nodes = reservation
             .nodes
             .iter()
             .filter_map(|name| state.node_ids.get(name));
-        seats.extend(nodes.filter_map(|node| capacity.seat_of(*node)));
+        indexes.extend(nodes.filter_map(|node| capacity.node_index(*node)));
     }
-    seats
+    indexes
 }
 
-impl Capacity {
-    /// Leaves the nodes of these reservations, as [`barring`] gives them, out of searches, and no others.
-    pub fn bar_reserved(&mut self, state: &State, bits: u64) {
-        self.set_barred(covered(self, state, bits));
+impl ClusterCapacity {
+    /// Excludes exactly the nodes of the reservations in `bits`, as returned by [`excluding_reservations`], from
+    /// searches.
+    pub fn exclude_reserved(&mut self, state: &State, bits: u64) {
+        self.set_excluded(reserved_nodes(self, state, bits));
     }
 }
 
-/// True if a request fits the empty cluster beside these reservations.
-fn fits_beside(emptied: &mut Capacity, state: &State, shape: &Shape<'_>, bits: u64) -> bool {
-    emptied.bar_reserved(state, bits);
-    let fits = place(emptied, shape, &shape.least(), Leeway::ALL, &mut 0).is_some();
-    emptied.set_barred(Vec::new());
+/// True if a shape fits the empty cluster outside the reservations in `bits`.
+fn fits_outside(
+    empty_cluster: &mut ClusterCapacity,
+    state: &State,
+    shape: &RequestShape<'_>,
+    bits: u64,
+) -> bool {
+    empty_cluster.exclude_reserved(state, bits);
+    let fits = place(
+        empty_cluster,
+        shape,
+        &shape.min_sizes(),
+        BackfillMask::ALL,
+        &mut 0,
+    )
+    .is_some();
+    empty_cluster.set_excluded(Vec::new());
     fits
 }
 
-/// Why a job waits for the reservation that it names, or for an admin.
-pub(crate) fn awaited(state: &State, spec: &JobSpec, now_ms: u64) -> Option<WaitReason> {
-    if let Some((code, text, _)) = state.suspension(spec) {
+/// Returns the wait reason if an admin's setting suspends the job, or the reservation that it names is not open.
+pub(crate) fn reservation_or_suspension_wait(
+    state: &State,
+    spec: &JobSpec,
+    now_ms: u64,
+) -> Option<WaitReason> {
+    if let Some((code, text, _)) = state.suspension_reason(spec) {
         return Some(WaitReason::new(WaitCode::Team(code), text));
     }
-    let name = Some(spec.booked(|own| &own.reservation)).filter(|name| !name.is_empty())?;
-    let text = match state.windows.get(name) {
-        Some(own) if own.is_open(now_ms) => return None,
-        Some(own) if now_ms < own.from_ms => format!(
+    let name = Some(spec.accounting_field(|accounting| &accounting.reservation))
+        .filter(|name| !name.is_empty())?;
+    let text = match state.node_reservations.get(name) {
+        Some(reservation) if reservation.is_active(now_ms) => return None,
+        Some(reservation) if now_ms < reservation.from_ms => format!(
             "reservation {name} begins in {}",
-            reason::about(own.from_ms - now_ms)
+            reason::format_about(reservation.from_ms - now_ms)
         ),
         _ => format!("reservation {name} is over"),
     };
     Some(WaitReason::new(WaitCode::Reservation, text))
 }
 
-/// Why a job waits that would not fit beside the reservations even if nothing ran.
-pub(crate) fn in_the_way(
-    emptied: &mut Capacity,
+/// Returns the wait reason if only node reservations keep a job from fitting the empty cluster.
+pub(crate) fn reason_if_blocked(
+    empty_cluster: &mut ClusterCapacity,
     state: &State,
-    (spec, shape): (&JobSpec, &Shape<'_>),
+    (spec, shape): (&JobSpec, &RequestShape<'_>),
     now_ms: u64,
 ) -> Option<WaitReason> {
-    why_shut_out(state, spec, now_ms).filter(|_| {
-        !fits_beside(emptied, state, shape, barring(state, spec, now_ms))
-            && fits_beside(emptied, state, shape, 0)
+    exclusion_reason(state, spec, now_ms).filter(|_| {
+        !fits_outside(
+            empty_cluster,
+            state,
+            shape,
+            excluding_reservations(state, spec, now_ms),
+        ) && fits_outside(empty_cluster, state, shape, 0)
     })
 }
 
-/// The same for a job that is known not to fit beside them.
-pub(crate) fn why_shut_out(state: &State, spec: &JobSpec, now_ms: u64) -> Option<WaitReason> {
-    let barring_now = state
-        .windows
+/// Returns a wait reason that names the earliest reservation excluding the job, without checking whether the job fits
+/// elsewhere.
+pub(crate) fn exclusion_reason(state: &State, spec: &JobSpec, now_ms: u64) -> Option<WaitReason> {
+    let excluding = state
+        .node_reservations
         .values()
-        .filter(|window| state.bars(window, spec, now_ms));
-    let first = barring_now.min_by_key(|own| own.from_ms)?;
+        .filter(|reservation| state.is_excluded_by(reservation, spec, now_ms));
+    let first = excluding.min_by_key(|reservation| reservation.from_ms)?;
     let kind = if first.maintenance {
         "maintenance"
     } else {
         "reservation"
     };
-    let (name, ends) = (&first.name, reason::about(first.until_ms - now_ms));
+    let (name, ends) = (&first.name, reason::format_about(first.until_ms - now_ms));
     let text = match first.from_ms.saturating_sub(now_ms) {
         0 => format!("its nodes are reserved for {kind} {name}, which ends in {ends}"),
         ms if spec.service.is_some() => {
-            format!("{kind} {name} begins on its nodes in {}", reason::about(ms))
+            format!(
+                "{kind} {name} begins on its nodes in {}",
+                reason::format_about(ms)
+            )
         }
         ms => format!(
             "it could still run when {kind} {name} begins in {}; a shorter time limit would let it start",
-            reason::about(ms)
+            reason::format_about(ms)
         ),
     };
     Some(WaitReason::new(WaitCode::ReqNodeNotAvail, text))
 }
 
-impl<'a> Round<'a> {
-    /// Searches are for this job from now on.
-    pub(crate) fn search_for(&mut self, job: &Job) {
-        self.bar(self.bars_of(job), Vec::new());
+impl<'a> SchedulingRound<'a> {
+    /// Excludes the reserved nodes that `job` may not use from subsequent searches.
+    pub(crate) fn prepare_search(&mut self, job: &Job) {
+        self.set_exclusions(self.exclusions_of(job), Vec::new());
     }
 
-    /// Searches are for this job from now on, and keep it off the nodes that are held for jobs before it.
-    pub(crate) fn search_behind_holds(&mut self, job: &Job) {
-        self.bar(self.bars_of(job), self.holds_against(job));
+    /// Like `prepare_search`, but also excludes the nodes held for preceding jobs.
+    pub(crate) fn prepare_search_with_holds(&mut self, job: &Job) {
+        self.set_exclusions(self.exclusions_of(job), self.holds_against(job));
     }
 
-    /// Bars the nodes of these reservations and holds, and no others.
-    pub(crate) fn bar(&mut self, bits: u64, holds: Vec<usize>) {
-        if (bits, &holds) == (self.barring.0, &self.barring.1) {
+    /// Excludes exactly the nodes of these reservations and holds.
+    pub(crate) fn set_exclusions(&mut self, bits: u64, holds: Vec<usize>) {
+        if (bits, &holds) == (self.exclusions.0, &self.exclusions.1) {
             return;
         }
-        let mut seats = covered(&self.capacity, &self.view.state, bits);
-        seats.extend(
+        let mut indexes = reserved_nodes(&self.capacity, &self.view.state, bits);
+        indexes.extend(
             self.held_nodes(&holds)
                 .into_iter()
-                .filter_map(|node| self.capacity.seat_of(node)),
+                .filter_map(|node| self.capacity.node_index(node)),
         );
-        self.capacity.set_barred(seats);
-        self.barring = (bits, holds);
+        self.capacity.set_excluded(indexes);
+        self.exclusions = (bits, holds);
     }
 
-    /// A bit for each reservation that keeps a job off its nodes.
-    pub(crate) fn bars_of(&self, job: &Job) -> u64 {
-        barring(&self.view.state, &job.spec, self.view.now_ms)
+    /// Returns a bit for each node reservation that excludes the job.
+    pub(crate) fn exclusions_of(&self, job: &Job) -> u64 {
+        excluding_reservations(&self.view.state, &job.spec, self.view.now_ms)
     }
 
-    /// True if no job of this one's line would end before a reservation that bars this one.
-    pub(crate) fn is_line_as_barred(&self, job: &Job) -> bool {
+    /// True if no job of the request group would end before a reservation that excludes `job` begins.
+    pub(crate) fn is_group_equally_excluded(&self, job: &Job) -> bool {
         let (state, now_ms) = (&self.view.state, self.view.now_ms);
-        let coming = state
-            .windows
-            .values()
-            .filter(|window| window.from_ms > now_ms && state.bars(window, &job.spec, now_ms));
-        coming
-            .map(|window| window.from_ms - now_ms)
+        let upcoming = state.node_reservations.values().filter(|reservation| {
+            reservation.from_ms > now_ms && state.is_excluded_by(reservation, &job.spec, now_ms)
+        });
+        upcoming
+            .map(|reservation| reservation.from_ms - now_ms)
             .max()
             .is_none_or(|left_ms| {
                 self.index
-                    .shortest_ms(state, job, Length::TimeLimit)
+                    .shortest_ms(state, job, RuntimeMeasure::TimeLimit)
                     .is_none_or(|ms| ms > left_ms)
             })
     }
 
     /// True if a job would fit the empty cluster only without the reservations.
-    pub(crate) fn is_shut_out(&mut self, job: &Job, shape: ShapeId) -> bool {
-        let bits = self.bars_of(job);
+    pub(crate) fn is_blocked_by_reservations(&mut self, job: &Job, shape: ShapeId) -> bool {
+        let bits = self.exclusions_of(job);
         bits != 0
             && self.fits_when_empty(shape)
             && *self.memos[shape.index()]
-                .is_shut_out
+                .is_blocked_by_reservations
                 .get_or_insert_with(|| {
-                    !fits_beside(
-                        self.cache.emptied(),
+                    !fits_outside(
+                        self.cache.empty_cluster(),
                         &self.view.state,
                         self.shapes.get(shape),
                         bits,
@@ -170,24 +195,25 @@ impl<'a> Round<'a> {
                 })
     }
 
-    /// True if all jobs of this one's line wait for a reservation to begin or end.
-    pub(crate) fn is_line_shut_out(&mut self, job: &'a Job) -> bool {
-        awaited(&self.view.state, &job.spec, self.view.now_ms).is_some()
-            || self.bars_of(job) != 0 && {
+    /// True if all jobs of this job's request group wait for a node reservation to begin or end.
+    pub(crate) fn group_awaits_reservation(&mut self, job: &'a Job) -> bool {
+        reservation_or_suspension_wait(&self.view.state, &job.spec, self.view.now_ms).is_some()
+            || self.exclusions_of(job) != 0 && {
                 let shape = self.shape_of(job);
-                self.is_shut_out(job, shape) && self.speaks_for_line(job, shape)
+                self.is_blocked_by_reservations(job, shape)
+                    && self.represents_request_group(job, shape)
             }
     }
 
-    /// A round is due whenever a reservation begins or ends.
-    pub(crate) fn wake_for_windows(&mut self) {
-        let edges = self
+    /// Schedules a round for the next time that a node reservation begins or ends.
+    pub(crate) fn wake_for_node_reservations(&mut self) {
+        let boundaries = self
             .view
             .state
-            .windows
+            .node_reservations
             .values()
-            .flat_map(|own| [own.from_ms, own.until_ms]);
-        let next = edges.filter(|at_ms| *at_ms > self.view.now_ms).min();
+            .flat_map(|reservation| [reservation.from_ms, reservation.until_ms]);
+        let next = boundaries.filter(|at_ms| *at_ms > self.view.now_ms).min();
         self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(next).min();
     }
 }

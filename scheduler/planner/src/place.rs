@@ -1,13 +1,16 @@
-//! Where a job goes: best fit that keeps a gang together.
+//! Best-fit placement that keeps a gang close together.
 //!
-//! Tried in this order: one node, the one that stays fullest; one rack, the one that needs fewest nodes and stays
-//! fullest; the same for one pod of racks and one spine of pods, where nodes say so; any nodes, as few as possible, the
-//! last one the tightest. Inside a node, [`gpu_pick`](crate::place::gpu_pick) keeps to one NVLink group where it can.
+//! The search tries, in order:
+//! 1. One node, choosing the one left fullest.
+//! 2. One rack, choosing the one that needs the fewest nodes and is left fullest; then likewise one pod and one spine,
+//!    if nodes report them.
+//! 3. As few nodes as possible anywhere, with the tightest fit last.
 //!
-//! For one group this is complete: it finds a place if there is one. Several groups are seated one after the other,
-//! the largest workers first; if that fails, the group that the fewest nodes suit first; if that fails, too, a
-//! [`backtracking`](crate::place::backtracking) decides that goes back, and so finds a place if there is one, within its bound. Ranks
-//! follow the spec's order whatever the order of seating.
+//! Within a node, [`gpu_pick`](crate::place::gpu_pick) prefers a single NVLink group.
+//!
+//! For one worker group, this finds a placement whenever one exists. Several groups are placed one after another,
+//! largest workers first; failing that, the group with the fewest matching nodes first; failing that, by bounded
+//! [`backtracking`](crate::place::backtracking). Ranks always follow the spec's order.
 
 pub(crate) mod backtracking;
 pub(crate) mod candidates;
@@ -19,108 +22,111 @@ pub(crate) mod relocate;
 pub(crate) mod slots;
 pub(crate) mod spare;
 
-use berth_types::{Layer, MILLI, Rank, TaskPlacement};
+use berth_types::{MILLI, Rank, TaskPlacement, TopologyLayer};
 
-use crate::capacity::shape::{GpuMatch, Shape};
-use crate::capacity::{Capacity, Leeway};
-use crate::place::backtracking::search;
-use crate::place::greedy::{Trial, Workers};
+use crate::capacity::shape::{GpuMatch, RequestShape};
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::backtracking::place_by_backtracking;
+use crate::place::greedy::{AssignedWorkers, GreedySearch};
 
-/// Places for a job.
+/// The placement of all tasks of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
-    /// By rank.
+pub struct JobPlacement {
+    /// Task placements, indexed by rank.
     pub tasks: Vec<TaskPlacement>,
-    /// Workers by group.
+    /// Number of workers per group.
     pub sizes: Vec<u32>,
-    /// How far apart.
-    pub(crate) spread: Spread,
+    pub(crate) spread: PlacementSpread,
 }
 
-/// How far apart a gang sits.
+/// How far apart a gang's tasks are in the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Spread {
+pub(crate) enum PlacementSpread {
     /// On one node.
     Node,
     /// On several nodes below one switch of this layer.
-    Below(Layer),
-    /// Anywhere.
+    Below(TopologyLayer),
+    /// On any nodes.
     Wide,
 }
 
-impl Spread {
+impl PlacementSpread {
     fn distance(self) -> u8 {
         match self {
-            Spread::Node => 0,
-            Spread::Below(layer) => 1 + layer as u8,
-            Spread::Wide => 1 + Layer::ALL.len() as u8,
+            PlacementSpread::Node => 0,
+            PlacementSpread::Below(layer) => 1 + layer as u8,
+            PlacementSpread::Wide => 1 + TopologyLayer::ALL.len() as u8,
         }
     }
 }
 
-/// Finds places for a job with these numbers of workers by group. Adds the nodes looked at to `checks`.
+/// Places a job with `sizes` workers per group. Adds the number of nodes examined to `checks`.
 pub fn place(
-    capacity: &Capacity,
-    shape: &Shape<'_>,
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
     sizes: &[u32],
-    leeway: Leeway,
+    mask: BackfillMask,
     checks: &mut u64,
-) -> Option<Placed> {
+) -> Option<JobPlacement> {
     if sizes.len() != shape.groups.len()
         || sizes.iter().all(|&n| n == 0)
-        || lacks_gpus(capacity, shape, sizes, leeway)
+        || lacks_gpus(capacity, shape, sizes, mask)
     {
         return None;
     }
-    let mut trial = Trial::new(capacity, shape, leeway, checks);
+    let mut search = GreedySearch::new(capacity, shape, mask, checks);
     let within = shape.within();
-    let together = (trial.on_one_node(sizes).map(|s| (s, Spread::Node)))
-        .or_else(|| {
-            let furthest = match within {
-                Some(within) => Some(within.layer()?),
-                None => None,
-            };
-            let near = trial.below_one_switch(sizes, furthest);
-            near.map(|(s, layer)| (s, Spread::Below(layer)))
-        })
-        .or_else(|| {
-            let anywhere = within.is_none().then(|| trial.spread(sizes, None));
-            anywhere.flatten().map(|s| (s, Spread::Wide))
-        });
-    let (mut seated, spread) = match together {
+    let greedy = (search
+        .on_one_node(sizes)
+        .map(|workers| (workers, PlacementSpread::Node)))
+    .or_else(|| {
+        let max_layer = match within {
+            Some(within) => Some(within.layer()?),
+            None => None,
+        };
+        let near = search.below_one_switch(sizes, max_layer);
+        near.map(|(workers, layer)| (workers, PlacementSpread::Below(layer)))
+    })
+    .or_else(|| {
+        let anywhere = within.is_none().then(|| search.spread(sizes, None));
+        anywhere
+            .flatten()
+            .map(|workers| (workers, PlacementSpread::Wide))
+    });
+    let (mut assigned, spread) = match greedy {
         Some(found) => found,
         None if sizes.len() < 2 || within.is_some() => return None,
         None => {
-            let order = trial.scarcest_first(sizes)?;
-            let seated = (trial.spread_in(&order, sizes, None))
-                .or_else(|| search(capacity, shape, sizes, leeway, checks))?;
-            let spread = spread_of(&seated);
-            (seated, spread)
+            let order = search.scarcest_first(sizes)?;
+            let assigned = (search.spread_in_order(&order, sizes, None))
+                .or_else(|| place_by_backtracking(capacity, shape, sizes, mask, checks))?;
+            let spread = spread_of(&assigned);
+            (assigned, spread)
         }
     };
-    // Slurm's scripts take their nodes to be in the order of their names, with the script on the first.
-    for (workers, _) in seated
+    // Slurm scripts expect their nodes in name order, with the script on the first.
+    for (workers, _) in assigned
         .iter_mut()
         .zip(shape.groups)
         .filter(|(_, group)| group.layout.is_some())
     {
-        workers.sort_by_key(|(seat, _)| {
-            berth_types::hostlist::order(capacity.seats[*seat as usize].name())
+        workers.sort_by_key(|(node_index, _)| {
+            berth_types::hostlist::sort_key(capacity.nodes[*node_index as usize].name())
         });
     }
     let tasks: Vec<TaskPlacement> = (0u16..)
-        .zip(seated)
+        .zip(assigned)
         .flat_map(|(group, workers)| workers.into_iter().map(move |worker| (group, worker)))
         .zip(0u32..)
-        .map(|((group, (seat, gpus)), rank)| TaskPlacement {
+        .map(|((group, (node_index, gpus)), rank)| TaskPlacement {
             rank: Rank(rank),
             group,
-            node: capacity.seats[seat as usize].id,
+            node: capacity.nodes[node_index as usize].id,
             gpus,
             slice_milligpu: shape.groups[usize::from(group)].resources.slice_milligpu,
         })
         .collect();
-    slots::are_apart(shape.groups, &tasks).then(|| Placed {
+    slots::respects_per_node_limit(shape.groups, &tasks).then(|| JobPlacement {
         tasks,
         sizes: sizes.to_vec(),
         spread,
@@ -128,105 +134,111 @@ pub fn place(
 }
 
 /// True if some group cannot fit by the count of free GPUs alone. On a busy cluster, most searches end here.
-fn lacks_gpus(capacity: &Capacity, shape: &Shape<'_>, sizes: &[u32], leeway: Leeway) -> bool {
+fn lacks_gpus(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    sizes: &[u32],
+    mask: BackfillMask,
+) -> bool {
     shape
         .groups
         .iter()
         .zip(shape.matches.iter())
         .zip(sizes)
         .any(|((group, by_class), size)| {
-            let each = group.resources.milligpu / MILLI;
+            let per_worker = group.resources.milligpu / MILLI;
             let suitable = (0u32..)
                 .zip(by_class)
-                .filter(|(_, suits)| **suits != GpuMatch::No);
+                .filter(|(_, gpu_match)| **gpu_match != GpuMatch::No);
             let free = suitable.filter_map(|(class, _)| {
-                let room = capacity.room(class, leeway);
-                let (most, _) = room.by_whole[class as usize].last()?;
-                (u32::from(*most) >= each).then(|| u64::from(room.whole_in_class[class as usize]))
+                let available = capacity.free_for(class, mask);
+                let (max_free, _) = available.by_whole_gpus[class as usize].last()?;
+                (u32::from(*max_free) >= per_worker)
+                    .then(|| u64::from(available.whole_in_class[class as usize]))
             });
-            each > 0 && free.sum::<u64>() < u64::from(each) * u64::from(*size)
+            per_worker > 0 && free.sum::<u64>() < u64::from(per_worker) * u64::from(*size)
         })
 }
 
-fn spread_of(seated: &[Workers]) -> Spread {
-    let mut seats = seated.iter().flatten().map(|(seat, _)| seat);
-    let first = seats.next();
-    match seats.all(|seat| Some(seat) == first) {
-        true => Spread::Node,
-        false => Spread::Wide,
+fn spread_of(assigned: &[AssignedWorkers]) -> PlacementSpread {
+    let mut nodes = assigned.iter().flatten().map(|(node_index, _)| node_index);
+    let first = nodes.next();
+    match nodes.all(|node_index| Some(node_index) == first) {
+        true => PlacementSpread::Node,
+        false => PlacementSpread::Wide,
     }
 }
 
-/// Finds places for the largest size between each group's least and most workers that fits.
-///
-/// With several elastic groups, earlier ones grow first.
-pub fn largest(
-    capacity: &Capacity,
-    shape: &Shape<'_>,
-    leeway: Leeway,
+/// Places a job at the largest size that fits within each group's range. With several elastic groups, earlier ones grow
+/// first.
+pub fn place_largest(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    mask: BackfillMask,
     checks: &mut u64,
-) -> Option<Placed> {
-    let most = shape.groups.iter().map(|group| group.max_workers).collect();
-    largest_of(capacity, shape, most, leeway, checks)
+) -> Option<JobPlacement> {
+    let max_sizes = shape.groups.iter().map(|group| group.max_workers).collect();
+    place_largest_up_to(capacity, shape, max_sizes, mask, checks)
 }
 
-/// The same with no more than `most` workers by group, which is at least each group's least.
-pub(crate) fn largest_of(
-    capacity: &Capacity,
-    shape: &Shape<'_>,
-    most: Vec<u32>,
-    leeway: Leeway,
+/// Like `place_largest`, but capped at `max_sizes`, which must be at least each group's minimum.
+pub(crate) fn place_largest_up_to(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    max_sizes: Vec<u32>,
+    mask: BackfillMask,
     checks: &mut u64,
-) -> Option<Placed> {
-    let placed = largest_in_range(capacity, shape, most, leeway, checks)?;
+) -> Option<JobPlacement> {
+    let placement = largest_in_range(capacity, shape, max_sizes, mask, checks)?;
     let sizes = || {
         shape
             .groups
             .iter()
-            .zip(&placed.sizes)
+            .zip(&placement.sizes)
             .map(|(group, size)| group.round_down(*size))
     };
-    match sizes().eq(placed.sizes.iter().copied()) {
-        true => Some(placed),
-        false => place(capacity, shape, &Vec::from_iter(sizes()), leeway, checks),
+    match sizes().eq(placement.sizes.iter().copied()) {
+        true => Some(placement),
+        false => place(capacity, shape, &Vec::from_iter(sizes()), mask, checks),
     }
 }
 
-/// The largest size that fits, whether the groups list it or not.
+/// Places the largest size that fits, ignoring the groups' lists of supported sizes.
 fn largest_in_range(
-    capacity: &Capacity,
-    shape: &Shape<'_>,
-    most: Vec<u32>,
-    leeway: Leeway,
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
+    max_sizes: Vec<u32>,
+    mask: BackfillMask,
     checks: &mut u64,
-) -> Option<Placed> {
-    if let Some(placed) = place(capacity, shape, &most, leeway, checks) {
-        return Some(placed);
+) -> Option<JobPlacement> {
+    if let Some(placement) = place(capacity, shape, &max_sizes, mask, checks) {
+        return Some(placement);
     }
-    let mut sizes = shape.least();
-    if sizes == most {
+    let mut sizes = shape.min_sizes();
+    if sizes == max_sizes {
         return None;
     }
     if let ([group], [size]) = (shape.groups, sizes.as_mut_slice())
         && shape.within().is_none()
     {
-        let options = Trial::new(capacity, shape, leeway, checks).options(0, None, most[0]);
-        let fit = options
+        let candidates =
+            GreedySearch::new(capacity, shape, mask, checks).candidates(0, None, max_sizes[0]);
+        let fit = candidates
             .iter()
-            .fold(0u32, |sum, option| sum.saturating_add(option.slots));
+            .fold(0u32, |sum, candidate| sum.saturating_add(candidate.slots));
         if fit < group.min_workers {
             return None;
         }
-        *size = fit.min(most[0]);
-        return place(capacity, shape, &sizes, leeway, checks);
+        *size = fit.min(max_sizes[0]);
+        return place(capacity, shape, &sizes, mask, checks);
     }
-    let mut best = place(capacity, shape, &sizes, leeway, checks)?;
+    let mut best = place(capacity, shape, &sizes, mask, checks)?;
     for group in 0..sizes.len() {
-        let (mut fits, mut fails) = (sizes[group], most[group].saturating_add(1));
+        let (mut fits, mut fails) = (sizes[group], max_sizes[group].saturating_add(1));
         while fails - fits > 1 {
             sizes[group] = fits + (fails - fits) / 2;
-            match place(capacity, shape, &sizes, leeway, checks) {
-                Some(placed) => (fits, best) = (sizes[group], placed),
+            match place(capacity, shape, &sizes, mask, checks) {
+                Some(placement) => (fits, best) = (sizes[group], placement),
                 None => fails = sizes[group],
             }
         }
@@ -235,17 +247,18 @@ fn largest_in_range(
     Some(best)
 }
 
-/// How many workers of one group fit, beside nothing else of the job.
+/// Returns how many workers of one group fit, ignoring the job's other groups.
 pub(crate) fn workers_that_fit(
-    capacity: &Capacity,
-    shape: &Shape<'_>,
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
     group: usize,
-    leeway: Leeway,
+    mask: BackfillMask,
 ) -> u32 {
-    let most = shape.groups[group].max_workers;
+    let max_workers = shape.groups[group].max_workers;
     let mut checks = 0;
-    let options = Trial::new(capacity, shape, leeway, &mut checks).options(group, None, most);
-    options
+    let candidates =
+        GreedySearch::new(capacity, shape, mask, &mut checks).candidates(group, None, max_workers);
+    candidates
         .iter()
-        .fold(0, |sum: u32, option| sum.saturating_add(option.slots))
+        .fold(0, |sum: u32, candidate| sum.saturating_add(candidate.slots))
 }

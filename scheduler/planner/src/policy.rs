@@ -1,7 +1,7 @@
-//! The port between the planner and whatever decides the order and shape of what runs.
+//! The interface between the planner and the policies that decide the order and size of jobs.
 //!
-//! A policy reads a [`View`] and answers with a [`Proposal`]. It never changes state and never sees the log. What the
-//! proposal leaves open (GPU slots), the [planner](crate) fills in; what it gets wrong, the planner refuses.
+//! A policy reads a [`ClusterSnapshot`] and returns a [`Proposal`]. It never changes the state or sees the log. The
+//! [planner](crate) fills in what the proposal leaves open, such as GPU slots, and refuses whatever is invalid.
 
 mod verdict;
 
@@ -11,218 +11,213 @@ use std::sync::Arc;
 use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
-use crate::estimate::Insights;
-use crate::{GpuModel, Placer, RuntimePredictions};
-use berth_state::health::Telemetry;
-use berth_state::{Notes, State};
+use crate::estimate::JobEstimates;
+use crate::{GpuModel, PlacementScorer, RuntimePredictions};
+use berth_state::health::GpuTelemetry;
+use berth_state::{LearnedState, State};
 
-pub use verdict::{Fallback, Verdict};
+pub use verdict::{FallbackReason, GuardVerdict};
 
-/// Decides. Implementations live in `berth-policy` and `berth-baselines`; the same object serves masters and the simulator.
+/// A scheduling policy. Implementations live in `berth-policy` and `berth-baselines`, and run both in masters and in
+/// the simulator.
 pub trait Policy: Send {
-    /// Name, as configured and shown.
+    /// Returns the name used in configuration and output.
     fn name(&self) -> &str;
 
     /// Proposes what should run next. All randomness comes from `rng`.
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal;
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal;
 
-    /// Before a leader's first round: takes up what leaders before it have learned.
-    fn recall(&mut self, _notes: &Notes) {}
+    /// Loads what earlier leaders have learned. Called before a leader's first round.
+    fn restore_state(&mut self, _state: &LearnedState) {}
 
-    /// Adds what it has learned since it was asked last. True if it is one that learns.
-    fn note(&mut self, _news: &mut Vec<Note>) -> bool {
+    /// Appends the learned state that has changed since the last call. Returns true if the policy learns at all.
+    fn export_state(&mut self, _updates: &mut Vec<LearnedStateEntry>) -> bool {
         false
     }
 
-    /// Which part of its work it does from now on. A policy that ignores this does all of it in every round.
-    fn set_duty(&mut self, _duty: Duty) {}
+    /// Sets which part of its work the policy does from now on. A policy that ignores this does everything in every
+    /// round.
+    fn set_scope(&mut self, _scope: PolicyScope) {}
 
-    /// Right after `propose`, where people may ask: when waiting jobs will have their turn, and why then.
-    fn foresee(&mut self, _view: &View) -> Option<Foreseen> {
+    /// Estimates when pending jobs will start, and explains why. Called right after `propose` if explanations are
+    /// enabled.
+    fn estimate_starts(&mut self, _view: &ClusterSnapshot) -> Option<StartEstimates> {
         None
     }
 }
 
-/// On a large cluster, a second instance of the policy does the slow work in [reviews](crate::Reviewer), beside the rounds.
+/// The work that a policy instance does. On a large cluster, a second instance does the slow part in [background
+/// passes](crate::BackgroundPlanner).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Duty {
-    /// Everything.
+pub enum PolicyScope {
     #[default]
     All,
-    /// Starts and preemptions, given the latest review's approval. It resizes no job, and judges no network.
-    Starts(Option<Approval>),
-    /// Only [`Proposal::resizes`], the verdict, the approval and expected starts are used.
-    Review,
+    /// Only starts and preemptions, given the latest background pass's approval. The policy resizes no job and
+    /// evaluates no network.
+    Starts(Option<GuardApproval>),
+    /// A background pass, which uses only [`Proposal::resizes`], the verdict, the approval and the start estimates.
+    Background,
 }
 
 /// Which networks have passed the guard's latest comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Approval {
-    /// The rollout that this is about.
+pub struct GuardApproval {
+    /// The serial of the rollout that this applies to.
     pub serial: u64,
-    /// The network in use.
+    /// True if the live network passed.
     pub current: bool,
-    /// The one on trial.
+    /// True if the candidate network passed.
     pub candidate: bool,
 }
 
-/// A key of [`Notes`], and what is to stand there.
-pub type Note = (String, Vec<u8>);
+/// A key of [`LearnedState`] and its new value.
+pub type LearnedStateEntry = (String, Vec<u8>);
 
-/// By waiting job.
-pub type Foreseen = BTreeMap<JobId, Standing>;
+pub type StartEstimates = BTreeMap<JobId, StartEstimate>;
 
-/// Where a waiting job stands with a policy.
+/// A pending job's queue position and expected start, according to the policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// Jobs before it in the planner's order, see [`arrange`](crate::arrange).
+pub struct StartEstimate {
+    /// Number of jobs ahead in the planner's order, see [`order_pending`](crate::order_pending).
     pub ahead: u32,
-    /// Why, for people.
+    /// A human-readable explanation.
     pub text: String,
-    /// When it will start.
     pub expected: Option<ExpectedStart>,
 }
 
-/// An immutable, ordered snapshot of what a policy may know. Shares its records with the state.
+/// The immutable, ordered input of a policy. It shares its records with the replicated state.
 #[derive(Clone, Debug)]
-pub struct View {
-    /// Round number of this leader.
+pub struct ClusterSnapshot {
+    /// The round number, counted per leader.
     pub round: u64,
     /// Seed of this round's randomness.
     pub seed: u64,
-    /// Now, by the leader's clock, at least state time.
+    /// The leader's clock, never earlier than state time.
     pub now_ms: u64,
-    /// The replicated state.
     pub state: State,
-    /// What is known or believed about jobs beyond their records; a job without an entry is unknown.
-    pub insights: Insights,
-    /// Pools whose size can be changed, by name; empty where nobody could change one.
-    pub pools: Arc<[Pool]>,
-    /// Newest readings of GPUs: utilisation, memory, temperature, throttling, errors. Empty where nothing reads them.
-    pub telemetry: Telemetry,
+    /// Runtime and speed estimates. A job has no entry if nothing is known about it.
+    pub estimates: JobEstimates,
+    /// Autoscaled pools, sorted by name. Empty if no pool can be resized.
+    pub pools: Arc<[NodePool]>,
+    /// The latest GPU readings: utilisation, memory, temperature, throttling and errors. Empty if none are collected.
+    pub telemetry: GpuTelemetry,
 }
 
 /// Label that names a node's pool.
 pub const POOL_LABEL: &str = "pool";
 
-/// Equal nodes of which there can be more or fewer. Whose they are, [`Pool::owns`] says.
+/// An autoscaled set of identical nodes. [`NodePool::owns`] defines membership.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Pool {
-    /// Its name.
+pub struct NodePool {
     pub name: String,
-    /// A node of it as it registers, but for its name.
+    /// The spec that the pool's nodes register with, apart from the name.
     pub node: Arc<NodeSpec>,
-    /// Nodes that there are, those under repair included.
+    /// Number of existing nodes, including those under repair.
     pub nodes: u32,
-    /// Nodes that were granted and are on their way.
-    pub coming: u32,
-    /// Fewest nodes that it may have.
+    /// Number of nodes that were granted but have not registered yet.
+    pub provisioning: u32,
     pub min_nodes: u32,
-    /// Most nodes that it may have.
     pub max_nodes: u32,
-    /// From asking for a node to its registration.
+    /// Time from requesting a node to its registration.
     pub boot_ms: u64,
-    /// What a node costs for an hour, in whatever currency; comparable between pools.
+    /// Price of one node, in any currency that is the same for all pools.
     pub price_per_hour: f64,
-    /// A request was denied; the next one is made no earlier than this. 0 if none was denied lately.
+    /// The earliest time to retry after a denied request, or 0 if none was denied recently.
     pub denied_until_ms: u64,
 }
 
-impl Pool {
-    /// True if this is one of its nodes.
+impl NodePool {
+    /// True if the node belongs to this pool.
     pub fn owns(&self, node: &NodeSpec) -> bool {
-        is_of_pool(&self.name, node)
+        belongs_to_pool(&self.name, node)
     }
 }
 
-/// A node belongs to the pool that its label [`POOL_LABEL`] names. So does one with a name that a leader gives to the pool's
-/// nodes, label or not: whoever forgets the label must not be sent one machine after the other.
-pub fn is_of_pool(pool: &str, node: &NodeSpec) -> bool {
+/// True if the node's [`POOL_LABEL`] names the pool, or the node has one of the pool's generated names. The name counts
+/// so that a forgotten label does not cause endless provisioning.
+pub fn belongs_to_pool(pool: &str, node: &NodeSpec) -> bool {
     let label = node.labels.get(POOL_LABEL);
-    label.is_some_and(|label| label == pool) || is_name_of_pool(pool, &node.name)
+    label.is_some_and(|label| label == pool) || is_pool_node_name(pool, &node.name)
 }
 
-/// True if a leader gives this name to nodes of the pool: the pool's name and a number.
-pub fn is_name_of_pool(pool: &str, node: &str) -> bool {
+/// True if `node` has the form `<pool>-<number>`, which the leader uses for a pool's nodes.
+pub fn is_pool_node_name(pool: &str, node: &str) -> bool {
     let number = node.strip_prefix(pool);
     let number = number.and_then(|rest| rest.strip_prefix('-'));
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
-/// What should run, in order of importance.
+/// A policy's answer: what should run, most important first.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Proposal {
-    /// Tried in order; each is an atomic unit.
+    /// Atomic sets of actions, tried in order.
     pub bundles: Vec<ProposedBundle>,
-    /// What comes after the bundles.
-    pub rest: Rest,
-    /// What to do about pending jobs behind one that does not fit.
-    pub backfill: Backfill,
-    /// How many nodes pools should have, by name. A target above what the view showed holds until another one is given. One
-    /// below it gives idle nodes back, once: what comes later was not meant. A pool that is not named stays as it is. Targets
-    /// outside a pool's bounds are cut to them, and no node is taken from a job.
+    /// How to treat the pending jobs that no bundle names.
+    pub remaining: RemainingJobs,
+    pub backfill: BackfillMode,
+    /// Target node counts by pool name. A target above the snapshot's count stays in force until it is replaced. A
+    /// lower one releases idle nodes once, and does not affect nodes that arrive later. Pools that are not named stay
+    /// unchanged. Targets are clamped to the pool's bounds, and no node is taken from a job.
     pub pools: BTreeMap<String, u32>,
-    /// Idle nodes that stay when their pool gets smaller, such as those that wait for the other nodes of a gang.
+    /// Idle nodes to keep when their pool shrinks, such as those waiting for the other nodes of a gang.
     pub keep_nodes: BTreeSet<NodeId>,
-    /// When the policy wants to be asked again even if nothing happens until then.
+    /// When the policy wants another round even if nothing happens.
     pub wake_ms: Option<u64>,
-    /// What came of the learned policy, if it was asked.
-    pub verdict: Option<Box<Verdict>>,
-    /// The policy chooses the sizes of jobs that tell their speed, so the planner lends only to the others.
+    /// The guard's verdict, if the learned policy was consulted.
+    pub verdict: Option<Box<GuardVerdict>>,
+    /// True if the policy sizes the jobs that report their speed, so that the planner lends GPUs only to the others.
     pub sizes_jobs: bool,
     /// Whether a higher priority preempts. The planner needs to know for queues at their limit, where it chooses the victims.
-    pub by_priority: ByPriority,
-    /// Under [`Duty::Review`]: those of the bundles that [`Duty::Starts`] leaves out.
+    pub priority_preemption: PriorityPreemption,
+    /// Under [`PolicyScope::Background`], the bundles that [`PolicyScope::Starts`] omits.
     pub resizes: Vec<ProposedBundle>,
-    /// Set by the guard.
-    pub approval: Option<Approval>,
-    /// Chooses the placement of each start with GPUs that has no slots, or whose slots do not hold. Without one, that is the tightest fit.
-    pub placer: Option<Arc<dyn Placer>>,
+    /// The result of the guard's comparison.
+    pub approval: Option<GuardApproval>,
+    /// Chooses the placement of GPU starts whose slots are missing or invalid. The default is the tightest fit.
+    pub scorer: Option<Arc<dyn PlacementScorer>>,
     /// GPU models on which a job should neither start nor get a backfill reservation, [if it may wait](crate::may_avoid_models).
     pub avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
     /// Predictions for backfill.
     pub runtimes: Option<RuntimePredictions>,
-    /// Jobs that go ahead of other users' while their own user is within their fair share; the lowest number first.
+    /// Jobs that go ahead of other users' jobs while their user is within their fair share, lowest number first.
     pub expedited: BTreeMap<JobId, usize>,
 }
 
 /// Whether a policy preempts jobs for a higher priority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ByPriority {
-    /// It does not.
+pub enum PriorityPreemption {
     #[default]
     Never,
-    /// Unless that would [lose](crate::would_lose) much work.
+    /// Preempts unless the victim would [lose much work](crate::would_lose_work).
     IfCheap,
-    /// Whatever is lost.
+    /// Preempts regardless of lost work.
     Always,
 }
 
-/// What a proposal says of pending jobs that are in none of its bundles.
+/// How the planner treats pending jobs that are in none of a proposal's bundles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Rest {
-    /// They are looked at only where a guarantee puts them before a start that is proposed.
+pub enum RemainingJobs {
+    /// Consider them only where a guarantee puts them ahead of a proposed start.
     #[default]
-    Nothing,
-    /// They start in the order of [`State::pending`] at the largest size that fits. Says the same as a bundle for each
-    /// of them, and costs what kinds of requests there are instead of what jobs there are.
-    InTurn,
+    Skip,
+    /// Start them in the order of [`State::pending`], at the largest size that fits. Equivalent to one bundle per job,
+    /// but the cost grows with the number of distinct requests rather than jobs.
+    InQueueOrder,
 }
 
-/// Actions that belong together, with their reason.
+/// Actions that are planned together or not at all.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProposedBundle {
-    /// Carried out together or not at all.
-    pub actions: Vec<Action>,
-    /// How good the policy thinks this is; for explanation only.
+    pub actions: Vec<PolicyAction>,
+    /// The policy's score, used only in explanations.
     pub score: f64,
-    /// In the policy's words.
+    /// The policy's human-readable reason.
     pub reason: String,
 }
 
 /// One decision about one job.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
+pub enum PolicyAction {
     /// Leave a running job as it is.
     Keep(JobId),
     /// Let a pending job wait on purpose.
@@ -231,7 +226,6 @@ pub enum Action {
     Stop(JobId),
     /// Start a pending job.
     Start {
-        /// The job.
         job: JobId,
         /// Workers per group; `None` for the largest size that fits.
         workers: Option<Vec<u32>>,
@@ -240,61 +234,61 @@ pub enum Action {
     },
     /// Start a pending job on the GPUs of a running one. Alone in its bundle.
     Share {
-        /// The job.
         job: JobId,
-        /// The one that runs.
+        /// The running job whose GPUs are shared.
         beside: JobId,
     },
     /// Stop one of two jobs that share GPUs, for the sake of the other. Alone in its bundle.
-    Part(JobId),
-    /// Restart a running job from a checkpoint in exactly these slots. If they are not to be had, it stays. Alone in its bundle.
+    Unshare(JobId),
+    /// Restart a running job from a checkpoint in exactly these slots, or leave it if they are unavailable. Alone in
+    /// its bundle.
     Move {
-        /// The job.
         job: JobId,
-        /// Where each task goes. What the job holds now counts as free.
+        /// Where each task goes. The job's current resources count as free.
         slots: Vec<TaskPlacement>,
     },
-    /// Run a running job with another number of workers per group, or elsewhere: stop it and start it anew.
+    /// Stop a running job and restart it with another number of workers per group, or elsewhere.
     Resize {
-        /// The job.
         job: JobId,
         /// Workers per group.
         workers: Vec<u32>,
-        /// Where each task goes; `None` leaves it to the planner. What the job holds now counts as free.
+        /// Where each task goes; `None` leaves it to the planner. The job's current resources count as free.
         slots: Option<Vec<TaskPlacement>>,
     },
 }
 
-/// What happens behind a start that does not fit.
+/// How to treat the jobs behind one that does not fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Backfill {
-    /// The first job that does not fit is promised its place; others start only where they do not delay it.
+pub enum BackfillMode {
+    /// The first job that does not fit gets a backfill reservation. Others start only where they do not delay it.
     #[default]
     BehindReservation,
-    /// Whatever fits starts; nobody is promised anything.
+    /// Every job that fits starts, and there are no reservations.
     Greedy,
     /// Nothing starts behind a job that does not fit.
     Strict,
 }
 
-impl Action {
-    /// The job that it is about.
+impl PolicyAction {
     pub fn job(&self) -> JobId {
         match self {
-            Action::Keep(job) | Action::Wait(job) | Action::Stop(job) | Action::Part(job) => *job,
-            Action::Start { job, .. }
-            | Action::Resize { job, .. }
-            | Action::Move { job, .. }
-            | Action::Share { job, .. } => *job,
+            PolicyAction::Keep(job)
+            | PolicyAction::Wait(job)
+            | PolicyAction::Stop(job)
+            | PolicyAction::Unshare(job) => *job,
+            PolicyAction::Start { job, .. }
+            | PolicyAction::Resize { job, .. }
+            | PolicyAction::Move { job, .. }
+            | PolicyAction::Share { job, .. } => *job,
         }
     }
 }
 
 impl ProposedBundle {
-    /// Start a pending job at the largest size that fits, wherever the planner finds room.
+    /// Proposes to start a pending job at the largest size that fits, wherever the planner places it.
     pub fn start(job: JobId) -> Self {
         Self {
-            actions: vec![Action::Start {
+            actions: vec![PolicyAction::Start {
                 job,
                 workers: None,
                 slots: None,

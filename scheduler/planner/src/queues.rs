@@ -1,11 +1,12 @@
-//! How queues stand in a round: what each may still take, and whose turn it is.
+//! Tracks the usage of queues during a round, for limits and fair-share order.
 //!
-//! - **Limit.** A start that would take a queue above it waits, whatever is free.
-//! - **Turn.** Queues whose next job stays within their quota go first. Among them, and among those that borrow, the one
-//!   goes first that has had least for its weight: what it holds now, and what it has held on average.
-//! - **Users.** A queue may limit each of its [`users`]. Its [`team_queue`] lets the one go first who has had least.
+//! - **Limits.** A start that would exceed its queue's limit waits, even if resources are free.
+//! - **Order.** Queues whose next job is within their quota go before those that borrow. Within each set, the queue
+//!   with the lowest usage per weight goes first, counting both its current and its average allocation.
+//! - **Users.** A queue may limit each of its [`users`]. Within a [`team_queue`], the user with the lowest usage goes
+//!   first.
 //!
-//! Each team has its own lane in a queue. Without teams, and without rules for any queue, there is one lane for all.
+//! Each queue has one team queue per team. Without teams or configured queues, all jobs share a single one.
 
 pub(crate) mod depth;
 mod multi_queue;
@@ -16,236 +17,239 @@ pub(crate) mod traversal;
 pub(crate) mod usage;
 mod users;
 
-use berth_types::units::counted;
-use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement, TeamId};
+use berth_types::units::pluralise;
+use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueQuota, TaskPlacement, TeamId};
 
 use crate::JobIndex;
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use crate::teams::Teams;
-use crate::teams::shares::Passed;
-use berth_state::{COUNTED_MS, Job, State, held_milligpu, milligpu_of};
+use crate::teams::TeamAccounts;
+use crate::teams::shares::SkippedHead;
+use berth_state::{Job, State, USAGE_WINDOW_MS, allocated_milligpu, milligpu_of};
 
-/// A queue in a round.
+/// One queue's usage during a round. GPU amounts are in milli-GPUs.
 #[derive(Clone, Debug)]
-struct Standing<'a> {
+struct QueueAccount<'a> {
     name: &'a str,
-    rules: QueueRules,
-    /// What it has had, unrounded: minutes count in a new cluster.
-    had: u64,
-    /// What its jobs held or had kept for them when the round began.
-    held: u64,
-    /// What this round gives to its jobs, and takes back: places are tried out with what jobs hold given back for a while.
-    given: u64,
-    returned: u64,
-    /// What of `held` is on loan.
-    lent: u64,
-    /// What of it is on its way out: attempts that were being stopped when the round began.
-    leaving: u64,
-    /// What of it this round stops. It counts for who may be stopped further, and not yet for whose turn it is.
+    quota: QueueQuota,
+    /// Past usage, unrounded because minutes matter in a new cluster.
+    decayed_usage: u64,
+    /// GPUs allocated or nominated when the round began.
+    initial: u64,
+    /// GPUs that this round allocates. `released` is the counterpart, and includes temporary releases for trial
+    /// placements.
+    added: u64,
+    released: u64,
+    /// The part of `initial` that elastic jobs have borrowed.
+    borrowed: u64,
+    /// The part of `initial` in attempts that were already stopping when the round began.
+    stopping: u64,
+    /// The part of `initial` that this round evicts. It limits further evictions, but does not yet affect the
+    /// fair-share rank.
     evicted: u64,
-    /// If its terms say anything of single users.
-    users: Option<users::Users<'a>>,
+    /// Usage per user, if the queue has per-user limits.
+    users: Option<users::UserAccounts<'a>>,
 }
 
-/// All queues that have rules, by name, and the teams.
+/// The usage of all configured queues, sorted by name, and of the teams.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Queues<'a> {
-    all: Vec<Standing<'a>>,
-    pub(crate) teams: Option<Teams<'a>>,
-    /// In the order of their turns.
-    pub(crate) passed: Vec<Passed<'a>>,
+pub(crate) struct QueueAccounts<'a> {
+    accounts: Vec<QueueAccount<'a>>,
+    pub(crate) teams: Option<TeamAccounts<'a>>,
+    /// The team queues' head jobs that could not start, in the order examined.
+    pub(crate) skipped: Vec<SkippedHead<'a>>,
 }
 
 /// Index of a queue in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueueIndex(pub(crate) usize);
 
-/// Whose turn it is: the smallest first.
+/// A queue's position in fair-share order. The smallest goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Turn {
+pub(crate) struct FairShareRank {
     borrows: bool,
-    served: u128,
+    weighted_usage: u128,
     pub(crate) queue: QueueIndex,
 }
 
-impl<'a> Queues<'a> {
-    pub(crate) fn of(state: &'a State, now_ms: u64) -> Self {
-        Self::with(state, &JobIndex::at(state, now_ms))
+impl<'a> QueueAccounts<'a> {
+    pub(crate) fn new(state: &'a State, now_ms: u64) -> Self {
+        Self::with_index(state, &JobIndex::new(state, now_ms))
     }
 
-    pub(crate) fn with(state: &'a State, index: &JobIndex) -> Self {
-        let holdings = |queue: &str| index.holdings(state).get(queue).into_iter().flatten();
-        let standing = state.queues.iter().map(|(name, queue)| Standing {
+    pub(crate) fn with_index(state: &'a State, index: &JobIndex) -> Self {
+        let allocations = |queue: &str| index.allocations(state).get(queue).into_iter().flatten();
+        let accounts = state.queues.iter().map(|(name, queue)| QueueAccount {
             name,
-            rules: queue.rules,
-            had: queue.had_by(index.now_ms),
-            held: queue.held_milligpu(),
-            lent: queue.lent_milligpu,
-            given: 0,
-            returned: 0,
-            leaving: holdings(name).map(|(_, holding)| holding.leaving).sum(),
+            quota: queue.quota,
+            decayed_usage: queue.usage_at(index.now_ms),
+            initial: queue.allocated_milligpu(),
+            borrowed: queue.borrowed_milligpu,
+            added: 0,
+            released: 0,
+            stopping: allocations(name).map(|(_, totals)| totals.stopping).sum(),
             evicted: 0,
-            users: users::Users::of(state, index, name),
+            users: users::UserAccounts::for_queue(state, index, name),
         });
         let mut queues = Self {
-            all: standing.collect(),
-            teams: Teams::of(state, index.now_ms),
-            passed: Vec::new(),
+            accounts: accounts.collect(),
+            teams: TeamAccounts::new(state, index.now_ms),
+            skipped: Vec::new(),
         };
-        queues.count_reservations(state);
+        queues.count_nominations(state);
         queues
     }
 
-    /// True if no queue has rules.
+    /// True if no queue is configured.
     pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.accounts.is_empty()
     }
 
     /// A job's queue and team.
-    pub(crate) fn lane_of(&self, spec: &JobSpec) -> (QueueIndex, TeamId) {
+    pub(crate) fn team_queue_of(&self, spec: &JobSpec) -> (QueueIndex, TeamId) {
         (self.index_of(spec).unwrap_or_default(), spec.team())
     }
 
-    /// The queue whose rules hold for a job; `None` if no queue has any.
+    /// Returns the queue that governs a job, or `None` if no queue is configured.
     pub(crate) fn index_of(&self, spec: &JobSpec) -> Option<QueueIndex> {
         self.index_by_name(&spec.queue)
     }
 
     fn index_by_name(&self, queue: &str) -> Option<QueueIndex> {
-        let find = |name: &str| self.all.binary_search_by(|queue| queue.name.cmp(name)).ok();
+        let find = |name: &str| {
+            self.accounts
+                .binary_search_by(|queue| queue.name.cmp(name))
+                .ok()
+        };
         let found = find(queue).or_else(|| find(DEFAULT_QUEUE));
         found.map(QueueIndex)
     }
 
-    fn standing(&self, spec: &JobSpec) -> Option<&Standing<'a>> {
-        self.index_of(spec).map(|index| &self.all[index.0])
+    fn account(&self, spec: &JobSpec) -> Option<&QueueAccount<'a>> {
+        self.index_of(spec).map(|index| &self.accounts[index.0])
     }
 
-    fn standing_mut(&mut self, spec: &JobSpec) -> Option<&mut Standing<'a>> {
+    fn account_mut(&mut self, spec: &JobSpec) -> Option<&mut QueueAccount<'a>> {
         let index = self.index_of(spec)?;
-        Some(&mut self.all[index.0])
+        Some(&mut self.accounts[index.0])
     }
 
-    /// What a job may still take, by the limits of its queue and of its user there.
+    /// Returns the milli-GPUs that a job may still take under its queue and user limits.
     pub(crate) fn headroom(&self, spec: &JobSpec) -> u64 {
         self.queue_headroom(spec).min(self.user_headroom(spec))
     }
 
-    /// What a job's queue may still take.
+    /// Returns the milli-GPUs left under the limit of a job's queue.
     pub(crate) fn queue_headroom(&self, spec: &JobSpec) -> u64 {
-        self.standing(spec).map_or(NO_LIMIT, |queue| {
-            queue.rules.limit_milligpu.saturating_sub(queue.taken())
+        self.account(spec).map_or(NO_LIMIT, |queue| {
+            queue.quota.limit_milligpu.saturating_sub(queue.allocated())
         })
     }
 
-    /// These tasks of a job take their GPUs.
-    pub(crate) fn take(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
-        if let Some(queue) = self.standing_mut(spec) {
-            queue.given += milligpu_of(tasks);
+    /// Charges the tasks' GPUs to the job's queue and user.
+    pub(crate) fn allocate(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
+        if let Some(queue) = self.account_mut(spec) {
+            queue.added += milligpu_of(tasks);
             if let Some(users) = &mut queue.users {
-                users.change(&spec.user, milligpu_of(tasks), 0);
+                users.adjust(&spec.user, milligpu_of(tasks), 0);
             }
         }
     }
 
-    /// These tasks of a job give their GPUs back, for now or for good.
-    pub(crate) fn give(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
-        if let Some(queue) = self.standing_mut(spec) {
-            queue.returned += milligpu_of(tasks);
+    /// Credits the tasks' GPUs to the job's queue and user, temporarily or for good.
+    pub(crate) fn release(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
+        if let Some(queue) = self.account_mut(spec) {
+            queue.released += milligpu_of(tasks);
             if let Some(users) = &mut queue.users {
-                users.change(&spec.user, 0, milligpu_of(tasks));
+                users.adjust(&spec.user, 0, milligpu_of(tasks));
             }
         }
     }
 
-    /// A job that runs is stopped in this round.
-    pub(crate) fn evict(&mut self, job: &Job) {
-        if let Some(queue) = self.standing_mut(&job.spec) {
-            queue.evicted += own_milligpu(job);
+    pub(crate) fn record_eviction(&mut self, job: &Job) {
+        if let Some(queue) = self.account_mut(&job.spec) {
+            queue.evicted += base_milligpu(job);
         }
     }
 
-    /// Name of the queue whose rules hold for a job.
+    /// Returns the name of the queue that governs a job.
     pub(crate) fn name_of(&self, spec: &JobSpec) -> &str {
-        self.standing(spec)
-            .map_or(DEFAULT_QUEUE, |queue| queue.name)
+        self.account(spec).map_or(DEFAULT_QUEUE, |queue| queue.name)
     }
 
-    /// What a job's queue has held beyond its quota. What this round starts is no reason to stop what ran before.
-    pub(crate) fn borrowed(&self, spec: &JobSpec) -> u64 {
-        self.standing(spec).map_or(0, |queue| {
-            let stays = queue
-                .held
-                .saturating_sub(queue.lent + queue.leaving + queue.evicted);
-            stays.saturating_sub(queue.rules.quota_milligpu)
+    /// Returns the milli-GPUs by which a job's queue exceeds its quota. This round's starts are left out, since they
+    /// must not cause older jobs to be preempted.
+    pub(crate) fn over_quota(&self, spec: &JobSpec) -> u64 {
+        self.account(spec).map_or(0, |queue| {
+            let remaining = queue
+                .initial
+                .saturating_sub(queue.borrowed + queue.stopping + queue.evicted);
+            remaining.saturating_sub(queue.quota.quota_milligpu)
         })
     }
 
-    /// True if some queue holds more than its quota.
-    pub(crate) fn has_borrowers(&self) -> bool {
-        self.all
+    pub(crate) fn any_over_quota(&self) -> bool {
+        self.accounts
             .iter()
-            .any(|queue| queue.held > queue.rules.quota_milligpu)
+            .any(|queue| queue.initial > queue.quota.quota_milligpu)
     }
 
-    /// True while jobs of a job's queue are on their way out.
-    pub(crate) fn is_vacating(&self, spec: &JobSpec) -> bool {
-        self.standing(spec)
-            .is_some_and(|queue| queue.leaving + queue.evicted > 0)
+    pub(crate) fn has_stopping_jobs(&self, spec: &JobSpec) -> bool {
+        self.account(spec)
+            .is_some_and(|queue| queue.stopping + queue.evicted > 0)
     }
 
-    /// What the jobs of a job's queue have on loan.
-    pub(crate) fn lent(&self, spec: &JobSpec) -> u64 {
-        self.standing(spec).map_or(0, |queue| queue.lent)
+    /// Returns the milli-GPUs that elastic jobs in this job's queue have borrowed.
+    pub(crate) fn borrowed_by_jobs(&self, spec: &JobSpec) -> u64 {
+        self.account(spec).map_or(0, |queue| queue.borrowed)
     }
 
-    /// True if a queue's quota covers so much more.
-    pub(crate) fn is_covered(&self, spec: &JobSpec, milligpu: u64) -> bool {
-        self.standing(spec)
-            .is_some_and(|queue| queue.covers(milligpu))
+    /// True if the quota of a job's queue covers `milligpu` more.
+    pub(crate) fn quota_covers(&self, spec: &JobSpec, milligpu: u64) -> bool {
+        self.account(spec)
+            .is_some_and(|queue| queue.quota_covers(milligpu))
     }
 
-    /// The turn of a queue whose next job needs so much.
-    pub(crate) fn turn(&self, queue: QueueIndex, milligpu: u64) -> Turn {
-        let standing = &self.all[queue.0];
-        let had =
-            u128::from(standing.had) + u128::from(standing.lasting()) * u128::from(COUNTED_MS);
-        Turn {
-            borrows: !standing.covers(milligpu),
-            served: (had << 32) / u128::from(standing.rules.weight.max(1)),
+    /// Ranks a queue whose next job needs `milligpu`.
+    pub(crate) fn fair_share_rank(&self, queue: QueueIndex, milligpu: u64) -> FairShareRank {
+        let account = &self.accounts[queue.0];
+        let usage = u128::from(account.decayed_usage)
+            + u128::from(account.committed()) * u128::from(USAGE_WINDOW_MS);
+        FairShareRank {
+            borrows: !account.quota_covers(milligpu),
+            weighted_usage: (usage << 32) / u128::from(account.quota.weight.max(1)),
             queue,
         }
     }
 
-    /// What a job's queue has, such as `queue night: 20 GPUs in use, 16 guaranteed by its quota, a limit of 64`.
-    pub(crate) fn told(&self, spec: &JobSpec) -> Option<String> {
-        let queue = self.standing(spec)?;
+    /// Describes a job's queue, such as `queue night: 20 GPUs in use, 16 guaranteed by its quota, a limit of 64`.
+    pub(crate) fn describe(&self, spec: &JobSpec) -> Option<String> {
+        let queue = self.account(spec)?;
         let mut text = format!(
             "queue {}: {} in use, {}",
             queue.name,
-            counted(reason::milli(queue.taken()), "GPU"),
-            match queue.rules.quota_milligpu {
+            pluralise(reason::format_milli(queue.allocated()), "GPU"),
+            match queue.quota.quota_milligpu {
                 0 => "none of them guaranteed".to_owned(),
-                quota => format!("{} guaranteed by its quota", reason::milli(quota)),
+                quota => format!("{} guaranteed by its quota", reason::format_milli(quota)),
             }
         );
-        if queue.lent > 0 {
-            text = format!("{text}, {} borrowed", reason::milli(queue.lent));
+        if queue.borrowed > 0 {
+            text = format!("{text}, {} borrowed", reason::format_milli(queue.borrowed));
         }
-        if queue.rules.limit_milligpu != NO_LIMIT {
-            let limit = reason::milli(queue.rules.limit_milligpu);
+        if queue.quota.limit_milligpu != NO_LIMIT {
+            let limit = reason::format_milli(queue.quota.limit_milligpu);
             text = format!("{text}, a limit of {limit}");
         }
         Some(text)
     }
 
-    /// Why a job cannot start that needs so much more than its queue may take.
-    pub(crate) fn why_at_limit(&self, spec: &JobSpec, milligpu: u64) -> WaitReason {
-        let text = self.standing(spec).map_or_else(String::new, |queue| {
-            at_limit(
+    /// Returns the wait reason of a job whose `milligpu` would exceed its queue's limit.
+    pub(crate) fn limit_wait_reason(&self, spec: &JobSpec, milligpu: u64) -> WaitReason {
+        let text = self.account(spec).map_or_else(String::new, |queue| {
+            describe_limit(
                 queue.name,
-                queue.rules.limit_milligpu,
-                queue.taken(),
+                queue.quota.limit_milligpu,
+                queue.allocated(),
                 milligpu,
             )
         });
@@ -253,29 +257,30 @@ impl<'a> Queues<'a> {
     }
 }
 
-impl Standing<'_> {
-    /// What it holds with what this round starts.
-    fn taken(&self) -> u64 {
-        (self.held + self.given).saturating_sub(self.returned)
+impl QueueAccount<'_> {
+    /// The allocation including this round's starts.
+    fn allocated(&self) -> u64 {
+        (self.initial + self.added).saturating_sub(self.released)
     }
 
-    /// What of that it will go on holding, and is no loan.
-    fn lasting(&self) -> u64 {
-        self.taken().saturating_sub(self.lent + self.leaving)
+    /// The allocation without borrowed GPUs and stopping attempts.
+    fn committed(&self) -> u64 {
+        self.allocated()
+            .saturating_sub(self.borrowed + self.stopping)
     }
 
-    fn covers(&self, milligpu: u64) -> bool {
-        self.lasting().saturating_add(milligpu) <= self.rules.quota_milligpu
+    fn quota_covers(&self, milligpu: u64) -> bool {
+        self.committed().saturating_add(milligpu) <= self.quota.quota_milligpu
     }
 }
 
-/// What a job holds that is no loan.
-pub(crate) fn own_milligpu(job: &Job) -> u64 {
-    held_milligpu(job).saturating_sub(job.lent_milligpu())
+/// Returns a job's allocation without its borrowed GPUs.
+pub(crate) fn base_milligpu(job: &Job) -> u64 {
+    allocated_milligpu(job).saturating_sub(job.borrowed_milligpu())
 }
 
-/// Such as `queue night is at its limit of 64 GPUs: 60 are in use, and it needs 8`.
-pub(crate) fn at_limit(name: &str, limit: u64, held: u64, needs: u64) -> String {
+/// Returns text such as `queue night is at its limit of 64 GPUs: 60 in use, it needs 8`.
+pub(crate) fn describe_limit(name: &str, limit: u64, in_use: u64, needed: u64) -> String {
     let gpus = if limit == u64::from(MILLI) {
         "GPU"
     } else {
@@ -283,22 +288,23 @@ pub(crate) fn at_limit(name: &str, limit: u64, held: u64, needs: u64) -> String 
     };
     format!(
         "queue {name} is at its limit of {} {gpus}: {} in use, it needs {}",
-        reason::milli(limit),
-        reason::milli(held),
-        reason::milli(needs)
+        reason::format_milli(limit),
+        reason::format_milli(in_use),
+        reason::format_milli(needed)
     )
 }
 
-/// Most workers by group that take no more than this together. Earlier groups grow first, as without a bound.
-pub(crate) fn most_workers(spec: &JobSpec, milligpu: u64) -> Vec<u32> {
+/// Returns the maximum workers per group that use at most `milligpu` in total. Earlier groups grow first, as they do
+/// without a limit.
+pub(crate) fn max_sizes_within(spec: &JobSpec, milligpu: u64) -> Vec<u32> {
     let mut left = milligpu.saturating_sub(spec.min_milligpu());
     let grow = |group: &berth_types::GroupSpec| {
-        let more = group.max_workers.saturating_sub(group.min_workers);
-        let each = u64::from(group.resources.milligpu);
-        let fit = left
-            .checked_div(each)
-            .map_or(more, |fit| u32::try_from(fit).unwrap_or(u32::MAX).min(more));
-        left -= u64::from(fit) * each;
+        let max_extra = group.max_workers.saturating_sub(group.min_workers);
+        let per_worker = u64::from(group.resources.milligpu);
+        let fit = left.checked_div(per_worker).map_or(max_extra, |fit| {
+            u32::try_from(fit).unwrap_or(u32::MAX).min(max_extra)
+        });
+        left -= u64::from(fit) * per_worker;
         group.min_workers.saturating_add(fit)
     };
     spec.groups.iter().map(grow).collect()

@@ -1,4 +1,4 @@
-//! Running jobs that get more or fewer workers: by loans, and in place where they can regroup.
+//! Resizes running jobs: by lending them idle GPUs, and in place if they can regroup.
 
 pub(crate) mod in_place;
 pub(crate) mod lend;

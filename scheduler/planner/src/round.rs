@@ -1,201 +1,207 @@
-//! One round: the walk through a proposal.
+//! One scheduling round: its state, and the sequence of steps that turns a proposal into a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use berth_state::command::{Bundle, Start};
-use berth_state::teams::{Allocated, LaneKey};
+use berth_state::command::{JobStart, PlanBundle};
+use berth_state::teams::{ResourceTotals, TeamQueueKey};
 use berth_state::{Job, milligpu_of};
 use berth_types::{JobId, JobSpec, TaskPlacement, TeamId};
 
 use crate::backfill::predicted::RuntimePredictions;
-use crate::backfill::reservation::Promise;
-use crate::background::Omitted;
+use crate::backfill::reservation::ActiveReservation;
+use crate::background::SkippedWork;
 use crate::capacity::cache::CapacityCache;
-use crate::capacity::memory::MostMemory;
-use crate::capacity::shape::{ShapeId, Shapes};
-use crate::capacity::{Capacity, Leeway};
+use crate::capacity::memory::MaxFreeMemory;
+use crate::capacity::shape::{ShapeId, ShapeTable};
+use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use crate::guarantees::holds::Holds;
-use crate::guarantees::overload::Overload;
-use crate::index::pending::{LineRef, PendingLane};
-use crate::place::Placed;
-use crate::policy::{Action, ByPriority, Proposal, ProposedBundle, View};
+use crate::guarantees::holds::CapacityHolds;
+use crate::guarantees::overload::QueueOverload;
+use crate::index::pending::{PendingTeamQueue, RequestGroupRef};
+use crate::place::JobPlacement;
+use crate::policy::{ClusterSnapshot, PolicyAction, PriorityPreemption, Proposal, ProposedBundle};
 use crate::queues::depth::QuickPass;
 use crate::queues::team_queue::is_start;
-use crate::queues::usage::weight;
-use crate::queues::{QueueIndex, Queues, own_milligpu};
+use crate::queues::usage::usage_weight;
+use crate::queues::{QueueAccounts, QueueIndex, base_milligpu};
 use crate::teams::limits::TeamMemo;
 use crate::{
-    Choice, Declined, GpuModel, IDLE_PAUSE_MS, JobIndex, Placer, Plan, PlanLimits, Preemptions,
-    kept_size,
+    DeclinedJobs, GpuModel, IDLE_PAUSE_MS, JobIndex, PlacementChoice, PlacementScorer, Plan,
+    PlanLimits, PreemptionRules, required_size,
 };
 
-/// What a round has found out about a shape.
+/// Search results for one shape, memoised for the round.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memo {
-    /// Leeways with which it did not fit. Nothing is freed within a round, so it will not fit with less either.
-    pub(crate) failed: Vec<Leeway>,
-    /// Leeways and holds with which it did not fit, although it would have without the holds.
-    pub(crate) held_back: Vec<(Leeway, Vec<usize>)>,
-    /// Lanes in which nobody could make room for it behind holds, or within the limit.
+pub(crate) struct ShapeMemo {
+    /// Masks with which the shape did not fit. Nothing is freed within a round, so it will not fit with a subset
+    /// either.
+    pub(crate) failed_masks: Vec<BackfillMask>,
+    /// Masks and hold indexes with which the shape did not fit, although it would have without the holds.
+    pub(crate) held_back: Vec<(BackfillMask, Vec<usize>)>,
+    /// Team queues for which no victims were found, given their holds or their limit.
     pub(crate) without_victims: BTreeSet<(QueueIndex, TeamId)>,
-    /// Whether it fits the nodes in service at all, once asked.
+    /// Whether the shape fits the empty cluster, once computed.
     pub(crate) fits_when_empty: Option<bool>,
-    /// Whether it would fit the empty cluster only without the node reservations, once asked.
-    pub(crate) is_shut_out: Option<bool>,
-    /// Why it waits, once told.
+    /// Whether only node reservations keep the shape from fitting the empty cluster, once computed.
+    pub(crate) is_blocked_by_reservations: Option<bool>,
+    /// The wait reason, once computed.
     pub(crate) reason: Option<WaitReason>,
-    /// True once nobody who borrows could make room for it.
+    /// True once preempting over-quota jobs has failed to make the shape fit.
     pub(crate) unreclaimable: bool,
-    /// True once loans alone could not.
-    pub(crate) loans_are_no_help: bool,
-    /// True once a job of this shape waits for what is promised; those behind it are promised nothing more.
+    /// True once reclaiming only borrowed workers has failed to make the shape fit.
+    pub(crate) borrowed_insufficient: bool,
+    /// True once a job of this shape has a deferred reservation. Later jobs of the shape get none.
     pub(crate) deferred: bool,
 }
 
-/// A round under way.
-pub(crate) struct Round<'a> {
-    pub(crate) view: &'a View,
+/// The working state of a round. Most modules of this crate add methods to it.
+pub(crate) struct SchedulingRound<'a> {
+    pub(crate) view: &'a ClusterSnapshot,
     pub(crate) limits: &'a PlanLimits,
-    pub(crate) capacity: Capacity,
-    pub(crate) queues: Queues<'a>,
-    /// Jobs of queues that hold more than their quota, the cheapest to stop first; found when first needed.
+    pub(crate) capacity: ClusterCapacity,
+    pub(crate) queues: QueueAccounts<'a>,
+    /// Jobs of over-quota queues, cheapest to evict first. Computed on first use.
     pub(crate) borrowers: Option<Vec<&'a Job>>,
-    /// What is kept between rounds, without what is in `capacity`.
+    /// The cache that `capacity` was taken from, and returns to when the round ends.
     pub(crate) cache: &'a mut CapacityCache,
-    pub(crate) shapes: Shapes<'a>,
-    pub(crate) memos: Vec<Memo>,
+    pub(crate) shapes: ShapeTable<'a>,
+    pub(crate) memos: Vec<ShapeMemo>,
     pub(crate) team_memo: TeamMemo<'a>,
-    /// Sorted when first needed.
-    overdue_lines: Option<BTreeMap<LaneKey<'a>, Vec<LineRef<'a>>>>,
-    pub(crate) most_memory: MostMemory,
+    /// Overdue request groups by team queue. Computed on first use.
+    overdue_groups: Option<BTreeMap<TeamQueueKey<'a>, Vec<RequestGroupRef<'a>>>>,
+    pub(crate) max_free_memory: MaxFreeMemory,
     last_shape: Option<(JobId, ShapeId)>,
-    pub(crate) promises: Vec<Promise>,
-    /// Jobs that do not fit and have not been promised anything yet, in order: whether they are matters only once
-    /// another job fits.
+    pub(crate) reservations: Vec<ActiveReservation>,
+    /// Blocked jobs, in order, whose backfill reservations are postponed until another job fits.
     pub(crate) deferred: Vec<(&'a Job, ShapeId)>,
     pub(crate) index: &'a JobIndex,
-    /// Jobs that this round has decided about.
+    /// Jobs that this round has already decided on.
     pub(crate) decided: BTreeSet<JobId>,
-    /// True once a job that does not fit stops everything behind it (`Strict`).
-    pub(crate) stopped: bool,
-    /// Shapes whose reason to wait was looked into.
-    pub(crate) told: usize,
-    pub(crate) tells_reasons: bool,
-    /// `None` in a full pass.
+    /// True once a job that does not fit blocks all later ones, under `Strict` backfill.
+    pub(crate) is_head_blocking: bool,
+    /// Number of shapes that have got a detailed wait reason.
+    pub(crate) explained_shapes: usize,
+    pub(crate) explains_waits: bool,
+    /// The queue-depth limit of a quick pass, or `None` in a full pass.
     pub(crate) quick_pass: Option<QuickPass>,
-    /// Reservations that there will be; [`apply`](berth_state::apply) bounds them.
-    pub(crate) reserved: usize,
-    /// See [`bar`](Self::bar).
-    pub(crate) barring: (u64, Vec<usize>),
-    pub(crate) holds: Holds<'a>,
-    pub(crate) overloads: BTreeMap<LaneKey<'a>, Rc<Overload<'a>>>,
-    pub(crate) preemptions: Preemptions<'a>,
-    pub(crate) by_priority: ByPriority,
-    pub(crate) placer: Option<&'a dyn Placer>,
+    /// Number of nominations after this plan, which [`apply`](berth_state::apply) limits.
+    pub(crate) nomination_count: usize,
+    /// The current arguments of [`set_exclusions`](Self::set_exclusions).
+    pub(crate) exclusions: (u64, Vec<usize>),
+    pub(crate) holds: CapacityHolds<'a>,
+    pub(crate) overloads: BTreeMap<TeamQueueKey<'a>, Rc<QueueOverload<'a>>>,
+    pub(crate) preemptions: PreemptionRules<'a>,
+    pub(crate) priority_preemption: PriorityPreemption,
+    pub(crate) scorer: Option<&'a dyn PlacementScorer>,
     avoided_models: Option<&'a BTreeMap<JobId, Vec<GpuModel>>>,
     pub(crate) runtimes: Option<&'a RuntimePredictions>,
-    /// The placer's latest choice for each job, with the tasks that it chose.
-    pub(crate) choices: BTreeMap<JobId, (Choice, Vec<TaskPlacement>)>,
-    pub(crate) declined: Declined,
-    /// Bundles with starts that have yet to be looked at.
-    pub(crate) starts_proposed: usize,
-    /// True once a guarantee may have changed what the policy has counted on. A bundle that fails then is not its fault.
+    /// The scorer's latest choice for each job, with the chosen placement.
+    pub(crate) choices: BTreeMap<JobId, (PlacementChoice, Vec<TaskPlacement>)>,
+    pub(crate) declined: DeclinedJobs,
+    /// Number of proposed bundles with starts that are yet to be examined.
+    pub(crate) proposed_starts_left: usize,
+    /// True once a guarantee may have invalidated the policy's assumptions. Later failures do not count as refusals.
     pub(crate) has_overruled: bool,
-    /// True once a job waits for loans that can go back only at a later checkpoint.
-    pub(crate) awaits_loans: bool,
+    /// True once a job waits for borrowed GPUs that can be reclaimed only at a later checkpoint.
+    pub(crate) awaits_borrowed: bool,
     pub(crate) checks: u64,
-    /// Jobs looked at and node checks when the first bundle was planned.
-    spent_before: Option<(usize, u64)>,
+    /// The counts of examined jobs and node checks when the first bundle was planned.
+    budget_baseline: Option<(usize, u64)>,
     pub(crate) plan: Plan,
 }
 
-impl<'a> Round<'a> {
+impl<'a> SchedulingRound<'a> {
     pub(crate) fn new(
-        view: &'a View,
+        view: &'a ClusterSnapshot,
         limits: &'a PlanLimits,
         cache: &'a mut CapacityCache,
         index: &'a mut JobIndex,
     ) -> Self {
-        index.follow(&view.state, view.now_ms);
+        index.sync(&view.state, view.now_ms);
         let index = &*index;
         Self {
             capacity: cache.take(&view.state),
-            queues: Queues::with(&view.state, index),
+            queues: QueueAccounts::with_index(&view.state, index),
             borrowers: None,
             cache,
             view,
             limits,
-            shapes: Shapes::new(),
+            shapes: ShapeTable::new(),
             memos: Vec::new(),
             team_memo: TeamMemo::default(),
-            overdue_lines: None,
-            most_memory: MostMemory::default(),
+            overdue_groups: None,
+            max_free_memory: MaxFreeMemory::default(),
             last_shape: None,
-            promises: Vec::new(),
+            reservations: Vec::new(),
 
             deferred: Vec::new(),
             index,
             decided: BTreeSet::new(),
-            stopped: false,
-            told: 0,
-            tells_reasons: false,
+            is_head_blocking: false,
+            explained_shapes: 0,
+            explains_waits: false,
             quick_pass: None,
-            reserved: view.state.reservations.len(),
-            barring: (0, Vec::new()),
-            holds: Holds::default(),
+            nomination_count: view.state.nominations.len(),
+            exclusions: (0, Vec::new()),
+            holds: CapacityHolds::default(),
             overloads: BTreeMap::new(),
-            preemptions: Preemptions::with(view, index),
-            by_priority: ByPriority::Never,
-            placer: None,
+            preemptions: PreemptionRules::with_index(view, index),
+            priority_preemption: PriorityPreemption::Never,
+            scorer: None,
             runtimes: None,
             avoided_models: None,
             choices: BTreeMap::new(),
-            declined: Declined::default(),
-            starts_proposed: 0,
+            declined: DeclinedJobs::default(),
+            proposed_starts_left: 0,
             has_overruled: false,
-            awaits_loans: false,
+            awaits_borrowed: false,
             checks: 0,
-            spent_before: None,
+            budget_baseline: None,
             plan: Plan::default(),
         }
     }
 
-    pub(crate) fn run(mut self, proposal: &'a Proposal, omitted: Omitted) -> Plan {
-        self.tells_reasons = self.limits.explain && omitted.full_pass_until_ms.is_none();
-        self.quick_pass = omitted
+    pub(crate) fn run(mut self, proposal: &'a Proposal, skipped: SkippedWork) -> Plan {
+        self.explains_waits = self.limits.explain && skipped.full_pass_until_ms.is_none();
+        self.quick_pass = skipped
             .full_pass_until_ms
-            .filter(|_| omitted.loans)
+            .filter(|_| skipped.lending)
             .map(|at_ms| QuickPass::new(proposal, at_ms));
-        self.by_priority = proposal.by_priority;
-        self.placer = proposal.placer.as_deref();
+        self.priority_preemption = proposal.priority_preemption;
+        self.scorer = proposal.scorer.as_deref();
         self.avoided_models = Some(&proposal.avoided_models);
         self.runtimes = proposal.runtimes.as_ref();
         self.plan.expedited.clone_from(&proposal.expedited);
         if self.view.state.alarm.is_none() {
-            self.start_reserved(Some(proposal));
+            self.start_nominated(Some(proposal));
             self.evict_drained();
             self.resize_scaled();
-            self.replace_workers();
-            self.take_turns(proposal);
+            self.replace_missing_workers();
+            self.schedule_queues(proposal);
             if self.view.state.has_guarantees() && self.plan.stats.starts > 0 {
-                // A job is also passed on the models that it avoids.
+                // A job also counts as overtaken on the GPU models that it avoids.
                 let avoided = self.avoided_models.take();
-                self.find_turns(!omitted.review);
+                self.find_fifo_starts(!skipped.background);
                 self.avoided_models = avoided;
             }
-            if self.limits.lends && !omitted.loans && !self.plan.stats.cut && !self.awaits_loans {
-                self.lend(proposal.sizes_jobs);
+            if self.limits.lend_idle_gpus
+                && !skipped.lending
+                && !self.plan.stats.truncated
+                && !self.awaits_borrowed
+            {
+                self.lend_idle_gpus(proposal.sizes_jobs);
             }
         }
-        self.set_targets(proposal);
-        self.wake_for_windows();
+        self.set_pool_targets_and_wake(proposal);
+        self.wake_for_node_reservations();
         let begin_ms = self.index.next_begin_ms(&self.view.state);
-        let is_followed =
-            self.plan.stats.starts > 0 && self.placer.is_some_and(Placer::follows_starts);
-        let followed_ms = is_followed.then_some(self.view.now_ms + 1);
-        self.plan.wake_ms = [self.plan.wake_ms, begin_ms, followed_ms]
+        let needs_follow_up = self.plan.stats.starts > 0
+            && self
+                .scorer
+                .is_some_and(PlacementScorer::needs_round_after_start);
+        let follow_up_ms = needs_follow_up.then_some(self.view.now_ms + 1);
+        self.plan.wake_ms = [self.plan.wake_ms, begin_ms, follow_up_ms]
             .into_iter()
             .flatten()
             .min();
@@ -206,28 +212,32 @@ impl<'a> Round<'a> {
         self.plan.stats.shapes = self.shapes.len();
         self.plan.stats.node_checks = self.checks;
         self.plan.declined.append(&mut self.declined.jobs);
-        let mut told = self.promises.into_iter().map(|promise| promise.told);
-        self.plan.reservation = told.next();
-        self.plan.further = told.collect();
+        let mut reservations = self
+            .reservations
+            .into_iter()
+            .map(|reservation| reservation.details);
+        self.plan.reservation = reservations.next();
+        self.plan.other_reservations = reservations.collect();
         self.cache.put_back(self.capacity);
         self.plan
     }
 
-    /// Work counts only once something is planned. Otherwise each round would give up at the same job, and those behind it would starve.
-    pub(crate) fn is_spent(&self) -> bool {
+    /// True if the round must end. Work counts only after the first bundle, or each round would give up at the same job
+    /// and starve those behind it.
+    pub(crate) fn is_budget_exhausted(&self) -> bool {
         let stats = &self.plan.stats;
-        stats.cut
+        stats.truncated
             || stats.starts >= self.limits.max_starts
-            || self.spent_before.is_some_and(|(looked_at, checks)| {
-                stats.looked_at - looked_at >= self.limits.max_looked_at
+            || self.budget_baseline.is_some_and(|(examined, checks)| {
+                stats.examined - examined >= self.limits.max_examined
                     || self.checks - checks >= self.limits.max_node_checks
             })
     }
 
-    pub(crate) fn consider(&mut self, bundle: &ProposedBundle, proposal: &Proposal) {
+    pub(crate) fn plan_proposed_bundle(&mut self, bundle: &ProposedBundle, proposal: &Proposal) {
         match bundle.actions.as_slice() {
             [
-                Action::Start {
+                PolicyAction::Start {
                     job,
                     workers,
                     slots,
@@ -237,32 +247,37 @@ impl<'a> Round<'a> {
                     job: *job,
                     workers: workers.as_deref(),
                     slots: slots.as_deref(),
-                    why: &bundle.reason,
+                    reason: &bundle.reason,
                 };
-                // Its slots may be checked several times.
-                let most = self.plan.stats.replaced + 1;
-                self.start_one(&request, proposal.backfill);
-                self.plan.stats.replaced = self.plan.stats.replaced.min(most);
+                // The slots may be checked several times, but count as replaced at most once.
+                let max_replaced = self.plan.stats.replaced + 1;
+                self.try_start(&request, proposal.backfill);
+                self.plan.stats.replaced = self.plan.stats.replaced.min(max_replaced);
             }
-            [Action::Share { job, beside }] => self.start_beside(*job, *beside, &bundle.reason),
-            [Action::Part(job)] => self.part(*job, &bundle.reason),
-            // The policy cannot know what is promised to pending jobs, so a refusal does not count against it.
-            actions @ [Action::Move { .. }] => drop(self.carry_out(actions, &bundle.reason)),
+            [PolicyAction::Share { job, beside }] => {
+                self.start_beside(*job, *beside, &bundle.reason)
+            }
+            [PolicyAction::Unshare(job)] => self.unshare(*job, &bundle.reason),
+            // The policy cannot know what is reserved for pending jobs, so a refusal does not count against it.
+            actions @ [PolicyAction::Move { .. }] => {
+                drop(self.plan_actions(actions, &bundle.reason))
+            }
             actions => {
                 for action in actions {
-                    if let Action::Wait(job) = action {
+                    if let PolicyAction::Wait(job) = action {
                         self.wait_by_policy(*job, &bundle.reason);
                     }
                 }
-                if self.carry_out(actions, &bundle.reason).is_err() {
+                if self.plan_actions(actions, &bundle.reason).is_err() {
                     self.on_refused(actions, proposal);
                 }
             }
         }
     }
 
-    /// If a guarantee stood in a bundle's way, its jobs may still start where there is room.
-    fn on_refused(&mut self, actions: &[Action], proposal: &Proposal) {
+    /// Counts a refused bundle. If a guarantee may have caused the refusal, tries to start its jobs individually
+    /// instead.
+    fn on_refused(&mut self, actions: &[PolicyAction], proposal: &Proposal) {
         if !self.has_overruled {
             self.plan.stats.refused += 1;
             return;
@@ -271,8 +286,8 @@ impl<'a> Round<'a> {
         let starts = actions.iter().filter(|action| is_start(action));
         let mut jobs = Vec::from_iter(starts.filter_map(|action| state.job(action.job())));
         if jobs.iter().any(|job| job.spec.user != jobs[0].spec.user) {
-            // Each gets its chance when it is its user's turn.
-            self.starts_proposed += 1;
+            // Each job is tried when fair share reaches its user.
+            self.proposed_starts_left += 1;
             return;
         }
         jobs.retain(|job| self.startable(job.id).is_some());
@@ -285,15 +300,15 @@ impl<'a> Round<'a> {
             };
             let preempts = actions
                 .iter()
-                .any(|action| matches!(action, Action::Stop(id) if is_lower(*id)));
+                .any(|action| matches!(action, PolicyAction::Stop(id) if is_lower(*id)));
             if !(preempts && self.preempt_behind_holds(job)) {
                 self.start_unproposed(job, proposal);
             }
         }
     }
 
-    /// Targets that pools can have, and when the policy wants to be asked again.
-    fn set_targets(&mut self, proposal: &Proposal) {
+    /// Copies the proposal's pool targets, clamped to their bounds, and its wake-up time into the plan.
+    fn set_pool_targets_and_wake(&mut self, proposal: &Proposal) {
         for (name, &target) in &proposal.pools {
             let Some(pool) = self.view.pools.iter().find(|pool| pool.name == *name) else {
                 self.plan.stats.refused += 1;
@@ -303,38 +318,39 @@ impl<'a> Round<'a> {
             self.plan.pools.insert(name.clone(), target);
         }
         self.plan.keep_nodes.clone_from(&proposal.keep_nodes);
-        let later = proposal.wake_ms.filter(|&at| at > self.view.now_ms);
-        // A policy that counted on starts which were not made would ask again and again at once.
+        let wake_ms = proposal.wake_ms.filter(|&at_ms| at_ms > self.view.now_ms);
+        // Without a pause, a policy whose starts were not made would request rounds in a busy loop.
         let pause_ms = if self.plan.bundles.is_empty() {
             IDLE_PAUSE_MS
         } else {
             0
         };
-        let later = later.map(|at| at.max(self.view.now_ms.saturating_add(pause_ms)));
-        self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(later).min();
+        let wake_ms = wake_ms.map(|at_ms| at_ms.max(self.view.now_ms.saturating_add(pause_ms)));
+        self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(wake_ms).min();
     }
 
-    fn wait_by_policy(&mut self, job: JobId, why: &str) {
+    fn wait_by_policy(&mut self, job: JobId, reason: &str) {
         let Some(record) = self.startable(job) else {
             return;
         };
-        let why = if why.is_empty() {
+        let reason = if reason.is_empty() {
             "delayed by the scheduling policy"
         } else {
-            why
+            reason
         };
-        self.turn_away(record, WaitReason::new(WaitCode::Policy, why));
+        self.wait_or_reject(record, WaitReason::new(WaitCode::Policy, reason));
     }
 
-    /// A job that could be started if there were room: pending, not spoken for, its back-off over.
+    /// Returns the job if it is eligible to start: pending, not nominated or decided, and past its back-off. Records a
+    /// wait reason if a node reservation, suspension or user limit blocks it.
     pub(crate) fn startable(&mut self, job: JobId) -> Option<&'a Job> {
-        self.if_startable(self.view.state.job(job)?)
+        self.check_startable(self.view.state.job(job)?)
     }
 
-    pub(crate) fn if_startable(&mut self, record: &'a Job) -> Option<&'a Job> {
+    pub(crate) fn check_startable(&mut self, record: &'a Job) -> Option<&'a Job> {
         let (state, job) = (&self.view.state, record.id);
         if !record.is_pending()
-            || state.reservations.contains_key(&job)
+            || state.nominations.contains_key(&job)
             || self.decided.contains(&job)
             || self.declined.jobs.contains(&job)
             || record.not_before_ms > self.view.now_ms
@@ -342,53 +358,58 @@ impl<'a> Round<'a> {
             return None;
         }
         let spec = state.next_spec(record);
-        if let Some(reason) = crate::node_reservations::awaited(state, spec, self.view.now_ms)
-            .or_else(|| self.queues.at_user_limit(spec))
+        if let Some(reason) =
+            crate::node_reservations::reservation_or_suspension_wait(state, spec, self.view.now_ms)
+                .or_else(|| self.queues.user_limit_reason(spec))
         {
-            self.turn_away(record, reason);
+            self.wait_or_reject(record, reason);
             return None;
         }
         Some(record)
     }
 
-    pub(crate) fn pending_in(&self, lane: LaneKey<'_>) -> Option<&'a PendingLane> {
-        self.index.pending(&self.view.state).lane(lane)
+    pub(crate) fn pending_in(&self, team_queue: TeamQueueKey<'_>) -> Option<&'a PendingTeamQueue> {
+        self.index.pending(&self.view.state).team_queue(team_queue)
     }
 
-    /// The lines of a lane's jobs that may start.
-    pub(crate) fn lines_of(
+    /// Returns the request groups of a team queue's eligible jobs.
+    pub(crate) fn request_groups_of(
         &self,
-        lane: LaneKey<'_>,
-    ) -> impl Iterator<Item = LineRef<'a>> + use<'a> {
-        self.pending_in(lane)
+        team_queue: TeamQueueKey<'_>,
+    ) -> impl Iterator<Item = RequestGroupRef<'a>> + use<'a> {
+        self.pending_in(team_queue)
             .into_iter()
-            .flat_map(PendingLane::lines)
+            .flat_map(PendingTeamQueue::groups)
     }
 
-    pub(crate) fn overdue_lines_of(
+    pub(crate) fn overdue_groups_of(
         &mut self,
-        lane: LaneKey<'a>,
-    ) -> impl Iterator<Item = LineRef<'a>> {
-        let lanes = self.overdue_lines.get_or_insert_with(|| {
-            let mut lanes: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for line in self.index.overdue(&self.view.state) {
-                lanes.entry(line.0.lane()).or_default().push(line);
+        team_queue: TeamQueueKey<'a>,
+    ) -> impl Iterator<Item = RequestGroupRef<'a>> {
+        let team_queues = self.overdue_groups.get_or_insert_with(|| {
+            let mut team_queues: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for group in self.index.overdue(&self.view.state) {
+                team_queues
+                    .entry(group.0.team_queue())
+                    .or_default()
+                    .push(group);
             }
-            lanes
+            team_queues
         });
-        lanes.get(&lane).into_iter().flatten().copied()
+        team_queues.get(&team_queue).into_iter().flatten().copied()
     }
 
-    /// What a job asks for, on the GPU models that its limits leave it now.
+    /// Returns a job's shape, restricted to the GPU models that its limits and the policy currently allow.
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
         let shape = self.requested_shape(job);
         let shape = self.within_model_limits(job, shape).unwrap_or(shape);
         let Some(avoided) = self.models_avoided_by(job) else {
             return shape;
         };
-        let narrowed = self.shapes.avoiding(shape, avoided, &self.capacity);
-        self.memos.resize_with(self.shapes.len(), Memo::default);
-        if !self.fits_when_empty(narrowed) || self.is_shut_out(job, narrowed) {
+        let narrowed = self.shapes.avoiding_models(shape, avoided, &self.capacity);
+        self.memos
+            .resize_with(self.shapes.len(), ShapeMemo::default);
+        if !self.fits_when_empty(narrowed) || self.is_blocked_by_reservations(job, narrowed) {
             return shape;
         }
         self.plan.declined.insert(job.id);
@@ -401,113 +422,126 @@ impl<'a> Round<'a> {
     }
 
     fn requested_shape(&mut self, job: &'a Job) -> ShapeId {
-        // A job is asked for several times in a row.
+        // The same job is looked up several times in a row.
         if let Some((_, shape)) = self.last_shape.filter(|(id, _)| *id == job.id) {
             return shape;
         }
         let spec = self.view.state.next_spec(job);
         let shape = self.shapes.intern_cached(spec, &mut self.capacity);
-        let shape = self.shapes.with_bars(shape, self.bars_of(job));
-        let kept = kept_size(self.view, job).map(|size| self.shapes.with_size(shape, size));
-        self.memos.resize_with(self.shapes.len(), Memo::default);
-        // Rather than wait for ever, it takes another size of its range.
-        let is_possible = |kept: &ShapeId| {
-            self.shapes.get(*kept).least_milligpu() <= self.queues.ceiling(spec)
+        let shape = self.shapes.with_exclusions(shape, self.exclusions_of(job));
+        let fixed =
+            required_size(self.view, job).map(|size| self.shapes.with_fixed_size(shape, size));
+        self.memos
+            .resize_with(self.shapes.len(), ShapeMemo::default);
+        // If the job's required size can never fit, it takes another size of its range rather than wait for ever.
+        let is_possible = |fixed: &ShapeId| {
+            self.shapes.get(*fixed).min_milligpu() <= self.queues.max_milligpu(spec)
                 && self
                     .view
                     .state
-                    .lone_excess(spec, &self.least_of(job, *kept))
+                    .standalone_excess(spec, &self.min_allocation(job, *fixed))
                     .is_none()
-                && self.fits_when_empty(*kept)
+                && self.fits_when_empty(*fixed)
         };
-        let shape = kept.filter(is_possible).unwrap_or(shape);
+        let shape = fixed.filter(is_possible).unwrap_or(shape);
         self.last_shape = Some((job.id, shape));
         shape
     }
 
-    /// A job takes these places, of its queue's as well.
-    pub(crate) fn take(&mut self, job: &Job, tasks: &[TaskPlacement], leeway: Leeway) {
-        self.capacity.take(&job.spec.groups, tasks, leeway);
-        self.queues.take(&job.spec, tasks);
+    /// Allocates the tasks' resources and charges them to the job's queue.
+    pub(crate) fn allocate(&mut self, job: &Job, tasks: &[TaskPlacement], mask: BackfillMask) {
+        self.capacity.allocate(&job.spec.groups, tasks, mask);
+        self.queues.allocate(&job.spec, tasks);
     }
 
-    /// Gives back what a job holds; undoes a [`take`](Self::take) with [`Leeway::ALL`].
-    pub(crate) fn give(&mut self, job: &Job, tasks: &[TaskPlacement]) {
-        self.capacity.give(&job.spec.groups, tasks);
-        self.queues.give(&job.spec, tasks);
+    /// Releases the tasks' resources. Undoes an [`allocate`](Self::allocate) with [`BackfillMask::ALL`].
+    pub(crate) fn release(&mut self, job: &Job, tasks: &[TaskPlacement]) {
+        self.capacity.release(&job.spec.groups, tasks);
+        self.queues.release(&job.spec, tasks);
     }
 
-    /// Counts placements against the limits of teams while a bundle is tried, or stops doing so.
-    pub(crate) fn try_for_team(&mut self, job: &Job, tasks: &[TaskPlacement], is_taken: bool) {
+    /// Charges placements against team limits while a bundle is tried, or removes the charge.
+    pub(crate) fn charge_team(&mut self, job: &Job, tasks: &[TaskPlacement], is_charged: bool) {
         if let Some(teams) = &mut self.queues.teams {
-            let amount = Allocated::placed(teams.state, &job.spec, tasks);
-            teams.room.change(&job.spec, amount, is_taken);
+            let amount = ResourceTotals::placed(teams.state, &job.spec, tasks);
+            teams.headroom.adjust(&job.spec, amount, is_charged);
         }
     }
 
-    /// The start of a job in these places, with a port of rank 0's node.
-    pub(crate) fn start(&mut self, job: &Job, placed: &Placed, why: &str) -> Option<Start> {
-        let because = if self.limits.explain {
-            self.because(job, placed, why)
+    /// Builds a job's start, leasing its ports. Returns `None` if no port or epoch is available.
+    pub(crate) fn build_start(
+        &mut self,
+        job: &Job,
+        placement: &JobPlacement,
+        reason: &str,
+    ) -> Option<JobStart> {
+        let text = if self.limits.explain {
+            self.explain_start(job, placement, reason)
         } else {
-            why.to_owned()
+            reason.to_owned()
         };
         let epoch = self.view.state.next_epoch(job)?;
         let groups = &self.view.state.next_spec(job).groups;
-        if !self.capacity.has_ports(groups, &placed.tasks) {
+        if !self.capacity.has_ports(groups, &placement.tasks) {
             return None;
         }
         let master_port = self
             .capacity
-            .lease_for((groups, &placed.tasks), job.id, epoch)?;
-        Some(Start {
+            .lease_ports((groups, &placement.tasks), job.id, epoch)?;
+        Some(JobStart {
             job: job.id,
             epoch,
-            placements: placed.tasks.clone(),
+            placements: placement.tasks.clone(),
             master_port,
-            because,
-            beside: None,
+            reason: text,
+            shared_with: None,
         })
     }
 
-    /// The placer's choice, if this placement is its result.
-    pub(crate) fn choice_of(&self, job: &Job, placed: &Placed) -> Option<&Choice> {
+    /// Returns the scorer's choice if it produced this placement.
+    pub(crate) fn choice_of(
+        &self,
+        job: &Job,
+        placement: &JobPlacement,
+    ) -> Option<&PlacementChoice> {
         let (choice, tasks) = self.choices.get(&job.id)?;
-        (*tasks == placed.tasks).then_some(choice)
+        (*tasks == placement.tasks).then_some(choice)
     }
 
-    fn because(&self, job: &Job, placed: &Placed, why: &str) -> String {
+    fn explain_start(&self, job: &Job, placement: &JobPlacement, reason: &str) -> String {
         let groups = &self.view.state.next_spec(job).groups;
-        let mut because = reason::because(&self.capacity, groups, placed);
+        let mut text = reason::explain_placement(&self.capacity, groups, placement);
         if let Some(choice) = self
-            .choice_of(job, placed)
+            .choice_of(job, placement)
             .filter(|choice| !choice.waits && !choice.reason.is_empty())
         {
-            if choice.placement > 0 {
-                because = because.replacen("best fit: ", "", 1);
+            if choice.index > 0 {
+                text = text.replacen("best fit: ", "", 1);
             }
-            because = format!("{because}; {}", choice.reason);
+            text = format!("{text}; {}", choice.reason);
         }
-        let classes = self.capacity.classes_of(&placed.tasks);
-        let mut promises = self.promises.iter();
-        if let Some(promise) = promises.find(|promise| promise.concerns(&self.capacity, &classes)) {
-            because.push_str(&format!(
+        let classes = self.capacity.classes_of(&placement.tasks);
+        let mut reservations = self.reservations.iter();
+        if let Some(reservation) =
+            reservations.find(|reservation| reservation.covers_any_class(&self.capacity, &classes))
+        {
+            text.push_str(&format!(
                 "; does not delay job {} ahead of it",
-                promise.told.job
+                reservation.details.job
             ));
         }
-        if why.is_empty() {
-            because
+        if reason.is_empty() {
+            text
         } else {
-            format!("{why}: {because}")
+            format!("{reason}: {text}")
         }
     }
 
-    pub(crate) fn wait(&mut self, job: JobId, mut reason: WaitReason) {
-        if self.tells_why() {
+    pub(crate) fn record_wait(&mut self, job: JobId, mut reason: WaitReason) {
+        if self.wants_wait_reason() {
             if matches!(reason.code, WaitCode::Resources | WaitCode::Priority)
                 && self.plan.declined.contains(&job)
-                && let Some(avoided) = self.avoided_models.and_then(|all| all.get(&job))
+                && let Some(avoided) = self.avoided_models.and_then(|by_job| by_job.get(&job))
             {
                 let names = Vec::from_iter(avoided.iter().map(|model| &*model.name)).join(" or ");
                 reason = WaitReason::new(
@@ -518,37 +552,37 @@ impl<'a> Round<'a> {
                     ),
                 );
             }
-            // The first one is why it did not start; what is found later stands behind it.
-            self.plan.waiting.entry(job).or_insert(reason);
+            // Keep the first reason, which is why the job did not start.
+            self.plan.wait_reasons.entry(job).or_insert(reason);
         }
     }
 
-    pub(crate) fn push(&mut self, bundle: Bundle) {
+    pub(crate) fn push_bundle(&mut self, bundle: PlanBundle) {
         let (state, usage) = (&self.view.state, &mut self.preemptions.usage);
         for job in bundle
             .evictions
             .iter()
             .filter_map(|eviction| state.job(eviction.job))
         {
-            usage.add(&job.spec, -weight(own_milligpu(job)));
+            usage.add(&job.spec, -usage_weight(base_milligpu(job)));
         }
         for start in bundle
             .starts
             .iter()
-            .filter(|start| !state.reservations.contains_key(&start.job))
+            .filter(|start| !state.nominations.contains_key(&start.job))
         {
             if let Some(job) = state.job(start.job) {
                 self.queues.count_start(state, job);
-                usage.add(&job.spec, weight(milligpu_of(&start.placements)));
+                usage.add(&job.spec, usage_weight(milligpu_of(&start.placements)));
             }
         }
         if let Some(teams) = &mut self.queues.teams {
-            teams.count(&bundle);
+            teams.record_bundle(&bundle);
         }
-        self.spent_before
-            .get_or_insert((self.plan.stats.looked_at, self.checks));
+        self.budget_baseline
+            .get_or_insert((self.plan.stats.examined, self.checks));
         self.open_backfill_windows(&bundle.starts);
-        self.review_holds(&bundle);
+        self.invalidate_holds(&bundle);
         self.plan.stats.starts += bundle.starts.len();
         self.plan.stats.evictions += bundle.evictions.len();
         self.decided
@@ -564,12 +598,13 @@ pub(crate) struct StartRequest<'w> {
     pub(crate) job: JobId,
     pub(crate) workers: Option<&'w [u32]>,
     pub(crate) slots: Option<&'w [TaskPlacement]>,
-    pub(crate) why: &'w str,
+    pub(crate) reason: &'w str,
 }
 
 impl StartRequest<'_> {
-    /// Policies that choose sizes know nothing of limits: then the largest size below the limit will do.
-    pub(crate) fn within(&self, spec: &JobSpec, headroom: u64) -> Self {
+    /// Drops the size and slots if they exceed `headroom`, so that the largest size within it is used. Policies that
+    /// choose sizes are unaware of limits.
+    pub(crate) fn capped_to(&self, spec: &JobSpec, headroom: u64) -> Self {
         let is_within = self.milligpu(spec) <= headroom;
         Self {
             workers: self.workers.filter(|_| is_within),
@@ -578,8 +613,8 @@ impl StartRequest<'_> {
         }
     }
 
-    /// True if no size of the job fits where this request does not.
-    pub(crate) fn is_least(&self, spec: &JobSpec) -> bool {
+    /// True if a failure of this request implies that no size of the job fits.
+    pub(crate) fn is_min_size(&self, spec: &JobSpec) -> bool {
         self.workers.is_none_or(|workers| {
             self.slots.is_none()
                 && workers
@@ -588,19 +623,18 @@ impl StartRequest<'_> {
         })
     }
 
-    /// What it asks for at least, in thousandths of GPUs: no less than the job needs, since places that do not hold are
-    /// replaced.
+    /// Returns the requested milli-GPUs, but at least the job's minimum, since invalid slots are replaced.
     pub(crate) fn milligpu(&self, spec: &JobSpec) -> u64 {
-        let asked = match (self.slots, self.workers) {
+        let requested = match (self.slots, self.workers) {
             (Some(slots), _) => milligpu_of(slots),
             (None, Some(workers)) => (spec.groups.iter().zip(workers))
                 .map(|(group, count)| u64::from(group.resources.milligpu) * u64::from(*count))
                 .sum(),
             (None, None) => 0,
         };
-        asked.max(spec.min_milligpu())
+        requested.max(spec.min_milligpu())
     }
 }
 
-/// A request that breaks a hard rule.
-pub(crate) struct Refused;
+/// The error for a request that violates a hard constraint.
+pub(crate) struct RequestRefused;

@@ -1,370 +1,402 @@
-//! One waiting job in a round: it starts where limits, promises and holds leave room, or takes room back, or waits.
+//! Schedules one pending job. It starts where limits, reservations and holds allow, or reclaims resources, or waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::Job;
-use berth_state::command::Bundle;
+use berth_state::command::PlanBundle;
 use berth_types::{AttemptEnd, NodeId};
 
-use crate::capacity::Leeway;
+use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
-use crate::place::candidates::{Choice, OfferSearch};
-use crate::place::locality::near_datasets;
-use crate::place::{Placed, largest_of, place, slots};
-use crate::policy::Backfill;
-use crate::queues::most_workers;
-use crate::round::{Refused, Round, StartRequest};
+use crate::place::candidates::{CandidateSearch, PlacementChoice};
+use crate::place::locality::place_near_datasets;
+use crate::place::{JobPlacement, place, place_largest_up_to, slots};
+use crate::policy::BackfillMode;
+use crate::queues::max_sizes_within;
+use crate::round::{RequestRefused, SchedulingRound, StartRequest};
 
-/// Beyond so many distinct requests in a round, a pass over all nodes is cheaper than a search for each.
-const MANY_SHAPES: usize = 256;
-/// A job that waits for a better placement is asked again after so long, even if nothing ends.
+/// Above this many distinct requests in a round, one pass over all nodes is cheaper than a search for each.
+const MEMORY_CHECK_MIN_SHAPES: usize = 256;
+/// A job that waits for a better placement is reconsidered after this long, even if no job ends.
 const RECONSIDER_MS: u64 = 120_000;
 
-impl<'a> Round<'a> {
-    pub(crate) fn start_one(&mut self, request: &StartRequest<'_>, backfill: Backfill) {
+impl<'a> SchedulingRound<'a> {
+    pub(crate) fn try_start(&mut self, request: &StartRequest<'_>, backfill: BackfillMode) {
         let Some(job) = self.startable(request.job) else {
-            // Who waits for its reserved place or the end of its back-off may well be proposed.
+            // Proposing a job that waits for its nomination or back-off is not an error.
             let job = self.view.state.jobs.get(&request.job);
             let may_start = job.is_some_and(|job| job.is_pending());
-            let is_known = may_start || self.decided.contains(&request.job);
-            self.plan.stats.refused += usize::from(!is_known);
+            let is_valid = may_start || self.decided.contains(&request.job);
+            self.plan.stats.refused += usize::from(!is_valid);
             return;
         };
-        if self.stopped {
-            return self.turn_away(
+        if self.is_head_blocking {
+            return self.wait_or_reject(
                 job,
                 WaitReason::new(WaitCode::Priority, "a job ahead of it does not fit"),
             );
         }
         let shape = self.shape_of(job);
-        if self.queues.teams.is_some() && self.meets_team_limit(job, shape) {
+        if self.queues.teams.is_some() && self.handle_team_limit(job, shape) {
             return;
         }
-        let (wanted, headroom) = (
-            self.shapes.get(shape).least_milligpu(),
+        let (requested, headroom) = (
+            self.shapes.get(shape).min_milligpu(),
             self.queues.headroom(&job.spec),
         );
-        if wanted > headroom {
-            if !self.reclaim_within_limit(job, shape, wanted - headroom) {
-                self.turn_away(job, self.queues.why_at_limit(&job.spec, wanted));
+        if requested > headroom {
+            if !self.reclaim_within_limit(job, shape, requested - headroom) {
+                self.wait_or_reject(job, self.queues.limit_wait_reason(&job.spec, requested));
             }
             return;
         }
-        let is_over_limit = wanted > self.headroom(job);
-        if is_over_limit || self.held_back(job, shape, self.leeway(job)).is_some() {
+        let is_over_limit = requested > self.headroom(job);
+        if is_over_limit
+            || self
+                .known_blocking_holds(job, shape, self.backfill_mask(job))
+                .is_some()
+        {
             return self.on_held_back(job, shape);
         }
         self.rule_out_by_memory(shape);
-        let request = &self.within_team_limits(job, shape, request.within(&job.spec, headroom));
-        let (mut leeway, mut found) = self.look(job, shape, request);
-        let has_room = matches!(found, Ok(Some(_)));
-        if has_room && !self.deferred.is_empty() {
-            self.promise_deferred();
-            (leeway, found) = self.look(job, shape, request);
+        let request = &self.cap_to_team_limits(job, shape, request.capped_to(&job.spec, headroom));
+        let (mut mask, mut found) = self.place_unless_blocked(job, shape, request);
+        let fits = matches!(found, Ok(Some(_)));
+        if fits && !self.deferred.is_empty() {
+            self.reserve_deferred();
+            (mask, found) = self.place_unless_blocked(job, shape, request);
         }
-        if let Ok(Some(placed)) = found {
-            let Some(placed) = self.behind_holds(job, shape, request, placed) else {
+        if let Ok(Some(placement)) = found {
+            let Some(placement) = self.place_behind_holds(job, shape, request, placement) else {
                 return self.on_held_back(job, shape);
             };
-            found = Ok(Some(placed));
+            found = Ok(Some(placement));
         }
         match found {
-            Ok(Some(placed)) if self.declines(job, &placed) => {}
-            Ok(Some(placed)) if self.emit(job, &placed, leeway, request.why) => {}
+            Ok(Some(placement)) if self.decline_if_waiting(job, &placement) => {}
+            Ok(Some(placement)) if self.push_start(job, &placement, mask, request.reason) => {}
             Ok(_) => {
-                let failed = &mut self.memos[shape.index()].failed;
-                if request.is_least(&job.spec) && !failed.iter().any(|failed| failed.covers(leeway))
+                let failed = &mut self.memos[shape.index()].failed_masks;
+                if request.is_min_size(&job.spec)
+                    && !failed.iter().any(|failed| failed.is_superset(mask))
                 {
-                    let lacks_room = !has_room
+                    let fits_nowhere = !fits
                         && self
                             .capacity
-                            .lacks_room(self.shapes.get(shape), &mut self.checks);
-                    failed.push(if lacks_room { Leeway::ALL } else { leeway });
+                            .fits_nowhere(self.shapes.get(shape), &mut self.checks);
+                    failed.push(if fits_nowhere {
+                        BackfillMask::ALL
+                    } else {
+                        mask
+                    });
                 }
                 if self.reclaim(job, shape) {
-                    // The next one that asks for the same may be promised its place, so it is looked at, too.
-                    self.memos[shape.index()].failed.clear();
+                    // The next job of this shape may get a backfill reservation, so it must be examined too.
+                    self.memos[shape.index()].failed_masks.clear();
                     return;
                 }
                 self.on_blocked(job, shape, backfill);
             }
-            Err(Refused) => self.plan.stats.refused += 1,
+            Err(RequestRefused) => self.plan.stats.refused += 1,
         }
     }
 
-    /// Starts a job at its least size on other nodes than these, if promises, holds and limits allow it.
+    /// Starts a job at its minimum size outside the `avoided` nodes, if reservations, holds and limits allow.
     pub(crate) fn start_avoiding(&mut self, job: &Job, shape: ShapeId, avoided: &[NodeId]) -> bool {
-        self.promise_deferred();
-        self.hold_ahead_of(job);
-        if !self.has_job_slot(job) || self.shapes.get(shape).least_milligpu() > self.headroom(job) {
+        self.reserve_deferred();
+        self.add_holds_ahead_of(job);
+        if !self.has_job_slot(job) || self.shapes.get(shape).min_milligpu() > self.headroom(job) {
             return false;
         }
-        self.search_behind_holds(job);
-        let (leeway, shape) = (self.leeway(job), self.shapes.get(shape));
+        self.prepare_search_with_holds(job);
+        let (mask, shape) = (self.backfill_mask(job), self.shapes.get(shape));
         self.capacity.set_closed(avoided, true);
         let found = place(
             &self.capacity,
             shape,
-            &shape.least(),
-            leeway,
+            &shape.min_sizes(),
+            mask,
             &mut self.checks,
         );
         self.capacity.set_closed(avoided, false);
-        found.is_some_and(|placed| self.emit(job, &placed, leeway, ""))
+        found.is_some_and(|placement| self.push_start(job, &placement, mask, ""))
     }
 
     fn rule_out_by_memory(&mut self, shape: ShapeId) {
-        let failed = &mut self.memos[shape.index()].failed;
-        if self.shapes.len() > MANY_SHAPES
+        let failed = &mut self.memos[shape.index()].failed_masks;
+        if self.shapes.len() > MEMORY_CHECK_MIN_SHAPES
             && failed.is_empty()
-            && self
-                .most_memory
-                .rules_out(&self.capacity, self.shapes.get(shape), &mut self.checks)
+            && self.max_free_memory.rules_out(
+                &self.capacity,
+                self.shapes.get(shape),
+                &mut self.checks,
+            )
         {
-            failed.push(Leeway::ALL);
+            failed.push(BackfillMask::ALL);
         }
     }
 
-    /// Places for a job that fits, where it delays no job that goes before it.
-    fn behind_holds(
+    /// Returns `placement`, or an alternative, such that the job delays no job that precedes it.
+    fn place_behind_holds(
         &mut self,
         job: &'a Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
-        placed: Placed,
-    ) -> Option<Placed> {
-        self.hold_ahead_of(job);
+        placement: JobPlacement,
+    ) -> Option<JobPlacement> {
+        self.add_holds_ahead_of(job);
         if !self.has_job_slot(job) {
             self.has_overruled = true;
             return None;
         }
         let holds = self.holds_against(job);
-        if holds.is_empty() || self.fits_beside(&holds, job, &placed.tasks) {
-            return Some(placed);
+        if holds.is_empty() || self.fits_beside_holds(&holds, job, &placement.tasks) {
+            return Some(placement);
         }
         self.has_overruled = true;
-        let (leeway, headroom) = (self.leeway(job), self.headroom(job));
-        if self.shapes.get(shape).least_milligpu() > headroom {
+        let (mask, headroom) = (self.backfill_mask(job), self.headroom(job));
+        if self.shapes.get(shape).min_milligpu() > headroom {
             return None;
         }
-        self.search_behind_holds(job);
-        let within = request.within(&job.spec, headroom);
-        let mut found = self.find(job, shape, &within, leeway).ok()?;
+        self.prepare_search_with_holds(job);
+        let capped = request.capped_to(&job.spec, headroom);
+        let mut found = self.find_placement(job, shape, &capped, mask).ok()?;
         if found.is_none()
-            && let Some(claims) = self.exact_claims(&holds)
+            && let Some(claims) = self.exact_hold_placements(&holds)
         {
-            self.search_for(job);
+            self.prepare_search(job);
             for (other, tasks) in &claims {
-                self.capacity.take(&other.spec.groups, tasks, Leeway::ALL);
+                self.capacity
+                    .allocate(&other.spec.groups, tasks, BackfillMask::ALL);
             }
-            found = self.find(job, shape, &within, leeway).ok().flatten();
+            found = self
+                .find_placement(job, shape, &capped, mask)
+                .ok()
+                .flatten();
             for (other, tasks) in &claims {
-                self.capacity.give(&other.spec.groups, tasks);
+                self.capacity.release(&other.spec.groups, tasks);
             }
         }
-        let found = found.filter(|placed| self.leaves_owed_gpus(&holds, &placed.tasks));
-        if found.is_none() && request.is_least(&job.spec) {
-            self.memos[shape.index()].held_back.push((leeway, holds));
+        let found = found.filter(|placement| self.leaves_held_gpus_free(&holds, &placement.tasks));
+        if found.is_none() && request.is_min_size(&job.spec) {
+            self.memos[shape.index()].held_back.push((mask, holds));
         }
         found
     }
 
-    /// Holds that are known to leave this job no room.
-    pub(crate) fn held_back(&self, job: &Job, shape: ShapeId, leeway: Leeway) -> Option<&[usize]> {
-        let known = Some(&self.memos[shape.index()].held_back).filter(|known| !known.is_empty())?;
-        let against = self.holds_against(job);
-        let found = known.iter().find(|(failed, holds)| {
-            failed.covers(leeway) && holds.iter().all(|hold| against.binary_search(hold).is_ok())
+    /// Returns the holds that are already known to keep this job from fitting.
+    pub(crate) fn known_blocking_holds(
+        &self,
+        job: &Job,
+        shape: ShapeId,
+        mask: BackfillMask,
+    ) -> Option<&[usize]> {
+        let failures =
+            Some(&self.memos[shape.index()].held_back).filter(|failures| !failures.is_empty())?;
+        let active = self.holds_against(job);
+        let found = failures.iter().find(|(failed, holds)| {
+            failed.is_superset(mask) && holds.iter().all(|hold| active.binary_search(hold).is_ok())
         });
         found.map(|(_, holds)| &holds[..])
     }
 
     fn on_held_back(&mut self, job: &'a Job, shape: ShapeId) {
         if !self.reclaim(job, shape)
-            && (self.tells_why() || job.spec.start_now)
-            && let Some(reason) = self.why_held_back(job, &self.holds_against(job))
+            && (self.wants_wait_reason() || job.spec.start_now)
+            && let Some(reason) = self.hold_wait_reason(job, &self.holds_against(job))
         {
-            self.turn_away(job, reason);
+            self.wait_or_reject(job, reason);
         }
     }
 
-    /// Places for a request beside what has been promised, and the leeway that they were looked for with.
-    fn look(
+    /// Places a request around the backfill reservations, unless it is known not to fit. Also returns the mask used.
+    fn place_unless_blocked(
         &mut self,
         job: &Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
-    ) -> (Leeway, Result<Option<Placed>, Refused>) {
-        let leeway = self.leeway(job);
-        let failed = &self.memos[shape.0 as usize].failed;
-        let is_least = request.is_least(&job.spec);
-        if is_least && failed.iter().any(|failed| failed.covers(leeway)) {
-            return (leeway, Ok(None));
+    ) -> (BackfillMask, Result<Option<JobPlacement>, RequestRefused>) {
+        let mask = self.backfill_mask(job);
+        let failed = &self.memos[shape.0 as usize].failed_masks;
+        let is_min_size = request.is_min_size(&job.spec);
+        if is_min_size && failed.iter().any(|failed| failed.is_superset(mask)) {
+            return (mask, Ok(None));
         }
-        self.search_for(job);
-        if is_least
+        self.prepare_search(job);
+        if is_min_size
             && request.slots.is_none()
             && self
                 .capacity
-                .is_asleep(self.shapes.get(shape), &mut self.checks)
+                .is_still_blocked(self.shapes.get(shape), &mut self.checks)
         {
-            return (leeway, Ok(None));
+            return (mask, Ok(None));
         }
-        (leeway, self.find(job, shape, request, leeway))
+        (mask, self.find_placement(job, shape, request, mask))
     }
 
-    /// Places for a request, away from nodes that could not start the job lately, and from the other replicas of its service, if
-    /// others have room.
-    pub(crate) fn find(
+    /// Places a request. Where possible, avoids nodes that recently failed to start the job or that run other replicas
+    /// of its service.
+    pub(crate) fn find_placement(
         &mut self,
         job: &Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
-        leeway: Leeway,
-    ) -> Result<Option<Placed>, Refused> {
-        for mut suspects in self.crowded(job).into_iter().chain([Vec::new()]) {
-            suspects.extend(failed_on(job));
-            if suspects.is_empty() {
+        mask: BackfillMask,
+    ) -> Result<Option<JobPlacement>, RequestRefused> {
+        for mut avoided in self.replica_node_tiers(job).into_iter().chain([Vec::new()]) {
+            avoided.extend(recently_failed_nodes(job));
+            if avoided.is_empty() {
                 continue;
             }
-            suspects.sort_unstable();
-            suspects.dedup();
-            self.capacity.set_closed(&suspects, true);
-            let found = self.find_best(job, shape, request, leeway);
-            self.capacity.set_closed(&suspects, false);
+            avoided.sort_unstable();
+            avoided.dedup();
+            self.capacity.set_closed(&avoided, true);
+            let found = self.find_best(job, shape, request, mask);
+            self.capacity.set_closed(&avoided, false);
             if !matches!(found, Ok(None)) {
                 return found;
             }
         }
-        self.find_best(job, shape, request, leeway)
+        self.find_best(job, shape, request, mask)
     }
 
-    /// For a replica: the nodes that have another of its service, then those that have the most.
-    fn crowded(&self, job: &Job) -> Vec<Vec<NodeId>> {
+    /// Returns shrinking sets of nodes for a replica to avoid: from all that run a replica of its service to those that
+    /// run the most.
+    fn replica_node_tiers(&self, job: &Job) -> Vec<Vec<NodeId>> {
         let state = &self.view.state;
-        let service = (job.replica.as_ref()).and_then(|of| state.job(of.service)?.service.as_ref());
+        let service =
+            (job.replica.as_ref()).and_then(|replica| state.job(replica.service)?.service.as_ref());
         let Some(service) = service else {
             return Vec::new();
         };
         let starts = self.plan.bundles.iter().flat_map(|bundle| &bundle.starts);
         let planned = starts.filter(|start| service.replicas.contains(&start.job));
-        let placed = state
+        let running = state
             .replicas_of(service)
-            .filter_map(|other| Some(other.door()?.0));
+            .filter_map(|other| Some(other.endpoint()?.0));
         let mut counts = BTreeMap::<NodeId, u32>::new();
-        for node in placed.chain(planned.filter_map(|start| Some(start.placements.first()?.node))) {
+        for node in running.chain(planned.filter_map(|start| Some(start.placements.first()?.node)))
+        {
             *counts.entry(node).or_default() += 1;
         }
-        let from = |least: u32| {
+        let nodes_with = |min_count: u32| {
             counts
                 .iter()
-                .filter(move |(_, count)| **count >= least)
+                .filter(move |(_, count)| **count >= min_count)
                 .map(|(node, _)| *node)
         };
         let levels = BTreeSet::from_iter(counts.values().copied());
         levels
             .into_iter()
-            .map(|least| from(least).collect())
+            .map(|min_count| nodes_with(min_count).collect())
             .collect()
     }
 
-    /// The placer's choice. Without one, or for slots that hold, the nodes with the job's datasets if those are as good.
+    /// Returns the scorer's choice. Without a scorer, or with valid proposed slots, prefers equally good nodes that
+    /// have the job's datasets.
     fn find_best(
         &mut self,
         job: &Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
-        leeway: Leeway,
-    ) -> Result<Option<Placed>, Refused> {
-        let Some(found) = self.find_anywhere(job, shape, request, leeway)? else {
+        mask: BackfillMask,
+    ) -> Result<Option<JobPlacement>, RequestRefused> {
+        let Some(found) = self.find_tightest(job, shape, request, mask)? else {
             return Ok(None);
         };
         let (view, shape) = (self.view, self.shapes.get(shape));
         let has_gpus = found.tasks.iter().any(|task| !task.gpus.is_empty());
-        let is_open = request.slots != Some(&found.tasks) && has_gpus;
-        let Some(placer) = self.placer.filter(|_| is_open) else {
-            let search = (&mut self.capacity, leeway, &mut self.checks);
-            let near = near_datasets(search, &view.state, job, shape, &found);
+        let can_choose = request.slots != Some(&found.tasks) && has_gpus;
+        let Some(scorer) = self.scorer.filter(|_| can_choose) else {
+            let search = (&mut self.capacity, mask, &mut self.checks);
+            let near = place_near_datasets(search, &view.state, job, shape, &found);
             return Ok(Some(near.unwrap_or(found)));
         };
-        let search = OfferSearch {
+        let search = CandidateSearch {
             capacity: &mut self.capacity,
             state: &view.state,
             job,
-            leeway,
+            mask,
             checks: &mut self.checks,
         };
-        let mut offers = search.run(shape, found, placer.suspects());
-        offers.waiting_ahead = self.declined.ahead_of(view, job);
-        let mut choice = placer.choose(view, job, &offers, self.limits.explain);
-        choice.waits &= offers.waiting_ahead.is_some();
-        if choice.placement >= offers.placements.len() {
-            choice = Choice::default();
+        let mut candidates = search.run(shape, found, scorer.suspects());
+        candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
+        let mut choice = scorer.choose(view, job, &candidates, self.limits.explain);
+        choice.waits &= candidates.waiting_ahead.is_some();
+        if choice.index >= candidates.placements.len() {
+            choice = PlacementChoice::default();
         }
-        let placed = offers.placements.swap_remove(choice.placement).placed;
-        self.choices.insert(job.id, (choice, placed.tasks.clone()));
-        Ok(Some(placed))
+        let placement = candidates.placements.swap_remove(choice.index).placement;
+        self.choices
+            .insert(job.id, (choice, placement.tasks.clone()));
+        Ok(Some(placement))
     }
 
-    /// True if the job waits for a better placement than this one.
-    fn declines(&mut self, job: &Job, placed: &Placed) -> bool {
-        let Some(choice) = self.choice_of(job, placed).filter(|choice| choice.waits) else {
+    /// If the scorer prefers waiting to this placement, records the wait and returns true.
+    fn decline_if_waiting(&mut self, job: &Job, placement: &JobPlacement) -> bool {
+        let Some(choice) = self.choice_of(job, placement).filter(|choice| choice.waits) else {
             return false;
         };
-        self.wait(
+        self.record_wait(
             job.id,
             WaitReason::new(WaitCode::Policy, choice.reason.as_str()),
         );
         self.declined.add(job);
-        // The policy may have counted on another order.
+        // The policy may have assumed that this job starts first.
         self.has_overruled = true;
-        let again_ms = self.view.now_ms.saturating_add(RECONSIDER_MS);
-        self.plan.wake_ms = Some(self.plan.wake_ms.map_or(again_ms, |ms| ms.min(again_ms)));
+        let retry_ms = self.view.now_ms.saturating_add(RECONSIDER_MS);
+        self.plan.wake_ms = Some(self.plan.wake_ms.map_or(retry_ms, |ms| ms.min(retry_ms)));
         true
     }
 
-    /// Places for a request: its own slots if they hold, else the best ones.
-    fn find_anywhere(
+    /// Returns the request's own slots if they are valid, or else the tightest fit.
+    fn find_tightest(
         &mut self,
         job: &Job,
         id: ShapeId,
         request: &StartRequest<'_>,
-        leeway: Leeway,
-    ) -> Result<Option<Placed>, Refused> {
+        mask: BackfillMask,
+    ) -> Result<Option<JobPlacement>, RequestRefused> {
         let headroom = self.headroom(job);
         let (capacity, checks) = (&self.capacity, &mut self.checks);
         let shape = self.shapes.get(id);
         if let Some(slots) = request.slots {
             *checks += slots.len() as u64;
-            if let Some(placed) = slots::check(capacity, shape, slots, leeway) {
-                return Ok(Some(placed));
+            if let Some(placement) = slots::validate(capacity, shape, slots, mask) {
+                return Ok(Some(placement));
             }
             self.plan.stats.replaced += 1;
         }
-        if let Some(size) = shape.size {
-            return Ok(place(capacity, shape, &[size], leeway, checks));
+        if let Some(size) = shape.fixed_size {
+            return Ok(place(capacity, shape, &[size], mask, checks));
         }
         let Some(workers) = request.workers else {
             let spec = self.view.state.next_spec(job);
-            // What it took beyond its fewest workers would be taken back at once.
-            let yields = self.limits.lends
+            // Workers beyond the minimum would be reclaimed at once.
+            let yields = self.limits.lend_idle_gpus
                 && spec.borrow == Some(true)
                 && job.is_pending()
                 && self.view.state.pending.len() > 1;
-            let most = most_workers(spec, if yields { 0 } else { headroom });
-            let most = self.most_within_team_limits(job, id, most);
+            let max_sizes = max_sizes_within(spec, if yields { 0 } else { headroom });
+            let max_sizes = self.max_sizes_for_team(job, id, max_sizes);
             let (shape, checks) = (self.shapes.get(id), &mut self.checks);
-            return Ok(largest_of(&self.capacity, shape, most, leeway, checks));
+            return Ok(place_largest_up_to(
+                &self.capacity,
+                shape,
+                max_sizes,
+                mask,
+                checks,
+            ));
         };
         let groups = shape.groups.iter();
         let bounds = groups.map(|group| group.min_workers..=group.max_workers);
         let is_within = bounds.len() == workers.len()
             && bounds.zip(workers).all(|(bounds, n)| bounds.contains(n));
         if !is_within {
-            return Err(Refused);
+            return Err(RequestRefused);
         }
-        let listed = shape
+        let supported = shape
             .groups
             .iter()
             .zip(workers)
@@ -372,23 +404,29 @@ impl<'a> Round<'a> {
         Ok(place(
             capacity,
             shape,
-            &Vec::from_iter(listed),
-            leeway,
+            &Vec::from_iter(supported),
+            mask,
             checks,
         ))
     }
 
-    /// Adds a bundle with one start. False if no port is left after all.
-    fn emit(&mut self, job: &Job, placed: &Placed, leeway: Leeway, why: &str) -> bool {
-        if !self.team_allows(job, &placed.tasks) {
+    /// Adds a bundle with one start. Returns false if a team limit or a lack of ports prevents it.
+    fn push_start(
+        &mut self,
+        job: &Job,
+        placement: &JobPlacement,
+        mask: BackfillMask,
+        reason: &str,
+    ) -> bool {
+        if !self.team_allows(job, &placement.tasks) {
             return false;
         }
-        let Some(start) = self.start(job, placed, why) else {
+        let Some(start) = self.build_start(job, placement, reason) else {
             return false;
         };
-        self.take(job, &placed.tasks, leeway);
-        self.plan.stats.backfilled += usize::from(!self.promises.is_empty());
-        self.push(Bundle {
+        self.allocate(job, &placement.tasks, mask);
+        self.plan.stats.backfilled += usize::from(!self.reservations.is_empty());
+        self.push_bundle(PlanBundle {
             evictions: Vec::new(),
             starts: vec![start],
         });
@@ -396,8 +434,8 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Nodes that could not start the job's newest attempts, for a cause that is theirs.
-fn failed_on(job: &Job) -> Vec<NodeId> {
+/// Returns the nodes that, through their own fault, failed to start the job's latest attempts.
+fn recently_failed_nodes(job: &Job) -> Vec<NodeId> {
     let newest = job.past.iter().rev();
     let failed = newest.take_while(|past| matches!(past.end, AttemptEnd::NotStarted { .. }));
     failed.flat_map(|past| past.nodes.iter().copied()).collect()

@@ -1,4 +1,4 @@
-//! How teams stand in a round: what their quotas cover, and what they have had for their weights.
+//! Tracks the usage of teams during a round, for quotas and fair share.
 //!
 //! [`limits`] keeps jobs within the limits of teams and QOS, and [`reclaim`] preempts for quotas and higher classes.
 
@@ -9,86 +9,95 @@ pub(crate) mod shares;
 
 use std::collections::BTreeMap;
 
-use berth_state::command::Bundle;
-use berth_state::teams::{Allocated, TeamNode, TeamRoom};
+use berth_state::command::PlanBundle;
+use berth_state::teams::{ResourceTotals, TeamCapacity, TeamNode};
 use berth_state::{Job, State};
-use berth_types::{JobSpec, MILLI, Resource, TeamId};
+use berth_types::{JobSpec, MILLI, TeamId, TrackedResource};
 
-/// All teams, with what a round has planned so far.
+/// The usage of all teams, including what the round has planned so far.
 #[derive(Clone, Debug)]
-pub(crate) struct Teams<'a> {
+pub(crate) struct TeamAccounts<'a> {
     pub(crate) state: &'a State,
     now_ms: u64,
-    pub(crate) room: TeamRoom<'a>,
-    /// What counts against quotas, with this round's starts.
-    firm: BTreeMap<TeamId, Allocated>,
-    /// The same without them, and without this round's evictions. A start is no reason to stop what ran before.
-    staying: BTreeMap<TeamId, Allocated>,
+    pub(crate) headroom: TeamCapacity<'a>,
+    /// Usage that counts against quotas, including this round's starts.
+    quota_usage: BTreeMap<TeamId, ResourceTotals>,
+    /// Quota usage from before the round, minus its evictions. Starts are left out, since they must not cause older
+    /// jobs to be preempted.
+    surviving: BTreeMap<TeamId, ResourceTotals>,
 }
 
-/// The GPUs of `firm` that no quota of their model covers, and the quota for any model.
-fn general_use(team: &TeamNode, firm: &Allocated) -> (u64, u64) {
-    let (mut used, mut quota) = (firm.milligpu, 0);
-    for (resource, amount) in Resource::each(&team.quota) {
+/// Returns the milli-GPUs of `usage` that no per-model quota covers, and the team's quota for any model.
+fn generic_quota_usage(team: &TeamNode, usage: &ResourceTotals) -> (u64, u64) {
+    let (mut used, mut quota) = (usage.milligpu, 0);
+    for (resource, amount) in TrackedResource::entries(&team.quota) {
         match resource {
-            Resource::Gpus => quota = amount,
-            model => used = used.saturating_sub(firm.get(model).min(amount)),
+            TrackedResource::Gpus => quota = amount,
+            model => used = used.saturating_sub(usage.get(model).min(amount)),
         }
     }
     (used, quota)
 }
 
-/// True if a team with `firm` holds `part` beyond its quota, at least partly.
-fn borrows(team: &TeamNode, firm: &Allocated, part: &Allocated) -> bool {
-    let within = Resource::each(&team.quota)
-        .filter(|(resource, quota)| *resource != Resource::Gpus && firm.get(*resource) <= *quota);
-    let (used, quota) = general_use(team, firm);
-    used > quota && within.map(|(model, _)| part.get(model)).sum::<u64>() < part.milligpu
+/// True if `allocation`, which is part of the team's `usage`, is at least partly beyond its quota.
+fn is_over_quota(team: &TeamNode, usage: &ResourceTotals, allocation: &ResourceTotals) -> bool {
+    let within = TrackedResource::entries(&team.quota).filter(|(resource, quota)| {
+        *resource != TrackedResource::Gpus && usage.get(*resource) <= *quota
+    });
+    let (used, quota) = generic_quota_usage(team, usage);
+    used > quota
+        && within.map(|(model, _)| allocation.get(model)).sum::<u64>() < allocation.milligpu
 }
 
-impl<'a> Teams<'a> {
-    /// `None` if nothing of the kind is configured.
-    pub(crate) fn of(state: &'a State, now_ms: u64) -> Option<Self> {
+impl<'a> TeamAccounts<'a> {
+    /// Returns `None` if no team features are configured.
+    pub(crate) fn new(state: &'a State, now_ms: u64) -> Option<Self> {
         state.teams.is_active().then(|| Self {
             state,
             now_ms,
-            room: TeamRoom::new(state, now_ms),
-            firm: BTreeMap::new(),
-            staying: BTreeMap::new(),
+            headroom: TeamCapacity::new(state, now_ms),
+            quota_usage: BTreeMap::new(),
+            surviving: BTreeMap::new(),
         })
     }
 
-    /// A job starts with so much.
-    pub(crate) fn take(&mut self, spec: &JobSpec, amount: Allocated) {
+    /// Charges a starting job to its teams.
+    pub(crate) fn allocate(&mut self, spec: &JobSpec, amount: ResourceTotals) {
         if self.state.teams.tree.has_quotas && self.state.is_preemptible(spec) != Some(true) {
-            change_firm(self.state, &mut self.firm, spec.team(), &amount, true);
+            adjust_quota_usage(
+                self.state,
+                &mut self.quota_usage,
+                spec.team(),
+                &amount,
+                true,
+            );
         }
-        self.room.change(spec, amount, true);
+        self.headroom.adjust(spec, amount, true);
     }
 
-    /// Counts a bundle that has joined the plan.
-    pub(crate) fn count(&mut self, bundle: &Bundle) {
+    /// Accounts for a bundle that was added to the plan.
+    pub(crate) fn record_bundle(&mut self, bundle: &PlanBundle) {
         let state = self.state;
         for charge in
             (bundle.evictions.iter()).filter_map(|eviction| state.teams.charges.get(&eviction.job))
         {
-            change_firm(state, &mut self.staying, charge.team, &charge.firm, false);
+            adjust_quota_usage(state, &mut self.surviving, charge.team, &charge.firm, false);
         }
         for start in &bundle.starts {
             if let Some(job) = state
                 .job(start.job)
-                .filter(|job| !state.reservations.contains_key(&job.id))
+                .filter(|job| !state.nominations.contains_key(&job.id))
             {
-                self.take(
+                self.allocate(
                     &job.spec,
-                    Allocated::placed(state, &job.spec, &start.placements),
+                    ResourceTotals::placed(state, &job.spec, &start.placements),
                 );
             }
         }
     }
 
-    /// True if a team's quota covers so many more GPUs of one of the models that `is_usable`.
-    pub(crate) fn covers(
+    /// True if a team's quota covers `milligpu` more on some model that `is_usable` accepts.
+    pub(crate) fn quota_covers(
         &self,
         team: &TeamNode,
         milligpu: u64,
@@ -97,75 +106,80 @@ impl<'a> Teams<'a> {
         if team.quota.is_empty() || milligpu == 0 {
             return false;
         }
-        let firm =
-            (self.firm.get(&team.id)).unwrap_or_else(|| &self.state.teams.record(team.id).firm);
-        let of_models = Resource::each(&team.quota)
-            .filter(|(resource, _)| matches!(resource, Resource::Model(model) if is_usable(model)));
-        let of_model = of_models
-            .map(|(model, quota)| quota.saturating_sub(firm.get(model)))
+        let usage = (self.quota_usage.get(&team.id))
+            .unwrap_or_else(|| &self.state.teams.record(team.id).firm);
+        let model_quotas = TrackedResource::entries(&team.quota).filter(
+            |(resource, _)| matches!(resource, TrackedResource::Model(model) if is_usable(model)),
+        );
+        let model_headroom = model_quotas
+            .map(|(model, quota)| quota.saturating_sub(usage.get(model)))
             .max();
-        let (used, quota) = general_use(team, firm);
+        let (used, quota) = generic_quota_usage(team, usage);
         milligpu
             <= quota
                 .saturating_sub(used)
-                .saturating_add(of_model.unwrap_or(0))
+                .saturating_add(model_headroom.unwrap_or(0))
     }
 
-    /// The limit that a pending job passes at its smallest size, on any nodes.
-    pub(crate) fn least_excess(&self, job: &Job) -> Option<berth_state::teams::Excess<'a>> {
-        self.room.excess(
+    /// Returns a limit that a pending job would exceed at its minimum size, on any nodes.
+    pub(crate) fn violation_at_min_size(
+        &self,
+        job: &Job,
+    ) -> Option<berth_state::teams::LimitExcess<'a>> {
+        self.headroom.excess(
             job,
-            &Allocated::least(self.state, self.state.next_spec(job)),
+            &ResourceTotals::minimum(self.state, self.state.next_spec(job)),
         )
     }
 
-    /// A line for each level of a job, such as `team vision: 20 GPUs in use, weight 2, a quota of 16 GPUs`.
-    pub(crate) fn told(&self, spec: &JobSpec) -> impl Iterator<Item = String> {
+    /// Describes a job's team and each ancestor, such as `team vision: 20 GPUs in use, weight 2, a quota of 16 GPUs`.
+    pub(crate) fn describe(&self, spec: &JobSpec) -> impl Iterator<Item = String> {
         self.state.teams.tree.lineage(spec.team()).map(|team| {
             let record = self.state.teams.record(team.id);
-            let used = Resource::Gpus.text(record.running.milligpu);
+            let used = TrackedResource::Gpus.format_amount(record.running.milligpu);
             let mut text = format!("team {}: {used} in use, weight {}", team.name, team.weight);
-            for (what, amounts) in [("quota", &team.quota), ("limit", &team.limit)] {
+            for (label, amounts) in [("quota", &team.quota), ("limit", &team.limit)] {
                 let amounts = Vec::from_iter(
-                    Resource::each(amounts).map(|(resource, amount)| resource.text(amount)),
+                    TrackedResource::entries(amounts)
+                        .map(|(resource, amount)| resource.format_amount(amount)),
                 );
                 if !amounts.is_empty() {
-                    text += &format!(", a {what} of {}", amounts.join(" and "));
+                    text += &format!(", a {label} of {}", amounts.join(" and "));
                 }
             }
             if let Some(budget) = team.budget {
-                let spent = record.spent_by(budget.period, self.now_ms) / u64::from(MILLI);
-                let [spent, whole] = [spent, budget.gpu_ms].map(|gpu_ms| gpu_ms as f64 / 3.6e6);
-                text += &format!(", {spent:.1} of {whole:.1} GPU-hours spent");
+                let spent = record.spent_at(budget.period, self.now_ms) / u64::from(MILLI);
+                let [spent, total] = [spent, budget.gpu_ms].map(|gpu_ms| gpu_ms as f64 / 3.6e6);
+                text += &format!(", {spent:.1} of {total:.1} GPU-hours spent");
             }
             text
         })
     }
 }
 
-/// Changes the sums of a team and those above it, which begin as the state has them.
-fn change_firm(
+/// Adjusts the sums of a team and its ancestors. Missing sums are initialised from the state.
+fn adjust_quota_usage(
     state: &State,
-    sums: &mut BTreeMap<TeamId, Allocated>,
+    sums: &mut BTreeMap<TeamId, ResourceTotals>,
     team: TeamId,
-    part: &Allocated,
+    allocation: &ResourceTotals,
     is_added: bool,
 ) {
-    for team in state.teams.tree.counted_in(team) {
+    for team in state.teams.tree.charged_teams(team) {
         let sum = sums
             .entry(team)
             .or_insert_with(|| state.teams.record(team).firm.clone());
-        sum.change(part, is_added);
+        sum.adjust(allocation, is_added);
     }
 }
 
-/// A team and those above it, as far as they are not above `other` too.
-pub(crate) fn branch(
+/// Returns `team` and its ancestors below the lowest ancestor that it shares with `other`.
+pub(crate) fn diverging_ancestors(
     state: &State,
     team: TeamId,
     other: TeamId,
 ) -> impl Iterator<Item = &TeamNode> + Clone {
     let tree = &state.teams.tree;
     (tree.lineage(team))
-        .take_while(move |team| tree.lineage(other).all(|above| above.id != team.id))
+        .take_while(move |team| tree.lineage(other).all(|ancestor| ancestor.id != team.id))
 }

@@ -5,27 +5,28 @@ use super::{Effect, Replica};
 /// Pause between two checks. A check reads every job and node.
 const CHECK_EVERY_MS: u64 = 60_000;
 
-/// What this master's own checks have found.
+/// The result and schedule of this master's invariant checks.
 #[derive(Default)]
-pub(super) struct Alarm {
+pub(super) struct InvariantAlarm {
     /// The first broken invariant.
     pub(super) violation: Option<String>,
     /// The log index of the last state that was given to the shell.
-    checked: u64,
-    /// When the next check is due; never while one is under way.
+    checked_index: u64,
+    /// When the next check is due; `u64::MAX` while one is under way.
     due_ms: u64,
 }
 
 impl Replica {
     /// Asks for a check if one is due and the state has changed.
-    pub(super) fn ask_for_check(&mut self, out: &mut Vec<Effect>) {
-        if self.alarm.due_ms <= self.clock.steady_ms && self.alarm.checked < self.applied {
-            (self.alarm.due_ms, self.alarm.checked) = (u64::MAX, self.applied);
+    pub(super) fn request_state_check(&mut self, out: &mut Vec<Effect>) {
+        if self.alarm.due_ms <= self.clock.steady_ms && self.alarm.checked_index < self.applied {
+            (self.alarm.due_ms, self.alarm.checked_index) = (u64::MAX, self.applied);
             out.push(Effect::CheckState(Box::new(self.state.clone())));
         }
     }
 
-    /// A clean check ends the alarm, as after the job at fault was cancelled. Whoever sets `check_every` wants to see brief ones, too.
+    /// A clean check clears the alarm, as after the offending job was cancelled. With `check_every` set the alarm
+    /// latches, so that brief violations are seen too.
     pub(super) fn on_state_checked(&mut self, violation: Option<String>) {
         self.alarm.due_ms = self.clock.steady_ms.saturating_add(CHECK_EVERY_MS);
         if self.config.check_every == 0 || self.alarm.violation.is_none() {

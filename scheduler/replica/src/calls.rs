@@ -1,12 +1,12 @@
-//! Clients' calls: passed on to the leader, turned into commands, or answered as confirmed reads.
+//! Routes client calls: forwards them to the leader, turns them into commands, or answers them as confirmed reads.
 //!
 //! ```text
 //! local client --> route --leader here--> command queue or read queue --> reply
 //!                       \--leader known-> forwarded (again after a while) --answer--> reply
 //!                        `-no leader----> parked until there is one, or the deadline
 //! ```
-//! A call is only ever answered by the master that its client spoke to. When leadership moves, every open call is routed
-//! anew: submissions carry a key, and the other calls say the same when repeated.
+//! A call is only ever answered by the master that its client called. When leadership moves, every open call is routed
+//! again: submissions carry a key, and the other calls are idempotent.
 //!
 //! Large calls and answers are sent again only after a reported loss: on a slow link, copies would keep the first from arriving.
 
@@ -14,37 +14,36 @@ use std::collections::{BTreeMap, VecDeque};
 
 use berth_api::{Request, Response};
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::pods::PodStep;
+use berth_types::pods::PodTransition;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
 use super::leader::Leader;
-use super::proposals::{Waiter, most_bytes_of_call};
+use super::proposals::{PendingCall, max_call_bytes};
 use super::{Effect, PeerMessage, Replica};
-use berth_state::codec::{self, Layout};
+use berth_state::codec::{self, RecordLayout};
 use berth_state::command::SETUP_SINCE;
 
-/// Who asked.
+/// Where a call came from, and so where its response goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum CallOrigin {
     /// A client of this master.
     Local(u64),
     /// A client of another master.
     Peer {
-        /// That master.
         from: MasterId,
-        /// Its number for the call.
+        /// The forwarding master's id for the call.
         id: u64,
-        /// In which it asked.
-        layout: Layout,
+        /// The encoding of the request, which the response must use too.
+        layout: RecordLayout,
     },
 }
 
-impl Origin {
+impl CallOrigin {
     /// The effect that delivers an answer.
     pub fn reply(self, response: Response) -> Effect {
         match self {
-            Origin::Local(id) => Effect::Reply { id, response },
-            Origin::Peer { from, id, layout } => Effect::SendPeer {
+            CallOrigin::Local(id) => Effect::Reply { id, response },
+            CallOrigin::Peer { from, id, layout } => Effect::SendPeer {
                 to: from,
                 message: PeerMessage::Answer {
                     id,
@@ -60,63 +59,63 @@ impl Origin {
     }
 }
 
-struct Forwarded {
+struct ForwardedCall {
     request: Request,
     client: u64,
     to: MasterId,
-    /// When it is sent again; never for a large call that is still in flight.
+    /// When to resend; `u64::MAX` for a large call that is still in flight.
     retry_ms: u64,
-    /// The link has failed since it was sent.
+    /// Whether the link has failed since the call was sent.
     may_be_lost: bool,
     deadline_ms: u64,
 }
 
 /// Reads that one confirmation of leadership answers.
-type ReadBatch = Vec<Waiter>;
+type ReadBatch = Vec<PendingCall>;
 
 #[derive(Default)]
-pub(super) struct Calls {
-    parked: VecDeque<Waiter>,
-    forwarded: BTreeMap<u64, Forwarded>,
-    /// Bulk calls of other masters that this leader has taken up, with their deadlines.
-    taken: BTreeMap<(MasterId, u64), u64>,
+pub(super) struct CallRouter {
+    parked: VecDeque<PendingCall>,
+    forwarded: BTreeMap<u64, ForwardedCall>,
+    /// Forwarded bulk calls that this leader has accepted, with their deadlines, so that it ignores duplicates.
+    accepted_bulk: BTreeMap<(MasterId, u64), u64>,
     next_id: u64,
     reads: ReadBatch,
-    asked: BTreeMap<u64, ReadBatch>,
+    confirming: BTreeMap<u64, ReadBatch>,
     confirmed: Vec<(u64, ReadBatch)>,
     /// Callers of `Snapshot`, by the index that is being encoded.
-    pub(super) copies: BTreeMap<u64, Vec<Origin>>,
+    pub(super) snapshot_callers: BTreeMap<u64, Vec<CallOrigin>>,
 }
 
-/// A call that older masters cannot apply waits so long for their upgrade to be known.
-const UPGRADE_PATIENCE_MS: u64 = 2_000;
-/// Confirmations under way at once; further reads share the next one.
+/// How long a call that needs a newer cluster version waits for the version to be raised.
+const UPGRADE_WAIT_MS: u64 = 2_000;
+/// The limit on read-index requests in flight. Further reads share the next one.
 const MAX_CONFIRMATIONS: usize = 4;
 /// A forwarded call of this size may well be in flight when its retry is due.
 const LARGE_CALL_BYTES: usize = 256 << 10;
 
-impl Calls {
-    /// Numbers begin at a place of this start's own: an answer to a call that an earlier start of this master passed on
-    /// must not find a caller of this one.
+impl CallRouter {
+    /// Ids start at a value derived from `proposer`, so that a response to a call from before a restart matches no new
+    /// call.
     pub(super) fn new(proposer: u64) -> Self {
-        Calls {
+        CallRouter {
             next_id: (proposer >> 1) & !u64::from(u32::MAX),
-            ..Calls::default()
+            ..CallRouter::default()
         }
     }
 
-    fn waiting(&self) -> usize {
+    fn pending_count(&self) -> usize {
         self.parked.len() + self.forwarded.len() + self.reads.len()
     }
 
     /// Keeps a call until leadership moves.
-    pub(super) fn park(&mut self, call: Waiter) {
+    pub(super) fn park(&mut self, call: PendingCall) {
         self.parked.push_back(call);
     }
 
-    /// Calls and answers to this master may have been lost.
+    /// Records that calls and responses to `peer` may have been lost.
     pub(super) fn on_unreachable(&mut self, peer: MasterId) {
-        self.taken.retain(|(from, _), _| *from != peer);
+        self.accepted_bulk.retain(|(from, _), _| *from != peer);
         for call in self.forwarded.values_mut().filter(|call| call.to == peer) {
             call.may_be_lost = true;
             if call.retry_ms == u64::MAX {
@@ -125,14 +124,16 @@ impl Calls {
         }
     }
 
-    fn id(&mut self) -> u64 {
+    fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
     pub(super) fn on_read_ready(&mut self, context: u64, index: u64) {
-        // One confirmation covers everything asked before it.
-        while let Some(batch) = (self.asked.first_entry()).filter(|e| *e.key() <= context) {
+        // One confirmation covers all earlier read-index requests.
+        while let Some(batch) =
+            (self.confirming.first_entry()).filter(|entry| *entry.key() <= context)
+        {
             self.confirmed.push((index, batch.remove()));
         }
     }
@@ -143,7 +144,7 @@ fn unavailable(reason: &str, message: &str) -> Response {
     Response::Error(ApiError::new(ErrorKind::Unavailable, reason, message, hint))
 }
 
-/// What a call waits for at a leader is that every master can apply what it leads to.
+/// The error for a call that timed out waiting for every master to support it.
 fn not_upgraded() -> Response {
     Response::Error(ApiError::new(
         ErrorKind::FailedPrecondition,
@@ -154,10 +155,12 @@ fn not_upgraded() -> Response {
 }
 
 impl Replica {
-    /// A client of this master calls.
+    /// Handles a call from a client of this master.
     pub(super) fn on_request(&mut self, id: u64, request: Request, out: &mut Vec<Effect>) {
         let deadline_ms = self.clock.steady_ms + self.config.call_timeout_ms;
-        if self.calls.waiting() + self.proposals.waiting() >= self.config.max_waiting_calls {
+        if self.calls.pending_count() + self.proposals.pending_count()
+            >= self.config.max_waiting_calls
+        {
             let error = ApiError::new(
                 ErrorKind::ResourceExhausted,
                 "TOO_MANY_CALLS",
@@ -171,8 +174,8 @@ impl Replica {
             return;
         }
         self.route(
-            Waiter {
-                origin: Origin::Local(id),
+            PendingCall {
+                origin: CallOrigin::Local(id),
                 request,
                 deadline_ms,
             },
@@ -180,24 +183,24 @@ impl Replica {
         );
     }
 
-    /// Another master passes on a call.
+    /// Handles a call that another master has forwarded.
     pub(super) fn on_forward(
         &mut self,
         from: MasterId,
-        (id, layout): (u64, Layout),
+        (id, layout): (u64, RecordLayout),
         request: Request,
         out: &mut Vec<Effect>,
     ) {
-        let call = Waiter {
-            origin: Origin::Peer { from, id, layout },
+        let call = PendingCall {
+            origin: CallOrigin::Peer { from, id, layout },
             request,
             deadline_ms: self.clock.steady_ms + self.config.call_timeout_ms,
         };
-        if self.lead.is_some() {
+        if self.leader_memory.is_some() {
             let is_repeat = is_bulk(&call.request)
                 && self
                     .calls
-                    .taken
+                    .accepted_bulk
                     .insert((from, id), call.deadline_ms)
                     .is_some();
             if !is_repeat {
@@ -205,17 +208,17 @@ impl Replica {
             }
             return;
         }
-        // Elected, but not serving yet: the sender has heard of it, and would ask again only much later. Any other
-        // sender learns of the leader by itself and asks there.
+        // If elected but not serving yet, park the call, since the sender would retry only much later. Otherwise drop
+        // it: the sender will learn of the leader and retry there.
         let elected = self.raft.leader() == Some(self.config.id.0);
-        if elected && self.calls.waiting() < self.config.max_waiting_calls {
+        if elected && self.calls.pending_count() < self.config.max_waiting_calls {
             self.calls.parked.push_back(call);
         }
     }
 
-    /// The leader answered a call that was passed on.
+    /// Relays the leader's response to a forwarded call.
     pub(super) fn on_answer(&mut self, id: u64, response: Response, out: &mut Vec<Effect>) {
-        // A second answer, to a call that was passed on twice, finds nobody.
+        // A duplicate response, to a retried call, is dropped.
         if let Some(call) = self.calls.forwarded.remove(&id) {
             out.push(Effect::Reply {
                 id: call.client,
@@ -224,12 +227,12 @@ impl Replica {
         }
     }
 
-    fn route(&mut self, call: Waiter, out: &mut Vec<Effect>) {
+    fn route(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
         if let Some(mut leader) = self.leader() {
             leader.serve(call, out);
             return;
         }
-        let Origin::Local(client) = call.origin else {
+        let CallOrigin::Local(client) = call.origin else {
             return;
         };
         match self
@@ -238,18 +241,19 @@ impl Replica {
             .map(MasterId)
             .filter(|leader| *leader != self.config.id)
         {
-            Some(to) if self.can_tell(&call.request) => {
+            Some(to) if self.can_forward(&call.request) => {
                 self.forward(call.request, client, to, call.deadline_ms, out);
             }
             _ => self.calls.parked.push_back(call),
         }
     }
 
-    /// False for what would be cut short on its way. A master that has just joined does not know yet what the others read.
-    fn can_tell(&self, request: &Request) -> bool {
+    /// False if forwarding would drop fields of the request. A master that has just joined does not know the cluster
+    /// version yet.
+    fn can_forward(&self, request: &Request) -> bool {
         let version = self.state.cluster_version;
-        version >= since(request)
-            && (codec::layout(version) != Layout::Fixed || is_released(request))
+        version >= min_cluster_version(request)
+            && (codec::layout(version) != RecordLayout::Fixed || is_known_to_0_1_0(request))
     }
 
     fn forward(
@@ -273,7 +277,7 @@ impl Replica {
             });
             return;
         }
-        let id = self.calls.id();
+        let id = self.calls.allocate_id();
         let message = PeerMessage::Forward {
             id,
             layout: codec::layout(self.state.cluster_version),
@@ -282,7 +286,7 @@ impl Replica {
         out.push(Effect::SendPeer { to, message });
         self.calls.forwarded.insert(
             id,
-            Forwarded {
+            ForwardedCall {
                 request,
                 client,
                 to,
@@ -309,15 +313,23 @@ fn is_bulk(request: &Request) -> bool {
     )
 }
 
-/// The cluster version from which on every master reads all of a request; 0 for what [`is_released`] judges.
-fn since(request: &Request) -> u32 {
+/// The first cluster version at which every master decodes the whole request; 0 if [`is_known_to_0_1_0`] decides.
+fn min_cluster_version(request: &Request) -> u32 {
     match request {
-        Request::Submit { spec, .. } if spec.since() >= SETUP_SINCE => spec.since(),
-        Request::SubmitWorkflow { workflow, .. } => workflow.since(),
-        Request::ChangeJob { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
-        Request::SetQueue { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
-        Request::ChangePolicy { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
-        Request::SetWindow(window) if window.repeat_ms > 0 => {
+        Request::Submit { spec, .. } if spec.min_cluster_version() >= SETUP_SINCE => {
+            spec.min_cluster_version()
+        }
+        Request::SubmitWorkflow { workflow, .. } => workflow.min_cluster_version(),
+        Request::ChangeJob { change, .. } if change.min_cluster_version() >= RELEASE_0_3 => {
+            change.min_cluster_version()
+        }
+        Request::SetQueue { change, .. } if change.min_cluster_version() >= RELEASE_0_3 => {
+            change.min_cluster_version()
+        }
+        Request::ChangePolicy { change, .. } if change.min_cluster_version() >= RELEASE_0_3 => {
+            change.min_cluster_version()
+        }
+        Request::SetWindow(reservation) if reservation.repeat_ms > 0 => {
             berth_types::job_rules::REQUESTS_SINCE
         }
         Request::RecordReplay(_)
@@ -349,20 +361,20 @@ fn since(request: &Request) -> u32 {
         | Request::GetSubscription { .. }
         | Request::ListMessages { .. } => RELEASE_0_3,
         Request::IssueCertificate { identity, .. } | Request::RevokeCertificates { identity }
-            if identity.role.since() > 1 =>
+            if identity.role.min_cluster_version() > 1 =>
         {
-            identity.role.since()
+            identity.role.min_cluster_version()
         }
         _ => 0,
     }
 }
 
-/// True for a request that 0.1.0 knows whole.
-fn is_released(request: &Request) -> bool {
+/// Whether release 0.1.0 knows every field of the request.
+fn is_known_to_0_1_0(request: &Request) -> bool {
     match request {
         Request::Submit { spec, .. } => {
-            let known = spec.without_settings();
-            berth_codec::as_released(known.as_ref().unwrap_or(spec)).1
+            let stripped = spec.to_legacy_labels();
+            berth_codec::to_fixed_layout(stripped.as_ref().unwrap_or(spec)).1
         }
         Request::ChangeJob { .. } => false,
         _ => true,
@@ -370,8 +382,8 @@ fn is_released(request: &Request) -> bool {
 }
 
 impl Leader<'_> {
-    /// A command, or a read.
-    fn serve(&mut self, call: Waiter, out: &mut Vec<Effect>) {
+    /// Queues a call as a command or as a read.
+    fn serve(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
         if matches!(
             call.request,
             Request::AddMaster { .. } | Request::RemoveMaster { .. }
@@ -384,31 +396,29 @@ impl Leader<'_> {
             let ended = report
                 .tasks
                 .iter()
-                .filter(|news| news.step != PodStep::Runs);
-            let ended = Vec::from_iter(ended.map(|news| news.key));
+                .filter(|update| update.step != PodTransition::Runs);
+            let ended = Vec::from_iter(ended.map(|update| update.key));
             self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
         }
-        let command = self.command_of(&call.request);
+        let command = self.command_for(&call.request);
         let bytes = command.iter().flatten().map(codec::command_bytes).sum();
         match command {
-            Some(Ok(command)) if bytes > most_bytes_of_call(&command) => {
+            Some(Ok(command)) if bytes > max_call_bytes(&command) => {
                 let error = ApiError::new(
                     ErrorKind::InvalidArgument,
                     "REQUEST_TOO_LARGE",
                     format!(
                         "the request takes more than {} bytes",
-                        most_bytes_of_call(&command)
+                        max_call_bytes(&command)
                     ),
                     "shorten its texts",
                 );
                 call.origin.respond(Response::Error(error), out);
             }
             Some(Ok(command)) if command.since() > self.state.cluster_version => {
-                // Right after a cluster's start its masters are still telling each other what they know.
-                let deadline_ms = call
-                    .deadline_ms
-                    .min(self.clock.steady_ms + UPGRADE_PATIENCE_MS);
-                self.calls.parked.push_back(Waiter {
+                // Right after a cluster starts, its masters are still exchanging their versions.
+                let deadline_ms = call.deadline_ms.min(self.clock.steady_ms + UPGRADE_WAIT_MS);
+                self.calls.parked.push_back(PendingCall {
                     deadline_ms,
                     ..call
                 });
@@ -419,17 +429,17 @@ impl Leader<'_> {
         }
     }
 
-    /// Asks for confirmation of leadership on behalf of the reads that wait. True if something left.
-    pub(super) fn ask_reads(&mut self) -> bool {
-        if self.calls.reads.is_empty() || self.calls.asked.len() >= MAX_CONFIRMATIONS {
+    /// Asks Raft to confirm leadership for the queued reads. Returns whether it did.
+    pub(super) fn request_read_index(&mut self) -> bool {
+        if self.calls.reads.is_empty() || self.calls.confirming.len() >= MAX_CONFIRMATIONS {
             return false;
         }
-        let context = self.calls.id();
+        let context = self.calls.allocate_id();
         if self.raft.read_index(context).is_err() {
             return false;
         }
         let batch = std::mem::take(&mut self.calls.reads);
-        self.calls.asked.insert(context, batch);
+        self.calls.confirming.insert(context, batch);
         true
     }
 
@@ -450,15 +460,15 @@ impl Leader<'_> {
 }
 
 impl Replica {
-    /// Leadership or the known leader has changed: routes every open call anew.
+    /// Routes every open call again, after a change of leader.
     pub(super) fn reroute(&mut self, out: &mut Vec<Effect>) {
-        let mut open: Vec<Waiter> = self.calls.parked.drain(..).collect();
-        if self.lead.is_none() {
-            self.calls.taken.clear();
+        let mut open: Vec<PendingCall> = self.calls.parked.drain(..).collect();
+        if self.leader_memory.is_none() {
+            self.calls.accepted_bulk.clear();
             open.extend(self.proposals.drain());
             open.append(&mut self.calls.reads);
             open.extend(
-                std::mem::take(&mut self.calls.asked)
+                std::mem::take(&mut self.calls.confirming)
                     .into_values()
                     .flatten(),
             );
@@ -468,21 +478,21 @@ impl Replica {
                     .flat_map(|(_, batch)| batch),
             );
         }
-        let moved = std::mem::take(&mut self.calls.forwarded);
-        open.extend(moved.into_values().map(|f| Waiter {
-            origin: Origin::Local(f.client),
-            request: f.request,
-            deadline_ms: f.deadline_ms,
+        let forwarded = std::mem::take(&mut self.calls.forwarded);
+        open.extend(forwarded.into_values().map(|call| PendingCall {
+            origin: CallOrigin::Local(call.client),
+            request: call.request,
+            deadline_ms: call.deadline_ms,
         }));
         for call in open {
             self.route(call, out);
         }
     }
 
-    /// Gives up on calls past their deadline and repeats those that were passed on without an answer.
+    /// Fails calls that are past their deadline, and retries unanswered forwarded ones.
     pub(super) fn tick_calls(&mut self, out: &mut Vec<Effect>) {
-        let now = self.clock.steady_ms;
-        if self.lead.is_none() && self.follows() {
+        let now_ms = self.clock.steady_ms;
+        if self.leader_memory.is_none() && self.is_follower() {
             for call in std::mem::take(&mut self.calls.parked) {
                 self.route(call, out);
             }
@@ -490,10 +500,10 @@ impl Replica {
         while let Some(call) = self
             .calls
             .parked
-            .pop_front_if(|call| call.deadline_ms <= now)
+            .pop_front_if(|call| call.deadline_ms <= now_ms)
         {
-            let is_too_new = self.raft.leader().is_some() && !self.can_tell(&call.request);
-            let response = match self.lead.is_some() || is_too_new {
+            let is_too_new = self.raft.leader().is_some() && !self.can_forward(&call.request);
+            let response = match self.leader_memory.is_some() || is_too_new {
                 true if let Request::RemoveMaster { id } = call.request => {
                     super::membership::leader_is_leaving(id)
                 }
@@ -502,27 +512,29 @@ impl Replica {
             };
             call.origin.respond(response, out);
         }
-        self.calls.taken.retain(|_, deadline_ms| now < *deadline_ms);
-        self.repeat_forwarded(now, out);
-        self.expire_commands(now, out);
-        self.expire_reads(now, out);
+        self.calls
+            .accepted_bulk
+            .retain(|_, deadline_ms| now_ms < *deadline_ms);
+        self.retry_forwarded(now_ms, out);
+        self.expire_commands(now_ms, out);
+        self.expire_reads(now_ms, out);
     }
 
-    fn repeat_forwarded(&mut self, now: u64, out: &mut Vec<Effect>) {
-        let retry = self.config.forward_retry_ms;
-        let stale = |f: &Forwarded| f.deadline_ms <= now || f.retry_ms <= now;
+    fn retry_forwarded(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
+        let retry_ms = self.config.forward_retry_ms;
+        let is_due = |call: &ForwardedCall| call.deadline_ms <= now_ms || call.retry_ms <= now_ms;
         let due: Vec<u64> = self
             .calls
             .forwarded
             .iter()
-            .filter(|(_, f)| stale(f))
+            .filter(|(_, call)| is_due(call))
             .map(|(id, _)| *id)
             .collect();
         for id in due {
             let Some(call) = self.calls.forwarded.get_mut(&id) else {
                 continue;
             };
-            if call.deadline_ms <= now {
+            if call.deadline_ms <= now_ms {
                 let client = call.client;
                 self.calls.forwarded.remove(&id);
                 let response = unavailable("TIMEOUT", "the leader did not answer in time");
@@ -542,22 +554,22 @@ impl Replica {
                     call.retry_ms = u64::MAX;
                     continue;
                 }
-                call.retry_ms = now + retry;
+                call.retry_ms = now_ms + retry_ms;
                 let to = call.to;
                 out.push(Effect::SendPeer { to, message });
             }
         }
     }
 
-    fn expire_commands(&mut self, now: u64, out: &mut Vec<Effect>) {
-        let due: Vec<Origin> = self
+    fn expire_commands(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
+        let due: Vec<CallOrigin> = self
             .proposals
-            .expire(now)
+            .expire(now_ms)
             .into_iter()
-            .map(|w| w.origin)
+            .map(|waiter| waiter.origin)
             .collect();
         for origin in due {
-            let response = match self.disk_hangs_for_ms() {
+            let response = match self.disk_stalled_ms() {
                 None => unavailable(
                     "TIMEOUT",
                     "no majority of masters confirmed it in time; it may still happen",
@@ -574,14 +586,18 @@ impl Replica {
         }
     }
 
-    fn expire_reads(&mut self, now: u64, out: &mut Vec<Effect>) {
-        let mut late = Vec::new();
-        let batches = self.calls.asked.values_mut().chain([&mut self.calls.reads]);
-        for batch in batches.chain(self.calls.confirmed.iter_mut().map(|(_, b)| b)) {
-            late.extend(batch.extract_if(.., |call| call.deadline_ms <= now));
+    fn expire_reads(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
+        let mut expired = Vec::new();
+        let batches = self
+            .calls
+            .confirming
+            .values_mut()
+            .chain([&mut self.calls.reads]);
+        for batch in batches.chain(self.calls.confirmed.iter_mut().map(|(_, batch)| batch)) {
+            expired.extend(batch.extract_if(.., |call| call.deadline_ms <= now_ms));
         }
-        self.calls.asked.retain(|_, batch| !batch.is_empty());
-        for call in late {
+        self.calls.confirming.retain(|_, batch| !batch.is_empty());
+        for call in expired {
             let text = "no majority of masters confirmed the leader in time";
             call.origin.respond(unavailable("TIMEOUT", text), out);
         }

@@ -1,110 +1,107 @@
-//! Which time it is: state time goes on by what masters have seen pass, and never follows one wall clock alone.
+//! State time, the clock of the replicated state. It advances by the elapsed time that masters measure, and never
+//! follows a single wall clock.
+//!
+//! Neither a wall-clock step nor a new leader with a different clock moves a time limit or a back-off, because
+//! [`Command::SetTime`] shifts every timer.
 //!
 //! ```text
 //! the shell's steady clock --> what has passed since the newest entry --> state time, by which a leader stamps
 //! wall clocks of all masters --compared--> do they agree? --state time is far from them--> SetTime, then serve
 //!                                            `--this one is off--> hand over to a master that is not
 //! ```
-//! A wall clock that is set, and a leader that has another one than the leader before, therefore move no time limit and no
-//! back-off: [`Command::SetTime`] takes along every timer. While the masters are of versions
-//! that do not all know it, state time just goes on as it was.
+//! While some masters are too old for that command, state time continues uncorrected.
 
 use std::collections::BTreeMap;
 
-use berth_raft::Raft;
+use berth_raft::RaftNode;
 use berth_types::MasterId;
 
 use super::leader::Leader;
-use super::membership::hand_over;
+use super::membership::transfer_to_best_voter;
 use super::{Effect, PeerMessage, Replica};
-use berth_state::apply::EARLIEST_MS;
+use berth_state::apply::MIN_VALID_TIME_MS;
 use berth_state::command::{Command, GUARANTEES_SINCE};
 
-/// Masters' clocks may differ by this. Whoever keeps them by NTP stays below a hundredth of it.
+/// The tolerated skew between masters' clocks. NTP keeps it below a hundredth of this.
 pub const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
-/// Time in which no master led counts up to this, as when a lone one is upgraded. A longer gap may as well be a clock that was
-/// set, so it does not count.
+/// The longest leaderless gap that counts as elapsed time, as when a single master is upgraded. A longer one could be a
+/// clock step.
 const MAX_GAP_MS: u64 = 300_000;
 
-/// How often masters tell each other what their clocks say.
-const TELL_EVERY_MS: u64 = 250;
-/// What was told counts for so long.
-const FRESH_MS: u64 = 3_000;
-/// A new leader waits so long for the others' clocks.
-const ASK_MS: u64 = 500;
-/// A leader whose clock is off tries for so long to hand over. After that nobody else can, and it serves by the log's time.
-const YIELD_MS: u64 = 10_000;
-/// How often it tries.
-const YIELD_EVERY_MS: u64 = 200;
-/// While there are jobs, state time in the log is at most so old: what passes can then be told from a gap.
-const KEEP_EVERY_MS: u64 = 30_000;
+/// How often masters send each other their wall-clock time.
+const BROADCAST_INTERVAL_MS: u64 = 250;
+const PEER_CLOCK_TTL_MS: u64 = 3_000;
+/// How long a new leader waits for its peers' clocks.
+const PEER_CLOCK_WAIT_MS: u64 = 500;
+/// How long a new leader with a skewed clock tries to transfer leadership. After that it serves, using the log's time.
+const TRANSFER_TIMEOUT_MS: u64 = 10_000;
+const TRANSFER_RETRY_MS: u64 = 200;
+/// The maximum age of the log's last timestamp while there are jobs, so that elapsed time can be distinguished from a
+/// gap.
+const TIMESTAMP_INTERVAL_MS: u64 = 30_000;
 
-/// What a master knows of the masters' clocks.
+/// The clock skew between masters, as one of them sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClockReport {
-    /// How far this master's clock is ahead of those of a majority that agree with each other, in milliseconds; none if it
-    /// agrees with them, or if there is no such majority.
-    pub off_ms: Option<i64>,
-    /// How far each clock is ahead of the middle one, this master's included. A master that is not in contact or too old to say
-    /// is missing.
+    /// How far this master's clock is ahead of an agreeing majority. `None` if it agrees with them, or there is no such
+    /// majority.
+    pub skew_ms: Option<i64>,
+    /// How far each clock, including this master's, is ahead of the median. Omits masters that are unreachable or too
+    /// old to report.
     pub ahead_ms: BTreeMap<MasterId, i64>,
 }
 
-/// This master's clocks. Whatever is signed is the distance to `steady_ms`.
+/// This master's clocks. Signed values are offsets from `steady_ms`.
 #[derive(Debug, Default)]
-pub(super) struct Clock {
-    /// The shell's: runs evenly, whatever the wall clock does.
+pub(super) struct MasterClock {
+    /// The shell's monotonic clock.
     pub(super) steady_ms: u64,
-    /// The wall clock.
-    wall: i64,
-    /// State time, by this leader's count.
-    state: i64,
+    wall_offset: i64,
+    state_offset: i64,
     /// When the newest entry was applied here.
     applied_ms: u64,
-    /// This master has seen time pass in the log since it was started: no gap is left to be filled by its wall clock.
+    /// Whether this master has seen the log's time advance since it started, so that its wall clock has no gap to fill.
     is_live: bool,
-    told_ms: u64,
-    kept_ms: u64,
-    /// While this master is elected.
+    broadcast_ms: u64,
+    stamped_ms: u64,
+    /// When this master was elected; `None` unless it leads.
     elected_ms: Option<u64>,
-    yielded_ms: u64,
-    /// A correction is on its way through the log.
+    transfer_tried_ms: u64,
+    /// Whether a `SetTime` is in flight.
     is_setting: bool,
-    /// The others' wall clocks, and when they said so.
-    heard: BTreeMap<MasterId, (i64, u64)>,
+    /// Each peer's wall-clock offset, and when it was received.
+    peers: BTreeMap<MasterId, (i64, u64)>,
 }
 
-/// What the others' clocks say of this one.
+/// How this master's clock compares with its peers'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Agreement {
-    /// Not enough of them are known.
+enum ClockAgreement {
+    /// Too few peers have reported.
     Unknown,
-    /// Nothing against it.
+    /// No majority contradicts this clock.
     Good,
     /// A majority agrees on another time.
-    Off { middle: i64 },
+    Skewed { median: i64 },
 }
 
-/// How far an elected master is.
-pub(super) enum Office {
-    /// It may serve.
-    Taken,
-    /// Something was set off for it.
-    Prepared,
-    /// It waits.
-    Waits,
+/// An elected master's progress towards serving.
+pub(super) enum TakeoverStatus {
+    Ready,
+    /// A leadership transfer or a time correction was started.
+    Progressed,
+    Waiting,
 }
 
-impl Clock {
-    fn at(&self, distance: i64) -> u64 {
-        self.steady_ms.saturating_add_signed(distance)
+impl MasterClock {
+    fn time_at(&self, offset: i64) -> u64 {
+        self.steady_ms.saturating_add_signed(offset)
     }
 
-    fn distance(&self, ms: u64) -> i64 {
+    fn offset_of(&self, ms: u64) -> i64 {
         ms.wrapping_sub(self.steady_ms).cast_signed()
     }
 
-    /// An entry was applied; `is_live` if another master leads.
+    /// Records that an entry was applied. `is_live` is true if another master leads.
     pub(super) fn on_applied(&mut self, is_live: bool) {
         self.applied_ms = self.steady_ms;
         self.is_live |= is_live;
@@ -112,110 +109,106 @@ impl Clock {
 
     /// True unless that master's clock is known to differ from this one's.
     pub(super) fn agrees_with(&self, id: MasterId) -> bool {
-        let mut heard = self.fresh().filter(|(master, _)| *master == id);
-        heard.all(|(_, wall)| wall.abs_diff(self.wall) <= MAX_CLOCK_DIFFERENCE_MS)
+        let mut peers = self.fresh_peers().filter(|(master, _)| *master == id);
+        peers.all(|(_, wall)| wall.abs_diff(self.wall_offset) <= MAX_CLOCK_DIFFERENCE_MS)
     }
 
-    /// State time was set.
-    pub(super) fn on_set(&mut self) {
+    pub(super) fn on_time_set(&mut self) {
         self.is_setting = false;
     }
 
-    /// Leadership is gone.
     pub(super) fn on_deposed(&mut self) {
         self.elected_ms = None;
         self.is_setting = false;
     }
 
-    pub(super) fn on_told(&mut self, from: MasterId, now_ms: u64) {
-        let said = (self.distance(now_ms), self.steady_ms);
-        self.heard.insert(from, said);
+    pub(super) fn on_peer_clock(&mut self, from: MasterId, now_ms: u64) {
+        let reading = (self.offset_of(now_ms), self.steady_ms);
+        self.peers.insert(from, reading);
     }
 
-    fn fresh(&self) -> impl Iterator<Item = (MasterId, i64)> + '_ {
-        let heard = self.heard.iter();
-        heard
-            .filter(|(_, (_, at_ms))| at_ms + FRESH_MS >= self.steady_ms)
+    fn fresh_peers(&self) -> impl Iterator<Item = (MasterId, i64)> + '_ {
+        let peers = self.peers.iter();
+        peers
+            .filter(|(_, (_, at_ms))| at_ms + PEER_CLOCK_TTL_MS >= self.steady_ms)
             .map(|(id, (wall, _))| (*id, *wall))
     }
 
-    fn verdict(&self, raft: &Raft) -> Agreement {
+    fn agreement(&self, raft: &RaftNode) -> ClockAgreement {
         let voters = raft.membership().voters;
-        let others = self.fresh().filter(|(id, _)| voters.contains(&id.0));
+        let others = self.fresh_peers().filter(|(id, _)| voters.contains(&id.0));
         let others = others.map(|(_, wall)| wall).collect();
-        verdict(self.wall, others, voters.len())
+        compare_clocks(self.wall_offset, others, voters.len())
     }
 
-    /// A master whose clock is off hands over to one whose clock is not.
-    pub(super) fn yield_office(&mut self, raft: &mut Raft) -> Office {
-        let Agreement::Off { middle } = self.verdict(raft) else {
-            return Office::Waits;
+    /// Transfers leadership to a master with a correct clock, if this one's is skewed.
+    pub(super) fn transfer_if_skewed(&mut self, raft: &mut RaftNode) -> TakeoverStatus {
+        let ClockAgreement::Skewed { median } = self.agreement(raft) else {
+            return TakeoverStatus::Waiting;
         };
-        if self.yielded_ms + YIELD_EVERY_MS > self.steady_ms {
-            return Office::Waits;
+        if self.transfer_tried_ms + TRANSFER_RETRY_MS > self.steady_ms {
+            return TakeoverStatus::Waiting;
         }
-        self.yielded_ms = self.steady_ms;
-        let near = |wall: i64| wall.abs_diff(middle) <= MAX_CLOCK_DIFFERENCE_MS;
-        let right = self.fresh().filter(|(_, wall)| near(*wall));
-        let right: Vec<MasterId> = right.map(|(id, _)| id).collect();
-        hand_over(raft, |peer| right.contains(&MasterId(peer.id)));
-        Office::Prepared
+        self.transfer_tried_ms = self.steady_ms;
+        let is_near = |wall: i64| wall.abs_diff(median) <= MAX_CLOCK_DIFFERENCE_MS;
+        let in_sync = self.fresh_peers().filter(|(_, wall)| is_near(*wall));
+        let in_sync: Vec<MasterId> = in_sync.map(|(id, _)| id).collect();
+        transfer_to_best_voter(raft, |peer| in_sync.contains(&MasterId(peer.id)));
+        TakeoverStatus::Progressed
     }
 }
 
-/// True if state time can go on although the wall clock says something else.
-fn agree(state_ms: u64, wall_ms: u64) -> bool {
+/// Whether state time is close enough to the wall clock to continue without a correction.
+fn is_close_to_wall_clock(state_ms: u64, wall_ms: u64) -> bool {
     state_ms <= wall_ms + MAX_CLOCK_DIFFERENCE_MS && wall_ms <= state_ms + MAX_GAP_MS
 }
 
-fn verdict(own: i64, mut others: Vec<i64>, voters: usize) -> Agreement {
+fn compare_clocks(local: i64, mut others: Vec<i64>, voters: usize) -> ClockAgreement {
     let majority = voters / 2 + 1;
     if others.len() + 1 < majority {
-        return Agreement::Unknown;
+        return ClockAgreement::Unknown;
     }
     others.sort_unstable();
-    let near = |one: i64, other: i64| one.abs_diff(other) <= MAX_CLOCK_DIFFERENCE_MS;
+    let is_near = |a: i64, b: i64| a.abs_diff(b) <= MAX_CLOCK_DIFFERENCE_MS;
     let agreed = others
         .windows(majority)
-        .find(|w| near(w[0], w[majority - 1]));
-    match agreed.map(|w| w[majority / 2]) {
-        Some(middle) if !near(own, middle) => Agreement::Off { middle },
-        _ => Agreement::Good,
+        .find(|window| is_near(window[0], window[majority - 1]));
+    match agreed.map(|window| window[majority / 2]) {
+        Some(median) if !is_near(local, median) => ClockAgreement::Skewed { median },
+        _ => ClockAgreement::Good,
     }
 }
 
 impl Replica {
-    /// Time as the shell has it, which grows only.
-    pub(super) fn pass_time(&mut self, steady_ms: u64) {
+    /// Advances to the shell's monotonic time.
+    pub(super) fn advance_clock(&mut self, steady_ms: u64) {
         if self.clock.steady_ms == 0 {
-            // What was applied before the first step was read from the disk just now.
+            // Entries applied before the first step were read from disk just now.
             self.clock.applied_ms = steady_ms;
         }
         self.clock.steady_ms = self.clock.steady_ms.max(steady_ms);
-        self.read_clock();
+        self.update_now();
     }
 
-    /// The wall clock, as the shell reads it.
     pub(super) fn on_wall_clock(&mut self, wall_ms: u64) {
-        self.clock.wall = self.clock.distance(wall_ms);
-        self.read_clock();
+        self.clock.wall_offset = self.clock.offset_of(wall_ms);
+        self.update_now();
     }
 
-    pub(super) fn read_clock(&mut self) {
-        if self.lead.is_none() {
-            self.clock.state = self.clock.wall;
+    pub(super) fn update_now(&mut self) {
+        if self.leader_memory.is_none() {
+            self.clock.state_offset = self.clock.wall_offset;
         }
-        self.now_ms = self.clock.at(self.clock.state);
+        self.now_ms = self.clock.time_at(self.clock.state_offset);
     }
 
-    /// Tells the other masters what this one's wall clock says.
-    pub(super) fn tell_clock(&mut self, out: &mut Vec<Effect>) {
-        if self.clock.told_ms + TELL_EVERY_MS > self.clock.steady_ms {
+    pub(super) fn broadcast_clock(&mut self, out: &mut Vec<Effect>) {
+        if self.clock.broadcast_ms + BROADCAST_INTERVAL_MS > self.clock.steady_ms {
             return;
         }
-        self.clock.told_ms = self.clock.steady_ms;
-        let now_ms = self.clock.at(self.clock.wall);
-        let masters = self.told.masters.iter().map(|(id, _)| *id);
+        self.clock.broadcast_ms = self.clock.steady_ms;
+        let now_ms = self.clock.time_at(self.clock.wall_offset);
+        let masters = self.announced.masters.iter().map(|(id, _)| *id);
         let others = masters.filter(|id| *id != self.config.id);
         out.extend(others.map(|to| Effect::SendPeer {
             to,
@@ -223,58 +216,57 @@ impl Replica {
         }));
     }
 
-    /// What is known of the masters' clocks.
     pub fn clocks(&self) -> ClockReport {
-        let mut ahead_ms: BTreeMap<MasterId, i64> = self.clock.fresh().collect();
+        let mut ahead_ms: BTreeMap<MasterId, i64> = self.clock.fresh_peers().collect();
         ahead_ms.retain(|id, _| self.state.masters.contains_key(id));
-        ahead_ms.insert(self.config.id, self.clock.wall);
-        let mut walls: Vec<i64> = ahead_ms.values().copied().collect();
-        walls.sort_unstable();
-        let middle = walls[(walls.len() - 1) / 2];
-        ahead_ms.values_mut().for_each(|wall| *wall -= middle);
-        let off_ms = match self.clock.verdict(&self.raft) {
-            Agreement::Off { middle } => Some(self.clock.wall - middle),
-            Agreement::Unknown | Agreement::Good => None,
+        ahead_ms.insert(self.config.id, self.clock.wall_offset);
+        let mut offsets: Vec<i64> = ahead_ms.values().copied().collect();
+        offsets.sort_unstable();
+        let median = offsets[(offsets.len() - 1) / 2];
+        ahead_ms.values_mut().for_each(|wall| *wall -= median);
+        let skew_ms = match self.clock.agreement(&self.raft) {
+            ClockAgreement::Skewed { median } => Some(self.clock.wall_offset - median),
+            ClockAgreement::Unknown | ClockAgreement::Good => None,
         };
-        ClockReport { off_ms, ahead_ms }
+        ClockReport { skew_ms, ahead_ms }
     }
 
-    /// An elected master that has applied everything takes over state time, or sees to it that it can.
-    pub(super) fn take_office(&mut self) -> Office {
+    /// Takes over state time on an elected master that has applied the whole log, or takes the next step towards that.
+    pub(super) fn try_take_over(&mut self) -> TakeoverStatus {
         if self.clock.is_setting {
-            return Office::Waits;
+            return TakeoverStatus::Waiting;
         }
         let steady_ms = self.clock.steady_ms;
         let waited_ms = steady_ms - *self.clock.elected_ms.get_or_insert(steady_ms);
-        let verdict = self.clock.verdict(&self.raft);
-        match verdict {
-            Agreement::Off { .. } if waited_ms < YIELD_MS => {
-                return self.clock.yield_office(&mut self.raft);
+        let agreement = self.clock.agreement(&self.raft);
+        match agreement {
+            ClockAgreement::Skewed { .. } if waited_ms < TRANSFER_TIMEOUT_MS => {
+                return self.clock.transfer_if_skewed(&mut self.raft);
             }
-            Agreement::Unknown if self.may_set_time() && waited_ms < ASK_MS => {
-                return Office::Waits;
+            ClockAgreement::Unknown if self.may_set_time() && waited_ms < PEER_CLOCK_WAIT_MS => {
+                return TakeoverStatus::Waiting;
             }
-            Agreement::Off { .. } | Agreement::Unknown | Agreement::Good => {}
+            ClockAgreement::Skewed { .. } | ClockAgreement::Unknown | ClockAgreement::Good => {}
         }
-        let passed_ms = steady_ms.saturating_sub(self.clock.applied_ms);
-        let by_log_ms = self.state.time_ms.saturating_add(passed_ms);
-        let wall_ms = self.clock.at(self.clock.wall);
-        let is_off = matches!(verdict, Agreement::Off { .. });
-        let waits_for_versions = waited_ms < 2 * ASK_MS
+        let elapsed_ms = steady_ms.saturating_sub(self.clock.applied_ms);
+        let log_time_ms = self.state.time_ms.saturating_add(elapsed_ms);
+        let wall_ms = self.clock.time_at(self.clock.wall_offset);
+        let is_skewed = matches!(agreement, ClockAgreement::Skewed { .. });
+        let waits_for_versions = waited_ms < 2 * PEER_CLOCK_WAIT_MS
             && !self.state.has_guarantees()
-            && self.versions.common(&self.raft) == 0;
-        let now_ms = match agree(by_log_ms, wall_ms) {
-            true if is_off || self.clock.is_live => by_log_ms,
-            true => by_log_ms.max(wall_ms),
-            false if is_off || !self.may_set_time() => by_log_ms,
-            false if waits_for_versions => return Office::Waits,
-            false if by_log_ms < wall_ms && self.must_stamp_gap(wall_ms) => wall_ms,
-            false => return self.propose_time(by_log_ms, wall_ms),
+            && self.versions.common_version(&self.raft) == 0;
+        let now_ms = match is_close_to_wall_clock(log_time_ms, wall_ms) {
+            true if is_skewed || self.clock.is_live => log_time_ms,
+            true => log_time_ms.max(wall_ms),
+            false if is_skewed || !self.may_set_time() => log_time_ms,
+            false if waits_for_versions => return TakeoverStatus::Waiting,
+            false if log_time_ms < wall_ms && self.must_stamp_gap(wall_ms) => wall_ms,
+            false => return self.propose_time(log_time_ms, wall_ms),
         };
-        self.clock.state = self.clock.distance(now_ms);
+        self.clock.state_offset = self.clock.offset_of(now_ms);
         self.clock.is_live = true;
         self.now_ms = now_ms;
-        Office::Taken
+        TakeoverStatus::Ready
     }
 
     /// True if data of an older release was just opened, and some masters have not said yet that they are upgraded. `SetTime` would
@@ -283,50 +275,55 @@ impl Replica {
         let mut deadlines = self.state.active_jobs().filter_map(|job| job.deadline_ms());
         !self.clock.is_live
             && !self.state.has_guarantees()
-            && self.versions.common(&self.raft) < GUARANTEES_SINCE
+            && self.versions.common_version(&self.raft) < GUARANTEES_SINCE
             && deadlines.all(|at_ms| at_ms > wall_ms)
     }
 
-    /// True if every master can apply it, and the wall clock can be right.
+    /// Whether every master can apply `SetTime`, and the wall clock is plausible.
     fn may_set_time(&self) -> bool {
         let since = Command::SetTime { now_ms: 0 }.since();
-        self.state.cluster_version >= since && self.clock.at(self.clock.wall) >= EARLIEST_MS
+        self.state.cluster_version >= since
+            && self.clock.time_at(self.clock.wall_offset) >= MIN_VALID_TIME_MS
     }
 
-    /// True if a leader has to take over state time anew: its own clock was set, or all clocks were wrong before.
+    /// Whether the leader has to correct state time, because its clock was stepped or all clocks were wrong before.
     pub(super) fn must_set_time(&self) -> bool {
-        let wall_ms = self.clock.at(self.clock.wall);
-        !agree(self.now_ms, wall_ms)
+        let wall_ms = self.clock.time_at(self.clock.wall_offset);
+        !is_close_to_wall_clock(self.now_ms, wall_ms)
             && self.may_set_time()
-            && !matches!(self.clock.verdict(&self.raft), Agreement::Off { .. })
+            && !matches!(
+                self.clock.agreement(&self.raft),
+                ClockAgreement::Skewed { .. }
+            )
     }
 
-    /// Stamped with the old time, so that what has passed counts; whatever follows in the log counts from the new one.
-    fn propose_time(&mut self, before_ms: u64, now_ms: u64) -> Office {
-        // The version comes first, since older ones move recorded times along.
-        let version = self.versions.common(&self.raft);
+    /// Proposes `SetTime`. The entry has the old timestamp, so that the elapsed time counts; later entries use the new
+    /// time.
+    fn propose_time(&mut self, before_ms: u64, now_ms: u64) -> TakeoverStatus {
+        // Raise the cluster version first, since older versions also shift recorded times.
+        let version = self.versions.common_version(&self.raft);
         let raise = (version > self.state.cluster_version)
             .then_some(Command::SetClusterVersion { version });
         let commands = raise
             .into_iter()
             .chain([Command::SetTime { now_ms }])
             .collect();
-        if !(self.proposals).propose_alone(&mut self.raft, before_ms, commands) {
-            return Office::Waits;
+        if !(self.proposals).propose_now(&mut self.raft, before_ms, commands) {
+            return TakeoverStatus::Waiting;
         }
         self.clock.is_setting = true;
-        Office::Prepared
+        TakeoverStatus::Progressed
     }
 }
 
 impl Leader<'_> {
-    /// While there are jobs, the log says now and then that time passes.
-    pub(super) fn keep_time(&mut self) {
-        let is_old = self.state.time_ms + KEEP_EVERY_MS <= self.now_ms;
-        let is_due = self.clock.kept_ms + KEEP_EVERY_MS <= self.clock.steady_ms;
+    /// Periodically logs an empty entry while there are jobs, to advance state time.
+    pub(super) fn log_timestamp(&mut self) {
+        let is_old = self.state.time_ms + TIMESTAMP_INTERVAL_MS <= self.now_ms;
+        let is_due = self.clock.stamped_ms + TIMESTAMP_INTERVAL_MS <= self.clock.steady_ms;
         if is_old && is_due && !self.state.jobs.is_empty() {
-            self.clock.kept_ms = self.clock.steady_ms;
-            (self.proposals).propose_alone(self.raft, self.now_ms, Vec::new());
+            self.clock.stamped_ms = self.clock.steady_ms;
+            (self.proposals).propose_now(self.raft, self.now_ms, Vec::new());
         }
     }
 }
@@ -338,21 +335,21 @@ mod tests {
     const HOUR: i64 = 3_600_000;
 
     #[test]
-    fn a_clock_is_off_only_against_a_majority_that_agrees() {
-        let off = |middle| Agreement::Off { middle };
-        for (own, others, voters, expected) in [
-            (0, vec![], 1, Agreement::Good),
-            (0, vec![], 3, Agreement::Unknown),
-            (0, vec![HOUR], 3, Agreement::Good),
-            (0, vec![HOUR, HOUR + 900], 3, off(HOUR + 900)),
-            (0, vec![-24 * HOUR, -24 * HOUR], 3, off(-24 * HOUR)),
-            (0, vec![HOUR, 2 * HOUR], 3, Agreement::Good),
-            (0, vec![HOUR, 9_000], 3, Agreement::Good),
-            (0, vec![HOUR, 5, HOUR, HOUR], 5, off(HOUR)),
-            (0, vec![HOUR, 5, 5, HOUR], 5, Agreement::Good),
+    fn clock_is_skewed_only_against_an_agreeing_majority() {
+        let skewed = |median| ClockAgreement::Skewed { median };
+        for (local, others, voters, expected) in [
+            (0, vec![], 1, ClockAgreement::Good),
+            (0, vec![], 3, ClockAgreement::Unknown),
+            (0, vec![HOUR], 3, ClockAgreement::Good),
+            (0, vec![HOUR, HOUR + 900], 3, skewed(HOUR + 900)),
+            (0, vec![-24 * HOUR, -24 * HOUR], 3, skewed(-24 * HOUR)),
+            (0, vec![HOUR, 2 * HOUR], 3, ClockAgreement::Good),
+            (0, vec![HOUR, 9_000], 3, ClockAgreement::Good),
+            (0, vec![HOUR, 5, HOUR, HOUR], 5, skewed(HOUR)),
+            (0, vec![HOUR, 5, 5, HOUR], 5, ClockAgreement::Good),
         ] {
-            let found = verdict(own, others.clone(), voters);
-            assert_eq!(found, expected, "{others:?} of {voters}");
+            let actual = compare_clocks(local, others.clone(), voters);
+            assert_eq!(actual, expected, "{others:?} of {voters}");
         }
     }
 }

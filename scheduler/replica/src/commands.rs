@@ -1,19 +1,19 @@
-//! From calls to commands, and from their results to answers.
+//! Translates client requests into commands, and command results into responses.
 
 mod job_changes;
 mod job_kinds;
 
 use berth_api::{Request, Response};
 use berth_state::apply::{CommandResult, Rejection};
-use berth_state::command::{Command, JobOrder, PolicyOrder, ServiceOrder};
-use berth_types::{AdminChange, ApiError, JobChange, JobId, NodeId, Role};
+use berth_state::command::{Command, JobCommand, PolicyCommand, ServiceCommand};
+use berth_types::{AccessRole, AdminChange, ApiError, JobChange, JobId, NodeId};
 
-use self::job_changes::{change_text, changed_text};
-use crate::agents::by_operator;
+use self::job_changes::{change_result_text, change_text};
+use crate::agents::operator_drain;
 use crate::errors::{no_such_node, unknown_job};
 use crate::leader::Leader;
 
-/// The answer to a caller whose command was carried out or refused.
+/// The response to a caller whose command was applied or rejected.
 pub(super) fn response_to(
     state: &berth_state::State,
     request: &Request,
@@ -21,16 +21,16 @@ pub(super) fn response_to(
 ) -> Response {
     match result {
         CommandResult::Submitted { job, duplicate } => {
-            super::submission::answer(request, *job, *duplicate)
+            super::submission::submit_response(request, *job, *duplicate)
         }
         CommandResult::Rejected(Rejection::AlreadyFinished(job))
-            if !needs_live_job(request) && !state.is_to_come(*job) =>
+            if !needs_live_job(request) && !state.is_uncreated_element(*job) =>
         {
             Response::Done(format!("job {job} had ended already"))
         }
         CommandResult::Rejected(rejection) => {
             let mut error = rejection.to_api();
-            // Who named a node should not be told its number.
+            // The caller used the node's name, so do not answer with its id.
             if let (Request::FenceNode { name }, Rejection::NodeNotLost(_)) = (request, rejection) {
                 error.message = format!("node {name} is not marked lost");
             }
@@ -58,7 +58,7 @@ pub(super) fn response_to(
             if let Request::ChangeJob { job, change, .. } = request
                 && let Some(job) = state.job(*job) =>
         {
-            Response::Done(changed_text(state, job, change))
+            Response::Done(change_result_text(state, job, change))
         }
         CommandResult::Done
             if let Request::SetDrain { name, drain: None } = request
@@ -68,7 +68,7 @@ pub(super) fn response_to(
             Response::Done(match node.drain_reason() {
                 Some(reason) => format!("node {name} stays drained: {reason}"),
                 None if node.lost => format!("{done}, but is lost"),
-                None if node.resting => {
+                None if node.quarantined => {
                     format!("{done}, but is quarantined: see `berth node {name}`")
                 }
                 None if state.reboots.contains_key(&node.id) => {
@@ -79,16 +79,16 @@ pub(super) fn response_to(
         }
         CommandResult::Done | CommandResult::Bundles(_) => {
             let warning = super::membership::upgrade_warning(state, request);
-            Response::Done(done_text(request) + keys_text(state, request) + &warning)
+            Response::Done(done_text(request) + api_keys_text(state, request) + &warning)
         }
     }
 }
 
-/// What a revocation does to a person's API keys.
-fn keys_text(state: &berth_state::State, request: &Request) -> &'static str {
+/// Describes the effect of a revocation on a person's API keys.
+fn api_keys_text(state: &berth_state::State, request: &Request) -> &'static str {
     match request {
         Request::RevokeCertificates { identity }
-            if matches!(identity.role, Role::Admin | Role::Submitter) =>
+            if matches!(identity.role, AccessRole::Admin | AccessRole::Submitter) =>
         {
             match state.keeps_requests() {
                 true => "; the API keys to their services are deleted",
@@ -99,7 +99,7 @@ fn keys_text(state: &berth_state::State, request: &Request) -> &'static str {
     }
 }
 
-/// True for what has not come about if the job is over.
+/// Whether the request is an error, rather than a no-op, for a finished job.
 fn needs_live_job(request: &Request) -> bool {
     use JobChange::{Amend, BeginStep, Requeue, Revise, Signal, TimeLimit, Update};
     matches!(
@@ -142,9 +142,9 @@ fn done_text(request: &Request) -> String {
         Request::FenceNode { name } => {
             format!("node {name} is fenced; its jobs may start elsewhere")
         }
-        Request::ChangeNode { name, change } => super::node_admin::changed_text(name, *change),
+        Request::ChangeNode { name, change } => super::node_admin::node_change_text(name, *change),
         Request::SetHealth { name, gpu, order } => {
-            super::node_admin::done_text(name, gpu.as_deref(), order)
+            super::node_admin::health_done_text(name, gpu.as_deref(), order)
         }
         Request::AddMaster {
             id,
@@ -162,7 +162,7 @@ fn done_text(request: &Request) -> String {
         Request::OrderMessages(order) => crate::notifications::done_text(order),
         Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
         Request::ApplyConfig { .. } => "the configuration is in effect".to_owned(),
-        Request::SetWindow(window) => format!("reservation {} is set", window.name),
+        Request::SetWindow(reservation) => format!("reservation {} is set", reservation.name),
         Request::DeleteWindow(name) => format!("reservation {name} is deleted"),
         Request::DeleteQueue { name } => {
             format!("the settings of queue {name} are deleted; its jobs use those of `default`")
@@ -175,7 +175,7 @@ fn done_text(request: &Request) -> String {
     }
 }
 
-fn about_certificates(request: &Request) -> Option<Command> {
+fn admin_command(request: &Request) -> Option<Command> {
     match request {
         Request::IssueCertificate {
             identity,
@@ -190,7 +190,9 @@ fn about_certificates(request: &Request) -> Option<Command> {
             std::sync::Arc::clone(config),
             *revision,
         )),
-        Request::SetWindow(window) => Some(Command::SetWindow(std::sync::Arc::clone(window))),
+        Request::SetWindow(reservation) => {
+            Some(Command::SetWindow(std::sync::Arc::clone(reservation)))
+        }
         Request::DeleteWindow(name) => Some(Command::DeleteWindow(name.clone())),
         Request::RevokeCertificates { identity } => Some(Command::RevokeCertificates {
             identity: identity.clone(),
@@ -201,20 +203,20 @@ fn about_certificates(request: &Request) -> Option<Command> {
 
 impl Leader<'_> {
     /// The command that a call asks for; `None` for a read.
-    pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
-        let refusal = self.check_addresses(request).err();
-        if let Some(error) = refusal.or_else(|| job_kinds::refusal(self.state, request)) {
+    pub(super) fn command_for(&self, request: &Request) -> Option<Result<Command, ApiError>> {
+        let refusal = self.check_notify_addresses(request).err();
+        if let Some(error) = refusal.or_else(|| job_kinds::unsupported_error(self.state, request)) {
             return Some(Err(error));
         }
         Some(match request {
             Request::OrderMessages(order) => Ok(Command::OrderMessages(order.clone())),
-            Request::Submit { key, spec } => self.submission(*key, spec),
+            Request::Submit { key, spec } => self.submit_command(*key, spec),
             Request::SubmitWorkflow {
                 key,
                 workflow,
                 earlier,
-            } => self.workflow_submission(*key, workflow, earlier),
-            Request::Cancel { job, user } => self.known(*job).map(|job| Command::CancelJob {
+            } => self.submit_workflow_command(*key, workflow, earlier),
+            Request::Cancel { job, user } => self.require_job(*job).map(|job| Command::CancelJob {
                 job,
                 user: user.clone(),
             }),
@@ -224,14 +226,14 @@ impl Leader<'_> {
                 min_workers,
                 max_workers,
                 user,
-            } => self.scaling(*job, group.as_deref(), *min_workers..=*max_workers, user),
-            Request::ChangeJob { job, change, user } => self.known(*job).and_then(|job| {
-                let (change, user) = (self.admitted_anew(job, change)?, user.clone());
-                Ok(Command::ChangeJob(JobOrder { job, change, user }))
+            } => self.scale_command(*job, group.as_deref(), *min_workers..=*max_workers, user),
+            Request::ChangeJob { job, change, user } => self.require_job(*job).and_then(|job| {
+                let (change, user) = (self.admit_change(job, change)?, user.clone());
+                Ok(Command::ChangeJob(JobCommand { job, change, user }))
             }),
             Request::SetDrain { name, drain } => {
-                let node = self.check_is_staying(name).and(self.node_id(name));
-                node.map(|node| match drain.as_ref().map(by_operator) {
+                let node = self.check_not_terminating(name).and(self.node_id(name));
+                node.map(|node| match drain.as_ref().map(operator_drain) {
                     None => self.undrain(node),
                     drain => Command::SetDrain { node, drain },
                 })
@@ -240,9 +242,9 @@ impl Leader<'_> {
                 node,
                 by_operator: true,
             }),
-            Request::ChangeNode { name, change } => self.node_order(name, *change),
+            Request::ChangeNode { name, change } => self.node_command(name, *change),
             Request::SetHealth { name, gpu, order } => {
-                self.health_order(name, gpu.as_deref(), order)
+                self.health_command(name, gpu.as_deref(), order)
             }
             Request::SetQueue { name, change } => Ok(Command::SetQueue {
                 name: name.clone(),
@@ -253,23 +255,23 @@ impl Leader<'_> {
                 change,
                 reason,
                 user,
-            } => Ok(Command::ChangePolicy(PolicyOrder {
+            } => Ok(Command::ChangePolicy(PolicyCommand {
                 change: change.clone(),
                 reason: reason.clone(),
                 user: user.clone(),
             })),
-            Request::RecordReplay(replay) => Ok(self.replay_note(*replay)),
+            Request::RecordReplay(replay) => Ok(self.record_replay_command(*replay)),
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
             Request::ResealScript(script) => Ok(Command::ResealScript(script.clone())),
-            Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
-            Request::UpdateKey(key) => Ok(Command::Serve(ServiceOrder::UpdateKey(key.clone()))),
+            Request::ChangeKey(key) => Ok(Command::Serve(ServiceCommand::ChangeKey(key.clone()))),
+            Request::UpdateKey(key) => Ok(Command::Serve(ServiceCommand::UpdateKey(key.clone()))),
             Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
-            _ => return about_certificates(request).map(Ok),
+            _ => return admin_command(request).map(Ok),
         })
     }
 
-    fn known(&self, job: JobId) -> Result<JobId, ApiError> {
+    fn require_job(&self, job: JobId) -> Result<JobId, ApiError> {
         let exists = self.state.was_issued(job);
         exists
             .then_some(job)

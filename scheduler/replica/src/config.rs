@@ -8,17 +8,18 @@ use berth_planner::PlanLimits;
 /// Settings of a replica. [`Default`] is what a daemon uses on a LAN.
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// This master.
+    /// This master's id.
     pub id: MasterId,
-    /// Seed of everything random here.
+    /// The seed for all of the replica's randomness.
     pub seed: u64,
-    /// Drawn at each start of the process, so that entries of an earlier start are not taken for this one's.
+    /// A random id for this process, which distinguishes its log entries from those proposed before a restart.
     pub proposer: u64,
     /// The first masters of a new cluster; `None` for a master that joins an existing one.
     pub bootstrap: Option<Bootstrap>,
     /// How often [`Input::Tick`](crate::Input::Tick) is due.
     pub tick_ms: u64,
-    /// Ticks without a leader before a follower stands; the timeout lies between this and twice this.
+    /// Ticks without a leader before a follower starts an election. The actual timeout lies between this and twice
+    /// this.
     pub election_ticks: u32,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
@@ -26,15 +27,15 @@ pub struct ReplicaConfig {
     pub node_timeout_ms: u64,
     /// How long an agent may go without a leader before it stops `fence` tasks.
     pub lease_ms: u64,
-    /// Added to the lease before a `fence` job is started elsewhere: a stepping-down leader and slow clocks.
+    /// Added to the lease before a `fence` job restarts elsewhere, to allow for a deposed leader and slow clocks.
     pub fence_margin_ms: u64,
     /// A round is due at least this often while jobs wait.
     pub round_tick_ms: u64,
     /// Progress of all jobs goes into the log this often, as one entry.
     pub progress_every_ms: u64,
-    /// A call that could not be answered by then fails as unavailable.
+    /// The time after which an unanswered call fails as unavailable.
     pub call_timeout_ms: u64,
-    /// A call that a follower passed on is passed on again after this.
+    /// The time after which a follower forwards an unanswered call again.
     pub forward_retry_ms: u64,
     /// Applied entries between snapshots.
     pub snapshot_entries: u64,
@@ -42,32 +43,33 @@ pub struct ReplicaConfig {
     pub snapshot_bytes: u64,
     /// Entries kept behind a snapshot for followers that lag.
     pub keep_entries: u64,
-    /// Size that a batch of commands may reach in one entry; well under what the log store likes as one value.
+    /// The size limit for the commands of one entry; well below the log store's preferred value size.
     pub max_entry_bytes: usize,
-    /// Batches of proposals in flight; while so many are, commands gather for the next.
+    /// The limit on proposal batches in flight. Beyond it, commands accumulate for the next batch.
     pub max_batches_in_flight: usize,
     /// Calls that may wait here before new ones are refused.
     pub max_waiting_calls: usize,
-    /// Invariants are also checked on the event loop, every so many applied entries; 0 is never.
+    /// Also checks invariants on the event loop, once per this many applied entries; 0 disables that.
     pub check_every: u64,
     /// Name of the policy that the shell asks; shown in the status.
     pub policy: String,
-    /// That policy is the rules of the learned one, which is switched on unless an operator has decided about it.
+    /// Whether `policy` is the learned policy's rule set. The learned policy then goes live, unless an operator has
+    /// chosen a mode.
     pub starts_live: bool,
-    /// A candidate stays in shadow for at least so long, and as long as a canary.
+    /// The minimum time that a candidate spends in shadow mode, and again as a canary.
     pub trial_ms: u64,
     /// Bounds of one planning round.
     pub plan_limits: PlanLimits,
-    /// Nodes that can come and go.
+    /// Autoscaled node pools.
     pub pools: Vec<PoolConfig>,
     /// Which soft signs take hardware out of service, and which are ignored.
-    pub health: berth_state::health::Rules,
+    pub health: berth_state::health::HealthRules,
 }
 
-/// How a new cluster begins.
+/// The initial identity and membership of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
-    /// Proposed as the cluster's id by whoever leads first.
+    /// The id that the first leader proposes for the cluster.
     pub cluster_id: u64,
     /// The first masters, this one among them.
     pub masters: Vec<(MasterId, MasterInfo)>,
@@ -101,7 +103,7 @@ impl Default for ReplicaConfig {
             starts_live: false,
             trial_ms: 3_600_000,
             plan_limits: PlanLimits {
-                keep_notes: true,
+                export_learned_state: true,
                 ..PlanLimits::default()
             },
             pools: Vec::new(),

@@ -1,79 +1,89 @@
-//! A leader whose disk takes nothing hands over: the others can write.
+//! Transfers leadership away from a master whose disk has stalled.
 //!
-//! A full disk looks the same from here, since the shell writes nothing to it before there is room again.
+//! A full disk looks the same, since the shell writes nothing until there is space again.
 
 use std::collections::VecDeque;
 
-use berth_raft::Persist;
+use berth_raft::PersistBatch;
 use berth_types::MasterId;
 
 use super::Replica;
-use super::membership::hand_over;
+use super::membership::transfer_to_best_voter;
 
-/// A flush that takes longer means that the disk hangs. A busy disk needs up to some hundreds of milliseconds.
-const PATIENCE_MS: u64 = 1_000;
+/// A slower flush counts as a stall. A busy disk needs up to a few hundred milliseconds.
+const STALL_THRESHOLD_MS: u64 = 1_000;
 
-/// A batch for the disk.
-struct Given {
+struct PendingWrite {
     number: u64,
-    /// 0 until the next tick, for a batch that was given before the shell had told the time.
-    at_ms: u64,
-    /// Its last entry; 0 without any.
+    /// 0 until the next tick, if the batch was submitted before the shell first reported the time.
+    submitted_ms: u64,
+    /// The index of the batch's last entry; 0 if it has none.
     last_index: u64,
 }
 
-/// What the disk was given and has not confirmed.
+/// Tracks the persist batches that the disk has not confirmed.
 #[derive(Default)]
-pub(super) struct Disk {
+pub(super) struct DiskWatchdog {
     /// Oldest first.
-    waiting: VecDeque<Given>,
-    handed_over_ms: u64,
+    pending: VecDeque<PendingWrite>,
+    transfer_tried_ms: u64,
 }
 
-impl Disk {
-    pub(super) fn on_given(&mut self, batch: &Persist, now_ms: u64) {
-        self.waiting.push_back(Given {
+impl DiskWatchdog {
+    pub(super) fn on_submitted(&mut self, batch: &PersistBatch, now_ms: u64) {
+        self.pending.push_back(PendingWrite {
             number: batch.number,
-            at_ms: now_ms,
+            submitted_ms: now_ms,
             last_index: batch.entries.last().map_or(0, |entry| entry.index),
         });
     }
 
     pub(super) fn on_persisted(&mut self, number: u64) {
-        while self.waiting.front().is_some_and(|b| b.number <= number) {
-            self.waiting.pop_front();
+        while self
+            .pending
+            .front()
+            .is_some_and(|write| write.number <= number)
+        {
+            self.pending.pop_front();
         }
     }
 
-    /// For how long the disk has taken nothing; `None` while it does its work.
-    fn hangs_for(&self, now_ms: u64) -> Option<u64> {
-        let oldest = self.waiting.front().filter(|given| given.at_ms > 0)?;
-        Some(now_ms.saturating_sub(oldest.at_ms)).filter(|ms| *ms >= PATIENCE_MS)
+    fn stalled_ms(&self, now_ms: u64) -> Option<u64> {
+        let oldest = self
+            .pending
+            .front()
+            .filter(|write| write.submitted_ms > 0)?;
+        Some(now_ms.saturating_sub(oldest.submitted_ms)).filter(|ms| *ms >= STALL_THRESHOLD_MS)
     }
 }
 
 impl Replica {
-    /// For how long this master's disk has taken nothing; `None` while it does its work.
-    pub fn disk_hangs_for_ms(&self) -> Option<u64> {
-        self.disk.hangs_for(self.clock.steady_ms)
+    /// How long this master's disk has been stalled; `None` if it is healthy.
+    pub fn disk_stalled_ms(&self) -> Option<u64> {
+        self.disk.stalled_ms(self.clock.steady_ms)
     }
 
-    /// Due at every tick, also while this master is elected and does not serve yet. Whoever takes over has on its disk what this one
-    /// does not take: if all are slow alike, there is nothing to be won.
-    pub(super) fn watch_disk(&mut self) {
+    /// Runs on every tick, even before an elected master serves. The successor must have persisted the stuck entries,
+    /// since a transfer gains nothing if all disks are equally slow.
+    pub(super) fn poll_disk(&mut self) {
         let now_ms = self.clock.steady_ms;
-        let undated = self.disk.waiting.iter_mut();
-        (undated.take_while(|given| given.at_ms == 0)).for_each(|given| given.at_ms = now_ms);
-        let tried_lately = now_ms < self.disk.handed_over_ms + PATIENCE_MS;
-        if self.disk_hangs_for_ms().is_some() && !tried_lately {
-            self.disk.handed_over_ms = now_ms;
-            let stuck = self.disk.waiting.front().map_or(0, |b| b.last_index);
+        let undated = self.disk.pending.iter_mut();
+        (undated.take_while(|write| write.submitted_ms == 0))
+            .for_each(|write| write.submitted_ms = now_ms);
+        let tried_lately = now_ms < self.disk.transfer_tried_ms + STALL_THRESHOLD_MS;
+        if self.disk_stalled_ms().is_some() && !tried_lately {
+            self.disk.transfer_tried_ms = now_ms;
+            let stuck_index = self
+                .disk
+                .pending
+                .front()
+                .map_or(0, |write| write.last_index);
             let agrees = |id| self.clock.agrees_with(MasterId(id));
-            let able: Vec<u64> = (self.raft.status().peers.iter())
-                .filter(|peer| peer.matched >= stuck && agrees(peer.id))
+            let candidates: Vec<u64> = (self.raft.status().peers.iter())
+                .filter(|peer| peer.matched >= stuck_index && agrees(peer.id))
                 .map(|peer| peer.id)
                 .collect();
-            hand_over(&mut self.raft, |peer| able.contains(&peer.id));
+            transfer_to_best_voter(&mut self.raft, |peer| candidates.contains(&peer.id));
         }
     }
 }

@@ -1,18 +1,18 @@
-//! Committed entries: applied to the state, and what follows from that for callers, agents and the next round.
+//! Applies committed entries to the state, and notifies callers, agents and the round scheduler.
 
-use berth_raft::{Entry, EntryKind};
+use berth_raft::{EntryKind, RaftEntry};
 use berth_types::{JobId, TaskInventory};
 
 use super::commands::response_to;
 use super::leader::Leader;
 use super::{Effect, Replica};
-use berth_state::apply::{Applied, CommandResult, apply};
+use berth_state::apply::{ApplyOutput, CommandResult, apply};
 use berth_state::codec;
 use berth_state::command::{Command, LogEntry};
 use berth_state::operations::OperationStep;
 
 impl Replica {
-    pub(super) fn on_committed(&mut self, entry: &Entry, out: &mut Vec<Effect>) {
+    pub(super) fn on_committed(&mut self, entry: &RaftEntry, out: &mut Vec<Effect>) {
         if entry.kind == EntryKind::Membership
             && let Err(error) = self.raft.apply_membership(entry)
         {
@@ -37,32 +37,33 @@ impl Replica {
         self.applied = entry.index;
         self.raft.on_applied(entry.index);
         if entry.kind == EntryKind::Membership {
-            self.tell_peers(out);
+            self.announce_peers(out);
         }
         self.check_entry(entry.index);
     }
 
     fn apply_entry(&mut self, index: u64, entry: &LogEntry, out: &mut Vec<Effect>) {
-        let Applied {
+        let ApplyOutput {
             results,
             events,
             finished,
             touched,
             changes,
         } = apply(&mut self.state, index, entry);
-        self.clock.on_applied(self.follows());
-        if self.state.cluster_version > self.proposals.version {
-            self.proposals.version = self.state.cluster_version;
-            // Until now nothing of them could be recorded.
-            self.if_leading(|leader| leader.compare_all_copies());
+        self.clock.on_applied(self.is_follower());
+        if self.state.cluster_version > self.proposals.cluster_version {
+            self.proposals.cluster_version = self.state.cluster_version;
+            // The old cluster version could not record checkpoint copies.
+            self.if_leading(|leader| leader.reconcile_all_copies());
         }
-        let has_ends = !finished.is_empty();
-        // Both before the answers: who asks for news after an answer is told only of what came later.
+        let has_finished_jobs = !finished.is_empty();
+        // Emit history and events before the responses, so that a client that subscribes after its response sees only
+        // later events.
         if !finished.is_empty() {
             let layout = codec::layout(self.state.cluster_version);
             out.push(Effect::AppendHistory(finished, layout));
         }
-        self.if_leading(|leader| leader.changes.note(&touched, &events));
+        self.if_leading(|leader| leader.changes.record(&touched, &events));
         if !events.is_empty() {
             out.push(Effect::Publish(events));
         }
@@ -77,7 +78,7 @@ impl Replica {
             self.if_leading(|leader| leader.on_applied_command(command, result, out));
         }
         self.if_leading(|leader| {
-            leader.agents.touch(&touched);
+            leader.agents.mark_nodes_dirty(&touched);
             leader.agents.on_changes(&changes);
             for change in &changes.nodes {
                 leader
@@ -85,26 +86,26 @@ impl Replica {
                     .on_node_changed(&leader.config.pools, leader.state, change);
             }
         });
-        if has_ends {
-            self.if_leading(|leader| leader.rounds.want_to_learn(leader.now_ms));
+        if has_finished_jobs {
+            self.if_leading(|leader| leader.rounds.on_jobs_finished(leader.now_ms));
         }
     }
 
-    /// What a command means beyond the state, whoever leads.
+    /// Handles a command's side effects on every master.
     fn on_applied_command(&mut self, command: &Command, out: &mut Vec<Effect>) {
         match command {
             Command::Bootstrap { .. }
             | Command::SetMaster { .. }
-            | Command::RevokeCertificates { .. } => self.tell_peers(out),
-            Command::SetClusterVersion { .. } if self.lead.is_some() => self.reroute(out),
-            Command::SetTime { .. } => self.clock.on_set(),
+            | Command::RevokeCertificates { .. } => self.announce_peers(out),
+            Command::SetClusterVersion { .. } if self.leader_memory.is_some() => self.reroute(out),
+            Command::SetTime { .. } => self.clock.on_time_set(),
             _ => {}
         }
     }
 }
 
 impl Leader<'_> {
-    /// What a command means to a leader beyond the state.
+    /// Handles a command's side effects on the leader.
     pub(super) fn on_applied_command(
         &mut self,
         command: &Command,
@@ -113,17 +114,17 @@ impl Leader<'_> {
     ) {
         self.agents.on_committed(self.state, command, self.now_ms);
         match (command, result) {
-            (Command::ApplyPlan { .. }, CommandResult::Bundles(verdicts)) => {
+            (Command::ApplyPlan { .. }, CommandResult::Bundles(results)) => {
                 self.rounds
-                    .on_plan_applied(verdicts.iter().any(Result::is_err));
+                    .on_plan_applied(results.iter().any(Result::is_err));
             }
             (Command::ApplyPlan { .. }, _) => self.rounds.on_plan_applied(true),
-            (Command::RegisterNode { spec, .. }, CommandResult::Rejected(why)) => {
-                let why = format!("the registration was refused: {why}");
-                self.close_session_of(&spec.name, &why, out);
+            (Command::RegisterNode { spec, .. }, CommandResult::Rejected(reason)) => {
+                let reason = format!("the registration was refused: {reason}");
+                self.close_session_of(&spec.name, &reason, out);
             }
             (Command::RegisterNode { spec, .. }, _) => {
-                self.rounds.want();
+                self.rounds.request();
                 self.on_registered(&spec.name, out);
             }
             (Command::RecordOperation(OperationStep::SetInstance(name, _)), _) => {
@@ -133,29 +134,34 @@ impl Leader<'_> {
                 _ = self.on_orphans_recorded(*node, tasks, out)
             }
             (Command::MarkNodeLost { node, .. }, _) => {
-                self.rounds.want();
-                if let Some(name) = self.state.nodes.get(node).map(|n| n.spec.name.clone()) {
-                    let why = "this node was out of contact and counts as lost";
-                    self.close_session_of(&name, why, out);
+                self.rounds.request();
+                if let Some(name) = self
+                    .state
+                    .nodes
+                    .get(node)
+                    .map(|node| node.spec.name.clone())
+                {
+                    let reason = "this node was out of contact and counts as lost";
+                    self.close_session_of(&name, reason, out);
                 }
             }
             (Command::RecordTasks { tasks, .. }, _) => {
-                // A task that runs frees nothing.
+                // Only an ended task frees resources.
                 if tasks
                     .iter()
                     .any(|(_, task)| matches!(task, TaskInventory::Ended(_)))
                 {
-                    self.rounds.want();
+                    self.rounds.request();
                 }
             }
             (Command::SubmitJob { .. } | Command::SubmitWorkflow(_), _) => {
-                self.rounds.want_for_arrival()
+                self.rounds.request_for_arrival()
             }
             (Command::ChangePolicy { .. } | Command::AdvanceTrial { .. }, _) => {
-                self.rounds.want_for_policy()
+                self.rounds.request_for_policy()
             }
             (Command::RecordCheckpoint { job, .. }, _) => self.on_checkpoint_recorded(*job),
-            (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.want(),
+            (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.request(),
             (
                 Command::RecordProgress { .. }
                 | Command::RecordUsage(_)
@@ -166,7 +172,7 @@ impl Leader<'_> {
                 | Command::RecordStraggling { .. },
                 _,
             ) => {}
-            _ => self.rounds.want(),
+            _ => self.rounds.request(),
         }
     }
 
@@ -176,12 +182,12 @@ impl Leader<'_> {
         };
         let previous = job.checkpoints.get(1);
         let is_first = previous.is_none_or(|previous| previous.epoch != job.epoch);
-        if job.saves_on_own_schedule() {
+        if job.ignores_checkpoint_requests() {
             // Such a job can be preempted or resized only now.
-            self.rounds.want_for_policy();
+            self.rounds.request_for_policy();
         } else if is_first && !self.config.pools.is_empty() {
             // An attempt's first checkpoint lets a pool consolidate its node.
-            self.rounds.want();
+            self.rounds.request();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Refusals that commands and reads share.
+//! API errors that commands and reads share.
 
 use berth_state::Job;
 use berth_types::{ApiError, ErrorKind, JobId};
@@ -15,7 +15,7 @@ pub(super) fn no_such_job(job: JobId) -> ApiError {
     )
 }
 
-/// After a restore, nodes may yet report it.
+/// The error for an unknown job. It is retryable during a restore, since a node may still report the job.
 pub(super) fn unknown_job(job: JobId, is_restoring: bool) -> ApiError {
     if !is_restoring {
         return no_such_job(job);
@@ -38,19 +38,19 @@ pub(super) fn no_such_node(name: &str) -> ApiError {
     )
 }
 
-/// The answer to what only Kubernetes can do, if the job is of pods.
-pub(super) fn for_kubectl(job: &Job, cure: &str) -> Option<ApiError> {
+/// For a job of pods, an error that refers the user to `kubectl`; otherwise `None`.
+pub(super) fn use_kubectl_error(job: &Job, action: &str) -> Option<ApiError> {
     let pods = job.spec.pods.as_ref()?;
-    let what = format!(
+    let message = format!(
         "job {} consists of pods, such as {}",
         job.id,
         pods.members.first()?.name
     );
-    let hint = format!("{cure} with `kubectl -n {}`", pods.namespace);
+    let hint = format!("{action} with `kubectl -n {}`", pods.namespace);
     Some(ApiError::new(
         ErrorKind::FailedPrecondition,
         "IS_PODS",
-        what,
+        message,
         hint,
     ))
 }

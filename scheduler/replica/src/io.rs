@@ -1,118 +1,105 @@
-//! What goes into a replica and what comes out. Shells (the master daemon, the simulator) feed inputs and carry out
-//! effects; the order in which they carry out effects of different kinds does not matter.
+//! A replica's inputs and effects.
+//!
+//! A shell (the master daemon or the simulator) feeds the inputs and executes the effects. Effects of different kinds
+//! may be executed in any order.
 
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive};
 use berth_api::{Request, Response};
-use berth_raft::Persist;
-use berth_types::{Event, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
+use berth_raft::PersistBatch;
+use berth_types::{ClusterEvent, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
 use bytes::Bytes;
 
 use crate::peer::PeerMessage;
 use crate::pools::ProviderRequest;
-use crate::reads::Read;
+use crate::reads::PreparedRead;
 use berth_planner::Plan;
-use berth_planner::policy::View;
-use berth_state::codec::Layout;
+use berth_planner::policy::ClusterSnapshot;
+use berth_state::codec::RecordLayout;
 use berth_state::{FinishedJob, State};
 
-/// A fact for a replica.
+/// An event that the shell feeds to a replica.
 #[derive(Debug)]
 pub enum Input {
     /// Time passed. Due every [`ReplicaConfig::tick_ms`](crate::ReplicaConfig::tick_ms).
     Tick,
-    /// What the wall clock of this master's machine says, when that is not what it said before. Without it, the time that comes
-    /// with each step is taken for it.
+    /// A new reading of this machine's wall clock. Without one, the time passed to each step serves as the wall clock.
     WallClock {
         /// Milliseconds since 1970.
         now_ms: u64,
     },
-    /// Another master said this.
+    /// A message from another master.
     Peer {
-        /// Who.
         from: MasterId,
-        /// What.
         message: PeerMessage,
     },
-    /// A message to this master could not be delivered.
+    /// A message to the given master could not be delivered.
     PeerUnreachable(MasterId),
-    /// A message that carried a snapshot was delivered, or not.
+    /// The result of sending a Raft snapshot.
     SnapshotSent {
-        /// To whom.
         to: MasterId,
-        /// Delivered.
         ok: bool,
     },
     /// All persist batches up to this number are durable.
     Persisted(u64),
     /// A persist batch could not be made durable: fatal to this replica.
     PersistFailed(String),
-    /// A client of this master calls.
+    /// A call from a client of this master.
     Request {
         /// Chosen by the shell; repeated in the reply.
         id: u64,
-        /// What it asks.
         request: Request,
     },
     /// An agent connected to this master.
     AgentConnected {
         /// Chosen by the shell, never reused.
         session: u64,
-        /// What it offers.
         spec: Arc<NodeSpec>,
-        /// Drawn at each start of its keeper.
+        /// A random id that changes whenever the node's keeper restarts.
         incarnation: u64,
-        /// The cluster it served before; 0 if none.
+        /// The cluster that the agent served before; 0 if none.
         cluster_id: u64,
-        /// The state of every task that it has.
+        /// The state of every task on the node.
         inventory: AgentReport,
-        /// Most tasks that it holds at a time.
-        most_tasks: u32,
-        /// Tells this boot of this machine from all others; 0 if unknown.
+        /// The most tasks that the agent can hold at a time.
+        max_tasks: u32,
+        /// Identifies this boot of this machine; 0 if unknown.
         machine: u64,
     },
-    /// A connected agent reported.
     AgentReport {
-        /// Which.
         session: u64,
-        /// What.
         report: AgentReport,
     },
-    /// A connection to an agent is gone.
+    /// An agent's connection has closed.
     AgentGone {
-        /// Which.
         session: u64,
     },
-    /// The policy answered and the planner made a plan of it, outside the event loop, with
-    /// [`planner::decide`](berth_planner::decide).
+    /// The result of running [`planner::decide`](berth_planner::decide) off the event loop.
     PolicyAnswer {
-        /// The round that asked.
         round: u64,
-        /// The plan; `None` if the policy failed or panicked (then the shell has used no fallback either).
+        /// `None` if the policy failed or panicked, and the shell used no fallback.
         plan: Option<Box<Plan>>,
     },
     /// Answer to [`Effect::Provide`].
     Provided {
-        /// The node.
         node: String,
-        /// What was asked.
-        wanted: ProviderRequest,
-        /// True if it was done; then a node that is to come is on its way.
+        request: ProviderRequest,
+        /// Whether the provider succeeded. After a launch, the node is then booting.
         ok: bool,
     },
     /// Answer to [`Effect::CheckState`]: the first broken invariant.
     StateChecked(Option<String>),
     /// Answer to [`Effect::TakeSnapshot`].
     SnapshotTaken {
-        /// The index of the question.
+        /// The log index from the request.
         index: u64,
         /// The encoded state.
         data: Bytes,
     },
 }
 
-/// What a shell is to do.
+/// An action for the shell to execute.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -120,26 +107,15 @@ pub enum Input {
 )]
 pub enum Effect {
     /// Make this durable, then feed [`Input::Persisted`]. Several may be in flight; they are in order.
-    Persist(Persist),
+    Persist(PersistBatch),
     /// Send to another master. Loss is tolerated.
-    SendPeer {
-        /// To whom.
-        to: MasterId,
-        /// What.
-        message: PeerMessage,
-    },
+    SendPeer { to: MasterId, message: PeerMessage },
     /// Send to a connected agent, in order.
-    SendAgent {
-        /// Which.
-        session: u64,
-        /// What.
-        directive: Directive,
-    },
+    SendAgent { session: u64, directive: Directive },
     /// End an agent's connection; it should try the leader.
     CloseAgent {
-        /// Which.
         session: u64,
-        /// Why, for its log.
+        /// The reason, for the agent's log.
         reason: String,
         /// Where the leader listens, if known.
         leader: Option<MasterInfo>,
@@ -149,45 +125,39 @@ pub enum Effect {
     AskPolicy {
         /// Repeated in the answer.
         round: u64,
-        /// What it may know.
-        view: Box<View>,
+        view: Box<ClusterSnapshot>,
     },
-    /// Have a node of a pool brought or taken away, and feed [`Input::Provided`]. May be asked twice for the same node, also by
-    /// several masters one after the other: that is one request.
+    /// Ask a pool's provider to launch or terminate a node, then feed [`Input::Provided`]. Must be idempotent, since
+    /// this or a later leader may repeat the request.
     Provide {
-        /// The pool.
         pool: String,
-        /// Name of the node.
         node: String,
-        /// What to do.
-        wanted: ProviderRequest,
+        request: ProviderRequest,
     },
     /// Answer a client of this master.
     Reply {
         /// The request's id.
         id: u64,
-        /// The answer.
         response: Response,
     },
-    /// Keep these in the history, written so; done again after a restart, so by sequence number.
-    AppendHistory(Vec<FinishedJob>, Layout),
+    /// Append these jobs to the history, in the given layout. Repeated after a restart, so deduplicate by sequence
+    /// number.
+    AppendHistory(Vec<FinishedJob>, RecordLayout),
     /// Answer this off the event loop. The history that it consults must have what earlier effects have appended.
-    Read(Box<Read>),
+    Read(Box<PreparedRead>),
     /// The state was replaced by a snapshot: the history up to this sequence number may have to be fetched from
     /// another master.
     HistoryGap {
         /// Newest sequence number that should exist.
         through: u64,
     },
-    /// Tell watchers.
-    Publish(Vec<Arc<Event>>),
-    /// Who leads has changed.
+    /// Send these events to watchers.
+    Publish(Vec<Arc<ClusterEvent>>),
     LeaderChanged {
         /// The leader and where it listens, if known.
         leader: Option<(MasterId, MasterInfo)>,
-        /// The term.
         term: u64,
-        /// True if it is this master and it may serve.
+        /// Whether this master is the leader and is serving.
         is_self: bool,
     },
     /// The set of masters to talk to has changed (all of them, learners included).
@@ -196,34 +166,28 @@ pub enum Effect {
     TakeSnapshot {
         /// Repeated in the answer.
         index: u64,
-        /// A shared copy.
         state: Box<State>,
     },
     /// Run [`State::first_violation`] on this shared copy off the event loop, then feed [`Input::StateChecked`].
     CheckState(Box<State>),
-    /// The replica has stopped for good; what to tell the operator.
+    /// The replica has stopped permanently, with a message for the operator.
     Stopped(String),
 }
 
-/// What to read from the history.
+/// A query against the history of finished jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryLookup {
-    /// One job.
     Job(JobId),
     /// Finished jobs that match, newest first, with sequence numbers below `before`.
     List {
-        /// Which.
         filter: JobFilter,
-        /// Below this sequence number.
         before: u64,
-        /// At most so many.
         limit: u32,
     },
-    /// All jobs, also elements of arrays, newest first.
+    /// All finished jobs, including array elements, newest first.
     Newest {
-        /// Only those with a smaller sequence number.
+        /// The exclusive upper bound on sequence numbers.
         before: u64,
-        /// At most so many.
         limit: u32,
     },
 }

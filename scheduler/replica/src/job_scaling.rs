@@ -1,4 +1,4 @@
-//! Users' orders to run a job with another number of workers.
+//! Validates users' requests to change a job's worker count.
 
 use std::ops::RangeInclusive;
 
@@ -6,13 +6,13 @@ use berth_types::{ApiError, ErrorKind, JobId, JobSpec};
 
 use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
-use berth_state::apply::scale::{scaled, workers_text};
+use berth_state::apply::scale::{scaled_spec, workers_text};
 use berth_state::command::Command;
 use berth_state::{query, resolve};
 
 impl Leader<'_> {
-    /// The command for an order, if the cluster could ever hold the job so.
-    pub(super) fn scaling(
+    /// Builds the command, or fails if the cluster could never fit the job at that size.
+    pub(super) fn scale_command(
         &self,
         job: JobId,
         group: Option<&str>,
@@ -22,7 +22,7 @@ impl Leader<'_> {
         let exists = self.state.was_issued(job);
         let Some(record) = self.state.job(job) else {
             return Err(match exists {
-                true => finished(job),
+                true => job_finished_error(job),
                 false => no_such_job(job),
             });
         };
@@ -39,19 +39,19 @@ impl Leader<'_> {
             });
         }
         let group = group_index(spec, group)?;
-        let wanted = scaled(spec, group, workers.clone(), self.state.cluster_version)
-            .map_err(|refused| refused.to_api())?;
+        let new_spec = scaled_spec(spec, group, workers.clone(), self.state.cluster_version)
+            .map_err(|rejection| rejection.to_api())?;
         // A restart cannot use the nodes that have left its queue meanwhile.
-        let wanted = resolve::at_next_start(self.state, wanted);
-        query::can_ever_fit(&self.with_full_pools(), &wanted)
-            .map_err(|faults| ApiError::faults("JOB_NEVER_FITS", faults))?;
+        let new_spec = resolve::at_next_start(self.state, new_spec);
+        query::can_ever_fit(&self.with_full_pools(), &new_spec)
+            .map_err(|errors| ApiError::validation("JOB_NEVER_FITS", errors))?;
         // A job above a lowered limit may still shrink.
         let grows = min_workers > spec.groups[usize::from(group)].min_workers;
         if grows
             && self.state.teams.is_active()
-            && let Some(fault) = resolve::user_limit_fault(self.state, &wanted)
+            && let Some(error) = resolve::user_limit_error(self.state, &new_spec)
         {
-            return Err(ApiError::faults("JOB_NEVER_FITS", vec![fault]));
+            return Err(ApiError::validation("JOB_NEVER_FITS", vec![error]));
         }
         Ok(Command::ScaleJob {
             job,
@@ -63,31 +63,37 @@ impl Leader<'_> {
     }
 }
 
-fn finished(job: JobId) -> ApiError {
-    let what = format!("job {job} is over");
+fn job_finished_error(job: JobId) -> ApiError {
+    let message = format!("job {job} is over");
     let hint = "submit it again with another number of workers";
-    ApiError::new(ErrorKind::FailedPrecondition, "JOB_FINISHED", what, hint)
+    ApiError::new(ErrorKind::FailedPrecondition, "JOB_FINISHED", message, hint)
 }
 
 fn group_index(spec: &JobSpec, name: Option<&str>) -> Result<u16, ApiError> {
-    let names: Vec<&str> = spec.groups.iter().map(|g| g.name.as_str()).collect();
+    let names: Vec<&str> = spec
+        .groups
+        .iter()
+        .map(|group| group.name.as_str())
+        .collect();
     let Some(name) = name else {
         return match names.len() {
             1 => Ok(0),
-            several => {
-                let what = format!("the job has {several} groups");
+            count => {
+                let message = format!("the job has {count} groups");
                 let hint = format!("name one of {}", names.join(", "));
                 let kind = ErrorKind::InvalidArgument;
-                Err(ApiError::new(kind, "GROUP_MISSING", what, hint))
+                Err(ApiError::new(kind, "GROUP_MISSING", message, hint))
             }
         };
     };
-    let found = (0u16..).zip(&names).find(|(_, known)| **known == name);
+    let found = (0u16..)
+        .zip(&names)
+        .find(|(_, candidate)| **candidate == name);
     found.map(|(index, _)| index).ok_or_else(|| {
-        let what = format!("the job has no group `{name}`");
+        let message = format!("the job has no group `{name}`");
         not_found(
             "GROUP_NOT_FOUND",
-            what,
+            message,
             format!("it has {}", names.join(", ")),
         )
     })

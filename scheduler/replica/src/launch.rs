@@ -1,27 +1,28 @@
-//! What an agent needs to know to run a task, put together from the replicated state.
+//! Builds the launch orders for tasks from the replicated state.
 
 mod world;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_agent_protocol::{ElementOfTask, GroupOfTask, LaunchTask, PeersOfGroup, Seats};
+use berth_agent_protocol::{ArrayElementInfo, GroupPorts, LaunchTask, RankBlock, TaskGroupInfo};
 use berth_types::{
-    Attempt, AttemptPhase, BatchLaunch, Check, CheckpointHolder, CheckpointRecord, GroupSpec,
-    HeldFor, JobId, JobSpec, NodeId, Rank, TaskKey, TaskPhase, TaskRecord, TaskSecret,
+    AllocationKind, Attempt, AttemptPhase, BatchLaunch, CheckpointHolder, CheckpointRecord,
+    GroupSpec, JobId, JobSpec, NodeId, Rank, ServiceProbe, TaskKey, TaskPhase, TaskRecord,
+    TaskSecret,
 };
 
-use berth_template::{Filled, Instance};
+use berth_template::{ExpandedJob, JobInstance};
 
-use berth_state::checkpoint::copies::{holders, within_reach};
-use berth_state::{Job, Node, Speculation, State, ports_of};
+use berth_state::checkpoint::copies::{nearest_holders, reachable_checkpoints};
+use berth_state::{Job, Node, SpeculativeCopy, State, ports_of};
 
-use world::{World, group_of, has_both};
+use world::{RankScope, group_of, has_mixed_groups};
 
-/// Runs until it is stopped.
-const WAITER: [&str; 2] = ["sleep", "infinity"];
+/// A command that runs until it is stopped.
+const IDLE_COMMAND: [&str; 2] = ["sleep", "infinity"];
 
-/// The attempts with tasks that hold resources on a node, and their jobs. Pods are not its agent's.
+/// The attempts that hold resources on a node, with their jobs. Excludes pods, which the agent does not run.
 pub(super) fn attempts_on<'a>(
     state: &'a State,
     node: &'a Node,
@@ -43,91 +44,98 @@ pub(super) fn tasks_on<'a>(
     })
 }
 
-/// What all tasks of a world are told alike, and where each sits among the others.
-struct Gang {
-    nodes: BTreeMap<NodeId, Here>,
-    /// By rank.
+/// The launch settings and rank layout that all tasks of one world share.
+struct WorldLayout {
+    nodes: BTreeMap<NodeId, NodeLayout>,
+    /// Indexed by rank.
     local_ranks: Vec<u32>,
     node_names: Arc<[String]>,
     master_addr: String,
     master_port: u16,
-    /// Its variables are in `envs`.
-    filled: Filled,
-    /// What the workers of an allocation do until there is a step.
-    waiter: Arc<[String]>,
-    /// By group.
+    /// The job's rendered templates. The environment has been moved to `envs`.
+    rendered: ExpandedJob,
+    /// The command that an allocation's workers run while they wait for steps.
+    idle_command: Arc<[String]>,
+    /// Indexed by group.
     envs: Vec<Arc<BTreeMap<String, String>>>,
     checkpoint_dir: String,
     resume_from: Arc<[CheckpointRecord]>,
-    /// Of the nodes, by node rank.
+    /// Node addresses, indexed by node rank.
     addresses: Arc<[String]>,
-    seats: Arc<[Seats]>,
-    /// By group.
-    groups: Vec<GroupOfTask>,
-    /// By rank.
+    /// The node rank of each task, run-length encoded.
+    task_runs: Arc<[RankBlock]>,
+    /// Indexed by group.
+    groups: Vec<TaskGroupInfo>,
+    /// Indexed by rank.
     ports: Vec<Vec<u16>>,
-    element: Option<ElementOfTask>,
-    peers: Arc<[PeersOfGroup]>,
+    element: Option<ArrayElementInfo>,
+    peers: Arc<[GroupPorts]>,
     secrets: Arc<[TaskSecret]>,
     batch: Option<Arc<BatchLaunch>>,
 }
 
-/// A node of an attempt.
-struct Here {
-    /// Its number within the attempt.
+/// An attempt's tasks on one node.
+struct NodeLayout {
+    /// The node rank.
     rank: u32,
-    /// Tasks of the attempt on it.
     tasks: u32,
-    /// Their GPUs, by local rank.
+    /// The tasks' GPUs, in the order of their local ranks.
     gpus: Vec<u16>,
     shared_gpus: Arc<[u16]>,
 }
 
-impl Gang {
-    fn of(state: &State, job: &Job, attempt: &Attempt, amend: impl FnOnce(&mut Filled)) -> Self {
+impl WorldLayout {
+    fn for_attempt(
+        state: &State,
+        job: &Job,
+        attempt: &Attempt,
+        amend: impl FnOnce(&mut ExpandedJob),
+    ) -> Self {
         let spec = &job.spec;
-        let mut nodes: BTreeMap<NodeId, Here> = BTreeMap::new();
+        let mut nodes: BTreeMap<NodeId, NodeLayout> = BTreeMap::new();
         let (mut names, mut local_ranks) = (Vec::new(), Vec::with_capacity(attempt.tasks.len()));
-        let (mut addresses, mut seats) = (Vec::new(), Vec::<Seats>::new());
+        let (mut addresses, mut task_runs) = (Vec::new(), Vec::<RankBlock>::new());
         for task in &attempt.tasks {
             let id = task.placement.node;
             let next = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-            let here = nodes.entry(id).or_insert_with(|| {
+            let local = nodes.entry(id).or_insert_with(|| {
                 let spec = state.nodes.get(&id).map(|node| &node.spec);
                 names.push(spec.map(|spec| spec.name.clone()).unwrap_or_default());
                 addresses.push(spec.map(|spec| spec.address.clone()).unwrap_or_default());
-                Here {
+                NodeLayout {
                     rank: next,
                     tasks: 0,
                     gpus: Vec::new(),
                     shared_gpus: Arc::default(),
                 }
             });
-            local_ranks.push(here.tasks);
-            here.tasks += 1;
+            local_ranks.push(local.tasks);
+            local.tasks += 1;
             let gpus = task.placement.gpus.iter().map(|share| share.gpu);
-            here.gpus.extend(gpus);
-            match seats.last_mut() {
-                Some(last) if last.node_rank == here.rank => last.tasks += 1,
-                _ => seats.push(Seats {
-                    node_rank: here.rank,
+            local.gpus.extend(gpus);
+            match task_runs.last_mut() {
+                Some(last) if last.node_rank == local.rank => last.tasks += 1,
+                _ => task_runs.push(RankBlock {
+                    node_rank: local.rank,
                     tasks: 1,
                 }),
             }
         }
-        for here in nodes.values_mut() {
-            here.shared_gpus = std::mem::take(&mut here.gpus).into();
+        for local in nodes.values_mut() {
+            local.shared_gpus = std::mem::take(&mut local.gpus).into();
         }
         let first = attempt.tasks.iter().find(|task| group_of(spec, task).gang);
-        let first = first.or(attempt.tasks.first()).map(|t| t.placement.node);
+        let first = first
+            .or(attempt.tasks.first())
+            .map(|task| task.placement.node);
         let master = first.and_then(|node| state.nodes.get(&node));
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
-        let older = within_reach(state, job).filter(|c| c.epoch < attempt.epoch);
-        let (mut filled, element) = filled(state, job, attempt);
-        if let Some((_, port)) = job.door() {
-            filled.set_port(port);
+        let older = reachable_checkpoints(state, job).filter(|record| record.epoch < attempt.epoch);
+        let (mut rendered, element) = render_spec(state, job, attempt);
+        if let Some((_, port)) = job.endpoint() {
+            rendered.set_port(port);
         }
-        amend(&mut filled);
+        amend(&mut rendered);
         let ports = world::task_ports(spec, attempt);
         let groups = groups_of(job, attempt);
         let epoch = format_args!("epoch-{}", attempt.epoch);
@@ -135,17 +143,19 @@ impl Gang {
             nodes,
             local_ranks,
             node_names: names.into(),
-            master_addr: master.map(|n| n.spec.address.clone()).unwrap_or_default(),
-            waiter: WAITER.map(String::from).into(),
+            master_addr: master
+                .map(|node| node.spec.address.clone())
+                .unwrap_or_default(),
+            idle_command: IDLE_COMMAND.map(String::from).into(),
             master_port: attempt.master_port,
-            envs: world::take_envs(&mut filled),
-            checkpoint_dir: below_checkpoints(&filled.checkpoint_dir, job.id, epoch),
-            filled,
+            envs: world::take_envs(&mut rendered),
+            checkpoint_dir: checkpoint_subdir(&rendered.checkpoint_dir, job.id, epoch),
+            rendered,
             resume_from: older.cloned().collect(),
             addresses: addresses.into(),
-            seats: seats.into(),
+            task_runs: task_runs.into(),
             peers: peers_of(&groups, &ports),
-            secrets: super::secrets::of_job(state, spec),
+            secrets: super::secrets::for_job(state, spec),
             batch: batch_launch(state, job, &groups),
             groups,
             ports,
@@ -154,12 +164,17 @@ impl Gang {
     }
 }
 
-fn batch_launch(state: &State, job: &Job, groups: &[GroupOfTask]) -> Option<Arc<BatchLaunch>> {
+fn batch_launch(state: &State, job: &Job, groups: &[TaskGroupInfo]) -> Option<Arc<BatchLaunch>> {
     job.spec.batch.as_ref()?;
     let array = job
         .element
-        .and_then(|of| state.job(of.array)?.spec.array.as_ref());
-    let step = array.and_then(|own| own.indices.at(1)?.checked_sub(own.indices.at(0)?));
+        .and_then(|element| state.job(element.array)?.spec.array.as_ref());
+    let step = array.and_then(|array| {
+        array
+            .indices
+            .index_at(1)?
+            .checked_sub(array.indices.index_at(0)?)
+    });
     Some(Arc::new(BatchLaunch {
         spec: Arc::clone(&job.spec),
         sizes: groups.iter().map(|group| group.size).collect(),
@@ -167,57 +182,61 @@ fn batch_launch(state: &State, job: &Job, groups: &[GroupOfTask]) -> Option<Arc<
     }))
 }
 
-/// A check of the replica that listens on this port.
-pub(super) fn check_at(check: &Check, port: u16) -> Check {
+/// Substitutes the replica's port into a probe.
+pub(super) fn check_with_port(check: &ServiceProbe, port: u16) -> ServiceProbe {
     match check {
-        Check::Command(words) => Check::Command(
+        ServiceProbe::Command(words) => ServiceProbe::Command(
             words
                 .iter()
-                .map(|word| berth_template::with_port(word, port))
+                .map(|word| berth_template::expand_port(word, port))
                 .collect(),
         ),
         other => other.clone(),
     }
 }
 
-/// A directory below the one that the job names for its checkpoints, if it names one.
-fn below_checkpoints(dir: &str, job: JobId, rest: std::fmt::Arguments<'_>) -> String {
+/// A subdirectory of the job's checkpoint directory; empty if the job names none.
+fn checkpoint_subdir(dir: &str, job: JobId, rest: std::fmt::Arguments<'_>) -> String {
     match dir.is_empty() {
         true => String::new(),
         false => format!("{}/job-{job}/{rest}", dir.trim_end_matches('/')),
     }
 }
 
-/// The job's texts with its values, and which element of which array it is.
-fn filled(state: &State, job: &Job, attempt: &Attempt) -> (Filled, Option<ElementOfTask>) {
+/// Renders the job's templates. For an array element, also returns its position in the array.
+fn render_spec(
+    state: &State,
+    job: &Job,
+    attempt: &Attempt,
+) -> (ExpandedJob, Option<ArrayElementInfo>) {
     let spec = &with_usable_cpus(state, &job.spec, attempt);
     let array = job.element.and_then(|element| {
         let array = state.jobs.get(&element.array)?;
         Some((element, array.spec.array.as_ref()?, array.array.as_ref()?))
     });
-    let none = BTreeMap::new();
-    let mut instance = Instance {
+    let empty = BTreeMap::new();
+    let mut instance = JobInstance {
         id: job.id,
         element: job.element,
-        parameters: job.parameters.as_deref().unwrap_or(&none),
+        parameters: job.parameters.as_deref().unwrap_or(&empty),
     };
     let Some((mut element, array, progress)) = array else {
-        return (berth_template::fill(spec, instance), None);
+        return (berth_template::expand_job(spec, instance), None);
     };
-    let whole = array.whole(element.array);
+    let whole = array.identity(element.array);
     element.array = whole.id;
     instance.element = Some(element);
-    let told = ElementOfTask {
+    let info = ArrayElementInfo {
         element,
         count: whole.count,
-        least: whole.least,
-        most: whole.most,
+        min_index: whole.min_index,
+        max_index: whole.max_index,
     };
-    let filled = match progress.has_values {
-        true => berth_template::fill(spec, instance),
-        false => berth_template::pasted(&job.spec, &array.parameters(element.index)),
+    let rendered = match progress.has_values {
+        true => berth_template::expand_job(spec, instance),
+        false => berth_template::expand_legacy(&job.spec, &array.parameters(element.index)),
     };
-    (filled, Some(told))
+    (rendered, Some(info))
 }
 
 /// Thousandths of CPUs that a task may use on its node.
@@ -231,7 +250,7 @@ fn usable_millicpu(state: &State, spec: &JobSpec, task: &TaskRecord) -> u32 {
     })
 }
 
-/// A launcher has one script for a group, so it is told the CPUs that each of its workers may use.
+/// Sets each group's CPUs to what every one of its workers may use, since a launcher has one script per group.
 fn with_usable_cpus(state: &State, spec: &Arc<JobSpec>, attempt: &Attempt) -> Arc<JobSpec> {
     let mut usable = Arc::clone(spec);
     for (index, group) in (0u16..).zip(&spec.groups) {
@@ -240,23 +259,23 @@ fn with_usable_cpus(state: &State, spec: &Arc<JobSpec>, attempt: &Attempt) -> Ar
                 .tasks
                 .iter()
                 .filter(|task| task.placement.group == index);
-            let least = tasks.map(|task| usable_millicpu(state, spec, task)).min();
+            let min_millicpu = tasks.map(|task| usable_millicpu(state, spec, task)).min();
             let group = &mut Arc::make_mut(&mut usable).groups[usize::from(index)];
-            group.resources.millicpu = least.unwrap_or(group.resources.millicpu);
+            group.resources.millicpu = min_millicpu.unwrap_or(group.resources.millicpu);
         }
     }
     usable
 }
 
-/// Nothing where no task has a port.
-fn peers_of(groups: &[GroupOfTask], ports: &[Vec<u16>]) -> Arc<[PeersOfGroup]> {
+/// Each group's first port per task; empty if no task has a port.
+fn peers_of(groups: &[TaskGroupInfo], ports: &[Vec<u16>]) -> Arc<[GroupPorts]> {
     if ports.iter().all(Vec::is_empty) {
         return Arc::default();
     }
     let first = |ports: &Vec<u16>| ports.first().copied().unwrap_or_default();
     let peers = groups.iter().filter(|group| group.size > 0).map(|group| {
         let tasks = ports.iter().skip(group.first_rank as usize);
-        PeersOfGroup {
+        GroupPorts {
             group: group.name.clone(),
             ports: tasks.take(group.size as usize).map(first).collect(),
         }
@@ -264,7 +283,7 @@ fn peers_of(groups: &[GroupOfTask], ports: &[Vec<u16>]) -> Arc<[PeersOfGroup]> {
     peers.collect()
 }
 
-fn groups_of(job: &Job, attempt: &Attempt) -> Vec<GroupOfTask> {
+fn groups_of(job: &Job, attempt: &Attempt) -> Vec<TaskGroupInfo> {
     let sizes = (0u16..).zip(&job.spec.groups).map(|(index, group)| {
         let tasks = attempt.tasks.iter();
         let size = tasks.filter(|task| task.placement.group == index).count();
@@ -274,20 +293,20 @@ fn groups_of(job: &Job, attempt: &Attempt) -> Vec<GroupOfTask> {
     let group = |(group, size): (&GroupSpec, u32)| {
         let first = first_rank;
         first_rank += size;
-        GroupOfTask {
+        TaskGroupInfo {
             name: group.name.clone(),
             first_rank: first,
             size,
             independent: !group.gang,
-            serves: !group.gang && !group.has_own_world() && has_both(&job.spec),
-            ..GroupOfTask::default()
+            serves: !group.gang && !group.has_own_world() && has_mixed_groups(&job.spec),
+            ..TaskGroupInfo::default()
         }
     };
     sizes.map(group).collect()
 }
 
 /// An attempt with these tasks alone, numbered from 0.
-fn numbered(attempt: &Attempt, tasks: impl Iterator<Item = TaskRecord>) -> Attempt {
+fn renumbered(attempt: &Attempt, tasks: impl Iterator<Item = TaskRecord>) -> Attempt {
     let mut tasks: Vec<TaskRecord> = tasks.collect();
     for (task, rank) in tasks.iter_mut().zip(0u32..) {
         task.placement.rank = Rank(rank);
@@ -299,20 +318,20 @@ fn numbered(attempt: &Attempt, tasks: impl Iterator<Item = TaskRecord>) -> Attem
     }
 }
 
-/// Writes orders to run tasks. What the tasks of an attempt have in common is put together once, however many nodes are
-/// told.
-pub(super) struct Launcher<'a> {
+/// Builds launch orders. An attempt's shared layout is computed once, however many nodes it spans.
+pub(super) struct LaunchBuilder<'a> {
     state: &'a State,
-    gangs: BTreeMap<(JobId, World), Gang>,
-    /// Whom a node asks for checkpoints; its tasks come one after the other.
+    layouts: BTreeMap<(JobId, RankScope), WorldLayout>,
+    /// The checkpoint holders for the last job and node. One entry suffices, since a node's tasks are built
+    /// consecutively.
     holders: Option<(JobId, NodeId, Arc<[CheckpointHolder]>)>,
 }
 
-impl<'a> Launcher<'a> {
+impl<'a> LaunchBuilder<'a> {
     pub(super) fn new(state: &'a State) -> Self {
         Self {
             state,
-            gangs: BTreeMap::new(),
+            layouts: BTreeMap::new(),
             holders: None,
         }
     }
@@ -325,41 +344,41 @@ impl<'a> Launcher<'a> {
     pub(super) fn task(&mut self, job: &Job, attempt: &Attempt, task: &TaskRecord) -> LaunchTask {
         let state = self.state;
         if attempt.generation.is_some() {
-            return self.newcomer(job, attempt, task);
+            return self.joining_task(job, attempt, task);
         }
-        let world = World::of(&job.spec, task);
-        let new = || world.gang(state, job, attempt);
-        let gang = self.gangs.entry((job.id, world)).or_insert_with(new);
+        let world = RankScope::for_task(&job.spec, task);
+        let new = || world.layout(state, job, attempt);
+        let layout = self.layouts.entry((job.id, world)).or_insert_with(new);
         let reader = task.placement.node;
-        let known = self.holders.take();
-        let known = known.filter(|(id, node, _)| (*id, *node) == (job.id, reader));
-        let (.., holders) = self.holders.insert(known.unwrap_or_else(|| {
-            let holders = holders(state, job.id, &gang.resume_from, reader);
+        let cached = self.holders.take();
+        let cached = cached.filter(|(id, node, _)| (*id, *node) == (job.id, reader));
+        let (.., holders) = self.holders.insert(cached.unwrap_or_else(|| {
+            let holders = nearest_holders(state, job.id, &layout.resume_from, reader);
             (job.id, reader, holders.into())
         }));
-        order(state, gang, (job, attempt), task, Arc::clone(holders))
+        build_launch(state, layout, (job, attempt), task, Arc::clone(holders))
     }
 
-    /// The order to run a task that joins those that train. It is told the place that it will have among them.
-    fn newcomer(&mut self, job: &Job, attempt: &Attempt, task: &TaskRecord) -> LaunchTask {
-        let seen = numbered(attempt, attempt.workers().cloned());
+    /// The launch order for a task that joins a running attempt, with the rank that it will have there.
+    fn joining_task(&mut self, job: &Job, attempt: &Attempt, task: &TaskRecord) -> LaunchTask {
+        let projected = renumbered(attempt, attempt.workers().cloned());
         let rank = task.placement.rank;
-        let at = job
+        let index = job
             .generation()
-            .and_then(|own| own.position(rank))
+            .and_then(|generation| generation.position(rank))
             .unwrap_or(0);
-        let gang = self
-            .gangs
-            .entry((job.id, World::Job))
-            .or_insert_with(|| World::Job.gang(self.state, job, &seen));
-        let mut launch = order(
+        let layout = self
+            .layouts
+            .entry((job.id, RankScope::Job))
+            .or_insert_with(|| RankScope::Job.layout(self.state, job, &projected));
+        let mut launch = build_launch(
             self.state,
-            gang,
-            (job, &seen),
-            &seen.tasks[at],
+            layout,
+            (job, &projected),
+            &projected.tasks[index],
             Arc::default(),
         );
-        launch.group.outsiders = rank.0 - launch.key.rank.0;
+        launch.group.rank_offset = rank.0 - launch.key.rank.0;
         (launch.key.rank, launch.joins, launch.master_port) = (rank, true, 0);
         launch.resume_from = Arc::default();
         launch
@@ -367,14 +386,17 @@ impl<'a> Launcher<'a> {
 
     /// The order to run a task that a job has on this node, or will have.
     pub(super) fn any_task(&self, job: &Job, node: NodeId) -> Option<LaunchTask> {
-        let kept = self
+        let nominated = self
             .state
-            .reservations
+            .nominations
             .get(&job.id)
             .into_iter()
-            .flat_map(|kept| &kept.placements);
-        let held = self.state.tasks_on(job, node).map(|task| &task.placement);
-        let place = kept.filter(|place| place.node == node).chain(held).next()?;
+            .flat_map(|nominated| &nominated.placements);
+        let allocated = self.state.tasks_on(job, node).map(|task| &task.placement);
+        let placement = nominated
+            .filter(|placement| placement.node == node)
+            .chain(allocated)
+            .next()?;
         let attempt = Attempt {
             epoch: job.epoch,
             phase: AttemptPhase::Starting,
@@ -385,20 +407,21 @@ impl<'a> Launcher<'a> {
             placed_because: String::new(),
             ports: Vec::new(),
             usage: None,
-            beside: None,
+            shared_with: None,
             generation: None,
         };
         let task = TaskRecord {
-            placement: place.clone(),
+            placement: placement.clone(),
             phase: TaskPhase::Assigned,
         };
-        let seen = numbered(&attempt, [task].into_iter());
-        let gang = World::of(&job.spec, &seen.tasks[0]).gang(self.state, job, &seen);
-        let launch = order(
+        let projected = renumbered(&attempt, [task].into_iter());
+        let layout =
+            RankScope::for_task(&job.spec, &projected.tasks[0]).layout(self.state, job, &projected);
+        let launch = build_launch(
             self.state,
-            &gang,
-            (job, &seen),
-            &seen.tasks[0],
+            &layout,
+            (job, &projected),
+            &projected.tasks[0],
             Arc::default(),
         );
         Some(LaunchTask {
@@ -407,31 +430,36 @@ impl<'a> Launcher<'a> {
         })
     }
 
-    /// The order to run a second copy of a task. It has the rank of the original, and nothing that both could write to but
-    /// what the job file names itself.
-    pub(super) fn copy(&self, job: &Job, attempt: &Attempt, copy: &Speculation) -> LaunchTask {
-        let mut seen = attempt.clone();
+    /// The launch order for a speculative copy. It has the original's rank, but shares no writable path with it except
+    /// those that the job file names.
+    pub(super) fn speculative_copy(
+        &self,
+        job: &Job,
+        attempt: &Attempt,
+        copy: &SpeculativeCopy,
+    ) -> LaunchTask {
+        let mut projected = attempt.clone();
         let (ports, copy) = (&copy.ports, &copy.task);
         let rank = copy.placement.rank;
-        if let Some(original) = seen.tasks.get_mut(rank.0 as usize) {
+        if let Some(original) = projected.tasks.get_mut(rank.0 as usize) {
             *original = copy.clone();
         }
         let before = ports_of(&job.spec, attempt).take(rank.0 as usize);
         let first: usize = before.map(|(_, ports)| ports.len()).sum();
-        for (own, port) in seen.ports.iter_mut().skip(first).zip(ports) {
-            *own = *port;
+        for (slot, port) in projected.ports.iter_mut().skip(first).zip(ports) {
+            *slot = *port;
         }
-        let gang = World::of(&job.spec, copy).gang(self.state, job, &seen);
+        let layout = RankScope::for_task(&job.spec, copy).layout(self.state, job, &projected);
         let reader = copy.placement.node;
-        let holders = holders(self.state, job.id, &gang.resume_from, reader);
-        let mut launch = order(self.state, &gang, (job, &seen), copy, holders.into());
+        let holders = nearest_holders(self.state, job.id, &layout.resume_from, reader);
+        let mut launch = build_launch(self.state, &layout, (job, &projected), copy, holders.into());
         // The port is leased on the first task's node.
-        if !has_both(&job.spec) {
+        if !has_mixed_groups(&job.spec) {
             launch.master_port = 0;
         }
         Arc::make_mut(&mut launch.env).insert("BERTH_COPY".to_owned(), "1".to_owned());
-        launch.checkpoint_dir = below_checkpoints(
-            &gang.filled.checkpoint_dir,
+        launch.checkpoint_dir = checkpoint_subdir(
+            &layout.rendered.checkpoint_dir,
             job.id,
             format_args!("copy-of-{rank}/epoch-{}", attempt.epoch),
         );
@@ -440,7 +468,7 @@ impl<'a> Launcher<'a> {
 }
 
 fn waits_for_steps(spec: &JobSpec, task: &TaskRecord) -> bool {
-    let has_command = spec.batch.is_none() || spec.is_held_for(HeldFor::Script);
+    let has_command = spec.batch.is_none() || spec.is_held_for(AllocationKind::Script);
     spec.tasks.allocation && (task.placement.rank.0 > 0 || !has_command)
 }
 
@@ -449,76 +477,83 @@ fn restart_count(spec: &JobSpec, attempt: &Attempt) -> u32 {
     attempt
         .epoch
         .0
-        .saturating_sub(spec.inherited().is_empty().into())
+        .saturating_sub(spec.inherited_checkpoints().is_empty().into())
 }
 
-fn order(
+fn build_launch(
     state: &State,
-    gang: &Gang,
+    layout: &WorldLayout,
     (job, attempt): (&Job, &Attempt),
     task: &TaskRecord,
     holders: Arc<[CheckpointHolder]>,
 ) -> LaunchTask {
     let (spec, placement) = (&job.spec, &task.placement);
     let group = usize::from(placement.group);
-    let (resources, own) = (&spec.groups[group].resources, &gang.filled.commands[group]);
+    let (resources, command) = (
+        &spec.groups[group].resources,
+        &layout.rendered.commands[group],
+    );
     let count = |tasks: usize| u32::try_from(tasks).unwrap_or(u32::MAX);
-    let outsiders = World::of(spec, task).outsiders(spec, attempt, group);
+    let outsiders = RankScope::for_task(spec, task).outside_tasks(spec, attempt, group);
     let rank = placement.rank.0 as usize - outsiders;
-    let here = gang.nodes.get(&placement.node);
-    let waits = waits_for_steps(spec, task);
-    let parcel = (!waits).then(|| state.parcel_of(job)).flatten();
+    let local = layout.nodes.get(&placement.node);
+    let is_idle = waits_for_steps(spec, task);
+    let script = (!is_idle).then(|| state.script_payload_of(job)).flatten();
     let launch = LaunchTask {
         key: TaskKey {
             job: job.id,
             epoch: attempt.epoch,
             rank: placement.rank,
         },
-        job_name: gang.filled.name.clone(),
+        job_name: layout.rendered.name.clone(),
         user: spec.user.clone(),
-        command: Arc::clone(if waits { &gang.waiter } else { own }),
-        env: Arc::clone(&gang.envs[group]),
-        work_dir: gang.filled.work_dir.clone(),
+        command: Arc::clone(if is_idle {
+            &layout.idle_command
+        } else {
+            command
+        }),
+        env: Arc::clone(&layout.envs[group]),
+        work_dir: layout.rendered.work_dir.clone(),
         gpus: placement.gpus.clone(),
         millicpu: resources.millicpu,
         mem_bytes: resources.mem_bytes,
-        world_size: count(gang.local_ranks.len()),
-        local_rank: gang.local_ranks[rank],
-        local_world_size: here.map_or(1, |here| here.tasks),
-        node_rank: here.map_or(0, |here| here.rank),
-        node_names: Arc::clone(&gang.node_names),
-        master_addr: gang.master_addr.clone(),
-        master_port: gang.master_port,
-        checkpoint_dir: gang.checkpoint_dir.clone(),
+        world_size: count(layout.local_ranks.len()),
+        local_rank: layout.local_ranks[rank],
+        local_world_size: local.map_or(1, |local| local.tasks),
+        node_rank: local.map_or(0, |local| local.rank),
+        node_names: Arc::clone(&layout.node_names),
+        master_addr: layout.master_addr.clone(),
+        master_port: layout.master_port,
+        checkpoint_dir: layout.checkpoint_dir.clone(),
         checkpoint_keep: spec.checkpoint.keep,
-        resume_from: Arc::clone(&gang.resume_from),
+        resume_from: Arc::clone(&layout.resume_from),
         holders,
         restart_count: restart_count(spec, attempt),
         lost_node: spec.restart.on_lost_node,
         grace_ms: spec.grace_ms,
-        addresses: Arc::clone(&gang.addresses),
-        seats: Arc::clone(&gang.seats),
-        group: GroupOfTask {
-            outsiders: count(outsiders),
-            all: count(world::size(spec, attempt, task)),
-            ..gang.groups[group].clone()
+        addresses: Arc::clone(&layout.addresses),
+        rank_blocks: Arc::clone(&layout.task_runs),
+        group: TaskGroupInfo {
+            rank_offset: count(outsiders),
+            attempt_tasks: count(world::world_size(spec, attempt, task)),
+            ..layout.groups[group].clone()
         },
-        node_gpus: here.map_or_else(Arc::default, |here| Arc::clone(&here.shared_gpus)),
+        node_gpus: local.map_or_else(Arc::default, |local| Arc::clone(&local.shared_gpus)),
         rules: spec.tasks,
         time_limit_ms: spec.time_limit_ms,
-        ports: gang.ports[rank].clone(),
-        element: gang.element,
-        peers: Arc::clone(&gang.peers),
-        setup: gang.filled.setup.clone(),
-        secrets: super::secrets::with_parcel(&gang.secrets, parcel),
-        batch: gang.batch.clone(),
+        ports: layout.ports[rank].clone(),
+        element: layout.element,
+        peers: Arc::clone(&layout.peers),
+        setup: layout.rendered.setup.clone(),
+        secrets: super::secrets::with_script(&layout.secrets, script),
+        batch: layout.batch.clone(),
         submitted_ms: job.submitted_ms,
         origin: spec.origin.clone(),
-        watch: gang.filled.watch.clone(),
+        watch: layout.rendered.watch.clone(),
         usable_millicpu: usable_millicpu(state, spec, task),
         queue: spec.queue.clone(),
         joins: false,
         gradient_compression: spec.gradient_compression,
     };
-    world::for_role(launch, gang, spec, &spec.groups[group])
+    world::apply_role(launch, layout, spec, &spec.groups[group])
 }

@@ -1,64 +1,64 @@
-//! What only a leader has, and what it does now and then.
+//! The leader's in-memory state and its periodic work.
 //!
-//! Everything that only a leader does is a method of [`Leader`], in the file of its concern. Only [`Replica::leader`] makes one, and
-//! only while this master serves: so no such method has to ask who leads.
+//! All leader-only logic is in methods of [`Leader`], spread over the modules by topic. Only [`Replica::leader`]
+//! creates one, and only while this master serves, so those methods need not check for leadership.
 
 use std::collections::BTreeMap;
 
-use berth_raft::Raft;
+use berth_raft::RaftNode;
 use berth_types::{JobId, MasterId};
 
-use super::agents::Agents;
-use super::calls::Calls;
-use super::clock::Clock;
-use super::leadership::Told;
-use super::pools::Pools;
-use super::proposals::Proposals;
-use super::reads::Changes;
-use super::rollout::Findings;
-use super::rounds::Rounds;
-use super::services::Services;
-use super::version::Versions;
+use super::agents::AgentTracker;
+use super::calls::CallRouter;
+use super::clock::MasterClock;
+use super::leadership::AnnouncedPeers;
+use super::pools::PoolManager;
+use super::proposals::ProposalQueue;
+use super::reads::ChangeTracker;
+use super::rollout::RolloutStats;
+use super::rounds::RoundScheduler;
+use super::services::ServiceManager;
+use super::version::MasterVersions;
 use super::{Effect, Replica, ReplicaConfig};
 use berth_state::State;
 use berth_state::command::Command;
 
-/// Node timeouts, time limits and membership are looked at this often.
+/// The interval for checking node timeouts, time limits and membership.
 const SLOW_TICK_MS: u64 = 200;
 
-/// What a master remembers while it leads. The next leader begins without it, so nothing here may be needed to finish an
-/// operation: see `docs/design/leader.md`.
-pub(super) struct Memory {
-    pub(super) agents: Agents,
-    rounds: Rounds,
-    findings: Findings,
-    pools: Pools,
-    services: Services,
-    changes: Changes,
-    /// The next job whose wait is looked at.
-    next_looked_at: JobId,
+/// State that a master keeps only while it leads. The next leader starts without it, so no operation may depend on it
+/// to finish: see `docs/design/leader.md`.
+pub(super) struct LeaderMemory {
+    pub(super) agents: AgentTracker,
+    rounds: RoundScheduler,
+    rollout_stats: RolloutStats,
+    pools: PoolManager,
+    services: ServiceManager,
+    changes: ChangeTracker,
+    /// The next job to check for a long-wait notification.
+    long_wait_cursor: JobId,
     /// New master -> the one it replaces, while the cluster version is too low to log that.
     replacing: BTreeMap<MasterId, MasterId>,
     last_slow_ms: u64,
     last_progress_ms: u64,
 }
 
-impl Memory {
+impl LeaderMemory {
     pub(super) fn new(
         config: &ReplicaConfig,
         state: &State,
         now_ms: u64,
         term: u64,
-        office: u8,
+        tenure: u8,
     ) -> Self {
         Self {
-            agents: Agents::new(state, now_ms),
-            rounds: Rounds::new(),
-            findings: Findings::default(),
-            pools: Pools::new(&config.pools, state, now_ms),
-            services: Services::default(),
-            changes: Changes::new(term, office),
-            next_looked_at: JobId(0),
+            agents: AgentTracker::new(state, now_ms),
+            rounds: RoundScheduler::new(),
+            rollout_stats: RolloutStats::default(),
+            pools: PoolManager::new(&config.pools, state, now_ms),
+            services: ServiceManager::default(),
+            changes: ChangeTracker::new(term, tenure),
+            long_wait_cursor: JobId(0),
             replacing: BTreeMap::new(),
             last_slow_ms: now_ms,
             last_progress_ms: now_ms,
@@ -66,26 +66,26 @@ impl Memory {
     }
 }
 
-/// A master that leads and serves: its [`Memory`], and what it works with of its [`Replica`].
+/// A serving leader: borrows its [`LeaderMemory`] and the parts of the [`Replica`] that it needs.
 pub(super) struct Leader<'r> {
     pub(super) config: &'r ReplicaConfig,
-    pub(super) raft: &'r mut Raft,
+    pub(super) raft: &'r mut RaftNode,
     pub(super) state: &'r State,
     pub(super) applied: u64,
-    pub(super) clock: &'r mut Clock,
+    pub(super) clock: &'r mut MasterClock,
     pub(super) now_ms: u64,
-    pub(super) proposals: &'r mut Proposals,
-    pub(super) calls: &'r mut Calls,
-    pub(super) versions: &'r mut Versions,
-    pub(super) told: &'r Told,
+    pub(super) proposals: &'r mut ProposalQueue,
+    pub(super) calls: &'r mut CallRouter,
+    pub(super) versions: &'r mut MasterVersions,
+    pub(super) announced: &'r AnnouncedPeers,
     pub(super) alarm: Option<&'r str>,
-    pub(super) agents: &'r mut Agents,
-    pub(super) rounds: &'r mut Rounds,
-    pub(super) findings: &'r mut Findings,
-    pub(super) pools: &'r mut Pools,
-    pub(super) services: &'r mut Services,
-    pub(super) changes: &'r mut Changes,
-    pub(super) next_looked_at: &'r mut JobId,
+    pub(super) agents: &'r mut AgentTracker,
+    pub(super) rounds: &'r mut RoundScheduler,
+    pub(super) rollout_stats: &'r mut RolloutStats,
+    pub(super) pools: &'r mut PoolManager,
+    pub(super) services: &'r mut ServiceManager,
+    pub(super) changes: &'r mut ChangeTracker,
+    pub(super) long_wait_cursor: &'r mut JobId,
     pub(super) replacing: &'r mut BTreeMap<MasterId, MasterId>,
     last_slow_ms: &'r mut u64,
     last_progress_ms: &'r mut u64,
@@ -94,18 +94,18 @@ pub(super) struct Leader<'r> {
 impl Replica {
     /// This master as a leader, while it is one.
     pub(super) fn leader(&mut self) -> Option<Leader<'_>> {
-        let Memory {
+        let LeaderMemory {
             agents,
             rounds,
-            findings,
+            rollout_stats,
             pools,
             services,
             changes,
-            next_looked_at,
+            long_wait_cursor,
             replacing,
             last_slow_ms,
             last_progress_ms,
-        } = self.lead.as_mut()?;
+        } = self.leader_memory.as_mut()?;
         Some(Leader {
             config: &self.config,
             raft: &mut self.raft,
@@ -116,31 +116,35 @@ impl Replica {
             proposals: &mut self.proposals,
             calls: &mut self.calls,
             versions: &mut self.versions,
-            told: &self.told,
+            announced: &self.announced,
             alarm: self.alarm.violation.as_deref(),
             agents,
             rounds,
-            findings,
+            rollout_stats,
             pools,
             services,
             changes,
-            next_looked_at,
+            long_wait_cursor,
             replacing,
             last_slow_ms,
             last_progress_ms,
         })
     }
 
-    /// Has something done that only a leader does. Any other master does nothing.
-    pub(super) fn if_leading<T: Default>(&mut self, act: impl FnOnce(&mut Leader<'_>) -> T) -> T {
-        let done = self.leader().map(|mut leader| act(&mut leader));
-        done.unwrap_or_default()
+    /// Runs `action` if this master is the serving leader, and otherwise returns the default value.
+    pub(super) fn if_leading<T: Default>(
+        &mut self,
+        action: impl FnOnce(&mut Leader<'_>) -> T,
+    ) -> T {
+        let result = self.leader().map(|mut leader| action(&mut leader));
+        result.unwrap_or_default()
     }
 }
 
 impl Leader<'_> {
     pub(super) fn on_tick(&mut self, out: &mut Vec<Effect>) {
-        // At once: until then what older masters could not apply is not recorded, such as a GPU's error.
+        // Raise the version without delay: until then, commands that older masters cannot apply, such as GPU errors,
+        // are dropped.
         self.raise_version();
         let now_ms = self.now_ms;
         if now_ms < *self.last_slow_ms + SLOW_TICK_MS {
@@ -150,37 +154,39 @@ impl Leader<'_> {
         if *self.last_progress_ms + self.config.progress_every_ms <= now_ms {
             *self.last_progress_ms = now_ms;
             self.propose_progress();
-            self.propose_figures();
+            self.propose_metrics();
             self.propose_usage();
-            self.compare_all_copies();
+            self.reconcile_all_copies();
         }
-        self.keep_time();
-        self.tend_rollout();
-        self.clock.yield_office(self.raft);
-        self.take_census();
-        self.watch_nodes();
-        self.end_waits();
-        self.watch_health();
-        self.watch_reboots();
-        self.watch_pace();
-        self.watch_notices();
-        self.watch_generations();
-        self.watch_standbys();
-        self.watch_waits();
-        self.tend_services();
+        self.log_timestamp();
+        self.advance_rollout();
+        self.clock.transfer_if_skewed(self.raft);
+        self.advance_census();
+        self.poll_liveness();
+        self.end_node_waits();
+        self.poll_health();
+        self.poll_reboots();
+        self.poll_step_rates();
+        self.poll_notices();
+        self.poll_regroups();
+        self.poll_standbys();
+        self.poll_long_waits();
+        self.reconcile_services();
         self.expire_role_starts();
         let knows_all_tasks = !self.awaits_inventories();
         if knows_all_tasks {
-            self.watch_stragglers();
+            self.poll_speculation();
             self.replace_lost_tasks();
         }
-        self.ask_for_copies();
+        self.request_copies();
         self.expire_attempts();
-        if (self.state.windows.values()).any(|window| window.renewed(self.now_ms).is_some()) {
+        if (self.state.node_reservations.values())
+            .any(|reservation| reservation.next_occurrence(self.now_ms).is_some())
+        {
             self.proposals.push(Command::RenewWindows, None);
         }
         if knows_all_tasks {
-            self.tend_pools(out);
+            self.reconcile_pools(out);
         }
         self.advance_members(out);
     }

@@ -1,27 +1,27 @@
-//! Who leads: when this master begins to serve and when it stops, and who is told of that and of the other masters.
+//! Starts and stops serving as the leader, and announces changes of leader and membership.
 
-use berth_raft::Raft;
+use berth_raft::RaftNode;
 use berth_types::{MasterId, MasterInfo};
 
-use super::clock::Office;
-use super::leader::Memory;
+use super::clock::TakeoverStatus;
+use super::leader::LeaderMemory;
 use super::{Effect, Replica};
 use berth_state::Revocations;
 use berth_state::command::Command;
 
-/// What the shell and agents were told last.
+/// The leader, masters and revocations last announced to the shell and the agents.
 #[derive(Default)]
-pub(super) struct Told {
-    /// Leader, term, whether this master serves.
-    office: (Option<MasterId>, u64, bool),
+pub(super) struct AnnouncedPeers {
+    /// `(leader, term, whether this master serves)`.
+    leadership: (Option<MasterId>, u64, bool),
     /// All masters, learners included.
     pub(super) masters: Vec<(MasterId, MasterInfo)>,
     revoked: Revocations,
 }
 
-impl Told {
+impl AnnouncedPeers {
     /// Where the leader listens, if that is another master.
-    pub(super) fn leader(&self, raft: &Raft) -> Option<MasterInfo> {
+    pub(super) fn leader(&self, raft: &RaftNode) -> Option<MasterInfo> {
         let leader = raft.leader().filter(|id| *id != raft.id())?;
         let mut masters = self.masters.iter();
         let found = masters.find(|(id, _)| id.0 == leader);
@@ -31,45 +31,45 @@ impl Told {
 
 impl Replica {
     /// True while another master leads.
-    pub(super) fn follows(&self) -> bool {
+    pub(super) fn is_follower(&self) -> bool {
         let leader = self.raft.leader();
         leader.is_some_and(|id| id != self.config.id.0)
     }
 
-    /// Compares Raft's role with what this replica does. True if something changed.
-    pub(super) fn follow_leadership(&mut self, out: &mut Vec<Effect>) -> bool {
-        let caught_up = self.raft.ready_to_lead() && self.applied >= self.raft.commit();
+    /// Starts or stops serving to match the Raft role. Returns whether anything changed.
+    pub(super) fn sync_leadership(&mut self, out: &mut Vec<Effect>) -> bool {
+        let caught_up = self.raft.is_ready_to_lead() && self.applied >= self.raft.commit_index();
         let mut changed = false;
-        if !self.raft.ready_to_lead() {
+        if !self.raft.is_ready_to_lead() {
             self.bootstrapping = false;
             self.clock.on_deposed();
             self.stop_serving("leadership has moved", out);
-        } else if self.lead.is_some() && self.must_set_time() {
+        } else if self.leader_memory.is_some() && self.must_set_time() {
             self.stop_serving("the cluster's time is being set", out);
-        } else if self.lead.is_none() && caught_up && self.state.cluster_id != 0 {
-            let office = self.take_office();
-            changed = !matches!(office, Office::Waits);
-            if let Office::Taken = office {
-                self.versions.forget();
-                self.offices = self.offices.wrapping_add(1);
+        } else if self.leader_memory.is_none() && caught_up && self.state.cluster_id != 0 {
+            let takeover = self.try_take_over();
+            changed = !matches!(takeover, TakeoverStatus::Waiting);
+            if let TakeoverStatus::Ready = takeover {
+                self.versions.reset();
+                self.tenures = self.tenures.wrapping_add(1);
                 let term = self.raft.term();
-                self.lead = Some(Memory::new(
+                self.leader_memory = Some(LeaderMemory::new(
                     &self.config,
                     &self.state,
                     self.now_ms,
                     term,
-                    self.offices,
+                    self.tenures,
                 ));
             }
         }
-        let now = (
+        let current = (
             self.raft.leader().map(MasterId),
             self.raft.term(),
-            self.lead.is_some(),
+            self.leader_memory.is_some(),
         );
-        if now != self.told.office {
-            self.told.office = now;
-            let (leader, term, is_self) = now;
+        if current != self.announced.leadership {
+            self.announced.leadership = current;
+            let (leader, term, is_self) = current;
             let leader =
                 leader.map(|id| (id, self.state.masters.get(&id).cloned().unwrap_or_default()));
             out.push(Effect::LeaderChanged {
@@ -78,12 +78,12 @@ impl Replica {
                 is_self,
             });
             self.reroute(out);
-            // Rerouting has emptied the queue of commands, a bootstrap that waits there included.
-            self.bootstrapping &= self.lead.is_some();
+            // Rerouting has emptied the command queue, including any queued bootstrap.
+            self.bootstrapping &= self.leader_memory.is_some();
             changed = true;
         }
-        // Last: nothing above may drop what is queued here.
-        if self.raft.ready_to_lead()
+        // Queue the bootstrap last, so that nothing above drops it.
+        if self.raft.is_ready_to_lead()
             && self.state.cluster_id == 0
             && caught_up
             && !self.bootstrapping
@@ -103,19 +103,19 @@ impl Replica {
         changed
     }
 
-    /// Lets the agents go; they connect again to whoever serves.
+    /// Drops the leader's memory and disconnects the agents, which reconnect to the next leader.
     fn stop_serving(&mut self, reason: &str, out: &mut Vec<Effect>) {
-        let Some(memory) = self.lead.take() else {
+        let Some(memory) = self.leader_memory.take() else {
             return;
         };
-        // From here on this master's time is the wall clock's again.
-        self.read_clock();
-        let leader = self.told.leader(&self.raft);
+        // A master that does not serve uses its wall clock.
+        self.update_now();
+        let leader = self.announced.leader(&self.raft);
         memory.agents.close_all(reason, leader.as_ref(), out);
     }
 
-    /// Tells the shell and agents whom to talk to, if that has changed.
-    pub(super) fn tell_peers(&mut self, out: &mut Vec<Effect>) {
+    /// Announces the masters and revocations to the shell and the agents, if they have changed.
+    pub(super) fn announce_peers(&mut self, out: &mut Vec<Effect>) {
         let masters: Vec<_> = match (&self.config.bootstrap, self.state.masters.is_empty()) {
             (Some(bootstrap), true) => bootstrap.masters.clone(),
             _ => self
@@ -126,17 +126,17 @@ impl Replica {
                 .collect(),
         };
         let revoked = &self.state.certificates.revoked;
-        let mut has_news = !revoked.ptr_eq(&self.told.revoked);
-        if has_news {
-            self.told.revoked = revoked.clone();
+        let mut has_changed = !revoked.ptr_eq(&self.announced.revoked);
+        if has_changed {
+            self.announced.revoked = revoked.clone();
         }
-        if masters != self.told.masters {
-            self.told.masters.clone_from(&masters);
+        if masters != self.announced.masters {
+            self.announced.masters.clone_from(&masters);
             out.push(Effect::MastersChanged(masters));
-            has_news = true;
+            has_changed = true;
         }
-        if has_news {
-            self.if_leading(|leader| leader.agents.tell_peers());
+        if has_changed {
+            self.if_leading(|leader| leader.agents.broadcast_peers());
         }
     }
 }

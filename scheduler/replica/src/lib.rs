@@ -1,19 +1,20 @@
-//! The glue: Raft, the replicated state, the planner, clients and agents in one deterministic step.
+//! A master without I/O: combines Raft, the replicated state, the planner, clients and agents in one deterministic
+//! step.
 //!
-//! [`Replica::step_all`] takes `now` and a batch of [`Input`]s and appends [`Effect`]s. What must wait for the disk is
-//! withheld here (by the Raft facade) until [`Input::Persisted`], so a shell may carry out effects in any order.
+//! [`Replica::step_all`] takes the time and a batch of [`Input`]s, and appends [`Effect`]s for a shell (the daemon or
+//! the simulator) to execute. Effects that must wait for the disk are withheld until [`Input::Persisted`], so the shell
+//! may execute them in any order.
+//!
+//! Every master takes part in Raft, applies the log and forwards calls, in methods of [`Replica`]. Leader-only logic is
+//! in methods of `Leader`, which exists only while the master serves.
 //!
 //! ```text
 //! Following --elected, own term committed--> Leading (agents, rounds, calls are served here)
 //!     ^----------------leadership lost--------------'          any fatal error --> Stopped
 //! ```
-//! What every master does is a method of [`Replica`]: it takes part in Raft, applies the log and passes calls on. What only a leader
-//! does is a method of `Leader`, which a replica has to give only while it serves (`leader`).
+//! A write passes through `calls`, `commands`, `proposals` and `entries`; a read through `calls` and `reads`.
 //!
-//! Each concern is one file: `leadership` (who leads), `calls` (clients), `proposals` (commands on their way), `entries` (commands
-//! that are applied), `commands` (what calls ask for), `reads`, `agents`, `rounds` (planning), `pools` (nodes that come and go), `members` (masters),
-//! `rollout` (the learned policy), `services` (their gateways and replicas), `version` (what all masters can apply), `clock` (which time it is), `disk` (one that hangs),
-//! `snapshots`, `alarm` (broken invariants).
+//! The leader's control loops are in `rounds` (scheduling), `agents`, `pools`, `services`, `members` and `rollout`.
 
 pub mod stragglers;
 
@@ -47,44 +48,41 @@ mod snapshots;
 mod submission;
 mod version;
 
-use berth_raft::{Raft, Ready, Recovered, Snapshot, Status};
+use berth_raft::{RaftNode, RaftReady, RaftSnapshot, RaftStatus, RecoveredLog};
 use berth_types::MasterId;
 use thiserror::Error;
 
-pub use calls::Origin;
+pub use calls::CallOrigin;
 pub use clock::{ClockReport, MAX_CLOCK_DIFFERENCE_MS};
 pub use config::{Bootstrap, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input};
 pub use peer::{PeerDecodeError, PeerMessage};
-pub use pools::{GIVEN_BACK, PoolConfig, ProviderRequest};
-pub use reads::{Cost, Read};
-pub use services::{Learnt, history_of, learnt_of};
-pub use submission::MAX_WORKFLOW_FAULTS;
+pub use pools::{PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
+pub use reads::{PreparedRead, ReadCost};
+pub use services::{LearnedScaling, learned_scaling, request_history};
+pub use submission::MAX_WORKFLOW_ERRORS;
 
-use agents::Hello;
+use agents::SessionHello;
 use berth_state::State;
 use berth_state::codec;
-use calls::Calls;
-use clock::Clock;
-use disk::Disk;
-use leader::Memory;
-use leadership::Told;
-use membership::hand_over;
-use proposals::Proposals;
-use version::Versions;
+use calls::CallRouter;
+use clock::MasterClock;
+use disk::DiskWatchdog;
+use leader::LeaderMemory;
+use leadership::AnnouncedPeers;
+use membership::transfer_to_best_voter;
+use proposals::ProposalQueue;
+use version::MasterVersions;
 
 /// Why a replica could not start.
 #[derive(Debug, Error)]
 pub enum ReplicaError {
-    /// The log or its settings.
+    /// The Raft log or its settings are unusable.
     #[error("the log cannot be used")]
     Raft(#[from] berth_raft::RaftError),
-    /// The snapshot.
     #[error("the snapshot at index {index} cannot be read")]
     Snapshot {
-        /// Where it stands.
         index: u64,
-        /// Why.
         #[source]
         source: codec::CodecError,
     },
@@ -93,34 +91,34 @@ pub enum ReplicaError {
 /// One master's replica. See the [module](self).
 pub struct Replica {
     config: ReplicaConfig,
-    raft: Raft,
+    raft: RaftNode,
     state: State,
     applied: u64,
-    clock: Clock,
-    /// State time as it goes on; see `clock`.
+    clock: MasterClock,
+    /// The current state time; see `clock`.
     now_ms: u64,
-    /// What it remembers while it leads and serves.
-    lead: Option<Memory>,
+    /// `Some` while this master leads and serves.
+    leader_memory: Option<LeaderMemory>,
     /// How often this master has begun to serve as the leader.
-    offices: u8,
-    proposals: Proposals,
-    disk: Disk,
-    calls: Calls,
-    versions: Versions,
-    told: Told,
+    tenures: u8,
+    proposals: ProposalQueue,
+    disk: DiskWatchdog,
+    calls: CallRouter,
+    versions: MasterVersions,
+    announced: AnnouncedPeers,
     /// Index at which a snapshot is being encoded.
-    snapshot_at: Option<u64>,
+    snapshot_index: Option<u64>,
     bootstrapping: bool,
-    /// Found by this master's own check: stops its planning.
-    alarm: alarm::Alarm,
+    /// A broken invariant found here stops this master's planning.
+    alarm: alarm::InvariantAlarm,
     stopped: Option<String>,
 }
 
 impl Replica {
-    /// A replica from what its disk remembers. The effects are to be carried out before the first step.
+    /// Restores a replica from its persisted data. The returned effects must be executed before the first step.
     pub fn new(
         config: ReplicaConfig,
-        mut recovered: Recovered,
+        mut recovered: RecoveredLog,
     ) -> Result<(Replica, Vec<Effect>), ReplicaError> {
         if let (true, true, Some(bootstrap)) = (
             recovered.is_blank(),
@@ -128,47 +126,47 @@ impl Replica {
             &config.bootstrap,
         ) {
             recovered.membership =
-                berth_raft::Membership::of_voters(bootstrap.masters.iter().map(|(id, _)| id.0));
+                berth_raft::Membership::from_voters(bootstrap.masters.iter().map(|(id, _)| id.0));
         }
         let (mut state, mut applied) = (State::new(), 0);
-        if let Some(Snapshot { meta, data }) = &recovered.snapshot {
+        if let Some(RaftSnapshot { meta, data }) = &recovered.snapshot {
             let index = meta.index;
             state = codec::decode_state(data)
                 .map_err(|source| ReplicaError::Snapshot { index, source })?;
             applied = index;
         }
-        let raft_config = berth_raft::Config {
+        let raft_config = berth_raft::RaftConfig {
             id: config.id.0,
             seed: config.seed,
             election_ticks: config.election_ticks,
             heartbeat_ticks: config.heartbeat_ticks,
-            ..berth_raft::Config::default()
+            ..berth_raft::RaftConfig::default()
         };
-        let raft = Raft::new(raft_config, recovered)?;
-        let calls = Calls::new(config.proposer);
-        let proposals = Proposals::new(config.proposer, state.cluster_version);
+        let raft = RaftNode::new(raft_config, recovered)?;
+        let calls = CallRouter::new(config.proposer);
+        let proposals = ProposalQueue::new(config.proposer, state.cluster_version);
         let mut replica = Replica {
             config,
             raft,
             state,
             applied,
-            clock: Clock::default(),
+            clock: MasterClock::default(),
             now_ms: 0,
-            lead: None,
-            offices: 0,
+            leader_memory: None,
+            tenures: 0,
             proposals,
-            disk: Disk::default(),
+            disk: DiskWatchdog::default(),
             calls,
-            versions: Versions::default(),
-            told: Told::default(),
-            snapshot_at: None,
+            versions: MasterVersions::default(),
+            announced: AnnouncedPeers::default(),
+            snapshot_index: None,
             bootstrapping: false,
-            alarm: alarm::Alarm::default(),
+            alarm: alarm::InvariantAlarm::default(),
             stopped: None,
         };
         let mut out = Vec::new();
-        replica.tell_peers(&mut out);
-        replica.settle(&mut out);
+        replica.announce_peers(&mut out);
+        replica.run_until_idle(&mut out);
         Ok((replica, out))
     }
 
@@ -182,50 +180,50 @@ impl Replica {
         self.applied
     }
 
-    /// How Raft is doing.
-    pub fn status(&self) -> Status {
+    /// The Raft status.
+    pub fn status(&self) -> RaftStatus {
         self.raft.status()
     }
 
     /// True while this master leads and serves.
     pub fn is_serving(&self) -> bool {
-        self.lead.is_some()
+        self.leader_memory.is_some()
     }
 
-    /// Why it stopped for good, if it has.
+    /// The reason, if the replica has stopped permanently.
     pub fn stopped(&self) -> Option<&str> {
         self.stopped.as_deref()
     }
 
     /// Hands leadership to another master, before a planned stop.
-    pub fn step_aside(&mut self, effects: &mut Vec<Effect>) {
-        if self.lead.is_some() {
-            hand_over(&mut self.raft, |_| true);
-            self.settle(effects);
+    pub fn step_down(&mut self, effects: &mut Vec<Effect>) {
+        if self.leader_memory.is_some() {
+            transfer_to_best_voter(&mut self.raft, |_| true);
+            self.run_until_idle(effects);
         }
     }
 
-    /// One input; see [`Replica::step_all`].
+    /// Processes one input; see [`Replica::step_all`].
     pub fn step(&mut self, now_ms: u64, input: Input, effects: &mut Vec<Effect>) {
         self.step_all(now_ms, [input], effects);
     }
 
-    /// Takes a batch of inputs and appends what is to be done. A batch shares log entries and flushes. `now_ms` must run evenly,
-    /// whatever happens to the machine's clock ([`Input::WallClock`]).
+    /// Processes a batch of inputs, which share log entries and flushes, and appends the effects. `now_ms` must be
+    /// monotonic and unaffected by wall-clock steps ([`Input::WallClock`]).
     pub fn step_all(
         &mut self,
         now_ms: u64,
         inputs: impl IntoIterator<Item = Input>,
         effects: &mut Vec<Effect>,
     ) {
-        self.pass_time(now_ms);
+        self.advance_clock(now_ms);
         for input in inputs {
             if self.stopped.is_some() {
                 return;
             }
             self.on_input(input, effects);
         }
-        self.settle(effects);
+        self.run_until_idle(effects);
     }
 
     fn on_input(&mut self, input: Input, out: &mut Vec<Effect>) {
@@ -240,7 +238,7 @@ impl Replica {
             Input::SnapshotSent { to, ok } => self.raft.report_snapshot(to.0, ok),
             Input::Persisted(number) => {
                 self.disk.on_persisted(number);
-                if let Err(error) = self.raft.persisted(number) {
+                if let Err(error) = self.raft.on_persisted(number) {
                     self.stop(error.to_string(), out);
                 }
             }
@@ -252,17 +250,17 @@ impl Replica {
                 incarnation,
                 cluster_id,
                 inventory,
-                most_tasks,
+                max_tasks,
                 machine,
             } => {
                 self.on_agent_connected(
                     session,
-                    Hello {
+                    SessionHello {
                         spec,
                         incarnation,
                         cluster_id,
                         inventory,
-                        most_tasks,
+                        max_tasks,
                         machine,
                     },
                     out,
@@ -275,8 +273,8 @@ impl Replica {
             Input::PolicyAnswer { round, plan } => {
                 self.if_leading(|leader| leader.on_policy_answer(round, plan));
             }
-            Input::Provided { node, wanted, ok } => {
-                self.if_leading(|leader| leader.on_provided(&node, wanted, ok));
+            Input::Provided { node, request, ok } => {
+                self.if_leading(|leader| leader.on_provider_result(&node, request, ok));
             }
             Input::StateChecked(violation) => self.on_state_checked(violation),
             Input::SnapshotTaken { index, data } => self.on_snapshot_taken(index, data, out),
@@ -298,39 +296,38 @@ impl Replica {
                 request,
             } => self.on_forward(from, (id, layout), request, out),
             PeerMessage::Answer { id, response, .. } => self.on_answer(id, response, out),
-            PeerMessage::Version { version } => self.versions.on_told(from, version),
-            PeerMessage::Clock { now_ms } => self.clock.on_told(from, now_ms),
+            PeerMessage::Version { version } => self.versions.on_report(from, version),
+            PeerMessage::Clock { now_ms } => self.clock.on_peer_clock(from, now_ms),
         }
     }
 
     fn on_tick(&mut self, out: &mut Vec<Effect>) {
         self.raft.tick();
         self.tick_calls(out);
-        self.tell_version(out);
-        self.tell_clock(out);
-        self.watch_disk();
-        self.ask_for_check(out);
+        self.report_version(out);
+        self.broadcast_clock(out);
+        self.poll_disk();
+        self.request_state_check(out);
         self.if_leading(|leader| leader.on_tick(out));
     }
 
-    /// Does everything that is due until nothing is.
-    fn settle(&mut self, out: &mut Vec<Effect>) {
+    fn run_until_idle(&mut self, out: &mut Vec<Effect>) {
         while self.stopped.is_none() {
             self.if_leading(|leader| leader.propose_reports());
-            let mut busy = self.propose_queued();
-            busy |= self.if_leading(|leader| leader.ask_reads());
+            let mut progressed = self.propose_queued();
+            progressed |= self.if_leading(|leader| leader.request_read_index());
             let ready = self.raft.ready();
-            busy |= !ready.is_empty();
+            progressed |= !ready.is_empty();
             self.on_ready(ready, out);
             if let Some(reason) = self.raft.failure() {
                 let reason = reason.to_owned();
                 self.stop(reason, out);
                 return;
             }
-            busy |= self.follow_leadership(out);
+            progressed |= self.sync_leadership(out);
             self.if_leading(|leader| leader.answer_reads(out));
-            busy |= self.if_leading(|leader| leader.start_round(out));
-            if !busy {
+            progressed |= self.if_leading(|leader| leader.start_round(out));
+            if !progressed {
                 break;
             }
         }
@@ -338,7 +335,7 @@ impl Replica {
         self.maybe_snapshot(out);
     }
 
-    fn on_ready(&mut self, ready: Ready, out: &mut Vec<Effect>) {
+    fn on_ready(&mut self, ready: RaftReady, out: &mut Vec<Effect>) {
         for message in ready.messages {
             let to = MasterId(message.to);
             out.push(Effect::SendPeer {
@@ -347,11 +344,11 @@ impl Replica {
             });
         }
         if let Some(persist) = ready.persist {
-            self.disk.on_given(&persist, self.clock.steady_ms);
+            self.disk.on_submitted(&persist, self.clock.steady_ms);
             out.push(Effect::Persist(persist));
         }
         if let Some(snapshot) = ready.install {
-            self.install(snapshot, out);
+            self.install_snapshot(snapshot, out);
         }
         for entry in ready.committed {
             if self.stopped.is_some() {
@@ -367,7 +364,7 @@ impl Replica {
     fn stop(&mut self, reason: String, out: &mut Vec<Effect>) {
         if self.stopped.is_none() {
             self.raft.stop(reason.clone());
-            if let Some(memory) = self.lead.take() {
+            if let Some(memory) = self.leader_memory.take() {
                 let reason = "this master has stopped";
                 memory.agents.close_all(reason, None, out);
             }

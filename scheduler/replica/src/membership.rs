@@ -1,4 +1,4 @@
-//! Masters join, gain their vote, and leave, while the cluster runs.
+//! Adds, promotes and removes masters while the cluster runs.
 //!
 //! ```text
 //! add: AddLearner (with its address) --caught up--> Promote --(replace)--> Remove of the one replaced
@@ -7,18 +7,18 @@
 //! leadership, and the next one removes it. Below cluster version 18, only the leader knows whom a new master replaces.
 
 use berth_api::{Request, Response};
-use berth_raft::{MembershipChange, PeerProgress, ProposeError, Raft};
+use berth_raft::{MembershipChange, PeerProgress, ProposeError, RaftNode};
 use berth_types::{ApiError, ErrorKind, MasterId, MasterInfo};
 
 use super::Effect;
 use super::leader::Leader;
-use super::proposals::Waiter;
+use super::proposals::PendingCall;
 use berth_state::State;
 use berth_state::command::{Command, RELEASE_0_5};
 use berth_state::operations::OperationStep;
 
-/// A learner whose log ends at most so far behind may vote: it will not hold up commits.
-const CAUGHT_UP_ENTRIES: u64 = 500;
+/// A learner that lags by at most this many entries may vote, since it will not hold up commits.
+const MAX_PROMOTION_LAG: u64 = 500;
 
 fn no_such_master(id: MasterId) -> Response {
     Response::Error(ApiError::new(
@@ -29,7 +29,7 @@ fn no_such_master(id: MasterId) -> Response {
     ))
 }
 
-fn refused(reason: &str, message: String, hint: &str) -> Response {
+fn precondition_error(reason: &str, message: String, hint: &str) -> Response {
     Response::Error(ApiError::new(
         ErrorKind::FailedPrecondition,
         reason,
@@ -38,7 +38,7 @@ fn refused(reason: &str, message: String, hint: &str) -> Response {
     ))
 }
 
-fn retire(id: MasterId, successor: Option<MasterId>) -> Command {
+fn retire_command(id: MasterId, successor: Option<MasterId>) -> Command {
     Command::RecordOperation(OperationStep::RetireMaster { id, successor })
 }
 
@@ -65,20 +65,29 @@ pub(super) fn upgrade_warning(state: &State, request: &Request) -> String {
     }
 }
 
-/// Moves leadership to the voter that is furthest of those in contact that fit, if there is one.
-pub(super) fn hand_over(raft: &mut Raft, fits: impl Fn(&PeerProgress) -> bool) {
+/// Transfers leadership to the most up-to-date voter that is reachable and eligible, if any.
+pub(super) fn transfer_to_best_voter(
+    raft: &mut RaftNode,
+    is_eligible: impl Fn(&PeerProgress) -> bool,
+) {
     let status = raft.status();
-    let able =
-        |p: &&PeerProgress| p.recent_active && status.membership.voters.contains(&p.id) && fits(p);
-    if let Some(best) = status.peers.iter().filter(able).max_by_key(|p| p.matched) {
+    let is_candidate = |peer: &&PeerProgress| {
+        peer.recent_active && status.membership.voters.contains(&peer.id) && is_eligible(peer)
+    };
+    if let Some(best) = status
+        .peers
+        .iter()
+        .filter(is_candidate)
+        .max_by_key(|peer| peer.matched)
+    {
         raft.transfer_leader(best.id);
     }
 }
 
 impl Leader<'_> {
-    /// A client adds or removes a master.
-    pub(super) fn change_members(&mut self, call: Waiter, out: &mut Vec<Effect>) {
-        let verdict = match &call.request {
+    /// Handles a client's request to add or remove a master.
+    pub(super) fn change_members(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
+        let result = match &call.request {
             // The new master was added earlier, so only the removal is left.
             Request::AddMaster {
                 id,
@@ -91,13 +100,15 @@ impl Leader<'_> {
                 // A repeated call would be logged behind the removal, and be refused.
                 && self.state.operations.retiring.get(old) != Some(&Some(*id)) =>
             {
-                return self.proposals.push(retire(*old, Some(*id)), Some(call));
+                return self
+                    .proposals
+                    .push(retire_command(*old, Some(*id)), Some(call));
             }
             Request::AddMaster { id, info, replaces } => self.add_master(*id, info, *replaces),
             Request::RemoveMaster { id } => self.remove_master(*id),
             _ => return,
         };
-        match verdict {
+        match result {
             Ok(change) if change.change == MembershipChange::Remove(self.config.id.0) => {
                 self.remove_self(call, out)
             }
@@ -111,9 +122,10 @@ impl Leader<'_> {
     }
 
     /// The next leader removes this master, and answers the call.
-    fn remove_self(&mut self, call: Waiter, out: &mut Vec<Effect>) {
+    fn remove_self(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
         if self.logs_operations() {
-            self.proposals.push(retire(self.config.id, None), None);
+            self.proposals
+                .push(retire_command(self.config.id, None), None);
             self.calls.park(call);
         } else {
             self.transfer_leadership();
@@ -125,9 +137,9 @@ impl Leader<'_> {
     fn transfer_leadership(&mut self) {
         let stays =
             |id| !self.state.operations.retiring.contains_key(&id) && self.clock.agrees_with(id);
-        hand_over(self.raft, |peer| stays(MasterId(peer.id)));
+        transfer_to_best_voter(self.raft, |peer| stays(MasterId(peer.id)));
         if self.raft.status().transferring_to.is_none() {
-            hand_over(self.raft, |_| true);
+            transfer_to_best_voter(self.raft, |_| true);
         }
     }
 
@@ -155,29 +167,30 @@ impl Leader<'_> {
         id: MasterId,
         info: &MasterInfo,
         replaces: Option<MasterId>,
-    ) -> Result<Change, Response> {
+    ) -> Result<MembershipProposal, Response> {
         let members = self.raft.membership();
         if id.0 == 0 {
-            return Err(refused(
+            return Err(precondition_error(
                 "BAD_MASTER_ID",
                 "0 is not a valid master id".into(),
                 "choose a number that was never used",
             ));
         }
-        if let Some(known) = self.state.masters.get(&id) {
-            let text = format!("master {id} is a member already, at {}", known.address);
+        if let Some(member) = self.state.masters.get(&id) {
+            let text = format!("master {id} is a member already, at {}", member.address);
             let joined = Response::Done(format!("{text}; nothing to do"));
-            let clash = || refused("MASTER_EXISTS", text, "choose an id that was never used");
-            return Err(if known == info { joined } else { clash() });
+            let clash =
+                || precondition_error("MASTER_EXISTS", text, "choose an id that was never used");
+            return Err(if member == info { joined } else { clash() });
         }
         if self
             .state
             .masters
             .values()
-            .any(|known| known.address == info.address)
+            .any(|member| member.address == info.address)
         {
             let text = format!("{} belongs to a member already", info.address);
-            return Err(refused(
+            return Err(precondition_error(
                 "ADDRESS_IN_USE",
                 text,
                 "remove that master first, or choose another address",
@@ -186,28 +199,32 @@ impl Leader<'_> {
         if let Some(old) = replaces.filter(|old| !members.contains(old.0)) {
             return Err(no_such_master(old));
         }
-        let set = Command::SetMaster {
+        let set_master = Command::SetMaster {
             id,
             info: Some(info.clone()),
         };
         let retirement = replaces
             .filter(|_| self.logs_operations())
-            .map(|old| retire(old, Some(id)));
-        Ok(Change {
+            .map(|old| retire_command(old, Some(id)));
+        Ok(MembershipProposal {
             change: MembershipChange::AddLearner(id.0),
-            commands: [set].into_iter().chain(retirement).collect(),
+            commands: [set_master].into_iter().chain(retirement).collect(),
         })
     }
 
     #[expect(clippy::result_large_err, reason = "masters change rarely")]
-    fn remove_master(&self, id: MasterId) -> Result<Change, Response> {
+    fn remove_master(&self, id: MasterId) -> Result<MembershipProposal, Response> {
         let members = self.raft.membership();
         if !members.contains(id.0) {
             return Err(no_such_master(id));
         }
         if members.voters == [id.0] {
             let text = format!("master {id} is the only one that votes");
-            return Err(refused("LAST_MASTER", text, "add another master first"));
+            return Err(precondition_error(
+                "LAST_MASTER",
+                text,
+                "add another master first",
+            ));
         }
         // A leader's removal was checked when it was logged. Its successor may not have heard from all voters yet.
         let is_checked = self.state.operations.retiring.get(&id) == Some(&None);
@@ -220,19 +237,24 @@ impl Leader<'_> {
             );
             return Err(Response::Error(error));
         }
-        Ok(Change {
+        Ok(MembershipProposal {
             change: MembershipChange::Remove(id.0),
             commands: vec![Command::SetMaster { id, info: None }],
         })
     }
 
-    fn propose_change(&mut self, change: Change, call: Option<Waiter>, out: &mut Vec<Effect>) {
+    fn propose_change(
+        &mut self,
+        change: MembershipProposal,
+        call: Option<PendingCall>,
+        out: &mut Vec<Effect>,
+    ) {
         let commands = change.commands;
-        let waits = !commands.is_empty();
-        let entry = self.proposals.entry(self.now_ms, commands);
+        let has_commands = !commands.is_empty();
+        let entry = self.proposals.next_entry(self.now_ms, commands);
         let encoded = self.proposals.encode(&entry);
         match self.raft.propose_membership(change.change, encoded) {
-            Ok(()) if waits => {
+            Ok(()) if has_commands => {
                 if let Some(Request::AddMaster {
                     id,
                     replaces: Some(old),
@@ -249,7 +271,7 @@ impl Leader<'_> {
                 let Some(call) = call else { return };
                 let response = match error {
                     ProposeError::Invalid(text) => {
-                        refused("BAD_MEMBERSHIP_CHANGE", text, "list the masters first")
+                        precondition_error("BAD_MEMBERSHIP_CHANGE", text, "list the masters first")
                     }
                     other => Response::Error(ApiError::new(
                         ErrorKind::Unavailable,
@@ -263,19 +285,21 @@ impl Leader<'_> {
         }
     }
 
-    /// Gives learners that have caught up their vote, and removes retiring masters.
+    /// Promotes learners that have caught up, and removes retiring masters.
     pub(super) fn advance_members(&mut self, out: &mut Vec<Effect>) {
-        if !self.raft.may_change_membership() {
+        if !self.raft.can_change_membership() {
             return;
         }
         let status = self.raft.status();
-        let ready = |id: &&u64| {
-            let peer = status.peers.iter().find(|p| p.id == **id);
-            peer.is_some_and(|p| p.recent_active && p.matched > 0 && p.lag <= CAUGHT_UP_ENTRIES)
+        let is_caught_up = |id: &&u64| {
+            let peer = status.peers.iter().find(|peer| peer.id == **id);
+            peer.is_some_and(|peer| {
+                peer.recent_active && peer.matched > 0 && peer.lag <= MAX_PROMOTION_LAG
+            })
         };
-        if let Some(id) = status.membership.learners.iter().find(ready) {
+        if let Some(id) = status.membership.learners.iter().find(is_caught_up) {
             self.propose_change(
-                Change {
+                MembershipProposal {
                     change: MembershipChange::Promote(*id),
                     commands: Vec::new(),
                 },
@@ -308,7 +332,7 @@ impl Leader<'_> {
 }
 
 /// A change of Raft's membership, and the commands that share its entry.
-struct Change {
+struct MembershipProposal {
     change: MembershipChange,
     commands: Vec<Command>,
 }

@@ -1,21 +1,21 @@
-//! Operators' orders about nodes and GPUs: health, reboots and removal.
+//! Operators' requests about nodes and GPUs: quarantine, reboot and removal.
 
 use berth_types::{ApiError, ErrorKind, HealthOrder, NodeChange};
 
 use super::leader::Leader;
-use berth_state::command::{Command, NodeOrder};
+use berth_state::command::{Command, NodeCommand};
 
 impl Leader<'_> {
-    /// The command for an order; `gpu` is an index, a UUID, or the start of one.
-    pub(super) fn health_order(
+    /// `gpu` is an index, a UUID or a UUID prefix.
+    pub(super) fn health_command(
         &self,
         name: &str,
         gpu: Option<&str>,
         order: &HealthOrder,
     ) -> Result<Command, ApiError> {
-        let faults = order.faults();
-        if !faults.is_empty() {
-            return Err(ApiError::faults("ORDER_INVALID", faults));
+        let errors = order.validate();
+        if !errors.is_empty() {
+            return Err(ApiError::validation("ORDER_INVALID", errors));
         }
         let node = self.node_id(name)?;
         let gpu = match gpu {
@@ -26,12 +26,12 @@ impl Leader<'_> {
         Ok(Command::OrderHealth { node, gpu, order })
     }
 
-    pub(super) fn node_order(&self, name: &str, change: NodeChange) -> Result<Command, ApiError> {
-        let node = self.check_is_staying(name).and(self.node_id(name))?;
-        let host = self.agents.host_of(node);
+    pub(super) fn node_command(&self, name: &str, change: NodeChange) -> Result<Command, ApiError> {
+        let node = self.check_not_terminating(name).and(self.node_id(name))?;
+        let host = self.agents.host_report(node);
         if matches!(change, NodeChange::Reboot { .. }) && !host.is_some_and(|host| host.can_reboot)
         {
-            let (what, hint) = match host {
+            let (message, hint) = match host {
                 Some(_) => (
                     format!("the agent of node {name} has no way to reboot it"),
                     "run the agent as a systemd service of root, or set `hooks.reboot` in agent.toml",
@@ -42,9 +42,9 @@ impl Leader<'_> {
                 ),
             };
             let kind = ErrorKind::FailedPrecondition;
-            return Err(ApiError::new(kind, "CANNOT_REBOOT", what, hint));
+            return Err(ApiError::new(kind, "CANNOT_REBOOT", message, hint));
         }
-        Ok(Command::OrderNode(node, NodeOrder::Change(change)))
+        Ok(Command::OrderNode(node, NodeCommand::Change(change)))
     }
 
     fn gpu_index(&self, name: &str, gpu: &str) -> Result<u16, ApiError> {
@@ -54,23 +54,23 @@ impl Leader<'_> {
         if let Some(index) = index.filter(|index| usize::from(*index) < gpus.len()) {
             return Ok(index);
         }
-        let named = (0u16..).zip(gpus).filter(|(_, info)| {
+        let matching = (0u16..).zip(gpus).filter(|(_, info)| {
             let uuid = info.uuid.strip_prefix("GPU-").unwrap_or(&info.uuid);
             info.uuid.starts_with(gpu) || uuid.starts_with(gpu)
         });
-        let found: Vec<u16> = named.map(|(index, _)| index).collect();
+        let found: Vec<u16> = matching.map(|(index, _)| index).collect();
         match found.as_slice() {
             [index] => Ok(*index),
             several => {
-                let what = match several.len() {
+                let message = match several.len() {
                     0 => format!("node {name} has no GPU `{gpu}`"),
-                    n => format!("`{gpu}` means {n} GPUs of node {name}"),
+                    count => format!("`{gpu}` means {count} GPUs of node {name}"),
                 };
                 let hint = "give its number or UUID, as `berth node NAME` shows them";
                 Err(ApiError::new(
                     ErrorKind::NotFound,
                     "GPU_NOT_FOUND",
-                    what,
+                    message,
                     hint,
                 ))
             }
@@ -78,20 +78,22 @@ impl Leader<'_> {
     }
 }
 
-pub(super) fn done_text(name: &str, gpu: Option<&str>, order: &HealthOrder) -> String {
-    let what = match gpu {
+pub(super) fn health_done_text(name: &str, gpu: Option<&str>, order: &HealthOrder) -> String {
+    let subject = match gpu {
         Some(gpu) => format!("GPU {gpu} of node {name}"),
         None => format!("node {name}"),
     };
     match order {
         HealthOrder::Quarantine { .. } => {
-            format!("{what} takes no new work; what runs there moves away at its next checkpoint")
+            format!(
+                "{subject} takes no new work; what runs there moves away at its next checkpoint"
+            )
         }
-        HealthOrder::Return => format!("{what} returns to service once it has passed its test"),
+        HealthOrder::Return => format!("{subject} returns to service once it has passed its test"),
     }
 }
 
-pub(super) fn changed_text(name: &str, change: NodeChange) -> String {
+pub(super) fn node_change_text(name: &str, change: NodeChange) -> String {
     match change {
         NodeChange::Reboot { .. } => format!("node {name} reboots once it is idle"),
         NodeChange::CancelReboot => format!("node {name} is not to reboot"),

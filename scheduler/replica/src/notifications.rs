@@ -1,66 +1,65 @@
-//! What a leader adds to messages: it finds the jobs that have waited for long. Its shell sends them.
+//! The leader's part in notifications: it detects long waits and validates addresses. The shell does the sending.
 
 use berth_api::Request;
-use berth_state::Concern;
+use berth_state::JobConcern;
 use berth_state::command::Command;
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::notifications::MessageOrder;
-use berth_types::{ApiError, Fault, JobId, JobSpec};
+use berth_types::notifications::NotificationChange;
+use berth_types::{ApiError, JobId, JobSpec, ValidationError};
 
 use crate::leader::Leader;
 
-/// Jobs that are looked at in one turn.
-const AT_ONCE: usize = 250;
+const JOBS_PER_SCAN: usize = 250;
 
 impl Leader<'_> {
-    /// Goes round all jobs, a few at a time, while anybody wants notifications.
-    pub(crate) fn watch_waits(&mut self) {
+    /// Scans the next batch of jobs for long waits, if anyone has subscribed to notifications.
+    pub(crate) fn poll_long_waits(&mut self) {
         let state = self.state;
-        let is_wanted =
-            !state.outbox.users.is_empty() || state.jobs_with(Concern::LongWait).next().is_some();
-        if state.cluster_version < RELEASE_0_3 || !is_wanted {
+        let has_subscribers = !state.outbox.users.is_empty()
+            || state.jobs_with(JobConcern::LongWait).next().is_some();
+        if state.cluster_version < RELEASE_0_3 || !has_subscribers {
             return;
         }
-        let mut jobs = state.jobs.range(*self.next_looked_at..);
-        for (id, job) in jobs.by_ref().take(AT_ONCE) {
-            if state.is_long_wait(job, self.now_ms) {
+        let mut jobs = state.jobs.range(*self.long_wait_cursor..);
+        for (id, job) in jobs.by_ref().take(JOBS_PER_SCAN) {
+            if state.needs_wait_notification(job, self.now_ms) {
                 let (job, reason) = (*id, self.snapshot().view_of(job).reason_text);
-                let order = MessageOrder::RecordWait { job, reason };
+                let order = NotificationChange::RecordWait { job, reason };
                 self.proposals.push(Command::OrderMessages(order), None);
             }
         }
-        *self.next_looked_at = jobs.next().map_or(JobId(0), |(id, _)| *id);
+        *self.long_wait_cursor = jobs.next().map_or(JobId(0), |(id, _)| *id);
     }
 
-    /// Refuses a job whose messages would go nowhere.
-    pub(crate) fn check_addresses(&self, request: &Request) -> Result<(), ApiError> {
-        let is_lost = |spec: &JobSpec| {
-            let wish = spec.notify.as_ref();
-            wish.is_some_and(|wish| wish.to.is_empty() && !wish.on.is_empty())
-                && self.state.outbox.wish_of(&spec.user).is_none()
+    /// Rejects a job that requests notifications but has no address for them.
+    pub(crate) fn check_notify_addresses(&self, request: &Request) -> Result<(), ApiError> {
+        let lacks_address = |spec: &JobSpec| {
+            let notify = spec.notify.as_ref();
+            notify.is_some_and(|notify| notify.to.is_empty() && !notify.on.is_empty())
+                && self.state.outbox.settings_of(&spec.user).is_none()
         };
-        let has_lost = match request {
-            Request::Submit { spec, .. } => is_lost(spec),
+        let is_undeliverable = match request {
+            Request::Submit { spec, .. } => lacks_address(spec),
             Request::SubmitWorkflow { workflow, .. } => {
-                workflow.jobs.iter().any(|job| is_lost(&job.spec))
+                workflow.jobs.iter().any(|job| lacks_address(&job.spec))
             }
             _ => false,
         };
-        if !has_lost {
+        if !is_undeliverable {
             return Ok(());
         }
         let hint = "give one here, or for all your jobs with `berth notify set --to ADDRESS`";
-        let fault = Fault::new("spec.notify.to", "no address", hint);
-        Err(ApiError::faults("INVALID_JOB", vec![fault]))
+        let error = ValidationError::new("spec.notify.to", "no address", hint);
+        Err(ApiError::validation("INVALID_JOB", vec![error]))
     }
 }
 
-pub(crate) fn done_text(order: &MessageOrder) -> String {
+pub(crate) fn done_text(order: &NotificationChange) -> String {
     match order {
-        MessageOrder::Subscribe { user, notify: None } => {
+        NotificationChange::Subscribe { user, notify: None } => {
             format!("{user} gets notifications only for jobs that ask for them")
         }
-        MessageOrder::Subscribe { user, .. } => {
+        NotificationChange::Subscribe { user, .. } => {
             format!("{user} gets these notifications from now on")
         }
         _ => "the notification is on its way".to_owned(),

@@ -1,9 +1,9 @@
-//! What masters say to each other.
+//! The messages between masters, and their wire format.
 
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_codec::Layout;
+use berth_codec::RecordLayout;
 use berth_types::{JobSpec, JobView};
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -11,50 +11,44 @@ use thiserror::Error;
 /// A message between masters.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerMessage {
-    /// Raft's own.
-    Raft(berth_raft::Message),
-    /// A follower passes on a client's call.
+    Raft(berth_raft::RaftMessage),
+    /// A client's call, forwarded by a follower.
     Forward {
         /// Chosen by the follower.
         id: u64,
-        /// In which it is written, and answered.
-        layout: Layout,
-        /// The call.
+        /// The encoding of the request and of its response.
+        layout: RecordLayout,
         request: Request,
     },
-    /// The leader's answer to a passed-on call.
+    /// The leader's response to a forwarded call.
     Answer {
-        /// The follower's id.
+        /// The id of the forwarded call.
         id: u64,
-        /// That of the call.
-        layout: Layout,
-        /// The answer.
+        /// The encoding of the forwarded call.
+        layout: RecordLayout,
         response: Response,
     },
-    /// A follower says what it can apply.
+    /// The newest cluster version that a follower supports.
     Version {
-        /// Newest cluster version that it knows.
         version: u32,
     },
-    /// What the sender's wall clock says.
+    /// The sender's wall-clock time.
     Clock {
         /// Milliseconds since 1970.
         now_ms: u64,
     },
 }
 
-/// Bytes from a peer that are no message.
 #[derive(Debug, Error)]
 pub enum PeerDecodeError {
-    /// Nothing, or a kind that a newer master knows: to be passed over.
+    /// The message is empty, or of a kind that only newer masters know. It is to be ignored.
     #[error("unknown kind of peer message")]
     Kind,
-    /// A damaged Raft message.
     #[error("damaged raft message: {0}")]
     Raft(String),
     /// A damaged call or answer.
     #[error("damaged call")]
-    Call(#[from] berth_codec::Error),
+    Call(#[from] berth_codec::RecordError),
 }
 
 const RAFT: u8 = 1;
@@ -62,20 +56,20 @@ const FORWARD: u8 = 2;
 const ANSWER: u8 = 3;
 const VERSION: u8 = 4;
 const CLOCK: u8 = 5;
-/// The same as `FORWARD` and `ANSWER`, in records that grow.
+/// `FORWARD` and `ANSWER` in the extensible record layout.
 const FORWARD_GROWING: u8 = 6;
 const ANSWER_GROWING: u8 = 7;
 
 impl PeerMessage {
-    /// True for a call or an answer as 0.1.0 knows it.
-    pub fn is_fixed(&self) -> bool {
+    /// Whether this is a call or a response in the layout of 0.1.0.
+    pub fn has_fixed_layout(&self) -> bool {
         matches!(
             self,
             PeerMessage::Forward {
-                layout: Layout::Fixed,
+                layout: RecordLayout::Fixed,
                 ..
             } | PeerMessage::Answer {
-                layout: Layout::Fixed,
+                layout: RecordLayout::Fixed,
                 ..
             }
         )
@@ -96,7 +90,7 @@ impl PeerMessage {
             }
             PeerMessage::Forward {
                 id,
-                layout: layout @ Layout::Growing,
+                layout: layout @ RecordLayout::Growing,
                 request,
             } => {
                 out.put_u8(FORWARD_GROWING);
@@ -114,7 +108,7 @@ impl PeerMessage {
             }
             PeerMessage::Answer {
                 id,
-                layout: layout @ Layout::Growing,
+                layout: layout @ RecordLayout::Growing,
                 response,
             } => {
                 out.put_u8(ANSWER_GROWING);
@@ -132,11 +126,11 @@ impl PeerMessage {
             }
             PeerMessage::Version { version } => {
                 out.put_u8(VERSION);
-                put(&mut out, Layout::Fixed, version);
+                put(&mut out, RecordLayout::Fixed, version);
             }
             PeerMessage::Clock { now_ms } => {
                 out.put_u8(CLOCK);
-                put(&mut out, Layout::Fixed, now_ms);
+                put(&mut out, RecordLayout::Fixed, now_ms);
             }
         }
         out.freeze()
@@ -150,12 +144,12 @@ impl PeerMessage {
         let payload = bytes.split_off(1);
         match bytes[0] {
             RAFT => {
-                let message = berth_raft::Message::decode(payload)
-                    .map_err(|e| PeerDecodeError::Raft(e.to_string()))?;
+                let message = berth_raft::RaftMessage::decode(payload)
+                    .map_err(|error| PeerDecodeError::Raft(error.to_string()))?;
                 Ok(PeerMessage::Raft(message))
             }
             FORWARD => {
-                let layout = Layout::Fixed;
+                let layout = RecordLayout::Fixed;
                 let (id, mut request) = berth_codec::from_slice(layout, &payload)?;
                 change_spec(&mut request, take_settings);
                 Ok(PeerMessage::Forward {
@@ -165,7 +159,7 @@ impl PeerMessage {
                 })
             }
             ANSWER => {
-                let layout = Layout::Fixed;
+                let layout = RecordLayout::Fixed;
                 let (id, mut response) = berth_codec::from_slice(layout, &payload)?;
                 change_specs(&mut response, take_settings);
                 Ok(PeerMessage::Answer {
@@ -175,7 +169,7 @@ impl PeerMessage {
                 })
             }
             FORWARD_GROWING => {
-                let layout = Layout::Growing;
+                let layout = RecordLayout::Growing;
                 let (id, request) = berth_codec::from_slice(layout, &payload)?;
                 Ok(PeerMessage::Forward {
                     id,
@@ -184,7 +178,7 @@ impl PeerMessage {
                 })
             }
             ANSWER_GROWING => {
-                let layout = Layout::Growing;
+                let layout = RecordLayout::Growing;
                 let (id, response) = berth_codec::from_slice(layout, &payload)?;
                 Ok(PeerMessage::Answer {
                     id,
@@ -193,11 +187,11 @@ impl PeerMessage {
                 })
             }
             VERSION => {
-                let version = berth_codec::from_slice(Layout::Fixed, &payload)?;
+                let version = berth_codec::from_slice(RecordLayout::Fixed, &payload)?;
                 Ok(PeerMessage::Version { version })
             }
             CLOCK => {
-                let now_ms = berth_codec::from_slice(Layout::Fixed, &payload)?;
+                let now_ms = berth_codec::from_slice(RecordLayout::Fixed, &payload)?;
                 Ok(PeerMessage::Clock { now_ms })
             }
             _ => Err(PeerDecodeError::Kind),
@@ -205,20 +199,20 @@ impl PeerMessage {
     }
 }
 
-fn put<T: serde::Serialize>(out: &mut BytesMut, layout: Layout, value: &T) {
+fn put<T: serde::Serialize>(out: &mut BytesMut, layout: RecordLayout, value: &T) {
     out.put_slice(&berth_codec::to_vec(layout, value));
 }
 
-/// For 0.1.0, which knows some settings as labels.
+/// Converts a spec for 0.1.0, which stores some settings as labels.
 fn without_settings(spec: &mut Arc<JobSpec>) {
-    if let Some(known) = spec.without_settings() {
-        *spec = Arc::new(known);
+    if let Some(stripped) = spec.to_legacy_labels() {
+        *spec = Arc::new(stripped);
     }
 }
 
-/// From 0.1.0.
+/// Converts the labels of a spec from 0.1.0 back into settings.
 fn take_settings(spec: &mut Arc<JobSpec>) {
-    Arc::make_mut(spec).take_settings();
+    Arc::make_mut(spec).migrate_legacy_labels();
 }
 
 fn change_spec(request: &mut Request, change: fn(&mut Arc<JobSpec>)) {

@@ -1,21 +1,20 @@
-//! Pools of nodes that can come and go: what a leader asks of whoever has the machines.
+//! Autoscaled node pools: launches and terminates nodes through each pool's provider.
 //!
 //! ```text
-//!   absent --wanted: "bring it"--> coming --registers--> in service --idle, not wanted--> given back
+//!   absent ------scale up-----> launching --registers--> in service --idle, not needed--> released
 //!     ^                              |                       |                               |
-//!     |                 refused, or never came               | lost for long                 | nothing runs there
-//!     '------leaving: "take it away"-'-----------------------'-------------------------------'
+//!     |                 failed, or has expired               | lost for long                 | nothing runs there
+//!     '------------terminating-------'-----------------------'-------------------------------'
 //! ```
-//! A node that is given back drains with the reason [`GIVEN_BACK`]. The leader names the nodes, by the lowest number that is free.
+//! A released node drains with the reason [`SCALE_DOWN_REASON`]. The leader names the nodes by the lowest free number.
 //! Each launch and termination is in the log before the provider is called (`records`). A new leader repeats a call whose result
-//! the log lacks, so providers must be idempotent. A node that was given back and comes again takes work once it has registered:
-//! until then the log has it as it was.
+//! the log lacks, so providers must be idempotent. A node that was released and launched again takes work once it has registered:
+//! until then the log keeps its old record.
 //!
-//! Nothing is taken from a job: only a node on which nothing runs is given back, and none with the last copy of a checkpoint that
-//! somebody may need. Nor is anything taken from a network that is cut in two.
+//! Scaling down never harms a job: only idle nodes are released, and none with the last copy of a checkpoint that
+//! may be needed. Lost nodes are not terminated during a network partition.
 //!
-//! `members` says who belongs to a pool and what can be expected of them, `spare` whom it can do without, `leaving` follows those
-//! that are taken away.
+//! `members` classifies a pool's nodes, `scale_down` chooses which to release, and `terminations` tracks their end.
 
 mod members;
 mod records;
@@ -26,159 +25,155 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{ApiError, Drain, ErrorKind, NodeId, NodeSpec};
+use berth_types::{ApiError, ErrorKind, NodeDrain, NodeId, NodeSpec};
 
 use super::Effect;
 use super::leader::Leader;
 use berth_planner::Plan;
-use berth_planner::policy::{Pool, is_name_of_pool, is_of_pool};
+use berth_planner::policy::{NodePool, belongs_to_pool, is_pool_node_name};
 use berth_state::command::Command;
 use berth_state::operations::InstancePhase;
 use berth_state::{Node, NodeShape, State};
-use members::{Members, Roster};
+use members::{PoolMembers, PoolRoster};
 use records::PendingInstanceRecords;
 use scale_down::LocalCheckpoints;
-use terminations::Leaving;
+use terminations::PoolTerminations;
 
-/// Why a node drains that its pool does not need.
-pub const GIVEN_BACK: &str = "given back by its pool";
-/// After a request that failed nothing is asked of a pool for so long; twice as long after each further one.
+/// The drain reason of a node that its pool has released.
+pub const SCALE_DOWN_REASON: &str = "given back by its pool";
+/// The initial back-off after a failed provider request. It doubles with each further failure.
 const RETRY_MS: u64 = 30_000;
-/// And no longer than this.
-const MOST_RETRY_MS: u64 = 600_000;
-/// A node may take so many times as long as usual to come, or to come back, and this on top.
-const PATIENCE: u64 = 3;
-const PATIENCE_MS: u64 = 60_000;
-/// A new leader takes nothing away for so long: nodes that the log has as lost may just be on their way to it.
+const MAX_RETRY_MS: u64 = 600_000;
+/// A node has this multiple of its usual boot time, plus `TIMEOUT_SLACK_MS`, to register or to return.
+const BOOT_TIMEOUT_FACTOR: u64 = 3;
+const TIMEOUT_SLACK_MS: u64 = 60_000;
+/// A new leader removes no nodes for this long, since nodes that are logged as lost may be reconnecting.
 const SETTLE_MS: u64 = 30_000;
 
-/// Equal nodes of which a provider can bring more.
+/// A pool of identical nodes that a provider can launch and terminate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolConfig {
-    /// Its name; its nodes have it as label [`POOL_LABEL`](berth_planner::policy::POOL_LABEL).
+    /// The value of its nodes' [`POOL_LABEL`](berth_planner::policy::POOL_LABEL) label.
     pub name: String,
-    /// A node of it as it registers, but for its name. Holds until a real one is there.
+    /// The expected spec of a node, apart from its name. Used until a real node registers.
     pub node: Arc<NodeSpec>,
-    /// Fewest nodes.
     pub min_nodes: u32,
-    /// Most nodes.
     pub max_nodes: u32,
-    /// From asking for a node to its registration, usually.
+    /// The usual time from a launch request to the node's registration.
     pub boot_ms: u64,
-    /// What a node costs for an hour.
+    /// The price of one node.
     pub price_per_hour: f64,
 }
 
-/// A step towards a target.
+/// An action that moves a pool towards its target size.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
-    /// For the provider.
+enum PoolAction {
+    /// Call the provider for the named node.
     Provide(String, ProviderRequest),
-    /// For the log: a node drains, or takes work again.
-    Drain(NodeId, Option<Drain>),
+    /// Set or clear a node's drain.
+    Drain(NodeId, Option<NodeDrain>),
 }
 
-/// What is wanted of a provider.
+/// An operation of a pool's provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProviderRequest {
-    /// A node of this name is to come.
+    /// Launch the named node.
     Bring,
-    /// Nobody needs it any more.
+    /// Terminate the named node.
     TakeAway,
 }
 
-/// A leader's memory of pools.
-pub(super) struct Pools {
-    /// Nothing is taken away before this.
+/// The leader's in-memory state of all pools.
+pub(super) struct PoolManager {
+    /// No node is removed before this time.
     settled_ms: u64,
-    /// How many nodes the policy was shown.
-    shown: BTreeMap<String, u32>,
-    /// How many it wants, where that is more.
+    /// Each pool's size in the last snapshot that the policy got.
+    sizes_seen_by_policy: BTreeMap<String, u32>,
+    /// The policy's target size for each pool that is to grow.
     targets: BTreeMap<String, u32>,
     /// Launches in progress, by node name.
-    coming: BTreeMap<String, Launch>,
+    launching: BTreeMap<String, LaunchStage>,
     pub(super) records: PendingInstanceRecords,
-    leaving: Leaving,
-    /// One for each configured pool, by name.
-    rosters: BTreeMap<String, Roster>,
-    refusals: BTreeMap<String, Refusals>,
-    /// What a node of each pool really offers.
-    seen: BTreeMap<String, Arc<NodeSpec>>,
+    terminating: PoolTerminations,
+    /// The nodes of each configured pool, by pool name.
+    rosters: BTreeMap<String, PoolRoster>,
+    backoffs: BTreeMap<String, ProviderBackoff>,
+    /// The spec with which each pool's nodes really register.
+    observed_specs: BTreeMap<String, Arc<NodeSpec>>,
 }
 
 #[derive(Clone, Copy)]
-enum Launch {
+enum LaunchStage {
     /// The provider is to be called, no earlier than this.
     Due(u64),
     /// The provider's command runs.
-    Asked,
+    Requested,
     /// The node has until then to register.
     Booting(u64),
 }
 
 #[derive(Clone, Copy, Default)]
-struct Refusals {
+struct ProviderBackoff {
     count: u32,
     until_ms: u64,
 }
 
 impl PoolConfig {
     fn owns(&self, node: &Node) -> bool {
-        is_of_pool(&self.name, &node.spec)
+        belongs_to_pool(&self.name, &node.spec)
     }
 
-    /// True if a leader gave this name to one of its nodes.
-    fn named(&self, name: &str) -> bool {
-        is_name_of_pool(&self.name, name)
+    /// Whether `name` has the form that leaders give to this pool's nodes.
+    fn owns_name(&self, name: &str) -> bool {
+        is_pool_node_name(&self.name, name)
     }
 
-    fn patience_ms(&self) -> u64 {
+    fn boot_timeout_ms(&self) -> u64 {
         self.boot_ms
-            .saturating_mul(PATIENCE)
-            .saturating_add(PATIENCE_MS)
+            .saturating_mul(BOOT_TIMEOUT_FACTOR)
+            .saturating_add(TIMEOUT_SLACK_MS)
     }
 }
 
-fn given_back() -> Drain {
-    Drain {
-        reason: GIVEN_BACK.to_owned(),
+fn scale_down_drain() -> NodeDrain {
+    NodeDrain {
+        reason: SCALE_DOWN_REASON.to_owned(),
         evict: false,
     }
 }
 
-fn is_given_back(node: &Node) -> bool {
+fn is_released(node: &Node) -> bool {
     node.drain
         .as_ref()
-        .is_some_and(|drain| drain.reason == GIVEN_BACK)
+        .is_some_and(|drain| drain.reason == SCALE_DOWN_REASON)
 }
 
 /// True if there is no machine of this name, as far as the log knows.
 fn is_absent(state: &State, name: &str) -> bool {
     let node = state.node_named(name);
-    node.is_none_or(|node| node.lost && is_given_back(node))
+    node.is_none_or(|node| node.lost && is_released(node))
 }
 
-/// How long a provider is left alone that has refused so many times before.
-fn pause_ms(refusals: u32) -> u64 {
-    (RETRY_MS << refusals.min(8)).min(MOST_RETRY_MS)
+fn backoff_ms(failures: u32) -> u64 {
+    (RETRY_MS << failures.min(8)).min(MAX_RETRY_MS)
 }
 
-impl Pools {
-    /// Those of a new leader.
+impl PoolManager {
+    /// Rebuilds the pools from the replicated state, for a new leader.
     pub(super) fn new(configs: &[PoolConfig], state: &State, now_ms: u64) -> Self {
         let rosters = configs
             .iter()
-            .map(|pool| (pool.name.clone(), Roster::default()));
+            .map(|pool| (pool.name.clone(), PoolRoster::default()));
         let mut pools = Self {
             rosters: rosters.collect(),
             settled_ms: now_ms + SETTLE_MS,
-            shown: BTreeMap::new(),
+            sizes_seen_by_policy: BTreeMap::new(),
             targets: BTreeMap::new(),
-            coming: BTreeMap::new(),
+            launching: BTreeMap::new(),
             records: PendingInstanceRecords::default(),
-            leaving: Leaving::default(),
-            refusals: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            terminating: PoolTerminations::default(),
+            backoffs: BTreeMap::new(),
+            observed_specs: BTreeMap::new(),
         };
         for change in state.nodes.insertions() {
             pools.on_node_changed(configs, state, &change);
@@ -189,96 +184,103 @@ impl Pools {
         pools
     }
 
-    /// As policies see them.
-    pub(super) fn shown(
+    /// The pools as policies see them. Also remembers their sizes for `set_target`.
+    pub(super) fn policy_views(
         &mut self,
         pools: &[PoolConfig],
         state: &State,
         now_ms: u64,
-    ) -> Arc<[Pool]> {
-        let shown: Arc<[Pool]> = pools
+    ) -> Arc<[NodePool]> {
+        let views: Arc<[NodePool]> = pools
             .iter()
-            .map(|pool| self.shown_one(pool, state, now_ms))
+            .map(|pool| self.policy_view(pool, state, now_ms))
             .collect();
-        let held = |pool: &Pool| (pool.name.clone(), pool.nodes.saturating_add(pool.coming));
-        self.shown = shown.iter().map(held).collect();
-        shown
+        let size = |pool: &NodePool| {
+            (
+                pool.name.clone(),
+                pool.nodes.saturating_add(pool.provisioning),
+            )
+        };
+        self.sizes_seen_by_policy = views.iter().map(size).collect();
+        views
     }
 
-    fn shown_one(&self, pool: &PoolConfig, state: &State, now_ms: u64) -> Pool {
+    fn policy_view(&self, pool: &PoolConfig, state: &State, now_ms: u64) -> NodePool {
         let members = self.members(pool, state, now_ms);
-        let mut node = self.node_of(pool).clone();
+        let mut node = self.node_spec(pool).clone();
         node.name.clear();
-        Pool {
+        NodePool {
             name: pool.name.clone(),
             node: Arc::new(node),
-            nodes: members.held() - members.coming,
-            coming: members.coming,
+            nodes: members.size() - members.launching,
+            provisioning: members.launching,
             min_nodes: pool.min_nodes,
             max_nodes: pool.max_nodes,
             boot_ms: pool.boot_ms,
             price_per_hour: pool.price_per_hour,
-            denied_until_ms: self.refused_until_ms(pool, now_ms).unwrap_or(0),
+            denied_until_ms: self.backoff_until_ms(pool, now_ms).unwrap_or(0),
         }
     }
 
-    /// A node as it registers. What was seen last counts while there is none: the configuration may say it less exactly.
-    fn node_of<'s>(&'s self, pool: &'s PoolConfig) -> &'s NodeSpec {
-        self.seen.get(&pool.name).unwrap_or(&pool.node)
+    /// The spec of the pool's nodes. Prefers the last observed one, even if no node is left, since the configuration
+    /// may be less exact.
+    fn node_spec<'s>(&'s self, pool: &'s PoolConfig) -> &'s NodeSpec {
+        self.observed_specs.get(&pool.name).unwrap_or(&pool.node)
     }
 
-    /// Looks at what real nodes offer. One that has lost a GPU does not speak for the others.
-    fn look_at_nodes(&mut self, pool: &PoolConfig, state: &State) {
+    /// Records the spec of the node with the most GPUs, since one that has lost a GPU is not representative.
+    fn observe_spec(&mut self, pool: &PoolConfig, state: &State) {
         let largest = self.rosters[&pool.name].by_size.last();
         if let Some(best) = largest.and_then(|(_, id)| state.nodes.get(id)) {
-            self.seen.insert(pool.name.clone(), Arc::clone(&best.spec));
+            self.observed_specs
+                .insert(pool.name.clone(), Arc::clone(&best.spec));
         }
     }
 
-    /// Nodes that pools can still bring, as if they were there. One that is lost is replaced once no job waits for it any more.
-    pub(super) fn could_bring(
+    /// Placeholders for the nodes that the pools could still launch. A lost node is replaced once no job waits for it.
+    pub(super) fn launchable_nodes(
         &self,
         pools: &[PoolConfig],
         state: &State,
         now_ms: u64,
     ) -> Vec<Node> {
-        let newest = state.newest_node();
-        let more = pools.iter().flat_map(|pool| {
-            let spec = Arc::new(self.node_of(pool).clone());
-            let count = self.could_grow(pool, state, now_ms) as usize;
+        let newest = state.max_node_id();
+        let specs = pools.iter().flat_map(|pool| {
+            let spec = Arc::new(self.node_spec(pool).clone());
+            let count = self.max_growth(pool, state, now_ms) as usize;
             std::iter::repeat_n(spec, count)
         });
         let ids = newest.saturating_add(1)..u32::MAX;
-        let nodes = ids.zip(more);
+        let nodes = ids.zip(specs);
         nodes
             .map(|(id, spec)| Node::new(NodeId(id), spec, 0, now_ms))
             .collect()
     }
 
-    fn could_grow(&self, pool: &PoolConfig, state: &State, now_ms: u64) -> u32 {
+    fn max_growth(&self, pool: &PoolConfig, state: &State, now_ms: u64) -> u32 {
         let members = self.members(pool, state, now_ms);
-        match self.refused_until_ms(pool, now_ms) {
-            Some(_) => members.idle(),
-            None => (members.room(pool))
-                .saturating_add(members.idle())
-                .saturating_add(members.awaited(pool, now_ms)),
+        match self.backoff_until_ms(pool, now_ms) {
+            Some(_) => members.reusable(),
+            None => (members.headroom(pool))
+                .saturating_add(members.reusable())
+                .saturating_add(members.overdue(pool, now_ms)),
         }
     }
 
-    fn refused_until_ms(&self, pool: &PoolConfig, now_ms: u64) -> Option<u64> {
-        let refusals = self.refusals.get(&pool.name)?;
-        (refusals.until_ms > now_ms).then_some(refusals.until_ms)
+    fn backoff_until_ms(&self, pool: &PoolConfig, now_ms: u64) -> Option<u64> {
+        let backoff = self.backoffs.get(&pool.name)?;
+        (backoff.until_ms > now_ms).then_some(backoff.until_ms)
     }
 
-    fn refuse(&mut self, pool: &PoolConfig, now_ms: u64) {
-        let refusals = self.refusals.entry(pool.name.clone()).or_default();
-        refusals.until_ms = now_ms + pause_ms(refusals.count);
-        refusals.count += 1;
+    fn back_off(&mut self, pool: &PoolConfig, now_ms: u64) {
+        let backoff = self.backoffs.entry(pool.name.clone()).or_default();
+        backoff.until_ms = now_ms + backoff_ms(backoff.count);
+        backoff.count += 1;
     }
 
-    /// Takes a policy's word. Which nodes are given back for it: as many as there were too many when it was asked, and no more
-    /// because of those that have come since.
-    fn aim(
+    /// Applies a policy's target size, and returns the nodes to release. The excess is based on the size that the
+    /// policy saw, so nodes that have arrived since do not add to it.
+    fn set_target(
         &mut self,
         pool: &PoolConfig,
         target: u32,
@@ -286,8 +288,12 @@ impl Pools {
         state: &State,
         now_ms: u64,
     ) -> Vec<NodeId> {
-        let shown = self.shown.get(&pool.name).copied().unwrap_or(0);
-        if target > shown {
+        let size = self
+            .sizes_seen_by_policy
+            .get(&pool.name)
+            .copied()
+            .unwrap_or(0);
+        if target > size {
             self.targets.insert(pool.name.clone(), target);
             return Vec::new();
         }
@@ -296,173 +302,199 @@ impl Pools {
             return Vec::new();
         }
         let members = self.members(pool, state, now_ms);
-        let over = members.held().min(shown).saturating_sub(target);
-        scale_down::spare(state, self.serving(pool, state), keep, over)
+        let excess = members.size().min(size).saturating_sub(target);
+        scale_down::nodes_to_release(state, self.serving(pool, state), keep, excess)
     }
 
-    /// Brings a pool a step closer to its target.
-    fn step(&mut self, pool: &PoolConfig, state: &State, now_ms: u64) -> Vec<Step> {
-        self.look_at_nodes(pool, state);
-        let mut steps = self.welcome(pool, state);
-        self.give_up(pool, now_ms);
+    /// Moves a pool one step towards its target size.
+    fn reconcile(&mut self, pool: &PoolConfig, state: &State, now_ms: u64) -> Vec<PoolAction> {
+        self.observe_spec(pool, state);
+        let mut actions = self.admit_registered(pool, state);
+        self.expire_launches(pool, now_ms);
         let members = self.members(pool, state, now_ms);
         if now_ms >= self.settled_ms {
-            self.let_go(pool, &members, state, now_ms);
+            self.terminate_unneeded(pool, &members, state, now_ms);
         }
-        let leaving = self
-            .leaving
-            .ask(&pool.name, &self.records, state, now_ms)
+        let terminating = self
+            .terminating
+            .start_due(&pool.name, &self.records, state, now_ms)
             .into_iter();
-        steps.extend(leaving.map(|name| Step::Provide(name, ProviderRequest::TakeAway)));
+        actions
+            .extend(terminating.map(|name| PoolAction::Provide(name, ProviderRequest::TakeAway)));
         let members = self.members(pool, state, now_ms);
         let target = self.targets.get(&pool.name).copied().unwrap_or(0);
         let target = target.min(pool.max_nodes).max(pool.min_nodes);
-        let more = target.saturating_sub(members.held());
-        self.grow(pool, state, &members, more, now_ms, &mut steps);
-        for (name, launch) in &mut self.coming {
-            let is_due = matches!(*launch, Launch::Due(from_ms) if from_ms <= now_ms);
-            if is_due && pool.named(name) && self.records.has(state, name, InstancePhase::Launching)
+        let shortfall = target.saturating_sub(members.size());
+        self.grow(pool, state, &members, shortfall, now_ms, &mut actions);
+        for (name, launch) in &mut self.launching {
+            let is_due = matches!(*launch, LaunchStage::Due(from_ms) if from_ms <= now_ms);
+            if is_due
+                && pool.owns_name(name)
+                && self
+                    .records
+                    .is_logged(state, name, InstancePhase::Launching)
             {
-                *launch = Launch::Asked;
-                steps.push(Step::Provide(name.clone(), ProviderRequest::Bring));
+                *launch = LaunchStage::Requested;
+                actions.push(PoolAction::Provide(name.clone(), ProviderRequest::Bring));
             }
         }
-        steps
+        actions
     }
 
-    /// Who has registered takes work, and is not coming any more. Unless it is being taken away: then it takes none.
-    fn welcome(&mut self, pool: &PoolConfig, state: &State) -> Vec<Step> {
-        self.leaving.forget_absent(state);
-        let mut steps = Vec::new();
-        let here = self.in_transit(state).into_values();
-        for node in here.filter(|node| !node.lost && pool.owns(node)) {
-            if self.leaving.has(node.name()) {
-                let late = node.drain.is_none();
-                steps.extend(late.then(|| Step::Drain(node.id, Some(given_back()))));
-            } else if self.coming.contains_key(node.name()) && is_given_back(node) {
-                steps.push(Step::Drain(node.id, None));
-            } else if self.coming.remove(node.name()).is_some() {
-                self.refusals.remove(&pool.name);
+    /// Puts newly registered nodes into service, or drains them if they are already being terminated.
+    fn admit_registered(&mut self, pool: &PoolConfig, state: &State) -> Vec<PoolAction> {
+        self.terminating.forget_absent(state);
+        let mut actions = Vec::new();
+        let in_transit = self.in_transit(state).into_values();
+        for node in in_transit.filter(|node| !node.lost && pool.owns(node)) {
+            if self.terminating.contains(node.name()) {
+                let needs_drain = node.drain.is_none();
+                actions.extend(
+                    needs_drain.then(|| PoolAction::Drain(node.id, Some(scale_down_drain()))),
+                );
+            } else if self.launching.contains_key(node.name()) && is_released(node) {
+                actions.push(PoolAction::Drain(node.id, None));
+            } else if self.launching.remove(node.name()).is_some() {
+                self.backoffs.remove(&pool.name);
             }
         }
-        steps
+        actions
     }
 
-    /// What does not come in time may still cost something: it is taken away.
-    fn give_up(&mut self, pool: &PoolConfig, now_ms: u64) {
-        let is_late = |name: &String, launch: &mut Launch| {
-            pool.named(name) && matches!(*launch, Launch::Booting(until_ms) if until_ms <= now_ms)
+    /// Terminates the nodes that have not registered in time, since they may still be billed.
+    fn expire_launches(&mut self, pool: &PoolConfig, now_ms: u64) {
+        let is_late = |name: &String, launch: &mut LaunchStage| {
+            pool.owns_name(name)
+                && matches!(*launch, LaunchStage::Booting(until_ms) if until_ms <= now_ms)
         };
-        let late: Vec<String> = (self.coming.extract_if(.., is_late))
+        let late: Vec<String> = (self.launching.extract_if(.., is_late))
             .map(|(name, _)| name)
             .collect();
         if !late.is_empty() {
-            self.refuse(pool, now_ms);
+            self.back_off(pool, now_ms);
         }
         for name in late {
-            self.leaving.add(&pool.name, &name, now_ms);
+            self.terminating.add(&pool.name, &name, now_ms);
         }
     }
 
-    /// Those that were given back, and those that will not come back by themselves.
-    fn let_go(&mut self, pool: &PoolConfig, members: &Members<'_>, state: &State, now_ms: u64) {
-        let idle = members.given_back.iter();
+    /// Terminates released nodes, and lost ones that are not expected back.
+    fn terminate_unneeded(
+        &mut self,
+        pool: &PoolConfig,
+        members: &PoolMembers<'_>,
+        state: &State,
+        now_ms: u64,
+    ) {
+        let idle = members.released.iter();
         let idle = idle.filter(|node| node.is_idle());
-        let gone = members.gone.iter().filter(|_| !members.are_cut_off());
+        let gone = members.dead.iter().filter(|_| !members.is_partitioned());
         let lost = self.lost_while_draining(pool, state);
         let mut unneeded = idle.chain(gone).chain(&lost).peekable();
         if unneeded.peek().is_none() {
             return;
         }
-        let going = self
-            .leaving
+        let terminating = self
+            .terminating
             .names()
             .filter_map(|name| state.node_named(name));
-        let mut checkpoints = LocalCheckpoints::new(state, going.map(|node| node.id).collect());
+        let mut checkpoints =
+            LocalCheckpoints::new(state, terminating.map(|node| node.id).collect());
         for node in unneeded {
-            if checkpoints.release(node) {
-                self.leaving.add(&pool.name, node.name(), now_ms);
+            if checkpoints.try_release(node) {
+                self.terminating.add(&pool.name, node.name(), now_ms);
             }
         }
     }
 
-    /// First those that were given back and are still there, then new ones, by the lowest numbers that are free.
+    /// Reuses released nodes that still run, and then launches new ones under the lowest free numbers.
     fn grow(
         &mut self,
         pool: &PoolConfig,
         state: &State,
-        members: &Members<'_>,
-        more: u32,
+        members: &PoolMembers<'_>,
+        shortfall: u32,
         now_ms: u64,
-        steps: &mut Vec<Step>,
+        actions: &mut Vec<PoolAction>,
     ) {
-        let back = members.given_back.iter().take(more as usize);
-        steps.extend(back.clone().map(|node| Step::Drain(node.id, None)));
-        let more = (more as usize - back.len()).min(members.room(pool) as usize);
-        if more == 0 || self.refused_until_ms(pool, now_ms).is_some() {
+        let reused = members.released.iter().take(shortfall as usize);
+        actions.extend(reused.clone().map(|node| PoolAction::Drain(node.id, None)));
+        let shortfall = (shortfall as usize - reused.len()).min(members.headroom(pool) as usize);
+        if shortfall == 0 || self.backoff_until_ms(pool, now_ms).is_some() {
             return;
         }
         let names = (0..u32::MAX).map(|number| format!("{}-{number}", pool.name));
         let is_free = |name: &String| {
-            !self.coming.contains_key(name) && !self.leaving.has(name) && is_absent(state, name)
+            !self.launching.contains_key(name)
+                && !self.terminating.contains(name)
+                && is_absent(state, name)
         };
-        let names: Vec<String> = names.filter(is_free).take(more).collect();
+        let names: Vec<String> = names.filter(is_free).take(shortfall).collect();
         for name in names {
-            self.coming.insert(name, Launch::Due(now_ms));
+            self.launching.insert(name, LaunchStage::Due(now_ms));
         }
     }
 
-    /// The provider has brought a node, or has not.
-    fn on_brought(&mut self, pool: &PoolConfig, name: &str, ok: bool, state: &State, now_ms: u64) {
-        let Some(launch) = self.coming.get_mut(name) else {
+    fn on_launch_result(
+        &mut self,
+        pool: &PoolConfig,
+        name: &str,
+        ok: bool,
+        state: &State,
+        now_ms: u64,
+    ) {
+        let Some(launch) = self.launching.get_mut(name) else {
             return;
         };
         if ok {
-            *launch = Launch::Booting(now_ms.saturating_add(pool.patience_ms()));
+            *launch = LaunchStage::Booting(now_ms.saturating_add(pool.boot_timeout_ms()));
             return;
         }
-        let is_here = state.node_named(name).is_some_and(|node| !node.lost);
-        if !is_here {
-            // Half of it may be there, and cost something.
-            self.coming.remove(name);
-            self.refuse(pool, now_ms);
-            self.leaving.add(&pool.name, name, now_ms);
+        let has_registered = state.node_named(name).is_some_and(|node| !node.lost);
+        if !has_registered {
+            // A failed launch may have left billable resources behind.
+            self.launching.remove(name);
+            self.back_off(pool, now_ms);
+            self.terminating.add(&pool.name, name, now_ms);
         }
     }
 }
 
 impl Leader<'_> {
-    /// The state as if every pool had all the nodes that it may have: what jobs are refused for must not be what would come.
-    /// While no node is known, nobody can say what will never fit, and nothing is refused.
+    /// The state with every pool at its maximum size, so that no job is rejected for lack of nodes that could be
+    /// launched. A state without nodes is returned unchanged, since nothing is rejected then.
     pub(super) fn with_full_pools(&self) -> Cow<'_, State> {
         if self.config.pools.is_empty() || self.state.nodes.is_empty() {
             return Cow::Borrowed(self.state);
         }
         let mut state = self.state.clone();
         for pool in &self.config.pools {
-            let shape = NodeShape::of(self.pools.node_of(pool));
+            let shape = NodeShape::from_spec(self.pools.node_spec(pool));
             let count = state.shapes.entry(Arc::new(shape)).or_default();
             *count = pool.max_nodes.max(*count);
         }
         Cow::Owned(state)
     }
 
-    /// Takes a plan's word on pools. Where it starts something, nothing is given back.
-    pub(super) fn aim_pools(&mut self, plan: &Plan) {
+    /// Applies a plan's pool sizes. Nodes on which it starts tasks are not released.
+    pub(super) fn set_pool_targets(&mut self, plan: &Plan) {
         let now_ms = self.now_ms.max(self.state.time_ms);
         if plan.pools.is_empty() {
             return;
         }
         let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-        let places = starts.flat_map(|start| &start.placements);
-        let mut keep: BTreeSet<NodeId> = places.map(|place| place.node).collect();
+        let placements = starts.flat_map(|start| &start.placements);
+        let mut keep: BTreeSet<NodeId> = placements.map(|placement| placement.node).collect();
         keep.extend(&plan.keep_nodes);
         for pool in &self.config.pools {
             let Some(&target) = plan.pools.get(&pool.name) else {
                 continue;
             };
-            for node in self.pools.aim(pool, target, &keep, self.state, now_ms) {
-                let drain = Some(given_back());
+            for node in self
+                .pools
+                .set_target(pool, target, &keep, self.state, now_ms)
+            {
+                let drain = Some(scale_down_drain());
                 self.proposals.push(Command::SetDrain { node, drain }, None);
                 let name = self.state.nodes[&node].name();
                 self.record_instance(pool, name, Some(InstancePhase::Draining));
@@ -470,18 +502,18 @@ impl Leader<'_> {
         }
     }
 
-    /// Brings each pool a step closer to its target.
-    pub(super) fn tend_pools(&mut self, out: &mut Vec<Effect>) {
+    /// Moves each pool one step towards its target size.
+    pub(super) fn reconcile_pools(&mut self, out: &mut Vec<Effect>) {
         let now_ms = self.now_ms.max(self.state.time_ms);
         for pool in &self.config.pools {
-            for step in self.pools.step(pool, self.state, now_ms) {
-                match step {
-                    Step::Provide(node, wanted) => out.push(Effect::Provide {
+            for action in self.pools.reconcile(pool, self.state, now_ms) {
+                match action {
+                    PoolAction::Provide(node, request) => out.push(Effect::Provide {
                         pool: pool.name.clone(),
                         node,
-                        wanted,
+                        request,
                     }),
-                    Step::Drain(node, drain) => {
+                    PoolAction::Drain(node, drain) => {
                         self.proposals.push(Command::SetDrain { node, drain }, None);
                     }
                 }
@@ -490,37 +522,37 @@ impl Leader<'_> {
         }
     }
 
-    /// What came of a request.
-    pub(super) fn on_provided(&mut self, name: &str, wanted: ProviderRequest, ok: bool) {
+    pub(super) fn on_provider_result(&mut self, name: &str, request: ProviderRequest, ok: bool) {
         let now_ms = self.now_ms.max(self.state.time_ms);
-        match wanted {
+        match request {
             ProviderRequest::Bring => {
-                let pool = self.config.pools.iter().find(|pool| pool.named(name));
+                let pool = self.config.pools.iter().find(|pool| pool.owns_name(name));
                 if let Some(pool) = pool {
-                    self.pools.on_brought(pool, name, ok, self.state, now_ms);
+                    self.pools
+                        .on_launch_result(pool, name, ok, self.state, now_ms);
                 }
             }
             ProviderRequest::TakeAway => {
-                self.pools.leaving.on_answer(name, ok, now_ms);
+                self.pools.terminating.on_result(name, ok, now_ms);
                 let node = self.state.node_named(name);
-                // One that was lost before: from now on the log knows that it will not come back.
-                if let Some(lost) = node.filter(|node| ok && node.lost && !is_given_back(node)) {
-                    let (node, drain) = (lost.id, Some(given_back()));
+                // Log that a lost node is terminated and will not return.
+                if let Some(lost) = node.filter(|node| ok && node.lost && !is_released(node)) {
+                    let (node, drain) = (lost.id, Some(scale_down_drain()));
                     self.proposals.push(Command::SetDrain { node, drain }, None);
                 }
             }
         }
     }
 
-    /// Whether people may say if a node takes work.
-    pub(super) fn check_is_staying(&self, name: &str) -> Result<(), ApiError> {
-        if !self.pools.leaving.has(name) {
+    /// Rejects an operator's change to a node that its pool is terminating.
+    pub(super) fn check_not_terminating(&self, name: &str) -> Result<(), ApiError> {
+        if !self.pools.terminating.contains(name) {
             return Ok(());
         }
-        let what = format!("node {name} is being removed: its pool is scaling down");
+        let message = format!("node {name} is being removed: its pool is scaling down");
         let hint =
             "jobs that need a node get another one; raise `min_nodes` of the pool to keep more";
         let kind = ErrorKind::FailedPrecondition;
-        Err(ApiError::new(kind, "NODE_LEAVING", what, hint))
+        Err(ApiError::new(kind, "NODE_LEAVING", message, hint))
     }
 }

@@ -1,80 +1,79 @@
-//! Commands on their way into the log, and who waits for them.
+//! Batches commands into log entries, and tracks the callers that wait for them.
 //!
-//! Commands gather in a queue. A batch leaves at once while few batches are in flight, and otherwise when one comes back:
-//! a single caller waits for nothing, and many share entries and flushes.
+//! A batch is proposed at once while few are in flight, and otherwise when one is applied. A lone caller thus has no
+//! delay, and concurrent callers share entries and flushes.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use berth_api::Request;
-use berth_raft::Raft;
+use berth_raft::RaftNode;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use bytes::Bytes;
 
 use super::Replica;
-use super::calls::Origin;
+use super::calls::CallOrigin;
 use berth_state::codec;
 use berth_state::command::{Command, LogEntry, ProposalTag};
 
-/// A caller that waits for a command.
+/// A client call that awaits its response.
 #[derive(Clone, Debug)]
-pub(super) struct Waiter {
-    pub(super) origin: Origin,
+pub(super) struct PendingCall {
+    pub(super) origin: CallOrigin,
     pub(super) request: Request,
     pub(super) deadline_ms: u64,
 }
 
-struct Queued {
+struct QueuedCommand {
     command: Command,
-    /// Its size in an entry, which costs an encoding to find.
+    /// The command's encoded size, cached because finding it takes an encoding.
     bytes: usize,
-    waiter: Option<Waiter>,
+    waiter: Option<PendingCall>,
 }
 
 #[derive(Default)]
-pub(super) struct Proposals {
+pub(super) struct ProposalQueue {
     /// See [`ReplicaConfig::proposer`](super::ReplicaConfig::proposer).
     proposer: u64,
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedCommand>,
     /// Last sequence number of each batch in flight.
     batches: VecDeque<u64>,
-    waiters: BTreeMap<u64, Vec<Option<Waiter>>>,
+    waiters: BTreeMap<u64, Vec<Option<PendingCall>>>,
     last_seq: u64,
-    /// What every master can apply.
-    pub(super) version: u32,
+    pub(super) cluster_version: u32,
 }
 
-/// A guess at a bundle's encoded size.
-pub(super) fn bundle_size(bundle: &berth_state::Bundle) -> usize {
+/// An estimate of a bundle's encoded size.
+pub(super) fn bundle_size(bundle: &berth_state::PlanBundle) -> usize {
     let starts: usize = bundle
         .starts
         .iter()
-        .map(|s| 24 + s.because.len() + 16 * s.placements.len())
+        .map(|start| 24 + start.reason.len() + 16 * start.placements.len())
         .sum();
     starts + 64 * bundle.evictions.len()
 }
 
-impl Proposals {
-    pub(super) fn new(proposer: u64, version: u32) -> Self {
+impl ProposalQueue {
+    pub(super) fn new(proposer: u64, cluster_version: u32) -> Self {
         Self {
             proposer,
-            version,
+            cluster_version,
             ..Self::default()
         }
     }
 
-    /// Queues a command. One that is too large to be read back, or that not every master can apply yet, is dropped: callers
-    /// were refused before, and agents repeat what matters.
-    pub(super) fn push(&mut self, command: Command, waiter: Option<Waiter>) {
-        self.offer(command, waiter);
+    /// Queues a command, or drops it if it is too large or too new for the cluster version. Callers were rejected
+    /// earlier, and agents repeat important reports.
+    pub(super) fn push(&mut self, command: Command, waiter: Option<PendingCall>) {
+        self.try_push(command, waiter);
     }
 
-    /// The same. True if it was queued.
-    pub(super) fn offer(&mut self, command: Command, waiter: Option<Waiter>) -> bool {
-        let is_open = command.since() <= self.version;
+    /// Like `push`, but returns whether the command was queued.
+    pub(super) fn try_push(&mut self, command: Command, waiter: Option<PendingCall>) -> bool {
+        let is_supported = command.since() <= self.cluster_version;
         let bytes = codec::command_bytes(&command);
-        let is_queued = is_open && bytes <= most_bytes(&command);
+        let is_queued = is_supported && bytes <= max_bytes(&command);
         if is_queued {
-            self.queue.push_back(Queued {
+            self.queue.push_back(QueuedCommand {
                 command,
                 bytes,
                 waiter,
@@ -83,22 +82,22 @@ impl Proposals {
         is_queued
     }
 
-    /// Queues a caller's command, of which it is known that every master can apply it and that it takes so many bytes.
-    pub(super) fn push_call(&mut self, command: Command, bytes: usize, call: Waiter) {
+    /// Queues a client's command, whose version and size have already been checked.
+    pub(super) fn push_call(&mut self, command: Command, bytes: usize, call: PendingCall) {
         let waiter = Some(call);
-        self.queue.push_back(Queued {
+        self.queue.push_back(QueuedCommand {
             command,
             bytes,
             waiter,
         });
     }
 
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn pending_count(&self) -> usize {
         self.queue.len() + self.waiters.values().map(Vec::len).sum::<usize>()
     }
 
     /// An entry with the next sequence number.
-    pub(super) fn entry(&mut self, stamp_ms: u64, commands: Vec<Command>) -> LogEntry {
+    pub(super) fn next_entry(&mut self, stamp_ms: u64, commands: Vec<Command>) -> LogEntry {
         self.last_seq += 1;
         let tag = ProposalTag {
             proposer: self.proposer,
@@ -111,29 +110,29 @@ impl Proposals {
         }
     }
 
-    /// As every master can read it.
+    /// Encodes an entry in a layout that every master can read.
     pub(super) fn encode(&self, entry: &LogEntry) -> Bytes {
-        codec::encode_entry(entry, codec::layout(self.version))
+        codec::encode_entry(entry, codec::layout(self.cluster_version))
     }
 
-    /// Proposes an entry past the queue, for which nobody waits. True if it left.
-    pub(super) fn propose_alone(
+    /// Proposes an entry without callers, bypassing the queue. Returns whether Raft accepted it.
+    pub(super) fn propose_now(
         &mut self,
-        raft: &mut Raft,
+        raft: &mut RaftNode,
         stamp_ms: u64,
         commands: Vec<Command>,
     ) -> bool {
-        let entry = self.entry(stamp_ms, commands);
+        let entry = self.next_entry(stamp_ms, commands);
         raft.propose_all([self.encode(&entry)]).is_ok()
     }
 
-    /// Remembers who waits for an entry that was proposed by itself.
-    pub(super) fn await_entry(&mut self, seq: u64, waiters: Vec<Option<Waiter>>) {
+    /// Registers the callers of an entry that was proposed outside the queue.
+    pub(super) fn await_entry(&mut self, seq: u64, waiters: Vec<Option<PendingCall>>) {
         self.waiters.insert(seq, waiters);
     }
 
-    /// The callers of an applied entry, one slot per command; none if it is of another master.
-    pub(super) fn take_waiters(&mut self, tag: ProposalTag) -> Vec<Option<Waiter>> {
+    /// The callers of an applied entry, one slot per command; empty if another process proposed it.
+    pub(super) fn take_waiters(&mut self, tag: ProposalTag) -> Vec<Option<PendingCall>> {
         let ProposalTag { proposer, seq } = tag;
         if proposer != self.proposer {
             return Vec::new();
@@ -144,20 +143,20 @@ impl Proposals {
         self.waiters.remove(&seq).unwrap_or_default()
     }
 
-    /// Everybody who waits, when leadership is lost.
-    pub(super) fn drain(&mut self) -> Vec<Waiter> {
-        let flown = std::mem::take(&mut self.waiters)
+    /// Empties the queue and returns all callers, when leadership is lost.
+    pub(super) fn drain(&mut self) -> Vec<PendingCall> {
+        let in_flight = std::mem::take(&mut self.waiters)
             .into_values()
             .flatten()
             .flatten();
-        let mut all: Vec<Waiter> = flown.collect();
-        all.extend(self.queue.drain(..).filter_map(|queued| queued.waiter));
+        let mut calls: Vec<PendingCall> = in_flight.collect();
+        calls.extend(self.queue.drain(..).filter_map(|queued| queued.waiter));
         self.batches.clear();
-        all
+        calls
     }
 
-    /// Callers past their deadline; their commands stay on their way.
-    pub(super) fn expire(&mut self, now_ms: u64) -> Vec<Waiter> {
+    /// Removes the callers that are past their deadline. Their commands may still be applied.
+    pub(super) fn expire(&mut self, now_ms: u64) -> Vec<PendingCall> {
         let queued = self.queue.iter_mut().map(|queued| &mut queued.waiter);
         queued
             .chain(self.waiters.values_mut().flatten())
@@ -166,7 +165,7 @@ impl Proposals {
     }
 
     /// The next batch of entries, and their callers; `None` if there is nothing to do or enough in flight.
-    fn next_batch(&mut self, stamp_ms: u64, limits: (usize, usize)) -> Option<Vec<Drafted>> {
+    fn next_batch(&mut self, stamp_ms: u64, limits: (usize, usize)) -> Option<Vec<DraftEntry>> {
         let (max_entry_bytes, max_in_flight) = limits;
         if self.queue.is_empty() || self.batches.len() >= max_in_flight {
             return None;
@@ -181,24 +180,18 @@ impl Proposals {
                 commands.push(next.command);
                 waiters.push(next.waiter);
             }
-            let entry = self.entry(stamp_ms, commands);
-            batch.push(Drafted { entry, waiters });
+            let entry = self.next_entry(stamp_ms, commands);
+            batch.push(DraftEntry { entry, waiters });
         }
         Some(batch)
     }
 
-    /// Puts a refused batch back where it was.
-    fn put_back(&mut self, batch: Vec<Drafted>) {
-        for drafted in batch.into_iter().rev() {
-            for (command, waiter) in drafted
-                .entry
-                .commands
-                .into_iter()
-                .zip(drafted.waiters)
-                .rev()
-            {
+    /// Returns a batch that Raft refused to the front of the queue.
+    fn requeue(&mut self, batch: Vec<DraftEntry>) {
+        for draft in batch.into_iter().rev() {
+            for (command, waiter) in draft.entry.commands.into_iter().zip(draft.waiters).rev() {
                 let bytes = codec::command_bytes(&command);
-                self.queue.push_front(Queued {
+                self.queue.push_front(QueuedCommand {
                     command,
                     bytes,
                     waiter,
@@ -207,10 +200,10 @@ impl Proposals {
         }
     }
 
-    fn flown(&mut self, batch: Vec<Drafted>) {
+    fn mark_in_flight(&mut self, batch: Vec<DraftEntry>) {
         self.batches.push_back(self.last_seq);
-        for drafted in batch {
-            self.waiters.insert(drafted.entry.tag.seq, drafted.waiters);
+        for draft in batch {
+            self.waiters.insert(draft.entry.tag.seq, draft.waiters);
         }
     }
 }
@@ -220,7 +213,7 @@ impl Proposals {
 pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_PLAIN_ENTRY_BYTES - 4_096;
 
 /// Largest command of this kind that a call may ask for.
-pub(super) fn most_bytes_of_call(command: &Command) -> usize {
+pub(super) fn max_call_bytes(command: &Command) -> usize {
     match command {
         Command::SubmitWorkflow(_) => MAX_WORKFLOW_BYTES,
         Command::ApplyConfig(..) => berth_types::site::MAX_CONFIG_BYTES,
@@ -228,22 +221,22 @@ pub(super) fn most_bytes_of_call(command: &Command) -> usize {
     }
 }
 
-fn most_bytes(command: &Command) -> usize {
-    most_bytes_of_call(command).max(MAX_COMMAND_BYTES)
+fn max_bytes(command: &Command) -> usize {
+    max_call_bytes(command).max(MAX_COMMAND_BYTES)
 }
 
-/// Entries in one batch; more would only make one flush long.
+/// A larger batch would only make one flush long.
 const MAX_ENTRIES_PER_BATCH: usize = 16;
 
-struct Drafted {
+struct DraftEntry {
     entry: LogEntry,
-    waiters: Vec<Option<Waiter>>,
+    waiters: Vec<Option<PendingCall>>,
 }
 
 impl Replica {
-    /// Proposes what has gathered. True if something left.
+    /// Proposes the next batch. Returns whether Raft accepted one.
     pub(super) fn propose_queued(&mut self) -> bool {
-        if !self.raft.ready_to_lead() {
+        if !self.raft.is_ready_to_lead() {
             return false;
         }
         let limits = (
@@ -255,16 +248,16 @@ impl Replica {
         };
         let encoded: Vec<_> = batch
             .iter()
-            .map(|drafted| self.proposals.encode(&drafted.entry))
+            .map(|draft| self.proposals.encode(&draft.entry))
             .collect();
         match self.raft.propose_all(encoded) {
             Ok(()) => {
-                self.proposals.flown(batch);
+                self.proposals.mark_in_flight(batch);
                 true
             }
             Err(_) => {
-                // Busy, or leadership is going: settle() parks the callers if it has gone.
-                self.proposals.put_back(batch);
+                // Raft is busy or losing leadership. If it is lost, `run_until_idle` reroutes the callers.
+                self.proposals.requeue(batch);
                 false
             }
         }

@@ -1,70 +1,71 @@
-//! Queues whose name was probably misspelt.
+//! Detects misspelt queue names at submission.
 
 use berth_state::State;
-use berth_types::{DEFAULT_QUEUE, Fault, JobSpec};
+use berth_types::{DEFAULT_QUEUE, JobSpec, ValidationError};
 
-/// Names shorter than this differ by design: `ml1` is no slip of `ml`.
-const SHORT: usize = 4;
-/// Names from this length on may have two slips of the pen.
-const LONG: usize = 8;
+/// Shorter names differ by design: `ml1` is not a typo for `ml`.
+const MIN_LEN_ONE_TYPO: usize = 4;
+const MIN_LEN_TWO_TYPOS: usize = 8;
 
-/// A fault if a job names a queue that has no rules and nearly the name of one that has. Names that nobody could mean otherwise
-/// stay what they are: names to list jobs by.
-pub(super) fn queue(state: &State, spec: &JobSpec) -> Result<(), Fault> {
+/// Rejects an unconfigured queue whose name is close to a configured one. Other unconfigured names are allowed, as
+/// labels to list jobs by.
+pub(super) fn check_queue_name(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
     let name = spec.queue.as_str();
     if name == DEFAULT_QUEUE || state.queues.contains_key(name) || spec.pods.is_some() {
         return Ok(());
     }
-    let known = state.queues.keys().map(|known| &**known);
-    let known = known.chain([DEFAULT_QUEUE]);
-    let near = known.filter(|known| is_slip(name, known));
-    let near = near.min_by_key(|known| strsim::damerau_levenshtein(name, known));
+    let existing = state.queues.keys().map(|existing| &**existing);
+    let existing = existing.chain([DEFAULT_QUEUE]);
+    let similar = existing.filter(|existing| is_typo(name, existing));
+    let similar = similar.min_by_key(|existing| strsim::damerau_levenshtein(name, existing));
     let is_used = || state.index.queue_names.contains_key(name);
-    match near {
-        Some(near) if !state.queues.is_empty() && !is_used() => {
-            let what = format!("there is no queue `{}`", name.escape_debug());
+    match similar {
+        Some(similar) if !state.queues.is_empty() && !is_used() => {
+            let message = format!("there is no queue `{}`", name.escape_debug());
             let hint = format!(
-                "did you mean `{near}`? If not, make it: berth queue set '{}' --weight 1",
+                "did you mean `{similar}`? If not, make it: berth queue set '{}' --weight 1",
                 name.escape_debug()
             );
-            Err(Fault::new("queue", what, hint))
+            Err(ValidationError::new("queue", message, hint))
         }
         _ => Ok(()),
     }
 }
 
-/// True if a slip of the pen makes one of the other. Siblings such as `team-a` and `team-b`, or `gpu1` and `gpu2`, are none.
-fn is_slip(name: &str, known: &str) -> bool {
-    if name.eq_ignore_ascii_case(known) {
+/// Whether `name` looks like a typo for `existing`. Siblings such as `team-a` and `team-b`, or `gpu1` and `gpu2`, do
+/// not.
+fn is_typo(name: &str, existing: &str) -> bool {
+    if name.eq_ignore_ascii_case(existing) {
         return true;
     }
-    let length = known.chars().count();
-    let most = match length {
-        0..SHORT => 0,
-        SHORT..LONG => 1,
+    let length = existing.chars().count();
+    let max_distance = match length {
+        0..MIN_LEN_ONE_TYPO => 0,
+        MIN_LEN_ONE_TYPO..MIN_LEN_TWO_TYPOS => 1,
         _ => 2,
     };
-    strsim::damerau_levenshtein(name, known) <= most && marks(name) == marks(known)
+    strsim::damerau_levenshtein(name, existing) <= max_distance
+        && sibling_markers(name) == sibling_markers(existing)
 }
 
-/// What tells siblings apart: digits and single letters.
-fn marks(name: &str) -> Vec<&str> {
+/// The parts that distinguish sibling names: digits and single letters.
+fn sibling_markers(name: &str) -> Vec<&str> {
     let words = name.split(|c: char| !c.is_alphanumeric());
     let singles = words.filter(|word| word.chars().count() == 1);
     let digits = name.split(|c: char| !c.is_ascii_digit());
     singles
         .chain(digits)
-        .filter(|mark| !mark.is_empty())
+        .filter(|marker| !marker.is_empty())
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::is_slip;
+    use super::is_typo;
 
     #[test]
-    fn slips_are_told_from_siblings() {
-        for (name, known) in [
+    fn typos_are_distinguished_from_sibling_names() {
+        for (name, existing) in [
             ("vison", "vision"),
             ("Vision", "vision"),
             ("vsiion", "vision"),
@@ -72,16 +73,16 @@ mod tests {
             ("defualt", "default"),
             ("team_a", "team-a"),
         ] {
-            assert!(is_slip(name, known), "{name}");
+            assert!(is_typo(name, existing), "{name}");
         }
-        for (name, known) in [
+        for (name, existing) in [
             ("team-b", "team-a"),
             ("gpu2", "gpu1"),
             ("research2", "research"),
             ("nlq", "nlp"),
             ("speech", "vision"),
         ] {
-            assert!(!is_slip(name, known), "{name}");
+            assert!(!is_typo(name, existing), "{name}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Reads, once the read index is confirmed and applied.
+//! Answers reads, once their read index is confirmed and applied.
 //!
-//! The leader answers in place what concerns one record. For anything else it hands the shell a [`Read`] with a [`Snapshot`] of that
-//! moment. The moment lies between the call and its answer, so the read is linearizable however late it is computed.
+//! The leader answers single-record reads inline. For the others it hands the shell a [`PreparedRead`] with a
+//! [`ReadSnapshot`]. The snapshot is taken between the call and its response, so the read is linearizable however late
+//! it is computed.
 
 mod cluster;
 mod jobs;
@@ -17,17 +18,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_planner::policy::Foreseen;
+use berth_planner::policy::StartEstimates;
 use berth_planner::{QueueOrder, WaitReason};
 use berth_state::{FinishedJob, State, query};
-use berth_types::{JobId, MAX_PAGE};
+use berth_types::{JobId, MAX_PAGE_SIZE};
 
-pub(crate) use self::views::Changes;
+pub(crate) use self::views::ChangeTracker;
 use crate::agents::AgentsView;
 use crate::leader::Leader;
-use crate::proposals::Waiter;
+use crate::proposals::PendingCall;
 use crate::services::ServicesView;
-use crate::{Effect, HistoryLookup, Origin};
+use crate::{CallOrigin, Effect, HistoryLookup};
 
 /// Page size where a client names none.
 const DEFAULT_PAGE: u32 = 100;
@@ -38,14 +39,14 @@ fn page_size(limit: u32) -> u32 {
     if limit == 0 {
         DEFAULT_PAGE
     } else {
-        limit.min(MAX_PAGE)
+        limit.min(MAX_PAGE_SIZE)
     }
 }
 
-/// How much work an answer is.
+/// The work needed to answer a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cost {
-    /// Less than handing it to another thread.
+pub enum ReadCost {
+    /// Cheaper than handing the read to another thread.
     Trivial,
     /// A short answer, which must not wait behind long ones.
     Small,
@@ -53,9 +54,8 @@ pub enum Cost {
     Large,
 }
 
-impl Cost {
-    /// Of an answer with so many records.
-    pub fn of(records: usize) -> Self {
+impl ReadCost {
+    pub fn for_records(records: usize) -> Self {
         match records {
             0..=8 => Self::Trivial,
             9..=200 => Self::Small,
@@ -65,45 +65,44 @@ impl Cost {
 }
 
 /// The state and the leader's memory at one moment. It shares their records, so taking it costs the same in any cluster.
-pub(crate) struct Snapshot {
+pub(crate) struct ReadSnapshot {
     pub(crate) state: State,
-    pub(crate) waiting: Arc<BTreeMap<JobId, WaitReason>>,
+    pub(crate) wait_reasons: Arc<BTreeMap<JobId, WaitReason>>,
     pub(crate) services: Arc<ServicesView>,
-    foreseen: Arc<Foreseen>,
+    start_estimates: Arc<StartEstimates>,
     order: Arc<QueueOrder>,
     agents: AgentsView,
-    versions: views::Versions,
+    versions: views::NodeVersions,
     now_ms: u64,
     alarm: Option<String>,
-    /// While a restored cluster waits for its nodes: the first of them.
-    unheard: Option<String>,
+    /// While a restored cluster awaits inventories, the names of the first nodes that have not reported.
+    unreported_nodes: Option<String>,
 }
 
 /// A confirmed read, with all that its answer needs apart from the history.
-pub struct Read {
-    /// Who gets the answer.
-    pub origin: Origin,
+pub struct PreparedRead {
+    pub origin: CallOrigin,
     request: Request,
-    snapshot: Snapshot,
+    snapshot: ReadSnapshot,
 }
 
-impl fmt::Debug for Read {
+impl fmt::Debug for PreparedRead {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} for {:?}", self.request, self.origin)
     }
 }
 
-impl Read {
-    /// An estimate for [`Read::answer`].
-    pub fn cost(&self) -> Cost {
+impl PreparedRead {
+    /// The estimated cost of [`PreparedRead::answer`].
+    pub fn cost(&self) -> ReadCost {
         let state = &self.snapshot.state;
         match &self.request {
             Request::GetJob { job } => match state.job(*job) {
-                Some(job) if job.array.is_some() || job.service.is_some() => Cost::Small,
+                Some(job) if job.array.is_some() || job.service.is_some() => ReadCost::Small,
                 Some(job) if let Some(attempt) = &job.attempt => {
-                    Cost::of(attempt.tasks.len()).min(Cost::Small)
+                    ReadCost::for_records(attempt.tasks.len()).min(ReadCost::Small)
                 }
-                _ => Cost::Trivial,
+                _ => ReadCost::Trivial,
             },
             Request::GetLedger { .. }
             | Request::LocateLogs { .. }
@@ -112,26 +111,24 @@ impl Read {
             | Request::GetSubscription { .. }
             | Request::ListSecrets { .. }
             | Request::ListKeys { .. }
-            | Request::ListWindows => Cost::Trivial,
+            | Request::ListWindows => ReadCost::Trivial,
             Request::Events { since_seq, .. } => {
-                Cost::of(state.next_event.saturating_sub(*since_seq) as usize).min(Cost::Small)
+                ReadCost::for_records(state.next_event.saturating_sub(*since_seq) as usize)
+                    .min(ReadCost::Small)
             }
             Request::ListJobs(filter) => lists::cost(state, filter),
-            Request::ListNodes | Request::Overview(_) => Cost::of(state.nodes.len()),
-            Request::ListMessages { .. } => Cost::of(state.outbox.waiting.len()),
+            Request::ListNodes | Request::Overview(_) => ReadCost::for_records(state.nodes.len()),
+            Request::ListMessages { .. } => ReadCost::for_records(state.outbox.waiting.len()),
             Request::ListHoldings(_)
             | Request::Report { .. }
             | Request::GetTeamUsage { .. }
             | Request::ListScripts { .. }
-            | Request::ListUploads => Cost::Large,
-            _ => Cost::Small,
+            | Request::ListUploads => ReadCost::Large,
+            _ => ReadCost::Small,
         }
     }
 
-    /// The answer.
-    ///
-    /// # Errors
-    /// What to read from the history for [`Read::answer_from`].
+    /// Answers from the snapshot. An `Err` is the lookup whose result [`PreparedRead::answer_from_history`] needs.
     pub fn answer(&self) -> Result<Response, Box<HistoryLookup>> {
         let (snapshot, state) = (&self.snapshot, &self.snapshot.state);
         Ok(match &self.request {
@@ -139,10 +136,10 @@ impl Read {
                 Response::Job(Box::new(view))
             }
             Request::Why { job } if let Some(job) = state.job(*job) => {
-                Response::Why(snapshot.why(job))
+                Response::Why(snapshot.explain(job))
             }
-            Request::Why { job } if let Some(view) = query::element_to_come(state, *job) => {
-                Response::Why(snapshot.why_to_come(view))
+            Request::Why { job } if let Some(view) = query::uncreated_element_view(state, *job) => {
+                Response::Why(snapshot.explain_future_element(view))
             }
             Request::GetLedger { job } if state.jobs.contains_key(job) => {
                 Response::Ledger(query::job_ledger(state, *job, snapshot.now_ms))
@@ -150,48 +147,49 @@ impl Read {
             Request::LocateLogs { job, epoch, rank } if let Some(job) = state.job(*job) => {
                 logs::locate(state, job, *epoch, *rank)
             }
-            Request::GetCurves { job } if state.is_to_come(*job) => {
+            Request::GetCurves { job } if state.is_uncreated_element(*job) => {
                 Response::Curves(Box::default())
             }
-            Request::ListHoldings(wanted) => snapshot.holdings(wanted)?,
+            Request::ListHoldings(request) => snapshot.holdings(request)?,
             Request::ListJobs(filter) => snapshot.list(filter)?,
-            other => match subject(other) {
+            other => match subject_job(other) {
                 Some(job) if state.was_issued(job) => return Err(HistoryLookup::Job(job).into()),
-                Some(job) => {
-                    Response::Error(crate::errors::unknown_job(job, snapshot.unheard.is_some()))
-                }
+                Some(job) => Response::Error(crate::errors::unknown_job(
+                    job,
+                    snapshot.unreported_nodes.is_some(),
+                )),
                 None => snapshot.answer_cluster(other),
             },
         })
     }
 
-    /// The answer, given what the history has for the lookup of [`Read::answer`].
-    pub fn answer_from(&self, found: &[FinishedJob]) -> Response {
+    /// Answers from the result of the lookup that [`PreparedRead::answer`] returned.
+    pub fn answer_from_history(&self, found: &[FinishedJob]) -> Response {
         let state = &self.snapshot.state;
         match (&self.request, found.first()) {
             (Request::ListJobs(filter), _) => lists::finished_page(filter, found),
-            (Request::ListHoldings(wanted), _) => {
-                views::finished_holdings(wanted, found, state.finished)
+            (Request::ListHoldings(request), _) => {
+                views::finished_holdings(request, found, state.finished)
             }
             (Request::GetJob { .. }, Some(found)) => {
-                Response::Job(Box::new(jobs::with_values(query::finished_view(found))))
+                Response::Job(Box::new(jobs::rendered(query::finished_view(found))))
             }
-            (Request::GetCurves { .. }, Some(found)) => views::finished_curves(found),
-            (Request::Why { .. }, Some(found)) => Response::Why(jobs::why_finished(found)),
+            (Request::GetCurves { .. }, Some(found)) => views::finished_metrics(found),
+            (Request::Why { .. }, Some(found)) => Response::Why(jobs::explain_finished(found)),
             (Request::GetLedger { .. }, Some(found)) => jobs::finished_ledger(found),
             (Request::LocateLogs { epoch, rank, .. }, Some(found)) => {
                 logs::locate(state, &found.job, *epoch, *rank)
             }
-            (other, _) => Response::Error(jobs::without_record(
+            (other, _) => Response::Error(jobs::missing_record_error(
                 state,
-                subject(other).unwrap_or_default(),
+                subject_job(other).unwrap_or_default(),
             )),
         }
     }
 }
 
 /// The job of a read that the history answers once the job is over.
-fn subject(request: &Request) -> Option<JobId> {
+fn subject_job(request: &Request) -> Option<JobId> {
     match request {
         Request::GetJob { job }
         | Request::Why { job }
@@ -203,43 +201,47 @@ fn subject(request: &Request) -> Option<JobId> {
 }
 
 impl Leader<'_> {
-    pub(crate) fn snapshot(&self) -> Snapshot {
-        Snapshot {
+    pub(crate) fn snapshot(&self) -> ReadSnapshot {
+        ReadSnapshot {
             state: self.state.clone(),
-            waiting: Arc::clone(&self.rounds.waiting),
+            wait_reasons: Arc::clone(&self.rounds.wait_reasons),
             services: self.services.view(),
-            foreseen: Arc::clone(&self.rounds.foreseen),
+            start_estimates: Arc::clone(&self.rounds.start_estimates),
             order: Arc::clone(&self.rounds.order),
             agents: self.agents.view(),
             versions: self.changes.versions.clone(),
             now_ms: self.now_ms,
             alarm: self.alarm.map(str::to_owned),
-            unheard: self
+            unreported_nodes: self
                 .awaits_inventories()
-                .then(|| self.unheard_nodes().join(", ")),
+                .then(|| self.unreported_nodes().join(", ")),
         }
     }
 
     /// Answers a confirmed read, or hands it to the shell.
-    pub(crate) fn answer(&mut self, call: Waiter, out: &mut Vec<Effect>) {
-        let Waiter {
+    pub(crate) fn answer(&mut self, call: PendingCall, out: &mut Vec<Effect>) {
+        let PendingCall {
             origin, request, ..
         } = call;
         if let Request::Overview(_) = request {
-            self.changes.begin();
+            self.changes.start_tracking();
         }
         let response = match &request {
-            Request::ListPods(asked) => self.list_pods(*asked),
+            Request::ListPods(pod_query) => self.list_pods(*pod_query),
             Request::Route(report) => self.on_gateway_report(report),
             Request::Status => Response::Status(Box::new(self.status_view())),
             Request::GetPolicy => Response::Policy(Box::new(self.policy_view())),
             Request::ExplainPolicy { job } => self.explain_policy(*job),
             Request::GetCurves { job } if let Some(job) = self.state.job(*job) => {
-                self.job_curves(job)
+                self.job_metrics(job)
             }
             Request::Snapshot => {
                 let index = self.applied;
-                self.calls.copies.entry(index).or_default().push(origin);
+                self.calls
+                    .snapshot_callers
+                    .entry(index)
+                    .or_default()
+                    .push(origin);
                 out.push(Effect::TakeSnapshot {
                     index,
                     state: Box::new(self.state.clone()),
@@ -247,12 +249,12 @@ impl Leader<'_> {
                 return;
             }
             _ => {
-                let read = Read {
+                let read = PreparedRead {
                     origin,
                     request,
                     snapshot: self.snapshot(),
                 };
-                match (read.cost() == Cost::Trivial).then(|| read.answer()) {
+                match (read.cost() == ReadCost::Trivial).then(|| read.answer()) {
                     Some(Ok(response)) => response,
                     _ => return out.push(Effect::Read(Box::new(read))),
                 }

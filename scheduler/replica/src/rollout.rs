@@ -1,32 +1,32 @@
-//! The leader's memory of the learned policy: what came of its decisions since the last change of it, and why it wanted them.
+//! Drives the rollout of the learned policy, and keeps statistics and explanations of its decisions.
 
 use std::collections::BTreeMap;
 
 use berth_api::Response;
-use berth_codec::Layout;
+use berth_codec::RecordLayout;
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     ApiError, ErrorKind, JobId, PlacementReport, PolicyArtifact, PolicyChange, PolicyExplanation,
-    PolicyMode, PolicyTally, PolicyView, WeekReplay,
+    PolicyMode, PolicyStats, PolicyView, WeekReplay,
 };
 
 use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
-use berth_planner::policy::Verdict;
-use berth_state::command::{Command, PolicyOrder};
+use berth_planner::policy::GuardVerdict;
+use berth_state::command::{Command, PolicyCommand};
 
-/// A candidate takes its next step only after so many decisions: enough for its guard to judge it.
-const TRIAL_DECISIONS: u64 = 10;
+/// The decisions that a candidate needs before its next stage, so that its guard can judge it.
+const MIN_TRIAL_DECISIONS: u64 = 10;
 
-/// See the [module](self).
+/// The learned policy's results since the last rollout change.
 #[derive(Default)]
-pub(super) struct Findings {
-    /// The [`Rollout::serial`](berth_state::Rollout::serial) that they are about.
+pub(super) struct RolloutStats {
+    /// The [`PolicyRollout::serial`](berth_state::PolicyRollout::serial) that these results belong to.
     serial: u64,
     /// The serial under which the next step was proposed.
-    tended: Option<u64>,
-    tally: PolicyTally,
-    explained: BTreeMap<JobId, PolicyExplanation>,
+    proposed_serial: Option<u64>,
+    tally: PolicyStats,
+    explanations: BTreeMap<JobId, PolicyExplanation>,
 }
 
 pub(super) fn done_text(change: &PolicyChange) -> String {
@@ -50,54 +50,54 @@ pub(super) fn done_text(change: &PolicyChange) -> String {
 }
 
 impl Leader<'_> {
-    /// Takes down what a round found out, and takes the policy's say away if it should have none.
-    pub(super) fn heed_verdict(&mut self, verdict: Verdict) {
-        let findings = &mut *self.findings;
-        if findings.serial != verdict.serial {
-            *findings = Findings {
+    /// Records the guard's verdict on a round, and proposes a demotion if it calls for one.
+    pub(super) fn record_verdict(&mut self, verdict: GuardVerdict) {
+        let stats = &mut *self.rollout_stats;
+        if stats.serial != verdict.serial {
+            *stats = RolloutStats {
                 serial: verdict.serial,
-                tended: findings.tended,
-                ..Findings::default()
+                proposed_serial: stats.proposed_serial,
+                ..RolloutStats::default()
             };
         }
-        verdict.count(&mut findings.tally);
-        if let Some(command) = verdict.command() {
-            // What led to a demotion is what people look for after it.
-            findings.serial += 1;
+        verdict.add_to(&mut stats.tally);
+        if let Some(command) = verdict.demotion_command() {
+            // Keep the statistics across the demotion, since operators will look for its cause.
+            stats.serial += 1;
             self.proposals.push(command, None);
         }
-        findings.explained.extend(verdict.explained);
-        findings
-            .explained
+        stats.explanations.extend(verdict.explanations);
+        stats
+            .explanations
             .retain(|id, _| self.state.jobs.contains_key(id));
     }
 
-    /// Switches the learned policy on in a new cluster, and moves a candidate on that has been watched for long enough.
-    pub(super) fn tend_rollout(&mut self) {
+    /// Enables the learned policy in a new cluster, and advances a candidate whose trial period is over.
+    pub(super) fn advance_rollout(&mut self) {
         let rollout = &self.state.rollout;
         let serial = rollout.serial;
-        if self.findings.tended == Some(serial) {
+        if self.rollout_stats.proposed_serial == Some(serial) {
             return;
         }
-        let tally = self.current_findings().map(|findings| &findings.tally);
+        let tally = self.current_stats().map(|stats| &stats.tally);
         let command = match rollout.trial.as_ref().zip(tally) {
             _ if self.config.starts_live
                 && serial == 0
                 && self.state.cluster_version >= RELEASE_0_3 =>
             {
-                Command::ChangePolicy(PolicyOrder {
+                Command::ChangePolicy(PolicyCommand {
                     change: PolicyChange::Mode(PolicyMode::Live),
                     reason: "set by the configuration".to_owned(),
                     user: String::new(),
                 })
             }
             Some((trial, tally))
-                if tally.decisions >= TRIAL_DECISIONS
+                if tally.decisions >= MIN_TRIAL_DECISIONS
                     && self.now_ms >= trial.since_ms.saturating_add(self.config.trial_ms) =>
             {
-                let fallen: u64 = tally.fallbacks.values().sum();
+                let fallbacks: u64 = tally.fallbacks.values().sum();
                 let reason = format!(
-                    "{fallen} of {} decisions in {} fell back",
+                    "{fallbacks} of {} decisions in {} fell back",
                     tally.decisions,
                     trial.stage.mode.name()
                 );
@@ -105,14 +105,14 @@ impl Leader<'_> {
             }
             _ => return,
         };
-        if self.proposals.offer(command, None) {
-            self.findings.tended = Some(serial);
+        if self.proposals.try_push(command, None) {
+            self.rollout_stats.proposed_serial = Some(serial);
         }
     }
 
     pub(super) fn policy_view(&self) -> PolicyView {
         let rollout = &self.state.rollout;
-        let card = |artifact: &PolicyArtifact| PolicyArtifact {
+        let without_file = |artifact: &PolicyArtifact| PolicyArtifact {
             file: Vec::new(),
             ..artifact.clone()
         };
@@ -123,35 +123,42 @@ impl Leader<'_> {
             user: rollout.user.clone(),
             reason: rollout.reason.clone(),
             before: rollout.before.last().cloned(),
-            artifacts: rollout.artifacts.iter().map(|a| card(a)).collect(),
-            tally: (self.current_findings()).map_or_else(PolicyTally::default, |f| f.tally.clone()),
+            artifacts: rollout
+                .artifacts
+                .iter()
+                .map(|artifact| without_file(artifact))
+                .collect(),
+            tally: (self.current_stats())
+                .map_or_else(PolicyStats::default, |stats| stats.tally.clone()),
             trial: rollout.trial.clone(),
-            learned: self.state.notes.counts(),
-            placement: (self.report(PlacementReport::KEY))
-                .and_then(|bytes| berth_codec::from_slice(Layout::Growing, bytes).ok())
+            learned: self.state.learned_state.counts(),
+            placement: (self.stored_report(PlacementReport::KEY))
+                .and_then(|bytes| berth_codec::from_slice(RecordLayout::Growing, bytes).ok())
                 .unwrap_or_default(),
-            replay: (self.report(WeekReplay::KEY))
-                .and_then(|bytes| berth_codec::from_slice(Layout::Growing, bytes).ok()),
+            replay: (self.stored_report(WeekReplay::KEY))
+                .and_then(|bytes| berth_codec::from_slice(RecordLayout::Growing, bytes).ok()),
         }
     }
 
-    /// An entry of the learned state that is there for people.
-    fn report(&self, key: &str) -> Option<&[u8]> {
-        let mut reports = self.state.notes.about(PlacementReport::SUBJECT);
-        reports.find_map(|(own, bytes)| (own == key).then_some(bytes))
+    /// A report for operators that is stored with the learned state.
+    fn stored_report(&self, key: &str) -> Option<&[u8]> {
+        let mut reports = self
+            .state
+            .learned_state
+            .entries_for(PlacementReport::SUBJECT);
+        reports.find_map(|(name, bytes)| (name == key).then_some(bytes))
     }
 
-    /// The command that keeps a replay's result.
-    pub(super) fn replay_note(&self, replay: WeekReplay) -> Command {
+    pub(super) fn record_replay_command(&self, replay: WeekReplay) -> Command {
         let key = format!("{}/{}", PlacementReport::SUBJECT, WeekReplay::KEY);
         let at_ms = self.now_ms;
-        let bytes = berth_codec::to_vec(Layout::Growing, &WeekReplay { at_ms, ..replay });
+        let bytes = berth_codec::to_vec(RecordLayout::Growing, &WeekReplay { at_ms, ..replay });
         Command::RecordNotes(vec![(key, bytes)])
     }
 
-    /// What is known of the rollout as it is now.
-    fn current_findings(&self) -> Option<&Findings> {
-        (self.findings.serial == self.state.rollout.serial).then_some(&*self.findings)
+    /// The statistics, unless the rollout has changed since they were collected.
+    fn current_stats(&self) -> Option<&RolloutStats> {
+        (self.rollout_stats.serial == self.state.rollout.serial).then_some(&*self.rollout_stats)
     }
 
     pub(super) fn explain_policy(&self, job: JobId) -> Response {
@@ -161,8 +168,11 @@ impl Leader<'_> {
                 false => no_such_job(job),
             });
         }
-        if let Some(known) = self.current_findings().and_then(|f| f.explained.get(&job)) {
-            return Response::PolicyExplained(Box::new(known.clone()));
+        if let Some(explanation) = self
+            .current_stats()
+            .and_then(|stats| stats.explanations.get(&job))
+        {
+            return Response::PolicyExplained(Box::new(explanation.clone()));
         }
         let hint = match self.state.rollout.stage.mode {
             PolicyMode::Off => {

@@ -1,6 +1,7 @@
-//! What a leader does for services: it hears their gateways, decides how many replicas each needs, and lets replicas drain.
+//! The leader's control loop for inference services: it processes gateway reports, sets replica counts, and drains
+//! replicas.
 //!
-//! Which replicas follow from that number is the state's to say.
+//! The replicated state decides which replicas to start or stop for a given count.
 
 mod explain;
 mod gateways;
@@ -18,51 +19,51 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_api::{GatewayReport, Response, WhyView};
-use berth_state::command::{Command, ServiceOrder};
-use berth_state::{Concern, Job, query};
-use berth_types::{AttemptPhase, Epoch, JobId, Readiness, ServiceName, ServiceView};
+use berth_state::command::{Command, ServiceCommand};
+use berth_state::{Job, JobConcern, query};
+use berth_types::{AttemptPhase, Epoch, JobId, ProbeStatus, ServiceName, ServiceView};
 
 use crate::leader::Leader;
-use crate::reads::Snapshot;
-pub(crate) use gateways::Gateways;
-pub use load::{Learnt, history_of, learnt_of};
-use load::{Load, LoadView};
-use outcomes::Outcomes;
-use usage::Unrecorded;
+use crate::reads::ReadSnapshot;
+pub(crate) use gateways::GatewayTracker;
+pub use load::{LearnedScaling, learned_scaling, request_history};
+use load::{ServiceLoad, ServiceLoadView};
+use outcomes::OutcomesByReplica;
+use usage::KeyUsageBuffer;
 
-/// Between two looks at the requests in flight, at failing replicas and at idle ones.
-const LOOK_EVERY_MS: u64 = 500;
+/// The interval for checking requests in flight, failing replicas and idle replicas.
+const POLL_INTERVAL_MS: u64 = 500;
 
-/// What a leader remembers of services.
+/// The leader's in-memory state about services.
 #[derive(Default)]
-pub(crate) struct Services {
-    pub(crate) gateways: Gateways,
-    /// Replicas whose first passed check is on its way into the log. Their time to start does not run out meanwhile.
-    pub(crate) passed: BTreeSet<(JobId, Epoch)>,
-    loads: BTreeMap<ServiceName, Load>,
-    outcomes: Outcomes,
-    usage: Unrecorded,
-    looked_ms: u64,
+pub(crate) struct ServiceManager {
+    pub(crate) gateways: GatewayTracker,
+    /// Replicas whose first successful probe is being logged. Their start timeout is suspended meanwhile.
+    pub(crate) becoming_ready: BTreeSet<(JobId, Epoch)>,
+    loads: BTreeMap<ServiceName, ServiceLoad>,
+    outcomes: OutcomesByReplica,
+    usage: KeyUsageBuffer,
+    polled_ms: u64,
     /// When replicas were last released for a service.
     released_ms: BTreeMap<ServiceName, u64>,
     /// Shared by the reads until the next report or tick.
     view: OnceCell<Arc<ServicesView>>,
 }
 
-/// What reads need of [`Services`].
+/// The part of [`ServiceManager`] that reads need.
 pub(crate) struct ServicesView {
-    gateways: Gateways,
-    loads: BTreeMap<ServiceName, LoadView>,
-    /// For replicas that fail requests, what gateways have seen.
+    gateways: GatewayTracker,
+    loads: BTreeMap<ServiceName, ServiceLoadView>,
+    /// A description of the failures that gateways have seen at each failing replica.
     failures: BTreeMap<JobId, String>,
 }
 
-impl Services {
+impl ServiceManager {
     pub(crate) fn view(&self) -> Arc<ServicesView> {
         let loads = self
             .loads
             .iter()
-            .map(|(name, load)| (name.clone(), load.view(self.gateways.held(name))));
+            .map(|(name, load)| (name.clone(), load.view(self.gateways.queued_requests(name))));
         Arc::clone(self.view.get_or_init(|| {
             Arc::new(ServicesView {
                 gateways: self.gateways.clone(),
@@ -79,47 +80,55 @@ impl Leader<'_> {
         if self.services.gateways.has_new_usage(report) {
             self.services.usage.add(&report.usage);
         }
-        if self.services.gateways.hear(report, self.clock.steady_ms) {
+        if self
+            .services
+            .gateways
+            .record_report(report, self.clock.steady_ms)
+        {
             for counts in &report.counts {
-                self.count(counts);
+                self.record_counts(counts);
             }
-            (self.services.outcomes).hear(self.state, &report.holds, self.clock.steady_ms);
+            (self.services.outcomes).record_report(self.state, &report.holds, self.clock.steady_ms);
         }
         let mut routes = query::routes(self.state);
         self.services
             .gateways
-            .tell(report.gateway, &mut routes, self.clock.steady_ms);
+            .annotate_routes(report.gateway, &mut routes, self.clock.steady_ms);
         self.end_drains();
         Response::Routes(routes)
     }
 
-    pub(crate) fn tend_services(&mut self) {
+    pub(crate) fn reconcile_services(&mut self) {
         self.services.view.take();
         let (state, now_ms) = (self.state, self.now_ms);
         self.services.gateways.forget_silent(self.clock.steady_ms);
         self.services
             .loads
-            .retain(|name, _| state.served.contains_key(name));
-        self.services.passed.retain(|(id, epoch)| {
+            .retain(|name, _| state.services.contains_key(name));
+        self.services.becoming_ready.retain(|(id, epoch)| {
             let job = state.job(*id).filter(|job| job.epoch == *epoch);
-            job.is_some_and(|job| job.replica.as_ref().is_some_and(|of| !of.was_ready))
+            job.is_some_and(|job| {
+                job.replica
+                    .as_ref()
+                    .is_some_and(|replica| !replica.was_ready)
+            })
         });
         self.end_drains();
-        if self.clock.steady_ms.abs_diff(self.services.looked_ms) >= LOOK_EVERY_MS {
-            self.services.looked_ms = self.clock.steady_ms;
-            self.look_at_loads();
-            self.judge_replicas();
+        if self.clock.steady_ms.abs_diff(self.services.polled_ms) >= POLL_INTERVAL_MS {
+            self.services.polled_ms = self.clock.steady_ms;
+            self.sample_loads();
+            self.check_replica_health();
             self.release_idle_replicas();
             self.unblock_updates();
             self.record_key_usage();
         }
         self.scale_services();
         let has_reservations = state
-            .windows
+            .node_reservations
             .values()
-            .any(|window| now_ms < window.until_ms);
+            .any(|reservation| now_ms < reservation.until_ms);
         let services = state
-            .served
+            .services
             .values()
             .flatten()
             .filter_map(|id| state.job(*id));
@@ -130,42 +139,46 @@ impl Leader<'_> {
                 .is_some_and(|(from_ms, ms)| from_ms.saturating_add(ms) <= now_ms)
             {
                 self.proposals
-                    .push(Command::Serve(ServiceOrder::Expire(job.id)), None);
+                    .push(Command::Serve(ServiceCommand::Expire(job.id)), None);
             }
             if has_reservations {
-                for command in state
-                    .replicas_of(service)
-                    .filter_map(|replica| reservations::vacate(state, replica, now_ms))
-                {
+                for command in state.replicas_of(service).filter_map(|replica| {
+                    reservations::vacate_reserved_nodes(state, replica, now_ms)
+                }) {
                     self.proposals.push(command, None);
                 }
             }
         }
         for order in state
-            .jobs_with(Concern::ReplicaStart)
-            .filter(|replica| !self.services.passed.contains(&(replica.id, replica.epoch)))
-            .filter_map(|replica| too_slow(replica, now_ms))
+            .jobs_with(JobConcern::ReplicaStart)
+            .filter(|replica| {
+                !self
+                    .services
+                    .becoming_ready
+                    .contains(&(replica.id, replica.epoch))
+            })
+            .filter_map(|replica| start_timeout_order(replica, now_ms))
         {
             self.proposals.push(Command::Serve(order), None);
         }
     }
 
-    /// Tasks of replicas that have drained are told to stop.
+    /// Stops the tasks of replicas that have drained.
     fn end_drains(&mut self) {
         for job in self
             .services
             .gateways
-            .drained(self.state, self.clock.steady_ms)
+            .take_drained(self.state, self.clock.steady_ms)
         {
-            self.agents.touch_job(self.state, job);
+            self.agents.mark_job_dirty(self.state, job);
         }
     }
 }
 
-impl Snapshot {
-    /// Adds what only a leader knows.
-    pub(crate) fn complete_service(&self, job: &Job, view: &mut ServiceView) {
-        let (name, gateways) = (ServiceName::of(&job.spec), &self.services.gateways);
+impl ReadSnapshot {
+    /// Adds the URLs, traffic and replica details that only the leader knows.
+    pub(crate) fn add_service_data(&self, job: &Job, view: &mut ServiceView) {
+        let (name, gateways) = (ServiceName::from_spec(&job.spec), &self.services.gateways);
         view.urls = gateways
             .urls()
             .filter(|url| !url.is_empty())
@@ -178,8 +191,8 @@ impl Snapshot {
             .filter(|_| gateways.urls().next().is_some());
         view.traffic = load.map(|load| load.traffic);
         for replica in &mut view.replicas {
-            replica.open = gateways.open(replica.job);
-            if let Some(reason) = self.waiting.get(&replica.job) {
+            replica.open = gateways.open_requests(replica.job);
+            if let Some(reason) = self.wait_reasons.get(&replica.job) {
                 replica.text = reason.text.to_string();
             }
             if let Some(failures) = self.services.failures.get(&replica.job)
@@ -190,36 +203,40 @@ impl Snapshot {
         }
     }
 
-    /// For a service that has begun.
-    pub(crate) fn why_replicas(&self, job: &Job) -> Option<WhyView> {
+    /// Explains a started service's replica count; `None` for any other job.
+    pub(crate) fn explain_service(&self, job: &Job) -> Option<WhyView> {
         let service = job
             .service
             .as_ref()
             .filter(|service| service.begun.is_some())?;
         let view = query::job_view(&self.state, job, None);
-        let mut own = view.service?;
-        self.complete_service(job, &mut own);
-        let name = ServiceName::of(&job.spec);
-        let mut evidence = match self.services.loads.get(&name).filter(|_| own.traffic.is_some()) {
-            Some(load) => explain::evidence(load, job.spec.service.as_ref()?),
+        let mut details = view.service?;
+        self.add_service_data(job, &mut details);
+        let name = ServiceName::from_spec(&job.spec);
+        let mut evidence = match self.services.loads.get(&name).filter(|_| details.traffic.is_some()) {
+            Some(load) => explain::scaling_evidence(load, job.spec.service.as_ref()?),
             None => vec!["no gateway counts its requests, so the number of replicas stays; `berth gateway` starts one".to_owned()],
         };
-        let told = own
+        let with_text = details
             .replicas
             .iter()
             .filter(|replica| !replica.text.is_empty());
-        evidence.extend(
-            told.take(8)
-                .map(|one| format!("replica {} ({}): {}", one.job, one.state.name(), one.text)),
-        );
-        let waits = self
+        evidence.extend(with_text.take(8).map(|replica| {
+            format!(
+                "replica {} ({}): {}",
+                replica.job,
+                replica.state.name(),
+                replica.text
+            )
+        }));
+        let pending = self
             .state
             .replicas_of(service)
             .find(|replica| replica.is_pending());
-        let mut unblock = waits
-            .map(|replica| self.why(replica).unblock)
+        let mut unblock = pending
+            .map(|replica| self.explain(replica).unblock)
             .unwrap_or_default();
-        if waits.is_some() && self.state.versions(&name).len() > 1 {
+        if pending.is_some() && self.state.service_versions(&name).len() > 1 {
             unblock += "; or `update = \"in-place\"`, which stops an old replica first";
         }
         Some(WhyView {
@@ -230,37 +247,37 @@ impl Snapshot {
             unblock,
             ahead: None,
             evidence,
-            turn: String::new(),
+            ranking: String::new(),
             expected: None,
         })
     }
 }
 
-/// The end of a replica that has had all the time for its start.
-fn too_slow(job: &Job, now_ms: u64) -> Option<ServiceOrder> {
-    let (of, attempt) = (
-        job.replica.as_ref().filter(|of| !of.was_ready)?,
+/// Declares a replica dead if it has exceeded its start timeout.
+fn start_timeout_order(job: &Job, now_ms: u64) -> Option<ServiceCommand> {
+    let (replica, attempt) = (
+        job.replica.as_ref().filter(|replica| !replica.was_ready)?,
         job.attempt.as_ref()?,
     );
     let berth_types::TaskPhase::Running { since_ms } = attempt.tasks.first()?.phase else {
         return None;
     };
     let timeout_ms = job.spec.service.as_ref()?.start_timeout_ms;
-    let is_over = now_ms
+    let has_timed_out = now_ms
         .saturating_sub(since_ms)
         .saturating_sub(job.uncounted_ms)
         >= timeout_ms;
-    (is_over && attempt.phase == AttemptPhase::Running).then(|| {
+    (has_timed_out && attempt.phase == AttemptPhase::Running).then(|| {
         let timeout = berth_types::units::exact_duration(timeout_ms);
-        let seen = of
+        let detail = replica
             .unready
             .as_deref()
             .unwrap_or("no readiness check was answered");
-        ServiceOrder::RecordReadiness {
+        ServiceCommand::RecordReadiness {
             job: job.id,
             epoch: attempt.epoch,
-            readiness: Readiness::Dead(format!(
-                "not ready within its `start_timeout` of {timeout}: {seen}"
+            readiness: ProbeStatus::Dead(format!(
+                "not ready within its `start_timeout` of {timeout}: {detail}"
             )),
         }
     })

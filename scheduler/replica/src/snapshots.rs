@@ -1,27 +1,27 @@
-//! Snapshots of the state: taken now and then so that the log stays short, and installed where a master is too far behind.
+//! Raft snapshots: taken periodically to keep the log short, and installed on masters that are too far behind.
 
 use berth_api::Response;
-use berth_raft::{Snapshot, SnapshotMeta};
+use berth_raft::{RaftSnapshot, SnapshotMeta};
 use bytes::Bytes;
 
 use super::{Effect, Replica};
 use berth_state::codec;
 
 impl Replica {
-    /// Takes over the leader's state.
-    pub(super) fn install(&mut self, snapshot: Snapshot, out: &mut Vec<Effect>) {
+    /// Replaces the state with the leader's snapshot.
+    pub(super) fn install_snapshot(&mut self, snapshot: RaftSnapshot, out: &mut Vec<Effect>) {
         let index = snapshot.meta.index;
         match codec::decode_state(&snapshot.data) {
             Ok(state) => {
                 self.state = state;
-                self.proposals.version = self.state.cluster_version;
+                self.proposals.cluster_version = self.state.cluster_version;
                 self.applied = index;
-                self.clock.on_applied(self.follows());
+                self.clock.on_applied(self.is_follower());
                 self.raft.on_applied(index);
                 out.push(Effect::HistoryGap {
                     through: self.state.finished,
                 });
-                self.tell_peers(out);
+                self.announce_peers(out);
             }
             Err(error) => self.stop(
                 format!("the leader's snapshot at index {index} cannot be read: {error}"),
@@ -35,11 +35,11 @@ impl Replica {
         let due = size.entries_since_snapshot >= self.config.snapshot_entries
             || size.bytes_since_snapshot >= self.config.snapshot_bytes;
         if due
-            && self.snapshot_at.is_none()
+            && self.snapshot_index.is_none()
             && self.stopped.is_none()
             && self.raft.snapshot_meta(self.applied).is_some()
         {
-            self.snapshot_at = Some(self.applied);
+            self.snapshot_index = Some(self.applied);
             out.push(Effect::TakeSnapshot {
                 index: self.applied,
                 state: Box::new(self.state.clone()),
@@ -48,19 +48,24 @@ impl Replica {
     }
 
     pub(super) fn on_snapshot_taken(&mut self, index: u64, data: Bytes, out: &mut Vec<Effect>) {
-        for origin in self.calls.copies.remove(&index).unwrap_or_default() {
+        for origin in self
+            .calls
+            .snapshot_callers
+            .remove(&index)
+            .unwrap_or_default()
+        {
             let data = data.to_vec();
             origin.respond(Response::Snapshot { index, data }, out);
         }
-        if self.snapshot_at == Some(index) {
-            self.snapshot_at = None;
-            // Term and membership are filled in by the facade from its log.
+        if self.snapshot_index == Some(index) {
+            self.snapshot_index = None;
+            // `berth_raft` fills in the term and membership from its log.
             let meta = SnapshotMeta {
                 index,
                 ..SnapshotMeta::default()
             };
             self.raft
-                .compact(Snapshot { meta, data }, self.config.keep_entries);
+                .compact(RaftSnapshot { meta, data }, self.config.keep_entries);
         }
     }
 }

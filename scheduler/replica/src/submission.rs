@@ -1,49 +1,53 @@
-//! Users' orders to run a job or a workflow: what a leader refuses before it proposes them.
+//! Admission checks that the leader runs on jobs and workflows before proposing them.
 //!
-//! Unlike the checks of `apply`, these may change from one binary to the next: only the leader makes them.
+//! Unlike the checks in `apply`, these may change between releases, because only the leader runs them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_api::{Accepted, Request, Response};
-use berth_state::command::{Command, WorkflowOrder};
+use berth_api::{AcceptedWorkflow, Request, Response};
+use berth_state::command::{Command, WorkflowSubmission};
 use berth_state::{Job, State, codec, query, resolve};
-use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, JobUpdate, Workflow};
+use berth_types::{ApiError, JobChange, JobId, JobSpec, JobUpdate, ValidationError, WorkflowSpec};
 
 use super::leader::Leader;
 use super::{queue_typos, secrets};
 
-/// Most faults in the answer to a workflow. An error travels in headers, of which gRPC clients take 8 KiB.
-pub const MAX_WORKFLOW_FAULTS: usize = 5;
+/// Limit on the validation errors reported for a workflow. Errors travel in headers, which gRPC clients limit to 8 KiB.
+pub const MAX_WORKFLOW_ERRORS: usize = 5;
 
-/// The reason of an error, and its faults.
-type Refusal = (&'static str, Vec<Fault>);
+/// An API error reason with its validation errors.
+type AdmissionError = (&'static str, Vec<ValidationError>);
 
 impl Leader<'_> {
-    pub(super) fn submission(&self, key: u128, spec: &Arc<JobSpec>) -> Result<Command, ApiError> {
-        // The hash is of what was sent, whatever GPU models the cluster has by now.
+    pub(super) fn submit_command(
+        &self,
+        key: u128,
+        spec: &Arc<JobSpec>,
+    ) -> Result<Command, ApiError> {
+        // Hash the spec as submitted, so that the hash does not depend on the cluster's current GPU models.
         let hash = codec::spec_hash(spec);
         // A repeated submission is answered as before, even if the cluster has shrunk since.
         let spec = match self.state.submissions.contains_key(&key) {
             true => Arc::clone(spec),
-            false => admitted(&self.with_full_pools(), spec)
-                .map_err(|(reason, faults)| ApiError::faults(reason, faults))?,
+            false => admit_job(&self.with_full_pools(), spec)
+                .map_err(|(reason, errors)| ApiError::validation(reason, errors))?,
         };
         Ok(Command::SubmitJob { key, hash, spec })
     }
 
-    pub(super) fn workflow_submission(
+    pub(super) fn submit_workflow_command(
         &self,
         key: u128,
-        workflow: &Arc<Workflow>,
+        workflow: &Arc<WorkflowSpec>,
         earlier: &BTreeMap<String, JobId>,
     ) -> Result<Command, ApiError> {
         let hash = codec::workflow_hash(workflow);
         let workflow = match self.state.submissions.contains_key(&key) {
             true => Arc::clone(workflow),
-            false => Arc::new(all_admitted(&self.with_full_pools(), workflow)?),
+            false => Arc::new(admit_workflow(&self.with_full_pools(), workflow)?),
         };
-        Ok(Command::SubmitWorkflow(WorkflowOrder {
+        Ok(Command::SubmitWorkflow(WorkflowSubmission {
             key,
             hash,
             workflow,
@@ -51,8 +55,8 @@ impl Leader<'_> {
         }))
     }
 
-    /// A change as it goes into the log. One that moves a job is checked as its submission was.
-    pub(super) fn admitted_anew(
+    /// Prepares a change for the log. A change that moves a job passes the same checks as a submission.
+    pub(super) fn admit_change(
         &self,
         id: JobId,
         change: &JobChange,
@@ -61,15 +65,15 @@ impl Leader<'_> {
         let array = self
             .state
             .array_of(id)
-            .filter(|_| self.state.is_to_come(id));
+            .filter(|_| self.state.is_uncreated_element(id));
         let job = self.state.job(id).or(array.map(|(array, _)| array));
         let (Some(update), Some(job)) =
             (change.as_update(), job.filter(|job| job.attempt.is_none()))
         else {
             return Ok(change);
         };
-        if let Some(moving) = with_longer_queue(self.state, job, &update) {
-            change = JobChange::Update(Box::new(moving));
+        if let Some(with_move) = with_longer_queue(self.state, job, &update) {
+            change = JobChange::Update(Box::new(with_move));
         }
         let revision = match &mut change {
             JobChange::Revise(revision) => Some(&mut **revision),
@@ -77,7 +81,7 @@ impl Leader<'_> {
             _ => None,
         };
         if let Some(revision) =
-            revision.filter(|revision| revision.moves() || revision.admitted.is_some())
+            revision.filter(|revision| revision.needs_readmission() || revision.admitted.is_some())
         {
             let state = self.with_full_pools();
             let updated = |job: &Job| {
@@ -87,10 +91,10 @@ impl Leader<'_> {
             };
             if revision.queue.is_some() {
                 resolve::check_queues(&state, &updated(job))
-                    .map_err(|faults| ApiError::faults("QUEUE_REFUSES", faults))?;
+                    .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;
             }
-            let admitted = in_first_queue(&state, &updated(job))
-                .map_err(|(why, faults)| ApiError::faults(why, faults))?;
+            let admitted = admit_to_first_queue(&state, &updated(job))
+                .map_err(|(reason, errors)| ApiError::validation(reason, errors))?;
             // Pending elements move along, and may have settings of their own.
             for element in state
                 .with_children(job)
@@ -100,7 +104,7 @@ impl Leader<'_> {
             {
                 if job.id == id && element.attempt.is_none() {
                     resolve::in_queue(&state, &updated(element), &admitted.queue)
-                        .map_err(|faults| ApiError::faults("QUEUE_REFUSES", faults))?;
+                        .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;
                 }
             }
             revision.admitted = Some(admitted);
@@ -109,32 +113,33 @@ impl Leader<'_> {
     }
 }
 
-/// The update with a move, if its time limit is too long for a waiting job's present queue and another of its queues allows it.
+/// Adds a queue move to `update` if the new time limit exceeds that of the pending job's queue, and another of its
+/// queues allows it.
 fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<JobUpdate> {
     let may_move = state.keeps_requests() && job.spec.service.is_none() && !job.is_orphaned();
-    let (name, terms) = state.terms_of(&job.spec).filter(|_| may_move)?;
-    terms.too_long(name, update.time_limit_ms?)?;
+    let (name, limits) = state.limits_for(&job.spec).filter(|_| may_move)?;
+    limits.time_limit_error(name, update.time_limit_ms?)?;
     let (mut job, mut update) = (job.clone(), update.clone());
     update.apply(Arc::make_mut(&mut job.spec));
     let moved = job
         .spec
         .queues()
-        .find_map(|queue| resolve::moved(state, &job, queue))?;
+        .find_map(|queue| resolve::moved_spec(state, &job, queue))?;
     update.revision.get_or_insert_default().admitted = Some(moved);
     Some(update)
 }
 
-/// A new job as it goes into the log.
-fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
+/// Validates a new job, and returns the spec to write to the log.
+fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, AdmissionError> {
     let mut spec = Arc::clone(spec);
     // A caller may send back a spec that it was shown, with changes.
     if spec.requested.is_some() {
         let spec = Arc::make_mut(&mut spec);
-        (spec.priority, spec.requested) = (spec.priority.min(spec.own_priority()), None);
+        (spec.priority, spec.requested) = (spec.priority.min(spec.base_priority()), None);
     }
-    resolve::check_queues(state, &spec).map_err(|faults| ("QUEUE_REFUSES", faults))?;
-    let mut spec = in_first_queue(state, &spec)?;
-    // Older masters would drop it.
+    resolve::check_queues(state, &spec).map_err(|errors| ("QUEUE_REFUSES", errors))?;
+    let mut spec = admit_to_first_queue(state, &spec)?;
+    // Older masters would drop this field.
     if state.cluster_version < berth_types::job_rules::RELEASE_0_3
         && spec.groups.iter().any(|group| group.resources.cpus_by_gpus)
     {
@@ -144,112 +149,129 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
             .for_each(|group| group.resources.cpus_by_gpus = false);
     }
     if state.cluster_version < berth_types::job_rules::REQUESTS_SINCE && spec.batch.is_some() {
-        // Older masters would drop these, and without a deadline they are only shown.
+        // Older masters would drop these fields, which are informational unless the job has a deadline.
         let batch = Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default());
         (batch.min_time_ms, batch.options) = (0, Vec::new());
-        // They would also give every node the same GPUs.
+        // Older masters would also give every node the same GPUs.
         batch.exact_gpus = false;
     }
     if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
         Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
     }
-    if let Some(parcel) = spec
+    if let Some(payload) = spec
         .batch
         .as_ref()
-        .map(|batch| state.pieces.abridged(&batch.parcel))
+        .map(|batch| state.script_chunks.abridged(&batch.payload))
     {
-        Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).parcel = parcel;
+        Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).payload = payload;
     }
     Ok(spec)
 }
 
-/// The job in the first of its queues that takes it.
-fn in_first_queue(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
-    admitted_to(state, spec, &spec.queue).or_else(|refusal| {
+/// Admits the job to the first of its queues that accepts it.
+fn admit_to_first_queue(
+    state: &State,
+    spec: &Arc<JobSpec>,
+) -> Result<Arc<JobSpec>, AdmissionError> {
+    admit_to_queue(state, spec, &spec.queue).or_else(|error| {
         let mut others = spec.queues().filter(|queue| *queue != spec.queue);
         others
-            .find_map(|queue| admitted_to(state, spec, queue).ok())
-            .ok_or(refusal)
+            .find_map(|queue| admit_to_queue(state, spec, queue).ok())
+            .ok_or(error)
     })
 }
 
-/// If it is sound, and the queue's nodes could ever hold it.
-fn admitted_to(state: &State, spec: &Arc<JobSpec>, queue: &str) -> Result<Arc<JobSpec>, Refusal> {
-    let invalid = |faults| ("JOB_INVALID", faults);
+/// Checks that the job is valid and could ever fit on the queue's nodes.
+fn admit_to_queue(
+    state: &State,
+    spec: &Arc<JobSpec>,
+    queue: &str,
+) -> Result<Arc<JobSpec>, AdmissionError> {
+    let invalid = |errors| ("JOB_INVALID", errors);
     let spec =
-        &resolve::in_queue(state, spec, queue).map_err(|faults| ("QUEUE_REFUSES", faults))?;
-    let faults = berth_template::faults(spec);
-    if !faults.is_empty() {
-        return Err(invalid(faults));
+        &resolve::in_queue(state, spec, queue).map_err(|errors| ("QUEUE_REFUSES", errors))?;
+    let errors = berth_template::validate_job(spec);
+    if !errors.is_empty() {
+        return Err(invalid(errors));
     }
-    queue_typos::queue(state, spec).map_err(|fault| invalid(vec![fault]))?;
-    inherits_within_reach(state, spec).map_err(|fault| invalid(vec![fault]))?;
-    secrets::are_set(state, spec).map_err(invalid)?;
-    let spec = query::with_known_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
+    queue_typos::check_queue_name(state, spec).map_err(|error| invalid(vec![error]))?;
+    check_inherited_checkpoints(state, spec).map_err(|error| invalid(vec![error]))?;
+    secrets::validate(state, spec).map_err(invalid)?;
+    let spec = query::resolve_gpu_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
     let spec = resolve::with_layouts(state, &spec).map_or(spec, Arc::new);
-    if let Some(fault) = resolve::user_limit_fault(state, &spec) {
-        return Err(("QUEUE_REFUSES", vec![fault]));
+    if let Some(error) = resolve::user_limit_error(state, &spec) {
+        return Err(("QUEUE_REFUSES", vec![error]));
     }
-    query::can_ever_fit(state, &spec).map_err(|faults| ("JOB_NEVER_FITS", faults))?;
+    query::can_ever_fit(state, &spec).map_err(|errors| ("JOB_NEVER_FITS", errors))?;
     Ok(spec)
 }
 
-/// A job that passed over its inherited checkpoint would start afresh, and write over the files of the earlier run.
-fn inherits_within_reach(state: &State, spec: &JobSpec) -> Result<(), Fault> {
+/// Rejects a job whose inherited checkpoint is on a lost node: it would start afresh and overwrite the earlier run's
+/// files.
+fn check_inherited_checkpoints(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
     let mut newest = spec
-        .inherited()
+        .inherited_checkpoints()
         .chunk_by(|a, b| a.job == b.job)
         .filter_map(<[_]>::first);
-    let lost = newest.find_map(|one| {
+    let lost = newest.find_map(|checkpoint| {
         Some((
-            one.job,
-            state.nodes.get(&one.node?).filter(|node| node.lost)?,
+            checkpoint.job,
+            state
+                .nodes
+                .get(&checkpoint.node?)
+                .filter(|node| node.lost)?,
         ))
     });
     lost.map_or(Ok(()), |(job, node)| {
-        let what = format!(
+        let message = format!(
             "the checkpoint of job {job} is on node {}, which is lost",
             node.name()
         );
-        Err(Fault::new(
+        Err(ValidationError::new(
             "checkpoint.from_jobs",
-            what,
+            message,
             "wait for the node, or use `berth requeue --fresh`",
         ))
     })
 }
 
-fn all_admitted(state: &State, workflow: &Workflow) -> Result<Workflow, ApiError> {
-    let mut all = workflow.clone();
-    let (mut reason, mut faults) = (None, Vec::new());
-    for (index, job) in all.jobs.iter_mut().enumerate() {
-        match admitted(state, &job.spec) {
+fn admit_workflow(state: &State, workflow: &WorkflowSpec) -> Result<WorkflowSpec, ApiError> {
+    let mut admitted = workflow.clone();
+    let (mut reason, mut errors) = (None, Vec::new());
+    for (index, job) in admitted.jobs.iter_mut().enumerate() {
+        match admit_job(state, &job.spec) {
             Ok(spec) => job.spec = spec,
-            Err((why, own)) => {
-                reason.get_or_insert(why);
-                faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
+            Err((job_reason, job_errors)) => {
+                reason.get_or_insert(job_reason);
+                errors.extend(
+                    job_errors
+                        .into_iter()
+                        .map(|error| workflow.qualify_error(index, error)),
+                );
             }
         }
-        if faults.len() >= MAX_WORKFLOW_FAULTS {
-            faults.truncate(MAX_WORKFLOW_FAULTS);
+        if errors.len() >= MAX_WORKFLOW_ERRORS {
+            errors.truncate(MAX_WORKFLOW_ERRORS);
             break;
         }
     }
-    reason.map_or(Ok(all), |reason| Err(ApiError::faults(reason, faults)))
+    reason.map_or(Ok(admitted), |reason| {
+        Err(ApiError::validation(reason, errors))
+    })
 }
 
-/// The answer to a submission that has become these jobs, from `first` on.
-pub(super) fn answer(request: &Request, first: JobId, duplicate: bool) -> Response {
+/// Builds the response to a submission whose job ids begin at `first`.
+pub(super) fn submit_response(request: &Request, first: JobId, duplicate: bool) -> Response {
     let Request::SubmitWorkflow { key, workflow, .. } = request else {
         let job = first;
         return Response::Submitted { job, duplicate };
     };
     match workflow.graph() {
-        Ok(graph) => Response::WorkflowSubmitted(Accepted {
+        Ok(graph) => Response::WorkflowSubmitted(AcceptedWorkflow {
             workflow: workflow.id(*key),
             jobs: workflow.ids(&graph, first),
             duplicate,
         }),
-        Err(faults) => Response::Error(ApiError::faults("JOB_INVALID", faults)),
+        Err(errors) => Response::Error(ApiError::validation("JOB_INVALID", errors)),
     }
 }

@@ -1,8 +1,8 @@
-//! The cluster's version: what every master can apply.
+//! The cluster version: the newest command set that every master can apply.
 //!
-//! A master that meets a command of a newer binary stops for good, so nobody proposes one before all can read it. Each
-//! follower tells the leader what it knows; once nobody is behind, the log raises the version, and with it opens the commands
-//! that [`Command::since`] holds back. Masters are upgraded one by one, in any order.
+//! A master stops for good on a command from a newer binary, so none is proposed before all masters can read it. Each
+//! follower reports its version to the leader. Once none is behind, a log entry raises the cluster version, which
+//! enables the commands gated by [`Command::since`]. Masters are upgraded one by one, in any order.
 
 use std::collections::BTreeMap;
 
@@ -12,50 +12,49 @@ use super::leader::Leader;
 use super::{Effect, PeerMessage, Replica};
 use berth_state::command::{CLUSTER_VERSION, Command};
 
-/// How often a follower says what it can apply, while the cluster is behind it.
-const TELL_EVERY_MS: u64 = 500;
+/// How often a follower reports its version while the cluster version is older.
+const REPORT_INTERVAL_MS: u64 = 500;
 
-/// What masters can apply.
 #[derive(Default)]
-pub(super) struct Versions {
-    /// When this master told it last.
-    told_ms: u64,
-    /// At the leader: what the others said.
-    heard: BTreeMap<MasterId, u32>,
-    /// At the leader: on its way into the log.
+pub(super) struct MasterVersions {
+    /// When this master last reported its version.
+    last_sent_ms: u64,
+    /// On the leader: the versions that the other masters reported.
+    reported: BTreeMap<MasterId, u32>,
+    /// On the leader: the highest version proposed so far.
     proposed: u32,
 }
 
-impl Versions {
-    /// The newest version that all masters can apply. One that has said nothing may be of any age.
-    pub(super) fn common(&self, raft: &berth_raft::Raft) -> u32 {
+impl MasterVersions {
+    /// The newest version that all masters can apply. A master that has not reported counts as version 0.
+    pub(super) fn common_version(&self, raft: &berth_raft::RaftNode) -> u32 {
         let members = raft.membership();
         let others =
             (members.voters.iter().chain(&members.learners)).filter(|id| **id != raft.id());
         others
-            .map(|id| self.heard.get(&MasterId(*id)).copied().unwrap_or(0))
+            .map(|id| self.reported.get(&MasterId(*id)).copied().unwrap_or(0))
             .fold(CLUSTER_VERSION, u32::min)
     }
 
-    /// A leader's own count begins anew with each term of office.
-    pub(super) fn forget(&mut self) {
-        self.heard.clear();
+    /// Clears the reports, which a leader collects anew in each term.
+    pub(super) fn reset(&mut self) {
+        self.reported.clear();
         self.proposed = 0;
     }
 
-    pub(super) fn on_told(&mut self, from: MasterId, version: u32) {
-        self.heard.insert(from, version);
+    pub(super) fn on_report(&mut self, from: MasterId, version: u32) {
+        self.reported.insert(from, version);
     }
 }
 
 impl Replica {
-    /// A follower of a cluster that is behind it tells its leader so.
-    pub(super) fn tell_version(&mut self, out: &mut Vec<Effect>) {
+    /// Sends this follower's version to the leader if the cluster version is older.
+    pub(super) fn report_version(&mut self, out: &mut Vec<Effect>) {
         let behind = self.state.cluster_version < CLUSTER_VERSION;
-        let due = self.versions.told_ms + TELL_EVERY_MS <= self.clock.steady_ms;
+        let due = self.versions.last_sent_ms + REPORT_INTERVAL_MS <= self.clock.steady_ms;
         let leader = self.raft.leader().filter(|id| *id != self.config.id.0);
         if let (true, true, Some(leader)) = (behind, due, leader) {
-            self.versions.told_ms = self.clock.steady_ms;
+            self.versions.last_sent_ms = self.clock.steady_ms;
             let (to, version) = (MasterId(leader), CLUSTER_VERSION);
             let message = PeerMessage::Version { version };
             out.push(Effect::SendPeer { to, message });
@@ -64,14 +63,14 @@ impl Replica {
 }
 
 impl Leader<'_> {
-    /// Raises the version as far as everybody can follow.
+    /// Proposes the highest cluster version that all masters support.
     pub(super) fn raise_version(&mut self) {
-        let now = self.state.cluster_version.max(self.versions.proposed);
-        if now >= CLUSTER_VERSION {
+        let current = self.state.cluster_version.max(self.versions.proposed);
+        if current >= CLUSTER_VERSION {
             return;
         }
-        let version = self.versions.common(self.raft);
-        if version > now {
+        let version = self.versions.common_version(self.raft);
+        if version > current {
             self.versions.proposed = version;
             self.proposals
                 .push(Command::SetClusterVersion { version }, None);

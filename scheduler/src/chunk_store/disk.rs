@@ -1,5 +1,6 @@
-//! Chunks on this master's disk: `uploads/HASH OF USER/HASH OF CHUNK`. Users share none, so that nobody learns what another one has.
-//! Everything here blocks.
+//! Upload chunks on this master's disk, as `uploads/USER_HASH/CHUNK_HASH`.
+//!
+//! Chunks are not shared between users, so that nobody can learn what another user has uploaded. All I/O here blocks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,45 +15,45 @@ use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use crate::Config;
+use crate::MasterConfig;
 
-/// A chunk that no job needs is kept so long, for the next upload of the same directory.
-const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The same while more than half of the space is used: long enough for an upload under way.
-const KEPT_WHEN_TIGHT: Duration = Duration::from_secs(3600);
-/// Left for the log, beyond its own reserve.
-const FREE_BYTES: u64 = 1 << 30;
-/// What the smallest file takes.
+/// How long an unused chunk is kept, for the next upload of the same directory.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Retention while the store is more than half full: long enough for an upload in progress.
+const LOW_SPACE_RETENTION: Duration = Duration::from_secs(3600);
+/// Disk space left for the Raft log, on top of its own reserve.
+const MIN_FREE_BYTES: u64 = 1 << 30;
+/// Disk space taken by the smallest file.
 const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Debug)]
-pub(crate) struct Depot {
+pub(crate) struct ChunkStore {
     dir: PathBuf,
-    space_bytes: u64,
-    free_bytes: u64,
+    capacity_bytes: u64,
+    min_free_bytes: u64,
     used_bytes: AtomicU64,
 }
 
-impl Depot {
-    pub(crate) fn new(config: &Config) -> Self {
+impl ChunkStore {
+    pub(crate) fn new(config: &MasterConfig) -> Self {
         Self {
             dir: config.data_dir.join("uploads"),
-            space_bytes: config.people.upload_space_bytes,
-            free_bytes: FREE_BYTES.saturating_add(config.disk_reserve_bytes.unwrap_or(0)),
+            capacity_bytes: config.people.upload_space_bytes,
+            min_free_bytes: MIN_FREE_BYTES.saturating_add(config.disk_reserve_bytes.unwrap_or(0)),
             used_bytes: AtomicU64::new(0),
         }
     }
 
     pub(super) fn path(&self, user: &str, sha256: &str) -> PathBuf {
         let name = if is_sha256(sha256) { sha256 } else { "none" };
-        self.dir_of(user).join(name)
+        self.user_dir(user).join(name)
     }
 
-    fn dir_of(&self, user: &str) -> PathBuf {
+    fn user_dir(&self, user: &str) -> PathBuf {
         self.dir.join(hex(&Sha256::digest(user)))
     }
 
-    /// Those that are not here. The others count as used now.
+    /// Returns the names of the chunks that are not stored, and marks the others as recently used.
     pub(crate) fn missing(&self, names: &v1::ChunkNames) -> Vec<String> {
         let touch =
             |name: &str| File::open(self.path(&names.user, name))?.set_modified(SystemTime::now());
@@ -64,7 +65,7 @@ impl Depot {
             .collect()
     }
 
-    /// One that is damaged is deleted.
+    /// Reads and verifies a chunk. A corrupt chunk is deleted.
     pub(crate) fn get(&self, user: &str, sha256: &str) -> Option<Bytes> {
         let path = self.path(user, sha256);
         let data = fs::read(&path).ok()?;
@@ -76,34 +77,35 @@ impl Depot {
         Some(data.into())
     }
 
-    /// Makes them durable.
+    /// Stores chunks durably.
     pub(crate) fn put(&self, chunks: &v1::Chunks) -> Result<(), ApiError> {
-        let no_room = |why: &dyn std::fmt::Display| {
+        let no_space = |reason: &dyn std::fmt::Display| {
             let hint = "upload less, or wait: chunks of finished jobs go within an hour. An admin can raise `upload_space`";
             ApiError::new(
                 ErrorKind::ResourceExhausted,
                 "NO_ROOM_FOR_UPLOAD",
-                format!("a master cannot keep the upload: {why}"),
+                format!("a master cannot keep the upload: {reason}"),
                 hint,
             )
         };
-        let dir = self.dir_of(&chunks.user);
+        let dir = self.user_dir(&chunks.user);
         if !dir.exists() {
-            let made = fs::DirBuilder::new()
+            let created = fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
                 .create(&dir);
-            made.and_then(|()| {
-                self.dir
-                    .ancestors()
-                    .take(2)
-                    .try_for_each(berth_host::sync_dir)
-            })
-            .map_err(|e| no_room(&e))?;
+            created
+                .and_then(|()| {
+                    self.dir
+                        .ancestors()
+                        .take(2)
+                        .try_for_each(berth_host::sync_dir)
+                })
+                .map_err(|e| no_space(&e))?;
         }
-        let disk = rustix::fs::statvfs(&dir).map_err(|e| no_room(&e))?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.free_bytes {
-            return Err(no_room(&"its disk is nearly full"));
+        let disk = rustix::fs::statvfs(&dir).map_err(|e| no_space(&e))?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.min_free_bytes {
+            return Err(no_space(&"its disk is nearly full"));
         }
         for data in &chunks.data {
             let path = dir.join(hex(&Sha256::digest(data)));
@@ -111,22 +113,26 @@ impl Depot {
             if path.exists() {
                 continue;
             }
-            if self.used_bytes.load(Ordering::Relaxed) + bytes > self.space_bytes {
-                return Err(no_room(&format!(
+            if self.used_bytes.load(Ordering::Relaxed) + bytes > self.capacity_bytes {
+                return Err(no_space(&format!(
                     "all {} MiB for uploads are used",
-                    self.space_bytes >> 20
+                    self.capacity_bytes >> 20
                 )));
             }
-            berth_host::replace(&path, data).map_err(|e| no_room(&e))?;
+            berth_host::write_atomically(&path, data).map_err(|e| no_space(&e))?;
             self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Counts what is there. If it is known what jobs need, deletes other chunks that are old.
+    /// Recomputes the used space. If `needed` is given, also deletes expired chunks that are not in it.
     pub(super) fn sweep(&self, needed: Option<&BTreeSet<PathBuf>>) {
-        let is_tight = self.used_bytes.load(Ordering::Relaxed) > self.space_bytes / 2;
-        let kept = if is_tight { KEPT_WHEN_TIGHT } else { KEPT };
+        let is_low_on_space = self.used_bytes.load(Ordering::Relaxed) > self.capacity_bytes / 2;
+        let retention = if is_low_on_space {
+            LOW_SPACE_RETENTION
+        } else {
+            RETENTION
+        };
         let entries = |dir: &Path| {
             fs::read_dir(dir)
                 .into_iter()
@@ -136,17 +142,19 @@ impl Depot {
         };
         let mut used = 0;
         for path in entries(&self.dir).flat_map(|user| entries(&user)) {
-            let Ok(file) = path.metadata() else { continue };
-            let is_old = file
+            let Ok(metadata) = path.metadata() else {
+                continue;
+            };
+            let is_old = metadata
                 .modified()
-                .is_ok_and(|at| at.elapsed().is_ok_and(|age| age > kept));
-            let is_gone = is_old
+                .is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > retention));
+            let is_deleted = is_old
                 && needed.is_some_and(|needed| !needed.contains(&path))
                 && fs::remove_file(&path).is_ok();
-            used += if is_gone {
+            used += if is_deleted {
                 0
             } else {
-                file.len().max(BLOCK_BYTES)
+                metadata.len().max(BLOCK_BYTES)
             };
         }
         self.used_bytes.store(used, Ordering::Relaxed);
@@ -158,16 +166,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_their_users_and_stay_while_a_job_needs_them() {
+    fn chunks_are_per_user_and_kept_while_a_job_needs_them() {
         let dir = tempfile::tempdir().unwrap();
-        let depot = Depot {
+        let store = ChunkStore {
             dir: dir.path().join("uploads"),
-            space_bytes: 3 * BLOCK_BYTES,
-            free_bytes: 0,
+            capacity_bytes: 3 * BLOCK_BYTES,
+            min_free_bytes: 0,
             used_bytes: 0.into(),
         };
         let put = |data: &'static str| {
-            depot.put(&v1::Chunks {
+            store.put(&v1::Chunks {
                 user: "ada".into(),
                 data: vec![data.into()],
             })
@@ -177,20 +185,20 @@ mod tests {
             hex(&Sha256::digest(data))
         });
         assert_eq!(put("more").unwrap_err().reason, "NO_ROOM_FOR_UPLOAD");
-        assert_eq!(depot.get("bob", &young), None);
+        assert_eq!(store.get("bob", &young), None);
         for name in [&needed, &old] {
-            File::open(depot.path("ada", name))
+            File::open(store.path("ada", name))
                 .unwrap()
                 .set_modified(SystemTime::UNIX_EPOCH)
                 .unwrap();
         }
-        depot.sweep(Some(&[depot.path("ada", &needed)].into()));
+        store.sweep(Some(&[store.path("ada", &needed)].into()));
         assert_eq!(
-            [&needed, &old, &young].map(|name| depot.get("ada", name).is_some()),
+            [&needed, &old, &young].map(|name| store.get("ada", name).is_some()),
             [true, false, true]
         );
         put("more").unwrap();
-        fs::write(depot.path("ada", &young), "rotten").unwrap();
-        assert_eq!(depot.get("ada", &young), None);
+        fs::write(store.path("ada", &young), "rotten").unwrap();
+        assert_eq!(store.get("ada", &young), None);
     }
 }

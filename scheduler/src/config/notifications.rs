@@ -1,38 +1,35 @@
-//! `[messages]`: where masters may send them.
+//! The `[messages]` table: where masters may send notifications.
 
 use std::path::PathBuf;
 
-use berth_config::Section;
-use berth_types::Fault;
-use berth_types::notifications::{Notify, origin_of};
+use berth_config::ConfigSection;
+use berth_types::ValidationError;
+use berth_types::notifications::{NotifySettings, webhook_origin};
 
-/// Without any of it, nothing is sent.
+/// With the default values, no notifications are sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Messages {
-    /// Each as scheme, host and port, in lower case. A host may begin with `*.`.
+pub struct NotificationConfig {
+    /// Allowed webhook origins: scheme, host and port, in lower case. A host may begin with `*.`.
     pub hosts: Vec<String>,
-    /// The way out for mail.
-    pub mail: Option<Mail>,
-    /// The sender's address.
+    pub mail: Option<MailTransport>,
     pub mail_from: Option<String>,
-    /// Authorities that are trusted beside the system's.
+    /// CA certificates to trust in addition to the system's.
     pub authorities: Option<PathBuf>,
-    /// The address of the team's page, for links.
+    /// URL of the web UI, for links in notifications.
     pub page: Option<String>,
 }
 
-/// The way out for mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Mail {
-    /// A program that is called as sendmail is.
+pub enum MailTransport {
+    /// Path of a sendmail-compatible program.
     Program(PathBuf),
     /// `host:port` of an SMTP relay.
     Relay(String),
 }
 
-fn mail(text: &str) -> Result<Mail, (String, String)> {
+fn parse_mail_transport(text: &str) -> Result<MailTransport, (String, String)> {
     if text.starts_with('/') {
-        return Ok(Mail::Program(text.into()));
+        return Ok(MailTransport::Program(text.into()));
     }
     let relay = text
         .strip_prefix("smtp://")
@@ -40,17 +37,17 @@ fn mail(text: &str) -> Result<Mail, (String, String)> {
     let relay = relay.and_then(|rest| {
         let rest = rest.trim_end_matches('/');
         let mut addresses = [rest.to_owned(), format!("{rest}:25")].into_iter();
-        addresses.find(|address| berth_proto::channel::is_address(address))
+        addresses.find(|address| berth_proto::channel::is_valid_address(address))
     });
-    relay.map(Mail::Relay).ok_or_else(|| {
+    relay.map(MailTransport::Relay).ok_or_else(|| {
         let hint =
             "such as \"smtp://localhost:25\"; for TLS or a login, let a local mail server relay";
-        let what = "is neither an SMTP relay nor an absolute path";
-        (what.to_owned(), hint.to_owned())
+        let message = "is neither an SMTP relay nor an absolute path";
+        (message.to_owned(), hint.to_owned())
     })
 }
 
-fn sender(text: String) -> Result<String, (String, String)> {
+fn parse_sender(text: String) -> Result<String, (String, String)> {
     let is_plain = text
         .chars()
         .all(|c| c.is_ascii_graphic() && !"<>,".contains(c));
@@ -63,48 +60,54 @@ fn sender(text: String) -> Result<String, (String, String)> {
     }
 }
 
-fn normal(origin: &str) -> String {
+fn normalise_origin(origin: &str) -> String {
     let origin = origin.to_ascii_lowercase();
-    let usual = if origin.starts_with("https:") {
+    let default_port = if origin.starts_with("https:") {
         ":443"
     } else {
         ":80"
     };
-    origin.strip_suffix(usual).unwrap_or(&origin).to_owned()
+    origin
+        .strip_suffix(default_port)
+        .unwrap_or(&origin)
+        .to_owned()
 }
 
-pub(super) fn read(mut section: Section<'_>) -> Messages {
+pub(super) fn read(mut section: ConfigSection<'_>) -> NotificationConfig {
     let hosts = section.texts("hosts").unwrap_or_default();
     let hosts = hosts.iter().filter_map(|host| {
         let scheme = if host.contains("://") { "" } else { "https://" };
-        let whole = format!("{scheme}{}", host.trim_end_matches('/'));
-        let origin = origin_of(&whole).filter(|origin| *origin == whole && !origin.ends_with('/'));
+        let url = format!("{scheme}{}", host.trim_end_matches('/'));
+        let origin = webhook_origin(&url).filter(|origin| *origin == url && !origin.ends_with('/'));
         let hint = "such as \"hooks.slack.com\", \"*.example.org\" or \"http://127.0.0.1:9000\"";
-        let wrong = || (format!("`{host}` is not a host"), hint.to_owned());
-        section.checked("hosts", origin.map(normal).ok_or_else(wrong))
+        let invalid = || (format!("`{host}` is not a host"), hint.to_owned());
+        section.ok_or_report("hosts", origin.map(normalise_origin).ok_or_else(invalid))
     });
-    Messages {
+    NotificationConfig {
         hosts: hosts.collect(),
-        mail: (section.filled("mail")).and_then(|text| section.checked("mail", mail(&text))),
-        mail_from: (section.filled("mail_from"))
-            .and_then(|text| section.checked("mail_from", sender(text))),
-        authorities: section.absolute("authorities").map(PathBuf::from),
-        page: section.filled("page"),
+        mail: (section.non_empty_text("mail"))
+            .and_then(|text| section.ok_or_report("mail", parse_mail_transport(&text))),
+        mail_from: (section.non_empty_text("mail_from"))
+            .and_then(|text| section.ok_or_report("mail_from", parse_sender(text))),
+        authorities: section.absolute_path("authorities").map(PathBuf::from),
+        page: section.non_empty_text("page"),
     }
 }
 
-impl Messages {
-    /// Why nothing may be sent to an address, and what to do.
-    pub(crate) fn refusal(&self, to: &str) -> Option<(String, &'static str)> {
-        let Some(origin) = origin_of(to).map(normal) else {
+impl NotificationConfig {
+    /// Returns a message and a hint if notifications may not be sent to `to`.
+    pub(crate) fn rejection_reason(&self, to: &str) -> Option<(String, &'static str)> {
+        let Some(origin) = webhook_origin(to).map(normalise_origin) else {
             let hint = "use a webhook, or have an admin set `messages.mail` on the masters";
-            let what = || ("the masters have no mail program".to_owned(), hint);
-            return self.mail.is_none().then(what);
+            let no_mail = || ("the masters have no mail program".to_owned(), hint);
+            return self.mail.is_none().then(no_mail);
         };
         let allows = |host: &String| match host.split_once("*.") {
             Some((scheme, domain)) => (origin.strip_prefix(scheme))
                 .and_then(|rest| rest.strip_suffix(domain))
-                .is_some_and(|own| own.ends_with('.') && !own.contains(['[', ':'])),
+                .is_some_and(|subdomain| {
+                    subdomain.ends_with('.') && !subdomain.contains(['[', ':'])
+                }),
             None => *host == origin,
         };
         let hint =
@@ -113,14 +116,19 @@ impl Messages {
             .then(|| (format!("the masters may not call {origin}"), hint))
     }
 
-    /// For the addresses of a wish.
-    pub(crate) fn faults(&self, notify: &Notify) -> Vec<Fault> {
-        let all = notify.to.iter().enumerate();
-        all.filter_map(|(at, to)| {
-            let (what, hint) = self.refusal(to)?;
-            Some(Fault::new(format!("notify.to[{at}]"), what, hint))
-        })
-        .collect()
+    /// Returns an error for each recipient that is not allowed.
+    pub(crate) fn validation_errors(&self, notify: &NotifySettings) -> Vec<ValidationError> {
+        let recipients = notify.to.iter().enumerate();
+        recipients
+            .filter_map(|(index, to)| {
+                let (message, hint) = self.rejection_reason(to)?;
+                Some(ValidationError::new(
+                    format!("notify.to[{index}]"),
+                    message,
+                    hint,
+                ))
+            })
+            .collect()
     }
 }
 
@@ -129,11 +137,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_hosts_schemes_and_ports_that_are_named_are_called() {
+    fn webhooks_are_limited_to_listed_hosts_schemes_and_ports() {
         let hosts = ["https://hooks.example", "https://*.chat.example"];
-        let allowed = Messages {
+        let config = NotificationConfig {
             hosts: hosts.map(str::to_owned).into(),
-            ..Messages::default()
+            ..NotificationConfig::default()
         };
         for (to, is_allowed) in [
             ("https://Hooks.Example:443/a", true),
@@ -146,7 +154,7 @@ mod tests {
             ("https://evil.example:1.chat.example", false),
             ("ada@example.org", false),
         ] {
-            assert_eq!(allowed.refusal(to).is_none(), is_allowed, "{to}");
+            assert_eq!(config.rejection_reason(to).is_none(), is_allowed, "{to}");
         }
     }
 }

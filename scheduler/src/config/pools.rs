@@ -1,37 +1,34 @@
-//! `[[pools]]`: nodes that can come and go, and the programs that bring them and take them away.
+//! The `[[pools]]` tables: elastic node pools, and the provider programs that launch and terminate their nodes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_config::Section;
+use berth_config::ConfigSection;
 use berth_planner::policy::POOL_LABEL;
 use berth_replica::PoolConfig;
 use berth_types::{GpuInfo, NodeSpec};
 
-use super::{Config, TIMES};
+use super::{DURATION_RANGE, MasterConfig};
 
-/// How long a provider's program may take, if nothing is said.
-const TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a node takes to come, if nothing is said.
-const BOOT: Duration = Duration::from_secs(180);
-/// GPUs of a node at most.
-const MOST_GPUS: u64 = 64;
+const DEFAULT_PROVIDER_TIMEOUT: Duration = Duration::from_secs(300);
+const DEFAULT_BOOT_TIME: Duration = Duration::from_secs(180);
+const MAX_GPUS_PER_NODE: u64 = 64;
 
 /// A pool with its provider.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolSettings {
-    /// What the replica knows of it.
+    /// The settings that are passed to the replica.
     pub config: PoolConfig,
-    /// Brings a node.
+    /// Program that launches a node.
     pub scale_up: PathBuf,
-    /// Takes a node away.
+    /// Program that terminates a node.
     pub scale_down: PathBuf,
-    /// Longest time of either.
+    /// Time limit for `scale_up` and `scale_down`.
     pub timeout: Duration,
 }
 
-pub(super) fn read(sections: Vec<Section<'_>>) -> Vec<PoolSettings> {
+pub(super) fn read(sections: Vec<ConfigSection<'_>>) -> Vec<PoolSettings> {
     let mut pools: Vec<PoolSettings> = Vec::new();
     for mut section in sections {
         let pool = read_pool(&mut section);
@@ -40,7 +37,7 @@ pub(super) fn read(sections: Vec<Section<'_>>) -> Vec<PoolSettings> {
                 .iter()
                 .any(|other| other.config.name == pool.config.name)
             {
-                section.fault("name", "listed twice", "each pool has a name of its own");
+                section.add_error("name", "listed twice", "each pool has a name of its own");
             }
             pools.push(pool);
         }
@@ -48,36 +45,36 @@ pub(super) fn read(sections: Vec<Section<'_>>) -> Vec<PoolSettings> {
     pools
 }
 
-/// A pool whose size can change needs a policy that changes it, or no node of it would ever come.
-pub(super) fn check_policy(config: &Config, top: &Section<'_>) {
+/// Checks that a pool of variable size has an autoscaling policy, without which it would never grow.
+pub(super) fn check_policy(config: &MasterConfig, root: &ConfigSection<'_>) {
     let policy = &config.policy;
     let mut pools = config.pools.iter().map(|pool| &pool.config);
     let elastic = pools.find(|pool| pool.min_nodes < pool.max_nodes);
     if let Some(pool) = elastic
-        // Another one stands here in the place of one that is not known.
-        && !top.is_faulty("policy")
+        // An invalid policy name has been replaced by the default, and is already reported.
+        && !root.has_error("policy")
         && !berth_baselines::sizes_pools(policy)
     {
-        let (name, most) = (&pool.name, pool.max_nodes);
-        let what = format!("`{policy}` never asks for nodes of pool `{name}`");
+        let (name, max) = (&pool.name, pool.max_nodes);
+        let message = format!("`{policy}` never asks for nodes of pool `{name}`");
         let hint = format!(
-            "write `autoscale+{policy}`, or `min_nodes = {most}` there to have all of them always"
+            "write `autoscale+{policy}`, or `min_nodes = {max}` there to have all of them always"
         );
-        top.fault("policy", what, hint);
+        root.add_error("policy", message, hint);
     }
 }
 
-fn nodes(count: u64) -> u32 {
+fn node_count(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn read_pool(section: &mut Section<'_>) -> Option<PoolSettings> {
-    let name = section.required("name", "set it", Section::filled);
-    let program = |section: &mut Section<'_>, key| {
-        let path = section.required(key, "set it", Section::filled);
+fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
+    let name = section.required("name", "set it", ConfigSection::non_empty_text);
+    let program = |section: &mut ConfigSection<'_>, key| {
+        let path = section.required(key, "set it", ConfigSection::non_empty_text);
         let path = path.map(PathBuf::from);
         if path.as_ref().is_some_and(|path| !path.is_absolute()) {
-            section.fault(
+            section.add_error(
                 key,
                 "is not an absolute path",
                 "such as /etc/berth/scale-up",
@@ -87,20 +84,26 @@ fn read_pool(section: &mut Section<'_>) -> Option<PoolSettings> {
     };
     let (scale_up, scale_down) = (program(section, "scale_up"), program(section, "scale_down"));
     let max_nodes = section.required("max_nodes", "set it", |section, key| {
-        section.count(key, 1..=u64::MAX).map(nodes)
+        section.count(key, 1..=u64::MAX).map(node_count)
     });
-    let min_nodes = section.count("min_nodes", 0..=u64::MAX).map_or(0, nodes);
-    if max_nodes.is_some_and(|most| min_nodes > most) {
-        section.fault(
+    let min_nodes = section
+        .count("min_nodes", 0..=u64::MAX)
+        .map_or(0, node_count);
+    if max_nodes.is_some_and(|max| min_nodes > max) {
+        section.add_error(
             "min_nodes",
             "more than max_nodes",
             "lower it, or raise `max_nodes`",
         );
     }
-    let boot = section.duration_within("boot_time", TIMES).unwrap_or(BOOT);
-    let timeout = section.duration_within("timeout", TIMES).unwrap_or(TIMEOUT);
+    let boot = section
+        .duration_within("boot_time", DURATION_RANGE)
+        .unwrap_or(DEFAULT_BOOT_TIME);
+    let timeout = section
+        .duration_within("timeout", DURATION_RANGE)
+        .unwrap_or(DEFAULT_PROVIDER_TIMEOUT);
     let price_per_hour = section.number("price_per_hour", 0.0..=f64::MAX);
-    let mut node = read_node(section);
+    let mut node = read_node_template(section);
     let name = name?;
     node.labels.insert(POOL_LABEL.to_owned(), name.clone());
     Some(PoolSettings {
@@ -118,17 +121,17 @@ fn read_pool(section: &mut Section<'_>) -> Option<PoolSettings> {
     })
 }
 
-/// A node as it will register, so that it is known before it comes whom it would serve.
-fn read_node(section: &mut Section<'_>) -> NodeSpec {
-    let gpus = section.count("gpus", 0..=MOST_GPUS).unwrap_or(0);
-    let model = section.filled("gpu");
+/// Reads the spec with which the pool's nodes will register, so that jobs can be matched to a node before it exists.
+fn read_node_template(section: &mut ConfigSection<'_>) -> NodeSpec {
+    let gpus = section.count("gpus", 0..=MAX_GPUS_PER_NODE).unwrap_or(0);
+    let model = section.non_empty_text("gpu");
     let gpu_mem_bytes = section.bytes("gpu_memory").unwrap_or(0);
     let cpus = section.required("cpus", "set it", |section, key| {
         section.count(key, 0..=u64::MAX)
     });
-    let mem_bytes = section.required("memory", "set it", Section::bytes);
+    let mem_bytes = section.required("memory", "set it", ConfigSection::bytes);
     if gpus > 0 && model.is_none() {
-        section.fault("gpu", "missing", "say which GPU, as `berth nodes` shows it");
+        section.add_error("gpu", "missing", "say which GPU, as `berth nodes` shows it");
     }
     let gpu = |number: u64| GpuInfo {
         uuid: number.to_string(),

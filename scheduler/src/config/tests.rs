@@ -1,11 +1,12 @@
+//! Tests of parsing and validating a master's configuration.
 use std::path::Path;
 use std::time::Duration;
 
 use berth_types::MasterId;
 
-use super::{Config, ConfigError, LogFormat};
+use super::{ConfigError, LogFormat, MasterConfig};
 
-const SOUND: &str = r#"
+const VALID: &str = r#"
 id = 1
 data_dir = "/tmp/m1"
 listen = "127.0.0.1:7101"
@@ -23,18 +24,21 @@ id = 3
 address = "127.0.0.1:7103"
 "#;
 
-fn parse(text: &str) -> Result<Config, ConfigError> {
-    Config::parse(text, Path::new("master.toml"))
+fn parse(text: &str) -> Result<MasterConfig, ConfigError> {
+    MasterConfig::parse(text, Path::new("master.toml"))
 }
 
-/// The faults as `field: what` lines.
-fn faults(text: &str) -> Vec<(String, String)> {
+/// Returns each validation error as its field and `message; hint`.
+fn validation_errors(text: &str) -> Vec<(String, String)> {
     match parse(text) {
-        Err(ConfigError::Faults { faults, .. }) => {
-            assert!(faults.iter().all(|f| !f.hint.is_empty()), "{faults:?}");
-            faults
+        Err(ConfigError::Invalid { errors, .. }) => {
+            assert!(
+                errors.iter().all(|error| !error.hint.is_empty()),
+                "{errors:?}"
+            );
+            errors
                 .into_iter()
-                .map(|f| (f.field, format!("{}; {}", f.what, f.hint)))
+                .map(|error| (error.field, format!("{}; {}", error.problem, error.hint)))
                 .collect()
         }
         other => panic!("expected faults, got {other:?}"),
@@ -42,8 +46,8 @@ fn faults(text: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_smallest_file_gets_the_defaults() {
-    let config = parse(SOUND).expect("sound");
+fn minimal_file_gets_defaults() {
+    let config = parse(VALID).expect("sound");
     assert_eq!(config.id, MasterId(1));
     assert_eq!(
         config
@@ -58,13 +62,16 @@ fn the_smallest_file_gets_the_defaults() {
         ("fifo", "redb")
     );
     assert_eq!((config.join, config.log_format), (false, LogFormat::Text));
-    let replica = config.replica(5, 6);
+    let replica = config.replica_config(5, 6);
     let default = berth_replica::ReplicaConfig::default();
     assert_eq!(replica.election_ticks, default.election_ticks);
     assert_eq!(replica.heartbeat_ticks, default.heartbeat_ticks);
     assert_eq!(replica.node_timeout_ms, default.node_timeout_ms);
     assert_eq!(
-        (replica.proposer, replica.bootstrap.map(|b| b.cluster_id)),
+        (
+            replica.proposer,
+            replica.bootstrap.map(|bootstrap| bootstrap.cluster_id)
+        ),
         (5, Some(6))
     );
 }
@@ -73,8 +80,8 @@ fn the_smallest_file_gets_the_defaults() {
 fn pools_are_read_with_their_programs() {
     let pool = "[[pools]]\nname = 'big'\nmax_nodes = 4\nscale_up = '/up'\nscale_down = '/down'\n\
                 gpus = 2\ngpu = 'a100'\ncpus = 8\nmemory = '64GiB'\nprice_per_hour = 2.5\n";
-    let sound = format!("policy = 'soft+autoscale:idle=60+fifo'\n{SOUND}");
-    let config = parse(&format!("{sound}\n{pool}")).expect("sound");
+    let valid = format!("policy = 'soft+autoscale:idle=60+fifo'\n{VALID}");
+    let config = parse(&format!("{valid}\n{pool}")).expect("sound");
     let [big] = config.pools.as_slice() else {
         panic!("{:?}", config.pools)
     };
@@ -85,33 +92,37 @@ fn pools_are_read_with_their_programs() {
         (2, 8_000)
     );
     assert_eq!(
-        config.replica(5, 6).pools,
+        config.replica_config(5, 6).pools,
         std::slice::from_ref(&big.config)
     );
     let bad = pool
         .replace("'/up'", "'up'")
         .replace("max_nodes = 4", "min_nodes = 2");
-    let fields: Vec<String> = (faults(&format!("{sound}\n{bad}{pool}{pool}")).into_iter())
-        .map(|(field, _)| field)
-        .collect();
+    let fields: Vec<String> = (validation_errors(&format!("{valid}\n{bad}{pool}{pool}"))
+        .into_iter())
+    .map(|(field, _)| field)
+    .collect();
     assert_eq!(
         fields,
         ["pools[0].scale_up", "pools[0].max_nodes", "pools[2].name"]
     );
-    let unasked = "`fifo` never asks for nodes of pool `big`; \
+    let expected = "`fifo` never asks for nodes of pool `big`; \
                    write `autoscale+fifo`, or `min_nodes = 4` there to have all of them always";
-    let told = faults(&format!("{SOUND}\n{pool}"));
-    assert_eq!(told, [("policy".to_owned(), unasked.to_owned())]);
-    let unknown = faults(&format!("policy = 'fifi'\n{SOUND}\n{pool}"));
+    let errors = validation_errors(&format!("{VALID}\n{pool}"));
+    assert_eq!(errors, [("policy".to_owned(), expected.to_owned())]);
+    let unknown = validation_errors(&format!("policy = 'fifi'\n{VALID}\n{pool}"));
     assert_eq!(unknown.len(), 1, "{unknown:?}");
-    let all = pool.replace("max_nodes = 4", "max_nodes = 4\nmin_nodes = 4");
-    assert!(parse(&format!("{SOUND}\n{all}")).is_ok(), "always there");
+    let fixed_size = pool.replace("max_nodes = 4", "max_nodes = 4\nmin_nodes = 4");
+    assert!(
+        parse(&format!("{VALID}\n{fixed_size}")).is_ok(),
+        "always there"
+    );
 }
 
 #[test]
 fn every_key_is_read() {
     let text = format!(
-        "{}\n{SOUND}\n{}",
+        "{}\n{VALID}\n{}",
         "policy = 'srtf'\nstorage = 'redb'\nlog_format = 'json'\nsnapshot_entries = 7\ncheck_every = 8\njoin = true",
         "[timeouts]\ntick = '10ms'\nelection = '1s'\nheartbeat = '100ms'\nnode = '5s'\nlease = '6s'\nfence_margin = '7s'
 round = '8s'\npolicy = '9s'\ncall = '10s'"
@@ -123,7 +134,7 @@ round = '8s'\npolicy = '9s'\ncall = '10s'"
     );
     assert_eq!((config.join, config.log_format), (true, LogFormat::Json));
     assert_eq!(config.timeouts.policy, Duration::from_secs(9));
-    let replica = config.replica(1, 2);
+    let replica = config.replica_config(1, 2);
     assert!(
         replica.bootstrap.is_none(),
         "a master that joins founds no cluster"
@@ -151,8 +162,8 @@ round = '8s'\npolicy = '9s'\ncall = '10s'"
     assert_eq!((replica.snapshot_entries, replica.check_every), (7, 8));
 }
 
-/// What is replaced by what in [`SOUND`], the field that must be named, and words of the hint.
-const WRONG: &[(&str, &str, &str, &str)] = &[
+/// Each case has the text to replace in [`VALID`], its replacement, the expected field, and part of the expected error.
+const INVALID_CASES: &[(&str, &str, &str, &str)] = &[
     ("id = 1", "id = 0", "id", "a whole number from 1"),
     ("id = 1\n", "", "id", "missing"),
     ("id = 1\n", "id = -1\n", "id", "a whole number from 1"),
@@ -254,60 +265,63 @@ const WRONG: &[(&str, &str, &str, &str)] = &[
 ];
 
 #[test]
-fn each_fault_names_its_field_and_what_would_be_right() {
-    for (from, to, field, words) in WRONG {
-        let text = SOUND.replacen(*from, to, 1);
-        assert_ne!(text, SOUND, "row {to} changes nothing");
-        let found = faults(&text);
-        let named = found
+fn each_error_names_its_field_and_a_fix() {
+    for (from, to, field, expected) in INVALID_CASES {
+        let text = VALID.replacen(*from, to, 1);
+        assert_ne!(text, VALID, "row {to} changes nothing");
+        let errors = validation_errors(&text);
+        let is_reported = errors
             .iter()
-            .any(|(f, what)| f == field && what.contains(*words));
+            .any(|(name, message)| name == field && message.contains(*expected));
         assert!(
-            named,
-            "{to:?}: expected `{field}` with `{words}`, got {found:?}"
+            is_reported,
+            "{to:?}: expected `{field}` with `{expected}`, got {errors:?}"
         );
     }
 }
 
 #[test]
-fn all_faults_are_reported_at_once() {
+fn all_errors_are_reported_at_once() {
     let text = "id = 0\nlisten = '10.0.0.1:1'\npolicy = 5\nfoo = 1\n[timeouts]\nnode = 'x'";
-    let fields: Vec<String> = faults(text).into_iter().map(|(field, _)| field).collect();
+    let fields: Vec<String> = validation_errors(text)
+        .into_iter()
+        .map(|(field, _)| field)
+        .collect();
     for field in ["id", "data_dir", "listen", "policy", "foo", "timeouts.node"] {
         assert!(
-            fields.iter().any(|f| f == field),
+            fields.iter().any(|name| name == field),
             "{field} is missing in {fields:?}"
         );
     }
 }
 
 #[test]
-fn an_even_number_of_masters_is_refused() {
-    let two = SOUND
+fn even_number_of_masters_is_rejected() {
+    let two = VALID
         .split("[[masters]]\nid = 3")
         .next()
         .expect("a first part");
     assert!(
-        faults(two)
+        validation_errors(two)
             .iter()
-            .any(|(f, what)| f == "masters" && what.contains("2 masters"))
+            .any(|(name, message)| name == "masters" && message.contains("2 masters"))
     );
 }
 
 #[test]
-fn a_master_that_joins_must_know_whom() {
-    let head = SOUND.split("[[masters]]").next().expect("a first part");
-    let found = faults(&format!("join = true\n{head}"));
+fn joining_master_must_list_another_master() {
+    let head = VALID.split("[[masters]]").next().expect("a first part");
+    let errors = validation_errors(&format!("join = true\n{head}"));
     assert!(
-        found
+        errors
             .iter()
-            .any(|(f, what)| f == "masters" && what.contains("no other master")),
-        "{found:?}"
+            .any(|(name, message)| name == "masters" && message.contains("no other master")),
+        "{errors:?}"
     );
 }
 
 #[test]
-fn no_toml_says_where() {
+fn syntax_error_names_file_and_line() {
     let error = parse("id = ").expect_err("no TOML").to_string();
     assert!(
         error.contains("master.toml") && error.contains("line 1"),
@@ -316,15 +330,15 @@ fn no_toml_says_where() {
 }
 
 #[test]
-fn the_second_address_of_metrics_is_for_this_host() {
-    let own = parse(&format!("metrics = '127.0.0.1:9401'\n{SOUND}")).expect("sound");
-    assert_eq!(own.metrics, Some("127.0.0.1:9401".parse().unwrap()));
+fn metrics_address_must_be_loopback() {
+    let config = parse(&format!("metrics = '127.0.0.1:9401'\n{VALID}")).expect("sound");
+    assert_eq!(config.metrics, Some("127.0.0.1:9401".parse().unwrap()));
     for tls in ["", "tls_dir = '/t'\n"] {
-        let told = faults(&format!("{tls}metrics = '0.0.0.0:9401'\n{SOUND}"));
-        let [(field, what)] = told.as_slice() else {
-            panic!("{told:?}")
+        let errors = validation_errors(&format!("{tls}metrics = '0.0.0.0:9401'\n{VALID}"));
+        let [(field, message)] = errors.as_slice() else {
+            panic!("{errors:?}")
         };
         assert_eq!(field, "metrics");
-        assert!(what.contains("at the address of `listen`"), "{what}");
+        assert!(message.contains("at the address of `listen`"), "{message}");
     }
 }

@@ -1,54 +1,52 @@
-//! Keys about the people who use a cluster: who they are, and what masters keep for them.
+//! Settings that concern users: local accounts, secrets, uploads, the audit log and the submit hook.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_accounts::Rules;
-use berth_config::Section;
+use berth_accounts::AccountRules;
+use berth_config::ConfigSection;
 
-/// Ten uploads of the largest size, or thousands of source trees.
-const UPLOAD_SPACE: u64 = 20 << 30;
+/// Enough for ten uploads of the largest size, or thousands of source trees.
+const DEFAULT_UPLOAD_SPACE_BYTES: u64 = 20 << 30;
 
-/// Their values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct People {
+pub struct UsersConfig {
     /// A Unix socket for the accounts of this host, which need no certificate there.
     pub socket: Option<PathBuf>,
     /// Accounts of this host that may do everything, beside root and the master's own. `*` is everybody.
     pub admins: Vec<String>,
     /// The other accounts of this host that may call without a certificate; all of them if `None`.
     pub users: Option<Vec<String>>,
-    /// With `accounts = "send"`: how masters find the account that they send along.
-    pub sends_accounts: Option<Rules>,
-    /// The keys of secrets.
+    /// With `accounts = "send"`: the rules by which masters look up the Unix account that they send to agents.
+    pub sends_accounts: Option<AccountRules>,
+    /// Path of the keys that encrypt secrets.
     pub secret_keys: Option<PathBuf>,
-    /// Where calls are written down.
     pub audit_log: Option<PathBuf>,
-    /// Most bytes of uploads.
+    /// Limit on the total size of stored uploads.
     pub upload_space_bytes: u64,
     /// The program that may refuse or amend jobs.
-    pub submit_hook: Option<SubmitHook>,
+    pub submit_hook: Option<SubmitHookConfig>,
 }
 
-/// `[submit_hook]`.
+/// The `[submit_hook]` table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SubmitHook {
+pub struct SubmitHookConfig {
     /// The program's path.
     pub command: String,
-    /// A run that takes longer refuses the job.
+    /// The job is rejected if the hook runs for longer.
     pub timeout: Duration,
 }
 
-impl SubmitHook {
-    /// Also the default. A second later, clients hang up and try another master.
+impl SubmitHookConfig {
+    /// The maximum and default timeout. Clients give up one second later, and try another master.
     pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(5);
 
-    fn read(mut section: Section<'_>) -> Option<Self> {
-        let command = section.absolute("command");
+    fn read(mut section: ConfigSection<'_>) -> Option<Self> {
+        let command = section.absolute_path("command");
         let timeout =
             section.duration_within("timeout", Duration::from_millis(1)..=Self::MAX_TIMEOUT);
         if command.is_none() && timeout.is_some() {
-            section.missing("command", "the absolute path of a program");
+            section.report_missing("command", "the absolute path of a program");
         }
         Some(Self {
             command: command?,
@@ -57,26 +55,28 @@ impl SubmitHook {
     }
 }
 
-pub(super) fn read(top: &mut Section<'_>) -> People {
-    let rules = Rules::read(top);
-    let sends = top.choice("accounts", &["node", "send"]) == Some("send");
-    if !sends && rules != Rules::default() {
-        top.fault(
+pub(super) fn read(root: &mut ConfigSection<'_>) -> UsersConfig {
+    let rules = AccountRules::read(root);
+    let sends = root.choice("accounts", &["node", "send"]) == Some("send");
+    if !sends && rules != AccountRules::default() {
+        root.add_error(
             "account_rules",
             "nodes look accounts up, by their own rules",
             "set accounts = \"send\", or move the rules to the agents",
         );
     }
-    People {
-        socket: top.absolute("socket").map(PathBuf::from),
-        admins: top.texts("admins").unwrap_or_default(),
-        users: top
+    UsersConfig {
+        socket: root.absolute_path("socket").map(PathBuf::from),
+        admins: root.texts("admins").unwrap_or_default(),
+        users: root
             .texts("users")
             .filter(|users| !users.iter().any(|user| user == "*")),
         sends_accounts: sends.then_some(rules),
-        secret_keys: top.absolute("secret_keys").map(PathBuf::from),
-        audit_log: top.absolute("audit_log").map(PathBuf::from),
-        upload_space_bytes: top.bytes("upload_space").unwrap_or(UPLOAD_SPACE),
-        submit_hook: SubmitHook::read(top.table("submit_hook")),
+        secret_keys: root.absolute_path("secret_keys").map(PathBuf::from),
+        audit_log: root.absolute_path("audit_log").map(PathBuf::from),
+        upload_space_bytes: root
+            .bytes("upload_space")
+            .unwrap_or(DEFAULT_UPLOAD_SPACE_BYTES),
+        submit_hook: SubmitHookConfig::read(root.table("submit_hook")),
     }
 }

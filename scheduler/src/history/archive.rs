@@ -1,4 +1,4 @@
-//! Reading the history, from any thread.
+//! Thread-safe read access to the job history.
 
 use std::sync::Arc;
 
@@ -9,35 +9,36 @@ use berth_types::{JobFilter, JobId};
 use tracing::error;
 
 use super::decode;
-use super::index::{BLOCK, Index, Wanted};
-use crate::storage::chain;
+use super::index::{BLOCK_ROWS, HistoryIndex, RowFilter};
+use crate::storage::error_chain;
 
-/// Rows this close are read together, with those between them.
-const NEAR: u64 = 16;
+/// Index rows at most this far apart are fetched in one read.
+const MAX_ROW_GAP: u64 = 16;
 /// Records that a search decodes at once.
-const AT_ONCE: usize = 64;
+const DECODE_BATCH: usize = 64;
 
 /// The store and its index.
-pub(crate) struct Archive {
+pub(crate) struct HistoryArchive {
     pub(super) store: Arc<dyn HistoryStore>,
-    pub(super) index: Index,
+    pub(super) index: HistoryIndex,
 }
 
-impl Archive {
-    pub(super) fn new(store: Arc<dyn HistoryStore>, index: Index) -> Arc<Self> {
-        index.set_behind(store.last_seq().unwrap_or(0));
+impl HistoryArchive {
+    pub(super) fn new(store: Arc<dyn HistoryStore>, index: HistoryIndex) -> Arc<Self> {
+        index.set_unloaded_through(store.last_seq().unwrap_or(0));
         Arc::new(Self { store, index })
     }
 
-    /// Loads one more block of the index. Missing rows are made from their records.
-    pub(super) fn catch_up(&self) {
-        let newest = self.index.behind();
-        let oldest = newest.saturating_sub(BLOCK) + 1;
+    /// Loads one more block of the index. Missing rows are rebuilt from their records.
+    pub(super) fn load_index_block(&self) {
+        let newest = self.index.unloaded_through();
+        let oldest = newest.saturating_sub(BLOCK_ROWS) + 1;
         if !self.index.load(oldest, newest) {
-            self.index.put(&self.read(oldest, newest));
+            self.index.put(&self.read_range(oldest, newest));
         }
         let is_done = oldest - 1 <= self.store.purged_through();
-        self.index.set_behind(if is_done { 0 } else { oldest - 1 });
+        self.index
+            .set_unloaded_through(if is_done { 0 } else { oldest - 1 });
     }
 
     /// True if old records were deleted, and no others are missing.
@@ -50,7 +51,7 @@ impl Archive {
         match *lookup {
             HistoryLookup::Job(job) => self.job(job).into_iter().collect(),
             HistoryLookup::Newest { before, limit } if before > 1 && limit > 0 => {
-                self.read(before.saturating_sub(limit.into()).max(1), before - 1)
+                self.read_range(before.saturating_sub(limit.into()).max(1), before - 1)
             }
             HistoryLookup::Newest { .. } => Vec::new(),
             HistoryLookup::List {
@@ -64,8 +65,8 @@ impl Archive {
     pub(super) fn job(&self, JobId(job): JobId) -> Option<FinishedJob> {
         match self.store.get(job) {
             Ok(data) => data.and_then(|data| decode(&data)),
-            Err(failure) => {
-                error!(error = %chain(&failure), job, "cannot read the history");
+            Err(error) => {
+                error!(error = %error_chain(&error), job, "cannot read the history");
                 None
             }
         }
@@ -74,37 +75,38 @@ impl Archive {
     pub(super) fn scan(
         &self,
         from_seq: u64,
-        most: usize,
+        limit: usize,
         newest_first: bool,
     ) -> Vec<HistoryRecord> {
         self.store
-            .scan(from_seq, most, newest_first)
-            .unwrap_or_else(|failure| {
-                error!(error = %chain(&failure), "cannot read the history");
+            .scan(from_seq, limit, newest_first)
+            .unwrap_or_else(|error| {
+                error!(error = %error_chain(&error), "cannot read the history");
                 Vec::new()
             })
     }
 
     pub(super) fn list(&self, filter: &JobFilter, before: u64, limit: u32) -> Vec<FinishedJob> {
-        let (wanted, limit, mut jobs) = (Wanted::of(filter), limit as usize, Vec::new());
+        let (row_filter, limit, mut jobs) = (RowFilter::new(filter), limit as usize, Vec::new());
         let mut next = before
             .saturating_sub(1)
             .min(self.store.last_seq().unwrap_or(0));
         let purged = self.store.purged_through();
         while next > purged
-            && let candidates @ [.., last] = &self.index.candidates(&wanted, next)[..]
+            && let candidates @ [.., last] = &self.index.candidates(&row_filter, next)[..]
         {
-            for near in candidates.chunk_by(|newer, older| newer - older <= NEAR) {
-                let first = near[near.len() - 1];
-                let rows = self.index.rows(first, near[0]);
-                let may_match =
-                    |seq: &u64| rows[(seq - first) as usize].is_none_or(|row| wanted.may_be(&row));
-                let seqs = Vec::from_iter(near.iter().copied().filter(may_match));
+            for nearby in candidates.chunk_by(|newer, older| newer - older <= MAX_ROW_GAP) {
+                let first = nearby[nearby.len() - 1];
+                let rows = self.index.rows(first, nearby[0]);
+                let may_match = |seq: &u64| {
+                    rows[(seq - first) as usize].is_none_or(|row| row_filter.may_match(&row))
+                };
+                let seqs = Vec::from_iter(nearby.iter().copied().filter(may_match));
                 for run in seqs
                     .chunk_by(|newer, older| newer - older == 1)
-                    .flat_map(|run| run.chunks(AT_ONCE))
+                    .flat_map(|run| run.chunks(DECODE_BATCH))
                 {
-                    let found = self.read(run[run.len() - 1], run[0]).into_iter();
+                    let found = self.read_range(run[run.len() - 1], run[0]).into_iter();
                     jobs.extend(
                         found
                             .filter(|job| query::matches_finished(filter, job))
@@ -120,20 +122,20 @@ impl Archive {
         jobs
     }
 
-    /// Records of these numbers, newest first.
-    fn read(&self, oldest: u64, newest: u64) -> Vec<FinishedJob> {
+    /// Returns the jobs with sequence numbers `oldest..=newest`, newest first.
+    fn read_range(&self, oldest: u64, newest: u64) -> Vec<FinishedJob> {
         let count = usize::try_from(newest - oldest + 1).unwrap_or(usize::MAX);
         let records = self.store.scan(newest, count, true).unwrap_or_else(|_| {
             // A damaged record must not hide its neighbours.
-            let one = |seq| {
+            let read_one = |seq| {
                 self.scan(seq, 1, true)
                     .pop()
                     .filter(|record| record.0 == seq)
             };
-            (oldest..=newest).rev().filter_map(one).collect()
+            (oldest..=newest).rev().filter_map(read_one).collect()
         });
-        // With numbers missing there are older ones among them.
-        let wanted = records.into_iter().take_while(|(seq, _, _)| *seq >= oldest);
-        wanted.filter_map(|(_, _, data)| decode(&data)).collect()
+        // If the range has gaps, the scan also returns older records.
+        let in_range = records.into_iter().take_while(|(seq, _, _)| *seq >= oldest);
+        in_range.filter_map(|(_, _, data)| decode(&data)).collect()
     }
 }

@@ -1,35 +1,31 @@
 //! Every metric that a master serves, declared once. docs/reference/metrics.md is generated from these.
 
-/// One metric.
-pub struct Metric {
-    /// The name that it is served under.
+pub struct MetricDefinition {
     pub name: &'static str,
-    /// The labels of its series.
     pub labels: &'static [&'static str],
-    /// What it measures.
     pub help: &'static str,
 }
 
 /// Declares a constant for each metric, and a list of them all.
 macro_rules! metrics {
     ($(#[$doc:meta])* $list:ident: $($id:ident = $name:literal [$($label:ident),*] $help:literal;)*) => {
-        $(pub(super) const $id: Metric = Metric { name: $name, labels: &[$(stringify!($label)),*], help: $help };)*
+        $(pub(super) const $id: MetricDefinition = MetricDefinition { name: $name, labels: &[$(stringify!($label)),*], help: $help };)*
         $(#[$doc])*
-        pub const $list: &[Metric] = &[$($id),*];
+        pub const $list: &[MetricDefinition] = &[$($id),*];
     };
 }
 
 metrics! {
-    /// What every master serves.
-    OF_MASTER:
+    /// Metrics that every master serves.
+    MASTER_METRICS:
     LEADER = "berth_leader" [] "1 if this master is the leader";
     CLOCK_AHEAD_SECONDS = "berth_clock_ahead_seconds" [] "Seconds by which this master's clock is ahead of the median of all masters";
     DISK_WAITS_MILLISECONDS = "berth_disk_waits_milliseconds" [] "How long this master's disk writes have been stalled; 0 while the disk is healthy";
 }
 
 metrics! {
-    /// What only the leader serves.
-    OF_LEADER:
+    /// Metrics that only the leader serves.
+    LEADER_METRICS:
     JOBS = "berth_jobs" [state] "Jobs by state";
     GPUS_USED_MILLI = "berth_gpus_used_milli" [] "Allocated GPUs, in thousandths";
     GPUS_USABLE_MILLI = "berth_gpus_usable_milli" [] "GPUs in service, in thousandths";

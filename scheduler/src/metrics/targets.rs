@@ -1,41 +1,45 @@
-//! `/targets`: everything that serves metrics, as Prometheus' `http_sd_configs` reads it.
+//! The `/targets` endpoint: lists the masters and nodes that serve metrics, in the format of Prometheus'
+//! `http_sd_configs`.
 
 use std::collections::BTreeMap;
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response as Answer};
+use axum::response::{IntoResponse, Response as ApiResponse};
 use berth_api::{Request, Response};
 use berth_types::{ApiError, NodeView};
 use serde::Serialize;
 
-use super::{Source, cluster, nonsense, read, unavailable};
-use crate::shared::Shared;
+use super::{MetricsSource, cluster, read, unavailable, unexpected_response};
+use crate::shared::MasterContext;
 
 /// Addresses with the same labels.
 #[derive(Serialize)]
-struct Target {
+struct TargetGroup {
     targets: [String; 1],
     labels: BTreeMap<String, String>,
 }
 
-pub(super) async fn page(State(source): State<Source>, RawQuery(query): RawQuery) -> Answer {
+pub(super) async fn list_targets(
+    State(source): State<MetricsSource>,
+    RawQuery(query): RawQuery,
+) -> ApiResponse {
     let (masters, nodes) = match query.as_deref() {
         None | Some("") => (true, true),
         Some("role=master") => (true, false),
         Some("role=node") => (false, true),
         Some(_) => {
-            let words = "write /targets, /targets?role=master or /targets?role=node\n";
-            return (StatusCode::BAD_REQUEST, words).into_response();
+            let usage = "write /targets, /targets?role=master or /targets?role=node\n";
+            return (StatusCode::BAD_REQUEST, usage).into_response();
         }
     };
     let shared = &source.shared;
     let mut targets = Vec::new();
     if masters {
-        targets.extend(of_masters(shared));
+        targets.extend(master_targets(shared));
     }
     if nodes {
-        match of_nodes(shared).await {
+        match node_targets(shared).await {
             Ok(nodes) => targets.extend(nodes),
             Err(error) => return unavailable(&error),
         }
@@ -45,29 +49,29 @@ pub(super) async fn page(State(source): State<Source>, RawQuery(query): RawQuery
 }
 
 fn target<'a>(
-    shared: &Shared,
+    shared: &MasterContext,
     role: &'a str,
     address: String,
     labels: impl IntoIterator<Item = (String, &'a str)>,
-) -> Target {
+) -> TargetGroup {
     let scheme = match shared.acceptor {
         Some(_) => "https",
         None => "http",
     };
-    // Labels that begin with two underscores are for `relabel_configs`, and gone after them.
-    let own = [("__scheme__", scheme), ("__meta_berth_role", role)];
-    let own = own.map(|(name, value)| (name.to_owned(), value));
-    let labels = own.into_iter().chain(labels);
-    let filled = labels.filter(|(_, value)| !value.is_empty());
-    Target {
+    // Labels that begin with two underscores are for `relabel_configs`, and are dropped after relabelling.
+    let builtin = [("__scheme__", scheme), ("__meta_berth_role", role)];
+    let builtin = builtin.map(|(name, value)| (name.to_owned(), value));
+    let labels = builtin.into_iter().chain(labels);
+    let non_empty = labels.filter(|(_, value)| !value.is_empty());
+    TargetGroup {
         targets: [address],
-        labels: filled
+        labels: non_empty
             .map(|(name, value)| (name, value.to_owned()))
             .collect(),
     }
 }
 
-fn of_masters(shared: &Shared) -> Vec<Target> {
+fn master_targets(shared: &MasterContext) -> Vec<TargetGroup> {
     let masters = shared.masters.borrow();
     let masters = masters.iter().map(|(id, info)| {
         let id = id.to_string();
@@ -77,35 +81,36 @@ fn of_masters(shared: &Shared) -> Vec<Target> {
     masters.collect()
 }
 
-async fn of_nodes(shared: &Shared) -> Result<Vec<Target>, ApiError> {
+async fn node_targets(shared: &MasterContext) -> Result<Vec<TargetGroup>, ApiError> {
     let Response::Nodes(nodes) = read(shared, Request::ListNodes).await? else {
-        return Err(nonsense());
+        return Err(unexpected_response());
     };
-    let served = |node: &&NodeView| !node.spec.metrics.is_empty() && !cluster::is_away(node);
-    let targets = nodes.iter().filter(served).map(|node| {
+    let serves_metrics =
+        |node: &&NodeView| !node.spec.metrics.is_empty() && !cluster::is_scaled_down(node);
+    let targets = nodes.iter().filter(serves_metrics).map(|node| {
         let spec = &node.spec;
         let model = spec.gpus.first().map_or("", |gpu| gpu.model.as_str());
-        let own = [
+        let builtin = [
             ("node", &*spec.name),
             ("rack", &*spec.rack),
             ("gpu_model", model),
         ];
-        let own = own.map(|(name, value)| (name.to_owned(), value));
+        let builtin = builtin.map(|(name, value)| (name.to_owned(), value));
         let labels = spec.labels.iter();
-        let labels = labels.map(|(name, value)| (meta(name), value.as_str()));
+        let labels = labels.map(|(name, value)| (meta_label(name), value.as_str()));
         target(
             shared,
             "node",
             spec.metrics.clone(),
-            own.into_iter().chain(labels),
+            builtin.into_iter().chain(labels),
         )
     });
     Ok(targets.collect())
 }
 
-/// The name of a node's label as one of Prometheus.
-fn meta(name: &str) -> String {
-    let allowed = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
-    let name: String = name.chars().map(allowed).collect();
+/// Converts a node label's name to a Prometheus meta label.
+fn meta_label(name: &str) -> String {
+    let sanitise = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
+    let name: String = name.chars().map(sanitise).collect();
     format!("__meta_berth_label_{name}")
 }

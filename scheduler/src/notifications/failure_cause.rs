@@ -1,18 +1,18 @@
-//! The error line of a failed job. It is read from the node when a notification is sent, so the log never has a task's output.
+//! The error line of a failed job. It is read from the node when a notification is sent, so the Raft log never contains a task's output.
 
-use berth_api::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
+use berth_api::error_line::{TAIL_BYTES, find_error_line, is_peer_failure, visible_lines};
 use berth_api::{Request, Response};
 use berth_proto::v1::{LogStream, LogsRequest};
 use berth_types::{AttemptEnd, JobId};
 use futures_util::StreamExt;
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// Ranks that are read if the first to fail only tells of a peer.
+/// Maximum number of ranks to search if the first one to fail only reports a peer's failure.
 const MAX_RANKS: usize = 16;
 
-/// Such as `7_3, rank 0: ValueError: bad rate`.
-pub(super) async fn error_line(shared: &Shared, job: JobId) -> Option<String> {
+/// Returns the output line that best explains a job's failure, such as `7_3, rank 0: ValueError: bad rate`.
+pub(super) async fn error_line(shared: &MasterContext, job: JobId) -> Option<String> {
     let Ok(Response::Job(view)) = shared.call(Request::GetJob { job }).await else {
         return None;
     };
@@ -20,35 +20,35 @@ pub(super) async fn error_line(shared: &Shared, job: JobId) -> Option<String> {
     let AttemptEnd::Failed { rank, .. } = attempt.end else {
         return None;
     };
-    let told = |rank: u32, line: &str| {
+    let describe = |rank: u32, line: &str| {
         let line = line.replace(char::is_control, " ");
         format!(
             "{}, rank {rank}: {}",
-            berth_job::summary::label(&view),
+            berth_job::summary::display_id(&view),
             line.trim()
         )
     };
     let others = (0..)
         .take(attempt.nodes.len().min(MAX_RANKS))
         .filter(|other| *other != rank.0);
-    let (mut last, mut blames_peer) = (None, false);
+    let (mut last_line, mut blames_peer) = (None, false);
     for rank in Vec::from_iter([rank.0].into_iter().chain(others)) {
         for stream in [LogStream::Stderr, LogStream::Stdout] {
             let lines = tail(shared, job, rank, stream).await;
-            if let Some(at) = error_in(&lines) {
-                return Some(told(rank, &lines[at]));
+            if let Some(index) = find_error_line(&lines) {
+                return Some(describe(rank, &lines[index]));
             }
-            blames_peer |= lines.iter().any(|line| is_symptom(line));
-            last = last.or_else(|| lines.last().map(|line| told(rank, line)));
+            blames_peer |= lines.iter().any(|line| is_peer_failure(line));
+            last_line = last_line.or_else(|| lines.last().map(|line| describe(rank, line)));
         }
         if !blames_peer {
             break;
         }
     }
-    last
+    last_line
 }
 
-async fn tail(shared: &Shared, job: JobId, rank: u32, stream: LogStream) -> Vec<String> {
+async fn tail(shared: &MasterContext, job: JobId, rank: u32, stream: LogStream) -> Vec<String> {
     let request = LogsRequest {
         job: job.0,
         rank,
@@ -62,5 +62,5 @@ async fn tail(shared: &Shared, job: JobId, rank: u32, stream: LogStream) -> Vec<
             bytes.extend_from_slice(&chunk.data);
         }
     }
-    lines_of(&bytes)
+    visible_lines(&bytes)
 }

@@ -1,29 +1,29 @@
-//! A message as mail: to an SMTP relay, or through a program that is called as sendmail is.
+//! Sends a notification as mail, through an SMTP relay or a sendmail-compatible program.
 
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use berth_host::subprocess::{RunError, Stdout, Subprocess};
+use berth_host::subprocess::{StdoutMode, Subprocess, SubprocessError};
 use tokio::process::Command;
 
-use super::{Failed, Letter, for_now, smtp};
-use crate::config::Mail;
+use super::{DeliveryError, OutgoingNotification, smtp, transient};
+use crate::config::MailTransport;
 
 /// `EX_DATAERR`, `EX_NOUSER` and `EX_NOHOST` of sysexits.h.
-const FOR_GOOD: [i32; 3] = [65, 67, 68];
-/// Characters of the text that are the subject.
-const SUBJECT: usize = 100;
+const PERMANENT_EXIT_CODES: [i32; 3] = [65, 67, 68];
+const MAX_SUBJECT_CHARS: usize = 100;
 
-/// As encoded words (RFC 2047), unless it is plain. A line break of the user's begins no header.
+/// Builds the subject, as RFC 2047 encoded words unless it is plain ASCII. Control characters become spaces to prevent
+/// header injection.
 fn subject(text: &str) -> String {
-    let flat = text.chars().map(|c| if c.is_control() { ' ' } else { c });
-    let flat = Vec::from_iter("Berth: ".chars().chain(flat.take(SUBJECT)));
-    let whole = String::from_iter(&flat);
-    if whole.is_ascii() && !whole.contains("=?") {
-        return whole;
+    let chars = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    let chars = Vec::from_iter("Berth: ".chars().chain(chars.take(MAX_SUBJECT_CHARS)));
+    let plain = String::from_iter(&chars);
+    if plain.is_ascii() && !plain.contains("=?") {
+        return plain;
     }
-    let words = flat.chunks(4).map(|some| {
-        let bytes = String::from_iter(some).into_bytes().into_iter();
+    let words = chars.chunks(4).map(|chunk| {
+        let bytes = String::from_iter(chunk).into_bytes().into_iter();
         format!(
             "=?UTF-8?Q?{}?=",
             String::from_iter(bytes.map(|byte| format!("={byte:02X}")))
@@ -32,9 +32,9 @@ fn subject(text: &str) -> String {
     Vec::from_iter(words).join("\n ")
 }
 
-/// A body and its transfer encoding. A relay need take neither 8-bit text nor long lines (RFC 5321, sections 2.4 and 4.5.3).
-fn encoded(body: String, way: &Mail) -> (String, &'static str) {
-    if matches!(way, Mail::Program(_)) {
+/// Returns the encoded body and its transfer encoding. A relay need take neither 8-bit text nor long lines (RFC 5321, sections 2.4 and 4.5.3).
+fn encode_body(body: String, transport: &MailTransport) -> (String, &'static str) {
+    if matches!(transport, MailTransport::Program(_)) {
         return (body, "8bit");
     }
     if body.is_ascii() && body.lines().all(|line| line.len() < 998) {
@@ -45,40 +45,51 @@ fn encoded(body: String, way: &Mail) -> (String, &'static str) {
     (lines.collect(), "base64")
 }
 
-fn text(letter: &Letter<'_>, way: &Mail) -> String {
-    let (message, link) = (letter.message, letter.link.as_deref().unwrap_or_default());
-    let (body, encoding) = encoded(format!("{}\n{link}\n", message.text), way);
+fn format_mail(notification: &OutgoingNotification<'_>, transport: &MailTransport) -> String {
+    let (message, link) = (
+        notification.message,
+        notification.link.as_deref().unwrap_or_default(),
+    );
+    let (body, encoding) = encode_body(format!("{}\n{link}\n", message.text), transport);
     format!(
         "To: {}\nSubject: {}\nMessage-ID: <{}@berth>\nAuto-Submitted: auto-generated\nMIME-Version: 1.0\n\
          Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: {encoding}\n\n{body}",
         message.to,
         subject(&message.text),
-        letter.id,
+        notification.id,
     )
 }
 
 pub(super) async fn send(
-    way: &Mail,
+    transport: &MailTransport,
     from: Option<&str>,
-    letter: &Letter<'_>,
-) -> Result<(), Failed> {
-    match way {
-        Mail::Program(program) => {
+    notification: &OutgoingNotification<'_>,
+) -> Result<(), DeliveryError> {
+    match transport {
+        MailTransport::Program(program) => {
             let from = from.map_or_else(String::new, |from| format!("From: {from}\n"));
-            through(program, &letter.message.to, &(from + &text(letter, way))).await
+            run_sendmail(
+                program,
+                &notification.message.to,
+                &(from + &format_mail(notification, transport)),
+            )
+            .await
         }
         // Unlike sendmail, a relay need not add the headers that are missing.
-        Mail::Relay(address) => {
+        MailTransport::Relay(address) => {
             let host = host_name();
             let from = from.map_or_else(|| format!("berth@{host}"), str::to_owned);
             let date = jiff::Timestamp::now().strftime("%a, %d %b %Y %T +0000");
-            let text = format!("From: {from}\nDate: {date}\n{}", text(letter, way));
-            smtp::send(address, &host, (&from, &letter.message.to), &text).await
+            let text = format!(
+                "From: {from}\nDate: {date}\n{}",
+                format_mail(notification, transport)
+            );
+            smtp::send(address, &host, (&from, &notification.message.to), &text).await
         }
     }
 }
 
-/// The unit hides `/proc/sys`.
+/// Reads `/etc/hostname`, because the systemd unit hides `/proc/sys`.
 fn host_name() -> String {
     let name = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
     let name = name
@@ -88,30 +99,30 @@ fn host_name() -> String {
     name.unwrap_or("localhost").to_owned()
 }
 
-async fn through(program: &Path, to: &str, text: &str) -> Result<(), Failed> {
+async fn run_sendmail(program: &Path, to: &str, text: &str) -> Result<(), DeliveryError> {
     let mut command = Command::new(program);
     command.args(["-i", "--", to]);
     // sendmail may deliver in the background.
     let subprocess = Subprocess {
-        timeout: super::TIMEOUT,
+        timeout: super::SEND_TIMEOUT,
         input: text.as_bytes(),
-        stdout: Stdout::Discard,
+        stdout: StdoutMode::Discard,
         kill_group: false,
     };
     let finished = subprocess.run(command).await;
     let status = finished.status.map_err(|error| match error {
-        RunError::Io(error) => for_now(format!("{}: {error}", program.display())),
-        _ => for_now("no answer"),
+        SubprocessError::Io(error) => transient(format!("{}: {error}", program.display())),
+        _ => transient("no answer"),
     })?;
-    let why = format!(
+    let reason = format!(
         "{status}: {}",
         String::from_utf8_lossy(&finished.stderr).trim()
     );
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) if FOR_GOOD.contains(&code) => Err(Failed::ForGood(why)),
-        _ => Err(for_now(format!(
-            "{why}; under the packaged unit, set `messages.mail` to \"smtp://localhost\""
+        Some(code) if PERMANENT_EXIT_CODES.contains(&code) => Err(DeliveryError::Permanent(reason)),
+        _ => Err(transient(format!(
+            "{reason}; under the packaged unit, set `messages.mail` to \"smtp://localhost\""
         ))),
     }
 }
@@ -121,8 +132,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_relay_gets_short_lines_of_ascii() {
-        let sent = |body: &str| encoded(body.into(), &Mail::Relay(String::new()));
+    fn relay_body_has_short_ascii_lines() {
+        let sent = |body: &str| encode_body(body.into(), &MailTransport::Relay(String::new()));
         assert_eq!(sent("done\n"), ("done\n".into(), "7bit"));
         assert_eq!(sent("größe\n"), ("Z3LDtsOfZQ0K\n".into(), "base64"));
         assert!(
@@ -134,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_begins_no_header() {
+    fn subject_cannot_inject_headers() {
         assert_eq!(subject("a\r\nBcc: b"), "Berth: a  Bcc: b");
         let encoded = subject("größe\nBcc: b");
         assert!(encoded.is_ascii() && encoded.lines().skip(1).all(|line| line.starts_with(" =?")));

@@ -1,46 +1,50 @@
-//! A message as one POST of JSON. Redirects are not followed, since they may lead anywhere.
+//! Sends a notification to a webhook, as a JSON POST. Redirects are not followed, since they may lead anywhere.
 
 use std::path::Path;
 use std::time::Duration;
 
 use berth_job::timestamp::rfc3339;
-use berth_tls::{SigningKey, connect_public};
+use berth_tls::{WebhookSigningKey, connect_public};
 use hyper::{Request, Response, Uri, header};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::{Failed, Letter, for_now};
+use super::{DeliveryError, OutgoingNotification, transient};
 
-/// Slack and Mattermost read `text`, and Discord `content`; all three pass over the rest. Google Chat and Teams refuse that.
-fn body(letter: &Letter<'_>, host: &str) -> Value {
-    let message = letter.message;
-    // A job's name is to mention nobody and link nowhere.
-    let inert = (message.text.replace('@', "@\u{200b}")).replace("](", "]\u{200b}(");
-    let inert = format!("{inert} {}", letter.link.as_deref().unwrap_or_default());
-    let inert = inert.trim_end();
-    let is_of = |domains: &[&str]| domains.iter().any(|domain| host.ends_with(domain));
-    if is_of(&["chat.googleapis.com"]) {
-        return json!({ "text": inert.replace('<', "<\u{200b}") });
+/// Builds the JSON body for `host`. Slack and Mattermost read `text`, and Discord reads `content`; all three ignore
+/// other fields. Google Chat and Teams reject unknown fields.
+fn payload(notification: &OutgoingNotification<'_>, host: &str) -> Value {
+    let message = notification.message;
+    // Zero-width spaces keep a job's name from forming mentions or links.
+    let escaped = (message.text.replace('@', "@\u{200b}")).replace("](", "]\u{200b}(");
+    let escaped = format!(
+        "{escaped} {}",
+        notification.link.as_deref().unwrap_or_default()
+    );
+    let escaped = escaped.trim_end();
+    let host_ends_with = |domains: &[&str]| domains.iter().any(|domain| host.ends_with(domain));
+    if host_ends_with(&["chat.googleapis.com"]) {
+        return json!({ "text": escaped.replace('<', "<\u{200b}") });
     }
-    if is_of(&[".logic.azure.com", ".powerplatform.com"]) {
-        let block = json!({ "type": "TextBlock", "text": inert, "wrap": true });
+    if host_ends_with(&[".logic.azure.com", ".powerplatform.com"]) {
+        let block = json!({ "type": "TextBlock", "text": escaped, "wrap": true });
         let card = json!({ "type": "AdaptiveCard", "version": "1.2", "body": [block] });
         let kind = "application/vnd.microsoft.card.adaptive";
         return json!({ "type": "message", "attachments": [{ "contentType": kind, "content": card }] });
     }
     json!({
-        "text": inert.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"),
-        "content": inert,
+        "text": escaped.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"),
+        "content": escaped,
         "berth": {
-            "id": letter.id,
+            "id": notification.id,
             "kind": message.kind,
             "at": rfc3339(message.at_ms),
             "user": message.user,
             "job": message.job.map(|job| job.to_string()),
             "text": message.text,
-            "link": letter.link,
+            "link": notification.link,
         },
     })
 }
@@ -52,95 +56,103 @@ async fn post(
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let connection = async {
-        // How it has ended, the answer tells.
+        // A connection error also surfaces in the response.
         let _ = connection.await;
         std::future::pending().await
     };
     tokio::select! {
-        answer = sender.send_request(request) => Ok(answer?.map(drop)),
+        response = sender.send_request(request) => Ok(response?.map(drop)),
         never = connection => never,
     }
 }
 
 pub(super) async fn send(
-    letter: &Letter<'_>,
-    key: Option<SigningKey>,
+    notification: &OutgoingNotification<'_>,
+    key: Option<WebhookSigningKey>,
     authorities: Option<&Path>,
-) -> Result<(), Failed> {
-    let no_address = || Failed::ForGood("invalid address".to_owned());
-    let uri: Uri = letter.message.to.parse().map_err(|_| no_address())?;
-    let authority = uri.authority().ok_or_else(no_address)?;
+) -> Result<(), DeliveryError> {
+    let invalid_url = || DeliveryError::Permanent("invalid address".to_owned());
+    let uri: Uri = notification.message.to.parse().map_err(|_| invalid_url())?;
+    let authority = uri.authority().ok_or_else(invalid_url)?;
     let (host, is_tls) = (
         authority.host().trim_matches(['[', ']']),
         uri.scheme_str() == Some("https"),
     );
-    let (body, now_s) = (body(letter, host).to_string(), berth_tls::now_ms() / 1_000);
+    let (body, now_s) = (
+        payload(notification, host).to_string(),
+        berth_tls::now_ms() / 1_000,
+    );
     let mut request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
         .header(header::HOST, authority.as_str())
         .header(header::USER_AGENT, "berth")
         .header(header::CONTENT_TYPE, "application/json")
-        .header("webhook-id", &letter.id)
+        .header("webhook-id", &notification.id)
         .header("webhook-timestamp", now_s);
     if let Some(key) = key {
-        request = request.header("webhook-signature", key.sign(&letter.id, now_s, &body));
+        request = request.header(
+            "webhook-signature",
+            key.sign(&notification.id, now_s, &body),
+        );
     }
-    let request = request.body(body).map_err(|_| no_address())?;
+    let request = request.body(body).map_err(|_| invalid_url())?;
     let port = authority
         .port_u16()
         .unwrap_or(if is_tls { 443 } else { 80 });
-    let stream = TcpStream::connect((host, port)).await.map_err(for_now)?;
-    let answer = match is_tls {
+    let stream = TcpStream::connect((host, port)).await.map_err(transient)?;
+    let response = match is_tls {
         true => {
             post(
                 connect_public(stream, host, authorities)
                     .await
-                    .map_err(for_now)?,
+                    .map_err(transient)?,
                 request,
             )
             .await
         }
         false => post(stream, request).await,
     };
-    let answer = answer.map_err(for_now)?;
-    let why = format!("answered with {}", answer.status());
-    let seconds = answer.headers().get(header::RETRY_AFTER);
-    let seconds = seconds.and_then(|text| text.to_str().ok()?.parse().ok());
-    match answer.status().as_u16() {
+    let response = response.map_err(transient)?;
+    let reason = format!("answered with {}", response.status());
+    let retry_after = response.headers().get(header::RETRY_AFTER);
+    let retry_after = retry_after.and_then(|text| text.to_str().ok()?.parse().ok());
+    match response.status().as_u16() {
         200..300 => Ok(()),
-        408 | 425 | 429 | 500.. => Err(Failed::ForNow(
-            why,
-            Duration::from_secs(seconds.unwrap_or(0)),
+        408 | 425 | 429 | 500.. => Err(DeliveryError::Transient(
+            reason,
+            Duration::from_secs(retry_after.unwrap_or(0)),
         )),
-        _ => Err(Failed::ForGood(why)),
+        _ => Err(DeliveryError::Permanent(reason)),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use berth_types::notifications::Message;
+    use berth_types::notifications::Notification;
 
     use super::*;
 
     #[test]
-    fn a_name_mentions_nobody_and_strict_receivers_get_nothing_else() {
-        let message = Message {
+    fn payload_escapes_mentions_and_omits_extra_fields_for_strict_receivers() {
+        let message = Notification {
             text: "<!channel> @everyone [a](https://b)".into(),
-            ..Message::default()
+            ..Notification::default()
         };
-        let letter = Letter {
+        let notification = OutgoingNotification {
             message: &message,
             id: "m".into(),
             link: None,
         };
-        let slack = body(&letter, "hooks.slack.com");
+        let slack = payload(&notification, "hooks.slack.com");
         let text = slack["text"].as_str().unwrap();
         assert!(
-            ["<", "@e", "]("].iter().all(|live| !text.contains(live)),
+            ["<", "@e", "]("]
+                .iter()
+                .all(|markup| !text.contains(markup)),
             "{text}"
         );
         assert_eq!(slack["berth"]["text"], message.text);
         assert_eq!(
-            body(&letter, "chat.googleapis.com")
+            payload(&notification, "chat.googleapis.com")
                 .as_object()
                 .unwrap()
                 .len(),

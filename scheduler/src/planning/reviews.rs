@@ -1,61 +1,68 @@
-//! The review thread: on a large cluster, it does the slow part of planning beside the rounds.
+//! Background passes: on a large cluster, this thread does the slow part of planning alongside the scheduling rounds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
-use berth_planner::{PlanLimits, Planner, Review, ReviewRequest, Reviewer, View};
+use berth_planner::{
+    BackgroundPassRequest, BackgroundPassResult, BackgroundPlanner, ClusterSnapshot, PlanLimits,
+    Planner,
+};
 use rustix::time::{ClockId, clock_gettime};
 use tracing::{debug, error};
 
-/// Pause after a review: at least so long, and so many times its CPU time.
-const LEAST_PAUSE: Duration = Duration::from_millis(200);
+/// Minimum pause after a pass. Otherwise the pause is `PAUSE_FACTOR` times the pass's CPU time.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_FACTOR: u32 = 3;
-/// After so long without a request, the cluster is small again or another master leads.
-const IDLE: Duration = Duration::from_secs(60);
+/// Cached state is dropped after this long without a request, when the cluster is small again or another master leads.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rounds and Raft go first where cores are scarce.
 const NICENESS: i32 = 10;
 
-/// The policy thread's side. The thread ends once this is dropped.
-pub(super) struct Reviews {
-    requests: SyncSender<ReviewRequest>,
-    finished: Receiver<Review>,
+/// The policy thread's handle. The background thread ends once this is dropped.
+pub(super) struct BackgroundThread {
+    requests: SyncSender<BackgroundPassRequest>,
+    finished: Receiver<BackgroundPassResult>,
 }
 
-impl Reviews {
-    pub(super) fn start(mut reviewer: Reviewer, limits: PlanLimits) -> std::io::Result<Self> {
-        // Without a buffer, so that no view grows old while it waits.
+impl BackgroundThread {
+    pub(super) fn start(
+        mut background: BackgroundPlanner,
+        limits: PlanLimits,
+    ) -> std::io::Result<Self> {
+        // Unbuffered, so that no snapshot goes stale in the queue.
         let (requests, incoming) = sync_channel(0);
         let (sender, finished) = channel();
         std::thread::Builder::new()
             .name("berth-review".into())
             .spawn(move || {
-                // On Linux, this concerns the calling thread alone.
+                // On Linux, this affects only the calling thread.
                 let _ = rustix::process::nice(NICENESS);
-                while let Ok(request) = incoming.recv_timeout(IDLE).or_else(|_| {
-                    reviewer.forget();
+                while let Ok(request) = incoming.recv_timeout(IDLE_TIMEOUT).or_else(|_| {
+                    background.reset();
                     incoming.recv()
                 }) {
                     let began = cpu_time();
-                    match catch_unwind(AssertUnwindSafe(|| reviewer.review(request, &limits))) {
-                        Ok(review) => _ = sender.send(review),
+                    match catch_unwind(AssertUnwindSafe(|| background.run_pass(request, &limits))) {
+                        Ok(result) => _ = sender.send(result),
                         Err(_) => error!("the policy panicked in a review"),
                     }
-                    let took = cpu_time().saturating_sub(began);
-                    debug!(review_us = took.as_micros(), "reviewed");
-                    std::thread::sleep(LEAST_PAUSE.max(took * PAUSE_FACTOR));
+                    let cpu_used = cpu_time().saturating_sub(began);
+                    debug!(review_us = cpu_used.as_micros(), "reviewed");
+                    std::thread::sleep(MIN_PAUSE.max(cpu_used * PAUSE_FACTOR));
                 }
             })?;
         Ok(Self { requests, finished })
     }
 
-    /// Before a round: hands the planner a finished review. Otherwise the thread gets this view, if it is idle.
+    /// Called before a round. Hands a finished pass to the planner, or else offers `view` to the thread if that is
+    /// idle.
     ///
-    /// A view that a review is about to change is not worth another.
-    pub(super) fn exchange(&self, planner: &mut Planner, view: &View) {
-        if let Ok(review) = self.finished.try_recv() {
-            planner.heed(review);
-        } else if let Some(request) = planner.review_request(view) {
+    /// It never does both: a snapshot that one pass is about to change is not worth another pass.
+    pub(super) fn exchange(&self, planner: &mut Planner, view: &ClusterSnapshot) {
+        if let Ok(result) = self.finished.try_recv() {
+            planner.accept_background_result(result);
+        } else if let Some(request) = planner.background_request(view) {
             let _ = self.requests.try_send(request);
         }
     }

@@ -1,49 +1,51 @@
-//! Who may call what. One row per call; a call without a row is refused, and a test holds that there is none.
+//! Role-based access control, with one rule per gRPC method. A method without a rule is denied; a test checks that each
+//! has one.
 
 use std::sync::Arc;
 
-use berth_tls::Leaf;
-use berth_types::{ApiError, ErrorKind, Role};
+use berth_tls::LeafCert;
+use berth_types::{AccessRole, ApiError, ErrorKind};
 
-/// What a call asks of its caller.
+/// The credentials that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// Nothing: joining.
+pub(crate) enum AccessRule {
+    /// No credentials. Used for joining the cluster.
     Anyone,
     /// A certificate of any role.
-    Certified,
+    Authenticated,
     /// One of these roles.
-    Roles(&'static [Role]),
-    /// Whoever may see the cluster, and a node: its hooks call `squeue`, `sinfo` and `scontrol show`.
+    Roles(&'static [AccessRole]),
+    /// Any role that may view the cluster, and nodes, whose hooks call `squeue`, `sinfo` and `scontrol show`.
     ViewerOrNode,
 }
 
-const ADMIN: Access = Access::Roles(&[Role::Admin]);
-/// Masters pass these on as they are; the first one has looked at who calls.
-const ADMIN_AND_MASTER: Access = Access::Roles(&[Role::Admin, Role::Master]);
-const SUBMITTER: Access = Access::Roles(&[Role::Admin, Role::Submitter]);
-const SUBMITTER_AND_MASTER: Access = Access::Roles(&[Role::Admin, Role::Submitter, Role::Master]);
-const VIEWER: Access = Access::Roles(Role::MAY_SEE);
-const BRIDGE: Access = Access::Roles(&[Role::Admin, Role::Bridge]);
-const MASTER: Access = Access::Roles(&[Role::Master]);
+const ADMIN: AccessRule = AccessRule::Roles(&[AccessRole::Admin]);
+/// For calls that masters forward unchanged. The first master has already checked the caller.
+const ADMIN_AND_MASTER: AccessRule = AccessRule::Roles(&[AccessRole::Admin, AccessRole::Master]);
+const SUBMITTER: AccessRule = AccessRule::Roles(&[AccessRole::Admin, AccessRole::Submitter]);
+const SUBMITTER_AND_MASTER: AccessRule =
+    AccessRule::Roles(&[AccessRole::Admin, AccessRole::Submitter, AccessRole::Master]);
+const VIEWER: AccessRule = AccessRule::Roles(AccessRole::READERS);
+const BRIDGE: AccessRule = AccessRule::Roles(&[AccessRole::Admin, AccessRole::Bridge]);
+const MASTER: AccessRule = AccessRule::Roles(&[AccessRole::Master]);
 
-/// Every call, by its path.
-pub(crate) const ACCESS: &[(&str, Access)] = &[
+/// The rule for each method, by gRPC path.
+pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
     ("/berth.v1.Jobs/Submit", SUBMITTER),
     ("/berth.v1.Jobs/SubmitWorkflow", SUBMITTER),
-    ("/berth.v1.Jobs/Get", Access::ViewerOrNode),
-    ("/berth.v1.Jobs/List", Access::ViewerOrNode),
-    // Submitters: their own jobs, which the call itself checks.
+    ("/berth.v1.Jobs/Get", AccessRule::ViewerOrNode),
+    ("/berth.v1.Jobs/List", AccessRule::ViewerOrNode),
+    // The handlers restrict submitters to their own jobs.
     ("/berth.v1.Jobs/Cancel", SUBMITTER),
     ("/berth.v1.Jobs/Scale", SUBMITTER),
     ("/berth.v1.Jobs/Change", SUBMITTER),
     ("/berth.v1.Jobs/Why", VIEWER),
     ("/berth.v1.Jobs/Watch", VIEWER),
-    // Submitters: their own jobs. What a job prints may be secret, so viewers do not see it.
+    // Submitters are restricted to their own jobs. A job's output may be secret, so viewers cannot read it.
     ("/berth.v1.Jobs/Logs", SUBMITTER_AND_MASTER),
     ("/berth.v1.Jobs/Attach", SUBMITTER_AND_MASTER),
     ("/berth.v1.Jobs/GetLedger", VIEWER),
-    // Submitters: their own.
+    // Submitters are restricted to their own secrets and uploads.
     ("/berth.v1.Secrets/Set", SUBMITTER),
     ("/berth.v1.Secrets/Delete", SUBMITTER),
     ("/berth.v1.Secrets/List", SUBMITTER),
@@ -52,20 +54,23 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Supplies/PutChunks", SUBMITTER_AND_MASTER),
     (
         "/berth.v1.Supplies/GetChunks",
-        Access::Roles(&[Role::Node, Role::Master]),
+        AccessRule::Roles(&[AccessRole::Node, AccessRole::Master]),
     ),
-    ("/berth.v1.Supplies/Locate", Access::Roles(&[Role::Node])),
+    (
+        "/berth.v1.Supplies/Locate",
+        AccessRule::Roles(&[AccessRole::Node]),
+    ),
     ("/berth.v1.Services/List", VIEWER),
     (
         "/berth.v1.Services/Route",
-        Access::Roles(&[Role::Admin, Role::Gateway]),
+        AccessRule::Roles(&[AccessRole::Admin, AccessRole::Gateway]),
     ),
-    // Submitters: their own.
+    // Submitters are restricted to their own API keys.
     ("/berth.v1.Services/ChangeKey", SUBMITTER),
     ("/berth.v1.Services/UpdateKey", SUBMITTER),
     ("/berth.v1.Services/DeleteKey", SUBMITTER),
     ("/berth.v1.Services/ListKeys", SUBMITTER),
-    // Submitters: their own.
+    // Submitters are restricted to their own subscriptions.
     ("/berth.v1.Messages/Subscribe", SUBMITTER),
     ("/berth.v1.Messages/GetSubscription", SUBMITTER),
     ("/berth.v1.Messages/Test", SUBMITTER),
@@ -76,7 +81,7 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Pods/Submit", BRIDGE),
     ("/berth.v1.Pods/List", BRIDGE),
     ("/berth.v1.Pods/Report", BRIDGE),
-    ("/berth.v1.Nodes/List", Access::ViewerOrNode),
+    ("/berth.v1.Nodes/List", AccessRule::ViewerOrNode),
     ("/berth.v1.Nodes/Get", VIEWER),
     ("/berth.v1.Nodes/Drain", ADMIN),
     ("/berth.v1.Nodes/Undrain", ADMIN),
@@ -85,10 +90,13 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Nodes/Return", ADMIN),
     ("/berth.v1.Nodes/Reboot", ADMIN),
     ("/berth.v1.Nodes/Remove", ADMIN),
-    ("/berth.v1.Queues/List", Access::ViewerOrNode),
+    ("/berth.v1.Queues/List", AccessRule::ViewerOrNode),
     ("/berth.v1.Queues/Set", ADMIN),
     ("/berth.v1.Queues/Delete", ADMIN),
-    ("/berth.v1.Queues/ListReservations", Access::ViewerOrNode),
+    (
+        "/berth.v1.Queues/ListReservations",
+        AccessRule::ViewerOrNode,
+    ),
     ("/berth.v1.Queues/SetReservation", ADMIN),
     ("/berth.v1.Queues/DeleteReservation", ADMIN),
     ("/berth.v1.Queues/GetConfig", VIEWER),
@@ -105,55 +113,62 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Cluster/Snapshot", ADMIN_AND_MASTER),
     ("/berth.v1.Cluster/Events", VIEWER),
     ("/berth.v1.Cluster/Report", VIEWER),
-    // A node speaks for itself alone, which the call itself checks.
-    ("/berth.v1.Agents/Session", Access::Roles(&[Role::Node])),
-    // A master speaks for itself alone, which the call itself checks.
+    // The handler checks that a node acts only as itself.
+    (
+        "/berth.v1.Agents/Session",
+        AccessRule::Roles(&[AccessRole::Node]),
+    ),
+    // The handlers check that a master acts only as itself.
     ("/berth.v1.Peers/Stream", MASTER),
     ("/berth.v1.Peers/SnapshotInstall", MASTER),
     ("/berth.v1.Peers/FetchHistory", MASTER),
-    ("/berth.v1.Security/Join", Access::Anyone),
-    // Masters sign their own.
+    ("/berth.v1.Security/Join", AccessRule::Anyone),
+    // Masters are absent because they sign their own certificates.
     (
         "/berth.v1.Security/Renew",
-        Access::Roles(&[
-            Role::Admin,
-            Role::Submitter,
-            Role::Viewer,
-            Role::Node,
-            Role::Gateway,
-            Role::Page,
-            Role::Bridge,
+        AccessRule::Roles(&[
+            AccessRole::Admin,
+            AccessRole::Submitter,
+            AccessRole::Viewer,
+            AccessRole::Node,
+            AccessRole::Gateway,
+            AccessRole::Page,
+            AccessRole::Bridge,
         ]),
     ),
     ("/berth.v1.Security/CreateToken", ADMIN),
     ("/berth.v1.Security/ListCertificates", ADMIN),
     ("/berth.v1.Security/Revoke", ADMIN),
-    ("/grpc.health.v1.Health/Check", Access::Certified),
-    ("/grpc.health.v1.Health/Watch", Access::Certified),
+    ("/grpc.health.v1.Health/Check", AccessRule::Authenticated),
+    ("/grpc.health.v1.Health/Watch", AccessRule::Authenticated),
     (
         "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-        Access::Certified,
+        AccessRule::Authenticated,
     ),
     (
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-        Access::Certified,
+        AccessRule::Authenticated,
     ),
 ];
 
-type Guarded = Result<(), ApiError>;
+type AccessResult = Result<(), ApiError>;
 
-pub(super) fn check(path: &str, leaf: Option<&Leaf>) -> Guarded {
-    let row = ACCESS.iter().find(|(call, _)| *call == path);
+pub(super) fn check(path: &str, leaf: Option<&LeafCert>) -> AccessResult {
+    let row = ACCESS_RULES.iter().find(|(call, _)| *call == path);
     let access = row.map(|(_, access)| match access {
-        Access::ViewerOrNode if leaf.is_some_and(|leaf| leaf.identity.role == Role::Node) => {
-            Access::Certified
+        AccessRule::ViewerOrNode
+            if leaf.is_some_and(|leaf| leaf.identity.role == AccessRole::Node) =>
+        {
+            AccessRule::Authenticated
         }
-        Access::ViewerOrNode => VIEWER,
+        AccessRule::ViewerOrNode => VIEWER,
         other => *other,
     });
     match (access, leaf) {
-        (Some(Access::Anyone), _) | (Some(Access::Certified), Some(_)) => Ok(()),
-        (Some(Access::Roles(roles)), Some(leaf)) if roles.contains(&leaf.identity.role) => Ok(()),
+        (Some(AccessRule::Anyone), _) | (Some(AccessRule::Authenticated), Some(_)) => Ok(()),
+        (Some(AccessRule::Roles(roles)), Some(leaf)) if roles.contains(&leaf.identity.role) => {
+            Ok(())
+        }
         (_, None) => Err(ApiError::new(
             ErrorKind::Unauthenticated,
             "NO_CERTIFICATE",
@@ -162,21 +177,20 @@ pub(super) fn check(path: &str, leaf: Option<&Leaf>) -> Guarded {
         )),
         (access, Some(leaf)) => {
             let call = path.trim_start_matches('/');
-            let who = match access {
-                Some(Access::Roles(roles)) => {
-                    let roles: Vec<&str> = roles.iter().map(|r| r.as_str()).collect();
+            let allowed = match access {
+                Some(AccessRule::Roles(roles)) => {
+                    let roles: Vec<&str> = roles.iter().map(|role| role.as_str()).collect();
                     roles.join(", ")
                 }
                 _ => "nobody".to_owned(),
             };
             let message = format!("{} may not call {call}", leaf.identity);
-            let hint = format!("it is for: {who}");
+            let hint = format!("it is for: {allowed}");
             Err(denied("ROLE", message, hint))
         }
     }
 }
 
-/// An error for who may not do this.
 pub(crate) fn denied(
     reason: &str,
     message: impl Into<String>,
@@ -185,13 +199,14 @@ pub(crate) fn denied(
     ApiError::new(ErrorKind::PermissionDenied, reason, message, hint)
 }
 
-/// Who calls, by certificate or by the kernel's word; `None` for an admin of this host, who may speak for anybody.
-pub(crate) fn caller<T>(request: &tonic::Request<T>) -> Option<Arc<Leaf>> {
+/// The caller, identified by certificate or by the socket's peer credentials. `None` for a local admin, who may act as
+/// anyone.
+pub(crate) fn caller<T>(request: &tonic::Request<T>) -> Option<Arc<LeafCert>> {
     request.extensions().get().cloned()
 }
 
-/// Refuses a node or a master that says that it is another one.
-pub(crate) fn speaks_for(leaf: Option<&Leaf>, name: &str) -> Guarded {
+/// Rejects a node or master that claims a name other than the one in its certificate.
+pub(crate) fn check_identity(leaf: Option<&LeafCert>, name: &str) -> AccessResult {
     match leaf {
         Some(leaf) if leaf.identity.name != name => {
             let message = format!("{} may not act as `{name}`", leaf.identity);
@@ -212,7 +227,7 @@ mod tests {
     use super::*;
 
     /// Every call that a master serves, from the descriptors of its services.
-    fn calls() -> BTreeSet<String> {
+    fn served_methods() -> BTreeSet<String> {
         let sets = [
             berth_proto::DESCRIPTORS,
             tonic_health::pb::FILE_DESCRIPTOR_SET,
@@ -223,9 +238,9 @@ mod tests {
         for set in sets {
             for file in FileDescriptorSet::decode(set).unwrap().file {
                 // Agents serve copies of checkpoints, to each other; the simulator serves policies.
-                let elsewhere = ["Copies", "Policy"];
+                let not_served = ["Copies", "Policy"];
                 let services = file.service.iter();
-                for service in services.filter(|s| !elsewhere.contains(&s.name())) {
+                for service in services.filter(|s| !not_served.contains(&s.name())) {
                     for method in &service.method {
                         calls.insert(format!(
                             "/{}.{}/{}",
@@ -241,19 +256,22 @@ mod tests {
     }
 
     #[test]
-    fn every_call_has_one_row_and_every_row_a_call() {
-        let rows: BTreeSet<String> = ACCESS.iter().map(|(path, _)| (*path).to_owned()).collect();
-        assert_eq!(rows.len(), ACCESS.len(), "a call has two rows");
-        assert_eq!(rows, calls());
+    fn every_method_has_exactly_one_rule() {
+        let rows: BTreeSet<String> = ACCESS_RULES
+            .iter()
+            .map(|(path, _)| (*path).to_owned())
+            .collect();
+        assert_eq!(rows.len(), ACCESS_RULES.len(), "a call has two rows");
+        assert_eq!(rows, served_methods());
     }
 
     #[test]
-    fn what_has_no_row_is_refused() {
-        let leaf = Leaf {
-            identity: berth_types::Identity::new(Role::Admin, "ada").unwrap(),
+    fn method_without_a_rule_is_denied() {
+        let leaf = LeafCert {
+            identity: berth_types::CertIdentity::new(AccessRole::Admin, "ada").unwrap(),
             serial: 1,
-            from_ms: 0,
-            until_ms: u64::MAX,
+            not_before_ms: 0,
+            not_after_ms: u64::MAX,
             job: None,
         };
         let refused = check("/berth.v1.Jobs/Frobnicate", Some(&leaf)).unwrap_err();

@@ -1,141 +1,157 @@
-//! What a master adds to submissions and changes before the leader decides: the submit hook's verdict, the caller's privilege and the
-//! user's Unix groups.
+//! Admission steps on the master that receives a submission or change, before the leader decides: applies the submit
+//! hook's verdict, and adds the caller's privilege and the user's Unix groups.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use berth_api::{Accepted, Request as Call, Response as Answer};
-use berth_tls::Leaf;
+use berth_api::{AcceptedWorkflow, Request as ApiRequest, Response as ApiResponse};
+use berth_tls::LeafCert;
 use berth_types::job_rules::REQUESTS_SINCE;
-use berth_types::{AdminChange, ApiError, Clearance, ErrorKind, JobChange, JobId, JobSpec, Role};
+use berth_types::{
+    AccessRole, AdminChange, ApiError, ErrorKind, JobAuthorization, JobChange, JobId, JobSpec,
+};
 use tokio::sync::oneshot;
 
-use super::refusal;
-use crate::inbox::Message;
-use crate::shared::Shared;
+use super::response_error;
+use crate::inbox::InboxMessage;
+use crate::shared::MasterContext;
 
 /// Errors that a retry can get although its first try has created the job.
-const OF_RETRIES: [&str; 4] = ["KEY_REUSED", "HOOK_REFUSES", "HOOK_FAILED", "NO_DIRECTORY"];
+const RETRY_AMBIGUOUS_ERRORS: [&str; 4] =
+    ["KEY_REUSED", "HOOK_REFUSES", "HOOK_FAILED", "NO_DIRECTORY"];
 
-pub(super) fn is_admin(caller: Option<&Leaf>) -> bool {
-    caller.is_none_or(|leaf| leaf.identity.role == Role::Admin)
+pub(super) fn is_admin(caller: Option<&LeafCert>) -> bool {
+    caller.is_none_or(|leaf| leaf.identity.role == AccessRole::Admin)
 }
 
 /// Sends a job or a workflow to the leader. The rare paths are boxed, so that the futures of submissions stay small.
 pub(super) async fn submit(
-    shared: &Shared,
-    call: Call,
+    shared: &MasterContext,
+    call: ApiRequest,
     is_admin: bool,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     if !shared.has_caught_up.load(Ordering::Relaxed) {
         Box::pin(catch_up(shared)).await?;
     }
-    if shared.hook.is_some() || shared.groups.are_named() {
-        return Box::pin(submit_once(shared, call, is_admin)).await;
+    if shared.hook.is_some() || shared.groups.has_configured() {
+        return Box::pin(submit_idempotent(shared, call, is_admin)).await;
     }
     match &call {
-        Call::Submit { spec, .. } if is_admin || spec.priority <= 0 => shared.call(call).await,
-        _ => Box::pin(clear_and_submit(shared, call, is_admin)).await,
+        ApiRequest::Submit { spec, .. } if is_admin || spec.priority <= 0 => {
+            shared.call(call).await
+        }
+        _ => Box::pin(authorize_and_submit(shared, call, is_admin)).await,
     }
 }
 
 /// Waits for a leader. Until then, a master that has just started may not have applied the site's configuration.
-async fn catch_up(shared: &Shared) -> Result<(), ApiError> {
+async fn catch_up(shared: &MasterContext) -> Result<(), ApiError> {
     match shared
-        .call(Call::GetNode {
+        .call(ApiRequest::GetNode {
             name: String::new(),
         })
         .await?
     {
-        Answer::Error(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+        ApiResponse::Error(error) if error.kind == ErrorKind::Unavailable => return Err(error),
         _ => shared.has_caught_up.store(true, Ordering::Relaxed),
     }
     Ok(())
 }
 
-/// True if all masters know privileges. A follower that lags must not skip them, so it asks the leader.
-async fn has_privileges(shared: &Shared) -> Result<bool, ApiError> {
+/// True if all masters support privileges. A follower that lags must not skip them, so it asks the leader.
+async fn supports_privileges(shared: &MasterContext) -> Result<bool, ApiError> {
     if shared.cluster_version.load(Ordering::Relaxed) >= REQUESTS_SINCE {
         return Ok(true);
     }
-    match shared.call(Call::Status).await? {
-        Answer::Status(status) => Ok(status.cluster_version >= REQUESTS_SINCE),
-        other => Err(refusal(other)),
+    match shared.call(ApiRequest::Status).await? {
+        ApiResponse::Status(status) => Ok(status.cluster_version >= REQUESTS_SINCE),
+        other => Err(response_error(other)),
     }
 }
 
-async fn clear_and_submit(
-    shared: &Shared,
-    mut call: Call,
+async fn authorize_and_submit(
+    shared: &MasterContext,
+    mut call: ApiRequest,
     is_admin: bool,
-) -> Result<Answer, ApiError> {
-    crate::audit::note_request(&call);
+) -> Result<ApiResponse, ApiError> {
+    crate::audit::describe_request(&call);
     let mut specs = Vec::new();
     match &mut call {
-        Call::Submit { spec, .. } => {
+        ApiRequest::Submit { spec, .. } => {
             if let Some(hook) = &shared.hook {
-                hook.submit(Arc::make_mut(spec), is_admin).await?;
+                hook.on_submit(Arc::make_mut(spec), is_admin).await?;
             }
             // Kubernetes authorises the priorities of pods, and their users have no accounts.
             specs.extend(Some(spec).filter(|spec| spec.pods.is_none()));
         }
-        Call::SubmitWorkflow { workflow, .. } => {
+        ApiRequest::SubmitWorkflow { workflow, .. } => {
             let workflow = Arc::make_mut(workflow);
             if let Some(hook) = &shared.hook {
-                hook.submit_all(workflow, is_admin).await?;
+                hook.on_submit_workflow(workflow, is_admin).await?;
             }
             specs.extend(workflow.jobs.iter_mut().map(|job| &mut job.spec));
         }
         _ => {}
     }
     let groups = match specs.first() {
-        Some(spec) => shared.groups.of(&spec.user).await?,
+        Some(spec) => shared.groups.for_user(&spec.user).await?,
         None => Vec::new(),
     };
-    let raises =
-        !is_admin && specs.iter().any(|spec| spec.priority > 0) && has_privileges(shared).await?;
+    let raises_priority = !is_admin
+        && specs.iter().any(|spec| spec.priority > 0)
+        && supports_privileges(shared).await?;
     for spec in specs {
-        let clearance = Clearance {
+        let authorization = JobAuthorization {
             groups: groups.clone(),
-            is_unprivileged: raises && spec.priority > 0,
-            ..Clearance::default()
+            is_unprivileged: raises_priority && spec.priority > 0,
+            ..JobAuthorization::default()
         };
-        if clearance != Clearance::default() {
-            Arc::make_mut(spec).clearance = Some(Arc::new(clearance));
+        if authorization != JobAuthorization::default() {
+            Arc::make_mut(spec).authorization = Some(Arc::new(authorization));
         }
     }
     shared.call(call).await
 }
 
-/// The hook and the directory may answer a retry differently. It still gets the job of the first try.
-async fn submit_once(shared: &Shared, call: Call, is_admin: bool) -> Result<Answer, ApiError> {
-    let outcome = clear_and_submit(shared, call.clone(), is_admin).await;
+/// Submits so that a retry returns the job of the first attempt, even if the hook or the directory service now answers
+/// differently.
+async fn submit_idempotent(
+    shared: &MasterContext,
+    call: ApiRequest,
+    is_admin: bool,
+) -> Result<ApiResponse, ApiError> {
+    let outcome = authorize_and_submit(shared, call.clone(), is_admin).await;
     match &outcome {
-        Ok(Answer::Error(error)) | Err(error) if OF_RETRIES.contains(&error.reason.as_str()) => {
-            first_answer(shared, &call).await.map_or(outcome, Ok)
+        Ok(ApiResponse::Error(error)) | Err(error)
+            if RETRY_AMBIGUOUS_ERRORS.contains(&error.reason.as_str()) =>
+        {
+            original_response(shared, &call).await.map_or(outcome, Ok)
         }
         _ => outcome,
     }
 }
 
-async fn first_answer(shared: &Shared, call: &Call) -> Option<Answer> {
-    let (Call::Submit { key, .. } | Call::SubmitWorkflow { key, .. }) = *call else {
+async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<ApiResponse> {
+    let (ApiRequest::Submit { key, .. } | ApiRequest::SubmitWorkflow { key, .. }) = *call else {
         return None;
     };
     let (reply, found) = oneshot::channel();
-    shared.inbox.send(Message::FindKey { key, reply }).await;
+    shared
+        .inbox
+        .send(InboxMessage::FindKey { key, reply })
+        .await;
     let (job, duplicate) = (found.await.ok()??, true);
     match call {
-        Call::Submit { spec, .. } => is_same_work(shared, job, spec)
+        ApiRequest::Submit { spec, .. } => is_same_job(shared, job, spec)
             .await
-            .then_some(Answer::Submitted { job, duplicate }),
-        Call::SubmitWorkflow { workflow, .. } => {
+            .then_some(ApiResponse::Submitted { job, duplicate }),
+        ApiRequest::SubmitWorkflow { workflow, .. } => {
             let jobs = workflow.ids(&workflow.graph().ok()?, job);
             for (id, job) in jobs.iter().zip(&workflow.jobs) {
-                is_same_work(shared, *id, &job.spec).await.then_some(())?;
+                is_same_job(shared, *id, &job.spec).await.then_some(())?;
             }
             let workflow = workflow.id(key);
-            Some(Answer::WorkflowSubmitted(Accepted {
+            Some(ApiResponse::WorkflowSubmitted(AcceptedWorkflow {
                 workflow,
                 jobs,
                 duplicate,
@@ -145,35 +161,35 @@ async fn first_answer(shared: &Shared, call: &Call) -> Option<Answer> {
     }
 }
 
-/// Compares what neither the hook nor the leader changes.
-async fn is_same_work(shared: &Shared, job: JobId, sent: &JobSpec) -> bool {
+/// Compares the fields that neither the hook nor the leader changes.
+async fn is_same_job(shared: &MasterContext, job: JobId, sent: &JobSpec) -> bool {
     let commands =
         |spec: &JobSpec| Vec::from_iter(spec.groups.iter().map(|group| group.command.clone()));
-    spec_of(shared, job).await.is_ok_and(|known| {
-        (&known.user, &known.name, &known.env, commands(&known))
+    submitted_spec(shared, job).await.is_ok_and(|stored| {
+        (&stored.user, &stored.name, &stored.env, commands(&stored))
             == (&sent.user, &sent.name, &sent.env, commands(sent))
     })
 }
 
-async fn spec_of(shared: &Shared, job: JobId) -> Result<JobSpec, ApiError> {
-    match shared.call(Call::GetJob { job }).await? {
-        Answer::Job(view) => Ok(view.spec.as_submitted()),
-        other => Err(refusal(other)),
+async fn submitted_spec(shared: &MasterContext, job: JobId) -> Result<JobSpec, ApiError> {
+    match shared.call(ApiRequest::GetJob { job }).await? {
+        ApiResponse::Job(view) => Ok(view.spec.as_submitted()),
+        other => Err(response_error(other)),
     }
 }
 
-/// Completes `Jobs.Change`.
-pub(super) async fn change(
-    shared: &Shared,
+/// Applies the submit hook, admin privilege and Unix groups to a `Jobs.Change` request.
+pub(super) async fn prepare_change(
+    shared: &MasterContext,
     job: JobId,
     change: &mut JobChange,
     is_admin: bool,
     for_owner: bool,
 ) -> Result<(), ApiError> {
     if !is_admin {
-        review_update(shared, job, change).await?;
-    } else if let Some(privileged) = privileged(change, for_owner)
-        && has_privileges(shared).await?
+        run_update_hook(shared, job, change).await?;
+    } else if let Some(privileged) = as_admin_change(change, for_owner)
+        && supports_privileges(shared).await?
     {
         *change = privileged;
     }
@@ -190,18 +206,18 @@ pub(super) async fn change(
         _ => None,
     };
     if let Some(revision) =
-        revision.filter(|revision| revision.moves() && shared.groups.are_named())
+        revision.filter(|revision| revision.needs_readmission() && shared.groups.has_configured())
     {
-        let spec = spec_of(shared, job).await?;
+        let spec = submitted_spec(shared, job).await?;
         if spec.pods.is_none() {
-            revision.unix_groups = Some(shared.groups.of(&spec.user).await?);
+            revision.unix_groups = Some(shared.groups.for_user(&spec.user).await?);
         }
     }
     Ok(())
 }
 
-/// The form of a change that can say that an admin asks for it.
-fn privileged(change: &JobChange, for_owner: bool) -> Option<JobChange> {
+/// Converts a change to the variant that can record that an admin requested it.
+fn as_admin_change(change: &JobChange, for_owner: bool) -> Option<JobChange> {
     Some(match change {
         JobChange::Hold if for_owner => JobChange::ByAdmin(AdminChange::HoldForOwner),
         JobChange::Hold => JobChange::ByAdmin(AdminChange::Hold),
@@ -214,43 +230,46 @@ fn privileged(change: &JobChange, for_owner: bool) -> Option<JobChange> {
     })
 }
 
-async fn review_update(
-    shared: &Shared,
+async fn run_update_hook(
+    shared: &MasterContext,
     job: JobId,
     change: &mut JobChange,
 ) -> Result<(), ApiError> {
-    let (Some(hook), Some(asked)) = (&shared.hook, change.as_update()) else {
+    let (Some(hook), Some(requested)) = (&shared.hook, change.as_update()) else {
         return Ok(());
     };
-    let before = spec_of(shared, job).await?;
-    let (mut after, mut amended) = (before.clone(), asked.clone());
-    asked.apply(&mut after);
-    if let Some(revision) = asked
+    let before = submitted_spec(shared, job).await?;
+    let (mut after, mut amended) = (before.clone(), requested.clone());
+    requested.apply(&mut after);
+    if let Some(revision) = requested
         .revision
         .as_ref()
         .filter(|revision| revision.queue.is_some())
     {
-        Arc::make_mut(after.booking.get_or_insert_default())
+        Arc::make_mut(after.accounting.get_or_insert_default())
             .other_queues
             .clone_from(&revision.other_queues);
     }
-    if let (Some(array), Some(limit)) = (&mut after.array, asked.array_limit) {
+    if let (Some(array), Some(limit)) = (&mut after.array, requested.array_limit) {
         array.limit = limit;
     }
-    hook.update(job, &before, &after)
+    hook.on_update(job, &before, &after)
         .await?
         .amend(&after, Some(&mut amended))?;
-    if amended != asked {
+    if amended != requested {
         *change = JobChange::Update(Box::new(amended));
     }
     Ok(())
 }
 
-/// Asks the hook about an owner's `Jobs.Scale`.
-pub(super) async fn review_scaling(shared: &Shared, call: &Call) -> Result<(), ApiError> {
+/// Runs the submit hook for an owner's `Jobs.Scale` request.
+pub(super) async fn run_scale_hook(
+    shared: &MasterContext,
+    call: &ApiRequest,
+) -> Result<(), ApiError> {
     let (
         Some(hook),
-        Call::Scale {
+        ApiRequest::Scale {
             job,
             group: name,
             min_workers,
@@ -261,7 +280,10 @@ pub(super) async fn review_scaling(shared: &Shared, call: &Call) -> Result<(), A
     else {
         return Ok(());
     };
-    let (before, range) = (spec_of(shared, *job).await?, (*min_workers, *max_workers));
+    let (before, range) = (
+        submitted_spec(shared, *job).await?,
+        (*min_workers, *max_workers),
+    );
     let mut after = before.clone();
     match after.service.as_mut().map(Arc::make_mut) {
         Some(service) => (service.min_replicas, service.max_replicas) = range,
@@ -269,7 +291,7 @@ pub(super) async fn review_scaling(shared: &Shared, call: &Call) -> Result<(), A
             .filter(|group| name.as_ref().is_none_or(|name| *name == group.name))
             .for_each(|group| (group.min_workers, group.max_workers) = range),
     }
-    hook.update(*job, &before, &after)
+    hook.on_update(*job, &before, &after)
         .await?
         .amend(&after, None)
 }

@@ -1,35 +1,35 @@
-//! `berth.v1.Agents`: one stream per agent.
+//! The `berth.v1.Agents` service: one bidirectional stream per agent.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_protocol::{AgentReport, MAX_TASKS_BEFORE};
-use berth_api::{Request as Call, Response as Answer};
+use berth_agent_protocol::{AgentReport, LEGACY_MAX_TASKS};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::v1::agent_message::Kind;
 use berth_proto::{DecodeError, to_status, v1};
 use berth_replica::Input;
 use berth_types::job_inputs::MAX_STORED_DATASETS;
-use berth_types::{ApiError, ErrorKind, NodeSpec, SupplyNote};
+use berth_types::{ApiError, ErrorKind, InputUpdate, NodeSpec};
 use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::Answers;
-use super::access::{caller, speaks_for};
-use crate::inbox::{Hello, Message};
-use crate::sessions::{PipeNews, ToAgent, outbox};
-use crate::shared::Shared;
+use super::ResponseStream;
+use super::access::{caller, check_identity};
+use crate::inbox::{AgentHello, InboxMessage};
+use crate::sessions::{PipeEvent, ToAgent, outbox};
+use crate::shared::MasterContext;
 
-/// An agent that has not said who it is by then is cut off.
+/// An agent that has not registered within this time is disconnected.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Agents(pub(super) Shared);
+pub(super) struct AgentsService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::agents_server::Agents for Agents {
-    type SessionStream = Answers<v1::MasterMessage>;
+impl v1::agents_server::Agents for AgentsService {
+    type SessionStream = ResponseStream<v1::MasterMessage>;
 
     async fn session(
         &self,
@@ -38,10 +38,11 @@ impl v1::agents_server::Agents for Agents {
         let caller = caller(&request);
         let mut messages = request.into_inner();
         let first = tokio::time::timeout(REGISTER_TIMEOUT, messages.message()).await;
-        let first =
-            first.map_err(|_| refuse("NOT_REGISTERED", "the agent did not register in time"))??;
+        let first = first.map_err(|_| {
+            protocol_error("NOT_REGISTERED", "the agent did not register in time")
+        })??;
         let Some(Kind::Register(register)) = first.and_then(|m| m.kind) else {
-            return Err(refuse(
+            return Err(protocol_error(
                 "NOT_REGISTERED",
                 "the agent's first message is not a registration",
             ));
@@ -49,19 +50,20 @@ impl v1::agents_server::Agents for Agents {
         let reads_groups = register.reads_launch_groups;
         let reads_origin = register.reads_origin;
         let opens_pipes = register.opens_pipes;
-        let hello = hello(register)?;
+        let hello = decode_hello(register)?;
         let node = hello.spec.name.clone();
         let is_personal = !hello.spec.admission.users.is_empty();
-        let (datasets, told) = watch::channel(None);
+        let (datasets, updates) = watch::channel(None);
         if hello.spec.admission.abilities.datasets {
-            tokio::spawn(record_datasets(self.0.clone(), node.clone(), told));
+            tokio::spawn(record_datasets(self.0.clone(), node.clone(), updates));
         }
-        speaks_for(caller.as_deref(), &node).map_err(|e| to_status(&e))?;
+        check_identity(caller.as_deref(), &node).map_err(|e| to_status(&e))?;
         let session = self.0.sessions.next_id();
         let (sender, outgoing) = outbox();
-        // Logs and terminals go to an agent only once the leader has taken it, which its first directive shows.
-        let mut unlisted = Some((node.clone(), sender.downgrade()));
-        let connected = Message::AgentConnected {
+        // Route log and terminal requests to the agent only once the leader has accepted it, as its first directive
+        // shows.
+        let mut unregistered = Some((node.clone(), sender.downgrade()));
+        let connected = InboxMessage::AgentConnected {
             session,
             outbox: sender,
             hello: Box::new(hello),
@@ -70,7 +72,7 @@ impl v1::agents_server::Agents for Agents {
             return Err(Status::unavailable("this master is stopping"));
         }
         info!(node, session, "an agent connected");
-        let reader = Reader {
+        let reader = SessionReader {
             shared: self.0.clone(),
             node,
             session,
@@ -81,13 +83,13 @@ impl v1::agents_server::Agents for Agents {
         let shared = self.0.clone();
         let outgoing = ReceiverStream::new(outgoing).flat_map(move |mut message| {
             if let ToAgent::Directive(directive) = &mut message {
-                if let Some((node, outbox)) = unlisted.take() {
+                if let Some((node, outbox)) = unregistered.take() {
                     shared.sessions.add(&node, session, outbox, opens_pipes);
                 }
-                super::secrets::open_for_tasks(&shared, directive);
-                super::job_certificates::give(&shared, directive);
+                super::secrets::unseal_for_launches(&shared, directive);
+                super::job_certificates::add_to_launches(&shared, directive);
                 if !reads_origin {
-                    berth_proto::convert::legacy_launch::to_variables(&mut directive.launch);
+                    berth_proto::convert::legacy_launch::downgrade_tasks(&mut directive.launch);
                 }
             }
             stream::iter(message.into_messages(reads_groups).map(Ok))
@@ -96,7 +98,7 @@ impl v1::agents_server::Agents for Agents {
     }
 }
 
-fn refuse(reason: &str, message: &str) -> Status {
+fn protocol_error(reason: &str, message: &str) -> Status {
     let hint = "agent and master may be of different versions";
     to_status(&ApiError::new(
         ErrorKind::InvalidArgument,
@@ -106,62 +108,62 @@ fn refuse(reason: &str, message: &str) -> Status {
     ))
 }
 
-fn hello(register: v1::Register) -> Result<Hello, DecodeError> {
+fn decode_hello(register: v1::Register) -> Result<AgentHello, DecodeError> {
     let spec = register
         .spec
         .ok_or_else(|| DecodeError::new("spec", "missing", "say what the node offers"))?;
     let spec = NodeSpec::try_from(spec)?;
     let inventory = register.inventory.unwrap_or_default();
-    Ok(Hello {
+    Ok(AgentHello {
         spec: Arc::new(spec),
         incarnation: register.incarnation,
         cluster_id: register.cluster_id,
         machine: register.machine,
-        most_tasks: match register.most_tasks {
-            0 => MAX_TASKS_BEFORE,
-            most => most,
+        max_tasks: match register.most_tasks {
+            0 => LEGACY_MAX_TASKS,
+            limit => limit,
         },
         inventory: AgentReport::try_from(inventory)?,
     })
 }
 
-/// Writes the datasets that a node has into the log, in the order in which it tells them, until its stream ends.
+/// Records each change of a node's dataset list in the log, in order, until its stream ends.
 async fn record_datasets(
-    shared: Shared,
+    shared: MasterContext,
     node: String,
-    mut told: watch::Receiver<Option<Vec<String>>>,
+    mut updates: watch::Receiver<Option<Vec<String>>>,
 ) {
-    while told.changed().await.is_ok() {
-        let sources = told.borrow_and_update().clone().unwrap_or_default();
-        let note = SupplyNote::Datasets {
+    while updates.changed().await.is_ok() {
+        let sources = updates.borrow_and_update().clone().unwrap_or_default();
+        let record = InputUpdate::Datasets {
             node: node.clone(),
             sources,
         };
         if !matches!(
-            shared.call(Call::RecordSupply(note)).await,
-            Ok(Answer::Done(_))
-        ) && told.has_changed().is_ok()
+            shared.call(ApiRequest::RecordSupply(record)).await,
+            Ok(ApiResponse::Done(_))
+        ) && updates.has_changed().is_ok()
         {
             tokio::time::sleep(REGISTER_TIMEOUT).await;
-            told.mark_changed();
+            updates.mark_changed();
         }
     }
 }
 
-/// Reads what one agent says until its stream ends.
-struct Reader {
-    shared: Shared,
+/// Reads one agent's messages until its stream ends.
+struct SessionReader {
+    shared: MasterContext,
     node: String,
     session: u64,
-    /// A user runs the agent.
+    /// True if a user runs this agent.
     is_personal: bool,
     datasets: watch::Sender<Option<Vec<String>>>,
 }
 
-impl Reader {
-    fn on_pipe(&self, id: u64, news: PipeNews) {
+impl SessionReader {
+    fn on_pipe(&self, id: u64, event: PipeEvent) {
         let sessions = &self.shared.sessions;
-        sessions.on_pipe(&self.node, self.session, id, news);
+        sessions.on_pipe(&self.node, self.session, id, event);
     }
 
     fn on_stored(&self, mut stored: v1::Stored) {
@@ -171,12 +173,12 @@ impl Reader {
             self.datasets.send_replace(datasets);
         }
         self.shared
-            .stores
+            .transfers
             .on_stored(&self.node, self.session, stored, self.is_personal);
     }
 
     async fn run(self, mut messages: Streaming<v1::AgentMessage>) {
-        let why = loop {
+        let reason = loop {
             let kind = match messages.message().await {
                 Ok(Some(message)) => message.kind,
                 Ok(None) => break "the agent closed it".to_owned(),
@@ -189,7 +191,7 @@ impl Reader {
                         if !self
                             .shared
                             .inbox
-                            .send(Message::Input(Input::AgentReport { session, report }))
+                            .send(InboxMessage::Input(Input::AgentReport { session, report }))
                             .await
                         {
                             break "this master stops".to_owned();
@@ -204,10 +206,10 @@ impl Reader {
                 }
                 Some(Kind::PipeData(data)) => {
                     let id = data.pipe_id;
-                    self.on_pipe(id, PipeNews::Data(data));
+                    self.on_pipe(id, PipeEvent::Data(data));
                 }
                 Some(Kind::PipeCredit(credit)) => {
-                    self.on_pipe(credit.pipe_id, PipeNews::Credit(credit.bytes));
+                    self.on_pipe(credit.pipe_id, PipeEvent::Credit(credit.bytes));
                 }
                 Some(Kind::Stored(stored)) => self.on_stored(stored),
                 Some(Kind::Imported(done)) => self.shared.sessions.on_imported(&self.node, done),
@@ -219,15 +221,17 @@ impl Reader {
         info!(
             node = self.node,
             session = self.session,
-            why,
+            why = reason,
             "an agent's stream ended"
         );
         self.shared.sessions.remove(&self.node, self.session);
-        self.shared.stores.on_gone(&self.node, self.session);
+        self.shared
+            .transfers
+            .on_disconnect(&self.node, self.session);
         let session = self.session;
         self.shared
             .inbox
-            .send(Message::Input(Input::AgentGone { session }))
+            .send(InboxMessage::Input(Input::AgentGone { session }))
             .await;
     }
 }

@@ -1,11 +1,12 @@
-//! Connections to steps and ports of running tasks: opened by the node's agent, relayed by the leader, passed on by other masters.
+//! `Jobs.Attach`: connections to the steps and ports of running tasks. The node's agent opens them, the leader relays
+//! them, and other masters forward them to the leader.
 
 use std::time::Duration;
 
-use berth_api::{Request as Call, Response as Answer};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::step::WINDOW_BYTES;
 use berth_proto::to_status;
-use berth_proto::v1::attach_request::Kind as Asked;
+use berth_proto::v1::attach_request::Kind as AttachKind;
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::master_message::Kind;
 use berth_proto::v1::{self, PipeError};
@@ -16,59 +17,61 @@ use tokio::sync::mpsc;
 use tonic::{Request, Status, Streaming};
 
 use super::access::caller;
-use super::{Answers, jobs_at, passed_on};
-use crate::sessions::{PipeNews, Sessions, ToAgent, WeakOutbox};
-use crate::shared::Shared;
+use super::{ResponseStream, forwarded, jobs_client};
+use crate::sessions::{AgentSessions, PipeEvent, ToAgent, WeakOutbox};
+use crate::shared::MasterContext;
 
-/// The first request has to say where to.
-const FIRST_WORD: Duration = Duration::from_secs(5);
-/// Credit is given back in steps, not for every chunk.
+/// Time limit for the first message, which names the target.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Flow-control credit is returned in steps of this size, not for every chunk.
 const CREDIT_STEP_BYTES: u64 = WINDOW_BYTES / 4;
 
 pub(super) async fn attach(
-    shared: &Shared,
+    shared: &MasterContext,
     request: Request<Streaming<v1::AttachRequest>>,
-) -> Result<Answers<v1::AttachResponse>, Status> {
+) -> Result<ResponseStream<v1::AttachResponse>, Status> {
     let caller = caller(&request);
-    let elsewhere = shared.pass_on_to(&request)?;
+    let forward_to = shared.forward_target(&request)?;
     let mut messages = request.into_inner();
-    let first = tokio::time::timeout(FIRST_WORD, messages.message()).await;
-    let first = first.map_err(|_| refused("nothing was asked for"))??;
-    let Some(Asked::To(to)) = first.and_then(|first| first.kind) else {
-        return Err(refused("the first message names no target"));
+    let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, messages.message()).await;
+    let first = first.map_err(|_| no_target("nothing was asked for"))??;
+    let Some(AttachKind::To(to)) = first.and_then(|first| first.kind) else {
+        return Err(no_target("the first message names no target"));
     };
     let job = JobId(to.job);
-    crate::audit::note_action(|| match to.target {
+    crate::audit::set_action(|| match to.target {
         Some(Target::Port(port)) => format!("port {port}"),
         _ => "step".to_owned(),
     });
     shared
         .check_owner(caller.as_deref(), job, "work in it")
         .await?;
-    if let Some(leader) = elsewhere {
+    if let Some(leader) = forward_to {
         let first = v1::AttachRequest {
-            kind: Some(Asked::To(to)),
+            kind: Some(AttachKind::To(to)),
         };
-        // A caller that breaks off ends the call.
+        // An error on the caller's stream ends the forwarded stream.
         let rest = messages
             .take_while(|message| std::future::ready(message.is_ok()))
             .filter_map(|message| std::future::ready(message.ok()));
-        let all = stream::iter([first]).chain(rest);
-        let answers = jobs_at(shared, &leader)?.attach(passed_on(all)).await?;
-        return Ok(Box::pin(answers.into_inner()));
+        let requests = stream::iter([first]).chain(rest);
+        let responses = jobs_client(shared, &leader)?
+            .attach(forwarded(requests))
+            .await?;
+        return Ok(Box::pin(responses.into_inner()));
     }
     let (key, node) = running_task(shared, &to).await?;
-    let pipe = Pipe::open(shared, node, key, to.target)?;
-    // What the caller sends goes on beside what it gets, until its call is over.
+    let pipe = PipeRelay::open(shared, node, key, to.target)?;
+    // Relay the caller's input concurrently with the output, until the response stream is dropped.
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let (credit, outbox, id) = (pipe.credit.clone(), pipe.outbox.clone(), pipe.id);
     tokio::spawn(async move {
         tokio::select! {
-            () = bring(messages, outbox, id, credit) => {}
+            () = relay_to_agent(messages, outbox, id, credit) => {}
             _ = stopped => {}
         }
     });
-    let answers = stream::unfold(Some((pipe, stop)), |state| async {
+    let responses = stream::unfold(Some((pipe, stop)), |state| async {
         let (mut pipe, stop) = state?;
         match pipe.next().await {
             Ok(Some(data)) => Some((Ok(v1::AttachResponse { data }), Some((pipe, stop)))),
@@ -76,31 +79,34 @@ pub(super) async fn attach(
             Err(status) => Some((Err(status), None)),
         }
     });
-    Ok(Box::pin(answers))
+    Ok(Box::pin(responses))
 }
 
-/// The task that is asked for, and its node.
-async fn running_task(shared: &Shared, to: &v1::AttachTo) -> Result<(TaskKey, String), Status> {
+/// Returns the requested task and its node's name, or an error if the attempt has ended.
+async fn running_task(
+    shared: &MasterContext,
+    to: &v1::AttachTo,
+) -> Result<(TaskKey, String), Status> {
     let job = JobId(to.job);
-    let call = Call::LocateLogs {
+    let call = ApiRequest::LocateLogs {
         job,
         epoch: to.attempt.map(Epoch),
         rank: Rank(to.rank),
     };
     let (epoch, node) = match shared.call(call).await {
-        Ok(Answer::Logs {
+        Ok(ApiResponse::Logs {
             node_name,
             epoch,
             live: true,
             ..
         }) => (epoch, node_name),
-        Ok(Answer::Logs { epoch, .. }) => {
+        Ok(ApiResponse::Logs { epoch, .. }) => {
             let text = format!("attempt {epoch} of job {job} is over");
             let hint = format!("`berth job {job}` tells how it ended");
             let kind = ErrorKind::FailedPrecondition;
             return Err(to_status(&ApiError::new(kind, "NOT_RUNNING", text, hint)));
         }
-        Ok(Answer::Error(error)) | Err(error) => return Err(to_status(&error)),
+        Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
         Ok(_) => return Err(Status::internal("the answer does not belong to the call")),
     };
     let key = TaskKey {
@@ -111,13 +117,13 @@ async fn running_task(shared: &Shared, to: &v1::AttachTo) -> Result<(TaskKey, St
     Ok((key, node))
 }
 
-fn refused(text: &str) -> Status {
+fn no_target(text: &str) -> Status {
     let hint = "the command line and the master may be of different versions";
     let error = ApiError::new(ErrorKind::InvalidArgument, "NO_TARGET", text, hint);
     to_status(&error)
 }
 
-fn gone(node: &str) -> Status {
+fn node_unreachable(node: &str) -> Status {
     to_status(&ApiError::new(
         ErrorKind::Unavailable,
         "NODE_UNREACHABLE",
@@ -126,8 +132,8 @@ fn gone(node: &str) -> Status {
     ))
 }
 
-/// Takes what the caller sends to the agent, as far as that allows it.
-async fn bring(
+/// Forwards the caller's data to the agent, as flow-control credit allows.
+async fn relay_to_agent(
     mut messages: Streaming<v1::AttachRequest>,
     outbox: WeakOutbox,
     pipe_id: u64,
@@ -137,7 +143,7 @@ async fn bring(
         let message = messages.message().await;
         let data = match message {
             Ok(Some(v1::AttachRequest {
-                kind: Some(Asked::Data(data)),
+                kind: Some(AttachKind::Data(data)),
             })) => data,
             Ok(Some(_)) => continue,
             Ok(None) => Bytes::new(),
@@ -145,11 +151,11 @@ async fn bring(
         };
         let end = data.is_empty();
         let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        let Ok(allowed) = credit.acquire_many(bytes).await else {
+        let Ok(permits) = credit.acquire_many(bytes).await else {
             return;
         };
-        allowed.forget();
-        let said = Kind::PipeData(v1::PipeData {
+        permits.forget();
+        let frame = Kind::PipeData(v1::PipeData {
             pipe_id,
             data,
             end,
@@ -158,35 +164,35 @@ async fn bring(
         let Some(outbox) = outbox.upgrade() else {
             return;
         };
-        if outbox.send(ToAgent::Log(said)).await.is_err() || end {
+        if outbox.send(ToAgent::Raw(frame)).await.is_err() || end {
             return;
         }
     }
 }
 
-/// One connection, on its way through this master.
-struct Pipe {
-    sessions: Sessions,
+/// One connection that this master relays.
+struct PipeRelay {
+    sessions: AgentSessions,
     node: String,
     id: u64,
     outbox: WeakOutbox,
-    news: mpsc::UnboundedReceiver<PipeNews>,
-    /// What the agent may still be sent.
+    events: mpsc::UnboundedReceiver<PipeEvent>,
+    /// Bytes that may still be sent to the agent.
     credit: std::sync::Arc<tokio::sync::Semaphore>,
-    taken_bytes: u64,
-    stands: bool,
+    consumed_bytes: u64,
+    is_established: bool,
     done: bool,
 }
 
-impl Pipe {
+impl PipeRelay {
     fn open(
-        shared: &Shared,
+        shared: &MasterContext,
         node: String,
         key: TaskKey,
         target: Option<Target>,
     ) -> Result<Self, Status> {
         let id = shared.sessions.next_id();
-        let (outbox, news) = match shared.sessions.open_pipe(&node, id) {
+        let (outbox, events) = match shared.sessions.open_pipe(&node, id) {
             Some(Ok(opened)) => opened,
             Some(Err(())) => {
                 return Err(to_status(&ApiError::new(
@@ -196,12 +202,12 @@ impl Pipe {
                     "upgrade it: its tasks run on meanwhile",
                 )));
             }
-            None => return Err(gone(&node)),
+            None => return Err(node_unreachable(&node)),
         };
         let target = match target {
             Some(Target::Port(port)) => v1::open_pipe::Target::Port(port),
             Some(Target::Step(step)) => v1::open_pipe::Target::Step(step),
-            None => return Err(refused("neither a step nor a port is named")),
+            None => return Err(no_target("neither a step nor a port is named")),
         };
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(0);
         let pipe = Self {
@@ -209,10 +215,10 @@ impl Pipe {
             node,
             id,
             outbox,
-            news,
+            events,
             credit: std::sync::Arc::new(tokio::sync::Semaphore::new(window)),
-            taken_bytes: 0,
-            stands: false,
+            consumed_bytes: 0,
+            is_established: false,
             done: false,
         };
         let open = v1::OpenPipe {
@@ -220,32 +226,32 @@ impl Pipe {
             key: Some((&key).into()),
             target: Some(target),
         };
-        match pipe.tell(Kind::OpenPipe(open)) {
+        match pipe.try_send(Kind::OpenPipe(open)) {
             true => Ok(pipe),
-            false => Err(gone(&pipe.node)),
+            false => Err(node_unreachable(&pipe.node)),
         }
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.done {
-            let data = match self.news.recv().await {
-                None => return Err(gone(&self.node)),
-                Some(PipeNews::Credit(bytes)) => {
+            let data = match self.events.recv().await {
+                None => return Err(node_unreachable(&self.node)),
+                Some(PipeEvent::Credit(bytes)) => {
                     let bytes = usize::try_from(bytes.min(WINDOW_BYTES)).unwrap_or(0);
                     self.credit.add_permits(bytes);
                     continue;
                 }
-                Some(PipeNews::Data(data)) => data,
+                Some(PipeEvent::Data(data)) => data,
             };
             self.done = data.end;
             if !data.error.is_empty() {
-                return Err(self.failed(&data));
+                return Err(self.error_status(&data));
             }
-            self.taken_bytes += data.data.len() as u64;
-            if !self.done && self.taken_bytes >= CREDIT_STEP_BYTES {
+            self.consumed_bytes += data.data.len() as u64;
+            if !self.done && self.consumed_bytes >= CREDIT_STEP_BYTES {
                 self.give_credit().await?;
             }
-            let is_first = !std::mem::replace(&mut self.stands, true);
+            let is_first = !std::mem::replace(&mut self.is_established, true);
             if is_first || !data.data.is_empty() {
                 return Ok(Some(data.data));
             }
@@ -253,7 +259,7 @@ impl Pipe {
         Ok(None)
     }
 
-    fn failed(&self, data: &v1::PipeData) -> Status {
+    fn error_status(&self, data: &v1::PipeData) -> Status {
         let (kind, reason, hint) = match data.kind() {
             PipeError::NotFound => (ErrorKind::NotFound, "NO_SUCH_TARGET", String::new()),
             PipeError::Busy => (
@@ -271,31 +277,32 @@ impl Pipe {
     }
 
     async fn give_credit(&mut self) -> Result<(), Status> {
-        let bytes = std::mem::take(&mut self.taken_bytes);
+        let bytes = std::mem::take(&mut self.consumed_bytes);
         let pipe_id = self.id;
         let credit = Kind::PipeCredit(v1::PipeCredit { pipe_id, bytes });
         let outbox = self.outbox.upgrade();
         let sent = match &outbox {
-            Some(outbox) => outbox.send(ToAgent::Log(credit)).await.is_ok(),
+            Some(outbox) => outbox.send(ToAgent::Raw(credit)).await.is_ok(),
             None => false,
         };
-        sent.then_some(()).ok_or_else(|| gone(&self.node))
+        sent.then_some(())
+            .ok_or_else(|| node_unreachable(&self.node))
     }
 
-    /// Says it to the agent, if there is room at once.
-    fn tell(&self, kind: Kind) -> bool {
+    /// Sends a message to the agent. Returns false if its outbox is full or closed.
+    fn try_send(&self, kind: Kind) -> bool {
         let outbox = self.outbox.upgrade();
-        outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Log(kind)).is_ok())
+        outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Raw(kind)).is_ok())
     }
 }
 
-impl Drop for Pipe {
+impl Drop for PipeRelay {
     fn drop(&mut self) {
         self.sessions.close_pipe(&self.node, self.id);
         if !self.done {
             let pipe_id = self.id;
-            // An agent that does not hear it has the pipe until its stream ends.
-            self.tell(Kind::ClosePipe(v1::ClosePipe { pipe_id }));
+            // If this message is dropped, the agent keeps the pipe until its session ends.
+            self.try_send(Kind::ClosePipe(v1::ClosePipe { pipe_id }));
         }
     }
 }

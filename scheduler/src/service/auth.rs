@@ -1,4 +1,5 @@
-//! Before every call: who it is, whether [`access`](super::access) allows it, and a line in the audit log.
+//! Middleware for every gRPC call: authenticates the caller, checks the [`access`](super::access) rules, and writes the
+//! audit log.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,9 +10,9 @@ use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use axum::routing::future::RouteFuture;
-use berth_proto::{FOR_HEADER, to_status};
-use berth_tls::{Acceptor, Leaf, Peer, Remote, now_ms};
-use berth_types::{ApiError, ErrorKind, Identity, Role};
+use berth_proto::{ON_BEHALF_OF_HEADER, to_status};
+use berth_tls::{ConnectionInfo, LeafCert, MasterAcceptor, PeerAuth, now_ms};
+use berth_types::{AccessRole, ApiError, CertIdentity, ErrorKind};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
 use tonic::service::Routes;
@@ -20,51 +21,50 @@ use tower::layer::layer_fn;
 
 use super::access::{check, denied};
 use super::{impersonation, job_certificates};
-use crate::audit::Audit;
-use crate::shared::Shared;
+use crate::audit::AuditLog;
+use crate::shared::MasterContext;
 
-/// Needs the certificate that it renews.
+/// Local accounts cannot call this method, since it needs a real certificate to renew.
 const RENEW: &str = "/berth.v1.Security/Renew";
-/// Open to everybody who may see anything.
+/// A method that every role with read access may call.
 const GET_CALLER: &str = "/berth.v1.Views/GetCaller";
 
-/// Who calls, unless it is an admin of this host, and whether they may.
-type Admission = (Option<Arc<Leaf>>, Result<(), ApiError>);
+/// The caller (`None` for a local admin or an unidentified caller), and whether the call is allowed.
+type AuthDecision = (Option<Arc<LeafCert>>, Result<(), ApiError>);
 
-struct Guard {
-    acceptor: Option<Arc<Acceptor>>,
+struct Authorizer {
+    acceptor: Option<Arc<MasterAcceptor>>,
     admins: Vec<String>,
     users: Option<Vec<String>>,
-    own_uid: u32,
-    audit: Option<Audit>,
-    shared: Shared,
+    master_uid: u32,
+    audit: Option<AuditLog>,
+    shared: MasterContext,
 }
 
-/// Lets through what is allowed.
-pub(crate) fn guarded(routes: Routes, shared: &Shared, audit: Option<Audit>) -> Routes {
-    let guard = Arc::new(Guard {
+/// Wraps all routes in `AuthMiddleware`.
+pub(crate) fn with_auth(routes: Routes, shared: &MasterContext, audit: Option<AuditLog>) -> Routes {
+    let authorizer = Arc::new(Authorizer {
         acceptor: shared.acceptor.clone(),
-        admins: shared.people.admins.clone(),
-        users: shared.people.users.clone(),
-        own_uid: rustix::process::geteuid().as_raw(),
+        admins: shared.user_config.admins.clone(),
+        users: shared.user_config.users.clone(),
+        master_uid: rustix::process::geteuid().as_raw(),
         audit,
         shared: shared.clone(),
     });
-    let layer = layer_fn(move |route| Guarded {
-        guard: Arc::clone(&guard),
+    let layer = layer_fn(move |route| AuthMiddleware {
+        authorizer: Arc::clone(&authorizer),
         route,
     });
     Routes::from(routes.into_axum_router().layer(layer))
 }
 
-/// A route behind the guard.
 #[derive(Clone)]
-struct Guarded {
-    guard: Arc<Guard>,
+struct AuthMiddleware {
+    authorizer: Arc<Authorizer>,
     route: Route,
 }
 
-impl Service<Request> for Guarded {
+impl Service<Request> for AuthMiddleware {
     type Response = Response;
     type Error = Infallible;
     type Future = Either<RouteFuture<Infallible>, BoxFuture<'static, Result<Response, Infallible>>>;
@@ -73,13 +73,19 @@ impl Service<Request> for Guarded {
         Service::<Request>::poll_ready(&mut self.route, context)
     }
 
-    /// Most calls need neither the name service nor a line in the log, and so no future of their own.
+    /// Most calls need neither an account lookup nor an audit record, and take a fast path without a boxed future.
     fn call(&mut self, mut request: Request) -> Self::Future {
-        let is_plain = self.guard.audit.is_none()
+        let is_fast_path = self.authorizer.audit.is_none()
             && request.version() == Version::HTTP_2
-            && !request.headers().contains_key(FOR_HEADER);
-        let remote = request.extensions().get::<Remote>().filter(|_| is_plain);
-        match remote.and_then(|remote| self.guard.admit_known(remote, request.uri().path())) {
+            && !request.headers().contains_key(ON_BEHALF_OF_HEADER);
+        let remote = request
+            .extensions()
+            .get::<ConnectionInfo>()
+            .filter(|_| is_fast_path);
+        match remote.and_then(|remote| {
+            self.authorizer
+                .authorize_without_lookup(remote, request.uri().path())
+        }) {
             Some((caller, Ok(()))) => {
                 if let Some(leaf) = caller {
                     request.extensions_mut().insert(leaf);
@@ -87,34 +93,35 @@ impl Service<Request> for Guarded {
                 Either::Left(self.route.call(request))
             }
             _ => {
-                let Self { guard, route } = self.clone();
-                Either::Right(guard.serve(request, route).map(Ok).boxed())
+                let Self { authorizer, route } = self.clone();
+                Either::Right(authorizer.serve(request, route).map(Ok).boxed())
             }
         }
     }
 }
 
-impl Guard {
+impl Authorizer {
     async fn serve(self: Arc<Self>, mut request: Request, mut route: Route) -> Response {
-        // A page in a browser can make it say HTTP/1 to this host, and must not submit jobs.
+        // A web page can make a browser send HTTP/1 requests to this host, and must not be able to submit jobs.
         if request.version() != Version::HTTP_2 {
-            let words = "calls need HTTP/2; pages here are /metrics and /targets\n";
-            return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, words).into_response();
+            let body = "calls need HTTP/2; pages here are /metrics and /targets\n";
+            return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, body).into_response();
         }
-        let Some(remote) = request.extensions().get::<Remote>().cloned() else {
+        let Some(remote) = request.extensions().get::<ConnectionInfo>().cloned() else {
             return tonic::Status::internal("the connection is not known").into_http();
         };
         let uri = request.uri().clone();
-        let person = request.headers().get(FOR_HEADER);
-        let person = person.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
-        let (caller, allowed) = match person {
-            Some(name) => self.admit_for(&remote, &name, uri.path()).await,
-            None => self.admit(&remote, uri.path()).await,
+        let on_behalf_of = request.headers().get(ON_BEHALF_OF_HEADER);
+        let on_behalf_of =
+            on_behalf_of.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
+        let (caller, allowed) = match on_behalf_of {
+            Some(name) => self.authorize_on_behalf(&remote, &name, uri.path()).await,
+            None => self.authorize(&remote, uri.path()).await,
         };
         if let Some(leaf) = &caller {
             request.extensions_mut().insert(Arc::clone(leaf));
         }
-        let answer = async move {
+        let handler = async move {
             match allowed {
                 Ok(()) => route.call(request).await.into_response(),
                 Err(error) => to_status(&error).into_http(),
@@ -123,37 +130,42 @@ impl Guard {
         match &self.audit {
             Some(audit) => {
                 audit
-                    .record(&remote, caller.as_deref(), uri.path(), answer)
+                    .record(&remote, caller.as_deref(), uri.path(), handler)
                     .await
             }
-            None => answer.await,
+            None => handler.await,
         }
     }
 
-    /// `None` for an account of this host, which has to be looked up.
-    fn admit_known(&self, remote: &Remote, path: &str) -> Option<Admission> {
+    /// Returns `None` for a local account, which has to be looked up.
+    fn authorize_without_lookup(
+        &self,
+        remote: &ConnectionInfo,
+        path: &str,
+    ) -> Option<AuthDecision> {
         match &remote.peer {
-            Peer::Anonymous => Some((None, check(path, None))),
-            Peer::Certified(leaf) => {
+            PeerAuth::Anonymous => Some((None, check(path, None))),
+            PeerAuth::Certified(leaf) => {
                 let allowed = match &self.acceptor {
-                    Some(acceptor) if acceptor.is_revoked(leaf) => Err(revoked(leaf)),
-                    _ if leaf.until_ms <= now_ms() => Err(ended(leaf)),
+                    Some(acceptor) if acceptor.is_revoked(leaf) => Err(revoked_error(leaf)),
+                    _ if leaf.not_after_ms <= now_ms() => Err(expired_error(leaf)),
                     _ => check(path, Some(leaf)).and(job_certificates::check_call(leaf, path)),
                 };
                 Some((Some(Arc::clone(leaf)), allowed))
             }
-            Peer::Local => {
-                let is_own = remote.uid == Some(0) || remote.uid == Some(self.own_uid);
-                (is_own || self.is_admin("*")).then_some((None, Ok(())))
+            PeerAuth::Local => {
+                let is_root_or_master =
+                    remote.uid == Some(0) || remote.uid == Some(self.master_uid);
+                (is_root_or_master || self.is_admin("*")).then_some((None, Ok(())))
             }
         }
     }
 
-    async fn admit(&self, remote: &Remote, path: &str) -> Admission {
-        if let Some(admission) = self.admit_known(remote, path) {
-            return admission;
+    async fn authorize(&self, remote: &ConnectionInfo, path: &str) -> AuthDecision {
+        if let Some(decision) = self.authorize_without_lookup(remote, path) {
+            return decision;
         }
-        match self.local(remote.uid).await {
+        match self.local_identity(remote.uid).await {
             Ok(Some(leaf)) => {
                 let allowed = check(path, Some(&leaf).filter(|_| path != RENEW)).map_err(|mut error| {
                     error.hint += "; on this host, admins are root, the master's account, and `admins` of its configuration";
@@ -165,14 +177,19 @@ impl Guard {
         }
     }
 
-    async fn admit_for(&self, remote: &Remote, name: &str, path: &str) -> Admission {
-        let (page, allowed) = self.admit(remote, GET_CALLER).await;
+    async fn authorize_on_behalf(
+        &self,
+        remote: &ConnectionInfo,
+        name: &str,
+        path: &str,
+    ) -> AuthDecision {
+        let (proxy, allowed) = self.authorize(remote, GET_CALLER).await;
         if allowed.is_err() {
-            return (page, allowed);
+            return (proxy, allowed);
         }
-        match impersonation::person(&self.shared, page.as_deref(), name, path).await {
+        match impersonation::impersonate(&self.shared, proxy.as_deref(), name, path).await {
             Ok(leaf) => (Some(Arc::clone(&leaf)), check(path, Some(&leaf))),
-            Err(error) => (page, Err(error)),
+            Err(error) => (proxy, Err(error)),
         }
     }
 
@@ -180,19 +197,19 @@ impl Guard {
         self.admins.iter().any(|admin| admin == name)
     }
 
-    /// An account of this host is a submitter of its name, unless it is an admin.
-    async fn local(&self, uid: Option<u32>) -> Result<Option<Leaf>, ApiError> {
-        let unknown = |what: String| {
+    /// Maps a local account to a submitter of the same name, or to `None` if it is an admin.
+    async fn local_identity(&self, uid: Option<u32>) -> Result<Option<LeafCert>, ApiError> {
+        let unknown = |message: String| {
             denied(
                 "UNKNOWN_CALLER",
-                what,
+                message,
                 "call from an account of the master's host, or with a certificate",
             )
         };
         let uid =
             uid.ok_or_else(|| unknown("the kernel did not report the caller's uid".to_owned()))?;
         let Ok(Ok(Some(account))) =
-            tokio::task::spawn_blocking(move || berth_accounts::by_uid(uid)).await
+            tokio::task::spawn_blocking(move || berth_accounts::lookup_by_uid(uid)).await
         else {
             return Err(unknown(format!("uid {uid} has no account here")));
         };
@@ -211,21 +228,21 @@ impl Guard {
                 hint,
             ));
         }
-        let identity = Identity {
-            role: Role::Submitter,
+        let identity = CertIdentity {
+            role: AccessRole::Submitter,
             name: account.name,
         };
-        Ok((!self.is_admin(&identity.name)).then_some(Leaf {
+        Ok((!self.is_admin(&identity.name)).then_some(LeafCert {
             identity,
             serial: 0,
-            from_ms: 0,
-            until_ms: u64::MAX,
+            not_before_ms: 0,
+            not_after_ms: u64::MAX,
             job: None,
         }))
     }
 }
 
-fn revoked(leaf: &Leaf) -> ApiError {
+fn revoked_error(leaf: &LeafCert) -> ApiError {
     ApiError::new(
         ErrorKind::Unauthenticated,
         "CERTIFICATE_REVOKED",
@@ -234,14 +251,14 @@ fn revoked(leaf: &Leaf) -> ApiError {
     )
 }
 
-fn ended(leaf: &Leaf) -> ApiError {
+fn expired_error(leaf: &LeafCert) -> ApiError {
     ApiError::new(
         ErrorKind::Unauthenticated,
         "CERTIFICATE_EXPIRED",
         format!(
             "the certificate of {} expired {} min ago by this master's clock",
             leaf.identity,
-            now_ms().saturating_sub(leaf.until_ms) / 60_000
+            now_ms().saturating_sub(leaf.not_after_ms) / 60_000
         ),
         "join again with a new token from an admin; if it cannot have expired, a clock is wrong: `berth masters` shows the masters' clocks",
     )

@@ -9,58 +9,58 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use berth_api::{Request, Response, StatusView};
 use berth_proto::{CHUNK_BYTES, to_status, v1};
-use berth_raft::{Membership, Snapshot, SnapshotMeta};
-use berth_raft_store::{HistoryRecord, HistoryStore, StoreError, Verified};
+use berth_raft::{Membership, RaftSnapshot, SnapshotMeta};
+use berth_raft_store::{HistoryRecord, HistoryStore, StoreError, VerifyReport};
 use berth_state::codec;
 use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::shared::Shared;
-use crate::storage::chain;
+use crate::shared::MasterContext;
+use crate::storage::error_chain;
 
 /// Chunks read ahead of a slow reader.
 const READ_AHEAD: usize = 2;
-/// History records looked at together.
+/// History records per scan.
 const SCAN_PAGE: usize = 1_000;
-/// The longest that the history may be behind the state; what is not there by then was lost.
-const MOST_BEHIND: Duration = Duration::from_secs(5);
+/// How long to wait for the history to catch up with the state. Records that are still missing then were lost.
+const MAX_HISTORY_LAG: Duration = Duration::from_secs(5);
 
-type Chunks = mpsc::Receiver<Result<v1::SnapshotChunk, Status>>;
+type BackupChunks = mpsc::Receiver<Result<v1::SnapshotChunk, Status>>;
 
-/// Makes a backup and returns its chunks. Only the leader can.
-pub(crate) async fn backup(shared: &Shared) -> Result<Chunks, ApiError> {
+/// Creates a backup, and returns a stream of its chunks. Works only on the leader.
+pub(crate) async fn backup(shared: &MasterContext) -> Result<BackupChunks, ApiError> {
     let (index, data) = match shared.call(Request::Snapshot).await? {
         Response::Snapshot { index, data } => (index, data),
         Response::Error(error) => return Err(error),
-        _ => return Err(internal("the answer does not belong to the call")),
+        _ => return Err(backup_failed("the answer does not belong to the call")),
     };
     let status = match shared.call(Request::Status).await? {
         Response::Status(status) => status,
         Response::Error(error) => return Err(error),
-        _ => return Err(internal("the answer does not belong to the call")),
+        _ => return Err(backup_failed("the answer does not belong to the call")),
     };
     let history = shared
         .history
         .upgrade()
-        .ok_or_else(|| internal("this master is stopping"))?;
-    let writer = Writer {
+        .ok_or_else(|| backup_failed("this master is stopping"))?;
+    let writer = BackupWriter {
         // A name that the store cleans up at the next start, should this process end in between.
         path: shared
             .data_dir
             .join(format!("outgoing-{}.unfinished", shared.sessions.next_id())),
         history,
-        meta: meta(index, &status),
+        meta: snapshot_meta(index, &status),
     };
     let (sender, chunks) = mpsc::channel(READ_AHEAD);
     let written = tokio::task::spawn_blocking(move || writer.write(data.into())).await;
-    let file = written.map_err(|e| internal(&e.to_string()))??;
-    tokio::task::spawn_blocking(move || send(file, index, &sender));
+    let file = written.map_err(|e| backup_failed(&e.to_string()))??;
+    tokio::task::spawn_blocking(move || stream_file(file, index, &sender));
     Ok(chunks)
 }
 
-fn internal(message: &str) -> ApiError {
+fn backup_failed(message: &str) -> ApiError {
     ApiError::new(
         ErrorKind::Internal,
         "BACKUP_FAILED",
@@ -69,46 +69,52 @@ fn internal(message: &str) -> ApiError {
     )
 }
 
-fn meta(index: u64, status: &StatusView) -> SnapshotMeta {
+fn snapshot_meta(index: u64, status: &StatusView) -> SnapshotMeta {
     let voters = status.masters.iter().filter(|m| m.voter).map(|m| m.id.0);
     SnapshotMeta {
         index,
         term: status.term,
-        membership: Membership::of_voters(voters),
+        membership: Membership::from_voters(voters),
     }
 }
 
-struct Writer {
+struct BackupWriter {
     path: PathBuf,
     history: Arc<dyn HistoryStore>,
     meta: SnapshotMeta,
 }
 
-impl Writer {
-    /// Writes the file and returns it open and already without a name.
+impl BackupWriter {
+    /// Writes the backup, and returns the file open but already unlinked.
     fn write(self, data: Bytes) -> Result<File, ApiError> {
-        let state = codec::decode_state(&data).map_err(|e| internal(&e.to_string()))?;
+        let state = codec::decode_state(&data).map_err(|e| backup_failed(&e.to_string()))?;
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let created_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let history = UpTo::new(self.history, state.finished).map_err(|e| internal(&chain(&e)))?;
+        let history = HistoryPrefix::new(self.history, state.finished)
+            .map_err(|e| backup_failed(&error_chain(&e)))?;
         let cluster = format!("{:016x}", state.cluster_id);
-        let snapshot = Snapshot {
+        let snapshot = RaftSnapshot {
             meta: self.meta,
             data,
         };
-        let made = berth_raft_store::backup(&self.path, &cluster, created_ms, &snapshot, &history);
-        let opened = made
-            .map_err(|e| internal(&chain(&e)))
-            .and_then(|_| File::open(&self.path).map_err(|e| internal(&e.to_string())));
+        let written =
+            berth_raft_store::backup(&self.path, &cluster, created_ms, &snapshot, &history);
+        let opened = written
+            .map_err(|e| backup_failed(&error_chain(&e)))
+            .and_then(|_| File::open(&self.path).map_err(|e| backup_failed(&e.to_string())));
         let _ = std::fs::remove_file(&self.path);
         opened
     }
 }
 
-/// Sends the file, until it ends or nobody listens.
-fn send(mut file: File, index: u64, sender: &mpsc::Sender<Result<v1::SnapshotChunk, Status>>) {
+/// Sends the file in chunks, until it ends or the receiver is dropped.
+fn stream_file(
+    mut file: File,
+    index: u64,
+    sender: &mpsc::Sender<Result<v1::SnapshotChunk, Status>>,
+) {
     let mut next = || -> std::io::Result<Option<v1::SnapshotChunk>> {
         let total_bytes = file.metadata()?.len();
         let mut data = Vec::with_capacity(CHUNK_BYTES);
@@ -126,7 +132,7 @@ fn send(mut file: File, index: u64, sender: &mpsc::Sender<Result<v1::SnapshotChu
         let chunk = match next() {
             Ok(Some(chunk)) => Ok(chunk),
             Ok(None) => return,
-            Err(error) => Err(to_status(&internal(&error.to_string()))),
+            Err(error) => Err(to_status(&backup_failed(&error.to_string()))),
         };
         let failed = chunk.is_err();
         if sender.blocking_send(chunk).is_err() || failed {
@@ -135,8 +141,9 @@ fn send(mut file: File, index: u64, sender: &mpsc::Sender<Result<v1::SnapshotChu
     }
 }
 
-/// The history as it was when the state was copied: a restored cluster gives the following numbers anew.
-pub(crate) struct UpTo {
+/// A read-only view of the history up to the state's snapshot. Later records are hidden, since a restored cluster
+/// reuses their sequence numbers.
+pub(crate) struct HistoryPrefix {
     inner: Arc<dyn HistoryStore>,
     last: u64,
     count: u64,
@@ -144,8 +151,8 @@ pub(crate) struct UpTo {
     unwritten: Vec<HistoryRecord>,
 }
 
-impl UpTo {
-    /// All of a store that nobody writes to, and those of these records that come after it.
+impl HistoryPrefix {
+    /// Covers all of `inner`, which must have no writer, followed by the newer records of `unwritten`.
     pub(crate) fn followed_by(
         inner: Arc<dyn HistoryStore>,
         mut unwritten: Vec<HistoryRecord>,
@@ -161,12 +168,12 @@ impl UpTo {
     }
 
     fn new(inner: Arc<dyn HistoryStore>, last: u64) -> Result<Self, StoreError> {
-        wait_for(&*inner, last);
+        wait_for_history(&*inner, last);
         let (mut later, mut from) = (0, last + 1);
         loop {
-            // Jobs end meanwhile: a count holds only if nothing has come since the last look.
+            // Jobs keep finishing, so the count is valid only if the next scan finds no new record.
             let count = inner.count();
-            let known = later;
+            let later_before = later;
             loop {
                 let page = inner.scan(from, SCAN_PAGE, false)?;
                 let Some((newest, _, _)) = page.last() else {
@@ -175,7 +182,7 @@ impl UpTo {
                 later += page.len() as u64;
                 from = newest + 1;
             }
-            if later == known {
+            if later == later_before {
                 let count = count.saturating_sub(later);
                 let unwritten = Vec::new();
                 return Ok(Self {
@@ -193,15 +200,15 @@ impl UpTo {
     }
 }
 
-/// The history is written behind the state, in order.
-fn wait_for(history: &dyn HistoryStore, last: u64) {
+/// Waits until the history, which is written in order after the state, reaches `last`.
+fn wait_for_history(history: &dyn HistoryStore, last: u64) {
     let began = Instant::now();
-    while history.last_seq().unwrap_or(0) < last && began.elapsed() < MOST_BEHIND {
+    while history.last_seq().unwrap_or(0) < last && began.elapsed() < MAX_HISTORY_LAG {
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-impl HistoryStore for UpTo {
+impl HistoryStore for HistoryPrefix {
     fn append(&self, _: &[HistoryRecord]) -> Result<(), StoreError> {
         Err(Self::read_only())
     }
@@ -234,11 +241,11 @@ impl HistoryStore for UpTo {
         Ok(records)
     }
 
-    fn verify(&self, _: RangeInclusive<u64>, _: usize) -> Result<Verified, StoreError> {
+    fn verify(&self, _: RangeInclusive<u64>, _: usize) -> Result<VerifyReport, StoreError> {
         Err(Self::read_only())
     }
 
-    fn note_missing(&self, _: u64) -> Result<(), StoreError> {
+    fn record_missing(&self, _: u64) -> Result<(), StoreError> {
         Err(Self::read_only())
     }
 

@@ -1,39 +1,40 @@
-//! Jobs that a workflow waits for and that were submitted before it: by id, as an element, or by name among its user's jobs.
+//! Resolves a workflow's dependencies on previously submitted jobs: by id, as an array element, or by name among the
+//! user's jobs.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_api::{Request as Call, Response as Answer};
-use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView, MAX_PAGE};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
+use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView, MAX_PAGE_SIZE};
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// Reason of the error for a name that means no job.
+/// Error reason for a dependency that cannot be resolved.
 pub(super) const NOT_FOUND: &str = "DEPENDENCY_NOT_FOUND";
 
-/// What a name may mean among the user's jobs.
+/// The user's jobs that have a given name.
 #[derive(Default)]
-struct Named {
-    /// Those that are not over, newest first.
-    open: Vec<JobId>,
-    ended_last: Option<JobId>,
-    /// Those that run a part of an array again, with that array.
-    parts: BTreeMap<JobId, JobId>,
+struct NameMatches {
+    /// Newest first.
+    unfinished: Vec<JobId>,
+    last_finished: Option<JobId>,
+    /// Maps each job that reruns part of an array to that array.
+    partial_reruns: BTreeMap<JobId, JobId>,
 }
 
-/// The job for each name that means one, and what is wrong with the first that does not.
-pub(super) async fn find_all(
-    shared: &Shared,
+/// Returns the names that were resolved, and the error for the first one that was not.
+pub(super) async fn resolve_all(
+    shared: &MasterContext,
     user: &str,
     names: BTreeSet<String>,
 ) -> (BTreeMap<String, JobId>, Option<ApiError>) {
     let mut found = BTreeMap::new();
-    let missed = find_each(shared, user, names, &mut found).await.err();
-    (found, missed)
+    let first_error = resolve_into(shared, user, names, &mut found).await.err();
+    (found, first_error)
 }
 
-async fn find_each(
-    shared: &Shared,
+async fn resolve_into(
+    shared: &MasterContext,
     user: &str,
     names: BTreeSet<String>,
     found: &mut BTreeMap<String, JobId>,
@@ -42,37 +43,37 @@ async fn find_each(
     for name in names {
         if let Ok(id) = name.parse() {
             found.insert(name, JobId(id));
-        } else if let Some((array, index)) = element(&name) {
+        } else if let Some((array, index)) = parse_element(&name) {
             let job = match arrays.entry(array) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(job(shared, array).await?),
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(get_job(shared, array).await?),
             };
             found.insert(name, find_element(job, index)?);
         } else {
-            named.insert(name, Named::default());
+            named.insert(name, NameMatches::default());
         }
     }
-    let other = list(shared, user, &mut named).await?;
+    let prefix_match = search_by_name(shared, user, &mut named).await?;
     for (name, jobs) in named {
-        let similar = other
+        let similar = prefix_match
             .as_ref()
             .filter(|job| job.spec.name.starts_with(&name));
-        let job = only_one(&jobs, user, &name, similar)?;
+        let job = select_match(&jobs, user, &name, similar)?;
         found.insert(name, job);
     }
     Ok(())
 }
 
-fn element(name: &str) -> Option<(JobId, u32)> {
+fn parse_element(name: &str) -> Option<(JobId, u32)> {
     let (array, index) = name.split_once('_')?;
     let index = index.trim_matches(['[', ']']);
     Some((JobId(array.parse().ok()?), index.parse().ok()?))
 }
 
-async fn job(shared: &Shared, job: JobId) -> Result<Box<JobView>, ApiError> {
-    match shared.call(Call::GetJob { job }).await? {
-        Answer::Job(job) => Ok(job),
-        Answer::Error(error) => Err(error),
+async fn get_job(shared: &MasterContext, job: JobId) -> Result<Box<JobView>, ApiError> {
+    match shared.call(ApiRequest::GetJob { job }).await? {
+        ApiResponse::Job(job) => Ok(job),
+        ApiResponse::Error(error) => Err(error),
         _ => Err(not_found(format!("job {job} does not exist"), "")),
     }
 }
@@ -90,12 +91,12 @@ fn find_element(job: &JobView, index: u32) -> Result<JobId, ApiError> {
     Ok(JobId(array.0 + 1 + u64::from(position)))
 }
 
-/// Finds the jobs of all names in one pass over the user's: those that are not over, then the others, the last to end first.
-/// Returns a job whose name only begins like them.
-async fn list(
-    shared: &Shared,
+/// Fills `named` in one pass over the user's jobs: unfinished ones first, then the most recently finished. Returns a
+/// job that matches only the names' common prefix, for use in hints.
+async fn search_by_name(
+    shared: &MasterContext,
     user: &str,
-    named: &mut BTreeMap<String, Named>,
+    named: &mut BTreeMap<String, NameMatches>,
 ) -> Result<Option<JobView>, ApiError> {
     let (Some(first), Some(last)) = (named.keys().next(), named.keys().next_back()) else {
         return Ok(None);
@@ -105,51 +106,56 @@ async fn list(
         user: Some(user.to_owned()),
         name_prefix: Some(common.map(|(c, _)| c).collect()),
         finished: true,
-        limit: MAX_PAGE,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
-    let mut other = None;
+    let mut prefix_match = None;
     loop {
-        let (jobs, next) = match shared.call(Call::ListJobs(filter.clone())).await? {
-            Answer::Jobs { jobs, next } => (jobs, next),
-            Answer::Error(error) => return Err(error),
-            _ => return Ok(other),
+        let (jobs, next) = match shared.call(ApiRequest::ListJobs(filter.clone())).await? {
+            ApiResponse::Jobs { jobs, next } => (jobs, next),
+            ApiResponse::Error(error) => return Err(error),
+            _ => return Ok(prefix_match),
         };
         let reached_history = jobs.iter().any(|job| job.state.is_final());
         for job in jobs {
-            if let (Some(own), Some(array)) = (named.get_mut(&job.spec.name), &job.spec.array) {
-                let whole = array.whole(job.id);
-                (own.parts).extend((array.len() < whole.count).then_some((job.id, whole.id)));
+            if let (Some(matches), Some(array)) = (named.get_mut(&job.spec.name), &job.spec.array) {
+                let whole = array.identity(job.id);
+                (matches.partial_reruns)
+                    .extend((array.len() < whole.count).then_some((job.id, whole.id)));
             }
             match named.get_mut(&job.spec.name) {
-                Some(own) if job.state.is_final() => _ = own.ended_last.get_or_insert(job.id),
-                Some(own) => own.open.push(job.id),
-                None => _ = other.get_or_insert(job),
+                Some(matches) if job.state.is_final() => {
+                    _ = matches.last_finished.get_or_insert(job.id)
+                }
+                Some(matches) => matches.unfinished.push(job.id),
+                None => _ = prefix_match.get_or_insert(job),
             }
         }
-        let is_found = |own: &Named| !own.open.is_empty() || own.ended_last.is_some();
+        let is_found = |matches: &NameMatches| {
+            !matches.unfinished.is_empty() || matches.last_finished.is_some()
+        };
         if next.is_none() || (reached_history && named.values().all(is_found)) {
-            return Ok(other);
+            return Ok(prefix_match);
         }
         filter.page_token = next;
     }
 }
 
-/// The one that is not over, or else the one that ended last.
-fn only_one(
-    jobs: &Named,
+/// Picks the only unfinished match, or else the one that finished last. Several unfinished matches are an error.
+fn select_match(
+    jobs: &NameMatches,
     user: &str,
     name: &str,
     similar: Option<&JobView>,
 ) -> Result<JobId, ApiError> {
     let name = name.escape_debug();
-    let ended = jobs.ended_last.as_slice();
-    match if jobs.open.is_empty() {
+    let ended = jobs.last_finished.as_slice();
+    match if jobs.unfinished.is_empty() {
         ended
     } else {
-        &jobs.open
+        &jobs.unfinished
     } {
-        [only] => match jobs.parts.get(only) {
+        [only] => match jobs.partial_reruns.get(only) {
             None => Ok(*only),
             Some(whole) => Err(not_found(
                 format!(

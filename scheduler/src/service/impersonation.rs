@@ -1,16 +1,17 @@
-//! Calls that the web UI makes for a signed-in user, or an admin for the owner of a job. They have that person's name and role.
+//! Calls on behalf of a user: by the web UI for a signed-in user, or by an admin for a job's owner. They run with that
+//! user's name and role.
 
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_tls::Leaf;
-use berth_types::{ApiError, Identity, Role};
+use berth_tls::LeafCert;
+use berth_types::{AccessRole, ApiError, CertIdentity};
 
 use super::access::denied;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// What a page needs. It can make no certificate, read no secret and submit no job.
-const CALLS: [&str; 21] = [
+/// The methods that the web UI needs. It cannot create certificates, read secrets or submit jobs.
+const WEB_UI_METHODS: [&str; 21] = [
     "Jobs/Get",
     "Jobs/List",
     "Jobs/Why",
@@ -34,25 +35,25 @@ const CALLS: [&str; 21] = [
     "Views/GetCurves",
 ];
 
-/// What an admin needs to resubmit another user's job. It is no new right: admins can issue a certificate of any name.
-const ADMIN_CALLS: [&str; 2] = ["Jobs/Submit", "Cluster/Status"];
+/// The methods needed to resubmit another user's job. This grants no new right: admins can issue a certificate of any name.
+const ADMIN_METHODS: [&str; 2] = ["Jobs/Submit", "Cluster/Status"];
 
-fn leaf(identity: Identity) -> Arc<Leaf> {
-    Arc::new(Leaf {
+fn synthetic_leaf(identity: CertIdentity) -> Arc<LeafCert> {
+    Arc::new(LeafCert {
         identity,
         serial: 0,
-        from_ms: 0,
-        until_ms: u64::MAX,
+        not_before_ms: 0,
+        not_after_ms: u64::MAX,
         job: None,
     })
 }
 
 /// Fails unless this certificate may make this call for another person.
-fn check_call(page: Option<&Leaf>, path: &str) -> Result<(), ApiError> {
+fn check_call(proxy: Option<&LeafCert>, path: &str) -> Result<(), ApiError> {
     let call = path.strip_prefix("/berth.v1.").unwrap_or_default();
-    let is_admin = |leaf: &Leaf| leaf.identity.role == Role::Admin && leaf.job.is_none();
-    let resubmits = page.is_some_and(is_admin) && ADMIN_CALLS.contains(&call);
-    if let Some(other) = page.filter(|leaf| leaf.identity.role != Role::Page && !resubmits) {
+    let is_admin = |leaf: &LeafCert| leaf.identity.role == AccessRole::Admin && leaf.job.is_none();
+    let resubmits = proxy.is_some_and(is_admin) && ADMIN_METHODS.contains(&call);
+    if let Some(other) = proxy.filter(|leaf| leaf.identity.role != AccessRole::Page && !resubmits) {
         let hint = "join with a token of `berth token create --role page`";
         return Err(denied(
             "ROLE",
@@ -60,7 +61,7 @@ fn check_call(page: Option<&Leaf>, path: &str) -> Result<(), ApiError> {
             hint,
         ));
     }
-    if !resubmits && !CALLS.contains(&call) {
+    if !resubmits && !WEB_UI_METHODS.contains(&call) {
         return Err(denied(
             "ROLE",
             format!("{path} cannot be called for others"),
@@ -70,17 +71,18 @@ fn check_call(page: Option<&Leaf>, path: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The person of this name. `page` is `None` for an admin of this host, whose people have the roles of its accounts.
-pub(super) async fn person(
-    shared: &Shared,
-    page: Option<&Leaf>,
+/// Returns the identity of user `name`. `proxy` is the real caller, or `None` for a local admin, in which case the
+/// roles of local accounts apply.
+pub(super) async fn impersonate(
+    shared: &MasterContext,
+    proxy: Option<&LeafCert>,
     name: &str,
     path: &str,
-) -> Result<Arc<Leaf>, ApiError> {
-    check_call(page, path)?;
+) -> Result<Arc<LeafCert>, ApiError> {
+    check_call(proxy, path)?;
     let hint = "have the proxy send another name, with `berth ui --user-header`";
-    let mut identity =
-        Identity::new(Role::Submitter, name).map_err(|what| denied("NAME", what, hint))?;
+    let mut identity = CertIdentity::new(AccessRole::Submitter, name)
+        .map_err(|message| denied("NAME", message, hint))?;
     let unknown = |hint: String| {
         denied(
             "UNKNOWN_PERSON",
@@ -88,34 +90,34 @@ pub(super) async fn person(
             hint,
         )
     };
-    if page.is_none() {
-        let people = &shared.people;
-        if people
+    if proxy.is_none() {
+        let config = &shared.user_config;
+        if config
             .admins
             .iter()
             .any(|admin| admin == name || admin == "*")
         {
-            identity.role = Role::Admin;
-        } else if (people.users.as_ref()).is_some_and(|users| !users.contains(&identity.name)) {
+            identity.role = AccessRole::Admin;
+        } else if (config.users.as_ref()).is_some_and(|users| !users.contains(&identity.name)) {
             return Err(unknown(
                 "an admin adds the name to `users` of the master's configuration".to_owned(),
             ));
         }
-        return Ok(leaf(identity));
+        return Ok(synthetic_leaf(identity));
     }
-    let known = match shared
+    let certificates = match shared
         .call(Request::FindPerson {
             name: identity.name,
         })
         .await?
     {
-        Response::Certificates(known) => known,
+        Response::Certificates(certificates) => certificates,
         Response::Error(error) => return Err(error),
         _ => Vec::new(),
     };
-    match known.iter().find(|one| !one.revoked) {
-        Some(good) => Ok(leaf(good.identity.clone())),
-        None if known.is_empty() => Err(unknown(format!(
+    match certificates.iter().find(|certificate| !certificate.revoked) {
+        Some(valid) => Ok(synthetic_leaf(valid.identity.clone())),
+        None if certificates.is_empty() => Err(unknown(format!(
             "an admin runs `berth token create --role submitter --name {name}`, and you `berth join` with it"
         ))),
         None => Err(denied(

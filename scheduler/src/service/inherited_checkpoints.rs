@@ -1,58 +1,64 @@
-//! Looks up the checkpoints that a submission goes on from. A client names only jobs, so it gets at no other user's files.
+//! Looks up the checkpoints from which a submitted job resumes. Clients name only jobs, so they cannot reach other
+//! users' files.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_types::inheritance::{Inherited, MAX_SOURCES};
-use berth_types::{ApiError, Fault, JobSpec, JobView};
+use berth_types::inheritance::{InheritedCheckpoint, MAX_SOURCES};
+use berth_types::{ApiError, JobSpec, JobView, ValidationError};
 use futures_util::future::join_all;
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// Jobs that are looked up at a time.
-const AT_ONCE: usize = 64;
+const LOOKUP_BATCH: usize = 64;
 
-fn invalid(what: String, hint: &str) -> ApiError {
-    ApiError::faults(
+fn invalid(message: String, hint: &str) -> ApiError {
+    ApiError::validation(
         "INVALID_JOB",
-        vec![Fault::new("spec.checkpoint.from_jobs", what, hint)],
+        vec![ValidationError::new(
+            "spec.checkpoint.from_jobs",
+            message,
+            hint,
+        )],
     )
 }
 
-pub(super) async fn resolve(shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
+pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Result<(), ApiError> {
     let Some(mut inherits) = spec.checkpoint.inherits.take().map(Arc::unwrap_or_clone) else {
         return Ok(());
     };
     let count = inherits.from_jobs.len();
     if count > MAX_SOURCES {
-        let what = format!("{count} elements have checkpoints, and {MAX_SOURCES} are the limit");
+        let message = format!("{count} elements have checkpoints, and {MAX_SOURCES} are the limit");
         return Err(invalid(
-            what,
+            message,
             "requeue single elements, or use `berth requeue --fresh`",
         ));
     }
-    // Older ones are only a fallback, which a large array cannot afford.
-    let each = MAX_SOURCES / count.max(1);
+    // Older checkpoints are only a fallback, which a large array cannot afford.
+    let max_per_job = MAX_SOURCES / count.max(1);
     let mut indices = BTreeSet::new();
-    for jobs in inherits.from_jobs.chunks(AT_ONCE) {
-        for answer in join_all(
+    for jobs in inherits.from_jobs.chunks(LOOKUP_BATCH) {
+        for response in join_all(
             jobs.iter()
                 .map(|job| shared.call(Request::GetJob { job: *job })),
         )
         .await
         {
-            let source = match answer? {
+            let source = match response? {
                 Response::Job(source) => source,
-                other => return Err(super::refusal(other)),
+                other => return Err(super::response_error(other)),
             };
             let is_first = indices.insert(source.element.map(|element| element.index));
-            if let Some((what, hint)) = mismatch(spec, &source, is_first) {
-                return Err(invalid(format!("job {} {what}", source.id), hint));
+            if let Some((message, hint)) = mismatch(spec, &source, is_first) {
+                return Err(invalid(format!("job {} {message}", source.id), hint));
             }
-            inherits
-                .checkpoints
-                .extend(Inherited::of(&source).into_iter().take(each));
+            inherits.checkpoints.extend(
+                InheritedCheckpoint::from_job(&source)
+                    .into_iter()
+                    .take(max_per_job),
+            );
         }
     }
     spec.checkpoint.inherits = Some(Arc::new(inherits));
@@ -64,7 +70,7 @@ fn mismatch(
     source: &JobView,
     is_first: bool,
 ) -> Option<(&'static str, &'static str)> {
-    let has_heir = match (&spec.array, source.element) {
+    let has_counterpart = match (&spec.array, source.element) {
         (Some(array), Some(element)) => array.indices.position(element.index).is_some(),
         (None, None) => spec.service.is_none(),
         (Some(_), None) | (None, Some(_)) => false,
@@ -76,7 +82,7 @@ fn mismatch(
         ))
     } else if !source.state.is_final() {
         Some(("has not ended", "wait for its end, or cancel it"))
-    } else if !has_heir || !is_first {
+    } else if !has_counterpart || !is_first {
         Some((
             "has no counterpart in this job",
             "name one job for a plain job, and one element for each index of an array",

@@ -1,16 +1,18 @@
-//! Certificates of jobs. Their commands start programs and ask to be queued again, from nodes that have no certificate of the user's.
+//! Job certificates, with which a job can start steps or requeue itself from nodes that have no certificate of its
+//! user.
 
 use berth_agent_protocol::{Directive, LaunchTask};
-use berth_proto::env_vars::JOB_TLS;
+use berth_proto::env_vars::JOB_TLS_DIR;
 use berth_proto::v1::change_job_request::Change;
-use berth_tls::{Leaf, now_ms};
-use berth_types::{ApiError, Identity, JobId, Role, SecretValue, TaskSecret};
+use berth_tls::{LeafCert, now_ms};
+use berth_types::{AccessRole, ApiError, CertIdentity, JobId, SecretValue, TaskSecret};
 
 use super::access::denied;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// What `berth run`, `berth rsh` and Slurm's commands call. Those about jobs also check that it is the certificate's.
-const CALLS: [&str; 10] = [
+/// The methods that `berth run`, `berth rsh` and the Slurm commands need. The `Jobs` handlers also check that the job
+/// is the certificate's.
+const ALLOWED_METHODS: [&str; 10] = [
     "/berth.v1.Jobs/Get",
     "/berth.v1.Jobs/Attach",
     "/berth.v1.Jobs/Change",
@@ -23,8 +25,8 @@ const CALLS: [&str; 10] = [
     "/berth.v1.Queues/GetTeamUsage",
 ];
 
-/// True for what a job may ask for itself.
-pub(super) fn may_ask(change: Option<&Change>) -> bool {
+/// True if a job may make this change to itself.
+pub(super) fn is_allowed_change(change: Option<&Change>) -> bool {
     use Change::{Amend, BeginStep, EndStep, Requeue, Signal, Step, TimeLimitMs};
     match change {
         Some(Amend(amendment)) => amendment.priority.is_none(),
@@ -36,19 +38,19 @@ pub(super) fn may_ask(change: Option<&Change>) -> bool {
                     .as_ref()
                     .is_none_or(|amendment| amendment.priority.is_none())
         }
-        // Only an admin gives a job that runs more time.
+        // Time limit changes are safe, since only an admin can extend a running job's limit.
         Some(Step(_) | BeginStep(_) | EndStep(_) | Requeue(_) | Signal(_) | TimeLimitMs(_)) => true,
         _ => false,
     }
 }
 
-/// Adds one to each task of an allocation, or of a job that is warned of its time limit, in a cluster with certificates.
-pub(super) fn give(shared: &Shared, directive: &mut Directive) {
+/// With TLS, adds a certificate to each task of an allocation, or of a job that is signalled before its time limit.
+pub(super) fn add_to_launches(shared: &MasterContext, directive: &mut Directive) {
     let Some(acceptor) = &shared.acceptor else {
         return;
     };
     let issue = |launch: &LaunchTask| {
-        let user = Identity::new(Role::Submitter, &launch.user)?;
+        let user = CertIdentity::new(AccessRole::Submitter, &launch.user)?;
         let files = acceptor
             .authority()
             .issue_to_job(&user, launch.key.job, now_ms());
@@ -62,25 +64,30 @@ pub(super) fn give(shared: &Shared, directive: &mut Directive) {
         match issue(launch) {
             Ok(files) => {
                 let files = files.map(|(name, text)| TaskSecret {
-                    name: format!("{JOB_TLS}/{name}"),
+                    name: format!("{JOB_TLS_DIR}/{name}"),
                     value: Ok(SecretValue(text.into())),
                 });
                 launch.secrets = launch.secrets.iter().cloned().chain(files).collect();
             }
-            Err(why) => tracing::warn!(job = %launch.key.job, why, "it gets no certificate"),
+            Err(reason) => {
+                tracing::warn!(job = %launch.key.job, why = reason, "it gets no certificate")
+            }
         }
     }
 }
 
 /// Refuses a call that a job may not make.
-pub(super) fn check_call(leaf: &Leaf, path: &str) -> Result<(), ApiError> {
-    check(Some(leaf), |_| CALLS.contains(&path))
+pub(super) fn check_call(leaf: &LeafCert, path: &str) -> Result<(), ApiError> {
+    check(Some(leaf), |_| ALLOWED_METHODS.contains(&path))
 }
 
-/// Refuses a caller who is a job for which `may` is false.
-pub(super) fn check(caller: Option<&Leaf>, may: impl Fn(JobId) -> bool) -> Result<(), ApiError> {
+/// Rejects a job certificate unless `is_allowed` holds for its job. Other callers always pass.
+pub(super) fn check(
+    caller: Option<&LeafCert>,
+    is_allowed: impl Fn(JobId) -> bool,
+) -> Result<(), ApiError> {
     match caller.and_then(|leaf| leaf.job) {
-        Some(job) if !may(job) => Err(denied(
+        Some(job) if !is_allowed(job) => Err(denied(
             "JOB_CERTIFICATE",
             format!("the certificate of job {job} only starts programs in that job, and ends it"),
             "for more, name your own with BERTH_TLS_DIR",

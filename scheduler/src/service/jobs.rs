@@ -1,4 +1,4 @@
-//! `berth.v1.Jobs`.
+//! The `berth.v1.Jobs` service: submitting, inspecting and changing jobs.
 
 use berth_proto::rpc::Encoded;
 use berth_proto::v1::change_job_request::Change;
@@ -8,21 +8,22 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
 use super::admission::{self, is_admin};
-use super::privacy::Onlooker;
-use super::{Answers, attach, job_certificates, logs, submission, watch};
-use crate::shared::Shared;
+use super::privacy::ResponseRedactor;
+use super::{ResponseStream, attach, job_certificates, logs, submission, watch};
+use crate::shared::MasterContext;
 
-pub(super) struct Jobs(pub(super) Shared);
+pub(super) struct JobsService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::jobs_server::Jobs for Jobs {
+impl v1::jobs_server::Jobs for JobsService {
     async fn submit(
         &self,
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitResponse>, Status> {
         let caller = caller(&request);
-        let answer = submission::job(&self.0, caller.as_deref(), request.into_inner()).await;
-        answer.map(Response::new).map_err(|e| to_status(&e))
+        let response =
+            submission::submit_job(&self.0, caller.as_deref(), request.into_inner()).await;
+        response.map(Response::new).map_err(|e| to_status(&e))
     }
 
     async fn submit_workflow(
@@ -30,14 +31,16 @@ impl v1::jobs_server::Jobs for Jobs {
         request: Request<v1::SubmitWorkflowRequest>,
     ) -> Result<Response<v1::SubmitWorkflowResponse>, Status> {
         let caller = caller(&request);
-        let answer = submission::workflow(&self.0, caller.as_deref(), request.into_inner()).await;
-        answer.map(Response::new).map_err(|e| to_status(&e))
+        let response =
+            submission::submit_workflow(&self.0, caller.as_deref(), request.into_inner()).await;
+        response.map(Response::new).map_err(|e| to_status(&e))
     }
 
     async fn get(&self, request: Request<v1::GetJobRequest>) -> Result<Response<v1::Job>, Status> {
-        let is_own = |job: JobId| job.0 == request.get_ref().job;
-        job_certificates::check(caller(&request).as_deref(), is_own).map_err(|e| to_status(&e))?;
-        self.0.show(request).await
+        let is_requested = |job: JobId| job.0 == request.get_ref().job;
+        job_certificates::check(caller(&request).as_deref(), is_requested)
+            .map_err(|e| to_status(&e))?;
+        self.0.serve_redacted(request).await
     }
 
     async fn list(
@@ -45,7 +48,7 @@ impl v1::jobs_server::Jobs for Jobs {
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<Encoded>, Status> {
         let outlines = request.get_ref().outlines;
-        self.0.show_jobs(request, outlines).await
+        self.0.serve_job_page(request, outlines).await
     }
 
     async fn cancel(
@@ -58,7 +61,8 @@ impl v1::jobs_server::Jobs for Jobs {
         self.0
             .check_owner(caller.as_deref(), job, "cancel it")
             .await?;
-        job_certificates::check(caller.as_deref(), |own| own == job).map_err(|e| to_status(&e))?;
+        job_certificates::check(caller.as_deref(), |caller_job| caller_job == job)
+            .map_err(|e| to_status(&e))?;
         if let Some(leaf) = caller {
             request.user.clone_from(&leaf.identity.name);
         }
@@ -80,11 +84,11 @@ impl v1::jobs_server::Jobs for Jobs {
         }
         let call = request.try_into()?;
         if !is_admin(caller.as_deref()) {
-            admission::review_scaling(&self.0, &call)
+            admission::run_scale_hook(&self.0, &call)
                 .await
                 .map_err(|e| to_status(&e))?;
         }
-        self.0.answer(call).await
+        self.0.respond(call).await
     }
 
     async fn change(
@@ -94,31 +98,38 @@ impl v1::jobs_server::Jobs for Jobs {
         let caller = caller(&request);
         let mut request = request.into_inner();
         let job = JobId(request.job);
-        crate::audit::note_action(|| action_of(request.change.as_ref()).to_owned());
+        crate::audit::set_action(|| audit_action(request.change.as_ref()).to_owned());
         self.0
             .check_owner(caller.as_deref(), job, "change it")
             .await?;
-        let may = |own| own == job && job_certificates::may_ask(request.change.as_ref());
-        job_certificates::check(caller.as_deref(), may).map_err(|e| to_status(&e))?;
+        let is_allowed = |caller_job| {
+            caller_job == job && job_certificates::is_allowed_change(request.change.as_ref())
+        };
+        job_certificates::check(caller.as_deref(), is_allowed).map_err(|e| to_status(&e))?;
         if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
         let for_owner = matches!(&request.change, Some(Change::Hold(hold)) if hold.for_owner);
         let mut call = berth_api::Request::try_from(request)?;
         if let berth_api::Request::ChangeJob { change, .. } = &mut call {
-            let completed =
-                admission::change(&self.0, job, change, is_admin(caller.as_deref()), for_owner);
-            completed.await.map_err(|e| to_status(&e))?;
+            let prepared = admission::prepare_change(
+                &self.0,
+                job,
+                change,
+                is_admin(caller.as_deref()),
+                for_owner,
+            );
+            prepared.await.map_err(|e| to_status(&e))?;
         }
-        let answer = self.0.call(call).await.and_then(v1::Done::try_from);
-        answer.map(Response::new).map_err(|e| to_status(&e))
+        let response = self.0.call(call).await.and_then(v1::Done::try_from);
+        response.map(Response::new).map_err(|e| to_status(&e))
     }
 
     async fn why(
         &self,
         request: Request<v1::WhyRequest>,
     ) -> Result<Response<v1::WhyResponse>, Status> {
-        self.0.show(request).await
+        self.0.serve_redacted(request).await
     }
 
     async fn get_ledger(
@@ -128,7 +139,7 @@ impl v1::jobs_server::Jobs for Jobs {
         self.0.serve(request.into_inner()).await
     }
 
-    type WatchStream = Answers<v1::Event>;
+    type WatchStream = ResponseStream<v1::Event>;
 
     async fn watch(
         &self,
@@ -136,12 +147,12 @@ impl v1::jobs_server::Jobs for Jobs {
     ) -> Result<Response<Self::WatchStream>, Status> {
         Ok(Response::new(watch::watch(
             self.0.clone(),
-            Onlooker::of(&request),
+            ResponseRedactor::for_request(&request),
             request.into_inner(),
         )))
     }
 
-    type AttachStream = Answers<v1::AttachResponse>;
+    type AttachStream = ResponseStream<v1::AttachResponse>;
 
     async fn attach(
         &self,
@@ -150,7 +161,7 @@ impl v1::jobs_server::Jobs for Jobs {
         attach::attach(&self.0, request).await.map(Response::new)
     }
 
-    type LogsStream = Answers<v1::LogChunk>;
+    type LogsStream = ResponseStream<v1::LogChunk>;
 
     async fn logs(
         &self,
@@ -160,8 +171,7 @@ impl v1::jobs_server::Jobs for Jobs {
     }
 }
 
-/// For the audit log.
-fn action_of(change: Option<&Change>) -> &'static str {
+fn audit_action(change: Option<&Change>) -> &'static str {
     match change {
         Some(Change::Hold(_)) => "hold",
         Some(Change::Release(_)) => "release",

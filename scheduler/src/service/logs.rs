@@ -1,6 +1,7 @@
-//! Output of tasks: read by the node's agent, relayed by the leader, passed on by other masters.
+//! `Jobs.Logs`: a task's output. The node's agent reads it, the leader relays it, and other masters forward the call to
+//! the leader.
 
-use berth_api::{Request as Call, Response as Answer};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::v1::master_message::Kind;
 use berth_proto::{convert, to_status, v1};
 use berth_types::{ApiError, Epoch, ErrorKind, JobId, Rank, TaskKey};
@@ -9,33 +10,33 @@ use tokio::sync::mpsc;
 use tonic::{Request, Status};
 
 use super::access::caller;
-use super::{Answers, jobs_at, passed_on};
-use crate::sessions::{Sessions, ToAgent, WeakOutbox};
-use crate::shared::Shared;
+use super::{ResponseStream, forwarded, jobs_client};
+use crate::sessions::{AgentSessions, ToAgent, WeakOutbox};
+use crate::shared::MasterContext;
 
-/// Data that may be on its way from the agent to a reader.
+/// Flow-control window: the bytes that may be in flight from the agent to a client.
 const WINDOW_BYTES: u64 = 256 * 1024;
-/// Credit is given back in steps, not for every chunk.
+/// Credit is returned in steps of this size, not for every chunk.
 const CREDIT_STEP_BYTES: u64 = WINDOW_BYTES / 4;
 
 pub(crate) async fn logs(
-    shared: &Shared,
+    shared: &MasterContext,
     request: Request<v1::LogsRequest>,
-) -> Result<Answers<v1::LogChunk>, Status> {
-    let call = Call::try_from(request.get_ref())?;
+) -> Result<ResponseStream<v1::LogChunk>, Status> {
+    let call = ApiRequest::try_from(request.get_ref())?;
     let caller = caller(&request);
     let job = JobId(request.get_ref().job);
     shared
         .check_owner(caller.as_deref(), job, "read its output")
         .await?;
-    if let Some(leader) = shared.pass_on_to(&request)? {
-        let stream = jobs_at(shared, &leader)?
-            .logs(passed_on(request.into_inner()))
+    if let Some(leader) = shared.forward_target(&request)? {
+        let stream = jobs_client(shared, &leader)?
+            .logs(forwarded(request.into_inner()))
             .await?;
         return Ok(Box::pin(stream.into_inner()));
     }
     let (epoch, node, source) = match shared.call(call).await {
-        Ok(Answer::Logs {
+        Ok(ApiResponse::Logs {
             node,
             node_name,
             epoch,
@@ -49,10 +50,10 @@ pub(crate) async fn logs(
             };
             (epoch, node_name, source)
         }
-        Ok(Answer::Error(error)) | Err(error) => return Err(to_status(&error)),
+        Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
         Ok(_) => return Err(Status::internal("the answer does not belong to the call")),
     };
-    let relay = Relay::open(shared, &node, &request.into_inner(), epoch)?;
+    let relay = LogRelay::open(shared, &node, &request.into_inner(), epoch)?;
     let first = v1::LogChunk {
         source: Some(source),
         ..v1::LogChunk::default()
@@ -80,27 +81,28 @@ fn node_unreachable(node: &str, message: String) -> Status {
     ))
 }
 
-/// One reader of one task's output.
-struct Relay {
-    sessions: Sessions,
+/// Relays one task's output to one client.
+struct LogRelay {
+    sessions: AgentSessions,
     node: String,
-    request: u64,
+    request_id: u64,
     outbox: WeakOutbox,
     data: mpsc::UnboundedReceiver<v1::LogData>,
-    /// What the agent may still send, and what the reader has taken since credit was last given.
+    /// Bytes that the agent may still send.
     credit_bytes: u64,
-    taken_bytes: u64,
+    /// Bytes passed to the client since credit was last returned.
+    consumed_bytes: u64,
     done: bool,
 }
 
-impl Relay {
+impl LogRelay {
     fn open(
-        shared: &Shared,
+        shared: &MasterContext,
         node: &str,
         request: &v1::LogsRequest,
         epoch: Epoch,
     ) -> Result<Self, Status> {
-        let stream = convert::log_stream(request.stream)?;
+        let stream = convert::decode_log_stream(request.stream)?;
         let id = shared.sessions.next_id();
         let (outbox, data) = shared
             .sessions
@@ -123,14 +125,14 @@ impl Relay {
         let relay = Self {
             sessions: shared.sessions.clone(),
             node: node.to_owned(),
-            request: id,
+            request_id: id,
             outbox,
             data,
             credit_bytes: WINDOW_BYTES,
-            taken_bytes: 0,
+            consumed_bytes: 0,
             done: false,
         };
-        if relay.tell(Kind::ReadLog(read)) {
+        if relay.try_send(Kind::ReadLog(read)) {
             return Ok(relay);
         }
         let message = format!("node {node} does not keep up");
@@ -158,9 +160,9 @@ impl Relay {
             ));
         }
         self.credit_bytes -= bytes;
-        self.taken_bytes += bytes;
+        self.consumed_bytes += bytes;
         self.done = data.eof;
-        if !self.done && self.taken_bytes >= CREDIT_STEP_BYTES {
+        if !self.done && self.consumed_bytes >= CREDIT_STEP_BYTES {
             self.give_credit().await?;
         }
         if self.done && bytes == 0 {
@@ -175,13 +177,13 @@ impl Relay {
     }
 
     async fn give_credit(&mut self) -> Result<(), Status> {
-        let bytes = std::mem::take(&mut self.taken_bytes);
+        let bytes = std::mem::take(&mut self.consumed_bytes);
         self.credit_bytes += bytes;
-        let request_id = self.request;
+        let request_id = self.request_id;
         let credit = Kind::LogCredit(v1::LogCredit { request_id, bytes });
         let outbox = self.outbox.upgrade();
         let sent = match &outbox {
-            Some(outbox) => outbox.send(ToAgent::Log(credit)).await.is_ok(),
+            Some(outbox) => outbox.send(ToAgent::Raw(credit)).await.is_ok(),
             None => false,
         };
         sent.then_some(()).ok_or_else(|| {
@@ -190,20 +192,20 @@ impl Relay {
         })
     }
 
-    /// Says it to the agent, if there is room at once.
-    fn tell(&self, kind: Kind) -> bool {
+    /// Sends a message to the agent. Returns false if its outbox is full or closed.
+    fn try_send(&self, kind: Kind) -> bool {
         let outbox = self.outbox.upgrade();
-        outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Log(kind)).is_ok())
+        outbox.is_some_and(|outbox| outbox.try_send(ToAgent::Raw(kind)).is_ok())
     }
 }
 
-impl Drop for Relay {
+impl Drop for LogRelay {
     fn drop(&mut self) {
-        self.sessions.close_log(&self.node, self.request);
+        self.sessions.close_log(&self.node, self.request_id);
         if !self.done {
-            let request_id = self.request;
-            // An agent that does not hear it runs out of credit.
-            self.tell(Kind::CloseLog(v1::CloseLog { request_id }));
+            let request_id = self.request_id;
+            // If this message is dropped, the agent stops when it runs out of credit.
+            self.try_send(Kind::CloseLog(v1::CloseLog { request_id }));
         }
     }
 }

@@ -1,15 +1,15 @@
-//! `berth.v1.Nodes`.
+//! The `berth.v1.Nodes` service: listing and administering nodes.
 
 use berth_proto::rpc::Encoded;
 use berth_proto::v1;
 use tonic::{Request, Response, Status};
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-pub(super) struct Nodes(pub(super) Shared);
+pub(super) struct NodesService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::nodes_server::Nodes for Nodes {
+impl v1::nodes_server::Nodes for NodesService {
     async fn list(
         &self,
         request: Request<v1::ListNodesRequest>,

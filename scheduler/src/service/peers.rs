@@ -1,33 +1,32 @@
-//! `berth.v1.Peers`: what other masters say to this one.
+//! The `berth.v1.Peers` service: receives messages from other masters, and serves history records to them.
 
 use berth_proto::{CHUNK_BYTES, to_status, v1};
 use berth_replica::Input;
 use berth_replica::{PeerDecodeError, PeerMessage};
-use berth_tls::Leaf;
+use berth_tls::LeafCert;
 use berth_types::{ApiError, ErrorKind, MasterId};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
-use super::Answers;
+use super::ResponseStream;
 use super::access::caller;
-use crate::inbox::Message;
-use crate::shared::Shared;
+use crate::inbox::InboxMessage;
+use crate::shared::MasterContext;
 
-/// Largest message in chunks: a snapshot of a state far beyond the design point.
+/// Size limit of a chunked message: enough for a snapshot far beyond the design scale.
 const MAX_LARGE_BYTES: u64 = 1 << 30;
-/// Most history records in one answer.
-const MAX_RECORDS: usize = 1_000;
+const MAX_FETCH_RECORDS: usize = 1_000;
 
-/// Answers of this size are decoded by the readers, so that Raft's messages do not wait for them.
+/// Replies from this size up are decoded on a reader thread, so that Raft's messages do not wait for them.
 const LARGE_ANSWER_BYTES: usize = 64 << 10;
 
-pub(super) struct Peers(pub(super) Shared);
+pub(super) struct PeersService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::peers_server::Peers for Peers {
-    type StreamStream = Answers<v1::PeerAck>;
+impl v1::peers_server::Peers for PeersService {
+    type StreamStream = ResponseStream<v1::PeerAck>;
 
     async fn stream(
         &self,
@@ -35,12 +34,13 @@ impl v1::peers_server::Peers for Peers {
     ) -> Result<Response<Self::StreamStream>, Status> {
         let shared = self.0.clone();
         let caller = caller(&request);
-        // The answer yields nothing but its end: reading is driven by the connection itself, without a task.
-        let answers = stream::once(async move {
-            let failure = read(&shared, caller.as_deref(), request.into_inner()).await;
+        // The response stream yields only its final status. The connection polls it, which drives the reading without a
+        // separate task.
+        let responses = stream::once(async move {
+            let failure = read_frames(&shared, caller.as_deref(), request.into_inner()).await;
             Err(failure)
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn snapshot_install(
@@ -50,23 +50,23 @@ impl v1::peers_server::Peers for Peers {
         let caller = caller(&request);
         let mut chunks = request.into_inner();
         let mut data = BytesMut::new();
-        let mut about = None;
-        let mut told = String::new();
+        let mut header = None;
+        let mut last_address = String::new();
         while let Some(chunk) = chunks.message().await? {
             let from = self
                 .0
                 .check_peer(caller.as_deref(), chunk.from, chunk.to, chunk.cluster_id)
                 .map_err(|e| to_status(&e))?;
-            hear_address(&self.0, from, chunk.address, &mut told).await?;
+            record_address(&self.0, from, chunk.address, &mut last_address).await?;
             if chunk.total_bytes > MAX_LARGE_BYTES
                 || data.len() as u64 + chunk.data.len() as u64 > chunk.total_bytes
             {
                 return Err(too_large(chunk.total_bytes));
             }
             data.extend_from_slice(&chunk.data);
-            about = Some((from, chunk.total_bytes));
+            header = Some((from, chunk.total_bytes));
         }
-        let Some((from, _)) = about.filter(|(_, total)| *total == data.len() as u64) else {
+        let Some((from, _)) = header.filter(|(_, total)| *total == data.len() as u64) else {
             return Err(Status::invalid_argument("the message is incomplete"));
         };
         deliver(&self.0, from, data.freeze()).await?;
@@ -81,12 +81,12 @@ impl v1::peers_server::Peers for Peers {
         let Some(store) = self.0.history.upgrade() else {
             return Err(Status::unavailable("this master is stopping"));
         };
-        let limit = (request.limit as usize).clamp(1, MAX_RECORDS);
+        let limit = (request.limit as usize).clamp(1, MAX_FETCH_RECORDS);
         let read =
             tokio::task::spawn_blocking(move || store.scan(request.from_seq, limit, false)).await;
         let found = read
             .map_err(|e| Status::internal(e.to_string()))?
-            .map_err(|e| Status::internal(crate::storage::chain(&e)))?;
+            .map_err(|e| Status::internal(crate::storage::error_chain(&e)))?;
         let mut bytes = 0;
         let records = found
             .into_iter()
@@ -112,13 +112,13 @@ fn too_large(bytes: u64) -> Status {
     ))
 }
 
-/// Reads frames until the stream ends; says why.
-async fn read(
-    shared: &Shared,
-    caller: Option<&Leaf>,
+/// Reads frames until the stream ends, and returns the cause.
+async fn read_frames(
+    shared: &MasterContext,
+    caller: Option<&LeafCert>,
     mut frames: Streaming<v1::PeerFrame>,
 ) -> Status {
-    let mut told = String::new();
+    let mut last_address = String::new();
     loop {
         let frame = match frames.message().await {
             Ok(Some(frame)) => frame,
@@ -129,7 +129,7 @@ async fn read(
             Ok(from) => from,
             Err(error) => return to_status(&error),
         };
-        if let Err(status) = hear_address(shared, from, frame.address, &mut told).await {
+        if let Err(status) = record_address(shared, from, frame.address, &mut last_address).await {
             return status;
         }
         for message in frame.messages {
@@ -140,19 +140,19 @@ async fn read(
     }
 }
 
-/// Tells the event loop where `from` listens, unless this stream has said so already. Goes before the messages that come
-/// with it, so that they can be answered.
-async fn hear_address(
-    shared: &Shared,
+/// Reports `from`'s address to the event loop if it has changed on this stream. Must precede the frame's messages, so
+/// that they can be answered.
+async fn record_address(
+    shared: &MasterContext,
     from: MasterId,
     address: String,
-    told: &mut String,
+    last_address: &mut String,
 ) -> Result<(), Status> {
-    if address == *told {
+    if address == *last_address {
         return Ok(());
     }
-    told.clone_from(&address);
-    let message = Message::PeerListens { from, address };
+    last_address.clone_from(&address);
+    let message = InboxMessage::PeerAddress { from, address };
     if shared.inbox.send(message).await {
         Ok(())
     } else {
@@ -160,32 +160,35 @@ async fn hear_address(
     }
 }
 
-async fn deliver(shared: &Shared, from: MasterId, message: Bytes) -> Result<(), Status> {
+async fn deliver(shared: &MasterContext, from: MasterId, message: Bytes) -> Result<(), Status> {
     if message.len() < LARGE_ANSWER_BYTES || !PeerMessage::is_answer(&message) {
-        return hand_in(shared, from, PeerMessage::decode(message)).await;
+        return enqueue(shared, from, PeerMessage::decode(message)).await;
     }
     let shared = shared.clone();
     tokio::spawn(async move {
         // A call whose answer is lost here is repeated.
         if let Ok(decoded) = shared
             .readers
-            .run(berth_replica::Cost::Large, || PeerMessage::decode(message))
+            .run(berth_replica::ReadCost::Large, || {
+                PeerMessage::decode(message)
+            })
             .await
         {
-            let _ = hand_in(&shared, from, decoded).await;
+            let _ = enqueue(&shared, from, decoded).await;
         }
     });
     Ok(())
 }
 
-async fn hand_in(
-    shared: &Shared,
+async fn enqueue(
+    shared: &MasterContext,
     from: MasterId,
     decoded: Result<PeerMessage, PeerDecodeError>,
 ) -> Result<(), Status> {
     let message = match decoded {
         Ok(message) => message,
-        // A newer master says more than this one understands; what matters is said in ways that both know.
+        // Ignore unknown message kinds from a newer master. Anything essential is sent in kinds that both versions
+        // know.
         Err(PeerDecodeError::Kind) => return Ok(()),
         Err(error) => {
             warn!(master = %from, %error, "a master sent a malformed message");
@@ -194,7 +197,7 @@ async fn hand_in(
     };
     if shared
         .inbox
-        .send(Message::Input(Input::Peer { from, message }))
+        .send(InboxMessage::Input(Input::Peer { from, message }))
         .await
     {
         Ok(())

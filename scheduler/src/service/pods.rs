@@ -1,31 +1,31 @@
-//! `berth.v1.Pods`.
+//! The `berth.v1.Pods` service, which Kubernetes bridges call.
 
 use berth_proto::{DecodeError, to_status, v1};
 use tonic::{Request, Response, Status};
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-pub(super) struct Pods(pub(super) Shared);
+pub(super) struct PodsService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::pods_server::Pods for Pods {
+impl v1::pods_server::Pods for PodsService {
     async fn submit(
         &self,
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitResponse>, Status> {
         let request = request.into_inner();
-        // A bridge may not have agents run anything.
+        // A bridge may submit only pods, never commands for agents to run.
         if request.spec.as_ref().is_none_or(|spec| spec.pods.is_none()) {
             return Err(
                 DecodeError::new("spec.pods", "missing", "other jobs go to Jobs.Submit").into(),
             );
         }
-        let answer = super::admission::submit(&self.0, request.try_into()?, false).await;
-        let answer = answer
+        let response = super::admission::submit(&self.0, request.try_into()?, false).await;
+        let response = response
             .and_then(v1::SubmitResponse::try_from)
             .map_err(|e| to_status(&e))?;
-        crate::audit::note(|| Some(format!("job {}", answer.job)));
-        Ok(Response::new(answer))
+        crate::audit::set_object(|| Some(format!("job {}", response.job)));
+        Ok(Response::new(response))
     }
 
     async fn list(&self, request: Request<v1::PodQuery>) -> Result<Response<v1::PodWork>, Status> {

@@ -1,26 +1,26 @@
-//! `berth.v1.Policies`.
+//! The `berth.v1.Policies` service: rollout and explanations of the learned policy.
 
-use berth_api::Request as Call;
-use berth_policy::learned::{self, Artifact};
+use berth_api::Request as ApiRequest;
+use berth_policy::learned::{self, ModelArtifact};
 use berth_proto::{to_status, v1};
-use berth_types::{ApiError, ErrorKind, PolicyArtifact, PolicyChange, SHIPPED};
+use berth_types::{ApiError, ErrorKind, PolicyArtifact, PolicyChange, SHIPPED_ARTIFACT};
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-pub(super) struct Policies(pub(super) Shared);
+pub(super) struct PoliciesService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::policies_server::Policies for Policies {
+impl v1::policies_server::Policies for PoliciesService {
     async fn get(
         &self,
         request: Request<v1::GetPolicyRequest>,
     ) -> Result<Response<v1::PolicyRollout>, Status> {
-        let mut rollout: Response<v1::PolicyRollout> = self.0.show(request).await?;
+        let mut rollout: Response<v1::PolicyRollout> = self.0.serve_redacted(request).await?;
         let shipped = PolicyArtifact {
-            version: SHIPPED.to_owned(),
-            ..carded(learned::shipped(), Vec::new())
+            version: SHIPPED_ARTIFACT.to_owned(),
+            ..to_policy_artifact(learned::shipped(), Vec::new())
         };
         rollout.get_mut().artifacts.insert(0, (&shipped).into());
         Ok(rollout)
@@ -31,16 +31,17 @@ impl v1::policies_server::Policies for Policies {
         request: Request<v1::ChangePolicyRequest>,
     ) -> Result<Response<v1::Done>, Status> {
         let leaf = caller(&request);
-        let mut call = Call::try_from(request.into_inner())?;
-        if let Call::ChangePolicy { change, user, .. } = &mut call {
+        let mut call = ApiRequest::try_from(request.into_inner())?;
+        if let ApiRequest::ChangePolicy { change, user, .. } = &mut call {
             if let Some(leaf) = leaf {
                 user.clone_from(&leaf.identity.name);
             }
             if let PolicyChange::Load(artifact) = change {
-                *artifact = read(std::mem::take(&mut artifact.file)).map_err(|e| to_status(&e))?;
+                *artifact = parse_artifact(std::mem::take(&mut artifact.file))
+                    .map_err(|e| to_status(&e))?;
             }
         }
-        self.0.answer(call).await
+        self.0.respond(call).await
     }
 
     async fn explain(
@@ -51,9 +52,9 @@ impl v1::policies_server::Policies for Policies {
     }
 }
 
-/// The artifact in a file, if this master could decide by it.
-pub(crate) fn read(file: Vec<u8>) -> Result<PolicyArtifact, ApiError> {
-    let artifact = Artifact::read(&file).map_err(|error| {
+/// Parses an artifact file, and checks that this master can run it.
+pub(crate) fn parse_artifact(file: Vec<u8>) -> Result<PolicyArtifact, ApiError> {
+    let artifact = ModelArtifact::from_bytes(&file).map_err(|error| {
         let text = error.to_string();
         let (message, hint) = text.split_once("; hint: ").unwrap_or((&text, ""));
         ApiError::new(
@@ -63,12 +64,12 @@ pub(crate) fn read(file: Vec<u8>) -> Result<PolicyArtifact, ApiError> {
             hint,
         )
     })?;
-    Ok(carded(artifact, file))
+    Ok(to_policy_artifact(artifact, file))
 }
 
-/// With what its card says.
-fn carded(artifact: Artifact, file: Vec<u8>) -> PolicyArtifact {
-    let sha256 = artifact.hash();
+/// Combines `file` with the metadata from the artifact's model card.
+fn to_policy_artifact(artifact: ModelArtifact, file: Vec<u8>) -> PolicyArtifact {
+    let sha256 = artifact.weights_hash();
     let card = artifact.card;
     PolicyArtifact {
         version: card.version,

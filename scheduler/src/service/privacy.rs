@@ -1,25 +1,25 @@
-//! What people see of the jobs of others: name, owner, size and state. Commands, variables and paths are hidden, and so are texts
-//! that may quote them.
+//! Redacts other users' jobs. Name, owner, size and state are public. Commands, variables and paths are hidden, as are
+//! texts that may quote them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_api::{Request as Call, Response as Answer};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::rpc::Encoded;
 use berth_proto::{DecodeError, to_status};
 use berth_types::{
-    ApiError, ArraySpec, AttemptEnd, AttemptPhase, Event, GroupSpec, JobId, JobSpec, JobState,
-    JobView, Role,
+    AccessRole, ApiError, ArraySpec, AttemptEnd, AttemptPhase, ClusterEvent, GroupSpec, JobId,
+    JobSpec, JobState, JobView,
 };
 use futures_util::{StreamExt, stream};
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-const HIDDEN: &str = "only its owner and admins see more";
+const REDACTED_TEXT: &str = "only its owner and admins see more";
 /// Events whose texts the scheduler writes from names and numbers alone.
-const PUBLIC: [&str; 22] = [
+const PUBLIC_EVENTS: [&str; 22] = [
     "job.signalled",
     "job.amended",
     "job.resized",
@@ -43,128 +43,146 @@ const PUBLIC: [&str; 22] = [
     "service.scaled",
     "replica.ready",
 ];
-/// Owners that a watcher remembers, and that are asked for at a time.
-const REMEMBERED: usize = 10_000;
-const AT_ONCE: usize = 64;
+/// Size limit of a caller's cache of job ownership.
+const MAX_CACHED_JOBS: usize = 10_000;
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
 
-/// A caller who is no admin.
-pub(super) struct Onlooker {
+/// Redacts responses for one caller who is not an admin.
+pub(super) struct ResponseRedactor {
     name: String,
-    owns: BTreeMap<JobId, bool>,
+    ownership: BTreeMap<JobId, bool>,
 }
 
-impl Shared {
-    /// Answers a read with what its caller may see.
-    pub(super) async fn show<W, A>(&self, request: Request<W>) -> Result<Response<A>, Status>
+impl MasterContext {
+    /// Serves a read, hiding what the caller may not see.
+    pub(super) async fn serve_redacted<W, A>(
+        &self,
+        request: Request<W>,
+    ) -> Result<Response<A>, Status>
     where
-        Call: TryFrom<W, Error = DecodeError>,
-        A: TryFrom<Answer, Error = ApiError>,
+        ApiRequest: TryFrom<W, Error = DecodeError>,
+        A: TryFrom<ApiResponse, Error = ApiError>,
     {
-        let onlooker = Onlooker::of(&request);
-        let call = Call::try_from(request.into_inner())?;
-        let mut answer = self.call(call).await.map_err(|e| to_status(&e))?;
-        if let Some(mut onlooker) = onlooker {
-            onlooker.hide_in(self, &mut answer).await;
+        let redactor = ResponseRedactor::for_request(&request);
+        let call = ApiRequest::try_from(request.into_inner())?;
+        let mut response = self.call(call).await.map_err(|e| to_status(&e))?;
+        if let Some(mut redactor) = redactor {
+            redactor.redact(self, &mut response).await;
         }
-        A::try_from(answer)
+        A::try_from(response)
             .map(Response::new)
             .map_err(|e| to_status(&e))
     }
 
-    /// Answers with a page of jobs. With `outlines`, it has no more of any job's settings than of those of others. Briefs are public.
-    pub(super) async fn show_jobs<W>(
+    /// Serves a page of jobs. With `outlines`, even the caller's own jobs have only their public settings. Briefs are
+    /// public.
+    pub(super) async fn serve_job_page<W>(
         &self,
         request: Request<W>,
         outlines: bool,
     ) -> Result<Response<Encoded>, Status>
     where
-        Call: TryFrom<W, Error = DecodeError>,
+        ApiRequest: TryFrom<W, Error = DecodeError>,
     {
-        let onlooker = Onlooker::of(&request);
-        let redact = move |answer: &mut Answer| {
-            let (Answer::Jobs { jobs, .. } | Answer::Briefs { jobs, .. }) = answer else {
+        let redactor = ResponseRedactor::for_request(&request);
+        let redact = move |response: &mut ApiResponse| {
+            let (ApiResponse::Jobs { jobs, .. } | ApiResponse::Briefs { jobs, .. }) = response
+            else {
                 return;
             };
             for job in jobs {
                 if outlines {
                     job.reason_text.clear();
                 }
-                match &onlooker {
-                    Some(onlooker) if onlooker.name != job.spec.user => onlooker.hide_in_job(job),
-                    _ if outlines => job.spec = Arc::new(outline(&job.spec)),
+                match &redactor {
+                    Some(redactor) if redactor.name != job.spec.user => redactor.redact_job(job),
+                    _ if outlines => job.spec = Arc::new(public_spec(&job.spec)),
                     _ => {}
                 }
             }
         };
-        self.serve_large(Call::try_from(request.into_inner())?, redact)
+        self.serve_large(ApiRequest::try_from(request.into_inner())?, redact)
             .await
     }
 }
 
-impl Onlooker {
-    pub(super) fn of<T>(request: &Request<T>) -> Option<Self> {
-        let leaf = caller(request).filter(|leaf| leaf.identity.role != Role::Admin)?;
+impl ResponseRedactor {
+    pub(super) fn for_request<T>(request: &Request<T>) -> Option<Self> {
+        let leaf = caller(request).filter(|leaf| leaf.identity.role != AccessRole::Admin)?;
         Some(Self {
             // The web UI and nodes have no jobs, whatever they are called.
             name: match leaf.identity.role {
-                Role::Page | Role::Node => "\0".to_owned(),
+                AccessRole::Page | AccessRole::Node => "\0".to_owned(),
                 _ => leaf.identity.name.clone(),
             },
-            owns: BTreeMap::new(),
+            ownership: BTreeMap::new(),
         })
     }
 
-    async fn hide_in(&mut self, shared: &Shared, answer: &mut Answer) {
-        match answer {
-            Answer::Job(job) => self.hide_in_job(job),
-            Answer::Curves(job) if job.user != self.name => {
-                job.curves.figures.clear();
+    async fn redact(&mut self, shared: &MasterContext, response: &mut ApiResponse) {
+        match response {
+            ApiResponse::Job(job) => self.redact_job(job),
+            ApiResponse::Curves(job) if job.user != self.name => {
+                job.series.series.clear();
                 job.ranks.clear();
             }
-            // Labels are private, and may name a family.
-            Answer::Policy(policy) => policy.placement.speeds.retain(|row| row.user == self.name),
-            Answer::Report(report) => report.keys.retain(|row| row.service.user == self.name),
-            Answer::Events { events, .. } => self.hide_in_events(shared, events).await,
-            Answer::Why(why)
-                if may_quote(why.state, &why.reason)
-                    && owns(shared, &self.name, why.job).await != Some(true) =>
+            // Labels are private, and may name a workload family.
+            ApiResponse::Policy(policy) => {
+                policy.placement.speeds.retain(|row| row.user == self.name)
+            }
+            ApiResponse::Report(report) => report.keys.retain(|row| row.service.user == self.name),
+            ApiResponse::Events { events, .. } => self.redact_events(shared, events).await,
+            ApiResponse::Why(explanation)
+                if may_quote_job(explanation.state, &explanation.reason)
+                    && is_owner(shared, &self.name, explanation.job).await != Some(true) =>
             {
-                why.text = HIDDEN.to_owned();
-                why.evidence.clear();
+                explanation.text = REDACTED_TEXT.to_owned();
+                explanation.evidence.clear();
             }
             _ => {}
         }
     }
 
-    pub(super) async fn hide_in_events(&mut self, shared: &Shared, events: &mut [Event]) {
-        if self.owns.len() > REMEMBERED {
-            self.owns.clear();
+    pub(super) async fn redact_events(
+        &mut self,
+        shared: &MasterContext,
+        events: &mut [ClusterEvent],
+    ) {
+        if self.ownership.len() > MAX_CACHED_JOBS {
+            self.ownership.clear();
         }
-        let private = |event: &Event| event.job.filter(|_| !PUBLIC.contains(&event.kind.as_str()));
+        let private = |event: &ClusterEvent| {
+            event
+                .job
+                .filter(|_| !PUBLIC_EVENTS.contains(&event.kind.as_str()))
+        };
         let unknown: BTreeSet<JobId> = events
             .iter()
             .filter_map(private)
-            .filter(|job| !self.owns.contains_key(job))
+            .filter(|job| !self.ownership.contains_key(job))
             .collect();
         let name = &self.name;
-        let asked = stream::iter(unknown)
-            .map(|job| async move { Some((job, owns(shared, name, job).await?)) });
-        let found: Vec<_> = asked.buffer_unordered(AT_ONCE).collect().await;
-        self.owns.extend(found.into_iter().flatten());
+        let lookups = stream::iter(unknown)
+            .map(|job| async move { Some((job, is_owner(shared, name, job).await?)) });
+        let found: Vec<_> = lookups
+            .buffer_unordered(MAX_CONCURRENT_LOOKUPS)
+            .collect()
+            .await;
+        self.ownership.extend(found.into_iter().flatten());
         for event in events {
-            if let Some(job) = private(event).filter(|job| self.owns.get(job) != Some(&true)) {
-                event.text = format!("job {job}: {HIDDEN}");
+            if let Some(job) = private(event).filter(|job| self.ownership.get(job) != Some(&true)) {
+                event.text = format!("job {job}: {REDACTED_TEXT}");
             }
         }
     }
 
-    fn hide_in_job(&self, job: &mut JobView) {
+    fn redact_job(&self, job: &mut JobView) {
         if job.spec.user == self.name {
             return;
         }
-        job.spec = Arc::new(outline(&job.spec));
-        if may_quote(job.state, &job.reason) && !job.reason_text.is_empty() {
-            job.reason_text = HIDDEN.to_owned();
+        job.spec = Arc::new(public_spec(&job.spec));
+        if may_quote_job(job.state, &job.reason) && !job.reason_text.is_empty() {
+            job.reason_text = REDACTED_TEXT.to_owned();
         }
         if let Some(service) = &mut job.service {
             job.reason_text
@@ -179,10 +197,10 @@ impl Onlooker {
             (step.key, step.name) = Default::default();
         }
         job.checkpoints.clear();
-        job.places.clear();
+        job.checkpoint_locations.clear();
         job.progress = None;
         job.parameters.clear();
-        job.figures.clear();
+        job.metrics.clear();
         let stopping = job
             .attempt
             .iter_mut()
@@ -201,21 +219,21 @@ impl Onlooker {
     }
 }
 
-/// True if the text of such a reason may have what a node said of the job.
-fn may_quote(state: JobState, reason: &str) -> bool {
+/// True if the reason's text may contain a node's report about the job.
+fn may_quote_job(state: JobState, reason: &str) -> bool {
     state.is_final()
         || state == JobState::Stopping
         || ["BeginTime", "Replicas", "RoleNotReady"].contains(&reason)
 }
 
-async fn owns(shared: &Shared, name: &str, job: JobId) -> Option<bool> {
-    match shared.call(Call::GetJob { job }).await {
-        Ok(Answer::Job(view)) => Some(view.spec.user == name),
+async fn is_owner(shared: &MasterContext, name: &str, job: JobId) -> Option<bool> {
+    match shared.call(ApiRequest::GetJob { job }).await {
+        Ok(ApiResponse::Job(view)) => Some(view.spec.user == name),
         _ => None,
     }
 }
 
-fn group_outline(group: &GroupSpec) -> GroupSpec {
+fn public_group(group: &GroupSpec) -> GroupSpec {
     GroupSpec {
         name: group.name.clone(),
         sizes: group.sizes.clone(),
@@ -229,14 +247,14 @@ fn group_outline(group: &GroupSpec) -> GroupSpec {
     }
 }
 
-/// Names what is shown, so that a new setting is private until somebody adds it here.
-fn outline(spec: &JobSpec) -> JobSpec {
+/// Copies only the public settings, so that a new setting is private until it is added here.
+fn public_spec(spec: &JobSpec) -> JobSpec {
     JobSpec {
         name: spec.name.clone(),
         user: spec.user.clone(),
         queue: spec.queue.clone(),
         priority: spec.priority,
-        groups: spec.groups.iter().map(group_outline).collect(),
+        groups: spec.groups.iter().map(public_group).collect(),
         restart: spec.restart.clone(),
         time_limit_ms: spec.time_limit_ms,
         expected_ms: spec.expected_ms,
@@ -245,7 +263,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
         borrow: spec.borrow,
         preemptible: spec.preemptible,
         requested: spec.requested.as_ref().map(|requested| {
-            Arc::new(berth_types::Requested {
+            Arc::new(berth_types::OriginalRequest {
                 queue: requested.queue.clone(),
                 qos_priority: requested.qos_priority,
                 ..Default::default()
@@ -254,29 +272,29 @@ fn outline(spec: &JobSpec) -> JobSpec {
         gradient_compression: spec.gradient_compression,
         service: spec.service.as_deref().map(|service| {
             Arc::new(berth_types::ServiceSpec {
-                ready: berth_types::Check::Port,
+                ready: berth_types::ServiceProbe::Port,
                 live: None,
                 files_digest: None,
                 ..service.clone()
             })
         }),
         starts: spec.starts.clone(),
-        batch: spec.batch.as_deref().map(|own| {
-            Arc::new(berth_types::Batch {
-                held_for: own.held_for,
-                deadline_ms: own.deadline_ms,
-                min_time_ms: own.min_time_ms,
-                exact_gpus: own.exact_gpus,
-                components: own.components.clone(),
+        batch: spec.batch.as_deref().map(|batch| {
+            Arc::new(berth_types::BatchSpec {
+                held_for: batch.held_for,
+                deadline_ms: batch.deadline_ms,
+                min_time_ms: batch.min_time_ms,
+                exact_gpus: batch.exact_gpus,
+                components: batch.components.clone(),
                 ..Default::default()
             })
         }),
-        booking: spec.booking.as_deref().map(|own| {
-            Arc::new(berth_types::Booking {
-                account: own.account.clone(),
-                qos: own.qos.clone(),
-                reservation: own.reservation.clone(),
-                other_queues: own.other_queues.clone(),
+        accounting: spec.accounting.as_deref().map(|accounting| {
+            Arc::new(berth_types::JobAccounting {
+                account: accounting.account.clone(),
+                qos: accounting.qos.clone(),
+                reservation: accounting.reservation.clone(),
+                other_queues: accounting.other_queues.clone(),
                 ..Default::default()
             })
         }),

@@ -1,14 +1,14 @@
-//! `berth.v1.Queues`.
+//! The `berth.v1.Queues` service: queues, teams, reservations and the site configuration.
 
 use berth_proto::v1;
 use tonic::{Request, Response, Status};
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-pub(super) struct Queues(pub(super) Shared);
+pub(super) struct QueuesService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::queues_server::Queues for Queues {
+impl v1::queues_server::Queues for QueuesService {
     async fn list(
         &self,
         request: Request<v1::ListQueuesRequest>,

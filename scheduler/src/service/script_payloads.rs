@@ -1,6 +1,8 @@
-//! A job's script and environment are sealed like a secret before the log has them, and opened for the node that runs the script.
+//! Encrypts a batch job's script and environment like a secret before they enter the log, and decrypts them for the
+//! node that runs it.
 //!
-//! A cluster with neither certificates nor `secret_keys` has no key, and keeps them as they are. The first byte says which.
+//! A cluster with neither certificates nor `secret_keys` has no key, and stores them as plaintext. The first byte tells
+//! the two apart.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,26 +13,28 @@ use berth_state::script_payload;
 use berth_tls::SealingKeys;
 use berth_types::job_rules::REQUESTS_SINCE;
 use berth_types::secret::SealedScript;
-use berth_types::slurm_job::{MAX_PARCEL_BYTES, PARCEL};
-use berth_types::{ApiError, ErrorKind, Fault, HeldFor, JobId, JobSpec, SecretValue};
+use berth_types::slurm_job::{MAX_PAYLOAD_BYTES, PAYLOAD_SECRET};
+use berth_types::{
+    AllocationKind, ApiError, ErrorKind, JobId, JobSpec, SecretValue, ValidationError,
+};
 use futures_util::future::join_all;
 
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-const OPEN: u8 = 0;
+const PLAINTEXT: u8 = 0;
 const SEALED: u8 = 1;
 
-pub(super) fn seal(shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
+pub(super) fn seal(shared: &MasterContext, spec: &mut JobSpec) -> Result<(), ApiError> {
     let Some(batch) = spec.batch.as_mut().map(Arc::make_mut) else {
         return Ok(());
     };
-    let parcel = std::mem::take(&mut batch.parcel);
-    if batch.held_for != HeldFor::Script {
+    let payload = std::mem::take(&mut batch.payload);
+    if batch.held_for != AllocationKind::Script {
         return Ok(());
     }
-    if parcel.0.is_empty() {
-        let fault = Fault::new("spec.batch.parcel", "missing", "send the script");
-        return Err(ApiError::faults("INVALID_JOB", vec![fault]));
+    if payload.0.is_empty() {
+        let error = ValidationError::new("spec.batch.parcel", "missing", "send the script");
+        return Err(ApiError::validation("INVALID_JOB", vec![error]));
     }
     let keys = shared.sealing_keys().map_err(|error| {
         ApiError::new(
@@ -40,67 +44,85 @@ pub(super) fn seal(shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> 
             "ask an admin about `secret_keys`",
         )
     })?;
-    batch.parcel = sealed(shared, &keys, &spec.user, parcel);
+    batch.payload = seal_payload(shared, &keys, &spec.user, payload);
     Ok(())
 }
 
-/// In pieces that masters store once, unless some master is too old for those or they would exceed the size limit.
-fn sealed(shared: &Shared, keys: &SealingKeys, user: &str, parcel: SecretValue) -> SecretValue {
+/// Seals the payload in pieces that masters deduplicate, or as a whole if a master is too old or the pieces would
+/// exceed the size limit.
+fn seal_payload(
+    shared: &MasterContext,
+    keys: &SealingKeys,
+    user: &str,
+    payload: SecretValue,
+) -> SecretValue {
     let seal = |plain: SecretValue| {
-        let (mark, bytes) = keys
-            .seal_repeatably(user, PARCEL, &plain)
-            .map_or((OPEN, plain), |sealed| (SEALED, sealed));
-        SecretValue([&[mark][..], &bytes.0].concat())
+        let (tag, bytes) = keys
+            .seal_deterministic(user, PAYLOAD_SECRET, &plain)
+            .map_or((PLAINTEXT, plain), |sealed| (SEALED, sealed));
+        SecretValue([&[tag][..], &bytes.0].concat())
     };
-    Parcel::unpacked(&parcel)
+    Parcel::unpack(&payload)
         .filter(|_| shared.cluster_version.load(Ordering::Relaxed) >= REQUESTS_SINCE)
-        .map(|parcel| script_payload::join(parcel.pieces().into_iter().map(seal).collect()))
-        .filter(|pieces| pieces.0.len() <= MAX_PARCEL_BYTES)
-        .unwrap_or_else(|| seal(parcel))
+        .map(|payload| script_payload::join(payload.into_pieces().into_iter().map(seal).collect()))
+        .filter(|pieces| pieces.0.len() <= MAX_PAYLOAD_BYTES)
+        .unwrap_or_else(|| seal(payload))
 }
 
-/// Puts every script under the first key, and returns how many there are. A repeated call skips those that are done.
-pub(super) async fn reseal_all(shared: &Shared, keys: &SealingKeys) -> Result<usize, ApiError> {
+/// Re-encrypts every script with the first key, and returns how many there are. A repeated call skips those that are done.
+pub(super) async fn reseal_all(
+    shared: &MasterContext,
+    keys: &SealingKeys,
+) -> Result<usize, ApiError> {
     let (mut after, mut count) = (JobId(0), 0);
     loop {
         let page = match shared.call(Request::ListScripts { after }).await? {
             Response::Scripts(page) => page,
-            other => return Err(super::refusal(other)),
+            other => return Err(super::response_error(other)),
         };
         let Some(last) = page.last() else {
             return Ok(count);
         };
         (after, count) = (last.job, count + page.len());
-        // At once, so that they share log entries.
-        let done = join_all(page.into_iter().map(|script| reseal(shared, keys, script))).await;
-        done.into_iter().collect::<Result<(), ApiError>>()?;
+        // Reseal concurrently, so that the commands share log entries.
+        let results = join_all(page.into_iter().map(|script| reseal(shared, keys, script))).await;
+        results.into_iter().collect::<Result<(), ApiError>>()?;
     }
 }
 
-async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Result<(), ApiError> {
+async fn reseal(
+    shared: &MasterContext,
+    keys: &SealingKeys,
+    script: SealedScript,
+) -> Result<(), ApiError> {
     let SealedScript {
         job,
         user,
         sealed: old,
     } = script;
-    let parcel = open(keys, &user, &old).ok_or_else(|| {
-        let what = format!("no key of this master decrypts the script of job {job}");
+    let payload = unseal(keys, &user, &old).ok_or_else(|| {
+        let message = format!("no key of this master decrypts the script of job {job}");
         let hint = format!("put its key back into the file, or run `berth cancel {job}`");
-        ApiError::new(ErrorKind::FailedPrecondition, "NO_SECRET_KEY", what, hint)
+        ApiError::new(
+            ErrorKind::FailedPrecondition,
+            "NO_SECRET_KEY",
+            message,
+            hint,
+        )
     })?;
     if keys.is_empty() {
-        let (what, hint) = (
+        let (message, hint) = (
             "this cluster has no key for secrets",
             "run `berth secret new-key FILE`, and set `secret_keys` to it",
         );
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
             "NO_SECRET_KEY",
-            what,
+            message,
             hint,
         ));
     }
-    let sealed = sealed(shared, keys, &user, parcel);
+    let sealed = seal_payload(shared, keys, &user, payload);
     if sealed == old {
         return Ok(());
     }
@@ -109,17 +131,19 @@ async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Re
         .await?
     {
         Response::Done(_) => Ok(()),
-        other => Err(super::refusal(other)),
+        other => Err(super::response_error(other)),
     }
 }
 
-pub(super) fn open(keys: &SealingKeys, user: &str, kept: &SecretValue) -> Option<SecretValue> {
-    if let Some(pieces) = script_payload::split(kept) {
-        let opened = pieces.iter().map(|piece| Some(open(keys, user, piece)?.0));
+pub(super) fn unseal(keys: &SealingKeys, user: &str, stored: &SecretValue) -> Option<SecretValue> {
+    if let Some(pieces) = script_payload::split(stored) {
+        let opened = pieces
+            .iter()
+            .map(|piece| Some(unseal(keys, user, piece)?.0));
         return Some(SecretValue(opened.collect::<Option<Vec<_>>>()?.concat()));
     }
-    match kept.0.split_first()? {
-        (&OPEN, bytes) => Some(SecretValue(bytes.to_vec())),
-        (_, bytes) => keys.open(user, PARCEL, &SecretValue(bytes.to_vec())),
+    match stored.0.split_first()? {
+        (&PLAINTEXT, bytes) => Some(SecretValue(bytes.to_vec())),
+        (_, bytes) => keys.open(user, PAYLOAD_SECRET, &SecretValue(bytes.to_vec())),
     }
 }

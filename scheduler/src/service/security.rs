@@ -1,24 +1,26 @@
-//! `berth.v1.Security`: joining, and what admins do about certificates.
+//! The `berth.v1.Security` service: join tokens, and issuing and revoking certificates.
 
 use std::sync::Arc;
 
-use berth_api::{Request as Call, Response as Answer};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::{convert, to_status, v1};
-use berth_tls::{Acceptor, MAX_TOKEN_MS, MAX_USES, Names, TlsError, lifetime_ms, now_ms};
-use berth_types::{ApiError, ErrorKind, Grant, Identity, Role};
+use berth_tls::{
+    MAX_TOKEN_LIFETIME_MS, MAX_TOKEN_USES, MasterAcceptor, NamePattern, TlsError, lifetime_ms,
+    now_ms,
+};
+use berth_types::{AccessRole, ApiError, CertIdentity, CertificateGrant, ErrorKind};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::access::caller;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// Life of a token if nothing is said: an hour.
-const TOKEN_MS: u64 = 3_600_000;
+const DEFAULT_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
-pub(super) struct Security(pub(super) Shared);
+pub(super) struct SecurityService(pub(super) MasterContext);
 
-impl Security {
-    fn acceptor(&self) -> Result<&Arc<Acceptor>, Status> {
+impl SecurityService {
+    fn acceptor(&self) -> Result<&Arc<MasterAcceptor>, Status> {
         self.0.acceptor.as_ref().ok_or_else(|| {
             to_status(&ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -29,35 +31,35 @@ impl Security {
         })
     }
 
-    /// Numbers a certificate in the log, then signs it.
+    /// Allocates a serial number in the log, then signs the certificate.
     async fn issue(
         &self,
-        identity: Identity,
+        identity: CertIdentity,
         request: &[u8],
-        grant: Grant,
+        grant: CertificateGrant,
     ) -> Result<Response<v1::Credentials>, Status> {
         let acceptor = self.acceptor()?;
         let authority = acceptor.authority();
-        // Before a use of the token is spent on it.
+        // Validate the signing request before it consumes a use of the token.
         let now = now_ms();
-        let tried = authority.sign_request(request, &identity, 0, now, now + 1_000);
-        tried.map_err(|e| refuse("BAD_SIGNING_REQUEST", &e))?;
-        let call = Call::IssueCertificate {
+        let dry_run = authority.sign_request(request, &identity, 0, now, now + 1_000);
+        dry_run.map_err(|e| invalid_request("BAD_SIGNING_REQUEST", &e))?;
+        let call = ApiRequest::IssueCertificate {
             identity: identity.clone(),
             lifetime_ms: lifetime_ms(identity.role),
             grant,
         };
         let (serial, issued_ms, expires_ms) = match self.0.call(call).await {
-            Ok(Answer::CertificateIssued {
+            Ok(ApiResponse::CertificateIssued {
                 serial,
                 issued_ms,
                 expires_ms,
             }) => (serial, issued_ms, expires_ms),
-            Ok(Answer::Error(error)) | Err(error) => return Err(to_status(&error)),
+            Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
             Ok(_) => return Err(Status::internal("the answer does not belong to the call")),
         };
         let signed = authority.sign_request(request, &identity, serial, issued_ms, expires_ms);
-        let certificate = signed.map_err(|e| refuse("BAD_SIGNING_REQUEST", &e))?;
+        let certificate = signed.map_err(|e| invalid_request("BAD_SIGNING_REQUEST", &e))?;
         info!(%identity, serial, "issued a certificate");
         let authorities = authority.certificates();
         let masters = self.0.masters.borrow();
@@ -68,21 +70,21 @@ impl Security {
             authorities: authorities.map(|c| c.to_vec().into()).collect(),
             expires_ms,
             authority_key: match identity.role {
-                Role::Master => authority.key_der().into(),
-                Role::Admin
-                | Role::Submitter
-                | Role::Viewer
-                | Role::Node
-                | Role::Gateway
-                | Role::Page
-                | Role::Bridge => Default::default(),
+                AccessRole::Master => authority.key_der().into(),
+                AccessRole::Admin
+                | AccessRole::Submitter
+                | AccessRole::Viewer
+                | AccessRole::Node
+                | AccessRole::Gateway
+                | AccessRole::Page
+                | AccessRole::Bridge => Default::default(),
             },
             masters: masters.iter().map(|(_, m)| m.address.clone()).collect(),
         }))
     }
 }
 
-fn refuse(reason: &str, error: &TlsError) -> Status {
+fn invalid_request(reason: &str, error: &TlsError) -> Status {
     let hint = "client and master may be of different versions";
     let (kind, message) = (ErrorKind::InvalidArgument, error.to_string());
     to_status(&ApiError::new(kind, reason, message, hint))
@@ -94,25 +96,25 @@ fn bad_token(error: &TlsError) -> Status {
     to_status(&ApiError::new(kind, "TOKEN_INVALID", message, hint))
 }
 
-fn out_of_range(field: &str, what: String, hint: String) -> Status {
-    to_status(&ApiError::faults(
+fn out_of_range(field: &str, message: String, hint: String) -> Status {
+    to_status(&ApiError::validation(
         "MALFORMED_REQUEST",
-        vec![berth_types::Fault::new(field, what, hint)],
+        vec![berth_types::ValidationError::new(field, message, hint)],
     ))
 }
 
 #[tonic::async_trait]
-impl v1::security_server::Security for Security {
+impl v1::security_server::Security for SecurityService {
     async fn join(
         &self,
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::Credentials>, Status> {
         let request = request.into_inner();
         let authority = self.acceptor()?.authority();
-        let claims = authority.check(&request.token, now_ms());
+        let claims = authority.verify_token(&request.token, now_ms());
         let claims = claims.map_err(|e| bad_token(&e))?;
         let identity = claims.identity(&request.name).map_err(|e| bad_token(&e))?;
-        let grant = Grant::Token(claims.record());
+        let grant = CertificateGrant::Token(claims.to_record());
         self.issue(identity, &request.signing_request, grant).await
     }
 
@@ -124,7 +126,7 @@ impl v1::security_server::Security for Security {
         let Some(leaf) = caller(&request) else {
             return Err(Status::unauthenticated("there is no certificate to renew"));
         };
-        let grant = Grant::Renewal {
+        let grant = CertificateGrant::Renewal {
             serial: leaf.serial,
         };
         let request = request.into_inner().signing_request;
@@ -137,25 +139,25 @@ impl v1::security_server::Security for Security {
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
         let authority = self.acceptor()?.authority();
         let request = request.into_inner();
-        let role = convert::role(request.role)?;
-        crate::audit::note(|| Some(format!("{role} {}", request.name)));
-        let names = Names::parse(role, &request.name)
-            .map_err(|what| out_of_range("name", what, "choose another name".to_owned()))?;
+        let role = convert::decode_role(request.role)?;
+        crate::audit::set_object(|| Some(format!("{role} {}", request.name)));
+        let names = NamePattern::parse(role, &request.name)
+            .map_err(|message| out_of_range("name", message, "choose another name".to_owned()))?;
         let lifetime_ms = match request.lifetime_ms {
-            0 => TOKEN_MS,
-            ms if ms > MAX_TOKEN_MS => {
+            0 => DEFAULT_TOKEN_LIFETIME_MS,
+            ms if ms > MAX_TOKEN_LIFETIME_MS => {
                 let hint = "at most a week: a token is only for joining, and certificates renew themselves";
                 return Err(out_of_range("lifetime_ms", format!("{ms} ms"), hint.into()));
             }
             ms => ms,
         };
         let uses = request.uses.max(1);
-        if uses > MAX_USES || (uses > 1 && names.only().is_some()) {
-            let hint = format!("at most {MAX_USES}, and 1 for exactly one name");
+        if uses > MAX_TOKEN_USES || (uses > 1 && names.exact_name().is_some()) {
+            let hint = format!("at most {MAX_TOKEN_USES}, and 1 for exactly one name");
             return Err(out_of_range("uses", format!("{uses} uses"), hint));
         }
         let expires_ms = now_ms().saturating_add(lifetime_ms);
-        let token = authority.token(role, names, uses, expires_ms);
+        let token = authority.issue_token(role, names, uses, expires_ms);
         let token = token.map_err(|e| Status::internal(e.to_string()))?;
         Ok(Response::new(v1::CreateTokenResponse { token, expires_ms }))
     }

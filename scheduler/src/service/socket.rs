@@ -1,21 +1,21 @@
-//! The Unix socket on which accounts of this host call. Everybody may connect: the kernel says who has.
+//! The Unix socket for local accounts. Anyone may connect, since the kernel's peer credentials identify the caller.
 
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
-use berth_tls::Connection;
+use berth_tls::AcceptedConnection;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 
 use crate::StartError;
 
-/// Its connections; none if there is no path.
+/// Returns the stream of incoming connections, which is empty if `path` is `None`.
 pub(crate) fn listen(
     path: Option<&Path>,
-) -> Result<impl Stream<Item = io::Result<Connection>> + use<>, StartError> {
+) -> Result<impl Stream<Item = io::Result<AcceptedConnection>> + use<>, StartError> {
     let bound = path.map(|path| {
         bind(path).map_err(|error| {
             StartError::Setting(format!(
@@ -26,13 +26,13 @@ pub(crate) fn listen(
     });
     Ok(stream::iter(bound.transpose()?)
         .flat_map(UnixListenerStream::new)
-        .map_ok(Connection::unix))
+        .map_ok(AcceptedConnection::unix))
 }
 
 fn bind(path: &Path) -> io::Result<UnixListener> {
     let is_socket = path
         .symlink_metadata()
-        .is_ok_and(|found| found.file_type().is_socket());
+        .is_ok_and(|metadata| metadata.file_type().is_socket());
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
         std::fs::remove_file(path)?;
     }

@@ -1,30 +1,34 @@
-//! Jobs and workflows on their way to the leader. They are checked on the caller's thread, so that the event loop hears of sound
-//! ones only, and get the parts that masters vouch for, whatever the submitter has sent.
+//! Prepares submitted jobs and workflows for the leader.
+//!
+//! They are validated here, so that the event loop sees only valid ones. Trusted fields, such as the user and the
+//! account, are set by the master, whatever the submitter sent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use berth_accounts::{Refusal, Rules};
-use berth_api::{Request as Call, Response as Answer};
+use berth_accounts::{AccountError, AccountRules};
+use berth_api::{Request as ApiRequest, Response as ApiResponse};
 use berth_proto::v1;
-use berth_replica::MAX_WORKFLOW_FAULTS;
-use berth_tls::Leaf;
-use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup, Workflow};
+use berth_replica::MAX_WORKFLOW_ERRORS;
+use berth_tls::LeafCert;
+use berth_types::{
+    ApiError, ErrorKind, JobEnvironment, JobSpec, UnixAccount, ValidationError, WorkflowSpec,
+};
 
 use super::access::denied;
 use super::admission::{self, is_admin};
 use super::dependencies;
 use crate::chunk_store;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
 /// Group, name and text of each launcher's file.
 type LauncherFiles = Vec<(Option<usize>, String, String)>;
 
-/// `Jobs.Submit`.
-pub(super) async fn job(
-    shared: &Shared,
-    caller: Option<&Leaf>,
+/// Handles `Jobs.Submit`.
+pub(super) async fn submit_job(
+    shared: &MasterContext,
+    caller: Option<&LeafCert>,
     mut request: v1::SubmitRequest,
 ) -> Result<v1::SubmitResponse, ApiError> {
     let version = request.take_version()?;
@@ -36,191 +40,215 @@ pub(super) async fn job(
             "upgrade every master, or start it; then it works at once",
         ));
     }
-    let file =
+    let launchers =
         (request.spec.as_deref_mut()).map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
-    let mut call = Call::try_from(request)?;
-    if let Call::Submit { key, spec } = &mut call {
+    let mut call = ApiRequest::try_from(request)?;
+    if let ApiRequest::Submit { key, spec } = &mut call {
         let spec = Arc::make_mut(spec);
-        let faults = prepare(spec, caller, file, (*key, ""));
-        if !faults.is_empty() {
-            let faults = faults.into_iter().map(|fault| fault.within("spec"));
-            return Err(ApiError::faults("INVALID_JOB", faults.collect()));
+        let errors = prepare(spec, caller, launchers, (*key, ""));
+        if !errors.is_empty() {
+            let errors = errors.into_iter().map(|error| error.nested_in("spec"));
+            return Err(ApiError::validation("INVALID_JOB", errors.collect()));
         }
         super::script_payloads::seal(shared, spec)?;
         if spec.setup.is_some()
             || spec.checkpoint.inherits.is_some()
             || spec.notify.is_some()
-            || shared.people.sends_accounts.is_some()
+            || shared.user_config.sends_accounts.is_some()
         {
-            // Boxed, or every call would carry room for fetching from other masters.
-            Box::pin(Vouched::default().complete(shared, spec)).await?;
+            // Boxed, so that fetching from other masters does not enlarge every call's future.
+            Box::pin(SpecResolver::default().resolve(shared, spec)).await?;
         }
     }
-    let answer =
+    let response =
         v1::SubmitResponse::try_from(admission::submit(shared, call, is_admin(caller)).await?)?;
-    crate::audit::note(|| Some(format!("job {}", answer.job)));
-    Ok(answer)
+    crate::audit::set_object(|| Some(format!("job {}", response.job)));
+    Ok(response)
 }
 
-/// `Jobs.SubmitWorkflow`.
-pub(super) async fn workflow(
-    shared: &Shared,
-    caller: Option<&Leaf>,
+/// Handles `Jobs.SubmitWorkflow`.
+pub(super) async fn submit_workflow(
+    shared: &MasterContext,
+    caller: Option<&LeafCert>,
     request: v1::SubmitWorkflowRequest,
 ) -> Result<v1::SubmitWorkflowResponse, ApiError> {
     let (is_admin, caller) = (is_admin(caller), caller.cloned());
-    // Thousands of jobs take longer than the thread's other calls may wait.
-    let checked = tokio::task::spawn_blocking(move || checked(request, caller.as_ref())).await;
-    let lost = |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
-    let (key, mut workflow, names) = checked.map_err(lost)??;
-    let mut vouched = Vouched::default();
+    // Validating thousands of jobs would block this thread's other calls for too long.
+    let validated =
+        tokio::task::spawn_blocking(move || validate_workflow(request, caller.as_ref())).await;
+    let join_error =
+        |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
+    let (key, mut workflow, names) = validated.map_err(join_error)??;
+    let mut resolver = SpecResolver::default();
     for job in &mut workflow.jobs {
         let spec = Arc::make_mut(&mut job.spec);
         super::script_payloads::seal(shared, spec)?;
-        vouched.complete(shared, spec).await?;
+        resolver.resolve(shared, spec).await?;
     }
-    let (earlier, missed) =
-        dependencies::find_all(shared, &workflow.jobs[0].spec.user, names).await;
-    let call = Call::SubmitWorkflow {
+    let (earlier, unresolved) =
+        dependencies::resolve_all(shared, &workflow.jobs[0].spec.user, names).await;
+    let call = ApiRequest::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
         earlier,
     };
-    // A repeated call is answered as before, also if a name means something else by now.
-    match (admission::submit(shared, call, is_admin).await?, missed) {
-        (Answer::Error(error), Some(missed)) if error.reason == dependencies::NOT_FOUND => {
-            Err(missed)
+    // A retried call gets its original response, even if a name now resolves differently.
+    match (admission::submit(shared, call, is_admin).await?, unresolved) {
+        (ApiResponse::Error(error), Some(unresolved))
+            if error.reason == dependencies::NOT_FOUND =>
+        {
+            Err(unresolved)
         }
-        (answer, _) => answer.try_into(),
+        (response, _) => response.try_into(),
     }
 }
 
-/// The key, a sound workflow, and the names of jobs outside it.
-fn checked(
+/// Returns the idempotency key, the validated workflow, and the names of its external dependencies.
+fn validate_workflow(
     mut request: v1::SubmitWorkflowRequest,
-    caller: Option<&Leaf>,
-) -> Result<(u128, Workflow, BTreeSet<String>), ApiError> {
+    caller: Option<&LeafCert>,
+) -> Result<(u128, WorkflowSpec, BTreeSet<String>), ApiError> {
     let specs = request.jobs.iter_mut().map(|job| job.spec.as_mut());
     let files: Vec<LauncherFiles> = specs
         .map(|spec| spec.map_or_else(Vec::new, v1::JobSpec::take_launcher_files))
         .collect();
-    let Call::SubmitWorkflow { key, workflow, .. } = Call::try_from(request)? else {
+    let ApiRequest::SubmitWorkflow { key, workflow, .. } = ApiRequest::try_from(request)? else {
         unreachable!("that is what the message converts to");
     };
     let mut workflow = Arc::unwrap_or_clone(workflow);
-    let invalid = |mut faults: Vec<Fault>| {
-        faults.truncate(MAX_WORKFLOW_FAULTS);
-        ApiError::faults("INVALID_JOB", faults)
+    let invalid = |mut errors: Vec<ValidationError>| {
+        errors.truncate(MAX_WORKFLOW_ERRORS);
+        ApiError::validation("INVALID_JOB", errors)
     };
     let graph = workflow.graph().map_err(invalid)?;
-    let (mut faults, mut names) = (Vec::new(), BTreeSet::new());
-    for (index, file) in files.into_iter().enumerate() {
+    let (mut errors, mut names) = (Vec::new(), BTreeSet::new());
+    for (index, launchers) in files.into_iter().enumerate() {
         let job = &mut workflow.jobs[index];
-        let outside = job.after.iter().zip(&graph.meant[index]);
-        let outside = outside.filter(|(_, meant)| meant.is_none());
-        names.extend(outside.map(|(after, _)| after.name.clone()));
-        let own = prepare(Arc::make_mut(&mut job.spec), caller, file, (key, &job.key));
-        faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
+        let external = job.after.iter().zip(&graph.edges[index]);
+        let external = external.filter(|(_, target)| target.is_none());
+        names.extend(external.map(|(after, _)| after.name.clone()));
+        let job_errors = prepare(
+            Arc::make_mut(&mut job.spec),
+            caller,
+            launchers,
+            (key, &job.key),
+        );
+        errors.extend(
+            job_errors
+                .into_iter()
+                .map(|error| workflow.qualify_error(index, error)),
+        );
     }
-    if faults.is_empty() {
-        faults = berth_template::workflow_faults(&workflow, &graph);
+    if errors.is_empty() {
+        errors = berth_template::validate_workflow(&workflow, &graph);
     }
     let user = &workflow.jobs[0].spec.user;
     if let Some(other) = workflow.jobs.iter().position(|job| job.spec.user != *user) {
-        let fault = Fault::new("user", "differs from the first job's", "give all one user");
-        faults.push(workflow.fault_of(other, fault));
+        let error =
+            ValidationError::new("user", "differs from the first job's", "give all one user");
+        errors.push(workflow.qualify_error(other, error));
     }
-    match faults.is_empty() {
+    match errors.is_empty() {
         true => Ok((key, workflow, names)),
-        false => Err(invalid(faults)),
+        false => Err(invalid(errors)),
     }
 }
 
-/// Gives a job its user and its launcher, and tells what is wrong with it then.
+/// Sets a job's user and launcher, and returns its validation errors.
 fn prepare(
     spec: &mut JobSpec,
-    caller: Option<&Leaf>,
+    caller: Option<&LeafCert>,
     files: LauncherFiles,
     (key, job): (u128, &str),
-) -> Vec<Fault> {
+) -> Vec<ValidationError> {
     if spec.pods.is_some() {
         let hint = "make pods with `schedulerName: berth` in Kubernetes";
-        return vec![Fault::new("pods", "only a bridge submits them", hint)];
+        return vec![ValidationError::new(
+            "pods",
+            "only a bridge submits them",
+            hint,
+        )];
     }
     if let Some(leaf) = caller {
-        // Whoever a certificate names, and not whoever the job says.
+        // The certificate determines the user, not the spec.
         spec.user.clone_from(&leaf.identity.name);
     }
-    spec.arrange_roles();
+    spec.normalise_roles();
     for (group, name, text) in files {
-        if let Err(faults) = berth_job::launchers::adopt(spec, group, &name, &text, key, job) {
-            return faults;
+        if let Err(errors) =
+            berth_job::launchers::apply_launcher(spec, group, &name, &text, key, job)
+        {
+            return errors;
         }
     }
-    spec.arrange_head();
-    berth_template::faults(spec)
+    spec.split_off_head();
+    berth_template::validate_job(spec)
 }
 
-/// What was looked up for the jobs of one call, which have one user.
+/// Fills in trusted fields, and caches the lookups across the jobs of one call, which all have the same user.
 #[derive(Default)]
-struct Vouched {
-    account: Option<Account>,
+struct SpecResolver {
+    account: Option<UnixAccount>,
     uploads: BTreeSet<String>,
 }
 
-impl Vouched {
-    /// Sets the account and inherited checkpoints, unpins the image, and makes sure that the upload has arrived and that messages may be sent.
-    async fn complete(&mut self, shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
-        let wish = spec
+impl SpecResolver {
+    /// Sets the account and inherited checkpoints, unpins the image, and makes sure that the upload has arrived and that the notification recipients are allowed.
+    async fn resolve(
+        &mut self,
+        shared: &MasterContext,
+        spec: &mut JobSpec,
+    ) -> Result<(), ApiError> {
+        let notify = spec
             .notify
             .iter()
-            .filter(|wish| wish.faults(true).is_empty());
-        let faults = wish.flat_map(|wish| shared.messages.faults(wish));
-        let faults = Vec::from_iter(faults.map(|fault| fault.within("spec")));
-        if !faults.is_empty() {
-            return Err(ApiError::faults("INVALID_JOB", faults));
+            .filter(|notify| notify.validate(true).is_empty());
+        let errors = notify.flat_map(|notify| shared.notifications.validation_errors(notify));
+        let errors = Vec::from_iter(errors.map(|error| error.nested_in("spec")));
+        if !errors.is_empty() {
+            return Err(ApiError::validation("INVALID_JOB", errors));
         }
         super::inherited_checkpoints::resolve(shared, spec).await?;
-        let setup = spec.setup.take().map(Arc::unwrap_or_clone);
-        let mut setup = setup.unwrap_or_default();
-        if let (None, Some(rules)) = (&self.account, &shared.people.sends_accounts) {
-            self.account = Some(account_of(rules.clone(), spec.user.clone()).await?);
+        let environment = spec.setup.take().map(Arc::unwrap_or_clone);
+        let mut environment = environment.unwrap_or_default();
+        if let (None, Some(rules)) = (&self.account, &shared.user_config.sends_accounts) {
+            self.account = Some(look_up_account(rules.clone(), spec.user.clone()).await?);
         }
-        setup.account.clone_from(&self.account);
-        if let Some(image) = &mut setup.image {
+        environment.account.clone_from(&self.account);
+        if let Some(image) = &mut environment.image {
             image.pinned.clear();
         }
-        if let Some(upload) = &setup.upload
+        if let Some(upload) = &environment.upload
             && self.uploads.insert(upload.index.clone())
-            && chunk_store::get(shared, &spec.user, &upload.index)
+            && chunk_store::get_or_fetch(shared, &spec.user, &upload.index)
                 .await
                 .is_none()
         {
-            let fault = Fault::new(
+            let error = ValidationError::new(
                 "spec.setup.upload",
                 "the masters do not have it",
                 "send its chunks first, as `berth submit` does",
             );
-            return Err(ApiError::faults("INVALID_JOB", vec![fault]));
+            return Err(ApiError::validation("INVALID_JOB", vec![error]));
         }
-        spec.setup = (setup != Setup::default()).then(|| Arc::new(setup));
+        spec.setup = (environment != JobEnvironment::default()).then(|| Arc::new(environment));
         Ok(())
     }
 }
 
-async fn account_of(rules: Rules, user: String) -> Result<Account, ApiError> {
-    let found = tokio::task::spawn_blocking(move || rules.account_of(&user)).await;
-    let found = found.unwrap_or_else(|error| Err(Refusal::Unanswered(error.to_string())));
+async fn look_up_account(rules: AccountRules, user: String) -> Result<UnixAccount, ApiError> {
+    let found = tokio::task::spawn_blocking(move || rules.resolve_account(&user)).await;
+    let found = found.unwrap_or_else(|error| Err(AccountError::Unanswered(error.to_string())));
     found.map_err(|refusal| match refusal {
-        Refusal::Denied(why) => denied(
+        AccountError::Denied(reason) => denied(
             "NO_ACCOUNT",
-            why,
+            reason,
             "masters look accounts up on their own hosts",
         ),
-        Refusal::Unanswered(why) => {
-            // Not `Unavailable`, for which clients would try in silence and then blame the cluster.
+        AccountError::Unanswered(reason) => {
+            // Not `Unavailable`, for which clients would retry silently and then blame the cluster.
             let hint = "try again; if it stays so, ask an admin about `account_rules`";
-            ApiError::new(ErrorKind::FailedPrecondition, "NO_DIRECTORY", why, hint)
+            ApiError::new(ErrorKind::FailedPrecondition, "NO_DIRECTORY", reason, hint)
         }
     })
 }

@@ -1,97 +1,97 @@
-//! `berth.v1.Supplies`.
+//! The `berth.v1.Supplies` service: stores and serves upload chunks, and tells nodes where to fetch cached items.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_proto::chunk::{MAX_ASKED, MAX_GOT};
+use berth_proto::chunk::{MAX_GET_CHUNKS, MAX_QUERY_CHUNKS};
 use berth_proto::v1::supplies_client::SuppliesClient;
 use berth_proto::{CHUNK_BYTES, DecodeError, to_status, v1};
-use berth_types::Role;
+use berth_types::AccessRole;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::access::{caller, speaks_for};
-use super::{Answers, PASSED_ON, no_leader, passed_on};
+use super::access::{caller, check_identity};
+use super::{FORWARDED_HEADER, ResponseStream, forwarded, no_leader};
 use crate::chunk_store;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-/// After a node has ended its turn, its word that it has the item may still be on its way.
-const LATE: Duration = Duration::from_secs(1);
+/// A finished transfer stays open this long, since the node's report that it has the item may still be in flight.
+const REPORT_GRACE: Duration = Duration::from_secs(1);
 
-pub(super) struct Supplies(pub(super) Shared);
+pub(super) struct UploadsService(pub(super) MasterContext);
 
-/// The person who calls, whose chunks are meant whatever the request says.
-fn person<T>(request: &Request<T>) -> Option<String> {
-    let leaf = caller(request).filter(|leaf| leaf.identity.role != Role::Master)?;
+/// The authenticated user, which overrides the one in the request. `None` for a master or a local admin.
+fn calling_user<T>(request: &Request<T>) -> Option<String> {
+    let leaf = caller(request).filter(|leaf| leaf.identity.role != AccessRole::Master)?;
     Some(leaf.identity.name.clone())
 }
 
-fn is_passed_on<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(PASSED_ON)
+fn is_forwarded<T>(request: &Request<T>) -> bool {
+    request.metadata().contains_key(FORWARDED_HEADER)
 }
 
-fn at_most(field: &str, found: usize, most: usize) -> Result<(), DecodeError> {
-    match found > most {
+fn check_limit(field: &str, count: usize, max: usize) -> Result<(), DecodeError> {
+    match count > max {
         true => Err(DecodeError::new(
             field,
-            format!("{found} is too much"),
-            format!("at most {most}"),
+            format!("{count} is too much"),
+            format!("at most {max}"),
         )),
         false => Ok(()),
     }
 }
 
-/// How many others make a majority together with this master.
+/// Number of other masters that form a majority with this one.
 fn rest_of_majority(masters: usize) -> usize {
     masters / 2
 }
 
 #[tonic::async_trait]
-impl v1::supplies_server::Supplies for Supplies {
+impl v1::supplies_server::Supplies for UploadsService {
     async fn missing_chunks(
         &self,
         request: Request<v1::ChunkNames>,
     ) -> Result<Response<v1::ChunkNames>, Status> {
-        let (person, alone) = (person(&request), is_passed_on(&request));
+        let (user, local_only) = (calling_user(&request), is_forwarded(&request));
         let mut names = request.into_inner();
-        names.user = person.unwrap_or(names.user);
-        at_most("sha256", names.sha256.len(), MAX_ASKED)?;
-        let own = names.clone();
+        names.user = user.unwrap_or(names.user);
+        check_limit("sha256", names.sha256.len(), MAX_QUERY_CHUNKS)?;
+        let copy = names.clone();
         let mut missing = BTreeSet::from_iter(
-            chunk_store::here(&self.0, move |depot| depot.missing(&own)).await?,
+            chunk_store::with_local(&self.0, move |store| store.missing(&copy)).await?,
         );
-        if !alone {
-            let ask = |mut master: SuppliesClient<_>| {
-                let request = passed_on(names.clone());
+        if !local_only {
+            let query = |mut master: SuppliesClient<_>| {
+                let request = forwarded(names.clone());
                 async move { master.missing_chunks(request).await }
             };
-            let answers = chunk_store::at_others(&self.0, rest_of_majority, ask).await?;
-            missing.extend(answers.into_iter().flat_map(|answer| answer.sha256));
+            let responses = chunk_store::call_peers(&self.0, rest_of_majority, query).await?;
+            missing.extend(responses.into_iter().flat_map(|response| response.sha256));
         }
         names.sha256 = missing.into_iter().collect();
         Ok(Response::new(names))
     }
 
     async fn put_chunks(&self, request: Request<v1::Chunks>) -> Result<Response<v1::Done>, Status> {
-        let (person, alone) = (person(&request), is_passed_on(&request));
+        let (user, local_only) = (calling_user(&request), is_forwarded(&request));
         let mut chunks = request.into_inner();
-        chunks.user = person.unwrap_or(chunks.user);
-        at_most("data", chunks.data.len(), MAX_ASKED)?;
+        chunks.user = user.unwrap_or(chunks.user);
+        check_limit("data", chunks.data.len(), MAX_QUERY_CHUNKS)?;
         chunks
             .data
             .iter()
-            .try_for_each(|data| at_most("data", data.len(), CHUNK_BYTES))?;
-        let own = chunks.clone();
-        chunk_store::here(&self.0, move |depot| depot.put(&own))
+            .try_for_each(|data| check_limit("data", data.len(), CHUNK_BYTES))?;
+        let copy = chunks.clone();
+        chunk_store::with_local(&self.0, move |store| store.put(&copy))
             .await?
             .map_err(|e| to_status(&e))?;
-        if !alone {
+        if !local_only {
             let send = |mut master: SuppliesClient<_>| {
-                let request = passed_on(chunks.clone());
+                let request = forwarded(chunks.clone());
                 async move { master.put_chunks(request).await }
             };
-            chunk_store::at_others(&self.0, rest_of_majority, send).await?;
+            chunk_store::call_peers(&self.0, rest_of_majority, send).await?;
         }
         Ok(Response::new(v1::Done::default()))
     }
@@ -100,15 +100,17 @@ impl v1::supplies_server::Supplies for Supplies {
         &self,
         request: Request<v1::ChunkNames>,
     ) -> Result<Response<v1::Chunks>, Status> {
-        let alone = is_passed_on(&request);
+        let local_only = is_forwarded(&request);
         let v1::ChunkNames { user, sha256 } = request.into_inner();
-        at_most("sha256", sha256.len(), MAX_GOT)?;
+        check_limit("sha256", sha256.len(), MAX_GET_CHUNKS)?;
         let mut data = Vec::new();
         for name in sha256 {
-            let own = user.clone();
-            let found = match alone {
-                true => chunk_store::here(&self.0, move |depot| depot.get(&own, &name)).await?,
-                false => chunk_store::get(&self.0, &user, &name).await,
+            let owner = user.clone();
+            let found = match local_only {
+                true => {
+                    chunk_store::with_local(&self.0, move |store| store.get(&owner, &name)).await?
+                }
+                false => chunk_store::get_or_fetch(&self.0, &user, &name).await,
             };
             data.push(found.ok_or_else(|| {
                 Status::not_found("no master has all of it; submit the job again")
@@ -117,36 +119,36 @@ impl v1::supplies_server::Supplies for Supplies {
         Ok(Response::new(v1::Chunks { user, data }))
     }
 
-    type LocateStream = Answers<v1::LocateResponse>;
+    type LocateStream = ResponseStream<v1::LocateResponse>;
 
     async fn locate(
         &self,
         request: Request<v1::LocateRequest>,
     ) -> Result<Response<Self::LocateStream>, Status> {
-        speaks_for(caller(&request).as_deref(), &request.get_ref().node)
+        check_identity(caller(&request).as_deref(), &request.get_ref().node)
             .map_err(|e| to_status(&e))?;
-        let (asked, stores, number) = (
+        let (request, tracker, transfer_id) = (
             request.into_inner(),
-            Arc::clone(&self.0.stores),
+            Arc::clone(&self.0.transfers),
             self.0.sessions.next_id(),
         );
-        let turn = loop {
-            let changed = stores.changed.notified();
+        let source = loop {
+            let changed = tracker.changed.notified();
             if !self.0.leader.borrow().is_self {
                 return Err(no_leader());
             }
-            match stores.begin(number, &asked) {
-                Some(turn) => break turn,
+            match tracker.begin(transfer_id, &request) {
+                Some(source) => break source,
                 None => changed.await,
             }
         };
-        let (answer, answers) = tokio::sync::mpsc::channel(1);
+        let (sender, receiver) = tokio::sync::mpsc::channel(1);
         tokio::spawn(async move {
-            let _ = answer.send(Ok(turn)).await;
-            answer.closed().await;
-            tokio::time::sleep(LATE).await;
-            stores.end(asked.name, number);
+            let _ = sender.send(Ok(source)).await;
+            sender.closed().await;
+            tokio::time::sleep(REPORT_GRACE).await;
+            tracker.end(request.name, transfer_id);
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }

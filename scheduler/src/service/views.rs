@@ -1,23 +1,24 @@
-//! `berth.v1.Views`.
+//! The `berth.v1.Views` service: the caller's identity, the cluster overview, job metrics and allocations.
 
 use berth_proto::rpc::Encoded;
 use berth_proto::v1;
-use berth_types::Role;
+use berth_types::AccessRole;
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
-use crate::shared::Shared;
+use crate::shared::MasterContext;
 
-pub(super) struct Views(pub(super) Shared);
+pub(super) struct ViewsService(pub(super) MasterContext);
 
 #[tonic::async_trait]
-impl v1::views_server::Views for Views {
+impl v1::views_server::Views for ViewsService {
     async fn get_caller(
         &self,
         request: Request<v1::GetCallerRequest>,
     ) -> Result<Response<v1::Caller>, Status> {
-        let known = caller(&request).map(|leaf| (leaf.identity.role, leaf.identity.name.clone()));
-        let (role, name) = known.unwrap_or((Role::Admin, String::new()));
+        let identity =
+            caller(&request).map(|leaf| (leaf.identity.role, leaf.identity.name.clone()));
+        let (role, name) = identity.unwrap_or((AccessRole::Admin, String::new()));
         let role = v1::Role::from(role).into();
         Ok(Response::new(v1::Caller { role, name }))
     }
@@ -35,7 +36,7 @@ impl v1::views_server::Views for Views {
         &self,
         request: Request<v1::GetCurvesRequest>,
     ) -> Result<Response<v1::JobCurves>, Status> {
-        self.0.show(request).await
+        self.0.serve_redacted(request).await
     }
 
     async fn list_holdings(

@@ -1,47 +1,47 @@
-//! Watching events: pages for what has happened, then what this master applies.
+//! `Jobs.Watch`: streams past events from pages, then live events as this master applies them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_proto::{to_status, v1};
-use berth_types::{Event, JobId, MAX_PAGE};
+use berth_types::{ClusterEvent, JobId, MAX_PAGE_SIZE};
 use futures_util::stream;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tonic::Status;
 
-use super::Answers;
-use super::privacy::Onlooker;
-use crate::shared::Shared;
+use super::ResponseStream;
+use super::privacy::ResponseRedactor;
+use crate::shared::MasterContext;
 
-struct Watch {
-    shared: Shared,
-    live: broadcast::Receiver<Arc<Vec<Arc<Event>>>>,
+struct EventWatcher {
+    shared: MasterContext,
+    live: broadcast::Receiver<Arc<Vec<Arc<ClusterEvent>>>>,
     job: Option<JobId>,
-    /// First sequence number not yet delivered; 0 until the first event if only news is wanted.
+    /// First sequence number not yet delivered; 0 until the first event if only new events were requested.
     next_seq: u64,
-    /// Read pages until they are empty, before listening on.
-    behind: bool,
-    ready: VecDeque<Event>,
-    onlooker: Option<Onlooker>,
+    /// If true, pages are read until one is empty, before returning to live events.
+    is_catching_up: bool,
+    ready: VecDeque<ClusterEvent>,
+    redactor: Option<ResponseRedactor>,
 }
 
 pub(super) fn watch(
-    shared: Shared,
-    onlooker: Option<Onlooker>,
+    shared: MasterContext,
+    redactor: Option<ResponseRedactor>,
     request: v1::WatchRequest,
-) -> Answers<v1::Event> {
-    // Subscribed before the first page is read, so that nothing falls between.
+) -> ResponseStream<v1::Event> {
+    // Subscribe before reading the first page, so that no event is missed in between.
     let live = shared.events.subscribe();
-    let watch = Watch {
+    let watch = EventWatcher {
         shared,
         live,
         job: request.job.map(JobId),
         next_seq: request.from_seq,
-        behind: request.from_seq > 0,
+        is_catching_up: request.from_seq > 0,
         ready: VecDeque::new(),
-        onlooker,
+        redactor,
     };
     Box::pin(stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
@@ -53,42 +53,42 @@ pub(super) fn watch(
     }))
 }
 
-impl Watch {
+impl EventWatcher {
     async fn next(&mut self) -> Result<Option<v1::Event>, Status> {
         loop {
             if let Some(mut event) = self.ready.pop_front() {
-                if let Some(onlooker) = &mut self.onlooker {
-                    onlooker
-                        .hide_in_events(&self.shared, std::slice::from_mut(&mut event))
+                if let Some(redactor) = &mut self.redactor {
+                    redactor
+                        .redact_events(&self.shared, std::slice::from_mut(&mut event))
                         .await;
                 }
                 return Ok(Some((&event).into()));
             }
-            if self.behind {
+            if self.is_catching_up {
                 self.read_page().await?;
                 continue;
             }
             match self.live.recv().await {
                 Ok(events) => self.on_live(&events),
-                // Too slow, and pages still have what was missed.
-                Err(RecvError::Lagged(_)) => self.behind = self.next_seq > 0,
+                // The watcher lagged behind. Recover the missed events from pages.
+                Err(RecvError::Lagged(_)) => self.is_catching_up = self.next_seq > 0,
                 Err(RecvError::Closed) => return Ok(None),
             }
         }
     }
 
-    fn on_live(&mut self, events: &[Arc<Event>]) {
+    fn on_live(&mut self, events: &[Arc<ClusterEvent>]) {
         for event in events {
             if self.next_seq > 0 && event.seq > self.next_seq {
-                // This master has jumped over some (it installed a snapshot): read them as pages.
-                self.behind = true;
+                // This master skipped events by installing a snapshot. Read them from pages.
+                self.is_catching_up = true;
                 return;
             }
             self.deliver(event);
         }
     }
 
-    fn deliver(&mut self, event: &Event) {
+    fn deliver(&mut self, event: &ClusterEvent) {
         if event.seq < self.next_seq {
             return;
         }
@@ -101,11 +101,11 @@ impl Watch {
     async fn read_page(&mut self) -> Result<(), Status> {
         let request = Request::Events {
             since_seq: self.next_seq,
-            limit: MAX_PAGE,
+            limit: MAX_PAGE_SIZE,
         };
         match self.shared.call(request).await {
             Ok(Response::Events { events, next_seq }) => {
-                self.behind = !events.is_empty();
+                self.is_catching_up = !events.is_empty();
                 for event in &events {
                     self.deliver(event);
                 }

@@ -1,5 +1,6 @@
-//! A workflow may be fifteen times as large as any other call. An empty job or group takes two bytes on the wire and hundreds once it
-//! is decoded, so they are counted before that.
+//! Size limits for workflow submissions, which may be fifteen times as large as other calls.
+//!
+//! An empty job or group takes two bytes on the wire but hundreds in memory, so they are counted before decoding.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -7,54 +8,56 @@ use axum::middleware::Next;
 use axum::response::Response;
 use berth_proto::to_status;
 use berth_types::job::MAX_GROUPS;
-use berth_types::workflow::{MAX_WORKFLOW_BYTES, MAX_WORKFLOW_JOBS, count_fault};
-use berth_types::{ApiError, Fault};
+use berth_types::workflow::{MAX_WORKFLOW_BYTES, MAX_WORKFLOW_JOBS, job_count_error};
+use berth_types::{ApiError, ValidationError};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-/// The call that this is about.
 pub(super) const PATH: &str = "/berth.v1.Jobs/SubmitWorkflow";
-/// What gRPC puts before a message.
+/// Length of gRPC's message prefix.
 const PREFIX_BYTES: usize = 5;
-/// Numbers of the fields `jobs`, `spec` and `groups`.
-const JOBS: u32 = 3;
-const SPEC: u32 = 2;
-const GROUPS: u32 = 5;
+/// Protobuf field numbers of `jobs`, `spec` and `groups`.
+const JOBS_FIELD: u32 = 3;
+const SPEC_FIELD: u32 = 2;
+const GROUPS_FIELD: u32 = 5;
 
-/// Passes the call on unless it is past a limit.
-pub(super) async fn limit(request: Request, next: Next) -> Response {
+/// Middleware that rejects a workflow with too many bytes, jobs or groups.
+pub(super) async fn enforce_limits(request: Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
-    let refusal = match to_bytes(body, PREFIX_BYTES + MAX_WORKFLOW_BYTES).await {
-        Ok(bytes) => match fault(bytes.get(PREFIX_BYTES..).unwrap_or_default()) {
+    let violation = match to_bytes(body, PREFIX_BYTES + MAX_WORKFLOW_BYTES).await {
+        Ok(bytes) => match limit_error(bytes.get(PREFIX_BYTES..).unwrap_or_default()) {
             None => return next.run(Request::from_parts(head, Body::from(bytes))).await,
-            Some(fault) => fault,
+            Some(error) => error,
         },
         Err(error) => {
             let hint = format!("at most {MAX_WORKFLOW_BYTES} bytes for all");
-            Fault::new("jobs", format!("cannot be read: {error}"), hint)
+            ValidationError::new("jobs", format!("cannot be read: {error}"), hint)
         }
     };
-    to_status(&ApiError::faults("INVALID_JOB", vec![refusal])).into_http()
+    to_status(&ApiError::validation("INVALID_JOB", vec![violation])).into_http()
 }
 
-fn fault(message: &[u8]) -> Option<Fault> {
-    let jobs = values(message, JOBS).count();
+fn limit_error(message: &[u8]) -> Option<ValidationError> {
+    let jobs = submessages(message, JOBS_FIELD).count();
     if jobs > MAX_WORKFLOW_JOBS {
-        return Some(count_fault(jobs));
+        return Some(job_count_error(jobs));
     }
-    values(message, JOBS).enumerate().find_map(|(index, job)| {
-        let groups = values(job, SPEC)
-            .flat_map(|spec| values(spec, GROUPS))
-            .count();
-        let (field, hint) = (
-            format!("jobs[{index}].spec.groups"),
-            format!("at most {MAX_GROUPS}"),
-        );
-        (groups > MAX_GROUPS).then(|| Fault::new(field, format!("{groups} groups"), hint))
-    })
+    submessages(message, JOBS_FIELD)
+        .enumerate()
+        .find_map(|(index, job)| {
+            let groups = submessages(job, SPEC_FIELD)
+                .flat_map(|spec| submessages(spec, GROUPS_FIELD))
+                .count();
+            let (field, hint) = (
+                format!("jobs[{index}].spec.groups"),
+                format!("at most {MAX_GROUPS}"),
+            );
+            (groups > MAX_GROUPS)
+                .then(|| ValidationError::new(field, format!("{groups} groups"), hint))
+        })
 }
 
-/// The messages in this field of a message, up to where it is damaged: the decoder says that.
-fn values(mut message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
+/// Iterates over the embedded messages in `field`. Stops at malformed data, which the decoder reports later.
+fn submessages(mut message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         loop {
             let (number, kind) = decode_key(&mut message).ok()?;
@@ -93,12 +96,12 @@ mod tests {
                 name: "n".into(),
                 jobs: vec![job; jobs],
             };
-            fault(&request.encode_to_vec()).map(|fault| fault.field)
+            limit_error(&request.encode_to_vec()).map(|error| error.field)
         };
         assert_eq!(field(MAX_WORKFLOW_JOBS, 1), None);
         assert_eq!(field(MAX_WORKFLOW_JOBS + 1, 1).unwrap(), "jobs");
         assert_eq!(field(2, MAX_GROUPS), None);
         assert_eq!(field(2, MAX_GROUPS + 1).unwrap(), "jobs[0].spec.groups");
-        assert_eq!(fault(&[0x1a, 0xff]), None);
+        assert_eq!(limit_error(&[0x1a, 0xff]), None);
     }
 }

@@ -1,23 +1,23 @@
-//! What the submit hook prints, and what that does to a job.
+//! Parses the submit hook's output, and applies it to a job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{Amendment, ApiError, JobSpec, JobUpdate, Revision};
+use berth_types::{ApiError, JobAmendment, JobSpec, JobUpdate, PendingJobUpdate};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-/// What is absent stays as it was submitted.
+/// The hook's JSON output. An absent field leaves the submitted value unchanged.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Verdict {
+pub(crate) struct HookVerdict {
     pub(super) refuse: Option<String>,
     queue: Option<String>,
     #[serde(alias = "team")]
     account: Option<String>,
     qos: Option<String>,
     reservation: Option<String>,
-    #[serde(deserialize_with = "milliseconds")]
+    #[serde(deserialize_with = "deserialize_duration_ms")]
     time_limit: Option<u64>,
     priority: Option<i32>,
     comment: Option<String>,
@@ -26,17 +26,19 @@ pub(crate) struct Verdict {
     exclude_nodes: Vec<String>,
 }
 
-fn milliseconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-    let text = match serde_json::Value::deserialize(from)? {
+fn deserialize_duration_ms<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u64>, D::Error> {
+    let text = match serde_json::Value::deserialize(deserializer)? {
         serde_json::Value::Null => return Ok(None),
         serde_json::Value::String(text) => text,
         other => other.to_string(),
     };
     let ms = berth_job::jobfile::duration_ms(&text).map(Some);
-    ms.map_err(|(what, hint)| D::Error::custom(format!("time_limit: {what} ({hint})")))
+    ms.map_err(|(message, hint)| D::Error::custom(format!("time_limit: {message} ({hint})")))
 }
 
-impl Verdict {
+impl HookVerdict {
     pub(super) fn parse(output: &[u8]) -> Result<Self, String> {
         match output.trim_ascii() {
             [] => Ok(Self::default()),
@@ -49,23 +51,23 @@ impl Verdict {
 
     pub(super) fn apply(&self, spec: &mut JobSpec) {
         let mut update = JobUpdate::default();
-        self.merge(spec, &mut update);
+        self.merge_into(spec, &mut update);
         update.apply(spec);
-        if let Some(booking) = spec.booking.as_mut().filter(|_| self.queue.is_some()) {
-            Arc::make_mut(booking).other_queues.clear();
+        if let Some(accounting) = spec.accounting.as_mut().filter(|_| self.queue.is_some()) {
+            Arc::make_mut(accounting).other_queues.clear();
         }
         spec.starts.held = self.hold.unwrap_or(spec.starts.held);
-        self.place(spec);
+        self.apply_placement(spec);
     }
 
-    /// Sets what no update can carry.
-    fn place(&self, spec: &mut JobSpec) {
+    /// Applies the reservation and node constraints, which a `JobUpdate` cannot express.
+    fn apply_placement(&self, spec: &mut JobSpec) {
         if let Some(name) = self
             .reservation
             .as_ref()
-            .filter(|name| *name != spec.booked(|booking| &booking.reservation))
+            .filter(|name| *name != spec.accounting_field(|accounting| &accounting.reservation))
         {
-            Arc::make_mut(spec.booking.get_or_insert_default())
+            Arc::make_mut(spec.accounting.get_or_insert_default())
                 .reservation
                 .clone_from(name);
         }
@@ -80,35 +82,44 @@ impl Verdict {
         }
     }
 
-    /// Puts what differs from `spec` into an update.
-    fn merge(&self, spec: &JobSpec, update: &mut JobUpdate) {
-        let other = |wanted: &Option<String>, present: &str| {
-            wanted.clone().filter(|wanted| wanted != present)
-        };
+    /// Adds the settings that differ from `spec` to `update`.
+    fn merge_into(&self, spec: &JobSpec, update: &mut JobUpdate) {
+        let if_changed =
+            |value: &Option<String>, current: &str| value.clone().filter(|value| value != current);
         let amendment = update.amendment.take().unwrap_or_default();
-        let amendment = Amendment {
+        let amendment = JobAmendment {
             priority: (self.priority.filter(|priority| *priority != spec.priority))
                 .or(amendment.priority),
-            comment: other(&self.comment, spec.booked(|booking| &booking.comment))
-                .or(amendment.comment),
+            comment: if_changed(
+                &self.comment,
+                spec.accounting_field(|accounting| &accounting.comment),
+            )
+            .or(amendment.comment),
             ..amendment
         };
         let revision = update.revision.take().unwrap_or_default();
-        let mut revision = Revision {
-            account: other(&self.account, spec.booked(|booking| &booking.account))
-                .or(revision.account),
-            qos: other(&self.qos, spec.booked(|booking| &booking.qos)).or(revision.qos),
+        let mut revision = PendingJobUpdate {
+            account: if_changed(
+                &self.account,
+                spec.accounting_field(|accounting| &accounting.account),
+            )
+            .or(revision.account),
+            qos: if_changed(
+                &self.qos,
+                spec.accounting_field(|accounting| &accounting.qos),
+            )
+            .or(revision.qos),
             ..revision
         };
         let components = spec.batch.iter().flat_map(|batch| &batch.components);
-        let of_components = components
+        let component_queues = components
             .map(|component| component.queue.as_str())
             .filter(|queue| !queue.is_empty());
         if let Some(queue) = &self.queue
             && spec
                 .queues()
-                .chain(of_components)
-                .any(|present| present != queue)
+                .chain(component_queues)
+                .any(|current| current != queue)
         {
             (revision.queue, revision.other_queues) = (Some(queue.clone()), Vec::new());
         }
@@ -116,21 +127,21 @@ impl Verdict {
             time_limit_ms: (self.time_limit.filter(|ms| *ms != spec.time_limit_ms))
                 .or(update.time_limit_ms),
             array_limit: update.array_limit,
-            ..JobUpdate::of(amendment, revision)
+            ..JobUpdate::new(amendment, revision)
         };
     }
 
-    /// Amends the update that leads to `after`. Without one, the job is being scaled, which can change nothing else.
+    /// Amends the update that leads to `after`. If `update` is `None`, the job is being scaled, which can change nothing else.
     pub(crate) fn amend(
         mut self,
         after: &JobSpec,
         update: Option<&mut JobUpdate>,
     ) -> Result<(), ApiError> {
-        let (mut placed, mut impossible) = (after.clone(), JobUpdate::default());
+        let (mut placed, mut unsupported) = (after.clone(), JobUpdate::default());
         self.comment = self.comment.filter(|_| update.is_some());
-        self.merge(after, update.unwrap_or(&mut impossible));
-        self.place(&mut placed);
-        match placed == *after && impossible == JobUpdate::default() {
+        self.merge_into(after, update.unwrap_or(&mut unsupported));
+        self.apply_placement(&mut placed);
+        match placed == *after && unsupported == JobUpdate::default() {
             true => Ok(()),
             false => Err(super::refused(
                 "this change needs other settings that cannot change with it; submit a new job",

@@ -1,126 +1,125 @@
-//! How long nodes stay away, and for how long that makes it worth while to wait for one.
+//! Statistics on how long lost nodes stay away, and how long a job should wait for one.
 //!
-//! A lost node is cut off, or it is dead. If it was cut off for seconds, whatever ran there goes on when it is back, and a new start
-//! elsewhere would have thrown work away. So a job waits for as long as that costs least on average, by what it would lose and by what
-//! was seen of nodes before. Integers only: [`apply`](crate::apply) decides by it.
+//! A lost node is either partitioned or dead. After a short partition its tasks simply continue, and a restart
+//! elsewhere would have wasted work. So a job waits for the time that minimises its expected cost, given its restart
+//! cost and the observed absences. Uses only integers, because [`apply`](crate::apply) depends on the result.
 
-use berth_types::units::duration;
+use berth_types::units::approx_duration;
 use berth_types::{JobId, NodeId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::copies::within_reach;
+use crate::checkpoint::copies::reachable_checkpoints;
 use crate::records::persistent;
 use crate::{Job, State};
 
-/// Upper ends of the spans that absences are counted in, since the node counts as lost: 10 s, and twice as long each.
-const SPANS_MS: [u64; 9] = [
+/// Upper bounds of the histogram's buckets, measured from when a node is marked lost.
+const BUCKETS_MS: [u64; 9] = [
     10_000, 20_000, 40_000, 80_000, 160_000, 320_000, 640_000, 1_280_000, 2_560_000,
 ];
 /// A node that is away for longer than this counts as gone.
-pub const LONGEST_MS: u64 = SPANS_MS[SPANS_MS.len() - 1];
-/// What is believed before anything was seen: of 20 lost nodes 6 come back with what they ran, and soon. By this a job waits for about a
-/// tenth of what it would lose.
-const BELIEVED: Absences = Absences {
+pub const MAX_ABSENCE_MS: u64 = BUCKETS_MS[BUCKETS_MS.len() - 1];
+/// The prior: 6 of 20 lost nodes return soon with their tasks intact. Under it, a job waits for about a tenth of its
+/// restart cost.
+const PRIOR: AbsenceHistogram = AbsenceHistogram {
     back: [2, 1, 1, 1, 1, 0, 0, 0, 0],
     gone: 14,
 };
-/// What was seen of all nodes counts as much as so many absences of the node itself.
-const CLUSTER_WORTH: u64 = 10;
-/// Counts are halved beyond this, so that what is new counts more than what is old.
-const MOST_COUNTED: u32 = 500;
-/// A job that has saved nothing gets at least the first span: it would begin anew.
-const UNSAVED_MS: u64 = SPANS_MS[0];
+/// The cluster-wide histogram weighs as much as this many absences of the node itself.
+const CLUSTER_WEIGHT: u64 = 10;
+/// Counts are halved beyond this total, so that recent absences weigh more.
+const MAX_SAMPLES: u32 = 500;
+/// The minimum wait of a job without a checkpoint, which would have to start from scratch.
+const NO_CHECKPOINT_WAIT_MS: u64 = BUCKETS_MS[0];
 
-/// What became of lost nodes.
+/// The outcomes of past node losses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Absences {
-    /// Came back with all that they ran, by how long that took.
-    back: [u32; SPANS_MS.len()],
-    /// Did not come back in time, or without what they ran.
+pub struct AbsenceHistogram {
+    /// Returns with all tasks intact, by duration bucket.
+    back: [u32; BUCKETS_MS.len()],
+    /// Losses after which the node did not return in time, or returned without its tasks.
     gone: u32,
 }
 
-impl Absences {
+impl AbsenceHistogram {
     fn total(&self) -> u32 {
         self.back
             .iter()
             .fold(self.gone, |sum, n| sum.saturating_add(*n))
     }
 
-    /// A node does not come back soon, if ever.
-    fn went(&mut self) {
+    fn record_gone(&mut self) {
         self.gone = self.gone.saturating_add(1);
-        self.fade();
+        self.decay();
     }
 
-    /// A node is back after so long, with all that it ran. `went` if it was counted as gone meanwhile.
-    fn came_back(&mut self, away_ms: u64, went: bool) {
-        let Some(span) = SPANS_MS.iter().position(|end_ms| away_ms <= *end_ms) else {
+    /// Records a return with all tasks intact. `was_gone` retracts an earlier `record_gone` for the same absence.
+    fn record_return(&mut self, away_ms: u64, was_gone: bool) {
+        let Some(bucket) = BUCKETS_MS.iter().position(|end_ms| away_ms <= *end_ms) else {
             return;
         };
-        if went {
+        if was_gone {
             self.gone = self.gone.saturating_sub(1);
         }
-        self.back[span] = self.back[span].saturating_add(1);
-        self.fade();
+        self.back[bucket] = self.back[bucket].saturating_add(1);
+        self.decay();
     }
 
-    fn fade(&mut self) {
-        if self.total() > MOST_COUNTED {
+    fn decay(&mut self) {
+        if self.total() > MAX_SAMPLES {
             self.back = self.back.map(|n| n / 2);
             self.gone /= 2;
         }
     }
 
-    /// Counts of which the whole cluster's make up [`CLUSTER_WORTH`], in thousandths.
-    fn beside(&self, cluster: &Absences) -> ([u64; SPANS_MS.len()], u64) {
-        let total = u64::from(cluster.total()) + u64::from(BELIEVED.total());
-        let weigh = |own: u32, all: u32, believed: u32| {
-            u64::from(own) * 1_000
-                + (u64::from(all) + u64::from(believed)) * 1_000 * CLUSTER_WORTH / total
+    /// Returns `back` and `gone` in thousandths, blended with the cluster's counts and the prior, which together weigh
+    /// [`CLUSTER_WEIGHT`].
+    fn blended_with(&self, cluster: &AbsenceHistogram) -> ([u64; BUCKETS_MS.len()], u64) {
+        let total = u64::from(cluster.total()) + u64::from(PRIOR.total());
+        let weigh = |node: u32, cluster_wide: u32, prior: u32| {
+            u64::from(node) * 1_000
+                + (u64::from(cluster_wide) + u64::from(prior)) * 1_000 * CLUSTER_WEIGHT / total
         };
-        let mut back = [0; SPANS_MS.len()];
-        for (span, weight) in back.iter_mut().enumerate() {
-            *weight = weigh(self.back[span], cluster.back[span], BELIEVED.back[span]);
+        let mut back = [0; BUCKETS_MS.len()];
+        for (bucket, weight) in back.iter_mut().enumerate() {
+            *weight = weigh(self.back[bucket], cluster.back[bucket], PRIOR.back[bucket]);
         }
-        (back, weigh(self.gone, cluster.gone, BELIEVED.gone))
+        (back, weigh(self.gone, cluster.gone, PRIOR.gone))
     }
 }
 
-/// What is known of lost nodes, and who waits for one because that costs less than a new start.
+/// Absence statistics, and the jobs that wait for a lost node because that is cheaper than a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Away {
-    /// Of all nodes.
-    pub cluster: Absences,
-    /// Of each that was ever lost.
+pub struct NodeAbsences {
+    /// The histogram over all nodes.
+    pub cluster: AbsenceHistogram,
+    /// A histogram for each node that was ever lost.
     #[serde(with = "persistent::map")]
-    pub nodes: OrdMap<NodeId, Absences>,
-    /// Jobs of rule `restart` that wait.
+    pub nodes: OrdMap<NodeId, AbsenceHistogram>,
+    /// Waiting jobs whose `on_lost_node` is `restart`.
     #[serde(with = "persistent::map")]
-    pub waits: OrdMap<JobId, Wait>,
+    pub waits: OrdMap<JobId, LostNodeWait>,
 }
 
-/// A job waits for lost nodes that hold tasks of it.
+/// A job's wait for lost nodes that have some of its tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wait {
-    /// Since when.
+pub struct LostNodeWait {
     pub since_ms: u64,
-    /// From then on a new start costs less.
+    /// The time from which a restart is cheaper than waiting.
     pub until_ms: u64,
-    /// How long it would take to be as far again.
+    /// The restart cost: the time needed to regain the current progress.
     pub loss_ms: u64,
 }
 
-impl Wait {
-    /// Why a job waits for these nodes, and until when.
+impl LostNodeWait {
+    /// Explains to users why the job waits for `nodes`, and until when.
     pub fn describe(&self, nodes: &str, now_ms: u64) -> String {
         let Some(left_ms @ 1..) = self.until_ms.checked_sub(now_ms) else {
             return format!(
                 "{nodes} is lost: waits for its return, since there is no room elsewhere"
             );
         };
-        let (left, lost) = (left_ms.div_ceil(1_000), duration(self.loss_ms));
+        let (left, lost) = (left_ms.div_ceil(1_000), approx_duration(self.loss_ms));
         let second = self.until_ms / 1000 % 86_400;
         let (h, min, s) = (second / 3_600, second / 60 % 60, second % 60);
         format!(
@@ -129,68 +128,69 @@ impl Wait {
     }
 }
 
-impl Away {
-    /// True if there is nothing to tell.
+impl NodeAbsences {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// A node is not expected back soon.
-    pub(crate) fn went(&mut self, node: NodeId) {
-        self.cluster.went();
-        self.nodes.entry(node).or_default().went();
+    /// Records that a node is not expected back soon.
+    pub(crate) fn record_gone(&mut self, node: NodeId) {
+        self.cluster.record_gone();
+        self.nodes.entry(node).or_default().record_gone();
     }
 
-    /// A node is back with all that it ran.
-    pub(crate) fn came_back(&mut self, node: NodeId, away_ms: u64, went: bool) {
-        self.cluster.came_back(away_ms, went);
-        (self.nodes.entry(node).or_default()).came_back(away_ms, went);
+    /// Records that a node has returned with all its tasks.
+    pub(crate) fn record_return(&mut self, node: NodeId, away_ms: u64, was_gone: bool) {
+        self.cluster.record_return(away_ms, was_gone);
+        (self.nodes.entry(node).or_default()).record_return(away_ms, was_gone);
     }
 
-    /// For how long a job should wait for a node that was just lost, if a new start throws `loss_ms` away; 0 is not at all.
-    pub fn patience_ms(&self, node: NodeId, loss_ms: u64, has_saved: bool) -> u64 {
-        let own = self.nodes.get(&node).copied().unwrap_or_default();
-        let (back, gone) = own.beside(&self.cluster);
-        let all = back.iter().sum::<u64>().saturating_add(gone);
-        // The best so far, and its cost over all that may happen.
-        let mut best = (0, loss_ms.saturating_mul(all));
-        let (mut waited, mut left) = (0u64, all);
-        for (end_ms, weight) in SPANS_MS.iter().zip(back) {
-            waited = waited.saturating_add(weight.saturating_mul(*end_ms));
-            left = left.saturating_sub(weight);
-            let lost = left.saturating_mul(loss_ms.saturating_add(*end_ms));
-            let cost = waited.saturating_add(lost);
+    /// How long a job should wait for a node that was just lost, if a restart costs `loss_ms`. 0 means restarting at
+    /// once.
+    pub fn optimal_wait_ms(&self, node: NodeId, loss_ms: u64, has_checkpoint: bool) -> u64 {
+        let history = self.nodes.get(&node).copied().unwrap_or_default();
+        let (back, gone) = history.blended_with(&self.cluster);
+        let total = back.iter().sum::<u64>().saturating_add(gone);
+        // The best wait so far, and its weighted cost over all outcomes.
+        let mut best = (0, loss_ms.saturating_mul(total));
+        let (mut return_cost, mut remaining) = (0u64, total);
+        for (end_ms, weight) in BUCKETS_MS.iter().zip(back) {
+            return_cost = return_cost.saturating_add(weight.saturating_mul(*end_ms));
+            remaining = remaining.saturating_sub(weight);
+            let restart_cost = remaining.saturating_mul(loss_ms.saturating_add(*end_ms));
+            let cost = return_cost.saturating_add(restart_cost);
             if cost < best.1 {
                 best = (*end_ms, cost);
             }
         }
-        match has_saved {
+        match has_checkpoint {
             true => best.0,
-            false => best.0.max(UNSAVED_MS),
+            false => best.0.max(NO_CHECKPOINT_WAIT_MS),
         }
     }
 }
 
 impl State {
-    /// How long it would take a job to be as far again, if its attempt were stopped now and began anew from what is within reach.
-    pub fn at_stake_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
+    /// The time that a job would need to regain its progress if it restarted now from its newest reachable checkpoint.
+    pub fn restart_cost_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
         let attempt = job.attempt.as_ref()?;
-        let saved = within_reach(self, job).next();
+        let checkpoint = reachable_checkpoints(self, job).next();
         let since_ms = |ms: u64| now_ms.saturating_sub(ms);
-        if saved == job.checkpoints.first() {
+        if checkpoint == job.checkpoints.first() {
             let account = self.accounts.get(&job.id);
-            let at_stake = account.map(|account| account.at_stake_ms(now_ms));
-            return Some(at_stake.unwrap_or_else(|| since_ms(attempt.started_ms)));
+            let cost_ms = account.map(|account| account.restart_cost_ms(now_ms));
+            return Some(cost_ms.unwrap_or_else(|| since_ms(attempt.started_ms)));
         }
-        // What only lost nodes have on their disks has to be done again, too.
-        let again = saved
-            .zip(job.progress.as_deref())
-            .and_then(|(saved, progress)| {
-                let steps = progress.step.saturating_sub(saved.step);
-                Some(steps.saturating_mul(progress.step_us?) / 1_000)
-            });
+        // Checkpoints that exist only on lost nodes are unusable, so their work must be redone too.
+        let rework_ms =
+            checkpoint
+                .zip(job.progress.as_deref())
+                .and_then(|(checkpoint, progress)| {
+                    let steps = progress.step.saturating_sub(checkpoint.step);
+                    Some(steps.saturating_mul(progress.step_us?) / 1_000)
+                });
         let first_ms = job.first_started_ms.unwrap_or(attempt.started_ms);
-        Some(again.unwrap_or_else(|| since_ms(first_ms)))
+        Some(rework_ms.unwrap_or_else(|| since_ms(first_ms)))
     }
 }
 
@@ -200,55 +200,59 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    fn patience_s(away: &Away, loss_s: u64) -> u64 {
-        away.patience_ms(NODE, loss_s * 1_000, true) / 1_000
+    fn wait_s(absences: &NodeAbsences, loss_s: u64) -> u64 {
+        absences.optimal_wait_ms(NODE, loss_s * 1_000, true) / 1_000
     }
 
     #[test]
-    fn a_job_waits_the_longer_the_more_it_would_lose() {
-        let away = Away::default();
-        let seen = [5, 60, 90, 120, 300, 600, 1_000, 3_600, 864_000].map(|s| patience_s(&away, s));
-        assert_eq!(seen, [0, 0, 0, 10, 20, 40, 80, 160, 160]);
+    fn wait_grows_with_restart_cost() {
+        let absences = NodeAbsences::default();
+        let waits = [5, 60, 90, 120, 300, 600, 1_000, 3_600, 864_000].map(|s| wait_s(&absences, s));
+        assert_eq!(waits, [0, 0, 0, 10, 20, 40, 80, 160, 160]);
         assert_eq!(
-            away.patience_ms(NODE, 0, false),
+            absences.optimal_wait_ms(NODE, 0, false),
             10_000,
             "from the beginning"
         );
-        assert_eq!(away.patience_ms(NODE, u64::MAX, true), 0, "no overflow");
+        assert_eq!(
+            absences.optimal_wait_ms(NODE, u64::MAX, true),
+            0,
+            "no overflow"
+        );
     }
 
     #[test]
-    fn what_was_seen_decides() {
-        let (mut flaps, mut dies) = (Away::default(), Away::default());
+    fn wait_follows_observed_absences() {
+        let (mut flaps, mut dies) = (NodeAbsences::default(), NodeAbsences::default());
         for _ in 0..30 {
-            flaps.came_back(NODE, 3_000, false);
-            dies.went(NODE);
+            flaps.record_return(NODE, 3_000, false);
+            dies.record_gone(NODE);
         }
-        assert_eq!(patience_s(&flaps, 30), 10, "it always comes back");
-        assert_eq!(patience_s(&dies, 600), 0, "it never does");
-        let mut slow = Away::default();
+        assert_eq!(wait_s(&flaps, 30), 10, "it always comes back");
+        assert_eq!(wait_s(&dies, 600), 0, "it never does");
+        let mut slow = NodeAbsences::default();
         for _ in 0..30 {
-            slow.went(NODE);
-            slow.came_back(NODE, 600_000, true);
+            slow.record_gone(NODE);
+            slow.record_return(NODE, 600_000, true);
         }
-        assert_eq!(patience_s(&slow, 3_600), 640, "it takes its time");
+        assert_eq!(wait_s(&slow, 3_600), 640, "it takes its time");
         let other = NodeId(2);
         assert!(
-            flaps.patience_ms(other, 50_000, true) > 0,
+            flaps.optimal_wait_ms(other, 50_000, true) > 0,
             "so do its neighbours"
         );
     }
 
     #[test]
-    fn counts_stay_small_and_forget() {
-        let mut away = Away::default();
+    fn counts_are_bounded_and_decay() {
+        let mut absences = NodeAbsences::default();
         for _ in 0..10_000 {
-            away.went(NODE);
+            absences.record_gone(NODE);
         }
         for _ in 0..1_000 {
-            away.came_back(NODE, 1, false);
+            absences.record_return(NODE, 1, false);
         }
-        assert!(away.cluster.total() <= MOST_COUNTED);
-        assert_eq!(patience_s(&away, 60), 10);
+        assert!(absences.cluster.total() <= MAX_SAMPLES);
+        assert_eq!(wait_s(&absences, 60), 10);
     }
 }

@@ -1,8 +1,8 @@
-//! What a committed command does to the replicated state.
+//! Applies committed commands to the replicated state.
 //!
-//! [`apply`] is total and deterministic: integers only, no clock, no panic on any input. It never trusts the command:
-//! whatever a leader planned, an agent said or a client sent is checked against the state first, and a command (or one
-//! bundle of a plan) that does not hold is refused whole with a typed [`Rejection`] and leaves the state as it was.
+//! [`apply`] is total and deterministic: it uses only integers, reads no clock, and never panics. It trusts no command,
+//! whether from a leader, an agent or a client. A command (or one bundle of a plan) that fails its checks is rejected
+//! as a whole with a typed [`Rejection`], and leaves the state unchanged.
 //!
 //! ```text
 //!             Start              every task runs             every task exited 0
@@ -17,13 +17,13 @@
 //!     `-- restart, requeue, evicted, node lost, not started
 //! ```
 //!
-//! Beside this, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see `attempts::fencing`.
+//! In addition, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see `attempts::fencing`.
 //!
 //! One file per family of commands, in `jobs`, `attempts`, `services`, `nodes` and `cluster`; all of them are methods of `Transition`.
-//! `plan` checks what a leader planned. What decides how an attempt's end continues is in one place, `attempts::settle`.
+//! `plan` checks what a leader planned. `attempts::completion` alone decides what follows the end of an attempt.
 //!
-//! The rules here, those of [`JobSpec::faults_at`](berth_types::JobSpec::faults_at) included, are part of the log's
-//! meaning: masters of different versions must apply alike, so a changed rule is opened by
+//! The rules here, those of [`JobSpec::validate_for_version`](berth_types::JobSpec::validate_for_version) included, are part of the log's
+//! meaning: masters of different versions must apply it identically, so a changed rule is enabled by
 //! [`Command::SetClusterVersion`], never by the binary.
 
 mod attempts;
@@ -38,69 +38,66 @@ mod transition;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::{Event, JobId, NodeId};
+use berth_types::{ClusterEvent, JobId, NodeId};
 
-pub use attempts::checkpoint_copies::MAX_HOLDERS;
+pub use attempts::checkpoint_copies::MAX_CHECKPOINT_HOLDERS;
 pub use attempts::completion::{EXIT_REQUEUE, MAX_NODE_FAULTS, MAX_REQUEUES, MAX_START_FAULTS};
-pub use attempts::nominations::MAX_RESERVATIONS;
+pub use attempts::nominations::MAX_NOMINATIONS;
 pub use cluster::certificates::{
-    MAX_CERTIFICATES, MAX_LIFETIME_MS, MAX_REVOCATIONS, MAX_TOKENS, REVOKED_FOR_MS,
+    MAX_CERTIFICATES, MAX_LIFETIME_MS, MAX_REVOCATIONS, MAX_TOKENS, REVOCATION_TTL_MS,
 };
-pub use cluster::node_reservations::MAX_WINDOWS;
+pub use cluster::node_reservations::MAX_NODE_RESERVATIONS;
 pub use cluster::queues::MAX_QUEUES;
 pub use cluster::rollout::{MAX_ARTIFACTS, MAX_STAGES};
 pub use cluster::secrets::MAX_SECRETS;
-pub use cluster::time::EARLIEST_MS;
+pub use cluster::time::MIN_VALID_TIME_MS;
 pub use jobs::idempotency::key_time_ms;
 pub use jobs::scale;
 pub use jobs::submit::MAX_UNFINISHED;
 pub use nodes::membership::MAX_NODES;
-pub use plan::PlanFault;
-pub use plan::check_place;
+pub use plan::PlanError;
+pub use plan::check_extra_task;
 pub use rejection::Rejection;
 
 use crate::command::{Command, LogEntry};
-use crate::{Changes, FinishedJob, State};
+use crate::{EntryChanges, FinishedJob, State};
 use transition::Transition;
 
-/// What an entry did.
+/// The results and side effects of applying one log entry.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Applied {
+pub struct ApplyOutput {
     /// One for each of the entry's commands, in order.
     pub results: Vec<CommandResult>,
-    /// What happened, in order; also in [`State::events`].
-    pub events: Vec<Arc<Event>>,
+    /// Emitted events, in order; also appended to [`State::events`].
+    pub events: Vec<Arc<ClusterEvent>>,
     /// Jobs that left the state for the history, by sequence number.
     pub finished: Vec<FinishedJob>,
     /// Nodes whose desired tasks changed: some were placed there, must stop, or are gone.
     pub touched: BTreeSet<NodeId>,
-    /// The jobs and nodes that it has written to.
-    pub changes: Changes,
+    /// The jobs and nodes that the entry modified.
+    pub changes: EntryChanges,
 }
 
-/// What a command did.
+/// The result of applying one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandResult {
-    /// Carried out, or nothing was left to do.
+    /// The command was applied, or had no effect.
     Done,
-    /// To [`Command::SubmitJob`] and [`Command::SubmitWorkflow`].
+    /// The result of [`Command::SubmitJob`] and [`Command::SubmitWorkflow`].
     Submitted {
-        /// The job's id; of a workflow, the smallest.
+        /// The job's id, or the smallest id of a workflow.
         job: JobId,
-        /// True if this key had been used for it before.
+        /// The same submission was already accepted under this idempotency key.
         duplicate: bool,
     },
     /// Refused; nothing changed.
     Rejected(Rejection),
-    /// To [`Command::ApplyPlan`]: one for each bundle, in order.
+    /// The result of [`Command::ApplyPlan`]: one entry per bundle, in order.
     Bundles(Vec<Result<(), Rejection>>),
-    /// To [`Command::IssueCertificate`].
+    /// The result of [`Command::IssueCertificate`].
     CertificateIssued {
-        /// Its number.
         serial: u64,
-        /// State time.
         issued_ms: u64,
-        /// When it ends.
         expires_ms: u64,
     },
 }
@@ -123,25 +120,25 @@ impl From<Result<(), Rejection>> for CommandResult {
     }
 }
 
-/// Carries out an entry. State time becomes the larger of what it was and the entry's stamp.
+/// Applies a log entry, first advancing state time to the entry's stamp if that is later.
 ///
-/// The log index is not used: equal entries do equal things wherever they are.
-pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
+/// The log index is unused, so an entry's effect does not depend on its position.
+pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> ApplyOutput {
     state.time_ms = state.time_ms.max(entry.stamp_ms);
     let mut transition = Transition::new(state);
     let results = entry
         .commands
         .iter()
         .map(|command| {
-            let result = transition.carry_out(command);
+            let result = transition.dispatch(command);
             if let Command::SetDrain { .. }
             | Command::MarkNodeLost { .. }
             | Command::OrderNode(..)
             | Command::RegisterNode { .. } = command
             {
-                transition.look_at_services();
+                transition.mark_all_services_due();
             }
-            transition.follow();
+            transition.propagate_changes();
             transition.state.update_charges();
             result
         })
@@ -150,9 +147,9 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
 }
 
 impl Transition<'_> {
-    fn carry_out(&mut self, command: &Command) -> CommandResult {
+    fn dispatch(&mut self, command: &Command) -> CommandResult {
         match command {
-            Command::Bootstrap { .. } | Command::SetMaster { .. } => self.about_masters(command),
+            Command::Bootstrap { .. } | Command::SetMaster { .. } => self.dispatch_masters(command),
             Command::SubmitJob { key, hash, spec } => self.submit_job(*key, *hash, spec).into(),
             Command::SubmitWorkflow(order) => self.submit_workflow(order).into(),
             Command::CancelJob { job, user } => self.cancel_job(*job, user).into(),
@@ -167,20 +164,20 @@ impl Transition<'_> {
             Command::RecordCheckpoint { .. }
             | Command::RejectCheckpoint { .. }
             | Command::WithdrawEviction { .. }
-            | Command::RecordFreshStart { .. } => self.about_checkpoint(command),
+            | Command::RecordFreshStart { .. } => self.dispatch_checkpoint(command),
             Command::RecordProgress { progress } => self.record_progress(progress),
             Command::ExpireAttempt { job, epoch } => self.expire_attempt(*job, *epoch).into(),
             Command::RejectJob { job, reason } => self.reject_job(*job, reason).into(),
             Command::SetClusterVersion { version } => self.set_cluster_version(*version).into(),
-            Command::IssueCertificate { .. } => self.about_certificate(command),
-            Command::RevokeCertificates { .. } => self.about_certificate(command),
+            Command::IssueCertificate { .. } => self.dispatch_certificate(command),
+            Command::RevokeCertificates { .. } => self.dispatch_certificate(command),
             Command::RecordHealth { .. }
             | Command::OrderHealth { .. }
-            | Command::ReviewHealth { .. } => self.about_health(command),
+            | Command::ReviewHealth { .. } => self.dispatch_health(command),
             Command::SetQueue { name, change } => self.set_queue(name, change).into(),
             Command::DeleteQueue { name } => self.delete_queue(name).into(),
             Command::RecordPace { .. } | Command::RecordStraggling { .. } => {
-                self.about_pace(command)
+                self.dispatch_step_rate(command)
             }
             Command::ScaleJob {
                 job,
@@ -191,7 +188,7 @@ impl Transition<'_> {
             } => self
                 .scale_job(*job, *group, *min_workers..=*max_workers, user)
                 .into(),
-            Command::RecordCopy { node, note } => self.record_copy(*node, note).into(),
+            Command::RecordCopy { node, note } => self.record_checkpoint_copy(*node, note).into(),
             Command::ChangePolicy(order) => self.change_policy(order).into(),
             Command::DemotePolicy { serial, reason } => self.demote_policy(*serial, reason).into(),
             Command::Speculate(order) => self.speculate(order).into(),
@@ -200,35 +197,35 @@ impl Transition<'_> {
             Command::ChangeSecret(change) => self.change_secret(change).into(),
             Command::ResealScript(script) => self.reseal_script(script),
             Command::RecordOrphans(node, tasks) => self.record_orphans(*node, tasks).into(),
-            Command::RecordSupply(note) => self.record_supply(note).into(),
+            Command::RecordSupply(update) => self.record_input_update(update).into(),
             Command::RecordUsage(reports) => self.record_usage(reports),
-            Command::Serve(order) => self.serve(order).into(),
-            Command::RecordFigures(all) => self.record_figures(all),
-            Command::OrderMessages(order) => self.order_messages(order).into(),
+            Command::Serve(order) => self.apply_service_command(order).into(),
+            Command::RecordFigures(reports) => self.record_metrics(reports),
+            Command::OrderMessages(order) => self.change_notifications(order).into(),
             Command::Regroup(order) => self.regroup(order).into(),
-            Command::SetWindow(window) => self.set_window(window).into(),
-            Command::DeleteWindow(name) => self.delete_window(name).into(),
+            Command::SetWindow(reservation) => self.set_node_reservation(reservation).into(),
+            Command::DeleteWindow(name) => self.delete_node_reservation(name).into(),
             Command::RecordPods(report) => self.record_pods(report).into(),
-            Command::OrderNode(node, order) => self.order_node(*node, *order).into(),
+            Command::OrderNode(node, order) => self.apply_node_order(*node, *order).into(),
             Command::ApplyConfig(config, revision) => self.apply_config(config, *revision).into(),
-            Command::RenewWindows => self.renew_windows(),
+            Command::RenewWindows => self.renew_node_reservations(),
             Command::RecordOperation(step) => self.record_operation(step).into(),
             Command::MoveJobs(moves) => self.move_jobs(moves),
-            Command::RecordTurns(jobs) => self.record_turns(jobs),
+            Command::RecordTurns(jobs) => self.record_fifo_starts(jobs),
             Command::OpenBackfillWindows(jobs) => self.open_backfill_windows(jobs),
-            Command::RecordNotes(notes) => self.record_notes(notes),
+            Command::RecordNotes(entries) => self.record_learned_state(entries),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }
     }
 
-    fn about_pace(&mut self, command: &Command) -> CommandResult {
+    fn dispatch_step_rate(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::RecordPace {
                 job,
                 epoch,
                 note,
                 text,
-            } => self.record_pace(*job, *epoch, *note, text).into(),
+            } => self.record_step_rate(*job, *epoch, *note, text).into(),
             Command::RecordStraggling { job, waited } => {
                 self.record_straggling(*job, *waited).into()
             }
@@ -236,18 +233,18 @@ impl Transition<'_> {
         }
     }
 
-    fn about_health(&mut self, command: &Command) -> CommandResult {
+    fn dispatch_health(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::RecordHealth { node, findings } => self.record_health(*node, findings).into(),
             Command::OrderHealth { node, gpu, order } => {
-                self.order_health(*node, *gpu, order).into()
+                self.apply_health_order(*node, *gpu, order).into()
             }
             Command::ReviewHealth { node, gpu } => self.review_health(*node, *gpu).into(),
             _ => CommandResult::Done,
         }
     }
 
-    fn about_masters(&mut self, command: &Command) -> CommandResult {
+    fn dispatch_masters(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::Bootstrap {
                 cluster_id,
@@ -258,7 +255,7 @@ impl Transition<'_> {
         }
     }
 
-    fn about_certificate(&mut self, command: &Command) -> CommandResult {
+    fn dispatch_certificate(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::IssueCertificate {
                 identity,
@@ -272,7 +269,7 @@ impl Transition<'_> {
         }
     }
 
-    fn about_checkpoint(&mut self, command: &Command) -> CommandResult {
+    fn dispatch_checkpoint(&mut self, command: &Command) -> CommandResult {
         match command {
             Command::RecordCheckpoint {
                 job,

@@ -1,4 +1,4 @@
-//! The invariants of the replicated state, derived anew from its records: one per file.
+//! Checks the invariants of the replicated state against its records, one invariant per file.
 //!
 //! Runs in tests and simulations after every entry, and every minute in production, where a violation stops scheduling and
 //! raises an alarm but leaves running jobs alone.
@@ -39,17 +39,16 @@ use thiserror::Error;
 
 use crate::State;
 
-/// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{code}: {text}")]
-pub struct Violation {
-    /// Which invariant. Stable.
+pub struct InvariantViolation {
+    /// The stable identifier of the invariant.
     pub code: &'static str,
-    /// What is wrong, for people.
+    /// A human-readable description.
     pub text: String,
 }
 
-/// Most violations that are reported: the first few tell enough.
+/// Reports stop here, since the first few violations suffice for a diagnosis.
 const MAX_VIOLATIONS: usize = 32;
 
 impl State {
@@ -58,9 +57,9 @@ impl State {
         self.check().err()?.first().map(ToString::to_string)
     }
 
-    /// Every broken invariant, up to a few.
-    pub fn check(&self) -> Result<(), Vec<Violation>> {
-        let mut report = Report::default();
+    /// Checks every invariant, and returns up to `MAX_VIOLATIONS` violations.
+    pub fn check(&self) -> Result<(), Vec<InvariantViolation>> {
+        let mut report = ViolationReport::default();
         let mut rebuilt = self.clone();
         rebuilt.rebuild_derived();
         derived::check(self, &rebuilt, &mut report);
@@ -103,14 +102,14 @@ impl State {
 }
 
 #[derive(Default)]
-struct Report(Vec<Violation>);
+struct ViolationReport(Vec<InvariantViolation>);
 
-impl Report {
-    /// Notes a violation unless `holds`.
+impl ViolationReport {
+    /// Records a violation unless `holds` is true.
     fn expect(&mut self, holds: bool, code: &'static str, text: impl FnOnce() -> String) {
         if !holds && self.0.len() < MAX_VIOLATIONS {
             let text = text();
-            self.0.push(Violation { code, text });
+            self.0.push(InvariantViolation { code, text });
         }
     }
 }

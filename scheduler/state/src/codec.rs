@@ -1,19 +1,20 @@
-//! Bytes of the log, of snapshots and of the history: a version, then a record of [`berth_codec`], whose fields have numbers.
+//! Encodes log entries, snapshots and finished jobs: a version byte, then a [`berth_codec`] record with numbered
+//! fields.
 //!
-//! What was written once must read the same for ever, so the lists of [`Command`] and of everything inside are
-//! append-only, and golden bytes hold them. An entry that this binary does not know ([`CodecError::UnknownCommand`],
-//! [`CodecError::Version`]) stops a replica from applying: skipping what a newer leader wrote would tear the masters
-//! apart. For the same reason a field that changes what a command does may only be set from a new cluster version on.
+//! Stored bytes must decode the same for ever, so [`Command`] and every type inside it are append-only, which golden
+//! tests enforce. An unknown entry ([`CodecError::UnknownCommand`], [`CodecError::Version`]) stops a replica from
+//! applying, since skipping it would make the masters diverge. For the same reason, a field that changes what a command
+//! does may only be set from a new cluster version on.
 //!
-//! A cluster with masters of 0.1.0 is below version [`GROWING_SINCE`]: there everything is written as they read it.
+//! A cluster with masters of 0.1.0 is below version [`GROWING_SINCE`], and writes everything in their format.
 //!
-//! Decoding never panics and never allocates more than a small multiple of what it was given.
+//! Decoding never panics, and never allocates more than a small multiple of its input.
 
 mod fixed;
 
 use std::sync::Arc;
 
-pub use berth_codec::Layout;
+pub use berth_codec::RecordLayout;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,32 +24,30 @@ use thiserror::Error;
 use crate::command::{Command, LogEntry, ProposalTag};
 use crate::{FinishedJob, State};
 
-/// The cluster version from which on every master reads records that grow.
+/// The first cluster version at which every master reads extensible records.
 pub const GROWING_SINCE: u32 = 5;
-/// Format of log entries written now.
+/// The current format of log entries.
 pub const ENTRY_VERSION: u8 = 2;
-/// Format of states written now.
+/// The current format of snapshots.
 pub const STATE_VERSION: u8 = 5;
-/// Format of finished jobs written now.
+/// The current format of finished jobs.
 pub const FINISHED_VERSION: u8 = 3;
-/// Largest entry that is read. One that is longer stops every master for good, so whoever proposes stays below it.
+/// The largest entry that is decoded. A longer one would stop every master for good, so proposers must stay below it.
 pub const MAX_ENTRY_BYTES: usize = 16 << 20;
-/// The same for masters that know no workflows. Only a workflow or a configuration makes an entry larger.
+/// The entry size limit of masters that predate workflows. Only a workflow or a configuration makes an entry larger.
 pub const MAX_PLAIN_ENTRY_BYTES: usize = 1 << 20;
-/// Most commands in one entry.
+/// The maximum number of commands in one entry.
 pub const MAX_COMMANDS: usize = 65_536;
-/// Holds most commands, so that their buffer need not grow.
-const USUAL_BYTES: usize = 512;
-/// Commands known to this binary.
-const COMMANDS: u32 = 56;
+/// An initial buffer size that fits most commands.
+const TYPICAL_COMMAND_BYTES: usize = 512;
+/// The number of command variants that this binary knows.
+const COMMAND_COUNT: u32 = 56;
 
-/// Bytes that are not what they should be.
+/// A decoding error. The `what` fields name the kind of record.
 #[derive(Debug, Error)]
 pub enum CodecError {
-    /// Nothing at all.
     #[error("{0} without content")]
     Empty(&'static str),
-    /// Longer than anything written.
     #[error("entry of {0} bytes, more than {MAX_ENTRY_BYTES}")]
     TooLong(usize),
     /// More commands than any leader puts into an entry.
@@ -57,11 +56,8 @@ pub enum CodecError {
     /// Written by a newer binary.
     #[error("{what} in format {found}; this binary reads {known}: upgrade it")]
     Version {
-        /// Of what.
         what: &'static str,
-        /// Found.
         found: u8,
-        /// Known.
         known: u8,
     },
     /// A command of a newer binary.
@@ -70,36 +66,26 @@ pub enum CodecError {
     /// A part of a state that a newer binary added.
     #[error("part {0} of the state is unknown to this binary: upgrade it")]
     UnknownPart(u32),
-    /// Damaged.
     #[error("{what} is damaged")]
     Damaged {
-        /// Of what.
         what: &'static str,
-        /// How.
         #[source]
-        source: berth_codec::Error,
+        source: berth_codec::RecordError,
     },
-    /// More bytes than content.
     #[error("{what} is followed by {bytes} unexpected bytes")]
-    Trailing {
-        /// Of what.
-        what: &'static str,
-        /// How many.
-        bytes: usize,
-    },
+    Trailing { what: &'static str, bytes: usize },
 }
 
-/// What stands before an entry's commands.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct EntryHeader {
     tag: ProposalTag,
     stamp_ms: u64,
     commands: u32,
 }
 
 impl LogEntry {
-    fn head(&self) -> Head {
-        Head {
+    fn header(&self) -> EntryHeader {
+        EntryHeader {
             tag: self.tag,
             stamp_ms: self.stamp_ms,
             commands: u32::try_from(self.commands.len()).unwrap_or(u32::MAX),
@@ -107,20 +93,19 @@ impl LogEntry {
     }
 }
 
-/// How masters of such a cluster write what they share.
-pub fn layout(cluster_version: u32) -> Layout {
+/// Returns the layout that all masters can read at this cluster version.
+pub fn layout(cluster_version: u32) -> RecordLayout {
     match cluster_version < GROWING_SINCE {
-        true => Layout::Fixed,
-        false => Layout::Growing,
+        true => RecordLayout::Fixed,
+        false => RecordLayout::Growing,
     }
 }
 
-/// A log entry as bytes.
-pub fn encode_entry(entry: &LogEntry, layout: Layout) -> Bytes {
-    if layout == Layout::Fixed {
+pub fn encode_entry(entry: &LogEntry, layout: RecordLayout) -> Bytes {
+    if layout == RecordLayout::Fixed {
         return fixed::encode_entry(entry);
     }
-    let bytes = berth_codec::extend(layout, &entry.head(), vec![ENTRY_VERSION]);
+    let bytes = berth_codec::extend(layout, &entry.header(), vec![ENTRY_VERSION]);
     let commands = entry.commands.iter();
     let bytes = commands.fold(bytes, |bytes, command| {
         berth_codec::extend(layout, command, bytes)
@@ -129,64 +114,68 @@ pub fn encode_entry(entry: &LogEntry, layout: Layout) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-/// Bytes that a command takes in an entry, at most.
+/// Returns an upper bound on a command's size in an entry.
 pub fn command_bytes(command: &Command) -> usize {
-    berth_codec::extend(Layout::Growing, command, Vec::with_capacity(USUAL_BYTES)).len()
+    berth_codec::extend(
+        RecordLayout::Growing,
+        command,
+        Vec::with_capacity(TYPICAL_COMMAND_BYTES),
+    )
+    .len()
 }
 
-/// Reads a log entry.
 pub fn decode_entry(bytes: &[u8]) -> Result<LogEntry, CodecError> {
-    const WHAT: &str = "log entry";
+    const RECORD: &str = "log entry";
     if bytes.len() > MAX_ENTRY_BYTES {
         return Err(CodecError::TooLong(bytes.len()));
     }
     let layout = match bytes.first() {
-        Some(&fixed::ENTRY_VERSION) => Layout::Fixed,
-        _ => Layout::Growing,
+        Some(&fixed::ENTRY_VERSION) => RecordLayout::Fixed,
+        _ => RecordLayout::Growing,
     };
     let body = match layout {
-        Layout::Fixed => &bytes[1..],
-        Layout::Growing => body(bytes, WHAT, ENTRY_VERSION)?,
+        RecordLayout::Fixed => &bytes[1..],
+        RecordLayout::Growing => strip_version(bytes, RECORD, ENTRY_VERSION)?,
     };
-    let (head, mut rest) = take::<Head>(layout, body, WHAT)?;
-    let count = head.commands;
+    let (header, mut rest) = decode_prefix::<EntryHeader>(layout, body, RECORD)?;
+    let count = header.commands;
     if usize::try_from(count).map_or(true, |count| count > MAX_COMMANDS) {
         return Err(CodecError::TooManyCommands(count));
     }
-    // No command takes less than two bytes, so a count beyond what is left is a lie that costs nothing.
+    // A command takes at least two bytes, which bounds the allocation that a corrupt count can cause.
     let capacity = usize::try_from(count).unwrap_or(0).min(rest.len() / 2);
     let mut commands = Vec::with_capacity(capacity);
     for _ in 0..count {
-        let (number, _) = take::<u32>(layout, rest, WHAT)?;
-        if number >= COMMANDS {
+        let (number, _) = decode_prefix::<u32>(layout, rest, RECORD)?;
+        if number >= COMMAND_COUNT {
             return Err(CodecError::UnknownCommand(number));
         }
-        let (mut command, after) = take::<Command>(layout, rest, WHAT)?;
-        if layout == Layout::Fixed {
-            fixed::bring_in(&mut command);
+        let (mut command, after) = decode_prefix::<Command>(layout, rest, RECORD)?;
+        if layout == RecordLayout::Fixed {
+            fixed::upgrade_command(&mut command);
         }
         commands.push(command);
         rest = after;
     }
-    finish(rest, WHAT)?;
+    expect_end(rest, RECORD)?;
     Ok(LogEntry {
-        tag: head.tag,
-        stamp_ms: head.stamp_ms,
+        tag: header.tag,
+        stamp_ms: header.stamp_ms,
         commands,
     })
 }
 
-/// The state as bytes, without what [`State::rebuild_derived`] builds.
+/// Encodes the state without the parts that [`State::rebuild_derived`] builds.
 pub fn encode_state(state: &State) -> Bytes {
     match layout(state.cluster_version) {
-        Layout::Fixed => fixed::encode_state(state),
+        RecordLayout::Fixed => fixed::encode_state(state),
         layout => {
-            let terms = state
+            let limits = state
                 .queues
                 .iter()
-                .filter_map(|(name, queue)| Some((Arc::clone(name), queue.terms.clone()?)));
+                .filter_map(|(name, queue)| Some((Arc::clone(name), queue.limits.clone()?)));
             let stored = State {
-                stored_terms: terms.collect(),
+                stored_limits: limits.collect(),
                 ..state.clone()
             };
             berth_codec::extend(layout, &stored, vec![STATE_VERSION]).into()
@@ -200,9 +189,9 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
         Some(version) if fixed::STATE_VERSIONS.contains(version) => fixed::decode_state(bytes)?,
         _ => decode(bytes, "state", STATE_VERSION)?,
     };
-    for (name, terms) in std::mem::take(&mut state.stored_terms) {
+    for (name, limits) in std::mem::take(&mut state.stored_limits) {
         if let Some(queue) = state.queues.get_mut(&name) {
-            queue.terms = Some(terms);
+            queue.limits = Some(limits);
         }
     }
     state.share_specs();
@@ -210,15 +199,13 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
     Ok(state)
 }
 
-/// A finished job as bytes.
-pub fn encode_finished(job: &FinishedJob, layout: Layout) -> Bytes {
+pub fn encode_finished(job: &FinishedJob, layout: RecordLayout) -> Bytes {
     match layout {
-        Layout::Fixed => fixed::encode_finished(job),
-        Layout::Growing => berth_codec::extend(layout, job, vec![FINISHED_VERSION]).into(),
+        RecordLayout::Fixed => fixed::encode_finished(job),
+        RecordLayout::Growing => berth_codec::extend(layout, job, vec![FINISHED_VERSION]).into(),
     }
 }
 
-/// Reads a finished job.
 pub fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
     match bytes.first() {
         Some(version) if fixed::FINISHED_VERSIONS.contains(version) => {
@@ -236,34 +223,34 @@ const FIELDS_SINCE_0_5: &[&str] = &[
     "may_resume",
 ];
 
-/// First 16 bytes of the SHA-256 of a spec's encoding: tells whether a repeated key carries the same payload. The same with masters of
-/// 0.1.0, for a spec that they know.
+/// Returns the first 16 bytes of the SHA-256 of a spec's encoding, which tell whether a repeated key carries the same
+/// payload. Masters of 0.1.0 compute the same hash for any spec that they support.
 pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
-    // Sealed twice, a parcel is not the same.
+    // Sealing a script payload twice gives different bytes, so it is left out.
     let bare = spec
-        .without_parcel()
+        .without_payload()
         .or_else(|| spec.without_files_digest());
     let spec = bare.as_ref().unwrap_or(spec);
-    let known = spec.without_settings();
-    let known = known.as_ref().unwrap_or(spec);
-    let (mut bytes, whole) = berth_codec::as_released(known);
-    if !whole {
-        bytes = match known.since() < berth_types::job_rules::RELEASE_0_3 {
-            true => as_of_version_7(known, bytes),
-            false => berth_codec::extend_for_hash(known, FIELDS_SINCE_0_5, bytes),
+    let legacy = spec.to_legacy_labels();
+    let legacy = legacy.as_ref().unwrap_or(spec);
+    let (mut bytes, is_complete) = berth_codec::to_fixed_layout(legacy);
+    if !is_complete {
+        bytes = match legacy.min_cluster_version() < berth_types::job_rules::RELEASE_0_3 {
+            true => encode_spec_v7(legacy, bytes),
+            false => berth_codec::extend_for_hash(legacy, FIELDS_SINCE_0_5, bytes),
         };
     }
     short_hash(&bytes)
 }
 
-/// Is written as a record with these fields.
+/// Encodes a tuple as a record with the tuple's elements as its fields.
 #[derive(Serialize)]
-struct Fields<T> {
+struct AsRecord<T> {
     all: T,
 }
 
-fn starts_of_version_7(s: &berth_types::StartRules) -> impl Serialize {
-    let all = (
+fn start_rules_v7(s: &berth_types::StartRules) -> impl Serialize {
+    let fields = (
         &s.after,
         s.unmet,
         s.one_at_a_time,
@@ -271,21 +258,21 @@ fn starts_of_version_7(s: &berth_types::StartRules) -> impl Serialize {
         s.held,
         &s.workflow,
     );
-    Fields { all }
+    AsRecord { all: fields }
 }
 
-/// A spec without the fields that came later, so that a call which is repeated across an upgrade is known again.
-fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
+/// Encodes only the fields of cluster version 7, so that a submission that is retried across an upgrade keeps its hash.
+fn encode_spec_v7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
     let c = &s.checkpoint;
-    let all = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
-    let checkpoint = Fields { all };
+    let fields = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
+    let checkpoint = AsRecord { all: fields };
     let r = &s.restart;
     let first = (r.max_restarts, r.backoff_ms, r.on_lost_node);
-    let all = (first, r.hang_timeout_ms, r.cure_slow, r.after_time_limit);
-    let restart = Fields { all };
+    let fields = (first, r.hang_timeout_ms, r.cure_slow, r.after_time_limit);
+    let restart = AsRecord { all: fields };
     let groups = s.groups.iter().map(|g| {
         let r = &g.resources;
-        let all = (
+        let fields = (
             r.milligpu,
             r.millicpu,
             r.mem_bytes,
@@ -294,7 +281,7 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
             r.ports,
         );
         let a = g.needs.abilities;
-        let abilities = Fields {
+        let abilities = AsRecord {
             all: (a.files, a.images, a.datasets),
         };
         let first = (
@@ -303,27 +290,27 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
             g.min_workers,
             g.max_workers,
             g.gang,
-            Fields { all },
+            AsRecord { all: fields },
         );
-        let all = (
+        let fields = (
             first,
             (
                 &g.node_labels,
                 &g.nodes,
                 &g.exclude_nodes,
                 g.within,
-                Fields {
+                AsRecord {
                     all: (&g.needs.user, abilities),
                 },
             ),
         );
-        Fields { all }
+        AsRecord { all: fields }
     });
-    let array = s.array.as_deref().map(|a| Fields {
+    let array = s.array.as_deref().map(|a| AsRecord {
         all: (&a.indices, a.limit, &a.axes),
     });
-    let starts = starts_of_version_7(&s.starts);
-    let all = (
+    let starts = start_rules_v7(&s.starts);
+    let fields = (
         (
             &s.name,
             &s.user,
@@ -337,11 +324,11 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
         (s.speculation, array, starts, &s.ends_with),
         (s.tasks, &s.setup),
     );
-    berth_codec::extend(Layout::Growing, &Fields { all }, bytes)
+    berth_codec::extend(RecordLayout::Growing, &AsRecord { all: fields }, bytes)
 }
 
-/// The same of a workflow.
-pub fn workflow_hash(workflow: &berth_types::Workflow) -> u128 {
+/// Hashes a workflow, to tell whether a repeated key carries the same payload.
+pub fn workflow_hash(workflow: &berth_types::WorkflowSpec) -> u128 {
     // Files may have changed since the first try, for example by the workflow's own jobs.
     let mut workflow = workflow.clone();
     for job in &mut workflow.jobs {
@@ -372,37 +359,51 @@ impl State {
 
 fn decode<T: DeserializeOwned>(
     bytes: &[u8],
-    what: &'static str,
+    record: &'static str,
     version: u8,
 ) -> Result<T, CodecError> {
-    let (value, rest) = take(Layout::Growing, body(bytes, what, version)?, what)?;
-    finish(rest, what)?;
+    let (value, rest) = decode_prefix(
+        RecordLayout::Growing,
+        strip_version(bytes, record, version)?,
+        record,
+    )?;
+    expect_end(rest, record)?;
     Ok(value)
 }
 
-fn body<'a>(bytes: &'a [u8], what: &'static str, known: u8) -> Result<&'a [u8], CodecError> {
+fn strip_version<'a>(
+    bytes: &'a [u8],
+    record: &'static str,
+    expected: u8,
+) -> Result<&'a [u8], CodecError> {
     match bytes.split_first() {
-        None => Err(CodecError::Empty(what)),
-        Some((found, body)) if *found == known => Ok(body),
+        None => Err(CodecError::Empty(record)),
+        Some((found, body)) if *found == expected => Ok(body),
         Some((found, _)) => Err(CodecError::Version {
-            what,
+            what: record,
             found: *found,
-            known,
+            known: expected,
         }),
     }
 }
 
-fn take<'a, T: Deserialize<'a>>(
-    layout: Layout,
+fn decode_prefix<'a, T: Deserialize<'a>>(
+    layout: RecordLayout,
     bytes: &'a [u8],
-    what: &'static str,
+    record: &'static str,
 ) -> Result<(T, &'a [u8]), CodecError> {
-    berth_codec::take(layout, bytes).map_err(|source| CodecError::Damaged { what, source })
+    berth_codec::take_from_slice(layout, bytes).map_err(|source| CodecError::Damaged {
+        what: record,
+        source,
+    })
 }
 
-fn finish(rest: &[u8], what: &'static str) -> Result<(), CodecError> {
+fn expect_end(rest: &[u8], record: &'static str) -> Result<(), CodecError> {
     match rest.len() {
         0 => Ok(()),
-        bytes => Err(CodecError::Trailing { what, bytes }),
+        bytes => Err(CodecError::Trailing {
+            what: record,
+            bytes,
+        }),
     }
 }

@@ -1,16 +1,16 @@
-//! What the log says. Commands are imperatives; only [`apply`](crate::apply) carries them out.
+//! The commands in the replicated log. Only [`apply`](crate::apply) executes them.
 //!
-//! The list is append-only: a variant keeps its position for ever and its fields never change (a new field is a new
-//! variant), because old logs must read the same. Golden bytes in the codec's tests hold this.
+//! The list is append-only, because old logs must decode the same: a variant keeps its position for ever, and its
+//! existing fields never change. The codec's golden tests enforce this.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{
-    CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, Grant, HealthOrder, Identity,
-    JobChange, JobId, JobSpec, MasterId, MasterInfo, NodeId, NodeSpec, PolicyChange, Progress,
-    QueueChange, Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement,
-    UsageReport, Workflow,
+    CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord, Epoch, HealthEvidence,
+    HealthFinding, HealthOrder, HealthSymptom, InputUpdate, JobChange, JobId, JobProgress, JobSpec,
+    MasterId, MasterInfo, NodeDrain, NodeId, NodeSpec, PolicyChange, QueueChange, Rank,
+    SecretChange, TaskInventory, TaskKey, TaskPlacement, UsageReport, WorkflowSpec,
 };
 use serde::{Deserialize, Serialize};
 
@@ -19,28 +19,31 @@ use serde::{Deserialize, Serialize};
 pub struct ProposalTag {
     /// A number drawn at each start of a master, so that a restarted one never mistakes an old entry for its own.
     pub proposer: u64,
-    /// Counts up per proposer.
+    /// A counter per proposer.
     pub seq: u64,
 }
 
-/// One log entry: commands that share a stamp and a durable flush.
+/// One log entry: commands that share a timestamp and a durable flush.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Who proposed it.
     pub tag: ProposalTag,
-    /// State time by the leader's count when it proposed. State time is the larger of this and the time before.
+    /// The leader's state time when it proposed. Applying the entry advances state time to this, but never moves it
+    /// back.
     pub stamp_ms: u64,
-    /// Carried out in order.
+    /// The commands, applied in order.
     pub commands: Vec<Command>,
 }
 
 /// The newest cluster version that this binary can apply.
 ///
-/// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
-/// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
-/// setups, secrets and which jobs a node admits. 8 to 14 were [never released](berth_types::unreleased).
-/// 15 knows what [`RELEASE_0_3`] lists, 16 what [`GUARANTEES_SINCE`] does, and 17 what [`REQUESTS_SINCE`] does.
-/// 18 is [`RELEASE_0_5`]. Release `1d2f392` is 4, `539a154` is 7, `9fb97b12` is 15, and `499c9899` is 17.
+/// - 1 has the commands up to [`Command::RevokeCertificates`], 2 adds health, and 3 those up to [`Command::Speculate`].
+/// - 4 and 5 change what some commands do, and 5 adds [`Command::SetTime`].
+/// - 6 adds arrays, dependencies and [`Command::ChangeJob`].
+/// - 7 adds job environments, secrets and node admission.
+/// - 8 to 14 were [never released](berth_types::unreleased).
+/// - 15 is [`RELEASE_0_3`], 16 is [`GUARANTEES_SINCE`], 17 is [`REQUESTS_SINCE`], and 18 is [`RELEASE_0_5`].
+///
+/// Release `1d2f392` is 4, `539a154` is 7, `9fb97b12` is 15, and `499c9899` is 17.
 pub const CLUSTER_VERSION: u32 = 18;
 pub use berth_types::job_environment::SETUP_SINCE;
 pub use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
@@ -50,381 +53,324 @@ pub use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQ
 pub enum Command {
     /// The first command of a cluster: its id and masters. Later ones are ignored.
     Bootstrap {
-        /// Drawn once.
+        /// A random id, generated once.
         cluster_id: u64,
-        /// The first masters.
         masters: Vec<(MasterId, MasterInfo)>,
     },
-    /// Accept a job.
     SubmitJob {
         /// Idempotency key (UUIDv7 as a number).
         key: u128,
         /// First 16 bytes of the SHA-256 of the encoded spec.
         hash: u128,
-        /// The job.
         spec: Arc<JobSpec>,
     },
-    /// Cancel a job.
     CancelJob {
-        /// The job.
         job: JobId,
-        /// Who asked.
         user: String,
     },
-    /// Carry out part of a plan. Each bundle is accepted or rejected whole.
+    /// Applies part of a plan. Each bundle is accepted or rejected as a whole.
     ApplyPlan {
-        /// Counts up per leader.
+        /// A counter per leader.
         plan: u64,
-        /// In order.
-        bundles: Vec<Bundle>,
+        /// The bundles, applied in order.
+        bundles: Vec<PlanBundle>,
     },
-    /// A node came (back) into contact and has nothing running that should not.
+    /// Registers a new or returning node, which runs no task that it should not.
     RegisterNode {
-        /// What it offers.
         spec: Arc<NodeSpec>,
-        /// Drawn at each start of the node's keeper: tells that tasks cannot have survived.
+        /// A number drawn at each start of the node's keeper. A new value means that no task has survived.
         incarnation: u64,
     },
     /// A node has been out of contact for too long.
     MarkNodeLost {
-        /// Which.
         node: NodeId,
-        /// For people.
         reason: String,
     },
-    /// Nothing of what a lost node held can still run: its `fence` and `wait` jobs may start elsewhere.
+    /// Declares that nothing can still run on a lost node, so its `fence` jobs may start elsewhere.
     FenceNode {
-        /// Which.
         node: NodeId,
-        /// True if an operator said so: then `wait` jobs are released too.
+        /// True if an operator fenced the node, which also releases `wait` jobs.
         by_operator: bool,
     },
-    /// Take a node out of service or put it back.
+    /// Drains a node, or returns it to service.
     SetDrain {
-        /// Which.
         node: NodeId,
-        /// What for; `None` puts it back.
-        drain: Option<Drain>,
+        /// `None` returns the node to service.
+        drain: Option<NodeDrain>,
     },
-    /// What an agent said of its tasks. States of superseded attempts change nothing.
+    /// Records the task states that an agent has reported. Those of superseded attempts are ignored.
     RecordTasks {
-        /// The node that said so.
         node: NodeId,
-        /// In order.
+        /// The reports, applied in order.
         tasks: Vec<(TaskKey, TaskInventory)>,
     },
-    /// A checkpoint was verified.
+    /// Registers a verified checkpoint.
     RecordCheckpoint {
-        /// The job.
         job: JobId,
-        /// The checkpoint; only the current epoch's count.
+        /// The checkpoint, which counts only if it is from the current epoch.
         record: CheckpointRecord,
-        /// The program saves on request, but made this checkpoint unasked and trains on. It answers no request.
-        /// Only from cluster version 16 on.
+        /// True if a program that checkpoints on request wrote this one unasked and keeps training, so it answers no
+        /// request. Set from cluster version 16 on.
         #[serde(default)]
         trains_on: bool,
     },
     /// A registered checkpoint turned out damaged.
     RejectCheckpoint {
-        /// The job.
         job: JobId,
-        /// The attempt that wrote it.
+        /// The attempt that wrote the checkpoint.
         epoch: Epoch,
-        /// Its step.
         step: u64,
-        /// What is wrong.
         reason: String,
     },
-    /// Newest progress of many jobs, coalesced.
+    /// Records the latest progress of many jobs at once.
     RecordProgress {
-        /// Of the current attempts only.
-        progress: Vec<(JobId, Epoch, Progress)>,
+        /// Progress counts only for current attempts.
+        progress: Vec<(JobId, Epoch, JobProgress)>,
     },
     /// An attempt ran longer than its time limit.
     ExpireAttempt {
-        /// The job.
         job: JobId,
-        /// The attempt.
         epoch: Epoch,
     },
     /// A `start_now` job could not start.
     RejectJob {
-        /// The job.
         job: JobId,
-        /// Why not.
         reason: String,
     },
-    /// Where a master listens; `None` once it is gone.
+    /// Sets a master's address, or removes the master if `info` is `None`.
     SetMaster {
-        /// Which.
         id: MasterId,
-        /// Where.
         info: Option<MasterInfo>,
     },
-    /// All masters can apply this format: opens what is gated behind it.
+    /// Records that all masters can apply this version, which enables the features gated on it.
     SetClusterVersion {
-        /// The version.
         version: u32,
     },
-    /// Number a certificate, which a master then signs.
+    /// Allocates the serial number of a certificate, which a master then signs.
     IssueCertificate {
-        /// For whom.
-        identity: Identity,
-        /// How long it is to be good.
+        identity: CertIdentity,
         lifetime_ms: u64,
-        /// By what right.
-        grant: Grant,
+        /// The join token or earlier certificate that authorises the request.
+        grant: CertificateGrant,
     },
-    /// Every certificate that an identity holds is no longer good.
+    /// Revokes every certificate that an identity holds.
     RevokeCertificates {
-        /// Whose.
-        identity: Identity,
+        identity: CertIdentity,
     },
-    /// What was seen of a node's health.
+    /// Records evidence about the health of a node and its GPUs.
     RecordHealth {
-        /// Which.
         node: NodeId,
-        /// In order.
-        findings: Vec<Finding>,
+        /// The findings, applied in order.
+        findings: Vec<HealthFinding>,
     },
-    /// An operator takes a GPU or a node out of service, or wants it back.
+    /// Quarantines a GPU or a node, or returns it to service, at an operator's request.
     OrderHealth {
-        /// The node.
         node: NodeId,
-        /// One of its GPUs, by index in its offer; the whole node if `None`.
+        /// An index into the node's GPUs; `None` for the whole node.
         gpu: Option<u16>,
-        /// What to do.
         order: HealthOrder,
     },
-    /// The time of a health record may have come: it is tested, or forgiven.
+    /// Starts a health test or clears a suspicion, if the record's timer has expired.
     ReviewHealth {
-        /// The node.
         node: NodeId,
-        /// One of its GPUs; the node's own record if `None`.
+        /// An index into the node's GPUs; `None` for the whole node.
         gpu: Option<u16>,
     },
-    /// Set rules of a queue.
+    /// Creates a queue, or changes its settings.
     SetQueue {
-        /// Its name.
         name: String,
-        /// What is to be different.
         change: QueueChange,
     },
-    /// A queue has no rules of its own any more.
+    /// Deletes a queue's settings.
     DeleteQueue {
-        /// Its name.
         name: String,
     },
-    /// What a leader saw of an attempt's pace, or did about it.
+    /// Records that the leader has detected or mitigated a straggler or a hang.
     RecordPace {
-        /// The job.
         job: JobId,
-        /// The attempt.
         epoch: Epoch,
-        /// What.
-        note: PaceNote,
-        /// The same for people, with the figures.
+        note: StragglerEvent,
+        /// A human-readable description, with the measurements.
         text: String,
     },
-    /// Give a job another number of workers.
+    /// Changes the range of workers of one group.
     ScaleJob {
-        /// The job.
         job: JobId,
-        /// Index into its groups.
+        /// An index into the job's groups.
         group: u16,
-        /// Fewest workers that make sense.
         min_workers: u32,
-        /// Most workers that help.
         max_workers: u32,
-        /// Who asked.
         user: String,
     },
-    /// Slow ranks have held up an attempt.
+    /// Records the time that an attempt has lost to stragglers.
     RecordStraggling {
-        /// The job.
         job: JobId,
-        /// For how long.
-        waited: Straggling,
+        waited: StragglerDelay,
     },
-    /// What a node has of jobs' checkpoints on its own disk.
+    /// Records a change to the checkpoints on a node's local disk.
     RecordCopy {
-        /// The node.
         node: NodeId,
-        /// What is new.
-        note: CopyNote,
+        note: CheckpointCopyUpdate,
     },
-    /// Change how much say the learned policy has, or by which artifact.
-    ChangePolicy(PolicyOrder),
-    /// The learned policy decides no more, but is still asked.
+    /// Changes the learned policy's mode or artifact.
+    ChangePolicy(PolicyCommand),
+    /// Demotes the learned policy to shadow mode, where it is consulted but does not decide.
     DemotePolicy {
-        /// The [`Rollout::serial`](crate::Rollout::serial) of what it did worse under.
+        /// The [`PolicyRollout::serial`](crate::PolicyRollout::serial) under which the policy performed worse.
         serial: u64,
-        /// Why, for people.
         reason: String,
     },
-    /// Run a second copy of a task that takes long, or stop one.
-    Speculate(SpeculationOrder),
-    /// State time does not agree with the masters' clocks: it is this from now on, and what is measured in it moves along, so
-    /// that nothing lasts longer or ends earlier for it.
+    /// Starts or stops a speculative copy of a slow task.
+    Speculate(SpeculationCommand),
+    /// Sets state time to the masters' clocks. Timers shift with it, so that nothing lasts longer or ends earlier.
     SetTime {
-        /// What the clocks say.
         now_ms: u64,
     },
-    /// Somebody wants something of a job.
-    ChangeJob(JobOrder),
+    ChangeJob(JobCommand),
     /// Sets or deletes a secret.
     ChangeSecret(SecretChange),
-    /// An image was imported, or a node has other datasets.
-    RecordSupply(SupplyNote),
-    /// Accept several jobs, all or none.
-    SubmitWorkflow(WorkflowOrder),
+    /// Records that an image was imported, or that a node's datasets have changed.
+    RecordSupply(InputUpdate),
+    /// Accepts several jobs atomically.
+    SubmitWorkflow(WorkflowSubmission),
     /// An attempt's program has begun its work without reading the checkpoint that it was given.
     RecordFreshStart {
-        /// The job.
         job: JobId,
-        /// The attempt.
         epoch: Epoch,
     },
-    /// What current attempts were measured to use since it was recorded last.
+    /// Records the measured usage of current attempts since the last report.
     RecordUsage(Vec<(JobId, Epoch, UsageReport)>),
-    /// What the leader's policy has learned, by key. Only policies can read it.
+    /// Stores the learned state of the leader's policy, by key. Only policies can read the values.
     RecordNotes(Vec<(String, Vec<u8>)>),
-    /// The candidate that is being tried has done well, and takes its next step.
+    /// Advances the candidate on trial, which has performed well, to its next stage.
     AdvanceTrial {
-        /// The [`Rollout::serial`](crate::Rollout::serial) that it has done so under.
+        /// The [`PolicyRollout::serial`](crate::PolicyRollout::serial) under which the candidate was evaluated.
         serial: u64,
-        /// What was seen, for people.
+        /// A human-readable summary of the evidence.
         reason: String,
     },
-    /// Something about services.
-    Serve(ServiceOrder),
-    /// Figures that the newest attempts of jobs have reported.
-    RecordFigures(Vec<(JobId, Epoch, berth_types::metric_series::Points)>),
-    /// Something about messages.
-    OrderMessages(berth_types::notifications::MessageOrder),
+    /// Changes a service, a replica or an API key.
+    Serve(ServiceCommand),
+    /// Records the metrics that the latest attempts of jobs have reported.
+    RecordFigures(Vec<(JobId, Epoch, berth_types::metric_series::PointsByMetric)>),
+    /// Changes notification subscriptions or the outbox.
+    OrderMessages(berth_types::notifications::NotificationChange),
     /// The next step of an attempt that regroups.
-    Regroup(RegroupOrder),
-    /// Set nodes aside, or change the reservation of that name.
-    SetWindow(Arc<berth_types::Window>),
-    /// End the reservation of this name.
+    Regroup(RegroupCommand),
+    /// Creates a node reservation, or replaces the one with the same name.
+    SetWindow(Arc<berth_types::NodeReservation>),
+    /// Deletes the node reservation with this name.
     DeleteWindow(String),
-    /// What a bridge has seen in Kubernetes.
+    /// Records what a bridge has observed in Kubernetes.
     RecordPods(Box<berth_types::pods::PodReport>),
-    /// These waiting jobs would run now but for later submissions.
+    /// Records the FIFO start of these pending jobs: they would run now but for later submissions.
     RecordTurns(Vec<JobId>),
-    /// An attempt has not saved in time on request, so the eviction that waits for that is called off.
+    /// Cancels an eviction, because the attempt has not written the requested checkpoint in time.
     WithdrawEviction {
-        /// The job.
         job: JobId,
-        /// The attempt.
         epoch: Epoch,
     },
-    /// The same script under another key.
+    /// Replaces a job's script with the same script sealed under another key.
     ResealScript(berth_types::secret::SealedScript),
-    /// A node has these tasks, which were started after the backup from which the cluster was restored.
+    /// Records tasks of a node that started after the backup from which the cluster was restored.
     RecordOrphans(NodeId, Vec<berth_types::orphan::TaskDescription>),
-    /// Each of these pending jobs goes to another of the queues that it names.
+    /// Moves each of these pending jobs to another of the queues that it names.
     MoveJobs(Vec<(JobId, String)>),
-    /// A step in a node's life.
-    OrderNode(NodeId, NodeOrder),
-    /// Replace all queues, teams and QOS, if they still have this revision.
+    OrderNode(NodeId, NodeCommand),
+    /// Replaces all queues, teams and QOS, if they still have this revision.
     ApplyConfig(Arc<berth_types::SiteConfig>, Option<u64>),
-    /// Repeating reservations that are over move on to their next time.
+    /// Moves expired repeating reservations on to their next occurrence.
     RenewWindows,
     /// A step of an operation that any leader must be able to finish.
     RecordOperation(crate::operations::OperationStep),
-    /// Others backfill ahead of these waiting jobs by predicted runtimes. Each comes with its predicted wait, in milliseconds.
+    /// Records that other jobs backfill ahead of these pending jobs by predicted runtimes. Each job comes with its
+    /// predicted wait in milliseconds.
     OpenBackfillWindows(Vec<(JobId, u64)>),
 }
 
-/// About a node. Written to the log: the list is append-only.
+/// A step in a node's lifecycle. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeOrder {
-    /// What an operator wants.
+pub enum NodeCommand {
+    /// A change that an operator has requested.
     Change(berth_types::NodeChange),
-    /// It takes no new work, so that it can reboot.
+    /// The node stops accepting work, so that it can reboot.
     DrainForReboot,
-    /// It is idle, and its agent is told to reboot.
+    /// The node is idle, and its agent is told to reboot.
     BeginReboot,
-    /// It has rebooted, and passed its health check.
+    /// The node has rebooted and passed its health check.
     EndReboot,
-    /// It shuts down: its jobs are evicted, whether or not they fit elsewhere.
+    /// The node shuts down: its jobs are evicted, whether or not they fit elsewhere.
     Vacate,
 }
 
-/// A leader's order about an attempt that regroups.
+/// A leader's command for an attempt that regroups, that is, changes its workers without a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RegroupOrder {
-    /// The job.
+pub struct RegroupCommand {
     pub job: JobId,
-    /// The attempt.
     pub epoch: Epoch,
     /// The generation that the leader has seen; 0 before the first.
     pub generation: u32,
-    /// What to do.
     pub step: RegroupStep,
 }
 
-/// Written to the log: the list is append-only.
+/// A step of regrouping. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegroupStep {
-    /// All tasks have said that they can regroup.
+    /// All tasks have reported that they can regroup.
     Open {
         /// See [`Generation::survives`](berth_types::Generation::survives).
         survives: bool,
     },
     /// These tasks are ready, and become members of the next generation.
     Admit(Vec<Rank>),
-    /// All members have entered it.
+    /// All members have entered the new generation.
     Settle {
-        /// For how long that has kept them from training.
+        /// The time for which training was paused.
         pause_ms: u64,
     },
-    /// What was under way will not come to an end, for this reason.
+    /// The change in progress is abandoned, for this reason.
     GiveUp(String),
 }
 
-/// About services. Written to the log: the list is append-only.
+/// A command about services. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServiceOrder {
-    /// The load of a service needs so many replicas.
+pub enum ServiceCommand {
+    /// Sets the number of replicas that a service's load needs.
     SetReplicas {
         /// The service.
         job: JobId,
-        /// Held within what its spec allows.
-        wanted: u32,
-        /// Why, for people.
-        because: String,
+        /// The count, which is clamped to the range in the spec.
+        #[serde(rename = "wanted")]
+        desired: u32,
+        #[serde(rename = "because")]
+        reason: String,
     },
-    /// What the checks of a replica say.
+    /// Records the result of a replica's probes.
     RecordReadiness {
         /// The replica.
         job: JobId,
-        /// Its attempt.
         epoch: Epoch,
-        /// What they say.
-        readiness: berth_types::Readiness,
+        readiness: berth_types::ProbeStatus,
     },
     /// A service has reached its time limit.
     Expire(JobId),
-    /// Adds or deletes a key.
+    /// Adds or deletes an API key.
     ChangeKey(berth_types::AccessKey),
     /// A replica gets a successor, and is cancelled once that is ready.
     Replace(JobId),
-    /// What the checks of a role's task say, or that its time to start is over.
-    RecordRoleReadiness(TaskKey, berth_types::Readiness),
+    /// Records the probe result of a role's task, or that its start timeout has expired.
+    RecordRoleReadiness(TaskKey, berth_types::ProbeStatus),
     /// Requests and tokens that gateways have counted by API key.
     RecordKeyUsage(Vec<berth_types::gateway::KeyUsage>),
     /// An idle replica is cancelled, and its service has one fewer, unless that is below its minimum.
     Release {
-        /// The replica.
         replica: JobId,
-        /// Why, for people.
-        because: String,
+        #[serde(rename = "because")]
+        reason: String,
     },
     /// The first replica of a new version is, or is no longer, a canary: the old version stays whole meanwhile.
     SetCanary(JobId, bool),
-    /// A new version fails its requests, for this reason, so the one before goes on.
+    /// Rolls back a new version whose requests fail, for this reason. The previous version keeps serving.
     RollBack(JobId, String),
     /// Changes an API key's scope or expiry.
     UpdateKey(berth_types::gateway::KeyUpdate),
@@ -434,122 +380,123 @@ pub enum ServiceOrder {
 
 /// Jobs that are accepted together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkflowOrder {
+pub struct WorkflowSubmission {
     /// Idempotency key (UUIDv7 as a number).
     pub key: u128,
-    /// Of the workflow as it was sent.
+    /// The hash of the workflow as it was sent.
     pub hash: u128,
-    /// The jobs.
-    pub workflow: Arc<Workflow>,
-    /// The jobs that are meant by names that mean none of the workflow.
+    pub workflow: Arc<WorkflowSpec>,
+    /// The existing jobs that dependencies outside the workflow refer to, by name.
     pub earlier: BTreeMap<String, JobId>,
 }
 
-/// What somebody wants of a job.
+/// A user's change to a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobOrder {
-    /// The job.
+pub struct JobCommand {
     pub job: JobId,
-    /// What is to be different.
     pub change: JobChange,
-    /// Who asks.
     pub user: String,
 }
 
-/// A leader's order about the copy of a task.
+/// A leader's command to start or stop a speculative copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SpeculationOrder {
-    /// The job.
+#[serde(rename = "SpeculationOrder")]
+pub struct SpeculationCommand {
     pub job: JobId,
-    /// The attempt.
     pub epoch: Epoch,
-    /// What to do.
     pub change: SpeculationChange,
-    /// Why, for people: the evidence and the price.
-    pub because: String,
+    /// A human-readable summary of the evidence and the cost.
+    #[serde(rename = "because")]
+    pub reason: String,
 }
 
-/// About the copy of a task. Written to the log: the list is append-only.
+/// A change to a speculative copy. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpeculationChange {
-    /// Run the task of this rank here, too.
-    Start(TaskPlacement),
-    /// Stop the copy of this rank.
+    /// Starts a copy of the placement's rank.
+    #[serde(rename = "Start")]
+    JobStart(TaskPlacement),
+    /// Stops the copy of this rank.
     Stop(Rank),
 }
 
-/// What slow ranks cost an attempt.
+/// The time that an attempt has lost to stragglers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Straggling {
-    /// The attempt.
+#[serde(rename = "Straggling")]
+pub struct StragglerDelay {
     pub epoch: Epoch,
-    /// Since when it is counted.
+    /// The start of the measured period.
     pub since_ms: u64,
-    /// How much of that time was waiting for them.
+    /// The part of the period that was spent waiting for stragglers.
     pub lost_ms: u64,
 }
 
-/// What is new of checkpoints on a node's disk. Written to the log: the list is append-only.
+/// A change to the checkpoints on a node's disk. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CopyNote {
-    /// Other nodes fetch them there, `host:port`; nowhere if empty.
+pub enum CheckpointCopyUpdate {
+    /// The `host:port` at which the node serves its checkpoints; empty if it serves none.
     Served(String),
-    /// A task wrote one.
+    /// A task on the node wrote the checkpoint.
     Written(CheckpointKey),
-    /// One was copied from another node.
+    /// The node copied the checkpoint from another node.
     Copied(CheckpointKey),
-    /// One is not there any more.
+    /// The node no longer has the checkpoint.
     Lost(CheckpointKey),
 }
 
-/// An operator's order about the learned policy.
+/// An operator's change to the learned policy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct PolicyOrder {
-    /// What is to be different.
+#[serde(rename = "PolicyOrder")]
+pub struct PolicyCommand {
     pub change: PolicyChange,
-    /// Why, for people.
     pub reason: String,
-    /// Who asked.
     pub user: String,
 }
 
-/// What there is to tell of an attempt's pace. Written to the log: the list is append-only.
+/// A change in an attempt's step rate. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PaceNote {
+pub enum StragglerEvent {
     /// A rank holds the others up, or all are slower than before.
     Slow,
-    /// That is over.
+    /// The slowdown has ended.
     Recovered,
-    /// Something is done about it.
-    Cured,
-    /// No rank makes steps.
+    /// A mitigation was applied.
+    #[serde(rename = "Cured")]
+    Mitigated,
+    /// No rank makes progress.
     Hangs,
-    /// It has hung for too long: the attempt ends.
+    /// The attempt has hung for too long, and ends.
     Hung,
 }
 
 fn config_since(config: &berth_types::SiteConfig) -> u32 {
-    match config.queues.values().any(|queue| queue.terms.need_0_5()) {
+    match config
+        .queues
+        .values()
+        .any(|queue| queue.limits.needs_release_0_5())
+    {
         true => RELEASE_0_5,
         false => REQUESTS_SINCE,
     }
 }
 
 impl Command {
-    /// The cluster version from which on it may be proposed: older binaries cannot apply it.
+    /// Returns the first cluster version at which the command may be proposed. Older binaries cannot apply it.
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
             Command::RecordOperation(_) | Command::OpenBackfillWindows(_) => RELEASE_0_5,
             Command::ApplyConfig(config, _) => config_since(config),
             Command::RenewWindows => REQUESTS_SINCE,
-            Command::RecordPods(report) if report.since() > RELEASE_0_3 => report.since(),
-            Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
+            Command::RecordPods(report) if report.min_cluster_version() > RELEASE_0_3 => {
+                report.min_cluster_version()
+            }
+            Command::SetWindow(reservation) if reservation.repeat_ms > 0 => REQUESTS_SINCE,
             Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
-            Command::RecordHealth { findings, .. } if findings.iter().any(is_of_17) => {
+            Command::RecordHealth { findings, .. } if findings.iter().any(needs_version_17) => {
                 REQUESTS_SINCE
             }
-            Command::Serve(order) => order.since(),
+            Command::Serve(command) => command.since(),
             Command::ResealScript(_) | Command::RecordOrphans(..) => GUARANTEES_SINCE,
             Command::RecordTurns(_) | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
             Command::Regroup(_)
@@ -563,13 +510,15 @@ impl Command {
             | Command::RecordNotes(_)
             | Command::AdvanceTrial { .. } => RELEASE_0_3,
             Command::IssueCertificate { identity, .. }
-            | Command::RevokeCertificates { identity } => identity.role.since(),
-            Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
+            | Command::RevokeCertificates { identity } => identity.role.min_cluster_version(),
+            Command::SubmitJob { spec, .. } if spec.min_cluster_version() > 1 => {
+                spec.min_cluster_version()
+            }
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
-            Command::ChangeJob(order) => order.change.since(),
-            Command::SubmitWorkflow(order) => order.workflow.since(),
-            Command::SetQueue { change, .. } => change.since(),
-            Command::ChangePolicy(order) => order.change.since(),
+            Command::ChangeJob(command) => command.change.min_cluster_version(),
+            Command::SubmitWorkflow(command) => command.workflow.min_cluster_version(),
+            Command::SetQueue { change, .. } => change.min_cluster_version(),
+            Command::ChangePolicy(command) => command.change.min_cluster_version(),
             Command::SubmitJob { .. }
             | Command::CancelJob { .. }
             | Command::ApplyPlan { .. }
@@ -585,13 +534,13 @@ impl Command {
             | Command::RejectJob { .. }
             | Command::SetMaster { .. }
             | Command::SetClusterVersion { .. } => 1,
-            // A GPU that will fail rests longer since then.
+            // Version 3 lengthened the cooldown of a GPU that is forecast to fail.
             Command::RecordHealth { findings, .. }
                 if findings.iter().any(|finding| finding.evidence.is_trend()) =>
             {
                 3
             }
-            Command::RecordHealth { findings, .. } if findings.iter().any(is_newer) => 3,
+            Command::RecordHealth { findings, .. } if findings.iter().any(needs_version_3) => 3,
             Command::RecordHealth { .. }
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. } => 2,
@@ -604,7 +553,7 @@ impl Command {
     }
 }
 
-impl ServiceOrder {
+impl ServiceCommand {
     fn since(&self) -> u32 {
         match self {
             Self::ChangeKey(key) if key.is_restricted() => REQUESTS_SINCE,
@@ -620,44 +569,41 @@ impl ServiceOrder {
     }
 }
 
-fn is_of_17(finding: &Finding) -> bool {
+fn needs_version_17(finding: &HealthFinding) -> bool {
     matches!(
         finding.evidence,
-        Evidence::Warning { .. } | Evidence::DriverError { .. }
+        HealthEvidence::Warning { .. } | HealthEvidence::DriverError { .. }
     )
 }
 
-/// Evidence that came later than the rest.
-fn is_newer(finding: &Finding) -> bool {
+fn needs_version_3(finding: &HealthFinding) -> bool {
     match &finding.evidence {
-        Evidence::Sign { sign, .. } => *sign == Sign::SlowsJobs,
-        Evidence::Occupied { .. } => true,
+        HealthEvidence::Sign { sign, .. } => *sign == HealthSymptom::SlowsJobs,
+        HealthEvidence::Occupied { .. } => true,
         _ => false,
     }
 }
 
 /// The atomic unit of a plan: evictions and the starts that they serve.
 ///
-/// If there are evictions, the starts' GPUs are kept in a [`Reservation`](crate::Reservation) until they are
+/// If there are evictions, the starts' GPUs are held in a [`NominatedPlacement`](crate::NominatedPlacement) until they are
 /// vacated; the planner starts the jobs then.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bundle {
-    /// Attempts to stop.
+#[serde(rename = "Bundle")]
+pub struct PlanBundle {
     pub evictions: Vec<Eviction>,
-    /// Jobs to start.
-    pub starts: Vec<Start>,
+    pub starts: Vec<JobStart>,
 }
 
 /// An attempt to stop in favour of something else.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Eviction {
-    /// The job.
     pub job: JobId,
-    /// Its current attempt.
+    /// The job's current attempt.
     pub epoch: Epoch,
-    /// Why.
     pub reason: String,
-    /// Tasks that go on, so that the attempt regroups instead. They are the first places of the job's start in the same bundle.
+    /// Tasks that keep running, so that the attempt regroups instead of stopping. They are the first placements of the
+    /// job's start in the same bundle.
     #[serde(default)]
     pub keeps: Vec<Rank>,
     /// The attempt stops only at a checkpoint that it has just completed. From cluster version 16 on.
@@ -665,20 +611,21 @@ pub struct Eviction {
     pub at_checkpoint: bool,
 }
 
-/// A job to start in these places.
+/// The start of a job's next attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
-    /// The job.
+#[serde(rename = "Start")]
+pub struct JobStart {
     pub job: JobId,
     /// The new attempt's epoch: [`State::next_epoch`](crate::State::next_epoch).
     pub epoch: Epoch,
-    /// Where each task goes, by rank from 0 without gaps, groups in the spec's order.
+    /// One placement per task, by rank from 0 without gaps, with groups in the spec's order.
     pub placements: Vec<TaskPlacement>,
     /// Port on rank 0's node.
     pub master_port: u16,
-    /// Why there, in the policy's words.
-    pub because: String,
-    /// The job whose GPUs these are, and stay.
-    #[serde(default)]
-    pub beside: Option<JobId>,
+    /// The policy's explanation of the placement.
+    #[serde(rename = "because")]
+    pub reason: String,
+    /// The running job whose GPUs this job shares.
+    #[serde(default, rename = "beside")]
+    pub shared_with: Option<JobId>,
 }

@@ -1,10 +1,11 @@
-//! What all masters know alike: the replicated state, the commands that change it, and the bytes of both.
+//! The replicated state machine: the state, the commands that change it, and the encoding of both.
 //!
 //! PURE: no I/O, no clock, no unseeded randomness, no threads, ordered containers only. Time is an argument.
 //!
 //! Must not know: Raft, how a plan is made, and who asks for a change.
 //!
-//! Start reading at [`State`], then [`command`] (what the log says), [`apply`] (what that does) and [`check`] (what always holds).
+//! Start reading at [`State`], then [`command`] (the log's contents), [`apply`] (their effects) and [`check`] (the
+//! invariants).
 
 pub mod absence;
 pub mod apply;
@@ -23,7 +24,7 @@ pub mod script_payload;
 pub mod teams;
 
 pub use command::{
-    Bundle, Command, CopyNote, Eviction, LogEntry, PaceNote, PolicyOrder, SpeculationChange,
-    SpeculationOrder, Start, Straggling,
+    CheckpointCopyUpdate, Command, Eviction, JobStart, LogEntry, PlanBundle, PolicyCommand,
+    SpeculationChange, SpeculationCommand, StragglerDelay, StragglerEvent,
 };
 pub use records::*;

@@ -1,4 +1,5 @@
-//! Operations of several steps that no other record has. Each is recorded before it begins, so any leader finishes it.
+//! Multi-step operations that no other record tracks. Each is recorded before it begins, so that any leader can finish
+//! it.
 
 use berth_types::{Epoch, JobId, MasterId};
 use imbl::OrdMap;
@@ -7,15 +8,14 @@ use serde::{Deserialize, Serialize};
 use crate::State;
 use crate::records::persistent;
 
-/// The operations in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Operations {
+pub struct PendingOperations {
     /// Masters to remove, each with the successor that must vote first, if it has one.
     #[serde(with = "persistent::map")]
     pub retiring: OrdMap<MasterId, Option<MasterId>>,
     /// Instances that are entering or leaving their pool, by node name. A node in service has no record.
     #[serde(with = "persistent::map")]
-    pub instances: OrdMap<String, Instance>,
+    pub instances: OrdMap<String, PoolInstance>,
     /// The last two batch splits of rebalanced jobs, oldest first. Those of ended attempts go when the next one is recorded.
     #[serde(with = "persistent::map")]
     pub splits: OrdMap<JobId, Vec<BatchSplit>>,
@@ -24,56 +24,53 @@ pub struct Operations {
 /// How the ranks of a gang divide each batch. A rank that misses it trains on the wrong samples.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchSplit {
-    /// The attempt.
     pub epoch: Epoch,
-    /// Its generation, or 0.
+    /// The attempt's generation, or 0 if it has none.
     pub generation: u32,
-    /// The first step that it applies to.
+    /// The first step that uses the split.
     pub from_step: u64,
-    /// By rank, in thousandths of an equal part.
+    /// Each rank's part, in thousandths of an equal part.
     pub parts: Vec<u32>,
 }
 
 /// A machine that a pool's provider creates or deletes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Instance {
-    /// Name of its pool.
+pub struct PoolInstance {
     pub pool: String,
-    /// How far it has come.
     pub phase: InstancePhase,
 }
 
-/// Written to the log: the list is append-only.
+/// The lifecycle phase of a pool instance. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InstancePhase {
-    /// The provider may have been asked to create it.
+    /// The provider may have been asked to create the instance.
     Launching,
-    /// The provider has created it, and its agent has not registered.
+    /// The instance exists, but its agent has not registered.
     Booting,
-    /// Its node is drained for scale-down, and can still return to service.
+    /// The node is drained for scale-down, and can still return to service.
     Draining,
-    /// The provider may have been asked to delete it, so it takes no more work.
+    /// The provider may have been asked to delete the instance, so it takes no more work.
     Terminating,
 }
 
-/// A change to [`Operations`]. Written to the log: the list is append-only.
+/// A change to [`PendingOperations`]. Stored in the log, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationStep {
     /// A master is to be removed. The record ends with its removal.
     RetireMaster {
-        /// The master.
         id: MasterId,
         /// The master that must vote first.
         successor: Option<MasterId>,
     },
     /// Sets or deletes the record of the instance with this node name.
-    SetInstance(String, Option<Instance>),
+    SetInstance(String, Option<PoolInstance>),
     /// All ranks of this job are to change their parts of a batch.
     SplitBatch(JobId, BatchSplit),
 }
 
-impl Operations {
-    /// A replacement by the removed master passes to that master's own successor, or is cancelled.
+impl PendingOperations {
+    /// Updates the retirements whose successor was the removed master: they pass to its own successor, or are
+    /// cancelled.
     pub(crate) fn on_master_removed(&mut self, removed: MasterId) {
         let next = self.retiring.remove(&removed).flatten();
         for (id, successor) in self.retiring.clone() {
@@ -89,10 +86,11 @@ impl Operations {
 }
 
 impl State {
-    /// A restored cluster has its own masters. It decides terminations again, since a name may have a new instance by now.
+    /// Resets operations after a restore. The new cluster has its own masters, and decides terminations again, since a
+    /// name may have a new instance by now.
     pub(crate) fn restore_operations(&mut self) {
         self.operations.retiring.clear();
-        // Ranks may have newer ones.
+        // Ranks may have newer splits than the backup.
         self.operations.splits.clear();
         for (name, mut instance) in self.operations.instances.clone() {
             if instance.phase == InstancePhase::Terminating {

@@ -1,4 +1,5 @@
-//! Reads: jobs, nodes and counts as callers see them. Pure functions of the state; who may read when is the replica's.
+//! Read-only views of jobs, nodes and counts. These are pure functions of the state; the replica decides who may read
+//! when.
 
 pub(crate) mod fit;
 mod ledger;
@@ -16,30 +17,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{
-    ArrayView, Element, Isolation, JobBrief, JobId, JobState, JobView, NodeView, Outcome,
+    ArrayElement, ArrayView, FinalOutcome, JobBrief, JobId, JobState, JobView, NodeView,
+    TaskIsolation,
 };
 
 use berth_types::node::CERTIFICATE_EXPIRED;
 
 use crate::health;
-use crate::health::Telemetry;
+use crate::health::GpuTelemetry;
 use crate::records::eligibility::element_spec;
 use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
-pub use ledger::{finished_ledger, job_ledger, report};
-pub use list::{Cursor, candidates, list_in_turn, list_jobs, matches, matches_finished};
-pub use models::with_known_models;
+pub use ledger::{finished_ledger, goodput_report, job_ledger};
+pub use list::{
+    JobListCursor, candidate_count, list_in_queue_order, list_jobs, matches, matches_finished,
+};
+pub use models::resolve_gpu_models;
 pub use pods::pod_work;
-pub use queues::{queue_views, windows};
-pub use reason::{of_order, of_wait};
+pub use queues::{node_reservations, queue_views};
+pub use reason::{blocked_reason, lost_node_reason};
 pub use services::routes;
-pub use teams::{config, team_usage, team_views};
-pub use uploads::{importers, imports, uploads};
+pub use teams::{site_config, team_usage, team_views};
+pub use uploads::{importers, pending_imports, referenced_uploads};
 
-/// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
+/// Returns the view of an unfinished job. `reason` is the planner's code and text for a pending job.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {
-    let (reason, reason_text) = reason::of(state, job, reason);
+    let (reason, reason_text) = reason::job_reason(state, job, reason);
     let orphan = state.orphan_attempt(job);
     let current = job
         .attempt
@@ -48,14 +52,14 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         .chain(&orphan)
         .flat_map(|a| a.tasks.iter());
     let past = job.past.iter().flat_map(|p| p.nodes.iter().copied());
-    let places = state.places_of(job.id);
+    let locations = state.checkpoint_locations(job.id);
     let holders = state.copies_of(job.id).flat_map(|(_, c)| c.holders());
     let copies = (state.speculations_of(job.id)).map(|(_, copy)| copy.task.placement.node);
     let nodes = (current.map(|t| t.placement.node))
         .chain(past)
         .chain(holders)
         .chain(copies);
-    let named = nodes.filter_map(|id| Some((id, state.name_of_node(id)?.to_owned())));
+    let node_names = nodes.filter_map(|id| Some((id, state.name_of_node(id)?.to_owned())));
     JobView {
         id: job.id,
         spec: Arc::clone(&job.spec),
@@ -67,24 +71,25 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         ended_ms: None,
         outcome: None,
         attempt: (job.attempt.as_deref())
-            .map(|a| state.with_results(job.id, a.clone()))
+            .map(|a| state.with_winning_copies(job.id, a.clone()))
             .or(orphan.clone()),
         past: job.past.clone(),
         restarts: job.restarts,
         checkpoints: job.checkpoints.clone(),
-        places,
+        checkpoint_locations: locations,
         progress: job.progress.as_deref().copied(),
-        node_names: named.collect(),
-        at_stake_ms: None,
-        saves_first: false,
+        node_names: node_names.collect(),
+        restart_cost_ms: None,
+        checkpoints_first: false,
         array: array_view(job),
         element: job.element,
         waits_for: job.waits_for.clone(),
-        parameters: (job.element).map_or_else(BTreeMap::new, |of| state.parameters_of(of)),
-        service: (job.service.as_ref()).map(|own| Box::new(services::view(state, own))),
-        lent_milligpu: job.lent_milligpu(),
-        replica_of: job.replica.as_ref().map(|of| of.service),
-        figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
+        parameters: (job.element)
+            .map_or_else(BTreeMap::new, |element| state.parameters_of(element)),
+        service: (job.service.as_ref()).map(|service| Box::new(services::view(state, service))),
+        borrowed_milligpu: job.borrowed_milligpu(),
+        replica_of: job.replica.as_ref().map(|replica| replica.service),
+        metrics: (job.metrics.as_ref()).map_or_else(BTreeMap::new, |metrics| metrics.newest()),
         expected: None,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
@@ -93,7 +98,8 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
     }
 }
 
-/// The brief of a job that has one, without its position. `reason` is as for [`job_view`].
+/// Returns the brief of a plain pending job, without its position; `None` for other jobs. `reason` is as for
+/// [`job_view`].
 pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Option<JobBrief> {
     let spec = &*job.spec;
     let [group] = &spec.groups[..] else {
@@ -113,7 +119,7 @@ pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Opti
         min_workers: group.min_workers,
         per_node: group.resources.per_node,
         submitted_ms: job.submitted_ms,
-        reason: reason::of(state, job, reason).0,
+        reason: reason::job_reason(state, job, reason).0,
         position: None,
     })
 }
@@ -121,7 +127,7 @@ pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Opti
 fn cancelled_by(job: &Job) -> String {
     job.batch
         .as_ref()
-        .map(|own| own.cancelled_by.clone())
+        .map(|batch| batch.cancelled_by.clone())
         .unwrap_or_default()
 }
 
@@ -141,7 +147,7 @@ fn array_view(job: &Job) -> Option<ArrayView> {
     })
 }
 
-/// The element that an array waits with, unless something keeps the array as a whole.
+/// Returns the pending element that represents an array, unless the whole array is held.
 pub fn next_element<'a>(state: &'a State, array: &Job) -> Option<&'a Arc<Job>> {
     array.array.as_ref().filter(|_| array.hold.is_none())?;
     let elements = state.jobs.range(array.element_at(0)..=array.last_element());
@@ -149,26 +155,28 @@ pub fn next_element<'a>(state: &'a State, array: &Job) -> Option<&'a Arc<Job>> {
         .map(|(_, job)| job)
         .filter(|job| job.attempt.is_none());
     let first = waiting.next()?;
-    // One that is held does not speak for the others.
-    let free = [first]
+    // A held element is not representative of the others.
+    let unheld = [first]
         .into_iter()
         .chain(waiting)
         .find(|job| job.hold.is_none());
-    free.or(Some(first))
+    unheld.or(Some(first))
 }
 
-/// An element that has yet to become a job.
-pub fn element_to_come(state: &State, id: JobId) -> Option<JobView> {
-    let (array, position) = state.array_of(id).filter(|_| state.is_to_come(id))?;
+/// Returns the view of an array element that has yet to become a job.
+pub fn uncreated_element_view(state: &State, id: JobId) -> Option<JobView> {
+    let (array, position) = state
+        .array_of(id)
+        .filter(|_| state.is_uncreated_element(id))?;
     let elements = array.spec.array.as_ref()?;
-    let index = elements.indices.at(position)?;
-    let before = (
+    let index = elements.indices.index_at(position)?;
+    let default_reason = (
         "Priority",
         "earlier elements of its array go first".to_owned(),
     );
-    let (code, reason) = of_order(state, array)
+    let (code, reason) = blocked_reason(state, array)
         .filter(|_| next_element(state, array).is_none())
-        .unwrap_or(before);
+        .unwrap_or(default_reason);
     Some(JobView {
         id,
         spec: element_spec(&array.spec),
@@ -177,24 +185,23 @@ pub fn element_to_come(state: &State, id: JobId) -> Option<JobView> {
         state: JobState::Pending,
         array: None,
         started_ms: None,
-        element: Some(Element {
+        element: Some(ArrayElement {
             array: array.id,
             index,
         }),
         waits_for: Vec::new(),
-        parameters: elements.values(index),
+        parameters: elements.parameter_map(index),
         ..job_view(state, array, None)
     })
 }
 
-/// A job of the history.
 pub fn finished_view(finished: &FinishedJob) -> JobView {
     let job = &finished.job;
     JobView {
         id: job.id,
         spec: Arc::clone(&job.spec),
         state: final_state(finished.outcome),
-        reason: reason::of_end(finished).to_owned(),
+        reason: reason::final_reason(finished).to_owned(),
         reason_text: finished.reason.clone(),
         submitted_ms: job.submitted_ms,
         started_ms: job.first_started_ms,
@@ -204,20 +211,21 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         past: job.past.clone(),
         restarts: job.restarts,
         checkpoints: job.checkpoints.clone(),
-        places: finished.places.clone(),
+        checkpoint_locations: finished.checkpoint_locations.clone(),
         progress: job.progress.as_deref().copied(),
         node_names: finished.node_names.iter().cloned().collect(),
-        at_stake_ms: None,
-        saves_first: false,
+        restart_cost_ms: None,
+        checkpoints_first: false,
         array: array_view(job),
         element: job.element,
         waits_for: Vec::new(),
         parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
-        service: (job.service.as_ref()).map(|own| Box::new(services::outline(own))),
-        replica_of: job.replica.as_ref().map(|of| of.service),
-        figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
+        service: (job.service.as_ref())
+            .map(|service| Box::new(services::view_without_replicas(service))),
+        replica_of: job.replica.as_ref().map(|replica| replica.service),
+        metrics: (job.metrics.as_ref()).map_or_else(BTreeMap::new, |metrics| metrics.newest()),
         expected: None,
-        lent_milligpu: 0,
+        borrowed_milligpu: 0,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
         unblocked_ms: job.unblocked_ms,
@@ -226,18 +234,28 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
 }
 
 /// The state in which a finished job is shown.
-pub fn final_state(outcome: Outcome) -> JobState {
+pub fn final_state(outcome: FinalOutcome) -> JobState {
     match outcome {
-        Outcome::Completed => JobState::Completed,
-        Outcome::Failed { .. } | Outcome::NodeLost | Outcome::Rejected => JobState::Failed,
-        Outcome::Cancelled => JobState::Cancelled,
-        Outcome::TimedOut => JobState::TimedOut,
+        FinalOutcome::Completed => JobState::Completed,
+        FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::Rejected => {
+            JobState::Failed
+        }
+        FinalOutcome::Cancelled => JobState::Cancelled,
+        FinalOutcome::TimedOut => JobState::TimedOut,
     }
 }
 
-/// Why a node takes no work; empty if it does.
+/// Returns why a node takes no work, or an empty string if it does.
 pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
-    let machine = || Some(state.health.get(&node.id)?.machine.why_now(state.time_ms));
+    let health_reason = || {
+        Some(
+            state
+                .health
+                .get(&node.id)?
+                .machine
+                .reason_with_next_test(state.time_ms),
+        )
+    };
     match (node.lost, node.drain_reason()) {
         (true, _) if state.certificates.has_expired(node.name(), state.time_ms) => {
             format!("{CERTIFICATE_EXPIRED}; {}", node.reason)
@@ -247,14 +265,19 @@ pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
         }
         (true, _) => node.reason.clone(),
         (false, Some(drain)) => drain.to_owned(),
-        (false, None) if node.resting => machine().unwrap_or_default(),
+        (false, None) if node.quarantined => health_reason().unwrap_or_default(),
         (false, None) if !connected => node.reason.clone(),
         (false, None) => String::new(),
     }
 }
 
-/// A node; `connected` is what the leader knows, and how it isolates tasks is for the leader to add.
-pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Telemetry) -> NodeView {
+/// Returns the view of a node. The leader supplies `connected`, and fills in `isolation` afterwards.
+pub fn node_view(
+    state: &State,
+    node: &Node,
+    connected: bool,
+    telemetry: &GpuTelemetry,
+) -> NodeView {
     let mut used_milligpu = Vec::from_iter(node.gpus.iter().map(crate::GpuUse::in_use));
     let orphans = node
         .orphans
@@ -280,20 +303,20 @@ pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Teleme
         used_millicpu: node.used_millicpu,
         used_mem_bytes: node.used_mem_bytes,
         used_counted: node.used_counted.clone(),
-        tasks: u32::try_from(node.tasks() + node.orphans.len()).unwrap_or(u32::MAX),
+        tasks: u32::try_from(node.task_count() + node.orphans.len()).unwrap_or(u32::MAX),
         jobs: BTreeSet::from_iter(jobs).into_iter().collect(),
         connected,
-        isolation: Isolation::default(),
+        isolation: TaskIsolation::default(),
         reboot: (state.reboots.get(&node.id))
-            .map_or_else(String::new, |own| own.stage.name().into()),
+            .map_or_else(String::new, |reboot| reboot.stage.name().into()),
         health: health::views(state, node.id, state.time_ms),
         telemetry: telemetry.get(&node.id).map_or(Vec::new(), |t| t.to_vec()),
     }
 }
 
-/// Jobs without a place, with the elements that are no jobs yet.
-pub fn waiting(state: &State) -> u64 {
-    let services: usize = state.served.values().map(|ids| ids.len()).sum();
+/// Counts the jobs without a placement, including array elements that are not jobs yet.
+pub fn pending_count(state: &State) -> u64 {
+    let services: usize = state.services.values().map(|ids| ids.len()).sum();
     let running = state.active.len() + state.restored.orphans.len();
     (state.jobs.len() - running - state.arrays.len() - services) as u64 + state.index.elements_left
 }
@@ -306,7 +329,7 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
             *counts.entry(state).or_insert(0) += count;
         }
     };
-    add(JobState::Pending, waiting(state));
+    add(JobState::Pending, pending_count(state));
     add(JobState::Running, state.restored.orphans.len() as u64);
     for (active, count) in &state.index.active_by_state {
         add(*active, *count);

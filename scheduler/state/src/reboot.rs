@@ -1,4 +1,4 @@
-//! Rolling reboots: which node takes its next step.
+//! Decides the next steps of rolling reboots.
 //!
 //! ```text
 //! requested --busy, and few others are out--> draining --idle--> rebooting --new keeper, health check passed--> in service
@@ -6,98 +6,99 @@
 //! ```
 //! A node that does not come back healthy keeps counting as rebooting, so a bad kernel or driver stops the others.
 
-use berth_types::{Drain, NodeId};
+use berth_types::{NodeDrain, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::command::NodeOrder;
+use crate::command::NodeCommand;
 use crate::{Node, State};
 
-/// The reason of the drain that belongs to a reboot, and ends with it.
-pub const REASON: &str = "reboot requested";
+/// The reason that marks a drain as part of a reboot, with which it ends.
+pub const DRAIN_REASON: &str = "reboot requested";
 
 /// A requested reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reboot {
-    /// The node reboots only while fewer nodes than this do.
+pub struct NodeReboot {
+    /// The node reboots only while fewer than this many nodes are rebooting.
     pub at_once: u32,
-    /// Its jobs are moved away.
+    /// True if the node's jobs are evicted rather than awaited.
     pub evict: bool,
-    /// How far it is.
-    pub stage: Stage,
+    pub stage: RebootStage,
 }
 
-/// How far a reboot is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stage {
+pub enum RebootStage {
     /// The node still takes work.
     Requested,
-    /// It waits for its jobs.
+    /// The node waits for its jobs to leave.
     Draining,
     /// The agent with this incarnation is told to reboot.
     Rebooting(u64),
 }
 
-impl Stage {
-    /// For people and scripts. Stable.
+impl RebootStage {
+    /// Returns the stable name that users and scripts see.
     pub fn name(self) -> &'static str {
         match self {
-            Stage::Requested => "requested",
-            Stage::Draining => "draining",
-            Stage::Rebooting(_) => "rebooting",
+            RebootStage::Requested => "requested",
+            RebootStage::Draining => "draining",
+            RebootStage::Rebooting(_) => "rebooting",
         }
     }
 
     pub(crate) fn is_rebooting(self) -> bool {
-        matches!(self, Stage::Rebooting(_))
+        matches!(self, RebootStage::Rebooting(_))
     }
 }
 
-impl Reboot {
-    pub(crate) fn drain(&self) -> Drain {
-        Drain {
-            reason: REASON.to_owned(),
+impl NodeReboot {
+    pub(crate) fn drain(&self) -> NodeDrain {
+        NodeDrain {
+            reason: DRAIN_REASON.to_owned(),
             evict: self.evict,
         }
     }
 }
 
-/// True if a drain belongs to a reboot.
-pub fn is_its_drain(drain: &Drain) -> bool {
-    drain.reason == REASON
+pub fn is_reboot_drain(drain: &NodeDrain) -> bool {
+    drain.reason == DRAIN_REASON
 }
 
-/// How many nodes are at such a stage.
-pub(crate) fn count(state: &State, counts: fn(Stage) -> bool) -> usize {
+/// Counts the nodes whose reboot stage satisfies `predicate`.
+pub(crate) fn count_nodes(state: &State, predicate: fn(RebootStage) -> bool) -> usize {
     let stages = state.reboots.values().map(|reboot| reboot.stage);
-    stages.filter(|stage| counts(*stage)).count()
+    stages.filter(|stage| predicate(*stage)).count()
 }
 
-/// The steps to propose now. `is_fit` says whether a node is connected and has passed its health check.
-pub fn due(state: &State, is_fit: impl Fn(NodeId) -> bool) -> Vec<(NodeId, NodeOrder)> {
-    let mut rebooting = count(state, Stage::is_rebooting);
-    let mut out = count(state, |stage| stage != Stage::Requested);
-    let mut nodes: Vec<(&Node, &Reboot)> = (state.reboots.iter())
+/// Returns the steps to propose now. `is_healthy` tells whether a node is connected and has passed its health check.
+pub fn due_steps(state: &State, is_healthy: impl Fn(NodeId) -> bool) -> Vec<(NodeId, NodeCommand)> {
+    let mut rebooting = count_nodes(state, RebootStage::is_rebooting);
+    let mut unavailable = count_nodes(state, |stage| stage != RebootStage::Requested);
+    let mut nodes: Vec<(&Node, &NodeReboot)> = (state.reboots.iter())
         .filter_map(|(id, reboot)| Some((&**state.nodes.get(id)?, reboot)))
         .filter(|(node, _)| !node.lost)
         .collect();
     // Drained nodes are of no use until they have rebooted, and those with few tasks fall idle soonest.
-    nodes.sort_by_key(|(node, reboot)| (reboot.stage != Stage::Draining, node.tasks()));
+    nodes.sort_by_key(|(node, reboot)| (reboot.stage != RebootStage::Draining, node.task_count()));
     let mut steps = Vec::new();
     for (node, reboot) in nodes {
         let at_once = reboot.at_once as usize;
-        let order = match reboot.stage {
-            Stage::Rebooting(before) if node.incarnation != before && is_fit(node.id) => {
-                NodeOrder::EndReboot
+        let command = match reboot.stage {
+            RebootStage::Rebooting(before) if node.incarnation != before && is_healthy(node.id) => {
+                NodeCommand::EndReboot
             }
-            Stage::Requested | Stage::Draining if node.is_idle() && rebooting < at_once => {
+            RebootStage::Requested | RebootStage::Draining
+                if node.is_idle() && rebooting < at_once =>
+            {
                 rebooting += 1;
-                NodeOrder::BeginReboot
+                NodeCommand::BeginReboot
             }
-            Stage::Requested if !node.is_idle() && out < at_once => NodeOrder::DrainForReboot,
-            Stage::Requested | Stage::Draining | Stage::Rebooting(_) => continue,
+            RebootStage::Requested if !node.is_idle() && unavailable < at_once => {
+                NodeCommand::DrainForReboot
+            }
+            RebootStage::Requested | RebootStage::Draining | RebootStage::Rebooting(_) => continue,
         };
-        out += usize::from(reboot.stage == Stage::Requested);
-        steps.push((node.id, order));
+        unavailable += usize::from(reboot.stage == RebootStage::Requested);
+        steps.push((node.id, command));
     }
     steps
 }

@@ -1,7 +1,9 @@
-//! A job's request names queues and a reservation. Resolving it gives the nodes, the time limit and the memory that the planner works with.
+//! Resolves the queues and the reservation that a job names into the nodes, time limit and memory that the planner
+//! works with.
 //!
-//! The result is kept in the job's spec beside what was [`Requested`], and `apply` renews it in the same command that changes a queue or a
-//! reservation. So planning always sees today's values at no cost, and the rules in this module are part of the log's meaning.
+//! The result is kept in the job's spec beside what was [`OriginalRequest`], and `apply` renews it in the same command that
+//! changes a queue or a reservation. So planning always sees current values at no cost, and the rules in this module
+//! are part of the log's meaning.
 
 mod layout;
 
@@ -9,139 +11,147 @@ use std::collections::BTreeSet;
 use std::fmt::Arguments;
 use std::sync::Arc;
 
-use berth_types::{DEFAULT_QUEUE, Fault, GroupSpec, JobSpec, LimitSignal, QueueTerms, Requested};
+use berth_types::{
+    DEFAULT_QUEUE, GroupSpec, JobSpec, OriginalRequest, QueueLimits, TimeLimitSignal,
+    ValidationError,
+};
 
 use crate::command::REQUESTS_SINCE;
 use crate::query::can_ever_fit;
-use crate::teams::admission::{self, Enrolment};
+use crate::teams::admission::{self, TeamAssignment};
 use crate::{Job, JobKind, State};
 pub use layout::with_layouts;
 
-/// A signal that is due before a script begins comes so long after its start, as it does at the latest under Slurm.
+/// A signal that would be due before a script begins is sent this long after its start, the latest that Slurm would
+/// send it.
 const EARLIEST_SIGNAL_MS: u64 = 30_000;
 
 impl State {
-    /// True once masters keep requests, and resolve them anew.
+    /// True once masters store the original requests, and resolve them again after changes.
     pub fn keeps_requests(&self) -> bool {
         self.cluster_version >= REQUESTS_SINCE
     }
 
     fn has_partitions(&self) -> bool {
-        let mut terms = self
+        let mut limits = self
             .queues
             .values()
-            .filter_map(|queue| queue.terms.as_ref());
-        terms.any(|terms| {
-            terms.is_default || !terms.nodes.is_empty() || !terms.node_labels.is_empty()
+            .filter_map(|queue| queue.limits.as_ref());
+        limits.any(|limits| {
+            limits.is_default || !limits.nodes.is_empty() || !limits.node_labels.is_empty()
         }) || self
-            .terms_in(DEFAULT_QUEUE)
-            .is_some_and(|(_, terms)| terms.state == berth_types::QueueState::Closed)
+            .queue_limits(DEFAULT_QUEUE)
+            .is_some_and(|(_, limits)| limits.state == berth_types::QueueState::Closed)
     }
 }
 
-/// A job in one of its queues, before its layouts are sized.
+/// Resolves a job for one of its queues, without sizing its layouts.
 ///
 /// # Errors
-/// If the queue or the job's reservation does not take it.
+/// Fails if the queue or the job's reservation does not accept the job.
 pub fn in_queue(
     state: &State,
     spec: &Arc<JobSpec>,
     queue: &str,
-) -> Result<Arc<JobSpec>, Vec<Fault>> {
-    let queue = named(state, spec, queue)?;
+) -> Result<Arc<JobSpec>, Vec<ValidationError>> {
+    let queue = lookup_queue(state, spec, queue)?;
     let is_plain = spec.batch.is_none()
-        && spec.booking.is_none()
+        && spec.accounting.is_none()
         && spec.requested.is_none()
         && spec.queue == queue
-        && state.terms_in(queue).is_none();
+        && state.queue_limits(queue).is_none();
     if is_plain && !state.teams.is_active() {
         return Ok(Arc::clone(spec));
     }
-    let (mut resolved, mut faults) = fill_in(state, spec, queue)?;
-    faults.extend(reservation_fault(state, &resolved));
-    faults.extend(admission::time_fault(state, &resolved));
-    if (spec.clearance.as_ref()).is_some_and(|clearance| clearance.is_unprivileged) {
-        faults.extend(admission::priority_fault(state, &resolved));
+    let (mut resolved, mut errors) = apply_settings(state, spec, queue)?;
+    errors.extend(reservation_error(state, &resolved));
+    errors.extend(admission::time_limit_error(state, &resolved));
+    if (spec.authorization.as_ref()).is_some_and(|auth| auth.is_unprivileged) {
+        errors.extend(admission::priority_error(state, &resolved));
     }
-    let queues = (0..resolved.groups.len()).map(|group| resolved.names_of(group).1);
-    for (name, terms) in BTreeSet::from_iter(queues)
+    let queues = (0..resolved.groups.len()).map(|group| resolved.name_and_queue(group).1);
+    for (name, limits) in BTreeSet::from_iter(queues)
         .into_iter()
-        .filter_map(|queue| state.terms_in(queue))
+        .filter_map(|queue| state.queue_limits(queue))
     {
-        let has_limits = !terms.limits_qos.is_empty()
-            || !terms.job_limit.is_empty()
-            || terms.preemptible == Some(true);
+        let has_limits = !limits.limits_qos.is_empty()
+            || !limits.job_limit.is_empty()
+            || limits.preemptible == Some(true);
         if has_limits && name != state.queue_name(&resolved) {
-            let what = format!(
+            let message = format!(
                 "the job counts in `{}`, so the limits of `{name}` would not hold",
                 resolved.queue
             );
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "queue",
-                what,
+                message,
                 "put all components into one queue",
             ));
         }
-        faults.extend(terms.refusals(name, &resolved, &state.teams.names_above(&resolved)));
+        errors.extend(limits.admission_errors(
+            name,
+            &resolved,
+            &state.teams.lineage_names(&resolved),
+        ));
     }
-    // Older masters would drop it.
+    // Older masters would drop the field.
     resolved.requested.take_if(|_| !state.keeps_requests());
-    // One that has got only its team needs no record of its request, like a plain job without teams.
+    // A job that has gained only its team needs no record of its request, like a plain job without teams.
     if is_plain
         && (resolved.time_limit_ms, resolved.priority) == (spec.time_limit_ms, spec.priority)
     {
         resolved.requested = None;
     }
-    faults.is_empty().then(|| Arc::new(resolved)).ok_or(faults)
+    errors.is_empty().then(|| Arc::new(resolved)).ok_or(errors)
 }
 
-/// A pending job as it would be in another of its queues, if that one takes it and could ever run it.
-pub fn moved(state: &State, job: &Job, queue: &str) -> Option<Arc<JobSpec>> {
+/// Resolves a pending job for another of its queues, if that queue accepts it and could ever run it.
+pub fn moved_spec(state: &State, job: &Job, queue: &str) -> Option<Arc<JobSpec>> {
     // The list of queues is that of the first component, and says nothing of the others.
     if job.spec.batch.is_some() && job.spec.groups.len() > 1 {
         return None;
     }
     let spec = in_queue(state, &Arc::new(with_request(state, &job.spec)), queue).ok()?;
     let spec = with_layouts(state, &spec).map_or(spec, Arc::new);
-    let fits = || user_limit_fault(state, &spec).is_none() && can_ever_fit(state, &spec).is_ok();
-    (spec.queue != job.spec.queue && fits() && state.move_fault(job, &spec).is_none())
+    let fits = || user_limit_error(state, &spec).is_none() && can_ever_fit(state, &spec).is_ok();
+    (spec.queue != job.spec.queue && fits() && state.move_error(job, &spec).is_none())
         .then_some(spec)
 }
 
-/// A running job's spec with only those nodes that its queue has today.
+/// Returns a running job's spec with only the nodes that its queue currently has.
 pub fn at_next_start(state: &State, spec: JobSpec) -> JobSpec {
     match spec
         .requested
         .as_ref()
-        .map(|_| fill_in(state, &spec, &spec.queue))
+        .map(|_| apply_settings(state, &spec, &spec.queue))
     {
         Some(Ok((resolved, _))) => resolved,
         _ => spec,
     }
 }
 
-/// A spec that says what was requested. Releases up to 0.3.0 kept no record of it: nodes and labels that equal those of the job's queue
-/// or reservation were copied from there.
+/// Returns the spec with `requested` set. Releases up to 0.3.0 did not record it, so it is inferred: nodes and labels
+/// that equal those of the job's queue or reservation were copied from there.
 pub fn with_request(state: &State, spec: &JobSpec) -> JobSpec {
     let inferred = || {
-        let mut requested = Requested::of(spec);
-        let window = state
-            .windows
-            .get(spec.booked(|booking| &booking.reservation));
+        let mut requested = OriginalRequest::from_spec(spec);
+        let reservation = state
+            .node_reservations
+            .get(spec.accounting_field(|accounting| &accounting.reservation));
         for (index, group) in requested.groups.iter_mut().enumerate() {
-            let terms = state
-                .terms_in(spec.names_of(index).1)
-                .map(|(_, terms)| terms);
-            let is_copy = terms.is_some_and(|terms| terms.nodes == group.nodes)
-                || window.is_some_and(|window| window.nodes == group.nodes);
+            let limits = state
+                .queue_limits(spec.name_and_queue(index).1)
+                .map(|(_, limits)| limits);
+            let is_copy = limits.is_some_and(|limits| limits.nodes == group.nodes)
+                || reservation.is_some_and(|reservation| reservation.nodes == group.nodes);
             if is_copy {
                 group.nodes.clear();
             }
-            if let Some(terms) = terms {
+            if let Some(limits) = limits {
                 group
                     .node_labels
-                    .retain(|label, value| terms.node_labels.get(label) != Some(value));
-                requested.default_time &= default_time_ms(terms) == 0;
+                    .retain(|label, value| limits.node_labels.get(label) != Some(value));
+                requested.default_time &= default_time_ms(limits) == 0;
             }
         }
         Arc::new(requested)
@@ -152,10 +162,10 @@ pub fn with_request(state: &State, spec: &JobSpec) -> JobSpec {
     }
 }
 
-/// A job's spec by today's settings of its queue. `None` if the queue is deleted: the job keeps what it had.
+/// Resolves a spec again with its queue's current settings. `None` if the queue is deleted: the job keeps its spec.
 ///
 /// A new default never cuts short a job that has started, unless its owner has just moved it.
-pub(crate) fn renewed(
+pub(crate) fn renewed_spec(
     state: &State,
     job: &Job,
     spec: &JobSpec,
@@ -169,9 +179,9 @@ pub(crate) fn renewed(
     let queue = groups
         .iter()
         .position(|group| group.queue.is_empty())
-        .map_or(&*spec.queue, |group| spec.names_of(group).1);
-    named(state, spec, queue).ok()?;
-    let (mut new, _) = fill_in(state, spec, queue).ok()?;
+        .map_or(&*spec.queue, |group| spec.name_and_queue(group).1);
+    lookup_queue(state, spec, queue).ok()?;
+    let (mut new, _) = apply_settings(state, spec, queue).ok()?;
     new.queue.clone_from(&spec.queue);
     let has_started = match job.kind() {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => {
@@ -189,7 +199,7 @@ pub(crate) fn renewed(
         }
     }
     if job.attempt.is_some() || job.is_orphaned() {
-        keep_present_nodes(state, job, &mut new);
+        keep_current_nodes(state, job, &mut new);
         return Some(new);
     }
     let is_same = new
@@ -198,24 +208,25 @@ pub(crate) fn renewed(
         .zip(&spec.groups)
         .all(|(group, before)| group.layout == before.layout);
     let fits = |spec: &JobSpec| can_ever_fit(state, spec).is_ok();
-    // The leader has sized it with the nodes that pools may yet bring, so a size that fits no better is no reason for a change.
+    // The leader sized the job with the nodes that pools may yet add, so only a size that fits better justifies a
+    // change.
     let resized =
         with_layouts(state, &new).filter(|resized| fits(resized) && !(is_same && fits(&new)));
     Some(resized.unwrap_or(new))
 }
 
-/// An attempt runs on where it is. It takes no other node outside its queue.
-fn keep_present_nodes(state: &State, job: &Job, spec: &mut JobSpec) {
+/// Lets a running attempt keep its nodes, but take no others outside its queue.
+fn keep_current_nodes(state: &State, job: &Job, spec: &mut JobSpec) {
     for (index, group) in (0..).zip(&mut spec.groups) {
-        let places = job
+        let placements = job
             .attempt
             .iter()
             .flat_map(|attempt| &attempt.tasks)
             .map(|task| &task.placement);
         let ids = BTreeSet::from_iter(
-            places
-                .filter(|place| place.group == index)
-                .map(|place| place.node),
+            placements
+                .filter(|placement| placement.group == index)
+                .map(|placement| placement.node),
         );
         let nodes = || ids.iter().filter_map(|id| state.nodes.get(id));
         let has_labels = nodes().all(|node| {
@@ -241,110 +252,125 @@ fn keep_present_nodes(state: &State, job: &Job, spec: &mut JobSpec) {
 /// Checks every name in a job's list of queues.
 ///
 /// # Errors
-/// If one does not exist, even though another would take the job.
-pub fn check_queues(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
+/// Fails if one does not exist, even if another would accept the job.
+pub fn check_queues(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationError>> {
     spec.queues()
-        .try_for_each(|queue| named(state, spec, queue).map(drop))
+        .try_for_each(|queue| lookup_queue(state, spec, queue).map(drop))
 }
 
-/// The queue that a name means.
-fn named<'a>(state: &'a State, spec: &JobSpec, queue: &'a str) -> Result<&'a str, Vec<Fault>> {
+/// Resolves a queue name. `default` stands for the queue that is marked as the default.
+fn lookup_queue<'a>(
+    state: &'a State,
+    spec: &JobSpec,
+    queue: &'a str,
+) -> Result<&'a str, Vec<ValidationError>> {
     if queue == DEFAULT_QUEUE {
         let mut queues = state.queues.iter();
-        let usual =
-            queues.find(|(_, queue)| queue.terms.as_ref().is_some_and(|terms| terms.is_default));
-        return Ok(usual.map_or(queue, |(name, _)| name));
+        let default = queues.find(|(_, queue)| {
+            queue
+                .limits
+                .as_ref()
+                .is_some_and(|limits| limits.is_default)
+        });
+        return Ok(default.map_or(queue, |(name, _)| name));
     }
-    let must_exist = match JobKind::of(spec) {
+    let must_exist = match JobKind::from_spec(spec) {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Service => true,
-        // Their queue is their namespace unless they name one.
+        // The queue of pods is their namespace, unless they name one.
         JobKind::Pods => (spec.pods.as_ref()).is_some_and(|pods| pods.namespace != queue),
     };
     // Until an operator makes partitions, any name will do. From then on, an unknown one would give a job every node.
     if must_exist && !state.queues.contains_key(queue) && state.has_partitions() {
-        let what = format!("there is no queue `{}`", queue.escape_debug());
-        return Err(vec![Fault::new("queue", what, "`berth queues` lists them")]);
+        let message = format!("there is no queue `{}`", queue.escape_debug());
+        return Err(vec![ValidationError::new(
+            "queue",
+            message,
+            "`berth queues` lists them",
+        )]);
     }
     Ok(queue)
 }
 
-/// The request with the values of its queues, and why groups are left without nodes.
-fn fill_in(
+/// Applies the settings of queues, team and reservation to a request. Also returns the admission errors, such as a
+/// group left without nodes.
+fn apply_settings(
     state: &State,
     spec: &JobSpec,
     queue: &str,
-) -> Result<(JobSpec, Vec<Fault>), Vec<Fault>> {
+) -> Result<(JobSpec, Vec<ValidationError>), Vec<ValidationError>> {
     let mut requested = spec
         .requested
         .clone()
-        .unwrap_or_else(|| Arc::new(Requested::of(spec)));
+        .unwrap_or_else(|| Arc::new(OriginalRequest::from_spec(spec)));
     let mut spec = spec.as_submitted();
     queue.clone_into(&mut spec.queue);
-    name_components(state, &mut spec)?;
-    let (qos_priority, mut faults) = Enrolment::of(state, &spec).apply(state, &mut spec);
+    resolve_component_queues(state, &mut spec)?;
+    let (qos_priority, mut errors) = TeamAssignment::for_spec(state, &spec).apply(state, &mut spec);
     if requested.qos_priority != qos_priority {
         Arc::make_mut(&mut requested).qos_priority = qos_priority;
     }
-    let window = state
-        .windows
-        .get(spec.booked(|booking| &booking.reservation));
-    let queues =
-        Vec::from_iter((0..spec.groups.len()).map(|group| state.terms_in(spec.names_of(group).1)));
+    let reservation = state
+        .node_reservations
+        .get(spec.accounting_field(|accounting| &accounting.reservation));
+    let queues = Vec::from_iter(
+        (0..spec.groups.len()).map(|group| state.queue_limits(spec.name_and_queue(group).1)),
+    );
     if requested.default_time {
-        spec.time_limit_ms = default_time_of(state, &spec);
+        spec.time_limit_ms = default_time_limit_ms(state, &spec);
     }
     for (group, queue) in spec.groups.iter_mut().zip(queues) {
-        let fault = window
-            .and_then(|window| {
-                keep_to(
+        let error = reservation
+            .and_then(|reservation| {
+                restrict_nodes(
                     group,
-                    &window.nodes,
-                    format_args!("reservation `{}`", window.name),
+                    &reservation.nodes,
+                    format_args!("reservation `{}`", reservation.name),
                 )
             })
-            .or(queue.and_then(|(name, terms)| take_over(group, name, terms)));
-        group.needs.outside_queue = fault.is_some();
-        faults.extend(fault);
+            .or(queue.and_then(|(name, limits)| apply_queue_settings(group, name, limits)));
+        group.needs.outside_queue = error.is_some();
+        errors.extend(error);
     }
     if let Some(signal) = spec.tasks.signal.filter(|_| spec.batch.is_some()) {
         let before_ms = signal
             .before_ms
             .min(spec.time_limit_ms.saturating_sub(EARLIEST_SIGNAL_MS));
-        spec.tasks.signal = (before_ms > 0).then_some(LimitSignal {
+        spec.tasks.signal = (before_ms > 0).then_some(TimeLimitSignal {
             before_ms,
             ..signal
         });
     }
     spec.requested = Some(requested);
-    Ok((spec, faults))
+    Ok((spec, errors))
 }
 
-/// Each component of a script has its own queue. The job is accounted where its GPUs are, so that it bypasses no quota.
-fn name_components(state: &State, spec: &mut JobSpec) -> Result<(), Vec<Fault>> {
-    let mut with_gpus: Option<String> = None;
+/// Resolves the queue of each component of a script. The job is accounted where its GPUs are, so that it bypasses no
+/// quota.
+fn resolve_component_queues(state: &State, spec: &mut JobSpec) -> Result<(), Vec<ValidationError>> {
+    let mut gpu_queue: Option<String> = None;
     for index in 0..spec.components_mut().len().min(spec.groups.len()) {
         let (queue, group) = (
-            named(state, spec, spec.names_of(index).1)?.to_owned(),
+            lookup_queue(state, spec, spec.name_and_queue(index).1)?.to_owned(),
             &spec.groups[index],
         );
         let layout = group.layout.as_deref();
         if group.resources.milligpu > 0
-            || layout.is_some_and(|layout| layout.whole_nodes || layout.share(1).gpus > 0)
+            || layout.is_some_and(|layout| layout.whole_nodes || layout.node_share(1).gpus > 0)
         {
-            let first = with_gpus.get_or_insert_with(|| queue.clone());
+            let first = gpu_queue.get_or_insert_with(|| queue.clone());
             if *first != queue {
-                let what =
+                let message =
                     format!("components have GPUs or whole nodes in `{first}` and in `{queue}`");
-                return Err(vec![Fault::new(
+                return Err(vec![ValidationError::new(
                     "queue",
-                    what,
+                    message,
                     "ask for those in one queue",
                 )]);
             }
         }
         spec.components_mut()[index].queue = queue;
     }
-    if let Some(queue) = with_gpus {
+    if let Some(queue) = gpu_queue {
         spec.queue = queue;
     }
     Ok(())
@@ -352,31 +378,32 @@ fn name_components(state: &State, spec: &mut JobSpec) -> Result<(), Vec<Fault>> 
 
 /// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows. A service is meant to run
 /// until it is cancelled, so only maximums apply to it.
-fn default_time_of(state: &State, spec: &JobSpec) -> u64 {
-    let takes_default = match JobKind::of(spec) {
+fn default_time_limit_ms(state: &State, spec: &JobSpec) -> u64 {
+    let takes_default = match JobKind::from_spec(spec) {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
         JobKind::Service => state.cluster_version < crate::command::RELEASE_0_5,
     };
-    let queues = (0..spec.groups.len()).filter_map(|group| state.terms_in(spec.names_of(group).1));
-    let of_queue = (state.terms_of(spec).into_iter().chain(queues))
-        .map(|(_, terms)| {
+    let queues =
+        (0..spec.groups.len()).filter_map(|group| state.queue_limits(spec.name_and_queue(group).1));
+    let queue_ms = (state.limits_for(spec).into_iter().chain(queues))
+        .map(|(_, limits)| {
             if takes_default {
-                default_time_ms(terms)
+                default_time_ms(limits)
             } else {
-                terms.time_limit_ms
+                limits.time_limit_ms
             }
         })
         .find(|ms| *ms > 0);
-    let longest = state.longest_time(spec).map(|(_, ms)| ms);
-    of_queue.into_iter().chain(longest).min().unwrap_or(0)
+    let max_ms = state.max_time_limit(spec).map(|(_, ms)| ms);
+    queue_ms.into_iter().chain(max_ms).min().unwrap_or(0)
 }
 
-/// True if a job has what today's teams and QOS give it.
+/// True if a spec reflects the current settings of teams and QOS.
 pub(crate) fn is_current(state: &State, spec: &JobSpec) -> bool {
     let has_default_time = (spec.requested.as_ref())
         .map_or(spec.time_limit_ms == 0, |requested| requested.default_time);
-    Enrolment::of(state, spec).matches(spec)
-        && (!has_default_time || spec.time_limit_ms == default_time_of(state, spec))
+    TeamAssignment::for_spec(state, spec).matches(spec)
+        && (!has_default_time || spec.time_limit_ms == default_time_limit_ms(state, spec))
 }
 
 /// True if a resolved job has taken nothing from a queue or a reservation, and is [current](is_current). In a queue that gives its jobs
@@ -394,100 +421,113 @@ pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
     });
     is_plain
         && spec.batch.is_none()
-        && spec.booked(|booking| &booking.reservation).is_empty()
+        && spec
+            .accounting_field(|accounting| &accounting.reservation)
+            .is_empty()
         && is_current(state, spec)
 }
 
-fn default_time_ms(terms: &QueueTerms) -> u64 {
-    Some(terms.default_time_ms)
+fn default_time_ms(limits: &QueueLimits) -> u64 {
+    Some(limits.default_time_ms)
         .filter(|ms| *ms > 0)
-        .unwrap_or(terms.time_limit_ms)
+        .unwrap_or(limits.time_limit_ms)
 }
 
-/// True if jobs take over the same from both.
-pub(crate) fn resolves_alike(one: &QueueTerms, other: &QueueTerms) -> bool {
-    (&one.nodes, &one.node_labels, one.mem_per_cpu_bytes)
-        == (&other.nodes, &other.node_labels, other.mem_per_cpu_bytes)
-        && (one.cpus_per_gpu, one.mem_per_gpu_bytes)
-            == (other.cpus_per_gpu, other.mem_per_gpu_bytes)
-        && default_time_ms(one) == default_time_ms(other)
+/// True if jobs inherit the same values from both sets of limits.
+pub(crate) fn resolves_alike(left: &QueueLimits, right: &QueueLimits) -> bool {
+    (&left.nodes, &left.node_labels, left.mem_per_cpu_bytes)
+        == (&right.nodes, &right.node_labels, right.mem_per_cpu_bytes)
+        && (left.cpus_per_gpu, left.mem_per_gpu_bytes)
+            == (right.cpus_per_gpu, right.mem_per_gpu_bytes)
+        && default_time_ms(left) == default_time_ms(right)
 }
 
-fn take_over(group: &mut GroupSpec, name: &str, terms: &QueueTerms) -> Option<Fault> {
+fn apply_queue_settings(
+    group: &mut GroupSpec,
+    name: &str,
+    limits: &QueueLimits,
+) -> Option<ValidationError> {
     if let Some(layout) = &mut group.layout {
-        let has_gpus = layout.share(1).gpus > 0;
-        if has_gpus && terms.cpus_per_gpu > 0 && !layout.names_cpus() {
-            Arc::make_mut(layout).cpus_per_gpu = terms.cpus_per_gpu;
+        let has_gpus = layout.node_share(1).gpus > 0;
+        if has_gpus && limits.cpus_per_gpu > 0 && !layout.specifies_cpus() {
+            Arc::make_mut(layout).cpus_per_gpu = limits.cpus_per_gpu;
         }
-        match has_gpus && terms.mem_per_gpu_bytes > 0 {
-            _ if layout.names_memory() => {}
-            true => Arc::make_mut(layout).mem_per_gpu_bytes = terms.mem_per_gpu_bytes,
-            false => Arc::make_mut(layout).mem_per_cpu_bytes = terms.mem_per_cpu_bytes,
+        match has_gpus && limits.mem_per_gpu_bytes > 0 {
+            _ if layout.specifies_memory() => {}
+            true => Arc::make_mut(layout).mem_per_gpu_bytes = limits.mem_per_gpu_bytes,
+            false => Arc::make_mut(layout).mem_per_cpu_bytes = limits.mem_per_cpu_bytes,
         }
     }
-    for (label, value) in &terms.node_labels {
+    for (label, value) in &limits.node_labels {
         if group
             .node_labels
             .entry(label.clone())
             .or_insert_with(|| value.clone())
             != value
         {
-            let what = format!("the nodes of queue `{name}` have {label}={value}");
-            return Some(Fault::new(
+            let message = format!("the nodes of queue `{name}` have {label}={value}");
+            return Some(ValidationError::new(
                 "node_labels",
-                what,
+                message,
                 "drop that label, or name another queue",
             ));
         }
     }
-    keep_to(group, &terms.nodes, format_args!("queue `{name}`"))
+    restrict_nodes(group, &limits.nodes, format_args!("queue `{name}`"))
 }
 
-/// Leaves a group only those of its nodes that are among these, unless there are none.
-fn keep_to(group: &mut GroupSpec, nodes: &[String], whose: Arguments<'_>) -> Option<Fault> {
+/// Restricts a group to `nodes`, unless that list is empty. Returns an error if none of the group's nodes would remain.
+fn restrict_nodes(
+    group: &mut GroupSpec,
+    nodes: &[String],
+    owner: Arguments<'_>,
+) -> Option<ValidationError> {
     if group.nodes.is_empty() {
         group.nodes = nodes.to_vec();
     } else if group.nodes.iter().any(|name| nodes.contains(name)) {
         group.nodes.retain(|name| nodes.contains(name));
     } else if !nodes.is_empty() {
-        return Some(Fault::new(
+        return Some(ValidationError::new(
             "nodes",
-            format!("none of them belongs to {whose}"),
+            format!("none of them belongs to {owner}"),
             "name others, or none",
         ));
     }
     None
 }
 
-fn reservation_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
-    let name = Some(spec.booked(|booking| &booking.reservation)).filter(|name| !name.is_empty())?;
-    let what = match state
-        .windows
+fn reservation_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
+    let name = Some(spec.accounting_field(|accounting| &accounting.reservation))
+        .filter(|name| !name.is_empty())?;
+    let message = match state
+        .node_reservations
         .get(name)
-        .filter(|window| window.until_ms > state.time_ms)
+        .filter(|reservation| reservation.until_ms > state.time_ms)
     {
         None => "does not exist",
-        Some(window) if window.admits(spec, &state.teams.names_above(spec)) => return None,
+        Some(reservation) if reservation.admits(spec, &state.teams.lineage_names(spec)) => {
+            return None;
+        }
         Some(_) => "is for other users and accounts",
     };
-    Some(Fault::new(
+    Some(ValidationError::new(
         "reservation",
-        format!("`{}` {what}", name.escape_debug()),
+        format!("`{}` {message}", name.escape_debug()),
         "see `berth reservations`",
     ))
 }
 
-/// For a job that is larger than all that its user, team or QOS may have.
-pub fn user_limit_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
-    if let Some(fault) = admission::size_fault(state, spec) {
-        return Some(fault);
+/// Reports a job that alone exceeds a limit of its user, team or QOS.
+pub fn user_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
+    if let Some(error) = admission::size_error(state, spec) {
+        return Some(error);
     }
-    let (name, terms) = state.terms_of(spec)?;
+    let (name, limits) = state.limits_for(spec)?;
     (1..spec.min_milligpu())
-        .contains(&terms.user_limit_milligpu)
+        .contains(&limits.user_limit_milligpu)
         .then(|| {
-            let most = crate::query::shortage::gpus_of(terms.user_limit_milligpu);
-            let what = format!("queue `{name}` gives one user at most {most}");
-            Fault::new("queue", what, "ask for fewer, or see `berth queues`")
+            let limit = crate::query::shortage::format_gpus(limits.user_limit_milligpu);
+            let message = format!("queue `{name}` gives one user at most {limit}");
+            ValidationError::new("queue", message, "ask for fewer, or see `berth queues`")
         })
 }

@@ -1,11 +1,12 @@
-//! Scripts and environments, stored once however many jobs have them.
+//! Deduplicated storage for batch scripts and their environments.
 //!
-//! A parcel is a list of sealed pieces: the script, and groups of variables. Equal pieces of one user are sealed to equal bytes. A job
-//! keeps their hashes, and so does the log once many jobs have them. Parcels of releases up to 0.3.0 are one opaque value.
+//! A payload is a list of sealed chunks: the script, and groups of variables. Equal chunks of one user are sealed to
+//! equal bytes. A job keeps only their hashes, and so does the log once many jobs share them. Payloads of releases up
+//! to 0.3.0 are one opaque value.
 
 use std::sync::Arc;
 
-use berth_codec::Layout;
+use berth_codec::RecordLayout;
 use berth_types::SecretValue;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -13,120 +14,131 @@ use serde::{Deserialize, Serialize};
 use crate::codec::short_hash;
 use crate::records::persistent;
 
-/// The first byte of a parcel that is in pieces.
-const IN_PIECES: u8 = 2;
-/// The log names a piece by its hash once so many jobs have it: they are unlikely to all end before the entry is applied.
-const COMMON: u32 = 32;
+/// The first byte of a chunked payload.
+const CHUNKED_FORMAT: u8 = 2;
+/// The log refers to a chunk by hash once this many jobs share it: they are unlikely to all end before the entry is
+/// applied.
+const MIN_JOBS_FOR_HASH: u32 = 32;
 
 #[derive(Serialize, Deserialize)]
-enum Piece {
+enum PayloadChunk {
     Whole(Arc<SecretValue>),
     Stored(u128),
 }
 
-fn encode(pieces: impl Iterator<Item = Piece>) -> SecretValue {
-    let bytes = berth_codec::extend(Layout::Growing, &Vec::from_iter(pieces), vec![IN_PIECES]);
-    // A copy, because allocators shrink in place and keep the rest.
+fn encode(chunks: impl Iterator<Item = PayloadChunk>) -> SecretValue {
+    let bytes = berth_codec::extend(
+        RecordLayout::Growing,
+        &Vec::from_iter(chunks),
+        vec![CHUNKED_FORMAT],
+    );
+    // Copy the bytes, because allocators shrink in place and keep the spare capacity.
     SecretValue(bytes[..].into())
 }
 
-fn decode(parcel: &SecretValue) -> Option<Vec<Piece>> {
+fn decode(payload: &SecretValue) -> Option<Vec<PayloadChunk>> {
     Some(
-        berth_codec::take(Layout::Growing, parcel.0.strip_prefix(&[IN_PIECES])?)
-            .ok()?
-            .0,
+        berth_codec::take_from_slice(
+            RecordLayout::Growing,
+            payload.0.strip_prefix(&[CHUNKED_FORMAT])?,
+        )
+        .ok()?
+        .0,
     )
 }
 
-fn map(parcel: &SecretValue, change: impl FnMut(Piece) -> Piece) -> SecretValue {
-    decode(parcel).map_or_else(
-        || parcel.clone(),
-        |pieces| encode(pieces.into_iter().map(change)),
+fn map_chunks(
+    payload: &SecretValue,
+    change: impl FnMut(PayloadChunk) -> PayloadChunk,
+) -> SecretValue {
+    decode(payload).map_or_else(
+        || payload.clone(),
+        |chunks| encode(chunks.into_iter().map(change)),
     )
 }
 
-/// The pieces that a parcel names by their hashes.
-pub(crate) fn hashes(parcel: &SecretValue) -> impl Iterator<Item = u128> {
-    decode(parcel)
+/// Returns the hashes by which a payload refers to stored chunks.
+pub(crate) fn hashes(payload: &SecretValue) -> impl Iterator<Item = u128> {
+    decode(payload)
         .into_iter()
         .flatten()
-        .filter_map(|piece| match piece {
-            Piece::Stored(hash) => Some(hash),
-            Piece::Whole(_) => None,
+        .filter_map(|chunk| match chunk {
+            PayloadChunk::Stored(hash) => Some(hash),
+            PayloadChunk::Whole(_) => None,
         })
 }
 
-/// A parcel of these pieces.
-pub fn join(pieces: Vec<SecretValue>) -> SecretValue {
+/// Builds a payload from sealed chunks.
+pub fn join(chunks: Vec<SecretValue>) -> SecretValue {
     encode(
-        pieces
+        chunks
             .into_iter()
-            .map(|piece| Piece::Whole(Arc::new(piece))),
+            .map(|chunk| PayloadChunk::Whole(Arc::new(chunk))),
     )
 }
 
-/// Undoes [`join`]; `None` for any other parcel.
-pub fn split(parcel: &SecretValue) -> Option<Vec<Arc<SecretValue>>> {
-    let whole = |piece| match piece {
-        Piece::Whole(bytes) => Some(bytes),
-        Piece::Stored(_) => None,
+/// Undoes [`join`]; `None` for any other payload.
+pub fn split(payload: &SecretValue) -> Option<Vec<Arc<SecretValue>>> {
+    let inline_bytes = |chunk| match chunk {
+        PayloadChunk::Whole(bytes) => Some(bytes),
+        PayloadChunk::Stored(_) => None,
     };
-    decode(parcel)?.into_iter().map(whole).collect()
+    decode(payload)?.into_iter().map(inline_bytes).collect()
 }
 
-/// The pieces of all unfinished jobs.
+/// The script chunks of all unfinished jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Pieces {
-    /// With the number of jobs that have each.
+pub struct ScriptChunks {
+    /// Each chunk with the number of jobs that refer to it.
     #[serde(with = "persistent::map")]
     pub(crate) by_hash: OrdMap<u128, (u32, Arc<SecretValue>)>,
 }
 
-impl Pieces {
-    /// A parcel for the log, without the pieces that many jobs have.
-    pub fn abridged(&self, parcel: &SecretValue) -> SecretValue {
-        map(parcel, |piece| {
-            let Piece::Whole(bytes) = &piece else {
-                return piece;
+impl ScriptChunks {
+    /// Returns a payload for the log, with widely shared chunks replaced by their hashes.
+    pub fn abridged(&self, payload: &SecretValue) -> SecretValue {
+        map_chunks(payload, |chunk| {
+            let PayloadChunk::Whole(bytes) = &chunk else {
+                return chunk;
             };
             let hash = short_hash(&bytes.0);
             match self.by_hash.get(&hash) {
-                Some((COMMON.., _)) => Piece::Stored(hash),
-                _ => piece,
+                Some((MIN_JOBS_FOR_HASH.., _)) => PayloadChunk::Stored(hash),
+                _ => chunk,
             }
         })
     }
 
-    /// A parcel with all its pieces.
-    pub fn whole(&self, parcel: &SecretValue) -> SecretValue {
-        map(parcel, |piece| match piece {
-            Piece::Stored(hash) => self
+    /// Returns a payload with its hashes replaced by the stored chunks.
+    pub fn expanded(&self, payload: &SecretValue) -> SecretValue {
+        map_chunks(payload, |chunk| match chunk {
+            PayloadChunk::Stored(hash) => self
                 .by_hash
                 .get(&hash)
-                .map_or(piece, |(_, bytes)| Piece::Whole(Arc::clone(bytes))),
-            Piece::Whole(_) => piece,
+                .map_or(chunk, |(_, bytes)| PayloadChunk::Whole(Arc::clone(bytes))),
+            PayloadChunk::Whole(_) => chunk,
         })
     }
 
-    pub(crate) fn has_all(&self, parcel: &SecretValue) -> bool {
-        hashes(parcel).all(|hash| self.by_hash.contains_key(&hash))
+    pub(crate) fn has_all(&self, payload: &SecretValue) -> bool {
+        hashes(payload).all(|hash| self.by_hash.contains_key(&hash))
     }
 
-    /// Takes the pieces of a job's parcel, and returns what the job keeps.
-    pub(crate) fn store(&mut self, parcel: &SecretValue) -> Arc<SecretValue> {
-        Arc::new(map(parcel, |piece| {
-            let (hash, bytes) = match piece {
-                Piece::Whole(bytes) => (short_hash(&bytes.0), bytes),
-                Piece::Stored(hash) => (hash, Arc::default()),
+    /// Stores the chunks of a job's payload, and returns the payload of hashes that the job keeps.
+    pub(crate) fn store(&mut self, payload: &SecretValue) -> Arc<SecretValue> {
+        Arc::new(map_chunks(payload, |chunk| {
+            let (hash, bytes) = match chunk {
+                PayloadChunk::Whole(bytes) => (short_hash(&bytes.0), bytes),
+                PayloadChunk::Stored(hash) => (hash, Arc::default()),
             };
             self.by_hash.entry(hash).or_insert((0, bytes)).0 += 1;
-            Piece::Stored(hash)
+            PayloadChunk::Stored(hash)
         }))
     }
 
     /// Undoes [`store`](Self::store).
-    pub(crate) fn release(&mut self, parcel: Option<&SecretValue>) {
-        for hash in parcel.into_iter().flat_map(hashes) {
+    pub(crate) fn release(&mut self, payload: Option<&SecretValue>) {
+        for hash in payload.into_iter().flat_map(hashes) {
             match self.by_hash.get_mut(&hash) {
                 Some((jobs @ 2.., _)) => *jobs -= 1,
                 _ => _ = self.by_hash.remove(&hash),

@@ -1,7 +1,7 @@
-//! Teams and QOS: who may submit to them, what their jobs hold, and what those may still take.
+//! Teams and QOS: membership, allocations and limits.
 //!
-//! `admission` gives a job its team. `charges` keeps the sums, `limits` holds them against the configuration, and `tree` is that
-//! configuration with all inheritance worked out. Nothing is counted while nothing of it is configured.
+//! `admission` assigns a job its team. `charges` maintains the totals, `limits` checks them against the configuration,
+//! and `tree` is that configuration with inheritance resolved. Nothing is counted unless some of this is configured.
 
 pub(crate) mod admission;
 mod charges;
@@ -18,43 +18,43 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
-use crate::ledger::Periods;
+use crate::ledger::UsageHistory;
 use crate::records::persistent;
-pub use charges::{Charge, TeamRecord};
-pub use limits::{Excess, Scope, TeamRoom};
-pub use totals::Allocated;
-pub use tree::{TeamNode, Tree};
+pub use charges::{JobCharge, TeamRecord};
+pub use limits::{LimitExcess, LimitScope, TeamCapacity};
+pub use totals::ResourceTotals;
+pub use tree::{TeamNode, TeamTree};
 
-/// The configuration, and the usage under it.
+/// The configuration of teams and QOS, and the usage under it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Teams {
+pub struct TeamAccounting {
     /// Grows with each change of queues, teams or QOS.
     pub revision: u64,
-    /// Without the queues, which are in [`State::queues`].
+    /// The site configuration without the queues, which are in [`State::queues`].
     pub config: Arc<SiteConfig>,
-    /// By [`TeamId`]; empty where a number is free.
+    /// Team names by [`TeamId`]; empty for an unused id.
     pub(crate) names: Arc<Vec<String>>,
-    /// Of the jobs that hold something, or count against a limit of unfinished jobs.
+    /// The charges of jobs that have an allocation, or count against a limit of unfinished jobs.
     #[serde(with = "persistent::map")]
-    pub charges: OrdMap<JobId, Arc<Charge>>,
-    /// Each with the teams below it. That of the root has only the jobs without a team.
+    pub charges: OrdMap<JobId, Arc<JobCharge>>,
+    /// The totals of each team, including its descendants. The root's record has only the jobs without a team.
     #[serde(with = "persistent::map")]
     pub(crate) records: OrdMap<TeamId, Arc<TeamRecord>>,
-    /// Of the other scopes that have limits.
+    /// The totals of the other scopes that have limits.
     #[serde(with = "persistent::map")]
-    pub(crate) sums: OrdMap<Scope, Arc<Allocated>>,
+    pub(crate) sums: OrdMap<LimitScope, Arc<ResourceTotals>>,
     /// Allocated time up to each job's last change.
-    pub periods: Periods,
+    pub periods: UsageHistory,
     /// Derived from `config`, `names` and the queues.
     #[serde(skip)]
-    pub tree: Arc<Tree>,
+    pub tree: Arc<TeamTree>,
     /// Jobs whose charges are out of date. Empty between entries.
     #[serde(skip)]
-    due: BTreeSet<JobId>,
+    dirty: BTreeSet<JobId>,
 }
 
-impl Teams {
-    /// True if teams, QOS, or queue settings of their kind exist.
+impl TeamAccounting {
+    /// True if any team or QOS exists, or a queue has a tier, a preemption setting or a per-job limit.
     pub fn is_active(&self) -> bool {
         self.tree.is_active
     }
@@ -69,47 +69,46 @@ impl Teams {
         self.config.qos.get(spec.qos())
     }
 
-    /// The names of a job's team and of those above it.
-    pub fn names_above(&self, spec: &JobSpec) -> Vec<&str> {
+    /// Returns the names of a job's team and its ancestors.
+    pub fn lineage_names(&self, spec: &JobSpec) -> Vec<&str> {
         let lineage = self.tree.lineage(spec.team());
         lineage.map(|team| team.name.as_str()).collect()
     }
 }
 
-/// A queue and a team. Priorities and the guarantees of order hold between the jobs of one lane.
-pub type LaneKey<'a> = (&'a str, TeamId);
+/// A queue and a team. Priorities and ordering guarantees hold between the jobs of one team queue.
+pub type TeamQueueKey<'a> = (&'a str, TeamId);
 
 impl State {
-    /// The lane of a job.
-    pub fn lane_of(&self, spec: &JobSpec) -> LaneKey<'_> {
+    pub fn team_queue_of(&self, spec: &JobSpec) -> TeamQueueKey<'_> {
         (self.queue_name(spec), spec.team())
     }
 
-    /// A job's queue tier and QOS priority, which count between lanes.
-    pub fn class_of(&self, spec: &JobSpec) -> (i32, i32) {
-        let tier = self.terms_of(spec).map_or(0, |(_, terms)| terms.tier);
+    /// Returns a job's queue tier and QOS priority, which order jobs across team queues.
+    pub fn priority_class(&self, spec: &JobSpec) -> (i32, i32) {
+        let tier = self.limits_for(spec).map_or(0, |(_, limits)| limits.tier);
         (tier, spec.qos_priority())
     }
 
-    /// What a job's QOS, or else its queue, says of preemption.
+    /// Returns the `preemptible` setting of a job's QOS, or else of its queue.
     pub fn is_preemptible(&self, spec: &JobSpec) -> Option<bool> {
         if !self.teams.tree.has_preemption {
             return None;
         }
         let by_qos = self.teams.qos_of(spec).and_then(|qos| qos.preemptible);
-        by_qos.or_else(|| self.terms_of(spec)?.1.preemptible)
+        by_qos.or_else(|| self.limits_for(spec)?.1.preemptible)
     }
 
     /// True if `victim` is preemptible, and `job` is of a class that may preempt it.
     pub fn yields_to_class(&self, victim: &JobSpec, job: &JobSpec) -> bool {
         self.is_preemptible(victim) == Some(true)
-            && self.class_of(job) > self.class_of(victim)
+            && self.priority_class(job) > self.priority_class(victim)
             && self.teams.qos_of(victim).is_none_or(|qos| {
                 qos.preempted_by.is_empty() || qos.preempted_by.iter().any(|name| name == job.qos())
             })
     }
 
     pub(crate) fn derive_tree(&mut self) {
-        self.teams.tree = Arc::new(Tree::of(self));
+        self.teams.tree = Arc::new(TeamTree::build(self));
     }
 }

@@ -1,18 +1,18 @@
-//! A backup over real gRPC, and a new cluster out of it.
+//! Tests of taking a backup over gRPC, and restoring a new cluster from it.
 
 use std::path::{Path, PathBuf};
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    Running, configs, finished, free_ports, job, ok, one_master, spec, submit, within,
+    RunningMaster, configs, free_ports, job, ok, one_master, spec, submit, wait_until_finished,
+    with_deadline,
 };
 use berth_proto::v1;
-use berth_raft_store::Backend;
-use berth_scheduler::restore::{Restore, RestoreError, restore};
+use berth_raft_store::StoreBackend;
+use berth_scheduler::restore::{RestoreError, RestoreOptions, restore};
 use berth_types::{JobState, MasterId};
 
-/// Saves a backup into `dir`.
-async fn save(master: &Running, dir: &Path) -> PathBuf {
+async fn save_backup(master: &RunningMaster, dir: &Path) -> PathBuf {
     let mut chunks = ok(master.cluster().snapshot(v1::SnapshotRequest {})).await;
     let (mut data, mut total) = (Vec::new(), 0);
     while let Some(chunk) = chunks.message().await.expect("no failure") {
@@ -27,41 +27,41 @@ async fn save(master: &Running, dir: &Path) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_becomes_a_new_cluster() {
-    within(async {
+async fn backup_restores_to_a_new_cluster() {
+    with_deadline(async {
         let (dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let agent = FakeAgent::connect(master.channel(), &node("n1", 2))
             .await
             .expect("registered");
-        let agent = tokio::spawn(agent.obey());
+        let agent = tokio::spawn(agent.run());
         let done = submit(&mut jobs, 1, &spec("done", 1000)).await;
-        finished(&mut jobs, done).await;
+        wait_until_finished(&mut jobs, done).await;
         agent.abort();
         for n in 10..110 {
             submit(&mut jobs, n, &spec("waits", 2000)).await;
         }
-        let backup = save(&master, dir.path()).await;
+        let backup = save_backup(&master, dir.path()).await;
         drop(jobs);
         master.stop().await;
 
         let mut config = configs(dir.path(), &free_ports(1)).remove(0);
         (config.id, config.masters[0].0) = (MasterId(7), MasterId(7));
         config.data_dir = dir.path().join("restored");
-        let plan = Restore {
+        let options = RestoreOptions {
             backup,
             data_dir: config.data_dir.clone(),
             id: MasterId(7),
             masters: config.masters.clone(),
-            backend: Backend::Sled,
+            backend: StoreBackend::Sled,
             bump: 500,
         };
-        let restored = restore(&plan).expect("restored");
+        let restored = restore(&options).expect("restored");
         assert_eq!((restored.jobs, restored.finished), (100, 1));
-        let again = restore(&plan);
+        let again = restore(&options);
         assert!(matches!(again, Err(RestoreError::NotEmpty { .. })));
 
-        let master = Running::start(&config).await;
+        let master = RunningMaster::start(&config).await;
         let mut jobs = master.jobs();
         assert_eq!(job(&mut jobs, done).await.state, JobState::Completed);
         let status = ok(master.cluster().status(v1::StatusRequest {})).await;
@@ -75,22 +75,22 @@ async fn a_backup_becomes_a_new_cluster() {
 }
 
 #[test]
-fn a_damaged_backup_makes_nothing() {
+fn damaged_backup_creates_no_directory() {
     let dir = tempfile::tempdir().expect("a directory");
     let backup = dir.path().join("backup");
     std::fs::write(&backup, b"brthbkp1 but no more").expect("written");
-    let plan = Restore {
+    let options = RestoreOptions {
         backup,
         data_dir: dir.path().join("m1"),
         id: MasterId(1),
         masters: configs(dir.path(), &free_ports(1)).remove(0).masters,
-        backend: Backend::Redb,
+        backend: StoreBackend::Redb,
         bump: 500,
     };
-    assert!(matches!(restore(&plan), Err(RestoreError::Store(_))));
-    assert!(!plan.data_dir.exists() && !dir.path().join("m1.restoring").exists());
-    let (id, none) = (MasterId(2), plan.clone());
-    let not_listed = Restore { id, ..none };
+    assert!(matches!(restore(&options), Err(RestoreError::Store(_))));
+    assert!(!options.data_dir.exists() && !dir.path().join("m1.restoring").exists());
+    let (id, base) = (MasterId(2), options.clone());
+    let not_listed = RestoreOptions { id, ..base };
     assert!(matches!(
         restore(&not_listed),
         Err(RestoreError::Masters(_))
@@ -98,23 +98,23 @@ fn a_damaged_backup_makes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_may_end_meanwhile() {
-    within(async {
+async fn backup_succeeds_while_jobs_finish() {
+    with_deadline(async {
         let (dir, master) = one_master().await;
         let agent = FakeAgent::connect(master.channel(), &node("n1", 2))
             .await
             .expect("registered");
-        let agent = tokio::spawn(agent.obey());
+        let agent = tokio::spawn(agent.run());
         let mut jobs = master.jobs();
-        let ending = tokio::spawn(async move {
+        let submitter = tokio::spawn(async move {
             for n in 1.. {
                 submit(&mut jobs, n, &spec("done", 1000)).await;
             }
         });
         for _ in 0..20 {
-            save(&master, dir.path()).await;
+            save_backup(&master, dir.path()).await;
         }
-        ending.abort();
+        submitter.abort();
         agent.abort();
     })
     .await;

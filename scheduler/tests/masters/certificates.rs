@@ -1,19 +1,19 @@
-//! Joining, owning, renewing and revoking, over real connections.
+//! Tests of joining, job ownership, and certificate renewal and revocation, over real TLS connections.
 
-use crate::support::tls::{Secured, dialler};
-use crate::support::{error, job, ok, spec, submission, submit, within};
+use crate::support::tls::{TlsCluster, dialler};
+use crate::support::{expect_error, job, ok, spec, submission, submit, with_deadline};
 use berth_proto::v1;
 use berth_proto::v1::agents_client::AgentsClient;
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::security_client::SecurityClient;
-use berth_tls::{Dialler, Names, TlsError, lifetime_ms, now_ms};
-use berth_types::{ErrorKind, Role};
+use berth_tls::{Dialler, NamePattern, TlsError, lifetime_ms, now_ms};
+use berth_types::{AccessRole, ErrorKind};
 use tonic::transport::Channel;
 
-async fn create(
+async fn create_token(
     security: &mut SecurityClient<Channel>,
-    role: Role,
+    role: AccessRole,
     name: &str,
     uses: u32,
 ) -> String {
@@ -33,58 +33,66 @@ fn reason(error: TlsError) -> String {
     }
 }
 
-/// Joins at a master.
+/// Joins through the master at index `master`, and stores the certificate under `dir_name`.
 async fn join(
-    cluster: &Secured,
-    at: usize,
+    cluster: &TlsCluster,
+    master: usize,
     token: &str,
     name: &str,
-    as_: &str,
+    dir_name: &str,
 ) -> Result<Dialler, TlsError> {
-    let place = cluster.place(as_);
-    berth_tls::join(&cluster.masters[at].address, token, name, &place).await?;
-    Ok(dialler(&place))
+    let tls_dir = cluster.identity_dir(dir_name);
+    berth_tls::join(&cluster.masters[master].address, token, name, &tls_dir).await?;
+    Ok(dialler(&tls_dir))
 }
 
-fn security(cluster: &Secured, dialler: &Dialler) -> SecurityClient<Channel> {
+fn security(cluster: &TlsCluster, dialler: &Dialler) -> SecurityClient<Channel> {
     SecurityClient::new(cluster.channel(dialler, 0))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_lets_in_whom_it_names_as_often_as_it_may() {
-    let cluster = within(Secured::start(1)).await;
-    let admin = cluster.issue(Role::Admin, "root");
+async fn token_admits_only_matching_names_up_to_its_use_count() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
+    let admin = cluster.issue(AccessRole::Admin, "root");
     let mut security = security(&cluster, &admin);
-    let token = create(&mut security, Role::Node, "gpu-*", 2).await;
-    let one = within(join(&cluster, 0, &token, "gpu-1", "gpu-1"))
+    let token = create_token(&mut security, AccessRole::Node, "gpu-*", 2).await;
+    let first = with_deadline(join(&cluster, 0, &token, "gpu-1", "gpu-1"))
         .await
         .unwrap();
     assert_eq!(
-        one.leaf().map(|l| l.identity.to_string()),
+        first.leaf().map(|leaf| leaf.identity.to_string()),
         Some("node gpu-1".into())
     );
-    let taken = within(join(&cluster, 0, &token, "gpu-1", "thief")).await;
+    let taken = with_deadline(join(&cluster, 0, &token, "gpu-1", "thief")).await;
     assert_eq!(reason(taken.unwrap_err()), "IDENTITY_TAKEN");
-    within(join(&cluster, 0, &token, "gpu-2", "gpu-2"))
+    with_deadline(join(&cluster, 0, &token, "gpu-2", "gpu-2"))
         .await
         .unwrap();
-    let third = within(join(&cluster, 0, &token, "gpu-3", "gpu-3")).await;
+    let third = with_deadline(join(&cluster, 0, &token, "gpu-3", "gpu-3")).await;
     assert_eq!(reason(third.unwrap_err()), "TOKEN_USED");
-    let other_name = within(join(&cluster, 0, &token, "cpu-1", "cpu-1")).await;
+    let other_name = with_deadline(join(&cluster, 0, &token, "cpu-1", "cpu-1")).await;
     assert!(
         matches!(other_name, Err(TlsError::Token(_))),
         "{other_name:?}"
     );
 
-    let late = cluster
-        .authority
-        .token(Role::Node, Names::Exactly("x".into()), 1, now_ms() - 1);
-    let late = within(join(&cluster, 0, &late.unwrap(), "", "x")).await;
-    assert_eq!(reason(late.unwrap_err()), "TOKEN_INVALID");
-    // A token of another cluster trusts another authority, so nothing is said to this one.
-    let other = berth_tls::Authority::generate(now_ms()).unwrap();
-    let foreign = other.token(Role::Node, Names::Exactly("x".into()), 1, now_ms() + 60_000);
-    let foreign = within(join(&cluster, 0, &foreign.unwrap(), "", "x")).await;
+    let expired = cluster.authority.issue_token(
+        AccessRole::Node,
+        NamePattern::Exactly("x".into()),
+        1,
+        now_ms() - 1,
+    );
+    let expired = with_deadline(join(&cluster, 0, &expired.unwrap(), "", "x")).await;
+    assert_eq!(reason(expired.unwrap_err()), "TOKEN_INVALID");
+    // Another cluster's token pins another CA, so it is never sent to this master.
+    let other = berth_tls::CertAuthority::generate(now_ms()).unwrap();
+    let foreign = other.issue_token(
+        AccessRole::Node,
+        NamePattern::Exactly("x".into()),
+        1,
+        now_ms() + 60_000,
+    );
+    let foreign = with_deadline(join(&cluster, 0, &foreign.unwrap(), "", "x")).await;
     assert!(
         matches!(foreign, Err(TlsError::Connect { .. })),
         "{foreign:?}"
@@ -100,71 +108,87 @@ async fn a_token_lets_in_whom_it_names_as_often_as_it_may() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_that_cannot_be_kept_spends_no_token() {
-    let cluster = within(Secured::start(1)).await;
+async fn join_with_unusable_directory_does_not_consume_token() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
     let address = &cluster.masters[0].address;
     let token = |role, name: &str| {
-        let names = Names::Exactly(name.into());
-        let token = cluster.authority.token(role, names, 1, now_ms() + 60_000);
+        let names = NamePattern::Exactly(name.into());
+        let token = cluster
+            .authority
+            .issue_token(role, names, 1, now_ms() + 60_000);
         token.unwrap()
     };
-    let (node, master) = (token(Role::Node, "n1"), token(Role::Master, "2"));
-    cluster.issue(Role::Submitter, "ada");
-    let other = berth_tls::Authority::generate(now_ms()).unwrap();
-    other.save(&cluster.place("other")).unwrap();
+    let (node, master) = (
+        token(AccessRole::Node, "n1"),
+        token(AccessRole::Master, "2"),
+    );
+    cluster.issue(AccessRole::Submitter, "ada");
+    let other = berth_tls::CertAuthority::generate(now_ms()).unwrap();
+    other.save(&cluster.identity_dir("other")).unwrap();
     let cases = [
         (
             &node,
-            cluster.place("ada"),
+            cluster.identity_dir("ada"),
             "holds the certificate of submitter ada",
         ),
         (
             &node,
-            cluster.place("other"),
+            cluster.identity_dir("other"),
             "holds the key of another cluster",
         ),
         (
             &master,
-            cluster.place("other"),
+            cluster.identity_dir("other"),
             "holds the key of another cluster",
         ),
-        // Nobody makes files there, not even root.
+        // Not even root can create files in `/proc`.
         (&node, "/proc".into(), "cannot write into /proc"),
     ];
-    for (token, place, why) in cases {
-        let refused = within(berth_tls::join(address, token, "", &place)).await;
+    for (token, tls_dir, expected) in cases {
+        let refused = with_deadline(berth_tls::join(address, token, "", &tls_dir)).await;
         let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains(why), "{refused}");
-        assert!(refused.contains(place.to_str().unwrap()), "{refused}");
+        assert!(refused.contains(expected), "{refused}");
+        assert!(refused.contains(tls_dir.to_str().unwrap()), "{refused}");
     }
-    // Both are still good. Who joins again under the same name gets new files.
-    let joined = within(join(&cluster, 0, &node, "", "n1")).await.unwrap();
+    // Both tokens are still valid. Joining again under the same name replaces the files.
+    let joined = with_deadline(join(&cluster, 0, &node, "", "n1"))
+        .await
+        .unwrap();
     let before = joined.leaf().unwrap().serial;
-    let again = token(Role::Node, "n1");
-    let joined = within(join(&cluster, 0, &again, "", "n1")).await.unwrap();
+    let again = token(AccessRole::Node, "n1");
+    let joined = with_deadline(join(&cluster, 0, &again, "", "n1"))
+        .await
+        .unwrap();
     assert!(joined.leaf().unwrap().serial > before);
-    // A master's may lie beside a node's.
-    for token in [master, token(Role::Master, "2")] {
-        let joined = within(berth_tls::join(address, &token, "", &cluster.place("n1"))).await;
+    // A master's files may share a directory with a node's.
+    for token in [master, token(AccessRole::Master, "2")] {
+        let joined = with_deadline(berth_tls::join(
+            address,
+            &token,
+            "",
+            &cluster.identity_dir("n1"),
+        ))
+        .await;
         assert_eq!(joined.unwrap().identity.to_string(), "master 2");
-        berth_tls::Authority::load(&cluster.place("n1")).unwrap();
+        berth_tls::CertAuthority::load(&cluster.identity_dir("n1")).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_is_its_submitter_s() {
-    let cluster = within(Secured::start(1)).await;
-    let jobs = |name| JobsClient::new(cluster.channel(&cluster.issue(Role::Submitter, name), 0));
+async fn job_is_owned_by_the_certificate_holder() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
+    let jobs =
+        |name| JobsClient::new(cluster.channel(&cluster.issue(AccessRole::Submitter, name), 0));
     let (mut ada, mut bob) = (jobs("ada"), jobs("bob"));
     let mut claimed = spec("mine", 0);
     claimed.user = "bob".into();
-    let id = within(submit(&mut ada, 1, &claimed)).await;
+    let id = with_deadline(submit(&mut ada, 1, &claimed)).await;
     assert_eq!(job(&mut bob, id).await.spec.user, "ada");
     let cancel = |user: &str| v1::CancelJobRequest {
         job: id,
         user: user.to_owned(),
     };
-    let refused = error(within(bob.cancel(cancel("ada"))).await);
+    let refused = expect_error(with_deadline(bob.cancel(cancel("ada"))).await);
     assert_eq!(
         (refused.kind, refused.reason.as_str()),
         (ErrorKind::PermissionDenied, "NOT_OWNER")
@@ -178,24 +202,30 @@ async fn a_job_is_its_submitter_s() {
         job: id,
         ..Default::default()
     };
-    assert_eq!(error(within(bob.logs(logs)).await).reason, "NOT_OWNER");
-    // Hers: it has not started, so there is nothing to read yet.
-    assert_eq!(error(within(ada.logs(logs)).await).reason, "NOT_STARTED");
-    within(ok(ada.cancel(cancel("ada")))).await;
-    let id = within(submit(&mut ada, 2, &spec("again", 0))).await;
-    let mut admin = JobsClient::new(cluster.channel(&cluster.issue(Role::Admin, "root"), 0));
+    assert_eq!(
+        expect_error(with_deadline(bob.logs(logs)).await).reason,
+        "NOT_OWNER"
+    );
+    // The owner passes the access check, but the job has no output yet.
+    assert_eq!(
+        expect_error(with_deadline(ada.logs(logs)).await).reason,
+        "NOT_STARTED"
+    );
+    with_deadline(ok(ada.cancel(cancel("ada")))).await;
+    let id = with_deadline(submit(&mut ada, 2, &spec("again", 0))).await;
+    let mut admin = JobsClient::new(cluster.channel(&cluster.issue(AccessRole::Admin, "root"), 0));
     let cancel = v1::CancelJobRequest {
         job: id,
         user: String::new(),
     };
-    within(ok(admin.cancel(cancel))).await;
+    with_deadline(ok(admin.cancel(cancel))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_speaks_for_itself_alone() {
-    let cluster = within(Secured::start(1)).await;
-    let channel = cluster.channel(&cluster.issue(Role::Node, "n1"), 0);
-    let hello = |name: &str| {
+async fn node_cannot_register_under_another_name() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
+    let channel = cluster.channel(&cluster.issue(AccessRole::Node, "n1"), 0);
+    let registration = |name: &str| {
         let spec = berth_types::NodeSpec {
             name: name.to_owned(),
             ..crate::support::agent::node("n1", 0)
@@ -209,38 +239,40 @@ async fn a_node_speaks_for_itself_alone() {
         futures_util::stream::iter([v1::AgentMessage { kind }])
     };
     let mut agent = AgentsClient::new(channel);
-    let refused = error(within(agent.session(hello("n2"))).await);
+    let refused = expect_error(with_deadline(agent.session(registration("n2"))).await);
     assert_eq!(
         (refused.kind, refused.reason.as_str()),
         (ErrorKind::PermissionDenied, "NAME")
     );
-    within(agent.session(hello("n1")))
+    with_deadline(agent.session(registration("n1")))
         .await
         .expect("its own name");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_ends_open_connections_at_every_master() {
-    let cluster = within(Secured::start(3)).await;
-    let admin = cluster.issue(Role::Admin, "root");
+async fn revocation_closes_connections_on_every_master() {
+    let cluster = with_deadline(TlsCluster::start(3)).await;
+    let admin = cluster.issue(AccessRole::Admin, "root");
     let mut security = security(&cluster, &admin);
-    let token = create(&mut security, Role::Viewer, "vic", 1).await;
-    let vic = within(join(&cluster, 1, &token, "", "vic")).await.unwrap();
+    let token = create_token(&mut security, AccessRole::Viewer, "vic", 1).await;
+    let vic = with_deadline(join(&cluster, 1, &token, "", "vic"))
+        .await
+        .unwrap();
     let mut watches = Vec::new();
     for master in 0..3 {
         let mut jobs = JobsClient::new(cluster.channel(&vic, master));
-        watches.push(within(ok(jobs.watch(v1::WatchRequest::default()))).await);
+        watches.push(with_deadline(ok(jobs.watch(v1::WatchRequest::default()))).await);
     }
     let request = v1::RevokeRequest {
         role: v1::Role::Viewer.into(),
         name: "vic".into(),
     };
-    within(ok(security.revoke(request.clone()))).await;
+    with_deadline(ok(security.revoke(request.clone()))).await;
     for (master, watch) in watches.iter_mut().enumerate() {
-        // Behind what it still has to tell.
-        within(async { while let Ok(Some(_)) = watch.message().await {} }).await;
+        // Drain the remaining events until the stream closes.
+        with_deadline(async { while let Ok(Some(_)) = watch.message().await {} }).await;
         let mut client = ClusterClient::new(cluster.channel(&vic, master));
-        let refused = error(within(client.status(v1::StatusRequest {})).await);
+        let refused = expect_error(with_deadline(client.status(v1::StatusRequest {})).await);
         assert_eq!(
             (refused.kind, refused.reason.as_str()),
             (ErrorKind::Unauthenticated, "CERTIFICATE_REVOKED")
@@ -250,15 +282,15 @@ async fn a_revocation_ends_open_connections_at_every_master() {
     assert_eq!(reason(renewal.unwrap_err()), "CERTIFICATE_REVOKED");
     // A new token lets the same name in again, also while a master is away.
     let mut cluster = cluster;
-    within(cluster.masters.remove(2).stop()).await;
-    let vic = within(async {
+    with_deadline(cluster.masters.remove(2).stop()).await;
+    let vic = with_deadline(async {
         loop {
-            // One whose answer was lost on the way is used up.
-            let names = Names::Exactly("vic".into());
+            // Use a new token each time, since a join whose reply was lost consumes it.
+            let names = NamePattern::Exactly("vic".into());
             let until_ms = now_ms() + 60_000;
             let token = cluster
                 .authority
-                .token(Role::Viewer, names, 1, until_ms)
+                .issue_token(AccessRole::Viewer, names, 1, until_ms)
                 .unwrap();
             match join(&cluster, 0, &token, "", "vic").await {
                 Ok(vic) => break vic,
@@ -270,82 +302,102 @@ async fn a_revocation_ends_open_connections_at_every_master() {
     })
     .await;
     let mut client = ClusterClient::new(cluster.channel(&vic, 1));
-    within(ok(client.status(v1::StatusRequest {}))).await;
+    with_deadline(ok(client.status(v1::StatusRequest {}))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_is_renewed_in_time_and_what_is_open_stays() {
-    let cluster = within(Secured::start(1)).await;
-    let life = lifetime_ms(Role::Viewer);
+async fn renewal_happens_when_due_and_keeps_streams_open() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
+    let lifetime = lifetime_ms(AccessRole::Viewer);
     let address = cluster.masters[0].address.clone();
-    let young = cluster.issue_at(Role::Viewer, "young", now_ms() - life / 2, life);
+    let young = cluster.issue_at(
+        AccessRole::Viewer,
+        "young",
+        now_ms() - lifetime / 2,
+        lifetime,
+    );
     assert!(
-        !within(berth_tls::renew_if_due(&young, &address))
+        !with_deadline(berth_tls::renew_if_due(&young, &address))
             .await
             .unwrap()
     );
-    let old = cluster.issue_at(Role::Viewer, "old", now_ms() - life / 3 * 2, life);
+    let old = cluster.issue_at(
+        AccessRole::Viewer,
+        "old",
+        now_ms() - lifetime / 3 * 2,
+        lifetime,
+    );
     let before = old.leaf().unwrap();
     let mut jobs = JobsClient::new(cluster.channel(&old, 0));
-    let mut watch = within(ok(jobs.watch(v1::WatchRequest::default()))).await;
+    let mut watch = with_deadline(ok(jobs.watch(v1::WatchRequest::default()))).await;
     assert!(
-        within(berth_tls::renew_if_due(&old, &address))
+        with_deadline(berth_tls::renew_if_due(&old, &address))
             .await
             .unwrap()
     );
     let after = old.leaf().unwrap();
     assert_eq!(after.identity, before.identity);
-    assert!(after.serial > before.serial && after.until_ms > before.until_ms);
-    // The stream from before still hears what happens.
-    let mut admin = JobsClient::new(cluster.channel(&cluster.issue(Role::Admin, "root"), 0));
-    within(submit(&mut admin, 1, &spec("news", 0))).await;
-    assert!(within(watch.message()).await.expect("no failure").is_some());
+    assert!(after.serial > before.serial && after.not_after_ms > before.not_after_ms);
+    // The stream opened before the renewal still receives events.
+    let mut admin = JobsClient::new(cluster.channel(&cluster.issue(AccessRole::Admin, "root"), 0));
+    with_deadline(submit(&mut admin, 1, &spec("news", 0))).await;
+    assert!(
+        with_deadline(watch.message())
+            .await
+            .expect("no failure")
+            .is_some()
+    );
     let mut again = JobsClient::new(cluster.channel(&old, 0));
-    within(ok(again.list(v1::ListJobsRequest::default()))).await;
+    with_deadline(ok(again.list(v1::ListJobsRequest::default()))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_has_ended_ends_its_connections() {
-    let cluster = within(Secured::start(1)).await;
-    let brief = cluster.issue_at(Role::Viewer, "brief", now_ms(), 3_000);
-    let mut jobs = JobsClient::new(cluster.channel(&brief, 0));
-    let mut watch = within(ok(jobs.watch(v1::WatchRequest::default()))).await;
-    // What happens meanwhile is still heard.
-    while let Ok(heard) = within(watch.message()).await {
-        assert!(heard.is_some(), "the connection ends with an error");
+async fn certificate_expiry_closes_connections() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
+    let short_lived = cluster.issue_at(AccessRole::Viewer, "brief", now_ms(), 3_000);
+    let mut jobs = JobsClient::new(cluster.channel(&short_lived, 0));
+    let mut watch = with_deadline(ok(jobs.watch(v1::WatchRequest::default()))).await;
+    // Events arrive until the certificate expires.
+    while let Ok(event) = with_deadline(watch.message()).await {
+        assert!(event.is_some(), "the connection ends with an error");
     }
-    let refused = error(within(jobs.list(v1::ListJobsRequest::default())).await);
-    // Told so in the same second, and not let in at all from the next one on.
-    let known = [ErrorKind::Unauthenticated, ErrorKind::Unavailable];
-    assert!(known.contains(&refused.kind), "{refused:?}");
+    let refused = expect_error(with_deadline(jobs.list(v1::ListJobsRequest::default())).await);
+    // In the second of expiry the call is rejected. After that, the connection itself is.
+    let expected = [ErrorKind::Unauthenticated, ErrorKind::Unavailable];
+    assert!(expected.contains(&refused.kind), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_speaks_no_tls_or_is_of_another_cluster_gets_nothing() {
-    let cluster = within(Secured::start(1)).await;
+async fn plaintext_and_foreign_clients_are_rejected() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
     let address = &cluster.masters[0].address;
-    // No answer of a master's: the connection breaks, which tonic calls one or the other.
-    let nobody = [ErrorKind::Unavailable, ErrorKind::Internal];
+    // The connection breaks without a response, which tonic reports as either of these.
+    let transport_errors = [ErrorKind::Unavailable, ErrorKind::Internal];
     let mut plain = ClusterClient::new(berth_proto::connect(address).unwrap());
-    let refused = error(within(plain.status(v1::StatusRequest {})).await);
-    assert!(nobody.contains(&refused.kind), "{refused:?}");
-    let other = within(Secured::start(1)).await;
-    let stranger = other.issue(Role::Admin, "root");
+    let refused = expect_error(with_deadline(plain.status(v1::StatusRequest {})).await);
+    assert!(transport_errors.contains(&refused.kind), "{refused:?}");
+    let other = with_deadline(TlsCluster::start(1)).await;
+    let stranger = other.issue(AccessRole::Admin, "root");
     let mut client = ClusterClient::new(cluster.channel(&stranger, 0));
-    let refused = error(within(client.status(v1::StatusRequest {})).await);
-    assert!(nobody.contains(&refused.kind), "{refused:?}");
-    // A node's certificate is of the cluster, but it cannot pass for a master.
+    let refused = expect_error(with_deadline(client.status(v1::StatusRequest {})).await);
+    assert!(transport_errors.contains(&refused.kind), "{refused:?}");
+    // A node's certificate belongs to the cluster, but its role may not submit jobs.
     let request = submission(1, &spec("x", 0));
-    let node = cluster.issue(Role::Node, "n1");
+    let node = cluster.issue(AccessRole::Node, "n1");
     let mut jobs = JobsClient::new(cluster.channel(&node, 0));
-    assert_eq!(error(within(jobs.submit(request)).await).reason, "ROLE");
+    assert_eq!(
+        expect_error(with_deadline(jobs.submit(request)).await).reason,
+        "ROLE"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_without_an_authority_says_how_to_get_one() {
-    let (_dir, master) = within(crate::support::one_master()).await;
+async fn cluster_without_a_ca_suggests_berth_init() {
+    let (_dir, master) = with_deadline(crate::support::one_master()).await;
     let mut security = SecurityClient::new(master.channel());
-    let refused = error(within(security.list_certificates(v1::ListCertificatesRequest {})).await);
+    let refused = expect_error(
+        with_deadline(security.list_certificates(v1::ListCertificatesRequest {})).await,
+    );
     assert_eq!(
         (refused.kind, refused.reason.as_str()),
         (ErrorKind::FailedPrecondition, "NO_AUTHORITY")
@@ -354,22 +406,25 @@ async fn a_cluster_without_an_authority_says_how_to_get_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outlines_have_for_everybody_what_others_see() {
-    let cluster = within(Secured::start(1)).await;
+async fn outlines_hide_private_settings_from_every_caller() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
     let client = |role, name: &str| JobsClient::new(cluster.channel(&cluster.issue(role, name), 0));
-    let mut owner = client(Role::Submitter, "ada");
-    within(submit(&mut owner, 1, &spec("own", 0))).await;
-    let (admin, other) = (client(Role::Admin, "root"), client(Role::Submitter, "bob"));
+    let mut owner = client(AccessRole::Submitter, "ada");
+    with_deadline(submit(&mut owner, 1, &spec("own", 0))).await;
+    let (admin, other) = (
+        client(AccessRole::Admin, "root"),
+        client(AccessRole::Submitter, "bob"),
+    );
     for (mut jobs, may_see) in [(owner, true), (admin, true), (other, false)] {
         for outlines in [false, true] {
             let request = v1::ListJobsRequest {
                 outlines,
                 ..Default::default()
             };
-            let page = within(ok(jobs.list(request))).await;
-            let shown = page.jobs[0].spec.as_ref().unwrap();
-            assert_eq!(shown.name, "own");
-            assert_eq!(shown.groups[0].command.is_empty(), outlines || !may_see);
+            let page = with_deadline(ok(jobs.list(request))).await;
+            let listed = page.jobs[0].spec.as_ref().unwrap();
+            assert_eq!(listed.name, "own");
+            assert_eq!(listed.groups[0].command.is_empty(), outlines || !may_see);
         }
     }
 }

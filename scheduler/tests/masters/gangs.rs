@@ -1,20 +1,20 @@
-//! Thousands of tasks over real gRPC.
+//! Tests of launching thousands of tasks over gRPC.
 
 use crate::support::agent::{FakeAgent, node};
-use crate::support::{finished, one_master, spec, submit, within};
-use berth_types::Outcome;
+use crate::support::{one_master, spec, submit, wait_until_finished, with_deadline};
+use berth_types::FinalOutcome;
 
-/// All of them together are more than a message may have.
+/// Enough workers that their launches together exceed the message size limit.
 const WORKERS: u32 = 3_500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_workers_with_much_environment_do_not_cut_off_their_node() {
+async fn large_gang_with_large_environment_does_not_disconnect_its_agent() {
     for reads_groups in [false, true] {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let node = node("n1", 2);
         let agent = FakeAgent::connect_as(master.channel(), &node, reads_groups).await;
-        let agent = tokio::spawn(agent.expect("registered").obey());
+        let agent = tokio::spawn(agent.expect("registered").run());
         let mut large = spec("large", 0);
         large.env.insert("LARGE".into(), "x".repeat(20 << 10));
         large.groups[0].min_workers = WORKERS;
@@ -22,8 +22,12 @@ async fn thousands_of_workers_with_much_environment_do_not_cut_off_their_node() 
         let large = submit(&mut jobs, 1, &large).await;
         let other = submit(&mut jobs, 2, &spec("other", 1_000)).await;
         for id in [other, large] {
-            let view = within(finished(&mut jobs, id)).await;
-            assert_eq!(view.outcome, Some(Outcome::Completed), "{reads_groups}");
+            let view = with_deadline(wait_until_finished(&mut jobs, id)).await;
+            assert_eq!(
+                view.outcome,
+                Some(FinalOutcome::Completed),
+                "{reads_groups}"
+            );
             assert_eq!(view.past.len(), 1, "at the first attempt");
         }
         assert!(!agent.is_finished(), "one stream from start to end");

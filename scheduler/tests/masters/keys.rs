@@ -1,10 +1,10 @@
-//! API keys over gRPC.
+//! Tests of API keys and server reflection over gRPC.
 
 use berth_proto::v1;
 use berth_proto::v1::services_client::ServicesClient;
 use berth_proto::v1::update_key_request::{Expiry, Scope};
 
-use crate::support::{error, ok, one_master, within};
+use crate::support::{expect_error, ok, one_master, with_deadline};
 
 fn update(scope: Option<Scope>, expiry: Option<Expiry>) -> v1::UpdateKeyRequest {
     v1::UpdateKeyRequest {
@@ -16,8 +16,8 @@ fn update(scope: Option<Scope>, expiry: Option<Expiry>) -> v1::UpdateKeyRequest 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_is_updated_and_never_deleted_by_mistake() {
-    within(async {
+async fn api_key_update_never_deletes_the_key() {
+    with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut client = ServicesClient::new(master.channel());
         let (user, name) = (|| "ada".to_owned(), || "laptop".to_owned());
@@ -41,7 +41,7 @@ async fn a_key_is_updated_and_never_deleted_by_mistake() {
             expires_ms: Some(9),
             ..list().await.remove(0)
         };
-        let refusal = error(client.change_key(edited.clone()).await);
+        let refusal = expect_error(client.change_key(edited.clone()).await);
         assert_eq!(refusal.reason, "KEY_INVALID");
 
         let services = vec!["chat".to_owned()];
@@ -60,12 +60,12 @@ async fn a_key_is_updated_and_never_deleted_by_mistake() {
         let too_wide = Scope {
             services: vec!["chat".into(); 65],
         };
-        let refusal = error(client.update_key(update(Some(too_wide), None)).await);
+        let refusal = expect_error(client.update_key(update(Some(too_wide), None)).await);
         assert_eq!(refusal.reason, "KEY_INVALID");
 
-        // A listed key that is sent back unchanged is a deletion, as released.
+        // Sending a listed key back unchanged deletes it, as in released versions.
         ok(client.change_key(list().await.remove(0))).await;
-        let refusal = error(client.update_key(update(None, None)).await);
+        let refusal = expect_error(client.update_key(update(None, None)).await);
         assert_eq!(refusal.reason, "KEY_NOT_FOUND");
         ok(client.change_key(key)).await;
         let delete = v1::DeleteKeyRequest {
@@ -73,7 +73,7 @@ async fn a_key_is_updated_and_never_deleted_by_mistake() {
             name: name(),
         };
         ok(client.delete_key(delete.clone())).await;
-        let refusal = error(client.delete_key(delete).await);
+        let refusal = expect_error(client.delete_key(delete).await);
         assert_eq!(refusal.reason, "KEY_NOT_FOUND");
         drop(client);
         master.stop().await;
@@ -88,7 +88,7 @@ async fn reflection_v1alpha_describes_the_calls() {
     use tonic_reflection::pb::v1alpha::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1alpha::server_reflection_response::MessageResponse;
 
-    within(async {
+    with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut client = ServerReflectionClient::new(master.channel());
         let symbol = MessageRequest::FileContainingSymbol("berth.v1.Services.UpdateKey".into());
@@ -96,14 +96,14 @@ async fn reflection_v1alpha_describes_the_calls() {
             host: String::new(),
             message_request: Some(symbol),
         };
-        let mut answers =
+        let mut responses =
             ok(client.server_reflection_info(futures_util::stream::iter([request]))).await;
-        let answer = answers.message().await.unwrap().unwrap().message_response;
+        let response = responses.message().await.unwrap().unwrap().message_response;
         assert!(
-            matches!(answer, Some(MessageResponse::FileDescriptorResponse(_))),
-            "{answer:?}"
+            matches!(response, Some(MessageResponse::FileDescriptorResponse(_))),
+            "{response:?}"
         );
-        drop((answers, client));
+        drop((responses, client));
         master.stop().await;
     })
     .await;

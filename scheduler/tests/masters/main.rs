@@ -1,4 +1,4 @@
-//! Masters within the test's process, reached over real gRPC.
+//! Integration tests of in-process masters, called over real gRPC.
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
 mod backup;

@@ -1,23 +1,23 @@
-//! Metrics and targets of masters: who reads them, and what they say.
+//! Tests of the `/metrics` and `/targets` endpoints: access control and contents.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use crate::support::agent::{FakeAgent, node};
-use crate::support::tls::Secured;
-use crate::support::{DEADLINE, ok, one_master, spec, submit, until, within};
+use crate::support::tls::TlsCluster;
+use crate::support::{DEADLINE, ok, one_master, spec, submit, until, with_deadline};
 use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_tls::new_metrics_token;
-use berth_types::{NodeSpec, Role};
+use berth_types::{AccessRole, NodeSpec};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 
-/// Status and text of a page.
-async fn read(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
+/// Returns the status code and body.
+async fn http_get(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
     let mut request = Request::get(path);
     if !token.is_empty() {
         request = request.header("authorization", format!("Bearer {token}"));
@@ -26,115 +26,115 @@ async fn read(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
     std::future::poll_fn(|cx| GrpcService::poll_ready(&mut channel, cx))
         .await
         .unwrap();
-    let answer = GrpcService::call(&mut channel, request).await.unwrap();
-    let status = answer.status().as_u16();
-    let body = axum::body::Body::new(answer.into_body());
+    let response = GrpcService::call(&mut channel, request).await.unwrap();
+    let status = response.status().as_u16();
+    let body = axum::body::Body::new(response.into_body());
     let bytes = axum::body::to_bytes(body, 1 << 20).await.unwrap();
     (status, String::from_utf8(bytes.to_vec()).unwrap())
 }
 
-/// What this host's programs get in the clear.
-fn ask(address: &str, request: &str) -> String {
+/// Sends an HTTP/1.1 request without TLS, and returns the raw response.
+fn plain_http(address: &str, request: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     let head = "HTTP/1.1\r\nhost: m1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     write!(stream, "{request} {head}").unwrap();
-    let mut answer = String::new();
-    let _ = stream.read_to_string(&mut answer);
-    answer
+    let mut response = String::new();
+    let _ = stream.read_to_string(&mut response);
+    response
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_see_the_cluster_reads_its_metrics() {
-    let cluster = within(Secured::start(1)).await;
+async fn metrics_require_a_viewer_role_or_a_token() {
+    let cluster = with_deadline(TlsCluster::start(1)).await;
     let address = cluster.masters[0].address.clone();
-    let page = async |role, name: &str| {
+    let scrape = async |role, name: &str| {
         let channel = cluster.channel(&cluster.issue(role, name), 0);
-        within(read(channel, "/metrics", "")).await
+        with_deadline(http_get(channel, "/metrics", "")).await
     };
-    for role in [Role::Viewer, Role::Submitter, Role::Admin] {
-        let (status, text) = page(role, "ada").await;
+    for role in [AccessRole::Viewer, AccessRole::Submitter, AccessRole::Admin] {
+        let (status, text) = scrape(role, "ada").await;
         assert_eq!(status, 200, "{text}");
         assert!(text.contains("\nberth_leader 1\n"), "{text}");
     }
-    let (status, why) = page(Role::Node, "n1").await;
+    let (status, body) = scrape(AccessRole::Node, "n1").await;
     assert_eq!(status, 403);
-    assert!(why.contains("node n1 may not read this"), "{why}");
+    assert!(body.contains("node n1 may not read this"), "{body}");
 
     let anonymous = async || {
-        let found = berth_tls::anonymous(&address, cluster.authority.fingerprint());
-        within(found).await.unwrap()
+        let connecting = berth_tls::connect_pinned(&address, cluster.authority.fingerprint());
+        with_deadline(connecting).await.unwrap()
     };
     for path in ["/metrics", "/targets"] {
-        let (status, why) = within(read(anonymous().await, path, "")).await;
-        assert_eq!(status, 401, "{why}");
+        let (status, body) = with_deadline(http_get(anonymous().await, path, "")).await;
+        assert_eq!(status, 401, "{body}");
     }
     let tls_dir = cluster.dir.path().join("authority");
     let token = new_metrics_token(&tls_dir, "prometheus").unwrap();
-    let (status, _) = within(read(anonymous().await, "/metrics", &token)).await;
+    let (status, _) = with_deadline(http_get(anonymous().await, "/metrics", &token)).await;
     assert_eq!(status, 200);
-    // It reads pages and calls nothing.
+    // A metrics token gives no access to gRPC methods.
     let call = "/berth.v1.Nodes/List";
-    let (_, why) = within(read(anonymous().await, call, &token)).await;
-    assert_eq!(why, "");
-    assert!(ask(&address, "GET /metrics").contains("write https://"));
+    let (_, body) = with_deadline(http_get(anonymous().await, call, &token)).await;
+    assert_eq!(body, "");
+    assert!(plain_http(&address, "GET /metrics").contains("write https://"));
 
-    let admin = cluster.channel(&cluster.issue(Role::Admin, "root"), 0);
+    let admin = cluster.channel(&cluster.issue(AccessRole::Admin, "root"), 0);
     let request = v1::RevokeRequest {
         role: v1::Role::Viewer.into(),
         name: "ada".into(),
     };
-    within(ok(SecurityClient::new(admin).revoke(request))).await;
-    let (status, why) = page(Role::Viewer, "ada").await;
+    with_deadline(ok(SecurityClient::new(admin).revoke(request))).await;
+    let (status, body) = scrape(AccessRole::Viewer, "ada").await;
     assert_eq!(status, 401);
-    assert!(why.contains("is revoked"), "{why}");
+    assert!(body.contains("is revoked"), "{body}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn this_host_reads_pages_over_http_1_and_calls_nothing() {
-    let (_dir, master) = within(one_master()).await;
-    let answers = tokio::task::spawn_blocking(move || {
+async fn local_http_1_serves_metrics_but_no_grpc_calls() {
+    let (_dir, master) = with_deadline(one_master()).await;
+    let responses = tokio::task::spawn_blocking(move || {
         let requests = ["GET /metrics", "GET /targets", "POST /berth.v1.Jobs/Submit"];
-        requests.map(|request| ask(&master.address, request))
+        requests.map(|request| plain_http(&master.address, request))
     });
-    let [metrics, targets, call] = answers.await.unwrap();
+    let [metrics, targets, call] = responses.await.unwrap();
     assert!(metrics.contains("\nberth_nodes{"), "{metrics}");
     assert!(targets.contains("\"__scheme__\":\"http\""), "{targets}");
     assert!(call.starts_with("HTTP/1.1 505"), "{call}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_master_names_all_that_serves_metrics() {
-    let cluster = within(Secured::start(3)).await;
-    let odd = "rack \"7\"\\\n";
+async fn every_master_lists_all_scrape_targets() {
+    let cluster = with_deadline(TlsCluster::start(3)).await;
+    let needs_escaping = "rack \"7\"\\\n";
     let spec_of = |name: &str, metrics: &str| NodeSpec {
         metrics: metrics.into(),
-        rack: odd.into(),
+        rack: needs_escaping.into(),
         labels: [("fabric.zone".to_owned(), "a".to_owned())].into(),
         ..node(name, 2)
     };
-    // Only the leader keeps an agent; the others send it away.
+    // Connect to every master, since only the leader accepts an agent.
     let mut agents = Vec::new();
     for (name, metrics) in [("n1", "10.9.0.1:9400"), ("n2", "")] {
-        let own = cluster.issue(Role::Node, name);
+        let dialler = cluster.issue(AccessRole::Node, name);
         for master in 0..3 {
             let spec = spec_of(name, metrics);
-            let agent = FakeAgent::connect(cluster.channel(&own, master), &spec);
-            let agent = within(agent).await.expect("a stream");
-            agents.push(tokio::spawn(agent.obey()));
+            let agent = FakeAgent::connect(cluster.channel(&dialler, master), &spec);
+            let agent = with_deadline(agent).await.expect("a stream");
+            agents.push(tokio::spawn(agent.run()));
         }
     }
-    let viewer = cluster.issue(Role::Viewer, "prometheus");
+    let viewer = cluster.issue(AccessRole::Viewer, "prometheus");
     for master in 0..3 {
         let nodes = async || {
             let channel = cluster.channel(&viewer, master);
-            match read(channel, "/targets?role=node", "").await {
+            match http_get(channel, "/targets?role=node", "").await {
                 (200, text) if text != "[]" => Ok(text),
                 other => Err(format!("{other:?}")),
             }
         };
         let (text, _) = until("a node is a target", DEADLINE, nodes).await.unwrap();
-        let known: Value = serde_json::from_str(&text).unwrap();
+        let targets: Value = serde_json::from_str(&text).unwrap();
         let expected = json!([{
             "targets": ["10.9.0.1:9400"],
             "labels": {
@@ -142,45 +142,45 @@ async fn every_master_names_all_that_serves_metrics() {
                 "__meta_berth_role": "node",
                 "__meta_berth_label_fabric_zone": "a",
                 "node": "n1",
-                "rack": odd,
+                "rack": needs_escaping,
                 "gpu_model": "a100",
             },
         }]);
-        assert_eq!(known, expected);
-        let all = within(read(cluster.channel(&viewer, master), "/targets", "")).await;
-        let known: Value = serde_json::from_str(&all.1).unwrap();
-        assert_eq!(known.as_array().unwrap().len(), 4, "{known}");
-        assert_eq!(known[2]["labels"]["master"], "3");
-        assert_eq!(known[2]["targets"][0], cluster.masters[2].address);
-        let wrong = within(read(
+        assert_eq!(targets, expected);
+        let all = with_deadline(http_get(cluster.channel(&viewer, master), "/targets", "")).await;
+        let targets: Value = serde_json::from_str(&all.1).unwrap();
+        assert_eq!(targets.as_array().unwrap().len(), 4, "{targets}");
+        assert_eq!(targets[2]["labels"]["master"], "3");
+        assert_eq!(targets[2]["targets"][0], cluster.masters[2].address);
+        let invalid = with_deadline(http_get(
             cluster.channel(&viewer, master),
             "/targets?role=x",
             "",
         ))
         .await;
-        assert_eq!(wrong.0, 400);
+        assert_eq!(invalid.0, 400);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn texts_of_users_stay_texts() {
-    let (_dir, master) = within(one_master()).await;
-    let odd = "a\"b\\c";
+async fn label_values_are_escaped() {
+    let (_dir, master) = with_deadline(one_master()).await;
+    let needs_escaping = "a\"b\\c";
     let agent = FakeAgent::connect(master.channel(), &node("n\"1", 2)).await;
     let _agent = agent.expect("registered");
     let job = berth_types::JobSpec {
-        user: odd.into(),
+        user: needs_escaping.into(),
         ..spec("x", 1_000)
     };
-    within(submit(&mut master.jobs(), 1, &job)).await;
-    let settled = async || {
-        let (_, text) = read(master.channel(), "/metrics", "").await;
+    with_deadline(submit(&mut master.jobs(), 1, &job)).await;
+    let has_series = async || {
+        let (_, text) = http_get(master.channel(), "/metrics", "").await;
         match text.contains("berth_gpu_time_seconds{") && text.contains("berth_node_state{") {
             true => Ok(text),
             false => Err(text),
         }
     };
-    let (text, _) = until("both series", DEADLINE, settled).await.unwrap();
+    let (text, _) = until("both series", DEADLINE, has_series).await.unwrap();
     assert!(text.contains(r#"user="a\"b\\c""#), "{text}");
     assert!(
         text.contains(r#"berth_node_state{node="n\"1",state="ready"} 1.0"#),

@@ -1,31 +1,31 @@
-//! One master over real gRPC: the life of a job.
+//! Tests of a job's life cycle on a single master, over gRPC.
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    DEADLINE, Running, configs, finished, free_ports, job, ok, one_master, output, spec,
-    submission, submit, until, within,
+    DEADLINE, RunningMaster, configs, free_ports, job, ok, one_master, output, spec, submission,
+    submit, until, wait_until_finished, with_deadline,
 };
 use berth_proto::v1;
-use berth_types::{JobState, Outcome};
+use berth_types::{FinalOutcome, JobState};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_is_submitted_runs_and_is_remembered() {
-    within(async {
+async fn submitted_job_runs_and_stays_in_history() {
+    with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let mut agent = FakeAgent::connect(master.channel(), &node("n1", 2))
             .await
             .expect("registered");
         agent.output = b"hello\n".to_vec();
-        let agent = tokio::spawn(agent.obey());
+        let agent = tokio::spawn(agent.run());
 
-        let answer = ok(jobs.submit(submission(1, &spec("first", 1000)))).await;
-        assert!(!answer.duplicate);
-        let view = finished(&mut jobs, answer.job).await;
+        let response = ok(jobs.submit(submission(1, &spec("first", 1000)))).await;
+        assert!(!response.duplicate);
+        let view = wait_until_finished(&mut jobs, response.job).await;
         let ended = (view.state, view.outcome);
-        assert_eq!(ended, (JobState::Completed, Some(Outcome::Completed)));
+        assert_eq!(ended, (JobState::Completed, Some(FinalOutcome::Completed)));
         assert_eq!(*view.spec, spec("first", 1000));
-        assert_eq!(output(&mut jobs, answer.job).await, b"hello\n");
+        assert_eq!(output(&mut jobs, response.job).await, b"hello\n");
         agent.abort();
         drop(jobs);
         master.stop().await;
@@ -35,19 +35,23 @@ async fn a_job_is_submitted_runs_and_is_remembered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_are_replayed_and_then_live() {
-    within(async {
+    with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let first = submit(&mut jobs, 1, &spec("first", 0)).await;
-        let mut news = ok(jobs.watch(v1::WatchRequest::default())).await;
+        let mut live_events = ok(jobs.watch(v1::WatchRequest::default())).await;
         let second = submit(&mut jobs, 2, &spec("second", 0)).await;
-        // The cluster's own version may be told in between.
-        let mut told = None;
-        while told.is_none() {
-            let event = news.message().await.expect("no failure").expect("no end");
-            told = event.job;
+        // Skip events without a job, such as a change of the cluster version.
+        let mut event_job = None;
+        while event_job.is_none() {
+            let event = live_events
+                .message()
+                .await
+                .expect("no failure")
+                .expect("no end");
+            event_job = event.job;
         }
-        assert_eq!(told, Some(second), "only what is new");
+        assert_eq!(event_job, Some(second), "only what is new");
 
         let (from_seq, job) = (1, Some(first));
         let mut events = ok(jobs.watch(v1::WatchRequest { from_seq, job })).await;
@@ -63,15 +67,15 @@ async fn events_are_replayed_and_then_live() {
             kinds.push(event.kind);
         }
         assert_eq!(kinds[0], "job.submitted");
-        drop((events, news, jobs));
+        drop((events, live_events, jobs));
         master.stop().await;
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_wait_are_listed_explained_and_cancelled() {
-    within(async {
+async fn pending_jobs_are_listed_explained_and_cancelled() {
+    with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let mut ids = Vec::new();
@@ -90,15 +94,18 @@ async fn jobs_wait_are_listed_explained_and_cancelled() {
         let page = ok(jobs.list(request)).await;
         assert_eq!((listed(&page), page.next_page_token), (vec![ids[0]], None));
 
-        let why = ok(jobs.why(v1::WhyRequest { job: ids[2] })).await;
-        assert!(!why.reason.is_empty() && !why.text.is_empty(), "{why:?}");
+        let explanation = ok(jobs.why(v1::WhyRequest { job: ids[2] })).await;
+        assert!(
+            !explanation.reason.is_empty() && !explanation.text.is_empty(),
+            "{explanation:?}"
+        );
 
         let cancel = v1::CancelJobRequest {
             job: ids[2],
             user: "ada".into(),
         };
         ok(jobs.cancel(cancel.clone())).await;
-        let view = finished(&mut jobs, ids[2]).await;
+        let view = wait_until_finished(&mut jobs, ids[2]).await;
         assert_eq!(view.state, JobState::Cancelled);
         let again = ok(jobs.cancel(cancel)).await;
         assert!(
@@ -113,12 +120,12 @@ async fn jobs_wait_are_listed_explained_and_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_are_listed_and_drained() {
-    within(async {
+    with_deadline(async {
         let (_dir, master) = one_master().await;
         let agent = FakeAgent::connect(master.channel(), &node("n1", 1))
             .await
             .expect("registered");
-        let agent = tokio::spawn(agent.obey());
+        let agent = tokio::spawn(agent.run());
         let mut nodes = master.nodes();
         let listed = async || {
             let mut listed = ok(nodes.list(v1::ListNodesRequest {})).await;
@@ -146,16 +153,16 @@ async fn nodes_are_listed_and_drained() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_accepted_survives_a_restart() {
-    within(async {
+async fn accepted_job_survives_restart() {
+    with_deadline(async {
         let dir = tempfile::tempdir().expect("a directory");
         let config = configs(dir.path(), &free_ports(1)).remove(0);
-        let master = Running::start(&config).await;
+        let master = RunningMaster::start(&config).await;
         let request = submission(1, &spec("kept", 1000));
         let first = ok(master.jobs().submit(request.clone())).await;
         master.stop().await;
 
-        let master = Running::start(&config).await;
+        let master = RunningMaster::start(&config).await;
         let mut jobs = master.jobs();
         assert_eq!(job(&mut jobs, first.job).await.spec.name, "kept");
         let again = ok(jobs.submit(request)).await;

@@ -1,21 +1,21 @@
-//! What masters of 0.1.0 wrote opens whole, and they are answered as they expect it.
+//! Tests of compatibility with the stored data and peer messages of release 0.1.0.
 //!
-//! The files in `0.1.0` are of one cluster with a job in every state: `directory.tar.gz` is a master's data directory, `state.backup` was
-//! saved from it, and `conversation.txt` has in hexadecimal what a follower passed on while every command of `berth` was called there,
-//! and what the leader answered.
+//! The fixtures in `0.1.0` come from one cluster with a job in every state. `directory.tar.gz` is a master's data
+//! directory, and `state.backup` a backup of it. `conversation.txt` holds, in hexadecimal, the calls that a follower
+//! forwarded while every `berth` command was run against it, and the leader's replies.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use berth_raft::EntryKind;
-use berth_raft_store::{Backend, StoreOptions, open, read_backup};
+use berth_raft_store::{StoreBackend, StoreOptions, open, read_backup};
 use berth_replica::PeerMessage;
 use berth_state::apply::apply;
-use berth_state::codec::{Layout, decode_entry, decode_finished, decode_state, encode_state};
+use berth_state::codec::{RecordLayout, decode_entry, decode_finished, decode_state, encode_state};
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{FinishedJob, State};
-use berth_types::{JobId, JobSpec, JobState, Outcome};
+use berth_types::{FinalOutcome, JobId, JobSpec, JobState};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 
@@ -27,15 +27,15 @@ const UNFINISHED: [(u64, &str, JobState); 6] = [
     (10, "saves", JobState::Stopping),
     (11, "waits", JobState::Pending),
 ];
-const FINISHED: [(u64, &str, Outcome); 5] = [
-    (3, "waits", Outcome::Cancelled),
-    (5, "true", Outcome::Completed),
-    (6, "sh", Outcome::Failed { code: 3 }),
-    (7, "gang", Outcome::Cancelled),
-    (8, "limited", Outcome::TimedOut),
+const FINISHED: [(u64, &str, FinalOutcome); 5] = [
+    (3, "waits", FinalOutcome::Cancelled),
+    (5, "true", FinalOutcome::Completed),
+    (6, "sh", FinalOutcome::Failed { code: 3 }),
+    (7, "gang", FinalOutcome::Cancelled),
+    (8, "limited", FinalOutcome::TimedOut),
 ];
 
-fn file(name: &str) -> PathBuf {
+fn fixture_path(name: &str) -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     tests.join("0.1.0").join(name)
 }
@@ -50,17 +50,21 @@ fn check_settings(spec: &JobSpec) {
 
 fn check_state(state: &State) {
     let jobs = state.jobs.values();
-    let jobs: Vec<_> = jobs.map(|j| (j.id.0, &*j.spec.name, j.state())).collect();
+    let jobs: Vec<_> = jobs
+        .map(|job| (job.id.0, &*job.spec.name, job.state()))
+        .collect();
     assert_eq!(jobs, UNFINISHED);
     check_settings(&state.job(JobId(1)).unwrap().spec);
     assert_eq!(state.job(JobId(4)).unwrap().spec.speculation, Some(true));
-    assert_eq!(state.queues["night"].rules.quota_milligpu, 2_000);
+    assert_eq!(state.queues["night"].quota.quota_milligpu, 2_000);
     assert_eq!((state.finished, state.nodes.len()), (5, 2));
     assert_eq!(state.check(), Ok(()));
 }
 
 fn check_finished(jobs: &[FinishedJob]) {
-    let jobs = jobs.iter().map(|f| (f.job.id.0, (f.outcome, f)));
+    let jobs = jobs
+        .iter()
+        .map(|record| (record.job.id.0, (record.outcome, record)));
     let jobs: BTreeMap<u64, _> = jobs.collect();
     for (id, name, outcome) in FINISHED {
         let (found, job) = jobs[&id];
@@ -71,22 +75,23 @@ fn check_finished(jobs: &[FinishedJob]) {
 }
 
 #[test]
-fn a_data_directory_has_everything() {
-    let place = tempfile::tempdir().unwrap();
-    let packed = GzDecoder::new(File::open(file("directory.tar.gz")).unwrap());
-    tar::Archive::new(packed).unpack(place.path()).unwrap();
-    let dir = place.path().join("directory");
-    let (recovered, _store, _history) = open(&dir, Backend::Sled, StoreOptions::new(1)).unwrap();
+fn released_data_directory_loads_completely() {
+    let temp = tempfile::tempdir().unwrap();
+    let packed = GzDecoder::new(File::open(fixture_path("directory.tar.gz")).unwrap());
+    tar::Archive::new(packed).unpack(temp.path()).unwrap();
+    let dir = temp.path().join("directory");
+    let (recovered, _store, _history) =
+        open(&dir, StoreBackend::Sled, StoreOptions::new(1)).unwrap();
     let (mut state, mut finished) = (State::new(), Vec::new());
     for entry in &recovered.entries {
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-            let entry_read = decode_entry(&entry.data).unwrap();
-            finished.extend(apply(&mut state, entry.index, &entry_read).finished);
+            let decoded = decode_entry(&entry.data).unwrap();
+            finished.extend(apply(&mut state, entry.index, &decoded).finished);
         }
     }
     check_state(&state);
     check_finished(&finished);
-    // As masters write it while one of 0.1.0 is among them, and once none is.
+    // Check both encodings: with a 0.1.0 master in the cluster, and after the upgrade.
     for version in [state.cluster_version, CLUSTER_VERSION] {
         state.cluster_version = version;
         let read = decode_state(&encode_state(&state)).unwrap();
@@ -95,35 +100,35 @@ fn a_data_directory_has_everything() {
 }
 
 #[test]
-fn a_backup_has_everything() {
-    let (_, state, history) = read_backup(&file("state.backup")).unwrap();
+fn released_backup_loads_completely() {
+    let (_, state, history) = read_backup(&fixture_path("state.backup")).unwrap();
     check_state(&decode_state(&state).unwrap());
     let finished = history.iter().map(|(_, _, data)| decode_finished(data));
     check_finished(&finished.collect::<Result<Vec<_>, _>>().unwrap());
 }
 
 #[test]
-fn masters_of_both_versions_understand_each_other() {
-    let text = std::fs::read_to_string(file("conversation.txt")).unwrap();
-    let (mut asked, mut answered) = (0, 0);
+fn released_peer_messages_round_trip_unchanged() {
+    let text = std::fs::read_to_string(fixture_path("conversation.txt")).unwrap();
+    let (mut requests, mut responses) = (0, 0);
     for line in text.lines() {
         let pairs = line.as_bytes().chunks(2);
-        let bytes = pairs.map(|p| u8::from_str_radix(std::str::from_utf8(p).unwrap(), 16));
+        let bytes = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16));
         let bytes: Bytes = bytes.collect::<Result<Vec<u8>, _>>().unwrap().into();
         let message = PeerMessage::decode(bytes.clone()).unwrap();
         match &message {
             PeerMessage::Forward { layout, .. } => {
-                assert_eq!(*layout, Layout::Fixed);
-                asked += 1;
+                assert_eq!(*layout, RecordLayout::Fixed);
+                requests += 1;
             }
             PeerMessage::Answer { layout, .. } => {
-                assert_eq!(*layout, Layout::Fixed);
-                answered += 1;
+                assert_eq!(*layout, RecordLayout::Fixed);
+                responses += 1;
             }
             other => panic!("{other:?}"),
         }
-        // Today's masters say the same in the same words.
+        // Current masters must produce the same bytes.
         assert_eq!(message.encode(), bytes, "{message:?}");
     }
-    assert_eq!((asked, answered), (25, 25));
+    assert_eq!((requests, responses), (25, 25));
 }

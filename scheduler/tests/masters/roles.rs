@@ -1,12 +1,13 @@
-//! Every call with every role. The calls come from the descriptors, so one without a row here fails.
+//! Tests every gRPC method with every role. The methods come from the descriptors, so one that is missing from the
+//! table fails the test.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::tls::Secured;
-use crate::support::within;
+use crate::support::tls::TlsCluster;
+use crate::support::with_deadline;
 use berth_proto::from_status;
-use berth_types::{ErrorKind, Role};
+use berth_types::{AccessRole, ErrorKind};
 use futures_util::stream;
 use prost::Message;
 use prost_types::FileDescriptorSet;
@@ -14,8 +15,9 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-/// Who may: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, `g`ateway, `p`age, `b`ridge, and `-` for who has no certificate.
-const MAY: &[(&str, &str)] = &[
+/// Roles by initial: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, `g`ateway, `p`age (the web UI), `b`ridge, and
+/// `-` for no certificate.
+const ALLOWED_ROLES: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/Submit", "as"),
     ("/berth.v1.Jobs/SubmitWorkflow", "as"),
     ("/berth.v1.Jobs/Get", "asvnp"),
@@ -102,8 +104,7 @@ const MAY: &[(&str, &str)] = &[
     ),
 ];
 
-/// Every call that a master serves.
-fn calls() -> BTreeSet<String> {
+fn served_methods() -> BTreeSet<String> {
     let sets = [
         berth_proto::DESCRIPTORS,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
@@ -114,9 +115,9 @@ fn calls() -> BTreeSet<String> {
     for set in sets {
         for file in FileDescriptorSet::decode(set).unwrap().file {
             // Agents serve copies of checkpoints, to each other; the simulator serves policies.
-            let elsewhere = ["Copies", "Policy"];
+            let not_served = ["Copies", "Policy"];
             let services = file.service.iter();
-            for service in services.filter(|s| !elsewhere.contains(&s.name())) {
+            for service in services.filter(|s| !not_served.contains(&s.name())) {
                 let service_name = format!("{}.{}", file.package(), service.name());
                 let methods = service.method.iter();
                 calls.extend(methods.map(|m| format!("/{service_name}/{}", m.name())));
@@ -126,21 +127,21 @@ fn calls() -> BTreeSet<String> {
     calls
 }
 
-/// True if the call gets past the guard. Its message is empty, so nothing comes of it.
-async fn is_let_in(channel: &Channel, path: &str) -> bool {
+/// True if a call passes the access check. Its message is empty, so it has no effect.
+async fn is_authorized(channel: &Channel, path: &str) -> bool {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.expect("a connection");
     let path: PathAndQuery = path.parse().unwrap();
     // On the wire, a call with one message is a stream of one.
     let request = tonic::Request::new(stream::iter([()]));
     let codec = ProstCodec::<(), ()>::default();
-    let answer = async {
-        let mut answers = client.streaming(request, path, codec).await?.into_inner();
-        answers.message().await.map(drop)
+    let response = async {
+        let mut responses = client.streaming(request, path, codec).await?.into_inner();
+        responses.message().await.map(drop)
     };
-    // What listens for ever has been let in.
-    let answer = tokio::time::timeout(Duration::from_millis(300), answer).await;
-    match answer {
+    // A stream that stays open has passed the check.
+    let response = tokio::time::timeout(Duration::from_millis(300), response).await;
+    match response {
         Ok(Err(status)) => {
             let error = from_status(&status);
             let refused = matches!(error.reason.as_str(), "ROLE" | "NO_CERTIFICATE");
@@ -158,35 +159,42 @@ async fn is_let_in(channel: &Channel, path: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_is_for_whom_the_table_says() {
-    let rows: BTreeSet<String> = MAY.iter().map(|(call, _)| (*call).to_owned()).collect();
+async fn each_method_admits_exactly_the_listed_roles() {
+    let rows: BTreeSet<String> = ALLOWED_ROLES
+        .iter()
+        .map(|(call, _)| (*call).to_owned())
+        .collect();
     assert_eq!(
         rows,
-        calls(),
+        served_methods(),
         "each call has a row here, and each row a call"
     );
-    let cluster = within(Secured::start(1)).await;
+    let cluster = with_deadline(TlsCluster::start(1)).await;
     let mut callers: Vec<(char, Channel)> = Vec::new();
     for (letter, role, name) in [
-        ('a', Role::Admin, "ada"),
-        ('s', Role::Submitter, "sue"),
-        ('v', Role::Viewer, "vic"),
-        ('n', Role::Node, "n1"),
-        ('m', Role::Master, "9"),
-        ('g', Role::Gateway, "models"),
-        ('p', Role::Page, "site"),
-        ('b', Role::Bridge, "kube"),
+        ('a', AccessRole::Admin, "ada"),
+        ('s', AccessRole::Submitter, "sue"),
+        ('v', AccessRole::Viewer, "vic"),
+        ('n', AccessRole::Node, "n1"),
+        ('m', AccessRole::Master, "9"),
+        ('g', AccessRole::Gateway, "models"),
+        ('p', AccessRole::Page, "site"),
+        ('b', AccessRole::Bridge, "kube"),
     ] {
         let dialler = cluster.issue(role, name);
         callers.push((letter, cluster.channel(&dialler, 0)));
     }
     let address = &cluster.masters[0].address;
-    let bare = berth_tls::anonymous(address, cluster.authority.fingerprint()).await;
-    callers.push(('-', bare.expect("a connection")));
-    for (path, may) in MAY {
+    let anonymous = berth_tls::connect_pinned(address, cluster.authority.fingerprint()).await;
+    callers.push(('-', anonymous.expect("a connection")));
+    for (path, allowed) in ALLOWED_ROLES {
         for (letter, channel) in &callers {
-            let let_in = within(is_let_in(channel, path)).await;
-            assert_eq!(let_in, may.contains(*letter), "{letter} calls {path}");
+            let authorized = with_deadline(is_authorized(channel, path)).await;
+            assert_eq!(
+                authorized,
+                allowed.contains(*letter),
+                "{letter} calls {path}"
+            );
         }
     }
 }

@@ -1,30 +1,31 @@
-//! Three masters over real gRPC: any of them serves, and losing the leader loses nothing.
+//! Tests of three masters over gRPC: any of them serves calls, and no job is lost with the leader.
 
 use std::collections::BTreeMap;
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    DEADLINE, Running, configs, error, free_ports, job, ok, output, spec, submit, until, within,
+    DEADLINE, RunningMaster, configs, expect_error, free_ports, job, ok, output, spec, submit,
+    until, with_deadline,
 };
 use berth_proto::v1;
 use berth_proto::v1::master_message::Kind;
-use berth_scheduler::Config;
+use berth_scheduler::MasterConfig;
 
-struct Cluster {
+struct ThreeMasters {
     dir: tempfile::TempDir,
-    configs: Vec<Config>,
-    masters: BTreeMap<u64, Running>,
+    configs: Vec<MasterConfig>,
+    masters: BTreeMap<u64, RunningMaster>,
 }
 
-impl Cluster {
-    async fn start() -> Cluster {
+impl ThreeMasters {
+    async fn start() -> ThreeMasters {
         let dir = tempfile::tempdir().expect("a directory");
         let configs = configs(dir.path(), &free_ports(3));
         let mut masters = BTreeMap::new();
         for config in &configs {
-            masters.insert(config.id.0, Running::start(config).await);
+            masters.insert(config.id.0, RunningMaster::start(config).await);
         }
-        Cluster {
+        ThreeMasters {
             dir,
             configs,
             masters,
@@ -38,7 +39,7 @@ impl Cluster {
         leader.expect("one leads").id
     }
 
-    async fn leader_and_follower(&self) -> (&Running, &Running) {
+    async fn leader_and_follower(&self) -> (&RunningMaster, &RunningMaster) {
         let leader = self.leader(1).await;
         let follower = (1..=3).find(|id| *id != leader).expect("three masters");
         (&self.masters[&leader], &self.masters[&follower])
@@ -52,20 +53,23 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_knocks_at_a_follower_is_sent_to_the_leader() {
-    within(async {
-        let cluster = Cluster::start().await;
+async fn follower_redirects_agent_to_leader() {
+    with_deadline(async {
+        let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
         let mut agent = FakeAgent::connect(follower.channel(), &node("n1", 1))
             .await
             .expect("a stream");
         let redirect = loop {
-            if let Some(Kind::Redirect(redirect)) = agent.hear().await.expect("no failure") {
+            if let Some(Kind::Redirect(redirect)) = agent.receive().await.expect("no failure") {
                 break redirect;
             }
         };
         assert_eq!(redirect.leader_address, leader.address);
-        assert!(agent.hear().await.expect("no failure").is_none(), "the end");
+        assert!(
+            agent.receive().await.expect("no failure").is_none(),
+            "the end"
+        );
         drop(agent);
         cluster.stop_all().await;
     })
@@ -73,18 +77,22 @@ async fn an_agent_that_knocks_at_a_follower_is_sent_to_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_master_serves_and_passes_on() {
-    within(async {
-        let cluster = Cluster::start().await;
+async fn follower_forwards_calls_and_streams() {
+    with_deadline(async {
+        let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
         let mut jobs = follower.jobs();
-        let (from_seq, of) = (1, None);
-        let mut events = ok(jobs.watch(v1::WatchRequest { from_seq, job: of })).await;
+        let (from_seq, any_job) = (1, None);
+        let mut events = ok(jobs.watch(v1::WatchRequest {
+            from_seq,
+            job: any_job,
+        }))
+        .await;
         let mut agent = FakeAgent::connect(leader.channel(), &node("n1", 1))
             .await
             .expect("registered");
         agent.output = b"from afar".to_vec();
-        let agent = tokio::spawn(agent.obey());
+        let agent = tokio::spawn(agent.run());
 
         let id = submit(&mut jobs, 1, &spec("a", 1000)).await;
         loop {
@@ -94,22 +102,22 @@ async fn every_master_serves_and_passes_on() {
             }
         }
         assert_eq!(output(&mut jobs, id).await, b"from afar");
-        let mut copy = ok(follower.cluster().snapshot(v1::SnapshotRequest {})).await;
-        let chunk = copy.message().await.expect("no failure");
+        let mut backup = ok(follower.cluster().snapshot(v1::SnapshotRequest {})).await;
+        let chunk = backup.message().await.expect("no failure");
         assert!(chunk.is_some_and(|c| !c.data.is_empty()));
-        let refused = error(jobs.get(v1::GetJobRequest { job: 77 }).await);
+        let refused = expect_error(jobs.get(v1::GetJobRequest { job: 77 }).await);
         assert_eq!(refused.reason, "JOB_NOT_FOUND");
         agent.abort();
-        drop((events, copy, jobs));
+        drop((events, backup, jobs));
         cluster.stop_all().await;
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_accepted_outlives_its_leader() {
-    within(async {
-        let mut cluster = Cluster::start().await;
+async fn accepted_jobs_survive_loss_of_leader() {
+    with_deadline(async {
+        let mut cluster = ThreeMasters::start().await;
         let leader = cluster.leader(1).await;
         let mut accepted = Vec::new();
         for n in 0..20 {
@@ -126,11 +134,14 @@ async fn what_was_accepted_outlives_its_leader() {
         for id in &accepted {
             job(&mut jobs, *id).await;
         }
-        // The old leader comes back and knows everything, too.
+        // The old leader restarts, and serves the job that it missed.
         let config = cluster.configs.iter().find(|c| c.id.0 == leader);
-        let back = Running::start(config.expect("configured")).await;
-        assert_eq!(job(&mut back.jobs(), accepted[20]).await.spec.name, "b");
-        cluster.masters.insert(leader, back);
+        let restarted = RunningMaster::start(config.expect("configured")).await;
+        assert_eq!(
+            job(&mut restarted.jobs(), accepted[20]).await.spec.name,
+            "b"
+        );
+        cluster.masters.insert(leader, restarted);
         drop(jobs);
         cluster.stop_all().await;
     })
@@ -138,15 +149,15 @@ async fn what_was_accepted_outlives_its_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_master_joins_learns_everything_and_votes() {
-    within(async {
-        let mut cluster = Cluster::start().await;
+async fn new_master_joins_catches_up_and_votes() {
+    with_deadline(async {
+        let mut cluster = ThreeMasters::start().await;
         let id = submit(&mut cluster.masters[&1].jobs(), 1, &spec("a", 1000)).await;
 
         let mut config = configs(cluster.dir.path(), &free_ports(5)).remove(3);
         config.join = true;
         config.masters = cluster.configs[0].masters.clone();
-        let joined = Running::start(&config).await;
+        let joined = RunningMaster::start(&config).await;
         let add = v1::AddMasterRequest {
             id: 4,
             address: joined.address.clone(),
@@ -154,7 +165,15 @@ async fn a_new_master_joins_learns_everything_and_votes() {
         };
         ok(cluster.masters[&1].cluster().add_master(add)).await;
         let votes = async || match joined.cluster().members(v1::MembersRequest {}).await {
-            Ok(all) if all.get_ref().masters.iter().any(|m| m.id == 4 && m.voter) => Ok(()),
+            Ok(members)
+                if members
+                    .get_ref()
+                    .masters
+                    .iter()
+                    .any(|m| m.id == 4 && m.voter) =>
+            {
+                Ok(())
+            }
             other => Err(format!("{other:?}")),
         };
         until("master 4 votes", DEADLINE, votes).await.unwrap();
@@ -166,9 +185,9 @@ async fn a_new_master_joins_learns_everything_and_votes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_page_through_a_follower_is_the_leaders() {
-    within(async {
-        let cluster = Cluster::start().await;
+async fn large_page_through_follower_matches_leader() {
+    with_deadline(async {
+        let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
         let mut held = spec("held", 0);
         (held.starts.held, held.work_dir) = (true, "/work".repeat(80));

@@ -1,10 +1,10 @@
-//! A master that lags behind a change of members answers a leader that its log does not have.
+//! A master that has missed a membership change must answer a leader that is not in its log.
 
-use crate::support::{Running, configs, free_ports, ok, within};
+use crate::support::{RunningMaster, configs, free_ports, ok, with_deadline};
 use berth_proto::v1;
 use berth_proto::v1::peers_client::PeersClient;
 use berth_proto::v1::peers_server::{Peers, PeersServer};
-use berth_raft::{Message, MessageKind};
+use berth_raft::{RaftMessage, RaftMessageKind};
 use berth_replica::PeerMessage;
 use bytes::Bytes;
 use tokio::net::TcpListener;
@@ -12,31 +12,31 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
-/// In the term 5, by master 9, to master 4: `eraftpb` fields 1 (kind), 2 (to), 3 (from) and 4 (term).
+/// A heartbeat from master 9 to master 4 in term 5: `eraftpb` fields 1 (kind), 2 (to), 3 (from) and 4 (term).
 const HEARTBEAT: &[u8] = &[1 << 3, 8, 2 << 3, 4, 3 << 3, 9, 4 << 3, 5];
 
-/// Master 9, which leads since a change that the other has not heard of. Keeps what it is told.
-struct NewLeader(mpsc::UnboundedSender<v1::PeerFrame>);
+/// Master 9, which became leader after the missed membership change. Forwards the frames it receives to the test.
+struct FakeLeader(mpsc::UnboundedSender<v1::PeerFrame>);
 
 #[tonic::async_trait]
-impl Peers for NewLeader {
+impl Peers for FakeLeader {
     type StreamStream = UnboundedReceiverStream<Result<v1::PeerAck, Status>>;
 
     async fn stream(
         &self,
         request: Request<Streaming<v1::PeerFrame>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let (told, mut frames) = (self.0.clone(), request.into_inner());
-        let (acks, out) = mpsc::unbounded_channel();
+        let (sink, mut frames) = (self.0.clone(), request.into_inner());
+        let (acks, ack_stream) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
-                if told.send(frame).is_err() {
+                if sink.send(frame).is_err() {
                     break;
                 }
             }
             drop(acks);
         });
-        Ok(Response::new(UnboundedReceiverStream::new(out)))
+        Ok(Response::new(UnboundedReceiverStream::new(ack_stream)))
     }
 
     async fn snapshot_install(
@@ -54,21 +54,21 @@ impl Peers for NewLeader {
     }
 }
 
-/// A leader, where it listens, and what it is told.
-async fn new_leader() -> (String, mpsc::UnboundedReceiver<v1::PeerFrame>) {
+/// Returns the leader's address and the frames that it receives.
+async fn start_fake_leader() -> (String, mpsc::UnboundedReceiver<v1::PeerFrame>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let (told, hears) = mpsc::unbounded_channel();
+    let (sink, received) = mpsc::unbounded_channel();
     let server = tonic::transport::Server::builder()
-        .add_service(PeersServer::new(NewLeader(told)))
+        .add_service(PeersServer::new(FakeLeader(sink)))
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
-    (address, hears)
+    (address, received)
 }
 
 fn heartbeat(address: &str) -> v1::PeerFrame {
-    let message = Message::decode(Bytes::from_static(HEARTBEAT)).expect("well formed");
-    assert_eq!(message.kind(), MessageKind::Heartbeat);
+    let message = RaftMessage::decode(Bytes::from_static(HEARTBEAT)).expect("well formed");
+    assert_eq!(message.kind(), RaftMessageKind::Heartbeat);
     v1::PeerFrame {
         from: 9,
         to: 4,
@@ -79,28 +79,28 @@ fn heartbeat(address: &str) -> v1::PeerFrame {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_the_log_does_not_have_is_answered_where_it_says_it_listens() {
-    within(async {
+async fn unknown_leader_is_answered_at_its_advertised_address() {
+    with_deadline(async {
         let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(5));
         let mut config = configs(dir.path(), &ports).remove(3);
-        // Its directory has masters 1 to 3, of which none is left.
+        // The lagging master knows only masters 1 to 3, which are all gone.
         config.join = true;
         config.masters.truncate(3);
-        let lagging = Running::start(&config).await;
-        let (address, mut hears) = new_leader().await;
+        let lagging = RunningMaster::start(&config).await;
+        let (address, mut received) = start_fake_leader().await;
 
         let (frames, outgoing) = mpsc::channel(8);
-        // What makes no sense is passed over.
-        for nonsense in ["", "nowhere", "h\u{0}:1"] {
-            frames.send(heartbeat(nonsense)).await.expect("open");
+        // Invalid addresses are ignored.
+        for bad_address in ["", "nowhere", "h\u{0}:1"] {
+            frames.send(heartbeat(bad_address)).await.expect("open");
         }
         frames.send(heartbeat(&address)).await.expect("open");
         let mut client = PeersClient::new(lagging.channel());
         let _acks = ok(client.stream(ReceiverStream::new(outgoing))).await;
 
-        // It may say first which cluster version it knows.
+        // The master may report its cluster version before it answers the heartbeat.
         let answer = loop {
-            let frame = hears.recv().await.expect("an answer");
+            let frame = received.recv().await.expect("an answer");
             assert_eq!((frame.from, frame.to), (4, 9));
             assert_eq!(frame.address, lagging.address, "it says where it listens");
             let messages = frame.messages.into_iter().map(PeerMessage::decode);
@@ -112,7 +112,7 @@ async fn a_leader_that_the_log_does_not_have_is_answered_where_it_says_it_listen
                 break message;
             }
         };
-        assert_eq!(answer.kind(), MessageKind::HeartbeatResponse);
+        assert_eq!(answer.kind(), RaftMessageKind::HeartbeatResponse);
         lagging.stop().await;
     })
     .await;

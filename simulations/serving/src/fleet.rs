@@ -1,98 +1,99 @@
-//! The replicas of a simulated service, which start, serve and drain as the replicated state has them do.
+//! The replicas of a simulated service. They start, serve and drain as under the real masters.
 
 use berth_routing::{Micros, SECOND};
 use berth_types::JobId;
-use berth_types::gateway::Endpoint;
+use berth_types::gateway::ReplicaEndpoint;
 
-use crate::server::Engine;
+use crate::server::InferenceEngine;
 
-/// A replica holds its GPUs for at least so long after it is told to stop.
-const LEAST_DRAIN: Micros = SECOND;
+/// Minimum time for which a stopping replica keeps its GPUs.
+const MIN_DRAIN: Micros = SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// Until then.
+enum ReplicaPhase {
+    /// Becomes ready at this time.
     Starting(Micros),
     Ready,
-    /// Since then.
+    /// Draining since this time.
     Draining(Micros),
 }
 
 #[derive(Debug)]
-pub(crate) struct Replica {
+pub(crate) struct ServingReplica {
     pub(crate) id: JobId,
-    phase: Phase,
-    pub(crate) engine: Engine,
-    /// When its engine has its next event.
+    phase: ReplicaPhase,
+    pub(crate) engine: InferenceEngine,
+    /// Time of the engine's next event.
     pub(crate) due: Micros,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Fleet {
+pub(crate) struct ReplicaFleet {
     /// Oldest first.
-    pub(crate) replicas: Vec<Replica>,
-    pub(crate) wanted: u32,
+    pub(crate) replicas: Vec<ServingReplica>,
+    pub(crate) desired: u32,
     pub(crate) started: u64,
-    /// Prompt tokens that were asked of the replicas that are gone, and those that they computed.
+    /// Prompt tokens requested from, and computed by, the replicas that have ended.
     tokens: (u64, u64),
 }
 
-impl Fleet {
+impl ReplicaFleet {
     /// New replicas are ready at `ready_at`. The newest are stopped first.
-    pub(crate) fn resize(&mut self, now: Micros, wanted: u32, ready_at: Micros) {
-        for _ in self.wanted..wanted {
+    pub(crate) fn resize(&mut self, now: Micros, desired: u32, ready_at: Micros) {
+        for _ in self.desired..desired {
             self.started += 1;
-            self.replicas.push(Replica {
+            self.replicas.push(ServingReplica {
                 id: JobId(self.started),
-                phase: Phase::Starting(ready_at),
-                engine: Engine::default(),
+                phase: ReplicaPhase::Starting(ready_at),
+                engine: InferenceEngine::default(),
                 due: Micros::MAX,
             });
         }
-        let live =
-            (self.replicas.iter_mut()).filter(|one| !matches!(one.phase, Phase::Draining(_)));
-        for replica in live.skip(wanted as usize) {
-            replica.phase = Phase::Draining(now);
+        let live = (self.replicas.iter_mut())
+            .filter(|replica| !matches!(replica.phase, ReplicaPhase::Draining(_)));
+        for replica in live.skip(desired as usize) {
+            replica.phase = ReplicaPhase::Draining(now);
         }
-        self.wanted = wanted;
+        self.desired = desired;
     }
 
-    /// Lets replicas get ready, and end.
-    pub(crate) fn tend(&mut self, now: Micros) {
+    /// Marks started replicas as ready, and removes drained ones.
+    pub(crate) fn advance(&mut self, now: Micros) {
         self.replicas.retain_mut(|replica| match replica.phase {
-            Phase::Starting(until) if until <= now => {
-                replica.phase = Phase::Ready;
+            ReplicaPhase::Starting(until) if until <= now => {
+                replica.phase = ReplicaPhase::Ready;
                 true
             }
-            Phase::Draining(since)
-                if now >= since + LEAST_DRAIN && replica.engine.requests() == 0 =>
+            ReplicaPhase::Draining(since)
+                if now >= since + MIN_DRAIN && replica.engine.requests() == 0 =>
             {
-                let (asked, computed) = replica.engine.tokens;
-                self.tokens = (self.tokens.0 + asked, self.tokens.1 + computed);
+                let (requested, computed) = replica.engine.tokens;
+                self.tokens = (self.tokens.0 + requested, self.tokens.1 + computed);
                 false
             }
             _ => true,
         });
     }
 
-    pub(crate) fn ready(&self) -> impl Iterator<Item = &Replica> + Clone {
+    pub(crate) fn ready(&self) -> impl Iterator<Item = &ServingReplica> + Clone {
         self.replicas
             .iter()
-            .filter(|replica| replica.phase == Phase::Ready)
+            .filter(|replica| replica.phase == ReplicaPhase::Ready)
     }
 
-    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
-        let endpoint = |replica: &Replica| Endpoint {
+    pub(crate) fn endpoints(&self) -> Vec<ReplicaEndpoint> {
+        let endpoint = |replica: &ServingReplica| ReplicaEndpoint {
             job: replica.id,
-            ..Endpoint::default()
+            ..ReplicaEndpoint::default()
         };
         self.ready().map(endpoint).collect()
     }
 
     /// The share of all prompt tokens that came from a cache.
-    pub(crate) fn cache_hits(&self) -> f64 {
+    pub(crate) fn cache_hit_rate(&self) -> f64 {
         let tokens = self.replicas.iter().map(|replica| replica.engine.tokens);
-        let (asked, computed) = tokens.fold(self.tokens, |sum, one| (sum.0 + one.0, sum.1 + one.1));
-        asked.saturating_sub(computed) as f64 / asked.max(1) as f64
+        let (requested, computed) =
+            tokens.fold(self.tokens, |sum, next| (sum.0 + next.0, sum.1 + next.1));
+        requested.saturating_sub(computed) as f64 / requested.max(1) as f64
     }
 }

@@ -1,21 +1,24 @@
-//! Autoscalers side by side on single requests: a recorded series gives the arrivals, and another trace the lengths.
+//! Compares autoscalers at request level. A recorded series gives the arrivals, and another trace the lengths.
 //!
-//! The fluid model finds each scaler's settings, which are then corrected here until it misses as much as the others.
+//! The fluid model finds each scaler's settings, which are then tuned here until all scalers have the same miss rate.
 
 use berth_routing::{Micros, SECOND};
-use berth_scaling::autoscaler::{Autoscaler, Review};
-use berth_scaling::fluid_model::baselines::{Hpa, Kpa};
-use berth_scaling::fluid_model::compare::{self, WARM_UP};
-use berth_scaling::fluid_model::load::{Load, spread};
-use berth_scaling::fluid_model::{self, Control};
-use berth_scaling::network::Network;
-use berth_scaling::random::Random;
-use berth_scaling::scaler::{Margin, Situation, Terms};
-use berth_scaling::{MINUTE, TICK_S};
+use berth_scaling::autoscaler::{ServiceAutoscaler, TickSummary};
+use berth_scaling::fluid_model::baselines::{HpaBaseline, KpaBaseline};
+use berth_scaling::fluid_model::compare::{self, WARM_UP_TICKS};
+use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
+use berth_scaling::fluid_model::{self, ScalingController};
+use berth_scaling::network::ScalerNetwork;
+use berth_scaling::random::ScalingRng;
+use berth_scaling::scaler::{SafetyMargin, ScalingParams, ServiceTickStats};
+use berth_scaling::{TICK_S, TICKS_PER_MINUTE};
 
-use crate::{Outcome, Request, Router, Server, Setup, by_rule, play};
+use crate::{
+    LlmRequest, RoutingPolicy, ServerModel, ServingConfig, ServingOutcome, reactive_decision,
+    simulate,
+};
 
-/// Those of [`compare::SCALERS`] that are played here.
+/// The subset of [`compare::SCALERS`] that is simulated at request level.
 pub const SCALERS: [&str; 6] = [
     "hpa",
     "kpa",
@@ -25,212 +28,239 @@ pub const SCALERS: [&str; 6] = [
     "reactive",
 ];
 const TICK: Micros = TICK_S * SECOND;
-/// Clients give up after so long, as in the fluid model.
-const PATIENCE: Micros = 60 * SECOND;
-/// Most runs of one scaler.
-const MOST_RUNS: usize = 7;
-/// The search ends at misses within this factor of the budget.
-const CLOSE: f64 = 1.04;
-/// A minimum of more than so many times the mean load is there for bursts, and decides the misses whatever the target.
-const BURSTY: f64 = 5.0;
+/// The same timeout as in the fluid model.
+const CLIENT_TIMEOUT: Micros = 60 * SECOND;
+/// Maximum number of runs for tuning one scaler.
+const MAX_RUNS: usize = 7;
+/// Tuning stops when the miss rate is within this factor of the budget.
+const TOLERANCE: f64 = 1.04;
+/// A minimum replica count above this multiple of the mean load exists for bursts, and determines the misses whatever
+/// the target.
+const BURSTY_RATIO: f64 = 5.0;
 
 /// A service, and its requests.
 #[derive(Debug)]
-pub struct Workload<'l> {
-    load: Load,
-    /// Only their lengths are used.
-    lengths: &'l [Request],
-    setup: Setup,
-    /// With the history before the run.
-    autoscaler: Autoscaler,
+pub struct ServingWorkload<'l> {
+    load: LoadTrace,
+    /// Requests from which only the token counts are sampled.
+    lengths: &'l [LlmRequest],
+    config: ServingConfig,
+    /// An autoscaler that has observed the history before the run.
+    autoscaler: ServiceAutoscaler,
     /// In-flight requests of a saturated replica if none of them waited.
     concurrency: f64,
     seed: u64,
 }
 
-/// What is asked of the service.
+/// The load and latency objective of a service.
 #[derive(Clone, Copy, Debug)]
-pub struct Demand {
-    /// The series is scaled to keep so many replicas busy on average.
+pub struct ServiceDemand {
+    /// The series is scaled to keep this many replicas busy on average.
     pub replicas: f64,
-    /// From a start until a replica is ready.
-    pub start: Micros,
+    /// Time from a replica's start until it is ready.
+    pub startup: Micros,
     /// The target for the time to first token.
-    pub within: Micros,
-    /// Share of requests that may miss it.
-    pub budget: f64,
+    pub ttft_target: Micros,
+    /// Share of requests that may miss the target.
+    pub miss_budget: f64,
 }
 
-impl<'l> Workload<'l> {
-    /// From counts of `step_s` seconds each.
+impl<'l> ServingWorkload<'l> {
+    /// Builds a workload from request counts per `step_s` seconds.
     pub fn new(
         (counts, step_s): (&[f64], f64),
-        lengths: &'l [Request],
-        server: Server,
-        demand: Demand,
+        lengths: &'l [LlmRequest],
+        server: ServerModel,
+        demand: ServiceDemand,
         seed: u64,
     ) -> Self {
-        let mean = |length: fn(&Request) -> u32| {
+        let mean = |length: fn(&LlmRequest) -> u32| {
             lengths.iter().map(length).map(f64::from).sum::<f64>() / lengths.len().max(1) as f64
         };
-        let (rate, alone_s) = server.throughput(mean(|one| one.input), mean(|one| one.output));
-        let all = demand.replicas * rate * step_s * counts.len() as f64;
-        let (scale, mut random) = (
-            all / counts.iter().sum::<f64>().max(1.0),
-            Random::new(seed, 4),
+        let (rate, alone_s) = server.throughput(
+            mean(|request| request.input_tokens),
+            mean(|request| request.output_tokens),
+        );
+        let total = demand.replicas * rate * step_s * counts.len() as f64;
+        let (scale, mut rng) = (
+            total / counts.iter().sum::<f64>().max(1.0),
+            ScalingRng::new(seed, 4),
         );
         let counts = Vec::from_iter(
             counts
                 .iter()
-                .map(|count| (count * scale + random.share()).floor()),
+                .map(|count| (count * scale + rng.uniform()).floor()),
         );
-        let terms = Terms {
-            least: 0,
-            most: berth_types::service::MAX_REPLICAS,
-            budget: demand.budget,
-            each: 60.0 * rate,
-            start_s: demand.start as f64 / SECOND as f64,
+        let limits = ScalingParams {
+            min_replicas: 0,
+            max_replicas: berth_types::service::MAX_REPLICAS,
+            miss_budget: demand.miss_budget,
+            replica_rpm: 60.0 * rate,
+            startup_s: demand.startup as f64 / SECOND as f64,
         };
-        let load = Load::new(spread(&counts, step_s, seed), terms);
-        let [_, judged] = load.halves();
-        let (from, mut autoscaler) = (judged.start.saturating_sub(WARM_UP), Autoscaler::default());
+        let load = LoadTrace::new(spread_over_ticks(&counts, step_s, seed), limits);
+        let [_, measured] = load.halves();
+        let (from, mut autoscaler) = (
+            measured.start.saturating_sub(WARM_UP_TICKS),
+            ServiceAutoscaler::default(),
+        );
         for (tick, count) in (0..).zip(&load.requests[..from]) {
-            autoscaler.observer.count(tick, *count, terms.start_s);
+            autoscaler
+                .observer
+                .record_tick(tick, *count, limits.startup_s);
         }
-        let first: f32 = load.requests[from..].iter().take(MINUTE).sum();
-        let setup = Setup {
+        let first_minute: f32 = load.requests[from..].iter().take(TICKS_PER_MINUTE).sum();
+        let config = ServingConfig {
             server,
-            router: Router::Berth,
-            range: (terms.least, terms.most),
-            first: ((1.3 * f64::from(first) / terms.each).ceil() as u32).min(terms.most),
-            start: demand.start,
-            within: demand.within,
-            budget: demand.budget,
-            patience: PATIENCE.max(demand.within),
+            router: RoutingPolicy::Berth,
+            replica_range: (limits.min_replicas, limits.max_replicas),
+            initial_replicas: ((1.3 * f64::from(first_minute) / limits.replica_rpm).ceil() as u32)
+                .min(limits.max_replicas),
+            startup: demand.startup,
+            ttft_target: demand.ttft_target,
+            miss_budget: demand.miss_budget,
+            client_timeout: CLIENT_TIMEOUT.max(demand.ttft_target),
             from: from as Micros * TICK,
-            judged: judged.start as Micros * TICK..judged.end as Micros * TICK,
+            measured: measured.start as Micros * TICK..measured.end as Micros * TICK,
         };
         Self {
             load,
             lengths,
-            setup,
+            config,
             autoscaler,
             concurrency: rate * alone_s,
             seed,
         }
     }
 
-    /// The same requests in the fluid model.
-    pub fn load(&self) -> &Load {
+    /// This workload as input for the fluid model.
+    pub fn load(&self) -> &LoadTrace {
         &self.load
     }
 
-    /// The same in every run.
-    fn requests(&self) -> impl Iterator<Item = Request> {
-        let mut random = Random::new(self.seed, 5);
+    /// Generates the requests, which are identical in every run.
+    fn requests(&self) -> impl Iterator<Item = LlmRequest> {
+        let mut rng = ScalingRng::new(self.seed, 5);
         let ticks = (0..)
             .zip(&self.load.requests)
-            .skip((self.setup.from / TICK) as usize);
+            .skip((self.config.from / TICK) as usize);
         ticks.flat_map(move |(tick, count): (Micros, _)| {
             let mut requests = Vec::from_iter((0..*count as usize).filter_map(|_| {
-                let like = self.lengths.get(random.index(self.lengths.len()))?;
-                Some(Request {
-                    at: tick * TICK + (random.share() * TICK as f64) as Micros,
-                    input: like.input,
-                    output: like.output,
+                let sample = self.lengths.get(rng.index(self.lengths.len()))?;
+                Some(LlmRequest {
+                    arrival: tick * TICK + (rng.uniform() * TICK as f64) as Micros,
+                    input_tokens: sample.input_tokens,
+                    output_tokens: sample.output_tokens,
                     blocks: Vec::new(),
                 })
             }));
-            requests.sort_unstable_by_key(|request| request.at);
+            requests.sort_unstable_by_key(|request| request.arrival);
             requests
         })
     }
 
-    fn play(
+    fn run(
         &self,
         margin: Option<f64>,
-        decide: impl FnMut(&mut Autoscaler, u64, &Review) -> u32,
-    ) -> Outcome {
+        decide: impl FnMut(&mut ServiceAutoscaler, u64, &TickSummary) -> u32,
+    ) -> ServingOutcome {
         let mut autoscaler = self.autoscaler.clone();
         if let Some(margin) = margin {
-            (autoscaler.scaler.margin, autoscaler.scaler.is_fixed) = (Margin(margin), true);
+            (autoscaler.scaler.margin, autoscaler.scaler.is_margin_fixed) =
+                (SafetyMargin(margin), true);
         }
-        play(&self.setup, self.requests(), autoscaler, decide)
+        simulate(&self.config, self.requests(), autoscaler, decide)
     }
 
-    fn learned(&self, network: &Network, margin: Option<f64>) -> Outcome {
-        self.play(margin, |autoscaler, _, review| {
+    fn run_learned(&self, network: &ScalerNetwork, margin: Option<f64>) -> ServingOutcome {
+        self.run(margin, |autoscaler, _, review| {
             autoscaler.decide(review, Some(network)).replicas
         })
     }
 
-    /// With the best settings of the fluid model. The target is corrected, and a minimum that covers bursts with it.
-    fn baseline<C: Control>(&self, new: impl Fn(f64, u32) -> C) -> Option<fluid_model::Outcome> {
-        let (knob, least) = compare::best_settings(&self.load, &new)?;
-        let is_bursty = f64::from(least) > BURSTY * compare::mean_replicas(&self.load);
-        Some(at_budget((0.0, 0.2), self.setup.budget, |more| {
-            let factor = if is_bursty { more.exp() } else { 1.0 };
-            let least = (f64::from(least) * factor).round() as u32;
-            let mut control = new((-knob - more).exp(), least);
-            self.play(None, |_, tick, review| {
-                let now = Situation {
-                    in_flight: review.in_flight / self.concurrency,
-                    queue: 0.0,
-                    ..review.situation
-                };
-                control.replicas(&self.load, tick as usize, &now)
-            })
-        }))
+    /// Runs a baseline from the fluid model's best settings. Tunes its target, and also its minimum if that covers
+    /// bursts.
+    fn run_baseline<C: ScalingController>(
+        &self,
+        new: impl Fn(f64, u32) -> C,
+    ) -> Option<fluid_model::ScalingOutcome> {
+        let (knob, min) = compare::best_settings(&self.load, &new)?;
+        let is_bursty = f64::from(min) > BURSTY_RATIO * compare::mean_replicas(&self.load);
+        Some(tune_to_budget(
+            (0.0, 0.2),
+            self.config.miss_budget,
+            |offset| {
+                let factor = if is_bursty { offset.exp() } else { 1.0 };
+                let min = (f64::from(min) * factor).round() as u32;
+                let mut control = new((-knob - offset).exp(), min);
+                self.run(None, |_, tick, review| {
+                    let situation = ServiceTickStats {
+                        in_flight: review.in_flight / self.concurrency,
+                        queued: 0.0,
+                        ..review.stats
+                    };
+                    control.desired_replicas(&self.load, tick as usize, &situation)
+                })
+            },
+        ))
     }
 
-    /// What one of [`SCALERS`] does in the second half of the series.
-    pub fn outcome(&self, name: &str, shipped: &Network) -> Option<fluid_model::Outcome> {
-        let tuned = |network: &Network| {
-            let (margin, _) = compare::learned(&self.load, network, &self.load.halves()[1]);
-            at_budget((margin, 0.8), self.setup.budget, |margin| {
-                self.learned(network, Some(margin))
+    /// Evaluates one of [`SCALERS`] on the second half of the series.
+    pub fn outcome(
+        &self,
+        name: &str,
+        shipped: &ScalerNetwork,
+    ) -> Option<fluid_model::ScalingOutcome> {
+        let tuned = |network: &ScalerNetwork| {
+            let (margin, _) = compare::tune_margin(&self.load, network, &self.load.halves()[1]);
+            tune_to_budget((margin, 0.8), self.config.miss_budget, |margin| {
+                self.run_learned(network, Some(margin))
             })
         };
         Some(match name {
-            "hpa" => self.baseline(|target, least| Hpa::new(target, least, Hpa::DEFAULT))?,
-            "kpa" => self.baseline(|target, least| Kpa::new(target, least, Kpa::DEFAULT))?,
-            "forecast" => tuned(&Network::zeros()),
+            "hpa" => self.run_baseline(|target, min| {
+                HpaBaseline::new(target, min, HpaBaseline::DEFAULT_SETTINGS)
+            })?,
+            "kpa" => self.run_baseline(|target, min| {
+                KpaBaseline::new(target, min, KpaBaseline::DEFAULT_SETTINGS)
+            })?,
+            "forecast" => tuned(&ScalerNetwork::zeros()),
             "learned" => tuned(shipped),
-            "learned-untuned" => brief(&self.learned(&Network::zeros(), None)),
-            "reactive" => brief(&self.play(None, by_rule)),
+            "learned-untuned" => to_fluid_outcome(&self.run_learned(&ScalerNetwork::zeros(), None)),
+            "reactive" => to_fluid_outcome(&self.run(None, reactive_decision)),
             _ => return None,
         })
     }
 }
 
-fn brief(outcome: &Outcome) -> fluid_model::Outcome {
-    fluid_model::Outcome {
+fn to_fluid_outcome(outcome: &ServingOutcome) -> fluid_model::ScalingOutcome {
+    fluid_model::ScalingOutcome {
         replica_hours: outcome.replica_hours,
-        missed: outcome.missed,
+        miss_rate: outcome.missed,
         starts: outcome.starts,
     }
 }
 
-/// The outcome at which the misses equal the budget, interpolated between the runs on both sides. More of the knob misses less. Without
-/// a run on each side, it is the nearest run.
-fn at_budget(
+/// Finds the outcome whose miss rate equals the budget, by interpolating between a run above and one below. A higher
+/// `knob` must give fewer misses. Returns the nearest run if the budget is never bracketed.
+fn tune_to_budget(
     (mut knob, mut step): (f64, f64),
     budget: f64,
-    run: impl Fn(f64) -> Outcome,
-) -> fluid_model::Outcome {
-    let excess = |outcome: &Outcome| (outcome.missed / budget).max(1e-3).ln();
+    run: impl Fn(f64) -> ServingOutcome,
+) -> fluid_model::ScalingOutcome {
+    let excess = |outcome: &ServingOutcome| (outcome.missed / budget).max(1e-3).ln();
     let (mut above, mut below) = (None, None);
-    for _ in 0..MOST_RUNS {
+    for _ in 0..MAX_RUNS {
         let outcome = run(knob);
         let is_above = excess(&outcome) > 0.0;
         *(if is_above { &mut above } else { &mut below }) = Some((knob, outcome));
         if let Some(((low, over), (high, under))) = above.zip(below) {
-            if excess(&outcome).abs() < 4.0 * CLOSE.ln() {
+            if excess(&outcome).abs() < 4.0 * TOLERANCE.ln() {
                 break;
             }
             let share = excess(&over) / (excess(&over) - excess(&under));
             knob = low + share.clamp(0.15, 0.85) * (high - low);
-        } else if excess(&outcome).abs() < CLOSE.ln() / 2.0 {
+        } else if excess(&outcome).abs() < TOLERANCE.ln() / 2.0 {
             break;
         } else {
             knob += if is_above { step } else { -step };
@@ -240,14 +270,14 @@ fn at_budget(
     let Some(((_, over), (_, under))) = above.zip(below) else {
         return above
             .or(below)
-            .map(|(_, outcome)| brief(&outcome))
+            .map(|(_, outcome)| to_fluid_outcome(&outcome))
             .unwrap_or_default();
     };
     let share = excess(&over) / (excess(&over) - excess(&under));
-    let between = |over: f64, under: f64| over + share * (under - over);
-    fluid_model::Outcome {
-        replica_hours: between(over.replica_hours, under.replica_hours),
-        missed: budget,
-        starts: between(over.starts as f64, under.starts as f64).round() as u64,
+    let interpolate = |over: f64, under: f64| over + share * (under - over);
+    fluid_model::ScalingOutcome {
+        replica_hours: interpolate(over.replica_hours, under.replica_hours),
+        miss_rate: budget,
+        starts: interpolate(over.starts as f64, under.starts as f64).round() as u64,
     }
 }

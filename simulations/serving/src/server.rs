@@ -6,115 +6,117 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-use berth_routing::{Micros, SECOND, Ticket};
+use berth_routing::{Micros, RequestTicket, SECOND};
 
-use crate::Request;
+use crate::LlmRequest;
 
 /// The unit of the prefix cache.
 pub const BLOCK_TOKENS: u32 = 512;
-/// A step takes so many times as long while a prompt is computed.
-const INTERFERENCE: f64 = 2.0;
-/// The batch's progress is counted in this part of a token.
-const PARTS: f64 = 1_024.0;
+/// Factor by which a concurrent prefill slows a decode step.
+const PREFILL_SLOWDOWN: f64 = 2.0;
+/// Resolution of the batch's progress counter.
+const UNITS_PER_TOKEN: f64 = 1_024.0;
 
-/// What a replica is like.
+/// The performance parameters of a replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Server {
-    /// Most requests in the batch.
+pub struct ServerModel {
+    /// Maximum batch size.
     pub slots: u32,
-    /// Prompt tokens that it computes in a second.
+    /// Prompt tokens computed per second.
     pub prefill_rate: f64,
-    /// Seconds of a step with one request. A full batch takes twice as long.
+    /// Duration of a decode step for one request. A full batch takes twice as long.
     pub token_s: f64,
     /// Size of the prefix cache.
     pub cache_tokens: u64,
 }
 
-impl Server {
-    /// For requests with these mean lengths and no shared prefix: requests a second at saturation, and the seconds of a lone one.
+impl ServerModel {
+    /// Returns the requests per second at saturation and the seconds that a lone request takes, for these mean lengths
+    /// and no shared prefix.
     pub fn throughput(&self, input: f64, output: f64) -> (f64, f64) {
         let (prefill_s, decode_s) = (input / self.prefill_rate, output * self.token_s);
         let batch_s = 2.0 * decode_s / f64::from(self.slots);
-        let interval_s = prefill_s.max(batch_s + prefill_s * (1.0 - 1.0 / INTERFERENCE));
+        let interval_s = prefill_s.max(batch_s + prefill_s * (1.0 - 1.0 / PREFILL_SLOWDOWN));
         (1.0 / interval_s, prefill_s + decode_s)
     }
 }
 
-/// Blocks, of which the least recently used is evicted.
+/// An LRU cache of prompt blocks.
 #[derive(Debug, Default)]
-struct Cache {
-    used: BTreeMap<u64, u64>,
+struct PrefixCache {
+    last_used: BTreeMap<u64, u64>,
     by_use: BTreeMap<u64, u64>,
-    uses: u64,
+    clock: u64,
 }
 
-impl Cache {
-    /// How many of the first blocks it had. It has all of them afterwards.
+impl PrefixCache {
+    /// Inserts `blocks`, and returns how many leading blocks were already cached.
     fn admit(&mut self, blocks: &[u64], capacity: usize) -> usize {
-        let had = blocks
+        let hits = blocks
             .iter()
-            .take_while(|block| self.used.contains_key(block))
+            .take_while(|block| self.last_used.contains_key(block))
             .count();
         // A block is useless without those before it, so it is evicted before them.
         for block in blocks.iter().rev() {
-            self.uses += 1;
-            if let Some(before) = self.used.insert(*block, self.uses) {
+            self.clock += 1;
+            if let Some(before) = self.last_used.insert(*block, self.clock) {
                 self.by_use.remove(&before);
             }
-            self.by_use.insert(self.uses, *block);
+            self.by_use.insert(self.clock, *block);
         }
-        while self.used.len() > capacity
+        while self.last_used.len() > capacity
             && let Some((_, block)) = self.by_use.pop_first()
         {
-            self.used.remove(&block);
+            self.last_used.remove(&block);
         }
-        had
+        hits
     }
 }
 
-pub(crate) enum Event {
-    /// With the request's arrival.
-    FirstToken(Ticket, Micros),
-    End(Ticket),
+pub(crate) enum EngineEvent {
+    /// Carries the request's arrival time.
+    FirstToken(RequestTicket, Micros),
+    End(RequestTicket),
 }
 
 /// One running server.
 #[derive(Debug, Default)]
-pub(crate) struct Engine {
-    waiting: VecDeque<(Ticket, Request)>,
+pub(crate) struct InferenceEngine {
+    waiting: VecDeque<(RequestTicket, LlmRequest)>,
     /// The request whose prompt is being computed, and when that ends.
-    prefill: Option<(Micros, Ticket, Request)>,
-    /// By the progress at which they end.
-    batch: BinaryHeap<Reverse<(u64, Ticket)>>,
+    prefill: Option<(Micros, RequestTicket, LlmRequest)>,
+    /// Decoding requests, ordered by the value of `progress` at which they end.
+    batch: BinaryHeap<Reverse<(u64, RequestTicket)>>,
     progress: f64,
-    as_of: Micros,
-    cache: Cache,
-    /// Prompt tokens that were asked for, and those that were computed.
+    updated_at: Micros,
+    cache: PrefixCache,
+    /// Prompt tokens requested, and prompt tokens computed.
     pub(crate) tokens: (u64, u64),
 }
 
-impl Engine {
+impl InferenceEngine {
     pub(crate) fn requests(&self) -> usize {
         self.waiting.len() + usize::from(self.prefill.is_some()) + self.batch.len()
     }
 
-    /// Progress in a microsecond.
-    fn pace(&self, server: &Server) -> f64 {
-        let crowding = 1.0 + self.batch.len().saturating_sub(1) as f64 / f64::from(server.slots);
+    /// Progress units per microsecond.
+    fn decode_rate(&self, server: &ServerModel) -> f64 {
+        let batch_slowdown =
+            1.0 + self.batch.len().saturating_sub(1) as f64 / f64::from(server.slots);
         let interference = if self.prefill.is_some() {
-            INTERFERENCE
+            PREFILL_SLOWDOWN
         } else {
             1.0
         };
-        PARTS / (server.token_s * crowding * interference * SECOND as f64)
+        UNITS_PER_TOKEN / (server.token_s * batch_slowdown * interference * SECOND as f64)
     }
 
-    fn advance(&mut self, now: Micros, server: &Server) {
-        self.progress += (now - self.as_of) as f64 * self.pace(server);
-        self.as_of = now;
+    fn advance(&mut self, now: Micros, server: &ServerModel) {
+        self.progress += (now - self.updated_at) as f64 * self.decode_rate(server);
+        self.updated_at = now;
     }
 
-    fn begin_next(&mut self, server: &Server) {
+    fn start_next_prefill(&mut self, server: &ServerModel) {
         if self.prefill.is_some() || self.batch.len() >= server.slots as usize {
             return;
         }
@@ -123,52 +125,70 @@ impl Engine {
         };
         let capacity = (server.cache_tokens / u64::from(BLOCK_TOKENS)) as usize;
         let cached = self.cache.admit(&request.blocks, capacity) as u64 * u64::from(BLOCK_TOKENS);
-        let computed = u64::from(request.input).saturating_sub(cached).max(1);
+        let computed = u64::from(request.input_tokens)
+            .saturating_sub(cached)
+            .max(1);
         self.tokens = (
-            self.tokens.0 + u64::from(request.input),
+            self.tokens.0 + u64::from(request.input_tokens),
             self.tokens.1 + computed,
         );
-        let took = (computed as f64 / server.prefill_rate * SECOND as f64) as Micros;
-        self.prefill = Some((self.as_of + took, ticket, request));
+        let duration = (computed as f64 / server.prefill_rate * SECOND as f64) as Micros;
+        self.prefill = Some((self.updated_at + duration, ticket, request));
     }
 
-    pub(crate) fn take(&mut self, now: Micros, ticket: Ticket, request: Request, server: &Server) {
+    pub(crate) fn enqueue(
+        &mut self,
+        now: Micros,
+        ticket: RequestTicket,
+        request: LlmRequest,
+        server: &ServerModel,
+    ) {
         self.advance(now, server);
         self.waiting.push_back((ticket, request));
-        self.begin_next(server);
+        self.start_next_prefill(server);
     }
 
-    /// Drops the requests that came before a time and have not begun.
-    pub(crate) fn abandon(&mut self, before: Micros) -> impl Iterator<Item = Ticket> {
+    /// Drops the waiting requests that arrived earlier than `before`.
+    pub(crate) fn expire(&mut self, before: Micros) -> impl Iterator<Item = RequestTicket> {
         std::iter::from_fn(move || {
-            Some(self.waiting.pop_front_if(|(_, first)| first.at < before)?.0)
+            Some(
+                self.waiting
+                    .pop_front_if(|(_, first)| first.arrival < before)?
+                    .0,
+            )
         })
     }
 
-    /// When the next [`Event`] is.
-    pub(crate) fn due(&self, server: &Server) -> Micros {
+    /// `Micros::MAX` if the engine is idle.
+    pub(crate) fn next_event_at(&self, server: &ServerModel) -> Micros {
         let end = self
             .batch
             .peek()
             .map_or(Micros::MAX, |Reverse((progress, _))| {
-                self.as_of
-                    + ((*progress as f64 - self.progress) / self.pace(server)).ceil() as Micros
+                self.updated_at
+                    + ((*progress as f64 - self.progress) / self.decode_rate(server)).ceil()
+                        as Micros
             });
-        end.min(self.prefill.as_ref().map_or(Micros::MAX, |(at, ..)| *at))
+        end.min(
+            self.prefill
+                .as_ref()
+                .map_or(Micros::MAX, |(ends_at, ..)| *ends_at),
+        )
     }
 
-    /// To be called when it is due.
-    pub(crate) fn step(&mut self, now: Micros, server: &Server) -> Option<Event> {
+    /// Processes the next event. Call this at the time given by `next_event_at`.
+    pub(crate) fn step(&mut self, now: Micros, server: &ServerModel) -> Option<EngineEvent> {
         self.advance(now, server);
-        let event = match self.prefill.take_if(|(at, ..)| *at <= now) {
+        let event = match self.prefill.take_if(|(ends_at, ..)| *ends_at <= now) {
             Some((_, ticket, request)) => {
-                let end = self.progress + f64::from(request.output.saturating_sub(1)) * PARTS;
+                let end = self.progress
+                    + f64::from(request.output_tokens.saturating_sub(1)) * UNITS_PER_TOKEN;
                 self.batch.push(Reverse((end as u64, ticket)));
-                Event::FirstToken(ticket, request.at)
+                EngineEvent::FirstToken(ticket, request.arrival)
             }
-            None => Event::End(self.batch.pop()?.0.1),
+            None => EngineEvent::End(self.batch.pop()?.0.1),
         };
-        self.begin_next(server);
+        self.start_next_prefill(server);
         Some(event)
     }
 }

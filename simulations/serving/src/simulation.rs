@@ -3,306 +3,328 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use berth_routing::{Balancer, Call, Decision, Micros, Prompt, SECOND, Ticket, boundaries};
+use berth_routing::{
+    HashedPrompt, LoadBalancer, Micros, RequestInfo, RequestTicket, RoutingDecision, SECOND,
+    prefix_lengths,
+};
 use berth_scaling::TICK_S;
-use berth_scaling::autoscaler::{Autoscaler, Facts, Review};
+use berth_scaling::autoscaler::{ServiceAutoscaler, ServiceConditions, TickSummary};
 use berth_scaling::fluid_model::gpu_readings;
 use berth_types::JobId;
-use berth_types::gateway::{Endpoint, Route};
+use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
 
-use crate::fleet::Fleet;
-use crate::server::Event;
-use crate::{BLOCK_TOKENS, Request, Server};
+use crate::fleet::ReplicaFleet;
+use crate::server::EngineEvent;
+use crate::{BLOCK_TOKENS, LlmRequest, ServerModel};
 
 const REPORT_EVERY: Micros = SECOND;
 const TICK: Micros = TICK_S * SECOND;
-/// Times to first token are counted in buckets that grow by this factor, from a millisecond on.
-const BUCKET: f64 = 1.01;
+/// Ratio between adjacent buckets of the time-to-first-token histogram, which starts at 1 ms.
+const BUCKET_GROWTH: f64 = 1.01;
 
-/// Who picks the replica.
+/// How a request's replica is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Router {
+pub enum RoutingPolicy {
     /// The gateway's balancer.
     Berth,
     /// The fewest in-flight requests, without a queue, like nginx's `least_conn`. It counts nothing for an autoscaler.
     LeastRequests,
 }
 
-/// The service.
+/// The simulated service and the measurement period.
 #[derive(Clone, Debug)]
-pub struct Setup {
-    /// What its replicas are like.
-    pub server: Server,
-    /// Who picks one.
-    pub router: Router,
-    /// Fewest and most replicas.
-    pub range: (u32, u32),
+pub struct ServingConfig {
+    pub server: ServerModel,
+    pub router: RoutingPolicy,
+    /// Minimum and maximum number of replicas.
+    pub replica_range: (u32, u32),
     /// Replicas that are ready at the beginning.
-    pub first: u32,
-    /// From a start until a replica is ready.
-    pub start: Micros,
+    pub initial_replicas: u32,
+    /// Time from a replica's start until it is ready.
+    pub startup: Micros,
     /// The target for the time to first token.
-    pub within: Micros,
-    /// Share of requests that may miss it.
-    pub budget: f64,
-    /// A client gives up if its request has not begun by then.
-    pub patience: Micros,
+    pub ttft_target: Micros,
+    /// Share of requests that may miss the target.
+    pub miss_budget: f64,
+    /// A client gives up if its request has not started within this time.
+    pub client_timeout: Micros,
     /// When the run begins.
     pub from: Micros,
-    /// The time that counts. The run ends with it, or with the last request.
-    pub judged: Range<Micros>,
+    /// The period that the results cover. The run lasts until its end, or until the last request ends.
+    pub measured: Range<Micros>,
 }
 
-/// Of the time that is judged.
+/// Results for the measured period.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Outcome {
-    /// That arrived.
+pub struct ServingOutcome {
     pub requests: u64,
-    /// Share of them whose first token was late, or never came.
+    /// Share of requests whose first token was late or never came.
     pub missed: f64,
-    /// Starting and draining ones count.
+    /// Includes starting and draining replicas.
     pub replica_hours: f64,
-    /// Replicas that were begun.
+    /// Number of replicas started.
     pub starts: u64,
     /// Mean time to first token, in seconds.
-    pub mean_s: f64,
-    /// Its 99th percentile, to within a percent.
-    pub p99_s: f64,
+    pub mean_ttft_s: f64,
+    /// 99th percentile of the time to first token, accurate to 1 %.
+    pub p99_ttft_s: f64,
     /// Share of all prompt tokens of the run that came from a cache.
-    pub cache_hits: f64,
+    pub cache_hit_rate: f64,
 }
 
-/// The decision of a leader for a service without a history.
-pub fn by_rule(autoscaler: &mut Autoscaler, _tick: u64, review: &Review) -> u32 {
+/// The replica count that a leader would choose for a service without history.
+pub fn reactive_decision(
+    autoscaler: &mut ServiceAutoscaler,
+    _tick: u64,
+    review: &TickSummary,
+) -> u32 {
     autoscaler.decide(review, None).replicas
 }
 
-fn call_of(request: &Request) -> Call {
+fn to_call(request: &LlmRequest) -> RequestInfo {
     let hash = |length: u32| {
         let block = request.blocks.get(((length - 1) / BLOCK_TOKENS) as usize)?;
         Some(block.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(length))
     };
-    Call {
+    RequestInfo {
         is_stream: true,
-        prompt: Prompt {
-            tokens: request.input,
-            hashes: boundaries(request.input).map_while(hash).collect(),
+        prompt: HashedPrompt {
+            tokens: request.input_tokens,
+            hashes: prefix_lengths(request.input_tokens)
+                .map_while(hash)
+                .collect(),
         },
-        ..Call::default()
+        ..RequestInfo::default()
     }
 }
 
-struct Run<'s> {
-    setup: &'s Setup,
+struct ServingRun<'s> {
+    config: &'s ServingConfig,
     now: Micros,
-    balancer: Balancer,
-    fleet: Fleet,
-    queued: BTreeMap<Ticket, Request>,
-    holds: Vec<Endpoint>,
-    outcome: Outcome,
+    balancer: LoadBalancer,
+    fleet: ReplicaFleet,
+    queued: BTreeMap<RequestTicket, LlmRequest>,
+    endpoints: Vec<ReplicaEndpoint>,
+    outcome: ServingOutcome,
     in_time: u64,
-    first_tokens: Vec<u64>,
+    ttft_histogram: Vec<u64>,
 }
 
-impl Run<'_> {
-    fn send(&mut self, ticket: Ticket, request: Request, replica: JobId) {
+impl ServingRun<'_> {
+    fn send(&mut self, ticket: RequestTicket, request: LlmRequest, replica: JobId) {
         let replicas = &mut self.fleet.replicas;
-        if let Ok(at) = replicas.binary_search_by_key(&replica, |replica| replica.id) {
-            (replicas[at].engine).take(self.now, ticket, request, &self.setup.server);
-            replicas[at].due = replicas[at].engine.due(&self.setup.server);
+        if let Ok(index) = replicas.binary_search_by_key(&replica, |replica| replica.id) {
+            (replicas[index].engine).enqueue(self.now, ticket, request, &self.config.server);
+            replicas[index].due = replicas[index].engine.next_event_at(&self.config.server);
         }
     }
 
-    fn act(&mut self, ticket: Ticket, request: Request, decision: Decision) {
+    fn apply_decision(
+        &mut self,
+        ticket: RequestTicket,
+        request: LlmRequest,
+        decision: RoutingDecision,
+    ) {
         match decision {
-            Decision::Queued => drop(self.queued.insert(ticket, request)),
-            Decision::Send((replica, _)) => self.send(ticket, request, replica),
-            Decision::Reject(_) => self.end(ticket, berth_routing::Outcome::Abandoned),
+            RoutingDecision::Queued => drop(self.queued.insert(ticket, request)),
+            RoutingDecision::Send((replica, _)) => self.send(ticket, request, replica),
+            RoutingDecision::Reject(_) => {
+                self.end(ticket, berth_routing::ReplicaOutcome::Abandoned)
+            }
         }
     }
 
-    fn end(&mut self, ticket: Ticket, outcome: berth_routing::Outcome) {
+    fn end(&mut self, ticket: RequestTicket, outcome: berth_routing::ReplicaOutcome) {
         self.balancer.end(self.now, ticket, outcome);
     }
 
-    fn follow_decisions(&mut self) {
+    fn dispatch_queued(&mut self) {
         for ticket in Vec::from_iter(self.balancer.take_decided()) {
             if let Some(request) = self.queued.remove(&ticket) {
-                self.act(ticket, request, self.balancer.decision(ticket));
+                self.apply_decision(ticket, request, self.balancer.decision(ticket));
             }
         }
     }
 
-    fn arrive(&mut self, request: Request) {
-        self.outcome.requests += u64::from(self.setup.judged.contains(&request.at));
-        if self.setup.router == Router::Berth {
-            let (ticket, decision) = self.balancer.arrive(self.now, call_of(&request));
-            return self.act(ticket, request, decision);
+    fn arrive(&mut self, request: LlmRequest) {
+        self.outcome.requests += u64::from(self.config.measured.contains(&request.arrival));
+        if self.config.router == RoutingPolicy::Berth {
+            let (ticket, decision) = self.balancer.arrive(self.now, to_call(&request));
+            return self.apply_decision(ticket, request, decision);
         }
-        // Equal replicas take turns.
+        // Break ties round-robin.
         let ready = self.fleet.ready();
-        let (count, turn) = (ready.clone().count(), self.outcome.requests as usize);
-        let ready = ready.cycle().skip(turn % count.max(1)).take(count);
+        let (count, offset) = (ready.clone().count(), self.outcome.requests as usize);
+        let ready = ready.cycle().skip(offset % count.max(1)).take(count);
         if let Some(replica) = ready.min_by_key(|replica| replica.engine.requests()) {
-            self.send(Ticket::default(), request, replica.id);
+            self.send(RequestTicket::default(), request, replica.id);
         }
     }
 
-    fn step(&mut self, at: usize) {
-        let replica = &mut self.fleet.replicas[at];
-        let event = replica.engine.step(self.now, &self.setup.server);
-        replica.due = replica.engine.due(&self.setup.server);
+    fn step(&mut self, index: usize) {
+        let replica = &mut self.fleet.replicas[index];
+        let event = replica.engine.step(self.now, &self.config.server);
+        replica.due = replica.engine.next_event_at(&self.config.server);
         match event {
-            Some(Event::FirstToken(ticket, came)) => {
-                self.balancer.respond(self.now, ticket, true);
-                if self.setup.judged.contains(&came) {
-                    self.count_first_token(self.now - came);
+            Some(EngineEvent::FirstToken(ticket, arrival)) => {
+                self.balancer.record_response(self.now, ticket, true);
+                if self.config.measured.contains(&arrival) {
+                    self.count_first_token(self.now - arrival);
                 }
             }
-            Some(Event::End(ticket)) => self.end(ticket, berth_routing::Outcome::Served),
+            Some(EngineEvent::End(ticket)) => {
+                self.end(ticket, berth_routing::ReplicaOutcome::Served)
+            }
             None => {}
         }
     }
 
-    fn count_first_token(&mut self, took: Micros) {
-        self.in_time += u64::from(took <= self.setup.within);
-        self.outcome.mean_s += took as f64 / SECOND as f64;
-        let bucket = (took as f64 / 1_000.0).max(1.0).log(BUCKET).ceil() as usize;
-        (self.first_tokens).resize(self.first_tokens.len().max(bucket + 1), 0);
-        self.first_tokens[bucket] += 1;
+    fn count_first_token(&mut self, ttft: Micros) {
+        self.in_time += u64::from(ttft <= self.config.ttft_target);
+        self.outcome.mean_ttft_s += ttft as f64 / SECOND as f64;
+        let bucket = (ttft as f64 / 1_000.0).max(1.0).log(BUCKET_GROWTH).ceil() as usize;
+        (self.ttft_histogram).resize(self.ttft_histogram.len().max(bucket + 1), 0);
+        self.ttft_histogram[bucket] += 1;
     }
 
-    fn abandon(&mut self) {
-        let before = self.now.saturating_sub(self.setup.patience);
+    fn expire_requests(&mut self) {
+        let before = self.now.saturating_sub(self.config.client_timeout);
         while let Some(first) = self
             .queued
             .first_entry()
-            .filter(|first| first.get().at < before)
+            .filter(|first| first.get().arrival < before)
         {
             let (ticket, _) = first.remove_entry();
-            self.end(ticket, berth_routing::Outcome::Abandoned);
+            self.end(ticket, berth_routing::ReplicaOutcome::Abandoned);
         }
         for replica in &mut self.fleet.replicas {
-            for ticket in replica.engine.abandon(before) {
-                (self.balancer).end(self.now, ticket, berth_routing::Outcome::Abandoned);
+            for ticket in replica.engine.expire(before) {
+                (self.balancer).end(self.now, ticket, berth_routing::ReplicaOutcome::Abandoned);
             }
         }
     }
 
-    fn route(&mut self) {
-        self.fleet.tend(self.now);
-        let known = self
+    fn update_route(&mut self) {
+        self.fleet.advance(self.now);
+        let routed = self
             .balancer
             .route()
             .endpoints
             .iter()
             .map(|endpoint| endpoint.job);
-        if self.now == self.setup.from || !known.eq(self.fleet.ready().map(|replica| replica.id)) {
-            let route = Route {
-                within_ms: self.setup.within / 1_000,
-                hold_ms: (2 * self.setup.start / 1_000).clamp(60_000, 600_000),
+        if self.now == self.config.from || !routed.eq(self.fleet.ready().map(|replica| replica.id))
+        {
+            let route = ServiceRoute {
+                within_ms: self.config.ttft_target / 1_000,
+                hold_ms: (2 * self.config.startup / 1_000).clamp(60_000, 600_000),
                 endpoints: self.fleet.endpoints(),
-                ..Route::default()
+                ..ServiceRoute::default()
             };
             self.balancer.update(self.now, route);
         }
     }
 
-    fn resize(&mut self, wanted: u32) {
-        let (before, (least, most)) = (self.fleet.started, self.setup.range);
+    fn resize(&mut self, desired: u32) {
+        let (before, (min, max)) = (self.fleet.started, self.config.replica_range);
         (self.fleet).resize(
             self.now,
-            wanted.clamp(least, most),
-            self.now + self.setup.start,
+            desired.clamp(min, max),
+            self.now + self.config.startup,
         );
-        if self.setup.judged.contains(&self.now) {
+        if self.config.measured.contains(&self.now) {
             self.outcome.starts += self.fleet.started - before;
         }
     }
 
-    fn report(&mut self, autoscaler: &mut Autoscaler) {
-        self.abandon();
-        self.holds.clear();
-        let counts = self.balancer.report(self.now, &mut self.holds);
-        autoscaler.count(&counts);
-        autoscaler.look(self.holds.iter().map(|replica| replica.open), counts.held);
-        if counts.held > 0 && self.fleet.wanted == 0 {
+    fn report(&mut self, autoscaler: &mut ServiceAutoscaler) {
+        self.expire_requests();
+        self.endpoints.clear();
+        let counts = self.balancer.report(self.now, &mut self.endpoints);
+        autoscaler.record_report(&counts);
+        autoscaler.sample(
+            self.endpoints.iter().map(|replica| replica.open),
+            counts.held,
+        );
+        if counts.held > 0 && self.fleet.desired == 0 {
             self.resize(1);
         }
-        if self.setup.judged.contains(&self.now) {
+        if self.config.measured.contains(&self.now) {
             let hours = REPORT_EVERY as f64 / (3_600 * SECOND) as f64;
             self.outcome.replica_hours += self.fleet.replicas.len() as f64 * hours;
         }
     }
 
-    fn facts(&self) -> Facts {
-        let slots = f64::from(self.setup.server.slots);
+    fn scaling_inputs(&self) -> ServiceConditions {
+        let slots = f64::from(self.config.server.slots);
         let readings = (self.fleet.ready())
-            .map(|one| gpu_readings((one.engine.requests() as f64 / slots).min(1.0)));
+            .map(|replica| gpu_readings((replica.engine.requests() as f64 / slots).min(1.0)));
         let (utilisation, power) =
-            readings.fold((0.0, 0.0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+            readings.fold((0.0, 0.0), |sum, next| (sum.0 + next.0, sum.1 + next.1));
         let ready = self.fleet.ready().count() as u32;
         let mean = |sum: f64| (ready > 0).then(|| sum / f64::from(ready));
-        Facts {
-            range: self.setup.range,
-            budget: self.setup.budget,
-            within_s: self.setup.within as f64 / SECOND as f64,
-            start_s: (self.setup.start as f64 / SECOND as f64).max(1.0),
+        ServiceConditions {
+            replica_range: self.config.replica_range,
+            miss_budget: self.config.miss_budget,
+            latency_target_s: self.config.ttft_target as f64 / SECOND as f64,
+            startup_s: (self.config.startup as f64 / SECOND as f64).max(1.0),
             ready,
-            wanted: self.fleet.wanted,
+            desired: self.fleet.desired,
             max_concurrency: None,
             gpu_utilisation: mean(utilisation),
             gpu_watts: mean(700.0 * power),
-            worth: 1.0,
+            gpu_price: 1.0,
         }
     }
 
-    fn finish(self) -> Outcome {
-        let answered: u64 = self.first_tokens.iter().sum();
+    fn finish(self) -> ServingOutcome {
+        let answered: u64 = self.ttft_histogram.iter().sum();
         let mut below = 0;
-        let bucket = self.first_tokens.iter().position(|count| {
+        let bucket = self.ttft_histogram.iter().position(|count| {
             below += count;
             below * 100 >= answered * 99
         });
-        Outcome {
+        ServingOutcome {
             missed: (self.outcome.requests - self.in_time) as f64
                 / self.outcome.requests.max(1) as f64,
-            mean_s: self.outcome.mean_s / answered.max(1) as f64,
-            p99_s: bucket.map_or(0.0, |bucket| BUCKET.powi(bucket as i32) / 1_000.0),
-            cache_hits: self.fleet.cache_hits(),
+            mean_ttft_s: self.outcome.mean_ttft_s / answered.max(1) as f64,
+            p99_ttft_s: bucket.map_or(0.0, |bucket| BUCKET_GROWTH.powi(bucket as i32) / 1_000.0),
+            cache_hit_rate: self.fleet.cache_hit_rate(),
             ..self.outcome
         }
     }
 }
 
-/// Plays requests, which are sorted by their arrival. `decide` gives the number of replicas after each tick.
-pub fn play(
-    setup: &Setup,
-    requests: impl Iterator<Item = Request>,
-    mut autoscaler: Autoscaler,
-    mut decide: impl FnMut(&mut Autoscaler, u64, &Review) -> u32,
-) -> Outcome {
-    let mut run = Run {
-        setup,
-        now: setup.from,
-        balancer: Balancer::default(),
-        fleet: Fleet::default(),
+/// Simulates `requests`, which must be sorted by arrival. `decide` gives the number of replicas after each tick.
+pub fn simulate(
+    config: &ServingConfig,
+    requests: impl Iterator<Item = LlmRequest>,
+    mut autoscaler: ServiceAutoscaler,
+    mut decide: impl FnMut(&mut ServiceAutoscaler, u64, &TickSummary) -> u32,
+) -> ServingOutcome {
+    let mut run = ServingRun {
+        config,
+        now: config.from,
+        balancer: LoadBalancer::default(),
+        fleet: ReplicaFleet::default(),
         queued: BTreeMap::new(),
-        holds: Vec::new(),
-        outcome: Outcome::default(),
+        endpoints: Vec::new(),
+        outcome: ServingOutcome::default(),
         in_time: 0,
-        first_tokens: Vec::new(),
+        ttft_histogram: Vec::new(),
     };
-    run.fleet.resize(setup.from, setup.first, setup.from);
-    run.route();
-    let (mut requests, mut report_at) = (requests.peekable(), setup.from + REPORT_EVERY);
+    run.fleet
+        .resize(config.from, config.initial_replicas, config.from);
+    run.update_route();
+    let (mut requests, mut report_at) = (requests.peekable(), config.from + REPORT_EVERY);
     loop {
         let arrival = requests
             .peek()
-            .map_or(Micros::MAX, |request| request.at.max(run.now));
-        let dues = run.fleet.replicas.iter().map(|replica| replica.due);
-        let (due, replica) = dues.zip(0..).min().unwrap_or((Micros::MAX, 0));
-        if arrival.min(due) == Micros::MAX && run.queued.is_empty() && report_at >= setup.judged.end
+            .map_or(Micros::MAX, |request| request.arrival.max(run.now));
+        let due_times = run.fleet.replicas.iter().map(|replica| replica.due);
+        let (due, replica) = due_times.zip(0..).min().unwrap_or((Micros::MAX, 0));
+        if arrival.min(due) == Micros::MAX
+            && run.queued.is_empty()
+            && report_at >= config.measured.end
         {
             return run.finish();
         }
@@ -310,17 +332,17 @@ pub fn play(
         if run.now == report_at {
             report_at += REPORT_EVERY;
             run.report(&mut autoscaler);
-            if run.now.is_multiple_of(TICK) && run.now <= setup.judged.end {
+            if run.now.is_multiple_of(TICK) && run.now <= config.measured.end {
                 let tick = run.now / TICK - 1;
-                let review = autoscaler.review(tick, &run.facts());
+                let review = autoscaler.end_tick(tick, &run.scaling_inputs());
                 run.resize(decide(&mut autoscaler, tick, &review));
             }
-            run.route();
+            run.update_route();
         } else if run.now == due {
             run.step(replica);
         } else if let Some(request) = requests.next() {
             run.arrive(request);
         }
-        run.follow_decisions();
+        run.dispatch_queued();
     }
 }

@@ -1,14 +1,14 @@
-//! The clusters that come with the program.
+//! The clusters that are built into the binary.
 
 use std::path::Path;
 
 use super::ClusterFile;
-use berth_config::suggest;
+use berth_config::closest_match;
 
-use crate::input::{InputError, Place, Source};
+use crate::input::{InputError, InputLocation, InputSource};
 
-/// Names and texts.
-const SHIPPED: [(&str, &str); 7] = [
+/// Each cluster's name and TOML text.
+const BUILTIN: [(&str, &str); 7] = [
     ("sia-het64", include_str!("../../clusters/sia-het64.toml")),
     (
         "sia-hom64-t4",
@@ -21,41 +21,38 @@ const SHIPPED: [(&str, &str); 7] = [
     ("kth", include_str!("../../clusters/kth.toml")),
 ];
 
-/// Names of the clusters that come with the program.
-pub const NAMES: [&str; SHIPPED.len()] = {
-    let mut names = [""; SHIPPED.len()];
+/// Names of the built-in clusters.
+pub const NAMES: [&str; BUILTIN.len()] = {
+    let mut names = [""; BUILTIN.len()];
     let mut index = 0;
     while index < names.len() {
-        names[index] = SHIPPED[index].0;
+        names[index] = BUILTIN[index].0;
         index += 1;
     }
     names
 };
 
-/// The cluster of this name, or in this file.
-///
-/// # Errors
-/// If there is neither, or the file is not sound.
+/// Opens the built-in cluster of this name, or else the file at this path.
 pub fn open(name_or_file: &str) -> Result<ClusterFile, InputError> {
-    if let Some((name, text)) = SHIPPED.iter().find(|(name, _)| *name == name_or_file) {
+    if let Some((name, text)) = BUILTIN.iter().find(|(name, _)| *name == name_or_file) {
         return read(&format!("{name}.toml"), text);
     }
     let path = Path::new(name_or_file);
     if path.exists() {
-        return ClusterFile::read(Source::open(path)?);
+        return ClusterFile::read(InputSource::open(path)?);
     }
-    let hint = match nearest(name_or_file, NAMES) {
-        Some(near) => format!("did you mean `{near}`? (there are {})", NAMES.join(", ")),
+    let hint = match closest_match(name_or_file, NAMES) {
+        Some(suggestion) => format!(
+            "did you mean `{suggestion}`? (there are {})",
+            NAMES.join(", ")
+        ),
         None => format!("a TOML file, or one of {}", NAMES.join(", ")),
     };
-    let place = Place::file(&name_or_file.into());
-    Err(place.error("no such cluster and no such file", hint))
+    let location = InputLocation::file(&name_or_file.into());
+    Err(location.error("no such cluster and no such file", hint))
 }
 
-/// A cluster file in memory.
-///
-/// # Errors
-/// If it is not sound.
+/// Parses a cluster file from memory.
 pub fn read(name: &str, text: &str) -> Result<ClusterFile, InputError> {
-    ClusterFile::read(Source::memory(name, text)?)
+    ClusterFile::read(InputSource::from_bytes(name, text)?)
 }

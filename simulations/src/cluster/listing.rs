@@ -1,4 +1,4 @@
-//! Nodes that a file of a published trace lists, in one of three shapes:
+//! Reads the node list of a published trace, in one of three formats:
 //!
 //! - `nodes`: a row is a node; `columns` says which column holds what.
 //! - `groups`: a row is a group (a virtual cluster) with its number of nodes.
@@ -8,14 +8,17 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use berth_config::{Section, suggest};
-use berth_types::{Layer, MILLI, NodeSpec};
+use berth_config::{ConfigSection, closest_match};
+use berth_types::{MILLI, NodeSpec, TopologyLayer};
 
-use crate::input::{Column, Dialect, InputError, Place, Row, Source, Table, traces_dir};
+use crate::input::{
+    InputError, InputLocation, InputSource, TableColumn, TableDialect, TableReader, TableRow,
+    traces_dir,
+};
 
-/// Most nodes or GPUs in one field.
-const MOST: u32 = 1_000_000;
-/// What a node's columns can be about.
+/// Maximum number of nodes or GPUs in one field.
+const MAX_COUNT: u32 = 1_000_000;
+/// The valid keys of `columns`.
 const NODE_COLUMNS: [&str; 10] = [
     "name",
     "gpus",
@@ -29,19 +32,19 @@ const NODE_COLUMNS: [&str; 10] = [
     "spine",
 ];
 
-/// A file of a trace, and how it is read.
+/// A `[[listings]]` entry: a trace's node list, and how to read it.
 #[derive(Debug)]
-pub(super) struct Listing {
-    /// The pool whose nodes it lists.
+pub(super) struct NodeListing {
+    /// The pool that the listed nodes join.
     pub(super) pool: String,
     file: PathBuf,
-    /// Where its table is.
-    pub(super) place: Place,
-    shape: Shape,
+    /// The entry's position in the cluster file.
+    pub(super) location: InputLocation,
+    format: ListingFormat,
 }
 
 #[derive(Debug)]
-enum Shape {
+enum ListingFormat {
     Nodes {
         columns: BTreeMap<String, String>,
         header: Option<Vec<String>>,
@@ -58,9 +61,9 @@ enum Shape {
     },
 }
 
-/// A node as listed. What the list does not say is empty or 0.
+/// A node as listed. Missing values are empty or 0.
 #[derive(Debug, Default)]
-pub(super) struct Listed {
+pub(super) struct ListedNode {
     pub(super) name: String,
     pub(super) gpus: u64,
     pub(super) gpu_model: Option<String>,
@@ -70,14 +73,14 @@ pub(super) struct Listed {
     pub(super) labels: BTreeMap<String, String>,
 }
 
-impl Shape {
-    fn read(section: &mut Section<'_>, rows: &str) -> Option<Self> {
-        let mut needed = |key, hint| section.required(key, hint, Section::text);
+impl ListingFormat {
+    fn read(section: &mut ConfigSection<'_>, rows: &str) -> Option<Self> {
+        let mut required = |key, hint| section.required(key, hint, ConfigSection::text);
         match rows {
             "groups" => {
-                let label = needed("label", "the label that names a node's group");
-                let group = needed("group", "the column with the group's name");
-                let nodes = needed("nodes", "the column with the number of nodes");
+                let label = required("label", "the label that names a node's group");
+                let group = required("group", "the column with the group's name");
+                let nodes = required("nodes", "the column with the number of nodes");
                 Some(Self::Groups {
                     label: label?,
                     group: group?,
@@ -85,155 +88,161 @@ impl Shape {
                 })
             }
             "days" => {
-                let label = needed("label", "the label that names a node's group");
-                let date = needed("date", "the day to take, as in the first column");
+                let label = required("label", "the label that names a node's group");
+                let date = required("date", "the day to take, as in the first column");
                 let except = section.text("except").unwrap_or_default();
                 Some(Self::Days {
                     label: label?,
                     date: date?,
-                    except: split(&except),
+                    except: split_list(&except),
                 })
             }
             _ => {
-                let columns = section.named_texts("columns");
-                for what in columns.keys() {
-                    if !NODE_COLUMNS.contains(&what.as_str()) {
-                        let near = nearest(what, NODE_COLUMNS).unwrap_or("name");
-                        let hint = format!("did you mean `{near}`? ({})", NODE_COLUMNS.join(", "));
-                        section.fault(&format!("columns.{what}"), "unknown key", hint);
+                let columns = section.text_map("columns");
+                for key in columns.keys() {
+                    if !NODE_COLUMNS.contains(&key.as_str()) {
+                        let suggestion = closest_match(key, NODE_COLUMNS).unwrap_or("name");
+                        let hint =
+                            format!("did you mean `{suggestion}`? ({})", NODE_COLUMNS.join(", "));
+                        section.add_error(&format!("columns.{key}"), "unknown key", hint);
                     }
                 }
-                let header = section.text("header").as_deref().map(split);
+                let header = section.text("header").as_deref().map(split_list);
                 Some(Self::Nodes { columns, header })
             }
         }
     }
 }
 
-impl Listing {
-    /// `None` only together with a fault.
-    pub(super) fn read(section: &mut Section<'_>, file: &Arc<str>) -> Option<Self> {
-        let place = Place::line(file, section.line()).key(section.path());
-        let mut needed = |key, hint| section.required(key, hint, Section::text);
-        let pool = needed("pool", "the pool that these nodes belong to");
-        let file = needed("file", "a file, relative to BERTH_TRACES");
+impl NodeListing {
+    /// Returns `None` only after recording an error in `section`.
+    pub(super) fn read(section: &mut ConfigSection<'_>, file: &Arc<str>) -> Option<Self> {
+        let location = InputLocation::line(file, section.line()).key(section.path());
+        let mut required = |key, hint| section.required(key, hint, ConfigSection::text);
+        let pool = required("pool", "the pool that these nodes belong to");
+        let file = required("file", "a file, relative to BERTH_TRACES");
         let rows = section.required(
             "rows",
             "\"nodes\", \"groups\" or \"days\"",
             |section, key| section.choice(key, &["nodes", "groups", "days"]),
         );
         let Some(rows) = rows else {
-            section.pass_over();
+            section.ignore_remaining();
             return None;
         };
         Some(Self {
-            shape: Shape::read(section, rows)?,
+            format: ListingFormat::read(section, rows)?,
             pool: pool?,
             file: file?.into(),
-            place,
+            location,
         })
     }
 
     /// The nodes, in the list's order.
-    pub(super) fn nodes(&self, template: &NodeSpec) -> Result<Vec<Listed>, InputError> {
-        let path = self.find()?;
-        let source = Source::open(&path)?;
-        let each = template.gpus.len() as u32;
-        match &self.shape {
-            Shape::Nodes { columns, header } => {
+    pub(super) fn nodes(&self, template: &NodeSpec) -> Result<Vec<ListedNode>, InputError> {
+        let path = self.resolve_path()?;
+        let source = InputSource::open(&path)?;
+        let gpus_per_node = template.gpus.len() as u32;
+        match &self.format {
+            ListingFormat::Nodes { columns, header } => {
                 let table = match header {
                     Some(names) => {
                         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-                        Table::without_header(source, Dialect::CSV, &names)
+                        TableReader::without_header(source, TableDialect::CSV, &names)
                     }
-                    None => Table::open(source, Dialect::CSV)?,
+                    None => TableReader::open(source, TableDialect::CSV)?,
                 };
                 read_nodes(table, columns)
             }
-            Shape::Groups {
+            ListingFormat::Groups {
                 label,
                 group,
                 nodes,
             } => {
-                let mut table = Table::open(source, Dialect::CSV)?;
+                let mut table = TableReader::open(source, TableDialect::CSV)?;
                 let (group, nodes) = (table.column(group)?, table.column(nodes)?);
                 let mut listed = Vec::new();
                 while let Some(row) = table.next_row()? {
-                    let count = row.count(&nodes, MOST)?;
-                    listed.extend(members(label, row.text(&group)?, count));
+                    let count = row.count(&nodes, MAX_COUNT)?;
+                    listed.extend(group_nodes(label, row.text(&group)?, count));
                 }
                 Ok(listed)
             }
-            Shape::Days {
+            ListingFormat::Days {
                 label,
                 date,
                 except,
             } => read_day(
-                Table::open(source, Dialect::CSV)?,
+                TableReader::open(source, TableDialect::CSV)?,
                 label,
                 date,
                 except,
-                each,
+                gpus_per_node,
             ),
         }
     }
 
-    fn find(&self) -> Result<PathBuf, InputError> {
+    fn resolve_path(&self) -> Result<PathBuf, InputError> {
         let path = match traces_dir() {
             _ if self.file.is_absolute() => self.file.clone(),
             Some(traces) => traces.join(&self.file),
             None => {
-                let what = format!("its nodes are listed in {}", self.file.display());
+                let message = format!("its nodes are listed in {}", self.file.display());
                 let hint = "set BERTH_TRACES to the folder of traces (docs/reference/workloads.md)";
-                return Err(self.place.clone().error(what, hint));
+                return Err(self.location.clone().error(message, hint));
             }
         };
         if path.is_file() {
             return Ok(path);
         }
-        let what = format!("{} does not exist", path.display());
+        let message = format!("{} does not exist", path.display());
         let hint = "fetch that trace into the folder that BERTH_TRACES names (docs/reference/workloads.md)";
-        Err(self.place.clone().error(what, hint))
+        Err(self.location.clone().error(message, hint))
     }
 }
 
-fn split(text: &str) -> Vec<String> {
+fn split_list(text: &str) -> Vec<String> {
     let parts = text.split(',').map(str::trim);
-    parts.filter(|p| !p.is_empty()).map(str::to_owned).collect()
+    parts
+        .filter(|part| !part.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
-/// The nodes of a group.
-fn members(label: &str, group: &str, count: u32) -> impl Iterator<Item = Listed> {
+fn group_nodes(label: &str, group: &str, count: u32) -> impl Iterator<Item = ListedNode> {
     let (label, group) = (label.to_owned(), group.to_owned());
-    (0..count).map(move |number| Listed {
+    (0..count).map(move |number| ListedNode {
         name: format!("{group}-{number:03}"),
         labels: BTreeMap::from([(label.clone(), group.clone())]),
-        ..Listed::default()
+        ..ListedNode::default()
     })
 }
 
 fn read_nodes(
-    mut table: Table,
+    mut table: TableReader,
     columns: &BTreeMap<String, String>,
-) -> Result<Vec<Listed>, InputError> {
-    let mut found: BTreeMap<&str, Column> = BTreeMap::new();
-    for (what, column) in columns {
-        found.insert(what, table.column(column)?);
+) -> Result<Vec<ListedNode>, InputError> {
+    let mut resolved: BTreeMap<&str, TableColumn> = BTreeMap::new();
+    for (key, column) in columns {
+        resolved.insert(key, table.column(column)?);
     }
     let mut listed = Vec::new();
     while let Some(row) = table.next_row()? {
-        listed.push(Listed::of(&row, &found)?);
+        listed.push(ListedNode::from_row(&row, &resolved)?);
     }
     Ok(listed)
 }
 
-impl Listed {
-    fn of(row: &Row<'_>, columns: &BTreeMap<&str, Column>) -> Result<Self, InputError> {
-        let text = |what| match columns.get(what) {
+impl ListedNode {
+    fn from_row(
+        row: &TableRow<'_>,
+        columns: &BTreeMap<&str, TableColumn>,
+    ) -> Result<Self, InputError> {
+        let text = |key| match columns.get(key) {
             Some(column) => row.text(column).map(str::to_owned),
             None => Ok(String::new()),
         };
-        let number = |what: &str, unit: u64| match columns.get(what) {
+        let number = |key: &str, unit: u64| match columns.get(key) {
             Some(column) => Ok(u64::from(row.count(column, u32::MAX)?) * unit),
             None => Ok(0),
         };
@@ -241,7 +250,7 @@ impl Listed {
         let mem_bytes = number("memory_mib", 1 << 20)?.max(number("memory_gib", 1 << 30)?);
         let gpus = number("gpus", 1)?;
         let mut labels = BTreeMap::new();
-        for layer in [Layer::Pod, Layer::Spine].map(Layer::name) {
+        for layer in [TopologyLayer::Pod, TopologyLayer::Spine].map(TopologyLayer::name) {
             let value = text(layer)?;
             if !value.is_empty() {
                 labels.insert(layer.to_owned(), value);
@@ -260,12 +269,12 @@ impl Listed {
 }
 
 fn read_day(
-    mut table: Table,
+    mut table: TableReader,
     label: &str,
     date: &str,
     except: &[String],
-    each: u32,
-) -> Result<Vec<Listed>, InputError> {
+    gpus_per_node: u32,
+) -> Result<Vec<ListedNode>, InputError> {
     let names = table.columns().to_vec();
     let Some((first, groups)) = names.split_first() else {
         return Ok(Vec::new());
@@ -280,15 +289,15 @@ fn read_day(
         }
         let mut listed = Vec::new();
         for (name, column) in &columns {
-            let gpus = row.count(column, MOST)?;
-            if each == 0 || gpus % each != 0 {
-                let what = format!("`{gpus}` GPUs on nodes of {each}");
-                return Err(row.error(column, what, "is gpus_per_node of the pool right?"));
+            let gpus = row.count(column, MAX_COUNT)?;
+            if gpus_per_node == 0 || gpus % gpus_per_node != 0 {
+                let message = format!("`{gpus}` GPUs on nodes of {gpus_per_node}");
+                return Err(row.error(column, message, "is gpus_per_node of the pool right?"));
             }
-            listed.extend(members(label, name, gpus / each));
+            listed.extend(group_nodes(label, name, gpus / gpus_per_node));
         }
         return Ok(listed);
     }
-    let what = format!("no row has the date {date}");
-    Err(Place::file(table.file()).error(what, "choose a day that the file has"))
+    let message = format!("no row has the date {date}");
+    Err(InputLocation::file(table.file()).error(message, "choose a day that the file has"))
 }

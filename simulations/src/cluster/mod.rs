@@ -1,8 +1,8 @@
-//! Cluster files: what there is, in TOML, and the published clusters by name.
+//! Cluster descriptions in TOML, and the built-in published clusters.
 //!
-//! A file names GPU models with their memory and relative speed, pools of equal nodes, and how nodes are wired. Where a
-//! published cluster is itself a file of a trace (a node list, GPUs per virtual cluster and day), the TOML names that
-//! file relative to `BERTH_TRACES` and says how to read it; the data is not part of Berth.
+//! A file defines GPU models with their memory and relative speed, pools of identical nodes, and the network topology.
+//! If a published cluster is described by a file of its trace (a node list, or GPUs per virtual cluster and day), the
+//! TOML names that file relative to `BERTH_TRACES` and says how to read it. The data is not part of Berth.
 //!
 //! ```text
 //! name = "small"
@@ -33,5 +33,5 @@ mod wiring;
 
 pub use builtin::{NAMES, open, read};
 pub use file::ClusterFile;
-pub use pool::{GpuFaults, Pool};
-pub use wiring::Wiring;
+pub use pool::{GpuFaultRates, NodePool};
+pub use wiring::NetworkWiring;

@@ -2,53 +2,53 @@
 
 use std::collections::BTreeMap;
 
-use berth_config::Section;
-use berth_types::{Layer, NodeSpec};
+use berth_config::ConfigSection;
+use berth_types::{NodeSpec, TopologyLayer};
 
-/// Most of anything below one of the next layer.
-const MOST: u64 = 1 << 20;
-/// Most oversubscription of a layer that is believed.
-const MOST_OVERSUBSCRIBED: f64 = 1_000.0;
+/// Maximum number of children of one switch.
+const MAX_FAN_OUT: u64 = 1 << 20;
+/// The highest plausible oversubscription of a layer.
+const MAX_OVERSUBSCRIPTION: f64 = 1_000.0;
 
 /// How nodes are wired. A count of 0 means that this layer is not described.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Wiring {
+pub struct NetworkWiring {
     /// Nodes below one top-of-rack switch.
     pub nodes_per_rack: u64,
     /// Racks below one pod (aggregation) switch.
     pub racks_per_pod: u64,
     /// Pods below one spine (core) switch.
     pub pods_per_spine: u64,
-    /// See [`Cluster::oversubscription`](berth_world::workload_sim::Cluster::oversubscription).
-    pub oversubscription: BTreeMap<Layer, f64>,
+    /// See [`SimCluster::oversubscription`](berth_world::workload_sim::SimCluster::oversubscription).
+    pub oversubscription: BTreeMap<TopologyLayer, f64>,
 }
 
-impl Wiring {
-    pub(super) fn read(mut section: Section<'_>) -> Self {
-        let mut count = |key| section.count(key, 1..=MOST);
+impl NetworkWiring {
+    pub(super) fn read(mut section: ConfigSection<'_>) -> Self {
+        let mut count = |key| section.count(key, 1..=MAX_FAN_OUT);
         let nodes = count("nodes_per_rack");
         let racks = count("racks_per_pod");
         let pods = count("pods_per_spine");
         if racks.is_some() && nodes.is_none() {
-            section.missing(
+            section.report_missing(
                 "nodes_per_rack",
                 "set the rack size if you set the pod size",
             );
         }
         if pods.is_some() && racks.is_none() {
-            section.missing(
+            section.report_missing(
                 "racks_per_pod",
                 "set the pod size if you set the spine size",
             );
         }
         let mut oversubscription = BTreeMap::new();
         for (layer, key) in [
-            (Layer::Rack, "rack_oversubscription"),
-            (Layer::Pod, "pod_oversubscription"),
-            (Layer::Spine, "spine_oversubscription"),
+            (TopologyLayer::Rack, "rack_oversubscription"),
+            (TopologyLayer::Pod, "pod_oversubscription"),
+            (TopologyLayer::Spine, "spine_oversubscription"),
         ] {
-            let times = section.number(key, 1.0..=MOST_OVERSUBSCRIBED);
-            oversubscription.extend(times.map(|times| (layer, times)));
+            let ratio = section.number(key, 1.0..=MAX_OVERSUBSCRIPTION);
+            oversubscription.extend(ratio.map(|ratio| (layer, ratio)));
         }
         Self {
             nodes_per_rack: nodes.unwrap_or(0),
@@ -59,7 +59,7 @@ impl Wiring {
     }
 
     /// Puts node number `index` of the cluster into its rack, pod and spine, unless the node has one.
-    pub(super) fn place(&self, index: u64, node: &mut NodeSpec) {
+    pub(super) fn assign_location(&self, index: u64, node: &mut NodeSpec) {
         let Some(rack) = index.checked_div(self.nodes_per_rack) else {
             return;
         };
@@ -71,10 +71,10 @@ impl Wiring {
             return;
         };
         node.labels
-            .insert(Layer::Pod.name().into(), format!("pod{pod}"));
+            .insert(TopologyLayer::Pod.name().into(), format!("pod{pod}"));
         if let Some(spine) = pod.checked_div(self.pods_per_spine) {
             node.labels
-                .insert(Layer::Spine.name().into(), format!("spine{spine}"));
+                .insert(TopologyLayer::Spine.name().into(), format!("spine{spine}"));
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Jobs beside services: what they gain if services give back the GPUs that their load does not need.
+//! Measures what jobs gain if colocated services release the GPUs that their load does not need.
 //!
-//! The scaler says how many replicas are wanted. The cluster's twin places them, as jobs above all others in the commonest queue. Requests
-//! are then served by the replicas that have got a place and had their time to start, so a GPU that comes back late costs misses.
+//! The autoscaler sets the number of replicas. The workload simulator places them as top-priority jobs in the most used
+//! queue. Requests are served only by replicas that are placed and have started, so a GPU that is reclaimed late causes
+//! misses.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,99 +10,127 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{anyhow, ensure};
-use berth_scaling::fluid_model::baselines::Fixed;
-use berth_scaling::fluid_model::load::{Load, spread};
-use berth_scaling::fluid_model::{Control, Learned, Queue, run};
-use berth_scaling::network::Network;
-use berth_scaling::scaler::{Scaler, Situation};
-use berth_scaling::{MINUTE, TICK_S};
-use berth_types::{GroupSpec, JobSpec, MILLI, Resources, TimeClass};
-use berth_world::workload_sim::{Service, ServiceModel, Span, TraceJob, Truth};
+use berth_scaling::fluid_model::baselines::FixedReplicas;
+use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
+use berth_scaling::fluid_model::{BerthController, FluidQueue, ScalingController, simulate};
+use berth_scaling::network::ScalerNetwork;
+use berth_scaling::scaler::{ReplicaScaler, ServiceTickStats};
+use berth_scaling::{TICK_S, TICKS_PER_MINUTE};
+use berth_types::{GroupSpec, JobSpec, MILLI, TimeClass, WorkerResources};
+use berth_world::workload_sim::{JobTruth, ServiceModel, ServiceProfile, TimelineSpan, TraceJob};
 
-use crate::experiment::{Workload, measure};
+use crate::experiment::{PreparedWorkload, measure};
 use crate::load::requests;
-use crate::output::{Bar, Interrupt};
+use crate::output::{InterruptFlag, ProgressReporter};
 use crate::parallel::in_parallel;
 
 const TICK_MS: u64 = TICK_S * 1_000;
-const START_MS: u64 = 120_000;
-const BUDGET: f64 = 0.01;
+const REPLICA_START_MS: u64 = 120_000;
+const MISS_BUDGET: f64 = 0.01;
 const HOUR_MS: f64 = 3_600_000.0;
-/// Who the replicas are submitted by.
-const USER: &str = "berth-service";
+const REPLICA_USER: &str = "berth-service";
 
-/// A service's requests, and the ticks of them that fall beside the jobs.
-struct Demand {
-    load: Load,
+/// A service's load, and the ticks of it that overlap the jobs.
+struct ReplicaDemand {
+    load: LoadTrace,
     ticks: Range<usize>,
-    /// From when until when each replica is wanted, in ticks from the first job on: under a fixed split, and scaled.
-    lives: [Vec<Range<usize>>; 2],
+    /// Each replica's lifetime in ticks from the first job: at index 0 with a static partition, and at 1 with
+    /// autoscaling.
+    lifetimes: [Vec<Range<usize>>; 2],
 }
 
-/// Notes how many replicas another control wants.
-struct Noted<C>(C, Vec<u32>);
+/// Wraps a scaler, and records the desired replica count at each tick.
+struct RecordingScaler<C>(C, Vec<u32>);
 
-impl<C: Control> Control for Noted<C> {
-    fn replicas(&mut self, load: &Load, tick: usize, now: &Situation) -> u32 {
-        self.1.push(now.wanted);
-        self.0.replicas(load, tick, now)
+impl<C: ScalingController> ScalingController for RecordingScaler<C> {
+    fn desired_replicas(
+        &mut self,
+        load: &LoadTrace,
+        tick: usize,
+        situation: &ServiceTickStats,
+    ) -> u32 {
+        self.1.push(situation.desired);
+        self.0.desired_replicas(load, tick, situation)
     }
 }
 
-/// The newest replica is the first to go.
-fn lives(wanted: &[u32]) -> Vec<Range<usize>> {
-    let (mut all, mut begun) = (Vec::new(), Vec::new());
-    for (tick, count) in wanted.iter().chain(&[0]).enumerate() {
+/// Converts replica counts per tick to lifetimes. The newest replica stops first.
+fn lifetimes(desired: &[u32]) -> Vec<Range<usize>> {
+    let (mut ended, mut started) = (Vec::new(), Vec::new());
+    for (tick, count) in desired.iter().chain(&[0]).enumerate() {
         let count = *count as usize;
-        all.extend(begun.drain(count.min(begun.len())..).map(|from| from..tick));
-        begun.resize(count, tick);
+        ended.extend(
+            started
+                .drain(count.min(started.len())..)
+                .map(|from| from..tick),
+        );
+        started.resize(count, tick);
     }
-    all
+    ended
 }
 
-impl Demand {
-    /// The first half is the service's past.
-    fn new(load: Load, most_ticks: usize) -> Self {
-        let [_, later] = load.halves();
-        let ticks = later.start..later.end.min(later.start + most_ticks);
-        let forecast = Network::zeros();
-        let mut scaler = Noted(Learned(Some(&forecast), Scaler::default()), Vec::new());
-        run(&load, &mut scaler, 0, ticks.clone());
+impl ReplicaDemand {
+    /// Uses the first half of `load` as the service's history.
+    fn new(load: LoadTrace, max_ticks: usize) -> Self {
+        let [_, second_half] = load.halves();
+        let ticks = second_half.start..second_half.end.min(second_half.start + max_ticks);
+        let forecast = ScalerNetwork::zeros();
+        let mut scaler = RecordingScaler(
+            BerthController(Some(&forecast), ReplicaScaler::default()),
+            Vec::new(),
+        );
+        simulate(&load, &mut scaler, 0, ticks.clone());
         let misses = |count: &u32| {
-            run(&load, &mut Fixed(*count), ticks.start, ticks.clone()).missed > BUDGET
+            simulate(
+                &load,
+                &mut FixedReplicas(*count),
+                ticks.start,
+                ticks.clone(),
+            )
+            .miss_rate
+                > MISS_BUDGET
         };
-        let enough = Vec::from_iter(1..load.terms.most).partition_point(misses) + 1;
-        let lives = [
-            vec![0..ticks.len(); enough],
-            lives(&scaler.1[ticks.start..]),
+        let static_replicas =
+            Vec::from_iter(1..load.params.max_replicas).partition_point(misses) + 1;
+        let lifetimes = [
+            vec![0..ticks.len(); static_replicas],
+            lifetimes(&scaler.1[ticks.start..]),
         ];
-        Self { load, ticks, lives }
+        Self {
+            load,
+            ticks,
+            lifetimes,
+        }
     }
 
-    /// Requests, and those that miss at replicas that held a GPU in these spans.
-    fn served<'s>(&self, zero_ms: u64, spans: impl Iterator<Item = &'s Span>) -> (f64, f64) {
+    /// Returns the total and the missed requests, if replicas had a GPU during `spans`.
+    fn count_misses<'s>(
+        &self,
+        zero_ms: u64,
+        spans: impl Iterator<Item = &'s TimelineSpan>,
+    ) -> (f64, f64) {
         let mut changes = vec![0.0; self.ticks.len() + 1];
         let tick =
             |ms: u64| (ms.saturating_sub(zero_ms).div_ceil(TICK_MS) as usize).min(self.ticks.len());
         for span in spans {
-            // Those of the first moment have been there before.
+            // Replicas placed in the first tick count as already running.
             let ready_ms = span.start_ms
                 + if span.start_ms < zero_ms + TICK_MS {
                     0
                 } else {
-                    START_MS
+                    REPLICA_START_MS
                 };
             changes[tick(ready_ms.min(span.end_ms))] += 1.0;
             changes[tick(span.end_ms)] -= 1.0;
         }
-        let (mut queue, mut ready, mut sums) = (Queue::default(), 0.0, (0.0, 0.0));
+        let (mut queue, mut ready, mut sums) = (FluidQueue::default(), 0.0, (0.0, 0.0));
         for (requests, change) in self.load.requests[self.ticks.clone()].iter().zip(changes) {
             ready += change;
             sums.0 += f64::from(*requests);
             sums.1 += queue
                 .tick(
                     f64::from(*requests),
-                    ready * self.load.terms.each / MINUTE as f64,
+                    ready * self.load.params.replica_rpm / TICKS_PER_MINUTE as f64,
                 )
                 .1;
         }
@@ -110,43 +139,42 @@ impl Demand {
 }
 
 pub(crate) fn is_replica(job: &TraceJob) -> bool {
-    job.spec.user == USER
+    job.spec.user == REPLICA_USER
 }
 
-/// What came of one run.
-struct Figures {
+struct ColocationMetrics {
     service_hours: f64,
     missed: f64,
     job_hours: f64,
 }
 
-/// Those of `--service`.
-pub(crate) struct Services {
-    all: Vec<Demand>,
-    /// The time that all of them and the jobs have in common.
+/// The services given with `--service`.
+pub(crate) struct ColocatedServices {
+    demands: Vec<ReplicaDemand>,
+    /// The period that all request traces and the jobs cover.
     pub(crate) span_ms: Range<u64>,
 }
 
-impl Services {
-    /// `None` if there are none.
+impl ColocatedServices {
+    /// Returns `None` if `files` is empty.
     pub(crate) fn open(
         files: &[PathBuf],
         replicas: u32,
-        workload: &Workload,
+        workload: &PreparedWorkload,
     ) -> anyhow::Result<Option<Self>> {
         let mut loads = Vec::new();
         for file in files {
             let series = requests::load(file, None, 60.0)?;
-            crate::experiment::run::tell(&series.notes)?;
-            let ticks = spread(&series.counts, series.step_s, 0);
-            loads.push(Load::for_replicas(
+            crate::experiment::run::print_notes(&series.notes)?;
+            let ticks = spread_over_ticks(&series.counts, series.step_s, 0);
+            loads.push(LoadTrace::for_replicas(
                 ticks,
                 replicas.into(),
-                START_MS as f64 / 1e3,
-                BUDGET,
+                REPLICA_START_MS as f64 / 1e3,
+                MISS_BUDGET,
             ));
         }
-        let jobs = &workload.setting.trace.jobs;
+        let jobs = &workload.config.trace.jobs;
         let Some(ticks) = loads.iter().map(|load| load.halves()[1].len()).min() else {
             return Ok(None);
         };
@@ -160,22 +188,23 @@ impl Services {
         );
         let ticks = ticks.min(((last_ms - first_ms) / TICK_MS) as usize);
         Ok(Some(Self {
-            all: loads
+            demands: loads
                 .into_iter()
-                .map(|load| Demand::new(load, ticks))
+                .map(|load| ReplicaDemand::new(load, ticks))
                 .collect(),
             span_ms: first_ms..first_ms + ticks as u64 * TICK_MS,
         }))
     }
 
-    /// Replicas first, so that those of the first moment have their place.
-    pub(crate) fn with_replicas(&self, jobs: &[TraceJob], split: usize) -> Vec<TraceJob> {
+    /// Merges the replicas into `jobs`; `mode` is 0 for a static partition and 1 for autoscaling. Replicas sort before
+    /// jobs with the same submission time, so that the initial ones are placed.
+    pub(crate) fn with_replicas(&self, jobs: &[TraceJob], mode: usize) -> Vec<TraceJob> {
         let mut queues = BTreeMap::<&str, usize>::new();
         jobs.iter()
             .for_each(|job| *queues.entry(&job.spec.queue).or_default() += 1);
         let spec = Arc::new(JobSpec {
             name: "replica".into(),
-            user: USER.into(),
+            user: REPLICA_USER.into(),
             queue: queues
                 .into_iter()
                 .max_by_key(|(_, count)| *count)
@@ -189,131 +218,135 @@ impl Services {
                 .saturating_add(1),
             groups: vec![GroupSpec {
                 command: vec!["replayed".into()],
-                resources: Resources {
+                resources: WorkerResources {
                     milligpu: MILLI,
-                    ..Resources::default()
+                    ..WorkerResources::default()
                 },
                 ..GroupSpec::default()
             }],
             ..JobSpec::default()
         });
-        let mut all = Vec::new();
-        for (number, demand) in self.all.iter().enumerate() {
-            all.extend(demand.lives[split].iter().map(|life| {
-                let model = Service {
-                    life_ms: life.len() as u64 * TICK_MS,
+        let mut merged = Vec::new();
+        for (index, demand) in self.demands.iter().enumerate() {
+            merged.extend(demand.lifetimes[mode].iter().map(|lifetime| {
+                let model = ServiceProfile {
+                    lifetime_ms: lifetime.len() as u64 * TICK_MS,
                     load: Vec::new(),
-                    each: 1.0,
-                    warm_up_ms: START_MS,
+                    worker_rps: 1.0,
+                    warm_up_ms: REPLICA_START_MS,
                 };
                 TraceJob {
-                    key: number.to_string(),
-                    submit_ms: self.span_ms.start + life.start as u64 * TICK_MS,
+                    key: index.to_string(),
+                    submit_ms: self.span_ms.start + lifetime.start as u64 * TICK_MS,
                     spec: Arc::clone(&spec),
-                    truth: Truth::Model(Arc::new(ServiceModel(Arc::new(model)))),
+                    truth: JobTruth::Model(Arc::new(ServiceModel(Arc::new(model)))),
                 }
             }));
         }
-        all.extend(
+        merged.extend(
             jobs.iter()
                 .filter(|job| job.submit_ms < self.span_ms.end)
                 .cloned(),
         );
-        all.sort_by_key(|job| job.submit_ms);
-        all
+        merged.sort_by_key(|job| job.submit_ms);
+        merged
     }
 
-    /// The GPU-hours that replicas have held, and the share of requests that they have missed.
-    pub(crate) fn outcome(&self, jobs: &[TraceJob], timeline: &[Span]) -> (f64, f64) {
-        let (mut requests, mut missed, mut held_ms) = (0.0, 0.0, 0);
-        for (number, demand) in self.all.iter().enumerate() {
-            let key = number.to_string();
+    /// Returns the replicas' GPU-hours and the share of requests missed.
+    pub(crate) fn usage_and_misses(
+        &self,
+        jobs: &[TraceJob],
+        timeline: &[TimelineSpan],
+    ) -> (f64, f64) {
+        let (mut requests, mut missed, mut allocated_ms) = (0.0, 0.0, 0);
+        for (index, demand) in self.demands.iter().enumerate() {
+            let key = index.to_string();
             let spans = timeline
                 .iter()
                 .filter(|span| is_replica(&jobs[span.job]) && jobs[span.job].key == key);
-            held_ms += spans
+            allocated_ms += spans
                 .clone()
                 .map(|span| span.end_ms - span.start_ms)
                 .sum::<u64>();
-            let served = demand.served(self.span_ms.start, spans);
+            let served = demand.count_misses(self.span_ms.start, spans);
             (requests, missed) = (requests + served.0, missed + served.1);
         }
         (
-            held_ms as f64 / HOUR_MS,
+            allocated_ms as f64 / HOUR_MS,
             missed / f64::max(requests, f64::MIN_POSITIVE),
         )
     }
 
-    fn one(
+    fn simulate(
         &self,
-        workload: &Workload,
+        workload: &PreparedWorkload,
         policy: &str,
-        split: usize,
-        interrupt: &Interrupt,
-    ) -> anyhow::Result<Figures> {
+        mode: usize,
+        interrupt: &InterruptFlag,
+    ) -> anyhow::Result<ColocationMetrics> {
         let mut workload = workload.clone();
-        let jobs = self.with_replicas(&workload.setting.trace.jobs, split);
-        Arc::make_mut(&mut workload.setting.trace).jobs = jobs;
-        (workload.setting.timeline, workload.setting.until_ms) = (true, Some(self.span_ms.end));
+        let jobs = self.with_replicas(&workload.config.trace.jobs, mode);
+        Arc::make_mut(&mut workload.config.trace).jobs = jobs;
+        (workload.config.timeline, workload.config.until_ms) = (true, Some(self.span_ms.end));
         let outcome = measure(&workload, workload.policy(policy)?.as_mut(), 0, &mut |_| {
-            interrupt.control()
+            interrupt.control_flow()
         })?
         .outcome;
-        let jobs = &workload.setting.trace.jobs;
-        let (service_hours, missed) = self.outcome(jobs, &outcome.timeline);
-        let of_jobs = outcome
+        let jobs = &workload.config.trace.jobs;
+        let (service_hours, missed) = self.usage_and_misses(jobs, &outcome.timeline);
+        let batch_jobs = outcome
             .jobs
             .iter()
             .zip(jobs)
             .filter(|(_, job)| !is_replica(job));
-        let worked: f64 = of_jobs
+        let productive: f64 = batch_jobs
             .map(|(job, _)| job.ledger[TimeClass::Productive] as f64)
             .sum();
-        Ok(Figures {
+        Ok(ColocationMetrics {
             service_hours,
             missed,
-            job_hours: worked / f64::from(MILLI) / HOUR_MS,
+            job_hours: productive / f64::from(MILLI) / HOUR_MS,
         })
     }
 
-    /// In Markdown; empty after Ctrl-C.
+    /// Runs each policy in both modes, and returns a Markdown section, which is empty after Ctrl-C.
     pub(super) fn table(
         &self,
-        workloads: &[Workload],
+        workloads: &[PreparedWorkload],
         policies: &[String],
         threads: usize,
-        interrupt: &Interrupt,
+        interrupt: &InterruptFlag,
     ) -> anyhow::Result<String> {
-        let turns = 2 * policies.len();
-        let work = |turn: usize, _: &_| {
-            self.one(
-                &workloads[turn / 2],
-                &policies[turn / 2],
-                turn % 2,
+        let run_count = 2 * policies.len();
+        let work = |index: usize, _: &_| {
+            self.simulate(
+                &workloads[index / 2],
+                &policies[index / 2],
+                index % 2,
                 interrupt,
             )
         };
-        let found = in_parallel(
+        let results = in_parallel(
             threads,
-            turns,
+            run_count,
             interrupt,
-            &mut Bar::new(turns as u64, "runs"),
+            &mut ProgressReporter::new(run_count as u64, "runs"),
             work,
         );
-        if interrupt.pressed() {
+        if interrupt.is_set() {
             return Ok(String::new());
         }
-        let found = found
+        let results = results
             .into_values()
-            .map(|one| one.map_err(|why| anyhow!(why))?);
-        let found: Vec<Figures> = found.collect::<anyhow::Result<_>>()?;
+            .map(|result| result.map_err(|error| anyhow!(error))?);
+        let results: Vec<ColocationMetrics> = results.collect::<anyhow::Result<_>>()?;
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;
         let mut text = format!(
             "\n## Sharing with services\n\nGPU-hours in the first {days:.1} days: with a static partition, sized in hindsight to \
              miss 1 % of requests → with Berth's autoscaler.\n\n| policy | held by services | requests missed | work of jobs | \
              gain for jobs |\n| --- | --- | --- | --- | --- |\n"
         );
-        for (policy, [fixed, scaled]) in policies.iter().zip(found.as_chunks().0) {
+        for (policy, [fixed, scaled]) in policies.iter().zip(results.as_chunks().0) {
             text += &format!(
                 "| `{policy}` | {:.0} → {:.0} | {:.2} % → {:.2} % | {:.0} → {:.0} | {:.0} |\n",
                 fixed.service_hours,
@@ -332,7 +365,7 @@ impl Services {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_newest_replica_goes_first() {
-        assert_eq!(super::lives(&[1, 3, 2, 0, 1]), [1..2, 0..3, 1..3, 4..5]);
+    fn newest_replica_stops_first() {
+        assert_eq!(super::lifetimes(&[1, 3, 2, 0, 1]), [1..2, 0..3, 1..3, 4..5]);
     }
 }

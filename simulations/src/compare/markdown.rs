@@ -1,18 +1,18 @@
-//! The report.
+//! The Markdown report and terminal table of `berth-sim compare`.
 
 use std::io::{self, Write};
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 
-use super::runs::{Run, RunFailed};
-use super::statistics::Mean;
-use crate::experiment::{RunReport, Workload};
+use super::runs::{FinishedRun, RunFailure};
+use super::statistics::MeanEstimate;
+use crate::experiment::{PreparedWorkload, RunReport};
 
-/// A column: its name, decimals, and the figure.
-type Column = (&'static str, usize, fn(&RunReport) -> f64);
+/// A column's heading, number of decimals and metric.
+type MetricColumn = (&'static str, usize, fn(&RunReport) -> f64);
 
-const COLUMNS: [Column; 11] = [
+const COLUMNS: [MetricColumn; 11] = [
     ("avg JCT, h", 3, |r| r.avg_jct_s / 3_600.0),
     ("p50 JCT, h", 3, |r| r.p50_jct_s / 3_600.0),
     ("p99 JCT, h", 2, |r| r.p99_jct_s / 3_600.0),
@@ -26,57 +26,55 @@ const COLUMNS: [Column; 11] = [
     ("decision p99, ms", 2, |r| r.decision_ms_p99),
 ];
 
-/// All that the report tells.
-pub(super) struct Report<'r> {
+pub(super) struct ComparisonReport<'r> {
     pub(super) policies: &'r [String],
     pub(super) seeds: u64,
-    pub(super) workload: &'r Workload,
+    pub(super) workload: &'r PreparedWorkload,
     pub(super) load: f64,
-    pub(super) finished: &'r [Run],
-    pub(super) failed: &'r [RunFailed],
-    pub(super) pictures: &'r [(String, String)],
+    pub(super) finished: &'r [FinishedRun],
+    pub(super) failed: &'r [RunFailure],
+    pub(super) plots: &'r [(String, String)],
 }
 
-fn of_policy<'r>(policy: &'r str, runs: &'r [Run]) -> impl Iterator<Item = &'r RunReport> {
-    let of = runs.iter().filter(move |run| run.policy == policy);
-    of.map(|run| &run.report)
+fn reports_for<'r>(
+    policy: &'r str,
+    runs: &'r [FinishedRun],
+) -> impl Iterator<Item = &'r RunReport> {
+    let matching = runs.iter().filter(move |run| run.policy == policy);
+    matching.map(|run| &run.report)
 }
 
-fn mean(policy: &str, runs: &[Run], figure: fn(&RunReport) -> f64) -> Option<Mean> {
-    let values: Vec<f64> = of_policy(policy, runs).map(figure).collect();
-    Mean::of(&values)
+fn mean(policy: &str, runs: &[FinishedRun], metric: fn(&RunReport) -> f64) -> Option<MeanEstimate> {
+    let values: Vec<f64> = reports_for(policy, runs).map(metric).collect();
+    MeanEstimate::from_samples(&values)
 }
 
-/// A few columns for a terminal.
-pub(super) fn table_for_people(policies: &[String], runs: &[Run]) -> Table {
+/// A summary with only the main columns.
+pub(super) fn terminal_table(policies: &[String], runs: &[FinishedRun]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
     let shown = [0, 2, 3, 4, 5, 6].map(|index| COLUMNS[index]);
     let names = shown.iter().map(|(name, _, _)| (*name).to_owned());
     table.set_header(["policy".to_owned()].into_iter().chain(names));
     for policy in policies {
-        let cells = shown.iter().map(|(_, decimals, figure)| {
-            mean(policy, runs, *figure).map_or_else(|| "-".to_owned(), |m| m.text(*decimals))
+        let cells = shown.iter().map(|(_, decimals, metric)| {
+            mean(policy, runs, *metric).map_or_else(|| "-".to_owned(), |m| m.format(*decimals))
         });
         table.add_row([policy.clone()].into_iter().chain(cells));
     }
     table
 }
 
-impl Report<'_> {
+impl ComparisonReport<'_> {
     pub(super) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let setting = &self.workload.setting;
-        let gpus = setting.cluster.milligpu() as f64 / 1_000.0;
-        writeln!(
-            out,
-            "# {} on {}\n",
-            setting.trace.name, setting.cluster.name
-        )?;
+        let config = &self.workload.config;
+        let gpus = config.cluster.milligpu() as f64 / 1_000.0;
+        writeln!(out, "# {} on {}\n", config.trace.name, config.cluster.name)?;
         writeln!(
             out,
             "{} jobs on {gpus} GPUs of {} nodes, arrivals {} times as fast as recorded; {} seeds per policy.",
-            setting.trace.jobs.len(),
-            setting.cluster.nodes.len(),
+            config.trace.jobs.len(),
+            config.cluster.nodes.len(),
             self.load,
             self.seeds,
         )?;
@@ -89,17 +87,20 @@ impl Report<'_> {
             writeln!(out, "- {note}")?;
         }
         writeln!(out)?;
-        let wanted = self.policies.len() as u64 * self.seeds;
-        if (self.finished.len() as u64) < wanted {
+        let expected = self.policies.len() as u64 * self.seeds;
+        if (self.finished.len() as u64) < expected {
             let finished = self.finished.len();
-            writeln!(out, "**Only {finished} of {wanted} runs are finished.**\n")?;
+            writeln!(
+                out,
+                "**Only {finished} of {expected} runs are finished.**\n"
+            )?;
         }
         self.write_table(out)?;
-        self.write_compared(out)?;
+        self.write_relative_jct(out)?;
         for failure in self.failed {
             writeln!(out, "- failed: {failure}")?;
         }
-        for (title, file) in self.pictures {
+        for (title, file) in self.plots {
             writeln!(out, "\n## {title}\n\n![{title}]({file})")?;
         }
         Ok(())
@@ -111,10 +112,10 @@ impl Report<'_> {
         writeln!(out, "| {} |", names.join(" | "))?;
         writeln!(out, "|{}", " --- |".repeat(names.len()))?;
         for policy in self.policies {
-            let runs = of_policy(policy, self.finished).count();
+            let runs = reports_for(policy, self.finished).count();
             write!(out, "| {policy} | {runs} |")?;
-            for (_, decimals, figure) in COLUMNS {
-                let cell = mean(policy, self.finished, figure).map(|m| m.text(decimals));
+            for (_, decimals, metric) in COLUMNS {
+                let cell = mean(policy, self.finished, metric).map(|m| m.format(decimals));
                 write!(out, " {} |", cell.unwrap_or_else(|| "-".to_owned()))?;
             }
             writeln!(out)?;
@@ -122,8 +123,8 @@ impl Report<'_> {
         Ok(())
     }
 
-    /// Seed by seed, so that what is common to a seed does not blur the difference.
-    fn write_compared(&self, out: &mut dyn Write) -> io::Result<()> {
+    /// Pairs runs by seed, so that variation between seeds does not blur the difference.
+    fn write_relative_jct(&self, out: &mut dyn Write) -> io::Result<()> {
         let Some((first, others)) = self.policies.split_first() else {
             return Ok(());
         };
@@ -132,14 +133,14 @@ impl Report<'_> {
             let ratios = self.finished.iter().filter(|run| run.policy == *policy);
             let ratios: Vec<f64> = ratios
                 .filter_map(|run| {
-                    let mut firsts = self.finished.iter();
-                    let base = firsts.find(|r| r.policy == *first && r.seed == run.seed)?;
+                    let mut runs = self.finished.iter();
+                    let base = runs.find(|r| r.policy == *first && r.seed == run.seed)?;
                     Some(run.report.avg_jct_s / base.report.avg_jct_s)
                 })
                 .filter(|ratio| ratio.is_finite())
                 .collect();
-            if let Some(mean) = Mean::of(&ratios) {
-                writeln!(out, "- `{policy}`: {} x", mean.text(3))?;
+            if let Some(mean) = MeanEstimate::from_samples(&ratios) {
+                writeln!(out, "- `{policy}`: {} x", mean.format(3))?;
             }
         }
         Ok(())

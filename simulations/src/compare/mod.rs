@@ -1,7 +1,7 @@
-//! `berth-sim compare`: several policies on one workload, with several seeds each, side by side.
+//! `berth-sim compare`: runs several policies on one workload, with several seeds each.
 //!
-//! [`runs`] spreads the runs over threads, [`statistics`] makes means with confidence intervals of them, `markdown`
-//! writes the report and `plots` the pictures beside it. Ctrl-C ends with a report of what is finished.
+//! [`runs`] spreads the runs over threads, [`statistics`] computes means with confidence intervals, `markdown` writes
+//! the report and `plots` its charts. After Ctrl-C, the report covers the finished runs.
 
 pub(crate) mod colocation;
 mod markdown;
@@ -16,12 +16,12 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::Args;
 
-use crate::experiment::run::tell;
-use crate::experiment::{Workload, WorkloadOptions, bounds};
-use crate::load::Format;
-use crate::output::{self, INTERRUPTED, Interrupt};
-use markdown::Report;
-use runs::{Run, RunFailed};
+use crate::experiment::run::print_notes;
+use crate::experiment::{PreparedWorkload, WorkloadOptions, bounds};
+use crate::load::TraceFormat;
+use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag};
+use markdown::ComparisonReport;
+use runs::{FinishedRun, RunFailure};
 
 /// What to compare.
 #[derive(Clone, Debug, Args)]
@@ -50,15 +50,13 @@ pub struct CompareOptions {
     pub jobs: usize,
 }
 
-/// Runs all of it and writes the report.
-///
-/// # Errors
-/// If an input is not sound or an output cannot be written. A run that breaks off is told in the report.
+/// Runs the comparison and writes the report. A failed run is listed in the report instead of being returned as an
+/// error.
 pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
-    let policies = split(&options.policies);
+    let policies = split_policies(&options.policies);
     let format = options.workload.format()?;
     for policy in &policies {
-        bounds::check(policy, format)?;
+        bounds::validate_name(policy, format)?;
     }
     ensure!(
         !policies.is_empty(),
@@ -69,62 +67,68 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
         "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
     );
     output::check_writable(&options.report)?;
-    let first = Workload::open(&options.workload, &policies[0])?;
-    tell(&first.notes)?;
-    // Only jobs of Sia's workloads, and those that borrow, are read differently for different policies.
-    let differ = format == Format::Sia
+    let first = PreparedWorkload::open(&options.workload, &policies[0])?;
+    print_notes(&first.notes)?;
+    // Only Sia's workloads and lending policies make the loaded jobs depend on the policy.
+    let needs_reload = format == TraceFormat::Sia
         || policies
             .iter()
-            .any(|policy| policy.starts_with(crate::experiment::lending::LEND));
+            .any(|policy| policy.starts_with(crate::experiment::lending::LEND_PREFIX));
     let mut workloads = vec![first];
     for policy in &policies[1..] {
-        let next = match differ {
-            true => Workload::open(&options.workload, policy)?,
-            false => workloads[0].clone().under(policy),
+        let next = match needs_reload {
+            true => PreparedWorkload::open(&options.workload, policy)?,
+            false => workloads[0].clone().for_policy(policy),
         };
         workloads.push(next);
     }
     let workload = &workloads[0];
     let services =
-        colocation::Services::open(&options.service, options.service_replicas, workload)?;
-    let interrupt = Interrupt::listen();
-    let wanted = runs::Plan {
+        colocation::ColocatedServices::open(&options.service, options.service_replicas, workload)?;
+    let interrupt = InterruptFlag::install();
+    let plan = runs::ComparisonPlan {
         workloads: &workloads,
         policies: &policies,
         seeds: options.seeds,
         threads: options.jobs,
     };
-    let (finished, failed) = wanted.carry_out(&interrupt);
-    let is_whole = finished.len() as u64 == policies.len() as u64 * options.seeds;
-    let beside = services
-        .filter(|_| !interrupt.pressed())
+    let (finished, failed) = plan.run_all(&interrupt);
+    let is_complete = finished.len() as u64 == policies.len() as u64 * options.seeds;
+    let services_table = services
+        .filter(|_| !interrupt.is_set())
         .map(|services| services.table(&workloads, &policies, options.jobs, &interrupt));
-    let beside = beside.transpose()?.unwrap_or_default();
-    write_report(options, &policies, workload, (&finished, &failed), &beside)?;
+    let services_table = services_table.transpose()?.unwrap_or_default();
+    write_report(
+        options,
+        &policies,
+        workload,
+        (&finished, &failed),
+        &services_table,
+    )?;
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", markdown::table_for_people(&policies, &finished))?;
-    writeln!(out, "{beside}report: {}", options.report.display())?;
+    writeln!(out, "{}", markdown::terminal_table(&policies, &finished))?;
+    writeln!(out, "{services_table}report: {}", options.report.display())?;
     for failure in &failed {
         writeln!(std::io::stderr(), "error: {failure}")?;
     }
-    Ok(match (interrupt.pressed(), is_whole) {
-        (true, _) => ExitCode::from(INTERRUPTED),
+    Ok(match (interrupt.is_set(), is_complete) {
+        (true, _) => ExitCode::from(EXIT_INTERRUPTED),
         (false, true) => ExitCode::SUCCESS,
         (false, false) => ExitCode::FAILURE,
     })
 }
 
-/// Commas stand between policies, and between the settings of one: what has a value and no name of its own is a setting
-/// of the policy before.
-fn split(text: &str) -> Vec<String> {
+/// Splits a list of policies. Commas also separate a policy's settings, so a bare `key=value` belongs to the preceding
+/// policy.
+fn split_policies(text: &str) -> Vec<String> {
     let mut policies: Vec<String> = Vec::new();
     for part in text.split(',').filter(|part| !part.trim().is_empty()) {
-        let named = part
+        let has_name = part
             .split('=')
             .next()
             .is_some_and(|head| head.contains([':', '+']));
         match policies.last_mut() {
-            Some(last) if part.contains('=') && !named => {
+            Some(last) if part.contains('=') && !has_name => {
                 last.push(',');
                 last.push_str(part.trim());
             }
@@ -137,35 +141,35 @@ fn split(text: &str) -> Vec<String> {
 fn write_report(
     options: &CompareOptions,
     policies: &[String],
-    workload: &Workload,
-    (finished, failed): (&[Run], &[RunFailed]),
-    beside: &str,
+    workload: &PreparedWorkload,
+    (finished, failed): (&[FinishedRun], &[RunFailure]),
+    services_table: &str,
 ) -> anyhow::Result<()> {
-    let pictures = plots::draw(policies, workload, finished)?;
+    let charts = plots::draw(policies, workload, finished)?;
     let stem = options
         .report
         .file_stem()
         .unwrap_or_default()
         .to_string_lossy();
     let mut names = Vec::new();
-    for picture in &pictures {
-        let name = format!("{stem}-{}.svg", picture.name);
+    for chart in &charts {
+        let name = format!("{stem}-{}.svg", chart.name);
         let path = options.report.with_file_name(&name);
-        output::write(&path, |out| out.write_all(picture.svg.as_bytes()))?;
-        names.push((picture.title.clone(), name));
+        output::write(&path, |out| out.write_all(chart.svg.as_bytes()))?;
+        names.push((chart.title.clone(), name));
     }
-    let report = Report {
+    let report = ComparisonReport {
         policies,
         seeds: options.seeds,
         workload,
         load: options.workload.load,
         finished,
         failed,
-        pictures: &names,
+        plots: &names,
     };
     output::write(&options.report, |out| {
         report.write(out)?;
-        out.write_all(beside.as_bytes())
+        out.write_all(services_table.as_bytes())
     })?;
     Ok(())
 }
@@ -186,8 +190,8 @@ mod tests {
             ),
             ("", vec![]),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(super::split(text), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(super::split_policies(text), expected, "{text}");
         }
     }
 }

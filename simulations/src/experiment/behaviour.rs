@@ -1,22 +1,24 @@
-//! What real jobs and users do that traces do not record.
+//! Behaviour of real jobs and users that traces do not record.
 
 use std::sync::Arc;
 
-use berth_scaling::random::Random;
-use berth_world::workload_sim::{NO_CHECKPOINTS, OWN_SCHEDULE, Setting, TraceJob, Truth};
+use berth_scaling::random::ScalingRng;
+use berth_world::workload_sim::{
+    JobTruth, NO_CHECKPOINTS_LABEL, OWN_SCHEDULE_LABEL, SimSettings, TraceJob,
+};
 use clap::{Args, ValueEnum, value_parser};
 
 /// The user whose jobs all claim to be short.
 pub const MISSTATING_USER: &str = "misstating";
-/// What they claim.
+/// The runtime that misstated jobs claim.
 const CLAIMED_MS: u64 = 60_000;
 
-/// Mean number of consecutive jobs that are dealt to one user.
+/// Mean number of consecutive jobs that are assigned to one user.
 const BURST_JOBS: f64 = 8.0;
 
 /// What becomes of a trace's time limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum TimeLimits {
+pub enum TimeLimitMode {
     /// They are enforced.
     #[default]
     Enforced,
@@ -28,7 +30,7 @@ pub enum TimeLimits {
 
 /// Shares of the recorded jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
-pub struct Habits {
+pub struct JobBehaviourMix {
     /// Percentage of the trace's jobs that ignore checkpoint requests and save only on their own schedule.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = value_parser!(u64).range(0..=100))]
     pub own_schedule: u64,
@@ -46,43 +48,45 @@ pub struct Habits {
     pub users: Option<u32>,
     /// What the trace's time limits mean.
     #[arg(long, value_enum, default_value_t)]
-    pub time_limits: TimeLimits,
+    pub time_limits: TimeLimitMode,
 }
 
-impl Habits {
-    /// For training and for checks. These shares are assumed; no trace has them.
+impl JobBehaviourMix {
+    /// The mix used for training and checks. Its shares are assumptions, because no trace records them.
     pub const MIXED: Self = Self {
         own_schedule: 30,
         no_requeue: 10,
         misstated: 10,
         no_checkpoints: 0,
         users: None,
-        time_limits: TimeLimits::Enforced,
+        time_limits: TimeLimitMode::Enforced,
     };
 
-    /// Gives the jobs of a run these habits: spread evenly, and the same in every run.
-    pub fn apply(self, setting: &mut Setting) {
+    /// Applies the behaviours to an evenly spread, deterministic selection of jobs.
+    pub fn apply(self, config: &mut SimSettings) {
         if self == Self::default() {
             return;
         }
-        let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
+        let jobs = &mut Arc::make_mut(&mut config.trace).jobs;
         if let Some(users) = self.users {
-            deal_to_users(jobs, users);
+            assign_users(jobs, users);
         }
         let jobs = (0u64..).zip(jobs);
-        for (index, job) in jobs.filter(|(_, job)| matches!(job.truth, Truth::Rigid(_))) {
+        for (index, job) in jobs.filter(|(_, job)| matches!(job.truth, JobTruth::Rigid(_))) {
             let spec = Arc::make_mut(&mut job.spec);
             if index * 61 % 100 < self.own_schedule {
-                spec.labels.insert(OWN_SCHEDULE.to_owned(), String::new());
+                spec.labels
+                    .insert(OWN_SCHEDULE_LABEL.to_owned(), String::new());
             }
-            // From the other end, so that the two shares overlap only if they must.
+            // Select from the other end, so that the two shares overlap only if they must.
             if 99 - index * 61 % 100 < self.no_checkpoints {
-                spec.labels.insert(NO_CHECKPOINTS.to_owned(), String::new());
+                spec.labels
+                    .insert(NO_CHECKPOINTS_LABEL.to_owned(), String::new());
             }
-            if self.time_limits == TimeLimits::Expected && spec.expected_ms == 0 {
+            if self.time_limits == TimeLimitMode::Expected && spec.expected_ms == 0 {
                 spec.expected_ms = spec.time_limit_ms;
             }
-            if self.time_limits != TimeLimits::Enforced {
+            if self.time_limits != TimeLimitMode::Enforced {
                 spec.time_limit_ms = 0;
             }
             if (index * 43 + 50) % 100 < self.no_requeue {
@@ -90,7 +94,7 @@ impl Habits {
             }
             if (index * 29 + 25) % 100 < self.misstated {
                 MISSTATING_USER.clone_into(&mut spec.user);
-                // In letters, since names that differ in their digits are one family.
+                // Use letters, because names that differ only in digits count as one job family.
                 spec.name = index
                     .to_string()
                     .bytes()
@@ -102,11 +106,11 @@ impl Habits {
     }
 }
 
-fn deal_to_users(jobs: &mut [TraceJob], users: u32) {
-    let (mut random, mut user) = (Random::new(0, 15), 0);
+fn assign_users(jobs: &mut [TraceJob], users: u32) {
+    let (mut rng, mut user) = (ScalingRng::new(0, 15), 0);
     for job in jobs {
-        if random.share() < 1.0 / BURST_JOBS {
-            user = random.index(users as usize);
+        if rng.uniform() < 1.0 / BURST_JOBS {
+            user = rng.index(users as usize);
         }
         Arc::make_mut(&mut job.spec).user = format!("user{user}");
     }

@@ -1,57 +1,60 @@
-//! Upper bounds: what no policy of a real cluster could reach, by names that only this tool knows.
+//! Idealised bounds that no real policy could reach. Only `berth-sim` accepts their names.
 //!
-//! - `alone`: each job as if no other were there ([`workload_sim::alone`](berth_world::workload_sim::alone)).
+//! - `alone`: each job on an otherwise empty cluster ([`workload_sim::alone`](berth_world::workload_sim::alone)).
 //! - `sia-true`: `sia` with every job's true speed known from the start, and no limit on its first size.
-//! - `sia-oracle`: `sia` with models of speed that were fitted to everything measured beforehand; how noisy gradients are
-//!   remains to be seen.
+//! - `sia-oracle`: `sia` with throughput models fitted to all measurements in advance. Gradient noise must still be
+//!   observed.
 
 use anyhow::ensure;
 
-use super::workload::by_name;
-use crate::load::Format;
+use super::workload::policy_by_name;
+use crate::load::TraceFormat;
 
-/// A bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bound {
-    /// Each job alone.
+pub enum IdealBound {
+    /// Each job has the cluster to itself.
     Alone,
-    /// A policy that knows more than it could.
-    Knowing {
+    /// A policy with information that it could not really have.
+    Oracle {
         /// The policy, with its settings.
         policy: String,
     },
 }
 
-/// Names of those that are `sia`.
-const KNOWING: [&str; 2] = ["sia-true", "sia-oracle"];
+/// The bounds that are variants of `sia`.
+const ORACLE_NAMES: [&str; 2] = ["sia-true", "sia-oracle"];
 
-impl Bound {
-    /// The bound of this name, if it is one: `alone`, or `sia-true` and `sia-oracle` with settings of `sia` behind them.
-    pub fn of(name: &str) -> Option<Self> {
+impl IdealBound {
+    /// Parses `alone`, or `sia-true` or `sia-oracle` with optional settings of `sia`. Returns `None` for any other
+    /// name.
+    pub fn from_name(name: &str) -> Option<Self> {
         let (head, _) = name.split_once(':').unwrap_or((name, ""));
         if name == "alone" {
             return Some(Self::Alone);
         }
-        KNOWING.contains(&head).then(|| Self::Knowing {
+        ORACLE_NAMES.contains(&head).then(|| Self::Oracle {
             policy: format!("sia{}", &name[head.len()..]),
         })
     }
 }
 
-/// Checks a policy's or a bound's name before anything is read.
+/// Validates the name of a policy or bound before any input is read.
 ///
 /// # Errors
-/// If there is none, a setting does not hold, or the bound says nothing about workloads of this format.
-pub fn check(name: &str, format: Format) -> anyhow::Result<()> {
-    match Bound::of(name) {
+/// Fails if the name is unknown, a setting is invalid, or the bound does not apply to this format.
+pub fn validate_name(name: &str, format: TraceFormat) -> anyhow::Result<()> {
+    match IdealBound::from_name(name) {
         None => {
-            by_name(name.strip_prefix(super::lending::LEND).unwrap_or(name))?;
+            policy_by_name(
+                name.strip_prefix(super::lending::LEND_PREFIX)
+                    .unwrap_or(name),
+            )?;
         }
-        Some(Bound::Alone) => {}
-        Some(Bound::Knowing { policy }) => {
-            by_name(&policy)?;
+        Some(IdealBound::Alone) => {}
+        Some(IdealBound::Oracle { policy }) => {
+            policy_by_name(&policy)?;
             ensure!(
-                format == Format::Sia,
+                format == TraceFormat::Sia,
                 "policy `{name}`: only workloads of the format sia come with true speeds; hint: `sia`, or --format sia"
             );
         }
@@ -64,25 +67,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_go_by_their_names() {
-        let knowing = |policy: &str| {
-            Some(Bound::Knowing {
+    fn bounds_are_parsed_from_names() {
+        let oracle = |policy: &str| {
+            Some(IdealBound::Oracle {
                 policy: policy.to_owned(),
             })
         };
-        assert_eq!(Bound::of("alone"), Some(Bound::Alone));
-        assert_eq!(Bound::of("sia-true"), knowing("sia"));
-        assert_eq!(Bound::of("sia-oracle:power=-1"), knowing("sia:power=-1"));
-        assert_eq!(Bound::of("sia"), None);
-        assert_eq!(Bound::of("alone:x=1"), None);
+        assert_eq!(IdealBound::from_name("alone"), Some(IdealBound::Alone));
+        assert_eq!(IdealBound::from_name("sia-true"), oracle("sia"));
+        assert_eq!(
+            IdealBound::from_name("sia-oracle:power=-1"),
+            oracle("sia:power=-1")
+        );
+        assert_eq!(IdealBound::from_name("sia"), None);
+        assert_eq!(IdealBound::from_name("alone:x=1"), None);
     }
 
     #[test]
-    fn a_bound_that_says_nothing_is_an_error() {
-        assert!(check("alone", Format::Helios).is_ok());
-        assert!(check("sia-true", Format::Sia).is_ok());
-        assert!(check("sia-true", Format::Helios).is_err());
-        assert!(check("sia-true:x=1", Format::Sia).is_err());
-        assert!(check("alone:x=1", Format::Sia).is_err());
+    fn inapplicable_bound_is_rejected() {
+        assert!(validate_name("alone", TraceFormat::Helios).is_ok());
+        assert!(validate_name("sia-true", TraceFormat::Sia).is_ok());
+        assert!(validate_name("sia-true", TraceFormat::Helios).is_err());
+        assert!(validate_name("sia-true:x=1", TraceFormat::Sia).is_err());
+        assert!(validate_name("alone:x=1", TraceFormat::Sia).is_err());
     }
 }

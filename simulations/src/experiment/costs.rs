@@ -1,10 +1,10 @@
-//! What stops cost recorded jobs: restarts, and work that no checkpoint has kept.
+//! The cost of stopping a trace's jobs: restart time, and work lost since the last checkpoint.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use berth_world::workload_sim::{Overhead, Overheads};
+use berth_world::workload_sim::{FamilyOverheads, JobOverhead};
 use clap::Args;
 
 /// What recorded jobs pay for being stopped. Jobs of the format sia have measured costs of their own, and services start
@@ -17,21 +17,20 @@ pub struct StopCosts {
     /// Checkpoint interval of the trace's jobs. A failure loses the work since the last checkpoint; a preempted job is asked to save
     /// first. `continuous` loses no work, and `never` loses all of it.
     #[arg(long, value_name = "DURATION", default_value = "30m")]
-    pub checkpoint_every: SaveEvery,
+    pub checkpoint_every: CheckpointInterval,
 }
 
 /// Work between two checkpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SaveEvery {
-    /// All the time, so that nothing is ever lost.
+pub enum CheckpointInterval {
+    /// No work is ever lost.
     Continuous,
-    /// So many milliseconds, more than 0.
+    /// A positive number of milliseconds.
     Ms(u64),
-    /// Not at all.
     Never,
 }
 
-impl FromStr for SaveEvery {
+impl FromStr for CheckpointInterval {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -49,53 +48,53 @@ impl FromStr for SaveEvery {
     }
 }
 
-/// What is assumed on the command line if nothing is said.
+/// Matches the command-line defaults.
 impl Default for StopCosts {
     fn default() -> Self {
         Self {
             restart_cost: Duration::from_secs(30),
-            checkpoint_every: SaveEvery::Ms(30 * 60_000),
+            checkpoint_every: CheckpointInterval::Ms(30 * 60_000),
         }
     }
 }
 
 impl StopCosts {
-    /// The same for the twin.
-    pub fn overheads(&self) -> Overheads {
-        let usual = Overhead {
-            // What was recorded has its first start in it.
+    /// Converts the costs for the workload simulator.
+    pub fn overheads(&self) -> FamilyOverheads {
+        let overhead = JobOverhead {
+            // A recorded duration already includes the first start.
             first_start_ms: 0,
             restart_ms: milliseconds(self.restart_cost),
             checkpoint_every_ms: match self.checkpoint_every {
-                SaveEvery::Continuous => 0,
-                SaveEvery::Ms(ms) => ms,
-                SaveEvery::Never => u64::MAX,
+                CheckpointInterval::Continuous => 0,
+                CheckpointInterval::Ms(ms) => ms,
+                CheckpointInterval::Never => u64::MAX,
             },
-            // And what it took to save.
+            // A recorded duration already includes checkpointing.
             save_ms: 0,
-            // Masters ask for a checkpoint first.
-            eviction_loses: self.checkpoint_every == SaveEvery::Never,
+            // Masters request a checkpoint before they evict.
+            eviction_loses_work: self.checkpoint_every == CheckpointInterval::Never,
         };
-        Overheads {
-            usual,
-            ..Overheads::default()
+        FamilyOverheads {
+            default: overhead,
+            ..FamilyOverheads::default()
         }
     }
 }
 
 impl fmt::Display for StopCosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |ms: u64| humantime::format_duration(Duration::from_millis(ms));
+        let format_ms = |ms: u64| humantime::format_duration(Duration::from_millis(ms));
         let restart = humantime::format_duration(self.restart_cost);
         write!(f, "a stopped job needs {restart} to restart, and ")?;
         match self.checkpoint_every {
-            SaveEvery::Continuous => write!(f, "loses no work"),
-            SaveEvery::Ms(ms) => write!(
+            CheckpointInterval::Continuous => write!(f, "loses no work"),
+            CheckpointInterval::Ms(ms) => write!(
                 f,
                 "a node failure loses the work since the last checkpoint, saved every {}",
-                shown(ms)
+                format_ms(ms)
             ),
-            SaveEvery::Never => write!(f, "loses all its work"),
+            CheckpointInterval::Never => write!(f, "loses all its work"),
         }
     }
 }
@@ -111,24 +110,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_has_the_same_defaults() {
+    fn default_matches_command_line_defaults() {
         let command = StopCosts::augment_args(clap::Command::new("run"));
-        let said = StopCosts::from_arg_matches(&command.get_matches_from(["run"]));
-        assert_eq!(said.expect("all have defaults"), StopCosts::default());
+        let parsed = StopCosts::from_arg_matches(&command.get_matches_from(["run"]));
+        assert_eq!(parsed.expect("all have defaults"), StopCosts::default());
     }
 
     #[test]
-    fn how_often_jobs_save_has_a_unit_or_a_name() {
+    fn checkpoint_interval_needs_a_unit_or_keyword() {
         let cases = [
-            ("30m", Ok(SaveEvery::Ms(1_800_000))),
-            ("0s", Ok(SaveEvery::Continuous)),
-            ("continuous", Ok(SaveEvery::Continuous)),
-            ("never", Ok(SaveEvery::Never)),
+            ("30m", Ok(CheckpointInterval::Ms(1_800_000))),
+            ("0s", Ok(CheckpointInterval::Continuous)),
+            ("continuous", Ok(CheckpointInterval::Continuous)),
+            ("never", Ok(CheckpointInterval::Never)),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(text.parse(), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(text.parse(), expected, "{text}");
         }
-        let refused = "30".parse::<SaveEvery>().expect_err("it has no unit");
-        assert!(refused.contains("such as 30m"), "{refused}");
+        let error = "30"
+            .parse::<CheckpointInterval>()
+            .expect_err("it has no unit");
+        assert!(error.contains("such as 30m"), "{error}");
     }
 }

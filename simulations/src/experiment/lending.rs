@@ -1,19 +1,19 @@
-//! Recorded jobs that can grow, and how jobs get other GPUs.
+//! Options that make a trace's jobs elastic, and select how they are resized.
 
 use std::sync::Arc;
 
-use berth_world::workload_sim::{Mechanism, Scaling, Setting, Truth};
+use berth_world::workload_sim::{JobTruth, RestartMechanism, ScalingModel, SimSettings};
 use clap::{Args, ValueEnum};
 
-/// Before a policy's name: idle GPUs are lent, as masters do it.
-pub const LEND: &str = "lend+";
+/// A prefix of a policy's name that enables lending of idle GPUs, as masters do.
+pub const LEND_PREFIX: &str = "lend+";
 
 /// What jobs can do about their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
-pub struct Resizing {
+pub struct ResizeOptions {
     /// How running jobs are resized.
     #[arg(long, value_enum, default_value = "cold")]
-    pub changes: Changes,
+    pub changes: ResizeMethod,
     /// Percentage of the trace's jobs that can double their GPUs by borrowing, and then run 1.6 times as fast. Needs a policy such
     /// as `lend+fifo`.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
@@ -22,7 +22,7 @@ pub struct Resizing {
 
 /// See [`Mechanism`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Changes {
+pub enum ResizeMethod {
     /// A cold restart, which costs as much as a start.
     #[default]
     Cold,
@@ -32,31 +32,31 @@ pub enum Changes {
     InPlace,
 }
 
-impl From<Changes> for Mechanism {
-    fn from(changes: Changes) -> Self {
-        match changes {
-            Changes::Cold => Self::Cold,
-            Changes::Standby => Self::Standby,
-            Changes::InPlace => Self::InPlace,
+impl From<ResizeMethod> for RestartMechanism {
+    fn from(method: ResizeMethod) -> Self {
+        match method {
+            ResizeMethod::Cold => Self::Cold,
+            ResizeMethod::Standby => Self::Standby,
+            ResizeMethod::InPlace => Self::InPlace,
         }
     }
 }
 
-impl Resizing {
-    /// For a run under this policy.
-    pub(crate) fn apply(self, setting: &mut Setting, policy: &str) {
-        setting.mechanism = self.changes.into();
-        setting.limits.lends = policy.starts_with(LEND);
-        if !setting.limits.lends || self.growing == 0 {
+impl ResizeOptions {
+    /// Configures a run under `policy`. Jobs become elastic only if the policy lends.
+    pub(crate) fn apply(self, config: &mut SimSettings, policy: &str) {
+        config.mechanism = self.changes.into();
+        config.limits.lend_idle_gpus = policy.starts_with(LEND_PREFIX);
+        if !config.limits.lend_idle_gpus || self.growing == 0 {
             return;
         }
-        setting.scaling = Scaling::Doubling;
-        let jobs = Arc::make_mut(&mut setting.trace).jobs.iter_mut();
-        // Spread evenly, and the same in every run.
+        config.scaling = ScalingModel::Doubling;
+        let jobs = Arc::make_mut(&mut config.trace).jobs.iter_mut();
+        // The selection is evenly spread and deterministic.
         let chosen = (0u64..)
             .zip(jobs)
             .filter(|(index, _)| index * 37 % 100 < u64::from(self.growing));
-        for (_, job) in chosen.filter(|(_, job)| matches!(job.truth, Truth::Rigid(_))) {
+        for (_, job) in chosen.filter(|(_, job)| matches!(job.truth, JobTruth::Rigid(_))) {
             let spec = Arc::make_mut(&mut job.spec);
             if let [group] = spec.groups.as_mut_slice()
                 && group.resources.milligpu > 0

@@ -1,53 +1,48 @@
-//! Runs the twin and looks at the clock.
+//! Runs the workload simulator and measures wall-clock time.
 
 use std::ops::ControlFlow;
 use std::time::Instant;
 
 use berth_planner::policy::Policy;
-use berth_world::workload_sim::{self, Outcome, Progress, TwinError};
+use berth_world::workload_sim::{self, SimOutcome, SimProgress, WorkloadSimError};
 
-use super::bounds::Bound;
-use super::timed::Timed;
-use super::workload::Workload;
+use super::bounds::IdealBound;
+use super::timed::TimedPolicy;
+use super::workload::PreparedWorkload;
 
-/// A run with the real time that it took.
+/// A run's outcome with its wall-clock timings.
 #[derive(Debug)]
-pub struct Measured {
+pub struct MeasuredRun {
     /// The policy's name.
     pub policy: String,
-    /// What came out.
-    pub outcome: Outcome,
-    /// Median of what one decision took, in milliseconds.
+    pub outcome: SimOutcome,
+    /// Median duration of one policy decision.
     pub decision_ms_p50: f64,
-    /// 99th percentile.
     pub decision_ms_p99: f64,
-    /// What the run took, reading files left out.
+    /// Duration of the run, excluding the reading of files.
     pub wall_s: f64,
 }
 
-/// Runs a workload under a policy and measures both. If the workload is there for a bound, it goes by the bound's name;
-/// each job alone is no run, and asks no policy.
-///
-/// # Errors
-/// As [`workload_sim::run`].
+/// Runs a workload under a policy and times both. If the workload is for a bound, the result carries the bound's name.
+/// The `alone` bound is computed without calling the policy.
 pub fn measure(
-    workload: &Workload,
+    workload: &PreparedWorkload,
     policy: &mut dyn Policy,
     seed: u64,
-    watch: &mut dyn FnMut(Progress) -> ControlFlow<()>,
-) -> Result<Measured, TwinError> {
-    let mut setting = workload.setting.clone();
-    setting.seed = seed;
-    let mut timed = Timed::new(policy);
-    let begin = Instant::now();
+    on_progress: &mut dyn FnMut(SimProgress) -> ControlFlow<()>,
+) -> Result<MeasuredRun, WorkloadSimError> {
+    let mut config = workload.config.clone();
+    config.seed = seed;
+    let mut timed = TimedPolicy::new(policy);
+    let started = Instant::now();
     let outcome = match &workload.bound {
-        Some((_, Bound::Alone)) => workload_sim::alone(&setting),
-        _ => workload_sim::run(&setting, &mut timed, watch)?,
+        Some((_, IdealBound::Alone)) => workload_sim::run_solo(&config),
+        _ => workload_sim::run(&config, &mut timed, on_progress)?,
     };
-    let wall_s = begin.elapsed().as_secs_f64();
+    let wall_s = started.elapsed().as_secs_f64();
     let bound = workload.bound.as_ref();
-    Ok(Measured {
-        policy: bound.map_or_else(|| timed_name(&timed), |(name, _)| name.clone()),
+    Ok(MeasuredRun {
+        policy: bound.map_or_else(|| policy_name(&timed), |(name, _)| name.clone()),
         outcome,
         decision_ms_p50: timed.percentile_ms(50),
         decision_ms_p99: timed.percentile_ms(99),
@@ -55,6 +50,6 @@ pub fn measure(
     })
 }
 
-fn timed_name(policy: &dyn Policy) -> String {
+fn policy_name(policy: &dyn Policy) -> String {
     policy.name().to_owned()
 }

@@ -1,7 +1,7 @@
-//! One workload on one cluster under one policy, measured.
+//! An experiment: one workload on one cluster under one policy.
 //!
-//! [`workload`] opens the files that the command line names, [`mod@measure`] runs the twin and looks at the clock,
-//! [`report`] says what came out of it. Comparisons of several policies are made of the same parts.
+//! [`workload`] opens the files that the command line names, [`mod@measure`] runs and times the simulation, and
+//! [`report`] presents the results. Policy comparisons are built from the same parts.
 
 pub mod behaviour;
 pub mod bounds;
@@ -16,8 +16,8 @@ pub mod timed;
 pub mod waits;
 pub mod workload;
 
-pub use bounds::Bound;
+pub use bounds::IdealBound;
 pub use costs::StopCosts;
-pub use measure::{Measured, measure};
+pub use measure::{MeasuredRun, measure};
 pub use report::RunReport;
-pub use workload::{Workload, WorkloadOptions};
+pub use workload::{PreparedWorkload, WorkloadOptions};

@@ -1,4 +1,4 @@
-//! `berth-sim replay`: what another policy or another cluster would have made of a cluster's own history.
+//! `berth-sim replay`: replays a cluster's job history under another policy or on other nodes.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,8 +7,8 @@ use clap::Args;
 
 use super::costs::StopCosts;
 use super::run::{self, RunOptions};
-use super::workload::{Known, WorkloadOptions};
-use crate::load::Format;
+use super::workload::{DurationSource, WorkloadOptions};
+use crate::load::TraceFormat;
 
 /// Which history, and how.
 #[derive(Clone, Debug, Args)]
@@ -32,8 +32,8 @@ pub struct ReplayOptions {
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     pub interference: Option<Option<PathBuf>>,
     /// Which job runtimes the policy sees.
-    #[arg(long, value_enum, default_value_t = Known::Asked)]
-    pub durations: Known,
+    #[arg(long, value_enum, default_value_t = DurationSource::Asked)]
+    pub durations: DurationSource,
     /// What being stopped costs jobs.
     #[command(flatten)]
     pub costs: StopCosts,
@@ -48,15 +48,12 @@ pub struct ReplayOptions {
     pub per_job: Option<PathBuf>,
 }
 
-/// Replays it.
-///
-/// # Errors
-/// As [`run::run`].
+/// Runs the replay as `berth-sim run` with the `berth` format.
 pub fn run(options: &ReplayOptions) -> anyhow::Result<ExitCode> {
     run::run(&RunOptions {
         workload: WorkloadOptions {
             trace: options.backup.clone(),
-            format: Some(Format::Berth),
+            format: Some(TraceFormat::Berth),
             cluster: options.cluster.clone(),
             load: options.load,
             profiles: None,

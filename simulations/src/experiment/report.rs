@@ -1,60 +1,53 @@
-//! What came out of a run: JSON with stable keys, one row per job, a table for people.
+//! The results of a run: JSON with stable keys, per-job rows, and a terminal table.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use berth_planner::policy::POOL_LABEL;
-use berth_types::{Outcome, TimeClass};
-use berth_world::workload_sim::{Cluster, JobOutcome, NodeUse, PoolRules};
+use berth_types::{FinalOutcome, TimeClass};
+use berth_world::workload_sim::{PoolUsage, SimCluster, SimJobOutcome, SimPoolConfig};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
-use super::waits::Waits;
-use super::{Measured, Workload};
+use super::waits::WaitReport;
+use super::{MeasuredRun, PreparedWorkload};
 
-/// Milliseconds in a second.
-const SECOND: f64 = 1_000.0;
-/// Milliseconds in an hour.
-const HOUR: f64 = 3_600_000.0;
-/// Thousandths of a GPU times milliseconds in one GPU-second.
+const SECOND_MS: f64 = 1_000.0;
+const HOUR_MS: f64 = 3_600_000.0;
+/// One GPU-second in milli-GPU milliseconds.
 const GPU_SECOND: f64 = 1e6;
-/// Arrived load at which packing runs are compared, in percent of the cluster.
-const PACKED_AT: std::ops::RangeInclusive<u64> = 80..=130;
+/// Cumulative demands at which packing runs are compared, in percent of the cluster.
+const PACKING_DEMANDS: std::ops::RangeInclusive<u64> = 80..=130;
 
 /// A run as JSON. Times are in seconds, shares from 0 to 1.
 #[derive(Clone, Debug, Serialize)]
 pub struct RunReport {
-    /// The policy.
     pub policy: String,
-    /// The workload.
+    /// The trace's name.
     pub trace: String,
-    /// Jobs in it.
     pub jobs: u64,
-    /// Jobs that came to their own end.
+    /// Number of jobs that ran to their end.
     pub completed: u64,
-    /// Mean time from submission to end, over completed jobs.
+    /// Mean job completion time (submission to end) of the completed jobs.
     pub avg_jct_s: f64,
-    /// Median of the same.
     pub p50_jct_s: f64,
-    /// 90th percentile.
     pub p90_jct_s: f64,
-    /// 99th percentile.
     pub p99_jct_s: f64,
-    /// Mean time without a place.
+    /// Mean time spent pending.
     pub avg_queue_s: f64,
     /// Queue times in detail.
-    pub waits: Waits,
-    /// The same under the site's own scheduler, if the log has them.
+    pub waits: WaitReport,
+    /// Queue times under the site's own scheduler, if the log has them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub recorded_waits: Option<Waits>,
-    /// Those of the completed jobs that their time limit ended.
+    pub recorded_waits: Option<WaitReport>,
+    /// Number of completed jobs that their time limit ended.
     pub timed_out: usize,
-    /// From the first submission to the last end.
+    /// Time from the first submission to the last end.
     pub makespan_s: f64,
-    /// GPU time held.
+    /// Allocated GPU time.
     pub gpu_hours: f64,
-    /// The same as a share of what was in service.
+    /// Allocated GPU time as a share of the capacity in service.
     pub gpu_utilisation: f64,
     /// Attempts beyond the first, per job.
     pub restarts_per_job: f64,
@@ -62,29 +55,28 @@ pub struct RunReport {
     pub lost_gpu_hours: f64,
     /// Share of the free GPU time that a random job of the trace could not have used.
     pub fragmentation: f64,
-    /// Times that the policy was asked.
+    /// Number of calls to the policy.
     pub decisions: u64,
-    /// Median of what one decision took, in real milliseconds.
+    /// Median wall-clock time of one decision.
     pub decision_ms_p50: f64,
-    /// 99th percentile.
     pub decision_ms_p99: f64,
-    /// Planning rounds.
+    /// Number of scheduling rounds.
     pub rounds: u64,
-    /// Real seconds that the run took.
+    /// Wall-clock duration of the run.
     pub wall_s: f64,
-    /// True if Ctrl-C ended the run early: figures are of what had happened until then.
+    /// True if Ctrl-C ended the run early, so that the metrics are partial.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub interrupted: bool,
-    /// The nodes, where a pool has a price or can change its size.
+    /// Node usage, if a pool has a price or can be resized.
     #[serde(flatten)]
     pub nodes: Option<NodesReport>,
     /// Requests to services, if the workload has some.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsReport>,
-    /// Packing runs only: share of all GPUs that is allocated, in percent, by what has arrived, in percent.
+    /// For packing runs, the percentage of GPUs allocated at each percentage of cumulative demand.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub gpu_allocation_at: BTreeMap<Percent, f64>,
-    /// Every job, if they were asked for.
+    pub gpu_allocation_at: BTreeMap<PercentKey, f64>,
+    /// Present only with `--per-job`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub per_job: Option<Vec<JobRow>>,
 }
@@ -92,125 +84,124 @@ pub struct RunReport {
 /// Requests to all services.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct RequestsReport {
-    /// That came in.
+    /// Requests received.
     pub asked: f64,
-    /// That no worker was there for.
+    /// Requests for which no worker was available.
     pub unserved: f64,
 }
 
-/// The nodes over a run.
+/// Node usage over a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodesReport {
-    /// Node time held by all pools, in hours.
+    /// Total over all pools.
     pub node_hours: f64,
-    /// What that costs at the pools' prices.
+    /// Total cost at the pools' prices.
     pub cost: f64,
     /// Pools of the cluster file, by name.
     pub pools: BTreeMap<String, PoolReport>,
 }
 
-/// The nodes of a pool over a run.
+/// One pool's node usage over a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct PoolReport {
-    /// Node time held, boots and repairs included.
+    /// Includes time spent booting and under repair.
     pub node_hours: f64,
-    /// What that costs.
     pub cost: f64,
-    /// Most nodes at once.
+    /// Peak number of nodes.
     pub most_nodes: u32,
-    /// Nodes that were asked for and granted.
+    /// Node requests that were granted.
     pub granted: u64,
-    /// Requests for a node that were denied.
+    /// Node requests that were denied.
     pub denied: u64,
 }
 
-/// A key that is a number of percent, in order of size.
+/// A percentage as a map key, which sorts numerically and serialises as a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Percent(pub u64);
+pub struct PercentKey(pub u64);
 
-impl Serialize for Percent {
+impl Serialize for PercentKey {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
     }
 }
 
-/// What became of one job.
+/// The results of one job.
 #[derive(Clone, Debug, Serialize)]
 pub struct JobRow {
-    /// Its name in the source.
+    /// The job's key in the trace.
     pub job: String,
-    /// Who submitted it.
     pub user: String,
-    /// GPUs at the size that it asks for at least.
+    /// GPUs at the job's minimum size.
     pub gpus: f64,
     /// Submission, in seconds from the trace's start.
     pub submit_s: f64,
-    /// First placement; none if there was none.
+    /// First start; `None` if the job never started.
     pub start_s: Option<f64>,
-    /// End; none if it has not ended.
+    /// `None` if the job has not ended.
     pub end_s: Option<f64>,
-    /// From submission to end.
+    /// Time from submission to end.
     pub jct_s: Option<f64>,
-    /// Time without a place, up to its end.
+    /// Total time spent pending.
     pub queue_s: Option<f64>,
     /// Attempts beyond the first.
     pub restarts: u32,
-    /// GPU time held.
+    /// Allocated GPU time.
     pub gpu_s: f64,
-    /// Of that, for work that had to be done again.
+    /// The part of `gpu_s` spent on work that had to be repeated.
     pub lost_gpu_s: f64,
-    /// Of that, for starting and restarting.
+    /// The part of `gpu_s` spent on starts and restarts.
     pub restart_gpu_s: f64,
-    /// How it ended: completed, failed, cancelled, timed_out, node_lost, rejected, unfinished.
+    /// One of completed, failed, cancelled, timed_out, node_lost, rejected and unfinished.
     pub outcome: &'static str,
-    /// GPU models that it used, in the order of first use, with `+` between them.
+    /// The GPU models used, in order of first use, joined by `+`.
     pub gpu_models: String,
 }
 
 impl RunReport {
-    /// The report of a run; with every job if asked for.
-    pub fn of(measured: &Measured, workload: &Workload, per_job: bool) -> Self {
-        let setting = &workload.setting;
-        let figures = (measured.outcome).figures(&measured.policy, &setting.trace.name);
-        let capacity = setting.cluster.milligpu();
-        let packed = PACKED_AT.filter(|_| workload.packing).filter_map(|at| {
-            let allocated = measured.outcome.gpu_allocation_at(at, capacity)?;
-            Some((Percent(at), allocated))
-        });
+    pub fn new(measured: &MeasuredRun, workload: &PreparedWorkload, per_job: bool) -> Self {
+        let config = &workload.config;
+        let metrics = (measured.outcome).metrics(&measured.policy, &config.trace.name);
+        let capacity = config.cluster.milligpu();
+        let packed = PACKING_DEMANDS
+            .filter(|_| workload.packing)
+            .filter_map(|demand| {
+                let allocated = measured.outcome.gpu_allocation_at(demand, capacity)?;
+                Some((PercentKey(demand), allocated))
+            });
         Self {
-            policy: figures.policy,
-            trace: figures.trace,
-            jobs: figures.jobs,
-            completed: figures.completed,
-            avg_jct_s: figures.avg_jct_s,
-            p50_jct_s: figures.p50_jct_s,
-            p90_jct_s: figures.p90_jct_s,
-            p99_jct_s: figures.p99_jct_s,
-            avg_queue_s: figures.avg_queue_s,
-            waits: Waits::simulated(&setting.trace, &measured.outcome),
+            policy: metrics.policy,
+            trace: metrics.trace,
+            jobs: metrics.jobs,
+            completed: metrics.completed,
+            avg_jct_s: metrics.avg_jct_s,
+            p50_jct_s: metrics.p50_jct_s,
+            p90_jct_s: metrics.p90_jct_s,
+            p99_jct_s: metrics.p99_jct_s,
+            avg_queue_s: metrics.avg_queue_s,
+            waits: WaitReport::simulated(&config.trace, &measured.outcome),
             recorded_waits: workload.recorded_waits.clone(),
             timed_out: measured
                 .outcome
                 .jobs
                 .iter()
-                .filter(|job| job.outcome == Some(Outcome::TimedOut))
+                .filter(|job| job.outcome == Some(FinalOutcome::TimedOut))
                 .count(),
-            makespan_s: figures.makespan_s,
-            gpu_hours: figures.gpu_hours,
-            gpu_utilisation: figures.gpu_utilisation,
-            restarts_per_job: figures.restarts_per_job,
-            lost_gpu_hours: figures.lost_gpu_hours,
-            fragmentation: figures.fragmentation,
-            decisions: figures.decisions,
+            makespan_s: metrics.makespan_s,
+            gpu_hours: metrics.gpu_hours,
+            gpu_utilisation: metrics.gpu_utilisation,
+            restarts_per_job: metrics.restarts_per_job,
+            lost_gpu_hours: metrics.lost_gpu_hours,
+            fragmentation: metrics.fragmentation,
+            decisions: metrics.decisions,
             decision_ms_p50: measured.decision_ms_p50,
             decision_ms_p99: measured.decision_ms_p99,
-            rounds: figures.rounds,
+            rounds: metrics.rounds,
             wall_s: measured.wall_s,
-            interrupted: measured.outcome.cut,
-            nodes: NodesReport::of(&measured.outcome.nodes, &setting.cluster),
-            requests: RequestsReport::of(&measured.outcome.jobs),
+            interrupted: measured.outcome.stopped_early,
+            nodes: NodesReport::new(&measured.outcome.nodes, &config.cluster),
+            requests: RequestsReport::new(&measured.outcome.jobs),
             gpu_allocation_at: packed.collect(),
-            per_job: per_job.then(|| rows(measured, workload)),
+            per_job: per_job.then(|| job_rows(measured, workload)),
         }
     }
 
@@ -223,17 +214,22 @@ impl RunReport {
             ("policy", self.policy.clone()),
             ("workload", self.trace.clone()),
             ("jobs completed", completed),
-            ("job completion time, mean", hours(self.avg_jct_s)),
-            ("  median", hours(self.p50_jct_s)),
-            ("  90th percentile", hours(self.p90_jct_s)),
-            ("  99th percentile", hours(self.p99_jct_s)),
-            ("queue time, mean", hours(self.avg_queue_s)),
+            ("job completion time, mean", format_time(self.avg_jct_s)),
+            ("  median", format_time(self.p50_jct_s)),
+            ("  90th percentile", format_time(self.p90_jct_s)),
+            ("  99th percentile", format_time(self.p99_jct_s)),
+            ("queue time, mean", format_time(self.avg_queue_s)),
         ];
         table.add_rows(rows.map(|(name, value)| [name.to_owned(), value]));
-        table.add_rows(self.waits.rows(hours).into_iter().map(<[String; 2]>::from));
-        if let Some(Waits { all, .. }) = &self.recorded_waits {
-            table.add_row(["recorded queue time, mean", &hours(all.mean_s)]);
-            table.add_row(["  longest", &hours(all.longest_s)]);
+        table.add_rows(
+            self.waits
+                .rows(format_time)
+                .into_iter()
+                .map(<[String; 2]>::from),
+        );
+        if let Some(WaitReport { all, .. }) = &self.recorded_waits {
+            table.add_row(["recorded queue time, mean", &format_time(all.mean_s)]);
+            table.add_row(["  longest", &format_time(all.longest_s)]);
             table.add_row([
                 "  bounded slowdown",
                 &format!("{:.1}", all.bounded_slowdown),
@@ -241,14 +237,14 @@ impl RunReport {
         }
     }
 
-    /// A short table for people.
+    /// A summary for the terminal.
     pub fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_style(UTF8_BORDERS_ONLY);
         self.add_job_rows(&mut table);
         let share = |share: f64| format!("{:.1} %", share * 100.0);
         let rows = [
-            ("makespan", hours(self.makespan_s)),
+            ("makespan", format_time(self.makespan_s)),
             ("GPU hours allocated", format!("{:.1}", self.gpu_hours)),
             ("  share of capacity", share(self.gpu_utilisation)),
             (
@@ -278,12 +274,12 @@ impl RunReport {
             table.add_row(["requests not served".to_owned(), share(unserved)]);
         }
         if self.interrupted {
-            let so_far = "partial results: Ctrl-C ended the run early";
-            table.add_row(["interrupted", so_far]);
+            let notice = "partial results: Ctrl-C ended the run early";
+            table.add_row(["interrupted", notice]);
         }
-        for (at, allocated) in &self.gpu_allocation_at {
-            if matches!(at.0, 80 | 90 | 95 | 100 | 110 | 130) {
-                let name = format!("GPUs allocated at {} % demand", at.0);
+        for (demand, allocated) in &self.gpu_allocation_at {
+            if matches!(demand.0, 80 | 90 | 95 | 100 | 110 | 130) {
+                let name = format!("GPUs allocated at {} % demand", demand.0);
                 table.add_row([name, format!("{allocated:.2} %")]);
             }
         }
@@ -291,69 +287,74 @@ impl RunReport {
     }
 }
 
-fn hours(seconds: f64) -> String {
+fn format_time(seconds: f64) -> String {
     let whole = std::time::Duration::from_secs(seconds.max(0.0) as u64);
     format!("{seconds:.1} s ({})", humantime::format_duration(whole))
 }
 
 impl RequestsReport {
-    fn of(jobs: &[JobOutcome]) -> Option<Self> {
-        let served = jobs.iter().filter_map(|job| job.served);
+    fn new(jobs: &[SimJobOutcome]) -> Option<Self> {
+        let served = jobs.iter().filter_map(|job| job.requests);
         let requests = served.map(|served| Self {
-            asked: served.asked,
-            unserved: served.asked - served.served,
+            asked: served.received,
+            unserved: served.received - served.served,
         });
-        requests.reduce(|sum, of_one| Self {
-            asked: sum.asked + of_one.asked,
-            unserved: sum.unserved + of_one.unserved,
+        requests.reduce(|sum, next| Self {
+            asked: sum.asked + next.asked,
+            unserved: sum.unserved + next.unserved,
         })
     }
 }
 
 impl NodesReport {
-    fn of(nodes: &[NodeUse], cluster: &Cluster) -> Option<Self> {
+    fn new(nodes: &[PoolUsage], cluster: &SimCluster) -> Option<Self> {
         let is_priced = cluster.pools.iter().any(|pool| pool.price_per_hour > 0.0);
-        let can_shrink = |pool: &PoolRules| {
+        let can_shrink = |pool: &SimPoolConfig| {
             let nodes = cluster.nodes.iter();
-            let there = nodes.filter(|node| node.labels.get(POOL_LABEL) == Some(&pool.name));
-            there.count() > pool.min_nodes as usize
+            let members = nodes.filter(|node| node.labels.get(POOL_LABEL) == Some(&pool.name));
+            members.count() > pool.min_nodes as usize
         };
-        let can_change = !cluster.later.is_empty() || cluster.pools.iter().any(can_shrink);
-        let pools = nodes.iter().filter(|used| !used.pool.is_empty());
+        let can_change = !cluster.spare_nodes.is_empty() || cluster.pools.iter().any(can_shrink);
+        let pools = nodes.iter().filter(|usage| !usage.pool.is_empty());
         (is_priced || can_change).then(|| Self {
-            node_hours: nodes.iter().map(|used| used.held_ms as f64 / HOUR).sum(),
-            cost: nodes.iter().map(|used| used.cost).sum(),
-            pools: (pools.map(|used| (used.pool.clone(), PoolReport::of(used)))).collect(),
+            node_hours: nodes
+                .iter()
+                .map(|usage| usage.node_ms as f64 / HOUR_MS)
+                .sum(),
+            cost: nodes.iter().map(|usage| usage.cost).sum(),
+            pools: (pools.map(|usage| (usage.pool.clone(), PoolReport::new(usage)))).collect(),
         })
     }
 }
 
 impl PoolReport {
-    fn of(used: &NodeUse) -> Self {
+    fn new(usage: &PoolUsage) -> Self {
         Self {
-            node_hours: used.held_ms as f64 / HOUR,
-            cost: used.cost,
-            most_nodes: used.most,
-            granted: used.granted,
-            denied: used.denied,
+            node_hours: usage.node_ms as f64 / HOUR_MS,
+            cost: usage.cost,
+            most_nodes: usage.peak_nodes,
+            granted: usage.granted,
+            denied: usage.denied,
         }
     }
 }
 
-fn rows(measured: &Measured, workload: &Workload) -> Vec<JobRow> {
-    let jobs = workload.setting.trace.jobs.iter();
+fn job_rows(measured: &MeasuredRun, workload: &PreparedWorkload) -> Vec<JobRow> {
+    let jobs = workload.config.trace.jobs.iter();
     let rows = jobs.zip(&measured.outcome.jobs).map(|(job, outcome)| {
         let gpus = (job.spec.groups.iter())
-            .map(|g| f64::from(g.min_workers) * f64::from(g.resources.milligpu) / SECOND)
+            .map(|group| {
+                f64::from(group.min_workers) * f64::from(group.resources.milligpu) / SECOND_MS
+            })
             .sum();
-        JobRow::of(outcome, &job.spec.user, gpus)
+        JobRow::new(outcome, &job.spec.user, gpus)
     });
     rows.collect()
 }
 
 impl JobRow {
-    fn of(job: &JobOutcome, user: &str, gpus: f64) -> Self {
-        let seconds = |ms: u64| ms as f64 / SECOND;
+    fn new(job: &SimJobOutcome, user: &str, gpus: f64) -> Self {
+        let seconds = |ms: u64| ms as f64 / SECOND_MS;
         let jct_ms = job.end_ms.map(|end| end.saturating_sub(job.submit_ms));
         let models: Vec<&str> = job.gpu_models.iter().map(AsRef::as_ref).collect();
         Self {
@@ -366,27 +367,24 @@ impl JobRow {
             jct_s: jct_ms.map(seconds),
             queue_s: jct_ms.map(|jct| seconds(jct.saturating_sub(job.placed_ms))),
             restarts: job.restarts,
-            gpu_s: job.ledger.held() as f64 / GPU_SECOND,
+            gpu_s: job.ledger.total() as f64 / GPU_SECOND,
             lost_gpu_s: job.ledger[TimeClass::Rework] as f64 / GPU_SECOND,
             restart_gpu_s: job.ledger[TimeClass::Startup] as f64 / GPU_SECOND,
             outcome: match job.outcome {
                 None => "unfinished",
-                Some(Outcome::Completed) => "completed",
-                Some(Outcome::Failed { .. }) => "failed",
-                Some(Outcome::Cancelled) => "cancelled",
-                Some(Outcome::TimedOut) => "timed_out",
-                Some(Outcome::NodeLost) => "node_lost",
-                Some(Outcome::Rejected) => "rejected",
+                Some(FinalOutcome::Completed) => "completed",
+                Some(FinalOutcome::Failed { .. }) => "failed",
+                Some(FinalOutcome::Cancelled) => "cancelled",
+                Some(FinalOutcome::TimedOut) => "timed_out",
+                Some(FinalOutcome::NodeLost) => "node_lost",
+                Some(FinalOutcome::Rejected) => "rejected",
             },
             gpu_models: models.join("+"),
         }
     }
 }
 
-/// Writes one line per job, after a line of names.
-///
-/// # Errors
-/// If it cannot be written.
+/// Writes a header and one line per job.
 pub fn write_csv(rows: &[JobRow], out: &mut dyn Write) -> io::Result<()> {
     let mut csv = csv::Writer::from_writer(out);
     for row in rows {

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::{RunReport, Workload, WorkloadOptions, bounds, measure, report};
-use crate::load::Format;
-use crate::load::berth::fidelity::Recorded;
-use crate::output::{self, Bar, INTERRUPTED, Interrupt};
+use super::{PreparedWorkload, RunReport, WorkloadOptions, bounds, measure, report};
+use crate::load::TraceFormat;
+use crate::load::berth::fidelity::RecordedCompletions;
+use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
 
 /// One run.
 #[derive(Clone, Debug, Args)]
@@ -35,34 +35,31 @@ pub struct RunOptions {
     pub check: bool,
 }
 
-/// Runs it and writes what was asked for. After Ctrl-C that is what happened until then, marked as such, and the exit code
-/// is 130.
-///
-/// # Errors
-/// If an input is not sound, the run breaks off, or an output cannot be written.
+/// Runs the simulation and writes the requested outputs. After Ctrl-C, the results are marked as partial and the exit
+/// code is 130.
 pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
-    bounds::check(&options.policy, options.workload.format()?)?;
+    bounds::validate_name(&options.policy, options.workload.format()?)?;
     for path in [&options.json, &options.per_job].into_iter().flatten() {
         output::check_writable(path)?;
     }
-    let mut workload = Workload::open(&options.workload, &options.policy)?;
-    workload.setting.checks = options.check;
+    let mut workload = PreparedWorkload::open(&options.workload, &options.policy)?;
+    workload.config.checks = options.check;
     let mut policy = workload.policy(&options.policy)?;
-    tell(&workload.notes)?;
-    let jobs = workload.setting.trace.jobs.len() as u64;
-    let mut bar = Bar::new(jobs, "jobs");
-    let interrupt = Interrupt::listen();
+    print_notes(&workload.notes)?;
+    let jobs = workload.config.trace.jobs.len() as u64;
+    let mut bar = ProgressReporter::new(jobs, "jobs");
+    let interrupt = InterruptFlag::install();
     let measured = measure(&workload, policy.as_mut(), options.seed, &mut |progress| {
-        bar.at(progress.finished as u64);
-        bar.tell(format!("({} waiting)", progress.waiting));
-        interrupt.control()
+        bar.set_done(progress.finished as u64);
+        bar.set_message(format!("({} waiting)", progress.waiting));
+        interrupt.control_flow()
     })?;
     drop(bar);
-    if options.workload.format()? == Format::Berth && options.workload.load == 1.0 {
-        let recorded = Recorded::read(&options.workload.trace)?;
-        tell(&[recorded.beside(&measured.outcome, 0).to_string()])?;
+    if options.workload.format()? == TraceFormat::Berth && options.workload.load == 1.0 {
+        let recorded = RecordedCompletions::read(&options.workload.trace)?;
+        print_notes(&[recorded.compare(&measured.outcome, 0).to_string()])?;
     }
-    let report = RunReport::of(&measured, &workload, options.per_job.is_some());
+    let report = RunReport::new(&measured, &workload, options.per_job.is_some());
     if let (Some(path), Some(rows)) = (&options.per_job, &report.per_job) {
         output::write(path, |out| report::write_csv(rows, out))?;
     }
@@ -74,15 +71,15 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
         None => writeln!(std::io::stdout(), "{}", report.table())?,
     }
     Ok(match report.interrupted {
-        true => ExitCode::from(INTERRUPTED),
+        true => ExitCode::from(EXIT_INTERRUPTED),
         false => ExitCode::SUCCESS,
     })
 }
 
-/// Says on standard error what was left out.
-pub(crate) fn tell(notes: &[String]) -> std::io::Result<()> {
-    let mut err = std::io::stderr().lock();
+/// Prints notes, such as what a loader skipped, to standard error.
+pub(crate) fn print_notes(notes: &[String]) -> std::io::Result<()> {
+    let mut stderr = std::io::stderr().lock();
     notes
         .iter()
-        .try_for_each(|note| writeln!(err, "note: {note}"))
+        .try_for_each(|note| writeln!(stderr, "note: {note}"))
 }

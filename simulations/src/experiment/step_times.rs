@@ -9,8 +9,8 @@
 //! wide_each = 0.006
 //! overlap = 1.5           # 1 if computing and synchronising do not overlap, which is so if nothing is said
 //! ```
-//! The form is that of Pollux (OSDI 2021, section 3.2). What was recorded is the time on the fewest GPUs that a job asks for, on
-//! the model here whose speed is 1 in the cluster, else on the first.
+//! The form is that of Pollux (OSDI 2021, section 3.2). A recorded duration is the time on the fewest GPUs that a job asks for, on
+//! the listed GPU model whose speed in the cluster is 1, or else on the first.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,16 +18,17 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use berth_world::workload_sim::{
-    Cluster, Elastic, ElasticModel, Overhead, StepTime, Trace, TraceJob, Truth,
+    ElasticModel, ElasticProfile, JobOverhead, JobTruth, SimCluster, StepTimeModel, TraceJob,
+    WorkloadTrace,
 };
 use serde::Deserialize;
 
-/// The entry of families that have none.
-const USUAL: &str = "usual";
+/// The table that applies to families without their own.
+const DEFAULT_FAMILY: &str = "usual";
 
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct StepTimeEntry {
     compute: f64,
     local: f64,
     #[serde(default)]
@@ -43,75 +44,85 @@ fn one() -> f64 {
     1.0
 }
 
-/// Step times by family.
+/// Step times by job family and GPU model.
 #[derive(Debug)]
-pub(super) struct Steps(BTreeMap<String, BTreeMap<String, StepTime>>);
+pub(super) struct StepTimeTable(BTreeMap<String, BTreeMap<String, StepTimeModel>>);
 
-impl Steps {
-    /// Reads a file.
-    ///
-    /// # Errors
-    /// If it cannot be read, is no such table, or has a time that is none.
+impl StepTimeTable {
+    /// Reads and validates a step-time file.
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
-        let named = || path.display().to_string();
-        let text = std::fs::read_to_string(path).with_context(named)?;
-        let families: BTreeMap<String, BTreeMap<String, Entry>> =
-            toml::from_str(&text).with_context(named)?;
-        let mut read = BTreeMap::new();
+        let file_name = || path.display().to_string();
+        let text = std::fs::read_to_string(path).with_context(file_name)?;
+        let families: BTreeMap<String, BTreeMap<String, StepTimeEntry>> =
+            toml::from_str(&text).with_context(file_name)?;
+        let mut by_family = BTreeMap::new();
         for (family, models) in families {
             let mut steps = BTreeMap::new();
-            for (model, e) in models {
-                let times = [e.compute, e.local, e.local_each, e.wide, e.wide_each];
-                let is_sound = times.iter().all(|s| s.is_finite() && *s >= 0.0);
+            for (model, entry) in models {
+                let times = [
+                    entry.compute,
+                    entry.local,
+                    entry.local_each,
+                    entry.wide,
+                    entry.wide_each,
+                ];
+                let is_valid = times.iter().all(|time| time.is_finite() && *time >= 0.0);
                 ensure!(
-                    is_sound && e.compute > 0.0 && e.overlap.is_finite(),
+                    is_valid && entry.compute > 0.0 && entry.overlap.is_finite(),
                     "{}: {family}.{model}: a time is negative, or `compute` is 0; hint: seconds of a step",
-                    named()
+                    file_name()
                 );
-                let step = StepTime {
-                    compute_s: e.compute,
-                    local_s: e.local,
-                    local_each_s: e.local_each,
-                    wide_s: e.wide,
-                    wide_each_s: e.wide_each,
-                    overlap: e.overlap,
+                let step = StepTimeModel {
+                    compute_s: entry.compute,
+                    intra_node_s: entry.local,
+                    intra_node_per_worker_s: entry.local_each,
+                    inter_node_s: entry.wide,
+                    inter_node_per_worker_s: entry.wide_each,
+                    overlap: entry.overlap,
                 };
                 steps.insert(model, step);
             }
-            ensure!(!steps.is_empty(), "{}: {family}: no GPU model", named());
-            read.insert(family, steps);
+            ensure!(!steps.is_empty(), "{}: {family}: no GPU model", file_name());
+            by_family.insert(family, steps);
         }
-        Ok(Self(read))
+        Ok(Self(by_family))
     }
 
-    /// Lets the elastic jobs of these families go by them.
-    pub(super) fn give(&self, trace: &mut Trace, cluster: &Cluster, overhead: Overhead) {
+    /// Replaces the recorded durations of elastic jobs with their family's step-time model.
+    pub(super) fn apply(
+        &self,
+        trace: &mut WorkloadTrace,
+        cluster: &SimCluster,
+        overhead: JobOverhead,
+    ) {
         for job in &mut trace.jobs {
             let family = job.spec.labels.get("family").unwrap_or(&job.spec.name);
-            let steps = self.0.get(family).or_else(|| self.0.get(USUAL));
-            if let Some(model) = steps.and_then(|steps| elastic(job, steps, cluster, overhead)) {
-                job.truth = Truth::Model(Arc::new(ElasticModel(Arc::new(model))));
+            let steps = self.0.get(family).or_else(|| self.0.get(DEFAULT_FAMILY));
+            if let Some(model) =
+                steps.and_then(|steps| elastic_model(job, steps, cluster, overhead))
+            {
+                job.truth = JobTruth::Model(Arc::new(ElasticModel(Arc::new(model))));
             }
         }
     }
 }
 
-/// The same job by its steps; `None` if its size is fixed.
-fn elastic(
+/// Builds a job's step-time model; `None` if its size is fixed.
+fn elastic_model(
     job: &TraceJob,
-    steps: &BTreeMap<String, StepTime>,
-    cluster: &Cluster,
-    overhead: Overhead,
-) -> Option<Elastic> {
-    let (Truth::Rigid(rigid), [group]) = (&job.truth, job.spec.groups.as_slice()) else {
+    steps: &BTreeMap<String, StepTimeModel>,
+    cluster: &SimCluster,
+    overhead: JobOverhead,
+) -> Option<ElasticProfile> {
+    let (JobTruth::Rigid(rigid), [group]) = (&job.truth, job.spec.groups.as_slice()) else {
         return None;
     };
     if group.max_workers == group.min_workers {
         return None;
     }
-    let as_recorded = steps.keys().find(|model| cluster.speed(model) == 1.0);
-    let reference = as_recorded.or(steps.keys().next())?.clone();
-    let mut elastic = Elastic {
+    let unit_speed = steps.keys().find(|model| cluster.speed(model) == 1.0);
+    let reference = unit_speed.or(steps.keys().next())?.clone();
+    let mut elastic = ElasticProfile {
         work_ms: 0,
         end: rigid.end,
         reference,

@@ -1,53 +1,54 @@
-//! How long a policy thinks.
+//! Measures the latency of a policy's decisions.
 
 use std::time::Instant;
 
-use berth_planner::policy::{Policy, Proposal, View};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use rand_chacha::ChaCha8Rng;
 
-/// A policy with a stopwatch around it.
-pub struct Timed<'p> {
+/// Wraps a policy, and records the wall-clock time of each decision.
+pub struct TimedPolicy<'p> {
     policy: &'p mut dyn Policy,
-    nanos: Vec<u64>,
+    durations_ns: Vec<u64>,
 }
 
-impl std::fmt::Debug for Timed<'_> {
+impl std::fmt::Debug for TimedPolicy<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let decisions = self.nanos.len();
+        let decisions = self.durations_ns.len();
         write!(f, "{} after {decisions} decisions", self.policy.name())
     }
 }
 
-impl<'p> Timed<'p> {
-    /// Around this one.
+impl<'p> TimedPolicy<'p> {
     pub fn new(policy: &'p mut dyn Policy) -> Self {
-        let nanos = Vec::new();
-        Self { policy, nanos }
+        let durations_ns = Vec::new();
+        Self {
+            policy,
+            durations_ns,
+        }
     }
 
-    /// This percentile of all decisions, in milliseconds: the value at `floor(percent / 100 * n)` of the sorted ones; 0
-    /// without decisions.
+    /// A percentile of the decision times: the sorted value at `floor(percent / 100 * n)`, or 0 without decisions.
     pub fn percentile_ms(&mut self, percent: usize) -> f64 {
-        let last = self.nanos.len().saturating_sub(1);
-        let index = (self.nanos.len() * percent / 100).min(last);
-        if self.nanos.is_empty() {
+        let last = self.durations_ns.len().saturating_sub(1);
+        let index = (self.durations_ns.len() * percent / 100).min(last);
+        if self.durations_ns.is_empty() {
             return 0.0;
         }
-        let (_, nanos, _) = self.nanos.select_nth_unstable(index);
+        let (_, nanos, _) = self.durations_ns.select_nth_unstable(index);
         *nanos as f64 / 1e6
     }
 }
 
-impl Policy for Timed<'_> {
+impl Policy for TimedPolicy<'_> {
     fn name(&self) -> &str {
         self.policy.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
-        let begin = Instant::now();
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        let started = Instant::now();
         let proposal = self.policy.propose(view, rng);
-        let nanos = u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.nanos.push(nanos);
+        let nanos = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.durations_ns.push(nanos);
         proposal
     }
 }

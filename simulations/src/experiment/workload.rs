@@ -1,39 +1,40 @@
-//! The workload and the cluster that a command line names.
+//! Loads the workload and the cluster that the command line names.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use berth_baselines::{by_name_for, by_name_with};
+use berth_baselines::{by_name_with_files, by_name_with_workload};
 use berth_planner::policy::Policy;
-use berth_policy::packing::Workload as Typical;
-use berth_policy::{Fifo, NameError};
-use berth_types::{DEFAULT_QUEUE, Sharing};
+use berth_policy::packing::TypicalWorkload;
+use berth_policy::{Fifo, PolicyNameError};
+use berth_types::{DEFAULT_QUEUE, GpuSharing};
 use berth_world::workload_sim::{
-    Cluster, Faults, Foresight, Rounds, Scaling, Setting, Trace, TraceJob,
+    FaultConfig, RoundSchedule, RuntimeVisibility, ScalingModel, SimCluster, SimSettings, TraceJob,
+    WorkloadTrace,
 };
 use clap::{Args, ValueEnum};
 
-use super::bounds::Bound;
+use super::bounds::IdealBound;
 use super::costs::StopCosts;
-use super::lending::LEND;
-use super::step_times::Steps;
-use super::waits::Waits;
+use super::lending::LEND_PREFIX;
+use super::step_times::StepTimeTable;
+use super::waits::WaitReport;
 use crate::cluster;
-use crate::input::Source;
-use crate::load::openb::Arrivals;
+use crate::input::InputSource;
+use crate::load::openb::ArrivalOrder;
 use crate::load::outages::OutageTrace;
-use crate::load::sia::Reading;
+use crate::load::sia::SiaOptions;
 use crate::load::speeds::SpeedTable;
-use crate::load::{self, Extras, Format, Limits, Loaded};
+use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
 use crate::reproduce::sia;
 
 /// Highest factor on the arrival rate.
 const MAX_LOAD: f64 = 1e6;
 
-/// Said when an order's ranks are replaced.
-const RANKS: &str = "the order's node ranks are those that FGD's simulator draws if nothing else draws; the published \
+/// Printed when the node ranks of an arrival order are replaced.
+const RANKS_NOTE: &str = "the order's node ranks are those that FGD's simulator draws if nothing else draws; the published \
                      runs' are taken instead (docs/design/policies.md)";
 
 /// What runs on what.
@@ -44,7 +45,7 @@ pub struct WorkloadOptions {
     pub trace: PathBuf,
     /// The trace format; by default, detected from the start of the file.
     #[arg(long, value_enum)]
-    pub format: Option<Format>,
+    pub format: Option<TraceFormat>,
     /// A cluster file, or the name of a published cluster: sia-het64, sia-hom64-t4, openb, venus, philly-vc, lingjun, kth. For the format
     /// berth, the default is the backup's nodes.
     #[arg(long, value_name = "FILE-OR-NAME")]
@@ -67,8 +68,8 @@ pub struct WorkloadOptions {
     #[arg(long, value_name = "FILE")]
     pub outages: Option<PathBuf>,
     /// Under `learned`, let jobs share GPUs with low utilisation: among the jobs of one `user`, or among `all`.
-    #[arg(long, value_name = "WITH", value_parser = sharing)]
-    pub share_gpus: Option<Sharing>,
+    #[arg(long, value_name = "WITH", value_parser = parse_sharing)]
+    pub share_gpus: Option<GpuSharing>,
     /// Step times of elastic jobs by family, GPU model and shape (docs/reference/workloads.md). The default is typical data-parallel
     /// scaling.
     #[arg(long, value_name = "FILE")]
@@ -89,37 +90,35 @@ pub struct WorkloadOptions {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub round: Option<Duration>,
     /// Which job runtimes the policy sees.
-    #[arg(long, value_enum, default_value_t = Known::Asked)]
-    pub durations: Known,
+    #[arg(long, value_enum, default_value_t = DurationSource::Asked)]
+    pub durations: DurationSource,
     /// What being stopped costs recorded jobs.
     #[command(flatten)]
     pub costs: StopCosts,
     /// What they can do about their size.
     #[command(flatten)]
-    pub resizing: super::lending::Resizing,
+    pub resizing: super::lending::ResizeOptions,
     /// What they and their users do that the trace does not record.
     #[command(flatten)]
-    pub habits: super::behaviour::Habits,
+    pub habits: super::behaviour::JobBehaviourMix,
     /// Run the policy as published, without the scheduling guarantees that masters enforce.
     #[arg(long)]
     pub no_guarantees: bool,
 }
 
-fn sharing(text: &str) -> Result<Sharing, String> {
-    let named = Sharing::ALL
+fn parse_sharing(text: &str) -> Result<GpuSharing, String> {
+    let found = GpuSharing::ALL
         .into_iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(text));
-    named
+    found
         .map(|(_, sharing)| sharing)
         .ok_or_else(|| "`off`, `user` or `all`".to_owned())
 }
 
 impl WorkloadOptions {
-    /// The format that is named, or that the file's beginning tells.
-    ///
-    /// # Errors
-    /// If none is named and the file cannot be read, is like none, or is standard input, which is read only once.
-    pub fn format(&self) -> anyhow::Result<Format> {
+    /// The format given on the command line, or else the one detected from the start of the file. Detection fails for
+    /// standard input, which can be read only once.
+    pub fn format(&self) -> anyhow::Result<TraceFormat> {
         if let Some(format) = self.format {
             return Ok(format);
         }
@@ -127,19 +126,19 @@ impl WorkloadOptions {
             self.trace.as_os_str() != "-",
             "--format is missing; hint: the format is detected for files, but not for standard input"
         );
-        Ok(load::guess(&mut Source::open(&self.trace)?)?)
+        Ok(load::detect_format(&mut InputSource::open(&self.trace)?)?)
     }
 }
 
-/// A word on jobs that only fit once pools have grown, if there are some.
-fn beyond_first_nodes(cluster: &Cluster, trace: &Trace) -> Option<String> {
-    let first = Limits::of(&Cluster {
-        later: Vec::new(),
+/// A note about the jobs that fit only after pools have grown, if there are any.
+fn needs_growth_note(cluster: &SimCluster, trace: &WorkloadTrace) -> Option<String> {
+    let initial = ClusterLimits::from_cluster(&SimCluster {
+        spare_nodes: Vec::new(),
         ..cluster.clone()
     });
     let jobs = trace.jobs.iter();
     match jobs
-        .filter(|job| first.never_fits(&job.spec).is_some())
+        .filter(|job| initial.never_fits(&job.spec).is_some())
         .count()
     {
         0 => None,
@@ -151,7 +150,7 @@ fn beyond_first_nodes(cluster: &Cluster, trace: &Trace) -> Option<String> {
 
 /// What policies are told of durations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Known {
+pub enum DurationSource {
     /// The users' estimates.
     Asked,
     /// The true runtimes, which some published policies assume.
@@ -160,27 +159,23 @@ pub enum Known {
 
 /// A workload on its cluster, ready to run under any policy and seed.
 #[derive(Clone, Debug)]
-pub struct Workload {
-    /// All but the seed.
-    pub setting: Setting,
-    /// Whether it is a packing run.
+pub struct PreparedWorkload {
+    /// The simulation's configuration. The seed is set for each run.
+    pub config: SimSettings,
+    /// True for a bin-packing run, in which no job finishes.
     pub packing: bool,
-    /// What is known beforehand of what jobs ask for; empty if nothing is.
-    pub typical: Typical,
-    /// What was left out when it was read, in words.
+    /// Prior knowledge of typical resource requests; may be empty.
+    pub typical: TypicalWorkload,
+    /// Messages for the user about what the loader skipped.
     pub notes: Vec<String>,
-    /// If it is no policy that is measured but a bound: its name, and which.
-    pub bound: Option<(String, Bound)>,
+    /// The name and kind of the bound, if one is measured instead of a policy.
+    pub bound: Option<(String, IdealBound)>,
     /// The waits under the site's own scheduler, if the log has them.
-    pub recorded_waits: Option<Waits>,
+    pub recorded_waits: Option<WaitReport>,
 }
 
-impl Workload {
-    /// Reads all files. How jobs of the format sia behave, and how often the scheduler looks at them, depends on the
-    /// policy.
-    ///
-    /// # Errors
-    /// If a file is not sound, or an option is out of its range.
+impl PreparedWorkload {
+    /// Reads all input files. For the `sia` format, job behaviour and the round interval depend on `policy`.
     pub fn open(options: &WorkloadOptions, policy: &str) -> anyhow::Result<Self> {
         ensure!(
             options.load.is_finite() && options.load > 0.0 && options.load <= MAX_LOAD,
@@ -189,47 +184,47 @@ impl Workload {
         );
         let format = options.format()?;
         let (mut cluster, faults) = open_cluster(options, format)?;
-        let mut limits = Limits::of(&cluster);
+        let mut limits = ClusterLimits::from_cluster(&cluster);
         limits.skip_oversized = options.skip_oversized;
         let (reading, round) = match format {
-            Format::Sia => sia_rules(policy),
-            _ => (Reading::default(), None),
+            TraceFormat::Sia => sia_settings(policy),
+            _ => (SiaOptions::default(), None),
         };
-        let extras = Extras {
+        let extras = LoadOptions {
             profiles: options.profiles.clone(),
             arrivals: options.arrivals.clone().zip(options.arrival_seed),
-            reading,
+            sia_options: reading,
         };
-        let source = Source::open_shown(&options.trace)?;
+        let source = InputSource::open_with_progress(&options.trace)?;
         let loaded = load::load(format, source, &extras, &limits)?;
         check_not_empty(&loaded, &options.trace)?;
-        let mut notes = notes(&loaded);
+        let mut notes = load_notes(&loaded);
         if options.format.is_none() {
             notes.insert(0, format!("read as --format {}", format.name()));
         }
         if let (Some(path), Some(seed)) = (&options.arrivals, options.arrival_seed) {
-            let mut arrivals = Arrivals::read(Source::open(path)?, seed)?;
-            if arrivals.as_published(seed, &loaded.typical, cluster.milligpu()) {
-                notes.push(RANKS.to_owned());
+            let mut arrivals = ArrivalOrder::read(InputSource::open(path)?, seed)?;
+            if arrivals.use_published_ranks(seed, &loaded.typical, cluster.milligpu()) {
+                notes.push(RANKS_NOTE.to_owned());
             }
-            arrivals.arrange(&mut cluster)?;
+            arrivals.sort_nodes(&mut cluster)?;
         }
         if !policy.contains("autoscale") {
-            notes.extend(beyond_first_nodes(&cluster, &loaded.trace));
+            notes.extend(needs_growth_note(&cluster, &loaded.trace));
         }
-        let typical = Typical::of(loaded.typical.iter().map(|spec| &**spec));
-        let trace = scaled(loaded.trace, options.load, options.first);
-        let mut workload = Self::of(cluster, trace);
+        let typical = TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec));
+        let trace = scale_arrivals(loaded.trace, options.load, options.first);
+        let mut workload = Self::new(cluster, trace);
         workload.notes = notes;
-        workload.recorded_waits = Waits::recorded(&workload.setting.trace, &loaded.waits_ms);
-        workload = workload.under(policy);
-        workload.setting.faults = faults;
-        if let Some(named) = &options.interference {
-            let path = match named {
-                Some(named) => named.clone(),
-                None => load::interference::usual_file()?,
+        workload.recorded_waits = WaitReport::recorded(&workload.config.trace, &loaded.waits_ms);
+        workload = workload.for_policy(policy);
+        workload.config.faults = faults;
+        if let Some(file) = &options.interference {
+            let path = match file {
+                Some(file) => file.clone(),
+                None => load::interference::default_file()?,
             };
-            load::interference::apply(&path, &mut workload.setting)?;
+            load::interference::apply(&path, &mut workload.config)?;
         }
         workload.typical = typical;
         workload.packing = extras.arrivals.is_some();
@@ -239,100 +234,97 @@ impl Workload {
                 ms > 0,
                 "--round 0: the interval must be positive; hint: such as 60s"
             );
-            workload.setting.rounds = Rounds::Every { ms };
+            workload.config.rounds = RoundSchedule::Every { ms };
         }
-        workload.treat_jobs(options)?;
+        workload.apply_job_options(options)?;
         workload.apply_measurements(options, format)?;
-        options.resizing.apply(&mut workload.setting, policy);
+        options.resizing.apply(&mut workload.config, policy);
         Ok(workload)
     }
 
-    /// What a backup or other files say of the cluster.
+    /// Applies the queues, speeds and outages from a backup or other files, and GPU sharing.
     fn apply_measurements(
         &mut self,
         options: &WorkloadOptions,
-        format: Format,
+        format: TraceFormat,
     ) -> anyhow::Result<()> {
-        let (setting, notes) = (&mut self.setting, &mut self.notes);
-        if format == Format::Berth {
-            notes.extend(load::berth::with_its_queues_and_speeds(
+        let (config, notes) = (&mut self.config, &mut self.notes);
+        if format == TraceFormat::Berth {
+            notes.extend(load::berth::apply_queues_and_speeds(
                 &options.trace,
-                setting,
+                config,
             )?);
         }
         if let Some(path) = &options.speeds {
-            notes.extend(SpeedTable::read(path)?.apply(setting)?);
+            notes.extend(SpeedTable::read(path)?.apply(config)?);
         }
         if let Some(path) = &options.outages {
-            notes.extend(OutageTrace::read(path)?.apply(setting));
+            notes.extend(OutageTrace::read(path)?.apply(config));
         }
-        if let Some(with) = options.share_gpus {
-            let queues = setting
+        if let Some(scope) = options.share_gpus {
+            let queues = config
                 .cluster
                 .queues
                 .keys()
                 .cloned()
                 .chain([DEFAULT_QUEUE.to_owned()]);
-            setting.share_gpus = queues.map(|name| (name, with)).collect();
+            config.share_gpus = queues.map(|name| (name, scope)).collect();
         }
         Ok(())
     }
 
-    /// What recorded jobs pay for being stopped, and what policies are told of them.
-    fn treat_jobs(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
-        options.habits.apply(&mut self.setting);
+    /// Sets the jobs' behaviour, stop costs and scaling, and which runtimes the policy sees.
+    fn apply_job_options(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
+        options.habits.apply(&mut self.config);
         if options.no_guarantees || self.packing {
-            self.setting.guarantees = berth_world::workload_sim::Guarantees::Off;
+            self.config.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
         }
-        // In a packing run nobody leaves, so nobody starts again.
+        // In a packing run no job stops, so none restarts.
         if !self.packing {
-            self.setting.overheads = options.costs.overheads();
+            self.config.overheads = options.costs.overheads();
         }
-        let takes_more = |job: &TraceJob| {
+        let is_elastic = |job: &TraceJob| {
             let mut groups = job.spec.groups.iter();
             groups.any(|group| group.max_workers > group.min_workers)
         };
-        if self.setting.trace.jobs.iter().any(takes_more) {
-            self.setting.scaling = Scaling::Usual;
+        if self.config.trace.jobs.iter().any(is_elastic) {
+            self.config.scaling = ScalingModel::DataParallel;
         }
-        self.setting.foresight = match options.durations {
-            Known::Asked => Foresight::Blind,
-            Known::True => Foresight::True,
+        self.config.runtime_visibility = match options.durations {
+            DurationSource::Asked => RuntimeVisibility::Unknown,
+            DurationSource::True => RuntimeVisibility::Oracle,
         };
         if let Some(path) = &options.steps {
-            let (overhead, cluster) = (self.setting.overheads.usual, &self.setting.cluster);
-            let trace = Arc::make_mut(&mut self.setting.trace);
-            Steps::read(path)?.give(trace, cluster, overhead);
+            let (overhead, cluster) = (self.config.overheads.default, &self.config.cluster);
+            let trace = Arc::make_mut(&mut self.config.trace);
+            StepTimeTable::read(path)?.apply(trace, cluster, overhead);
         }
         Ok(())
     }
 
-    /// The same for another policy or bound, if jobs behave under both alike.
-    pub fn under(mut self, policy: &str) -> Self {
-        self.bound = Bound::of(policy).map(|bound| (policy.to_owned(), bound));
+    /// Reuses the workload for another policy or bound. Jobs must behave the same under both.
+    pub fn for_policy(mut self, policy: &str) -> Self {
+        self.bound = IdealBound::from_name(policy).map(|bound| (policy.to_owned(), bound));
         self
     }
 
-    /// A policy by name, told what is known beforehand of the jobs. Under a bound it is the policy behind it; if there is
-    /// none, one that is never asked.
-    ///
-    /// # Errors
-    /// If there is none of this name.
-    pub fn policy(&self, name: &str) -> Result<Box<dyn Policy>, NameError> {
-        let name = name.strip_prefix(LEND).unwrap_or(name);
-        match Bound::of(name) {
-            Some(Bound::Knowing { policy }) => by_name(&policy),
-            Some(Bound::Alone) => Ok(Box::new(Fifo::default())),
-            None => by_name_for(name, |path| std::fs::read(path), &self.typical),
+    /// Creates a policy by name, with prior knowledge of the jobs. For a bound, returns its underlying policy, or a
+    /// placeholder that is never called.
+    pub fn policy(&self, name: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
+        let name = name.strip_prefix(LEND_PREFIX).unwrap_or(name);
+        match IdealBound::from_name(name) {
+            Some(IdealBound::Oracle { policy }) => policy_by_name(&policy),
+            Some(IdealBound::Alone) => Ok(Box::new(Fifo::default())),
+            None => by_name_with_workload(name, |path| std::fs::read(path), &self.typical),
         }
     }
 
-    /// A trace on a cluster, rounds whenever something happens.
-    pub fn of(cluster: Cluster, trace: Trace) -> Self {
+    /// Creates a workload with event-driven rounds.
+    pub fn new(cluster: SimCluster, trace: WorkloadTrace) -> Self {
         Self {
-            setting: Setting::new(Arc::new(cluster), Arc::new(trace)),
+            config: SimSettings::new(Arc::new(cluster), Arc::new(trace)),
             packing: false,
-            typical: Typical::default(),
+            typical: TypicalWorkload::default(),
             notes: Vec::new(),
             bound: None,
             recorded_waits: None,
@@ -340,38 +332,39 @@ impl Workload {
     }
 }
 
-/// A policy by name, with files that its settings name.
-///
-/// # Errors
-/// If there is none of this name, or a setting does not hold.
-pub fn by_name(name: &str) -> Result<Box<dyn Policy>, NameError> {
-    by_name_with(name, |path| std::fs::read(path))
+/// Creates a policy by name, reading any files that its settings refer to.
+pub fn policy_by_name(name: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
+    by_name_with_files(name, |path| std::fs::read(path))
 }
 
-/// How jobs of Sia's workloads are read for a policy, and how often the scheduler looks. A policy that the published
-/// setting does not know does not resize jobs, and looks as often as Sia.
-fn sia_rules(policy: &str) -> (Reading, Option<Duration>) {
+/// Returns how to read Sia's workloads for a policy, and the round interval. A policy that is not in the published
+/// setup gets fixed-size jobs and Sia's interval.
+fn sia_settings(policy: &str) -> (SiaOptions, Option<Duration>) {
     let inner = policy.rsplit('+').next().unwrap_or(policy);
     let name = inner.split(':').next().unwrap_or(inner);
-    let (reading, round_ms) = match sia::rules(name) {
+    let (reading, round_ms) = match sia::policy_setup(name) {
         Ok((reading, round_ms, _)) => (reading, round_ms),
-        Err(_) if Bound::of(name).is_some() => (Reading::default(), 60_000),
-        Err(_) => (Reading::as_asked(), 60_000),
+        Err(_) if IdealBound::from_name(name).is_some() => (SiaOptions::default(), 60_000),
+        Err(_) => (SiaOptions::rigid(), 60_000),
     };
     (reading, Some(Duration::from_millis(round_ms)))
 }
 
-/// The cluster that is named, or the backup's own.
-fn open_cluster(options: &WorkloadOptions, format: Format) -> anyhow::Result<(Cluster, Faults)> {
+/// Opens the cluster of `--cluster`, or else that of the backup.
+fn open_cluster(
+    options: &WorkloadOptions,
+    format: TraceFormat,
+) -> anyhow::Result<(SimCluster, FaultConfig)> {
     match &options.cluster {
-        Some(named) => {
-            let file = cluster::open(named)?;
+        Some(name) => {
+            let file = cluster::open(name)?;
             let faults = file.faults();
             Ok((file.cluster, faults))
         }
-        None if format == Format::Berth => {
-            Ok((load::berth::cluster(&options.trace)?, Faults::default()))
-        }
+        None if format == TraceFormat::Berth => Ok((
+            load::berth::cluster(&options.trace)?,
+            FaultConfig::default(),
+        )),
         None => bail!(
             "--cluster is missing; hint: a cluster file, or one of {}",
             cluster::NAMES.join(", ")
@@ -379,9 +372,9 @@ fn open_cluster(options: &WorkloadOptions, format: Format) -> anyhow::Result<(Cl
     }
 }
 
-/// Refuses a workload of which nothing is left, and says why that is so.
-pub(crate) fn check_not_empty(loaded: &Loaded, path: &Path) -> anyhow::Result<()> {
-    let why: Vec<String> = notes(loaded)
+/// Rejects a workload without jobs, and explains why they were skipped.
+pub(crate) fn check_not_empty(loaded: &LoadedTrace, path: &Path) -> anyhow::Result<()> {
+    let reasons: Vec<String> = load_notes(loaded)
         .iter()
         .map(|note| format!(", {note}"))
         .collect();
@@ -389,13 +382,13 @@ pub(crate) fn check_not_empty(loaded: &Loaded, path: &Path) -> anyhow::Result<()
         !loaded.trace.jobs.is_empty(),
         "{}: no job that could be replayed{}; hint: jobs must have run to their end, and --format and --cluster must suit the file",
         path.display(),
-        why.concat()
+        reasons.concat()
     );
     Ok(())
 }
 
-/// What was left out when a workload was read, in words.
-pub(crate) fn notes(loaded: &Loaded) -> Vec<String> {
+/// Describes what the loader skipped.
+pub(crate) fn load_notes(loaded: &LoadedTrace) -> Vec<String> {
     let mut notes = Vec::new();
     if loaded.oversized > 0 {
         notes.push(format!(
@@ -404,7 +397,7 @@ pub(crate) fn notes(loaded: &Loaded) -> Vec<String> {
         ));
     }
     let skipped = loaded.skipped.iter();
-    notes.extend(skipped.map(|(why, count)| format!("rows left out: {count}, {why}")));
+    notes.extend(skipped.map(|(reason, count)| format!("rows left out: {count}, {reason}")));
     let bad = &loaded.bad_rows;
     if bad.count > 0 {
         notes.push(format!("rows left out: {}, cannot be read", bad.count));
@@ -414,8 +407,8 @@ pub(crate) fn notes(loaded: &Loaded) -> Vec<String> {
     notes
 }
 
-/// The same jobs `load` times as fast, and only the first so many.
-fn scaled(mut trace: Trace, load: f64, first: Option<usize>) -> Trace {
+/// Multiplies the arrival rate by `load`, and keeps only the `first` jobs.
+fn scale_arrivals(mut trace: WorkloadTrace, load: f64, first: Option<usize>) -> WorkloadTrace {
     if let Some(first) = first {
         trace.jobs.truncate(first);
     }

@@ -1,29 +1,28 @@
-//! How far each side can be pressed, by more load or fewer nodes, until jobs take too long.
+//! Finds the highest load, or the fewest nodes, at which a scheduler still completes jobs in time.
 
-use super::trials::{Side, Trial};
+use super::trials::{ComparedScheduler, GainsTrial};
 
-/// Too long is so many times the plain side's mean completion time on the workload as recorded.
+/// The allowed mean completion time, as a multiple of the baseline's on the recorded workload.
 pub(super) const TOLERANCE: f64 = 1.1;
-const HALVINGS: u32 = 6;
+const BISECTION_STEPS: u32 = 6;
 
-/// What is changed.
+/// The quantity that a search varies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Pressure {
+pub(super) enum StressAxis {
     Load,
     Nodes,
 }
 
-/// What a search has found.
 #[derive(Debug)]
-pub(super) struct Limit {
-    /// In percent of what was recorded; none if every run has passed, or none.
+pub(super) struct StressLimit {
+    /// The limit in percent of the recorded value; `None` if all runs passed or all failed.
     pub(super) percent: Option<u32>,
-    /// Percent and mean completion time of its runs, in order.
+    /// The percentage and mean completion time of each run, sorted by percentage.
     pub(super) points: Vec<(f64, f64)>,
 }
 
-impl Pressure {
-    /// The percentages between which a limit is looked for, the mildest first.
+impl StressAxis {
+    /// The search range in percent, with the easier end first.
     pub(super) fn range(self) -> (u32, u32) {
         match self {
             Self::Load => (80, 800),
@@ -31,29 +30,29 @@ impl Pressure {
         }
     }
 
-    /// By halving. `completion` makes a run, and has no answer unless all its jobs have ended.
-    pub(super) fn limit(
+    /// Bisects the range geometrically. `completion` runs a trial, and returns `None` unless all its jobs ended.
+    pub(super) fn find_limit(
         self,
-        side: Side,
-        most: f64,
-        completion: impl Fn(Trial) -> anyhow::Result<Option<f64>>,
-    ) -> anyhow::Result<Limit> {
+        side: ComparedScheduler,
+        max_hours: f64,
+        completion: impl Fn(GainsTrial) -> anyhow::Result<Option<f64>>,
+    ) -> anyhow::Result<StressLimit> {
         let ((mut good, mut bad), mut points) = (self.range(), Vec::new());
-        for _ in 0..HALVINGS {
+        for _ in 0..BISECTION_STEPS {
             let percent = f64::from(good * bad).sqrt().round() as u32;
-            let found = completion(match self {
-                Self::Load => Trial::Load(side, percent),
-                Self::Nodes => Trial::Nodes(side, percent),
+            let mean_hours = completion(match self {
+                Self::Load => GainsTrial::Load(side, percent),
+                Self::Nodes => GainsTrial::Nodes(side, percent),
             })?;
-            points.extend(found.map(|hours| (f64::from(percent), hours)));
-            match found.is_some_and(|hours| hours <= most) {
+            points.extend(mean_hours.map(|hours| (f64::from(percent), hours)));
+            match mean_hours.is_some_and(|hours| hours <= max_hours) {
                 true => good = percent,
                 false => bad = percent,
             }
         }
         points.sort_by(|a, b| a.0.total_cmp(&b.0));
         let percent = (good != self.range().0 && bad != self.range().1).then_some(good);
-        Ok(Limit { percent, points })
+        Ok(StressLimit { percent, points })
     }
 }
 
@@ -62,14 +61,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_found_within_four_percent_or_not_at_all() {
-        let limit = |most| {
+    fn limit_is_found_within_four_percent_or_not_at_all() {
+        let limit = |max_hours| {
             let hours = |trial| match trial {
-                Trial::Load(_, percent) => Ok(Some(f64::from(percent))),
+                GainsTrial::Load(_, percent) => Ok(Some(f64::from(percent))),
                 _ => Ok(None),
             };
-            Pressure::Load
-                .limit(Side::Plain, most, hours)
+            StressAxis::Load
+                .find_limit(ComparedScheduler::Plain, max_hours, hours)
                 .unwrap()
                 .percent
         };

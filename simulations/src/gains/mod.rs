@@ -1,7 +1,7 @@
-//! `berth-sim gains`: what Berth wins over plain first come, first served, held against the gains that are claimed for optimised
-//! training pipelines.
+//! `berth-sim gains`: measures Berth's gains over first come, first served, and compares them with those claimed for
+//! optimised training pipelines.
 //!
-//! `trials` has the runs, `limit` searches among them, and `report` makes figures and pictures of them.
+//! `trials` defines the runs, `limit` searches over them, and `report` writes the tables and plots.
 
 mod limit;
 mod report;
@@ -17,10 +17,10 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 
 use crate::experiment::WorkloadOptions;
-use crate::output::{self, Bar, INTERRUPTED, Interrupt};
+use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
 use crate::parallel::in_parallel;
-use limit::{Pressure, TOLERANCE};
-use trials::{Bench, Side, Trial};
+use limit::{StressAxis, TOLERANCE};
+use trials::{ComparedScheduler, GainsBench, GainsTrial};
 
 /// What to measure on.
 #[derive(Clone, Debug, Args)]
@@ -52,36 +52,33 @@ pub struct GainsOptions {
     pub jobs: usize,
 }
 
-/// Runs all of it and writes the report.
-///
-/// # Errors
-/// If an input is not sound, a run breaks off, or an output cannot be written.
+/// Runs all trials and writes the report.
 pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     ensure!(
         options.report.as_os_str() != "-",
         "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
     );
     output::check_writable(&options.report)?;
-    let bench = Bench::open(options)?;
-    let interrupt = Interrupt::listen();
+    let bench = GainsBench::open(options)?;
+    let interrupt = InterruptFlag::install();
     let run = |trial| bench.run(trial, f64::INFINITY, &interrupt);
-    let Some(runs) = each(&Trial::first(), options.jobs, &interrupt, run)? else {
-        return Ok(ExitCode::from(INTERRUPTED));
+    let Some(runs) = run_each(&GainsTrial::independent(), options.jobs, &interrupt, run)? else {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
-    let plain = runs[&Trial::Recorded(Side::Plain)].completion;
-    let most = TOLERANCE
-        * plain.context(
+    let baseline = runs[&GainsTrial::Recorded(ComparedScheduler::Plain)].completion;
+    let max_hours = TOLERANCE
+        * baseline.context(
             "some jobs never end under fifo; hint: --skip-oversized, or another --cluster",
         )?;
-    let searches =
-        [Side::Berth, Side::Plain].map(|side| [(side, Pressure::Load), (side, Pressure::Nodes)]);
-    let search = |(side, pressure): (Side, Pressure)| {
-        pressure.limit(side, most, |trial| {
-            Ok(bench.run(trial, most, &interrupt)?.completion)
+    let searches = [ComparedScheduler::Berth, ComparedScheduler::Plain]
+        .map(|side| [(side, StressAxis::Load), (side, StressAxis::Nodes)]);
+    let search = |(side, axis): (ComparedScheduler, StressAxis)| {
+        axis.find_limit(side, max_hours, |trial| {
+            Ok(bench.run(trial, max_hours, &interrupt)?.completion)
         })
     };
-    let Some(limits) = each(searches.as_flattened(), options.jobs, &interrupt, search)? else {
-        return Ok(ExitCode::from(INTERRUPTED));
+    let Some(limits) = run_each(searches.as_flattened(), options.jobs, &interrupt, search)? else {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let table = report::write(&bench, &runs, &limits)?;
     let mut out = std::io::stdout().lock();
@@ -89,22 +86,22 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What came of each; none after Ctrl-C.
-fn each<K: Copy + Ord + Sync, T: Send>(
+/// Runs `work` for each key in parallel. Returns `None` after Ctrl-C.
+fn run_each<K: Copy + Ord + Sync, T: Send>(
     keys: &[K],
     threads: usize,
-    interrupt: &Interrupt,
+    interrupt: &InterruptFlag,
     work: impl Fn(K) -> anyhow::Result<T> + Sync,
 ) -> anyhow::Result<Option<BTreeMap<K, T>>> {
-    let mut bar = Bar::new(keys.len() as u64, "runs");
-    let found = in_parallel(threads, keys.len(), interrupt, &mut bar, |turn, _| {
-        work(keys[turn])
+    let mut bar = ProgressReporter::new(keys.len() as u64, "runs");
+    let results = in_parallel(threads, keys.len(), interrupt, &mut bar, |index, _| {
+        work(keys[index])
     });
-    if interrupt.pressed() {
+    if interrupt.is_set() {
         return Ok(None);
     }
-    let found = found
+    let results = results
         .into_iter()
-        .map(|(turn, one)| Ok((keys[turn], one.map_err(|why| anyhow!(why))??)));
-    found.collect::<anyhow::Result<_>>().map(Some)
+        .map(|(index, result)| Ok((keys[index], result.map_err(|error| anyhow!(error))??)));
+    results.collect::<anyhow::Result<_>>().map(Some)
 }

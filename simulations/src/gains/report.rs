@@ -1,102 +1,121 @@
-//! Each claimed gain with its definition, what was found, and whether that is enough.
+//! The report: each claimed gain with its definition, its measured value and a verdict.
 
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 
-use super::limit::{Limit, Pressure, TOLERANCE};
+use super::limit::{StressAxis, StressLimit, TOLERANCE};
 use super::search::{EPOCHS, REDUCTION, RUNGS, TRIALS, WORKERS};
-use super::trials::{Bench, Found, GANG_DAYS, GANGS, SEARCHES, Side, Trial};
-use crate::compare::plots::{Curve, lines};
+use super::trials::{
+    ComparedScheduler, GANG_DAYS, GANG_NODES, GainsBench, GainsTrial, SEARCHES, TrialResult,
+};
+use crate::compare::plots::{NamedSeries, line_chart};
 use crate::output;
 
-/// The speed of twice the workers, as everywhere in this report.
-const DOUBLED: f64 = 1.6;
+/// The assumed speedup from doubling a job's workers.
+const DOUBLING_SPEEDUP: f64 = 1.6;
 
-type Results = BTreeMap<Trial, Found>;
-type Limits = BTreeMap<(Side, Pressure), Limit>;
+type TrialResults = BTreeMap<GainsTrial, TrialResult>;
+type StressLimits = BTreeMap<(ComparedScheduler, StressAxis), StressLimit>;
 
 /// A row of the table.
-struct Gain {
+struct ClaimedGain {
     claim: &'static str,
-    /// None if jobs that it needs have not ended, or a limit lies beyond the search.
-    found: Option<(String, bool)>,
+    /// The formatted value, and whether it meets the claim. `None` if jobs did not finish, or a limit is outside the
+    /// search range.
+    measured: Option<(String, bool)>,
     definition: String,
-    /// It is mostly [`DOUBLED`], which no run has measured.
+    /// The value follows mostly from [`DOUBLING_SPEEDUP`], which no run has measured.
     is_assumed: bool,
 }
 
-impl Gain {
-    fn percent(claim: &'static str, least: f64, found: Option<f64>, definition: &str) -> Self {
+impl ClaimedGain {
+    fn percent(claim: &'static str, target: f64, measured: Option<f64>, definition: &str) -> Self {
         Self {
             claim,
-            found: found.map(|found| (format!("{:.0} %", found.round() + 0.0), found >= least)),
+            measured: measured.map(|measured| {
+                (
+                    format!("{:.0} %", measured.round() + 0.0),
+                    measured >= target,
+                )
+            }),
             definition: definition.to_owned(),
             is_assumed: false,
         }
     }
 
     fn row(&self) -> String {
-        let (found, verdict) = match &self.found {
+        let (measured, verdict) = match &self.measured {
             None => ("-", "not measured"),
-            Some((found, false)) => (found.as_str(), "falls short"),
-            Some((found, true)) if self.is_assumed => (found.as_str(), "assumed, not shown"),
-            Some((found, true)) => (found.as_str(), "met"),
+            Some((measured, false)) => (measured.as_str(), "falls short"),
+            Some((measured, true)) if self.is_assumed => (measured.as_str(), "assumed, not shown"),
+            Some((measured, true)) => (measured.as_str(), "met"),
         };
-        format!("| {} | {found} | {verdict} |\n", self.claim)
+        format!("| {} | {measured} | {verdict} |\n", self.claim)
     }
 }
 
-fn of_the_workload(results: &Results, limits: &Limits) -> Vec<Gain> {
-    let sides =
-        |trial: fn(Side) -> Trial| [Side::Plain, Side::Berth].map(|side| results[&trial(side)]);
-    let [plain, berth] = sides(Trial::Recorded);
-    let less = |plain: Option<f64>, berth: Option<f64>| Some(100.0 * (1.0 - berth? / plain?));
-    let limit = |side, pressure| limits[&(side, pressure)].percent.map(f64::from);
-    let less_at = |pressure| less(limit(Side::Plain, pressure), limit(Side::Berth, pressure));
-    let more_held =
+fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedGain> {
+    let sides = |trial: fn(ComparedScheduler) -> GainsTrial| {
+        [ComparedScheduler::Plain, ComparedScheduler::Berth].map(|side| results[&trial(side)])
+    };
+    let [plain, berth] = sides(GainsTrial::Recorded);
+    let reduction = |plain: Option<f64>, berth: Option<f64>| Some(100.0 * (1.0 - berth? / plain?));
+    let limit = |side, axis| limits[&(side, axis)].percent.map(f64::from);
+    let reduction_at = |axis| {
+        reduction(
+            limit(ComparedScheduler::Plain, axis),
+            limit(ComparedScheduler::Berth, axis),
+        )
+    };
+    let utilisation_gain =
         (plain.utilisation > 0.0).then(|| 100.0 * (berth.utilisation / plain.utilisation - 1.0));
     vec![
-        Gain::percent(
+        ClaimedGain::percent(
             "43 % more throughput",
             43.0,
-            less_at(Pressure::Load).map(|less| -less),
+            reduction_at(StressAxis::Load).map(|reduction| -reduction),
             &format!(
                 "The highest arrival rate at which the mean completion time is at most {TOLERANCE} times the baseline's at the \
                  recorded rate. The search is accurate to 4 %, and goes up to {} % of the recorded rate.",
-                Pressure::Load.range().1
+                StressAxis::Load.range().1
             ),
         ),
-        Gain::percent(
+        ClaimedGain::percent(
             "27 % less latency",
             27.0,
-            less(plain.completion, berth.completion),
+            reduction(plain.completion, berth.completion),
             "Mean time from a job's submission to its end.",
         ),
-        Gain::percent(
+        ClaimedGain::percent(
             "35 % fewer resources",
             35.0,
-            less_at(Pressure::Nodes),
+            reduction_at(StressAxis::Nodes),
             &format!(
                 "The fewest nodes that meet the same bound on completion time, searched down to {} % of the cluster. The gains in \
                  resources, throughput and latency are alternatives, and do not add up.",
-                Pressure::Nodes.range().1
+                StressAxis::Nodes.range().1
             ),
         ),
-        Gain::percent(
+        ClaimedGain::percent(
             "40 to 70 % more utilisation",
             40.0,
-            more_held,
+            utilisation_gain,
             "Share of all GPUs allocated to jobs, including borrowed GPUs, from the first arrival to the last.",
         ),
     ]
 }
 
-/// With early stopping on Berth's side alone, and on both.
-fn of_searches(results: &Results) -> [Gain; 2] {
-    let less = |plain_stops_early| {
-        let hours = |side, stops_early| results[&Trial::Search(side, stops_early)].search;
-        Some(100.0 * (1.0 - hours(Side::Berth, true)? / hours(Side::Plain, plain_stops_early)?))
+/// The gains in hyperparameter search time, with early stopping under Berth only and under both schedulers.
+fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
+    let reduction = |plain_stops_early| {
+        let hours = |side, stops_early| results[&GainsTrial::Search(side, stops_early)].search;
+        Some(
+            100.0
+                * (1.0
+                    - hours(ComparedScheduler::Berth, true)?
+                        / hours(ComparedScheduler::Plain, plain_stops_early)?),
+        )
     };
     let definition = format!(
         "Mean duration of {SEARCHES} hyperparameter searches among the other jobs, each with {TRIALS} one-hour trials on {WORKERS} \
@@ -104,68 +123,70 @@ fn of_searches(results: &Results) -> [Gain; 2] {
          {RUNGS:?} of {EPOCHS}, as in examples/sweep. Scores are drawn at random, and the quality of the result is not simulated."
     );
     [
-        Gain::percent(
+        ClaimedGain::percent(
             "80 % less time for a search",
             80.0,
-            less(false),
+            reduction(false),
             &definition,
         ),
-        Gain::percent(
+        ClaimedGain::percent(
             "the same if the baseline stops trials early, too",
             80.0,
-            less(true),
+            reduction(true),
             "The scheduler's own part of that gain. Early stopping is the search library's work, under any scheduler.",
         ),
     ]
 }
 
-/// The speed of a job alone, where one node without faults has 1.
-fn speed(results: &Results, side: Side, nodes: u32) -> Option<f64> {
-    let kept = (GANG_DAYS * 24) as f64 / results[&Trial::Gang(side, nodes)].completion?;
-    Some(kept * DOUBLED.powf(f64::from(nodes).log2()))
+/// The speed of a job that runs alone, relative to one node without faults.
+fn speed(results: &TrialResults, side: ComparedScheduler, nodes: u32) -> Option<f64> {
+    let efficiency = (GANG_DAYS * 24) as f64 / results[&GainsTrial::Gang(side, nodes)].completion?;
+    Some(efficiency * DOUBLING_SPEEDUP.powf(f64::from(nodes).log2()))
 }
 
-fn of_one_job(results: &Results) -> [Gain; 2] {
-    let ratio = |side, nodes, to| Some(speed(results, side, nodes)? / speed(results, side, to)?);
-    let loss = |side| ratio(side, 8, 4).map(|faster| 100.0 * (1.0 - faster / 2.0));
-    let (losses, faster) = (
-        loss(Side::Berth).zip(loss(Side::Plain)),
-        ratio(Side::Berth, 8, 1),
+fn scaling_gains(results: &TrialResults) -> [ClaimedGain; 2] {
+    let ratio = |side, nodes, base_nodes| {
+        Some(speed(results, side, nodes)? / speed(results, side, base_nodes)?)
+    };
+    let loss = |side| ratio(side, 8, 4).map(|speedup| 100.0 * (1.0 - speedup / 2.0));
+    let (losses, speedup) = (
+        loss(ComparedScheduler::Berth).zip(loss(ComparedScheduler::Plain)),
+        ratio(ComparedScheduler::Berth, 8, 1),
     );
     [
-        Gain {
+        ClaimedGain {
             claim: "no loss of efficiency from 4 to 8 nodes",
-            found: losses.map(|(berth, plain)| {
+            measured: losses.map(|(berth, plain)| {
                 (
                     format!("{berth:.1} % lost (plain: {plain:.1} %)"),
                     berth <= 0.0,
                 )
             }),
             definition: format!(
-                "Per-node speed of one job that runs alone for {GANG_DAYS} days. Twice the nodes are assumed to be {DOUBLED} times \
+                "Per-node speed of one job that runs alone for {GANG_DAYS} days. Twice the nodes are assumed to be {DOUBLING_SPEEDUP} times \
                  as fast, which alone loses 20 %. Only the losses to faults and slow GPUs are simulated."
             ),
             is_assumed: true,
         },
-        Gain {
+        ClaimedGain {
             claim: "3 to 12 times the speed of one node",
-            found: faster.map(|faster| (format!("{faster:.1} times"), faster >= 3.0)),
+            measured: speedup.map(|speedup| (format!("{speedup:.1} times"), speedup >= 3.0)),
             definition: "The same job on 8 nodes and on one, under the same assumption.".to_owned(),
             is_assumed: true,
         },
     ]
 }
 
-fn setting(bench: &Bench<'_>) -> String {
-    let (options, setting) = (&bench.options.workload, &bench.workload.setting);
+fn describe_setup(bench: &GainsBench<'_>) -> String {
+    let (options, config) = (&bench.options.workload, &bench.workload.config);
     let days = |ms: u64| ms as f64 / 86_400_000.0;
-    let faults = bench.assumed_faults.map_or("those of the cluster's file".to_owned(), |own| {
+    let faults = bench.assumed_faults.map_or("those of the cluster's file".to_owned(), |rates| {
         format!(
             "assumed: a node fails every {:.0} days, and a GPU runs at {} % for {:.0} hours every {:.0} days",
-            days(own.fails_every_ms),
-            own.degraded_per_mille / 10,
-            24.0 * days(own.degraded_ms),
-            days(own.degrades_every_ms)
+            days(rates.fails_every_ms),
+            rates.degraded_per_mille / 10,
+            24.0 * days(rates.degraded_ms),
+            days(rates.degrades_every_ms)
         )
     });
     let changes = options.resizing.changes.to_possible_value();
@@ -175,11 +196,11 @@ fn setting(bench: &Bench<'_>) -> String {
          processes, on CPUs (`make restarts`).\n\n- Plain (the baseline): first come, first served with backfill, fixed job sizes \
          and restarts from periodic checkpoints. Services get a static partition, sized in hindsight to miss 1 % of requests. The \
          baseline also detects slow GPUs.\n- Berth: `{}` with GPU lending, `--changes {}`, and autoscaled services. {} % of the \
-         jobs are assumed to be {DOUBLED} times as fast with twice their GPUs.\n- On both sides {}.\n- Faults are {faults}. This \
+         jobs are assumed to be {DOUBLING_SPEEDUP} times as fast with twice their GPUs.\n- On both sides {}.\n- Faults are {faults}. This \
          is one random sample of them, with seed {}.\n",
-        setting.trace.jobs.len(),
+        config.trace.jobs.len(),
         days(bench.span_ms.end - bench.span_ms.start),
-        setting.cluster.milligpu() / 1_000,
+        config.cluster.milligpu() / 1_000,
         bench.options.policy,
         changes.as_ref().map_or("", |value| value.get_name()),
         options.resizing.growing,
@@ -188,50 +209,47 @@ fn setting(bench: &Bench<'_>) -> String {
     )
 }
 
-fn sides(results: &Results) -> String {
+fn comparison_table(results: &TrialResults) -> String {
     let mut text = "| side | mean completion, h | GPUs held by jobs | their GPU-hours | of those not productive | GPU-hours of services | \
                     requests missed |\n| --- | --- | --- | --- | --- | --- | --- |\n"
         .to_owned();
-    for side in [Side::Plain, Side::Berth] {
-        let own = results[&Trial::Recorded(side)];
-        let services = own
+    for side in [ComparedScheduler::Plain, ComparedScheduler::Berth] {
+        let result = results[&GainsTrial::Recorded(side)];
+        let services = result
             .services
             .map(|(hours, missed)| format!("{hours:.0} | {:.2} %", 100.0 * missed));
         text += &format!(
             "| {side:?} | {} | {:.1} % | {:.0} | {:.0} | {} |\n",
-            own.completion
+            result
+                .completion
                 .map_or("-".to_owned(), |hours| format!("{hours:.2}")),
-            100.0 * own.utilisation,
-            own.gpu_hours_of_jobs,
-            own.gpu_hours_lost,
+            100.0 * result.utilisation,
+            result.gpu_hours_of_jobs,
+            result.gpu_hours_lost,
             services.as_deref().unwrap_or("- | -")
         );
     }
     text
 }
 
-/// The name of each, its title and its SVG.
-fn pictures(
-    results: &Results,
-    limits: &Limits,
+/// Returns each plot's name, title and SVG.
+fn draw_plots(
+    results: &TrialResults,
+    limits: &StressLimits,
 ) -> anyhow::Result<[(&'static str, &'static str, String); 3]> {
-    let curves = |pressure| {
-        [Side::Plain, Side::Berth].map(|side| {
-            (
-                format!("{side:?}"),
-                limits[&(side, pressure)].points.clone(),
-            )
-        })
+    let curves = |axis| {
+        [ComparedScheduler::Plain, ComparedScheduler::Berth]
+            .map(|side| (format!("{side:?}"), limits[&(side, axis)].points.clone()))
     };
-    let (load, nodes) = (curves(Pressure::Load), curves(Pressure::Nodes));
-    let speeds = [Side::Plain, Side::Berth].map(|side| {
-        let points = GANGS
+    let (load, nodes) = (curves(StressAxis::Load), curves(StressAxis::Nodes));
+    let speeds = [ComparedScheduler::Plain, ComparedScheduler::Berth].map(|side| {
+        let points = GANG_NODES
             .iter()
             .filter_map(|nodes| Some((f64::from(*nodes), speed(results, side, *nodes)?)));
         (format!("{side:?}"), points.collect())
     });
-    let draw = |name, title, x, y, curves: &[Curve]| {
-        anyhow::Ok((name, title, lines(title, x, y, curves)?))
+    let draw = |name, title, x, y, curves: &[NamedSeries]| {
+        anyhow::Ok((name, title, line_chart(title, x, y, curves)?))
     };
     Ok([
         draw(
@@ -258,28 +276,28 @@ fn pictures(
     ])
 }
 
-/// Writes the report and its pictures. Returns the table.
+/// Writes the report and its plots. Returns the table.
 pub(super) fn write(
-    bench: &Bench<'_>,
-    results: &Results,
-    limits: &Limits,
+    bench: &GainsBench<'_>,
+    results: &TrialResults,
+    limits: &StressLimits,
 ) -> anyhow::Result<String> {
-    let mut gains = of_the_workload(results, limits);
-    gains.extend(of_searches(results));
-    gains.extend(of_one_job(results));
-    let rows: String = gains.iter().map(Gain::row).collect();
+    let mut gains = workload_gains(results, limits);
+    gains.extend(search_gains(results));
+    gains.extend(scaling_gains(results));
+    let rows: String = gains.iter().map(ClaimedGain::row).collect();
     let table = format!(
         "| claim | simulated | verdict |\n| --- | --- | --- |\n{rows}\n{}",
-        sides(results)
+        comparison_table(results)
     );
     let mut text =
         format!("# Berth against first come, first served\n\n{table}\n## Definitions\n\n");
     for gain in &gains {
         text += &format!("- **{}.** {}\n", gain.claim, gain.definition);
     }
-    text += &format!("\n{}", setting(bench));
+    text += &format!("\n{}", describe_setup(bench));
     let report = &bench.options.report;
-    for (name, title, svg) in pictures(results, limits)? {
+    for (name, title, svg) in draw_plots(results, limits)? {
         let stem = report.file_stem().unwrap_or_default().to_string_lossy();
         let name = format!("{stem}-{name}.svg");
         output::write(&report.with_file_name(&name), |out| {

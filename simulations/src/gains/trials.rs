@@ -1,61 +1,63 @@
-//! The runs that the figures come from. Both sides meet the same jobs, requests and faults.
+//! The runs behind the report. Both schedulers get the same jobs, requests and faults.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use anyhow::ensure;
-use berth_types::{GroupSpec, JobSpec, MILLI, Outcome as Ending, Resources, TimeClass};
+use berth_types::{FinalOutcome, GroupSpec, JobSpec, MILLI, TimeClass, WorkerResources};
 use berth_world::workload_sim::{
-    End, Mechanism, NodeFaults, Outcome, Progress, Rigid, TraceJob, Truth,
+    JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, RestartMechanism, SimOutcome, SimProgress,
+    TraceJob,
 };
 
 use super::{GainsOptions, search};
-use crate::compare::colocation::{Services, is_replica};
-use crate::experiment::lending::LEND;
-use crate::experiment::{Workload, measure};
-use crate::output::Interrupt;
+use crate::compare::colocation::{ColocatedServices, is_replica};
+use crate::experiment::lending::LEND_PREFIX;
+use crate::experiment::{PreparedWorkload, measure};
+use crate::output::InterruptFlag;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// Nodes of the job that runs alone, and for how many days if nothing goes wrong.
-pub(super) const GANGS: [u32; 3] = [1, 4, 8];
+/// Sizes of the job that runs alone. Without faults, it takes `GANG_DAYS`.
+pub(super) const GANG_NODES: [u32; 3] = [1, 4, 8];
 pub(super) const GANG_DAYS: u64 = 90;
-/// Hyperparameter searches among the other jobs.
+/// Number of hyperparameter searches added to the workload.
 pub(super) const SEARCHES: u64 = 5;
-const SEARCHER: &str = "berth-search";
+const SEARCH_USER: &str = "berth-search";
 
-/// Who schedules.
+/// `Plain` is the first-come, first-served baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Side {
+pub(super) enum ComparedScheduler {
     Plain,
     Berth,
 }
 
 /// One run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Trial {
-    Recorded(Side),
-    /// Jobs arrive at so many percent of the recorded rate.
-    Load(Side, u32),
-    /// The cluster has so many percent of its nodes.
-    Nodes(Side, u32),
-    /// With searches, which stop poor trials early or do not.
-    Search(Side, bool),
-    Gang(Side, u32),
+pub(super) enum GainsTrial {
+    Recorded(ComparedScheduler),
+    /// Jobs arrive at this percentage of the recorded rate.
+    Load(ComparedScheduler, u32),
+    /// The cluster keeps this percentage of its nodes.
+    Nodes(ComparedScheduler, u32),
+    /// Adds hyperparameter searches. The flag enables early stopping.
+    Search(ComparedScheduler, bool),
+    /// A single job on this many nodes.
+    Gang(ComparedScheduler, u32),
 }
 
-impl Trial {
-    /// Those that depend on no other.
-    pub(super) fn first() -> Vec<Self> {
-        let mut all = vec![Self::Search(Side::Plain, false)];
-        for side in [Side::Berth, Side::Plain] {
-            all.extend([Self::Recorded(side), Self::Search(side, true)]);
-            all.extend(GANGS.map(|nodes| Self::Gang(side, nodes)));
+impl GainsTrial {
+    /// The trials that do not depend on another trial's result.
+    pub(super) fn independent() -> Vec<Self> {
+        let mut trials = vec![Self::Search(ComparedScheduler::Plain, false)];
+        for side in [ComparedScheduler::Berth, ComparedScheduler::Plain] {
+            trials.extend([Self::Recorded(side), Self::Search(side, true)]);
+            trials.extend(GANG_NODES.map(|nodes| Self::Gang(side, nodes)));
         }
-        all
+        trials
     }
 
-    fn side(self) -> Side {
+    fn side(self) -> ComparedScheduler {
         let (Self::Recorded(side)
         | Self::Search(side, _)
         | Self::Gang(side, _)
@@ -65,14 +67,14 @@ impl Trial {
     }
 }
 
-/// What came of one. Times are in hours.
+/// The metrics of one trial. Times are in hours.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
-    /// From submission to end, over jobs; none unless all have ended.
+pub(super) struct TrialResult {
+    /// Mean job completion time; `None` unless all jobs have ended.
     pub(super) completion: Option<f64>,
-    /// The same for whole searches.
+    /// Mean completion time of a whole hyperparameter search.
     pub(super) search: Option<f64>,
-    /// Share of all GPUs that jobs hold while they arrive.
+    /// Share of all GPUs allocated to jobs during the arrival period.
     pub(super) utilisation: f64,
     pub(super) gpu_hours_of_jobs: f64,
     pub(super) gpu_hours_lost: f64,
@@ -80,24 +82,25 @@ pub(super) struct Found {
     pub(super) services: Option<(f64, f64)>,
 }
 
-/// What all runs have in common.
-pub(super) struct Bench<'o> {
+/// The inputs that all trials share.
+pub(super) struct GainsBench<'o> {
     pub(super) options: &'o GainsOptions,
-    pub(super) workload: Workload,
-    services: Option<Services>,
-    /// While jobs arrive.
+    pub(super) workload: PreparedWorkload,
+    services: Option<ColocatedServices>,
+    /// The period in which jobs arrive.
     pub(super) span_ms: Range<u64>,
-    /// The cluster's file has none, so these stand in.
-    pub(super) assumed_faults: Option<NodeFaults>,
+    /// The fault rates used if the cluster file has none.
+    pub(super) assumed_faults: Option<NodeFaultRates>,
 }
 
-impl<'o> Bench<'o> {
+impl<'o> GainsBench<'o> {
     pub(super) fn open(options: &'o GainsOptions) -> anyhow::Result<Self> {
-        let mut workload = Workload::open(&options.workload, "fifo")?;
+        let mut workload = PreparedWorkload::open(&options.workload, "fifo")?;
         workload.policy(&options.policy)?;
-        crate::experiment::run::tell(&workload.notes)?;
-        let services = Services::open(&options.service, options.service_replicas, &workload)?;
-        let jobs = &mut Arc::make_mut(&mut workload.setting.trace).jobs;
+        crate::experiment::run::print_notes(&workload.notes)?;
+        let services =
+            ColocatedServices::open(&options.service, options.service_replicas, &workload)?;
+        let jobs = &mut Arc::make_mut(&mut workload.config.trace).jobs;
         if let Some(services) = &services {
             jobs.retain(|job| job.submit_ms < services.span_ms.end);
         }
@@ -109,18 +112,19 @@ impl<'o> Bench<'o> {
             "--trace: the jobs must arrive over at least an hour, have recorded durations, and have no dependencies; hint: such as \
              the output of sacct"
         );
-        let faults = &mut workload.setting.faults;
-        let has_faults = faults.usual.has_any() || faults.by_node.values().any(NodeFaults::has_any);
-        let assumed_faults = (!has_faults).then(|| NodeFaults {
+        let faults = &mut workload.config.faults;
+        let has_faults =
+            faults.default.has_any() || faults.by_node.values().any(NodeFaultRates::has_any);
+        let assumed_faults = (!has_faults).then(|| NodeFaultRates {
             fails_every_ms: 150 * DAY_MS,
             repair_ms: 4 * HOUR_MS,
             degrades_every_ms: 365 * DAY_MS,
             degraded_ms: 6 * HOUR_MS,
             degraded_per_mille: 600,
-            ..NodeFaults::default()
+            ..NodeFaultRates::default()
         });
         if let Some(assumed) = assumed_faults {
-            (faults.usual, faults.by_node) = (assumed, Default::default());
+            (faults.default, faults.by_node) = (assumed, Default::default());
         }
         Ok(Self {
             options,
@@ -131,143 +135,150 @@ impl<'o> Bench<'o> {
         })
     }
 
-    /// A run is given up once its jobs have been pending for more than `most` hours each, since overload is slow to simulate.
+    /// Runs a trial. Gives up once the mean pending time exceeds `max_hours`, because overload is slow to simulate.
     pub(super) fn run(
         &self,
-        trial: Trial,
-        most: f64,
-        interrupt: &Interrupt,
-    ) -> anyhow::Result<Found> {
+        trial: GainsTrial,
+        max_hours: f64,
+        interrupt: &InterruptFlag,
+    ) -> anyhow::Result<TrialResult> {
         let mut workload = self.workload.clone();
-        let setting = &mut workload.setting;
+        let config = &mut workload.config;
         let mut jobs = self.jobs(trial);
         let longest_ms = jobs.iter().filter_map(run_ms).max().unwrap_or(0);
-        // Faults go on for ever, and so would a job that fits nowhere.
-        setting.until_ms =
+        // Bound the run, because faults never stop and a job may fit nowhere.
+        config.until_ms =
             Some(self.span_ms.end + 10 * (self.span_ms.end - self.span_ms.start + longest_ms));
-        if trial.side() == Side::Plain {
+        if trial.side() == ComparedScheduler::Plain {
             let groups = (jobs.iter_mut()).flat_map(|job| &mut Arc::make_mut(&mut job.spec).groups);
             groups.for_each(|group| group.max_workers = group.min_workers);
         }
-        Arc::make_mut(&mut setting.trace).jobs = jobs;
+        Arc::make_mut(&mut config.trace).jobs = jobs;
         let policy = match trial.side() {
-            Side::Plain => {
-                (setting.mechanism, setting.share_gpus) = (Mechanism::Cold, Default::default());
-                setting.overheads.usual.eviction_loses = true;
+            ComparedScheduler::Plain => {
+                (config.mechanism, config.share_gpus) =
+                    (RestartMechanism::Cold, Default::default());
+                config.overheads.default.eviction_loses_work = true;
                 "fifo"
             }
-            Side::Berth => {
-                if !matches!(trial, Trial::Gang(..)) {
-                    self.options.workload.resizing.apply(setting, LEND);
+            ComparedScheduler::Berth => {
+                if !matches!(trial, GainsTrial::Gang(..)) {
+                    self.options.workload.resizing.apply(config, LEND_PREFIX);
                 }
                 &self.options.policy
             }
         };
-        if let Trial::Nodes(_, percent) = trial {
-            // Evenly, so that each pool keeps its share.
-            let mut turns = (0u64..).map(|node| node * u64::from(percent) % 100);
-            let nodes = &mut Arc::make_mut(&mut setting.cluster).nodes;
-            nodes.retain(|_| turns.next() < Some(percent.into()));
+        if let GainsTrial::Nodes(_, percent) = trial {
+            // Remove nodes evenly, so that each pool keeps its share.
+            let mut positions = (0u64..).map(|node| node * u64::from(percent) % 100);
+            let nodes = &mut Arc::make_mut(&mut config.cluster).nodes;
+            nodes.retain(|_| positions.next() < Some(percent.into()));
         }
-        let services = (self.services.as_ref()).filter(|_| !matches!(trial, Trial::Gang(..)));
+        let services = (self.services.as_ref()).filter(|_| !matches!(trial, GainsTrial::Gang(..)));
         if let Some(services) = services {
-            let is_scaled = usize::from(trial.side() == Side::Berth);
-            Arc::make_mut(&mut setting.trace).jobs =
-                services.with_replicas(&setting.trace.jobs, is_scaled);
+            let is_scaled = usize::from(trial.side() == ComparedScheduler::Berth);
+            Arc::make_mut(&mut config.trace).jobs =
+                services.with_replicas(&config.trace.jobs, is_scaled);
         }
-        setting.timeline = matches!(trial, Trial::Recorded(_));
+        config.timeline = matches!(trial, GainsTrial::Recorded(_));
         let mut policy = workload.policy(policy)?;
-        let (mut left_ms, mut last_ms) = (
-            most * (self.workload.setting.trace.jobs.len() as u64 * HOUR_MS) as f64,
+        let (mut budget_ms, mut last_ms) = (
+            max_hours * (self.workload.config.trace.jobs.len() as u64 * HOUR_MS) as f64,
             0,
         );
-        let mut before = 0;
-        let watch = &mut |progress: Progress| {
-            let pending = std::mem::replace(&mut before, progress.waiting).min(progress.waiting);
-            left_ms -= pending as f64
+        let mut last_pending = 0;
+        let on_progress = &mut |progress: SimProgress| {
+            let pending =
+                std::mem::replace(&mut last_pending, progress.waiting).min(progress.waiting);
+            budget_ms -= pending as f64
                 * (progress.now_ms - std::mem::replace(&mut last_ms, progress.now_ms)) as f64;
-            if left_ms < 0.0 {
+            if budget_ms < 0.0 {
                 ControlFlow::Break(())
             } else {
-                interrupt.control()
+                interrupt.control_flow()
             }
         };
-        let outcome = measure(&workload, policy.as_mut(), self.options.seed, watch)?.outcome;
-        Ok(self.found(&workload, &outcome))
+        let outcome = measure(&workload, policy.as_mut(), self.options.seed, on_progress)?.outcome;
+        Ok(self.summarise(&workload, &outcome))
     }
 
-    fn jobs(&self, trial: Trial) -> Vec<TraceJob> {
-        let mut jobs = self.workload.setting.trace.jobs.clone();
+    fn jobs(&self, trial: GainsTrial) -> Vec<TraceJob> {
+        let mut jobs = self.workload.config.trace.jobs.clone();
         let Range { start, end } = self.span_ms;
-        let made = |key: u64, submit_ms: u64, (workers, gpus): (u32, u32), run_ms: u64| TraceJob {
-            key: key.to_string(),
-            submit_ms,
-            spec: Arc::new(JobSpec {
-                name: "search".into(),
-                user: SEARCHER.into(),
-                queue: self.workload.setting.trace.jobs[0].spec.queue.clone(),
-                groups: vec![GroupSpec {
-                    command: vec!["replayed".into()],
-                    min_workers: workers,
-                    max_workers: workers,
-                    resources: Resources {
-                        milligpu: gpus * MILLI,
-                        ..Resources::default()
-                    },
-                    ..GroupSpec::default()
-                }],
-                ..JobSpec::default()
-            }),
-            truth: Truth::Rigid(Rigid {
-                run_ms,
-                end: End::Completed,
-            }),
-        };
+        let make_job =
+            |key: u64, submit_ms: u64, (workers, gpus): (u32, u32), run_ms: u64| TraceJob {
+                key: key.to_string(),
+                submit_ms,
+                spec: Arc::new(JobSpec {
+                    name: "search".into(),
+                    user: SEARCH_USER.into(),
+                    queue: self.workload.config.trace.jobs[0].spec.queue.clone(),
+                    groups: vec![GroupSpec {
+                        command: vec!["replayed".into()],
+                        min_workers: workers,
+                        max_workers: workers,
+                        resources: WorkerResources {
+                            milligpu: gpus * MILLI,
+                            ..WorkerResources::default()
+                        },
+                        ..GroupSpec::default()
+                    }],
+                    ..JobSpec::default()
+                }),
+                truth: JobTruth::Rigid(RecordedRun {
+                    run_ms,
+                    end: RecordedEnd::Completed,
+                }),
+            };
         match trial {
-            Trial::Recorded(_) | Trial::Nodes(..) => {}
-            Trial::Load(_, percent) => {
+            GainsTrial::Recorded(_) | GainsTrial::Nodes(..) => {}
+            GainsTrial::Load(_, percent) => {
                 for job in &mut jobs {
                     job.submit_ms = start + (job.submit_ms - start) * 100 / u64::from(percent);
                 }
             }
-            Trial::Search(_, stops_early) => {
+            GainsTrial::Search(_, stops_early) => {
                 for search in 1..=SEARCHES {
                     let at_ms = start + (end - start) * search / (SEARCHES + 1);
-                    let workers = search::workers_ms(stops_early, self.options.seed ^ search << 32);
-                    jobs.extend(workers.map(|run_ms| made(search, at_ms, (1, 1), run_ms)));
+                    let workers =
+                        search::worker_busy_ms(stops_early, self.options.seed ^ search << 32);
+                    jobs.extend(workers.map(|run_ms| make_job(search, at_ms, (1, 1), run_ms)));
                 }
                 jobs.sort_by_key(|job| job.submit_ms);
             }
-            Trial::Gang(_, nodes) => {
+            GainsTrial::Gang(_, nodes) => {
                 let gpus = self
                     .workload
-                    .setting
+                    .config
                     .cluster
                     .nodes
                     .iter()
                     .map(|node| node.gpus.len());
                 let gpus = u32::try_from(gpus.max().unwrap_or(1)).unwrap_or(1);
-                jobs = vec![made(0, start, (nodes, gpus), GANG_DAYS * DAY_MS)];
+                jobs = vec![make_job(0, start, (nodes, gpus), GANG_DAYS * DAY_MS)];
             }
         }
         jobs
     }
 
-    fn found(&self, workload: &Workload, outcome: &Outcome) -> Found {
-        let jobs = &workload.setting.trace.jobs;
+    fn summarise(&self, workload: &PreparedWorkload, outcome: &SimOutcome) -> TrialResult {
+        let jobs = &workload.config.trace.jobs;
         let hours = |ms: u64| ms as f64 / HOUR_MS as f64;
-        let own = || (outcome.jobs.iter().zip(jobs)).filter(|(_, job)| !is_replica(job));
-        let took = |job: &berth_world::workload_sim::JobOutcome| {
+        let batch_jobs = || (outcome.jobs.iter().zip(jobs)).filter(|(_, job)| !is_replica(job));
+        let jct_hours = |job: &berth_world::workload_sim::SimJobOutcome| {
             let end_ms = job
                 .end_ms
-                .filter(|_| job.outcome != Some(Ending::Rejected))?;
+                .filter(|_| job.outcome != Some(FinalOutcome::Rejected))?;
             Some(hours(end_ms - job.submit_ms))
         };
-        let all: Option<f64> = own().map(|(job, _)| took(job)).sum();
+        let total: Option<f64> = batch_jobs().map(|(job, _)| jct_hours(job)).sum();
         let search = |number: u64| {
             let key = number.to_string();
-            let mut runs = own().filter(|(_, job)| job.spec.user == SEARCHER && job.key == key);
-            runs.try_fold(0.0, |longest: f64, (job, _)| Some(longest.max(took(job)?)))
+            let mut runs =
+                batch_jobs().filter(|(_, job)| job.spec.user == SEARCH_USER && job.key == key);
+            runs.try_fold(0.0, |longest: f64, (job, _)| {
+                Some(longest.max(jct_hours(job)?))
+            })
         };
         let searches: Option<f64> = (1..=SEARCHES).map(search).sum();
         let Range { start, end } = self.span_ms;
@@ -275,32 +286,33 @@ impl<'o> Bench<'o> {
             .timeline
             .iter()
             .filter(|span| !is_replica(&jobs[span.job]));
-        let held = spans.map(|span| {
+        let allocated = spans.map(|span| {
             hours(span.end_ms.min(end).saturating_sub(span.start_ms)) * f64::from(span.milligpu)
         });
-        let gpu_hours = |class: fn(TimeClass) -> bool| {
-            let classes = || TimeClass::ALL.into_iter().filter(|own| class(*own));
-            let all = own().flat_map(|(job, _)| classes().map(|class| hours(job.ledger[class])));
-            all.sum::<f64>() / f64::from(MILLI)
+        let gpu_hours = |includes: fn(TimeClass) -> bool| {
+            let classes = || TimeClass::ALL.into_iter().filter(|class| includes(*class));
+            let parts =
+                batch_jobs().flat_map(|(job, _)| classes().map(|class| hours(job.ledger[class])));
+            parts.sum::<f64>() / f64::from(MILLI)
         };
-        Found {
-            completion: all.map(|all| all / own().count() as f64),
-            search: searches.map(|all| all / SEARCHES as f64),
-            utilisation: held.sum::<f64>()
+        TrialResult {
+            completion: total.map(|total| total / batch_jobs().count() as f64),
+            search: searches.map(|total| total / SEARCHES as f64),
+            utilisation: allocated.sum::<f64>()
                 / hours(end - start)
-                / workload.setting.cluster.milligpu() as f64,
+                / workload.config.cluster.milligpu() as f64,
             gpu_hours_of_jobs: gpu_hours(|_| true),
             gpu_hours_lost: gpu_hours(|class| class != TimeClass::Productive),
             services: (self.services.as_ref())
-                .map(|services| services.outcome(jobs, &outcome.timeline)),
+                .map(|services| services.usage_and_misses(jobs, &outcome.timeline)),
         }
     }
 }
 
-/// Its recorded duration, if it has one.
+/// The job's recorded duration, if it is finite.
 fn run_ms(job: &TraceJob) -> Option<u64> {
     match job.truth {
-        Truth::Rigid(Rigid { run_ms, .. }) if run_ms < u64::MAX => Some(run_ms),
+        JobTruth::Rigid(RecordedRun { run_ms, .. }) if run_ms < u64::MAX => Some(run_ms),
         _ => None,
     }
 }

@@ -1,10 +1,10 @@
-//! What is wrong with an input, and where.
+//! Errors in input files, with their locations.
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use berth_config::Located;
+use berth_config::LocatedError;
 use thiserror::Error;
 
 /// An input that cannot be used.
@@ -13,61 +13,59 @@ pub enum InputError {
     /// The file cannot be opened or read.
     #[error("{file}: cannot be read; hint: check that the path is right and readable")]
     Unreadable {
-        /// Its path as given.
+        /// The path as given.
         file: Arc<str>,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// Compressed data that ends too early or is damaged.
     #[error(
-        "{place}: the compressed data is cut short or damaged; hint: fetch or copy the file again"
+        "{location}: the compressed data is cut short or damaged; hint: fetch or copy the file again"
     )]
     Compressed {
-        /// How far it could be read.
-        place: Place,
-        /// What the decoder said.
+        /// The position that reading had reached.
+        location: InputLocation,
         #[source]
         source: io::Error,
     },
-    /// Something that the file says.
-    #[error("{place}: {what}; hint: {hint}")]
+    /// The file's content is invalid.
+    #[error("{location}: {message}; hint: {hint}")]
     Content {
-        /// Where.
-        place: Place,
-        /// What is wrong.
-        what: String,
-        /// What to do.
+        location: InputLocation,
+        message: String,
+        /// How to fix the problem.
         hint: String,
     },
-    /// All that is wrong with the keys of a file.
+    /// All errors in the keys of a TOML file.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     Keys(Vec<InputError>),
 }
 
 impl InputError {
-    /// Faults of keys, with their lines.
-    pub fn of_keys(file: &Arc<str>, faults: Vec<Located>) -> Self {
-        let error = |Located { line, fault }| {
-            let place = Place::line(file, line).key(&fault.field);
-            place.error(fault.what, fault.hint)
+    pub fn from_key_errors(file: &Arc<str>, errors: Vec<LocatedError>) -> Self {
+        let error = |LocatedError {
+                         line,
+                         error: problem,
+                     }| {
+            let location = InputLocation::line(file, line).key(&problem.field);
+            location.error(problem.problem, problem.hint)
         };
-        Self::Keys(faults.into_iter().map(error).collect())
+        Self::Keys(errors.into_iter().map(error).collect())
     }
 }
 
-/// A place in a file.
+/// A file, and optionally a line and a field in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct InputLocation {
     /// Path as given.
     pub file: Arc<str>,
     /// Line from 1; 0 if the whole file is meant.
     pub line: u64,
-    /// The column or key, as it is told; empty if the whole line is meant.
+    /// The column or key, formatted for display; empty if the whole line is meant.
     pub field: String,
 }
 
-impl Place {
+impl InputLocation {
     /// The whole file.
     pub fn file(file: &Arc<str>) -> Self {
         Self::line(file, 0)
@@ -82,31 +80,31 @@ impl Place {
         }
     }
 
-    /// The same line, this column.
+    /// Narrows the location to a table column.
     #[must_use]
     pub fn column(mut self, name: &str) -> Self {
         self.field = format!("column `{name}`");
         self
     }
 
-    /// The same line, this key.
+    /// Narrows the location to a key.
     #[must_use]
     pub fn key(mut self, path: &str) -> Self {
         self.field = format!("key `{path}`");
         self
     }
 
-    /// An error here.
-    pub fn error(self, what: impl Into<String>, hint: impl Into<String>) -> InputError {
+    /// Creates an error at this location.
+    pub fn error(self, message: impl Into<String>, hint: impl Into<String>) -> InputError {
         InputError::Content {
-            place: self,
-            what: what.into(),
+            location: self,
+            message: message.into(),
             hint: hint.into(),
         }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for InputLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.file)?;
         if self.line > 0 {

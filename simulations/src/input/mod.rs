@@ -1,14 +1,14 @@
-//! Reading files that others wrote: plain or compressed, tables with named columns, and errors that name the place.
+//! Reads external files, plain or compressed, including tables with named columns.
 //!
-//! Whatever is wrong with an input is an [`InputError`] with file, line and column, and says what to do about it.
+//! Every problem is an [`InputError`] with the file, line and column, and a hint on how to fix it.
 
 mod archive;
 mod error;
 mod source;
 mod table;
 
-pub use error::{InputError, Place};
-pub(crate) use source::{HEAD, read_error};
-pub use source::{Source, traces_dir};
-pub(crate) use table::clip;
-pub use table::{Column, Dialect, Row, Table};
+pub use error::{InputError, InputLocation};
+pub use source::{InputSource, traces_dir};
+pub(crate) use source::{SNIFF_BYTES, read_error};
+pub(crate) use table::truncate_text;
+pub use table::{TableColumn, TableDialect, TableReader, TableRow};

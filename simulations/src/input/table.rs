@@ -3,27 +3,25 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use berth_config::suggest;
+use berth_config::closest_match;
 use csv::{ByteRecord, ErrorKind, ReaderBuilder};
 
 use super::source::read_error;
-use super::{InputError, Place, Source};
+use super::{InputError, InputLocation, InputSource};
 
-/// Longest row that is shown in full in an error.
-const SHOWN: usize = 40;
-/// Latest time that is believed, in seconds: beyond it, it is a unit that was mistaken.
-const LATEST_S: f64 = 1e12;
+/// Longer values are truncated in error messages.
+const MAX_SHOWN_CHARS: usize = 40;
+/// A larger time probably has the wrong unit.
+const MAX_SECONDS: f64 = 1e12;
 
-/// How a table is written.
 #[derive(Clone, Copy, Debug)]
-pub struct Dialect {
-    /// Between fields.
+pub struct TableDialect {
     pub delimiter: u8,
     /// Whether `"` encloses fields.
     pub quotes: bool,
 }
 
-impl Dialect {
+impl TableDialect {
     /// Commas, and quotes where a field holds one.
     pub const CSV: Self = Self {
         delimiter: b',',
@@ -35,33 +33,33 @@ impl Dialect {
         quotes: false,
     };
     /// Vertical bars, no quotes.
-    pub const BARS: Self = Self {
+    pub const PIPES: Self = Self {
         delimiter: b'|',
         quotes: false,
     };
 }
 
-/// A table that is being read.
-pub struct Table {
+/// A streaming reader of delimited text.
+pub struct TableReader {
     file: Arc<str>,
     reader: csv::Reader<Box<dyn Read + Send>>,
     columns: Vec<String>,
     record: ByteRecord,
 }
 
-/// Bytes whose lines all end with a line feed and nothing else, also the last one: then they can be counted.
-struct Lines<R> {
+/// Strips carriage returns and ensures a final line feed, so that lines can be counted.
+struct NormalisedLines<R> {
     bytes: R,
     last: u8,
 }
 
-impl<R> Lines<R> {
-    fn of(bytes: R) -> Self {
+impl<R> NormalisedLines<R> {
+    fn new(bytes: R) -> Self {
         Self { bytes, last: b'\n' }
     }
 }
 
-impl<R: Read> Read for Lines<R> {
+impl<R: Read> Read for NormalisedLines<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         loop {
             let read = self.bytes.read(buffer)?;
@@ -74,9 +72,9 @@ impl<R: Read> Read for Lines<R> {
                 return Ok(1);
             }
             let mut kept = 0;
-            for at in 0..read {
-                if buffer[at] != b'\r' {
-                    buffer[kept] = buffer[at];
+            for index in 0..read {
+                if buffer[index] != b'\r' {
+                    buffer[kept] = buffer[index];
                     kept += 1;
                 }
             }
@@ -88,33 +86,28 @@ impl<R: Read> Read for Lines<R> {
     }
 }
 
-/// A column by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Column {
+pub struct TableColumn {
     index: usize,
     name: String,
 }
 
-/// One row.
 #[derive(Clone, Copy, Debug)]
-pub struct Row<'t> {
+pub struct TableRow<'t> {
     file: &'t Arc<str>,
     line: u64,
     record: &'t ByteRecord,
 }
 
-impl Table {
-    /// A table whose first line names its columns.
-    ///
-    /// # Errors
-    /// If the first line is missing or cannot be read.
-    pub fn open(source: Source, dialect: Dialect) -> Result<Self, InputError> {
+impl TableReader {
+    /// Opens a table whose first line names its columns.
+    pub fn open(source: InputSource, dialect: TableDialect) -> Result<Self, InputError> {
         let mut table = Self::without_header(source, dialect, &[]);
         let mut first = ByteRecord::new();
-        if !table.read(&mut first)? {
-            let place = Place::line(&table.file, 1);
+        if !table.read_record(&mut first)? {
+            let location = InputLocation::line(&table.file, 1);
             let hint = "the first line names the columns; is this the right file?";
-            return Err(place.error("the file is empty", hint));
+            return Err(location.error("the file is empty", hint));
         }
         let trim = |field: &[u8]| String::from_utf8_lossy(field).trim().to_owned();
         table.columns = first.iter().map(trim).collect();
@@ -126,15 +119,15 @@ impl Table {
         Ok(table)
     }
 
-    /// A table without a line of names; `columns` are their names in order.
-    pub fn without_header(source: Source, dialect: Dialect, columns: &[&str]) -> Self {
+    /// Opens a table without a header. `columns` gives the names in order.
+    pub fn without_header(source: InputSource, dialect: TableDialect, columns: &[&str]) -> Self {
         let (file, bytes) = source.into_reader();
         let reader = ReaderBuilder::new()
             .has_headers(false)
             .flexible(true)
             .delimiter(dialect.delimiter)
             .quoting(dialect.quotes)
-            .from_reader(Box::new(Lines::of(bytes)) as Box<dyn Read + Send>);
+            .from_reader(Box::new(NormalisedLines::new(bytes)) as Box<dyn Read + Send>);
         Self {
             file,
             reader,
@@ -143,171 +136,153 @@ impl Table {
         }
     }
 
-    /// Its file's name.
     pub fn file(&self) -> &Arc<str> {
         &self.file
     }
 
-    /// Names of its columns, in order.
     pub fn columns(&self) -> &[String] {
         &self.columns
     }
 
-    /// The column of this name.
-    ///
-    /// # Errors
-    /// If there is none; says which one is most like it.
-    pub fn column(&self, name: &str) -> Result<Column, InputError> {
+    /// Looks up a required column. The error suggests the most similar name.
+    pub fn column(&self, name: &str) -> Result<TableColumn, InputError> {
         self.optional_column(name).ok_or_else(|| {
-            let known = self.columns.iter().map(String::as_str);
-            let hint = match nearest(name, known) {
-                Some(near) => format!("rename `{near}` if that is meant"),
-                None => format!("the file has: {}", clip(&self.columns.join(", "), 200)),
+            let names = self.columns.iter().map(String::as_str);
+            let hint = match closest_match(name, names) {
+                Some(suggestion) => format!("rename `{suggestion}` if that is meant"),
+                None => format!(
+                    "the file has: {}",
+                    truncate_text(&self.columns.join(", "), 200)
+                ),
             };
-            let place = Place::line(&self.file, 1).column(name);
-            place.error("this column is missing", hint)
+            let location = InputLocation::line(&self.file, 1).column(name);
+            location.error("this column is missing", hint)
         })
     }
 
-    /// The column of this name, if there is one.
-    pub fn optional_column(&self, name: &str) -> Option<Column> {
+    pub fn optional_column(&self, name: &str) -> Option<TableColumn> {
         let index = self.columns.iter().position(|column| column == name)?;
         let name = name.to_owned();
-        Some(Column { index, name })
+        Some(TableColumn { index, name })
     }
 
-    /// The next row; `None` at the end.
-    ///
-    /// # Errors
-    /// If it cannot be read, or has fewer or more fields than there are columns.
-    pub fn next_row(&mut self) -> Result<Option<Row<'_>>, InputError> {
+    /// Reads the next row, which must have one field per column. Returns `None` at the end.
+    pub fn next_row(&mut self) -> Result<Option<TableRow<'_>>, InputError> {
         let mut record = std::mem::take(&mut self.record);
-        let found = self.read(&mut record);
+        let found = self.read_record(&mut record);
         self.record = record;
         if !found? {
             return Ok(None);
         }
-        // The reader stands behind the record's line feed, and a field may have some of its own.
-        let inside = self.record.as_slice().iter().filter(|byte| **byte == b'\n');
-        let line = self.reader.position().line() - 1 - inside.count() as u64;
+        // The reader is past the record's line feed, and fields may contain further ones.
+        let embedded = self.record.as_slice().iter().filter(|byte| **byte == b'\n');
+        let line = self.reader.position().line() - 1 - embedded.count() as u64;
         if self.record.len() != self.columns.len() {
-            let (found, wanted) = (self.record.len(), self.columns.len());
-            let what = format!("{found} fields where {wanted} are expected");
+            let (found, expected) = (self.record.len(), self.columns.len());
+            let message = format!("{found} fields where {expected} are expected");
             let hint = match self.columns.get(found) {
                 Some(missing) => format!("the row ends before column `{missing}`"),
                 None => "a separator too many, or a quote that is not closed".to_owned(),
             };
-            return Err(Place::line(&self.file, line).error(what, hint));
+            return Err(InputLocation::line(&self.file, line).error(message, hint));
         }
-        Ok(Some(Row {
+        Ok(Some(TableRow {
             file: &self.file,
             line,
             record: &self.record,
         }))
     }
 
-    fn read(&mut self, record: &mut ByteRecord) -> Result<bool, InputError> {
+    fn read_record(&mut self, record: &mut ByteRecord) -> Result<bool, InputError> {
         self.reader.read_byte_record(record).map_err(|error| {
             let line = self.reader.position().line();
-            let place = Place::line(&self.file, line);
-            let told = error.to_string();
+            let location = InputLocation::line(&self.file, line);
+            let message = error.to_string();
             match error.into_kind() {
-                ErrorKind::Io(source) => read_error(place, source),
-                _ => place.error(told, "is this the right file?"),
+                ErrorKind::Io(source) => read_error(location, source),
+                _ => location.error(message, "is this the right file?"),
             }
         })
     }
 }
 
-impl<'t> Row<'t> {
-    /// Where it is.
-    pub fn place(&self) -> Place {
-        Place::line(self.file, self.line)
+impl<'t> TableRow<'t> {
+    pub fn location(&self) -> InputLocation {
+        InputLocation::line(self.file, self.line)
     }
 
-    /// An error in one of its fields.
-    pub fn error(&self, column: &Column, what: String, hint: &str) -> InputError {
-        self.place().column(&column.name).error(what, hint)
+    /// Creates an error about one of the row's fields.
+    pub fn error(&self, column: &TableColumn, message: String, hint: &str) -> InputError {
+        self.location().column(&column.name).error(message, hint)
     }
 
-    /// A field as text, without spaces around it.
-    ///
-    /// # Errors
-    /// If it is not UTF-8.
-    pub fn text(&self, column: &Column) -> Result<&'t str, InputError> {
+    /// Returns a field as trimmed UTF-8 text.
+    pub fn text(&self, column: &TableColumn) -> Result<&'t str, InputError> {
         let bytes = self.record.get(column.index).unwrap_or_default();
         std::str::from_utf8(bytes).map(str::trim).map_err(|_| {
-            let what = "not UTF-8 text".to_owned();
-            self.error(column, what, "write the file as UTF-8")
+            let message = "not UTF-8 text".to_owned();
+            self.error(column, message, "write the file as UTF-8")
         })
     }
 
-    /// A finite number.
-    ///
-    /// # Errors
-    /// If the field is empty or no number.
-    pub fn number(&self, column: &Column) -> Result<f64, InputError> {
+    /// Parses a field as a finite number.
+    pub fn number(&self, column: &TableColumn) -> Result<f64, InputError> {
         let text = self.text(column)?;
         match text.parse::<f64>() {
             Ok(number) if number.is_finite() => Ok(number),
             _ => {
-                let what = format!("`{}` is not a number", clip(text, SHOWN));
-                let what = if text.is_empty() {
+                let message = format!("`{}` is not a number", truncate_text(text, MAX_SHOWN_CHARS));
+                let message = if text.is_empty() {
                     "empty".into()
                 } else {
-                    what
+                    message
                 };
-                Err(self.error(column, what, "a number is needed here"))
+                Err(self.error(column, message, "a number is needed here"))
             }
         }
     }
 
-    /// Seconds, as milliseconds, rounded.
-    ///
-    /// # Errors
-    /// If it is no number, negative, or absurdly large.
-    pub fn seconds(&self, column: &Column) -> Result<u64, InputError> {
+    /// Parses seconds, and rounds them to milliseconds. Rejects negative and implausibly large values.
+    pub fn seconds_as_ms(&self, column: &TableColumn) -> Result<u64, InputError> {
         let seconds = self.number(column)?;
         if seconds < 0.0 {
-            let what = format!("`{}` is negative", self.text(column)?);
-            return Err(self.error(column, what, "seconds, 0 or more; correct or drop the row"));
+            let message = format!("`{}` is negative", self.text(column)?);
+            return Err(self.error(
+                column,
+                message,
+                "seconds, 0 or more; correct or drop the row",
+            ));
         }
-        if seconds > LATEST_S {
-            let what = format!("`{}` seconds are over 30,000 years", self.text(column)?);
-            return Err(self.error(column, what, "is the unit seconds?"));
+        if seconds > MAX_SECONDS {
+            let message = format!("`{}` seconds are over 30,000 years", self.text(column)?);
+            return Err(self.error(column, message, "is the unit seconds?"));
         }
         Ok((seconds * 1000.0).round() as u64)
     }
 
-    /// Seconds as milliseconds; `None` if the field is empty.
-    ///
-    /// # Errors
-    /// As [`seconds`](Self::seconds).
-    pub fn optional_seconds(&self, column: &Column) -> Result<Option<u64>, InputError> {
+    /// Returns `None` if the field is empty.
+    pub fn optional_seconds_as_ms(&self, column: &TableColumn) -> Result<Option<u64>, InputError> {
         match self.text(column)? {
             "" => Ok(None),
-            _ => self.seconds(column).map(Some),
+            _ => self.seconds_as_ms(column).map(Some),
         }
     }
 
-    /// A whole number from 0 to `most`; `8.0` counts as one.
-    ///
-    /// # Errors
-    /// If it is anything else.
-    pub fn count(&self, column: &Column, most: u32) -> Result<u32, InputError> {
+    /// Parses a whole number from 0 to `max`. `8.0` is accepted.
+    pub fn count(&self, column: &TableColumn, max: u32) -> Result<u32, InputError> {
         let number = self.number(column)?;
-        if number < 0.0 || number > f64::from(most) || number.fract() != 0.0 {
-            let what = format!("`{}` is not possible", self.text(column)?);
-            let hint = format!("a whole number from 0 to {most}");
-            return Err(self.error(column, what, &hint));
+        if number < 0.0 || number > f64::from(max) || number.fract() != 0.0 {
+            let message = format!("`{}` is not possible", self.text(column)?);
+            let hint = format!("a whole number from 0 to {max}");
+            return Err(self.error(column, message, &hint));
         }
         Ok(number as u32)
     }
 }
 
-/// Enough of a text to recognise it.
-pub(crate) fn clip(text: &str, most: usize) -> String {
-    match text.char_indices().nth(most) {
+/// Shortens text to `max` characters and an ellipsis.
+pub(crate) fn truncate_text(text: &str, max: usize) -> String {
+    match text.char_indices().nth(max) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }

@@ -1,8 +1,8 @@
-//! Berth's own history: the finished jobs in a file that `berth backup` made, which any operator has or can make.
+//! Loads the finished jobs from a file written by `berth backup`.
 //!
-//! A job is replayed as it was submitted, at the size that it last ran at, and runs for as long as the work that counted
-//! took: its last attempt, and before it those whose checkpoints it went on from. Its end is final. Jobs that never ran
-//! have nothing to replay. The nodes of that cluster are in the file too ([`cluster`]).
+//! A job is replayed as submitted, at the size of its last attempt. Its duration is that of the last attempt plus the
+//! attempts whose checkpoints it resumed from, and it does not restart. Jobs that never ran are skipped. The backup
+//! also contains the nodes ([`cluster`]).
 
 pub mod fidelity;
 
@@ -13,167 +13,164 @@ use std::sync::Arc;
 use berth_policy::learned::placement::measured_speeds;
 use berth_raft_store::read_backup;
 use berth_state::codec;
-use berth_state::teams::Allocated;
+use berth_state::teams::ResourceTotals;
 use berth_state::{FinishedJob, State};
-use berth_types::{JobSpec, Outcome, PastAttempt, QueueChange, RestartSpec, StartRules};
+use berth_types::{FinalOutcome, JobSpec, PastAttempt, QueueChange, RestartSpec, StartRules};
 use berth_world::workload_sim::{
-    Cluster, End, GpuNeed, Guarantees, Overhead, Rigid, Setting, TraceJob, Truth, family,
+    GpuNeed, GuaranteeMode, JobOverhead, JobTruth, RecordedEnd, RecordedRun, SimCluster,
+    SimSettings, TraceJob, job_family,
 };
 
-use super::{Builder, Limits, Loaded, Origin};
-use crate::input::{InputError, Place};
+use super::{ClusterLimits, LoadedTrace, TimeOrigin, TraceBuilder};
+use crate::input::{InputError, InputLocation};
 
-/// Reads the finished jobs of a backup.
-///
-/// # Errors
-/// If the file is damaged or no backup; as any loader otherwise. Lines are rows of the history, from 1.
-pub fn load(path: &Path, limits: &Limits) -> Result<Loaded, InputError> {
+/// Reads the finished jobs of a backup. Line numbers in errors are rows of the history, from 1.
+pub fn load(path: &Path, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let file: Arc<str> = path.display().to_string().into();
-    let (_, _, history) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
-    let mut builder = Builder::new(limits);
-    for (number, (_, _, bytes)) in (1u64..).zip(&history) {
-        let place = Place::line(&file, number);
+    let (_, _, history) = read_backup(path).map_err(|error| invalid_backup(&file, &error))?;
+    let mut builder = TraceBuilder::new(limits);
+    for (row, (_, _, bytes)) in (1u64..).zip(&history) {
+        let location = InputLocation::line(&file, row);
         let finished = codec::decode_finished(bytes).map_err(|error| {
             let hint = "read it with the version of berth-sim that belongs to those masters";
-            place.clone().error(error.to_string(), hint)
+            location.clone().error(error.to_string(), hint)
         })?;
-        match job(&finished) {
-            // Its elements or replicas are rows of their own.
+        match to_trace_job(&finished) {
+            // Array elements and service replicas have their own rows.
             _ if finished.job.spec.array.is_some() || finished.job.service.is_some() => {}
-            Ok(job) => builder.push(place, job)?,
+            Ok(job) => builder.push(location, job)?,
             Err(reason) => builder.skip(reason),
         }
     }
-    Ok(builder.finish(&file, Origin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&file, TimeOrigin::FirstSubmission, Some(0)))
 }
 
-/// The nodes of a backup that were in service, as a cluster.
-///
-/// # Errors
-/// If the file is damaged or no backup, or no node was in service.
-pub fn cluster(path: &Path) -> Result<Cluster, InputError> {
+/// Builds a cluster from the backup's nodes that were in service. Fails if there were none.
+pub fn cluster(path: &Path) -> Result<SimCluster, InputError> {
     let file: Arc<str> = path.display().to_string().into();
-    let (info, state, _) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
-    let state = codec::decode_state(&state).map_err(|error| no_backup(&file, &error))?;
+    let (info, state, _) = read_backup(path).map_err(|error| invalid_backup(&file, &error))?;
+    let state = codec::decode_state(&state).map_err(|error| invalid_backup(&file, &error))?;
     let nodes = state.nodes.values().filter(|node| !node.lost);
-    let nodes: Vec<_> = nodes.map(|node| node.offer().as_ref().clone()).collect();
+    let nodes: Vec<_> = nodes
+        .map(|node| node.registered_spec().as_ref().clone())
+        .collect();
     if nodes.is_empty() {
         let hint = "name a cluster with --cluster";
-        return Err(Place::file(&file).error("no node was in service", hint));
+        return Err(InputLocation::file(&file).error("no node was in service", hint));
     }
-    Ok(Cluster {
+    Ok(SimCluster {
         name: info.cluster,
         nodes,
-        ..Cluster::default()
+        ..SimCluster::default()
     })
 }
 
 /// A backup's state, and its finished jobs.
-fn history(path: &Path) -> Result<(State, Vec<FinishedJob>), InputError> {
+fn read_history(path: &Path) -> Result<(State, Vec<FinishedJob>), InputError> {
     let file: Arc<str> = path.display().to_string().into();
-    let (_, state, history) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
+    let (_, state, history) = read_backup(path).map_err(|error| invalid_backup(&file, &error))?;
     let finished = history
         .iter()
         .map(|(_, _, bytes)| codec::decode_finished(bytes));
     let finished = finished
         .collect::<Result<_, _>>()
-        .map_err(|error| no_backup(&file, &error))?;
-    let state = codec::decode_state(&state).map_err(|error| no_backup(&file, &error))?;
+        .map_err(|error| invalid_backup(&file, &error))?;
+    let state = codec::decode_state(&state).map_err(|error| invalid_backup(&file, &error))?;
     Ok((state, finished))
 }
 
-/// Gives a run of a backup's jobs that cluster's queues, teams and QOS, unless it has its own, and the speeds that were measured there. Returns a note
-/// on jobs that are left out, because their queue's limits no longer allow them.
-///
-/// # Errors
-/// If the file is damaged or no backup.
-pub fn with_its_queues_and_speeds(
+/// Applies the backup's measured speeds, and its queues, teams and QOS unless `config` has its own. Returns a note if
+/// jobs are dropped because their queue's limits no longer allow them.
+pub fn apply_queues_and_speeds(
     path: &Path,
-    setting: &mut Setting,
+    config: &mut SimSettings,
 ) -> Result<Option<String>, InputError> {
-    let (state, finished) = history(path)?;
-    with_speeds(&state, &finished, setting);
-    setting.initial_version = state.initial_version;
-    if !setting.cluster.queues.is_empty() || setting.cluster.site.is_some() {
+    let (state, finished) = read_history(path)?;
+    apply_speeds(&state, &finished, config);
+    config.initial_version = state.initial_version;
+    if !config.cluster.queues.is_empty() || config.cluster.site.is_some() {
         return Ok(None);
     }
-    let mut terms = state.queues.values().flat_map(|queue| &queue.terms);
+    let mut limits = state.queues.values().flat_map(|queue| &queue.limits);
     if state.teams.is_active()
-        || setting.guarantees != Guarantees::Off && terms.any(|terms| terms.need_0_5())
+        || config.guarantees != GuaranteeMode::Off
+            && limits.any(|limits| limits.needs_release_0_5())
     {
-        let mut site = berth_state::query::config(&state);
+        let mut site = berth_state::query::site_config(&state);
         // Finished jobs were within their budgets, and a replay's periods would begin on other days.
         site.teams.values_mut().for_each(|team| team.budget = None);
-        Arc::make_mut(&mut setting.cluster).site = Some(site);
+        Arc::make_mut(&mut config.cluster).site = Some(site);
     }
     let queues = state
         .queues
         .iter()
-        .map(|(name, queue)| (name.to_string(), queue.rules));
-    Arc::make_mut(&mut setting.cluster).queues = queues.collect();
-    for (name, terms) in state
+        .map(|(name, queue)| (name.to_string(), queue.quota));
+    Arc::make_mut(&mut config.cluster).queues = queues.collect();
+    for (name, limits) in state
         .queues
         .iter()
-        .filter_map(|(name, queue)| Some((name, queue.terms.as_deref()?)))
+        .filter_map(|(name, queue)| Some((name, queue.limits.as_deref()?)))
     {
-        // What admission has checked or filled in is in the jobs already.
+        // Admission checks and defaults are already reflected in the jobs.
         let change = QueueChange {
-            share_gpus: Some(terms.share_gpus),
-            user_limit_milligpu: Some(terms.user_limit_milligpu),
-            user_limit_jobs: Some(terms.user_limit_jobs),
+            share_gpus: Some(limits.share_gpus),
+            user_limit_milligpu: Some(limits.user_limit_milligpu),
+            user_limit_jobs: Some(limits.user_limit_jobs),
             fair_share: Some(state.has_fair_share(name)),
-            min_run_ms: Some(terms.min_run_ms).filter(|_| setting.guarantees != Guarantees::Off),
-            max_delay_ms: terms
+            min_run_ms: Some(limits.min_run_ms).filter(|_| config.guarantees != GuaranteeMode::Off),
+            max_delay_ms: limits
                 .max_delay_ms
-                .filter(|_| setting.guarantees != Guarantees::Off),
+                .filter(|_| config.guarantees != GuaranteeMode::Off),
             ..QueueChange::default()
         };
-        setting.queue_settings.insert(name.to_string(), change);
+        config.queue_settings.insert(name.to_string(), change);
     }
-    let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
+    let jobs = &mut Arc::make_mut(&mut config.trace).jobs;
     let before = jobs.len();
     jobs.retain(|job| {
         let queue = state.queues.get(state.queue_name(&job.spec));
-        let of_user = state
-            .terms_of(&job.spec)
-            .map(|(_, terms)| terms.user_limit_milligpu)
+        let user_limit = state
+            .limits_for(&job.spec)
+            .map(|(_, limits)| limits.user_limit_milligpu)
             .filter(|limit| *limit > 0);
         let mut limits = queue
-            .map(|queue| queue.rules.limit_milligpu)
+            .map(|queue| queue.quota.limit_milligpu)
             .into_iter()
-            .chain(of_user);
+            .chain(user_limit);
         limits.all(|limit| job.spec.min_milligpu() <= limit)
             && is_within_team_limits(&state, &job.spec)
     });
-    let left_out = before - jobs.len();
-    Ok((left_out > 0)
-        .then(|| format!("jobs left out: {left_out}, larger than their queue's current limits")))
+    let skipped = before - jobs.len();
+    Ok((skipped > 0)
+        .then(|| format!("jobs left out: {skipped}, larger than their queue's current limits")))
 }
 
-/// By the team's name, since its number may belong to another team by now.
+/// Looks the team up by name, because its id may have been reused.
 fn is_within_team_limits(state: &State, spec: &JobSpec) -> bool {
     !state.teams.is_active() || {
         let (mut spec, ids) = (spec.clone(), &state.teams.tree.ids);
-        let team = ids.get(spec.booked(|booking| &booking.account)).copied();
-        Arc::make_mut(spec.clearance.get_or_insert_default()).team = team.unwrap_or_default();
+        let team = ids
+            .get(spec.accounting_field(|accounting| &accounting.account))
+            .copied();
+        Arc::make_mut(spec.authorization.get_or_insert_default()).team = team.unwrap_or_default();
         state
-            .lone_excess(&spec, &Allocated::least(state, &spec))
+            .standalone_excess(&spec, &ResourceTotals::minimum(state, &spec))
             .is_none()
     }
 }
 
-/// Where the run has several of the backup's GPU models, a job's recorded duration holds for the model that it ran on.
-fn with_speeds(state: &State, finished: &[FinishedJob], setting: &mut Setting) {
-    let gpus = setting.cluster.all_nodes().flat_map(|node| &node.gpus);
+/// If the cluster has several GPU models, scales each job's recorded duration by the speed of the model that it ran on.
+fn apply_speeds(state: &State, finished: &[FinishedJob], config: &mut SimSettings) {
+    let gpus = config.cluster.all_nodes().flat_map(|node| &node.gpus);
     let models = std::collections::BTreeSet::from_iter(gpus.map(|gpu| &gpu.model));
-    if models.len() < 2 || !setting.cluster.gpu_models.is_empty() {
+    if models.len() < 2 || !config.cluster.gpu_models.is_empty() {
         return;
     }
-    let (measured, by_family) = (measured_speeds(state), &mut setting.speeds.by_family);
+    let (measured, by_family) = (measured_speeds(state), &mut config.speeds.by_family);
     let mut recorded_on = BTreeMap::new();
     for job in finished.iter().map(|finished| &finished.job) {
         let speeds = by_family
-            .entry(family(&job.spec).to_owned())
+            .entry(job_family(&job.spec).to_owned())
             .or_insert_with(|| {
                 let measured = measured(job);
                 models
@@ -183,12 +180,12 @@ fn with_speeds(state: &State, finished: &[FinishedJob], setting: &mut Setting) {
                     })
                     .collect()
             });
-        let held = job
+        let allocated = job
             .past
             .last()
             .into_iter()
             .flat_map(|attempt| &attempt.gpus);
-        let held = held.filter_map(|(node, gpu)| {
+        let gpu_speeds = allocated.filter_map(|(node, gpu)| {
             speeds.get(
                 &state
                     .nodes
@@ -200,124 +197,125 @@ fn with_speeds(state: &State, finished: &[FinishedJob], setting: &mut Setting) {
             )
         });
         recorded_on.extend(
-            held.copied()
+            gpu_speeds
+                .copied()
                 .reduce(f64::min)
                 .map(|speed| (job.id.0.to_string(), speed)),
         );
     }
-    for job in &mut Arc::make_mut(&mut setting.trace).jobs {
-        if let Truth::Rigid(rigid) = &mut job.truth {
+    for job in &mut Arc::make_mut(&mut config.trace).jobs {
+        if let JobTruth::Rigid(rigid) = &mut job.truth {
             rigid.run_ms = (rigid.run_ms as f64 * recorded_on.get(&job.key).unwrap_or(&1.0)) as u64;
             let speeds = by_family
-                .get(family(&job.spec))
+                .get(job_family(&job.spec))
                 .into_iter()
                 .flat_map(BTreeMap::values);
             let longest_ms = rigid.run_ms as f64 / speeds.copied().fold(1.0, f64::min);
             let spec = Arc::make_mut(&mut job.spec);
-            spec.time_limit_ms = lenient(spec.time_limit_ms, longest_ms as u64);
+            spec.time_limit_ms = relaxed_limit(spec.time_limit_ms, longest_ms as u64);
         }
     }
 }
 
-/// A time limit that guides backfill as it did, and cuts no replayed job short, which would count as an early completion.
-fn lenient(limit_ms: u64, run_ms: u64) -> u64 {
+/// Keeps a time limit for backfill, but raises it so that it cannot end a replayed job, which would count as an early
+/// completion.
+fn relaxed_limit(limit_ms: u64, run_ms: u64) -> u64 {
     match limit_ms {
         0 => 0,
         _ => limit_ms.max(run_ms.saturating_add(run_ms / 4)),
     }
 }
 
-/// Lets a backup's jobs save and use their GPUs as they were seen to. Answers with its state.
-///
-/// # Errors
-/// If the file is damaged or no backup.
-pub fn as_it_was(path: &Path, setting: &mut Setting) -> Result<State, InputError> {
-    let (state, finished) = history(path)?;
-    let saves = std::mem::replace(&mut setting.overheads.usual, Overhead::NEVER_SAVES);
+/// Gives each job family its observed checkpointing and GPU utilisation. Returns the backup's state.
+pub fn apply_observed_behaviour(
+    path: &Path,
+    config: &mut SimSettings,
+) -> Result<State, InputError> {
+    let (state, finished) = read_history(path)?;
+    let checkpointing =
+        std::mem::replace(&mut config.overheads.default, JobOverhead::NO_CHECKPOINTS);
     for job in finished.iter().map(|finished| &finished.job) {
         if !job.checkpoints.is_empty() {
-            setting
+            config
                 .overheads
                 .by_family
-                .insert(family(&job.spec).to_owned(), saves);
+                .insert(job_family(&job.spec).to_owned(), checkpointing);
         }
-        let used = job
+        let usage = job
             .past
             .iter()
             .rev()
             .filter_map(|past| past.usage.as_deref());
-        let mut needs = used
-            .filter(|used| used.gpu_mem_total_bytes > 0)
-            .filter_map(|used| {
-                let memory = used.gpu_mem_peak_bytes as f64 / used.gpu_mem_total_bytes as f64;
+        let mut needs = usage
+            .filter(|usage| usage.gpu_mem_total_bytes > 0)
+            .filter_map(|usage| {
+                let memory = usage.gpu_mem_peak_bytes as f64 / usage.gpu_mem_total_bytes as f64;
                 Some(GpuNeed {
-                    utilisation: used.utilisation()?,
+                    utilisation: usage.utilisation()?,
                     memory,
                 })
             });
-        setting.gpu_needs.0.extend(
+        config.gpu_needs.0.extend(
             needs
                 .next()
-                .map(|need| (family(&job.spec).to_owned(), need)),
+                .map(|need| (job_family(&job.spec).to_owned(), need)),
         );
     }
     Ok(state)
 }
 
-/// The state in a backup.
-///
-/// # Errors
-/// If the file is damaged or no backup.
-pub fn state(path: &Path) -> Result<State, InputError> {
+pub fn read_state(path: &Path) -> Result<State, InputError> {
     let file: Arc<str> = path.display().to_string().into();
-    let (_, state, _) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
-    codec::decode_state(&state).map_err(|error| no_backup(&file, &error))
+    let (_, state, _) = read_backup(path).map_err(|error| invalid_backup(&file, &error))?;
+    codec::decode_state(&state).map_err(|error| invalid_backup(&file, &error))
 }
 
-fn no_backup(file: &Arc<str>, error: &dyn std::error::Error) -> InputError {
+fn invalid_backup(file: &Arc<str>, error: &dyn std::error::Error) -> InputError {
     let hint = "a file that `berth backup` made";
-    Place::file(file).error(error.to_string(), hint)
+    InputLocation::file(file).error(error.to_string(), hint)
 }
 
-/// The last of these attempts, and those whose work it went on with.
-pub fn that_count(past: &[PastAttempt]) -> impl Iterator<Item = &PastAttempt> {
-    let anew = past
+/// The last attempt, and the earlier ones whose work it resumed.
+pub fn contributing_attempts(past: &[PastAttempt]) -> impl Iterator<Item = &PastAttempt> {
+    let fresh_start = past
         .iter()
         .rposition(|attempt| attempt.resumed_step.is_none());
-    past[anew.unwrap_or(0)..].iter()
+    past[fresh_start.unwrap_or(0)..].iter()
 }
 
-/// The job of a record, or why there is nothing to replay.
-fn job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
+/// Converts a finished job, or returns the reason to skip it.
+fn to_trace_job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
     let record = &finished.job;
     let Some(last) = record.past.last() else {
         return Err("it never ran");
     };
     let ran_ms = |attempt: &PastAttempt| attempt.ended_ms.saturating_sub(attempt.started_ms);
-    let run_ms = that_count(&record.past).map(ran_ms).sum();
+    let run_ms = contributing_attempts(&record.past).map(ran_ms).sum();
     let starts = &record.spec.starts;
     let has_waited =
         !starts.after.is_empty() || starts.held || starts.one_at_a_time || starts.begin_ms > 0;
     let end = match finished.outcome {
-        Outcome::Completed => End::Completed,
-        Outcome::Cancelled => End::Cancelled,
-        Outcome::Rejected => return Err("it was rejected"),
-        Outcome::Failed { .. } | Outcome::TimedOut | Outcome::NodeLost => End::Failed,
+        FinalOutcome::Completed => RecordedEnd::Completed,
+        FinalOutcome::Cancelled => RecordedEnd::Cancelled,
+        FinalOutcome::Rejected => return Err("it was rejected"),
+        FinalOutcome::Failed { .. } | FinalOutcome::TimedOut | FinalOutcome::NodeLost => {
+            RecordedEnd::Failed
+        }
     };
     Ok(TraceJob {
         key: record.id.0.to_string(),
-        // What it has waited for is not replayed, and was no wait for room.
+        // Dependencies, holds and start times are not replayed, and waiting for them was not queue time.
         submit_ms: record
             .first_started_ms
             .filter(|_| has_waited)
             .unwrap_or(record.submitted_ms),
-        spec: Arc::new(as_it_ran(&record.spec, last.nodes.len(), run_ms)),
-        truth: Truth::Rigid(Rigid { run_ms, end }),
+        spec: Arc::new(replay_spec(&record.spec, last.nodes.len(), run_ms)),
+        truth: JobTruth::Rigid(RecordedRun { run_ms, end }),
     })
 }
 
-/// The spec with the workers that it ran with, and without what matters to real processes only.
-fn as_it_ran(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
+/// Fixes the spec at the size that the job ran with, and removes what only matters to real processes.
+fn replay_spec(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
     let mut spec = spec.clone();
     if let ([group], Ok(workers @ 1..)) = (spec.groups.as_mut_slice(), u32::try_from(workers)) {
         group.min_workers = workers;
@@ -331,7 +329,7 @@ fn as_it_ran(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
         .for_each(|group| group.needs.pod_selector = 0);
     spec.starts = StartRules::default();
     spec.tasks.signal = None;
-    spec.time_limit_ms = lenient(spec.time_limit_ms, run_ms);
+    spec.time_limit_ms = relaxed_limit(spec.time_limit_ms, run_ms);
     spec.restart = RestartSpec {
         max_restarts: 0,
         ..RestartSpec::default()

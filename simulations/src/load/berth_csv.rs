@@ -5,8 +5,7 @@
 //! 1,0.250,user3,family12,4,903.118,completed,3600
 //! ```
 //!
-//! `gpus` is a whole number or a fraction below 1; `end` is `completed`, `failed` or `cancelled`; `expected_s` is what the
-//! user said, 0 or empty for nothing. Times are in seconds, submissions from any origin and in any order.
+//! `gpus` is a whole number or a fraction below 1; `end` is `completed`, `failed` or `cancelled`; `expected_s` is the user's estimate, 0 or empty for none. Times are in seconds, submissions from any origin and in any order.
 //!
 //! Optional columns, whose cells may be empty: `time_limit_s`; `wait_s`, the recorded wait; and `max_gpus`, the most GPUs that a job can
 //! use. More than `gpus` make it faster, and `run_s` is what it takes on the fewest.
@@ -15,13 +14,13 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use berth_types::{MILLI, Resources};
+use berth_types::{MILLI, WorkerResources};
 use berth_world::workload_sim::generate::GeneratedJob;
-use berth_world::workload_sim::{End, Rigid};
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
 use super::helios::MAX_GPUS;
-use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};
-use crate::input::{Column, Dialect, InputError, Row, Source, Table};
+use super::{ClusterLimits, LoadedTrace, LoggedTimes, RecordedJob, TimeOrigin, TraceBuilder};
+use crate::input::{InputError, InputSource, TableColumn, TableDialect, TableReader, TableRow};
 
 /// Columns, in order.
 const COLUMNS: [&str; 8] = [
@@ -35,19 +34,14 @@ const COLUMNS: [&str; 8] = [
     "expected_s",
 ];
 
-/// Most GPUs of jobs that can use more than they need.
-const MOST: &str = "max_gpus";
+const MAX_GPUS_COLUMN: &str = "max_gpus";
 
-/// Rows between two calls of whoever watches.
-const WATCH_EVERY: u64 = 4_096;
+/// Rows between progress callbacks.
+const PROGRESS_EVERY: u64 = 4_096;
 
-/// Reads the table.
-///
-/// # Errors
-/// With file, line and column, for anything that is not as described above.
-pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
+pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
-    let mut table = Table::open(source, Dialect::CSV)?;
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
     let mut columns = Vec::new();
     for name in COLUMNS {
         columns.push(table.column(name)?);
@@ -55,132 +49,127 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
     let [id, submit, user, family, gpus, run, end, expected] = columns.as_slice() else {
         unreachable!("one for each name")
     };
-    let [most, time_limit, wait] =
-        [MOST, "time_limit_s", "wait_s"].map(|name| table.optional_column(name));
+    let [max_column, time_limit, wait] =
+        [MAX_GPUS_COLUMN, "time_limit_s", "wait_s"].map(|name| table.optional_column(name));
     let mut elastic: HashMap<String, u32> = HashMap::new();
-    let mut builder = Builder::new(limits).columns("job_id", "gpus");
+    let mut builder = TraceBuilder::new(limits).columns("job_id", "gpus");
     while let Some(row) = table.next_row()? {
         let end = match row.text(end)? {
-            "completed" => End::Completed,
-            "failed" => End::Failed,
-            "cancelled" => End::Cancelled,
+            "completed" => RecordedEnd::Completed,
+            "failed" => RecordedEnd::Failed,
+            "cancelled" => RecordedEnd::Cancelled,
             other => {
-                let what = format!("`{other}` is not a final job state");
-                return Err(row.error(end, what, "completed, failed or cancelled"));
+                let message = format!("`{other}` is not a final job state");
+                return Err(row.error(end, message, "completed, failed or cancelled"));
             }
         };
-        let mut workers = workers(&row, gpus, limits)?;
-        if let Some(most) = most_gpus(&row, gpus, most.as_ref())? {
-            // Its size changes by a GPU at a time.
+        let mut workers = parse_workers(&row, gpus, limits)?;
+        if let Some(max) = parse_max_gpus(&row, gpus, max_column.as_ref())? {
+            // An elastic job resizes one GPU at a time.
             workers = (row.count(gpus, MAX_GPUS)?, whole_gpu());
-            elastic.insert(row.text(id)?.to_owned(), most);
+            elastic.insert(row.text(id)?.to_owned(), max);
         }
-        let optional_ms = |column: Option<&Column>| {
-            column.map_or(Ok(None), |column| row.optional_seconds(column))
+        let optional_ms = |column: Option<&TableColumn>| {
+            column.map_or(Ok(None), |column| row.optional_seconds_as_ms(column))
         };
-        let job = Recorded {
+        let job = RecordedJob {
             key: row.text(id)?.to_owned(),
-            submit_ms: row.seconds(submit)?,
+            submit_ms: row.seconds_as_ms(submit)?,
             family: row.text(family)?.to_owned(),
             user: row.text(user)?.to_owned(),
             queue: "default".into(),
             workers,
-            booking: None,
+            accounting: None,
             virtual_cluster: false,
             times: LoggedTimes {
                 expected_ms: optional_ms(Some(expected))?.unwrap_or(0),
                 time_limit_ms: optional_ms(time_limit.as_ref())?.unwrap_or(0),
                 wait_ms: optional_ms(wait.as_ref())?,
             },
-            truth: Rigid {
-                run_ms: row.seconds(run)?,
+            truth: RecordedRun {
+                run_ms: row.seconds_as_ms(run)?,
                 end,
             },
         };
-        builder.push_recorded(row.place(), job)?;
+        builder.push_recorded(row.location(), job)?;
     }
-    let mut loaded = builder.finish(&name, Origin::Kept, None);
+    let mut loaded = builder.finish(&name, TimeOrigin::Kept, None);
     for job in &mut loaded.trace.jobs {
-        if let Some(most) = elastic.get(&job.key) {
+        if let Some(max) = elastic.get(&job.key) {
             let groups = &mut Arc::make_mut(&mut job.spec).groups;
-            groups
-                .iter_mut()
-                .for_each(|group| group.max_workers = *most);
+            groups.iter_mut().for_each(|group| group.max_workers = *max);
         }
     }
     Ok(loaded)
 }
 
-/// Most GPUs of a job that can use more than it needs.
-fn most_gpus(
-    row: &Row<'_>,
-    gpus: &Column,
-    most: Option<&Column>,
+/// Returns `None` unless the job is elastic.
+fn parse_max_gpus(
+    row: &TableRow<'_>,
+    gpus: &TableColumn,
+    max_column: Option<&TableColumn>,
 ) -> Result<Option<u32>, InputError> {
-    let Some(column) = most else {
+    let Some(column) = max_column else {
         return Ok(None);
     };
     if row.text(column)?.is_empty() {
         return Ok(None);
     }
-    let (least, most) = (row.number(gpus)?, row.number(column)?);
-    if most == least {
+    let (min, max) = (row.number(gpus)?, row.number(column)?);
+    if max == min {
         return Ok(None);
     }
-    if least < 1.0 || most < least {
-        let what = format!("`{}` where it needs {}", row.text(column)?, row.text(gpus)?);
-        return Err(row.error(column, what, "as many as `gpus`, or more whole ones"));
+    if min < 1.0 || max < min {
+        let message = format!("`{}` where it needs {}", row.text(column)?, row.text(gpus)?);
+        return Err(row.error(column, message, "as many as `gpus`, or more whole ones"));
     }
     row.count(column, MAX_GPUS).map(Some)
 }
 
-fn whole_gpu() -> Resources {
-    Resources {
+fn whole_gpu() -> WorkerResources {
+    WorkerResources {
         milligpu: MILLI,
-        ..Resources::default()
+        ..WorkerResources::default()
     }
 }
 
-fn workers(
-    row: &Row<'_>,
-    column: &Column,
-    limits: &Limits,
-) -> Result<(u32, Resources), InputError> {
+fn parse_workers(
+    row: &TableRow<'_>,
+    column: &TableColumn,
+    limits: &ClusterLimits,
+) -> Result<(u32, WorkerResources), InputError> {
     let gpus = row.number(column)?;
     let milligpu = (gpus * f64::from(MILLI)).round();
     if gpus > 0.0 && gpus < 1.0 && milligpu >= 1.0 {
-        let resources = Resources {
+        let resources = WorkerResources {
             milligpu: milligpu as u32,
-            ..Resources::default()
+            ..WorkerResources::default()
         };
         return Ok((1, resources));
     }
     Ok(limits.workers(row.count(column, MAX_GPUS)?))
 }
 
-/// Writes made-up jobs as such a table, with the last column if some job can use more GPUs than it needs, and tells
-/// now and then how many there are.
-///
-/// # Errors
-/// If it cannot be written.
+/// Writes generated jobs, with a `max_gpus` column if any is elastic. Periodically passes the number of rows written to
+/// `on_progress`.
 pub fn write(
     jobs: &[GeneratedJob],
     out: &mut dyn Write,
-    watch: &mut dyn FnMut(u64),
+    on_progress: &mut dyn FnMut(u64),
 ) -> io::Result<()> {
-    let is_elastic = |job: &GeneratedJob| job.most_milligpu > job.milligpu;
-    let has_most = jobs.iter().any(is_elastic);
-    let last = if has_most {
-        format!(",{MOST}")
+    let is_elastic = |job: &GeneratedJob| job.max_milligpu > job.milligpu;
+    let has_elastic = jobs.iter().any(is_elastic);
+    let extra_column = if has_elastic {
+        format!(",{MAX_GPUS_COLUMN}")
     } else {
         String::new()
     };
-    writeln!(out, "{}{last}", COLUMNS.join(","))?;
+    writeln!(out, "{}{extra_column}", COLUMNS.join(","))?;
     for (number, job) in (1u64..).zip(jobs) {
         let end = match job.end {
-            End::Completed => "completed",
-            End::Failed => "failed",
-            End::Cancelled => "cancelled",
+            RecordedEnd::Completed => "completed",
+            RecordedEnd::Failed => "failed",
+            RecordedEnd::Cancelled => "cancelled",
         };
         write!(
             out,
@@ -192,27 +181,27 @@ pub fn write(
             Thousandths(job.run_ms),
             job.expected_ms / 1_000,
         )?;
-        if has_most {
-            write!(out, ",{}", Thousandths(job.most_milligpu.into()))?;
+        if has_elastic {
+            write!(out, ",{}", Thousandths(job.max_milligpu.into()))?;
         }
         writeln!(out)?;
-        if number.is_multiple_of(WATCH_EVERY) {
-            watch(number);
+        if number.is_multiple_of(PROGRESS_EVERY) {
+            on_progress(number);
         }
     }
     Ok(())
 }
 
-/// A number of thousandths, without trailing zeros.
+/// Displays thousandths as a decimal number without trailing zeros.
 struct Thousandths(u64);
 
 impl std::fmt::Display for Thousandths {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (whole, part) = (self.0 / 1_000, self.0 % 1_000);
-        if part == 0 {
+        let (whole, fraction) = (self.0 / 1_000, self.0 % 1_000);
+        if fraction == 0 {
             return write!(f, "{whole}");
         }
-        let part = format!("{part:03}");
-        write!(f, "{whole}.{}", part.trim_end_matches('0'))
+        let fraction = format!("{fraction:03}");
+        write!(f, "{whole}.{}", fraction.trim_end_matches('0'))
     }
 }

@@ -1,31 +1,30 @@
-//! Collects jobs into a trace and checks what holds for a job of any format.
+//! Collects jobs into a trace, with the validation that all formats share.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use berth_types::{GroupSpec, JobSpec, Resources, RestartSpec};
-use berth_world::workload_sim::{Rigid, Trace, TraceJob, Truth};
+use berth_types::{GroupSpec, JobSpec, RestartSpec, WorkerResources};
+use berth_world::workload_sim::{JobTruth, RecordedRun, TraceJob, WorkloadTrace};
 
-use super::Limits;
-use crate::input::{InputError, Place};
+use super::ClusterLimits;
+use crate::input::{InputError, InputLocation};
 
-/// A workload with what was noticed on the way.
+/// A trace, with diagnostics from loading it.
 #[derive(Debug)]
-pub struct Loaded {
-    /// The jobs.
-    pub trace: Trace,
+pub struct LoadedTrace {
+    pub trace: WorkloadTrace,
     /// The trace's time 0 in seconds since 1970, if the source has a calendar.
     pub began_s: Option<i64>,
-    /// Jobs left out because they are larger than the cluster.
+    /// Number of jobs skipped because they are larger than the cluster.
     pub oversized: u64,
-    /// Rows left out because they are no job that could be replayed, by reason.
+    /// Number of rows skipped because they cannot be replayed, by reason.
     pub skipped: Vec<(&'static str, u64)>,
-    /// Rows that could not be read, where that costs the row and not the file.
+    /// Unreadable rows that a lenient loader skipped.
     pub bad_rows: BadRows,
-    /// What else whoever reads the figures has to know.
+    /// Other caveats that affect how the results should be read.
     pub remarks: Vec<String>,
-    /// What is known beforehand of what jobs ask for, one entry per job of the distribution; empty if nothing is.
+    /// The known distribution of requests, one entry per job; empty if the format has none.
     pub typical: Vec<Arc<JobSpec>>,
     /// The recorded waits, by job key.
     pub waits_ms: HashMap<String, u64>,
@@ -34,40 +33,37 @@ pub struct Loaded {
 /// Rows that could not be read.
 #[derive(Debug, Default)]
 pub struct BadRows {
-    /// How many.
     pub count: u64,
-    /// What is wrong with the first few.
+    /// The errors of the first few rows.
     pub first: Vec<InputError>,
 }
 
-/// So many rows that cannot be read are told in full.
-const TOLD: usize = 3;
-/// After so many rows of which not one is a job, the rest is not looked at.
-const HOPELESS: u64 = 10_000;
+/// Number of bad rows whose errors are reported in full.
+const MAX_REPORTED_ROWS: usize = 3;
+/// Loading stops after this many bad rows if no job has been read.
+const GIVE_UP_ROWS: u64 = 10_000;
 
-/// What a recorded job of a fixed size asks for and does.
+/// A fixed-size job as a log records it.
 #[derive(Clone, Debug)]
-pub struct Recorded {
-    /// Its name in the source.
+pub struct RecordedJob {
+    /// The job's id in the source.
     pub key: String,
-    /// When it was submitted, in milliseconds from wherever the source counts.
+    /// Submission time on the source's clock.
     pub submit_ms: u64,
-    /// What it is called again and again, if the source tells; its key otherwise.
+    /// The name shared by recurring runs of the job. If it is empty, the key is used.
     pub family: String,
-    /// Who submitted.
     pub user: String,
     /// Queue, partition or virtual cluster.
     pub queue: String,
-    /// Its account and QOS, if the source tells.
-    pub booking: Option<Arc<berth_types::Booking>>,
-    /// Its workers: how many, and what each needs.
-    pub workers: (u32, Resources),
-    /// Whether its queue is a virtual cluster, which has nodes of its own.
+    /// Account and QOS, if the source has them.
+    pub accounting: Option<Arc<berth_types::JobAccounting>>,
+    /// The number of workers, and the resources of each.
+    pub workers: (u32, WorkerResources),
+    /// True if the queue is a virtual cluster with dedicated nodes.
     pub virtual_cluster: bool,
-    /// What its user stated, and how long it waited.
     pub times: LoggedTimes,
-    /// What it does.
-    pub truth: Rigid,
+    /// The recorded duration and outcome.
+    pub truth: RecordedRun,
 }
 
 /// The times that only some logs have.
@@ -77,33 +73,31 @@ pub struct LoggedTimes {
     pub expected_ms: u64,
     /// 0 if there is none.
     pub time_limit_ms: u64,
-    /// From submission to start, under the site's own scheduler.
+    /// Time from submission to start under the site's own scheduler.
     pub wait_ms: Option<u64>,
 }
 
 /// The label that names a node's virtual cluster.
-const VIRTUAL_CLUSTER: &str = "vc";
+const VIRTUAL_CLUSTER_LABEL: &str = "vc";
 
-/// Where the source's clock is put.
+/// The point in time that becomes the trace's time 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// Its 0 is the trace's.
+pub enum TimeOrigin {
+    /// The source's own time 0.
     Kept,
-    /// Its first submission is the trace's 0.
     FirstSubmission,
 }
 
-/// Collects jobs.
 #[derive(Debug)]
-pub struct Builder<'l> {
-    limits: &'l Limits,
-    /// Where each job was, and when it was submitted.
-    known: HashMap<String, (u64, u64)>,
+pub struct TraceBuilder<'l> {
+    limits: &'l ClusterLimits,
+    /// The line and submission time of each job key.
+    seen: HashMap<String, (u64, u64)>,
     jobs: Vec<TraceJob>,
     waits_ms: HashMap<String, u64>,
-    is_forgiving: bool,
+    is_lenient: bool,
     /// Further submissions of jobs that were submitted more than once.
-    again: HashMap<String, BTreeSet<u64>>,
+    resubmissions: HashMap<String, BTreeSet<u64>>,
     bad_rows: BadRows,
     oversized: u64,
     skipped: Vec<(&'static str, u64)>,
@@ -111,16 +105,15 @@ pub struct Builder<'l> {
     columns: (&'static str, &'static str),
 }
 
-impl<'l> Builder<'l> {
-    /// Nothing yet.
-    pub fn new(limits: &'l Limits) -> Self {
+impl<'l> TraceBuilder<'l> {
+    pub fn new(limits: &'l ClusterLimits) -> Self {
         Self {
             limits,
-            known: HashMap::new(),
+            seen: HashMap::new(),
             jobs: Vec::new(),
             waits_ms: HashMap::new(),
-            is_forgiving: false,
-            again: HashMap::new(),
+            is_lenient: false,
+            resubmissions: HashMap::new(),
             bad_rows: BadRows::default(),
             oversized: 0,
             skipped: Vec::new(),
@@ -134,29 +127,26 @@ impl<'l> Builder<'l> {
         self
     }
 
-    /// For sources that sites write and people put together: a job that Berth would refuse costs its row, one that was
-    /// submitted again is another one, and a row that was there before is left out.
-    pub fn forgiving(mut self) -> Self {
-        self.is_forgiving = true;
+    /// Tolerates flaws in logs that sites write and concatenate: an invalid job counts as a bad row, a resubmitted job
+    /// becomes a new job, and a duplicate row is skipped.
+    pub fn lenient(mut self) -> Self {
+        self.is_lenient = true;
         self
     }
 
-    /// Notes a row that cannot be read.
-    ///
-    /// # Errors
-    /// If there were many of them and not one job.
-    pub fn bad_row(&mut self, error: InputError) -> Result<(), InputError> {
+    /// Records an unreadable row. Fails if there are many of them and no job yet.
+    pub fn record_bad_row(&mut self, error: InputError) -> Result<(), InputError> {
         self.bad_rows.count += 1;
-        if self.bad_rows.first.len() < TOLD {
+        if self.bad_rows.first.len() < MAX_REPORTED_ROWS {
             self.bad_rows.first.push(error);
         }
-        match self.bad_rows.count >= HOPELESS && self.jobs.is_empty() {
+        match self.bad_rows.count >= GIVE_UP_ROWS && self.jobs.is_empty() {
             true => self.check_bad_rows(),
             false => Ok(()),
         }
     }
 
-    /// Refuses a source of which most cannot be read, for what is wrong with the first such row.
+    /// Fails with the first bad row's error if most rows are unreadable.
     fn check_bad_rows(&mut self) -> Result<(), InputError> {
         let (bad, good) = (self.bad_rows.count, self.jobs.len() as u64 + self.oversized);
         if bad <= good {
@@ -164,31 +154,44 @@ impl<'l> Builder<'l> {
         }
         let mut first = std::mem::take(&mut self.bad_rows.first).into_iter();
         match first.next() {
-            Some(InputError::Content { place, what, hint }) if bad > 1 => {
-                let (more, all) = (bad - 1, bad + good);
-                let what = format!("{what}, and {more} more of {all} jobs cannot be read either");
-                Err(InputError::Content { place, what, hint })
+            Some(InputError::Content {
+                location,
+                message,
+                hint,
+            }) if bad > 1 => {
+                let (more, total) = (bad - 1, bad + good);
+                let message =
+                    format!("{message}, and {more} more of {total} jobs cannot be read either");
+                Err(InputError::Content {
+                    location,
+                    message,
+                    hint,
+                })
             }
             first => first.map_or(Ok(()), Err),
         }
     }
 
-    /// Adds a recorded job of a fixed size. Where nodes are labelled with their virtual clusters, a job stays on those of
-    /// its own, and is left out if there are none.
+    /// Adds a fixed-size job. If nodes are labelled with virtual clusters, the job is confined to its own, and skipped
+    /// if that has no nodes.
     ///
     /// # Errors
-    /// As [`push`](Self::push).
-    pub fn push_recorded(&mut self, place: Place, job: Recorded) -> Result<(), InputError> {
+    /// See [`push`](Self::push).
+    pub fn push_recorded(
+        &mut self,
+        location: InputLocation,
+        job: RecordedJob,
+    ) -> Result<(), InputError> {
         let (count, resources) = job.workers;
         let mut node_labels = BTreeMap::new();
         if job.virtual_cluster
-            && let Some(known) = self.limits.values_of(VIRTUAL_CLUSTER)
+            && let Some(clusters) = self.limits.label_values(VIRTUAL_CLUSTER_LABEL)
         {
-            if !known.contains(&job.queue) {
+            if !clusters.contains(&job.queue) {
                 self.skip("the cluster has no nodes of its virtual cluster");
                 return Ok(());
             }
-            node_labels.insert(VIRTUAL_CLUSTER.to_owned(), job.queue.clone());
+            node_labels.insert(VIRTUAL_CLUSTER_LABEL.to_owned(), job.queue.clone());
         }
         let group = GroupSpec {
             name: "worker".into(),
@@ -208,7 +211,7 @@ impl<'l> Builder<'l> {
             name,
             user: job.user,
             queue: job.queue,
-            booking: job.booking,
+            accounting: job.accounting,
             groups: vec![group],
             expected_ms: job.times.expected_ms,
             // Jobs outlast their limit by a grace period, and a replay must not cut them short.
@@ -216,7 +219,7 @@ impl<'l> Builder<'l> {
                 0 => 0,
                 limit_ms => limit_ms.max(job.truth.run_ms),
             },
-            // What was recorded is one run with its end, so a failure is final.
+            // The log has a single run with its outcome, so a failure is final.
             restart: RestartSpec {
                 max_restarts: 0,
                 ..RestartSpec::default()
@@ -225,12 +228,12 @@ impl<'l> Builder<'l> {
         };
         let index = self.jobs.len();
         self.push(
-            place,
+            location,
             TraceJob {
                 key: job.key,
                 submit_ms: job.submit_ms,
                 spec: Arc::new(spec),
-                truth: Truth::Rigid(job.truth),
+                truth: JobTruth::Rigid(job.truth),
             },
         )?;
         let key = self.jobs.get(index).map(|added| &added.key);
@@ -245,34 +248,34 @@ impl<'l> Builder<'l> {
     /// Adds a job.
     ///
     /// # Errors
-    /// If its key is there already, Berth would refuse its spec, or it can never run on the cluster and such jobs are
-    /// not to be left out.
-    pub fn push(&mut self, place: Place, mut job: TraceJob) -> Result<(), InputError> {
-        if let Some(fault) = job.spec.faults().first() {
-            let what = format!("job `{}`: {}: {}", job.key, fault.field, fault.what);
-            let error = place.error(what, fault.hint.clone());
-            return match self.is_forgiving {
-                true => self.bad_row(error),
+    /// Fails if the key is a duplicate, the spec is invalid, or the job can never fit and oversized jobs are not being
+    /// skipped.
+    pub fn push(&mut self, location: InputLocation, mut job: TraceJob) -> Result<(), InputError> {
+        if let Some(problem) = job.spec.validate().first() {
+            let message = format!("job `{}`: {}: {}", job.key, problem.field, problem.problem);
+            let error = location.error(message, problem.hint.clone());
+            return match self.is_lenient {
+                true => self.record_bad_row(error),
                 false => Err(error),
             };
         }
-        if self.is_forgiving && !self.tell_apart(&mut job) {
+        if self.is_lenient && !self.disambiguate(&mut job) {
             self.skip("a job that was there before");
             return Ok(());
         }
-        match self.known.entry(job.key.clone()) {
+        match self.seen.entry(job.key.clone()) {
             Entry::Occupied(first) => {
-                let what = format!("job `{}` was on line {} already", job.key, first.get().0);
+                let message = format!("job `{}` was on line {} already", job.key, first.get().0);
                 let hint = "each job has its own id; drop or rename one";
-                return Err(in_column(place, self.columns.0).error(what, hint));
+                return Err(in_column(location, self.columns.0).error(message, hint));
             }
-            Entry::Vacant(free) => free.insert((place.line, job.submit_ms)),
+            Entry::Vacant(vacant) => vacant.insert((location.line, job.submit_ms)),
         };
-        if let Some(why) = self.limits.never_fits(&job.spec) {
+        if let Some(reason) = self.limits.never_fits(&job.spec) {
             if !self.limits.skip_oversized {
-                let what = format!("job `{}` is larger than the cluster: {why}", job.key);
+                let message = format!("job `{}` is larger than the cluster: {reason}", job.key);
                 let hint = "choose a larger cluster, or leave such jobs out with --skip-oversized";
-                return Err(in_column(place, self.columns.1).error(what, hint));
+                return Err(in_column(location, self.columns.1).error(message, hint));
             }
             self.oversized += 1;
             return Ok(());
@@ -281,54 +284,55 @@ impl<'l> Builder<'l> {
         Ok(())
     }
 
-    /// Gives a job that was submitted again another key, as `7#2`; false if it is the same submission.
-    fn tell_apart(&mut self, job: &mut TraceJob) -> bool {
-        let Some((_, submit_ms)) = self.known.get(&job.key) else {
+    /// Gives a resubmitted job a new key, such as `7#2`. Returns false for a duplicate of an earlier submission.
+    fn disambiguate(&mut self, job: &mut TraceJob) -> bool {
+        let Some((_, submit_ms)) = self.seen.get(&job.key) else {
             return true;
         };
         if *submit_ms == job.submit_ms {
             return false;
         }
-        let again = self.again.entry(job.key.clone()).or_default();
-        let is_new = again.insert(job.submit_ms);
-        job.key = format!("{}#{}", job.key, again.len() + 1);
+        let resubmissions = self.resubmissions.entry(job.key.clone()).or_default();
+        let is_new = resubmissions.insert(job.submit_ms);
+        job.key = format!("{}#{}", job.key, resubmissions.len() + 1);
         is_new
     }
 
-    /// Notes that a row is no job that could be replayed.
+    /// Counts a row that cannot be replayed.
     pub fn skip(&mut self, reason: &'static str) {
-        match self.skipped.iter_mut().find(|(known, _)| *known == reason) {
+        match self
+            .skipped
+            .iter_mut()
+            .find(|(listed, _)| *listed == reason)
+        {
             Some((_, count)) => *count += 1,
             None => self.skipped.push((reason, 1)),
         }
     }
 
-    /// As [`finish`](Self::finish), if most rows could be read.
-    ///
-    /// # Errors
-    /// What is wrong with the first row that cannot be read, if most are such.
-    pub fn finish_forgiving(
+    /// Like [`finish`](Self::finish), but fails with the first bad row's error if most rows were unreadable.
+    pub fn finish_lenient(
         mut self,
         name: &str,
-        origin: Origin,
+        origin: TimeOrigin,
         clock_s: Option<i64>,
-    ) -> Result<Loaded, InputError> {
+    ) -> Result<LoadedTrace, InputError> {
         self.check_bad_rows()?;
         Ok(self.finish(name, origin, clock_s))
     }
 
-    /// The trace, by time of submission. `clock_s` is the source's time 0 in seconds since 1970, if it is known.
-    pub fn finish(mut self, name: &str, origin: Origin, clock_s: Option<i64>) -> Loaded {
+    /// Returns the trace, sorted by submission. `clock_s` is the Unix time of the source's time 0, if known.
+    pub fn finish(mut self, name: &str, origin: TimeOrigin, clock_s: Option<i64>) -> LoadedTrace {
         self.jobs.sort_by_key(|job| job.submit_ms);
         let first_ms = match origin {
-            Origin::Kept => 0,
-            Origin::FirstSubmission => self.jobs.first().map_or(0, |job| job.submit_ms),
+            TimeOrigin::Kept => 0,
+            TimeOrigin::FirstSubmission => self.jobs.first().map_or(0, |job| job.submit_ms),
         };
         for job in &mut self.jobs {
             job.submit_ms -= first_ms;
         }
-        Loaded {
-            trace: Trace {
+        LoadedTrace {
+            trace: WorkloadTrace {
                 name: name.to_owned(),
                 jobs: self.jobs,
             },
@@ -343,9 +347,9 @@ impl<'l> Builder<'l> {
     }
 }
 
-fn in_column(place: Place, name: &str) -> Place {
+fn in_column(location: InputLocation, name: &str) -> InputLocation {
     match name {
-        "" => place,
-        name => place.column(name),
+        "" => location,
+        name => location.column(name),
     }
 }

@@ -1,36 +1,38 @@
-//! Dates as traces write them.
+//! Parses the date formats found in traces.
 
 use jiff::civil::DateTime;
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// A point in time with the clock that showed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Moment {
-    /// Seconds since 1970, as if the clock were UTC's where no zone is written.
+pub(super) struct TraceTimestamp {
+    /// Unix time. A date without a zone is read as UTC.
     pub(super) unix_s: i64,
-    /// Seconds that the clock was ahead of UTC; `None` if no zone is written.
-    pub(super) ahead_s: Option<i64>,
+    /// `None` if no zone is written.
+    pub(super) utc_offset_s: Option<i64>,
 }
 
-/// Seconds since 1970 of a date that [`moment`] reads.
+/// The Unix time of a date that [`parse_timestamp`] accepts.
 pub(super) fn unix_seconds(text: &str) -> Option<i64> {
-    moment(text).map(|moment| moment.unix_s)
+    parse_timestamp(text).map(|timestamp| timestamp.unix_s)
 }
 
-/// Reads `2017-10-09 07:01:55` or `2017-10-09T07:01:55+0200`. The day may also be `2017/10/09` or `09.10.2017`, seconds may
-/// be missing, and a fraction of them is ignored. `None` if it is no such date: `10/09/2017` is another day elsewhere.
-pub(super) fn moment(text: &str) -> Option<Moment> {
+/// Parses `2017-10-09 07:01:55` or `2017-10-09T07:01:55+0200`. The date may also be `2017/10/09` or `09.10.2017`.
+/// Seconds are optional, and their fraction is ignored. `10/09/2017` is rejected as ambiguous.
+pub(super) fn parse_timestamp(text: &str) -> Option<TraceTimestamp> {
     let (date, time) = text.split_once(['T', ' '])?;
-    let (time, ahead_s) = match time.find(['Z', '+', '-']) {
-        Some(at) => (time[..at].trim_end(), Some(zone_s(&time[at..])?)),
+    let (time, utc_offset_s) = match time.find(['Z', '+', '-']) {
+        Some(index) => (
+            time[..index].trim_end(),
+            Some(parse_zone_s(&time[index..])?),
+        ),
         None => (time, None),
     };
     let time = time.split_once('.').map_or(time, |(whole, _)| whole);
-    let [year, month, day] = day_of(date)?;
+    let [year, month, day] = parse_date(date)?;
     let [hour, minute, second] = match time.split(':').count() {
-        2 => numbers(&format!("{time}:0"), ':')?,
-        _ => numbers(time, ':')?,
+        2 => parse_triple(&format!("{time}:0"), ':')?,
+        _ => parse_triple(time, ':')?,
     };
     let [month, day, hour, minute, second] =
         [month, day, hour, minute, second].map(|n| i8::try_from(n).ok());
@@ -38,26 +40,27 @@ pub(super) fn moment(text: &str) -> Option<Moment> {
     // A leap second is the first of the next minute.
     let second = second.filter(|second| *second <= 60)?;
     let minute = DateTime::new(year, month?, day?, hour?, minute?, 0, 0).ok()?;
-    Some(Moment {
-        unix_s: minute.duration_since(EPOCH).as_secs() + i64::from(second) - ahead_s.unwrap_or(0),
-        ahead_s,
+    Some(TraceTimestamp {
+        unix_s: minute.duration_since(EPOCH).as_secs() + i64::from(second)
+            - utc_offset_s.unwrap_or(0),
+        utc_offset_s,
     })
 }
 
-/// Year, month and day.
-fn day_of(date: &str) -> Option<[i64; 3]> {
+/// Returns year, month and day.
+fn parse_date(date: &str) -> Option<[i64; 3]> {
     if date.contains('-') {
-        return numbers(date, '-');
+        return parse_triple(date, '-');
     }
     if date.contains('/') {
-        return numbers(date, '/').filter(|[year, ..]| *year >= 1000);
+        return parse_triple(date, '/').filter(|[year, ..]| *year >= 1000);
     }
-    let [day, month, year] = numbers(date, '.')?;
+    let [day, month, year] = parse_triple(date, '.')?;
     (year >= 1000).then_some([year, month, day])
 }
 
-/// Seconds of `Z`, `+02`, `+0200` or `+02:00`.
-fn zone_s(text: &str) -> Option<i64> {
+/// Parses `Z`, `+02`, `+0200` or `+02:00`.
+fn parse_zone_s(text: &str) -> Option<i64> {
     if text == "Z" {
         return Some(0);
     }
@@ -78,8 +81,8 @@ fn zone_s(text: &str) -> Option<i64> {
     (hours <= 14 && minutes < 60).then_some(sign * (hours * 3600 + minutes * 60))
 }
 
-/// Three whole numbers without signs.
-fn numbers(text: &str, separator: char) -> Option<[i64; 3]> {
+/// Parses exactly three unsigned integers.
+fn parse_triple(text: &str, separator: char) -> Option<[i64; 3]> {
     let mut parts = text.split(separator).map(|part| {
         let digits = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         digits.then(|| part.parse().ok()).flatten()
@@ -93,7 +96,7 @@ mod tests {
     use super::unix_seconds;
 
     #[test]
-    fn known_dates_and_what_is_none() {
+    fn valid_dates_parse_and_invalid_ones_do_not() {
         let cases = [
             ("1970-01-01 00:00:00", Some(0)),
             ("2000-03-01T00:00:01", Some(951_868_801)),
@@ -115,8 +118,8 @@ mod tests {
             ("Unknown", None),
             ("", None),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(unix_seconds(text), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(unix_seconds(text), expected, "{text}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Whether `1.011` is about one or about a thousand. A cell cannot tell, so its whole column decides.
+//! Detects a column's decimal mark. A single cell such as `1.011` may mean about one or about a thousand, so the whole
+//! column decides.
 
 const MARKS: [char; 2] = ['.', ','];
 
@@ -14,10 +15,10 @@ fn is_grouped(cell: &str) -> bool {
 
 /// The value of a grouped cell in a column with decimal commas; `None` for any other cell.
 pub(super) fn with_decimal_comma(cell: &str) -> Option<f64> {
-    is_grouped(cell).then(|| value(cell, true))?
+    is_grouped(cell).then(|| parse_cell(cell, true))?
 }
 
-fn value(cell: &str, has_decimal_comma: bool) -> Option<f64> {
+fn parse_cell(cell: &str, has_decimal_comma: bool) -> Option<f64> {
     match has_decimal_comma {
         true => cell.replace('.', "").replace(',', ".").parse().ok(),
         false => cell.replace(',', "").parse().ok(),
@@ -36,15 +37,17 @@ fn proves_comma(cell: &str) -> Option<bool> {
 
 /// True if a column has grouped cells and they must be read [`with_decimal_comma`].
 ///
-/// Unless a cell proves it, the reading with smaller jumps between rows wins, and `if_equal` breaks a tie.
+/// Unless a cell proves it, the reading with smaller jumps between rows wins, and `tie_break` is the result if they are equal.
 pub(super) fn has_decimal_comma(
     column: impl Iterator<Item = String> + Clone,
-    if_equal: bool,
+    tie_break: bool,
 ) -> bool {
     let jumps = |has_comma: bool| -> f64 {
-        let values = column.clone().filter_map(|cell| value(&cell, has_comma));
+        let values = column
+            .clone()
+            .filter_map(|cell| parse_cell(&cell, has_comma));
         let logs = Vec::from_iter(values.filter(|value| *value > 0.0).map(f64::ln));
-        logs.windows(2).map(|two| (two[1] - two[0]).abs()).sum()
+        logs.windows(2).map(|pair| (pair[1] - pair[0]).abs()).sum()
     };
     column.clone().any(|cell| is_grouped(&cell))
         && column
@@ -53,7 +56,7 @@ pub(super) fn has_decimal_comma(
             .unwrap_or_else(|| {
                 let gain = jumps(false) - jumps(true);
                 if gain.abs() < 1e-3 {
-                    if_equal
+                    tie_break
                 } else {
                     gain > 0.0
                 }
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_other_cells_tell_thousands_from_decimals() {
+    fn column_disambiguates_thousands_from_decimals() {
         for (column, expected) in [
             ("974 1.011 1.048", Some(true)),
             ("974 1,011 1,048", Some(false)),
@@ -77,9 +80,9 @@ mod tests {
             ("01.03.2026 02.03.2026", Some(false)),
             ("1.011 0 1.048", None),
         ] {
-            for if_equal in [false, true] {
-                let found = has_decimal_comma(column.split(' ').map(String::from), if_equal);
-                assert_eq!(found, expected.unwrap_or(if_equal), "{column}");
+            for tie_break in [false, true] {
+                let found = has_decimal_comma(column.split(' ').map(String::from), tie_break);
+                assert_eq!(found, expected.unwrap_or(tie_break), "{column}");
             }
         }
     }

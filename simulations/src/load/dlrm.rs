@@ -4,24 +4,21 @@
 //! the beginning; those without a deletion time never end. Requests are per instance: CPUs, memory in GiB, GPUs.
 //! RDMA shares, disks and `max_instance_per_node` have no counterpart in a job and are left out.
 
-use berth_types::{MILLI, Resources};
-use berth_world::workload_sim::{End, Rigid};
+use berth_types::{MILLI, WorkerResources};
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
-use super::{Builder, Limits, Loaded, Origin, Recorded};
-use crate::input::{Dialect, InputError, Source, Table};
+use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder};
+use crate::input::{InputError, InputSource, TableDialect, TableReader};
 
-/// Most GPUs of one instance.
+/// Upper bound for one instance.
 const MAX_GPUS: u32 = 256;
-/// Most CPUs, or GiB, of one instance.
-const MOST: f64 = 1e6;
+/// Upper bound of one instance's CPUs, and of its memory in GiB.
+const MAX_AMOUNT: f64 = 1e6;
 
-/// Reads the instances.
-///
-/// # Errors
-/// With file, line and column, for anything that is not as described above.
-pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
+/// Loads each instance as a job.
+pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
-    let mut table = Table::open(source, Dialect::CSV)?;
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
     let [id, app, cpus, gpus, memory, created, deleted] = [
         "instance_sn",
         "app_name",
@@ -34,30 +31,34 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
     .map(|name| table.column(name));
     let (id, app, cpus, gpus, memory) = (id?, app?, cpus?, gpus?, memory?);
     let (created, deleted) = (created?, deleted?);
-    let mut builder = Builder::new(limits).columns("instance_sn", "gpu_request");
+    let mut builder = TraceBuilder::new(limits).columns("instance_sn", "gpu_request");
     while let Some(row) = table.next_row()? {
-        let submit_ms = row.optional_seconds(&created)?.unwrap_or(0);
-        let run_ms = match row.optional_seconds(&deleted)? {
+        let submit_ms = row.optional_seconds_as_ms(&created)?.unwrap_or(0);
+        let run_ms = match row.optional_seconds_as_ms(&deleted)? {
             None => u64::MAX,
             Some(end_ms) => end_ms.checked_sub(submit_ms).ok_or_else(|| {
-                let what = format!(
+                let message = format!(
                     "`{}` is before creation_time",
                     row.text(&deleted).unwrap_or("")
                 );
-                row.error(&deleted, what, "an instance is deleted after it is created")
+                row.error(
+                    &deleted,
+                    message,
+                    "an instance is deleted after it is created",
+                )
             })?,
         };
         let amount = |column| {
             let amount = row.number(column)?;
-            if (0.0..=MOST).contains(&amount) {
+            if (0.0..=MAX_AMOUNT).contains(&amount) {
                 return Ok(amount);
             }
-            let what = format!("`{amount}` is not possible");
-            Err(row.error(column, what, "a number from 0 to 1,000,000"))
+            let message = format!("`{amount}` is not possible");
+            Err(row.error(column, message, "a number from 0 to 1,000,000"))
         };
-        let mut resources = Resources {
+        let mut resources = WorkerResources {
             milligpu: row.count(&gpus, MAX_GPUS)? * MILLI,
-            ..Resources::default()
+            ..WorkerResources::default()
         };
         if limits.has_cpus() {
             resources.millicpu = (amount(&cpus)? * f64::from(MILLI)).round() as u32;
@@ -66,22 +67,22 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             resources.mem_bytes = (amount(&memory)? * (1u64 << 30) as f64).round() as u64;
         }
         let service = row.text(&app)?;
-        let job = Recorded {
+        let job = RecordedJob {
             key: row.text(&id)?.to_owned(),
             submit_ms,
             user: service.to_owned(),
             queue: "default".into(),
             workers: (1, resources),
-            booking: None,
+            accounting: None,
             virtual_cluster: false,
             family: String::new(),
             times: Default::default(),
-            truth: Rigid {
+            truth: RecordedRun {
                 run_ms,
-                end: End::Completed,
+                end: RecordedEnd::Completed,
             },
         };
-        builder.push_recorded(row.place(), job)?;
+        builder.push_recorded(row.location(), job)?;
     }
-    Ok(builder.finish(&name, Origin::Kept, None))
+    Ok(builder.finish(&name, TimeOrigin::Kept, None))
 }

@@ -1,18 +1,18 @@
-//! Which formats there are, and the one door to all of them.
+//! The trace formats, and the entry point that dispatches to their loaders.
 
 use std::path::PathBuf;
 
 use clap::ValueEnum;
 
 use super::{
-    Limits, Loaded, berth, berth_csv, dlrm, genai, helios, openb, pai, philly, philly_gavel, sacct,
-    sia, swf,
+    ClusterLimits, LoadedTrace, berth, berth_csv, dlrm, genai, helios, openb, pai, philly,
+    philly_gavel, sacct, sia, swf,
 };
-use crate::input::{InputError, Place, Source};
+use crate::input::{InputError, InputLocation, InputSource};
 
 /// How a workload is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub enum TraceFormat {
     /// Sia and Pollux workloads with measured scaling profiles.
     Sia,
     /// Philly (Microsoft 2017): cluster_job_log as published, or tables of its jobs.
@@ -40,72 +40,77 @@ pub enum Format {
     BerthCsv,
 }
 
-impl Format {
-    /// As it is written on the command line.
+impl TraceFormat {
+    /// The format's name on the command line.
     pub fn name(&self) -> String {
         let value = self.to_possible_value();
         value.map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
-/// What some formats need beside their file.
+/// Additional inputs that some formats need.
 #[derive(Clone, Debug, Default)]
-pub struct Extras {
-    /// Profiles or rates that belong to the workload; looked for in the usual places if not named.
+pub struct LoadOptions {
+    /// The workload's throughput profiles or rates; `None` searches the default locations.
     pub profiles: Option<PathBuf>,
-    /// A recorded order of arrivals, and which of its seeds.
+    /// A file of arrival orders, and the seed to use from it.
     pub arrivals: Option<(PathBuf, u64)>,
-    /// How jobs of Sia's workloads are read.
-    pub reading: sia::Reading,
+    pub sia_options: sia::SiaOptions,
 }
 
-impl Extras {
-    /// Checks that the format has use for what is there.
-    fn check(&self, format: Format) -> Result<(), InputError> {
-        let refused = |option: &str, users: &str| {
-            let what = format!("workloads of the format {} have none", format.name());
-            let hint = format!("leave it out; it belongs to {users}");
-            Err(Place::file(&option.into()).error(what, hint))
+impl LoadOptions {
+    /// Rejects options that do not apply to the format.
+    fn validate(&self, format: TraceFormat) -> Result<(), InputError> {
+        let unsupported = |option: &str, formats: &str| {
+            let message = format!("workloads of the format {} have none", format.name());
+            let hint = format!("leave it out; it belongs to {formats}");
+            Err(InputLocation::file(&option.into()).error(message, hint))
         };
-        if self.arrivals.is_some() && format != Format::Openb {
-            return refused("--arrivals", "openb");
+        if self.arrivals.is_some() && format != TraceFormat::Openb {
+            return unsupported("--arrivals", "openb");
         }
-        if self.profiles.is_some() && !matches!(format, Format::Sia | Format::PhillyGavel) {
-            return refused("--profiles", "sia and philly-gavel");
+        if self.profiles.is_some() && !matches!(format, TraceFormat::Sia | TraceFormat::PhillyGavel)
+        {
+            return unsupported("--profiles", "sia and philly-gavel");
         }
         Ok(())
     }
 }
 
-/// Reads a workload.
+/// Loads a workload.
 ///
 /// # Errors
-/// With file, line and column, for anything that the format does not allow; and if `extras` has what it has no use for.
+/// Fails with the file, line and column if the input is invalid, or if one of `options` does not apply to the format.
 pub fn load(
-    format: Format,
-    source: Source,
-    extras: &Extras,
-    limits: &Limits,
-) -> Result<Loaded, InputError> {
-    extras.check(format)?;
+    format: TraceFormat,
+    source: InputSource,
+    options: &LoadOptions,
+    limits: &ClusterLimits,
+) -> Result<LoadedTrace, InputError> {
+    options.validate(format)?;
     match format {
-        Format::Sia => sia::load(source, extras.profiles.as_deref(), limits, &extras.reading),
-        Format::Philly => philly::load(source, limits),
-        Format::PhillyGavel => philly_gavel::load(source, extras.profiles.as_deref(), limits),
-        Format::Helios => helios::load(source, limits),
-        Format::Openb => match &extras.arrivals {
+        TraceFormat::Sia => sia::load(
+            source,
+            options.profiles.as_deref(),
+            limits,
+            &options.sia_options,
+        ),
+        TraceFormat::Philly => philly::load(source, limits),
+        TraceFormat::PhillyGavel => philly_gavel::load(source, options.profiles.as_deref(), limits),
+        TraceFormat::Helios => helios::load(source, limits),
+        TraceFormat::Openb => match &options.arrivals {
             None => openb::load(source, limits),
             Some((path, seed)) => {
-                let arrivals = openb::Arrivals::read(Source::open(path)?, *seed)?;
+                let arrivals = openb::ArrivalOrder::read(InputSource::open(path)?, *seed)?;
                 openb::load_packing(source, &arrivals)
             }
         },
-        Format::Pai => pai::load(source, limits),
-        Format::Dlrm => dlrm::load(source, limits),
-        Format::Genai => genai::load(source, limits),
-        Format::Swf => swf::load(source, limits),
-        Format::Sacct => sacct::load(source, limits),
-        Format::Berth => berth::load(source.path(), limits),
-        Format::BerthCsv => berth_csv::load(source, limits),
+        TraceFormat::Pai => pai::load(source, limits),
+        TraceFormat::Dlrm => dlrm::load(source, limits),
+        TraceFormat::Genai => genai::load(source, limits),
+        TraceFormat::Swf => swf::load(source, limits),
+        TraceFormat::Sacct => sacct::load(source, limits),
+        TraceFormat::Berth => berth::load(source.path(), limits),
+        TraceFormat::BerthCsv => berth_csv::load(source, limits),
     }
 }

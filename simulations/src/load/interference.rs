@@ -5,9 +5,9 @@
 //! { "v100": { "('ResNet-18 (batch size 16)', 1)": { "null": 32.4, "('LM (batch size 5)', 1)": [20.2, 30.1] } } }
 //! ```
 //!
-//! What is made of it:
+//! Interpretation:
 //! - The share of its speed that a type keeps is its rate beside the other over its rate alone; never above 1.
-//! - A pair that could not run together (0 steps per second, for lack of memory) takes turns: half of the speed each.
+//! - A pair that could not run together (0 steps per second, for lack of memory) is time-sliced: half of the speed each.
 //! - Types are families of jobs, with one worker each (`1` behind the name); what was measured with more workers, or
 //!   over several machines (`_unconsolidated`), is left out.
 //! - A pair that was not measured keeps the mean of all pairs that ran together on that model.
@@ -18,72 +18,64 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_world::workload_sim::{Cluster, GpuNeed, GpuNeeds, Interference, Neighbours, Setting};
+use berth_world::workload_sim::{
+    ColocationSpeeds, GpuInterference, GpuNeed, GpuNeeds, SimCluster, SimSettings,
+};
 use serde_json::Value;
 
-use crate::input::{InputError, Place, Source, traces_dir};
+use crate::input::{InputError, InputLocation, InputSource, traces_dir};
 
-/// Below `BERTH_TRACES`.
-const USUAL_FILE: &str = "gavel-2020/simulation_throughputs.json.gz";
-/// Longest table.
+/// Relative to `BERTH_TRACES`.
+const DEFAULT_FILE: &str = "gavel-2020/simulation_throughputs.json.gz";
 const MAX_BYTES: u64 = 64 << 20;
-/// Of jobs that cannot be in memory together.
-const TURNS: f64 = 0.5;
+/// The relative speed of jobs that do not fit in GPU memory together.
+const TIME_SLICED_SHARE: f64 = 0.5;
 /// The key of a rate without neighbour.
-const ALONE: &str = "null";
-/// What stands behind the models of GPUs in several machines.
-const APART: &str = "_unconsolidated";
+const ALONE_KEY: &str = "null";
+/// Marks measurements that span several machines.
+const MULTI_NODE_SUFFIX: &str = "_unconsolidated";
 
-type Table = BTreeMap<String, BTreeMap<String, BTreeMap<String, Value>>>;
+type ThroughputTable = BTreeMap<String, BTreeMap<String, BTreeMap<String, Value>>>;
 
-/// The usual table.
-///
-/// # Errors
-/// If it is not there.
-pub fn usual_file() -> Result<PathBuf, InputError> {
-    let path = traces_dir().map(|traces| traces.join(USUAL_FILE));
+/// Finds Gavel's table in `BERTH_TRACES`.
+pub fn default_file() -> Result<PathBuf, InputError> {
+    let path = traces_dir().map(|traces| traces.join(DEFAULT_FILE));
     path.filter(|path| path.is_file()).ok_or_else(|| {
-        let what = format!("{USUAL_FILE}, which has the usual measurements, is not found");
+        let message = format!("{DEFAULT_FILE}, which has the usual measurements, is not found");
         let hint = "name a file, or set BERTH_TRACES to the folder of traces";
-        Place::file(&"--interference".into()).error(what, hint)
+        InputLocation::file(&"--interference".into()).error(message, hint)
     })
 }
 
-/// What jobs on the same GPU do to each other on this cluster, by a table.
-///
-/// # Errors
-/// With the file and the key, for anything that is not as described above.
-pub fn read(path: &Path, cluster: &Cluster) -> Result<Interference, InputError> {
-    parse(Source::open(path)?, cluster)
+/// Reads a table, and maps it to the cluster's GPU models.
+pub fn read(path: &Path, cluster: &SimCluster) -> Result<GpuInterference, InputError> {
+    parse(InputSource::open(path)?, cluster)
 }
 
-/// The same from any source.
-///
-/// # Errors
-/// As [`read`].
-pub fn parse(source: Source, cluster: &Cluster) -> Result<Interference, InputError> {
-    let (file, table) = table(source)?;
-    let mut models: BTreeMap<&str, Neighbours> = BTreeMap::new();
+/// Like [`read`], for any source.
+pub fn parse(source: InputSource, cluster: &SimCluster) -> Result<GpuInterference, InputError> {
+    let (file, table) = parse_table(source)?;
+    let mut models: BTreeMap<&str, ColocationSpeeds> = BTreeMap::new();
     for (model, types) in &table {
-        if !model.ends_with(APART) {
-            models.insert(model, of_model(&file, model, types)?);
+        if !model.ends_with(MULTI_NODE_SUFFIX) {
+            models.insert(model, parse_model(&file, model, types)?);
         }
     }
-    if models.values().all(|model| model.beside.is_empty()) {
+    if models.values().all(|model| model.by_pair.is_empty()) {
         let hint = "it has rates by GPU model, type of job and neighbour";
-        return Err(Place::file(&file).error("no pair was measured", hint));
+        return Err(InputLocation::file(&file).error("no pair was measured", hint));
     }
-    let mut interference = Interference {
-        elsewhere: mean(models.values()),
-        ..Interference::default()
+    let mut interference = GpuInterference {
+        other_gpus: mean_over_models(models.values()),
+        ..GpuInterference::default()
     };
     for gpu in cluster.all_nodes().flat_map(|node| &node.gpus) {
-        let known = gpu.model.to_lowercase();
-        let mut named = models
+        let model_name = gpu.model.to_lowercase();
+        let mut matching = models
             .iter()
-            .filter(|(name, _)| known.contains(&name.to_lowercase()));
+            .filter(|(name, _)| model_name.contains(&name.to_lowercase()));
         if !interference.by_gpu.contains_key(&gpu.model)
-            && let Some((_, neighbours)) = named.next()
+            && let Some((_, neighbours)) = matching.next()
         {
             let neighbours = neighbours.clone();
             interference.by_gpu.insert(gpu.model.clone(), neighbours);
@@ -92,28 +84,35 @@ pub fn parse(source: Source, cluster: &Cluster) -> Result<Interference, InputErr
     Ok(interference)
 }
 
-fn table(source: Source) -> Result<(Arc<str>, Table), InputError> {
+fn parse_table(source: InputSource) -> Result<(Arc<str>, ThroughputTable), InputError> {
     let file = Arc::clone(source.name());
-    let text = source.text(MAX_BYTES)?;
+    let text = source.read_text(MAX_BYTES)?;
     let table = serde_json::from_str(&text).map_err(|error| {
-        let place = Place::line(&file, error.line() as u64);
+        let location = InputLocation::line(&file, error.line() as u64);
         let hint = "GPU model, type of job, neighbour: as in Gavel's simulation_throughputs.json";
-        place.error(error.to_string(), hint)
+        location.error(error.to_string(), hint)
     })?;
     Ok((file, table))
 }
 
 /// Steps per second of one worker without a neighbour, by type of job and then by GPU model.
-pub(super) fn alone(source: Source) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
-    let (file, table) = table(source)?;
+pub(super) fn solo_rates(
+    source: InputSource,
+) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
+    let (file, table) = parse_table(source)?;
     let mut rates: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
-    for (model, types) in table.iter().filter(|(model, _)| !model.ends_with(APART)) {
+    for (model, types) in table
+        .iter()
+        .filter(|(model, _)| !model.ends_with(MULTI_NODE_SUFFIX))
+    {
         for (key, neighbours) in types {
             let rate = neighbours
-                .get(ALONE)
+                .get(ALONE_KEY)
                 .and_then(Value::as_f64)
                 .filter(|rate| *rate > 0.0);
-            if let Some((name, rate)) = single(&Place::file(&file).key(key), key)?.zip(rate) {
+            if let Some((name, rate)) =
+                single_worker_name(&InputLocation::file(&file).key(key), key)?.zip(rate)
+            {
                 rates
                     .entry(name.to_owned())
                     .or_default()
@@ -124,46 +123,49 @@ pub(super) fn alone(source: Source) -> Result<BTreeMap<String, BTreeMap<String, 
     Ok(rates)
 }
 
-/// What a driver would show of each type. The table has no readings, so they are derived from it: a type is the busier the less it and
-/// its neighbours get done together, and the larger the more of them do not fit beside it.
-fn gpu_needs(neighbours: &Neighbours) -> GpuNeeds {
+/// Estimates each job type's GPU utilisation and memory, which the table lacks. Utilisation rises as the combined speed
+/// of its pairs falls, and memory with the share of neighbours that do not fit beside it.
+fn gpu_needs(neighbours: &ColocationSpeeds) -> GpuNeeds {
     let mut sums: BTreeMap<&String, Vec<f64>> = BTreeMap::new();
-    for ((own, other), share) in &neighbours.beside {
-        let theirs = neighbours
-            .beside
-            .get(&(other.clone(), own.clone()))
+    for ((family, other), share) in &neighbours.by_pair {
+        let other_share = neighbours
+            .by_pair
+            .get(&(other.clone(), family.clone()))
             .unwrap_or(share);
-        let fits = (*share, *theirs) != (TURNS, TURNS);
-        sums.entry(own)
+        let fits = (*share, *other_share) != (TIME_SLICED_SHARE, TIME_SLICED_SHARE);
+        sums.entry(family)
             .or_default()
-            .push(if fits { share + theirs } else { 0.0 });
+            .push(if fits { share + other_share } else { 0.0 });
     }
-    let need = |all: Vec<f64>| {
-        let together = Vec::from_iter(all.iter().copied().filter(|sum| *sum > 0.0));
+    let need = |totals: Vec<f64>| {
+        let together = Vec::from_iter(totals.iter().copied().filter(|sum| *sum > 0.0));
         GpuNeed {
             utilisation: 1.0 / average(&together).unwrap_or(1.0).max(1.0),
-            memory: 0.2 + 0.6 * (1.0 - together.len() as f64 / all.len() as f64).sqrt(),
+            memory: 0.2 + 0.6 * (1.0 - together.len() as f64 / totals.len() as f64).sqrt(),
         }
     };
     GpuNeeds(
         sums.into_iter()
-            .map(|(name, all)| (name.clone(), need(all)))
+            .map(|(name, totals)| (name.clone(), need(totals)))
             .collect(),
     )
 }
 
-/// Lets jobs slow each other down by a table, and show what follows from it.
-///
-/// # Errors
-/// As [`read`].
-pub fn apply(path: &Path, setting: &mut Setting) -> Result<(), InputError> {
-    setting.faults.interference = read(path, &setting.cluster)?;
-    setting.gpu_needs = gpu_needs(commonest(&setting.faults.interference, &setting.cluster));
+/// Enables interference from the table at `path`, with matching GPU readings.
+pub fn apply(path: &Path, config: &mut SimSettings) -> Result<(), InputError> {
+    config.faults.interference = read(path, &config.cluster)?;
+    config.gpu_needs = gpu_needs(most_common_model(
+        &config.faults.interference,
+        &config.cluster,
+    ));
     Ok(())
 }
 
-/// What holds on the GPUs of most nodes.
-fn commonest<'i>(interference: &'i Interference, cluster: &Cluster) -> &'i Neighbours {
+/// The interference on the cluster's most common measured GPU model.
+fn most_common_model<'i>(
+    interference: &'i GpuInterference,
+    cluster: &SimCluster,
+) -> &'i ColocationSpeeds {
     let count = |model: &String| {
         cluster
             .all_nodes()
@@ -171,15 +173,18 @@ fn commonest<'i>(interference: &'i Interference, cluster: &Cluster) -> &'i Neigh
             .filter(|gpu| gpu.model == *model)
             .count()
     };
-    let most = interference
+    let top = interference
         .by_gpu
         .iter()
         .max_by_key(|(model, _)| count(model));
-    most.map_or(&interference.elsewhere, |(_, neighbours)| neighbours)
+    top.map_or(&interference.other_gpus, |(_, neighbours)| neighbours)
 }
 
-/// The name in a key such as `('A3C', 1)`, if it is about one worker.
-fn single<'k>(place: &Place, key: &'k str) -> Result<Option<&'k str>, InputError> {
+/// Extracts the name from a key such as `('A3C', 1)`; `None` unless the worker count is 1.
+fn single_worker_name<'k>(
+    location: &InputLocation,
+    key: &'k str,
+) -> Result<Option<&'k str>, InputError> {
     let inner = key.strip_prefix('(').and_then(|key| key.strip_suffix(')'));
     let parts = inner.and_then(|inner| inner.rsplit_once(", "));
     let parts = parts.and_then(|(name, workers)| {
@@ -190,82 +195,86 @@ fn single<'k>(place: &Place, key: &'k str) -> Result<Option<&'k str>, InputError
     match parts {
         Some((name, workers)) => Ok((workers == 1).then_some(name)),
         None => {
-            let what = "not a job type with a worker count";
-            Err(place.clone().error(what, "such as ('A3C', 1)"))
+            let message = "not a job type with a worker count";
+            Err(location.clone().error(message, "such as ('A3C', 1)"))
         }
     }
 }
 
-fn of_model(
+fn parse_model(
     file: &Arc<str>,
     model: &str,
     types: &BTreeMap<String, BTreeMap<String, Value>>,
-) -> Result<Neighbours, InputError> {
+) -> Result<ColocationSpeeds, InputError> {
     let mut beside = BTreeMap::new();
     let mut together = Vec::new();
     for (key, rates) in types {
-        let at = |other: &str| Place::file(file).key(&format!("{model}.{key}{other}"));
-        let Some(family) = single(&at(""), key)? else {
+        let locate = |other: &str| InputLocation::file(file).key(&format!("{model}.{key}{other}"));
+        let Some(family) = single_worker_name(&locate(""), key)? else {
             continue;
         };
-        let Some(alone) = rates.get(ALONE) else {
-            return Err(at(".null").error("missing", "the rate of this type alone"));
+        let Some(alone) = rates.get(ALONE_KEY) else {
+            return Err(locate(".null").error("missing", "the rate of this type alone"));
         };
-        let place = at(".null");
-        let alone = rate(&place, alone)?;
-        for (key, pair) in rates.iter().filter(|(key, _)| *key != ALONE) {
-            let place = at(&format!(".{key}"));
-            let Some(neighbour) = single(&place, key)? else {
+        let location = locate(".null");
+        let alone = parse_rate(&location, alone)?;
+        for (key, pair) in rates.iter().filter(|(key, _)| *key != ALONE_KEY) {
+            let location = locate(&format!(".{key}"));
+            let Some(neighbour) = single_worker_name(&location, key)? else {
                 continue;
             };
-            let Some([own, _]) = pair.as_array().map(Vec::as_slice) else {
-                return Err(place.error("no pair of rates", "[this type, the other]"));
+            let Some([paired, _]) = pair.as_array().map(Vec::as_slice) else {
+                return Err(location.error("no pair of rates", "[this type, the other]"));
             };
-            let own = rate(&place, own)?;
-            // What does not run alone says nothing.
+            let paired = parse_rate(&location, paired)?;
+            // A type that cannot run alone has no baseline.
             if alone == 0.0 {
                 continue;
             }
-            let share = match own {
-                0.0 => TURNS,
-                own => (own / alone).min(1.0),
+            let share = match paired {
+                0.0 => TIME_SLICED_SHARE,
+                paired => (paired / alone).min(1.0),
             };
-            if own > 0.0 {
+            if paired > 0.0 {
                 together.push(share);
             }
             beside.insert((family.to_owned(), neighbour.to_owned()), share);
         }
     }
-    Ok(Neighbours {
-        beside,
-        usual: average(&together).unwrap_or(TURNS),
+    Ok(ColocationSpeeds {
+        by_pair: beside,
+        default: average(&together).unwrap_or(TIME_SLICED_SHARE),
     })
 }
 
-fn rate(place: &Place, value: &Value) -> Result<f64, InputError> {
+fn parse_rate(location: &InputLocation, value: &Value) -> Result<f64, InputError> {
     let rate = value
         .as_f64()
         .filter(|rate| rate.is_finite() && *rate >= 0.0);
     rate.ok_or_else(|| {
-        let what = format!("`{value}` is not a rate");
-        place.clone().error(what, "steps per second, 0 or more")
+        let message = format!("`{value}` is not a rate");
+        location
+            .clone()
+            .error(message, "steps per second, 0 or more")
     })
 }
 
-/// Pair by pair over the models that have it.
-fn mean<'n>(models: impl Iterator<Item = &'n Neighbours> + Clone) -> Neighbours {
+/// Averages each pair over the models that measured it.
+fn mean_over_models<'n>(
+    models: impl Iterator<Item = &'n ColocationSpeeds> + Clone,
+) -> ColocationSpeeds {
     let mut shares: BTreeMap<&(String, String), Vec<f64>> = BTreeMap::new();
-    for (pair, share) in models.clone().flat_map(|model| &model.beside) {
+    for (pair, share) in models.clone().flat_map(|model| &model.by_pair) {
         shares.entry(pair).or_default().push(*share);
     }
     let pairs = shares.into_iter();
-    let measured = models.filter(|model| !model.beside.is_empty());
-    let usual: Vec<f64> = measured.map(|model| model.usual).collect();
-    Neighbours {
-        beside: pairs
-            .filter_map(|(pair, of)| Some((pair.clone(), average(&of)?)))
+    let measured = models.filter(|model| !model.by_pair.is_empty());
+    let defaults: Vec<f64> = measured.map(|model| model.default).collect();
+    ColocationSpeeds {
+        by_pair: pairs
+            .filter_map(|(pair, values)| Some((pair.clone(), average(&values)?)))
             .collect(),
-        usual: average(&usual).unwrap_or(TURNS),
+        default: average(&defaults).unwrap_or(TIME_SLICED_SHARE),
     }
 }
 

@@ -1,83 +1,81 @@
-//! Lines of a text, one by one, however they end.
+//! Reads text line by line, with any line ending.
 
 use std::borrow::Cow;
 use std::io::{BufRead, BufReader, Read};
 use std::sync::Arc;
 
-use crate::input::{InputError, Place, Source, read_error};
+use crate::input::{InputError, InputLocation, InputSource, read_error};
 
-/// Longest line that is kept; of a longer one the rest is dropped.
-const MAX_LINE: u64 = 1 << 20;
+/// Longer lines are truncated.
+const MAX_LINE_BYTES: u64 = 1 << 20;
 
-/// A text that is being read. Only one line of it is in memory.
-pub(super) struct Lines {
+/// A streaming reader that keeps one line in memory.
+pub(super) struct LineReader {
     file: Arc<str>,
     reader: BufReader<Box<dyn Read + Send>>,
-    /// What ends a line: a line feed, with or without a carriage return before it, or the latter alone, as on old Macs.
-    end: Option<u8>,
+    /// A line feed (also for CRLF), or a carriage return as on old Macs; `None` until detected.
+    terminator: Option<u8>,
     number: u64,
     line: Vec<u8>,
 }
 
-impl Lines {
-    pub(super) fn of(source: Source) -> Self {
+impl LineReader {
+    pub(super) fn new(source: InputSource) -> Self {
         let (file, bytes) = source.into_reader();
         Self {
             file,
             reader: BufReader::new(bytes),
-            end: None,
+            terminator: None,
             number: 0,
             line: Vec::new(),
         }
     }
 
-    /// Its file's name.
     pub(super) fn file(&self) -> &Arc<str> {
         &self.file
     }
 
-    /// The next line with its number from 1; `None` at the end. What is not UTF-8 in it is replaced.
-    ///
-    /// # Errors
-    /// If it cannot be read.
-    pub(super) fn next(&mut self) -> Result<Option<(u64, Cow<'_, str>)>, InputError> {
+    /// Returns the next line and its number from 1, or `None` at the end. Invalid UTF-8 is replaced.
+    pub(super) fn next_line(&mut self) -> Result<Option<(u64, Cow<'_, str>)>, InputError> {
         self.number += 1;
         self.line.clear();
-        if let Err(error) = self.read() {
-            return Err(read_error(Place::line(&self.file, self.number), error));
+        if let Err(error) = self.fill_line() {
+            return Err(read_error(
+                InputLocation::line(&self.file, self.number),
+                error,
+            ));
         }
         if self.line.is_empty() {
             return Ok(None);
         }
-        // Tabs at the end are fields that are empty.
+        // Trim only line endings, because trailing tabs delimit empty fields.
         while let [.., b'\n' | b'\r'] = self.line.as_slice() {
             self.line.pop();
         }
         Ok(Some((self.number, String::from_utf8_lossy(&self.line))))
     }
 
-    fn read(&mut self) -> std::io::Result<()> {
-        let end = match self.end {
-            Some(end) => end,
-            None => *self.end.insert(end_of_lines(self.reader.fill_buf()?)),
+    fn fill_line(&mut self) -> std::io::Result<()> {
+        let terminator = match self.terminator {
+            Some(terminator) => terminator,
+            None => *self
+                .terminator
+                .insert(detect_terminator(self.reader.fill_buf()?)),
         };
         let read = (&mut self.reader)
-            .take(MAX_LINE)
-            .read_until(end, &mut self.line)?;
-        if read as u64 == MAX_LINE && self.line.last() != Some(&end) {
-            self.reader.skip_until(end)?;
+            .take(MAX_LINE_BYTES)
+            .read_until(terminator, &mut self.line)?;
+        if read as u64 == MAX_LINE_BYTES && self.line.last() != Some(&terminator) {
+            self.reader.skip_until(terminator)?;
         }
         Ok(())
     }
 }
 
-/// What ends the lines of a text that begins so.
-fn end_of_lines(beginning: &[u8]) -> u8 {
-    let first = beginning
-        .iter()
-        .position(|byte| matches!(byte, b'\n' | b'\r'));
-    match first.map(|at| &beginning[at..]) {
-        Some([b'\r', next, ..]) if *next != b'\n' && !beginning.contains(&b'\n') => b'\r',
+fn detect_terminator(head: &[u8]) -> u8 {
+    let first = head.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+    match first.map(|index| &head[index..]) {
+        Some([b'\r', next, ..]) if *next != b'\n' && !head.contains(&b'\n') => b'\r',
         _ => b'\n',
     }
 }

@@ -1,8 +1,7 @@
-//! Workloads that others recorded, as [`Trace`](berth_world::workload_sim::Trace)s: one file per format.
+//! Loads recorded workloads as [`WorkloadTrace`](berth_world::workload_sim::WorkloadTrace)s, with one module per format.
 //!
-//! A loader reads a [`Source`](crate::input::Source) row by row and hands each job to a [`Builder`], which knows what is
-//! wrong with a job in any format: a key used twice, a spec that Berth refuses, more than the cluster has.
-//! [`load()`] is the door to all of them.
+//! A loader reads an [`InputSource`](crate::input::InputSource) row by row and passes each job to a [`TraceBuilder`],
+//! which checks for duplicate keys, invalid specs and jobs larger than the cluster. [`load()`] is the entry point.
 
 mod builder;
 mod date;
@@ -33,7 +32,7 @@ pub mod sia_profiles;
 pub mod speeds;
 pub mod swf;
 
-pub use builder::{BadRows, Builder, Loaded, LoggedTimes, Origin, Recorded};
-pub use detect::guess;
-pub use format::{Extras, Format, load};
-pub use limits::Limits;
+pub use builder::{BadRows, LoadedTrace, LoggedTimes, RecordedJob, TimeOrigin, TraceBuilder};
+pub use detect::detect_format;
+pub use format::{LoadOptions, TraceFormat, load};
+pub use limits::ClusterLimits;

@@ -1,4 +1,4 @@
-//! `--outages`: when nodes failed, and when they were back.
+//! `--outages`: recorded node failures and recoveries.
 //!
 //! ```text
 //! node,start_s,end_s
@@ -11,21 +11,20 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_scaling::random::Random;
-use berth_world::workload_sim::Setting;
+use berth_scaling::random::ScalingRng;
+use berth_world::workload_sim::SimSettings;
 use serde::Deserialize;
 
-use crate::input::{Dialect, InputError, Place, Source, Table};
+use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader};
 
-/// Longest JSON file.
 const MAX_BYTES: u64 = 64 << 20;
-/// InfiniteHBD had so many nodes, and lists only those that failed.
+/// The size of InfiniteHBD's cluster. Its trace lists only the nodes that failed.
 const INFINITE_HBD_NODES: usize = 400;
-/// Its classes of faults that interrupt no job.
-const PLANNED: [&str; 3] = ["Stress Test Failure", "Test", "Change"];
+/// InfiniteHBD's fault classes that interrupt no job.
+const PLANNED_CLASSES: [&str; 3] = ["Stress Test Failure", "Test", "Change"];
 const DAY_MS: f64 = 86_400_000.0;
 
-/// Outages by node, each from and until a time in milliseconds.
+/// Each node's outages, as (start, end) in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutageTrace(pub BTreeMap<String, Vec<(u64, u64)>>);
 
@@ -52,20 +51,17 @@ struct FaultType {
 }
 
 impl OutageTrace {
-    /// Reads either form.
-    ///
-    /// # Errors
-    /// With file, line and column, for anything that is not as described above.
+    /// Reads a CSV file or InfiniteHBD's JSON.
     pub fn read(path: &Path) -> Result<Self, InputError> {
-        let mut source = Source::open(path)?;
+        let mut source = InputSource::open(path)?;
         match source.begins_with(b'[')? {
-            true => Self::infinite_hbd(source),
-            false => Self::csv(source),
+            true => Self::read_infinite_hbd(source),
+            false => Self::read_csv(source),
         }
     }
 
-    fn csv(source: Source) -> Result<Self, InputError> {
-        let mut table = Table::open(source, Dialect::CSV)?;
+    fn read_csv(source: InputSource) -> Result<Self, InputError> {
+        let mut table = TableReader::open(source, TableDialect::CSV)?;
         let (node, start, end) = (
             table.column("node")?,
             table.column("start_s")?,
@@ -73,7 +69,7 @@ impl OutageTrace {
         );
         let mut trace = Self::default();
         while let Some(row) = table.next_row()? {
-            let (from_ms, until_ms) = (row.seconds(&start)?, row.seconds(&end)?);
+            let (from_ms, until_ms) = (row.seconds_as_ms(&start)?, row.seconds_as_ms(&end)?);
             if until_ms < from_ms {
                 return Err(row.error(
                     &end,
@@ -90,11 +86,11 @@ impl OutageTrace {
         Ok(trace)
     }
 
-    fn infinite_hbd(source: Source) -> Result<Self, InputError> {
+    fn read_infinite_hbd(source: InputSource) -> Result<Self, InputError> {
         let file = Arc::clone(source.name());
         let events: Vec<Event> =
-            serde_json::from_str(&source.text(MAX_BYTES)?).map_err(|error| {
-                Place::line(&file, error.line() as u64).error(
+            serde_json::from_str(&source.read_text(MAX_BYTES)?).map_err(|error| {
+                InputLocation::line(&file, error.line() as u64).error(
                     error.to_string(),
                     "events as in InfiniteHBD's fault_trace.json",
                 )
@@ -111,7 +107,7 @@ impl OutageTrace {
                 (event.event_time * DAY_MS) as u64,
             );
             let open = open.entry(&event.node_id).or_default();
-            if PLANNED.contains(&event.fault_type.class.as_str()) {
+            if PLANNED_CLASSES.contains(&event.fault_type.class.as_str()) {
                 continue;
             }
             if event.event_type == EventType::FaultStart {
@@ -144,32 +140,35 @@ impl OutageTrace {
         )
     }
 
-    /// Nodes of the cluster that the trace names get their own outages. The trace's other nodes are dealt out at random to the rest.
-    /// Returns a note if some were.
-    pub fn apply(&self, setting: &mut Setting) -> Option<String> {
+    /// Applies the outages to the nodes of the same name, and assigns the trace's other nodes to the rest at random.
+    /// Returns a note if the trace has such other nodes.
+    pub fn apply(&self, config: &mut SimSettings) -> Option<String> {
         let names = std::collections::BTreeSet::from_iter(
-            setting.cluster.nodes.iter().map(|node| &node.name),
+            config.cluster.nodes.iter().map(|node| &node.name),
         );
-        let mut free = Vec::from_iter(
+        let mut unassigned = Vec::from_iter(
             names
                 .iter()
                 .copied()
                 .filter(|name| !self.0.contains_key(*name)),
         );
         let mut others = Vec::from_iter(self.0.keys().filter(|name| !names.contains(name)));
-        let (mut random, mut by_node, unknown) =
-            (Random::new(setting.seed, 12), self.0.clone(), others.len());
+        let (mut rng, mut by_node, unknown) = (
+            ScalingRng::new(config.seed, 12),
+            self.0.clone(),
+            others.len(),
+        );
         by_node.retain(|name, _| names.contains(name));
-        while !free.is_empty() && !others.is_empty() {
-            let (own, other) = (
-                free.swap_remove(random.index(free.len())),
-                others.swap_remove(random.index(others.len())),
+        while !unassigned.is_empty() && !others.is_empty() {
+            let (node, other) = (
+                unassigned.swap_remove(rng.index(unassigned.len())),
+                others.swap_remove(rng.index(others.len())),
             );
-            by_node.insert(own.clone(), self.0[other].clone());
+            by_node.insert(node.clone(), self.0[other].clone());
         }
         by_node.retain(|_, outages| !outages.is_empty());
-        setting.faults.outages = by_node;
-        let dealt = unknown - others.len();
-        (unknown > 0).then(|| format!("{unknown} nodes of the outage trace are not in the cluster; {dealt} of them are assigned to its nodes at random"))
+        config.faults.outages = by_node;
+        let assigned = unknown - others.len();
+        (unknown > 0).then(|| format!("{unknown} nodes of the outage trace are not in the cluster; {assigned} of them are assigned to its nodes at random"))
     }
 }

@@ -1,5 +1,5 @@
-//! Alibaba PAI (cluster-trace-gpu-v2020, NSDI 2022), in two shapes that are told apart by their columns: `pai_task_table` as
-//! published, which has no line of names unless somebody put its `.header` in front,
+//! Alibaba PAI (cluster-trace-gpu-v2020, NSDI 2022), in two variants with different columns: `pai_task_table` as
+//! published, which has no header unless its `.header` file was prepended,
 //!
 //! ```text
 //! job_name,task_name,inst_num,status,start_time,end_time,plan_cpu,plan_mem,plan_gpu,gpu_type
@@ -11,16 +11,18 @@
 //! ones. A job arrives when the task started: the table has no time of submission. Tasks without GPUs are left out, and
 //! those that did not start or end.
 
-use berth_types::{MILLI, Resources};
-use berth_world::workload_sim::{End, Rigid};
+use berth_types::{MILLI, WorkerResources};
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
 use super::helios::MAX_GPUS;
-use super::{Builder, Limits, Loaded, Origin, Recorded, helios};
-use crate::input::{Column, Dialect, HEAD, InputError, Row, Source, Table};
+use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder, helios};
+use crate::input::{
+    InputError, InputSource, SNIFF_BYTES, TableColumn, TableDialect, TableReader, TableRow,
+};
 
 /// Name of the published table inside its archive.
-pub(super) const FILE: &str = "pai_task_table.csv";
-/// Its columns, in order.
+pub(super) const ARCHIVE_FILE: &str = "pai_task_table.csv";
+/// The published table's columns, in order.
 const COLUMNS: [&str; 10] = [
     "job_name",
     "task_name",
@@ -34,38 +36,39 @@ const COLUMNS: [&str; 10] = [
     "gpu_type",
 ];
 
-/// Reads either list; the published one also from the archive that it comes in.
-///
-/// # Errors
-/// With file, line and column, for anything that is not as described above.
-pub fn load(mut source: Source, limits: &Limits) -> Result<Loaded, InputError> {
-    source.enter_archive(&[FILE])?;
+/// Loads either variant. The published table may still be inside its archive.
+pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
+    source.enter_archive(&[ARCHIVE_FILE])?;
     let name = source.title();
-    let table = match is_nameless(&source.head(HEAD)?) {
-        true => Table::without_header(source, Dialect::CSV, &COLUMNS),
-        false => Table::open(source, Dialect::CSV)?,
+    let table = match is_headerless(&source.peek(SNIFF_BYTES)?) {
+        true => TableReader::without_header(source, TableDialect::CSV, &COLUMNS),
+        false => TableReader::open(source, TableDialect::CSV)?,
     };
     match table.optional_column("job_name") {
-        Some(_) => published(table, &name, limits),
-        None => helios::flat(table, &name, limits),
+        Some(_) => load_published(table, &name, limits),
+        None => helios::load_reduced(table, &name, limits),
     }
 }
 
-/// Whether this is the beginning of the published table without a line of names.
-pub(super) fn is_nameless(head: &[u8]) -> bool {
+/// True if `head` starts the published table without a header.
+pub(super) fn is_headerless(head: &[u8]) -> bool {
     let head = String::from_utf8_lossy(head);
     let first = head.lines().next().unwrap_or_default();
     first.split(',').count() == COLUMNS.len() && !first.contains(COLUMNS[0])
 }
 
-fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, InputError> {
+fn load_published(
+    mut table: TableReader,
+    name: &str,
+    limits: &ClusterLimits,
+) -> Result<LoadedTrace, InputError> {
     let [job, task, instances, status, started, ended, _, _, gpus, _] =
         COLUMNS.map(|name| table.column(name));
     let (job, task, instances, status) = (job?, task?, instances?, status?);
     let (started, ended, gpus) = (started?, ended?, gpus?);
-    let mut builder = Builder::new(limits).columns("job_name", "plan_gpu");
+    let mut builder = TraceBuilder::new(limits).columns("job_name", "plan_gpu");
     while let Some(row) = table.next_row()? {
-        let milligpu = milligpu(&row, &gpus)?;
+        let milligpu = parse_milligpu(&row, &gpus)?;
         let instances = match row.text(&instances)? {
             "" => 0,
             _ => row.count(&instances, MAX_GPUS)?,
@@ -73,7 +76,7 @@ fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, In
         let times = match (milligpu, instances) {
             (0, _) => Err("a task without GPUs"),
             (_, 0) => Err("a task without instances"),
-            _ => times(&row, &started, &ended)?,
+            _ => parse_times(&row, &started, &ended)?,
         };
         let (submit_ms, run_ms) = match times {
             Ok(times) => times,
@@ -82,40 +85,40 @@ fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, In
                 continue;
             }
         };
-        let resources = Resources {
+        let resources = WorkerResources {
             milligpu,
-            ..Resources::default()
+            ..WorkerResources::default()
         };
-        let recorded = Recorded {
+        let recorded = RecordedJob {
             key: format!("{}-{}", row.text(&job)?, row.text(&task)?),
             submit_ms,
             user: "unknown".into(),
             queue: "default".into(),
-            booking: None,
+            accounting: None,
             virtual_cluster: false,
             workers: (instances, resources),
             family: String::new(),
             times: Default::default(),
-            truth: Rigid {
+            truth: RecordedRun {
                 run_ms,
                 end: match row.text(&status)? {
-                    "Terminated" => End::Completed,
-                    _ => End::Failed,
+                    "Terminated" => RecordedEnd::Completed,
+                    _ => RecordedEnd::Failed,
                 },
             },
         };
-        builder.push_recorded(row.place(), recorded)?;
+        builder.push_recorded(row.location(), recorded)?;
     }
-    Ok(builder.finish(name, Origin::FirstSubmission, None))
+    Ok(builder.finish(name, TimeOrigin::FirstSubmission, None))
 }
 
-/// When it started and how long it ran, in milliseconds, or why that is not known. An unknown time is empty, or 0.
-fn times(
-    row: &Row<'_>,
-    started: &Column,
-    ended: &Column,
+/// Returns the start and duration in milliseconds, or the reason to skip the task. An empty field or 0 means unknown.
+fn parse_times(
+    row: &TableRow<'_>,
+    started: &TableColumn,
+    ended: &TableColumn,
 ) -> Result<Result<(u64, u64), &'static str>, InputError> {
-    let time = |column| Ok(row.optional_seconds(column)?.filter(|ms| *ms > 0));
+    let time = |column| Ok(row.optional_seconds_as_ms(column)?.filter(|ms| *ms > 0));
     let (Some(started_ms), ended_ms) = (time(started)?, time(ended)?) else {
         return Ok(Err("it never started"));
     };
@@ -128,17 +131,17 @@ fn times(
     }))
 }
 
-/// What an instance asks for: a part of a GPU, or whole ones. 0 if the field is empty.
-fn milligpu(row: &Row<'_>, column: &Column) -> Result<u32, InputError> {
+/// Parses an instance's request, which is a fraction of a GPU or whole GPUs. An empty field is 0.
+fn parse_milligpu(row: &TableRow<'_>, column: &TableColumn) -> Result<u32, InputError> {
     if row.text(column)?.is_empty() {
         return Ok(0);
     }
     let percent = row.number(column)?;
     if !(0.0..=f64::from(MAX_GPUS)).contains(&percent) {
-        let what = format!("`{percent}` is not possible");
+        let message = format!("`{percent}` is not possible");
         return Err(row.error(
             column,
-            what,
+            message,
             "hundredths of a GPU, such as 50 for half of one",
         ));
     }

@@ -1,27 +1,24 @@
-//! Philly (Microsoft, ATC 2019), in three shapes that are told apart by their content: `cluster_job_log` as published
+//! Philly (Microsoft, ATC 2019), in three variants, detected from the content: `cluster_job_log` as published
 //! ([`philly_log`]), and two tables, `timestamp,duration,num_gpus,gpu_time,cluster` (the subset that came with Pollux) and
 //! `vc,submitted_time,num_gpus,duration_s` (jobs of 20 minutes or more, recovered from Gavel's traces).
 //!
-//! Each virtual cluster is a queue. Where the cluster's nodes carry the label `vc`, jobs stay on their own.
+//! Each virtual cluster is a queue. Where the cluster's nodes carry the label `vc`, jobs are confined to their virtual cluster.
 
-use berth_world::workload_sim::{End, Rigid};
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
 use super::date::unix_seconds;
 use super::helios::MAX_GPUS;
-use super::{Builder, Limits, Loaded, Origin, Recorded, philly_log};
-use crate::input::{Column, Dialect, InputError, Row, Source, Table};
+use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder, philly_log};
+use crate::input::{InputError, InputSource, TableColumn, TableDialect, TableReader, TableRow};
 
-/// Reads any of them; the published one also from the archive that it comes in.
-///
-/// # Errors
-/// With file, line and column, for anything that is not as described above.
-pub fn load(mut source: Source, limits: &Limits) -> Result<Loaded, InputError> {
-    source.enter_archive(&[philly_log::FILE])?;
+/// Loads any variant. The published log may still be inside its archive.
+pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
+    source.enter_archive(&[philly_log::ARCHIVE_FILE])?;
     if source.begins_with(b'[')? {
         return philly_log::load(source, limits);
     }
     let name = source.title();
-    let mut table = Table::open(source, Dialect::CSV)?;
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
     let recovered = table.optional_column("duration_s").is_some();
     let names = if recovered {
         ["submitted_time", "duration_s", "vc"]
@@ -31,36 +28,36 @@ pub fn load(mut source: Source, limits: &Limits) -> Result<Loaded, InputError> {
     let [submitted, duration, vc] = names.map(|name| table.column(name));
     let (submitted, duration, vc) = (submitted?, duration?, vc?);
     let gpus = table.column("num_gpus")?;
-    let mut builder = Builder::new(limits).columns("", "num_gpus");
+    let mut builder = TraceBuilder::new(limits).columns("", "num_gpus");
     while let Some(row) = table.next_row()? {
-        let place = row.place();
+        let location = row.location();
         let queue = row.text(&vc)?;
-        let job = Recorded {
-            key: format!("{queue}-{}", place.line - 1),
-            submit_ms: date_ms(&row, &submitted)?,
+        let job = RecordedJob {
+            key: format!("{queue}-{}", location.line - 1),
+            submit_ms: parse_date_ms(&row, &submitted)?,
             user: "unknown".into(),
             queue: queue.to_owned(),
-            booking: None,
+            accounting: None,
             virtual_cluster: true,
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),
             times: Default::default(),
-            truth: Rigid {
-                run_ms: row.seconds(&duration)?,
-                end: End::Completed,
+            truth: RecordedRun {
+                run_ms: row.seconds_as_ms(&duration)?,
+                end: RecordedEnd::Completed,
             },
         };
-        builder.push_recorded(place, job)?;
+        builder.push_recorded(location, job)?;
     }
-    Ok(builder.finish(&name, Origin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, Some(0)))
 }
 
-/// A date after 1970, as milliseconds since then.
-pub(super) fn date_ms(row: &Row<'_>, column: &Column) -> Result<u64, InputError> {
+/// Parses a date after 1970 as Unix milliseconds.
+pub(super) fn parse_date_ms(row: &TableRow<'_>, column: &TableColumn) -> Result<u64, InputError> {
     let text = row.text(column)?;
     let seconds = unix_seconds(text).and_then(|s| u64::try_from(s).ok());
     seconds.map(|s| s * 1000).ok_or_else(|| {
-        let what = format!("`{text}` is not a date");
-        row.error(column, what, "such as 2017-10-09 07:01:55, after 1970")
+        let message = format!("`{text}` is not a date");
+        row.error(column, message, "such as 2017-10-09 07:01:55, after 1970")
     })
 }

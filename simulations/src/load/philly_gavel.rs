@@ -1,21 +1,21 @@
-//! Philly as Gavel (OSDI 2020) wrote it, one virtual cluster per file: tab-separated, without a line of names:
+//! Philly as Gavel (OSDI 2020) wrote it, one virtual cluster per file: tab-separated, without a header:
 //! `job_type, command, num_steps_arg, needs_data_dir, total_steps, arrival_time, scale_factor`.
 //!
 //! A job's duration is its steps over the V100 rate of its type, which a second file has: Gavel's own
-//! `oracle_throughputs.json`, or what matters of it as a table (`gavel_v100_steps_per_s.csv`:
+//! `oracle_throughputs.json`, or an extract of it (`gavel_v100_steps_per_s.csv`:
 //! `job_type,v100_steps_per_s`). Types are synthetic; arrivals and sizes are real.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_config::suggest;
-use berth_world::workload_sim::{End, Rigid};
+use berth_config::closest_match;
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 use serde::Deserialize;
 
 use super::helios::MAX_GPUS;
-use super::{Builder, Limits, Loaded, Origin, Recorded};
-use crate::input::{Dialect, InputError, Place, Source, Table, traces_dir};
+use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder};
+use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader, traces_dir};
 
 /// Columns, in order.
 const COLUMNS: [&str; 7] = [
@@ -27,46 +27,43 @@ const COLUMNS: [&str; 7] = [
     "arrival_time",
     "scale_factor",
 ];
-/// Names of the files with the rates.
-const RATES: [&str; 2] = ["gavel_v100_steps_per_s.csv", "oracle_throughputs.json"];
-/// Longest of them, in bytes.
+const RATE_FILES: [&str; 2] = ["gavel_v100_steps_per_s.csv", "oracle_throughputs.json"];
+/// Size limit of a rate file.
 const MAX_BYTES: u64 = 64 << 20;
-/// Longest run that is believed, in seconds.
-const LONGEST_S: f64 = 1e10;
+/// The longest plausible run.
+const MAX_RUN_S: f64 = 1e10;
 
-/// Reads one virtual cluster. `rates` names the file with the rates; without it, it is looked for beside the trace, in the
-/// folders above, and in `philly-2017` of `BERTH_TRACES`.
-///
-/// # Errors
-/// With file, line and column, for anything that is not as described above.
-pub fn load(source: Source, rates: Option<&Path>, limits: &Limits) -> Result<Loaded, InputError> {
+/// Loads one virtual cluster. Without `rates`, looks for the rate file next to the trace, in its parent directories,
+/// and in `philly-2017` under `BERTH_TRACES`.
+pub fn load(
+    source: InputSource,
+    rates: Option<&Path>,
+    limits: &ClusterLimits,
+) -> Result<LoadedTrace, InputError> {
     let path = find_rates(&source, rates)?;
-    let rates = read_rates(Source::open(&path)?)?;
+    let rates = read_rates(InputSource::open(&path)?)?;
     read(source, &rates, limits)
 }
 
-/// Reads one virtual cluster with these rates, in steps per second by type of job.
-///
-/// # Errors
-/// As [`load`].
+/// Loads one virtual cluster with these rates, in steps per second by job type.
 pub fn read(
-    source: Source,
+    source: InputSource,
     rates: &HashMap<String, f64>,
-    limits: &Limits,
-) -> Result<Loaded, InputError> {
+    limits: &ClusterLimits,
+) -> Result<LoadedTrace, InputError> {
     let name = source.stem();
-    let mut table = Table::without_header(source, Dialect::TSV, &COLUMNS);
+    let mut table = TableReader::without_header(source, TableDialect::TSV, &COLUMNS);
     let kind = table.column("job_type")?;
     let steps = table.column("total_steps")?;
     let arrival = table.column("arrival_time")?;
     let gpus = table.column("scale_factor")?;
-    let mut builder = Builder::new(limits).columns("", "scale_factor");
+    let mut builder = TraceBuilder::new(limits).columns("", "scale_factor");
     while let Some(row) = table.next_row()? {
-        let place = row.place();
+        let location = row.location();
         let family = row.text(&kind)?;
         let Some(rate) = rates.get(family) else {
-            let known = nearest(family, rates.keys().map(String::as_str));
-            let hint = known.map(|near| format!("; the nearest is `{near}`"));
+            let suggestion = closest_match(family, rates.keys().map(String::as_str));
+            let hint = suggestion.map(|name| format!("; the nearest is `{name}`"));
             let hint = format!(
                 "add it to the file with the rates{}",
                 hint.unwrap_or_default()
@@ -74,90 +71,90 @@ pub fn read(
             return Err(row.error(&kind, format!("no rate is known for `{family}`"), &hint));
         };
         let seconds = row.number(&steps)? / rate;
-        if !(0.0..=LONGEST_S).contains(&seconds) {
-            let what = format!("`{}` steps take {seconds:.0} s", row.text(&steps)?);
-            return Err(row.error(&steps, what, "a number of steps, 0 or more"));
+        if !(0.0..=MAX_RUN_S).contains(&seconds) {
+            let message = format!("`{}` steps take {seconds:.0} s", row.text(&steps)?);
+            return Err(row.error(&steps, message, "a number of steps, 0 or more"));
         }
-        let job = Recorded {
-            key: format!("{name}-{}", place.line),
-            submit_ms: row.seconds(&arrival)?,
+        let job = RecordedJob {
+            key: format!("{name}-{}", location.line),
+            submit_ms: row.seconds_as_ms(&arrival)?,
             user: "unknown".into(),
             queue: name.clone(),
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
-            booking: None,
+            accounting: None,
             virtual_cluster: true,
             family: family.to_owned(),
             times: Default::default(),
-            truth: Rigid {
+            truth: RecordedRun {
                 run_ms: (seconds * 1000.0).round() as u64,
-                end: End::Completed,
+                end: RecordedEnd::Completed,
             },
         };
-        builder.push_recorded(place, job)?;
+        builder.push_recorded(location, job)?;
     }
-    Ok(builder.finish(&name, Origin::FirstSubmission, None))
+    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, None))
 }
 
-fn find_rates(source: &Source, named: Option<&Path>) -> Result<PathBuf, InputError> {
-    if let Some(path) = named {
+fn find_rates(source: &InputSource, explicit: Option<&Path>) -> Result<PathBuf, InputError> {
+    if let Some(path) = explicit {
         return Ok(path.to_owned());
     }
-    let above = source.path().ancestors().skip(1).map(Path::to_owned);
+    let ancestors = source.path().ancestors().skip(1).map(Path::to_owned);
     let traces = traces_dir().map(|traces| traces.join("philly-2017"));
-    let mut paths = (above.chain(traces)).flat_map(|folder| RATES.map(|name| folder.join(name)));
+    let mut paths =
+        (ancestors.chain(traces)).flat_map(|folder| RATE_FILES.map(|name| folder.join(name)));
     paths.find(|path| path.is_file()).ok_or_else(|| {
-        let [table, published] = RATES;
-        let what = format!("the speed of each type of job is not found: {table}, or {published}");
+        let [table, published] = RATE_FILES;
+        let message =
+            format!("the speed of each type of job is not found: {table}, or {published}");
         let hint = "name it with --profiles, or set BERTH_TRACES to the folder of traces";
-        Place::file(source.name()).error(what, hint)
+        InputLocation::file(source.name()).error(message, hint)
     })
 }
 
-fn read_rates(mut source: Source) -> Result<HashMap<String, f64>, InputError> {
+fn read_rates(mut source: InputSource) -> Result<HashMap<String, f64>, InputError> {
     if source.begins_with(b'{')? {
         return read_throughputs(source);
     }
-    let mut table = Table::open(source, Dialect::CSV)?;
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
     let kind = table.column("job_type")?;
     let rate = table.column("v100_steps_per_s")?;
     let mut rates = HashMap::new();
     while let Some(row) = table.next_row()? {
         let per_s = row.number(&rate)?;
         if per_s <= 0.0 {
-            let what = format!("`{per_s}` steps per second");
-            return Err(row.error(&rate, what, "a number above 0"));
+            let message = format!("`{per_s}` steps per second");
+            return Err(row.error(&rate, message, "a number above 0"));
         }
         rates.insert(row.text(&kind)?.to_owned(), per_s);
     }
     Ok(rates)
 }
 
-/// The rates of jobs alone on a V100, from steps per second by GPU model, type of job and neighbour. A type that does not run
-/// there has none.
-fn read_throughputs(source: Source) -> Result<HashMap<String, f64>, InputError> {
+/// Extracts each job type's rate alone on a V100 from Gavel's JSON. Types that do not run there are omitted.
+fn read_throughputs(source: InputSource) -> Result<HashMap<String, f64>, InputError> {
     let file = Arc::clone(source.name());
-    let text = source.text(MAX_BYTES)?;
-    let mut models: HashMap<String, HashMap<String, Neighbours>> = serde_json::from_str(&text)
+    let text = source.read_text(MAX_BYTES)?;
+    let mut models: HashMap<String, HashMap<String, JobTypeRates>> = serde_json::from_str(&text)
         .map_err(|error| {
-            let place = Place::line(&file, error.line() as u64);
-            place.error(error.to_string(), "as in Gavel's oracle_throughputs.json")
+            let location = InputLocation::line(&file, error.line() as u64);
+            location.error(error.to_string(), "as in Gavel's oracle_throughputs.json")
         })?;
     let types = models.remove("v100").unwrap_or_default();
-    let rates = types.into_iter().filter(|(_, beside)| beside.alone > 0.0);
-    let rates: HashMap<String, f64> = rates.map(|(kind, beside)| (kind, beside.alone)).collect();
+    let rates = types.into_iter().filter(|(_, rate)| rate.alone > 0.0);
+    let rates: HashMap<String, f64> = rates.map(|(kind, rate)| (kind, rate.alone)).collect();
     if rates.is_empty() || rates.keys().any(|kind| kind.starts_with('(')) {
-        let what = "no rates by type of job alone";
+        let message = "no rates by type of job alone";
         let hint =
             "these traces were made with oracle_throughputs.json; other tables have other rates";
-        return Err(Place::file(&file).key("v100").error(what, hint));
+        return Err(InputLocation::file(&file).key("v100").error(message, hint));
     }
     Ok(rates)
 }
 
-/// What is of interest of a type's rates.
 #[derive(Deserialize)]
-struct Neighbours {
-    /// Without neighbour; 0 if it does not run.
+struct JobTypeRates {
+    /// Steps per second without a neighbour; 0 if the type does not run.
     #[serde(default, rename = "null")]
     alone: f64,
 }

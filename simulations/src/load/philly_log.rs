@@ -7,21 +7,20 @@
 //! ```
 //!
 //! A job has as many GPUs as its largest attempt, and runs until they have spent the GPU time of all attempts. Attempts
-//! without start or end count nothing, for the log lacks some. Jobs that never started or were not over are left out.
+//! without start or end are ignored, because the log lacks some times. Jobs that never started or were not over are left out.
 
 use std::sync::Arc;
 
-use berth_world::workload_sim::{End, Rigid};
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::date::unix_seconds;
-use super::{Builder, Limits, Loaded, Origin, Recorded};
-use crate::input::{InputError, Place, Source};
+use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder};
+use crate::input::{InputError, InputLocation, InputSource};
 
-/// Its name inside the published archive.
-pub(super) const FILE: &str = "cluster_job_log";
-/// Longest list, in bytes.
+/// The log's name inside the published archive.
+pub(super) const ARCHIVE_FILE: &str = "cluster_job_log";
 const MAX_BYTES: u64 = 4 << 30;
 
 #[derive(Deserialize)]
@@ -46,152 +45,157 @@ struct Server {
     gpus: Vec<IgnoredAny>,
 }
 
-/// Reads the list.
-///
-/// # Errors
-/// With file, the line on which the job begins, and key, for anything that is not as described above.
-pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
+/// Loads the log. An error names the key, and the line on which the job begins.
+pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
     let file = Arc::clone(source.name());
-    let text = source.text(MAX_BYTES)?;
-    let mut list = List::open(&text, file)?;
-    let mut builder = Builder::new(limits);
-    while let Some((place, job)) = list.next_job()? {
-        match job.recorded(&place, limits)? {
-            Ok(job) => builder.push_recorded(place, job)?,
+    let text = source.read_text(MAX_BYTES)?;
+    let mut reader = JobArrayReader::open(&text, file)?;
+    let mut builder = TraceBuilder::new(limits);
+    while let Some((location, job)) = reader.next_job()? {
+        match job.into_recorded(&location, limits)? {
+            Ok(job) => builder.push_recorded(location, job)?,
             Err(reason) => builder.skip(reason),
         }
     }
-    Ok(builder.finish(&name, Origin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, Some(0)))
 }
 
-/// What is left of the array, which is read job by job: they are many, and each has its line.
-struct List<'t> {
+/// Parses the large array one job at a time, and tracks each job's line.
+struct JobArrayReader<'t> {
     file: Arc<str>,
     rest: &'t str,
     line: u64,
 }
 
-impl<'t> List<'t> {
+impl<'t> JobArrayReader<'t> {
     fn open(text: &'t str, file: Arc<str>) -> Result<Self, InputError> {
-        let mut list = Self {
+        let mut reader = Self {
             file,
             rest: text,
             line: 1,
         };
-        list.pass_space();
-        if !list.pass('[') {
-            let place = Place::line(&list.file, list.line);
-            return Err(place.error("no list of jobs", "a JSON array: is this the right file?"));
+        reader.skip_whitespace();
+        if !reader.consume('[') {
+            let location = InputLocation::line(&reader.file, reader.line);
+            return Err(location.error("no list of jobs", "a JSON array: is this the right file?"));
         }
-        Ok(list)
+        Ok(reader)
     }
 
     /// The next job and where it begins; `None` at the end of the array.
-    fn next_job(&mut self) -> Result<Option<(Place, Job)>, InputError> {
-        self.pass_space();
-        if self.pass(']') {
+    fn next_job(&mut self) -> Result<Option<(InputLocation, Job)>, InputError> {
+        self.skip_whitespace();
+        if self.consume(']') {
             return Ok(None);
         }
-        let place = Place::line(&self.file, self.line);
+        let location = InputLocation::line(&self.file, self.line);
         let mut jobs = serde_json::Deserializer::from_str(self.rest).into_iter();
         let job = match jobs.next() {
             Some(Ok(job)) => job,
-            Some(Err(error)) => return Err(self.fault(&error)),
+            Some(Err(error)) => return Err(self.json_error(&error)),
             None => {
                 let hint = "the file is cut short: fetch or copy it again";
-                return Err(place.error("the array does not end", hint));
+                return Err(location.error("the array does not end", hint));
             }
         };
         self.advance(jobs.byte_offset());
-        self.pass_space();
-        self.pass(',');
-        Ok(Some((place, job)))
+        self.skip_whitespace();
+        self.consume(',');
+        Ok(Some((location, job)))
     }
 
-    fn pass_space(&mut self) {
+    fn skip_whitespace(&mut self) {
         self.advance(self.rest.len() - self.rest.trim_ascii_start().len());
     }
 
-    fn pass(&mut self, expected: char) -> bool {
-        let is_there = self.rest.starts_with(expected);
-        self.advance(usize::from(is_there));
-        is_there
+    fn consume(&mut self, expected: char) -> bool {
+        let is_present = self.rest.starts_with(expected);
+        self.advance(usize::from(is_present));
+        is_present
     }
 
     fn advance(&mut self, bytes: usize) {
-        let (passed, rest) = self.rest.split_at(bytes);
-        self.line += passed.bytes().filter(|byte| *byte == b'\n').count() as u64;
+        let (consumed, rest) = self.rest.split_at(bytes);
+        self.line += consumed.bytes().filter(|byte| *byte == b'\n').count() as u64;
         self.rest = rest;
     }
 
-    /// serde_json counts lines from where it began.
-    fn fault(&self, error: &serde_json::Error) -> InputError {
+    /// Corrects the line number, which serde_json counts from the start of the job.
+    fn json_error(&self, error: &serde_json::Error) -> InputError {
         let line = self.line + (error.line() as u64).saturating_sub(1);
-        let said = error.to_string();
-        let what = said.split(" at line ").next().unwrap_or_default();
+        let text = error.to_string();
+        let message = text.split(" at line ").next().unwrap_or_default();
         let hint = "jobs as in Philly's cluster_job_log";
-        Place::line(&self.file, line).error(what, hint)
+        InputLocation::line(&self.file, line).error(message, hint)
     }
 }
 
 impl Job {
-    /// The job, or why it is none.
-    fn recorded(
+    /// Converts the job, or returns the reason to skip it.
+    fn into_recorded(
         self,
-        place: &Place,
-        limits: &Limits,
-    ) -> Result<Result<Recorded, &'static str>, InputError> {
+        location: &InputLocation,
+        limits: &ClusterLimits,
+    ) -> Result<Result<RecordedJob, &'static str>, InputError> {
         let end = match self.status.as_str() {
-            "Pass" => End::Completed,
-            "Killed" => End::Cancelled,
-            "Failed" => End::Failed,
+            "Pass" => RecordedEnd::Completed,
+            "Killed" => RecordedEnd::Cancelled,
+            "Failed" => RecordedEnd::Failed,
             other => {
-                let what = format!("`{other}` is not a status");
-                let place = place.clone().key("status");
-                return Err(place.error(what, "Pass, Killed or Failed"));
+                let message = format!("`{other}` is not a status");
+                let location = location.clone().key("status");
+                return Err(location.error(message, "Pass, Killed or Failed"));
             }
         };
-        let Some(submit_s) = time(place, "submitted_time", self.submitted_time.as_deref())? else {
-            let place = place.clone().key("submitted_time");
-            return Err(place.error("missing", "correct or drop the job"));
+        let Some(submit_s) =
+            parse_time(location, "submitted_time", self.submitted_time.as_deref())?
+        else {
+            let location = location.clone().key("submitted_time");
+            return Err(location.error("missing", "correct or drop the job"));
         };
-        let (mut most_gpus, mut gpu_s, mut is_over) = (0, 0u64, false);
-        for (number, attempt) in self.attempts.iter().enumerate() {
-            let at = |key: &str, text: &Option<String>| {
-                time(place, &format!("attempts[{number}].{key}"), text.as_deref())
+        let (mut max_gpus, mut gpu_s, mut has_ended) = (0, 0u64, false);
+        for (index, attempt) in self.attempts.iter().enumerate() {
+            let parse = |key: &str, text: &Option<String>| {
+                parse_time(
+                    location,
+                    &format!("attempts[{index}].{key}"),
+                    text.as_deref(),
+                )
             };
-            let started_s = at("start_time", &attempt.start_time)?;
-            let ended_s = at("end_time", &attempt.end_time)?;
+            let started_s = parse("start_time", &attempt.start_time)?;
+            let ended_s = parse("end_time", &attempt.end_time)?;
             let gpus: usize = attempt.detail.iter().map(|server| server.gpus.len()).sum();
             let ran_s = match ended_s.zip(started_s) {
-                Some((end, start)) if end + CLOCKS_PUT_BACK_S < start => {
-                    let place = place.clone().key(&format!("attempts[{number}].end_time"));
-                    return Err(place.error("it lies before the start", "correct or drop the job"));
+                Some((end, start)) if end + DST_SHIFT_S < start => {
+                    let location = location.clone().key(&format!("attempts[{index}].end_time"));
+                    return Err(
+                        location.error("it lies before the start", "correct or drop the job")
+                    );
                 }
                 Some((end, start)) => end.saturating_sub(start),
                 None => 0,
             };
-            most_gpus = most_gpus.max(gpus);
+            max_gpus = max_gpus.max(gpus);
             gpu_s = gpu_s.saturating_add(ran_s.saturating_mul(gpus as u64));
-            is_over = ended_s.is_some();
+            has_ended = ended_s.is_some();
         }
-        Ok(match (self.attempts.is_empty(), is_over, gpu_s) {
+        Ok(match (self.attempts.is_empty(), has_ended, gpu_s) {
             (true, ..) => Err("it never started"),
             (_, false, _) => Err("it was not over yet"),
             (.., 0) => Err("it held no GPU for as long as a second"),
-            _ => Ok(Recorded {
+            _ => Ok(RecordedJob {
                 key: self.jobid,
                 submit_ms: submit_s * 1000,
                 family: String::new(),
                 user: self.user.unwrap_or_else(|| "unknown".into()),
                 queue: self.vc,
-                booking: None,
+                accounting: None,
                 virtual_cluster: true,
-                workers: limits.workers(u32::try_from(most_gpus).unwrap_or(u32::MAX)),
+                workers: limits.workers(u32::try_from(max_gpus).unwrap_or(u32::MAX)),
                 times: Default::default(),
-                truth: Rigid {
-                    run_ms: gpu_s.saturating_mul(1000) / most_gpus as u64,
+                truth: RecordedRun {
+                    run_ms: gpu_s.saturating_mul(1000) / max_gpus as u64,
                     end,
                 },
             }),
@@ -199,20 +203,24 @@ impl Job {
     }
 }
 
-/// On a night in November an end may lie so far before its start.
-const CLOCKS_PUT_BACK_S: u64 = 3_600;
+/// When daylight saving time ends, an attempt may seem to end this long before its start.
+const DST_SHIFT_S: u64 = 3_600;
 
 /// Seconds since 1970; `None` if the log has no such time.
-fn time(place: &Place, key: &str, text: Option<&str>) -> Result<Option<u64>, InputError> {
+fn parse_time(
+    location: &InputLocation,
+    key: &str,
+    text: Option<&str>,
+) -> Result<Option<u64>, InputError> {
     let Some(text) = text.filter(|text| !matches!(*text, "" | "None")) else {
         return Ok(None);
     };
     match unix_seconds(text).and_then(|s| u64::try_from(s).ok()) {
         Some(seconds) => Ok(Some(seconds)),
         None => {
-            let what = format!("`{text}` is not a date");
+            let message = format!("`{text}` is not a date");
             let hint = "such as 2017-10-09 07:01:55, after 1970";
-            Err(place.clone().key(key).error(what, hint))
+            Err(location.clone().key(key).error(message, hint))
         }
     }
 }

@@ -1,18 +1,21 @@
-//! Single requests to a language model, with their lengths: JSON lines as Mooncake has them, or a table as Azure's and BurstGPT's.
+//! Loads individual LLM requests with their token counts, from JSON lines (Mooncake) or a table (Azure, BurstGPT).
 
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_serving::Request;
+use berth_serving::LlmRequest;
 use serde_json::Value;
 
 use super::date::unix_seconds;
-use crate::input::{Column, Dialect, HEAD, InputError, Place, Row, Source, Table};
+use crate::input::{
+    InputError, InputLocation, InputSource, SNIFF_BYTES, TableColumn, TableDialect, TableReader,
+    TableRow,
+};
 
-const MOST_BYTES: u64 = 512 << 20;
-const MOST_TOKENS: u32 = 10_000_000;
-const MOST_DAYS: f64 = 400.0;
-/// Names of the columns, in lower case and without separators: the arrival, the prompt's tokens and the output's.
+const MAX_BYTES: u64 = 512 << 20;
+const MAX_TOKENS: u32 = 10_000_000;
+const MAX_DAYS: f64 = 400.0;
+/// Accepted names of the arrival, input token and output token columns, in lower case and without separators.
 const COLUMNS: [&[&str]; 3] = [
     &["timestamp", "time", "arrival"],
     &[
@@ -31,28 +34,25 @@ const COLUMNS: [&[&str]; 3] = [
     ],
 ];
 
-/// The requests of a file by their arrival, the first at time 0.
-///
-/// # Errors
-/// If the file cannot be read, or has no requests.
-pub fn load(path: &Path) -> Result<Vec<Request>, InputError> {
-    read(Source::open(path)?)
+/// Loads the requests sorted by arrival, with the first at time 0. Fails if there are none.
+pub fn load(path: &Path) -> Result<Vec<LlmRequest>, InputError> {
+    read(InputSource::open(path)?)
 }
 
-fn read(mut source: Source) -> Result<Vec<Request>, InputError> {
+fn read(mut source: InputSource) -> Result<Vec<LlmRequest>, InputError> {
     let file = Arc::clone(source.name());
     if source.begins_with(b'[')? {
-        return Err(Place::file(&file).error(
+        return Err(InputLocation::file(&file).error(
             "it is a JSON array",
             "give one object on each line: jq -c '.[]'",
         ));
     }
-    let (mut rows, usual) = match source.begins_with(b'{')? {
-        true => (of_lines(&source.text(MOST_BYTES)?, &file)?, 1e3),
-        false => (of_table(source)?, 1.0),
+    let (mut rows, default_unit) = match source.begins_with(b'{')? {
+        true => (parse_json_lines(&source.read_text(MAX_BYTES)?, &file)?, 1e3),
+        false => (parse_table(source)?, 1.0),
     };
-    rows.sort_by(|one, other| one.0.total_cmp(&other.0));
-    // Unix times show their unit by their size.
+    rows.sort_by(|a, b| a.0.total_cmp(&b.0));
+    // The magnitude of a Unix time reveals its unit.
     let is_unit = |unit: &f64| {
         rows.first()
             .is_some_and(|(first, _)| (1e9..1e10).contains(&(first / unit)))
@@ -60,90 +60,93 @@ fn read(mut source: Source) -> Result<Vec<Request>, InputError> {
     let per_second = [1.0, 1e3, 1e6, 1e9]
         .into_iter()
         .find(is_unit)
-        .unwrap_or(usual);
+        .unwrap_or(default_unit);
     rows.iter_mut().for_each(|(time, _)| *time /= per_second);
     let (Some((first_s, _)), Some((last_s, _))) = (rows.first(), rows.last()) else {
-        return Err(Place::file(&file).error("it has no requests", "give a row for each"));
+        return Err(InputLocation::file(&file).error("it has no requests", "give a row for each"));
     };
-    if last_s - first_s > MOST_DAYS * 86_400.0 {
+    if last_s - first_s > MAX_DAYS * 86_400.0 {
         let hint = "times are dates or seconds in a table, and milliseconds in JSON";
-        return Err(Place::file(&file).error(format!("its times span over {MOST_DAYS} days"), hint));
+        return Err(
+            InputLocation::file(&file).error(format!("its times span over {MAX_DAYS} days"), hint)
+        );
     }
     let first_s = *first_s;
-    let requests = rows.into_iter().map(|(at_s, request)| Request {
-        at: ((at_s - first_s) * 1e6).round() as u64,
+    let requests = rows.into_iter().map(|(at_s, request)| LlmRequest {
+        arrival: ((at_s - first_s) * 1e6).round() as u64,
         ..request
     });
     Ok(requests.collect())
 }
 
-fn of_lines(text: &str, file: &Arc<str>) -> Result<Vec<(f64, Request)>, InputError> {
+fn parse_json_lines(text: &str, file: &Arc<str>) -> Result<Vec<(f64, LlmRequest)>, InputError> {
     let lines = (1..)
         .zip(text.lines())
         .filter(|(_, line)| !line.trim().is_empty());
     let rows = lines.map(|(number, line)| {
-        let place = || Place::line(file, number);
+        let location = || InputLocation::line(file, number);
         let row: Value = serde_json::from_str(line).map_err(|error| {
-            place().error(error.to_string(), "give one JSON object on each line")
+            location().error(error.to_string(), "give one JSON object on each line")
         })?;
-        let wrong = |key: &str, hint: &str| place().key(key).error("missing, or not valid", hint);
+        let invalid =
+            |key: &str, hint: &str| location().key(key).error("missing, or not valid", hint);
         let tokens = |key: &str| {
             let count = row[key].as_f64().filter(|count| {
-                count.fract() == 0.0 && (0.0..=f64::from(MOST_TOKENS)).contains(count)
+                count.fract() == 0.0 && (0.0..=f64::from(MAX_TOKENS)).contains(count)
             });
             count
                 .map(|count| count as u32)
-                .ok_or_else(|| wrong(key, "a number of tokens"))
+                .ok_or_else(|| invalid(key, "a number of tokens"))
         };
         let blocks = match &row["hash_ids"] {
             Value::Null => Some(Vec::new()),
             ids => (ids.as_array()).and_then(|ids| ids.iter().map(Value::as_u64).collect()),
         };
-        let request = Request {
-            at: 0,
-            input: tokens("input_length")?,
-            output: tokens("output_length")?,
-            blocks: blocks.ok_or_else(|| wrong("hash_ids", "a list of whole numbers"))?,
+        let request = LlmRequest {
+            arrival: 0,
+            input_tokens: tokens("input_length")?,
+            output_tokens: tokens("output_length")?,
+            blocks: blocks.ok_or_else(|| invalid("hash_ids", "a list of whole numbers"))?,
         };
         let time = row["timestamp"]
             .as_f64()
-            .ok_or_else(|| wrong("timestamp", "milliseconds"))?;
+            .ok_or_else(|| invalid("timestamp", "milliseconds"))?;
         Ok((time, request))
     });
     rows.collect()
 }
 
-fn of_table(mut source: Source) -> Result<Vec<(f64, Request)>, InputError> {
-    let head = source.head(HEAD)?;
-    let dialect = Dialect {
+fn parse_table(mut source: InputSource) -> Result<Vec<(f64, LlmRequest)>, InputError> {
+    let head = source.peek(SNIFF_BYTES)?;
+    let dialect = TableDialect {
         delimiter: head
             .into_iter()
             .find(|byte| b",;\t".contains(byte))
             .unwrap_or(b','),
         quotes: true,
     };
-    let mut table = Table::open(source, dialect)?;
+    let mut table = TableReader::open(source, dialect)?;
     let [time, input, output] = COLUMNS.map(|names| {
-        let plain = |name: &str| name.to_lowercase().replace([' ', '_', '-'], "");
+        let normalise = |name: &str| name.to_lowercase().replace([' ', '_', '-'], "");
         let found = table
             .columns()
             .iter()
-            .find(|name| names.contains(&&*plain(name)));
+            .find(|name| names.contains(&&*normalise(name)));
         table.column(found.map_or(names[1], String::as_str))
     });
     let (time, input, output, mut rows) = (time?, input?, output?, Vec::new());
     while let Some(row) = table.next_row()? {
-        let request = Request {
-            input: row.count(&input, MOST_TOKENS)?,
-            output: row.count(&output, MOST_TOKENS)?,
-            ..Request::default()
+        let request = LlmRequest {
+            input_tokens: row.count(&input, MAX_TOKENS)?,
+            output_tokens: row.count(&output, MAX_TOKENS)?,
+            ..LlmRequest::default()
         };
-        rows.push((seconds(&row, &time)?, request));
+        rows.push((parse_seconds(&row, &time)?, request));
     }
     Ok(rows)
 }
 
-fn seconds(row: &Row<'_>, column: &Column) -> Result<f64, InputError> {
+fn parse_seconds(row: &TableRow<'_>, column: &TableColumn) -> Result<f64, InputError> {
     let text = row.text(column)?;
     let Some(whole) = unix_seconds(text) else {
         return row.number(column);
@@ -165,13 +168,15 @@ mod tests {
     use super::*;
 
     fn requests(text: &str) -> Result<Vec<(u64, u32, u32)>, String> {
-        let requests =
-            read(Source::memory("trace", text).unwrap()).map_err(|error| error.to_string())?;
-        Ok(Vec::from_iter(
-            requests
-                .iter()
-                .map(|one| (one.at / 1_000, one.input, one.output)),
-        ))
+        let requests = read(InputSource::from_bytes("trace", text).unwrap())
+            .map_err(|error| error.to_string())?;
+        Ok(Vec::from_iter(requests.iter().map(|request| {
+            (
+                request.arrival / 1_000,
+                request.input_tokens,
+                request.output_tokens,
+            )
+        })))
     }
 
     #[test]

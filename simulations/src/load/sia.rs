@@ -7,115 +7,109 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_config::suggest;
-use berth_types::{GroupSpec, JobSpec, MILLI, Resources};
-use berth_world::workload_sim::adaptive::{Adaptive, Knowledge, Tuning};
-use berth_world::workload_sim::{TraceJob, Truth};
+use berth_config::closest_match;
+use berth_types::{GroupSpec, JobSpec, MILLI, WorkerResources};
+use berth_world::workload_sim::adaptive::{AdaptiveModel, BatchTuning, SpeedKnowledge};
+use berth_world::workload_sim::{JobTruth, TraceJob};
 
 use super::sia_profiles::{self, Applications, GPU_TYPES, GpuType};
-use super::{Builder, Limits, Loaded, Origin};
-use crate::input::{Dialect, InputError, Place, Row, Source, Table, traces_dir};
+use super::{ClusterLimits, LoadedTrace, TimeOrigin, TraceBuilder};
+use crate::input::{
+    InputError, InputLocation, InputSource, TableDialect, TableReader, TableRow, traces_dir,
+};
 
-/// Name of the archive with the profiles.
-const PROFILES: &str = "scaling_profiles.tar.gz";
-/// Most GPUs that a job may have, as in the artifact.
-const MOST_GPUS: u32 = 64;
-/// Largest batch that is believed.
-const LARGEST_BATCH: u32 = 1 << 24;
+const PROFILES_ARCHIVE: &str = "scaling_profiles.tar.gz";
+/// The artifact's limit on a job's GPUs.
+const MAX_GPUS: u32 = 64;
+/// The largest plausible batch size.
+const MAX_BATCH: u32 = 1 << 24;
 
-/// How the jobs of such a workload are to be taken.
+/// How the jobs of a Sia workload behave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reading {
-    /// True if jobs run at the size that their users asked for and no other, as schedulers need it that do not resize.
-    pub as_asked: bool,
-    /// How jobs tune their batch; jobs that run as asked do not.
-    pub tuning: Tuning,
-    /// What the scheduler knows of their speed.
-    pub knowledge: Knowledge,
-    /// Most GPUs of a job.
-    pub most_gpus: u32,
+pub struct SiaOptions {
+    /// Jobs run only at their requested size, for schedulers that do not resize.
+    pub is_rigid: bool,
+    /// How jobs tune their batch size. Rigid jobs do not.
+    pub tuning: BatchTuning,
+    /// The scheduler's knowledge of job throughput.
+    pub knowledge: SpeedKnowledge,
+    pub max_gpus: u32,
 }
 
-impl Default for Reading {
+impl Default for SiaOptions {
     fn default() -> Self {
         Self {
-            as_asked: false,
-            tuning: Tuning::PerModel,
-            knowledge: Knowledge::Learned,
-            most_gpus: MOST_GPUS,
+            is_rigid: false,
+            tuning: BatchTuning::PerModel,
+            knowledge: SpeedKnowledge::Learned,
+            max_gpus: MAX_GPUS,
         }
     }
 }
 
-impl Reading {
+impl SiaOptions {
     /// Fixed sizes and batches.
-    pub fn as_asked() -> Self {
+    pub fn rigid() -> Self {
         Self {
-            as_asked: true,
-            tuning: Tuning::Fixed,
+            is_rigid: true,
+            tuning: BatchTuning::Fixed,
             ..Self::default()
         }
     }
 }
 
-/// Reads a workload. `profiles` names the archive; without it, it is looked for beside the workload, in the folders above,
-/// and in `sia-2023` of `BERTH_TRACES`.
-///
-/// # Errors
-/// With file, line and column, for anything that is not as described above.
+/// Loads a workload. Without `profiles`, looks for the archive next to the workload, in its parent directories, and in
+/// `sia-2023` under `BERTH_TRACES`.
 pub fn load(
-    source: Source,
+    source: InputSource,
     profiles: Option<&Path>,
-    limits: &Limits,
-    reading: &Reading,
-) -> Result<Loaded, InputError> {
+    limits: &ClusterLimits,
+    options: &SiaOptions,
+) -> Result<LoadedTrace, InputError> {
     let path = find_profiles(&source, profiles)?;
     let types: Vec<GpuType> = GPU_TYPES
         .into_iter()
         .filter(|kind| limits.has_model(kind.model))
         .collect();
-    // Without a cluster, or on one with other GPUs, all types are of interest.
+    // Without a cluster, or if it has none of these GPUs, load all types.
     let types = if types.is_empty() {
         GPU_TYPES.to_vec()
     } else {
         types
     };
     let applications = sia_profiles::read(&path, &types)?;
-    read(source, &applications, limits, reading)
+    read(source, &applications, limits, options)
 }
 
-/// Reads a workload of these applications.
-///
-/// # Errors
-/// As [`load`].
+/// Loads a workload whose application profiles have already been read.
 pub fn read(
-    source: Source,
+    source: InputSource,
     applications: &Applications,
-    limits: &Limits,
-    reading: &Reading,
-) -> Result<Loaded, InputError> {
+    limits: &ClusterLimits,
+    options: &SiaOptions,
+) -> Result<LoadedTrace, InputError> {
     let name = source.stem();
-    let mut table = Table::open(source, Dialect::CSV)?;
-    let columns = Columns::of(&table)?;
-    let mut builder = Builder::new(limits).columns("name", "");
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
+    let columns = SiaColumns::from_table(&table)?;
+    let mut builder = TraceBuilder::new(limits).columns("name", "");
     while let Some(row) = table.next_row()? {
-        let job = columns.job(&row, applications, reading)?;
-        builder.push(row.place(), job)?;
+        let job = columns.parse_job(&row, applications, options)?;
+        builder.push(row.location(), job)?;
     }
-    Ok(builder.finish(&name, Origin::Kept, None))
+    Ok(builder.finish(&name, TimeOrigin::Kept, None))
 }
 
-struct Columns {
-    name: crate::input::Column,
-    time: crate::input::Column,
-    application: crate::input::Column,
-    gpus: crate::input::Column,
-    batch: crate::input::Column,
-    category: Option<crate::input::Column>,
+struct SiaColumns {
+    name: crate::input::TableColumn,
+    time: crate::input::TableColumn,
+    application: crate::input::TableColumn,
+    gpus: crate::input::TableColumn,
+    batch: crate::input::TableColumn,
+    category: Option<crate::input::TableColumn>,
 }
 
-impl Columns {
-    fn of(table: &Table) -> Result<Self, InputError> {
+impl SiaColumns {
+    fn from_table(table: &TableReader) -> Result<Self, InputError> {
         Ok(Self {
             name: table.column("name")?,
             time: table.column("time")?,
@@ -126,79 +120,83 @@ impl Columns {
         })
     }
 
-    fn job(
+    fn parse_job(
         &self,
-        row: &Row<'_>,
+        row: &TableRow<'_>,
         applications: &Applications,
-        reading: &Reading,
+        options: &SiaOptions,
     ) -> Result<TraceJob, InputError> {
         let key = row.text(&self.name)?.to_owned();
         let family = row.text(&self.application)?;
         let Some(application) = applications.get(family) else {
-            let near = nearest(family, applications.keys().map(String::as_str));
-            let hint = match near {
-                Some(near) => format!("the nearest is `{near}`"),
+            let suggestion = closest_match(family, applications.keys().map(String::as_str));
+            let hint = match suggestion {
+                Some(suggestion) => format!("the nearest is `{suggestion}`"),
                 None => "is this the archive that belongs to the workload?".to_owned(),
             };
-            let what = format!("no profiles are known for `{family}`");
-            return Err(row.error(&self.application, what, &hint));
+            let message = format!("no profiles are known for `{family}`");
+            return Err(row.error(&self.application, message, &hint));
         };
-        let gpus = row.count(&self.gpus, MOST_GPUS)?.max(1);
-        let asked_batch = row.count(&self.batch, LARGEST_BATCH)?;
-        let (first, most) = (application.first_batch(), application.most_batch());
-        if !(first..=most).contains(&asked_batch) {
-            let what = format!("`{asked_batch}` is not a valid batch size for `{family}`");
-            return Err(row.error(&self.batch, what, &format!("from {first} to {most}")));
+        let gpus = row.count(&self.gpus, MAX_GPUS)?.max(1);
+        let requested_batch = row.count(&self.batch, MAX_BATCH)?;
+        let (first, max) = (application.initial_batch(), application.max_batch());
+        if !(first..=max).contains(&requested_batch) {
+            let message = format!("`{requested_batch}` is not a valid batch size for `{family}`");
+            return Err(row.error(&self.batch, message, &format!("from {first} to {max}")));
         }
-        let (as_asked, tuning) = self.kind(row, reading)?;
-        let (least, most) = match (as_asked, tuning) {
+        let (is_rigid, tuning) = self.parse_category(row, options)?;
+        let (min, max) = match (is_rigid, tuning) {
             (true, _) => (gpus, gpus),
-            (false, Tuning::Fixed) => (1, gpus),
-            (false, _) => (1, reading.most_gpus),
+            (false, BatchTuning::Fixed) => (1, gpus),
+            (false, _) => (1, options.max_gpus),
         };
-        let truth = Adaptive {
+        let truth = AdaptiveModel {
             application: Arc::clone(application),
             tuning,
-            knowledge: reading.knowledge,
-            asked_batch,
-            most_workers: most,
+            knowledge: options.knowledge,
+            requested_batch,
+            max_workers: max,
             free_moves: true,
         };
         Ok(TraceJob {
-            submit_ms: row.seconds(&self.time)?,
-            spec: Arc::new(spec(&key, family, least, most)),
+            submit_ms: row.seconds_as_ms(&self.time)?,
+            spec: Arc::new(spec(&key, family, min, max)),
             key,
-            truth: Truth::Model(Arc::new(truth)),
+            truth: JobTruth::Model(Arc::new(truth)),
         })
     }
 
-    /// Whether a job keeps its size, and how it tunes its batch.
-    fn kind(&self, row: &Row<'_>, reading: &Reading) -> Result<(bool, Tuning), InputError> {
+    /// Returns whether the job is rigid, and how it tunes its batch size.
+    fn parse_category(
+        &self,
+        row: &TableRow<'_>,
+        options: &SiaOptions,
+    ) -> Result<(bool, BatchTuning), InputError> {
         let Some(category) = &self.category else {
-            return Ok((reading.as_asked, reading.tuning));
+            return Ok((options.is_rigid, options.tuning));
         };
         match row.text(category)? {
-            "adaptive" | "" => Ok((reading.as_asked, reading.tuning)),
-            "scale-gpus" => Ok((reading.as_asked, Tuning::Fixed)),
-            "rigid" => Ok((true, Tuning::Fixed)),
+            "adaptive" | "" => Ok((options.is_rigid, options.tuning)),
+            "scale-gpus" => Ok((options.is_rigid, BatchTuning::Fixed)),
+            "rigid" => Ok((true, BatchTuning::Fixed)),
             other => {
-                let what = format!("`{other}` is not a category");
-                Err(row.error(category, what, "adaptive, scale-gpus or rigid"))
+                let message = format!("`{other}` is not a category");
+                Err(row.error(category, message, "adaptive, scale-gpus or rigid"))
             }
         }
     }
 }
 
-fn spec(key: &str, family: &str, least: u32, most: u32) -> JobSpec {
+fn spec(key: &str, family: &str, min: u32, max: u32) -> JobSpec {
     let worker = GroupSpec {
         name: "worker".into(),
         command: vec!["replayed".into()],
-        min_workers: least,
-        max_workers: most,
+        min_workers: min,
+        max_workers: max,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: MILLI,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: std::collections::BTreeMap::new(),
         ..GroupSpec::default()
@@ -212,16 +210,19 @@ fn spec(key: &str, family: &str, least: u32, most: u32) -> JobSpec {
     }
 }
 
-fn find_profiles(source: &Source, named: Option<&Path>) -> Result<PathBuf, InputError> {
-    if let Some(path) = named {
+fn find_profiles(source: &InputSource, explicit: Option<&Path>) -> Result<PathBuf, InputError> {
+    if let Some(path) = explicit {
         return Ok(path.to_owned());
     }
-    let above = source.path().ancestors().skip(1).map(Path::to_owned);
+    let ancestors = source.path().ancestors().skip(1).map(Path::to_owned);
     let traces = traces_dir().map(|traces| traces.join("sia-2023"));
-    let mut paths = above.chain(traces).map(|folder| folder.join(PROFILES));
+    let mut paths = ancestors
+        .chain(traces)
+        .map(|folder| folder.join(PROFILES_ARCHIVE));
     paths.find(|path| path.is_file()).ok_or_else(|| {
-        let what = format!("{PROFILES}, which has the speed of each application, is not found");
+        let message =
+            format!("{PROFILES_ARCHIVE}, which has the speed of each application, is not found");
         let hint = "name it with --profiles, or set BERTH_TRACES to the folder of traces";
-        Place::file(source.name()).error(what, hint)
+        InputLocation::file(source.name()).error(message, hint)
     })
 }

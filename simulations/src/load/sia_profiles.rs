@@ -1,7 +1,10 @@
-//! Scaling profiles of the Sia artifact: `APP/placements-TYPE.csv`, `APP/scalability-TYPE.csv`, `APP/validation-BATCH.csv`
-//! in a tar, packed or not, and beside it `interp_unmeasured.csv.gz` with what lies between the measurements.
+//! Reads the Sia artifact's scaling profiles: step times of real GPUs by placement and batch size.
 //!
-//! Source: Jayaram Subramanya et al., SOSP 2023 (the artifact's `traces/`); times of real GPUs by placement and batch.
+//! The profiles are `APP/placements-TYPE.csv`, `APP/scalability-TYPE.csv` and `APP/validation-BATCH.csv` in a tar
+//! archive, which may be compressed. Next to it, `interp_unmeasured.csv.gz` has values interpolated between the
+//! measurements.
+//!
+//! Source: Jayaram Subramanya et al., SOSP 2023 (the artifact's `traces/`).
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -10,76 +13,74 @@ use std::sync::Arc;
 
 use berth_planner::goodput::GradientNoise;
 use berth_world::workload_sim::adaptive::{
-    Application, Curve, Fits, Profile, StepTime, smallest_rotation,
+    FitCache, MeasuredStepTime, StepTimeCurve, ThroughputProfile, TrainingApplication,
+    smallest_rotation,
 };
 
-use crate::input::{Dialect, InputError, Place, Source, Table};
+use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader};
 
-/// Name of the file with what was not measured.
-const UNMEASURED: &str = "interp_unmeasured.csv.gz";
-/// What the archive is to be.
-const ARCHIVE: &str = "a tar with APP/placements-TYPE.csv and so on, as the Sia artifact has them";
-/// Largest file in the archive that is believed.
-const LARGEST_BYTES: u64 = 1 << 26;
-/// Most files in the archive.
-const MOST_FILES: usize = 10_000;
-/// Largest batch, node and GPU counts that are believed.
-const LARGEST_BATCH: u32 = 1 << 24;
-const MOST_GPUS: u32 = 1 << 16;
+const INTERPOLATED_FILE: &str = "interp_unmeasured.csv.gz";
+const ARCHIVE_HINT: &str =
+    "a tar with APP/placements-TYPE.csv and so on, as the Sia artifact has them";
+/// Limits on what is read from the archive.
+const MAX_FILE_BYTES: u64 = 1 << 26;
+const MAX_FILES: usize = 10_000;
+/// Sanity limits. `MAX_GPUS` also bounds node counts.
+const MAX_BATCH: u32 = 1 << 24;
+const MAX_GPUS: u32 = 1 << 16;
 
-/// A GPU type of the artifact.
+/// A GPU type of the Sia artifact.
 #[derive(Clone, Copy, Debug)]
 pub struct GpuType {
-    /// Name in its files.
-    pub theirs: &'static str,
-    /// GPU model as clusters name it.
+    /// The name used in the artifact's file names.
+    pub artifact_name: &'static str,
+    /// The GPU model in cluster descriptions.
     pub model: &'static str,
-    /// GPUs of a node.
     pub gpus_per_node: u32,
-    /// Most nodes that were measured.
-    pub nodes_most: u32,
+    /// The largest node count that was measured.
+    pub max_nodes: u32,
 }
 
 /// GPU types, in the artifact's order.
 pub const GPU_TYPES: [GpuType; 4] = [
     GpuType {
-        theirs: "aws",
+        artifact_name: "aws",
         model: "t4",
         gpus_per_node: 4,
-        nodes_most: 16,
+        max_nodes: 16,
     },
     GpuType {
-        theirs: "dgx-ext",
+        artifact_name: "dgx-ext",
         model: "a100",
         gpus_per_node: 8,
-        nodes_most: 2,
+        max_nodes: 2,
     },
     GpuType {
-        theirs: "rtx",
+        artifact_name: "rtx",
         model: "rtx",
         gpus_per_node: 8,
-        nodes_most: 3,
+        max_nodes: 3,
     },
     GpuType {
-        theirs: "quad",
+        artifact_name: "quad",
         model: "quad",
         gpus_per_node: 4,
-        nodes_most: 1,
+        max_nodes: 1,
     },
 ];
 
-/// What the artifact's `applications.py` and `simulator_config.py` say of an application.
+/// An application's parameters from the artifact's `applications.py` and `simulator_config.py`.
 #[derive(Clone, Copy, Debug)]
-struct Constants {
+struct AppConstants {
     name: &'static str,
     epochs: usize,
     restart_s: u64,
-    /// As its policy assumes it.
-    believed_restart_s: u64,
+    /// The restart time that the artifact's policy assumes.
+    assumed_restart_s: u64,
     slowdown: f64,
 }
 
-const APPLICATIONS: [Constants; 6] = [
+const APPLICATIONS: [AppConstants; 6] = [
     constants("cifar10", 100, 50, 30, 1.8),
     constants("bert", 2, 120, 120, 1.2),
     constants("deepspeech2", 80, 25, 25, 1.2),
@@ -88,7 +89,8 @@ const APPLICATIONS: [Constants; 6] = [
     constants("ncf", 10, 15, 30, 1.5),
 ];
 
-/// From the models' usual numbers of parameters, at four bytes each, twice with momentum and three times with Adam.
+/// Estimates the size of the training state from the model's typical parameter count: four bytes each, doubled with
+/// momentum and tripled with Adam.
 fn state_bytes(application: &str) -> u64 {
     let (millions, copies) = match application {
         "cifar10" => (11, 2),
@@ -105,67 +107,70 @@ const fn constants(
     name: &'static str,
     epochs: usize,
     restart_s: u64,
-    believed_restart_s: u64,
+    assumed_restart_s: u64,
     slowdown: f64,
-) -> Constants {
-    Constants {
+) -> AppConstants {
+    AppConstants {
         name,
         epochs,
         restart_s,
-        believed_restart_s,
+        assumed_restart_s,
         slowdown,
     }
 }
 
-/// The largest micro-batch that the artifact sets by hand, because a larger one runs out of memory.
-const BY_HAND: (&str, &str, u32) = ("deepspeech2", "rtx", 57);
+/// Application, GPU type and maximum micro-batch. The artifact hard-codes this limit because larger batches run out of
+/// memory.
+const MICRO_BATCH_OVERRIDE: (&str, &str, u32) = ("deepspeech2", "rtx", 57);
 
 /// Applications by name.
-pub type Applications = BTreeMap<String, Arc<Application>>;
+pub type Applications = BTreeMap<String, Arc<TrainingApplication>>;
 
-/// Reads the profiles of all applications on these GPU types.
+/// Reads the profiles of all applications on `types`.
 ///
 /// # Errors
-/// With file, line and column, if the archive is damaged or one of its tables is not as described.
+/// Reports file, line and column if the archive or one of its tables is malformed.
 pub fn read(path: &Path, types: &[GpuType]) -> Result<Applications, InputError> {
     let files = unpack(path)?;
-    let unmeasured = path.with_file_name(UNMEASURED);
-    let unmeasured = match unmeasured.is_file() {
-        true => read_unmeasured(Source::open(&unmeasured)?)?,
-        false => Unmeasured::new(),
+    let interpolated = path.with_file_name(INTERPOLATED_FILE);
+    let interpolated = match interpolated.is_file() {
+        true => read_interpolated(InputSource::open(&interpolated)?)?,
+        false => InterpolatedCurves::new(),
     };
     let mut applications = Applications::new();
     for constants in &APPLICATIONS {
         if files.keys().any(|(app, _)| app == constants.name) {
-            let application = application(path, &files, &unmeasured, constants, types)?;
+            let application = read_application(path, &files, &interpolated, constants, types)?;
             applications.insert(constants.name.to_owned(), Arc::new(application));
         }
     }
     if applications.is_empty() {
-        let place = Place::file(&path.display().to_string().into());
-        return Err(place.error("it contains no known application", ARCHIVE));
+        let place = InputLocation::file(&path.display().to_string().into());
+        return Err(place.error("it contains no known application", ARCHIVE_HINT));
     }
     Ok(applications)
 }
 
-/// Contents by application and file name.
-type Files = BTreeMap<(String, String), Vec<u8>>;
-/// Curves by GPU type, application, nodes and GPUs.
-type Unmeasured = BTreeMap<(String, String), BTreeMap<(u32, u32), Vec<(u32, StepTime)>>>;
+/// File contents by application and file name.
+type ArchiveFiles = BTreeMap<(String, String), Vec<u8>>;
+/// Step times by GPU type and application, then by node and GPU count.
+type InterpolatedCurves =
+    BTreeMap<(String, String), BTreeMap<(u32, u32), Vec<(u32, MeasuredStepTime)>>>;
 
-fn unpack(path: &Path) -> Result<Files, InputError> {
-    let (name, bytes) = Source::open(path)?.into_reader();
-    let broken = |source| match crate::input::read_error(Place::file(&name), source) {
+fn unpack(path: &Path) -> Result<ArchiveFiles, InputError> {
+    let (name, bytes) = InputSource::open(path)?.into_reader();
+    let archive_error = |source| match crate::input::read_error(InputLocation::file(&name), source)
+    {
         InputError::Unreadable { source, .. } if source.raw_os_error().is_none() => {
-            Place::file(&name).error("no tar archive, or a damaged one", ARCHIVE)
+            InputLocation::file(&name).error("no tar archive, or a damaged one", ARCHIVE_HINT)
         }
         error => error,
     };
     let mut archive = tar::Archive::new(bytes);
-    let mut files = Files::new();
-    for entry in archive.entries().map_err(broken)?.take(MOST_FILES) {
-        let mut entry = entry.map_err(broken)?;
-        let path: PathBuf = entry.path().map_err(broken)?.into_owned();
+    let mut files = ArchiveFiles::new();
+    for entry in archive.entries().map_err(archive_error)?.take(MAX_FILES) {
+        let mut entry = entry.map_err(archive_error)?;
+        let path: PathBuf = entry.path().map_err(archive_error)?.into_owned();
         let file = path
             .file_name()
             .map(|name| name.to_string_lossy().into_owned());
@@ -180,74 +185,79 @@ fn unpack(path: &Path) -> Result<Files, InputError> {
         let mut contents = Vec::new();
         entry
             .by_ref()
-            .take(LARGEST_BYTES)
+            .take(MAX_FILE_BYTES)
             .read_to_end(&mut contents)
-            .map_err(broken)?;
+            .map_err(archive_error)?;
         files.insert((folder, file), contents);
     }
     Ok(files)
 }
 
-fn table(
+fn open_table(
     archive: &Path,
-    files: &Files,
+    files: &ArchiveFiles,
     app: &str,
     file: &str,
-) -> Result<Option<Table>, InputError> {
+) -> Result<Option<TableReader>, InputError> {
     let Some(contents) = files.get(&(app.to_owned(), file.to_owned())) else {
         return Ok(None);
     };
     let name = format!("{}:{app}/{file}", archive.display());
-    Table::open(Source::memory(&name, contents.clone())?, Dialect::CSV).map(Some)
+    TableReader::open(
+        InputSource::from_bytes(&name, contents.clone())?,
+        TableDialect::CSV,
+    )
+    .map(Some)
 }
 
-fn application(
+fn read_application(
     archive: &Path,
-    files: &Files,
-    unmeasured: &Unmeasured,
-    constants: &Constants,
+    files: &ArchiveFiles,
+    interpolated: &InterpolatedCurves,
+    constants: &AppConstants,
     types: &[GpuType],
-) -> Result<Application, InputError> {
+) -> Result<TrainingApplication, InputError> {
     let app = constants.name;
-    let (noise, epochs) = validation(archive, files, constants)?;
+    let (noise, epochs) = read_validation(archive, files, constants)?;
     let mut profiles = Vec::new();
     for gpu_type in types {
-        let placements = format!("placements-{}.csv", gpu_type.theirs);
-        let Some(placements) = table(archive, files, app, &placements)? else {
+        let placements = format!("placements-{}.csv", gpu_type.artifact_name);
+        let Some(placements) = open_table(archive, files, app, &placements)? else {
             continue;
         };
-        let scalability = format!("scalability-{}.csv", gpu_type.theirs);
-        let scalability = table(archive, files, app, &scalability)?;
-        let key = (gpu_type.theirs.to_owned(), app.to_owned());
-        let between = unmeasured.get(&key).cloned().unwrap_or_default();
-        let mut profile = profile(gpu_type, placements, scalability, between)?;
-        if (app, gpu_type.theirs) == (BY_HAND.0, BY_HAND.1) {
-            profile.local_most = BY_HAND.2;
+        let scalability = format!("scalability-{}.csv", gpu_type.artifact_name);
+        let scalability = open_table(archive, files, app, &scalability)?;
+        let key = (gpu_type.artifact_name.to_owned(), app.to_owned());
+        let interpolated_curves = interpolated.get(&key).cloned().unwrap_or_default();
+        let mut profile = read_profile(gpu_type, placements, scalability, interpolated_curves)?;
+        if (app, gpu_type.artifact_name) == (MICRO_BATCH_OVERRIDE.0, MICRO_BATCH_OVERRIDE.1) {
+            profile.max_local_batch = MICRO_BATCH_OVERRIDE.2;
         }
         profiles.push(Arc::new(profile));
     }
-    Ok(Application {
+    Ok(TrainingApplication {
         name: app.to_owned(),
         epochs,
         noise,
         restart_ms: constants.restart_s * 1000,
         state_bytes: state_bytes(constants.name),
-        believed_restart_ms: constants.believed_restart_s * 1000,
+        estimated_restart_ms: constants.assumed_restart_s * 1000,
         slowdown: constants.slowdown,
         profiles,
-        fits: Fits::default(),
+        fit_cache: FitCache::default(),
     })
 }
 
-type Noise = Vec<(u32, Vec<GradientNoise>)>;
+type NoiseByBatch = Vec<(u32, Vec<GradientNoise>)>;
 
-/// Noise by batch and epoch, and the progress at the end of each epoch: the least of all batches.
-fn validation(
+/// Returns the gradient noise by batch size and epoch, and the progress at the end of each epoch (the minimum over all
+/// batch sizes).
+fn read_validation(
     archive: &Path,
-    files: &Files,
-    constants: &Constants,
-) -> Result<(Noise, Vec<f64>), InputError> {
-    let mut noise = Noise::new();
+    files: &ArchiveFiles,
+    constants: &AppConstants,
+) -> Result<(NoiseByBatch, Vec<f64>), InputError> {
+    let mut noise = NoiseByBatch::new();
     let mut epochs = vec![f64::INFINITY; constants.epochs];
     for (app, file) in files.keys().filter(|(app, _)| app == constants.name) {
         let batch = file
@@ -256,7 +266,7 @@ fn validation(
         let Some(batch) = batch.and_then(|batch| batch.parse::<u32>().ok()) else {
             continue;
         };
-        let Some(mut table) = table(archive, files, app, file)? else {
+        let Some(mut table) = open_table(archive, files, app, file)? else {
             continue;
         };
         let columns = ["progress", "grad_sqr", "grad_var"].map(|name| table.column(name));
@@ -264,8 +274,8 @@ fn validation(
         let (progress, squared_norm, variance) = (progress?, squared_norm?, variance?);
         let mut rows = Vec::new();
         while let Some(row) = table.next_row()? {
-            if let Some(least) = epochs.get_mut(rows.len()) {
-                *least = least.min(row.number(&progress)?);
+            if let Some(min_progress) = epochs.get_mut(rows.len()) {
+                *min_progress = min_progress.min(row.number(&progress)?);
             }
             rows.push(GradientNoise {
                 squared_norm: row.number(&squared_norm)?,
@@ -273,36 +283,36 @@ fn validation(
             });
         }
         if rows.len() < constants.epochs || batch == 0 {
-            let (found, wanted) = (rows.len(), constants.epochs);
-            let what = format!("{found} epochs where {wanted} are expected");
+            let (found, expected) = (rows.len(), constants.epochs);
+            let message = format!("{found} epochs where {expected} are expected");
             let hint = "one row for each epoch; fetch the profiles again";
-            return Err(Place::file(table.file()).error(what, hint));
+            return Err(InputLocation::file(table.file()).error(message, hint));
         }
         noise.push((batch, rows));
     }
     noise.sort_by_key(|(batch, _)| *batch);
     if noise.is_empty() {
-        let place = Place::file(&archive.display().to_string().into());
-        let what = format!("{}/validation-BATCH.csv is missing", constants.name);
-        return Err(place.error(what, "fetch the profiles again"));
+        let place = InputLocation::file(&archive.display().to_string().into());
+        let message = format!("{}/validation-BATCH.csv is missing", constants.name);
+        return Err(place.error(message, "fetch the profiles again"));
     }
     Ok((noise, epochs))
 }
 
-fn profile(
+fn read_profile(
     gpu_type: &GpuType,
-    placements: Table,
-    scalability: Option<Table>,
-    between: BTreeMap<(u32, u32), Vec<(u32, StepTime)>>,
-) -> Result<Profile, InputError> {
-    let mut profile = Profile {
+    placements: TableReader,
+    scalability: Option<TableReader>,
+    interpolated_curves: BTreeMap<(u32, u32), Vec<(u32, MeasuredStepTime)>>,
+) -> Result<ThroughputProfile, InputError> {
+    let mut profile = ThroughputProfile {
         gpu_model: gpu_type.model.into(),
         gpus_per_node: gpu_type.gpus_per_node,
-        nodes_most: gpu_type.nodes_most,
-        local_least: u32::MAX,
-        ..Profile::default()
+        max_nodes: gpu_type.max_nodes,
+        min_local_batch: u32::MAX,
+        ..ThroughputProfile::default()
     };
-    let mut spans: BTreeMap<(u32, u32), BTreeMap<u32, Vec<StepTime>>> = BTreeMap::new();
+    let mut spans: BTreeMap<(u32, u32), BTreeMap<u32, Vec<MeasuredStepTime>>> = BTreeMap::new();
     read_placements(placements, &mut profile, &mut spans)?;
     if let Some(scalability) = scalability {
         read_scalability(scalability, &mut profile, &mut spans)?;
@@ -312,27 +322,29 @@ fn profile(
             .iter()
             .map(|(samples, times)| (*samples, mean(times)));
         profile
-            .spans
-            .insert(span, Arc::new(Curve::new(points.collect())));
+            .by_size
+            .insert(span, Arc::new(StepTimeCurve::new(points.collect())));
     }
-    for (span, points) in between {
-        profile.spans.insert(span, Arc::new(Curve::new(points)));
+    for (span, points) in interpolated_curves {
+        profile
+            .by_size
+            .insert(span, Arc::new(StepTimeCurve::new(points)));
     }
     Ok(profile)
 }
 
-type Spans = BTreeMap<(u32, u32), BTreeMap<u32, Vec<StepTime>>>;
+type TimesBySpan = BTreeMap<(u32, u32), BTreeMap<u32, Vec<MeasuredStepTime>>>;
 
 fn read_placements(
-    mut table: Table,
-    profile: &mut Profile,
-    spans: &mut Spans,
+    mut table: TableReader,
+    profile: &mut ThroughputProfile,
+    spans: &mut TimesBySpan,
 ) -> Result<(), InputError> {
     let placement_column = table.column("placement")?;
-    let times = Times::of(&table)?;
-    let mut curves: BTreeMap<Vec<u8>, Vec<(u32, StepTime)>> = BTreeMap::new();
+    let columns = StepTimeColumns::from_table(&table)?;
+    let mut curves: BTreeMap<Vec<u8>, Vec<(u32, MeasuredStepTime)>> = BTreeMap::new();
     while let Some(row) = table.next_row()? {
-        let (samples, time) = times.read(&row)?;
+        let (samples, time) = columns.read(&row)?;
         let text = row.text(&placement_column)?;
         let digits: Vec<u8> = text
             .bytes()
@@ -340,17 +352,17 @@ fn read_placements(
             .map(|b| b - b'0')
             .collect();
         if digits.len() != text.len() || digits.is_empty() || digits.contains(&0) {
-            let what = format!("`{text}` is not a placement");
+            let message = format!("`{text}` is not a placement");
             return Err(row.error(
                 &placement_column,
-                what,
+                message,
                 "GPUs per node, a digit from 1 each",
             ));
         }
         let gpus: u32 = digits.iter().map(|&digit| u32::from(digit)).sum();
         let nodes = digits.len() as u32;
-        profile.local_least = profile.local_least.min(samples);
-        profile.local_most = profile.local_most.max(samples);
+        profile.min_local_batch = profile.min_local_batch.min(samples);
+        profile.max_local_batch = profile.max_local_batch.max(samples);
         profile.measured.push((nodes, gpus, samples, time));
         spans
             .entry((nodes, gpus))
@@ -364,32 +376,34 @@ fn read_placements(
             .push((samples, time));
     }
     if curves.is_empty() {
-        return Err(Place::file(table.file()).error("no placement", "fetch the profiles again"));
+        return Err(
+            InputLocation::file(table.file()).error("no placement", "fetch the profiles again")
+        );
     }
     let curves = curves.into_iter();
     profile.placements = curves
-        .map(|(key, points)| (key, Arc::new(Curve::new(points))))
+        .map(|(key, points)| (key, Arc::new(StepTimeCurve::new(points))))
         .collect();
     Ok(())
 }
 
 fn read_scalability(
-    mut table: Table,
-    profile: &mut Profile,
-    spans: &mut Spans,
+    mut table: TableReader,
+    profile: &mut ThroughputProfile,
+    spans: &mut TimesBySpan,
 ) -> Result<(), InputError> {
     let (nodes_column, gpus_column) = (table.column("num_nodes")?, table.column("num_replicas")?);
-    let times = Times::of(&table)?;
+    let columns = StepTimeColumns::from_table(&table)?;
     while let Some(row) = table.next_row()? {
-        let (samples, time) = times.read(&row)?;
-        let nodes = row.count(&nodes_column, MOST_GPUS)?;
-        let gpus = row.count(&gpus_column, MOST_GPUS)?;
-        profile.most_by_span.push((nodes, gpus, samples));
-        let known = profile
+        let (samples, time) = columns.read(&row)?;
+        let nodes = row.count(&nodes_column, MAX_GPUS)?;
+        let gpus = row.count(&gpus_column, MAX_GPUS)?;
+        profile.max_batch_by_size.push((nodes, gpus, samples));
+        let is_duplicate = profile
             .measured
             .iter()
             .any(|m| (m.0, m.1, m.2) == (nodes, gpus, samples));
-        if !known {
+        if !is_duplicate {
             profile.measured.push((nodes, gpus, samples, time));
         }
         spans
@@ -402,15 +416,15 @@ fn read_scalability(
     Ok(())
 }
 
-/// The columns that all tables of times have.
-struct Times {
-    samples: crate::input::Column,
-    step: crate::input::Column,
-    synchronise: crate::input::Column,
+/// The columns common to all step time tables.
+struct StepTimeColumns {
+    samples: crate::input::TableColumn,
+    step: crate::input::TableColumn,
+    synchronise: crate::input::TableColumn,
 }
 
-impl Times {
-    fn of(table: &Table) -> Result<Self, InputError> {
+impl StepTimeColumns {
+    fn from_table(table: &TableReader) -> Result<Self, InputError> {
         Ok(Self {
             samples: table.column("local_bsz")?,
             step: table.column("step_time")?,
@@ -418,44 +432,47 @@ impl Times {
         })
     }
 
-    fn read(&self, row: &crate::input::Row<'_>) -> Result<(u32, StepTime), InputError> {
-        let samples = row.count(&self.samples, LARGEST_BATCH)?;
-        let time = StepTime {
+    fn read(
+        &self,
+        row: &crate::input::TableRow<'_>,
+    ) -> Result<(u32, MeasuredStepTime), InputError> {
+        let samples = row.count(&self.samples, MAX_BATCH)?;
+        let time = MeasuredStepTime {
             step_s: row.number(&self.step)?,
             synchronise_s: row.number(&self.synchronise)?,
         };
         if time.synchronise_s < 0.0 || time.step_s <= time.synchronise_s {
-            let what = format!("a step of {} s", time.step_s);
+            let message = format!("a step of {} s", time.step_s);
             let hint = "a step takes longer than its synchronisation, and that at least 0 s";
-            return Err(row.error(&self.step, what, hint));
+            return Err(row.error(&self.step, message, hint));
         }
         Ok((samples, time))
     }
 }
 
-fn read_unmeasured(source: Source) -> Result<Unmeasured, InputError> {
-    let mut table = Table::open(source, Dialect::CSV)?;
-    let (kind, app) = (table.column("gpu_type")?, table.column("app")?);
+fn read_interpolated(source: InputSource) -> Result<InterpolatedCurves, InputError> {
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
+    let (gpu_type, app) = (table.column("gpu_type")?, table.column("app")?);
     let (nodes, gpus) = (table.column("num_nodes")?, table.column("num_gpus")?);
-    let times = Times::of(&table)?;
-    let mut found = Unmeasured::new();
+    let columns = StepTimeColumns::from_table(&table)?;
+    let mut curves = InterpolatedCurves::new();
     while let Some(row) = table.next_row()? {
-        let key = (row.text(&kind)?.to_owned(), row.text(&app)?.to_owned());
-        let span = (row.count(&nodes, MOST_GPUS)?, row.count(&gpus, MOST_GPUS)?);
-        let point = times.read(&row)?;
-        found
+        let key = (row.text(&gpu_type)?.to_owned(), row.text(&app)?.to_owned());
+        let span = (row.count(&nodes, MAX_GPUS)?, row.count(&gpus, MAX_GPUS)?);
+        let point = columns.read(&row)?;
+        curves
             .entry(key)
             .or_default()
             .entry(span)
             .or_default()
             .push(point);
     }
-    Ok(found)
+    Ok(curves)
 }
 
-fn mean(times: &[StepTime]) -> StepTime {
+fn mean(times: &[MeasuredStepTime]) -> MeasuredStepTime {
     let count = times.len().max(1) as f64;
-    StepTime {
+    MeasuredStepTime {
         step_s: times.iter().map(|time| time.step_s).sum::<f64>() / count,
         synchronise_s: times.iter().map(|time| time.synchronise_s).sum::<f64>() / count,
     }

@@ -13,125 +13,125 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 use berth_types::JobSpec;
-use berth_world::workload_sim::{Setting, Speeds, family};
+use berth_world::workload_sim::{FamilySpeeds, SimSettings, job_family};
 
 use super::interference;
-use crate::input::{Dialect, InputError, Place, Source, Table};
+use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader};
 
-/// Families that are drawn for a trace without job names.
-const DRAWN_FAMILIES: f64 = 200.0;
-/// How much jobs of one family differ, as the standard deviation of the logarithm.
+/// Number of families assigned at random in a trace without job names.
+const RANDOM_FAMILIES: f64 = 200.0;
+/// Speed variation within a family, as the standard deviation of the logarithm.
 const JOB_SD: f64 = 0.05;
-/// Before the model in the names of Zeus' files.
-const ZEUS: &str = "summary_power_";
+const ZEUS_FILE_PREFIX: &str = "summary_power_";
 
 /// Speeds by family, then by GPU model in lower case.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SpeedTable {
-    /// Its file.
+    /// The table's path, for error messages.
     pub name: Arc<str>,
-    /// The speeds, all above 0.
+    /// All speeds are positive.
     pub families: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
 impl SpeedTable {
-    /// Reads any of the three forms.
+    /// Reads a CSV table, Gavel's JSON file or a Zeus folder.
     ///
     /// # Errors
-    /// With file, line and column, for anything that is not as described above.
+    /// Reports file, line and column for malformed input.
     pub fn read(path: &Path) -> Result<Self, InputError> {
         let name: Arc<str> = path.display().to_string().into();
         let families = if path.is_dir() {
-            zeus(path, &name)?
+            read_zeus(path, &name)?
         } else {
-            let mut source = Source::open(path)?;
+            let mut source = InputSource::open(path)?;
             match source.begins_with(b'{')? {
-                true => interference::alone(source)?,
-                false => csv(source)?,
+                true => interference::solo_rates(source)?,
+                false => read_csv(source)?,
             }
         };
         Ok(Self { name, families })
     }
 
-    /// Gives each family of the trace its own row, or else one that its name picks. A recorded duration is taken to be that at the
-    /// mean of the family's speeds on the cluster's models. Returns a note if families had to be drawn.
+    /// Gives each family in the trace its own row or, if it is not listed, a row chosen by hashing its name. Recorded
+    /// durations are assumed to be at the family's mean speed over the cluster's models. Returns a notice if families
+    /// were assigned at random.
     ///
     /// # Errors
-    /// If no family has a speed on every model of the cluster.
-    pub fn apply(&self, setting: &mut Setting) -> Result<Option<String>, InputError> {
+    /// Fails if no family has a speed on every model of the cluster.
+    pub fn apply(&self, setting: &mut SimSettings) -> Result<Option<String>, InputError> {
         let gpus = setting.cluster.all_nodes().flat_map(|node| &node.gpus);
         let models = BTreeSet::from_iter(gpus.map(|gpu| gpu.model.as_str()));
         let rows = Vec::from_iter(
             self.families
                 .iter()
-                .filter_map(|(name, speeds)| Some((name, on(&models, speeds)?))),
+                .filter_map(|(name, speeds)| Some((name, normalised_speeds(&models, speeds)?))),
         );
         if rows.is_empty() {
-            let known = BTreeSet::from_iter(
+            let table_models = BTreeSet::from_iter(
                 self.families
                     .values()
                     .flat_map(BTreeMap::keys)
                     .map(String::as_str),
             );
-            let what = format!(
+            let message = format!(
                 "no family has a speed on each of the cluster's GPU models ({})",
                 Vec::from_iter(models).join(", ")
             );
-            let hint = match known.is_empty() {
+            let hint = match table_models.is_empty() {
                 true => "the table has no rows".to_owned(),
                 false => format!(
                     "a model's name must contain the table's, which has: {}",
-                    Vec::from_iter(known).join(", ")
+                    Vec::from_iter(table_models).join(", ")
                 ),
             };
-            return Err(Place::file(&self.name).error(what, hint));
+            return Err(InputLocation::file(&self.name).error(message, hint));
         }
         let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
-        let is_listed = |spec: &JobSpec| {
-            rows.binary_search_by(|(name, _)| name.as_str().cmp(family(spec)))
+        let listed_row = |spec: &JobSpec| {
+            rows.binary_search_by(|(name, _)| name.as_str().cmp(job_family(spec)))
                 .ok()
         };
         let is_nameless = jobs.iter().all(|job| {
             job.spec.name == job.key.replace('/', "_") && !job.spec.labels.contains_key("family")
         });
-        let mut random = Random::new(setting.seed, 11);
+        let mut rng = ScalingRng::new(setting.seed, 11);
         let mut by_family = BTreeMap::new();
         for job in jobs {
             if is_nameless {
-                // Few families are common.
-                let drawn = format!(
+                // Squaring skews the draw, so that a few families get many of the jobs.
+                let label = format!(
                     "family-{}",
-                    (random.share().powi(2) * DRAWN_FAMILIES) as u32
+                    (rng.uniform().powi(2) * RANDOM_FAMILIES) as u32
                 );
                 Arc::make_mut(&mut job.spec)
                     .labels
-                    .insert("family".to_owned(), drawn);
+                    .insert("family".to_owned(), label);
             }
-            if !by_family.contains_key(family(&job.spec)) {
-                let row = is_listed(&job.spec).unwrap_or_else(|| {
-                    Random::new(setting.seed, seed_of(&job.spec)).index(rows.len())
+            if !by_family.contains_key(job_family(&job.spec)) {
+                let row = listed_row(&job.spec).unwrap_or_else(|| {
+                    ScalingRng::new(setting.seed, family_seed(&job.spec)).index(rows.len())
                 });
-                by_family.insert(family(&job.spec).to_owned(), rows[row].1.clone());
+                by_family.insert(job_family(&job.spec).to_owned(), rows[row].1.clone());
             }
         }
-        setting.speeds = Speeds {
+        setting.speeds = FamilySpeeds {
             by_family,
             job_sd: JOB_SD,
         };
-        Ok(is_nameless.then(|| format!("the trace has no job names, so each job gets one of {DRAWN_FAMILIES} families at random")))
+        Ok(is_nameless.then(|| format!("the trace has no job names, so each job gets one of {RANDOM_FAMILIES} families at random")))
     }
 }
 
-/// Equal for jobs that the learned policy takes for one family.
-fn seed_of(spec: &JobSpec) -> u64 {
+/// Returns the same seed for all jobs that the learned policy treats as one family.
+fn family_seed(spec: &JobSpec) -> u64 {
     let name = match spec.labels.get("family") {
         Some(label) => label.clone(),
         None => format!(
             "{}/{}",
             spec.user,
-            berth_policy::history::family(&spec.name)
+            berth_policy::history::family_name(&spec.name)
         ),
     };
     name.bytes().fold(0, |seed: u64, byte| {
@@ -139,19 +139,22 @@ fn seed_of(spec: &JobSpec) -> u64 {
     })
 }
 
-/// A family's speeds on these models, with a mean of 1.
-fn on(models: &BTreeSet<&str>, speeds: &BTreeMap<String, f64>) -> Option<BTreeMap<String, f64>> {
+/// Returns a family's speeds on `models`, scaled to a mean of 1, or `None` if one is missing.
+fn normalised_speeds(
+    models: &BTreeSet<&str>,
+    speeds: &BTreeMap<String, f64>,
+) -> Option<BTreeMap<String, f64>> {
     let speed = |model: &&str| {
         let lower = model.to_lowercase();
-        // An A100 is no A10.
-        let is_named = |name: &str| {
-            lower
-                .match_indices(name)
-                .any(|(at, _)| !lower[at + name.len()..].starts_with(|c: char| c.is_ascii_digit()))
+        // `a10` must not match `a100`.
+        let matches_model = |name: &str| {
+            lower.match_indices(name).any(|(start, _)| {
+                !lower[start + name.len()..].starts_with(|c: char| c.is_ascii_digit())
+            })
         };
         let (_, speed) = speeds
             .iter()
-            .filter(|(name, _)| is_named(name))
+            .filter(|(name, _)| matches_model(name))
             .max_by_key(|(name, _)| name.len())?;
         Some(((*model).to_owned(), *speed))
     };
@@ -161,8 +164,8 @@ fn on(models: &BTreeSet<&str>, speeds: &BTreeMap<String, f64>) -> Option<BTreeMa
     Some(row)
 }
 
-fn csv(source: Source) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
-    let mut table = Table::open(source, Dialect::CSV)?;
+fn read_csv(source: InputSource) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
+    let mut table = TableReader::open(source, TableDialect::CSV)?;
     let (family, model, speed) = (
         table.column("family")?,
         table.column("gpu_model")?,
@@ -197,13 +200,14 @@ fn csv(source: Source) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputE
     Ok(families)
 }
 
-/// Epochs per second at each job's highest power limit.
-fn zeus(
+/// Reads speeds as epochs per second at each job's highest power limit.
+fn read_zeus(
     folder: &Path,
     name: &Arc<str>,
 ) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
     let hint = "a speed table, or the folder of Zeus' summary_power_MODEL.csv files";
-    let unreadable = |error: std::io::Error| Place::file(name).error(error.to_string(), hint);
+    let unreadable =
+        |error: std::io::Error| InputLocation::file(name).error(error.to_string(), hint);
     let mut best: BTreeMap<(String, String), (f64, f64)> = BTreeMap::new();
     for entry in std::fs::read_dir(folder).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
@@ -212,12 +216,12 @@ fn zeus(
             .and_then(|file| file.to_str())
             .unwrap_or_default();
         let Some(model) = file
-            .strip_prefix(ZEUS)
+            .strip_prefix(ZEUS_FILE_PREFIX)
             .and_then(|rest| rest.strip_suffix(".csv"))
         else {
             continue;
         };
-        let mut table = Table::open(Source::open(&path)?, Dialect::CSV)?;
+        let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
         let parts =
             ["dataset", "network", "batch_size", "optimizer"].map(|part| table.column(part));
         let parts = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -239,14 +243,14 @@ fn zeus(
                     "seconds above 0",
                 ));
             }
-            let known = best.entry((family, model.to_lowercase())).or_default();
-            if watts >= known.0 {
-                *known = (watts, 1.0 / seconds);
+            let highest = best.entry((family, model.to_lowercase())).or_default();
+            if watts >= highest.0 {
+                *highest = (watts, 1.0 / seconds);
             }
         }
     }
     if best.is_empty() {
-        return Err(Place::file(name).error("the folder has no measurements", hint));
+        return Err(InputLocation::file(name).error("the folder has no measurements", hint));
     }
     let mut families: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
     for ((family, model), (_, speed)) in best {

@@ -1,60 +1,45 @@
-//! Where results go: files that are written whole or not at all, and standard output.
+//! Writes results to a file atomically, or to standard output.
 
 use std::io::{self, BufWriter, IntoInnerError, Write};
 use std::path::{Path, PathBuf};
 
-use berth_host::Output;
+use berth_host::OutputTarget;
 use thiserror::Error;
 
 /// A file could not be written.
 #[derive(Debug, Error)]
 pub enum OutputError {
-    /// Its folder is not there.
     #[error("{}: the folder {} is not there; hint: create it first", path.display(), folder.display())]
-    NoFolder {
-        /// The file.
-        path: PathBuf,
-        /// Its folder.
-        folder: PathBuf,
-    },
-    /// It is a folder itself.
+    MissingFolder { path: PathBuf, folder: PathBuf },
     #[error("{}: this is a folder; hint: name a file in it", path.display())]
-    Folder {
-        /// The path.
-        path: PathBuf,
-    },
-    /// Anything else.
+    IsFolder { path: PathBuf },
     #[error("{}: cannot be written", path.display())]
     Write {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// Whether a file can be written there, as far as can be told before there is something to write.
+/// Checks an output path before there is anything to write.
 ///
 /// # Errors
-/// If its folder is missing or it is a folder itself.
+/// Fails if `path` is a folder, or if its parent is missing.
 pub fn check_writable(path: &Path) -> Result<(), OutputError> {
-    let folder = folder_of(path);
+    let folder = parent_folder(path);
     if !is_stdout(path) && path.is_dir() {
         let path = path.to_owned();
-        return Err(OutputError::Folder { path });
+        return Err(OutputError::IsFolder { path });
     }
     if !is_stdout(path) && !folder.is_dir() {
         let (path, folder) = (path.to_owned(), folder.to_owned());
-        return Err(OutputError::NoFolder { path, folder });
+        return Err(OutputError::MissingFolder { path, folder });
     }
     Ok(())
 }
 
-/// Writes a file with `fill`; `-` is standard output. Whoever reads it sees all of it or what was there before.
-///
-/// # Errors
-/// If it cannot be written; nothing is left of it then.
+/// Writes a file with `fill`; `-` means standard output. Readers see either the complete file or its previous contents,
+/// and a failure leaves no partial file.
 pub fn write(
     path: &Path,
     fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -64,7 +49,7 @@ pub fn write(
         let mut out = io::stdout().lock();
         fill(&mut out).and_then(|()| out.flush())
     } else {
-        Output::open(path).and_then(|out| {
+        OutputTarget::open(path).and_then(|out| {
             let mut out = BufWriter::new(out);
             fill(&mut out)?;
             out.into_inner()
@@ -82,7 +67,7 @@ fn is_stdout(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-fn folder_of(path: &Path) -> &Path {
+fn parent_folder(path: &Path) -> &Path {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         _ => Path::new("."),
@@ -96,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_write_leaves_what_was_there() {
+    fn failed_write_keeps_previous_contents() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("out.json");
         write(&path, |out| out.write_all(b"first")).expect("it can be written");

@@ -1,16 +1,16 @@
-//! Ctrl-C: the first one asks to finish with what there is, the second one ends the process.
+//! Ctrl-C handling: the first press requests a stop with partial results, and the second exits.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What a process that Ctrl-C ended exits with: 128 and the signal's number.
-pub const INTERRUPTED: u8 = 130;
+/// 128 plus the number of SIGINT.
+pub const EXIT_INTERRUPTED: u8 = 130;
 
-/// True once Ctrl-C was pressed in this process; for what is far from where it is listened for.
+/// Process-wide copy of the flag, for code that has no `InterruptFlag` at hand.
 static PRESSED: AtomicBool = AtomicBool::new(false);
 
-/// Watches a run that is dropped once Ctrl-C was pressed.
+/// A progress callback that aborts the run after Ctrl-C.
 pub fn until_interrupted<T>(_: T) -> ControlFlow<()> {
     match PRESSED.load(Ordering::Relaxed) {
         true => ControlFlow::Break(()),
@@ -18,36 +18,36 @@ pub fn until_interrupted<T>(_: T) -> ControlFlow<()> {
     }
 }
 
-/// Whether somebody pressed Ctrl-C.
+/// Records whether Ctrl-C has been pressed.
 #[derive(Clone, Debug, Default)]
-pub struct Interrupt(Arc<AtomicBool>);
+pub struct InterruptFlag(Arc<AtomicBool>);
 
-impl Interrupt {
-    /// Listens from now on. Called once per process; if that is not possible, Ctrl-C ends the process as usual.
-    pub fn listen() -> Self {
-        let pressed = Self::default();
-        let flag = pressed.clone();
+impl InterruptFlag {
+    /// Installs the signal handler. Call this once per process. If installation fails, Ctrl-C keeps its default
+    /// behaviour.
+    pub fn install() -> Self {
+        let interrupt = Self::default();
+        let flag = interrupt.clone();
         let handler = move || {
             PRESSED.store(true, Ordering::Relaxed);
             if flag.0.swap(true, Ordering::Relaxed) {
-                std::process::exit(INTERRUPTED.into());
+                std::process::exit(EXIT_INTERRUPTED.into());
             }
         };
-        // A second handler in one process is a mistake that costs no more than the courtesy.
+        // Installing a second handler fails, which only loses the graceful stop.
         let _ = ctrlc::set_handler(handler);
-        pressed
+        interrupt
     }
 
-    /// Whether to go on.
-    pub fn control(&self) -> ControlFlow<()> {
-        match self.pressed() {
+    /// Returns `Break` after Ctrl-C.
+    pub fn control_flow(&self) -> ControlFlow<()> {
+        match self.is_set() {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
         }
     }
 
-    /// True once it was pressed.
-    pub fn pressed(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

@@ -1,9 +1,9 @@
-//! What the tool leaves behind: files that are whole or not there, progress bars, tables.
+//! Output helpers: atomic file writes, progress bars and Ctrl-C handling.
 
 mod atomic;
 mod interrupt;
 mod progress;
 
 pub use atomic::{OutputError, check_writable, write};
-pub use interrupt::{INTERRUPTED, Interrupt, until_interrupted};
-pub use progress::Bar;
+pub use interrupt::{EXIT_INTERRUPTED, InterruptFlag, until_interrupted};
+pub use progress::ProgressReporter;

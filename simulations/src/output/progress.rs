@@ -1,4 +1,4 @@
-//! A progress bar that shows itself only if it is worth it.
+//! A progress bar that appears only for long-running work.
 
 use std::fmt;
 use std::io::{IsTerminal, Write, stderr};
@@ -6,86 +6,88 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 
-/// What takes less time than this needs no bar.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Where there is no terminal, a line comes so often.
-const LINE_EVERY: Duration = Duration::from_secs(60);
-/// Steps of the bar for each thing that is counted: one that takes long moves it as well.
-const PARTS: u64 = 1_000;
+const SHOW_DELAY: Duration = Duration::from_secs(2);
+/// Interval between progress lines when standard error is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(60);
+/// Subdivides items, so that the bar also moves during a slow one.
+const STEPS_PER_ITEM: u64 = 1_000;
 
-/// Progress on standard error, with what is left to go, after two seconds; a line a minute if that is no terminal.
+/// Shows progress and the remaining time on standard error: a bar after two seconds, or a line per minute without a
+/// terminal.
 #[derive(Debug)]
-pub struct Bar {
-    begun: Instant,
+pub struct ProgressReporter {
+    started: Instant,
     bar: ProgressBar,
     total: u64,
     unit: String,
     shown: bool,
-    lines: u32,
+    lines_printed: u32,
 }
 
-impl Bar {
-    /// Hidden for now. `unit` is what is counted.
+impl ProgressReporter {
+    /// Creates a hidden bar. `unit` names the items that are counted.
     pub fn new(total: u64, unit: &str) -> Self {
-        let length = total.saturating_mul(PARTS);
+        let length = total.saturating_mul(STEPS_PER_ITEM);
         let bar = ProgressBar::with_draw_target(Some(length), ProgressDrawTarget::hidden());
         let style = format!(
             "{{bar:40}} {{done}}/{total} {unit}, {{elapsed}} so far, {{eta}} to go {{msg}}"
         );
         let done = |state: &ProgressState, out: &mut dyn fmt::Write| {
-            // What cannot be shown is left out.
-            let _ = write!(out, "{}", state.pos() / PARTS);
+            // Progress output is best effort.
+            let _ = write!(out, "{}", state.pos() / STEPS_PER_ITEM);
         };
         let bar = match ProgressStyle::with_template(&style) {
             Ok(style) => bar.with_style(style.with_key("done", done)),
             Err(_) => bar,
         };
         Self {
-            begun: Instant::now(),
+            started: Instant::now(),
             bar,
             total,
             unit: unit.to_owned(),
             shown: false,
-            lines: 0,
+            lines_printed: 0,
         }
     }
 
-    /// So many are done.
-    pub fn at(&mut self, done: u64) {
-        self.within(done as f64);
+    /// Sets the number of finished items.
+    pub fn set_done(&mut self, done: u64) {
+        self.set_progress(done as f64);
     }
 
-    /// The same, with a part of the next ones.
-    pub fn within(&mut self, done: f64) {
-        if !self.shown && self.begun.elapsed() >= PATIENCE {
+    /// Sets the progress in items, including fractions of unfinished ones.
+    pub fn set_progress(&mut self, done: f64) {
+        if !self.shown && self.started.elapsed() >= SHOW_DELAY {
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
             self.shown = true;
         }
-        self.bar.set_position((done * PARTS as f64) as u64);
-        if !stderr().is_terminal() && self.begun.elapsed() >= LINE_EVERY * (self.lines + 1) {
-            self.lines += 1;
-            let (total, so_far) = (self.total, self.begun.elapsed());
-            let left = (total as f64 - done).max(0.0) / done;
-            let to_go = match Duration::try_from_secs_f64(so_far.as_secs_f64() * left) {
-                Ok(to_go) => HumanDuration(to_go).to_string(),
+        self.bar.set_position((done * STEPS_PER_ITEM as f64) as u64);
+        if !stderr().is_terminal()
+            && self.started.elapsed() >= LINE_INTERVAL * (self.lines_printed + 1)
+        {
+            self.lines_printed += 1;
+            let (total, elapsed) = (self.total, self.started.elapsed());
+            let remaining_ratio = (total as f64 - done).max(0.0) / done;
+            let eta = match Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining_ratio) {
+                Ok(eta) => HumanDuration(eta).to_string(),
                 Err(_) => "an unknown time".to_owned(),
             };
-            let (done, unit, so_far) = (done as u64, &self.unit, HumanDuration(so_far));
-            // Whoever closed the pipe has seen enough.
+            let (done, unit, elapsed) = (done as u64, &self.unit, HumanDuration(elapsed));
+            // A closed pipe is not an error.
             let _ = writeln!(
                 stderr(),
-                "{done}/{total} {unit}, {so_far} so far, {to_go} to go"
+                "{done}/{total} {unit}, {elapsed} so far, {eta} to go"
             );
         }
     }
 
-    /// Something to tell behind it.
-    pub fn tell(&self, message: String) {
+    /// Sets the text shown after the bar.
+    pub fn set_message(&self, message: String) {
         self.bar.set_message(message);
     }
 }
 
-impl Drop for Bar {
+impl Drop for ProgressReporter {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

@@ -1,8 +1,8 @@
-//! `berth-sim policy-server`: other schedulers and simulators ask Berth's policies over gRPC.
+//! `berth-sim policy-server`: serves Berth's policies over gRPC to other schedulers and simulators.
 //!
-//! A question is a snapshot of the caller's cluster (`planning.proto`). [`mod@view`] makes of it what masters show their policy,
-//! [`sessions`] keeps what policies remember, and Berth's planner makes a plan of what they propose, as it does for masters
-//! and in the twin. [`serve`] is the service itself.
+//! A request is a snapshot of the caller's cluster (`planning.proto`). [`mod@view`] converts it to the form that
+//! masters give their policy, and [`sessions`] keeps policy state between requests. The planner turns the policy's
+//! proposal into a plan, as it does in masters and the workload simulator. [`serve`] implements the service.
 
 pub mod serve;
 pub mod sessions;
@@ -16,10 +16,9 @@ use clap::Args;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use sessions::Sessions;
+use sessions::PolicySessions;
 
-/// Threads that read questions and write answers.
-const WORKERS: usize = 2;
+const IO_THREADS: usize = 2;
 
 /// Who decides, and where it listens.
 #[derive(Clone, Debug, Args)]
@@ -28,11 +27,11 @@ pub struct PolicyServerOptions {
     #[arg(long, value_name = "NAME")]
     pub policy: String,
     /// The loopback address to listen on. Port 0 picks a free port.
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7650", value_parser = own_address)]
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7650", value_parser = parse_loopback_address)]
     pub listen: SocketAddr,
 }
 
-fn own_address(text: &str) -> Result<SocketAddr, String> {
+fn parse_loopback_address(text: &str) -> Result<SocketAddr, String> {
     let address: SocketAddr =
         (text.parse()).map_err(|_| "write IP:PORT, such as 127.0.0.1:7650")?;
     if !address.ip().is_loopback() {
@@ -47,13 +46,13 @@ fn own_address(text: &str) -> Result<SocketAddr, String> {
 /// Serves until Ctrl-C or SIGTERM.
 ///
 /// # Errors
-/// If there is no such policy, or the address is taken.
+/// Fails if the policy is unknown or the address is in use.
 pub fn run(options: &PolicyServerOptions) -> anyhow::Result<()> {
-    let sessions = Sessions::new(&options.policy)?;
+    let sessions = PolicySessions::new(&options.policy)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS)
-        // Each decision takes one.
+        .worker_threads(IO_THREADS)
+        // Each decision occupies one blocking thread.
         .max_blocking_threads(cores)
         .enable_all()
         .build()
@@ -77,7 +76,7 @@ pub fn run(options: &PolicyServerOptions) -> anyhow::Result<()> {
         };
         serve::serve(listener, sessions, stop).await
     });
-    // A decision that nobody waits for any more has no end that is worth waiting for.
+    // Do not wait for running decisions, whose callers are gone.
     runtime.shutdown_background();
     result
 }

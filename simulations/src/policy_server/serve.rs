@@ -1,11 +1,11 @@
-//! `berth.v1.Policy`.
+//! The `berth.v1.Policy` gRPC service, with health checks and reflection.
 
 use std::time::Duration;
 
 use anyhow::Context;
-use berth_api::planning::Question;
-use berth_proto::{MAX_ANSWER_BYTES, to_status, v1};
-use berth_state::command::Bundle;
+use berth_api::planning::PlanningRequest;
+use berth_proto::{MAX_RESPONSE_BYTES, to_status, v1};
+use berth_state::command::PlanBundle;
 use berth_types::JobId;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -14,111 +14,112 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
 
-use super::sessions::{Decision, Sessions};
+use super::sessions::{PolicySessions, SessionDecision};
 
-/// The service's name, for health and reflection.
-const NAME: &str = "berth.v1.Policy";
-/// Calls of one connection that are worked on at once; others wait.
-const MAX_CALLS: usize = 64;
-/// How long calls may take to end once the server stops.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const SERVICE_NAME: &str = "berth.v1.Policy";
+/// Limit per connection. Further calls wait.
+const MAX_CONCURRENT_CALLS: usize = 64;
+/// Grace period for running calls at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-struct Policy(Sessions);
+struct PolicyService(PolicySessions);
 
-/// Serves until `stop` is ready.
+/// Serves until `stop` completes.
 ///
 /// # Errors
-/// If connections can no longer be accepted.
+/// Fails if connections can no longer be accepted.
 pub async fn serve(
     listener: TcpListener,
-    sessions: Sessions,
+    sessions: PolicySessions,
     stop: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let (health, health_service) = tonic_health::server::health_reporter();
     health
-        .set_service_status(NAME, ServingStatus::Serving)
+        .set_service_status(SERVICE_NAME, ServingStatus::Serving)
         .await;
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(berth_proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .with_service_name(NAME)
+            .with_service_name(SERVICE_NAME)
             .with_service_name("grpc.health.v1.Health")
     };
-    let known = "the descriptors were compiled with this binary";
-    // Snapshots are as large as answers of masters.
-    let policy = v1::policy_server::PolicyServer::new(Policy(sessions))
-        .max_decoding_message_size(MAX_ANSWER_BYTES);
-    // Answers are small, and whoever asks waits for them.
+    let invariant = "the descriptors were compiled with this binary";
+    // A snapshot can be as large as a master's response.
+    let policy = v1::policy_server::PolicyServer::new(PolicyService(sessions))
+        .max_decoding_message_size(MAX_RESPONSE_BYTES);
+    // Disable Nagle's algorithm: responses are small, and callers block on them.
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let (close, closed) = oneshot::channel::<()>();
     let server = Server::builder()
-        .concurrency_limit_per_connection(MAX_CALLS)
+        .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(policy)
         .add_service(health_service)
-        .add_service(reflection().build_v1().expect(known))
-        // Many clients know only the older one.
-        .add_service(reflection().build_v1alpha().expect(known))
+        .add_service(reflection().build_v1().expect(invariant))
+        // Many clients support only v1alpha.
+        .add_service(reflection().build_v1alpha().expect(invariant))
         .serve_with_incoming_shutdown(incoming, async {
             let _ = closed.await;
         });
     let mut server = std::pin::pin!(server);
     tokio::select! {
-        ended = &mut server => return ended.context("the server has ended"),
+        result = &mut server => return result.context("the server has ended"),
         () = stop => {}
     }
     let _ = close.send(());
-    match tokio::time::timeout(CLOSE_TIMEOUT, server).await {
-        Ok(ended) => ended.context("the server has ended"),
-        // Whoever watches has no end of its own.
+    match tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await {
+        Ok(result) => result.context("the server has ended"),
+        // Watch streams never end by themselves.
         Err(_) => Ok(()),
     }
 }
 
 #[tonic::async_trait]
-impl v1::policy_server::Policy for Policy {
+impl v1::policy_server::Policy for PolicyService {
     async fn propose(
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let question = Question::try_from(request.into_inner())?;
-        let decision = self.0.decide(question).await;
+        let query = PlanningRequest::try_from(request.into_inner())?;
+        let decision = self.0.decide(query).await;
         let decision = decision.map_err(|error| to_status(&error))?;
-        Ok(Response::new(answer(decision)))
+        Ok(Response::new(to_response(decision)))
     }
 }
 
-fn answer(decision: Decision) -> v1::ProposeResponse {
-    let Decision { plan, round } = decision;
-    let reason = |job: JobId, code: &str, text: &str| v1::JobReason {
+fn to_response(decision: SessionDecision) -> v1::ProposeResponse {
+    let SessionDecision { plan, round } = decision;
+    let job_reason = |job: JobId, code: &str, text: &str| v1::JobReason {
         job: job.0,
         code: code.to_owned(),
         text: text.to_owned(),
     };
-    let waiting = plan.waiting.iter();
+    let waiting = plan.wait_reasons.iter();
     let rejected = plan.rejects.iter();
     v1::ProposeResponse {
-        bundles: plan.bundles.into_iter().map(bundle).collect(),
+        bundles: plan.bundles.into_iter().map(to_planned_bundle).collect(),
         waiting: waiting
-            .map(|(job, why)| reason(*job, why.code.as_str(), &why.text))
+            .map(|(job, reason)| job_reason(*job, reason.code.as_str(), &reason.text))
             .collect(),
-        rejected: rejected.map(|(job, why)| reason(*job, "", why)).collect(),
-        again: plan.stats.cut || plan.stats.evictions > 0,
+        rejected: rejected
+            .map(|(job, reason)| job_reason(*job, "", reason))
+            .collect(),
+        again: plan.stats.truncated || plan.stats.evictions > 0,
         wake_ms: plan.wake_ms,
         round,
     }
 }
 
-fn bundle(bundle: Bundle) -> v1::PlannedBundle {
+fn to_planned_bundle(bundle: PlanBundle) -> v1::PlannedBundle {
     let stop = |eviction: berth_state::command::Eviction| v1::JobReason {
         job: eviction.job.0,
         code: String::new(),
         text: eviction.reason,
     };
-    let start = |start: berth_state::command::Start| v1::PlannedStart {
+    let start = |start: berth_state::command::JobStart| v1::PlannedStart {
         job: start.job.0,
         tasks: start.placements.iter().map(Into::into).collect(),
-        reason: start.because,
+        reason: start.reason,
     };
     v1::PlannedBundle {
         stops: bundle.evictions.into_iter().map(stop).collect(),

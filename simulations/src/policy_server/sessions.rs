@@ -1,103 +1,101 @@
-//! Policies and what they remember: one for each session and name.
+//! Keeps a stateful policy instance for each pair of session and policy name.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use berth_api::planning::Question;
+use berth_api::planning::PlanningRequest;
 use berth_planner::policy::Policy;
 use berth_planner::{Plan, PlanLimits};
-use berth_policy::NameError;
-use berth_types::{ApiError, ErrorKind, Fault};
-use tokio::sync::Mutex as Turns;
+use berth_policy::PolicyNameError;
+use berth_types::{ApiError, ErrorKind, ValidationError};
+use tokio::sync::Mutex as AsyncMutex;
 
-use super::view::view;
+use super::view::build_snapshot;
 use crate::experiment::workload;
 
-/// Most memories that are kept; the one that was not used for longest goes first.
-const MAX_MEMORIES: usize = 256;
+/// Beyond this limit, the least recently used session is evicted.
+const MAX_SESSIONS: usize = 256;
 
-/// Everything that policies remember.
 #[derive(Debug)]
-pub struct Sessions {
-    /// Who decides if a question names nobody.
-    usual: String,
-    kept: Mutex<Kept>,
+pub struct PolicySessions {
+    /// The policy for requests that name none.
+    default_policy: String,
+    cache: Mutex<SessionCache>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
-    by_name: BTreeMap<(String, String), Slot>,
-    /// Questions so far.
-    asked: u64,
+struct SessionCache {
+    /// Keyed by session name and policy name.
+    entries: BTreeMap<(String, String), SessionEntry>,
+    /// The logical clock for LRU eviction.
+    request_count: u64,
 }
 
 #[derive(Debug)]
-struct Slot {
-    /// The last question that used it.
-    asked: u64,
-    memory: Arc<Turns<Option<Memory>>>,
+struct SessionEntry {
+    /// The value of `request_count` at the last use.
+    last_used: u64,
+    session: Arc<AsyncMutex<Option<PolicySession>>>,
 }
 
-/// A policy that has seen some rounds.
-struct Memory {
+/// A policy instance, with the number and time of its latest round.
+struct PolicySession {
     policy: Box<dyn Policy>,
     round: u64,
     now_ms: u64,
 }
 
-impl std::fmt::Debug for Memory {
+impl std::fmt::Debug for PolicySession {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} after {} rounds", self.policy.name(), self.round)
     }
 }
 
-/// A plan, and which round of its session it is.
 #[derive(Debug)]
-pub struct Decision {
-    /// What to do.
+pub struct SessionDecision {
     pub plan: Plan,
-    /// From 1.
+    /// The round within the session, starting at 1.
     pub round: u64,
 }
 
-impl Sessions {
-    /// With the policy that decides if a question names none. Its settings may name files, those of a question may not.
+impl PolicySessions {
+    /// The settings in `default_policy` may refer to files, unlike those in a request.
     ///
     /// # Errors
-    /// If there is none of this name, or a setting does not hold.
-    pub fn new(usual: &str) -> Result<Self, NameError> {
-        workload::by_name(usual)?;
+    /// Fails if the policy is unknown or a setting is invalid.
+    pub fn new(default_policy: &str) -> Result<Self, PolicyNameError> {
+        workload::policy_by_name(default_policy)?;
         Ok(Self {
-            usual: usual.to_owned(),
-            kept: Mutex::default(),
+            default_policy: default_policy.to_owned(),
+            cache: Mutex::default(),
         })
     }
 
-    /// Decides, on a thread of its own. Questions of one session wait for each other.
+    /// Runs one round on a blocking thread. Requests of the same session are serialised.
     ///
     /// # Errors
-    /// If the question is not sound, or its policy failed.
-    pub async fn decide(&self, mut question: Question) -> Result<Decision, ApiError> {
-        let faults = question.faults();
-        if !faults.is_empty() {
-            return Err(ApiError::faults("INVALID_SNAPSHOT", faults));
+    /// Fails if the request is invalid or the policy panics.
+    pub async fn decide(&self, mut query: PlanningRequest) -> Result<SessionDecision, ApiError> {
+        let errors = query.validation_errors();
+        if !errors.is_empty() {
+            return Err(ApiError::validation("INVALID_SNAPSHOT", errors));
         }
-        if question.policy.is_empty() {
-            question.policy.clone_from(&self.usual);
+        if query.policy.is_empty() {
+            query.policy.clone_from(&self.default_policy);
         }
-        let mut memory = self.memory(&question).lock_owned().await;
-        // Taken out, so that what a policy that panics leaves behind is not used again.
-        let mut known = match memory.take() {
-            Some(known) => known,
-            None => Memory {
-                policy: self.policy(&question.policy)?,
+        let mut guard = self.session_for(&query).lock_owned().await;
+        // Take the session out, so that a policy that panics is not reused.
+        let mut session = match guard.take() {
+            Some(session) => session,
+            None => PolicySession {
+                policy: self.build_policy(&query.policy)?,
                 round: 0,
                 now_ms: 0,
             },
         };
         let decision = tokio::task::spawn_blocking(move || {
-            let decision = known.decide(question);
-            *memory = Some(known);
+            let decision = session.decide(query);
+            *guard = Some(session);
             decision
         });
         decision.await.unwrap_or_else(|_| {
@@ -108,55 +106,58 @@ impl Sessions {
         })
     }
 
-    fn policy(&self, name: &str) -> Result<Box<dyn Policy>, ApiError> {
-        let policy = match name == self.usual {
-            true => workload::by_name(name),
+    fn build_policy(&self, name: &str) -> Result<Box<dyn Policy>, ApiError> {
+        let policy = match name == self.default_policy {
+            true => workload::policy_by_name(name),
             false => berth_baselines::by_name(name),
         };
         policy.map_err(|error| {
             let hint = "as `berth-sim run --policy` takes it, without files";
-            let fault = Fault::new("policy", error.to_string(), hint);
-            ApiError::faults("INVALID_POLICY", vec![fault])
+            let invalid = ValidationError::new("policy", error.to_string(), hint);
+            ApiError::validation("INVALID_POLICY", vec![invalid])
         })
     }
 
-    /// What the question's policy remembers of its session; nothing without a session.
-    fn memory(&self, question: &Question) -> Arc<Turns<Option<Memory>>> {
-        if question.session.is_empty() {
+    /// Finds or creates the request's session. A request that names none gets a temporary one.
+    fn session_for(&self, query: &PlanningRequest) -> Arc<AsyncMutex<Option<PolicySession>>> {
+        if query.session.is_empty() {
             return Arc::default();
         }
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.asked += 1;
-        let asked = kept.asked;
-        let name = (question.session.clone(), question.policy.clone());
-        if kept.by_name.len() >= MAX_MEMORIES && !kept.by_name.contains_key(&name) {
-            let oldest = kept.by_name.iter().min_by_key(|(_, slot)| slot.asked);
-            if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
-                kept.by_name.remove(&oldest);
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.request_count += 1;
+        let last_used = cache.request_count;
+        let key = (query.session.clone(), query.policy.clone());
+        if cache.entries.len() >= MAX_SESSIONS && !cache.entries.contains_key(&key) {
+            let oldest = cache
+                .entries
+                .iter()
+                .min_by_key(|(_, entry)| entry.last_used);
+            if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
+                cache.entries.remove(&oldest);
             }
         }
-        let slot = kept.by_name.entry(name).or_insert_with(|| Slot {
-            asked,
-            memory: Arc::default(),
+        let entry = cache.entries.entry(key).or_insert_with(|| SessionEntry {
+            last_used,
+            session: Arc::default(),
         });
-        slot.asked = asked;
-        Arc::clone(&slot.memory)
+        entry.last_used = last_used;
+        Arc::clone(&entry.session)
     }
 }
 
-impl Memory {
-    fn decide(&mut self, question: Question) -> Result<Decision, ApiError> {
-        let now_ms = question.now_ms;
+impl PolicySession {
+    fn decide(&mut self, query: PlanningRequest) -> Result<SessionDecision, ApiError> {
+        let now_ms = query.now_ms;
         if now_ms < self.now_ms {
-            let what = format!("{now_ms}, after {} in the call before", self.now_ms);
+            let problem = format!("{now_ms}, after {} in the call before", self.now_ms);
             let hint = "time does not run backwards in a session; begin another one";
-            let fault = Fault::new("now_ms", what, hint);
-            return Err(ApiError::faults("INVALID_SNAPSHOT", vec![fault]));
+            let invalid = ValidationError::new("now_ms", problem, hint);
+            return Err(ApiError::validation("INVALID_SNAPSHOT", vec![invalid]));
         }
         self.now_ms = now_ms;
         self.round += 1;
-        let view = view(question, self.round);
-        Ok(Decision {
+        let view = build_snapshot(query, self.round);
+        Ok(SessionDecision {
             plan: berth_planner::decide(&mut *self.policy, &view, &PlanLimits::default()),
             round: self.round,
         })

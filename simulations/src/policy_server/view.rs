@@ -1,85 +1,85 @@
-//! What a policy sees of a caller's cluster: a state with the caller's nodes and jobs as masters would have them.
+//! Converts a caller's nodes and jobs into the cluster snapshot that a master would give its policy.
 
 use std::sync::Arc;
 
-use berth_api::planning::{KnownJob, KnownNode, KnownSpeed, Question};
-use berth_planner::estimate::{Configuration, Insight, Record, Speed};
-use berth_planner::policy::View;
+use berth_api::planning::{ExternalJob, ExternalNode, PlanningRequest, ThroughputPoint};
+use berth_planner::estimate::{JobEstimate, JobSpeed, TrainingHistory, WorkerConfiguration};
+use berth_planner::policy::ClusterSnapshot;
 use berth_state::{Job, Node, Queue, State};
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, DEFAULT_QUEUE, Drain, Epoch, MILLI,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, DEFAULT_QUEUE, Epoch, MILLI, NodeDrain,
     PastAttempt, TaskPhase, TaskRecord,
 };
 
-/// The view of a sound question, in this round of its session.
-pub fn view(question: Question, round: u64) -> View {
-    let now_ms = question.now_ms;
+/// Builds the snapshot for one round of a session. `query` must have been validated.
+pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
+    let now_ms = query.now_ms;
     let mut state = State {
         time_ms: now_ms,
         ..State::new()
     };
-    for node in question.nodes {
-        state.nodes.insert(node.id, Arc::new(record_of(node)));
+    for node in query.nodes {
+        state.nodes.insert(node.id, Arc::new(to_node(node)));
     }
-    let queue = |rules| Queue {
-        rules,
-        had_until_ms: now_ms,
+    let queue = |quota| Queue {
+        quota,
+        usage_until_ms: now_ms,
         ..Queue::default()
     };
-    if !question.queues.is_empty() {
-        let usual = queue(Default::default());
-        state.queues.insert(DEFAULT_QUEUE.into(), usual);
+    if !query.queues.is_empty() {
+        let default_queue = queue(Default::default());
+        state.queues.insert(DEFAULT_QUEUE.into(), default_queue);
     }
-    for (name, rules) in question.queues {
-        state.queues.insert(name.into(), queue(rules));
+    for (name, quota) in query.queues {
+        state.queues.insert(name.into(), queue(quota));
     }
-    let mut insights = berth_planner::estimate::Insights::new();
-    for known in question.jobs {
-        state.next_job = state.next_job.max(known.id.0.saturating_add(1));
-        if let Some(insight) = insight(&known, now_ms) {
-            insights.insert(known.id, Arc::new(insight));
+    let mut estimates = berth_planner::estimate::JobEstimates::new();
+    for reported in query.jobs {
+        state.next_job = state.next_job.max(reported.id.0.saturating_add(1));
+        if let Some(estimate) = to_estimate(&reported, now_ms) {
+            estimates.insert(reported.id, Arc::new(estimate));
         }
-        state.jobs.insert(known.id, Arc::new(job(known)));
+        state.jobs.insert(reported.id, Arc::new(to_job(reported)));
     }
     state.rebuild_derived();
-    View {
+    ClusterSnapshot {
         round,
-        // As the twin draws it.
-        seed: question.seed ^ round.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+        // The workload simulator derives its seeds in the same way.
+        seed: query.seed ^ round.wrapping_mul(0x9e37_79b9_7f4a_7c15),
         now_ms,
         state,
-        insights,
+        estimates,
         pools: Arc::default(),
         telemetry: Default::default(),
     }
 }
 
-fn record_of(node: KnownNode) -> Node {
+fn to_node(node: ExternalNode) -> Node {
     let mut record = Node::new(node.id, Arc::new(node.spec), 1, 0);
-    record.drain = node.draining.then(|| Drain {
+    record.drain = node.draining.then(|| NodeDrain {
         reason: "it is draining".to_owned(),
         evict: false,
     });
     record
 }
 
-fn job(known: KnownJob) -> Job {
-    let mut job = Job::new(known.id, Arc::new(known.spec), known.submitted_ms);
-    job.not_before_ms = known.not_before_ms;
-    if known.ran_ms > 0 {
-        // One attempt that was evicted with its work saved stands for all.
+fn to_job(reported: ExternalJob) -> Job {
+    let mut job = Job::new(reported.id, Arc::new(reported.spec), reported.submitted_ms);
+    job.not_before_ms = reported.not_before_ms;
+    if reported.ran_ms > 0 {
+        // Represent all past run time as one attempt that was evicted after a checkpoint.
         job.epoch = Epoch(1);
         job.past.push(PastAttempt {
             epoch: job.epoch,
-            started_ms: known.since_ms.saturating_sub(known.ran_ms),
-            ended_ms: known.since_ms,
+            started_ms: reported.since_ms.saturating_sub(reported.ran_ms),
+            ended_ms: reported.since_ms,
             end: AttemptEnd::Evicted {
                 reason: String::new(),
             },
             nodes: Vec::new(),
             resumed_step: None,
             usage: None,
-            beside: None,
+            shared_with: None,
             gpus: Vec::new(),
             workers: 0,
         });
@@ -92,13 +92,13 @@ fn job(known: KnownJob) -> Job {
             save_ms: 0,
         });
         let milligpu = job.spec.min_milligpu();
-        job.attained_gpu_ms = known.ran_ms.saturating_mul(milligpu) / u64::from(MILLI);
-        job.first_started_ms = Some(known.submitted_ms);
+        job.attained_gpu_ms = reported.ran_ms.saturating_mul(milligpu) / u64::from(MILLI);
+        job.first_started_ms = Some(reported.submitted_ms);
     }
-    if !known.tasks.is_empty() {
-        let since_ms = known.since_ms;
+    if !reported.tasks.is_empty() {
+        let since_ms = reported.since_ms;
         let phase = TaskPhase::Running { since_ms };
-        let tasks = known.tasks.into_iter();
+        let tasks = reported.tasks.into_iter();
         job.epoch.0 += 1;
         job.first_started_ms.get_or_insert(since_ms);
         job.attempt = Some(Box::new(Attempt {
@@ -113,75 +113,75 @@ fn job(known: KnownJob) -> Job {
             placed_because: String::new(),
             ports: Vec::new(),
             usage: None,
-            beside: None,
+            shared_with: None,
             generation: None,
         }));
     }
     job
 }
 
-fn insight(known: &KnownJob, now_ms: u64) -> Option<Insight> {
-    if known.speeds.is_empty() && known.restart_ms == 0 && known.restarts == 0 {
+fn to_estimate(reported: &ExternalJob, now_ms: u64) -> Option<JobEstimate> {
+    if reported.speeds.is_empty() && reported.restart_ms == 0 && reported.restarts == 0 {
         return None;
     }
-    let speeds = (!known.speeds.is_empty()).then(|| Speeds::new(&known.speeds));
-    let record = known.work_left.map(|left| Record {
-        // Counted from the end, so that it grows as the job gets on.
-        done: -left,
+    let speeds = (!reported.speeds.is_empty()).then(|| ReportedSpeeds::new(&reported.speeds));
+    let record = reported.work_left.map(|left| TrainingHistory {
+        // Only the remaining work is known, so progress counts up towards 0.
+        progress: -left,
         total: Some(0.0),
         at_ms: now_ms,
-        ..Record::default()
+        ..TrainingHistory::default()
     });
-    Some(Insight {
-        speed: speeds.map(|speeds| Arc::new(speeds) as Arc<dyn Speed>),
-        restart_ms: known.restart_ms,
-        restarts: known.restarts,
-        record: record.map(Arc::new),
-        ..Insight::default()
+    Some(JobEstimate {
+        speed: speeds.map(|speeds| Arc::new(speeds) as Arc<dyn JobSpeed>),
+        restart_ms: reported.restart_ms,
+        restarts: reported.restarts,
+        history: record.map(Arc::new),
+        ..JobEstimate::default()
     })
 }
 
-/// What a caller knows of a job's speed, by model and size.
+/// A job's speeds by GPU model, as reported by the caller and sorted by worker count.
 #[derive(Debug)]
-struct Speeds(Vec<KnownSpeed>);
+struct ReportedSpeeds(Vec<ThroughputPoint>);
 
-impl Speeds {
-    fn new(known: &[KnownSpeed]) -> Self {
-        let mut known = known.to_vec();
-        known.sort_by_key(|speed| speed.workers);
-        Self(known)
+impl ReportedSpeeds {
+    fn new(reported: &[ThroughputPoint]) -> Self {
+        let mut reported = reported.to_vec();
+        reported.sort_by_key(|speed| speed.workers);
+        Self(reported)
     }
 
-    /// Units of work per second, see `KnownSpeed` in `planning.proto`.
+    /// Units of work per second, see `ThroughputPoint` in `planning.proto`.
     fn per_s(&self, gpu_model: &str, workers: u32) -> Option<f64> {
-        let of = |model: &str| {
-            let is_meant = |speed: &&KnownSpeed| speed.gpu_model.eq_ignore_ascii_case(model);
-            self.0.iter().filter(is_meant).collect::<Vec<_>>()
+        let for_model = |model: &str| {
+            let has_model = |speed: &&ThroughputPoint| speed.gpu_model.eq_ignore_ascii_case(model);
+            self.0.iter().filter(has_model).collect::<Vec<_>>()
         };
-        let mut sizes = of(gpu_model);
+        let mut sizes = for_model(gpu_model);
         if sizes.is_empty() {
-            sizes = of("");
+            sizes = for_model("");
         }
         let above = sizes.partition_point(|speed| speed.workers <= workers);
-        let below = above.checked_sub(1).map(|at| sizes[at]);
+        let below = above.checked_sub(1).map(|index| sizes[index]);
         match (below, sizes.get(above)) {
             (None, None) => None,
             (Some(below), None) => Some(below.per_s),
             (below, Some(above)) => {
                 let (from, from_per_s) = below.map_or((0, 0.0), |b| (b.workers, b.per_s));
-                let part = f64::from(workers - from) / f64::from(above.workers - from);
-                Some(from_per_s + part * (above.per_s - from_per_s))
+                let fraction = f64::from(workers - from) / f64::from(above.workers - from);
+                Some(from_per_s + fraction * (above.per_s - from_per_s))
             }
         }
     }
 }
 
-impl Speed for Speeds {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
+impl JobSpeed for ReportedSpeeds {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         self.per_s(configuration.gpu_model, configuration.workers)
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         self.goodput(configuration)
     }
 }
@@ -191,18 +191,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn speeds_are_interpolated_between_sizes_and_never_beyond_them() {
-        let speed = |gpu_model: &str, workers, per_s| KnownSpeed {
+    fn speeds_are_interpolated_but_not_extrapolated() {
+        let speed = |gpu_model: &str, workers, per_s| ThroughputPoint {
             gpu_model: gpu_model.to_owned(),
             workers,
             per_s,
         };
-        let known = [
+        let reported = [
             speed("a100", 8, 60.0),
             speed("a100", 2, 20.0),
             speed("", 1, 3.0),
         ];
-        let speeds = Speeds::new(&known);
+        let speeds = ReportedSpeeds::new(&reported);
         for (gpu_model, workers, per_s) in [
             ("a100", 1, 10.0),
             ("A100", 2, 20.0),
@@ -211,9 +211,9 @@ mod tests {
             ("a100", 64, 60.0),
             ("t4", 1, 3.0),
         ] {
-            let found = speeds.per_s(gpu_model, workers);
-            assert_eq!(found, Some(per_s), "{workers} on {gpu_model}");
+            let actual = speeds.per_s(gpu_model, workers);
+            assert_eq!(actual, Some(per_s), "{workers} on {gpu_model}");
         }
-        assert_eq!(Speeds::new(&known[..2]).per_s("t4", 1), None);
+        assert_eq!(ReportedSpeeds::new(&reported[..2]).per_s("t4", 1), None);
     }
 }

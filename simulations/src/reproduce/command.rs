@@ -1,4 +1,4 @@
-//! `berth-sim reproduce`: the table of published results, measured again.
+//! `berth-sim reproduce`: reruns published experiments and compares the results.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use anyhow::bail;
 use berth_baselines::registry;
 use clap::{Args, ValueEnum};
 
-use super::table::{self, Band, Comparison, Row};
+use super::table::{self, ReportRow, RowVerdict, Tolerance};
 use super::{conservation, datasets, openb, preemption, queues, sia, speed};
 use crate::input::traces_dir;
-use crate::output::{self, Bar, INTERRUPTED, Interrupt};
-use crate::parallel::{Part, in_parallel};
+use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
+use crate::parallel::{WorkProgress, in_parallel};
 
-/// Workloads of Sia's setting that are held against the reference.
+/// The Sia workloads that are compared with the reference results.
 const SIA_WORKLOADS: [&str; 6] = [
     "philly/workload-1",
     "philly/workload-2",
@@ -24,25 +24,25 @@ const SIA_WORKLOADS: [&str; 6] = [
     "saturn/workload-2",
     "saturn/workload-3",
 ];
-/// Those of them for `--short`.
+/// Number of Sia workloads run with `--short`.
 const SIA_SHORT: usize = 1;
-/// Lists of openb for `--short`.
+/// Number of openb pod lists run with `--short`.
 const OPENB_SHORT: usize = 1;
 
-/// Draws the errors of QSSF's estimates.
+/// Seed for the errors in QSSF's estimates.
 const QUEUES_SEED: u64 = 1;
-/// Arrivals on Venus come this many times as fast: at the recorded rate nobody waits.
+/// Multiplier for the arrival rate on Venus, where no job waits at the recorded rate.
 const VENUS_LOAD: f64 = 1.6;
 
-/// Picture of what planning rounds take, beside the report.
-const SCALING: &str = "round-scaling.svg";
+/// Plot of planning round times, written next to the report.
+const SCALING_PLOT: &str = "round-scaling.svg";
 
 /// What to measure again.
 #[derive(Clone, Debug, Args)]
 pub struct ReproduceOptions {
     /// The experiments to run; all by default.
     #[arg(value_enum)]
-    pub what: Vec<What>,
+    pub what: Vec<ExperimentKind>,
     /// Use fewer workloads and seeds.
     #[arg(long)]
     pub short: bool,
@@ -56,7 +56,7 @@ pub struct ReproduceOptions {
 
 /// Published results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum What {
+pub enum ExperimentKind {
     /// FGD's packing experiments: openb's pod lists under six policies.
     Openb,
     /// Sia's setting: 64 GPUs of three kinds, jobs that adapt their batch.
@@ -73,25 +73,29 @@ pub enum What {
     Conservation,
 }
 
-impl What {
-    /// False if the workload is made up.
+impl ExperimentKind {
+    /// False for synthetic workloads.
     fn needs_traces(&self) -> bool {
-        !matches!(self, What::Preemption | What::Datasets | What::Conservation)
+        !matches!(
+            self,
+            ExperimentKind::Preemption | ExperimentKind::Datasets | ExperimentKind::Conservation
+        )
     }
 }
 
-/// Something to measure: its rows, once it is.
-type Task<'t> = (
+/// A measurement's name, and the function that produces its rows.
+type MeasurementTask<'t> = (
     String,
-    Box<dyn Fn() -> anyhow::Result<Vec<Row>> + Sync + 't>,
+    Box<dyn Fn() -> anyhow::Result<Vec<ReportRow>> + Sync + 't>,
 );
 
-/// Measures and prints. 1 if a band does not hold, 130 after Ctrl-C.
+/// Runs the experiments and prints the table. The exit code is 1 if a result is out of tolerance, and 130 after Ctrl-C.
 ///
 /// # Errors
-/// If there are no traces, or an output cannot be written. A result that cannot be measured is a row that fails.
+/// Fails if traces are missing or an output cannot be written. A failed measurement only fails its row.
 pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
-    let needs_traces = options.what.is_empty() || options.what.iter().any(What::needs_traces);
+    let needs_traces =
+        options.what.is_empty() || options.what.iter().any(ExperimentKind::needs_traces);
     let traces = match traces_dir() {
         Some(traces) => traces,
         None if !needs_traces => PathBuf::new(),
@@ -102,90 +106,100 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
     if let Some(path) = &options.report {
         output::check_writable(path)?;
     }
-    let (tasks, timed) = (tasks(options, &traces)?, timed_tasks(options, &traces));
-    let interrupt = Interrupt::listen();
+    let (tasks, timed) = (
+        untimed_tasks(options, &traces)?,
+        timed_tasks(options, &traces),
+    );
+    let interrupt = InterruptFlag::install();
     let mut rows = Vec::new();
     for (threads, tasks) in [(options.jobs, tasks), (1, timed)] {
-        let mut bar = Bar::new(tasks.len() as u64, "results");
-        let work = |turn: usize, _: &Part| tasks[turn].1().map_err(|error| format!("{error:#}"));
-        for (turn, result) in in_parallel(threads, tasks.len(), &interrupt, &mut bar, work) {
+        let mut bar = ProgressReporter::new(tasks.len() as u64, "results");
+        let work =
+            |index: usize, _: &WorkProgress| tasks[index].1().map_err(|error| format!("{error:#}"));
+        for (index, result) in in_parallel(threads, tasks.len(), &interrupt, &mut bar, work) {
             match result.flatten() {
                 Ok(measured) => rows.extend(measured),
-                Err(why) => rows.push(Row::failed("-", tasks[turn].0.clone(), why)),
+                Err(error) => rows.push(ReportRow::failed("-", tasks[index].0.clone(), error)),
             }
         }
     }
-    table::write(&rows, &mut std::io::stdout().lock())?;
+    table::write_markdown(&rows, &mut std::io::stdout().lock())?;
     if let Some(path) = &options.report {
         output::write(path, |out| match path.extension() {
             Some(json) if json == "json" => {
                 serde_json::to_writer_pretty(&mut *out, &rows)?;
                 writeln!(out)
             }
-            _ => table::write(&rows, out),
+            _ => table::write_markdown(&rows, out),
         })?;
     }
     let failed = rows
         .iter()
-        .filter(|row| row.verdict == Comparison::Fail)
+        .filter(|row| row.verdict == RowVerdict::Fail)
         .count();
     let passed = rows
         .iter()
-        .filter(|row| row.verdict == Comparison::Pass)
+        .filter(|row| row.verdict == RowVerdict::Pass)
         .count();
     writeln!(
         std::io::stdout(),
         "\n{passed} within tolerance, {failed} not"
     )?;
-    Ok(match (interrupt.pressed(), failed) {
-        (true, _) => ExitCode::from(INTERRUPTED),
+    Ok(match (interrupt.is_set(), failed) {
+        (true, _) => ExitCode::from(EXIT_INTERRUPTED),
         (false, 0) => ExitCode::SUCCESS,
         (false, _) => ExitCode::FAILURE,
     })
 }
 
-/// True if this result is asked for.
-fn is_wanted(options: &ReproduceOptions, what: What) -> bool {
-    options.what.is_empty() || options.what.contains(&what)
+fn is_selected(options: &ReproduceOptions, kind: ExperimentKind) -> bool {
+    options.what.is_empty() || options.what.contains(&kind)
 }
 
-/// What is to be measured, in order, but for times.
-fn tasks<'t>(options: &ReproduceOptions, traces: &'t Path) -> anyhow::Result<Vec<Task<'t>>> {
-    let wanted = |what| is_wanted(options, what);
-    let mut tasks: Vec<Task<'_>> = Vec::new();
-    if wanted(What::Openb) {
+/// Returns the measurements that may run in parallel, in report order.
+fn untimed_tasks<'t>(
+    options: &ReproduceOptions,
+    traces: &'t Path,
+) -> anyhow::Result<Vec<MeasurementTask<'t>>> {
+    let selected = |kind| is_selected(options, kind);
+    let mut tasks: Vec<MeasurementTask<'_>> = Vec::new();
+    if selected(ExperimentKind::Openb) {
         tasks.extend(openb_tasks(traces, options.short)?);
     }
-    if wanted(What::Sia) {
+    if selected(ExperimentKind::Sia) {
         tasks.extend(sia_tasks(traces, options.short)?);
     }
-    if wanted(What::Queues) {
+    if selected(ExperimentKind::Queues) {
         tasks.extend(queue_tasks(traces, options.short));
     }
-    if wanted(What::Preemption) {
+    if selected(ExperimentKind::Preemption) {
         tasks.push((
             "preemption".to_owned(),
             Box::new(|| preemption::rows(&preemption::SEEDS)),
         ));
     }
-    if wanted(What::Datasets) {
+    if selected(ExperimentKind::Datasets) {
         tasks.push((
             "datasets".to_owned(),
             Box::new(|| datasets::rows(&preemption::SEEDS)),
         ));
     }
-    if wanted(What::Conservation) {
-        tasks.extend(registry::NAMES.into_iter().map(|policy| -> Task<'_> {
-            let row = move || conservation::row(policy).map(|row| vec![row]);
-            (format!("conservation under {policy}"), Box::new(row))
-        }));
+    if selected(ExperimentKind::Conservation) {
+        tasks.extend(
+            registry::NAMES
+                .into_iter()
+                .map(|policy| -> MeasurementTask<'_> {
+                    let row = move || conservation::row(policy).map(|row| vec![row]);
+                    (format!("conservation under {policy}"), Box::new(row))
+                }),
+        );
     }
     Ok(tasks)
 }
 
-/// What is measured in seconds of CPU, with nothing beside it.
-fn timed_tasks<'t>(options: &'t ReproduceOptions, traces: &'t Path) -> Vec<Task<'t>> {
-    if !is_wanted(options, What::Speed) {
+/// Returns the CPU time measurements, which must run alone.
+fn timed_tasks<'t>(options: &'t ReproduceOptions, traces: &'t Path) -> Vec<MeasurementTask<'t>> {
+    if !is_selected(options, ExperimentKind::Speed) {
         return Vec::new();
     }
     vec![
@@ -201,37 +215,43 @@ fn timed_tasks<'t>(options: &'t ReproduceOptions, traces: &'t Path) -> Vec<Task<
             "planning rounds".to_owned(),
             Box::new(|| {
                 let report = options.report.as_ref();
-                let picture = report.map(|report| report.with_file_name(SCALING));
-                speed::rounds(picture.as_deref())
+                let plot = report.map(|report| report.with_file_name(SCALING_PLOT));
+                speed::rounds(plot.as_deref())
             }),
         ),
     ]
 }
 
-fn queue_tasks(traces: &Path, short: bool) -> Vec<Task<'_>> {
-    let philly = || Ok(queues::told(&queues::philly(traces, QUEUES_SEED)?));
+fn queue_tasks(traces: &Path, short: bool) -> Vec<MeasurementTask<'_>> {
+    let philly = || {
+        Ok(queues::to_report_rows(&queues::philly(
+            traces,
+            QUEUES_SEED,
+        )?))
+    };
     let venus = || {
-        Ok(queues::told(&queues::venus(
+        Ok(queues::to_report_rows(&queues::venus(
             traces,
             VENUS_LOAD,
             QUEUES_SEED,
         )?))
     };
-    let mut tasks: Vec<Task<'_>> = vec![("Philly's queues".to_owned(), Box::new(philly))];
+    let mut tasks: Vec<MeasurementTask<'_>> =
+        vec![("Philly's queues".to_owned(), Box::new(philly))];
     if !short {
         tasks.push(("Venus' queue".to_owned(), Box::new(venus)));
     }
     tasks
 }
 
-fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<Task<'_>>> {
-    let published = Arc::new(openb::Published::read(traces)?);
+fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'_>>> {
+    let published = Arc::new(openb::PublishedAllocations::read(traces)?);
     let lists = if short {
-        &openb::LISTS[..OPENB_SHORT]
+        &openb::POD_LISTS[..OPENB_SHORT]
     } else {
-        &openb::LISTS[..]
+        &openb::POD_LISTS[..]
     };
-    let mut tasks: Vec<Task<'_>> = Vec::new();
+    let mut tasks: Vec<MeasurementTask<'_>> = Vec::new();
     for &list in lists {
         for (policy, ..) in openb::POLICIES {
             let published = Arc::clone(&published);
@@ -245,65 +265,75 @@ fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<Task<'_>>> {
     Ok(tasks)
 }
 
-fn openb_row(cell: &openb::Cell) -> Row {
+fn openb_row(cell: &openb::AllocationComparison) -> ReportRow {
     let (list, policy, load) = (&cell.list, cell.policy, cell.load);
-    let what = format!("{list} under {policy}, allocated % at arrived {load} %");
-    let band = Band::Points(cell.band);
-    Row::new("openb", what, cell.measured, Some(cell.published), band)
+    let label = format!("{list} under {policy}, allocated % at arrived {load} %");
+    let tolerance = Tolerance::Absolute(cell.tolerance);
+    ReportRow::new(
+        "openb",
+        label,
+        cell.measured,
+        Some(cell.published),
+        tolerance,
+    )
 }
 
-fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<Task<'_>>> {
+fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'_>>> {
     let workloads = if short {
         &SIA_WORKLOADS[..SIA_SHORT]
     } else {
         &SIA_WORKLOADS[..]
     };
-    let mut tasks: Vec<Task<'_>> = Vec::new();
+    let mut tasks: Vec<MeasurementTask<'_>> = Vec::new();
     for (case, reference) in sia::cases(traces)? {
         let published = ["sia", "sia-oracle", "gavel", "pollux"].contains(&case.policy.as_str());
-        let counts = case.setting == "het64" && workloads.contains(&case.workload.as_str());
-        if !published || !counts || (short && case.policy == "pollux") {
+        let in_scope = case.cluster == "het64" && workloads.contains(&case.workload.as_str());
+        if !published || !in_scope || (short && case.policy == "pollux") {
             continue;
         }
         let name = format!("{} under {}", case.workload, case.policy);
         tasks.push((
             name,
             Box::new(move || {
-                let compared = sia::measure(&case, reference, traces)?;
-                Ok(sia_rows(&compared))
+                let comparison = sia::measure(&case, reference, traces)?;
+                Ok(sia_rows(&comparison))
             }),
         ));
     }
     Ok(tasks)
 }
 
-fn sia_rows(compared: &sia::Compared) -> Vec<Row> {
-    let case = &compared.case;
-    let random = case.policy == "pollux";
-    let what = |figure: &str| format!("{} under {}, {figure}", case.workload, case.policy);
-    let figures = compared
+fn sia_rows(comparison: &sia::SiaComparison) -> Vec<ReportRow> {
+    let case = &comparison.case;
+    let is_randomised = case.policy == "pollux";
+    let label = |metric: &str| format!("{} under {}, {metric}", case.workload, case.policy);
+    let metrics = comparison
         .measured
-        .named()
+        .with_tolerances()
         .into_iter()
-        .zip(compared.reference.named());
-    let mut rows: Vec<Row> = figures
-        .map(|((name, ours, band), (_, theirs, _))| {
-            let band = match (random, name) {
-                (false, _) => Band::Share(band),
-                (true, "avg JCT h") => Band::Share(0.10),
-                (true, _) => Band::Told,
+        .zip(comparison.reference.with_tolerances());
+    let mut rows: Vec<ReportRow> = metrics
+        .map(|((name, measured, tolerance), (_, reference, _))| {
+            let tolerance = match (is_randomised, name) {
+                (false, _) => Tolerance::Relative(tolerance),
+                (true, "avg JCT h") => Tolerance::Relative(0.10),
+                (true, _) => Tolerance::Unchecked,
             };
-            Row::new("sia", what(name), ours, Some(theirs), band)
+            ReportRow::new("sia", label(name), measured, Some(reference), tolerance)
         })
         .collect();
-    if let Some(error) = compared.job_error {
-        let band = if random { Band::Told } else { Band::AtMost };
-        rows.push(Row::new(
+    if let Some(error) = comparison.job_error {
+        let tolerance = if is_randomised {
+            Tolerance::Unchecked
+        } else {
+            Tolerance::AtMost
+        };
+        rows.push(ReportRow::new(
             "sia",
-            what("median error of a job's JCT"),
+            label("median error of a job's JCT"),
             error,
             Some(0.10),
-            band,
+            tolerance,
         ));
     }
     rows

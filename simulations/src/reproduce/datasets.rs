@@ -1,41 +1,38 @@
-//! What it saves to keep datasets on nodes, and to place jobs where theirs are.
+//! Measures the gain from caching datasets on nodes, and from placing jobs near their data.
 //!
-//! The workload is that of [`preemption`], with one of 20 datasets for each family of jobs. A node takes ten minutes to fetch one.
+//! The workload is that of [`preemption`], with one of 20 datasets for each job family. A fetch takes ten minutes.
 
 use std::sync::Arc;
 
 use berth_baselines::by_name;
-use berth_types::{MILLI, Setup, TimeClass};
-use berth_world::workload_sim::{self, Datasets, Overheads, Setting};
+use berth_types::{JobEnvironment, MILLI, TimeClass};
+use berth_world::workload_sim::{self, FamilyOverheads, SimDatasetCache, SimSettings};
 
 use super::preemption;
-use super::table::{Band, Row};
+use super::table::{ReportRow, Tolerance};
 use crate::output::until_interrupted;
 
 const DATASETS: u64 = 20;
 const FETCH_MS: u64 = 600_000;
-/// What it is called, how many datasets a node keeps, and whether the planner knows.
-const WAYS: [(&str, usize, bool); 3] = [
+/// Label, datasets cached per node, and whether the planner sees the caches.
+const VARIANTS: [(&str, usize, bool); 3] = [
     ("no store", 0, false),
     ("4 kept on each node", 4, false),
     ("4 kept, and jobs placed by them", 4, true),
 ];
 
-/// All ways on the same workloads, one for each seed. Each must fetch less than the one before.
-///
-/// # Errors
-/// If a run cannot be carried out.
-pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
-    let (mut rows, mut before) = (Vec::new(), None);
-    for (way, kept, told) in WAYS {
+/// Runs all variants on the same workloads, one per seed. Each variant must fetch less than the previous one.
+pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
+    let (mut rows, mut max_fetches) = (Vec::new(), None);
+    for (variant, cache_size, planner_aware) in VARIANTS {
         let (mut fetches, mut jobs) = (0.0, Vec::new());
         for seed in seeds.clone() {
             let setting = setting(
                 seed,
-                Datasets {
+                SimDatasetCache {
                     fetch_ms: FETCH_MS,
-                    kept,
-                    told,
+                    capacity: cache_size,
+                    is_reported: planner_aware,
                 },
             );
             let outcome =
@@ -49,12 +46,12 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
         let minutes = jobs
             .iter()
             .filter_map(|job| Some((job.end_ms? - job.submit_ms) as f64 / 60_000.0));
-        rows.push(Row::new(
+        rows.push(ReportRow::new(
             "datasets",
-            format!("{way}: fetches"),
+            format!("{variant}: fetches"),
             fetches,
-            before,
-            before.map_or(Band::Told, |_| Band::AtMost),
+            max_fetches,
+            max_fetches.map_or(Tolerance::Unchecked, |_| Tolerance::AtMost),
         ));
         rows.extend(
             [
@@ -69,31 +66,31 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
                     minutes.sum::<f64>() / jobs.len() as f64,
                 ),
             ]
-            .map(|(what, figure)| {
-                Row::new(
+            .map(|(label, value)| {
+                ReportRow::new(
                     "datasets",
-                    format!("{way}: {what}"),
-                    figure,
+                    format!("{variant}: {label}"),
+                    value,
                     None,
-                    Band::Told,
+                    Tolerance::Unchecked,
                 )
             }),
         );
-        before = Some(fetches - 1.0);
+        max_fetches = Some(fetches - 1.0);
     }
     Ok(rows)
 }
 
-fn setting(seed: u64, datasets: Datasets) -> Setting {
+fn setting(seed: u64, datasets: SimDatasetCache) -> SimSettings {
     let mut setting = preemption::setting(seed, 1);
-    (setting.overheads, setting.datasets) = (Overheads::default(), Some(datasets));
+    (setting.overheads, setting.datasets) = (FamilyOverheads::default(), Some(datasets));
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let spec = Arc::make_mut(&mut job.spec);
         let family: u64 = spec.name.trim_start_matches("family-").parse().unwrap_or(0);
         let datasets = [("data".to_owned(), format!("/data/{}", family % DATASETS))].into();
-        spec.setup = Some(Arc::new(Setup {
+        spec.setup = Some(Arc::new(JobEnvironment {
             datasets,
-            ..Setup::default()
+            ..JobEnvironment::default()
         }));
     }
     for node in &mut Arc::make_mut(&mut setting.cluster).nodes {
@@ -107,14 +104,14 @@ fn setting(seed: u64, datasets: Datasets) -> Setting {
 
 #[cfg(test)]
 mod tests {
-    use super::super::table::Comparison;
+    use super::super::table::RowVerdict;
 
     #[test]
-    fn stores_save_fetches_and_the_planner_saves_more() {
+    fn caching_saves_fetches_and_cache_aware_placement_saves_more() {
         let rows = super::rows(&(1..2)).unwrap();
         assert_eq!(
             rows.iter()
-                .filter(|row| row.verdict == Comparison::Pass)
+                .filter(|row| row.verdict == RowVerdict::Pass)
                 .count(),
             2,
             "{rows:#?}"

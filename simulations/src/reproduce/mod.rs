@@ -1,5 +1,5 @@
-//! Published results, measured again: each setting runs through Berth's own state machine and planner, and its figures
-//! stand beside the published ones.
+//! Reproduces published results. Each experiment runs through Berth's own state machine and planner, and its metrics
+//! are compared with the published ones.
 
 pub mod command;
 pub mod conservation;

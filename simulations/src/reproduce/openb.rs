@@ -1,28 +1,29 @@
-//! FGD's packing experiments: 13 pod lists, six policies, five recorded orders of arrival.
+//! FGD's packing experiments: 13 pod lists, six policies and five recorded arrival orders.
 //!
-//! Source: Weng et al., "Beware of Fragmentation", USENIX ATC 2023, section 6, and the per-seed results published with
-//! it (hkust-adsl/kubernetes-scheduler-simulator, `experiments/analysis/expected_results/analysis_allo_discrete.csv`).
-//! What is compared is the share of all GPUs that is allocated when pods that ask for so much of the cluster have
-//! arrived, as the mean over the orders.
+//! The metric is the percentage of GPUs that are allocated once the arrived pods request a given percentage of the
+//! cluster (the load), averaged over the arrival orders.
+//!
+//! Source: Weng et al., "Beware of Fragmentation", USENIX ATC 2023, section 6, and its per-seed results
+//! (hkust-adsl/kubernetes-scheduler-simulator, `experiments/analysis/expected_results/analysis_allo_discrete.csv`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_baselines::by_name_for;
+use berth_baselines::by_name_with_workload;
 use berth_planner::policy::Policy;
-use berth_policy::NameError;
-use berth_policy::packing::Workload;
-use berth_world::workload_sim::{self, Cluster, Setting, Trace, TwinError};
+use berth_policy::PolicyNameError;
+use berth_policy::packing::TypicalWorkload;
+use berth_world::workload_sim::{self, SimCluster, SimSettings, WorkloadSimError, WorkloadTrace};
 use thiserror::Error;
 
 use crate::cluster;
-use crate::input::{Dialect, InputError, Source, Table};
-use crate::load::{Loaded, openb};
+use crate::input::{InputError, InputSource, TableDialect, TableReader};
+use crate::load::{LoadedTrace, openb};
 use crate::output::until_interrupted;
 
-/// The lists that have recorded orders of arrival.
-pub const LISTS: [&str; 13] = [
+/// The pod lists that have recorded arrival orders.
+pub const POD_LISTS: [&str; 13] = [
     "default",
     "cpu050",
     "cpu100",
@@ -38,13 +39,13 @@ pub const LISTS: [&str; 13] = [
     "multigpu40",
 ];
 
-/// The orders that are recorded.
+/// Seeds of the recorded arrival orders.
 pub const SEEDS: [u64; 5] = [42, 43, 44, 45, 46];
 
-/// What has arrived, in percent of the cluster, where the figures are compared.
+/// Loads at which results are compared, in percent of the cluster.
 pub const LOADS: [u32; 3] = [95, 100, 130];
 
-/// Policies by Berth's name, with their name in the published results, and how far a mean may be off, in points.
+/// Berth's policy name, its published name, and the tolerance of the mean in percentage points.
 pub const POLICIES: [(&str, &str, f64); 6] = [
     ("fgd", "06-FGD", 0.2),
     ("best-fit", "05-BestFit", 0.2),
@@ -54,113 +55,94 @@ pub const POLICIES: [(&str, &str, f64); 6] = [
     ("gpu-clustering", "03-GpuClustering", 0.5),
 ];
 
-/// Why a comparison could not be made.
 #[derive(Debug, Error)]
 pub enum OpenbError {
-    /// A file is not as it should be.
     #[error(transparent)]
     Input(#[from] InputError),
-    /// The run broke off.
     #[error("the run of list `{list}` with seed {seed} under `{policy}` failed")]
     Run {
-        /// The list.
         list: String,
-        /// The seed of its order.
         seed: u64,
-        /// The policy.
         policy: String,
-        /// Why.
         #[source]
-        source: TwinError,
+        source: WorkloadSimError,
     },
-    /// No such policy.
     #[error(transparent)]
-    Policy(#[from] NameError),
+    Policy(#[from] PolicyNameError),
 }
 
-/// A list in one order of arrivals, on the cluster in the order of its ranks.
+/// One pod list in one arrival order, with the cluster it runs on.
 #[derive(Clone, Debug)]
-pub struct Packing {
-    /// Name of the list.
+pub struct PackingExperiment {
     pub list: String,
-    /// The order's seed.
+    /// Seed of the arrival order.
     pub seed: u64,
-    /// The nodes, by rank.
-    pub cluster: Arc<Cluster>,
-    /// The pods, in order.
-    pub trace: Arc<Trace>,
-    /// What the list asks for.
-    pub workload: Workload,
+    /// The nodes, ordered by their rank for this seed.
+    pub cluster: Arc<SimCluster>,
+    /// The pods in arrival order.
+    pub trace: Arc<WorkloadTrace>,
+    /// The mix of resource requests in the list.
+    pub workload: TypicalWorkload,
 }
 
-impl Packing {
-    /// Reads a list and one of its orders from the folder `openb-2023` of recorded traces, and the cluster `openb`.
-    ///
-    /// # Errors
-    /// With file, line and column, if something is missing or wrong.
+impl PackingExperiment {
+    /// Reads a pod list and a recorded arrival order from `openb-2023` under `traces`, for the cluster `openb`.
     pub fn read(traces: &Path, list: &str, seed: u64) -> Result<Self, InputError> {
         let orders = format!("openb-2023/fgd_arrivals/openb_pod_list_{list}.tsv.gz");
-        let mut arrivals = openb::Arrivals::read(Source::open(&traces.join(orders))?, seed)?;
+        let mut arrivals =
+            openb::ArrivalOrder::read(InputSource::open(&traces.join(orders))?, seed)?;
         let cluster = cluster::open("openb")?.cluster;
-        let loaded = openb::load_packing(Source::open(&pods(traces, list))?, &arrivals)?;
-        arrivals.as_published(seed, &loaded.typical, cluster.milligpu());
-        Self::of(list, seed, cluster, &arrivals, loaded)
+        let loaded = openb::load_packing(InputSource::open(&pods_path(traces, list))?, &arrivals)?;
+        arrivals.use_published_ranks(seed, &loaded.typical, cluster.milligpu());
+        Self::from_loaded(list, seed, cluster, &arrivals, loaded)
     }
 
-    /// Reads a list, and draws an order as FGD's evaluation does for this seed.
-    ///
-    /// # Errors
-    /// With file, line and column, if something is missing or wrong.
-    pub fn draw(traces: &Path, list: &str, seed: u64) -> Result<Self, InputError> {
-        let pods = pods(traces, list);
+    /// Reads a pod list, and generates an arrival order from `seed` as FGD's evaluation does.
+    pub fn generate(traces: &Path, list: &str, seed: u64) -> Result<Self, InputError> {
+        let path = pods_path(traces, list);
         let cluster = cluster::open("openb")?.cluster;
-        let nobody = openb::Arrivals::default();
-        let list_alone = openb::load_packing(Source::open(&pods)?, &nobody)?.typical;
+        let no_arrivals = openb::ArrivalOrder::default();
+        let typical_pods = openb::load_packing(InputSource::open(&path)?, &no_arrivals)?.typical;
         let nodes = cluster.nodes.len();
-        let arrivals = openb::Arrivals::draw(seed, &list_alone, cluster.milligpu(), nodes);
-        let loaded = openb::load_packing(Source::open(&pods)?, &arrivals)?;
-        Self::of(list, seed, cluster, &arrivals, loaded)
+        let arrivals = openb::ArrivalOrder::draw(seed, &typical_pods, cluster.milligpu(), nodes);
+        let loaded = openb::load_packing(InputSource::open(&path)?, &arrivals)?;
+        Self::from_loaded(list, seed, cluster, &arrivals, loaded)
     }
 
-    fn of(
+    fn from_loaded(
         list: &str,
         seed: u64,
-        mut cluster: Cluster,
-        arrivals: &openb::Arrivals,
-        loaded: Loaded,
+        mut cluster: SimCluster,
+        arrivals: &openb::ArrivalOrder,
+        loaded: LoadedTrace,
     ) -> Result<Self, InputError> {
-        arrivals.arrange(&mut cluster)?;
+        arrivals.sort_nodes(&mut cluster)?;
         Ok(Self {
             list: list.to_owned(),
             seed,
-            workload: Workload::of(loaded.typical.iter().map(|spec| &**spec)),
+            workload: TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec)),
             cluster: Arc::new(cluster),
             trace: Arc::new(loaded.trace),
         })
     }
 
-    /// Runs it under a policy, with this seed for what the policy draws. Answers with the allocation in percent at each
-    /// load from 0 to 130 that was reached.
-    ///
-    /// # Errors
-    /// If there is no such policy, or the run breaks off.
+    /// Runs the experiment under the named policy, whose random choices use `seed`. Returns the allocation in percent
+    /// for each load from 0 to 130 that was reached.
     pub fn run(&self, policy: &str, seed: u64) -> Result<BTreeMap<u32, f64>, OpenbError> {
-        let mut chosen = by_name_for(policy, |path| std::fs::read(path), &self.workload)?;
-        self.run_under(&mut *chosen, seed)
+        let mut instance =
+            by_name_with_workload(policy, |path| std::fs::read(path), &self.workload)?;
+        self.run_with(&mut *instance, seed)
     }
 
-    /// The same under a policy that is there already.
-    ///
-    /// # Errors
-    /// If the run breaks off.
-    pub fn run_under(
+    /// Like `run`, with an existing policy instance.
+    pub fn run_with(
         &self,
         policy: &mut dyn Policy,
         seed: u64,
     ) -> Result<BTreeMap<u32, f64>, OpenbError> {
         let name = policy.name().to_owned();
-        let mut setting = Setting::new(Arc::clone(&self.cluster), Arc::clone(&self.trace));
-        setting.guarantees = berth_world::workload_sim::Guarantees::Off;
+        let mut setting = SimSettings::new(Arc::clone(&self.cluster), Arc::clone(&self.trace));
+        setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
         setting.seed = seed;
         let outcome =
             workload_sim::run(&setting, policy, &mut until_interrupted).map_err(|source| {
@@ -172,31 +154,27 @@ impl Packing {
                 }
             })?;
         let capacity = self.cluster.milligpu();
-        let at = |load: u32| Some((load, outcome.gpu_allocation_at(load.into(), capacity)?));
-        Ok((0..=130).filter_map(at).collect())
+        let allocation_at =
+            |load: u32| Some((load, outcome.gpu_allocation_at(load.into(), capacity)?));
+        Ok((0..=130).filter_map(allocation_at).collect())
     }
 }
 
-/// Where a list of pods lies.
-fn pods(traces: &Path, list: &str) -> PathBuf {
+fn pods_path(traces: &Path, list: &str) -> PathBuf {
     traces.join(format!("openb-2023/pods/openb_pod_list_{list}.csv.gz"))
 }
 
-/// The published allocation of some runs, in percent by load.
+/// FGD's published GPU allocations, in percent.
 #[derive(Clone, Debug, Default)]
-pub struct Published {
-    /// By list, policy as it is called there, and seed.
+pub struct PublishedAllocations {
+    /// Keyed by list, published policy name and seed, then indexed by load.
     rows: BTreeMap<(String, String, u64), Vec<f64>>,
 }
 
-impl Published {
-    /// Reads the results from the folder of recorded traces.
-    ///
-    /// # Errors
-    /// With file, line and column, if something is missing or wrong.
+impl PublishedAllocations {
     pub fn read(traces: &Path) -> Result<Self, InputError> {
         let file: PathBuf = traces.join("openb-2023/fgd_published/analysis_allo_discrete.csv.gz");
-        let mut table = Table::open(Source::open(&file)?, Dialect::CSV)?;
+        let mut table = TableReader::open(InputSource::open(&file)?, TableDialect::CSV)?;
         let list = table.column("workload")?;
         let policy = table.column("sc_policy")?;
         let seed = table.column("seed")?;
@@ -220,92 +198,95 @@ impl Published {
         Ok(Self { rows })
     }
 
-    /// The allocation in percent; `None` if it is not published.
-    pub fn at(&self, list: &str, policy: &str, seed: u64, load: u32) -> Option<f64> {
+    /// Returns `None` if no value was published.
+    pub fn allocation_at(&self, list: &str, policy: &str, seed: u64, load: u32) -> Option<f64> {
         let key = (list.to_owned(), policy.to_owned(), seed);
         let cell = self.rows.get(&key)?.get(load as usize).copied();
         cell.filter(|cell| cell.is_finite())
     }
 }
 
-/// One figure beside the published one.
+/// A measured allocation and its published counterpart.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Cell {
-    /// The list.
+pub struct AllocationComparison {
     pub list: String,
-    /// The policy.
     pub policy: &'static str,
-    /// What has arrived, in percent of the cluster.
+    /// Arrived demand, in percent of the cluster.
     pub load: u32,
     /// Allocation in percent, mean over the seeds.
     pub measured: f64,
     /// The published mean of the same seeds.
     pub published: f64,
-    /// How far it may be off, in points.
-    pub band: f64,
+    /// In percentage points.
+    pub tolerance: f64,
 }
 
-impl Cell {
-    /// True if the figure is within its band.
-    pub fn holds(&self) -> bool {
-        (self.measured - self.published).abs() <= self.band
+impl AllocationComparison {
+    pub fn is_within_tolerance(&self) -> bool {
+        (self.measured - self.published).abs() <= self.tolerance
     }
 }
 
-/// The figures of one list under one policy: `runs` are what [`Packing::run`] answered, each with the seed of
-/// its order. A load that a run did
-/// not reach, or that is not published for one of the seeds, has no cell.
-pub fn cells(
-    published: &Published,
+/// Compares the runs of one list under one policy with the published results. `runs` pairs each arrival seed with the
+/// result of `PackingExperiment::run`. A load is omitted if any run did not reach it or has no published value.
+pub fn compare_runs(
+    published: &PublishedAllocations,
     list: &str,
     policy: &str,
     runs: &[(u64, BTreeMap<u32, f64>)],
-) -> Vec<Cell> {
-    let Some(&(policy, called, band)) = POLICIES.iter().find(|known| known.0 == policy) else {
+) -> Vec<AllocationComparison> {
+    let Some(&(policy, published_name, tolerance)) =
+        POLICIES.iter().find(|entry| entry.0 == policy)
+    else {
         return Vec::new();
     };
     let mean = |values: Option<Vec<f64>>| {
         let values = values.filter(|values| !values.is_empty())?;
         Some(values.iter().sum::<f64>() / values.len() as f64)
     };
-    let cell = |&load: &u32| {
-        let measured = runs.iter().map(|(_, at)| at.get(&load).copied()).collect();
-        let there = runs.iter();
-        let there = there.map(|(seed, _)| published.at(list, called, *seed, load));
-        Some(Cell {
+    let compare_at = |&load: &u32| {
+        let measured = runs
+            .iter()
+            .map(|(_, by_load)| by_load.get(&load).copied())
+            .collect();
+        let reference = runs.iter();
+        let reference =
+            reference.map(|(seed, _)| published.allocation_at(list, published_name, *seed, load));
+        Some(AllocationComparison {
             list: list.to_owned(),
             policy,
             load,
             measured: mean(measured)?,
-            published: mean(there.collect())?,
-            band,
+            published: mean(reference.collect())?,
+            tolerance,
         })
     };
-    LOADS.iter().filter_map(cell).collect()
+    LOADS.iter().filter_map(compare_at).collect()
 }
 
-/// Draws per order under `random`, whose figures are their means: one draw of an order differs from the next by 0.3
-/// points and more, which would say nothing about the rule.
-pub const RANDOM_DRAWS: u64 = 5;
+/// Runs to average per arrival order under `random`. Single runs differ by 0.3 points or more, which says nothing about
+/// the policy.
+pub const RANDOM_REPEATS: u64 = 5;
 
-/// All figures of one list under one policy, over these orders.
-///
-/// # Errors
-/// If a file is missing or wrong, or a run breaks off.
+/// Runs one list under one policy for each seed, and compares the means with the published ones.
 pub fn measure(
     traces: &Path,
-    published: &Published,
+    published: &PublishedAllocations,
     list: &str,
     policy: &str,
     seeds: &[u64],
-) -> Result<Vec<Cell>, OpenbError> {
-    let draws = if policy == "random" { RANDOM_DRAWS } else { 1 };
+) -> Result<Vec<AllocationComparison>, OpenbError> {
+    let repeats = if policy == "random" {
+        RANDOM_REPEATS
+    } else {
+        1
+    };
     let mut runs = Vec::new();
     for &seed in seeds {
-        let packing = Packing::read(traces, list, seed)?;
-        for draw in 0..draws {
-            runs.push((seed, packing.run(policy, draw)?));
+        let packing = PackingExperiment::read(traces, list, seed)?;
+        for repeat in 0..repeats {
+            runs.push((seed, packing.run(policy, repeat)?));
         }
     }
-    Ok(cells(published, list, policy, &runs))
+    Ok(compare_runs(published, list, policy, &runs))
 }

@@ -1,27 +1,29 @@
-//! What preemption by priority throws away, if victims are chosen by what they lose or by their priority alone; at once,
-//! and with the waiting that Berth's preemption does by default.
+//! Measures the work lost to priority preemption when victims are chosen by their loss or by priority alone, both with
+//! immediate eviction and with Berth's default delay.
 //!
-//! A made-up workload as on Philly keeps 256 GPUs busy, and one job in ten is urgent. Jobs save every half an hour, and an
-//! eviction loses what came after the last save.
+//! A synthetic workload modelled on Philly keeps 256 GPUs busy, and one job in ten is urgent. Jobs checkpoint every
+//! half hour, and an eviction loses the work since the last checkpoint.
 
 use std::sync::Arc;
 
 use anyhow::Context;
 use berth_baselines::by_name;
 use berth_types::{
-    GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources, RestartSpec, TimeClass,
+    GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, RestartSpec, TimeClass, WorkerResources,
 };
-use berth_world::workload_sim::generate::{GeneratedJob, Published, Recipe, generate};
+use berth_world::workload_sim::generate::{
+    GeneratedJob, GeneratorConfig, PublishedTrace, generate,
+};
 use berth_world::workload_sim::{
-    self, Cluster, Outcome, Overhead, Overheads, Rigid, Setting, Trace, TraceJob, Truth,
+    self, FamilyOverheads, JobOverhead, JobTruth, RecordedRun, SimCluster, SimOutcome, SimSettings,
+    TraceJob, WorkloadTrace,
 };
 
-use super::table::{Band, Row};
+use super::table::{ReportRow, Tolerance};
 use crate::output::until_interrupted;
 
-/// When jobs evict others, with the policies that go by priority alone and by what is lost. The second one of each is
-/// held against the first.
-const MOMENTS: [(&str, [(&str, &str); 2]); 2] = [
+/// For each eviction timing, the priority-only baseline and the loss-aware policy.
+const VARIANTS: [(&str, [(&str, &str); 2]); 2] = [
     (
         "at once",
         [
@@ -40,141 +42,148 @@ const MOMENTS: [(&str, [(&str, &str); 2]); 2] = [
         ],
     ),
 ];
-/// Each makes its own workload.
+/// Each seed generates a different workload.
 pub const SEEDS: std::ops::Range<u64> = 1..6;
-/// What may be lost at most, as a share of what a choice by priority alone loses.
-const MOST: f64 = 0.5;
+/// Upper bound on the loss-aware policy's loss, relative to the baseline.
+const MAX_LOSS_RATIO: f64 = 0.5;
 const NODES: usize = 32;
-const GPUS: u16 = 8;
-/// Priority of urgent jobs; that of the others is lower.
-const URGENT: i32 = 10;
-/// What saving and restarting costs.
-const OVERHEAD: Overhead = Overhead {
+const GPUS_PER_NODE: u16 = 8;
+/// All other jobs have a lower priority.
+const URGENT_PRIORITY: i32 = 10;
+/// Checkpoint and restart costs.
+const OVERHEAD: JobOverhead = JobOverhead {
     first_start_ms: 120_000,
     restart_ms: 120_000,
     checkpoint_every_ms: 1_800_000,
     save_ms: 30_000,
-    eviction_loses: true,
+    eviction_loses_work: true,
 };
-/// Thousandths of GPUs times milliseconds in one GPU-hour.
-const GPU_HOUR: f64 = 1_000.0 * 3_600_000.0;
+const MILLIGPU_MS_PER_GPU_HOUR: f64 = 1_000.0 * 3_600_000.0;
 
-/// What evictions threw away, in GPU-hours.
 #[derive(Clone, Copy, Debug, Default)]
-struct Lost {
+struct PreemptionLoss {
     evictions: u64,
-    /// Work since the last checkpoint.
-    work: f64,
-    /// Starts beyond the first.
-    starts: f64,
-    /// Urgent jobs, and how long they waited for their first start, together.
-    urgent: u64,
+    /// GPU-hours of work since the last checkpoint.
+    rework_hours: f64,
+    /// GPU-hours spent on starts after the first.
+    restart_hours: f64,
+    urgent_jobs: u64,
+    /// Total minutes that urgent jobs waited for their first start.
     waited_min: f64,
 }
 
-/// All choices on the same workloads, one for each seed: first with one lower priority, then with three.
-///
-/// # Errors
-/// If a run cannot be carried out.
-pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
+/// Runs all variants on one workload per seed, first with one lower priority and then with three.
+pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
     let mut rows = Vec::new();
     for levels in [1, 3] {
-        let of = match levels {
+        let scenario = match levels {
             1 => "one lower priority".to_owned(),
             _ => format!("{levels} lower priorities"),
         };
-        for (moment, choices) in MOMENTS {
-            let mut both = [0.0; 2];
-            for ((name, policy), both) in choices.into_iter().zip(&mut both) {
-                let lost = lost(policy, levels, seeds)?;
-                let waited_min = lost.waited_min / lost.urgent.max(1) as f64;
-                let figures = [
-                    ("evictions", lost.evictions as f64),
-                    ("GPU-hours of work lost", lost.work),
-                    ("GPU-hours of further starts", lost.starts),
+        for (timing, policies) in VARIANTS {
+            let mut totals = [0.0; 2];
+            for ((name, policy), total) in policies.into_iter().zip(&mut totals) {
+                let loss = measure_loss(policy, levels, seeds)?;
+                let waited_min = loss.waited_min / loss.urgent_jobs.max(1) as f64;
+                let metrics = [
+                    ("evictions", loss.evictions as f64),
+                    ("GPU-hours of work lost", loss.rework_hours),
+                    ("GPU-hours of further starts", loss.restart_hours),
                     ("minutes that urgent jobs wait", waited_min),
                 ];
-                rows.extend(figures.map(|(what, figure)| {
-                    let what = format!("{of}, evicted {moment}, {name}: {what}");
-                    Row::new("preemption", what, figure, None, Band::Told)
+                rows.extend(metrics.map(|(label, value)| {
+                    let label = format!("{scenario}, evicted {timing}, {name}: {label}");
+                    ReportRow::new("preemption", label, value, None, Tolerance::Unchecked)
                 }));
-                *both = lost.work + lost.starts;
+                *total = loss.rework_hours + loss.restart_hours;
             }
-            // With more priorities there are few of the lowest to choose from, and who is evicted evicts others in turn.
-            let (bound, band) = match (levels, moment) {
-                (1, _) | (_, "once that pays") => (Some(MOST), Band::AtMost),
-                _ => (None, Band::Told),
+            // With more priorities there are fewer victims of the lowest to choose from, and evictions cascade.
+            let (bound, tolerance) = match (levels, timing) {
+                (1, _) | (_, "once that pays") => (Some(MAX_LOSS_RATIO), Tolerance::AtMost),
+                _ => (None, Tolerance::Unchecked),
             };
-            let what =
-                format!("{of}, evicted {moment}: lost by what is lost, of that by priority alone");
-            rows.push(Row::new("preemption", what, both[1] / both[0], bound, band));
+            let label = format!(
+                "{scenario}, evicted {timing}: lost by what is lost, of that by priority alone"
+            );
+            rows.push(ReportRow::new(
+                "preemption",
+                label,
+                totals[1] / totals[0],
+                bound,
+                tolerance,
+            ));
         }
     }
     Ok(rows)
 }
 
-fn lost(policy: &str, levels: u64, seeds: &std::ops::Range<u64>) -> anyhow::Result<Lost> {
-    let mut lost = Lost::default();
+fn measure_loss(
+    policy: &str,
+    levels: u64,
+    seeds: &std::ops::Range<u64>,
+) -> anyhow::Result<PreemptionLoss> {
+    let mut loss = PreemptionLoss::default();
     for seed in seeds.clone() {
         let setting = setting(seed, levels);
         let run = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted);
-        lost.add(
+        loss.add(
             &setting,
             &run.with_context(|| format!("{policy}, seed {seed}"))?,
         );
     }
-    Ok(lost)
+    Ok(loss)
 }
 
-impl Lost {
-    fn add(&mut self, setting: &Setting, outcome: &Outcome) {
+impl PreemptionLoss {
+    fn add(&mut self, setting: &SimSettings, outcome: &SimOutcome) {
         self.evictions += outcome.evictions;
         for (job, outcome) in setting.trace.jobs.iter().zip(&outcome.jobs) {
-            if let (URGENT, Some(start_ms)) = (job.spec.priority, outcome.first_start_ms) {
-                self.urgent += 1;
+            if let (URGENT_PRIORITY, Some(start_ms)) = (job.spec.priority, outcome.first_start_ms) {
+                self.urgent_jobs += 1;
                 self.waited_min += (start_ms - outcome.submit_ms) as f64 / 60_000.0;
             }
         }
         for job in outcome.jobs.iter().filter(|job| job.restarts > 0) {
-            let start = job.ledger[TimeClass::Startup] / u64::from(job.restarts + 1);
-            self.work += job.ledger[TimeClass::Rework] as f64 / GPU_HOUR;
-            self.starts += (start * u64::from(job.restarts)) as f64 / GPU_HOUR;
+            let startup_cost = job.ledger[TimeClass::Startup] / u64::from(job.restarts + 1);
+            self.rework_hours += job.ledger[TimeClass::Rework] as f64 / MILLIGPU_MS_PER_GPU_HOUR;
+            self.restart_hours +=
+                (startup_cost * u64::from(job.restarts)) as f64 / MILLIGPU_MS_PER_GPU_HOUR;
         }
     }
 }
 
-pub(super) fn setting(seed: u64, levels: u64) -> Setting {
-    let jobs = generate(&Recipe {
+pub(super) fn setting(seed: u64, levels: u64) -> SimSettings {
+    let jobs = generate(&GeneratorConfig {
         jobs: 2_000,
         seed,
         days: 4.0,
-        like: Published::Philly,
+        like: PublishedTrace::Philly,
         max_milligpu: 64 * MILLI,
         max_run_ms: 2 * 86_400_000,
         elastic_per_mille: 0,
     });
-    let trace = Trace {
+    let trace = WorkloadTrace {
         name: format!("synthetic, like Philly, seed {seed}"),
         jobs: (0u64..)
             .zip(&jobs)
-            .map(|(n, job)| traced(n, job, levels))
+            .map(|(n, job)| to_trace_job(n, job, levels))
             .collect(),
     };
-    let cluster = Cluster {
+    let cluster = SimCluster {
         name: "32 nodes of 8 GPUs".to_owned(),
         nodes: (0..NODES).map(node).collect(),
-        ..Cluster::default()
+        ..SimCluster::default()
     };
-    let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::workload_sim::Guarantees::Off;
-    setting.overheads = Overheads {
-        usual: OVERHEAD,
-        ..Overheads::default()
+    let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
+    setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
+    setting.overheads = FamilyOverheads {
+        default: OVERHEAD,
+        ..FamilyOverheads::default()
     };
     setting
 }
 
-fn traced(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
+fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
     let workers = (job.milligpu / MILLI).max(1);
     let group = GroupSpec {
         name: "worker".to_owned(),
@@ -182,9 +191,9 @@ fn traced(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: job.milligpu.min(MILLI),
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -193,7 +202,7 @@ fn traced(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
         name: format!("family-{}", job.family),
         user: format!("user-{}", job.user),
         priority: match job.family % 10 {
-            0 => URGENT,
+            0 => URGENT_PRIORITY,
             lower => (lower % levels) as i32,
         },
         groups: vec![group],
@@ -207,7 +216,7 @@ fn traced(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
         key: number.to_string(),
         submit_ms: job.submit_ms,
         spec: Arc::new(spec),
-        truth: Truth::Rigid(Rigid {
+        truth: JobTruth::Rigid(RecordedRun {
             run_ms: job.run_ms,
             end: job.end,
         }),
@@ -224,7 +233,7 @@ fn node(index: usize) -> NodeSpec {
         numa: 0,
     };
     NodeSpec {
-        gpus: (0..GPUS).map(gpu).collect(),
+        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
         millicpu: 96_000,
         mem_bytes: 512 << 30,
         name,

@@ -1,14 +1,18 @@
-//! Queueing policies on the virtual clusters of Philly and on Venus: FIFO, SJF, SRTF and QSSF as in Helios.
+//! Compares FIFO, SJF, SRTF and QSSF on Philly's virtual clusters and on Venus, as Helios does.
 //!
 //! Source: Hu et al., "Characterization and prediction of deep learning workloads in large-scale GPU datacenters", SC
-//! 2021, section 4.2, and its artifact (S-Lab-System-Group/HeliosArtifact, `framework/QSSF Service`): each virtual cluster
-//! alone, homogeneous nodes of 8 GPUs, all policies but SRTF blocking behind the first job that does not fit, best fit
-//! below a node and whole nodes above, true durations for SJF and SRTF, and for QSSF on Philly durations with an error
-//! that is drawn from the distribution which the authors measured on Helios. An eviction costs 7 s (one GPU), 30 s (a
-//! node) or 60 s (more).
+//! 2021, section 4.2, and its artifact (S-Lab-System-Group/HeliosArtifact, `framework/QSSF Service`). The setup is
+//! theirs:
 //!
-//! What differs is the jobs: the public lists of Philly are incomplete, and Venus' names no virtual clusters. So figures
-//! are not comparable one by one; the order of the policies is.
+//! - Each virtual cluster runs alone, on homogeneous nodes of 8 GPUs.
+//! - All policies but SRTF block behind the first job that does not fit.
+//! - Jobs smaller than a node are placed by best fit, and larger ones take whole nodes.
+//! - SJF and SRTF know true durations. QSSF on Philly gets durations with an error from the distribution that the
+//!   authors measured on Helios.
+//! - An eviction costs 7 s (one GPU), 30 s (one node) or 60 s (more).
+//!
+//! The jobs differ: Philly's public lists are incomplete, and Venus' has no virtual clusters. Only the ranking of the
+//! policies is therefore comparable, not individual values.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,75 +20,72 @@ use std::sync::Arc;
 
 use berth_baselines::by_name;
 use berth_planner::policy::Policy;
-use berth_policy::NameError;
+use berth_policy::PolicyNameError;
 use berth_types::{JobSpec, MILLI};
 use berth_world::workload_sim::{
-    self, Cluster, Foresight, Overhead, Overheads, Setting, Trace, TraceJob, Truth, TwinError,
+    self, FamilyOverheads, JobOverhead, JobTruth, RuntimeVisibility, SimCluster, SimSettings,
+    TraceJob, WorkloadSimError, WorkloadTrace,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use thiserror::Error;
 
-use super::table::{self, Band};
+use super::table::{self, Tolerance};
 use crate::cluster;
-use crate::input::{InputError, Source};
-use crate::load::{self, Extras, Format, Limits, Loaded};
+use crate::input::{InputError, InputSource};
+use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
 use crate::output::until_interrupted;
 
-/// GPUs of a node of either cluster.
 const GPUS_PER_NODE: u64 = 8;
 
-/// The months that the published runs take from Philly, in seconds since 1970 by the trace's own clock: October and
-/// November 2017.
-const PHILLY_S: std::ops::Range<u64> = 1_506_816_000..1_512_086_400;
+/// October and November 2017, the period of the published runs, in Unix seconds by the trace's clock.
+const PHILLY_PERIOD_S: std::ops::Range<u64> = 1_506_816_000..1_512_086_400;
 
-/// A policy of the comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Contender {
-    /// Its name in the paper.
+pub struct HeliosPolicy {
+    /// The policy's name in the paper.
     pub name: &'static str,
-    /// Berth's name for it.
+    /// The equivalent Berth policy.
     pub policy: &'static str,
-    /// What it is told of durations.
-    told: Told,
+    durations: DurationKnowledge,
 }
 
-/// What a policy is told of durations.
+/// The information that a policy gets about job durations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
-    Nothing,
-    Truth,
-    /// The truth with an error.
-    Estimate,
+enum DurationKnowledge {
+    Unknown,
+    Exact,
+    /// The true duration with a random error.
+    Estimated,
 }
 
 /// The policies, in the order of the published table.
-pub const CONTENDERS: [Contender; 4] = [
-    Contender {
+pub const POLICIES: [HeliosPolicy; 4] = [
+    HeliosPolicy {
         name: "FIFO",
         policy: "fifo:backfill=none",
-        told: Told::Nothing,
+        durations: DurationKnowledge::Unknown,
     },
-    Contender {
+    HeliosPolicy {
         name: "SJF",
         policy: "sjf:backfill=none",
-        told: Told::Truth,
+        durations: DurationKnowledge::Exact,
     },
-    Contender {
+    HeliosPolicy {
         name: "SRTF",
         policy: "srtf:preempt=yes",
-        told: Told::Truth,
+        durations: DurationKnowledge::Exact,
     },
-    Contender {
+    HeliosPolicy {
         name: "QSSF",
         policy: "qssf:estimate=given,backfill=none",
-        told: Told::Estimate,
+        durations: DurationKnowledge::Estimated,
     },
 ];
 
-/// Published mean completion times on Philly in seconds, by virtual cluster, in the order of [`CONTENDERS`]. From
-/// `plot/result_plot.ipynb` of the artifact; of those with a public job list.
-pub const PHILLY: [(&str, [f64; 4]); 9] = [
+/// Published mean completion times for Philly's virtual clusters that have a public job list, in the order of
+/// [`POLICIES`]. Source: `plot/result_plot.ipynb` in the artifact.
+pub const PHILLY_JCT_S: [(&str, [f64; 4]); 9] = [
     ("6214e9", [97_501.0, 23_337.0, 19_532.0, 26_022.0]),
     ("7f04ca", [133_826.0, 133_271.0, 132_980.0, 133_941.0]),
     ("11cb48", [82_540.0, 14_444.0, 9_057.0, 21_051.0]),
@@ -96,100 +97,86 @@ pub const PHILLY: [(&str, [f64; 4]); 9] = [
     ("0e4a51", [233_539.0, 168_747.0, 146_023.0, 196_886.0]),
 ];
 
-/// The same over all of its eleven virtual clusters: mean completion and mean queueing time in seconds.
-pub const PHILLY_ALL: [(f64, f64); 4] = [
+/// Published mean completion and queueing times over all eleven virtual clusters of Philly.
+pub const PHILLY_OVERALL_S: [(f64, f64); 4] = [
     (86_072.0, 56_531.0),
     (34_272.0, 4_731.0),
     (30_683.0, 1_138.0),
     (37_324.0, 7_783.0),
 ];
 
-/// Why figures of Philly differ.
-pub const PHILLY_DIFFERS: &str = "job lists incomplete: of the long jobs only the first 2,000 per virtual cluster, of \
+pub const PHILLY_CAVEAT: &str = "job lists incomplete: of the long jobs only the first 2,000 per virtual cluster, of \
      the short ones a subset, and two of eleven virtual clusters missing";
-/// Why figures of Venus differ.
-pub const VENUS_DIFFERS: &str = "the list names no virtual clusters, so all jobs share one cluster of 1,064 GPUs, and it \
+pub const VENUS_CAVEAT: &str = "the list names no virtual clusters, so all jobs share one cluster of 1,064 GPUs, and it \
      covers March to August instead of September";
 
-/// A measured figure beside the published one.
+/// Measured and published results for one cluster and policy.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Row {
+pub struct QueueingResult {
     /// The virtual cluster, or `all`.
     pub cluster: String,
     /// The policy's name in the paper.
     pub policy: &'static str,
-    /// Jobs that ended.
+    /// Number of completed jobs.
     pub jobs: u64,
-    /// Mean time from submission to end, in seconds.
+    /// Mean job completion time, from submission to end.
     pub avg_jct_s: f64,
-    /// Mean time of that without a place.
+    /// Mean time spent pending.
     pub avg_queue_s: f64,
-    /// Published mean time from submission to end.
     pub published_jct_s: Option<f64>,
-    /// Published mean time without a place.
     pub published_queue_s: Option<f64>,
-    /// Evictions.
     pub evictions: u64,
-    /// Why the two differ.
-    pub differs: &'static str,
+    /// Why the measured and published values differ.
+    pub caveat: &'static str,
 }
 
-/// Why a comparison could not be made.
 #[derive(Debug, Error)]
 pub enum QueuesError {
-    /// A file is not as it should be.
     #[error(transparent)]
     Input(#[from] InputError),
-    /// No such policy.
     #[error(transparent)]
-    Policy(#[from] NameError),
-    /// A run broke off.
+    Policy(#[from] PolicyNameError),
     #[error("the run of `{cluster}` under `{policy}` failed")]
     Run {
         /// The virtual cluster.
         cluster: String,
-        /// The policy.
         policy: &'static str,
-        /// Why.
         #[source]
-        source: TwinError,
+        source: WorkloadSimError,
     },
 }
 
-/// The rows of Philly, one per virtual cluster and policy, then `all`. `traces` is the folder of recorded traces; `seed`
-/// draws the errors of QSSF's estimates.
-///
-/// # Errors
-/// If a file is missing or wrong, or a run breaks off.
-pub fn philly(traces: &Path, seed: u64) -> Result<Vec<Row>, QueuesError> {
+/// Runs Philly, and returns a result for each virtual cluster and policy, followed by the totals (`all`). `seed`
+/// determines the errors in QSSF's estimates.
+pub fn philly(traces: &Path, seed: u64) -> Result<Vec<QueueingResult>, QueuesError> {
     let lists = philly_jobs(traces)?;
-    let sizes = cluster::open("philly-vc")?.cluster;
+    let whole_cluster = cluster::open("philly-vc")?.cluster;
     let mut rows = Vec::new();
-    let mut sums = CONTENDERS.map(|_| Row::default_of("all", PHILLY_DIFFERS));
-    for (vc, published) in PHILLY {
-        let nodes = sizes.nodes.iter();
-        let mine = nodes.filter(|node| node.labels.get("vc").is_some_and(|label| label == vc));
-        let cluster = Cluster {
+    let mut sums = POLICIES.map(|_| QueueingResult::empty("all", PHILLY_CAVEAT));
+    for (vc, published) in PHILLY_JCT_S {
+        let nodes = whole_cluster.nodes.iter();
+        let vc_nodes = nodes.filter(|node| node.labels.get("vc").is_some_and(|label| label == vc));
+        let cluster = SimCluster {
             name: vc.to_owned(),
-            nodes: mine.cloned().collect(),
-            ..Cluster::default()
+            nodes: vc_nodes.cloned().collect(),
+            ..SimCluster::default()
         };
-        let most = cluster.milligpu();
+        let capacity = cluster.milligpu();
         let jobs = lists.get(vc).into_iter().flatten();
         let jobs: Vec<TraceJob> = jobs
-            .filter(|job| asked(&job.spec) <= most)
+            .filter(|job| requested_milligpu(&job.spec) <= capacity)
             .cloned()
             .collect();
         let setting = setting(cluster, vc, jobs);
-        for (index, contender) in CONTENDERS.iter().enumerate() {
-            let mut row = measure(&setting, contender, seed, PHILLY_DIFFERS)?;
+        for (index, entry) in POLICIES.iter().enumerate() {
+            let mut row = measure(&setting, entry, seed, PHILLY_CAVEAT)?;
             row.published_jct_s = Some(published[index]);
-            sums[index].add(&row);
+            sums[index].merge(&row);
             rows.push(row);
         }
     }
-    for ((sum, contender), (jct_s, queue_s)) in sums.iter_mut().zip(CONTENDERS).zip(PHILLY_ALL) {
-        sum.policy = contender.name;
+    for ((sum, entry), (jct_s, queue_s)) in sums.iter_mut().zip(POLICIES).zip(PHILLY_OVERALL_S) {
+        sum.policy = entry.name;
         sum.published_jct_s = Some(jct_s);
         sum.published_queue_s = Some(queue_s);
     }
@@ -197,26 +184,24 @@ pub fn philly(traces: &Path, seed: u64) -> Result<Vec<Row>, QueuesError> {
     Ok(rows)
 }
 
-/// The rows of Venus, on one cluster, with arrivals `load` times as fast as recorded. Nothing comparable is published for
-/// these months; FIFO's figure is September's, over virtual clusters (Helios, table 3), and stands beside the recorded
-/// load only. One shared cluster has room for nearly everybody at that load (the mean wait is below a second), so policies
-/// can be told apart only at a higher one, such as 1.6.
+/// Runs Venus as one cluster, with arrivals `load` times as fast as recorded.
 ///
-/// # Errors
-/// If a file is missing or wrong, or a run breaks off.
-pub fn venus(traces: &Path, load: f64, seed: u64) -> Result<Vec<Row>, QueuesError> {
+/// Nothing comparable is published for these months. FIFO's reference value is for September with virtual clusters
+/// (Helios, table 3), and is shown only at the recorded load. At that load the mean wait in a shared cluster is below a
+/// second, so policies differ only at a higher one, such as 1.6.
+pub fn venus(traces: &Path, load: f64, seed: u64) -> Result<Vec<QueueingResult>, QueuesError> {
     let path = traces.join("helios-venus-2020/jobs.csv.gz");
     let mut cluster = cluster::open("venus")?.cluster;
     cluster
         .nodes
         .iter_mut()
         .for_each(|node| node.labels.clear());
-    let mut limits = Limits::of(&cluster);
+    let mut limits = ClusterLimits::from_cluster(&cluster);
     limits.skip_oversized = true;
     let mut loaded = load::load(
-        Format::Helios,
-        Source::open(&path)?,
-        &Extras::default(),
+        TraceFormat::Helios,
+        InputSource::open(&path)?,
+        &LoadOptions::default(),
         &limits,
     )?;
     for job in &mut loaded.trace.jobs {
@@ -224,16 +209,16 @@ pub fn venus(traces: &Path, load: f64, seed: u64) -> Result<Vec<Row>, QueuesErro
     }
     let setting = setting(cluster, "venus", loaded.trace.jobs);
     let mut rows = Vec::new();
-    for contender in &CONTENDERS {
-        let mut row = measure(&setting, contender, seed, VENUS_DIFFERS)?;
-        row.published_jct_s = (contender.name == "FIFO" && load == 1.0).then_some(64_702.0);
+    for entry in &POLICIES {
+        let mut row = measure(&setting, entry, seed, VENUS_CAVEAT)?;
+        row.published_jct_s = (entry.name == "FIFO" && load == 1.0).then_some(64_702.0);
         rows.push(row);
     }
     Ok(rows)
 }
 
-impl Row {
-    fn default_of(cluster: &str, differs: &'static str) -> Self {
+impl QueueingResult {
+    fn empty(cluster: &str, caveat: &'static str) -> Self {
         Self {
             cluster: cluster.to_owned(),
             policy: "",
@@ -243,14 +228,14 @@ impl Row {
             published_jct_s: None,
             published_queue_s: None,
             evictions: 0,
-            differs,
+            caveat,
         }
     }
 
-    /// Takes another row's jobs in.
-    fn add(&mut self, other: &Row) {
-        let (mine, others) = (self.jobs as f64, other.jobs as f64);
-        let mean = |a: f64, b: f64| (a * mine + b * others) / (mine + others).max(1.0);
+    /// Adds `other`, weighting the means by job count.
+    fn merge(&mut self, other: &QueueingResult) {
+        let (jobs, other_jobs) = (self.jobs as f64, other.jobs as f64);
+        let mean = |a: f64, b: f64| (a * jobs + b * other_jobs) / (jobs + other_jobs).max(1.0);
         self.avg_jct_s = mean(self.avg_jct_s, other.avg_jct_s);
         self.avg_queue_s = mean(self.avg_queue_s, other.avg_queue_s);
         self.jobs += other.jobs;
@@ -258,93 +243,100 @@ impl Row {
     }
 }
 
-/// The policies from the best to the worst, as published.
-pub const ORDER: [&str; 4] = ["SRTF", "SJF", "QSSF", "FIFO"];
+/// From best to worst.
+pub const PUBLISHED_ORDER: [&str; 4] = ["SRTF", "SJF", "QSSF", "FIFO"];
 
-/// The rows for a table: every figure is told, and of each cluster's mean over all its jobs the published order is asked.
-pub fn told(rows: &[Row]) -> Vec<table::Row> {
-    let mut told = Vec::new();
+/// Converts results to report rows. Individual values are informational; only the ranking of the overall means must
+/// match the published one.
+pub fn to_report_rows(rows: &[QueueingResult]) -> Vec<table::ReportRow> {
+    let mut report = Vec::new();
     for row in rows {
-        let what = |figure: &str| format!("{} under {}, {figure}", row.cluster, row.policy);
-        let figures = [
+        let label = |metric: &str| format!("{} under {}, {metric}", row.cluster, row.policy);
+        let metrics = [
             ("avg JCT s", row.avg_jct_s, row.published_jct_s),
             ("avg queue s", row.avg_queue_s, row.published_queue_s),
         ];
-        let figures = figures.map(|(figure, measured, published)| {
-            let band = Band::Told;
-            table::Row::new("queues", what(figure), measured, published, band).because(row.differs)
+        let metrics = metrics.map(|(metric, measured, published)| {
+            let tolerance = Tolerance::Unchecked;
+            table::ReportRow::new("queues", label(metric), measured, published, tolerance)
+                .with_remark(row.caveat)
         });
-        told.extend(figures);
+        report.extend(metrics);
     }
-    let last = rows.last_chunk::<{ CONTENDERS.len() }>();
-    let mean = |policy: &str| last?.iter().find(|row| row.policy == policy);
-    for pair in ORDER.windows(2) {
-        if let (Some(better), Some(worse)) = (mean(pair[0]), mean(pair[1])) {
-            let what = format!(
+    let overall = rows.last_chunk::<{ POLICIES.len() }>();
+    let row_for = |policy: &str| overall?.iter().find(|row| row.policy == policy);
+    for pair in PUBLISHED_ORDER.windows(2) {
+        if let (Some(better), Some(worse)) = (row_for(pair[0]), row_for(pair[1])) {
+            let label = format!(
                 "{}: avg JCT under {} over {}",
                 better.cluster, pair[0], pair[1]
             );
-            let share = better.avg_jct_s / worse.avg_jct_s;
-            told.push(table::Row::new(
+            let ratio = better.avg_jct_s / worse.avg_jct_s;
+            report.push(table::ReportRow::new(
                 "queues",
-                what,
-                share,
+                label,
+                ratio,
                 Some(1.0),
-                Band::AtMost,
+                Tolerance::AtMost,
             ));
         }
     }
-    told
+    report
 }
 
-/// Both lists of Philly by virtual cluster, by submission, in the published months; a job that is in both counts once.
+/// Merges Philly's two job lists for the published period, without duplicates. Jobs are grouped by virtual cluster and
+/// sorted by submission time.
 fn philly_jobs(traces: &Path) -> Result<BTreeMap<String, Vec<TraceJob>>, QueuesError> {
-    let mut known: BTreeMap<(String, u64, u64), Vec<u64>> = BTreeMap::new();
+    let mut seen: BTreeMap<(String, u64, u64), Vec<u64>> = BTreeMap::new();
     let mut lists: BTreeMap<String, Vec<TraceJob>> = BTreeMap::new();
     for file in ["derived_jobs_ge20min.csv.gz", "jobs.csv.gz"] {
         let path = traces.join("philly-2017").join(file);
-        let limits = Limits::none();
+        let limits = ClusterLimits::unlimited();
         let loaded = load::load(
-            Format::Philly,
-            Source::open(&path)?,
-            &Extras::default(),
+            TraceFormat::Philly,
+            InputSource::open(&path)?,
+            &LoadOptions::default(),
             &limits,
         )?;
-        let mut fresh = Vec::new();
-        for job in dated(loaded, file) {
+        let mut new_jobs = Vec::new();
+        for job in with_unix_times(loaded, file) {
             let seconds = job.submit_ms / 1_000;
-            let key = (job.spec.queue.clone(), seconds, asked(&job.spec));
-            let Truth::Rigid(truth) = &job.truth else {
+            let key = (
+                job.spec.queue.clone(),
+                seconds,
+                requested_milligpu(&job.spec),
+            );
+            let JobTruth::Rigid(truth) = &job.truth else {
                 continue;
             };
-            if !PHILLY_S.contains(&seconds) {
+            if !PHILLY_PERIOD_S.contains(&seconds) {
                 continue;
             }
             let run_ms = truth.run_ms;
-            let same = (known.get_mut(&key)).and_then(|runs| {
-                let at = runs.iter().position(|run| run.abs_diff(run_ms) <= 2_000)?;
-                Some(runs.swap_remove(at))
+            let duplicate = (seen.get_mut(&key)).and_then(|runs| {
+                let index = runs.iter().position(|run| run.abs_diff(run_ms) <= 2_000)?;
+                Some(runs.swap_remove(index))
             });
-            if same.is_none() {
-                fresh.push((key, run_ms, job));
+            if duplicate.is_none() {
+                new_jobs.push((key, run_ms, job));
             }
         }
-        for (key, run_ms, job) in fresh {
+        for (key, run_ms, job) in new_jobs {
             lists.entry(key.0.clone()).or_default().push(job);
-            known.entry(key).or_default().push(run_ms);
+            seen.entry(key).or_default().push(run_ms);
         }
     }
     for jobs in lists.values_mut() {
         jobs.sort_by_key(|job| job.submit_ms);
         for job in jobs {
-            job.submit_ms -= PHILLY_S.start * 1_000;
+            job.submit_ms -= PHILLY_PERIOD_S.start * 1_000;
         }
     }
     Ok(lists)
 }
 
-/// The jobs with submission times since 1970, and keys of their own.
-fn dated(loaded: Loaded, file: &str) -> impl Iterator<Item = TraceJob> {
+/// Converts submission times to Unix time, and prefixes job keys to keep them unique across files.
+fn with_unix_times(loaded: LoadedTrace, file: &str) -> impl Iterator<Item = TraceJob> {
     let began_s = loaded
         .began_s
         .and_then(|s| u64::try_from(s).ok())
@@ -357,17 +349,17 @@ fn dated(loaded: Loaded, file: &str) -> impl Iterator<Item = TraceJob> {
     })
 }
 
-fn asked(spec: &JobSpec) -> u64 {
+fn requested_milligpu(spec: &JobSpec) -> u64 {
     (spec.groups.iter())
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()
 }
 
-/// These jobs on this cluster, with the published costs of evictions by size.
-fn setting(cluster: Cluster, name: &str, mut jobs: Vec<TraceJob>) -> Setting {
+/// Builds a simulation with the published eviction costs for each job size.
+fn setting(cluster: SimCluster, name: &str, mut jobs: Vec<TraceJob>) -> SimSettings {
     let sizes = [("one", 7_000), ("node", 30_000), ("more", 60_000)];
     for job in &mut jobs {
-        let gpus = asked(&job.spec) / u64::from(MILLI);
+        let gpus = requested_milligpu(&job.spec) / u64::from(MILLI);
         let size = match gpus {
             0..=1 => "one",
             2..=GPUS_PER_NODE => "node",
@@ -376,84 +368,86 @@ fn setting(cluster: Cluster, name: &str, mut jobs: Vec<TraceJob>) -> Setting {
         let labels = &mut Arc::make_mut(&mut job.spec).labels;
         labels.insert("family".to_owned(), size.to_owned());
     }
-    let trace = Trace {
+    let trace = WorkloadTrace {
         name: name.to_owned(),
         jobs,
     };
-    let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::workload_sim::Guarantees::Off;
-    setting.overheads = Overheads {
+    let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
+    setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
+    setting.overheads = FamilyOverheads {
         by_family: sizes
             .map(|(size, restart_ms)| {
-                let overhead = Overhead {
+                let overhead = JobOverhead {
                     restart_ms,
-                    ..Overhead::default()
+                    ..JobOverhead::default()
                 };
                 (size.to_owned(), overhead)
             })
             .into(),
-        ..Overheads::default()
+        ..FamilyOverheads::default()
     };
     setting
 }
 
 fn measure(
-    setting: &Setting,
-    contender: &Contender,
+    setting: &SimSettings,
+    entry: &HeliosPolicy,
     seed: u64,
-    differs: &'static str,
-) -> Result<Row, QueuesError> {
+    caveat: &'static str,
+) -> Result<QueueingResult, QueuesError> {
     let mut setting = setting.clone();
-    match contender.told {
-        Told::Nothing => {}
-        Told::Truth => setting.foresight = Foresight::True,
-        Told::Estimate => setting.trace = Arc::new(estimated(&setting.trace, seed)),
+    match entry.durations {
+        DurationKnowledge::Unknown => {}
+        DurationKnowledge::Exact => setting.runtime_visibility = RuntimeVisibility::Oracle,
+        DurationKnowledge::Estimated => {
+            setting.trace = Arc::new(with_noisy_estimates(&setting.trace, seed))
+        }
     }
-    let mut policy: Box<dyn Policy> = by_name(contender.policy)?;
+    let mut policy: Box<dyn Policy> = by_name(entry.policy)?;
     let name = setting.trace.name.clone();
     let run = workload_sim::run(&setting, policy.as_mut(), &mut until_interrupted);
     let outcome = run.map_err(|source| QueuesError::Run {
         cluster: name.clone(),
-        policy: contender.policy,
+        policy: entry.policy,
         source,
     })?;
-    let figures = outcome.figures(contender.policy, &name);
-    Ok(Row {
-        policy: contender.name,
-        jobs: figures.completed,
-        avg_jct_s: figures.avg_jct_s,
-        avg_queue_s: figures.avg_queue_s,
+    let metrics = outcome.metrics(entry.policy, &name);
+    Ok(QueueingResult {
+        policy: entry.name,
+        jobs: metrics.completed,
+        avg_jct_s: metrics.avg_jct_s,
+        avg_queue_s: metrics.avg_queue_s,
         evictions: outcome.evictions,
-        ..Row::default_of(&name, differs)
+        ..QueueingResult::empty(&name, caveat)
     })
 }
 
-/// The same jobs with the durations that users would have said, if they erred as the published estimates do.
-fn estimated(trace: &Trace, seed: u64) -> Trace {
+/// Gives each job an expected duration, with errors distributed like the published ones.
+fn with_noisy_estimates(trace: &WorkloadTrace, seed: u64) -> WorkloadTrace {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut trace = trace.clone();
     for job in &mut trace.jobs {
-        if let Truth::Rigid(truth) = &job.truth {
-            let expected_ms = (truth.run_ms as f64 * factor(&mut rng)).max(1.0) as u64;
+        if let JobTruth::Rigid(truth) = &job.truth {
+            let expected_ms = (truth.run_ms as f64 * sample_error_factor(&mut rng)).max(1.0) as u64;
             Arc::make_mut(&mut job.spec).expected_ms = expected_ms;
         }
     }
     trace
 }
 
-/// Estimate over truth: off by at most 10 % for a tenth of the jobs, by 50 % for half, by 100 % for 70 %, by a factor of 10
-/// for 90 %, by a factor of 100 for all, to either side (`estimators/philly_estimate.py` of the artifact). Estimates
-/// below nothing count as nothing.
-fn factor(rng: &mut ChaCha8Rng) -> f64 {
-    let mut unit = || rng.next_u32() as f64 / f64::from(u32::MAX);
-    let (least, most) = match unit() {
+/// Samples the ratio of estimated to true duration, clamped at 0. The error, in either direction, is at most 10 % for a
+/// tenth of the jobs, 50 % for half, 100 % for 70 %, a factor of 10 for 90 % and a factor of 100 for all
+/// (`estimators/philly_estimate.py` in the artifact).
+fn sample_error_factor(rng: &mut ChaCha8Rng) -> f64 {
+    let mut uniform = || rng.next_u32() as f64 / f64::from(u32::MAX);
+    let (min, max) = match uniform() {
         level if level <= 0.1 => (0.0, 0.1),
         level if level <= 0.5 => (0.1, 0.5),
         level if level <= 0.7 => (0.5, 1.0),
         level if level <= 0.9 => (1.0, 10.0),
         _ => (10.0, 100.0),
     };
-    let error = least + (most - least) * unit();
-    let sign = if unit() < 0.5 { -1.0 } else { 1.0 };
+    let error = min + (max - min) * uniform();
+    let sign = if uniform() < 0.5 { -1.0 } else { 1.0 };
     (1.0 + sign * error).max(0.0)
 }

@@ -1,5 +1,5 @@
-//! How fast it is, in seconds of CPU on one core: whole runs of recorded workloads, and one planning round of a full
-//! cluster as nodes and jobs grow.
+//! Measures single-core CPU time: of whole simulations of recorded workloads, and of one planning round on a full
+//! cluster of growing size.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -8,212 +8,233 @@ use std::time::Duration;
 
 use anyhow::Context;
 use berth_baselines::registry;
-use berth_planner::View;
-use berth_planner::estimate::Insights;
+use berth_planner::ClusterSnapshot;
+use berth_planner::estimate::JobEstimates;
 use berth_planner::{PlanLimits, decide};
 use berth_state::{Job, Node, State};
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId,
-    NodeSpec, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
+    NodeSpec, Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
-use berth_world::workload_sim::{self, Setting};
+use berth_world::workload_sim::{self, SimSettings};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::sia::{self, Case};
-use super::table::{Band, Row};
+use super::sia::{self, SiaCase};
+use super::table::{ReportRow, Tolerance};
 use crate::cluster;
-use crate::compare::plots::by_magnitude;
+use crate::compare::plots::log_chart;
 use crate::experiment::StopCosts;
-use crate::input::Source;
-use crate::load::{self, Extras, Format, Limits};
+use crate::input::InputSource;
+use crate::load::{self, ClusterLimits, LoadOptions, TraceFormat};
 use crate::output::{self, until_interrupted};
 
-/// Most CPU seconds for Sia's first workload; the authors' simulator takes 55 s on a quiet machine.
-const SIA_S: f64 = 1.1;
-/// Most CPU seconds for all Venus jobs under `fifo`.
-const VENUS_S: f64 = 5.0;
-/// Most CPU seconds for a round at the design point.
-const ROUND_S: f64 = 1.0;
-/// Nodes of the rounds, each of 8 GPUs, with ten jobs that wait for each node.
-const NODES: [u32; 3] = [100, 1_000, 10_000];
-/// Most that a node may cost in the largest round, of what it costs in the smallest.
-const GROWTH: f64 = 1.5;
-/// GPUs of a node.
-const GPUS: u16 = 8;
-/// Of so many runs the least counts: what shares a machine's memory can only make one slower.
+/// Limit for Sia's first workload. The authors' simulator takes 55 s on an idle machine.
+const MAX_SIA_CPU_S: f64 = 1.1;
+/// Limit for all Venus jobs under `fifo`.
+const MAX_VENUS_CPU_S: f64 = 5.0;
+/// Limit for one round at the design point, the largest cluster size.
+const MAX_ROUND_CPU_S: f64 = 1.0;
+/// Cluster sizes for timing rounds. Each has ten pending jobs per node.
+const NODE_COUNTS: [u32; 3] = [100, 1_000, 10_000];
+/// Limit on the cost per node in the largest cluster, relative to the smallest.
+const MAX_GROWTH: f64 = 1.5;
+const GPUS_PER_NODE: u16 = 8;
+/// Repetitions, of which the fastest counts: memory contention can only slow a run down.
 const RUNS: usize = 3;
-/// Of so many rounds the median counts.
+/// Rounds timed per cluster size, of which the median counts.
 const ROUNDS: usize = 21;
-/// GPUs that a waiting job asks for, in turn: mostly few, some whole nodes.
-const ASKED: [u32; 16] = [1, 1, 1, 1, 1, 1, 1, 2, 2, 2, 4, 4, 4, 8, 8, 8];
+/// Pending jobs cycle through these sizes: mostly small, with some whole nodes.
+const REQUESTED_GPUS: [u32; 16] = [1, 1, 1, 1, 1, 1, 1, 2, 2, 2, 4, 4, 4, 8, 8, 8];
 
-/// CPU seconds that this process has used.
-fn cpu_s() -> f64 {
+fn process_cpu_s() -> f64 {
     let now = clock_gettime(ClockId::ProcessCPUTime);
     let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), nanos).as_secs_f64()
 }
 
-/// CPU seconds of the fastest of some runs.
-fn least_s(run: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<f64> {
-    let mut least_s = f64::INFINITY;
+fn fastest_cpu_s(run: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+    let mut min_s = f64::INFINITY;
     for _ in 0..RUNS {
-        let begin_s = cpu_s();
+        let start_s = process_cpu_s();
         run()?;
-        least_s = least_s.min(cpu_s() - begin_s);
+        min_s = min_s.min(process_cpu_s() - start_s);
     }
-    Ok(least_s)
+    Ok(min_s)
 }
 
-/// philly-1 under `sia`, reading its files included.
-///
-/// # Errors
-/// If a file is not sound.
-pub fn sia(traces: &Path) -> anyhow::Result<Vec<Row>> {
-    let case = Case {
-        setting: "het64".to_owned(),
+/// Times philly-1 under `sia`, including reading its files.
+pub fn sia(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
+    let case = SiaCase {
+        cluster: "het64".to_owned(),
         workload: "philly/workload-1".to_owned(),
         policy: "sia".to_owned(),
     };
-    let taken_s = least_s(|| {
+    let cpu_s = fastest_cpu_s(|| {
         let setting = sia::setting(&case, traces)?;
         let mut policy = registry::by_name("sia")?;
         workload_sim::run(&setting, &mut *policy, &mut until_interrupted)?;
         Ok(())
     })?;
-    let what = "philly-1 under sia, CPU s".to_owned();
-    let row = Row::new("speed", what, taken_s, Some(SIA_S), Band::AtMost);
+    let label = "philly-1 under sia, CPU s".to_owned();
+    let row = ReportRow::new(
+        "speed",
+        label,
+        cpu_s,
+        Some(MAX_SIA_CPU_S),
+        Tolerance::AtMost,
+    );
     Ok(vec![row])
 }
 
-/// All Venus jobs under `fifo` with backfill as `berth-sim run` does it, reading the file included.
-///
-/// # Errors
-/// If a file is not sound.
-pub fn venus(traces: &Path) -> anyhow::Result<Vec<Row>> {
+/// Times all Venus jobs under `fifo` with backfill, as in `berth-sim run`, including reading the trace.
+pub fn venus(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
     let jobs = Cell::new(0);
-    let taken_s = least_s(|| {
+    let cpu_s = fastest_cpu_s(|| {
         let cluster = cluster::open("venus")?.cluster;
-        let source = Source::open(&traces.join("helios-venus-2020/jobs.csv.gz"))?;
-        let (extras, limits) = (Extras::default(), Limits::of(&cluster));
-        let trace = load::load(Format::Helios, source, &extras, &limits)?.trace;
+        let source = InputSource::open(&traces.join("helios-venus-2020/jobs.csv.gz"))?;
+        let (extras, limits) = (
+            LoadOptions::default(),
+            ClusterLimits::from_cluster(&cluster),
+        );
+        let trace = load::load(TraceFormat::Helios, source, &extras, &limits)?.trace;
         jobs.set(trace.jobs.len());
-        let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
+        let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = StopCosts::default().overheads();
         let mut policy = registry::by_name("fifo")?;
         workload_sim::run(&setting, &mut *policy, &mut until_interrupted)
             .context("Venus under fifo")?;
         Ok(())
     })?;
-    let what = format!("{} Venus jobs under fifo with backfill, CPU s", jobs.get());
-    let row = Row::new("speed", what, taken_s, Some(VENUS_S), Band::AtMost);
+    let label = format!("{} Venus jobs under fifo with backfill, CPU s", jobs.get());
+    let row = ReportRow::new(
+        "speed",
+        label,
+        cpu_s,
+        Some(MAX_VENUS_CPU_S),
+        Tolerance::AtMost,
+    );
     Ok(vec![row])
 }
 
-/// One round of a full cluster under `best-fit`, from a view to a plan, as it grows; drawn there, too.
-///
-/// # Errors
-/// If the policy does not exist, or the picture cannot be written.
-pub fn rounds(picture: Option<&Path>) -> anyhow::Result<Vec<Row>> {
+/// Times a `best-fit` round, from snapshot to plan, at each cluster size, and optionally plots the result.
+pub fn rounds(plot_path: Option<&Path>) -> anyhow::Result<Vec<ReportRow>> {
     let (mut rows, mut points) = (Vec::new(), Vec::new());
-    for nodes in NODES {
-        let view = full(nodes);
+    for nodes in NODE_COUNTS {
+        let view = full_cluster(nodes);
         let mut policy = registry::by_name("best-fit")?;
-        let mut taken_s: Vec<f64> = (0..ROUNDS)
+        let mut cpu_s: Vec<f64> = (0..ROUNDS)
             .map(|_| {
-                let begin_s = cpu_s();
+                let start_s = process_cpu_s();
                 decide(&mut *policy, &view, &PlanLimits::default());
-                cpu_s() - begin_s
+                process_cpu_s() - start_s
             })
             .collect();
-        taken_s.sort_by(f64::total_cmp);
-        let what = format!(
+        cpu_s.sort_by(f64::total_cmp);
+        let label = format!(
             "a round of best-fit, {nodes} nodes ({} GPUs), {} jobs wait, CPU s",
-            nodes * u32::from(GPUS),
-            waiting(nodes)
+            nodes * u32::from(GPUS_PER_NODE),
+            pending_count(nodes)
         );
-        let is_last = Some(&nodes) == NODES.last();
-        let (bound, band) = match is_last {
-            true => (Some(ROUND_S), Band::AtMost),
-            false => (None, Band::Told),
+        let is_last = Some(&nodes) == NODE_COUNTS.last();
+        let (bound, tolerance) = match is_last {
+            true => (Some(MAX_ROUND_CPU_S), Tolerance::AtMost),
+            false => (None, Tolerance::Unchecked),
         };
-        rows.push(Row::new("speed", what, taken_s[ROUNDS / 2], bound, band));
-        points.push((f64::from(nodes), taken_s[ROUNDS / 2]));
+        rows.push(ReportRow::new(
+            "speed",
+            label,
+            cpu_s[ROUNDS / 2],
+            bound,
+            tolerance,
+        ));
+        points.push((f64::from(nodes), cpu_s[ROUNDS / 2]));
     }
     for pair in points.windows(2) {
-        let what = format!(
+        let label = format!(
             "a round with {} nodes, times as long as with a tenth of nodes and jobs",
             pair[1].0
         );
-        let times = pair[1].1 / pair[0].1.max(1e-9);
-        rows.push(Row::new("speed", what, times, None, Band::Told));
+        let ratio = pair[1].1 / pair[0].1.max(1e-9);
+        rows.push(ReportRow::new(
+            "speed",
+            label,
+            ratio,
+            None,
+            Tolerance::Unchecked,
+        ));
     }
     if let [first, .., last] = points.as_slice() {
-        let what = format!(
+        let label = format!(
             "the time for each of {} nodes, of that with {}",
             last.0, first.0
         );
         let growth = (last.1 / last.0) / (first.1 / first.0).max(1e-9);
-        rows.push(Row::new("speed", what, growth, Some(GROWTH), Band::AtMost));
+        rows.push(ReportRow::new(
+            "speed",
+            label,
+            growth,
+            Some(MAX_GROWTH),
+            Tolerance::AtMost,
+        ));
     }
-    if let Some(picture) = picture {
-        let svg = draw(&points)?;
-        output::write(picture, |out| out.write_all(svg.as_bytes()))?;
+    if let Some(plot_path) = plot_path {
+        let svg = plot_scaling(&points)?;
+        output::write(plot_path, |out| out.write_all(svg.as_bytes()))?;
     }
     Ok(rows)
 }
 
-/// What a round takes for each node: a level line where it grows as the cluster does.
-fn draw(points: &[(f64, f64)]) -> anyhow::Result<String> {
-    let each = points.iter().map(|(nodes, s)| (*nodes, s * 1e6 / nodes));
-    let each: Vec<(f64, f64)> = each.collect();
-    let top = each.iter().map(|point| point.1).fold(0.0, f64::max);
-    by_magnitude(
+/// Plots round time per node as SVG. A flat line means linear scaling.
+fn plot_scaling(points: &[(f64, f64)]) -> anyhow::Result<String> {
+    let per_node = points.iter().map(|(nodes, s)| (*nodes, s * 1e6 / nodes));
+    let per_node: Vec<(f64, f64)> = per_node.collect();
+    let top = per_node.iter().map(|point| point.1).fold(0.0, f64::max);
+    log_chart(
         "A planning round of best-fit, every GPU held, ten jobs waiting for each node",
         [
             "nodes of 8 GPUs (logarithmic)",
             "microseconds of CPU for each node",
         ],
         (top * 1.5).max(1.0),
-        &[("best-fit".to_owned(), each)],
+        &[("best-fit".to_owned(), per_node)],
     )
 }
 
-fn waiting(nodes: u32) -> u64 {
+fn pending_count(nodes: u32) -> u64 {
     u64::from(nodes) * 10
 }
 
-/// Nodes whose every GPU is held, and jobs that wait.
-fn full(nodes: u32) -> View {
+/// Builds a snapshot with every GPU allocated and a backlog of pending jobs.
+fn full_cluster(nodes: u32) -> ClusterSnapshot {
     let mut state = State::new();
-    let mut next = 1;
+    let mut next_id = 1;
     for id in (1..=nodes).map(NodeId) {
-        let node = Node::new(id, Arc::new(node(id)), 1, 0);
+        let node = Node::new(id, Arc::new(node_spec(id)), 1, 0);
         state.nodes.insert(id, Arc::new(node));
-        for gpu in 0..GPUS {
-            let job = running(JobId(next), id, gpu);
+        for gpu in 0..GPUS_PER_NODE {
+            let job = running_job(JobId(next_id), id, gpu);
             state.jobs.insert(job.id, Arc::new(job));
-            next += 1;
+            next_id += 1;
         }
     }
-    for (_, gpus) in (0..waiting(nodes)).zip(ASKED.into_iter().cycle()) {
-        let job = Job::new(JobId(next), Arc::new(spec(gpus)), 0);
+    for (_, gpus) in (0..pending_count(nodes)).zip(REQUESTED_GPUS.into_iter().cycle()) {
+        let job = Job::new(JobId(next_id), Arc::new(job_spec(gpus)), 0);
         state.jobs.insert(job.id, Arc::new(job));
-        next += 1;
+        next_id += 1;
     }
     state.rebuild_derived();
-    View {
+    ClusterSnapshot {
         round: 1,
         seed: 1,
         now_ms: 3_600_000,
         state,
-        insights: Insights::new(),
+        estimates: JobEstimates::new(),
         pools: Arc::default(),
         telemetry: Default::default(),
     }
 }
 
-fn node(id: NodeId) -> NodeSpec {
+fn node_spec(id: NodeId) -> NodeSpec {
     let gpu = |index: u16| GpuInfo {
         uuid: format!("{id}-{index}"),
         model: "a100".to_owned(),
@@ -225,24 +246,24 @@ fn node(id: NodeId) -> NodeSpec {
         name: format!("n{id}"),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: (0..GPUS).map(gpu).collect(),
+        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
         port_first: 20_000,
         port_count: 1_000,
         ..NodeSpec::default()
     }
 }
 
-fn spec(gpus: u32) -> JobSpec {
+fn job_spec(gpus: u32) -> JobSpec {
     let group = GroupSpec {
         name: "worker".to_owned(),
         command: vec!["train".to_owned()],
         min_workers: 1,
         max_workers: 1,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: gpus * MILLI,
             millicpu: gpus * MILLI,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -253,8 +274,8 @@ fn spec(gpus: u32) -> JobSpec {
     }
 }
 
-fn running(id: JobId, node: NodeId, gpu: u16) -> Job {
-    let mut job = Job::new(id, Arc::new(spec(1)), 0);
+fn running_job(id: JobId, node: NodeId, gpu: u16) -> Job {
+    let mut job = Job::new(id, Arc::new(job_spec(1)), 0);
     let placement = TaskPlacement {
         rank: Rank(0),
         group: 0,
@@ -279,7 +300,7 @@ fn running(id: JobId, node: NodeId, gpu: u16) -> Job {
         placed_because: String::new(),
         ports: Vec::new(),
         usage: None,
-        beside: None,
+        shared_with: None,
         generation: None,
     }));
     job

@@ -1,129 +1,129 @@
-//! Measured figures beside the published ones, each with the band within which they have to agree.
+//! The report table: measured values, their references and the allowed tolerances.
 
 use std::fmt;
 use std::io::{self, Write};
 
 use serde::Serialize;
 
-/// One figure.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
-    /// Which result: `openb`, `sia`, `queues`, `speed`, `preemption`, `datasets`, `conservation`.
-    pub of: &'static str,
-    /// What it is: workload, policy, figure.
-    pub what: String,
-    /// What Berth gives; none if it could not be measured.
+pub struct ReportRow {
+    /// One of `openb`, `sia`, `queues`, `speed`, `preemption`, `datasets` and `conservation`.
+    #[serde(rename = "of")]
+    pub experiment: &'static str,
+    /// A label with the workload, policy and quantity.
+    #[serde(rename = "what")]
+    pub metric: String,
+    /// `None` if the measurement failed.
     pub measured: Option<f64>,
-    /// What is published, or the bound.
+    /// The published value, or an upper bound.
     pub reference: Option<f64>,
-    /// How far apart the two may be.
-    pub band: Band,
-    /// How far apart they are, in the band's unit.
-    pub off: Option<f64>,
-    /// Whether that holds.
-    pub verdict: Comparison,
-    /// Why they differ, or why nothing was measured.
+    #[serde(rename = "band")]
+    pub tolerance: Tolerance,
+    /// The difference from the reference, in the unit of the tolerance.
+    #[serde(rename = "off")]
+    pub deviation: Option<f64>,
+    pub verdict: RowVerdict,
+    /// Why the values differ, or why the measurement failed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remark: String,
 }
 
-/// How far two figures may be apart.
+/// The allowed difference between a measured value and its reference.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Band {
-    /// By so many units of the figure.
-    Points(f64),
-    /// By this share of the reference.
-    Share(f64),
-    /// The figure is at most the reference.
+pub enum Tolerance {
+    /// A difference in the metric's own unit.
+    #[serde(rename = "points")]
+    Absolute(f64),
+    /// A fraction of the reference.
+    #[serde(rename = "share")]
+    Relative(f64),
+    /// The reference is an upper bound.
     AtMost,
-    /// The figure is told, and nothing is asked of it.
-    Told,
+    /// The value is only informational.
+    #[serde(rename = "told")]
+    Unchecked,
 }
 
-/// Whether a band holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Comparison {
-    /// It does.
+pub enum RowVerdict {
     Pass,
-    /// It does not.
     Fail,
-    /// Nothing is asked.
-    Told,
+    #[serde(rename = "told")]
+    Unchecked,
 }
 
-impl Row {
-    /// A measured figure beside a reference.
+impl ReportRow {
+    /// Compares `measured` with `reference` and records the verdict.
     pub fn new(
-        of: &'static str,
-        what: String,
+        experiment: &'static str,
+        metric: String,
         measured: f64,
         reference: Option<f64>,
-        band: Band,
+        tolerance: Tolerance,
     ) -> Self {
-        let off = reference.and_then(|reference| match band {
-            Band::Points(_) | Band::AtMost => Some(measured - reference),
-            Band::Share(_) | Band::Told => (reference != 0.0).then(|| measured / reference - 1.0),
-        });
-        let holds = match (band, off) {
-            (Band::Told, _) => Comparison::Told,
-            (Band::Points(most) | Band::Share(most), Some(off)) if off.abs() <= most => {
-                Comparison::Pass
+        let deviation = reference.and_then(|reference| match tolerance {
+            Tolerance::Absolute(_) | Tolerance::AtMost => Some(measured - reference),
+            Tolerance::Relative(_) | Tolerance::Unchecked => {
+                (reference != 0.0).then(|| measured / reference - 1.0)
             }
-            (Band::AtMost, Some(off)) if off <= 0.0 => Comparison::Pass,
-            _ => Comparison::Fail,
+        });
+        let verdict = match (tolerance, deviation) {
+            (Tolerance::Unchecked, _) => RowVerdict::Unchecked,
+            (Tolerance::Absolute(max) | Tolerance::Relative(max), Some(deviation))
+                if deviation.abs() <= max =>
+            {
+                RowVerdict::Pass
+            }
+            (Tolerance::AtMost, Some(deviation)) if deviation <= 0.0 => RowVerdict::Pass,
+            _ => RowVerdict::Fail,
         };
         Self {
-            of,
-            what,
+            experiment,
+            metric,
             measured: Some(measured),
             reference,
-            band,
-            off,
-            verdict: holds,
+            tolerance,
+            deviation,
+            verdict,
             remark: String::new(),
         }
     }
 
-    /// What could not be measured; that fails.
-    pub fn failed(of: &'static str, what: String, why: String) -> Self {
+    /// Creates a failing row for a measurement that could not be made.
+    pub fn failed(experiment: &'static str, metric: String, error: String) -> Self {
         Self {
-            of,
-            what,
+            experiment,
+            metric,
             measured: None,
             reference: None,
-            band: Band::Told,
-            off: None,
-            verdict: Comparison::Fail,
-            remark: why,
+            tolerance: Tolerance::Unchecked,
+            deviation: None,
+            verdict: RowVerdict::Fail,
+            remark: error,
         }
     }
 
-    /// With a remark.
     #[must_use]
-    pub fn because(mut self, remark: &str) -> Self {
+    pub fn with_remark(mut self, remark: &str) -> Self {
         remark.clone_into(&mut self.remark);
         self
     }
 }
 
-impl fmt::Display for Band {
+impl fmt::Display for Tolerance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Band::Points(most) => write!(f, "± {most}"),
-            Band::Share(most) => write!(f, "± {:.0} %", most * 100.0),
-            Band::AtMost => f.write_str("at most"),
-            Band::Told => f.write_str("-"),
+            Tolerance::Absolute(max) => write!(f, "± {max}"),
+            Tolerance::Relative(max) => write!(f, "± {:.0} %", max * 100.0),
+            Tolerance::AtMost => f.write_str("at most"),
+            Tolerance::Unchecked => f.write_str("-"),
         }
     }
 }
 
-/// Writes rows as a Markdown table.
-///
-/// # Errors
-/// If it cannot be written.
-pub fn write(rows: &[Row], out: &mut dyn Write) -> io::Result<()> {
+pub fn write_markdown(rows: &[ReportRow], out: &mut dyn Write) -> io::Result<()> {
     let number = |value: Option<f64>| match value {
         None => "-".to_owned(),
         Some(value) if value.abs() >= 1_000.0 => format!("{value:.0}"),
@@ -135,24 +135,26 @@ pub fn write(rows: &[Row], out: &mut dyn Write) -> io::Result<()> {
     )?;
     writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
     for row in rows {
-        let off = match (row.band, row.off) {
+        let deviation = match (row.tolerance, row.deviation) {
             (_, None) => "-".to_owned(),
-            (Band::Share(_) | Band::Told, Some(off)) => format!("{:+.1} %", off * 100.0),
-            (_, Some(off)) => format!("{off:+.3}"),
+            (Tolerance::Relative(_) | Tolerance::Unchecked, Some(deviation)) => {
+                format!("{:+.1} %", deviation * 100.0)
+            }
+            (_, Some(deviation)) => format!("{deviation:+.3}"),
         };
         let verdict = match row.verdict {
-            Comparison::Pass => "pass",
-            Comparison::Fail => "FAIL",
-            Comparison::Told => "",
+            RowVerdict::Pass => "pass",
+            RowVerdict::Fail => "FAIL",
+            RowVerdict::Unchecked => "",
         };
         writeln!(
             out,
-            "| {} | {} | {} | {} | {} | {off} | {verdict}{}{} |",
-            row.of,
-            row.what,
+            "| {} | {} | {} | {} | {} | {deviation} | {verdict}{}{} |",
+            row.experiment,
+            row.metric,
             number(row.measured),
             number(row.reference),
-            row.band,
+            row.tolerance,
             if verdict.is_empty() || row.remark.is_empty() {
                 ""
             } else {
@@ -169,29 +171,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bands_hold_or_not() {
-        let verdict = |measured, reference, band| {
-            Row::new("x", String::new(), measured, reference, band).verdict
+    fn verdict_follows_tolerance() {
+        let verdict = |measured, reference, tolerance| {
+            ReportRow::new("x", String::new(), measured, reference, tolerance).verdict
         };
         assert_eq!(
-            verdict(95.1, Some(95.0), Band::Points(0.2)),
-            Comparison::Pass
+            verdict(95.1, Some(95.0), Tolerance::Absolute(0.2)),
+            RowVerdict::Pass
         );
         assert_eq!(
-            verdict(95.3, Some(95.0), Band::Points(0.2)),
-            Comparison::Fail
+            verdict(95.3, Some(95.0), Tolerance::Absolute(0.2)),
+            RowVerdict::Fail
         );
         assert_eq!(
-            verdict(0.95, Some(1.0), Band::Share(0.051)),
-            Comparison::Pass
+            verdict(0.95, Some(1.0), Tolerance::Relative(0.051)),
+            RowVerdict::Pass
         );
         assert_eq!(
-            verdict(0.90, Some(1.0), Band::Share(0.05)),
-            Comparison::Fail
+            verdict(0.90, Some(1.0), Tolerance::Relative(0.05)),
+            RowVerdict::Fail
         );
-        assert_eq!(verdict(1.0, Some(1.1), Band::AtMost), Comparison::Pass);
-        assert_eq!(verdict(1.2, Some(1.1), Band::AtMost), Comparison::Fail);
-        assert_eq!(verdict(1.0, None, Band::Points(1.0)), Comparison::Fail);
-        assert_eq!(verdict(1.0, None, Band::Told), Comparison::Told);
+        assert_eq!(verdict(1.0, Some(1.1), Tolerance::AtMost), RowVerdict::Pass);
+        assert_eq!(verdict(1.2, Some(1.1), Tolerance::AtMost), RowVerdict::Fail);
+        assert_eq!(
+            verdict(1.0, None, Tolerance::Absolute(1.0)),
+            RowVerdict::Fail
+        );
+        assert_eq!(
+            verdict(1.0, None, Tolerance::Unchecked),
+            RowVerdict::Unchecked
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What is asked about.
+//! The hypothetical change that a what-if run evaluates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,17 +11,14 @@ use berth_types::{JobSpec, NodeSpec, ServiceName};
 
 use super::WhatIfOptions;
 
-/// Most nodes that one question may add.
-const MAX_ADDED: u32 = 10_000;
-/// The label by which nodes belong to a pool.
-const POOL: &str = "pool";
+const MAX_ADDED_NODES: u32 = 10_000;
+const POOL_LABEL: &str = "pool";
 
-/// So many nodes of a pool.
+/// A parsed `--add-nodes POOL=COUNT` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddNodes {
-    /// The pool, class or node that they are like.
-    pub like: String,
-    /// How many.
+    /// The pool, class or node to copy.
+    pub template: String,
     pub count: u32,
 }
 
@@ -29,42 +26,43 @@ impl FromStr for AddNodes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let fault = || format!("`{text}` is not POOL=COUNT; hint: such as a100x8=4");
-        let (like, count) = text.rsplit_once('=').ok_or_else(fault)?;
-        let count = count.parse().map_err(|_| fault())?;
-        if like.is_empty() || !(1..=MAX_ADDED).contains(&count) {
-            return Err(format!("{}, 1 to {MAX_ADDED} of them", fault()));
+        let syntax_error = || format!("`{text}` is not POOL=COUNT; hint: such as a100x8=4");
+        let (template, count) = text.rsplit_once('=').ok_or_else(syntax_error)?;
+        let count = count.parse().map_err(|_| syntax_error())?;
+        if template.is_empty() || !(1..=MAX_ADDED_NODES).contains(&count) {
+            return Err(format!(
+                "{}, 1 to {MAX_ADDED_NODES} of them",
+                syntax_error()
+            ));
         }
-        let like = like.to_owned();
-        Ok(Self { like, count })
+        let template = template.to_owned();
+        Ok(Self { template, count })
     }
 }
 
 /// A change to the cluster. The default changes nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Change {
-    /// Nodes that come.
+pub struct ClusterChange {
     pub added: Vec<NodeSpec>,
-    /// Names of nodes that take nothing new.
+    /// Names of the nodes to drain.
     pub drained: BTreeSet<String>,
-    /// Jobs that are submitted.
     pub submitted: Vec<JobSpec>,
-    /// Services with another number of replicas.
+    /// New replica counts by service.
     pub replicas: BTreeMap<ServiceName, u32>,
 }
 
-impl Change {
-    /// What the command line asks about, on this cluster.
+impl ClusterChange {
+    /// Resolves the command-line options against `state`.
     ///
     /// # Errors
-    /// If something is named that there is not, or a job is not sound.
-    pub fn of(options: &WhatIfOptions, state: &State) -> anyhow::Result<Self> {
+    /// Fails on an unknown name or an invalid job.
+    pub fn from_options(options: &WhatIfOptions, state: &State) -> anyhow::Result<Self> {
         let mut change = Self::default();
         for add in &options.add_nodes {
-            let like = nodes_like(state, &add.like)?[0];
-            let taken = change.added.len() as u32;
-            for number in taken..taken + add.count {
-                let mut spec = NodeSpec::clone(&like.spec);
+            let template = matching_nodes(state, &add.template)?[0];
+            let offset = change.added.len() as u32;
+            for number in offset..offset + add.count {
+                let mut spec = NodeSpec::clone(&template.spec);
                 spec.name = format!("added-{}", number + 1);
                 ensure!(
                     state.node_named(&spec.name).is_none(),
@@ -77,7 +75,7 @@ impl Change {
         for name in &options.drain {
             let nodes = match state.node_named(name) {
                 Some(node) => vec![&**node],
-                None => nodes_like(state, name)?,
+                None => matching_nodes(state, name)?,
             };
             let names = nodes.iter().map(|node| node.spec.name.clone());
             change.drained.extend(names);
@@ -86,47 +84,53 @@ impl Change {
             change.submitted.push(read_spec(path)?);
         }
         for text in &options.replicas {
-            let (name, count) = super::services::count_of(state, &change.submitted, text)?;
+            let (name, count) =
+                super::services::parse_replica_count(state, &change.submitted, text)?;
             change.replicas.insert(name, count);
         }
         Ok(change)
     }
 }
 
-/// Nodes of this pool, rack, class, or name.
-fn nodes_like<'s>(state: &'s State, name: &str) -> anyhow::Result<Vec<&'s Node>> {
+/// Resolves `name` as a node, pool, rack or class, in that order. The result is never empty.
+fn matching_nodes<'s>(state: &'s State, name: &str) -> anyhow::Result<Vec<&'s Node>> {
     let nodes = || state.nodes.values().map(|node| &**node);
-    let is_meant: [&dyn Fn(&Node) -> bool; 4] = [
+    let matchers: [&dyn Fn(&Node) -> bool; 4] = [
         &|node| node.spec.name == name,
-        &|node| node.spec.labels.get(POOL).is_some_and(|pool| pool == name),
+        &|node| {
+            node.spec
+                .labels
+                .get(POOL_LABEL)
+                .is_some_and(|pool| pool == name)
+        },
         &|node| !node.spec.rack.is_empty() && node.spec.rack == name,
-        &|node| class(&node.spec) == name.to_lowercase(),
+        &|node| node_class(&node.spec) == name.to_lowercase(),
     ];
-    for is_meant in is_meant {
-        let found: Vec<&Node> = nodes().filter(|node| is_meant(node)).collect();
+    for matches in matchers {
+        let found: Vec<&Node> = nodes().filter(|node| matches(node)).collect();
         if !found.is_empty() {
             return Ok(found);
         }
     }
-    let classes: BTreeSet<String> = nodes().map(|node| class(&node.spec)).collect();
-    let pools = nodes().filter_map(|node| node.spec.labels.get(POOL).cloned());
+    let classes: BTreeSet<String> = nodes().map(|node| node_class(&node.spec)).collect();
+    let pools = nodes().filter_map(|node| node.spec.labels.get(POOL_LABEL).cloned());
     let racks = nodes()
         .map(|node| node.spec.rack.clone())
         .filter(|r| !r.is_empty());
-    let known: BTreeSet<String> = classes.into_iter().chain(pools).chain(racks).collect();
-    if known.is_empty() {
+    let names: BTreeSet<String> = classes.into_iter().chain(pools).chain(racks).collect();
+    if names.is_empty() {
         bail!("`{name}`: the cluster has no node yet");
     }
-    let known: Vec<String> = known.into_iter().take(20).collect();
+    let names: Vec<String> = names.into_iter().take(20).collect();
     bail!(
         "no node, rack, pool or class is called `{name}`; hint: a node's name, or one of: {}",
-        known.join(", ")
+        names.join(", ")
     )
 }
 
-/// Such as `a100x8`; `cpu` for nodes without GPUs.
-pub(super) fn class(spec: &NodeSpec) -> String {
-    let shape = NodeShape::of(spec);
+/// Returns a class name such as `a100x8`, or `cpu` for a node without GPUs.
+pub(super) fn node_class(spec: &NodeSpec) -> String {
+    let shape = NodeShape::from_spec(spec);
     let parts: Vec<String> = (shape.gpus.iter())
         .map(|((model, _), count)| format!("{model}x{count}"))
         .collect();
@@ -138,11 +142,11 @@ pub(super) fn class(spec: &NodeSpec) -> String {
 }
 
 fn read_spec(path: &Path) -> anyhow::Result<JobSpec> {
-    let shown = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("{shown}: cannot be read"))?;
+    let file = path.display();
+    let text = std::fs::read_to_string(path).with_context(|| format!("{file}: cannot be read"))?;
     let spec: JobSpec = serde_json::from_str(&text)
-        .with_context(|| format!("{shown}: not a job's specification as JSON"))?;
-    let faults: Vec<String> = spec.faults().iter().map(ToString::to_string).collect();
-    ensure!(faults.is_empty(), "{shown}: {}", faults.join("; "));
+        .with_context(|| format!("{file}: not a job's specification as JSON"))?;
+    let errors: Vec<String> = spec.validate().iter().map(ToString::to_string).collect();
+    ensure!(errors.is_empty(), "{file}: {}", errors.join("; "));
     Ok(spec)
 }

@@ -1,12 +1,12 @@
-//! What a change would do to a cluster that runs: a snapshot of its state is simulated to its end twice, with and without
-//! the change, and waiting and completion times are compared.
+//! Predicts the effect of a change on a live cluster, without touching the cluster. A snapshot of its state is
+//! simulated to completion with and without the change, and waiting and completion times are compared.
 //!
-//! [`snapshot`] reads what the masters saved, [`change`] is what is asked about, [`scenario`] makes a run of both, and
-//! [`report`] compares. Nothing of the cluster is touched.
+//! [`snapshot`] reads the masters' backup, [`change`] describes the change, [`scenario`] combines the two into a
+//! simulation, and [`report`] compares the results.
 //!
-//! What is not in a snapshot is assumed, and said with the answer: nobody submits anything else, nothing fails, jobs run as
-//! long as those like them did ([`scenario::Basis`]), GPUs are as fast as a cluster file says ([`speeds`]), and jobs that
-//! take more workers gain by them what training usually does.
+//! The report lists these assumptions: nothing else is submitted, nothing fails, jobs run as long as similar ones did
+//! ([`scenario::DurationSource`]), GPU speeds follow a cluster file ([`speeds`]), and elastic jobs scale like typical
+//! training.
 
 pub mod change;
 pub mod report;
@@ -20,17 +20,17 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use berth_baselines::registry;
-use berth_world::workload_sim::{self, Progress};
+use berth_world::workload_sim::{self, SimProgress};
 use clap::Args;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::cluster;
 use crate::experiment::StopCosts;
-use crate::output::Bar;
-use change::{AddNodes, Change};
-use report::{Answer, assumptions};
-use scenario::Situation;
-use snapshot::Snapshot;
+use crate::output::ProgressReporter;
+use change::{AddNodes, ClusterChange};
+use report::{WhatIfReport, assumptions};
+use scenario::WhatIfScenario;
+use snapshot::ClusterBackup;
 
 /// What is asked.
 #[derive(Clone, Debug, Args)]
@@ -66,45 +66,42 @@ pub struct WhatIfOptions {
     #[arg(long, default_value_t = 20)]
     pub limit: usize,
     /// Output format.
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    pub output: Output,
+    #[arg(long, short, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
-/// Asks, and prints the answer.
-///
-/// # Errors
-/// If the snapshot, a job or a name is not sound.
+/// Evaluates the change and prints the report.
 pub fn run(options: &WhatIfOptions) -> anyhow::Result<()> {
-    let gpus = cluster::open(&options.gpu_speeds)?.cluster;
-    let snapshot = Snapshot::read(&options.snapshot, &gpus)?;
-    ask(options, &snapshot)?.print(options)
+    let speed_source = cluster::open(&options.gpu_speeds)?.cluster;
+    let snapshot = ClusterBackup::read(&options.snapshot, &speed_source)?;
+    evaluate(options, &snapshot)?.print(options)
 }
 
 /// Simulates the cluster with and without the change.
 ///
 /// # Errors
-/// If something is named that there is not, or a job is not sound.
-pub fn ask(options: &WhatIfOptions, snapshot: &Snapshot) -> anyhow::Result<Answer> {
-    let change = Change::of(options, &snapshot.state)?;
+/// Fails on an unknown name or an invalid job.
+pub fn evaluate(options: &WhatIfOptions, snapshot: &ClusterBackup) -> anyhow::Result<WhatIfReport> {
+    let change = ClusterChange::from_options(options, &snapshot.state)?;
     let policy = options.policy.as_ref().unwrap_or(&options.current_policy);
-    let now = Situation::of(snapshot, &Change::default(), &options.costs);
-    let then = Situation::of(snapshot, &change, &options.costs);
-    let mut bar = Bar::new((now.jobs.len() + then.jobs.len()) as u64, "jobs");
-    let mut simulate = |situation: &Situation, policy: &str, before: usize| {
+    let now = WhatIfScenario::new(snapshot, &ClusterChange::default(), &options.costs);
+    let changed = WhatIfScenario::new(snapshot, &change, &options.costs);
+    let mut bar = ProgressReporter::new((now.jobs.len() + changed.jobs.len()) as u64, "jobs");
+    let mut simulate = |scenario: &WhatIfScenario, policy: &str, offset: usize| {
         let mut policy = registry::by_name(policy)?;
-        let mut watch = |progress: Progress| {
-            bar.at((before + progress.finished) as u64);
+        let mut on_progress = |progress: SimProgress| {
+            bar.set_done((offset + progress.finished) as u64);
             ControlFlow::Continue(())
         };
-        workload_sim::run(&situation.setting, &mut *policy, &mut watch)
+        workload_sim::run(&scenario.setting, &mut *policy, &mut on_progress)
             .with_context(|| format!("{}: it cannot be simulated", options.snapshot.display()))
     };
-    let as_it_is = simulate(&now, &options.current_policy, 0)?;
-    let changed = simulate(&then, policy, now.jobs.len())?;
-    Ok(Answer::new(
-        (&now, &as_it_is),
-        (&then, &changed),
+    let now_outcome = simulate(&now, &options.current_policy, 0)?;
+    let changed_outcome = simulate(&changed, policy, now.jobs.len())?;
+    Ok(WhatIfReport::new(
+        (&now, &now_outcome),
+        (&changed, &changed_outcome),
         (&options.current_policy, policy),
-        assumptions(&then, snapshot, &options.costs),
+        assumptions(&changed, snapshot, &options.costs),
     ))
 }

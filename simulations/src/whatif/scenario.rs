@@ -1,101 +1,95 @@
-//! A snapshot and a change, as a run of the twin.
+//! Builds a workload simulation from a cluster snapshot and a change.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use berth_policy::duration::said_ms;
+use berth_policy::duration::declared_ms;
 use berth_state::element_spec;
 use berth_state::{Job, State};
 use berth_types::{
-    AttemptPhase, Dependency, Element, JobId, JobSpec, NodeId, NodeSpec, NodeState, ServiceName,
-    StartRules, TaskPlacement, When,
+    ArrayElement, AttemptPhase, DependencyKind, JobDependency, JobId, JobSpec, NodeId, NodeSpec,
+    NodeState, ServiceName, StartRules, TaskPlacement,
 };
 use berth_world::workload_sim::{
-    Cluster, End, Outset, Rigid, Scaling, Setting, Trace, TraceJob, Truth,
+    JobTruth, RecordedEnd, RecordedRun, ScalingModel, SimCluster, SimSettings, TraceJob, WarmStart,
+    WorkloadTrace,
 };
 
-use super::change::Change;
-use super::services::{self, Wanted};
-use super::snapshot::{Snapshot, done_ms};
+use super::change::ClusterChange;
+use super::services::{self, DesiredService};
+use super::snapshot::{ClusterBackup, past_work_ms};
 use crate::experiment::StopCosts;
 
-/// What a job is taken to run for if nothing at all is known.
-const UNKNOWN_MS: u64 = 3_600_000;
-/// A job that has outlived its prediction is taken to need this share of what it did once more, in percent.
-const OUTLIVED_PERCENT: u64 = 10;
-/// Nothing is closer to its end than this.
-const LEAST_MS: u64 = 1_000;
+/// The assumed run time of a job without any estimate.
+const DEFAULT_RUN_MS: u64 = 3_600_000;
+/// A job that overruns its prediction is assumed to need this percentage of its past work again.
+const OVERRUN_PERCENT: u64 = 10;
+const MIN_REMAINING_MS: u64 = 1_000;
 
-/// Where a job's duration comes from.
+/// The source of a job's duration estimate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Basis {
-    /// Jobs of the same user and like names that completed.
+pub enum DurationSource {
+    /// The user's completed jobs with similar names.
     History,
-    /// What its submitter said: the expected duration, else the time limit.
-    Said,
-    /// Jobs that completed, whosever.
-    Others,
-    /// Nothing is known: an hour.
-    Nothing,
+    /// The submitter's expected duration, or else the time limit.
+    Submitter,
+    /// Completed jobs of any user.
+    OtherJobs,
+    /// No estimate exists, so one hour is assumed.
+    Unknown,
 }
 
-impl Basis {
-    /// For people and scripts.
+impl DurationSource {
+    /// The name used in reports.
     pub fn as_str(self) -> &'static str {
         match self {
-            Basis::History => "history",
-            Basis::Said => "submitter",
-            Basis::Others => "others",
-            Basis::Nothing => "nothing",
+            DurationSource::History => "history",
+            DurationSource::Submitter => "submitter",
+            DurationSource::OtherJobs => "others",
+            DurationSource::Unknown => "nothing",
         }
     }
 }
 
-/// A job of the run.
 #[derive(Clone, Debug)]
-pub struct Asked {
-    /// Its id; `None` for one that is only asked about.
+pub struct ScenarioJob {
+    /// `None` for a hypothetical job.
     pub id: Option<JobId>,
-    /// Which element of which array it is.
-    pub element: Option<Element>,
-    /// What was submitted.
+    /// Set for array elements.
+    pub element: Option<ArrayElement>,
     pub spec: Arc<JobSpec>,
-    /// True if it runs already.
     pub running: bool,
-    /// Where its duration comes from.
-    pub basis: Basis,
+    pub duration_source: DurationSource,
 }
 
-/// A run of the twin that begins where the cluster is.
+/// A simulation that starts from the cluster's current state.
 #[derive(Debug)]
-pub struct Situation {
-    /// The run.
-    pub setting: Setting,
-    /// Its jobs, by index in the trace.
-    pub jobs: Vec<Asked>,
-    /// Where in the trace the replicas of each service stand, behind all jobs.
+pub struct WhatIfScenario {
+    pub setting: SimSettings,
+    /// The jobs, in trace order.
+    pub jobs: Vec<ScenarioJob>,
+    /// The trace indices of each service's replicas, which follow all jobs.
     pub replicas: BTreeMap<ServiceName, Range<usize>>,
-    /// The present, in the run's time.
+    /// The time of the snapshot on the simulation's clock.
     pub now_ms: u64,
     /// GPUs of the nodes in service, in thousandths.
     pub milligpu: u64,
 }
 
-impl Situation {
-    /// The cluster as it is, with a change.
-    pub fn of(snapshot: &Snapshot, change: &Change, costs: &StopCosts) -> Self {
+impl WhatIfScenario {
+    pub fn new(snapshot: &ClusterBackup, change: &ClusterChange, costs: &StopCosts) -> Self {
         let state = &snapshot.state;
-        let mut cluster = Cluster {
+        let mut cluster = SimCluster {
             name: format!("cluster {:016x}", state.cluster_id),
             queues: (state.queues.iter())
-                .map(|(name, queue)| (name.to_string(), queue.rules))
+                .map(|(name, queue)| (name.to_string(), queue.quota))
                 .collect(),
-            site: site(snapshot),
+            site: site_config(snapshot),
             gpu_models: snapshot.speeds.models().clone(),
-            ..Cluster::default()
+            ..SimCluster::default()
         };
-        let (mut drained, mut ids, mut milligpu) = (Vec::new(), BTreeMap::new(), 0);
+        let (mut drained, mut node_ids, mut milligpu) = (Vec::new(), BTreeMap::new(), 0);
         let mut add = |spec: &NodeSpec, in_service: bool| {
             if in_service {
                 milligpu += spec.gpus.len() as u64 * u64::from(berth_types::MILLI);
@@ -108,43 +102,44 @@ impl Situation {
         for node in state.nodes.values().filter(|node| !node.lost) {
             let in_service =
                 node.state() == NodeState::Ready && !change.drained.contains(&node.spec.name);
-            ids.insert(node.id, add(&node.spec, in_service));
+            node_ids.insert(node.id, add(&node.spec, in_service));
         }
         for spec in &change.added {
             add(spec, true);
         }
-        let mut jobs = Jobs::new(snapshot);
-        for job in &unfolded(state) {
-            jobs.add_known(job, &ids);
+        let mut builder = ScenarioBuilder::new(snapshot);
+        for job in &expand_arrays(state) {
+            builder.add_existing(job, &node_ids);
         }
         for spec in change
             .submitted
             .iter()
             .filter(|spec| spec.service.is_none())
         {
-            jobs.add_new(spec);
+            builder.add_submitted(spec);
         }
-        let (now_ms, until_ms) = (jobs.now_ms(), jobs.surely_over_ms());
-        let wanted = services::wanted(state, change).into_iter();
-        let replicas =
-            BTreeMap::from_iter(wanted.map(|(name, one)| (name, jobs.add_replicas(&one, &ids))));
-        let trace = Trace {
+        let (now_ms, until_ms) = (builder.now_ms(), builder.horizon_ms());
+        let desired = services::desired(state, change).into_iter();
+        let replicas = BTreeMap::from_iter(
+            desired.map(|(name, service)| (name, builder.add_replicas(&service, &node_ids))),
+        );
+        let trace = WorkloadTrace {
             name: "what is there".to_owned(),
-            jobs: jobs.trace,
+            jobs: builder.trace,
         };
-        let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
+        let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = costs.overheads();
-        setting.scaling = Scaling::Usual;
+        setting.scaling = ScalingModel::DataParallel;
         setting.initial_version = state.initial_version;
         setting.until_ms = (!replicas.is_empty()).then_some(until_ms);
-        setting.outset = Some(Outset {
+        setting.warm_start = Some(WarmStart {
             at_ms: now_ms,
-            placed: jobs.placed,
+            running: builder.placed,
             drained,
         });
         Self {
             setting,
-            jobs: jobs.asked,
+            jobs: builder.jobs,
             replicas,
             now_ms,
             milligpu,
@@ -152,86 +147,89 @@ impl Situation {
     }
 }
 
-/// The teams and QOS, with what is left of each budget. The run knows no dates, so no budget is renewed in it.
-fn site(Snapshot { state, now_ms, .. }: &Snapshot) -> Option<berth_types::SiteConfig> {
-    let mut site = state
+/// Returns the teams and QOS with their remaining budgets. The simulation has no calendar, so budgets never renew.
+fn site_config(
+    ClusterBackup { state, now_ms, .. }: &ClusterBackup,
+) -> Option<berth_types::SiteConfig> {
+    let mut config = state
         .teams
         .is_active()
-        .then(|| berth_state::query::config(state))?;
-    for (team, view) in site
+        .then(|| berth_state::query::site_config(state))?;
+    for (team, view) in config
         .teams
         .values_mut()
         .zip(berth_state::query::team_views(state, *now_ms))
     {
         if let Some(budget) = &mut team.budget {
             budget.gpu_ms = budget.gpu_ms.saturating_sub(view.spent_gpu_ms);
-            budget.period = berth_types::Period::Total;
+            budget.period = berth_types::CalendarPeriod::Total;
         }
     }
-    Some(site)
+    Some(config)
 }
 
-/// Every job that may run, in the order of ids: of arrays all elements, also those that have yet to become jobs.
-fn unfolded(state: &State) -> Vec<Arc<Job>> {
-    let mut all = Vec::with_capacity(state.jobs.len());
+/// Returns all jobs except services, sorted by id, including array elements that have not been created yet.
+fn expand_arrays(state: &State) -> Vec<Arc<Job>> {
+    let mut jobs = Vec::with_capacity(state.jobs.len());
     for job in state.jobs.values().filter(|job| job.spec.service.is_none()) {
         let (Some(progress), Some(array)) = (&job.array, &job.spec.array) else {
-            all.push(Arc::clone(job));
+            jobs.push(Arc::clone(job));
             continue;
         };
         let spec = element_spec(&job.spec);
-        let to_come =
-            (progress.next..array.len()).filter(|at| progress.skipped.position(*at).is_none());
-        all.extend(to_come.filter_map(|position| {
-            let index = array.indices.at(position)?;
+        let remaining = (progress.next..array.len())
+            .filter(|position| progress.skipped.position(*position).is_none());
+        jobs.extend(remaining.filter_map(|position| {
+            let index = array.indices.index_at(position)?;
             let id = job.element_at(position);
             let mut element = Job::new(id, Arc::clone(&spec), job.submitted_ms);
-            element.element = Some(Element {
+            element.element = Some(ArrayElement {
                 array: job.id,
                 index,
             });
             Some(Arc::new(element))
         }));
     }
-    all.sort_by_key(|job| job.id);
-    all
+    jobs.sort_by_key(|job| job.id);
+    jobs
 }
 
-/// Most jobs that one job of the run waits for.
-const MOST_BEFORE: usize = berth_types::job_rules::MAX_DEPENDENCIES;
+const MAX_DEPENDENCIES: usize = berth_types::job_rules::MAX_DEPENDENCIES;
 
-struct Jobs<'s> {
-    snapshot: &'s Snapshot,
-    /// Where jobs stand in the run, and the elements of arrays.
-    places: BTreeMap<JobId, usize>,
+struct ScenarioBuilder<'s> {
+    snapshot: &'s ClusterBackup,
+    /// The trace index of each job.
+    indices: BTreeMap<JobId, usize>,
+    /// The trace indices of each array's elements.
     elements: BTreeMap<JobId, Vec<usize>>,
-    /// Where the run's time begins.
-    zero_ms: u64,
+    /// The cluster time at which the simulation's clock starts.
+    origin_ms: u64,
     trace: Vec<TraceJob>,
     placed: Vec<(usize, Vec<TaskPlacement>)>,
-    asked: Vec<Asked>,
+    jobs: Vec<ScenarioJob>,
 }
 
-impl<'s> Jobs<'s> {
-    fn new(snapshot: &'s Snapshot) -> Self {
+impl<'s> ScenarioBuilder<'s> {
+    fn new(snapshot: &'s ClusterBackup) -> Self {
         let submitted = snapshot.state.jobs.values().map(|job| job.submitted_ms);
         Self {
-            zero_ms: submitted.min().unwrap_or(snapshot.now_ms),
+            origin_ms: submitted.min().unwrap_or(snapshot.now_ms),
             snapshot,
-            places: BTreeMap::new(),
+            indices: BTreeMap::new(),
             elements: BTreeMap::new(),
             trace: Vec::new(),
             placed: Vec::new(),
-            asked: Vec::new(),
+            jobs: Vec::new(),
         }
     }
 
     fn now_ms(&self) -> u64 {
-        self.snapshot.now_ms.saturating_sub(self.zero_ms)
+        self.snapshot.now_ms.saturating_sub(self.origin_ms)
     }
 
-    /// What a job waits for, in the run: other jobs, a moment, somebody, or a place among the elements of its array.
-    fn starts(&self, job: &Job) -> StartRules {
+    /// Translates a job's dependencies, begin time, holds and array concurrency limit into start rules for the
+    /// simulation.
+    fn start_rules(&self, job: &Job) -> StartRules {
         let state = &self.snapshot.state;
         let array = job
             .element
@@ -240,47 +238,48 @@ impl<'s> Jobs<'s> {
         let waits_for = array
             .filter(|_| is_new)
             .map_or(&job.waits_for, |array| &array.waits_for);
-        let mut after: Vec<Dependency> = Vec::new();
+        let mut after: Vec<JobDependency> = Vec::new();
         for dependency in waits_for {
-            let one = self.places.get(&dependency.job).copied();
-            let all = self
+            let single = self.indices.get(&dependency.job).copied();
+            let elements = self
                 .elements
                 .get(&dependency.job)
                 .map_or(&[][..], Vec::as_slice);
             let when = match dependency.when {
-                When::Each => When::Ok,
+                DependencyKind::Each => DependencyKind::Ok,
                 when => when,
             };
-            let places = one
+            let indices = single
                 .into_iter()
-                .chain(all.iter().rev().take(MOST_BEFORE).copied());
-            after.extend(places.map(|place| Dependency {
-                job: id_of(place),
+                .chain(elements.iter().rev().take(MAX_DEPENDENCIES).copied());
+            after.extend(indices.map(|index| JobDependency {
+                job: job_id_at(index),
                 when,
             }));
         }
         let limit = array
             .and_then(|array| array.array.as_ref())
             .map_or(0, |progress| progress.limit);
-        let before = job
+        let siblings = job
             .element
             .and_then(|element| self.elements.get(&element.array));
-        // With two at a time, the third comes after the first.
-        let earlier = before.and_then(|all| {
-            all.len()
+        // Model the limit as dependencies: with a limit of two, the third element waits for the first.
+        let predecessor = siblings.and_then(|elements| {
+            elements
+                .len()
                 .checked_sub(limit as usize)
-                .and_then(|at| all.get(at))
+                .and_then(|position| elements.get(position))
         });
-        if let (true, Some(place)) = (limit > 0 && job.attempt.is_none(), earlier) {
-            let when = When::Any;
-            after.push(Dependency {
-                job: id_of(*place),
+        if let (true, Some(index)) = (limit > 0 && job.attempt.is_none(), predecessor) {
+            let when = DependencyKind::Any;
+            after.push(JobDependency {
+                job: job_id_at(*index),
                 when,
             });
         }
-        after.truncate(MOST_BEFORE);
+        after.truncate(MAX_DEPENDENCIES);
         let held = job.hold.is_some()
-            || state.suspension(&job.spec).is_some()
+            || state.suspension_reason(&job.spec).is_some()
             || array.is_some_and(|array| array.hold.is_some());
         StartRules {
             after,
@@ -288,134 +287,144 @@ impl<'s> Jobs<'s> {
             one_of: limit == 0
                 && array
                     .filter(|_| is_new)
-                    .map_or(job, |own| own)
+                    .map_or(job, |array| array)
                     .spec
                     .starts
                     .one_of,
-            begin_ms: job.not_before_ms.saturating_sub(self.zero_ms),
+            begin_ms: job.not_before_ms.saturating_sub(self.origin_ms),
             ..StartRules::default()
         }
     }
 
-    /// A job of the cluster; ids say in which order they came, also where clocks did not.
-    fn add_known(&mut self, job: &Job, ids: &BTreeMap<NodeId, NodeId>) {
-        let latest = self.trace.last().map_or(0, |before| before.submit_ms);
-        let submit_ms = (job.submitted_ms.saturating_sub(self.zero_ms))
+    /// Adds a job from the snapshot. Submission times are clamped to follow id order, even if clocks disagreed.
+    fn add_existing(&mut self, job: &Job, node_ids: &BTreeMap<NodeId, NodeId>) {
+        let latest = self.trace.last().map_or(0, |previous| previous.submit_ms);
+        let submit_ms = (job.submitted_ms.saturating_sub(self.origin_ms))
             .clamp(latest, self.now_ms().max(latest));
-        let (total_ms, basis) = total_ms(self.snapshot, job);
-        let here = placement(job, ids);
+        let (total_ms, source) = estimate_work_ms(self.snapshot, job);
+        let current = current_placement(job, node_ids);
         let mut spec = Arc::clone(&job.spec);
-        // Simulated jobs train the same at every size, which is not known of this one.
+        // Simulated jobs train equally well at every size, but the real job may not.
         if job.may_borrow() && spec.borrow.is_none() && job.generation().is_none() {
             Arc::make_mut(&mut spec).borrow = Some(false);
         }
-        let Snapshot { state, speeds, .. } = self.snapshot;
+        let ClusterBackup { state, speeds, .. } = self.snapshot;
         let resumes = match &job.attempt {
             Some(attempt) => attempt.resumed_step.is_some(),
             None => !job.checkpoints.is_empty(),
         };
         let before_ms = match resumes {
-            true => done_ms(speeds, state, job),
+            true => past_work_ms(speeds, state, job),
             false => 0.0,
         };
-        let mut run_ms = left_ms(total_ms, before_ms as u64);
-        if let (Some((started_ms, _)), Some(attempt)) = (&here, &job.attempt) {
+        let mut run_ms = remaining_ms(total_ms, before_ms as u64);
+        if let (Some((started_ms, _)), Some(attempt)) = (&current, &job.attempt) {
             let age_ms = self.snapshot.now_ms.saturating_sub(*started_ms);
             let nodes = attempt.tasks.iter().map(|task| task.placement.node);
             let nodes: Vec<NodeId> = nodes.collect();
-            let done_ms = before_ms + age_ms as f64 * speeds.pace(state, &job.spec, &nodes);
-            run_ms = left_ms(total_ms, done_ms as u64);
+            let done_ms = before_ms + age_ms as f64 * speeds.job_speed(state, &job.spec, &nodes);
+            run_ms = remaining_ms(total_ms, done_ms as u64);
             if spec.time_limit_ms > 0 {
-                // The clock of the limit runs already.
-                let limit_ms = spec.time_limit_ms.saturating_sub(age_ms).max(LEAST_MS);
+                // Part of the time limit is already used.
+                let limit_ms = spec
+                    .time_limit_ms
+                    .saturating_sub(age_ms)
+                    .max(MIN_REMAINING_MS);
                 Arc::make_mut(&mut spec).time_limit_ms = limit_ms;
             }
         }
-        let running = here.is_some();
+        let running = current.is_some();
         let starts = match running {
             true => StartRules::default(),
-            false => self.starts(job),
+            false => self.start_rules(job),
         };
         if spec.starts != starts {
             Arc::make_mut(&mut spec).starts = starts;
         }
-        let place = self.trace.len();
-        self.places.insert(job.id, place);
+        let index = self.trace.len();
+        self.indices.insert(job.id, index);
         if let Some(element) = job.element {
-            self.elements.entry(element.array).or_default().push(place);
+            self.elements.entry(element.array).or_default().push(index);
         }
-        if let Some((_, slots)) = here {
-            self.placed.push((self.trace.len(), slots));
+        if let Some((_, tasks)) = current {
+            self.placed.push((self.trace.len(), tasks));
         }
         self.push(submit_ms, spec, run_ms);
-        self.asked.push(Asked {
+        self.jobs.push(ScenarioJob {
             id: Some(job.id),
             element: job.element,
             spec: Arc::clone(&job.spec),
             running,
-            basis,
+            duration_source: source,
         });
     }
 
-    fn add_new(&mut self, spec: &JobSpec) {
+    fn add_submitted(&mut self, spec: &JobSpec) {
         let count = spec.array.as_ref().map_or(1, |array| array.len());
         let mut spec = match spec.array {
             Some(_) => element_spec(spec),
             None => Arc::new(spec.clone()),
         };
-        // What it comes after may be long over.
+        // The job's dependencies may have finished long ago.
         Arc::make_mut(&mut spec).starts = StartRules::default();
         for _ in 0..count {
-            self.add_one(&spec);
+            self.add_hypothetical(&spec);
         }
     }
 
-    fn add_one(&mut self, spec: &Arc<JobSpec>) {
+    fn add_hypothetical(&mut self, spec: &Arc<JobSpec>) {
         let spec = Arc::clone(spec);
         let job = Job::new(JobId(0), Arc::clone(&spec), self.snapshot.now_ms);
-        let (total_ms, basis) = total_ms(self.snapshot, &job);
+        let (total_ms, source) = estimate_work_ms(self.snapshot, &job);
         self.push(self.now_ms(), Arc::clone(&spec), total_ms);
-        self.asked.push(Asked {
+        self.jobs.push(ScenarioJob {
             id: None,
             element: None,
             spec,
             running: false,
-            basis,
+            duration_source: source,
         });
     }
 
-    /// By then jobs are over even if they run one after the other on slow GPUs. Replicas would never end a run.
-    fn surely_over_ms(&self) -> u64 {
+    /// Returns a time by which all jobs have ended, even if they run serially on slow GPUs. A simulation with replicas
+    /// needs this limit, because they never end.
+    fn horizon_ms(&self) -> u64 {
         let times = self.trace.iter().map(|job| match job.truth {
-            Truth::Rigid(rigid) => rigid.run_ms.saturating_add(UNKNOWN_MS).saturating_mul(10),
-            Truth::Model(_) => 0,
+            JobTruth::Rigid(rigid) => rigid
+                .run_ms
+                .saturating_add(DEFAULT_RUN_MS)
+                .saturating_mul(10),
+            JobTruth::Model(_) => 0,
         });
         let begins = self.trace.iter().map(|job| job.spec.starts.begin_ms);
         times.fold(
-            begins.fold(self.now_ms() + UNKNOWN_MS, u64::max),
+            begins.fold(self.now_ms() + DEFAULT_RUN_MS, u64::max),
             u64::saturating_add,
         )
     }
 
     fn add_replicas(
         &mut self,
-        service: &Wanted<'_>,
-        ids: &BTreeMap<NodeId, NodeId>,
+        service: &DesiredService<'_>,
+        node_ids: &BTreeMap<NodeId, NodeId>,
     ) -> Range<usize> {
-        let mut there = service.there.iter().filter_map(|job| placement(job, ids));
-        let places = self.trace.len()..self.trace.len() + service.count as usize;
-        for place in places.clone() {
+        let mut existing = service
+            .existing
+            .iter()
+            .filter_map(|job| current_placement(job, node_ids));
+        let indices = self.trace.len()..self.trace.len() + service.count as usize;
+        for index in indices.clone() {
             self.placed
-                .extend(there.next().map(|(_, slots)| (place, slots)));
+                .extend(existing.next().map(|(_, tasks)| (index, tasks)));
             self.push(self.now_ms(), Arc::clone(&service.spec), u64::MAX);
         }
-        places
+        indices
     }
 
     fn push(&mut self, submit_ms: u64, spec: Arc<JobSpec>, run_ms: u64) {
-        let truth = Truth::Rigid(Rigid {
+        let truth = JobTruth::Rigid(RecordedRun {
             run_ms,
-            end: End::Completed,
+            end: RecordedEnd::Completed,
         });
         self.trace.push(TraceJob {
             key: spec.name.clone(),
@@ -426,43 +435,49 @@ impl<'s> Jobs<'s> {
     }
 }
 
-/// The id that the run gives to the job at this place of its trace.
-fn id_of(place: usize) -> JobId {
-    JobId(place as u64 + 1)
+/// Returns the id that the simulator assigns to the job at trace position `index`.
+fn job_id_at(index: usize) -> JobId {
+    JobId(index as u64 + 1)
 }
 
-/// What a job has to do in all, in milliseconds of its least size on the commonest GPUs.
-fn total_ms(snapshot: &Snapshot, job: &Job) -> (u64, Basis) {
+/// Estimates a job's total work, as run time at its minimum size on the most common GPU model.
+fn estimate_work_ms(snapshot: &ClusterBackup, job: &Job) -> (u64, DurationSource) {
     let history = &snapshot.history;
-    // Whoever submits it thinks of the GPUs that it will get.
-    let speed = snapshot.speeds.expected(&job.spec);
-    let said_ms = said_ms(job).map(|ms| (ms as f64 * speed) as u64);
-    let known = history
-        .predict_alike_ms(job)
-        .map(|ms| (ms, Basis::History))
-        .or_else(|| said_ms.map(|ms| (ms, Basis::Said)))
-        .or_else(|| history.predict_ms(job).map(|ms| (ms, Basis::Others)));
-    let (ms, basis) = known.unwrap_or((UNKNOWN_MS, Basis::Nothing));
-    (ms.max(LEAST_MS), basis)
+    // The submitter's estimate refers to the GPUs that the job is likely to get.
+    let speed = snapshot.speeds.expected_speed(&job.spec);
+    let declared_ms = declared_ms(job).map(|ms| (ms as f64 * speed) as u64);
+    let estimate = history
+        .predict_by_name_ms(job)
+        .map(|ms| (ms, DurationSource::History))
+        .or_else(|| declared_ms.map(|ms| (ms, DurationSource::Submitter)))
+        .or_else(|| {
+            history
+                .predict_ms(job)
+                .map(|ms| (ms, DurationSource::OtherJobs))
+        });
+    let (ms, source) = estimate.unwrap_or((DEFAULT_RUN_MS, DurationSource::Unknown));
+    (ms.max(MIN_REMAINING_MS), source)
 }
 
-/// What is left of a job that has done so much.
-fn left_ms(total_ms: u64, done_ms: u64) -> u64 {
-    let outlived_ms = done_ms / 100 * OUTLIVED_PERCENT;
+fn remaining_ms(total_ms: u64, done_ms: u64) -> u64 {
+    let overrun_ms = done_ms / 100 * OVERRUN_PERCENT;
     total_ms
         .saturating_sub(done_ms)
-        .max(outlived_ms)
-        .max(LEAST_MS)
+        .max(overrun_ms)
+        .max(MIN_REMAINING_MS)
 }
 
-/// When the job was placed, and where, if it is to stay there: it runs, and none of its nodes is lost.
-fn placement(job: &Job, ids: &BTreeMap<NodeId, NodeId>) -> Option<(u64, Vec<TaskPlacement>)> {
+/// Returns the start time and placement of a running job, or `None` if it is stopping or has lost a node.
+fn current_placement(
+    job: &Job,
+    node_ids: &BTreeMap<NodeId, NodeId>,
+) -> Option<(u64, Vec<TaskPlacement>)> {
     let attempt = job.attempt.as_ref().filter(|attempt| {
         job.fencing.is_none() && !matches!(attempt.phase, AttemptPhase::Stopping(_))
     })?;
     let tasks = attempt.tasks.iter().map(|task| {
         Some(TaskPlacement {
-            node: *ids.get(&task.placement.node)?,
+            node: *node_ids.get(&task.placement.node)?,
             ..task.placement.clone()
         })
     });
@@ -471,13 +486,13 @@ fn placement(job: &Job, ids: &BTreeMap<NodeId, NodeId>) -> Option<(u64, Vec<Task
 
 #[cfg(test)]
 mod tests {
-    use super::left_ms;
+    use super::remaining_ms;
 
     #[test]
-    fn a_job_that_outlived_its_prediction_is_not_over_at_once() {
-        assert_eq!(left_ms(100_000, 30_000), 70_000);
-        assert_eq!(left_ms(100_000, 99_000), 9_900);
-        assert_eq!(left_ms(100_000, 1_000_000), 100_000);
-        assert_eq!(left_ms(100, 0), 1_000);
+    fn overrunning_job_keeps_some_remaining_time() {
+        assert_eq!(remaining_ms(100_000, 30_000), 70_000);
+        assert_eq!(remaining_ms(100_000, 99_000), 9_900);
+        assert_eq!(remaining_ms(100_000, 1_000_000), 100_000);
+        assert_eq!(remaining_ms(100, 0), 1_000);
     }
 }

@@ -1,4 +1,4 @@
-//! Services in a what-if: each keeps a number of replicas for good, which are jobs that never end.
+//! Services in a what-if run. Each has a fixed number of replicas, modelled as jobs that never end.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,44 +8,41 @@ use anyhow::{Context, bail};
 use berth_state::{Job, State};
 use berth_types::service::MAX_REPLICAS;
 use berth_types::{JobSpec, ServiceName, StartRules};
-use berth_world::workload_sim::Outcome;
+use berth_world::workload_sim::SimOutcome;
 use serde::Serialize;
 
-use super::change::Change;
-use super::scenario::Situation;
+use super::change::ClusterChange;
+use super::scenario::WhatIfScenario;
 
-/// What a service is to have.
-pub(super) struct Wanted<'s> {
+pub(super) struct DesiredService<'s> {
     pub(super) spec: Arc<JobSpec>,
     pub(super) count: u32,
-    /// Its replicas that may stay where they are.
-    pub(super) there: Vec<&'s Arc<Job>>,
+    /// Current replicas that can keep their placement.
+    pub(super) existing: Vec<&'s Arc<Job>>,
 }
 
-/// One service.
+/// A service's replicas with and without the change.
 #[derive(Clone, Debug, Serialize)]
-pub struct ServiceAnswer {
+pub struct ServiceComparison {
     /// `USER/NAME`.
     pub service: String,
-    /// As things are.
-    pub now: Replicas,
-    /// With the change.
-    pub changed: Replicas,
+    pub now: ReplicaSummary,
+    pub changed: ReplicaSummary,
 }
 
-/// The replicas of a service on one side.
+/// A service's replicas in one scenario.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Replicas {
-    /// How many it is to have.
+pub struct ReplicaSummary {
+    /// The desired replica count.
     pub wanted: usize,
-    /// Those that get a place at some time.
+    /// Replicas that are eventually placed.
     pub placed: usize,
-    /// Until the last of these has one.
+    /// Time until the last placement.
     pub wait_s: f64,
 }
 
-/// Reads `SERVICE=COUNT`.
-pub(super) fn count_of(
+/// Parses `SERVICE=COUNT`, where `SERVICE` is a name, `USER/NAME` or an id.
+pub(super) fn parse_replica_count(
     state: &State,
     submitted: &[JobSpec],
     text: &str,
@@ -56,15 +53,17 @@ pub(super) fn count_of(
     let (name, count) = (parts.filter(|(_, count)| *count <= MAX_REPLICAS)).with_context(|| {
         format!("--replicas {text}: not SERVICE=COUNT; hint: such as chat=8, up to {MAX_REPLICAS}")
     })?;
-    let mut all = BTreeMap::from_iter(state.served.clone());
+    let mut services = BTreeMap::from_iter(state.services.clone());
     for spec in submitted.iter().filter(|spec| spec.service.is_some()) {
-        all.entry(ServiceName::of(spec)).or_default();
+        services.entry(ServiceName::from_spec(spec)).or_default();
     }
-    all.retain(|own, ids| {
-        own.name == name || own.to_string() == name || ids.iter().any(|id| id.to_string() == name)
+    services.retain(|service, ids| {
+        service.name == name
+            || service.to_string() == name
+            || ids.iter().any(|id| id.to_string() == name)
     });
-    match Vec::from_iter(all.into_keys()).as_slice() {
-        [one] => Ok((one.clone(), count)),
+    match Vec::from_iter(services.into_keys()).as_slice() {
+        [service] => Ok((service.clone(), count)),
         [] => bail!("--replicas: there is no service `{name}`; hint: `berth services` lists them"),
         [first, ..] => bail!(
             "--replicas: several users have a service `{name}`; hint: such as {first}={count}"
@@ -72,7 +71,7 @@ pub(super) fn count_of(
     }
 }
 
-fn as_job(service: &JobSpec) -> Arc<JobSpec> {
+fn replica_spec(service: &JobSpec) -> Arc<JobSpec> {
     Arc::new(JobSpec {
         service: None,
         starts: StartRules::default(),
@@ -82,23 +81,27 @@ fn as_job(service: &JobSpec) -> Arc<JobSpec> {
     })
 }
 
-/// A service that is submitted takes the place of the one of its name.
-pub(super) fn wanted<'s>(state: &'s State, change: &Change) -> BTreeMap<ServiceName, Wanted<'s>> {
-    let stays = |job: &&Arc<Job>| {
+/// Returns the services after `change`. A submitted service replaces one of the same name.
+pub(super) fn desired<'s>(
+    state: &'s State,
+    change: &ClusterChange,
+) -> BTreeMap<ServiceName, DesiredService<'s>> {
+    let can_stay = |job: &&Arc<Job>| {
         let nodes = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
         let mut nodes = nodes.filter_map(|task| state.nodes.get(&task.placement.node));
-        state.why_to_leave(job).is_none() && !nodes.any(|node| change.drained.contains(node.name()))
+        state.replacement_reason(job).is_none()
+            && !nodes.any(|node| change.drained.contains(node.name()))
     };
-    let mut all = BTreeMap::new();
-    for name in state.served.keys() {
-        if let Some((job, service)) = state.versions(name).pop() {
-            let there = state.replicas_of(service).filter(stays).collect();
-            all.insert(
+    let mut services = BTreeMap::new();
+    for name in state.services.keys() {
+        if let Some((job, service)) = state.service_versions(name).pop() {
+            let existing = state.replicas_of(service).filter(can_stay).collect();
+            services.insert(
                 name.clone(),
-                Wanted {
-                    spec: as_job(&job.spec),
-                    count: service.wanted,
-                    there,
+                DesiredService {
+                    spec: replica_spec(&job.spec),
+                    count: service.desired,
+                    existing,
                 },
             );
         }
@@ -108,46 +111,46 @@ pub(super) fn wanted<'s>(state: &'s State, change: &Change) -> BTreeMap<ServiceN
         .iter()
         .filter_map(|spec| Some((spec, spec.service.as_ref()?)))
     {
-        let name = ServiceName::of(spec);
-        let count = all
+        let name = ServiceName::from_spec(spec);
+        let count = services
             .get(&name)
-            .map_or(1, |before: &Wanted<'_>| before.count.max(1));
+            .map_or(1, |previous: &DesiredService<'_>| previous.count.max(1));
         let count = count.max(service.min_replicas).min(service.max_replicas);
-        all.insert(
+        services.insert(
             name,
-            Wanted {
-                spec: as_job(spec),
+            DesiredService {
+                spec: replica_spec(spec),
                 count,
-                there: Vec::new(),
+                existing: Vec::new(),
             },
         );
     }
-    for (name, service) in &mut all {
+    for (name, service) in &mut services {
         service.count = change.replicas.get(name).copied().unwrap_or(service.count);
     }
-    all
+    services
 }
 
-/// Of every service that there is with the change.
-pub(super) fn answers(
-    now: (&Situation, &Outcome),
-    changed: (&Situation, &Outcome),
-) -> Vec<ServiceAnswer> {
-    let of = |(situation, outcome): (&Situation, &Outcome), name: &ServiceName| {
-        let places: Range<usize> = situation.replicas.get(name).cloned().unwrap_or_default();
-        let starts = outcome.jobs[places.clone()]
+/// Compares every service that exists after the change.
+pub(super) fn compare(
+    now: (&WhatIfScenario, &SimOutcome),
+    changed: (&WhatIfScenario, &SimOutcome),
+) -> Vec<ServiceComparison> {
+    let summarise = |(scenario, outcome): (&WhatIfScenario, &SimOutcome), name: &ServiceName| {
+        let indices: Range<usize> = scenario.replicas.get(name).cloned().unwrap_or_default();
+        let starts = outcome.jobs[indices.clone()]
             .iter()
             .filter_map(|job| job.first_start_ms);
-        Replicas {
-            wanted: places.len(),
+        ReplicaSummary {
+            wanted: indices.len(),
             placed: starts.clone().count(),
-            wait_s: starts.max().unwrap_or(0).saturating_sub(situation.now_ms) as f64 / 1_000.0,
+            wait_s: starts.max().unwrap_or(0).saturating_sub(scenario.now_ms) as f64 / 1_000.0,
         }
     };
-    let answer = |name: &ServiceName| ServiceAnswer {
+    let comparison = |name: &ServiceName| ServiceComparison {
         service: name.to_string(),
-        now: of(now, name),
-        changed: of(changed, name),
+        now: summarise(now, name),
+        changed: summarise(changed, name),
     };
-    changed.0.replicas.keys().map(answer).collect()
+    changed.0.replicas.keys().map(comparison).collect()
 }

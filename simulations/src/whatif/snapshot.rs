@@ -1,46 +1,44 @@
-//! What the masters know at one moment.
+//! Loads a backup of the masters' state for a what-if run.
 
 use std::path::Path;
 
 use anyhow::Context;
-use berth_policy::history::History;
+use berth_policy::history::RuntimeHistory;
 use berth_state::Job;
 use berth_state::{State, codec};
-use berth_types::Outcome;
-use berth_world::workload_sim::Cluster;
+use berth_types::FinalOutcome;
+use berth_world::workload_sim::SimCluster;
 
-use super::speeds::Speeds;
-use crate::load::berth::that_count;
+use super::speeds::RelativeGpuSpeeds;
+use crate::load::berth::contributing_attempts;
 
-/// A cluster's state, and what its finished jobs tell about those to come.
+/// A cluster's state, with the history used to predict job durations.
 #[derive(Debug)]
-pub struct Snapshot {
-    /// Everything replicated.
+pub struct ClusterBackup {
     pub state: State,
-    /// When it was taken, in milliseconds since 1970, UTC.
+    /// The Unix time of the backup.
     pub now_ms: u64,
-    /// How long jobs ran that completed, at their least size on the commonest GPUs.
-    pub history: History,
-    /// How fast its GPUs are.
-    pub speeds: Speeds,
+    /// Run times of completed jobs, normalised to minimum size on the most common GPU model.
+    pub history: RuntimeHistory,
+    pub speeds: RelativeGpuSpeeds,
 }
 
-impl Snapshot {
-    /// Reads a backup. GPU models are as fast as in this cluster.
+impl ClusterBackup {
+    /// Reads a backup, taking the speeds of GPU models from `speed_source`.
     ///
     /// # Errors
-    /// If it is damaged or of an unknown version.
-    pub fn read(path: &Path, gpus: &Cluster) -> anyhow::Result<Self> {
+    /// Fails if the backup is corrupt or has an unknown version.
+    pub fn read(path: &Path, speed_source: &SimCluster) -> anyhow::Result<Self> {
         let (info, state, finished) = berth_raft_store::read_backup(path)?;
         let state = codec::decode_state(&state).with_context(|| path.display().to_string())?;
-        let speeds = Speeds::of(&state, gpus);
-        let mut history = History::default();
+        let speeds = RelativeGpuSpeeds::for_cluster(&state, speed_source);
+        let mut history = RuntimeHistory::default();
         for (_, _, record) in &finished {
             let finished =
                 codec::decode_finished(record).with_context(|| path.display().to_string())?;
-            if finished.outcome == Outcome::Completed && !finished.job.past.is_empty() {
-                let done_ms = done_ms(&speeds, &state, &finished.job);
-                history.learn(&finished.job, done_ms as u64);
+            if finished.outcome == FinalOutcome::Completed && !finished.job.past.is_empty() {
+                let work_ms = past_work_ms(&speeds, &state, &finished.job);
+                history.learn(&finished.job, work_ms as u64);
             }
         }
         Ok(Self {
@@ -52,11 +50,11 @@ impl Snapshot {
     }
 }
 
-/// What a job's earlier attempts have done that counts, in milliseconds of its least size on the commonest GPUs.
-pub(super) fn done_ms(speeds: &Speeds, state: &State, job: &Job) -> f64 {
-    let attempts = that_count(&job.past).map(|attempt| {
+/// Returns the work retained from a job's past attempts, as run time at its minimum size on the most common GPU model.
+pub(super) fn past_work_ms(speeds: &RelativeGpuSpeeds, state: &State, job: &Job) -> f64 {
+    let attempts = contributing_attempts(&job.past).map(|attempt| {
         let ran_ms = attempt.ended_ms.saturating_sub(attempt.started_ms);
-        ran_ms as f64 * speeds.pace(state, &job.spec, &attempt.nodes)
+        ran_ms as f64 * speeds.job_speed(state, &job.spec, &attempt.nodes)
     });
     attempts.sum()
 }

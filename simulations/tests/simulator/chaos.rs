@@ -1,8 +1,8 @@
-//! The whole control plane under faults, with the policies that masters can be configured with.
+//! Runs the whole control plane under injected faults, with the policies that masters support.
 
 use berth_sim::chaos;
-use berth_sim::cli::{ChaosOptions, Output};
-use berth_sim::report::Totals;
+use berth_sim::cli::{ChaosOptions, OutputFormat};
+use berth_sim::report::CampaignTotals;
 
 fn options(start: u64, seeds: u64) -> ChaosOptions {
     ChaosOptions {
@@ -13,13 +13,13 @@ fn options(start: u64, seeds: u64) -> ChaosOptions {
         jobs: 1,
         keep_going: true,
         verbose: false,
-        output: Output::Table,
+        output: OutputFormat::Table,
     }
 }
 
-fn assert_invariants_hold(start: u64, seeds: u64) -> Totals {
+fn assert_invariants_hold(start: u64, seeds: u64) -> CampaignTotals {
     let campaign = chaos::run(&options(start, seeds), true);
-    let totals = Totals::of(&campaign);
+    let totals = CampaignTotals::from_campaign(&campaign);
     let failures: Vec<String> = totals
         .failures
         .iter()
@@ -41,22 +41,22 @@ mod full_size {
 
     /// Seed 199 has a gang of 1,024. `make soak` runs a thousand new seeds.
     #[test]
-    fn invariants_hold_in_a_hundred_and_fifty_seeds() {
+    fn invariants_hold_in_150_seeds() {
         let totals = assert_invariants_hold(100, 150);
-        // A swarm that injects nothing proves nothing.
+        // Guard against a campaign that passes because it injects nothing.
         assert!(totals.faults.len() >= 15, "{:?}", totals.faults);
         assert!(totals.jobs_completed > 1_000 && totals.jobs_restarted > 100);
         assert!(totals.elections > 600 && totals.snapshots > 100);
     }
 
     #[test]
-    fn the_hash_does_not_depend_on_threads() {
+    fn campaign_hash_is_independent_of_thread_count() {
         let hash = |jobs| {
             let options = ChaosOptions {
                 jobs,
                 ..options(500, 6)
             };
-            Totals::of(&chaos::run(&options, true)).hash
+            CampaignTotals::from_campaign(&chaos::run(&options, true)).hash
         };
         assert_eq!(hash(1), hash(3));
     }

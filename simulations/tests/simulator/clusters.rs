@@ -1,4 +1,4 @@
-//! Cluster files: what they give, and what is told of those that are wrong.
+//! Tests the parsing of cluster files and its error messages.
 
 use berth_sim::cluster::{self, ClusterFile};
 
@@ -59,29 +59,38 @@ fn pools_become_nodes_with_gpus_racks_and_labels() {
     assert_eq!(labels, ["pod=pod1", "pool=big", "zone=north"]);
     let pool = &file.pools[0];
     assert_eq!((pool.nodes.clone(), pool.max_nodes), (0..3, 9));
-    let later: Vec<&str> = file.cluster.later.iter().map(|n| n.name.as_str()).collect();
+    let later: Vec<&str> = file
+        .cluster
+        .spare_nodes
+        .iter()
+        .map(|n| n.name.as_str())
+        .collect();
     assert_eq!((later[0], later.len()), ("big-0003", 6));
     assert_eq!(
-        file.cluster.later[0].rack, "rack2",
+        file.cluster.spare_nodes[0].rack, "rack2",
         "behind those that are there"
     );
-    let rules = &file.cluster.pools[0];
-    assert_eq!((rules.min_nodes, rules.quota_nodes), (1, Some(7)));
-    assert_eq!((rules.boot_ms, rules.denied_per_mille), (180_000, 250));
+    let limits = &file.cluster.pools[0];
+    assert_eq!((limits.min_nodes, limits.quota_nodes), (1, Some(7)));
+    assert_eq!((limits.boot_ms, limits.denied_per_mille), (180_000, 250));
     assert_eq!((pool.boot_delay_ms, pool.mtbf_ms), (180_000, 2_592_000_000));
 }
 
 #[test]
-fn narrow_uplinks_are_a_detour_between_racks() {
+fn oversubscribed_uplinks_slow_cross_rack_traffic() {
     let keys = "racks_per_pod = 1\nrack_oversubscription = 2\npod_oversubscription = 1.5\n";
     let text = SMALL.replace("racks_per_pod = 1\n", keys);
     let cluster = cluster::read("c.toml", &text).expect("it is sound").cluster;
-    assert_eq!(cluster.detour(&[0, 1]), 1.0, "in one rack");
-    assert_eq!(cluster.detour(&[0, 2]), 3.0, "each rack is a pod here");
+    assert_eq!(cluster.network_slowdown(&[0, 1]), 1.0, "in one rack");
+    assert_eq!(
+        cluster.network_slowdown(&[0, 2]),
+        3.0,
+        "each rack is a pod here"
+    );
 }
 
 #[test]
-fn gpus_fail_by_themselves_and_so_do_those_that_come_later() {
+fn gpu_fault_settings_apply_to_initial_and_autoscaled_nodes() {
     let keys = "gpu_mean_time_between_failures = \"400h\"\ngpu_repair_time = \"1day\"\n\
                 gpu_mean_time_between_slowdowns = \"40h\"\ngpu_slowdown_time = \"6h\"\n\
                 gpu_slowdown_speed = 0.6\n";
@@ -109,7 +118,7 @@ fn gpus_fail_by_themselves_and_so_do_those_that_come_later() {
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_line_and_key() {
+fn errors_report_line_and_key() {
     let cases = [
         (
             "speed = 2.5",
@@ -164,19 +173,19 @@ fn what_is_wrong_is_told_with_its_line_and_key() {
         ),
         ("[[pools]]", "[[pools]", "12"),
     ];
-    for (from, to, wanted) in cases {
+    for (from, to, expected) in cases {
         let text = SMALL.replacen(from, to, 1);
         assert_ne!(text, SMALL, "{from}");
         let error = cluster::read("small.toml", &text)
             .expect_err(to)
             .to_string();
         assert!(error.starts_with("small.toml:"), "{error}");
-        assert!(error.contains(wanted), "{to}: {error}");
+        assert!(error.contains(expected), "{to}: {error}");
     }
 }
 
 #[test]
-fn a_cluster_needs_nodes_and_a_known_name() {
+fn cluster_without_pools_or_with_unknown_name_is_rejected() {
     let error = cluster::read("x.toml", "name = \"x\"")
         .expect_err("no pools")
         .to_string();
@@ -188,7 +197,7 @@ fn a_cluster_needs_nodes_and_a_known_name() {
 }
 
 #[test]
-fn the_clusters_of_sia_need_no_other_file() {
+fn sia_clusters_are_self_contained() {
     for (name, nodes) in [("sia-het64", 11), ("sia-hom64-t4", 16)] {
         let cluster = cluster::open(name).expect("it is shipped").cluster;
         assert_eq!(
@@ -201,11 +210,11 @@ fn the_clusters_of_sia_need_no_other_file() {
 
 proptest::proptest! {
     #[test]
-    fn no_text_makes_it_panic(text in "\\PC*", at in 0usize..400, cut in 0usize..40) {
+    fn parser_never_panics(text in "\\PC*", start in 0usize..400, length in 0usize..40) {
         let _ = cluster::read("any.toml", &text);
-        let mut mixed = SMALL.to_owned();
-        let at = at.min(mixed.len());
-        mixed.replace_range(at..(at + cut).min(mixed.len()), &text);
-        let _ = cluster::read("mixed.toml", &mixed);
+        let mut mutated = SMALL.to_owned();
+        let start = start.min(mutated.len());
+        mutated.replace_range(start..(start + length).min(mutated.len()), &text);
+        let _ = cluster::read("mixed.toml", &mutated);
     }
 }

@@ -6,7 +6,7 @@ mod full_size {
     use super::*;
 
     #[test]
-    fn loans_are_the_gain_on_an_empty_cluster_and_without_them_there_is_none() {
+    fn latency_gain_on_idle_cluster_comes_only_from_borrowed_gpus() {
         let folder = tempfile::tempdir().unwrap();
         let cluster =
             "[gpu_models.a]\n[[pools]]\nname = 'p'\ngpu = 'a'\nnodes = 4\ngpus_per_node = 2\n";
@@ -20,25 +20,25 @@ mod full_size {
         let report = |growing: &str| {
             let line = "gains --format berth-csv --trace jobs.csv --cluster c.toml --report r.md --changes in-place --restart-cost 1s --growing";
             let mut command = Command::new(env!("CARGO_BIN_EXE_berth-sim"));
-            let done = command
+            let output = command
                 .args(line.split(' '))
                 .arg(growing)
                 .current_dir(&folder)
                 .output()
                 .unwrap();
-            assert!(done.status.success(), "{done:?}");
+            assert!(output.status.success(), "{output:?}");
             std::fs::read_to_string(folder.path().join("r.md")).unwrap()
         };
-        let lent = report("100");
+        let borrowing = report("100");
         assert!(
-            lent.contains("| 27 % less latency | 37 % | met |"),
-            "{lent}"
+            borrowing.contains("| 27 % less latency | 37 % | met |"),
+            "{borrowing}"
         );
         assert!(
-            lent.contains("| 3 to 12 times the speed of one node | - | not measured"),
-            "{lent}"
+            borrowing.contains("| 3 to 12 times the speed of one node | - | not measured"),
+            "{borrowing}"
         );
-        assert!(lent.contains("r-load.svg") && folder.path().join("r-load.svg").exists());
+        assert!(borrowing.contains("r-load.svg") && folder.path().join("r-load.svg").exists());
         let fixed = report("0");
         let percent = |claim: &str| {
             let row = fixed.lines().find(|line| line.contains(claim)).unwrap();

@@ -1,47 +1,53 @@
-//! The scheduling guarantees over whole runs, and that their checkers notice a planner without them.
+//! Tests the scheduling guarantees over whole runs, and that their checkers detect violations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_planner::policy::{Policy, Proposal};
-use berth_planner::{PlanLimits, View, decide};
-use berth_sim::cli::{Arguments, Command};
-use berth_sim::experiment::Workload;
+use berth_planner::{ClusterSnapshot, PlanLimits, decide};
+use berth_sim::cli::{Command, SimArgs};
+use berth_sim::experiment::PreparedWorkload;
 use berth_world::{guarantees, workload_sim};
 use clap::Parser;
 use rand_chacha::ChaCha8Rng;
 
-use crate::run::{CLUSTER, EVICTED, of, report};
+use crate::run::{CLUSTER, EVICTION_JOBS, job_metric, report};
 
 fn eight_gpus() -> String {
     CLUSTER.replace("gpus_per_node = 1", "gpus_per_node = 8")
 }
 
 #[test]
-fn no_habit_of_a_job_costs_it_work() {
+fn preemption_loses_no_work_for_any_checkpoint_behaviour() {
     for policy in ["learned", "srtf:preempt=yes", "las:queues=600"] {
-        for (habit, restarts) in [
+        for (behaviour, restarts) in [
             ("--own-schedule 100", 1.0),
             ("--no-requeue 100", 0.0),
             ("--checkpoint-every never", 0.0),
         ] {
             let run = report(
                 CLUSTER,
-                EVICTED,
-                &format!("--policy {policy} --per-job jobs.out {habit}"),
+                EVICTION_JOBS,
+                &format!("--policy {policy} --per-job jobs.out {behaviour}"),
             );
             assert_eq!(
-                (of(&run, 0, "lost_gpu_s"), of(&run, 0, "restarts")),
+                (
+                    job_metric(&run, 0, "lost_gpu_s"),
+                    job_metric(&run, 0, "restarts")
+                ),
                 (0.0, restarts),
-                "{policy} {habit}"
+                "{policy} {behaviour}"
             );
-            assert!(of(&run, 0, "end_s") >= 20_000.0, "{policy} {habit}");
+            assert!(
+                job_metric(&run, 0, "end_s") >= 20_000.0,
+                "{policy} {behaviour}"
+            );
         }
     }
 }
 
 #[test]
-fn the_wait_of_the_first_job_does_not_grow_with_a_later_sweep() {
+fn earlier_job_wait_is_bounded_regardless_of_later_sweep_size() {
     for policy in ["learned", "sjf"] {
         for size in [100, 1_000] {
             let mut jobs =
@@ -56,34 +62,35 @@ fn the_wait_of_the_first_job_does_not_grow_with_a_later_sweep() {
                 &jobs,
                 &format!("--policy {policy} --per-job jobs.out --checkpoint-every never"),
             );
-            let (turn_s, max_delay_s, longest_s) = (300.0, 7_200.0, 1_500.0);
+            let (fifo_start_s, max_delay_s, longest_s) = (300.0, 7_200.0, 1_500.0);
             assert!(
-                of(&run, 1, "queue_s") <= turn_s + max_delay_s + longest_s,
+                job_metric(&run, 1, "queue_s") <= fifo_start_s + max_delay_s + longest_s,
                 "{policy}, {size} jobs"
             );
         }
     }
 }
 
-/// Follows `fifo`, and shows the checkers what a careless policy would get from a planner without the guarantees.
-struct Careless {
-    noticed: BTreeSet<String>,
+/// Schedules like `fifo`. In each round it also plans with aggressive policies and the guarantees off, and records what
+/// the checkers find.
+struct ViolationProbe {
+    violations: BTreeSet<String>,
 }
 
-impl Policy for Careless {
+impl Policy for ViolationProbe {
     fn name(&self) -> &str {
         "fifo"
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
-        let mut before = view.clone();
-        before.state.cluster_version = berth_types::job_rules::GUARANTEES_SINCE - 1;
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        let mut unguarded = view.clone();
+        unguarded.state.cluster_version = berth_types::job_rules::GUARANTEES_SINCE - 1;
         let by_name = |name| berth_baselines::by_name(name).expect("a policy");
         for name in ["fifo:backfill=greedy", "sjf", "srtf:preempt=yes"] {
-            let plan = decide(&mut *by_name(name), &before, &PlanLimits::default());
-            if let Err(broken) = guarantees::check(view, &plan) {
-                self.noticed
-                    .extend(broken.split(':').next().map(str::to_owned));
+            let plan = decide(&mut *by_name(name), &unguarded, &PlanLimits::default());
+            if let Err(violation) = guarantees::check(view, &plan) {
+                self.violations
+                    .extend(violation.split(':').next().map(str::to_owned));
             }
         }
         by_name("fifo").propose(view, rng)
@@ -91,7 +98,7 @@ impl Policy for Careless {
 }
 
 #[test]
-fn the_checkers_notice_each_broken_guarantee() {
+fn checkers_detect_each_violated_guarantee() {
     let folder = tempfile::tempdir().unwrap();
     let [cluster, trace] =
         ["c.toml", "jobs.csv"].map(|name| folder.path().join(name).display().to_string());
@@ -107,7 +114,7 @@ fn the_checkers_notice_each_broken_guarantee() {
     }));
     std::fs::write(&cluster, eight_gpus()).unwrap();
     std::fs::write(&trace, jobs).unwrap();
-    let Command::Run(options) = Arguments::parse_from([
+    let Command::Run(options) = SimArgs::parse_from([
         "berth-sim",
         "run",
         "--policy",
@@ -121,15 +128,17 @@ fn the_checkers_notice_each_broken_guarantee() {
     else {
         panic!("it runs")
     };
-    let mut setting = Workload::open(&options.workload, "fifo").unwrap().setting;
+    let mut setting = PreparedWorkload::open(&options.workload, "fifo")
+        .unwrap()
+        .config;
     Arc::make_mut(&mut Arc::make_mut(&mut setting.trace).jobs[10].spec).priority = 1;
-    setting.guarantees = workload_sim::Guarantees::Checked;
-    let mut policy = Careless {
-        noticed: BTreeSet::new(),
+    setting.guarantees = workload_sim::GuaranteeMode::Checked;
+    let mut policy = ViolationProbe {
+        violations: BTreeSet::new(),
     };
-    workload_sim::run(&setting, &mut policy, &mut workload_sim::unwatched).unwrap();
+    workload_sim::run(&setting, &mut policy, &mut workload_sim::ignore_progress).unwrap();
     assert_eq!(
-        Vec::from_iter(policy.noticed),
+        Vec::from_iter(policy.violations),
         ["BACKFILL", "DELAY", "FAIR_SHARE", "PREEMPTION"]
     );
 }

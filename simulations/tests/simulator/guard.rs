@@ -1,36 +1,38 @@
-//! The learned policy with weights that are against it: the guard keeps jobs as well off as without it.
+//! Tests that the guard keeps the learned policy as good as the heuristic, even with adversarial weights.
 
 use std::sync::Arc;
 use std::thread;
 
 use berth_planner::goodput::GradientNoise;
-use berth_planner::policy::{Policy, Proposal, View};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::learned::feature_stats::{Gathered, Usual};
-use berth_policy::learned::{Artifact, Learned, Network, features};
-use berth_policy::{Guard, Priors};
+use berth_policy::learned::feature_stats::{FeatureAccumulator, FeatureStats};
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, features};
+use berth_policy::{FamilyPriors, PolicyGuard};
 use berth_types::{
     GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, PolicyArtifact, PolicyChange, PolicyMode,
-    Resources,
+    WorkerResources,
 };
 use berth_world::workload_sim::adaptive::{
-    Adaptive, Application, Curve, Knowledge, Profile, StepTime, Tuning,
+    AdaptiveModel, BatchTuning, MeasuredStepTime, SpeedKnowledge, StepTimeCurve, ThroughputProfile,
+    TrainingApplication,
 };
 use berth_world::workload_sim::{
-    Cluster, Outcome, Rounds, Setting, Trace, TraceJob, Truth, run, unwatched,
+    JobTruth, RoundSchedule, SimCluster, SimOutcome, SimSettings, TraceJob, WorkloadTrace,
+    ignore_progress, run,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 const ROUND_MS: u64 = 60_000;
 const JOBS: u64 = 120;
-/// GPU models, the time of a sample on them, nodes, and GPUs of each.
-const KINDS: [(&str, f64, usize, u16); 2] = [("a100", 0.002, 2, 8), ("t4", 0.006, 3, 4)];
-/// Weights of the largest version of an application.
+/// GPU model, seconds per sample, node count and GPUs per node.
+const POOLS: [(&str, f64, usize, u16); 2] = [("a100", 0.002, 2, 8), ("t4", 0.006, 3, 4)];
+/// Application sizes, in hours of training on one A100.
 const SIZES: [f64; 4] = [0.3, 1.0, 3.0, 8.0];
 
-/// Trains for `size` hours on one A100, and gains less and less from more.
-fn application(size: f64) -> Arc<Application> {
+/// Builds an application that trains for `size` hours on one A100, with diminishing returns from more GPUs.
+fn application(size: f64) -> Arc<TrainingApplication> {
     let profile = |&(model, sample_s, _, gpus_per_node): &(&str, f64, usize, u16)| {
         let curve = |nodes: u32, gpus: u32| {
             let synchronise_s = match (nodes, gpus) {
@@ -38,23 +40,23 @@ fn application(size: f64) -> Arc<Application> {
                 (1, _) => 0.02,
                 _ => 0.08,
             };
-            let time = |samples: u32| StepTime {
+            let time = |samples: u32| MeasuredStepTime {
                 step_s: 0.01 + sample_s * f64::from(samples) + synchronise_s,
                 synchronise_s,
             };
             let points = [8, 64, 256].map(|samples| (samples, time(samples)));
-            Arc::new(Curve::new(points.to_vec()))
+            Arc::new(StepTimeCurve::new(points.to_vec()))
         };
         let spans = (1..=4).flat_map(|nodes| (nodes..=32).map(move |gpus| (nodes, gpus)));
-        Arc::new(Profile {
+        Arc::new(ThroughputProfile {
             gpu_model: model.into(),
             gpus_per_node: gpus_per_node.into(),
-            nodes_most: 4,
-            local_least: 8,
-            local_most: 256,
+            max_nodes: 4,
+            min_local_batch: 8,
+            max_local_batch: 256,
             placements: [(vec![1], curve(1, 1))].into(),
-            spans: spans.map(|span| (span, curve(span.0, span.1))).collect(),
-            ..Profile::default()
+            by_size: spans.map(|span| (span, curve(span.0, span.1))).collect(),
+            ..ThroughputProfile::default()
         })
     };
     let noise = GradientNoise {
@@ -63,30 +65,30 @@ fn application(size: f64) -> Arc<Application> {
     };
     // An update of 64 samples takes 0.138 s on an A100.
     let updates = size * 3600.0 / 0.138;
-    Arc::new(Application {
+    Arc::new(TrainingApplication {
         name: format!("app-{size}"),
         epochs: (1..=10)
             .map(|tenth| updates * f64::from(tenth) / 10.0)
             .collect(),
         noise: vec![(64, vec![noise; 10]), (2048, vec![noise; 10])],
         restart_ms: 30_000,
-        believed_restart_ms: 30_000,
+        estimated_restart_ms: 30_000,
         slowdown: 1.0,
-        profiles: KINDS.iter().map(profile).collect(),
-        ..Application::default()
+        profiles: POOLS.iter().map(profile).collect(),
+        ..TrainingApplication::default()
     })
 }
 
-fn job(number: u64, submit_ms: u64, application: &Arc<Application>) -> TraceJob {
+fn job(number: u64, submit_ms: u64, application: &Arc<TrainingApplication>) -> TraceJob {
     let group = GroupSpec {
         name: "worker".into(),
         command: vec!["train".into()],
         min_workers: 1,
         max_workers: 16,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: MILLI,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -101,33 +103,33 @@ fn job(number: u64, submit_ms: u64, application: &Arc<Application>) -> TraceJob 
             labels: [("family".to_owned(), application.name.clone())].into(),
             ..JobSpec::default()
         }),
-        truth: Truth::Model(Arc::new(Adaptive {
+        truth: JobTruth::Model(Arc::new(AdaptiveModel {
             application: Arc::clone(application),
-            tuning: Tuning::PerModel,
-            knowledge: Knowledge::Learned,
-            asked_batch: 2048,
-            most_workers: 16,
+            tuning: BatchTuning::PerModel,
+            knowledge: SpeedKnowledge::Learned,
+            requested_batch: 2048,
+            max_workers: 16,
             free_moves: true,
         })),
     }
 }
 
-/// A share from 0 to 1.
-fn share(random: &mut ChaCha8Rng) -> f64 {
-    f64::from(random.next_u32()) / f64::from(u32::MAX)
+/// Samples uniformly from 0 to 1.
+fn uniform(rng: &mut ChaCha8Rng) -> f64 {
+    f64::from(rng.next_u32()) / f64::from(u32::MAX)
 }
 
-fn setting(count: u64) -> Setting {
-    let mut random = ChaCha8Rng::seed_from_u64(7);
+fn setting(count: u64) -> SimSettings {
+    let mut rng = ChaCha8Rng::seed_from_u64(7);
     let applications = SIZES.map(application);
     let mut at_ms = 0.0;
     let mut jobs = Vec::new();
     for number in 0..count {
-        at_ms -= (1.0 - 0.999 * share(&mut random)).ln() * 200_000.0;
-        let size = (share(&mut random).powi(2) * 3.999) as usize;
+        at_ms -= (1.0 - 0.999 * uniform(&mut rng)).ln() * 200_000.0;
+        let size = (uniform(&mut rng).powi(2) * 3.999) as usize;
         jobs.push(job(number, at_ms as u64, &applications[size]));
     }
-    let nodes = KINDS.iter().flat_map(|&(model, _, nodes, gpus)| {
+    let nodes = POOLS.iter().flat_map(|&(model, _, nodes, gpus)| {
         (0..nodes).map(move |node| {
             let gpu = |gpu: u16| GpuInfo {
                 uuid: format!("{model}-{node}-{gpu}"),
@@ -145,59 +147,59 @@ fn setting(count: u64) -> Setting {
             }
         })
     });
-    let cluster = Cluster {
+    let cluster = SimCluster {
         name: "two kinds".into(),
         nodes: nodes.collect(),
-        ..Cluster::default()
+        ..SimCluster::default()
     };
-    let trace = Trace {
+    let trace = WorkloadTrace {
         name: "made up".into(),
         jobs,
     };
-    let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.rounds = Rounds::Every { ms: ROUND_MS };
+    let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
+    setting.rounds = RoundSchedule::Every { ms: ROUND_MS };
     setting.checks = true;
     setting
 }
 
 fn flow() -> Flow {
-    Flow::new(FlowConfig::default(), Priors::default())
+    Flow::new(FlowConfig::default(), FamilyPriors::default())
 }
 
-/// Takes down what the network would see.
-struct Watcher(Flow, Gathered);
+/// Runs the heuristic, and records the features that the network would receive.
+struct FeatureRecorder(Flow, FeatureAccumulator);
 
-impl Policy for Watcher {
+impl Policy for FeatureRecorder {
     fn name(&self) -> &str {
         "flow"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
-        let Self(flow, gathered) = self;
-        flow.round(view, |fleet, prospects| {
-            gathered.add(&features::rows(fleet, view.now_ms, prospects).0);
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
+        let Self(flow, samples) = self;
+        flow.propose_with(view, |fleet, prospects| {
+            samples.add(&features::rows(fleet, view.now_ms, prospects).0);
         })
     }
 }
 
-fn mean_jct_s(outcome: &Outcome) -> f64 {
+fn mean_jct_s(outcome: &SimOutcome) -> f64 {
     assert_eq!(outcome.unfinished, 0);
     let jobs = outcome.jobs.iter();
     let times = jobs.map(|job| job.end_ms.expect("all ended") - job.submit_ms);
     times.sum::<u64>() as f64 / 1_000.0 / outcome.jobs.len() as f64
 }
 
-fn live(setting: &Setting, network: Network, usual: &Usual) -> Outcome {
-    let mut artifact = Artifact::untrained();
-    artifact.network = network;
-    artifact.card.usual = Some(usual.clone());
+fn run_live(setting: &SimSettings, network: ScoringNetwork, stats: &FeatureStats) -> SimOutcome {
+    let mut artifact = ModelArtifact::untrained();
+    artifact.sizing = network;
+    artifact.card.feature_stats = Some(stats.clone());
     let version = String::from("adverse");
     let load = PolicyArtifact {
         version: version.clone(),
-        file: artifact.write(),
+        file: artifact.to_bytes(),
         ..PolicyArtifact::default()
     };
-    let setting = Setting {
+    let setting = SimSettings {
         rollout: vec![
             PolicyChange::Load(load),
             PolicyChange::Promote(version),
@@ -205,68 +207,69 @@ fn live(setting: &Setting, network: Network, usual: &Usual) -> Outcome {
         ],
         ..setting.clone()
     };
-    let mut guard = Guard::timeless(Box::new(flow()));
-    run(&setting, &mut guard, &mut unwatched).expect("no invariant is broken")
+    let mut guard = PolicyGuard::without_deadline(Box::new(flow()));
+    run(&setting, &mut guard, &mut ignore_progress).expect("no invariant is broken")
 }
 
-/// Weights against the heuristic, by name.
-fn adverse() -> Vec<(&'static str, Network)> {
-    let zeros = || Artifact::untrained().network;
-    let mut random = ChaCha8Rng::seed_from_u64(3);
-    let mut drawn = zeros();
-    for (_, weights) in drawn.tensors_mut() {
-        // Larger ones would all end at the bound of a score, which changes nothing.
-        weights.fill_with(|| (0.5 * share(&mut random) - 0.25) as f32);
+/// Returns named networks whose weights work against the heuristic.
+fn adversarial_networks() -> Vec<(&'static str, ScoringNetwork)> {
+    let zeros = || ModelArtifact::untrained().sizing;
+    let mut rng = ChaCha8Rng::seed_from_u64(3);
+    let mut random = zeros();
+    for (_, weights) in random.tensors_mut() {
+        // Larger weights would saturate every score, and so have no effect.
+        weights.fill_with(|| (0.5 * uniform(&mut rng) - 0.25) as f32);
     }
     let mut inverted = zeros();
-    let index = |name: &str| features::NAMES.iter().position(|known| *known == name);
-    // Slow configurations, long jobs and changes for nothing.
+    let index = |name: &str| features::NAMES.iter().position(|feature| *feature == name);
+    // Prefer slow configurations, long jobs and needless changes.
     for (name, weight) in [("speed", -2.0), ("left", 1.0), ("keeps", -2.0)] {
         inverted.linear[index(name).expect("there is such a feature")] = weight;
     }
     let mut constant = zeros();
-    // All configurations of a round have the same.
+    // This feature is equal for all configurations of a round.
     constant.linear[index("crowd").expect("there is such a feature")] = 0.5;
-    let mut broken = zeros();
-    broken.linear.fill(f32::NAN);
+    let mut nan = zeros();
+    nan.linear.fill(f32::NAN);
     vec![
-        ("random", drawn),
+        ("random", random),
         ("inverted", inverted),
         ("constant", constant),
-        ("no numbers", broken),
+        ("no numbers", nan),
     ]
 }
 
-/// Nobody stands between the network and the planner here. `DECISIONS` makes it longer.
+/// Runs without the guard. Set `DECISIONS` for a longer run.
 #[test]
-fn decisions_by_weights_against_it_break_nothing() {
-    let wanted = std::env::var("DECISIONS").map_or(1_000, |text| text.parse().expect("a number"));
-    let setting = setting(berth_testkit::seeds(JOBS / 2, JOBS));
-    let mut random = ChaCha8Rng::seed_from_u64(11);
+fn adversarial_weights_violate_no_invariant() {
+    let target = std::env::var("DECISIONS").map_or(1_000, |text| text.parse().expect("a number"));
+    let setting = setting(berth_testkit::seed_count(JOBS / 2, JOBS));
+    let mut rng = ChaCha8Rng::seed_from_u64(11);
     let (mut decisions, mut jobs) = (0, 0);
-    while decisions < wanted {
-        let networks = adverse().into_iter().map(|(_, mut network)| {
-            // Each time other ones, up to such that always end at the bound of a score.
-            let most = 4.0 * share(&mut random);
+    while decisions < target {
+        let networks = adversarial_networks().into_iter().map(|(_, mut network)| {
+            // Perturb the weights differently each time, up to values that saturate every score.
+            let amplitude = 4.0 * uniform(&mut rng);
             for (_, weights) in network.tensors_mut() {
                 for weight in weights {
-                    *weight += (most * (share(&mut random) - 0.5)) as f32;
+                    *weight += (amplitude * (uniform(&mut rng) - 0.5)) as f32;
                 }
             }
             network
         });
-        let networks: Vec<Network> = networks.collect();
+        let networks: Vec<ScoringNetwork> = networks.collect();
         let decide = |network| {
-            let mut learned = Learned::new(FlowConfig::default(), network, Priors::default());
-            run(&setting, &mut learned, &mut unwatched).expect("no invariant is broken")
+            let mut learned =
+                LearnedPolicy::new(FlowConfig::default(), network, FamilyPriors::default());
+            run(&setting, &mut learned, &mut ignore_progress).expect("no invariant is broken")
         };
-        let outcomes: Vec<Outcome> = thread::scope(|scope| {
+        let outcomes: Vec<SimOutcome> = thread::scope(|scope| {
             let runs = networks
                 .into_iter()
                 .map(|network| scope.spawn(|| decide(network)));
             let runs: Vec<_> = runs.collect();
-            let ends = runs.into_iter().map(|run| run.join().expect("it ends"));
-            ends.collect()
+            let results = runs.into_iter().map(|run| run.join().expect("it ends"));
+            results.collect()
         });
         for outcome in outcomes {
             assert_eq!(outcome.unfinished, 0);
@@ -281,20 +284,20 @@ mod full_size {
     use super::*;
 
     #[test]
-    fn whatever_the_weights_jobs_are_as_well_off_as_under_the_heuristic() {
+    fn guard_keeps_mean_jct_near_heuristic_for_any_weights() {
         let setting = setting(JOBS);
-        let mut watcher = Watcher(flow(), Gathered::default());
-        let plain = run(&setting, &mut watcher, &mut unwatched).expect("it runs");
-        let (usual, expected_s) = (watcher.1.usual(), mean_jct_s(&plain));
+        let mut recorder = FeatureRecorder(flow(), FeatureAccumulator::default());
+        let baseline = run(&setting, &mut recorder, &mut ignore_progress).expect("it runs");
+        let (stats, expected_s) = (recorder.1.stats(), mean_jct_s(&baseline));
         let mut worst = 0.0;
-        for (name, network) in adverse() {
-            let outcome = live(&setting, network, &usual);
+        for (name, network) in adversarial_networks() {
+            let outcome = run_live(&setting, network, &stats);
             let ratio = mean_jct_s(&outcome) / expected_s;
-            let (tally, demotion) = (&outcome.learned, &outcome.demotion);
-            println!("{name}: {ratio:.4} of the heuristic's mean JCT; {tally:?}; {demotion:?}");
+            let (counters, demotion) = (&outcome.learned, &outcome.demotion);
+            println!("{name}: {ratio:.4} of the heuristic's mean JCT; {counters:?}; {demotion:?}");
             worst = f64::max(worst, ratio);
             if ["inverted", "no numbers"].contains(&name) {
-                assert!(demotion.is_some(), "{name} keeps its say: {tally:?}");
+                assert!(demotion.is_some(), "{name} keeps its say: {counters:?}");
             }
         }
         assert!(worst < 1.02, "{worst}");

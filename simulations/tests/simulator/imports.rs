@@ -1,39 +1,42 @@
-//! Histories as sites export them and people pass them on: `sacct` with any options, saved by any program, and logs in the
-//! Standard Workload Format.
+//! Tests importing job histories: `sacct` exports with any options and encoding, and logs in the Standard Workload
+//! Format.
 
 use berth_sim::cluster;
-use berth_sim::describe::Description;
-use berth_sim::input::{InputError, Source};
-use berth_sim::load::{Extras, Format, Limits, Loaded, guess, load};
-use berth_world::workload_sim::Truth;
+use berth_sim::describe::WorkloadSummary;
+use berth_sim::input::{InputError, InputSource};
+use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, detect_format, load};
+use berth_world::workload_sim::JobTruth;
 
-const NAMES: &str = "JobIDRaw|JobName|User|Submit|Start|End|Elapsed|State|AllocTRES";
+const HEADER: &str = "JobIDRaw|JobName|User|Submit|Start|End|Elapsed|State|AllocTRES";
 const ROWS: [&str; 3] = [
     "41|bert|ana|2026-01-30T08:00:00|2026-01-30T08:01:00|2026-01-30T09:01:00|01:00:00|COMPLETED|cpu=16,gres/gpu=4,mem=64G,node=1",
     "42|resnet|ben|2026-01-31T08:00:00|2026-01-31T08:00:00|2026-02-01T10:00:00|1-02:00:00|FAILED|cpu=32,gres/gpu=8,mem=1.5T,node=2",
     "43|prep|eve|2026-02-01T12:00:00|2026-02-01T12:00:10|2026-02-01T12:00:40|00:00:30|CANCELLED by 7|cpu=4,mem=8G,node=1",
 ];
 
-fn open(text: impl Into<Vec<u8>>, limits: &Limits) -> Result<Loaded, InputError> {
-    let mut source = Source::memory("jobs.txt", text).expect("memory can be read");
-    let format = guess(&mut source)?;
-    assert!(matches!(format, Format::Sacct | Format::Swf), "{format:?}");
-    load(format, source, &Extras::default(), limits)
+fn open(text: impl Into<Vec<u8>>, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
+    let mut source = InputSource::from_bytes("jobs.txt", text).expect("memory can be read");
+    let format = detect_format(&mut source)?;
+    assert!(
+        matches!(format, TraceFormat::Sacct | TraceFormat::Swf),
+        "{format:?}"
+    );
+    load(format, source, &LoadOptions::default(), limits)
 }
 
-fn read(text: impl Into<Vec<u8>>) -> Loaded {
-    open(text, &Limits::none()).unwrap_or_else(|error| panic!("{error}"))
+fn read(text: impl Into<Vec<u8>>) -> LoadedTrace {
+    open(text, &ClusterLimits::unlimited()).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn refused(text: impl Into<Vec<u8>>) -> String {
-    let refused = open(text, &Limits::none()).expect_err("it cannot be read");
-    refused.to_string()
+fn read_error(text: impl Into<Vec<u8>>) -> String {
+    let error = open(text, &ClusterLimits::unlimited()).expect_err("it cannot be read");
+    error.to_string()
 }
 
-/// Key, workers, thousandths of a GPU for each, and seconds, of every job.
-fn jobs(loaded: &Loaded) -> Vec<(&str, u32, u32, u64)> {
+/// Returns each job's key, worker count, milli-GPUs per worker and run time in seconds.
+fn jobs(loaded: &LoadedTrace) -> Vec<(&str, u32, u32, u64)> {
     let jobs = loaded.trace.jobs.iter().map(|job| {
-        let Truth::Rigid(rigid) = &job.truth else {
+        let JobTruth::Rigid(rigid) = &job.truth else {
             panic!("{} has no recorded duration", job.key)
         };
         let group = &job.spec.groups[0];
@@ -47,29 +50,29 @@ fn jobs(loaded: &Loaded) -> Vec<(&str, u32, u32, u64)> {
     jobs.collect()
 }
 
-const JOBS: [(&str, u32, u32, u64); 3] = [
+const EXPECTED_JOBS: [(&str, u32, u32, u64); 3] = [
     ("41", 1, 4_000, 3_600),
     ("42", 2, 4_000, 93_600),
     ("43", 1, 0, 30),
 ];
 
-fn file(names: &str, rows: &[&str]) -> String {
-    let mut lines = vec![names];
+fn file(header: &str, rows: &[&str]) -> String {
+    let mut lines = vec![header];
     lines.extend(rows);
     lines.join("\n") + "\n"
 }
 
-/// One job with these fields behind `7|ana|SUBMIT|START|END`.
-fn job(names: &str, fields: &str) -> Loaded {
+/// Loads one job whose row is `7|ana|SUBMIT|START|END` followed by `fields`.
+fn read_one_job(header: &str, fields: &str) -> LoadedTrace {
     let times = "2026-03-03T01:00:00|2026-03-03T01:00:00|2026-03-03T03:00:00";
     read(format!(
-        "JobIDRaw|User|Submit|Start|End|{names}\n7|ana|{times}|{fields}\n"
+        "JobIDRaw|User|Submit|Start|End|{header}\n7|ana|{times}|{fields}\n"
     ))
 }
 
 #[test]
-fn any_separator_and_any_program_give_the_same_jobs() {
-    let plain = file(NAMES, &ROWS);
+fn separators_quoting_and_encodings_yield_same_jobs() {
+    let plain = file(HEADER, &ROWS);
     let quoted = |separator: &str| {
         let field = |field: &str| format!("\"{field}\"");
         let line = |line: &str| {
@@ -114,45 +117,49 @@ fn any_separator_and_any_program_give_the_same_jobs() {
                 .into(),
         ),
     ];
-    for (what, bytes) in cases {
+    for (label, bytes) in cases {
         let loaded = read(bytes);
-        assert_eq!(jobs(&loaded), JOBS, "{what}");
-        assert_eq!(loaded.bad_rows.count, 0, "{what}");
+        assert_eq!(jobs(&loaded), EXPECTED_JOBS, "{label}");
+        assert_eq!(loaded.bad_rows.count, 0, "{label}");
     }
 }
 
 #[test]
-fn months_in_one_file_are_one_history() {
-    // The second month has other columns, and a job that ended in both.
-    let january = file(NAMES, &ROWS[..2]);
+fn concatenated_exports_merge_without_duplicates() {
+    // The second export has different columns, and repeats job 42.
+    let january = file(HEADER, &ROWS[..2]);
     let february = "JobIDRaw|User|Submit|Start|End|State|ReqTRES|AllocTRES\n\
         42|ben|2026-01-31T08:00:00|2026-01-31T08:00:00|2026-02-01T10:00:00|FAILED||cpu=32,gres/gpu=8,node=2\n\
         43|eve|2026-02-01T12:00:00|2026-02-01T12:00:10|2026-02-01T12:00:40|COMPLETED||cpu=4,node=1\n";
     let loaded = read(format!("{january}{february}"));
-    assert_eq!(jobs(&loaded), JOBS);
+    assert_eq!(jobs(&loaded), EXPECTED_JOBS);
     assert_eq!(loaded.skipped, [("a job that was there before", 1)]);
     assert_eq!(loaded.bad_rows.count, 0);
 }
 
 #[test]
-fn a_job_that_was_queued_again_is_another_run() {
+fn requeued_job_becomes_separate_runs() {
     let text = "JobIDRaw|User|Submit|Start|End|State|AllocTRES\n\
         7|ana|2026-03-03T01:00:00|2026-03-03T01:00:00|2026-03-03T02:00:00|PREEMPTED|gres/gpu=1\n\
         7|ana|2026-03-03T02:00:00|2026-03-03T02:05:00|2026-03-03T02:35:00|NODE_FAIL|gres/gpu=1\n\
         7|ana|2026-03-03T02:35:00|2026-03-03T02:40:00|2026-03-03T02:50:00|COMPLETED|gres/gpu=1\n";
-    let wanted = [
+    let expected = [
         ("7", 1, 1_000, 3_600),
         ("7#2", 1, 1_000, 1_800),
         ("7#3", 1, 1_000, 600),
     ];
-    assert_eq!(jobs(&read(text)), wanted);
+    assert_eq!(jobs(&read(text)), expected);
 }
 
 #[test]
-fn what_slurm_counted_goes_before_two_clocks() {
-    let run_s = |names: &str, fields: &str| {
-        let names = format!("State|AllocTRES{names}");
-        jobs(&job(&names, &format!("COMPLETED|gres/gpu=1{fields}")))[0].3
+fn elapsed_and_suspended_columns_override_timestamps() {
+    let run_s = |header: &str, fields: &str| {
+        let header = format!("State|AllocTRES{header}");
+        jobs(&read_one_job(
+            &header,
+            &format!("COMPLETED|gres/gpu=1{fields}"),
+        ))[0]
+            .3
     };
     assert_eq!(run_s("", ""), 7_200);
     assert_eq!(run_s("|Elapsed", "|00:30:00"), 1_800);
@@ -161,11 +168,11 @@ fn what_slurm_counted_goes_before_two_clocks() {
 }
 
 #[test]
-fn clocks_of_sites_are_understood() {
+fn timestamps_support_zones_clock_changes_and_unix_time() {
     let seconds = |submit: &str, start: &str, end: &str| {
-        let names = "JobIDRaw|User|Submit|Start|End|State|AllocTRES";
+        let header = "JobIDRaw|User|Submit|Start|End|State|AllocTRES";
         let loaded = read(format!(
-            "{names}\n7|ana|{submit}|{start}|{end}|COMPLETED|cpu=1\n"
+            "{header}\n7|ana|{submit}|{start}|{end}|COMPLETED|cpu=1\n"
         ));
         (loaded.began_s, jobs(&loaded)[0].3)
     };
@@ -175,14 +182,14 @@ fn clocks_of_sites_are_understood() {
         "2026-01-31T09:00:00",
     );
     assert_eq!(plain, (Some(1_769_846_400), 3_600));
-    // The hours of the day stay those of the site.
+    // Times of day stay local to the site.
     let zoned = seconds(
         "2026-01-31T08:00:00+0100",
         "2026-01-31T08:00:00+0100",
         "2026-01-31T09:00:00+0100",
     );
     assert_eq!(zoned, plain);
-    // A night on which clocks are put back, with and without zones.
+    // The end of daylight saving time, with and without offsets.
     let autumn = seconds(
         "2025-10-26T02:30:00+0200",
         "2025-10-26T02:50:00+0200",
@@ -199,36 +206,42 @@ fn clocks_of_sites_are_understood() {
 }
 
 #[test]
-fn gpus_are_found_wherever_a_version_tells_them() {
-    let held = |names: &str, fields: &str| {
-        let loaded = job(&format!("State|{names}"), &format!("COMPLETED|{fields}"));
+fn gpus_are_read_from_tres_and_gres_columns() {
+    let allocation = |header: &str, fields: &str| {
+        let loaded = read_one_job(&format!("State|{header}"), &format!("COMPLETED|{fields}"));
         let (_, workers, milligpu, _) = jobs(&loaded)[0];
         (workers, milligpu)
     };
     assert_eq!(
-        held("AllocTRES|AllocGRES", "cpu=16,node=1|gpu:4"),
+        allocation("AllocTRES|AllocGRES", "cpu=16,node=1|gpu:4"),
         (1, 4_000)
     );
-    assert_eq!(held("AllocGRES|NNodes", "gpu:a100:8(S:0-1)|2"), (2, 4_000));
-    assert_eq!(held("AllocTRES|ReqGRES", "cpu=16,node=2|gpu:4"), (2, 4_000));
     assert_eq!(
-        held("ReqTRES|AllocTRES", "cpu=1,gres/gpu=2|cpu=16,node=1"),
+        allocation("AllocGRES|NNodes", "gpu:a100:8(S:0-1)|2"),
+        (2, 4_000)
+    );
+    assert_eq!(
+        allocation("AllocTRES|ReqGRES", "cpu=16,node=2|gpu:4"),
+        (2, 4_000)
+    );
+    assert_eq!(
+        allocation("ReqTRES|AllocTRES", "cpu=1,gres/gpu=2|cpu=16,node=1"),
         (1, 2_000)
     );
-    // A slice is a seventh of a GPU.
+    // A MIG slice is a seventh of a GPU.
     assert_eq!(
-        held("AllocTRES", "cpu=1,gres/gpu:a100_1g.5gb=2,gres/gpu=2"),
+        allocation("AllocTRES", "cpu=1,gres/gpu:a100_1g.5gb=2,gres/gpu=2"),
         (2, 142)
     );
     assert_eq!(
-        held("AllocTRES", "cpu=1,gres/gpu:a100_3g.20gb=1,gres/gpu=1"),
+        allocation("AllocTRES", "cpu=1,gres/gpu:a100_3g.20gb=1,gres/gpu=1"),
         (1, 428)
     );
 }
 
 #[test]
-fn what_the_figures_leave_open_is_told() {
-    let shards = job("State|AllocTRES", "COMPLETED|cpu=1,gres/shard=4");
+fn missing_gpu_counts_produce_remarks() {
+    let shards = read_one_job("State|AllocTRES", "COMPLETED|cpu=1,gres/shard=4");
     let [remark] = shards.remarks.as_slice() else {
         panic!("{:?}", shards.remarks)
     };
@@ -236,33 +249,37 @@ fn what_the_figures_leave_open_is_told() {
         remark.contains("no GPUs: 1") && remark.contains("gres/shard"),
         "{remark}"
     );
-    let none = job("State|AllocTRES", "COMPLETED|cpu=1");
+    let none = read_one_job("State|AllocTRES", "COMPLETED|cpu=1");
     assert!(
         none.remarks.concat().contains("no job has GPUs"),
         "{:?}",
         none.remarks
     );
     assert!(
-        job("State|AllocTRES", "COMPLETED|gres/gpu=1")
+        read_one_job("State|AllocTRES", "COMPLETED|gres/gpu=1")
             .remarks
             .is_empty()
     );
 }
 
 #[test]
-fn a_history_of_one_moment_has_a_pace() {
-    let described = Description::of(&job("State|AllocTRES", "COMPLETED|gres/gpu=1"), None);
-    assert_eq!((described.jobs, described.jobs_per_hour), (1, 1.0));
+fn single_job_trace_has_finite_arrival_rate() {
+    let description = WorkloadSummary::new(
+        &read_one_job("State|AllocTRES", "COMPLETED|gres/gpu=1"),
+        None,
+    );
+    assert_eq!((description.jobs, description.jobs_per_hour), (1, 1.0));
 }
 
 #[test]
-fn gpu_models_are_those_of_the_cluster() {
+fn gpu_models_map_to_cluster_models() {
     let text = "name = \"mixed\"\n[gpu_models.a100]\n[gpu_models.rtx4090]\n[gpu_models.rtx6000]\n[gpu_models.rtx6000ada]\n\
         [[pools]]\nname = \"a\"\ngpu = \"a100\"\nnodes = 1\ngpus_per_node = 8\n\
         [[pools]]\nname = \"b\"\ngpu = \"rtx4090\"\nnodes = 1\ngpus_per_node = 8\n\
         [[pools]]\nname = \"c\"\ngpu = \"rtx6000\"\nnodes = 1\ngpus_per_node = 8\n\
         [[pools]]\nname = \"d\"\ngpu = \"rtx6000ada\"\nnodes = 1\ngpus_per_node = 8\n";
-    let limits = Limits::of(&cluster::read("c.toml", text).expect("it is sound").cluster);
+    let limits =
+        ClusterLimits::from_cluster(&cluster::read("c.toml", text).expect("it is sound").cluster);
     let cases: [(&str, &[&str]); 7] = [
         ("a100", &["a100"]),
         ("nvidia_a100-sxm4-80gb", &["a100"]),
@@ -272,64 +289,67 @@ fn gpu_models_are_those_of_the_cluster() {
         ("quadro_rtx_6000", &["rtx6000"]),
         ("h100", &[]),
     ];
-    for (name, wanted) in cases {
+    for (name, expected) in cases {
         let times = "2026-03-03T01:00:00|2026-03-03T01:00:00|2026-03-03T03:00:00";
         let text = format!(
             "JobIDRaw|Submit|Start|End|State|AllocTRES\n7|{times}|COMPLETED|gres/gpu:{name}=1,gres/gpu=1\n"
         );
         let loaded = open(text, &limits).expect("it is sound");
         assert_eq!(
-            loaded.trace.jobs[0].spec.groups[0].resources.gpu_types, wanted,
+            loaded.trace.jobs[0].spec.groups[0].resources.gpu_types, expected,
             "{name}"
         );
     }
 }
 
 #[test]
-fn a_separator_in_a_text_costs_nothing() {
+fn text_field_may_contain_separator() {
     let named = ROWS[0].replace("bert", "lr=0.1|wd=0|x");
-    assert_eq!(jobs(&read(file(NAMES, &[&named, ROWS[1], ROWS[2]]))), JOBS);
-    // Two texts, of which the second holds it.
-    let names = format!("{NAMES}|Comment");
+    assert_eq!(
+        jobs(&read(file(HEADER, &[&named, ROWS[1], ROWS[2]]))),
+        EXPECTED_JOBS
+    );
+    // Two text columns, with the separator in the second.
+    let header = format!("{HEADER}|Comment");
     let rows = ROWS.map(|row| format!("{row}|see a|b"));
     let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
-    assert_eq!(jobs(&read(file(&names, &rows))), JOBS);
+    assert_eq!(jobs(&read(file(&header, &rows))), EXPECTED_JOBS);
 }
 
 #[test]
-fn a_text_may_have_several_lines() {
+fn text_field_may_span_lines() {
     let named = ROWS[1].replace("resnet", "set -e\n\npython a.py | tee log\n");
-    let loaded = read(file(NAMES, &[ROWS[0], &named, ROWS[2]]));
-    assert_eq!(jobs(&loaded), JOBS);
+    let loaded = read(file(HEADER, &[ROWS[0], &named, ROWS[2]]));
+    assert_eq!(jobs(&loaded), EXPECTED_JOBS);
     assert_eq!(loaded.bad_rows.count, 0);
 }
 
 #[test]
-fn a_row_that_cannot_be_read_costs_that_row() {
-    let cut = &ROWS[2][..60];
-    let loaded = read(file(NAMES, &[ROWS[0], "(2 rows)", ROWS[1], cut]));
-    assert_eq!(jobs(&loaded), JOBS[..2]);
+fn malformed_rows_are_skipped_unless_most_are_malformed() {
+    let truncated = &ROWS[2][..60];
+    let loaded = read(file(HEADER, &[ROWS[0], "(2 rows)", ROWS[1], truncated]));
+    assert_eq!(jobs(&loaded), EXPECTED_JOBS[..2]);
     let bad = &loaded.bad_rows;
-    let told: Vec<String> = bad.first.iter().map(ToString::to_string).collect();
+    let errors: Vec<String> = bad.first.iter().map(ToString::to_string).collect();
     assert_eq!(bad.count, 2);
     assert!(
-        told[0].starts_with("jobs.txt:3: 1 fields where 9"),
-        "{told:?}"
+        errors[0].starts_with("jobs.txt:3: 1 fields where 9"),
+        "{errors:?}"
     );
     assert!(
-        told[1].starts_with("jobs.txt:5: ") && told[1].contains("before column"),
-        "{told:?}"
+        errors[1].starts_with("jobs.txt:5: ") && errors[1].contains("before column"),
+        "{errors:?}"
     );
-    // Most of them: that is no history.
-    let said = refused(file(NAMES, &[ROWS[0], cut, cut, cut]));
+    // A file with mostly malformed rows is rejected.
+    let error = read_error(file(HEADER, &[ROWS[0], truncated, truncated, truncated]));
     assert!(
-        said.starts_with("jobs.txt:3: ") && said.contains("2 more of 4 jobs"),
-        "{said}"
+        error.starts_with("jobs.txt:3: ") && error.contains("2 more of 4 jobs"),
+        "{error}"
     );
 }
 
 #[test]
-fn columns_of_fixed_width_are_read_unless_they_are_cut_off() {
+fn fixed_width_columns_are_read_unless_truncated() {
     let [day, end] = ["2026-01-31T08:00:00", "2026-01-31T09:00:00"];
     let table = |list: &str| {
         let widths = [12, 9, 19, 19, 19, 10, 24];
@@ -338,7 +358,7 @@ fn columns_of_fixed_width_are_read_unless_they_are_cut_off() {
             let fields = fields.map(|(field, width)| format!("{field:>width$}"));
             fields.collect::<Vec<_>>().join(" ")
         };
-        let names = [
+        let header = [
             "JobIDRaw",
             "User",
             "Submit",
@@ -348,7 +368,7 @@ fn columns_of_fixed_width_are_read_unless_they_are_cut_off() {
             "AllocTRES",
         ];
         let lines = [
-            line(names),
+            line(header),
             widths.map(|width| "-".repeat(width)).join(" "),
             line(["7", "ana", day, day, end, "CANCELLED+", list]),
             line(["7.batch", "", day, day, end, "CANCELLED+", "cpu=4,node=1"]),
@@ -358,16 +378,16 @@ fn columns_of_fixed_width_are_read_unless_they_are_cut_off() {
     let loaded = read(table("cpu=4,gres/gpu=2,node=1"));
     assert_eq!(jobs(&loaded), [("7", 1, 2_000, 3_600)]);
     assert_eq!(loaded.skipped, [("a step of a job", 1)]);
-    let said = refused(table("billing=4,cpu=4,gres/gp+"));
+    let error = read_error(table("billing=4,cpu=4,gres/gp+"));
     assert!(
-        said.contains("cut off") && said.contains("hint: add -P"),
-        "{said}"
+        error.contains("cut off") && error.contains("hint: add -P"),
+        "{error}"
     );
 }
 
 #[test]
-fn the_first_line_that_misses_says_what_to_change() {
-    for (text, wanted) in [
+fn unusable_header_suggests_sacct_options() {
+    for (text, expected) in [
         (file(ROWS[0], &ROWS[1..]), "hint: leave -n (--noheader) out"),
         (
             "{\n  \"jobs\": [\n    {\"job_id\": 1}\n  ]\n}\n".into(),
@@ -379,16 +399,16 @@ fn the_first_line_that_misses_says_what_to_change() {
             "hint: add Submit,Start,End,AllocTRES to -o of sacct",
         ),
     ] {
-        let said = refused(text);
+        let error = read_error(text);
         assert!(
-            said.starts_with("jobs.txt:1: ") && said.contains(wanted),
-            "{said}"
+            error.starts_with("jobs.txt:1: ") && error.contains(expected),
+            "{error}"
         );
     }
 }
 
 #[test]
-fn frontiers_logs_name_the_gpus_behind_the_usual_fields() {
+fn frontier_logs_take_gpus_from_extra_field() {
     let text = "; Version: 2.2\n; UnixStartTime: 1704067200\n\
         1 0 10 3600 2 -1 -1 2 7200 -1 1 3 1 -1 -1 -1 -1 -1 16 -1 frontier:excl:2x112\n\
         2 60 0 1800 112 -1 -1 112 3600 -1 1 4 1 -1 -1 -1 -1 -1 -1 -1 frontier:excl:1x112\n";
@@ -399,7 +419,7 @@ fn frontiers_logs_name_the_gpus_behind_the_usual_fields() {
 }
 
 #[test]
-fn logs_that_were_put_together_keep_their_clocks() {
+fn concatenated_swf_logs_keep_their_start_times() {
     let row = |submit: u32| format!("1 {submit} 0 60 4 -1 -1 4 -1 -1 1 7 -1 -1 -1 -1 -1 -1\n");
     let log = |start: u32| format!("; UnixStartTime: {start}\n{}", row(5));
     let loaded = read(log(2_000_000) + &log(1_000_000));

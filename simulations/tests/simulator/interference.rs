@@ -1,9 +1,9 @@
-//! Measured interference: what a table gives, and what is told of one that is wrong.
+//! Tests the parsing of interference tables and its error messages.
 
 use berth_sim::cluster;
-use berth_sim::input::Source;
+use berth_sim::input::InputSource;
 use berth_sim::load::interference;
-use berth_world::workload_sim::Interference;
+use berth_world::workload_sim::GpuInterference;
 
 const TABLE: &str = r#"{
   "k80": { "('A', 1)": { "null": 0.0, "('B', 1)": [0.0, 0.0] } },
@@ -31,22 +31,22 @@ nodes = 1
 gpus_per_node = 1
 "#;
 
-fn read(table: &str) -> Result<Interference, String> {
+fn read(table: &str) -> Result<GpuInterference, String> {
     let cluster = cluster::read("c.toml", CLUSTER)
         .expect("it is sound")
         .cluster;
-    let source = Source::memory("rates.json", table).expect("it is in memory");
+    let source = InputSource::from_bytes("rates.json", table).expect("it is in memory");
     interference::parse(source, &cluster).map_err(|error| error.to_string())
 }
 
 #[test]
-fn shares_are_rates_beside_over_rates_alone() {
-    let found = read(TABLE).expect("it is sound");
-    let models: Vec<&str> = found.by_gpu.keys().map(String::as_str).collect();
+fn relative_speed_is_colocated_rate_over_solo_rate() {
+    let parsed = read(TABLE).expect("it is sound");
+    let models: Vec<&str> = parsed.by_gpu.keys().map(String::as_str).collect();
     assert_eq!(models, ["Tesla-V100-SXM2"], "T4 was not measured");
     let share = |a: &str, b: &str| {
-        found.by_gpu["Tesla-V100-SXM2"]
-            .beside
+        parsed.by_gpu["Tesla-V100-SXM2"]
+            .by_pair
             .get(&(a.into(), b.into()))
     };
     assert_eq!(
@@ -59,21 +59,15 @@ fn shares_are_rates_beside_over_rates_alone() {
     assert_eq!(share("A", "C"), Some(&0.5), "they take turns");
     assert_eq!(share("B", "C"), Some(&1.0), "nobody gets faster");
     assert_eq!(share("C", "A"), None);
-    let usual = found.by_gpu["Tesla-V100-SXM2"].usual;
-    assert!(
-        (usual - 0.7).abs() < 1e-12,
-        "of 0.5, 0.8, 0.5 and 1: {usual}"
-    );
+    let mean = parsed.by_gpu["Tesla-V100-SXM2"].default;
+    assert!((mean - 0.7).abs() < 1e-12, "of 0.5, 0.8, 0.5 and 1: {mean}");
     let pair = ("A".to_owned(), "B".to_owned());
-    let elsewhere = found.elsewhere.beside[&pair];
-    assert!(
-        (elsewhere - 0.6).abs() < 1e-12,
-        "of 0.8 and 0.4: {elsewhere}"
-    );
+    let fallback = parsed.other_gpus.by_pair[&pair];
+    assert!((fallback - 0.6).abs() < 1e-12, "of 0.8 and 0.4: {fallback}");
 }
 
 #[test]
-fn what_is_wrong_is_told_with_file_and_key() {
+fn errors_report_file_and_key() {
     let cases = [
         ("{", "rates.json:1: EOF while parsing"),
         ("[]", "rates.json:1: invalid type: sequence"),
@@ -99,8 +93,8 @@ fn what_is_wrong_is_told_with_file_and_key() {
             "key `v100.('A', 1).('B', 1)`: `\"x\"` is not a rate; hint: steps per second, 0 or more",
         ),
     ];
-    for (table, says) in cases {
-        let said = read(table).expect_err(table);
-        assert!(said.contains(says), "{table}: {said}");
+    for (table, expected) in cases {
+        let error = read(table).expect_err(table);
+        assert!(error.contains(expected), "{table}: {error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Ctrl-C: what is finished stays readable and says that it is not all, and the exit code tells.
+//! Tests that Ctrl-C leaves readable results that are marked as partial, and exits with 130.
 #![cfg(unix)]
 
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use berth_testkit::wait;
 use serde_json::Value;
 
-/// One job that runs for good, and one that fails again and again: a run that takes as long as it is let.
+/// Nodes fail often, so that the simulation is still running when it is interrupted.
 const CLUSTER: &str = r#"
 [gpu_models.a]
 [[pools]]
@@ -19,7 +19,7 @@ mean_time_between_failures = "1h"
 repair_time = "1m"
 "#;
 
-fn start(folder: &Path, arguments: &[&str]) -> Child {
+fn spawn_long_run(folder: &Path, arguments: &[&str]) -> Child {
     let header = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n";
     let rows: String = (0..40_000)
         .map(|id| format!("{id},{},u,f,{},{},completed,0\n", id * 3, 1 + id % 8, 3_600))
@@ -48,25 +48,25 @@ fn spawn(folder: &Path, arguments: &[&str]) -> Child {
         .expect("it was built")
 }
 
-/// Presses Ctrl-C until it ends, since the first one may come before it listens, in which case it ends at once and leaves
-/// nothing. What it said.
+/// Sends SIGINT once `ready` holds, and returns the child's output. A signal before the handler is installed would end
+/// the child without results.
 fn interrupt(mut child: Child, ready: impl Fn() -> bool) -> Output {
     let is_ready = || {
         assert!(child.try_wait().expect("it is ours").is_none(), "it ended");
         ready().then_some(())
     };
-    wait::blocking("it is ready", is_ready).expect("in time");
+    wait::until_blocking("it is ready", is_ready).expect("in time");
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it runs");
-    if wait::blocking("it ends", || child.try_wait().expect("it is ours")).is_err() {
+    if wait::until_blocking("it ends", || child.try_wait().expect("it is ours")).is_err() {
         child.kill().expect("it is ours");
         panic!("Ctrl-C did not end it");
     }
     child.wait_with_output().expect("it has ended")
 }
 
-/// True once the process handles SIGINT itself.
-fn listens(child: &Child) -> impl Fn() -> bool + use<> {
+/// Returns a check for whether the child has installed its SIGINT handler.
+fn handles_sigint(child: &Child) -> impl Fn() -> bool + use<> {
     let path = format!("/proc/{}/status", child.id());
     move || {
         let status = std::fs::read_to_string(&path).unwrap_or_default();
@@ -78,7 +78,7 @@ fn listens(child: &Child) -> impl Fn() -> bool + use<> {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_run_tells_what_had_happened() {
+fn interrupted_run_writes_partial_report() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let arguments = [
         "run",
@@ -88,11 +88,11 @@ fn a_run_tells_what_had_happened() {
         "--json",
         "o.json",
     ];
-    let child = start(folder.path(), &arguments);
-    let ready = listens(&child);
+    let child = spawn_long_run(folder.path(), &arguments);
+    let ready = handles_sigint(&child);
     let output = interrupt(child, ready);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(130), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(130), "{stderr}");
     let text = std::fs::read(folder.path().join("o.json")).expect("it was written");
     let report: Value = serde_json::from_slice(&text).expect("it is JSON");
     assert_eq!(report["interrupted"], true);
@@ -102,7 +102,7 @@ fn a_run_tells_what_had_happened() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_comparison_reports_the_runs_that_are_finished() {
+fn interrupted_comparison_reports_finished_runs() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let arguments = [
         "compare",
@@ -115,23 +115,23 @@ fn a_comparison_reports_the_runs_that_are_finished() {
         "--report",
         "r.md",
     ];
-    let child = start(folder.path(), &arguments);
-    let ready = listens(&child);
+    let child = spawn_long_run(folder.path(), &arguments);
+    let ready = handles_sigint(&child);
     let output = interrupt(child, ready);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(130), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(130), "{stderr}");
     let report = std::fs::read_to_string(folder.path().join("r.md")).expect("it was written");
     assert!(report.contains("of 100 runs are finished"), "{report}");
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_campaign_sums_up_the_seeds_that_ran() {
+fn interrupted_campaign_summarises_finished_seeds() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let child = spawn(folder.path(), &["chaos", "--seeds", "1000000"]);
-    let ready = listens(&child);
+    let ready = handles_sigint(&child);
     let output = interrupt(child, ready);
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(130), "{said}");
-    assert!(said.contains(" of 1000000"), "{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(130), "{stdout}");
+    assert!(stdout.contains(" of 1000000"), "{stdout}");
 }

@@ -1,4 +1,4 @@
-//! The simulator as a library and as a program.
+//! Integration tests of the simulator's library and binary.
 
 mod autoscale;
 mod bad_rows;

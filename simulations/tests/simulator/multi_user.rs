@@ -1,15 +1,15 @@
-//! Clusters with many users: what is loaded and reported, backfill over whole runs, and shares under overload.
+//! Tests clusters with many users: loading and reporting, backfill over whole runs, and fair share under overload.
 
 use std::collections::BTreeMap;
 
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 use serde_json::Value;
 
-use crate::run::{CLUSTER, of, report, run_in, write};
+use crate::run::{CLUSTER, job_metric, report, run_in, write};
 
-const UNSAVED: &str = "--per-job jobs.out --checkpoint-every never";
+const NO_CHECKPOINTS: &str = "--per-job jobs.out --checkpoint-every never";
 
-fn nodes(count: u32, gpus: u32) -> String {
+fn cluster(count: u32, gpus: u32) -> String {
     CLUSTER
         .replace("nodes = 1", &format!("nodes = {count}"))
         .replace("per_node = 1", &format!("per_node = {gpus}"))
@@ -22,7 +22,7 @@ fn run_files(files: &[(&str, &str)], options: &str) -> Value {
         .for_each(|(name, text)| write(folder.path(), name, text));
     run_in(
         folder.path(),
-        &format!("--trace jobs.csv --cluster c.toml {UNSAVED} {options}"),
+        &format!("--trace jobs.csv --cluster c.toml {NO_CHECKPOINTS} {options}"),
     )
 }
 
@@ -32,7 +32,7 @@ fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
         1,0,ann,a,1,1000,completed,,990,0,\n2,10,bo,b,2,100,completed,,,3000,\n3,20,cy,c,1,5,completed,,60,,\n";
     let run = |options| {
         run_files(
-            &[("c.toml", &nodes(2, 1)), ("jobs.csv", jobs)],
+            &[("c.toml", &cluster(2, 1)), ("jobs.csv", jobs)],
             &format!("--policy {options}"),
         )
     };
@@ -42,11 +42,11 @@ fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
         ("fifo --time-limits expected", 0.0),
         ("fifo --time-limits none", 1_080.0),
     ] {
-        assert_eq!(of(&run(options), 2, "queue_s"), wait_s, "{options}");
+        assert_eq!(job_metric(&run(options), 2, "queue_s"), wait_s, "{options}");
     }
     let run = run("fifo");
     assert_eq!(
-        of(&run, 0, "end_s"),
+        job_metric(&run, 0, "end_s"),
         1_000.0,
         "it ran into its grace period"
     );
@@ -57,15 +57,15 @@ fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
 }
 
 #[test]
-fn jobs_are_dealt_out_in_bursts() {
+fn users_are_assigned_jobs_in_bursts() {
     let jobs = String::from_iter((0..400).map(|id| format!("{id},{id},u,f,1,1,completed,0\n")));
     let run = report(
         CLUSTER,
         &jobs,
-        &format!("--policy fifo --users 5 {UNSAVED}"),
+        &format!("--policy fifo --users 5 {NO_CHECKPOINTS}"),
     );
     let changes =
-        (1..400).filter(|at| run["per_job"][at]["user"] != run["per_job"][at - 1]["user"]);
+        (1..400).filter(|index| run["per_job"][index]["user"] != run["per_job"][index - 1]["user"]);
     assert!((25..60).contains(&changes.count()));
     assert_eq!(run["waits"]["by_user"].as_object().unwrap().len(), 5);
 }
@@ -76,16 +76,16 @@ fn easy_plus_plus_backfills_by_the_last_two_runtimes_and_multifactor_prefers_the
         3,30,ann,b,2,100,completed,100\n4,500,cy,c,1,10,completed,9000\n";
     for (policy, wait_s) in [("easy", 620.0), ("easy++", 0.0), ("multifactor", 0.0)] {
         let run = report(
-            &nodes(2, 1),
+            &cluster(2, 1),
             jobs,
-            &format!("--policy {policy} --no-guarantees {UNSAVED}"),
+            &format!("--policy {policy} --no-guarantees {NO_CHECKPOINTS}"),
         );
-        assert_eq!(of(&run, 4, "queue_s"), wait_s, "{policy}");
+        assert_eq!(job_metric(&run, 4, "queue_s"), wait_s, "{policy}");
     }
 }
 
 #[test]
-fn a_gang_does_not_wait_out_its_window_behind_a_sweep() {
+fn gang_behind_sweep_starts_before_max_delay() {
     for limit_s in [0, 3_600] {
         let sweep = (1..600).map(|id| {
             format!(
@@ -95,11 +95,11 @@ fn a_gang_does_not_wait_out_its_window_behind_a_sweep() {
         });
         let jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s\n600,5000,bo,gang,16,900,completed,,\n".to_owned() + &String::from_iter(sweep);
         let run = run_files(
-            &[("c.toml", &nodes(2, 8)), ("jobs.csv", &jobs)],
+            &[("c.toml", &cluster(2, 8)), ("jobs.csv", &jobs)],
             "--policy learned",
         );
         assert!(
-            of(&run, 599, "queue_s") < 3.0 * 700.0,
+            job_metric(&run, 599, "queue_s") < 3.0 * 700.0,
             "{}",
             run["per_job"][599]
         );
@@ -112,22 +112,22 @@ pools = [{ name = "slow", gpu = "k80", nodes = 1, gpus_per_node = 8 }, { name = 
 "#;
 
 #[test]
-fn a_long_gang_waits_for_the_fast_model_also_once_it_is_overdue() {
+fn long_gang_waits_for_fast_model_even_when_overdue() {
     let jobs = "0,0,ann,a,8,20000,completed,20000\n1,10,bo,gang,16,80000,completed,80000\n2,20,cy,c,1,60,completed,60\n3,9000,cy,c,1,60,completed,60\n";
     let run = report(
         TWO_MODELS,
         jobs,
-        &format!("--policy learned --check {UNSAVED}"),
+        &format!("--policy learned --check {NO_CHECKPOINTS}"),
     );
     assert_eq!(run["per_job"][1]["gpu_models"], "v100");
     assert_eq!(
-        [1, 2, 3].map(|job| of(&run, job, "start_s")),
+        [1, 2, 3].map(|job| job_metric(&run, job, "start_s")),
         [20_000.0, 20.0, 9_000.0]
     );
 }
 
 #[test]
-fn one_short_job_of_a_family_probes_the_slow_model_and_no_long_one_does() {
+fn slow_model_is_probed_by_one_short_job_and_no_long_job() {
     for (run_s, probes) in [(200, 1), (20_000, 0)] {
         let family =
             (1..30).map(|id| format!("{id},{},bo,f,1,{run_s},completed,{run_s}\n", 5 * id * run_s));
@@ -135,7 +135,7 @@ fn one_short_job_of_a_family_probes_the_slow_model_and_no_long_one_does() {
         let run = report(
             TWO_MODELS,
             &jobs,
-            &format!("--policy learned:weights=no {UNSAVED}"),
+            &format!("--policy learned:weights=no {NO_CHECKPOINTS}"),
         );
         assert_eq!(
             (1..30)
@@ -146,10 +146,10 @@ fn one_short_job_of_a_family_probes_the_slow_model_and_no_long_one_does() {
     }
 }
 
-/// Each user's part of the GPU time in a month in which all ask for twice their share, over an equal part.
+/// Returns each user's GPU time relative to an equal share, in a month in which all demand twice their share.
 fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
     const MONTH_S: f64 = 30.0 * 86_400.0;
-    // GPUs, mean runtime, and the factor by which `expected` is off.
+    // User, GPUs, mean run time, and the ratio of stated to true run time.
     let users = [
         ("brief", 2, 5_000.0, 1.0),
         ("long", 1, 80_000.0, 1.0),
@@ -158,20 +158,20 @@ fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
         ("honest", 4, 20_000.0, 1.0),
         ("understating", 4, 20_000.0, 0.003),
     ];
-    let (mut random, mut jobs) = (Random::new(1, 0), String::new());
-    for (user, gpus, mean_s, stated) in users {
+    let (mut rng, mut jobs) = (ScalingRng::new(1, 0), String::new());
+    for (user, gpus, mean_s, estimate_factor) in users {
         let mut at_s = 0.0;
         while at_s < MONTH_S {
-            let run_s = mean_s * (0.2 + 1.6 * random.share());
+            let run_s = mean_s * (0.2 + 1.6 * rng.uniform());
             jobs += &format!(
                 "{user}{at_s:.0},{at_s:.0},{user},f,{gpus},{run_s:.0},completed,{:.0}\n",
-                run_s * stated
+                run_s * estimate_factor
             );
             at_s += f64::from(gpus) * run_s / 21.0;
         }
     }
     jobs.insert_str(0, "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n");
-    let cluster = format!("site = 'site.toml'\n{}", nodes(8, 8));
+    let cluster = format!("site = 'site.toml'\n{}", cluster(8, 8));
     let run = run_files(
         &[
             ("c.toml", &cluster),
@@ -181,11 +181,12 @@ fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
         &format!("--policy {policy}"),
     );
     let mut shares = BTreeMap::<String, f64>::new();
-    for (at, job) in run["per_job"].as_array().expect("rows").iter().enumerate() {
-        let held_s = of(&run, at, "end_s").min(MONTH_S) - of(&run, at, "start_s").min(MONTH_S);
+    for (index, job) in run["per_job"].as_array().expect("rows").iter().enumerate() {
+        let allocated_s = job_metric(&run, index, "end_s").min(MONTH_S)
+            - job_metric(&run, index, "start_s").min(MONTH_S);
         *shares
             .entry(job["user"].as_str().expect("a name").to_owned())
-            .or_default() += held_s * of(&run, at, "gpus");
+            .or_default() += allocated_s * job_metric(&run, index, "gpus");
     }
     let equal = shares.values().sum::<f64>() / users.len() as f64;
     shares.values_mut().for_each(|share| *share /= equal);
@@ -204,7 +205,7 @@ mod long {
     }
 
     #[test]
-    fn each_user_gets_their_share_of_an_overloaded_month_whatever_they_state() {
+    fn users_get_fair_share_under_overload_regardless_of_estimates() {
         for policy in ["learned", "fifo"] {
             let shares = super::shares_under_overload(policy, "[teams]");
             println!("{policy}: {shares:.3?}");

@@ -1,14 +1,14 @@
-//! Speed tables and outage traces, and what learned placement makes of them.
+//! Tests learned placement with speed tables and outage traces.
 
 use std::collections::BTreeMap;
 
 use berth_sim::cluster;
-use berth_sim::experiment::workload::{Workload, by_name};
-use berth_sim::input::Source;
+use berth_sim::experiment::workload::{PreparedWorkload, policy_by_name};
+use berth_sim::input::InputSource;
 use berth_sim::load::outages::OutageTrace;
 use berth_sim::load::speeds::SpeedTable;
-use berth_sim::load::{self, Limits};
-use berth_world::workload_sim::{self, Guarantees, Outcome, Setting};
+use berth_sim::load::{self, ClusterLimits};
+use berth_world::workload_sim::{self, GuaranteeMode, SimOutcome, SimSettings};
 
 const CLUSTER: &str = r#"
 [gpu_models.Tesla-K80]
@@ -25,8 +25,8 @@ nodes = 2
 gpus_per_node = 4
 "#;
 
-/// Three users' jobs of about an hour, one every so many seconds, in the families `a` and `b`.
-fn setting(jobs: u32, every_s: u32) -> Setting {
+/// Builds jobs of about an hour, `interval_s` apart, from three users and the families `a` and `b`.
+fn setting(jobs: u32, interval_s: u32) -> SimSettings {
     let cluster = cluster::read("c.toml", CLUSTER)
         .expect("it is valid")
         .cluster;
@@ -38,7 +38,7 @@ fn setting(jobs: u32, every_s: u32) -> Setting {
         );
         format!(
             "{n},{},user{},{family},{gpus},{run_s},completed,{}\n",
-            n * every_s,
+            n * interval_s,
             n % 3,
             3_600 * (n % 2)
         )
@@ -48,10 +48,10 @@ fn setting(jobs: u32, every_s: u32) -> Setting {
         String::from_iter(rows)
     );
     let loaded = load::berth_csv::load(
-        Source::memory("jobs.csv", text).expect("in memory"),
-        &Limits::of(&cluster),
+        InputSource::from_bytes("jobs.csv", text).expect("in memory"),
+        &ClusterLimits::from_cluster(&cluster),
     );
-    let mut setting = Workload::of(cluster, loaded.expect("it is valid").trace).setting;
+    let mut setting = PreparedWorkload::new(cluster, loaded.expect("it is valid").trace).config;
     setting.overheads = berth_sim::experiment::StopCosts::default().overheads();
     setting
 }
@@ -63,16 +63,16 @@ fn with_file<T>(text: &str, read: impl Fn(&std::path::Path) -> T) -> T {
     read(&path)
 }
 
-fn speeds(text: &str, setting: &mut Setting) -> Result<(), String> {
+fn apply_speeds(text: &str, setting: &mut SimSettings) -> Result<(), String> {
     let applied = with_file(text, SpeedTable::read).and_then(|table| table.apply(setting));
     applied.map(drop).map_err(|error| error.to_string())
 }
 
-fn run(setting: &Setting, policy: &str) -> Outcome {
+fn run(setting: &SimSettings, policy: &str) -> SimOutcome {
     let outcome = workload_sim::run(
         setting,
-        &mut *by_name(policy).expect("it is listed"),
-        &mut workload_sim::unwatched,
+        &mut *policy_by_name(policy).expect("it is listed"),
+        &mut workload_sim::ignore_progress,
     )
     .expect("it ends");
     assert_eq!(outcome.unfinished, 0);
@@ -80,9 +80,9 @@ fn run(setting: &Setting, policy: &str) -> Outcome {
 }
 
 #[test]
-fn speed_tables_are_scaled_to_a_mean_of_one_and_their_errors_say_where() {
+fn speed_tables_are_normalised_and_errors_name_the_file() {
     let mut setting = setting(2, 1);
-    speeds(
+    apply_speeds(
         "\u{feff}speed,family,gpu_model\r\n10,a,K80\r\n 30 ,a,v100\r\n",
         &mut setting,
     )
@@ -98,43 +98,43 @@ fn speed_tables_are_scaled_to_a_mean_of_one_and_their_errors_say_where() {
         ),
         (&expected, &expected)
     );
-    for (rows, wanted) in [
+    for (rows, fragment) in [
         ("a,k80,0", "above 0"),
         ("a,k80,fast", "not a number"),
         ("a,k80,1\na,K80,2", "already"),
         ("a,k80,1\na,v10,2", "Tesla-V100"),
         ("", "no rows"),
     ] {
-        let error =
-            speeds(&format!("family,gpu_model,speed\n{rows}\n"), &mut setting).expect_err(rows);
+        let error = apply_speeds(&format!("family,gpu_model,speed\n{rows}\n"), &mut setting)
+            .expect_err(rows);
         assert!(
-            error.contains(wanted) && error.contains("table.csv"),
+            error.contains(fragment) && error.contains("table.csv"),
             "{error}"
         );
     }
 }
 
 #[test]
-fn placement_by_speed_beats_the_tightest_fit_and_keeps_the_guarantees_from_idle_to_overload() {
-    for (every_s, most) in [(1_800, 0.75), (500, 0.97), (200, 1.02)] {
-        let mut setting = setting(80, every_s);
-        speeds(
+fn speed_aware_placement_beats_tightest_fit_and_keeps_guarantees() {
+    for (interval_s, max_ratio) in [(1_800, 0.75), (500, 0.97), (200, 1.02)] {
+        let mut setting = setting(80, interval_s);
+        apply_speeds(
             "family,gpu_model,speed\na,k80,1\na,v100,4\nb,k80,1.2\nb,v100,1\n",
             &mut setting,
         )
         .expect("it is valid");
-        setting.guarantees = Guarantees::Checked;
+        setting.guarantees = GuaranteeMode::Checked;
         let [learned, tightest] = ["learned", "learned:placement=tightest"]
-            .map(|policy| run(&setting, policy).figures("", "").avg_jct_s);
+            .map(|policy| run(&setting, policy).metrics("", "").avg_jct_s);
         assert!(
-            learned < most * tightest,
-            "every {every_s} s: {learned} {tightest}"
+            learned < max_ratio * tightest,
+            "every {interval_s} s: {learned} {tightest}"
         );
     }
 }
 
 #[test]
-fn recorded_outages_happen_when_they_did_and_their_node_is_avoided() {
+fn recorded_outages_are_replayed_and_failing_node_is_avoided() {
     let mut setting = setting(120, 3_600);
     let nodes = &mut std::sync::Arc::make_mut(&mut setting.cluster).nodes;
     for gpu in nodes.iter_mut().flat_map(|node| &mut node.gpus) {
@@ -154,8 +154,8 @@ fn recorded_outages_happen_when_they_did_and_their_node_is_avoided() {
             .map(|job| job.restarts)
             .sum::<u32>()
     };
-    let (blind, learned) = (restarts("learned:placement=tightest"), restarts("learned"));
-    assert!(blind >= 10 && learned <= 2, "{blind} {learned}");
+    let (tightest, learned) = (restarts("learned:placement=tightest"), restarts("learned"));
+    assert!(tightest >= 10 && learned <= 2, "{tightest} {learned}");
     let error =
         with_file("node,start_s,end_s\nn1,9,5\n", OutageTrace::read).expect_err("it is backwards");
     assert!(error.to_string().contains("end_s"), "{error}");

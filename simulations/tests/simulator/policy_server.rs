@@ -1,20 +1,22 @@
-//! The policy server over gRPC: a simulator of somebody else's that asks it comes to the twin's schedule.
+//! Tests the policy server over gRPC. An external simulator that uses it must get the same schedule as the workload
+//! simulator.
 
 use std::sync::Arc;
 
-use berth_api::planning::{MAX_MS, Question};
+use berth_api::planning::{MAX_TIME_MS, PlanningRequest};
 use berth_baselines::NAMES;
 use berth_planner::{Plan, PlanLimits};
 use berth_proto::{from_status, v1};
 use berth_sim::policy_server::serve::serve;
-use berth_sim::policy_server::sessions::Sessions;
-use berth_sim::policy_server::view::view;
+use berth_sim::policy_server::sessions::PolicySessions;
+use berth_sim::policy_server::view::build_snapshot;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry};
-use berth_types::{GpuInfo, GroupSpec, JobSpec, NodeSpec, Resources};
+use berth_types::{GpuInfo, GroupSpec, JobSpec, NodeSpec, WorkerResources};
 use berth_world::workload_sim::{
-    Cluster, End, Rigid, Setting, Trace, TraceJob, Truth, run, unwatched,
+    JobTruth, RecordedEnd, RecordedRun, SimCluster, SimSettings, TraceJob, WorkloadTrace,
+    ignore_progress, run,
 };
 use proptest::prelude::*;
 use tokio::net::TcpListener;
@@ -23,11 +25,11 @@ use v1::policy_client::PolicyClient;
 
 type Client = PolicyClient<Channel>;
 
-/// A server on a free port, which ends with the test.
-async fn server(policy: &str) -> Client {
+/// Starts a server on a free port. The server ends with the test.
+async fn start_server(policy: &str) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound");
-    let sessions = Sessions::new(policy).expect("a known policy");
+    let sessions = PolicySessions::new(policy).expect("a known policy");
     tokio::spawn(serve(listener, sessions, std::future::pending()));
     let channel = berth_proto::connect(&address.to_string()).expect("an address");
     PolicyClient::new(channel)
@@ -58,9 +60,9 @@ fn job(number: usize, gpus: u32, seconds: u64) -> JobSpec {
             min_workers: gpus,
             max_workers: gpus,
             gang: true,
-            resources: Resources {
+            resources: WorkerResources {
                 milligpu: 1000,
-                ..Resources::default()
+                ..WorkerResources::default()
             },
             node_labels: Default::default(),
             ..GroupSpec::default()
@@ -70,7 +72,7 @@ fn job(number: usize, gpus: u32, seconds: u64) -> JobSpec {
     }
 }
 
-/// Arrival in seconds, GPUs, seconds.
+/// Arrival time in seconds, GPUs and run time in seconds.
 const JOBS: [(u64, u32, u64); 12] = [
     (0, 3, 500),
     (1, 8, 300),
@@ -86,60 +88,60 @@ const JOBS: [(u64, u32, u64); 12] = [
     (600, 8, 80),
 ];
 
-fn setting() -> Setting {
+fn setting() -> SimSettings {
     let nodes = ["n1", "n2", "n3"].map(|name| node(name, 4)).to_vec();
-    let cluster = Cluster {
+    let cluster = SimCluster {
         nodes,
-        ..Cluster::default()
+        ..SimCluster::default()
     };
     let jobs = JOBS.iter().enumerate();
     let jobs = jobs.map(|(index, &(at_s, gpus, seconds))| TraceJob {
         key: index.to_string(),
         submit_ms: at_s * 1000,
         spec: Arc::new(job(index, gpus, seconds)),
-        truth: Truth::Rigid(Rigid {
+        truth: JobTruth::Rigid(RecordedRun {
             run_ms: seconds * 1000,
-            end: End::Completed,
+            end: RecordedEnd::Completed,
         }),
     });
-    let trace = Trace {
+    let trace = WorkloadTrace {
         jobs: jobs.collect(),
-        ..Trace::default()
+        ..WorkloadTrace::default()
     };
-    let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
+    let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
     setting.timeline = true;
     setting
 }
 
-/// Who held which GPU from when to when: job, node, GPU, in the order of all of these.
-type Chart = Vec<(usize, u64, u64, u32, u32)>;
+/// Sorted GPU allocations: job, start, end, node and GPU.
+type GpuTimeline = Vec<(usize, u64, u64, u32, u32)>;
 
-fn twin(policy: &str) -> Chart {
+fn reference_timeline(policy: &str) -> GpuTimeline {
     let mut policy = berth_baselines::by_name(policy).expect("a known policy");
-    let outcome = run(&setting(), &mut *policy, &mut unwatched).expect("a sound workload");
+    let outcome = run(&setting(), &mut *policy, &mut ignore_progress).expect("a sound workload");
     assert_eq!(outcome.unfinished, 0);
-    let span = |span: &berth_world::workload_sim::Span| {
+    let span = |span: &berth_world::workload_sim::TimelineSpan| {
         let node = span.node as u32 + 1;
         let gpu = span.gpu.into();
         (span.job, span.start_ms, span.end_ms, node, gpu)
     };
-    let mut chart: Chart = outcome.timeline.iter().map(span).collect();
-    chart.sort_unstable();
-    chart
+    let mut timeline: GpuTimeline = outcome.timeline.iter().map(span).collect();
+    timeline.sort_unstable();
+    timeline
 }
 
-/// A simulator that knows nothing of Berth but the messages.
-struct Simulator {
+/// A simulator that uses only Berth's gRPC messages.
+struct ExternalSimulator {
     client: Client,
     policy: String,
     now_ms: u64,
-    /// Nodes never change; jobs that run or wait.
+    /// The fixed nodes, and the running and pending jobs.
     request: v1::ProposeRequest,
     arrived: usize,
-    chart: Chart,
+    timeline: GpuTimeline,
 }
 
-impl Simulator {
+impl ExternalSimulator {
     fn new(client: Client, policy: &str) -> Self {
         let cluster = setting().cluster;
         let nodes = (1..).zip(&cluster.nodes).map(|(id, spec)| v1::KnownNode {
@@ -158,21 +160,21 @@ impl Simulator {
                 ..v1::ProposeRequest::default()
             },
             arrived: 0,
-            chart: Vec::new(),
+            timeline: Vec::new(),
         }
     }
 
-    async fn run(mut self) -> Chart {
+    async fn run(mut self) -> GpuTimeline {
         let mut wake_ms = None;
         while self.arrived < JOBS.len() || !self.request.jobs.is_empty() {
             let arrival_ms = JOBS.get(self.arrived).map(|job| job.0 * 1000);
             let ends = self.request.jobs.iter().filter_map(end_ms);
             let next_ms = ends.chain(arrival_ms).chain(wake_ms).min();
             self.now_ms = next_ms.unwrap_or_else(|| panic!("{}: jobs starve", self.policy));
-            let over = |job: &v1::KnownJob| end_ms(job) == Some(self.now_ms);
-            let (over, rest) = self.request.jobs.drain(..).partition(over);
+            let has_ended = |job: &v1::KnownJob| end_ms(job) == Some(self.now_ms);
+            let (ended, rest) = self.request.jobs.drain(..).partition(has_ended);
             self.request.jobs = rest;
-            over.iter().for_each(|job| self.leave(job));
+            ended.iter().for_each(|job| self.record_spans(job));
             while let Some(&(at_s, gpus, seconds)) = JOBS.get(self.arrived)
                 && at_s * 1000 == self.now_ms
             {
@@ -184,18 +186,18 @@ impl Simulator {
                 });
                 self.arrived += 1;
             }
-            wake_ms = self.rounds().await;
+            wake_ms = self.run_rounds().await;
         }
-        self.chart.sort_unstable();
-        self.chart
+        self.timeline.sort_unstable();
+        self.timeline
     }
 
-    /// Asks and does as it is told, until there is no more to do now.
-    async fn rounds(&mut self) -> Option<u64> {
+    /// Requests and applies plans until none needs another round. Returns the next wake-up time.
+    async fn run_rounds(&mut self) -> Option<u64> {
         while self.request.jobs.iter().any(|job| job.tasks.is_empty()) {
             self.request.now_ms = self.now_ms;
-            let answer = self.client.propose(self.request.clone()).await;
-            let plan = answer.expect("a sound snapshot").into_inner();
+            let response = self.client.propose(self.request.clone()).await;
+            let plan = response.expect("a sound snapshot").into_inner();
             for bundle in plan.bundles {
                 bundle.stops.iter().for_each(|stop| self.stop(stop.job));
                 bundle
@@ -225,26 +227,26 @@ impl Simulator {
     fn stop(&mut self, id: u64) {
         let now_ms = self.now_ms;
         let stopped = self.job(id).clone();
-        self.leave(&stopped);
+        self.record_spans(&stopped);
         let job = self.job(id);
         job.ran_ms += now_ms - stopped.since_ms.expect("it ran");
         (job.tasks, job.since_ms) = (Vec::new(), Some(now_ms));
     }
 
-    /// Draws what a job held.
-    fn leave(&mut self, job: &v1::KnownJob) {
+    /// Adds the job's current allocation to the timeline.
+    fn record_spans(&mut self, job: &v1::KnownJob) {
         let since_ms = job.since_ms.expect("it ran");
         for task in &job.tasks {
-            for held in &task.gpus {
+            for share in &task.gpus {
                 let index = job.id as usize - 1;
-                let place = (index, since_ms, self.now_ms, task.node, held.gpu);
-                self.chart.push(place);
+                let span = (index, since_ms, self.now_ms, task.node, share.gpu);
+                self.timeline.push(span);
             }
         }
     }
 }
 
-/// When a job that runs will end.
+/// Returns `None` for a pending job.
 fn end_ms(job: &v1::KnownJob) -> Option<u64> {
     let (.., seconds) = JOBS[job.id as usize - 1];
     let left_ms = seconds * 1000 - job.ran_ms;
@@ -252,21 +254,21 @@ fn end_ms(job: &v1::KnownJob) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_simulator_that_asks_comes_to_the_schedule_of_the_twin() {
-    let client = server("fifo").await;
-    let mut charts = Vec::new();
+async fn external_simulator_reproduces_workload_simulator_schedule() {
+    let client = start_server("fifo").await;
+    let mut timelines = Vec::new();
     for policy in ["fifo", "srtf", "srtf:preempt=yes", "las:queues=100", "fgd"] {
-        let chart = Simulator::new(client.clone(), policy).run().await;
-        assert_eq!(chart, twin(policy), "{policy}");
-        charts.push(chart);
+        let timeline = ExternalSimulator::new(client.clone(), policy).run().await;
+        assert_eq!(timeline, reference_timeline(policy), "{policy}");
+        timelines.push(timeline);
     }
-    assert_ne!(charts[0], charts[1], "fifo and srtf differ here");
-    let evicted = |chart: &Chart| chart.len() > charts[0].len();
-    assert!(evicted(&charts[2]) && evicted(&charts[3]));
+    assert_ne!(timelines[0], timelines[1], "fifo and srtf differ here");
+    let evicted = |timeline: &GpuTimeline| timeline.len() > timelines[0].len();
+    assert!(evicted(&timelines[2]) && evicted(&timelines[3]));
 }
 
-/// Two nodes of two GPUs, a job that runs on one of them, and one that waits.
-fn small() -> v1::ProposeRequest {
+/// Two nodes of two GPUs, with one running and one pending job.
+fn small_request() -> v1::ProposeRequest {
     let nodes = (1..).zip(["n1", "n2"]).map(|(id, name)| v1::KnownNode {
         id,
         spec: Some((&node(name, 2)).into()),
@@ -297,12 +299,12 @@ fn small() -> v1::ProposeRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_policy_can_be_asked_and_a_session_remembers() {
-    let mut client = server("sia").await;
+async fn server_runs_every_policy_and_sessions_keep_state() {
+    let mut client = start_server("sia").await;
     for policy in NAMES {
         let request = v1::ProposeRequest {
             policy: policy.to_owned(),
-            ..small()
+            ..small_request()
         };
         let plan = client.propose(request).await.expect(policy).into_inner();
         let starts: Vec<u64> = (plan.bundles.iter())
@@ -313,31 +315,31 @@ async fn every_policy_can_be_asked_and_a_session_remembers() {
     }
     let mut request = v1::ProposeRequest {
         session: "a".to_owned(),
-        ..small()
+        ..small_request()
     };
-    let mut ask = async |request: &v1::ProposeRequest| {
-        let answer = client.propose(request.clone()).await;
-        answer.map(|plan| plan.into_inner())
+    let mut propose = async |request: &v1::ProposeRequest| {
+        let response = client.propose(request.clone()).await;
+        response.map(|plan| plan.into_inner())
     };
-    let first = ask(&request).await.expect("a sound snapshot");
+    let first = propose(&request).await.expect("a sound snapshot");
     assert_eq!((first.round, first.bundles.len()), (1, 1));
     // Sia decides once a minute.
     request.now_ms = 2000;
-    let second = ask(&request).await.expect("a sound snapshot");
+    let second = propose(&request).await.expect("a sound snapshot");
     assert_eq!((second.round, second.bundles.len()), (2, 0));
     assert_eq!(second.wake_ms, Some(61_000));
     request.now_ms = 1999;
-    let error = from_status(&ask(&request).await.expect_err("time ran backwards"));
+    let error = from_status(&propose(&request).await.expect_err("time ran backwards"));
     assert_eq!(error.fields[0].0, "now_ms");
     request.session = "b".to_owned();
-    let other = ask(&request).await.expect("another session");
+    let other = propose(&request).await.expect("another session");
     assert_eq!((other.round, other.bundles.len()), (1, 1));
 }
 
-/// A fault, and the field that it is told of.
-type Row = (&'static str, fn(&mut v1::ProposeRequest));
+/// The field that the error must name, and a mutation that invalidates it.
+type InvalidCase = (&'static str, fn(&mut v1::ProposeRequest));
 
-const BAD: &[Row] = &[
+const INVALID_CASES: &[InvalidCase] = &[
     ("policy", |r| r.policy = "fifi".into()),
     ("policy", |r| {
         r.policy = "learned:artifact=/etc/passwd".into()
@@ -407,36 +409,36 @@ const BAD: &[Row] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_with_a_snapshot_is_told_with_its_field() {
-    let mut client = server("fifo").await;
-    for (row, (field, spoil)) in BAD.iter().enumerate() {
-        let mut request = small();
-        spoil(&mut request);
+async fn invalid_snapshot_error_names_the_field() {
+    let mut client = start_server("fifo").await;
+    for (row, (field, corrupt)) in INVALID_CASES.iter().enumerate() {
+        let mut request = small_request();
+        corrupt(&mut request);
         let status = client.propose(request).await.expect_err(field);
         let error = from_status(&status);
         assert_eq!(status.code(), tonic::Code::InvalidArgument, "{error:?}");
-        let (at, what, hint) = &error.fields[0];
-        assert_eq!(at, field, "row {row}: {error:?}");
-        assert!(!what.is_empty() && !hint.is_empty(), "{error:?}");
+        let (path, problem, hint) = &error.fields[0];
+        assert_eq!(path, field, "row {row}: {error:?}");
+        assert!(!problem.is_empty() && !hint.is_empty(), "{error:?}");
     }
 }
 
-/// What a caller does not tell, and no plan depends on: ports of gangs, jobs that are over, and how queues came above their
-/// limits.
-const UNTOLD: [&str; 3] = ["PORT_MISSING", "JOBS_CONSERVED", "QUEUE_LIMIT"];
+/// Invariants about facts that callers do not send and plans do not need: gang ports, finished jobs, and how queues
+/// came to exceed their limits.
+const IGNORED_VIOLATIONS: [&str; 3] = ["PORT_MISSING", "JOBS_CONSERVED", "QUEUE_LIMIT"];
 
-/// Plans for a snapshot as the server does, and has the state machine carry the plan out.
+/// Plans as the server does, and checks that the state machine accepts the plan.
 fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
-    let question = Question::try_from(request.clone()).expect("it is well-formed");
-    assert_eq!(question.faults(), []);
-    let mut view = view(question, 1);
-    let broken = view.state.check().err().unwrap_or_default();
-    let broken: Vec<_> = (broken.iter())
-        .filter(|violation| !UNTOLD.contains(&violation.code))
+    let query = PlanningRequest::try_from(request.clone()).expect("it is well-formed");
+    assert_eq!(query.validation_errors(), []);
+    let mut view = build_snapshot(query, 1);
+    let violations = view.state.check().err().unwrap_or_default();
+    let violations: Vec<_> = (violations.iter())
+        .filter(|violation| !IGNORED_VIOLATIONS.contains(&violation.code))
         .collect();
-    assert!(broken.is_empty(), "{broken:?}");
-    let mut decider = berth_baselines::by_name(policy).expect("it is listed");
-    let plan = berth_planner::decide(&mut *decider, &view, &PlanLimits::default());
+    assert!(violations.is_empty(), "{violations:?}");
+    let mut instance = berth_baselines::by_name(policy).expect("it is listed");
+    let plan = berth_planner::decide(&mut *instance, &view, &PlanLimits::default());
     let entry = LogEntry {
         tag: ProposalTag::default(),
         stamp_ms: view.now_ms,
@@ -458,21 +460,21 @@ fn any_job() -> impl Strategy<Value = v1::KnownJob> {
         prop::sample::select(vec![0, 250, 1000, 2000]),
     );
     let past = (0u64..3, 0u32..3, 0u64..2);
-    let known = (any::<bool>(), prop::option::of(0.0..100.0));
-    (size, past, known, -1i32..2, any::<bool>()).prop_map(
+    let speed_info = (any::<bool>(), prop::option::of(0.0..100.0));
+    (size, past, speed_info, -1i32..2, any::<bool>()).prop_map(
         |(
-            (workers, more, milligpu),
+            (workers, extra_workers, milligpu),
             (ran, restarts, later),
-            (is_known, left),
+            (has_speeds, left),
             priority,
-            is_mine,
+            in_custom_queue,
         )| {
             let mut spec = job(0, workers, 60);
-            spec.groups[0].max_workers += more;
+            spec.groups[0].max_workers += extra_workers;
             spec.groups[0].resources.milligpu = milligpu;
             spec.priority = priority;
-            spec.start_now = ran == 0 && is_mine && is_known;
-            spec.queue = if is_mine { "mine" } else { "default" }.to_owned();
+            spec.start_now = ran == 0 && in_custom_queue && has_speeds;
+            spec.queue = if in_custom_queue { "mine" } else { "default" }.to_owned();
             let speed = |workers| v1::KnownSpeed {
                 workers,
                 per_s: f64::from(workers).sqrt(),
@@ -484,12 +486,12 @@ fn any_job() -> impl Strategy<Value = v1::KnownJob> {
                 restarts,
                 restart_ms: u64::from(restarts) * 5_000,
                 not_before_ms: later * 200_000,
-                speeds: if is_known {
+                speeds: if has_speeds {
                     vec![speed(1), speed(4)]
                 } else {
                     Vec::new()
                 },
-                work_left: left.filter(|_| is_known),
+                work_left: left.filter(|_| has_speeds),
                 ..v1::KnownJob::default()
             }
         },
@@ -500,7 +502,7 @@ fn any_snapshot() -> impl Strategy<Value = v1::ProposeRequest> {
     let nodes = prop::collection::vec((0usize..5, any::<bool>()), 1..4);
     let jobs = prop::collection::vec(any_job(), 0..8);
     (nodes, jobs, prop::option::of(0u64..6)).prop_map(|(nodes, mut jobs, limit)| {
-        let known = |(id, (gpus, draining))| v1::KnownNode {
+        let to_node = |(id, (gpus, draining))| v1::KnownNode {
             id,
             spec: Some((&node(&format!("n{id}"), gpus)).into()),
             draining,
@@ -513,7 +515,7 @@ fn any_snapshot() -> impl Strategy<Value = v1::ProposeRequest> {
         };
         v1::ProposeRequest {
             now_ms: 100_000,
-            nodes: (1..).zip(nodes).map(known).collect(),
+            nodes: (1..).zip(nodes).map(to_node).collect(),
             jobs,
             queues: limit.map(queue).into_iter().collect(),
             ..v1::ProposeRequest::default()
@@ -524,9 +526,9 @@ fn any_snapshot() -> impl Strategy<Value = v1::ProposeRequest> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever runs already, also on nodes that drain by now and above a limit that is new.
+    /// Includes jobs that already run on draining nodes or above a new queue limit.
     #[test]
-    fn every_plan_for_a_sound_snapshot_can_be_carried_out(snapshot in any_snapshot()) {
+    fn plans_for_valid_snapshots_always_apply(snapshot in any_snapshot()) {
         let mut before = snapshot.clone();
         before.queues.clear();
         before.nodes.iter_mut().for_each(|node| node.draining = false);
@@ -542,37 +544,36 @@ proptest! {
     }
 }
 
-/// Figures at the edges of what they can be.
-fn edge() -> impl Strategy<Value = u64> {
-    prop::sample::select(vec![0, 1, 1000, u64::from(u32::MAX), MAX_MS, u64::MAX])
+fn boundary_value() -> impl Strategy<Value = u64> {
+    prop::sample::select(vec![0, 1, 1000, u64::from(u32::MAX), MAX_TIME_MS, u64::MAX])
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn figures_at_the_edge_are_refused_or_planned_with(
-        now_ms in edge(),
-        figures in prop::collection::vec(edge(), 12),
-        runs in any::<bool>(),
+    fn boundary_values_are_rejected_or_planned(
+        now_ms in boundary_value(),
+        values in prop::collection::vec(boundary_value(), 12),
+        use_running_job in any::<bool>(),
     ) {
-        let mut request = small();
+        let mut request = small_request();
         request.now_ms = now_ms;
-        let job = &mut request.jobs[usize::from(!runs)];
+        let job = &mut request.jobs[usize::from(!use_running_job)];
         let spec = job.spec.as_mut().expect("it has one");
-        (spec.expected_ms, spec.time_limit_ms) = (figures[0], figures[1]);
-        spec.priority = figures[2] as i32;
-        (job.submitted_ms, job.since_ms) = (figures[3], Some(figures[4]));
-        (job.not_before_ms, job.ran_ms, job.restart_ms) = (figures[5], figures[6], figures[7]);
-        job.restarts = figures[8] as u32;
+        (spec.expected_ms, spec.time_limit_ms) = (values[0], values[1]);
+        spec.priority = values[2] as i32;
+        (job.submitted_ms, job.since_ms) = (values[3], Some(values[4]));
+        (job.not_before_ms, job.ran_ms, job.restart_ms) = (values[5], values[6], values[7]);
+        job.restarts = values[8] as u32;
         job.speeds = vec![v1::KnownSpeed {
-            workers: figures[9].max(1) as u32,
-            per_s: figures[10].max(1) as f64,
+            workers: values[9].max(1) as u32,
+            per_s: values[10].max(1) as f64,
             ..v1::KnownSpeed::default()
         }];
-        job.work_left = Some(figures[11] as f64);
-        let question = Question::try_from(request.clone()).expect("it is well-formed");
-        if question.faults().is_empty() {
+        job.work_left = Some(values[11] as f64);
+        let query = PlanningRequest::try_from(request.clone()).expect("it is well-formed");
+        if query.validation_errors().is_empty() {
             for policy in NAMES.into_iter().chain(["fifo:preempt=yes", "srtf:preempt=yes"]) {
                 decide(&request, policy);
             }

@@ -1,15 +1,16 @@
-//! Durations predicted from jobs that ended, without a look at the truth.
+//! Tests that durations are predicted from finished jobs, without access to true durations.
 
 use std::sync::Arc;
 
 use berth_baselines::by_name;
-use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources};
+use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, WorkerResources};
 use berth_world::workload_sim::{
-    Cluster, End, Foresight, Outcome, Rigid, Setting, Trace, TraceJob, Truth, run,
+    JobTruth, RecordedEnd, RecordedRun, RuntimeVisibility, SimCluster, SimOutcome, SimSettings,
+    TraceJob, WorkloadTrace, run,
 };
 
-fn cluster() -> Cluster {
-    Cluster {
+fn cluster() -> SimCluster {
+    SimCluster {
         name: "one GPU".into(),
         nodes: vec![NodeSpec {
             name: "n0".into(),
@@ -24,7 +25,7 @@ fn cluster() -> Cluster {
             }],
             ..NodeSpec::default()
         }],
-        ..Cluster::default()
+        ..SimCluster::default()
     }
 }
 
@@ -35,9 +36,9 @@ fn job(key: &str, submit_ms: u64, run_ms: u64) -> TraceJob {
         min_workers: 1,
         max_workers: 1,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: MILLI,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -51,16 +52,16 @@ fn job(key: &str, submit_ms: u64, run_ms: u64) -> TraceJob {
             groups: vec![group],
             ..JobSpec::default()
         }),
-        truth: Truth::Rigid(Rigid {
+        truth: JobTruth::Rigid(RecordedRun {
             run_ms,
-            end: End::Completed,
+            end: RecordedEnd::Completed,
         }),
     }
 }
 
-/// One job of each family has ended when two long ones and two short ones come.
-fn trace() -> Trace {
-    Trace {
+/// One job of each family finishes before two long and two short ones arrive.
+fn trace() -> WorkloadTrace {
+    WorkloadTrace {
         name: "families".into(),
         jobs: vec![
             job("long-0", 0, 20_000),
@@ -73,28 +74,27 @@ fn trace() -> Trace {
     }
 }
 
-fn under(policy: &str, foresight: Foresight) -> Outcome {
-    let mut setting = Setting::new(Arc::new(cluster()), Arc::new(trace()));
+fn run_policy(policy: &str, foresight: RuntimeVisibility) -> SimOutcome {
+    let mut setting = SimSettings::new(Arc::new(cluster()), Arc::new(trace()));
     setting.checks = true;
-    setting.foresight = foresight;
+    setting.runtime_visibility = foresight;
     let mut policy = by_name(policy).expect("it is a policy");
     run(
         &setting,
         &mut *policy,
-        &mut berth_world::workload_sim::unwatched,
+        &mut berth_world::workload_sim::ignore_progress,
     )
     .expect("it runs")
 }
 
-/// Keys in the order of the ends.
-fn order(outcome: &Outcome) -> Vec<&str> {
+fn completion_order(outcome: &SimOutcome) -> Vec<&str> {
     let mut jobs: Vec<_> = outcome.jobs.iter().collect();
     jobs.sort_by_key(|job| job.end_ms);
     jobs.into_iter().map(|job| job.key.as_str()).collect()
 }
 
 #[test]
-fn what_was_short_before_is_taken_to_be_short_again() {
+fn family_history_predicts_short_jobs() {
     let by_arrival = [
         "long-0", "short-0", "long-1", "long-2", "short-1", "short-2",
     ];
@@ -104,7 +104,7 @@ fn what_was_short_before_is_taken_to_be_short_again() {
     let evicting = [
         "long-0", "short-0", "short-1", "short-2", "long-1", "long-2",
     ];
-    for (policy, ends) in [
+    for (policy, expected) in [
         ("sjf", by_arrival),
         ("srtf", by_arrival),
         ("sjf:durations=predicted", short_first),
@@ -112,19 +112,30 @@ fn what_was_short_before_is_taken_to_be_short_again() {
         ("srtf:preempt=yes", by_arrival),
         ("srtf:preempt=yes,durations=predicted", evicting),
     ] {
-        assert_eq!(order(&under(policy, Foresight::Blind)), ends, "{policy}");
+        assert_eq!(
+            completion_order(&run_policy(policy, RuntimeVisibility::Unknown)),
+            expected,
+            "{policy}"
+        );
     }
 }
 
 #[test]
-fn predictions_do_not_look_at_the_truth() {
+fn predictions_ignore_true_durations() {
     for policy in [
         "sjf:durations=predicted",
         "srtf:preempt=yes,durations=predicted",
     ] {
-        let blind = under(policy, Foresight::Blind);
-        assert_eq!(blind.hash, under(policy, Foresight::True).hash, "{policy}");
+        let blind = run_policy(policy, RuntimeVisibility::Unknown);
+        assert_eq!(
+            blind.hash,
+            run_policy(policy, RuntimeVisibility::Oracle).hash,
+            "{policy}"
+        );
     }
-    let known = |foresight| under("srtf:preempt=yes", foresight).hash;
-    assert_ne!(known(Foresight::Blind), known(Foresight::True));
+    let srtf_hash = |foresight| run_policy("srtf:preempt=yes", foresight).hash;
+    assert_ne!(
+        srtf_hash(RuntimeVisibility::Unknown),
+        srtf_hash(RuntimeVisibility::Oracle)
+    );
 }

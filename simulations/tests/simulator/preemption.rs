@@ -1,20 +1,24 @@
-//! Victims that are chosen by what they lose throw away at most half of what those chosen by priority alone do.
+//! Tests that choosing victims by their loss wastes at most half as much work as choosing by priority alone.
 
 use berth_sim::reproduce::preemption;
-use berth_sim::reproduce::table::Comparison;
+use berth_sim::reproduce::table::RowVerdict;
 
 mod full_size {
     use super::*;
 
     #[test]
-    fn who_loses_least_goes_first() {
+    fn loss_aware_victim_selection_halves_lost_work() {
         let rows = preemption::rows(&preemption::SEEDS).expect("all runs come to their end");
         for row in &rows {
-            assert_ne!(row.verdict, Comparison::Fail, "{row:?}");
+            assert_ne!(row.verdict, RowVerdict::Fail, "{row:?}");
             // Urgent jobs may start at once.
-            let least = if row.what.contains("wait") { -1.0 } else { 0.0 };
+            let lower_bound = if row.metric.contains("wait") {
+                -1.0
+            } else {
+                0.0
+            };
             assert!(
-                row.measured.is_some_and(|measured| measured > least),
+                row.measured.is_some_and(|measured| measured > lower_bound),
                 "{row:?}"
             );
         }

@@ -1,9 +1,10 @@
-//! Traces as their publishers ship them: columns, archives and gaps are theirs, all rows are made up.
+//! Tests traces in their publishers' original layouts. The columns, archives and gaps are authentic; the rows are
+//! synthetic.
 
 use berth_sim::cluster;
-use berth_sim::input::{InputError, Source};
-use berth_sim::load::{Extras, Format, Limits, Loaded, guess, load};
-use berth_world::workload_sim::{End, Truth};
+use berth_sim::input::{InputError, InputSource};
+use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, detect_format, load};
+use berth_world::workload_sim::{JobTruth, RecordedEnd};
 use clap::ValueEnum;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -63,18 +64,23 @@ const THROUGHPUTS: &str = r#"{
 }"#;
 const GAVEL: &str = "ResNet-18\tcd x\t--steps\t0\t1000\t5\t2\n";
 
-fn read(format: Format, bytes: impl Into<Vec<u8>>) -> Result<Loaded, InputError> {
-    let source = Source::memory("x", bytes)?;
-    load(format, source, &Extras::default(), &Limits::none())
+fn read(format: TraceFormat, bytes: impl Into<Vec<u8>>) -> Result<LoadedTrace, InputError> {
+    let source = InputSource::from_bytes("x", bytes)?;
+    load(
+        format,
+        source,
+        &LoadOptions::default(),
+        &ClusterLimits::unlimited(),
+    )
 }
 
-/// Key, submission, workers x thousandths of GPUs, duration and end.
-type Job<'l> = (&'l str, u64, (u32, u32), u64, End);
+/// Key, submission time, (workers, milli-GPUs per worker), run time and end state.
+type JobRow<'l> = (&'l str, u64, (u32, u32), u64, RecordedEnd);
 
-fn jobs(loaded: &Loaded) -> Vec<Job<'_>> {
+fn jobs(loaded: &LoadedTrace) -> Vec<JobRow<'_>> {
     let jobs = loaded.trace.jobs.iter().map(|job| {
         let group = &job.spec.groups[0];
-        let Truth::Rigid(rigid) = job.truth else {
+        let JobTruth::Rigid(rigid) = job.truth else {
             panic!("{} has no recorded duration", job.key)
         };
         let workers = (group.min_workers, group.resources.milligpu);
@@ -89,7 +95,7 @@ fn jobs(loaded: &Loaded) -> Vec<Job<'_>> {
     jobs.collect()
 }
 
-/// A compressed archive of files in a folder.
+/// Builds a `.tar.gz` with the files under `data/`.
 fn archive(files: &[(&str, &str)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in files {
@@ -100,19 +106,19 @@ fn archive(files: &[(&str, &str)]) -> Vec<u8> {
             .append_data(&mut header, format!("data/{name}"), text.as_bytes())
             .expect("it is memory");
     }
-    let packed = archive.into_inner().and_then(GzEncoder::finish);
-    packed.expect("it is memory")
+    let archived = archive.into_inner().and_then(GzEncoder::finish);
+    archived.expect("it is memory")
 }
 
 #[test]
-fn helios_tells_users_virtual_clusters_and_ends() {
-    let loaded = read(Format::Helios, HELIOS).expect("it is sound");
-    let wanted = [
-        ("71", 0, (1, 4_000), 100_000, End::Completed),
-        ("73", 3_600_000, (2, 8_000), 50_000, End::Cancelled),
-        ("74", 7_200_000, (1, 1_000), 7_000, End::Failed),
+fn helios_loads_users_virtual_clusters_and_end_states() {
+    let loaded = read(TraceFormat::Helios, HELIOS).expect("it is sound");
+    let expected = [
+        ("71", 0, (1, 4_000), 100_000, RecordedEnd::Completed),
+        ("73", 3_600_000, (2, 8_000), 50_000, RecordedEnd::Cancelled),
+        ("74", 7_200_000, (1, 1_000), 7_000, RecordedEnd::Failed),
     ];
-    assert_eq!(jobs(&loaded), wanted);
+    assert_eq!(jobs(&loaded), expected);
     assert_eq!(loaded.began_s, Some(1_590_998_400));
     assert_eq!(loaded.skipped, [("a job without GPUs", 1)]);
     let spec = &loaded.trace.jobs[1].spec;
@@ -121,7 +127,7 @@ fn helios_tells_users_virtual_clusters_and_ends() {
     let named = HELIOS
         .replace(",queue\n", ",jobname\n")
         .replace(",0\n", ",train/a\n");
-    let loaded = read(Format::Helios, named).expect("it is sound");
+    let loaded = read(TraceFormat::Helios, named).expect("it is sound");
     assert_eq!(loaded.trace.jobs[1].spec.name, "train_a");
 }
 
@@ -129,9 +135,16 @@ fn helios_tells_users_virtual_clusters_and_ends() {
 fn helios_jobs_stay_in_their_virtual_cluster() {
     let text = "name = \"vcs\"\n[gpu_models.gpu]\n[[pools]]\nname = \"p\"\ngpu = \"gpu\"\nnodes = 2\n\
         gpus_per_node = 8\nlabels = { vc = \"vcA\" }";
-    let limits = Limits::of(&cluster::read("c.toml", text).expect("it is sound").cluster);
-    let source = Source::memory("x", HELIOS).expect("memory can be read");
-    let loaded = load(Format::Helios, source, &Extras::default(), &limits).expect("it is sound");
+    let limits =
+        ClusterLimits::from_cluster(&cluster::read("c.toml", text).expect("it is sound").cluster);
+    let source = InputSource::from_bytes("x", HELIOS).expect("memory can be read");
+    let loaded = load(
+        TraceFormat::Helios,
+        source,
+        &LoadOptions::default(),
+        &limits,
+    )
+    .expect("it is sound");
     let reason = "the cluster has no nodes of its virtual cluster";
     assert_eq!(loaded.skipped, [("a job without GPUs", 1), (reason, 2)]);
     assert_eq!(loaded.trace.jobs.len(), 1);
@@ -140,62 +153,68 @@ fn helios_jobs_stay_in_their_virtual_cluster() {
 }
 
 #[test]
-fn pai_keeps_parts_of_a_gpu() {
-    let loaded = read(Format::Pai, PAI).expect("it is sound");
-    let wanted = [
-        ("j2-tensorflow", 0, (1, 250), 50_000, End::Failed),
-        ("j1-worker", 600_000, (2, 500), 300_000, End::Completed),
+fn pai_keeps_fractional_gpus() {
+    let loaded = read(TraceFormat::Pai, PAI).expect("it is sound");
+    let expected = [
+        ("j2-tensorflow", 0, (1, 250), 50_000, RecordedEnd::Failed),
+        (
+            "j1-worker",
+            600_000,
+            (2, 500),
+            300_000,
+            RecordedEnd::Completed,
+        ),
         (
             "j4-tensorflow",
             1_000_000,
             (3, 2_000),
             10_000,
-            End::Completed,
+            RecordedEnd::Completed,
         ),
     ];
-    assert_eq!(jobs(&loaded), wanted);
-    let left_out = [
+    assert_eq!(jobs(&loaded), expected);
+    let skipped = [
         ("a task without GPUs", 1),
         ("its end is not known", 1),
         ("it never started", 1),
         ("a task without instances", 1),
         ("it ended before it started", 1),
     ];
-    assert_eq!(loaded.skipped, left_out);
-    let packed = archive(&[("pai_task_table.csv", PAI)]);
-    for other in [format!("{PAI_HEADER}{PAI}").into_bytes(), packed] {
-        let other = read(Format::Pai, other).expect("it is sound");
+    assert_eq!(loaded.skipped, skipped);
+    let archived = archive(&[("pai_task_table.csv", PAI)]);
+    for other in [format!("{PAI_HEADER}{PAI}").into_bytes(), archived] {
+        let other = read(TraceFormat::Pai, other).expect("it is sound");
         assert_eq!(other.trace, loaded.trace);
     }
 }
 
 #[test]
-fn philly_jobs_hold_what_their_attempts_held() {
-    let loaded = read(Format::Philly, PHILLY).expect("it is sound");
+fn philly_jobs_keep_total_gpu_time_of_attempts() {
+    let loaded = read(TraceFormat::Philly, PHILLY).expect("it is sound");
     // A minute on 4 GPUs and another on 2 are 90 s on 4.
     assert_eq!(
         jobs(&loaded),
-        [("app_1", 0, (1, 4_000), 90_000, End::Cancelled)]
+        [("app_1", 0, (1, 4_000), 90_000, RecordedEnd::Cancelled)]
     );
     let spec = &loaded.trace.jobs[0].spec;
     assert_eq!((spec.user.as_str(), spec.queue.as_str()), ("u1", "aa"));
-    let left_out = [
+    let skipped = [
         ("it never started", 1),
         ("it was not over yet", 1),
         ("it held no GPU for as long as a second", 1),
     ];
-    assert_eq!(loaded.skipped, left_out);
-    let packed = archive(&[
+    assert_eq!(loaded.skipped, skipped);
+    let archived = archive(&[
         ("cluster_machine_list", "m1,8, 24GB\n"),
         ("cluster_job_log", PHILLY),
     ]);
-    let other = read(Format::Philly, packed).expect("it is sound");
+    let other = read(TraceFormat::Philly, archived).expect("it is sound");
     assert_eq!(other.trace, loaded.trace);
 }
 
 #[test]
-fn what_is_wrong_in_a_log_of_philly_is_told_with_line_and_key() {
-    let faults = [
+fn philly_log_errors_report_line_and_key() {
+    let cases = [
         (
             "Killed",
             "Gone",
@@ -225,19 +244,21 @@ fn what_is_wrong_in_a_log_of_philly_is_told_with_line_and_key() {
         ("]}]}\n]\n", "]}]}\n", "x:27: the array does not end"),
         ("[\n", "", "x:1: column `timestamp`: this column is missing"),
     ];
-    for (from, to, wanted) in faults {
-        let wrong = PHILLY.replacen(from, to, 1);
-        assert_ne!(wrong, PHILLY, "{from}");
-        let error = read(Format::Philly, wrong).expect_err(to).to_string();
-        assert!(error.starts_with(wanted), "{to}: {error}");
+    for (from, to, expected) in cases {
+        let corrupted = PHILLY.replacen(from, to, 1);
+        assert_ne!(corrupted, PHILLY, "{from}");
+        let error = read(TraceFormat::Philly, corrupted)
+            .expect_err(to)
+            .to_string();
+        assert!(error.starts_with(expected), "{to}: {error}");
         assert!(error.contains("; hint: "), "{error}");
     }
 }
 
 #[test]
-fn an_archive_without_the_file_or_cut_short_is_told_as_such() {
+fn truncated_archive_or_missing_member_is_reported() {
     let other = archive(&[("pai_job_table.csv", "a,b\n")]);
-    let error = read(Format::Pai, other)
+    let error = read(TraceFormat::Pai, other)
         .expect_err("another table")
         .to_string();
     assert!(
@@ -245,42 +266,47 @@ fn an_archive_without_the_file_or_cut_short_is_told_as_such() {
         "{error}"
     );
     let mut plain = Vec::new();
-    let packed = archive(&[("pai_task_table.csv", PAI)]);
+    let archived = archive(&[("pai_task_table.csv", PAI)]);
     std::io::copy(
-        &mut flate2::read::GzDecoder::new(packed.as_slice()),
+        &mut flate2::read::GzDecoder::new(archived.as_slice()),
         &mut plain,
     )
     .expect("it is memory");
-    for kept in [300, 700, 900] {
-        let error = read(Format::Pai, &plain[..kept])
+    for length in [300, 700, 900] {
+        let error = read(TraceFormat::Pai, &plain[..length])
             .expect_err("it is cut")
             .to_string();
-        assert!(error.contains("cut short or damaged"), "{kept}: {error}");
+        assert!(error.contains("cut short or damaged"), "{length}: {error}");
     }
 }
 
 #[test]
-fn gavels_own_rates_are_those_of_jobs_alone_on_a_v100() {
+fn gavel_json_rates_are_solo_v100_rates() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let rates = folder.path().join("rates.json");
     let open = |rates_text: &str, trace: &str| {
         std::fs::write(&rates, rates_text).expect("it can be written");
-        let extras = Extras {
+        let extras = LoadOptions {
             profiles: Some(rates.clone()),
-            ..Extras::default()
+            ..LoadOptions::default()
         };
-        let source = Source::memory("11cb48.trace", trace)?;
-        load(Format::PhillyGavel, source, &extras, &Limits::none())
+        let source = InputSource::from_bytes("11cb48.trace", trace)?;
+        load(
+            TraceFormat::PhillyGavel,
+            source,
+            &extras,
+            &ClusterLimits::unlimited(),
+        )
     };
     let loaded = open(THROUGHPUTS, GAVEL).expect("it is sound");
-    let wanted = [("11cb48-1", 0, (1, 2_000), 250_000, End::Completed)];
-    assert_eq!(jobs(&loaded), wanted);
+    let expected = [("11cb48-1", 0, (1, 2_000), 250_000, RecordedEnd::Completed)];
+    assert_eq!(jobs(&loaded), expected);
     let error = open(THROUGHPUTS, &GAVEL.replace("ResNet-18", "A3C")).expect_err("no rate");
     assert!(
         error.to_string().contains("no rate is known for `A3C`"),
         "{error}"
     );
-    for (wrong, wanted) in [
+    for (corrupted, expected) in [
         (
             THROUGHPUTS.replace("4.0", "\"fast\""),
             "rates.json:4: invalid type: string",
@@ -296,103 +322,119 @@ fn gavels_own_rates_are_those_of_jobs_alone_on_a_v100() {
             "rates.json: key `v100`: no rates",
         ),
     ] {
-        let error = open(&wrong, GAVEL).expect_err("it is wrong").to_string();
-        assert!(error.contains(wanted), "{error}");
+        let error = open(&corrupted, GAVEL)
+            .expect_err("it is wrong")
+            .to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn a_format_is_told_by_the_beginning_of_its_file() {
+fn format_is_detected_from_start_of_file() {
     let pai = archive(&[("pai_task_table.csv", PAI)]);
     let philly = archive(&[("cluster_gpu_util", "time\n"), ("cluster_job_log", PHILLY)]);
     let pai_named = format!("{PAI_HEADER}{PAI}");
-    let cases: [(&[u8], Format); 20] = [
-        (HELIOS.as_bytes(), Format::Helios),
-        (b"job_id,arrival_s,service_sec,gpu_count\n", Format::Helios),
-        (PAI.as_bytes(), Format::Pai),
-        (pai_named.as_bytes(), Format::Pai),
-        (&pai, Format::Pai),
-        (PHILLY.as_bytes(), Format::Philly),
-        (&philly, Format::Philly),
+    let cases: [(&[u8], TraceFormat); 20] = [
+        (HELIOS.as_bytes(), TraceFormat::Helios),
+        (
+            b"job_id,arrival_s,service_sec,gpu_count\n",
+            TraceFormat::Helios,
+        ),
+        (PAI.as_bytes(), TraceFormat::Pai),
+        (pai_named.as_bytes(), TraceFormat::Pai),
+        (&pai, TraceFormat::Pai),
+        (PHILLY.as_bytes(), TraceFormat::Philly),
+        (&philly, TraceFormat::Philly),
         (
             b"timestamp,duration,num_gpus,gpu_time,cluster\n",
-            Format::Philly,
+            TraceFormat::Philly,
         ),
-        (b"vc,submitted_time,num_gpus,duration_s\n", Format::Philly),
-        (GAVEL.as_bytes(), Format::PhillyGavel),
+        (
+            b"vc,submitted_time,num_gpus,duration_s\n",
+            TraceFormat::Philly,
+        ),
+        (GAVEL.as_bytes(), TraceFormat::PhillyGavel),
         (
             b"name,time,application,num_replicas,batch_size\n",
-            Format::Sia,
+            TraceFormat::Sia,
         ),
         (
             b"name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n",
-            Format::Openb,
+            TraceFormat::Openb,
         ),
         (
             b"instance_sn,role,app_name,cpu_request,gpu_request\n",
-            Format::Dlrm,
+            TraceFormat::Dlrm,
         ),
         (
             b"gmt_create,predict_type,exec_time_seconds\n",
-            Format::Genai,
+            TraceFormat::Genai,
         ),
-        (b"; Version: 2.2\n", Format::Swf),
+        (b"; Version: 2.2\n", TraceFormat::Swf),
         (
             b"  1 0 5 60 4 -1 -1 4 120 -1 1 7 -1 -1 2 -1 -1 -1\n",
-            Format::Swf,
+            TraceFormat::Swf,
         ),
         (
             b"JobID|User|Submit|Start|End|State|AllocTRES\n",
-            Format::Sacct,
+            TraceFormat::Sacct,
         ),
         (
             b"\xef\xbb\xbfjob_id,submit_s,user,family,gpus,run_s,end,expected_s\r\n",
-            Format::BerthCsv,
+            TraceFormat::BerthCsv,
         ),
-        (b"brthbkp1\0\0", Format::Berth),
+        (b"brthbkp1\0\0", TraceFormat::Berth),
         (
             b"\n\nname,time,application,num_replicas,batch_size\n",
-            Format::Sia,
+            TraceFormat::Sia,
         ),
     ];
-    for (bytes, wanted) in cases {
-        let mut source = Source::memory("x", bytes).expect("memory can be read");
-        assert_eq!(guess(&mut source).ok(), Some(wanted));
+    for (bytes, expected) in cases {
+        let mut source = InputSource::from_bytes("x", bytes).expect("memory can be read");
+        assert_eq!(detect_format(&mut source).ok(), Some(expected));
     }
     for bytes in ["a,b\n1,2\n", "{}", "[1]", "1 2 3\n"] {
-        let mut source = Source::memory("x", bytes).expect("memory can be read");
-        let error = guess(&mut source).expect_err(bytes).to_string();
-        let all = Format::value_variants().iter();
+        let mut source = InputSource::from_bytes("x", bytes).expect("memory can be read");
+        let error = detect_format(&mut source).expect_err(bytes).to_string();
+        let formats = TraceFormat::value_variants().iter();
         assert!(
-            error.starts_with("x: ") && all.clone().all(|f| error.contains(&f.name())),
+            error.starts_with("x: ") && formats.clone().all(|f| error.contains(&f.name())),
             "{error}"
         );
     }
 }
 
 #[test]
-fn a_guess_leaves_everything_to_be_read() {
-    let mut source =
-        Source::memory("x", archive(&[("cluster_job_log", PHILLY)])).expect("it is memory");
-    let format = guess(&mut source).expect("it is known");
-    let loaded = load(format, source, &Extras::default(), &Limits::none()).expect("it is sound");
+fn format_detection_consumes_no_input() {
+    let mut source = InputSource::from_bytes("x", archive(&[("cluster_job_log", PHILLY)]))
+        .expect("it is memory");
+    let format = detect_format(&mut source).expect("it is known");
+    let loaded = load(
+        format,
+        source,
+        &LoadOptions::default(),
+        &ClusterLimits::unlimited(),
+    )
+    .expect("it is sound");
     assert_eq!(
         loaded.trace,
-        read(Format::Philly, PHILLY).expect("it is sound").trace
+        read(TraceFormat::Philly, PHILLY)
+            .expect("it is sound")
+            .trace
     );
 }
 
 #[test]
-fn what_a_format_has_no_use_for_is_refused() {
-    let arrivals = Extras {
+fn options_unsupported_by_format_are_rejected() {
+    let arrivals = LoadOptions {
         arrivals: Some(("orders.tsv".into(), 1)),
-        ..Extras::default()
+        ..LoadOptions::default()
     };
-    let profiles = Extras {
+    let profiles = LoadOptions {
         profiles: Some("rates.csv".into()),
-        ..Extras::default()
+        ..LoadOptions::default()
     };
-    for (extras, wanted) in [
+    for (extras, expected) in [
         (
             arrivals,
             "--arrivals: workloads of the format helios have none; hint: leave it out",
@@ -402,33 +444,39 @@ fn what_a_format_has_no_use_for_is_refused() {
             "--profiles: workloads of the format helios have none; hint: leave it out",
         ),
     ] {
-        let source = Source::memory("x", HELIOS).expect("memory can be read");
-        let error = load(Format::Helios, source, &extras, &Limits::none()).expect_err(wanted);
-        assert!(error.to_string().starts_with(wanted), "{error}");
+        let source = InputSource::from_bytes("x", HELIOS).expect("memory can be read");
+        let error = load(
+            TraceFormat::Helios,
+            source,
+            &extras,
+            &ClusterLimits::unlimited(),
+        )
+        .expect_err(expected);
+        assert!(error.to_string().starts_with(expected), "{error}");
     }
 }
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_make_them_panic(bytes: Vec<u8>, at in 0usize..900, packed: bool) {
-        let published = [(Format::Helios, HELIOS), (Format::Pai, PAI), (Format::Philly, PHILLY)];
+    fn loaders_never_panic(bytes: Vec<u8>, start in 0usize..900, archived: bool) {
+        let published = [(TraceFormat::Helios, HELIOS), (TraceFormat::Pai, PAI), (TraceFormat::Philly, PHILLY)];
         for (format, text) in published {
-            let mut mixed = match packed {
+            let mut mutated = match archived {
                 true => archive(&[("pai_task_table.csv", PAI), ("cluster_job_log", PHILLY)]),
                 false => text.as_bytes().to_vec(),
             };
-            if packed {
+            if archived {
                 let mut plain = Vec::new();
-                let mut reader = flate2::read::GzDecoder::new(mixed.as_slice());
+                let mut reader = flate2::read::GzDecoder::new(mutated.as_slice());
                 std::io::copy(&mut reader, &mut plain).expect("it is memory");
-                mixed = plain;
+                mutated = plain;
             }
-            let at = at.min(mixed.len());
-            let to = (at + bytes.len() / 2).min(mixed.len());
-            mixed.splice(at..to, bytes.iter().copied());
-            let mut source = Source::memory("x", mixed.clone()).expect("memory can be read");
-            let _ = guess(&mut source);
-            let _ = read(format, mixed);
+            let start = start.min(mutated.len());
+            let end = (start + bytes.len() / 2).min(mutated.len());
+            mutated.splice(start..end, bytes.iter().copied());
+            let mut source = InputSource::from_bytes("x", mutated.clone()).expect("memory can be read");
+            let _ = detect_format(&mut source);
+            let _ = read(format, mutated);
         }
     }
 }

@@ -1,13 +1,13 @@
-//! `berth-sim run` as people call it: what its options do to the figures, and which keys its JSON has.
+//! Tests `berth-sim run` through its command line: the effects of its options, and the keys of its JSON report.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use berth_sim::cli::{Arguments, Command};
-use berth_sim::experiment::{Workload, run};
+use berth_sim::cli::{Command, SimArgs};
+use berth_sim::experiment::{PreparedWorkload, run};
 use berth_sim::generate;
-use berth_sim::input::Source;
-use berth_sim::load::{self, Extras, Format, Limits};
+use berth_sim::input::InputSource;
+use berth_sim::load::{self, ClusterLimits, LoadOptions, TraceFormat};
 use clap::Parser;
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ pub(crate) fn write(folder: &Path, name: &str, text: &str) {
     std::fs::write(folder.join(name), text).expect("it can be written");
 }
 
-/// Names with a dot are files of this folder.
+/// Runs `berth-sim run` and returns its report. Arguments with a dot are files in `folder`.
 pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
     let options = options
         .split_whitespace()
@@ -46,8 +46,8 @@ pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
         });
     let json = folder.join("out.json");
     let first = ["berth-sim", "run", "--json"].map(str::to_owned);
-    let line = first.into_iter().chain([json.display().to_string()]);
-    let parsed = Arguments::try_parse_from(line.chain(options)).expect("it is a command line");
+    let args = first.into_iter().chain([json.display().to_string()]);
+    let parsed = SimArgs::try_parse_from(args.chain(options)).expect("it is a command line");
     let Command::Run(options) = parsed.command else {
         panic!("it runs")
     };
@@ -56,56 +56,61 @@ pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
     serde_json::from_slice(&text).expect("it is JSON")
 }
 
-pub(crate) fn of(report: &Value, job: usize, key: &str) -> f64 {
+pub(crate) fn job_metric(report: &Value, job: usize, key: &str) -> f64 {
     report["per_job"][job][key].as_f64().expect("a number")
 }
 
 /// A long job, and a short one that takes its GPU after 40 minutes.
-pub(crate) const EVICTED: &str =
+pub(crate) const EVICTION_JOBS: &str =
     "0,0,u,long,1,20000,completed,20000\n1,2400,u,short,1,60,completed,60\n";
 
 #[test]
-fn an_eviction_costs_a_restart_and_work_only_if_the_job_never_saves() {
+fn eviction_costs_restart_and_loses_work_only_without_checkpoints() {
     let run = |options: &str| {
         let options = format!("--policy srtf:preempt=yes --per-job jobs.out {options}");
-        report(CLUSTER, EVICTED, &options)
+        report(CLUSTER, EVICTION_JOBS, &options)
     };
-    let usual = run("");
-    assert_eq!(of(&usual, 0, "restarts"), 1.0, "{usual}");
-    assert_eq!(of(&usual, 0, "lost_gpu_s"), 0.0, "it was asked to save");
-    assert_eq!(of(&usual, 0, "restart_gpu_s"), 30.0);
-    assert_eq!(of(&usual, 0, "end_s"), 20_000.0 + 60.0 + 30.0);
+    let defaults = run("");
+    assert_eq!(job_metric(&defaults, 0, "restarts"), 1.0, "{defaults}");
+    assert_eq!(
+        job_metric(&defaults, 0, "lost_gpu_s"),
+        0.0,
+        "it was asked to save"
+    );
+    assert_eq!(job_metric(&defaults, 0, "restart_gpu_s"), 30.0);
+    assert_eq!(job_metric(&defaults, 0, "end_s"), 20_000.0 + 60.0 + 30.0);
 
-    let asked = run("--restart-cost 2m --checkpoint-every never --no-guarantees");
-    assert_eq!(of(&asked, 0, "lost_gpu_s"), 2_400.0);
-    assert_eq!(of(&asked, 0, "restart_gpu_s"), 120.0);
-    assert_eq!(asked["lost_gpu_hours"], 2_400.0 / 3_600.0);
+    let no_checkpoints = run("--restart-cost 2m --checkpoint-every never --no-guarantees");
+    assert_eq!(job_metric(&no_checkpoints, 0, "lost_gpu_s"), 2_400.0);
+    assert_eq!(job_metric(&no_checkpoints, 0, "restart_gpu_s"), 120.0);
+    assert_eq!(no_checkpoints["lost_gpu_hours"], 2_400.0 / 3_600.0);
 
     let free = run("--restart-cost 0s --checkpoint-every continuous");
-    assert_eq!(of(&free, 0, "end_s"), 20_060.0);
+    assert_eq!(job_metric(&free, 0, "end_s"), 20_060.0);
     assert_eq!(free["lost_gpu_hours"], 0.0);
 }
 
 #[test]
-fn a_lost_node_takes_what_was_not_saved() {
-    let fails = CLUSTER.to_owned() + "mean_time_between_failures = \"2h\"\nrepair_time = \"1m\"\n";
+fn node_failure_loses_work_since_last_checkpoint() {
+    let failing =
+        CLUSTER.to_owned() + "mean_time_between_failures = \"2h\"\nrepair_time = \"1m\"\n";
     let job = "0,0,u,f,1,100000,completed,0\n";
-    let run = |options: &str| report(&fails, job, &format!("--policy fifo {options}"));
-    let usual = run("");
-    let (restarts, lost) = (&usual["restarts_per_job"], &usual["lost_gpu_hours"]);
+    let run = |options: &str| report(&failing, job, &format!("--policy fifo {options}"));
+    let defaults = run("");
+    let (restarts, lost) = (&defaults["restarts_per_job"], &defaults["lost_gpu_hours"]);
     let (restarts, lost) = (restarts.as_f64().unwrap(), lost.as_f64().unwrap());
-    assert!(restarts > 1.0, "{usual}");
-    assert!(lost > 0.0 && lost < 0.5 * restarts, "{usual}");
+    assert!(restarts > 1.0, "{defaults}");
+    assert!(lost > 0.0 && lost < 0.5 * restarts, "{defaults}");
     let free = run("--restart-cost 0s --checkpoint-every 0s");
     assert_eq!(free["lost_gpu_hours"], 0.0);
 }
 
 #[test]
-fn a_gpu_that_breaks_ends_what_runs_on_it_and_a_slow_one_delays_it() {
+fn gpu_failure_restarts_job_and_slowdown_delays_it() {
     let job = "0,0,u,f,1,100000,completed,0\n";
     let run = |keys: &str| report(&(CLUSTER.to_owned() + keys), job, "--policy fifo");
-    let sound = run("");
-    assert_eq!(sound["makespan_s"], 100_000.0);
+    let healthy = run("");
+    assert_eq!(healthy["makespan_s"], 100_000.0);
     let slow = run("gpu_mean_time_between_slowdowns = \"2h\"\ngpu_slowdown_time = \"2h\"\n");
     assert!(slow["makespan_s"].as_f64() > Some(110_000.0), "{slow}");
     let broken = run("gpu_mean_time_between_failures = \"5h\"\ngpu_repair_time = \"1h\"\n");
@@ -114,7 +119,7 @@ fn a_gpu_that_breaks_ends_what_runs_on_it_and_a_slow_one_delays_it() {
 }
 
 #[test]
-fn elastic_jobs_use_what_is_free() {
+fn elastic_jobs_use_free_gpus() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = CLUSTER.replace("gpus_per_node = 1", "gpus_per_node = 8");
     write(folder.path(), "c.toml", &cluster);
@@ -124,19 +129,19 @@ fn elastic_jobs_use_what_is_free() {
     let options =
         "--trace jobs.csv --format berth-csv --cluster c.toml --policy fifo --per-job j.out";
     let report = run_in(folder.path(), options);
-    let took_s = of(&report, 0, "jct_s");
+    let jct_s = job_metric(&report, 0, "jct_s");
     assert!(
-        (880.0..920.0).contains(&took_s),
-        "6.7 times as fast on 8: {took_s}"
+        (880.0..920.0).contains(&jct_s),
+        "6.7 times as fast on 8: {jct_s}"
     );
-    assert_eq!(of(&report, 1, "jct_s"), 6_000.0);
+    assert_eq!(job_metric(&report, 1, "jct_s"), 6_000.0);
 }
 
-/// Four nodes of one GPU each.
-const FOUR: (&str, &str) = ("nodes = 1\n", "nodes = 4\n");
+/// The replacement that gives `CLUSTER` four nodes of one GPU.
+const FOUR_NODES: (&str, &str) = ("nodes = 1\n", "nodes = 4\n");
 
-/// What an elastic job with 6,000 s of work takes on all of the cluster.
-fn elastic_s(cluster: &str, steps: Option<&str>) -> f64 {
+/// Returns the completion time of an elastic job with 6,000 s of work, alone on the cluster.
+fn elastic_jct_s(cluster: &str, steps: Option<&str>) -> f64 {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", cluster);
     let jobs =
@@ -147,47 +152,51 @@ fn elastic_s(cluster: &str, steps: Option<&str>) -> f64 {
     let options = format!(
         "--trace jobs.csv --format berth-csv --cluster c.toml --policy fifo --per-job j.out {steps}"
     );
-    of(&run_in(folder.path(), &options), 0, "jct_s")
+    job_metric(&run_in(folder.path(), &options), 0, "jct_s")
 }
 
 #[test]
-fn elastic_jobs_go_by_the_steps_of_their_family() {
-    let cluster = CLUSTER.replace(FOUR.0, FOUR.1);
+fn elastic_speed_follows_family_step_times() {
+    let cluster = CLUSTER.replace(FOUR_NODES.0, FOUR_NODES.1);
     let linear = "[usual.a]\ncompute = 0.1\nlocal = 0\nwide = 0\n";
     assert_eq!(
-        elastic_s(&cluster, Some(linear)),
+        elastic_jct_s(&cluster, Some(linear)),
         1_500.0,
         "four times as fast"
     );
     let named = format!("{linear}[f.a]\ncompute = 0.1\nlocal = 0\nwide = 0.1\n");
     assert_eq!(
-        elastic_s(&cluster, Some(&named)),
+        elastic_jct_s(&cluster, Some(&named)),
         3_000.0,
         "half of a step is waiting"
     );
 }
 
 #[test]
-fn elastic_jobs_pay_for_narrow_uplinks() {
-    let cluster = CLUSTER.replace(FOUR.0, FOUR.1);
+fn oversubscribed_uplinks_slow_elastic_jobs() {
+    let cluster = CLUSTER.replace(FOUR_NODES.0, FOUR_NODES.1);
     let racks = "[wiring]\nnodes_per_rack = 1\nrack_oversubscription = 3\n";
-    let narrow = format!("{racks}{cluster}");
-    assert_eq!(elastic_s(&cluster, None), 1_630.5, "3.68 times as fast");
-    assert_eq!(elastic_s(&narrow, None), 1_891.5, "3.17 times as fast");
+    let oversubscribed = format!("{racks}{cluster}");
+    assert_eq!(elastic_jct_s(&cluster, None), 1_630.5, "3.68 times as fast");
+    assert_eq!(
+        elastic_jct_s(&oversubscribed, None),
+        1_891.5,
+        "3.17 times as fast"
+    );
     let steps = "[usual.a]\ncompute = 0.1\nlocal = 0\nwide = 0.1\n";
     assert_eq!(
-        elastic_s(&narrow, Some(steps)),
+        elastic_jct_s(&oversubscribed, Some(steps)),
         6_000.0,
         "three times as long to wait"
     );
 }
 
 #[test]
-fn what_generate_makes_elastic_is_read_back_so() {
+fn generated_elastic_jobs_load_as_elastic() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("jobs.csv");
-    let make = |share: &str| {
-        let line = [
+    let count_elastic = |share: &str| {
+        let args = [
             "berth-sim",
             "generate",
             "--jobs",
@@ -196,18 +205,18 @@ fn what_generate_makes_elastic_is_read_back_so() {
             share,
             "-o",
         ];
-        let line = line.map(str::to_owned).into_iter();
-        let parsed = Arguments::try_parse_from(line.chain([file.display().to_string()]));
+        let args = args.map(str::to_owned).into_iter();
+        let parsed = SimArgs::try_parse_from(args.chain([file.display().to_string()]));
         let Command::Generate(options) = parsed.expect("it is a command line").command else {
             panic!("it makes jobs")
         };
         generate::run(&options).expect("it can be written");
-        let source = Source::open(&file).expect("it is there");
+        let source = InputSource::open(&file).expect("it is there");
         let loaded = load::load(
-            Format::BerthCsv,
+            TraceFormat::BerthCsv,
             source,
-            &Extras::default(),
-            &Limits::none(),
+            &LoadOptions::default(),
+            &ClusterLimits::unlimited(),
         );
         let jobs = loaded.expect("it is sound").trace.jobs;
         assert_eq!(jobs.len(), 400);
@@ -216,21 +225,21 @@ fn what_generate_makes_elastic_is_read_back_so() {
             .filter(|group| group.max_workers > group.min_workers)
             .count()
     };
-    assert_eq!(make("0"), 0);
-    let elastic = make("0.5");
+    assert_eq!(count_elastic("0"), 0);
+    let elastic = count_elastic("0.5");
     assert!((80..320).contains(&elastic), "{elastic} of 400");
 }
 
 #[test]
-fn jobs_that_need_a_pool_to_grow_are_told_where_none_does() {
+fn jobs_needing_pool_growth_are_noted_without_autoscaler() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let grows = CLUSTER.replace("nodes = 1\n", "nodes = 1\nmax_nodes = 4\n");
-    write(folder.path(), "c.toml", &grows);
+    let growable = CLUSTER.replace("nodes = 1\n", "nodes = 1\nmax_nodes = 4\n");
+    write(folder.path(), "c.toml", &growable);
     let jobs = HEADER.to_owned() + "0,0,u,f,1,60,completed,60\n1,0,u,f,4,60,completed,60\n";
     write(folder.path(), "jobs.csv", &jobs);
     let notes = |policy: &str| {
         let file = |name: &str| folder.path().join(name).display().to_string();
-        let line = [
+        let args = [
             "berth-sim",
             "run",
             "--format",
@@ -239,23 +248,22 @@ fn jobs_that_need_a_pool_to_grow_are_told_where_none_does() {
             policy,
         ];
         let files = ["--trace", &file("jobs.csv"), "--cluster", &file("c.toml")];
-        let parsed = Arguments::try_parse_from(line.iter().chain(&files)).expect("it is sound");
+        let parsed = SimArgs::try_parse_from(args.iter().chain(&files)).expect("it is sound");
         let Command::Run(options) = parsed.command else {
             panic!("it runs")
         };
-        let workload = Workload::open(&options.workload, policy).expect("it is sound");
+        let workload = PreparedWorkload::open(&options.workload, policy).expect("it is sound");
         workload.notes.join("\n")
     };
-    let told = notes("fifo");
+    let notice = notes("fifo");
     assert!(
-        told.starts_with("1 jobs only fit once pools have grown"),
-        "{told}"
+        notice.starts_with("1 jobs only fit once pools have grown"),
+        "{notice}"
     );
     assert_eq!(notes("autoscale+fifo"), "");
 }
 
-/// The keys that every run has.
-const KEYS: [&str; 22] = [
+const COMMON_KEYS: [&str; 22] = [
     "policy",
     "trace",
     "jobs",
@@ -285,17 +293,17 @@ fn keys(value: &Value) -> BTreeSet<&str> {
     object.keys().map(String::as_str).collect()
 }
 
-fn with<'k>(more: &[&'k str]) -> BTreeSet<&'k str> {
-    KEYS.iter().chain(more).copied().collect()
+fn common_keys_and<'k>(extra: &[&'k str]) -> BTreeSet<&'k str> {
+    COMMON_KEYS.iter().chain(extra).copied().collect()
 }
 
 #[test]
-fn scripts_find_the_keys_that_are_documented_and_no_others() {
-    let plain = report(CLUSTER, EVICTED, "--policy fifo");
-    assert_eq!(keys(&plain), with(&[]));
+fn json_report_has_exactly_the_documented_keys() {
+    let plain = report(CLUSTER, EVICTION_JOBS, "--policy fifo");
+    assert_eq!(keys(&plain), common_keys_and(&[]));
 
-    let listed = report(CLUSTER, EVICTED, "--policy fifo --per-job jobs.out");
-    assert_eq!(keys(&listed), with(&["per_job"]));
+    let listed = report(CLUSTER, EVICTION_JOBS, "--policy fifo --per-job jobs.out");
+    assert_eq!(keys(&listed), common_keys_and(&["per_job"]));
     let row = "job user gpus submit_s start_s end_s jct_s queue_s restarts gpu_s lost_gpu_s \
                restart_gpu_s outcome gpu_models";
     assert_eq!(
@@ -304,15 +312,18 @@ fn scripts_find_the_keys_that_are_documented_and_no_others() {
     );
 
     let priced = CLUSTER.to_owned() + "price_per_hour = 2\n";
-    let priced = report(&priced, EVICTED, "--policy fifo");
-    assert_eq!(keys(&priced), with(&["node_hours", "cost", "pools"]));
+    let priced = report(&priced, EVICTION_JOBS, "--policy fifo");
+    assert_eq!(
+        keys(&priced),
+        common_keys_and(&["node_hours", "cost", "pools"])
+    );
 }
 
 #[test]
-fn a_service_tells_what_it_could_not_serve() {
+fn service_reports_unserved_requests() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", CLUSTER);
-    // A model that needs 10 s for a picture and is asked for 60 of them in 5 minutes needs two GPUs.
+    // 60 requests of 10 s each in 5 minutes would need two GPUs.
     let rows = (0..60).map(|n| format!("2024-11-15 16:{:02}:{:02},10.0,m\n", n / 12, n % 12 * 5));
     let requests = "gmt_create,exec_time_seconds,checkpoint_model_version_id\n".to_owned();
     write(
@@ -322,16 +333,16 @@ fn a_service_tells_what_it_could_not_serve() {
     );
     let options = "--trace r.csv --format genai --cluster c.toml --policy fifo";
     let report = run_in(folder.path(), options);
-    assert_eq!(keys(&report), with(&["requests"]));
+    assert_eq!(keys(&report), common_keys_and(&["requests"]));
     let requests = |key: &str| report["requests"][key].as_f64().expect("a number");
     assert!((requests("asked") - 60.0).abs() < 1e-6, "{report}");
-    // It serves 0.1 a second of 0.2, once it is warm after 22.7 s.
+    // After a warm-up of 22.7 s, the GPU serves 0.1 of the 0.2 requests per second.
     let unserved = 60.0 - 0.1 * (300.0 - 22.7);
     assert!((requests("unserved") - unserved).abs() < 1e-6, "{report}");
 }
 
 #[test]
-fn a_packing_run_tells_how_full_the_cluster_was_at_each_load() {
+fn packing_run_reports_allocation_at_each_load() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let cluster = CLUSTER.replace("nodes = 1", "nodes = 100");
     write(folder.path(), "c.toml", &cluster);
@@ -354,7 +365,7 @@ fn a_packing_run_tells_how_full_the_cluster_was_at_each_load() {
     let options = "--trace pods.csv --format openb --cluster c.toml --policy fgd \
                    --arrivals order.tsv --arrival-seed 7";
     let packed = run_in(folder.path(), options);
-    assert_eq!(keys(&packed), with(&["gpu_allocation_at"]));
+    assert_eq!(keys(&packed), common_keys_and(&["gpu_allocation_at"]));
     let allocated = packed["gpu_allocation_at"].as_object().expect("an object");
     let loads: BTreeSet<String> = (80..=130).map(|load: u32| load.to_string()).collect();
     assert_eq!(allocated.keys().cloned().collect::<BTreeSet<_>>(), loads);

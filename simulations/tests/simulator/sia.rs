@@ -1,34 +1,39 @@
-//! Sia's workloads: what they become, and what is told of one that is wrong.
+//! Tests loading Sia's workloads and scaling profiles, including error messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::goodput::GradientNoise;
-use berth_sim::input::Source;
-use berth_sim::load::Limits;
-use berth_sim::load::sia::{Reading, read};
+use berth_sim::input::InputSource;
+use berth_sim::load::ClusterLimits;
+use berth_sim::load::sia::{SiaOptions, read};
 use berth_sim::load::sia_profiles::{self, Applications, GPU_TYPES};
-use berth_world::workload_sim::adaptive::Application;
+use berth_world::workload_sim::adaptive::TrainingApplication;
 
 fn applications() -> Applications {
     let noise = GradientNoise {
         squared_norm: 1.0,
         variance: 1.0,
     };
-    let application = Application {
+    let application = TrainingApplication {
         name: "cifar10".to_owned(),
         epochs: vec![1.0],
         noise: vec![(128, vec![noise]), (4096, vec![noise])],
         slowdown: 1.0,
-        ..Application::default()
+        ..TrainingApplication::default()
     };
     BTreeMap::from([("cifar10".to_owned(), Arc::new(application))])
 }
 
-fn load(rows: &str, reading: &Reading) -> Result<Vec<(String, u32, u32)>, String> {
+fn load(rows: &str, options: &SiaOptions) -> Result<Vec<(String, u32, u32)>, String> {
     let text = format!("name,time,application,num_replicas,batch_size\n{rows}");
-    let source = Source::memory("workload.csv", text).expect("memory can be read");
-    let loaded = read(source, &applications(), &Limits::none(), reading);
+    let source = InputSource::from_bytes("workload.csv", text).expect("memory can be read");
+    let loaded = read(
+        source,
+        &applications(),
+        &ClusterLimits::unlimited(),
+        options,
+    );
     let trace = loaded.map_err(|error| error.to_string())?.trace;
     let sizes = trace.jobs.iter().map(|job| {
         let group = &job.spec.groups[0];
@@ -37,7 +42,7 @@ fn load(rows: &str, reading: &Reading) -> Result<Vec<(String, u32, u32)>, String
     Ok(sizes.collect())
 }
 
-/// An archive with the smallest application that is read, and one of its tables changed.
+/// Builds a minimal profile archive, passing each table through `change`.
 fn archive(change: impl Fn(&str, Vec<u8>) -> Vec<u8>) -> Vec<u8> {
     let epochs = "0.5,1.0,2.0\n".repeat(15);
     let tables = [
@@ -73,47 +78,51 @@ fn read_archive(bytes: &[u8]) -> Result<Applications, String> {
 }
 
 #[test]
-fn an_archive_of_profiles_is_read() {
-    let read = read_archive(&archive(|_, table| table)).expect("it is whole");
-    let models: Vec<&str> = read["ncf"].profiles.iter().map(|p| &*p.gpu_model).collect();
+fn profile_archive_loads() {
+    let loaded = read_archive(&archive(|_, table| table)).expect("it is whole");
+    let models: Vec<&str> = loaded["ncf"]
+        .profiles
+        .iter()
+        .map(|p| &*p.gpu_model)
+        .collect();
     assert_eq!(models, ["t4"]);
 }
 
 #[test]
-fn a_file_that_is_no_archive_of_profiles_is_told_as_such() {
+fn non_archive_is_rejected() {
     let error = read_archive(b"a,b\n1,2\n").expect_err("it is a table");
     assert!(error.contains("no tar archive"), "{error}");
 }
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_make_the_reader_of_profiles_panic(bytes: Vec<u8>, at in 0usize..120, which in 0usize..3) {
+    fn profile_reader_never_panics(bytes: Vec<u8>, start in 0usize..120, target in 0usize..3) {
         let names = ["placements", "scalability", "validation"];
-        let mixed = archive(|name, mut table| {
-            if name.contains(names[which]) {
-                let at = at.min(table.len());
-                let to = (at + bytes.len() / 2).min(table.len());
-                table.splice(at..to, bytes.iter().copied());
+        let mutated = archive(|name, mut table| {
+            if name.contains(names[target]) {
+                let start = start.min(table.len());
+                let end = (start + bytes.len() / 2).min(table.len());
+                table.splice(start..end, bytes.iter().copied());
             }
             table
         });
-        let _ = read_archive(&mixed);
-        let mut torn = archive(|_, table| table);
-        let at = (at * 37).min(torn.len());
-        let to = (at + bytes.len()).min(torn.len());
-        torn.splice(at..to, bytes);
-        let _ = read_archive(&torn);
+        let _ = read_archive(&mutated);
+        let mut corrupted = archive(|_, table| table);
+        let start = (start * 37).min(corrupted.len());
+        let end = (start + bytes.len()).min(corrupted.len());
+        corrupted.splice(start..end, bytes);
+        let _ = read_archive(&corrupted);
     }
 
     #[test]
-    fn no_bytes_make_the_loader_panic(bytes: Vec<u8>, at in 0usize..100) {
-        let mut mixed = b"name,time,application,num_replicas,batch_size\na,1,cifar10,8,512\n".to_vec();
-        let at = at.min(mixed.len());
-        let to = (at + bytes.len() / 2).min(mixed.len());
-        mixed.splice(at..to, bytes.iter().copied());
-        for bytes in [mixed, bytes] {
-            let source = Source::memory("workload.csv", bytes).expect("memory can be read");
-            let _ = read(source, &applications(), &Limits::none(), &Reading::default());
+    fn workload_loader_never_panics(bytes: Vec<u8>, start in 0usize..100) {
+        let mut mutated = b"name,time,application,num_replicas,batch_size\na,1,cifar10,8,512\n".to_vec();
+        let start = start.min(mutated.len());
+        let end = (start + bytes.len() / 2).min(mutated.len());
+        mutated.splice(start..end, bytes.iter().copied());
+        for bytes in [mutated, bytes] {
+            let source = InputSource::from_bytes("workload.csv", bytes).expect("memory can be read");
+            let _ = read(source, &applications(), &ClusterLimits::unlimited(), &SiaOptions::default());
         }
     }
 }
@@ -122,13 +131,13 @@ proptest::proptest! {
 fn jobs_are_elastic_unless_the_policy_cannot_resize() {
     let row = "cifar10-0,107,cifar10,8,512\n";
     let name = || "cifar10-0".to_owned();
-    assert_eq!(load(row, &Reading::default()), Ok(vec![(name(), 1, 64)]));
-    assert_eq!(load(row, &Reading::as_asked()), Ok(vec![(name(), 8, 8)]));
+    assert_eq!(load(row, &SiaOptions::default()), Ok(vec![(name(), 1, 64)]));
+    assert_eq!(load(row, &SiaOptions::rigid()), Ok(vec![(name(), 8, 8)]));
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_place() {
-    for (row, place, hint) in [
+fn errors_report_their_location() {
+    for (row, location, hint) in [
         (
             "a,1,cifar11,8,512\n",
             "workload.csv:2: column `application`",
@@ -156,13 +165,16 @@ fn what_is_wrong_is_told_with_its_place() {
         ),
         ("a,1,cifar10\n", "workload.csv:2", "ends before column"),
     ] {
-        let error = load(row, &Reading::default()).expect_err(row);
-        assert!(error.starts_with(place) && error.contains(hint), "{error}");
+        let error = load(row, &SiaOptions::default()).expect_err(row);
+        assert!(
+            error.starts_with(location) && error.contains(hint),
+            "{error}"
+        );
     }
 }
 
 #[test]
-fn a_damaged_archive_is_an_error_and_no_panic() {
+fn corrupt_archive_error_names_the_file() {
     let folder = tempfile::tempdir().expect("a scratch folder");
     let path = folder.path().join("profiles.tar.gz");
     for contents in [&b"\x1f\x8b\x08\x00cut"[..], b"no tar at all", b""] {

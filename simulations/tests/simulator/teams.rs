@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_sim::cli::{Arguments, Command};
-use berth_sim::experiment::Workload;
+use berth_sim::cli::{Command, SimArgs};
+use berth_sim::experiment::PreparedWorkload;
 use berth_world::workload_sim;
 use clap::Parser;
 use rand_chacha::ChaCha8Rng;
@@ -28,7 +28,7 @@ product = { weight = 2 }
 search = { parent = "product", members = ["search0", "search1"] }
 ads = { parent = "product", members = ["ads0"] }
 "#;
-/// Team, users, GPUs that it asks for on average, and the sizes of its jobs if they are mixed.
+/// Team, user count, mean GPU demand, and the job sizes for `MixedSizes`.
 const DEMAND: [(&str, u64, u64, [u64; 4]); 4] = [
     ("vision", 3, 90, [1, 4, 8, 16]),
     ("speech", 1, 90, [2, 2, 4, 4]),
@@ -37,17 +37,17 @@ const DEMAND: [(&str, u64, u64, [u64; 4]); 4] = [
 ];
 
 #[derive(Clone, Copy, PartialEq)]
-enum Jobs {
+enum JobMix {
     WholeNodes,
-    /// They name the two models in turns, and count by team and model.
+    /// Jobs alternate between the two GPU models, and usage is counted by team and model.
     WholeNodesByModel,
     MixedSizes,
 }
 
-fn trace(kind: Jobs) -> String {
+fn trace(mix: JobMix) -> String {
     let (mut rng, mut rows) = (ChaCha8Rng::seed_from_u64(1), Vec::new());
     for (team, users, demand, sizes) in DEMAND {
-        let sizes = if kind == Jobs::MixedSizes {
+        let sizes = if mix == JobMix::MixedSizes {
             sizes
         } else {
             [8; 4]
@@ -68,12 +68,12 @@ fn trace(kind: Jobs) -> String {
     "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n".to_owned() + &String::from_iter(rows)
 }
 
-/// The GPUs that each team has held on average.
-fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
+/// Returns the mean number of GPUs allocated to each team.
+fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
     let folder = tempfile::tempdir().expect("a folder");
     let [cluster, jobs, _] = [
         ("c.toml", CLUSTER),
-        ("jobs.csv", &trace(kind)),
+        ("jobs.csv", &trace(mix)),
         ("site.toml", site),
     ]
     .map(|(name, text)| {
@@ -81,7 +81,7 @@ fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
         std::fs::write(&path, text).expect("it is written");
         path.display().to_string()
     });
-    let line = [
+    let args = [
         "berth-sim",
         "run",
         "--policy",
@@ -91,14 +91,14 @@ fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
         "--cluster",
         &cluster,
     ];
-    let Command::Run(options) = Arguments::parse_from(line).command else {
+    let Command::Run(options) = SimArgs::parse_from(args).command else {
         panic!("it runs")
     };
-    let mut setting = Workload::open(&options.workload, policy)
+    let mut setting = PreparedWorkload::open(&options.workload, policy)
         .expect("it loads")
-        .setting;
+        .config;
     (setting.guarantees, setting.until_ms) =
-        (workload_sim::Guarantees::Checked, Some(1_000 * MONTH_S));
+        (workload_sim::GuaranteeMode::Checked, Some(1_000 * MONTH_S));
     for (job, model) in Arc::make_mut(&mut setting.trace)
         .jobs
         .iter_mut()
@@ -107,36 +107,36 @@ fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
         Arc::make_mut(&mut job.spec).groups[0]
             .resources
             .gpu_types
-            .extend((kind == Jobs::WholeNodesByModel).then(|| model.to_string()));
+            .extend((mix == JobMix::WholeNodesByModel).then(|| model.to_string()));
     }
     let mut policy = berth_baselines::by_name(policy).expect("a policy");
-    let outcome = workload_sim::run(&setting, &mut *policy, &mut workload_sim::unwatched)
+    let outcome = workload_sim::run(&setting, &mut *policy, &mut workload_sim::ignore_progress)
         .expect("every plan passes");
     let mut means = BTreeMap::new();
-    for (job, ran) in setting.trace.jobs.iter().zip(&outcome.jobs) {
+    for (job, result) in setting.trace.jobs.iter().zip(&outcome.jobs) {
         let name = job.spec.name.clone() + &job.spec.groups[0].resources.gpu_types.concat();
-        *means.entry(name).or_default() += ran.ledger.held() as f64 / (1e6 * MONTH_S as f64);
+        *means.entry(name).or_default() += result.ledger.total() as f64 / (1e6 * MONTH_S as f64);
     }
     means
 }
 
 #[expect(clippy::print_stdout, reason = "the figures of docs/benchmarks.md")]
 fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f64)]) {
-    let all: f64 = shares.iter().map(|(team, _)| means[*team]).sum();
+    let total: f64 = shares.iter().map(|(team, _)| means[*team]).sum();
     let ratios = Vec::from_iter(
         shares
             .iter()
-            .map(|(team, share)| (team, means[*team] / all / share)),
+            .map(|(team, share)| (team, means[*team] / total / share)),
     );
-    println!("{policy}: {all:.1} GPUs; usage over share: {ratios:.3?}");
+    println!("{policy}: {total:.1} GPUs; usage over share: {ratios:.3?}");
     assert!(
         ratios.iter().all(|(_, ratio)| (0.95..1.05).contains(ratio)),
         "{means:?}"
     );
 }
 
-fn assert_tree_is_fair(policy: &str, kind: Jobs) {
-    let means = mean_gpus(TREE, policy, kind);
+fn assert_tree_is_fair(policy: &str, mix: JobMix) {
+    let means = mean_gpus(TREE, policy, mix);
     assert_shares(
         policy,
         &means,
@@ -159,7 +159,7 @@ fn assert_limit_and_budget(policy: &str) {
         "[\"ads0\"]",
         "[\"ads0\"], budget = { gpu_hours = 1000, period = 'week' }",
     );
-    let means = mean_gpus(&site, policy, Jobs::WholeNodes);
+    let means = mean_gpus(&site, policy, JobMix::WholeNodes);
     assert_shares(
         policy,
         &means,
@@ -178,7 +178,7 @@ fn assert_limit_and_budget(policy: &str) {
 
 fn assert_models_are_fair(policy: &str) {
     let site = TREE.replace("weight = 3", "weight = { gpus = 3, 'gpus:h100' = 1 }");
-    let mut means = mean_gpus(&site, policy, Jobs::WholeNodesByModel);
+    let mut means = mean_gpus(&site, policy, JobMix::WholeNodesByModel);
     for (model, share) in [("a100", 0.6), ("h100", 1.0 / 3.0)] {
         for (parent, teams) in [
             ("research", ["vision", "speech"]),
@@ -201,12 +201,12 @@ fn assert_models_are_fair(policy: &str) {
 }
 
 #[test]
-fn a_limit_is_shared_by_weight_and_a_spent_budget_leaves_its_share_to_the_sibling() {
+fn limit_is_split_by_weight_and_exhausted_budget_yields_to_sibling() {
     assert_limit_and_budget("fifo");
 }
 
 #[test]
-fn the_weights_of_a_model_divide_that_model_alone() {
+fn per_model_weights_apply_only_to_that_model() {
     assert_models_are_fair("fifo");
 }
 
@@ -214,9 +214,9 @@ mod long {
     use super::*;
 
     #[test]
-    fn the_learned_policy_keeps_the_shares_too() {
-        assert_tree_is_fair("learned", Jobs::WholeNodes);
-        assert_tree_is_fair("learned", Jobs::MixedSizes);
+    fn learned_policy_respects_team_shares() {
+        assert_tree_is_fair("learned", JobMix::WholeNodes);
+        assert_tree_is_fair("learned", JobMix::MixedSizes);
         assert_limit_and_budget("learned");
         assert_models_are_fair("learned");
     }
@@ -226,7 +226,7 @@ mod full_size {
     use super::*;
 
     #[test]
-    fn each_team_gets_its_share_whatever_the_sizes_of_its_jobs() {
-        assert_tree_is_fair("fifo", Jobs::MixedSizes);
+    fn teams_get_their_shares_with_mixed_job_sizes() {
+        assert_tree_is_fair("fifo", JobMix::MixedSizes);
     }
 }

@@ -5,14 +5,14 @@
 //! Several runs of a lesson share arrivals and faults. An act is good if from then on jobs cost less than in
 //! the mean of the other runs from the same time on (Kool et al., "Buy 4 REINFORCE samples, get a baseline for free!", 2019).
 
-use berth_planner::policy::{Policy, Proposal, View};
-use berth_policy::learned::{Artifact, Learned, Network, Probe};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, TrainingHook};
 use rand_chacha::ChaCha8Rng;
 
 use crate::lessons::Lesson;
 use crate::parallel::{average, in_parallel};
 use crate::rollout::{Times, rollout};
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// The networks: for sizes, for the order, and for placement.
 pub const PARTS: usize = 3;
@@ -22,14 +22,14 @@ pub const DEVIATIONS: [f64; PARTS] = [0.1, 0.3, 0.5];
 const LASTS_MS: [u64; PARTS] = [3 * 3_600_000, 72 * 3_600_000, 168 * 3_600_000];
 
 /// By part.
-pub fn networks(artifact: &Artifact) -> [&Network; PARTS] {
-    [&artifact.network, &artifact.order, &artifact.placement]
+pub fn networks(artifact: &ModelArtifact) -> [&ScoringNetwork; PARTS] {
+    [&artifact.sizing, &artifact.order, &artifact.placement]
 }
 
 /// The same, to be changed.
-pub fn networks_mut(artifact: &mut Artifact) -> [&mut Network; PARTS] {
+pub fn networks_mut(artifact: &mut ModelArtifact) -> [&mut ScoringNetwork; PARTS] {
     [
-        &mut artifact.network,
+        &mut artifact.sizing,
         &mut artifact.order,
         &mut artifact.placement,
     ]
@@ -54,9 +54,9 @@ pub struct Act {
 
 /// Decides by acts.
 struct Explorer<'n> {
-    learned: Learned,
-    artifact: &'n Artifact,
-    randoms: [Random; PARTS],
+    learned: LearnedPolicy,
+    artifact: &'n ModelArtifact,
+    randoms: [ScalingRng; PARTS],
     /// Until when the act of each part lasts, once it has met jobs. For ever, for a part that is not trained.
     until_ms: [Option<u64>; PARTS],
     /// Of two runs one tries the opposite of the other.
@@ -69,7 +69,7 @@ impl Policy for Explorer<'_> {
         "learned"
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         for (part, network) in networks(self.artifact).into_iter().enumerate() {
             if self.until_ms[part]
                 .take_if(|ms| *ms <= view.now_ms)
@@ -77,19 +77,22 @@ impl Policy for Explorer<'_> {
             {
                 let drawn = (0..network.features)
                     .map(|_| (self.sign * DEVIATIONS[part] * self.randoms[part].normal()) as f32);
-                self.learned.probes[part] = Probe {
+                self.learned.training_hooks[part] = TrainingHook {
                     offset: drawn.collect(),
-                    seen: None,
+                    last_input: None,
                 };
             }
         }
         let proposal = self.learned.propose(view, rng);
         for (part, network) in networks(self.artifact).into_iter().enumerate() {
-            let probe = &mut self.learned.probes[part];
-            if let Some((rows, jobs)) = probe.seen.take().filter(|_| self.until_ms[part].is_none())
+            let probe = &mut self.learned.training_hooks[part];
+            if let Some((rows, jobs)) = probe
+                .last_input
+                .take()
+                .filter(|_| self.until_ms[part].is_none())
             {
                 self.until_ms[part] = Some(view.now_ms + LASTS_MS[part]);
-                let said = network.weights(&rows, &jobs);
+                let said = network.feature_weights(&rows, &jobs);
                 let weights = said
                     .iter()
                     .zip(&probe.offset)
@@ -117,16 +120,17 @@ impl Policy for Explorer<'_> {
 pub fn explore(
     lessons: &[(&Lesson, Option<f64>)],
     runs: usize,
-    (artifact, parts): (&Artifact, [bool; PARTS]),
+    (artifact, parts): (&ModelArtifact, [bool; PARTS]),
     seed: u64,
     threads: usize,
 ) -> anyhow::Result<Vec<Act>> {
     let explored = in_parallel(threads, lessons.len() * runs, &|turn| {
         let (lesson, _) = lessons[turn / runs];
         let mut explorer = Explorer {
-            learned: Learned::of(artifact, lesson.priors.clone()),
+            learned: LearnedPolicy::from_artifact(artifact, lesson.priors.clone()),
             artifact,
-            randoms: [0, 1, 1 << 20].map(|label| Random::new(seed, (turn / 2 * 2 + label) as u64)),
+            randoms: [0, 1, 1 << 20]
+                .map(|label| ScalingRng::new(seed, (turn / 2 * 2 + label) as u64)),
             until_ms: parts.map(|is_trained| Some(if is_trained { 0 } else { u64::MAX })),
             sign: if turn % 2 == 0 { 1.0 } else { -1.0 },
             acts: Vec::new(),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use berth_sim::compare::statistics::Mean;
+use berth_sim::compare::statistics::MeanEstimate;
 
 use crate::parallel::average;
 use crate::rollout::Times;
@@ -58,8 +58,8 @@ impl Comparison {
             longest_wait_s: both(&|times| {
                 times.wait_s[first..].iter().copied().fold(0.0, f64::max)
             }),
-            plus_minus: Mean::of(&Vec::from_iter(off))
-                .and_then(|mean| mean.plus_minus)
+            plus_minus: MeanEstimate::from_samples(&Vec::from_iter(off))
+                .and_then(|mean| mean.half_width)
                 .unwrap_or(f64::INFINITY),
         }
     }

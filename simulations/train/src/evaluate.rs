@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use berth_baselines::Sia;
-use berth_planner::estimate::Insight;
-use berth_planner::policy::{Policy, Proposal, View};
-use berth_policy::Priors;
+use berth_planner::estimate::JobEstimate;
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
+use berth_policy::FamilyPriors;
 use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::learned::{Artifact, Learned, Network, shipped};
-use berth_policy::packing::Weights;
-use berth_sim::compare::statistics::Mean;
-use berth_sim::load::sia::Reading;
-use berth_state::health::Telemetry;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, shipped};
+use berth_policy::packing::PackingWeights;
+use berth_sim::compare::statistics::MeanEstimate;
+use berth_sim::load::sia::SiaOptions;
+use berth_state::health::GpuTelemetry;
 use berth_world::workload_sim;
-use berth_world::workload_sim::adaptive::Knowledge;
+use berth_world::workload_sim::adaptive::SpeedKnowledge;
 use clap::{Args, ValueEnum};
 use rand_chacha::ChaCha8Rng;
 
@@ -42,7 +42,7 @@ pub struct EvaluateOptions {
     pub artifact: Vec<PathBuf>,
     /// How elastic jobs are resized under `flow` and `learned`. Under `sia` they restart cold, as published.
     #[arg(long, value_enum, default_value = "cold")]
-    pub changes: berth_sim::experiment::lending::Changes,
+    pub changes: berth_sim::experiment::lending::ResizeMethod,
     /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
@@ -187,9 +187,9 @@ impl Policy for Blind {
         self.0.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
-        let view = View {
-            telemetry: Telemetry::default(),
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        let view = ClusterSnapshot {
+            telemetry: GpuTelemetry::default(),
             ..view.clone()
         };
         self.0.propose(&view, rng)
@@ -199,7 +199,7 @@ impl Policy for Blind {
 /// A policy that is told how fast jobs of like kind were, in place of what each job has shown itself.
 struct Told {
     policy: Box<dyn Policy>,
-    priors: Priors,
+    priors: FamilyPriors,
 }
 
 impl Policy for Told {
@@ -207,20 +207,20 @@ impl Policy for Told {
         self.policy.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         self.priors.observe(view);
         let mut view = view.clone();
         for job in view.state.jobs.values() {
-            let shown = view.insights.get(&job.id);
-            let outlook = self.priors.outlook(job, shown.map(|shown| &**shown));
+            let shown = view.estimates.get(&job.id);
+            let outlook = self.priors.forecast(job, shown.map(|shown| &**shown));
             if let Some(speed) = outlook.speed {
-                let told = Insight {
+                let told = JobEstimate {
                     speed: Some(speed),
                     // Whose speed is known needs no trying out.
                     max_workers: 0,
                     ..shown.map(|shown| (**shown).clone()).unwrap_or_default()
                 };
-                view.insights.insert(job.id, Arc::new(told));
+                view.estimates.insert(job.id, Arc::new(told));
             }
         }
         self.policy.propose(&view, rng)
@@ -230,7 +230,7 @@ impl Policy for Told {
 /// What decides in a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Sia(Knowledge),
+    Sia(SpeedKnowledge),
     /// Sia, with what `flow` remembers of the workloads that may be trained on.
     Told,
     /// Each job alone on the cluster.
@@ -252,13 +252,13 @@ const ROWS: [Row; 9] = [
     Row {
         policy: "sia",
         knows: "each job's measured throughput",
-        kind: Kind::Sia(Knowledge::Learned),
+        kind: Kind::Sia(SpeedKnowledge::Learned),
         is_blind: false,
     },
     Row {
         policy: "sia-true",
         knows: "all true throughputs",
-        kind: Kind::Sia(Knowledge::True),
+        kind: Kind::Sia(SpeedKnowledge::Oracle),
         is_blind: false,
     },
     Row {
@@ -343,34 +343,34 @@ impl Figures {
 /// Everything that a run needs.
 struct Bench {
     library: Library,
-    past: Priors,
-    past_without: Priors,
-    networks: Vec<Network>,
-    mechanism: workload_sim::Mechanism,
+    past: FamilyPriors,
+    past_without: FamilyPriors,
+    networks: Vec<ScoringNetwork>,
+    mechanism: workload_sim::RestartMechanism,
 }
 
 impl Bench {
     fn run(&self, row: &Row, network: usize, case: &Case) -> anyhow::Result<Times> {
         let knowledge = match row.kind {
             Kind::Sia(knowledge) => knowledge,
-            Kind::Told | Kind::Alone | Kind::Flow(_) | Kind::Learned(_) => Knowledge::Learned,
+            Kind::Told | Kind::Alone | Kind::Flow(_) | Kind::Learned(_) => SpeedKnowledge::Learned,
         };
-        let reading = Reading {
+        let reading = SiaOptions {
             knowledge,
-            ..Reading::default()
+            ..SiaOptions::default()
         };
         let mut setting = self.library.setting(case, &reading)?;
         if matches!(row.kind, Kind::Flow(_) | Kind::Learned(_)) {
             setting.mechanism = self.mechanism;
         }
         let priors = |memory: Memory| match memory {
-            Memory::Nothing => Priors::default(),
+            Memory::Nothing => FamilyPriors::default(),
             Memory::Most => self.past_without.clone(),
             Memory::All => self.past.clone(),
         };
         let config = FlowConfig::default();
         let mut policy: Box<dyn Policy> = match row.kind {
-            Kind::Alone => return Times::of(&workload_sim::alone(&setting)),
+            Kind::Alone => return Times::of(&workload_sim::run_solo(&setting)),
             Kind::Sia(_) => Box::new(Sia::default()),
             Kind::Told => Box::new(Told {
                 policy: Box::new(Sia::default()),
@@ -379,7 +379,7 @@ impl Bench {
             Kind::Flow(memory) => Box::new(Flow::new(config, priors(memory))),
             Kind::Learned(memory) => {
                 let network = self.networks[network].clone();
-                Box::new(Learned::new(config, network, priors(memory)))
+                Box::new(LearnedPolicy::new(config, network, priors(memory)))
             }
         };
         if row.is_blind {
@@ -423,7 +423,8 @@ impl Bench {
 pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
     let of_whole = match options.suite {
         Suite::Shared => Some(
-            suites::shared::evaluate as fn(&Artifact, usize, &mut dyn Write) -> anyhow::Result<()>,
+            suites::shared::evaluate
+                as fn(&ModelArtifact, usize, &mut dyn Write) -> anyhow::Result<()>,
         ),
         Suite::Guarantees => Some(suites::guarantees::cost as _),
         Suite::Violations => Some(suites::guarantees::violations as _),
@@ -439,7 +440,7 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
                 _ => suites::placement::on_built_in,
             };
             return evaluate(
-                &artifacts(options, Artifact::read, shipped)?,
+                &artifacts(options, ModelArtifact::from_bytes, shipped)?,
                 options.jobs,
                 &mut std::io::stdout(),
             );
@@ -447,17 +448,17 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
         Suite::Choice | Suite::Unseen | Suite::Hot | Suite::Packing => None,
     };
     if let Some(evaluate) = of_whole {
-        let all = artifacts(options, Artifact::read, shipped)?;
+        let all = artifacts(options, ModelArtifact::from_bytes, shipped)?;
         return all
             .iter()
             .try_for_each(|artifact| evaluate(artifact, options.jobs, &mut std::io::stdout()));
     }
     if options.suite == Suite::Packing {
-        let weights = artifacts(options, Weights::read, Weights::shipped)?;
+        let weights = artifacts(options, PackingWeights::from_json, PackingWeights::shipped)?;
         return packing::evaluate(&weights, options.jobs, &mut std::io::stdout());
     }
-    let networks = artifacts(options, Artifact::read, shipped)?;
-    let networks = networks.into_iter().map(|artifact| artifact.network);
+    let networks = artifacts(options, ModelArtifact::from_bytes, shipped)?;
+    let networks = networks.into_iter().map(|artifact| artifact.sizing);
     let networks = networks.collect();
     let library = Library::open()?;
     let bench = Bench {
@@ -518,7 +519,8 @@ fn write(
     for (row, figures) in rows.iter().zip(figures) {
         let mean = |value: &dyn Fn(&Figures) -> f64, decimals| {
             let values: Vec<f64> = figures.iter().map(value).collect();
-            Mean::of(&values).map_or_else(String::new, |mean| mean.text(decimals))
+            MeanEstimate::from_samples(&values)
+                .map_or_else(String::new, |mean| mean.format(decimals))
         };
         writeln!(
             out,
@@ -541,13 +543,13 @@ fn write(
             .zip(runs(at - 1))
             .map(|(blind, h)| blind / h)
             .collect();
-        if let Some(longer) = Mean::of(&longer) {
+        if let Some(longer) = MeanEstimate::from_samples(&longer) {
             writeln!(
                 out,
                 "\n{}, {}: {} times as long, run by run",
                 row.policy,
                 row.knows,
-                longer.text(3)
+                longer.format(3)
             )?;
         }
     }

@@ -7,11 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use berth_baselines::Fgd;
-use berth_planner::View;
-use berth_planner::estimate::Insights;
-use berth_policy::packing::request::Ask;
-use berth_policy::packing::{LearnedPacking, Packer, Rule, Typical, Weights, Workload};
-use berth_sim::reproduce::openb::{LISTS, Packing};
+use berth_planner::ClusterSnapshot;
+use berth_planner::estimate::JobEstimates;
+use berth_policy::packing::request::PackingRequest;
+use berth_policy::packing::{
+    BinPacker, LearnedPacking, PackingRule, PackingWeights, TypicalWorkload, WorkloadSource,
+};
+use berth_sim::reproduce::openb::{POD_LISTS, PackingExperiment};
 use berth_state::apply::apply;
 use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry, State};
@@ -27,9 +29,9 @@ const LOOKED_AT: std::ops::Range<f64> = 0.955..1.045;
 /// A recorded order of workers for a cluster that starts empty.
 #[derive(Debug)]
 pub struct Filling {
-    view: View,
-    asks: Vec<Ask>,
-    workload: Workload,
+    view: ClusterSnapshot,
+    asks: Vec<PackingRequest>,
+    workload: TypicalWorkload,
     milligpu: f64,
     /// What `fgd` leaves unallocated.
     by_fgd: f64,
@@ -37,7 +39,7 @@ pub struct Filling {
 
 impl Filling {
     /// Prepares a recorded order.
-    pub fn new(packing: &Packing) -> Self {
+    pub fn new(packing: &PackingExperiment) -> Self {
         let nodes = packing.cluster.nodes.iter();
         let commands = nodes.map(|node| Command::RegisterNode {
             spec: Arc::new(node.clone()),
@@ -52,16 +54,16 @@ impl Filling {
         apply(&mut state, 1, &entry);
         let groups = packing.trace.jobs.iter().flat_map(|job| &job.spec.groups);
         let mut filling = Self {
-            view: View {
+            view: ClusterSnapshot {
                 round: 0,
                 seed: 0,
                 now_ms: 1,
                 state,
-                insights: Insights::new(),
+                estimates: JobEstimates::new(),
                 pools: Arc::default(),
                 telemetry: Default::default(),
             },
-            asks: groups.map(Ask::of).collect(),
+            asks: groups.map(PackingRequest::for_worker).collect(),
             workload: packing.workload.clone(),
             milligpu: packing.cluster.milligpu() as f64,
             by_fgd: 1.0,
@@ -77,24 +79,24 @@ impl Filling {
     /// If a file is missing or wrong.
     pub fn all(seeds: &[u64], threads: usize) -> anyhow::Result<Vec<Self>> {
         let traces: &Path = &traces()?;
-        in_parallel(threads, LISTS.len() * seeds.len(), &|turn| {
-            let (list, seed) = (LISTS[turn / seeds.len()], seeds[turn % seeds.len()]);
-            Ok(Self::new(&Packing::read(traces, list, seed)?))
+        in_parallel(threads, POD_LISTS.len() * seeds.len(), &|turn| {
+            let (list, seed) = (POD_LISTS[turn / seeds.len()], seeds[turn % seeds.len()]);
+            Ok(Self::new(&PackingExperiment::read(traces, list, seed)?))
         })
     }
 
     /// The share of all GPUs that a rule leaves unallocated: the mean over those who come while so much has arrived, in shares of
     /// the cluster.
-    pub fn unallocated(&self, rule: impl Rule, arrived: std::ops::Range<f64>) -> f64 {
+    pub fn unallocated(&self, rule: impl PackingRule, arrived: std::ops::Range<f64>) -> f64 {
         let mut so_far = 0;
         let shares = self.asks.iter().map(|ask| {
             so_far += ask.milligpu();
             so_far as f64 / self.milligpu
         });
         let shares: Vec<f64> = shares.take_while(|share| *share < arrived.end).collect();
-        let asks: Vec<&Ask> = self.asks.iter().take(shares.len()).collect();
+        let asks: Vec<&PackingRequest> = self.asks.iter().take(shares.len()).collect();
         let mut random = ChaCha8Rng::seed_from_u64(0);
-        let seated = Packer::new(rule).fill(&self.view, &asks, &mut random);
+        let seated = BinPacker::new(rule).fill(&self.view, &asks, &mut random);
         let (mut used, mut sum, mut count) = (0, 0.0, 0.0);
         for ((ask, share), is_seated) in asks.iter().zip(shares).zip(seated) {
             used += if is_seated { ask.milligpu() } else { 0 };
@@ -107,8 +109,8 @@ impl Filling {
     }
 
     /// What these weights leave, relative to `fgd`.
-    pub fn cost(&self, weights: &Weights) -> f64 {
-        let typical = Typical::given(self.workload.clone());
+    pub fn cost(&self, weights: &PackingWeights) -> f64 {
+        let typical = WorkloadSource::fixed(self.workload.clone());
         let rule = LearnedPacking::new(*weights, typical);
         self.unallocated(rule, LOOKED_AT) / self.by_fgd
     }

@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use berth_policy::learned::Artifact;
-use berth_sim::output::{self, Bar, Interrupt};
+use berth_policy::learned::ModelArtifact;
+use berth_sim::output::{self, InterruptFlag, ProgressReporter};
 
 use crate::acts::{Act, DEVIATIONS, PARTS, explore, networks, networks_mut};
 use crate::evaluate::read_file;
@@ -25,7 +25,7 @@ const MAX_ADVANTAGE: f64 = 3.0;
 const EVERY: u64 = 5;
 
 /// One step up the gradient, for each network that has acted.
-fn ascend(artifact: &mut Artifact, acts: &[Act]) {
+fn ascend(artifact: &mut ModelArtifact, acts: &[Act]) {
     for (part, deviation) in DEVIATIONS.into_iter().enumerate() {
         let (network, own) = (
             networks(artifact)[part],
@@ -47,7 +47,7 @@ fn ascend(artifact: &mut Artifact, acts: &[Act]) {
             let offsets = act
                 .weights
                 .iter()
-                .zip(network.weights(&act.rows, &act.jobs))
+                .zip(network.feature_weights(&act.rows, &act.jobs))
                 .map(|(tried, mean)| f64::from(tried - mean));
             gradient
                 .iter_mut()
@@ -71,12 +71,12 @@ fn ascend(artifact: &mut Artifact, acts: &[Act]) {
 /// # Errors
 /// If files cannot be read or written, or a run breaks off.
 pub fn train(
-    start: &Artifact,
+    start: &ModelArtifact,
     episodes: &[Measured],
     parts: [bool; PARTS],
     kind: &str,
     options: &SearchOptions,
-) -> anyhow::Result<Artifact> {
+) -> anyhow::Result<ModelArtifact> {
     let SearchOptions {
         out,
         seed,
@@ -88,11 +88,11 @@ pub fn train(
     let [newest_path, best_path] =
         ["newest", "weights"].map(|name| out.join(format!("{name}-{seed}.safetensors")));
     let resumed = |path: &Path| {
-        read_file(path, Artifact::read)
+        read_file(path, ModelArtifact::from_bytes)
             .ok()
             .filter(|artifact| artifact.card.results == kind)
     };
-    let cost = |artifact: &Artifact| {
+    let cost = |artifact: &ModelArtifact| {
         mean(*jobs, episodes.len().min(2), &|turn| {
             Queues::cost_of(&episodes[turn], artifact)
         })
@@ -108,11 +108,11 @@ pub fn train(
         .transpose()?;
     let (mut events, mut bar, interrupt) = (
         Events::create(out)?,
-        Bar::new(*generations, "generations"),
-        Interrupt::listen(),
+        ProgressReporter::new(*generations, "generations"),
+        InterruptFlag::install(),
     );
     let lessons = Vec::from_iter(episodes.iter().map(|own| (&own.lesson, Some(own.by_rules))));
-    for generation in (done + 1..=*generations).take_while(|_| !interrupt.pressed()) {
+    for generation in (done + 1..=*generations).take_while(|_| !interrupt.is_set()) {
         let drawn = seed.wrapping_mul(1 << 20).wrapping_add(generation);
         let acts = explore(&lessons, RUNS, (&newest, parts), drawn, *jobs)?;
         ascend(&mut newest, &acts);
@@ -122,27 +122,27 @@ pub fn train(
         if generation.is_multiple_of(EVERY) {
             let cost = cost(&newest)?;
             events.scalar(generation, "choice/cost", cost)?;
-            bar.tell(format!("(cost {cost:.4} relative to the current policy)"));
+            bar.set_message(format!("(cost {cost:.4} relative to the current policy)"));
             if best.as_ref().is_none_or(|(least, _)| cost < *least) {
-                output::write(&best_path, |file| file.write_all(&newest.write()))?;
+                output::write(&best_path, |file| file.write_all(&newest.to_bytes()))?;
                 best = Some((cost, newest.clone()));
             }
         }
-        output::write(&newest_path, |file| file.write_all(&newest.write()))?;
-        bar.at(generation);
+        output::write(&newest_path, |file| file.write_all(&newest.to_bytes()))?;
+        bar.set_done(generation);
     }
     Ok(best.map_or(newest, |(_, artifact)| artifact))
 }
 
 #[cfg(test)]
 mod tests {
-    use berth_scaling::random::Random;
+    use berth_scaling::random::ScalingRng;
 
     use super::*;
 
     #[test]
     fn weights_go_where_acts_did_better_and_other_networks_stay() {
-        let (mut artifact, mut random) = (Artifact::untrained(), Random::new(1, 0));
+        let (mut artifact, mut random) = (ModelArtifact::untrained(), ScalingRng::new(1, 0));
         for _ in 0..30 {
             let mean = artifact.placement.linear.clone();
             let acts = Vec::from_iter((0..200).map(|_| {
@@ -169,6 +169,6 @@ mod tests {
             (found[0] - 1.0).abs() < 0.5 && (found[1] + 2.0).abs() < 0.5,
             "{found:?}"
         );
-        assert!(artifact.order.is_zero() && artifact.network.is_zero());
+        assert!(artifact.order.is_zero() && artifact.sizing.is_zero());
     }
 }

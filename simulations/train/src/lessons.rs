@@ -9,14 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use berth_policy::Priors;
-use berth_sim::load::sia::Reading;
+use berth_policy::FamilyPriors;
+use berth_sim::load::sia::SiaOptions;
 use berth_sim::load::sia_profiles::Applications;
 use berth_types::NodeSpec;
-use berth_world::workload_sim::{Cluster, Faults, NodeFaults, Setting, Stragglers};
+use berth_world::workload_sim::{
+    FaultConfig, NodeFaultRates, SimCluster, SimSettings, StragglerConfig,
+};
 
 use crate::workloads::{LEFT_OUT, Library, MEASURED_GPUS, TRAINING, setting};
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Jobs that arrive in an hour at the standard load, for 64 GPUs.
 const HOURLY: f64 = 20.0;
@@ -32,9 +34,9 @@ const HOUR_MS: f64 = 3_600_000.0;
 #[derive(Clone, Debug)]
 pub struct Lesson {
     /// What runs on what.
-    pub setting: Setting,
+    pub setting: SimSettings,
     /// What is remembered of earlier jobs.
-    pub priors: Priors,
+    pub priors: FamilyPriors,
 }
 
 /// Makes lessons.
@@ -43,7 +45,7 @@ pub struct Course {
     library: Library,
     /// Application, GPUs and batch of recorded jobs, as their file has them, by application.
     jobs: BTreeMap<String, Vec<String>>,
-    past: Priors,
+    past: FamilyPriors,
 }
 
 impl Course {
@@ -51,7 +53,7 @@ impl Course {
     ///
     /// # Errors
     /// If they are not there or not sound.
-    pub fn new(library: Library, past: Priors) -> anyhow::Result<Self> {
+    pub fn new(library: Library, past: FamilyPriors) -> anyhow::Result<Self> {
         let mut jobs: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for name in TRAINING {
             let text = library.text(name)?;
@@ -80,23 +82,23 @@ impl Course {
     /// # Errors
     /// If the recorded jobs do not hold together.
     pub fn lesson(&self, number: u64) -> anyhow::Result<Lesson> {
-        let mut random = Random::new(number, 0);
+        let mut random = ScalingRng::new(number, 0);
         let cluster = resized(self.library.cluster(), &mut random);
         let size = cluster.milligpu() as f64 / self.library.cluster().milligpu() as f64;
-        let load = random.magnitude(LOADS.0, LOADS.1) * size;
-        let count = random.magnitude(JOBS.0, JOBS.1) as usize;
+        let load = random.log_uniform(LOADS.0, LOADS.1) * size;
+        let count = random.log_uniform(JOBS.0, JOBS.1) as usize;
         let text = self.workload(count, load, &mut random);
         let applications = varied(self.library.applications(), &mut random);
-        let reading = Reading {
-            most_gpus: MEASURED_GPUS,
-            ..Reading::default()
+        let reading = SiaOptions {
+            max_gpus: MEASURED_GPUS,
+            ..SiaOptions::default()
         };
         let trace = self.library.read(text, &applications, &cluster, &reading)?;
-        let remembers = random.share() < 0.75;
+        let remembers = random.uniform() < 0.75;
         let priors = if remembers {
             self.past.clone()
         } else {
-            Priors::default()
+            FamilyPriors::default()
         };
         let mut setting = setting(cluster, trace);
         setting.seed = number;
@@ -105,7 +107,7 @@ impl Course {
     }
 
     /// Jobs as a file of Sia's: they arrive independently of each other, and some applications more often than recorded.
-    fn workload(&self, count: usize, load: f64, random: &mut Random) -> String {
+    fn workload(&self, count: usize, load: f64, random: &mut ScalingRng) -> String {
         let weighted = self.jobs.values().map(|jobs| {
             let weight = jobs.len() as f64 * (0.5 * random.normal()).exp();
             (weight, jobs)
@@ -115,8 +117,8 @@ impl Course {
         let mut text = String::from("name,time,application,num_replicas,batch_size\n");
         let mut at_s = 0.0;
         for index in 0..count {
-            at_s -= (1.0 - random.share()).ln() * 3600.0 / (HOURLY * load);
-            let mut left = random.share() * all;
+            at_s -= (1.0 - random.uniform()).ln() * 3600.0 / (HOURLY * load);
+            let mut left = random.uniform() * all;
             let drawn = weighted.iter().find(|(weight, _)| {
                 left -= weight;
                 left < 0.0
@@ -131,36 +133,36 @@ impl Course {
 
 /// What goes wrong in the lesson of this number: nodes fail, GPUs get slow for a while, gangs have a slow rank. A node of a real
 /// cluster fails once in weeks, which would be seen in few lessons, so most have it more often.
-fn faults(number: u64) -> Faults {
-    let mut random = Random::new(number, 1);
-    if random.share() < PERFECT {
-        return Faults::default();
+fn faults(number: u64) -> FaultConfig {
+    let mut random = ScalingRng::new(number, 1);
+    if random.uniform() < PERFECT {
+        return FaultConfig::default();
     }
-    let mut hours = |low, high| (random.magnitude(low, high) * HOUR_MS) as u64;
-    let usual = NodeFaults {
+    let mut hours = |low, high| (random.log_uniform(low, high) * HOUR_MS) as u64;
+    let usual = NodeFaultRates {
         fails_every_ms: hours(24.0, 1_000.0),
         repair_ms: hours(0.2, 4.0),
         degrades_every_ms: hours(100.0, 4_000.0),
         degraded_ms: hours(0.2, 4.0),
-        degraded_per_mille: random.magnitude(300.0, 900.0) as u32,
-        ..NodeFaults::default()
+        degraded_per_mille: random.log_uniform(300.0, 900.0) as u32,
+        ..NodeFaultRates::default()
     };
-    Faults {
-        usual,
-        stragglers: Stragglers {
-            per_mille: random.magnitude(5.0, 100.0) as u32,
-            left_per_mille: random.magnitude(300.0, 900.0) as u32,
+    FaultConfig {
+        default: usual,
+        stragglers: StragglerConfig {
+            per_mille: random.log_uniform(5.0, 100.0) as u32,
+            speed_per_mille: random.log_uniform(300.0, 900.0) as u32,
         },
-        ..Faults::default()
+        ..FaultConfig::default()
     }
 }
 
 /// Half to one and a half times as many nodes of each kind.
-fn resized(cluster: &Cluster, random: &mut Random) -> Cluster {
+fn resized(cluster: &SimCluster, random: &mut ScalingRng) -> SimCluster {
     let model = |node: &NodeSpec| node.gpus.first().map(|gpu| gpu.model.clone());
     let mut nodes = Vec::new();
     for alike in cluster.nodes.chunk_by(|a, b| model(a) == model(b)) {
-        let share = 0.5 + random.share();
+        let share = 0.5 + random.uniform();
         let count = (alike.len() as f64 * share).round().max(1.0) as usize;
         let copies = alike.iter().cycle().take(count).enumerate();
         nodes.extend(copies.map(|(index, node)| {
@@ -169,14 +171,14 @@ fn resized(cluster: &Cluster, random: &mut Random) -> Cluster {
             node
         }));
     }
-    Cluster {
+    SimCluster {
         nodes,
         ..cluster.clone()
     }
 }
 
 /// The same applications, but they train for longer or shorter, and their starts cost more or less.
-fn varied(applications: &Applications, random: &mut Random) -> Applications {
+fn varied(applications: &Applications, random: &mut ScalingRng) -> Applications {
     let varied = applications.iter().map(|(name, known)| {
         let mut application = (**known).clone();
         let length = (0.3 * random.normal()).exp();
@@ -196,14 +198,14 @@ mod tests {
 
     #[test]
     fn most_lessons_have_trouble_and_each_has_its_own() {
-        let lessons: Vec<Faults> = (0..200).map(faults).collect();
+        let lessons: Vec<FaultConfig> = (0..200).map(faults).collect();
         assert_eq!(lessons, (0..200).map(faults).collect::<Vec<_>>());
-        let (perfect, troubled): (Vec<&Faults>, Vec<&Faults>) = lessons
+        let (perfect, troubled): (Vec<&FaultConfig>, Vec<&FaultConfig>) = lessons
             .iter()
-            .partition(|faults| **faults == Faults::default());
+            .partition(|faults| **faults == FaultConfig::default());
         assert!((30..70).contains(&perfect.len()), "{}", perfect.len());
         for faults in &troubled {
-            assert!(faults.usual.has_any() && faults.stragglers.per_mille > 0);
+            assert!(faults.default.has_any() && faults.stragglers.per_mille > 0);
         }
         assert!(troubled.windows(2).all(|pair| pair[0] != pair[1]));
     }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use berth_sim::experiment::StopCosts;
-use berth_sim::load::sia::Reading;
+use berth_sim::load::sia::SiaOptions;
 use berth_types::MILLI;
-use berth_world::workload_sim::{Setting, TraceJob, Truth};
+use berth_world::workload_sim::{JobTruth, SimSettings, TraceJob};
 
 use crate::recorded::with_jobs;
 use crate::workloads::{Case, Library};
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Jobs of a fixed size, and as many for parts of a GPU, for each elastic one.
 const FOR_EACH: f64 = 0.75;
@@ -23,10 +23,10 @@ const MOST: (u64, u64) = (4_000, 6);
 pub fn setting(
     library: &Library,
     workload: &'static str,
-    reading: &Reading,
+    reading: &SiaOptions,
     recorded: &[TraceJob],
     seed: u64,
-) -> anyhow::Result<Setting> {
+) -> anyhow::Result<SimSettings> {
     let case = Case {
         workload,
         load: 1.0,
@@ -38,11 +38,11 @@ pub fn setting(
     (setting.overheads, setting.seed) = (StopCosts::default().overheads(), seed);
     let is_small = |job: &&TraceJob| {
         job.spec.min_milligpu() <= MOST.0
-            && matches!(job.truth, Truth::Rigid(rigid) if rigid.run_ms <= MOST.1 * 3_600_000)
+            && matches!(job.truth, JobTruth::Rigid(rigid) if rigid.run_ms <= MOST.1 * 3_600_000)
     };
     let (recorded, mut random) = (
         Vec::from_iter(recorded.iter().filter(is_small)),
-        Random::new(seed, 3),
+        ScalingRng::new(seed, 3),
     );
     let mut jobs = setting.trace.jobs.clone();
     let span_ms = jobs.last().map_or(0, |job| job.submit_ms) as f64;
@@ -50,7 +50,7 @@ pub fn setting(
         let mut job = recorded[random.index(recorded.len())].clone();
         (job.key, job.submit_ms) = (
             format!("recorded-{number}"),
-            (random.share() * span_ms) as u64,
+            (random.uniform() * span_ms) as u64,
         );
         let group = &mut Arc::make_mut(&mut job.spec).groups[0];
         (group.resources.millicpu, group.resources.mem_bytes) = (0, 0);

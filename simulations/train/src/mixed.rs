@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 use berth_sim::experiment::StopCosts;
 use berth_sim::load::speeds::SpeedTable;
-use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources, RestartSpec};
-use berth_world::workload_sim::generate::{Published, Recipe, generate};
+use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, RestartSpec, WorkerResources};
+use berth_world::workload_sim::generate::{GeneratorConfig, PublishedTrace, generate};
 use berth_world::workload_sim::{
-    Cluster, End, NodeFaults, Readings, Rigid, Setting, Trace, TraceJob, Truth,
+    JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, SimCluster, SimSettings, TelemetryMode,
+    TraceJob, WorkloadTrace,
 };
 
 use crate::recorded::{DAY_MS, faster};
@@ -39,14 +40,14 @@ const BUILT_IN: [[(&str, f64); 3]; 4] = [
 ];
 
 /// Nodes with the same GPU memory, five for each of these models, which register in this order.
-pub fn cluster(models: &[&str]) -> Cluster {
+pub fn cluster(models: &[&str]) -> SimCluster {
     let models = models.iter().flat_map(|model| [model; NODES]);
-    Cluster {
+    SimCluster {
         nodes: models
             .enumerate()
             .map(|(number, model)| node(number, model))
             .collect(),
-        ..Cluster::default()
+        ..SimCluster::default()
     }
 }
 
@@ -85,9 +86,9 @@ pub fn in_order<T: Copy>([a, b, c]: [T; 3], order: usize) -> [T; 3] {
 /// A job without a name, which asks for nothing but whole GPUs. Beyond one node, that is whole nodes.
 pub fn job(number: usize, submit_ms: u64, gpus: u32, run_ms: u64) -> TraceJob {
     let workers = gpus.div_ceil(GPUS);
-    let resources = Resources {
+    let resources = WorkerResources {
         milligpu: gpus.min(GPUS) * MILLI,
-        ..Resources::default()
+        ..WorkerResources::default()
     };
     let group = GroupSpec {
         command: vec!["replayed".into()],
@@ -111,18 +112,18 @@ pub fn job(number: usize, submit_ms: u64, gpus: u32, run_ms: u64) -> TraceJob {
         key: number.to_string(),
         submit_ms,
         spec: Arc::new(spec),
-        truth: Truth::Rigid(Rigid {
+        truth: JobTruth::Rigid(RecordedRun {
             run_ms,
-            end: End::Completed,
+            end: RecordedEnd::Completed,
         }),
     }
 }
 
 /// These jobs, which save every half hour, on this cluster.
-pub fn plain(cluster: Cluster, jobs: Vec<TraceJob>, seed: u64) -> Setting {
-    let mut setting = Setting::new(
+pub fn plain(cluster: SimCluster, jobs: Vec<TraceJob>, seed: u64) -> SimSettings {
+    let mut setting = SimSettings::new(
         Arc::new(cluster),
-        Arc::new(Trace {
+        Arc::new(WorkloadTrace {
             name: String::new(),
             jobs,
         }),
@@ -133,16 +134,16 @@ pub fn plain(cluster: Cluster, jobs: Vec<TraceJob>, seed: u64) -> Setting {
 
 /// About `count` of these arrivals, each with its time, GPUs and runtime, spaced so that they ask for `load` of the cluster's GPU time.
 pub fn setting(
-    cluster: Cluster,
+    cluster: SimCluster,
     mut arrivals: Vec<(u64, u32, u64)>,
     count: usize,
     load: f64,
     seed: u64,
-) -> Setting {
-    let mut random = Random::new(seed, 13);
+) -> SimSettings {
+    let mut random = ScalingRng::new(seed, 13);
     arrivals.retain(|(_, gpus, run_ms)| (1..=MAX_GPUS).contains(gpus) && *run_ms > 0);
     let share = count as f64 / arrivals.len() as f64;
-    arrivals.retain(|_| random.share() < share);
+    arrivals.retain(|_| random.uniform() < share);
     let (mut jobs, mut milligpu_ms) = (Vec::new(), 0.0);
     for (number, (submit_ms, gpus, run_ms)) in arrivals.into_iter().enumerate() {
         let run_ms = run_ms.min(MAX_RUN_MS);
@@ -163,34 +164,34 @@ pub fn setting(
 /// The arrivals of recorded jobs.
 pub fn arrivals(jobs: &[TraceJob]) -> Vec<(u64, u32, u64)> {
     let arrival = |job: &TraceJob| match job.truth {
-        Truth::Rigid(rigid) => Some((
+        JobTruth::Rigid(rigid) => Some((
             job.submit_ms,
             job.spec.min_milligpu().div_ceil(MILLI.into()) as u32,
             rigid.run_ms,
         )),
-        Truth::Model(_) => None,
+        JobTruth::Model(_) => None,
     };
     jobs.iter().filter_map(arrival).collect()
 }
 
 /// Each GPU runs at this percentage of its clock for about two days in twenty, and breaks about once a year. All are read every half hour.
-pub fn with_ailing_gpus(mut setting: Setting, clock_percent: u32) -> Setting {
-    setting.faults.readings = Readings::Heeded;
-    setting.faults.usual = NodeFaults {
+pub fn with_ailing_gpus(mut setting: SimSettings, clock_percent: u32) -> SimSettings {
+    setting.faults.telemetry = TelemetryMode::WithForecasts;
+    setting.faults.default = NodeFaultRates {
         degrades_every_ms: 18 * DAY_MS,
         degraded_ms: 2 * DAY_MS,
         degraded_per_mille: 10 * clock_percent,
         gpu_fails_every_ms: 365 * DAY_MS,
         gpu_repair_ms: 12 * HOUR_MS,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
     setting
 }
 
 /// Families gain more or less from a faster model, and each has its own luck with each.
-fn drawn_speeds(models: &[(&str, f64); 3], random: &mut Random) -> SpeedTable {
+fn drawn_speeds(models: &[(&str, f64); 3], random: &mut ScalingRng) -> SpeedTable {
     let family = |number: u32| {
-        let sensitivity = 0.3 + 1.3 * random.share();
+        let sensitivity = 0.3 + 1.3 * random.uniform();
         let speeds = models.map(|(model, usual)| {
             (
                 model.to_owned(),
@@ -209,14 +210,14 @@ fn drawn_speeds(models: &[(&str, f64); 3], random: &mut Random) -> SpeedTable {
 ///
 /// # Errors
 /// Never, unless the drawn speeds lack a model.
-pub fn episode(number: u64) -> anyhow::Result<Setting> {
-    let mut random = Random::new(number, 14);
+pub fn episode(number: u64) -> anyhow::Result<SimSettings> {
+    let mut random = ScalingRng::new(number, 14);
     let models = in_order(BUILT_IN[number as usize % BUILT_IN.len()], random.index(6));
-    let recipe = Recipe {
+    let recipe = GeneratorConfig {
         jobs: 8 * EPISODE_JOBS,
         seed: number,
         days: 7.0,
-        like: [Published::Helios, Published::Philly][random.index(2)],
+        like: [PublishedTrace::Helios, PublishedTrace::Philly][random.index(2)],
         max_milligpu: MAX_GPUS * MILLI,
         max_run_ms: MAX_RUN_MS,
         elastic_per_mille: 0,
@@ -225,7 +226,7 @@ pub fn episode(number: u64) -> anyhow::Result<Setting> {
         .into_iter()
         .filter(|job| job.run_ms >= MIN_RUN_MS)
         .map(|job| (job.submit_ms, job.milligpu.div_ceil(MILLI), job.run_ms));
-    let load = 0.35 + 0.5 * random.share();
+    let load = 0.35 + 0.5 * random.uniform();
     let mut setting = setting(
         cluster(&models.map(|(model, _)| model)),
         arrivals.collect(),

@@ -7,10 +7,10 @@ use std::io::Write;
 
 use berth_baselines::Fgd;
 use berth_planner::policy::Policy;
-use berth_policy::packing::features::{COUNT, NUMBERS};
-use berth_policy::packing::{LearnedPacking, Packer, Typical, Weights};
-use berth_sim::compare::statistics::Mean;
-use berth_sim::reproduce::openb::{LISTS, Packing};
+use berth_policy::packing::features::{COUNT, FEATURES};
+use berth_policy::packing::{BinPacker, LearnedPacking, PackingWeights, WorkloadSource};
+use berth_sim::compare::statistics::MeanEstimate;
+use berth_sim::reproduce::openb::{POD_LISTS, PackingExperiment};
 
 use crate::filling::Filling;
 use crate::parallel::{average, measured};
@@ -44,7 +44,7 @@ impl Task for Fillings {
 
     fn first(&self) -> Vec<f64> {
         let mut first = vec![0.0; COUNT];
-        first[0] = -NUMBERS[0].1;
+        first[0] = -FEATURES[0].1;
         first
     }
 
@@ -63,13 +63,15 @@ impl Task for Fillings {
     fn artifact(&self, tried: &[f64], recipe: String, costs: &[f64]) -> Vec<u8> {
         let cost = average(costs);
         let results = format!("openb, orders 45 and 46: {cost:.4} of what fgd leaves unallocated");
-        weights(tried).write(recipe, results).into_bytes()
+        weights(tried).to_json(recipe, results).into_bytes()
     }
 }
 
 /// Weights for what the search tries, which counts every number in its usual size.
-fn weights(tried: &[f64]) -> Weights {
-    Weights(std::array::from_fn(|at| (tried[at] / NUMBERS[at].1) as f32))
+fn weights(tried: &[f64]) -> PackingWeights {
+    PackingWeights(std::array::from_fn(|at| {
+        (tried[at] / FEATURES[at].1) as f32
+    }))
 }
 
 /// Trains.
@@ -77,7 +79,7 @@ fn weights(tried: &[f64]) -> Weights {
 /// # Errors
 /// If files cannot be read or written.
 pub fn run(options: &SearchOptions) -> anyhow::Result<()> {
-    let kind = format!("{} {TRAINED:?} {NUMBERS:?}", Fillings::STEP);
+    let kind = format!("{} {TRAINED:?} {FEATURES:?}", Fillings::STEP);
     let search = Search::open(options, &kind)?;
     let fillings = Fillings {
         lessons: Filling::all(&TRAINED, options.jobs)?,
@@ -91,25 +93,31 @@ pub fn run(options: &SearchOptions) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If a file is missing or wrong, or a run breaks off.
-pub fn evaluate(tried: &[Weights], threads: usize, out: &mut impl Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    tried: &[PackingWeights],
+    threads: usize,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
     let traces = traces()?;
-    let lists: Vec<&str> = LISTS.into_iter().chain(UNSEEN_LISTS).collect();
+    let lists: Vec<&str> = POD_LISTS.into_iter().chain(UNSEEN_LISTS).collect();
     let runs = measured(threads, lists.len() * UNSEEN.len(), &|turn| {
         let (list, seed) = (lists[turn / UNSEEN.len()], UNSEEN[turn % UNSEEN.len()]);
-        let packing = Packing::draw(&traces, list, seed)?;
+        let packing = PackingExperiment::generate(&traces, list, seed)?;
         let left = |mut policy: Box<dyn Policy>| -> anyhow::Result<[f64; ARRIVED.len()]> {
-            let at = packing.run_under(&mut *policy, 0)?;
+            let at = packing.run_with(&mut *policy, 0)?;
             Ok(ARRIVED.map(|load| 100.0 - at.get(&load).copied().unwrap_or(f64::NAN)))
         };
         let workload = &packing.workload;
-        let fgd = left(Box::new(Packer::new(Fgd::with_workload(workload.clone()))))?;
+        let fgd = left(Box::new(BinPacker::new(Fgd::with_workload(
+            workload.clone(),
+        ))))?;
         let learned = tried.iter().map(|weights| {
-            let typical = Typical::given(workload.clone());
-            left(Box::new(Packer::new(LearnedPacking::new(
+            let typical = WorkloadSource::fixed(workload.clone());
+            left(Box::new(BinPacker::new(LearnedPacking::new(
                 *weights, typical,
             ))))
         });
-        let whole = left(berth_baselines::by_name_for(
+        let whole = left(berth_baselines::by_name_with_workload(
             "learned",
             |path| std::fs::read(path),
             workload,
@@ -155,7 +163,8 @@ fn table(lists: &[&str], runs: &[Left], tried: usize, out: &mut impl Write) -> a
             let each: Vec<f64> = each.collect();
             let ratios: Vec<f64> = each.iter().map(|learned| learned / fgd).collect();
             let cell = |values: &[f64], decimals| {
-                Mean::of(values).map_or_else(String::new, |mean| mean.text(decimals))
+                MeanEstimate::from_samples(values)
+                    .map_or_else(String::new, |mean| mean.format(decimals))
             };
             text += &format!(" {fgd:.2} | {} | {} |", cell(&each, 2), cell(&ratios, 3));
         }

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::anyhow;
-use berth_sim::output::Bar;
+use berth_sim::output::ProgressReporter;
 
 /// Results of all turns in their order. One thread per core if `threads` is 0.
 ///
@@ -70,13 +70,13 @@ pub fn measured<T: Send>(
     runs: usize,
     run: &(impl Fn(usize) -> anyhow::Result<T> + Sync),
 ) -> anyhow::Result<Vec<T>> {
-    let bar = Mutex::new((Bar::new(runs as u64, "runs"), 0));
+    let bar = Mutex::new((ProgressReporter::new(runs as u64, "runs"), 0));
     in_parallel(threads, runs, &|turn| {
         let result = run(turn);
         if let Ok(mut bar) = bar.lock() {
             bar.1 += 1;
             let done = bar.1;
-            bar.0.at(done);
+            bar.0.set_done(done);
         }
         result
     })

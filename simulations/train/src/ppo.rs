@@ -7,9 +7,9 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
-use berth_policy::learned::network::{HIDDEN, shares};
-use berth_policy::learned::{Artifact, Network, shipped};
-use berth_sim::output::{self, Bar, Interrupt};
+use berth_policy::learned::network::{HIDDEN, pooling_weights};
+use berth_policy::learned::{ModelArtifact, ScoringNetwork, shipped};
+use berth_sim::output::{self, InterruptFlag, ProgressReporter};
 use clap::Args;
 use tch::nn::{self, OptimizerConfig};
 use tch::{Device, Kind, Tensor};
@@ -21,7 +21,7 @@ use crate::lessons::Lesson;
 use crate::mixed;
 use crate::parallel::{average, in_parallel};
 use crate::train::{Measured, Queues};
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Lessons of a generation, and runs of each.
 const LESSONS: usize = 16;
@@ -78,7 +78,7 @@ pub struct PpoOptions {
 /// The network where libtorch can change it.
 struct Student {
     store: nn::VarStore,
-    /// In the order of [`Network::tensors`].
+    /// In the order of [`ScoringNetwork::tensors`].
     tensors: Vec<Tensor>,
     /// Index into [`networks`](crate::acts::networks).
     part: usize,
@@ -98,7 +98,7 @@ struct Batch {
 }
 
 impl Student {
-    fn new(network: &Network, part: usize, device: Device) -> Self {
+    fn new(network: &ScoringNetwork, part: usize, device: Device) -> Self {
         let store = nn::VarStore::new(device);
         let tensors = network.tensors().into_iter().map(|(name, shape, values)| {
             let shape: Vec<i64> = shape.iter().map(|size| *size as i64).collect();
@@ -113,8 +113,8 @@ impl Student {
         }
     }
 
-    fn network(&self) -> anyhow::Result<Network> {
-        let mut network = Network::zeros(self.tensors[3].numel());
+    fn network(&self) -> anyhow::Result<ScoringNetwork> {
+        let mut network = ScoringNetwork::zeros(self.tensors[3].numel());
         for (tensor, (_, values)) in self.tensors.iter().zip(network.tensors_mut()) {
             let tensor = tensor.to_device(Device::Cpu).reshape([-1]);
             values.copy_from_slice(&Vec::<f32>::try_from(&tensor)?);
@@ -158,7 +158,7 @@ impl Batch {
     fn of(acts: &[Act], device: Device) -> Self {
         let features = acts.first().map_or(1, |act| act.weights.len()) as i64;
         let by_row = acts.iter().zip(0i64..).flat_map(|(act, index)| {
-            let jobs = act.jobs.iter().zip(shares(&act.jobs));
+            let jobs = act.jobs.iter().zip(pooling_weights(&act.jobs));
             jobs.flat_map(move |(rows, share)| std::iter::repeat_n((index, share), *rows))
         });
         let (of, share): (Vec<i64>, Vec<f32>) = by_row.unzip();
@@ -186,15 +186,15 @@ enum Course {
 }
 
 impl Course {
-    fn gather(options: &PpoOptions, start: &Artifact) -> anyhow::Result<Self> {
+    fn gather(options: &PpoOptions, start: &ModelArtifact) -> anyhow::Result<Self> {
         if !options.placement {
             return Ok(Self::Queues(match Queues::gather(options.jobs)? {
                 elastic if options.prices => elastic.with_prices(options.jobs)?,
                 elastic => elastic.with_every_kind(options.jobs)?,
             }));
         }
-        let rule = Artifact {
-            placement: Artifact::untrained().placement,
+        let rule = ModelArtifact {
+            placement: ModelArtifact::untrained().placement,
             ..start.clone()
         };
         let validation = in_parallel(options.jobs, VALIDATION_EPISODES as usize, &|at| {
@@ -215,7 +215,7 @@ impl Course {
     fn explore(
         &self,
         options: &PpoOptions,
-        networks: &Artifact,
+        networks: &ModelArtifact,
         generation: u64,
     ) -> anyhow::Result<Vec<Act>> {
         let first = (generation as usize - 1) * LESSONS;
@@ -246,15 +246,15 @@ impl Course {
     /// With a card that tells of these costs in validation.
     fn carded(
         &self,
-        mut artifact: Artifact,
-        start: &Artifact,
+        mut artifact: ModelArtifact,
+        start: &ModelArtifact,
         recipe: String,
         costs: &[f64],
-    ) -> Artifact {
+    ) -> ModelArtifact {
         if let Self::Queues(queues) = self {
             return queues.artifact_of(artifact, recipe, costs);
         }
-        artifact.card.version = format!("placement-{}", &artifact.hash()[..8]);
+        artifact.card.version = format!("placement-{}", &artifact.weights_hash()[..8]);
         let others = start
             .card
             .recipe
@@ -284,14 +284,14 @@ fn episode(number: u64) -> anyhow::Result<Lesson> {
 }
 
 /// The weights that a new run begins with.
-fn start(options: &PpoOptions) -> anyhow::Result<Artifact> {
+fn start(options: &PpoOptions) -> anyhow::Result<ModelArtifact> {
     let drawn = drawn_up(options.seed);
     let mut start = match &options.from {
-        Some(from) => read_file(from, Artifact::read)?,
+        Some(from) => read_file(from, ModelArtifact::from_bytes)?,
         None if options.placement => shipped(),
         None => {
-            return Ok(Artifact {
-                placement: Artifact::untrained().placement,
+            return Ok(ModelArtifact {
+                placement: ModelArtifact::untrained().placement,
                 ..drawn
             });
         }
@@ -318,7 +318,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     let course = Course::gather(options, &start)?;
     let (mut networks, mut done) = (start.clone(), 0);
     if newest.exists() {
-        networks = read_file(&newest, Artifact::read)?;
+        networks = read_file(&newest, ModelArtifact::from_bytes)?;
         done = networks
             .card
             .version
@@ -326,19 +326,19 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             .context("no generation in its card")?;
     }
     let (validation, every) = course.validation();
-    let costs = |artifact: &Artifact| {
+    let costs = |artifact: &ModelArtifact| {
         in_parallel(options.jobs, validation.len(), &|turn| {
             Queues::cost_of(&validation[turn], artifact)
         })
     };
     let mut best = match chosen.exists() {
-        true => average(&costs(&read_file(&chosen, Artifact::read)?)?),
+        true => average(&costs(&read_file(&chosen, ModelArtifact::from_bytes)?)?),
         false => f64::INFINITY,
     };
     let (mut events, mut curve) = (Events::create(out)?, Vec::new());
-    let mut bar = Bar::new(options.generations, "generations");
-    let interrupt = Interrupt::listen();
-    for generation in (done + 1..=options.generations).take_while(|_| !interrupt.pressed()) {
+    let mut bar = ProgressReporter::new(options.generations, "generations");
+    let interrupt = InterruptFlag::install();
+    for generation in (done + 1..=options.generations).take_while(|_| !interrupt.is_set()) {
         let acts = course.explore(options, &networks, generation)?;
         learn(&mut networks, acts, generation, device)?;
         if generation.is_multiple_of(every) || !chosen.exists() && generation == options.generations
@@ -346,7 +346,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             let costs = costs(&networks)?;
             let cost = average(&costs);
             events.scalar(generation, "choice/cost", cost)?;
-            bar.tell(format!("(cost {cost:.4} relative to the heuristics)"));
+            bar.set_message(format!("(cost {cost:.4} relative to the heuristics)"));
             curve.push((generation, cost));
             if cost < best {
                 best = cost;
@@ -356,12 +356,12 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
                     recipe(options, generation),
                     &costs,
                 );
-                output::write(&chosen, |file| file.write_all(&artifact.write()))?;
+                output::write(&chosen, |file| file.write_all(&artifact.to_bytes()))?;
             }
         }
         networks.card.version = generation.to_string();
-        output::write(&newest, |file| file.write_all(&networks.write()))?;
-        bar.at(generation);
+        output::write(&newest, |file| file.write_all(&networks.to_bytes()))?;
+        bar.set_done(generation);
     }
     drop(bar);
     print_curve(&curve)?;
@@ -410,7 +410,7 @@ fn recipe(options: &PpoOptions, generations: u64) -> String {
 }
 
 fn learn(
-    artifact: &mut Artifact,
+    artifact: &mut ModelArtifact,
     mut acts: Vec<Act>,
     generation: u64,
     device: Device,
@@ -455,9 +455,9 @@ fn device(name: &str) -> anyhow::Result<Device> {
 }
 
 /// Networks that leave all to the rules, with embeddings that can be learned from.
-fn drawn_up(seed: u64) -> Artifact {
-    let mut artifact = Artifact::untrained();
-    let mut random = Random::new(seed, u64::MAX);
+fn drawn_up(seed: u64) -> ModelArtifact {
+    let mut artifact = ModelArtifact::untrained();
+    let mut random = ScalingRng::new(seed, u64::MAX);
     for network in networks_mut(&mut artifact) {
         // Small, so that what counts in any case is found first.
         let spread = 0.3 / (network.features as f64).sqrt();
@@ -473,14 +473,14 @@ mod tests {
     use super::*;
 
     /// An act among jobs that are drawn anew each time.
-    fn act(network: &Network, random: &mut Random) -> Act {
+    fn act(network: &ScoringNetwork, random: &mut ScalingRng) -> Act {
         let jobs = vec![1 + random.index(4), 0, 1 + random.index(9)];
         let count = jobs.iter().sum::<usize>() * network.features;
         let mut rows: Vec<f32> = (0..count).map(|_| random.normal() as f32).collect();
         let common = random.normal() as f32;
         rows.chunks_mut(network.features)
             .for_each(|row| row[1] = common);
-        let mut weights = network.weights(&rows, &jobs);
+        let mut weights = network.feature_weights(&rows, &jobs);
         for weight in &mut weights {
             *weight += (DEVIATIONS[0] * random.normal()) as f32;
         }
@@ -496,8 +496,8 @@ mod tests {
 
     #[test]
     fn libtorch_and_what_is_served_say_the_same() {
-        let mut random = Random::new(1, 0);
-        let mut network = drawn_up(1).network;
+        let mut random = ScalingRng::new(1, 0);
+        let mut network = drawn_up(1).sizing;
         for (_, weights) in network.tensors_mut() {
             weights.fill_with(|| random.normal() as f32);
         }
@@ -510,7 +510,7 @@ mod tests {
         let theirs = Vec::<f32>::try_from(theirs).expect("numbers");
         let ours = acts
             .iter()
-            .flat_map(|act| network.weights(&act.rows, &act.jobs));
+            .flat_map(|act| network.feature_weights(&act.rows, &act.jobs));
         for (ours, theirs) in ours.zip(theirs) {
             assert!(
                 (ours - theirs).abs() <= 1e-5 * ours.abs().max(1.0),
@@ -523,10 +523,12 @@ mod tests {
     fn what_depends_on_the_jobs_is_learned() {
         // The first feature should count the more, the more the jobs have of the second.
         let wanted = |act: &Act| 0.3 * act.rows[1];
-        let mut network = drawn_up(2).network;
-        let mut random = Random::new(2, 0);
-        let off = |network: &Network, acts: &[Act]| -> f32 {
-            let off = |act: &Act| (network.weights(&act.rows, &act.jobs)[0] - wanted(act)).powi(2);
+        let mut network = drawn_up(2).sizing;
+        let mut random = ScalingRng::new(2, 0);
+        let off = |network: &ScoringNetwork, acts: &[Act]| -> f32 {
+            let off = |act: &Act| {
+                (network.feature_weights(&act.rows, &act.jobs)[0] - wanted(act)).powi(2)
+            };
             acts.iter().map(off).sum()
         };
         let asked: Vec<Act> = (0..200).map(|_| act(&network, &mut random)).collect();

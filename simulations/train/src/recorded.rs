@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use berth_sim::cluster;
 use berth_sim::experiment::StopCosts;
-use berth_sim::experiment::costs::SaveEvery;
-use berth_sim::input::Source;
-use berth_sim::load::{self, Extras, Format, Limits};
+use berth_sim::experiment::costs::CheckpointInterval;
+use berth_sim::input::InputSource;
+use berth_sim::load::{self, ClusterLimits, LoadOptions, TraceFormat};
 use berth_types::NodeSpec;
-use berth_world::workload_sim::{Cluster, Setting, Trace, TraceJob, Truth};
+use berth_world::workload_sim::{JobTruth, SimCluster, SimSettings, TraceJob, WorkloadTrace};
 
 use crate::workloads::traces;
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// A day.
 pub const DAY_MS: u64 = 86_400_000;
@@ -26,7 +26,7 @@ pub struct Origin {
     pub name: &'static str,
     cluster: &'static str,
     file: &'static str,
-    format: Format,
+    format: TraceFormat,
     /// Days that weights may be trained and chosen on.
     pub trained: Range<u64>,
     /// Days for the report alone.
@@ -38,7 +38,7 @@ pub const VENUS: Origin = Origin {
     name: "Venus",
     cluster: "venus",
     file: "helios-venus-2020/jobs.csv.gz",
-    format: Format::Helios,
+    format: TraceFormat::Helios,
     trained: 8..112,
     unseen: 120..134,
 };
@@ -47,7 +47,7 @@ pub const PHILLY: Origin = Origin {
     name: "Philly",
     cluster: "philly-vc",
     file: "philly-2017/jobs.csv.gz",
-    format: Format::Philly,
+    format: TraceFormat::Philly,
     trained: 20..66,
     unseen: 73..87,
 };
@@ -56,7 +56,7 @@ pub const PAI: Origin = Origin {
     name: "PAI",
     cluster: "venus",
     file: "alibaba-pai-2020/jobs_sample.csv.gz",
-    format: Format::Pai,
+    format: TraceFormat::Pai,
     trained: 0..0,
     unseen: 0..49,
 };
@@ -66,7 +66,7 @@ pub const KTH: Origin = Origin {
     name: "KTH",
     cluster: "kth",
     file: "kth-1996/jobs.swf.gz",
-    format: Format::Swf,
+    format: TraceFormat::Swf,
     trained: 0..0,
     unseen: 0..365,
 };
@@ -74,7 +74,7 @@ pub const KTH: Origin = Origin {
 /// A trace that was read, with its cluster.
 #[derive(Clone, Debug)]
 pub struct Recorded {
-    cluster: Arc<Cluster>,
+    cluster: Arc<SimCluster>,
     jobs: Vec<TraceJob>,
 }
 
@@ -85,10 +85,10 @@ impl Origin {
     /// If it is not there or not sound.
     pub fn read(&self) -> anyhow::Result<Recorded> {
         let cluster = cluster::open(self.cluster)?.cluster;
-        let mut limits = Limits::of(&cluster);
+        let mut limits = ClusterLimits::from_cluster(&cluster);
         limits.skip_oversized = true;
-        let source = Source::open(&traces()?.join(self.file))?;
-        let jobs = load::load(self.format, source, &Extras::default(), &limits)?
+        let source = InputSource::open(&traces()?.join(self.file))?;
+        let jobs = load::load(self.format, source, &LoadOptions::default(), &limits)?
             .trace
             .jobs;
         Ok(Recorded {
@@ -113,13 +113,13 @@ impl Recorded {
     }
 
     /// These jobs on the cluster that they were recorded on, so many times as fast.
-    pub fn setting(&self, jobs: Vec<TraceJob>, load: f64, saves: bool) -> Setting {
+    pub fn setting(&self, jobs: Vec<TraceJob>, load: f64, saves: bool) -> SimSettings {
         rigid(Arc::clone(&self.cluster), faster(jobs, load), saves)
     }
 
     /// The same on one pool of its largest nodes, of which they ask for this share of the GPU time. Jobs ask for nothing but GPUs, and those
     /// for more than a quarter of the pool are left out.
-    pub fn pooled(&self, mut jobs: Vec<TraceJob>, load: f64, saves: bool) -> Setting {
+    pub fn pooled(&self, mut jobs: Vec<TraceJob>, load: f64, saves: bool) -> SimSettings {
         let like = self
             .cluster
             .nodes
@@ -143,9 +143,9 @@ impl Recorded {
             name: format!("n{number}"),
             ..like.clone()
         });
-        let cluster = Cluster {
+        let cluster = SimCluster {
             nodes: nodes.collect(),
-            ..Cluster::clone(&self.cluster)
+            ..SimCluster::clone(&self.cluster)
         };
         rigid(Arc::new(cluster), faster(jobs, faster_by), saves)
     }
@@ -153,15 +153,15 @@ impl Recorded {
 
 fn milligpu_ms(job: &TraceJob) -> f64 {
     match job.truth {
-        Truth::Rigid(rigid) => rigid.run_ms as f64 * job.spec.min_milligpu() as f64,
-        Truth::Model(_) => 0.0,
+        JobTruth::Rigid(rigid) => rigid.run_ms as f64 * job.spec.min_milligpu() as f64,
+        JobTruth::Model(_) => 0.0,
     }
 }
 
-fn rigid(cluster: Arc<Cluster>, jobs: Vec<TraceJob>, saves: bool) -> Setting {
-    let mut setting = Setting::new(
+fn rigid(cluster: Arc<SimCluster>, jobs: Vec<TraceJob>, saves: bool) -> SimSettings {
+    let mut setting = SimSettings::new(
         cluster,
-        Arc::new(Trace {
+        Arc::new(WorkloadTrace {
             name: String::new(),
             jobs,
         }),
@@ -171,7 +171,7 @@ fn rigid(cluster: Arc<Cluster>, jobs: Vec<TraceJob>, saves: bool) -> Setting {
         checkpoint_every: if saves {
             usual.checkpoint_every
         } else {
-            SaveEvery::Never
+            CheckpointInterval::Never
         },
         ..usual
     }
@@ -187,35 +187,35 @@ pub fn faster(mut jobs: Vec<TraceJob>, load: f64) -> Vec<TraceJob> {
 }
 
 /// This share of them, drawn at random.
-pub fn thinned(mut jobs: Vec<TraceJob>, share: f64, random: &mut Random) -> Vec<TraceJob> {
-    jobs.retain(|_| random.share() < share);
+pub fn thinned(mut jobs: Vec<TraceJob>, share: f64, random: &mut ScalingRng) -> Vec<TraceJob> {
+    jobs.retain(|_| random.uniform() < share);
     jobs
 }
 
 /// The same run with other jobs.
-pub fn with_jobs(setting: &Setting, jobs: Vec<TraceJob>) -> Setting {
+pub fn with_jobs(setting: &SimSettings, jobs: Vec<TraceJob>) -> SimSettings {
     let name = setting.trace.name.clone();
-    Setting {
-        trace: Arc::new(Trace { name, jobs }),
+    SimSettings {
+        trace: Arc::new(WorkloadTrace { name, jobs }),
         ..setting.clone()
     }
 }
 
 /// The same jobs in the same order, each a little later. Who gets a GPU a minute earlier changes all that follows, so this is another
 /// draw of the same workload.
-pub fn shaken(setting: &Setting, seed: u64) -> Setting {
+pub fn shaken(setting: &SimSettings, seed: u64) -> SimSettings {
     let (mut jobs, mut random, mut before_ms) =
-        (setting.trace.jobs.clone(), Random::new(seed, 7), 0);
+        (setting.trace.jobs.clone(), ScalingRng::new(seed, 7), 0);
     let span_ms = jobs
         .last()
         .zip(jobs.first())
         .map_or(0, |(last, first)| last.submit_ms - first.submit_ms);
     let most_ms = SHAKE * span_ms as f64 / jobs.len().max(1) as f64;
     for job in &mut jobs {
-        job.submit_ms = (job.submit_ms + (random.share() * most_ms) as u64).max(before_ms);
+        job.submit_ms = (job.submit_ms + (random.uniform() * most_ms) as u64).max(before_ms);
         before_ms = job.submit_ms;
     }
-    Setting {
+    SimSettings {
         seed,
         ..with_jobs(setting, jobs)
     }

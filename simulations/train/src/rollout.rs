@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use anyhow::bail;
 use berth_planner::policy::Policy;
-use berth_world::workload_sim::{self, Outcome, Setting};
+use berth_world::workload_sim::{self, SimOutcome, SimSettings};
 
 /// One job of so many is among the slowest.
 const SLOWEST: usize = 50;
@@ -30,7 +30,7 @@ pub struct Times {
 ///
 /// # Errors
 /// If the run breaks off, or a job never ended.
-pub fn rollout(setting: &Setting, policy: &mut dyn Policy) -> anyhow::Result<Times> {
+pub fn rollout(setting: &SimSettings, policy: &mut dyn Policy) -> anyhow::Result<Times> {
     let outcome = workload_sim::run(setting, policy, &mut |_| ControlFlow::Continue(()))?;
     Times::of(&outcome)
 }
@@ -63,14 +63,14 @@ impl Times {
     ///
     /// # Errors
     /// If one did not.
-    pub fn of(outcome: &Outcome) -> anyhow::Result<Self> {
+    pub fn of(outcome: &SimOutcome) -> anyhow::Result<Self> {
         let unfinished = outcome.jobs.iter().find(|job| job.end_ms.is_none());
         if let Some(job) = unfinished {
             bail!("{} never ended; it had {:?}", job.key, job.gpu_models);
         }
         let jobs = outcome.jobs.iter();
         let jct_ms = jobs.map(|job| job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms));
-        let figures = outcome.figures("", "");
+        let figures = outcome.metrics("", "");
         let submits = outcome.jobs.iter().map(|job| job.submit_ms as f64 / 1000.0);
         Ok(Self {
             submit_s: submits.collect(),

@@ -5,12 +5,12 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use berth_scaling::fluid_model::load::{Load, spread};
+use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
 use berth_scaling::fluid_model::synthetic;
-use berth_scaling::fluid_model::training::{Lesson, NOISE, Pair};
-use berth_scaling::network::{FIRST, Network, SHIPPED, WEIGHTS};
-use berth_scaling::random::Random;
-use berth_sim::output::{self, Bar};
+use berth_scaling::fluid_model::training::{AntitheticPair, NOISE_STD, ScalingEnv};
+use berth_scaling::network::{HIDDEN_WEIGHTS, SHIPPED_TENSOR, ScalerNetwork, WEIGHTS};
+use berth_scaling::random::ScalingRng;
+use berth_sim::output::{self, ProgressReporter};
 use clap::Args;
 use safetensors::tensor::TensorView;
 use tch::nn::{self, OptimizerConfig};
@@ -46,28 +46,31 @@ pub struct ScalerOptions {
 }
 
 /// Every other one has another size and time to start, and of those every other one no job that waits.
-fn lesson_load(number: usize) -> anyhow::Result<Load> {
+fn lesson_load(number: usize) -> anyhow::Result<LoadTrace> {
     if let Some(at) = number.checked_sub(MADE_UP) {
         return recorded(SERIES[2 * at]);
     }
-    let mut random = Random::new(number as u64, 9);
+    let mut random = ScalingRng::new(number as u64, 9);
     let (replicas, start_s) = match number % 2 {
         0 => (8.0, 120.0),
-        _ => (random.magnitude(1.0, 40.0), random.magnitude(20.0, 600.0)),
+        _ => (
+            random.log_uniform(1.0, 40.0),
+            random.log_uniform(20.0, 600.0),
+        ),
     };
-    let ticks = spread(&synthetic::minutes(6, number as u64), 60.0, 0);
-    let mut load = Load::for_replicas(ticks, replicas, start_s, 0.01);
-    load.worth = f64::from(u8::from(number % 4 != 1));
+    let ticks = spread_over_ticks(&synthetic::requests_per_minute(6, number as u64), 60.0, 0);
+    let mut load = LoadTrace::for_replicas(ticks, replicas, start_s, 0.01);
+    load.gpu_price = f64::from(u8::from(number % 4 != 1));
     Ok(load)
 }
 
 /// What is to grow: the log-likelihood of the weights that were tried, each by its advantage.
-fn gain(weights: &Tensor, pairs: &[Pair]) -> Tensor {
+fn gain(weights: &Tensor, pairs: &[AntitheticPair]) -> Tensor {
     let noise = Vec::from_iter(pairs.iter().flat_map(|pair| &pair.noise).copied());
     let noise = Tensor::from_slice(&noise).reshape([-1, WEIGHTS as i64]);
     let advantages = Tensor::from_slice(&Vec::from_iter(pairs.iter().map(|pair| pair.advantage)));
     let likelihood = |tried: Tensor| {
-        ((tried - weights) / f64::from(NOISE))
+        ((tried - weights) / f64::from(NOISE_STD))
             .square()
             .sum_dim_intlist(1, false, Kind::Float)
             / -2.0
@@ -83,10 +86,10 @@ fn gain(weights: &Tensor, pairs: &[Pair]) -> Tensor {
 pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
     output::check_writable(&options.out)?;
     tch::set_num_threads(1);
-    let (threads, mut network) = (options.jobs, Network::untrained(options.seed));
+    let (threads, mut network) = (options.jobs, ScalerNetwork::untrained(options.seed));
     let loads = in_parallel(threads, MADE_UP + SERIES.len() / 2, &lesson_load)?;
     let lesson = |at: usize| {
-        Ok(Lesson::new(
+        Ok(ScalingEnv::new(
             &loads[at],
             &network,
             0..loads[at].requests.len(),
@@ -103,13 +106,13 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
         .var_copy("weights", &Tensor::from_slice(&network.0[..]));
     let (mut optimizer, mut bar) = (
         nn::Adam::default().build(&store, RATE)?,
-        Bar::new(options.steps, "steps"),
+        ProgressReporter::new(options.steps, "steps"),
     );
     for step in 1..=options.steps {
         let pairs = in_parallel(threads, lessons.len(), &|at| {
-            let mut random = Random::new(options.seed, step << 16 | at as u64);
+            let mut random = ScalingRng::new(options.seed, step << 16 | at as u64);
             Ok(Vec::from_iter(
-                (0..PAIRS).map(|_| lessons[at].play(&network, &mut random)),
+                (0..PAIRS).map(|_| lessons[at].run_pair(&network, &mut random)),
             ))
         })?;
         optimizer.set_lr(RATE * (1.05 - step as f64 / options.steps as f64));
@@ -118,7 +121,7 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
         if step % REVIEW_EVERY == 0 {
             let reviewed = in_parallel(threads, lessons.len(), &|at| {
                 let mut lesson = lessons[at].clone();
-                Ok((lesson.review(&network).ln(), lesson))
+                Ok((lesson.recalibrate(&network).ln(), lesson))
             })?;
             let costs: Vec<f64>;
             (costs, lessons) = reviewed.into_iter().unzip();
@@ -128,13 +131,13 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
                 average(&costs).exp()
             )?;
         }
-        bar.at(step);
+        bar.set_done(step);
     }
-    (network.0[FIRST..].iter_mut()).for_each(|weight| *weight *= KEPT);
+    (network.0[HIDDEN_WEIGHTS..].iter_mut()).for_each(|weight| *weight *= KEPT);
     let bytes = Vec::from_iter(network.0.iter().flat_map(|weight| weight.to_le_bytes()));
     let tensor = TensorView::new(safetensors::Dtype::F32, vec![WEIGHTS], &bytes)
         .map_err(|error| anyhow::anyhow!("{error}"))?;
-    let file = safetensors::serialize([(SHIPPED, tensor)], None)
+    let file = safetensors::serialize([(SHIPPED_TENSOR, tensor)], None)
         .map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(output::write(&options.out, |out| out.write_all(&file))?)
 }
@@ -145,12 +148,13 @@ mod tests {
 
     #[test]
     fn libtorch_and_a_site_find_the_same_gradient() {
-        let mut random = Random::new(1, 0);
-        let pairs = Vec::from_iter((0..5).map(|_| Pair {
-            noise: Vec::from_iter((0..WEIGHTS).map(|_| NOISE * random.normal() as f32)),
+        let mut random = ScalingRng::new(1, 0);
+        let pairs = Vec::from_iter((0..5).map(|_| AntitheticPair {
+            noise: Vec::from_iter((0..WEIGHTS).map(|_| NOISE_STD * random.normal() as f32)),
             advantage: random.normal() as f32,
         }));
-        let weights = Tensor::from_slice(&Network::untrained(0).0[..]).set_requires_grad(true);
+        let weights =
+            Tensor::from_slice(&ScalerNetwork::untrained(0).0[..]).set_requires_grad(true);
         gain(&weights, &pairs).backward();
         let own = Tensor::from_slice(&berth_scaling::fluid_model::training::gradient(&pairs));
         assert!(

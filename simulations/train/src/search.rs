@@ -10,7 +10,7 @@ use std::io::{Read, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
-use berth_sim::output::{self, Bar, Interrupt};
+use berth_sim::output::{self, InterruptFlag, ProgressReporter};
 use clap::Args;
 use cmaes::{CMAESOptions, DVector};
 
@@ -164,11 +164,11 @@ impl<'o> Search<'o> {
         let mut search = search.build(cost).map_err(|error| anyhow!("{error:?}"))?;
         let choice = task.choice();
         let mut events = Events::create(out)?;
-        let mut bar = Bar::new(*generations, "generations");
-        let interrupt = Interrupt::listen();
+        let mut bar = ProgressReporter::new(*generations, "generations");
+        let interrupt = InterruptFlag::install();
         let (mut best, mut unwritten) = (f64::INFINITY, None);
         for generation in 1..=*generations {
-            if interrupt.pressed() {
+            if interrupt.is_set() {
                 break;
             }
             let ended = search.next();
@@ -187,7 +187,7 @@ impl<'o> Search<'o> {
                 })?;
                 let cost = average(&costs);
                 events.scalar(generation, "choice/cost", cost)?;
-                bar.tell(format!("(cost {cost:.4} relative to {})", T::HEURISTIC));
+                bar.set_message(format!("(cost {cost:.4} relative to {})", T::HEURISTIC));
                 if cost < best {
                     best = cost;
                     let recipe = format!("{command} --seed {seed} --generations {generation}");
@@ -200,7 +200,7 @@ impl<'o> Search<'o> {
                 let path = out.join(format!("weights-{seed}.{}", T::ENDING));
                 output::write(&path, |file| file.write_all(&artifact))?;
             }
-            bar.at(generation);
+            bar.set_done(generation);
             if let Some(ended) = ended {
                 drop(bar);
                 writeln!(std::io::stdout(), "ended early: {:?}", ended.reasons)?;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use berth_policy::learned::Artifact;
-use berth_replica::{history_of, learnt_of};
-use berth_scaling::fluid_model::Outcome;
-use berth_scaling::fluid_model::compare::{SCALERS, outcome};
-use berth_scaling::fluid_model::load::{Load, spread};
-use berth_scaling::fluid_model::training::{self, Own};
-use berth_scaling::network::Network;
-use berth_scaling::scaler::Terms;
-use berth_scaling::{DAY, MINUTE};
+use berth_policy::learned::ModelArtifact;
+use berth_replica::{learned_scaling, request_history};
+use berth_scaling::fluid_model::ScalingOutcome;
+use berth_scaling::fluid_model::compare::{SCALERS, evaluate_scaler};
+use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
+use berth_scaling::fluid_model::training::{self, FineTunedNetwork};
+use berth_scaling::network::ScalerNetwork;
+use berth_scaling::scaler::ScalingParams;
+use berth_scaling::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
 use berth_sim::load::requests;
 use berth_state::State;
 use berth_types::ServiceName;
@@ -45,39 +45,42 @@ const MOST_SERVICES: usize = 64;
 ///
 /// # Errors
 /// If it is not there.
-pub fn recorded(name: &str) -> anyhow::Result<Load> {
+pub fn recorded(name: &str) -> anyhow::Result<LoadTrace> {
     let series = requests::load(
         &traces()?.join(format!("requests/{name}.csv.gz")),
         None,
         60.0,
     )?;
-    let mut ticks = spread(&series.counts, series.step_s, 0);
-    ticks.truncate(14 * DAY * MINUTE);
-    Ok(Load::for_replicas(ticks, 8.0, 120.0, 0.01))
+    let mut ticks = spread_over_ticks(&series.counts, series.step_s, 0);
+    ticks.truncate(14 * MINUTES_PER_DAY * TICKS_PER_MINUTE);
+    Ok(LoadTrace::for_replicas(ticks, 8.0, 120.0, 0.01))
 }
 
 /// As a leader has counted and measured it.
-fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<Load> {
-    let (job, service) = state.versions(name).pop()?;
+fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<LoadTrace> {
+    let (job, service) = state.service_versions(name).pop()?;
     let spec = job
         .spec
         .service
         .as_ref()
         .filter(|spec| spec.min_replicas < spec.max_replicas)?;
-    let terms = Terms {
-        least: spec.min_replicas,
-        most: spec.max_replicas,
-        budget: spec.budget(),
-        each: learnt_of(state, name).capacity.measure(None)?.each,
-        start_s: service.start_ms?.max(1_000) as f64 / 1_000.0,
+    let terms = ScalingParams {
+        min_replicas: spec.min_replicas,
+        max_replicas: spec.max_replicas,
+        miss_budget: spec.error_budget(),
+        replica_rpm: learned_scaling(state, name).capacity.estimate(None)?.rpm,
+        startup_s: service.start_ms?.max(1_000) as f64 / 1_000.0,
     };
     let counts = Vec::from_iter(
-        history_of(state, name)
+        request_history(state, name)
             .counts()
             .iter()
             .map(|count| f64::from(count.round())),
     );
-    Some(Load::new(spread(&counts, 60.0, seed), terms))
+    Some(LoadTrace::new(
+        spread_over_ticks(&counts, 60.0, seed),
+        terms,
+    ))
 }
 
 /// What each service of a cluster has learned that has enough of a history, by `USER/NAME`.
@@ -86,16 +89,17 @@ fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<Load> {
 /// If a thread breaks off.
 pub fn train(
     state: &State,
-    present: &Artifact,
+    present: &ModelArtifact,
     seed: u64,
     threads: usize,
-) -> anyhow::Result<BTreeMap<String, Own>> {
-    let names = Vec::from_iter(state.served.keys());
+) -> anyhow::Result<BTreeMap<String, FineTunedNetwork>> {
+    let names = Vec::from_iter(state.services.keys());
     let trained = in_parallel(threads, names.len(), &|at| {
-        let before = (present.scalers.get(&names[at].to_string())).and_then(|own| Network::of(own));
-        let (load, shipped) = (load_of(state, names[at], seed), Network::shipped());
+        let before = (present.scalers.get(&names[at].to_string()))
+            .and_then(|own| ScalerNetwork::from_weights(own));
+        let (load, shipped) = (load_of(state, names[at], seed), ScalerNetwork::shipped());
         let weights = (before.as_ref(), &shipped);
-        Ok(load.and_then(|load| training::own(&load, weights, 0..load.requests.len(), seed)))
+        Ok(load.and_then(|load| training::fine_tune(&load, weights, 0..load.requests.len(), seed)))
     })?;
     let trained = names.into_iter().zip(trained);
     Ok(trained
@@ -105,18 +109,21 @@ pub fn train(
 }
 
 /// Gives an artifact the weights that have won, and tells of all.
-pub fn adopt(artifact: &mut Artifact, trained: &BTreeMap<String, Own>) -> Vec<String> {
+pub fn adopt(
+    artifact: &mut ModelArtifact,
+    trained: &BTreeMap<String, FineTunedNetwork>,
+) -> Vec<String> {
     if !trained.is_empty() {
         artifact
             .scalers
             .retain(|name, _| trained.contains_key(name));
     }
     let told = trained.iter().map(|(name, own)| {
-        if own.wins() {
+        if own.is_improvement() {
             artifact.scalers.insert(name.clone(), own.network.0.to_vec());
         }
-        let verdict = if own.wins() { "takes" } else { "rejects" };
-        format!("service {name} {verdict} new weights, under which its newest requests cost {:.3} times as much", own.ratio)
+        let verdict = if own.is_improvement() { "takes" } else { "rejects" };
+        format!("service {name} {verdict} new weights, under which its newest requests cost {:.3} times as much", own.cost_ratio)
     });
     told.collect()
 }
@@ -125,15 +132,15 @@ pub fn adopt(artifact: &mut Artifact, trained: &BTreeMap<String, Own>) -> Vec<St
 ///
 /// # Errors
 /// If a file is not there or not sound.
-pub fn evaluate(_: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
-    let shipped = Network::shipped();
+pub fn evaluate(_: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+    let shipped = ScalerNetwork::shipped();
     let all = in_parallel(threads, SERIES.len(), &|at| {
         let load = recorded(SERIES[at])?;
         Ok(BTreeMap::from_iter(SCALERS.iter().filter_map(
-            |(name, _)| Some((*name, outcome(name, &load, &shipped, 0)?)),
+            |(name, _)| Some((*name, evaluate_scaler(name, &load, &shipped, 0)?)),
         )))
     })?;
-    let better = |of: &BTreeMap<&str, Outcome>, names: &[&str]| {
+    let better = |of: &BTreeMap<&str, ScalingOutcome>, names: &[&str]| {
         let kept = names
             .iter()
             .map(|name| of[name])
@@ -152,15 +159,18 @@ pub fn evaluate(_: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Re
             some.len()
         )?;
         for (name, _) in SCALERS {
-            let ratio = |others: &[&str], figure: fn(Outcome) -> f64| {
+            let ratio = |others: &[&str], figure: fn(ScalingOutcome) -> f64| {
                 average(&Vec::from_iter(
                     some.iter()
                         .map(|of| (figure(of[name]) / figure(better(of, others))).ln()),
                 ))
                 .exp()
             };
-            let (hours, tuned) = (|one: Outcome| one.replica_hours, ["hpa-tuned", "kpa-tuned"]);
-            let kept = some.iter().filter(|of| of[name].missed <= 0.015).count();
+            let (hours, tuned) = (
+                |one: ScalingOutcome| one.replica_hours,
+                ["hpa-tuned", "kpa-tuned"],
+            );
+            let kept = some.iter().filter(|of| of[name].miss_rate <= 0.015).count();
             let starts = ratio(&tuned, |one| one.starts as f64 + 1.0);
             writeln!(
                 out,

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use berth_planner::policy::Policy;
-use berth_policy::learned::{Artifact, Learned, shipped};
-use berth_policy::{Priors, guard};
-use berth_scaling::fluid_model::training::Own;
-use berth_sim::experiment::workload::{Workload, WorkloadOptions, by_name};
-use berth_sim::load::berth::fidelity::{Fidelity, Recorded};
-use berth_sim::load::{self, Format};
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, shipped};
+use berth_policy::{FamilyPriors, guard};
+use berth_scaling::fluid_model::training::FineTunedNetwork;
+use berth_sim::experiment::workload::{PreparedWorkload, WorkloadOptions, policy_by_name};
+use berth_sim::load::berth::fidelity::{RecordedCompletions, ReplayFidelity};
+use berth_sim::load::{self, TraceFormat};
 use berth_sim::output;
 use berth_state::State;
-use berth_types::{DEFAULT_QUEUE, PolicyMode, Training, WeekReplay};
-use berth_world::workload_sim::{self, Setting, TraceJob};
+use berth_types::{DEFAULT_QUEUE, PolicyMode, TrainingResult, WeekReplay};
+use berth_world::workload_sim::{self, SimSettings, TraceJob};
 use clap::Args;
 
 use crate::comparison::Comparison;
@@ -70,9 +70,9 @@ pub struct SiteOptions {
 #[derive(Clone, Debug)]
 pub struct Site {
     /// All of it.
-    pub setting: Setting,
+    pub setting: SimSettings,
     /// The weights to begin with.
-    pub present: Artifact,
+    pub present: ModelArtifact,
     /// What decides now, unless that is the learned policy with these weights.
     pub other: Option<String>,
 }
@@ -81,12 +81,15 @@ pub struct Site {
 ///
 /// # Errors
 /// If the run breaks off.
-pub fn under(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Times> {
-    rollout(setting, &mut Learned::of(artifact, Priors::default()))
+pub fn under(artifact: &ModelArtifact, setting: &SimSettings) -> anyhow::Result<Times> {
+    rollout(
+        setting,
+        &mut LearnedPolicy::from_artifact(artifact, FamilyPriors::default()),
+    )
 }
 
 /// Nodes may have gone since a job ran, or its queue's limit may be lower.
-fn that_run_today(setting: &Setting) -> anyhow::Result<Vec<TraceJob>> {
+fn that_run_today(setting: &SimSettings) -> anyhow::Result<Vec<TraceJob>> {
     let fits = |job: &&TraceJob| {
         let queues = &setting.cluster.queues;
         let rules = queues.get(&job.spec.queue).or(queues.get(DEFAULT_QUEUE));
@@ -95,8 +98,8 @@ fn that_run_today(setting: &Setting) -> anyhow::Result<Vec<TraceJob>> {
     let mut jobs = Vec::from_iter(setting.trace.jobs.iter().filter(fits).cloned());
     let outcome = workload_sim::run(
         &with_jobs(setting, jobs.clone()),
-        &mut *by_name("fifo:backfill=greedy")?,
-        &mut workload_sim::unwatched,
+        &mut *policy_by_name("fifo:backfill=greedy")?,
+        &mut workload_sim::ignore_progress,
     )?;
     let waits = BTreeSet::from_iter(
         outcome
@@ -118,24 +121,25 @@ fn that_run_today(setting: &Setting) -> anyhow::Result<Vec<TraceJob>> {
 
 impl Site {
     fn open(options: &SiteOptions) -> anyhow::Result<Self> {
-        let workload = Workload::open(&options.workload, "learned")?;
+        let workload = PreparedWorkload::open(&options.workload, "learned")?;
         for note in &workload.notes {
             writeln!(std::io::stderr(), "note: {note}")?;
         }
-        by_name(&options.policy)?;
-        let is_learned = guard::rules_for(&options.policy).is_some();
+        policy_by_name(&options.policy)?;
+        let is_learned = guard::fallback_for(&options.policy).is_some();
         let other = (!is_learned).then(|| options.policy.clone());
         let mut site = Self {
-            setting: workload.setting,
+            setting: workload.config,
             present: shipped(),
             other,
         };
-        if options.workload.format()? == Format::Berth {
-            let state = load::berth::as_it_was(&options.workload.trace, &mut site.setting)?;
+        if options.workload.format()? == TraceFormat::Berth {
+            let state =
+                load::berth::apply_observed_behaviour(&options.workload.trace, &mut site.setting)?;
             let rollout = &state.rollout;
             site.present = present_of(&state);
             site.other = (rollout.stage.mode != PolicyMode::Live).then(|| {
-                guard::rules_for(&options.policy).unwrap_or_else(|| options.policy.clone())
+                guard::fallback_for(&options.policy).unwrap_or_else(|| options.policy.clone())
             });
         }
         let (jobs, (least, most)) = (&site.setting.trace.jobs, JOBS);
@@ -162,7 +166,7 @@ impl Site {
     ///
     /// # Errors
     /// If files cannot be written, or a run breaks off.
-    pub fn train(&self, options: &SearchOptions) -> anyhow::Result<Artifact> {
+    pub fn train(&self, options: &SearchOptions) -> anyhow::Result<ModelArtifact> {
         let older = &self.setting.trace.jobs[..self.first_tested()];
         let runs = in_parallel(options.jobs, LOADS.len(), &|turn| {
             let setting = shaken(
@@ -191,14 +195,14 @@ impl Site {
         let episodes = Vec::from_iter(runs.into_iter().map(|(times, setting)| Measured {
             lesson: Lesson {
                 setting,
-                priors: Priors::default(),
+                priors: FamilyPriors::default(),
             },
             by_rules: times.cost(),
         }));
         // What was learned on another history or from other weights is of no use.
         let kind = format!(
             "site {} {} {:?}",
-            self.present.hash(),
+            self.present.weights_hash(),
             older.len(),
             episodes[0].by_rules
         );
@@ -213,18 +217,31 @@ impl Site {
 
     fn current_policy(&self) -> anyhow::Result<Box<dyn Policy>> {
         Ok(match &self.other {
-            Some(name) => by_name(name)?,
-            None => Box::new(Learned::of(&self.present, Priors::default())),
+            Some(name) => policy_by_name(name)?,
+            None => Box::new(LearnedPolicy::from_artifact(
+                &self.present,
+                FamilyPriors::default(),
+            )),
         })
     }
 
     /// Replays a backup's jobs under the current policy and under `fifo`. Returns how close the first is to what was recorded, and the
     /// last week of both.
-    fn check_replay(&self, recorded: &Recorded) -> anyhow::Result<(Fidelity, WeekReplay)> {
+    fn check_replay(
+        &self,
+        recorded: &RecordedCompletions,
+    ) -> anyhow::Result<(ReplayFidelity, WeekReplay)> {
         let replay = |mut policy: Box<dyn Policy>| {
-            workload_sim::run(&self.setting, &mut *policy, &mut workload_sim::unwatched)
+            workload_sim::run(
+                &self.setting,
+                &mut *policy,
+                &mut workload_sim::ignore_progress,
+            )
         };
-        let (current, fifo) = (replay(self.current_policy()?)?, replay(by_name("fifo")?)?);
+        let (current, fifo) = (
+            replay(self.current_policy()?)?,
+            replay(policy_by_name("fifo")?)?,
+        );
         let week_ms = self
             .setting
             .trace
@@ -232,8 +249,8 @@ impl Site {
             .last()
             .map_or(0, |job| job.submit_ms.saturating_sub(7 * DAY_MS));
         let (all, week) = (
-            recorded.beside(&current, 0),
-            recorded.beside(&current, week_ms),
+            recorded.compare(&current, 0),
+            recorded.compare(&current, week_ms),
         );
         let ms = |seconds: f64| (1000.0 * seconds).round() as u64;
         let replay = WeekReplay {
@@ -241,7 +258,7 @@ impl Site {
             jobs: week.jobs as u64,
             recorded_ms: ms(week.recorded_s),
             replayed_ms: ms(week.simulated_s),
-            fifo_ms: ms(recorded.beside(&fifo, week_ms).simulated_s),
+            fifo_ms: ms(recorded.compare(&fifo, week_ms).simulated_s),
         };
         Ok((all, replay))
     }
@@ -250,7 +267,7 @@ impl Site {
     ///
     /// # Errors
     /// If a run breaks off.
-    pub fn test(&self, candidate: &Artifact, threads: usize) -> anyhow::Result<Comparison> {
+    pub fn test(&self, candidate: &ModelArtifact, threads: usize) -> anyhow::Result<Comparison> {
         let jobs = &self.setting.trace.jobs;
         let newer = with_jobs(&self.setting, jobs[jobs.len() / 2..].to_vec());
         let runs = in_parallel(threads, DRAWS, &|draw| {
@@ -266,21 +283,21 @@ impl Site {
 
 /// A candidate, and its test.
 struct Found {
-    candidate: Artifact,
+    candidate: ModelArtifact,
     wins: bool,
     summary: String,
     table: String,
     replay: Option<WeekReplay>,
 }
 
-fn present_of(state: &State) -> Artifact {
+fn present_of(state: &State) -> ModelArtifact {
     let loaded = state.rollout.artifact(&state.rollout.stage.artifact);
     loaded
-        .and_then(|loaded| Artifact::read(&loaded.file).ok())
+        .and_then(|loaded| ModelArtifact::from_bytes(&loaded.file).ok())
         .unwrap_or_else(shipped)
 }
 
-fn for_jobs(options: &SiteOptions, given: Option<Artifact>) -> anyhow::Result<Found> {
+fn for_jobs(options: &SiteOptions, given: Option<ModelArtifact>) -> anyhow::Result<Found> {
     let site = Site::open(options)?;
     let SiteOptions {
         out,
@@ -316,8 +333,9 @@ fn for_jobs(options: &SiteOptions, given: Option<Artifact>) -> anyhow::Result<Fo
         table: comparison.table(),
         replay: None,
     };
-    if options.workload.format()? == Format::Berth && options.workload.load == 1.0 {
-        let (all, week) = site.check_replay(&Recorded::read(&options.workload.trace)?)?;
+    if options.workload.format()? == TraceFormat::Berth && options.workload.load == 1.0 {
+        let (all, week) =
+            site.check_replay(&RecordedCompletions::read(&options.workload.trace)?)?;
         let [fifo_s, recorded_s] = [week.fifo_ms, week.recorded_ms].map(|ms| ms as f64 / 1000.0);
         found.table += &format!(
             "\nreplay of the history, {all}\n\nlast week, simulated under fifo: mean completion time {fifo_s:.1} s, against \
@@ -342,15 +360,15 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     let given = options
         .candidate
         .as_deref()
-        .map(|file| read_file(file, Artifact::read))
+        .map(|file| read_file(file, ModelArtifact::from_bytes))
         .transpose()?;
     // Whatever stops this run, nobody must take an earlier result for its own.
-    let _ = std::fs::remove_file(options.out.join(Training::FILE));
+    let _ = std::fs::remove_file(options.out.join(TrainingResult::FILE));
     let out = &options.out;
     std::fs::create_dir_all(out)
         .map_err(|error| anyhow::anyhow!("cannot create {}: {error}", out.display()))?;
-    let backup = (given.is_none() && options.workload.format()? == Format::Berth)
-        .then(|| load::berth::state(&options.workload.trace));
+    let backup = (given.is_none() && options.workload.format()? == TraceFormat::Berth)
+        .then(|| load::berth::read_state(&options.workload.trace));
     let (present, trained) = match backup.transpose()? {
         Some(state) => {
             let present = present_of(&state);
@@ -359,7 +377,7 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         }
         None => (shipped(), BTreeMap::new()),
     };
-    let has_won = trained.values().any(Own::wins);
+    let has_won = trained.values().any(FineTunedNetwork::is_improvement);
     let mut found = match for_jobs(options, given.clone()) {
         Ok(found) if found.wins || !has_won => found,
         Err(error) if trained.is_empty() => return Err(error),
@@ -392,9 +410,9 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         let tested = (candidate.card.results.bytes()).fold(0u16, |sum, byte| {
             sum.wrapping_mul(31).wrapping_add(byte.into())
         });
-        candidate.card.version = format!("site-{}-{tested:04x}", &candidate.hash()[..8]);
+        candidate.card.version = format!("site-{}-{tested:04x}", &candidate.weights_hash()[..8]);
     }
-    let training = Training {
+    let training = TrainingResult {
         version: candidate.card.version.clone(),
         wins,
         summary,
@@ -403,12 +421,19 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     write(out, &candidate, &training, &table)
 }
 
-fn write(out: &Path, candidate: &Artifact, training: &Training, table: &str) -> anyhow::Result<()> {
+fn write(
+    out: &Path,
+    candidate: &ModelArtifact,
+    training: &TrainingResult,
+    table: &str,
+) -> anyhow::Result<()> {
     let json = serde_json::to_vec_pretty(training)?;
-    output::write(&out.join(Training::CANDIDATE), |file| {
-        file.write_all(&candidate.write())
+    output::write(&out.join(TrainingResult::CANDIDATE), |file| {
+        file.write_all(&candidate.to_bytes())
     })?;
-    output::write(&out.join(Training::FILE), |file| file.write_all(&json))?;
+    output::write(&out.join(TrainingResult::FILE), |file| {
+        file.write_all(&json)
+    })?;
     Ok(writeln!(
         std::io::stdout(),
         "{table}\ncandidate {}: {}",

@@ -1,10 +1,10 @@
 //! `berth-train train`: what each feature of `learned` counts in any case, by a search.
 
-use berth_policy::Priors;
+use berth_policy::FamilyPriors;
 use berth_policy::learned::features::SCHEMA;
-use berth_policy::learned::{Artifact, Learned, Usual};
-use berth_sim::load::sia::Reading;
-use berth_world::workload_sim::Mechanism;
+use berth_policy::learned::{FeatureStats, LearnedPolicy, ModelArtifact};
+use berth_sim::load::sia::SiaOptions;
+use berth_world::workload_sim::RestartMechanism;
 
 use crate::lessons::{Course, Lesson};
 use crate::mix;
@@ -14,7 +14,7 @@ use crate::rollout::rollout;
 use crate::search::{Search, SearchOptions, Task};
 use crate::usual::usual;
 use crate::workloads::{Case, Library, TRAINING};
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Lessons to train on.
 const LESSONS: u64 = 128;
@@ -36,15 +36,15 @@ pub struct Measured {
 
 impl Measured {
     fn new(lesson: Lesson) -> anyhow::Result<Self> {
-        Self::under(&Artifact::untrained(), lesson)
+        Self::under(&ModelArtifact::untrained(), lesson)
     }
 
     /// With what it costs these weights.
     ///
     /// # Errors
     /// If the run breaks off.
-    pub fn under(artifact: &Artifact, lesson: Lesson) -> anyhow::Result<Self> {
-        let mut rules = Learned::of(artifact, lesson.priors.clone());
+    pub fn under(artifact: &ModelArtifact, lesson: Lesson) -> anyhow::Result<Self> {
+        let mut rules = LearnedPolicy::from_artifact(artifact, lesson.priors.clone());
         let by_rules = rollout(&lesson.setting, &mut rules)?.cost();
         Ok(Self { lesson, by_rules })
     }
@@ -56,7 +56,7 @@ pub struct Queues {
     pub lessons: Vec<Measured>,
     /// What weights are chosen by.
     pub choice: Vec<Measured>,
-    usual: Usual,
+    usual: FeatureStats,
 }
 
 impl Queues {
@@ -76,7 +76,7 @@ impl Queues {
                 on_event: false,
             };
             Measured::new(Lesson {
-                setting: library.setting(&case, &Reading::default())?,
+                setting: library.setting(&case, &SiaOptions::default())?,
                 priors: past.clone(),
             })
         })?;
@@ -105,32 +105,33 @@ impl Queues {
             ],
         );
         let mut more = in_parallel(threads, self.lessons.len() + self.choice.len(), &|turn| {
-            let ((recorded, days), mut random) = (&traces[turn % 2], Random::new(turn as u64, 2));
+            let ((recorded, days), mut random) =
+                (&traces[turn % 2], ScalingRng::new(turn as u64, 2));
             let first = days.start + random.index((days.end - days.start - DAYS) as usize) as u64;
             let jobs = recorded.days(&(first..first + DAYS));
             let mut setting = match turn / 2 % 8 {
                 0 => mix::setting(
                     &library,
                     TRAINING[turn % TRAINING.len()],
-                    &Reading::default(),
+                    &SiaOptions::default(),
                     &jobs,
                     turn as u64,
                 )?,
                 kind => {
-                    let share = random.magnitude(JOBS.0, JOBS.1) / jobs.len() as f64;
+                    let share = random.log_uniform(JOBS.0, JOBS.1) / jobs.len() as f64;
                     recorded.pooled(
                         thinned(jobs, share, &mut random),
-                        random.magnitude(0.8, 1.6),
+                        random.log_uniform(0.8, 1.6),
                         kind > 2,
                     )
                 }
             };
             if turn / 2 % 2 == 1 {
-                berth_sim::experiment::behaviour::Habits::MIXED.apply(&mut setting);
+                berth_sim::experiment::behaviour::JobBehaviourMix::MIXED.apply(&mut setting);
             }
             Measured::new(Lesson {
                 setting,
-                priors: Priors::default(),
+                priors: FamilyPriors::default(),
             })
         })?;
         self.choice.extend(more.split_off(self.lessons.len()));
@@ -148,7 +149,11 @@ impl Queues {
     /// # Errors
     /// If a run breaks off.
     pub fn with_prices(mut self, threads: usize) -> anyhow::Result<Self> {
-        const IN_TURN: [Mechanism; 3] = [Mechanism::InPlace, Mechanism::Cold, Mechanism::Standby];
+        const IN_TURN: [RestartMechanism; 3] = [
+            RestartMechanism::InPlace,
+            RestartMechanism::Cold,
+            RestartMechanism::Standby,
+        ];
         for lessons in [&mut self.lessons, &mut self.choice] {
             *lessons = in_parallel(threads, lessons.len(), &|turn| {
                 let mut lesson = lessons[turn].lesson.clone();
@@ -163,15 +168,20 @@ impl Queues {
     ///
     /// # Errors
     /// If the lesson breaks off.
-    pub fn cost_of(lesson: &Measured, artifact: &Artifact) -> anyhow::Result<f64> {
-        let mut policy = Learned::of(artifact, lesson.lesson.priors.clone());
+    pub fn cost_of(lesson: &Measured, artifact: &ModelArtifact) -> anyhow::Result<f64> {
+        let mut policy = LearnedPolicy::from_artifact(artifact, lesson.lesson.priors.clone());
         Ok(rollout(&lesson.lesson.setting, &mut policy)?.cost() / lesson.by_rules)
     }
 
     /// With a card that tells of these costs in the lessons for choosing.
-    pub fn artifact_of(&self, mut artifact: Artifact, recipe: String, costs: &[f64]) -> Artifact {
-        artifact.card.usual = Some(self.usual.clone());
-        artifact.card.version = format!("queues-{}", &artifact.hash()[..8]);
+    pub fn artifact_of(
+        &self,
+        mut artifact: ModelArtifact,
+        recipe: String,
+        costs: &[f64],
+    ) -> ModelArtifact {
+        artifact.card.feature_stats = Some(self.usual.clone());
+        artifact.card.version = format!("queues-{}", &artifact.weights_hash()[..8]);
         artifact.card.recipe = recipe;
         artifact.card.results = results(costs);
         artifact
@@ -208,7 +218,7 @@ impl Task for Queues {
     const ENDING: &str = "safetensors";
 
     fn first(&self) -> Vec<f64> {
-        vec![0.0; Artifact::untrained().network.linear.len()]
+        vec![0.0; ModelArtifact::untrained().sizing.linear.len()]
     }
 
     fn lessons(&self) -> &[Measured] {
@@ -224,14 +234,14 @@ impl Task for Queues {
     }
 
     fn artifact(&self, weights: &[f64], recipe: String, costs: &[f64]) -> Vec<u8> {
-        self.artifact_of(network(weights), recipe, costs).write()
+        self.artifact_of(network(weights), recipe, costs).to_bytes()
     }
 }
 
 /// A network for which features count the same whatever the jobs are like.
-fn network(weights: &[f64]) -> Artifact {
-    let mut artifact = Artifact::untrained();
-    for (place, weight) in artifact.network.linear.iter_mut().zip(weights) {
+fn network(weights: &[f64]) -> ModelArtifact {
+    let mut artifact = ModelArtifact::untrained();
+    for (place, weight) in artifact.sizing.linear.iter_mut().zip(weights) {
         *place = *weight as f32;
     }
     artifact

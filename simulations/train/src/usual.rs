@@ -1,8 +1,8 @@
 //! What the features are like in training, for the artifact's card: a guard compares rounds of a live cluster with it.
 
-use berth_planner::policy::{Policy, Proposal, View};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::learned::feature_stats::{Gathered, Usual};
+use berth_policy::learned::feature_stats::{FeatureAccumulator, FeatureStats};
 use berth_policy::learned::features;
 use rand_chacha::ChaCha8Rng;
 
@@ -16,7 +16,7 @@ const LESSONS: usize = 24;
 /// Takes down what the network would see under the heuristic.
 struct Watcher {
     flow: Flow,
-    gathered: Gathered,
+    gathered: FeatureAccumulator,
 }
 
 impl Policy for Watcher {
@@ -24,9 +24,9 @@ impl Policy for Watcher {
         "flow"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let Self { flow, gathered } = self;
-        flow.round(view, |fleet, prospects| {
+        flow.propose_with(view, |fleet, prospects| {
             let (rows, _) = features::rows(fleet, view.now_ms, prospects);
             gathered.add(&rows);
         })
@@ -37,17 +37,17 @@ impl Policy for Watcher {
 ///
 /// # Errors
 /// If a lesson breaks off.
-pub fn usual(course: &Course, threads: usize) -> anyhow::Result<Usual> {
+pub fn usual(course: &Course, threads: usize) -> anyhow::Result<FeatureStats> {
     let gathered = in_parallel(threads, LESSONS, &|turn| {
         let lesson = course.lesson(turn as u64)?;
         let mut watcher = Watcher {
             flow: Flow::new(FlowConfig::default(), lesson.priors),
-            gathered: Gathered::default(),
+            gathered: FeatureAccumulator::default(),
         };
         rollout(&lesson.setting, &mut watcher)?;
         Ok(watcher.gathered)
     })?;
-    let mut all = Gathered::default();
+    let mut all = FeatureAccumulator::default();
     gathered.iter().for_each(|part| all.merge(part));
-    Ok(all.usual())
+    Ok(all.stats())
 }

@@ -4,15 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
-use berth_policy::Priors;
+use berth_policy::FamilyPriors;
 use berth_policy::flow::{Flow, FlowConfig};
 use berth_sim::cluster;
-use berth_sim::input::{Source, traces_dir};
-use berth_sim::load::Limits;
-use berth_sim::load::sia::{self, Reading};
+use berth_sim::input::{InputSource, traces_dir};
+use berth_sim::load::ClusterLimits;
+use berth_sim::load::sia::{self, SiaOptions};
 use berth_sim::load::sia_profiles::{self, Applications, GPU_TYPES};
 use berth_types::NodeSpec;
-use berth_world::workload_sim::{Cluster, NodeFaults, Rounds, Setting, Trace, TraceJob};
+use berth_world::workload_sim::{
+    NodeFaultRates, RoundSchedule, SimCluster, SimSettings, TraceJob, WorkloadTrace,
+};
 
 use crate::rollout::rollout;
 
@@ -51,7 +53,7 @@ pub struct Case {
 pub struct Library {
     folder: PathBuf,
     applications: Applications,
-    cluster: Cluster,
+    cluster: SimCluster,
 }
 
 /// The folder of recorded traces.
@@ -71,7 +73,7 @@ impl Library {
     pub fn open() -> anyhow::Result<Self> {
         let folder = traces()?.join("sia-2023");
         let cluster = cluster::open("sia-het64")?.cluster;
-        let limits = Limits::of(&cluster);
+        let limits = ClusterLimits::from_cluster(&cluster);
         let types = GPU_TYPES.into_iter();
         let types: Vec<_> = types.filter(|kind| limits.has_model(kind.model)).collect();
         let applications = sia_profiles::read(&folder.join("scaling_profiles.tar.gz"), &types)?;
@@ -88,7 +90,7 @@ impl Library {
     }
 
     /// Sia's cluster of 64 GPUs.
-    pub fn cluster(&self) -> &Cluster {
+    pub fn cluster(&self) -> &SimCluster {
         &self.cluster
     }
 
@@ -109,27 +111,38 @@ impl Library {
         &self,
         text: String,
         applications: &Applications,
-        cluster: &Cluster,
-        reading: &Reading,
-    ) -> anyhow::Result<Trace> {
-        let source = Source::memory("workload.csv", text)?;
-        Ok(sia::read(source, applications, &Limits::of(cluster), reading)?.trace)
+        cluster: &SimCluster,
+        reading: &SiaOptions,
+    ) -> anyhow::Result<WorkloadTrace> {
+        let source = InputSource::from_bytes("workload.csv", text)?;
+        Ok(sia::read(
+            source,
+            applications,
+            &ClusterLimits::from_cluster(cluster),
+            reading,
+        )?
+        .trace)
     }
 
     /// A case, for policies that know as much of its jobs as `reading` says.
     ///
     /// # Errors
     /// If its workload is not there or not sound.
-    pub fn setting(&self, case: &Case, reading: &Reading) -> anyhow::Result<Setting> {
+    pub fn setting(&self, case: &Case, reading: &SiaOptions) -> anyhow::Result<SimSettings> {
         self.setting_of(self.text(case.workload)?, case, reading)
     }
 
     /// The same, from the text of the workload's file.
-    fn setting_of(&self, text: String, case: &Case, reading: &Reading) -> anyhow::Result<Setting> {
+    fn setting_of(
+        &self,
+        text: String,
+        case: &Case,
+        reading: &SiaOptions,
+    ) -> anyhow::Result<SimSettings> {
         let cluster = enlarged(&self.cluster, case.copies);
         let mut reading = *reading;
         if case.copies > 1 {
-            reading.most_gpus = MEASURED_GPUS;
+            reading.max_gpus = MEASURED_GPUS;
         }
         let mut trace = self.read(text, &self.applications, &cluster, &reading)?;
         for job in &mut trace.jobs {
@@ -139,14 +152,14 @@ impl Library {
         trace.jobs = jobs.collect();
         let mut setting = setting(cluster, trace);
         if case.on_event {
-            setting.rounds = Rounds::default();
+            setting.rounds = RoundSchedule::default();
         }
         if case.hot {
-            setting.faults.usual = NodeFaults {
+            setting.faults.default = NodeFaultRates {
                 degrades_every_ms: 44 * HOUR_MS,
                 degraded_ms: 4 * HOUR_MS,
                 degraded_per_mille: 400,
-                ..NodeFaults::default()
+                ..NodeFaultRates::default()
             };
         }
         Ok(setting)
@@ -157,9 +170,9 @@ impl Library {
     ///
     /// # Errors
     /// If one of them is not sound.
-    pub fn past(&self, all: bool) -> anyhow::Result<Priors> {
+    pub fn past(&self, all: bool) -> anyhow::Result<FamilyPriors> {
         let left_out = format!(",{LEFT_OUT},");
-        let mut priors = Priors::default();
+        let mut priors = FamilyPriors::default();
         for workload in TRAINING {
             let case = Case {
                 workload,
@@ -173,10 +186,10 @@ impl Library {
             let text = lines.flat_map(|line| [line, "\n"]).collect();
             let mut flow = Flow::new(FlowConfig::default(), priors);
             rollout(
-                &self.setting_of(text, &case, &Reading::default())?,
+                &self.setting_of(text, &case, &SiaOptions::default())?,
                 &mut flow,
             )?;
-            priors = flow.into_priors().into_past();
+            priors = flow.into_priors().without_jobs();
         }
         Ok(priors)
     }
@@ -187,9 +200,9 @@ impl Library {
 pub const MEASURED_GPUS: u32 = 16;
 
 /// A trace on a cluster in rounds as published.
-pub fn setting(cluster: Cluster, trace: Trace) -> Setting {
-    let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.rounds = Rounds::Every { ms: ROUND_MS };
+pub fn setting(cluster: SimCluster, trace: WorkloadTrace) -> SimSettings {
+    let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
+    setting.rounds = RoundSchedule::Every { ms: ROUND_MS };
     setting
 }
 
@@ -204,7 +217,7 @@ fn repeated(job: &TraceJob, copies: u32) -> impl Iterator<Item = TraceJob> + '_ 
 }
 
 /// So many of each node, kind by kind.
-fn enlarged(cluster: &Cluster, copies: u32) -> Cluster {
+fn enlarged(cluster: &SimCluster, copies: u32) -> SimCluster {
     let node = |node: &NodeSpec, copy: u32| NodeSpec {
         name: match copy {
             0 => node.name.clone(),
@@ -214,7 +227,7 @@ fn enlarged(cluster: &Cluster, copies: u32) -> Cluster {
     };
     let nodes = cluster.nodes.iter();
     let nodes = nodes.flat_map(|known| (0..copies).map(move |copy| node(known, copy)));
-    Cluster {
+    SimCluster {
         nodes: nodes.collect(),
         ..cluster.clone()
     }

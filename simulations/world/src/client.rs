@@ -1,170 +1,142 @@
-//! Clients: each makes one call at a time and repeats it, with the same key, until it knows the answer.
+//! Simulated clients. Each makes one call at a time, and retries it with the same idempotency key until it gets a
+//! response.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use berth_api::Request;
-use berth_types::{Epoch, JobId, JobSpec, JobState, MasterId, MasterInfo, Outcome, QueueChange};
+use berth_types::{
+    Epoch, FinalOutcome, JobId, JobSpec, JobState, MasterId, MasterInfo, QueueChange,
+};
 
-/// What a call is for.
+/// Why a call is made, which determines how its response is checked.
 #[derive(Clone, Debug)]
-pub(crate) enum Purpose {
-    /// Submit this planned job.
+pub(crate) enum CallPurpose {
     Submit {
-        /// Its number in the workload.
+        /// The job's index in the workload.
         planned: usize,
-        /// Its key.
+        /// The idempotency key.
         key: u128,
     },
-    /// Submit these planned jobs together.
     SubmitWorkflow(SentWorkflow),
-    /// Use a key again for something else: must be refused.
+    /// Reuses a key for a different job, which must be refused.
     ReuseKey,
-    /// Submit nonsense: must be refused.
+    /// Submits an invalid job, which must be refused.
     Nonsense,
-    /// Ask for a job that does not exist.
+    /// Reads a job that does not exist.
     Missing,
-    /// Cancel.
     Cancel(JobId),
-    /// Read a job: it must be at least as far as this.
-    Read(JobId, Floor),
-    /// List jobs: none twice.
+    /// Reads a job, which must show at least this much progress.
+    Read(JobId, ObservedProgress),
+    /// Lists jobs. None may appear twice.
     List,
-    /// Read something else.
+    /// Any other read.
     Look,
     /// A call that records a step.
     Step,
-    /// An operator's change.
-    Operate(Operation),
-    /// A call of the sender of messages.
+    Operate(AdminOperation),
+    /// A call by the notification sender.
     Send,
     /// The gateway's report.
     Route,
-    /// A call of the bridge with this number.
+    /// A call by the Kubernetes bridge with this index.
     Bridge(usize),
 }
 
-/// A workflow on its way.
+/// A workflow submission in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct SentWorkflow {
-    /// Numbers of its jobs in the workload.
+    /// Indices of the workflow's jobs in the workload.
     pub(crate) planned: Vec<usize>,
     pub(crate) key: u128,
-    /// What its jobs are listed under.
     pub(crate) id: String,
     /// The client is killed once it has sent the call, and never repeats it.
     pub(crate) dies: bool,
 }
 
-/// An operator's change.
+/// A request made by a simulated operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
-    /// Drain a node, or put it back.
+pub(crate) enum AdminOperation {
+    /// Drain or undrain a node.
     Drain {
-        /// The node.
         name: String,
-        /// Into drain; else out.
         drain: bool,
         /// Move running jobs away.
         evict: bool,
     },
-    /// Put a node or one of its GPUs back that is out of service for its health.
+    /// Return an unhealthy node or GPU to service.
     Return {
-        /// The node.
         name: String,
         /// The GPU, by index; the node itself if `None`.
         gpu: Option<u16>,
     },
-    /// Say that a dead machine is dead.
-    Fence {
-        /// The node.
-        name: String,
-        /// Its machine.
-        machine: usize,
-    },
+    /// Confirm that a dead machine is dead.
+    Fence { name: String, machine: usize },
     /// Add a master.
     Add {
-        /// Its id.
         id: MasterId,
-        /// Where it is.
         info: MasterInfo,
-        /// In whose place.
+        /// The master that the new one replaces.
         replaces: Option<MasterId>,
     },
     /// Remove a master.
-    Remove {
-        /// Its id.
-        id: MasterId,
-    },
+    Remove { id: MasterId },
     /// Cancel a job that would never end.
-    Cancel {
-        /// The job.
-        job: JobId,
-    },
-    /// Change a queue's rules.
+    Cancel { job: JobId },
+    /// Change a queue's quota and limits.
     SetQueue {
-        /// The queue.
         name: String,
-        /// What is to be different; `None` drops them.
+        /// `None` removes the queue's settings.
         change: Option<Box<QueueChange>>,
     },
     /// Replace queues, teams and QOS.
     ApplyConfig(std::sync::Arc<berth_types::SiteConfig>),
-    /// Ask why a job waits; it must say something.
-    Why {
-        /// The job.
-        job: JobId,
-    },
+    /// Ask why a job is pending. The response must give a reason.
+    Why { job: JobId },
 }
 
-/// How far a job is known to have come.
+/// The furthest progress of a job that any client has observed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Floor {
+pub(crate) struct ObservedProgress {
     /// Newest attempt seen.
     pub(crate) epoch: Epoch,
     /// A cancellation was acknowledged.
     pub(crate) cancelled: bool,
-    /// How it ended, if that was seen.
-    pub(crate) ended: Option<(JobState, Outcome)>,
+    /// The job's final state and outcome, once seen.
+    pub(crate) ended: Option<(JobState, FinalOutcome)>,
 }
 
-/// A call under way.
 #[derive(Clone, Debug)]
-pub(crate) struct Call {
-    /// Its number; a repeat has a new one.
+pub(crate) struct SimClientCall {
+    /// Identifies the call. Each retry gets a new number.
     pub(crate) number: u64,
-    /// What for.
-    pub(crate) purpose: Purpose,
-    /// What is asked.
+    pub(crate) purpose: CallPurpose,
     pub(crate) request: Request,
-    /// The host asked.
+    /// Index of the master host that the call was sent to.
     pub(crate) host: usize,
 }
 
-/// One client.
 #[derive(Debug, Default)]
-pub(crate) struct Client {
-    /// Planned jobs that it still has to submit.
-    pub(crate) queue: VecDeque<usize>,
-    /// Operator's changes that it still has to make.
-    pub(crate) operations: VecDeque<Operation>,
-    /// The call under way.
-    pub(crate) call: Option<Call>,
-    /// Its jobs.
+pub(crate) struct SimClient {
+    /// Workload indices of the jobs still to be submitted.
+    pub(crate) unsubmitted: VecDeque<usize>,
+    /// Operator requests still to be made.
+    pub(crate) operations: VecDeque<AdminOperation>,
+    pub(crate) call: Option<SimClientCall>,
+    /// The jobs that this client has submitted.
     pub(crate) jobs: Vec<JobId>,
-    /// The key and job of its newest submission.
-    pub(crate) last_key: Option<(u128, Arc<JobSpec>)>,
+    /// Idempotency key and spec of the latest submission.
+    pub(crate) last_submission: Option<(u128, Arc<JobSpec>)>,
     /// Mean time between two calls.
     pub(crate) think_ms: u64,
-    /// An operator makes changes only.
-    pub(crate) operator: bool,
-    /// Submits what it has at once, one job each time it acts, and does nothing else.
-    pub(crate) prompt: bool,
+    /// An operator only works through `operations`.
+    pub(crate) is_operator: bool,
+    /// If set, the client submits one job each time it acts, without delay, and makes no other calls.
+    pub(crate) submits_only: bool,
 }
 
-impl Client {
-    /// True if it has nothing to do and waits for nothing.
+impl SimClient {
     pub(crate) fn is_idle(&self) -> bool {
-        self.call.is_none() && self.queue.is_empty() && self.operations.is_empty()
+        self.call.is_none() && self.unsubmitted.is_empty() && self.operations.is_empty()
     }
 }

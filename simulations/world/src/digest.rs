@@ -2,47 +2,44 @@
 
 use std::hash::{Hash, Hasher};
 
-const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// Collects values into one number. Not for adversaries, only for telling two runs apart.
+/// A non-cryptographic hasher for telling simulation runs apart.
 #[derive(Clone, Copy, Debug)]
-pub struct Digest(u64);
+pub struct StableHasher(u64);
 
-impl Default for Digest {
+impl Default for StableHasher {
     fn default() -> Self {
-        Self(BASIS)
+        Self(OFFSET_BASIS)
     }
 }
 
-impl Digest {
-    /// Adds a word.
-    pub fn word(&mut self, word: u64) {
-        self.0 = (self.0 ^ word).wrapping_mul(PRIME);
+impl StableHasher {
+    pub fn add_word(&mut self, add_word: u64) {
+        self.0 = (self.0 ^ add_word).wrapping_mul(PRIME);
         self.0 ^= self.0 >> 29;
     }
 
-    /// The number so far.
+    /// The hash of everything added so far.
     pub fn value(&self) -> u64 {
         self.0
     }
 
-    /// Digest of `bytes`.
-    pub fn of_bytes(bytes: &[u8]) -> u64 {
-        let mut digest = Self::default();
-        digest.write(bytes);
-        digest.value()
+    pub fn hash_bytes(bytes: &[u8]) -> u64 {
+        let mut hasher = Self::default();
+        hasher.write(bytes);
+        hasher.value()
     }
 
-    /// Digest of any value that can be hashed.
-    pub fn of(value: &impl Hash) -> u64 {
-        let mut digest = Self::default();
-        value.hash(&mut digest);
-        digest.value()
+    pub fn hash_value(value: &impl Hash) -> u64 {
+        let mut hasher = Self::default();
+        value.hash(&mut hasher);
+        hasher.value()
     }
 }
 
-impl Hasher for Digest {
+impl Hasher for StableHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -50,44 +47,56 @@ impl Hasher for Digest {
     fn write(&mut self, bytes: &[u8]) {
         let mut chunks = bytes.chunks_exact(8);
         for chunk in &mut chunks {
-            self.word(u64::from_le_bytes(chunk.try_into().expect("chunks of 8")));
+            self.add_word(u64::from_le_bytes(chunk.try_into().expect("chunks of 8")));
         }
         let mut rest = [0u8; 8];
         let tail = chunks.remainder();
         rest[..tail.len()].copy_from_slice(tail);
-        self.word(u64::from_le_bytes(rest) ^ ((tail.len() as u64) << 56));
+        self.add_word(u64::from_le_bytes(rest) ^ ((tail.len() as u64) << 56));
     }
 
     fn write_u8(&mut self, value: u8) {
-        self.word(u64::from(value));
+        self.add_word(u64::from(value));
     }
 
     fn write_u16(&mut self, value: u16) {
-        self.word(u64::from(value));
+        self.add_word(u64::from(value));
     }
 
     fn write_u32(&mut self, value: u32) {
-        self.word(u64::from(value));
+        self.add_word(u64::from(value));
     }
 
     fn write_u64(&mut self, value: u64) {
-        self.word(value);
+        self.add_word(value);
     }
 
     fn write_usize(&mut self, value: usize) {
-        self.word(value as u64);
+        self.add_word(value as u64);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Digest;
+    use super::StableHasher;
 
     #[test]
-    fn different_values_differ_and_equal_ones_do_not() {
-        assert_eq!(Digest::of_bytes(b"berth"), Digest::of_bytes(b"berth"));
-        assert_ne!(Digest::of_bytes(b"berth"), Digest::of_bytes(b"birth"));
-        assert_ne!(Digest::of_bytes(b""), Digest::of_bytes(&[0]));
-        assert_ne!(Digest::of(&(1u64, 2u64)), Digest::of(&(2u64, 1u64)));
+    fn hash_distinguishes_content_length_and_order() {
+        assert_eq!(
+            StableHasher::hash_bytes(b"berth"),
+            StableHasher::hash_bytes(b"berth")
+        );
+        assert_ne!(
+            StableHasher::hash_bytes(b"berth"),
+            StableHasher::hash_bytes(b"birth")
+        );
+        assert_ne!(
+            StableHasher::hash_bytes(b""),
+            StableHasher::hash_bytes(&[0])
+        );
+        assert_ne!(
+            StableHasher::hash_value(&(1u64, 2u64)),
+            StableHasher::hash_value(&(2u64, 1u64))
+        );
     }
 }

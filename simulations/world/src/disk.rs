@@ -1,62 +1,61 @@
-//! A master's disk: writes take time and share flushes; a crash loses what was not yet flushed, or keeps a prefix of it.
+//! A master's simulated disk. Writes take time and are flushed in groups. A crash keeps only a random prefix of the
+//! unflushed ones.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use berth_raft::{Persist, Recovered};
+use berth_raft::{PersistBatch, RecoveredLog};
 use berth_state::FinishedJob;
 
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// How fast a disk is.
+/// The distribution of a disk's flush latency.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpeed {
-    /// Shortest flush.
     pub flush_min_ms: u64,
-    /// Longest ordinary flush.
+    /// Upper bound for a normal flush.
     pub flush_max_ms: u64,
-    /// How often, in thousandths, a flush is a slow one.
+    /// Probability that a flush is slow.
     pub slow_per_mille: u32,
-    /// How long a slow one takes.
+    /// Maximum extra latency of a slow flush.
     pub slow_ms: u64,
 }
 
 #[derive(Clone, Debug)]
-enum Write {
-    Batch(Box<Persist>),
+enum UnflushedWrite {
+    Batch(Box<PersistBatch>),
     History(Vec<FinishedJob>),
 }
 
-/// One disk. Writes become durable in order; everything that waits when a flush starts shares it.
+/// Writes become durable in order. A flush covers everything that is queued when it starts.
 #[derive(Debug)]
-pub(crate) struct Disk {
-    durable: Recovered,
+pub(crate) struct SimDisk {
+    durable: RecoveredLog,
     history: BTreeMap<u64, FinishedJob>,
-    queue: VecDeque<Write>,
+    queue: VecDeque<UnflushedWrite>,
     flushing: usize,
-    /// Speed, which faults change.
+    /// Injected faults may change the speed.
     pub(crate) speed: DiskSpeed,
     /// True while every flush is a slow one.
-    pub(crate) crawling: bool,
-    /// The next flush takes so much longer.
-    pub(crate) hangs_ms: u64,
+    pub(crate) is_slow: bool,
+    /// Extra latency of the next flush only.
+    pub(crate) stall_ms: u64,
 }
 
-impl Disk {
-    /// A disk that holds `durable`.
-    pub(crate) fn new(durable: Recovered, speed: DiskSpeed) -> Self {
+impl SimDisk {
+    pub(crate) fn new(durable: RecoveredLog, speed: DiskSpeed) -> Self {
         Self {
             durable,
             history: BTreeMap::new(),
             queue: VecDeque::new(),
             flushing: 0,
             speed,
-            crawling: false,
-            hangs_ms: 0,
+            is_slow: false,
+            stall_ms: 0,
         }
     }
 
-    /// What a start finds.
-    pub(crate) fn recovered(&self) -> Recovered {
+    /// The durable state that a restarting master would recover.
+    pub(crate) fn recovered(&self) -> RecoveredLog {
         self.durable.clone()
     }
 
@@ -65,76 +64,76 @@ impl Disk {
         self.durable.hard_state.commit
     }
 
-    /// Finished jobs, written ones first seen at once: reads see the page cache.
+    /// Finished jobs by sequence number, including unflushed ones, because reads see the page cache.
     pub(crate) fn history(&self) -> BTreeMap<u64, &FinishedJob> {
-        let mut all: BTreeMap<u64, &FinishedJob> =
+        let mut history: BTreeMap<u64, &FinishedJob> =
             self.history.iter().map(|(seq, job)| (*seq, job)).collect();
         for write in &self.queue {
-            if let Write::History(jobs) = write {
-                all.extend(jobs.iter().map(|job| (job.seq, job)));
+            if let UnflushedWrite::History(jobs) = write {
+                history.extend(jobs.iter().map(|job| (job.seq, job)));
             }
         }
-        all
+        history
     }
 
-    /// Queues a batch. Returns how long the flush takes that starts now, if one does.
-    pub(crate) fn persist(&mut self, batch: Persist, dice: &mut Dice) -> Option<u64> {
-        self.queue.push_back(Write::Batch(Box::new(batch)));
-        self.start(dice)
+    /// Queues a batch. If that starts a flush, returns its duration in milliseconds.
+    pub(crate) fn persist(&mut self, batch: PersistBatch, rng: &mut SimRng) -> Option<u64> {
+        self.queue.push_back(UnflushedWrite::Batch(Box::new(batch)));
+        self.start_flush(rng)
     }
 
-    /// Queues finished jobs. Returns how long the flush takes that starts now, if one does.
+    /// Queues finished jobs. If that starts a flush, returns its duration in milliseconds.
     pub(crate) fn append_history(
         &mut self,
         jobs: Vec<FinishedJob>,
-        dice: &mut Dice,
+        rng: &mut SimRng,
     ) -> Option<u64> {
-        self.queue.push_back(Write::History(jobs));
-        self.start(dice)
+        self.queue.push_back(UnflushedWrite::History(jobs));
+        self.start_flush(rng)
     }
 
-    /// The flush under way is done: returns the number of the newest durable batch in it, and how long the next flush
-    /// takes, if there is one.
-    pub(crate) fn flushed(&mut self, dice: &mut Dice) -> (Option<u64>, Option<u64>) {
-        let newest = self.land(self.flushing);
+    /// Completes the current flush. Returns the number of its newest batch, and the duration of the next flush if one
+    /// starts.
+    pub(crate) fn finish_flush(&mut self, rng: &mut SimRng) -> (Option<u64>, Option<u64>) {
+        let newest = self.make_durable(self.flushing);
         self.flushing = 0;
-        (newest, self.start(dice))
+        (newest, self.start_flush(rng))
     }
 
-    /// Power is gone: of what was not yet durable, a prefix survives. Returns how many writes were lost.
-    pub(crate) fn crash(&mut self, dice: &mut Dice) -> usize {
-        let survive = dice.index(self.queue.len() + 1);
-        self.land(survive);
+    /// Simulates a power loss, which a random prefix of the pending writes survives. Returns how many were lost.
+    pub(crate) fn crash(&mut self, rng: &mut SimRng) -> usize {
+        let surviving = rng.index(self.queue.len() + 1);
+        self.make_durable(surviving);
         let lost = self.queue.len();
         self.queue.clear();
         self.flushing = 0;
         lost
     }
 
-    fn start(&mut self, dice: &mut Dice) -> Option<u64> {
+    fn start_flush(&mut self, rng: &mut SimRng) -> Option<u64> {
         if self.flushing > 0 || self.queue.is_empty() {
             return None;
         }
         self.flushing = self.queue.len();
-        let slow = self.crawling || dice.chance(self.speed.slow_per_mille);
-        let ordinary = dice.between(self.speed.flush_min_ms, self.speed.flush_max_ms)
-            + std::mem::take(&mut self.hangs_ms);
+        let slow = self.is_slow || rng.chance(self.speed.slow_per_mille);
+        let normal_ms = rng.between(self.speed.flush_min_ms, self.speed.flush_max_ms)
+            + std::mem::take(&mut self.stall_ms);
         Some(if slow {
-            ordinary + dice.between(self.speed.slow_ms / 4, self.speed.slow_ms)
+            normal_ms + rng.between(self.speed.slow_ms / 4, self.speed.slow_ms)
         } else {
-            ordinary
+            normal_ms
         })
     }
 
-    fn land(&mut self, writes: usize) -> Option<u64> {
+    fn make_durable(&mut self, writes: usize) -> Option<u64> {
         let mut newest = None;
         for write in self.queue.drain(..writes.min(self.queue.len())) {
             match write {
-                Write::Batch(batch) => {
+                UnflushedWrite::Batch(batch) => {
                     newest = Some(batch.number);
                     self.durable.apply(&batch);
                 }
-                Write::History(jobs) => self
+                UnflushedWrite::History(jobs) => self
                     .history
                     .extend(jobs.into_iter().map(|job| (job.seq, job))),
             }
@@ -145,56 +144,56 @@ impl Disk {
 
 #[cfg(test)]
 mod tests {
-    use berth_raft::{HardState, Persist, Recovered};
+    use berth_raft::{HardState, PersistBatch, RecoveredLog};
 
-    use super::{Disk, DiskSpeed};
-    use crate::rng::Dice;
+    use super::{DiskSpeed, SimDisk};
+    use crate::rng::SimRng;
 
-    fn batch(number: u64) -> Persist {
+    fn batch(number: u64) -> PersistBatch {
         let hard_state = HardState {
             term: number,
             ..HardState::default()
         };
-        Persist {
+        PersistBatch {
             number,
             hard_state: Some(hard_state),
             must_sync: true,
-            ..Persist::default()
+            ..PersistBatch::default()
         }
     }
 
-    fn disk() -> Disk {
+    fn disk() -> SimDisk {
         let speed = DiskSpeed {
             flush_min_ms: 1,
             flush_max_ms: 3,
             slow_per_mille: 0,
             slow_ms: 0,
         };
-        Disk::new(Recovered::default(), speed)
+        SimDisk::new(RecoveredLog::default(), speed)
     }
 
     #[test]
-    fn what_waits_shares_the_next_flush() {
-        let (mut disk, mut dice) = (disk(), Dice::new(1, 1));
-        assert!(disk.persist(batch(1), &mut dice).is_some());
-        assert!(disk.persist(batch(2), &mut dice).is_none());
-        assert!(disk.persist(batch(3), &mut dice).is_none());
-        let (newest, next) = disk.flushed(&mut dice);
+    fn queued_writes_share_the_next_flush() {
+        let (mut disk, mut rng) = (disk(), SimRng::new(1, 1));
+        assert!(disk.persist(batch(1), &mut rng).is_some());
+        assert!(disk.persist(batch(2), &mut rng).is_none());
+        assert!(disk.persist(batch(3), &mut rng).is_none());
+        let (newest, next) = disk.finish_flush(&mut rng);
         assert_eq!(newest, Some(1));
         assert!(next.is_some());
         assert_eq!(disk.recovered().hard_state.term, 1);
-        assert_eq!(disk.flushed(&mut dice), (Some(3), None));
+        assert_eq!(disk.finish_flush(&mut rng), (Some(3), None));
     }
 
     #[test]
-    fn a_crash_keeps_a_prefix_and_never_a_gap() {
+    fn crash_keeps_a_prefix_of_pending_writes() {
         let mut kept = std::collections::BTreeSet::new();
         for seed in 0..64 {
-            let (mut disk, mut dice) = (disk(), Dice::new(seed, 1));
+            let (mut disk, mut rng) = (disk(), SimRng::new(seed, 1));
             for number in 1..=3 {
-                disk.persist(batch(number), &mut dice);
+                disk.persist(batch(number), &mut rng);
             }
-            let lost = disk.crash(&mut dice);
+            let lost = disk.crash(&mut rng);
             let term = disk.recovered().hard_state.term;
             assert_eq!(term as usize + lost, 3);
             kept.insert(term);

@@ -1,21 +1,21 @@
-//! The event log of a run: a hash over everything that happened, and the newest lines for people.
+//! The event log of a chaos run: a hash of every event, and the most recent lines in readable form.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use crate::digest::Digest;
+use crate::digest::StableHasher;
 
 /// Lines kept for a failure report.
 pub const TAIL_LINES: usize = 60;
-/// Most lines kept when all are wanted; bounds memory, far above what a run writes.
+/// Bounds memory in verbose mode. Far above what a run writes.
 const MAX_LINES: usize = 2_000_000;
 
-/// Who did something.
+/// The source of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Actor {
-    /// The world itself: faults, checks.
+    /// The simulation itself: injected faults and checks.
     World,
     /// A master's host, by number.
     Master(usize),
@@ -36,22 +36,20 @@ impl fmt::Display for Actor {
     }
 }
 
-/// One thing that happened. `{}` in `what` stands for the numbers in turn.
+/// One event, formatted only when it is displayed.
 #[derive(Clone, Debug, Hash)]
-pub(crate) struct Line {
+pub(crate) struct SimLogLine {
     /// Virtual time.
     pub(crate) at_ms: u64,
-    /// Who.
     pub(crate) actor: Actor,
-    /// What, with gaps.
-    pub(crate) what: &'static str,
-    /// Fills the gaps.
+    /// The message. Each `{}` is replaced by the next of `numbers`.
+    pub(crate) template: &'static str,
     pub(crate) numbers: [u64; 4],
-    /// More, for people; empty if there is none.
+    /// Free-form detail. May be empty.
     pub(crate) text: Arc<str>,
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for SimLogLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -60,7 +58,7 @@ impl fmt::Display for Line {
             self.at_ms % 1000,
             self.actor
         )?;
-        let mut parts = self.what.split("{}");
+        let mut parts = self.template.split("{}");
         write!(f, "{}", parts.next().unwrap_or_default())?;
         for (part, number) in parts.zip(self.numbers) {
             write!(f, "{number}{part}")?;
@@ -72,79 +70,83 @@ impl fmt::Display for Line {
     }
 }
 
-/// The log of one run.
 #[derive(Debug)]
-pub(crate) struct Chronicle {
-    digest: Digest,
-    lines: VecDeque<Line>,
-    keep: usize,
-    empty: Arc<str>,
-    events: u64,
+pub(crate) struct SimEventLog {
+    digest: StableHasher,
+    lines: VecDeque<SimLogLine>,
+    max_lines: usize,
+    empty_text: Arc<str>,
+    event_count: u64,
 }
 
-impl Chronicle {
+impl SimEventLog {
     /// An empty log; `verbose` keeps every line instead of the newest [`TAIL_LINES`].
     pub(crate) fn new(verbose: bool) -> Self {
-        let keep = if verbose { MAX_LINES } else { TAIL_LINES };
+        let max_lines = if verbose { MAX_LINES } else { TAIL_LINES };
         Self {
-            digest: Digest::default(),
+            digest: StableHasher::default(),
             lines: VecDeque::new(),
-            keep,
-            empty: Arc::from(""),
-            events: 0,
+            max_lines,
+            empty_text: Arc::from(""),
+            event_count: 0,
         }
     }
 
     /// Adds an event to the hash only: ticks, heartbeats and the like.
-    pub(crate) fn mark(&mut self, at_ms: u64, actor: Actor, kind: u64, detail: u64) {
-        self.events += 1;
-        self.digest.word(at_ms);
+    pub(crate) fn record_hash_only(&mut self, at_ms: u64, actor: Actor, kind: u64, detail: u64) {
+        self.event_count += 1;
+        self.digest.add_word(at_ms);
         actor.hash(&mut self.digest);
-        self.digest.word(kind);
-        self.digest.word(detail);
+        self.digest.add_word(kind);
+        self.digest.add_word(detail);
     }
 
-    /// Adds a line.
-    pub(crate) fn note(&mut self, at_ms: u64, actor: Actor, what: &'static str, numbers: [u64; 4]) {
-        let text = self.empty.clone();
-        self.push(Line {
+    pub(crate) fn record(
+        &mut self,
+        at_ms: u64,
+        actor: Actor,
+        template: &'static str,
+        numbers: [u64; 4],
+    ) {
+        let text = self.empty_text.clone();
+        self.push(SimLogLine {
             at_ms,
             actor,
-            what,
+            template,
             numbers,
             text,
         });
     }
 
-    /// Adds a line with words.
-    pub(crate) fn say(
+    /// Records a line with free-form detail.
+    pub(crate) fn record_text(
         &mut self,
         at_ms: u64,
         actor: Actor,
-        what: &'static str,
+        template: &'static str,
         numbers: [u64; 4],
         text: &str,
     ) {
         let text = Arc::from(text);
-        self.push(Line {
+        self.push(SimLogLine {
             at_ms,
             actor,
-            what,
+            template,
             numbers,
             text,
         });
     }
 
-    fn push(&mut self, line: Line) {
-        self.events += 1;
+    fn push(&mut self, line: SimLogLine) {
+        self.event_count += 1;
         line.at_ms.hash(&mut self.digest);
         line.actor.hash(&mut self.digest);
-        self.digest.write(line.what.as_bytes());
+        self.digest.write(line.template.as_bytes());
         for number in line.numbers {
-            self.digest.word(number);
+            self.digest.add_word(number);
         }
         self.digest.write(line.text.as_bytes());
-        if self.lines.len() >= self.keep {
+        if self.lines.len() >= self.max_lines {
             self.lines.pop_front();
         }
         self.lines.push_back(line);
@@ -155,9 +157,8 @@ impl Chronicle {
         self.digest.value()
     }
 
-    /// Events so far.
-    pub(crate) fn events(&self) -> u64 {
-        self.events
+    pub(crate) fn event_count(&self) -> u64 {
+        self.event_count
     }
 
     /// The lines kept, oldest first, as text.
@@ -168,13 +169,13 @@ impl Chronicle {
 
 #[cfg(test)]
 mod tests {
-    use super::{Actor, Chronicle, TAIL_LINES};
+    use super::{Actor, SimEventLog, TAIL_LINES};
 
     #[test]
-    fn lines_fill_their_gaps_and_old_ones_go() {
-        let mut log = Chronicle::new(false);
+    fn lines_are_formatted_and_old_ones_dropped() {
+        let mut log = SimEventLog::new(false);
         for n in 0..100 {
-            log.note(
+            log.record(
                 1_234 + n,
                 Actor::Master(2),
                 "leads term {} of {}",
@@ -187,18 +188,24 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_sees_marks_lines_and_words() {
-        let hash = |f: &dyn Fn(&mut Chronicle)| {
-            let mut log = Chronicle::new(false);
+    fn hash_covers_numbers_and_text() {
+        let hash = |f: &dyn Fn(&mut SimEventLog)| {
+            let mut log = SimEventLog::new(false);
             f(&mut log);
             log.hash()
         };
-        let base = hash(&|log| log.mark(1, Actor::World, 2, 3));
-        assert_eq!(base, hash(&|log| log.mark(1, Actor::World, 2, 3)));
-        assert_ne!(base, hash(&|log| log.mark(1, Actor::World, 2, 4)));
+        let base = hash(&|log| log.record_hash_only(1, Actor::World, 2, 3));
+        assert_eq!(
+            base,
+            hash(&|log| log.record_hash_only(1, Actor::World, 2, 3))
+        );
         assert_ne!(
-            hash(&|log| log.say(1, Actor::World, "x", [0; 4], "a")),
-            hash(&|log| log.say(1, Actor::World, "x", [0; 4], "b"))
+            base,
+            hash(&|log| log.record_hash_only(1, Actor::World, 2, 4))
+        );
+        assert_ne!(
+            hash(&|log| log.record_text(1, Actor::World, "x", [0; 4], "a")),
+            hash(&|log| log.record_text(1, Actor::World, "x", [0; 4], "b"))
         );
     }
 }

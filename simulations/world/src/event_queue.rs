@@ -1,40 +1,39 @@
-//! What is going to happen, in order of time; ties in order of arrival.
+//! The discrete-event queue and its virtual clock.
 
 use std::collections::BTreeMap;
 
-/// Events by virtual time.
+/// Pending events, ordered by virtual time and then by insertion.
 #[derive(Debug)]
-pub(crate) struct Calendar<E> {
+pub(crate) struct EventQueue<E> {
     events: BTreeMap<(u64, u64), E>,
-    next: u64,
+    next_sequence: u64,
     now_ms: u64,
 }
 
-impl<E> Default for Calendar<E> {
+impl<E> Default for EventQueue<E> {
     fn default() -> Self {
         Self {
             events: BTreeMap::new(),
-            next: 0,
+            next_sequence: 0,
             now_ms: 0,
         }
     }
 }
 
-impl<E> Calendar<E> {
-    /// Virtual time: that of the event taken last.
+impl<E> EventQueue<E> {
+    /// The current virtual time.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
     }
 
-    /// Puts an event `delay_ms` from now.
-    pub(crate) fn after(&mut self, delay_ms: u64, event: E) {
-        self.at(self.now_ms.saturating_add(delay_ms), event);
+    pub(crate) fn schedule_in(&mut self, delay_ms: u64, event: E) {
+        self.schedule_at(self.now_ms.saturating_add(delay_ms), event);
     }
 
-    /// Puts an event at a time; one in the past happens now.
-    pub(crate) fn at(&mut self, at_ms: u64, event: E) {
-        let key = (at_ms.max(self.now_ms), self.next);
-        self.next += 1;
+    /// Schedules an event. A time in the past means now.
+    pub(crate) fn schedule_at(&mut self, at_ms: u64, event: E) {
+        let key = (at_ms.max(self.now_ms), self.next_sequence);
+        self.next_sequence += 1;
         self.events.insert(key, event);
     }
 
@@ -60,23 +59,19 @@ impl<E> Calendar<E> {
 
 #[cfg(test)]
 mod tests {
-    use super::Calendar;
+    use super::EventQueue;
 
     #[test]
-    fn time_orders_and_arrival_breaks_ties() {
-        let mut calendar = Calendar::default();
-        calendar.at(5, 'c');
-        calendar.at(3, 'a');
-        calendar.at(3, 'b');
-        assert_eq!(calendar.pop(4), Some('a'));
-        calendar.at(1, 'x');
-        assert_eq!(calendar.pop(4), Some('b'));
-        assert_eq!(
-            calendar.pop(4),
-            Some('x'),
-            "an event in the past happens now"
-        );
-        assert_eq!((calendar.pop(4), calendar.now_ms()), (None, 4));
-        assert_eq!((calendar.pop(9), calendar.now_ms()), (Some('c'), 5));
+    fn events_pop_by_time_then_insertion_order() {
+        let mut queue = EventQueue::default();
+        queue.schedule_at(5, 'c');
+        queue.schedule_at(3, 'a');
+        queue.schedule_at(3, 'b');
+        assert_eq!(queue.pop(4), Some('a'));
+        queue.schedule_at(1, 'x');
+        assert_eq!(queue.pop(4), Some('b'));
+        assert_eq!(queue.pop(4), Some('x'), "an event in the past happens now");
+        assert_eq!((queue.pop(4), queue.now_ms()), (None, 4));
+        assert_eq!((queue.pop(9), queue.now_ms()), (Some('c'), 5));
     }
 }

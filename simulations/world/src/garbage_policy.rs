@@ -1,31 +1,32 @@
-//! A policy that proposes nonsense: the planner and the replicated state must refuse what is wrong with it.
+//! A policy that proposes random actions, to test that the planner and the replicated state reject the invalid ones.
 
-use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, View};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,
+};
 use berth_types::{GpuShare, JobId, NodeId, Rank, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
 
-/// Proposes anything about anybody.
-pub(crate) struct Garbage;
+pub(crate) struct GarbagePolicy;
 
-impl Policy for Garbage {
+impl Policy for GarbagePolicy {
     fn name(&self) -> &str {
         "garbage"
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let jobs: Vec<JobId> = view.state.jobs.keys().copied().collect();
-        let below = |rng: &mut ChaCha8Rng, most: u64| rng.next_u64() % most.max(1);
+        let below = |rng: &mut ChaCha8Rng, bound: u64| rng.next_u64() % bound.max(1);
         let mut bundles = Vec::new();
         for _ in 0..below(rng, 6) {
             let mut actions = Vec::new();
             for _ in 0..=below(rng, 3) {
-                let known = jobs
+                let existing = jobs
                     .get(below(rng, jobs.len() as u64) as usize)
                     .copied()
                     .filter(|_| below(rng, 8) > 0);
-                let job = known.unwrap_or(JobId(below(rng, 1_000)));
-                actions.push(action(job, rng));
+                let job = existing.unwrap_or(JobId(below(rng, 1_000)));
+                actions.push(random_action(job, rng));
             }
             bundles.push(ProposedBundle {
                 actions,
@@ -34,9 +35,9 @@ impl Policy for Garbage {
             });
         }
         let backfill = match below(rng, 3) {
-            0 => Backfill::Strict,
-            1 => Backfill::Greedy,
-            _ => Backfill::BehindReservation,
+            0 => BackfillMode::Strict,
+            1 => BackfillMode::Greedy,
+            _ => BackfillMode::BehindReservation,
         };
         Proposal {
             bundles,
@@ -46,48 +47,48 @@ impl Policy for Garbage {
     }
 }
 
-fn action(job: JobId, rng: &mut ChaCha8Rng) -> Action {
-    let number =
-        |rng: &mut ChaCha8Rng, most: u64| u32::try_from(rng.next_u64() % most).unwrap_or(0);
+fn random_action(job: JobId, rng: &mut ChaCha8Rng) -> PolicyAction {
+    let below =
+        |rng: &mut ChaCha8Rng, bound: u64| u32::try_from(rng.next_u64() % bound).unwrap_or(0);
     match rng.next_u64() % 8 {
-        6 => Action::Part(job),
-        7 => Action::Share {
+        6 => PolicyAction::Unshare(job),
+        7 => PolicyAction::Share {
             job,
-            beside: JobId(number(rng, 20).into()),
+            beside: JobId(below(rng, 20).into()),
         },
-        0 => Action::Keep(job),
-        1 => Action::Wait(job),
-        2 => Action::Stop(job),
+        0 => PolicyAction::Keep(job),
+        1 => PolicyAction::Wait(job),
+        2 => PolicyAction::Stop(job),
         3 => {
-            let workers = (0..number(rng, 3)).map(|_| number(rng, 20)).collect();
-            Action::Resize {
+            let workers = (0..below(rng, 3)).map(|_| below(rng, 20)).collect();
+            PolicyAction::Resize {
                 job,
                 workers,
                 slots: None,
             }
         }
-        4 => Action::Start {
+        4 => PolicyAction::Start {
             job,
-            workers: Some((0..number(rng, 3)).map(|_| number(rng, 20)).collect()),
+            workers: Some((0..below(rng, 3)).map(|_| below(rng, 20)).collect()),
             slots: None,
         },
         _ => {
             let slot = |rank, rng: &mut ChaCha8Rng| TaskPlacement {
                 rank: Rank(rank),
-                group: u16::try_from(number(rng, 2)).unwrap_or(0),
-                node: NodeId(number(rng, 9)),
-                gpus: (0..number(rng, 3))
+                group: u16::try_from(below(rng, 2)).unwrap_or(0),
+                node: NodeId(below(rng, 9)),
+                gpus: (0..below(rng, 3))
                     .map(|gpu| GpuShare {
                         gpu: u16::try_from(gpu).unwrap_or(0),
-                        milligpu: number(rng, 2_000),
+                        milligpu: below(rng, 2_000),
                     })
                     .collect(),
                 slice_milligpu: 0,
             };
-            let slots = (0..number(rng, 4)).map(|rank| slot(rank, rng)).collect();
-            match number(rng, 4) {
-                0 => Action::Move { job, slots },
-                _ => Action::Start {
+            let slots = (0..below(rng, 4)).map(|rank| slot(rank, rng)).collect();
+            match below(rng, 4) {
+                0 => PolicyAction::Move { job, slots },
+                _ => PolicyAction::Start {
                     job,
                     workers: None,
                     slots: Some(slots),

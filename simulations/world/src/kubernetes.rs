@@ -1,42 +1,43 @@
-//! As much of Kubernetes as a bridge can tell: versioned objects with their log, a controller of gangs, and kubelets under DRA.
+//! A fake of the parts of Kubernetes that a bridge can observe: versioned objects with a watch log, a gang controller,
+//! and kubelets that use DRA.
 
 use std::collections::BTreeMap;
 
-use berth_pods::{Kind, Outcome, Settings, Verb, Write};
+use berth_pods::{ApiCall, ApiVerb, BridgeSettings, CallOutcome, ObjectKind};
 use berth_types::NodeSpec;
 use serde_json::{Value, json};
 
-/// When grace periods end: after the run, or before it for a pod that is overdue or stuck.
-const TIME: &str = "2027-01-16T08:00:00Z";
-pub(crate) const OVERDUE: &str = "2027-01-15T07:58:00Z";
-pub(crate) const STUCK: &str = "2027-01-14T08:00:00Z";
-/// Ranks wait so long for one that is missing, and then fail.
-const TIMEOUT_MS: u64 = 20_000;
-const GROUP: &str = "kueue.x-k8s.io/pod-group-name";
-const ROLE: &str = "jobset.sigs.k8s.io/replicatedjob-name";
+/// Values of `deletionTimestamp`: normally after the run, but before it for an overdue or stuck pod.
+const DELETION_TIME: &str = "2027-01-16T08:00:00Z";
+pub(crate) const OVERDUE_DELETION_TIME: &str = "2027-01-15T07:58:00Z";
+pub(crate) const STUCK_DELETION_TIME: &str = "2027-01-14T08:00:00Z";
+/// How long ranks wait for a missing one before they fail.
+const RENDEZVOUS_TIMEOUT_MS: u64 = 20_000;
+const GROUP_LABEL: &str = "kueue.x-k8s.io/pod-group-name";
+const ROLE_LABEL: &str = "jobset.sigs.k8s.io/replicatedjob-name";
 
-/// Pods with a GPU each, which get on only while all of them run.
-pub(crate) struct Gang {
+/// Pods with one GPU each, which make progress only while all of them run.
+pub(crate) struct SimPodGang {
     pub(crate) namespace: &'static str,
     pub(crate) size: usize,
-    /// A JobSet, whose last pod is created once the others run.
+    /// If set, the gang is a JobSet whose last pod is created once the others run.
     pub(crate) has_launcher: bool,
-    pub(crate) from_ms: u64,
-    pub(crate) left_ms: u64,
+    pub(crate) created_ms: u64,
+    pub(crate) work_left_ms: u64,
     pub(crate) waited_ms: u64,
     pub(crate) is_done: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct Kubernetes {
+pub(crate) struct FakeKubernetes {
     /// Names are unique across namespaces here, and serve as UIDs.
-    pub(crate) objects: BTreeMap<(Kind, String), Value>,
-    /// What watches show: each object as it became, and whether it exists.
-    pub(crate) log: Vec<(Kind, Value, bool)>,
-    pub(crate) gangs: Vec<Gang>,
+    pub(crate) objects: BTreeMap<(ObjectKind, String), Value>,
+    /// Watch events: each object after a change, and whether it still exists.
+    pub(crate) watch_log: Vec<(ObjectKind, Value, bool)>,
+    pub(crate) gangs: Vec<SimPodGang>,
 }
 
-pub(crate) fn text(value: &Value) -> &str {
+pub(crate) fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -49,126 +50,131 @@ fn merge(object: &mut Value, patch: &Value) {
     }
 }
 
-impl Kubernetes {
-    pub(crate) fn all(&self, kind: Kind) -> impl Iterator<Item = (&String, &Value)> {
+impl FakeKubernetes {
+    pub(crate) fn list(&self, kind: ObjectKind) -> impl Iterator<Item = (&String, &Value)> {
         self.objects
             .iter()
             .filter(move |(key, _)| key.0 == kind)
             .map(|(key, object)| (&key.1, object))
     }
 
-    /// Changes an object, or makes it.
-    pub(crate) fn patch(&mut self, kind: Kind, name: &str, patch: &Value) {
+    /// Merges `patch` into an object, creating it if necessary.
+    pub(crate) fn patch(&mut self, kind: ObjectKind, name: &str, patch: &Value) {
         let object = self.objects.entry((kind, name.into())).or_default();
         merge(object, patch);
-        let version = self.log.len().to_string();
+        let version = self.watch_log.len().to_string();
         merge(
             &mut object["metadata"],
             &json!({ "name": name, "uid": name, "resourceVersion": version }),
         );
-        self.log.push((kind, object.clone(), true));
+        self.watch_log.push((kind, object.clone(), true));
     }
 
-    pub(crate) fn remove(&mut self, kind: Kind, name: &str) {
+    pub(crate) fn remove(&mut self, kind: ObjectKind, name: &str) {
         let object = self.objects.remove(&(kind, name.into()));
-        self.log.extend(object.map(|own| (kind, own, false)));
+        self.watch_log
+            .extend(object.map(|object| (kind, object, false)));
     }
 
     pub(crate) fn add_node(&mut self, node: &NodeSpec) {
-        let Settings {
+        let BridgeSettings {
             driver,
             device_class,
             gpu_resources,
             ..
-        } = Settings::default();
+        } = BridgeSettings::default();
         let status = json!({
             "conditions": [{ "type": "Ready", "status": "True" }],
             "allocatable": { "cpu": format!("{}m", node.millicpu), "memory": node.mem_bytes.to_string(), "pods": "8" },
         });
-        self.patch(Kind::Node, &node.name, &json!({ "status": status }));
+        self.patch(ObjectKind::Node, &node.name, &json!({ "status": status }));
         let gpus = node.gpus.iter().enumerate();
         let devices = Vec::from_iter(gpus.map(|(index, gpu)| {
             json!({ "name": index.to_string(), "attributes": { "uuid": { "string": gpu.uuid } } })
         }));
         let spec = json!({ "driver": driver, "nodeName": node.name, "pool": { "name": node.name }, "devices": devices });
-        self.patch(Kind::Slice, &node.name, &json!({ "spec": spec }));
+        self.patch(ObjectKind::Slice, &node.name, &json!({ "spec": spec }));
         self.patch(
-            Kind::DeviceClass,
+            ObjectKind::DeviceClass,
             &device_class,
             &json!({ "spec": { "extendedResourceName": gpu_resources[0] } }),
         );
     }
 
-    /// A pod that is bound stays until its kubelet has stopped it.
-    pub(crate) fn delete(&mut self, kind: Kind, name: &str) {
+    /// Deletes gracefully: a bound pod stays until its kubelet has stopped it.
+    pub(crate) fn delete(&mut self, kind: ObjectKind, name: &str) {
         let object = self.objects.get(&(kind, name.into()));
-        match object.is_some_and(|own| own["spec"]["nodeName"].is_string()) {
-            true if object.is_some_and(|own| own["metadata"]["deletionTimestamp"].is_string()) => {}
+        match object.is_some_and(|pod| pod["spec"]["nodeName"].is_string()) {
+            true if object.is_some_and(|pod| pod["metadata"]["deletionTimestamp"].is_string()) => {}
             true => self.patch(
                 kind,
                 name,
-                &json!({ "metadata": { "deletionTimestamp": TIME } }),
+                &json!({ "metadata": { "deletionTimestamp": DELETION_TIME } }),
             ),
             false => self.remove(kind, name),
         }
     }
 
-    pub(crate) fn call(&mut self, write: &Write) -> Outcome {
+    pub(crate) fn apply_write(&mut self, write: &ApiCall) -> CallOutcome {
         let (kind, (namespace, name), mut body) = (write.kind, &write.name, write.body.clone());
         let Some(object) = self.objects.get(&(kind, name.clone())) else {
-            if write.verb != Verb::Create {
-                return Outcome::Missing;
+            if write.verb != ApiVerb::Create {
+                return CallOutcome::Missing;
             }
             body["metadata"]["namespace"] = namespace.as_str().into();
             self.patch(kind, name, &body);
-            return Outcome::Done;
+            return CallOutcome::Done;
         };
         let mut versions = ["metadata", "preconditions"]
             .iter()
             .filter_map(|key| body[key].get("resourceVersion"));
-        if versions.any(|own| *own != object["metadata"]["resourceVersion"]) {
-            return Outcome::Conflict;
+        if versions.any(|version| *version != object["metadata"]["resourceVersion"]) {
+            return CallOutcome::Conflict;
         }
         match write.verb {
-            Verb::Get | Verb::TryBind => {}
-            Verb::Bind if object["spec"]["nodeName"].is_null() => {
+            ApiVerb::Get | ApiVerb::TryBind => {}
+            ApiVerb::Bind if object["spec"]["nodeName"].is_null() => {
                 let patch = json!({ "metadata": body["metadata"], "spec": { "nodeName": body["target"]["name"] } });
                 self.patch(kind, name, &patch);
             }
-            Verb::Bind | Verb::Create => return Outcome::Conflict,
-            Verb::Patch | Verb::PatchStatus => self.patch(kind, name, &body),
-            Verb::Delete => self.delete(kind, name),
+            ApiVerb::Bind | ApiVerb::Create => return CallOutcome::Conflict,
+            ApiVerb::Patch | ApiVerb::PatchStatus => self.patch(kind, name, &body),
+            ApiVerb::Delete => self.delete(kind, name),
         }
-        Outcome::Done
+        CallOutcome::Done
     }
 
-    /// The node and the GPU that a pod's claim has.
+    /// The node and GPU allocated to a pod's claim.
     pub(crate) fn gpu_of(&self, pod: &Value) -> Option<(&str, u16)> {
-        let name = text(&pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"]);
-        let claim = self.objects.get(&(Kind::Claim, name.into()))?;
+        let name = str_or_empty(&pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"]);
+        let claim = self.objects.get(&(ObjectKind::Claim, name.into()))?;
         let result = &claim["status"]["allocation"]["devices"]["results"][0];
-        Some((text(&result["pool"]), text(&result["device"]).parse().ok()?))
+        Some((
+            str_or_empty(&result["pool"]),
+            str_or_empty(&result["device"]).parse().ok()?,
+        ))
     }
 
-    /// For a gang that has these pods, each with whether it runs.
-    fn add_pod(&mut self, number: usize, group: &str, pods: &[(String, bool)]) {
-        let Gang {
+    /// Creates a gang's next pod. `pods` lists the existing ones, and whether each is running.
+    fn add_pod(&mut self, index: usize, group: &str, pods: &[(String, bool)]) {
+        let SimPodGang {
             namespace,
             size,
             has_launcher,
             ..
-        } = self.gangs[number];
+        } = self.gangs[index];
         let mut labels =
-            json!({ GROUP: group, "kueue.x-k8s.io/pod-group-total-count": size.to_string() });
+            json!({ GROUP_LABEL: group, "kueue.x-k8s.io/pod-group-total-count": size.to_string() });
         let container = json!({ "name": "c", "image": "simulated", "resources": { "requests": { "nvidia.com/gpu": "1" } } });
         let spec = json!({ "schedulerName": "berth", "containers": [container] });
         if has_launcher {
             let is_worker = |(name, _): &&(String, bool)| {
-                self.objects[&(Kind::Pod, name.clone())]["metadata"]["labels"][ROLE] == "worker"
+                self.objects[&(ObjectKind::Pod, name.clone())]["metadata"]["labels"][ROLE_LABEL]
+                    == "worker"
             };
-            labels[ROLE] = match pods.iter().filter(is_worker).count() + 1 < size {
+            labels[ROLE_LABEL] = match pods.iter().filter(is_worker).count() + 1 < size {
                 true => "worker".into(),
-                false if pods.iter().all(|(_, runs)| *runs) => "launcher".into(),
+                false if pods.iter().all(|(_, is_running)| *is_running) => "launcher".into(),
                 false => return,
             };
             labels["jobset.sigs.k8s.io/jobset-name"] = group.into();
@@ -177,77 +183,86 @@ impl Kubernetes {
                 { "name": "worker", "replicas": size - 1, "template": template },
                 { "name": "launcher", "dependsOn": [{ "name": "worker", "status": "Ready" }], "template": template },
             ]);
-            self.patch(Kind::JobSet, group, &json!({ "metadata": { "namespace": namespace }, "spec": { "replicatedJobs": jobs } }));
+            self.patch(ObjectKind::JobSet, group, &json!({ "metadata": { "namespace": namespace }, "spec": { "replicatedJobs": jobs } }));
         }
         let pod = json!({ "metadata": { "namespace": namespace, "labels": labels }, "spec": spec });
-        self.patch(Kind::Pod, &format!("pod-{}", self.log.len()), &pod);
+        self.patch(
+            ObjectKind::Pod,
+            &format!("pod-{}", self.watch_log.len()),
+            &pod,
+        );
     }
 
     /// A JobSet succeeds with its launcher, and is deleted with its workers at once.
     fn complete(&mut self, group: &str, pods: &[(String, bool)]) {
         for (name, _) in pods {
-            match self.objects[&(Kind::Pod, name.clone())]["metadata"]["labels"][ROLE] == "worker" {
-                true => self.delete(Kind::Pod, name),
+            match self.objects[&(ObjectKind::Pod, name.clone())]["metadata"]["labels"][ROLE_LABEL]
+                == "worker"
+            {
+                true => self.delete(ObjectKind::Pod, name),
                 false => self.patch(
-                    Kind::Pod,
+                    ObjectKind::Pod,
                     name,
                     &json!({ "status": { "phase": "Succeeded" } }),
                 ),
             }
         }
-        if self.objects.contains_key(&(Kind::JobSet, group.into())) {
+        if self
+            .objects
+            .contains_key(&(ObjectKind::JobSet, group.into()))
+        {
             let conditions = json!([{ "type": "Completed", "status": "True" }]);
             self.patch(
-                Kind::JobSet,
+                ObjectKind::JobSet,
                 group,
                 &json!({ "status": { "conditions": conditions } }),
             );
-            self.remove(Kind::JobSet, group);
+            self.remove(ObjectKind::JobSet, group);
         }
     }
 
     /// Replaces pods, ends gangs whose work is done, and collects claims without a pod.
-    pub(crate) fn control(&mut self, now_ms: u64, step_ms: u64) {
-        for number in 0..self.gangs.len() {
-            let group = format!("gang-{number}");
-            let own = self.all(Kind::Pod).filter(|(_, pod)| {
-                pod["metadata"]["labels"][GROUP] == group
+    pub(crate) fn run_controllers(&mut self, now_ms: u64, step_ms: u64) {
+        for index in 0..self.gangs.len() {
+            let group = format!("gang-{index}");
+            let members = self.list(ObjectKind::Pod).filter(|(_, pod)| {
+                pod["metadata"]["labels"][GROUP_LABEL] == group
                     && pod["metadata"]["deletionTimestamp"].is_null()
                     && pod["status"]["phase"] != "Failed"
             });
             let pods = Vec::from_iter(
-                own.map(|(name, pod)| (name.clone(), pod["status"]["phase"] == "Running")),
+                members.map(|(name, pod)| (name.clone(), pod["status"]["phase"] == "Running")),
             );
-            let gang = &mut self.gangs[number];
-            if gang.is_done || now_ms < gang.from_ms {
+            let gang = &mut self.gangs[index];
+            if gang.is_done || now_ms < gang.created_ms {
                 continue;
             }
-            let running = pods.iter().filter(|(_, runs)| *runs).count();
+            let running = pods.iter().filter(|(_, is_running)| *is_running).count();
             gang.waited_ms = if running % gang.size == 0 {
                 0
             } else {
                 gang.waited_ms + step_ms
             };
-            if gang.waited_ms > TIMEOUT_MS {
+            if gang.waited_ms > RENDEZVOUS_TIMEOUT_MS {
                 pods.iter()
-                    .for_each(|(name, _)| self.delete(Kind::Pod, name));
+                    .for_each(|(name, _)| self.delete(ObjectKind::Pod, name));
             } else if pods.len() < gang.size {
-                self.add_pod(number, &group, &pods);
+                self.add_pod(index, &group, &pods);
             } else if running == gang.size {
-                gang.left_ms = gang.left_ms.saturating_sub(step_ms);
-                gang.is_done = gang.left_ms == 0;
+                gang.work_left_ms = gang.work_left_ms.saturating_sub(step_ms);
+                gang.is_done = gang.work_left_ms == 0;
                 if !gang.is_done {
                     continue;
                 }
                 self.complete(&group, &pods);
             }
         }
-        let orphans = self.all(Kind::Claim).filter(|(_, claim)| {
-            let owner = text(&claim["metadata"]["ownerReferences"][0]["uid"]);
-            !self.objects.contains_key(&(Kind::Pod, owner.into()))
+        let orphans = self.list(ObjectKind::Claim).filter(|(_, claim)| {
+            let owner = str_or_empty(&claim["metadata"]["ownerReferences"][0]["uid"]);
+            !self.objects.contains_key(&(ObjectKind::Pod, owner.into()))
         });
         for name in Vec::from_iter(orphans.map(|(name, _)| name.clone())) {
-            self.remove(Kind::Claim, &name);
+            self.remove(ObjectKind::Claim, &name);
         }
     }
 }

@@ -1,12 +1,15 @@
-//! A whole Berth in one thread and one seed: masters, disks, networks, machines, processes and clients in virtual time.
+//! Deterministic simulation of a whole Berth cluster on one thread: masters, disks, networks, machines, processes and
+//! clients in virtual time.
 //!
-//! Owns what a shell would do around `berth-replica` and `berth-agent-core`, made of virtual milliseconds; the faults that
-//! are injected into it; and the checkers of Berth's promises. The same seed gives the same run, event for event.
+//! The chaos simulation drives the real `berth-replica` and `berth-agent-core` with simulated I/O, injects faults and
+//! checks invariants. The same seed gives the same run, event for event. `workload_sim` is a separate simulator that replays
+//! job traces to evaluate policies.
 //!
-//! Must not know: which policies exist (one is handed in), real clocks, threads, files, terminals.
+//! This crate must not depend on particular policies (the caller supplies one), real clocks, threads, files or
+//! terminals.
 //!
-//! Start reading at [`run_seed`], then [`options`] (what a seed draws), `world` (the event loop) and `checkers` (the
-//! promises).
+//! Start reading at [`run_seed`], then [`options`] (a seed's parameters), `world` (the event loop) and `checkers` (the
+//! invariants).
 
 mod checkers;
 mod client;
@@ -33,23 +36,27 @@ mod world;
 
 use berth_planner::policy::Policy;
 
-pub use digest::Digest;
+pub use digest::StableHasher;
 pub use disk::DiskSpeed;
 pub use event_log::TAIL_LINES;
 pub use network::{NetworkCounts, NetworkRates};
-pub use options::{FaultKind, Options};
-pub use report::{JobCounts, SeedReport, Violation};
-pub use world::{FullLane, Latency, full_lane};
+pub use options::{FaultKind, SeedOptions};
+pub use report::{ChaosJobCounts, ChaosViolation, SeedReport};
+pub use world::{FullModeResult, MaxLatencies, run_full_mode};
 
-/// Makes the policy that a master uses; the number is drawn by the seed, to choose among those offered.
-pub type PolicyMaker<'p> = &'p dyn Fn(u64) -> Box<dyn Policy>;
+/// Creates a master's policy. The argument is drawn from the seed, to choose among the available policies.
+pub type ChaosPolicyFactory<'p> = &'p dyn Fn(u64) -> Box<dyn Policy>;
 
 /// Runs one seed from start to end. `verbose` keeps the whole log instead of its tail.
-pub fn run_seed(seed: u64, policies: PolicyMaker<'_>, verbose: bool) -> SeedReport {
-    run_options(Options::draw(seed), policies, verbose)
+pub fn run_seed(seed: u64, policies: ChaosPolicyFactory<'_>, verbose: bool) -> SeedReport {
+    run_options(SeedOptions::from_seed(seed), policies, verbose)
 }
 
-/// Runs what was drawn, or changed by hand.
-pub fn run_options(options: Options, policies: PolicyMaker<'_>, verbose: bool) -> SeedReport {
-    world::World::new(options, policies, verbose).run()
+/// Runs a simulation with explicit options, such as a seed's with manual changes.
+pub fn run_options(
+    options: SeedOptions,
+    policies: ChaosPolicyFactory<'_>,
+    verbose: bool,
+) -> SeedReport {
+    world::ChaosSim::new(options, policies, verbose).run()
 }

@@ -1,4 +1,4 @@
-//! A master's host: its disk, and the replica while its process runs.
+//! The simulated host of a master: its disk, its clock and, while its process runs, its replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,87 +6,79 @@ use berth_planner::policy::Policy;
 use berth_replica::{Bootstrap, Replica, ReplicaConfig};
 use berth_types::{MasterId, MasterInfo};
 
-use crate::disk::Disk;
+use crate::disk::SimDisk;
 
-/// A cluster that masters belong to: the real one, or an impostor's.
+/// Which cluster a master belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Realm {
+pub(crate) enum ClusterKind {
     /// The cluster under test.
     Real,
     /// An empty master of another cluster.
     Impostor,
 }
 
-/// How a process is about to die: at the worst moment.
+/// The awkward moment at which a master's process will crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Doom {
-    /// With a part of the effects of its next step carried out.
+pub(crate) enum CrashPoint {
+    /// After only some of its next step's effects are carried out.
     MidStep,
     /// While its next batch is being written.
     MidFlush,
 }
 
-/// A call that a client waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Caller {
-    /// The client.
+pub(crate) struct WaitingClient {
     pub(crate) client: usize,
-    /// Its call.
+    /// The number of the client's call.
     pub(crate) call: u64,
 }
 
-/// One host.
-pub(crate) struct Host {
-    /// Its number; part of its address.
+pub(crate) struct MasterHost {
+    /// The host's index, which is part of its address.
     pub(crate) number: usize,
-    /// Its master's id.
     pub(crate) id: MasterId,
-    /// Which cluster it belongs to.
-    pub(crate) realm: Realm,
-    /// Its disk.
-    pub(crate) disk: Disk,
-    /// The master, while it runs.
+    pub(crate) cluster: ClusterKind,
+    pub(crate) disk: SimDisk,
+    /// `None` while the process is down.
     pub(crate) replica: Option<Replica>,
-    /// Counts starts; what was meant for an earlier one is void.
+    /// Counts process starts. Events meant for an earlier one are dropped.
     pub(crate) boot: u64,
-    /// How its process is about to die, if it is, and how long it stays dead.
-    pub(crate) doom: Option<(Doom, u64)>,
-    /// How far its clock is ahead.
+    /// Where the process will crash, and for how many milliseconds it then stays down.
+    pub(crate) pending_crash: Option<(CrashPoint, u64)>,
+    /// How far the host's clock is ahead of virtual time.
     pub(crate) skew_ms: u64,
-    /// How far the machine's wall clock was set wrong.
-    pub(crate) wrong_ms: i64,
-    /// The same when its process started: from then on that counts evenly.
-    pub(crate) started_wrong_ms: i64,
-    /// Decides in its rounds.
+    /// The injected error of the wall clock.
+    pub(crate) clock_error_ms: i64,
+    /// The clock error when the process started. The process keeps time monotonically from then on.
+    pub(crate) boot_clock_error_ms: i64,
     pub(crate) policy: Box<dyn Policy>,
     pub(crate) planner: berth_planner::Planner,
-    pub(crate) reviewer: berth_planner::Reviewer,
+    pub(crate) background_planner: berth_planner::BackgroundPlanner,
     /// How a new cluster begins; `None` for a master that joins.
     pub(crate) bootstrap: Option<Bootstrap>,
-    /// Where the other masters are, as far as it knows.
+    /// The addresses of the other masters, as far as this one knows them.
     pub(crate) peers: BTreeMap<MasterId, MasterInfo>,
-    /// Where masters said that they are that the directory does not have: a master that lags behind a change of members
-    /// must be able to answer a new leader.
-    pub(crate) heard: BTreeMap<MasterId, MasterInfo>,
+    /// Addresses announced by masters that are not in `peers`. A master that lags behind a membership change must be
+    /// able to answer a new leader.
+    pub(crate) announced_peers: BTreeMap<MasterId, MasterInfo>,
     /// Open agent streams.
     pub(crate) sessions: BTreeSet<u64>,
     /// Open calls by request id.
-    pub(crate) calls: BTreeMap<u64, Caller>,
-    /// Number of the next request.
+    pub(crate) calls: BTreeMap<u64, WaitingClient>,
     pub(crate) next_request: u64,
-    /// The term in which it says that it leads and serves, if it does.
-    pub(crate) leads: Option<u64>,
-    /// True once it has been taken out of the cluster.
+    /// The term in which this master claims to be the serving leader.
+    pub(crate) leader_term: Option<u64>,
+    /// Whether the master has been removed from the cluster.
     pub(crate) removed: bool,
     /// Digests of the log entries written since the start, by index.
-    pub(crate) log: BTreeMap<u64, u64>,
-    /// Applied as of the last step.
+    pub(crate) log_digests: BTreeMap<u64, u64>,
+    /// The applied index after the last step.
     pub(crate) applied: u64,
-    /// History that it still has to fetch from others, up to this sequence number.
+    /// Job history up to this sequence number must still be fetched from other masters.
     pub(crate) history_gap: Option<u64>,
 }
 
-impl Host {
+impl MasterHost {
     /// Address of host `number`.
     pub(crate) fn address(number: usize) -> MasterInfo {
         MasterInfo {
@@ -94,23 +86,22 @@ impl Host {
         }
     }
 
-    /// The host behind an address.
-    pub(crate) fn at_address(info: &MasterInfo) -> Option<usize> {
+    /// The index of the host with this address.
+    pub(crate) fn number_at(info: &MasterInfo) -> Option<usize> {
         let name = info.address.split(':').next()?;
         name.strip_prefix("master-")?.parse().ok()
     }
 
-    /// True if its process runs.
     pub(crate) fn is_up(&self) -> bool {
         self.replica.is_some()
     }
 
-    /// What its wall clock says when the others say this.
-    pub(crate) fn wall_ms(&self, right_ms: u64) -> u64 {
-        (right_ms + self.skew_ms).saturating_add_signed(self.wrong_ms)
+    /// The host's wall clock at the true time `true_ms`.
+    pub(crate) fn wall_ms(&self, true_ms: u64) -> u64 {
+        (true_ms + self.skew_ms).saturating_add_signed(self.clock_error_ms)
     }
 
-    /// Settings of its next start.
+    /// The replica's configuration for its next start.
     pub(crate) fn config(&self, base: &ReplicaConfig, seed: u64, proposer: u64) -> ReplicaConfig {
         ReplicaConfig {
             id: self.id,

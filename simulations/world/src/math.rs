@@ -1,28 +1,26 @@
-//! Functions of real numbers that give the same bits on every machine: only the four operations and roots, which IEEE
-//! 754 defines exactly.
+//! Maths functions and random distributions that are bit-identical on every machine. They use only basic arithmetic and
+//! square roots, which IEEE 754 defines exactly.
 
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// The natural logarithm of 2.
 const LN_2: f64 = std::f64::consts::LN_2;
 
-/// Square root.
 pub(crate) fn sqrt(x: f64) -> f64 {
     x.sqrt()
 }
 
-/// e to the power of `x`, for what durations need: beyond 700 it stays at e^700.
+/// e to the power of `x`. `x` is clamped to ±700, which is enough for durations.
 pub(crate) fn exp(x: f64) -> f64 {
     let x = x.clamp(-700.0, 700.0);
-    let whole = (x / LN_2).round();
-    let rest = x - whole * LN_2;
+    let exponent = (x / LN_2).round();
+    let remainder = x - exponent * LN_2;
     let (mut sum, mut term) = (1.0, 1.0);
     for n in 1..=20 {
-        term *= rest / f64::from(n);
+        term *= remainder / f64::from(n);
         sum += term;
     }
-    let step = if whole < 0.0 { 0.5 } else { 2.0 };
-    for _ in 0..whole.abs() as u32 {
+    let step = if exponent < 0.0 { 0.5 } else { 2.0 };
+    for _ in 0..exponent.abs() as u32 {
         sum *= step;
     }
     sum
@@ -50,39 +48,43 @@ pub(crate) fn ln(x: f64) -> f64 {
     2.0 * sum + halvings * LN_2
 }
 
-/// The share of a normal distribution below `x` (Abramowitz and Stegun, 26.2.17; within 1e-7).
-pub(crate) fn normal_below(x: f64) -> f64 {
+/// The standard normal CDF, accurate to 1e-7 (Abramowitz and Stegun, 26.2.17).
+pub(crate) fn normal_cdf(x: f64) -> f64 {
     let t = 1.0 / (1.0 + 0.231_641_9 * x.abs());
-    let factors = [
+    let coefficients = [
         0.319_381_530,
         -0.356_563_782,
         1.781_477_937,
         -1.821_255_978,
         1.330_274_429,
     ];
-    let polynomial = factors
+    let polynomial = coefficients
         .iter()
         .rev()
         .fold(0.0, |sum, factor| (sum + factor) * t);
     let density = exp(-0.5 * x * x) / sqrt(2.0 * std::f64::consts::PI);
-    let above = density * polynomial;
-    if x < 0.0 { above } else { 1.0 - above }
+    let upper_tail = density * polynomial;
+    if x < 0.0 {
+        upper_tail
+    } else {
+        1.0 - upper_tail
+    }
 }
 
-/// A number above 0 and below 1.
-pub(crate) fn unit(dice: &mut Dice) -> f64 {
-    ((dice.bits() >> 12) as f64 + 0.5) / (1u64 << 52) as f64
+/// Draws uniformly from the open interval (0, 1).
+pub(crate) fn uniform(rng: &mut SimRng) -> f64 {
+    ((rng.bits() >> 12) as f64 + 0.5) / (1u64 << 52) as f64
 }
 
-/// Exponential with mean 1.
-pub(crate) fn exponential(dice: &mut Dice) -> f64 {
-    -ln(unit(dice))
+/// Draws from the exponential distribution with mean 1.
+pub(crate) fn exponential(rng: &mut SimRng) -> f64 {
+    -ln(uniform(rng))
 }
 
-/// Normal with mean 0 and deviation 1 (Marsaglia's polar method).
-pub(crate) fn normal(dice: &mut Dice) -> f64 {
+/// Draws from the standard normal distribution (Marsaglia's polar method).
+pub(crate) fn normal(rng: &mut SimRng) -> f64 {
     loop {
-        let (x, y) = (2.0 * unit(dice) - 1.0, 2.0 * unit(dice) - 1.0);
+        let (x, y) = (2.0 * uniform(rng) - 1.0, 2.0 * uniform(rng) - 1.0);
         let square = x * x + y * y;
         if square > 0.0 && square < 1.0 {
             return x * sqrt(-2.0 * ln(square) / square);
@@ -90,20 +92,20 @@ pub(crate) fn normal(dice: &mut Dice) -> f64 {
     }
 }
 
-/// How often something happened that happens `mean` times on average: Poisson, and a rounded normal from 30 on.
-pub(super) fn poisson(dice: &mut Dice, mean: f64) -> u64 {
+/// Draws from a Poisson distribution, approximated by a rounded normal if `mean` is at least 30.
+pub(super) fn poisson(rng: &mut SimRng, mean: f64) -> u64 {
     if mean <= 0.0 {
         return 0;
     }
     if mean >= 30.0 {
-        return (mean + sqrt(mean) * normal(dice)).round().max(0.0) as u64;
+        return (mean + sqrt(mean) * normal(rng)).round().max(0.0) as u64;
     }
-    let (mut times, mut passed) = (0, exponential(dice));
-    while passed < mean {
-        times += 1;
-        passed += exponential(dice);
+    let (mut count, mut elapsed) = (0, exponential(rng));
+    while elapsed < mean {
+        count += 1;
+        elapsed += exponential(rng);
     }
-    times
+    count
 }
 
 #[cfg(test)]
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn functions_agree_with_those_of_the_library() {
+    fn functions_match_reference_values() {
         for x in [-20.0, -1.0, -0.1, 0.0, 0.3, 1.0, 2.5, 14.0, 30.0] {
             assert!((exp(x) / f64::exp(x) - 1.0).abs() < 1e-13, "exp {x}");
         }
@@ -121,35 +123,35 @@ mod tests {
                 "ln {x}"
             );
         }
-        for (x, wanted) in [(0.0, 0.5), (1.96, 0.975_002_1), (-1.0, 0.158_655_25)] {
-            assert!((normal_below(x) - wanted).abs() < 1e-6, "{x}");
+        for (x, expected) in [(0.0, 0.5), (1.96, 0.975_002_1), (-1.0, 0.158_655_25)] {
+            assert!((normal_cdf(x) - expected).abs() < 1e-6, "{x}");
         }
     }
 
     #[test]
-    fn drawn_numbers_have_their_mean_and_deviation() {
-        let mut dice = Dice::new(11, 3);
-        let drawn: Vec<f64> = (0..50_000).map(|_| normal(&mut dice)).collect();
-        let mean = drawn.iter().sum::<f64>() / drawn.len() as f64;
-        let square = drawn.iter().map(|x| x * x).sum::<f64>() / drawn.len() as f64;
+    fn distributions_have_expected_mean_and_variance() {
+        let mut rng = SimRng::new(11, 3);
+        let samples: Vec<f64> = (0..50_000).map(|_| normal(&mut rng)).collect();
+        let mean = samples.iter().sum::<f64>() / samples.len() as f64;
+        let square = samples.iter().map(|x| x * x).sum::<f64>() / samples.len() as f64;
         assert!(
             mean.abs() < 0.02 && (square - 1.0).abs() < 0.03,
             "{mean} {square}"
         );
-        let mean = (0..50_000).map(|_| exponential(&mut dice)).sum::<f64>() / 50_000.0;
+        let mean = (0..50_000).map(|_| exponential(&mut rng)).sum::<f64>() / 50_000.0;
         assert!((mean - 1.0).abs() < 0.02, "{mean}");
-        for wanted in [0.2, 4.0, 100.0] {
-            let drawn: Vec<f64> = (0..50_000)
-                .map(|_| poisson(&mut dice, wanted) as f64)
+        for expected in [0.2, 4.0, 100.0] {
+            let samples: Vec<f64> = (0..50_000)
+                .map(|_| poisson(&mut rng, expected) as f64)
                 .collect();
-            let mean = drawn.iter().sum::<f64>() / 50_000.0;
-            let square = drawn
+            let mean = samples.iter().sum::<f64>() / 50_000.0;
+            let square = samples
                 .iter()
-                .map(|x| (x - wanted) * (x - wanted))
+                .map(|x| (x - expected) * (x - expected))
                 .sum::<f64>()
                 / 50_000.0;
-            let near = |found: f64| (found / wanted - 1.0).abs() < 0.05;
-            assert!(near(mean) && near(square), "{wanted}: {mean} {square}");
+            let near = |actual: f64| (actual / expected - 1.0).abs() < 0.05;
+            assert!(near(mean) && near(square), "{expected}: {mean} {square}");
         }
     }
 }

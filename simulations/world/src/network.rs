@@ -1,128 +1,121 @@
-//! The network: delays, losses, duplicates, reordering, and links that are cut one way or both.
+//! The simulated network: delay, loss, duplication, reordering and one-way or two-way partitions.
 
 use std::collections::BTreeSet;
 
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// An end of a link.
+/// One end of a link, identified by its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Place {
-    /// A master's host.
+pub(crate) enum NetworkEndpoint {
     Master(usize),
-    /// A machine.
     Machine(usize),
-    /// A client.
     Client(usize),
 }
 
-/// How a network behaves, in thousandths of messages and milliseconds.
+/// Message latencies and fault probabilities.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkRates {
-    /// Shortest way.
     pub delay_min_ms: u64,
-    /// Longest ordinary way.
+    /// Upper bound on the latency of a message that is not late.
     pub delay_max_ms: u64,
-    /// Messages lost.
     pub loss_per_mille: u32,
-    /// Messages that arrive twice.
     pub duplicate_per_mille: u32,
-    /// Messages that are overtaken by later ones.
+    /// Probability that a message is held up, so that later ones overtake it.
     pub late_per_mille: u32,
-    /// How late those are at most.
+    /// Maximum extra latency of a late message.
     pub late_ms: u64,
 }
 
 /// Counts of what the network did to messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetworkCounts {
-    /// Sent.
     pub sent: u64,
-    /// Lost by chance.
+    /// Messages dropped at random.
     pub lost: u64,
-    /// Lost in a cut link.
+    /// Messages dropped by a partition.
     pub cut: u64,
-    /// Doubled.
-    pub doubled: u64,
-    /// Overtaken.
+    pub duplicated: u64,
+    /// Messages held up beyond the normal latency.
     pub late: u64,
 }
 
-/// All links.
 #[derive(Debug)]
-pub(crate) struct Network {
-    /// How it behaves.
+pub(crate) struct SimNetwork {
     pub(crate) rates: NetworkRates,
     /// Additional loss while a storm lasts.
     pub(crate) storm_per_mille: u32,
-    /// What it did.
     pub(crate) counts: NetworkCounts,
-    cut: BTreeSet<(Place, Place)>,
+    cut_links: BTreeSet<(NetworkEndpoint, NetworkEndpoint)>,
 }
 
-/// The fate of one message: when its copies arrive. None: it is lost.
-pub(crate) type Arrivals = [Option<u64>; 2];
+/// Milliseconds until a message, and its duplicate, arrive. Both are `None` if it is lost.
+pub(crate) type DeliveryDelays = [Option<u64>; 2];
 
-impl Network {
-    /// A network without cuts.
+impl SimNetwork {
     pub(crate) fn new(rates: NetworkRates) -> Self {
         Self {
             rates,
             storm_per_mille: 0,
             counts: NetworkCounts::default(),
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
         }
     }
 
-    /// Cuts the way from `from` to `to`.
-    pub(crate) fn cut(&mut self, from: Place, to: Place) {
-        self.cut.insert((from, to));
+    /// Blocks messages from `from` to `to`, in that direction only.
+    pub(crate) fn cut(&mut self, from: NetworkEndpoint, to: NetworkEndpoint) {
+        self.cut_links.insert((from, to));
     }
 
-    /// Mends every way from or to `place`.
-    pub(crate) fn mend(&mut self, place: Place) {
-        self.cut.retain(|(from, to)| *from != place && *to != place);
+    /// Restores every link from or to `endpoint`.
+    pub(crate) fn heal(&mut self, endpoint: NetworkEndpoint) {
+        self.cut_links
+            .retain(|(from, to)| *from != endpoint && *to != endpoint);
     }
 
-    /// Mends everything.
-    pub(crate) fn mend_all(&mut self) {
-        self.cut.clear();
+    /// Restores all links and ends any loss storm.
+    pub(crate) fn heal_all(&mut self) {
+        self.cut_links.clear();
         self.storm_per_mille = 0;
     }
 
-    /// True if messages pass from `from` to `to`.
-    pub(crate) fn passes(&self, from: Place, to: Place) -> bool {
-        self.cut.is_empty() || !self.cut.contains(&(from, to))
+    pub(crate) fn can_reach(&self, from: NetworkEndpoint, to: NetworkEndpoint) -> bool {
+        self.cut_links.is_empty() || !self.cut_links.contains(&(from, to))
     }
 
     /// True if messages pass both ways.
-    pub(crate) fn talks(&self, one: Place, other: Place) -> bool {
-        self.passes(one, other) && self.passes(other, one)
+    pub(crate) fn are_connected(&self, one: NetworkEndpoint, other: NetworkEndpoint) -> bool {
+        self.can_reach(one, other) && self.can_reach(other, one)
     }
 
-    /// Ordinary delay of one message.
-    pub(crate) fn delay(&self, dice: &mut Dice) -> u64 {
-        dice.between(self.rates.delay_min_ms, self.rates.delay_max_ms)
+    /// Draws the normal latency of one message.
+    pub(crate) fn delay(&self, rng: &mut SimRng) -> u64 {
+        rng.between(self.rates.delay_min_ms, self.rates.delay_max_ms)
     }
 
-    /// Sends a datagram: delays until each copy arrives.
-    pub(crate) fn send(&mut self, from: Place, to: Place, dice: &mut Dice) -> Arrivals {
+    /// Decides whether and when a datagram is delivered.
+    pub(crate) fn send(
+        &mut self,
+        from: NetworkEndpoint,
+        to: NetworkEndpoint,
+        rng: &mut SimRng,
+    ) -> DeliveryDelays {
         self.counts.sent += 1;
-        if !self.passes(from, to) {
+        if !self.can_reach(from, to) {
             self.counts.cut += 1;
             return [None, None];
         }
-        if dice.chance(self.rates.loss_per_mille + self.storm_per_mille) {
+        if rng.chance(self.rates.loss_per_mille + self.storm_per_mille) {
             self.counts.lost += 1;
             return [None, None];
         }
-        let mut first = self.delay(dice);
-        if dice.chance(self.rates.late_per_mille) {
+        let mut first = self.delay(rng);
+        if rng.chance(self.rates.late_per_mille) {
             self.counts.late += 1;
-            first += dice.between(1, self.rates.late_ms.max(1));
+            first += rng.between(1, self.rates.late_ms.max(1));
         }
-        let second = dice.chance(self.rates.duplicate_per_mille).then(|| {
-            self.counts.doubled += 1;
-            first + dice.between(0, self.rates.late_ms.max(1))
+        let second = rng.chance(self.rates.duplicate_per_mille).then(|| {
+            self.counts.duplicated += 1;
+            first + rng.between(0, self.rates.late_ms.max(1))
         });
         [Some(first), second]
     }
@@ -130,11 +123,11 @@ impl Network {
 
 #[cfg(test)]
 mod tests {
-    use super::{Network, NetworkRates, Place};
-    use crate::rng::Dice;
+    use super::{NetworkEndpoint, NetworkRates, SimNetwork};
+    use crate::rng::SimRng;
 
     #[test]
-    fn cuts_are_one_way_until_mended() {
+    fn cuts_are_one_way_until_healed() {
         let rates = NetworkRates {
             delay_min_ms: 1,
             delay_max_ms: 2,
@@ -143,14 +136,14 @@ mod tests {
             late_per_mille: 0,
             late_ms: 0,
         };
-        let (a, b) = (Place::Master(0), Place::Machine(0));
-        let (mut network, mut dice) = (Network::new(rates), Dice::new(3, 1));
+        let (a, b) = (NetworkEndpoint::Master(0), NetworkEndpoint::Machine(0));
+        let (mut network, mut rng) = (SimNetwork::new(rates), SimRng::new(3, 1));
         network.cut(a, b);
-        assert_eq!(network.send(a, b, &mut dice), [None, None]);
-        assert!(network.send(b, a, &mut dice)[0].is_some());
-        assert!(!network.talks(a, b));
-        network.mend(b);
-        assert!(network.send(a, b, &mut dice)[0].is_some());
+        assert_eq!(network.send(a, b, &mut rng), [None, None]);
+        assert!(network.send(b, a, &mut rng)[0].is_some());
+        assert!(!network.are_connected(a, b));
+        network.heal(b);
+        assert!(network.send(a, b, &mut rng)[0].is_some());
         assert_eq!((network.counts.cut, network.counts.sent), (1, 3));
     }
 }

@@ -1,11 +1,11 @@
-//! The swarm: what one seed draws. Each seed switches some faults on and others off, at its own rates, because a mix of
-//! everything hides what a few things do together.
+//! The parameters that a seed selects. This is swarm testing: each seed enables a random subset of faults at its own
+//! rates, because enabling everything at once hides interactions between a few.
 
 use std::fmt;
 
 use crate::disk::DiskSpeed;
 use crate::network::NetworkRates;
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
 /// A kind of injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,7 +24,7 @@ pub enum FaultKind {
     AgentCrash,
     /// A keeper dies, and its tasks with it.
     KeeperLoss,
-    /// An agent is started anew with fewer GPUs, and later with all of them.
+    /// An agent restarts with fewer GPUs, and later with all of them.
     GpuLoss,
     /// A machine loses power, at once or after a shutdown: agent, keeper and tasks are gone; its disk may be, too.
     MachineLoss,
@@ -32,7 +32,7 @@ pub enum FaultKind {
     MasterIsolated,
     /// A link between two masters works one way only.
     OneWayCut,
-    /// The masters fall into two halves.
+    /// The masters are partitioned into two halves.
     MastersSplit,
     /// A machine is cut off from all masters.
     MachineIsolated,
@@ -48,11 +48,11 @@ pub enum FaultKind {
     MasterReplaced,
     /// Agents meet an empty master of another cluster.
     Impostor,
-    /// An operator says that a dead machine is dead.
+    /// An operator confirms that a dead machine is dead.
     OperatorFence,
-    /// A queue gets other rules, or loses them.
+    /// A queue's quota and limits are changed or removed.
     QueueRules,
-    /// The clock of one master, or of all, is set wrong by up to a day, and later right.
+    /// The clock of one master, or of all, is stepped by up to a day, and later corrected.
     WrongClock,
     /// A master is added, or the leader is removed.
     MastersResized,
@@ -65,7 +65,6 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// All kinds.
     pub const ALL: [FaultKind; 26] = [
         FaultKind::MasterCrash,
         FaultKind::LeaderCrash,
@@ -134,25 +133,25 @@ impl fmt::Display for FaultKind {
     }
 }
 
-/// What the policy is like.
+/// How slow and unreliable the policy is.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyRates {
-    /// Longest time it takes.
+    /// Maximum time that the policy takes per round.
     pub latency_max_ms: u64,
-    /// Rounds, in thousandths, without an answer.
+    /// Probability that the policy gives no answer in a round.
     pub late_per_mille: u32,
-    /// Rounds, in thousandths, with nonsense for an answer.
+    /// Probability that the policy's answer is replaced by random actions.
     pub garbage_per_mille: u32,
 }
 
-/// How long things take on one machine: longest times, in milliseconds; what is drawn lies below.
+/// Bounds on the random latencies within one machine.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalDelays {
     /// Shortest and longest preparation of a task.
     pub prepare_ms: (u64, u64),
-    /// From agent to keeper.
+    /// Maximum latency from agent to keeper.
     pub order_ms: u64,
-    /// From keeper to agent.
+    /// Maximum latency from keeper to agent.
     pub answer_ms: u64,
 }
 
@@ -168,19 +167,16 @@ impl Default for LocalDelays {
 
 /// Everything that one seed decides before the first event.
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// The seed.
+pub struct SeedOptions {
     pub seed: u64,
-    /// Masters: 1, 3 or 5.
+    /// Number of masters: 1, 3 or 5.
     pub masters: usize,
-    /// Machines with an agent.
     pub machines: usize,
-    /// Clients.
     pub clients: usize,
-    /// Jobs submitted in all, but for those of `gang`.
+    /// Total number of jobs submitted, not counting those that `gang` adds.
     pub jobs: usize,
-    /// Workers of one more job that has a GPU for each, with the machines for it, and of another one that needs next to nothing,
-    /// so that one machine may have all of them; none if 0.
+    /// If not 0, adds two jobs with this many workers: one with a GPU per worker (and machines to run it), and one so
+    /// light that a single machine may hold all its workers.
     pub gang: u32,
     /// How long faults are injected.
     pub safety_ms: u64,
@@ -192,69 +188,64 @@ pub struct Options {
     pub keep_entries: u64,
     /// Masters exchange encoded bytes instead of values.
     pub encode_peers: bool,
-    /// The network.
     pub network: NetworkRates,
-    /// The disks.
     pub disk: DiskSpeed,
-    /// Inside machines.
     pub local: LocalDelays,
-    /// The policy.
     pub policy: PolicyRates,
-    /// Which of the policies offered plans.
+    /// Random value that selects among the available policies.
     pub policy_choice: u64,
-    /// Faults that are on, each with the mean time between two.
+    /// The enabled faults, each with its mean interval in milliseconds.
     pub faults: Vec<(FaultKind, u64)>,
-    /// Furthest that clocks of masters and machines are apart.
+    /// Maximum clock skew among masters and machines.
     pub skew_ms: u64,
-    /// Spawns, in thousandths, that fail for a cause that is the node's.
+    /// Probability that a spawn fails through the node's fault.
     pub spawn_fault_per_mille: u32,
 }
 
-impl Options {
-    /// What `seed` draws.
-    pub fn draw(seed: u64) -> Self {
-        let mut dice = Dice::new(seed, 1);
-        let masters = dice.pick(&[1, 3, 3, 3, 5]).unwrap_or(3);
-        let calm = dice.chance(100);
+impl SeedOptions {
+    pub fn from_seed(seed: u64) -> Self {
+        let mut rng = SimRng::new(seed, 1);
+        let masters = rng.pick(&[1, 3, 3, 3, 5]).unwrap_or(3);
+        let fault_free = rng.chance(100);
         let mut options = Self {
             seed,
             masters,
-            machines: range(&mut dice, 1, 6),
-            clients: range(&mut dice, 1, 4),
-            jobs: range(&mut dice, 5, 40),
-            gang: gang(seed),
-            safety_ms: dice.between(30_000, 90_000),
-            tick_ms: dice.pick(&[20, 50, 50, 50]).unwrap_or(50),
-            snapshot_entries: dice.pick(&[20, 60, 200, 5_000]).unwrap_or(200),
-            keep_entries: dice.pick(&[0, 5, 50, 500]).unwrap_or(50),
-            encode_peers: dice.chance(300),
-            network: network(&mut dice, calm),
-            disk: disk(&mut dice, calm),
+            machines: draw_count(&mut rng, 1, 6),
+            clients: draw_count(&mut rng, 1, 4),
+            jobs: draw_count(&mut rng, 5, 40),
+            gang: large_gang_size(seed),
+            safety_ms: rng.between(30_000, 90_000),
+            tick_ms: rng.pick(&[20, 50, 50, 50]).unwrap_or(50),
+            snapshot_entries: rng.pick(&[20, 60, 200, 5_000]).unwrap_or(200),
+            keep_entries: rng.pick(&[0, 5, 50, 500]).unwrap_or(50),
+            encode_peers: rng.chance(300),
+            network: draw_network(&mut rng, fault_free),
+            disk: draw_disk(&mut rng, fault_free),
             local: LocalDelays::default(),
-            policy: policy(&mut dice, calm),
-            policy_choice: dice.bits(),
-            faults: if calm {
+            policy: draw_policy(&mut rng, fault_free),
+            policy_choice: rng.bits(),
+            faults: if fault_free {
                 Vec::new()
             } else {
-                faults(&mut dice, masters)
+                draw_faults(&mut rng, masters)
             },
-            skew_ms: dice.pick(&[0, 0, 200, 3_000]).unwrap_or(0),
-            spawn_fault_per_mille: dice.pick(&[0, 0, 10, 50]).unwrap_or(0),
+            skew_ms: rng.pick(&[0, 0, 200, 3_000]).unwrap_or(0),
+            spawn_fault_per_mille: rng.pick(&[0, 0, 10, 50]).unwrap_or(0),
         };
-        // Drawn last, so that seeds keep what they drew before there were wrong clocks.
-        if !calm && dice.chance(350) {
+        // Drawn last, so that these faults do not shift a seed's other draws.
+        if !fault_free && rng.chance(350) {
             options
                 .faults
-                .push((FaultKind::WrongClock, pace(&mut dice)));
+                .push((FaultKind::WrongClock, draw_interval_ms(&mut rng)));
         }
-        for (kind, per_mille, pace_ms) in [
+        for (kind, per_mille, interval_ms) in [
             (FaultKind::MastersResized, 150, 15_000),
             (FaultKind::PoolResized, 150, 8_000),
             (FaultKind::OperationInterrupted, 500, 3_000),
             (FaultKind::BackupRestored, 300, 8_000),
         ] {
-            if !calm && dice.chance(per_mille) {
-                options.faults.push((kind, pace_ms));
+            if !fault_free && rng.chance(per_mille) {
+                options.faults.push((kind, interval_ms));
             }
         }
         options
@@ -262,106 +253,109 @@ impl Options {
 }
 
 /// Few seeds have a large gang, since one takes as long as dozens of others.
-fn gang(seed: u64) -> u32 {
+fn large_gang_size(seed: u64) -> u32 {
     match seed % 250 {
         199 => 1_024,
         _ => 0,
     }
 }
 
-fn range(dice: &mut Dice, low: u64, high: u64) -> usize {
-    usize::try_from(dice.between(low, high)).expect("small numbers fit")
+fn draw_count(rng: &mut SimRng, low: u64, high: u64) -> usize {
+    usize::try_from(rng.between(low, high)).expect("small numbers fit")
 }
 
-fn network(dice: &mut Dice, calm: bool) -> NetworkRates {
-    let on = |dice: &mut Dice, most: u64| {
-        if calm || dice.chance(400) {
+fn draw_network(rng: &mut SimRng, fault_free: bool) -> NetworkRates {
+    let rate = |rng: &mut SimRng, max: u64| {
+        if fault_free || rng.chance(400) {
             0
         } else {
-            u32::try_from(dice.between(1, most)).expect("thousandths fit")
+            u32::try_from(rng.between(1, max)).expect("thousandths fit")
         }
     };
     NetworkRates {
-        delay_min_ms: dice.between(0, 2),
-        delay_max_ms: dice.pick(&[2, 5, 20, 60]).unwrap_or(5),
-        loss_per_mille: on(dice, 100),
-        duplicate_per_mille: on(dice, 50),
-        late_per_mille: on(dice, 100),
-        late_ms: dice.pick(&[10, 100, 1_000]).unwrap_or(100),
+        delay_min_ms: rng.between(0, 2),
+        delay_max_ms: rng.pick(&[2, 5, 20, 60]).unwrap_or(5),
+        loss_per_mille: rate(rng, 100),
+        duplicate_per_mille: rate(rng, 50),
+        late_per_mille: rate(rng, 100),
+        late_ms: rng.pick(&[10, 100, 1_000]).unwrap_or(100),
     }
 }
 
-fn disk(dice: &mut Dice, calm: bool) -> DiskSpeed {
+fn draw_disk(rng: &mut SimRng, fault_free: bool) -> DiskSpeed {
     DiskSpeed {
         flush_min_ms: 0,
-        flush_max_ms: dice.pick(&[1, 3, 10, 30]).unwrap_or(3),
-        slow_per_mille: if calm || dice.chance(500) {
+        flush_max_ms: rng.pick(&[1, 3, 10, 30]).unwrap_or(3),
+        slow_per_mille: if fault_free || rng.chance(500) {
             0
         } else {
-            u32::try_from(dice.between(1, 50)).expect("thousandths fit")
+            u32::try_from(rng.between(1, 50)).expect("thousandths fit")
         },
-        slow_ms: dice.pick(&[100, 500, 2_000]).unwrap_or(500),
+        slow_ms: rng.pick(&[100, 500, 2_000]).unwrap_or(500),
     }
 }
 
-fn policy(dice: &mut Dice, calm: bool) -> PolicyRates {
+fn draw_policy(rng: &mut SimRng, fault_free: bool) -> PolicyRates {
     PolicyRates {
-        latency_max_ms: dice.pick(&[0, 5, 50, 500]).unwrap_or(5),
-        late_per_mille: if calm {
+        latency_max_ms: rng.pick(&[0, 5, 50, 500]).unwrap_or(5),
+        late_per_mille: if fault_free {
             0
         } else {
-            dice.pick(&[0, 0, 50, 200]).unwrap_or(0)
+            rng.pick(&[0, 0, 50, 200]).unwrap_or(0)
         },
-        garbage_per_mille: if calm {
+        garbage_per_mille: if fault_free {
             0
         } else {
-            dice.pick(&[0, 0, 50, 200]).unwrap_or(0)
+            rng.pick(&[0, 0, 50, 200]).unwrap_or(0)
         },
     }
 }
 
-fn faults(dice: &mut Dice, masters: usize) -> Vec<(FaultKind, u64)> {
-    let lonely = [
+fn draw_faults(rng: &mut SimRng, masters: usize) -> Vec<(FaultKind, u64)> {
+    let multi_master_only = [
         FaultKind::OneWayCut,
         FaultKind::MastersSplit,
         FaultKind::MasterReplaced,
     ];
     let mut chosen = Vec::new();
     for kind in FaultKind::ALL {
-        if kind >= FaultKind::WrongClock || masters == 1 && lonely.contains(&kind) {
+        if kind >= FaultKind::WrongClock || masters == 1 && multi_master_only.contains(&kind) {
             continue;
         }
-        if dice.chance(350) {
-            chosen.push((kind, pace(dice)));
+        if rng.chance(350) {
+            chosen.push((kind, draw_interval_ms(rng)));
         }
     }
     chosen
 }
 
-fn pace(dice: &mut Dice) -> u64 {
-    let paces = [3_000, 8_000, 15_000, 30_000];
-    dice.pick(&paces).unwrap_or(15_000)
+fn draw_interval_ms(rng: &mut SimRng) -> u64 {
+    let intervals = [3_000, 8_000, 15_000, 30_000];
+    rng.pick(&intervals).unwrap_or(15_000)
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{FaultKind, Options};
+    use super::{FaultKind, SeedOptions};
 
     #[test]
-    fn the_swarm_covers_every_fault_and_size() {
-        let drawn: Vec<Options> = (0..200).map(Options::draw).collect();
+    fn seeds_cover_every_fault_and_cluster_size() {
+        let drawn: Vec<SeedOptions> = (0..200).map(SeedOptions::from_seed).collect();
         let sizes: BTreeSet<usize> = drawn.iter().map(|o| o.masters).collect();
         assert_eq!(sizes, BTreeSet::from([1, 3, 5]));
         for kind in FaultKind::ALL {
-            let on = drawn
+            let enabled = drawn
                 .iter()
                 .filter(|o| o.faults.iter().any(|(k, _)| *k == kind))
                 .count();
-            assert!(on > 10 && on < 190, "{kind} is on in {on} of 200 seeds");
+            assert!(
+                enabled > 10 && enabled < 190,
+                "{kind} is on in {enabled} of 200 seeds"
+            );
         }
-        let again = Options::draw(7);
+        let again = SeedOptions::from_seed(7);
         assert_eq!(format!("{:?}", again), format!("{:?}", drawn[7]));
     }
 }

@@ -1,35 +1,37 @@
-//! Any policy, with every pair that may share its GPUs: no driver reads the GPUs of this world, so no policy would pair jobs itself.
+//! Exercises GPU sharing in the chaos simulation. Its GPUs have no telemetry, so no real policy would pair jobs.
 
-use berth_planner::policy::{Action, Foreseen, Note, Policy, Proposal, ProposedBundle, View};
+use berth_planner::policy::{
+    ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, Proposal, ProposedBundle,
+    StartEstimates,
+};
 use rand_chacha::ChaCha8Rng;
 
-/// In one of so many rounds, pairs are parted.
-const PARTED_EVERY: u64 = 16;
+const UNPAIR_EVERY_ROUNDS: u64 = 16;
 
-/// See the [module](self).
-pub(crate) struct Pairing<'p>(pub(crate) &'p mut dyn Policy);
+/// Wraps a policy, pairs all jobs that may share GPUs, and periodically separates them.
+pub(crate) struct PairingPolicy<'p>(pub(crate) &'p mut dyn Policy);
 
-impl Policy for Pairing<'_> {
+impl Policy for PairingPolicy<'_> {
     fn name(&self) -> &str {
         self.0.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let (mut proposal, state) = (self.0.propose(view, rng), &view.state);
         let waiting = state.pending.iter().filter_map(|key| state.job(key.job));
         let shares = waiting.filter_map(|guest| {
             let host = state
                 .active_jobs()
-                .find(|host| state.may_start_beside(guest, host))?;
-            Some(Action::Share {
+                .find(|host| state.may_share_gpus(guest, host))?;
+            Some(PolicyAction::Share {
                 job: guest.id,
                 beside: host.id,
             })
         });
         let paired = state.active_jobs().filter(|job| {
-            view.round.is_multiple_of(PARTED_EVERY) && state.neighbour(job).is_some()
+            view.round.is_multiple_of(UNPAIR_EVERY_ROUNDS) && state.sharing_partner(job).is_some()
         });
-        let actions = shares.chain(paired.map(|job| Action::Part(job.id)));
+        let actions = shares.chain(paired.map(|job| PolicyAction::Unshare(job.id)));
         let bundles = actions.map(|action| ProposedBundle {
             actions: vec![action],
             score: 0.0,
@@ -39,19 +41,19 @@ impl Policy for Pairing<'_> {
         proposal
     }
 
-    fn set_duty(&mut self, duty: berth_planner::policy::Duty) {
-        self.0.set_duty(duty);
+    fn set_scope(&mut self, scope: berth_planner::policy::PolicyScope) {
+        self.0.set_scope(scope);
     }
 
-    fn recall(&mut self, notes: &berth_planner::Notes) {
-        self.0.recall(notes);
+    fn restore_state(&mut self, learned: &berth_planner::LearnedState) {
+        self.0.restore_state(learned);
     }
 
-    fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        self.0.note(news)
+    fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) -> bool {
+        self.0.export_state(updates)
     }
 
-    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
-        self.0.foresee(view)
+    fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
+        self.0.estimate_starts(view)
     }
 }

@@ -1,4 +1,4 @@
-//! What a run has to say for itself.
+//! The results of a chaos simulation run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,53 +6,46 @@ use std::fmt;
 use crate::network::NetworkCounts;
 use crate::options::FaultKind;
 
-/// A broken promise.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{promise}: {detail}")]
-pub struct Violation {
-    /// Which promise.
-    pub promise: &'static str,
-    /// How it was broken.
+#[error("{invariant}: {detail}")]
+pub struct ChaosViolation {
+    pub invariant: &'static str,
     pub detail: String,
 }
 
-impl Violation {
-    /// `promise` was broken so.
-    pub fn new(promise: &'static str, detail: impl fmt::Display) -> Self {
+impl ChaosViolation {
+    pub fn new(invariant: &'static str, detail: impl fmt::Display) -> Self {
         Self {
-            promise,
+            invariant,
             detail: detail.to_string(),
         }
     }
 
-    /// An error unless `kept`.
-    pub(crate) fn unless(
-        kept: bool,
-        promise: &'static str,
+    /// Returns a violation of `invariant` unless `holds` is true.
+    pub(crate) fn ensure(
+        holds: bool,
+        invariant: &'static str,
         detail: impl FnOnce() -> String,
-    ) -> Result<(), Violation> {
-        if kept {
+    ) -> Result<(), ChaosViolation> {
+        if holds {
             Ok(())
         } else {
-            Err(Violation::new(promise, detail()))
+            Err(ChaosViolation::new(invariant, detail()))
         }
     }
 }
 
-/// What became of jobs.
+/// Counts of a run's jobs and their outcomes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct JobCounts {
-    /// Planned by the workload.
+pub struct ChaosJobCounts {
+    /// Jobs in the workload.
     pub planned: u64,
-    /// Acknowledged to a client.
+    /// Jobs whose submission was acknowledged to a client.
     pub acknowledged: u64,
-    /// Ended well.
     pub completed: u64,
-    /// Ended badly.
     pub failed: u64,
-    /// Cancelled.
     pub cancelled: u64,
-    /// Ended by their time limit.
     pub timed_out: u64,
     /// Processes started.
     pub spawned: u64,
@@ -64,37 +57,33 @@ pub struct JobCounts {
     pub resumed_steps: u64,
 }
 
-/// One seed's run.
+/// The result of running one seed.
 #[derive(Clone, Debug)]
 pub struct SeedReport {
-    /// The seed.
     pub seed: u64,
     /// Hash of the event log.
     pub hash: u64,
-    /// Events in it.
+    /// Number of events in the log.
     pub events: u64,
     /// Virtual time at the end.
     pub virtual_ms: u64,
-    /// When everything was healed, if it came to that.
+    /// When all faults were healed. `None` if the run ended earlier.
     pub healed_ms: Option<u64>,
     /// Inputs given to replicas.
     pub inputs: u64,
-    /// Leaders that came to serve.
+    /// Elections that produced a serving leader.
     pub elections: u64,
-    /// Snapshots taken.
     pub snapshots: u64,
     /// Disk writes lost in crashes.
     pub lost_writes: u64,
     /// Newest applied index.
     pub applied: u64,
-    /// Faults that struck.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<FaultKind, u64>,
-    /// What the network did.
     pub network: NetworkCounts,
-    /// What became of jobs.
-    pub jobs: JobCounts,
-    /// The first broken promise.
-    pub violation: Option<Violation>,
-    /// The newest lines of the log, or all of them.
+    pub jobs: ChaosJobCounts,
+    /// The first violation. `None` if the run passed.
+    pub violation: Option<ChaosViolation>,
+    /// The tail of the event log, or all of it in verbose mode.
     pub lines: Vec<String>,
 }

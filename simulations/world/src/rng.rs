@@ -1,20 +1,19 @@
-//! All randomness of a run: streams of one ChaCha generator, drawn as integers.
+//! The simulators' only source of randomness: seeded ChaCha streams, drawn as integers.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-/// A seeded source of decisions. Streams with the same seed and different labels are independent, so that one more
-/// draw for the network does not change the workload.
+/// A deterministic random number generator. Streams of one seed are independent, so that an extra draw for the network
+/// does not change the workload.
 #[derive(Clone, Debug)]
-pub(crate) struct Dice {
+pub(crate) struct SimRng {
     rng: ChaCha8Rng,
 }
 
-impl Dice {
-    /// Stream `label` of `seed`.
-    pub(crate) fn new(seed: u64, label: u64) -> Self {
+impl SimRng {
+    pub(crate) fn new(seed: u64, stream: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        rng.set_stream(label);
+        rng.set_stream(stream);
         Self { rng }
     }
 
@@ -31,7 +30,7 @@ impl Dice {
         low + u64::try_from(scaled).expect("less than the span")
     }
 
-    /// An index below `len`; 0 if there is none.
+    /// A random index below `len`, or 0 if `len` is 0.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         let last = (len as u64).saturating_sub(1);
         usize::try_from(self.between(0, last)).expect("below a usize")
@@ -51,7 +50,6 @@ impl Dice {
         items.get(index).cloned()
     }
 
-    /// Mixes the order of `items`.
     pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             let other = self.index(last + 1);
@@ -62,18 +60,18 @@ impl Dice {
 
 #[cfg(test)]
 mod tests {
-    use super::Dice;
+    use super::SimRng;
 
     #[test]
     fn ranges_are_inclusive_and_streams_differ() {
-        let mut dice = Dice::new(7, 1);
-        let drawn: Vec<u64> = (0..200).map(|_| dice.between(3, 5)).collect();
-        for wanted in 3..=5 {
-            assert!(drawn.contains(&wanted));
+        let mut rng = SimRng::new(7, 1);
+        let drawn: Vec<u64> = (0..200).map(|_| rng.between(3, 5)).collect();
+        for value in 3..=5 {
+            assert!(drawn.contains(&value));
         }
         assert!(drawn.iter().all(|d| (3..=5).contains(d)));
-        assert_ne!(Dice::new(7, 1).bits(), Dice::new(7, 2).bits());
-        assert_eq!(Dice::new(7, 1).bits(), Dice::new(7, 1).bits());
-        assert!(!dice.chance(0) && dice.chance(1000));
+        assert_ne!(SimRng::new(7, 1).bits(), SimRng::new(7, 2).bits());
+        assert_eq!(SimRng::new(7, 1).bits(), SimRng::new(7, 1).bits());
+        assert!(!rng.chance(0) && rng.chance(1000));
     }
 }

@@ -1,72 +1,76 @@
-//! What `--dependency` says.
+//! Parses Slurm's `--dependency` option.
 
-use berth_types::When;
+use berth_types::DependencyKind;
 
-use crate::Refusal;
-use crate::values::Named;
+use crate::SlurmError;
+use crate::values::SlurmJobRef;
 
-/// The conditions of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Dependencies {
-    /// Jobs that come first.
-    pub jobs: Vec<(Named, When)>,
-    /// One `?` among them makes one enough.
+pub struct DependencySpec {
+    /// The jobs to wait for, each with its condition.
+    pub jobs: Vec<(SlurmJobRef, DependencyKind)>,
+    /// Any one dependency suffices. Set if the list contains a `?`.
     pub one_of: bool,
-    /// The minutes behind `after:ID+`.
+    /// The delay from `after:ID+MINUTES`.
     pub delay_ms: u64,
-    /// `singleton`.
-    pub one_at_a_time: bool,
+    pub is_singleton: bool,
 }
 
-/// With Slurm's words for them.
-const KINDS: [(&str, When); 6] = [
-    ("after", When::Started),
-    ("afterany", When::Any),
-    ("afterok", When::Ok),
-    ("afternotok", When::Failed),
-    ("aftercorr", When::Each),
-    ("afterburstbuffer", When::Any),
+/// Slurm's dependency types, and the conditions that they map to.
+const DEPENDENCY_TYPES: [(&str, DependencyKind); 6] = [
+    ("after", DependencyKind::Started),
+    ("afterany", DependencyKind::Any),
+    ("afterok", DependencyKind::Ok),
+    ("afternotok", DependencyKind::Failed),
+    ("aftercorr", DependencyKind::Each),
+    ("afterburstbuffer", DependencyKind::Any),
 ];
 
-/// Slurm's word.
-pub fn kind(when: When) -> &'static str {
-    let found = KINDS.into_iter().find(|(_, own)| *own == when);
-    found.map_or("", |(word, _)| word)
+/// Slurm's name for a condition.
+pub fn type_name(when: DependencyKind) -> &'static str {
+    let found = DEPENDENCY_TYPES
+        .into_iter()
+        .find(|(_, condition)| *condition == when);
+    found.map_or("", |(name, _)| name)
 }
 
-/// `wrong` is the line for a text that Slurm would refuse, too.
+/// Parses the value of `--dependency`.
 ///
 /// # Errors
-/// For such a text, and for delays that differ.
-pub fn read(text: &str, wrong: &str) -> Result<Dependencies, Refusal> {
-    let wrong = || Refusal::new(wrong);
-    let (mut all, mut delays) = (Dependencies::default(), std::collections::BTreeSet::new());
+/// Fails with `error_message` for input that Slurm would also reject, and with Berth's own message if the `after:`
+/// delays differ.
+pub fn parse(text: &str, error_message: &str) -> Result<DependencySpec, SlurmError> {
+    let invalid = || SlurmError::new(error_message);
+    let (mut spec, mut delays) = (DependencySpec::default(), std::collections::BTreeSet::new());
     let items = text.split([',', '?']).map(str::trim);
     for item in items.filter(|item| !item.is_empty() && *item != "0") {
         if item.eq_ignore_ascii_case("singleton") {
-            all.one_at_a_time = true;
+            spec.is_singleton = true;
             continue;
         }
-        let (word, jobs) = item.split_once(':').unwrap_or(("afterany", item));
-        let known = KINDS.iter().find(|(own, _)| own.eq_ignore_ascii_case(word));
-        let when = known.ok_or_else(wrong)?.1;
+        let (name, jobs) = item.split_once(':').unwrap_or(("afterany", item));
+        let entry = DEPENDENCY_TYPES
+            .iter()
+            .find(|(candidate, _)| candidate.eq_ignore_ascii_case(name));
+        let when = entry.ok_or_else(invalid)?.1;
         for job in jobs.split(':') {
-            // As `squeue` prints it.
+            // Accept the suffix that `squeue` prints.
             let job = job.trim_end_matches("(unfulfilled)");
             let (job, minutes) = job.split_once('+').unwrap_or((job, "0"));
-            let minutes: u32 = minutes.parse().map_err(|_| wrong())?;
-            delays.extend((when == When::Started).then_some(minutes));
-            all.jobs.push((Named::of(job).ok_or_else(wrong)?, when));
+            let minutes: u32 = minutes.parse().map_err(|_| invalid())?;
+            delays.extend((when == DependencyKind::Started).then_some(minutes));
+            spec.jobs
+                .push((SlurmJobRef::parse(job).ok_or_else(invalid)?, when));
         }
     }
     if delays.len() > 1 {
-        return Err(Refusal::new(
+        return Err(SlurmError::new(
             "Berth has one delay for a job: give each `after:` the same `+MINUTES`",
         ));
     }
-    all.delay_ms = delays
+    spec.delay_ms = delays
         .first()
         .map_or(0, |minutes| u64::from(*minutes) * 60_000);
-    all.one_of = text.contains('?');
-    Ok(all)
+    spec.one_of = text.contains('?');
+    Ok(spec)
 }

@@ -1,20 +1,17 @@
-//! Slurm's words for what masters refuse. Its clients look for them.
+//! Maps API errors to Slurm's error messages, which Slurm's clients match on.
 
 use berth_types::{ApiError, ErrorKind};
 
-/// No master answers.
 pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
-/// A job has ended.
-pub const OVER: &str = "Job has already finished";
-/// There is no such job.
-pub const UNKNOWN: &str = "Invalid job id specified";
+pub const JOB_FINISHED: &str = "Job has already finished";
+pub const UNKNOWN_JOB: &str = "Invalid job id specified";
 
 const OVER_LIMIT: &str =
     "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)";
 const NOT_AVAILABLE: &str = "Required partition not available (inactive or drain)";
 
-/// Where Slurm has several messages for one field: the field, words of the error, and the message.
-const BY_WORDS: [(&str, &str, &str); 9] = [
+/// Fields for which Slurm has several messages: the field, a substring of Berth's error, and Slurm's message.
+const BY_FIELD_AND_TEXT: [(&str, &str, &str); 9] = [
     (
         "queue",
         "no default queue",
@@ -38,7 +35,7 @@ const BY_WORDS: [(&str, &str, &str); 9] = [
     ("priority", "only admins", "Invalid --nice value"),
 ];
 
-/// The first of these that a field at fault contains decides.
+/// Messages by a substring of the invalid field's path. The first match wins.
 const BY_FIELD: [(&str, &str); 12] = [
     ("reservation", "Requested reservation is invalid"),
     (
@@ -60,28 +57,28 @@ const BY_FIELD: [(&str, &str); 12] = [
     ("nodes", "Requested node configuration is not available"),
 ];
 
-fn by_words(error: &ApiError) -> Option<&'static str> {
-    let (field, what, _) = error.fields.first()?;
-    let is_it = |(name, words, _): &(&str, &str, &str)| {
-        field.rsplit('.').next() == Some(name) && what.contains(words)
+fn by_field_and_text(error: &ApiError) -> Option<&'static str> {
+    let (field, problem, _) = error.fields.first()?;
+    let is_match = |(name, needle, _): &(&str, &str, &str)| {
+        field.rsplit('.').next() == Some(name) && problem.contains(needle)
     };
-    BY_WORDS
+    BY_FIELD_AND_TEXT
         .into_iter()
-        .find(is_it)
+        .find(is_match)
         .map(|(.., message)| message)
 }
 
-/// For a job that was not taken.
-pub fn of_submission(error: &ApiError) -> &'static str {
-    if let Some(message) = by_words(error) {
+/// Returns the message for a rejected submission.
+pub fn for_submission(error: &ApiError) -> &'static str {
+    if let Some(message) = by_field_and_text(error) {
         return message;
     }
-    let is_at_fault =
+    let is_invalid =
         |(part, _): &(&str, &str)| error.fields.iter().any(|(field, ..)| field.contains(part));
-    match (BY_FIELD.into_iter().find(is_at_fault), error.kind) {
+    match (BY_FIELD.into_iter().find(is_invalid), error.kind) {
         _ if error.reason == "DEPENDENCY_NOT_FOUND" => "Job dependency problem",
         _ if error.message.contains("no node is called") => "Invalid node name specified",
-        (Some((_, words)), _) => words,
+        (Some((_, message)), _) => message,
         (None, ErrorKind::PermissionDenied | ErrorKind::Unauthenticated) => {
             "Access/permission denied"
         }
@@ -91,33 +88,33 @@ pub fn of_submission(error: &ApiError) -> &'static str {
     }
 }
 
-/// Slurm's line about a partition that does not exist.
-pub fn of_partition(error: &ApiError) -> Option<String> {
-    let mut faults = error
+/// Returns Slurm's line about a partition that does not exist, if that is the error.
+pub fn for_unknown_partition(error: &ApiError) -> Option<String> {
+    let mut queues = error
         .fields
         .iter()
-        .filter_map(|(_, what, _)| what.strip_prefix("there is no queue `"));
+        .filter_map(|(_, problem, _)| problem.strip_prefix("there is no queue `"));
     Some(format!(
         "invalid partition specified: {}\n",
-        faults.next()?.split('`').next()?
+        queues.next()?.split('`').next()?
     ))
 }
 
-/// For a change of a job; Berth's own words where Slurm has none.
-pub fn of_change(error: &ApiError) -> &str {
+/// Returns the message for a rejected job update, or Berth's own if Slurm has none.
+pub fn for_job_update(error: &ApiError) -> &str {
     match (error.kind, error.reason.as_str()) {
         (_, "DEPENDENCY_NOT_FOUND") => "Job dependency problem",
-        (ErrorKind::NotFound, _) => UNKNOWN,
+        (ErrorKind::NotFound, _) => UNKNOWN_JOB,
         (ErrorKind::PermissionDenied, _) => "Access/permission denied",
         (_, "HELD_BY_ADMIN") => "Access/permission denied",
         _ if ["only admins", "admin for more time"]
             .iter()
-            .any(|words| error.message.contains(words)) =>
+            .any(|needle| error.message.contains(needle)) =>
         {
             "Access/permission denied"
         }
-        (_, "QUEUE_REFUSES") => of_submission(error),
-        (_, "JOB_FINISHED") => OVER,
+        (_, "QUEUE_REFUSES") => for_submission(error),
+        (_, "JOB_FINISHED") => JOB_FINISHED,
         (_, "JOB_RUNS") => "Job is no longer pending execution",
         (_, "JOB_NOT_RUNNING") => "Job is pending execution",
         (_, "JOB_RUNS_ONCE") => "Requested operation is presently disabled",

@@ -1,63 +1,58 @@
-//! The options of `sbatch`, `salloc` and `srun` as a job.
+//! Builds a job spec from the options of `sbatch`, `salloc` and `srun`.
 
 use std::sync::Arc;
 
-use berth_job::timestamp::Nearest;
-use berth_types::notifications::{Notify, Occasion, is_address};
-use berth_types::slurm_job::{MAX_NOTE_BYTES, MAX_RECORDED_OPTIONS, RecordedOption};
+use berth_job::timestamp::TimeOccurrence;
+use berth_types::notifications::{NotifySettings, NotifyTrigger, is_valid_address};
+use berth_types::slurm_job::{MAX_COMMENT_BYTES, MAX_RECORDED_OPTIONS, RecordedOption};
 use berth_types::{
-    ArraySpec, Batch, Booking, ComponentNames, GroupSpec, HeldFor, Image, JobSpec, Layout,
-    LimitSignal, Mount, Origin, RestartSpec, Setup, Unmet, When,
+    AllocationKind, ArraySpec, BatchSpec, BindMount, ComponentNames, ContainerImage,
+    DependencyKind, GroupSpec, JobAccounting, JobEnvironment, JobSpec, RestartSpec, SlurmLayout,
+    SubmitContext, TimeLimitSignal, UnmetDependencyAction,
 };
 use jiff::tz::TimeZone;
 
-use crate::options::Options;
-use crate::values::{self, Named};
-use crate::{Refusal, dependency, environment};
+use crate::options::SlurmOptions;
+use crate::values::{self, SlurmJobRef};
+use crate::{SlurmError, dependency, environment};
 
 /// Slurm's `KillWait`.
 const GRACE_MS: u64 = 30_000;
 
-/// Options that commands show, and that no field of a job has.
-const RECORDED: &str =
+/// Options that no job field holds. They are recorded so that commands can display them.
+const RECORDED_OPTIONS: &str =
     "contiguous extra gpu-bind gpu-freq gpus-per-socket network oversubscribe prefer tres-bind";
 
-/// Who asks, and from where.
+/// The submitting user and their environment.
 #[derive(Clone, Debug)]
-pub struct Caller {
-    /// Their name.
+pub struct CallerContext {
     pub user: String,
-    /// Their host.
     pub host: String,
-    /// Their directory.
+    /// The working directory.
     pub directory: String,
-    /// Their umask.
     pub umask: u32,
-    /// What they have typed.
-    pub line: Vec<String>,
-    /// Their clock.
+    pub command_line: Vec<String>,
     pub now_ms: u64,
-    /// Their time zone.
     pub zone: TimeZone,
 }
 
-/// A job, but for what has to be looked up.
+/// A job built from options, before anything is looked up in the cluster.
 #[derive(Clone, Debug)]
-pub struct Asked {
-    /// Without a parcel, and without the jobs that come first.
+pub struct JobDraft {
+    /// The spec, still without its script payload and dependencies.
     pub spec: JobSpec,
-    /// Those.
-    pub after: Vec<(Named, When)>,
-    /// To be told.
+    /// Dependencies whose job ids have yet to be resolved.
+    pub dependencies: Vec<(SlurmJobRef, DependencyKind)>,
+    /// Warnings that Slurm also gives.
     pub warnings: Vec<String>,
     /// Warnings that Slurm would not give, about what Berth does differently.
     pub caveats: Vec<String>,
-    /// `--tmp` asks for scratch space.
+    /// True if `--tmp` requests scratch space.
     pub has_tmp: bool,
 }
 
-/// What a job of Slurm's kind is where nothing else is said.
-pub fn usual() -> JobSpec {
+/// Returns a spec with the defaults of a Slurm job.
+pub fn default_spec() -> JobSpec {
     JobSpec {
         restart: RestartSpec {
             max_restarts: 0,
@@ -70,74 +65,74 @@ pub fn usual() -> JobSpec {
     }
 }
 
-/// Puts the options of each component on `base`. `command` names the job unless they do.
+/// Applies each component's options to `base`. Without `--job-name`, the job is named after `command`.
 ///
 /// # Errors
-/// If a value cannot be read, or Berth has nothing like it.
-pub fn ask(
+/// Fails if a value is invalid or has no equivalent in Berth.
+pub fn build_draft(
     base: JobSpec,
-    held_for: HeldFor,
-    components: &[Options],
+    held_for: AllocationKind,
+    components: &[SlurmOptions],
     command: &[String],
-    caller: &Caller,
-) -> Result<Asked, Refusal> {
+    caller: &CallerContext,
+) -> Result<JobDraft, SlurmError> {
     let (mut spec, mut warnings) = (base, Vec::new());
-    // What holds for all of a job may stand in any component.
+    // Job-wide options may appear in any component.
     let options = &components
         .iter()
         .rev()
-        .fold(Options::default(), Options::then);
-    spec.groups = groups(components, command, &mut warnings)?;
-    spec.name = name(options, command).to_owned();
+        .fold(SlurmOptions::default(), SlurmOptions::overridden_by);
+    spec.groups = build_groups(components, command, &mut warnings)?;
+    spec.name = job_name(options, command).to_owned();
     spec.user.clone_from(&caller.user);
     spec.tasks.allocation = true;
-    let mut caveats = crate::warnings::of_options(options);
+    let mut caveats = crate::warnings::for_options(options);
     spec.time_limit_ms = time_limit(components, &mut caveats)?.unwrap_or(spec.time_limit_ms);
     spec.priority = priority(options)?.unwrap_or(spec.priority);
-    spec.work_dir = absolute(
+    spec.work_dir = absolute_path(
         options
             .get("chdir")
             .or(options.get("container-workdir"))
             .unwrap_or("."),
         &caller.directory,
     );
-    spec.origin = Some(Arc::new(Origin {
+    spec.origin = Some(Arc::new(SubmitContext {
         directory: caller.directory.clone(),
         umask: Some(caller.umask),
-        ..Origin::default()
+        ..SubmitContext::default()
     }));
-    spec.array = options.read("array", array)?.map(Box::new);
+    spec.array = options.parse_with("array", parse_array)?.map(Box::new);
     spec.start_now = options.get("immediate") == Some("");
     if let Some((name, _)) = options.last_of(&["requeue", "no-requeue"]) {
         spec.restart.requeue = Some(name == "requeue");
     }
-    book(&mut spec, options);
-    notify(&mut spec, options)?;
-    set_up(&mut spec, held_for, options, caller)?;
-    let after = order(&mut spec, options, caller)?;
-    let signals_script = warn(&mut spec, options)?;
-    spec.batch = Some(Arc::new(Batch {
+    apply_accounting(&mut spec, options);
+    apply_mail_options(&mut spec, options)?;
+    apply_environment(&mut spec, held_for, options, caller)?;
+    let dependencies = apply_start_conditions(&mut spec, options, caller)?;
+    let signals_script = apply_limit_signal(&mut spec, options)?;
+    spec.batch = Some(Arc::new(BatchSpec {
         held_for,
         signals_script,
-        export: environment::names(
+        export: environment::exported_names(
             options
                 .get("export")
-                .filter(|_| held_for == HeldFor::Script)
+                .filter(|_| held_for == AllocationKind::Script)
                 .unwrap_or_default(),
         ),
         submit_host: caller.host.clone(),
-        submit_line: line(&caller.line),
+        submit_line: redacted_command_line(&caller.command_line),
         components: component_names(components),
-        input: input(options, held_for),
-        options: recorded(components),
+        input: stdin_file(options, held_for),
+        options: recorded_options(components),
         exact_gpus: components.iter().all(crate::step::is_spread),
-        ..deadline(&spec, options, caller)?
+        ..deadline_settings(&spec, options, caller)?
     }));
-    caveats.extend(crate::warnings::of_heterogeneous(&spec, options));
-    Ok(Asked {
+    caveats.extend(crate::warnings::for_heterogeneous_job(&spec, options));
+    Ok(JobDraft {
         has_tmp: spec.groups.iter().any(has_scratch),
         spec,
-        after,
+        dependencies,
         warnings,
         caveats,
     })
@@ -147,7 +142,7 @@ fn has_scratch(group: &GroupSpec) -> bool {
     !group.resources.counted.is_empty()
 }
 
-fn name<'a>(options: &'a Options, command: &'a [String]) -> &'a str {
+fn job_name<'a>(options: &'a SlurmOptions, command: &'a [String]) -> &'a str {
     let program = command.first().and_then(|path| path.rsplit('/').next());
     options
         .get("job-name")
@@ -156,22 +151,25 @@ fn name<'a>(options: &'a Options, command: &'a [String]) -> &'a str {
         .unwrap_or_default()
 }
 
-/// The longest of the components.
-fn time_limit(components: &[Options], caveats: &mut Vec<String>) -> Result<Option<u64>, Refusal> {
+/// Returns the longest time limit of any component.
+fn time_limit(
+    components: &[SlurmOptions],
+    caveats: &mut Vec<String>,
+) -> Result<Option<u64>, SlurmError> {
     let mut limits = std::collections::BTreeSet::new();
     for options in components {
-        limits.extend(options.read("time", values::time_limit)?);
+        limits.extend(options.parse_with("time", values::time_limit)?);
     }
     if limits.len() > 1 {
         caveats.push("all components get the longest --time".to_owned());
     }
-    // 0 is the longest.
+    // 0 means unlimited, so it wraps to the maximum.
     Ok(limits.into_iter().max_by_key(|ms| ms.wrapping_sub(1)))
 }
 
-fn input(options: &Options, held_for: HeldFor) -> String {
+fn stdin_file(options: &SlurmOptions, held_for: AllocationKind) -> String {
     let is_file =
-        |file: &&str| held_for == HeldFor::Script && !["/dev/null", "none"].contains(file);
+        |file: &&str| held_for == AllocationKind::Script && !["/dev/null", "none"].contains(file);
     options
         .get("input")
         .filter(is_file)
@@ -179,12 +177,12 @@ fn input(options: &Options, held_for: HeldFor) -> String {
         .to_owned()
 }
 
-fn recorded(components: &[Options]) -> Vec<RecordedOption> {
-    let all = (0..).zip(components).flat_map(|(component, options)| {
-        RECORDED.split(' ').filter_map(move |name| {
+fn recorded_options(components: &[SlurmOptions]) -> Vec<RecordedOption> {
+    let recorded = (0..).zip(components).flat_map(|(component, options)| {
+        RECORDED_OPTIONS.split(' ').filter_map(move |name| {
             let value = options
                 .get(name)
-                .filter(|value| value.len() <= MAX_NOTE_BYTES)?;
+                .filter(|value| value.len() <= MAX_COMMENT_BYTES)?;
             Some(RecordedOption {
                 component,
                 name: name.to_owned(),
@@ -192,37 +190,43 @@ fn recorded(components: &[Options]) -> Vec<RecordedOption> {
             })
         })
     });
-    all.take(MAX_RECORDED_OPTIONS).collect()
+    recorded.take(MAX_RECORDED_OPTIONS).collect()
 }
 
 /// The settings of `--deadline` and `--time-min`.
-fn deadline(spec: &JobSpec, options: &Options, caller: &Caller) -> Result<Batch, Refusal> {
-    let mut batch = Batch {
-        min_time_ms: options.read("time-min", values::time_limit)?.unwrap_or(0),
-        ..Batch::default()
+fn deadline_settings(
+    spec: &JobSpec,
+    options: &SlurmOptions,
+    caller: &CallerContext,
+) -> Result<BatchSpec, SlurmError> {
+    let mut batch = BatchSpec {
+        min_time_ms: options
+            .parse_with("time-min", values::time_limit)?
+            .unwrap_or(0),
+        ..BatchSpec::default()
     };
-    // Templates leave values empty.
+    // Script templates often leave values empty.
     let Some(text) = options.get("deadline").filter(|text| !text.is_empty()) else {
         return Ok(batch);
     };
-    batch.deadline_ms = values::moment(text, caller.now_ms, &caller.zone, Nearest::Next)
-        .ok_or_else(|| Refusal::invalid("deadline"))?;
-    let left_ms = batch
+    batch.deadline_ms = values::timestamp(text, caller.now_ms, &caller.zone, TimeOccurrence::Next)
+        .ok_or_else(|| SlurmError::invalid_option("deadline"))?;
+    let remaining_ms = batch
         .deadline_ms
         .saturating_sub(spec.starts.begin_ms.max(caller.now_ms));
-    let refuse = |words: &str| {
-        Err(Refusal::new(format!(
-            "the job cannot end by its --deadline\n{words}"
+    let reject = |message: &str| {
+        Err(SlurmError::new(format!(
+            "the job cannot end by its --deadline\n{message}"
         )))
     };
     if spec.starts.begin_ms > batch.deadline_ms {
-        return refuse("Incompatible begin and deadline time specification");
+        return reject("Incompatible begin and deadline time specification");
     }
-    if left_ms == 0 || (batch.min_time_ms == 0 && spec.time_limit_ms > left_ms) {
-        return refuse("Requested time limit is invalid (missing or exceeds some limit)");
+    if remaining_ms == 0 || (batch.min_time_ms == 0 && spec.time_limit_ms > remaining_ms) {
+        return reject("Requested time limit is invalid (missing or exceeds some limit)");
     }
-    if batch.min_time_ms > left_ms {
-        return refuse("Invalid time-min specification (exceeds job's time or other limits)");
+    if batch.min_time_ms > remaining_ms {
+        return reject("Invalid time-min specification (exceeds job's time or other limits)");
     }
     if batch.min_time_ms == 0 && spec.time_limit_ms == 0 {
         batch.min_time_ms = 60_000;
@@ -230,43 +234,46 @@ fn deadline(spec: &JobSpec, options: &Options, caller: &Caller) -> Result<Batch,
     Ok(batch)
 }
 
-fn groups(
-    components: &[Options],
+fn build_groups(
+    components: &[SlurmOptions],
     command: &[String],
     warnings: &mut Vec<String>,
-) -> Result<Vec<GroupSpec>, Refusal> {
-    let one = |(index, own)| {
+) -> Result<Vec<GroupSpec>, SlurmError> {
+    let to_group = |(index, options)| {
         Ok(GroupSpec {
             name: match index {
                 0 => "worker".to_owned(),
                 _ => format!("component{index}"),
             },
             command: command.to_vec(),
-            ..group(own, warnings)?
+            ..build_group(options, warnings)?
         })
     };
-    components.iter().enumerate().map(one).collect()
+    components.iter().enumerate().map(to_group).collect()
 }
 
-/// As under Slurm, a component without a name has that of the one before.
-fn component_names(components: &[Options]) -> Vec<ComponentNames> {
+/// Returns each component's name and queue, or nothing if all are equal. As in Slurm, an unnamed component inherits the
+/// previous name.
+fn component_names(components: &[SlurmOptions]) -> Vec<ComponentNames> {
     let mut name = "";
-    let all = Vec::from_iter(components.iter().map(|own| {
-        name = own.get("job-name").unwrap_or(name);
-        let queue = own.get("partition").and_then(|list| list.split(',').next());
+    let names = Vec::from_iter(components.iter().map(|options| {
+        name = options.get("job-name").unwrap_or(name);
+        let queue = options
+            .get("partition")
+            .and_then(|list| list.split(',').next());
         ComponentNames {
             name: name.to_owned(),
             queue: queue.unwrap_or_default().to_owned(),
         }
     }));
-    match all.windows(2).all(|pair| pair[0] == pair[1]) {
+    match names.windows(2).all(|pair| pair[0] == pair[1]) {
         true => Vec::new(),
-        false => all,
+        false => names,
     }
 }
 
-fn priority(options: &Options) -> Result<Option<i32>, Refusal> {
-    let nice = options.read("nice", |text| match text {
+fn priority(options: &SlurmOptions) -> Result<Option<i32>, SlurmError> {
+    let nice = options.parse_with("nice", |text| match text {
         "" => Some(100),
         _ => text.parse::<i32>().ok(),
     })?;
@@ -275,12 +282,12 @@ fn priority(options: &Options) -> Result<Option<i32>, Refusal> {
         .or(nice.map(i32::saturating_neg)))
 }
 
-/// Without the values that `--export` gives, which are private.
-fn line(words: &[String]) -> String {
-    let mut before = "";
-    let public = words.iter().map(|word| {
+/// Joins a command line, hiding the values given to `--export`, which are private.
+fn redacted_command_line(words: &[String]) -> String {
+    let mut previous = "";
+    let redacted = words.iter().map(|word| {
         match (
-            std::mem::replace(&mut before, word),
+            std::mem::replace(&mut previous, word),
             word.strip_prefix("--export="),
         ) {
             (_, Some(list)) if list.contains('=') => "--export=...",
@@ -288,42 +295,46 @@ fn line(words: &[String]) -> String {
             _ => word,
         }
     });
-    let mut line = Vec::from_iter(public).join(" ");
-    line.truncate(line.floor_char_boundary(MAX_NOTE_BYTES));
+    let mut line = Vec::from_iter(redacted).join(" ");
+    line.truncate(line.floor_char_boundary(MAX_COMMENT_BYTES));
     line
 }
 
-/// A path as it is meant in a directory.
-pub fn absolute(path: &str, directory: &str) -> String {
+/// Resolves `path` relative to `directory`.
+pub fn absolute_path(path: &str, directory: &str) -> String {
     let joined = std::path::Path::new(directory).join(path);
     std::path::PathBuf::from_iter(joined.components())
         .display()
         .to_string()
 }
 
-/// The numbers that options ask for, and the models of GPUs that they name.
-pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal> {
+/// Returns the requested layout and the GPU models that the options name.
+pub(crate) fn parse_layout(
+    options: &SlurmOptions,
+) -> Result<(SlurmLayout, Vec<String>), SlurmError> {
     let mut models = Vec::new();
-    let mut counted = |found: Option<(&str, u32)>| {
+    let mut record_model = |found: Option<(&str, u32)>| {
         let (model, count) = found?;
         models.extend(
             Some(model.to_lowercase()).filter(|model| !model.is_empty() && !models.contains(model)),
         );
         Some(count)
     };
-    let no_gres = || {
-        Refusal::new(
+    let invalid_gres = || {
+        SlurmError::new(
             "Invalid generic resource (gres) specification: only GPUs can be requested so; name `scratch`, `bandwidth` or `custom_resources` in a #BERTH line",
         )
     };
     let gres = options
         .get("gres")
-        .map(|text| counted(values::gres(text)).ok_or_else(no_gres))
+        .map(|text| record_model(values::gres(text)).ok_or_else(invalid_gres))
         .transpose()?;
-    let mut gpus = |name| options.read(name, |text| counted(values::gpus(text)));
+    let mut gpus = |name| options.parse_with(name, |text| record_model(values::gpus(text)));
     let number = |name| options.number::<u32>(name).map(Option::unwrap_or_default);
-    let (nodes, max_nodes) = options.read("nodes", values::range)?.unwrap_or_default();
-    let mut layout = Layout {
+    let (nodes, max_nodes) = options
+        .parse_with("nodes", values::range)?
+        .unwrap_or_default();
+    let mut layout = SlurmLayout {
         nodes,
         max_nodes: if max_nodes > nodes { max_nodes } else { 0 },
         tasks: number("ntasks")?,
@@ -335,18 +346,20 @@ pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal
         gpus: gpus("gpus")?.unwrap_or(0),
         gpus_per_node: gpus("gpus-per-node")?.or(gres).unwrap_or(0),
         gpus_per_task: gpus("gpus-per-task")?.unwrap_or(0),
-        // The other kinds only keep strangers off.
+        // These modes only exclude other parties' jobs; they do not allocate whole nodes.
         whole_nodes: options.has("exclusive")
             && !matches!(options.get("exclusive"), Some("user" | "mcs" | "topo")),
         overcommit: options.has("overcommit"),
-        ..Layout::default()
+        ..SlurmLayout::default()
     };
-    if let Some(each) = options.read("gpus-per-socket", |text| counted(values::gpus(text)))? {
+    if let Some(per_socket) =
+        options.parse_with("gpus-per-socket", |text| record_model(values::gpus(text)))?
+    {
         let sockets = options.number::<u32>("sockets-per-node")?;
         let sockets = sockets.ok_or_else(|| {
-            Refusal::new("--gpus-per-socket option requires --sockets-per-node specification")
+            SlurmError::new("--gpus-per-socket option requires --sockets-per-node specification")
         })?;
-        layout.gpus_per_node = layout.gpus_per_node.max(each.saturating_mul(sockets));
+        layout.gpus_per_node = layout.gpus_per_node.max(per_socket.saturating_mul(sockets));
     }
     for item in options.list("tres-per-task") {
         let item = item.replace('=', ":");
@@ -354,15 +367,17 @@ pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal
             Some(count) => {
                 layout.cpus_per_task = count
                     .parse()
-                    .map_err(|_| Refusal::invalid("tres-per-task"))?
+                    .map_err(|_| SlurmError::invalid_option("tres-per-task"))?
             }
-            None => layout.gpus_per_task = counted(values::gres(&item)).ok_or_else(no_gres)?,
+            None => {
+                layout.gpus_per_task = record_model(values::gres(&item)).ok_or_else(invalid_gres)?
+            }
         }
     }
     if let Some((name, text)) = options.last_of(&["mem", "mem-per-cpu", "mem-per-gpu"]) {
         match (
             name,
-            values::memory(text).ok_or_else(|| Refusal::invalid(name))?,
+            values::memory(text).ok_or_else(|| SlurmError::invalid_option(name))?,
         ) {
             (_, 0) => layout.all_memory = true,
             ("mem", bytes) => layout.mem_per_node_bytes = bytes,
@@ -373,43 +388,48 @@ pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal
     Ok((layout, models))
 }
 
-fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Refusal> {
-    let (mut layout, models) = layout(options)?;
+fn build_group(
+    options: &SlurmOptions,
+    warnings: &mut Vec<String>,
+) -> Result<GroupSpec, SlurmError> {
+    let (mut layout, models) = parse_layout(options)?;
     if matches!(options.get("exclusive"), Some("user" | "mcs" | "topo")) {
-        return Err(Refusal::new(
+        return Err(SlurmError::new(
             "Berth has no --exclusive=user, mcs or topo: use --exclusive alone",
         ));
     }
-    let no_features = || {
-        Refusal::new(
+    let invalid_features = || {
+        SlurmError::new(
             "Invalid feature specification: features have `&`, `|` and brackets between them, and no counts; use components for those",
         )
     };
-    layout.features =
-        values::features(options.get("constraint").unwrap_or_default()).ok_or_else(no_features)?;
-    let mut nodes = options.read("nodelist", values::nodes)?.unwrap_or_default();
+    layout.features = values::features(options.get("constraint").unwrap_or_default())
+        .ok_or_else(invalid_features)?;
+    let mut nodes = options
+        .parse_with("nodelist", values::nodes)?
+        .unwrap_or_default();
     nodes.sort();
-    crate::step::check(options)?;
+    crate::step::validate(options)?;
     if crate::step::is_arbitrary(options) {
-        hold_listed_tasks(&mut layout, &nodes);
+        fit_listed_tasks(&mut layout, &nodes);
     }
     // Other layouts get the fewest nodes in any case.
     if options.has("use-min-nodes") && layout.is_per_node() {
         layout.max_nodes = 0;
     }
     nodes.dedup();
-    let named = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-    if named > 0 && layout.nodes > named {
-        return Err(Refusal::new(format!(
-            "--nodelist names {named} of {} nodes: list every acceptable node, or none",
+    let listed = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+    if listed > 0 && layout.nodes > listed {
+        return Err(SlurmError::new(format!(
+            "--nodelist names {listed} of {} nodes: list every acceptable node, or none",
             layout.nodes
         )));
     }
     if layout.nodes == 0 {
         layout.nodes = if layout.tasks > 0 {
-            named.min(layout.tasks)
+            listed.min(layout.tasks)
         } else {
-            named
+            listed
         };
     }
     if (1..layout.nodes).contains(&layout.tasks) {
@@ -421,13 +441,15 @@ fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Ref
     }
     let mut group = GroupSpec {
         nodes,
-        exclude_nodes: options.read("exclude", values::nodes)?.unwrap_or_default(),
+        exclude_nodes: options
+            .parse_with("exclude", values::nodes)?
+            .unwrap_or_default(),
         layout: Some(Arc::new(layout)),
         ..GroupSpec::default()
     };
     group.resources.gpu_types = models;
     let scratch = options
-        .read("tmp", |text| {
+        .parse_with("tmp", |text| {
             if text.is_empty() {
                 Some(0)
             } else {
@@ -442,24 +464,24 @@ fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Ref
     Ok(group)
 }
 
-/// Makes room for a task for each entry of a sorted list of nodes.
-fn hold_listed_tasks(layout: &mut Layout, nodes: &[String]) {
+/// Sizes the layout for one task per entry of `nodes`, which must be sorted.
+fn fit_listed_tasks(layout: &mut SlurmLayout, nodes: &[String]) {
     let count = |entries: &[String]| u32::try_from(entries.len()).unwrap_or(u32::MAX);
     if layout.tasks == 0 {
         layout.tasks = count(nodes);
     }
-    let most = nodes
+    let max_per_node = nodes
         .chunk_by(|a, b| a == b)
         .map(count)
         .max()
         .filter(|_| !layout.overcommit);
-    let cpus = most
+    let cpus = max_per_node
         .unwrap_or(0)
         .saturating_mul(layout.cpus_per_task.max(1));
     layout.cpus_per_node = layout.cpus_per_node.max(cpus);
 }
 
-fn array(text: &str) -> Option<ArraySpec> {
+fn parse_array(text: &str) -> Option<ArraySpec> {
     let (indices, limit) = text.split_once('%').unwrap_or((text, "0"));
     Some(ArraySpec {
         indices: indices.trim_matches(['[', ']']).parse().ok()?,
@@ -468,16 +490,16 @@ fn array(text: &str) -> Option<ArraySpec> {
     })
 }
 
-fn book(spec: &mut JobSpec, options: &Options) {
-    let mut booking = spec.booking.as_deref().cloned().unwrap_or_default();
-    for (name, own) in [
-        ("account", &mut booking.account),
-        ("qos", &mut booking.qos),
-        ("comment", &mut booking.comment),
-        ("wckey", &mut booking.wckey),
-        ("reservation", &mut booking.reservation),
+fn apply_accounting(spec: &mut JobSpec, options: &SlurmOptions) {
+    let mut accounting = spec.accounting.as_deref().cloned().unwrap_or_default();
+    for (name, field) in [
+        ("account", &mut accounting.account),
+        ("qos", &mut accounting.qos),
+        ("comment", &mut accounting.comment),
+        ("wckey", &mut accounting.wckey),
+        ("reservation", &mut accounting.reservation),
     ] {
-        options.get(name).inspect(|text| (*text).clone_into(own));
+        options.get(name).inspect(|text| (*text).clone_into(field));
     }
     let mut queues = options
         .get("partition")
@@ -486,43 +508,40 @@ fn book(spec: &mut JobSpec, options: &Options) {
         .filter(|name| !name.is_empty())
         .map(str::to_owned);
     if let Some(first) = queues.next() {
-        (spec.queue, booking.other_queues) = (first, queues.collect());
+        (spec.queue, accounting.other_queues) = (first, queues.collect());
     }
-    spec.booking = (booking != Booking::default()).then(|| Arc::new(booking));
+    spec.accounting = (accounting != JobAccounting::default()).then(|| Arc::new(accounting));
 }
 
-fn notify(spec: &mut JobSpec, options: &Options) -> Result<(), Refusal> {
-    let mut on = std::collections::BTreeSet::new();
+fn apply_mail_options(spec: &mut JobSpec, options: &SlurmOptions) -> Result<(), SlurmError> {
+    let mut events = std::collections::BTreeSet::new();
     for kind in options.list("mail-type") {
         match kind.to_uppercase().as_str() {
-            "END" | "ALL" => _ = on.insert(Occasion::End),
-            "FAIL" | "TIME_LIMIT" | "INVALID_DEPEND" => _ = on.insert(Occasion::Failure),
+            "END" | "ALL" => _ = events.insert(NotifyTrigger::End),
+            "FAIL" | "TIME_LIMIT" | "INVALID_DEPEND" => _ = events.insert(NotifyTrigger::Failure),
             "NONE" | "BEGIN" | "REQUEUE" | "STAGE_OUT" | "ARRAY_TASKS" | "TIME_LIMIT_90"
             | "TIME_LIMIT_80" | "TIME_LIMIT_50" => {}
-            _ => return Err(Refusal::invalid("mail-type")),
+            _ => return Err(SlurmError::invalid_option("mail-type")),
         }
     }
-    if !on.is_empty() {
-        let to = options
+    if !events.is_empty() {
+        let recipients = options
             .list("mail-user")
             .into_iter()
-            .filter(|to| to.contains('@') && is_address(to))
+            .filter(|address| address.contains('@') && is_valid_address(address))
             .map(str::to_owned);
-        spec.notify = Some(Arc::new(Notify {
-            on: on.into_iter().collect(),
-            to: to.collect(),
-            ..Notify::default()
+        spec.notify = Some(Arc::new(NotifySettings {
+            on: events.into_iter().collect(),
+            to: recipients.collect(),
+            ..NotifySettings::default()
         }));
     }
     Ok(())
 }
 
-/// True for `--open-mode=append`.
-///
-/// # Errors
-/// For another word than that and `truncate`.
-pub fn appends(options: &Options) -> Result<Option<bool>, Refusal> {
-    options.read("open-mode", |text| {
+/// True for `--open-mode=append`, false for `truncate`, and `None` without the option.
+pub fn appends(options: &SlurmOptions) -> Result<Option<bool>, SlurmError> {
+    options.parse_with("open-mode", |text| {
         text.chars()
             .next()
             .filter(|first| "aAtT".contains(*first))
@@ -530,14 +549,14 @@ pub fn appends(options: &Options) -> Result<Option<bool>, Refusal> {
     })
 }
 
-fn set_up(
+fn apply_environment(
     spec: &mut JobSpec,
-    held_for: HeldFor,
-    options: &Options,
-    caller: &Caller,
-) -> Result<(), Refusal> {
-    let mut setup = spec.setup.as_deref().cloned().unwrap_or_default();
-    if held_for == HeldFor::Script {
+    held_for: AllocationKind,
+    options: &SlurmOptions,
+    caller: &CallerContext,
+) -> Result<(), SlurmError> {
+    let mut environment = spec.setup.as_deref().cloned().unwrap_or_default();
+    if held_for == AllocationKind::Script {
         let file = |name: &str| {
             if name.eq_ignore_ascii_case("none") {
                 "/dev/null".to_owned()
@@ -545,46 +564,46 @@ fn set_up(
                 name.to_owned()
             }
         };
-        let usual = if spec.array.is_some() {
+        let default_output = if spec.array.is_some() {
             "slurm-%A_%a.out"
         } else {
             "slurm-%j.out"
         };
-        setup.output = file(options.get("output").unwrap_or(usual));
-        setup.error = options.get("error").map(file).unwrap_or_default();
-        setup.append = appends(options)?.unwrap_or(false);
+        environment.output = file(options.get("output").unwrap_or(default_output));
+        environment.error = options.get("error").map(file).unwrap_or_default();
+        environment.append = appends(options)?.unwrap_or(false);
     }
-    setup.image = image(options, &caller.directory).or(setup.image);
-    spec.setup = (setup != Setup::default()).then(|| Arc::new(setup));
+    environment.image = container_image(options, &caller.directory).or(environment.image);
+    spec.setup = (environment != JobEnvironment::default()).then(|| Arc::new(environment));
     Ok(())
 }
 
-/// What pyxis' options name.
-pub fn image(options: &Options, directory: &str) -> Option<Image> {
-    let named = options.get("container-image")?;
-    let source = match named.starts_with(['/', '.'])
-        || named.ends_with(".sqsh")
-        || named.ends_with(".sif")
+/// Returns the image that the Pyxis `--container-*` options specify.
+pub fn container_image(options: &SlurmOptions, directory: &str) -> Option<ContainerImage> {
+    let image = options.get("container-image")?;
+    let source = match image.starts_with(['/', '.'])
+        || image.ends_with(".sqsh")
+        || image.ends_with(".sif")
     {
-        true => absolute(named, directory),
+        true => absolute_path(image, directory),
         false => format!(
             "docker://{}",
-            named.trim_start_matches("docker://").replacen('#', "/", 1)
+            image.trim_start_matches("docker://").replacen('#', "/", 1)
         ),
     };
-    Some(Image {
+    Some(ContainerImage {
         source,
         pinned: String::new(),
-        mounts: mounts(options, directory),
+        mounts: container_mounts(options, directory),
     })
 }
 
-/// What `--container-mounts` names.
-pub fn mounts(options: &Options, directory: &str) -> Vec<Mount> {
+/// Parses `--container-mounts`.
+pub fn container_mounts(options: &SlurmOptions, directory: &str) -> Vec<BindMount> {
     let mount = |text: &str| {
         let parts = Vec::from_iter(text.split(':'));
-        let source = absolute(parts[0], directory);
-        Mount {
+        let source = absolute_path(parts[0], directory);
+        BindMount {
             target: parts
                 .get(1)
                 .filter(|target| target.starts_with('/'))
@@ -602,59 +621,69 @@ pub fn mounts(options: &Options, directory: &str) -> Vec<Mount> {
         .collect()
 }
 
-fn order(
+fn apply_start_conditions(
     spec: &mut JobSpec,
-    options: &Options,
-    caller: &Caller,
-) -> Result<Vec<(Named, When)>, Refusal> {
+    options: &SlurmOptions,
+    caller: &CallerContext,
+) -> Result<Vec<(SlurmJobRef, DependencyKind)>, SlurmError> {
     let starts = &mut spec.starts;
     starts.held |= options.has("hold");
-    let begin = options.read("begin", |text| {
-        values::moment(text, caller.now_ms, &caller.zone, Nearest::Next)
+    let begin = options.parse_with("begin", |text| {
+        values::timestamp(text, caller.now_ms, &caller.zone, TimeOccurrence::Next)
     })?;
     starts.begin_ms = begin
         .filter(|ms| *ms > caller.now_ms)
         .unwrap_or(starts.begin_ms);
-    let ends = options.read("kill-on-invalid-dep", |text| {
+    let kills = options.parse_with("kill-on-invalid-dep", |text| {
         ["no", "yes"]
             .iter()
-            .position(|own| text.eq_ignore_ascii_case(own))
+            .position(|word| text.eq_ignore_ascii_case(word))
     })?;
-    starts.unmet = if ends == Some(1) {
-        Unmet::End
+    starts.unmet = if kills == Some(1) {
+        UnmetDependencyAction::End
     } else {
-        Unmet::Hold
+        UnmetDependencyAction::Hold
     };
     let text = options.get("dependency").unwrap_or_default();
-    let after = dependency::read(text, "Batch job submission failed: Job dependency problem")?;
-    starts.one_at_a_time |= after.one_at_a_time;
-    starts.one_of |= after.one_of;
-    starts.delay_ms = starts.delay_ms.max(after.delay_ms);
-    // A job that is no array has no element to correspond with.
-    let each = if spec.array.is_some() {
-        When::Each
+    let dependencies =
+        dependency::parse(text, "Batch job submission failed: Job dependency problem")?;
+    starts.one_at_a_time |= dependencies.is_singleton;
+    starts.one_of |= dependencies.one_of;
+    starts.delay_ms = starts.delay_ms.max(dependencies.delay_ms);
+    // Only an array has corresponding elements, so for other jobs `aftercorr` acts as `afterok`.
+    let per_element = if spec.array.is_some() {
+        DependencyKind::Each
     } else {
-        When::Ok
+        DependencyKind::Ok
     };
-    let kind = |(job, when)| (job, if when == When::Each { each } else { when });
-    Ok(after.jobs.into_iter().map(kind).collect())
+    let kind = |(job, when)| {
+        (
+            job,
+            if when == DependencyKind::Each {
+                per_element
+            } else {
+                when
+            },
+        )
+    };
+    Ok(dependencies.jobs.into_iter().map(kind).collect())
 }
 
-/// True if the signal before the time limit is for the script.
-fn warn(spec: &mut JobSpec, options: &Options) -> Result<bool, Refusal> {
-    let read = |text: &str| {
-        let (whom, text) = text.split_once(':').unwrap_or(("", text));
+/// Applies `--signal`. Returns true if the signal goes to the batch script (`B:`).
+fn apply_limit_signal(spec: &mut JobSpec, options: &SlurmOptions) -> Result<bool, SlurmError> {
+    let parse = |text: &str| {
+        let (target, text) = text.split_once(':').unwrap_or(("", text));
         let (signal, seconds) = text.split_once('@').unwrap_or((text, "60"));
         Some((
-            whom.contains(['B', 'b']),
+            target.contains(['B', 'b']),
             values::signal(signal)?,
             seconds.parse::<u16>().ok()?,
         ))
     };
-    let Some((is_for_script, signal, seconds)) = options.read("signal", read)? else {
+    let Some((is_for_script, signal, seconds)) = options.parse_with("signal", parse)? else {
         return Ok(false);
     };
     let before_ms = u64::from(seconds.max(1)) * 1_000;
-    spec.tasks.signal = Some(LimitSignal { signal, before_ms });
+    spec.tasks.signal = Some(TimeLimitSignal { signal, before_ms });
     Ok(is_for_script)
 }

@@ -1,10 +1,12 @@
-//! Slurm 24.11's words: its options and scripts become Berth's jobs and steps, and Berth's views are printed in its formats.
+//! Slurm 24.11 compatibility: translates Slurm options and scripts into Berth jobs and steps, and prints Berth's views
+//! in Slurm's formats.
 //!
 //! PURE: no I/O, no clock, no unseeded randomness, no threads, ordered containers only. Time is an argument.
 //!
-//! Must not know: the wire, processes, and where a job fits, which masters decide.
+//! Must not know: the wire protocol, processes, and job placement, which the masters decide.
 //!
-//! Start reading at [`options`], then [`job`] and [`step`]; [`show`] has the formats, and [`import`] reads a site's files.
+//! Start reading at [`options`], then [`job`] and [`step`]; [`show`] has the output formats, and [`import`] reads a
+//! site's files.
 
 pub mod commands;
 pub mod dependency;
@@ -24,44 +26,43 @@ pub mod values;
 pub mod verbose;
 pub mod warnings;
 
-/// The release that is followed.
+/// The Slurm release that Berth emulates.
 pub const VERSION: &str = "24.11.5";
 
-/// Why a command does nothing.
+/// The failure of a Slurm command, as it is reported to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// Each line goes behind `COMMAND: error: `, unless it is bare.
+pub struct SlurmError {
+    /// The message. Each line is prefixed with `COMMAND: error: `, unless `is_bare` is set.
     pub text: String,
-    /// The exit code.
-    pub code: u8,
-    /// Slurm prints this one as it is.
+    pub exit_code: u8,
+    /// True if Slurm prints this message without a prefix.
     pub is_bare: bool,
 }
 
-impl Refusal {
-    /// Something cannot be done.
+impl SlurmError {
+    /// A general failure, with exit code 1.
     pub fn new(text: impl Into<String>) -> Self {
         Self {
             text: text.into(),
-            code: 1,
+            exit_code: 1,
             is_bare: false,
         }
     }
 
-    /// An option has a value that cannot be read.
-    pub fn invalid(option: &str) -> Self {
+    /// An option whose value cannot be parsed.
+    pub fn invalid_option(option: &str) -> Self {
         Self::usage(format!("Invalid --{option} specification"))
     }
 
-    /// The options are wrong.
+    /// A usage error, with exit code 255.
     pub fn usage(text: impl Into<String>) -> Self {
         Self {
-            code: 255,
+            exit_code: 255,
             ..Self::new(text)
         }
     }
 
-    /// A text without the command's name.
+    /// A failure that is printed without the command's name.
     pub fn bare(text: impl Into<String>) -> Self {
         Self {
             is_bare: true,

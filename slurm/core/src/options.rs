@@ -1,58 +1,59 @@
-//! Command lines as `getopt_long` reads them: `-lu`, `-N2`, `--time 5`, and any beginning of a name that only one option has.
+//! Parses command lines as `getopt_long` does: `-lu`, `-N2`, `--time 5`, and any unambiguous prefix of a long name.
 //!
-//! Slurm's commands are read by their own tables, since the same words also stand in scripts and variables, where the later wins.
+//! Slurm's commands have their own option tables because the same options also appear in scripts and environment
+//! variables. Later values win.
 
 use std::str::FromStr;
 
-use crate::Refusal;
+use crate::SlurmError;
 
-/// The options of one command. Each is written `name[|alias][,letter]`, then `=` if it takes a value and `=?` if it may.
+/// The options of one command. Each is written `name[|alias][,letter]`, followed by `=` if it requires a value, or `=?`
+/// if the value is optional.
 #[derive(Clone, Copy, Debug)]
-pub struct Table {
-    /// The command.
+pub struct OptionTable {
+    /// The command's name.
     pub name: &'static str,
-    /// Those that have an effect.
-    pub working: &'static [&'static str],
-    /// Those that are accepted and have none.
-    pub harmless: &'static [&'static str],
-    /// Those that are refused, and what to do instead.
-    pub refused: &'static [&'static [(&'static str, &'static str)]],
-    /// Options end at the first word that is none.
+    pub supported: &'static [&'static str],
+    /// Options that are accepted but have no effect.
+    pub ignored: &'static [&'static str],
+    /// Rejected options, each with advice on what to do instead.
+    pub rejected: &'static [&'static [(&'static str, &'static str)]],
+    /// True if the first positional argument starts a command, and so ends the options.
     pub has_command: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct OptionSpec {
     names: &'static str,
     letter: Option<char>,
-    takes: Takes,
-    instead: Option<&'static str>,
+    arity: OptionArity,
+    rejection_hint: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Takes {
-    Nothing,
-    Value,
-    Perhaps,
+enum OptionArity {
+    Flag,
+    Required,
+    Optional,
 }
 
-/// What was given, in order.
+/// Parsed options with their values, in the order given.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Options(Vec<(&'static str, String)>);
+pub struct SlurmOptions(Vec<(&'static str, String)>);
 
-impl Known {
-    fn of(text: &'static str, instead: Option<&'static str>) -> Self {
-        let (text, takes) = match text.split_once('=') {
-            Some((text, "")) => (text, Takes::Value),
-            Some((text, _)) => (text, Takes::Perhaps),
-            None => (text, Takes::Nothing),
+impl OptionSpec {
+    fn parse(text: &'static str, rejection_hint: Option<&'static str>) -> Self {
+        let (text, arity) = match text.split_once('=') {
+            Some((text, "")) => (text, OptionArity::Required),
+            Some((text, _)) => (text, OptionArity::Optional),
+            None => (text, OptionArity::Flag),
         };
         let (names, letter) = text.split_once(',').unwrap_or((text, ""));
         Self {
             names,
             letter: letter.chars().next(),
-            takes,
-            instead,
+            arity,
+            rejection_hint,
         }
     }
 
@@ -61,72 +62,79 @@ impl Known {
     }
 }
 
-impl Table {
-    fn known(&self) -> Vec<Known> {
+impl OptionTable {
+    fn specs(&self) -> Vec<OptionSpec> {
         let accepted = self
-            .working
+            .supported
             .iter()
-            .chain(self.harmless)
+            .chain(self.ignored)
             .map(|words| (*words, None));
-        let refused = self
-            .refused
+        let rejected = self
+            .rejected
             .iter()
             .copied()
             .flatten()
-            .map(|(words, instead)| (*words, Some(*instead)));
-        let each = |(words, instead): (&'static str, _)| {
+            .map(|(words, hint)| (*words, Some(*hint)));
+        let parse_group = |(words, hint): (&'static str, _)| {
             words
                 .split_whitespace()
-                .map(move |word| Known::of(word, instead))
+                .map(move |word| OptionSpec::parse(word, hint))
         };
-        accepted.chain(refused).flat_map(each).collect()
+        accepted.chain(rejected).flat_map(parse_group).collect()
     }
 
-    /// Every long name, with `=` behind it if it needs a value.
-    pub fn names(&self) -> Vec<String> {
-        let names = |own: Known| {
-            own.names.split('|').map(move |name| {
-                format!("{name}{}", if own.takes == Takes::Value { "=" } else { "" })
+    /// Returns every long name, followed by `=` if it requires a value.
+    pub fn long_names(&self) -> Vec<String> {
+        let names = |spec: OptionSpec| {
+            spec.names.split('|').map(move |name| {
+                format!(
+                    "{name}{}",
+                    if spec.arity == OptionArity::Required {
+                        "="
+                    } else {
+                        ""
+                    }
+                )
             })
         };
-        self.known().into_iter().flat_map(names).collect()
+        self.specs().into_iter().flat_map(names).collect()
     }
 
-    /// For `--help`.
+    /// Returns the text of `--help`.
     pub fn help(&self) -> String {
-        let listed = |groups: &[&'static str]| {
-            let all = groups
+        let format_list = |groups: &[&'static str]| {
+            let specs = groups
                 .iter()
                 .flat_map(|words| words.split_whitespace())
-                .map(|word| Known::of(word, None));
-            let line = |own: Known| {
-                let letter = own
+                .map(|word| OptionSpec::parse(word, None));
+            let line = |spec: OptionSpec| {
+                let letter = spec
                     .letter
                     .map_or("    ".to_owned(), |letter| format!("-{letter}, "));
-                let value = match own.takes {
-                    Takes::Nothing => "",
-                    Takes::Value => "=VALUE",
-                    Takes::Perhaps => "[=VALUE]",
+                let value = match spec.arity {
+                    OptionArity::Flag => "",
+                    OptionArity::Required => "=VALUE",
+                    OptionArity::Optional => "[=VALUE]",
                 };
-                format!("  {letter}--{}{value}\n", own.name())
+                format!("  {letter}--{}{value}\n", spec.name())
             };
-            all.map(line).collect::<String>()
+            specs.map(line).collect::<String>()
         };
         format!(
             "Usage: {} [OPTIONS]\nBerth answers as Slurm {} does: see docs/jobs/slurm.md.\n\n{}\nAccepted, without effect:\n{}",
             self.name,
             crate::VERSION,
-            listed(self.working),
-            listed(self.harmless)
+            format_list(self.supported),
+            format_list(self.ignored)
         )
     }
 
-    /// The options, and the words that are none.
+    /// Parses `words` into options and positional arguments.
     ///
     /// # Errors
-    /// If one is not known, is refused, or lacks its value.
-    pub fn read(&self, words: &[String]) -> Result<(Options, Vec<String>), Refusal> {
-        let (known, mut options, mut rest) = (self.known(), Options::default(), Vec::new());
+    /// Fails if an option is unknown or rejected, or lacks its value.
+    pub fn parse(&self, words: &[String]) -> Result<(SlurmOptions, Vec<String>), SlurmError> {
+        let (specs, mut options, mut rest) = (self.specs(), SlurmOptions::default(), Vec::new());
         let mut words = words.iter();
         while let Some(word) = words.next() {
             if word == "--" {
@@ -135,25 +143,26 @@ impl Table {
                 let (name, value) = long
                     .split_once('=')
                     .map_or((long, None), |(name, value)| (name, Some(value)));
-                let own = self.by_name(&known, name)?;
-                if own.takes == Takes::Nothing && value.is_some() {
-                    return Err(self.wrong(&format!(
+                let spec = self.find_long(&specs, name)?;
+                if spec.arity == OptionArity::Flag && value.is_some() {
+                    return Err(self.usage_error(&format!(
                         "option '--{}' doesn't allow an argument",
-                        own.name()
+                        spec.name()
                     )));
                 }
-                self.take(own, value, &mut words, &mut options)?;
+                self.push_option(spec, value, &mut words, &mut options)?;
             } else if let Some(letters) =
                 word.strip_prefix('-').filter(|letters| !letters.is_empty())
             {
-                for (at, letter) in letters.char_indices() {
-                    let own = known.iter().find(|own| own.letter == Some(letter));
-                    let own =
-                        *own.ok_or_else(|| self.wrong(&format!("invalid option -- '{letter}'")))?;
-                    let value = Some(&letters[at + letter.len_utf8()..])
-                        .filter(|text| !text.is_empty() && own.takes != Takes::Nothing);
-                    self.take(own, value, &mut words, &mut options)?;
-                    if own.takes != Takes::Nothing {
+                for (offset, letter) in letters.char_indices() {
+                    let spec = specs.iter().find(|spec| spec.letter == Some(letter));
+                    let spec = *spec.ok_or_else(|| {
+                        self.usage_error(&format!("invalid option -- '{letter}'"))
+                    })?;
+                    let value = Some(&letters[offset + letter.len_utf8()..])
+                        .filter(|text| !text.is_empty() && spec.arity != OptionArity::Flag);
+                    self.push_option(spec, value, &mut words, &mut options)?;
+                    if spec.arity != OptionArity::Flag {
                         break;
                     }
                 }
@@ -168,96 +177,103 @@ impl Table {
         Ok((options, rest))
     }
 
-    fn by_name(&self, known: &[Known], name: &str) -> Result<Known, Refusal> {
-        let having = |fits: &dyn Fn(&str) -> bool| {
-            Vec::from_iter(known.iter().filter(|own| own.names.split('|').any(fits)))
+    fn find_long(&self, specs: &[OptionSpec], name: &str) -> Result<OptionSpec, SlurmError> {
+        let matching = |is_match: &dyn Fn(&str) -> bool| {
+            Vec::from_iter(
+                specs
+                    .iter()
+                    .filter(|spec| spec.names.split('|').any(is_match)),
+            )
         };
         match (
-            &having(&|own| own == name)[..],
-            &having(&|own| own.starts_with(name))[..],
+            &matching(&|alias| alias == name)[..],
+            &matching(&|alias| alias.starts_with(name))[..],
         ) {
-            ([own, ..], _) | ([], [own]) => Ok(**own),
-            ([], []) => Err(self.wrong(&format!("unrecognized option '--{name}'"))),
-            _ => Err(self.wrong(&format!("option '--{name}' is ambiguous"))),
+            ([spec, ..], _) | ([], [spec]) => Ok(**spec),
+            ([], []) => Err(self.usage_error(&format!("unrecognized option '--{name}'"))),
+            _ => Err(self.usage_error(&format!("option '--{name}' is ambiguous"))),
         }
     }
 
-    fn take(
+    fn push_option(
         &self,
-        own: Known,
+        spec: OptionSpec,
         value: Option<&str>,
         words: &mut std::slice::Iter<'_, String>,
-        options: &mut Options,
-    ) -> Result<(), Refusal> {
-        // Templates leave values empty.
-        if let Some(instead) = own.instead.filter(|_| value != Some("")) {
-            return Err(Refusal::new(format!(
-                "Berth has no --{}: {instead}",
-                own.name()
+        options: &mut SlurmOptions,
+    ) -> Result<(), SlurmError> {
+        // An empty value is tolerated, because script templates often leave values empty.
+        if let Some(hint) = spec.rejection_hint.filter(|_| value != Some("")) {
+            return Err(SlurmError::new(format!(
+                "Berth has no --{}: {hint}",
+                spec.name()
             )));
         }
-        let value = match (value, own.takes) {
-            (None, Takes::Value) => words.next().ok_or_else(|| {
-                self.wrong(&format!("option '--{}' requires an argument", own.name()))
+        let value = match (value, spec.arity) {
+            (None, OptionArity::Required) => words.next().ok_or_else(|| {
+                self.usage_error(&format!("option '--{}' requires an argument", spec.name()))
             })?,
             (value, _) => value.unwrap_or_default(),
         };
-        options.0.push((own.name(), value.to_owned()));
+        options.0.push((spec.name(), value.to_owned()));
         Ok(())
     }
 
-    fn wrong(&self, what: &str) -> Refusal {
+    fn usage_error(&self, message: &str) -> SlurmError {
         let name = self.name;
-        Refusal {
-            code: if self.has_command { 255 } else { 1 },
-            ..Refusal::bare(format!(
-                "{name}: {what}\nTry \"{name} --help\" for more information"
+        SlurmError {
+            exit_code: if self.has_command { 255 } else { 1 },
+            ..SlurmError::bare(format!(
+                "{name}: {message}\nTry \"{name} --help\" for more information"
             ))
         }
     }
 
-    /// The options that variables stand for. `names` has pairs `ENDING:option`, or an option whose name in capitals is the ending.
-    pub fn of_variables(
+    /// Reads options from environment variables that start with `prefix`. Each word of `names` is `SUFFIX:option`, or
+    /// just an option whose upper-case name is the suffix.
+    pub fn parse_env(
         &self,
-        start: &str,
+        prefix: &str,
         names: &'static str,
-        variable: &dyn Fn(&str) -> Option<String>,
-    ) -> Options {
-        let known = self.known();
+        env_var: &dyn Fn(&str) -> Option<String>,
+    ) -> SlurmOptions {
+        let specs = self.specs();
         let option = |pair: &'static str| {
-            let (end, name) = pair.split_once(':').unwrap_or((pair, pair));
-            let value = variable(&format!("{start}{}", end.to_uppercase().replace('-', "_")))?;
-            let own = known
+            let (suffix, name) = pair.split_once(':').unwrap_or((pair, pair));
+            let value = env_var(&format!(
+                "{prefix}{}",
+                suffix.to_uppercase().replace('-', "_")
+            ))?;
+            let spec = specs
                 .iter()
-                .find(|own| own.name() == name && own.instead.is_none())?;
-            let is_off = own.takes == Takes::Nothing
+                .find(|spec| spec.name() == name && spec.rejection_hint.is_none())?;
+            let is_off = spec.arity == OptionArity::Flag
                 && ["0", "no", "false"].contains(&value.to_lowercase().as_str());
-            (!is_off).then_some((own.name(), value))
+            (!is_off).then_some((spec.name(), value))
         };
-        Options(names.split_whitespace().filter_map(option).collect())
+        SlurmOptions(names.split_whitespace().filter_map(option).collect())
     }
 }
 
-impl Options {
-    /// The last value of one; empty for one without.
+impl SlurmOptions {
+    /// Returns the last value of an option, which is empty for a flag.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.last_of(&[name]).map(|(_, value)| value)
     }
 
-    /// Which of some that exclude each other came last, and its value.
+    /// Returns whichever of some mutually exclusive options came last, with its value.
     pub fn last_of(&self, names: &[&str]) -> Option<(&'static str, &str)> {
-        let found = self.0.iter().rev().find(|(own, _)| names.contains(own));
+        let found = self.0.iter().rev().find(|(key, _)| names.contains(key));
         found.map(|(name, value)| (*name, value.as_str()))
     }
 
-    /// True if it was given.
     pub fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// The items of all its values, which have commas between them.
+    /// Returns the comma-separated items of all occurrences of an option.
     pub fn list(&self, name: &str) -> Vec<&str> {
-        let values = self.0.iter().filter(|(own, _)| *own == name);
+        let values = self.0.iter().filter(|(key, _)| *key == name);
         values
             .flat_map(|(_, value)| value.split(','))
             .map(str::trim)
@@ -265,33 +281,27 @@ impl Options {
             .collect()
     }
 
-    /// Its value as a number.
-    ///
-    /// # Errors
-    /// If it is none.
-    pub fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Refusal> {
-        let wrong =
-            |text| Refusal::usage(format!("Invalid numeric value \"{text}\" for --{name}."));
+    /// Parses an option's value as a number.
+    pub fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, SlurmError> {
+        let invalid =
+            |text| SlurmError::usage(format!("Invalid numeric value \"{text}\" for --{name}."));
         self.get(name)
-            .map(|text| text.trim().parse().map_err(|_| wrong(text)))
+            .map(|text| text.trim().parse().map_err(|_| invalid(text)))
             .transpose()
     }
 
-    /// Its value as a reader makes it.
-    ///
-    /// # Errors
-    /// If that makes nothing of it.
-    pub fn read<T>(
+    /// Parses an option's value, and reports the option as invalid if `parse` returns `None`.
+    pub fn parse_with<T>(
         &self,
         name: &str,
-        read: impl FnOnce(&str) -> Option<T>,
-    ) -> Result<Option<T>, Refusal> {
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, SlurmError> {
         self.get(name)
-            .map(|text| read(text).ok_or_else(|| Refusal::invalid(name)))
+            .map(|text| parse(text).ok_or_else(|| SlurmError::invalid_option(name)))
             .transpose()
     }
 
-    /// The last value of each, by name.
+    /// Returns the last value of each option.
     pub fn by_name(&self) -> std::collections::BTreeMap<&'static str, &str> {
         self.0
             .iter()
@@ -299,7 +309,7 @@ impl Options {
             .collect()
     }
 
-    /// How often `--verbose` was given. A variable says that as a number.
+    /// Counts the occurrences of `--verbose`. An environment variable gives the level as a number.
     pub fn verbosity(&self) -> u32 {
         let given = self.0.iter().filter(|(name, _)| *name == "verbose");
         given.fold(0, |level, (_, value)| {
@@ -307,10 +317,10 @@ impl Options {
         })
     }
 
-    /// Those of these names, which have spaces between them.
+    /// Returns only the options in `names`, a space-separated list.
     #[must_use]
     pub fn only(&self, names: &str) -> Self {
-        let is_named = |name: &str| names.split_whitespace().any(|wanted| wanted == name);
+        let is_named = |name: &str| names.split_whitespace().any(|listed| listed == name);
         Self(
             self.0
                 .iter()
@@ -320,14 +330,13 @@ impl Options {
         )
     }
 
-    /// With others, which win.
     #[must_use]
-    pub fn then(mut self, later: &Options) -> Self {
+    pub fn overridden_by(mut self, later: &SlurmOptions) -> Self {
         self.0.extend(later.0.iter().cloned());
         self
     }
 
-    /// With one more, which wins.
+    /// Appends an option, which overrides earlier values.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &str) -> Self {
         self.0.push((name, value.to_owned()));

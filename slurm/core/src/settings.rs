@@ -1,17 +1,19 @@
-//! The `Key=Value` words of `scontrol update`, `create` and `delete`, as changes.
+//! Parses the `Key=Value` arguments of `scontrol update`, `create` and `delete` into changes.
 
-use berth_job::timestamp::Nearest;
-use berth_types::{Amendment, JobUpdate, NewTimeLimit, QueueTerms, Revision, Window};
+use berth_job::timestamp::TimeOccurrence;
+use berth_types::{
+    JobAmendment, JobUpdate, NewTimeLimit, NodeReservation, PendingJobUpdate, QueueLimits,
+};
 
-use crate::dependency::{self, Dependencies};
-use crate::partition::{self, names};
-use crate::show::Site;
-use crate::{Refusal, values};
+use crate::dependency::{self, DependencySpec};
+use crate::partition::{self, parse_names};
+use crate::show::DisplayContext;
+use crate::{SlurmError, values};
 
 /// A reservation without an end lasts a year, as under Slurm.
 const YEAR_MS: u64 = 365 * 86_400_000;
 /// The flags of repeating reservations, and their intervals.
-pub(crate) const REPEATS: [(&str, u64); 3] = [
+pub(crate) const REPEAT_FLAGS: [(&str, u64); 3] = [
     ("HOURLY", 3_600_000),
     ("DAILY", 86_400_000),
     ("WEEKLY", 604_800_000),
@@ -19,29 +21,28 @@ pub(crate) const REPEATS: [(&str, u64); 3] = [
 
 /// Keys in lower case, with their values.
 #[derive(Clone, Debug, Default)]
-pub struct Settings(Vec<(String, String)>);
+pub struct KeyValueArgs(Vec<(String, String)>);
 
-/// What `scontrol update JobId=` changes.
+/// The changes that `scontrol update JobId=` requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JobSettings {
-    /// All that is the same for each job.
+pub struct JobUpdateArgs {
+    /// The changes that are identical for every selected job.
     pub update: JobUpdate,
-    /// Jobs that come first, which have to be looked up.
-    pub after: Option<Dependencies>,
-    /// The new time limit.
+    /// New dependencies, whose job ids have yet to be resolved.
+    pub dependencies: Option<DependencySpec>,
     pub time_limit: Option<NewTimeLimit>,
 }
 
-/// True for the beginning of a keyword, with at least so many letters.
-pub fn abbreviates(word: &str, keyword: &str, least: usize) -> bool {
-    word.len() >= least && keyword.starts_with(&word.to_lowercase())
+/// True if `word` is a prefix of `keyword` with at least `min_len` letters.
+pub fn abbreviates(word: &str, keyword: &str, min_len: usize) -> bool {
+    word.len() >= min_len && keyword.starts_with(&word.to_lowercase())
 }
 
-fn wrong(key: &str, value: &str) -> Refusal {
-    Refusal::new(format!("Invalid {key} value: {value}"))
+fn invalid_value(key: &str, value: &str) -> SlurmError {
+    SlurmError::new(format!("Invalid {key} value: {value}"))
 }
 
-fn nodes(text: &str) -> Option<Vec<String>> {
+fn parse_nodes(text: &str) -> Option<Vec<String>> {
     if text.eq_ignore_ascii_case("all") {
         Some(Vec::new())
     } else {
@@ -49,14 +50,11 @@ fn nodes(text: &str) -> Option<Vec<String>> {
     }
 }
 
-impl Settings {
-    /// A key without `=` stands before its value. The first may also stand before other keys.
-    ///
-    /// # Errors
-    /// For a later key without a value.
-    pub fn of(words: &[String]) -> Result<Self, Refusal> {
+impl KeyValueArgs {
+    /// Parses `Key=Value` and `Key Value` arguments. Only the first key may lack a value.
+    pub fn parse(words: &[String]) -> Result<Self, SlurmError> {
         let pair = |key: &str, value: &str| (key.to_lowercase(), value.to_owned());
-        let (mut all, rest) = match words {
+        let (mut pairs, rest) = match words {
             [key, value, rest @ ..] if !key.contains('=') && !value.contains('=') => {
                 (vec![pair(key, value)], rest)
             }
@@ -68,21 +66,23 @@ impl Settings {
             let (key, value) = word
                 .split_once('=')
                 .or_else(|| Some((word, rest.next().filter(|value| !value.contains('='))?)))
-                .ok_or_else(|| Refusal::bare(format!("Invalid input: {word}\nRequest aborted")))?;
-            all.push(match key.strip_suffix(['+', '-']) {
+                .ok_or_else(|| {
+                    SlurmError::bare(format!("Invalid input: {word}\nRequest aborted"))
+                })?;
+            pairs.push(match key.strip_suffix(['+', '-']) {
                 Some(bare) => pair(bare, &format!("{}{value}", &key[bare.len()..])),
                 None => pair(key, value),
             });
         }
-        Ok(Self(all))
+        Ok(Self(pairs))
     }
 
-    /// The last value of a key, which may be cut to so many letters. It counts as dealt with.
-    pub fn take(&mut self, keyword: &str, least: usize) -> Option<String> {
-        let own = self
+    /// Removes a key, which may be abbreviated to `min_len` letters, and returns its last value.
+    pub fn take(&mut self, keyword: &str, min_len: usize) -> Option<String> {
+        let matching = self
             .0
-            .extract_if(.., |(key, _)| abbreviates(key, keyword, least));
-        own.last().map(|(_, value)| value)
+            .extract_if(.., |(key, _)| abbreviates(key, keyword, min_len));
+        matching.last().map(|(_, value)| value)
     }
 
     /// The values of `Nodes` and `ExcNodeList`.
@@ -94,92 +94,91 @@ impl Settings {
             .filter_map(move |(key, value)| names_nodes(key).then_some(value))
     }
 
-    pub(crate) fn read<T>(
+    pub(crate) fn take_parsed<T>(
         &mut self,
         keyword: &str,
-        least: usize,
-        read: impl FnOnce(&str) -> Option<T>,
-    ) -> Result<Option<T>, Refusal> {
-        self.take(keyword, least)
-            .map(|text| read(&text).ok_or_else(|| wrong(keyword, &text)))
+        min_len: usize,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, SlurmError> {
+        self.take(keyword, min_len)
+            .map(|text| parse(&text).ok_or_else(|| invalid_value(keyword, &text)))
             .transpose()
     }
 
-    /// # Errors
-    /// If a key is left. `known` says which there are.
-    pub fn finish(self, known: &str) -> Result<(), Refusal> {
+    /// Fails if any key has not been consumed. `supported` lists the valid keys for the message.
+    pub fn finish(self, supported: &str) -> Result<(), SlurmError> {
         self.0.first().map_or(Ok(()), |(key, _)| {
-            Err(Refusal::new(format!(
-                "Berth cannot set {key}: it sets {known}"
+            Err(SlurmError::new(format!(
+                "Berth cannot set {key}: it sets {supported}"
             )))
         })
     }
 
-    /// # Errors
-    /// For a key or a value that will not do.
-    pub fn job(mut self, site: &Site) -> Result<JobSettings, Refusal> {
-        let limit = |text: &str| match text.split_at_checked(1)? {
-            ("+", more) => values::time_limit(more).map(NewTimeLimit::More),
-            ("-", less) if less != "1" => values::time_limit(less).map(NewTimeLimit::Less),
-            _ => values::time_limit(text).map(NewTimeLimit::Whole),
+    pub fn into_job_update(
+        mut self,
+        context: &DisplayContext,
+    ) -> Result<JobUpdateArgs, SlurmError> {
+        let parse_limit = |text: &str| match text.split_at_checked(1)? {
+            ("+", more) => values::time_limit(more).map(NewTimeLimit::Increase),
+            ("-", less) if less != "1" => values::time_limit(less).map(NewTimeLimit::Decrease),
+            _ => values::time_limit(text).map(NewTimeLimit::Total),
         };
-        let nice = self.read("nice", 2, |text| text.parse::<i32>().ok())?;
-        let moment = |text: &str| {
-            let ms = values::moment(text, site.now_ms, &site.zone, Nearest::Next)?;
-            Some(if ms > site.now_ms { ms } else { 0 })
+        let nice = self.take_parsed("nice", 2, |text| text.parse::<i32>().ok())?;
+        let parse_time = |text: &str| {
+            let ms = values::timestamp(text, context.now_ms, &context.zone, TimeOccurrence::Next)?;
+            Some(if ms > context.now_ms { ms } else { 0 })
         };
-        let after = self.take("dependency", 1);
-        let after = after
-            .map(|text| dependency::read(&text, "Job dependency problem"))
+        let dependencies = self.take("dependency", 1);
+        let dependencies = dependencies
+            .map(|text| dependency::parse(&text, "Job dependency problem"))
             .transpose()?;
         let queues = self.take("partition", 2);
         let mut queues = queues
             .iter()
             .flat_map(|names| names.split(','))
             .map(str::to_owned);
-        if after.as_ref().is_some_and(|own| own.one_at_a_time) {
-            return Err(Refusal::new("`singleton` can only be set at submission"));
+        if dependencies
+            .as_ref()
+            .is_some_and(|parsed| parsed.is_singleton)
+        {
+            return Err(SlurmError::new("`singleton` can only be set at submission"));
         }
-        let revision = Revision {
-            begin_ms: self.read("starttime", 2, moment)?.or(self.read(
-                "eligibletime",
-                2,
-                moment,
-            )?),
+        let revision = PendingJobUpdate {
+            begin_ms: self
+                .take_parsed("starttime", 2, parse_time)?
+                .or(self.take_parsed("eligibletime", 2, parse_time)?),
             queue: queues.next(),
             other_queues: queues.collect(),
             account: self.take("account", 2),
             qos: self.take("qos", 2),
-            exclude_nodes: self.read("excnodelist", 3, values::nodes)?,
-            ..Revision::default()
+            exclude_nodes: self.take_parsed("excnodelist", 3, values::nodes)?,
+            ..PendingJobUpdate::default()
         };
-        let time_limit = self.read("timelimit", 5, limit)?;
-        let array_limit = self.read("arraytaskthrottle", 6, |text| text.parse().ok())?;
-        let amendment = Amendment {
+        let time_limit = self.take_parsed("timelimit", 5, parse_limit)?;
+        let array_limit = self.take_parsed("arraytaskthrottle", 6, |text| text.parse().ok())?;
+        let amendment = JobAmendment {
             name: self.take("jobname", 4).or(self.take("name", 2)),
             comment: self.take("comment", 3),
             priority: self
-                .read("priority", 3, |text| text.parse().ok())?
+                .take_parsed("priority", 3, |text| text.parse().ok())?
                 .or(nice.map(i32::saturating_neg)),
         };
         self.finish("a job's TimeLimit, JobName, Comment, Priority, Nice, ArrayTaskThrottle, Dependency, StartTime, Partition, Account, QOS and ExcNodeList; for more, submit it again")?;
         let update = JobUpdate {
             array_limit,
-            ..JobUpdate::of(amendment, revision)
+            ..JobUpdate::new(amendment, revision)
         };
-        Ok(JobSettings {
+        Ok(JobUpdateArgs {
             update,
-            after,
+            dependencies,
             time_limit,
         })
     }
 
-    /// # Errors
-    /// For a key or a value that will not do.
-    pub fn partition(mut self, terms: &mut QueueTerms) -> Result<(), Refusal> {
+    pub fn apply_to_partition(mut self, limits: &mut QueueLimits) -> Result<(), SlurmError> {
         if let Some(text) = self.take("jobdefaults", 4) {
-            (terms.cpus_per_gpu, terms.mem_per_gpu_bytes) = (0, 0);
-            self.0.extend(Self::of(&names(&text))?.0);
+            (limits.cpus_per_gpu, limits.mem_per_gpu_bytes) = (0, 0);
+            self.0.extend(Self::parse(&parse_names(&text))?.0);
         }
         // An empty list would mean all nodes, and `+` or `-` would become part of a name.
         let is_partial = |(key, text): &&(String, String)| {
@@ -187,102 +186,111 @@ impl Settings {
                 || text.trim_matches([' ', ',']).is_empty() && abbreviates(key, "nodes", 4)
         };
         if let Some((key, _)) = self.0.iter().find(is_partial) {
-            return Err(Refusal::new(format!(
+            return Err(SlurmError::new(format!(
                 "give the whole new value of {key}; State=INACTIVE closes a partition"
             )));
         }
-        for (key, least, _, set) in partition::KEYS {
-            self.read(&key.to_lowercase(), least, |text| set(terms, text))?;
+        for (key, min_len, _, set) in partition::KEYS {
+            self.take_parsed(&key.to_lowercase(), min_len, |text| set(limits, text))?;
         }
-        if let Some(nodes) = self.read("nodes", 4, nodes)? {
-            terms.nodes = nodes;
+        if let Some(nodes) = self.take_parsed("nodes", 4, parse_nodes)? {
+            limits.nodes = nodes;
         }
-        for (key, least, list) in [
-            ("allowaccounts", 6, &mut terms.accounts),
-            ("allowqos", 6, &mut terms.qos),
-            ("denyaccounts", 5, &mut terms.denied_accounts),
-            ("denyqos", 5, &mut terms.denied_qos),
+        for (key, min_len, list) in [
+            ("allowaccounts", 6, &mut limits.accounts),
+            ("allowqos", 6, &mut limits.qos),
+            ("denyaccounts", 5, &mut limits.denied_accounts),
+            ("denyqos", 5, &mut limits.denied_qos),
         ] {
-            if let Some(text) = self.take(key, least) {
-                *list = names(&text);
+            if let Some(text) = self.take(key, min_len) {
+                *list = parse_names(&text);
             }
         }
         if let Some(name) = self.take("qos", 3) {
-            terms.limits_qos = name;
+            limits.limits_qos = name;
         }
         let mode = |text: &str| {
             ["off", "requeue"]
                 .iter()
                 .position(|mode| mode.eq_ignore_ascii_case(text))
         };
-        terms.preemptible = self
-            .read("preemptmode", 3, mode)?
-            .map(|at| at == 1)
-            .or(terms.preemptible);
+        limits.preemptible = self
+            .take_parsed("preemptmode", 3, mode)?
+            .map(|index| index == 1)
+            .or(limits.preemptible);
         let keys = partition::KEYS.map(|(key, ..)| key).join(", ");
         self.finish(&format!("a partition's Nodes, {keys}, AllowAccounts, DenyAccounts, AllowQos, DenyQos, QoS and PreemptMode; see `berth queue set`"))
     }
 
-    /// Changes a reservation, which is new if it has no end. Returns how many of its nodes are to be chosen.
+    /// Updates a reservation, which is new if it has no end time. Returns `NodeCnt`, the number of nodes to choose.
     ///
     /// # Errors
-    /// For a key or a value that will not do, and for what a new one lacks.
-    pub fn reservation(
+    /// Fails on an invalid key or value, or if a new reservation lacks a required key.
+    pub fn apply_to_reservation(
         mut self,
-        window: &mut Window,
-        site: &Site,
-    ) -> Result<Option<usize>, Refusal> {
-        let moment = |text: &str| values::moment(text, site.now_ms, &site.zone, Nearest::Next);
-        let (is_new, before_ms) = (
-            window.until_ms == 0,
-            window.until_ms.saturating_sub(window.from_ms),
+        reservation: &mut NodeReservation,
+        context: &DisplayContext,
+    ) -> Result<Option<usize>, SlurmError> {
+        let parse_time = |text: &str| {
+            values::timestamp(text, context.now_ms, &context.zone, TimeOccurrence::Next)
+        };
+        let (is_new, old_duration_ms) = (
+            reservation.until_ms == 0,
+            reservation.until_ms.saturating_sub(reservation.from_ms),
         );
         let (from, until) = (
-            self.read("starttime", 1, moment)?,
-            self.read("endtime", 1, moment)?,
+            self.take_parsed("starttime", 1, parse_time)?,
+            self.take_parsed("endtime", 1, parse_time)?,
         );
-        let lasts = self
-            .read("duration", 1, values::time_limit)?
+        let duration_ms = self
+            .take_parsed("duration", 1, values::time_limit)?
             .map(|ms| if ms == 0 { YEAR_MS } else { ms });
-        let count = self.read("nodecnt", 5, |text| text.parse().ok())?;
-        let named = self.read("nodes", 4, nodes)?.or(count.map(|_| Vec::new()));
-        if is_new && (from.is_none() || until.or(lasts).is_none() || named.is_none()) {
-            return Err(Refusal::new(
+        let count = self.take_parsed("nodecnt", 5, |text| text.parse().ok())?;
+        let nodes = self
+            .take_parsed("nodes", 4, parse_nodes)?
+            .or(count.map(|_| Vec::new()));
+        if is_new && (from.is_none() || until.or(duration_ms).is_none() || nodes.is_none()) {
+            return Err(SlurmError::new(
                 "a reservation needs StartTime, Duration or EndTime, and NodeCnt or Nodes, which may be ALL",
             ));
         }
-        window.from_ms = from.unwrap_or(window.from_ms);
-        window.until_ms =
-            until.unwrap_or(window.from_ms.saturating_add(lasts.unwrap_or(before_ms)));
-        window.nodes = named.unwrap_or(std::mem::take(&mut window.nodes));
-        for (key, own) in [
-            ("users", &mut window.users),
-            ("accounts", &mut window.accounts),
+        reservation.from_ms = from.unwrap_or(reservation.from_ms);
+        reservation.until_ms = until.unwrap_or(
+            reservation
+                .from_ms
+                .saturating_add(duration_ms.unwrap_or(old_duration_ms)),
+        );
+        reservation.nodes = nodes.unwrap_or(std::mem::take(&mut reservation.nodes));
+        for (key, list) in [
+            ("users", &mut reservation.users),
+            ("accounts", &mut reservation.accounts),
         ] {
             match self
                 .take(key, 1)
                 .as_deref()
                 .map(|text| (text.get(..1), text))
             {
-                Some((Some("+"), text)) => own.extend(names(&text[1..])),
-                Some((Some("-"), text)) => own.retain(|name| !names(&text[1..]).contains(name)),
-                Some((_, text)) => *own = names(text),
+                Some((Some("+"), text)) => list.extend(parse_names(&text[1..])),
+                Some((Some("-"), text)) => {
+                    list.retain(|name| !parse_names(&text[1..]).contains(name))
+                }
+                Some((_, text)) => *list = parse_names(text),
                 None => {}
             }
         }
-        for flag in names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
+        for flag in parse_names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
             match flag.as_str() {
-                _ if let Some((_, ms)) = REPEATS
+                _ if let Some((_, ms)) = REPEAT_FLAGS
                     .iter()
                     .find(|(name, _)| name.eq_ignore_ascii_case(&flag)) =>
                 {
-                    window.repeat_ms = *ms
+                    reservation.repeat_ms = *ms
                 }
-                "maint" => window.maintenance = true,
-                // What runs there goes on in any case.
+                "maint" => reservation.maintenance = true,
+                // Jobs already running on the nodes continue in any case.
                 "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
                 _ => {
-                    return Err(Refusal::new(format!(
+                    return Err(SlurmError::new(format!(
                         "Berth has no reservations with {flag}: make each by itself, with its nodes"
                     )));
                 }

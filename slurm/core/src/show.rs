@@ -1,4 +1,5 @@
-//! Berth's jobs, steps, nodes and queues in the formats of Slurm's commands. What Berth does not know is empty or `N/A`.
+//! Prints Berth's jobs, steps, nodes and queues in the formats of Slurm's commands. Values that Berth lacks are empty
+//! or `N/A`.
 
 mod format;
 mod job_fields;
@@ -21,71 +22,67 @@ use std::collections::BTreeMap;
 
 use jiff::tz::TimeZone;
 
-pub use format::names;
+pub use format::field_names;
 
-/// What a host knows by itself.
+/// The clock, time zone and users of the local host, as needed for formatting.
 #[derive(Clone, Debug)]
-pub struct Site {
-    /// Its clock.
+pub struct DisplayContext {
     pub now_ms: u64,
-    /// Its time zone.
     pub zone: TimeZone,
     /// `SLURM_TIME_FORMAT`, for `strftime`; ISO 8601 if it has no `%`.
     pub time_format: String,
-    /// Who asks.
+    /// The calling user.
     pub user: String,
-    /// The users that it has accounts for.
-    pub accounts: BTreeMap<String, Ids>,
-    /// Sizes stay in MiB.
+    /// The Unix accounts that this host knows, by user name.
+    pub accounts: BTreeMap<String, UnixIds>,
+    /// True if sizes stay in MiB, as with `--noconvert`.
     pub keeps_units: bool,
 }
 
-/// Of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ids {
-    /// Their number.
+pub struct UnixIds {
     pub uid: u32,
-    /// That of their group.
     pub gid: u32,
-    /// Its name.
+    /// The name of the group `gid`.
     pub group: String,
 }
 
-impl Site {
-    /// A moment in the caller's zone and format.
-    pub fn time(&self, ms: u64) -> String {
-        let usual = "%Y-%m-%dT%H:%M:%S";
-        let own = Some(self.time_format.as_str()).filter(|own| own.contains('%'));
-        own.and_then(|own| self.formatted(own, ms))
-            .or_else(|| self.formatted(usual, ms))
+impl DisplayContext {
+    /// Formats a timestamp in the caller's zone and format.
+    pub fn format_time(&self, ms: u64) -> String {
+        let iso_format = "%Y-%m-%dT%H:%M:%S";
+        let custom = Some(self.time_format.as_str()).filter(|custom| custom.contains('%'));
+        custom
+            .and_then(|custom| self.strftime(custom, ms))
+            .or_else(|| self.strftime(iso_format, ms))
             .unwrap_or_default()
     }
 
-    fn formatted(&self, format: &str, ms: u64) -> Option<String> {
-        let at = jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()?;
-        jiff::fmt::strtime::format(format, &at.to_zoned_datetime(self.zone.clone())).ok()
+    fn strftime(&self, format: &str, ms: u64) -> Option<String> {
+        let timestamp = jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()?;
+        jiff::fmt::strtime::format(format, &timestamp.to_zoned_datetime(self.zone.clone())).ok()
     }
 
-    /// The first line of long lists.
+    /// Returns the date line that heads long listings.
     pub fn date_line(&self) -> String {
-        self.formatted("%a %b %d %H:%M:%S %Y\n", self.now_ms)
+        self.strftime("%a %b %d %H:%M:%S %Y\n", self.now_ms)
             .unwrap_or_default()
     }
 
-    fn time_or(&self, ms: Option<u64>, none: &str) -> String {
-        ms.map_or_else(|| none.to_owned(), |ms| self.time(ms))
+    fn time_or(&self, ms: Option<u64>, fallback: &str) -> String {
+        ms.map_or_else(|| fallback.to_owned(), |ms| self.format_time(ms))
     }
 
-    /// Something of a user's account; `N/A` if this host does not know the user.
-    fn account_field(&self, user: &str, field: fn(&Ids) -> String) -> String {
+    /// Returns a field of a user's Unix account, or `N/A` if this host does not know the user.
+    fn account_field(&self, user: &str, field: fn(&UnixIds) -> String) -> String {
         self.accounts
             .get(user)
-            .map_or_else(|| job_fields::NONE.to_owned(), field)
+            .map_or_else(|| job_fields::NOT_AVAILABLE.to_owned(), field)
     }
 }
 
-/// Users' text must not move a terminal's cursor or begin a line.
-fn plain(text: impl Into<String>) -> String {
+/// Replaces control characters, so that user-supplied text cannot move the cursor or start a line.
+fn sanitize(text: impl Into<String>) -> String {
     let text = text.into();
     match text.bytes().any(|byte| !matches!(byte, b' '..=b'~')) {
         true => text.replace(char::is_control, " "),

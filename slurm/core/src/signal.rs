@@ -4,12 +4,12 @@ use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{JobView, StepRecord};
 
 /// The time for a new attempt to start its first step.
-const FIRST_STEP_MS: u64 = 5_000;
+const FIRST_STEP_GRACE_MS: u64 = 5_000;
 /// The time for a recorded step to start its tasks.
-const TASKS_MS: u64 = 1_000;
+const TASK_START_GRACE_MS: u64 = 1_000;
 
 /// The steps of a batch job's current attempt. In other jobs the tasks themselves get the signal.
-fn steps(job: &JobView) -> Option<impl Iterator<Item = &StepRecord>> {
+fn current_steps(job: &JobView) -> Option<impl Iterator<Item = &StepRecord>> {
     job.spec.batch.as_ref()?;
     let epoch = job.attempt.as_ref()?.epoch;
     Some(
@@ -21,16 +21,16 @@ fn steps(job: &JobView) -> Option<impl Iterator<Item = &StepRecord>> {
 
 /// How long to wait before the signal is sent. It is bounded whatever the masters' clock says.
 pub fn delay_ms(job: &JobView, now_ms: u64) -> Option<u64> {
-    let (since_ms, needs_ms) = match steps(job)?.last() {
-        Some(step) => (step.started_ms, TASKS_MS),
-        None => (job.attempt.as_ref()?.started_ms, FIRST_STEP_MS),
+    let (since_ms, grace_ms) = match current_steps(job)?.last() {
+        Some(step) => (step.started_ms, TASK_START_GRACE_MS),
+        None => (job.attempt.as_ref()?.started_ms, FIRST_STEP_GRACE_MS),
     };
-    needs_ms.checked_sub(now_ms.saturating_sub(since_ms))
+    grace_ms.checked_sub(now_ms.saturating_sub(since_ms))
 }
 
 /// A warning if the signal would reach nothing.
 pub fn warning(job: &JobView) -> Option<String> {
-    steps(job)?.all(|step| step.ended_ms.is_some()).then(|| {
+    current_steps(job)?.all(|step| step.ended_ms.is_some()).then(|| {
         format!(
             "job {} runs no step that could get the signal: --batch or --full signals its script",
             job.id

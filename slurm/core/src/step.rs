@@ -1,280 +1,287 @@
-//! The options of `srun` as a step: how many tasks run on which of a job's nodes, and with what.
+//! Lays out an `srun` step: how many tasks run on which of the job's nodes, and with which resources.
 
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::layout::{MAX_LAYOUT_TASKS, spread};
-use berth_types::slurm_env::{Component, runs};
-use berth_types::{JobId, Layout};
+use berth_types::slurm_env::{AllocationComponent, run_length_encode};
+use berth_types::{JobId, SlurmLayout};
 
-use crate::options::Options;
-use crate::{Refusal, job, values};
-pub use tasks::{Facts, Output, Task, multi_prog, tasks, variables};
+use crate::options::SlurmOptions;
+use crate::{SlurmError, job, values};
+pub use tasks::{StepPlacement, StepTask, StreamTarget, apply_multi_prog, build_tasks, step_env};
 
 /// One program of a step, before its nodes are chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Part {
-    /// The job's workers that will do.
-    pub workers: Vec<u32>,
-    /// So many of the first it must have.
+pub struct StepPart {
+    /// The ranks of the job's workers on which this part may run.
+    pub candidates: Vec<u32>,
+    /// The number of leading `candidates` that must be used.
     pub pinned: usize,
     /// The job's GPUs by worker, if they differ.
     pub uneven_gpus: BTreeMap<u32, u32>,
-    /// What it has on each of its nodes.
-    pub seats: Vec<Seat>,
-    /// The index in `seats` of each task.
-    pub order: Vec<usize>,
-    /// With those that variables stand for.
-    pub options: Options,
+    /// The part's resources on each of its nodes.
+    pub slots: Vec<NodeSlot>,
+    /// The index in `slots` of each task.
+    pub task_slots: Vec<usize>,
+    /// The options, including those inherited from environment variables.
+    pub options: SlurmOptions,
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// To be told.
     pub warnings: Vec<String>,
 }
 
-/// What a step has on one node.
+/// A step's share of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seat {
-    /// Its tasks.
+pub struct NodeSlot {
     pub tasks: u32,
-    /// Its CPUs.
     pub cpus: u32,
-    /// The job's.
-    pub of_cpus: u32,
-    /// The GPUs that it sees, if the job has so many there.
+    /// The job's CPUs on the node.
+    pub job_cpus: u32,
+    /// The GPUs visible to the step, if the job has that many on the node.
     pub gpus: u32,
-    /// The GPUs that it asks for.
+    /// The GPUs that the step explicitly requests.
     pub min_gpus: u32,
-    /// No other step may have its CPUs.
-    pub keeps_cpus: bool,
-    /// Nor its GPUs.
-    pub keeps_gpus: bool,
-    /// The memory that it asks for; 0 if it does not.
+    /// True if no other step may use these CPUs.
+    pub exclusive_cpus: bool,
+    /// True if no other step may use these GPUs.
+    pub exclusive_gpus: bool,
+    /// The requested memory; 0 if unspecified.
     pub mem_bytes: u64,
-    /// The job's; no limit if 0.
-    pub of_mem_bytes: u64,
+    /// The job's memory on the node; 0 means unlimited.
+    pub job_mem_bytes: u64,
 }
 
-/// What `srun` is told for one component.
+/// An `srun` request for one component of a job.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish<'a> {
-    /// The job.
+pub struct StepRequest<'a> {
     pub job: JobId,
-    /// Its nodes.
-    pub component: &'a Component,
-    /// Their own names, where the component has their addresses.
+    pub component: &'a AllocationComponent,
+    /// The nodes' names, for when `component` lists them by address.
     pub names: &'a [String],
-    /// From the command line.
-    pub said: &'a Options,
-    /// From variables.
-    pub inherited: &'a Options,
+    /// Options from the command line.
+    pub explicit: &'a SlurmOptions,
+    /// Options from environment variables.
+    pub inherited: &'a SlurmOptions,
 }
 
-/// The worker of each seat of all parts, if those that are not busy will do. No two parts share one.
-pub fn choose_all(parts: &[Part], busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
-    let mut all = Vec::new();
+/// Chooses a worker for every slot of every part, never the same one twice. `None` if the free workers do not suffice.
+pub fn choose_all_workers(parts: &[StepPart], busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
+    let mut chosen = Vec::new();
     for (index, part) in parts.iter().enumerate() {
         let later = parts[index + 1..]
             .iter()
-            .flat_map(|own| &own.workers[..own.pinned]);
-        let taken = BTreeSet::from_iter(busy.iter().chain(&all).chain(later).copied());
-        all.extend(part.choose(&taken)?);
+            .flat_map(|part| &part.candidates[..part.pinned]);
+        let taken = BTreeSet::from_iter(busy.iter().chain(&chosen).chain(later).copied());
+        chosen.extend(part.choose_workers(&taken)?);
     }
-    Some(all)
+    Some(chosen)
 }
 
-/// The seats of all parts, with the GPUs that they have on these workers.
-pub fn seats_on(parts: &[Part], workers: &[u32]) -> impl Iterator<Item = Seat> {
-    let seats = parts
+/// Yields the slots of all parts, with their GPUs capped to those that the chosen workers have.
+pub fn slots_on(parts: &[StepPart], workers: &[u32]) -> impl Iterator<Item = NodeSlot> {
+    let slots = parts
         .iter()
-        .flat_map(|part| part.seats.iter().map(move |seat| (part, seat)));
-    seats.zip(workers).map(|((part, seat), worker)| Seat {
-        gpus: part.gpus_on(seat, *worker),
-        ..*seat
+        .flat_map(|part| part.slots.iter().map(move |slot| (part, slot)));
+    slots.zip(workers).map(|((part, slot), worker)| NodeSlot {
+        gpus: part.gpus_on(slot, *worker),
+        ..*slot
     })
 }
 
-/// The options of one of several programs in one component, which must leave nodes for the others.
-///
-/// # Errors
-/// If a number cannot be read.
-pub fn on_fewest_nodes(said: &Options, component: &Component) -> Result<Options, Refusal> {
-    let (own, _) = job::layout(said)?;
-    if own.nodes > 0 || said.has("nodelist") {
-        return Ok(said.clone());
+/// Adds the smallest sufficient `--nodes` to a program's options, to leave nodes for other programs in the same
+/// component.
+pub fn on_fewest_nodes(
+    explicit: &SlurmOptions,
+    component: &AllocationComponent,
+) -> Result<SlurmOptions, SlurmError> {
+    let (layout, _) = job::parse_layout(explicit)?;
+    if layout.nodes > 0 || explicit.has("nodelist") {
+        return Ok(explicit.clone());
     }
-    let each = [own.cpus_per_task, component.layout.cpus_per_task, 1]
+    let task_cpus = [layout.cpus_per_task, component.layout.cpus_per_task, 1]
         .into_iter()
         .find(|cpus| *cpus > 0);
-    let on_node = match own.tasks_per_node {
-        0 => component.share.cpus / each.unwrap_or(1),
-        said => said,
+    let on_node = match layout.tasks_per_node {
+        0 => component.share.cpus / task_cpus.unwrap_or(1),
+        tasks => tasks,
     };
-    let nodes = own.tasks.div_ceil(on_node.max(1)).max(1);
-    Ok(said.clone().with("nodes", &nodes.to_string()))
+    let nodes = layout.tasks.div_ceil(on_node.max(1)).max(1);
+    Ok(explicit.clone().with("nodes", &nodes.to_string()))
 }
 
-impl Part {
-    /// The worker of each seat, if those that are not busy will do.
-    pub fn choose(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
-        let free = self.workers.iter().filter(|worker| !busy.contains(worker));
-        let mut chosen = Vec::from_iter(free.take(self.seats.len()).copied());
-        if chosen.len() < self.seats.len() || !chosen.starts_with(&self.workers[..self.pinned]) {
+impl StepPart {
+    /// Chooses a worker for each slot. `None` if the free workers do not suffice.
+    pub fn choose_workers(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
+        let free = self
+            .candidates
+            .iter()
+            .filter(|worker| !busy.contains(worker));
+        let mut chosen = Vec::from_iter(free.take(self.slots.len()).copied());
+        if chosen.len() < self.slots.len() || !chosen.starts_with(&self.candidates[..self.pinned]) {
             return None;
         }
         if !is_arbitrary(&self.options) {
             chosen.sort_unstable();
         }
-        let mut seats = self.seats.iter().zip(&chosen);
-        seats
-            .all(|(seat, worker)| self.gpus_on(seat, *worker) >= seat.min_gpus)
+        let mut slots = self.slots.iter().zip(&chosen);
+        slots
+            .all(|(slot, worker)| self.gpus_on(slot, *worker) >= slot.min_gpus)
             .then_some(chosen)
     }
 
-    fn gpus_on(&self, seat: &Seat, worker: u32) -> u32 {
+    fn gpus_on(&self, slot: &NodeSlot, worker: u32) -> u32 {
         self.uneven_gpus
             .get(&worker)
-            .map_or(seat.gpus, |held| seat.gpus.min(*held))
+            .map_or(slot.gpus, |allocated| slot.gpus.min(*allocated))
     }
 }
 
-impl Wish<'_> {
-    fn unable(&self, why: &str) -> Refusal {
-        Refusal::new(format!("Unable to create step for job {}: {why}", self.job))
+impl StepRequest<'_> {
+    fn step_error(&self, reason: &str) -> SlurmError {
+        SlurmError::new(format!(
+            "Unable to create step for job {}: {reason}",
+            self.job
+        ))
     }
 
-    /// Lays the step out.
-    ///
-    /// # Errors
-    /// If the job has not that much.
-    pub fn part(&self, command: Vec<String>) -> Result<Part, Refusal> {
-        let options = self.inherited.clone().then(self.said);
-        check(&options)?;
-        let (asked, _) = job::layout(&options)?;
-        let (own, _) = job::layout(self.said)?;
-        let mut part = Part {
+    /// Lays the step out. Fails if it requests more than the job has.
+    pub fn lay_out(&self, command: Vec<String>) -> Result<StepPart, SlurmError> {
+        let options = self.inherited.clone().overridden_by(self.explicit);
+        validate(&options)?;
+        let (merged, _) = job::parse_layout(&options)?;
+        let (explicit, _) = job::parse_layout(self.explicit)?;
+        let mut part = StepPart {
             command,
-            ..Part::default()
+            ..StepPart::default()
         };
-        let listed = self.nodes(&options, &mut part)?;
-        let all = count(part.workers.len());
-        if own.nodes > self.component.nodes() {
-            return Err(Refusal::new(format!(
+        let listed = self.select_candidates(&options, &mut part)?;
+        let available = saturating_u32(part.candidates.len());
+        if explicit.nodes > self.component.node_count() {
+            return Err(SlurmError::new(format!(
                 "Only allocated {} nodes asked for {}",
-                self.component.nodes(),
-                own.nodes
+                self.component.node_count(),
+                explicit.nodes
             )));
         }
-        let mut nodes = match (own.nodes, asked.nodes) {
-            (0, 0) if part.pinned > 0 => count(part.pinned),
-            (0, 0) => all,
-            (0, inherited) => inherited.max(count(part.pinned)).min(all),
-            (least, _) if least > all => {
-                return Err(self.unable("Requested node configuration is not available"));
+        let mut nodes = match (explicit.nodes, merged.nodes) {
+            (0, 0) if part.pinned > 0 => saturating_u32(part.pinned),
+            (0, 0) => available,
+            (0, inherited) => inherited.max(saturating_u32(part.pinned)).min(available),
+            (min, _) if min > available => {
+                return Err(self.step_error("Requested node configuration is not available"));
             }
-            (least, _) => own.max_nodes.clamp(least, all),
+            (min, _) => explicit.max_nodes.clamp(min, available),
         };
         if is_arbitrary(&options) && !listed.is_empty() {
-            let tasks = if own.tasks > 0 {
-                own.tasks as usize
+            let tasks = if explicit.tasks > 0 {
+                explicit.tasks as usize
             } else {
                 listed.len()
             };
-            part.order = listed
+            part.task_slots = listed
                 .into_iter()
                 .cycle()
                 .take(tasks.min(MAX_LAYOUT_TASKS as usize))
                 .collect();
-            nodes = count(part.order.iter().max().map_or(1, |last| last + 1));
+            nodes = saturating_u32(part.task_slots.iter().max().map_or(1, |last| last + 1));
         } else {
-            let tasks = self.tasks((&asked, &own), &mut nodes, &mut part.warnings);
+            let tasks = self.task_count((&merged, &explicit), &mut nodes, &mut part.warnings);
             if tasks > MAX_LAYOUT_TASKS {
-                return Err(self.unable("Task count specification invalid"));
+                return Err(self.step_error("Task count specification invalid"));
             }
-            let room = match asked.tasks_per_node {
-                0 => self.component.share.cpus / asked.cpus_per_task.max(1),
-                most => most,
+            let capacity = match merged.tasks_per_node {
+                0 => self.component.share.cpus / merged.cpus_per_task.max(1),
+                max => max,
             };
-            part.order = order(
-                (tasks, nodes, room),
+            part.task_slots = distribute_tasks(
+                (tasks, nodes, capacity),
                 options.get("distribution").unwrap_or_default(),
             )?;
         }
         if part.pinned > nodes as usize {
-            part.workers.truncate(std::mem::take(&mut part.pinned));
+            part.candidates.truncate(std::mem::take(&mut part.pinned));
         }
         let mut tasks = vec![0; nodes as usize];
-        part.order.iter().for_each(|seat| tasks[*seat] += 1);
-        let seat = |(tasks, gpus)| self.seat(&options, (&asked, &own), (tasks, gpus));
-        part.seats = tasks
+        part.task_slots.iter().for_each(|slot| tasks[*slot] += 1);
+        let slot = |(tasks, gpus)| self.node_slot(&options, (&merged, &explicit), (tasks, gpus));
+        part.slots = tasks
             .into_iter()
-            .zip(self.gpus_by_node((&asked, &own), nodes))
-            .map(seat)
+            .zip(self.gpus_by_node((&merged, &explicit), nodes))
+            .map(slot)
             .collect::<Result<_, _>>()?;
         part.options = options;
-        part.warnings.extend(tasks::unbound(&part));
-        self.within_uneven_gpus(part)
+        part.warnings.extend(tasks::unbound_warning(&part));
+        self.check_uneven_gpus(part)
     }
 
     /// Refuses a step that would wait for ever for GPUs that only fuller nodes have.
-    fn within_uneven_gpus(&self, mut part: Part) -> Result<Part, Refusal> {
+    fn check_uneven_gpus(&self, mut part: StepPart) -> Result<StepPart, SlurmError> {
         let Some(gpus) = &self.component.uneven_gpus else {
             return Ok(part);
         };
         part.uneven_gpus = (self.component.first_rank..)
             .zip(gpus.iter().copied())
             .collect();
-        match part.choose(&BTreeSet::new()) {
+        match part.choose_workers(&BTreeSet::new()) {
             Some(_) => Ok(part),
-            None => Err(self.unable(&format!(
+            None => Err(self.step_error(&format!(
                 "Invalid generic resource (gres) specification: the job's nodes have {} GPUs",
-                runs(gpus.iter().copied())
+                run_length_encode(gpus.iter().copied())
             ))),
         }
     }
 
-    /// How a total of `--gpus` is spread: the step's, or the job's for a step on all its nodes. Zeros if there is none.
+    /// Spreads a `--gpus` total over the nodes: the step's total, or the job's if the step spans all its nodes. Yields
+    /// zeros without a total.
     fn gpus_by_node(
         &self,
-        (asked, own): (&Layout, &Layout),
+        (merged, explicit): (&SlurmLayout, &SlurmLayout),
         nodes: u32,
     ) -> impl Iterator<Item = u32> {
         let job = &self.component.layout;
-        let by_task = asked.gpus_per_task > 0 || asked.tasks_per_gpu > 0;
-        let is_as_job = nodes == self.component.nodes()
+        let by_task = merged.gpus_per_task > 0 || merged.tasks_per_gpu > 0;
+        let matches_job = nodes == self.component.node_count()
             && !job.whole_nodes
             && job.gpus_per_node == 0
-            && !self.said.has("gres");
-        let total = match own.gpus {
+            && !self.explicit.has("gres");
+        let total = match explicit.gpus {
             total if self.component.uneven_gpus.is_some() && (by_task || total == 0) => 0,
-            0 if is_as_job && !by_task => job.gpus,
+            0 if matches_job && !by_task => job.gpus,
             total if by_task => total.div_ceil(nodes).saturating_mul(nodes),
             total => total,
         };
         spread(total, nodes).map(move |gpus| gpus.max(total.min(1)))
     }
 
-    /// Sets the workers that will do. Returns where each name of `--nodelist` stands among them.
-    fn nodes(&self, options: &Options, part: &mut Part) -> Result<Vec<usize>, Refusal> {
+    /// Sets the part's candidate workers. Returns the index among them of each `--nodelist` entry.
+    fn select_candidates(
+        &self,
+        options: &SlurmOptions,
+        part: &mut StepPart,
+    ) -> Result<Vec<usize>, SlurmError> {
         let hosts = &self.component.hosts;
         let find = |name: &String| {
             hosts
                 .iter()
-                .position(|own| own == name)
-                .or_else(|| self.names.iter().position(|own| own == name))
+                .position(|host| host == name)
+                .or_else(|| self.names.iter().position(|host| host == name))
         };
-        if self.said.get("nodelist") == Some("") {
-            return Err(Refusal::new("Hostlist is empty!  Can't run job."));
+        if self.explicit.get("nodelist") == Some("") {
+            return Err(SlurmError::new("Hostlist is empty!  Can't run job."));
         }
         let (mut nodes, mut listed) = (Vec::new(), Vec::new());
-        for name in options.read("nodelist", values::nodes)?.unwrap_or_default() {
+        for name in options
+            .parse_with("nodelist", values::nodes)?
+            .unwrap_or_default()
+        {
             let node = find(&name)
-                .ok_or_else(|| self.unable("Requested node configuration is not available"))?;
+                .ok_or_else(|| self.step_error("Requested node configuration is not available"))?;
             listed.push(
                 nodes
                     .iter()
-                    .position(|own| *own == node)
+                    .position(|other| *other == node)
                     .unwrap_or(nodes.len()),
             );
             nodes.extend(Some(node).filter(|node| !nodes.contains(node)));
@@ -282,21 +289,23 @@ impl Wish<'_> {
         part.pinned = nodes.len();
         let excluded = Vec::from_iter(
             options
-                .read("exclude", values::nodes)?
+                .parse_with("exclude", values::nodes)?
                 .unwrap_or_default()
                 .iter()
                 .filter_map(find),
         );
         let first = options.number::<usize>("relative")?;
         if let Some(node) = nodes.iter().find(|node| excluded.contains(node)) {
-            return Err(overlap(&hosts[*node]));
+            return Err(excluded_node_error(&hosts[*node]));
         }
-        let (least, _) = self.said.read("nodes", values::range)?.unwrap_or((1, 1));
-        if let Some(first) =
-            first.filter(|first| first.saturating_add(least as usize) > hosts.len())
+        let (min, _) = self
+            .explicit
+            .parse_with("nodes", values::range)?
+            .unwrap_or((1, 1));
+        if let Some(first) = first.filter(|first| first.saturating_add(min as usize) > hosts.len())
         {
-            return Err(Refusal::new(format!(
-                "--relative and --nodes option incompatible with count of allocated nodes ({first}+{least}>{})",
+            return Err(SlurmError::new(format!(
+                "--relative and --nodes option incompatible with count of allocated nodes ({first}+{min}>{})",
                 hosts.len()
             )));
         }
@@ -305,23 +314,25 @@ impl Wish<'_> {
                 .filter(|node| !nodes.contains(node) && !excluded.contains(node)),
         );
         if first.is_some() && nodes.is_empty() {
-            let (least, _) = options.read("nodes", values::range)?.unwrap_or((1, 1));
-            part.pinned = others.len().min(least as usize);
+            let (min, _) = options
+                .parse_with("nodes", values::range)?
+                .unwrap_or((1, 1));
+            part.pinned = others.len().min(min as usize);
         }
-        part.workers = nodes
+        part.candidates = nodes
             .into_iter()
             .chain(others)
-            .map(|node| self.component.first_rank + count(node))
+            .map(|node| self.component.first_rank + saturating_u32(node))
             .collect();
-        match part.workers.is_empty() {
-            true => Err(self.unable("Requested node configuration is not available")),
+        match part.candidates.is_empty() {
+            true => Err(self.step_error("Requested node configuration is not available")),
             false => Ok(listed),
         }
     }
 
-    fn tasks(
+    fn task_count(
         &self,
-        (asked, own): (&Layout, &Layout),
+        (merged, explicit): (&SlurmLayout, &SlurmLayout),
         nodes: &mut u32,
         warnings: &mut Vec<String>,
     ) -> u32 {
@@ -330,26 +341,26 @@ impl Wish<'_> {
             Some(gpus) => gpus.iter().take(*nodes as usize).sum(),
             None => share.gpus * *nodes,
         };
-        let by_node = asked.tasks_per_node.saturating_mul(*nodes);
+        let by_node = merged.tasks_per_node.saturating_mul(*nodes);
         let tasks = [
-            own.tasks,
-            if own.nodes > 0 { by_node } else { 0 },
-            asked.tasks,
+            explicit.tasks,
+            if explicit.nodes > 0 { by_node } else { 0 },
+            merged.tasks,
             by_node,
-            asked.tasks_per_gpu.saturating_mul(gpus),
-            share.cpus.checked_div(own.cpus_per_task).unwrap_or(0) * *nodes,
+            merged.tasks_per_gpu.saturating_mul(gpus),
+            share.cpus.checked_div(explicit.cpus_per_task).unwrap_or(0) * *nodes,
         ];
         let tasks = tasks.into_iter().find(|tasks| *tasks > 0).unwrap_or(*nodes);
-        if own.tasks_per_node > 0 && own.nodes == 0 {
-            *nodes = tasks.div_ceil(own.tasks_per_node).min(*nodes);
+        if explicit.tasks_per_node > 0 && explicit.nodes == 0 {
+            *nodes = tasks.div_ceil(explicit.tasks_per_node).min(*nodes);
         }
-        if asked.tasks_per_node > 0 && tasks > asked.tasks_per_node.saturating_mul(*nodes) {
+        if merged.tasks_per_node > 0 && tasks > merged.tasks_per_node.saturating_mul(*nodes) {
             warnings.push(format!(
                 "can't honor --ntasks-per-node set to {} which doesn't match the requested tasks {tasks} with the maximum number of requested nodes {nodes}. Ignoring --ntasks-per-node.",
-                asked.tasks_per_node
+                merged.tasks_per_node
             ));
         }
-        if tasks < *nodes && asked.nodes > 0 {
+        if tasks < *nodes && merged.nodes > 0 {
             warnings.push(format!(
                 "can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"
             ));
@@ -358,83 +369,85 @@ impl Wish<'_> {
         tasks
     }
 
-    fn seat(
+    fn node_slot(
         &self,
-        options: &Options,
-        (asked, own): (&Layout, &Layout),
+        options: &SlurmOptions,
+        (merged, explicit): (&SlurmLayout, &SlurmLayout),
         (tasks, spread_gpus): (u32, u32),
-    ) -> Result<Seat, Refusal> {
-        let (share, of_job) = (self.component.share, &self.component.layout);
+    ) -> Result<NodeSlot, SlurmError> {
+        let (share, job_layout) = (self.component.share, &self.component.layout);
         let is_launcher = options.has("external-launcher");
         let overlaps = is_launcher || options.has("overlap") || options.has("interactive");
-        let is_none = self
-            .said
+        let wants_no_gpus = self
+            .explicit
             .get("gres")
             .and_then(values::gres)
             .is_some_and(|(_, count)| count == 0);
         let by_tasks = tasks
-            .checked_div(asked.tasks_per_gpu)
-            .map(|_| tasks.div_ceil(asked.tasks_per_gpu));
-        let said = [
-            own.gpus_per_node,
+            .checked_div(merged.tasks_per_gpu)
+            .map(|_| tasks.div_ceil(merged.tasks_per_gpu));
+        let gpu_requests = [
+            explicit.gpus_per_node,
             spread_gpus,
-            asked.gpus_per_task.saturating_mul(tasks),
+            merged.gpus_per_task.saturating_mul(tasks),
             by_tasks.unwrap_or(0),
         ];
-        let gpus = said
+        let gpus = gpu_requests
             .into_iter()
             .find(|gpus| *gpus > 0 && !is_launcher)
-            .or(is_none.then_some(0));
+            .or(wants_no_gpus.then_some(0));
         if gpus.is_some_and(|gpus| gpus > share.gpus) {
-            return Err(self.unable("Invalid generic resource (gres) specification"));
+            return Err(self.step_error("Invalid generic resource (gres) specification"));
         }
-        let needs = tasks.saturating_mul(asked.cpus_per_task.max(1));
-        if needs > share.cpus && !(asked.overcommit || is_launcher) {
-            return Err(self.unable("More processors requested than permitted"));
+        let task_cpus = tasks.saturating_mul(merged.cpus_per_task.max(1));
+        if task_cpus > share.cpus && !(merged.overcommit || is_launcher) {
+            return Err(self.step_error("More processors requested than permitted"));
         }
-        let by_gpus = asked
+        let by_gpus = merged
             .cpus_per_gpu
             .saturating_mul(gpus.unwrap_or(share.gpus));
-        let is_exact = asked.cpus_per_task > 0
+        let is_exact = merged.cpus_per_task > 0
             || by_gpus > 0
             || options.has("exact")
             || options.has("exclusive");
-        let job_names_gpus = of_job.share(1).gpus > 0;
+        let job_names_gpus = job_layout.node_share(1).gpus > 0;
         let cpus = match is_exact && !is_launcher && !options.has("whole") {
-            true => needs.max(by_gpus).min(share.cpus),
+            true => task_cpus.max(by_gpus).min(share.cpus),
             false => share.cpus,
         };
-        let mem_bytes = own.with_memory(cpus, gpus.unwrap_or(share.gpus)).mem_bytes;
-        if (1..own.mem_per_node_bytes).contains(&share.mem_bytes) {
-            return Err(self.unable("Memory required by task is not available"));
+        let mem_bytes = explicit
+            .with_memory(cpus, gpus.unwrap_or(share.gpus))
+            .mem_bytes;
+        if (1..explicit.mem_per_node_bytes).contains(&share.mem_bytes) {
+            return Err(self.step_error("Memory required by task is not available"));
         }
-        Ok(Seat {
+        Ok(NodeSlot {
             tasks,
             cpus,
             mem_bytes: mem_bytes.min(share.mem_bytes),
-            of_mem_bytes: share.mem_bytes,
-            of_cpus: share.cpus,
+            job_mem_bytes: share.mem_bytes,
+            job_cpus: share.cpus,
             gpus: gpus.unwrap_or(share.gpus),
             min_gpus: gpus.unwrap_or(0),
-            keeps_cpus: !overlaps,
-            keeps_gpus: !overlaps && (gpus.is_some() || job_names_gpus),
+            exclusive_cpus: !overlaps,
+            exclusive_gpus: !overlaps && (gpus.is_some() || job_names_gpus),
         })
     }
 }
 
-fn count(number: usize) -> u32 {
+fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// For a node that a step both needs and must not have.
-pub fn overlap(node: &str) -> Refusal {
-    Refusal::new(format!(
+/// Returns the error for a node that is both required and excluded.
+pub fn excluded_node_error(node: &str) -> SlurmError {
+    SlurmError::new(format!(
         "Requested nodelist {node} overlaps with excluded {node}."
     ))
 }
 
-/// True if the list of nodes has an entry for each task.
-pub(crate) fn is_arbitrary(options: &Options) -> bool {
+/// True for `--distribution=arbitrary`, where the node list has one entry per task.
+pub(crate) fn is_arbitrary(options: &SlurmOptions) -> bool {
     options
         .get("distribution")
         .is_some_and(|kind| kind.starts_with("arbitrary"))
@@ -447,12 +460,12 @@ fn is_packed(distribution: &str) -> bool {
 }
 
 /// True if tasks are spread as evenly as possible, which is how masters divide GPUs.
-pub(crate) fn is_spread(options: &Options) -> bool {
+pub(crate) fn is_spread(options: &SlurmOptions) -> bool {
     !is_arbitrary(options) && !options.get("distribution").is_some_and(is_packed)
 }
 
-/// Refuses values that no step could follow, before a job waits for its nodes.
-pub(crate) fn check(options: &Options) -> Result<(), Refusal> {
+/// Rejects values that no step could honour, before the job waits for its nodes.
+pub(crate) fn validate(options: &SlurmOptions) -> Result<(), SlurmError> {
     for name in ["immediate", "wait"] {
         // The `--wait` of `sbatch` is a flag, which its variable sets with a word.
         if options
@@ -462,7 +475,7 @@ pub(crate) fn check(options: &Options) -> Result<(), Refusal> {
             options.number::<u32>(name)?;
         }
     }
-    options.read("kill-command", |name| {
+    options.parse_with("kill-command", |name| {
         if name.is_empty() {
             Some(0)
         } else {
@@ -479,29 +492,32 @@ pub(crate) fn check(options: &Options) -> Result<(), Refusal> {
         .into_iter()
         .find(|item| !is_rate(item))
     {
-        return Err(Refusal::new(format!(
+        return Err(SlurmError::new(format!(
             "Invalid --gpu-freq argument: gpu:{item}"
         )));
     }
-    options.read("distribution", values::distribution)?;
-    tasks::binding(options, 0, 0).map(drop)
+    options.parse_with("distribution", values::distribution)?;
+    tasks::gpu_binding(options, 0, 0).map(drop)
 }
 
-/// The node of each task. A node has `room` for so many.
-fn order((tasks, nodes, room): (u32, u32, u32), distribution: &str) -> Result<Vec<usize>, Refusal> {
-    let mut left = Vec::from_iter(spread(tasks, nodes));
+/// Returns the node index of each task. `capacity` is the number of tasks that fit on a node.
+fn distribute_tasks(
+    (tasks, nodes, capacity): (u32, u32, u32),
+    distribution: &str,
+) -> Result<Vec<usize>, SlurmError> {
+    let mut remaining = Vec::from_iter(spread(tasks, nodes));
     if is_packed(distribution) {
-        let (mut rest, room) = (tasks, room.max(tasks.div_ceil(nodes)));
-        for (here, later_nodes) in left.iter_mut().zip((0..nodes).rev()) {
-            *here = room.min(rest - later_nodes);
-            rest -= *here;
+        let (mut rest, capacity) = (tasks, capacity.max(tasks.div_ceil(nodes)));
+        for (on_node, later_nodes) in remaining.iter_mut().zip((0..nodes).rev()) {
+            *on_node = capacity.min(rest - later_nodes);
+            rest -= *on_node;
         }
     }
     let plane = distribution
         .strip_prefix("plane=")
         .and_then(|size| size.parse().ok())
         .filter(|size| *size > 0);
-    let at_once = match distribution
+    let block_size = match distribution
         .split([':', ','])
         .next()
         .unwrap_or_default()
@@ -510,13 +526,16 @@ fn order((tasks, nodes, room): (u32, u32, u32), distribution: &str) -> Result<Ve
     {
         "" | "*" | "block" | "pack" | "nopack" => u32::MAX,
         "cyclic" => 1,
-        _ => plane.ok_or_else(|| Refusal::invalid("distribution"))?,
+        _ => plane.ok_or_else(|| SlurmError::invalid_option("distribution"))?,
     };
     let mut order = Vec::new();
     while order.len() < tasks as usize {
-        for (node, left) in left.iter_mut().enumerate() {
-            order.extend(std::iter::repeat_n(node, at_once.min(*left) as usize));
-            *left = left.saturating_sub(at_once);
+        for (node, remaining) in remaining.iter_mut().enumerate() {
+            order.extend(std::iter::repeat_n(
+                node,
+                block_size.min(*remaining) as usize,
+            ));
+            *remaining = remaining.saturating_sub(block_size);
         }
     }
     Ok(order)

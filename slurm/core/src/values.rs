@@ -1,18 +1,19 @@
-//! Values as Slurm's options have them.
+//! Parsers for the values of Slurm's options. Each returns `None` for invalid input.
 
 use std::time::Duration;
 
-use berth_job::timestamp::{self, Nearest};
-use berth_job::{Files, NoFiles};
-use berth_types::{Indices, JobId, hostlist};
+use berth_job::timestamp::{self, TimeOccurrence};
+use berth_job::{NoFiles, SubmitterFiles};
+use berth_types::{IndexRanges, JobId, hostlist};
 use jiff::tz::TimeZone;
 
-/// Most nodes of a list.
+/// The maximum length of an expanded host list.
 const MAX_NODES: usize = 1 << 16;
-/// From 1, as Linux numbers them.
+/// Signal names in the order of their Linux numbers, starting at 1.
 const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
 
-/// Milliseconds of `MIN`, `MIN:SEC`, `H:MIN:SEC`, `D-H`, `D-H:MIN` or `D-H:MIN:SEC`, up to whole minutes; 0 for no limit.
+/// Parses `MIN`, `MIN:SEC`, `H:MIN:SEC`, `D-H`, `D-H:MIN` or `D-H:MIN:SEC` into milliseconds, rounded up to whole
+/// minutes. 0 means unlimited.
 pub fn time_limit(text: &str) -> Option<u64> {
     let text = text.trim();
     if ["infinite", "unlimited", "-1"].contains(&text.to_lowercase().as_str()) {
@@ -35,7 +36,7 @@ pub fn time_limit(text: &str) -> Option<u64> {
     Some(((days.unwrap_or(0) * 24 + hours) * 60 + minutes + seconds.div_ceil(60)) * 60_000)
 }
 
-/// Bytes of `500`, `2G` or `1GB`; a bare number is in MiB.
+/// Parses `500`, `2G` or `1GB` into bytes. A bare number is in MiB.
 pub fn memory(text: &str) -> Option<u64> {
     let text = text.trim().to_uppercase();
     let (digits, unit) = text.split_at(
@@ -56,7 +57,7 @@ pub fn memory(text: &str) -> Option<u64> {
         .checked_next_multiple_of(1 << 20)
 }
 
-/// The model, perhaps empty, and the number of `2` or `a100:2`.
+/// Parses `2` or `a100:2` into a model, which may be empty, and a count.
 pub fn gpus(text: &str) -> Option<(&str, u32)> {
     let text = text.trim();
     match text.rsplit_once(':') {
@@ -66,11 +67,11 @@ pub fn gpus(text: &str) -> Option<(&str, u32)> {
     }
 }
 
-/// The same of `gpu`, `gpu:2` or `gres/gpu:a100:2`. Nodes have no other resources.
+/// Parses `gpu`, `gpu:2` or `gres/gpu:a100:2` into a model and a count. GPUs are the only supported GRES.
 pub fn gres(text: &str) -> Option<(&str, u32)> {
-    // Any node has none of a resource.
-    let mut wanted = text.trim().split(',').filter(|item| !item.ends_with(":0"));
-    let (text, None) = (wanted.next().unwrap_or_default(), wanted.next()) else {
+    // Any node satisfies a request for zero of a resource.
+    let mut items = text.trim().split(',').filter(|item| !item.ends_with(":0"));
+    let (text, None) = (items.next().unwrap_or_default(), items.next()) else {
         return None;
     };
     match text
@@ -80,80 +81,82 @@ pub fn gres(text: &str) -> Option<(&str, u32)> {
     {
         "" | "none" | "NONE" => Some(("", 0)),
         "gpu" => Some(("", 1)),
-        own => gpus(own.strip_prefix("gpu:")?),
+        item => gpus(item.strip_prefix("gpu:")?),
     }
 }
 
-/// The least and the most of `2`, `2-4`, `-4` or `1k`.
+/// Parses `2`, `2-4`, `-4` or `1k` into a minimum and a maximum.
 pub fn range(text: &str) -> Option<(u32, u32)> {
-    let (least, most) = text.split_once('-').unwrap_or((text, text));
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
     let count = |text: &str| match text.trim().strip_suffix(['k', 'K']) {
         Some(thousands) => thousands.parse::<u32>().ok()?.checked_mul(1_024),
         None => text.trim().parse().ok(),
     };
-    Some((
-        if least.is_empty() { 1 } else { count(least)? },
-        count(most)?,
-    ))
-    .filter(|(least, most)| least <= most)
+    Some((if min.is_empty() { 1 } else { count(min)? }, count(max)?))
+        .filter(|(min, max)| min <= max)
 }
 
-/// The number of `USR1`, `SIGUSR1` or `10`.
+/// Parses `USR1`, `SIGUSR1` or `10` into a signal number.
 pub fn signal(text: &str) -> Option<u8> {
     let name = text.trim().to_uppercase();
     let named = SIGNALS
         .split(' ')
         .zip(1..)
-        .find(|(own, _)| *own == name.trim_start_matches("SIG"));
+        .find(|(signal, _)| *signal == name.trim_start_matches("SIG"));
     named
         .map(|(_, number)| number)
         .or_else(|| name.parse().ok())
         .filter(|number| (1..=64).contains(number))
 }
 
-/// What `strsignal` calls one.
+/// Describes a signal as `strsignal` does.
 pub fn signal_text(number: u32) -> String {
     const TEXTS: &str = "Hangup,Interrupt,Quit,Illegal instruction,Trace/breakpoint trap,Aborted,Bus error,Floating point exception,Killed,\
         User defined signal 1,Segmentation fault,User defined signal 2,Broken pipe,Alarm clock,Terminated";
-    let known = TEXTS.split(',').zip(1..).find(|(_, own)| *own == number);
-    known.map_or_else(|| format!("Signal {number}"), |(text, _)| text.to_owned())
+    let found = TEXTS
+        .split(',')
+        .zip(1..)
+        .find(|(_, signal)| *signal == number);
+    found.map_or_else(|| format!("Signal {number}"), |(text, _)| text.to_owned())
 }
 
-/// The names in `n[1-3],m`, which may also have spaces between them.
+/// Expands host lists such as `n[1-3],m`, which may also be separated by spaces.
 pub fn nodes(text: &str) -> Option<Vec<String>> {
     let lists = text
         .split_whitespace()
-        .map(|list| unfold(list.trim_matches(',')));
+        .map(|list| expand_hostlist(list.trim_matches(',')));
     Some(lists.collect::<Option<Vec<_>>>()?.concat())
 }
 
-/// In Slurm's order: the last range of a name varies fastest, then the first, the second and so on.
-fn unfold(list: &str) -> Option<Vec<String>> {
+/// Expands a host list in Slurm's order: the last range of a name varies fastest, then the first, the second and so on.
+fn expand_hostlist(list: &str) -> Option<Vec<String>> {
     let plain = hostlist::unfold(list, MAX_NODES).ok()?;
     let is_deep = |pattern: &str| (3..=8).contains(&pattern.matches('[').count());
-    if !outside_brackets(list).any(is_deep) {
+    if !split_outside_brackets(list).any(is_deep) {
         return Some(plain);
     }
     let mut names = Vec::new();
-    for pattern in outside_brackets(list) {
+    for pattern in split_outside_brackets(list) {
         let Some((open, _)) = pattern
             .rmatch_indices('[')
             .nth(1)
             .filter(|_| is_deep(pattern))
         else {
-            names.extend(unfold(pattern)?);
+            names.extend(expand_hostlist(pattern)?);
             continue;
         };
         let (range, rest) = pattern[open..].split_once(']')?;
-        for number in unfold(&format!("n{range}]"))? {
-            names.extend(unfold(&[&pattern[..open], &number[1..], rest].concat())?);
+        for number in expand_hostlist(&format!("n{range}]"))? {
+            names.extend(expand_hostlist(
+                &[&pattern[..open], &number[1..], rest].concat(),
+            )?);
         }
     }
     Some(names)
 }
 
-/// The parts between commas and spaces that are in no brackets.
-fn outside_brackets(text: &str) -> impl Iterator<Item = &str> {
+/// Splits at the commas and spaces that are not inside brackets.
+fn split_outside_brackets(text: &str) -> impl Iterator<Item = &str> {
     let mut is_inside = false;
     text.split(move |c| {
         is_inside = (is_inside || c == '[') && c != ']';
@@ -161,7 +164,7 @@ fn outside_brackets(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// A value of `--distribution` with the defaults that `*` stands for.
+/// Normalises a `--distribution` value, replacing each `*` with its default.
 pub fn distribution(text: &str) -> Option<String> {
     let text = text.to_lowercase();
     if ["", "pack", "nopack"].contains(&text.as_str())
@@ -186,53 +189,54 @@ pub fn distribution(text: &str) -> Option<String> {
         .then(|| kinds.join(":") + packing)
 }
 
-/// What `a&(b|c)` asks for, as alternatives.
+/// Parses a constraint such as `a&(b|c)` into disjunctive normal form: `["a&b", "a&c"]`.
 pub fn features(text: &str) -> Option<Vec<String>> {
-    const MOST: usize = 64;
-    fn any(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
-        let mut found = all(rest, depth)?;
-        while let Some(behind) = rest.strip_prefix('|') {
-            *rest = behind;
-            found.extend(all(rest, depth)?);
+    /// Bounds both the alternatives of a conjunction and the nesting depth.
+    const LIMIT: usize = 64;
+    fn parse_or(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
+        let mut found = parse_and(rest, depth)?;
+        while let Some(tail) = rest.strip_prefix('|') {
+            *rest = tail;
+            found.extend(parse_and(rest, depth)?);
         }
         Some(found)
     }
-    fn all(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
-        let mut found = one(rest, depth)?;
-        while let Some(behind) = rest.strip_prefix(['&', ',']) {
-            *rest = behind;
-            let more = one(rest, depth).filter(|more| more.len() * found.len() <= MOST)?;
+    fn parse_and(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
+        let mut found = parse_atom(rest, depth)?;
+        while let Some(tail) = rest.strip_prefix(['&', ',']) {
+            *rest = tail;
+            let more = parse_atom(rest, depth).filter(|more| more.len() * found.len() <= LIMIT)?;
             found = found
                 .iter()
-                .flat_map(|own| more.iter().map(move |other| format!("{own}&{other}")))
+                .flat_map(|left| more.iter().map(move |right| format!("{left}&{right}")))
                 .collect();
         }
         Some(found)
     }
-    fn one(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
-        if let Some(behind) = rest.strip_prefix(['(', '[']).filter(|_| depth < MOST) {
-            *rest = behind;
-            let found = any(rest, depth + 1)?;
+    fn parse_atom(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
+        if let Some(tail) = rest.strip_prefix(['(', '[']).filter(|_| depth < LIMIT) {
+            *rest = tail;
+            let found = parse_or(rest, depth + 1)?;
             *rest = rest.strip_prefix([')', ']'])?;
             return Some(found);
         }
-        let (name, behind) =
+        let (name, tail) =
             rest.split_at(rest.find(|c| "&|,()[]*".contains(c)).unwrap_or(rest.len()));
-        *rest = behind;
+        *rest = tail;
         (!name.is_empty()).then(|| vec![name.to_owned()])
     }
-    let bare = text.replace([' ', '"'], "");
-    let mut rest = bare.as_str();
+    let stripped = text.replace([' ', '"'], "");
+    let mut rest = stripped.as_str();
     if rest.is_empty() {
         return Some(Vec::new());
     }
-    any(&mut rest, 0).filter(|_| rest.is_empty())
+    parse_or(&mut rest, 0).filter(|_| rest.is_empty())
 }
 
-/// Milliseconds since the epoch of `now+1hour`, `16:00`, `2026-12-24T20:00` and the like, in local time.
-pub fn moment(text: &str, now_ms: u64, zone: &TimeZone, nearest: Nearest) -> Option<u64> {
-    struct Local<'a>(&'a TimeZone);
-    impl Files for Local<'_> {
+/// Parses a local time such as `now+1hour`, `16:00` or `2026-12-24T20:00` into Unix milliseconds.
+pub fn timestamp(text: &str, now_ms: u64, zone: &TimeZone, nearest: TimeOccurrence) -> Option<u64> {
+    struct LocalZone<'a>(&'a TimeZone);
+    impl SubmitterFiles for LocalZone<'_> {
         fn read(&self, path: &std::path::Path) -> std::io::Result<String> {
             NoFiles.read(path)
         }
@@ -248,22 +252,22 @@ pub fn moment(text: &str, now_ms: u64, zone: &TimeZone, nearest: Nearest) -> Opt
     }
     let text = text.trim();
     if let Some(rest) = text.to_lowercase().strip_prefix("now") {
-        return now_ms.checked_add_signed(if rest.is_empty() { 0 } else { span_ms(rest)? });
+        return now_ms.checked_add_signed(if rest.is_empty() { 0 } else { offset_ms(rest)? });
     }
-    let said = with_day(&text.to_lowercase(), now_ms, zone)
+    let normalized = relative_day(&text.to_lowercase(), now_ms, zone)
         .or_else(|| time_of_day(&text.to_lowercase()))
         .or_else(|| american_date(text, now_ms, zone))
         .unwrap_or_else(|| text.to_owned());
-    let at = timestamp::read(
-        &format!("{said} Here/Local"),
+    let parsed = timestamp::parse(
+        &format!("{normalized} Here/Local"),
         Duration::from_millis(now_ms),
         nearest,
-        &Local(zone),
+        &LocalZone(zone),
     );
-    u64::try_from(at.ok()??.as_millis()).ok()
+    u64::try_from(parsed.ok()??.as_millis()).ok()
 }
 
-/// `noon` or `4:30pm` on a clock of 24 hours.
+/// Converts `noon` or `4:30pm` to the 24-hour clock.
 fn time_of_day(text: &str) -> Option<String> {
     let words = [
         ("midnight", 0),
@@ -284,8 +288,8 @@ fn time_of_day(text: &str) -> Option<String> {
     Some(format!("{:02}:{rest}", hour % 12 + offset))
 }
 
-/// `noon-tomorrow` or `today 16:00` with a date.
-fn with_day(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
+/// Converts `noon-tomorrow` or `today 16:00` to an explicit date and time.
+fn relative_day(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
     let word = ["today", "tomorrow"]
         .into_iter()
         .find(|word| text.contains(word))?;
@@ -307,8 +311,8 @@ fn with_day(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
     ))
 }
 
-/// Of `+2hours` or `-90`.
-fn span_ms(text: &str) -> Option<i64> {
+/// Parses an offset such as `+2hours` or `-90`.
+fn offset_ms(text: &str) -> Option<i64> {
     let (number, unit) = text.split_at(
         text.find(|c: char| c.is_ascii_alphabetic())
             .unwrap_or(text.len()),
@@ -328,7 +332,7 @@ fn span_ms(text: &str) -> Option<i64> {
         .checked_mul(seconds * 1_000)
 }
 
-/// `MMDD[YY]`, `MM/DD[/YY]` or `MM.DD[.YY]`, perhaps with `-HH:MM`, with the year first.
+/// Converts `MMDD[YY]`, `MM/DD[/YY]` or `MM.DD[.YY]`, with an optional `-HH:MM`, to a year-first date.
 fn american_date(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
     let (date, time) = text.split_once('-').unwrap_or((text, "00:00"));
     let digits = date.replace(['/', '.'], "");
@@ -349,32 +353,31 @@ fn american_date(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
     Some(format!("{year}-{}-{} {time}", &digits[..2], &digits[2..4]))
 }
 
-/// A job as commands name it: `7`, `7_3`, `7_[1-4]`, `7+1`, each perhaps with a step.
+/// A job id as given on a command line: `7`, `7_3`, `7_[1-4]` or `7+1`, each with an optional `.STEP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct SlurmJobRef {
     /// The job, or the array.
     pub job: JobId,
-    /// Some elements of the array.
-    pub elements: Option<Indices>,
+    /// The selected array indices; `None` for the whole job.
+    pub elements: Option<IndexRanges>,
     /// A number, or [`SCRIPT_STEP`](berth_types::slurm_job::SCRIPT_STEP).
     pub step: Option<u32>,
-    /// The number behind `+`.
+    /// The heterogeneous component: the number after `+`.
     pub component: Option<usize>,
 }
 
-impl std::fmt::Display for Named {
+impl std::fmt::Display for SlurmJobRef {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.elements {
             None => write!(out, "{}", self.job),
-            Some(one) if one.len() == 1 => write!(out, "{}_{one}", self.job),
-            Some(some) => write!(out, "{}_[{some}]", self.job),
+            Some(index) if index.len() == 1 => write!(out, "{}_{index}", self.job),
+            Some(indices) => write!(out, "{}_[{indices}]", self.job),
         }
     }
 }
 
-impl Named {
-    /// Reads one.
-    pub fn of(text: &str) -> Option<Self> {
+impl SlurmJobRef {
+    pub fn parse(text: &str) -> Option<Self> {
         let (job, step) = match text.trim().split_once('.') {
             Some((job, "batch")) => (job, Some(berth_types::slurm_job::SCRIPT_STEP)),
             Some((job, step)) => (job, Some(step.parse().ok()?)),
@@ -386,10 +389,11 @@ impl Named {
         };
         let (job, elements) = match job.split_once('_') {
             Some((job, "*")) => (job, None),
-            Some((job, some)) => (
+            Some((job, indices)) => (
                 job,
                 Some(
-                    some.trim_matches(['[', ']'])
+                    indices
+                        .trim_matches(['[', ']'])
                         .split('%')
                         .next()?
                         .parse()
@@ -406,11 +410,11 @@ impl Named {
         })
     }
 
-    /// Reads some with commas or spaces between them. The error is the first that is none.
-    pub fn all(text: &str) -> Result<Vec<Self>, String> {
-        outside_brackets(text)
+    /// Parses ids separated by commas or spaces. The error is the first invalid id.
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+        split_outside_brackets(text)
             .filter(|part| !part.is_empty())
-            .map(|part| Self::of(part).ok_or_else(|| part.to_owned()))
+            .map(|part| Self::parse(part).ok_or_else(|| part.to_owned()))
             .collect()
     }
 }

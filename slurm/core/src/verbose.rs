@@ -1,20 +1,20 @@
-//! The options that a command has understood, for `--verbose`.
+//! Lists a command's parsed options for `--verbose`.
 
-use crate::options::{Options, Table};
-use crate::show::units::{size, span};
+use crate::options::{OptionTable, SlurmOptions};
+use crate::show::units::{format_size, long_duration};
 use crate::values;
 
-/// As `sbatch`, `salloc` and `srun` list them.
-pub fn defined(options: &Options) -> String {
+/// Lists the given options as `sbatch`, `salloc` and `srun` do.
+pub fn defined_options(options: &SlurmOptions) -> String {
     let line = |(name, text): (&str, &str)| {
         let value = match (name, text) {
             ("verbose", _) => Some(options.verbosity().to_string()),
             (_, "") => Some("set".to_owned()),
             ("time" | "time-min", _) => values::time_limit(text)
                 .filter(|ms| *ms > 0)
-                .map(|ms| span(ms / 1_000)),
+                .map(|ms| long_duration(ms / 1_000)),
             ("mem" | "mem-per-cpu" | "mem-per-gpu" | "tmp", _) => {
-                values::memory(text).map(|bytes| size(bytes, false))
+                values::memory(text).map(|bytes| format_size(bytes, false))
             }
             _ => None,
         };
@@ -24,8 +24,8 @@ pub fn defined(options: &Options) -> String {
     format!("defined options\n{lines}end of defined options")
 }
 
-/// As `squeue` and `sinfo` list them: also those that were not given. Empty without `--verbose`.
-pub fn settings(table: &Table, options: &Options) -> String {
+/// Lists all options, set or not, as `squeue` and `sinfo` do. Empty without `--verbose`.
+pub fn all_options(table: &OptionTable, options: &SlurmOptions) -> String {
     if !options.has("verbose") {
         return String::new();
     }
@@ -39,7 +39,7 @@ pub fn settings(table: &Table, options: &Options) -> String {
         format!("{name:15} = {value}\n")
     };
     let words = table
-        .working
+        .supported
         .iter()
         .flat_map(|words| words.split_whitespace());
     let names = words.filter_map(|word| word.split(['|', ',', '=']).next());

@@ -1,19 +1,19 @@
 //! Warnings about options that do not have Slurm's effect, where that can change a result.
 
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::{HeldFor, JobSpec};
+use berth_types::{AllocationKind, JobSpec};
 
-use crate::options::Options;
+use crate::options::SlurmOptions;
 use crate::values;
 
-/// Options of `srun` that only a job of its own has.
-const OF_JOBS: &str = "begin deadline dependency hold signal";
+/// `srun` options that apply only when it submits a job, not when it starts a step.
+const JOB_ONLY_OPTIONS: &str = "begin deadline dependency hold signal";
 /// Options that are the same for all programs of a step.
-pub const OF_WHOLE_STEP: &str = "chdir container-image container-mounts container-name container-workdir epilog export mpi multi-prog
+pub const STEP_WIDE_OPTIONS: &str = "chdir container-image container-mounts container-name container-workdir epilog export mpi multi-prog
     open-mode prolog propagate task-epilog task-prolog";
 
 /// Pairs of options that decide the same thing.
-const CLASHING: [(&str, &str); 7] = [
+const CONFLICTING_OPTIONS: [(&str, &str); 7] = [
     ("cpus-per-gpu", "cpus-per-task"),
     ("gpus-per-socket", "gres"),
     ("gpus-per-socket", "gpus-per-node"),
@@ -23,11 +23,11 @@ const CLASHING: [(&str, &str); 7] = [
     ("exact", "whole"),
 ];
 
-/// What happens instead, if that matters.
-fn instead(name: &str, value: &str) -> Option<&'static str> {
-    let is_this = |cluster| ["all", "", CLUSTER_NAME].contains(&cluster);
+/// Explains what happens in place of an ignored option. `None` if no warning is needed.
+fn hint_if_ignored(name: &str, value: &str) -> Option<&'static str> {
+    let is_this_cluster = |cluster| ["all", "", CLUSTER_NAME].contains(&cluster);
     Some(match name {
-        "clusters" if !value.split(',').any(is_this) => "there is only this cluster",
+        "clusters" if !value.split(',').any(is_this_cluster) => "there is only this cluster",
         "cpu-freq" | "gpu-freq" => "clock rates stay as they are",
         "cpu-bind" | "mem-bind" if value.contains("map_") || value.contains("mask_") => {
             "tasks are not bound to single cores"
@@ -51,16 +51,21 @@ fn instead(name: &str, value: &str) -> Option<&'static str> {
     })
 }
 
-/// For the options of any command.
-pub fn of_options(options: &Options) -> Vec<String> {
-    let warning = |(name, value)| Some(format!("--{name} is ignored: {}", instead(name, value)?));
+/// Returns the warnings that apply to every command.
+pub fn for_options(options: &SlurmOptions) -> Vec<String> {
+    let warning = |(name, value)| {
+        Some(format!(
+            "--{name} is ignored: {}",
+            hint_if_ignored(name, value)?
+        ))
+    };
     let mut warnings = Vec::from_iter(options.by_name().into_iter().filter_map(warning));
     let counts = [
         options.get("gres").and_then(values::gres),
         options.get("gpus-per-node").and_then(values::gpus),
     ];
-    if let [Some((_, of_gres @ 1..)), Some((_, per_node))] = counts
-        && of_gres != per_node
+    if let [Some((_, from_gres @ 1..)), Some((_, per_node))] = counts
+        && from_gres != per_node
     {
         warnings.push("--gres is ignored: --gpus-per-node applies".to_owned());
     }
@@ -70,21 +75,21 @@ pub fn of_options(options: &Options) -> Vec<String> {
                 .to_owned(),
         );
     }
-    let clashing = CLASHING
+    let conflicts = CONFLICTING_OPTIONS
         .into_iter()
         .filter(|(one, other)| options.has(one) && options.has(other));
-    warnings.extend(clashing.map(|(one, other)| {
+    warnings.extend(conflicts.map(|(one, other)| {
         format!("--{one} and --{other} decide the same thing, so one may have no effect")
     }));
     warnings
 }
 
-/// For the options of an `srun` within a job.
-pub fn of_step(options: &Options) -> Vec<String> {
-    let mut warnings = of_options(options);
-    let of_jobs = options.only(OF_JOBS);
+/// Returns the warnings for an `srun` inside a job.
+pub fn for_step(options: &SlurmOptions) -> Vec<String> {
+    let mut warnings = for_options(options);
+    let job_only = options.only(JOB_ONLY_OPTIONS);
     warnings.extend(
-        of_jobs
+        job_only
             .by_name()
             .into_keys()
             .map(|name| format!("--{name} is ignored: it applies to jobs, and this is a step")),
@@ -92,9 +97,9 @@ pub fn of_step(options: &Options) -> Vec<String> {
     warnings
 }
 
-/// For a later program of a step whose first has `first`.
-pub fn of_component(first: &Options, later: &Options) -> Vec<String> {
-    let differing = OF_WHOLE_STEP
+/// Warns about step-wide options in which a later component of a step differs from the first.
+pub fn for_component(first: &SlurmOptions, later: &SlurmOptions) -> Vec<String> {
+    let differing = STEP_WIDE_OPTIONS
         .split_whitespace()
         .filter(|name| later.has(name) && first.get(name) != later.get(name));
     differing
@@ -104,20 +109,20 @@ pub fn of_component(first: &Options, later: &Options) -> Vec<String> {
         .collect()
 }
 
-/// For a job with several components, whose script or caller may count on an id for each.
-pub(crate) fn of_heterogeneous(spec: &JobSpec, options: &Options) -> Option<String> {
+/// Warns about a job with several components, whose script or caller may expect an id for each.
+pub(crate) fn for_heterogeneous_job(spec: &JobSpec, options: &SlurmOptions) -> Option<String> {
     let text = match spec.array {
         _ if spec.groups.len() < 2 => return None,
         Some(_) => {
             "Slurm rejects an array of heterogeneous jobs; here each element has all components"
         }
-        None if options.has("quiet") || spec.is_held_for(HeldFor::Step) => return None,
+        None if options.has("quiet") || spec.is_held_for(AllocationKind::Step) => return None,
         None => "the components share one job id and end together: name one as ID+OFFSET",
     };
     Some(text.to_owned())
 }
 
-/// True if [`of_gpus`] may have something to say once masters have laid the job out.
+/// True if [`for_rounded_gpus`] may warn once the masters have laid the job out.
 pub fn may_round_gpus(spec: &JobSpec) -> bool {
     let mut layouts = spec
         .groups
@@ -126,14 +131,14 @@ pub fn may_round_gpus(spec: &JobSpec) -> bool {
     layouts.any(|layout| layout.gpus > 0 || layout.gpus_per_task > 0 || layout.tasks_per_gpu > 0)
 }
 
-/// For a job that holds other numbers of GPUs than its options say.
-pub fn of_gpus(spec: &JobSpec) -> Vec<String> {
+/// Warns if a job is allocated more GPUs, or more per-GPU resources, than its options request.
+pub fn for_rounded_gpus(spec: &JobSpec) -> Vec<String> {
     let warning = |group: &berth_types::GroupSpec| {
         let layout = group
             .layout
             .as_deref()
             .filter(|layout| !layout.whole_nodes)?;
-        let (nodes, each) = (group.min_workers, group.resources.devices());
+        let (nodes, per_node) = (group.min_workers, group.resources.devices());
         let tasks = layout.tasks_on(nodes).unwrap_or(nodes);
         let totals = [
             layout.gpus,
@@ -143,13 +148,19 @@ pub fn of_gpus(spec: &JobSpec) -> Vec<String> {
                 .checked_div(layout.tasks_per_gpu)
                 .map_or(0, |_| tasks.div_ceil(layout.tasks_per_gpu)),
         ];
-        let (held, if_even) = (spec.gpus_of(group, nodes), each.saturating_mul(nodes));
-        let Some(asked) = totals.into_iter().find(|total| (1..held).contains(total)) else {
-            let is_by_gpu = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
-            return (held < if_even && is_by_gpu).then(|| format!("the job holds {held} GPUs, but CPUs and memory for {if_even}: each node gives those of the fullest"));
+        let (allocated, uniform_total) = (
+            spec.total_gpus(group, nodes),
+            per_node.saturating_mul(nodes),
+        );
+        let Some(requested) = totals
+            .into_iter()
+            .find(|total| (1..allocated).contains(total))
+        else {
+            let scales_with_gpus = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
+            return (allocated < uniform_total && scales_with_gpus).then(|| format!("the job holds {allocated} GPUs, but CPUs and memory for {uniform_total}: each node gives those of the fullest"));
         };
         Some(format!(
-            "the job holds {held} GPUs instead of {asked}: each node gives the most that any option or node needs"
+            "the job holds {allocated} GPUs instead of {requested}: each node gives the most that any option or node needs"
         ))
     };
     spec.groups.iter().filter_map(warning).collect()

@@ -1,4 +1,5 @@
-//! Options and lines as scripts and clients have them: each is read, or refused with what to do instead.
+//! Table-driven tests of the options and directives that real scripts and clients use. Each must parse, or be rejected
+//! with advice.
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
 #[path = "tables/import.rs"]
@@ -9,46 +10,46 @@ mod jobs;
 mod reports;
 
 use berth_slurm::commands::{ALL, SBATCH, SRUN};
-use berth_slurm::job::{self, Caller};
-use berth_slurm::{Refusal, script, values};
-use berth_types::{HeldFor, JobSpec};
+use berth_slurm::job::{self, CallerContext};
+use berth_slurm::{SlurmError, script, values};
+use berth_types::{AllocationKind, JobSpec};
 
 fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
 }
 
-fn job_of(lines: &str) -> Result<JobSpec, Refusal> {
-    Ok(asked(lines)?.spec)
+fn parse_spec(lines: &str) -> Result<JobSpec, SlurmError> {
+    Ok(parse_draft(lines)?.spec)
 }
 
-fn asked(lines: &str) -> Result<job::Asked, Refusal> {
-    let caller = Caller {
+fn parse_draft(lines: &str) -> Result<job::JobDraft, SlurmError> {
+    let caller = CallerContext {
         user: "ada".into(),
         host: "login".into(),
         directory: "/home/ada".into(),
         umask: 0o22,
-        line: Vec::new(),
+        command_line: Vec::new(),
         now_ms: 1_800_000_000_000,
         zone: jiff::tz::TimeZone::UTC,
     };
-    let head = script::read(
+    let header = script::parse_header(
         format!(
             "#!/bin/bash\n#SBATCH {}\ntrue",
             lines.replace('\n', "\n#SBATCH ")
         )
         .as_bytes(),
     )?;
-    job::ask(
-        job::usual(),
-        HeldFor::Script,
-        &head.components,
+    job::build_draft(
+        job::default_spec(),
+        AllocationKind::Script,
+        &header.components,
         &words("train.sh"),
         &caller,
     )
 }
 
 #[test]
-fn lines_come_to_what_each_node_gives() {
+fn directives_determine_per_node_resources() {
     for (lines, nodes, cpus, gpus, mem_mib) in [
         (
             "--nodes=4 # four\n--ntasks-per-node 8\n--cpus-per-task=12\n--gres=gpu:h100:8",
@@ -107,12 +108,12 @@ fn lines_come_to_what_each_node_gives() {
             0,
         ),
     ] {
-        let spec = job_of(lines).unwrap();
-        assert_eq!(spec.faults(), [], "{lines}");
+        let spec = parse_spec(lines).unwrap();
+        assert_eq!(spec.validate(), [], "{lines}");
         let layout = spec.groups[0].layout.as_ref().unwrap();
-        let (least, share) = (*layout.node_counts().start(), layout.share(nodes));
+        let (min_nodes, share) = (*layout.node_counts().start(), layout.node_share(nodes));
         assert_eq!(
-            (least, share.cpus, share.gpus, share.mem_bytes >> 20),
+            (min_nodes, share.cpus, share.gpus, share.mem_bytes >> 20),
             (nodes, cpus, gpus, mem_mib),
             "{lines}"
         );
@@ -120,7 +121,7 @@ fn lines_come_to_what_each_node_gives() {
 }
 
 #[test]
-fn times_are_whole_minutes() {
+fn time_limits_round_up_to_minutes() {
     for (text, minutes) in [
         ("90", 90),
         ("1:30", 2),
@@ -130,7 +131,7 @@ fn times_are_whole_minutes() {
         ("UNLIMITED", 0),
     ] {
         assert_eq!(
-            job_of(&format!("--time={text}")).unwrap().time_limit_ms,
+            parse_spec(&format!("--time={text}")).unwrap().time_limit_ms,
             minutes * 60_000,
             "{text}"
         );
@@ -138,8 +139,8 @@ fn times_are_whole_minutes() {
 }
 
 #[test]
-fn what_berth_lacks_is_refused_with_what_to_do() {
-    for (line, said) in [
+fn unsupported_options_are_rejected_with_advice() {
+    for (line, hint) in [
         ("--licenses=matlab", "queue of their own"),
         ("--gpus-per-socket=2", "--sockets-per-node"),
         ("--gres=gpu:1,lscratch:100", "in a #BERTH line"),
@@ -149,13 +150,13 @@ fn what_berth_lacks_is_refused_with_what_to_do() {
         ("--nodes=$N", "--nodes"),
         ("--ntask=2", "ambiguous"),
     ] {
-        let refusal = job_of(line).unwrap_err();
-        assert!(refusal.text.contains(said), "{line}: {refusal:?}");
+        let error = parse_spec(line).unwrap_err();
+        assert!(error.text.contains(hint), "{line}: {error:?}");
     }
 }
 
 #[test]
-fn the_calls_of_skypilot_dstack_and_scripts_are_read() {
+fn commands_from_skypilot_dstack_and_scripts_parse() {
     for call in [
         "squeue -h --only-job-state --jobs 7 -o %T",
         "squeue --me -h -o %i --states pending,running --name x",
@@ -175,23 +176,29 @@ fn the_calls_of_skypilot_dstack_and_scripts_are_read() {
             .into_iter()
             .find(|table| table.name == words[0])
             .unwrap();
-        assert!(table.read(&words[1..]).is_ok(), "{call}");
+        assert!(table.parse(&words[1..]).is_ok(), "{call}");
     }
     let (options, command) = SRUN
-        .read(&words(
+        .parse(&words(
             "--container-image nvcr.io#nvidia/pytorch:24.07-py3 python -u train.py -n 2",
         ))
         .unwrap();
     assert_eq!(
-        job::image(&options, "/").unwrap().source,
+        job::container_image(&options, "/").unwrap().source,
         "docker://nvcr.io/nvidia/pytorch:24.07-py3"
     );
     assert_eq!(command, words("python -u train.py -n 2"));
-    assert!(SBATCH.read(&words("--parsable")).unwrap().0.has("parsable"));
+    assert!(
+        SBATCH
+            .parse(&words("--parsable"))
+            .unwrap()
+            .0
+            .has("parsable")
+    );
 }
 
 #[test]
-fn moments_host_lists_and_distributions_are_read_as_slurm_does() {
+fn timestamps_host_lists_and_distributions_parse_as_in_slurm() {
     // The caller's clock shows 08:00.
     for (text, hours) in [
         ("noon", 4),
@@ -199,7 +206,10 @@ fn moments_host_lists_and_distributions_are_read_as_slurm_does() {
         ("tomorrow", 16),
         ("noon-tomorrow", 28),
     ] {
-        let begin_ms = job_of(&format!("--begin={text}")).unwrap().starts.begin_ms;
+        let begin_ms = parse_spec(&format!("--begin={text}"))
+            .unwrap()
+            .starts
+            .begin_ms;
         assert_eq!(begin_ms, 1_800_000_000_000 + hours * 3_600_000, "{text}");
     }
     assert_eq!(

@@ -1,91 +1,94 @@
-//! What `srun` says while its step runs, and what it makes of signals.
+//! The messages that `srun` prints while its step runs, and its signal handling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use berth_slurm::values::signal_text;
-use berth_step::engine::{Input, Notice};
+use berth_step::engine::{EngineInput, StepNotice};
 use berth_types::{AttemptPhase, StopCause};
 use rustix::process::Signal;
 
-use super::super::{Done, Stop};
-use super::Step;
+use super::super::{EarlyExit, SlurmResult};
+use super::SrunStep;
 use crate::console::write_output;
-use crate::step::driver::{FrontEnd, Launch, Placed};
+use crate::step::driver::{PlacedStep, StepFrontEnd, StepLaunch};
 use crate::step::terminal;
 
 /// A second interrupt within this time ends the step.
-const INTERRUPTS_WITHIN_MS: u64 = 1_000;
-const INTERRUPTS_WITHIN: Duration = Duration::from_millis(INTERRUPTS_WITHIN_MS);
+const DOUBLE_INTERRUPT_MS: u64 = 1_000;
+const DOUBLE_INTERRUPT: Duration = Duration::from_millis(DOUBLE_INTERRUPT_MS);
 
-pub(super) struct Srun<'a> {
-    step: &'a Step<'a>,
-    /// As `7.0`.
+pub(super) struct SrunFrontEnd<'a> {
+    step: &'a SrunStep<'a>,
+    /// The step id, such as `7.0`.
     id: String,
     nodes_by_rank: Vec<usize>,
     /// The job's worker on each node.
     workers: Vec<u32>,
-    /// Failed ranks by node and exit. They wait here while a task has the terminal.
-    untold: BTreeMap<(usize, String), Vec<u32>>,
-    interrupted: Option<Instant>,
-    /// Ranks that have ended, and when the first did.
+    /// Failed ranks by node and exit message. Reports are held back while a task has the terminal.
+    unreported: BTreeMap<(usize, String), Vec<u32>>,
+    last_interrupt: Option<Instant>,
+    /// The ranks that have exited.
     exited: BTreeSet<u32>,
     first_exit: Option<Instant>,
-    raw: Option<terminal::Raw>,
-    has_told_stop: bool,
+    raw_mode: Option<terminal::RawModeGuard>,
+    has_reported_stop: bool,
     /// Why the tasks could not be launched.
-    refusal: Option<Stop>,
+    launch_error: Option<EarlyExit>,
 }
 
-impl FrontEnd for Srun<'_> {
-    fn launch(&mut self, placed: Placed) -> Result<Launch, String> {
-        self.id = format!("{}.{}", self.step.held.job.id, placed.number);
+impl StepFrontEnd for SrunFrontEnd<'_> {
+    fn launch(&mut self, placed: PlacedStep) -> Result<StepLaunch, String> {
+        self.id = format!("{}.{}", self.step.allocation.job.id, placed.number);
         self.workers.clone_from(&placed.workers);
-        self.raw = self
+        self.raw_mode = self
             .step
             .options
             .has("pty")
-            .then(terminal::Raw::begin)
+            .then(terminal::RawModeGuard::enable)
             .flatten();
-        self.step.launch(placed).map_err(|stop| {
-            self.refusal = Some(stop);
+        self.step.launch(placed).map_err(|error| {
+            self.launch_error = Some(error);
             "its tasks cannot be launched".to_owned()
         })
     }
 
-    async fn tell(&mut self, notice: Notice) {
-        let (host, job) = (self.step.host, self.step.held.job.id);
+    async fn report(&mut self, notice: StepNotice) {
+        let (host, job) = (self.step.host, self.step.allocation.job.id);
         match notice {
-            Notice::Waiting if self.step.options.has("quiet") => {}
-            Notice::Waiting => host.info(&format!(
+            StepNotice::Waiting if self.step.options.has("quiet") => {}
+            StepNotice::Waiting => host.info(&format!(
                 "Job {job} step creation temporarily disabled, retrying (Requested nodes are busy)"
             )),
-            Notice::Failed(failures) => {
+            StepNotice::Failed(failures) => {
                 for (rank, exit, _) in failures {
-                    let how = match exit.signal {
+                    let status = match exit.signal {
                         0 => format!("Exited with exit code {}", exit.code),
                         number => signal_text(number),
                     };
-                    self.untold
-                        .entry((self.nodes_by_rank[rank as usize], how))
+                    self.unreported
+                        .entry((self.nodes_by_rank[rank as usize], status))
                         .or_default()
                         .push(rank);
                 }
-                self.tell_failures().await;
+                self.report_failures().await;
             }
-            Notice::Lost(node, why) => {
+            StepNotice::Lost(node, reason) => {
                 self.is_job_stopping().await;
-                host.error(&format!("{}: its tasks are lost: {why}", self.name(node)));
+                host.error(&format!(
+                    "{}: its tasks are lost: {reason}",
+                    self.node_name(node)
+                ));
             }
-            Notice::TimedOut => self.tell_stop(StopCause::TimeLimit),
-            Notice::Terminating => host.info(&format!("Terminating StepId={}", self.id)),
-            Notice::Killing => {
-                if let Some(at) = self.first_exit.filter(|_| self.step.options.has("wait")) {
+            StepNotice::TimedOut => self.report_stop(StopCause::TimeLimit),
+            StepNotice::Terminating => host.info(&format!("Terminating StepId={}", self.id)),
+            StepNotice::Killing => {
+                if let Some(time) = self.first_exit.filter(|_| self.step.options.has("wait")) {
                     host.info(&format!(
                         "First task exited {:.0}s ago",
-                        at.elapsed().as_secs_f32()
+                        time.elapsed().as_secs_f32()
                     ));
-                    self.tell_status();
+                    self.report_status();
                 }
                 host.info(&format!("Force Terminated StepId={}", self.id));
             }
@@ -97,39 +100,39 @@ impl FrontEnd for Srun<'_> {
         self.first_exit.get_or_insert_with(Instant::now);
     }
 
-    async fn on_signal(&mut self, signal: Signal) -> Option<Input> {
+    async fn on_signal(&mut self, signal: Signal) -> Option<EngineInput> {
         let (host, options, number) = (
             self.step.host,
             &self.step.options,
             signal.as_raw().unsigned_abs(),
         );
         let is_second = self
-            .interrupted
-            .is_some_and(|at| at.elapsed() < INTERRUPTS_WITHIN);
+            .last_interrupt
+            .is_some_and(|time| time.elapsed() < DOUBLE_INTERRUPT);
         match signal {
-            Signal::USR1 | Signal::USR2 => return Some(Input::Signal(number, None)),
+            Signal::USR1 | Signal::USR2 => return Some(EngineInput::Signal(number, None)),
             Signal::INT if is_second || options.has("quit-on-interrupt") => {
                 host.info(&format!("sending Ctrl-C to StepId={}", self.id));
                 host.info("forcing job termination");
-                return Some(Input::Signal(number, Some(INTERRUPTS_WITHIN_MS)));
+                return Some(EngineInput::Signal(number, Some(DOUBLE_INTERRUPT_MS)));
             }
             Signal::INT => {
-                self.interrupted = Some(Instant::now());
+                self.last_interrupt = Some(Instant::now());
                 if options.has("disable-status") {
                     host.info(&format!("sending Ctrl-C to StepId={}", self.id));
-                    return Some(Input::Signal(number, None));
+                    return Some(EngineInput::Signal(number, None));
                 }
                 host.info("interrupt (one more within 1 sec to abort)");
-                self.tell_status();
+                self.report_status();
             }
-            // The tasks of a job that is being stopped hear that from their own nodes, and have the job's grace.
+            // The tasks of a stopping job are signalled by their own nodes, with the job's grace period.
             _ if self.is_job_stopping().await => {}
-            _ => return Some(Input::Terminate),
+            _ => return Some(EngineInput::Terminate),
         }
         None
     }
 
-    /// As a program ends whose output nobody takes.
+    /// Ends the step, as a program ends when nobody reads its output.
     fn on_output_lost(&self, error: &std::io::Error) -> bool {
         if error.kind() != std::io::ErrorKind::BrokenPipe {
             self.step.host.error(&format!("output is lost: {error}"));
@@ -138,108 +141,114 @@ impl FrontEnd for Srun<'_> {
     }
 }
 
-impl<'a> Srun<'a> {
-    pub(super) fn new(step: &'a Step<'a>, nodes_by_rank: Vec<usize>) -> Self {
+impl<'a> SrunFrontEnd<'a> {
+    pub(super) fn new(step: &'a SrunStep<'a>, nodes_by_rank: Vec<usize>) -> Self {
         Self {
             step,
             nodes_by_rank,
             id: String::new(),
             workers: Vec::new(),
-            untold: BTreeMap::new(),
-            interrupted: None,
+            unreported: BTreeMap::new(),
+            last_interrupt: None,
             exited: BTreeSet::new(),
             first_exit: None,
-            raw: None,
-            has_told_stop: false,
-            refusal: None,
+            raw_mode: None,
+            has_reported_stop: false,
+            launch_error: None,
         }
     }
 
-    /// Gives the terminal back.
-    pub(super) async fn finish(mut self) -> Done<()> {
-        self.raw = None;
-        self.tell_failures().await;
-        self.refusal.map_or(Ok(()), Err)
+    /// Restores the terminal, and reports any remaining failures.
+    pub(super) async fn finish(mut self) -> SlurmResult<()> {
+        self.raw_mode = None;
+        self.report_failures().await;
+        self.launch_error.map_or(Ok(()), Err)
     }
 
-    /// True if the job is being stopped, or was. Says once why.
+    /// True if the job is stopping or has stopped. Reports the cause once.
     async fn is_job_stopping(&mut self) -> bool {
-        let held = self.step.held;
-        let asked = tokio::time::timeout(INTERRUPTS_WITHIN, self.step.client.job(held.job.id));
-        let Ok(Ok(job)) = asked.await else {
+        let allocation = self.step.allocation;
+        let lookup =
+            tokio::time::timeout(DOUBLE_INTERRUPT, self.step.client.job(allocation.job.id));
+        let Ok(Ok(job)) = lookup.await else {
             return false;
         };
         let end = match job
             .attempt
             .as_ref()
-            .filter(|own| own.epoch == held.epoch)
-            .map(|own| &own.phase)
+            .filter(|attempt| attempt.epoch == allocation.epoch)
+            .map(|attempt| &attempt.phase)
         {
             Some(AttemptPhase::Stopping(end)) => Some(end),
             Some(_) => return false,
             None => job
                 .past
                 .iter()
-                .find(|own| own.epoch == held.epoch)
-                .map(|own| &own.end),
+                .find(|attempt| attempt.epoch == allocation.epoch)
+                .map(|attempt| &attempt.end),
         };
-        if let Some(cause) = end.and_then(StopCause::of) {
-            if !self.has_told_stop {
+        if let Some(cause) = end.and_then(StopCause::from_end) {
+            if !self.has_reported_stop {
                 self.step
                     .host
                     .info("Job step aborted: Waiting for job step to finish.");
             }
-            self.tell_stop(cause);
+            self.report_stop(cause);
         }
         true
     }
 
-    /// Which tasks run, and which have ended.
-    fn tell_status(&self) {
+    /// Reports which tasks are running and which have exited.
+    fn report_status(&self) {
         for (has_exited, state) in [(false, "running"), (true, "exited")] {
-            let all = (0u32..).take(self.nodes_by_rank.len());
-            let ranks = Vec::from_iter(all.filter(|rank| self.exited.contains(rank) == has_exited));
+            let all_ranks = (0u32..).take(self.nodes_by_rank.len());
+            let ranks =
+                Vec::from_iter(all_ranks.filter(|rank| self.exited.contains(rank) == has_exited));
             if !ranks.is_empty() {
-                self.step
-                    .host
-                    .info(&format!("StepId={} {}: {state}", self.id, tasks(&ranks)));
+                self.step.host.info(&format!(
+                    "StepId={} {}: {state}",
+                    self.id,
+                    format_ranks(&ranks)
+                ));
             }
         }
     }
 
-    fn tell_stop(&mut self, cause: StopCause) {
-        if !std::mem::replace(&mut self.has_told_stop, true) {
-            let line = cause.line(
+    fn report_stop(&mut self, cause: StopCause) {
+        if !std::mem::replace(&mut self.has_reported_stop, true) {
+            let line = cause.slurm_message(
                 &format!("STEP {}", self.id),
-                self.name(0),
+                self.node_name(0),
                 self.step.host.now(),
             );
             write_output(line.as_bytes(), true);
         }
     }
 
-    fn name(&self, node: usize) -> &str {
-        &self.step.held.names[self.workers[node] as usize]
+    fn node_name(&self, node: usize) -> &str {
+        &self.step.allocation.node_names[self.workers[node] as usize]
     }
 
-    async fn tell_failures(&mut self) {
-        if self.raw.is_some() || self.untold.is_empty() {
+    async fn report_failures(&mut self) {
+        if self.raw_mode.is_some() || self.unreported.is_empty() {
             return;
         }
-        if !self.has_told_stop {
+        if !self.has_reported_stop {
             self.is_job_stopping().await;
         }
-        for ((node, how), mut ranks) in std::mem::take(&mut self.untold) {
+        for ((node, status), mut ranks) in std::mem::take(&mut self.unreported) {
             ranks.sort_unstable();
-            self.step
-                .host
-                .error(&format!("{}: {}: {how}", self.name(node), tasks(&ranks)));
+            self.step.host.error(&format!(
+                "{}: {}: {status}",
+                self.node_name(node),
+                format_ranks(&ranks)
+            ));
         }
     }
 }
 
-/// `task 3` or `tasks 0,2-9`, of ascending ranks.
-fn tasks(ranks: &[u32]) -> String {
+/// Formats ascending ranks like `task 3` or `tasks 0,2-9`.
+fn format_ranks(ranks: &[u32]) -> String {
     let runs = ranks.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
         [first, .., last] => format!("{first}-{last}"),
         _ => run[0].to_string(),

@@ -1,93 +1,99 @@
-//! What `scontrol` changes: jobs, nodes, partitions and reservations.
+//! The `scontrol` subcommands that modify jobs, nodes, partitions and reservations.
 
 use berth_client::{Client, Error};
 use berth_frontend::reservation::{overlap_warnings, placed_jobs};
 use berth_proto::v1::change_job_request::Change;
-use berth_slurm::dependency::Dependencies;
-use berth_slurm::options::Options;
-use berth_slurm::settings::{JobSettings, Settings, abbreviates};
-use berth_slurm::show::select::Selection;
-use berth_slurm::values::{self, Named};
-use berth_slurm::{Refusal, error_messages};
+use berth_slurm::dependency::DependencySpec;
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::settings::{JobUpdateArgs, KeyValueArgs, abbreviates};
+use berth_slurm::show::select::JobSelection;
+use berth_slurm::values::{self, SlurmJobRef};
+use berth_slurm::{SlurmError, error_messages};
 use berth_types::{
-    Conditions, Dependency, HealthStage, JobId, JobState, NewTimeLimit, NodeState, NodeView, Window,
+    DependencyUpdate, HealthStage, JobDependency, JobId, JobState, NewTimeLimit, NodeReservation,
+    NodeState, NodeView,
 };
 
-use super::super::host::Host;
-use super::super::scancel::{jobs_of, own_id, selected};
-use super::super::{Done, print, refuse};
+use super::super::host::CommandHost;
+use super::super::scancel::{expand_job_ids, live_targets, resolve_current_job};
+use super::super::{SlurmResult, fail, print};
 use crate::console::{note, printable};
 
-/// Does something to each job that these ids stand for, and tells what is refused.
-async fn for_jobs(
-    host: &Host,
+/// Applies `action` to each job in `ids`, and reports those that the masters reject.
+async fn apply_to_ids(
+    host: &CommandHost,
     ids: &str,
-    act: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
-) -> Done {
-    let all = Named::all(ids)
-        .map_err(|id| Refusal::bare(format!("{} for job {id}", error_messages::UNKNOWN)))?;
-    if all.is_empty() {
-        return refuse("no job is named");
+    action: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
+) -> SlurmResult {
+    let targets = SlurmJobRef::parse_list(ids)
+        .map_err(|id| SlurmError::bare(format!("{} for job {id}", error_messages::UNKNOWN_JOB)))?;
+    if targets.is_empty() {
+        return fail("no job is named");
     }
-    for_named(host, all, act).await
+    apply_to_targets(host, targets, action).await
 }
 
-async fn for_named(
-    host: &Host,
-    all: Vec<Named>,
-    act: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
-) -> Done {
+async fn apply_to_targets(
+    host: &CommandHost,
+    targets: Vec<SlurmJobRef>,
+    action: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
+) -> SlurmResult {
     let mut code = 0;
-    for named in all {
-        let client = host.client_in(own_id(host, &named))?;
-        let done = async {
-            for job in jobs_of(host, &client, &named).await? {
-                act(&client, job).await?;
+    for target in targets {
+        let client = host.client_for_job(resolve_current_job(host, &target))?;
+        let result = async {
+            for job in expand_job_ids(host, &client, &target).await? {
+                action(&client, job).await?;
             }
             Ok(())
         };
-        match done.await {
+        match result.await {
             Err(Error::Api(error)) => {
                 if error.reason == "QUEUE_REFUSES" {
                     host.error(&error.message);
                 }
                 note(&printable(&format!(
-                    "{} for job {named}",
-                    error_messages::of_change(&error)
+                    "{} for job {target}",
+                    error_messages::for_job_update(&error)
                 )));
                 code = 1;
             }
-            done => done?,
+            result => result?,
         }
     }
     Ok(code)
 }
 
 /// Holds or releases jobs.
-pub(super) async fn each(host: &Host, words: &[String], change: Change) -> Done {
+pub(super) async fn hold_or_release(
+    host: &CommandHost,
+    words: &[String],
+    change: Change,
+) -> SlurmResult {
     let user = host.context.user();
-    let act = async |client: &Client, job| match client.change(job, change.clone(), &user).await {
+    let action = async |client: &Client, job| match client.change(job, change.clone(), &user).await
+    {
         Err(Error::Api(error)) if error.reason == "JOB_NOT_HELD" => Ok(()),
-        done => done.map(drop),
+        result => result.map(drop),
     };
-    for_words(host, words, act).await
+    apply_to_args(host, words, action).await
 }
 
-/// `requeue` and `requeuehold`. With `Incomplete`, jobs and elements that have succeeded are not meant.
-pub(super) async fn requeue(host: &Host, words: &[String], hold: bool) -> Done {
-    const DROPPED: &str = "a job's script is dropped when it ends: submit it again, with --array=INDICES for elements";
+/// Runs `requeue` and `requeuehold`. `Incomplete` skips the jobs and elements that have succeeded.
+pub(super) async fn requeue(host: &CommandHost, words: &[String], hold: bool) -> SlurmResult {
+    const SCRIPT_DROPPED: &str = "a job's script is dropped when it ends: submit it again, with --array=INDICES for elements";
     if words
         .iter()
         .any(|word| word.to_lowercase().starts_with("state="))
     {
-        return refuse("Berth has no State=SpecialExit: use `scontrol requeuehold` alone");
+        return fail("Berth has no State=SpecialExit: use `scontrol requeuehold` alone");
     }
     let skips_completed = words
         .first()
         .is_some_and(|word| abbreviates(word, "incomplete", 3));
     let user = host.context.user();
-    let act = async |client: &Client, id| {
-        // Before the change, which may stop the caller.
+    let action = async |client: &Client, id| {
+        // Look the job up first, because requeueing may stop this process.
         let job = client.job(id).await?;
         if skips_completed && job.state == JobState::Completed {
             return Ok(());
@@ -97,10 +103,10 @@ pub(super) async fn requeue(host: &Host, words: &[String], hold: bool) -> Done {
             completed + array.failed + array.cancelled + array.timed_out
         });
         if job.state.is_final() {
-            host.error(DROPPED);
+            host.error(SCRIPT_DROPPED);
         } else if ended > 0 {
             host.warn(&[format!(
-                "the ended elements of job {id} ({ended}) are not requeued; {DROPPED}"
+                "the ended elements of job {id} ({ended}) are not requeued; {SCRIPT_DROPPED}"
             )]);
         }
         client
@@ -108,15 +114,15 @@ pub(super) async fn requeue(host: &Host, words: &[String], hold: bool) -> Done {
             .await
             .map(drop)
     };
-    for_words(host, &words[usize::from(skips_completed)..], act).await
+    apply_to_args(host, &words[usize::from(skips_completed)..], action).await
 }
 
-/// The jobs are named by their ids, or as `JobName=NAME`.
-async fn for_words(
-    host: &Host,
+/// Applies `action` to the jobs that `words` give by id or as `JobName=NAME`.
+async fn apply_to_args(
+    host: &CommandHost,
     words: &[String],
-    act: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
-) -> Done {
+    action: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
+) -> SlurmResult {
     let pairs = Vec::from_iter(
         words
             .iter()
@@ -124,53 +130,54 @@ async fn for_words(
     );
     match pairs[..] {
         [(key, name)] if abbreviates(key, "jobname", 4) || abbreviates(key, "name", 4) => {
-            for_named(host, called(host, name).await?, act).await
+            apply_to_targets(host, jobs_named(host, name).await?, action).await
         }
         _ => {
-            for_jobs(
+            apply_to_ids(
                 host,
                 &Vec::from_iter(pairs.iter().map(|(_, id)| *id)).join(","),
-                act,
+                action,
             )
             .await
         }
     }
 }
 
-/// The caller's jobs of this name that are not over; an array as a whole.
-async fn called(host: &Host, name: &str) -> Done<Vec<Named>> {
-    let options = &Options::default().with("name", name).with("me", "");
-    let selection = Selection::of(options, "", &host.site(options, &[]))?;
-    let mut all = selected(host, &selection, options, false).await?;
-    all.iter_mut().for_each(|own| own.elements = None);
-    Ok(all)
+/// Returns the caller's live jobs with this name. An array is selected as a whole.
+async fn jobs_named(host: &CommandHost, name: &str) -> SlurmResult<Vec<SlurmJobRef>> {
+    let options = &SlurmOptions::default().with("name", name).with("me", "");
+    let selection = JobSelection::from_options(options, "", &host.display_context(options, &[]))?;
+    let mut targets = live_targets(host, &selection, options, false).await?;
+    targets.iter_mut().for_each(|target| target.elements = None);
+    Ok(targets)
 }
 
-pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done {
-    let mut settings = crate::nodes::in_settings(host, Settings::of(words)?).await?;
+pub(super) async fn update(host: &CommandHost, words: &[String], is_new: bool) -> SlurmResult {
+    let mut settings = crate::nodes::resolve_settings(host, KeyValueArgs::parse(words)?).await?;
     if let Some(ids) = settings.take("jobid", 3) {
-        let mut wanted = settings.job(&host.site(&Options::default(), &[]))?;
+        let mut args =
+            settings.into_job_update(&host.display_context(&SlurmOptions::default(), &[]))?;
         if ids.contains('+')
-            && wanted
+            && args
                 .update
                 .revision
                 .as_ref()
                 .is_some_and(|revision| revision.queue.is_some())
         {
-            return refuse(
+            return fail(
                 "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
             );
         }
         if ids.contains('+') {
             host.warn(&["the update applies to all components of the job".to_owned()]);
         }
-        if let Some(after) = &wanted.after {
-            wanted.update.revision.get_or_insert_default().after =
-                Some(looked_up(host, after).await?);
+        if let Some(after) = &args.dependencies {
+            args.update.revision.get_or_insert_default().after =
+                Some(resolve_dependencies(host, after).await?);
         }
         let user = host.context.user();
-        return for_jobs(host, &ids, async |client, job| {
-            update_job(client, job, &wanted, &user).await
+        return apply_to_ids(host, &ids, async |client, job| {
+            update_job(client, job, &args, &user).await
         })
         .await;
     }
@@ -179,26 +186,32 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
         .take("reservationname", 3)
         .or(settings.take("reservations", 12))
     {
-        return reserve(host, &client, name, settings, is_new).await;
+        return update_reservation(host, &client, name, settings, is_new).await;
     }
     if let Some(name) = settings.take("partitionname", 3) {
         return super::partitions::update(&client, &name, settings, is_new).await;
     }
     match settings.take("nodename", 4).filter(|_| !is_new) {
         Some(names) => update_nodes(&client, &names, settings).await,
-        None => refuse(
+        None => fail(
             "No valid entity in update command: name a JobId, NodeName, PartitionName or ReservationName",
         ),
     }
 }
 
-async fn looked_up(host: &Host, after: &Dependencies) -> Done<Conditions> {
+async fn resolve_dependencies(
+    host: &CommandHost,
+    after: &DependencySpec,
+) -> SlurmResult<DependencyUpdate> {
     let (client, mut jobs) = (host.client()?, Vec::new());
-    for (named, when) in &after.jobs {
-        let ids = jobs_of(host, &client, named).await?;
-        jobs.extend(ids.into_iter().map(|job| Dependency { job, when: *when }));
+    for (target, when) in &after.jobs {
+        let ids = expand_job_ids(host, &client, target).await?;
+        jobs.extend(
+            ids.into_iter()
+                .map(|job| JobDependency { job, when: *when }),
+        );
     }
-    Ok(Conditions {
+    Ok(DependencyUpdate {
         jobs,
         one_of: after.one_of,
         delay_ms: after.delay_ms,
@@ -208,41 +221,41 @@ async fn looked_up(host: &Host, after: &Dependencies) -> Done<Conditions> {
 async fn update_job(
     client: &Client,
     job: JobId,
-    settings: &JobSettings,
+    settings: &JobUpdateArgs,
     user: &str,
 ) -> Result<(), Error> {
     let mut update = settings.update.clone();
     update.time_limit_ms = match settings.time_limit {
         None => None,
-        Some(NewTimeLimit::Whole(ms)) => Some(ms),
+        Some(NewTimeLimit::Total(ms)) => Some(ms),
         Some(limit) => limit
-            .after(client.job(job).await?.spec.time_limit_ms)
+            .resolve(client.job(job).await?.spec.time_limit_ms)
             .or(Some(0)),
     };
     client.change(job, (&update).into(), user).await.map(drop)
 }
 
-async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> Done {
-    let mut names =
-        values::nodes(names).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {names}")))?;
+async fn update_nodes(client: &Client, names: &str, mut settings: KeyValueArgs) -> SlurmResult {
+    let mut names = values::nodes(names)
+        .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {names}")))?;
     let (state, reason) = (
         settings.take("state", 1).unwrap_or_default().to_lowercase(),
         settings.take("reason", 1),
     );
     settings.finish("a node's State and Reason; the rest is in its agent's configuration")?;
     let nodes = client.nodes().await?;
-    crate::nodes::rename(&nodes, &mut names);
+    crate::nodes::replace_addresses(&nodes, &mut names);
     for name in &names {
         let is_quarantined = nodes.iter().any(|node| {
             node.spec.name == *name
                 && node
                     .health
                     .iter()
-                    .any(|own| own.gpu.is_none() && own.stage == HealthStage::Quarantined)
+                    .any(|health| health.gpu.is_none() && health.stage == HealthStage::Quarantined)
         });
         match (state.as_str(), &reason) {
             ("drain" | "down" | "fail", None) => {
-                return Err(Refusal::bare(
+                return Err(SlurmError::bare(
                     "You must specify a reason when DOWNING or DRAINING a node. Request denied",
                 )
                 .into());
@@ -250,85 +263,88 @@ async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> D
             ("drain" | "down" | "fail", Some(reason)) => {
                 client.drain(name, reason, state == "down").await?
             }
-            ("resume", _) if is_quarantined => client.put_back(name, None).await?,
+            ("resume", _) if is_quarantined => client.return_to_service(name, None).await?,
             ("resume" | "undrain" | "idle", _) => {
-                let said = client.undrain(name).await?;
+                let message = client.undrain(name).await?;
                 let is_drained =
                     |node: &NodeView| node.spec.name == *name && node.state == NodeState::Draining;
                 if client.nodes().await?.iter().any(is_drained) {
-                    note(&printable(&said));
+                    note(&printable(&message));
                 }
-                said
+                message
             }
-            _ => return refuse("a node's State is set to DRAIN, DOWN, RESUME or UNDRAIN"),
+            _ => return fail("a node's State is set to DRAIN, DOWN, RESUME or UNDRAIN"),
         };
     }
     Ok(0)
 }
 
-async fn reserve(
-    host: &Host,
+async fn update_reservation(
+    host: &CommandHost,
     client: &Client,
     name: String,
-    settings: Settings,
+    settings: KeyValueArgs,
     is_new: bool,
-) -> Done {
-    let all = client.reservations().await?;
-    let mut window = match (all.iter().find(|own| own.name == name), is_new) {
-        (Some(known), false) => known.clone(),
-        (None, true) => Window {
+) -> SlurmResult {
+    let reservations = client.reservations().await?;
+    let mut reservation = match (reservations.iter().find(|other| other.name == name), is_new) {
+        (Some(existing), false) => existing.clone(),
+        (None, true) => NodeReservation {
             name,
-            ..Window::default()
+            ..NodeReservation::default()
         },
         (Some(_), true) => {
-            return Err(Refusal::bare(
+            return Err(SlurmError::bare(
                 "Error creating the reservation: Duplicate reservation name",
             )
             .into());
         }
         (None, false) => {
-            return Err(Refusal::bare(
+            return Err(SlurmError::bare(
                 "Error updating the reservation: Requested reservation is invalid",
             )
             .into());
         }
     };
     let jobs = placed_jobs(client).await?;
-    if let Some(count) = settings.reservation(&mut window, &host.site(&Options::default(), &[]))? {
-        let kept = window.keep_nodes(count, &client.nodes().await?, &jobs, &all);
-        kept.map_err(|fault| Refusal::new(fault.to_string()))?;
+    if let Some(count) = settings.apply_to_reservation(
+        &mut reservation,
+        &host.display_context(&SlurmOptions::default(), &[]),
+    )? {
+        let chosen = reservation.select_nodes(count, &client.nodes().await?, &jobs, &reservations);
+        chosen.map_err(|error| SlurmError::new(error.to_string()))?;
     }
-    if window.name.is_empty() {
-        let whose = window
+    if reservation.name.is_empty() {
+        let owner = reservation
             .users
             .iter()
-            .chain(&window.accounts)
+            .chain(&reservation.accounts)
             .next()
             .map_or("resv", String::as_str);
-        let mut names = (1..=all.len() + 1).map(|number| format!("{whose}_{number}"));
-        window.name = names
-            .find(|name| all.iter().all(|own| own.name != *name))
+        let mut names = (1..=reservations.len() + 1).map(|number| format!("{owner}_{number}"));
+        reservation.name = names
+            .find(|name| reservations.iter().all(|other| other.name != *name))
             .unwrap_or_default();
     }
-    client.set_reservation(&window).await?;
-    host.warn(&overlap_warnings(&window, &jobs));
+    client.set_reservation(&reservation).await?;
+    host.warn(&overlap_warnings(&reservation, &jobs));
     print(&if is_new {
-        format!("Reservation created: {}\n", window.name)
+        format!("Reservation created: {}\n", reservation.name)
     } else {
         "Reservation updated.\n".to_owned()
     })?;
     Ok(0)
 }
 
-pub(super) async fn delete(host: &Host, words: &[String]) -> Done {
-    let (mut settings, client) = (Settings::of(words)?, host.client()?);
+pub(super) async fn delete(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (mut settings, client) = (KeyValueArgs::parse(words)?, host.client()?);
     match (
         settings.take("reservationname", 3),
         settings.take("partitionname", 3),
     ) {
         (Some(name), _) => client.delete_reservation(&name).await?,
         (_, Some(name)) => return super::partitions::delete(&client, &name).await,
-        _ => return refuse("only a ReservationName or a PartitionName can be deleted"),
+        _ => return fail("only a ReservationName or a PartitionName can be deleted"),
     };
     Ok(0)
 }

@@ -1,18 +1,18 @@
 //! `scontrol create`, `update` and `delete` of a partition.
 
 use berth_client::Client;
-use berth_slurm::Refusal;
-use berth_slurm::settings::Settings;
+use berth_slurm::SlurmError;
+use berth_slurm::settings::KeyValueArgs;
 use berth_types::{DEFAULT_QUEUE, QueueState, SiteConfig};
 
 use crate::accounting::change_config;
-use crate::{Done, refuse};
+use crate::{SlurmResult, fail};
 
-fn invalid_name(start: &str) -> Done<()> {
-    Err(Refusal::bare(format!("{start}: Invalid partition name specified")).into())
+fn invalid_name(prefix: &str) -> SlurmResult<()> {
+    Err(SlurmError::bare(format!("{prefix}: Invalid partition name specified")).into())
 }
 
-fn check_name(exists: bool, is_new: bool) -> Done<()> {
+fn check_name(exists: bool, is_new: bool) -> SlurmResult<()> {
     match (exists, is_new) {
         (true, true) => invalid_name("Error creating the partition"),
         (false, false) => invalid_name("slurm_update error"),
@@ -20,62 +20,67 @@ fn check_name(exists: bool, is_new: bool) -> Done<()> {
     }
 }
 
-/// Otherwise jobs that name no partition would get all nodes.
-fn close_default(config: &mut SiteConfig) {
+/// Closes the `default` queue, which would otherwise give all nodes to jobs that name no partition.
+fn close_default_queue(config: &mut SiteConfig) {
     config
         .queues
         .entry(DEFAULT_QUEUE.to_owned())
         .or_default()
-        .terms
+        .limits
         .state = QueueState::Closed;
 }
 
-pub(super) async fn update(client: &Client, name: &str, settings: Settings, is_new: bool) -> Done {
-    let change = |config: &mut SiteConfig| -> Done<()> {
+pub(super) async fn update(
+    client: &Client,
+    name: &str,
+    settings: KeyValueArgs,
+    is_new: bool,
+) -> SlurmResult {
+    let change = |config: &mut SiteConfig| -> SlurmResult<()> {
         check_name(
             name == DEFAULT_QUEUE || config.queues.contains_key(name),
             is_new,
         )?;
-        let terms = &mut config.queues.entry(name.to_owned()).or_default().terms;
-        let was_default = terms.is_default;
-        terms.admins_raise |= is_new;
-        settings.clone().partition(terms)?;
-        if terms.is_default {
+        let limits = &mut config.queues.entry(name.to_owned()).or_default().limits;
+        let was_default = limits.is_default;
+        limits.admins_raise |= is_new;
+        settings.clone().apply_to_partition(limits)?;
+        if limits.is_default {
             (config.queues.iter_mut())
-                .for_each(|(other, queue)| queue.terms.is_default = other == name);
+                .for_each(|(other, queue)| queue.limits.is_default = other == name);
         } else if was_default {
-            close_default(config);
+            close_default_queue(config);
         }
         Ok(())
     };
     if change_config(client, change).await?.is_some() {
         return Ok(0);
     }
-    let known = client
+    let existing = client
         .queues()
         .await?
         .into_iter()
         .find(|queue| queue.name == name);
-    check_name(known.is_some(), is_new)?;
-    let before = known.unwrap_or_default().terms;
+    check_name(existing.is_some(), is_new)?;
+    let before = existing.unwrap_or_default().limits;
     let mut after = before.clone();
-    settings.partition(&mut after)?;
+    settings.apply_to_partition(&mut after)?;
     let change = berth_slurm::partition::basic_change(&after);
-    if before.with(&change) != after {
-        return refuse("these masters do not know this setting: upgrade all of them first");
+    if before.with_change(&change) != after {
+        return fail("these masters do not know this setting: upgrade all of them first");
     }
     client.set_queue(name, &change).await?;
     Ok(0)
 }
 
-pub(super) async fn delete(client: &Client, name: &str) -> Done {
+pub(super) async fn delete(client: &Client, name: &str) -> SlurmResult {
     let queues = client.queues().await?;
     let Some(queue) = queues.iter().find(|queue| queue.name == name) else {
         return invalid_name(&format!("delete_partition PartitionName={name}")).map(|()| 1);
     };
-    if queue.terms.is_default && name != DEFAULT_QUEUE {
-        let change = |config: &mut SiteConfig| -> Done<()> {
-            close_default(config);
+    if queue.limits.is_default && name != DEFAULT_QUEUE {
+        let change = |config: &mut SiteConfig| -> SlurmResult<()> {
+            close_default_queue(config);
             Ok(())
         };
         change_config(client, change).await?;

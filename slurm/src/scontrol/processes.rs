@@ -1,40 +1,40 @@
 //! `scontrol listpids` and `pidinfo`: the processes of jobs on this machine, as far as the caller may read their variables.
 
-use berth_slurm::environment::Env;
-use berth_slurm::values::Named;
-use berth_slurm::{Refusal, error_messages};
+use berth_slurm::environment::EnvMap;
+use berth_slurm::values::SlurmJobRef;
+use berth_slurm::{SlurmError, error_messages};
 use berth_types::JobId;
 use berth_types::slurm_job::SCRIPT_STEP;
 
-use crate::host::Host;
-use crate::{Done, print, refuse};
+use crate::host::CommandHost;
+use crate::{SlurmResult, fail, print};
 
-/// The job of a process, and its variables.
-fn inspect(pid: u32) -> Option<(JobId, Env)> {
+/// Returns the job and the environment of a process, if it belongs to a task.
+fn inspect(pid: u32) -> Option<(JobId, EnvMap)> {
     let bytes = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let pairs = text.split('\0').filter_map(|pair| pair.split_once('='));
-    let env = Env::from_iter(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    // Hooks have a job's id, too.
+    let env = EnvMap::from_iter(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    // Hooks also have a job id, but no task directory.
     env.get("BERTH_TASK_DIR")?;
     Some((JobId(env.get("BERTH_JOB_ID")?.parse().ok()?), env))
 }
 
-/// `words` are `[JOB[.STEP] [NODE]]`.
-pub(super) fn list(words: &[String]) -> Done {
+/// Runs `scontrol listpids [JOB[.STEP] [NODE]]`.
+pub(super) fn list_pids(words: &[String]) -> SlurmResult {
     let id = words.first().filter(|id| *id != "*");
-    let named = id
+    let target = id
         .map(|id| {
-            Named::of(id.trim_end_matches(".*"))
-                .ok_or_else(|| Refusal::new(error_messages::UNKNOWN))
+            SlurmJobRef::parse(id.trim_end_matches(".*"))
+                .ok_or_else(|| SlurmError::new(error_messages::UNKNOWN_JOB))
         })
         .transpose()?;
     let line = |pid: u32| {
         let (job, env) = inspect(pid)?;
         let step = env.get("SLURM_STEP_ID").map_or("batch", String::as_str);
-        let is_meant = |named: &Named| {
-            named.job == job
-                && named
+        let is_selected = |target: &SlurmJobRef| {
+            target.job == job
+                && target
                     .step
                     .is_none_or(|number| number == step.parse().unwrap_or(SCRIPT_STEP))
         };
@@ -47,7 +47,7 @@ pub(super) fn list(words: &[String]) -> Done {
                 .filter(|_| is_task)
                 .map_or("-", String::as_str)
         });
-        (is_here && named.as_ref().is_none_or(is_meant))
+        (is_here && target.as_ref().is_none_or(is_selected))
             .then(|| format!("{pid:<8} {:<8} {step:<8} {local:<7} {rank}\n", job.0))
     };
     let pids = std::fs::read_dir("/proc")?
@@ -55,9 +55,9 @@ pub(super) fn list(words: &[String]) -> Done {
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     match (String::from_iter(pids.filter_map(line)).as_str(), id) {
         ("", Some(id)) => {
-            Err(Refusal::bare(format!("StepId={id} does not exist on this node.")).into())
+            Err(SlurmError::bare(format!("StepId={id} does not exist on this node.")).into())
         }
-        ("", None) => Err(Refusal::bare("No job steps exist on this node.").into()),
+        ("", None) => Err(SlurmError::bare("No job steps exist on this node.").into()),
         (lines, _) => print(&format!(
             "PID      JOBID    STEPID   LOCALID GLOBALID\n{lines}"
         ))
@@ -65,23 +65,23 @@ pub(super) fn list(words: &[String]) -> Done {
     }
 }
 
-pub(super) async fn job_of(host: &Host, words: &[String]) -> Done {
+pub(super) async fn pid_info(host: &CommandHost, words: &[String]) -> SlurmResult {
     let Some((id, _)) = words.first().and_then(|pid| inspect(pid.parse().ok()?)) else {
-        return refuse("name a process of one of your jobs on this node");
+        return fail("name a process of one of your jobs on this node");
     };
-    let job = host.client_in(id)?.job(id).await?;
+    let job = host.client_for_job(id)?.job(id).await?;
     let limit_ms = job.spec.time_limit_ms;
     let Some(attempt) = job.attempt.filter(|_| limit_ms > 0) else {
         return print(&format!("Slurm JobId={id} has no end time\n")).map(|()| 0);
     };
-    let (site, end_ms) = (
-        host.site(&Default::default(), &[]),
+    let (display, end_ms) = (
+        host.display_context(&Default::default(), &[]),
         attempt.started_ms.saturating_add(limit_ms),
     );
-    let left_s = end_ms.saturating_sub(site.now_ms) / 1_000;
+    let remaining_s = end_ms.saturating_sub(display.now_ms) / 1_000;
     print(&format!(
-        "Slurm JobId={id} ends at {}\nJob remaining time is {left_s} seconds\n",
-        site.time(end_ms)
+        "Slurm JobId={id} ends at {}\nJob remaining time is {remaining_s} seconds\n",
+        display.format_time(end_ms)
     ))
     .map(|()| 0)
 }

@@ -1,27 +1,29 @@
-//! A task's variables: those that `srun` sends, and those that only its node knows.
+//! Builds a task's environment from the variables that `srun` sends and those that only its node knows.
 
 use berth_proto::v1::{PlannedTask, TaskPlan};
-use berth_slurm::environment::Env;
+use berth_slurm::environment::EnvMap;
 
-const GPUS: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "BERTH_GPUS"];
-/// What the node's has for the script, and a step must not.
-const OF_SCRIPT: [&str; 2] = ["SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS"];
+const GPU_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "BERTH_GPUS"];
+/// Variables that the node sets for the batch script, and that a step must not inherit.
+const SCRIPT_VARIABLES: [&str; 2] = ["SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS"];
 
-/// `own` are those that the node has given this process.
-pub(super) fn of_task(own: &Env, plan: &TaskPlan, task: &PlannedTask) -> Env {
+/// Returns a task's environment. `node_env` is the environment that the node gave this process.
+pub(super) fn for_task(node_env: &EnvMap, plan: &TaskPlan, task: &PlannedTask) -> EnvMap {
     let mut env = plan.env.clone();
-    env.retain(|name, _| !GPUS.contains(&name.as_str()) && !OF_SCRIPT.contains(&name.as_str()));
+    env.retain(|name, _| {
+        !GPU_VARIABLES.contains(&name.as_str()) && !SCRIPT_VARIABLES.contains(&name.as_str())
+    });
     let sent_prelude = env
         .get("BASH_ENV")
         .filter(|file| !file.ends_with(".bash_env"))
         .cloned();
-    for (name, value) in own
+    for (name, value) in node_env
         .iter()
-        .filter(|(name, _)| !OF_SCRIPT.contains(&name.as_str()))
+        .filter(|(name, _)| !SCRIPT_VARIABLES.contains(&name.as_str()))
     {
-        let is_placed = name.starts_with("BERTH_")
+        let node_wins = name.starts_with("BERTH_")
             || ["BASH_ENV", "CUDA_DEVICE_ORDER", "SLURM_JOB_GPUS"].contains(&name.as_str());
-        if is_placed || (plan.in_image && !name.starts_with("SLURM_")) {
+        if node_wins || (plan.in_image && !name.starts_with("SLURM_")) {
             env.insert(name.clone(), value.clone());
         } else if name.starts_with("SLURM_JOB_") || ["PATH", "TMPDIR"].contains(&name.as_str()) {
             env.entry(name.clone()).or_insert_with(|| value.clone());
@@ -32,34 +34,35 @@ pub(super) fn of_task(own: &Env, plan: &TaskPlan, task: &PlannedTask) -> Env {
             .filter(|_| !plan.in_image)
             .map(|file| ("BERTH_BASH_ENV".to_owned(), file)),
     );
-    let commands = own.get("PATH").and_then(|path| path.split(':').next());
-    if let Some((commands, path)) = commands.zip(env.get_mut("PATH")) {
-        let others = path.split(':').filter(|other| *other != commands);
-        *path = Vec::from_iter([commands].into_iter().chain(others)).join(":");
+    let commands_dir = node_env.get("PATH").and_then(|path| path.split(':').next());
+    if let Some((commands_dir, path)) = commands_dir.zip(env.get_mut("PATH")) {
+        let others = path.split(':').filter(|other| *other != commands_dir);
+        *path = Vec::from_iter([commands_dir].into_iter().chain(others)).join(":");
     }
     let visible = Vec::from_iter(
-        own.get(GPUS[0])
+        node_env
+            .get(GPU_VARIABLES[0])
             .into_iter()
             .flat_map(|names| names.split(',')),
     );
-    let seen = Vec::from_iter(
+    let task_gpus = Vec::from_iter(
         task.gpus
             .iter()
             .filter_map(|gpu| visible.get(*gpu as usize).copied()),
     )
     .join(",");
-    if !seen.is_empty() && !seen.contains(char::is_alphabetic) {
-        env.insert(OF_SCRIPT[1].to_owned(), visible.join(","));
+    if !task_gpus.is_empty() && !task_gpus.contains(char::is_alphabetic) {
+        env.insert(SCRIPT_VARIABLES[1].to_owned(), visible.join(","));
     }
-    env.extend(GPUS.map(|name| (name.to_owned(), seen.clone())));
+    env.extend(GPU_VARIABLES.map(|name| (name.to_owned(), task_gpus.clone())));
     env.extend(task.env.clone());
     env
 }
 
-/// What a task's prolog has printed: `export A=1`, `unset A`. Returns the lines behind `print`.
-pub(super) fn follow_prolog(printed: &str, env: &mut Env) -> String {
+/// Applies the `export A=1` and `unset A` lines of a task prolog. Returns the text of its `print` lines.
+pub(super) fn apply_prolog_output(output: &str, env: &mut EnvMap) -> String {
     let mut text = String::new();
-    for line in printed.lines() {
+    for line in output.lines() {
         match line.trim_start().split_once(' ') {
             Some(("export", pair)) => env.extend(
                 pair.split_once('=')

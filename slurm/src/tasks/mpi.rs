@@ -1,4 +1,4 @@
-//! How the tasks of a step find each other for MPI. Each node serves its own, and `srun` carries what they bring to a fence.
+//! MPI wire-up through PMI-2 or PMIx. Each node serves its own tasks, and `srun` relays fence data between nodes.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -8,96 +8,103 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
 use berth_proto::v1::{TaskPlan, from_tasks};
-use berth_slurm::environment::Env;
+use berth_slurm::environment::EnvMap;
 
-use super::super::host::Host;
-use super::tell;
+use super::super::host::CommandHost;
+use super::send_to_srun;
 use crate::pmi;
-use crate::pmix::{self, library::Event, library::Server};
+use crate::pmix::{self, library::PmixEvent, library::PmixServer};
 
-const LIBRARY: &str = "libpmix.so.2";
+const PMIX_SONAME: &str = "libpmix.so.2";
 
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
-pub(super) enum Mpi {
+pub(super) enum MpiServer {
     None,
-    Pmi(Arc<pmi::Server>),
+    Pmi(Arc<pmi::PmiServer>),
     Pmix {
-        server: Server,
+        server: PmixServer,
         fenced: Sender<Vec<u8>>,
-        /// For the library's sockets and shared memory.
+        /// Holds the library's sockets and shared memory.
         _dir: tempfile::TempDir,
     },
 }
 
-impl Mpi {
-    /// Many scripts say `--mpi=pmix` for programs that have no MPI, so a node without the library only warns.
-    pub(super) fn start(host: &Host, plan: &TaskPlan) -> Self {
+impl MpiServer {
+    /// Starts the server. A missing PMIx library is only a warning, because many scripts pass `--mpi=pmix` to programs
+    /// without MPI.
+    pub(super) fn start(host: &CommandHost, plan: &TaskPlan) -> Self {
         match plan.mpi.as_str() {
-            "pmi2" => Self::Pmi(Arc::new(pmi::Server::of_step(plan, |kind| tell(0, kind)))),
-            "pmix" => serve_pmix(plan, &library(host, plan)).unwrap_or_else(|why| {
-                host.warn(&[format!("PMIx is not served, so each rank of an MPI would run alone; PMIX_LIBRARY names the library: {why}")]);
+            "pmi2" => Self::Pmi(Arc::new(pmi::PmiServer::for_step(plan, |kind| send_to_srun(0, kind)))),
+            "pmix" => serve_pmix(plan, &find_pmix_library(host, plan)).unwrap_or_else(|reason| {
+                host.warn(&[format!("PMIx is not served, so each rank of an MPI would run alone; PMIX_LIBRARY names the library: {reason}")]);
                 Self::None
             }),
             _ => Self::None,
         }
     }
 
-    /// Tells a task how to reach the server. Returns a file that it must inherit.
-    pub(super) fn join(&mut self, rank: u32, env: &mut Env) -> io::Result<Option<OwnedFd>> {
+    /// Adds the variables by which a task reaches the server. Returns a descriptor that the task must inherit.
+    pub(super) fn register_task(
+        &mut self,
+        rank: u32,
+        env: &mut EnvMap,
+    ) -> io::Result<Option<OwnedFd>> {
         match self {
             Self::None => Ok(None),
             Self::Pmix { server, .. } => server
                 .register_rank(rank)
-                .map(|more| env.extend(more))
+                .map(|variables| env.extend(variables))
                 .map(|()| None)
                 .map_err(io::Error::other),
-            Self::Pmi(node) => {
-                let (ours, theirs) = UnixStream::pair()?;
-                rustix::io::fcntl_setfd(&theirs, rustix::io::FdFlags::empty())?;
-                let told = [
-                    ("PMI_FD", theirs.as_raw_fd().to_string()),
+            Self::Pmi(server) => {
+                let (server_end, task_end) = UnixStream::pair()?;
+                rustix::io::fcntl_setfd(&task_end, rustix::io::FdFlags::empty())?;
+                let variables = [
+                    ("PMI_FD", task_end.as_raw_fd().to_string()),
                     ("PMI_RANK", rank.to_string()),
-                    ("PMI_SIZE", node.size.to_string()),
-                    ("PMI_JOBID", node.name.clone()),
+                    ("PMI_SIZE", server.size.to_string()),
+                    ("PMI_JOBID", server.name.clone()),
                 ];
-                env.extend(told.map(|(name, value)| (name.to_owned(), value)));
-                let node = Arc::clone(node);
-                std::thread::spawn(move || node.serve(rank, &ours));
-                Ok(Some(theirs.into()))
+                env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+                let server = Arc::clone(server);
+                std::thread::spawn(move || server.serve(rank, &server_end));
+                Ok(Some(task_end.into()))
             }
         }
     }
 
-    /// All nodes are at the fence, and have brought this.
-    pub(super) fn release(&self, data: &[u8]) {
+    /// Completes a fence with the data that all nodes have contributed.
+    pub(super) fn release_fence(&self, data: &[u8]) {
         match self {
             Self::None => {}
-            Self::Pmi(node) => node.release(data),
+            Self::Pmi(server) => server.release(data),
             Self::Pmix { fenced, .. } => _ = fenced.send(data.to_vec()),
         }
     }
 }
 
-/// The one that is named, or that of the Open MPI in `PATH`, or the system's.
-fn library(host: &Host, plan: &TaskPlan) -> PathBuf {
+/// Returns `PMIX_LIBRARY`, or else the library of the Open MPI in `PATH`, or else the system's.
+fn find_pmix_library(host: &CommandHost, plan: &TaskPlan) -> PathBuf {
     let env = if plan.in_image { &host.env } else { &plan.env };
     let dirs = env
         .get("PATH")
         .into_iter()
         .flat_map(|path| path.split(':'))
         .map(Path::new);
-    let mut beside = dirs
+    let mut candidates = dirs
         .filter_map(|dir| dir.join("ompi_info").canonicalize().ok())
         .filter_map(|info| Some(info.ancestors().nth(2)?.to_owned()))
-        .flat_map(|root| ["lib", "lib64", "lib/openmpi"].map(|dir| root.join(dir).join(LIBRARY)));
+        .flat_map(|root| {
+            ["lib", "lib64", "lib/openmpi"].map(|dir| root.join(dir).join(PMIX_SONAME))
+        });
     plan.env
         .get("PMIX_LIBRARY")
         .map(PathBuf::from)
-        .or_else(|| beside.find(|file| file.exists()))
-        .unwrap_or_else(|| LIBRARY.into())
+        .or_else(|| candidates.find(|file| file.exists()))
+        .unwrap_or_else(|| PMIX_SONAME.into())
 }
 
-fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<Mpi, String> {
+fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<MpiServer, String> {
     let dir = tempfile::Builder::new()
         .prefix("pmix")
         .tempdir()
@@ -106,11 +113,11 @@ fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<Mpi, String> {
         format!("berth.{}.{}", plan.job, plan.step),
         dir.path().to_string_lossy(),
     );
-    let (events, happened) = channel();
-    let server = Server::start(
+    let (events, inbox) = channel();
+    let server = PmixServer::start(
         library.as_os_str(),
         &job,
-        &pmix::settings(plan.node as usize, &path),
+        &pmix::server_attributes(plan.node as usize, &path),
         events,
     )?;
     let mut ranks = vec![
@@ -125,24 +132,24 @@ fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<Mpi, String> {
         .for_each(|(rank, node)| ranks[*node as usize].push(rank));
     server.register_job(
         u16::try_from(plan.tasks.len()).unwrap_or(u16::MAX),
-        &pmix::description(&job, &path, &ranks),
+        &pmix::job_attributes(&job, &path, &ranks),
     )?;
     let (fenced, released) = channel();
     std::thread::spawn(move || {
-        for event in happened {
+        for event in inbox {
             match event {
-                Event::Aborted(code) => {
-                    tell(0, from_tasks::Kind::Abort(code.unsigned_abs().max(1)))
+                PmixEvent::Aborted(code) => {
+                    send_to_srun(0, from_tasks::Kind::Abort(code.unsigned_abs().max(1)))
                 }
-                Event::Fenced(data, fence) => {
-                    tell(0, from_tasks::Kind::Fence(data.into()));
+                PmixEvent::FenceEntered(data, fence) => {
+                    send_to_srun(0, from_tasks::Kind::Fence(data.into()));
                     fence.release(released.recv().unwrap_or_default());
                 }
                 _ => {}
             }
         }
     });
-    Ok(Mpi::Pmix {
+    Ok(MpiServer::Pmix {
         server,
         fenced,
         _dir: dir,

@@ -1,4 +1,4 @@
-//! One task of a step: its start, its output and its end.
+//! The process of one task of a step: spawning it, forwarding its output, and collecting its exit status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,22 +13,23 @@ use std::time::{Duration, Instant};
 use berth_host::terminal;
 use berth_proto::step::CHUNK_BYTES;
 use berth_proto::v1::{PlannedTask, TaskPlan, TerminalSize, from_tasks};
-use berth_slurm::environment::Env;
+use berth_slurm::environment::EnvMap;
 use berth_types::StepExit;
 use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::super::host::Host;
-use super::mpi::Mpi;
-use super::{Event, environment, tell};
-use crate::step::streams::create;
+use super::super::host::CommandHost;
+use super::mpi::MpiServer;
+use super::{LauncherEvent, environment, send_to_srun};
+use crate::step::streams::create_output_file;
 
 pub(super) const TASK_PID: &str = "SLURM_TASK_PID";
-const CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
-/// How long output may pause after a task's end, and how many pieces of it may follow: others may have its files open for ever.
-const LATE: (Timespec, u32) = (
+const SCRIPT_CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
+/// The longest pause in output after a task exits, and the most chunks that may follow. Other processes may keep its
+/// pipes open for ever.
+const DRAIN_LIMITS: (Timespec, u32) = (
     Timespec {
         tv_sec: 0,
         tv_nsec: 200_000_000,
@@ -36,21 +37,21 @@ const LATE: (Timespec, u32) = (
     32,
 );
 
-pub(super) struct Program {
+pub(super) struct SpawnedTask {
     pub(super) pid: Pid,
-    /// It has been waited for, so its number may be another's.
-    is_over: Arc<AtomicBool>,
+    /// Set once the process has been waited for, after which its pid may be reused.
+    is_reaped: Arc<AtomicBool>,
     terminal: Option<OwnedFd>,
     pub(super) input: Option<File>,
 }
 
-/// By rank. One that cannot start is over at once, with the number of the error as its code.
+/// Starts all tasks, and returns them by rank. A task that cannot start exits at once, with the errno as its code.
 pub(super) fn start_all(
-    host: &Host,
+    host: &CommandHost,
     plan: &TaskPlan,
-    mpi: &mut Mpi,
-    events: &UnboundedSender<Event>,
-) -> BTreeMap<u32, Program> {
+    mpi: &mut MpiServer,
+    events: &UnboundedSender<LauncherEvent>,
+) -> BTreeMap<u32, SpawnedTask> {
     rustix::process::umask(rustix::fs::Mode::from_bits_truncate(plan.umask));
     super::super::rlimits::raise(|name| plan.limits.get(name).copied());
     if let Err(error) = std::env::set_current_dir(&plan.work_dir)
@@ -62,15 +63,15 @@ pub(super) fn start_all(
         ));
         let _ = std::env::set_current_dir("/tmp");
     }
-    let (mut programs, mut opened) = (BTreeMap::new(), BTreeSet::new());
+    let (mut processes, mut opened) = (BTreeMap::new(), BTreeSet::new());
     for task in &plan.tasks {
-        let env = environment::of_task(&host.env, plan, task);
-        match start(plan, task, env, (mpi, &mut opened), events.clone()) {
-            Ok(program) => _ = programs.insert(task.rank, program),
-            Err((what, error)) => {
-                host.error(&format!("{what}: {error}"));
+        let env = environment::for_task(&host.env, plan, task);
+        match spawn_task(plan, task, env, (mpi, &mut opened), events.clone()) {
+            Ok(process) => _ = processes.insert(task.rank, process),
+            Err((context, error)) => {
+                host.error(&format!("{context}: {error}"));
                 let code = error.raw_os_error().map_or(1, i32::unsigned_abs);
-                let _ = events.send(Event::Exited(
+                let _ = events.send(LauncherEvent::Exited(
                     task.rank,
                     StepExit {
                         code,
@@ -80,19 +81,19 @@ pub(super) fn start_all(
             }
         }
     }
-    programs
+    processes
 }
 
-fn start<'a>(
+fn spawn_task<'a>(
     plan: &TaskPlan,
     task: &'a PlannedTask,
-    mut env: Env,
-    (mpi, opened): (&mut Mpi, &mut BTreeSet<&'a str>),
-    events: UnboundedSender<Event>,
-) -> Result<Program, (String, io::Error)> {
-    let failed = |what: &str| {
-        let what = what.to_owned();
-        move |error| (what, error)
+    mut env: EnvMap,
+    (mpi, opened): (&mut MpiServer, &mut BTreeSet<&'a str>),
+    events: UnboundedSender<LauncherEvent>,
+) -> Result<SpawnedTask, (String, io::Error)> {
+    let failed = |context: &str| {
+        let context = context.to_owned();
+        move |error| (context, error)
     };
     if !plan.prolog.is_empty() {
         run_prolog(&plan.prolog, task.rank, &mut env).map_err(failed(&plan.prolog))?;
@@ -101,26 +102,28 @@ fn start<'a>(
         .command
         .split_first()
         .ok_or(("no command".to_owned(), io::ErrorKind::NotFound.into()))?;
-    let mut command = Command::new(find(name, &env));
-    // It is open until the task has it.
-    let _door = mpi.join(task.rank, &mut env).map_err(failed("MPI"))?;
+    let mut command = Command::new(find_executable(name, &env));
+    // The descriptor must stay open until the task has inherited it.
+    let _mpi_fd = mpi
+        .register_task(task.rank, &mut env)
+        .map_err(failed("MPI"))?;
     for warning in berth_host::limits::apply(&mut command, |name| env.remove(name)) {
         crate::console::note(&format!("srun: warning: {warning}"));
     }
     command.args(args).env_clear().envs(&env);
-    let terminal = connect(&mut command, task, plan.append, opened)?;
+    let terminal = connect_stdio(&mut command, task, plan.append, opened)?;
     let mut child = berth_host::exec_with_pid(&mut command, name, TASK_PID)
         .and_then(|()| command.spawn())
         .map_err(failed(&format!("execve(): {name}")))?;
     drop(command);
-    let copy = || terminal.as_ref().and_then(|own| own.try_clone().ok());
+    let copy = || terminal.as_ref().and_then(|pty| pty.try_clone().ok());
     let outputs = [
         child.stdout.take().map(OwnedFd::from).or_else(copy),
         child.stderr.take().map(OwnedFd::from),
     ];
-    let program = Program {
+    let process = SpawnedTask {
         pid: Pid::from_child(&child),
-        is_over: Arc::default(),
+        is_reaped: Arc::default(),
         input: child
             .stdin
             .take()
@@ -133,34 +136,34 @@ fn start<'a>(
     epilog
         .env_clear()
         .envs(env)
-        .env(CONTEXT, "epilog_task")
+        .env(SCRIPT_CONTEXT, "epilog_task")
         .env(TASK_PID, child.id().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    let (rank, is_over) = (task.rank, Arc::clone(&program.is_over));
+    let (rank, is_reaped) = (task.rank, Arc::clone(&process.is_reaped));
     let epilog = Some(epilog).filter(|_| !plan.epilog.is_empty());
-    // `srun` has checked it.
+    // `srun` has already validated the timeout.
     let timeout = super::epilog_timeout(&plan.env).unwrap_or_default();
     std::thread::spawn(move || {
-        let exit = see_through(child, rank, outputs, &is_over);
-        // The task's exit code stays, as under Slurm.
-        if let Some(Err(why)) = epilog.map(|epilog| run_epilog(epilog, timeout)) {
-            crate::console::note(&format!("srun: error: TaskEpilog failed {why}"));
+        let exit = wait_for_exit(child, rank, outputs, &is_reaped);
+        // As in Slurm, a failing epilog does not change the task's exit code.
+        if let Some(Err(reason)) = epilog.map(|epilog| run_epilog(epilog, timeout)) {
+            crate::console::note(&format!("srun: error: TaskEpilog failed {reason}"));
         }
-        events.send(Event::Exited(rank, exit))
+        events.send(LauncherEvent::Exited(rank, exit))
     });
-    Ok(program)
+    Ok(process)
 }
 
-/// Its children end with the step.
+/// Runs a task epilog. A timeout kills only the epilog itself; its children end with the step.
 fn run_epilog(mut command: Command, timeout: Option<Duration>) -> Result<(), String> {
     let failed = |error| format!("to run: {error}");
-    let (mut child, began) = (command.spawn().map_err(failed)?, Instant::now());
+    let (mut child, start) = (command.spawn().map_err(failed)?, Instant::now());
     let mut killed = String::new();
     while let Some(timeout) = timeout
         && child.try_wait().map_err(failed)?.is_none()
     {
-        if began.elapsed() >= timeout {
+        if start.elapsed() >= timeout {
             child.kill().map_err(failed)?;
             killed = format!(", killed after {} s", timeout.as_secs_f64());
             break;
@@ -174,26 +177,26 @@ fn run_epilog(mut command: Command, timeout: Option<Duration>) -> Result<(), Str
 }
 
 /// A task whose prolog fails does not start.
-fn run_prolog(file: &str, rank: u32, env: &mut Env) -> io::Result<()> {
-    let printed = Command::new(file)
+fn run_prolog(file: &str, rank: u32, env: &mut EnvMap) -> io::Result<()> {
+    let output = Command::new(file)
         .env_clear()
         .envs(&*env)
-        .env(CONTEXT, "prolog_task")
+        .env(SCRIPT_CONTEXT, "prolog_task")
         .stderr(Stdio::inherit())
         .output()?;
-    let text = environment::follow_prolog(&String::from_utf8_lossy(&printed.stdout), env);
-    tell(rank, from_tasks::Kind::Output(text.into()));
-    match printed.status.success() {
+    let text = environment::apply_prolog_output(&String::from_utf8_lossy(&output.stdout), env);
+    send_to_srun(rank, from_tasks::Kind::Output(text.into()));
+    match output.status.success() {
         true => Ok(()),
         false => Err(io::Error::other(format!(
             "TaskProlog failed, {}",
-            printed.status
+            output.status
         ))),
     }
 }
 
 /// Slurm also looks in the working directory, after `PATH`.
-fn find(name: &str, env: &Env) -> std::path::PathBuf {
+fn find_executable(name: &str, env: &EnvMap) -> std::path::PathBuf {
     let dirs = env
         .get("PATH")
         .into_iter()
@@ -202,24 +205,24 @@ fn find(name: &str, env: &Env) -> std::path::PathBuf {
     let mut files = dirs
         .filter(|_| !name.contains('/'))
         .map(|dir| std::path::Path::new(if dir.is_empty() { "." } else { dir }).join(name));
-    let runs = |file: &std::path::PathBuf| {
+    let is_executable = |file: &std::path::PathBuf| {
         file.is_file() && rustix::fs::access(file, rustix::fs::Access::EXEC_OK).is_ok()
     };
-    files.find(runs).unwrap_or_else(|| name.into())
+    files.find(is_executable).unwrap_or_else(|| name.into())
 }
 
-/// Gives a command its standard streams. Returns this side of its terminal, if it has one.
-fn connect<'a>(
+/// Sets up a command's standard streams. Returns the master side of its terminal, if it has one.
+fn connect_stdio<'a>(
     command: &mut Command,
     task: &'a PlannedTask,
     append: bool,
     opened: &mut BTreeSet<&'a str>,
 ) -> Result<Option<OwnedFd>, (String, io::Error)> {
     if let Some(size) = task.terminal {
-        let ours = terminal::open((size.rows, size.columns))
-            .and_then(|(ours, theirs)| terminal::attach(command, theirs).map(|()| ours));
-        terminal::own_session(command, true);
-        return ours
+        let master = terminal::open((size.rows, size.columns))
+            .and_then(|(master, slave)| terminal::attach(command, slave).map(|()| master));
+        terminal::start_new_session(command, true);
+        return master
             .map(Some)
             .map_err(|error| ("its terminal".to_owned(), error));
     }
@@ -227,7 +230,7 @@ fn connect<'a>(
         match (file, is_input) {
             ("", _) => Ok(Stdio::piped()),
             (_, true) => File::open(file).map(Stdio::from),
-            (_, false) => create(file, !opened.insert(file) || append).map(Stdio::from),
+            (_, false) => create_output_file(file, !opened.insert(file) || append).map(Stdio::from),
         }
         .map_err(|error| (format!("Could not open {file}"), error))
     };
@@ -238,11 +241,11 @@ fn connect<'a>(
     Ok(None)
 }
 
-fn see_through(
+fn wait_for_exit(
     mut child: Child,
     rank: u32,
     outputs: [Option<OwnedFd>; 2],
-    is_over: &AtomicBool,
+    is_reaped: &AtomicBool,
 ) -> StepExit {
     let kinds = [from_tasks::Kind::Output, from_tasks::Kind::Error];
     let status = std::thread::scope(|scope| {
@@ -251,10 +254,14 @@ fn see_through(
             .zip(kinds)
             .filter_map(|(output, kind)| Some((output?, kind)))
         {
-            scope.spawn(move || pass_output(output.into(), is_over, |data| tell(rank, kind(data))));
+            scope.spawn(move || {
+                forward_output(output.into(), is_reaped, |data| {
+                    send_to_srun(rank, kind(data))
+                })
+            });
         }
         let status = child.wait();
-        is_over.store(true, Ordering::Release);
+        is_reaped.store(true, Ordering::Release);
         status
     });
     let number = |value: Option<i32>| value.map_or(0, i32::unsigned_abs);
@@ -268,38 +275,42 @@ fn see_through(
     }
 }
 
-fn pass_output(mut output: File, is_over: &AtomicBool, pass: impl Fn(Bytes)) {
-    let (mut chunk, mut late) = (vec![0; CHUNK_BYTES], 0);
-    while late < LATE.1 {
-        let was_over = is_over.load(Ordering::Acquire);
-        match poll(&mut [PollFd::new(&output, PollFlags::IN)], Some(&LATE.0)) {
-            Ok(0) if was_over => return,
+fn forward_output(mut output: File, is_reaped: &AtomicBool, send: impl Fn(Bytes)) {
+    let (mut chunk, mut late_chunks) = (vec![0; CHUNK_BYTES], 0);
+    while late_chunks < DRAIN_LIMITS.1 {
+        let was_reaped = is_reaped.load(Ordering::Acquire);
+        match poll(
+            &mut [PollFd::new(&output, PollFlags::IN)],
+            Some(&DRAIN_LIMITS.0),
+        ) {
+            Ok(0) if was_reaped => return,
             Ok(0) | Err(_) => continue,
-            Ok(_) => late += u32::from(was_over),
+            Ok(_) => late_chunks += u32::from(was_reaped),
         }
         match output.read(&mut chunk) {
-            Ok(bytes @ 1..) => pass(Bytes::copy_from_slice(&chunk[..bytes])),
+            Ok(bytes @ 1..) => send(Bytes::copy_from_slice(&chunk[..bytes])),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             _ => return,
         }
     }
 }
 
-impl Program {
-    /// For the task itself, and not its children.
+impl SpawnedTask {
+    /// Signals the task itself, but not its children.
     pub(super) fn signal(&self, number: u32) {
         let signal = i32::try_from(number).ok().and_then(Signal::from_named_raw);
-        if let Some(signal) = signal.filter(|_| !self.is_over.load(Ordering::Acquire)) {
-            // It may just have ended.
+        if let Some(signal) = signal.filter(|_| !self.is_reaped.load(Ordering::Acquire)) {
+            // The task may have just exited.
             let _ = kill_process(self.pid, signal);
         }
     }
 
-    /// One with a terminal has a session of its own, which signals for this process group miss. A shell there ignores `SIGTERM`.
-    pub(super) fn pass_to_session(&self, signal: Signal) {
+    /// Forwards `SIGTERM` to a task with a terminal, whose separate session misses signals to this process group. Adds
+    /// `SIGHUP`, because a shell ignores `SIGTERM`.
+    pub(super) fn forward_to_session(&self, signal: Signal) {
         if self.terminal.is_some()
             && signal == Signal::TERM
-            && !self.is_over.load(Ordering::Acquire)
+            && !self.is_reaped.load(Ordering::Acquire)
         {
             let _ = [Signal::HUP, signal].map(|signal| kill_process_group(self.pid, signal));
         }
@@ -309,6 +320,6 @@ impl Program {
         let _ = self
             .terminal
             .as_ref()
-            .map(|own| terminal::resize(own, (size.rows, size.columns)));
+            .map(|pty| terminal::resize(pty, (size.rows, size.columns)));
     }
 }

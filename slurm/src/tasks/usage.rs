@@ -1,10 +1,11 @@
-//! What a step's tasks use on this node. The kernel's peak is that of one process, so the memory of whole tasks is sampled.
+//! Measures the CPU time and peak memory of a step's tasks on this node. The kernel tracks peaks per process, so the
+//! memory of whole tasks is sampled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use berth_host::process_tree::{ProcessTree, children_of_ancestors, throttled};
+use berth_host::process_tree::{ProcessTree, children_of_ancestors, sample_throttled};
 use berth_types::HostUsage;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
@@ -13,22 +14,22 @@ use rustix::process::{Pid, getpid, test_kill_process};
 
 use super::process::TASK_PID;
 
-const INTERVAL: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct StepMeter {
     peak_bytes: Arc<AtomicU64>,
 }
 
 impl StepMeter {
-    /// Samples the tasks with these first processes until they have ended.
+    /// Samples the process trees rooted at `tasks` until they have exited.
     pub(super) fn start(mut tasks: Vec<Pid>) -> Self {
         let peak_bytes = Arc::<AtomicU64>::default();
         let peak = Arc::clone(&peak_bytes);
         std::thread::spawn(move || {
-            let mut pause = INTERVAL;
+            let mut pause = SAMPLE_INTERVAL;
             while !tasks.is_empty() {
                 std::thread::sleep(pause);
-                pause = throttled(INTERVAL, || {
+                pause = sample_throttled(SAMPLE_INTERVAL, || {
                     tasks.retain(|task| test_kill_process(*task) != Err(Errno::SRCH));
                     peak.fetch_max(largest_task_bytes(&tasks), Ordering::Relaxed);
                 });
@@ -57,7 +58,8 @@ fn largest_task_bytes(tasks: &[Pid]) -> u64 {
         let daemons = daemons
             .iter()
             .filter(|(owner, _)| *owner == task.as_raw_nonzero().get());
-        ProcessTree::of(daemons.map(|(_, pid)| *pid).chain([*task]).collect()).memory_bytes()
+        ProcessTree::from_roots(daemons.map(|(_, pid)| *pid).chain([*task]).collect())
+            .memory_bytes()
     };
     tasks.iter().map(bytes).max().unwrap_or(0)
 }

@@ -1,44 +1,38 @@
-//! A wall clock that is wrong for one process, or is set while it runs.
+//! Skews the wall clock of a single process, even while it runs.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Names the file that says how far the clock is ahead, in milliseconds.
-pub(crate) const VARIABLE: &str = "FAKE_CLOCK";
+/// Environment variable that names the file with the clock offset, in milliseconds.
+pub(crate) const OFFSET_FILE_ENV: &str = "FAKE_CLOCK";
 
-/// Says how far a process's wall clock is off, from the next look at it on. What measures how much time has passed stays right, as on a
+/// Controls a process's wall-clock offset, which applies from its next read. Monotonic clocks are unaffected, as on a
 /// real machine.
 #[derive(Clone, Debug)]
-pub struct Dial {
-    file: PathBuf,
+pub struct SkewedClock {
+    offset_file: PathBuf,
 }
 
-impl Dial {
-    /// In this directory; the clock is right until it is set.
+impl SkewedClock {
+    /// Keeps the offset file in `dir`. The offset starts at zero.
     pub fn new(dir: &Path) -> Self {
         Self {
-            file: dir.join("clock-ahead-ms"),
+            offset_file: dir.join("clock-ahead-ms"),
         }
     }
 
-    /// Gives a program this clock.
-    ///
-    /// # Errors
-    /// If the library was not built.
-    pub fn hold(&self, program: &mut Command) -> io::Result<()> {
-        program.env(crate::PRELOAD, crate::library()?);
-        program.env(VARIABLE, &self.file);
+    /// Makes `command` use this clock. Fails if the shared library has not been built.
+    pub fn attach_to(&self, command: &mut Command) -> io::Result<()> {
+        command.env(crate::PRELOAD_ENV, crate::library_path()?);
+        command.env(OFFSET_FILE_ENV, &self.offset_file);
         Ok(())
     }
 
-    /// Sets the clock so many milliseconds ahead of the machine's, or behind it.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
-    pub fn set(&self, ahead_ms: i64) -> io::Result<()> {
-        let part = self.file.with_extension("part");
-        std::fs::write(&part, ahead_ms.to_string())?;
-        std::fs::rename(&part, &self.file)
+    /// Sets the offset from the host's clock. Positive values are ahead.
+    pub fn set_offset(&self, offset_ms: i64) -> io::Result<()> {
+        let temp_file = self.offset_file.with_extension("part");
+        std::fs::write(&temp_file, offset_ms.to_string())?;
+        std::fs::rename(&temp_file, &self.offset_file)
     }
 }

@@ -1,8 +1,8 @@
-//! Power cuts without a power switch: a directory of which, after a cut, only what was synced is sure to be left.
+//! Simulates power cuts: afterwards, only the synced contents of a directory are sure to survive.
 //!
-//! What was not synced is lost, kept, or kept in part, page by page, as chance has it: a disk writes in any order it likes.
-//! Names of a directory are lost or kept together, since file systems keep the order of those. Works for whatever calls the
-//! C library, storage engines included, without root.
+//! Unsynced data is randomly lost, kept, or kept page by page, because a disk may reorder writes. A directory's entries
+//! are lost or kept together, because file systems preserve their order. Needs no root, and works for anything that
+//! calls the C library, including storage engines.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,234 +15,218 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::shadow;
 
-/// What a disk writes whole or not at all.
+/// Unit of atomic writes.
 const PAGE_BYTES: usize = 4_096;
 
 /// A directory on a disk that may lose power.
 #[derive(Debug)]
-pub struct Disk {
+pub struct FaultyDisk {
     root: PathBuf,
     shadow: PathBuf,
 }
 
-/// What was done to unsynced bytes of a file or names of a directory.
+/// What a power cut does to unsynced file contents or directory entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum WriteOutcome {
     Lost,
     Kept,
-    InPart,
+    Torn,
 }
 
-impl Disk {
-    /// A disk whose directory is `root`, and everything in it now is durable. `shadow` is a directory beside it, on the same
-    /// file system, for this disk alone.
-    ///
-    /// # Errors
-    /// If one of them cannot be written.
-    pub fn new(root: &Path, shadow: &Path) -> io::Result<Disk> {
+impl FaultyDisk {
+    /// Creates a disk at `root`, whose current contents count as durable. `shadow` must be a separate directory on the
+    /// same file system, used by this disk alone.
+    pub fn new(root: &Path, shadow: &Path) -> io::Result<FaultyDisk> {
         fs::create_dir_all(root)?;
-        let disk = Disk {
+        let disk = FaultyDisk {
             root: root.to_owned(),
             shadow: shadow.to_owned(),
         };
-        disk.settle()?;
+        disk.sync_all()?;
         Ok(disk)
     }
 
-    /// Has a program write to this disk.
-    ///
-    /// # Errors
-    /// If the library was not built.
-    pub fn hold(&self, program: &mut Command) -> io::Result<()> {
-        program
-            .env(crate::PRELOAD, crate::library()?)
-            .env(shadow::VARIABLE, &self.shadow)
-            .env(shadow::HANGS, self.hangs());
+    /// Routes the syncs of `command` to this disk. Fails if the shared library has not been built.
+    pub fn attach_to(&self, command: &mut Command) -> io::Result<()> {
+        command
+            .env(crate::PRELOAD_ENV, crate::library_path()?)
+            .env(shadow::DIR_ENV, &self.shadow)
+            .env(shadow::HANG_MARKER_ENV, self.hang_marker());
         Ok(())
     }
 
-    /// The same, and the power fails when it wants something synced once more than so often: the program ends there.
-    ///
-    /// # Errors
-    /// If the library was not built.
-    pub fn hold_for(&self, program: &mut Command, syncs: u32) -> io::Result<()> {
-        program.env(shadow::LASTS, syncs.to_string());
-        self.hold(program)
+    /// Like `attach_to`, but after `syncs` successful syncs, the next one ends the process as a power cut would.
+    pub fn attach_with_sync_limit(&self, command: &mut Command, syncs: u32) -> io::Result<()> {
+        command.env(shadow::SYNC_LIMIT_ENV, syncs.to_string());
+        self.attach_to(command)
     }
 
-    /// Is there while the disk hangs.
-    fn hangs(&self) -> PathBuf {
+    /// The file that exists while the disk hangs.
+    fn hang_marker(&self) -> PathBuf {
         self.shadow.with_extension("hangs")
     }
 
-    /// From now on nothing that a program wants to be synced comes back, until [`Disk::go_on`].
-    ///
-    /// # Errors
-    /// If the directory beside this one cannot be written.
+    /// Blocks every sync until [`FaultyDisk::resume`].
     pub fn hang(&self) -> io::Result<()> {
-        fs::write(self.hangs(), "")
+        fs::write(self.hang_marker(), "")
     }
 
-    /// The disk works again.
-    ///
-    /// # Errors
-    /// If it did not hang.
-    pub fn go_on(&self) -> io::Result<()> {
-        fs::remove_file(self.hangs())
+    /// Unblocks syncs. Fails if the disk is not hanging.
+    pub fn resume(&self) -> io::Result<()> {
+        fs::remove_file(self.hang_marker())
     }
 
-    /// Everything that is in the directory is durable from now on.
-    fn settle(&self) -> io::Result<()> {
+    /// Makes the disk's current contents durable.
+    fn sync_all(&self) -> io::Result<()> {
         if self.shadow.exists() {
             fs::remove_dir_all(&self.shadow)?;
         }
         fs::create_dir_all(&self.shadow)?;
-        self.keep(&self.root)
+        self.sync_tree(&self.root)
     }
 
-    fn keep(&self, dir: &Path) -> io::Result<()> {
-        shadow::keep_names(&self.shadow, dir, &fs::metadata(dir)?)?;
+    fn sync_tree(&self, dir: &Path) -> io::Result<()> {
+        shadow::save_entries(&self.shadow, dir, &fs::metadata(dir)?)?;
         for entry in fs::read_dir(dir)? {
-            let (path, found) = entry.and_then(|e| Ok((e.path(), e.metadata()?)))?;
-            if found.is_dir() {
-                self.keep(&path)?;
+            let (path, metadata) = entry.and_then(|e| Ok((e.path(), e.metadata()?)))?;
+            if metadata.is_dir() {
+                self.sync_tree(&path)?;
             } else {
-                shadow::keep_bytes(&self.shadow, &File::open(&path)?, &found)?;
+                shadow::save_contents(&self.shadow, &File::open(&path)?, &metadata)?;
             }
         }
         Ok(())
     }
 
-    /// Cuts the power: no program may use the directory any more. Returns how many files and directories are not what
-    /// they were.
-    ///
-    /// # Errors
-    /// If something cannot be read or written.
-    pub fn cut(&self, seed: u64) -> io::Result<usize> {
-        let mut cut = Cut {
+    /// Cuts the power, and returns how many files and directories that changed. No process may still be using the disk.
+    pub fn cut_power(&self, seed: u64) -> io::Result<usize> {
+        let mut cut = PowerCut {
             shadow: &self.shadow,
-            now: BTreeMap::new(),
-            chance: ChaCha8Rng::seed_from_u64(seed),
+            live_paths: BTreeMap::new(),
+            rng: ChaCha8Rng::seed_from_u64(seed),
             changed: 0,
         };
-        cut.find(&self.root)?;
-        let left = self.shadow.with_extension("left");
-        if left.exists() {
-            fs::remove_dir_all(&left)?;
+        cut.index_tree(&self.root)?;
+        let surviving = self.shadow.with_extension("left");
+        if surviving.exists() {
+            fs::remove_dir_all(&surviving)?;
         }
         let root = shadow::key(&fs::metadata(&self.root)?);
-        cut.leave_dir(&root, &left)?;
+        cut.recover_dir(&root, &surviving)?;
         let changed = cut.changed;
         fs::remove_dir_all(&self.root)?;
-        fs::rename(left, &self.root)?;
-        self.settle()?;
+        fs::rename(surviving, &self.root)?;
+        self.sync_all()?;
         Ok(changed)
     }
 }
 
-struct Cut<'a> {
+struct PowerCut<'a> {
     shadow: &'a Path,
-    /// Where everything lies that was there at the moment of the cut.
-    now: BTreeMap<String, PathBuf>,
-    chance: ChaCha8Rng,
+    /// Paths that existed at the time of the cut, by shadow key.
+    live_paths: BTreeMap<String, PathBuf>,
+    rng: ChaCha8Rng,
     changed: usize,
 }
 
-impl Cut<'_> {
-    fn find(&mut self, dir: &Path) -> io::Result<()> {
-        self.now
+impl PowerCut<'_> {
+    fn index_tree(&mut self, dir: &Path) -> io::Result<()> {
+        self.live_paths
             .insert(shadow::key(&fs::metadata(dir)?), dir.to_owned());
         for entry in fs::read_dir(dir)? {
-            let (path, found) = entry.and_then(|e| Ok((e.path(), e.metadata()?)))?;
-            if found.is_dir() {
-                self.find(&path)?;
+            let (path, metadata) = entry.and_then(|e| Ok((e.path(), e.metadata()?)))?;
+            if metadata.is_dir() {
+                self.index_tree(&path)?;
             } else {
-                self.now.insert(shadow::key(&found), path);
+                self.live_paths.insert(shadow::key(&metadata), path);
             }
         }
         Ok(())
     }
 
-    fn fate(&mut self) -> Fate {
-        match self.chance.random_range(0..4) {
-            0 | 1 => Fate::Lost,
-            2 => Fate::Kept,
-            _ => Fate::InPart,
+    fn draw_outcome(&mut self) -> WriteOutcome {
+        match self.rng.random_range(0..4) {
+            0 | 1 => WriteOutcome::Lost,
+            2 => WriteOutcome::Kept,
+            _ => WriteOutcome::Torn,
         }
     }
 
-    /// What is left of a directory, at `to`.
-    fn leave_dir(&mut self, key: &str, to: &Path) -> io::Result<()> {
+    /// Writes what survives of a directory to `to`.
+    fn recover_dir(&mut self, key: &str, to: &Path) -> io::Result<()> {
         fs::create_dir_all(to)?;
-        // Never synced: without a name in it.
+        // A directory that was never synced is empty.
         let synced = fs::read_to_string(self.shadow.join(key)).unwrap_or_default();
         let mut names: Vec<String> = synced.lines().map(str::to_owned).collect();
         names.sort();
-        // One that was removed since has the names that it had.
-        if let Some(dir) = self.now.get(key) {
-            let mut newest = Vec::new();
+        // A directory that has since been removed keeps its synced entries.
+        if let Some(dir) = self.live_paths.get(key) {
+            let mut current = Vec::new();
             for entry in fs::read_dir(dir)? {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                newest.push(shadow::line(&entry.metadata()?, &name));
+                current.push(shadow::entry_line(&entry.metadata()?, &name));
             }
-            newest.sort();
-            if names != newest {
-                if self.fate() == Fate::Lost {
+            current.sort();
+            if names != current {
+                if self.draw_outcome() == WriteOutcome::Lost {
                     self.changed += 1;
                 } else {
-                    names = newest;
+                    names = current;
                 }
             }
         }
         for line in names {
             let mut parts = line.splitn(3, ' ');
             match (parts.next(), parts.next(), parts.next()) {
-                (Some(key), Some("d"), Some(name)) => self.leave_dir(key, &to.join(name))?,
-                (Some(key), Some(_), Some(name)) => self.leave_file(key, &to.join(name))?,
+                (Some(key), Some("d"), Some(name)) => self.recover_dir(key, &to.join(name))?,
+                (Some(key), Some(_), Some(name)) => self.recover_file(key, &to.join(name))?,
                 _ => return Err(io::Error::other(format!("no name: {line}"))),
             }
         }
         Ok(())
     }
 
-    /// What is left of a file, at `to`.
-    fn leave_file(&mut self, key: &str, to: &Path) -> io::Result<()> {
+    /// Writes what survives of a file to `to`.
+    fn recover_file(&mut self, key: &str, to: &Path) -> io::Result<()> {
         let synced = fs::read(self.shadow.join(key)).unwrap_or_default();
-        let bytes = match self.now.get(key).map(fs::read).transpose()? {
-            Some(now) => {
-                let left = self.leave_bytes(synced, &now);
-                self.changed += usize::from(left != now);
-                left
+        let bytes = match self.live_paths.get(key).map(fs::read).transpose()? {
+            Some(current) => {
+                let surviving = self.surviving_bytes(synced, &current);
+                self.changed += usize::from(surviving != current);
+                surviving
             }
             None => synced,
         };
         fs::write(to, bytes)
     }
 
-    fn leave_bytes(&mut self, synced: Vec<u8>, now: &[u8]) -> Vec<u8> {
-        if synced == now {
+    fn surviving_bytes(&mut self, synced: Vec<u8>, current: &[u8]) -> Vec<u8> {
+        if synced == current {
             return synced;
         }
-        match self.fate() {
-            Fate::Lost => synced,
-            Fate::Kept => now.to_vec(),
-            Fate::InPart => {
-                let mut left = synced;
-                let length = if self.chance.random() {
-                    now.len()
+        match self.draw_outcome() {
+            WriteOutcome::Lost => synced,
+            WriteOutcome::Kept => current.to_vec(),
+            WriteOutcome::Torn => {
+                let mut surviving = synced;
+                let length = if self.rng.random() {
+                    current.len()
                 } else {
-                    left.len()
+                    surviving.len()
                 };
-                // What was never written reads as zeros.
-                left.resize(length, 0);
-                for (page, newest) in left.chunks_mut(PAGE_BYTES).zip(now.chunks(PAGE_BYTES)) {
-                    if self.chance.random() {
-                        let count = page.len().min(newest.len());
-                        page[..count].copy_from_slice(&newest[..count]);
+                // Unwritten pages read as zeros.
+                surviving.resize(length, 0);
+                for (page, new_page) in surviving
+                    .chunks_mut(PAGE_BYTES)
+                    .zip(current.chunks(PAGE_BYTES))
+                {
+                    if self.rng.random() {
+                        let count = page.len().min(new_page.len());
+                        page[..count].copy_from_slice(&new_page[..count]);
                     }
                 }
-                left
+                surviving
             }
         }
     }

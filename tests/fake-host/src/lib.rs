@@ -1,9 +1,9 @@
-//! What a process sees on a machine whose clock is wrong, or whose disk hangs or loses power.
+//! An `LD_PRELOAD` library that injects host faults: clock skew, hanging disks and mounts, and power cuts.
 //!
-//! Owns the functions that a process calls in place of the C library's ([`preloaded`]), and what tests do to it: set its
-//! [`clock`], hang its [`disk`] or a [`mount`], cut its power. Must not know: who is started with it.
+//! Owns the replacements for C library functions ([`preloaded`]) and the handles by which tests control them
+//! ([`clock`], [`disk`], [`mount`]). Must not depend on the process that it is loaded into.
 //!
-//! Start reading at [`clock::Dial`] and [`disk::Disk`].
+//! Start reading at [`clock::SkewedClock`] and [`disk::FaultyDisk`].
 
 pub mod clock;
 pub mod disk;
@@ -13,17 +13,16 @@ mod shadow;
 
 use std::path::PathBuf;
 
-/// What preloads a library into a program.
-const PRELOAD: &str = "LD_PRELOAD";
+const PRELOAD_ENV: &str = "LD_PRELOAD";
 
-/// Where the shared library lies that was built together with the running test or program.
-fn library() -> std::io::Result<PathBuf> {
-    let own = std::env::current_exe()?;
+/// Finds the shared library that was built with the running executable.
+fn library_path() -> std::io::Result<PathBuf> {
+    let exe = std::env::current_exe()?;
     let name = "libberth_fake_host.so";
-    own.ancestors()
+    exe.ancestors()
         .skip(1)
         .take(3)
         .flat_map(|dir| [dir.join(name), dir.join("deps").join(name)])
         .find(|path| path.is_file())
-        .ok_or_else(|| std::io::Error::other(format!("no {name} beside {}", own.display())))
+        .ok_or_else(|| std::io::Error::other(format!("no {name} beside {}", exe.display())))
 }

@@ -1,4 +1,4 @@
-//! A directory on a file server that does not answer: asking for the status of anything in it does not come back.
+//! Simulates an unresponsive file server: `statx` blocks on every path under a directory.
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -7,59 +7,50 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const VARIABLE: &str = "BERTH_FAKE_MOUNT";
-/// Extensions of files beside the directory: it hangs; somebody waits for it.
-const HANGS: &str = "hangs";
-const AWAITED: &str = "awaited";
+const MOUNT_ENV: &str = "BERTH_FAKE_MOUNT";
+/// Extension of the file beside the directory that exists while the mount hangs.
+const HANG_MARKER: &str = "hangs";
+/// Extension of the file that records that a call has blocked.
+const BLOCKED_MARKER: &str = "awaited";
 
 /// A directory that hangs from the start.
 #[derive(Debug)]
 pub struct HangingMount(PathBuf);
 
 impl HangingMount {
-    /// Makes the directory, whose path must be absolute.
-    ///
-    /// # Errors
-    /// If its parent cannot be written.
+    /// Creates `dir`, which must be an absolute path.
     pub fn new(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
-        std::fs::write(dir.with_extension(HANGS), "")?;
+        std::fs::write(dir.with_extension(HANG_MARKER), "")?;
         Ok(Self(dir.to_owned()))
     }
 
-    /// Has it hang for a program.
-    ///
-    /// # Errors
-    /// If the library was not built.
-    pub fn hold(&self, program: &mut Command) -> io::Result<()> {
-        program.env(crate::PRELOAD, crate::library()?);
-        program.env(VARIABLE, &self.0);
+    /// Makes the mount hang for `command`. Fails if the shared library has not been built.
+    pub fn attach_to(&self, command: &mut Command) -> io::Result<()> {
+        command.env(crate::PRELOAD_ENV, crate::library_path()?);
+        command.env(MOUNT_ENV, &self.0);
         Ok(())
     }
 
-    /// True once a call has hung.
-    pub fn is_awaited(&self) -> bool {
-        self.0.with_extension(AWAITED).exists()
+    pub fn has_blocked_call(&self) -> bool {
+        self.0.with_extension(BLOCKED_MARKER).exists()
     }
 
-    /// The server answers again.
-    ///
-    /// # Errors
-    /// If it did so before.
-    pub fn go_on(&self) -> io::Result<()> {
-        std::fs::remove_file(self.0.with_extension(HANGS))
+    /// Unblocks the mount. Fails if it has already been resumed.
+    pub fn resume(&self) -> io::Result<()> {
+        std::fs::remove_file(self.0.with_extension(HANG_MARKER))
     }
 }
 
-/// In the program: returns once this path may be looked at.
-pub(crate) fn wait_for(path: &CStr) {
+/// Runs in the process under test, and blocks while `path` is on a hanging mount.
+pub(crate) fn block_while_hanging(path: &CStr) {
     let path = Path::new(OsStr::from_bytes(path.to_bytes()));
-    let dir = std::env::var_os(VARIABLE).map(PathBuf::from);
+    let dir = std::env::var_os(MOUNT_ENV).map(PathBuf::from);
     let Some(dir) = dir.filter(|dir| path.starts_with(dir)) else {
         return;
     };
-    let _ = std::fs::write(dir.with_extension(AWAITED), "");
-    while dir.with_extension(HANGS).exists() {
+    let _ = std::fs::write(dir.with_extension(BLOCKED_MARKER), "");
+    while dir.with_extension(HANG_MARKER).exists() {
         std::thread::sleep(Duration::from_millis(10));
     }
 }

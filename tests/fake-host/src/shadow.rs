@@ -1,4 +1,4 @@
-//! What was synced: bytes by file and names by directory, each under a key that no later file gets.
+//! The shadow directory, which holds synced file contents and directory listings under keys that are never reused.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
@@ -7,84 +7,84 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
-/// Names the directory of what was synced.
-pub(crate) const VARIABLE: &str = "FAKE_DISK_SHADOW";
+/// Environment variable that names the shadow directory.
+pub(crate) const DIR_ENV: &str = "FAKE_DISK_SHADOW";
 
-/// Names a file; as long as it is there, nothing can be synced.
-pub(crate) const HANGS: &str = "FAKE_DISK_HANGS";
+/// Environment variable that names a file. Syncs block while that file exists.
+pub(crate) const HANG_MARKER_ENV: &str = "FAKE_DISK_HANGS";
 
-/// Says how often something can be synced before the power fails.
-pub(crate) const LASTS: &str = "FAKE_DISK_LASTS";
+/// Environment variable with the number of syncs that succeed before the power fails.
+pub(crate) const SYNC_LIMIT_ENV: &str = "FAKE_DISK_LASTS";
 
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The number of a file may be given out again, so its birth is a part of the key.
-pub(crate) fn key(found: &Metadata) -> String {
-    let born = found
+/// Identifies a file by inode and creation time, because inode numbers are reused.
+pub(crate) fn key(metadata: &Metadata) -> String {
+    let created = metadata
         .created()
         .ok()
-        .and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    format!("{}-{}", found.ino(), born.map_or(0, |d| d.as_nanos()))
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    format!("{}-{}", metadata.ino(), created.map_or(0, |d| d.as_nanos()))
 }
 
-/// Writes down what a file holds. Only what has changed is written.
-pub(crate) fn keep_bytes(shadow: &Path, file: &File, found: &Metadata) -> io::Result<()> {
-    let kept = OpenOptions::new()
+/// Copies a file into the shadow directory, writing only the chunks that changed.
+pub(crate) fn save_contents(shadow: &Path, file: &File, metadata: &Metadata) -> io::Result<()> {
+    let copy = OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
         .truncate(false)
-        .open(shadow.join(key(found)))?;
-    let (mut now, mut before) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
-    let mut at = 0;
+        .open(shadow.join(key(metadata)))?;
+    let (mut current, mut saved) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+    let mut offset = 0;
     loop {
-        let count = read_at(file, &mut now, at)?;
+        let count = read_at(file, &mut current, offset)?;
         if count == 0 {
-            return kept.set_len(at);
+            return copy.set_len(offset);
         }
-        let known = read_at(&kept, &mut before[..count], at)?;
-        if now[..count] != before[..known] {
-            kept.write_all_at(&now[..count], at)?;
+        let saved_count = read_at(&copy, &mut saved[..count], offset)?;
+        if current[..count] != saved[..saved_count] {
+            copy.write_all_at(&current[..count], offset)?;
         }
-        at += count as u64;
+        offset += count as u64;
     }
 }
 
-/// Fills as much of the buffer as the file has.
-fn read_at(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+/// Reads until the buffer is full or the file ends.
+fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut count = 0;
     while count < buffer.len() {
-        match file.read_at(&mut buffer[count..], at + count as u64)? {
+        match file.read_at(&mut buffer[count..], offset + count as u64)? {
             0 => break,
-            more => count += more,
+            read => count += read,
         }
     }
     Ok(count)
 }
 
-/// A line for a name of a directory: its key, whether it is a directory itself, and the name.
-pub(crate) fn line(found: &Metadata, name: &str) -> String {
-    let kind = if found.is_dir() { 'd' } else { 'f' };
-    format!("{} {kind} {name}", key(found))
+/// Formats a directory entry as its key, `d` or `f`, and its name.
+pub(crate) fn entry_line(metadata: &Metadata, name: &str) -> String {
+    let kind = if metadata.is_dir() { 'd' } else { 'f' };
+    format!("{} {kind} {name}", key(metadata))
 }
 
-/// Writes down which names a directory holds, a line each.
-pub(crate) fn keep_names(shadow: &Path, dir: &Path, found: &Metadata) -> io::Result<()> {
-    static TURN: AtomicU64 = AtomicU64::new(0);
+/// Records a directory's entries, one per line.
+pub(crate) fn save_entries(shadow: &Path, dir: &Path, metadata: &Metadata) -> io::Result<()> {
+    static NEXT_TEMP_ID: AtomicU64 = AtomicU64::new(0);
     let mut lines = String::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        // Somebody else may remove it meanwhile.
-        let Ok(inside) = entry.metadata() else {
+        // The entry may have been removed concurrently.
+        let Ok(entry_metadata) = entry.metadata() else {
             continue;
         };
         let name = entry.file_name();
         let name = name.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
-        lines.push_str(&line(&inside, name));
+        lines.push_str(&entry_line(&entry_metadata, name));
         lines.push('\n');
     }
-    let turn = TURN.fetch_add(1, Ordering::Relaxed);
-    let part = shadow.join(format!("part-{}-{turn}", std::process::id()));
-    fs::write(&part, lines)?;
-    fs::rename(part, shadow.join(key(found)))
+    let temp_id = NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed);
+    let temp_file = shadow.join(format!("part-{}-{temp_id}", std::process::id()));
+    fs::write(&temp_file, lines)?;
+    fs::rename(temp_file, shadow.join(key(metadata)))
 }

@@ -1,15 +1,13 @@
-//! A shared library with NVML's C interface, driven by a scenario file: what an agent sees of GPUs on a machine that has
-//! none, through the very code that talks to the driver.
+//! A fake NVML shared library, driven by a scenario file, which exercises the agent's real driver code without GPUs.
 //!
-//! Owns the scenario's format ([`scenario`]), its clock ([`playback`]) and the exported functions ([`exports`]). Must not
-//! know: who loads it. Layouts are `nvml-wrapper-sys`'s, so they are the driver's.
+//! Owns the scenario format ([`scenario`]), its clock ([`playback`]) and the exported functions ([`exports`]). Must not
+//! depend on the process that loads it. Struct layouts come from `nvml-wrapper-sys`, so they match the driver's.
 //!
-//! The scenario is the file named by `FAKE_NVML_SCENARIO`. Its time 0 is the file's modification time, so a library
-//! that is loaded anew goes on where the last one was, and writing the file anew starts it anew. A function that is not
-//! exported, and a reading that the scenario does not name, is what an old driver would say: not supported. The file may also be
-//! a real machine's capture ([`captures`]).
+//! `FAKE_NVML_SCENARIO` names the scenario file, which may also be a capture from a real machine ([`captures`]). Time 0
+//! is the file's modification time, so reloading the library continues the scenario and rewriting the file restarts it.
+//! Missing functions and readings are unsupported, as with an old driver.
 //!
-//! Start reading at [`scenario::Scenario`].
+//! Start reading at [`scenario::NvmlScenario`].
 
 pub mod captures;
 pub mod exports;
@@ -19,54 +17,51 @@ pub mod scenario;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// A scenario file that is played again and again, from its start each time.
+/// Controls the fake library by replacing its scenario file.
 #[derive(Debug)]
-pub struct Stage {
+pub struct ScenarioPlayer {
     file: PathBuf,
-    newest: SystemTime,
+    last_modified: SystemTime,
 }
 
-impl Stage {
-    /// In this directory; nothing is played yet.
+impl ScenarioPlayer {
+    /// Uses a file in `dir`, which the first `play` creates.
     pub fn new(dir: &Path) -> Self {
         Self {
             file: dir.join("scenario.toml"),
-            newest: SystemTime::UNIX_EPOCH,
+            last_modified: SystemTime::UNIX_EPOCH,
         }
     }
 
-    /// What [`playback::VARIABLE`] must name.
+    /// The path to set [`playback::SCENARIO_ENV`] to.
     pub fn file(&self) -> &Path {
         &self.file
     }
 
-    /// Plays this from now on.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
-    pub fn play(&mut self, scenario: &scenario::Scenario) -> std::io::Result<()> {
+    /// Starts `scenario` from time 0.
+    pub fn play(&mut self, scenario: &scenario::NvmlScenario) -> std::io::Result<()> {
         let text = scenario.to_toml().map_err(std::io::Error::other)?;
-        let part = self.file.with_extension("part");
-        // The library tells scenarios apart by this time, and file systems may be coarse.
-        self.newest = SystemTime::now().max(self.newest + Duration::from_millis(10));
-        std::fs::write(&part, text)?;
-        let file = std::fs::File::options().write(true).open(&part)?;
-        file.set_modified(self.newest)?;
-        std::fs::rename(&part, &self.file)
+        let temp_file = self.file.with_extension("part");
+        // The library detects a new scenario by its modification time, which file systems may round.
+        self.last_modified = SystemTime::now().max(self.last_modified + Duration::from_millis(10));
+        std::fs::write(&temp_file, text)?;
+        let file = std::fs::File::options().write(true).open(&temp_file)?;
+        file.set_modified(self.last_modified)?;
+        std::fs::rename(&temp_file, &self.file)
     }
 }
 
-/// Where the shared library lies that was built together with the running test, example or benchmark.
+/// Finds the shared library that was built with the running test, example or benchmark.
 ///
 /// # Errors
-/// If it is not there; cargo builds it beside whatever depends on this crate.
-pub fn library() -> Result<PathBuf, String> {
-    let own = std::env::current_exe().map_err(|e| format!("this program: {e}"))?;
+/// If it is missing. Cargo builds it next to any target that depends on this crate.
+pub fn library_path() -> Result<PathBuf, String> {
+    let exe = std::env::current_exe().map_err(|e| format!("this program: {e}"))?;
     let name = "libberth_fake_nvml.so";
-    own.ancestors()
+    exe.ancestors()
         .skip(1)
         .take(3)
         .flat_map(|dir| [dir.join("deps").join(name), dir.join(name)])
         .find(|path| path.is_file())
-        .ok_or_else(|| format!("no {name} beside {}", own.display()))
+        .ok_or_else(|| format!("no {name} beside {}", exe.display()))
 }

@@ -1,4 +1,4 @@
-//! The scenario as it is now: found, read anew when it changes, and with its clock.
+//! Loads the active scenario, reloads it when its file changes, and applies its faults to NVML calls.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,169 +10,173 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nvml_wrapper_sys::bindings as c;
 
-use crate::scenario::{Gpu, Scenario, within};
+use crate::scenario::{FakeGpu, NvmlScenario, is_within};
 
-/// The variable that names the scenario.
-pub const VARIABLE: &str = "FAKE_NVML_SCENARIO";
-/// How often the file is looked at, at most.
-const LOOK_AGAIN_MS: u64 = 20;
-/// How often a hanging call looks whether it may go on.
-const HANG_STEP: Duration = Duration::from_millis(20);
+/// Environment variable that names the scenario file.
+pub const SCENARIO_ENV: &str = "FAKE_NVML_SCENARIO";
+/// Minimum interval between checks of the file.
+const RELOAD_INTERVAL_MS: u64 = 20;
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A scenario with its clock.
 #[derive(Debug)]
-pub struct Scene {
-    /// What is played.
-    pub scenario: Scenario,
-    /// The file's modification time: second 0.
+pub struct ActiveScenario {
+    pub scenario: NvmlScenario,
+    /// The file's modification time, which is the scenario's time 0.
     pub start: SystemTime,
 }
 
-static OPENED: Mutex<BTreeMap<u32, File>> = Mutex::new(BTreeMap::new());
-static CURRENT: RwLock<Option<Arc<Scene>>> = RwLock::new(None);
-static LOOKED_MS: AtomicU64 = AtomicU64::new(0);
-static BEGAN: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+static OPEN_DEVICES: Mutex<BTreeMap<u32, File>> = Mutex::new(BTreeMap::new());
+static CURRENT: RwLock<Option<Arc<ActiveScenario>>> = RwLock::new(None);
+static LAST_RELOAD_MS: AtomicU64 = AtomicU64::new(0);
+static LOADED_AT: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
 
-impl Scene {
-    /// Seconds since second 0.
-    pub fn seconds(&self) -> f64 {
-        let passed = SystemTime::now().duration_since(self.start);
-        passed.unwrap_or_default().as_secs_f64()
+impl ActiveScenario {
+    pub fn elapsed_s(&self) -> f64 {
+        let elapsed = SystemTime::now().duration_since(self.start);
+        elapsed.unwrap_or_default().as_secs_f64()
     }
 
     /// The GPU behind a handle.
-    pub fn gpu(&self, device: c::nvmlDevice_t) -> Option<(u32, &Gpu)> {
+    pub fn gpu(&self, device: c::nvmlDevice_t) -> Option<(u32, &FakeGpu)> {
         let index = u32::try_from((device as usize).checked_sub(1)?).ok()?;
         Some((index, self.scenario.gpu.get(index as usize)?))
     }
 
-    fn hangs(&self, call: &str, gpu: Option<u32>) -> bool {
-        let seconds = self.seconds();
+    fn is_hanging(&self, call: &str, gpu: Option<u32>) -> bool {
+        let seconds = self.elapsed_s();
         self.scenario.hang.iter().any(|hang| {
             (hang.call == call || hang.call == "*" && gpu.is_some())
                 && (hang.gpu.is_none() || hang.gpu == gpu)
-                && within(seconds, hang.from, hang.until)
+                && is_within(seconds, hang.from, hang.until)
         })
     }
 }
 
-/// The scenario now.
+/// Returns the active scenario.
 ///
 /// # Errors
-/// NVML's code for a driver that cannot be used, if there is no scenario or it cannot be read; why is said on stderr.
-pub fn current() -> Result<Arc<Scene>, c::nvmlReturn_t> {
-    let now_ms = u64::try_from(BEGAN.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let looked = LOOKED_MS.load(Ordering::Relaxed);
-    if now_ms < looked.saturating_add(LOOK_AGAIN_MS)
-        && let Some(scene) = known()
+/// `NVML_ERROR_UNKNOWN` if no scenario could be loaded. The reason is printed to standard error.
+pub fn current() -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
+    let now_ms = u64::try_from(LOADED_AT.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let last_reload_ms = LAST_RELOAD_MS.load(Ordering::Relaxed);
+    if now_ms < last_reload_ms.saturating_add(RELOAD_INTERVAL_MS)
+        && let Some(active) = cached()
     {
-        return Ok(scene);
+        return Ok(active);
     }
-    LOOKED_MS.store(now_ms, Ordering::Relaxed);
-    look()
+    LAST_RELOAD_MS.store(now_ms, Ordering::Relaxed);
+    reload()
 }
 
-fn known() -> Option<Arc<Scene>> {
+fn cached() -> Option<Arc<ActiveScenario>> {
     CURRENT.read().ok()?.clone()
 }
 
-fn look() -> Result<Arc<Scene>, c::nvmlReturn_t> {
-    let path = std::env::var_os(VARIABLE).map(PathBuf::from);
-    let failed = |what: String| {
-        // A file that is just being written is read again soon; what is known goes on.
-        known().ok_or_else(|| complain(&what))
+fn reload() -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
+    let path = std::env::var_os(SCENARIO_ENV).map(PathBuf::from);
+    let fall_back = |message: String| {
+        // The file may be in the middle of being written, so keep the cached scenario until the next check.
+        cached().ok_or_else(|| report_error(&message))
     };
     let Some(path) = path else {
-        return failed(format!("{VARIABLE} names no scenario"));
+        return fall_back(format!("{SCENARIO_ENV} names no scenario"));
     };
     let start = match std::fs::metadata(&path).and_then(|m| m.modified()) {
         Ok(start) => start,
-        Err(e) => return failed(format!("{}: {e}", path.display())),
+        Err(e) => return fall_back(format!("{}: {e}", path.display())),
     };
-    if let Some(scene) = known().filter(|scene| scene.start == start) {
-        return Ok(scene);
+    if let Some(active) = cached().filter(|active| active.start == start) {
+        return Ok(active);
     }
     let text = std::fs::read_to_string(&path).map_err(|e| e.to_string());
-    match text.and_then(|text| Scenario::parse(&text)) {
+    match text.and_then(|text| NvmlScenario::parse(&text)) {
         Ok(scenario) => {
-            let scene = Arc::new(Scene { scenario, start });
+            let active = Arc::new(ActiveScenario { scenario, start });
             if let Ok(mut current) = CURRENT.write() {
-                *current = Some(Arc::clone(&scene));
+                *current = Some(Arc::clone(&active));
             }
-            Ok(scene)
+            Ok(active)
         }
-        Err(e) => failed(format!("{}: {e}", path.display())),
+        Err(e) => fall_back(format!("{}: {e}", path.display())),
     }
 }
 
 #[allow(clippy::print_stderr)]
-fn complain(what: &str) -> c::nvmlReturn_t {
-    eprintln!("fake-nvml: {what}");
+fn report_error(message: &str) -> c::nvmlReturn_t {
+    eprintln!("fake-nvml: {message}");
     c::nvmlReturn_enum_NVML_ERROR_UNKNOWN
 }
 
-/// Opens the GPU's device file for as long as the process lives, as a driver's library does: the GPU cannot be reset meanwhile.
-pub fn open(gpu: u32) {
-    let Some(file) = std::env::var_os(VARIABLE).map(|path| device_file(&PathBuf::from(path), gpu))
+/// Keeps the GPU's device file open until the process exits, as the real library does. This prevents a GPU reset.
+pub fn open_device(gpu: u32) {
+    let Some(file) =
+        std::env::var_os(SCENARIO_ENV).map(|path| device_file(&PathBuf::from(path), gpu))
     else {
         return;
     };
-    if let Ok(mut opened) = OPENED.lock()
-        && let Entry::Vacant(place) = opened.entry(gpu)
+    if let Ok(mut opened) = OPEN_DEVICES.lock()
+        && let Entry::Vacant(entry) = opened.entry(gpu)
     {
-        // A scenario may lie where nothing can be written; then nobody asks who has it open.
+        // The scenario's directory may be read-only, in which case no test checks who has the file open.
         if let Ok(file) = File::options().create(true).append(true).open(file) {
-            place.insert(file);
+            entry.insert(file);
         }
     }
 }
 
-/// What stands for a GPU's device file, beside the scenario.
+/// Path of the file, next to the scenario, that stands in for a GPU's device file.
 pub fn device_file(scenario: &Path, gpu: u32) -> PathBuf {
     scenario.with_extension(format!("gpu{gpu}"))
 }
 
-/// Enters a call that names no GPU: hangs if it is to hang.
+/// Begins a call that takes no GPU, blocking while the scenario makes it hang.
 ///
 /// # Errors
-/// As [`current`].
-pub fn enter(call: &str) -> Result<Arc<Scene>, c::nvmlReturn_t> {
-    enter_with(call, None)
+/// See [`current`].
+pub fn begin_call(call: &str) -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
+    block_while_hanging(call, None)
 }
 
-/// Enters a call on a GPU: hangs if it is to hang, fails if the GPU is gone or does not support it.
+/// Begins a call on a GPU, blocking while the scenario makes it hang.
 ///
 /// # Errors
-/// NVML's code.
-pub fn enter_on(call: &str, device: c::nvmlDevice_t) -> Result<(Arc<Scene>, u32), c::nvmlReturn_t> {
-    let scene = current()?;
-    let (index, _) = scene
+/// The NVML status if the GPU is unknown, is lost, needs a reset or does not support the call.
+pub fn begin_gpu_call(
+    call: &str,
+    device: c::nvmlDevice_t,
+) -> Result<(Arc<ActiveScenario>, u32), c::nvmlReturn_t> {
+    let active = current()?;
+    let (index, _) = active
         .gpu(device)
         .ok_or(c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT)?;
-    let scene = enter_with(call, Some(index))?;
-    let seconds = scene.seconds();
-    let (_, gpu) = scene
+    let active = block_while_hanging(call, Some(index))?;
+    let seconds = active.elapsed_s();
+    let (_, gpu) = active
         .gpu(device)
         .ok_or(c::nvmlReturn_enum_NVML_ERROR_GPU_IS_LOST)?;
-    let since = |from: Option<f64>| from.is_some_and(|from| seconds >= from);
-    if since(gpu.lost_from) {
+    let has_begun = |from: Option<f64>| from.is_some_and(|from| seconds >= from);
+    if has_begun(gpu.lost_from) {
         return Err(c::nvmlReturn_enum_NVML_ERROR_GPU_IS_LOST);
     }
-    if since(gpu.reset_from) {
+    if has_begun(gpu.reset_from) {
         return Err(c::nvmlReturn_enum_NVML_ERROR_RESET_REQUIRED);
     }
     if gpu.unsupported.iter().any(|name| name == call) {
         return Err(c::nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED);
     }
-    Ok((scene, index))
+    Ok((active, index))
 }
 
-fn enter_with(call: &str, gpu: Option<u32>) -> Result<Arc<Scene>, c::nvmlReturn_t> {
+fn block_while_hanging(
+    call: &str,
+    gpu: Option<u32>,
+) -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
     loop {
-        let scene = current()?;
-        if !scene.hangs(call, gpu) {
-            return Ok(scene);
+        let active = current()?;
+        if !active.is_hanging(call, gpu) {
+            return Ok(active);
         }
-        std::thread::sleep(HANG_STEP);
+        std::thread::sleep(HANG_POLL_INTERVAL);
     }
 }

@@ -4,14 +4,14 @@
 //! driver_version = "570.124.06"
 //!
 //! [[gpu]]
-//! count = 8                                # so many alike
+//! count = 8                                # number of identical GPUs
 //! name = "NVIDIA H100 80GB HBM3"
 //! memory = 85899345920                     # bytes
 //! numa = 0
 //! nvlink = { links = 18, switch = true }   # or peers = [1, 2, 3]
 //! lost_from = 60.0                         # falls off the bus after a minute
 //!
-//! [gpu.values]                             # a number, or steps of [seconds, value]; what is missing is not supported
+//! [gpu.values]                             # a number, or steps of [seconds, value]; missing ones are unsupported
 //! gpu_util = [[0, 0], [5, 97]]
 //! power_mw = 400000
 //!
@@ -36,8 +36,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Readings that a scenario may name, with their units as NVML has them.
-pub const VALUES: &[&str] = &[
+/// Readings that a scenario may set, in NVML's units.
+pub const READING_NAMES: &[&str] = &[
     "gpu_util",
     "mem_util",
     "encoder_util",
@@ -86,8 +86,8 @@ pub const VALUES: &[&str] = &[
     "numa_node_id",
 ];
 
-/// What a GPU at work shows, one value for each of [`VALUES`].
-const HEALTHY: &[(&str, f64)] = &[
+/// Values of a healthy, busy GPU, one for each of [`READING_NAMES`].
+const HEALTHY_READINGS: &[(&str, f64)] = &[
     ("gpu_util", 97.0),
     ("mem_util", 41.0),
     ("encoder_util", 0.0),
@@ -138,41 +138,38 @@ const HEALTHY: &[(&str, f64)] = &[
 
 const MIB: f64 = 1_048_576.0;
 
-/// A whole scenario.
+/// The driver, GPUs and faults that the fake library simulates.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Scenario {
-    /// What the driver calls itself.
+pub struct NvmlScenario {
     #[serde(default = "driver_version")]
     pub driver_version: String,
-    /// False if the kernel's part of the driver is not loaded.
+    /// Whether the kernel module is loaded.
     #[serde(default = "yes")]
     pub driver_loaded: bool,
-    /// True after an upgrade of the driver's files: a process that starts now cannot use it, and older ones go on.
+    /// Simulates upgraded driver files: new processes cannot initialise NVML, while running ones continue.
     #[serde(default)]
     pub version_mismatch: bool,
     /// GPUs in the driver's order.
     #[serde(default)]
-    pub gpu: Vec<Gpu>,
-    /// XIDs that come through event sets.
+    pub gpu: Vec<FakeGpu>,
+    /// XID errors, delivered through event sets.
     #[serde(default)]
-    pub event: Vec<Event>,
-    /// Calls that do not return.
+    pub event: Vec<XidEvent>,
     #[serde(default)]
-    pub hang: Vec<Hang>,
+    pub hang: Vec<HangingCall>,
 }
 
-/// One GPU, or several alike.
+/// One GPU, or `count` identical ones.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Gpu {
-    /// How many.
+pub struct FakeGpu {
     #[serde(default = "one")]
     pub count: u32,
-    /// The driver's name of the model.
+    /// Model name, as the driver reports it.
     #[serde(default = "name")]
     pub name: String,
-    /// Stable name; made from the index if absent.
+    /// Derived from the GPU's index if absent.
     #[serde(default)]
     pub uuid: Option<String>,
     /// Bytes of device memory.
@@ -181,28 +178,25 @@ pub struct Gpu {
     /// NUMA node; not supported if absent.
     #[serde(default)]
     pub numa: Option<u32>,
-    /// Readings by name, of [`VALUES`].
+    /// Readings, keyed by [`READING_NAMES`].
     #[serde(default)]
-    pub values: BTreeMap<String, Curve>,
-    /// NVLink, if there is any.
+    pub values: BTreeMap<String, ValueCurve>,
     #[serde(default)]
-    pub nvlink: Option<Nvlink>,
+    pub nvlink: Option<FakeNvlink>,
     /// Exported functions that this GPU does not support.
     #[serde(default)]
     pub unsupported: Vec<String>,
-    /// Every call answers that the GPU is lost, from this second on.
+    /// Time in seconds from which every call fails with `GPU_IS_LOST`.
     #[serde(default)]
     pub lost_from: Option<f64>,
-    /// Every call answers that the GPU needs a reset, from this second on.
+    /// Time in seconds from which every call fails with `RESET_REQUIRED`.
     #[serde(default)]
     pub reset_from: Option<f64>,
-    /// Compute processes.
     #[serde(default)]
-    pub process: Vec<Process>,
-    /// MIG devices.
+    pub process: Vec<FakeProcess>,
     #[serde(default)]
-    pub mig: Vec<Mig>,
-    /// MIG is switched on or off at the next reset.
+    pub mig: Vec<FakeMigDevice>,
+    /// Whether a change of MIG mode is pending until the next reset.
     #[serde(default)]
     pub mig_changes: bool,
 }
@@ -210,33 +204,31 @@ pub struct Gpu {
 /// A value over time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Curve {
-    /// Always the same.
+pub enum ValueCurve {
     Constant(f64),
-    /// Seconds and the value from then on, in order of time; before the first it is the first.
+    /// `(seconds, value)` pairs in time order. The first value also applies before its time.
     Steps(Vec<(f64, f64)>),
-    /// Rises by so much a second from a start.
+    /// Linear growth.
     Ramp {
         /// Value at second 0.
         start: f64,
-        /// Rise per second.
         per_second: f64,
     },
 }
 
-/// NVLink of one GPU.
+/// A GPU's NVLink connections.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Nvlink {
+pub struct FakeNvlink {
     /// Number of links.
     pub links: u32,
-    /// How many of them are down.
+    /// Number of links that are down.
     #[serde(default)]
     pub down: u32,
-    /// They lead to a switch.
+    /// Whether the links lead to a switch.
     #[serde(default)]
     pub switch: bool,
-    /// Or in turn to these GPUs.
+    /// Without a switch, the GPUs that the links lead to, round-robin.
     #[serde(default)]
     pub peers: Vec<u32>,
 }
@@ -244,66 +236,62 @@ pub struct Nvlink {
 /// A process that uses a GPU.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Process {
-    /// Its id. Listed only while a process of this number exists.
+pub struct FakeProcess {
+    /// The process is listed only while this PID exists, unless `is_recorded` is set.
     pub pid: u32,
-    /// Bytes; not available if absent.
+    /// GPU memory in bytes; reported as unavailable if absent.
     #[serde(default)]
     pub memory: Option<u64>,
-    /// First second.
+    /// Start time in seconds.
     #[serde(default)]
     pub from: f64,
-    /// Last second.
+    /// End time in seconds, exclusive.
     #[serde(default)]
     pub until: Option<f64>,
-    /// It is a graphics process and no compute process.
-    #[serde(default)]
-    pub only_draws: bool,
-    /// It ran on another machine, so it is listed although it does not exist here.
+    /// Whether this is a graphics process rather than a compute process.
+    #[serde(default, rename = "only_draws")]
+    pub is_graphics: bool,
+    /// Whether the process comes from a capture, and so is listed without existing on this host.
     #[serde(default)]
     pub is_recorded: bool,
 }
 
-/// A MIG device.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Mig {
+pub struct FakeMigDevice {
     /// Slices of the GPU instance.
     pub gpu_instance: u32,
     /// Slices of the compute instance.
     pub compute_instance: u32,
-    /// MiB of memory.
     pub memory_mib: u64,
-    /// Such as `1g.10gb`; its name has none if absent, as with older drivers.
+    /// A profile such as `1g.10gb`. If absent, the device name omits it, as with older drivers.
     #[serde(default)]
     pub profile: Option<String>,
 }
 
-/// An XID.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Event {
-    /// When, in seconds.
+pub struct XidEvent {
+    /// Time in seconds.
     pub at: f64,
-    /// On which GPU.
+    /// GPU index.
     pub gpu: u32,
-    /// Which.
     pub xid: u64,
 }
 
-/// A call that does not return.
+/// An interval during which an NVML call blocks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Hang {
-    /// The exported function; `*` for all that name a GPU.
+pub struct HangingCall {
+    /// Function name, or `*` for every function that takes a GPU.
     pub call: String,
-    /// Only on this GPU.
+    /// Restricts the hang to one GPU.
     #[serde(default)]
     pub gpu: Option<u32>,
-    /// First second.
+    /// Start time in seconds.
     #[serde(default)]
     pub from: f64,
-    /// Last second; for ever if absent.
+    /// End time in seconds, exclusive. If absent, the call blocks for ever.
     #[serde(default)]
     pub until: Option<f64>,
 }
@@ -328,7 +316,7 @@ fn memory() -> u64 {
     80 << 30
 }
 
-impl Default for Gpu {
+impl Default for FakeGpu {
     fn default() -> Self {
         Self {
             count: 1,
@@ -348,22 +336,22 @@ impl Default for Gpu {
     }
 }
 
-impl Scenario {
-    /// GPUs that are well and support everything of [`VALUES`], joined by a switch.
+impl NvmlScenario {
+    /// Healthy GPUs that support all of [`READING_NAMES`] and are connected by a switch.
     pub fn healthy(gpus: u32) -> Self {
-        let gpu = Gpu {
+        let gpu = FakeGpu {
             count: gpus,
             numa: Some(0),
-            values: HEALTHY
+            values: HEALTHY_READINGS
                 .iter()
-                .map(|(name, value)| ((*name).into(), Curve::Constant(*value)))
+                .map(|(name, value)| ((*name).into(), ValueCurve::Constant(*value)))
                 .collect(),
-            nvlink: Some(Nvlink {
+            nvlink: Some(FakeNvlink {
                 links: 18,
                 switch: true,
-                ..Nvlink::default()
+                ..FakeNvlink::default()
             }),
-            ..Gpu::default()
+            ..FakeGpu::default()
         };
         let scenario = Self {
             driver_version: driver_version(),
@@ -373,7 +361,7 @@ impl Scenario {
             event: Vec::new(),
             hang: Vec::new(),
         };
-        scenario.each()
+        scenario.expand_counts()
     }
 
     /// GPUs that have a name and support nothing else.
@@ -394,30 +382,27 @@ impl Scenario {
         scenario
     }
 
-    /// Another value of a reading.
-    pub fn set(&mut self, gpu: usize, name: &str, value: f64) {
+    /// Sets a reading to a constant.
+    pub fn set_reading(&mut self, gpu: usize, name: &str, value: f64) {
         if let Some(gpu) = self.gpu.get_mut(gpu) {
-            gpu.values.insert(name.into(), Curve::Constant(value));
+            gpu.values.insert(name.into(), ValueCurve::Constant(value));
         }
     }
 
-    /// As a file.
-    ///
-    /// # Errors
-    /// If a number has no place in TOML.
+    /// Serialises the scenario. Fails if TOML cannot represent a number.
     pub fn to_toml(&self) -> Result<String, String> {
         toml::to_string(self).map_err(|e| e.to_string())
     }
 
-    /// Writes out each [`Gpu::count`].
-    fn each(mut self) -> Self {
-        let each = std::mem::take(&mut self.gpu).into_iter().flat_map(|gpu| {
-            (0..gpu.count).map(move |_| Gpu {
+    /// Expands each entry into [`FakeGpu::count`] single GPUs, and assigns missing UUIDs.
+    fn expand_counts(mut self) -> Self {
+        let gpus = std::mem::take(&mut self.gpu).into_iter().flat_map(|gpu| {
+            (0..gpu.count).map(move |_| FakeGpu {
                 count: 1,
                 ..gpu.clone()
             })
         });
-        self.gpu = each.collect();
+        self.gpu = gpus.collect();
         for (index, gpu) in self.gpu.iter_mut().enumerate() {
             gpu.uuid
                 .get_or_insert_with(|| format!("GPU-fa4e0000-0000-4000-8000-{index:012x}"));
@@ -425,28 +410,24 @@ impl Scenario {
         self
     }
 
-    /// Reads a scenario or a capture, and writes out each [`Gpu::count`].
-    ///
-    /// # Errors
-    /// What is wrong with it.
+    /// Parses a scenario or a capture, and expands each [`FakeGpu::count`].
     pub fn parse(text: &str) -> Result<Self, String> {
-        let written = || toml::from_str(text).map_err(|e| e.to_string());
-        let scenario = crate::captures::read(text).unwrap_or_else(written)?;
+        let parse_toml = || toml::from_str(text).map_err(|e| e.to_string());
+        let scenario = crate::captures::parse(text).unwrap_or_else(parse_toml)?;
         let mut names = scenario.gpu.iter().flat_map(|gpu| gpu.values.keys());
-        if let Some(unknown) = names.find(|name| !VALUES.contains(&name.as_str())) {
+        if let Some(unknown) = names.find(|name| !READING_NAMES.contains(&name.as_str())) {
             return Err(format!("no reading is called `{unknown}`"));
         }
-        Ok(scenario.each())
+        Ok(scenario.expand_counts())
     }
 }
 
-impl Curve {
-    /// The value at a second.
-    pub fn at(&self, seconds: f64) -> f64 {
+impl ValueCurve {
+    pub fn value_at(&self, seconds: f64) -> f64 {
         match self {
-            Curve::Constant(value) => *value,
-            Curve::Ramp { start, per_second } => start + per_second * seconds,
-            Curve::Steps(steps) => steps
+            ValueCurve::Constant(value) => *value,
+            ValueCurve::Ramp { start, per_second } => start + per_second * seconds,
+            ValueCurve::Steps(steps) => steps
                 .iter()
                 .take_while(|(from, _)| *from <= seconds)
                 .last()
@@ -456,8 +437,8 @@ impl Curve {
     }
 }
 
-/// True from `from` until before `until`.
-pub fn within(seconds: f64, from: f64, until: Option<f64>) -> bool {
+/// Whether `seconds` is in `from..until`.
+pub fn is_within(seconds: f64, from: f64, until: Option<f64>) -> bool {
     seconds >= from && until.is_none_or(|until| seconds < until)
 }
 
@@ -466,8 +447,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_go_in_steps() {
-        let steps = Curve::Steps(vec![(2.0, 10.0), (4.0, 20.0)]);
+    fn steps_and_ramps_are_evaluated() {
+        let steps = ValueCurve::Steps(vec![(2.0, 10.0), (4.0, 20.0)]);
         for (t, value) in [
             (0.0, 10.0),
             (2.0, 10.0),
@@ -475,17 +456,17 @@ mod tests {
             (4.0, 20.0),
             (99.0, 20.0),
         ] {
-            assert_eq!(steps.at(t), value, "{t}");
+            assert_eq!(steps.value_at(t), value, "{t}");
         }
-        let ramp = Curve::Ramp {
+        let ramp = ValueCurve::Ramp {
             start: 1.0,
             per_second: 2.0,
         };
-        assert_eq!(ramp.at(3.0), 7.0);
+        assert_eq!(ramp.value_at(3.0), 7.0);
     }
 
     #[test]
-    fn the_example_in_the_documentation_is_sound() {
+    fn documented_example_is_valid() {
         let source = include_str!("scenario.rs");
         let example: String = source
             .lines()
@@ -494,7 +475,7 @@ mod tests {
             .take_while(|l| !l.contains("```"))
             .map(|l| l.trim_start_matches("//!").to_owned() + "\n")
             .collect();
-        let scenario = Scenario::parse(&example).unwrap();
+        let scenario = NvmlScenario::parse(&example).unwrap();
         assert_eq!(scenario.gpu.len(), 8);
         assert_eq!(
             scenario.gpu[7].uuid.as_deref(),
@@ -504,24 +485,24 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_survives_its_file() {
-        for scenario in [Scenario::healthy(3), Scenario::bare(2)] {
+    fn scenario_round_trips_through_toml() {
+        for scenario in [NvmlScenario::healthy(3), NvmlScenario::bare(2)] {
             let text = scenario.to_toml().unwrap();
-            assert_eq!(Scenario::parse(&text).unwrap(), scenario);
+            assert_eq!(NvmlScenario::parse(&text).unwrap(), scenario);
         }
-        let all: Vec<&str> = HEALTHY.iter().map(|(name, _)| *name).collect();
-        assert_eq!(all, VALUES);
+        let names: Vec<&str> = HEALTHY_READINGS.iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, READING_NAMES);
     }
 
     #[test]
-    fn what_is_misspelt_is_told() {
-        for (text, part) in [
+    fn parse_errors_name_the_key() {
+        for (text, expected) in [
             ("[[gpu]]\nmemroy = 1", "memroy"),
             ("[[gpu]]\nvalues = { power = 1 }", "`power`"),
             ("[[hang]]\nfrom = 1.0", "call"),
         ] {
-            let error = Scenario::parse(text).unwrap_err();
-            assert!(error.contains(part), "{error}");
+            let error = NvmlScenario::parse(text).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

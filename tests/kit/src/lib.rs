@@ -1,12 +1,13 @@
-//! What the tests of all crates share.
+//! Test helpers shared by all crates.
 //!
-//! Owns polling ([`wait`]) and the number of seeds of a run ([`seeds`]). Must not know: anything of Berth.
+//! Owns polling ([`wait`]) and the seed count of randomised tests ([`seed_count`]). Must not depend on other Berth
+//! crates.
 //!
 //! Start reading at [`wait::until`].
 
 pub mod wait;
 
-/// How many seeds a randomised test tries: `usual`, or `soak` under `make soak`.
-pub fn seeds(usual: u64, soak: u64) -> u64 {
-    std::env::var_os("BERTH_SOAK").map_or(usual, |_| soak)
+/// Returns how many seeds a randomised test tries: `normal`, or `soak` under `make soak`.
+pub fn seed_count(normal: u64, soak: u64) -> u64 {
+    std::env::var_os("BERTH_SOAK").map_or(normal, |_| soak)
 }

@@ -8,66 +8,69 @@ use anyhow::bail;
 
 /// Only a hang takes this long, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(120);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 
-/// Calls `look` until it returns a value; its `Err` tells what is still missing. Returns the value and the time waited.
+/// Polls `check` until it succeeds, and returns its value and the time waited. Its `Err` describes what is still
+/// missing.
 ///
 /// # Errors
-/// After `deadline`, with what was missing last.
+/// After `deadline`, with the last error of `check`.
 pub async fn until<T>(
-    what: &str,
+    description: &str,
     deadline: Duration,
-    look: impl AsyncFnMut() -> Result<T, String>,
+    check: impl AsyncFnMut() -> Result<T, String>,
 ) -> anyhow::Result<(T, Duration)> {
-    pausing(what, deadline, look, tokio::time::sleep).await
+    until_with_pause(description, deadline, check, tokio::time::sleep).await
 }
 
-/// [`until`] a condition holds.
+/// Like [`until`], for a boolean condition.
 ///
 /// # Panics
 /// After [`DEADLINE`].
-pub async fn holds(what: &str, mut condition: impl FnMut() -> bool) {
-    let look = async || condition().then_some(()).ok_or("not yet".to_owned());
-    until(what, DEADLINE, look).await.expect("in vain");
+pub async fn until_true(description: &str, mut condition: impl FnMut() -> bool) {
+    let check = async || condition().then_some(()).ok_or("not yet".to_owned());
+    until(description, DEADLINE, check).await.expect("in vain");
 }
 
-/// [`until`], for tests without a runtime.
+/// Like [`until`], for tests without an async runtime.
 ///
 /// # Errors
 /// After [`DEADLINE`].
-pub fn blocking<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
-    let look = async || look().ok_or("not yet".to_owned());
-    let waiting = pausing(what, DEADLINE, look, async |time| std::thread::sleep(time));
-    match pin!(waiting).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(seen) => Ok(seen?.0),
+pub fn until_blocking<T>(
+    description: &str,
+    mut check: impl FnMut() -> Option<T>,
+) -> anyhow::Result<T> {
+    let check = async || check().ok_or("not yet".to_owned());
+    let future = until_with_pause(description, DEADLINE, check, async |delay| {
+        std::thread::sleep(delay)
+    });
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => Ok(result?.0),
         Poll::Pending => unreachable!("neither closure awaits anything"),
     }
 }
 
-/// [`until`] with the caller's own `pause`, which may wait for an event instead of the suggested time.
-///
-/// # Errors
-/// After `deadline`, with what was missing last.
-pub async fn pausing<T>(
-    what: &str,
+/// Like [`until`], with a custom `pause` that may wait for an event instead of the suggested delay.
+pub async fn until_with_pause<T>(
+    description: &str,
     deadline: Duration,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
+    mut check: impl AsyncFnMut() -> Result<T, String>,
     mut pause: impl AsyncFnMut(Duration),
 ) -> anyhow::Result<(T, Duration)> {
     let started = Instant::now();
     loop {
-        let looked = Instant::now();
-        match look().await {
-            Ok(seen) => return Ok((seen, started.elapsed())),
-            // Only a look that began after the deadline counts: this process may have been stalled.
-            Err(missing) if looked - started >= deadline => {
-                bail!("{what}: not within {deadline:?}; last seen: {missing}")
+        let check_started = Instant::now();
+        match check().await {
+            Ok(value) => return Ok((value, started.elapsed())),
+            // Give up only on a check that began after the deadline, since this process may have been stalled.
+            Err(missing) if check_started - started >= deadline => {
+                bail!("{description}: not within {deadline:?}; last seen: {missing}")
             }
             Err(_) => {}
         }
-        // Long waits and costly looks leave the CPU to what they wait for.
-        let time = looked.elapsed().max(started.elapsed() / 50);
-        pause(time.clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
+        // Back off during long waits and after costly checks, to leave the CPU to the code under test.
+        let delay = check_started.elapsed().max(started.elapsed() / 50);
+        pause(delay.clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
 }

@@ -1,10 +1,10 @@
-//! Runs the examples of frameworks over several agents: `make frameworks`.
-#![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
+//! `make frameworks`: runs the framework examples across several agents.
+#![allow(clippy::print_stdout, clippy::print_stderr)] // command-line tool
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use berth_tests::examples::{ALL, Example};
+use berth_tests::examples::{EXAMPLES, FrameworkExample};
 use clap::Parser;
 
 /// Starts, cancels and interrupts real frameworks. Their environments are installed below `.deps/frameworks`.
@@ -18,32 +18,32 @@ struct Args {
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    let examples: Vec<&Example> = match args.names.is_empty() {
-        true => ALL.iter().collect(),
+    let examples: Vec<&FrameworkExample> = match args.names.is_empty() {
+        true => EXAMPLES.iter().collect(),
         false => args
             .names
             .iter()
-            .map(|name| Example::named(name))
+            .map(|name| FrameworkExample::by_name(name))
             .collect::<anyhow::Result<_>>()?,
     };
-    Example::isolate(&examples)?;
+    FrameworkExample::isolate(&examples)?;
     let mut code = ExitCode::SUCCESS;
     println!(
         "{:<18} {:>8} {:>8} {:>12}  result",
         "framework", "run", "cancel", "node lost"
     );
     for example in examples {
-        let mut cluster = example.cluster().await?;
+        let mut cluster = example.start_cluster().await?;
         let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
-        let ran = example.run(&mut cluster).await;
-        match cluster.explain(ran) {
-            Ok(seen) => println!(
+        let result = example.run(&mut cluster).await;
+        match cluster.keep_on_error(result) {
+            Ok(report) => println!(
                 "{:<18} {:>8} {:>8} {:>12}  works: {}",
                 example.name,
-                seconds(seen.run),
-                seconds(seen.cancel),
-                seconds(seen.lost),
-                seen.notes.join("; "),
+                seconds(report.run_time),
+                seconds(report.cancel_time),
+                seconds(report.recovery_time),
+                report.notes.join("; "),
             ),
             Err(error) => {
                 println!("{:<18} {:>8} {:>8} {:>12}  fails", example.name, "", "", "");

@@ -1,26 +1,26 @@
-//! Failures with real processes, and tables of what was measured: `cargo xtask nemesis --rounds 30`.
-#![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
+//! Injects faults into real processes and prints the measurements: `cargo xtask nemesis --rounds 30`.
+#![allow(clippy::print_stdout, clippy::print_stderr)] // command-line tool
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use berth_tests::kill_rounds::{self, Outcome, Round, Rounds};
-use berth_tests::power_cuts::{self, Cuts};
-use berth_tests::process::asked_to_end;
+use berth_tests::kill_rounds::{self, KillRound, KillRoundOptions, KillRoundsReport};
+use berth_tests::power_cuts::{self, PowerCutOptions};
+use berth_tests::process::shutdown_signal;
 use berth_tests::recovery;
-use berth_tests::scenario::{self, Ground, Scenario};
-use berth_tests::stats::{Spread, seconds, table};
+use berth_tests::scenario::{self, FailureScenario, ScenarioOptions};
+use berth_tests::stats::{LatencySummary, format_seconds, format_table};
 use clap::Parser;
 use serde_json::{Value, json};
 
-/// A node's loss is noticed within this time, by default.
-const DETECTION: Duration = Duration::from_secs(5);
-/// A gang that lost a task runs again within this time, 99 times of 100.
-const TASK_RESTART: Duration = Duration::from_secs(1);
-/// The next write after a leader's death is accepted within this time, 99 times of 100.
-const NEXT_WRITE: Duration = Duration::from_secs(1);
+/// Bound on the time to detect a lost node, with default settings.
+const DETECTION_BOUND: Duration = Duration::from_secs(5);
+/// Bound on the p99 time to restart a gang after one of its tasks dies.
+const TASK_RESTART_BOUND: Duration = Duration::from_secs(1);
+/// Bound on the p99 time from the leader's death to the next accepted write.
+const NEXT_WRITE_BOUND: Duration = Duration::from_secs(1);
 
 /// Kills, freezes, cuts off and tears masters and agents on this machine, and says what held.
 ///
@@ -61,25 +61,25 @@ struct Args {
     output: String,
 }
 
-/// What to do, after the defaults.
-struct Work {
+/// The faults to inject, with defaults applied.
+struct FaultPlan {
     rounds: usize,
     leader_kills: usize,
     node_kills: usize,
     task_kills: usize,
     power_cuts: usize,
-    scenarios: Vec<&'static Scenario>,
+    scenarios: Vec<&'static FailureScenario>,
 }
 
-impl Work {
-    fn of(args: &Args) -> anyhow::Result<Self> {
-        let nothing = args.rounds.is_none()
+impl FaultPlan {
+    fn from_args(args: &Args) -> anyhow::Result<Self> {
+        let no_flags = args.rounds.is_none()
             && args.leader_kills.is_none()
             && args.node_kills.is_none()
             && args.task_kills.is_none()
             && args.power_cuts.is_none()
             && args.scenarios.is_none();
-        if nothing {
+        if no_flags {
             return Ok(Self {
                 rounds: 3,
                 leader_kills: 5,
@@ -89,19 +89,19 @@ impl Work {
                 scenarios: scenario::ALL.iter().collect(),
             });
         }
-        let with_leaders = if args.leader_kills.is_some() { 10 } else { 0 };
+        let default_node_kills = if args.leader_kills.is_some() { 10 } else { 0 };
         let scenarios = match &args.scenarios {
             None => Vec::new(),
             Some(names) if names.is_empty() => scenario::ALL.iter().collect(),
             Some(names) => names
                 .iter()
-                .map(|name| scenario::named(name))
+                .map(|name| scenario::by_name(name))
                 .collect::<anyhow::Result<_>>()?,
         };
         Ok(Self {
             rounds: args.rounds.unwrap_or(0),
             leader_kills: args.leader_kills.unwrap_or(0),
-            node_kills: args.node_kills.unwrap_or(with_leaders),
+            node_kills: args.node_kills.unwrap_or(default_node_kills),
             task_kills: args.task_kills.unwrap_or(0),
             power_cuts: args.power_cuts.unwrap_or(0),
             scenarios,
@@ -128,92 +128,92 @@ fn run(args: &Args) -> anyhow::Result<bool> {
         }
         return Ok(true);
     }
-    let work = Work::of(args)?;
+    let plan = FaultPlan::from_args(args)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
     runtime.block_on(async {
         tokio::select! {
-            held = all(args, &work) => held,
-            // Leaving the future drops the cluster, which ends its processes.
-            asked = asked_to_end() => {
-                asked?;
+            passed = run_all(args, &plan) => passed,
+            // Cancelling the other future drops the cluster, which kills its processes.
+            signal = shutdown_signal() => {
+                signal?;
                 bail!("interrupted")
             }
         }
     })
 }
 
-async fn all(args: &Args, work: &Work) -> anyhow::Result<bool> {
-    let mut held = true;
+async fn run_all(args: &Args, plan: &FaultPlan) -> anyhow::Result<bool> {
+    let mut passed = true;
     let mut report = serde_json::Map::new();
     let json = args.output == "json";
-    if work.rounds > 0 {
-        let (ok, value) = rounds_of_kills(args, work.rounds, json).await?;
-        held &= ok;
+    if plan.rounds > 0 {
+        let (ok, value) = run_kill_rounds(args, plan.rounds, json).await?;
+        passed &= ok;
         report.insert("rounds".to_owned(), value);
     }
-    if work.leader_kills + work.node_kills + work.task_kills > 0 {
-        let (ok, value) = times_of_kills(args, work, json).await?;
-        held &= ok;
+    if plan.leader_kills + plan.node_kills + plan.task_kills > 0 {
+        let (ok, value) = measure_recovery(args, plan, json).await?;
+        passed &= ok;
         report.insert("kills".to_owned(), value);
     }
-    if work.power_cuts > 0 {
-        let (ok, value) = power_cuts(args, work.power_cuts, json).await?;
-        held &= ok;
+    if plan.power_cuts > 0 {
+        let (ok, value) = run_power_cuts(args, plan.power_cuts, json).await?;
+        passed &= ok;
         report.insert("power_cuts".to_owned(), value);
     }
-    if !work.scenarios.is_empty() {
-        let (ok, value) = scenarios(args, &work.scenarios, json).await;
-        held &= ok;
+    if !plan.scenarios.is_empty() {
+        let (ok, value) = run_scenarios(args, &plan.scenarios, json).await;
+        passed &= ok;
         report.insert("scenarios".to_owned(), value);
     }
-    report.insert("held".to_owned(), held.into());
+    report.insert("held".to_owned(), passed.into());
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
-        println!("{}", if held { "PASS" } else { "FAIL" });
+        println!("{}", if passed { "PASS" } else { "FAIL" });
     }
-    Ok(held)
+    Ok(passed)
 }
 
-/// Whose power is cut: the engine, and how many masters.
-const CUT: [(&str, u64); 4] = [("redb", 1), ("redb", 3), ("sled", 1), ("sled", 3)];
-/// Then a new cluster is made: the disks that lose power get slow with what they hold.
-const CUTS_OF_ONE: usize = 15;
+/// Storage engine and master count of each cluster under test.
+const POWER_CUT_CLUSTERS: [(&str, u64); 4] = [("redb", 1), ("redb", 3), ("sled", 1), ("sled", 3)];
+/// The cluster is replaced after this many cuts, because simulated disks slow down as they fill.
+const MAX_CUTS_PER_CLUSTER: usize = 15;
 
-async fn power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
-    let seed = args.seed.map_or_else(drawn, Ok)?;
+async fn run_power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
+    let seed = args.seed.map_or_else(seed_from_clock, Ok)?;
     eprintln!("{count} power cuts under submission load, seed {seed}");
-    let (mut done, mut held, started) = (0, true, Instant::now());
-    let (mut rows, mut verdicts) = (Vec::new(), Vec::new());
-    let mut at = 0;
+    let (mut done, mut passed, started) = (0, true, Instant::now());
+    let (mut rows, mut reports) = (Vec::new(), Vec::new());
+    let mut index = 0;
     while done < count {
-        let (storage, masters) = CUT[at % CUT.len()];
-        let cuts = Cuts {
+        let (storage, masters) = POWER_CUT_CLUSTERS[index % POWER_CUT_CLUSTERS.len()];
+        let options = PowerCutOptions {
             cuts: (count - done)
-                .min(CUTS_OF_ONE)
-                .min(count.div_ceil(CUT.len())),
+                .min(MAX_CUTS_PER_CLUSTER)
+                .min(count.div_ceil(POWER_CUT_CLUSTERS.len())),
             storage,
             masters,
-            seed: seed + at as u64,
+            seed: seed + index as u64,
             dir: args.dir.clone(),
         };
-        at += 1;
-        let verdict = power_cuts::run(&cuts, &mut |_| {
+        index += 1;
+        let report = power_cuts::run(&options, &mut |_| {
             done += 1;
-            let left = left(started, done, count);
-            eprintln!("cut {done} of {count} ({storage}, masters: {masters}); about {left} left");
+            let eta = format_eta(started, done, count);
+            eprintln!("cut {done} of {count} ({storage}, masters: {masters}); about {eta} left");
         })
         .await?;
-        let numbers = [verdict.cuts, verdict.changed, verdict.acknowledged];
+        let numbers = [report.cuts, report.changed, report.acknowledged];
         let mut row = vec![storage.to_owned(), masters.to_string()];
         row.extend(numbers.map(|n| n.to_string()));
-        row.push(named(&verdict.lost));
+        row.push(format_jobs(&report.lost));
         rows.push(row);
-        verdicts.push(json!({"storage": storage, "masters": masters, "verdict": verdict}));
-        held &= verdict.lost.is_empty();
+        reports.push(json!({"storage": storage, "masters": masters, "verdict": report}));
+        passed &= report.lost.is_empty();
     }
     let heading = [
         "storage",
@@ -224,54 +224,53 @@ async fn power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result<(bo
         "lost jobs",
     ];
     if !json {
-        println!("{}", table(&heading, &rows));
+        println!("{}", format_table(&heading, &rows));
     }
-    Ok((held, json!({"seed": seed, "clusters": verdicts})))
+    Ok((passed, json!({"seed": seed, "clusters": reports})))
 }
 
-/// How many, and which.
-fn named(jobs: &[u64]) -> String {
+/// Formats the number of jobs and their ids.
+fn format_jobs(jobs: &[u64]) -> String {
     match jobs {
         [] => "0".to_owned(),
         _ => format!("{}: jobs {jobs:?}", jobs.len()),
     }
 }
 
-/// A seed for this run.
-fn drawn() -> anyhow::Result<u64> {
+fn seed_from_clock() -> anyhow::Result<u64> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
     Ok(now.as_secs())
 }
 
-async fn rounds_of_kills(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
-    let rounds = Rounds {
+async fn run_kill_rounds(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
+    let options = KillRoundOptions {
         rounds: count,
-        seed: args.seed.map_or_else(drawn, Ok)?,
+        seed: args.seed.map_or_else(seed_from_clock, Ok)?,
         dir: args.dir.clone(),
     };
     eprintln!(
         "{count} rounds of kill -9 under submission load, seed {}",
-        rounds.seed
+        options.seed
     );
-    let mut done: Vec<Round> = Vec::new();
+    let mut done: Vec<KillRound> = Vec::new();
     let started = Instant::now();
-    let verdict = kill_rounds::run(&rounds, &mut |round| {
+    let report = kill_rounds::run(&options, &mut |round| {
         done.push(round.clone());
-        let left = left(started, done.len(), count);
+        let eta = format_eta(started, done.len(), count);
         eprintln!(
-            "round {} of {count}: killed {}; about {left} left",
+            "round {} of {count}: killed {}; about {eta} left",
             round.number, round.killed
         );
     })
     .await?;
     if !json {
-        print_rounds(&done, &verdict);
+        print_rounds(&done, &report);
     }
-    let value = json!({"seed": rounds.seed, "rounds": done, "verdict": verdict});
-    Ok((verdict.holds(), value))
+    let value = json!({"seed": options.seed, "rounds": done, "verdict": report});
+    Ok((report.passed(), value))
 }
 
-fn print_rounds(done: &[Round], verdict: &Outcome) {
+fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
     let heading = [
         "round",
         "killed",
@@ -291,35 +290,35 @@ fn print_rounds(done: &[Round], verdict: &Outcome) {
             ]
         })
         .collect();
-    println!("{}", table(&heading, &rows));
+    println!("{}", format_table(&heading, &rows));
     let rows = [
-        ("acknowledged submissions", verdict.acknowledged.to_string()),
-        ("completed", verdict.completed.to_string()),
-        ("lost", named(&verdict.lost)),
-        ("failed", named(&verdict.failed)),
-        ("counted twice", named(&verdict.twice)),
+        ("acknowledged submissions", report.acknowledged.to_string()),
+        ("completed", report.completed.to_string()),
+        ("lost", format_jobs(&report.lost)),
+        ("failed", format_jobs(&report.failed)),
+        ("counted twice", format_jobs(&report.twice)),
         (
             "counted without having come to the end",
-            named(&verdict.unfounded),
+            format_jobs(&report.unfounded),
         ),
         (
             "started before the job that they wait for",
-            named(&verdict.early),
+            format_jobs(&report.early),
         ),
-        ("second jobs from one key", verdict.repeated.to_string()),
+        ("second jobs from one key", report.repeated.to_string()),
         (
             "ends that died with their node and ran again",
-            verdict.ran_again.to_string(),
+            report.ran_again.to_string(),
         ),
     ];
-    let rows: Vec<Vec<String>> = rows.map(|(what, n)| vec![what.to_owned(), n]).into();
-    println!("{}", table(&["after the last round", "jobs"], &rows));
+    let rows: Vec<Vec<String>> = rows.map(|(label, n)| vec![label.to_owned(), n]).into();
+    println!("{}", format_table(&["after the last round", "jobs"], &rows));
 }
 
-/// What was killed, how long it took, and the bound of the 99th percentile.
-type TimeRow<'a> = (&'a str, Spread, Option<Duration>);
+/// Label, latencies and p99 bound.
+type LatencyRow<'a> = (&'a str, LatencySummary, Option<Duration>);
 
-fn print_times(rows: &[TimeRow<'_>]) {
+fn print_latencies(rows: &[LatencyRow<'_>]) {
     let heading = [
         "what",
         "times",
@@ -330,121 +329,133 @@ fn print_times(rows: &[TimeRow<'_>]) {
     ];
     let cells: Vec<Vec<String>> = rows
         .iter()
-        .map(|(what, spread, limit)| {
+        .map(|(label, summary, limit)| {
             vec![
-                (*what).to_owned(),
-                spread.count.to_string(),
-                spread.p50_ms.to_string(),
-                spread.p99_ms.to_string(),
-                spread.max_ms.to_string(),
-                limit.map_or_else(|| "-".to_owned(), seconds),
+                (*label).to_owned(),
+                summary.count.to_string(),
+                summary.p50_ms.to_string(),
+                summary.p99_ms.to_string(),
+                summary.max_ms.to_string(),
+                limit.map_or_else(|| "-".to_owned(), format_seconds),
             ]
         })
         .collect();
-    println!("{}", table(&heading, &cells));
+    println!("{}", format_table(&heading, &cells));
 }
 
-async fn times_of_kills(args: &Args, work: &Work, json: bool) -> anyhow::Result<(bool, Value)> {
-    let mut rows: Vec<TimeRow<'_>> = Vec::new();
-    if work.leader_kills > 0 {
-        eprintln!("{} kills of the leader", work.leader_kills);
-        let mut tell = progress("kill");
-        let times = recovery::leaders(args.dir.clone(), work.leader_kills, &mut tell).await?;
+async fn measure_recovery(
+    args: &Args,
+    plan: &FaultPlan,
+    json: bool,
+) -> anyhow::Result<(bool, Value)> {
+    let mut rows: Vec<LatencyRow<'_>> = Vec::new();
+    if plan.leader_kills > 0 {
+        eprintln!("{} kills of the leader", plan.leader_kills);
+        let mut on_progress = progress_printer("kill");
+        let times =
+            recovery::measure_leader_kills(args.dir.clone(), plan.leader_kills, &mut on_progress)
+                .await?;
         rows.push((
             "leader killed: next accepted write",
-            times.next_write.spread(),
-            Some(NEXT_WRITE),
+            times.next_write.summary(),
+            Some(NEXT_WRITE_BOUND),
         ));
         rows.push((
             "leader killed: a waiting call is answered, at each other master",
-            times.patient.spread(),
-            Some(NEXT_WRITE),
+            times.in_flight.summary(),
+            Some(NEXT_WRITE_BOUND),
         ));
     }
-    if work.node_kills > 0 {
-        eprintln!("{} kills of a node under a gang of 4", work.node_kills);
-        let mut tell = progress("kill");
-        let times = recovery::nodes(args.dir.clone(), work.node_kills, &mut tell).await?;
+    if plan.node_kills > 0 {
+        eprintln!("{} kills of a node under a gang of 4", plan.node_kills);
+        let mut on_progress = progress_printer("kill");
+        let times =
+            recovery::measure_node_kills(args.dir.clone(), plan.node_kills, &mut on_progress)
+                .await?;
         rows.push((
             "node killed: known as lost",
-            times.detected.spread(),
-            Some(DETECTION),
+            times.detected.summary(),
+            Some(DETECTION_BOUND),
         ));
         rows.push((
             "node killed: gang runs elsewhere",
-            times.restarted.spread(),
+            times.restarted.summary(),
             None,
         ));
     }
-    if work.task_kills > 0 {
-        eprintln!("{} kills of a task of a gang of 4", work.task_kills);
-        let mut tell = progress("kill");
-        let times = recovery::tasks(args.dir.clone(), work.task_kills, &mut tell).await?;
+    if plan.task_kills > 0 {
+        eprintln!("{} kills of a task of a gang of 4", plan.task_kills);
+        let mut on_progress = progress_printer("kill");
+        let times =
+            recovery::measure_task_kills(args.dir.clone(), plan.task_kills, &mut on_progress)
+                .await?;
         rows.push((
             "task killed: its gang runs again",
-            times.spread(),
-            Some(TASK_RESTART),
+            times.summary(),
+            Some(TASK_RESTART_BOUND),
         ));
     }
-    let fits = |spread: &Spread, limit: &Option<Duration>| {
-        limit.is_none_or(|limit| spread.p99_ms < limit.as_secs_f64() * 1000.0)
+    let meets_bound = |summary: &LatencySummary, limit: &Option<Duration>| {
+        limit.is_none_or(|limit| summary.p99_ms < limit.as_secs_f64() * 1000.0)
     };
-    let held = rows.iter().all(|(_, spread, limit)| fits(spread, limit));
+    let passed = rows
+        .iter()
+        .all(|(_, summary, limit)| meets_bound(summary, limit));
     if !json {
-        print_times(&rows);
+        print_latencies(&rows);
     }
     let value = rows
         .iter()
-        .map(|(what, spread, _)| json!({"what": what, "times": spread}))
+        .map(|(label, summary, _)| json!({"what": label, "times": summary}))
         .collect();
-    Ok((held, value))
+    Ok((passed, value))
 }
 
-async fn scenarios(args: &Args, chosen: &[&Scenario], json: bool) -> (bool, Value) {
-    let ground = Ground {
+async fn run_scenarios(args: &Args, chosen: &[&FailureScenario], json: bool) -> (bool, Value) {
+    let options = ScenarioOptions {
         dir: args.dir.clone(),
         timed: true,
     };
-    let mut held = true;
+    let mut passed = true;
     let mut values = Vec::new();
     for scenario in chosen {
         eprintln!("{}: {}", scenario.name, scenario.about);
         let started = Instant::now();
-        let outcome = scenario.run(&ground).await;
-        let took = seconds(started.elapsed());
-        held &= outcome.is_ok();
+        let outcome = scenario.run(&options).await;
+        let elapsed = format_seconds(started.elapsed());
+        passed &= outcome.is_ok();
         let verdict = if outcome.is_ok() { "PASS" } else { "FAIL" };
-        let (figures, error) = match outcome {
-            Ok(measured) => (measured.figures, None),
+        let (metrics, error) = match outcome {
+            Ok(measured) => (measured.values, None),
             Err(error) => (Vec::new(), Some(format!("{error:#}"))),
         };
         if !json {
-            println!("{verdict} {} ({took})", scenario.name);
-            figures
+            println!("{verdict} {} ({elapsed})", scenario.name);
+            metrics
                 .iter()
-                .for_each(|(what, value)| println!("     {what}: {value}"));
+                .for_each(|(label, value)| println!("     {label}: {value}"));
             error.iter().for_each(|error| println!("     {error}"));
         }
         values.push(json!({
-            "name": scenario.name, "held": error.is_none(), "took": took, "figures": figures, "error": error,
+            "name": scenario.name, "held": error.is_none(), "took": elapsed, "figures": metrics, "error": error,
         }));
     }
-    (held, values.into())
+    (passed, values.into())
 }
 
-/// Tells about one of many, and how long the rest will take.
-fn progress(what: &'static str) -> impl FnMut(usize, usize, Duration) + Send {
+/// Returns a callback that prints each iteration's duration and the estimated time remaining.
+fn progress_printer(label: &'static str) -> impl FnMut(usize, usize, Duration) + Send {
     let started = Instant::now();
-    move |done, of, time| {
-        let left = left(started, done, of);
+    move |done, total, time| {
+        let eta = format_eta(started, done, total);
         eprintln!(
-            "{what} {done} of {of}: {:.0} ms; about {left} left",
+            "{label} {done} of {total}: {:.0} ms; about {eta} left",
             time.as_secs_f64() * 1000.0
         );
     }
 }
 
-fn left(started: Instant, done: usize, of: usize) -> String {
-    let each = started.elapsed().as_secs_f64() / done.max(1) as f64;
-    format!("{:.0} s", each * of.saturating_sub(done) as f64)
+fn format_eta(started: Instant, done: usize, total: usize) -> String {
+    let mean_s = started.elapsed().as_secs_f64() / done.max(1) as f64;
+    format!("{:.0} s", mean_s * total.saturating_sub(done) as f64)
 }

@@ -1,343 +1,343 @@
-//! The rows of `make frameworks`.
+//! The examples that `make frameworks` runs.
 
-use super::{Example, Loss, Nodes, Port};
+use super::{ExpectedRecovery, ForwardedPort, FrameworkExample, NodeLayout};
 
-const PLAIN: Example = Example {
+const DEFAULTS: FrameworkExample = FrameworkExample {
     name: "",
-    folder: "",
-    job: "job.toml",
+    dir: "",
+    job_file: "job.toml",
     environment: "torch",
-    set: &[],
-    build: "",
-    says: "",
-    endless: &[],
-    loss: Loss::StartsAgain,
-    saves_on_request: false,
-    outside: None,
-    nodes: Nodes::Alike(3),
+    overrides: &[],
+    build_script: "",
+    final_output: "",
+    endless_overrides: &[],
+    recovery: ExpectedRecovery::Restarts,
+    checkpoints_on_request: false,
+    client_port: None,
+    nodes: NodeLayout::Uniform(3),
 };
-/// MPI counts the processes of a host by its name, which all nodes share here: they need equally many.
-const MPI: &[&str] = &[
+/// MPI counts processes by host name, which all test nodes share, so each node must run the same number.
+const MPI_OVERRIDES: &[&str] = &[
     "gpus=2",
     "env.OMPI_ALLOW_RUN_AS_ROOT=1",
     "env.OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1",
 ];
-/// One process on each node: two such workers do not fit on one.
-const ONE_ON_EACH: &[&str] = &["gpus=1", "cpus=9", "env.OMP_NUM_THREADS=1"];
+/// Makes workers so large that two do not fit on one node.
+const ONE_PER_NODE: &[&str] = &["gpus=1", "cpus=9", "env.OMP_NUM_THREADS=1"];
 /// Accelerate would call the device `cpu:0`, onto which `torch.load` cannot load.
-const ON_CPUS: &[&str] = &[
+const ACCELERATE_ON_CPU: &[&str] = &[
     "env.ACCELERATE_USE_CPU=true",
     "env.ACCELERATE_TORCH_DEVICE=cpu",
 ];
 
-/// All of them. The first are small enough for every run of the tests.
-pub const ALL: &[Example] = &[
-    Example {
+/// All examples. The first few are small enough for every test run.
+pub const EXAMPLES: &[FrameworkExample] = &[
+    FrameworkExample {
         name: "watched",
-        folder: "watched",
+        dir: "watched",
         environment: "",
-        says: "rank 0 starts at step 0",
-        loss: Loss::Resumes("rank 0 starts at step "),
-        ..PLAIN
+        final_output: "rank 0 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "dask",
-        folder: "dask",
+        dir: "dask",
         environment: "dask",
-        set: &["gpus=1"],
-        says: "sum of squares 328350 by 3 workers",
-        endless: &["command=python dask_sums.py"],
-        loss: Loss::Heals("summed by 3 workers"),
-        outside: Some(Port::Master),
-        ..PLAIN
+        overrides: &["gpus=1"],
+        final_output: "sum of squares 328350 by 3 workers",
+        endless_overrides: &["command=python dask_sums.py"],
+        recovery: ExpectedRecovery::ReplacesWorker("summed by 3 workers"),
+        client_port: Some(ForwardedPort::Master),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "mpi",
-        folder: "mpi",
+        dir: "mpi",
         environment: "mpi",
-        set: MPI,
-        says: "rank 5 of 6",
-        endless: &["command=python held.py pi.py"],
-        nodes: Nodes::Alike(4),
-        ..PLAIN
+        overrides: MPI_OVERRIDES,
+        final_output: "rank 5 of 6",
+        endless_overrides: &["command=python held.py pi.py"],
+        nodes: NodeLayout::Uniform(4),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "pmix",
-        folder: "mpi",
+        dir: "mpi",
         environment: "mpi",
-        set: &["launcher=pmix", "gpus=2"],
-        says: "rank 5 of 6",
-        endless: &["command=python held.py pi.py"],
-        nodes: Nodes::Alike(4),
-        ..PLAIN
+        overrides: &["launcher=pmix", "gpus=2"],
+        final_output: "rank 5 of 6",
+        endless_overrides: &["command=python held.py pi.py"],
+        nodes: NodeLayout::Uniform(4),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "mpich",
-        folder: "mpi",
+        dir: "mpi",
         environment: "horovod",
-        set: &["launcher=mpich", "gpus=2"],
-        says: "rank 5 of 6",
-        endless: &["command=python held.py pi.py"],
-        nodes: Nodes::Alike(4),
-        ..PLAIN
+        overrides: &["launcher=mpich", "gpus=2"],
+        final_output: "rank 5 of 6",
+        endless_overrides: &["command=python held.py pi.py"],
+        nodes: NodeLayout::Uniform(4),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "pmi",
-        folder: "mpi",
+        dir: "mpi",
         environment: "horovod",
-        set: &["launcher=pmi", "gpus=2"],
-        says: "rank 2 of 3",
-        endless: &["command=python held.py pi.py"],
-        nodes: Nodes::Alike(4),
-        ..PLAIN
+        overrides: &["launcher=pmi", "gpus=2"],
+        final_output: "rank 2 of 3",
+        endless_overrides: &["command=python held.py pi.py"],
+        nodes: NodeLayout::Uniform(4),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "torchrun",
-        folder: "torchrun",
+        dir: "torchrun",
         environment: "training",
-        says: "rank 0 of 4 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 4 starts at step "),
-        ..PLAIN
+        final_output: "rank 0 of 4 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 4 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "torchrun-elastic",
-        folder: "torchrun",
-        job: "elastic.toml",
+        dir: "torchrun",
+        job_file: "elastic.toml",
         environment: "training",
-        set: ONE_ON_EACH,
-        says: "rank 0 of 3 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 2 starts at step "),
-        ..PLAIN
+        overrides: ONE_PER_NODE,
+        final_output: "rank 0 of 3 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 2 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "torch-ranks",
-        folder: "torchrun",
-        job: "ranks.toml",
+        dir: "torchrun",
+        job_file: "ranks.toml",
         environment: "training",
-        says: "rank 0 of 3 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 3 starts at step "),
-        ..PLAIN
+        final_output: "rank 0 of 3 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 3 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "fsdp",
-        folder: "torchrun",
-        job: "fsdp.toml",
+        dir: "torchrun",
+        job_file: "fsdp.toml",
         environment: "training",
-        set: ONE_ON_EACH,
-        says: "rank 0 of 3 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 2 starts at step "),
-        ..PLAIN
+        overrides: ONE_PER_NODE,
+        final_output: "rank 0 of 3 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 2 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "grpo",
-        folder: "grpo",
+        dir: "grpo",
         environment: "training",
-        says: "the server answers 10 of 10 prompts correctly",
-        loss: Loss::Resumes("trainer 0 of 2 starts at step "),
-        ..PLAIN
+        final_output: "the server answers 10 of 10 prompts correctly",
+        recovery: ExpectedRecovery::Resumes("trainer 0 of 2 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "pipeline",
-        folder: "pipeline",
+        dir: "pipeline",
         environment: "training",
-        says: "3 stages have learned the digits",
-        loss: Loss::Resumes("stage 0 of 3 starts at step "),
-        ..PLAIN
+        final_output: "3 stages have learned the digits",
+        recovery: ExpectedRecovery::Resumes("stage 0 of 3 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "lightning",
-        folder: "lightning",
-        says: "rank 0 of 4 ends at step ",
-        loss: Loss::Resumes("rank 0 of 4 starts at step "),
-        saves_on_request: true,
-        ..PLAIN
+        dir: "lightning",
+        final_output: "rank 0 of 4 ends at step ",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 4 starts at step "),
+        checkpoints_on_request: true,
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "lightning-ranks",
-        folder: "lightning",
-        job: "ranks.toml",
-        says: "rank 0 of 3 ends at step ",
-        loss: Loss::Resumes("rank 0 of 3 starts at step "),
-        ..PLAIN
+        dir: "lightning",
+        job_file: "ranks.toml",
+        final_output: "rank 0 of 3 ends at step ",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 3 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "accelerate",
-        folder: "accelerate",
-        set: ON_CPUS,
-        says: "rank 0 of 4 ends at step ",
-        loss: Loss::Resumes("rank 0 of 4 starts at step "),
-        saves_on_request: true,
-        ..PLAIN
+        dir: "accelerate",
+        overrides: ACCELERATE_ON_CPU,
+        final_output: "rank 0 of 4 ends at step ",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 4 starts at step "),
+        checkpoints_on_request: true,
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "accelerate-ranks",
-        folder: "accelerate",
-        job: "ranks.toml",
-        set: ON_CPUS,
-        says: "rank 0 of 3 ends at step ",
-        loss: Loss::Resumes("rank 0 of 3 starts at step "),
-        ..PLAIN
+        dir: "accelerate",
+        job_file: "ranks.toml",
+        overrides: ACCELERATE_ON_CPU,
+        final_output: "rank 0 of 3 ends at step ",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 3 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "transformers",
-        folder: "transformers",
-        set: ON_CPUS,
-        says: "rank 0 of 4 ends at step ",
-        loss: Loss::Resumes("rank 0 of 4 starts from out/checkpoint-"),
-        saves_on_request: true,
-        ..PLAIN
+        dir: "transformers",
+        overrides: ACCELERATE_ON_CPU,
+        final_output: "rank 0 of 4 ends at step ",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 4 starts from out/checkpoint-"),
+        checkpoints_on_request: true,
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "transformers-ranks",
-        folder: "transformers",
-        job: "ranks.toml",
-        set: ON_CPUS,
-        says: "rank 0 of 3 ends at step ",
-        loss: Loss::Resumes("rank 0 of 3 starts from out/checkpoint-"),
-        ..PLAIN
+        dir: "transformers",
+        job_file: "ranks.toml",
+        overrides: ACCELERATE_ON_CPU,
+        final_output: "rank 0 of 3 ends at step ",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 3 starts from out/checkpoint-"),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "deepspeed",
-        folder: "deepspeed",
-        set: &["env.DS_ACCELERATOR=cpu"],
-        says: "rank 0 of 4 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 4 starts at step "),
-        ..PLAIN
+        dir: "deepspeed",
+        overrides: &["env.DS_ACCELERATOR=cpu"],
+        final_output: "rank 0 of 4 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 4 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "horovod",
-        folder: "horovod",
+        dir: "horovod",
         environment: "horovod",
-        says: "rank 0 of 4 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 4 starts at step "),
-        ..PLAIN
+        final_output: "rank 0 of 4 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 4 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "horovod-resized",
-        folder: "horovod",
-        job: "elastic.toml",
+        dir: "horovod",
+        job_file: "elastic.toml",
         environment: "horovod",
-        set: ONE_ON_EACH,
-        says: "rank 0 of 3 starts at step 0",
-        loss: Loss::Resumes("rank 0 of 2 starts at step "),
-        ..PLAIN
+        overrides: ONE_PER_NODE,
+        final_output: "rank 0 of 3 starts at step 0",
+        recovery: ExpectedRecovery::Resumes("rank 0 of 2 starts at step "),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "tensorflow",
-        folder: "tensorflow",
+        dir: "tensorflow",
         environment: "tensorflow",
-        says: "worker 0 of 2",
-        endless: &["command=python held.py train.py"],
-        ..PLAIN
+        final_output: "worker 0 of 2",
+        endless_overrides: &["command=python held.py train.py"],
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "tensorflow-ps",
-        folder: "tensorflow",
-        job: "servers.toml",
+        dir: "tensorflow",
+        job_file: "servers.toml",
         environment: "tensorflow",
-        set: &["groups.0.resources.gpus=1", "groups.1.resources.gpus=1"],
-        says: "with 2 workers",
-        endless: &["groups.0.command=python held.py servers.py"],
-        ..PLAIN
+        overrides: &["groups.0.resources.gpus=1", "groups.1.resources.gpus=1"],
+        final_output: "with 2 workers",
+        endless_overrides: &["groups.0.command=python held.py servers.py"],
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "jax",
-        folder: "jax",
+        dir: "jax",
         environment: "jax",
-        set: ONE_ON_EACH,
-        says: "process 0 of 2",
-        endless: &["command=python held.py train.py"],
-        ..PLAIN
+        overrides: ONE_PER_NODE,
+        final_output: "process 0 of 2",
+        endless_overrides: &["command=python held.py train.py"],
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "ray",
-        folder: "ray",
-        says: "best x is 2",
-        endless: &["command=python ray_trials.py"],
-        loss: Loss::Heals("tried on 2 nodes"),
-        outside: Some(Port::Dashboard),
-        ..PLAIN
+        dir: "ray",
+        final_output: "best x is 2",
+        endless_overrides: &["command=python ray_trials.py"],
+        recovery: ExpectedRecovery::ReplacesWorker("tried on 2 nodes"),
+        client_port: Some(ForwardedPort::Dashboard),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "ray-train",
-        folder: "ray",
-        set: &["command=python train.py", "env.RAY_DEDUP_LOGS=0"],
-        says: "worker 0 starts at step 0",
-        loss: Loss::Restores {
+        dir: "ray",
+        overrides: &["command=python train.py", "env.RAY_DEDUP_LOGS=0"],
+        final_output: "worker 0 starts at step 0",
+        recovery: ExpectedRecovery::RollsBack {
             saved: " is at step 30",
             restored: " starts at step ",
         },
-        ..PLAIN
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "spark",
-        folder: "spark",
+        dir: "spark",
         environment: "spark",
-        set: &["gpus=2"],
-        says: "accuracy 0.9",
-        endless: &["command=spark_sums.py"],
-        loss: Loss::Heals("summed by 2 workers"),
-        ..PLAIN
+        overrides: &["gpus=2"],
+        final_output: "accuracy 0.9",
+        endless_overrides: &["command=spark_sums.py"],
+        recovery: ExpectedRecovery::ReplacesWorker("summed by 2 workers"),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "flink",
-        folder: "flink",
+        dir: "flink",
         environment: "flink",
-        set: &["gpus=2"],
-        build: r#"home=$(echo "$ENVIRONMENT"/lib/python3*/site-packages/pyflink)
+        overrides: &["gpus=2"],
+        build_script: r#"home=$(echo "$ENVIRONMENT"/lib/python3*/site-packages/pyflink)
             javac -cp "$home/lib/*" *.java && jar cf sums.jar *.class && echo "env.FLINK_HOME=$home""#,
-        says: "0: 50500",
-        endless: &["command=-c Counts sums.jar"],
-        loss: Loss::Restores {
+        final_output: "0: 50500",
+        endless_overrides: &["command=-c Counts sums.jar"],
+        recovery: ExpectedRecovery::RollsBack {
             saved: "has saved step ",
             restored: "starts at step ",
         },
-        ..PLAIN
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "flower",
-        folder: "flower",
+        dir: "flower",
         environment: "flower",
-        says: "weights [0.99 2.   2.98 3.98]",
-        endless: &["groups.0.command=app --run-config rounds=1000"],
-        loss: Loss::Heals("Received 2 results and 0 failures"),
-        nodes: Nodes::Sites { in_cloud: 1 },
-        ..PLAIN
+        final_output: "weights [0.99 2.   2.98 3.98]",
+        endless_overrides: &["groups.0.command=app --run-config rounds=1000"],
+        recovery: ExpectedRecovery::ReplacesWorker("Received 2 results and 0 failures"),
+        nodes: NodeLayout::Sites { cloud_ranks: 1 },
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "hadoop",
-        folder: "hadoop",
+        dir: "hadoop",
         environment: "",
-        set: &["gpus=1"],
-        build: r#"echo "env.HADOOP_HOME=$SOURCES/tests/frameworks/hadoop""#,
-        says: "on 3 nodes: to 4",
-        loss: Loss::Heals("on 3 nodes: to 4"),
-        ..PLAIN
+        overrides: &["gpus=1"],
+        build_script: r#"echo "env.HADOOP_HOME=$SOURCES/tests/frameworks/hadoop""#,
+        final_output: "on 3 nodes: to 4",
+        recovery: ExpectedRecovery::ReplacesWorker("on 3 nodes: to 4"),
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "edge",
-        folder: "edge",
+        dir: "edge",
         environment: "edge",
-        set: &["cpus=9", "env.OMP_NUM_THREADS=1"],
-        says: "accuracy 0.9",
-        endless: &["command=python held.py infer.py"],
-        loss: Loss::RunsElsewhere,
-        nodes: Nodes::Sites { in_cloud: 0 },
-        ..PLAIN
+        overrides: &["cpus=9", "env.OMP_NUM_THREADS=1"],
+        final_output: "accuracy 0.9",
+        endless_overrides: &["command=python held.py infer.py"],
+        recovery: ExpectedRecovery::RerunsTask,
+        nodes: NodeLayout::Sites { cloud_ranks: 0 },
+        ..DEFAULTS
     },
-    Example {
+    FrameworkExample {
         name: "edge-litert",
-        folder: "edge",
+        dir: "edge",
         environment: "litert",
-        set: &[
+        overrides: &[
             "command=python litert.py",
             "cpus=9",
             "env.OMP_NUM_THREADS=1",
         ],
-        says: "accuracy 0.9",
-        endless: &["command=python held.py litert.py"],
-        loss: Loss::RunsElsewhere,
-        nodes: Nodes::Sites { in_cloud: 0 },
-        ..PLAIN
+        final_output: "accuracy 0.9",
+        endless_overrides: &["command=python held.py litert.py"],
+        recovery: ExpectedRecovery::RerunsTask,
+        nodes: NodeLayout::Sites { cloud_ranks: 0 },
+        ..DEFAULTS
     },
 ];

@@ -1,4 +1,4 @@
-//! A job of an example, as its user sees it.
+//! Submits and observes an example's job as a user would.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,40 +8,40 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::Port;
-use crate::cluster::Cluster;
-use crate::process::Daemon;
+use super::ForwardedPort;
+use crate::cluster::TestCluster;
+use crate::process::DaemonProcess;
 use crate::wait;
 
-/// Longest time for anything; some frameworks compile at their first start.
-const LONG: Duration = Duration::from_secs(400);
+/// Generous, because some frameworks compile code on their first start.
+const TIMEOUT: Duration = Duration::from_secs(400);
 
-/// Its id.
+/// A submitted job, by id.
 #[derive(Clone, Copy)]
-pub(super) struct Job(pub(super) u64);
+pub(super) struct ExampleJob(pub(super) u64);
 
-/// A job at one moment.
-pub(super) struct Seen {
+/// A snapshot of a job and its logs.
+pub(super) struct ObservedJob {
     pub(super) job: v1::Job,
-    /// The node of each rank, in the newest attempt.
+    /// Node of each rank in the latest attempt.
     pub(super) nodes: Vec<String>,
-    /// What each rank has printed in it.
+    /// Output of each rank in the latest attempt.
     pub(super) logs: Vec<String>,
 }
 
-impl Seen {
+impl ObservedJob {
     pub(super) fn epoch(&self) -> u32 {
         self.job.attempt.as_ref().map_or(0, |attempt| attempt.epoch)
     }
 
-    pub(super) fn says(&self, text: &str) -> bool {
+    pub(super) fn has_logged(&self, text: &str) -> bool {
         self.logs.iter().any(|log| log.contains(text))
     }
 
-    /// The largest number that is printed behind this text.
-    pub(super) fn number_behind(&self, text: &str) -> Option<u64> {
-        let rests = self.logs.iter().flat_map(|log| log.split(text).skip(1));
-        let digits = rests.filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next());
+    /// Returns the largest number that follows `text` in the logs.
+    pub(super) fn max_number_after(&self, text: &str) -> Option<u64> {
+        let suffixes = self.logs.iter().flat_map(|log| log.split(text).skip(1));
+        let digits = suffixes.filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next());
         digits.filter_map(|digits| digits.parse().ok()).max()
     }
 
@@ -49,35 +49,39 @@ impl Seen {
         self.nodes.iter().collect::<BTreeSet<_>>().len()
     }
 
-    /// The newest step that Berth has heard of.
+    /// The highest step reported as progress or as a checkpoint.
     pub(super) fn step(&self) -> u64 {
-        let saved = self.job.checkpoints.first().map(|saved| saved.step);
+        let checkpoint = self
+            .job
+            .checkpoints
+            .first()
+            .map(|checkpoint| checkpoint.step);
         let reported = self.job.progress.as_ref().map(|progress| progress.step);
-        saved.max(reported).unwrap_or(0)
+        checkpoint.max(reported).unwrap_or(0)
     }
 }
 
-impl Job {
+impl ExampleJob {
     pub(super) async fn submit(
-        cluster: &Cluster,
+        cluster: &TestCluster,
         file: &Path,
-        sets: &[&str],
+        overrides: &[&str],
     ) -> anyhow::Result<Self> {
         let file = file.display().to_string();
         let mut args = vec!["submit", "--parsable", &file];
-        args.extend(sets.iter().flat_map(|set| ["--set", set]));
+        args.extend(overrides.iter().flat_map(|setting| ["--set", setting]));
         let id = cluster.berth(&args).await?.ok()?;
         id.trim().parse().map(Self).with_context(|| id.clone())
     }
 
-    async fn look(self, cluster: &Cluster) -> anyhow::Result<Seen> {
+    async fn observe(self, cluster: &TestCluster) -> anyhow::Result<ObservedJob> {
         let job = cluster.client()?.job(self.0).await?;
         let ids: Vec<u32> = if let Some(attempt) = &job.attempt {
-            let places = attempt
+            let placements = attempt
                 .tasks
                 .iter()
                 .filter_map(|task| task.placement.as_ref());
-            places.map(|place| place.node).collect()
+            placements.map(|placement| placement.node).collect()
         } else {
             let last = job.past.iter().max_by_key(|past| past.epoch);
             last.map(|past| past.nodes.clone()).unwrap_or_default()
@@ -91,70 +95,89 @@ impl Job {
             .max()
             .unwrap_or(0);
         for (rank, node) in nodes.iter().enumerate() {
-            // From the disk, because `berth logs` waits for a lost node.
-            let data = &cluster.agents[cluster.agent_named(node)?].data_dir;
-            let task = data.join(format!("tasks/{}/{epoch}/{rank}", self.0));
+            // Read the files directly, because `berth logs` would wait for a lost node.
+            let data_dir = &cluster.agents[cluster.agent_index(node)?].data_dir;
+            let task = data_dir.join(format!("tasks/{}/{epoch}/{rank}", self.0));
             let streams = ["stdout.log", "stderr.log"]
                 .map(|name| std::fs::read(task.join(name)).unwrap_or_default());
             logs.push(String::from_utf8_lossy(&streams.concat()).into_owned());
         }
-        Ok(Seen { job, nodes, logs })
+        Ok(ObservedJob { job, nodes, logs })
     }
 
-    /// Fails at once, with its logs, if the job ends without being so.
-    pub(super) async fn until(
+    /// Waits for `condition`. Fails at once, with the logs, if the job ends without meeting it.
+    pub(super) async fn wait_until(
         self,
-        cluster: &Cluster,
-        what: &str,
-        is_so: impl Fn(&Seen) -> bool,
-    ) -> anyhow::Result<Seen> {
-        let story = |seen: &Seen| {
-            let (state, logs) = (seen.job.state(), seen.logs.concat());
-            format!("it is {state:?}: {}\n{logs}", seen.job.reason_text)
+        cluster: &TestCluster,
+        description: &str,
+        condition: impl Fn(&ObservedJob) -> bool,
+    ) -> anyhow::Result<ObservedJob> {
+        let describe = |observed: &ObservedJob| {
+            let (state, logs) = (observed.job.state(), observed.logs.concat());
+            format!("it is {state:?}: {}\n{logs}", observed.job.reason_text)
         };
-        let look = async || match self.look(cluster).await {
-            Ok(seen) if !is_so(&seen) && seen.job.ended_ms.is_none() => Err(story(&seen)),
+        let check = async || match self.observe(cluster).await {
+            Ok(observed) if !condition(&observed) && observed.job.ended_ms.is_none() => {
+                Err(describe(&observed))
+            }
             last => Ok(last),
         };
-        let seen = crate::wait::until(what, LONG, look).await?.0?;
+        let observed = crate::wait::until(description, TIMEOUT, check).await?.0?;
         ensure!(
-            is_so(&seen),
-            "job {} never {what}; {}",
+            condition(&observed),
+            "job {} never {description}; {}",
             self.0,
-            story(&seen)
+            describe(&observed)
         );
-        Ok(seen)
+        Ok(observed)
     }
 
-    pub(super) async fn prints(self, cluster: &Cluster, text: &str) -> anyhow::Result<Seen> {
-        self.until(cluster, &format!("prints `{text}`"), |seen| seen.says(text))
+    pub(super) async fn wait_for_output(
+        self,
+        cluster: &TestCluster,
+        text: &str,
+    ) -> anyhow::Result<ObservedJob> {
+        self.wait_until(cluster, &format!("prints `{text}`"), |observed| {
+            observed.has_logged(text)
+        })
+        .await
+    }
+
+    pub(super) async fn wait_for_completion(
+        self,
+        cluster: &TestCluster,
+        final_output: &str,
+    ) -> anyhow::Result<ObservedJob> {
+        let done = |observed: &ObservedJob| {
+            observed.job.state() == JobState::Completed && observed.has_logged(final_output)
+        };
+        self.wait_until(cluster, &format!("completes with `{final_output}`"), done)
             .await
     }
 
-    pub(super) async fn completes(self, cluster: &Cluster, says: &str) -> anyhow::Result<Seen> {
-        let done = |seen: &Seen| seen.job.state() == JobState::Completed && seen.says(says);
-        self.until(cluster, &format!("completes with `{says}`"), done)
-            .await
-    }
-
-    /// Returns the time until every process is gone.
-    pub(super) async fn cancel(self, cluster: &Cluster) -> anyhow::Result<Duration> {
-        let (began, client) = (Instant::now(), cluster.client()?);
+    /// Cancels the job, and returns the time until all its processes have exited.
+    pub(super) async fn cancel(self, cluster: &TestCluster) -> anyhow::Result<Duration> {
+        let (started, client) = (Instant::now(), cluster.client()?);
         client.cancel(self.0).await?;
-        client.wait_state(self.0, JobState::Cancelled, LONG).await?;
-        wait::until("every process is gone", LONG, async || {
-            let left = cluster.tasks_of(self.0);
-            left.is_empty().then_some(()).ok_or(format!("{left:?}"))
+        client
+            .wait_state(self.0, JobState::Cancelled, TIMEOUT)
+            .await?;
+        wait::until("every process is gone", TIMEOUT, async || {
+            let remaining = cluster.tasks_of(self.0);
+            remaining
+                .is_empty()
+                .then_some(())
+                .ok_or(format!("{remaining:?}"))
         })
         .await?;
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     }
 
-    /// Runs a program that is no part of the job, with the address of `berth forward` as its last argument.
-    pub(super) async fn serves(
+    /// Runs `program` outside the job, with the address of `berth forward` as its last argument.
+    pub(super) async fn run_external_client(
         self,
-        cluster: &Cluster,
-        port: Port,
+        cluster: &TestCluster,
+        port: ForwardedPort,
         program: &mut Command,
     ) -> anyhow::Result<()> {
         let job = cluster.client()?.job(self.0).await?;
@@ -162,24 +185,24 @@ impl Job {
             &cluster.addresses().join(","),
             &["forward", &self.0.to_string()],
         );
-        if matches!(port, Port::Master) {
+        if matches!(port, ForwardedPort::Master) {
             forward.arg(job.attempt.context("it runs")?.master_port.to_string());
         }
-        let forward = Daemon::start(&mut forward, &cluster.dir().join("forward.log"))?;
-        let (address, _) = wait::until("the port is forwarded", LONG, async || {
-            let told = forward.output();
-            let url = told
+        let forward = DaemonProcess::start(&mut forward, &cluster.dir().join("forward.log"))?;
+        let (address, _) = wait::until("the port is forwarded", TIMEOUT, async || {
+            let output = forward.output();
+            let url = output
                 .split_once("http://")
                 .and_then(|(_, rest)| rest.split_once(' '));
-            url.map(|(address, _)| address.to_owned()).ok_or(told)
+            url.map(|(address, _)| address.to_owned()).ok_or(output)
         })
         .await?;
         program
             .arg(address)
             .envs(job.spec.context("it has a spec")?.env);
-        let mut program = Daemon::start(program, &cluster.dir().join("outside.log"))?;
+        let mut program = DaemonProcess::start(program, &cluster.dir().join("outside.log"))?;
         ensure!(
-            program.wait(LONG).await?.success(),
+            program.wait(TIMEOUT).await?.success(),
             "from outside: {}",
             program.output()
         );

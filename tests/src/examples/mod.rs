@@ -1,4 +1,4 @@
-//! The examples of frameworks, run for real: started, cancelled, and gone on after a node is lost.
+//! Runs the framework examples end to end: completion, cancellation and recovery from a lost node.
 
 mod catalogue;
 mod job;
@@ -11,143 +11,134 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use berth_proto::v1::JobState;
 
-use crate::cluster::{Cluster, Plan};
-pub use catalogue::ALL;
-use job::{Job, Seen};
-use node_loss::Loss;
+use crate::cluster::{ClusterOptions, TestCluster};
+pub use catalogue::EXAMPLES;
+use job::{ExampleJob, ObservedJob};
+use node_loss::ExpectedRecovery;
 
-/// With these, a training runs until it is cancelled.
-const ENDLESS: &[&str] = &["env.STEPS=1000000", "env.PAUSE=0.1", "checkpoint.copies=1"];
-/// Where the examples save.
-const SAVED: [&str; 4] = ["out", "checkpoint.pt", "results", "counts"];
+/// Overrides that make a training job run until it is cancelled.
+const ENDLESS_OVERRIDES: &[&str] = &["env.STEPS=1000000", "env.PAUSE=0.1", "checkpoint.copies=1"];
+/// Paths to which the examples write checkpoints and results.
+const OUTPUT_PATHS: [&str; 4] = ["out", "checkpoint.pt", "results", "counts"];
 
-/// A folder of `examples/`, and how to tell that its job did what it should.
+/// A directory in `examples/`, and the behaviour expected of its job.
 #[derive(Debug)]
-pub struct Example {
-    /// As it is called here.
+pub struct FrameworkExample {
+    /// Name by which tests and the command line select the example.
     pub name: &'static str,
-    folder: &'static str,
-    job: &'static str,
+    dir: &'static str,
+    job_file: &'static str,
     environment: &'static str,
-    /// Changes of the job file: GPUs are simulated, so programs must not look for them.
-    set: &'static [&'static str],
-    /// Builds the program in the example's folder, with the environment in `ENVIRONMENT`. Prints more changes, a line each.
-    build: &'static str,
-    /// What it prints at its end, among other things.
-    says: &'static str,
-    /// More changes that make it run until it is cancelled. The files of `tests/frameworks/endless` lie beside its own.
-    endless: &'static [&'static str],
-    loss: Loss,
-    /// It saves when Berth asks for it.
-    saves_on_request: bool,
-    /// Where `outside.py` reaches it.
-    outside: Option<Port>,
-    nodes: Nodes,
+    /// `--set` overrides for the job file. GPUs are simulated, so programs must not try to use them.
+    overrides: &'static [&'static str],
+    /// Shell script that builds the example in its directory, with the environment's path in `ENVIRONMENT`. Prints
+    /// further overrides, one per line.
+    build_script: &'static str,
+    /// Text that the logs of a completed run must contain.
+    final_output: &'static str,
+    /// Further overrides that make the job run until cancelled. They may refer to the files of
+    /// `tests/frameworks/endless`.
+    endless_overrides: &'static [&'static str],
+    recovery: ExpectedRecovery,
+    checkpoints_on_request: bool,
+    /// The port to which `outside.py` connects.
+    client_port: Option<ForwardedPort>,
+    nodes: NodeLayout,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Port {
+enum ForwardedPort {
     Master,
     Dashboard,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Nodes {
-    /// So many, with two GPUs each.
-    Alike(usize),
-    /// None has a GPU. The first is labelled as a cloud and must get exactly the first so many ranks; three are at the edge.
-    Sites { in_cloud: usize },
+enum NodeLayout {
+    /// This many nodes, with two GPUs each.
+    Uniform(usize),
+    /// One cloud node, which must get exactly the first `cloud_ranks` ranks, and three edge nodes. None has a GPU.
+    Sites { cloud_ranks: usize },
 }
 
-/// What was seen of an example.
 #[derive(Clone, Debug, Default)]
-pub struct Outcome {
-    /// From submission to the end.
-    pub run: Duration,
-    /// From the request to the end of every process.
-    pub cancel: Duration,
-    /// From the loss of a node until the job works again.
-    pub lost: Duration,
-    /// What it did then, and what else was tried.
+pub struct ExampleReport {
+    /// Time from submission to completion.
+    pub run_time: Duration,
+    /// Time from the cancel request until all processes have exited.
+    pub cancel_time: Duration,
+    /// Time from the loss of a node until the job works again.
+    pub recovery_time: Duration,
+    /// How the job recovered, and which other checks it passed.
     pub notes: Vec<String>,
 }
 
 /// An example that is ready to be submitted.
-struct Installed {
+struct InstalledExample {
     environment: PathBuf,
-    folder: PathBuf,
-    sets: Vec<String>,
+    dir: PathBuf,
+    overrides: Vec<String>,
 }
 
-fn sources() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Installs what an example needs, once. Returns the directory.
-///
-/// # Errors
-/// With what the installer said.
-pub fn environment(name: &str) -> anyhow::Result<PathBuf> {
+/// Installs the named environment on first use, and returns its directory.
+pub fn install_environment(name: &str) -> anyhow::Result<PathBuf> {
     if name.is_empty() {
         return Ok(PathBuf::new());
     }
-    let dir = sources()
+    let dir = repo_root()
         .canonicalize()?
         .join(".deps/frameworks")
         .join(name);
-    let script = sources().join("tests/frameworks/environment.py");
-    let done = Command::new("python3")
+    let script = repo_root().join("tests/frameworks/environment.py");
+    let output = Command::new("python3")
         .arg(script)
         .arg(name)
         .arg(&dir)
         .output()?;
-    let told = String::from_utf8_lossy(&done.stderr).into_owned();
-    ensure!(done.status.success(), "environment `{name}`: {told}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "environment `{name}`: {stderr}");
     Ok(dir)
 }
 
-/// Installs an [`environment`], and continues in a network namespace: see [`crate::network::isolate`].
-///
-/// # Errors
-/// If either fails.
+/// Calls [`install_environment`], then continues in a network namespace: see [`crate::network::isolate`].
 pub fn isolated_environment(name: &str) -> anyhow::Result<PathBuf> {
-    let dir = environment(name)?;
+    let dir = install_environment(name)?;
     crate::network::isolate()?;
     Ok(dir)
 }
 
-/// Nodes that tell themselves apart by their addresses, as hosts do.
-///
-/// # Errors
-/// If the cluster does not start.
-pub async fn cluster() -> anyhow::Result<Cluster> {
-    cluster_of(Nodes::Alike(3), false).await
+/// Starts three nodes that have distinct addresses, as real hosts do.
+pub async fn start_cluster() -> anyhow::Result<TestCluster> {
+    start_with_layout(NodeLayout::Uniform(3), false).await
 }
 
-/// A [`cluster`] with short failure detectors.
-///
-/// # Errors
-/// If the cluster does not start.
-pub async fn cluster_that_loses_nodes() -> anyhow::Result<Cluster> {
-    cluster_of(Nodes::Alike(3), true).await
+/// Like [`start_cluster`], for tests that lose nodes.
+pub async fn start_cluster_with_short_detectors() -> anyhow::Result<TestCluster> {
+    start_with_layout(NodeLayout::Uniform(3), true).await
 }
 
-async fn cluster_of(nodes: Nodes, short_detectors: bool) -> anyhow::Result<Cluster> {
+async fn start_with_layout(
+    nodes: NodeLayout,
+    short_detectors: bool,
+) -> anyhow::Result<TestCluster> {
     let (agents, gpus) = match nodes {
-        Nodes::Alike(agents) => (agents, 2),
-        Nodes::Sites { .. } => (4, 0),
+        NodeLayout::Uniform(agents) => (agents, 2),
+        NodeLayout::Sites { .. } => (4, 0),
     };
-    let plan = Plan {
+    let options = ClusterOptions {
         masters: 1,
         agents,
         gpus,
         short_detectors,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::lay_out(plan).await?;
-    for (number, agent) in cluster.agents.iter().enumerate() {
-        let address = format!("127.0.0.1{}", number + 1);
-        let labels = match number {
+    let mut cluster = TestCluster::prepare(options).await?;
+    for (index, agent) in cluster.agents.iter().enumerate() {
+        let address = format!("127.0.0.1{}", index + 1);
+        let labels = match index {
             0 => "[labels]\nsite = \"cloud\"\n",
             _ => "[labels]\nsite = \"hospital\"\ntier = \"edge\"\n",
         };
@@ -158,171 +149,169 @@ async fn cluster_of(nodes: Nodes, short_detectors: bool) -> anyhow::Result<Clust
     Ok(cluster)
 }
 
-impl Example {
-    /// The example of this name.
-    ///
-    /// # Errors
-    /// If there is none.
-    pub fn named(name: &str) -> anyhow::Result<&'static Self> {
-        let known = ALL.iter().find(|example| example.name == name);
-        known.with_context(|| format!("there is no example `{name}`"))
+impl FrameworkExample {
+    pub fn by_name(name: &str) -> anyhow::Result<&'static Self> {
+        let found = EXAMPLES.iter().find(|example| example.name == name);
+        found.with_context(|| format!("there is no example `{name}`"))
     }
 
-    /// Installs the examples' environments, and continues in a network namespace: see [`crate::network::isolate`].
-    ///
-    /// # Errors
-    /// If either fails.
+    /// Installs the examples' environments, then continues in a network namespace: see [`crate::network::isolate`].
     pub fn isolate(examples: &[&Self]) -> anyhow::Result<()> {
         for example in examples {
-            environment(example.environment)?;
+            install_environment(example.environment)?;
         }
         crate::network::isolate()
     }
 
-    /// Starts the nodes that it needs.
-    ///
-    /// # Errors
-    /// If the cluster does not start.
-    pub async fn cluster(&self) -> anyhow::Result<Cluster> {
-        cluster_of(self.nodes, true).await
+    /// Starts a cluster with the nodes that this example needs.
+    pub async fn start_cluster(&self) -> anyhow::Result<TestCluster> {
+        start_with_layout(self.nodes, true).await
     }
 
-    /// Runs it to its end. Then runs it again, takes a node from it, and cancels it once it works again.
-    ///
-    /// # Errors
-    /// If any of these does not go as it should.
-    pub async fn run(&self, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
+    /// Runs the example to completion. Then runs it again, kills a node, and cancels the job once it has recovered.
+    pub async fn run(&self, cluster: &mut TestCluster) -> anyhow::Result<ExampleReport> {
         let installed = self.install(cluster)?;
-        let run = self.completes(cluster, &installed).await?;
-        let mut sets = [ENDLESS, self.endless].concat();
-        sets.extend(self.saves_on_request.then_some("env.SAVE_STEPS=1000000"));
-        let job = self.submit(cluster, &installed, &sets).await?;
+        let run_time = self.run_to_completion(cluster, &installed).await?;
+        let mut overrides = [ENDLESS_OVERRIDES, self.endless_overrides].concat();
+        overrides.extend(
+            self.checkpoints_on_request
+                .then_some("env.SAVE_STEPS=1000000"),
+        );
+        let job = self.submit(cluster, &installed, &overrides).await?;
         let mut notes = Vec::new();
-        if let (true, Loss::Resumes(text)) = (self.saves_on_request, self.loss) {
-            let step = node_loss::moves(cluster, job, text).await?;
+        if let (true, ExpectedRecovery::Resumes(text)) =
+            (self.checkpoints_on_request, self.recovery)
+        {
+            let step = node_loss::verify_requeue(cluster, job, text).await?;
             notes.push(format!("saves step {step} on request"));
         }
-        let before = self.loss.under_way(cluster, job, self.says).await?;
-        if let Some(port) = self.outside {
+        let before = self
+            .recovery
+            .wait_for_progress(cluster, job, self.final_output)
+            .await?;
+        if let Some(port) = self.client_port {
             let mut program = Command::new(installed.environment.join("bin/python"));
-            program
-                .arg(installed.folder.join("outside.py"))
-                .arg(self.folder);
-            job.serves(cluster, port, &mut program).await?;
+            program.arg(installed.dir.join("outside.py")).arg(self.dir);
+            job.run_external_client(cluster, port, &mut program).await?;
             notes.push("serves a client outside".to_owned());
         }
-        let (lost, did) = self
-            .loss
-            .suffer(cluster, &before, &installed.folder, self.says)
+        let (recovery_time, summary) = self
+            .recovery
+            .kill_node_and_verify(cluster, &before, &installed.dir, self.final_output)
             .await?;
-        notes.push(did);
-        let cancel = job.cancel(cluster).await?;
-        Ok(Outcome {
-            run,
-            cancel,
-            lost,
+        notes.push(summary);
+        let cancel_time = job.cancel(cluster).await?;
+        Ok(ExampleReport {
+            run_time,
+            cancel_time,
+            recovery_time,
             notes,
         })
     }
 
-    /// Runs it to its end, and cancels it while it starts, which takes less time.
-    ///
-    /// # Errors
-    /// If it does not go as it should.
-    pub async fn start_and_cancel(&self, cluster: &Cluster) -> anyhow::Result<()> {
+    /// A quicker check than `run`: runs the example to completion, then cancels a second run during start-up.
+    pub async fn start_and_cancel(&self, cluster: &TestCluster) -> anyhow::Result<()> {
         let installed = self.install(cluster)?;
-        self.completes(cluster, &installed).await?;
+        self.run_to_completion(cluster, &installed).await?;
         let job = self
-            .submit(cluster, &installed, &[ENDLESS, self.endless].concat())
+            .submit(
+                cluster,
+                &installed,
+                &[ENDLESS_OVERRIDES, self.endless_overrides].concat(),
+            )
             .await?;
-        let runs = |seen: &Seen| seen.job.state() == JobState::Running;
-        job.until(cluster, "runs", runs).await?;
+        let is_running = |observed: &ObservedJob| observed.job.state() == JobState::Running;
+        job.wait_until(cluster, "runs", is_running).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
         job.cancel(cluster).await.map(drop)
     }
 
-    async fn completes(
+    async fn run_to_completion(
         &self,
-        cluster: &Cluster,
-        installed: &Installed,
+        cluster: &TestCluster,
+        installed: &InstalledExample,
     ) -> anyhow::Result<Duration> {
-        let began = Instant::now();
+        let started = Instant::now();
         let job = self
             .submit(cluster, installed, &["restart.max_restarts=0"])
             .await?;
-        let seen = job.completes(cluster, self.says).await?;
-        ensure!(seen.node_count() > 1, "it ran on one node");
-        if let Nodes::Sites { in_cloud } = self.nodes {
-            let mut ranks = seen.nodes.iter().enumerate();
+        let observed = job.wait_for_completion(cluster, self.final_output).await?;
+        ensure!(observed.node_count() > 1, "it ran on one node");
+        if let NodeLayout::Sites { cloud_ranks } = self.nodes {
+            let mut ranks = observed.nodes.iter().enumerate();
             let by_label =
-                ranks.all(|(rank, node)| (*node == cluster.agents[0].name) == (rank < in_cloud));
-            ensure!(by_label, "it ran on {:?}", seen.nodes);
+                ranks.all(|(rank, node)| (*node == cluster.agents[0].name) == (rank < cloud_ranks));
+            ensure!(by_label, "it ran on {:?}", observed.nodes);
         }
-        forget(&installed.folder)?;
-        Ok(began.elapsed())
+        discard_outputs(&installed.dir)?;
+        Ok(started.elapsed())
     }
 
     async fn submit(
         &self,
-        cluster: &Cluster,
-        installed: &Installed,
-        more: &[&str],
-    ) -> anyhow::Result<Job> {
-        let own: Vec<&str> = installed.sets.iter().map(String::as_str).collect();
-        let sets = [own.as_slice(), self.set, more].concat();
-        Job::submit(cluster, &installed.folder.join(self.job), &sets).await
+        cluster: &TestCluster,
+        installed: &InstalledExample,
+        extra: &[&str],
+    ) -> anyhow::Result<ExampleJob> {
+        let base: Vec<&str> = installed.overrides.iter().map(String::as_str).collect();
+        let overrides = [base.as_slice(), self.overrides, extra].concat();
+        ExampleJob::submit(cluster, &installed.dir.join(self.job_file), &overrides).await
     }
 
-    fn install(&self, cluster: &Cluster) -> anyhow::Result<Installed> {
-        let environment = environment(self.environment)?;
-        let folder = cluster.dir().join(self.name);
-        copy(&sources().join("examples").join(self.folder), &folder)?;
-        copy(&sources().join("tests/frameworks/endless"), &folder)?;
+    fn install(&self, cluster: &TestCluster) -> anyhow::Result<InstalledExample> {
+        let environment = install_environment(self.environment)?;
+        let dir = cluster.dir().join(self.name);
+        copy_dir(&repo_root().join("examples").join(self.dir), &dir)?;
+        copy_dir(&repo_root().join("tests/frameworks/endless"), &dir)?;
         let is_conda = environment.join("conda-meta").is_dir();
-        let kind = if is_conda {
+        let variable = if is_conda {
             "CONDA_PREFIX"
         } else {
             "VIRTUAL_ENV"
         };
-        let active = format!("env.{kind}={}", environment.display());
+        let activation = format!("env.{variable}={}", environment.display());
         let built = Command::new("sh")
-            .args(["-ec", self.build])
-            .current_dir(&folder)
+            .args(["-ec", self.build_script])
+            .current_dir(&dir)
             .env("ENVIRONMENT", &environment)
-            .env("SOURCES", sources().canonicalize()?)
+            .env("SOURCES", repo_root().canonicalize()?)
             .output()?;
-        let told = String::from_utf8_lossy(&built.stderr);
-        ensure!(built.status.success(), "{}: {told}", self.name);
+        let stderr = String::from_utf8_lossy(&built.stderr);
+        ensure!(built.status.success(), "{}: {stderr}", self.name);
         let built = String::from_utf8(built.stdout)?;
-        let sets = built.lines().map(str::to_owned).chain([active]).collect();
-        Ok(Installed {
+        let overrides = built
+            .lines()
+            .map(str::to_owned)
+            .chain([activation])
+            .collect();
+        Ok(InstalledExample {
             environment,
-            folder,
-            sets,
+            dir,
+            overrides,
         })
     }
 }
 
-/// Takes away what an example has saved: at once, since ranks may still write.
-fn forget(folder: &Path) -> anyhow::Result<()> {
-    let away = folder.join("forgotten");
-    if away.exists() {
-        std::fs::remove_dir_all(&away)?;
+/// Moves an example's outputs away. Renames rather than deletes them, since ranks may still be writing.
+fn discard_outputs(dir: &Path) -> anyhow::Result<()> {
+    let trash = dir.join("forgotten");
+    if trash.exists() {
+        std::fs::remove_dir_all(&trash)?;
     }
-    std::fs::create_dir(&away)?;
-    for name in SAVED.iter().filter(|name| folder.join(name).exists()) {
-        std::fs::rename(folder.join(name), away.join(name))?;
+    std::fs::create_dir(&trash)?;
+    for name in OUTPUT_PATHS.iter().filter(|name| dir.join(name).exists()) {
+        std::fs::rename(dir.join(name), trash.join(name))?;
     }
     Ok(())
 }
 
-fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let to = to.join(entry.file_name());
         match entry.file_type()?.is_dir() {
-            true => copy(&entry.path(), &to)?,
+            true => copy_dir(&entry.path(), &to)?,
             false => _ = std::fs::copy(entry.path(), to)?,
         }
     }
@@ -334,12 +323,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_job_file_has_more_than_six_lines_for_each_role() {
-        for example in ALL {
-            let file = sources()
+    fn job_files_have_at_most_six_lines_per_role() {
+        for example in EXAMPLES {
+            let file = repo_root()
                 .join("examples")
-                .join(example.folder)
-                .join(example.job);
+                .join(example.dir)
+                .join(example.job_file);
             let text = std::fs::read_to_string(file).unwrap();
             let lines = text
                 .lines()

@@ -1,147 +1,167 @@
-//! What becomes of a job that loses a node, or has to leave its nodes.
+//! Checks how each framework recovers from a lost node or a requeue.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::forget;
-use super::job::{Job, Seen};
-use crate::cluster::Cluster;
+use super::discard_outputs;
+use super::job::{ExampleJob, ObservedJob};
+use crate::cluster::TestCluster;
 
 /// What a framework does when a node is lost.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Loss {
-    /// A new attempt goes on from a watched checkpoint, and prints its step behind this text. The node that registered the
-    /// checkpoint is the lost one, and the script's own files are lost too.
+pub(super) enum ExpectedRecovery {
+    /// A new attempt resumes from a watched checkpoint, and prints its step after this text. The test kills the node
+    /// that registered the checkpoint, and also removes the script's own files.
     Resumes(&'static str),
-    /// The example saves nothing: a new attempt does all of it again.
-    StartsAgain,
-    /// A new worker joins the same attempt, which prints this text whenever all workers have done something.
-    Heals(&'static str),
-    /// Within the attempt, the framework goes back to a checkpoint of its own. It prints the step behind `restored`.
-    Restores {
+    /// The example has no checkpoints, so a new attempt starts from scratch.
+    Restarts,
+    /// A new worker joins the same attempt, which prints this text after each round that involved all workers.
+    ReplacesWorker(&'static str),
+    /// The framework rolls back to its own checkpoint within the attempt, and prints the step after `restored`.
+    RollsBack {
         saved: &'static str,
         restored: &'static str,
     },
     /// Only the lost task runs again.
-    RunsElsewhere,
+    RerunsTask,
 }
 
-/// The last rank that is not with rank 0, and the node to lose.
-fn choose(before: &Seen) -> anyhow::Result<(usize, &String)> {
-    let other = before
+/// Returns the last rank that is not on rank 0's node, and the node to kill.
+fn choose_victim(before: &ObservedJob) -> anyhow::Result<(usize, &String)> {
+    let remote_rank = before
         .nodes
         .iter()
         .rposition(|node| *node != before.nodes[0]);
-    let other = other.context("it is on one node")?;
+    let remote_rank = remote_rank.context("it is on one node")?;
     let writer = before
         .job
         .places
         .first()
-        .and_then(|at| before.job.node_names.get(&at.written_on?));
-    let lost = writer.unwrap_or(&before.nodes[other]);
-    Ok((other, lost))
+        .and_then(|location| before.job.node_names.get(&location.written_on?));
+    let lost = writer.unwrap_or(&before.nodes[remote_rank]);
+    Ok((remote_rank, lost))
 }
 
-impl Loss {
-    /// Waits until the job has something to lose. Its work ends with `says`.
-    pub(super) async fn under_way(
+impl ExpectedRecovery {
+    /// Waits until the job has made progress that it could lose.
+    pub(super) async fn wait_for_progress(
         self,
-        cluster: &Cluster,
-        job: Job,
-        says: &str,
-    ) -> anyhow::Result<Seen> {
+        cluster: &TestCluster,
+        job: ExampleJob,
+        final_output: &str,
+    ) -> anyhow::Result<ObservedJob> {
         match self {
             Self::Resumes(_) => {
-                let copied =
-                    |seen: &Seen| seen.job.places.iter().any(|at| !at.copied_to.is_empty());
-                job.until(cluster, "has a copy of a checkpoint", copied)
+                let copied = |observed: &ObservedJob| {
+                    observed
+                        .job
+                        .places
+                        .iter()
+                        .any(|location| !location.copied_to.is_empty())
+                };
+                job.wait_until(cluster, "has a copy of a checkpoint", copied)
                     .await
             }
-            Self::StartsAgain | Self::RunsElsewhere => job.prints(cluster, says).await,
-            Self::Heals(text) | Self::Restores { saved: text, .. } => {
-                job.prints(cluster, text).await
+            Self::Restarts | Self::RerunsTask => job.wait_for_output(cluster, final_output).await,
+            Self::ReplacesWorker(text) | Self::RollsBack { saved: text, .. } => {
+                job.wait_for_output(cluster, text).await
             }
         }
     }
 
-    /// Kills a node. Returns the time until the job works again, and what it did.
-    pub(super) async fn suffer(
+    /// Kills a node, and returns the time until the job works again and a summary of how it recovered.
+    pub(super) async fn kill_node_and_verify(
         self,
-        cluster: &mut Cluster,
-        before: &Seen,
-        folder: &Path,
-        says: &str,
+        cluster: &mut TestCluster,
+        before: &ObservedJob,
+        dir: &Path,
+        final_output: &str,
     ) -> anyhow::Result<(Duration, String)> {
-        let job = Job(before.job.id);
-        let (other, lost) = choose(before)?;
-        let (began, agent) = (Instant::now(), cluster.agent_named(lost)?);
+        let job = ExampleJob(before.job.id);
+        let (remote_rank, lost) = choose_victim(before)?;
+        let (started, agent) = (Instant::now(), cluster.agent_index(lost)?);
         cluster.kill_node(agent);
         if matches!(self, Self::Resumes(_)) {
-            forget(folder)?;
+            discard_outputs(dir)?;
         }
-        // All nodes are on this machine, and could read the lost one's disk.
+        // All nodes share this machine, so the others could otherwise read the lost node's disk.
         std::fs::remove_dir_all(&cluster.agents[agent].data_dir)?;
-        let is_placed = |seen: &Seen| seen.epoch() > 0 && !seen.nodes.contains(lost);
+        let is_placed =
+            |observed: &ObservedJob| observed.epoch() > 0 && !observed.nodes.contains(lost);
         let placed = job
-            .until(cluster, "leaves the lost node", is_placed)
+            .wait_until(cluster, "leaves the lost node", is_placed)
             .await?;
-        let (after, did) = match self {
+        let (after, summary) = match self {
             Self::Resumes(text) => {
-                let (after, step) = resumes(cluster, job, before, text).await?;
+                let (after, step) = wait_for_resume(cluster, job, before, text).await?;
                 let (from, to) = (before.node_count(), after.node_count());
                 (
                     after,
                     format!("goes on from step {step}, on {to} nodes after {from}"),
                 )
             }
-            Self::StartsAgain => (job.prints(cluster, says).await?, "starts again".to_owned()),
-            Self::Heals(text) => {
-                let count =
-                    |seen: &Seen| seen.logs.first().map_or(0, |log| log.matches(text).count());
+            Self::Restarts => (
+                job.wait_for_output(cluster, final_output).await?,
+                "starts again".to_owned(),
+            ),
+            Self::ReplacesWorker(text) => {
+                let count = |observed: &ObservedJob| {
+                    observed
+                        .logs
+                        .first()
+                        .map_or(0, |log| log.matches(text).count())
+                };
                 // The next round may have begun before the loss.
-                let works = |seen: &Seen| count(seen) > count(&placed) + 1;
-                let after = job.until(cluster, "works with a new worker", works).await?;
+                let has_recovered = |observed: &ObservedJob| count(observed) > count(&placed) + 1;
+                let after = job
+                    .wait_until(cluster, "works with a new worker", has_recovered)
+                    .await?;
                 (after, "goes on with a new worker".to_owned())
             }
-            Self::Restores { restored, .. } => {
-                let step = |seen: &Seen| seen.number_behind(restored).unwrap_or(0);
+            Self::RollsBack { restored, .. } => {
+                let step =
+                    |observed: &ObservedJob| observed.max_number_after(restored).unwrap_or(0);
                 let after = job
-                    .until(cluster, "restores", |seen| step(seen) > 0)
+                    .wait_until(cluster, "restores", |observed| step(observed) > 0)
                     .await?;
-                let did = format!("goes on from step {} with a new worker", step(&after));
-                (after, did)
+                let summary = format!("goes on from step {} with a new worker", step(&after));
+                (after, summary)
             }
-            Self::RunsElsewhere => {
-                let text = format!("{}: {says}", placed.nodes[other]);
+            Self::RerunsTask => {
+                let text = format!("{}: {final_output}", placed.nodes[remote_rank]);
                 (
-                    job.prints(cluster, &text).await?,
+                    job.wait_for_output(cluster, &text).await?,
                     "runs the lost task again".to_owned(),
                 )
             }
         };
-        let is_new = matches!(self, Self::Resumes(_) | Self::StartsAgain);
+        let expects_new_attempt = matches!(self, Self::Resumes(_) | Self::Restarts);
         ensure!(
-            (after.epoch() > before.epoch()) == is_new,
-            "{did}, but in attempt {}",
+            (after.epoch() > before.epoch()) == expects_new_attempt,
+            "{summary}, but in attempt {}",
             after.epoch()
         );
-        Ok((began.elapsed(), did))
+        Ok((started.elapsed(), summary))
     }
 }
 
-/// Requeues a job that never saves by itself. Returns the step that it saves on request and goes on from.
-pub(super) async fn moves(cluster: &Cluster, job: Job, text: &str) -> anyhow::Result<u64> {
+/// Requeues a job that checkpoints only on request, and returns the step from which it resumes.
+pub(super) async fn verify_requeue(
+    cluster: &TestCluster,
+    job: ExampleJob,
+    text: &str,
+) -> anyhow::Result<u64> {
     let before = job
-        .until(cluster, "reports steps", |seen| seen.step() > 5)
+        .wait_until(cluster, "reports steps", |observed| observed.step() > 5)
         .await?;
     ensure!(before.job.checkpoints.is_empty(), "it saved by itself");
     cluster
         .berth(&["requeue", &job.0.to_string()])
         .await?
         .ok()?;
-    let (_, step) = resumes(cluster, job, &before, text).await?;
+    let (_, step) = wait_for_resume(cluster, job, &before, text).await?;
     ensure!(
         step >= before.step(),
         "it went back from step {} to {step}",
@@ -150,22 +170,23 @@ pub(super) async fn moves(cluster: &Cluster, job: Job, text: &str) -> anyhow::Re
     Ok(step)
 }
 
-/// Waits until a later attempt has started from a registered checkpoint, and has got further than any before it.
-async fn resumes(
-    cluster: &Cluster,
-    job: Job,
-    before: &Seen,
+/// Waits until a later attempt has resumed from a registered checkpoint and has passed all earlier attempts.
+async fn wait_for_resume(
+    cluster: &TestCluster,
+    job: ExampleJob,
+    before: &ObservedJob,
     text: &str,
-) -> anyhow::Result<(Seen, u64)> {
-    let starts = |seen: &Seen| seen.epoch() > before.epoch() && seen.says(text);
+) -> anyhow::Result<(ObservedJob, u64)> {
+    let has_started =
+        |observed: &ObservedJob| observed.epoch() > before.epoch() && observed.has_logged(text);
     let started = job
-        .until(
+        .wait_until(
             cluster,
             &format!("prints `{text}` in a new attempt"),
-            starts,
+            has_started,
         )
         .await?;
-    let step = started.number_behind(text).unwrap_or(0);
+    let step = started.max_number_after(text).unwrap_or(0);
     let registered = started
         .job
         .attempt
@@ -177,7 +198,9 @@ async fn resumes(
         started.logs.concat()
     );
     let after = job
-        .until(cluster, "gets further", |seen| seen.step() > started.step())
+        .wait_until(cluster, "gets further", |observed| {
+            observed.step() > started.step()
+        })
         .await?;
     Ok((after, step))
 }

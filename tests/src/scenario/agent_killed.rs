@@ -1,31 +1,37 @@
-//! An agent is killed and restarted under running tasks. Elsewhere it does not adopt them.
+//! An agent is killed and restarted while tasks run. It must adopt them, which other schedulers fail to do.
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, epoch, nothing_held, only_copy, wait_for};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, sole_task,
+    start_endless, wait_for, wait_idle,
+};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::{procfs, spec};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = adopted(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn adopted(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, task) = endless(cluster, &client, &ledger, |job| job).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, task) = start_endless(cluster, &client, &ledger, |job| job).await?;
     let name = cluster.agents[task.agent].name.clone();
     let gate = cluster.dir().join("gate");
     let work = format!("until [ -e '{}' ]; do sleep 0.1; done", gate.display());
@@ -34,51 +40,53 @@ async fn adopted(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measu
         .node_labels
         .insert("name".to_owned(), name.clone());
     let short = client.submit(&short).await?;
-    client.wait_state(short, JobState::Running, SOON).await?;
+    client.wait_state(short, JobState::Running, TIMEOUT).await?;
 
     cluster.kill_agent(task.agent);
     client
-        .wait_node(&name, NodeState::Ready, false, ground.within(HEAL))
+        .wait_node(&name, NodeState::Ready, false, options.deadline(HEAL_BOUND))
         .await
         .context("the leader notices at once that the agent's stream ended")?;
     std::fs::write(&gate, "")?;
-    wait_for("the short task ends while the agent is away", SOON, || {
-        !ledger.of(short, "end").is_empty() && cluster.tasks_of(short).is_empty()
-    })
+    wait_for(
+        "the short task ends while the agent is away",
+        TIMEOUT,
+        || !ledger.entries_for(short, "end").is_empty() && cluster.tasks_of(short).is_empty(),
+    )
     .await?;
-    ensure!(procfs::alive(task.pid), "the task died with its agent");
+    ensure!(procfs::is_alive(task.pid), "the task died with its agent");
     cluster.start_agent(task.agent)?;
-    let (_, back) = client
-        .wait_node(&name, NodeState::Ready, true, ground.within(HEAL))
+    let (_, reconnect_time) = client
+        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("agent back after its start", back);
-    let (view, known) = client
-        .wait_state(short, JobState::Completed, ground.within(HEAL))
+    metrics.record_time("agent back after its start", reconnect_time);
+    let (status, report_time) = client
+        .wait_state(short, JobState::Completed, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("end in between known after that", known);
+    metrics.record_time("end in between known after that", report_time);
     ensure!(
-        epoch(&view) == 1,
+        latest_epoch(&status) == 1,
         "the job that ended meanwhile was run again"
     );
-    let (view, _) = client
-        .wait_state(job, JobState::Running, ground.within(HEAL))
+    let (status, _) = client
+        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
         .await?;
     ensure!(
-        epoch(&view) == 1,
+        latest_epoch(&status) == 1,
         "the job was restarted: {}",
-        summary(&view)
+        job_summary(&status)
     );
     ensure!(
-        only_copy(cluster, job)? == task,
+        sole_task(cluster, job)? == task,
         "another process than before"
     );
     ensure!(
-        ledger.of(job, "start").len() == 1,
+        ledger.entries_for(job, "start").len() == 1,
         "the task was started twice"
     );
-    // Adopted in deed: it can still be ended.
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
-    measured.say("process", format!("{} before and after", task.pid));
-    Ok(measured)
+    // Cancelling the job proves that the new agent controls the task.
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    metrics.record("process", format!("{} before and after", task.pid));
+    Ok(metrics)
 }

@@ -1,63 +1,69 @@
-//! An agent is stopped and started again, as an upgrade does. Elsewhere that leaves two copies of a job.
+//! An agent is stopped and restarted, as for an upgrade. In other schedulers, this leaves two copies of a job running.
 
 use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{Ground, HEAL, Measured, end, endless, epoch, nothing_held, only_copy};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, cancel_job, latest_epoch, sole_task,
+    start_endless, wait_idle,
+};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::procfs;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = upgraded(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn upgraded(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, task) = endless(cluster, &client, &ledger, |job| job).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, task) = start_endless(cluster, &client, &ledger, |job| job).await?;
     let name = cluster.agents[task.agent].name.clone();
-    let stopping = std::time::Instant::now();
+    let started = std::time::Instant::now();
     cluster.stop_agent(task.agent).await?;
-    measured.time("agent ended after SIGTERM", stopping.elapsed());
-    ensure!(procfs::alive(task.pid), "the task died with its agent");
+    metrics.record_time("agent ended after SIGTERM", started.elapsed());
+    ensure!(procfs::is_alive(task.pid), "the task died with its agent");
     cluster.start_agent(task.agent)?;
-    let (_, back) = client
-        .wait_node(&name, NodeState::Ready, true, ground.within(HEAL))
+    let (_, reconnect_time) = client
+        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("agent back after its start", back);
-    let (view, _) = client
-        .wait_state(job, JobState::Running, ground.within(HEAL))
+    metrics.record_time("agent back after its start", reconnect_time);
+    let (status, _) = client
+        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
         .await?;
     ensure!(
-        epoch(&view) == 1,
+        latest_epoch(&status) == 1,
         "the job was restarted: {}",
-        summary(&view)
+        job_summary(&status)
     );
     ensure!(
-        only_copy(cluster, job)? == task,
+        sole_task(cluster, job)? == task,
         "another process than before"
     );
     ensure!(
-        ledger.of(job, "start").len() == 1,
+        ledger.entries_for(job, "start").len() == 1,
         "the task was started twice"
     );
-    let lost = client.events().await?;
+    let events = client.events().await?;
     ensure!(
-        !lost.iter().any(|event| event.kind == "node.lost"),
+        !events.iter().any(|event| event.kind == "node.lost"),
         "the node counted as lost meanwhile"
     );
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
-    Ok(measured)
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    Ok(metrics)
 }

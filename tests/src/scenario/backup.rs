@@ -1,69 +1,73 @@
-//! All masters are destroyed, and one is restored from a backup. What the backup knew is back, and what runs goes on: a
-//! restored master stops nothing by not knowing it.
+//! All masters are destroyed, and one is restored from a backup. The jobs in the backup must return, and running tasks
+//! must continue even if the backup predates them.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{Ground, Measured, SOON, endless, only_copy};
-use crate::client::{Client, summary};
-use crate::cluster::{Cluster, LiveTask, Plan};
-use crate::ledger::Ledger;
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, sole_task, start_endless};
+use crate::client::{TestClient, job_summary};
+use crate::cluster::{ClusterOptions, LiveTask, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::procfs;
-use crate::spec::{self, Shape};
+use crate::spec::{self, JobSpecExt};
 
-/// Reconciling happens within a second or two; a task that lives longer is not going to be stopped.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Reconciliation takes a second or two, so a task that survives this long will not be stopped.
+const RECONCILE_WAIT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = restored(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn restored(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let ledger = Ledger::new(cluster.dir(), "ledger");
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let file = cluster.dir().join("backup").display().to_string();
-    let before = saved(cluster, &ledger, &file, &mut measured).await?;
-    // The backup does not know this one.
-    let (unknown, unknown_task) = endless(cluster, &cluster.client()?, &ledger, |job| job).await?;
+    let before = submit_and_back_up(cluster, &ledger, &file, &mut metrics).await?;
+    // This job is not in the backup.
+    let (unknown, unknown_task) =
+        start_endless(cluster, &cluster.client()?, &ledger, |job| job).await?;
 
-    rebuilt(cluster, &file, &mut measured).await?;
+    destroy_and_restore(cluster, &file, &mut metrics).await?;
     let client = cluster.client()?;
     for job in &before.finished {
-        is(&client, *job, JobState::Completed).await?;
+        ensure_state(&client, *job, JobState::Completed).await?;
     }
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(RECONCILE_WAIT).await;
     ensure!(
-        procfs::alive(unknown_task.pid),
+        procfs::is_alive(unknown_task.pid),
         "a task that the backup does not know was stopped"
     );
     ensure!(
-        only_copy(cluster, before.running)? == before.task,
+        sole_task(cluster, before.running)? == before.task,
         "the task that the backup knows is another process"
     );
-    is(&client, before.running, JobState::Running).await?;
-    is(&client, before.waiting, JobState::Pending).await?;
-    runs_itself(cluster, &client, unknown).await?;
-    is(&client, unknown, JobState::Running).await?;
+    ensure_state(&client, before.running, JobState::Running).await?;
+    ensure_state(&client, before.pending, JobState::Pending).await?;
+    ensure_fresh_id(cluster, &client, unknown).await?;
+    ensure_state(&client, unknown, JobState::Running).await?;
     ensure!(
-        procfs::alive(unknown_task.pid),
+        procfs::is_alive(unknown_task.pid),
         "a new job has stopped job {unknown}"
     );
     client.cancel(unknown).await?;
     client
-        .wait_state(unknown, JobState::Cancelled, SOON)
+        .wait_state(unknown, JobState::Cancelled, TIMEOUT)
         .await?;
     ensure!(
-        !procfs::alive(unknown_task.pid),
+        !procfs::is_alive(unknown_task.pid),
         "job {unknown} is cancelled and runs on"
     );
     client.cancel(before.running).await?;
@@ -71,90 +75,99 @@ async fn restored(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Meas
         .wait_state(
             before.running,
             JobState::Cancelled,
-            ground.within(super::HEAL),
+            options.deadline(super::HEAL_BOUND),
         )
         .await?;
-    measured.say("jobs back", before.finished.len() + 2);
-    Ok(measured)
+    metrics.record("jobs back", before.finished.len() + 2);
+    Ok(metrics)
 }
 
-/// What the backup knows.
-struct Before {
+struct BackedUpJobs {
     finished: Vec<u64>,
     running: u64,
     task: LiveTask,
-    waiting: u64,
+    pending: u64,
 }
 
-/// Jobs in every stage of life, and a backup of them.
-async fn saved(
-    cluster: &Cluster,
-    ledger: &Ledger,
+/// Creates completed, running and pending jobs, then takes a backup.
+async fn submit_and_back_up(
+    cluster: &TestCluster,
+    ledger: &TaskLedger,
     file: &str,
-    measured: &mut Measured,
-) -> anyhow::Result<Before> {
+    metrics: &mut ScenarioMetrics,
+) -> anyhow::Result<BackedUpJobs> {
     let client = cluster.client()?;
     let mut finished = Vec::new();
     for _ in 0..10 {
         finished.push(client.submit(&spec::shell("done", "true")).await?);
     }
     for job in &finished {
-        client.wait_state(*job, JobState::Completed, SOON).await?;
+        client
+            .wait_state(*job, JobState::Completed, TIMEOUT)
+            .await?;
     }
-    let (running, task) = endless(cluster, &client, ledger, |job| job.gpus(2)).await?;
+    let (running, task) = start_endless(cluster, &client, ledger, |job| job.gpus(2)).await?;
     // Both GPUs are taken.
-    let waiting = client.submit(&spec::shell("waits", "true").gpus(1)).await?;
-    let saving = Instant::now();
+    let pending = client.submit(&spec::shell("waits", "true").gpus(1)).await?;
+    let started = Instant::now();
     cluster.berth(&["backup", file]).await?.ok()?;
-    measured.time("backup", saving.elapsed());
-    measured.say("bytes of the backup", std::fs::metadata(file)?.len());
-    Ok(Before {
+    metrics.record_time("backup", started.elapsed());
+    metrics.record("bytes of the backup", std::fs::metadata(file)?.len());
+    Ok(BackedUpJobs {
         finished,
         running,
         task,
-        waiting,
+        pending,
     })
 }
 
-/// Destroys all masters, and makes one from the backup.
-async fn rebuilt(cluster: &mut Cluster, file: &str, measured: &mut Measured) -> anyhow::Result<()> {
+/// Destroys all masters, and restores a single one from the backup.
+async fn destroy_and_restore(
+    cluster: &mut TestCluster,
+    file: &str,
+    metrics: &mut ScenarioMetrics,
+) -> anyhow::Result<()> {
     for id in [1, 2, 3] {
         cluster.kill_master(id);
         std::fs::remove_dir_all(&cluster.master(id)?.data_dir)?;
     }
-    cluster.write_lone_master(1)?;
-    let restoring = Instant::now();
+    cluster.write_single_master_config(1)?;
+    let started = Instant::now();
     let master = cluster.master(1)?;
     let data = master.data_dir.display().to_string();
     let restore = ["restore", file, "--data-dir", &data, "--id", "1"];
-    let at = ["--address", &master.address];
+    let address = ["--address", &master.address];
     cluster
-        .berth(&[&restore[..], &at[..]].concat())
+        .berth(&[&restore[..], &address[..]].concat())
         .await?
         .ok()?;
     cluster.start_master(1)?;
     let client = cluster.client()?;
     client.leader().await?;
-    measured.time("restored: a leader answers after", restoring.elapsed());
+    metrics.record_time("restored: a leader answers after", started.elapsed());
     client
-        .wait_node("n1", NodeState::Ready, true, SOON)
+        .wait_node("n1", NodeState::Ready, true, TIMEOUT)
         .await
         .context("the agent finds the restored master")?;
-    measured.time("the agent is back after", restoring.elapsed());
+    metrics.record_time("the agent is back after", started.elapsed());
     Ok(())
 }
 
-/// A new job gets no id that the old cluster has issued.
-async fn runs_itself(cluster: &Cluster, client: &Client, unknown: u64) -> anyhow::Result<()> {
-    let fresh = Ledger::new(cluster.dir(), "fresh");
-    let new = spec::shell("new", &fresh.script("true"));
+/// Checks that a new job runs, under an id that the old cluster never issued.
+async fn ensure_fresh_id(
+    cluster: &TestCluster,
+    client: &TestClient,
+    unknown: u64,
+) -> anyhow::Result<()> {
+    let ledger = TaskLedger::new(cluster.dir(), "fresh");
+    let new = spec::shell("new", &ledger.script("true"));
     let new = client.submit(&new).await?;
     ensure!(new > unknown, "the id {new} was issued before");
     client
-        .wait_state(new, JobState::Completed, SOON)
+        .wait_state(new, JobState::Completed, TIMEOUT)
         .await
         .with_context(|| format!("job {unknown} of the old cluster still runs"))?;
-    let ends = fresh.of(new, "end").len();
+    let ends = ledger.entries_for(new, "end").len();
     ensure!(
         ends == 1,
         "job {new} counts as completed, but came to its end {ends} times"
@@ -162,8 +175,12 @@ async fn runs_itself(cluster: &Cluster, client: &Client, unknown: u64) -> anyhow
     Ok(())
 }
 
-async fn is(client: &Client, job: u64, state: JobState) -> anyhow::Result<()> {
-    let view = client.job(job).await?;
-    ensure!(view.state() == state, "job {job}: {}", summary(&view));
+async fn ensure_state(client: &TestClient, job: u64, state: JobState) -> anyhow::Result<()> {
+    let status = client.job(job).await?;
+    ensure!(
+        status.state() == state,
+        "job {job}: {}",
+        job_summary(&status)
+    );
     Ok(())
 }

@@ -1,33 +1,34 @@
-//! A node breaks every task at once, which makes it the freest of all: it does not swallow a queue of jobs one by one.
+//! A node fails every task immediately, so it always has free capacity. It must be quarantined before it fails the
+//! whole queue.
 
 use anyhow::ensure;
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{Ground, Measured, SOON, nothing_held};
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_idle};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
-/// Jobs in the queue. None may fail twice.
+/// Number of queued jobs. None is restarted after a failure.
 const JOBS: usize = 24;
-/// Jobs that a node may fail before it cools down, and as many that were on their way.
-const MOST_FAILED: usize = 5;
+/// Failures allowed before the node is quarantined, plus jobs already dispatched to it.
+const MAX_FAILED: usize = 5;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 1,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&cluster).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let script = "[ \"$BERTH_NODE_NAME\" = n1 ] && exit 1; sleep 0.5";
     let mut jobs = Vec::new();
@@ -37,26 +38,27 @@ async fn play(cluster: &Cluster) -> anyhow::Result<Measured> {
     }
     let (mut failed, mut completed) = (0, 0);
     for job in jobs {
-        let over = |view: &v1::Job| matches!(view.state(), JobState::Failed | JobState::Completed);
-        let (view, _) = client.wait(job, "is over", SOON, over).await?;
-        match view.state() {
+        let has_ended =
+            |status: &v1::Job| matches!(status.state(), JobState::Failed | JobState::Completed);
+        let (status, _) = client.wait(job, "is over", TIMEOUT, has_ended).await?;
+        match status.state() {
             JobState::Failed => failed += 1,
             _ => completed += 1,
         }
     }
     ensure!(
-        failed <= MOST_FAILED,
+        failed <= MAX_FAILED,
         "a broken node swallowed {failed} of {JOBS} jobs"
     );
-    measured.say("jobs that the broken node failed", failed);
-    measured.say("jobs that ran elsewhere", completed);
+    metrics.record("jobs that the broken node failed", failed);
+    metrics.record("jobs that ran elsewhere", completed);
     let nodes = client.nodes().await?;
-    let cools = nodes.iter().any(|node| {
+    let is_quarantined = nodes.iter().any(|node| {
         let name = node.spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let own = node.health.iter().find(|health| health.gpu.is_none());
-        name == "n1" && own.is_some_and(|h| h.stage() == v1::HealthStage::Quarantined)
+        let node_health = node.health.iter().find(|health| health.gpu.is_none());
+        name == "n1" && node_health.is_some_and(|h| h.stage() == v1::HealthStage::Quarantined)
     });
-    ensure!(cools, "n1 is not out of service: {nodes:?}");
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    ensure!(is_quarantined, "n1 is not out of service: {nodes:?}");
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

@@ -1,127 +1,130 @@
-//! A node is out of reach for seconds under a gang that saves nothing. Elsewhere that is a start from the beginning.
+//! A node is unreachable for a few seconds under a gang without checkpoints. Other schedulers restart the gang from
+//! scratch.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{Ground, HEAL, Measured, SOON, end, epoch, nothing_held, wait_for};
-use crate::client::{Client, summary};
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for,
+    wait_idle,
+};
+use crate::client::{TestClient, job_summary};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::procfs;
-use crate::spec::{self, Shape};
+use crate::spec::{self, JobSpecExt};
 
-/// For how long.
-const CUT: Duration = Duration::from_secs(7);
+const PARTITION_TIME: Duration = Duration::from_secs(7);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 3,
         proxied: true,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let mut measured = Measured::default();
-    let mut outcome = cut(&mut cluster, ground, &mut measured).await;
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let mut metrics = ScenarioMetrics::default();
+    let mut outcome = partition_briefly(&mut cluster, options, &mut metrics).await;
     if outcome.is_ok() {
-        outcome = dead(&mut cluster, ground, &mut measured).await;
+        outcome = lose_node(&mut cluster, options, &mut metrics).await;
     }
-    cluster.explain(outcome).map(|()| measured)
+    cluster.keep_on_error(outcome).map(|()| metrics)
 }
 
-/// Two workers on two of three nodes that count their steps and save none of them.
-async fn gang(client: &Client, ledger: &Ledger) -> anyhow::Result<u64> {
-    let steps = format!(
+/// Starts two workers, on two of the three nodes, that log their steps but never checkpoint.
+async fn start_gang(client: &TestClient, ledger: &TaskLedger) -> anyhow::Result<u64> {
+    let script = format!(
         "{} && while {}; do sleep 0.1; done",
-        ledger.write("start"),
-        ledger.write("step")
+        ledger.append_command("start"),
+        ledger.append_command("step")
     );
-    let gang = spec::shell("steps", &steps).workers(2).gpus(2);
+    let gang = spec::shell("steps", &script).workers(2).gpus(2);
     let job = client.submit(&gang).await?;
-    client.wait_state(job, JobState::Running, SOON).await?;
-    let both = || ledger.counts("step").values().filter(|n| **n > 10).count() == 2;
-    wait_for("both workers make steps", SOON, both).await?;
+    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    let both_progress = || ledger.counts("step").values().filter(|n| **n > 10).count() == 2;
+    wait_for("both workers make steps", TIMEOUT, both_progress).await?;
     Ok(job)
 }
 
-async fn cut(
-    cluster: &mut Cluster,
-    ground: &Ground,
-    measured: &mut Measured,
+async fn partition_briefly(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+    metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "cut");
-    let job = gang(&client, &ledger).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "cut");
+    let job = start_gang(&client, &ledger).await?;
     let before = cluster.tasks_of(job);
-    let away = before.first().context("it runs")?.agent;
-    let name = cluster.agents[away].name.clone();
+    let victim = before.first().context("it runs")?.agent;
+    let name = cluster.agents[victim].name.clone();
 
-    cluster.cut_agent(away);
-    let cut = Instant::now();
+    cluster.partition_agent(victim);
+    let cut_at = Instant::now();
     client
-        .wait_node(&name, NodeState::Lost, false, ground.within(HEAL))
+        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("lost after the cut", cut.elapsed());
-    let why = cluster.berth(&["why", &job.to_string()]).await?.ok()?;
+    metrics.record_time("lost after the cut", cut_at.elapsed());
+    let explanation = cluster.berth(&["why", &job.to_string()]).await?.ok()?;
     ensure!(
-        why.contains(&format!("{name} is lost: waits for its return until")),
-        "`berth why` does not say what is waited for: {why}"
+        explanation.contains(&format!("{name} is lost: waits for its return until")),
+        "`berth why` does not say what is waited for: {explanation}"
     );
-    tokio::time::sleep(CUT.saturating_sub(cut.elapsed())).await;
-    let steps = ledger.lines().len();
+    tokio::time::sleep(PARTITION_TIME.saturating_sub(cut_at.elapsed())).await;
+    let steps = ledger.entries().len();
     cluster.heal();
-    measured.time("cut for", cut.elapsed());
-    let (view, back) = client
-        .wait_state(job, JobState::Running, ground.within(HEAL))
+    metrics.record_time("cut for", cut_at.elapsed());
+    let (status, resume_time) = client
+        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("goes on after the heal", back);
-    let more = || ledger.lines().len() > steps + 20;
-    wait_for("steps go on", SOON, more).await?;
+    metrics.record_time("goes on after the heal", resume_time);
+    let has_progressed = || ledger.entries().len() > steps + 20;
+    wait_for("steps go on", TIMEOUT, has_progressed).await?;
     ensure!(
-        epoch(&view) == 1 && ledger.of(job, "start").len() == 2,
+        latest_epoch(&status) == 1 && ledger.entries_for(job, "start").len() == 2,
         "a cut of seconds cost a restart: {}",
-        summary(&view)
+        job_summary(&status)
     );
     ensure!(
         cluster.tasks_of(job) == before,
         "other processes than before: {:?}",
         cluster.tasks_of(job)
     );
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
     Ok(())
 }
 
-/// The node is dead: the gang starts elsewhere, once it has waited for as long as that was cheaper.
-async fn dead(
-    cluster: &mut Cluster,
-    ground: &Ground,
-    measured: &mut Measured,
+/// If the node is dead, the gang waits only while that is cheaper than restarting, then starts elsewhere.
+async fn lose_node(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+    metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "dead");
-    let job = gang(&client, &ledger).await?;
-    let away = cluster.tasks_of(job).first().context("it runs")?.agent;
-    cluster.kill_node(away);
+    let ledger = TaskLedger::new(cluster.dir(), "dead");
+    let job = start_gang(&client, &ledger).await?;
+    let victim = cluster.tasks_of(job).first().context("it runs")?.agent;
+    cluster.kill_node(victim);
     let killed = Instant::now();
-    let anew = || ledger.of(job, "start").len() == 4;
-    wait_for("the gang starts elsewhere", SOON, anew).await?;
-    measured.time("starts elsewhere after the node died", killed.elapsed());
-    let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
+    let has_restarted = || ledger.entries_for(job, "start").len() == 4;
+    wait_for("the gang starts elsewhere", TIMEOUT, has_restarted).await?;
+    metrics.record_time("starts elsewhere after the node died", killed.elapsed());
+    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
     ensure!(
-        epoch(&view) == 2,
+        latest_epoch(&status) == 2,
         "attempt 2 was expected: {}",
-        summary(&view)
+        job_summary(&status)
     );
-    let old = ledger.of(job, "start");
-    let old = old.iter().filter(|line| line.copy.epoch == 1);
-    for line in old {
-        ensure!(!procfs::alive(line.pid), "an old copy lives: {line:?}");
+    let old = ledger.entries_for(job, "start");
+    let old = old.iter().filter(|entry| entry.task.epoch == 1);
+    for entry in old {
+        ensure!(!procfs::is_alive(entry.pid), "an old copy lives: {entry:?}");
     }
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
     Ok(())
 }

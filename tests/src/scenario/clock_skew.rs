@@ -1,93 +1,100 @@
-//! The clocks of masters' machines are set wrong, by an hour and by a day, ahead and behind, and right again.
+//! Masters' clocks are skewed by an hour and by a day, in both directions, and then corrected. Jobs must be unaffected.
 
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{Ground, Measured, SOON, end, endless, only_copy};
-use crate::client::Client;
-use crate::cluster::{Cluster, LiveTask, Plan};
-use crate::ledger::Ledger;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, LiveTask, TestCluster};
+use crate::ledger::TaskLedger;
+use crate::spec::{self, JobSpecExt};
 use crate::wait;
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
-/// The job's time limit. It runs for minutes, so only a wrong clock can reach it.
-const LIMIT_MS: u64 = 1_800_000;
+/// The job runs for only minutes, so only a skewed clock could reach this limit.
+const TIME_LIMIT_MS: u64 = 1_800_000;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        wrong_clocks: true,
-        dir: ground.dir.clone(),
+        skewed_clocks: true,
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = wrong(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn wrong(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    upgraded(&client).await?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
+    wait_for_version(&client).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let limited = |job| v1::JobSpec {
-        time_limit_ms: LIMIT_MS,
+        time_limit_ms: TIME_LIMIT_MS,
         ..job
     };
-    let (job, task) = endless(cluster, &client, &ledger, limited).await?;
-    for ahead_ms in [DAY_MS, HOUR_MS, -DAY_MS] {
+    let (job, task) = start_endless(cluster, &client, &ledger, limited).await?;
+    for offset_ms in [DAY_MS, HOUR_MS, -DAY_MS] {
         let old = client.leader().await?;
-        cluster.set_clock(old, ahead_ms)?;
-        let moved = another_leads(&client, old).await?;
-        measured.say(
-            &format!("leads instead of a clock {} min off", ahead_ms / 60_000),
-            moved,
+        cluster.set_clock_offset(old, offset_ms)?;
+        let new_leader = wait_for_new_leader(&client, old).await?;
+        metrics.record(
+            &format!("leads instead of a clock {} min off", offset_ms / 60_000),
+            new_leader,
         );
-        is_shown(cluster, old, ahead_ms).await?;
-        // Started with the wrong clock, as after a restart of its machine.
+        wait_for_skew_report(cluster, old, offset_ms).await?;
+        // Restart the master with its clock still skewed, as after a reboot.
         cluster.kill_master(old);
         cluster.start_master(old)?;
-        jobs_go_on(cluster, &client, (job, task)).await?;
-        cluster.set_clock(old, 0)?;
-        jobs_go_on(cluster, &client, (job, task)).await?;
+        check_jobs(cluster, &client, (job, task)).await?;
+        cluster.set_clock_offset(old, 0)?;
+        check_jobs(cluster, &client, (job, task)).await?;
     }
-    // Nobody can tell that all are wrong, and nothing depends on it.
-    for ahead_ms in [DAY_MS, -HOUR_MS, 0] {
+    // A skew shared by all masters cannot be detected, and must not matter.
+    for offset_ms in [DAY_MS, -HOUR_MS, 0] {
         for id in cluster.masters.keys() {
-            cluster.set_clock(*id, ahead_ms)?;
+            cluster.set_clock_offset(*id, offset_ms)?;
         }
-        let set = Instant::now();
-        time_is(&client, ahead_ms).await?;
-        measured.time("the cluster's time follows all clocks", set.elapsed());
-        jobs_go_on(cluster, &client, (job, task)).await?;
+        let skewed_at = Instant::now();
+        wait_for_cluster_time(&client, offset_ms).await?;
+        metrics.record_time("the cluster's time follows all clocks", skewed_at.elapsed());
+        check_jobs(cluster, &client, (job, task)).await?;
     }
-    let view = client.job(job).await?;
-    ensure!(view.past.is_empty(), "the job was started again: {view:?}");
-    end(cluster, &client, job).await?;
-    Ok(measured)
+    let status = client.job(job).await?;
+    ensure!(
+        status.past.is_empty(),
+        "the job was started again: {status:?}"
+    );
+    cancel_job(cluster, &client, job).await?;
+    Ok(metrics)
 }
 
-/// Every master has told the leader what it can apply.
-async fn upgraded(client: &Client) -> anyhow::Result<()> {
-    wait::until("the cluster is at its newest version", SOON, async || {
-        let status = client.status().await.map_err(|e| format!("{e:#}"))?;
-        match status.cluster_version {
-            5.. => Ok(()),
-            version => Err(format!("it is at {version}")),
-        }
-    })
+/// Waits until every master has reported its version, and the cluster version has been raised.
+async fn wait_for_version(client: &TestClient) -> anyhow::Result<()> {
+    wait::until(
+        "the cluster is at its newest version",
+        TIMEOUT,
+        async || {
+            let status = client.status().await.map_err(|e| format!("{e:#}"))?;
+            match status.cluster_version {
+                5.. => Ok(()),
+                version => Err(format!("it is at {version}")),
+            }
+        },
+    )
     .await?;
     Ok(())
 }
 
-async fn another_leads(client: &Client, old: u64) -> anyhow::Result<u64> {
-    let what = format!("another master than {old} leads");
-    let (leader, _) = wait::until(&what, SOON, async || {
+async fn wait_for_new_leader(client: &TestClient, old: u64) -> anyhow::Result<u64> {
+    let label = format!("another master than {old} leads");
+    let (leader, _) = wait::until(&label, TIMEOUT, async || {
         let leader = client.leader().await.map_err(|e| format!("{e:#}"))?;
         if leader == old {
             return Err("it still leads".to_owned());
@@ -98,18 +105,22 @@ async fn another_leads(client: &Client, old: u64) -> anyhow::Result<u64> {
     Ok(leader)
 }
 
-/// `berth masters` names the clock, and the master's own log says what to do.
-async fn is_shown(cluster: &Cluster, id: u64, ahead_ms: i64) -> anyhow::Result<()> {
-    let direction = if ahead_ms > 0 { "ahead" } else { "behind" };
+/// Waits until both `berth masters` and the master's log report the skew.
+async fn wait_for_skew_report(
+    cluster: &TestCluster,
+    id: u64,
+    offset_ms: i64,
+) -> anyhow::Result<()> {
+    let direction = if offset_ms > 0 { "ahead" } else { "behind" };
     let log = cluster.master(id)?.config.with_file_name("log");
-    wait::until("the wrong clock is named", SOON, async || {
-        let shown = cluster.berth(&["masters"]).await.and_then(|run| run.ok());
-        let shown = shown.map_err(|e| format!("{e:#}"))?;
-        let row = shown
+    wait::until("the wrong clock is named", TIMEOUT, async || {
+        let output = cluster.berth(&["masters"]).await.and_then(|run| run.ok());
+        let output = output.map_err(|e| format!("{e:#}"))?;
+        let row = output
             .lines()
             .find(|line| line.trim_start().starts_with(&id.to_string()));
         if !row.is_some_and(|row| row.trim_end().ends_with(direction)) {
-            return Err(shown);
+            return Err(output);
         }
         let log = std::fs::read_to_string(&log).map_err(|e| e.to_string())?;
         match log.contains("does not lead") {
@@ -121,20 +132,20 @@ async fn is_shown(cluster: &Cluster, id: u64, ahead_ms: i64) -> anyhow::Result<(
     Ok(())
 }
 
-/// The time that events get is this far from the machine's.
-async fn time_is(client: &Client, ahead_ms: i64) -> anyhow::Result<()> {
+/// Waits until the cluster's time differs from the host's by `offset_ms`.
+async fn wait_for_cluster_time(client: &TestClient, offset_ms: i64) -> anyhow::Result<()> {
     wait::until(
         "the cluster's time is that of all clocks",
-        SOON,
+        TIMEOUT,
         async || {
             let status = client.status().await.map_err(|e| format!("{e:#}"))?;
-            let right = std::time::SystemTime::UNIX_EPOCH.elapsed();
-            let right = right.map_err(|e| e.to_string())?.as_millis();
-            let right = i64::try_from(right).map_err(|e| e.to_string())?;
-            let off_ms = status.time_ms.cast_signed() - right - ahead_ms;
-            match off_ms.abs() < 60_000 {
+            let host_time = std::time::SystemTime::UNIX_EPOCH.elapsed();
+            let host_time = host_time.map_err(|e| e.to_string())?.as_millis();
+            let host_time = i64::try_from(host_time).map_err(|e| e.to_string())?;
+            let error_ms = status.time_ms.cast_signed() - host_time - offset_ms;
+            match error_ms.abs() < 60_000 {
                 true => Ok(()),
-                false => Err(format!("it is {off_ms} ms away")),
+                false => Err(format!("it is {error_ms} ms away")),
             }
         },
     )
@@ -142,10 +153,10 @@ async fn time_is(client: &Client, ahead_ms: i64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A submission is taken, a failure is waited out and no longer than that, and the job with a limit does not notice.
-async fn jobs_go_on(
-    cluster: &Cluster,
-    client: &Client,
+/// Checks that submissions succeed, restart backoffs expire on time, and the time-limited job keeps running.
+async fn check_jobs(
+    cluster: &TestCluster,
+    client: &TestClient,
     (job, task): (u64, LiveTask),
 ) -> anyhow::Result<()> {
     let fails_twice = "test \"$BERTH_ATTEMPT\" -gt 2";
@@ -154,9 +165,11 @@ async fn jobs_go_on(
         .submit(&spec)
         .await
         .context("a submission is taken")?;
-    client.wait_state(short, JobState::Completed, SOON).await?;
+    client
+        .wait_state(short, JobState::Completed, TIMEOUT)
+        .await?;
     ensure!(
-        only_copy(cluster, job)? == task,
+        sole_task(cluster, job)? == task,
         "the job with a limit noticed"
     );
     Ok(())

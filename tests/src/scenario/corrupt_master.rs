@@ -1,5 +1,5 @@
-//! A master whose files are torn, emptied or missing. It must not vote with what is left, must say what is wrong and what
-//! to type, and that must work.
+//! A master's files are torn, emptied or removed. It must refuse to vote, report the problem, and suggest a repair
+//! command that works.
 
 use std::fs;
 use std::path::Path;
@@ -8,48 +8,49 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use berth_proto::v1::JobState;
 
-use super::{Ground, Measured, SOON};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::{spec, wait};
 
-/// Does something to the files in a master's data directory.
-type Damage = fn(&Path) -> anyhow::Result<()>;
+/// Damages the files in a master's data directory.
+type CorruptionFn = fn(&Path) -> anyhow::Result<()>;
 
-/// What can happen to files.
-const DAMAGES: &[(&str, Damage)] = &[
+const CORRUPTIONS: &[(&str, CorruptionFn)] = &[
     ("log emptied", |dir| {
-        each(dir, "journal", |path| Ok(fs::write(path, "")?))
+        for_each_file(dir, "journal", |path| Ok(fs::write(path, "")?))
     }),
-    ("log torn in its middle", |dir| each(dir, "journal", tear)),
+    ("log torn in its middle", |dir| {
+        for_each_file(dir, "journal", tear)
+    }),
     ("log removed", |dir| {
-        each(dir, "journal", |path| Ok(fs::remove_file(path)?))
+        for_each_file(dir, "journal", |path| Ok(fs::remove_file(path)?))
     }),
     ("vote emptied", |dir| {
-        each(dir, "berth.acked", |path| Ok(fs::write(path, "")?))
+        for_each_file(dir, "berth.acked", |path| Ok(fs::write(path, "")?))
     }),
     ("identity emptied", |dir| {
-        each(dir, "berth.format", |path| Ok(fs::write(path, "")?))
+        for_each_file(dir, "berth.format", |path| Ok(fs::write(path, "")?))
     }),
     ("identity removed", |dir| {
-        each(dir, "berth.format", |path| Ok(fs::remove_file(path)?))
+        for_each_file(dir, "berth.format", |path| Ok(fs::remove_file(path)?))
     }),
 ];
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = torn(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn torn(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     for _ in 0..20 {
         client.submit(&spec::shell("before", "true")).await?;
@@ -62,31 +63,33 @@ async fn torn(cluster: &mut Cluster) -> anyhow::Result<Measured> {
         .context("a follower")?;
     cluster.kill_master(victim);
     let data = cluster.master(victim)?.data_dir.clone();
-    let copy = cluster.dir().join("copy");
-    copy_all(&data, &copy)?;
-    for (what, damage) in DAMAGES {
+    let pristine = cluster.dir().join("copy");
+    copy_dir(&data, &pristine)?;
+    for (label, corrupt) in CORRUPTIONS {
         fs::remove_dir_all(&data)?;
-        copy_all(&copy, &data)?;
-        damage(&data)?;
-        let said = refuses(cluster, victim)
+        copy_dir(&pristine, &data)?;
+        corrupt(&data)?;
+        let message = expect_refusal(cluster, victim)
             .await
-            .with_context(|| format!("{what}: master {victim}"))?;
-        measured.say(what, said);
+            .with_context(|| format!("{label}: master {victim}"))?;
+        metrics.record(label, message);
     }
     let after = client.submit(&spec::shell("after", "true")).await?;
-    client.wait_state(after, JobState::Completed, SOON).await?;
-    replaced(cluster, victim, &mut measured).await?;
-    Ok(measured)
+    client
+        .wait_state(after, JobState::Completed, TIMEOUT)
+        .await?;
+    replace_master(cluster, victim, &mut metrics).await?;
+    Ok(metrics)
 }
 
-/// Starts the master and expects it to end with an error that names the repair. Returns what it said was wrong.
-async fn refuses(cluster: &mut Cluster, id: u64) -> anyhow::Result<String> {
+/// Starts the master, expects it to exit with an error that names the repair, and returns that error.
+async fn expect_refusal(cluster: &mut TestCluster, id: u64) -> anyhow::Result<String> {
     let log = cluster.master(id)?.config.with_file_name("log");
     let _ = fs::remove_file(&log);
     cluster.start_master(id)?;
     let master = cluster.masters.get_mut(&id).context("a master")?;
     let mut daemon = master.daemon.take().context("it was started")?;
-    let status = daemon.wait(SOON).await?;
+    let status = daemon.wait(TIMEOUT).await?;
     let output = daemon.output();
     ensure!(!status.success(), "it ended as if all were well");
     let repair = format!("berth masters replace {id}");
@@ -95,37 +98,41 @@ async fn refuses(cluster: &mut Cluster, id: u64) -> anyhow::Result<String> {
         "it does not name `{repair}`:\n{output}"
     );
     let error = output.lines().rev().find(|line| line.starts_with("error:"));
-    let said = error
+    let message = error
         .context("it prints no `error:`")?
         .trim_start_matches("error: ");
-    Ok(said.chars().take(90).collect())
+    Ok(message.chars().take(90).collect())
 }
 
-/// Does what the message said, and shows that the new master counts.
-async fn replaced(cluster: &mut Cluster, id: u64, measured: &mut Measured) -> anyhow::Result<()> {
+/// Runs the suggested repair, and checks that the new master's vote counts.
+async fn replace_master(
+    cluster: &mut TestCluster,
+    id: u64,
+    metrics: &mut ScenarioMetrics,
+) -> anyhow::Result<()> {
     let new = cluster.masters.keys().max().copied().unwrap_or(0) + 1;
     let address = cluster.start_joining_master(new).await?;
-    let asked = Instant::now();
-    let (with, old) = (new.to_string(), id.to_string());
+    let started = Instant::now();
+    let (new_id, old_id) = (new.to_string(), id.to_string());
     let replace = [
         "masters",
         "replace",
-        &old,
+        &old_id,
         "--with",
-        &with,
+        &new_id,
         "--address",
         &address,
     ];
     cluster.berth(&replace).await?.ok()?;
     cluster.forget_master(id);
     let client = cluster.client()?;
-    voters(
+    wait_for_voters(
         &client,
         &cluster.masters.keys().copied().collect::<Vec<_>>(),
     )
     .await?;
-    measured.time("replaced: three voters again after", asked.elapsed());
-    // Two of three are left: without the new one's vote nothing would be accepted.
+    metrics.record_time("replaced: three voters again after", started.elapsed());
+    // With another master down, a quorum needs the new master's vote.
     let leader = client.leader().await?;
     let other = *cluster
         .masters
@@ -134,19 +141,19 @@ async fn replaced(cluster: &mut Cluster, id: u64, measured: &mut Measured) -> an
         .context("three masters")?;
     cluster.kill_master(other);
     let job = client.submit(&spec::shell("with-the-new", "true")).await?;
-    client.wait_state(job, JobState::Completed, SOON).await?;
-    let own = Client::new(&[address])?;
-    let seen = own.job(job).await?;
+    client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    let new_master = TestClient::new(&[address])?;
+    let status = new_master.job(job).await?;
     ensure!(
-        seen.state() == JobState::Completed,
+        status.state() == JobState::Completed,
         "the new master does not know it"
     );
     Ok(())
 }
 
 /// Waits until exactly these masters vote.
-pub(super) async fn voters(client: &Client, ids: &[u64]) -> anyhow::Result<Duration> {
-    let (_, took) = wait::until(&format!("the voters are {ids:?}"), SOON, async || {
+pub(super) async fn wait_for_voters(client: &TestClient, ids: &[u64]) -> anyhow::Result<Duration> {
+    let (_, elapsed) = wait::until(&format!("the voters are {ids:?}"), TIMEOUT, async || {
         let status = client.status().await.map_err(|e| format!("{e:#}"))?;
         let mut voters: Vec<u64> = status
             .masters
@@ -162,13 +169,13 @@ pub(super) async fn voters(client: &Client, ids: &[u64]) -> anyhow::Result<Durat
         }
     })
     .await?;
-    Ok(took)
+    Ok(elapsed)
 }
 
-fn each(
+fn for_each_file(
     dir: &Path,
     prefix: &str,
-    damage: impl Fn(&Path) -> anyhow::Result<()>,
+    corrupt: impl Fn(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut found = 0;
     for entry in fs::read_dir(dir)? {
@@ -177,7 +184,7 @@ fn each(
             .file_name()
             .map(|name| name.to_string_lossy().into_owned());
         if name.is_some_and(|name| name.starts_with(prefix)) {
-            damage(&path)?;
+            corrupt(&path)?;
             found += 1;
         }
     }
@@ -185,24 +192,24 @@ fn each(
     Ok(())
 }
 
-/// What was written last is lost from the middle on, as when a disk lied about its cache.
+/// Zeroes the second half of a file's data, as if the disk had lost its write cache.
 fn tear(path: &Path) -> anyhow::Result<()> {
     let mut bytes = fs::read(path)?;
     let used = bytes
         .iter()
         .rposition(|byte| *byte != 0)
-        .map_or(0, |at| at + 1);
+        .map_or(0, |index| index + 1);
     bytes[used / 2..].fill(0);
     Ok(fs::write(path, bytes)?)
 }
 
-fn copy_all(from: &Path, to: &Path) -> anyhow::Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_all(&entry.path(), &target)?;
+            copy_dir(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), target)?;
         }

@@ -1,4 +1,5 @@
-//! The leader's disk is nearly full: another one leads before it is, and the master goes on once there is room.
+//! The leader's disk nearly fills up. Another master must take over before it is full, and the old leader must catch up
+//! once space is freed.
 
 use std::fs::File;
 use std::path::Path;
@@ -7,55 +8,56 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use super::{Ground, Measured, SOON};
-use crate::cluster::{Cluster, Plan};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::{spec, wait};
 
-/// What fills the disk. Others may write half of it meanwhile without changing anything.
+/// Size of the filler file. Other processes may write half as much without affecting the test.
 const FILL_BYTES: u64 = 2 << 30;
-/// The next write is accepted within this time.
-const NEXT_WRITE: Duration = Duration::from_secs(2);
-/// Leaders that are restarted until the master with the full disk leads.
-const TRIES: usize = 30;
+const NEXT_WRITE_BOUND: Duration = Duration::from_secs(2);
+const MAX_ELECTIONS: usize = 30;
 
-/// The master whose disk gets full. All share one here, so the others ignore it.
-const FULL: u64 = 1;
+/// The master whose disk fills up. All masters share one disk here, so the others get no `disk_reserve`.
+const VICTIM: u64 = 1;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 0,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::lay_out(plan).await?;
-    let outcome = fill(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::prepare(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
 fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
-    let found = statvfs(dir)?;
-    Ok(found.f_bavail * found.f_frsize)
+    let stats = statvfs(dir)?;
+    Ok(stats.f_bavail * stats.f_frsize)
 }
 
-async fn fill(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let reserve = free_bytes(cluster.dir())?
         .checked_sub(FILL_BYTES / 2)
         .context("this disk is too full to be filled")?;
     for master in cluster.masters.values() {
-        let reserve = if master.id == FULL { reserve } else { 0 };
-        let rest = std::fs::read_to_string(&master.config)?;
+        let reserve = if master.id == VICTIM { reserve } else { 0 };
+        let config = std::fs::read_to_string(&master.config)?;
         std::fs::write(
             &master.config,
-            format!("disk_reserve = \"{reserve}B\"\n{rest}"),
+            format!("disk_reserve = \"{reserve}B\"\n{config}"),
         )?;
     }
     for id in cluster.masters.keys().copied().collect::<Vec<_>>() {
         cluster.start_master(id)?;
     }
-    cluster.ready().await?;
-    make_leader(cluster).await?;
+    cluster.wait_ready().await?;
+    elect_victim(cluster).await?;
 
     let filler = cluster.dir().join("filler");
     fallocate(
@@ -64,24 +66,28 @@ async fn fill(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
         0,
         FILL_BYTES,
     )?;
-    let full = Instant::now();
+    let filled_at = Instant::now();
     let client = cluster.client()?;
     client.submit(&spec::shell("meanwhile", "true")).await?;
-    let next_write = full.elapsed();
-    let what = "next accepted write after the disk is full";
-    ground.measure(&mut measured, what, next_write, NEXT_WRITE)?;
+    let next_write = filled_at.elapsed();
+    let label = "next accepted write after the disk is full";
+    options.record_bounded(&mut metrics, label, next_write, NEXT_WRITE_BOUND)?;
     ensure!(
-        client.leader().await? != FULL,
-        "master {FULL} leads without room"
+        client.leader().await? != VICTIM,
+        "master {VICTIM} leads without room"
     );
-    let said = || {
-        let log = cluster.master(FULL)?.daemon.as_ref();
-        anyhow::Ok(log.context("it runs")?.output())
+    let read_log = || {
+        let daemon = cluster.master(VICTIM)?.daemon.as_ref();
+        anyhow::Ok(daemon.context("it runs")?.output())
     };
-    ensure!(said()?.contains("the disk is nearly full"), "{}", said()?);
+    ensure!(
+        read_log()?.contains("the disk is nearly full"),
+        "{}",
+        read_log()?
+    );
 
     std::fs::remove_file(&filler)?;
-    wait::until("the master goes on", SOON, async || {
+    wait::until("the master goes on", TIMEOUT, async || {
         let status = client.status().await.map_err(|e| format!("{e:#}"))?;
         let matched = |id| {
             status
@@ -91,32 +97,32 @@ async fn fill(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
                 .map(|m| m.matched)
         };
         let last = status.masters.iter().map(|m| m.matched).max();
-        if matched(FULL) == last {
+        if matched(VICTIM) == last {
             Ok(())
         } else {
-            Err(format!("{:?}", matched(FULL)))
+            Err(format!("{:?}", matched(VICTIM)))
         }
     })
     .await?;
     ensure!(
-        said()?.contains("the disk has free space again"),
+        read_log()?.contains("the disk has free space again"),
         "{}",
-        said()?
+        read_log()?
     );
-    Ok(measured)
+    Ok(metrics)
 }
 
-/// Restarts leaders until it is this one.
-async fn make_leader(cluster: &mut Cluster) -> anyhow::Result<()> {
-    for _ in 0..TRIES {
+/// Restarts leaders until `VICTIM` is elected.
+async fn elect_victim(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    for _ in 0..MAX_ELECTIONS {
         let leader = cluster.client()?.leader().await?;
-        if leader == FULL {
+        if leader == VICTIM {
             return Ok(());
         }
         cluster.stop_master(leader).await?;
         cluster.client()?.leader().await?;
         cluster.start_master(leader)?;
-        cluster.ready().await?;
+        cluster.wait_ready().await?;
     }
-    anyhow::bail!("master {FULL} never led")
+    anyhow::bail!("master {VICTIM} never led")
 }

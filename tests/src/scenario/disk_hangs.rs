@@ -1,62 +1,63 @@
-//! The leader's disk takes nothing for a while: another one leads within the time that a dead leader costs.
+//! The leader's disk stops completing syncs. Another master must take over as quickly as if the leader had died.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::{Ground, Measured, SOON};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::{spec, wait};
 
-/// The next write is accepted within this time.
-const NEXT_WRITE: Duration = Duration::from_secs(2);
-/// How long the disk hangs.
-const HANGS: Duration = Duration::from_secs(5);
+const NEXT_WRITE_BOUND: Duration = Duration::from_secs(2);
+const HANG_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 0,
-        disks_lose_power: true,
-        dir: ground.dir.clone(),
+        faulty_disks: true,
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = hang(&cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn hang(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let old = cluster.client()?.leader().await?;
     let master = cluster.master(old)?;
     let disk = master.disk.as_ref().context("a disk that can hang")?;
-    // This client knows nobody else: its master passes the call on to whoever leads.
-    let old_only = Client::new(std::slice::from_ref(&master.address))?;
+    // This client knows only the old leader, which must forward the call to the new one.
+    let old_leader = TestClient::new(std::slice::from_ref(&master.address))?;
     disk.hang()?;
-    let hung = Instant::now();
-    let job = old_only.submit(&spec::shell("meanwhile", "true")).await?;
-    let next_write = hung.elapsed();
-    let what = "next accepted write after the disk hangs";
-    ground.measure(&mut measured, what, next_write, NEXT_WRITE)?;
-    let now = cluster.client()?.leader().await?;
-    ensure!(now != old, "master {old} leads without a disk");
-    tokio::time::sleep(HANGS.saturating_sub(hung.elapsed())).await;
-    disk.go_on()?;
-    let everyone = cluster.client()?;
-    wait::until("the old leader has caught up", SOON, async || {
-        let status = everyone.status().await.map_err(|e| format!("{e:#}"))?;
+    let hung_at = Instant::now();
+    let job = old_leader.submit(&spec::shell("meanwhile", "true")).await?;
+    let next_write = hung_at.elapsed();
+    let label = "next accepted write after the disk hangs";
+    options.record_bounded(&mut metrics, label, next_write, NEXT_WRITE_BOUND)?;
+    let leader = cluster.client()?.leader().await?;
+    ensure!(leader != old, "master {old} leads without a disk");
+    tokio::time::sleep(HANG_TIME.saturating_sub(hung_at.elapsed())).await;
+    disk.resume()?;
+    let all_masters = cluster.client()?;
+    wait::until("the old leader has caught up", TIMEOUT, async || {
+        let status = all_masters.status().await.map_err(|e| format!("{e:#}"))?;
         let last = status.masters.iter().map(|m| m.matched).max();
-        let own = status.masters.iter().find(|m| m.id == old);
-        let own = own.map(|m| m.matched);
-        if own == last {
+        let old_master = status.masters.iter().find(|m| m.id == old);
+        let matched = old_master.map(|m| m.matched);
+        if matched == last {
             Ok(())
         } else {
-            Err(format!("{own:?} of {last:?}"))
+            Err(format!("{matched:?} of {last:?}"))
         }
     })
     .await?;
-    ensure!(old_only.job(job).await?.id == job, "another job");
-    Ok(measured)
+    ensure!(old_leader.job(job).await?.id == job, "another job");
+    Ok(metrics)
 }

@@ -1,4 +1,5 @@
-//! A gang saves on its node's own disk, and that machine dies with it: the gang goes on elsewhere from a copy.
+//! A gang checkpoints to a node's local disk, and that node is lost with its disk. The gang must resume elsewhere from
+//! a copy.
 
 use std::path::Path;
 use std::time::Instant;
@@ -6,18 +7,18 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{Ground, HEAL, Measured, SOON, end, nothing_held};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, wait_idle};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
 /// Steps between two checkpoints.
-const SAVES_EVERY: u64 = 20;
-/// Size of a checkpoint: enough for many messages.
-const BYTES: usize = 8 << 20;
+const CHECKPOINT_INTERVAL: u64 = 20;
+/// Large enough that a copy takes many messages.
+const CHECKPOINT_BYTES: usize = 8 << 20;
 
-/// Every rank says where it starts and which steps it does; rank 0 saves.
-const TRAINING: &str = r#"
+/// Every rank logs its starting step and each step it does. Rank 0 writes the checkpoints.
+const TRAINING_SCRIPT: &str = r#"
 import os, sys, time, berth
 out, every, size = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 task = berth.init()
@@ -37,73 +38,91 @@ for step in range(start, 1_000_000):
         task.save_checkpoint(step + 1, save)
 "#;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 4,
         gpus: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = lose(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn lose(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let out = cluster.dir().join("steps");
-    let job = client.submit(&training(&out)).await?;
-    let is_copied = |view: &v1::Job| copied(view).is_some_and(|step| step >= 2 * SAVES_EVERY);
-    let (view, _) = client.wait(job, "has a copy", SOON, is_copied).await?;
-    let safe = copied(&view).context("it was there a moment ago")?;
-    let shown = cluster.berth(&["job", &job.to_string()]).await?.ok()?;
-    ensure!(shown.contains("COPIED TO"), "no word of copies: {shown}");
+    let log = cluster.dir().join("steps");
+    let job = client.submit(&training_job(&log)).await?;
+    let is_copied =
+        |status: &v1::Job| copied_step(status).is_some_and(|step| step >= 2 * CHECKPOINT_INTERVAL);
+    let (status, _) = client.wait(job, "has a copy", TIMEOUT, is_copied).await?;
+    let safe_step = copied_step(&status).context("it was there a moment ago")?;
+    let output = cluster.berth(&["job", &job.to_string()]).await?.ok()?;
+    ensure!(output.contains("COPIED TO"), "no word of copies: {output}");
 
     let tasks = cluster.tasks_of(job);
-    let saver = tasks.iter().find(|task| task.rank == 0);
-    let dying = saver.context("rank 0 runs")?.agent;
-    cluster.kill_node(dying);
-    std::fs::remove_dir_all(&cluster.agents[dying].data_dir)?;
-    let (died, done) = (Instant::now(), lines(&out, "step", 0, 1)?.len() as u64);
+    let writer = tasks.iter().find(|task| task.rank == 0);
+    let victim = writer.context("rank 0 runs")?.agent;
+    cluster.kill_node(victim);
+    std::fs::remove_dir_all(&cluster.agents[victim].data_dir)?;
+    let (died, done) = (
+        Instant::now(),
+        logged_steps(&log, "step", 0, 1)?.len() as u64,
+    );
 
-    let runs = |view: &v1::Job| {
-        let attempt = view.attempt.as_ref();
-        view.state() == JobState::Running && attempt.is_some_and(|a| a.epoch == 2)
+    let has_moved = |status: &v1::Job| {
+        let attempt = status.attempt.as_ref();
+        status.state() == JobState::Running && attempt.is_some_and(|a| a.epoch == 2)
     };
-    // It has saved, so a new start costs little: the node is not waited for.
-    let within = ground.within(HEAL);
-    let (view, _) = client.wait(job, "runs elsewhere", within, runs).await?;
-    measured.time("runs elsewhere after its machine died", died.elapsed());
-    let both =
-        |_: &v1::Job| (0..2).all(|rank| lines(&out, "step", rank, 2).is_ok_and(|l| !l.is_empty()));
-    client.wait(job, "makes steps", SOON, both).await?;
-    let starts = [lines(&out, "start", 0, 2)?, lines(&out, "start", 1, 2)?].concat();
+    // With a checkpoint a restart is cheap, so the job does not wait for the node.
+    let deadline = options.deadline(HEAL_BOUND);
+    let (status, _) = client
+        .wait(job, "runs elsewhere", deadline, has_moved)
+        .await?;
+    metrics.record_time("runs elsewhere after its machine died", died.elapsed());
+    let both_progress = |_: &v1::Job| {
+        (0..2).all(|rank| logged_steps(&log, "step", rank, 2).is_ok_and(|l| !l.is_empty()))
+    };
+    client
+        .wait(job, "makes steps", TIMEOUT, both_progress)
+        .await?;
+    let starts = [
+        logged_steps(&log, "start", 0, 2)?,
+        logged_steps(&log, "start", 1, 2)?,
+    ]
+    .concat();
     ensure!(
         starts.len() == 2 && starts[0] == starts[1],
         "ranks start from different steps: {starts:?}"
     );
     ensure!(
-        starts[0] >= safe,
-        "step {safe} had a copy, but it goes on from {}: {}",
+        starts[0] >= safe_step,
+        "step {safe_step} had a copy, but it goes on from {}: {}",
         starts[0],
-        summary(&view)
+        job_summary(&status)
     );
-    let again = done.saturating_sub(starts[0]);
+    let repeated = done.saturating_sub(starts[0]);
     ensure!(
-        again <= SAVES_EVERY + 1,
-        "{again} of {done} steps were lost, with a copy every {SAVES_EVERY}"
+        repeated <= CHECKPOINT_INTERVAL + 1,
+        "{repeated} of {done} steps were lost, with a copy every {CHECKPOINT_INTERVAL}"
     );
-    measured.say("steps done when it died", done);
-    measured.say("steps done again", again);
-    // What it saves from now on has a copy, too.
-    let goes_on = |view: &v1::Job| copied(view).is_some_and(|step| step > starts[0]);
-    client.wait(job, "has a new copy", SOON, goes_on).await?;
-    end(cluster, &client, job).await?;
-    nothing_held(&client, SOON).await?;
-    let left = || -> usize {
+    metrics.record("steps done when it died", done);
+    metrics.record("steps done again", repeated);
+    // Later checkpoints must be copied too.
+    let has_new_copy = |status: &v1::Job| copied_step(status).is_some_and(|step| step > starts[0]);
+    client
+        .wait(job, "has a new copy", TIMEOUT, has_new_copy)
+        .await?;
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, TIMEOUT).await?;
+    let copy_count = || -> usize {
         let stores = cluster
             .agents
             .iter()
@@ -112,29 +131,29 @@ async fn lose(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
             .filter_map(|dir| Some(std::fs::read_dir(dir).ok()?.count()))
             .sum()
     };
-    let gone = super::wait_for("no copy is left", SOON, || left() == 0).await?;
-    measured.time("copies deleted after the job's end", gone);
-    Ok(measured)
+    let cleanup_time = super::wait_for("no copy is left", TIMEOUT, || copy_count() == 0).await?;
+    metrics.record_time("copies deleted after the job's end", cleanup_time);
+    Ok(metrics)
 }
 
-/// The newest step of which another node has a copy.
-fn copied(view: &v1::Job) -> Option<u64> {
-    let places = view.places.iter();
-    let copied = places.filter(|place| !place.copied_to.is_empty());
-    copied.map(|place| place.step).max()
+/// Returns the latest step whose checkpoint has a copy on another node.
+fn copied_step(status: &v1::Job) -> Option<u64> {
+    let locations = status.places.iter();
+    let copied = locations.filter(|location| !location.copied_to.is_empty());
+    copied.map(|location| location.step).max()
 }
 
-/// Two ranks on nodes of their own, which save where their node does.
-fn training(out: &Path) -> v1::JobSpec {
+/// Two ranks on separate nodes, with checkpoints on local disk.
+fn training_job(log: &Path) -> v1::JobSpec {
     let mut job = spec::shell("training", "")
         .workers(2)
         .gpus(1)
         .max_restarts(0);
-    let python = ["python3", "-c", TRAINING].map(str::to_owned);
+    let python = ["python3", "-c", TRAINING_SCRIPT].map(str::to_owned);
     let arguments = [
-        out.display().to_string(),
-        SAVES_EVERY.to_string(),
-        BYTES.to_string(),
+        log.display().to_string(),
+        CHECKPOINT_INTERVAL.to_string(),
+        CHECKPOINT_BYTES.to_string(),
     ];
     job.groups[0].command = python.into_iter().chain(arguments).collect();
     let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
@@ -143,10 +162,10 @@ fn training(out: &Path) -> v1::JobSpec {
     job
 }
 
-/// Steps that a rank of an attempt wrote with this word.
-fn lines(out: &Path, word: &str, rank: u32, attempt: u32) -> anyhow::Result<Vec<u64>> {
-    let start = format!("{word} {rank} {attempt} ");
-    let text = std::fs::read_to_string(out).context("the job wrote nothing")?;
-    let steps = text.lines().filter_map(|line| line.strip_prefix(&start));
+/// Returns the steps in one rank's `start` or `step` lines for an attempt.
+fn logged_steps(log: &Path, kind: &str, rank: u32, attempt: u32) -> anyhow::Result<Vec<u64>> {
+    let prefix = format!("{kind} {rank} {attempt} ");
+    let text = std::fs::read_to_string(log).context("the job wrote nothing")?;
+    let steps = text.lines().filter_map(|line| line.strip_prefix(&prefix));
     steps.map(|step| Ok(step.parse()?)).collect()
 }

@@ -1,55 +1,57 @@
-//! The driver's files are upgraded under a running agent, so new processes cannot use any GPU. The only node is at fault: its
-//! job is not charged, the reason has the driver's words, and the job runs once the driver is whole again.
+//! The driver is upgraded under a running agent, so new processes cannot use any GPU. The failure must not count
+//! against the job, its reason must quote the driver, and the job must run once the driver is repaired.
 
 use anyhow::ensure;
-use berth_fake_nvml::scenario::Scenario;
+use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1::{self, JobState};
 
-use super::{Ground, Measured, SOON};
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
-        driver_gpus: Some(1),
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        nvml_gpus: Some(1),
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = upgraded(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn upgraded(cluster: &mut Cluster) -> anyhow::Result<Measured> {
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
     let client = cluster.client()?;
-    let [go, whole] = ["go", "whole"].map(|name| cluster.dir().join(name));
-    let script = format!("until test -e {go:?}; do sleep 0.05; done; test -e {whole:?}");
+    let [gate, repaired] = ["go", "whole"].map(|name| cluster.dir().join(name));
+    let script = format!("until test -e {gate:?}; do sleep 0.05; done; test -e {repaired:?}");
     let job = spec::shell("cuda", &script).gpus(1).max_restarts(0);
     let job = client.submit(&job).await?;
-    client.wait_state(job, JobState::Running, SOON).await?;
-    let mut scenario = Scenario::healthy(1);
+    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    let mut scenario = NvmlScenario::healthy(1);
     scenario.version_mismatch = true;
-    cluster.play(0, &scenario)?;
-    std::fs::write(go, "")?;
-    let has_ended = |view: &v1::Job| !view.past.is_empty();
-    let (view, _) = client.wait(job, "has failed once", SOON, has_ended).await?;
-    ensure!(
-        view.state() == JobState::Pending,
-        "it is {:?}",
-        view.state()
-    );
-    let told = cluster.berth(&["job", &job.to_string()]).await?.ok()?;
-    ensure!(told.contains("version mismatch"), "{told}");
-
-    std::fs::write(whole, "")?;
-    cluster.play(0, &Scenario::healthy(1))?;
-    let (view, took) = client
-        .wait_state(job, JobState::Completed, 2 * SOON)
+    cluster.play_nvml(0, &scenario)?;
+    std::fs::write(gate, "")?;
+    let has_ended = |status: &v1::Job| !status.past.is_empty();
+    let (status, _) = client
+        .wait(job, "has failed once", TIMEOUT, has_ended)
         .await?;
-    ensure!(view.restarts == 0, "the job was charged");
-    let mut measured = Measured::default();
-    measured.time("from the repair to the job's end", took);
-    Ok(measured)
+    ensure!(
+        status.state() == JobState::Pending,
+        "it is {:?}",
+        status.state()
+    );
+    let output = cluster.berth(&["job", &job.to_string()]).await?.ok()?;
+    ensure!(output.contains("version mismatch"), "{output}");
+
+    std::fs::write(repaired, "")?;
+    cluster.play_nvml(0, &NvmlScenario::healthy(1))?;
+    let (status, elapsed) = client
+        .wait_state(job, JobState::Completed, 2 * TIMEOUT)
+        .await?;
+    ensure!(status.restarts == 0, "the job was charged");
+    let mut metrics = ScenarioMetrics::default();
+    metrics.record_time("from the repair to the job's end", elapsed);
+    Ok(metrics)
 }

@@ -1,5 +1,5 @@
-//! A job that runs is given fewer workers, then more, its node is emptied, and a more urgent job takes its place: each time it
-//! saves before it stops, and no step is lost or done twice.
+//! A running job is scaled down and up, drained off its node, and preempted. It must checkpoint before each stop, so
+//! that no step is lost or repeated.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,126 +7,136 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{Ground, Measured, SOON, nothing_held, wait_for};
-use crate::client::{Client, summary};
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use crate::client::{TestClient, job_summary};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::spec::{self, JobSpecExt};
 
-/// Steps of the job, enough for everything that happens to it.
+/// Enough steps for the job to outlast all changes.
 const STEPS: u64 = 400;
-/// Numbers that it adds up in each, from 1 on.
-const NUMBERS: u64 = 1_000;
-/// Steps between two changes.
-const APART: usize = 20;
-/// An order is carried out within this time.
-const PROMISED: Duration = Duration::from_secs(5);
+/// The job sums consecutive integers from 1, this many in each step.
+const NUMBERS_PER_STEP: u64 = 1_000;
+const STEPS_BETWEEN_CHANGES: usize = 20;
+/// Time within which the job must run again after a scale or drain request.
+const RESIZE_BOUND: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 2,
-        settings: Settings {
+        settings: MasterSettings {
             policy: Some("fifo:preempt=yes,patience=1"),
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = play(&cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let job = submit(cluster, STEPS, &[]).await?;
-    runs_as(&client, job, 1, 4, SOON).await?;
-    goes_on(cluster, job).await?;
+    wait_for_attempt(&client, job, 1, 4, TIMEOUT).await?;
+    wait_for_progress(cluster, job).await?;
     let id = job.to_string();
-    for (epoch, workers, what) in [
+    for (epoch, workers, label) in [
         (2, 2, "4 workers to 2, until all run again"),
         (3, 4, "2 workers to 4"),
         (4, 2, "4 workers to 2, once more"),
     ] {
-        let order = ["scale", &id, &workers.to_string()];
-        cluster.berth(&order).await?.ok()?;
-        let took = runs_as(&client, job, epoch, workers, ground.within(PROMISED)).await?;
-        measured.time(what, took);
-        goes_on(cluster, job).await?;
+        let args = ["scale", &id, &workers.to_string()];
+        cluster.berth(&args).await?.ok()?;
+        let elapsed =
+            wait_for_attempt(&client, job, epoch, workers, options.deadline(RESIZE_BOUND)).await?;
+        metrics.record_time(label, elapsed);
+        wait_for_progress(cluster, job).await?;
     }
     let tasks = cluster.tasks_of(job);
     let node = &cluster.agents[tasks.first().context("it runs")?.agent].name;
     cluster.berth(&["drain", node, "--evict"]).await?.ok()?;
-    let took = runs_as(&client, job, 5, 2, ground.within(PROMISED)).await?;
-    measured.time("off a node that drains", took);
-    goes_on(cluster, job).await?;
+    let elapsed = wait_for_attempt(&client, job, 5, 2, options.deadline(RESIZE_BOUND)).await?;
+    metrics.record_time("off a node that drains", elapsed);
+    wait_for_progress(cluster, job).await?;
 
-    // The node that is left is full.
+    // The remaining node is full, so this job must preempt.
     let mut urgent = spec::shell("urgent", "sleep 1").workers(2).gpus(1);
     urgent.priority = 10;
     let urgent = client.submit(&urgent).await?;
-    let (_, took) = client.wait_state(urgent, JobState::Running, SOON).await?;
-    measured.time("a more urgent job runs in its place", took);
-    runs_as(&client, job, 6, 2, SOON).await?;
+    let (_, elapsed) = client
+        .wait_state(urgent, JobState::Running, TIMEOUT)
+        .await?;
+    metrics.record_time("a more urgent job runs in its place", elapsed);
+    wait_for_attempt(&client, job, 6, 2, TIMEOUT).await?;
 
-    let (view, _) = client.wait_state(job, JobState::Completed, SOON).await?;
-    ensure!(view.restarts == 0, "charged for it: {}", summary(&view));
-    let lines = output(cluster, job);
-    let steps: Vec<u64> = lines.iter().filter_map(|line| step(line)).collect();
-    let each_once: Vec<u64> = (1..=STEPS).collect();
-    ensure!(steps == each_once, "not each step once: {lines:#?}");
-    let last = STEPS * NUMBERS;
+    let (status, _) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    ensure!(
+        status.restarts == 0,
+        "charged for it: {}",
+        job_summary(&status)
+    );
+    let lines = logged_lines(cluster, job);
+    let steps: Vec<u64> = lines.iter().filter_map(|line| parse_step(line)).collect();
+    let expected: Vec<u64> = (1..=STEPS).collect();
+    ensure!(steps == expected, "not each step once: {lines:#?}");
+    let last = STEPS * NUMBERS_PER_STEP;
     let sum = format!("sum {}", last * (last + 1) / 2);
     ensure!(lines.last() == Some(&sum), "not {sum}: {lines:#?}");
-    measured.say("steps, each done once", steps.len());
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    metrics.record("steps, each done once", steps.len());
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }
 
-/// Submits the example as a user does, with such settings.
-pub(super) async fn submit(cluster: &Cluster, steps: u64, set: &[&str]) -> anyhow::Result<u64> {
+/// Submits the elastic example through the CLI, with `--set` overrides.
+pub(super) async fn submit(
+    cluster: &TestCluster,
+    steps: u64,
+    overrides: &[&str],
+) -> anyhow::Result<u64> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/elastic/job.toml");
     let command = format!(r#"groups.0.command=["python3", "count.py", "--steps", "{steps}"]"#);
     let file = file.display().to_string();
-    let mut submit = vec!["submit", &file, "--parsable", "--set", &command];
-    submit.extend(set.iter().flat_map(|set| ["--set", set]));
-    let printed = cluster.berth(&submit).await?.ok()?;
-    printed
-        .trim()
-        .parse()
-        .context("`berth submit` prints an id")
+    let mut args = vec!["submit", &file, "--parsable", "--set", &command];
+    args.extend(overrides.iter().flat_map(|setting| ["--set", setting]));
+    let stdout = cluster.berth(&args).await?.ok()?;
+    stdout.trim().parse().context("`berth submit` prints an id")
 }
 
-/// Waits until this attempt runs with so many workers, and tells how long it took.
-async fn runs_as(
-    client: &Client,
+/// Waits until attempt `epoch` runs with `workers` workers, and returns the time waited.
+async fn wait_for_attempt(
+    client: &TestClient,
     job: u64,
     epoch: u32,
     workers: usize,
     deadline: Duration,
 ) -> anyhow::Result<Duration> {
-    let what = format!("runs as attempt {epoch} with {workers} workers");
-    let seen = |view: &v1::Job| {
-        let attempt = view.attempt.as_ref();
-        view.state() == JobState::Running
+    let label = format!("runs as attempt {epoch} with {workers} workers");
+    let is_running = |status: &v1::Job| {
+        let attempt = status.attempt.as_ref();
+        status.state() == JobState::Running
             && attempt.is_some_and(|a| a.epoch == epoch && a.tasks.len() == workers)
     };
-    Ok(client.wait(job, &what, deadline, seen).await?.1)
+    Ok(client.wait(job, &label, deadline, is_running).await?.1)
 }
 
 /// Waits until the job has made some more steps.
-async fn goes_on(cluster: &Cluster, job: u64) -> anyhow::Result<()> {
-    let wanted = output(cluster, job).len() + APART;
-    let enough = || output(cluster, job).len() >= wanted;
-    wait_for("the job goes on", SOON, enough).await?;
+async fn wait_for_progress(cluster: &TestCluster, job: u64) -> anyhow::Result<()> {
+    let target = logged_lines(cluster, job).len() + STEPS_BETWEEN_CHANGES;
+    let enough = || logged_lines(cluster, job).len() >= target;
+    wait_for("the job goes on", TIMEOUT, enough).await?;
     Ok(())
 }
 
-/// What rank 0 of each attempt printed, in order.
-fn output(cluster: &Cluster, job: u64) -> Vec<String> {
+/// Returns rank 0's output from all attempts, in order.
+fn logged_lines(cluster: &TestCluster, job: u64) -> Vec<String> {
     let mut lines = Vec::new();
     for epoch in 1.. {
         let file = format!("tasks/{job}/{epoch}/0/stdout.log");
@@ -140,7 +150,7 @@ fn output(cluster: &Cluster, job: u64) -> Vec<String> {
     lines
 }
 
-fn step(line: &str) -> Option<u64> {
+fn parse_step(line: &str) -> Option<u64> {
     let (step, _) = line.strip_prefix("step ")?.split_once(' ')?;
     step.parse().ok()
 }

@@ -1,106 +1,121 @@
-//! A GPU reports a fatal error under a gang: the gang goes on elsewhere at once, and nothing is placed on that GPU until it
-//! has passed its test. The other seven of the node are used meanwhile.
+//! A GPU reports a fatal XID under a gang. The gang must restart on other GPUs at once, and nothing may be placed on
+//! that GPU until it passes its test. The node's other seven GPUs stay in use.
 
 use anyhow::{Context, ensure};
-use berth_fake_nvml::scenario::{Event, Scenario};
+use berth_fake_nvml::scenario::{NvmlScenario, XidEvent};
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{Ground, Measured, SOON, end, epoch, nothing_held};
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_idle};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
-/// What the node offers.
 const GPUS: u32 = 8;
-/// Fell off the bus, says NVIDIA's catalogue: it comes back with the machine only.
-const XID: u64 = 79;
+/// "Fallen off the bus" in NVIDIA's catalogue. Only a reboot recovers the GPU.
+const FATAL_XID: u64 = 79;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
-        driver_gpus: Some(GPUS),
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        nvml_gpus: Some(GPUS),
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster, ground).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let gang = spec::shell("gang", "sleep 600").workers(2).gpus(1);
     let job = client.submit(&gang.max_restarts(0)).await?;
-    let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
-    let sick = gpus_of(&view).first().copied().context("it holds GPUs")?;
+    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    let bad_gpu = allocated_gpus(&status)
+        .first()
+        .copied()
+        .context("it holds GPUs")?;
 
-    let mut scenario = Scenario::healthy(GPUS);
-    scenario.event.push(Event {
+    let mut scenario = NvmlScenario::healthy(GPUS);
+    scenario.event.push(XidEvent {
         at: 0.0,
-        gpu: sick,
-        xid: XID,
+        gpu: bad_gpu,
+        xid: FATAL_XID,
     });
-    cluster.play(0, &scenario)?;
-    let moved = |view: &v1::Job| epoch(view) == 2 && view.state() == JobState::Running;
-    let promised = ground.within(std::time::Duration::from_secs(3));
-    let (view, took) = client.wait(job, "runs elsewhere", promised, moved).await?;
-    measured.time("fatal XID to gang restarted", took);
+    cluster.play_nvml(0, &scenario)?;
+    let has_moved =
+        |status: &v1::Job| latest_epoch(status) == 2 && status.state() == JobState::Running;
+    let deadline = options.deadline(std::time::Duration::from_secs(3));
+    let (status, elapsed) = client
+        .wait(job, "runs elsewhere", deadline, has_moved)
+        .await?;
+    metrics.record_time("fatal XID to gang restarted", elapsed);
     ensure!(
-        !gpus_of(&view).contains(&sick),
-        "the gang restarted on GPU {sick}, which is out of service"
+        !allocated_gpus(&status).contains(&bad_gpu),
+        "the gang restarted on GPU {bad_gpu}, which is out of service"
     );
-    ensure!(view.restarts == 0, "the fault was charged to the job");
-    let past = view.past.last().and_then(|past| past.end.clone());
+    ensure!(status.restarts == 0, "the fault was charged to the job");
+    let past = status.past.last().and_then(|past| past.end.clone());
     ensure!(
         matches!(
             past.and_then(|end| end.kind),
             Some(v1::attempt_end::Kind::GpuFault(_))
         ),
         "the attempt did not end through its GPU: {:?}",
-        view.past
+        status.past
     );
 
-    // Five more GPUs are used, and no sixth.
+    // Five GPUs are free, so the sixth job must wait.
     let mut singles = Vec::new();
     for number in 0..6 {
         let single = spec::shell(&format!("single-{number}"), "sleep 600").gpus(1);
         singles.push(client.submit(&single).await?);
     }
     let (last, first) = singles.split_last().context("six were submitted")?;
-    let mut on_sick = 0;
+    let mut on_bad_gpu = 0;
     for single in first {
-        let (view, _) = client.wait_state(*single, JobState::Running, SOON).await?;
-        on_sick += usize::from(gpus_of(&view).contains(&sick));
+        let (status, _) = client
+            .wait_state(*single, JobState::Running, TIMEOUT)
+            .await?;
+        on_bad_gpu += usize::from(allocated_gpus(&status).contains(&bad_gpu));
     }
     let waiting = client.job(*last).await?;
     ensure!(
         waiting.state() == JobState::Pending,
         "there is no eighth GPU for it"
     );
-    ensure!(on_sick == 0, "{on_sick} tasks on the quarantined GPU");
-    measured.say("tasks placed on the quarantined GPU", on_sick);
-    measured.say("GPUs of the node that stay in use", GPUS - 1);
+    ensure!(on_bad_gpu == 0, "{on_bad_gpu} tasks on the quarantined GPU");
+    metrics.record("tasks placed on the quarantined GPU", on_bad_gpu);
+    metrics.record("GPUs of the node that stay in use", GPUS - 1);
 
-    // Mended, and returned by hand: it passes its test and takes the last one.
-    cluster.play(0, &Scenario::healthy(GPUS))?;
-    client.put_back("n1", Some(sick.to_string())).await?;
-    let (view, took) = client.wait_state(*last, JobState::Running, SOON).await?;
-    ensure!(gpus_of(&view) == [sick], "it runs on the GPU that is back");
-    measured.time("returned GPU tested and used", took);
+    // Once repaired and returned by an operator, the GPU passes its test and runs the last job.
+    cluster.play_nvml(0, &NvmlScenario::healthy(GPUS))?;
+    client.return_node("n1", Some(bad_gpu.to_string())).await?;
+    let (status, elapsed) = client.wait_state(*last, JobState::Running, TIMEOUT).await?;
+    ensure!(
+        allocated_gpus(&status) == [bad_gpu],
+        "it runs on the GPU that is back"
+    );
+    metrics.record_time("returned GPU tested and used", elapsed);
     for job in singles.into_iter().chain([job]) {
-        end(cluster, &client, job).await?;
+        cancel_job(cluster, &client, job).await?;
     }
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }
 
-/// GPUs that the job's attempt holds, ascending.
-pub(super) fn gpus_of(view: &v1::Job) -> Vec<u32> {
-    let tasks = view.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let placed = tasks.filter_map(|task| task.placement.as_ref());
-    let mut gpus: Vec<u32> = placed.flat_map(|p| p.gpus.iter().map(|s| s.gpu)).collect();
+/// Returns the GPU indices of the job's current attempt, sorted.
+pub(super) fn allocated_gpus(status: &v1::Job) -> Vec<u32> {
+    let tasks = status.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    let placements = tasks.filter_map(|task| task.placement.as_ref());
+    let mut gpus: Vec<u32> = placements
+        .flat_map(|p| p.gpus.iter().map(|s| s.gpu))
+        .collect();
     gpus.sort_unstable();
     gpus
 }

@@ -1,90 +1,98 @@
-//! Rule `fence`: the cut-off node ends its copy when its lease has run out, and only then a new copy starts.
+//! The `fence` lost-node rule: a partitioned node kills its task when its lease expires, and only then does a new
+//! attempt start.
 
 use std::time::Instant;
 
 use anyhow::ensure;
 use berth_proto::v1::{JobState, LostNodeRule, NodeState};
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, epoch, nothing_held, only_copy};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::ledger::Ledger;
-use crate::spec::Shape;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, sole_task,
+    start_endless, wait_idle,
+};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::ledger::TaskLedger;
+use crate::spec::JobSpecExt;
 use crate::{procfs, wait};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
         proxied: true,
-        settings: Settings {
+        settings: MasterSettings {
             timeouts: vec![("node", "2s"), ("lease", "4s"), ("fence_margin", "2s")],
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = fenced(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn fenced(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, old) = endless(cluster, &client, &ledger, |job| {
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, old) = start_endless(cluster, &client, &ledger, |job| {
         job.gpus(1).on_lost_node(LostNodeRule::Fence)
     })
     .await?;
     let name = cluster.agents[old.agent].name.clone();
 
-    cluster.cut_agent(old.agent);
-    let cut = Instant::now();
-    client.wait_state(job, JobState::Fencing, SOON).await?;
-    measured.time("waits for the fence after the cut", cut.elapsed());
-    let mut gone = None;
-    // At every look the two never live at once; a copy that is just starting counts.
-    wait::until("the new copy runs", SOON, async || {
+    cluster.partition_agent(old.agent);
+    let cut_at = Instant::now();
+    client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
+    metrics.record_time("waits for the fence after the cut", cut_at.elapsed());
+    let mut exit_time = None;
+    // No poll may find both copies alive, even if the new one is only starting.
+    wait::until("the new copy runs", TIMEOUT, async || {
         let copies = cluster.tasks_of(job);
-        if gone.is_none() && !procfs::alive(old.pid) {
-            gone = Some(cut.elapsed());
+        if exit_time.is_none() && !procfs::is_alive(old.pid) {
+            exit_time = Some(cut_at.elapsed());
         }
         match copies.as_slice() {
-            [one] if one.epoch == 2 => Ok(Ok(())),
+            [task] if task.epoch == 2 => Ok(Ok(())),
             [_, _, ..] => Ok(Err(anyhow::anyhow!("two copies live: {copies:?}"))),
             other => Err(format!("{other:?}")),
         }
     })
     .await?
     .0?;
-    let gone = gone.ok_or_else(|| anyhow::anyhow!("the old copy was never seen to end"))?;
-    measured.time("old copy ended by its lease after the cut", gone);
-    measured.time("new copy runs after the cut", cut.elapsed());
+    let exit_time =
+        exit_time.ok_or_else(|| anyhow::anyhow!("the old copy was never seen to end"))?;
+    metrics.record_time("old copy ended by its lease after the cut", exit_time);
+    metrics.record_time("new copy runs after the cut", cut_at.elapsed());
     ensure!(
-        gone < cut.elapsed(),
+        exit_time < cut_at.elapsed(),
         "the new copy started before the old one was gone"
     );
 
     cluster.heal();
     client
-        .wait_node(&name, NodeState::Ready, true, ground.within(HEAL))
+        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
         .await?;
-    let (view, _) = client
-        .wait_state(job, JobState::Running, ground.within(HEAL))
+    let (status, _) = client
+        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
         .await?;
     ensure!(
-        epoch(&view) == 2,
+        latest_epoch(&status) == 2,
         "attempt 2 was expected: {}",
-        summary(&view)
+        job_summary(&status)
     );
-    let copy = only_copy(cluster, job)?;
+    let copy = sole_task(cluster, job)?;
     ensure!(
         copy.epoch == 2 && copy.agent != old.agent,
         "the heal changed something: {copy:?}"
     );
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
-    Ok(measured)
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    Ok(metrics)
 }

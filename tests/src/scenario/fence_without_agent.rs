@@ -1,138 +1,143 @@
-//! Rule `fence` where the agent cannot help: it is frozen while a task ends, and killed under others, with the
-//! keeper frozen or killed as well.
+//! The `fence` lost-node rule without a working agent: the agent is frozen while a task exits, or killed while the
+//! keeper is also frozen or killed.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, LostNodeRule, NodeState};
 
-use super::{Ground, HEAL, Measured, SOON, end, epoch, wait_for};
-use crate::client::{Client, summary};
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::ledger::Ledger;
-use crate::process::{self, Daemon};
-use crate::spec::{self, Shape};
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for,
+};
+use crate::client::{TestClient, job_summary};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::ledger::TaskLedger;
+use crate::process::{self, DaemonProcess};
+use crate::spec::{self, JobSpecExt};
 use crate::{procfs, wait};
 
-/// Longer than the lease, shorter than until the node is fenced.
-const FROZEN: Duration = Duration::from_secs(5);
+/// Longer than the lease, but shorter than the time until the node is fenced.
+const FREEZE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
-        settings: Settings {
+        settings: MasterSettings {
             timeouts: vec![("node", "2s"), ("lease", "4s"), ("fence_margin", "8s")],
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let mut measured = Measured::default();
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let mut outcome = frozen(&mut cluster, &client, ground, &mut measured).await;
-    for keeper in [Keeper::Frozen, Keeper::Killed] {
+    let mut outcome = exit_while_frozen(&mut cluster, &client, options, &mut metrics).await;
+    for fault in [KeeperFault::Frozen, KeeperFault::Killed] {
         if outcome.is_ok() {
-            outcome = alone(&mut cluster, &client, keeper, &mut measured).await;
+            outcome = lose_agent_and_keeper(&mut cluster, &client, fault, &mut metrics).await;
         }
     }
-    cluster.explain(outcome).map(|()| measured)
+    cluster.keep_on_error(outcome).map(|()| metrics)
 }
 
-/// What ended while its agent was frozen has ended: it does not run twice.
-async fn frozen(
-    cluster: &mut Cluster,
-    client: &Client,
-    ground: &Ground,
-    measured: &mut Measured,
+/// A task that exits while its agent is frozen must not run again.
+async fn exit_while_frozen(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+    options: &ScenarioOptions,
+    metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
-    let ledger = Ledger::new(cluster.dir(), "frozen");
+    let ledger = TaskLedger::new(cluster.dir(), "frozen");
     let gate = cluster.dir().join("gate");
     let work = format!("until [ -e '{}' ]; do sleep 0.1; done", gate.display());
     let job = spec::shell("ends", &ledger.script(&work)).on_lost_node(LostNodeRule::Fence);
     let job = client.submit(&job).await?;
-    client.wait_state(job, JobState::Running, SOON).await?;
+    client.wait_state(job, JobState::Running, TIMEOUT).await?;
     let agent = cluster.tasks_of(job).first().context("it runs")?.agent;
-    let agent = cluster.agents[agent].daemon.as_ref().map(Daemon::pid);
-    let agent = agent.context("the agent runs")?;
+    let agent_pid = cluster.agents[agent]
+        .daemon
+        .as_ref()
+        .map(DaemonProcess::pid);
+    let agent_pid = agent_pid.context("the agent runs")?;
 
-    process::freeze(agent);
-    let began = Instant::now();
+    process::freeze(agent_pid);
+    let started = Instant::now();
     std::fs::write(&gate, "")?;
-    let done = || !ledger.of(job, "end").is_empty();
-    let done = wait_for("the task ends", SOON, done).await;
-    client.wait_state(job, JobState::Fencing, SOON).await?;
-    tokio::time::sleep(FROZEN.saturating_sub(began.elapsed())).await;
-    process::thaw(agent);
-    done?;
-    let (view, known) = client
-        .wait_state(job, JobState::Completed, ground.within(HEAL))
+    let has_exited = || !ledger.entries_for(job, "end").is_empty();
+    let exited = wait_for("the task ends", TIMEOUT, has_exited).await;
+    client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
+    tokio::time::sleep(FREEZE_TIME.saturating_sub(started.elapsed())).await;
+    process::thaw(agent_pid);
+    exited?;
+    let (status, report_time) = client
+        .wait_state(job, JobState::Completed, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("an end is known after the agent woke up", known);
+    metrics.record_time("an end is known after the agent woke up", report_time);
     ensure!(
-        epoch(&view) == 1 && ledger.of(job, "start").len() == 1,
+        latest_epoch(&status) == 1 && ledger.entries_for(job, "start").len() == 1,
         "a task that was done ran again: {}",
-        summary(&view)
+        job_summary(&status)
     );
     Ok(())
 }
 
-/// What becomes of the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Keeper {
+enum KeeperFault {
     Frozen,
     Killed,
 }
 
-/// Agent and keeper are of no use: the node's own guard ends the task, with what it has started, and no second copy runs beside it.
-async fn alone(
-    cluster: &mut Cluster,
-    client: &Client,
-    keeper: Keeper,
-    measured: &mut Measured,
+/// Without agent and keeper, the node's guard must kill the task and its children, so that two copies never run
+/// together.
+async fn lose_agent_and_keeper(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+    fault: KeeperFault,
+    metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
-    let name = format!("{keeper:?}").to_lowercase();
-    let ledger = Ledger::new(cluster.dir(), &format!("keeper-{name}"));
-    let script = format!("setsid sleep 3600 & {}", ledger.endless());
+    let name = format!("{fault:?}").to_lowercase();
+    let ledger = TaskLedger::new(cluster.dir(), &format!("keeper-{name}"));
+    let script = format!("setsid sleep 3600 & {}", ledger.endless_script());
     let job = spec::shell("stays", &script).on_lost_node(LostNodeRule::Fence);
     let job = client.submit(&job).await?;
-    client.wait_state(job, JobState::Running, SOON).await?;
-    let both = || cluster.tasks_of(job).len() >= 2;
-    wait_for("the task has started another process", SOON, both).await?;
+    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    let has_child = || cluster.tasks_of(job).len() >= 2;
+    wait_for("the task has started another process", TIMEOUT, has_child).await?;
     let agent = cluster.tasks_of(job).first().context("it runs")?.agent;
     let old = cluster.tasks_of(job);
 
     let pid = cluster.agents[agent].data_dir.join("keeper/pid");
     let pid: i32 = std::fs::read_to_string(pid)?.trim().parse()?;
     cluster.kill_agent(agent);
-    match keeper {
-        Keeper::Frozen => process::freeze(pid),
-        Keeper::Killed => process::kill_9(pid),
+    match fault {
+        KeeperFault::Frozen => process::freeze(pid),
+        KeeperFault::Killed => process::kill(pid),
     }
-    let began = Instant::now();
-    let gone = || !old.iter().any(|task| procfs::alive(task.pid));
-    let gone = wait_for("nothing of the task is left", SOON, gone).await;
-    let moved = wait::until("the job runs elsewhere", SOON, async || {
-        match ledger.of(job, "start").len() {
+    let started = Instant::now();
+    let all_exited = || !old.iter().any(|task| procfs::is_alive(task.pid));
+    let exit_time = wait_for("nothing of the task is left", TIMEOUT, all_exited).await;
+    let moved = wait::until("the job runs elsewhere", TIMEOUT, async || {
+        match ledger.entries_for(job, "start").len() {
             2 => Ok(()),
             n => Err(format!("{n} starts")),
         }
     })
     .await;
-    if keeper == Keeper::Frozen {
+    if fault == KeeperFault::Frozen {
         process::thaw(pid);
     }
-    measured.time(&format!("the task is gone, keeper {name}"), gone?);
+    metrics.record_time(&format!("the task is gone, keeper {name}"), exit_time?);
     moved?;
-    measured.time("it runs elsewhere after that", began.elapsed());
-    end(cluster, client, job).await?;
+    metrics.record_time("it runs elsewhere after that", started.elapsed());
+    cancel_job(cluster, client, job).await?;
     cluster.start_agent(agent)?;
     let name = cluster.agents[agent].name.clone();
     client
-        .wait_node(&name, NodeState::Ready, true, SOON)
+        .wait_node(&name, NodeState::Ready, true, TIMEOUT)
         .await?;
     Ok(())
 }

@@ -1,67 +1,69 @@
-//! Any master takes any call, and nobody reads a state older than its own write.
+//! Every master serves every call, with read-your-writes consistency.
 
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{Ground, Measured, SOON};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec;
 
-/// Write at one master, read at the next, so often.
-const TIMES: usize = 100;
+/// Each round writes at one master and reads at the next.
+const ROUNDS: usize = 100;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = around(&cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn around(cluster: &Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let clients: Result<Vec<Client>, _> = cluster
+async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let clients: Result<Vec<TestClient>, _> = cluster
         .addresses()
         .into_iter()
-        .map(|address| Client::new(&[address]))
+        .map(|address| TestClient::new(&[address]))
         .collect();
     let clients = clients?;
     let mut jobs = Vec::new();
-    for time in 0..TIMES {
-        let (writer, reader) = (&clients[time % 3], &clients[(time + 1) % 3]);
+    for round in 0..ROUNDS {
+        let (writer, reader) = (&clients[round % 3], &clients[(round + 1) % 3]);
         let job = writer.submit(&spec::shell("follower", "true")).await?;
-        let seen = reader.job(job).await?;
-        ensure!(seen.id == job, "asked for {job}, got {}", seen.id);
+        let status = reader.job(job).await?;
+        ensure!(status.id == job, "asked for {job}, got {}", status.id);
         jobs.push(job);
     }
-    measured.say("written at one master and read at the next", TIMES);
-    for (at, job) in jobs.iter().enumerate() {
-        let client = &clients[at % 3];
-        client.wait_state(*job, JobState::Completed, SOON).await?;
+    metrics.record("written at one master and read at the next", ROUNDS);
+    for (index, job) in jobs.iter().enumerate() {
+        let client = &clients[index % 3];
+        client
+            .wait_state(*job, JobState::Completed, TIMEOUT)
+            .await?;
     }
     let endless = clients[0]
         .submit(&spec::shell("endless", "sleep 3600"))
         .await?;
     clients[1]
-        .wait_state(endless, JobState::Running, SOON)
+        .wait_state(endless, JobState::Running, TIMEOUT)
         .await?;
     clients[2].cancel(endless).await?;
     clients[0]
-        .wait_state(endless, JobState::Cancelled, SOON)
+        .wait_state(endless, JobState::Cancelled, TIMEOUT)
         .await?;
     for client in &clients {
         let listed = client.jobs(true).await?;
         ensure!(
-            listed.len() == TIMES + 1,
+            listed.len() == ROUNDS + 1,
             "{} jobs listed instead of {}",
             listed.len(),
-            TIMES + 1
+            ROUNDS + 1
         );
     }
-    measured.say("listed by each master", TIMES + 1);
-    Ok(measured)
+    metrics.record("listed by each master", ROUNDS + 1);
+    Ok(metrics)
 }

@@ -1,91 +1,99 @@
-//! The leader is frozen (a long pause of its machine) and wakes up in the belief that it still leads.
+//! The leader is frozen, as by a long pause of its machine, and resumes believing that it still leads.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::JobState;
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, only_copy};
-use crate::client::{self, Client};
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
-use crate::process::{self, Daemon};
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless,
+};
+use crate::client::{self, TestClient};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
+use crate::process::{self, DaemonProcess};
 use crate::spec;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = frozen(&cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn frozen(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let everyone = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, task) = endless(cluster, &everyone, &ledger, |job| job).await?;
-    let old = everyone.leader().await?;
+async fn exercise(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let all_masters = cluster.client()?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, task) = start_endless(cluster, &all_masters, &ledger, |job| job).await?;
+    let old = all_masters.leader().await?;
     let master = cluster.master(old)?;
-    let old_only = Client::new(std::slice::from_ref(&master.address))?;
+    let old_leader = TestClient::new(std::slice::from_ref(&master.address))?;
     let others = cluster.masters.values().filter(|master| master.id != old);
     let others: Vec<String> = others.map(|master| master.address.clone()).collect();
-    let others = Client::new(&others)?;
+    let others = TestClient::new(&others)?;
     let pid = master
         .daemon
         .as_ref()
-        .map(Daemon::pid)
+        .map(DaemonProcess::pid)
         .context("the leader runs")?;
-    // A submission that the old leader may take from its socket the moment it wakes.
-    let key = client::key();
+    // The old leader may read this submission from its socket as soon as it resumes.
+    let key = client::new_key();
     let spec = spec::shell("in-the-pause", "true");
 
     process::freeze(pid);
-    let frozen = Instant::now();
-    let waiting = client::submit_once(old_only.channel(0), &key, &spec, Duration::from_secs(20));
-    let waiting = async { waiting.await.map(|answer| answer.job) };
-    let elsewhere = async {
-        let written = others.submit(&spec::shell("elsewhere", "true")).await?;
-        let next_write = frozen.elapsed();
-        // The agent goes over to the new leader, which takes it a little longer.
+    let frozen_at = Instant::now();
+    let in_flight =
+        client::submit_once(old_leader.channel(0), &key, &spec, Duration::from_secs(20));
+    let in_flight = async { in_flight.await.map(|response| response.job) };
+    let failover = async {
+        let new_job = others.submit(&spec::shell("elsewhere", "true")).await?;
+        let next_write = frozen_at.elapsed();
+        // The agent takes a little longer to switch to the new leader.
         others
-            .wait_state(written, JobState::Completed, SOON)
+            .wait_state(new_job, JobState::Completed, TIMEOUT)
             .await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         process::thaw(pid);
-        anyhow::Ok((written, next_write))
+        anyhow::Ok((new_job, next_write))
     };
-    let (in_the_pause, elsewhere) = tokio::join!(waiting, elsewhere);
-    let (written, next_write) = elsewhere?;
-    measured.time("next accepted write after the freeze", next_write);
-    let thawed = Instant::now();
-    let (seen, _) = old_only
-        .wait_state(written, JobState::Completed, ground.within(HEAL))
+    let (stale_write, failover) = tokio::join!(in_flight, failover);
+    let (new_job, next_write) = failover?;
+    metrics.record_time("next accepted write after the freeze", next_write);
+    let thawed_at = Instant::now();
+    let (status, _) = old_leader
+        .wait_state(new_job, JobState::Completed, options.deadline(HEAL_BOUND))
         .await
         .context("the old leader answers with what happened while it was frozen")?;
-    ensure!(seen.id == written, "another job");
-    measured.time(
+    ensure!(status.id == new_job, "another job");
+    metrics.record_time(
         "the old leader answers rightly after the thaw",
-        thawed.elapsed(),
+        thawed_at.elapsed(),
     );
-    if let Ok(accepted) = in_the_pause {
-        // Whatever was acknowledged counts, whoever acknowledged it.
+    if let Ok(accepted) = stale_write {
+        // An acknowledged job must run, whichever master acknowledged it.
         others
-            .wait_state(accepted, JobState::Completed, SOON)
+            .wait_state(accepted, JobState::Completed, TIMEOUT)
             .await?;
     }
-    let again = others.submit_with(&key, &spec).await?;
-    others.wait_state(again, JobState::Completed, SOON).await?;
+    let retried = others.submit_with_key(&key, &spec).await?;
+    others
+        .wait_state(retried, JobState::Completed, TIMEOUT)
+        .await?;
     let jobs = others.jobs(true).await?;
-    let made = jobs
+    let created = jobs
         .iter()
         .filter(|job| job.spec.as_ref().is_some_and(|s| s.name == spec.name));
-    ensure!(made.count() == 1, "one key made several jobs");
-    ensure!(only_copy(cluster, job)? == task, "the task noticed");
-    end(cluster, &everyone, job).await?;
-    Ok(measured)
+    ensure!(created.count() == 1, "one key made several jobs");
+    ensure!(sole_task(cluster, job)? == task, "the task noticed");
+    cancel_job(cluster, &all_masters, job).await?;
+    Ok(metrics)
 }

@@ -1,29 +1,27 @@
-//! A GPU shows that it will fail, and the operator lets forecasts count: its job is left alone until it has saved, goes on elsewhere from there, and does not notice
-//! when the GPU dies.
+//! A GPU shows signs of failure, with quarantine on forecasts enabled. Its job must keep running until its next
+//! checkpoint, move to another GPU, and be unaffected when the first one fails.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use berth_fake_nvml::scenario::{Curve, Event, Scenario};
+use berth_fake_nvml::scenario::{NvmlScenario, ValueCurve, XidEvent};
 use berth_proto::v1;
 use v1::JobState;
 
-use super::fatal_xid::gpus_of;
-use super::{Ground, Measured, SOON, nothing_held};
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::fatal_xid::allocated_gpus;
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_idle};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
-/// What the node offers.
 const GPUS: u32 = 4;
-/// Steps of the job, and how many lie between two checkpoints.
 const STEPS: u32 = 200;
-const SAVES_EVERY: u32 = 20;
-/// Fell off the bus.
-const XID: u64 = 79;
+const CHECKPOINT_INTERVAL: u32 = 20;
+/// XID 79: the GPU has fallen off the bus.
+const FATAL_XID: u64 = 79;
 
-/// Counts steps, one line for each, and saves now and then.
-const TRAINING: &str = r#"
+/// Logs one line per step, and checkpoints periodically.
+const TRAINING_SCRIPT: &str = r#"
 import os, sys, time, berth
 out, steps, every = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 task = berth.init()
@@ -37,74 +35,77 @@ for step in range(start, steps):
         task.save_checkpoint(step + 1, lambda d: (d / "step").write_text(str(step + 1)))
 "#;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let mut plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let mut cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
-        driver_gpus: Some(GPUS),
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        nvml_gpus: Some(GPUS),
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    plan.settings.tables = "[health]\nquarantine_on = [\"forecast\"]\n".into();
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster).await;
-    cluster.explain(result)
+    cluster_options.settings.extra_toml = "[health]\nquarantine_on = [\"forecast\"]\n".into();
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let steps = cluster.dir().join("steps");
-    let job = client.submit(&training(cluster.dir(), &steps)).await?;
-    let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
-    let sick = gpus_of(&view).first().copied().context("it holds a GPU")?;
+    let job = client.submit(&training_job(cluster.dir(), &steps)).await?;
+    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    let bad_gpu = allocated_gpus(&status)
+        .first()
+        .copied()
+        .context("it holds a GPU")?;
 
-    // Row after row of its memory is replaced, and ever more errors are corrected.
-    cluster.play(0, &ailing(sick))?;
-    let moved = |view: &v1::Job| view.attempt.as_ref().is_some_and(|a| a.epoch == 2);
-    let (view, took) = client.wait(job, "has moved", SOON, moved).await?;
-    measured.time("first symptom to the move at a checkpoint", took);
+    // Remapped rows and corrected ECC errors start to climb.
+    cluster.play_nvml(0, &degrading_gpu(bad_gpu))?;
+    let has_moved = |status: &v1::Job| status.attempt.as_ref().is_some_and(|a| a.epoch == 2);
+    let (status, elapsed) = client.wait(job, "has moved", TIMEOUT, has_moved).await?;
+    metrics.record_time("first symptom to the move at a checkpoint", elapsed);
     let nodes = client.nodes().await?;
     let health = nodes.iter().flat_map(|node| &node.health);
-    let mut said = health
+    let mut evidence = health
         .flat_map(|health| &health.evidence)
         .map(|note| note.text.as_str());
-    let forecast = said.find(|text| text.starts_with("will probably fail soon"));
-    measured.say("evidence", forecast.context("nobody foresaw it")?);
-    ensure!(view.restarts == 0, "the move was charged to the job");
+    let forecast = evidence.find(|text| text.starts_with("will probably fail soon"));
+    metrics.record("evidence", forecast.context("nobody foresaw it")?);
+    ensure!(status.restarts == 0, "the move was charged to the job");
 
-    let mut dying = ailing(sick);
-    dying.event.push(Event {
+    let mut dying = degrading_gpu(bad_gpu);
+    dying.event.push(XidEvent {
         at: 0.0,
-        gpu: sick,
-        xid: XID,
+        gpu: bad_gpu,
+        xid: FATAL_XID,
     });
-    cluster.play(0, &dying)?;
-    let over = |view: &v1::Job| view.ended_ms.is_some();
-    let (view, _) = client.wait(job, "is over", 3 * SOON, over).await?;
+    cluster.play_nvml(0, &dying)?;
+    let has_ended = |status: &v1::Job| status.ended_ms.is_some();
+    let (status, _) = client.wait(job, "is over", 3 * TIMEOUT, has_ended).await?;
     ensure!(
-        view.state() == JobState::Completed,
+        status.state() == JobState::Completed,
         "it is {:?}",
-        view.state()
+        status.state()
     );
-    let attempts = view.past.len();
+    let attempts = status.past.len();
     ensure!(
         attempts == 2,
         "it needed {attempts} attempts: {:?}",
-        view.past
+        status.past
     );
-    let again = done_again(&steps)?;
-    // One may be under way while the log learns of the checkpoint.
-    ensure!(again <= 1, "{again} steps were done again");
-    measured.say("steps done again", again);
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    let repeated = repeated_steps(&steps)?;
+    // One step may be in progress while the checkpoint is being committed.
+    ensure!(repeated <= 1, "{repeated} steps were done again");
+    metrics.record("steps done again", repeated);
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }
 
-fn training(dir: &Path, steps: &Path) -> v1::JobSpec {
+fn training_job(dir: &Path, steps: &Path) -> v1::JobSpec {
     let mut job = spec::shell("training", "").gpus(1).max_restarts(0);
-    let numbers = [STEPS, SAVES_EVERY].map(|number| number.to_string());
-    let python = ["python3", "-c", TRAINING].map(str::to_owned);
+    let numbers = [STEPS, CHECKPOINT_INTERVAL].map(|number| number.to_string());
+    let python = ["python3", "-c", TRAINING_SCRIPT].map(str::to_owned);
     let command = python.into_iter().chain([steps.display().to_string()]);
     job.groups[0].command = command.chain(numbers).collect();
     let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
@@ -114,15 +115,15 @@ fn training(dir: &Path, steps: &Path) -> v1::JobSpec {
     job
 }
 
-fn ailing(sick: u32) -> Scenario {
-    let mut scenario = Scenario::healthy(GPUS);
-    let one = scenario.gpu[0].clone();
+fn degrading_gpu(bad_gpu: u32) -> NvmlScenario {
+    let mut scenario = NvmlScenario::healthy(GPUS);
+    let template = scenario.gpu[0].clone();
     scenario.gpu = (0..GPUS)
         .map(|index| {
-            let mut gpu = one.clone();
+            let mut gpu = template.clone();
             gpu.count = 1;
-            if index == sick {
-                let rising = |start, per_second| Curve::Ramp { start, per_second };
+            if index == bad_gpu {
+                let rising = |start, per_second| ValueCurve::Ramp { start, per_second };
                 let values = [
                     ("rows_corrected", rising(1.0, 2.0)),
                     ("ecc_corrected_volatile", rising(2.0, 150.0)),
@@ -136,14 +137,14 @@ fn ailing(sick: u32) -> Scenario {
     scenario
 }
 
-/// Steps beyond the first time that each was done; none may be missing.
-fn done_again(steps: &Path) -> anyhow::Result<u32> {
+/// Counts repeated steps, and fails if any step is missing.
+fn repeated_steps(steps: &Path) -> anyhow::Result<u32> {
     let text = std::fs::read_to_string(steps).context("the job wrote no steps")?;
-    let mut times: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut counts: BTreeMap<u32, u32> = BTreeMap::new();
     for line in text.lines() {
-        *times.entry(line.parse()?).or_default() += 1;
+        *counts.entry(line.parse()?).or_default() += 1;
     }
-    let missing = (0..STEPS).find(|step| !times.contains_key(step));
+    let missing = (0..STEPS).find(|step| !counts.contains_key(step));
     ensure!(missing.is_none(), "step {missing:?} was never done");
-    Ok(times.values().map(|times| times - 1).sum())
+    Ok(counts.values().map(|count| count - 1).sum())
 }

@@ -1,63 +1,69 @@
-//! What the driver says of a GPU is recorded with the job on it. Jobs that were seen to leave it mostly idle share it, and one that
-//! leaves it wholly idle is warned and then evicted.
+//! GPU utilisation is recorded per job. Jobs with a record of low utilisation share a GPU, and a job that leaves it
+//! idle is warned and then evicted.
 
 use anyhow::ensure;
-use berth_fake_nvml::scenario::Scenario;
+use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1::{JobSpec, JobState};
 use serde_json::Value;
 
-use super::fatal_xid::gpus_of;
-use super::{Ground, Measured, SOON, end, nothing_held};
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::spec::{self, Shape};
+use super::fatal_xid::allocated_gpus;
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, wait_idle};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::spec::{self, JobSpecExt};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let settings = Settings {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let settings = MasterSettings {
         policy: Some("learned"),
-        ..Settings::default()
+        ..MasterSettings::default()
     };
-    let plan = Plan {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
-        driver_gpus: Some(1),
+        nvml_gpus: Some(1),
         settings,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster).await;
+    cluster.keep_on_error(result)
 }
 
-fn busy(cluster: &mut Cluster, percent: f64) -> anyhow::Result<()> {
-    let mut scenario = Scenario::healthy(1);
-    scenario.set(0, "gpu_util", percent);
-    scenario.set(0, "decoder_util", 0.0);
-    cluster.play(0, &scenario)
+fn set_utilisation(cluster: &mut TestCluster, percent: f64) -> anyhow::Result<()> {
+    let mut scenario = NvmlScenario::healthy(1);
+    scenario.set_reading(0, "gpu_util", percent);
+    scenario.set_reading(0, "decoder_util", 0.0);
+    cluster.play_nvml(0, &scenario)
 }
 
-fn light(script: &str) -> JobSpec {
+fn light_job(script: &str) -> JobSpec {
     spec::shell("light", script).gpus(1)
 }
 
-async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let (mut measured, client) = (Measured::default(), cluster.client()?);
-    busy(cluster, 30.0)?;
-    let first = client.submit(&light("sleep 6")).await?;
-    client.wait_state(first, JobState::Completed, SOON).await?;
-    let shown = cluster
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
+    set_utilisation(cluster, 30.0)?;
+    let first = client.submit(&light_job("sleep 6")).await?;
+    client
+        .wait_state(first, JobState::Completed, TIMEOUT)
+        .await?;
+    let output = cluster
         .berth(&["job", &first.to_string(), "-o", "json"])
         .await?
         .ok()?;
-    let shown: Value = serde_json::from_str(&shown)?;
-    // The first reading may be of before the driver was told.
-    let used = shown["usage"]["gpu_utilisation"].as_f64().unwrap_or(0.0);
+    let output: Value = serde_json::from_str(&output)?;
+    // The first reading may predate the change of scenario.
+    let utilisation = output["usage"]["gpu_utilisation"].as_f64().unwrap_or(0.0);
     ensure!(
-        (0.29..0.5).contains(&used) && shown["usage"]["memory_peak_bytes"].as_u64() > Some(0),
-        "{shown}"
+        (0.29..0.5).contains(&utilisation)
+            && output["usage"]["memory_peak_bytes"].as_u64() > Some(0),
+        "{output}"
     );
-    ensure!(shown["better_request"][0]["key"] == "share_gpus", "{shown}");
+    ensure!(
+        output["better_request"][0]["key"] == "share_gpus",
+        "{output}"
+    );
 
     cluster
         .berth(&[
@@ -73,28 +79,30 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
         .ok()?;
     let mut pair = Vec::new();
     for _ in 0..2 {
-        let job = client.submit(&light("exec sleep 600")).await?;
-        let (view, took) = client.wait_state(job, JobState::Running, SOON).await?;
-        ensure!(gpus_of(&view) == [0], "it has the GPU");
-        measured.time("submission to start on the one GPU", took);
+        let job = client.submit(&light_job("exec sleep 600")).await?;
+        let (status, elapsed) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
+        ensure!(allocated_gpus(&status) == [0], "it has the GPU");
+        metrics.record_time("submission to start on the one GPU", elapsed);
         pair.push(job);
     }
     ensure!(
         pair.iter().all(|job| cluster.tasks_of(*job).len() == 1),
         "both run"
     );
-    end(cluster, &client, pair[0]).await?;
+    cancel_job(cluster, &client, pair[0]).await?;
 
-    busy(cluster, 0.0)?;
-    let (_, took) = client.wait_state(pair[1], JobState::Pending, SOON).await?;
-    measured.time("idle to evicted", took);
+    set_utilisation(cluster, 0.0)?;
+    let (_, elapsed) = client
+        .wait_state(pair[1], JobState::Pending, TIMEOUT)
+        .await?;
+    metrics.record_time("idle to evicted", elapsed);
     let events = client.events().await?;
-    let at = |kind: &str| events.iter().position(|event| event.kind == kind);
+    let position = |kind: &str| events.iter().position(|event| event.kind == kind);
     ensure!(
-        at("job.idle").is_some() && at("job.idle") < at("job.evicted"),
+        position("job.idle").is_some() && position("job.idle") < position("job.evicted"),
         "it was not warned first"
     );
-    end(cluster, &client, pair[1]).await?;
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    cancel_job(cluster, &client, pair[1]).await?;
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

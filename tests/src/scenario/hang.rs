@@ -1,43 +1,49 @@
-//! A gang makes no more steps, because one rank waits for ever: that is found within three steps and 5 s, the stacks of all
-//! ranks are in their logs, and the gang goes on from its checkpoint.
+//! A gang stalls because one rank blocks for ever. The hang must be detected within three steps plus 5 s, every rank's
+//! stack must be logged, and the gang must resume from its checkpoint.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
-use super::{Ground, Measured, SOON, end, epoch, nothing_held, wait_for};
-use crate::cluster::Cluster;
-use crate::stragglers::{self, Gang, STEP};
+use super::{
+    ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_for, wait_idle,
+};
+use crate::cluster::TestCluster;
+use crate::stragglers::{self, STEP_TIME, TrainingGang};
 
-/// Steps after which there is a checkpoint.
-const SAVED: u64 = 25;
+/// A step by which the job has a checkpoint.
+const CHECKPOINTED_STEP: u64 = 25;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Gang::plan(ground.dir.clone());
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster, ground).await;
-    cluster.explain(result)
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = TrainingGang::cluster_options(options.dir.clone());
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let gang = Gang::start(&client, u64::MAX, |job| {
+    let gang = TrainingGang::start(&client, u64::MAX, |job| {
         let timeout = "berth.hang-timeout-ms".to_owned();
         job.labels.insert(timeout, "12000".into());
     })
     .await?;
-    gang.reach(&client, SAVED).await?;
+    gang.wait_for_step(&client, CHECKPOINTED_STEP).await?;
 
-    let since = stragglers::next_event(&client).await?;
-    gang.grounds[2].delay_input(Duration::from_secs(86_400));
-    let silent = Instant::now();
-    gang.event(&client, "job.hangs", since, SOON).await?;
-    let found = silent.elapsed();
-    // The step under way when the input failed still ended.
-    let bound = STEP * 4 + Duration::from_secs(5);
-    ground.measure(&mut measured, "found after", found, bound)?;
-    let shown = || {
+    let since = stragglers::next_event_seq(&client).await?;
+    gang.rank_io[2].delay_input(Duration::from_secs(86_400));
+    let stalled_at = Instant::now();
+    gang.wait_for_event(&client, "job.hangs", since, TIMEOUT)
+        .await?;
+    let detection_time = stalled_at.elapsed();
+    // Allow a fourth step, because the one in progress still completes.
+    let bound = STEP_TIME * 4 + Duration::from_secs(5);
+    options.record_bounded(&mut metrics, "found after", detection_time, bound)?;
+    let has_stacks = || {
         let logs = cluster
             .agents
             .iter()
@@ -49,16 +55,19 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
             .collect();
         logs.iter().filter(|log| log.contains("train.py")).count() == stragglers::RANKS
     };
-    wait_for("every rank's stack is in its log", SOON, shown).await?;
+    wait_for("every rank's stack is in its log", TIMEOUT, has_stacks).await?;
 
-    gang.event(&client, "job.hung", since, SOON).await?;
-    gang.grounds[2].delay_input(Duration::ZERO);
-    let restarted = |view: &berth_proto::v1::Job| epoch(view) == 2;
-    let (view, _) = client.wait(gang.job, "restarts", SOON, restarted).await?;
-    ensure!(view.restarts == 1, "a hang is charged to the job");
-    gang.reach(&client, SAVED + 5).await?;
-    measured.time("steps again after", silent.elapsed());
-    end(cluster, &client, gang.job).await?;
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    gang.wait_for_event(&client, "job.hung", since, TIMEOUT)
+        .await?;
+    gang.rank_io[2].delay_input(Duration::ZERO);
+    let restarted = |status: &berth_proto::v1::Job| latest_epoch(status) == 2;
+    let (status, _) = client
+        .wait(gang.job, "restarts", TIMEOUT, restarted)
+        .await?;
+    ensure!(status.restarts == 1, "a hang is charged to the job");
+    gang.wait_for_step(&client, CHECKPOINTED_STEP + 5).await?;
+    metrics.record_time("steps again after", stalled_at.elapsed());
+    cancel_job(cluster, &client, gang.job).await?;
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

@@ -1,76 +1,94 @@
-//! The leader is cut off from the other masters, but neither from agents nor from clients. It must not answer for the
-//! cluster any more, and follow when it is back.
+//! The leader is partitioned from the other masters, but not from agents or clients. It must stop accepting writes, and
+//! become a follower once the partition heals.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::JobState;
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, only_copy};
-use crate::client::{self, Client};
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless,
+};
+use crate::client::{self, TestClient};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::{spec, wait};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
         proxied: true,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = cut_off(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn cut_off(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let everyone = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, task) = endless(cluster, &everyone, &ledger, |job| job).await?;
-    let old = everyone.leader().await?;
-    let old_only = Client::new(&[cluster.master(old)?.address.clone()])?;
-    let others = cluster.masters.values().filter(|master| master.id != old);
-    let others: Vec<String> = others.map(|master| master.address.clone()).collect();
-    let others = Client::new(&others)?;
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let all_masters = cluster.client()?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, task) = start_endless(cluster, &all_masters, &ledger, |job| job).await?;
+    let old = all_masters.leader().await?;
+    let old_leader = TestClient::new(&[cluster.master(old)?.address.clone()])?;
+    let majority = cluster.masters.values().filter(|master| master.id != old);
+    let majority: Vec<String> = majority.map(|master| master.address.clone()).collect();
+    let majority = TestClient::new(&majority)?;
 
-    cluster.cut_master(old);
-    let cut = Instant::now();
-    let written = others.submit(&spec::shell("other-side", "true")).await?;
-    measured.time("next accepted write after the cut", cut.elapsed());
-    // What the old leader accepts now could only be lost.
+    cluster.partition_master(old);
+    let cut_at = Instant::now();
+    let new_job = majority.submit(&spec::shell("other-side", "true")).await?;
+    metrics.record_time("next accepted write after the cut", cut_at.elapsed());
+    // Any write that the old leader accepted now would be lost.
     let spec = spec::shell("wrong-side", "true");
-    let lone = client::submit_once(old_only.channel(0), &client::key(), &spec, SECOND).await;
+    let stale_write = client::submit_once(
+        old_leader.channel(0),
+        &client::new_key(),
+        &spec,
+        SUBMIT_TIMEOUT,
+    )
+    .await;
     ensure!(
-        lone.is_err(),
-        "the leader that was cut off accepted a job: {lone:?}"
+        stale_write.is_err(),
+        "the leader that was cut off accepted a job: {stale_write:?}"
     );
-    let (_, done) = others
-        .wait_state(written, JobState::Completed, SOON)
+    let (_, run_time) = majority
+        .wait_state(new_job, JobState::Completed, TIMEOUT)
         .await?;
-    measured.time("a new job is done on the other side after", done);
+    metrics.record_time("a new job is done on the other side after", run_time);
 
     cluster.heal();
-    let heal = Instant::now();
-    wait::until("the old leader follows", ground.within(HEAL), async || {
-        let view = old_only.job(written).await.map_err(|e| format!("{e:#}"))?;
-        let status = old_only.status().await.map_err(|e| format!("{e:#}"))?;
-        let leader = status.masters.iter().find(|master| master.leader);
-        match leader.context("no leader") {
-            Ok(_) if view.state() == JobState::Completed => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
+    let healed_at = Instant::now();
+    wait::until(
+        "the old leader follows",
+        options.deadline(HEAL_BOUND),
+        async || {
+            let job_status = old_leader
+                .job(new_job)
+                .await
+                .map_err(|e| format!("{e:#}"))?;
+            let status = old_leader.status().await.map_err(|e| format!("{e:#}"))?;
+            let leader = status.masters.iter().find(|master| master.leader);
+            match leader.context("no leader") {
+                Ok(_) if job_status.state() == JobState::Completed => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        },
+    )
     .await?;
-    measured.time(
+    metrics.record_time(
         "the old leader answers rightly after the heal",
-        heal.elapsed(),
+        healed_at.elapsed(),
     );
-    ensure!(only_copy(cluster, job)? == task, "the task noticed");
-    end(cluster, &everyone, job).await?;
-    Ok(measured)
+    ensure!(sole_task(cluster, job)? == task, "the task noticed");
+    cancel_job(cluster, &all_masters, job).await?;
+    Ok(metrics)
 }
 
-const SECOND: Duration = Duration::from_secs(1);
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(1);

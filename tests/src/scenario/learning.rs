@@ -1,4 +1,5 @@
-//! The whole loop: a history under `fifo`, a night's training, shadow, canary, live, a dead leader, and a candidate that would do harm.
+//! The learned policy end to end: history under `fifo`, nightly training, shadow, canary and live modes, a failover,
+//! and the rejection of a harmful candidate.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -7,122 +8,124 @@ use anyhow::ensure;
 use berth_policy::learned::{shipped, urgency};
 use serde_json::Value;
 
-use super::{Ground, Measured, SOON};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::config::{Settings, configure};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::{MasterSettings, configure};
 use crate::{learned_order, wait};
 
 /// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest jobs.
 const GPUS: u32 = 1;
-/// Jobs of the history.
-const HISTORY: usize = 80;
-/// Restarted masters have a leader by then; without one, the training is skipped.
-const ELECTED: Duration = Duration::from_secs(12);
+const HISTORY_JOBS: usize = 80;
+/// Time for restarted masters to elect a leader. Without a leader, training is skipped.
+const ELECTION_WAIT: Duration = Duration::from_secs(12);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let settings = Settings {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let settings = MasterSettings {
         timeouts: vec![("trial", "1s")],
-        ..Settings::default()
+        ..MasterSettings::default()
     };
-    let plan = Plan {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        driver_gpus: Some(GPUS),
+        nvml_gpus: Some(GPUS),
         settings,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let (mut measured, client) = (Measured::default(), cluster.client()?);
-    learned_order::give(&client, HISTORY).await?;
-    train_in(cluster, ELECTED).await?;
-    // At the lowest priority, it waits for whatever else the machine does.
-    let (first, _) = wait::until("the leader has trained", 5 * SOON, async || {
-        let told = steps(&client).await.map_err(|error| error.to_string())?;
-        told.into_iter()
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
+    learned_order::run_sample_jobs(&client, HISTORY_JOBS).await?;
+    schedule_training(cluster, ELECTION_WAIT).await?;
+    // Training runs at the lowest CPU priority, so allow extra time.
+    let (first, _) = wait::until("the leader has trained", 5 * TIMEOUT, async || {
+        let events = policy_events(&client)
+            .await
+            .map_err(|error| error.to_string())?;
+        events
+            .into_iter()
             .next()
             .ok_or("no event of the policy".to_owned())
     })
     .await?;
     ensure!(first.contains("goes to shadow"), "{first}");
-    measured.say("the night's candidate", first);
+    metrics.record("the night's candidate", first);
 
-    let began = Instant::now();
-    while policy(cluster).await?["mode"] != "live" {
+    let started = Instant::now();
+    while policy_status(cluster).await?["mode"] != "live" {
         ensure!(
-            began.elapsed() < 2 * SOON,
+            started.elapsed() < 2 * TIMEOUT,
             "it is not live: {:?}",
-            steps(&client).await?
+            policy_events(&client).await?
         );
-        learned_order::give(&client, 10).await?;
+        learned_order::run_sample_jobs(&client, 10).await?;
     }
-    let told = steps(&client).await?;
+    let events = policy_events(&client).await?;
     ensure!(
-        told.len() == 3 && told[1].contains("goes to canary"),
-        "{told:?}"
+        events.len() == 3 && events[1].contains("goes to canary"),
+        "{events:?}"
     );
-    measured.time("from shadow to live", began.elapsed());
-    let shown = policy(cluster).await?;
-    let (live, replay) = (shown["artifact"].clone(), &shown["replay"]);
+    metrics.record_time("from shadow to live", started.elapsed());
+    let before = policy_status(cluster).await?;
+    let (live, replay) = (before["artifact"].clone(), &before["replay"]);
     ensure!(
         replay["jobs"].as_u64() >= Some(40) && replay["simulated_fifo_s"].as_f64() > Some(0.0),
         "the night's replay of the last week is not shown: {replay}"
     );
 
-    learned_order::noted().await;
+    learned_order::wait_for_state_export().await;
     cluster.kill_master(client.leader().await?);
-    learned_order::examine(cluster, &client, GPUS).await?;
+    learned_order::verify_short_job_first(cluster, &client, GPUS).await?;
 
-    learned_order::give(&client, HISTORY / 2).await?;
-    let verdict = try_harmful(cluster).await?;
+    learned_order::run_sample_jobs(&client, HISTORY_JOBS / 2).await?;
+    let verdict = submit_harmful_candidate(cluster).await?;
     ensure!(verdict["wins"] == false, "{verdict}");
-    measured.say(
+    metrics.record(
         "the harmful candidate",
         verdict["summary"].as_str().unwrap_or_default(),
     );
-    let (now, told) = (policy(cluster).await?, steps(&client).await?);
+    let (after, events) = (policy_status(cluster).await?, policy_events(&client).await?);
     ensure!(
-        now["artifact"] == live && now["mode"] == "live" && now["candidate"].is_null(),
-        "{now}"
+        after["artifact"] == live && after["mode"] == "live" && after["candidate"].is_null(),
+        "{after}"
     );
     ensure!(
-        now["replay"]["jobs"].as_u64() > replay["jobs"].as_u64(),
-        "`berth policy train` has left the replay as it was: {now}"
+        after["replay"]["jobs"].as_u64() > replay["jobs"].as_u64(),
+        "`berth policy train` has left the replay as it was: {after}"
     );
-    ensure!(told.last().is_some_and(|last| last.contains("harmful is dropped") && last.contains("it is worse")), "{told:?}");
-    Ok(measured)
+    ensure!(events.last().is_some_and(|last| last.contains("harmful is dropped") && last.contains("it is worse")), "{events:?}");
+    Ok(metrics)
 }
 
-/// Adds the line to every master's file.
-async fn train_in(cluster: &mut Cluster, time: Duration) -> anyhow::Result<()> {
+/// Restarts all masters with `train_at` set to `delay` from now.
+async fn schedule_training(cluster: &mut TestCluster, delay: Duration) -> anyhow::Result<()> {
     let ids = Vec::from_iter(cluster.masters.keys().copied());
     ids.iter().for_each(|id| cluster.kill_master(*id));
-    let then = Command::new("date")
-        .args(["-d", &format!("+{} seconds", time.as_secs() + 1), "+%T"])
+    let train_at = Command::new("date")
+        .args(["-d", &format!("+{} seconds", delay.as_secs() + 1), "+%T"])
         .output()?;
-    let then = String::from_utf8(then.stdout)?;
+    let train_at = String::from_utf8(train_at.stdout)?;
     for id in ids {
         let file = &cluster.master(id)?.config;
-        configure(file, &format!("train_at = {:?}", then.trim()))?;
+        configure(file, &format!("train_at = {:?}", train_at.trim()))?;
         cluster.start_master(id)?;
     }
-    cluster.ready().await
+    cluster.wait_ready().await
 }
 
-/// Weights under which long jobs go first.
-async fn try_harmful(cluster: &Cluster) -> anyhow::Result<Value> {
+/// Evaluates a candidate whose weights put long jobs first.
+async fn submit_harmful_candidate(cluster: &TestCluster) -> anyhow::Result<Value> {
     let mut artifact = shipped();
     artifact.card.version = "harmful".to_owned();
     for (_, weights) in artifact.order.tensors_mut() {
         weights.fill(0.0);
     }
-    // `size` is -1, and `mean` at least -4. So the score rises from bound to bound over predictions of 1 to 30 s: after a short
-    // history they are far above the true runtimes.
+    // `size` is -1 and `mean` at least -4, so the score spans its whole range over predictions of 1 to 30 s. After a
+    // short history, predictions are far above the true runtimes.
     for (weight, name) in artifact.order.linear.iter_mut().zip(urgency::NAMES) {
         *weight = match name {
             "mean" => 2.5,
@@ -131,26 +134,27 @@ async fn try_harmful(cluster: &Cluster) -> anyhow::Result<Value> {
         };
     }
     let file = cluster.dir().join("harmful.safetensors");
-    std::fs::write(&file, artifact.write())?;
+    std::fs::write(&file, artifact.to_bytes())?;
     let file = file.display().to_string();
-    let answer = cluster
+    let response = cluster
         .berth(&["policy", "train", "--candidate", &file, "-o", "json"])
         .await?;
-    Ok(serde_json::from_str(&answer.ok()?)?)
+    Ok(serde_json::from_str(&response.ok()?)?)
 }
 
-async fn policy(cluster: &Cluster) -> anyhow::Result<Value> {
+async fn policy_status(cluster: &TestCluster) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(
         &cluster.berth(&["policy", "-o", "json"]).await?.ok()?,
     )?)
 }
 
-/// What events say of trials and changes.
-async fn steps(client: &Client) -> anyhow::Result<Vec<String>> {
+/// Returns the texts of the events about policy trials and changes.
+async fn policy_events(client: &TestClient) -> anyhow::Result<Vec<String>> {
     let events = client.events().await?.into_iter();
-    let is_step = |kind: &str| ["policy.trial", "policy.dropped", "policy.changed"].contains(&kind);
+    let is_relevant =
+        |kind: &str| ["policy.trial", "policy.dropped", "policy.changed"].contains(&kind);
     Ok(events
-        .filter(|event| is_step(&event.kind))
+        .filter(|event| is_relevant(&event.kind))
         .map(|event| event.text)
         .collect())
 }

@@ -1,9 +1,9 @@
-//! The scenario `outage` at full length.
+//! The `outage` scenario with more faults and five minutes without masters.
 
 use std::time::Duration;
 
-use super::{Ground, Measured, outage};
+use super::{ScenarioMetrics, ScenarioOptions, outage};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    outage::lasting(ground, 20, Duration::from_secs(300)).await
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    outage::run_with(options, 20, Duration::from_secs(300)).await
 }

@@ -7,42 +7,44 @@ use std::time::Duration;
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::corrupt_master::voters;
-use super::{Ground, Measured, SOON};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
+use super::corrupt_master::wait_for_voters;
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = changed(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn changed(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let stop = Arc::new(AtomicBool::new(false));
-    let load = tokio::spawn(submitting(cluster.client()?, stop.clone()));
-    let outcome = change_all(cluster, &mut measured).await;
+    let load = tokio::spawn(generate_load(cluster.client()?, stop.clone()));
+    let outcome = change_membership(cluster, &mut metrics).await;
     stop.store(true, Ordering::Relaxed);
     let jobs = load.await?;
     outcome?;
     let jobs = jobs?;
     let client = cluster.client()?;
     for job in &jobs {
-        client.wait_state(*job, JobState::Completed, SOON).await?;
+        client
+            .wait_state(*job, JobState::Completed, TIMEOUT)
+            .await?;
     }
-    measured.say("jobs accepted meanwhile, all completed", jobs.len());
-    Ok(measured)
+    metrics.record("jobs accepted meanwhile, all completed", jobs.len());
+    Ok(metrics)
 }
 
-async fn submitting(client: Client, stop: Arc<AtomicBool>) -> anyhow::Result<Vec<u64>> {
+async fn generate_load(client: TestClient, stop: Arc<AtomicBool>) -> anyhow::Result<Vec<u64>> {
     let mut jobs = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         jobs.push(client.submit(&spec::shell("load", "true")).await?);
@@ -51,7 +53,10 @@ async fn submitting(client: Client, stop: Arc<AtomicBool>) -> anyhow::Result<Vec
     Ok(jobs)
 }
 
-async fn change_all(cluster: &mut Cluster, measured: &mut Measured) -> anyhow::Result<()> {
+async fn change_membership(
+    cluster: &mut TestCluster,
+    metrics: &mut ScenarioMetrics,
+) -> anyhow::Result<()> {
     let client = cluster.client()?;
     for new in [4, 5] {
         let address = cluster.start_joining_master(new).await?;
@@ -60,8 +65,8 @@ async fn change_all(cluster: &mut Cluster, measured: &mut Measured) -> anyhow::R
             .berth(&["masters", "add", &id, &address])
             .await?
             .ok()?;
-        let took = voters(&client, &(1..=new).collect::<Vec<_>>()).await?;
-        measured.time(&format!("master {new} votes after"), took);
+        let elapsed = wait_for_voters(&client, &(1..=new).collect::<Vec<_>>()).await?;
+        metrics.record_time(&format!("master {new} votes after"), elapsed);
     }
     let leader = client.leader().await?;
     let removed = leader.to_string();
@@ -69,10 +74,10 @@ async fn change_all(cluster: &mut Cluster, measured: &mut Measured) -> anyhow::R
         .berth(&["masters", "remove", &removed])
         .await?
         .ok()?;
-    let left: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
-    // The load's client still knows the one that goes; its process stays until it does no harm.
-    let took = voters(&cluster.client()?, &left).await?;
-    measured.time(&format!("the leader ({leader}) is removed after"), took);
+    let remaining: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
+    // The load client still lists the departing master, so keep its process until the removal is complete.
+    let elapsed = wait_for_voters(&cluster.client()?, &remaining).await?;
+    metrics.record_time(&format!("the leader ({leader}) is removed after"), elapsed);
     cluster.forget_master(leader);
 
     let leader = cluster.client()?.leader().await?;
@@ -88,24 +93,24 @@ async fn change_all(cluster: &mut Cluster, measured: &mut Measured) -> anyhow::R
         &address,
     ];
     cluster.berth(&replace).await?.ok()?;
-    let mut left: Vec<u64> = left.into_iter().filter(|id| *id != leader).collect();
-    left.push(6);
-    let took = voters(&cluster.client()?, &left).await?;
-    measured.time(
+    let mut remaining: Vec<u64> = remaining.into_iter().filter(|id| *id != leader).collect();
+    remaining.push(6);
+    let elapsed = wait_for_voters(&cluster.client()?, &remaining).await?;
+    metrics.record_time(
         &format!("the next leader ({leader}) is replaced after"),
-        took,
+        elapsed,
     );
     cluster.forget_master(leader);
 
     // Two members at one address would be one process with two votes.
-    let again = cluster.berth(&["masters", "add", &old, &address]).await?;
+    let duplicate = cluster.berth(&["masters", "add", &old, &address]).await?;
     ensure!(
-        again.code != Some(0),
+        duplicate.code != Some(0),
         "{address} was taken twice: {}",
-        again.out
+        duplicate.stdout
     );
-    let newest = Client::new(&[cluster.master(6)?.address.clone()])?;
+    let newest = TestClient::new(&[cluster.master(6)?.address.clone()])?;
     let job = newest.submit(&spec::shell("through-6", "true")).await?;
-    newest.wait_state(job, JobState::Completed, SOON).await?;
+    newest.wait_state(job, JobState::Completed, TIMEOUT).await?;
     Ok(())
 }

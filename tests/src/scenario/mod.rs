@@ -1,7 +1,6 @@
-//! Failures with a name, each with real processes: what others get wrong (and say so in their issue trackers), and what
-//! must hold here.
+//! Named failure scenarios with real processes, based on problems reported in other schedulers' issue trackers.
 //!
-//! One file each. A scenario returns what it measured, or an error that says which promise was broken.
+//! Each scenario has its own file, and returns its measurements or an error that names the violated guarantee.
 
 mod agent_killed;
 mod agent_upgrade;
@@ -59,100 +58,99 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use berth_proto::v1;
 
-use crate::client::Client;
-use crate::cluster::{Cluster, LiveTask};
-use crate::ledger::Ledger;
+use crate::client::TestClient;
+use crate::cluster::{LiveTask, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::{spec, stats, wait};
 
-/// Within this time of the heal everything has its right final state, and an isolated copy has ended.
-pub const HEAL: Duration = Duration::from_secs(5);
-/// For what no promise bounds: work itself, or a busy machine.
-pub const SOON: Duration = Duration::from_secs(60);
-/// Stands for every promised time in tests. Below the minute after which an agent ends a step by itself.
-const UNTIMED: Duration = Duration::from_secs(50);
+/// Within this time after a fault ends, all state must be correct and any isolated task must have exited.
+pub const HEAL_BOUND: Duration = Duration::from_secs(5);
+/// Generous limit for waits without a guaranteed bound, such as for a job's own work on a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// Replaces every guaranteed bound in untimed runs. Less than the minute after which an agent ends a step by itself.
+const UNTIMED_DEADLINE: Duration = Duration::from_secs(50);
 
-/// Where and how strictly a scenario runs.
 #[derive(Clone, Debug, Default)]
-pub struct Ground {
-    /// Where to make clusters; the system's temporary directory if `None`.
+pub struct ScenarioOptions {
+    /// Parent of the clusters' directories; the system's temporary directory if `None`.
     pub dir: Option<PathBuf>,
-    /// Check the promised times, which needs an idle machine. Tests do not.
+    /// Whether to enforce the time bounds, which needs an idle machine. Off in tests.
     pub timed: bool,
 }
 
-impl Ground {
+impl ScenarioOptions {
     /// Records a recovery time, and checks it in a timed run. The tests of `berth-world` and `berth-replica` check the same bounds
     /// in virtual time.
-    fn measure(
+    fn record_bounded(
         &self,
-        measured: &mut Measured,
-        what: &str,
-        took: Duration,
+        metrics: &mut ScenarioMetrics,
+        label: &str,
+        elapsed: Duration,
         bound: Duration,
     ) -> anyhow::Result<()> {
-        measured.time(what, took);
+        metrics.record_time(label, elapsed);
         if self.timed {
-            ensure!(took <= bound, "{what}: {took:?}, more than {bound:?}");
+            ensure!(
+                elapsed <= bound,
+                "{label}: {elapsed:?}, more than {bound:?}"
+            );
         }
         Ok(())
     }
 
-    /// The deadline of a wait.
-    fn within(&self, promised: Duration) -> Duration {
-        if self.timed { promised } else { UNTIMED }
+    /// Returns `bound` in a timed run, and a generous deadline otherwise.
+    fn deadline(&self, bound: Duration) -> Duration {
+        if self.timed { bound } else { UNTIMED_DEADLINE }
     }
 
-    /// Factor of tolerance for what depends on step rates.
-    fn slack(&self) -> u32 {
+    /// Factor by which checks on step rates are relaxed.
+    fn tolerance(&self) -> u32 {
         if self.timed { 1 } else { 4 }
     }
 }
 
-/// What a scenario measured: what, and how much.
 #[derive(Clone, Debug, Default)]
-pub struct Measured {
-    /// In the order in which it happened.
-    pub figures: Vec<(String, String)>,
+pub struct ScenarioMetrics {
+    /// Labels and formatted values, in the order recorded.
+    pub values: Vec<(String, String)>,
 }
 
-impl Measured {
-    fn time(&mut self, what: &str, time: Duration) {
-        self.say(what, stats::seconds(time));
+impl ScenarioMetrics {
+    fn record_time(&mut self, label: &str, time: Duration) {
+        self.record(label, stats::format_seconds(time));
     }
 
-    fn say(&mut self, what: &str, value: impl ToString) {
-        self.figures.push((what.to_owned(), value.to_string()));
+    fn record(&mut self, label: &str, value: impl ToString) {
+        self.values.push((label.to_owned(), value.to_string()));
     }
 }
 
-type Running<'a> = Pin<Box<dyn Future<Output = anyhow::Result<Measured>> + 'a>>;
+type ScenarioFuture<'a> = Pin<Box<dyn Future<Output = anyhow::Result<ScenarioMetrics>> + 'a>>;
 
-/// A scenario.
-pub struct Scenario {
-    /// How it is called on the command line.
+pub struct FailureScenario {
+    /// Name on the `nemesis` command line.
     pub name: &'static str,
-    /// What happens, and what must hold.
+    /// Summary of the fault and the expected behaviour.
     pub about: &'static str,
-    run: for<'a> fn(&'a Ground) -> Running<'a>,
+    run: for<'a> fn(&'a ScenarioOptions) -> ScenarioFuture<'a>,
 }
 
-impl Scenario {
-    /// Runs it.
+impl FailureScenario {
+    /// Runs the scenario on a new cluster.
     ///
     /// # Errors
-    /// If a promise was broken, with the place of all logs.
-    pub async fn run(&self, ground: &Ground) -> anyhow::Result<Measured> {
-        (self.run)(ground).await
+    /// If a guarantee is violated. The error says where the logs are kept.
+    pub async fn run(&self, options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+        (self.run)(options).await
     }
 }
 
 macro_rules! scenarios {
     ($($name:literal: $module:ident, $about:literal;)*) => {
-        /// All of them.
-        pub const ALL: &[Scenario] = &[$(Scenario {
+        pub const ALL: &[FailureScenario] = &[$(FailureScenario {
             name: $name,
             about: $about,
-            run: |ground| Box::pin($module::run(ground)),
+            run: |options| Box::pin($module::run(options)),
         }),*];
     };
 }
@@ -254,41 +252,40 @@ scenarios! {
         "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
 }
 
-/// The scenario with this name.
-///
-/// # Errors
-/// If there is none; the error names all.
-pub fn named(name: &str) -> anyhow::Result<&'static Scenario> {
+/// Looks up a scenario. The error for an unknown name lists the valid ones.
+pub fn by_name(name: &str) -> anyhow::Result<&'static FailureScenario> {
     let names: Vec<&str> = ALL.iter().map(|scenario| scenario.name).collect();
     ALL.iter()
         .find(|scenario| scenario.name == name)
         .with_context(|| format!("no scenario `{name}`. hint: one of {}", names.join(", ")))
 }
 
-// --- what several scenarios ask ---
+// --- shared helpers ---
 
-/// A job of one worker that runs until it is ended, and the process that it is.
-async fn endless(
-    cluster: &Cluster,
-    client: &Client,
-    ledger: &Ledger,
-    shape: impl FnOnce(v1::JobSpec) -> v1::JobSpec,
+/// Starts a single-worker job that runs until cancelled, and returns its id and task.
+async fn start_endless(
+    cluster: &TestCluster,
+    client: &TestClient,
+    ledger: &TaskLedger,
+    customize: impl FnOnce(v1::JobSpec) -> v1::JobSpec,
 ) -> anyhow::Result<(u64, LiveTask)> {
     let job = client
-        .submit(&shape(spec::shell("endless", &ledger.endless())))
+        .submit(&customize(spec::shell("endless", &ledger.endless_script())))
         .await?;
-    client.wait_state(job, v1::JobState::Running, SOON).await?;
+    client
+        .wait_state(job, v1::JobState::Running, TIMEOUT)
+        .await?;
     wait_for(
         &format!("job {job} has written that it started"),
-        SOON,
-        || !ledger.of(job, "start").is_empty(),
+        TIMEOUT,
+        || !ledger.entries_for(job, "start").is_empty(),
     )
     .await?;
-    Ok((job, only_copy(cluster, job)?))
+    Ok((job, sole_task(cluster, job)?))
 }
 
-/// The one process of a job of one worker.
-fn only_copy(cluster: &Cluster, job: u64) -> anyhow::Result<LiveTask> {
+/// Returns a job's running task, and fails unless there is exactly one.
+fn sole_task(cluster: &TestCluster, job: u64) -> anyhow::Result<LiveTask> {
     let tasks = cluster.tasks_of(job);
     ensure!(
         tasks.len() == 1,
@@ -298,26 +295,26 @@ fn only_copy(cluster: &Cluster, job: u64) -> anyhow::Result<LiveTask> {
     Ok(tasks[0])
 }
 
-/// Waits until it is so, and tells how long it took.
+/// Waits for `condition`, and returns the time waited.
 async fn wait_for(
-    what: &str,
+    label: &str,
     deadline: Duration,
-    mut is_so: impl FnMut() -> bool,
+    mut condition: impl FnMut() -> bool,
 ) -> anyhow::Result<Duration> {
-    let look = async || is_so().then_some(()).ok_or("not yet".to_owned());
-    Ok(wait::until(what, deadline, look).await?.1)
+    let check = async || condition().then_some(()).ok_or("not yet".to_owned());
+    Ok(wait::until(label, deadline, check).await?.1)
 }
 
-/// Waits until nothing holds a share of any node.
-async fn nothing_held(client: &Client, deadline: Duration) -> anyhow::Result<Duration> {
-    let look = async || {
+/// Waits until no node has any resources allocated.
+async fn wait_idle(client: &TestClient, deadline: Duration) -> anyhow::Result<Duration> {
+    let check = async || {
         let nodes = client.nodes().await.map_err(|e| format!("{e:#}"))?;
-        let held = |n: &&v1::Node| {
+        let is_allocated = |n: &&v1::Node| {
             n.used_millicpu > 0 || n.used_mem_bytes > 0 || n.used_milligpu.iter().any(|m| *m > 0)
         };
         let leaks: Vec<String> = nodes
             .iter()
-            .filter(held)
+            .filter(is_allocated)
             .map(|n| {
                 let name = n.spec.as_ref().map_or("?", |spec| spec.name.as_str());
                 format!(
@@ -332,22 +329,21 @@ async fn nothing_held(client: &Client, deadline: Duration) -> anyhow::Result<Dur
             Err(leaks.join("; "))
         }
     };
-    Ok(wait::until("every slot is free", deadline, look).await?.1)
+    Ok(wait::until("every slot is free", deadline, check).await?.1)
 }
 
 /// Cancels a job and waits until its processes are gone.
-async fn end(cluster: &Cluster, client: &Client, job: u64) -> anyhow::Result<()> {
+async fn cancel_job(cluster: &TestCluster, client: &TestClient, job: u64) -> anyhow::Result<()> {
     client.cancel(job).await?;
     client
-        .wait_state(job, v1::JobState::Cancelled, SOON)
+        .wait_state(job, v1::JobState::Cancelled, TIMEOUT)
         .await?;
-    let what = format!("job {job}'s processes are gone");
-    wait_for(&what, SOON, || cluster.tasks_of(job).is_empty()).await?;
+    let label = format!("job {job}'s processes are gone");
+    wait_for(&label, TIMEOUT, || cluster.tasks_of(job).is_empty()).await?;
     Ok(())
 }
 
-/// The job's newest attempt.
-fn epoch(job: &v1::Job) -> u32 {
+fn latest_epoch(job: &v1::Job) -> u32 {
     let past = job.past.last().map_or(0, |past| past.epoch);
     job.attempt.as_ref().map_or(past, |attempt| attempt.epoch)
 }

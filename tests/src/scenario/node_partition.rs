@@ -1,49 +1,56 @@
-//! A node is cut off long enough to be lost, and comes back. Elsewhere two copies of its job then live for ever.
+//! A node is partitioned until it is marked as lost, and then reconnects. In other schedulers, two copies of its job
+//! then keep running.
 
 use std::time::Instant;
 
 use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, epoch, nothing_held, wait_for};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, start_endless,
+    wait_for, wait_idle,
+};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::procfs;
-use crate::spec::Shape;
+use crate::spec::JobSpecExt;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
         proxied: true,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = away(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn away(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, old) = endless(cluster, &client, &ledger, |job| job.gpus(1)).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, old) = start_endless(cluster, &client, &ledger, |job| job.gpus(1)).await?;
     let name = cluster.agents[old.agent].name.clone();
 
-    cluster.cut_agent(old.agent);
-    let cut = Instant::now();
+    cluster.partition_agent(old.agent);
+    let cut_at = Instant::now();
     client
-        .wait_node(&name, NodeState::Lost, false, ground.within(HEAL))
+        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("lost after the cut", cut.elapsed());
-    let started = || ledger.of(job, "start").len() == 2;
-    // It has saved nothing, so the node is waited for a little.
-    wait_for("a new copy runs elsewhere", SOON, started).await?;
-    measured.time("new copy runs after the cut", cut.elapsed());
+    metrics.record_time("lost after the cut", cut_at.elapsed());
+    let has_restarted = || ledger.entries_for(job, "start").len() == 2;
+    // The job has no checkpoint, so it waits briefly for the node to return.
+    wait_for("a new copy runs elsewhere", TIMEOUT, has_restarted).await?;
+    metrics.record_time("new copy runs after the cut", cut_at.elapsed());
     ensure!(
-        procfs::alive(old.pid),
+        procfs::is_alive(old.pid),
         "rule restart: an isolated copy lives until contact"
     );
     let copies = cluster.tasks_of(job);
@@ -54,17 +61,22 @@ async fn away(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
     );
 
     cluster.heal();
-    let gone = || !procfs::alive(old.pid);
-    let gone = wait_for("the old copy ends", ground.within(HEAL), gone).await?;
-    measured.time("old copy gone after the heal", gone);
+    let has_exited = || !procfs::is_alive(old.pid);
+    let exit_time = wait_for(
+        "the old copy ends",
+        options.deadline(HEAL_BOUND),
+        has_exited,
+    )
+    .await?;
+    metrics.record_time("old copy gone after the heal", exit_time);
     client
-        .wait_node(&name, NodeState::Ready, true, ground.within(HEAL))
+        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
         .await?;
-    let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
+    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
     ensure!(
-        epoch(&view) == 2,
+        latest_epoch(&status) == 2,
         "attempt 2 was expected: {}",
-        summary(&view)
+        job_summary(&status)
     );
     let copies = cluster.tasks_of(job);
     ensure!(
@@ -77,7 +89,7 @@ async fn away(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
         "the old copy still holds GPUs: {:?}",
         node.used_milligpu
     );
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
-    Ok(measured)
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    Ok(metrics)
 }

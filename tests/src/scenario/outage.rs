@@ -1,4 +1,4 @@
-//! Running work outlives the control plane: steps of a script and of an allocation, and a service.
+//! Running work survives a control-plane outage: the steps of a batch script and of an allocation, and a service.
 
 use std::time::Duration;
 
@@ -7,22 +7,26 @@ use berth_proto::v1::JobState;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Ground, Measured, SOON, nothing_held, restored_elsewhere, service, wait_for};
-use crate::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::process::{self, Daemon};
-use crate::rng::Dice;
-use crate::streams::{self, Streams, is_whole};
+use super::{
+    ScenarioMetrics, ScenarioOptions, TIMEOUT, restored_elsewhere, service, wait_for, wait_idle,
+};
+use crate::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::process::{self, DaemonProcess};
+use crate::rng::SeededRng;
+use crate::streams::{self, StreamingLoad, is_complete};
 
-/// Numbers lines until the file `$2` exists, then prints more than any window holds. `$1.RANK` gets a copy.
-const TASK: &str = r#"
+/// Prints numbered lines until the file `$2` exists, then more output than any window can buffer. Copies it to
+/// `$1.RANK`.
+const TASK_SCRIPT: &str = r#"
 { n=0; until [ -e $2 ]; do echo $((n += 1)); sleep 0.2; done; seq -f %0100g 9000; } | tee -a $1.$SLURM_PROCID
 touch $1.$SLURM_PROCID.done
 until [ $(ls $1.*.done | wc -l) = $SLURM_NTASKS ]; do sleep 0.2; done
 exit 7
 "#;
-/// One step spans the outage, one ends during it, and one is started during it. `$1` names the files, and the rest starts steps.
-const SCRIPT: &str = r#"
+/// Runs three steps: one spans the outage, one ends during it, and one starts during it. `$1` is the prefix of their
+/// files, and the other arguments form the command that starts a step.
+const STEPS_SCRIPT: &str = r#"
 name=$1; shift; start="$* --overlap --label"
 step() { $start -n $1 sh task $name-$2 $3 > $name-$2.out; echo $? >> $name-$2.code; }
 step 2 spans back &
@@ -31,55 +35,59 @@ until [ -e away ]; do sleep 0.2; done
 step 1 begins away
 wait
 "#;
-const NAMES: [&str; 2] = ["script", "allocation"];
-const FAULT_LASTS: Duration = Duration::from_millis(800);
+const JOB_NAMES: [&str; 2] = ["script", "allocation"];
+const FAULT_TIME: Duration = Duration::from_millis(800);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    lasting(ground, 4, Duration::from_secs(10)).await
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    run_with(options, 4, Duration::from_secs(10)).await
 }
 
-pub(super) async fn lasting(
-    ground: &Ground,
+pub(super) async fn run_with(
+    options: &ScenarioOptions,
     faults: u32,
     outage: Duration,
-) -> anyhow::Result<Measured> {
-    let plan = Plan {
+) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = play(&mut cluster, faults, outage).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, faults, outage).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn play(cluster: &mut Cluster, faults: u32, outage: Duration) -> anyhow::Result<Measured> {
+async fn exercise(
+    cluster: &mut TestCluster,
+    faults: u32,
+    outage: Duration,
+) -> anyhow::Result<ScenarioMetrics> {
     let dir = cluster.dir().to_owned();
-    let (_gateway, address) = streams::gateway(cluster).await?;
-    std::fs::write(dir.join("tokens.py"), streams::SERVER)?;
+    let (_gateway, address) = streams::start_gateway(cluster).await?;
+    std::fs::write(dir.join("tokens.py"), streams::SERVER_SCRIPT)?;
     service::submit(
         cluster,
         "echo >> replicas; exec python3 tokens.py $BERTH_PORT first",
     )
     .await?
     .ok()?;
-    let jobs = submit(cluster).await?;
+    let jobs = submit_jobs(cluster).await?;
     let all_have = |file: &str| {
-        NAMES
+        JOB_NAMES
             .iter()
             .all(|name| dir.join(format!("{name}-{file}")).exists())
     };
-    wait_for("the steps run", SOON, || {
+    wait_for("the steps run", TIMEOUT, || {
         ["spans.0", "spans.1", "ends.0"].into_iter().all(all_have)
     })
     .await?;
-    let load = Streams::start(&address, service::NAME, 2);
-    strike(cluster, faults).await?;
+    let load = StreamingLoad::start(&address, service::SERVICE, 2);
+    inject_faults(cluster, faults).await?;
 
     (1..=3).for_each(|id| cluster.kill_master(id));
     std::fs::write(dir.join("away"), "")?;
-    wait_for("tasks print and end without masters", SOON, || {
+    wait_for("tasks print and end without masters", TIMEOUT, || {
         all_have("ends.0.done")
     })
     .await?;
@@ -87,43 +95,43 @@ async fn play(cluster: &mut Cluster, faults: u32, outage: Duration) -> anyhow::R
     sleep(outage).await;
     cluster.start_agent(0)?;
     (1..=3).try_for_each(|id| cluster.start_master(id))?;
-    wait_for("the callers hear of it", SOON, || {
+    wait_for("the callers hear of it", TIMEOUT, || {
         all_have("ends.code") && all_have("begins.code")
     })
     .await?;
 
     cluster.berth(&["backup", "backup"]).await?.ok()?;
-    restored_elsewhere::restored(cluster, "backup").await?;
-    (0..2).try_for_each(|agent| cluster.tell_agent_of_masters(agent))?;
+    restored_elsewhere::restore_masters(cluster, "backup").await?;
+    (0..2).try_for_each(|agent| cluster.update_agent_masters(agent))?;
     std::fs::write(dir.join("back"), "")?;
     let client = cluster.client()?;
-    for (name, id) in NAMES.into_iter().zip(jobs) {
+    for (name, id) in JOB_NAMES.into_iter().zip(jobs) {
         check_records(&client, name, id).await?;
         check_output(cluster, name)?;
     }
-    let answers = load.end().await;
-    let cut = answers.iter().find(|answer| !is_whole(answer));
+    let responses = load.stop().await;
+    let truncated = responses.iter().find(|response| !is_complete(response));
     ensure!(
-        cut.is_none() && !answers.is_empty(),
-        "of {} streams, one is cut: {cut:?}",
-        answers.len()
+        truncated.is_none() && !responses.is_empty(),
+        "of {} streams, one is cut: {truncated:?}",
+        responses.len()
     );
     ensure!(
         std::fs::read(dir.join("replicas"))?.len() == 2,
         "a replica was restarted"
     );
     cluster
-        .berth(&["cancel", "--yes", service::NAME])
+        .berth(&["cancel", "--yes", service::SERVICE])
         .await?
         .ok()?;
-    nothing_held(&client, SOON).await?;
-    let mut measured = Measured::default();
-    measured.time("without masters", outage);
-    measured.say("streams, none of them cut", answers.len());
-    Ok(measured)
+    wait_idle(&client, TIMEOUT).await?;
+    let mut metrics = ScenarioMetrics::default();
+    metrics.record_time("without masters", outage);
+    metrics.record("streams, none of them cut", responses.len());
+    Ok(metrics)
 }
 
-async fn submit(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
+async fn submit_jobs(cluster: &TestCluster) -> anyhow::Result<Vec<u64>> {
     let allocation = json!({ "allocation": true, "workers": 2, "gpus": 1, "command": "sh steps allocation berth run" }).to_string();
     let files = [
         (
@@ -131,8 +139,8 @@ async fn submit(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
             "#!/bin/sh\n#SBATCH -N2 --mem=200M\nsh steps script srun\n",
         ),
         ("job.json", &allocation),
-        ("steps", SCRIPT),
-        ("task", TASK),
+        ("steps", STEPS_SCRIPT),
+        ("task", TASK_SCRIPT),
     ];
     for (name, text) in files {
         std::fs::write(cluster.dir().join(name), text)?;
@@ -151,9 +159,9 @@ async fn submit(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     Ok(jobs)
 }
 
-/// The faults that cost no node, in turn.
-async fn strike(cluster: &mut Cluster, faults: u32) -> anyhow::Result<()> {
-    let mut dice = Dice::new(46);
+/// Cycles through faults that lose no node: a frozen leader, and a killed agent, leader and follower.
+async fn inject_faults(cluster: &mut TestCluster, faults: u32) -> anyhow::Result<()> {
+    let mut rng = SeededRng::new(46);
     for fault in 0..faults {
         let leader = cluster.client()?.leader().await?;
         match fault % 4 {
@@ -162,37 +170,37 @@ async fn strike(cluster: &mut Cluster, faults: u32) -> anyhow::Result<()> {
                     .master(leader)?
                     .daemon
                     .as_ref()
-                    .map(Daemon::pid)
+                    .map(DaemonProcess::pid)
                     .context("the leader runs")?;
                 process::freeze(pid);
-                sleep(2 * FAULT_LASTS).await;
+                sleep(2 * FAULT_TIME).await;
                 process::thaw(pid);
             }
             1 => {
-                let agent = usize::try_from(dice.below(2))?;
+                let agent = usize::try_from(rng.below(2))?;
                 cluster.kill_agent(agent);
-                sleep(FAULT_LASTS).await;
+                sleep(FAULT_TIME).await;
                 cluster.start_agent(agent)?;
             }
             kind => {
                 let master = if kind == 2 {
                     leader
                 } else {
-                    (leader + dice.below(2)) % 3 + 1
+                    (leader + rng.below(2)) % 3 + 1
                 };
                 cluster.kill_master(master);
-                sleep(FAULT_LASTS).await;
+                sleep(FAULT_TIME).await;
                 cluster.start_master(master)?;
             }
         }
-        sleep(FAULT_LASTS).await;
+        sleep(FAULT_TIME).await;
     }
     Ok(())
 }
 
-/// The job completes in its first attempt, with one record for each step.
-async fn check_records(client: &Client, name: &str, id: u64) -> anyhow::Result<()> {
-    client.wait_state(id, JobState::Completed, SOON).await?;
+/// Checks that the job completes in its first attempt, with one record per step.
+async fn check_records(client: &TestClient, name: &str, id: u64) -> anyhow::Result<()> {
+    client.wait_state(id, JobState::Completed, TIMEOUT).await?;
     let job = client.job(id).await?;
     let codes = Vec::from_iter(
         job.steps
@@ -208,8 +216,8 @@ async fn check_records(client: &Client, name: &str, id: u64) -> anyhow::Result<(
     Ok(())
 }
 
-/// Each task ran once, and its caller has exactly its lines and its code.
-fn check_output(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+/// Checks that each task ran once, and that its caller received exactly its output and exit code.
+fn check_output(cluster: &TestCluster, name: &str) -> anyhow::Result<()> {
     for (step, rank) in [("spans", 0), ("spans", 1), ("ends", 0), ("begins", 0)] {
         let read = |kind: &str| {
             std::fs::read_to_string(cluster.dir().join(format!("{name}-{step}.{kind}")))
@@ -220,10 +228,10 @@ fn check_output(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
             read("code")?,
             format!("{rank}: "),
         );
-        let arrived = out.lines().filter_map(|line| line.strip_prefix(&label));
-        let is_once = printed.lines().filter(|line| line.len() == 100).count() == 9_000;
+        let received = out.lines().filter_map(|line| line.strip_prefix(&label));
+        let ran_once = printed.lines().filter(|line| line.len() == 100).count() == 9_000;
         ensure!(
-            is_once && arrived.eq(printed.lines()) && code == "7\n",
+            ran_once && received.eq(printed.lines()) && code == "7\n",
             "rank {rank} of {name}-{step} has other output, or code {code}"
         );
     }

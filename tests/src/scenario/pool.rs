@@ -1,5 +1,7 @@
-//! A pool has no node until a gang waits: it gets as many as the gang needs, once, and gives them back when they idle, though
-//! nobody else ever waits. Two jobs on a node each move together. The provider is the one of `examples/pools`, which starts agents on this host.
+//! An empty pool scales up by exactly the nodes that a pending gang needs, and releases them once idle, even though no
+//! other job is pending. Two jobs on separate nodes are then consolidated onto one.
+//!
+//! Uses the provider in `examples/pools`, which starts agents on this host.
 
 use std::fs;
 use std::io::Write;
@@ -11,112 +13,116 @@ use anyhow::{Context, ensure};
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{Ground, Measured, SOON, elastic, end, epoch};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::ports::Ports;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, elastic, latest_epoch};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::ports::PortAllocator;
+use crate::spec::{self, JobSpecExt};
 use crate::wait;
 
-/// Nodes of the pool lend so many ports to gangs each.
-const PORTS_EACH: u16 = 50;
-const MOST_NODES: u16 = 4;
-/// Runs for longer than a node of the pool may idle.
-const OUTLASTS_IDLING: &str = "sleep 5";
+/// Ports that each pool node allocates to gangs.
+const PORTS_PER_NODE: u16 = 50;
+const MAX_NODES: u16 = 4;
+/// Runs for longer than the pool's idle timeout.
+const GANG_SCRIPT: &str = "sleep 5";
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 0,
-        settings: Settings {
+        settings: MasterSettings {
             policy: Some("autoscale:scan=1,idle=3,consolidate=yes+fifo"),
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::lay_out(plan).await?;
-    let result = play(&mut cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::prepare(cluster_options).await?;
+    let result = exercise(&mut cluster).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let provider = provider(cluster)?;
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let provider = write_provider(cluster)?;
     let master = cluster.master(1)?.config.clone();
     let mut file = fs::File::options().append(true).open(master)?;
     write!(
         file,
-        "[[pools]]\nname = \"burst\"\nmax_nodes = {MOST_NODES}\nscale_up = {provider:?}\nscale_down = {provider:?}\n\
+        "[[pools]]\nname = \"burst\"\nmax_nodes = {MAX_NODES}\nscale_up = {provider:?}\nscale_down = {provider:?}\n\
          gpus = 2\ngpu = \"a100\"\ncpus = 16\nmemory = \"16GiB\"\nboot_time = \"5s\"\n"
     )?;
     cluster.start_master(1)?;
-    cluster.ready().await?;
+    cluster.wait_ready().await?;
     let client = cluster.client()?;
     ensure!(client.nodes().await?.is_empty(), "nobody needs a node yet");
 
     let gang = client
-        .submit(&spec::shell("gang", OUTLASTS_IDLING).workers(4).gpus(1))
+        .submit(&spec::shell("gang", GANG_SCRIPT).workers(4).gpus(1))
         .await?;
-    let (_, took) = client.wait_state(gang, JobState::Running, SOON).await?;
-    measured.time(
+    let (_, elapsed) = client.wait_state(gang, JobState::Running, TIMEOUT).await?;
+    metrics.record_time(
         "submission to a gang that runs on nodes that were not there",
-        took,
+        elapsed,
     );
     let nodes = client.nodes().await?.len();
     ensure!(nodes == 2, "{nodes} nodes for a gang that needs 2");
-    measured.say("nodes that came for a gang of 4 GPUs", nodes);
-    client.wait_state(gang, JobState::Completed, SOON).await?;
-    measured.time("idle nodes given back", shrinks_to(&client, 0).await?);
+    metrics.record("nodes that came for a gang of 4 GPUs", nodes);
+    client
+        .wait_state(gang, JobState::Completed, TIMEOUT)
+        .await?;
+    metrics.record_time("idle nodes given back", wait_for_size(&client, 0).await?);
 
     let single = client
         .submit(&spec::shell("single", "sleep 600").gpus(1))
         .await?;
-    let beside = submit(cluster).await?;
-    let runs = async |job| client.wait_state(job, JobState::Running, SOON).await;
-    runs(single).await?;
-    runs(beside).await?;
-    let nodes = there(&client).await?;
+    let colocated = submit_elastic(cluster).await?;
+    let wait_running = async |job| client.wait_state(job, JobState::Running, TIMEOUT).await;
+    wait_running(single).await?;
+    wait_running(colocated).await?;
+    let nodes = connected_nodes(&client).await?;
     ensure!(nodes == 1, "{nodes} nodes for two jobs of one GPU");
-    let alone = submit(cluster).await?;
-    runs(alone).await?;
-    end(cluster, &client, single).await?;
-    let took = shrinks_to(&client, 1).await?;
-    measured.time("two nodes with a job each, until one has both", took);
-    let (one, _) = runs(beside).await?;
-    let (other, _) = runs(alone).await?;
-    ensure!(epoch(&one) + epoch(&other) == 3, "one has moved, once");
-    end(cluster, &client, beside).await?;
-    end(cluster, &client, alone).await?;
-    Ok(measured)
+    let separate = submit_elastic(cluster).await?;
+    wait_running(separate).await?;
+    cancel_job(cluster, &client, single).await?;
+    let elapsed = wait_for_size(&client, 1).await?;
+    metrics.record_time("two nodes with a job each, until one has both", elapsed);
+    let (first, _) = wait_running(colocated).await?;
+    let (second, _) = wait_running(separate).await?;
+    ensure!(
+        latest_epoch(&first) + latest_epoch(&second) == 3,
+        "one has moved, once"
+    );
+    cancel_job(cluster, &client, colocated).await?;
+    cancel_job(cluster, &client, separate).await?;
+    Ok(metrics)
 }
 
-/// Submits a job of one GPU that saves once a second and never ends.
-async fn submit(cluster: &Cluster) -> anyhow::Result<u64> {
-    let set = ["groups.0.workers=1", "checkpoint.every=\"1s\""];
-    elastic::submit(cluster, u64::MAX, &set).await
+/// Submits an endless one-GPU job that checkpoints every second.
+async fn submit_elastic(cluster: &TestCluster) -> anyhow::Result<u64> {
+    let overrides = ["groups.0.workers=1", "checkpoint.every=\"1s\""];
+    elastic::submit(cluster, u64::MAX, &overrides).await
 }
 
-/// Nodes that are in contact.
-async fn there(client: &Client) -> anyhow::Result<usize> {
+async fn connected_nodes(client: &TestClient) -> anyhow::Result<usize> {
     let nodes = client.nodes().await?;
     Ok(nodes.iter().filter(|node| node.connected).count())
 }
 
-/// Waits until only so many nodes are there.
-async fn shrinks_to(client: &Client, count: usize) -> anyhow::Result<Duration> {
-    let look = async || match there(client).await {
-        Ok(left) if left == count => Ok(()),
-        Ok(left) => Err(format!("{left} nodes are still there")),
+/// Waits until exactly `count` nodes are connected.
+async fn wait_for_size(client: &TestClient, count: usize) -> anyhow::Result<Duration> {
+    let check = async || match connected_nodes(client).await {
+        Ok(size) if size == count => Ok(()),
+        Ok(size) => Err(format!("{size} nodes are still there")),
         Err(error) => Err(format!("{error:#}")),
     };
-    Ok(wait::until("idle nodes are gone", SOON, look).await?.1)
+    Ok(wait::until("idle nodes are gone", TIMEOUT, check).await?.1)
 }
 
-/// The example provider with its settings, and the configuration that its agents share.
-fn provider(cluster: &Cluster) -> anyhow::Result<PathBuf> {
+/// Writes a wrapper for the example provider and its agents' configuration, and returns the wrapper's path.
+fn write_provider(cluster: &TestCluster) -> anyhow::Result<PathBuf> {
     let home = cluster.dir().join("pool");
     fs::create_dir_all(&home)?;
     let agent = format!(
@@ -126,14 +132,14 @@ fn provider(cluster: &Cluster) -> anyhow::Result<PathBuf> {
     );
     fs::write(home.join("agent.toml"), agent)?;
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/pools/local");
-    let programs = cluster
-        .programs()
+    let bin_dir = cluster
+        .binaries()
         .agent
         .parent()
         .context("it lies somewhere")?;
     let text = format!(
-        "#!/bin/sh\nexport BERTH_POOL_HOME={home:?} BERTH_POOL_PORT={} PATH={programs:?}:$PATH\nexec {example:?} \"$@\"\n",
-        Ports::new().range(PORTS_EACH * MOST_NODES)?
+        "#!/bin/sh\nexport BERTH_POOL_HOME={home:?} BERTH_POOL_PORT={} PATH={bin_dir:?}:$PATH\nexec {example:?} \"$@\"\n",
+        PortAllocator::new().allocate_range(PORTS_PER_NODE * MAX_NODES)?
     );
     let path = home.join("provider");
     fs::write(&path, text)?;

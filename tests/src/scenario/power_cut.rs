@@ -1,38 +1,44 @@
-//! Everything dies at once, as when the power fails, and comes back.
+//! All masters and nodes die at once, as in a power cut. After they restart, every acknowledged job must run.
 
 use std::time::Instant;
 
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, epoch, nothing_held, only_copy, wait_for};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, sole_task,
+    start_endless, wait_for, wait_idle,
+};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
 use crate::spec;
 
 const JOBS: usize = 20;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = cut(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn cut(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
-    let (job, task) = endless(cluster, &client, &ledger, |job| job).await?;
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
+    let (job, task) = start_endless(cluster, &client, &ledger, |job| job).await?;
     let mut jobs = Vec::new();
-    for at in 0..JOBS {
-        let work = format!("sleep 1.{}", at % 10);
+    for index in 0..JOBS {
+        let work = format!("sleep 1.{}", index % 10);
         jobs.push(
             client
                 .submit(&spec::shell("short", &ledger.script(&work)))
@@ -56,34 +62,38 @@ async fn cut(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured>
     for agent in 0..2 {
         cluster.start_agent(agent)?;
     }
-    cluster.ready().await?;
-    let ready = Instant::now();
-    wait_for("the endless job runs again", ground.within(HEAL), || {
-        ledger.of(job, "start").len() == 2
-    })
+    cluster.wait_ready().await?;
+    let ready_at = Instant::now();
+    wait_for(
+        "the endless job runs again",
+        options.deadline(HEAL_BOUND),
+        || ledger.entries_for(job, "start").len() == 2,
+    )
     .await?;
-    measured.time(
+    metrics.record_time(
         "running jobs run again after the cluster is up",
-        ready.elapsed(),
+        ready_at.elapsed(),
     );
     for short in &jobs {
-        client.wait_state(*short, JobState::Completed, SOON).await?;
+        client
+            .wait_state(*short, JobState::Completed, TIMEOUT)
+            .await?;
     }
-    measured.say(
+    metrics.record(
         "acknowledged jobs that ended well",
         format!("{} of {JOBS}", jobs.len()),
     );
-    let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
+    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
     ensure!(
-        epoch(&view) == 2,
+        latest_epoch(&status) == 2,
         "attempt 2 was expected: {}",
-        summary(&view)
+        job_summary(&status)
     );
     ensure!(
-        only_copy(cluster, job)?.pid != task.pid,
+        sole_task(cluster, job)?.pid != task.pid,
         "a process that was killed"
     );
-    end(cluster, &client, job).await?;
-    nothing_held(&client, ground.within(HEAL)).await?;
-    Ok(measured)
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    Ok(metrics)
 }

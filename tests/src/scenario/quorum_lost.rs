@@ -1,87 +1,91 @@
-//! Two of three masters are gone for good, and there is no backup. The runbook in `docs/operate/repairs.md` makes one from the
-//! survivor's directory. No job that the survivor knows is lost or runs twice.
+//! Two of three masters are permanently lost, without a backup. The runbook in `docs/operate/repairs.md` creates one
+//! from the survivor's directory. No job that the survivor knows may be lost or run twice.
 
 use std::time::Instant;
 
 use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
-use super::restored_elsewhere::restored;
-use super::{Ground, Measured, SOON, end, endless, only_copy};
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
-use crate::spec::{self, Shape};
+use super::restored_elsewhere::restore_masters;
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, sole_task, start_endless};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
+use crate::spec::{self, JobSpecExt};
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = repaired(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn repaired(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let (client, ledger) = (cluster.client()?, Ledger::new(cluster.dir(), "ledger"));
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let (client, ledger) = (cluster.client()?, TaskLedger::new(cluster.dir(), "ledger"));
     let short = spec::shell("short", &ledger.script("true")).gpus(1);
     let finished = client.submit(&short).await?;
     client
-        .wait_state(finished, JobState::Completed, SOON)
+        .wait_state(finished, JobState::Completed, TIMEOUT)
         .await?;
-    let (running, task) = endless(cluster, &client, &ledger, |job| job.gpus(2)).await?;
-    let waiting = client.submit(&short).await?;
+    let (running, task) = start_endless(cluster, &client, &ledger, |job| job.gpus(2)).await?;
+    let pending = client.submit(&short).await?;
 
     // Only the leader is sure to have every entry.
     let survivor = client.leader().await?;
     for id in [1, 2, 3].into_iter().filter(|id| *id != survivor) {
         cluster.kill_master(id);
     }
-    // The first call may still meet it as the leader.
+    // The survivor may still consider itself the leader during the first call.
     let status = ["--timeout", "2s", "status"];
     cluster.berth(&status).await?;
     let status = cluster.berth(&status).await?;
     ensure!(
-        status.err.contains("repairs.md"),
+        status.stderr.contains("repairs.md"),
         "{}{}",
-        status.out,
-        status.err
+        status.stdout,
+        status.stderr
     );
-    let began = Instant::now();
+    let started = Instant::now();
     let file = cluster.dir().join("backup").display().to_string();
     let data = cluster.master(survivor)?.data_dir.display().to_string();
     let backup = ["backup", &file, "--data-dir", &data];
-    let early = cluster.berth(&backup).await?;
+    let premature = cluster.berth(&backup).await?;
     ensure!(
-        early.code != Some(0),
+        premature.code != Some(0),
         "a running master's directory was opened"
     );
     cluster.stop_master(survivor).await?;
     cluster.berth(&backup).await?.ok()?;
-    restored(cluster, &file).await?;
-    cluster.tell_agent_of_masters(0)?;
+    restore_masters(cluster, &file).await?;
+    cluster.update_agent_masters(0)?;
     let client = cluster.client()?;
-    client.wait_node("n1", NodeState::Ready, true, SOON).await?;
-    measured.time("the cluster is back after", began.elapsed());
+    client
+        .wait_node("n1", NodeState::Ready, true, TIMEOUT)
+        .await?;
+    metrics.record_time("the cluster is back after", started.elapsed());
 
     client
-        .wait_state(finished, JobState::Completed, SOON)
+        .wait_state(finished, JobState::Completed, TIMEOUT)
         .await?;
-    client.wait_state(running, JobState::Running, SOON).await?;
+    client
+        .wait_state(running, JobState::Running, TIMEOUT)
+        .await?;
     ensure!(
-        only_copy(cluster, running)? == task,
+        sole_task(cluster, running)? == task,
         "job {running} was disturbed"
     );
-    end(cluster, &client, running).await?;
+    cancel_job(cluster, &client, running).await?;
     client
-        .wait_state(waiting, JobState::Completed, SOON)
+        .wait_state(pending, JobState::Completed, TIMEOUT)
         .await?;
-    for job in [finished, running, waiting] {
-        let starts = ledger.of(job, "start").len();
+    for job in [finished, running, pending] {
+        let starts = ledger.entries_for(job, "start").len();
         ensure!(starts == 1, "job {job} has started {starts} times");
     }
-    Ok(measured)
+    Ok(metrics)
 }

@@ -1,41 +1,44 @@
-//! Two queues share two nodes. One borrows what the other leaves idle; once the owner asks, it gets its quota back, and the
-//! borrower goes on when there is room again.
+//! One queue borrows the idle quota of another. The owner must get its quota back when it submits a job, and the
+//! preempted job must resume once capacity is free.
 
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{Ground, Measured, SOON, end, endless};
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, start_endless};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
+use crate::spec::{self, JobSpecExt};
 
-/// What a job may take to stop when it is asked to: the grace of the jobs here, and the way there.
-const TAKEN_BACK: std::time::Duration = std::time::Duration::from_secs(4);
+/// The jobs' grace period, plus the time to deliver the stop request.
+const RECLAIM_BOUND: std::time::Duration = std::time::Duration::from_secs(4);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 2,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = share(&cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn share(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let ledger = Ledger::new(cluster.dir(), "ledger");
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
     for queue in ["owner", "guest"] {
-        let rules = ["queue", "set", queue, "--quota", "2", "--limit", "4"];
-        cluster.berth(&rules).await?.ok()?;
+        let args = ["queue", "set", queue, "--quota", "2", "--limit", "4"];
+        cluster.berth(&args).await?.ok()?;
     }
     let mut guests = Vec::new();
     for _ in 0..2 {
-        let (job, _) = endless(cluster, &client, &ledger, |spec| {
+        let (job, _) = start_endless(cluster, &client, &ledger, |spec| {
             spec.in_queue("guest").gpus(2)
         })
         .await?;
@@ -49,38 +52,46 @@ async fn share(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
         "the guest should borrow 2 GPUs: {guest}"
     );
 
-    let asked = std::time::Instant::now();
-    let owner = spec::shell("owner", &ledger.endless());
+    let started = std::time::Instant::now();
+    let owner = spec::shell("owner", &ledger.endless_script());
     let owner = client.submit(&owner.in_queue("owner").gpus(2)).await?;
-    client.wait_state(owner, JobState::Running, SOON).await?;
-    let took = asked.elapsed();
-    ground.measure(
-        &mut measured,
+    client.wait_state(owner, JobState::Running, TIMEOUT).await?;
+    let elapsed = started.elapsed();
+    options.record_bounded(
+        &mut metrics,
         "the owner's job runs after",
-        took,
-        TAKEN_BACK,
+        elapsed,
+        RECLAIM_BOUND,
     )?;
     let states = [client.job(guests[0]).await?, client.job(guests[1]).await?];
     let running = states.iter().filter(|job| job.state() == JobState::Running);
     ensure!(running.count() == 1, "one guest stays, one makes room");
 
-    // It is the guest's own quota that the other guest holds: nothing is taken back for the one that waits.
-    let waits = (states.iter()).find(|job| job.state() != JobState::Running);
-    let waits = waits.map_or(0, |job| job.id);
-    let why = cluster.berth(&["why", &waits.to_string()]).await?.ok()?;
+    // The other guest job fills the guest queue's quota, so nothing is reclaimed for the preempted one.
+    let preempted = (states.iter()).find(|job| job.state() != JobState::Running);
+    let preempted = preempted.map_or(0, |job| job.id);
+    let explanation = cluster
+        .berth(&["why", &preempted.to_string()])
+        .await?
+        .ok()?;
     ensure!(
-        why.contains("queue guest"),
-        "why says nothing of queues: {why}"
+        explanation.contains("queue guest"),
+        "why says nothing of queues: {explanation}"
     );
-    end(cluster, &client, owner).await?;
-    client.wait_state(waits, JobState::Running, SOON).await?;
+    cancel_job(cluster, &client, owner).await?;
+    client
+        .wait_state(preempted, JobState::Running, TIMEOUT)
+        .await?;
 
-    let above = spec::shell("above", "true").in_queue("guest").gpus(1);
-    let above = client.submit(&above).await?;
-    let why = cluster.berth(&["why", &above.to_string()]).await?.ok()?;
+    let over_limit = spec::shell("above", "true").in_queue("guest").gpus(1);
+    let over_limit = client.submit(&over_limit).await?;
+    let explanation = cluster
+        .berth(&["why", &over_limit.to_string()])
+        .await?
+        .ok()?;
     ensure!(
-        why.contains("QOSGrpGRES") && why.contains("at its limit of 4 GPUs"),
-        "why does not name the limit: {why}"
+        explanation.contains("QOSGrpGRES") && explanation.contains("at its limit of 4 GPUs"),
+        "why does not name the limit: {explanation}"
     );
-    Ok(measured)
+    Ok(metrics)
 }

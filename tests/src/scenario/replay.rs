@@ -1,4 +1,5 @@
-//! Two users' jobs run under a limit for each user and fair share. The replay of the backup takes as long as they did.
+//! Two users run jobs under per-user limits and fair share. Replaying the backup in the simulator must reproduce their
+//! completion times.
 
 use std::process::Command;
 
@@ -6,33 +7,36 @@ use anyhow::ensure;
 use berth_proto::v1::{JobSpec, JobState};
 use serde_json::Value;
 
-use super::{Ground, Measured, SOON};
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::spec::{self, JobSpecExt};
 
-/// Without the limit, the replay would be off by more than a third.
+/// A replay that ignored the user limit would be off by more than a third.
 const MAX_ERROR: f64 = 0.1;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let settings = Settings {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let settings = MasterSettings {
         policy: Some("learned"),
-        ..Settings::default()
+        ..MasterSettings::default()
     };
-    let plan = Plan {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
         gpus: 3,
         settings,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&cluster, ground).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&cluster, options).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
+async fn exercise(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
     let client = cluster.client()?;
     cluster
         .berth(&["queue", "set", "default", "--user-limit", "2"])
@@ -48,53 +52,53 @@ async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
             jobs.push(client.submit(&spec).await?);
         }
     }
-    compare(cluster, ground, &jobs).await
+    compare_with_replay(cluster, options, &jobs).await
 }
 
 /// Waits for all jobs of the cluster, and compares their mean completion time with that in a replay of its backup.
-pub(super) async fn compare(
-    cluster: &Cluster,
-    ground: &Ground,
+pub(super) async fn compare_with_replay(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
     jobs: &[u64],
-) -> anyhow::Result<Measured> {
-    let (mut measured, client) = (Measured::default(), cluster.client()?);
+) -> anyhow::Result<ScenarioMetrics> {
+    let (mut metrics, client) = (ScenarioMetrics::default(), cluster.client()?);
     let mut recorded_s = 0.0;
     for job in jobs {
-        let (view, _) = client
-            .wait_state(*job, JobState::Completed, 3 * SOON)
+        let (status, _) = client
+            .wait_state(*job, JobState::Completed, 3 * TIMEOUT)
             .await?;
-        let ended_ms = view.past.last().map_or(0, |attempt| attempt.ended_ms);
+        let ended_ms = status.past.last().map_or(0, |attempt| attempt.ended_ms);
         recorded_s +=
-            ended_ms.saturating_sub(view.submitted_ms) as f64 / 1000.0 / jobs.len() as f64;
+            ended_ms.saturating_sub(status.submitted_ms) as f64 / 1000.0 / jobs.len() as f64;
     }
     let backup = cluster.dir().join("backup").display().to_string();
     cluster.berth(&["backup", &backup]).await?.ok()?;
-    let simulator = cluster.programs().agent.with_file_name("berth-sim");
+    let simulator = cluster.binaries().agent.with_file_name("berth-sim");
     let replay = Command::new(simulator)
         .args(["replay", &backup, "--policy", "learned", "--json", "-"])
         .output()?;
-    let said = String::from_utf8_lossy(&replay.stderr);
+    let stderr = String::from_utf8_lossy(&replay.stderr);
     ensure!(
-        replay.status.success() && said.contains("s recorded"),
-        "{said}"
+        replay.status.success() && stderr.contains("s recorded"),
+        "{stderr}"
     );
     let simulated_s = serde_json::from_slice::<Value>(&replay.stdout)?["avg_jct_s"]
         .as_f64()
         .unwrap_or(0.0);
     let error = simulated_s / recorded_s - 1.0;
-    measured.say(
+    metrics.record(
         "error of the replay",
         format!("{:+.1} % of {recorded_s:.1} s", 100.0 * error),
     );
     // A busy machine starts jobs late.
-    let most = if ground.timed {
+    let max_error = if options.timed {
         MAX_ERROR
     } else {
         2.0 * MAX_ERROR
     };
     ensure!(
-        error.abs() <= most,
+        error.abs() <= max_error,
         "jobs took {recorded_s:.1} s, and {simulated_s:.1} s in the replay"
     );
-    Ok(measured)
+    Ok(metrics)
 }

@@ -1,81 +1,88 @@
-//! All masters are destroyed, and restored on other addresses. Their agents find them once their configuration says where,
-//! without a restart, and what runs goes on.
+//! All masters are destroyed and restored at new addresses. Agents must reconnect without a restart once their
+//! configuration is updated, and running tasks must continue.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use berth_proto::v1::{JobState, NodeState};
 
-use super::{Ground, Measured, SOON, endless, only_copy};
-use crate::client::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::ledger::Ledger;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, sole_task, start_endless};
+use crate::client::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::ledger::TaskLedger;
+use crate::spec::{self, JobSpecExt};
 
 /// Longer than a node may usually be silent before its jobs restart elsewhere.
-const A_WHILE: Duration = Duration::from_secs(8);
+const OPERATOR_DELAY: Duration = Duration::from_secs(8);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = moved(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn moved(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let ledger = Ledger::new(cluster.dir(), "ledger");
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let mut running = Vec::new();
-    // Each takes a node of its own.
+    // Each job fills one node.
     for _ in 0..2 {
-        running.push(endless(cluster, &cluster.client()?, &ledger, |job| job.gpus(2)).await?);
+        running.push(start_endless(cluster, &cluster.client()?, &ledger, |job| job.gpus(2)).await?);
     }
     let file = cluster.dir().join("backup").display().to_string();
     cluster.berth(&["backup", &file]).await?.ok()?;
 
-    let began = Instant::now();
-    restored(cluster, &file).await?;
+    let started = Instant::now();
+    restore_masters(cluster, &file).await?;
     let client = cluster.client()?;
     client.leader().await?;
-    // Somebody has to write into the configuration of every agent.
-    tokio::time::sleep(A_WHILE).await;
-    for number in 0..2 {
-        cluster.tell_agent_of_masters(number)?;
+    // Simulate the time that an operator needs to update every agent's configuration.
+    tokio::time::sleep(OPERATOR_DELAY).await;
+    for agent in 0..2 {
+        cluster.update_agent_masters(agent)?;
     }
-    everybody_is_back(&client).await?;
-    measured.time("both agents are back after", began.elapsed());
+    wait_for_agents(&client).await?;
+    metrics.record_time("both agents are back after", started.elapsed());
     for (job, task) in &running {
-        client.wait_state(*job, JobState::Running, SOON).await?;
-        let now = only_copy(cluster, *job)?;
-        ensure!(now == *task, "job {job} is another process: {now:?}");
+        client.wait_state(*job, JobState::Running, TIMEOUT).await?;
+        let current = sole_task(cluster, *job)?;
+        ensure!(
+            current == *task,
+            "job {job} is another process: {current:?}"
+        );
     }
 
-    // An agent that starts again finds them, too, and takes work.
+    // A restarted agent must also find the new masters and accept jobs.
     cluster.kill_agent(0);
     cluster.start_agent(0)?;
-    everybody_is_back(&client).await?;
+    wait_for_agents(&client).await?;
     for (job, task) in &running {
         ensure!(
-            only_copy(cluster, *job)? == *task,
+            sole_task(cluster, *job)? == *task,
             "job {job} was disturbed"
         );
         client.cancel(*job).await?;
-        client.wait_state(*job, JobState::Cancelled, SOON).await?;
+        client
+            .wait_state(*job, JobState::Cancelled, TIMEOUT)
+            .await?;
     }
-    let both = client
+    let gang = client
         .submit(&spec::shell("gang", "true").workers(2).gpus(2))
         .await?;
-    client.wait_state(both, JobState::Completed, SOON).await?;
-    Ok(measured)
+    client
+        .wait_state(gang, JobState::Completed, TIMEOUT)
+        .await?;
+    Ok(metrics)
 }
 
-/// Three new masters, each made from the same backup with the same list of masters.
-pub(super) async fn restored(cluster: &mut Cluster, file: &str) -> anyhow::Result<()> {
+/// Restores all masters at new addresses, each from the same backup and with the same member list.
+pub(super) async fn restore_masters(cluster: &mut TestCluster, file: &str) -> anyhow::Result<()> {
     cluster.move_masters().await?;
     let masters: Vec<(u64, String)> = (cluster.masters.values())
         .map(|master| (master.id, format!("{}={}", master.id, master.address)))
@@ -94,9 +101,11 @@ pub(super) async fn restored(cluster: &mut Cluster, file: &str) -> anyhow::Resul
         .try_for_each(|(id, _)| cluster.start_master(*id))
 }
 
-async fn everybody_is_back(client: &Client) -> anyhow::Result<()> {
+async fn wait_for_agents(client: &TestClient) -> anyhow::Result<()> {
     for node in ["n1", "n2"] {
-        client.wait_node(node, NodeState::Ready, true, SOON).await?;
+        client
+            .wait_node(node, NodeState::Ready, true, TIMEOUT)
+            .await?;
     }
     Ok(())
 }

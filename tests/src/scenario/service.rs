@@ -1,155 +1,166 @@
-//! A service under streams, whose server cuts them at SIGTERM as real ones do. Only a node that dies may cut one.
+//! A service is updated, scaled and evicted under streaming load. Like real servers, it drops its streams on SIGTERM.
+//! Only a node failure may truncate a stream.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::{Ground, Measured, SOON, nothing_held};
-use crate::cluster::{Cluster, Output, Plan};
-use crate::config::Settings;
-use crate::spec::{self, Shape};
-use crate::streams::{self, Streams, is_whole};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_idle};
+use crate::cluster::{CliOutput, ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::spec::{self, JobSpecExt};
+use crate::streams::{self, StreamingLoad, is_complete};
 use crate::wait;
 
-pub(super) const NAME: &str = "chat";
+pub(super) const SERVICE: &str = "chat";
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let settings = Settings {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let settings = MasterSettings {
         policy: Some("learned"),
-        ..Settings::default()
+        ..MasterSettings::default()
     };
-    let plan = Plan {
+    let cluster_options = ClusterOptions {
         settings,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster).await;
+    cluster.keep_on_error(result)
 }
 
-pub(super) async fn submit(cluster: &Cluster, command: &str) -> anyhow::Result<Output> {
+pub(super) async fn submit(cluster: &TestCluster, command: &str) -> anyhow::Result<CliOutput> {
     let file = json!({
-        "kind": "service", "name": NAME, "command": command, "gpus": 1, "replicas": 2, "ready": "/health",
+        "kind": "service", "name": SERVICE, "command": command, "gpus": 1, "replicas": 2, "ready": "/health",
         "restart": { "max_restarts": 1, "backoff": "100ms" },
     });
     std::fs::write(cluster.dir().join("chat.json"), file.to_string())?;
     cluster.berth(&["submit", "--wait", "chat.json"]).await
 }
 
-/// Id and node of each replica, once there are so many, all ready and none on that node.
-pub(super) async fn settled(
-    cluster: &Cluster,
+/// Waits until there are `count` replicas, all ready and none on `excluded_node`. Returns each one's id and node.
+pub(super) async fn wait_for_replicas(
+    cluster: &TestCluster,
     count: usize,
-    not_on: &str,
+    excluded_node: &str,
 ) -> anyhow::Result<Vec<(String, String)>> {
-    let look = async || {
-        let shown = cluster
-            .berth(&["job", NAME, "-o", "json"])
+    let check = async || {
+        let output = cluster
+            .berth(&["job", SERVICE, "-o", "json"])
             .await
-            .and_then(Output::ok)
+            .and_then(CliOutput::ok)
             .map_err(|error| error.to_string())?;
-        let job: Value = serde_json::from_str(&shown).unwrap_or_default();
-        let all = job["service"]["replicas"]
+        let job: Value = serde_json::from_str(&output).unwrap_or_default();
+        let replicas = job["service"]["replicas"]
             .as_array()
             .cloned()
             .unwrap_or_default();
-        let is_so = all.len() == count
-            && all
+        let is_settled = replicas.len() == count
+            && replicas
                 .iter()
-                .all(|one| one["state"] == "ready" && one["node"] != not_on);
+                .all(|replica| replica["state"] == "ready" && replica["node"] != excluded_node);
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        is_so
-            .then(|| Vec::from_iter(all.iter().map(|one| (text(&one["id"]), text(&one["node"])))))
+        is_settled
+            .then(|| {
+                Vec::from_iter(
+                    replicas
+                        .iter()
+                        .map(|replica| (text(&replica["id"]), text(&replica["node"]))),
+                )
+            })
             .ok_or(job["service"].to_string())
     };
     Ok(
-        wait::until(&format!("{count} replicas are ready"), SOON, look)
+        wait::until(&format!("{count} replicas are ready"), TIMEOUT, check)
             .await?
             .0,
     )
 }
 
-async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
-    let (_gateway, address) = streams::gateway(cluster).await?;
-    std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER)?;
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
+    let (_gateway, address) = streams::start_gateway(cluster).await?;
+    std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER_SCRIPT)?;
     submit(cluster, "exec python3 tokens.py $BERTH_PORT first")
         .await?
         .ok()?;
-    let replicas = settled(cluster, 2, "").await?;
+    let replicas = wait_for_replicas(cluster, 2, "").await?;
     ensure!(replicas[0].1 != replicas[1].1, "replicas share a node");
 
-    let load = Streams::start(&address, NAME, 8);
-    update(cluster, &address, &mut measured).await?;
-    shake(cluster).await?;
-    let answers = load.end().await;
-    let cut = answers.iter().find(|answer| !is_whole(answer));
+    let load = StreamingLoad::start(&address, SERVICE, 8);
+    update_and_roll_back(cluster, &address, &mut metrics).await?;
+    disrupt(cluster).await?;
+    let responses = load.stop().await;
+    let truncated = responses.iter().find(|response| !is_complete(response));
     ensure!(
-        cut.is_none() && answers.len() > 30,
-        "of {} streams, one is cut: {cut:?}",
-        answers.len()
+        truncated.is_none() && responses.len() > 30,
+        "of {} streams, one is cut: {truncated:?}",
+        responses.len()
     );
-    measured.say("streams, none of them cut", answers.len());
+    metrics.record("streams, none of them cut", responses.len());
 
     let (load, (id, node)) = (
-        Streams::start(&address, NAME, 8),
-        settled(cluster, 2, "").await?.remove(0),
+        StreamingLoad::start(&address, SERVICE, 8),
+        wait_for_replicas(cluster, 2, "").await?.remove(0),
     );
     tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.kill_node(cluster.agent_named(&node)?);
-    settled(cluster, 2, &node).await?;
-    let mut cut = load.end().await;
-    cut.retain(|answer| !is_whole(answer));
-    let was_on_it = |answer: &String| answer.contains(&format!("replica {id} "));
+    cluster.kill_node(cluster.agent_index(&node)?);
+    wait_for_replicas(cluster, 2, &node).await?;
+    let mut truncated = load.stop().await;
+    truncated.retain(|response| !is_complete(response));
+    let was_on_victim = |response: &String| response.contains(&format!("replica {id} "));
     ensure!(
-        (1..=8).contains(&cut.len()) && cut.iter().all(was_on_it),
-        "replica {id} has died, and these are cut: {cut:?}"
+        (1..=8).contains(&truncated.len()) && truncated.iter().all(was_on_victim),
+        "replica {id} has died, and these are cut: {truncated:?}"
     );
-    measured.say("streams that a dead node cuts, of 8", cut.len());
+    metrics.record("streams that a dead node cuts, of 8", truncated.len());
 
-    cluster.berth(&["cancel", "--yes", NAME]).await?.ok()?;
-    nothing_held(&cluster.client()?, SOON).await?;
-    Ok(measured)
+    cluster.berth(&["cancel", "--yes", SERVICE]).await?.ok()?;
+    wait_idle(&cluster.client()?, TIMEOUT).await?;
+    Ok(metrics)
 }
 
-async fn update(cluster: &Cluster, address: &str, measured: &mut Measured) -> anyhow::Result<()> {
-    let began = Instant::now();
+async fn update_and_roll_back(
+    cluster: &TestCluster,
+    address: &str,
+    metrics: &mut ScenarioMetrics,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
     submit(cluster, "exec python3 tokens.py $BERTH_PORT second")
         .await?
         .ok()?;
-    measured.time("an update of two replicas", began.elapsed());
+    metrics.record_time("an update of two replicas", started.elapsed());
     let broken = submit(cluster, "echo no such model; exit 3").await?;
     ensure!(
-        broken.code != Some(0) && broken.err.contains("rolled back"),
+        broken.code != Some(0) && broken.stderr.contains("rolled back"),
         "{broken:?}"
     );
-    let answer = streams::ask(address, NAME).await;
-    ensure!(answer.contains("of second"), "{answer}");
+    let response = streams::post_completion(address, SERVICE).await;
+    ensure!(response.contains("of second"), "{response}");
     Ok(())
 }
 
-/// Scaling, an eviction, a drain, and a leader that dies while a replica drains.
-async fn shake(cluster: &mut Cluster) -> anyhow::Result<()> {
+/// Scales the service, kills the leader while a replica drains, evicts a replica, and drains a node.
+async fn disrupt(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let client = cluster.client()?;
-    cluster.berth(&["scale", NAME, "3"]).await?.ok()?;
-    settled(cluster, 3, "").await?;
-    cluster.berth(&["scale", NAME, "2"]).await?.ok()?;
+    cluster.berth(&["scale", SERVICE, "3"]).await?.ok()?;
+    wait_for_replicas(cluster, 3, "").await?;
+    cluster.berth(&["scale", SERVICE, "2"]).await?.ok()?;
     cluster.kill_master(client.leader().await?);
-    let (_, node) = settled(cluster, 2, "").await?.remove(0);
+    let (_, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
 
     let mut urgent = spec::shell("urgent", "true").gpus(2);
     (urgent.priority, urgent.groups[0].nodes) = (10, vec![node]);
     let urgent = client.submit(&urgent).await?;
     client
-        .wait_state(urgent, berth_proto::v1::JobState::Completed, SOON)
+        .wait_state(urgent, berth_proto::v1::JobState::Completed, TIMEOUT)
         .await?;
-    let (_, node) = settled(cluster, 2, "").await?.remove(0);
+    let (_, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
 
     cluster.berth(&["drain", &node]).await?.ok()?;
-    settled(cluster, 2, &node).await?;
+    wait_for_replicas(cluster, 2, &node).await?;
     cluster.berth(&["undrain", &node]).await?.ok()?;
     Ok(())
 }

@@ -1,17 +1,18 @@
-//! A day of five users with gangs, 480 times as fast. The replay of the backup takes as long as the real daemons did.
+//! Five users share the cluster for a day, sped up 480 times. Replaying the backup in the simulator must reproduce the
+//! real completion times.
 
 use std::time::Duration;
 
 use berth_proto::v1::JobSpec;
 
-use super::{Ground, Measured, replay};
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, replay};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::spec::{self, JobSpecExt};
 
 const JOBS: u64 = 90;
 const ARRIVAL_GAP: Duration = Duration::from_secs(2);
-/// Name, workers, GPUs of each, and the usual runtime in milliseconds. Together they ask for about all GPUs.
+/// User, workers, GPUs per worker, and typical runtime in milliseconds. The total demand roughly fills the cluster.
 const USERS: [(&str, u32, u32, u64); 5] = [
     ("sweep", 1, 1, 3_000),
     ("tune", 1, 2, 6_000),
@@ -20,24 +21,27 @@ const USERS: [(&str, u32, u32, u64); 5] = [
     ("wide", 3, 2, 4_000),
 ];
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 4,
         gpus: 2,
-        settings: Settings {
+        settings: MasterSettings {
             policy: Some("learned"),
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&cluster, ground).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&cluster, options).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
+async fn exercise(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
     cluster
         .berth(&["queue", "set", "default", "--max-delay", "15s"])
         .await?
@@ -46,16 +50,16 @@ async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
     let mut arrivals = tokio::time::interval(ARRIVAL_GAP);
     for number in 0..JOBS {
         arrivals.tick().await;
-        let (user, workers, gpus, usual_ms) = USERS[(number / 3) as usize % USERS.len()];
-        let run_ms = usual_ms * (50 + number * 37 % 100) / 100;
+        let (user, workers, gpus, typical_ms) = USERS[(number / 3) as usize % USERS.len()];
+        let run_ms = typical_ms * (50 + number * 37 % 100) / 100;
         let script = format!("sleep {}", run_ms as f64 / 1000.0);
         let spec = JobSpec {
             user: user.to_owned(),
-            expected_ms: if number % 3 == 1 { usual_ms } else { 0 },
-            time_limit_ms: if number % 3 == 2 { 10 * usual_ms } else { 0 },
+            expected_ms: if number % 3 == 1 { typical_ms } else { 0 },
+            time_limit_ms: if number % 3 == 2 { 10 * typical_ms } else { 0 },
             ..spec::shell("train", &script).workers(workers).gpus(gpus)
         };
         jobs.push(client.submit(&spec).await?);
     }
-    replay::compare(cluster, ground, &jobs).await
+    replay::compare_with_replay(cluster, options, &jobs).await
 }

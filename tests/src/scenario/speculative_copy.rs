@@ -1,33 +1,34 @@
-//! The last task of a sweep gets nowhere on its node: a second copy elsewhere has its result, and the original is stopped.
+//! The last task of a sweep is stuck. A speculative copy on another node must finish it, and the original must be
+//! stopped.
 
 use anyhow::ensure;
 use berth_proto::v1;
 use v1::JobState;
 
-use super::{Ground, Measured, SOON, nothing_held, wait_for};
-use crate::client::summary;
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use crate::client::job_summary;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
 const TASKS: u32 = 4;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 2,
         gpus: 2,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&cluster).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    // What holds the original up is not there for the copy, as if it were the node.
+    // Only the original hangs, as if its node were the cause.
     let script = "[ \"$RANK\" = 3 ] && [ -z \"$BERTH_COPY\" ] && exec sleep 86400; sleep 0.2";
     let mut sweep = spec::shell("sweep", script).workers(TASKS).gpus(1);
     sweep.groups[0].gang = Some(false);
@@ -35,24 +36,24 @@ async fn play(cluster: &Cluster) -> anyhow::Result<Measured> {
     sweep.labels.insert(speculation, "1".to_owned());
     let job = client.submit(&sweep.max_restarts(0)).await?;
 
-    let (view, took) = client.wait_state(job, JobState::Completed, SOON).await?;
-    measured.time("a sweep with a task that never ends took", took);
+    let (status, elapsed) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    metrics.record_time("a sweep with a task that never ends took", elapsed);
     ensure!(
-        view.past.len() == 1 && view.restarts == 0,
+        status.past.len() == 1 && status.restarts == 0,
         "one attempt was expected: {}",
-        summary(&view)
+        job_summary(&status)
     );
     let events = client.events().await?;
-    let told = |kind: &str| {
-        let of_job = events.iter().filter(|event| event.job == Some(job));
-        of_job.filter(|event| event.kind == kind).count()
+    let count_events = |kind: &str| {
+        let job_events = events.iter().filter(|event| event.job == Some(job));
+        job_events.filter(|event| event.kind == kind).count()
     };
     ensure!(
-        told("job.copied") == 1 && told("job.copy_won") == 1,
+        count_events("job.copied") == 1 && count_events("job.copy_won") == 1,
         "one copy that wins was expected: {events:?}"
     );
-    let gone = || cluster.tasks_of(job).is_empty();
-    wait_for("the original is gone", SOON, gone).await?;
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    let has_exited = || cluster.tasks_of(job).is_empty();
+    wait_for("the original is gone", TIMEOUT, has_exited).await?;
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

@@ -1,4 +1,5 @@
-//! Programs that are started in a running job go on when the leader and the agent die, and end when their caller does.
+//! Steps and shells in a running job must survive the death of the leader and the agents, and end when their caller
+//! does.
 
 use std::path::Path;
 use std::process::{Child, Output, Stdio};
@@ -7,60 +8,63 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, TaskRules};
 
-use super::{Ground, Measured, SOON, nothing_held, wait_for};
-use crate::Client;
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, wait_for, wait_idle};
+use crate::TestClient;
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
-/// Numbers that each program prints, and the pause between two.
+/// Lines that each program prints.
 const LINES: usize = 60;
-const PAUSE: &str = "0.1";
-/// When the first kill comes, and the time to the next.
-const BETWEEN: Duration = Duration::from_millis(1_200);
-/// A program whose caller was killed is stopped by that caller's guard.
-const ENDS_WITHIN: Duration = Duration::from_secs(8);
+const LINE_DELAY_S: &str = "0.1";
+/// Delay before each kill.
+const KILL_INTERVAL: Duration = Duration::from_millis(1_200);
+/// Time within which a killed caller's guard must stop the program.
+const CLEANUP_BOUND: Duration = Duration::from_secs(8);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = play(&mut cluster, ground).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(outcome)
 }
 
-/// A program that counts, here and in a file.
-fn counting(file: &Path, code: u8) -> String {
+/// Returns a script that counts to standard output and to `file`, then exits with `code`.
+fn counting_script(file: &Path, code: u8) -> String {
     format!(
-        "for i in $(seq {LINES}); do echo line-$i; echo $i >> {}.${{RANK:-0}}; sleep {PAUSE}; done; exit {code}",
+        "for i in $(seq {LINES}); do echo line-$i; echo $i >> {}.${{RANK:-0}}; sleep {LINE_DELAY_S}; done; exit {code}",
         file.display()
     )
 }
 
-/// `berth`, with its output kept.
-fn start(cluster: &Cluster, args: &[&str]) -> anyhow::Result<Child> {
+/// Starts `berth` with its output captured.
+fn spawn_berth(cluster: &TestCluster, args: &[&str]) -> anyhow::Result<Child> {
     let mut command = cluster.berth_command(&cluster.addresses().join(","), args);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().context("`berth` cannot be started")
 }
 
-async fn output(child: Child) -> anyhow::Result<Output> {
-    let ended = tokio::task::spawn_blocking(move || child.wait_with_output());
-    let ended = tokio::time::timeout(SOON, ended).await;
-    Ok(ended.context("`berth` still runs")???)
+async fn wait_for_output(child: Child) -> anyhow::Result<Output> {
+    let result = tokio::task::spawn_blocking(move || child.wait_with_output());
+    let result = tokio::time::timeout(TIMEOUT, result).await;
+    Ok(result.context("`berth` still runs")???)
 }
 
-/// How often each line was printed, in order.
-fn printed(output: &Output) -> Vec<usize> {
+/// Returns the numbers that the program printed, in order.
+fn line_numbers(output: &Output) -> Vec<usize> {
     let text = String::from_utf8_lossy(&output.stdout);
     let numbers = text.lines().filter_map(|line| line.strip_prefix("line-"));
     numbers.filter_map(|number| number.parse().ok()).collect()
 }
 
-async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let mut spec = spec::shell("allocation", "sleep 3600").workers(2);
     spec.tasks = Some(TaskRules {
@@ -68,102 +72,106 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
         ..TaskRules::default()
     });
     let job = client.submit(&spec).await?;
-    client.wait_state(job, JobState::Running, SOON).await?;
+    client.wait_state(job, JobState::Running, TIMEOUT).await?;
     let id = job.to_string();
 
-    outlives(cluster, &client, &id).await?;
-    measured.say(
+    survive_kills(cluster, &client, &id).await?;
+    metrics.record(
         "lines of programs that outlived leader and agents",
         3 * LINES,
     );
-    let ends = ends_with_caller(cluster, ground, &id).await?;
-    measured.time("a program ends after its caller was killed", ends);
+    let cleanup_time = kill_caller(cluster, options, &id).await?;
+    metrics.record_time("a program ends after its caller was killed", cleanup_time);
     client.cancel(job).await?;
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }
 
-/// A shell and a step of two ranks lose no line while the leader and both agents are killed.
-async fn outlives(cluster: &mut Cluster, client: &Client, id: &str) -> anyhow::Result<()> {
-    let (alone, together) = (cluster.dir().join("alone"), cluster.dir().join("together"));
-    let script = counting(&alone, 7);
-    let shell = start(cluster, &["shell", id, "--", "sh", "-c", &script])?;
-    let script = counting(&together, 0);
-    let step = start(
+/// Checks that a shell and a two-rank step lose no output while the leader and both agents are killed.
+async fn survive_kills(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+    id: &str,
+) -> anyhow::Result<()> {
+    let (shell_log, step_log) = (cluster.dir().join("alone"), cluster.dir().join("together"));
+    let script = counting_script(&shell_log, 7);
+    let shell = spawn_berth(cluster, &["shell", id, "--", "sh", "-c", &script])?;
+    let script = counting_script(&step_log, 0);
+    let step = spawn_berth(
         cluster,
         &["run", "--job", id, "--overlap", "sh", "-c", &script],
     )?;
-    tokio::time::sleep(BETWEEN).await;
+    tokio::time::sleep(KILL_INTERVAL).await;
     let leader = client.leader().await?;
     cluster.kill_master(leader);
-    tokio::time::sleep(BETWEEN).await;
+    tokio::time::sleep(KILL_INTERVAL).await;
     for agent in 0..cluster.agents.len() {
         cluster.kill_agent(agent);
         cluster.start_agent(agent)?;
     }
     cluster.start_master(leader)?;
 
-    let all: Vec<usize> = (1..=LINES).collect();
-    let shell = output(shell).await?;
-    let told = String::from_utf8_lossy(&shell.stderr).into_owned();
+    let expected: Vec<usize> = (1..=LINES).collect();
+    let shell = wait_for_output(shell).await?;
+    let stderr = String::from_utf8_lossy(&shell.stderr).into_owned();
     ensure!(
         shell.status.code() == Some(7),
-        "the shell ended with {}: {told}",
+        "the shell ended with {}: {stderr}",
         shell.status
     );
     ensure!(
-        printed(&shell) == all,
-        "the shell printed {:?}: {told}",
-        printed(&shell)
+        line_numbers(&shell) == expected,
+        "the shell printed {:?}: {stderr}",
+        line_numbers(&shell)
     );
-    let step = output(step).await?;
-    let told = String::from_utf8_lossy(&step.stderr).into_owned();
+    let step = wait_for_output(step).await?;
+    let stderr = String::from_utf8_lossy(&step.stderr).into_owned();
     ensure!(
         step.status.success(),
-        "the step ended with {}: {told}",
+        "the step ended with {}: {stderr}",
         step.status
     );
-    let mut twice: Vec<usize> = all.iter().flat_map(|line| [*line, *line]).collect();
-    let mut lines = printed(&step);
+    let mut twice: Vec<usize> = expected.iter().flat_map(|line| [*line, *line]).collect();
+    let mut lines = line_numbers(&step);
     lines.sort_unstable();
     twice.sort_unstable();
     ensure!(lines == twice, "two ranks printed {lines:?}");
     for file in [
-        alone.with_extension("0"),
-        together.with_extension("0"),
-        together.with_extension("1"),
+        shell_log.with_extension("0"),
+        step_log.with_extension("0"),
+        step_log.with_extension("1"),
     ] {
         let text = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
-        let ran: Vec<usize> = text.lines().filter_map(|line| line.parse().ok()).collect();
-        ensure!(ran == all, "{} ran {ran:?}", file.display());
+        let logged: Vec<usize> = text.lines().filter_map(|line| line.parse().ok()).collect();
+        ensure!(logged == expected, "{} ran {logged:?}", file.display());
     }
     Ok(())
 }
 
-async fn ends_with_caller(
-    cluster: &Cluster,
-    ground: &Ground,
+async fn kill_caller(
+    cluster: &TestCluster,
+    options: &ScenarioOptions,
     id: &str,
 ) -> anyhow::Result<Duration> {
-    let left = cluster.dir().join("left");
-    let script = format!("echo $$ > {0}; sleep 3600", left.display());
-    let mut caller = start(cluster, &["shell", id, "--", "sh", "-c", &script])?;
+    let pid_file = cluster.dir().join("left");
+    let script = format!("echo $$ > {0}; sleep 3600", pid_file.display());
+    let mut caller = spawn_berth(cluster, &["shell", id, "--", "sh", "-c", &script])?;
     let pid = || {
-        std::fs::read_to_string(&left)
+        std::fs::read_to_string(&pid_file)
             .ok()?
             .trim()
             .parse::<u32>()
             .ok()
     };
-    wait_for("the program runs", SOON, || pid().is_some()).await?;
+    wait_for("the program runs", TIMEOUT, || pid().is_some()).await?;
     let pid = pid().context("it has written its number")?;
     caller.kill()?;
     caller.wait()?;
-    let runs = || Path::new(&format!("/proc/{pid}")).exists();
+    let is_running = || Path::new(&format!("/proc/{pid}")).exists();
     wait_for(
         "it ends with its caller",
-        ground.within(ENDS_WITHIN),
-        || !runs(),
+        options.deadline(CLEANUP_BOUND),
+        || !is_running(),
     )
     .await
 }

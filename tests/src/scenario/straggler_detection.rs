@@ -1,56 +1,64 @@
-//! Ranks of a training gang are slowed down one after the other, each in another way: the right one is named, with the cause,
-//! within a few steps. What must hold of many gangs is measured in the simulator.
+//! Ranks of a gang are slowed down one at a time, each in a different way. Within a few steps, the right rank must be
+//! reported with the right cause. The simulator covers behaviour across many gangs.
 
 use anyhow::ensure;
 
-use super::{Ground, Measured, SOON, end, nothing_held};
-use crate::cluster::Cluster;
-use crate::stragglers::{self, Gang, Trouble};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, wait_idle};
+use crate::cluster::TestCluster;
+use crate::stragglers::{self, SlowdownKind, TrainingGang};
 
-/// A slow rank is named within so many steps.
-const STEPS: u64 = 10;
+/// A straggler must be reported within this many steps.
+const DETECTION_STEPS: u64 = 10;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
     ensure!(
-        Trouble::ALL.into_iter().all(Trouble::is_possible),
+        SlowdownKind::ALL
+            .into_iter()
+            .all(SlowdownKind::is_supported),
         "no CPU quota can be set. hint: run this as root, on a host whose control groups have the controller `cpu`"
     );
-    let plan = Gang::plan(ground.dir.clone());
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster, ground).await;
-    cluster.explain(result)
+    let cluster_options = TrainingGang::cluster_options(options.dir.clone());
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    let gang = Gang::start(&client, u64::MAX, |job| {
+    let gang = TrainingGang::start(&client, u64::MAX, |job| {
         job.labels.insert("berth.cure-slow".into(), "0".into());
     })
     .await?;
-    gang.reach(&client, 15).await?;
-    for (number, trouble) in Trouble::ALL.into_iter().enumerate() {
-        // Rank 0 has no link to itself.
-        let rank = 1 + number % (stragglers::RANKS - 1);
-        let since = stragglers::next_event(&client).await?;
-        let from = gang.step(&client).await?;
-        let slowed = gang.trouble(cluster, rank, trouble)?;
-        let event = gang.event(&client, "job.slow", since, SOON).await?;
-        let steps = gang.step(&client).await? - from;
+    gang.wait_for_step(&client, 15).await?;
+    for (index, slowdown) in SlowdownKind::ALL.into_iter().enumerate() {
+        // Skip rank 0, which has no link to throttle.
+        let rank = 1 + index % (stragglers::RANKS - 1);
+        let since = stragglers::next_event_seq(&client).await?;
+        let first_step = gang.current_step(&client).await?;
+        let guard = gang.slow_down(cluster, rank, slowdown)?;
+        let event = gang
+            .wait_for_event(&client, "job.slow", since, TIMEOUT)
+            .await?;
+        let steps = gang.current_step(&client).await? - first_step;
         let expected = format!("rank {rank} on node");
         ensure!(event.contains(&expected), "not {expected}: {event}");
-        let expected = format!("cause {}:", trouble.cause());
+        let expected = format!("cause {}:", slowdown.expected_cause());
         ensure!(event.contains(&expected), "not {expected} {event}");
-        let most = STEPS * u64::from(ground.slack());
-        ensure!(steps <= most, "{steps} steps until {event}");
-        measured.say(
-            &format!("{}: named after", trouble.name()),
+        let max_steps = DETECTION_STEPS * u64::from(options.tolerance());
+        ensure!(steps <= max_steps, "{steps} steps until {event}");
+        metrics.record(
+            &format!("{}: named after", slowdown.name()),
             format!("{steps} steps"),
         );
-        drop(slowed);
-        gang.event(&client, "job.recovered", since, SOON).await?;
+        drop(guard);
+        gang.wait_for_event(&client, "job.recovered", since, TIMEOUT)
+            .await?;
     }
-    end(cluster, &client, gang.job).await?;
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    cancel_job(cluster, &client, gang.job).await?;
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

@@ -1,70 +1,80 @@
-//! What is done about slow ranks, and what it wins back: one that computes slowly gets less of each batch, one with a bad link
-//! goes on from the checkpoint on another node.
+//! Mitigation must recover most of the step rate that a straggler costs. A rank that computes slowly gets a smaller
+//! share of each batch, and one with a slow link resumes from the checkpoint on another node.
 
 use anyhow::ensure;
 
-use super::{Ground, Measured, SOON, end, epoch, nothing_held};
-use crate::cluster::Cluster;
-use crate::stragglers::{self, Gang, Trouble};
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_idle};
+use crate::cluster::TestCluster;
+use crate::stragglers::{self, SlowdownKind, TrainingGang};
 
-/// Steps that a pace is measured over.
-const STEPS: u64 = 15;
-/// And one in trouble: fewer, because cures do not wait.
-const IN_TROUBLE: u64 = 5;
-/// This part of the lost pace comes back, on a host that has nothing else to do.
-const WON: f64 = 0.6;
+/// Steps over which a step rate is measured.
+const MEASURED_STEPS: u64 = 15;
+/// Fewer steps are measured during the slowdown, because mitigation starts soon.
+const SLOW_STEPS: u64 = 5;
+/// Fraction of the lost step rate that must be recovered on an idle host.
+const MIN_RECOVERED: f64 = 0.6;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Gang::plan(ground.dir.clone());
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster, ground).await;
-    cluster.explain(result)
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = TrainingGang::cluster_options(options.dir.clone());
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster, options).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(
+    cluster: &mut TestCluster,
+    options: &ScenarioOptions,
+) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    for (trouble, rank, epochs, what) in [
-        (Trouble::Stops, 2, 1, "less of each batch"),
-        (Trouble::Network, 3, 2, "moves away"),
+    for (slowdown, rank, epoch, mitigation) in [
+        (SlowdownKind::Pauses, 2, 1, "less of each batch"),
+        (SlowdownKind::Network, 3, 2, "moves away"),
     ] {
-        let gang = Gang::start(&client, u64::MAX, |_| ()).await?;
-        gang.reach(&client, 25).await?;
-        let whole = gang.pace(&client, STEPS).await?;
-        let since = stragglers::next_event(&client).await?;
+        let gang = TrainingGang::start(&client, u64::MAX, |_| ()).await?;
+        gang.wait_for_step(&client, 25).await?;
+        let baseline = gang.measure_step_rate(&client, MEASURED_STEPS).await?;
+        let since = stragglers::next_event_seq(&client).await?;
         let node = gang.task(cluster, rank)?.agent;
-        let slowed = gang.trouble(cluster, rank, trouble)?;
-        let slow = gang.pace(&client, IN_TROUBLE).await?;
-        let cured = gang.event(&client, "job.cured", since, SOON).await?;
-        ensure!(cured.contains(what), "another cure than `{what}`: {cured}");
-        let runs = |view: &berth_proto::v1::Job| epoch(view) == epochs;
-        client.wait(gang.job, "goes on", SOON, runs).await?;
-        // The trouble goes on: what comes back is the cure's.
-        let now = gang.step(&client).await?;
-        gang.reach(&client, now + 8).await?;
-        let after = gang.pace(&client, STEPS).await?;
-        drop(slowed);
-        let uses_it = cluster
+        let guard = gang.slow_down(cluster, rank, slowdown)?;
+        let slow = gang.measure_step_rate(&client, SLOW_STEPS).await?;
+        let event = gang
+            .wait_for_event(&client, "job.cured", since, TIMEOUT)
+            .await?;
+        ensure!(
+            event.contains(mitigation),
+            "another cure than `{mitigation}`: {event}"
+        );
+        let is_resumed = |status: &berth_proto::v1::Job| latest_epoch(status) == epoch;
+        client
+            .wait(gang.job, "goes on", TIMEOUT, is_resumed)
+            .await?;
+        // The slowdown is still active, so any recovery is due to the mitigation.
+        let step = gang.current_step(&client).await?;
+        gang.wait_for_step(&client, step + 8).await?;
+        let after = gang.measure_step_rate(&client, MEASURED_STEPS).await?;
+        drop(guard);
+        let uses_node = cluster
             .tasks_of(gang.job)
             .iter()
             .any(|task| task.agent == node);
         ensure!(
-            uses_it == (epochs == 1),
-            "{what}, but the slow rank's node is in use: {uses_it}"
+            uses_node == (epoch == 1),
+            "{mitigation}, but the slow rank's node is in use: {uses_node}"
         );
-        let won = (after - slow) / (whole - slow);
+        let recovered = (after - slow) / (baseline - slow);
         let text = format!(
-            "{whole:.2} steps/s, {slow:.2} in trouble, {after:.2} cured: {:.0} %",
-            won * 100.0
+            "{baseline:.2} steps/s, {slow:.2} in trouble, {after:.2} cured: {:.0} %",
+            recovered * 100.0
         );
-        measured.say(&format!("{}: {what}", trouble.name()), text);
+        metrics.record(&format!("{}: {mitigation}", slowdown.name()), text);
         ensure!(
-            won >= WON / f64::from(ground.slack()),
+            recovered >= MIN_RECOVERED / f64::from(options.tolerance()),
             "only {:.0} % of the pace came back",
-            won * 100.0
+            recovered * 100.0
         );
-        end(cluster, &client, gang.job).await?;
+        cancel_job(cluster, &client, gang.job).await?;
     }
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

@@ -1,11 +1,13 @@
-//! A GPU that throttled under one job is not given to the next, although the leader has died in between.
+//! A GPU that throttled under one job must not be given to the next, even after a failover.
 
-use super::{Ground, Measured};
-use crate::cluster::Cluster;
+use super::{ScenarioMetrics, ScenarioOptions};
+use crate::cluster::TestCluster;
 use crate::throttling;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let mut cluster = Cluster::start(throttling::plan(ground.dir.clone())).await?;
-    let result = throttling::play(&mut cluster, &|_| ()).await;
-    cluster.explain(result).map(|()| Measured::default())
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let mut cluster = TestCluster::start(throttling::cluster_options(options.dir.clone())).await?;
+    let result = throttling::run(&mut cluster, &|_| ()).await;
+    cluster
+        .keep_on_error(result)
+        .map(|()| ScenarioMetrics::default())
 }

@@ -1,56 +1,64 @@
-//! A GPU disappears under a running job that does not notice: its node does, and the job runs elsewhere.
+//! A GPU disappears without its job noticing. The node must detect the loss, and the job must restart on another GPU.
 
 use anyhow::{Context, ensure};
-use berth_fake_nvml::scenario::Scenario;
+use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1;
 use v1::JobState;
 
-use super::fatal_xid::gpus_of;
-use super::{Ground, Measured, SOON, end, epoch, nothing_held};
-use crate::cluster::{Cluster, Plan};
-use crate::spec::{self, Shape};
+use super::fatal_xid::allocated_gpus;
+use super::{ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, wait_idle};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::spec::{self, JobSpecExt};
 
-/// What the node offers.
 const GPUS: u32 = 4;
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         masters: 1,
         agents: 1,
-        driver_gpus: Some(GPUS),
-        dir: ground.dir.clone(),
-        ..Plan::default()
+        nvml_gpus: Some(GPUS),
+        dir: options.dir.clone(),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster).await;
-    cluster.explain(result)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let result = exercise(&mut cluster).await;
+    cluster.keep_on_error(result)
 }
 
-async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
+    let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let job = spec::shell("unaware", "sleep 600").gpus(1).max_restarts(0);
     let job = client.submit(&job).await?;
-    let (view, _) = client.wait_state(job, JobState::Running, SOON).await?;
-    let gone = gpus_of(&view).first().copied().context("it holds a GPU")?;
+    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    let lost_gpu = allocated_gpus(&status)
+        .first()
+        .copied()
+        .context("it holds a GPU")?;
 
-    let mut scenario = Scenario::healthy(GPUS);
-    let one = scenario.gpu[0].clone();
+    let mut scenario = NvmlScenario::healthy(GPUS);
+    let template = scenario.gpu[0].clone();
     scenario.gpu = (0..GPUS)
         .map(|index| {
-            let mut gpu = one.clone();
+            let mut gpu = template.clone();
             gpu.count = 1;
-            gpu.lost_from = (index == gone).then_some(0.0);
+            gpu.lost_from = (index == lost_gpu).then_some(0.0);
             gpu
         })
         .collect();
-    cluster.play(0, &scenario)?;
-    let moved = |view: &v1::Job| epoch(view) == 2 && view.state() == JobState::Running;
-    let (view, took) = client.wait(job, "runs elsewhere", SOON, moved).await?;
-    measured.time("GPU gone to job running elsewhere", took);
-    ensure!(!gpus_of(&view).contains(&gone), "it runs where no GPU is");
-    ensure!(view.restarts == 0, "the fault was charged to the job");
-    end(cluster, &client, job).await?;
-    nothing_held(&client, SOON).await?;
-    Ok(measured)
+    cluster.play_nvml(0, &scenario)?;
+    let has_moved =
+        |status: &v1::Job| latest_epoch(status) == 2 && status.state() == JobState::Running;
+    let (status, elapsed) = client
+        .wait(job, "runs elsewhere", TIMEOUT, has_moved)
+        .await?;
+    metrics.record_time("GPU gone to job running elsewhere", elapsed);
+    ensure!(
+        !allocated_gpus(&status).contains(&lost_gpu),
+        "it runs where no GPU is"
+    );
+    ensure!(status.restarts == 0, "the fault was charged to the job");
+    cancel_job(cluster, &client, job).await?;
+    wait_idle(&client, TIMEOUT).await?;
+    Ok(metrics)
 }

@@ -1,124 +1,127 @@
-//! Rule `wait`: nothing restarts until the node returns or an operator says that it is certainly dead.
+//! The `wait` lost-node rule: nothing restarts until the node returns or an operator fences it.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use berth_proto::v1::{JobState, LostNodeRule, NodeState};
 
-use super::{Ground, HEAL, Measured, SOON, end, endless, epoch, nothing_held, only_copy};
-use crate::client::{Client, summary};
-use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
-use crate::ledger::Ledger;
-use crate::spec::Shape;
+use super::{
+    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, TIMEOUT, cancel_job, latest_epoch, sole_task,
+    start_endless, wait_idle,
+};
+use crate::client::{TestClient, job_summary};
+use crate::cluster::{ClusterOptions, TestCluster};
+use crate::config::MasterSettings;
+use crate::ledger::TaskLedger;
+use crate::spec::JobSpecExt;
 
-/// Longer than any other rule would wait: lease and margin below.
-const PATIENCE: Duration = Duration::from_secs(6);
+/// Longer than any other rule would wait, given the lease and fence margin below.
+const OBSERVATION_TIME: Duration = Duration::from_secs(6);
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 2,
         proxied: true,
-        settings: Settings {
+        settings: MasterSettings {
             timeouts: vec![("node", "2s"), ("lease", "2s"), ("fence_margin", "1s")],
-            ..Settings::default()
+            ..MasterSettings::default()
         },
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
+    let mut cluster = TestCluster::start(cluster_options).await?;
     let client = cluster.client()?;
-    let mut measured = Measured::default();
-    let mut outcome = returned(&mut cluster, &client, ground, &mut measured).await;
+    let mut metrics = ScenarioMetrics::default();
+    let mut outcome = node_returns(&mut cluster, &client, options, &mut metrics).await;
     if outcome.is_ok() {
-        outcome = fenced_by_hand(&mut cluster, &client, ground, &mut measured).await;
+        outcome = operator_fences(&mut cluster, &client, options, &mut metrics).await;
     }
-    cluster.explain(outcome).map(|()| measured)
+    cluster.keep_on_error(outcome).map(|()| metrics)
 }
 
-/// The node was only cut off: the very same process goes on.
-async fn returned(
-    cluster: &mut Cluster,
-    client: &Client,
-    ground: &Ground,
-    measured: &mut Measured,
+/// After a mere partition, the original process must continue.
+async fn node_returns(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+    options: &ScenarioOptions,
+    metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
-    let ledger = Ledger::new(cluster.dir(), "returned");
-    let (job, task) = endless(cluster, client, &ledger, |job| {
+    let ledger = TaskLedger::new(cluster.dir(), "returned");
+    let (job, task) = start_endless(cluster, client, &ledger, |job| {
         job.gpus(1).on_lost_node(LostNodeRule::Wait)
     })
     .await?;
     let name = cluster.agents[task.agent].name.clone();
-    cluster.cut_agent(task.agent);
+    cluster.partition_agent(task.agent);
     client
-        .wait_node(&name, NodeState::Lost, false, ground.within(HEAL))
+        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
         .await?;
-    client.wait_state(job, JobState::Fencing, SOON).await?;
-    tokio::time::sleep(PATIENCE).await;
+    client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
+    tokio::time::sleep(OBSERVATION_TIME).await;
     ensure!(
-        only_copy(cluster, job)? == task,
+        sole_task(cluster, job)? == task,
         "another process than before"
     );
     cluster.heal();
-    let (view, back) = client
-        .wait_state(job, JobState::Running, ground.within(HEAL))
+    let (status, resume_time) = client
+        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("runs again after the heal", back);
+    metrics.record_time("runs again after the heal", resume_time);
     ensure!(
-        epoch(&view) == 1,
+        latest_epoch(&status) == 1,
         "the job was restarted: {}",
-        summary(&view)
+        job_summary(&status)
     );
     ensure!(
-        only_copy(cluster, job)? == task,
+        sole_task(cluster, job)? == task,
         "another process than before"
     );
-    end(cluster, client, job).await?;
-    nothing_held(client, ground.within(HEAL)).await?;
+    cancel_job(cluster, client, job).await?;
+    wait_idle(client, options.deadline(HEAL_BOUND)).await?;
     Ok(())
 }
 
-/// The node is dead, and only an operator can know.
-async fn fenced_by_hand(
-    cluster: &mut Cluster,
-    client: &Client,
-    ground: &Ground,
-    measured: &mut Measured,
+/// If the node is dead, the job must wait until an operator fences it.
+async fn operator_fences(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+    options: &ScenarioOptions,
+    metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
-    let ledger = Ledger::new(cluster.dir(), "fenced");
-    let (job, task) = endless(cluster, client, &ledger, |job| {
+    let ledger = TaskLedger::new(cluster.dir(), "fenced");
+    let (job, task) = start_endless(cluster, client, &ledger, |job| {
         job.gpus(1).on_lost_node(LostNodeRule::Wait)
     })
     .await?;
     let name = cluster.agents[task.agent].name.clone();
     cluster.kill_node(task.agent);
     client
-        .wait_node(&name, NodeState::Lost, false, ground.within(HEAL))
+        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
         .await?;
-    tokio::time::sleep(PATIENCE).await;
-    let view = client.job(job).await?;
+    tokio::time::sleep(OBSERVATION_TIME).await;
+    let status = client.job(job).await?;
     ensure!(
-        view.state() == JobState::Fencing && cluster.tasks_of(job).is_empty(),
+        status.state() == JobState::Fencing && cluster.tasks_of(job).is_empty(),
         "nobody fenced the node, but the job went on: {}",
-        summary(&view)
+        job_summary(&status)
     );
-    let asked = Instant::now();
+    let fenced_at = Instant::now();
     client.fence(&name).await?;
-    let (view, _) = client
-        .wait_state(job, JobState::Running, ground.within(HEAL))
+    let (status, _) = client
+        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
         .await?;
-    measured.time("runs elsewhere after `node fence`", asked.elapsed());
+    metrics.record_time("runs elsewhere after `node fence`", fenced_at.elapsed());
     ensure!(
-        epoch(&view) == 2,
+        latest_epoch(&status) == 2,
         "attempt 2 was expected: {}",
-        summary(&view)
+        job_summary(&status)
     );
     ensure!(
-        only_copy(cluster, job)?.agent != task.agent,
+        sole_task(cluster, job)?.agent != task.agent,
         "runs on a dead node"
     );
-    end(cluster, client, job).await?;
-    nothing_held(client, ground.within(HEAL)).await?;
+    cancel_job(cluster, client, job).await?;
+    wait_idle(client, options.deadline(HEAL_BOUND)).await?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The client or the leader is killed while a workflow is submitted. Elsewhere the first jobs of such a graph run, and the rest never
-//! comes.
+//! The client, or also the leader, is killed while a workflow is submitted. Submission must be atomic: in other
+//! schedulers, the first jobs run and the rest never arrive.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
@@ -8,43 +8,46 @@ use std::time::Instant;
 
 use anyhow::ensure;
 
-use super::{Ground, Measured};
-use crate::client::{Client, key};
-use crate::cluster::{Cluster, Plan};
+use super::{ScenarioMetrics, ScenarioOptions};
+use crate::client::{TestClient, new_key};
+use crate::cluster::{ClusterOptions, TestCluster};
 
 const JOBS: usize = 150;
-/// When the kill comes, in eighths of the time that a submission takes.
-const EIGHTHS: [u32; 5] = [2, 4, 5, 6, 7];
+/// Times of the kill, in eighths of a submission's duration.
+const KILL_POINTS: [u32; 5] = [2, 4, 5, 6, 7];
 
-pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+pub(super) async fn run(options: &ScenarioOptions) -> anyhow::Result<ScenarioMetrics> {
+    let cluster_options = ClusterOptions {
         agents: 1,
-        dir: ground.dir.clone(),
+        dir: options.dir.clone(),
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::start(plan).await?;
-    let outcome = killed(&mut cluster).await;
-    cluster.explain(outcome)
+    let mut cluster = TestCluster::start(cluster_options).await?;
+    let outcome = exercise(&mut cluster).await;
+    cluster.keep_on_error(outcome)
 }
 
-async fn killed(cluster: &mut Cluster) -> anyhow::Result<Measured> {
+async fn exercise(cluster: &mut TestCluster) -> anyhow::Result<ScenarioMetrics> {
     let client = cluster.client()?;
     let link = |n: usize| format!("[jobs.j{n}]\nafter = 'j{}'\n", n - 1);
     let chain = String::from_iter((1..JOBS).map(link));
     let text = format!("command = 'true'\n[jobs.j0]\nhold = true\n{chain}");
     std::fs::write(cluster.dir().join("chain.toml"), text)?;
     cluster.berth(&["submit", "chain.toml"]).await?.ok()?;
-    let began = Instant::now();
+    let started = Instant::now();
     cluster.berth(&["submit", "chain.toml"]).await?.ok()?;
-    let (takes, mut submitted, mut came_through) = (began.elapsed(), 2, 0);
-    for (eighths, kills_leader) in EIGHTHS.into_iter().flat_map(|at| [(at, false), (at, true)]) {
-        let (key, leader) = (key(), client.leader().await?);
+    let (submit_time, mut submitted, mut accepted) = (started.elapsed(), 2, 0);
+    for (eighths, kills_leader) in KILL_POINTS
+        .into_iter()
+        .flat_map(|point| [(point, false), (point, true)])
+    {
+        let (key, leader) = (new_key(), client.leader().await?);
         let args = ["submit", "chain.toml", "--key", &key];
         let mut command = cluster.berth_command(&cluster.addresses().join(","), &args);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut submitter = command.process_group(0).spawn()?;
-        tokio::time::sleep(takes * eighths / 8).await;
+        tokio::time::sleep(submit_time * eighths / 8).await;
         if kills_leader {
             cluster.kill_master(leader);
         }
@@ -53,25 +56,25 @@ async fn killed(cluster: &mut Cluster) -> anyhow::Result<Measured> {
         if kills_leader {
             cluster.start_master(leader)?;
         }
-        came_through += workflows(&client).await? - submitted;
-        // Whatever became of it, the same key makes it whole, and once.
+        accepted += count_workflows(&client).await? - submitted;
+        // Whatever happened, a retry with the same key must leave exactly one complete workflow.
         cluster.berth(&args).await?.ok()?;
         submitted += 1;
-        let count = workflows(&client).await?;
+        let count = count_workflows(&client).await?;
         ensure!(count == submitted, "{count} workflows of {submitted}");
     }
-    let mut measured = Measured::default();
-    measured.time("a submission takes", takes);
-    let kills = 2 * EIGHTHS.len();
-    measured.say(
+    let mut metrics = ScenarioMetrics::default();
+    metrics.record_time("a submission takes", submit_time);
+    let kills = 2 * KILL_POINTS.len();
+    metrics.record(
         "accepted in spite of the kill",
-        format!("{came_through} of {kills}"),
+        format!("{accepted} of {kills}"),
     );
-    Ok(measured)
+    Ok(metrics)
 }
 
-/// How many there are; each must be whole.
-async fn workflows(client: &Client) -> anyhow::Result<usize> {
+/// Counts the workflows, and fails if any is incomplete.
+async fn count_workflows(client: &TestClient) -> anyhow::Result<usize> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for job in client.jobs(true).await? {
         let starts = job.spec.and_then(|spec| spec.starts).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What the ranks of a paced gang depend on, and how each of it can be made slow: storage, links, processors.
+//! Simulated storage and network link of one rank, each of which a test can slow down.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,77 +10,68 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-/// Largest piece that a link passes on at once.
-const PIECE: usize = 4 << 10;
+/// Maximum size that a link forwards at once.
+const CHUNK_BYTES: usize = 4 << 10;
 
-/// What one rank depends on.
+/// A rank's storage server, and its proxy to rank 0.
 #[derive(Debug)]
-pub struct Ground {
-    /// Where its storage listens.
+pub struct RankIo {
     pub storage_port: u16,
-    /// Where its way to rank 0 begins.
+    /// Port of the proxy to rank 0.
     pub link_port: u16,
-    knobs: Arc<Knobs>,
+    settings: Arc<IoSettings>,
     tasks: Vec<AbortHandle>,
 }
 
 #[derive(Debug)]
-struct Knobs {
-    length: AtomicU64,
-    input_ms: AtomicU64,
-    throttled: Mutex<Option<Throttled>>,
+struct IoSettings {
+    sample_length: AtomicU64,
+    input_delay_ms: AtomicU64,
+    throttle: Mutex<Option<LinkThrottle>>,
 }
 
-/// A node whose way to others carries little.
+/// A bandwidth limit on one node's outgoing traffic.
 #[derive(Clone, Debug)]
-struct Throttled {
+struct LinkThrottle {
     node: String,
-    /// Pause after each piece.
-    piece_us: u64,
+    chunk_delay_us: u64,
 }
 
-impl Knobs {
-    fn throttled(&self) -> MutexGuard<'_, Option<Throttled>> {
-        self.throttled
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+impl IoSettings {
+    fn throttle(&self) -> MutexGuard<'_, Option<LinkThrottle>> {
+        self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Pause after a piece that comes from this node.
-    fn piece_us(&self, node: &str) -> u64 {
-        let throttled = self.throttled();
-        let here = throttled
-            .as_ref()
-            .filter(|throttled| throttled.node == node);
-        here.map_or(0, |throttled| throttled.piece_us)
+    /// Returns the delay after each chunk sent from `node`.
+    fn chunk_delay_us(&self, node: &str) -> u64 {
+        let throttle = self.throttle();
+        let on_node = throttle.as_ref().filter(|throttle| throttle.node == node);
+        on_node.map_or(0, |throttle| throttle.chunk_delay_us)
     }
 }
 
-impl Ground {
-    /// An even one.
-    ///
-    /// # Errors
-    /// If it cannot listen.
+impl RankIo {
+    /// Starts both servers, without any slowdown.
     pub async fn new() -> anyhow::Result<Self> {
-        let knobs = Arc::new(Knobs {
-            length: AtomicU64::new(1),
-            input_ms: AtomicU64::new(0),
-            throttled: Mutex::new(None),
+        let settings = Arc::new(IoSettings {
+            sample_length: AtomicU64::new(1),
+            input_delay_ms: AtomicU64::new(0),
+            throttle: Mutex::new(None),
         });
         let storage = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let link = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (storage_port, link_port) = (storage.local_addr()?.port(), link.local_addr()?.port());
-        let (reads, passes) = (Arc::clone(&knobs), Arc::clone(&knobs));
+        let (storage_settings, link_settings) = (Arc::clone(&settings), Arc::clone(&settings));
         let tasks = vec![
             tokio::spawn(async move {
                 while let Ok((rank, _)) = storage.accept().await {
-                    tokio::spawn(serve_batches(rank, Arc::clone(&reads)));
+                    tokio::spawn(serve_batches(rank, Arc::clone(&storage_settings)));
                 }
             })
             .abort_handle(),
             tokio::spawn(async move {
                 while let Ok((rank, _)) = link.accept().await {
-                    tokio::spawn(pass(rank, Arc::clone(&passes)));
+                    tokio::spawn(relay(rank, Arc::clone(&link_settings)));
                 }
             })
             .abort_handle(),
@@ -88,41 +79,42 @@ impl Ground {
         Ok(Self {
             storage_port,
             link_port,
-            knobs,
+            settings,
             tasks,
         })
     }
 
-    /// Batches come so much later from now on.
+    /// Delays every later batch by `delay`.
     pub fn delay_input(&self, delay: Duration) {
         let ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-        self.knobs.input_ms.store(ms, Ordering::Relaxed);
+        self.settings.input_delay_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Samples are so many times as long as others' from now on.
-    pub fn set_length(&self, length: u64) {
-        self.knobs.length.store(length, Ordering::Relaxed);
+    /// Sets the length of this rank's samples, as a multiple of the normal length.
+    pub fn set_sample_length(&self, sample_length: u64) {
+        self.settings
+            .sample_length
+            .store(sample_length, Ordering::Relaxed);
     }
 
-    /// The link carries so many bytes a second from now on while the rank is on this node; elsewhere as many as it can.
+    /// Limits the link's bandwidth while the rank runs on `node`.
     pub fn throttle(&self, node: &str, bytes_per_s: u64) {
-        self.set_throttled(Some(Throttled {
+        self.set_throttle(Some(LinkThrottle {
             node: node.to_owned(),
-            piece_us: PIECE as u64 * 1_000_000 / bytes_per_s.max(1),
+            chunk_delay_us: CHUNK_BYTES as u64 * 1_000_000 / bytes_per_s.max(1),
         }));
     }
 
-    /// The link carries as much as it can from everywhere.
     pub fn unthrottle(&self) {
-        self.set_throttled(None);
+        self.set_throttle(None);
     }
 
-    fn set_throttled(&self, throttled: Option<Throttled>) {
-        *self.knobs.throttled() = throttled;
+    fn set_throttle(&self, throttle: Option<LinkThrottle>) {
+        *self.settings.throttle() = throttle;
     }
 }
 
-impl Drop for Ground {
+impl Drop for RankIo {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -130,56 +122,56 @@ impl Drop for Ground {
     }
 }
 
-async fn serve_batches(mut rank: TcpStream, knobs: Arc<Knobs>) {
+async fn serve_batches(mut rank: TcpStream, settings: Arc<IoSettings>) {
     while rank.read_u8().await.is_ok() {
-        let delay = knobs.input_ms.load(Ordering::Relaxed);
+        let delay = settings.input_delay_ms.load(Ordering::Relaxed);
         if delay > 0 {
             sleep(Duration::from_millis(delay)).await;
         }
-        let length = knobs.length.load(Ordering::Relaxed);
-        let length = u8::try_from(length).unwrap_or(u8::MAX);
-        if rank.write_u8(length).await.is_err() {
+        let sample_length = settings.sample_length.load(Ordering::Relaxed);
+        let sample_length = u8::try_from(sample_length).unwrap_or(u8::MAX);
+        if rank.write_u8(sample_length).await.is_err() {
             return;
         }
     }
 }
 
-/// A rank's first line says from which node, and where to. What it sends can be throttled, what it gets is not.
-async fn pass(rank: TcpStream, knobs: Arc<Knobs>) {
+/// Relays a connection whose first line gives the source node and the target address. Only outgoing data is throttled.
+async fn relay(rank: TcpStream, settings: Arc<IoSettings>) {
     let (from_rank, mut to_rank) = rank.into_split();
-    let mut from_rank = BufReader::with_capacity(PIECE, from_rank);
-    let mut first = String::new();
-    if from_rank.read_line(&mut first).await.is_err() {
+    let mut from_rank = BufReader::with_capacity(CHUNK_BYTES, from_rank);
+    let mut header = String::new();
+    if from_rank.read_line(&mut header).await.is_err() {
         return;
     }
-    let Some((node, address)) = first.trim().split_once(' ') else {
+    let Some((node, address)) = header.trim().split_once(' ') else {
         return;
     };
-    let Ok(centre) = connect(address).await else {
+    let Ok(root) = connect_with_retry(address).await else {
         return;
     };
-    let (mut from_centre, mut to_centre) = centre.into_split();
-    let back = tokio::spawn(async move {
-        let _ = tokio::io::copy(&mut from_centre, &mut to_rank).await;
+    let (mut from_root, mut to_root) = root.into_split();
+    let replies = tokio::spawn(async move {
+        let _ = tokio::io::copy(&mut from_root, &mut to_rank).await;
     });
-    let mut piece = [0; PIECE];
-    let mut debt = Duration::ZERO;
-    while let Ok(read) = from_rank.read(&mut piece).await {
-        if read == 0 || to_centre.write_all(&piece[..read]).await.is_err() {
+    let mut chunk = [0; CHUNK_BYTES];
+    let mut pending_delay = Duration::ZERO;
+    while let Ok(read) = from_rank.read(&mut chunk).await {
+        if read == 0 || to_root.write_all(&chunk[..read]).await.is_err() {
             break;
         }
-        // Timers are coarse, so short pauses are saved up.
-        let us = knobs.piece_us(node);
-        debt += Duration::from_micros(us * read as u64 / PIECE as u64);
-        if debt >= Duration::from_millis(5) {
-            sleep(std::mem::take(&mut debt)).await;
+        // Timers are coarse, so accumulate short delays.
+        let delay_us = settings.chunk_delay_us(node);
+        pending_delay += Duration::from_micros(delay_us * read as u64 / CHUNK_BYTES as u64);
+        if pending_delay >= Duration::from_millis(5) {
+            sleep(std::mem::take(&mut pending_delay)).await;
         }
     }
-    back.abort();
+    replies.abort();
 }
 
-/// Rank 0 may come later.
-async fn connect(address: &str) -> std::io::Result<TcpStream> {
+/// Retries, because rank 0 may start later.
+async fn connect_with_retry(address: &str) -> std::io::Result<TcpStream> {
     let mut tries = 0;
     loop {
         match TcpStream::connect(address).await {

@@ -1,15 +1,15 @@
-//! What is malformed, too large, negative, unknown or impossible: a clear error that names the field, and nothing changed.
+//! Invalid requests get a clear error that names the field, and change nothing.
 
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::nodes_client::NodesClient;
 use berth_proto::{from_status, v1};
-use berth_tests::{Cluster, Plan, client, spec};
+use berth_tests::{ClusterOptions, TestCluster, client, spec};
 use berth_types::{ApiError, ErrorKind};
 use tonic::Status;
 
-/// Name of the row, what is wrong with the job, class of the error, and the field that the error names.
-type Row = (
+/// Label, mutation that invalidates the request, expected error kind, and the field that the error must name.
+type InvalidCase = (
     &'static str,
     fn(&mut v1::SubmitRequest),
     ErrorKind,
@@ -28,7 +28,7 @@ fn resources(request: &mut v1::SubmitRequest) -> &mut v1::Resources {
     group(request).resources.get_or_insert_default()
 }
 
-const SUBMISSIONS: &[Row] = &[
+const INVALID_SUBMISSIONS: &[InvalidCase] = &[
     (
         "no key",
         |r| r.key.clear(),
@@ -92,8 +92,8 @@ const SUBMISSIONS: &[Row] = &[
     (
         "a thousand groups",
         |r| {
-            let one = group(r).clone();
-            job(r).groups = vec![one; 1000];
+            let template = group(r).clone();
+            job(r).groups = vec![template; 1000];
         },
         ErrorKind::InvalidArgument,
         "groups",
@@ -217,54 +217,54 @@ const SUBMISSIONS: &[Row] = &[
     ),
 ];
 
-async fn cluster() -> Cluster {
-    let plan = Plan {
+async fn start_cluster() -> TestCluster {
+    let options = ClusterOptions {
         masters: 1,
         agents: 2,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    Cluster::start(plan).await.unwrap()
+    TestCluster::start(options).await.unwrap()
 }
 
-fn error<T: std::fmt::Debug>(what: &str, answer: Result<T, Status>) -> ApiError {
-    let status = answer.expect_err(what);
+fn expect_error<T: std::fmt::Debug>(label: &str, response: Result<T, Status>) -> ApiError {
+    let status = response.expect_err(label);
     let error = from_status(&status);
     assert!(
         !error.reason.is_empty() && !error.hint.is_empty(),
-        "{what}: {error:?}"
+        "{label}: {error:?}"
     );
     error
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn submissions() {
-    let cluster = cluster().await;
+async fn invalid_submissions_name_the_field() {
+    let cluster = start_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let events = client.events().await.unwrap().len();
-    for (what, spoil, kind, field) in SUBMISSIONS {
+    for (label, mutate, kind, field) in INVALID_SUBMISSIONS {
         let mut request = v1::SubmitRequest {
-            key: client::key(),
+            key: client::new_key(),
             spec: Some(Box::new(spec::shell("good", "true"))),
             versioned: None,
         };
-        spoil(&mut request);
-        let error = error(what, jobs.submit(request).await);
-        assert_eq!(error.kind, *kind, "{what}: {error:?}");
+        mutate(&mut request);
+        let error = expect_error(label, jobs.submit(request).await);
+        assert_eq!(error.kind, *kind, "{label}: {error:?}");
         assert!(
             error.fields.iter().any(|(name, _, _)| name.contains(field)),
-            "{what}: `{field}` is not named in {error:?}"
+            "{label}: `{field}` is not named in {error:?}"
         );
     }
-    // Every fault at once.
+    // All validation errors are reported together.
     let mut request = v1::SubmitRequest {
-        key: client::key(),
+        key: client::new_key(),
         spec: Some(Box::new(spec::shell("", "true"))),
         versioned: None,
     };
     job(&mut request).work_dir = "here".into();
     group(&mut request).min_workers = 0;
-    let error = error("three faults", jobs.submit(request).await);
+    let error = expect_error("three faults", jobs.submit(request).await);
     assert_eq!(error.fields.len(), 3, "{error:?}");
 
     assert!(
@@ -279,46 +279,46 @@ async fn submissions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_is_for_one_job() {
-    let cluster = cluster().await;
+async fn idempotency_key_is_bound_to_one_job() {
+    let cluster = start_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
-    let key = client::key();
+    let key = client::new_key();
     let submit = |name: &str| v1::SubmitRequest {
         key: key.clone(),
         spec: Some(Box::new(spec::shell(name, "true"))),
         versioned: None,
     };
     let first = jobs.submit(submit("one")).await.unwrap().into_inner();
-    let again = jobs.submit(submit("one")).await.unwrap().into_inner();
-    assert_eq!((again.job, again.duplicate), (first.job, true));
-    let other = error("another job", jobs.submit(submit("two")).await);
+    let retry = jobs.submit(submit("one")).await.unwrap().into_inner();
+    assert_eq!((retry.job, retry.duplicate), (first.job, true));
+    let other = expect_error("another job", jobs.submit(submit("two")).await);
     assert_eq!(other.kind, ErrorKind::AlreadyExists, "{other:?}");
     assert_eq!(client.jobs(true).await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_over_the_limit() {
-    let cluster = cluster().await;
+async fn oversized_message_is_rejected() {
+    let cluster = start_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let mut large = spec::shell("large", "true");
     large.env.insert("LARGE".into(), "x".repeat(2 << 20));
     let request = v1::SubmitRequest {
-        key: client::key(),
+        key: client::new_key(),
         spec: Some(Box::new(large)),
         versioned: None,
     };
-    let error = error("2 MiB", jobs.submit(request).await);
+    let error = expect_error("2 MiB", jobs.submit(request).await);
     assert_eq!(error.reason, "MESSAGE_TOO_LARGE", "{error:?}");
     assert!(client.jobs(true).await.unwrap().is_empty());
-    // The connection is still good.
+    // The connection remains usable.
     client.submit(&spec::shell("small", "true")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_does_not_exist() {
-    let cluster = cluster().await;
+async fn unknown_jobs_nodes_and_masters_are_not_found() {
+    let cluster = start_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let mut nodes = NodesClient::new(client.channel(0));
@@ -336,26 +336,26 @@ async fn what_does_not_exist() {
         ..Default::default()
     };
     let errors = [
-        error("get", jobs.get(v1::GetJobRequest { job }).await),
-        error(
+        expect_error("get", jobs.get(v1::GetJobRequest { job }).await),
+        expect_error(
             "cancel",
             jobs.cancel(v1::CancelJobRequest { job, user }).await,
         ),
-        error("why", jobs.why(v1::WhyRequest { job }).await),
-        error("logs", first(jobs.logs(logs).await).await),
-        error(
+        expect_error("why", jobs.why(v1::WhyRequest { job }).await),
+        expect_error("logs", first_chunk(jobs.logs(logs).await).await),
+        expect_error(
             "node",
             nodes.get(v1::GetNodeRequest { name: name.clone() }).await,
         ),
-        error("drain", nodes.drain(drain).await),
-        error(
+        expect_error("drain", nodes.drain(drain).await),
+        expect_error(
             "undrain",
             nodes
                 .undrain(v1::UndrainRequest { name: name.clone() })
                 .await,
         ),
-        error("fence", nodes.fence(v1::FenceRequest { name }).await),
-        error(
+        expect_error("fence", nodes.fence(v1::FenceRequest { name }).await),
+        expect_error(
             "master",
             masters
                 .remove_master(v1::RemoveMasterRequest { id: 9 })
@@ -370,13 +370,13 @@ async fn what_does_not_exist() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn numbers_and_addresses_that_cannot_be() {
-    let cluster = cluster().await;
+async fn invalid_ids_and_addresses_are_rejected() {
+    let cluster = start_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let mut masters = ClusterClient::new(client.channel(0));
     let before = client.status().await.unwrap();
-    let zero = error("job 0", jobs.get(v1::GetJobRequest { job: 0 }).await);
+    let zero = expect_error("job 0", jobs.get(v1::GetJobRequest { job: 0 }).await);
     assert!(
         matches!(zero.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument),
         "{zero:?}"
@@ -387,7 +387,7 @@ async fn numbers_and_addresses_that_cannot_be() {
             address: address.into(),
             replaces: None,
         };
-        let add = error(field, masters.add_master(add).await);
+        let add = expect_error(field, masters.add_master(add).await);
         assert_eq!(add.fields[0].0, field, "{add:?}");
     }
     let after = client.status().await.unwrap();
@@ -398,32 +398,31 @@ fn members(status: &v1::StatusResponse) -> (u64, Vec<u64>) {
     (status.term, status.masters.iter().map(|m| m.id).collect())
 }
 
-/// The first message of a stream, or why there is none.
-async fn first(
-    answer: Result<tonic::Response<tonic::Streaming<v1::LogChunk>>, Status>,
+async fn first_chunk(
+    response: Result<tonic::Response<tonic::Streaming<v1::LogChunk>>, Status>,
 ) -> Result<Option<v1::LogChunk>, Status> {
-    answer?.into_inner().message().await
+    response?.into_inner().message().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn noise_on_the_port_of_a_master() {
+async fn master_survives_garbage_on_its_port() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let cluster = cluster().await;
+    let cluster = start_cluster().await;
     let client = cluster.client().unwrap();
     let address = &cluster.addresses()[0];
     let noise: &[&[u8]] = &[
         b"",
         b"GET / HTTP/1.1\r\n\r\n",
         &[0xff; 4096],
-        // The preface of HTTP/2, and then a frame that says it is 16 MiB long.
+        // The HTTP/2 preface, then a frame header that claims 16 MiB.
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x00\x00\x00\x00\x00\x00",
     ];
     for bytes in noise {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
     }
     client.submit(&spec::shell("after", "true")).await.unwrap();
 }

@@ -1,59 +1,61 @@
-//! Healthy machines as they really report themselves are offered, take jobs, and raise no alarm.
+//! Replays captures of healthy machines, which must offer their GPUs, run jobs and raise no health alarm.
 
 use std::path::Path;
 
-use berth_fake_nvml::scenario::Scenario;
+use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1::JobState;
-use berth_state::health::{Surroundings, Watch};
-use berth_tests::cluster::{Cluster, Plan};
-use berth_tests::scenario::SOON;
-use berth_tests::spec::{self, Shape};
+use berth_state::health::{GpuContext, HealthMonitor};
+use berth_tests::cluster::{ClusterOptions, TestCluster};
+use berth_tests::scenario::TIMEOUT;
+use berth_tests::spec::{self, JobSpecExt};
 use berth_tests::wait;
 use berth_types::{GpuDigest, HealthStage, NodeView};
 
 const WEEK_MS: u64 = 7 * 86_400_000;
 
-fn own(name: &str) -> String {
+fn read_capture(name: &str) -> String {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/fake-nvml/captures");
     std::fs::read_to_string(Path::new(dir).join(name)).unwrap()
 }
 
 /// Plays a capture on a cluster, runs a job on its last GPU, and returns the node.
-pub(crate) async fn replayed(capture: &str) -> NodeView {
-    let scenario = Scenario::parse(capture).unwrap();
+pub(crate) async fn check_nvidia_capture(capture: &str) -> NodeView {
+    let scenario = NvmlScenario::parse(capture).unwrap();
     let devices: usize = scenario.gpu.iter().map(|gpu| gpu.mig.len().max(1)).sum();
-    tried(devices, |cluster| cluster.play(0, &scenario).unwrap()).await
+    check_node(devices, |cluster| cluster.play_nvml(0, &scenario).unwrap()).await
 }
 
-/// The same for AMD's GPUs, from a copy of sysfs.
-pub(crate) async fn read_from(sysfs: &Path, devices: usize) -> NodeView {
+/// Like `check_nvidia_capture`, for AMD GPUs in a copy of sysfs.
+pub(crate) async fn check_amd_sysfs(sysfs: &Path, devices: usize) -> NodeView {
     let keys = format!(
         "sysfs = {sysfs:?}\ntelemetry.library = {:?}",
         sysfs.join("no-nvml.so")
     );
-    tried(devices, |cluster| {
+    check_node(devices, |cluster| {
         berth_tests::configure(&cluster.agents[0].config, &keys).unwrap()
     })
     .await
 }
 
-async fn tried(devices: usize, prepare: impl FnOnce(&mut Cluster)) -> NodeView {
-    let plan = Plan {
+async fn check_node(devices: usize, prepare: impl FnOnce(&mut TestCluster)) -> NodeView {
+    let options = ClusterOptions {
         masters: 1,
         agents: 1,
-        driver_gpus: Some(1),
-        ..Plan::default()
+        nvml_gpus: Some(1),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::lay_out(plan).await.unwrap();
+    let mut cluster = TestCluster::prepare(options).await.unwrap();
     prepare(&mut cluster);
     cluster.start_all().await.unwrap();
     let client = cluster.client().unwrap();
-    let read = async || {
+    let read_node = async || {
         let node = NodeView::try_from(client.node("n1").await.unwrap()).unwrap();
-        let is_whole = node.spec.gpus.len() == devices && node.telemetry.len() == devices;
-        is_whole.then_some(node).ok_or("not yet".to_owned())
+        let has_all_gpus = node.spec.gpus.len() == devices && node.telemetry.len() == devices;
+        has_all_gpus.then_some(node).ok_or("not yet".to_owned())
     };
-    let (node, _) = wait::until("all GPUs are read", SOON, &read).await.unwrap();
+    let (node, _) = wait::until("all GPUs are read", TIMEOUT, &read_node)
+        .await
+        .unwrap();
     let gpu = node.spec.gpus.last().unwrap();
     let mut job = spec::shell(
         "looks",
@@ -64,32 +66,32 @@ async fn tried(devices: usize, prepare: impl FnOnce(&mut Cluster)) -> NodeView {
     resources.gpu_types = vec![gpu.model.clone()];
     resources.gpu_mem_bytes = gpu.mem_bytes.min(1 << 30);
     let job = client.submit(&job).await.unwrap();
-    let ran = client.wait_state(job, JobState::Completed, SOON).await;
-    cluster.explain(ran).unwrap();
-    let node = read().await.unwrap();
-    let is_well = |health: &berth_types::HealthView| {
+    let result = client.wait_state(job, JobState::Completed, TIMEOUT).await;
+    cluster.keep_on_error(result).unwrap();
+    let node = read_node().await.unwrap();
+    let is_healthy = |health: &berth_types::HealthView| {
         health.stage == HealthStage::Healthy && health.evidence.is_empty()
     };
-    assert!(node.health.iter().all(is_well), "{:?}", node.health);
-    nothing_happens_in_a_week(&node);
+    assert!(node.health.iter().all(is_healthy), "{:?}", node.health);
+    assert_healthy_for_a_week(&node);
     node
 }
 
-/// The leader's health model sees the node's readings once a minute.
-fn nothing_happens_in_a_week(node: &NodeView) {
-    let surroundings = Surroundings {
+/// Feeds the node's readings to the leader's health model once per simulated minute.
+fn assert_healthy_for_a_week(node: &NodeView) {
+    let context = GpuContext {
         record: None,
         gpus: &node.spec.gpus,
         jobs: std::collections::BTreeMap::new(),
     };
-    let mut watch = Watch::default();
-    for passed_ms in (0..WEEK_MS).step_by(60_000) {
+    let mut monitor = HealthMonitor::default();
+    for elapsed_ms in (0..WEEK_MS).step_by(60_000) {
         let later = |digest: &GpuDigest| GpuDigest {
-            at_ms: digest.at_ms + passed_ms,
+            at_ms: digest.at_ms + elapsed_ms,
             ..digest.clone()
         };
         let digests = Vec::from_iter(node.telemetry.iter().map(later));
-        assert_eq!(watch.take(&digests, &surroundings), [], "{passed_ms} ms");
+        assert_eq!(monitor.observe(&digests, &context), [], "{elapsed_ms} ms");
     }
 }
 
@@ -99,56 +101,59 @@ fn inventory(node: &NodeView) -> Vec<(&str, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gpu_on_half_of_its_lanes_is_healthy() {
-    let node = replayed(&own("eight-lanes.xml")).await;
+async fn gpu_on_half_its_pcie_lanes_is_healthy() {
+    let node = check_nvidia_capture(&read_capture("eight-lanes.xml")).await;
     assert_eq!(inventory(&node), [("t4", 15_360)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_cache_occupies_no_gpu() {
-    let node = replayed(&own("page-cache.xml")).await;
+async fn page_cache_does_not_occupy_gpu() {
+    let node = check_nvidia_capture(&read_capture("page-cache.xml")).await;
     assert_eq!(inventory(&node), [("gh200", 97_871)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mig_instances_are_offered_by_profile() {
-    let node = replayed(&own("mig.txt")).await;
+    let node = check_nvidia_capture(&read_capture("mig.txt")).await;
     let instances = [("a100-mig-3g.20gb", 19_968), ("a100-mig-1g.5gb", 4_864)];
     assert_eq!(inventory(&node), instances);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gpu_without_memory_of_its_own_has_the_hosts() {
-    let node = replayed(&own("unified-memory.json")).await;
-    let host_mib = berth_agent::config::Host::detect().mem_bytes >> 20;
+async fn unified_memory_gpu_reports_host_memory() {
+    let node = check_nvidia_capture(&read_capture("unified-memory.json")).await;
+    let host_mib = berth_agent::config::HostDefaults::detect().mem_bytes >> 20;
     assert_eq!(inventory(&node), [("gb10", host_mib)]);
 }
 
 #[test]
-fn a_hardware_report_replays_as_itself_and_names_nothing_private() {
-    let programs = berth_tests::binaries::Programs::find().unwrap();
+fn hardware_report_round_trips_and_omits_identifiers() {
+    let binaries = berth_tests::binaries::TestBinaries::find().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let library = berth_fake_nvml::library().unwrap();
+    let library = berth_fake_nvml::library_path().unwrap();
     std::os::unix::fs::symlink(library, dir.path().join("libnvidia-ml.so.1")).unwrap();
     let report = |scenario: &Path| {
-        let mut doctor = std::process::Command::new(&programs.agent);
+        let mut doctor = std::process::Command::new(&binaries.agent);
         doctor
             .args(["doctor", "--report"])
             .env("LD_LIBRARY_PATH", dir.path());
-        let said = doctor.env("FAKE_NVML_SCENARIO", scenario).output().unwrap();
-        assert!(said.status.success(), "{said:?}");
-        let mut report: serde_json::Value = serde_json::from_slice(&said.stdout).unwrap();
+        let output = doctor.env("FAKE_NVML_SCENARIO", scenario).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let mut report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         report["gpus"][0]["reading"]["took_us"] = 0.into();
         report.to_string()
     };
-    let texts = [
+    let captures = [
         "eight-lanes.xml",
         "page-cache.xml",
         "mig.txt",
         "desktop.txt",
     ]
-    .map(own);
-    for text in texts.into_iter().chain(Scenario::healthy(1).to_toml()) {
+    .map(read_capture);
+    for text in captures
+        .into_iter()
+        .chain(NvmlScenario::healthy(1).to_toml())
+    {
         let file = dir.path().join("capture");
         std::fs::write(&file, text).unwrap();
         let first = report(&file);
@@ -169,8 +174,8 @@ mod smoke {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_desktop_occupies_no_gpu() {
-        let node = replayed(&own("desktop.txt")).await;
+    async fn desktop_processes_do_not_occupy_gpu() {
+        let node = check_nvidia_capture(&read_capture("desktop.txt")).await;
         assert_eq!(inventory(&node), [("rtx4090", 24_564)]);
     }
 }

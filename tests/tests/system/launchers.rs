@@ -1,23 +1,22 @@
-//! Launchers whose examples need nothing installed. Those of real frameworks are in `frameworks`.
+//! Launchers whose examples need nothing installed. See `frameworks` for the others.
 
-use berth_tests::examples::{self, Example};
+use berth_tests::examples::{self, FrameworkExample};
 
-pub(crate) async fn run(name: &str) {
-    let example = Example::named(name).unwrap();
-    let mut cluster = example.cluster().await.unwrap();
-    let ran = example.start_and_cancel(&cluster).await;
-    cluster.explain(ran).unwrap();
+pub(crate) async fn run_example(name: &str) {
+    let example = FrameworkExample::by_name(name).unwrap();
+    let mut cluster = example.start_cluster().await.unwrap();
+    let result = example.start_and_cancel(&cluster).await;
+    cluster.keep_on_error(result).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hadoop() {
-    run("hadoop").await;
+    run_example("hadoop").await;
 }
 
-/// As a user writes one, without a new build of anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_a_user() {
-    let cluster = examples::cluster().await.unwrap();
+async fn user_defined_launcher_runs_without_rebuild() {
+    let cluster = examples::start_cluster().await.unwrap();
     let write = |name: &str, text: &str| std::fs::write(cluster.dir().join(name), text).unwrap();
     write(
         "mailbox.toml",
@@ -38,11 +37,11 @@ command = "echo {cpus} && {command}"
         "launcher = \"./mailbox.toml\"\ncommand = \"sleep 3; exit 7\"\nworkers = 2\ncpus = 2\nrestart = { max_restarts = 0 }\n",
     );
     let file = cluster.dir().join("job.toml").display().to_string();
-    let ran = cluster.berth(&["submit", "--wait", &file]).await.unwrap();
+    let result = cluster.berth(&["submit", "--wait", &file]).await.unwrap();
     assert_eq!(
-        ran.code,
+        result.code,
         Some(7),
-        "the command's code is the job's: {ran:?}"
+        "the command's code is the job's: {result:?}"
     );
     let logs = |rank: &'static str| {
         let cluster = &cluster;
@@ -51,7 +50,7 @@ command = "echo {cpus} && {command}"
                 .berth(&["logs", "job", "--rank", rank])
                 .await
                 .unwrap()
-                .out
+                .stdout
         }
     };
     assert!(logs("0").await.contains("2\n"));
@@ -61,7 +60,7 @@ command = "echo {cpus} && {command}"
 /// The second worker of `client` only serves its head, and `files` never exits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn roles_start_in_order_under_their_own_launchers() {
-    let cluster = examples::cluster().await.unwrap();
+    let cluster = examples::start_cluster().await.unwrap();
     let launcher = r#"
 about = "A head that waits for one worker"
 first = "sleep infinity"
@@ -101,21 +100,21 @@ command = """python3 -c "import urllib.request as r; r.urlretrieve('$URL', 'got-
         .await
         .unwrap();
     assert!(format!("{followed:?}").contains("fetched"), "{followed:?}");
-    let ran = cluster.berth(&["wait", "1"]).await.unwrap();
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    let got = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).ok();
-    assert_eq!(got("got-0-of-2").as_deref(), Some("weights-1\n"));
-    assert_eq!(got("got-1-of-2"), None);
+    let result = cluster.berth(&["wait", "1"]).await.unwrap();
+    assert_eq!(result.code, Some(0), "{result:?}");
+    let read = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).ok();
+    assert_eq!(read("got-0-of-2").as_deref(), Some("weights-1\n"));
+    assert_eq!(read("got-1-of-2"), None);
 }
 
 mod smoke {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_watched_checkpoint_outlives_its_node_and_its_files() {
-        let example = Example::named("watched").unwrap();
-        let mut cluster = example.cluster().await.unwrap();
-        let ran = example.run(&mut cluster).await;
-        cluster.explain(ran).unwrap();
+    async fn watched_checkpoint_survives_loss_of_node_and_files() {
+        let example = FrameworkExample::by_name("watched").unwrap();
+        let mut cluster = example.start_cluster().await.unwrap();
+        let result = example.run(&mut cluster).await;
+        cluster.keep_on_error(result).unwrap();
     }
 }

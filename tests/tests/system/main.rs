@@ -1,5 +1,6 @@
-//! The programs as real processes. `make test` runs the modules named `smoke`; `tests/tiers/suites.py` has the other suites.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+//! System tests that run the real binaries. `make test` runs the modules named `smoke`; `tests/tiers/suites.py` defines
+//! the other suites.
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod bad_input;
 mod cli;

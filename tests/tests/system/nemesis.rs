@@ -1,95 +1,102 @@
-//! The nemesis in short: what `cargo xtask nemesis` does at length and measures.
+//! Short runs of the fault injection that `cargo xtask nemesis` performs and measures at length.
 
 use std::process::Command;
 use std::time::Duration;
 
-use berth_tests::kill_rounds::{self, Rounds};
-use berth_tests::power_cuts::{self, Cuts};
-use berth_tests::process::Daemon;
+use berth_tests::kill_rounds::{self, KillRoundOptions};
+use berth_tests::power_cuts::{self, PowerCutOptions};
+use berth_tests::process::DaemonProcess;
 use berth_tests::{procfs, recovery, wait};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// How long anything may take before a test fails.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_job_is_lost_and_none_counts_twice() {
-    let rounds = Rounds {
+    let options = KillRoundOptions {
         rounds: 3,
         // Chosen so that a master, an agent and a whole node are killed.
         seed: 1,
         dir: None,
     };
     let mut killed = Vec::new();
-    let verdict = kill_rounds::run(&rounds, &mut |round| killed.push(round.killed.clone()))
+    let report = kill_rounds::run(&options, &mut |round| killed.push(round.killed.clone()))
         .await
         .unwrap();
-    assert!(verdict.holds(), "{verdict:?} after {killed:?}");
-    assert!(verdict.acknowledged >= 30, "hardly any load: {verdict:?}");
+    assert!(report.passed(), "{report:?} after {killed:?}");
+    assert!(report.acknowledged >= 30, "hardly any load: {report:?}");
     assert_eq!(killed.len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn power_cuts_lose_no_acknowledged_job() {
     for (storage, masters) in [("redb", 3), ("sled", 1)] {
-        let cuts = Cuts {
+        let options = PowerCutOptions {
             cuts: 3,
             storage,
             masters,
             seed: 1,
             dir: None,
         };
-        let verdict = power_cuts::run(&cuts, &mut |_| ()).await.unwrap();
-        assert_eq!((verdict.cuts, &verdict.lost[..]), (3, &[][..]));
-        assert!(verdict.acknowledged > 20, "hardly any load: {verdict:?}");
+        let report = power_cuts::run(&options, &mut |_| ()).await.unwrap();
+        assert_eq!((report.cuts, &report.lost[..]), (3, &[][..]));
+        assert!(report.acknowledged > 20, "hardly any load: {report:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_after_the_leader_is_killed_twice() {
-    let mut told = 0;
-    let mut tell = |done, of, _| told = done * 10 + of;
-    let times = recovery::leaders(None, 2, &mut tell).await.unwrap();
-    assert_eq!((times.next_write.spread().count, told), (2, 22));
-    assert_eq!(times.patient.spread().count, 4, "two survivors, twice");
+async fn writes_resume_after_two_leader_kills() {
+    let mut progress = 0;
+    let mut on_progress = |done, total, _| progress = done * 10 + total;
+    let times = recovery::measure_leader_kills(None, 2, &mut on_progress)
+        .await
+        .unwrap();
+    assert_eq!((times.next_write.summary().count, progress), (2, 22));
+    assert_eq!(times.in_flight.summary().count, 4, "two survivors, twice");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gang_runs_elsewhere_after_its_node_is_killed() {
-    let times = recovery::nodes(None, 1, &mut |_, _, _| ()).await.unwrap();
-    assert_eq!(times.detected.spread().count, 1);
-    // Not a measurement: a node counts as lost only after its silence, and a gang moves only after that.
-    assert!(times.restarted.spread().max_ms > times.detected.spread().max_ms);
+async fn gang_moves_after_its_node_is_killed() {
+    let times = recovery::measure_node_kills(None, 1, &mut |_, _, _| ())
+        .await
+        .unwrap();
+    assert_eq!(times.detected.summary().count, 1);
+    // Check only the order: a gang moves after its node has been marked as lost.
+    assert!(times.restarted.summary().max_ms > times.detected.summary().max_ms);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gang_runs_again_after_a_task_of_it_is_killed() {
-    let times = recovery::tasks(None, 2, &mut |_, _, _| ()).await.unwrap();
-    assert_eq!(times.spread().count, 2);
+async fn gang_restarts_after_its_task_is_killed() {
+    let times = recovery::measure_task_kills(None, 2, &mut |_, _, _| ())
+        .await
+        .unwrap();
+    assert_eq!(times.summary().count, 2);
 }
 
 #[tokio::test]
-async fn who_ends_the_nemesis_ends_its_cluster() {
+async fn terminating_nemesis_stops_its_cluster() {
     let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut command = Command::new(env!("CARGO_BIN_EXE_nemesis"));
     command
         .args(["--task-kills", "1000", "--dir"])
         .arg(dir.path());
-    let mut nemesis = Daemon::start(&mut command, &logs.path().join("log")).unwrap();
-    let left = || procfs::belonging_to(dir.path());
-    let is_keeper = |p: &procfs::Process| p.command.iter().any(|word| word == "keeper");
-    let runs = async || {
-        left()
+    let mut nemesis = DaemonProcess::start(&mut command, &logs.path().join("log")).unwrap();
+    let processes = || procfs::belonging_to(dir.path());
+    let is_keeper = |p: &procfs::LiveProcess| p.command.iter().any(|arg| arg == "keeper");
+    let find_keeper = async || {
+        processes()
             .into_iter()
             .find(is_keeper)
             .ok_or_else(|| nemesis.output())
     };
-    wait::until("a keeper runs", DEADLINE, runs).await.unwrap();
-    // As `timeout` does it: everybody in its group is told.
+    wait::until("a keeper runs", DEADLINE, find_keeper)
+        .await
+        .unwrap();
+    // Signal the whole process group, as `timeout` does.
     let group = Pid::from_raw(nemesis.pid()).unwrap();
     kill_process_group(group, Signal::TERM).unwrap();
-    let ended = nemesis.wait(DEADLINE).await.unwrap();
-    assert_eq!(ended.code(), Some(1), "{}", nemesis.output());
-    assert_eq!(left(), []);
+    let status = nemesis.wait(DEADLINE).await.unwrap();
+    assert_eq!(status.code(), Some(1), "{}", nemesis.output());
+    assert_eq!(processes(), []);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

@@ -3,21 +3,21 @@
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::{Cluster, Plan, examples};
+use berth_tests::{ClusterOptions, TestCluster, examples};
 
-async fn passes(module: &str) {
-    let python = examples::environment("notebook")
+async fn run_suite(module: &str) {
+    let python = examples::install_environment("notebook")
         .unwrap()
         .join("bin/python");
-    let plan = Plan {
+    let options = ClusterOptions {
         masters: 1,
         agents: 1,
-        ..Plan::default()
+        ..ClusterOptions::default()
     };
-    let cluster = Cluster::start(plan).await.unwrap();
+    let cluster = TestCluster::start(options).await.unwrap();
     let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python");
     let package = package.canonicalize().unwrap();
-    let done = Command::new(python)
+    let output = Command::new(python)
         .args([
             "-B",
             "-m",
@@ -31,25 +31,28 @@ async fn passes(module: &str) {
         .current_dir(cluster.dir())
         .env_remove("BERTH_DIR")
         .env("BERTH_ADDR", cluster.addresses().join(","))
-        .env("BERTH_CLI", &cluster.programs().berth)
+        .env("BERTH_CLI", &cluster.binaries().berth)
         .env("XDG_CONFIG_HOME", cluster.dir())
         .env("PYTHONPATH", package)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success() && !said.contains("Ran 0"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && !stderr.contains("Ran 0"),
+        "{stderr}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn functions_run_on_the_cluster() {
-    passes("test_executor.py").await;
+    run_suite("test_executor.py").await;
 }
 
 mod smoke {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn jobs_are_objects() {
-        passes("test_objects.py").await;
+    async fn job_objects_work_on_the_cluster() {
+        run_suite("test_objects.py").await;
     }
 }

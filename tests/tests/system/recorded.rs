@@ -1,12 +1,12 @@
-//! Captures of real machines, from `hardware` in `BERTH_TRACES`.
+//! Replays captures of real machines from `$BERTH_TRACES/hardware`.
 
 use std::path::Path;
 use std::process::Command;
 
-use crate::hardware::{read_from, replayed};
+use crate::hardware::{check_amd_sysfs, check_nvidia_capture};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn real_machines_are_offered_and_raise_no_alarm() {
+async fn nvidia_machines_offer_gpus_and_stay_healthy() {
     let traces = std::env::var("BERTH_TRACES").unwrap();
     for (file, count, model) in [
         ("nvidia-xml/t4.xml", 1, "t4"),
@@ -20,10 +20,10 @@ async fn real_machines_are_offered_and_raise_no_alarm() {
         ("nvidia-text/h100-mig.txt", 4, "h100-mig-3g.40gb"),
         ("nvidia-text/geforce-rtx-4080-super.txt", 1, "rtx4080super"),
     ] {
-        let packed = Path::new(&traces).join(format!("hardware/{file}.gz"));
-        let unpacked = Command::new("zcat").arg(packed).output().unwrap();
+        let archive = Path::new(&traces).join(format!("hardware/{file}.gz"));
+        let unpacked = Command::new("zcat").arg(archive).output().unwrap();
         assert!(unpacked.status.success(), "{unpacked:?}");
-        let node = replayed(&String::from_utf8_lossy(&unpacked.stdout)).await;
+        let node = check_nvidia_capture(&String::from_utf8_lossy(&unpacked.stdout)).await;
         let gpus = &node.spec.gpus;
         assert_eq!((gpus.len(), &*gpus[0].model), (count, model), "{file}");
         assert!(gpus.iter().all(|gpu| gpu.mem_bytes > 1 << 30), "{file}");
@@ -37,24 +37,24 @@ async fn real_machines_are_offered_and_raise_no_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn real_machines_of_amd_are_offered_and_raise_no_alarm() {
+async fn amd_machines_offer_gpus_and_stay_healthy() {
     let traces = std::env::var("BERTH_TRACES").unwrap();
-    for (file, below, count, model) in [
+    for (file, subdir, count, model) in [
         ("topo-mi210-xgmi-pcie", "class/kfd/kfd/topology", 8, "mi210"),
         ("topo-mi300-cpx", "class/kfd/kfd", 63, "mi300x-1of8"),
     ] {
         let sysfs = tempfile::tempdir().unwrap();
-        let dir = sysfs.path().join(below);
+        let dir = sysfs.path().join(subdir);
         std::fs::create_dir_all(&dir).unwrap();
-        let packed = Path::new(&traces).join(format!("hardware/amd/{file}.tar.gz"));
+        let archive = Path::new(&traces).join(format!("hardware/amd/{file}.tar.gz"));
         let unpacked = Command::new("tar")
             .arg("xf")
-            .arg(packed)
+            .arg(archive)
             .current_dir(dir)
             .status();
         assert!(unpacked.unwrap().success());
         assert_eq!(
-            read_from(sysfs.path(), count).await.spec.gpus[0].model,
+            check_amd_sysfs(sysfs.path(), count).await.spec.gpus[0].model,
             model
         );
     }

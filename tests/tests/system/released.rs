@@ -1,67 +1,75 @@
-//! Jobs that waited in an earlier release run as they would have there. `tests/released` has them, and how they were recorded.
+//! Jobs left pending by an earlier release must run as they would have under it. `tests/released` holds the fixtures
+//! and describes how they were recorded.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use berth_tests::binaries::Programs;
-use berth_tests::examples::environment;
-use berth_tests::scratch::Scratch;
+use berth_tests::binaries::TestBinaries;
+use berth_tests::examples::install_environment;
+use berth_tests::scratch::ScratchDir;
 
 pub(crate) const RELEASES: [&str; 3] = ["539a154", "9fb97b12", "499c9899"];
 
-pub(crate) fn here() -> PathBuf {
+pub(crate) fn fixtures_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
 }
 
-/// Runs the jobs on today's programs, and compares with what was recorded.
-pub(crate) fn check(release: &str, way: &[&str]) {
-    run("check.py", &[here().join(release)], way);
+/// Runs a release's jobs on the current binaries, and compares the results with the recording.
+pub(crate) fn check_release(release: &str, args: &[&str]) {
+    run_script("check.py", &[fixtures_dir().join(release)], args);
 }
 
 /// Runs a script of `tests/released`.
-pub(crate) fn run(script: &str, fixtures: &[PathBuf], way: &[&str]) {
-    let (programs, scratch) = (Programs::find().unwrap(), Scratch::new(None).unwrap());
-    let done = Command::new(environment("grpc").unwrap().join("bin/python"))
+pub(crate) fn run_script(script: &str, fixtures: &[PathBuf], args: &[&str]) {
+    let (binaries, scratch) = (
+        TestBinaries::find().unwrap(),
+        ScratchDir::new(None).unwrap(),
+    );
+    let output = Command::new(install_environment("grpc").unwrap().join("bin/python"))
         .arg("-B")
-        .arg(here().join(script))
-        .arg(programs.berth.parent().unwrap())
+        .arg(fixtures_dir().join(script))
+        .arg(binaries.berth.parent().unwrap())
         .args(fixtures)
         .arg(scratch.path())
-        .args(way)
+        .args(args)
         .output()
         .unwrap();
-    let (told, logs) = (
-        String::from_utf8_lossy(&done.stderr),
+    let (stderr, logs) = (
+        String::from_utf8_lossy(&output.stderr),
         scratch.path().display(),
     );
     assert!(
-        done.status.success(),
-        "{script} {fixtures:?}: {told}\nlogs are kept in {logs}"
+        output.status.success(),
+        "{script} {fixtures:?}: {stderr}\nlogs are kept in {logs}"
     );
 }
 
 #[test]
-fn jobs_in_a_data_directory_run_as_they_would_have() {
+fn jobs_from_released_data_directory_run_unchanged() {
     for release in RELEASES {
-        check(release, &["directory"]);
+        check_release(release, &["directory"]);
     }
 }
 
 #[test]
-fn jobs_in_a_backup_run_as_they_would_have() {
+fn jobs_from_released_backup_run_unchanged() {
     for release in RELEASES {
-        check(release, &["backup"]);
+        check_release(release, &["backup"]);
     }
 }
 
 #[test]
 fn recorded_calls_of_released_clients_get_the_same_answers() {
     for release in ["1d2f392"].into_iter().chain(RELEASES) {
-        run("calls.py", &[here().join(release)], &["replay"]);
+        run_script("calls.py", &[fixtures_dir().join(release)], &["replay"]);
     }
 }
 
 #[test]
-fn scripts_read_and_run_a_slurm_import_as_they_did() {
-    run("slurm_import.py", &[here().join("slurm-import")], &[]);
+fn slurm_import_stays_compatible_with_scripts() {
+    run_script(
+        "slurm_import.py",
+        &[fixtures_dir().join("slurm-import")],
+        &[],
+    );
 }

@@ -4,16 +4,19 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::binaries::Programs;
+use berth_tests::binaries::TestBinaries;
 
-/// Berth's binaries come first. The stand-in for NVML is in `deps`.
+/// Returns `PATH` with Berth's binaries first, and with `deps`, which holds the fake NVML.
 pub(crate) fn search_path() -> String {
-    let programs = Programs::find().unwrap();
-    let built = programs.berth.parent().unwrap().display();
-    format!("{built}:{}:{built}/deps", std::env::var("PATH").unwrap())
+    let binaries = TestBinaries::find().unwrap();
+    let bin_dir = binaries.berth.parent().unwrap().display();
+    format!(
+        "{bin_dir}:{}:{bin_dir}/deps",
+        std::env::var("PATH").unwrap()
+    )
 }
 
-/// `dir` is the working directory, relative to `tests`.
+/// Builds a command that runs in `dir`, relative to `tests`.
 pub(crate) fn command(program: impl AsRef<OsStr>, dir: &str) -> Command {
     let mut command = Command::new(program);
     command
@@ -24,13 +27,13 @@ pub(crate) fn command(program: impl AsRef<OsStr>, dir: &str) -> Command {
     command
 }
 
-/// Also fails if unittest found no test.
+/// Asserts that `command` succeeds, and that unittest did not run zero tests.
 pub(crate) fn passes(command: &mut Command) {
-    let done = command.output().unwrap();
-    let output = [done.stdout, done.stderr].concat();
+    let result = command.output().unwrap();
+    let output = [result.stdout, result.stderr].concat();
     let output = String::from_utf8_lossy(&output);
     assert!(
-        done.status.success() && !output.contains("Ran 0"),
+        result.status.success() && !output.contains("Ran 0"),
         "{output}"
     );
 }

@@ -1,18 +1,18 @@
-//! The example of a fine-tuning that ends in a service, with a real model, llama.cpp and OpenAI's client.
+//! Runs the fine-tune-and-serve example with a real model, llama.cpp and OpenAI's client.
 
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use berth_tests::cluster::{Cluster, Output};
+use berth_tests::cluster::{CliOutput, TestCluster};
 use berth_tests::{examples, streams, wait};
 use serde_json::Value;
 
-async fn play(cluster: &Cluster) -> anyhow::Result<()> {
+async fn run_example(cluster: &TestCluster) -> anyhow::Result<()> {
     let (environment, (_gateway, address)) = (
-        examples::environment("serving")?,
-        streams::gateway(cluster).await?,
+        examples::install_environment("serving")?,
+        streams::start_gateway(cluster).await?,
     );
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/serving");
     for file in std::fs::read_dir(example)?
@@ -32,7 +32,7 @@ async fn play(cluster: &Cluster) -> anyhow::Result<()> {
     submit
         .env("CONDA_PREFIX", &environment)
         .env_remove("VIRTUAL_ENV");
-    // How this machine reaches the model hub.
+    // Forward the variables that this machine needs to reach the model hub.
     for (name, value) in
         std::env::vars().filter(|(name, _)| name.starts_with("HF_") || name.starts_with("SSL_"))
     {
@@ -41,7 +41,7 @@ async fn play(cluster: &Cluster) -> anyhow::Result<()> {
     let submitted = submit.output()?;
     anyhow::ensure!(submitted.status.success(), "{submitted:?}");
 
-    // Without requests it would go to zero by itself, minutes later.
+    // An idle service would scale to zero by itself, but only after minutes.
     cluster.berth(&["scale", "chat", "0"]).await?.ok()?;
     wait::until("no replica is left", Duration::from_secs(60), async || {
         cluster
@@ -52,27 +52,24 @@ async fn play(cluster: &Cluster) -> anyhow::Result<()> {
     })
     .await?;
     cluster.berth(&["scale", "chat", "0-2"]).await?.ok()?;
-    let shown: Value =
+    let job: Value =
         serde_json::from_str(&cluster.berth(&["job", "chat", "-o", "json"]).await?.ok()?)?;
-    anyhow::ensure!(shown["service"]["wanted"] == 0, "{shown}");
+    anyhow::ensure!(job["service"]["wanted"] == 0, "{job}");
 
-    let mut ask = Command::new(environment.join("bin/python"));
-    let asked = ask
+    let mut client = Command::new(environment.join("bin/python"));
+    let output = client
         .arg("ask.py")
         .current_dir(cluster.dir())
         .env("OPENAI_BASE_URL", format!("http://{address}/v1"))
         .output()?;
     anyhow::ensure!(
-        String::from_utf8_lossy(&asked.stdout).contains("Berth runs me"),
-        "{asked:?}"
+        String::from_utf8_lossy(&output.stdout).contains("Berth runs me"),
+        "{output:?}"
     );
-    conversations_keep_their_cache(cluster, (&environment, &address)).await
+    check_cache_affinity(cluster, (&environment, &address)).await
 }
 
-async fn conversations_keep_their_cache(
-    cluster: &Cluster,
-    client: (&Path, &str),
-) -> anyhow::Result<()> {
+async fn check_cache_affinity(cluster: &TestCluster, client: (&Path, &str)) -> anyhow::Result<()> {
     let [one, three] = [
         computed_tokens(cluster, client, 1).await?,
         computed_tokens(cluster, client, 3).await?,
@@ -88,9 +85,9 @@ async fn conversations_keep_their_cache(
     Ok(())
 }
 
-/// The prompt tokens that so many new replicas compute for the same conversations.
+/// Returns how many prompt tokens `replicas` fresh replicas compute for a fixed set of conversations.
 async fn computed_tokens(
-    cluster: &Cluster,
+    cluster: &TestCluster,
     (environment, address): (&Path, &str),
     replicas: u64,
 ) -> anyhow::Result<f64> {
@@ -103,30 +100,29 @@ async fn computed_tokens(
             "the replicas are ready",
             Duration::from_secs(120),
             async || {
-                let shown = cluster
+                let job = cluster
                     .berth(&["job", "chat", "-o", "json"])
                     .await
-                    .and_then(Output::ok);
-                let shown: Value =
-                    serde_json::from_str(&shown.unwrap_or_default()).unwrap_or_default();
-                let is_so =
-                    shown["service"]["ready"] == count && cluster.tasks().len() as u64 == count;
-                is_so.then_some(()).ok_or(shown.to_string())
+                    .and_then(CliOutput::ok);
+                let job: Value = serde_json::from_str(&job.unwrap_or_default()).unwrap_or_default();
+                let is_ready =
+                    job["service"]["ready"] == count && cluster.tasks().len() as u64 == count;
+                is_ready.then_some(()).ok_or(job.to_string())
             },
         )
         .await?;
     }
-    let talked = Command::new(environment.join("bin/python"))
+    let output = Command::new(environment.join("bin/python"))
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("serving/conversations.py"))
         .args([address, &replicas.to_string()])
         .output()?;
-    anyhow::ensure!(talked.status.success(), "{talked:?}");
-    Ok(String::from_utf8_lossy(&talked.stdout).trim().parse()?)
+    anyhow::ensure!(output.status.success(), "{output:?}");
+    Ok(String::from_utf8_lossy(&output.stdout).trim().parse()?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tuned_model_answers_its_first_request_from_zero_replicas() {
-    let mut cluster = examples::cluster().await.unwrap();
-    let played = play(&cluster).await;
-    cluster.explain(played).unwrap();
+async fn tuned_model_serves_first_request_from_zero_replicas() {
+    let mut cluster = examples::start_cluster().await.unwrap();
+    let result = run_example(&cluster).await;
+    cluster.keep_on_error(result).unwrap();
 }

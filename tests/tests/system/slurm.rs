@@ -1,16 +1,17 @@
-//! Slurm's commands on real daemons. The cases, a real Slurm's answers to them, and the other tests are in `tests/slurm`.
+//! Slurm's commands on real daemons. `tests/slurm` holds the cases, the output recorded from a real Slurm, and the
+//! other tests.
 
 use std::process::Command;
 
 use crate::script::{command, passes};
 
-pub(crate) fn python(words: &[&str]) -> Command {
+pub(crate) fn python(args: &[&str]) -> Command {
     let mut python = command("python3", "slurm");
-    python.args(words);
+    python.args(args);
     python
 }
 
-macro_rules! answered_as_by_slurm {
+macro_rules! compare_with_slurm {
     ($($case:ident),*) => {$(
         #[test]
         fn $case() {
@@ -19,10 +20,10 @@ macro_rules! answered_as_by_slurm {
     )*};
 }
 
-answered_as_by_slurm!(changes, errors, layouts, options, signals, steps, views);
+compare_with_slurm!(changes, errors, layouts, options, signals, steps, views);
 
 #[test]
-fn an_imported_site_accepts_refuses_and_holds_as_slurm_did() {
+fn imported_site_accepts_rejects_and_holds_like_slurm() {
     passes(&mut python(&["teams.py"]));
 }
 
@@ -32,7 +33,7 @@ fn admins_import_a_site_and_keep_their_privileges() {
 }
 
 #[test]
-fn scripts_and_steps_have_what_berth_adds() {
+fn scripts_and_steps_support_berth_extensions() {
     passes(&mut python(&["-m", "unittest", "test_product.Scripts"]));
 }
 
@@ -42,12 +43,12 @@ fn berth_run_and_srun_make_the_same_steps() {
 }
 
 #[test]
-fn hooks_profiles_and_scratch_space_of_a_site_count() {
+fn site_hooks_profiles_and_scratch_space_apply() {
     passes(&mut python(&["-m", "unittest", "test_site"]));
 }
 
 mod smoke {
     use super::*;
 
-    answered_as_by_slurm!(variables);
+    compare_with_slurm!(variables);
 }

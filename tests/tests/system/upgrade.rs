@@ -1,22 +1,22 @@
-//! The test of `make test-upgrade`, which builds the command lines of earlier releases.
+//! Runs the CLIs of earlier releases against the current daemons. `make test-upgrade` builds them.
 
-use crate::released::{RELEASES, check, here, run};
+use crate::released::{RELEASES, check_release, fixtures_dir, run_script};
 
-fn berth_of(release: &str) -> String {
-    let berth = here().join(format!("../../.deps/released/{release}/berth"));
+fn released_cli(release: &str) -> String {
+    let berth = fixtures_dir().join(format!("../../.deps/released/{release}/berth"));
     let hint = "hint: `make test-upgrade` builds it";
     assert!(berth.is_file(), "{} is missing. {hint}", berth.display());
     berth.display().to_string()
 }
 
 #[test]
-fn the_released_command_line_works_with_todays_masters_and_agents() {
+fn released_clis_work_with_current_daemons() {
     for release in RELEASES {
-        check(release, &["client", &berth_of(release)]);
+        check_release(release, &["client", &released_cli(release)]);
     }
 }
 
 #[test]
-fn the_command_line_of_the_first_release_works_too() {
-    run("first.py", &[], &[&berth_of("1d2f392")]);
+fn first_release_cli_works_with_current_daemons() {
+    run_script("first.py", &[], &[&released_cli("1d2f392")]);
 }

@@ -4,26 +4,31 @@ use berth_tests::examples;
 
 use crate::script::{command, passes, search_path};
 
-fn node_test(file: &str) {
-    let sign_in = examples::environment("sign-in").unwrap().join("bin");
+fn run_node_test(file: &str) {
+    let sign_in_bin = examples::install_environment("sign-in")
+        .unwrap()
+        .join("bin");
     passes(
         command("node", "../ui/web")
-            .env("PATH", format!("{}:{}", sign_in.display(), search_path()))
+            .env(
+                "PATH",
+                format!("{}:{}", sign_in_bin.display(), search_path()),
+            )
             .args(["--test", "--test-reporter=spec", file]),
     );
 }
 
 #[test]
 fn views() {
-    node_test("tests/page.test.js");
+    run_node_test("tests/page.test.js");
 }
 
 #[test]
 fn team() {
-    node_test("tests/team.test.js");
+    run_node_test("tests/team.test.js");
 }
 
 #[test]
 fn demo() {
-    node_test("tests/demo.test.js");
+    run_node_test("tests/demo.test.js");
 }

@@ -1,4 +1,5 @@
-//! Rules for manifests: a reason per dependency, the workspace's lints everywhere, the bans in every PURE crate.
+//! Checks manifests: each dependency states a reason, each crate inherits the workspace lints, and each PURE crate has
+//! the clippy bans.
 
 use std::path::{Path, PathBuf};
 
@@ -15,13 +16,13 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
         std::fs::read_to_string(root.join(path))
             .with_context(|| format!("cannot read {}", path.display()))
     };
-    let mut faults = reasons(&read(Path::new("Cargo.toml"))?);
+    let mut violations = unexplained_dependencies(&read(Path::new("Cargo.toml"))?);
     for (name, directory) in PURE {
         let path = Path::new(directory).join("clippy.toml");
         let text = read(&path).unwrap_or_default();
         let missing = missing_bans(&text)?;
         if !missing.is_empty() {
-            faults.push(format!(
+            violations.push(format!(
                 "{}: {name} is PURE and lacks the bans on {}; copy xtask/src/pure-clippy.toml",
                 path.display(),
                 missing.join(", ")
@@ -40,18 +41,18 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
             .and_then(|lints| lints.get("workspace"))
             == Some(&Value::Boolean(true));
         if manifest.contains_key("package") && !inherits {
-            faults.push(format!(
+            violations.push(format!(
                 "{}: needs `[lints] workspace = true`",
                 file.display()
             ));
         }
     }
-    Ok(faults)
+    Ok(violations)
 }
 
-/// Third-party lines of `[workspace.dependencies]` without a comment that says why.
-fn reasons(manifest: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+/// Reports third-party entries of `[workspace.dependencies]` that have no comment.
+fn unexplained_dependencies(manifest: &str) -> Vec<String> {
+    let mut violations = Vec::new();
     let mut section = "";
     for (index, line) in manifest.lines().enumerate() {
         if line.starts_with('[') {
@@ -63,27 +64,27 @@ fn reasons(manifest: &str) -> Vec<String> {
         let starts_entry = section == "[workspace.dependencies]"
             && line.starts_with(|c: char| c.is_alphanumeric());
         if starts_entry && !value.contains("path =") && !value.contains("# ") {
-            faults.push(format!(
+            violations.push(format!(
                 "Cargo.toml:{}: say in a comment why {} is here",
                 index + 1,
                 name.trim()
             ));
         }
     }
-    faults
+    violations
 }
 
-/// Paths that `text` does not ban although a PURE crate must.
+/// Returns the paths that a PURE crate must ban but the `clippy.toml` in `text` does not.
 fn missing_bans(text: &str) -> anyhow::Result<Vec<String>> {
-    let required = bans(PURE_CLIPPY).context("xtask/src/pure-clippy.toml")?;
-    let present = bans(text)?;
+    let required = parse_bans(PURE_CLIPPY).context("xtask/src/pure-clippy.toml")?;
+    let present = parse_bans(text)?;
     Ok(required
         .into_iter()
         .filter(|ban| !present.contains(ban))
         .collect())
 }
 
-fn bans(text: &str) -> anyhow::Result<Vec<String>> {
+fn parse_bans(text: &str) -> anyhow::Result<Vec<String>> {
     let table: Table = text.parse()?;
     let lists = ["disallowed-types", "disallowed-methods"]
         .into_iter()
@@ -103,16 +104,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dependency_without_a_reason_is_named() {
+    fn dependency_without_reason_is_reported() {
         let manifest = "[package]\nname = \"x\"\n[workspace.dependencies]\nours = { path = \"ours\" }\nwhy = \"1\"\nserde = \"1\" # JSON\n[profile.dev]\ndebug = 1\n";
         assert_eq!(
-            reasons(manifest),
+            unexplained_dependencies(manifest),
             ["Cargo.toml:5: say in a comment why why is here"]
         );
     }
 
     #[test]
-    fn the_full_list_passes_and_every_gap_is_named() {
+    fn missing_bans_are_reported() {
         assert!(missing_bans(PURE_CLIPPY).unwrap().is_empty());
         let clock = "std::time::Instant::now";
         let without: String = PURE_CLIPPY

@@ -1,6 +1,8 @@
-//! Rules of the repository that no compiler knows: sizes, crate docs, leftovers, PURE bans, names and links.
+//! Repository rules that the compiler cannot check: sizes, crate docs, leftover markers, PURE bans, file names and
+//! links.
 //!
-//! Every rule is a function from text to faults, so that a test can show it failing. Files are what git would commit.
+//! Each rule is a function from text to violations, so that it can be unit-tested. The rules cover the files that git
+//! would commit.
 
 mod links;
 mod manifests;
@@ -15,51 +17,50 @@ use anyhow::Context;
 
 use crate::layering::root;
 
-/// A larger file does not belong into a source repository.
 const MAX_FILE_BYTES: u64 = 1_000_000;
 
-/// Names that say nothing about what is inside.
-const EMPTY_NAMES: &[&str] = &["utils", "util", "common", "helpers", "helper", "misc"];
+/// File and directory names that say nothing about their contents.
+const VAGUE_NAMES: &[&str] = &["utils", "util", "common", "helpers", "helper", "misc"];
 
-/// Text files in which a leftover marker is looked for. Prose may name the markers.
+/// Extensions of the files that are searched for leftover markers. Prose may mention the markers.
 const CODE_EXTENSIONS: &[&str] = &["rs", "py", "proto", "sh", "toml"];
 
-/// Directories that hold what was built or installed, never sources.
-const BUILD_RESULTS: &[&str] = &[".git", "target", ".deps", "__pycache__", ".venv"];
+/// Directories that never hold sources.
+const IGNORED_DIRS: &[&str] = &[".git", "target", ".deps", "__pycache__", ".venv"];
 
-/// Checks every file and returns the faults as `path:line: what`.
+/// Checks every file and returns the violations as `path:line: message`.
 pub(crate) fn check() -> anyhow::Result<Vec<String>> {
     let root = root();
-    let files = files(&root)?;
-    let mut faults = Vec::new();
+    let files = source_files(&root)?;
+    let mut violations = Vec::new();
     for file in &files {
-        check_file(&root, file, &mut faults)?;
+        check_file(&root, file, &mut violations)?;
     }
-    faults.extend(manifests::check(&root, &files)?);
-    faults.extend(test_targets::check(&root, &files)?);
-    faults.extend(records::check(&root, &files)?);
-    faults.sort();
-    Ok(faults)
+    violations.extend(manifests::check(&root, &files)?);
+    violations.extend(test_targets::check(&root, &files)?);
+    violations.extend(records::check(&root, &files)?);
+    violations.sort();
+    Ok(violations)
 }
 
-fn check_file(root: &Path, file: &Path, faults: &mut Vec<String>) -> anyhow::Result<()> {
-    let shown = file.display();
+fn check_file(root: &Path, file: &Path, violations: &mut Vec<String>) -> anyhow::Result<()> {
+    let name = file.display();
     let path = root.join(file);
-    if has_empty_name(file) {
-        faults.push(format!(
-            "{shown}: a name that says nothing; name the concept inside"
+    if has_vague_name(file) {
+        violations.push(format!(
+            "{name}: a name that says nothing; name the concept inside"
         ));
     }
     let bytes = std::fs::metadata(&path)
-        .with_context(|| format!("{shown}"))?
+        .with_context(|| format!("{name}"))?
         .len();
     if bytes > MAX_FILE_BYTES {
-        faults.push(format!(
-            "{shown}: {bytes} bytes; at most {MAX_FILE_BYTES} are committed"
+        violations.push(format!(
+            "{name}: {bytes} bytes; at most {MAX_FILE_BYTES} are committed"
         ));
         return Ok(());
     }
-    // Not text: nothing below applies.
+    // The remaining rules apply only to text files.
     let Ok(text) = std::fs::read_to_string(&path) else {
         return Ok(());
     };
@@ -67,36 +68,36 @@ fn check_file(root: &Path, file: &Path, faults: &mut Vec<String>) -> anyhow::Res
         .extension()
         .and_then(|e| e.to_str())
         .unwrap_or_default();
-    let at = |(line, what): (usize, String)| format!("{shown}:{line}: {what}");
+    let locate = |(line, message): (usize, String)| format!("{name}:{line}: {message}");
     if CODE_EXTENSIONS.contains(&extension) {
-        faults.extend(sources::markers(&text).into_iter().map(at));
+        violations.extend(sources::find_markers(&text).into_iter().map(locate));
     }
     match extension {
-        "rs" => faults.extend(sources::check(file, &text).into_iter().map(at)),
+        "rs" => violations.extend(sources::check(file, &text).into_iter().map(locate)),
         "md" => {
             let exists = |target: &Path| {
                 root.join(file)
                     .parent()
                     .is_some_and(|p| p.join(target).exists())
             };
-            faults.extend(links::check(&text, exists).into_iter().map(at));
+            violations.extend(links::check(&text, exists).into_iter().map(locate));
         }
         _ => {}
     }
     Ok(())
 }
 
-fn has_empty_name(file: &Path) -> bool {
+fn has_vague_name(file: &Path) -> bool {
     file.iter().any(|part| {
         let part = part.to_string_lossy();
         let stem = part.split('.').next().unwrap_or_default();
-        EMPTY_NAMES.contains(&stem)
+        VAGUE_NAMES.contains(&stem)
     })
 }
 
-/// What git tracks, plus what it would track: a new file is checked before it is added.
-/// Without git (an unpacked archive, a checkout that belongs to somebody else) everything but build results.
-fn files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
+/// Lists tracked files and untracked ones that are not ignored, so that a new file is checked before it is added.
+/// If git is unusable (an unpacked archive, another user's checkout), lists everything outside `IGNORED_DIRS`.
+fn source_files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = match git_files(root) {
         Some(files) => files,
         None => {
@@ -141,7 +142,7 @@ fn walk(root: &Path, directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Resu
         } else if !entry
             .file_name()
             .to_str()
-            .is_some_and(|name| BUILD_RESULTS.contains(&name))
+            .is_some_and(|name| IGNORED_DIRS.contains(&name))
         {
             walk(root, &path, files)?;
         }
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_git_the_same_sources_are_found() {
+    fn walk_finds_sources_without_git() {
         let root = root();
         let mut walked = Vec::new();
         walk(&root, Path::new("xtask"), &mut walked).unwrap();
@@ -166,12 +167,12 @@ mod tests {
     }
 
     #[test]
-    fn names_that_say_nothing_are_found_as_file_and_as_directory() {
+    fn vague_file_and_directory_names_are_detected() {
         for name in ["a/utils.rs", "common/b.rs", "helpers/mod.rs", "misc.py"] {
-            assert!(has_empty_name(Path::new(name)), "{name}");
+            assert!(has_vague_name(Path::new(name)), "{name}");
         }
         for name in ["a/commonality.rs", "src/keeper.rs", "misconduct.md"] {
-            assert!(!has_empty_name(Path::new(name)), "{name}");
+            assert!(!has_vague_name(Path::new(name)), "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Rules for Rust sources: sizes, crate docs, leftovers, and no way around the bans of a PURE crate.
+//! Checks Rust sources for size limits, crate docs, leftover markers, and attributes that lift a PURE crate's bans.
 
 use std::path::Path;
 
@@ -8,11 +8,11 @@ use syn::visit::{self, Visit};
 
 use crate::layering::PURE;
 
-/// A longer file holds more than one concept.
+/// A longer file usually holds more than one concept.
 const MAX_FILE_LINES: usize = 800;
-/// A longer function does more than one thing.
+/// A longer function usually does more than one thing.
 const MAX_FUNCTION_LINES: usize = 70;
-/// A library says what it owns, what it must not know and where to start reading.
+/// Crate docs state what the library owns, what it must not depend on, and where to start reading.
 const MIN_LIBRARY_DOC_LINES: usize = 3;
 
 /// Words that mark unfinished work. Split so that this file does not contain them.
@@ -24,30 +24,30 @@ const MARKERS: &[&str] = &[
 /// Macros that mark unfinished work.
 const LEFTOVER_MACROS: &[&str] = &["todo", "unimplemented", "dbg"];
 
-/// A fault: the line it is in and what is wrong.
-pub(super) type Fault = (usize, String);
+/// Line number and message.
+pub(super) type Violation = (usize, String);
 
-/// Marker words, as whole words, in any text.
-pub(super) fn markers(text: &str) -> Vec<Fault> {
-    let mut faults = Vec::new();
+/// Finds `MARKERS`, as whole words, in any kind of text.
+pub(super) fn find_markers(text: &str) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
         if let Some(word) = words.find(|word| MARKERS.contains(word)) {
-            faults.push((
+            violations.push((
                 index + 1,
                 format!("{word} is left over; do it or write an issue"),
             ));
         }
     }
-    faults
+    violations
 }
 
-/// Everything that needs the file's structure.
-pub(super) fn check(file: &Path, text: &str) -> Vec<Fault> {
-    let mut faults = Vec::new();
+/// Applies the rules that are specific to Rust files.
+pub(super) fn check(file: &Path, text: &str) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let lines = text.lines().count();
     if lines > MAX_FILE_LINES {
-        faults.push((
+        violations.push((
             lines,
             format!("{lines} lines; split it below {MAX_FILE_LINES}"),
         ));
@@ -55,24 +55,24 @@ pub(super) fn check(file: &Path, text: &str) -> Vec<Fault> {
     let parsed = match syn::parse_file(text) {
         Ok(parsed) => parsed,
         Err(error) => {
-            faults.push((
+            violations.push((
                 error.span().start().line,
                 format!("does not parse: {error}"),
             ));
-            return faults;
+            return violations;
         }
     };
-    check_crate_doc(file, text, &mut faults);
-    let mut walk = Walk {
-        faults,
+    check_crate_doc(file, text, &mut violations);
+    let mut visitor = SourceVisitor {
+        violations,
         test_depth: 0,
-        pure_source: is_pure_source(file),
+        is_pure: is_pure_source(file),
     };
-    walk.visit_file(&parsed);
-    walk.faults
+    visitor.visit_file(&parsed);
+    visitor.violations
 }
 
-fn check_crate_doc(file: &Path, text: &str, faults: &mut Vec<Fault>) {
+fn check_crate_doc(file: &Path, text: &str, violations: &mut Vec<Violation>) {
     let name = file
         .file_name()
         .and_then(|n| n.to_str())
@@ -80,19 +80,19 @@ fn check_crate_doc(file: &Path, text: &str, faults: &mut Vec<Fault>) {
     let in_src = file.parent().is_some_and(|p| p.ends_with("src"));
     let is_binary =
         (name == "main.rs" && in_src) || file.parent().is_some_and(|p| p.ends_with("src/bin"));
-    let least = match (name == "lib.rs" && in_src, is_binary) {
+    let min_lines = match (name == "lib.rs" && in_src, is_binary) {
         (true, _) => MIN_LIBRARY_DOC_LINES,
         (_, true) => 1,
         _ => return,
     };
     let doc = text.lines().take_while(|line| line.starts_with("//!"));
     let found = doc.filter(|line| line.len() > 4).count();
-    if found < least {
-        faults.push((1, format!("starts with {found} lines of //! documentation; at least {least}: what it owns, what it must not know, where to start reading")));
+    if found < min_lines {
+        violations.push((1, format!("starts with {found} lines of //! documentation; at least {min_lines}: what it owns, what it must not know, where to start reading")));
     }
 }
 
-/// Sources of a PURE crate that end up in the library, not its tests or benchmarks.
+/// Whether the file is library code of a PURE crate, as opposed to a test or benchmark.
 fn is_pure_source(file: &Path) -> bool {
     PURE.iter()
         .any(|(_, directory)| file.starts_with(Path::new(directory).join("src")))
@@ -101,40 +101,45 @@ fn is_pure_source(file: &Path) -> bool {
             .any(|part| part == "tests" || part == "tests.rs")
 }
 
-struct Walk {
-    faults: Vec<Fault>,
-    /// How many `#[cfg(test)]` items we are inside of.
+struct SourceVisitor {
+    violations: Vec<Violation>,
+    /// Number of enclosing `#[cfg(test)]` items.
     test_depth: usize,
-    pure_source: bool,
+    is_pure: bool,
 }
 
-impl Walk {
-    fn function(&mut self, name: &syn::Ident, first: proc_macro2::Span, block: &syn::Block) {
-        let (start, end) = (first.start().line, block.span().end().line);
+impl SourceVisitor {
+    fn check_function_length(
+        &mut self,
+        name: &syn::Ident,
+        signature: proc_macro2::Span,
+        block: &syn::Block,
+    ) {
+        let (start, end) = (signature.start().line, block.span().end().line);
         let lines = end - start + 1;
         if lines > MAX_FUNCTION_LINES {
-            self.faults.push((
+            self.violations.push((
                 start,
                 format!("fn {name} has {lines} lines; split it below {MAX_FUNCTION_LINES}"),
             ));
         }
     }
 
-    fn leftover(&mut self, name: &syn::Ident) {
+    fn check_macro_name(&mut self, name: &syn::Ident) {
         if LEFTOVER_MACROS.iter().any(|leftover| name == leftover) {
-            self.faults
+            self.violations
                 .push((name.span().start().line, format!("{name}! is left over")));
         }
     }
 
-    /// Macros are not parsed, so leftovers inside of one are found by their tokens.
-    fn tokens(&mut self, tokens: TokenStream) {
+    /// Macro bodies are not parsed, so this scans their tokens for nested leftover macros.
+    fn check_macro_tokens(&mut self, tokens: TokenStream) {
         let tokens: Vec<TokenTree> = tokens.into_iter().collect();
         for (index, token) in tokens.iter().enumerate() {
             match (token, tokens.get(index + 1)) {
-                (TokenTree::Group(group), _) => self.tokens(group.stream()),
+                (TokenTree::Group(group), _) => self.check_macro_tokens(group.stream()),
                 (TokenTree::Ident(name), Some(TokenTree::Punct(p))) if p.as_char() == '!' => {
-                    self.leftover(name)
+                    self.check_macro_name(name)
                 }
                 _ => {}
             }
@@ -142,52 +147,52 @@ impl Walk {
     }
 }
 
-impl<'ast> Visit<'ast> for Walk {
+impl<'ast> Visit<'ast> for SourceVisitor {
     fn visit_item(&mut self, item: &'ast syn::Item) {
-        let test = is_test_only(item);
-        self.test_depth += usize::from(test);
+        let is_test = is_test_only(item);
+        self.test_depth += usize::from(is_test);
         visit::visit_item(self, item);
-        self.test_depth -= usize::from(test);
+        self.test_depth -= usize::from(is_test);
     }
 
     fn visit_item_fn(&mut self, item: &'ast syn::ItemFn) {
-        self.function(&item.sig.ident, item.sig.span(), &item.block);
+        self.check_function_length(&item.sig.ident, item.sig.span(), &item.block);
         visit::visit_item_fn(self, item);
     }
 
     fn visit_impl_item_fn(&mut self, item: &'ast syn::ImplItemFn) {
-        self.function(&item.sig.ident, item.sig.span(), &item.block);
+        self.check_function_length(&item.sig.ident, item.sig.span(), &item.block);
         visit::visit_impl_item_fn(self, item);
     }
 
     fn visit_trait_item_fn(&mut self, item: &'ast syn::TraitItemFn) {
         if let Some(block) = &item.default {
-            self.function(&item.sig.ident, item.sig.span(), block);
+            self.check_function_length(&item.sig.ident, item.sig.span(), block);
         }
         visit::visit_trait_item_fn(self, item);
     }
 
     fn visit_macro(&mut self, node: &'ast syn::Macro) {
         if let Some(last) = node.path.segments.last() {
-            self.leftover(&last.ident);
+            self.check_macro_name(&last.ident);
         }
-        self.tokens(node.tokens.clone());
+        self.check_macro_tokens(node.tokens.clone());
         visit::visit_macro(self, node);
     }
 
     fn visit_attribute(&mut self, node: &'ast syn::Attribute) {
         let line = node.span().start().line;
         if node.path().is_ident("ignore") {
-            self.faults
+            self.violations
                 .push((line, "#[ignore]: a test runs or goes".to_owned()));
         }
-        let lifts = node.path().is_ident("allow") || node.path().is_ident("expect");
-        if self.pure_source
+        let allows_lint = node.path().is_ident("allow") || node.path().is_ident("expect");
+        if self.is_pure
             && self.test_depth == 0
-            && lifts
+            && allows_lint
             && tokens_of(node).contains("disallowed_")
         {
-            self.faults.push((
+            self.violations.push((
                 line,
                 "lifts a ban of a PURE crate outside its tests".to_owned(),
             ));
@@ -221,53 +226,53 @@ fn is_test_only(item: &syn::Item) -> bool {
 mod tests {
     use super::*;
 
-    fn faults(file: &str, text: &str) -> Vec<String> {
+    fn violations(file: &str, text: &str) -> Vec<String> {
         check(Path::new(file), text)
             .into_iter()
-            .map(|(line, what)| format!("{line}: {what}"))
+            .map(|(line, message)| format!("{line}: {message}"))
             .collect()
     }
 
     #[test]
-    fn long_files_and_functions_are_found() {
+    fn long_files_and_functions_are_reported() {
         let body = "    let _ = 1;\n".repeat(MAX_FUNCTION_LINES);
         let long = format!("impl A {{\n  fn long() {{\n{body}  }}\n}}\n");
         assert_eq!(
-            faults("a/src/b.rs", &long),
+            violations("a/src/b.rs", &long),
             ["2: fn long has 72 lines; split it below 70"]
         );
         let fits = format!(
             "fn fits() {{\n{}}}\n",
             "    let _ = 1;\n".repeat(MAX_FUNCTION_LINES - 2)
         );
-        assert!(faults("a/src/b.rs", &fits).is_empty());
+        assert!(violations("a/src/b.rs", &fits).is_empty());
         let file = "// a\n".repeat(MAX_FILE_LINES + 1);
         assert_eq!(
-            faults("a/src/b.rs", &file),
+            violations("a/src/b.rs", &file),
             ["801: 801 lines; split it below 800"]
         );
     }
 
     #[test]
-    fn a_library_needs_more_documentation_than_a_binary() {
-        assert_eq!(faults("a/src/lib.rs", "//! Name\n").len(), 1);
+    fn library_needs_longer_crate_docs_than_binary() {
+        assert_eq!(violations("a/src/lib.rs", "//! Name\n").len(), 1);
         assert_eq!(
-            faults("a/src/lib.rs", "//! Owns.\n//! Not.\n//! Start.\n").len(),
+            violations("a/src/lib.rs", "//! Owns.\n//! Not.\n//! Start.\n").len(),
             0
         );
-        assert_eq!(faults("a/src/main.rs", "fn main() {}\n").len(), 1);
+        assert_eq!(violations("a/src/main.rs", "fn main() {}\n").len(), 1);
         assert_eq!(
-            faults("a/src/main.rs", "//! The binary.\nfn main() {}\n").len(),
+            violations("a/src/main.rs", "//! The binary.\nfn main() {}\n").len(),
             0
         );
-        assert_eq!(faults("a/src/other.rs", "fn other() {}\n").len(), 0);
+        assert_eq!(violations("a/src/other.rs", "fn other() {}\n").len(), 0);
     }
 
     #[test]
-    fn leftovers_are_found_also_inside_macros() {
+    fn leftovers_are_reported_even_inside_macros() {
         let text = "fn a() {\n    todo!();\n    assert_eq!(1, dbg!(1));\n}\n#[ignore]\nfn b() {}\n";
         assert_eq!(
-            faults("a/src/b.rs", text),
+            violations("a/src/b.rs", text),
             [
                 "2: todo! is left over",
                 "3: dbg! is left over",
@@ -275,22 +280,22 @@ mod tests {
             ]
         );
         let marked = format!("# {} later\n# prefix{0}\n", MARKERS[1]);
-        assert_eq!(markers(&marked).len(), 1);
+        assert_eq!(find_markers(&marked).len(), 1);
     }
 
     #[test]
-    fn a_pure_crate_lifts_no_ban_outside_its_tests() {
+    fn pure_crate_may_lift_bans_only_in_tests() {
         let lift = "#[allow(clippy::disallowed_methods)]\nfn a() {}\n";
         assert_eq!(
-            faults("policy/src/a.rs", lift),
+            violations("policy/src/a.rs", lift),
             ["1: lifts a ban of a PURE crate outside its tests"]
         );
         let inner = "#![expect(clippy::disallowed_types)]\n";
-        assert_eq!(faults("raft/src/a.rs", inner).len(), 1);
+        assert_eq!(violations("raft/src/a.rs", inner).len(), 1);
         let in_test =
             "#[cfg(test)]\nmod tests {\n#[allow(clippy::disallowed_methods)]\nfn a() {}\n}\n";
-        assert!(faults("policy/src/a.rs", in_test).is_empty());
-        assert!(faults("policy/tests/a.rs", lift).is_empty());
-        assert!(faults("cli/src/a.rs", lift).is_empty());
+        assert!(violations("policy/src/a.rs", in_test).is_empty());
+        assert!(violations("policy/tests/a.rs", lift).is_empty());
+        assert!(violations("cli/src/a.rs", lift).is_empty());
     }
 }

@@ -13,8 +13,8 @@ const PAGES: [&str; 4] = ["README.md", "CHANGELOG.md", "sdk/python/README.md", "
 const WRAPPERS: [&str; 9] = [
     "$", "--", "sudo", "exec", "time", "watch", "if", "then", "do",
 ];
-/// Tried in place of a placeholder whose argument has a type.
-const SAMPLES: [&str; 8] = [
+/// Values that are tried in place of a placeholder for a typed argument.
+const SAMPLE_VALUES: [&str; 8] = [
     "1",
     "1h",
     "admin",
@@ -96,7 +96,7 @@ fn parse(parser: &mut clap::Command, words: &[&str], partial: bool) -> Result<()
             partial && words.last().is_some_and(is_option)
         }
         _ if is_placeholder(&value) && words.contains(&value.as_str()) => {
-            SAMPLES.iter().any(|sample| {
+            SAMPLE_VALUES.iter().any(|sample| {
                 let filled = words
                     .iter()
                     .map(|word| if *word == value { *sample } else { *word });
@@ -148,10 +148,11 @@ fn errors(markdown: &str) -> Vec<String> {
         if command["berth ".len()..].starts_with(char::is_numeric) {
             continue;
         }
-        let written = command.replace('…', "").replace("...", "");
-        let words = shlex::split(&written).unwrap_or_else(|| panic!("bad quoting: {command}"));
+        let without_ellipsis = command.replace('…', "").replace("...", "");
+        let words =
+            shlex::split(&without_ellipsis).unwrap_or_else(|| panic!("bad quoting: {command}"));
         let words: Vec<_> = words.iter().map(String::as_str).collect();
-        if let Err(error) = parse(&mut parser, &words, inline || written != command) {
+        if let Err(error) = parse(&mut parser, &words, inline || without_ellipsis != command) {
             errors.push(format!("`{command}`: {error}"));
         }
     }
@@ -190,7 +191,7 @@ fn every_command_in_the_manual_parses() {
 }
 
 #[test]
-fn wrong_commands_are_reported() {
+fn invalid_commands_are_reported() {
     for markdown in [
         "`berth jbos`",
         "`berth node drain`",

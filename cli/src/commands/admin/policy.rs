@@ -1,62 +1,62 @@
-//! The learned policy: how much say it has, its artifacts, and why it wants what it wants.
+//! `berth policy`: rolls out the learned policy, manages its artifacts and explains its decisions.
 
 use std::path::Path;
 
 use berth_types::{
-    Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyMode, PolicyView, SHIPPED,
+    CanaryScope, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyMode, PolicyView,
+    SHIPPED_ARTIFACT,
 };
 use serde_json::json;
 
-use crate::args::{PolicyAction, Why};
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
+use crate::args::{PolicySubcommand, ReasonArgs};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
 use crate::show::policy;
 
-/// `berth policy …`.
-pub(crate) async fn run(context: &Context, action: Option<PolicyAction>) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, action: Option<PolicySubcommand>) -> CliResult {
     let mode = PolicyChange::Mode;
-    let (change, why) = match action.unwrap_or(PolicyAction::Show { artifact: None }) {
-        PolicyAction::Show { artifact } => return show(context, artifact.as_deref()).await,
-        PolicyAction::List => {
+    let (change, reason_args) = match action.unwrap_or(PolicySubcommand::Show { artifact: None }) {
+        PolicySubcommand::Show { artifact } => return show(context, artifact.as_deref()).await,
+        PolicySubcommand::List => {
             let view = context.client()?.policy().await?;
-            let view = policy::artifacts(&context.screen, &view);
-            context.screen.print(&view)?;
+            let output = policy::artifacts(&context.printer, &view);
+            context.printer.print(&output)?;
             return Ok(0);
         }
-        PolicyAction::Train { candidate, dry_run } => {
+        PolicySubcommand::Train { candidate, dry_run } => {
             return super::train::run(context, candidate.as_deref(), dry_run).await;
         }
-        PolicyAction::Explain { job } => return explain(context, &job).await,
-        PolicyAction::Load { file, why } => (PolicyChange::Load(read(&file)?), why),
-        PolicyAction::Promote { artifact, why } => {
+        PolicySubcommand::Explain { job } => return explain(context, &job).await,
+        PolicySubcommand::Load { file, why } => (PolicyChange::Load(read_artifact(&file)?), why),
+        PolicySubcommand::Promote { artifact, why } => {
             let artifact = match artifact {
                 Some(artifact) => artifact,
-                None => newest(&context.client()?.policy().await?)?,
+                None => newest_artifact(&context.client()?.policy().await?)?,
             };
             (PolicyChange::Promote(artifact), why)
         }
-        PolicyAction::Off(why) => (mode(PolicyMode::Off), why),
-        PolicyAction::Shadow(why) => (mode(PolicyMode::Shadow), why),
-        PolicyAction::Canary(canary) => (mode(canary.mode()), canary.why),
-        PolicyAction::Live(why) => (mode(PolicyMode::Live), why),
-        PolicyAction::Rollback(why) => (PolicyChange::RollBack, why),
+        PolicySubcommand::Off(reason) => (mode(PolicyMode::Off), reason),
+        PolicySubcommand::Shadow(reason) => (mode(PolicyMode::Shadow), reason),
+        PolicySubcommand::Canary(canary) => (mode(canary.mode()), canary.why),
+        PolicySubcommand::Live(reason) => (mode(PolicyMode::Live), reason),
+        PolicySubcommand::Rollback(reason) => (PolicyChange::RollBack, reason),
     };
-    let Why { reason } = why;
+    let ReasonArgs { reason } = reason_args;
     let client = context.client()?;
     let text = client
         .change_policy(&change, &reason, &context.user())
         .await?;
-    let now = client.policy().await?;
-    let text = match (&change, &now.stage.mode) {
-        (PolicyChange::RollBack, _) => format!("{text}: {}", policy::stage_words(&now.stage)),
+    let current = client.policy().await?;
+    let text = match (&change, &current.stage.mode) {
+        (PolicyChange::RollBack, _) => format!("{text}: {}", policy::stage_text(&current.stage)),
         (PolicyChange::Promote(_), PolicyMode::Off) => {
             format!(
                 "{text}, once the learned policy is enabled: `berth policy shadow` evaluates it without applying its decisions"
             )
         }
-        (PolicyChange::Mode(PolicyMode::Canary(Canary::Queue(queue))), _) => {
+        (PolicyChange::Mode(PolicyMode::Canary(CanaryScope::Queue(queue))), _) => {
             let queues = client.queues().await?;
-            let hint = match queues.iter().any(|known| known.name == *queue) {
+            let hint = match queues.iter().any(|other| other.name == *queue) {
                 true => "",
                 false => "; this queue is not configured and has no jobs",
             };
@@ -66,66 +66,71 @@ pub(crate) async fn run(context: &Context, action: Option<PolicyAction>) -> Outc
     };
     let value = json!({
         "text": text,
-        "mode": now.stage.mode.name(),
-        "artifact": now.stage.artifact,
+        "mode": current.stage.mode.name(),
+        "artifact": current.stage.artifact,
     });
-    context.screen.say(&text, value, now.stage.mode.name())?;
+    context
+        .printer
+        .print_message(&text, value, current.stage.mode.name())?;
     Ok(0)
 }
 
-async fn show(context: &Context, artifact: Option<&str>) -> Outcome {
+async fn show(context: &CommandContext, artifact: Option<&str>) -> CliResult {
     let view = context.client()?.policy().await?;
-    let view = match artifact {
-        None => policy::rollout(&context.screen, &view),
+    let output = match artifact {
+        None => policy::rollout(&context.printer, &view),
         Some(version) => {
             let found = view.artifacts.iter().find(|a| a.version == version);
             let found = found.ok_or_else(|| {
                 let hint = "`berth policy list` shows the loaded artifacts";
-                Failure::Named {
-                    what: format!("artifact {version} is not loaded"),
+                CliError::NotFound {
+                    message: format!("artifact {version} is not loaded"),
                     hint: hint.into(),
                 }
             })?;
             policy::artifact(found)
         }
     };
-    context.screen.print(&view)?;
+    context.printer.print(&output)?;
     Ok(0)
 }
 
-async fn explain(context: &Context, job: &str) -> Outcome {
+async fn explain(context: &CommandContext, job: &str) -> CliResult {
     let client = context.client()?;
     let job = berth_client::lookup::find(&client, job).await?;
     let explanation = client.explain_policy(job.id).await?;
-    let view = policy::explanation(&context.screen, &explanation);
-    context.screen.print(&view)?;
+    let output = policy::explanation(&context.printer, &explanation);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
-/// The masters read what is in it.
-fn read(path: &Path) -> Result<PolicyArtifact, Failure> {
+/// Reads an artifact's bytes. The masters parse them.
+fn read_artifact(path: &Path) -> Result<PolicyArtifact, CliError> {
     let length = std::fs::metadata(path)
-        .map_err(|source| Failure::file(path, source))?
+        .map_err(|source| CliError::file(path, source))?
         .len();
     if length > MAX_ARTIFACT_BYTES as u64 {
-        return Err(Failure::local(
+        return Err(CliError::local(
             format!("{} has {length} bytes", path.display()),
             format!("an artifact has at most {MAX_ARTIFACT_BYTES}"),
         ));
     }
-    let file = std::fs::read(path).map_err(|source| Failure::file(path, source))?;
+    let file = std::fs::read(path).map_err(|source| CliError::file(path, source))?;
     Ok(PolicyArtifact {
         file,
         ..PolicyArtifact::default()
     })
 }
 
-fn newest(view: &PolicyView) -> Result<String, Failure> {
-    let loaded = view.artifacts.iter().rfind(|a| a.version != SHIPPED);
+fn newest_artifact(view: &PolicyView) -> Result<String, CliError> {
+    let loaded = view
+        .artifacts
+        .iter()
+        .rfind(|a| a.version != SHIPPED_ARTIFACT);
     loaded.map(|a| a.version.clone()).ok_or_else(|| {
         let hint = "load one with `berth policy load FILE`, or name `shipped`";
-        Failure::Named {
-            what: "no artifact is loaded".into(),
+        CliError::NotFound {
+            message: "no artifact is loaded".into(),
             hint: hint.into(),
         }
     })

@@ -1,40 +1,43 @@
-//! Queues: list them, set and drop their rules.
+//! Commands that list, configure and delete queues and node reservations.
 
 use berth_frontend::reservation::{overlap_warnings, placed_jobs};
-use berth_job::site::Entry;
-use berth_types::{SiteConfig, Window};
+use berth_job::site::SiteEntry;
+use berth_types::{NodeReservation, SiteConfig};
 use serde_json::json;
 
 use super::site;
-use crate::args::{QueueAction, QueueSet, ReservationAction};
+use crate::args::{QueueAction, QueueSetArgs, ReservationAction};
 use crate::console::{note, printable};
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
 use crate::show::queue;
-use berth_frontend::values::nodes_in;
+use berth_frontend::values::resolve_nodes;
 
 /// `berth queues`.
-pub(crate) async fn list(context: &Context) -> Outcome {
+pub(crate) async fn list(context: &CommandContext) -> CliResult {
     let queues = context.client()?.queues().await?;
-    let view = queue::list(&context.screen, &queues);
-    context.screen.print(&view)?;
+    let output = queue::list(&context.printer, &queues);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// `berth queue …`.
-pub(crate) async fn run(context: &Context, action: QueueAction) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, action: QueueAction) -> CliResult {
     let client = context.client()?;
     let (name, text) = match action {
         QueueAction::List => return list(context).await,
-        QueueAction::Set(set) if !set.settings.given().is_empty() => {
-            let changes = site::edit(context, &mut |config| set_in(config, &set)).await?;
-            (set.name, changes.text.trim_end().to_owned())
+        QueueAction::Set(args) if !args.settings.given().is_empty() => {
+            let changes =
+                site::edit_config(context, &mut |config| apply_queue_settings(config, &args))
+                    .await?;
+            (args.name, changes.text.trim_end().to_owned())
         }
-        QueueAction::Set(set) => {
-            let change = set.change();
-            let text = client.set_queue(&set.name, &change).await?;
-            site::about_accounts(&client, "this queue", &change.accounts.unwrap_or_default()).await;
-            (set.name, text)
+        QueueAction::Set(args) => {
+            let change = args.to_change();
+            let text = client.set_queue(&args.name, &change).await?;
+            site::warn_about_accounts(&client, "this queue", &change.accounts.unwrap_or_default())
+                .await;
+            (args.name, text)
         }
         QueueAction::Delete { name } => {
             let text = client.delete_queue(&name).await?;
@@ -42,81 +45,86 @@ pub(crate) async fn run(context: &Context, action: QueueAction) -> Outcome {
         }
     };
     let value = json!({ "name": name, "text": text });
-    context.screen.say(&text, value, &name)?;
+    context.printer.print_message(&text, value, &name)?;
     Ok(0)
 }
 
-fn set_in(config: &mut SiteConfig, set: &QueueSet) -> Result<(), Failure> {
-    if set.default == Some(true) {
+fn apply_queue_settings(config: &mut SiteConfig, args: &QueueSetArgs) -> Result<(), CliError> {
+    if args.default == Some(true) {
         config
             .queues
             .values_mut()
-            .for_each(|queue| queue.terms.is_default = false);
+            .for_each(|queue| queue.limits.is_default = false);
     }
     let (queue, change) = (
-        config.queues.entry(set.name.clone()).or_default(),
-        set.change(),
+        config.queues.entry(args.name.clone()).or_default(),
+        args.to_change(),
     );
-    (queue.rules, queue.terms) = (queue.rules.with(&change), queue.terms.clone().with(&change));
-    queue.set(&set.settings.given()).map_err(site::bad_flag)
+    (queue.quota, queue.limits) = (
+        queue.quota.with_change(&change),
+        queue.limits.clone().with_change(&change),
+    );
+    queue
+        .apply_flags(&args.settings.given())
+        .map_err(site::flag_error)
 }
 
 /// `berth reservations`.
-pub(crate) async fn reservations(context: &Context) -> Outcome {
-    let windows = context.client()?.reservations().await?;
+pub(crate) async fn reservations(context: &CommandContext) -> CliResult {
+    let reservations = context.client()?.reservations().await?;
     context
-        .screen
-        .print(&queue::reservations(&context.screen, &windows))?;
+        .printer
+        .print(&queue::reservations(&context.printer, &reservations))?;
     Ok(0)
 }
 
 /// `berth reservation …`.
-pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Outcome {
+pub(crate) async fn reserve(context: &CommandContext, action: ReservationAction) -> CliResult {
     let client = context.client()?;
     let (text, name) = match action {
         ReservationAction::Delete { name } => (client.delete_reservation(&name).await?, name),
-        ReservationAction::Set(set) => {
-            let nodes = nodes_in(&client, set.nodes.as_slice()).await?;
-            if nodes.is_empty() && set.nodes.is_some() {
-                return Err(Failure::usage(
+        ReservationAction::Set(args) => {
+            let nodes = resolve_nodes(&client, args.nodes.as_slice()).await?;
+            if nodes.is_empty() && args.nodes.is_some() {
+                return Err(CliError::usage(
                     "--nodes names no node",
                     "name some, or use --all-nodes",
                 ));
             }
-            let [duration_ms, repeat_ms] = [set.duration, set.repeat.unwrap_or_default()]
+            let [duration_ms, repeat_ms] = [args.duration, args.repeat.unwrap_or_default()]
                 .map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
-            let mut window = Window {
-                name: set.name,
-                from_ms: set.start,
-                until_ms: set.start.saturating_add(duration_ms),
+            let mut reservation = NodeReservation {
+                name: args.name,
+                from_ms: args.start,
+                until_ms: args.start.saturating_add(duration_ms),
                 nodes,
-                users: set.users,
-                accounts: set.accounts,
-                maintenance: set.maintenance,
+                users: args.users,
+                accounts: args.accounts,
+                maintenance: args.maintenance,
                 repeat_ms,
             };
             let jobs = placed_jobs(&client).await?;
-            if let Some(count) = set.count {
-                let kept = window.keep_nodes(
+            if let Some(count) = args.count {
+                let selected = reservation.select_nodes(
                     count,
                     &client.nodes().await?,
                     &jobs,
                     &client.reservations().await?,
                 );
-                kept.map_err(|fault| {
-                    Failure::usage(format!("--count: {}", fault.what), fault.hint)
+                selected.map_err(|error| {
+                    CliError::usage(format!("--count: {}", error.problem), error.hint)
                 })?;
             }
-            let text = client.set_reservation(&window).await?;
-            for warning in overlap_warnings(&window, &jobs) {
+            let text = client.set_reservation(&reservation).await?;
+            for warning in overlap_warnings(&reservation, &jobs) {
                 note(&format!("warning: {}", printable(&warning)));
             }
-            site::about_accounts(&client, "this reservation", &window.accounts).await;
-            (text, window.name)
+            site::warn_about_accounts(&client, "this reservation", &reservation.accounts).await;
+            (text, reservation.name)
         }
     };
     context
-        .screen
-        .say(&text, json!({ "name": name, "text": text }), &name)?;
+        .printer
+        .print_message(&text, json!({ "name": name, "text": text }), &name)?;
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! Teams, QOS and the site file.
+//! Commands for teams, QOS levels and the site file.
 
 mod warnings;
 
@@ -7,58 +7,63 @@ use std::io::Read;
 use std::path::Path;
 
 use berth_client::Error;
-use berth_job::site::{self, Entry};
+use berth_job::site::{self, SiteEntry};
 use berth_types::site::MAX_CONFIG_BYTES;
 use berth_types::team::EVERYBODY;
-use berth_types::units::counted;
-use berth_types::{ApiError, Fault, SiteConfig};
+use berth_types::units::pluralise;
+use berth_types::{ApiError, SiteConfig, ValidationError};
 use serde_json::json;
 
-use crate::args::{ConfigAction, QosAction, SiteCommand, SiteFile, TeamAction, TeamSet};
+use crate::args::{ConfigAction, QosAction, SiteCommand, SiteFileArgs, TeamAction, TeamSetArgs};
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome, exit};
-use crate::show::{View, team};
-pub(super) use warnings::about_accounts;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult, exit};
+use crate::show::{CommandOutput, team};
+pub(super) use warnings::warn_about_accounts;
 
 /// TOML is longer than the encoded configuration.
 const MAX_FILE_BYTES: usize = 8 * MAX_CONFIG_BYTES;
 
-pub(crate) async fn run(context: &Context, command: SiteCommand) -> Outcome {
-    let view = match command {
-        SiteCommand::Config(action) => return config(context, action).await,
-        SiteCommand::Teams { user } => teams(context, user).await?,
-        SiteCommand::Team(TeamAction::Set(set)) => {
-            edit(context, &mut |config| set_team(config, &set)).await?
+pub(crate) async fn run(context: &CommandContext, command: SiteCommand) -> CliResult {
+    let output = match command {
+        SiteCommand::Config(action) => return run_config(context, action).await,
+        SiteCommand::Teams { user } => list_teams(context, user).await?,
+        SiteCommand::Team(TeamAction::Set(args)) => {
+            edit_config(context, &mut |config| set_team(config, &args)).await?
         }
         SiteCommand::Team(TeamAction::Delete { team }) => {
-            edit(context, &mut |config| delete_team(config, &team)).await?
+            edit_config(context, &mut |config| delete_team(config, &team)).await?
         }
         SiteCommand::Qos { action: None } => {
-            team::qos(&context.screen, &context.client()?.config().await?.0)
+            team::qos(&context.printer, &context.client()?.config().await?.0)
         }
         SiteCommand::Qos {
             action: Some(action),
-        } => edit(context, &mut |config| change_qos(config, &action)).await?,
+        } => edit_config(context, &mut |config| change_qos(config, &action)).await?,
     };
-    context.screen.print(&view)?;
+    context.printer.print(&output)?;
     Ok(0)
 }
 
-async fn teams(context: &Context, user: Option<String>) -> Result<View, Failure> {
+async fn list_teams(
+    context: &CommandContext,
+    user: Option<String>,
+) -> Result<CommandOutput, CliError> {
     let client = context.client()?;
     let ((mut config, _), views) = tokio::try_join!(client.config(), client.teams())?;
     if config.teams.is_empty() {
         note("there are no teams; `berth team set NAME --members USERS` creates one");
     }
     let Some(user) = user else {
-        return Ok(team::list(&context.screen, &config, &views, None));
+        return Ok(team::list(&context.printer, &config, &views, None));
     };
-    let output = std::process::Command::new("id")
+    let id_output = std::process::Command::new("id")
         .args(["-Gnz", "--", &user])
         .output();
-    let groups = output.map(|output| output.stdout).unwrap_or_default();
-    let is_in = |group: &String| {
+    let groups = id_output
+        .map(|id_output| id_output.stdout)
+        .unwrap_or_default();
+    let is_in_group = |group: &String| {
         groups
             .split(|byte| *byte == 0)
             .any(|name| name == group.as_bytes())
@@ -70,50 +75,51 @@ async fn teams(context: &Context, user: Option<String>) -> Result<View, Failure>
             .members
             .iter()
             .any(|member| *member == user || member == EVERYBODY)
-            || team.groups.iter().any(is_in)
+            || team.groups.iter().any(is_in_group)
         {
             roles.insert(name.clone(), if is_default { "default" } else { "yes" });
             shown.extend(config.lineage(name).map(|(name, _)| name.clone()));
         }
     }
     config.teams.retain(|name, _| shown.contains(name));
-    Ok(team::list(&context.screen, &config, &views, Some(&roles)))
+    Ok(team::list(&context.printer, &config, &views, Some(&roles)))
 }
 
-pub(super) fn bad_flag(fault: Fault) -> Failure {
-    Failure::usage(format!("{}: {}", fault.field, fault.what), fault.hint)
+pub(super) fn flag_error(error: ValidationError) -> CliError {
+    CliError::usage(format!("{}: {}", error.field, error.problem), error.hint)
 }
 
-fn not_found(what: String, command: &str) -> Failure {
+fn not_found(message: String, command: &str) -> CliError {
     let hint = format!("`berth {command}` lists them");
-    Failure::Named { what, hint }
+    CliError::NotFound { message, hint }
 }
 
-fn set_team(config: &mut SiteConfig, set: &TeamSet) -> Result<(), Failure> {
-    let team = config.teams.entry(set.team.clone()).or_default();
-    team.set(&set.settings.given()).map_err(bad_flag)?;
+fn set_team(config: &mut SiteConfig, args: &TeamSetArgs) -> Result<(), CliError> {
+    let team = config.teams.entry(args.team.clone()).or_default();
+    team.apply_flags(&args.settings.given())
+        .map_err(flag_error)?;
     let mut members = BTreeSet::from_iter(team.members.clone());
-    let added = set.add_members.iter().map(|user| user.trim().to_owned());
+    let added = args.add_members.iter().map(|user| user.trim().to_owned());
     team.members
         .extend(added.filter(|user| members.insert(user.clone())));
-    let removed = BTreeSet::from_iter(set.remove_members.iter().map(|user| user.trim()));
+    let removed = BTreeSet::from_iter(args.remove_members.iter().map(|user| user.trim()));
     if let Some(user) = removed.iter().find(|user| !members.contains(**user)) {
         return Err(not_found(
-            format!("`{user}` is not among the members of `{}`", set.team),
+            format!("`{user}` is not among the members of `{}`", args.team),
             "teams -o wide",
         ));
     }
     team.members.retain(|user| !removed.contains(user.as_str()));
     site::drop_stale_defaults(&mut config.default_teams, &config.teams);
-    let defaults = set
+    let defaults = args
         .default_for
         .iter()
-        .map(|user| (user.trim().to_owned(), set.team.clone()));
+        .map(|user| (user.trim().to_owned(), args.team.clone()));
     config.default_teams.extend(defaults);
     Ok(())
 }
 
-fn delete_team(config: &mut SiteConfig, name: &str) -> Result<(), Failure> {
+fn delete_team(config: &mut SiteConfig, name: &str) -> Result<(), CliError> {
     config
         .teams
         .remove(name)
@@ -122,14 +128,14 @@ fn delete_team(config: &mut SiteConfig, name: &str) -> Result<(), Failure> {
     check_unused(config, name)
 }
 
-fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), Failure> {
+fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), CliError> {
     match action {
         QosAction::Set { qos, settings } => config
             .qos
             .entry(qos.clone())
             .or_default()
-            .set(&settings.given())
-            .map_err(bad_flag),
+            .apply_flags(&settings.given())
+            .map_err(flag_error),
         QosAction::Delete { qos } => {
             config
                 .qos
@@ -140,43 +146,43 @@ fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), Failure
     }
 }
 
-fn check_unused(config: &SiteConfig, deleted: &str) -> Result<(), Failure> {
-    match Vec::from_iter(config.faults().into_iter().map(|fault| fault.field)).as_slice() {
+fn check_unused(config: &SiteConfig, deleted: &str) -> Result<(), CliError> {
+    match Vec::from_iter(config.validate().into_iter().map(|error| error.field)).as_slice() {
         [] => Ok(()),
-        fields => Err(Failure::local(
-            format!("`{deleted}` is still named by {}", some_of(fields)),
+        fields => Err(CliError::local(
+            format!("`{deleted}` is still named by {}", abbreviate(fields)),
             "change that first",
         )),
     }
 }
 
-fn rejected(error: ApiError) -> Failure {
+fn rejected(error: ApiError) -> CliError {
     let hint = "nothing was changed".to_owned();
     ApiError { hint, ..error }.into()
 }
 
-fn some_of(names: &[String]) -> String {
+fn abbreviate(names: &[String]) -> String {
     match names.split_at(names.len().min(5)) {
         (all, []) => all.join(", "),
         (first, rest) => format!("{} and {} more", first.join(", "), rest.len()),
     }
 }
 
-/// Reads, changes and writes the configuration, and starts again if somebody else has changed it meanwhile.
-pub(super) async fn edit(
-    context: &Context,
-    change: &mut dyn FnMut(&mut SiteConfig) -> Result<(), Failure>,
-) -> Result<View, Failure> {
+/// Applies `change` to the configuration by read-modify-write, and retries after a concurrent change.
+pub(super) async fn edit_config(
+    context: &CommandContext,
+    change: &mut dyn FnMut(&mut SiteConfig) -> Result<(), CliError>,
+) -> Result<CommandOutput, CliError> {
     let (client, start) = (context.client()?, std::time::Instant::now());
     let (mut before, mut revision) = client.config().await?;
     loop {
         let mut after = before.clone();
         change(&mut after)?;
-        let faults = after
+        let errors = after
             .deduplicate()
-            .map_or_else(|fault| vec![fault], |()| after.faults());
-        if !faults.is_empty() {
-            return Err(rejected(ApiError::faults("CONFIG_INVALID", faults)));
+            .map_or_else(|error| vec![error], |()| after.validate());
+        if !errors.is_empty() {
+            return Err(rejected(ApiError::validation("CONFIG_INVALID", errors)));
         }
         let changes = site::changes(&before, &after);
         if changes.is_empty() {
@@ -186,10 +192,10 @@ pub(super) async fn edit(
             Err(Error::Api(error))
                 if error.reason == "CONFIG_CHANGED" && start.elapsed() < context.global.timeout =>
             {
-                let present = client.config().await?;
-                // Otherwise it was this call, whose first answer got lost.
-                if present.0 != after {
-                    (before, revision) = present;
+                let current = client.config().await?;
+                // If they are equal, this call made the change and its first response was lost.
+                if current.0 != after {
+                    (before, revision) = current;
                     continue;
                 }
             }
@@ -203,90 +209,91 @@ pub(super) async fn edit(
     }
 }
 
-async fn config(context: &Context, action: ConfigAction) -> Outcome {
+async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult {
     let (mut kept, mut code) = (Vec::new(), 0);
-    let view = match action {
+    let output = match action {
         ConfigAction::Export => team::export(&context.client()?.config().await?.0),
         ConfigAction::Check { file } => {
-            let config = site::parse(&read(&file)?).map_err(|errors| invalid(&file, &errors))?;
+            let config = site::parse(&read_site_file(&file)?)
+                .map_err(|errors| invalid_file(&file, &errors))?;
             let (queues, teams) = (
-                counted(config.queues.len(), "queue"),
-                counted(config.teams.len(), "team"),
+                pluralise(config.queues.len(), "queue"),
+                pluralise(config.teams.len(), "team"),
             );
             let file = file.display().to_string();
-            View {
+            CommandOutput {
                 text: format!(
                     "{file} is valid: {queues}, {teams}, {} QOS\n",
                     config.qos.len()
                 ),
-                value: json!({ "file": file, "valid": true }),
+                json: json!({ "file": file, "valid": true }),
                 names: vec![file],
             }
         }
         ConfigAction::Diff(args) => {
-            let (text, client) = (read(&args.file)?, context.client()?);
+            let (text, client) = (read_site_file(&args.file)?, context.client()?);
             let (before, after);
             (before, _) = client.config().await?;
-            (after, kept) = wanted(&args, &text, &before)?;
+            (after, kept) = desired_config(&args, &text, &before)?;
             warnings::about_change(&client, &before, &after).await;
             let changes = site::changes(&before, &after);
             code = if changes.is_empty() { 0 } else { exit::FAILED };
             team::changes(&changes)
         }
         ConfigAction::Apply(args) => {
-            let text = read(&args.file)?;
+            let text = read_site_file(&args.file)?;
             let mut replace = |config: &mut SiteConfig| {
-                (*config, kept) = wanted(&args, &text, config)?;
+                (*config, kept) = desired_config(&args, &text, config)?;
                 Ok(())
             };
-            edit(context, &mut replace).await?
+            edit_config(context, &mut replace).await?
         }
     };
-    context.screen.print(&view)?;
+    context.printer.print(&output)?;
     if !kept.is_empty() {
         note(&format!(
             "not in the file, and kept without --prune: {}",
-            some_of(&kept)
+            abbreviate(&kept)
         ));
     }
     Ok(code)
 }
 
-/// The configuration after a file, and the entries that are kept although it does not list them.
-fn wanted(
-    args: &SiteFile,
+/// Returns the configuration that results from a site file, and the unlisted entries that are kept.
+fn desired_config(
+    args: &SiteFileArgs,
     text: &str,
-    present: &SiteConfig,
-) -> Result<(SiteConfig, Vec<String>), Failure> {
-    // A failed `berth config export > FILE` leaves such a file.
+    current: &SiteConfig,
+) -> Result<(SiteConfig, Vec<String>), CliError> {
+    // A failed `berth config export > FILE` leaves an empty file.
     if args.prune && text.trim().is_empty() {
         let hint = "if that is what you want, give a file that has only a comment";
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "the file is empty, so --prune would delete all queues, teams and QOS",
             hint,
         ));
     }
-    let nothing = SiteConfig::default();
-    site::overlay(text, if args.prune { &nothing } else { present })
-        .map_err(|errors| invalid(&args.file, &errors))
+    let empty = SiteConfig::default();
+    site::overlay(text, if args.prune { &empty } else { current })
+        .map_err(|errors| invalid_file(&args.file, &errors))
 }
 
-fn invalid(path: &Path, what: &dyn std::fmt::Display) -> Failure {
+fn invalid_file(path: &Path, message: &dyn std::fmt::Display) -> CliError {
     let name = if path == "-" {
         Path::new("standard input")
     } else {
         path
     };
-    Failure::usage(
-        format!("{}: {what}", name.display()),
+    CliError::usage(
+        format!("{}: {message}", name.display()),
         "docs/reference/site-file.md explains the format",
     )
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
+fn read_site_file(path: &Path) -> Result<String, CliError> {
     let input: Box<dyn Read> = match path == "-" {
         true => Box::new(std::io::stdin()),
-        false => Box::new(std::fs::File::open(path).map_err(|error| invalid(path, &error))?),
+        false => Box::new(std::fs::File::open(path).map_err(|error| invalid_file(path, &error))?),
     };
     let mut bytes = Vec::new();
     match input
@@ -294,12 +301,12 @@ fn read(path: &Path) -> Result<String, Failure> {
         .read_to_end(&mut bytes)
     {
         Ok(..=MAX_FILE_BYTES) => {
-            berth_job::jobfile::decode(&bytes).map_err(|why| invalid(path, &why))
+            berth_job::jobfile::decode(&bytes).map_err(|reason| invalid_file(path, &reason))
         }
-        Ok(_) => Err(invalid(
+        Ok(_) => Err(invalid_file(
             path,
             &format!("larger than {} MiB", MAX_FILE_BYTES >> 20),
         )),
-        Err(error) => Err(invalid(path, &error)),
+        Err(error) => Err(invalid_file(path, &error)),
     }
 }

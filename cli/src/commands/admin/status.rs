@@ -1,34 +1,34 @@
 //! `berth status` and `berth report`.
 
-use crate::args::Report;
+use crate::args::ReportArgs;
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
 use crate::show::{cluster, ledger, team};
 
-pub(crate) async fn status(context: &Context) -> Outcome {
+pub(crate) async fn status(context: &CommandContext) -> CliResult {
     let client = context.client()?;
     let (status, policy) = (client.status().await?, client.policy().await?);
-    let view = cluster::status(&context.screen, &status, &policy);
-    context.screen.print(&view)?;
+    let output = cluster::status(&context.printer, &status, &policy);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
-pub(crate) async fn report(context: &Context, args: &Report) -> Outcome {
+pub(crate) async fn report(context: &CommandContext, args: &ReportArgs) -> CliResult {
     let (client, until_ms) = (context.client()?, args.until.map(|until| until.at_ms));
-    let view = match (args.by.as_str(), until_ms) {
+    let output = match (args.by.as_str(), until_ms) {
         ("queue", None) => ledger::report(
-            &context.screen,
+            &context.printer,
             &client.report(args.since.ago.unwrap_or_default()).await?,
         ),
         ("queue", _) => {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "the report by queue ends now",
                 "add --by team, or drop --until",
             ));
         }
         (_, Some(until_ms)) if until_ms <= args.since.at_ms => {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "--until is not after --since",
                 "give an earlier --since, which is 24h ago by default",
             ));
@@ -41,9 +41,9 @@ pub(crate) async fn report(context: &Context, args: &Report) -> Outcome {
             if config.teams.is_empty() && config.qos.is_empty() {
                 note("usage by team is recorded only while there are teams or QOS");
             }
-            team::usage(&context.screen, &config, &usage)
+            team::usage(&context.printer, &config, &usage)
         }
     };
-    context.screen.print(&view)?;
+    context.printer.print(&output)?;
     Ok(0)
 }

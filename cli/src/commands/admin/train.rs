@@ -1,31 +1,35 @@
-//! `berth policy train`: the trainer gets a backup, and the cluster what follows from its comparison.
+//! `berth policy train`: runs the trainer on a backup, and applies the policy changes that its evaluation calls for.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use berth_frontend::backup;
-use berth_types::Training;
+use berth_types::TrainingResult;
 use serde_json::json;
 
-use crate::context::Context;
-use crate::failure::{Failure, Outcome, exit};
-use crate::process::find_program;
-use crate::show::Format;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult, exit};
+use crate::process::find_binary;
+use crate::show::OutputFormat;
 
 const TRAINER: &str = "berth-train";
 
-pub(super) async fn run(context: &Context, candidate: Option<&Path>, dry_run: bool) -> Outcome {
-    let (program, client) = (find_program(TRAINER)?, context.client()?);
-    // Only its owner reads it: a backup holds the environment of every job.
+pub(super) async fn run(
+    context: &CommandContext,
+    candidate: Option<&Path>,
+    dry_run: bool,
+) -> CliResult {
+    let (program, client) = (find_binary(TRAINER)?, context.client()?);
+    // The directory must be private to its owner: a backup contains the environment of every job.
     let scratch = tempfile::Builder::new()
         .prefix("berth-train-")
         .tempdir()
-        .map_err(|e| Failure::file(std::env::temp_dir(), e))?;
+        .map_err(|e| CliError::file(std::env::temp_dir(), e))?;
     let history = scratch.path().join("history");
     backup::save(&client, &history).await?;
     let mut command = Command::new(&program);
     command
-        .args(Training::ARGUMENTS)
+        .args(TrainingResult::ARGUMENTS)
         .arg("--trace")
         .arg(&history)
         .arg("--out")
@@ -34,27 +38,31 @@ pub(super) async fn run(context: &Context, candidate: Option<&Path>, dry_run: bo
     if let Some(file) = candidate {
         command.arg("--candidate").arg(file);
     }
-    let is_for_people = matches!(context.global.output, Format::Table | Format::Wide);
-    if !is_for_people {
+    let is_human_readable = matches!(
+        context.global.output,
+        OutputFormat::Table | OutputFormat::Wide
+    );
+    if !is_human_readable {
         command.stdout(Stdio::null());
     }
     let status = tokio::task::spawn_blocking(move || command.status())
         .await
-        .map_err(|e| Failure::local(format!("{TRAINER}: {e}"), "try again"))?;
-    if !status.map_err(|e| Failure::file(&program, e))?.success() {
+        .map_err(|e| CliError::local(format!("{TRAINER}: {e}"), "try again"))?;
+    if !status.map_err(|e| CliError::file(&program, e))?.success() {
         return Ok(exit::FAILED);
     }
     let read =
-        |name: &str| std::fs::read(scratch.path().join(name)).map_err(|e| Failure::file(name, e));
-    let training: Training = serde_json::from_slice(&read(Training::FILE)?).map_err(|e| {
-        Failure::local(
-            format!("cannot parse the output of {TRAINER}: {e}"),
-            "install the version of it that belongs to this berth",
-        )
-    })?;
+        |name: &str| std::fs::read(scratch.path().join(name)).map_err(|e| CliError::file(name, e));
+    let training: TrainingResult =
+        serde_json::from_slice(&read(TrainingResult::FILE)?).map_err(|e| {
+            CliError::local(
+                format!("cannot parse the output of {TRAINER}: {e}"),
+                "install the version of it that belongs to this berth",
+            )
+        })?;
     let mut text = "nothing was changed".to_owned();
     for change in training
-        .changes(read(Training::CANDIDATE)?)
+        .changes(read(TrainingResult::CANDIDATE)?)
         .iter()
         .filter(|_| !dry_run)
     {
@@ -68,6 +76,8 @@ pub(super) async fn run(context: &Context, candidate: Option<&Path>, dry_run: bo
         text += &format!("\nthe replay of the last week is not kept: {error}");
     }
     let value = json!({ "text": text, "replay": training.replay, "candidate": training.version, "wins": training.wins, "summary": training.summary });
-    context.screen.say(&text, value, &training.version)?;
+    context
+        .printer
+        .print_message(&text, value, &training.version)?;
     Ok(0)
 }

@@ -1,20 +1,19 @@
-//! `berth what-if`: the simulator answers from a snapshot of the cluster.
+//! `berth what-if`: runs the simulator on a snapshot of the cluster, which itself is not changed.
 
-use berth_frontend::whatif::{SIMULATOR, WhatIf, simulator};
+use berth_frontend::whatif::{SIMULATOR_BINARY, WhatIfArgs, simulator_command};
 use berth_types::JobSpec;
 
-use crate::commands::jobs::read::read_file;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome, exit};
-use crate::show::Format;
+use crate::commands::jobs::read::read_single_job;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult, exit};
+use crate::show::OutputFormat;
 
-/// `berth what-if`: nothing of the cluster changes.
-pub(crate) async fn ask(context: &Context, args: &WhatIf) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, args: &WhatIfArgs) -> CliResult {
     let output = match context.global.output {
-        Format::Table | Format::Wide => "table",
-        Format::Json => "json",
-        Format::Yaml | Format::Name | Format::Csv => {
-            return Err(Failure::usage(
+        OutputFormat::Table | OutputFormat::Wide => "table",
+        OutputFormat::Json => "json",
+        OutputFormat::Yaml | OutputFormat::Name | OutputFormat::Csv => {
+            return Err(CliError::usage(
                 "what-if answers with a table or JSON",
                 "use -o table or -o json",
             ));
@@ -25,11 +24,13 @@ pub(crate) async fn ask(context: &Context, args: &WhatIf) -> Outcome {
         .is_none()
         .then(|| context.client())
         .transpose()?;
-    let jobs = args.submit.iter().map(|path| read_file(path, &[]));
+    let jobs = args.submit.iter().map(|path| read_single_job(path, &[]));
     let jobs: Vec<JobSpec> = jobs.collect::<Result<_, _>>()?;
-    let (mut command, _scratch) = simulator(client.as_ref(), args, &jobs, output).await?;
+    let (mut command, _scratch) = simulator_command(client.as_ref(), args, &jobs, output).await?;
     let status = command.status().await;
-    let code = status.map_err(|e| Failure::file(SIMULATOR, e))?.code();
+    let code = status
+        .map_err(|e| CliError::file(SIMULATOR_BINARY, e))?
+        .code();
     Ok(code
         .and_then(|c| u8::try_from(c).ok())
         .unwrap_or(exit::FAILED))

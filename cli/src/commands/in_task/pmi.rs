@@ -1,39 +1,39 @@
-//! `berth pmi`: how programs of MPICH and its relatives find each other where each of them is a task.
+//! `berth pmi`: the rendezvous server for MPICH and its derivatives when each rank is a task.
 //!
-//! It speaks the first version of their process management interface (PMI-1), over the port that `PMI_PORT` names. Each program
-//! puts its address into a common table, waits for the others, and looks theirs up.
+//! It speaks PMI-1 on the port that `PMI_PORT` names. Each rank puts its address into a shared key-value store, waits
+//! for the others, and looks theirs up.
 
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use crate::failure::{Failure, Outcome};
-use crate::pmi::Server;
+use crate::failure::{CliError, CliResult};
+use crate::pmi::PmiServer;
 
-/// For the thread that each rank has here.
+/// The stack size of each rank's connection thread.
 const STACK_BYTES: usize = 128 << 10;
 
-/// What every task of a gang is told.
-pub(crate) fn variable<T: std::str::FromStr>(name: &str) -> Result<T, Failure> {
+/// Parses an environment variable that is set for every task of a gang.
+pub(crate) fn required_env<T: std::str::FromStr>(name: &str) -> Result<T, CliError> {
     let value = std::env::var(name).ok().and_then(|text| text.parse().ok());
     value.ok_or_else(|| {
         let hint =
             "this command works only inside a gang's tasks, with the launcher of the same name";
-        Failure::usage(format!("{name} is not set"), hint)
+        CliError::usage(format!("{name} is not set"), hint)
     })
 }
 
 /// Serves the tasks of this job for as long as its first one runs.
-pub(crate) fn serve() -> Outcome {
-    let (host, port): (String, u16) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
-    let size = variable("WORLD_SIZE")?;
+pub(crate) fn serve() -> CliResult {
+    let (host, port): (String, u16) = (required_env("MASTER_ADDR")?, required_env("MASTER_PORT")?);
+    let size = required_env("WORLD_SIZE")?;
     let address = format!("{host}:{port}");
     let listener = TcpListener::bind(&address);
     let listener =
-        listener.map_err(|e| Failure::local(format!("cannot listen on {address}: {e}"), ""))?;
-    let server = Arc::new(Server::of_gang(size));
+        listener.map_err(|e| CliError::local(format!("cannot listen on {address}: {e}"), ""))?;
+    let server = Arc::new(PmiServer::for_gang(size));
     loop {
         let ((stream, _), server) = (listener.accept()?, Arc::clone(&server));
-        // Ranks name themselves in this version. One that breaks off has told why itself.
+        // PMI-1 clients state their own rank. A client that disconnects reports its own error.
         std::thread::Builder::new()
             .stack_size(STACK_BYTES)
             .spawn(move || server.serve(0, &stream))?;

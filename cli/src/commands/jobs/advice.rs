@@ -1,4 +1,4 @@
-//! Notes on a sound job that may not do what its author expects.
+//! Notes on a valid job that may not do what its author expects.
 
 use std::fs::File;
 use std::io::Read;
@@ -6,17 +6,16 @@ use std::path::Path;
 
 use berth_template::placeholder;
 use berth_tls::now_ms;
-use berth_types::{GroupSpec, JobSpec, Workflow};
+use berth_types::{GroupSpec, JobSpec, WorkflowSpec};
 
 use super::upload;
 use crate::console::note;
 use crate::show::time::rfc3339;
 
-/// So much of a script is read.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
-/// The first note of each kind on the jobs of a file in `directory` that was submitted `here`.
-pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
+/// Prints the first note of each kind for a job file that is in `directory` and was submitted from `submit_dir`.
+pub(super) fn print_all(workflow: &WorkflowSpec, submit_dir: &Path, directory: &Path) {
     if let [job] = workflow.jobs.as_slice()
         && job.spec.starts.begin_ms > now_ms()
     {
@@ -25,28 +24,28 @@ pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
             rfc3339(job.spec.starts.begin_ms)
         ));
     }
-    first(workflow, |spec| of_directory(spec, here, directory));
-    first(workflow, of_scripts);
+    print_first(workflow, |spec| work_dir_note(spec, submit_dir, directory));
+    print_first(workflow, script_note);
     if workflow
         .jobs
         .iter()
-        .any(|job| !job.after.is_empty() && upload::of(&job.spec).is_some())
+        .any(|job| !job.after.is_empty() && upload::for_job(&job.spec).is_some())
     {
         note(
             "note: each job gets its own copy of the upload, and does not see what those before it wrote there; pass results through a shared directory",
         );
     }
-    on_values(workflow);
+    print_value_notes(workflow);
 }
 
-/// Those that do not depend on where the file is submitted.
-pub(super) fn on_values(workflow: &Workflow) {
-    first(workflow, of_parameters);
-    first(workflow, of_variables);
-    first(workflow, of_begin);
+/// Prints the notes that do not depend on where the file is submitted from.
+pub(super) fn print_value_notes(workflow: &WorkflowSpec) {
+    print_first(workflow, unsplit_parameter_note);
+    print_first(workflow, unexpanded_variable_note);
+    print_first(workflow, past_begin_note);
 }
 
-fn of_begin(spec: &JobSpec) -> Option<String> {
+fn past_begin_note(spec: &JobSpec) -> Option<String> {
     let begin_ms = spec.starts.begin_ms;
     (begin_ms > 0 && begin_ms + 60_000 < now_ms()).then(|| {
         let begin = rfc3339(begin_ms);
@@ -54,34 +53,34 @@ fn of_begin(spec: &JobSpec) -> Option<String> {
     })
 }
 
-fn first(workflow: &Workflow, advice: impl Fn(&JobSpec) -> Option<String>) {
+fn print_first(workflow: &WorkflowSpec, advice: impl Fn(&JobSpec) -> Option<String>) {
     if let Some(text) = workflow.jobs.iter().find_map(|job| advice(&job.spec)) {
         note(&text);
     }
 }
 
-fn of_parameters(spec: &JobSpec) -> Option<String> {
-    let (name, value) = berth_template::unsplit(spec)?;
+fn unsplit_parameter_note(spec: &JobSpec) -> Option<String> {
+    let (name, value) = berth_template::find_unsplit_options(spec)?;
     Some(format!(
         "note: the parameter {name} is one argument, also where it is {value:?}; write ${{{name}:-}} to have the shell split it"
     ))
 }
 
-/// Only paths are expanded in `env`.
-fn of_variables(spec: &JobSpec) -> Option<String> {
+/// Notes a variable in `env` that stays literal text, since only paths are expanded there.
+fn unexpanded_variable_note(spec: &JobSpec) -> Option<String> {
     let axes = spec.array.iter().flat_map(|array| &array.axes);
     let parameters: Vec<&String> = axes.flat_map(|axis| &axis.names).collect();
     spec.env.iter().find_map(|(name, value)| {
         let is_path = placeholder::is_path(value);
-        let stays = |found: &placeholder::Placeholder<'_>| {
+        let is_unexpanded = |found: &placeholder::Placeholder<'_>| {
             let is_filled = placeholder::is_word(value) && berth_template::JOB_VARIABLES.contains(&found.name);
             found.has_dollar()
                 && !(spec.service.is_some() && found.name == "BERTH_PORT")
-                && (is_path || found.written == value)
+                && (is_path || found.raw == value)
                 && !is_filled
                 && !parameters.iter().any(|name| *name == found.name)
         };
-        let found = placeholder::all(value).into_iter().find(stays)?.written;
+        let found = placeholder::find_all(value).into_iter().find(is_unexpanded)?.raw;
         Some(format!(
             "note: `{found}` in env.{name} reaches the program as that text; set the variable in the command, or pass one of \
              yours with `env_from_submitter`"
@@ -89,16 +88,16 @@ fn of_variables(spec: &JobSpec) -> Option<String> {
     })
 }
 
-/// Notes on what the commands of a job and the scripts that they name will do.
-pub(super) fn on_commands(spec: &JobSpec) {
-    of_scripts(spec).iter().for_each(|text| note(text));
+/// Prints notes on the job's commands and the scripts that they name.
+pub(super) fn print_script_notes(spec: &JobSpec) {
+    script_note(spec).iter().for_each(|text| note(text));
 }
 
-fn of_scripts(spec: &JobSpec) -> Option<String> {
-    let has_gpus = |group: &GroupSpec| {
+fn script_note(spec: &JobSpec) -> Option<String> {
+    let is_multi_gpu = |group: &GroupSpec| {
         group.resources.devices() > 1 && group.launcher().is_none() && !group.is_server()
     };
-    let has_several = spec.launcher.is_none() && spec.groups.iter().any(has_gpus);
+    let multi_gpu = spec.launcher.is_none() && spec.groups.iter().any(is_multi_gpu);
     let commands = || spec.groups.iter().flat_map(|group| &group.command);
     let words = commands().flat_map(|argument| argument.split_whitespace());
     let scripts = words.filter(|word| word.ends_with(".sh") || word.ends_with(".py"));
@@ -112,17 +111,17 @@ fn of_scripts(spec: &JobSpec) -> Option<String> {
             .map(|_| text)
     });
     let texts: Vec<String> = commands().cloned().chain(scripts).collect();
-    let has = |part: &str| texts.iter().any(|text| text.contains(part));
+    let mentions = |part: &str| texts.iter().any(|text| text.contains(part));
     let is_lightning = ["import lightning", "from lightning", "pytorch_lightning"]
         .into_iter()
-        .any(has);
-    let text = if is_lightning && has_several && spec.min_workers() > 1 && !has("torchrun") {
+        .any(mentions);
+    let text = if is_lightning && multi_gpu && spec.min_workers() > 1 && !mentions("torchrun") {
         "note: without launcher = \"lightning\", Lightning starts one process for each worker and leaves its other GPUs idle"
-    } else if has_several
-        && !has("torchrun")
+    } else if multi_gpu
+        && !mentions("torchrun")
         && texts[commands().count()..]
             .iter()
-            .any(|text| replaces_module_path(text))
+            .any(|text| replaces_pythonpath(text))
     {
         "note: a script replaces PYTHONPATH, which drops the hooks that let Lightning and Transformers use all of a worker's GPUs; \
          append to it instead: PYTHONPATH=$PYTHONPATH:DIRECTORY"
@@ -132,28 +131,28 @@ fn of_scripts(spec: &JobSpec) -> Option<String> {
     Some(text.to_owned())
 }
 
-fn replaces_module_path(script: &str) -> bool {
+fn replaces_pythonpath(script: &str) -> bool {
     let lines = script.lines().filter(|line| !line.starts_with('#'));
     let mut assignments = lines.filter_map(|line| line.split_once("PYTHONPATH="));
     assignments.any(|(_, value)| !value.contains("PYTHONPATH"))
 }
 
-/// A job starts where it was submitted, and its files may lie beside its job file.
-fn of_directory(spec: &JobSpec, here: &Path, directory: &Path) -> Option<String> {
-    let has_own = !spec.work_dir.is_empty() || upload::of(spec).is_some();
-    if has_own || here == directory || missed_file(spec, here).is_some() {
+/// Notes that a command's file is beside the job file, whereas the job starts in the submission directory.
+fn work_dir_note(spec: &JobSpec, submit_dir: &Path, directory: &Path) -> Option<String> {
+    let has_work_dir = !spec.work_dir.is_empty() || upload::for_job(spec).is_some();
+    if has_work_dir || submit_dir == directory || named_file_in(spec, submit_dir).is_some() {
         return None;
     }
     Some(format!(
         "note: the job starts in {}, but `{}` is next to the job file: add --set work_dir={}, or `work_dir = \".\"` to the job file",
-        here.display(),
-        missed_file(spec, directory)?,
+        submit_dir.display(),
+        named_file_in(spec, directory)?,
         directory.display()
     ))
 }
 
-/// A file that a command names, and that lies in this directory.
-fn missed_file<'a>(spec: &'a JobSpec, directory: &Path) -> Option<&'a str> {
+/// Returns a relative path that a command mentions and that is a file in `directory`.
+fn named_file_in<'a>(spec: &'a JobSpec, directory: &Path) -> Option<&'a str> {
     let commands = spec.groups.iter().flat_map(|group| &group.command);
     let mut words = commands.flat_map(|argument| argument.split_whitespace());
     words.find(|word| !word.starts_with('/') && directory.join(word).is_file())
@@ -161,14 +160,14 @@ fn missed_file<'a>(spec: &'a JobSpec, directory: &Path) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::read::{directory_of, read_file};
+    use super::super::read::{directory_of, read_single_job};
     use super::*;
 
     #[test]
-    fn scripts_that_lean_on_slurm_get_a_note() {
+    fn scripts_that_would_leave_gpus_idle_get_a_note() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("job.toml");
-        for (script, keys, said) in [
+        for (script, keys, expected) in [
             (
                 "import lightning as L",
                 "gpus = 2\nworkers = 2",
@@ -187,26 +186,29 @@ mod tests {
             std::fs::write(dir.path().join("fit.py"), script).unwrap();
             let file = format!("command = 'python fit.py'\nwork_dir = '.'\n{keys}");
             std::fs::write(&path, file).unwrap();
-            let note = of_scripts(&read_file(&path, &[]).unwrap());
-            assert_eq!(note.is_some(), said.is_some(), "{script} {keys}");
-            assert!(note.unwrap_or_default().contains(said.unwrap_or_default()));
+            let note = script_note(&read_single_job(&path, &[]).unwrap());
+            assert_eq!(note.is_some(), expected.is_some(), "{script} {keys}");
+            assert!(
+                note.unwrap_or_default()
+                    .contains(expected.unwrap_or_default())
+            );
         }
     }
 
     #[test]
-    fn a_script_beside_the_job_file_is_missed() {
+    fn script_beside_the_job_file_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("job.toml");
         std::fs::write(dir.path().join("train.py"), "").unwrap();
-        for (command, missed) in [
+        for (command, expected) in [
             ("[\"python3\", \"train.py\"]", Some("train.py")),
             ("\"cd x && python3 ./train.py --fast\"", Some("./train.py")),
             ("[\"python3\", \"other.py\", \".\"]", None),
         ] {
             std::fs::write(&path, format!("command = {command}")).unwrap();
-            let spec = read_file(&path, &[]).unwrap();
+            let spec = read_single_job(&path, &[]).unwrap();
             let directory = directory_of(&path).unwrap();
-            assert_eq!(missed_file(&spec, &directory), missed, "{command}");
+            assert_eq!(named_file_in(&spec, &directory), expected, "{command}");
         }
     }
 }

@@ -1,46 +1,46 @@
-//! `berth fetch`.
+//! `berth fetch`: downloads a job's result files.
 
-use berth_client::fetch::{Fetched, Missed, Options, fetch};
+use berth_client::fetch::{FetchMiss, FetchOptions, FetchSummary, fetch};
 use berth_client::lookup::find;
 use serde_json::json;
 
-use crate::args::Fetch;
+use crate::args::FetchArgs;
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::show::time::bytes;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::show::time::bytes_text;
 
-pub(crate) async fn run(context: &Context, args: &Fetch) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, args: &FetchArgs) -> CliResult {
     let client = context.client()?;
     let job = find(&client, &args.id).await?;
-    let options = Options {
-        to: args.to.clone(),
+    let options = FetchOptions {
+        dest: args.to.clone(),
         rank: args.rank,
         force: args.force,
     };
-    let fetched = fetch(&client, &job, &options, tell_missed).await?;
+    let fetched = fetch(&client, &job, &options, report_skipped).await?;
     for text in &fetched.notes {
         note(&format!("note: {text}"));
     }
     report(context, args, &fetched)
 }
 
-fn tell_missed(missed: Missed) {
-    note(&match missed {
-        Missed::Element(name, error) => format!("{name}: {error}"),
-        Missed::Worker(rank, error) => format!("worker {rank}: {error}"),
-        Missed::Differs(rank, path) => format!(
+fn report_skipped(skipped: FetchMiss) {
+    note(&match skipped {
+        FetchMiss::Element(name, error) => format!("{name}: {error}"),
+        FetchMiss::Worker(rank, error) => format!("worker {rank}: {error}"),
+        FetchMiss::Differs(rank, path) => format!(
             "worker {rank} has a different {}: fetch it with --rank {rank} --to DIRECTORY",
             path.display()
         ),
-        Missed::Exists(path) => format!(
+        FetchMiss::Exists(path) => format!(
             "{} already exists with different content: add --force, or --to DIRECTORY",
             path.display()
         ),
     });
 }
 
-fn report(context: &Context, args: &Fetch, fetched: &Fetched) -> Outcome {
+fn report(context: &CommandContext, args: &FetchArgs, fetched: &FetchSummary) -> CliResult {
     let files: Vec<String> = fetched
         .files
         .iter()
@@ -50,17 +50,17 @@ fn report(context: &Context, args: &Fetch, fetched: &Fetched) -> Outcome {
     let text = format!(
         "{} {noun}, {}, in {}",
         files.len(),
-        bytes(fetched.bytes),
+        bytes_text(fetched.bytes),
         args.to.display()
     );
-    context.screen.say(
+    context.printer.print_message(
         &text,
         json!({ "files": files, "bytes": fetched.bytes }),
         &files.join(" "),
     )?;
     match fetched.missed {
         0 => Ok(0),
-        _ => Err(Failure::local(
+        _ => Err(CliError::local(
             "not everything was fetched",
             "the lines above say what, and why",
         )),

@@ -1,4 +1,4 @@
-//! Standard input of `berth run`: whether there is any, and what happens if it cannot arrive.
+//! Forwards the standard input of `berth run` to its job.
 
 use std::fs::File;
 use std::io::IsTerminal;
@@ -6,31 +6,31 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
 use berth_client::Client;
-use berth_client::attach::input::{self, InputError, Source};
-use berth_proto::step::INPUT_ID;
+use berth_client::attach::input::{self, InputError, ReplayableInput};
+use berth_proto::step::STDIN_STEP_ID;
 use berth_types::JobId;
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::Failure;
+use crate::context::CommandContext;
+use crate::failure::CliError;
 
-/// Standard input, if somebody may have something to say there.
-pub(super) fn open() -> std::io::Result<Option<Source>> {
+/// Opens standard input, or returns `None` if it cannot supply data.
+pub(super) fn open() -> std::io::Result<Option<ReplayableInput>> {
     let stdin = std::io::stdin();
     let file = File::from(stdin.as_fd().try_clone_to_owned()?);
-    let found = file.metadata()?;
-    let is_null = |null: std::fs::Metadata| null.rdev() == found.rdev();
-    let is_ours = match stdin.is_terminal() {
-        // A job of the shell that runs in the background would be stopped for reading.
+    let metadata = file.metadata()?;
+    let is_null = |null: std::fs::Metadata| null.rdev() == metadata.rdev();
+    let is_readable = match stdin.is_terminal() {
+        // A background process would be stopped for reading the terminal.
         true => rustix::termios::tcgetpgrp(&stdin) == Ok(rustix::process::getpgrp()),
         false => {
-            !(found.is_dir()
+            !(metadata.is_dir()
                 || fcntl_getfl(&file)?.contains(OFlags::WRONLY)
                 || std::fs::metadata("/dev/null").is_ok_and(is_null))
         }
     };
-    match is_ours.then(|| Source::new(file)).transpose() {
+    match is_readable.then(|| ReplayableInput::new(file)).transpose() {
         Err(error) if stdin.is_terminal() => {
             note(&format!("terminal input is not forwarded: {error}"));
             Ok(None)
@@ -39,22 +39,22 @@ pub(super) fn open() -> std::io::Result<Option<Source>> {
     }
 }
 
-/// Passes it on for as long as it is polled. Returns if the job cannot get all of it, and has cancelled the job then.
-pub(super) async fn pass_on(
-    context: &Context,
+/// Forwards input while polled. Returns only if piped input cannot be delivered in full, after cancelling the job.
+pub(super) async fn forward(
+    context: &CommandContext,
     client: &Client,
     id: JobId,
-    source: &Source,
-) -> Failure {
-    let is_typed = std::io::stdin().is_terminal();
-    let error = input::pass_on(client, (id, INPUT_ID), source, note).await;
-    // A key that was pressed by chance is no reason to end a job.
-    if is_typed {
+    source: &ReplayableInput,
+) -> CliError {
+    let is_terminal = std::io::stdin().is_terminal();
+    let error = input::forward_stdin(client, (id, STDIN_STEP_ID), source, note).await;
+    // A stray key press is no reason to cancel a job.
+    if is_terminal {
         note(&error.to_string());
         return std::future::pending().await;
     }
-    if let Err(failure) = client.cancel(id, &context.user()).await {
-        note(&format!("job {id} cannot be cancelled: {failure}"));
+    if let Err(cancel_error) = client.cancel(id, &context.user()).await {
+        note(&format!("job {id} cannot be cancelled: {cancel_error}"));
     }
     let hint = match error {
         InputError::Unreadable(_) => "",
@@ -62,5 +62,5 @@ pub(super) async fn pass_on(
             "upgrade it, or let the job read a file; `< /dev/null` runs it without input"
         }
     };
-    Failure::local(format!("giving up on job {id}: {error}"), hint)
+    CliError::local(format!("giving up on job {id}: {error}"), hint)
 }

@@ -1,4 +1,4 @@
-//! `berth launchers`.
+//! `berth launchers`: lists the launchers, or prints one's template.
 
 use std::io::Write;
 use std::path::Path;
@@ -6,35 +6,42 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::args::LaunchersAction;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::show::View;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::show::CommandOutput;
 use crate::submitter::{LocalFiles, launchers};
 
-pub(crate) fn run(context: &Context, action: Option<LaunchersAction>) -> Outcome {
+pub(crate) fn run(context: &CommandContext, action: Option<LaunchersAction>) -> CliResult {
     let launchers = launchers();
     if let Some(LaunchersAction::Show { name }) = action {
-        let found = launchers.text_of(&name, Path::new("."), &LocalFiles);
-        let found = found.map_err(|fault| Failure::Named {
-            what: fault.what,
-            hint: fault.hint,
+        let launcher = launchers.find_source(&name, Path::new("."), &LocalFiles);
+        let launcher = launcher.map_err(|error| CliError::NotFound {
+            message: error.problem,
+            hint: error.hint,
         })?;
-        std::io::stdout().lock().write_all(found.text.as_bytes())?;
+        std::io::stdout()
+            .lock()
+            .write_all(launcher.text.as_bytes())?;
         return Ok(0);
     }
-    let all = launchers.all(&LocalFiles);
+    let available = launchers.all(&LocalFiles);
     let (mut rows, mut values) = (Vec::new(), Vec::new());
-    for found in &all {
-        let from = found.file.as_ref();
-        let from = from.map_or("berth".to_owned(), |file| file.display().to_string());
-        let about = found.about();
-        values.push(json!({ "name": found.name, "about": about, "from": from }));
-        rows.push(vec![found.name.clone(), about, from]);
+    for launcher in &available {
+        let source = launcher.file.as_ref();
+        let source = source.map_or("berth".to_owned(), |file| file.display().to_string());
+        let about = launcher.description();
+        values.push(json!({ "name": launcher.name, "about": about, "from": source }));
+        rows.push(vec![launcher.name.clone(), about, source]);
     }
-    context.screen.print(&View {
-        text: context.screen.table(&["NAME", "STARTS", "FROM"], rows, &[]),
-        value: json!({ "launchers": values }),
-        names: all.into_iter().map(|found| found.name).collect(),
+    context.printer.print(&CommandOutput {
+        text: context
+            .printer
+            .table(&["NAME", "STARTS", "FROM"], rows, &[]),
+        json: json!({ "launchers": values }),
+        names: available
+            .into_iter()
+            .map(|launcher| launcher.name)
+            .collect(),
     })?;
     Ok(0)
 }

@@ -1,67 +1,69 @@
-//! Looking at jobs: `jobs`, `job`, `why` and `workflow`; and the exit code for the end of one.
+//! Commands that inspect jobs (`jobs`, `job`, `why` and `workflow`), and the exit code for a job's outcome.
 
 use std::io::{IsTerminal, Write};
 
 use berth_client::Client;
-use berth_client::lookup::{Teams, find, is_hidden, page_of};
-use berth_job::summary::{state_from, state_word};
-use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
+use berth_client::lookup::{TeamFilter, find, is_hidden, list_for_teams};
+use berth_job::summary::{parse_state, state_name};
+use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 
 use super::cause;
-use crate::args::Jobs;
+use crate::args::JobsArgs;
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome, exit};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult, exit};
 use crate::show::job::detail;
 use crate::show::time::now_ms;
-use crate::show::{Format, View, cluster, job, ledger, metrics, workflow};
+use crate::show::{CommandOutput, OutputFormat, cluster, job, ledger, metrics, workflow};
 
-/// Most jobs in a list, unless something is said.
+/// The default of `--limit`.
 const DEFAULT_LIMIT: u32 = 100;
-/// Where running jobs would fill a table, this part of it is kept for those that start next.
-const NEXT_PART: u32 = 10;
-/// How many pages are looked through to say how many jobs a list leaves out.
-const COUNTED_PAGES: u32 = 5;
+/// If running jobs would fill the table, one row in this many is kept for the next pending jobs.
+const PENDING_ROWS_DIVISOR: u32 = 10;
+/// The number of pages scanned to count the jobs that a list omits.
+const MAX_COUNTED_PAGES: u32 = 5;
 /// Clears the terminal and goes to its upper left corner.
-const CLEAR: &str = "\x1b[2J\x1b[H";
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
 /// `berth jobs`.
-pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
+pub(crate) async fn list(context: &CommandContext, args: &JobsArgs) -> CliResult {
     let client = context.client()?;
-    let mut filter = filter(context, args)?;
+    let mut filter = build_filter(context, args)?;
     let teams = &match &args.team {
-        Some(name) => Teams::below(&client, name).await?,
-        None => Teams::default(),
+        Some(name) => TeamFilter::subtree(&client, name).await?,
+        None => TeamFilter::default(),
     };
-    if context.screen.format == Format::Csv && args.limit.is_none() {
-        // A table has no place to say that there is more.
+    if context.printer.format == OutputFormat::Csv && args.limit.is_none() {
+        // CSV has no way to indicate further pages.
         filter.limit = u32::MAX;
     }
-    if context.screen.format == Format::Name && args.limit.is_none() && !args.watch {
-        return names(context, &client, filter, teams).await;
+    if context.printer.format == OutputFormat::Name && args.limit.is_none() && !args.watch {
+        return print_all_ids(context, &client, filter, teams).await;
     }
-    let for_people = context.screen.for_people();
-    // People come for a sweep's results. Scripts may wait for its list to be empty.
-    let is_table = for_people || context.screen.format == Format::Csv;
+    let is_human = context.printer.is_human_readable();
+    // Tables of an array include finished elements, for their results. Scripts may wait for the list to become empty.
+    let is_table = is_human || context.printer.format == OutputFormat::Csv;
     filter.finished |= is_table && filter.array.is_some() && filter.states.is_empty();
     loop {
-        // People look for what runs first; scripts sort for themselves, and get the newest first as ever.
-        let (mut jobs, next) = match for_people && filter.states.is_empty() {
-            true => page_for_people(&client, &filter, teams).await?,
-            false => page_of(&client, &filter, teams).await?,
+        // Tables show running jobs first. Scripts get the newest first, and sort for themselves.
+        let (mut jobs, next) = match is_human && filter.states.is_empty() {
+            true => page_for_table(&client, &filter, teams).await?,
+            false => list_for_teams(&client, &filter, teams).await?,
         };
-        if for_people {
-            newest_end_last(&mut jobs);
+        if is_human {
+            sort_finished_last(&mut jobs);
         }
-        let view = job::list(&context.screen, &jobs, next, now_ms());
-        if args.watch && for_people && std::io::stdout().is_terminal() {
-            std::io::stdout().lock().write_all(CLEAR.as_bytes())?;
+        let output = job::list(&context.printer, &jobs, next, now_ms());
+        if args.watch && is_human && std::io::stdout().is_terminal() {
+            std::io::stdout()
+                .lock()
+                .write_all(CLEAR_SCREEN.as_bytes())?;
         }
-        context.screen.print_item_or_page(&view, args.watch)?;
-        if for_people && !args.watch {
-            tell_what_is_left_out(&client, &filter, teams, jobs.len(), next).await?;
+        context.printer.print_item_or_page(&output, args.watch)?;
+        if is_human && !args.watch {
+            report_omitted(&client, &filter, teams, jobs.len(), next).await?;
         }
-        if for_people && !args.watch && metrics::has_more(&context.screen, &jobs) {
+        if is_human && !args.watch && metrics::has_hidden_metrics(&context.printer, &jobs) {
             note("there are more metrics: add -o wide");
         }
         if !args.watch {
@@ -71,18 +73,18 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
     }
 }
 
-/// All ids, such as for `berth cancel`. A page is printed before the next is asked for: there may be a million.
-async fn names(
-    context: &Context,
+/// Prints all ids, such as for `berth cancel`. Works page by page, since there may be a million.
+async fn print_all_ids(
+    context: &CommandContext,
     client: &Client,
     mut filter: JobFilter,
-    teams: &Teams,
-) -> Outcome {
-    filter.limit = MAX_PAGE;
+    teams: &TeamFilter,
+) -> CliResult {
+    filter.limit = MAX_PAGE_SIZE;
     loop {
         let (jobs, next) = teams.list(client, &filter).await?;
-        let view = job::list(&context.screen, &jobs, next, now_ms());
-        context.screen.print(&view)?;
+        let output = job::list(&context.printer, &jobs, next, now_ms());
+        context.printer.print(&output)?;
         if next.is_none() {
             return Ok(0);
         }
@@ -90,45 +92,45 @@ async fn names(
     }
 }
 
-/// Puts finished jobs behind the others, and the one that ended last at the end.
-fn newest_end_last(jobs: &mut [JobView]) {
+/// Sorts finished jobs after the others, by end time.
+fn sort_finished_last(jobs: &mut [JobView]) {
     jobs.sort_by_key(|job| (job.state.is_final(), job.ended_ms));
 }
 
 /// Says on standard error how many jobs are not in the list, and how to see them.
-async fn tell_what_is_left_out(
+async fn report_omitted(
     client: &Client,
     filter: &JobFilter,
-    teams: &Teams,
+    teams: &TeamFilter,
     shown: usize,
     next: Option<u64>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if let Some(array) = filter.array
-        && let Some(told) = client.job(array).await?.array
-        && told.pending > 0
+        && let Some(counts) = client.job(array).await?.array
+        && counts.pending > 0
     {
         note(&format!(
             "{} elements are pending, and not all are listed yet: see `berth job {array}`",
-            told.pending
+            counts.pending
         ));
     }
     let is_full = next.is_some() || shown >= filter.limit as usize;
     if is_full {
-        let (left, or_more) = left_out(client, filter, teams, shown).await?;
-        if left > 0 {
+        let (omitted, or_more) = count_omitted(client, filter, teams, shown).await?;
+        if omitted > 0 {
             let or_more = if or_more { " or more" } else { "" };
             let page = next.map_or(String::new(), |token| format!(" or --page-token {token}"));
-            let limit = shown as u64 + left;
+            let limit = shown as u64 + omitted;
             note(&format!(
-                "{left}{or_more} jobs are left out: add --limit {limit}{page}"
+                "{omitted}{or_more} jobs are left out: add --limit {limit}{page}"
             ));
         } else if or_more {
             note("more jobs may be left out: raise --limit");
         }
     }
-    if is_plain(filter, teams) && !filter.finished && std::io::stdout().is_terminal() {
+    if is_unfiltered(filter, teams) && !filter.finished && std::io::stdout().is_terminal() {
         let counts = client.status().await?.jobs;
-        let finished: u64 = JobState::OVER
+        let finished: u64 = JobState::FINISHED
             .iter()
             .filter_map(|state| counts.get(state))
             .sum();
@@ -141,48 +143,48 @@ async fn tell_what_is_left_out(
     Ok(())
 }
 
-/// True if every job is wanted, finished ones perhaps excepted.
-fn is_plain(filter: &JobFilter, teams: &Teams) -> bool {
+/// True if the list is not filtered by team, state, user, queue or name.
+fn is_unfiltered(filter: &JobFilter, teams: &TeamFilter) -> bool {
     let texts = [&filter.user, &filter.queue, &filter.name_prefix];
-    teams.are_all() && filter.states.is_empty() && texts.iter().all(|text| text.is_none())
+    teams.matches_all() && filter.states.is_empty() && texts.iter().all(|text| text.is_none())
 }
 
-/// How many jobs that are wanted are not shown, and whether there may be more than that.
-async fn left_out(
+/// Returns the number of matching jobs that are not shown, and whether it is only a lower bound.
+async fn count_omitted(
     client: &Client,
     filter: &JobFilter,
-    teams: &Teams,
+    teams: &TeamFilter,
     shown: usize,
-) -> Result<(u64, bool), Failure> {
-    let without_those = |count: u64| count.saturating_sub(shown as u64);
-    if is_plain(filter, teams) && filter.page_token.is_none() {
+) -> Result<(u64, bool), CliError> {
+    let minus_shown = |count: u64| count.saturating_sub(shown as u64);
+    if is_unfiltered(filter, teams) && filter.page_token.is_none() {
         let counts = client.status().await?.jobs;
-        let wanted = counts
+        let matching = counts
             .iter()
             .filter(|(state, _)| filter.finished || !state.is_final());
-        return Ok((without_those(wanted.map(|(_, n)| n).sum()), false));
+        return Ok((minus_shown(matching.map(|(_, n)| n).sum()), false));
     }
     let mut rest = JobFilter {
-        limit: MAX_PAGE,
+        limit: MAX_PAGE_SIZE,
         ..filter.clone()
     };
     let mut count = 0;
-    for _ in 0..COUNTED_PAGES {
+    for _ in 0..MAX_COUNTED_PAGES {
         let (jobs, next) = teams.list(client, &rest).await?;
         count += jobs.len() as u64;
         if next.is_none() {
-            return Ok((without_those(count), false));
+            return Ok((minus_shown(count), false));
         }
         rest.page_token = next;
     }
-    Ok((without_those(count), true))
+    Ok((minus_shown(count), true))
 }
 
-fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
+fn build_filter(context: &CommandContext, args: &JobsArgs) -> Result<JobFilter, CliError> {
     let mut states = Vec::new();
     for text in &args.state {
-        states.push(state_from(text).ok_or_else(|| {
-            Failure::usage(
+        states.push(parse_state(text).ok_or_else(|| {
+            CliError::usage(
                 format!("`{text}` is not a job state"),
                 "pending, starting, running, stopping, fencing, completed, failed, cancelled or timed_out; \
                  or PD, CF, R, CG, FN, CD, F, CA, TO",
@@ -190,7 +192,7 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
         })?);
     }
     Ok(JobFilter {
-        // Who asks for a final state wants finished jobs.
+        // Filtering by a final state implies `--all`.
         finished: args.all || states.iter().any(|s| s.is_final()),
         states,
         user: args
@@ -202,127 +204,133 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
         page_token: args.page_token,
         limit: args.limit.unwrap_or(DEFAULT_LIMIT),
         array: args.array.map(JobId),
-        in_turn: context.screen.for_people(),
+        in_queue_order: context.printer.is_human_readable(),
         ..JobFilter::default()
     })
 }
 
-/// Jobs that are placed, then those that wait in the order of their turn, then finished ones if they are wanted. A page after the
-/// first has none that are placed.
-async fn page_for_people(
+/// Lists placed jobs, then pending jobs in queue order, then finished ones if requested. Only the first page has placed
+/// jobs.
+async fn page_for_table(
     client: &Client,
     filter: &JobFilter,
-    teams: &Teams,
-) -> Result<(Vec<JobView>, Option<u64>), Failure> {
+    teams: &TeamFilter,
+) -> Result<(Vec<JobView>, Option<u64>), CliError> {
     let placed = JobFilter {
         states: JobState::PLACED.into(),
         finished: false,
-        in_turn: false,
+        in_queue_order: false,
         ..filter.clone()
     };
     let is_first = filter.page_token.is_none();
-    let mut all = match is_first {
-        true => page_of(client, &placed, teams).await?.0,
+    let mut jobs = match is_first {
+        true => list_for_teams(client, &placed, teams).await?.0,
         false => Vec::new(),
     };
-    let seen = u32::try_from(all.len()).unwrap_or(u32::MAX);
-    let Some(left @ 1..) = filter.limit.checked_sub(seen) else {
-        // A token would say where to go on among those that are placed, and nobody could tell.
-        let next = JobFilter {
+    let placed_count = u32::try_from(jobs.len()).unwrap_or(u32::MAX);
+    let Some(remaining @ 1..) = filter.limit.checked_sub(placed_count) else {
+        // No page token is returned: one into the placed jobs could not be told from one into the pending jobs.
+        let pending_filter = JobFilter {
             states: vec![JobState::Pending],
             finished: false,
-            limit: (filter.limit / NEXT_PART).max(1),
+            limit: (filter.limit / PENDING_ROWS_DIVISOR).max(1),
             ..filter.clone()
         };
-        let (mut next, _) = page_of(client, &next, teams).await?;
-        next.retain(|job| all.iter().all(|known| known.id != job.id));
-        all.truncate(all.len().saturating_sub(next.len()).max(1));
-        all.extend(next);
-        all.truncate(filter.limit as usize);
-        return Ok((all, None));
+        let (mut pending, _) = list_for_teams(client, &pending_filter, teams).await?;
+        pending.retain(|job| jobs.iter().all(|other| other.id != job.id));
+        jobs.truncate(jobs.len().saturating_sub(pending.len()).max(1));
+        jobs.extend(pending);
+        jobs.truncate(filter.limit as usize);
+        return Ok((jobs, None));
     };
     let mut states = vec![JobState::Pending];
-    states.extend(JobState::OVER.into_iter().filter(|_| filter.finished));
+    states.extend(JobState::FINISHED.into_iter().filter(|_| filter.finished));
     let others = JobFilter {
         states,
-        limit: left,
+        limit: remaining,
         ..filter.clone()
     };
-    let (mut more, next) = page_of(client, &others, teams).await?;
-    // One may have ended, or lost its place, since the first question.
-    more.retain(|job| all.iter().all(|known| known.id != job.id));
+    let (mut more, next) = list_for_teams(client, &others, teams).await?;
+    // A job may have ended or been requeued since the first query.
+    more.retain(|job| jobs.iter().all(|other| other.id != job.id));
     if is_first {
-        // And one that got its place between both is in neither answer.
-        let mut late = page_of(client, &placed, teams).await?.0;
-        late.retain(|job| all.iter().chain(&more).all(|known| known.id != job.id));
-        all.splice(0..0, late);
+        // A job that was placed between the two queries is in neither result.
+        let mut newly_placed = list_for_teams(client, &placed, teams).await?.0;
+        newly_placed.retain(|job| jobs.iter().chain(&more).all(|other| other.id != job.id));
+        jobs.splice(0..0, newly_placed);
     }
-    all.extend(more);
-    Ok((all, next))
+    jobs.extend(more);
+    Ok((jobs, next))
 }
 
 /// `berth job ID`.
-pub(crate) async fn show(context: &Context, id: &str, with_ledger: bool) -> Outcome {
+pub(crate) async fn show(context: &CommandContext, id: &str, with_ledger: bool) -> CliResult {
     let client = context.client()?;
     let job = find(&client, id).await?;
-    let view = match with_ledger {
-        true => ledger::of_job(&context.screen, &client.ledger(job.id).await?),
-        false => detail(&context.screen, &job, now_ms()),
+    let output = match with_ledger {
+        true => ledger::for_job(&context.printer, &client.ledger(job.id).await?),
+        false => detail(&context.printer, &job, now_ms()),
     };
-    print_with_cause(context, &client, view, Some(&job).filter(|_| !with_ledger)).await
+    print_with_cause(
+        context,
+        &client,
+        output,
+        Some(&job).filter(|_| !with_ledger),
+    )
+    .await
 }
 
 async fn print_with_cause(
-    context: &Context,
+    context: &CommandContext,
     client: &Client,
-    mut view: View,
+    mut output: CommandOutput,
     job: Option<&JobView>,
-) -> Outcome {
+) -> CliResult {
     if let Some(job) = job.filter(|job| {
-        context.screen.for_people() && !is_hidden(job) && job.state != JobState::Completed
+        context.printer.is_human_readable() && !is_hidden(job) && job.state != JobState::Completed
     }) {
-        view.text += &cause::text(client, job).await;
+        output.text += &cause::failure_text(client, job).await;
     }
-    context.screen.print(&view)?;
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// `berth why ID`.
-pub(crate) async fn why(context: &Context, id: &str, placed: bool) -> Outcome {
+pub(crate) async fn why(context: &CommandContext, id: &str, placed: bool) -> CliResult {
     let client = context.client()?;
     let job = find(&client, id).await?;
-    let view = if placed {
-        cluster::placed(&job).ok_or_else(|| {
-            Failure::local(
+    let output = if placed {
+        cluster::why_placed(&job).ok_or_else(|| {
+            CliError::local(
                 format!(
                     "job {} is {} and holds no node",
                     job.id,
-                    state_word(job.state)
+                    state_name(job.state)
                 ),
                 format!("ask without --placed, or look at `berth job {}`", job.id),
             )
         })?
     } else {
-        cluster::why(&client.why(job.id).await?)
+        cluster::why_pending(&client.why_pending(job.id).await?)
     };
-    print_with_cause(context, &client, view, Some(&job).filter(|_| !placed)).await
+    print_with_cause(context, &client, output, Some(&job).filter(|_| !placed)).await
 }
 
 /// `berth workflow ID`.
-pub(crate) async fn workflow(context: &Context, id: &str) -> Outcome {
+pub(crate) async fn workflow(context: &CommandContext, id: &str) -> CliResult {
     let client = context.client()?;
     let job = find(&client, id).await?;
     let name = &job.spec.starts.workflow;
     if name.is_empty() {
-        return Err(Failure::Named {
-            what: format!("job {} is not part of a workflow", job.id),
+        return Err(CliError::NotFound {
+            message: format!("job {} is not part of a workflow", job.id),
             hint: "a job file with several [jobs.NAME] makes a workflow".to_owned(),
         });
     }
     let mut filter = JobFilter {
         workflow: Some(name.clone()),
         finished: true,
-        limit: MAX_PAGE,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
     let mut jobs = Vec::new();
@@ -336,18 +344,18 @@ pub(crate) async fn workflow(context: &Context, id: &str) -> Outcome {
     }
     jobs.sort_by_key(|job| job.id);
     context
-        .screen
-        .print(&workflow::view(&context.screen, &jobs, now_ms()))?;
+        .printer
+        .print(&workflow::render(&context.printer, &jobs, now_ms()))?;
     Ok(0)
 }
 
-/// The exit code that stands for a job's end.
+/// Maps a job's outcome to an exit code.
 pub(crate) fn exit_code(job: &JobView) -> u8 {
-    use berth_types::Outcome as End;
+    use berth_types::FinalOutcome as End;
     match &job.outcome {
         Some(End::Completed) => 0,
         Some(End::Failed { code: -1 }) => exit::NOT_STARTED,
-        // Codes have eight bits; one that would look like success does not.
+        // Exit codes have eight bits, and a failure must not be truncated to 0.
         Some(End::Failed { code }) => match u8::try_from(code & 0xff) {
             Ok(0) | Err(_) => exit::FAILED,
             Ok(code) => code,
@@ -362,7 +370,7 @@ pub(crate) fn exit_code(job: &JobView) -> u8 {
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::{JobSpec, JobState, Outcome as End};
+    use berth_types::{FinalOutcome as End, JobSpec, JobState};
 
     use super::*;
 
@@ -379,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn the_job_s_end_becomes_an_exit_code() {
+    fn job_outcome_maps_to_exit_code() {
         for (outcome, code) in [
             (Some(End::Completed), 0),
             (Some(End::Failed { code: 3 }), 3),
@@ -397,17 +405,23 @@ mod tests {
     }
 
     #[test]
-    fn a_table_ends_with_the_job_that_ended_last() {
+    fn table_ends_with_the_most_recently_finished_job() {
         let ended = |id, at_ms| JobView {
             ended_ms: Some(at_ms),
             ..job(id, "a", Some(End::Completed))
         };
-        let runs = |id| JobView {
+        let running = |id| JobView {
             state: JobState::Running,
             ..job(id, "a", None)
         };
-        let mut jobs = [runs(9), runs(2), ended(8, 50), ended(7, 70), ended(6, 60)];
-        newest_end_last(&mut jobs);
+        let mut jobs = [
+            running(9),
+            running(2),
+            ended(8, 50),
+            ended(7, 70),
+            ended(6, 60),
+        ];
+        sort_finished_last(&mut jobs);
         assert_eq!(jobs.map(|job| job.id.0), [9, 2, 8, 6, 7]);
     }
 }

@@ -1,4 +1,4 @@
-//! Commands of those who run jobs.
+//! Commands that submit, inspect and control jobs.
 
 mod advice;
 mod cause;

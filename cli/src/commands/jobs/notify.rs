@@ -1,4 +1,4 @@
-//! `berth notify`: what a user is told of all their jobs.
+//! `berth notify`: a user's notification settings for all their jobs.
 
 use std::time::Duration;
 
@@ -6,32 +6,36 @@ use berth_client::Client;
 use berth_job::json::notify_value;
 use berth_job::timestamp::rfc3339;
 use berth_proto::v1::Subscription;
-use berth_types::notifications::{Notify, Occasion, origin_of};
+use berth_types::notifications::{NotifySettings, NotifyTrigger, webhook_origin};
 use berth_types::units::exact_duration;
 use serde_json::json;
 
 use crate::args::NotifyAction;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::show::{View, facts};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::show::{CommandOutput, field_list};
 
-/// A test is waited for so many times so long.
-const LOOKS: (u32, Duration) = (100, Duration::from_millis(250));
+/// The number and interval of polls for the result of a test notification.
+const TEST_POLLS: (u32, Duration) = (100, Duration::from_millis(250));
 
-fn wish(own: &Subscription) -> Result<Option<Notify>, Failure> {
-    let wish = own.notify.clone().map(Notify::try_from).transpose();
-    Ok(wish.map_err(berth_client::Error::from)?)
+fn notify_settings(subscription: &Subscription) -> Result<Option<NotifySettings>, CliError> {
+    let settings = subscription
+        .notify
+        .clone()
+        .map(NotifySettings::try_from)
+        .transpose();
+    Ok(settings.map_err(berth_client::Error::from)?)
 }
 
-pub(crate) async fn run(context: &Context, action: Option<NotifyAction>) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, action: Option<NotifyAction>) -> CliResult {
     let (client, user) = (context.client()?, context.user());
-    let own = client.subscription(&user).await?;
+    let subscription = client.subscription(&user).await?;
     let text = match action {
-        None => return context.screen.print(&view(&own)?).map(|()| 0),
+        None => return context.printer.print(&render(&subscription)?).map(|()| 0),
         Some(NotifyAction::Set { on, to, wait, idle }) => {
-            let before = wish(&own)?.unwrap_or_default();
+            let before = notify_settings(&subscription)?.unwrap_or_default();
             let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-            let notify = Notify {
+            let notify = NotifySettings {
                 on: on.unwrap_or(before.on),
                 to: to.unwrap_or(before.to),
                 wait_ms: wait.map_or(before.wait_ms, ms),
@@ -41,79 +45,84 @@ pub(crate) async fn run(context: &Context, action: Option<NotifyAction>) -> Outc
                 + "; `berth notify test` sends a test notification"
         }
         Some(NotifyAction::Off) => client.subscribe(&user, None).await?,
-        Some(NotifyAction::Test) => test(&client, &user, &own).await?,
-        Some(NotifyAction::Key) if own.signing_key.is_empty() => {
+        Some(NotifyAction::Test) => send_test(&client, &user, &subscription).await?,
+        Some(NotifyAction::Key) if subscription.signing_key.is_empty() => {
             let hint = "an admin sets `secret_keys` on the masters";
-            return Err(Failure::local(
+            return Err(CliError::local(
                 "notifications are not signed, because the masters have no key",
                 hint,
             ));
         }
-        Some(NotifyAction::Key) => own.signing_key,
+        Some(NotifyAction::Key) => subscription.signing_key,
     };
-    context.screen.say(&text, json!({ "text": text }), &text)?;
+    context
+        .printer
+        .print_message(&text, json!({ "text": text }), &text)?;
     Ok(0)
 }
 
-async fn test(client: &Client, user: &str, before: &Subscription) -> Result<String, Failure> {
-    client.test_messages(user).await?;
-    for _ in 0..LOOKS.0 {
-        tokio::time::sleep(LOOKS.1).await;
-        let now = client.subscription(user).await?;
-        if now.failed_ms != before.failed_ms {
-            return Err(Failure::local(
-                now.error,
+async fn send_test(client: &Client, user: &str, before: &Subscription) -> Result<String, CliError> {
+    client.test_notifications(user).await?;
+    for _ in 0..TEST_POLLS.0 {
+        tokio::time::sleep(TEST_POLLS.1).await;
+        let current = client.subscription(user).await?;
+        if current.failed_ms != before.failed_ms {
+            return Err(CliError::local(
+                current.error,
                 "correct it with `berth notify set --to`",
             ));
-        } else if now.waiting == 0 {
+        } else if current.waiting == 0 {
             return Ok("the test notification was delivered".to_owned());
         }
     }
     let hint = "delivery is retried for a day; the leader's log says what fails";
-    Err(Failure::local(
+    Err(CliError::local(
         "the test notification has not been delivered yet",
         hint,
     ))
 }
 
-fn view(own: &Subscription) -> Result<View, Failure> {
-    let wish = wish(own)?;
-    let occasion = |wish: &Notify, one: &Occasion| match one {
-        Occasion::Wait => format!("wait (after {})", exact_duration(wish.wait_ms)),
-        Occasion::Idle => format!("idle (after {})", exact_duration(wish.idle_ms)),
-        _ => one.name().to_owned(),
+fn render(subscription: &Subscription) -> Result<CommandOutput, CliError> {
+    let settings = notify_settings(subscription)?;
+    let event_text = |settings: &NotifySettings, event: &NotifyTrigger| match event {
+        NotifyTrigger::Wait => format!("wait (after {})", exact_duration(settings.wait_ms)),
+        NotifyTrigger::Idle => format!("idle (after {})", exact_duration(settings.idle_ms)),
+        _ => event.name().to_owned(),
     };
-    let on = wish
-        .iter()
-        .flat_map(|wish| wish.on.iter().map(move |one| occasion(wish, one)));
-    let on = Some(Vec::from_iter(on).join(", ")).filter(|on| !on.is_empty());
-    let to = wish.iter().flat_map(|wish| &wish.to);
-    let to = Vec::from_iter(to.map(|to| origin_of(to).unwrap_or(to).to_owned()));
-    let failed = own
+    let events = settings.iter().flat_map(|settings| {
+        settings
+            .on
+            .iter()
+            .map(move |event| event_text(settings, event))
+    });
+    let events = Some(Vec::from_iter(events).join(", ")).filter(|events| !events.is_empty());
+    let to = settings.iter().flat_map(|settings| &settings.to);
+    let to = Vec::from_iter(to.map(|to| webhook_origin(to).unwrap_or(to).to_owned()));
+    let failed = subscription
         .failed_ms
-        .map(|ms| format!("{}: {}", rfc3339(ms), own.error));
-    Ok(View {
-        text: facts(&[
+        .map(|ms| format!("{}: {}", rfc3339(ms), subscription.error));
+    Ok(CommandOutput {
+        text: field_list(&[
             (
                 "on",
-                on.unwrap_or_else(|| {
+                events.unwrap_or_else(|| {
                     "nothing; `berth notify set --to ADDRESS` turns notifications on".into()
                 }),
             ),
             ("to", to.join(", ")),
-            ("waiting", own.waiting.to_string()),
+            ("waiting", subscription.waiting.to_string()),
             (
                 "last delivery",
-                own.arrived_ms.map(rfc3339).unwrap_or_default(),
+                subscription.arrived_ms.map(rfc3339).unwrap_or_default(),
             ),
             ("last failure", failed.unwrap_or_default()),
         ]),
-        value: json!({
-            "notify": wish.as_ref().map(notify_value),
-            "waiting": own.waiting,
-            "arrived_at": own.arrived_ms.map(rfc3339),
-            "failed_at": own.failed_ms.map(rfc3339),
-            "error": own.error,
+        json: json!({
+            "notify": settings.as_ref().map(notify_value),
+            "waiting": subscription.waiting,
+            "arrived_at": subscription.arrived_ms.map(rfc3339),
+            "failed_at": subscription.failed_ms.map(rfc3339),
+            "error": subscription.error,
         }),
         names: to,
     })

@@ -1,22 +1,22 @@
-//! `berth secret`. A value never stands in a command line, and is never shown.
+//! `berth secret`. Values are never taken from the command line, and never printed.
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
 use berth_proto::v1;
-use berth_types::secret::{MAX_SECRET_BYTES, variable_fault};
+use berth_types::secret::{MAX_SECRET_BYTES, variable_name_error};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 
-use crate::args::{Secret, SecretAction};
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::show::View;
+use crate::args::{SecretAction, SecretArgs};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::show::CommandOutput;
 use crate::show::time::rfc3339;
 
-const HOW: &str = "run `berth secret set NAME` and type the value, or give it as standard input or with --from-file";
+const SET_HINT: &str = "run `berth secret set NAME` and type the value, or give it as standard input or with --from-file";
 
-pub(crate) async fn run(context: &Context, args: Secret) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, args: SecretArgs) -> CliResult {
     let user = args.user.unwrap_or_else(|| context.user());
     let text = match args.action.unwrap_or(SecretAction::List) {
         SecretAction::Set {
@@ -25,13 +25,13 @@ pub(crate) async fn run(context: &Context, args: Secret) -> Outcome {
             value,
         } => {
             if !value.is_empty() || name.contains('=') {
-                return Err(Failure::usage(
+                return Err(CliError::usage(
                     "a secret's value cannot be an argument, because other users can read command lines",
-                    HOW,
+                    SET_HINT,
                 ));
             }
-            if let Some(fault) = variable_fault("NAME", &name) {
-                return Err(Failure::usage(fault.what, fault.hint));
+            if let Some(error) = variable_name_error("NAME", &name) {
+                return Err(CliError::usage(error.problem, error.hint));
             }
             let value = read_value(&name, from_file.as_deref())?.into();
             context
@@ -43,12 +43,12 @@ pub(crate) async fn run(context: &Context, args: Secret) -> Outcome {
         SecretAction::List => return list(context, user).await,
         SecretAction::Delete { name } => {
             let client = context.client()?;
-            let kept = client
+            let stored = client
                 .secrets(v1::ListSecretsRequest { user: user.clone() })
                 .await?;
-            if kept.secrets.iter().all(|secret| secret.name != name) {
-                return Err(Failure::Named {
-                    what: format!("{user} has no secret `{name}`"),
+            if stored.secrets.iter().all(|secret| secret.name != name) {
+                return Err(CliError::NotFound {
+                    message: format!("{user} has no secret `{name}`"),
                     hint: "`berth secret list` shows them".to_owned(),
                 });
             }
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: &Context, args: Secret) -> Outcome {
                 .ok()
                 .map(|old| std::os::unix::fs::MetadataExt::uid(&old));
             berth_tls::add_sealing_key(&file)?;
-            std::os::unix::fs::chown(&file, owner, None).map_err(|e| Failure::file(&file, e))?;
+            std::os::unix::fs::chown(&file, owner, None).map_err(|e| CliError::file(&file, e))?;
             format!(
                 "{} has a new first key: copy the file to every master, then run `berth secret reseal`",
                 file.display()
@@ -72,11 +72,13 @@ pub(crate) async fn run(context: &Context, args: Secret) -> Outcome {
         }
         SecretAction::Reseal => context.client()?.reseal(v1::ResealRequest {}).await?.text,
     };
-    context.screen.say(&text, json!({ "text": text }), "")?;
+    context
+        .printer
+        .print_message(&text, json!({ "text": text }), "")?;
     Ok(0)
 }
 
-async fn list(context: &Context, user: String) -> Outcome {
+async fn list(context: &CommandContext, user: String) -> CliResult {
     let secrets = context
         .client()?
         .secrets(v1::ListSecretsRequest { user })
@@ -89,36 +91,36 @@ async fn list(context: &Context, user: String) -> Outcome {
         .clone()
         .map(|row| json!({ "name": row[0], "set_at": row[1] }))
         .collect();
-    context.screen.print(&View {
-        text: context.screen.table(&["NAME", "SET"], rows, &[]),
-        value: json!({ "secrets": values }),
+    context.printer.print(&CommandOutput {
+        text: context.printer.table(&["NAME", "SET"], rows, &[]),
+        json: json!({ "secrets": values }),
         names: secrets.iter().map(|secret| secret.name.clone()).collect(),
     })?;
     Ok(0)
 }
 
-fn read_value(name: &str, file: Option<&Path>) -> Result<Vec<u8>, Failure> {
-    // Enough to be refused, with or without the end of a line.
-    let (stdin, most, mut value) = (std::io::stdin(), MAX_SECRET_BYTES as u64 + 8, Vec::new());
+fn read_value(name: &str, file: Option<&Path>) -> Result<Vec<u8>, CliError> {
+    // Read enough for an oversized value to be rejected, even after its line ending is trimmed.
+    let (stdin, limit, mut value) = (std::io::stdin(), MAX_SECRET_BYTES as u64 + 8, Vec::new());
     if let Some(path) = file {
         let read =
-            std::fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut value));
-        return read.map(|_| value).map_err(|e| Failure::file(path, e));
+            std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut value));
+        return read.map(|_| value).map_err(|e| CliError::file(path, e));
     }
     if stdin.is_terminal() {
-        let before = tcgetattr(&stdin).map_err(std::io::Error::from)?;
-        let mut quiet = before.clone();
-        quiet.local_modes = (quiet.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
-        tcsetattr(&stdin, OptionalActions::Now, &quiet).map_err(std::io::Error::from)?;
+        let original = tcgetattr(&stdin).map_err(std::io::Error::from)?;
+        let mut no_echo = original.clone();
+        no_echo.local_modes = (no_echo.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+        tcsetattr(&stdin, OptionalActions::Now, &no_echo).map_err(std::io::Error::from)?;
         let read = write!(std::io::stderr(), "value of {name}: ")
             .and_then(|()| stdin.lock().read_until(b'\n', &mut value));
-        // More lines of what was pasted must not reach the shell.
-        tcsetattr(&stdin, OptionalActions::Flush, &before).map_err(std::io::Error::from)?;
+        // Flush the input, so that further pasted lines do not reach the shell.
+        tcsetattr(&stdin, OptionalActions::Flush, &original).map_err(std::io::Error::from)?;
         read?;
     } else {
-        stdin.take(most).read_to_end(&mut value)?;
+        stdin.take(limit).read_to_end(&mut value)?;
     }
-    // What `echo` and editors add to one line is no part of a key.
+    // Strip the byte order mark and line ending that editors and `echo` add to a single line.
     let line = std::str::from_utf8(&value).ok().map(|text| {
         text.trim_start_matches('\u{feff}')
             .trim_end_matches(['\r', '\n'])

@@ -1,11 +1,11 @@
-//! Notes at submission on watched checkpoints whose writer Berth may not be able to tell.
+//! Warns at submission if Berth may be unable to tell which job wrote a watched checkpoint.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_client::Client;
 use berth_template::placeholder;
-use berth_types::{JobFilter, JobId, JobSpec, MAX_PAGE};
+use berth_types::{JobFilter, JobId, JobSpec, MAX_PAGE_SIZE};
 
 use super::upload;
 use crate::console::note;
@@ -34,15 +34,15 @@ pub(super) async fn warn(client: &Client, submitted: Vec<(JobId, &JobSpec)>) {
     let others = tokio::time::timeout(LOOKUP_TIMEOUT, unfinished_patterns(client, *first)).await;
     let others = others.ok().flatten().unwrap_or_default();
     let overlapping = shared.iter().find_map(|(id, _, pattern)| {
-        let is_rival = |(other, theirs): &&(JobId, PathBuf)| other < id && overlap(pattern, theirs);
-        Some((id, others.iter().find(is_rival)?.0))
+        let conflicts = |(other, path): &&(JobId, PathBuf)| other < id && overlap(pattern, path);
+        Some((id, others.iter().find(conflicts)?.0))
     });
     if let Some((id, other)) = overlapping {
         note(&format!(
             "note: checkpoint.watch of job {id} overlaps with that of job {other}. While both run, Berth registers only checkpoints \
              whose writer it knows, such as those saved by Python or PyTorch; {HINT}"
         ));
-    } else if shared.iter().any(|(_, spec, _)| !names_python(spec)) {
+    } else if shared.iter().any(|(_, spec, _)| !mentions_python(spec)) {
         note(&format!(
             "note: checkpoint.watch: Berth knows the writer of a checkpoint only if a Python program saves it. If other jobs write \
              matching files, {HINT}"
@@ -54,7 +54,7 @@ pub(super) async fn warn(client: &Client, submitted: Vec<(JobId, &JobSpec)>) {
 async fn unfinished_patterns(client: &Client, job: JobId) -> Option<Vec<(JobId, PathBuf)>> {
     let filter = JobFilter {
         user: Some(client.job(job).await.ok()?.spec.user.clone()),
-        limit: MAX_PAGE,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
     let (jobs, _) = client.list(&filter).await.ok()?;
@@ -70,7 +70,7 @@ fn shared_pattern(spec: &JobSpec) -> Option<PathBuf> {
     let pattern = expand(&spec.checkpoint.watch.as_ref()?.pattern);
     let directory = if pattern.starts_with(['/', '~']) {
         String::new()
-    } else if upload::of(spec).is_some() {
+    } else if upload::for_job(spec).is_some() {
         return None;
     } else if spec.work_dir.is_empty() {
         spec.origin.as_ref()?.directory.clone()
@@ -78,33 +78,33 @@ fn shared_pattern(spec: &JobSpec) -> Option<PathBuf> {
         expand(&spec.work_dir)
     };
     let path = Path::new(&directory).join(pattern);
-    let is_unique = placeholder::all(&path.to_string_lossy())
+    let is_unique = placeholder::find_all(&path.to_string_lossy())
         .iter()
         .any(|found| UNIQUE_VARIABLES.contains(&found.name));
     (!is_unique).then_some(path)
 }
 
 /// True if a match of one pattern can be, or lie in, a match of the other. Text between wildcards is not compared.
-fn overlap(one: &Path, other: &Path) -> bool {
-    fn ends(name: &str) -> Option<(&str, &str)> {
+fn overlap(left: &Path, right: &Path) -> bool {
+    fn literal_affixes(name: &str) -> Option<(&str, &str)> {
         let (first, last) = (name.find(['*', '?', '['])?, name.rfind(['*', '?', ']'])?);
         Some((&name[..first], &name[last + 1..]))
     }
-    one.iter().zip(other).all(|(one, other)| {
-        let (one, other) = (one.to_string_lossy(), other.to_string_lossy());
-        match (ends(&one), ends(&other)) {
-            (None, None) => one == other,
-            (Some((start, end)), None) => other.starts_with(start) && other.ends_with(end),
-            (None, Some((start, end))) => one.starts_with(start) && one.ends_with(end),
-            (Some(one), Some(other)) => {
-                (one.0.starts_with(other.0) || other.0.starts_with(one.0))
-                    && (one.1.ends_with(other.1) || other.1.ends_with(one.1))
+    left.iter().zip(right).all(|(left, right)| {
+        let (left, right) = (left.to_string_lossy(), right.to_string_lossy());
+        match (literal_affixes(&left), literal_affixes(&right)) {
+            (None, None) => left == right,
+            (Some((start, end)), None) => right.starts_with(start) && right.ends_with(end),
+            (None, Some((start, end))) => left.starts_with(start) && left.ends_with(end),
+            (Some(left), Some(right)) => {
+                (left.0.starts_with(right.0) || right.0.starts_with(left.0))
+                    && (left.1.ends_with(right.1) || right.1.ends_with(left.1))
             }
         }
     })
 }
 
-fn names_python(spec: &JobSpec) -> bool {
+fn mentions_python(spec: &JobSpec) -> bool {
     let mut arguments = spec.groups.iter().flat_map(|group| &group.command);
     arguments.any(|text| text.contains("python") || text.contains(".py"))
 }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn patterns_overlap_if_one_path_can_match_both() {
-        for (one, other, expected) in [
+        for (left, right, expected) in [
             ("/w/logs/*/*.ckpt", "/w/./logs/v1/last.ckpt", true),
             ("/w/out/step-*", "/w/out/*.pt", true),
             ("/w/out/*", "/w/out/a/model.pt", true),
@@ -123,8 +123,8 @@ mod tests {
             ("/w/out/*.pt", "/w/out/[0-9].h5", false),
             ("/w/a/*", "/w/b/*", false),
         ] {
-            let (one, other) = (Path::new(one), Path::new(other));
-            assert_eq!([overlap(one, other), overlap(other, one)], [expected; 2]);
+            let (left, right) = (Path::new(left), Path::new(right));
+            assert_eq!([overlap(left, right), overlap(right, left)], [expected; 2]);
         }
     }
 }

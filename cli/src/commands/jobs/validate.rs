@@ -1,33 +1,33 @@
-//! What a job file would submit.
+//! `berth validate` and `berth submit --dry-run`: show what a job file would submit.
 
 use berth_job::json::job_value;
-use berth_types::{JobSpec, Workflow};
+use berth_types::{JobSpec, WorkflowSpec};
 use serde_json::{Value, json};
 
-use super::read::read_all_file;
+use super::read::read_workflow;
 use super::{advice, environment};
-use crate::args::Validate;
-use crate::context::Context;
-use crate::failure::Outcome;
+use crate::args::ValidateArgs;
+use crate::context::CommandContext;
+use crate::failure::CliResult;
 
 /// `berth validate FILE`.
-pub(crate) fn validate(context: &Context, args: &Validate) -> Outcome {
-    let workflow = read_all_file(&args.file, &args.set, None)?;
-    if context.screen.for_people() {
-        advice::on_values(&workflow);
+pub(crate) fn validate(context: &CommandContext, args: &ValidateArgs) -> CliResult {
+    let workflow = read_workflow(&args.file, &args.set, None)?;
+    if context.printer.is_human_readable() {
+        advice::print_value_notes(&workflow);
         let mut specs = Vec::from_iter(workflow.jobs.iter().map(|job| JobSpec::clone(&job.spec)));
-        let submitter = environment::own();
+        let submitter = environment::current();
         specs
             .iter_mut()
-            .for_each(|spec| environment::pass_on(spec, &submitter));
+            .for_each(|spec| environment::inherit_virtual_env(spec, &submitter));
         environment::warn_of_missing(&specs);
     }
     let jobs = workflow.jobs;
     let file = args.file.display().to_string();
     let names: Vec<&str> = jobs.iter().map(|job| job.spec.name.as_str()).collect();
-    let (sentence, value) = match jobs.as_slice() {
+    let (message, value) = match jobs.as_slice() {
         [job] => (
-            format!("{file} is valid: {}", workers(&job.spec)),
+            format!("{file} is valid: {}", worker_count_text(&job.spec)),
             json!({ "file": file, "sound": true, "spec": job_value(job) }),
         ),
         jobs => {
@@ -38,21 +38,23 @@ pub(crate) fn validate(context: &Context, args: &Validate) -> Outcome {
             )
         }
     };
-    context.screen.say(&sentence, value, &names.join(" "))?;
+    context
+        .printer
+        .print_message(&message, value, &names.join(" "))?;
     Ok(0)
 }
 
-fn workers(spec: &JobSpec) -> String {
-    let most: u64 = spec.groups.iter().map(|g| u64::from(g.max_workers)).sum();
+fn worker_count_text(spec: &JobSpec) -> String {
+    let max: u64 = spec.groups.iter().map(|g| u64::from(g.max_workers)).sum();
     match u64::from(spec.min_workers()) {
-        1 if most == 1 => "1 worker".into(),
-        least if least == most => format!("{least} workers"),
-        least => format!("{least} to {most} workers"),
+        1 if max == 1 => "1 worker".into(),
+        min if min == max => format!("{min} workers"),
+        min => format!("{min} to {max} workers"),
     }
 }
 
 /// `berth submit --dry-run`.
-pub(super) fn show_specs(context: &Context, workflow: &Workflow) -> Outcome {
+pub(super) fn show_specs(context: &CommandContext, workflow: &WorkflowSpec) -> CliResult {
     let jobs = &workflow.jobs;
     let mut values: Vec<Value> = jobs.iter().map(job_value).collect();
     let value = match values.len() {
@@ -60,8 +62,10 @@ pub(super) fn show_specs(context: &Context, workflow: &Workflow) -> Outcome {
         _ => json!({ "jobs": values }),
     };
     let text = berth_job::yaml::to_string(&value);
-    let sentence = format!("would submit:\n{}", text.trim_end());
+    let message = format!("would submit:\n{}", text.trim_end());
     let names: Vec<&str> = jobs.iter().map(|job| job.spec.name.as_str()).collect();
-    context.screen.say(&sentence, value, &names.join(" "))?;
+    context
+        .printer
+        .print_message(&message, value, &names.join(" "))?;
     Ok(0)
 }

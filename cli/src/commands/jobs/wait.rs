@@ -1,35 +1,35 @@
-//! What became of jobs: `wait` and `metrics`.
+//! `berth wait` and `berth metrics`.
 
 use berth_client::Client;
-use berth_client::fetch::{Options, fetch};
-use berth_client::finished_elements::Ends;
-use berth_client::follow::{Whose, to_the_end};
+use berth_client::fetch::{FetchOptions, fetch};
+use berth_client::finished_elements::FinishedElements;
+use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_client::lookup::{find, is_hidden};
-use berth_job::summary::{label, state_word};
+use berth_job::summary::{display_id, state_name};
 use berth_types::JobView;
 
 use super::list::exit_code;
-use crate::args::Wait;
+use crate::args::WaitArgs;
 use crate::commands::services;
 use crate::console::{note, printable};
-use crate::context::Context;
-use crate::failure::Outcome;
-use crate::show::{Format, View, metrics};
+use crate::context::CommandContext;
+use crate::failure::CliResult;
+use crate::show::{CommandOutput, OutputFormat, metrics};
 
 /// `berth wait`.
-pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
+pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult {
     let (client, mut jobs, mut code) = (context.client()?, Vec::new(), 0);
     for id in &args.ids {
         jobs.push(find(&client, id).await?);
     }
-    // The columns of a table are known only at the end.
+    // CSV rows are buffered, because the columns are known only at the end.
     let mut rows = Vec::new();
-    let mut print = |view: View| match context.screen.format {
-        Format::Csv => {
-            rows.push(view.value);
+    let mut print = |output: CommandOutput| match context.printer.format {
+        OutputFormat::Csv => {
+            rows.push(output.json);
             Ok(())
         }
-        _ => context.screen.print_item(&view),
+        _ => context.printer.print_item(&output),
     };
     for job in jobs {
         if job.service.is_some() && !job.state.is_final() {
@@ -40,57 +40,57 @@ pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
             .array
             .as_ref()
             .filter(|_| args.each)
-            .map(|_| Ends::of(&job));
+            .map(|_| FinishedElements::new(&job));
         while let Some(ends) = &mut elements
             && let Some(element) = ends.next(&client).await?
         {
-            print(end_of(&client, &element, args).await)?;
+            print(finish_output(&client, &element, args).await)?;
         }
-        let job = to_the_end(&client, job.id, None::<&mut Vec<u8>>, Whose::First).await?;
-        print(end_of(&client, &job, args).await)?;
+        let job = follow_to_end(&client, job.id, None::<&mut Vec<u8>>, OutputRanks::First).await?;
+        print(finish_output(&client, &job, args).await)?;
         code = if code == 0 { exit_code(&job) } else { code };
     }
     if !rows.is_empty() {
-        context.screen.say("", rows.into(), "")?;
+        context.printer.print_message("", rows.into(), "")?;
     }
     Ok(code)
 }
 
-async fn end_of(client: &Client, job: &JobView, args: &Wait) -> View {
+async fn finish_output(client: &Client, job: &JobView, args: &WaitArgs) -> CommandOutput {
     let mut value = berth_job::json::summary(job);
     if let Some(folder) = args
         .fetch
         .as_ref()
         .filter(|_| !(args.each && job.array.is_some()))
     {
-        let options = Options {
-            to: folder.join(label(job)),
+        let options = FetchOptions {
+            dest: folder.join(display_id(job)),
             rank: None,
             force: true,
         };
-        value["fetched_to"] = options.to.display().to_string().into();
+        value["fetched_to"] = options.dest.display().to_string().into();
         if let Err(error) = fetch(client, job, &options, drop).await {
-            note(&format!("job {}: {error}", label(job)));
+            note(&format!("job {}: {error}", display_id(job)));
             value["fetch_error"] = error.to_string().into();
         }
     }
-    let (state, why) = (state_word(job.state), printable(&job.reason_text));
-    View {
-        text: format!("job {} {state}: {why}\n", label(job)),
-        value,
+    let (state, reason) = (state_name(job.state), printable(&job.reason_text));
+    CommandOutput {
+        text: format!("job {} {state}: {reason}\n", display_id(job)),
+        json: value,
         names: vec![job.id.to_string()],
     }
 }
 
 /// `berth metrics`.
-pub(crate) async fn metrics(context: &Context, id: &str) -> Outcome {
+pub(crate) async fn metrics(context: &CommandContext, id: &str) -> CliResult {
     let client = context.client()?;
     let job = find(&client, id).await?;
-    let all = client.curves(job.id).await?;
+    let series = client.job_metrics(job.id).await?;
     context
-        .screen
-        .print(&metrics::table(&context.screen, &all))?;
-    if all.figures.is_empty() && context.screen.for_people() {
+        .printer
+        .print(&metrics::table(&context.printer, &series))?;
+    if series.figures.is_empty() && context.printer.is_human_readable() {
         note(&match (is_hidden(&job), &job.array) {
             (true, _) => "only the job's owner and admins can see its metrics".to_owned(),
             (_, Some(_)) => format!("`berth jobs --array {}` shows the metrics of the array's elements", job.id),

@@ -3,50 +3,49 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_client::local_cluster::Cluster;
-use berth_types::units::counted;
+use berth_client::local_cluster::LocalClusterFile;
+use berth_types::units::pluralise;
 use serde_json::json;
 
-use crate::args::{Dev, Down, Up};
+use crate::args::{DevArgs, DownArgs, UpArgs};
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::local::cluster::{self, Plan, Started};
-use crate::local::daemons::{self, AgentSettings, MasterSettings};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::local::cluster::{self, LocalClusterSpec, RunningCluster};
+use crate::local::daemons::{self, LocalAgentSettings, LocalMasterSettings};
 use crate::local::{gpus, layout};
-use crate::process::asked_to_end;
+use crate::process::shutdown_signal;
 
-/// How often `berth dev` looks whether its processes still run.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long `berth dev` waits until its processes are ready.
-const DEV_READY_WITHIN: Duration = Duration::from_secs(30);
+/// How often `berth dev` checks that its daemons are still running.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
+const DEV_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// GPUs that a node pretends to have unless something is said.
-const PRETENDED: u32 = 2;
+/// The default number of simulated GPUs per node.
+const DEFAULT_SIMULATED_GPUS: u32 = 2;
 
-fn plan_of(args: &Up, dir: &Path) -> Result<Plan, Failure> {
-    let pretends = args.agents.is_some_and(|agents| agents != 1)
+fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliError> {
+    let simulates = args.agents.is_some_and(|agents| agents != 1)
         || args.gpus_per_agent.is_some()
         || args.gpu_model.is_some()
         || args.gpu_memory.is_some();
-    let is_real = !pretends && !Cluster::exists(dir) && gpus::has_real()?;
-    let usual = if is_real { 1 } else { 3 };
-    let masters = args.masters.unwrap_or(usual);
+    let uses_real_gpus = !simulates && !LocalClusterFile::exists(dir) && gpus::has_real()?;
+    let default_count = if uses_real_gpus { 1 } else { 3 };
+    let masters = args.masters.unwrap_or(default_count);
     if !matches!(masters, 1 | 3 | 5) {
         let hint = "1, 3 or 5: an even number tolerates no more failures";
-        return Err(Failure::usage(format!("{masters} masters"), hint));
+        return Err(CliError::usage(format!("{masters} masters"), hint));
     }
-    Ok(Plan {
+    Ok(LocalClusterSpec {
         masters,
         first_port: 0,
-        agents: args.agents.unwrap_or(usual),
+        agents: args.agents.unwrap_or(default_count),
         name_by_address: args.name_by_address,
-        master: MasterSettings {
+        master: LocalMasterSettings {
             policy: args.policy.clone(),
             storage: args.storage.clone(),
         },
-        agent: AgentSettings {
-            gpus: (!is_real).then(|| args.gpus_per_agent.unwrap_or(PRETENDED)),
+        agent: LocalAgentSettings {
+            gpus: (!uses_real_gpus).then(|| args.gpus_per_agent.unwrap_or(DEFAULT_SIMULATED_GPUS)),
             gpu_model: args.gpu_model.as_deref().unwrap_or("sim").into(),
             gpu_memory: args.gpu_memory.as_deref().unwrap_or("16GiB").into(),
             cpus: args.cpus_per_agent.clone(),
@@ -61,23 +60,23 @@ fn plan_of(args: &Up, dir: &Path) -> Result<Plan, Failure> {
 }
 
 /// `berth up`.
-pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
+pub(crate) async fn up(context: &CommandContext, args: &UpArgs) -> CliResult {
     if args.team {
         return super::team::up(context, args.ready_within).await;
     }
     let dir = directory(context)?;
-    let plan = plan_of(args, &dir)?;
-    if Cluster::exists(&dir) {
+    let spec = spec_from_args(args, &dir)?;
+    if LocalClusterFile::exists(&dir) {
         note("the directory holds a cluster, which is started again as it is");
     }
-    let asked = asked_to_end()?;
-    let mut started = cluster::start(&dir, &plan)?;
+    let shutdown = shutdown_signal()?;
+    let mut started = cluster::start(&dir, &spec)?;
     let ready = tokio::select! {
-        ready = started.ready(args.ready_within) => ready.map(Ok),
-        code = asked => Ok(Err(code)),
+        ready = started.wait_ready(args.ready_within) => ready.map(Ok),
+        code = shutdown => Ok(Err(code)),
     };
     if !matches!(ready, Ok(Ok(_))) {
-        cluster::end(&started.dir, false)?;
+        cluster::stop(&started.dir, false)?;
     }
     let nodes = match ready? {
         Ok(nodes) => nodes,
@@ -90,25 +89,25 @@ pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
         .iter()
         .map(|m| m.address.clone())
         .collect();
-    let sentence = format!(
+    let message = format!(
         "{} and {} run in {dir}\nexport BERTH_DIR={dir}",
-        counted(addresses.len(), "master"),
-        counted(started.cluster.agents.len(), "agent")
+        pluralise(addresses.len(), "master"),
+        pluralise(started.cluster.agents.len(), "agent")
     );
     let value = json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len(), "gateway": started.gateway });
-    context.screen.say(&sentence, value, &dir)?;
-    if context.screen.for_people() {
+    context.printer.print_message(&message, value, &dir)?;
+    if context.printer.is_human_readable() {
         note(&format!(
             "the cluster has {}; `berth ui` opens the web UI",
-            gpus::told(&nodes)
+            gpus::describe(&nodes)
         ));
     }
-    gpus::tell_if_narrowed(&nodes);
-    tell_guests(&started, &addresses.join(","));
+    gpus::warn_about_visible_devices(&nodes);
+    warn_about_guests(&started, &addresses.join(","));
     Ok(0)
 }
 
-fn tell_guests(started: &Started, addresses: &str) {
+fn warn_about_guests(started: &RunningCluster, addresses: &str) {
     let guests = daemons::guests(&started.dir, &started.cluster.masters).join(", ");
     if !guests.is_empty() {
         note(&format!(
@@ -117,9 +116,9 @@ fn tell_guests(started: &Started, addresses: &str) {
     }
 }
 
-fn directory(context: &Context) -> Result<PathBuf, Failure> {
+fn directory(context: &CommandContext) -> Result<PathBuf, CliError> {
     context.sources.directory().ok_or_else(|| {
-        Failure::usage(
+        CliError::usage(
             "no cluster directory was given",
             "add --dir DIR, or set BERTH_DIR",
         )
@@ -127,43 +126,45 @@ fn directory(context: &Context) -> Result<PathBuf, Failure> {
 }
 
 /// `berth down`.
-pub(crate) fn down(context: &Context, args: &Down) -> Outcome {
+pub(crate) fn down(context: &CommandContext, args: &DownArgs) -> CliResult {
     let dir = directory(context)?;
-    let ended = cluster::end(&dir, args.keep_tasks)?;
+    let stopped = cluster::stop(&dir, args.keep_tasks)?;
     if args.purge {
         layout::purge(&dir)?;
     }
-    let shown = dir.display().to_string();
-    let sentence = match ended.len() {
-        0 => format!("the cluster in {shown} was not running"),
-        _ => format!("ended {}", ended.join(", ")),
+    let dir_text = dir.display().to_string();
+    let message = match stopped.len() {
+        0 => format!("the cluster in {dir_text} was not running"),
+        _ => format!("ended {}", stopped.join(", ")),
     };
-    context
-        .screen
-        .say(&sentence, json!({ "dir": shown, "ended": ended }), &shown)?;
+    context.printer.print_message(
+        &message,
+        json!({ "dir": dir_text, "ended": stopped }),
+        &dir_text,
+    )?;
     Ok(0)
 }
 
 /// `berth dev`: one master and one agent until Ctrl-C.
-pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
-    // Before anything starts, so that no signal ends this process and leaves the others behind.
-    let asked = asked_to_end()?;
+pub(crate) async fn dev(context: &CommandContext, args: &DevArgs) -> CliResult {
+    // Install the handlers first, so that no signal kills this process and orphans the daemons.
+    let shutdown = shutdown_signal()?;
     let scratch = tempfile::Builder::new().prefix("berth-dev-").tempdir()?;
     let dir = context.sources.dir.clone();
     let dir: &Path = dir.as_deref().unwrap_or(scratch.path());
-    let plan = Plan {
+    let spec = LocalClusterSpec {
         masters: 1,
         first_port: args.port,
         agents: 1,
         name_by_address: false,
-        master: MasterSettings {
+        master: LocalMasterSettings {
             policy: args.policy.clone(),
             storage: None,
         },
-        agent: AgentSettings {
+        agent: LocalAgentSettings {
             gpus: match args.gpus {
                 None if gpus::has_real()? => None,
-                asked => asked.or(Some(PRETENDED)),
+                count => count.or(Some(DEFAULT_SIMULATED_GPUS)),
             },
             gpu_model: "sim".into(),
             gpu_memory: "16GiB".into(),
@@ -173,11 +174,11 @@ pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
         invited: args.invite.clone(),
         settings: Vec::new(),
     };
-    let mut started = cluster::start(dir, &plan)?;
+    let mut started = cluster::start(dir, &spec)?;
     let running = async {
-        let nodes = started.ready(DEV_READY_WITHIN).await?;
+        let nodes = started.wait_ready(DEV_READY_TIMEOUT).await?;
         let address = started.cluster.masters.first().map(|m| m.address.clone());
-        let (address, gpus) = (address.unwrap_or_default(), gpus::told(&nodes));
+        let (address, gpus) = (address.unwrap_or_default(), gpus::describe(&nodes));
         note(&format!(
             "one master at {address} and one agent run in {}, with {gpus}; Ctrl-C ends them",
             dir.display()
@@ -187,19 +188,19 @@ pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
                 "that also deletes its directory, with logs and checkpoints; --dir names one that stays",
             );
         }
-        gpus::tell_if_narrowed(&nodes);
-        tell_guests(&started, &address);
+        gpus::warn_about_visible_devices(&nodes);
+        warn_about_guests(&started, &address);
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
             started.check_children()?;
         }
     };
-    let result: Outcome = tokio::select! {
+    let result: CliResult = tokio::select! {
         failed = running => failed,
-        // To be ended is how it ends well.
-        _ = asked => Ok(0),
+        // A signal is the normal way to stop `berth dev`.
+        _ = shutdown => Ok(0),
     };
-    cluster::end(dir, false)?;
-    layout::remove_tree(scratch.path()).map_err(|e| Failure::file(scratch.path(), e))?;
+    cluster::stop(dir, false)?;
+    layout::remove_tree(scratch.path()).map_err(|e| CliError::file(scratch.path(), e))?;
     result
 }

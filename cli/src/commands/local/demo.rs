@@ -1,33 +1,33 @@
-//! `berth demo`: a real master and the page, with nodes and jobs that are made up.
+//! `berth demo`: a real master and the web UI, with simulated nodes and jobs.
 
 use std::time::Duration;
 
-use crate::args::{Demo, Global, Ui};
+use crate::args::{DemoArgs, GlobalArgs, UiArgs};
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::local::cluster::{self, Plan};
-use crate::local::daemons::{AgentSettings, MasterSettings};
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::local::cluster::{self, LocalClusterSpec};
+use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings};
 use crate::local::layout;
-use crate::process::asked_to_end;
+use crate::process::shutdown_signal;
 use crate::simulated;
 
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) async fn run(context: &Context, args: &Demo) -> Outcome {
-    let asked = asked_to_end()?;
+pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult {
+    let shutdown = shutdown_signal()?;
     let scratch = tempfile::Builder::new().prefix("berth-demo-").tempdir()?;
     let dir = scratch.path();
-    let plan = Plan {
+    let spec = LocalClusterSpec {
         masters: 1,
         first_port: 0,
         agents: 1,
         name_by_address: false,
-        master: MasterSettings {
+        master: LocalMasterSettings {
             policy: args.policy.clone(),
             storage: None,
         },
-        agent: AgentSettings {
+        agent: LocalAgentSettings {
             gpus: Some(2),
             gpu_model: "sim".into(),
             gpu_memory: "16GiB".into(),
@@ -35,17 +35,17 @@ pub(crate) async fn run(context: &Context, args: &Demo) -> Outcome {
             memory: None,
         },
         invited: None,
-        // Thousands of made-up nodes speak seldom.
+        // With thousands of simulated nodes, each reports only rarely.
         settings: vec![("timeouts", "node", "2m".into())],
     };
-    let mut started = cluster::start(dir, &plan)?;
-    let own = Context::new(Global {
+    let mut started = cluster::start(dir, &spec)?;
+    let demo_context = CommandContext::new(GlobalArgs {
         addr: None,
         dir: Some(dir.to_owned()),
         tls_dir: None,
         ..context.global.clone()
     });
-    let ui = Ui {
+    let ui = UiArgs {
         listen: None,
         no_open: args.no_open,
         prefix: "/".into(),
@@ -54,22 +54,22 @@ pub(crate) async fn run(context: &Context, args: &Demo) -> Outcome {
         guests: false,
     };
     let running = async {
-        started.ready(READY_WITHIN).await?;
+        started.wait_ready(READY_TIMEOUT).await?;
         note(&format!(
             "all jobs and all nodes but one are simulated; Ctrl-C ends and deletes them\nexport BERTH_DIR={}",
             dir.display()
         ));
         let jobs = args.jobs.unwrap_or(2 * args.nodes);
         tokio::select! {
-            failure = simulated::run(own.address()?, args.nodes, jobs) => Err(failure),
-            outcome = berth_ui::run(&own, &ui) => outcome,
+            error = simulated::run(demo_context.address()?, args.nodes, jobs) => Err(error),
+            outcome = berth_ui::run(&demo_context, &ui) => outcome,
         }
     };
     let outcome = tokio::select! {
         outcome = running => outcome,
-        _ = asked => Ok(0),
+        _ = shutdown => Ok(0),
     };
-    cluster::end(dir, false)?;
-    layout::remove_tree(dir).map_err(|e| Failure::file(dir, e))?;
+    cluster::stop(dir, false)?;
+    layout::remove_tree(dir).map_err(|e| CliError::file(dir, e))?;
     outcome
 }

@@ -1,4 +1,4 @@
-//! What needs no cluster: the schema, shell completion, the list of exit codes.
+//! Commands that need no cluster: the schema, shell completion, the list of exit codes.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -8,20 +8,20 @@ use berth_job::jobfile::schema;
 use clap_complete::Shell;
 
 use crate::complete;
-use crate::failure::{EXIT_CODES, Outcome};
+use crate::failure::{CliResult, EXIT_CODES};
 
 /// `berth schema`.
-pub(crate) fn schema() -> Outcome {
+pub(crate) fn schema() -> CliResult {
     let mut out = std::io::stdout().lock();
     out.write_all(schema::text().as_bytes())?;
     Ok(0)
 }
 
 /// `berth completion SHELL`.
-pub(crate) fn completion(shell: Shell) -> Outcome {
-    // As a name it is found in `PATH`, also after an upgrade; a path may be relative.
-    let called = std::env::args_os().next().map(PathBuf::from);
-    let path = called.filter(|path| path.components().count() > 1);
+pub(crate) fn completion(shell: Shell) -> CliResult {
+    // A bare name is looked up in `PATH`, which survives upgrades. A path may be relative, so it is made absolute.
+    let argv0 = std::env::args_os().next().map(PathBuf::from);
+    let path = argv0.filter(|path| path.components().count() > 1);
     let program = path.map_or("berth".to_owned(), |path| {
         absolute(&path).display().to_string()
     });
@@ -31,7 +31,7 @@ pub(crate) fn completion(shell: Shell) -> Outcome {
 }
 
 /// `berth exit-codes`.
-pub(crate) fn exit_codes() -> Outcome {
+pub(crate) fn exit_codes() -> CliResult {
     std::io::stdout().lock().write_all(EXIT_CODES.as_bytes())?;
     Ok(0)
 }

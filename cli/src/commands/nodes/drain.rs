@@ -1,35 +1,36 @@
-//! `berth drain`: with `--evict` it tells first whose work that throws away, and asks.
+//! `berth drain`. With `--evict`, it first shows the work that would be lost.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
 use berth_client::Client;
-use berth_frontend::values::nodes_in;
+use berth_frontend::values::resolve_nodes;
 use berth_types::{JobId, JobView};
 
 use super::node;
-use crate::args::Drain;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::show::eviction::{has_work, told};
+use crate::args::DrainArgs;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::show::eviction::{has_work_to_lose, summary};
 
-/// Takes nodes out of service. At a terminal it asks before jobs are moved; elsewhere it only tells, so that scripts go on.
-pub(crate) async fn run(context: &Context, drain: &Drain) -> Outcome {
+/// Drains nodes. Evictions need confirmation only at a terminal, so that scripts are not blocked.
+pub(crate) async fn run(context: &CommandContext, drain: &DrainArgs) -> CliResult {
     let client = context.client()?;
-    if drain.evict && context.screen.for_people() {
-        let asks = !drain.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        match moved(&client, &drain.nodes).await {
+    if drain.evict && context.printer.is_human_readable() {
+        let should_confirm =
+            !drain.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        match affected_jobs(&client, &drain.nodes).await {
             Ok(jobs) if jobs.is_empty() => {}
             Ok(jobs) => {
                 let mut err = std::io::stderr().lock();
-                err.write_all(told(&context.screen, &jobs).as_bytes())?;
-                if asks && !agreed(&mut err)? {
+                err.write_all(summary(&context.printer, &jobs).as_bytes())?;
+                if should_confirm && !confirm_eviction(&mut err)? {
                     writeln!(err, "nothing was changed")?;
                     return Ok(1);
                 }
             }
-            Err(failure) if asks => return Err(failure),
-            // The drain itself says what is wrong, if anything is.
+            Err(error) if should_confirm => return Err(error),
+            // The drain call will report the error, if it persists.
             Err(_) => {}
         }
     }
@@ -37,22 +38,24 @@ pub(crate) async fn run(context: &Context, drain: &Drain) -> Outcome {
 }
 
 /// Jobs with tasks on these nodes that have work to lose.
-async fn moved(client: &Client, lists: &[String]) -> Result<Vec<JobView>, Failure> {
-    let names: BTreeSet<String> = nodes_in(client, lists).await?.into_iter().collect();
+async fn affected_jobs(client: &Client, lists: &[String]) -> Result<Vec<JobView>, CliError> {
+    let names: BTreeSet<String> = resolve_nodes(client, lists).await?.into_iter().collect();
     let nodes = client.nodes().await?;
-    let named = nodes.iter().filter(|node| names.contains(&node.spec.name));
-    let ids: BTreeSet<JobId> = named.flat_map(|node| node.jobs.iter().copied()).collect();
+    let selected = nodes.iter().filter(|node| names.contains(&node.spec.name));
+    let ids: BTreeSet<JobId> = selected
+        .flat_map(|node| node.jobs.iter().copied())
+        .collect();
     let mut jobs = Vec::new();
     for id in ids {
         let job = client.job(id).await?;
-        if has_work(&job) {
+        if has_work_to_lose(&job) {
             jobs.push(job);
         }
     }
     Ok(jobs)
 }
 
-fn agreed(err: &mut impl Write) -> Result<bool, Failure> {
+fn confirm_eviction(err: &mut impl Write) -> Result<bool, CliError> {
     write!(err, "evict them? [y/N] ")?;
     err.flush()?;
     let mut answer = String::new();

@@ -1,31 +1,35 @@
-//! `berth gateway`.
+//! `berth gateway`: runs the HTTP gateway for inference services.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use berth_gateway::{Gateway, Listener, Options};
+use berth_gateway::{Gateway, GatewayConfig, HandoverListener};
 use berth_tls::PublicAcceptor;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::args;
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::process::asked_to_end;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult};
+use crate::process::shutdown_signal;
 
-/// A report that takes longer is outdated.
+/// A report to the masters that takes longer than this is outdated.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-async fn listen(option: &str, address: SocketAddr, replaces: bool) -> Result<Listener, Failure> {
-    Listener::open(option, address, replaces).await.map_err(|error| {
-        Failure::local(
+async fn open_listener(
+    option: &str,
+    address: SocketAddr,
+    replaces: bool,
+) -> Result<HandoverListener, CliError> {
+    HandoverListener::open(option, address, replaces).await.map_err(|error| {
+        CliError::local(
             format!("cannot listen at {address}: {error}"),
             format!("name another address with --{option}; --replace takes over from a gateway of yours"),
         )
     })
 }
 
-fn url(address: SocketAddr, has_tls: bool) -> String {
+fn default_url(address: SocketAddr, has_tls: bool) -> String {
     let scheme = if has_tls { "https" } else { "http" };
     match address.ip().is_unspecified() {
         true => format!(
@@ -37,20 +41,20 @@ fn url(address: SocketAddr, has_tls: bool) -> String {
     }
 }
 
-fn tls(args: &args::Gateway) -> Result<Option<PublicAcceptor>, Failure> {
+fn load_tls(args: &args::GatewayArgs) -> Result<Option<PublicAcceptor>, CliError> {
     let tls = args.cert.as_ref().zip(args.cert_key.as_ref());
     let tls = tls
         .map(|(chain, key)| PublicAcceptor::open(chain, key))
         .transpose();
-    let tls = tls.map_err(|why| {
-        Failure::usage(
-            why,
+    let tls = tls.map_err(|reason| {
+        CliError::usage(
+            reason,
             "give --cert the chain of certificates and --cert-key its key, both in PEM",
         )
     })?;
     if tls.is_none() && !args.listen.ip().is_loopback() {
         let hint = "add --cert FILE --cert-key FILE; behind a proxy on this machine, listen on 127.0.0.1 with --keys";
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             format!("keys would reach {} without TLS", args.listen),
             hint,
         ));
@@ -58,9 +62,9 @@ fn tls(args: &args::Gateway) -> Result<Option<PublicAcceptor>, Failure> {
     Ok(tls)
 }
 
-pub(crate) async fn run(context: &Context, args: args::Gateway) -> Outcome {
-    let tls = tls(&args)?;
-    // Each stream takes two files, and shells allow 1,024.
+pub(crate) async fn run(context: &CommandContext, args: args::GatewayArgs) -> CliResult {
+    let tls = load_tls(&args)?;
+    // Each stream needs two file descriptors, and the usual soft limit is only 1,024.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(
         Resource::Nofile,
@@ -69,50 +73,50 @@ pub(crate) async fn run(context: &Context, args: args::Gateway) -> Outcome {
             maximum,
         },
     );
-    let (asked, address) = (asked_to_end()?, context.address()?);
+    let (shutdown, address) = (shutdown_signal()?, context.address()?);
     let client = address.client(REPORT_TIMEOUT)?;
-    let listener = listen("listen", args.listen, args.replace).await?;
-    let pages = match args.metrics {
-        Some(address) => Some(listen("metrics", address, args.replace).await?),
+    let listener = open_listener("listen", args.listen, args.replace).await?;
+    let metrics = match args.metrics {
+        Some(address) => Some(open_listener("metrics", address, args.replace).await?),
         None => None,
     };
     let listen = listener.address()?;
     let url = args.url.map_or_else(
-        || url(listen, tls.is_some()),
+        || default_url(listen, tls.is_some()),
         |url| url.trim_end_matches('/').to_owned(),
     );
-    let gateway = Gateway::new(Options {
+    let gateway = Gateway::new(GatewayConfig {
         listen,
         tls,
-        keys: args.keys,
+        require_keys: args.keys,
     });
     note(&format!("the gateway listens at {url}"));
-    let end = async {
-        asked.await;
+    let drain_signal = async {
+        shutdown.await;
         note(
             "the gateway is draining, and exits when its open requests finish; a second signal stops it now",
         );
     };
-    let at_once = async {
-        asked_to_end()?.await;
-        asked_to_end()?.await;
+    let second_signal = async {
+        shutdown_signal()?.await;
+        shutdown_signal()?.await;
         Ok(0)
     };
-    let beside = async {
-        let show = async {
-            if let Some(pages) = pages {
-                gateway.serve_pages(pages).await;
+    let background = async {
+        let serve_metrics = async {
+            if let Some(metrics) = metrics {
+                gateway.serve_metrics(metrics).await;
             }
         };
         tokio::join!(
-            show,
-            berth_tls::keep_fresh(client.dialler(), || address.masters.clone())
+            serve_metrics,
+            berth_tls::renew_forever(client.dialler(), || address.masters.clone())
         );
         std::future::pending().await
     };
     tokio::select! {
-        () = berth_gateway::run(gateway.clone(), listener, (&client, &url), end, note) => Ok(0),
-        outcome = at_once => outcome,
-        never = beside => never,
+        () = berth_gateway::run(gateway.clone(), listener, (&client, &url), drain_signal, note) => Ok(0),
+        outcome = second_signal => outcome,
+        never = background => never,
     }
 }

@@ -1,4 +1,4 @@
-//! Services, their keys, and the gateway.
+//! Commands for inference services, their API keys and the gateway.
 
 pub(super) mod gateway;
 pub(super) mod keys;
@@ -10,43 +10,43 @@ use berth_client::Client;
 use berth_types::{JobId, JobState, JobView, ReplicaState, ReplicaView, ServiceName};
 
 use crate::console::note;
-use crate::context::Context;
-use crate::failure::{Failure, Outcome, exit};
-use crate::process::asked_to_end;
+use crate::context::CommandContext;
+use crate::failure::{CliError, CliResult, exit};
+use crate::process::shutdown_signal;
 use crate::show;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Replicas that have got no place for so long are not waited for.
-const NO_ROOM_AFTER: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long to wait for replicas that cannot be placed.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `berth services`.
-pub(super) async fn list(context: &Context) -> Outcome {
+pub(super) async fn list(context: &CommandContext) -> CliResult {
     let services = context.client()?.services().await?;
     context
-        .screen
-        .print(&show::service::list(&context.screen, &services))?;
+        .printer
+        .print(&show::service::list(&context.printer, &services))?;
     Ok(0)
 }
 
-/// Until a service has taken over with all its replicas that have a place, or is over.
-pub(super) async fn wait(client: &Client, id: JobId, logs: bool) -> Outcome {
+/// Waits until all placeable replicas are ready and the service has replaced its predecessor, or until it ends.
+pub(super) async fn wait(client: &Client, id: JobId, logs: bool) -> CliResult {
     if logs {
         note(&format!("`berth logs -f {id}` shows what a replica prints"));
     }
     tokio::select! {
         outcome = follow(client, id) => outcome,
-        _ = asked_to_end()? => Ok(exit::INTERRUPTED),
+        _ = shutdown_signal()? => Ok(exit::INTERRUPTED),
     }
 }
 
-async fn follow(client: &Client, id: JobId) -> Outcome {
-    let (mut told, mut settled) = (std::collections::BTreeSet::new(), Instant::now());
+async fn follow(client: &Client, id: JobId) -> CliResult {
+    let (mut reported, mut stable_since) = (std::collections::BTreeSet::new(), Instant::now());
     loop {
         let job = client.job(id).await?;
         let Some(service) = job.service.as_ref().filter(|_| !job.state.is_final()) else {
-            let what = format!("service {id} has ended: {}", job.reason_text);
-            return Err(Failure::local(
-                what,
+            let message = format!("service {id} has ended: {}", job.reason_text);
+            return Err(CliError::local(
+                message,
                 format!("`berth logs {id}` shows what its last replica printed"),
             ));
         };
@@ -55,8 +55,8 @@ async fn follow(client: &Client, id: JobId) -> Outcome {
             .iter()
             .filter(|replica| !replica.text.is_empty())
         {
-            // Figures in it change while the cause does not.
-            if told.insert(replica.text.replace(|c: char| c.is_ascii_digit(), "")) {
+            // Ignore digits: the numbers in a message change while its cause stays the same.
+            if reported.insert(replica.text.replace(|c: char| c.is_ascii_digit(), "")) {
                 note(&format!(
                     "replica {} ({}): {}",
                     replica.job,
@@ -65,19 +65,19 @@ async fn follow(client: &Client, id: JobId) -> Outcome {
                 ));
             }
         }
-        let is_before = |other: &JobView| {
+        let is_predecessor = |other: &JobView| {
             other.id != id
                 && other.state == JobState::Running
-                && ServiceName::of(&other.spec) == ServiceName::of(&job.spec)
+                && ServiceName::from_spec(&other.spec) == ServiceName::from_spec(&job.spec)
         };
         let is_starting = |replica: &ReplicaView| replica.state == ReplicaState::Starting;
         let ready = service.ready().count();
         if ready == 0 || service.replicas.iter().any(is_starting) {
-            settled = Instant::now();
+            stable_since = Instant::now();
         }
-        let is_whole = job.state == JobState::Running
-            && (ready >= service.wanted as usize || settled.elapsed() >= NO_ROOM_AFTER);
-        if is_whole && !client.services().await?.iter().any(is_before) {
+        let is_rolled_out = job.state == JobState::Running
+            && (ready >= service.desired as usize || stable_since.elapsed() >= PLACEMENT_TIMEOUT);
+        if is_rolled_out && !client.services().await?.iter().any(is_predecessor) {
             note(&match service.urls.first() {
                 Some(url) => format!("service {id} serves at {url}"),
                 None => format!(
@@ -86,6 +86,6 @@ async fn follow(client: &Client, id: JobId) -> Outcome {
             });
             return Ok(0);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,22 +1,22 @@
-//! What `berth submit` does for services, before and after the call.
+//! The service-specific parts of `berth submit`.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use berth_client::{Client, files_digest};
 use berth_types::units::exact_duration;
-use berth_types::{JobId, Workflow};
+use berth_types::{JobId, WorkflowSpec};
 
 use crate::console::note;
 
-/// Lets the masters tell whether the running replicas have the same code and weights.
-pub(crate) fn add_digests(workflow: &mut Workflow, job_file: &Path) {
+/// Adds file digests, from which the masters tell whether running replicas have the same code and weights.
+pub(crate) fn add_digests(workflow: &mut WorkflowSpec, job_file: &Path) {
     for job in workflow
         .jobs
         .iter_mut()
         .filter(|job| job.spec.service.is_some())
     {
-        let digest = files_digest::of(&job.spec, job_file);
+        let digest = files_digest::service_digest(&job.spec, job_file);
         if let Some(service) = &mut Arc::make_mut(&mut job.spec).service {
             Arc::make_mut(service).files_digest = digest;
         }
@@ -24,7 +24,7 @@ pub(crate) fn add_digests(workflow: &mut Workflow, job_file: &Path) {
 }
 
 /// Says what the file does not show: a time limit that the cluster has set, and replicas that were kept.
-pub(crate) async fn explain(client: &Client, workflow: &Workflow, ids: &[JobId]) {
+pub(crate) async fn explain(client: &Client, workflow: &WorkflowSpec, ids: &[JobId]) {
     let jobs = workflow.jobs.iter().zip(ids);
     for (submitted, id) in jobs.filter(|(job, _)| job.spec.service.is_some()) {
         // The submission has succeeded, whatever becomes of this call.

@@ -1,30 +1,31 @@
-//! Standard input of a job, on its way to rank 0: over the masters, to the step that the job's origin names.
+//! Forwards standard input to rank 0 of a job, through the masters, to the step that the job's origin names.
 //!
-//! Each attempt gets all of it. After a break it goes on where the step says that it stands.
+//! Each attempt receives the whole input. After a broken connection, sending resumes at the offset that the step
+//! reports.
 
 mod source;
 
 use std::time::{Duration, Instant};
 
 use berth_proto::from_status;
-use berth_proto::step::{CHUNK_BYTES, Incoming, WINDOW_BYTES};
+use berth_proto::step::{CHUNK_BYTES, FrameDecoder, WINDOW_BYTES};
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::{self, AttachTo, FromStep, StepOf, from_step, to_step};
 use berth_types::{AttemptPhase, Epoch, JobId};
 
 use super::step::send;
 use crate::{Client, Error};
-pub use source::Source;
+pub use source::ReplayableInput;
 
-/// First and longest pause between two looks at a job that does not take input yet, or has it all.
-const LOOK: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
-/// Trouble counts once it has lasted so long: a job takes its step along a little before it is known to be over.
-const TROUBLE_AFTER: Duration = Duration::from_secs(3);
+/// The shortest and longest interval between polls of a job that is not ready for input, or has all of it.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+/// How long an error must last to count. A job's step disappears shortly before the job is known to have ended.
+const ERROR_GRACE: Duration = Duration::from_secs(3);
 
-/// Why a job will never get all of its input. It reads no end either, so whoever sent it should cancel the job.
+/// The reason why a job will never receive all of its input. The job sees no end of input either, so the sender should
+/// cancel it.
 #[derive(Debug, thiserror::Error)]
 pub enum InputError {
-    /// The source has failed.
     #[error("standard input cannot be read: {0}")]
     Unreadable(std::io::Error),
     /// The node's agent does not know the step.
@@ -32,57 +33,65 @@ pub enum InputError {
     OldAgent(String),
 }
 
-/// Why an attempt has not got all input yet.
-enum Break {
-    /// It may stand again soon, and nobody need hear of it.
-    Passing,
-    /// In words.
-    Trouble(String),
+/// The reason why an attempt has not received all input yet.
+enum FeedError {
+    /// The connection may recover soon, so this is not reported.
+    Transient,
+    /// An error, with its message.
+    Failed(String),
     NoStep,
     Unreadable(std::io::Error),
 }
 
-/// Sends the input to the step of each attempt of the job, for as long as it is polled. `tell` hears of trouble that may pass.
-pub async fn pass_on(
+/// Sends the input to each attempt of the job, for as long as the future is polled. `warn` receives errors that may be
+/// temporary.
+pub async fn forward_stdin(
     client: &Client,
     (job, step): (JobId, &str),
-    source: &Source,
-    tell: impl Fn(&str),
+    source: &ReplayableInput,
+    warn: impl Fn(&str),
 ) -> InputError {
-    let (mut done, mut pause) = (Epoch(0), LOOK.0);
-    let (mut trouble_since, mut is_told) = (None, false);
+    let (mut fed_epoch, mut pause) = (Epoch(0), POLL_INTERVAL.0);
+    let (mut failing_since, mut has_warned) = (None, false);
     loop {
-        // Whoever follows the job hears if it cannot be looked at.
+        // Lookup errors are reported by whoever follows the job.
         let view = client.job(job).await.ok();
         let attempt = view.as_ref().and_then(|view| view.attempt.as_ref());
-        if let Some(attempt) = attempt.filter(|attempt| attempt.epoch > done) {
-            let sent = feed(client, to(job, attempt.epoch, step), source, &mut pause).await;
-            let runs = matches!(attempt.phase, AttemptPhase::Running);
-            let is_trouble = runs && matches!(sent, Err(Break::Trouble(_) | Break::NoStep));
-            trouble_since = is_trouble.then(|| trouble_since.unwrap_or_else(Instant::now));
-            let lasts = trouble_since.is_some_and(|since| since.elapsed() >= TROUBLE_AFTER);
+        if let Some(attempt) = attempt.filter(|attempt| attempt.epoch > fed_epoch) {
+            let sent = feed(
+                client,
+                attach_target(job, attempt.epoch, step),
+                source,
+                &mut pause,
+            )
+            .await;
+            let is_running = matches!(attempt.phase, AttemptPhase::Running);
+            let is_failing =
+                is_running && matches!(sent, Err(FeedError::Failed(_) | FeedError::NoStep));
+            failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));
+            let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= ERROR_GRACE);
             match sent {
-                Ok(()) => (done, pause) = (attempt.epoch, LOOK.1),
-                Err(Break::Unreadable(error)) => return InputError::Unreadable(error),
-                // Such an agent gives the task an end after a while, which is right if there is nothing else.
-                Err(Break::NoStep) if lasts && source.has_data() => {
+                Ok(()) => (fed_epoch, pause) = (attempt.epoch, POLL_INTERVAL.1),
+                Err(FeedError::Unreadable(error)) => return InputError::Unreadable(error),
+                // An old agent closes the task's input after a while, which is correct only if there is no data.
+                Err(FeedError::NoStep) if is_lasting && source.has_data() => {
                     let node = attempt.tasks.first().map(|task| task.placement.node);
                     let name = node.and_then(|node| view.as_ref()?.node_names.get(&node));
                     return InputError::OldAgent(name.cloned().unwrap_or_default());
                 }
-                Err(Break::Trouble(what)) if lasts && !is_told => {
-                    is_told = true;
-                    tell(&format!("standard input is not passed on yet: {what}"));
+                Err(FeedError::Failed(reason)) if is_lasting && !has_warned => {
+                    has_warned = true;
+                    warn(&format!("standard input is not passed on yet: {reason}"));
                 }
                 Err(_) => {}
             }
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 5 / 4).min(LOOK.1);
+        pause = (pause * 5 / 4).min(POLL_INTERVAL.1);
     }
 }
 
-fn to(job: JobId, epoch: Epoch, step: &str) -> AttachTo {
+fn attach_target(job: JobId, epoch: Epoch, step: &str) -> AttachTo {
     AttachTo {
         job: job.0,
         attempt: Some(epoch.0),
@@ -94,38 +103,38 @@ fn to(job: JobId, epoch: Epoch, step: &str) -> AttachTo {
     }
 }
 
-/// Sends until the step wants no more. Once it has answered, `pause` is short again.
+/// Sends input until the step wants no more. Resets `pause` once the step is ready.
 async fn feed(
     client: &Client,
-    to: AttachTo,
-    source: &Source,
+    target: AttachTo,
+    source: &ReplayableInput,
     pause: &mut Duration,
-) -> Result<(), Break> {
-    let (outbox, mut answers) = client.attach(&to).await.map_err(Break::from)?;
+) -> Result<(), FeedError> {
+    let (outbox, mut responses) = client.attach(&target).await.map_err(FeedError::from)?;
     send(&outbox, to_step::Kind::Resume(v1::Resume::default())).await;
-    // `next` is where to go on: unknown until the step is ready, and nowhere behind the end.
-    let (mut incoming, mut next, mut taken) = (Incoming::default(), None, 0);
+    // `next` is the offset to send from: `None` until the step is ready, and after the last chunk.
+    let (mut incoming, mut next, mut consumed) = (FrameDecoder::default(), None, 0);
     loop {
-        // More would wait in connections that other calls share.
-        let offset = next.filter(|next| next + CHUNK_BYTES as u64 <= taken + WINDOW_BYTES);
+        // Stay within the window, or data would queue in connections that other calls share.
+        let offset = next.filter(|next| next + CHUNK_BYTES as u64 <= consumed + WINDOW_BYTES);
         tokio::select! {
-            piece = source.piece(offset.unwrap_or(0)), if offset.is_some() => {
-                let piece = piece.map_err(Break::Unreadable)?;
-                next = (!piece.last).then_some(piece.offset + piece.data.len() as u64);
-                send(&outbox, to_step::Kind::Typed(piece)).await;
+            chunk = source.chunk_at(offset.unwrap_or(0)), if offset.is_some() => {
+                let chunk = chunk.map_err(FeedError::Unreadable)?;
+                next = (!chunk.last).then_some(chunk.offset + chunk.data.len() as u64);
+                send(&outbox, to_step::Kind::Typed(chunk)).await;
             }
-            answer = answers.message() => {
-                let answer = answer.map_err(|status| Error::from(from_status(&status)))?;
-                incoming.push(&answer.ok_or(Break::Passing)?.data);
+            response = responses.message() => {
+                let response = response.map_err(|status| Error::from(from_status(&status)))?;
+                incoming.push(&response.ok_or(FeedError::Transient)?.data);
             }
         }
-        let unreadable = |error| Break::Trouble(format!("the node has sent {error}"));
-        while let Some(message) = incoming.take::<FromStep>().map_err(unreadable)? {
+        let unreadable = |error| FeedError::Failed(format!("the node has sent {error}"));
+        while let Some(message) = incoming.next_message::<FromStep>().map_err(unreadable)? {
             match message.kind {
                 Some(from_step::Kind::Ready(ready)) => {
-                    (next, taken, *pause) = (Some(ready.typed), ready.typed, LOOK.0);
+                    (next, consumed, *pause) = (Some(ready.typed), ready.typed, POLL_INTERVAL.0);
                 }
-                Some(from_step::Kind::Typed(bytes)) => taken = bytes,
+                Some(from_step::Kind::Typed(bytes)) => consumed = bytes,
                 Some(from_step::Kind::Ended(_)) => return Ok(()),
                 Some(from_step::Kind::Printed(_)) | None => {}
             }
@@ -133,16 +142,16 @@ async fn feed(
     }
 }
 
-impl From<Error> for Break {
+impl From<Error> for FeedError {
     fn from(error: Error) -> Self {
         match &error {
             Error::Api(api) => match api.reason.as_str() {
                 "NO_SUCH_TARGET" | "OLD_AGENT" => Self::NoStep,
                 // Rank 0 has ended, and others run on.
-                "NOT_RUNNING" => Self::Passing,
-                _ => Self::Trouble(error.to_string()),
+                "NOT_RUNNING" => Self::Transient,
+                _ => Self::Failed(error.to_string()),
             },
-            _ => Self::Trouble(error.to_string()),
+            _ => Self::Failed(error.to_string()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Input that can be read from its start again, since each attempt of a job gets all of it.
+//! Replayable standard input, since each attempt of a job receives all of it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, Write};
@@ -11,49 +11,49 @@ use berth_proto::step::CHUNK_BYTES;
 use berth_proto::v1::Typed;
 use tokio::sync::watch;
 
-/// How far a stream is read ahead of what the job has taken: it may never end.
-const AHEAD_BYTES: u64 = 8 << 20;
-/// Before a stream is read again that is too far ahead, or that does not block and had nothing.
-const PAUSE: Duration = Duration::from_millis(10);
+/// How far a stream is read ahead of the job. The limit matters because a stream may never end.
+const READ_AHEAD_BYTES: u64 = 8 << 20;
+/// The pause before rereading a stream that is too far ahead, or is non-blocking and had no data.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What there is of the input so far.
+/// How much of the input is available so far.
 #[derive(Clone, Debug, Default)]
-struct Extent {
+struct InputExtent {
     bytes: u64,
-    /// Nothing follows.
-    is_whole: bool,
-    /// Why the rest will never come.
+    /// True once the end of the input has been reached.
+    is_complete: bool,
+    /// The read error that cut the input short.
     error: Option<String>,
 }
 
-/// What a job is to read.
+/// A job's standard input, readable at any offset.
 #[derive(Debug)]
-pub struct Source {
+pub struct ReplayableInput {
     file: File,
     start: u64,
-    extent: watch::Receiver<Extent>,
-    /// The most that was asked for.
+    extent: watch::Receiver<InputExtent>,
+    /// The highest offset that has been read.
     read_bytes: Arc<AtomicU64>,
 }
 
-impl Source {
-    /// From where `file` stands. A regular file is read where it lies, and not used up: in a loop of a shell it is the loop's. Anything
-    /// else is copied into a temporary file as the job takes it.
+impl ReplayableInput {
+    /// Reads from the current position of `file`. A regular file is read in place without moving its position, because
+    /// a shell loop may be reading it too. Anything else is spooled to a temporary file as the job consumes it.
     ///
     /// # Errors
-    /// If there is no such temporary file.
+    /// Fails if the temporary file cannot be created.
     pub fn new(mut file: File) -> io::Result<Self> {
-        let found = file.metadata()?;
-        // Files of `/proc` and `/sys` tell a length that they do not have.
+        let metadata = file.metadata()?;
+        // Files in `/proc` and `/sys` report a wrong length.
         let has_length =
             |length: u64| length > 0 && file.read_exact_at(&mut [0], length - 1).is_ok();
-        if !(found.is_file() && has_length(found.len())) {
-            return Self::of_stream(file);
+        if !(metadata.is_file() && has_length(metadata.len())) {
+            return Self::from_stream(file);
         }
         let start = file.stream_position()?;
-        let (_, extent) = watch::channel(Extent {
-            bytes: found.len().saturating_sub(start),
-            is_whole: true,
+        let (_, extent) = watch::channel(InputExtent {
+            bytes: metadata.len().saturating_sub(start),
+            is_complete: true,
             error: None,
         });
         Ok(Self {
@@ -64,15 +64,15 @@ impl Source {
         })
     }
 
-    fn of_stream(mut stream: impl Read + Send + 'static) -> io::Result<Self> {
+    fn from_stream(mut stream: impl Read + Send + 'static) -> io::Result<Self> {
         let file = tempfile::tempfile()?;
         let (copy, read_bytes) = (file.try_clone()?, Arc::new(AtomicU64::new(0)));
-        let (tell, extent) = watch::channel(Extent::default());
+        let (sender, extent) = watch::channel(InputExtent::default());
         let read = Arc::clone(&read_bytes);
-        // It may wait in a read for ever, and ends with the process.
+        // The thread is detached, since it may block in a read for ever.
         std::thread::spawn(move || {
-            if let Err(error) = keep(&mut stream, copy, &tell, &read) {
-                tell.send_modify(|extent| extent.error = Some(error.to_string()));
+            if let Err(error) = spool(&mut stream, copy, &sender, &read) {
+                sender.send_modify(|extent| extent.error = Some(error.to_string()));
             }
         });
         Ok(Self {
@@ -87,13 +87,14 @@ impl Source {
         self.extent.borrow().bytes > 0
     }
 
-    /// The piece from `offset` on, once there is one or the end is known.
-    pub(super) async fn piece(&self, offset: u64) -> io::Result<Typed> {
+    /// Returns the chunk at `offset`, waiting until there is data or the end is known.
+    pub(super) async fn chunk_at(&self, offset: u64) -> io::Result<Typed> {
         let mut extent = self.extent.clone();
-        let known =
-            |extent: &Extent| extent.bytes > offset || extent.is_whole || extent.error.is_some();
+        let is_available = |extent: &InputExtent| {
+            extent.bytes > offset || extent.is_complete || extent.error.is_some()
+        };
         let extent = extent
-            .wait_for(known)
+            .wait_for(is_available)
             .await
             .map_err(io::Error::other)?
             .clone();
@@ -108,21 +109,21 @@ impl Source {
         Ok(Typed {
             offset,
             data: data.into(),
-            last: extent.is_whole && offset + length == extent.bytes,
+            last: extent.is_complete && offset + length == extent.bytes,
         })
     }
 }
 
 /// Copies a stream into a file, to its end or until the source is dropped.
-fn keep(
+fn spool(
     from: &mut impl Read,
     mut to: File,
-    extent: &watch::Sender<Extent>,
+    extent: &watch::Sender<InputExtent>,
     read_bytes: &AtomicU64,
 ) -> io::Result<()> {
     let (mut buffer, mut bytes) = (vec![0; 2 * CHUNK_BYTES], 0);
     while !extent.is_closed() {
-        let read = match bytes > read_bytes.load(Ordering::Relaxed) + AHEAD_BYTES {
+        let read = match bytes > read_bytes.load(Ordering::Relaxed) + READ_AHEAD_BYTES {
             true => Err(ErrorKind::WouldBlock.into()),
             false => from.read(&mut buffer),
         };
@@ -134,11 +135,13 @@ fn keep(
                 extent.send_modify(|extent| extent.bytes = bytes);
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(PAUSE),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                std::thread::sleep(RETRY_INTERVAL)
+            }
             Err(error) => return Err(error),
         }
     }
-    extent.send_modify(|extent| extent.is_whole = true);
+    extent.send_modify(|extent| extent.is_complete = true);
     Ok(())
 }
 
@@ -146,53 +149,55 @@ fn keep(
 mod tests {
     use super::*;
 
-    async fn all(source: &Source) -> (Vec<u8>, io::Result<()>) {
-        let mut all = Vec::new();
+    async fn read_all(source: &ReplayableInput) -> (Vec<u8>, io::Result<()>) {
+        let mut data = Vec::new();
         loop {
-            match source.piece(all.len() as u64).await {
-                Ok(piece) if piece.last => return ([&all, &piece.data[..]].concat(), Ok(())),
-                Ok(piece) => all.extend_from_slice(&piece.data),
-                Err(error) => return (all, Err(error)),
+            match source.chunk_at(data.len() as u64).await {
+                Ok(chunk) if chunk.last => return ([&data, &chunk.data[..]].concat(), Ok(())),
+                Ok(chunk) => data.extend_from_slice(&chunk.data),
+                Err(error) => return (data, Err(error)),
             }
         }
     }
 
-    /// Gives its answers in turn, the last one first.
-    struct Answers(Vec<io::Result<&'static [u8]>>);
+    /// Returns the given results, last first.
+    struct ScriptedReader(Vec<io::Result<&'static [u8]>>);
 
-    impl Read for Answers {
+    impl Read for ScriptedReader {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             self.0.pop().unwrap_or(Ok(b""))?.read(buffer)
         }
     }
 
     #[tokio::test]
-    async fn a_file_is_read_from_where_it_stands_and_stays_there() {
+    async fn file_is_read_from_its_position_without_moving_it() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"head\nrest\n").unwrap();
         file.seek(io::SeekFrom::Start(5)).unwrap();
-        let source = Source::new(file.try_clone().unwrap()).unwrap();
-        assert_eq!(all(&source).await.0, b"rest\n");
+        let source = ReplayableInput::new(file.try_clone().unwrap()).unwrap();
+        assert_eq!(read_all(&source).await.0, b"rest\n");
         assert_eq!(file.stream_position().unwrap(), 5);
     }
 
     #[tokio::test]
-    async fn a_file_that_tells_no_length_is_read_and_read_again() {
-        let source = Source::new(File::open("/proc/version").unwrap()).unwrap();
+    async fn file_without_a_length_can_be_replayed() {
+        let source = ReplayableInput::new(File::open("/proc/version").unwrap()).unwrap();
         for _ in 0..2 {
             assert_eq!(
-                all(&source).await.0,
+                read_all(&source).await.0,
                 std::fs::read("/proc/version").unwrap()
             );
         }
     }
 
     #[tokio::test]
-    async fn a_stream_that_fails_has_no_end_and_one_that_does_not_block_has() {
-        for (kind, is_whole) in [(ErrorKind::Other, false), (ErrorKind::WouldBlock, true)] {
-            let source = Source::of_stream(Answers(vec![Err(kind.into()), Ok(b"half")])).unwrap();
-            let (read, end) = all(&source).await;
-            assert_eq!((&read[..], end.is_ok()), (&b"half"[..], is_whole));
+    async fn stream_error_is_reported_and_would_block_is_retried() {
+        for (kind, is_complete) in [(ErrorKind::Other, false), (ErrorKind::WouldBlock, true)] {
+            let source =
+                ReplayableInput::from_stream(ScriptedReader(vec![Err(kind.into()), Ok(b"half")]))
+                    .unwrap();
+            let (read, end) = read_all(&source).await;
+            assert_eq!((&read[..], end.is_ok()), (&b"half"[..], is_complete));
         }
     }
 }

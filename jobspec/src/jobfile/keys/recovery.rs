@@ -1,18 +1,18 @@
 //! The keys of `[checkpoint]` and `[restart]`.
 
-use super::{Key, Kind, key};
+use super::{KeySpec, ValueKind, key};
 
 /// Keys of `[checkpoint]`.
-pub static CHECKPOINT: &[Key] = &[
+pub static CHECKPOINT: &[KeySpec] = &[
     key(
         "dir",
-        Kind::Path,
+        ValueKind::Path,
         "the node's disk",
         "A directory on shared storage, or a node-local directory if `copies` is set",
     ),
     key(
         "keep",
-        Kind::Integer {
+        ValueKind::Integer {
             min: 1,
             max: 10_000,
         },
@@ -21,50 +21,50 @@ pub static CHECKPOINT: &[Key] = &[
     ),
     key(
         "every",
-        Kind::Duration,
+        ValueKind::Duration,
         "chosen by Berth",
         "The checkpoint interval sent to tasks; with `watch`, the program keeps its own schedule",
     ),
     key(
         "grace",
-        Kind::Duration,
+        ValueKind::Duration,
         "three times the last save, within `30s` to `10m`",
         "Time allowed for a final checkpoint before the job is moved; `0s` skips the request",
     ),
     key(
         "copies",
-        Kind::Integer { min: 0, max: 3 },
+        ValueKind::Integer { min: 0, max: 3 },
         "1, or 0 with `dir`",
         "How many other nodes get a copy, up to 3",
     ),
     key(
         "watch",
-        Kind::Text,
+        ValueKind::String,
         "none",
         "A pattern matching the checkpoints that the program writes by itself, such as `output/checkpoint-*`, relative to the working directory",
     ),
     key(
         "complete",
-        Kind::Text,
+        ValueKind::String,
         "by framework",
         "The file that marks a watched checkpoint as complete",
     ),
     key(
         "resume",
-        Kind::Command,
+        ValueKind::Command,
         "none",
         "The arguments that [`{resume}`](../jobs/checkpoints.md#programs-that-need-an-option-to-resume) in the command expands to if there is a checkpoint, such as `--resume {path}`",
     ),
 ];
 
-/// Words of `restart.on_lost_node`.
+/// The allowed values of `restart.on_lost_node`.
 pub static LOST_NODE: &[&str] = &["restart", "fence", "wait"];
 
 /// Keys of `[restart]`.
-pub static RESTART: &[Key] = &[
+pub static RESTART: &[KeySpec] = &[
     key(
         "max_restarts",
-        Kind::Integer {
+        ValueKind::Integer {
             min: 0,
             max: 1_000_000,
         },
@@ -73,55 +73,55 @@ pub static RESTART: &[Key] = &[
     ),
     key(
         "backoff",
-        Kind::Duration,
+        ValueKind::Duration,
         "`1s`",
         "The delay before the second restart; doubles with each further restart, up to 32 times this value",
     ),
     key(
         "on_lost_node",
-        Kind::Choice(LOST_NODE),
+        ValueKind::Choice(LOST_NODE),
         "`restart`",
         "The response to a node failure: `restart`, `fence` or `wait`",
     ),
     key(
         "hang_timeout",
-        Kind::Duration,
+        ValueKind::Duration,
         "`10m`",
         "An attempt fails after this long without a training step",
     ),
     key(
         "standby",
-        Kind::Flag,
+        ValueKind::Bool,
         "true; false on real GPUs",
         "[Preload Python imports](../jobs/resizing.md#standbys) before a restart",
     ),
     key(
         "cure_slow",
-        Kind::Flag,
+        ValueKind::Bool,
         "true",
         "An alias of `mitigate_stragglers`",
     ),
     key(
         "mitigate_stragglers",
-        Kind::Flag,
+        ValueKind::Bool,
         "true",
         "[Mitigate stragglers](../design/slow-jobs.md) instead of only reporting them",
     ),
     key(
         "after_time_limit",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Restart after the time limit, if the attempt saved a checkpoint",
     ),
     key(
         "change_gpu_type",
-        Kind::Flag,
+        ValueKind::Bool,
         "false",
         "Let Berth [move the running job](../design/placement.md#moving-running-jobs) to a faster GPU model, on which floating-point results can differ",
     ),
     key(
         "requeue",
-        Kind::Flag,
+        ValueKind::Bool,
         "true",
         "`false` ends the job after an eviction or the loss of a node",
     ),

@@ -1,24 +1,24 @@
-//! Why a text is no document.
+//! Parse errors, and the limits on a document's nesting and aliases.
 
-use berth_types::Fault;
+use berth_types::ValidationError;
 
-/// Most tables and lists within each other, the document included. A job file needs 7; every walk of a document recurses.
+/// The maximum depth of tables and lists, including the root. A job file needs 7; the limit bounds the recursion of
+/// every traversal.
 pub const MAX_NESTING: usize = 64;
-/// Most values that the aliases of a YAML file may stand for together: 100 for each of 10,000 jobs.
+/// The maximum number of values that a YAML file's aliases expand to: 100 for each of 10,000 jobs.
 pub const MAX_ALIASED_VALUES: u64 = 1_000_000;
-/// Most bytes of keys and texts in them.
+/// The maximum total size of the keys and strings that aliases expand to.
 pub const MAX_ALIASED_BYTES: u64 = 64 << 20;
 
-/// What ends the reading of a text.
+/// An error that stops the parsing of a job file.
 #[derive(Debug)]
-pub(in crate::jobfile) enum Refusal {
-    /// It breaks the rules of its language.
+pub(in crate::jobfile) enum DocumentError {
     Syntax {
         language: &'static str,
-        what: String,
+        message: String,
         hint: &'static str,
     },
-    Duplicate {
+    DuplicateKey {
         language: &'static str,
         key: String,
         first_line: u64,
@@ -27,15 +27,15 @@ pub(in crate::jobfile) enum Refusal {
     TooDeep {
         line: u64,
     },
-    TooMuchAliased {
+    AliasLimitExceeded {
         line: u64,
     },
 }
 
-impl Refusal {
-    /// With a hint at what pasting has left in the text, if its language has none.
-    pub(in crate::jobfile) fn of_pasted(mut self, text: &str) -> Self {
-        if let Refusal::Syntax {
+impl DocumentError {
+    /// Adds a hint about copy-and-paste artefacts in `text`, unless the error already has a hint.
+    pub(in crate::jobfile) fn with_paste_hint(mut self, text: &str) -> Self {
+        if let DocumentError::Syntax {
             hint: hint @ "", ..
         } = &mut self
         {
@@ -53,15 +53,15 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Fault {
-    fn from(refusal: Refusal) -> Self {
-        let (what, hint) = match refusal {
-            Refusal::Syntax {
+impl From<DocumentError> for ValidationError {
+    fn from(error: DocumentError) -> Self {
+        let (message, hint) = match error {
+            DocumentError::Syntax {
                 language,
-                what,
+                message,
                 hint,
-            } => (format!("no valid {language}: {what}"), hint.to_owned()),
-            Refusal::Duplicate {
+            } => (format!("no valid {language}: {message}"), hint.to_owned()),
+            DocumentError::DuplicateKey {
                 language,
                 key,
                 first_line,
@@ -73,11 +73,11 @@ impl From<Refusal> for Fault {
                 ),
                 format!("it is at line {first_line} already; keep one of them"),
             ),
-            Refusal::TooDeep { line } => (
+            DocumentError::TooDeep { line } => (
                 format!("tables and lists are nested too deeply at line {line}"),
                 format!("at most {MAX_NESTING} within each other"),
             ),
-            Refusal::TooMuchAliased { line } => (
+            DocumentError::AliasLimitExceeded { line } => (
                 format!("its aliases stand for too much at line {line}"),
                 format!(
                     "at most {MAX_ALIASED_VALUES} values and {} MiB in all; what all jobs share may stand beside `jobs`",
@@ -85,6 +85,6 @@ impl From<Refusal> for Fault {
                 ),
             ),
         };
-        Fault::new("job file", what, hint)
+        ValidationError::new("job file", message, hint)
     }
 }

@@ -1,4 +1,4 @@
-//! JSON, with comments and trailing commas.
+//! Parses JSON job files, allowing comments and trailing commas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use jsonc_parser::errors::ParseErrorKind;
 use jsonc_parser::{CollectOptions, ParseOptions, ast, parse_to_ast};
 use serde_json::Value;
 
-use super::error::{MAX_NESTING, Refusal};
-use super::lines::Lines;
+use super::error::{DocumentError, MAX_NESTING};
+use super::lines::LineIndex;
 use super::yaml;
-use crate::jobfile::syntax_tree::{Entry, What, Written};
+use crate::jobfile::syntax_tree::{SyntaxNode, SyntaxValue, TableEntry};
 
 const LANGUAGE: &str = "JSON";
-/// What goes beyond this is read as YAML, whose rules for it differ from those of JSON5.
+/// Other extensions are left to the YAML fallback, whose rules for them differ from JSON5's.
 const OPTIONS: ParseOptions = ParseOptions {
     allow_comments: true,
     allow_trailing_commas: true,
@@ -28,70 +28,69 @@ const OPTIONS: ParseOptions = ParseOptions {
     allow_extended_string_escapes: false,
 };
 
-/// True if a text begins as a job file in JSON does.
-pub(in crate::jobfile) fn begins(text: &str) -> bool {
+pub(in crate::jobfile) fn looks_like_json(text: &str) -> bool {
     let start = text.trim_start();
     ["{", "//", "/*"].iter().any(|s| start.starts_with(s))
 }
 
-/// What is no JSON may still be YAML in braces: single quotes, bare words, `#`. If it is neither, the fault is that of the
-/// language which it looks like.
-pub(in crate::jobfile) fn parse(text: &str) -> Result<Written, Refusal> {
-    let of_json = match strictly(text) {
-        Err(refusal @ Refusal::Syntax { .. }) => refusal,
-        read => return read,
+/// Parses JSON, falling back to flow-style YAML, which allows single quotes, bare words and `#`. If both fail, returns
+/// the error of the language that the text resembles.
+pub(in crate::jobfile) fn parse(text: &str) -> Result<SyntaxNode, DocumentError> {
+    let json_error = match parse_strict(text) {
+        Err(error @ DocumentError::Syntax { .. }) => error,
+        result => return result,
     };
     let text = without_comments(text);
     let first_key = text.trim_start().trim_start_matches('{').trim_start();
     match yaml::parse(&text) {
-        Err(Refusal::Syntax { .. }) if first_key.starts_with('"') => Err(of_json),
-        read => read,
+        Err(DocumentError::Syntax { .. }) if first_key.starts_with('"') => Err(json_error),
+        result => result,
     }
 }
 
-fn strictly(text: &str) -> Result<Written, Refusal> {
-    let source = Source {
+fn parse_strict(text: &str) -> Result<SyntaxNode, DocumentError> {
+    let source = JsonSource {
         text,
-        lines: Lines::of(text),
+        lines: LineIndex::new(text),
     };
     let parsed = parse_to_ast(text, &CollectOptions::default(), &OPTIONS);
     let parsed = parsed.map_err(|error| match error.kind() {
-        ParseErrorKind::NestingDepthExceeded => Refusal::TooDeep {
-            line: source.lines.at(error.range().start),
+        ParseErrorKind::NestingDepthExceeded => DocumentError::TooDeep {
+            line: source.lines.line_at(error.range().start),
         },
-        _ => invalid(error.to_string()),
+        _ => syntax_error(error.to_string()),
     })?;
-    let top = parsed
+    let root = parsed
         .value
-        .ok_or_else(|| invalid("it is empty".to_owned()))?;
-    source.value(top, 1)
+        .ok_or_else(|| syntax_error("it is empty".to_owned()))?;
+    source.value(root, 1)
 }
 
-fn invalid(what: String) -> Refusal {
-    Refusal::Syntax {
+fn syntax_error(message: String) -> DocumentError {
+    DocumentError::Syntax {
         language: LANGUAGE,
-        what,
+        message,
         hint: "",
     }
 }
 
-struct Source<'t> {
+struct JsonSource<'t> {
     text: &'t str,
-    lines: Lines,
+    lines: LineIndex,
 }
 
-impl Source<'_> {
-    fn value(&self, value: ast::Value<'_>, depth: usize) -> Result<Written, Refusal> {
-        let line = self.lines.at(value.start());
-        let spelled = &self.text[value.start()..value.end()];
-        let what = match value {
+impl JsonSource<'_> {
+    fn value(&self, value: ast::Value<'_>, depth: usize) -> Result<SyntaxNode, DocumentError> {
+        let line = self.lines.line_at(value.start());
+        let raw = &self.text[value.start()..value.end()];
+        let value = match value {
             ast::Value::Object(_) | ast::Value::Array(_) if depth > MAX_NESTING => {
-                return Err(Refusal::TooDeep { line });
+                return Err(DocumentError::TooDeep { line });
             }
             ast::Value::Object(object) => self.table(object, depth)?,
             ast::Value::Array(array) => {
                 let item = |item| self.value(item, depth + 1).map(Arc::new);
-                What::List(
+                SyntaxValue::List(
                     array
                         .elements
                         .into_iter()
@@ -99,27 +98,27 @@ impl Source<'_> {
                         .collect::<Result<_, _>>()?,
                 )
             }
-            ast::Value::StringLit(_) if spelled.contains('\n') => {
-                return Err(invalid(format!("a text goes on beyond line {line}")));
+            ast::Value::StringLit(_) if raw.contains('\n') => {
+                return Err(syntax_error(format!("a text goes on beyond line {line}")));
             }
-            ast::Value::StringLit(text) => What::Text(text.value.into_owned()),
-            ast::Value::NumberLit(_) => match spelled.parse() {
-                Ok(number) => What::Literal(Value::Number(number), spelled.to_owned()),
-                Err(_) => What::Text(spelled.to_owned()),
+            ast::Value::StringLit(text) => SyntaxValue::String(text.value.into_owned()),
+            ast::Value::NumberLit(_) => match raw.parse() {
+                Ok(number) => SyntaxValue::Literal(Value::Number(number), raw.to_owned()),
+                Err(_) => SyntaxValue::String(raw.to_owned()),
             },
-            ast::Value::BooleanLit(flag) => What::Literal(flag.value.into(), spelled.to_owned()),
-            ast::Value::NullKeyword(_) => What::Literal(Value::Null, String::new()),
+            ast::Value::BooleanLit(flag) => SyntaxValue::Literal(flag.value.into(), raw.to_owned()),
+            ast::Value::NullKeyword(_) => SyntaxValue::Literal(Value::Null, String::new()),
         };
-        Ok(Written { line, what })
+        Ok(SyntaxNode { line, value })
     }
 
-    fn table(&self, object: ast::Object<'_>, depth: usize) -> Result<What, Refusal> {
-        let mut entries: BTreeMap<String, Entry> = BTreeMap::new();
+    fn table(&self, object: ast::Object<'_>, depth: usize) -> Result<SyntaxValue, DocumentError> {
+        let mut entries: BTreeMap<String, TableEntry> = BTreeMap::new();
         for property in object.properties {
-            let line = self.lines.at(property.range.start);
+            let line = self.lines.line_at(property.range.start);
             let key = property.name.into_string();
             if let Some(first) = entries.get(&key) {
-                return Err(Refusal::Duplicate {
+                return Err(DocumentError::DuplicateKey {
                     language: LANGUAGE,
                     key,
                     first_line: first.line,
@@ -127,34 +126,37 @@ impl Source<'_> {
                 });
             }
             let value = Arc::new(self.value(property.value, depth + 1)?);
-            entries.insert(key, Entry { line, value });
+            entries.insert(key, TableEntry { line, node: value });
         }
-        yaml::merge(&mut entries)?;
-        Ok(What::Table(entries))
+        yaml::apply_merge_key(&mut entries)?;
+        Ok(SyntaxValue::Table(entries))
     }
 }
 
-/// The text with JSON's comments blanked out, so that lines and columns stay.
+/// Replaces JSON comments with spaces, preserving line and column numbers.
 fn without_comments(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     let mut quote = None;
-    let mut before = ' ';
+    let mut previous = ' ';
     while let Some(c) = rest.chars().next() {
-        let begins = quote.is_none() && (before.is_whitespace() || ",[]{}\"'".contains(before));
-        let comment = match rest.get(..2) {
-            Some("//") if begins => rest.find('\n').unwrap_or(rest.len()),
-            Some("/*") if begins => rest.find("*/").map_or(rest.len(), |at| at + 2),
+        let may_start_comment =
+            quote.is_none() && (previous.is_whitespace() || ",[]{}\"'".contains(previous));
+        let comment_len = match rest.get(..2) {
+            Some("//") if may_start_comment => rest.find('\n').unwrap_or(rest.len()),
+            Some("/*") if may_start_comment => {
+                rest.find("*/").map_or(rest.len(), |index| index + 2)
+            }
             _ => 0,
         };
-        if comment > 0 {
+        if comment_len > 0 {
             let blank = |c| if c == '\n' { '\n' } else { ' ' };
-            out.extend(rest[..comment].chars().map(blank));
-            (rest, before) = (&rest[comment..], ' ');
+            out.extend(rest[..comment_len].chars().map(blank));
+            (rest, previous) = (&rest[comment_len..], ' ');
             continue;
         }
         let escaped = quote == Some('"') && c == '\\';
-        let taken = if escaped {
+        let length = if escaped {
             rest.chars().take(2).map(char::len_utf8).sum()
         } else {
             c.len_utf8()
@@ -164,8 +166,8 @@ fn without_comments(text: &str) -> String {
             Some(open) if c == open => quote = None,
             _ => {}
         }
-        out.push_str(&rest[..taken]);
-        (rest, before) = (&rest[taken..], c);
+        out.push_str(&rest[..length]);
+        (rest, previous) = (&rest[length..], c);
     }
     out
 }

@@ -1,12 +1,13 @@
-//! What YAML 1.2 forbids, while libyaml, PyYAML and earlier releases of Berth take it.
+//! Repairs syntax that YAML 1.2 forbids, but that libyaml, PyYAML and earlier releases of Berth accept.
 
 use granit_parser::{ErrorKind, ScanError};
 
-/// The parser cannot go on behind such a place, so it starts again. This keeps that from taking quadratic time.
-pub(super) const MAX_REREAD_BYTES: usize = 4 << 20;
+/// The parser cannot resume after an error, so each repair restarts it. This limit prevents quadratic running time.
+pub(super) const MAX_REPARSE_BYTES: usize = 4 << 20;
 
-/// The text with the place of this error written as YAML 1.2 wants it, if it is such a place. Lines stay where they are.
-pub(super) fn mended(text: &str, error: &ScanError, is_in_brackets: bool) -> Option<String> {
+/// Rewrites the text at `error` into valid YAML 1.2, preserving line numbers. Returns `None` if the error is not a
+/// tolerated one.
+pub(super) fn repair(text: &str, error: &ScanError, in_flow_style: bool) -> Option<String> {
     let (before, rest) = text.split_at_checked(error.marker().byte_offset()?)?;
     match error.kind() {
         // `[python3, -]`
@@ -21,8 +22,8 @@ pub(super) fn mended(text: &str, error: &ScanError, is_in_brackets: bool) -> Opt
             let alias = alias.strip_suffix(':')?;
             Some(format!("{before}{alias} :{after}"))
         }
-        // Within brackets indentation means nothing.
-        ErrorKind::TabInBlockIndentation if is_in_brackets => {
+        // Indentation is insignificant in flow style.
+        ErrorKind::TabInBlockIndentation if in_flow_style => {
             let start = before.trim_end_matches([' ', '\t']);
             let spaces = " ".repeat(before.len() - start.len());
             before[start.len()..]

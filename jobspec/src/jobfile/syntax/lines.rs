@@ -1,15 +1,15 @@
-//! The line of each byte of a text.
+//! Maps byte offsets to line numbers.
 
-/// Where the lines of a text end.
-pub(super) struct Lines(Vec<usize>);
+/// The byte offsets of a text's newlines.
+pub(super) struct LineIndex(Vec<usize>);
 
-impl Lines {
-    pub(super) fn of(text: &str) -> Self {
-        Self(text.match_indices('\n').map(|(at, _)| at).collect())
+impl LineIndex {
+    pub(super) fn new(text: &str) -> Self {
+        Self(text.match_indices('\n').map(|(offset, _)| offset).collect())
     }
 
-    /// Counted from 1.
-    pub(super) fn at(&self, offset: usize) -> u64 {
+    /// The 1-based number of the line that contains `offset`.
+    pub(super) fn line_at(&self, offset: usize) -> u64 {
         1 + self.0.partition_point(|end| *end < offset) as u64
     }
 }

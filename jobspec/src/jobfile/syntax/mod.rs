@@ -1,4 +1,4 @@
-//! From the text of a job file to what is written in it: one library for each language, and the same limits for all.
+//! Parses job file text into a syntax tree, with one library per language and the same limits for all.
 
 pub(super) mod error;
 pub(super) mod json;

@@ -1,19 +1,19 @@
-//! What each language takes and refuses, before any key has a meaning.
+//! Tests which syntax each language accepts, independently of the meaning of any key.
 
-use berth_types::Fault;
+use berth_types::ValidationError;
 use serde_json::{Value, json};
 
 use crate::jobfile::tests::read_text;
-use crate::jobfile::{Format, MAX_FILE_BYTES, MAX_NESTING, parse};
+use crate::jobfile::{JobFileFormat, MAX_FILE_BYTES, MAX_NESTING, parse};
 
-fn value(text: &str, format: Format) -> Value {
+fn parse_value(text: &str, format: JobFileFormat) -> Value {
     let document = parse(text.as_bytes(), format);
     document
-        .unwrap_or_else(|faults| panic!("{text}: {faults:?}"))
+        .unwrap_or_else(|errors| panic!("{text}: {errors:?}"))
         .value
 }
 
-fn refusal(text: &str, format: Format) -> String {
+fn parse_error(text: &str, format: JobFileFormat) -> String {
     parse(text.as_bytes(), format).unwrap_err()[0].to_string()
 }
 
@@ -22,10 +22,10 @@ fn json_is_read_as_json() {
     let text = r#"{"name": "run \ud83e\udd80", "env": {"A\/B": "\u00e9", "LR": 0.10, "N": 123456789012345678901234567890}}"#;
     let env = json!({ "A/B": "é", "LR": "0.10", "N": "123456789012345678901234567890" });
     assert_eq!(
-        value(text, Format::Yaml),
+        parse_value(text, JobFileFormat::Yaml),
         json!({ "name": "run 🦀", "env": env })
     );
-    for (text, told) in [
+    for (text, expected) in [
         (
             "{\"a\": 1,\n \"a\": 2}",
             "JSON: duplicate key `a` at line 2 (it is at line 1",
@@ -37,13 +37,13 @@ fn json_is_read_as_json() {
         (r#"{"a": "\ud83e"}"#, "no valid JSON"),
         ("{a: 1, b: [}", "no valid YAML"),
     ] {
-        let refusal = refusal(text, Format::Yaml);
-        assert!(refusal.contains(told), "{text}: {refusal}");
+        let error = parse_error(text, JobFileFormat::Yaml);
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
-fn what_is_nearly_json_is_read_as_yaml() {
+fn near_json_falls_back_to_yaml() {
     let expected = json!({ "command": "a b", "gang": false });
     for text in [
         "{'command': 'a b', 'gang': False}",
@@ -52,12 +52,12 @@ fn what_is_nearly_json_is_read_as_yaml() {
         "{\"command\": \"a\n  b\", \"gang\": false}",
         "{\"<<\": {\"gang\": false}, \"command\": \"a b\"}",
     ] {
-        assert_eq!(value(text, Format::Yaml), expected, "{text}");
+        assert_eq!(parse_value(text, JobFileFormat::Yaml), expected, "{text}");
     }
 }
 
 #[test]
-fn yaml_is_taken_as_libyaml_takes_it() {
+fn yaml_is_as_lenient_as_libyaml() {
     for (text, expected) in [
         (
             "a:\n  b: [\n  x,\n'y'\n  ]",
@@ -88,7 +88,7 @@ fn yaml_is_taken_as_libyaml_takes_it() {
             json!({ "env": { "1.10": ".inf", "on": "NaN" } }),
         ),
     ] {
-        assert_eq!(value(text, Format::Yaml), expected, "{text}");
+        assert_eq!(parse_value(text, JobFileFormat::Yaml), expected, "{text}");
     }
 }
 
@@ -96,14 +96,14 @@ fn yaml_is_taken_as_libyaml_takes_it() {
 fn merges_may_build_on_each_other() {
     let text = "a: &a {x: 1, y: 1}\nb: &b {<<: *a, y: 2, z: 2}\nc: {<<: [*b, {x: 3, w: 3}], z: 4}";
     assert_eq!(
-        value(text, Format::Yaml)["c"],
+        parse_value(text, JobFileFormat::Yaml)["c"],
         json!({ "w": 3, "x": 1, "y": 2, "z": 4 })
     );
 }
 
 #[test]
-fn faulty_yaml_is_refused_with_its_line() {
-    for (text, told) in [
+fn invalid_yaml_is_rejected_with_its_line() {
+    for (text, expected) in [
         (
             "a: 1\nb: 2\n'a': 3",
             "duplicate key `a` at line 3 (it is at line 1",
@@ -121,43 +121,43 @@ fn faulty_yaml_is_refused_with_its_line() {
         ("```yaml\na: 1\n```", "Markdown"),
         ("a:\u{a0}1\nb: 2", "no-break spaces"),
     ] {
-        let refusal = refusal(text, Format::Yaml);
-        assert!(refusal.contains(told), "{text}: {refusal}");
+        let error = parse_error(text, JobFileFormat::Yaml);
+        assert!(error.contains(expected), "{text}: {error}");
     }
-    assert!(refusal(&"- [-]\n".repeat(20_000), Format::Yaml).contains("'-'"));
-    assert!(read_text("command: !ENV PROGRAM", Format::Yaml).is_err());
+    assert!(parse_error(&"- [-]\n".repeat(20_000), JobFileFormat::Yaml).contains("'-'"));
+    assert!(read_text("command: !ENV PROGRAM", JobFileFormat::Yaml).is_err());
 }
 
 #[test]
 fn nesting_has_one_limit_in_all_languages() {
     type Nested = fn(usize) -> String;
-    let ways: [(Format, Nested); 7] = [
-        (Format::Toml, |n| {
+    let cases: [(JobFileFormat, Nested); 7] = [
+        (JobFileFormat::Toml, |n| {
             format!("a = {}{}", "[".repeat(n), "]".repeat(n))
         }),
-        (Format::Toml, |n| format!("{}a = 1", "a.".repeat(n))),
-        (Format::Yaml, |n| {
+        (JobFileFormat::Toml, |n| format!("{}a = 1", "a.".repeat(n))),
+        (JobFileFormat::Yaml, |n| {
             format!("a: {}{}", "[".repeat(n), "]".repeat(n))
         }),
-        (Format::Yaml, |n| format!("a:\n{}x", "- ".repeat(n))),
-        (Format::Yaml, |n| {
+        (JobFileFormat::Yaml, |n| format!("a:\n{}x", "- ".repeat(n))),
+        (JobFileFormat::Yaml, |n| {
             format!("{{\"a\": {}{}}}", "[".repeat(n), "]".repeat(n))
         }),
-        (Format::Yaml, |n| {
+        (JobFileFormat::Yaml, |n| {
             format!("{}1{}", "{\"a\":".repeat(n + 1), "}".repeat(n + 1))
         }),
-        (Format::Yaml, |n| {
+        (JobFileFormat::Yaml, |n| {
             let level = |i| format!("a{i}: &a{i} [*a{}]\n", i - 1);
             format!("a0: &a0 x\n{}", String::from_iter((1..=n).map(level)))
         }),
     ];
-    for (format, nested) in ways {
-        value(&nested(MAX_NESTING - 1), format);
+    for (format, nested) in cases {
+        parse_value(&nested(MAX_NESTING - 1), format);
         for levels in [MAX_NESTING, 20_000] {
-            let refusal = refusal(&nested(levels), format);
+            let error = parse_error(&nested(levels), format);
             assert!(
-                refusal.contains("nested too deeply"),
-                "{}: {refusal}",
+                error.contains("nested too deeply"),
+                "{}: {error}",
                 nested(2)
             );
         }
@@ -165,8 +165,8 @@ fn nesting_has_one_limit_in_all_languages() {
 }
 
 #[test]
-fn aliases_stand_for_no_more_than_their_limit() {
-    let laughs = |first: &str, (open, close): (&str, &str), levels: usize| {
+fn alias_expansion_is_limited() {
+    let billion_laughs = |first: &str, (open, close): (&str, &str), levels: usize| {
         let level = |i: usize| {
             format!(
                 "a{i}: &a{i} {open}{}{close}\n",
@@ -180,74 +180,81 @@ fn aliases_stand_for_no_more_than_their_limit() {
     };
     let (list, merges) = (("[", "]"), ("{<<: [", "]}"));
     assert_eq!(
-        value(&laughs("x", list, 3), Format::Yaml)["a3"][9][9][9],
+        parse_value(&billion_laughs("x", list, 3), JobFileFormat::Yaml)["a3"][9][9][9],
         "x"
     );
     for text in [
-        laughs("x", list, 30),
-        laughs("{x: 1}", merges, 15),
-        laughs(&"x".repeat(100_000), list, 3),
+        billion_laughs("x", list, 30),
+        billion_laughs("{x: 1}", merges, 15),
+        billion_laughs(&"x".repeat(100_000), list, 3),
     ] {
-        let refusal = refusal(&text, Format::Yaml);
-        assert!(refusal.contains("aliases stand for too much"), "{refusal}");
+        let error = parse_error(&text, JobFileFormat::Yaml);
+        assert!(error.contains("aliases stand for too much"), "{error}");
     }
 }
 
 #[test]
-fn a_file_may_be_as_long_as_the_limit() {
+fn file_size_limit_is_inclusive() {
     let text = "#".repeat(MAX_FILE_BYTES + 1);
-    assert_eq!(value(&text[1..], Format::Toml), json!({}));
-    assert!(refusal(&text, Format::Toml).contains("at most 16 MiB"));
+    assert_eq!(parse_value(&text[1..], JobFileFormat::Toml), json!({}));
+    assert!(parse_error(&text, JobFileFormat::Toml).contains("at most 16 MiB"));
 }
 
 #[test]
-fn each_of_thousands_of_faults_has_its_line() {
+fn line_numbers_are_found_for_thousands_of_errors() {
     const JOBS: usize = 3_000;
-    let all = |job: fn(usize) -> String| String::from_iter((0..JOBS).map(job));
+    let all_jobs = |job: fn(usize) -> String| String::from_iter((0..JOBS).map(job));
     for (format, text) in [
         (
-            Format::Toml,
+            JobFileFormat::Toml,
             format!(
                 "[jobs]\n{}",
-                all(|i| format!("\"j.{i}\" = {{ \"a b\" = 1 }}\n"))
+                all_jobs(|i| format!("\"j.{i}\" = {{ \"a b\" = 1 }}\n"))
             ),
         ),
         (
-            Format::Yaml,
-            format!("jobs:\n{}", all(|i| format!("  j.{i}: {{a b: 1}}\n"))),
+            JobFileFormat::Yaml,
+            format!("jobs:\n{}", all_jobs(|i| format!("  j.{i}: {{a b: 1}}\n"))),
         ),
         (
-            Format::Yaml,
+            JobFileFormat::Yaml,
             format!(
                 "{{\"jobs\": {{\n{}}}}}",
-                all(|i| format!("\"j.{i}\": {{\"a b\": 1}},\n"))
+                all_jobs(|i| format!("\"j.{i}\": {{\"a b\": 1}},\n"))
             ),
         ),
     ] {
         let document = parse(text.as_bytes(), format).unwrap();
         for i in 0..JOBS {
             let field = format!("jobs.j.{i}.\"a b\"");
-            let located = document.located(Fault::new(&field, "unknown key", ""));
+            let located =
+                document.with_line_number(ValidationError::new(&field, "unknown key", ""));
             assert_eq!(located.field, format!("line {}: {field}", i + 2));
         }
     }
 }
 
 #[test]
-fn dates_of_both_languages_are_times() {
+fn toml_and_yaml_dates_are_valid_start_times() {
     for (text, format) in [
         (
             "command = 'x'\nbegin = 2026-12-24T20:00:00+02:00",
-            Format::Toml,
+            JobFileFormat::Toml,
         ),
-        ("command = 'x'\nbegin = 2026-12-24 18:00:00", Format::Toml),
-        ("command = 'x'\nbegin = 18:00:00", Format::Toml),
-        ("command: x\nbegin: 2026-12-24 13:00:00.00 -5", Format::Yaml),
+        (
+            "command = 'x'\nbegin = 2026-12-24 18:00:00",
+            JobFileFormat::Toml,
+        ),
+        ("command = 'x'\nbegin = 18:00:00", JobFileFormat::Toml),
+        (
+            "command: x\nbegin: 2026-12-24 13:00:00.00 -5",
+            JobFileFormat::Yaml,
+        ),
         (
             "command: x\nbegin: !!timestamp 2026-12-24T18:00:00Z",
-            Format::Yaml,
+            JobFileFormat::Yaml,
         ),
-        ("command: x\nbegin: 18:00", Format::Yaml),
+        ("command: x\nbegin: 18:00", JobFileFormat::Yaml),
     ] {
         let begin_ms = read_text(text, format).unwrap().starts.begin_ms;
         assert_eq!(
@@ -259,17 +266,20 @@ fn dates_of_both_languages_are_times() {
 }
 
 #[test]
-fn what_is_written_as_yaml_is_read_as_the_same() {
-    const SIGNS: [&str; 16] = [
+fn yaml_output_round_trips() {
+    const FRAGMENTS: [&str; 16] = [
         "", " ", "\n", "\t", "a", "0", "-", ":", "#", "'", "\"", ".", "?", "~", "é", "\u{2028}",
     ];
-    for (a, b) in SIGNS.iter().flat_map(|a| SIGNS.map(|b| (a, b))) {
-        let texts = SIGNS.map(|c| format!("{a}{b}{c}"));
+    for (a, b) in FRAGMENTS.iter().flat_map(|a| FRAGMENTS.map(|b| (a, b))) {
+        let texts = FRAGMENTS.map(|c| format!("{a}{b}{c}"));
         let table = Value::from_iter(
             texts
                 .iter()
                 .map(|text| (text.clone(), json!([text, { "k": text }]))),
         );
-        assert_eq!(value(&crate::yaml::to_string(&table), Format::Yaml), table);
+        assert_eq!(
+            parse_value(&crate::yaml::to_string(&table), JobFileFormat::Yaml),
+            table
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! TOML.
+//! Parses TOML job files into a syntax tree.
 
 use std::sync::Arc;
 
@@ -6,91 +6,100 @@ use serde_json::{Number, Value, json};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Error};
 
-use super::error::{MAX_NESTING, Refusal};
-use super::lines::Lines;
-use crate::jobfile::syntax_tree::{Entry, TOML_DATE, What, Written};
+use super::error::{DocumentError, MAX_NESTING};
+use super::lines::LineIndex;
+use crate::jobfile::syntax_tree::{SyntaxNode, SyntaxValue, TOML_DATE, TableEntry};
 
-/// The parser's message shows the line at fault, which a program may have made as long as the file.
+/// The parser's message quotes the offending line, which in a generated file may be the whole file.
 const MAX_MESSAGE_BYTES: usize = 2_000;
 
-pub(in crate::jobfile) fn parse(text: &str) -> Result<Written, Refusal> {
-    let source = Source {
+pub(in crate::jobfile) fn parse(text: &str) -> Result<SyntaxNode, DocumentError> {
+    let source = TomlSource {
         text,
-        lines: Lines::of(text),
+        lines: LineIndex::new(text),
     };
-    let top = DeTable::parse(text).map_err(|error| source.refusal(&error))?;
-    let what = source.table(top.into_inner(), 1)?;
-    Ok(Written { line: 1, what })
+    let root = DeTable::parse(text).map_err(|error| source.convert_error(&error))?;
+    let value = source.table(root.into_inner(), 1)?;
+    Ok(SyntaxNode { line: 1, value })
 }
 
-struct Source<'t> {
+struct TomlSource<'t> {
     text: &'t str,
-    lines: Lines,
+    lines: LineIndex,
 }
 
-impl Source<'_> {
-    fn table(&self, table: DeTable<'_>, depth: usize) -> Result<What, Refusal> {
+impl TomlSource<'_> {
+    fn table(&self, table: DeTable<'_>, depth: usize) -> Result<SyntaxValue, DocumentError> {
         let entries = table.into_iter().map(|(name, value)| {
-            let line = self.lines.at(name.span().start);
+            let line = self.lines.line_at(name.span().start);
             let value = self.value(value, depth + 1)?;
-            Ok((name.into_inner().into_owned(), Entry { line, value }))
+            Ok((
+                name.into_inner().into_owned(),
+                TableEntry { line, node: value },
+            ))
         });
-        entries.collect::<Result<_, _>>().map(What::Table)
+        entries.collect::<Result<_, _>>().map(SyntaxValue::Table)
     }
 
-    fn value(&self, value: Spanned<DeValue<'_>>, depth: usize) -> Result<Arc<Written>, Refusal> {
+    fn value(
+        &self,
+        value: Spanned<DeValue<'_>>,
+        depth: usize,
+    ) -> Result<Arc<SyntaxNode>, DocumentError> {
         let span = value.span();
-        let line = self.lines.at(span.start);
-        let spelled = || self.text.get(span.clone()).unwrap_or_default().to_owned();
-        // `inf`, and what has too many digits, is a text or a fault, as its key wants.
+        let line = self.lines.line_at(span.start);
+        let raw = || self.text.get(span.clone()).unwrap_or_default().to_owned();
+        // `inf` and numbers with too many digits become strings, which the key's type then accepts or rejects.
         let number = |number: Option<Number>| match number {
-            Some(number) => What::Literal(number.into(), spelled()),
-            None => What::Text(spelled()),
+            Some(number) => SyntaxValue::Literal(number.into(), raw()),
+            None => SyntaxValue::String(raw()),
         };
-        let what = match value.into_inner() {
+        let value = match value.into_inner() {
             DeValue::Table(_) | DeValue::Array(_) if depth > MAX_NESTING => {
-                return Err(Refusal::TooDeep { line });
+                return Err(DocumentError::TooDeep { line });
             }
             DeValue::Table(table) => self.table(table, depth)?,
             DeValue::Array(items) => {
                 let items = items.into_iter().map(|item| self.value(item, depth + 1));
-                What::List(items.collect::<Result<_, _>>()?)
+                SyntaxValue::List(items.collect::<Result<_, _>>()?)
             }
-            DeValue::String(text) => What::Text(text.into_owned()),
-            DeValue::Boolean(flag) => What::Literal(Value::Bool(flag), spelled()),
-            DeValue::Integer(whole) => {
-                let whole = i128::from_str_radix(whole.as_str(), whole.radix());
-                number(whole.ok().and_then(Number::from_i128))
+            DeValue::String(text) => SyntaxValue::String(text.into_owned()),
+            DeValue::Boolean(flag) => SyntaxValue::Literal(Value::Bool(flag), raw()),
+            DeValue::Integer(integer) => {
+                let integer = i128::from_str_radix(integer.as_str(), integer.radix());
+                number(integer.ok().and_then(Number::from_i128))
             }
             DeValue::Float(float) => number(float.as_str().parse().ok().and_then(Number::from_f64)),
             DeValue::Datetime(date) => {
-                What::Literal(json!({ TOML_DATE: date.to_string() }), spelled())
+                SyntaxValue::Literal(json!({ TOML_DATE: date.to_string() }), raw())
             }
         };
-        Ok(Arc::new(Written { line, what }))
+        Ok(Arc::new(SyntaxNode { line, value }))
     }
 
-    fn refusal(&self, error: &Error) -> Refusal {
-        let line = self.lines.at(error.span().map_or(0, |span| span.start));
-        // The parser's own limit is above ours, and it has no type for it.
+    fn convert_error(&self, error: &Error) -> DocumentError {
+        let line = self
+            .lines
+            .line_at(error.span().map_or(0, |span| span.start));
+        // The parser has its own, higher nesting limit, but no error type for it.
         if error.message().contains("recursion") {
-            return Refusal::TooDeep { line };
+            return DocumentError::TooDeep { line };
         }
-        let what = match error.to_string() {
+        let message = match error.to_string() {
             long if long.len() > MAX_MESSAGE_BYTES => format!("{} at line {line}", error.message()),
             short => short.trim_end().to_owned(),
         };
-        Refusal::Syntax {
+        DocumentError::Syntax {
             language: "TOML",
-            what,
+            message,
             hint: hint(self.text),
         }
     }
 }
 
 fn hint(text: &str) -> &'static str {
-    let ends = |word: &str| text.lines().any(|line| line.trim_end().ends_with(word));
-    if ends("= True") || ends("= False") {
+    let any_line_ends_with = |word: &str| text.lines().any(|line| line.trim_end().ends_with(word));
+    if any_line_ends_with("= True") || any_line_ends_with("= False") {
         "true and false are written in small letters"
     } else {
         ""

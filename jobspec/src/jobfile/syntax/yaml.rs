@@ -1,68 +1,67 @@
-//! YAML, with anchors and merge keys.
+//! Parses YAML job files into a syntax tree, resolving anchors and merge keys.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING, Refusal};
+use super::error::{DocumentError, MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 use super::lenient;
-use crate::jobfile::syntax_tree::{Entry, What, Written};
-use crate::yaml::literal;
+use crate::jobfile::syntax_tree::{SyntaxNode, SyntaxValue, TableEntry};
+use crate::yaml::parse_plain_scalar;
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
 
 const LANGUAGE: &str = "YAML";
-/// The key that takes over the keys of other tables.
-const MERGE: &str = "<<";
+const MERGE_KEY: &str = "<<";
 
-/// What a value would be with a copy for each alias in it.
+/// The size of a value with all of its aliases expanded.
 #[derive(Clone, Copy, Default)]
-struct Size {
+struct ExpandedSize {
     values: u64,
     bytes: u64,
-    /// Tables and lists within each other.
+    /// The nesting depth of tables and lists.
     depth: usize,
 }
 
-/// A table or list whose end was not read yet.
-struct Open {
+/// A table or list whose end has not been parsed yet.
+struct OpenCollection {
     anchor: usize,
-    written: Written,
-    size: Size,
-    /// A key that waits for its value, with its line.
-    key: Option<(String, u64)>,
-    is_in_brackets: bool,
+    node: SyntaxNode,
+    size: ExpandedSize,
+    /// A key whose value has not been parsed yet, with its line.
+    pending_key: Option<(String, u64)>,
+    in_flow_style: bool,
 }
 
-/// Puts the parser's events together.
+/// Builds a syntax tree from the parser's events.
 #[derive(Default)]
-struct Builder {
-    open: Vec<Open>,
-    anchors: BTreeMap<usize, (Arc<Written>, Size)>,
-    /// What all aliases so far stand for.
-    aliased: Size,
-    top: Option<Arc<Written>>,
+struct YamlTreeBuilder {
+    open: Vec<OpenCollection>,
+    anchors: BTreeMap<usize, (Arc<SyntaxNode>, ExpandedSize)>,
+    /// The total expanded size of the aliases seen so far.
+    aliased: ExpandedSize,
+    root: Option<Arc<SyntaxNode>>,
 }
 
-pub(in crate::jobfile) fn parse(text: &str) -> Result<Written, Refusal> {
-    let (mut text, mut read_bytes) = (Cow::from(text), 0);
+pub(in crate::jobfile) fn parse(text: &str) -> Result<SyntaxNode, DocumentError> {
+    let (mut text, mut parsed_bytes) = (Cow::from(text), 0);
     loop {
-        let mut builder = Builder::default();
+        let mut builder = YamlTreeBuilder::default();
         let Some(error) = builder.read(&text)? else {
             return Ok(builder.into_document());
         };
-        read_bytes += text.len();
-        let is_in_brackets = builder.open.last().is_some_and(|open| open.is_in_brackets);
-        match lenient::mended(&text, &error, is_in_brackets) {
-            Some(mended) if read_bytes <= lenient::MAX_REREAD_BYTES => text = mended.into(),
-            _ => return Err(refusal(&error, &text)),
+        parsed_bytes += text.len();
+        let in_flow_style = builder.open.last().is_some_and(|open| open.in_flow_style);
+        match lenient::repair(&text, &error, in_flow_style) {
+            Some(repaired) if parsed_bytes <= lenient::MAX_REPARSE_BYTES => text = repaired.into(),
+            _ => return Err(convert_error(&error, &text)),
         }
     }
 }
 
-impl Builder {
-    /// Reads to the end, or to what the parser does not take.
-    fn read(&mut self, text: &str) -> Result<Option<ScanError>, Refusal> {
-        // As libyaml and PyYAML have it, by which people check their files.
+impl YamlTreeBuilder {
+    /// Consumes events up to the end of `text`, or up to a scan error, which it returns.
+    fn read(&mut self, text: &str) -> Result<Option<ScanError>, DocumentError> {
+        // Match libyaml and PyYAML, which people use to check their files.
         let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
         for event in Parser::new_from_str_with_options(text, options) {
             match event {
@@ -73,23 +72,25 @@ impl Builder {
         Ok(None)
     }
 
-    fn into_document(self) -> Written {
+    fn into_document(self) -> SyntaxNode {
         drop(self.anchors);
-        let nothing = || Written {
+        let null_node = || SyntaxNode {
             line: 1,
-            what: What::Literal(serde_json::Value::Null, String::new()),
+            value: SyntaxValue::Literal(serde_json::Value::Null, String::new()),
         };
-        self.top.and_then(Arc::into_inner).unwrap_or_else(nothing)
+        self.root
+            .and_then(Arc::into_inner)
+            .unwrap_or_else(null_node)
     }
 
-    fn on_event(&mut self, event: Event<'_>, line: u64) -> Result<(), Refusal> {
+    fn on_event(&mut self, event: Event<'_>, line: u64) -> Result<(), DocumentError> {
         match event {
             Event::MappingStart {
                 anchor_id, style, ..
-            } => self.begin(anchor_id, What::Table(BTreeMap::new()), style, line),
+            } => self.begin(anchor_id, SyntaxValue::Table(BTreeMap::new()), style, line),
             Event::SequenceStart {
                 anchor_id, style, ..
-            } => self.begin(anchor_id, What::List(Vec::new()), style, line),
+            } => self.begin(anchor_id, SyntaxValue::List(Vec::new()), style, line),
             Event::MappingEnd { .. } | Event::SequenceEnd { .. } => self.end(),
             Event::Scalar {
                 value,
@@ -99,13 +100,13 @@ impl Builder {
                 ..
             } => {
                 let is_plain = matches!(style, ScalarStyle::Plain { .. });
-                let size = Size {
+                let size = ExpandedSize {
                     values: 1,
                     bytes: value.len() as u64,
                     depth: 0,
                 };
-                let what = scalar(value.into_owned(), is_plain, tag.as_deref(), line);
-                self.add(anchor_id, Arc::new(Written { line, what }), size)
+                let value = scalar(value.into_owned(), is_plain, tag.as_deref(), line);
+                self.add(anchor_id, Arc::new(SyntaxNode { line, value }), size)
             }
             Event::Alias { anchor_id, .. } => self.alias(anchor_id, line),
             _ => Ok(()),
@@ -115,56 +116,65 @@ impl Builder {
     fn begin(
         &mut self,
         anchor: usize,
-        what: What,
+        value: SyntaxValue,
         style: StructureStyle,
         line: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), DocumentError> {
         if self.open.len() == MAX_NESTING {
-            return Err(Refusal::TooDeep { line });
+            return Err(DocumentError::TooDeep { line });
         }
-        let size = Size {
+        let size = ExpandedSize {
             values: 1,
             bytes: 0,
             depth: 1,
         };
-        self.open.push(Open {
+        self.open.push(OpenCollection {
             anchor,
-            written: Written { line, what },
+            node: SyntaxNode { line, value },
             size,
-            key: None,
-            is_in_brackets: style == StructureStyle::Flow,
+            pending_key: None,
+            in_flow_style: style == StructureStyle::Flow,
         });
         Ok(())
     }
 
-    fn end(&mut self) -> Result<(), Refusal> {
-        let Some(mut done) = self.open.pop() else {
+    fn end(&mut self) -> Result<(), DocumentError> {
+        let Some(mut collection) = self.open.pop() else {
             return Ok(());
         };
-        if let What::Table(entries) = &mut done.written.what {
-            merge(entries)?;
+        if let SyntaxValue::Table(entries) = &mut collection.node.value {
+            apply_merge_key(entries)?;
         }
-        self.add(done.anchor, Arc::new(done.written), done.size)
+        self.add(
+            collection.anchor,
+            Arc::new(collection.node),
+            collection.size,
+        )
     }
 
-    fn alias(&mut self, anchor: usize, line: u64) -> Result<(), Refusal> {
-        let Some((written, size)) = self.anchors.get(&anchor).cloned() else {
-            let what = format!("the alias at line {line} is a part of what it stands for");
-            return Err(invalid(what, "put the anchor on another table"));
+    fn alias(&mut self, anchor: usize, line: u64) -> Result<(), DocumentError> {
+        let Some((node, size)) = self.anchors.get(&anchor).cloned() else {
+            let message = format!("the alias at line {line} is a part of what it stands for");
+            return Err(syntax_error(message, "put the anchor on another table"));
         };
         self.aliased.values += size.values;
         self.aliased.bytes += size.bytes;
         if self.aliased.values > MAX_ALIASED_VALUES || self.aliased.bytes > MAX_ALIASED_BYTES {
-            return Err(Refusal::TooMuchAliased { line });
+            return Err(DocumentError::AliasLimitExceeded { line });
         }
         if self.open.len() + size.depth > MAX_NESTING {
-            return Err(Refusal::TooDeep { line });
+            return Err(DocumentError::TooDeep { line });
         }
-        self.add(0, written, size)
+        self.add(0, node, size)
     }
 
-    /// Gives a complete value to the table or list around it. Anchors are numbered from 1.
-    fn add(&mut self, anchor: usize, value: Arc<Written>, size: Size) -> Result<(), Refusal> {
+    /// Adds a complete value to the enclosing table or list. `anchor` is 0 if the value has none.
+    fn add(
+        &mut self,
+        anchor: usize,
+        value: Arc<SyntaxNode>,
+        size: ExpandedSize,
+    ) -> Result<(), DocumentError> {
         if anchor > 0 {
             self.anchors.insert(anchor, (Arc::clone(&value), size));
         }
@@ -173,38 +183,38 @@ impl Builder {
         };
         parent.size.bytes += size.bytes;
         parent.size.depth = parent.size.depth.max(size.depth + 1);
-        match (&mut parent.written.what, parent.key.take()) {
-            (What::Table(_), None) => {
-                parent.key = Some((key(&value)?, value.line));
+        match (&mut parent.node.value, parent.pending_key.take()) {
+            (SyntaxValue::Table(_), None) => {
+                parent.pending_key = Some((key_name(&value)?, value.line));
                 return Ok(());
             }
-            (What::Table(entries), Some((key, line))) => {
+            (SyntaxValue::Table(entries), Some((key, line))) => {
                 if let Some(first) = entries.get(&key) {
-                    return Err(Refusal::Duplicate {
+                    return Err(DocumentError::DuplicateKey {
                         language: LANGUAGE,
                         key,
                         first_line: first.line,
                         line,
                     });
                 }
-                entries.insert(key, Entry { line, value });
+                entries.insert(key, TableEntry { line, node: value });
             }
-            (What::List(items), _) => items.push(value),
-            (What::Text(_) | What::Literal(..), _) => {}
+            (SyntaxValue::List(items), _) => items.push(value),
+            (SyntaxValue::String(_) | SyntaxValue::Literal(..), _) => {}
         }
         parent.size.values += size.values;
         Ok(())
     }
 
-    /// Templates leave empty documents before and behind the one that counts.
-    fn finish(&mut self, document: Arc<Written>) -> Result<(), Refusal> {
-        if matches!(&document.what, What::Literal(value, _) if value.is_null()) {
+    /// Stores the root. Empty documents are skipped, since templates leave them before and after the real one.
+    fn finish(&mut self, document: Arc<SyntaxNode>) -> Result<(), DocumentError> {
+        if matches!(&document.value, SyntaxValue::Literal(value, _) if value.is_null()) {
             return Ok(());
         }
         let line = document.line;
-        match self.top.replace(document) {
+        match self.root.replace(document) {
             None => Ok(()),
-            Some(_) => Err(invalid(
+            Some(_) => Err(syntax_error(
                 format!("a second document begins at line {line}"),
                 "a file has one; several jobs stand below `jobs:`, each under its name",
             )),
@@ -212,71 +222,81 @@ impl Builder {
     }
 }
 
-fn scalar(text: String, is_plain: bool, tag: Option<&Tag>, line: u64) -> What {
+fn scalar(text: String, is_plain: bool, tag: Option<&Tag>, line: u64) -> SyntaxValue {
     let may_be_literal = match tag {
         None => is_plain,
         Some(tag) if tag.handle() == "!" && !tag.suffix().is_empty() => {
-            // Another tool's `!ENV x` or `!include x` is not the text `x`: as a table, no key of a job takes it.
-            let value = Arc::new(Written {
+            // Another tool's `!ENV x` or `!include x` must not pass as the string `x`. Wrap it in a table, which no job
+            // key accepts.
+            let value = Arc::new(SyntaxNode {
                 line,
-                what: What::Text(text),
+                value: SyntaxValue::String(text),
             });
-            return What::Table([(tag.to_string(), Entry { line, value })].into());
+            return SyntaxValue::Table(
+                [(tag.to_string(), TableEntry { line, node: value })].into(),
+            );
         }
         Some(tag) => matches!(tag.core_suffix(), Some("bool" | "int" | "float" | "null")),
     };
-    match may_be_literal.then(|| literal(&text)).flatten() {
-        Some(value) => What::Literal(value, text),
-        None => What::Text(text),
+    match may_be_literal.then(|| parse_plain_scalar(&text)).flatten() {
+        Some(value) => SyntaxValue::Literal(value, text),
+        None => SyntaxValue::String(text),
     }
 }
 
-fn key(written: &Written) -> Result<String, Refusal> {
-    match &written.what {
-        What::Text(text) | What::Literal(_, text) => Ok(text.clone()),
-        What::Table(_) | What::List(_) => Err(invalid(
-            format!("a table or a list stands as a key at line {}", written.line),
+fn key_name(node: &SyntaxNode) -> Result<String, DocumentError> {
+    match &node.value {
+        SyntaxValue::String(text) | SyntaxValue::Literal(_, text) => Ok(text.clone()),
+        SyntaxValue::Table(_) | SyntaxValue::List(_) => Err(syntax_error(
+            format!("a table or a list stands as a key at line {}", node.line),
             "quote a string that begins with `{` or `[`",
         )),
     }
 }
 
-/// Replaces a merge key by the keys that it takes over. The table's own count most, then those of the first that is named.
-pub(super) fn merge(entries: &mut BTreeMap<String, Entry>) -> Result<(), Refusal> {
-    let Some(Entry { line, value }) = entries.remove(MERGE) else {
+/// Replaces `<<` with the keys of the merged tables. The table's own keys take precedence, then those of earlier
+/// tables.
+pub(super) fn apply_merge_key(
+    entries: &mut BTreeMap<String, TableEntry>,
+) -> Result<(), DocumentError> {
+    let Some(TableEntry { line, node: value }) = entries.remove(MERGE_KEY) else {
         return Ok(());
     };
-    let tables = match &value.what {
-        What::List(tables) => tables.as_slice(),
+    let tables = match &value.value {
+        SyntaxValue::List(tables) => tables.as_slice(),
         _ => std::slice::from_ref(&value),
     };
     for table in tables {
-        let What::Table(more) = &table.what else {
-            let what = format!("a merge key `<<` needs a table or a list of tables at line {line}");
-            return Err(invalid(what, "such as `<<: *base`"));
+        let SyntaxValue::Table(inherited) = &table.value else {
+            let message =
+                format!("a merge key `<<` needs a table or a list of tables at line {line}");
+            return Err(syntax_error(message, "such as `<<: *base`"));
         };
-        for (name, entry) in more {
+        for (name, entry) in inherited {
             entries.entry(name.clone()).or_insert_with(|| entry.clone());
         }
     }
     Ok(())
 }
 
-fn invalid(what: String, hint: &'static str) -> Refusal {
-    Refusal::Syntax {
+fn syntax_error(message: String, hint: &'static str) -> DocumentError {
+    DocumentError::Syntax {
         language: LANGUAGE,
-        what,
+        message,
         hint,
     }
 }
 
-fn refusal(error: &ScanError, text: &str) -> Refusal {
+fn convert_error(error: &ScanError, text: &str) -> DocumentError {
     let (line, column) = (error.marker().line() as u64, error.marker().col() + 1);
     if *error.kind() == ErrorKind::RecursionLimitExceeded {
-        return Refusal::TooDeep { line };
+        return DocumentError::TooDeep { line };
     }
     let indent = |line: &str| line.len() - line.trim_start().len();
-    let rest = error.marker().byte_offset().and_then(|at| text.get(at..));
+    let rest = error
+        .marker()
+        .byte_offset()
+        .and_then(|offset| text.get(offset..));
     let hint = if rest.is_some_and(|rest| rest.starts_with(['[', '{'])) {
         "put a text with brackets into quotes, such as \"n[1-4]\""
     } else if text.lines().any(|line| line[..indent(line)].contains('\t')) {
@@ -284,7 +304,7 @@ fn refusal(error: &ScanError, text: &str) -> Refusal {
     } else {
         ""
     };
-    invalid(
+    syntax_error(
         format!("{} at line {line} column {column}", error.info()),
         hint,
     )

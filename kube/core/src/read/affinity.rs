@@ -4,31 +4,31 @@ use serde::Serialize;
 
 use super::api::{self, Labels};
 use super::node::HOSTNAME;
-use super::node_constraints::Terms;
+use super::node_constraints::SelectorTerms;
 
-/// What a term looks at in a pod.
+/// The namespace and labels by which affinity terms select a pod.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Looks {
+pub(crate) struct PodLabels {
     pub(super) namespace: String,
     pub(super) labels: Labels,
 }
 
 /// Selects pods, and names the node label whose domains matter.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct Term {
+pub(crate) struct PodAffinityTerm {
     pub(crate) key: String,
-    /// All if `None`.
+    /// `None` matches all namespaces.
     namespaces: Option<Vec<String>>,
-    labels: Terms,
-    /// It also selects namespaces by their labels.
+    labels: SelectorTerms,
+    /// Whether the term also selects namespaces by label.
     #[serde(skip)]
     has_unknown_namespaces: bool,
 }
 
 /// A spread constraint with `DoNotSchedule`.
 #[derive(Clone, PartialEq, Serialize)]
-pub(crate) struct Spread {
-    pub(crate) term: Term,
+pub(crate) struct SpreadConstraint {
+    pub(crate) term: PodAffinityTerm,
     pub(crate) max_skew: u32,
     pub(crate) min_domains: usize,
     pub(crate) honours_affinity: bool,
@@ -36,19 +36,22 @@ pub(crate) struct Spread {
 }
 
 #[derive(Clone, Default, PartialEq, Serialize)]
-pub(crate) struct Affinity {
-    pub(crate) near: Vec<Term>,
-    pub(crate) apart: Vec<Term>,
-    pub(crate) spread: Vec<Spread>,
+pub(crate) struct PodAffinityRules {
+    #[serde(rename = "near")]
+    pub(crate) affinity_terms: Vec<PodAffinityTerm>,
+    #[serde(rename = "apart")]
+    pub(crate) anti_terms: Vec<PodAffinityTerm>,
+    pub(crate) spread: Vec<SpreadConstraint>,
 }
 
 /// The bridge does not watch namespaces, so it does not know their labels.
 pub(super) fn selects_namespaces(term: &api::PodTerm) -> bool {
-    (term.namespace_selector.as_ref())
-        .is_some_and(|selector| Terms::of_selector(selector) != Terms::default())
+    (term.namespace_selector.as_ref()).is_some_and(|selector| {
+        SelectorTerms::from_label_selector(selector) != SelectorTerms::default()
+    })
 }
 
-impl Term {
+impl PodAffinityTerm {
     fn read(term: &api::PodTerm, pod: &api::Metadata) -> Self {
         let namespaces = match &term.namespaces[..] {
             _ if term.namespace_selector.is_some() && !selects_namespaces(term) => None,
@@ -58,12 +61,13 @@ impl Term {
         Self {
             key: term.topology_key.clone(),
             namespaces,
-            labels: Terms::of_pods(term, &pod.labels),
+            labels: SelectorTerms::from_pod_term(term, &pod.labels),
             has_unknown_namespaces: selects_namespaces(term),
         }
     }
 
-    /// Equal for all terms of the form "every group but my own", which operators make for exclusive topology.
+    /// Returns a form that is equal for all "every group but my own" terms, which operators generate for exclusive
+    /// topology.
     pub(crate) fn widened(&self) -> Self {
         Self {
             labels: self.labels.widened(),
@@ -71,23 +75,23 @@ impl Term {
         }
     }
 
-    /// True if it would select the pod, given the right labels on its namespace.
-    pub(crate) fn may_mean(&self, pod: &Looks) -> bool {
-        self.has_unknown_namespaces && self.labels.hold(None, &pod.labels)
+    /// Returns true if the term would select `pod`, given the right labels on its namespace.
+    pub(crate) fn may_match(&self, pod: &PodLabels) -> bool {
+        self.has_unknown_namespaces && self.labels.matches(None, &pod.labels)
     }
 
-    pub(crate) fn means(&self, pod: &Looks) -> bool {
-        (self.namespaces.as_ref()).is_none_or(|all| all.contains(&pod.namespace))
-            && self.labels.hold(None, &pod.labels)
+    pub(crate) fn matches(&self, pod: &PodLabels) -> bool {
+        (self.namespaces.as_ref()).is_none_or(|namespaces| namespaces.contains(&pod.namespace))
+            && self.labels.matches(None, &pod.labels)
     }
 }
 
-impl Affinity {
+impl PodAffinityRules {
     pub(super) fn read(pod: &api::Pod) -> Self {
-        let read = |term| Term::read(term, &pod.metadata);
+        let read = |term| PodAffinityTerm::read(term, &pod.metadata);
         let required = (pod.spec.topology_spread_constraints.iter())
             .filter(|term| term.when_unsatisfiable != "ScheduleAnyway");
-        let spread = required.map(|term| Spread {
+        let spread = required.map(|term| SpreadConstraint {
             term: read(term),
             max_skew: term.max_skew,
             min_domains: term.min_domains,
@@ -96,8 +100,8 @@ impl Affinity {
         });
         let affinity = &pod.spec.affinity;
         Self {
-            near: affinity.pod_affinity.required.iter().map(read).collect(),
-            apart: affinity
+            affinity_terms: affinity.pod_affinity.required.iter().map(read).collect(),
+            anti_terms: affinity
                 .pod_anti_affinity
                 .required
                 .iter()
@@ -108,13 +112,13 @@ impl Affinity {
     }
 
     /// The terms that distribute pods over domains. Anti-affinity by host name is part of a pod's load instead.
-    pub(crate) fn scattering(&self) -> impl Iterator<Item = &Term> {
-        let apart = self.apart.iter().filter(|term| term.key != HOSTNAME);
-        apart.chain(self.spread.iter().map(|spread| &spread.term))
+    pub(crate) fn spreading_terms(&self) -> impl Iterator<Item = &PodAffinityTerm> {
+        let anti_terms = self.anti_terms.iter().filter(|term| term.key != HOSTNAME);
+        anti_terms.chain(self.spread.iter().map(|spread| &spread.term))
     }
 
-    /// The scattering terms, and those of pod affinity.
-    pub(crate) fn terms(&self) -> impl Iterator<Item = &Term> {
-        self.scattering().chain(&self.near)
+    /// Returns the spreading terms, followed by the pod affinity terms.
+    pub(crate) fn terms(&self) -> impl Iterator<Item = &PodAffinityTerm> {
+        self.spreading_terms().chain(&self.affinity_terms)
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 pub(crate) type Labels = BTreeMap<String, String>;
-/// Strings, or in a template also numbers.
+/// Resource quantities by name. Values are strings; in a template they may also be numbers.
 pub(super) type Quantities = BTreeMap<String, Value>;
 /// A field of which only the presence matters.
 type Present = Option<IgnoredAny>;
@@ -18,7 +18,7 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Option::deserialize(field).map(Option::unwrap_or_default)
 }
 
-/// Reads an object that the API server has validated.
+/// Deserialises an object that the API server has validated. Any error yields the default value.
 pub(super) fn parse<'v, T: Deserialize<'v> + Default>(object: &'v Value) -> T {
     T::deserialize(object).unwrap_or_default()
 }
@@ -137,7 +137,8 @@ objects! {
     AllocatedDevices { results: Vec<AllocatedDevice> }
     AllocatedDevice { driver: String, pool: String, device: String, admin_access: bool }
 
-    // Any object that owns or groups pods. The spec's fields are those of PodGroups, but for the last.
+    // Any object that owns or groups pods. `startup_policy` is a LeaderWorkerSet field; the rest of the spec is a
+    // PodGroup's.
     Group { metadata: Metadata, spec: GroupSpec }
     GroupSpec {
         queue: String, min_task_member: Present, sub_group_policy: Present, priority_class_name: Present, network_topology: Present,
@@ -147,16 +148,16 @@ objects! {
     GroupTopology { key: String }
 }
 
-pub(super) fn condition<'c>(all: &'c [Condition], kind: &str) -> Option<&'c Condition> {
-    all.iter().find(|condition| condition.kind == kind)
+pub(super) fn find_condition<'c>(conditions: &'c [Condition], kind: &str) -> Option<&'c Condition> {
+    conditions.iter().find(|condition| condition.kind == kind)
 }
 
-pub(super) fn is_true(all: &[Condition], kind: &str) -> bool {
-    condition(all, kind).is_some_and(|condition| condition.status == "True")
+pub(super) fn is_condition_true(conditions: &[Condition], kind: &str) -> bool {
+    find_condition(conditions, kind).is_some_and(|condition| condition.status == "True")
 }
 
 impl Metadata {
-    /// The object's controller; all empty if it has none.
+    /// The controlling owner, or an `Owner` with empty fields if there is none.
     pub(super) fn controller(&self) -> &Owner {
         static NONE: Owner = Owner {
             api_version: String::new(),
@@ -171,19 +172,19 @@ impl Metadata {
             .unwrap_or(&NONE)
     }
 
-    /// A label or an annotation, unless it is empty.
-    pub(super) fn said(&self, key: &str) -> Option<&str> {
+    /// Returns the trimmed value, or `None` if it is empty. A label takes precedence over an annotation.
+    pub(super) fn label_or_annotation(&self, key: &str) -> Option<&str> {
         let value = self.labels.get(key).or(self.annotations.get(key))?.trim();
         (!value.is_empty()).then_some(value)
     }
 }
 
 impl PodSpec {
-    /// Each container in the order of its start, and whether it runs beside those that follow.
+    /// Lists the containers in start order, each with whether it keeps running alongside later ones.
     pub(super) fn all_containers(&self) -> impl Iterator<Item = (&Container, bool)> {
-        let first =
+        let init_containers =
             (self.init_containers.iter()).map(|init| (init, init.restart_policy == "Always"));
-        first.chain(self.containers.iter().map(|container| (container, true)))
+        init_containers.chain(self.containers.iter().map(|container| (container, true)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The subset of CEL that device selectors commonly use. Anything else is an error when it is parsed.
+//! Parses and evaluates the subset of CEL that DRA device selectors commonly use. Anything else is a parse error.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use regex::Regex;
 use serde::Serialize;
 
-use super::amounts::quantity;
+use super::amounts::parse_quantity;
 
 /// Bounds the recursion of parsing and evaluating.
 const MAX_TOKENS: usize = 512;
 const MAX_DEPTH: usize = 16;
 /// Binary operators, from the lowest precedence.
-const LEVELS: [&[&str]; 3] = [&["||"], &["&&"], &["==", "!=", "<=", ">=", "<", ">", "in"]];
+const PRECEDENCE_LEVELS: [&[&str]; 3] =
+    [&["||"], &["&&"], &["==", "!=", "<=", ">=", "<", ">", "in"]];
 const METHODS: [&str; 6] = [
     "startsWith",
     "endsWith",
@@ -23,21 +24,21 @@ const METHODS: [&str; 6] = [
 ];
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Scalar {
+pub(crate) enum CelValue {
     Bool(bool),
     Int(i64),
     Text(String),
-    /// In thousandths.
+    /// A Kubernetes quantity, in thousandths.
     Quantity(u64),
     Version(String),
 }
 
-/// What a selector can see of a device, by path: `driver`, `attributes/DOMAIN/NAME` and `capacity/DOMAIN/NAME`.
-pub(crate) type Facts = BTreeMap<String, Scalar>;
+/// The device properties visible to a selector, by path: `driver`, `attributes/DOMAIN/NAME` and `capacity/DOMAIN/NAME`.
+pub(crate) type DeviceProperties = BTreeMap<String, CelValue>;
 
 #[derive(Clone)]
 enum Expr {
-    Constant(Scalar),
+    Constant(CelValue),
     Path(Vec<String>),
     Has(String),
     List(Vec<Expr>),
@@ -46,15 +47,15 @@ enum Expr {
     Binary(&'static str, Box<[Expr; 2]>),
 }
 
-/// A parsed selector.
+/// A parsed device selector expression.
 #[derive(Clone, Serialize)]
-pub(crate) struct Filter {
+pub(crate) struct CelSelector {
     source: String,
     #[serde(skip)]
     expr: Expr,
 }
 
-fn tokens(mut rest: &str) -> Result<Vec<&str>, &str> {
+fn tokenise(mut rest: &str) -> Result<Vec<&str>, &str> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut tokens = Vec::new();
     loop {
@@ -63,7 +64,7 @@ fn tokens(mut rest: &str) -> Result<Vec<&str>, &str> {
             None => return Ok(tokens),
             Some(quote @ ('"' | '\'')) => rest[1..].find(quote).ok_or(rest)? + 2,
             Some(c) if is_word(c) => rest.find(|c| !is_word(c)).unwrap_or(rest.len()),
-            Some(c) => (LEVELS.into_iter().flatten())
+            Some(c) => (PRECEDENCE_LEVELS.into_iter().flatten())
                 .find(|operator| rest.starts_with(**operator))
                 .map_or(c.len_utf8(), |operator| operator.len()),
         };
@@ -72,22 +73,22 @@ fn tokens(mut rest: &str) -> Result<Vec<&str>, &str> {
     }
 }
 
-/// Its methods return `None` with `at` just behind the offending token.
-struct Parser<'s> {
+/// A recursive-descent parser. On an error, methods return `None` and leave `position` just past the offending token.
+struct CelParser<'s> {
     tokens: Vec<&'s str>,
-    at: usize,
+    position: usize,
     depth: usize,
 }
 
-impl<'s> Parser<'s> {
+impl<'s> CelParser<'s> {
     fn next(&mut self) -> Option<&'s str> {
-        self.at += 1;
-        self.tokens.get(self.at - 1).copied()
+        self.position += 1;
+        self.tokens.get(self.position - 1).copied()
     }
 
     fn eat(&mut self, token: &str) -> bool {
-        let is_next = self.tokens.get(self.at) == Some(&token);
-        self.at += usize::from(is_next);
+        let is_next = self.tokens.get(self.position) == Some(&token);
+        self.position += usize::from(is_next);
         is_next
     }
 
@@ -95,21 +96,21 @@ impl<'s> Parser<'s> {
         (self.next()? == token).then_some(())
     }
 
-    /// An expression and the bracket that closes it.
-    fn until(&mut self, close: &str) -> Option<Expr> {
+    /// Parses an expression and its closing bracket.
+    fn expr_until(&mut self, close: &str) -> Option<Expr> {
         let expr = self.binary(0)?;
         self.expect(close).map(|()| expr)
     }
 
-    fn text_until(&mut self, close: &str) -> Option<String> {
-        match self.until(close)? {
-            Expr::Constant(Scalar::Text(text)) => Some(text),
+    fn string_until(&mut self, close: &str) -> Option<String> {
+        match self.expr_until(close)? {
+            Expr::Constant(CelValue::Text(text)) => Some(text),
             _ => None,
         }
     }
 
     fn binary(&mut self, level: usize) -> Option<Expr> {
-        let Some(operators) = LEVELS.get(level) else {
+        let Some(operators) = PRECEDENCE_LEVELS.get(level) else {
             self.depth += 1;
             let expr = (self.depth <= MAX_DEPTH).then(|| self.member())?;
             self.depth -= 1;
@@ -118,7 +119,9 @@ impl<'s> Parser<'s> {
         let mut left = self.binary(level + 1)?;
         while let Some(operator) = operators.iter().find(|operator| self.eat(operator)) {
             left = match (*operator, left, self.binary(level + 1)?) {
-                ("in", Expr::Constant(Scalar::Text(name)), Expr::Path(path)) if path.len() == 2 => {
+                ("in", Expr::Constant(CelValue::Text(name)), Expr::Path(path))
+                    if path.len() == 2 =>
+                {
                     Expr::Has(format!("{}/{name}", path.join("/")))
                 }
                 ("in", _, right) if !matches!(right, Expr::List(_)) => return None,
@@ -132,7 +135,7 @@ impl<'s> Parser<'s> {
         let mut expr = self.primary()?;
         loop {
             let name = match () {
-                () if self.eat("[") => self.text_until("]")?,
+                () if self.eat("[") => self.string_until("]")?,
                 () if self.eat(".") => self.next().filter(|name| *name != "?")?.to_owned(),
                 () => return Some(expr),
             };
@@ -153,26 +156,26 @@ impl<'s> Parser<'s> {
         if name == "matches" {
             Some(Expr::Matches(
                 target.into(),
-                Regex::new(&self.text_until(")")?).ok()?,
+                Regex::new(&self.string_until(")")?).ok()?,
             ))
         } else if let Some(name) = ["lowerAscii", "upperAscii"]
             .into_iter()
-            .find(|known| *known == name)
+            .find(|method| *method == name)
         {
             self.expect(")").map(|()| Expr::Unary(name, target.into()))
-        } else if let Some(name) = METHODS.into_iter().find(|known| *known == name) {
-            Some(Expr::Binary(name, [target, self.until(")")?].into()))
+        } else if let Some(name) = METHODS.into_iter().find(|method| *method == name) {
+            Some(Expr::Binary(name, [target, self.expr_until(")")?].into()))
         } else {
-            self.at -= 1;
+            self.position -= 1;
             None
         }
     }
 
     fn primary(&mut self) -> Option<Expr> {
         Some(match self.next()? {
-            "(" => self.until(")")?,
-            "!" => Expr::Unary("!", self.binary(LEVELS.len())?.into()),
-            "-" => Expr::Constant(Scalar::Int(-self.next()?.parse::<i64>().ok()?)),
+            "(" => self.expr_until(")")?,
+            "!" => Expr::Unary("!", self.binary(PRECEDENCE_LEVELS.len())?.into()),
+            "-" => Expr::Constant(CelValue::Int(-self.next()?.parse::<i64>().ok()?)),
             "[" => {
                 let mut items = vec![self.binary(0)?];
                 while self.eat(",") {
@@ -181,80 +184,85 @@ impl<'s> Parser<'s> {
                 self.expect("]").map(|()| Expr::List(items))?
             }
             "device" => Expr::Path(Vec::new()),
-            "has" if self.eat("(") => match self.until(")")? {
+            "has" if self.eat("(") => match self.expr_until(")")? {
                 Expr::Path(path) if path.len() == 3 => Expr::Has(path.join("/")),
                 _ => return None,
             },
-            "quantity" if self.eat("(") => {
-                Expr::Constant(Scalar::Quantity(quantity(&self.text_until(")")?, 3)?))
-            }
-            word @ ("true" | "false") => Expr::Constant(Scalar::Bool(word == "true")),
+            "quantity" if self.eat("(") => Expr::Constant(CelValue::Quantity(parse_quantity(
+                &self.string_until(")")?,
+                3,
+            )?)),
+            word @ ("true" | "false") => Expr::Constant(CelValue::Bool(word == "true")),
             text if text.starts_with(['"', '\'']) && !text.contains('\\') => {
-                Expr::Constant(Scalar::Text(text[1..text.len() - 1].into()))
+                Expr::Constant(CelValue::Text(text[1..text.len() - 1].into()))
             }
-            number => Expr::Constant(Scalar::Int(number.parse().ok()?)),
+            number => Expr::Constant(CelValue::Int(number.parse().ok()?)),
         })
     }
 }
 
-fn apply(operator: &str, left: &Scalar, right: &Scalar) -> Option<Scalar> {
+fn apply_operator(operator: &str, left: &CelValue, right: &CelValue) -> Option<CelValue> {
     let is_comparable = std::mem::discriminant(left) == std::mem::discriminant(right)
-        && !matches!(left, Scalar::Version(_));
+        && !matches!(left, CelValue::Version(_));
     let order = is_comparable.then(|| left.cmp(right));
-    Some(Scalar::Bool(match (operator, left, right) {
+    Some(CelValue::Bool(match (operator, left, right) {
         ("==", ..) => left == right,
         ("!=", ..) => left != right,
         ("<" | "isLessThan", ..) => order? == Ordering::Less,
         (">" | "isGreaterThan", ..) => order? == Ordering::Greater,
         ("<=", ..) => order? != Ordering::Greater,
         (">=", ..) => order? != Ordering::Less,
-        ("compareTo", ..) => return Some(Scalar::Int(order? as i64)),
-        ("startsWith", Scalar::Text(text), Scalar::Text(part)) => text.starts_with(part),
-        ("endsWith", Scalar::Text(text), Scalar::Text(part)) => text.ends_with(part),
-        ("contains", Scalar::Text(text), Scalar::Text(part)) => text.contains(part),
+        ("compareTo", ..) => return Some(CelValue::Int(order? as i64)),
+        ("startsWith", CelValue::Text(text), CelValue::Text(part)) => text.starts_with(part),
+        ("endsWith", CelValue::Text(text), CelValue::Text(part)) => text.ends_with(part),
+        ("contains", CelValue::Text(text), CelValue::Text(part)) => text.contains(part),
         _ => return None,
     }))
 }
 
 impl Expr {
-    /// `None` for an error, such as a missing attribute.
-    fn value(&self, facts: &Facts) -> Option<Scalar> {
+    /// Returns `None` on an evaluation error, such as a missing attribute.
+    fn evaluate(&self, properties: &DeviceProperties) -> Option<CelValue> {
         Some(match self {
             Self::Constant(value) => value.clone(),
-            Self::Path(path) => facts.get(&path.join("/"))?.clone(),
-            Self::Has(path) => Scalar::Bool(facts.contains_key(path)),
+            Self::Path(path) => properties.get(&path.join("/"))?.clone(),
+            Self::Has(path) => CelValue::Bool(properties.contains_key(path)),
             Self::List(_) => return None,
-            Self::Matches(target, pattern) => match target.value(facts)? {
-                Scalar::Text(text) => Scalar::Bool(pattern.is_match(&text)),
+            Self::Matches(target, pattern) => match target.evaluate(properties)? {
+                CelValue::Text(text) => CelValue::Bool(pattern.is_match(&text)),
                 _ => return None,
             },
-            Self::Unary(operator, target) => match (*operator, target.value(facts)?) {
-                ("!", Scalar::Bool(holds)) => Scalar::Bool(!holds),
-                ("lowerAscii", Scalar::Text(text)) => Scalar::Text(text.to_ascii_lowercase()),
-                ("upperAscii", Scalar::Text(text)) => Scalar::Text(text.to_ascii_uppercase()),
+            Self::Unary(operator, target) => match (*operator, target.evaluate(properties)?) {
+                ("!", CelValue::Bool(value)) => CelValue::Bool(!value),
+                ("lowerAscii", CelValue::Text(text)) => CelValue::Text(text.to_ascii_lowercase()),
+                ("upperAscii", CelValue::Text(text)) => CelValue::Text(text.to_ascii_uppercase()),
                 _ => return None,
             },
-            Self::Binary(operator, sides) => match (*operator, sides[0].value(facts), &sides[1]) {
-                // Either side decides, even if the other is an error.
-                ("&&" | "||", left, right) => {
-                    let decisive = Some(Scalar::Bool(*operator == "||"));
-                    if left == decisive {
-                        return left;
+            Self::Binary(operator, operands) => {
+                match (*operator, operands[0].evaluate(properties), &operands[1]) {
+                    // Either operand can decide the result, even if the other is an error.
+                    ("&&" | "||", left, right) => {
+                        let decisive = Some(CelValue::Bool(*operator == "||"));
+                        if left == decisive {
+                            return left;
+                        }
+                        let right = right.evaluate(properties);
+                        (right == decisive || right == left).then_some(right)??
                     }
-                    let right = right.value(facts);
-                    (right == decisive || right == left).then_some(right)??
+                    ("in", left @ Some(_), Self::List(items)) => {
+                        CelValue::Bool(items.iter().any(|item| item.evaluate(properties) == left))
+                    }
+                    (_, left, right) => {
+                        apply_operator(operator, &left?, &right.evaluate(properties)?)?
+                    }
                 }
-                ("in", left @ Some(_), Self::List(items)) => {
-                    Scalar::Bool(items.iter().any(|item| item.value(facts) == left))
-                }
-                (_, left, right) => apply(operator, &left?, &right.value(facts)?)?,
-            },
+            }
         })
     }
 }
 
-impl Filter {
-    /// The error names what is not supported, and what is.
+impl CelSelector {
+    /// Parses `source`. The error message names the unsupported token and lists the supported syntax.
     pub(super) fn parse(source: &str) -> Result<Self, String> {
         let unsupported = |token: &str| {
             format!(
@@ -262,15 +270,15 @@ impl Filter {
                 METHODS.join(", ")
             )
         };
-        let tokens = tokens(source).map_err(unsupported)?;
+        let tokens = tokenise(source).map_err(unsupported)?;
         if tokens.len() > MAX_TOKENS {
             return Err(format!(
                 "a CEL selector of more than {MAX_TOKENS} tokens: shorten it"
             ));
         }
-        let mut parser = Parser {
+        let mut parser = CelParser {
             tokens,
-            at: 0,
+            position: 0,
             depth: 0,
         };
         match parser.binary(0).filter(|_| parser.next().is_none()) {
@@ -279,12 +287,12 @@ impl Filter {
                 expr,
             }),
             None => Err(unsupported(
-                parser.tokens.get(parser.at - 1).unwrap_or(&source),
+                parser.tokens.get(parser.position - 1).unwrap_or(&source),
             )),
         }
     }
 
-    pub(crate) fn selects(&self, facts: &Facts) -> bool {
-        self.expr.value(facts) == Some(Scalar::Bool(true))
+    pub(crate) fn selects(&self, properties: &DeviceProperties) -> bool {
+        self.expr.evaluate(properties) == Some(CelValue::Bool(true))
     }
 }

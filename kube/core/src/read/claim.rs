@@ -1,4 +1,4 @@
-//! Claims of devices, their templates and their classes.
+//! DRA ResourceClaims, ResourceClaimTemplates and DeviceClasses.
 
 use std::sync::Arc;
 
@@ -6,54 +6,54 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::api;
-use super::cel::Filter;
+use super::cel::CelSelector;
 use super::node::DeviceId;
-use super::node_constraints::Terms;
-use crate::Settings;
+use super::node_constraints::SelectorTerms;
+use crate::BridgeSettings;
 
 /// Bounds the search through the alternatives of one claim.
 const MAX_COMBINATIONS: usize = 64;
 
-/// The claim that the bridge makes for a pod which asks for GPUs by number.
-pub(crate) fn own_name(uid: &str) -> String {
+/// The name of the claim that the bridge creates for a pod that requests GPUs as an extended resource.
+pub(crate) fn generated_claim_name(uid: &str) -> String {
     format!("berth-{uid}")
 }
 
 #[derive(Serialize)]
-pub(crate) struct Request {
+pub(crate) struct DeviceRequest {
     /// `REQUEST/SUBREQUEST` for an alternative of `firstAvailable`.
     pub(crate) name: String,
     pub(crate) class: String,
     /// True for whole GPUs, which the masters choose. The bridge chooses all other devices.
     pub(crate) is_gpu: bool,
-    pub(crate) filters: Vec<Filter>,
+    pub(crate) filters: Vec<CelSelector>,
     /// `None` for all matching devices of the node.
     pub(crate) count: Option<u64>,
-    /// The path of the attribute in which the devices of all such requests of the claim agree.
+    /// The path of the `matchAttribute` that constrains this request. The devices of all constrained requests must
+    /// agree on its value.
     pub(crate) shared_attribute: Option<String>,
     pub(crate) has_tolerations: bool,
-    /// The further alternatives of `firstAvailable`. Each has as many whole GPUs as this one.
+    /// The remaining alternatives of `firstAvailable`. All request the same number of whole GPUs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    fallbacks: Vec<Request>,
+    fallbacks: Vec<DeviceRequest>,
 }
 
-impl Request {
-    /// In the order of preference.
+impl DeviceRequest {
+    /// This request and its fallbacks, in order of preference.
     pub(crate) fn alternatives(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.fallbacks)
     }
 }
 
-/// True if a name in a constraint or configuration means this request or subrequest.
+/// True if `name`, from a constraint or configuration, refers to this request or subrequest.
 pub(crate) fn refers_to(name: &str, request: &str) -> bool {
     name == request || request.split('/').next() == Some(name)
 }
 
-/// The requests of one claim, or what of them is not supported, with advice.
-pub(crate) type Requests = Result<Arc<[Request]>, String>;
+/// A claim's requests, or a message that names an unsupported feature and gives advice.
+pub(crate) type ClaimRequests = Result<Arc<[DeviceRequest]>, String>;
 
-/// The number of whole GPUs in a claim.
-pub(crate) fn gpus_in(requests: &[Request]) -> u64 {
+pub(crate) fn whole_gpu_count(requests: &[DeviceRequest]) -> u64 {
     requests
         .iter()
         .filter(|request| request.is_gpu)
@@ -61,40 +61,40 @@ pub(crate) fn gpus_in(requests: &[Request]) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-pub(crate) struct Claim {
-    pub(crate) version: String,
+pub(crate) struct ResourceClaim {
+    pub(crate) resource_version: String,
     pub(crate) finalizers: Vec<String>,
     pub(crate) is_deleting: bool,
-    /// The pod for which the bridge has made it.
-    pub(crate) made_for: Option<String>,
-    pub(crate) requests: Requests,
-    /// For the driver.
+    /// The UID of the pod for which the bridge created this claim.
+    pub(crate) generated_for: Option<String>,
+    pub(crate) requests: ClaimRequests,
+    /// Configuration to pass on to the driver.
     pub(crate) config: Vec<Value>,
-    /// `None` until it is allocated.
+    /// The allocated devices; `None` until the claim is allocated.
     pub(crate) devices: Option<Vec<DeviceId>>,
-    /// The nodes that can use those devices.
-    pub(crate) reach: Terms,
-    /// UIDs of those for whom it is reserved.
-    pub(crate) users: Vec<String>,
+    /// The nodes that can use the allocated devices.
+    pub(crate) node_selector: SelectorTerms,
+    /// The UIDs of the claim's consumers.
+    pub(crate) reserved_for: Vec<String>,
 }
 
 pub(crate) struct DeviceClass {
-    /// The extended resource that it stands for, if any.
+    /// The class's `extendedResourceName`; empty if it has none.
     pub(crate) resource: String,
-    pub(crate) filters: Result<Vec<Filter>, String>,
+    pub(crate) filters: Result<Vec<CelSelector>, String>,
     pub(crate) config: Vec<Value>,
 }
 
-fn filters(selectors: &[api::DeviceSelector]) -> Result<Vec<Filter>, String> {
+fn parse_selectors(selectors: &[api::DeviceSelector]) -> Result<Vec<CelSelector>, String> {
     selectors
         .iter()
-        .map(|selector| Filter::parse(&selector.cel.expression))
+        .map(|selector| CelSelector::parse(&selector.cel.expression))
         .collect()
 }
 
-fn first_available(
-    mut alternatives: impl Iterator<Item = Result<Request, String>>,
-) -> Result<Request, String> {
+fn read_first_available(
+    mut alternatives: impl Iterator<Item = Result<DeviceRequest, String>>,
+) -> Result<DeviceRequest, String> {
     let mut first = alternatives
         .next()
         .ok_or("a request of an unknown kind: use `exactly` or `firstAvailable`")??;
@@ -109,7 +109,7 @@ fn first_available(
     Ok(first)
 }
 
-fn requests(claim: &api::DeviceClaim, settings: &Settings) -> Requests {
+fn read_requests(claim: &api::DeviceClaim, settings: &BridgeSettings) -> ClaimRequests {
     let constraint = match &claim.constraints[..] {
         [] => None,
         [
@@ -134,9 +134,9 @@ fn requests(claim: &api::DeviceClaim, settings: &Settings) -> Requests {
         ));
     }
     let read = |request: &api::Request| match &request.exactly {
-        Some(exact) => exactly(request.name.clone(), exact, constraint, settings),
-        None => first_available(request.first_available.iter().map(|exact| {
-            exactly(
+        Some(exact) => read_exact_request(request.name.clone(), exact, constraint, settings),
+        None => read_first_available(request.first_available.iter().map(|exact| {
+            read_exact_request(
                 format!("{}/{}", request.name, exact.name),
                 exact,
                 constraint,
@@ -148,12 +148,12 @@ fn requests(claim: &api::DeviceClaim, settings: &Settings) -> Requests {
 }
 
 /// Reads a request or subrequest. `constraint` has the requests and the attribute of the claim's `matchAttribute`.
-fn exactly(
+fn read_exact_request(
     name: String,
     exact: &api::ExactRequest,
     constraint: Option<(&Vec<String>, &String)>,
-    settings: &Settings,
-) -> Result<Request, String> {
+    settings: &BridgeSettings,
+) -> Result<DeviceRequest, String> {
     let is_gpu = exact.device_class_name == settings.device_class;
     let takes_all = exact.allocation_mode == "All";
     let constraint = constraint.filter(|(names, _)| {
@@ -177,14 +177,14 @@ fn exactly(
             "a capacity request: drop it, and request a whole device",
         ),
     ];
-    if let Some((_, what)) = unsupported.into_iter().find(|(is_there, _)| *is_there) {
-        return Err(what.to_owned());
+    if let Some((_, message)) = unsupported.into_iter().find(|(applies, _)| *applies) {
+        return Err(message.to_owned());
     }
-    Ok(Request {
+    Ok(DeviceRequest {
         name,
         class: exact.device_class_name.clone(),
         is_gpu,
-        filters: filters(&exact.selectors)?,
+        filters: parse_selectors(&exact.selectors)?,
         count: (!takes_all).then(|| exact.count.unwrap_or(1)),
         shared_attribute: constraint.map(|(_, attribute)| format!("attributes/{attribute}")),
         has_tolerations: !exact.tolerations.is_empty(),
@@ -192,15 +192,15 @@ fn exactly(
     })
 }
 
-pub(crate) fn read_template(template: &Value, settings: &Settings) -> Requests {
-    requests(
+pub(crate) fn read_template(template: &Value, settings: &BridgeSettings) -> ClaimRequests {
+    read_requests(
         &api::parse::<api::ClaimTemplate>(template).spec.spec.devices,
         settings,
     )
 }
 
-impl Claim {
-    pub(crate) fn read(claim: &Value, settings: &Settings) -> Self {
+impl ResourceClaim {
+    pub(crate) fn read(claim: &Value, settings: &BridgeSettings) -> Self {
         let api::Claim {
             metadata,
             spec,
@@ -210,35 +210,36 @@ impl Claim {
             .allocation
             .as_ref()
             .and_then(|allocation| allocation.node_selector.as_ref());
-        let reach = nodes
-            .map(|nodes| Terms::any_of(&nodes.node_selector_terms))
+        let node_selector = nodes
+            .map(|nodes| SelectorTerms::any_of(&nodes.node_selector_terms))
             .unwrap_or_default();
         let devices = status.allocation.map(|allocation| {
-            let held = allocation
+            let results = allocation
                 .devices
                 .results
                 .into_iter()
                 .filter(|result| !result.admin_access);
-            held.map(|result| DeviceId {
-                name: result.device,
-                pool: result.pool,
-                driver: result.driver,
-            })
-            .collect()
+            results
+                .map(|result| DeviceId {
+                    name: result.device,
+                    pool: result.pool,
+                    driver: result.driver,
+                })
+                .collect()
         });
         let owner = metadata.owner_references.into_iter().next();
         Self {
-            version: metadata.resource_version,
+            resource_version: metadata.resource_version,
             finalizers: metadata.finalizers,
             is_deleting: metadata.deletion_timestamp.is_some(),
-            made_for: owner
+            generated_for: owner
                 .map(|owner| owner.uid)
-                .filter(|uid| metadata.name == own_name(uid)),
-            requests: requests(&spec.devices, settings),
+                .filter(|uid| metadata.name == generated_claim_name(uid)),
+            requests: read_requests(&spec.devices, settings),
             config: spec.devices.config,
             devices,
-            reach,
-            users: status
+            node_selector,
+            reserved_for: status
                 .reserved_for
                 .into_iter()
                 .map(|user| user.uid)
@@ -246,20 +247,20 @@ impl Claim {
         }
     }
 
-    /// Empty if one of them is not supported.
-    pub(crate) fn supported_requests(&self) -> &[Request] {
+    /// The claim's requests, or an empty slice if any is unsupported.
+    pub(crate) fn supported_requests(&self) -> &[DeviceRequest] {
         self.requests.as_deref().unwrap_or_default()
     }
 
-    /// The pods that it is for.
+    /// The UIDs of the pods that the claim was generated or is reserved for.
     pub(crate) fn holders(&self) -> &[String] {
-        self.made_for
+        self.generated_for
             .as_ref()
-            .map_or(&self.users, std::slice::from_ref)
+            .map_or(&self.reserved_for, std::slice::from_ref)
     }
 
-    /// True if it is allocated, and not for this pod alone.
-    pub(crate) fn serves_others(&self, uid: &str) -> bool {
+    /// True if the claim is allocated, and the pod `uid` is not its sole holder.
+    pub(crate) fn is_allocated_for_others(&self, uid: &str) -> bool {
         self.devices.is_some() && self.holders() != [uid]
     }
 }
@@ -269,7 +270,7 @@ impl DeviceClass {
         let api::DeviceClass { spec } = api::parse(class);
         Self {
             resource: spec.extended_resource_name,
-            filters: filters(&spec.selectors),
+            filters: parse_selectors(&spec.selectors),
             config: spec.config,
         }
     }

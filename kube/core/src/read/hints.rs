@@ -1,4 +1,5 @@
-//! What labels and annotations of a pod or its owner ask of a scheduler, and which of that has no effect.
+//! Scheduling hints in the labels and annotations of a pod or its owner, including hints for other schedulers that
+//! Berth ignores.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +7,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::api;
-use super::workload::{EXCLUSIVE, exclusive_job};
-use crate::Settings;
+use super::workload::{EXCLUSIVE_TOPOLOGY, exclusive_job};
+use crate::BridgeSettings;
 
-/// The keys of [`Accounting`], in its order.
-pub(crate) const ACCOUNTING: [&str; 3] = ["berth/queue", "berth/team", "berth/qos"];
+/// The label or annotation keys of [`AccountingNames`], in the same order.
+pub(crate) const ACCOUNTING_KEYS: [&str; 3] = ["berth/queue", "berth/team", "berth/qos"];
 const VOLCANO_QUEUE: &str = "scheduling.volcano.sh/queue-name";
-const OTHER_QUEUES: [&str; 6] = [
+const FOREIGN_QUEUE_KEYS: [&str; 6] = [
     "kueue.x-k8s.io/queue-name",
     "kai.scheduler/queue",
     "runai/queue",
@@ -26,29 +27,30 @@ const GANG_TOPOLOGY: [&str; 2] = [
     "kai.scheduler/topology-required-placement",
     "leaderworkerset.sigs.k8s.io/exclusive-topology",
 ];
-/// Begins the [set](Together::set) of a Job that has a domain to itself.
-const OF_JOB: &str = "Job ";
+/// The prefix of [`RequiredTopology::set`] for a Job with an exclusive topology domain.
+const EXCLUSIVE_JOB_PREFIX: &str = "Job ";
 
-const PACKS: &str = "Berth places a gang as compactly as it can";
-const PRIORITY: &str = "set the pod's spec.priorityClassName";
-/// Prefixes of keys, with advice. The first that matches counts; an empty advice marks a key that is honoured or asks for nothing.
-const NO_EFFECT: [(&str, &str); 29] = [
-    ("kueue.x-k8s.io/podset-preferred-topology", PACKS),
+const PACKING_ADVICE: &str = "Berth places a gang as compactly as it can";
+const PRIORITY_ADVICE: &str = "set the pod's spec.priorityClassName";
+/// Key prefixes, each with advice for the user. The first match wins. Empty advice marks a key that is honoured or
+/// requests nothing.
+const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
+    ("kueue.x-k8s.io/podset-preferred-topology", PACKING_ADVICE),
     (
         "kueue.x-k8s.io/podset-slice-required-topology",
         "make each slice a gang with a required topology",
     ),
-    ("kueue.x-k8s.io/priority-class", PRIORITY),
+    ("kueue.x-k8s.io/priority-class", PRIORITY_ADVICE),
     (
         "kueue.x-k8s.io/max-exec-time-seconds",
         "set activeDeadlineSeconds",
     ),
-    ("priorityClassName", PRIORITY),
+    ("priorityClassName", PRIORITY_ADVICE),
     (
         "pod-group-name",
         "name a PodGroup by the label scheduling.x-k8s.io/pod-group",
     ),
-    ("kai.scheduler/topology-preferred-placement", PACKS),
+    ("kai.scheduler/topology-preferred-placement", PACKING_ADVICE),
     ("kai.scheduler/topology", ""),
     (
         "kai.scheduler/segment-",
@@ -71,7 +73,7 @@ const NO_EFFECT: [(&str, &str); 29] = [
         "volcano.sh/task-topology-",
         "use a required podAffinity or podAntiAffinity",
     ),
-    ("volcano.sh/task-priority", PRIORITY),
+    ("volcano.sh/task-priority", PRIORITY_ADVICE),
     ("volcano.sh/task-", ""),
     ("volcano.sh/job-", ""),
     ("volcano.sh/template-uid", ""),
@@ -85,32 +87,32 @@ const NO_EFFECT: [(&str, &str); 29] = [
     ("gpu-fraction-", "only KAI reads it"),
 ];
 
-/// Queue, team and QOS, where they are named.
-pub(crate) type Accounting = [Option<String>; 3];
+/// The queue, team and QOS, each `None` unless specified.
+pub(crate) type AccountingNames = [Option<String>; 3];
 
-/// A required topology. The pods of a gang that have an equal one share a domain.
+/// A co-location constraint: the pods of a gang that have equal constraints share a topology domain.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct Together {
+pub(crate) struct RequiredTopology {
     pub(crate) key: String,
-    /// Tells apart sets of pods that may be in different domains. `None` stands for the pod's role.
+    /// Distinguishes sets of pods that may be in different domains. `None` stands for the pod's role.
     pub(crate) set: Option<String>,
 }
 
 #[derive(Default, PartialEq)]
-pub(crate) struct Hints {
-    pub(crate) accounting: Accounting,
-    pub(crate) together: Vec<Together>,
-    /// One of those is from the spec of a PodGroup.
+pub(crate) struct SchedulingHints {
+    pub(crate) accounting: AccountingNames,
+    pub(crate) topologies: Vec<RequiredTopology>,
+    /// Whether one of `topologies` comes from a PodGroup's spec.
     pub(crate) has_group_topology: bool,
     /// Keys that name a queue of another scheduler, with their values.
-    pub(crate) other_queues: Vec<(&'static str, String)>,
-    /// Each with its advice.
+    pub(crate) foreign_queues: Vec<(&'static str, String)>,
+    /// The hints that have no effect, each with advice for the user.
     pub(crate) ignored: BTreeSet<String>,
 }
 
-impl Together {
+impl RequiredTopology {
     pub(crate) fn exclusive_job(&self) -> Option<&str> {
-        self.set.as_ref()?.strip_prefix(OF_JOB)
+        self.set.as_ref()?.strip_prefix(EXCLUSIVE_JOB_PREFIX)
     }
 
     pub(super) fn whole_gang(key: String) -> Self {
@@ -121,35 +123,35 @@ impl Together {
     }
 }
 
-impl Hints {
-    fn read(meta: &api::Metadata, settings: &Settings) -> Self {
-        let value = |key: &str| meta.said(key).map(String::from);
-        let [queue, team, qos] = ACCOUNTING.map(value);
+impl SchedulingHints {
+    fn read(meta: &api::Metadata, settings: &BridgeSettings) -> Self {
+        let value = |key: &str| meta.label_or_annotation(key).map(String::from);
+        let [queue, team, qos] = ACCOUNTING_KEYS.map(value);
         let queue = queue.or_else(|| settings.queue_labels.iter().find_map(|key| value(key)));
-        let podset = value(PODSET_TOPOLOGY).map(|key| Together {
+        let podset = value(PODSET_TOPOLOGY).map(|key| RequiredTopology {
             key,
             set: value("kueue.x-k8s.io/podset-group-name"),
         });
         let gang = GANG_TOPOLOGY
             .into_iter()
             .filter_map(value)
-            .map(Together::whole_gang);
+            .map(RequiredTopology::whole_gang);
         let keys = meta.labels.keys().chain(meta.annotations.keys());
         let ignored = keys.filter_map(|key| {
-            let (_, advice) = NO_EFFECT
+            let (_, advice) = IGNORED_KEY_PREFIXES
                 .iter()
                 .find(|(prefix, _)| key.starts_with(prefix))?;
             let is_queue =
-                OTHER_QUEUES.contains(&key.as_str()) || settings.queue_labels.contains(key);
+                FOREIGN_QUEUE_KEYS.contains(&key.as_str()) || settings.queue_labels.contains(key);
             (!advice.is_empty() && !is_queue).then(|| format!("{key} ({advice})"))
         });
         let misplaced = (meta.labels.keys())
             .filter(|key| ["berth/gang", "berth/expected", "berth/within"].contains(&key.as_str()));
         Self {
             accounting: [queue, team, qos],
-            together: gang.chain(podset).collect(),
+            topologies: gang.chain(podset).collect(),
             has_group_topology: false,
-            other_queues: OTHER_QUEUES
+            foreign_queues: FOREIGN_QUEUE_KEYS
                 .into_iter()
                 .filter_map(|key| Some((key, value(key)?)))
                 .collect(),
@@ -162,12 +164,14 @@ impl Hints {
         }
     }
 
-    pub(super) fn of_pod(pod: &api::Pod, settings: &Settings) -> Self {
+    pub(super) fn from_pod(pod: &api::Pod, settings: &BridgeSettings) -> Self {
         let (mut hints, affinity) = (Self::read(&pod.metadata, settings), &pod.spec.affinity);
-        if let Some((job, key)) = exclusive_job(&pod.metadata).zip(pod.metadata.said(EXCLUSIVE)) {
-            hints.together.push(Together {
+        if let Some((job, key)) =
+            exclusive_job(&pod.metadata).zip(pod.metadata.label_or_annotation(EXCLUSIVE_TOPOLOGY))
+        {
+            hints.topologies.push(RequiredTopology {
                 key: key.into(),
-                set: Some(format!("{OF_JOB}{job}")),
+                set: Some(format!("{EXCLUSIVE_JOB_PREFIX}{job}")),
             });
         }
         for (field, terms) in [
@@ -192,7 +196,7 @@ impl Hints {
             .metadata
             .annotations
             .get("berth/gang")
-            .is_some_and(|word| word.trim().eq_ignore_ascii_case("false"));
+            .is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
         if is_alone && pod.spec.scheduling_group.pod_group_name.is_some() {
             hints
                 .ignored
@@ -201,8 +205,8 @@ impl Hints {
         hints
     }
 
-    /// Those of an object that owns or groups pods; `None` if it has none.
-    pub(crate) fn of_owner(object: &Value, settings: &Settings) -> Option<Self> {
+    /// Reads the hints of an object that owns or groups pods. Returns `None` if it has none.
+    pub(crate) fn from_owner(object: &Value, settings: &BridgeSettings) -> Option<Self> {
         let api::Group { mut metadata, spec } = api::parse(object);
         // Volcano fills in `default`.
         if !["", "default"].contains(&spec.queue.as_str()) {
@@ -213,7 +217,7 @@ impl Hints {
         let mut hints = Self::read(&metadata, settings);
         for api::GroupTopology { key } in spec.scheduling_constraints.topology {
             let set = Some(format!("PodGroup {}", metadata.name));
-            hints.together.push(Together { key, set });
+            hints.topologies.push(RequiredTopology { key, set });
             hints.has_group_topology = true;
         }
         for (field, value, advice) in [
@@ -227,18 +231,24 @@ impl Hints {
                 spec.sub_group_policy,
                 "only minMember counts",
             ),
-            ("priorityClassName", spec.priority_class_name, PRIORITY),
-            ("networkTopology", spec.network_topology, PACKS),
+            (
+                "priorityClassName",
+                spec.priority_class_name,
+                PRIORITY_ADVICE,
+            ),
+            ("networkTopology", spec.network_topology, PACKING_ADVICE),
         ] {
             hints
                 .ignored
                 .extend(value.map(|_| format!("{field} of its PodGroup ({advice})")));
         }
-        if spec.startup_policy == "LeaderReady" && metadata.said(SUBGROUP_TOPOLOGY).is_some() {
+        if spec.startup_policy == "LeaderReady"
+            && metadata.label_or_annotation(SUBGROUP_TOPOLOGY).is_some()
+        {
             hints.ignored.insert(format!("{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"));
         }
         let misplaced = (metadata.annotations.keys())
-            .filter(|key| key.starts_with("berth/") && !ACCOUNTING.contains(&key.as_str()));
+            .filter(|key| key.starts_with("berth/") && !ACCOUNTING_KEYS.contains(&key.as_str()));
         hints.ignored.extend(
             misplaced.map(|key| format!("{key} on {} (annotate the pod template)", metadata.name)),
         );

@@ -1,4 +1,5 @@
-//! From Kubernetes' JSON to the little that matters here. The API server has validated it, so what is absent is empty.
+//! Extracts the fields that matter for scheduling from Kubernetes objects. The API server has validated the JSON, so
+//! absent fields are read as empty.
 
 pub(crate) mod affinity;
 pub(crate) mod amounts;
@@ -18,12 +19,11 @@ pub(crate) mod workload;
 use serde_json::Value;
 
 /// Namespace and name.
-pub(crate) type Name = (String, String);
+pub(crate) type NamespacedName = (String, String);
 
-/// What a bridge watches.
+/// The kinds of Kubernetes object that the bridge reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "`resource` tells what they are")]
-pub enum Kind {
+pub enum ObjectKind {
     Pod,
     Node,
     Volume,
@@ -45,107 +45,110 @@ pub enum Kind {
     XgboostJob,
     PaddleJob,
     RayCluster,
-    /// Only its result is read, which is that of its RayCluster.
+    /// Read only for its result, which becomes the result of its RayCluster.
     RayJob,
-    /// Only its labels and annotations are read. Its JobSet has the same name.
+    /// Read only for its labels and annotations. A TrainJob's JobSet has the same name.
     TrainJob,
     DisruptionBudget,
     ClaimTemplate,
-    /// A driver's ConfigMap. It is read when needed, not watched.
+    /// A Spark driver's ConfigMap, which is fetched on demand rather than watched.
     Spark,
 }
 
-impl Kind {
-    /// All that are watched.
-    pub const ALL: [Kind; 25] = [
-        Kind::Pod,
-        Kind::Node,
-        Kind::Volume,
-        Kind::VolumeClaim,
-        Kind::StorageClass,
-        Kind::Claim,
-        Kind::Slice,
-        Kind::DeviceClass,
-        Kind::Job,
-        Kind::JobSet,
-        Kind::LeaderWorkerSet,
-        Kind::PodGroup,
-        Kind::Coscheduling,
-        Kind::Volcano,
-        Kind::PyTorchJob,
-        Kind::TfJob,
-        Kind::MpiJob,
-        Kind::JaxJob,
-        Kind::XgboostJob,
-        Kind::PaddleJob,
-        Kind::RayCluster,
-        Kind::RayJob,
-        Kind::TrainJob,
-        Kind::DisruptionBudget,
-        Kind::ClaimTemplate,
+impl ObjectKind {
+    /// All watched kinds.
+    pub const ALL: [ObjectKind; 25] = [
+        ObjectKind::Pod,
+        ObjectKind::Node,
+        ObjectKind::Volume,
+        ObjectKind::VolumeClaim,
+        ObjectKind::StorageClass,
+        ObjectKind::Claim,
+        ObjectKind::Slice,
+        ObjectKind::DeviceClass,
+        ObjectKind::Job,
+        ObjectKind::JobSet,
+        ObjectKind::LeaderWorkerSet,
+        ObjectKind::PodGroup,
+        ObjectKind::Coscheduling,
+        ObjectKind::Volcano,
+        ObjectKind::PyTorchJob,
+        ObjectKind::TfJob,
+        ObjectKind::MpiJob,
+        ObjectKind::JaxJob,
+        ObjectKind::XgboostJob,
+        ObjectKind::PaddleJob,
+        ObjectKind::RayCluster,
+        ObjectKind::RayJob,
+        ObjectKind::TrainJob,
+        ObjectKind::DisruptionBudget,
+        ObjectKind::ClaimTemplate,
     ];
 
-    /// True if such a workload continues with the pods that it has.
+    /// True if a workload of this kind keeps running when pods are missing.
     pub(crate) fn is_elastic(self) -> bool {
-        matches!(self, Kind::RayCluster | Kind::Spark)
+        matches!(self, ObjectKind::RayCluster | ObjectKind::Spark)
     }
 
-    /// True if it names pods, but creates none.
+    /// True if this kind groups pods without creating them.
     pub(crate) fn is_group(self) -> bool {
         matches!(
             self,
-            Kind::Pod | Kind::PodGroup | Kind::Coscheduling | Kind::Volcano
+            ObjectKind::Pod | ObjectKind::PodGroup | ObjectKind::Coscheduling | ObjectKind::Volcano
         )
     }
 
-    /// True if its status says whether it has succeeded.
+    /// True if the status of this kind reports success or failure.
     pub(crate) fn has_result(self) -> bool {
-        matches!(self, Kind::Job | Kind::JobSet | Kind::RayJob) || self.is_kubeflow()
+        matches!(
+            self,
+            ObjectKind::Job | ObjectKind::JobSet | ObjectKind::RayJob
+        ) || self.is_kubeflow()
     }
 
     pub(crate) fn is_kubeflow(self) -> bool {
         self.resource().0 == "kubeflow.org"
     }
 
-    /// Its API group, its plural, and the version that is read if only one is.
+    /// Returns the API group, the plural name, and the API version if only one is supported.
     pub fn resource(self) -> (&'static str, &'static str, Option<&'static str>) {
         match self {
-            Kind::Pod => ("", "pods", Some("v1")),
-            Kind::Spark => ("", "configmaps", Some("v1")),
-            Kind::Node => ("", "nodes", Some("v1")),
-            Kind::Volume => ("", "persistentvolumes", Some("v1")),
-            Kind::VolumeClaim => ("", "persistentvolumeclaims", Some("v1")),
-            Kind::StorageClass => ("storage.k8s.io", "storageclasses", Some("v1")),
-            Kind::Claim => ("resource.k8s.io", "resourceclaims", Some("v1")),
-            Kind::ClaimTemplate => ("resource.k8s.io", "resourceclaimtemplates", Some("v1")),
-            Kind::Slice => ("resource.k8s.io", "resourceslices", Some("v1")),
-            Kind::DeviceClass => ("resource.k8s.io", "deviceclasses", Some("v1")),
-            Kind::Job => ("batch", "jobs", Some("v1")),
-            Kind::JobSet => ("jobset.x-k8s.io", "jobsets", None),
-            Kind::LeaderWorkerSet => ("leaderworkerset.x-k8s.io", "leaderworkersets", None),
-            Kind::PodGroup => ("scheduling.k8s.io", "podgroups", None),
-            Kind::Coscheduling => ("scheduling.x-k8s.io", "podgroups", None),
-            Kind::Volcano => ("scheduling.volcano.sh", "podgroups", None),
-            Kind::PyTorchJob => ("kubeflow.org", "pytorchjobs", None),
-            Kind::TfJob => ("kubeflow.org", "tfjobs", None),
-            Kind::MpiJob => ("kubeflow.org", "mpijobs", None),
-            Kind::JaxJob => ("kubeflow.org", "jaxjobs", None),
-            Kind::XgboostJob => ("kubeflow.org", "xgboostjobs", None),
-            Kind::PaddleJob => ("kubeflow.org", "paddlejobs", None),
-            Kind::RayCluster => ("ray.io", "rayclusters", None),
-            Kind::RayJob => ("ray.io", "rayjobs", None),
-            Kind::TrainJob => ("trainer.kubeflow.org", "trainjobs", None),
-            Kind::DisruptionBudget => ("policy", "poddisruptionbudgets", None),
+            ObjectKind::Pod => ("", "pods", Some("v1")),
+            ObjectKind::Spark => ("", "configmaps", Some("v1")),
+            ObjectKind::Node => ("", "nodes", Some("v1")),
+            ObjectKind::Volume => ("", "persistentvolumes", Some("v1")),
+            ObjectKind::VolumeClaim => ("", "persistentvolumeclaims", Some("v1")),
+            ObjectKind::StorageClass => ("storage.k8s.io", "storageclasses", Some("v1")),
+            ObjectKind::Claim => ("resource.k8s.io", "resourceclaims", Some("v1")),
+            ObjectKind::ClaimTemplate => ("resource.k8s.io", "resourceclaimtemplates", Some("v1")),
+            ObjectKind::Slice => ("resource.k8s.io", "resourceslices", Some("v1")),
+            ObjectKind::DeviceClass => ("resource.k8s.io", "deviceclasses", Some("v1")),
+            ObjectKind::Job => ("batch", "jobs", Some("v1")),
+            ObjectKind::JobSet => ("jobset.x-k8s.io", "jobsets", None),
+            ObjectKind::LeaderWorkerSet => ("leaderworkerset.x-k8s.io", "leaderworkersets", None),
+            ObjectKind::PodGroup => ("scheduling.k8s.io", "podgroups", None),
+            ObjectKind::Coscheduling => ("scheduling.x-k8s.io", "podgroups", None),
+            ObjectKind::Volcano => ("scheduling.volcano.sh", "podgroups", None),
+            ObjectKind::PyTorchJob => ("kubeflow.org", "pytorchjobs", None),
+            ObjectKind::TfJob => ("kubeflow.org", "tfjobs", None),
+            ObjectKind::MpiJob => ("kubeflow.org", "mpijobs", None),
+            ObjectKind::JaxJob => ("kubeflow.org", "jaxjobs", None),
+            ObjectKind::XgboostJob => ("kubeflow.org", "xgboostjobs", None),
+            ObjectKind::PaddleJob => ("kubeflow.org", "paddlejobs", None),
+            ObjectKind::RayCluster => ("ray.io", "rayclusters", None),
+            ObjectKind::RayJob => ("ray.io", "rayjobs", None),
+            ObjectKind::TrainJob => ("trainer.kubeflow.org", "trainjobs", None),
+            ObjectKind::DisruptionBudget => ("policy", "poddisruptionbudgets", None),
         }
     }
 }
 
-pub(crate) fn text(value: &Value) -> String {
+pub(crate) fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn time_ms(stamp: &Option<String>) -> Option<u64> {
-    let time: jiff::Timestamp = stamp.as_ref()?.parse().ok()?;
+fn parse_timestamp_ms(timestamp: &Option<String>) -> Option<u64> {
+    let time: jiff::Timestamp = timestamp.as_ref()?.parse().ok()?;
     u64::try_from(time.as_millisecond())
         .ok()
         .filter(|ms| *ms > 0)

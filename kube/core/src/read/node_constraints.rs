@@ -7,25 +7,25 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::api::{self, Labels};
-use super::node::Node;
+use super::node::KubeNode;
 
 /// Keeps kube-scheduler off Berth's nodes.
-const OWN_TAINT: &str = "berth/only";
-const CORDON: &str = "node.kubernetes.io/unschedulable";
+const BERTH_ONLY_TAINT: &str = "berth/only";
+const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct Requirement {
-    /// A label; the node's name if `None`.
+struct SelectorRequirement {
+    /// The label key, or `None` to match the node's name.
     key: Option<String>,
     operator: String,
     values: Vec<String>,
 }
 
-/// All requirements of one term must hold; any node will do if `None`.
+/// A selector that matches if all requirements of any one term hold. `None` matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct Terms(Option<Vec<Vec<Requirement>>>);
+pub(crate) struct SelectorTerms(Option<Vec<Vec<SelectorRequirement>>>);
 
-/// A taint, or with an operator its toleration.
+/// A taint or a toleration. Only tolerations have an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Taint {
     key: String,
@@ -34,26 +34,26 @@ pub(crate) struct Taint {
     effect: String,
 }
 
-/// Which nodes a pod will have.
+/// A pod's constraints on the nodes that it can run on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Rules {
+pub(crate) struct NodeConstraints {
     labels: BTreeMap<String, String>,
-    affinity: Terms,
+    affinity: SelectorTerms,
     tolerations: Vec<Taint>,
-    pub(crate) volumes: Vec<Terms>,
+    pub(crate) volumes: Vec<SelectorTerms>,
 }
 
-/// For the operators `Gt` and `Lt`.
-fn compares(found: &str, operator: &str, bound: &str) -> bool {
-    let numbers = found.parse::<i64>().ok().zip(bound.parse::<i64>().ok());
-    let order = numbers.map(|(found, bound)| found.cmp(&bound));
+/// Evaluates the operators `Gt` and `Lt`.
+fn compare_integers(actual: &str, operator: &str, bound: &str) -> bool {
+    let numbers = actual.parse::<i64>().ok().zip(bound.parse::<i64>().ok());
+    let order = numbers.map(|(actual, bound)| actual.cmp(&bound));
     matches!(
         (operator, order),
         ("Gt", Some(Ordering::Greater)) | ("Lt", Some(Ordering::Less))
     )
 }
 
-impl Requirement {
+impl SelectorRequirement {
     fn new(key: &str, operator: &str, values: Vec<String>) -> Self {
         Self {
             key: Some(key.into()),
@@ -62,15 +62,15 @@ impl Requirement {
         }
     }
 
-    fn read(given: &api::Requirement) -> Self {
+    fn read(requirement: &api::Requirement) -> Self {
         Self::new(
-            &given.key,
-            given.operator.as_deref().unwrap_or("In"),
-            given.values.clone(),
+            &requirement.key,
+            requirement.operator.as_deref().unwrap_or("In"),
+            requirement.values.clone(),
         )
     }
 
-    fn all_of(selector: &api::LabelSelector) -> impl Iterator<Item = Self> {
+    fn from_selector(selector: &api::LabelSelector) -> impl Iterator<Item = Self> {
         let equal = selector
             .match_labels
             .iter()
@@ -78,44 +78,44 @@ impl Requirement {
         equal.chain(selector.match_expressions.iter().map(Self::read))
     }
 
-    fn holds(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
-        let found = self.key.as_ref().map_or(name, |key| labels.get(key));
-        let is_in = found.is_some_and(|own| self.values.contains(own));
+    fn matches(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
+        let actual = self.key.as_ref().map_or(name, |key| labels.get(key));
+        let is_in = actual.is_some_and(|value| self.values.contains(value));
         match self.operator.as_str() {
             "In" => is_in,
             "NotIn" => !is_in,
-            "Exists" => found.is_some(),
-            "DoesNotExist" => found.is_none(),
-            other => found
+            "Exists" => actual.is_some(),
+            "DoesNotExist" => actual.is_none(),
+            other => actual
                 .zip(self.values.first())
-                .is_some_and(|(found, bound)| compares(found, other, bound)),
+                .is_some_and(|(actual, bound)| compare_integers(actual, other, bound)),
         }
     }
 }
 
-impl Terms {
+impl SelectorTerms {
     pub(super) fn any_of(terms: &[api::NodeTerm]) -> Self {
         let terms = terms.iter().map(|term| {
             let labels = term
                 .match_expressions
                 .iter()
                 .chain(&term.match_label_expressions);
-            let names = term.match_fields.iter().map(|field| Requirement {
+            let names = term.match_fields.iter().map(|field| SelectorRequirement {
                 key: None,
-                ..Requirement::read(field)
+                ..SelectorRequirement::read(field)
             });
-            labels.map(Requirement::read).chain(names).collect()
+            labels.map(SelectorRequirement::read).chain(names).collect()
         });
         Self(Some(terms.collect()))
     }
 
-    fn all_of(requirements: impl IntoIterator<Item = Requirement>) -> Self {
-        let all = Vec::from_iter(requirements);
-        Self((!all.is_empty()).then(|| vec![all]))
+    fn all_of(requirements: impl IntoIterator<Item = SelectorRequirement>) -> Self {
+        let requirements = Vec::from_iter(requirements);
+        Self((!requirements.is_empty()).then(|| vec![requirements]))
     }
 
-    /// Where a persistent volume can be used. Old ones tell it by a label.
-    pub(super) fn of_volume(volume: &api::Volume) -> Self {
+    /// Selects the nodes that can use a PersistentVolume. Legacy volumes have a zone label instead of a node affinity.
+    pub(super) fn from_volume(volume: &api::Volume) -> Self {
         const ZONE: &str = "topology.kubernetes.io/zone";
         let labels = &volume.metadata.labels;
         let zones = labels
@@ -124,13 +124,13 @@ impl Terms {
         match &volume.spec.node_affinity.required {
             Some(selector) => Self::any_of(&selector.node_selector_terms),
             None => Self::all_of(zones.map(|zones| {
-                Requirement::new(ZONE, "In", zones.split("__").map(String::from).collect())
+                SelectorRequirement::new(ZONE, "In", zones.split("__").map(String::from).collect())
             })),
         }
     }
 
-    /// Those of a StorageClass.
-    pub(super) fn of_topologies(list: &[api::NodeTerm]) -> Self {
+    /// Reads a StorageClass's `allowedTopologies`. An empty list allows every node.
+    pub(super) fn from_allowed_topologies(list: &[api::NodeTerm]) -> Self {
         if list.is_empty() {
             Self(None)
         } else {
@@ -138,17 +138,17 @@ impl Terms {
         }
     }
 
-    /// A selector of labels.
-    pub(crate) fn of_labels(selector: &Value) -> Self {
-        Self::of_selector(&api::parse(selector))
+    pub(crate) fn from_label_selector_json(selector: &Value) -> Self {
+        Self::from_label_selector(&api::parse(selector))
     }
 
-    pub(super) fn of_selector(selector: &api::LabelSelector) -> Self {
-        Self::all_of(Requirement::all_of(selector))
+    pub(super) fn from_label_selector(selector: &api::LabelSelector) -> Self {
+        Self::all_of(SelectorRequirement::from_selector(selector))
     }
 
-    /// The pods that a term of a pod with these labels selects: none if it has no selector.
-    pub(super) fn of_pods(term: &api::PodTerm, labels: &Labels) -> Self {
+    /// Builds the pod selector of `term`, which belongs to a pod with `labels`. A term without a label selector matches
+    /// nothing.
+    pub(super) fn from_pod_term(term: &api::PodTerm, labels: &Labels) -> Self {
         let Some(selector) = &term.label_selector else {
             return Self(Some(Vec::new()));
         };
@@ -158,34 +158,40 @@ impl Terms {
         ];
         let by_keys = lists.into_iter().flat_map(|(operator, keys)| {
             keys.iter().filter_map(move |key| {
-                Some(Requirement::new(
+                Some(SelectorRequirement::new(
                     key,
                     operator,
                     vec![labels.get(key)?.clone()],
                 ))
             })
         });
-        Self::all_of(Requirement::all_of(selector).chain(by_keys))
+        Self::all_of(SelectorRequirement::from_selector(selector).chain(by_keys))
     }
 
-    /// The same without the values of `NotIn`.
+    /// Returns a copy with the values of every `NotIn` requirement removed.
     pub(super) fn widened(&self) -> Self {
         let mut wide = self.clone();
-        let all = wide.0.iter_mut().flatten().flatten();
-        all.filter(|requirement| requirement.operator == "NotIn")
+        let requirements = wide.0.iter_mut().flatten().flatten();
+        requirements
+            .filter(|requirement| requirement.operator == "NotIn")
             .for_each(|requirement| requirement.values.clear());
         wide
     }
 
-    pub(crate) fn allow(&self, node: &Node) -> bool {
-        self.hold(Some(&node.name), &node.labels)
+    pub(crate) fn matches_node(&self, node: &KubeNode) -> bool {
+        self.matches(Some(&node.name), &node.labels)
     }
 
-    pub(super) fn hold(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
-        let holds = |term: &Vec<Requirement>| {
-            !term.is_empty() && term.iter().all(|own| own.holds(name, labels))
+    pub(super) fn matches(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
+        let term_matches = |term: &Vec<SelectorRequirement>| {
+            !term.is_empty()
+                && term
+                    .iter()
+                    .all(|requirement| requirement.matches(name, labels))
         };
-        self.0.as_ref().is_none_or(|terms| terms.iter().any(holds))
+        self.0
+            .as_ref()
+            .is_none_or(|terms| terms.iter().any(term_matches))
     }
 }
 
@@ -199,25 +205,26 @@ impl Taint {
         }
     }
 
-    /// Those of a node's spec or of a device that keep Berth's pods away.
-    pub(super) fn all_of(taints: &[api::Taint], is_cordoned: bool) -> Vec<Self> {
+    /// The taints of a node or device that exclude Berth's pods.
+    pub(super) fn hard_taints(taints: &[api::Taint], is_cordoned: bool) -> Vec<Self> {
         let cordon = is_cordoned.then(|| Self {
-            key: CORDON.into(),
+            key: CORDON_TAINT.into(),
             effect: "NoSchedule".into(),
             ..Self::default()
         });
         let all = cordon.into_iter().chain(taints.iter().map(Self::read));
-        all.filter(|own| {
-            own.effect == "NoExecute" || (own.effect == "NoSchedule" && own.key != OWN_TAINT)
+        all.filter(|taint| {
+            taint.effect == "NoExecute"
+                || (taint.effect == "NoSchedule" && taint.key != BERTH_ONLY_TAINT)
         })
         .collect()
     }
 
-    /// Those that only ask pods to stay away.
-    pub(super) fn preferences(taints: &[api::Taint]) -> Vec<Self> {
+    /// The `PreferNoSchedule` taints that apply to Berth's pods.
+    pub(super) fn soft_taints(taints: &[api::Taint]) -> Vec<Self> {
         taints
             .iter()
-            .filter(|taint| taint.effect == "PreferNoSchedule" && taint.key != OWN_TAINT)
+            .filter(|taint| taint.effect == "PreferNoSchedule" && taint.key != BERTH_ONLY_TAINT)
             .map(Self::read)
             .collect()
     }
@@ -226,7 +233,7 @@ impl Taint {
         let by_value = match self.operator.as_str() {
             "" | "Equal" => self.value == taint.value,
             "Exists" => true,
-            other => compares(&taint.value, other, &self.value),
+            other => compare_integers(&taint.value, other, &self.value),
         };
         by_value
             && (self.key.is_empty() || self.key == taint.key)
@@ -234,35 +241,35 @@ impl Taint {
     }
 }
 
-impl Rules {
+impl NodeConstraints {
     pub(super) fn read(spec: &api::PodSpec) -> Self {
         Self {
             labels: spec.node_selector.clone(),
             affinity: (spec.affinity.node_affinity.required.as_ref())
-                .map_or(Terms(None), |selector| {
-                    Terms::any_of(&selector.node_selector_terms)
+                .map_or(SelectorTerms(None), |selector| {
+                    SelectorTerms::any_of(&selector.node_selector_terms)
                 }),
             tolerations: spec.tolerations.iter().map(Taint::read).collect(),
             volumes: Vec::new(),
         }
     }
 
-    pub(crate) fn tolerate_like(&mut self, other: &Self) {
+    pub(crate) fn add_tolerations_from(&mut self, other: &Self) {
         self.tolerations
-            .retain(|own| !other.tolerations.contains(own));
+            .retain(|toleration| !other.tolerations.contains(toleration));
         self.tolerations.extend_from_slice(&other.tolerations);
     }
 
     /// True if the node selector and the node affinity allow a node.
-    pub(crate) fn selects(&self, node: &Node) -> bool {
+    pub(crate) fn selects(&self, node: &KubeNode) -> bool {
         self.labels
             .iter()
             .all(|(key, value)| node.labels.get(key) == Some(value))
-            && self.affinity.allow(node)
+            && self.affinity.matches_node(node)
     }
 
-    /// True if it allows a node, apart from passing states such as a cordon.
-    pub(crate) fn usually_allows(&self, node: &Node) -> bool {
+    /// True if the node is allowed, ignoring transient states such as a cordon.
+    pub(crate) fn normally_allows(&self, node: &KubeNode) -> bool {
         self.selects(node)
             && node
                 .taints
@@ -276,12 +283,12 @@ impl Rules {
             .any(|toleration| toleration.tolerates(taint))
     }
 
-    pub(crate) fn untolerated<'n>(&self, node: &'n Node) -> Option<&'n Taint> {
+    pub(crate) fn untolerated_taint<'n>(&self, node: &'n KubeNode) -> Option<&'n Taint> {
         node.taints.iter().find(|taint| !self.tolerates(taint))
     }
 
-    /// The key of a `PreferNoSchedule` taint.
-    pub(crate) fn untolerated_preference<'n>(&self, node: &'n Node) -> Option<&'n str> {
+    /// The key of the first `PreferNoSchedule` taint that the pod does not tolerate.
+    pub(crate) fn untolerated_soft_taint<'n>(&self, node: &'n KubeNode) -> Option<&'n str> {
         Some(
             &node
                 .soft_taints
@@ -291,19 +298,19 @@ impl Rules {
         )
     }
 
-    /// Why a node will not do.
-    pub(crate) fn mismatch(&self, node: &Node) -> Option<String> {
+    /// Explains why the pod cannot run on `node`; `None` if it can.
+    pub(crate) fn mismatch_reason(&self, node: &KubeNode) -> Option<String> {
         let label = self
             .labels
             .iter()
             .find(|(key, value)| node.labels.get(*key) != Some(value));
-        Some(match (label, self.untolerated(node)) {
+        Some(match (label, self.untolerated_taint(node)) {
             (Some((key, value)), _) => format!("no label {key}={value}, as nodeSelector asks"),
-            _ if !self.affinity.allow(node) => "outside the node affinity".into(),
-            _ if !self.volumes.iter().all(|own| own.allow(node)) => {
+            _ if !self.affinity.matches_node(node) => "outside the node affinity".into(),
+            _ if !self.volumes.iter().all(|terms| terms.matches_node(node)) => {
                 "a volume is out of reach".into()
             }
-            (_, Some(taint)) if taint.key == CORDON => "cordoned".into(),
+            (_, Some(taint)) if taint.key == CORDON_TAINT => "cordoned".into(),
             (_, Some(taint)) => {
                 format!("the taint {}:{} is not tolerated", taint.key, taint.effect)
             }

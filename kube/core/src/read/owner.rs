@@ -1,4 +1,5 @@
-//! What the object that owns or groups pods declares: how many start together, and which of them come later.
+//! Reads the objects that own or group pods (Job, JobSet, PodGroup and so on): how many pods start together, and which
+//! are created later.
 
 use std::collections::BTreeMap;
 
@@ -6,51 +7,54 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::amounts::Amounts;
+use super::amounts::ResourceAmounts;
 use super::api::Quantities;
-use super::hints::ACCOUNTING;
-use super::workload::{EXCLUSIVE, MAX_EXCLUSIVE, RAY_HEAD, SET, is_exclusive, ray_identity};
-use super::{Kind, spark, text};
-use crate::Settings;
+use super::hints::ACCOUNTING_KEYS;
+use super::workload::{
+    EXCLUSIVE_TOPOLOGY, JOBSET_PREFIX, MAX_EXCLUSIVE_JOBS, RAY_HEAD, is_exclusive, ray_identity,
+};
+use super::{ObjectKind, spark, string_or_empty};
+use crate::BridgeSettings;
 
-/// What a controller's object says of its pods.
+/// The gang structure and status that an owning object declares.
 #[derive(Default, PartialEq, Eq)]
-pub(crate) struct Workload {
-    /// For pods without a role here.
+pub(crate) struct WorkloadOwner {
+    /// The gang size for pods whose role is not in `roles`.
     pub(crate) size: Option<u64>,
-    pub(crate) roles: BTreeMap<String, Role>,
-    /// Pods take over no placement that was given under another identity: to an earlier object of this name, or on other terms.
+    pub(crate) roles: BTreeMap<String, WorkloadRole>,
+    /// Changes when the object is recreated or its admitted requirements change. Pods take over only placements granted
+    /// under the same identity.
     pub(crate) identity: String,
-    /// Only the leader or only the workers of a LeaderWorkerSet are Berth's.
-    pub(crate) leads_apart: bool,
-    /// How many groups a LeaderWorkerSet has.
-    pub(crate) groups: Option<u64>,
-    /// A Job whose pods take turns, and so cannot depend on each other.
-    pub(crate) takes_turns: bool,
+    /// Berth schedules either the leader or the workers of this LeaderWorkerSet, but not both.
+    pub(crate) is_leader_separate: bool,
+    /// The number of groups of a LeaderWorkerSet.
+    pub(crate) group_count: Option<u64>,
+    /// The Job has more completions than parallelism, so its pods cannot depend on each other.
+    pub(crate) runs_in_waves: bool,
     /// A role may have ended before the next one begins.
-    pub(crate) may_be_sequence: bool,
-    /// Finished, suspended or being deleted: no more pods will come.
-    pub(crate) is_over: bool,
+    pub(crate) may_be_sequential: bool,
+    /// The owner is finished, suspended or being deleted, so it creates no more pods.
+    pub(crate) is_inactive: bool,
     pub(crate) has_succeeded: bool,
     pub(crate) has_failed: bool,
-    /// Of a PodGroup: what its pods need together, including those that are yet to be created.
-    pub(crate) min_resources: Amounts,
+    /// A PodGroup's `minResources`: the total for its pods, including those not yet created.
+    pub(crate) min_resources: ResourceAmounts,
     pub(crate) unsupported: Option<&'static str>,
 }
 
 #[derive(Default, PartialEq, Eq)]
-pub(crate) struct Role {
+pub(crate) struct WorkloadRole {
     /// Roles of one stage run at the same time.
     pub(crate) stage: String,
     pub(crate) count: u64,
-    /// So many of them have succeeded, and may no longer exist.
-    pub(crate) done: u64,
-    /// If it is a part of one Job: that Job's name, after the JobSet's and a dash.
+    /// The number of pods that have succeeded. They may no longer exist.
+    pub(crate) succeeded: u64,
+    /// For a role within a single Job of a JobSet, the Job's name without the `<jobset>-` prefix.
     pub(crate) job: Option<String>,
-    /// Of a Ray worker group: so many pods make one replica.
-    pub(crate) hosts: Option<u64>,
+    /// A Ray worker group's `numOfHosts`.
+    pub(crate) hosts_per_replica: Option<u64>,
     /// The template of pods that are created only once others of the stage run.
-    pub(crate) late: Option<Value>,
+    pub(crate) late_template: Option<Value>,
 }
 
 /// Structs for parts of Kubernetes' objects, in which any field may be absent.
@@ -108,19 +112,19 @@ objects! {
 }
 
 impl Job {
-    /// How many pods it runs at a time, once so many completions are done with.
-    fn at_once(&self, done: u64) -> u64 {
-        let most = self.parallelism.unwrap_or(1);
+    /// The number of pods that run at a time once `done` completions have finished.
+    fn concurrent_pods(&self, done: u64) -> u64 {
+        let parallelism = self.parallelism.unwrap_or(1);
         match self.completions {
-            Some(all) => most.min(all.saturating_sub(done)),
-            // No pod is made after the first success.
+            Some(completions) => parallelism.min(completions.saturating_sub(done)),
+            // No pod is created after the first success.
             None if done > 0 => 1,
-            None => most,
+            None => parallelism,
         }
     }
 }
 
-/// Of a list such as `1,3-5`.
+/// Counts the indices in a list such as `1,3-5`.
 fn count_indices(list: &str) -> u64 {
     let length = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -129,88 +133,97 @@ fn count_indices(list: &str) -> u64 {
     list.split(',').filter_map(length).sum()
 }
 
-/// The parts whose pods are in Berth's gang. If no template names the scheduler, a webhook does.
-pub(super) fn in_gang<T>(
+/// Keeps the parts whose pods belong to Berth's gang. If no template names the scheduler, a webhook is assumed to set
+/// it.
+pub(super) fn gang_parts<T>(
     mut parts: Vec<T>,
     template: fn(&T) -> &Value,
-    settings: &Settings,
+    settings: &BridgeSettings,
 ) -> Vec<T> {
-    let is_ours = |part: &T| settings.schedules(&template(part)["spec"]);
-    let is_named = parts.iter().any(is_ours);
+    let uses_berth = |part: &T| settings.schedules(&template(part)["spec"]);
+    let is_named = parts.iter().any(uses_berth);
     parts.retain(|part| {
         let gang = template(part)["metadata"]["annotations"]["berth/gang"].as_str();
-        (is_ours(part) || !is_named)
-            && gang.is_none_or(|word| !word.trim().eq_ignore_ascii_case("false"))
+        (uses_berth(part) || !is_named)
+            && gang.is_none_or(|value| !value.trim().eq_ignore_ascii_case("false"))
     });
     parts
 }
 
-fn leader_and_workers(size: u64, template: Value) -> BTreeMap<String, Role> {
+fn leader_and_workers(size: u64, template: Value) -> BTreeMap<String, WorkloadRole> {
     let roles = [
         ("leader", 1, None),
         ("worker", size.saturating_sub(1), Some(template)),
     ];
     roles
-        .map(|(name, count, late)| {
+        .map(|(name, count, late_template)| {
             (
                 name.into(),
-                Role {
+                WorkloadRole {
                     count,
-                    late,
-                    ..Role::default()
+                    late_template,
+                    ..WorkloadRole::default()
                 },
             )
         })
         .into()
 }
 
-fn of_job(
+fn read_job(
     Object {
         metadata,
         spec,
         status,
     }: Object<Job>,
-) -> Workload {
-    let size = spec.at_once(status.succeeded + count_indices(&status.failed_indexes));
-    Workload {
+) -> WorkloadOwner {
+    let size = spec.concurrent_pods(status.succeeded + count_indices(&status.failed_indexes));
+    WorkloadOwner {
         size: Some(size),
-        takes_turns: spec.completions > Some(spec.at_once(0)),
-        is_over: spec.suspend,
+        runs_in_waves: spec.completions > Some(spec.concurrent_pods(0)),
+        is_inactive: spec.suspend,
         roles: match is_exclusive(|key| metadata.annotations.contains_key(key)) {
             true => leader_and_workers(size, spec.template),
             false => BTreeMap::new(),
         },
-        ..Workload::default()
+        ..WorkloadOwner::default()
     }
 }
 
 impl ReplicatedJob {
-    /// The node label of the domains that its Jobs have to themselves.
+    /// The exclusive-topology node label, if each Job gets a domain to itself.
     fn exclusive_key<'m>(&'m self, set: &'m Metadata) -> Option<&'m String> {
-        let said = |key: &str| {
+        let annotation = |key: &str| {
             self.template
                 .metadata
                 .annotations
                 .get(key)
                 .or(set.annotations.get(key))
         };
-        said(EXCLUSIVE).filter(|_| is_exclusive(|key| said(key).is_some()))
+        annotation(EXCLUSIVE_TOPOLOGY).filter(|_| is_exclusive(|key| annotation(key).is_some()))
     }
 
-    /// Splits its role into a leader and workers for each exclusive Job. Unless `is_joint`, each Job is a stage.
-    fn exclusive_roles(&self, key: &str, whole: &Role, is_joint: bool) -> Vec<(String, Role)> {
+    /// Splits the role `whole` into a leader and workers for each exclusive Job. Unless `is_joint`, each Job is a stage.
+    fn exclusive_roles(
+        &self,
+        key: &str,
+        whole: &WorkloadRole,
+        is_joint: bool,
+    ) -> Vec<(String, WorkloadRole)> {
         let (spec, mut roles) = (&self.template.spec, Vec::new());
         for index in 0..self.replicas.unwrap_or(1) {
             let (job, meta) = (format!("{}.{index}", self.name), &spec.template["metadata"]);
-            let mut notes = meta["annotations"].as_object().cloned().unwrap_or_default();
-            notes.insert(EXCLUSIVE.into(), key.into());
-            notes.insert(
-                format!("{SET}/replicatedjob-name"),
+            let mut annotations = meta["annotations"].as_object().cloned().unwrap_or_default();
+            annotations.insert(EXCLUSIVE_TOPOLOGY.into(), key.into());
+            annotations.insert(
+                format!("{JOBSET_PREFIX}/replicatedjob-name"),
                 self.name.as_str().into(),
             );
-            notes.insert(format!("{SET}/job-index"), index.to_string().into());
-            let template = json!({ "metadata": { "labels": meta["labels"], "annotations": notes }, "spec": spec.template["spec"] });
-            for (name, mut role) in leader_and_workers(spec.at_once(0), template) {
+            annotations.insert(
+                format!("{JOBSET_PREFIX}/job-index"),
+                index.to_string().into(),
+            );
+            let template = json!({ "metadata": { "labels": meta["labels"], "annotations": annotations }, "spec": spec.template["spec"] });
+            for (name, mut role) in leader_and_workers(spec.concurrent_pods(0), template) {
                 role.stage
                     .clone_from(if is_joint { &whole.stage } else { &job });
                 role.count = role.count.min(whole.count);
@@ -222,58 +235,66 @@ impl ReplicatedJob {
     }
 }
 
-/// A role that waits for another to be ready joins its stage. One that waits for completion begins a stage, so no GPU waits for a download.
-fn of_job_set(
+/// Assigns a JobSet's roles to stages. A role that waits for another to be ready joins that role's stage. A role that
+/// waits for completion starts a new stage, so that no GPU idles during a download.
+fn read_job_set(
     Object {
         metadata,
         spec: set,
         status,
     }: Object<JobSet>,
-    settings: &Settings,
-) -> Workload {
-    let exclusive = |job: &ReplicatedJob| {
+    settings: &BridgeSettings,
+) -> WorkloadOwner {
+    let exclusive_count = |job: &ReplicatedJob| {
         job.exclusive_key(&metadata)
             .map(|_| job.replicas.unwrap_or(1))
     };
-    let mut jobs = in_gang(
+    let mut jobs = gang_parts(
         set.replicated_jobs,
         |job| &job.template.spec.template,
         settings,
     );
-    // Each of those Jobs is a gang of its own.
-    jobs.retain(|job| exclusive(job) <= Some(MAX_EXCLUSIVE));
-    let are_few = jobs
+    // Beyond this limit, each exclusive Job is a separate gang.
+    jobs.retain(|job| exclusive_count(job) <= Some(MAX_EXCLUSIVE_JOBS));
+    let fit_one_gang = jobs
         .iter()
-        .map(|job| exclusive(job).unwrap_or(1))
+        .map(|job| exclusive_count(job).unwrap_or(1))
         .sum::<u64>()
-        <= MAX_EXCLUSIVE;
+        <= MAX_EXCLUSIVE_JOBS;
     let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
     let (mut roles, mut stages) = (BTreeMap::new(), BTreeMap::<&String, String>::new());
     for job in &jobs {
         let mut ready = job
             .depends_on
             .iter()
-            .filter(|other| other.status == "Ready");
-        let beside = ready
-            .find_map(|other| stages.get(&other.name))
+            .filter(|dependency| dependency.status == "Ready");
+        let joined_stage = ready
+            .find_map(|dependency| stages.get(&dependency.name))
             .or(stages.values().next().filter(|_| is_in_order));
-        let mut awaited = Vec::from_iter(job.depends_on.iter().map(|other| other.name.as_str()));
+        let mut awaited = Vec::from_iter(
+            job.depends_on
+                .iter()
+                .map(|dependency| dependency.name.as_str()),
+        );
         awaited.sort_unstable();
-        let pods = |jobs| job.template.spec.at_once(0).saturating_mul(jobs);
+        let pods = |jobs| job.template.spec.concurrent_pods(0).saturating_mul(jobs);
         let status = status
             .replicated_jobs_status
             .iter()
             .find(|role| role.name == job.name);
-        let role = Role {
-            stage: beside.map_or_else(|| awaited.join(","), String::clone),
+        let role = WorkloadRole {
+            stage: joined_stage.map_or_else(|| awaited.join(","), String::clone),
             count: pods(job.replicas.unwrap_or(1)),
-            done: pods(status.map_or(0, |status| status.succeeded)),
-            hosts: None,
+            succeeded: pods(status.map_or(0, |status| status.succeeded)),
+            hosts_per_replica: None,
             job: None,
-            late: beside.map(|_| job.template.spec.template.clone()),
+            late_template: joined_stage.map(|_| job.template.spec.template.clone()),
         };
         // A template lacks the anti-affinity that keeps late Jobs apart.
-        let (key, is_joint) = (job.exclusive_key(&metadata), are_few && beside.is_none());
+        let (key, is_joint) = (
+            job.exclusive_key(&metadata),
+            fit_one_gang && joined_stage.is_none(),
+        );
         if key.is_none() || is_joint {
             stages.insert(&job.name, role.stage.clone());
         }
@@ -282,20 +303,21 @@ fn of_job_set(
             None => _ = roles.insert(job.name.clone(), role),
         }
     }
-    Workload {
+    WorkloadOwner {
         size: Some(1),
         roles,
-        may_be_sequence: is_in_order,
-        is_over: set.suspend,
-        ..Workload::default()
+        may_be_sequential: is_in_order,
+        is_inactive: set.suspend,
+        ..WorkloadOwner::default()
     }
 }
 
-/// A digest of what a group was admitted for. A rolling update that changes nothing of it keeps the group's placements.
-fn terms_of(size: Option<u64>, templates: &[&Value], settings: &Settings) -> String {
-    let terms = templates.iter().map(|template| {
+/// Hashes the size, accounting, resources and priority class with which a group is admitted. A rolling update that
+/// changes none of them keeps the group's placements.
+fn admission_digest(size: Option<u64>, templates: &[&Value], settings: &BridgeSettings) -> String {
+    let fields = templates.iter().map(|template| {
         let (meta, spec) = (&template["metadata"], &template["spec"]);
-        let keys = ACCOUNTING
+        let keys = ACCOUNTING_KEYS
             .into_iter()
             .chain(settings.queue_labels.iter().map(String::as_str));
         let names = keys.flat_map(|key| [&meta["labels"][key], &meta["annotations"][key]]);
@@ -306,122 +328,122 @@ fn terms_of(size: Option<u64>, templates: &[&Value], settings: &Settings) -> Str
             .map(|container| &container["resources"]);
         Vec::from_iter(names.chain(resources).chain([&spec["priorityClassName"]]))
     });
-    let digest = Sha256::digest(json!([size, Vec::from_iter(terms)]).to_string());
-    u32::from_be_bytes([0, 1, 2, 3].map(|at| digest[at])).to_string()
+    let digest = Sha256::digest(json!([size, Vec::from_iter(fields)]).to_string());
+    u32::from_be_bytes([0, 1, 2, 3].map(|index| digest[index])).to_string()
 }
 
-fn of_leader_worker_set(
+fn read_leader_worker_set(
     Object { metadata, spec, .. }: Object<LeaderWorkerSet>,
-    settings: &Settings,
-) -> Workload {
+    settings: &BridgeSettings,
+) -> WorkloadOwner {
     let GroupTemplate {
         size,
         leader_template,
         worker_template,
     } = spec.leader_worker_template;
-    let both = vec![
+    let templates = vec![
         leader_template.as_ref().unwrap_or(&worker_template),
         &worker_template,
     ];
-    let mut workload = Workload {
-        identity: terms_of(size, &both, settings),
-        leads_apart: in_gang(both, |template| *template, settings).len() == 1,
-        groups: spec.replicas,
-        ..Workload::default()
+    let mut workload = WorkloadOwner {
+        identity: admission_digest(size, &templates, settings),
+        is_leader_separate: gang_parts(templates, |template| *template, settings).len() == 1,
+        group_count: spec.replicas,
+        ..WorkloadOwner::default()
     };
     // With an exclusive topology, the controller copies the domain of the leader's node into the workers.
     let are_late = spec.startup_policy == "LeaderReady"
         || metadata
             .annotations
             .contains_key("leaderworkerset.sigs.k8s.io/exclusive-topology");
-    if are_late && !workload.leads_apart {
+    if are_late && !workload.is_leader_separate {
         workload.roles = leader_and_workers(size.unwrap_or(1), worker_template);
     }
     workload
 }
 
-fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
-    let parts = in_gang(
+fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwner {
+    let parts = gang_parts(
         Vec::from_iter(job.replica_specs),
         |(_, part)| &part.template,
         settings,
     );
     let elastic = job.elastic_policy.and_then(|policy| policy.min_replicas);
-    let enough = elastic
+    let min_pods = elastic
         .into_iter()
         .chain(job.run_policy.scheduling_policy.min_available)
         .min();
     let has_launcher = parts
         .iter()
         .any(|(name, _)| name.eq_ignore_ascii_case("launcher"));
-    let others = parts
+    let non_workers = parts
         .iter()
         .filter(|(name, _)| !name.eq_ignore_ascii_case("worker"));
-    let others = others
+    let non_workers = non_workers
         .map(|(_, part)| part.replicas.unwrap_or(1))
         .fold(0, u64::saturating_add);
     let roles = parts.into_iter().map(|(name, part)| {
-        let (name, all) = (name.to_lowercase(), part.replicas.unwrap_or(1));
-        let role = Role {
+        let (name, replicas) = (name.to_lowercase(), part.replicas.unwrap_or(1));
+        let role = WorkloadRole {
             // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
-            count: match enough
-                .filter(|enough| name == "worker" && !(has_launcher && *enough == all))
+            count: match min_pods
+                .filter(|min_pods| name == "worker" && !(has_launcher && *min_pods == replicas))
             {
-                Some(enough) => all.min(enough.saturating_sub(others)),
-                None => all,
+                Some(min_pods) => replicas.min(min_pods.saturating_sub(non_workers)),
+                None => replicas,
             },
-            // Whether it waits for the workers depends on the operator and its settings.
-            late: (name == "launcher").then_some(part.template),
-            ..Role::default()
+            // Whether the launcher waits for the workers depends on the operator and its settings.
+            late_template: (name == "launcher").then_some(part.template),
+            ..WorkloadRole::default()
         };
         (name, role)
     });
-    Workload {
+    WorkloadOwner {
         size: Some(1),
         roles: roles.collect(),
-        is_over: job.run_policy.suspend,
-        ..Workload::default()
+        is_inactive: job.run_policy.suspend,
+        ..WorkloadOwner::default()
     }
 }
 
-fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
+fn read_ray_cluster(ray: RayCluster, settings: &BridgeSettings) -> WorkloadOwner {
     let mut groups = ray.worker_group_specs;
     groups.push(Replicas {
         group_name: RAY_HEAD.into(),
         min_replicas: Some(1),
         ..ray.head_group_spec
     });
-    let roles = in_gang(groups, |group| &group.template, settings)
+    let roles = gang_parts(groups, |group| &group.template, settings)
         .into_iter()
         .map(|group| {
-            let wanted = group
+            let desired = group
                 .replicas
                 .filter(|_| !ray.enable_in_tree_autoscaling)
                 .max(group.min_replicas);
-            let replicas = wanted
+            let replicas = desired
                 .filter(|_| !group.suspend)
                 .unwrap_or(0)
                 .min(group.max_replicas.unwrap_or(u64::MAX));
             let count = replicas.saturating_mul(group.num_of_hosts.unwrap_or(1).max(1));
             (
                 group.group_name,
-                Role {
+                WorkloadRole {
                     count,
-                    hosts: group.num_of_hosts,
-                    ..Role::default()
+                    hosts_per_replica: group.num_of_hosts,
+                    ..WorkloadRole::default()
                 },
             )
         });
-    Workload {
+    WorkloadOwner {
         size: Some(1),
         roles: roles.collect(),
-        is_over: ray.suspend,
-        ..Workload::default()
+        is_inactive: ray.suspend,
+        ..WorkloadOwner::default()
     }
 }
 
 /// A RayJob that selects an existing cluster says nothing of that cluster's result, and has no identity.
-fn of_ray_job(job: &Value) -> Workload {
+fn read_ray_job(job: &Value) -> WorkloadOwner {
     let (meta, status) = (&job["metadata"], &job["status"]);
     let selector = job["spec"]["clusterSelector"].as_object();
     let cluster = status["rayClusterName"]
@@ -429,22 +451,22 @@ fn of_ray_job(job: &Value) -> Workload {
         .filter(|_| selector.is_none_or(|labels| labels.is_empty()));
     let has_succeeded = status["jobStatus"] == "SUCCEEDED";
     let has_failed = status["jobStatus"] == "FAILED" || status["jobDeploymentStatus"] == "Failed";
-    Workload {
+    WorkloadOwner {
         identity: cluster
-            .map(|name| ray_identity(&text(&meta["namespace"]), name))
+            .map(|name| ray_identity(&string_or_empty(&meta["namespace"]), name))
             .unwrap_or_default(),
-        is_over: has_succeeded
+        is_inactive: has_succeeded
             || has_failed
             || status["jobStatus"] == "STOPPED"
             || job["spec"]["suspend"] == true
             || meta["deletionTimestamp"].is_string(),
         has_succeeded,
         has_failed,
-        ..Workload::default()
+        ..WorkloadOwner::default()
     }
 }
 
-fn of_pod_group(Object { spec, .. }: Object<PodGroup>) -> Workload {
+fn read_pod_group(Object { spec, .. }: Object<PodGroup>) -> WorkloadOwner {
     let unchecked = [
         "resourceClaims",
         "parentCompositePodGroupName",
@@ -455,72 +477,77 @@ fn of_pod_group(Object { spec, .. }: Object<PodGroup>) -> Workload {
             .get(*key)
             .is_some_and(|field| !field.is_null() && field["mode"] != "soft")
     };
-    Workload {
+    WorkloadOwner {
         size: Some(
             spec.min_member
                 .or(spec.scheduling_policy.gang.min_count)
                 .unwrap_or(1),
         ),
         unsupported: unchecked.into_iter().find(is_required),
-        min_resources: Amounts::read(spec.min_resources.iter().flatten()),
-        ..Workload::default()
+        min_resources: ResourceAmounts::read(spec.min_resources.iter().flatten()),
+        ..WorkloadOwner::default()
     }
 }
 
 fn read_as<'v, S: Default + Deserialize<'v>>(
     object: &'v Value,
-    read: impl FnOnce(Object<S>) -> Workload,
-) -> Workload {
+    read: impl FnOnce(Object<S>) -> WorkloadOwner,
+) -> WorkloadOwner {
     let Ok(object) = Object::<S>::deserialize(object) else {
-        return Workload {
+        return WorkloadOwner {
             unsupported: Some("a negative number or a value of the wrong type"),
-            ..Workload::default()
+            ..WorkloadOwner::default()
         };
     };
-    let has_any = |types: &[&str]| {
+    let has_condition = |types: &[&str]| {
         let mut conditions = object.status.conditions.iter().flatten();
         conditions.any(|condition| {
             condition.status == "True" && types.contains(&condition.r#type.as_str())
         })
     };
-    let has_succeeded = has_any(&["Complete", "Completed", "Succeeded", "SuccessCriteriaMet"]);
-    let has_failed = has_any(&["Failed", "FailureTarget"]);
-    let is_over = has_succeeded || has_failed || object.metadata.deletion_timestamp.is_some();
+    let has_succeeded =
+        has_condition(&["Complete", "Completed", "Succeeded", "SuccessCriteriaMet"]);
+    let has_failed = has_condition(&["Failed", "FailureTarget"]);
+    let is_inactive = has_succeeded || has_failed || object.metadata.deletion_timestamp.is_some();
     let uid = object.metadata.uid.clone();
     let mut workload = read(object);
     workload.identity += &uid;
-    workload.is_over |= is_over;
+    workload.is_inactive |= is_inactive;
     workload.has_succeeded = has_succeeded;
     workload.has_failed = has_failed;
     workload
 }
 
-impl Workload {
-    pub(crate) fn read(kind: Kind, object: &Value, settings: &Settings) -> Self {
+impl WorkloadOwner {
+    pub(crate) fn read(kind: ObjectKind, object: &Value, settings: &BridgeSettings) -> Self {
         match kind {
-            Kind::Spark => spark::read(object, settings),
-            Kind::RayJob => of_ray_job(object),
-            Kind::Job => read_as(object, of_job),
-            Kind::JobSet => read_as(object, |set| of_job_set(set, settings)),
-            Kind::LeaderWorkerSet => read_as(object, |set| of_leader_worker_set(set, settings)),
-            Kind::RayCluster => read_as(object, |ray| of_ray_cluster(ray.spec, settings)),
-            Kind::PodGroup | Kind::Coscheduling | Kind::Volcano => read_as(object, of_pod_group),
-            _ => read_as(object, |job| of_training_job(job.spec, settings)),
+            ObjectKind::Spark => spark::read(object, settings),
+            ObjectKind::RayJob => read_ray_job(object),
+            ObjectKind::Job => read_as(object, read_job),
+            ObjectKind::JobSet => read_as(object, |set| read_job_set(set, settings)),
+            ObjectKind::LeaderWorkerSet => {
+                read_as(object, |set| read_leader_worker_set(set, settings))
+            }
+            ObjectKind::RayCluster => read_as(object, |ray| read_ray_cluster(ray.spec, settings)),
+            ObjectKind::PodGroup | ObjectKind::Coscheduling | ObjectKind::Volcano => {
+                read_as(object, read_pod_group)
+            }
+            _ => read_as(object, |job| read_training_job(job.spec, settings)),
         }
     }
 
-    pub(crate) fn roles_in(&self, stage: &str) -> impl Iterator<Item = (&String, &Role)> {
+    pub(crate) fn roles_in(&self, stage: &str) -> impl Iterator<Item = (&String, &WorkloadRole)> {
         self.roles
             .iter()
             .filter(move |(_, role)| role.stage == stage)
     }
 
-    /// How many pods of a stage start together, if it says.
-    pub(crate) fn size_of(&self, stage: &str) -> Option<u64> {
-        let all = self
+    /// The number of pods of a stage that start together, if the owner declares it.
+    pub(crate) fn stage_size(&self, stage: &str) -> Option<u64> {
+        let total = self
             .roles_in(stage)
             .map(|(_, role)| role.count)
             .reduce(u64::saturating_add);
-        all.or(self.size)
+        total.or(self.size)
     }
 }

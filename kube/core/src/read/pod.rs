@@ -1,116 +1,117 @@
-//! Pods: what any of them takes, and what Berth's own ask for.
+//! Reads pods: the resources that any pod uses, and the scheduling requests of the pods that Berth schedules.
 
 use std::collections::BTreeMap;
 
-use berth_types::pods::PodStep;
-use berth_types::{Epoch, JobId, Within};
+use berth_types::pods::PodTransition;
+use berth_types::{Epoch, JobId, TopologyScope};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::affinity::{Affinity, selects_namespaces};
-use super::amounts::{Amounts, Load};
-use super::claim::own_name;
-use super::hints::{ACCOUNTING, Hints, Together};
-use super::node::WITHIN;
-use super::node_constraints::Rules;
-use super::workload::{GangId, Member, result_source};
-use super::{Kind, Name, api, time_ms};
-use crate::Settings;
+use super::affinity::{PodAffinityRules, selects_namespaces};
+use super::amounts::{PodLoad, ResourceAmounts};
+use super::claim::generated_claim_name;
+use super::hints::{ACCOUNTING_KEYS, RequiredTopology, SchedulingHints};
+use super::node::WITHIN_KEY_PREFIX;
+use super::node_constraints::NodeConstraints;
+use super::workload::{GangId, GangMember, result_source};
+use super::{NamespacedName, ObjectKind, api, parse_timestamp_ms};
+use crate::BridgeSettings;
 
-pub(crate) const JOB: &str = "berth/job";
-pub(crate) const ATTEMPT: &str = "berth/attempt";
-pub(crate) const GPUS: &str = "berth/gpus";
-/// How NVIDIA's device plugin rejects a container with several replicas. That is no fault of the node.
+pub(crate) const JOB_ANNOTATION: &str = "berth/job";
+pub(crate) const ATTEMPT_ANNOTATION: &str = "berth/attempt";
+pub(crate) const GPUS_ANNOTATION: &str = "berth/gpus";
+/// The message with which NVIDIA's device plugin rejects a container that requests several replicas. The node is not at
+/// fault.
 const TOO_MANY_REPLICAS: &str = "maximum request size for shared resources";
-/// Why a container waits while nothing is known to be wrong.
-pub(crate) const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
-/// The stall of a pod for which its kubelet gives no reason.
-pub(crate) const SILENT: &str = "Pending";
+/// Container waiting reasons that indicate normal start-up.
+pub(crate) const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+/// The stall reason of a pod whose kubelet reports none.
+pub(crate) const UNKNOWN_STALL_REASON: &str = "Pending";
 
 #[derive(Default)]
 pub(crate) struct Pod {
     pub(crate) uid: String,
     pub(crate) namespace: String,
     pub(crate) name: String,
-    pub(crate) version: String,
-    /// Empty until it is bound.
+    pub(crate) resource_version: String,
+    /// The node's name; empty until the pod is bound.
     pub(crate) node: String,
-    /// For which attempt Berth has bound it.
-    pub(crate) bound_for: Option<(JobId, Epoch)>,
+    /// The job attempt for which Berth bound the pod.
+    pub(crate) bound_attempt: Option<(JobId, Epoch)>,
     pub(crate) is_deleting: bool,
     pub(crate) grace_ends_ms: Option<u64>,
-    pub(crate) runs: bool,
-    /// What it waits for, while it is bound and has an error or no running container.
-    pub(crate) stall: Option<String>,
-    /// Once nothing of it can run any more.
-    pub(crate) end: Option<End>,
-    pub(crate) load: Load,
-    pub(crate) affinity: Affinity,
-    /// Its status says that a claim stands for the GPUs that it asks for by number.
-    pub(crate) is_mapped: bool,
-    /// If it is Berth's to schedule.
-    pub(crate) member: Option<Member>,
-    /// Empty if it is not.
-    pub(crate) wish: Wish,
-    /// Reason and message of `PodScheduled`.
-    pub(crate) told: (String, String),
+    pub(crate) is_running: bool,
+    /// The waiting reason of a bound pod that has a container error or no running container.
+    pub(crate) stall_reason: Option<String>,
+    /// Set once none of the pod's containers can run again.
+    pub(crate) termination: Option<PodTermination>,
+    pub(crate) load: PodLoad,
+    pub(crate) affinity: PodAffinityRules,
+    /// The pod's status maps its extended-resource GPUs to a ResourceClaim.
+    pub(crate) has_extended_claim: bool,
+    /// The gang membership; `None` unless Berth schedules the pod.
+    pub(crate) member: Option<GangMember>,
+    /// Empty unless Berth schedules the pod.
+    pub(crate) request: SchedulingRequest,
+    /// The reason and message of the `PodScheduled` condition.
+    pub(crate) scheduled_condition: (String, String),
     pub(crate) is_disrupted: bool,
-    /// A DaemonSet's, a static pod or one of `kube-system`, which no job can outwait.
+    /// True for DaemonSet, static and `kube-system` pods, whose resources no job can expect to be freed.
     pub(crate) is_system: bool,
-    /// For a member of a gang: see [`result_source`]. It outlasts the pod's deletion.
+    /// The [`result_source`] of a gang member. The value is kept after the pod is deleted.
     pub(crate) result_source: String,
 }
 
 #[derive(Clone)]
-pub(crate) struct End {
-    pub(crate) step: PodStep,
+pub(crate) struct PodTermination {
+    pub(crate) step: PodTransition,
     pub(crate) at_ms: Option<u64>,
     pub(crate) reason: String,
-    /// If its kubelet has not admitted it, and another might.
-    pub(crate) rejection: Option<Rejection>,
+    /// Set if the kubelet refused to admit the pod, and another kubelet might admit it.
+    pub(crate) rejection: Option<RejectionScope>,
 }
 
 /// Which pods a kubelet would reject again.
 #[derive(Clone, Copy)]
-pub(crate) enum Rejection {
+pub(crate) enum RejectionScope {
     Any,
     Similar,
 }
 
-/// A container that asks for GPUs by number.
-pub(crate) struct GpuUser {
+/// A container that requests GPUs as an extended resource.
+pub(crate) struct GpuContainer {
     pub(crate) container: String,
     pub(crate) resource: String,
     pub(crate) count: u64,
-    /// False for one that ends before the others start.
-    pub(crate) lasts: bool,
+    /// False for an init container that exits before the others start.
+    pub(crate) is_long_running: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct Wish {
+pub(crate) struct SchedulingRequest {
     pub(crate) created_ms: u64,
-    /// The UID of its controller.
-    pub(crate) owner: String,
+    /// The UID of the pod's controller.
+    pub(crate) owner_uid: String,
     pub(crate) image: String,
     pub(crate) priority: i32,
     pub(crate) never_preempts: bool,
     pub(crate) grace_ms: u64,
     pub(crate) expected_ms: u64,
-    pub(crate) within: Option<Within>,
+    pub(crate) within: Option<TopologyScope>,
     pub(crate) is_gated: bool,
-    pub(crate) refusal: Option<String>,
-    pub(crate) rules: Rules,
-    pub(crate) hints: Hints,
-    /// By name; true for that of an ephemeral volume.
+    pub(crate) unsupported: Option<String>,
+    pub(crate) rules: NodeConstraints,
+    pub(crate) hints: SchedulingHints,
+    /// PersistentVolumeClaim names, each with whether it belongs to an ephemeral volume.
     pub(crate) volume_claims: BTreeMap<String, bool>,
-    /// Each by name, or by its template until it is made.
+    /// ResourceClaims: `Ok` with the claim's name, or `Err` with its template's name until the claim is created.
     pub(crate) claims: Vec<Result<String, String>>,
-    pub(crate) gpu_users: Vec<GpuUser>,
+    pub(crate) gpu_containers: Vec<GpuContainer>,
 }
 
-impl End {
+impl PodTermination {
     pub(crate) const DELETED: Self = Self {
-        step: PodStep::Left,
+        step: PodTransition::Left,
         at_ms: None,
         reason: String::new(),
         rejection: None,
@@ -123,50 +124,50 @@ impl End {
             status,
         }: &api::Pod,
     ) -> Option<Self> {
-        let grace_ms = millis(metadata.deletion_grace_period_seconds);
+        let grace_ms = seconds_to_ms(metadata.deletion_grace_period_seconds);
         let deleted_ms =
-            time_ms(&metadata.deletion_timestamp).map(|ms| ms.saturating_sub(grace_ms));
+            parse_timestamp_ms(&metadata.deletion_timestamp).map(|ms| ms.saturating_sub(grace_ms));
         if status.phase != "Succeeded" && status.phase != "Failed" {
             // The API server binds no pod that is being deleted.
             return (deleted_ms.is_some() && spec.node_name.is_empty()).then_some(Self::DELETED);
         }
-        let mut ends = status
+        let mut states = status
             .containers()
             .map(|container| &container.state.terminated);
-        // Kubernetes tells whole seconds.
-        let at_ms = ends
+        // Kubernetes reports whole seconds, so round up.
+        let at_ms = states
             .clone()
-            .filter_map(|end| time_ms(&end.finished_at))
+            .filter_map(|state| parse_timestamp_ms(&state.finished_at))
             .max()
             .map(|ms| ms + 999);
-        let failed = ends.find(|end| end.exit_code != 0);
+        let failed = states.find(|state| state.exit_code != 0);
         let step = if deleted_ms.is_some_and(|ms| at_ms.is_none_or(|at_ms| ms <= at_ms)) {
-            PodStep::Left
+            PodTransition::Left
         } else if status.phase == "Succeeded" {
-            PodStep::Exited(0)
+            PodTransition::Exited(0)
         } else {
-            PodStep::Exited(failed.map_or(-1, |end| end.exit_code))
+            PodTransition::Exited(failed.map_or(-1, |state| state.exit_code))
         };
-        let mut words = vec![
+        let mut parts = vec![
             &*metadata.name,
             &status.reason,
             &status.message,
-            failed.map_or("", |end| &end.reason),
+            failed.map_or("", |state| &state.reason),
         ];
-        words.retain(|word| !word.is_empty());
-        let mut reason = format!("pod {}", words.join(": "));
-        berth_types::host::shorten(&mut reason, 400);
+        parts.retain(|part| !part.is_empty());
+        let mut reason = format!("pod {}", parts.join(": "));
+        berth_types::host::truncate_utf8(&mut reason, 400);
         Some(Self {
             step,
             at_ms,
             reason,
-            rejection: rejection(status),
+            rejection: rejection_scope(status),
         })
     }
 }
 
-/// Other reasons for a rejection, such as a forbidden sysctl, would hold on every node.
-fn rejection(status: &api::PodStatus) -> Option<Rejection> {
+/// Classifies node-specific rejections. Other reasons, such as a forbidden sysctl, would apply on every node.
+fn rejection_scope(status: &api::PodStatus) -> Option<RejectionScope> {
     match status.reason.as_str() {
         _ if status.message.contains(TOO_MANY_REPLICAS) => None,
         "UnexpectedAdmissionError"
@@ -174,23 +175,23 @@ fn rejection(status: &api::PodStatus) -> Option<Rejection> {
         | "NodePorts"
         | "NodeShutdown"
         | "InvalidNodeInfo"
-        | "UnknownReason" => Some(Rejection::Any),
-        "Evicted" if status.message.starts_with("Pod was rejected") => Some(Rejection::Any),
+        | "UnknownReason" => Some(RejectionScope::Any),
+        "Evicted" if status.message.starts_with("Pod was rejected") => Some(RejectionScope::Any),
         "TopologyAffinityError"
         | "VolumeAttachmentLimitExceeded"
         | "AppArmor"
         | "PodFeatureUnsupported"
         | "PodOSNotSupported"
-        | "SupplementalGroupsPolicyNotSupported" => Some(Rejection::Similar),
-        reason => reason.starts_with("OutOf").then_some(Rejection::Any),
+        | "SupplementalGroupsPolicyNotSupported" => Some(RejectionScope::Similar),
+        reason => reason.starts_with("OutOf").then_some(RejectionScope::Any),
     }
 }
 
-fn millis(seconds: i64) -> u64 {
+fn seconds_to_ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000)
 }
 
-fn stall(pod: &api::Pod) -> Option<String> {
+fn stall_reason(pod: &api::Pod) -> Option<String> {
     let is_pending = pod.status.phase != "Running" && !pod.spec.node_name.is_empty();
     let states = pod.status.containers().map(|container| &container.state);
     let mut reasons = states
@@ -198,15 +199,17 @@ fn stall(pod: &api::Pod) -> Option<String> {
         .map(|state| state.waiting.reason.as_str())
         .filter(|reason| !reason.is_empty());
     // A sidecar may run beside a container that never will.
-    let error = reasons.clone().find(|reason| !STARTING.contains(reason));
+    let error = reasons
+        .clone()
+        .find(|reason| !STARTING_REASONS.contains(reason));
     let is_idle = states.clone().all(|state| state.running.is_none());
-    let reason = error.or_else(|| is_idle.then(|| reasons.next().unwrap_or(SILENT)));
+    let reason = error.or_else(|| is_idle.then(|| reasons.next().unwrap_or(UNKNOWN_STALL_REASON)));
     reason.filter(|_| is_pending).map(String::from)
 }
 
-/// What a pod requires and Berth cannot give it.
-fn unsupported(pod: &api::Pod) -> Option<String> {
-    // KAI-Scheduler's. Such a pod requests no GPU.
+/// Describes a feature that the pod requires and Berth does not support.
+fn unsupported_feature(pod: &api::Pod) -> Option<String> {
+    // These are KAI-Scheduler's annotations. A pod that uses them requests no GPU resource.
     if let Some(key) = ["gpu-fraction", "gpu-memory"]
         .into_iter()
         .find(|key| pod.metadata.annotations.contains_key(*key))
@@ -229,8 +232,8 @@ fn unsupported(pod: &api::Pod) -> Option<String> {
         .map(|_| "workloadRef is not supported: drop it, and name a PodGroup".into())
 }
 
-impl Wish {
-    fn read(pod: &api::Pod, settings: &Settings) -> Self {
+impl SchedulingRequest {
+    fn read(pod: &api::Pod, settings: &BridgeSettings) -> Self {
         let (meta, spec) = (&pod.metadata, &pod.spec);
         let volume = |volume: &api::PodVolume| match volume.ephemeral {
             None => Some((
@@ -240,32 +243,36 @@ impl Wish {
             Some(_) => Some((format!("{}-{}", meta.name, volume.name), true)),
         };
         let mut claims = Vec::from_iter(spec.resource_claims.iter().filter_map(|claim| {
-            let made = pod
+            let status = pod
                 .status
                 .resource_claim_statuses
                 .iter()
-                .find(|made| made.name == claim.name);
-            match (&claim.resource_claim_name, made) {
+                .find(|status| status.name == claim.name);
+            match (&claim.resource_claim_name, status) {
                 (Some(name), _) => Some(Ok(name.clone())),
-                (None, Some(made)) => made.resource_claim_name.clone().map(Ok),
+                (None, Some(status)) => status.resource_claim_name.clone().map(Ok),
                 (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
             }
         }));
         claims.sort();
         claims.dedup_by(|claim, other| claim.is_ok() && claim == other);
-        let gpu_users = spec.all_containers().flat_map(|(container, lasts)| {
-            let all = Amounts::requested(&container.resources).0.into_iter();
-            let gpus = all.filter(|(name, _)| settings.gpu_resources.contains(name));
-            gpus.map(move |(resource, count)| GpuUser {
-                container: container.name.clone(),
-                resource,
-                count,
-                lasts,
-            })
-        });
+        let gpu_containers = spec
+            .all_containers()
+            .flat_map(|(container, is_long_running)| {
+                let requests = ResourceAmounts::requested(&container.resources)
+                    .0
+                    .into_iter();
+                let gpus = requests.filter(|(name, _)| settings.gpu_resources.contains(name));
+                gpus.map(move |(resource, count)| GpuContainer {
+                    container: container.name.clone(),
+                    resource,
+                    count,
+                    is_long_running,
+                })
+            });
         Self {
-            created_ms: time_ms(&meta.creation_timestamp).unwrap_or(0),
-            owner: meta.controller().uid.clone(),
+            created_ms: parse_timestamp_ms(&meta.creation_timestamp).unwrap_or(0),
+            owner_uid: meta.controller().uid.clone(),
             image: spec
                 .containers
                 .first()
@@ -273,37 +280,37 @@ impl Wish {
                 .unwrap_or_default(),
             priority: spec.priority,
             never_preempts: spec.preemption_policy == "Never",
-            grace_ms: millis(spec.termination_grace_period_seconds),
+            grace_ms: seconds_to_ms(spec.termination_grace_period_seconds),
             is_gated: !spec.scheduling_gates.is_empty(),
-            refusal: unsupported(pod),
-            rules: Rules::read(spec),
-            hints: Hints::of_pod(pod, settings),
+            unsupported: unsupported_feature(pod),
+            rules: NodeConstraints::read(spec),
+            hints: SchedulingHints::from_pod(pod, settings),
             volume_claims: spec.volumes.iter().filter_map(volume).collect(),
             claims,
-            gpu_users: gpu_users.collect(),
+            gpu_containers: gpu_containers.collect(),
             ..Self::default()
         }
     }
 
-    /// Takes Berth's own annotations. Returns `berth/gang`.
-    fn annotate(&mut self, annotations: &api::Labels) -> Option<bool> {
+    /// Applies the `berth/` annotations, and returns the value of `berth/gang`.
+    fn read_annotations(&mut self, annotations: &api::Labels) -> Option<bool> {
         let mut is_gang = None;
         for (key, value) in annotations
             .iter()
             .filter(|(key, _)| key.starts_with("berth/"))
         {
-            let word = value.trim().to_lowercase();
-            let (is_sound, hint) = match key.as_str() {
-                JOB | ATTEMPT | GPUS => continue,
-                key if ACCOUNTING.contains(&key) => continue,
+            let normalised = value.trim().to_lowercase();
+            let (is_valid, hint) = match key.as_str() {
+                JOB_ANNOTATION | ATTEMPT_ANNOTATION | GPUS_ANNOTATION => continue,
+                key if ACCOUNTING_KEYS.contains(&key) => continue,
                 "berth/gang" => {
-                    is_gang = word.parse().ok();
+                    is_gang = normalised.parse().ok();
                     (is_gang.is_some(), "give \"true\" or \"false\"")
                 }
                 "berth/expected" => {
-                    let time = humantime::parse_duration(&word).ok();
+                    let time = humantime::parse_duration(&normalised).ok();
                     self.expected_ms = time
-                        .and_then(|own| own.as_millis().try_into().ok())
+                        .and_then(|duration| duration.as_millis().try_into().ok())
                         .unwrap_or(0);
                     (
                         self.expected_ms > 0,
@@ -311,10 +318,10 @@ impl Wish {
                     )
                 }
                 "berth/within" => {
-                    self.within = Within::ALL
+                    self.within = TopologyScope::ALL
                         .into_iter()
-                        .find(|own| own.0 == word)
-                        .map(|own| own.1);
+                        .find(|entry| entry.0 == normalised)
+                        .map(|entry| entry.1);
                     (
                         self.within.is_some(),
                         "give node, nvlink, rack, pod or spine",
@@ -325,20 +332,22 @@ impl Wish {
                     "Berth knows berth/gang, berth/expected, berth/within, berth/queue, berth/team and berth/qos",
                 ),
             };
-            if !is_sound {
-                self.refusal = Some(format!("the annotation {key} is `{value:.60}`: {hint}"));
+            if !is_valid {
+                self.unsupported = Some(format!("the annotation {key} is `{value:.60}`: {hint}"));
             }
         }
         let within = self
             .within
-            .map(|within| format!("{WITHIN}{}", within.name()));
-        self.hints.together.extend(within.map(Together::whole_gang));
+            .map(|within| format!("{WITHIN_KEY_PREFIX}{}", within.name()));
+        self.hints
+            .topologies
+            .extend(within.map(RequiredTopology::whole_gang));
         is_gang
     }
 }
 
 impl Pod {
-    pub(crate) fn read(object: &Value, settings: &Settings) -> Self {
+    pub(crate) fn read(object: &Value, settings: &BridgeSettings) -> Self {
         Self::new(
             &api::parse(object),
             settings.schedules(&object["spec"]),
@@ -346,12 +355,12 @@ impl Pod {
         )
     }
 
-    /// A pod without a UID that stands for those of a role in the gang of `sibling` that are yet to be created.
-    pub(crate) fn expected(
+    /// Builds a stand-in, without a UID, for the pods of `role` in `sibling`'s gang that have not been created yet.
+    pub(crate) fn from_template(
         template: &Value,
         role: &str,
         sibling: &Self,
-        settings: &Settings,
+        settings: &BridgeSettings,
     ) -> Result<Self, String> {
         // No API server has validated a template in a custom resource.
         let api::Pod {
@@ -368,7 +377,7 @@ impl Pod {
         metadata.annotations.remove("berth/gang");
         spec.scheduling_gates.clear();
         spec.volumes.retain(|volume| volume.ephemeral.is_none());
-        spec.priority = sibling.wish.priority;
+        spec.priority = sibling.request.priority;
         let mut pod = Self::new(
             &api::Pod {
                 metadata,
@@ -379,67 +388,70 @@ impl Pod {
             settings,
         );
         let group = pod.member.take().and_then(|member| member.group);
-        pod.member = sibling.member.clone().map(|member| Member {
+        pod.member = sibling.member.clone().map(|member| GangMember {
             group: group.or(member.group),
             role: role.into(),
             ..member
         });
-        if !pod.wish.gpu_users.is_empty() || !settings.schedules(&template["spec"]) {
-            // Admission adds tolerations to pods with GPUs, and together with the scheduler's name.
-            pod.wish.rules.tolerate_like(&sibling.wish.rules);
+        if !pod.request.gpu_containers.is_empty() || !settings.schedules(&template["spec"]) {
+            // Admission adds tolerations to pods that request GPUs, and to pods whose scheduler name it sets.
+            pod.request
+                .rules
+                .add_tolerations_from(&sibling.request.rules);
         }
         Ok(pod)
     }
 
-    fn new(given: &api::Pod, is_ours: bool, settings: &Settings) -> Self {
+    fn new(api_pod: &api::Pod, uses_berth: bool, settings: &BridgeSettings) -> Self {
         let api::Pod {
             metadata,
             spec,
             status,
-        } = given;
-        let scheduled = api::condition(&status.conditions, "PodScheduled");
-        let (notes, affinity) = (&metadata.annotations, Affinity::read(given));
+        } = api_pod;
+        let scheduled = api::find_condition(&status.conditions, "PodScheduled");
+        let (annotations, affinity) = (&metadata.annotations, PodAffinityRules::read(api_pod));
         let attempt = || {
             Some((
-                JobId(notes.get(JOB)?.parse().ok()?),
-                Epoch(notes.get(ATTEMPT)?.parse().ok()?),
+                JobId(annotations.get(JOB_ANNOTATION)?.parse().ok()?),
+                Epoch(annotations.get(ATTEMPT_ANNOTATION)?.parse().ok()?),
             ))
         };
         let mut pod = Self {
             uid: metadata.uid.clone(),
             namespace: metadata.namespace.clone(),
             name: metadata.name.clone(),
-            version: metadata.resource_version.clone(),
-            bound_for: attempt().filter(|_| !spec.node_name.is_empty()),
+            resource_version: metadata.resource_version.clone(),
+            bound_attempt: attempt().filter(|_| !spec.node_name.is_empty()),
             node: spec.node_name.clone(),
             is_deleting: metadata.deletion_timestamp.is_some(),
-            runs: status.phase == "Running",
-            grace_ends_ms: time_ms(&metadata.deletion_timestamp),
-            stall: stall(given),
-            end: End::read(given),
-            load: Load::of_pod(given, &affinity),
+            is_running: status.phase == "Running",
+            grace_ends_ms: parse_timestamp_ms(&metadata.deletion_timestamp),
+            stall_reason: stall_reason(api_pod),
+            termination: PodTermination::read(api_pod),
+            load: PodLoad::from_pod(api_pod, &affinity),
             affinity,
-            is_mapped: status.extended_resource_claim_status.is_some(),
-            told: scheduled
-                .map(|told| (told.reason.clone(), told.message.clone()))
+            has_extended_claim: status.extended_resource_claim_status.is_some(),
+            scheduled_condition: scheduled
+                .map(|condition| (condition.reason.clone(), condition.message.clone()))
                 .unwrap_or_default(),
-            is_disrupted: api::is_true(&status.conditions, "DisruptionTarget"),
+            is_disrupted: api::is_condition_true(&status.conditions, "DisruptionTarget"),
             is_system: metadata.namespace == "kube-system"
                 || matches!(metadata.controller().kind.as_str(), "DaemonSet" | "Node"),
             ..Self::default()
         };
-        if is_ours {
-            pod.wish = Wish::read(given, settings);
-            let mut member = Member::read(given, pod.wish.annotate(notes)).unwrap_or_else(|why| {
-                pod.wish.refusal.get_or_insert(why);
-                Member::alone(given)
-            });
-            member.is_coupled |= !pod.wish.hints.together.is_empty()
+        if uses_berth {
+            pod.request = SchedulingRequest::read(api_pod, settings);
+            let mut member = GangMember::read(api_pod, pod.request.read_annotations(annotations))
+                .unwrap_or_else(|reason| {
+                    pod.request.unsupported.get_or_insert(reason);
+                    GangMember::standalone(api_pod)
+                });
+            member.is_coupled |= !pod.request.hints.topologies.is_empty()
                 || pod
                     .affinity
-                    .near
+                    .affinity_terms
                     .iter()
-                    .any(|term| term.means(pod.load.looks()));
+                    .any(|term| term.matches(pod.load.labels()));
             pod.member = Some(member);
             pod.result_source = result_source(metadata);
         }
@@ -449,31 +461,41 @@ impl Pod {
     /// `None` for a pod that is scheduled alone.
     pub(crate) fn gang(&self) -> Option<&GangId> {
         let gang = &self.member.as_ref()?.gang;
-        (gang.kind != Kind::Pod || gang.part != self.uid).then_some(gang)
+        (gang.kind != ObjectKind::Pod || gang.part != self.uid).then_some(gang)
     }
 
-    /// True if the domains of other pods decide where it may go.
-    pub(crate) fn has_ties(&self) -> bool {
-        self.affinity.terms().next().is_some() || !self.wish.hints.together.is_empty()
+    /// True if this pod's placement depends on the topology domains of other pods.
+    pub(crate) fn has_inter_pod_constraints(&self) -> bool {
+        self.affinity.terms().next().is_some() || !self.request.hints.topologies.is_empty()
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.end.is_none() && !self.is_deleting
+        self.termination.is_none() && !self.is_deleting
     }
 
     pub(crate) fn role(&self) -> &str {
         self.member.as_ref().map_or("", |member| &member.role)
     }
 
-    /// True if it is Berth's, and asks for a node.
-    pub(crate) fn waits(&self) -> bool {
-        self.member.is_some() && self.node.is_empty() && self.end.is_none() && !self.wish.is_gated
+    /// True if the pod is waiting for Berth to bind it to a node.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.member.is_some()
+            && self.node.is_empty()
+            && self.termination.is_none()
+            && !self.request.is_gated
     }
 
-    /// The claims of devices that it names, or may be given.
-    pub(crate) fn claim_names(&self) -> impl Iterator<Item = Name> {
-        let made = (!self.wish.gpu_users.is_empty()).then(|| own_name(&self.uid));
-        let names = self.wish.claims.iter().flatten().cloned().chain(made);
+    /// The ResourceClaims that the pod references, plus the one that the bridge may generate for it.
+    pub(crate) fn claim_names(&self) -> impl Iterator<Item = NamespacedName> {
+        let generated =
+            (!self.request.gpu_containers.is_empty()).then(|| generated_claim_name(&self.uid));
+        let names = self
+            .request
+            .claims
+            .iter()
+            .flatten()
+            .cloned()
+            .chain(generated);
         names.map(|name| (self.namespace.clone(), name))
     }
 }

@@ -1,6 +1,7 @@
-//! Whether a container's rendezvous involves other pods, judged by the values in its variables, command and inline script.
+//! Detects from a container's environment, command and inline script whether its rendezvous involves other pods.
 //!
-//! A value that cannot be read counts as involving them: half a gang can deadlock, while a needless gang only waits longer.
+//! A value that cannot be determined is assumed to involve them: half a gang can deadlock, while a needless gang only
+//! waits longer.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -25,7 +26,7 @@ const UNKNOWN: &str = "?";
 const MAX_DEPTH: u32 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Setting {
+enum RendezvousSetting {
     Nodes,
     Address,
     NodeRank,
@@ -47,8 +48,8 @@ fn has_keyword(word: &str) -> bool {
     KEYWORDS.iter().any(|keyword| word.contains(keyword))
 }
 
-impl Setting {
-    fn named(word: &str) -> Option<Self> {
+impl RendezvousSetting {
+    fn from_name(word: &str) -> Option<Self> {
         // Hydra and Lightning put a section before the name, and torchrun reads each flag from `PET_NAME` too.
         let name = normalised(word.rsplit('.').next()?);
         Some(
@@ -70,8 +71,9 @@ impl Setting {
     }
 }
 
-/// A reference such as `$NAME`, `$(NAME)` or `${NAME:-DEFAULT}` at the start of a word: the name, the default, and the rest of the word.
-fn reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
+/// Parses `$NAME`, `$(NAME)` or `${NAME:-DEFAULT}` at the start of a word. Returns the name, the default and the rest
+/// of the word.
+fn parse_reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
     let word = word.strip_prefix('$')?;
     let Some(inner) = word.strip_prefix(['{', '(']) else {
         let end = word.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
@@ -85,7 +87,7 @@ fn reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
     })
 }
 
-fn value_of(variable: &Variable) -> String {
+fn env_value(variable: &Variable) -> String {
     match (
         &variable.value,
         variable.value_from["fieldRef"]["fieldPath"].as_str(),
@@ -97,7 +99,7 @@ fn value_of(variable: &Variable) -> String {
 }
 
 /// The words of a command line or script, without comments and quotes. Each `=` and each end of a statement is a word.
-fn words_of(container: &Container) -> Vec<String> {
+fn command_words(container: &Container) -> Vec<String> {
     let parts = container.command.iter().chain(&container.args).map(|part| {
         let lines = part
             .lines()
@@ -116,16 +118,17 @@ fn words_of(container: &Container) -> Vec<String> {
     text.split_whitespace().map(String::from).collect()
 }
 
-struct Variables<'c> {
-    /// [`UNKNOWN`] for one that gets different values, since a script may branch.
+struct ShellVariables<'c> {
+    /// Values by name. A variable that is assigned different values is [`UNKNOWN`], since a script may branch.
     values: BTreeMap<&'c str, String>,
-    /// No ConfigMap or Secret adds further ones.
+    /// True if no ConfigMap or Secret adds more variables.
     is_complete: bool,
 }
 
-impl<'c> Variables<'c> {
+impl<'c> ShellVariables<'c> {
     fn expand(&self, word: &str, depth: u32) -> String {
-        let Some((name, default, rest)) = reference(word).filter(|_| depth < MAX_DEPTH) else {
+        let Some((name, default, rest)) = parse_reference(word).filter(|_| depth < MAX_DEPTH)
+        else {
             return word.into();
         };
         let value = match self.values.get(name) {
@@ -137,27 +140,31 @@ impl<'c> Variables<'c> {
     }
 
     fn assign(&mut self, name: &'c str, value: &str) {
-        let known = self.values.entry(name).or_insert_with(|| value.into());
-        if known != value {
-            *known = UNKNOWN.into();
+        let current = self.values.entry(name).or_insert_with(|| value.into());
+        if current != value {
+            *current = UNKNOWN.into();
         }
     }
 }
 
 /// Every rendezvous setting of a container, with its value.
-fn settings_of(container: &Container, words: &[String]) -> Vec<(Setting, String)> {
-    let mut variables = Variables {
+fn rendezvous_settings(
+    container: &Container,
+    words: &[String],
+) -> Vec<(RendezvousSetting, String)> {
+    let mut variables = ShellVariables {
         values: BTreeMap::new(),
         is_complete: container.env_from.is_empty(),
     };
     let mut settings = Vec::new();
     for variable in &container.env {
-        let value = variables.expand(&value_of(variable), 0);
+        let value = variables.expand(&env_value(variable), 0);
         variables.assign(&variable.name, &value);
-        settings.extend(Setting::named(&variable.name).map(|setting| (setting, value)));
+        settings
+            .extend(RendezvousSetting::from_name(&variable.name).map(|setting| (setting, value)));
     }
-    for (at, word) in words.iter().enumerate() {
-        let (name, value) = match (reference(word), &words[at + 1..]) {
+    for (index, word) in words.iter().enumerate() {
+        let (name, value) = match (parse_reference(word), &words[index + 1..]) {
             (Some((name, ..)), _) => (name, variables.expand(word, 0)),
             (None, [equals, value, ..]) if equals == "=" => {
                 let value = variables.expand(value, 0);
@@ -170,8 +177,8 @@ fn settings_of(container: &Container, words: &[String]) -> Vec<(Setting, String)
             // As in `export NAME` or `os.environ[NAME]`.
             _ => (word.as_str(), variables.expand(&format!("${word}"), 0)),
         };
-        // That URL only refers to `MASTER_ADDR`.
-        let setting = Setting::named(name).filter(|_| !value.starts_with("env://"));
+        // The URL `env://` only refers to `MASTER_ADDR`.
+        let setting = RendezvousSetting::from_name(name).filter(|_| !value.starts_with("env://"));
         settings.extend(setting.map(|setting| (setting, value)));
     }
     settings
@@ -198,10 +205,10 @@ pub(super) fn spans_pods(container: &Container) -> bool {
     {
         return false;
     }
-    let words = words_of(container);
-    let settings = settings_of(container, &words);
+    let words = command_words(container);
+    let settings = rendezvous_settings(container, &words);
     // `None` if the setting is absent.
-    let always = |setting: Setting, test: fn(&str) -> bool| {
+    let all_values = |setting: RendezvousSetting, test: fn(&str) -> bool| {
         let values = settings.iter().filter(|(other, _)| *other == setting);
         values
             .map(|(_, value)| test(value))
@@ -214,10 +221,10 @@ pub(super) fn spans_pods(container: &Container) -> bool {
             Some(Ok(2..))
         )
     };
-    let one_node = always(Setting::Nodes, is_one);
-    let one_process = always(Setting::WorldSize, is_one);
-    let loopback = always(Setting::Address, is_loopback);
-    let is_first_node = always(Setting::NodeRank, |rank| rank == "0") != Some(false);
+    let one_node = all_values(RendezvousSetting::Nodes, is_one);
+    let one_process = all_values(RendezvousSetting::WorldSize, is_one);
+    let loopback = all_values(RendezvousSetting::Address, is_loopback);
+    let is_first_node = all_values(RendezvousSetting::NodeRank, |rank| rank == "0") != Some(false);
     let is_standalone = words.iter().any(|word| word == "--standalone")
         || container
             .env
@@ -225,7 +232,7 @@ pub(super) fn spans_pods(container: &Container) -> bool {
             .any(|variable| variable.name == "PET_STANDALONE" && variable.value == "1");
     let is_local = match (one_node, loopback) {
         (Some(true), _) => true,
-        _ if always(Setting::Nodes, allows_one) == Some(false) => false,
+        _ if all_values(RendezvousSetting::Nodes, allows_one) == Some(false) => false,
         (None, _) if is_standalone || one_process == Some(true) => true,
         (_, Some(is_loopback)) => is_loopback && is_first_node,
         (Some(false), None) => is_standalone && is_first_node,
@@ -235,7 +242,7 @@ pub(super) fn spans_pods(container: &Container) -> bool {
                 && container.env_from.is_empty()
                 && settings
                     .iter()
-                    .all(|(setting, _)| *setting != Setting::Other)
+                    .all(|(setting, _)| *setting != RendezvousSetting::Other)
         }
     };
     !is_local

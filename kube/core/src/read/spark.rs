@@ -5,32 +5,32 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::api::Pod;
-use super::owner::{Role, Workload, in_gang};
-use crate::Settings;
+use super::owner::{WorkloadOwner, WorkloadRole, gang_parts};
+use crate::BridgeSettings;
 
 pub(crate) const DRIVER: &str = "driver";
 pub(super) const EXECUTOR: &str = "executor";
 const MIB: u64 = 1 << 20;
 
-/// Keys without the prefix `spark.`.
-struct Properties(BTreeMap<String, String>);
+/// The contents of `spark.properties`, keyed without the `spark.` prefix.
+struct SparkProperties(BTreeMap<String, String>);
 
 /// The name of a driver's ConfigMap. It becomes part of a URL, and the API server has not validated it.
-pub(super) fn config_map(pod: &Pod) -> Option<String> {
+pub(super) fn config_map_name(pod: &Pod) -> Option<String> {
     let volume = pod
         .spec
         .volumes
         .iter()
         .find(|volume| volume.name == "spark-conf-volume-driver")?;
     let name = &volume.config_map.name;
-    let is_plain = name
+    let is_url_safe = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-    (is_plain && name.contains("spark-drv")).then(|| name.clone())
+    (is_url_safe && name.contains("spark-drv")).then(|| name.clone())
 }
 
-impl Properties {
-    /// Java writes one line for each, and escapes punctuation with a backslash.
+impl SparkProperties {
+    /// Parses a Java properties file, which has one property per line and escapes punctuation with a backslash.
     fn parse(text: &str) -> Self {
         let pairs = text
             .lines()
@@ -52,10 +52,10 @@ impl Properties {
 
     fn is_true(&self, key: &str) -> bool {
         self.get(key)
-            .is_some_and(|word| word.eq_ignore_ascii_case("true"))
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// A size such as `4g`. A bare number counts in `unit` bytes.
+    /// Parses a size such as `4g`. A bare number is a multiple of `unit` bytes.
     fn mebibytes(&self, key: &str, unit: u64) -> Option<u64> {
         let size = self.get(key)?.to_lowercase();
         let digits = size.trim_end_matches(char::is_alphabetic);
@@ -66,32 +66,35 @@ impl Properties {
         Some(digits.parse::<u64>().ok()?.saturating_mul(unit) / MIB)
     }
 
-    fn below(&self, prefix: &str) -> BTreeMap<&str, &str> {
+    fn with_prefix(&self, prefix: &str) -> BTreeMap<&str, &str> {
         self.0
             .iter()
             .filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value.as_str())))
             .collect()
     }
 
-    /// How many executors that Berth schedules the application needs.
-    fn executors(&self, settings: &Settings) -> u64 {
+    /// The number of Berth-scheduled executors that the application needs.
+    fn executor_count(&self, settings: &BridgeSettings) -> u64 {
         let scheduler = |role: &str| {
             self.get(&format!("kubernetes.{role}.scheduler.name"))
                 .or(self.get("kubernetes.scheduler.name"))
         };
-        let are_ours = match scheduler(EXECUTOR) {
-            Some(name) => settings.scheduler_names.iter().any(|ours| ours == name),
-            // A template or a webhook has named it for the driver.
+        let uses_berth = match scheduler(EXECUTOR) {
+            Some(name) => settings
+                .scheduler_names
+                .iter()
+                .any(|configured| configured == name),
+            // If the driver has no such property either, a template or a webhook sets the scheduler.
             None => scheduler(DRIVER).is_none(),
         };
         let is_local = self
             .get("kubernetes.driver.master")
             .is_some_and(|master| master.starts_with("local"));
-        let owns_them = self
+        let driver_owns_pods = self
             .get("kubernetes.allocation.pods.allocator")
             .is_none_or(|name| name == "direct");
         let instances = self.number("executor.instances");
-        if !are_ours || is_local || !owns_them {
+        if !uses_berth || is_local || !driver_owns_pods {
             0
         } else if self.is_true("dynamicAllocation.enabled") {
             let initial = instances.max(self.number("dynamicAllocation.initialExecutors"));
@@ -111,14 +114,14 @@ impl Properties {
             .or(self.number("kubernetes.memoryOverheadFactor"));
         let overhead = ((heap as f64 * factor.unwrap_or(0.1)) as u64)
             .max(size("executor.minMemoryOverhead").unwrap_or(384));
-        let more = [
+        let extras = [
             size("executor.memoryOverhead").or(Some(overhead)),
             size("executor.pyspark.memory")
                 .filter(|_| self.get("kubernetes.resource.type") == Some("python")),
             self.mebibytes("memory.offHeap.size", 1)
                 .filter(|_| self.is_true("memory.offHeap.enabled")),
         ];
-        more.into_iter().flatten().fold(heap, u64::saturating_add)
+        extras.into_iter().flatten().fold(heap, u64::saturating_add)
     }
 
     fn executor_template(&self) -> Value {
@@ -126,7 +129,7 @@ impl Properties {
             .get("kubernetes.executor.request.cores")
             .or(self.get("executor.cores"));
         let mut requests = json!({ "cpu": cpus.unwrap_or("1"), "memory": format!("{}Mi", self.executor_mebibytes()) });
-        let (resources, mut tolerations) = (self.below("executor.resource."), Vec::new());
+        let (resources, mut tolerations) = (self.with_prefix("executor.resource."), Vec::new());
         for (key, amount) in &resources {
             if let Some(name) = key.strip_suffix(".amount")
                 && let Some(vendor) = resources.get(&*format!("{name}.vendor"))
@@ -137,15 +140,15 @@ impl Properties {
                 requests[resource] = json!(amount);
             }
         }
-        let mut nodes = self.below("kubernetes.node.selector.");
-        nodes.extend(self.below("kubernetes.executor.node.selector."));
+        let mut node_selector = self.with_prefix("kubernetes.node.selector.");
+        node_selector.extend(self.with_prefix("kubernetes.executor.node.selector."));
         let image = self
             .get("kubernetes.executor.container.image")
             .or(self.get("kubernetes.container.image"));
         json!({
-            "metadata": { "labels": self.below("kubernetes.executor.label."), "annotations": self.below("kubernetes.executor.annotation.") },
+            "metadata": { "labels": self.with_prefix("kubernetes.executor.label."), "annotations": self.with_prefix("kubernetes.executor.annotation.") },
             "spec": {
-                "nodeSelector": nodes,
+                "nodeSelector": node_selector,
                 "tolerations": tolerations,
                 "containers": [{ "name": EXECUTOR, "image": image.unwrap_or(EXECUTOR), "resources": { "requests": requests } }],
             },
@@ -153,18 +156,18 @@ impl Properties {
     }
 }
 
-/// Without properties, it declares no executors.
-pub(super) fn read(config_map: &Value, settings: &Settings) -> Workload {
+/// Reads a driver's ConfigMap. Without properties, the workload has no executors.
+pub(super) fn read(config_map: &Value, settings: &BridgeSettings) -> WorkloadOwner {
     let properties = config_map["data"]["spark.properties"]
         .as_str()
-        .map(Properties::parse);
+        .map(SparkProperties::parse);
     let executors = properties.map(|properties| {
         (
-            properties.executors(settings),
+            properties.executor_count(settings),
             properties.executor_template(),
         )
     });
-    let executors = in_gang(
+    let executors = gang_parts(
         Vec::from_iter(executors),
         |(_, template)| template,
         settings,
@@ -173,19 +176,19 @@ pub(super) fn read(config_map: &Value, settings: &Settings) -> Workload {
     let roles = executors
         .map(|(count, template)| (EXECUTOR, count, Some(template)))
         .chain([(DRIVER, 1, None)]);
-    Workload {
+    WorkloadOwner {
         roles: roles
-            .map(|(name, count, late)| {
+            .map(|(name, count, late_template)| {
                 (
                     name.into(),
-                    Role {
+                    WorkloadRole {
                         count,
-                        late,
-                        ..Role::default()
+                        late_template,
+                        ..WorkloadRole::default()
                     },
                 )
             })
             .collect(),
-        ..Workload::default()
+        ..WorkloadOwner::default()
     }
 }

@@ -1,76 +1,77 @@
-//! Persistent volumes, their claims and their classes.
+//! PersistentVolumes, PersistentVolumeClaims and StorageClasses.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
 
-use super::amounts::Amounts;
-use super::node_constraints::Terms;
-use super::{Name, api};
+use super::amounts::ResourceAmounts;
+use super::node_constraints::SelectorTerms;
+use super::{NamespacedName, api};
 
-/// Tells a provisioner where a volume is needed. It removes this if it cannot make one there.
+/// The annotation that tells a provisioner where a volume is needed. The provisioner removes it if provisioning fails
+/// there.
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 
-/// What a volume is, or the least that a claim takes.
+/// A volume's properties, or the minimum that a claim accepts.
 #[derive(Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Storage {
+pub(crate) struct StorageSpec {
     pub(crate) class: String,
     bytes: u64,
     pub(crate) access: Vec<String>,
-    /// `volumeMode` and the class of attributes.
+    /// `volumeMode` and `volumeAttributesClassName`.
     form: [String; 2],
 }
 
-/// What a claim wants that has no volume yet.
+/// The requirements of a claim that has no volume yet.
 #[derive(Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Want {
-    pub(crate) storage: Storage,
-    labels: Terms,
+pub(crate) struct VolumeRequest {
+    pub(crate) storage: StorageSpec,
+    labels: SelectorTerms,
 }
 
-pub(crate) struct Volume {
-    pub(crate) version: String,
-    pub(crate) reach: Terms,
-    storage: Storage,
+pub(crate) struct PersistentVolume {
+    pub(crate) resource_version: String,
+    pub(crate) node_affinity: SelectorTerms,
+    storage: StorageSpec,
     labels: BTreeMap<String, String>,
     pub(crate) is_free: bool,
     pub(crate) is_csi: bool,
-    /// The claim that it is meant for, whose UID may be empty.
-    pub(crate) claim: Option<(Name, String)>,
+    /// The name and UID of the claim that the volume is reserved for. The UID may be empty.
+    pub(crate) claim_ref: Option<(NamespacedName, String)>,
 }
 
 pub(crate) struct VolumeClaim {
     pub(crate) uid: String,
-    pub(crate) version: String,
-    /// The UID of its controller.
-    pub(crate) owner: String,
+    pub(crate) resource_version: String,
+    /// The UID of the claim's controller.
+    pub(crate) owner_uid: String,
     pub(crate) is_deleting: bool,
     pub(crate) is_bound: bool,
-    /// It may name one before it is bound.
+    /// The volume's name, which may be set before the claim is bound.
     pub(crate) volume: String,
-    /// See [`SELECTED_NODE`].
-    pub(crate) node: String,
-    pub(crate) want: Want,
-    /// Since when a place is held while its volume is on its way.
-    pub(crate) awaited_ms: Option<u64>,
+    /// The value of the [`SELECTED_NODE`] annotation, or empty.
+    pub(crate) selected_node: String,
+    pub(crate) request: VolumeRequest,
+    /// When a placement began to be held for this claim's pending volume.
+    pub(crate) awaited_since_ms: Option<u64>,
 }
 
 pub(crate) struct StorageClass {
-    /// Its claims get their volumes once a scheduler has chosen a node.
-    pub(crate) waits: bool,
-    /// Where a provisioner makes volumes; `None` without one.
-    pub(crate) makes: Option<Terms>,
+    /// `WaitForFirstConsumer`: claims get their volumes only after a scheduler has chosen a node.
+    pub(crate) waits_for_consumer: bool,
+    /// The nodes for which volumes can be provisioned; `None` if the class has no provisioner.
+    pub(crate) provisioning_topology: Option<SelectorTerms>,
 }
 
-impl Storage {
+impl StorageSpec {
     fn read(api::Volume { metadata, spec, .. }: &api::Volume, amounts: &api::Quantities) -> Self {
-        let old = metadata
+        let legacy_class = metadata
             .annotations
             .get("volume.beta.kubernetes.io/storage-class");
         Self {
-            class: old.unwrap_or(&spec.storage_class_name).clone(),
-            bytes: Amounts::read(amounts).of("storage"),
+            class: legacy_class.unwrap_or(&spec.storage_class_name).clone(),
+            bytes: ResourceAmounts::read(amounts).amount("storage"),
             access: spec.access_modes.clone(),
             form: [
                 spec.volume_mode.clone(),
@@ -80,32 +81,38 @@ impl Storage {
     }
 }
 
-impl Volume {
+impl PersistentVolume {
     pub(crate) fn read(volume: &Value) -> Self {
         let volume: api::Volume = api::parse(volume);
         Self {
-            reach: Terms::of_volume(&volume),
-            storage: Storage::read(&volume, &volume.spec.capacity),
-            version: volume.metadata.resource_version,
+            node_affinity: SelectorTerms::from_volume(&volume),
+            storage: StorageSpec::read(&volume, &volume.spec.capacity),
+            resource_version: volume.metadata.resource_version,
             labels: volume.metadata.labels,
             is_csi: volume.spec.csi.is_some(),
             is_free: volume.status.phase == "Available"
                 && volume.spec.claim_ref.is_none()
                 && volume.metadata.deletion_timestamp.is_none(),
-            claim: volume
+            claim_ref: volume
                 .spec
                 .claim_ref
                 .map(|claim| ((claim.namespace, claim.name), claim.uid)),
         }
     }
 
-    /// The bytes that it has too many, if it will do.
-    pub(crate) fn surplus(&self, want: &Want) -> Option<u64> {
-        let (own, least) = (&self.storage, &want.storage);
-        let is_like = (&own.class, &own.form) == (&least.class, &least.form)
-            && least.access.iter().all(|mode| own.access.contains(mode))
-            && want.labels.hold(None, &self.labels);
-        own.bytes.checked_sub(least.bytes).filter(|_| is_like)
+    /// The capacity in excess of `request`, or `None` if the volume does not satisfy it.
+    pub(crate) fn surplus_bytes(&self, request: &VolumeRequest) -> Option<u64> {
+        let (offered, required) = (&self.storage, &request.storage);
+        let is_compatible = (&offered.class, &offered.form) == (&required.class, &required.form)
+            && required
+                .access
+                .iter()
+                .all(|mode| offered.access.contains(mode))
+            && request.labels.matches(None, &self.labels);
+        offered
+            .bytes
+            .checked_sub(required.bytes)
+            .filter(|_| is_compatible)
     }
 }
 
@@ -113,22 +120,22 @@ impl VolumeClaim {
     pub(crate) fn read(claim: &Value) -> Self {
         let mut claim: api::Volume = api::parse(claim);
         Self {
-            want: Want {
-                storage: Storage::read(&claim, &claim.spec.resources.requests),
-                labels: Terms::of_selector(&claim.spec.selector),
+            request: VolumeRequest {
+                storage: StorageSpec::read(&claim, &claim.spec.resources.requests),
+                labels: SelectorTerms::from_label_selector(&claim.spec.selector),
             },
-            owner: claim.metadata.controller().uid.clone(),
+            owner_uid: claim.metadata.controller().uid.clone(),
             uid: claim.metadata.uid,
-            version: claim.metadata.resource_version,
+            resource_version: claim.metadata.resource_version,
             is_deleting: claim.metadata.deletion_timestamp.is_some(),
             is_bound: claim.status.phase == "Bound",
             volume: claim.spec.volume_name,
-            node: claim
+            selected_node: claim
                 .metadata
                 .annotations
                 .remove(SELECTED_NODE)
                 .unwrap_or_default(),
-            awaited_ms: None,
+            awaited_since_ms: None,
         }
     }
 }
@@ -137,9 +144,9 @@ impl StorageClass {
     pub(crate) fn read(class: &Value) -> Self {
         let class: api::StorageClass = api::parse(class);
         Self {
-            waits: class.volume_binding_mode == "WaitForFirstConsumer",
-            makes: (class.provisioner != "kubernetes.io/no-provisioner")
-                .then(|| Terms::of_topologies(&class.allowed_topologies)),
+            waits_for_consumer: class.volume_binding_mode == "WaitForFirstConsumer",
+            provisioning_topology: (class.provisioner != "kubernetes.io/no-provisioner")
+                .then(|| SelectorTerms::from_allowed_topologies(&class.allowed_topologies)),
         }
     }
 }

@@ -1,26 +1,26 @@
-//! Which pods belong together, as each kind of controller says it.
+//! Derives a pod's gang from the labels, annotations and owner references that each kind of controller sets.
 
 use berth_types::job::MAX_GROUPS;
 
 use super::api::{Metadata, Owner, Pod};
-use super::hints::Accounting;
-use super::{Kind, rendezvous, spark};
+use super::hints::AccountingNames;
+use super::{ObjectKind, rendezvous, spark};
 
-pub(super) const SET: &str = "jobset.sigs.k8s.io";
-pub(super) const EXCLUSIVE: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
-/// Most exclusive Jobs in one gang: each is two groups.
-pub(super) const MAX_EXCLUSIVE: u64 = MAX_GROUPS as u64 / 2;
+pub(super) const JOBSET_PREFIX: &str = "jobset.sigs.k8s.io";
+pub(super) const EXCLUSIVE_TOPOLOGY: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
+/// The maximum number of exclusive Jobs in one gang. Each takes two groups: leader and workers.
+pub(super) const MAX_EXCLUSIVE_JOBS: u64 = MAX_GROUPS as u64 / 2;
 pub(super) const RAY_HEAD: &str = "headgroup";
-const LWS: &str = "leaderworkerset.sigs.k8s.io";
+const LWS_PREFIX: &str = "leaderworkerset.sigs.k8s.io";
 /// Keys that name a PodGroup.
-const GROUPS: [(Kind, &str); 4] = [
-    (Kind::Coscheduling, "scheduling.x-k8s.io/pod-group"),
-    (Kind::Coscheduling, "pod-group.scheduling.sigs.k8s.io"),
-    (Kind::Volcano, "scheduling.k8s.io/group-name"),
-    (Kind::Volcano, "scheduling.volcano.sh/group-name"),
+const POD_GROUP_KEYS: [(ObjectKind, &str); 4] = [
+    (ObjectKind::Coscheduling, "scheduling.x-k8s.io/pod-group"),
+    (ObjectKind::Coscheduling, "pod-group.scheduling.sigs.k8s.io"),
+    (ObjectKind::Volcano, "scheduling.k8s.io/group-name"),
+    (ObjectKind::Volcano, "scheduling.volcano.sh/group-name"),
 ];
-/// Keys of the name and the size of a group that has no object.
-const COUNTED: [(&str, &str); 3] = [
+/// The keys for the name and size of a group that has no PodGroup object.
+const INLINE_GROUP_KEYS: [(&str, &str); 3] = [
     (
         "kueue.x-k8s.io/pod-group-name",
         "kueue.x-k8s.io/pod-group-total-count",
@@ -34,38 +34,38 @@ const COUNTED: [(&str, &str); 3] = [
         "gang.scheduling.koordinator.sh/min-available",
     ),
 ];
-/// Who says one of these expects a gang.
-const UNREAD: [&str; 3] = [
+/// Keys that ask for a gang but do not define one. A pod that has only these is refused.
+const GANG_INTENT_KEYS: [&str; 3] = [
     "berth/gang",
     "yunikorn.apache.org/task-group-name",
     "scheduling.volcano.sh/group-min-member",
 ];
 
-/// Pods that belong together.
+/// Identifies a gang. The `Debug` form is part of a selector's hash.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GangId {
-    /// Of the object that says how many; [`Kind::Pod`] if the pods do.
-    pub(crate) kind: Kind,
+    /// The kind of the object that declares the gang's size; [`ObjectKind::Pod`] if the pods declare it.
+    pub(crate) kind: ObjectKind,
     pub(crate) namespace: String,
     pub(crate) name: String,
-    /// Tells apart the gangs of one object, and objects of one name.
+    /// Distinguishes the gangs of one object, and objects with the same name.
     pub(crate) part: String,
     /// Changes when the controller replaces all pods.
     pub(crate) restart: String,
 }
 
-/// What the masters keep of a [`GangId`] and its stage, as a job's `workload`.
+/// The parts of a [`GangId`], plus the stage, that the masters store in a job's `workload`.
 pub(crate) struct GangKey<'a> {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ObjectKind,
     pub(crate) name: &'a str,
     pub(crate) part: &'a str,
     pub(crate) stage: &'a str,
-    /// See [`Workload::identity`](super::owner::Workload::identity).
+    /// See [`WorkloadOwner::identity`](super::owner::WorkloadOwner::identity).
     pub(crate) identity: &'a str,
 }
 
 impl<'a> GangKey<'a> {
-    pub(crate) fn of(id: &'a GangId, stage: &'a str, identity: &'a str) -> Self {
+    pub(crate) fn new(id: &'a GangId, stage: &'a str, identity: &'a str) -> Self {
         Self {
             kind: id.kind,
             name: &id.name,
@@ -75,144 +75,155 @@ impl<'a> GangKey<'a> {
         }
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn encode(&self) -> String {
         let (api, plural, _) = self.kind.resource();
         let mut text = [api, plural, self.name, self.part, self.stage, self.identity].join("/");
-        berth_types::host::shorten(&mut text, 700);
+        berth_types::host::truncate_utf8(&mut text, 700);
         text
     }
 
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        let mut words = gang_in(text).splitn(6, '/');
+        let mut fields = gang_key_text(text).splitn(6, '/');
         Some(Self {
-            kind: kind_of(words.next()?, words.next()?)?,
-            name: words.next()?,
-            part: words.next()?,
-            stage: words.next()?,
-            identity: words.next().unwrap_or_default(),
+            kind: kind_for_resource(fields.next()?, fields.next()?)?,
+            name: fields.next()?,
+            part: fields.next()?,
+            stage: fields.next()?,
+            identity: fields.next().unwrap_or_default(),
         })
     }
 }
 
-/// A job's `workload` is the text of its [`GangKey`], then a line each for the queue, team and QOS that its pods have named.
-pub(crate) fn with_accounting(workload: &str, accounting: &Accounting) -> String {
+/// Builds a job's `workload`: the encoded [`GangKey`], then one line each for the queue, team and QOS that its pods
+/// specify.
+pub(crate) fn with_accounting(workload: &str, accounting: &AccountingNames) -> String {
     let names = accounting
         .iter()
         .map(|name| name.as_deref().unwrap_or_default())
         .filter(|_| !workload.is_empty());
-    let mut text = Vec::from_iter([gang_in(workload)].into_iter().chain(names)).join("\n");
-    berth_types::host::shorten(&mut text, 1_000);
+    let mut text = Vec::from_iter([gang_key_text(workload)].into_iter().chain(names)).join("\n");
+    berth_types::host::truncate_utf8(&mut text, 1_000);
     text.trim_end().into()
 }
 
-pub(crate) fn gang_in(workload: &str) -> &str {
+pub(crate) fn gang_key_text(workload: &str) -> &str {
     workload.lines().next().unwrap_or_default()
 }
 
-/// True if a pod names no queue, team or QOS but those of a job's `workload`.
-pub(crate) fn has_accounting(workload: &str, accounting: &Accounting) -> bool {
+/// True if every queue, team or QOS set in `accounting` equals the one in a job's `workload`.
+pub(crate) fn matches_accounting(workload: &str, accounting: &AccountingNames) -> bool {
     (1..)
         .zip(accounting)
         .all(|(line, name)| name.is_none() || name.as_deref() == workload.lines().nth(line))
 }
 
-fn kind_of(api: &str, plural: &str) -> Option<Kind> {
-    Kind::ALL
+fn kind_for_resource(api: &str, plural: &str) -> Option<ObjectKind> {
+    ObjectKind::ALL
         .into_iter()
-        .chain([Kind::Spark])
+        .chain([ObjectKind::Spark])
         .find(|kind| (kind.resource().0, kind.resource().1) == (api, plural))
 }
 
-/// What a pod says of its gang.
+/// A pod's gang membership, as the pod itself declares it.
 #[derive(Clone)]
-pub(crate) struct Member {
+pub(crate) struct GangMember {
     pub(crate) gang: GangId,
-    /// Its replicated job, replica type or worker group, or whether it leads.
+    /// The pod's replicated job, replica type or worker group, or `leader` or `worker`.
     pub(crate) role: String,
-    /// Counts if there is no object that says.
+    /// The gang size, used if no owning object declares one.
     pub(crate) size: Option<u64>,
-    /// The same: a group that it names beside its set.
-    pub(crate) group: Option<(Kind, String)>,
+    /// The PodGroup that the pod names, possibly in addition to its JobSet or LeaderWorkerSet. Also a fallback for the
+    /// gang size.
+    pub(crate) group: Option<(ObjectKind, String)>,
     /// The annotation `berth/gang` is true.
     pub(crate) is_forced: bool,
     /// False for a Job whose pods show no sign of working together.
     pub(crate) is_coupled: bool,
-    /// The name of its JobSet, even if its Job is the gang.
+    /// The name of the pod's JobSet, even if its Job is the gang.
     pub(crate) job_set: Option<String>,
-    /// Of a Ray worker: the multi-host replica that it is a host of, if KubeRay says.
+    /// The multi-host replica of a Ray worker, if KubeRay labels it.
     pub(crate) replica: Option<String>,
-    /// Of a Spark driver.
+    /// The name of a Spark driver's ConfigMap.
     pub(crate) config_map: Option<String>,
-    /// It is a Spark driver, whatever its gang is.
+    /// True for a Spark driver, whichever kind of gang it is in.
     pub(crate) is_driver: bool,
 }
 
-/// A label or an annotation.
-fn said(pod: &Pod, key: &str) -> Option<String> {
-    pod.metadata.said(key).map(String::from)
+/// The value of a label or annotation.
+fn metadata_value(pod: &Pod, key: &str) -> Option<String> {
+    pod.metadata.label_or_annotation(key).map(String::from)
 }
 
-fn size_in(pod: &Pod, key: &str) -> Result<Option<u64>, String> {
-    let word = said(pod, key).unwrap_or_default();
-    word.trim()
+fn parse_size(pod: &Pod, key: &str) -> Result<Option<u64>, String> {
+    let value = metadata_value(pod, key).unwrap_or_default();
+    value
+        .trim()
         .parse()
         .map(Some)
-        .map_err(|_| format!("{key} is `{word:.60}`: give the number of the group's pods"))
+        .map_err(|_| format!("{key} is `{value:.60}`: give the number of the group's pods"))
 }
 
-/// Each Job of such a JobSet has a domain to itself. Its other pods are created once the first is bound, unless nodes were labelled for it.
+/// True if each Job of a JobSet gets a domain to itself and creates its other pods only once the first is bound. The
+/// node-selector strategy, which labels nodes in advance, does not count.
 pub(super) fn is_exclusive(has_annotation: impl Fn(&str) -> bool) -> bool {
-    has_annotation(EXCLUSIVE) && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
+    has_annotation(EXCLUSIVE_TOPOLOGY) && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
 }
 
-/// The replicated job and index of a pod's Job, if that has a domain to itself.
+/// The replicated job and index of a pod's Job, if the Job has an exclusive domain.
 pub(super) fn exclusive_job(meta: &Metadata) -> Option<String> {
-    let word = |key: &str| meta.said(&format!("{SET}/{key}")).unwrap_or("0");
-    is_exclusive(|key| meta.said(key).is_some())
-        .then(|| format!("{}.{}", word("replicatedjob-name"), word("job-index")))
+    let value = |key: &str| {
+        meta.label_or_annotation(&format!("{JOBSET_PREFIX}/{key}"))
+            .unwrap_or("0")
+    };
+    is_exclusive(|key| meta.label_or_annotation(key).is_some())
+        .then(|| format!("{}.{}", value("replicatedjob-name"), value("job-index")))
 }
 
-fn role_of(index: &str) -> String {
+fn role_for_index(index: &str) -> String {
     if index == "0" { "leader" } else { "worker" }.into()
 }
 
 /// The PodGroup that a pod names.
-fn group_of(pod: &Pod) -> Option<(Kind, String)> {
-    let own = pod.spec.scheduling_group.pod_group_name.as_deref();
-    let mut others = GROUPS.into_iter();
-    (own.map(|name| (Kind::PodGroup, name.into())))
-        .or_else(|| others.find_map(|(kind, key)| Some((kind, said(pod, key)?))))
+fn pod_group(pod: &Pod) -> Option<(ObjectKind, String)> {
+    let native = pod.spec.scheduling_group.pod_group_name.as_deref();
+    let mut keys = POD_GROUP_KEYS.into_iter();
+    (native.map(|name| (ObjectKind::PodGroup, name.into())))
+        .or_else(|| keys.find_map(|(kind, key)| Some((kind, metadata_value(pod, key)?))))
 }
 
 /// The kind and name of the Kubeflow job or Ray cluster that a pod belongs to, and its role there.
-fn operator_of(pod: &Pod, owner: &Owner) -> Option<(Kind, String, String)> {
-    let kubeflow = |key: &str| said(pod, &format!("training.kubeflow.org/{key}"));
-    // Its launcher belongs to a Job.
+fn operator_membership(pod: &Pod, owner: &Owner) -> Option<(ObjectKind, String, String)> {
+    let kubeflow = |key: &str| metadata_value(pod, &format!("training.kubeflow.org/{key}"));
+    // An MPIJob's launcher is owned by a Job, so use the labels instead of the owner.
     if kubeflow("operator-name").is_some_and(|name| name == "mpi-operator") {
-        return Some((Kind::MpiJob, kubeflow("job-name")?, kubeflow("job-role")?));
+        return Some((
+            ObjectKind::MpiJob,
+            kubeflow("job-name")?,
+            kubeflow("job-role")?,
+        ));
     }
     let (api, _) = owner.api_version.split_once('/')?;
     let role = match api {
         "kubeflow.org" => kubeflow("replica-type")?.to_lowercase(),
-        "ray.io" => said(pod, "ray.io/group")?,
+        "ray.io" => metadata_value(pod, "ray.io/group")?,
         _ => return None,
     };
     Some((
-        kind_of(api, &(owner.kind.to_lowercase() + "s"))?,
+        kind_for_resource(api, &(owner.kind.to_lowercase() + "s"))?,
         owner.name.clone(),
         role,
     ))
 }
 
 /// The name and UID of the Spark driver that a pod is or belongs to, and its role.
-fn driver_of(pod: &Pod, owner: &Owner) -> Option<(String, String, String)> {
-    let (meta, role) = (&pod.metadata, said(pod, "spark-role")?);
+fn spark_membership(pod: &Pod, owner: &Owner) -> Option<(String, String, String)> {
+    let (meta, role) = (&pod.metadata, metadata_value(pod, "spark-role")?);
     let is_declared = meta
-        .said("spark-exec-resourceprofile-id")
+        .label_or_annotation("spark-exec-resourceprofile-id")
         .is_none_or(|profile| profile == "0");
     match role.as_str() {
         spark::DRIVER => {
-            spark::config_map(pod).map(|_| (meta.name.clone(), meta.uid.clone(), role))
+            spark::config_map_name(pod).map(|_| (meta.name.clone(), meta.uid.clone(), role))
         }
         spark::EXECUTOR if owner.kind == "Pod" && is_declared => {
             Some((owner.name.clone(), owner.uid.clone(), role))
@@ -221,7 +232,7 @@ fn driver_of(pod: &Pod, owner: &Owner) -> Option<(String, String, String)> {
     }
 }
 
-/// True if a pod has a name by which others find it, or is told where to meet them.
+/// True if a pod has a subdomain by which peers can find it, or a rendezvous that spans pods.
 fn has_peers(pod: &Pod) -> bool {
     pod.spec.subdomain.is_some() || pod.spec.containers.iter().any(rendezvous::spans_pods)
 }
@@ -236,64 +247,81 @@ pub(super) fn result_source(meta: &Metadata) -> String {
     let owner = meta.controller();
     match owner.kind.as_str() {
         "RayCluster" => ray_identity(&meta.namespace, &owner.name),
-        kind if kind.is_empty() || meta.said("spark-role") == Some(spark::DRIVER) => {
+        kind if kind.is_empty()
+            || meta.label_or_annotation("spark-role") == Some(spark::DRIVER) =>
+        {
             meta.uid.clone()
         }
         _ => owner.uid.clone(),
     }
 }
 
-impl Member {
+impl GangMember {
     pub(super) fn read(pod: &Pod, is_gang: Option<bool>) -> Result<Self, String> {
         let owner = pod.metadata.controller();
-        let word =
-            |prefix: &str, key: &str| said(pod, &format!("{prefix}/{key}")).unwrap_or_default();
-        let (set, lws) = (|key| word(SET, key), |key| word(LWS, key));
-        let counted = COUNTED
+        let value = |prefix: &str, key: &str| {
+            metadata_value(pod, &format!("{prefix}/{key}")).unwrap_or_default()
+        };
+        let (jobset, lws) = (
+            |key| value(JOBSET_PREFIX, key),
+            |key| value(LWS_PREFIX, key),
+        );
+        let inline_group = INLINE_GROUP_KEYS
             .into_iter()
-            .find_map(|(name, size)| Some((said(pod, name)?, size)));
-        // The next of such pods appears only once this one runs.
-        let counted =
-            counted.filter(|_| word("kueue.x-k8s.io", "pod-group-fast-admission") != "true");
-        let (group, mut role, mut size) = (group_of(pod), String::new(), None);
+            .find_map(|(name, size)| Some((metadata_value(pod, name)?, size)));
+        // With fast admission, the next pod is created only once this one runs.
+        let inline_group =
+            inline_group.filter(|_| value("kueue.x-k8s.io", "pod-group-fast-admission") != "true");
+        let (group, mut role, mut size) = (pod_group(pod), String::new(), None);
         let (kind, name, part) = if is_gang == Some(false) {
-            return Ok(Self::alone(pod));
+            return Ok(Self::standalone(pod));
         } else if let Some(job) = exclusive_job(&pod.metadata).filter(|_| owner.kind == "Job") {
-            role = role_of(&word("batch.kubernetes.io", "job-completion-index"));
-            let jobs = set("replicatedjob-replicas").parse().unwrap_or(1);
-            if !set("jobset-name").is_empty() && jobs <= MAX_EXCLUSIVE {
+            role = role_for_index(&value("batch.kubernetes.io", "job-completion-index"));
+            let jobs = jobset("replicatedjob-replicas").parse().unwrap_or(1);
+            if !jobset("jobset-name").is_empty() && jobs <= MAX_EXCLUSIVE_JOBS {
                 role = format!("{job}.{role}");
-                (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
+                (
+                    ObjectKind::JobSet,
+                    jobset("jobset-name"),
+                    jobset("jobset-uid"),
+                )
             } else {
-                (Kind::Job, owner.name.clone(), owner.uid.clone())
+                (ObjectKind::Job, owner.name.clone(), owner.uid.clone())
             }
-        } else if !set("jobset-name").is_empty() {
-            role = set("replicatedjob-name");
-            (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
+        } else if !jobset("jobset-name").is_empty() {
+            role = jobset("replicatedjob-name");
+            (
+                ObjectKind::JobSet,
+                jobset("jobset-name"),
+                jobset("jobset-uid"),
+            )
         } else if !lws("name").is_empty() {
-            role = role_of(&lws("worker-index"));
-            size = size_in(pod, &format!("{LWS}/size"))?;
-            (Kind::LeaderWorkerSet, lws("name"), lws("group-index"))
+            role = role_for_index(&lws("worker-index"));
+            size = parse_size(pod, &format!("{LWS_PREFIX}/size"))?;
+            (ObjectKind::LeaderWorkerSet, lws("name"), lws("group-index"))
         } else if let Some((kind, name)) = group.clone() {
             (kind, name, String::new())
-        } else if let Some((name, key)) = counted {
-            size = size_in(pod, key)?;
-            (Kind::Pod, name, String::new())
-        } else if let Some((kind, name, own)) = operator_of(pod, owner) {
-            role = own;
+        } else if let Some((name, key)) = inline_group {
+            size = parse_size(pod, key)?;
+            (ObjectKind::Pod, name, String::new())
+        } else if let Some((kind, name, pod_role)) = operator_membership(pod, owner) {
+            role = pod_role;
             (kind, name, String::new())
-        } else if let Some((name, uid, own)) = driver_of(pod, owner) {
-            role = own;
-            (Kind::Spark, name, uid)
+        } else if let Some((name, uid, pod_role)) = spark_membership(pod, owner) {
+            role = pod_role;
+            (ObjectKind::Spark, name, uid)
         } else if owner.kind == "Job" && owner.api_version == "batch/v1" {
-            (Kind::Job, owner.name.clone(), owner.uid.clone())
-        } else if let Some(key) = UNREAD.into_iter().find(|key| said(pod, key).is_some()) {
+            (ObjectKind::Job, owner.name.clone(), owner.uid.clone())
+        } else if let Some(key) = GANG_INTENT_KEYS
+            .into_iter()
+            .find(|key| metadata_value(pod, key).is_some())
+        {
             return Err(format!(
                 "{key} makes no gang of this pod: name a PodGroup by the label {}",
-                GROUPS[0].1
+                POD_GROUP_KEYS[0].1
             ));
         } else {
-            return Ok(Self::alone(pod));
+            return Ok(Self::standalone(pod));
         };
         Ok(Self {
             gang: GangId {
@@ -301,37 +329,42 @@ impl Member {
                 namespace: pod.metadata.namespace.clone(),
                 name,
                 part,
-                restart: set("restart-attempt") + &lws("template-revision-hash"),
+                restart: jobset("restart-attempt") + &lws("template-revision-hash"),
             },
             role,
             size,
             group,
             is_forced: is_gang == Some(true),
-            is_coupled: kind != Kind::Job || is_gang == Some(true) || has_peers(pod),
-            job_set: said(pod, &format!("{SET}/jobset-name")),
-            replica: said(pod, "ray.io/worker-group-replica-name"),
-            config_map: spark::config_map(pod).filter(|_| kind == Kind::Spark),
-            is_driver: pod.metadata.said("spark-role") == Some(spark::DRIVER),
+            is_coupled: kind != ObjectKind::Job || is_gang == Some(true) || has_peers(pod),
+            job_set: metadata_value(pod, &format!("{JOBSET_PREFIX}/jobset-name")),
+            replica: metadata_value(pod, "ray.io/worker-group-replica-name"),
+            config_map: spark::config_map_name(pod).filter(|_| kind == ObjectKind::Spark),
+            is_driver: pod.metadata.label_or_annotation("spark-role") == Some(spark::DRIVER),
         })
     }
 
-    /// True for the pod of an elastic workload whose loss ends all of it.
+    /// True for a Spark driver or Ray head, whose loss ends the whole workload.
     pub(crate) fn is_head(&self) -> bool {
-        self.is_driver || self.gang.kind == Kind::RayCluster && self.role == RAY_HEAD
+        self.is_driver || self.gang.kind == ObjectKind::RayCluster && self.role == RAY_HEAD
     }
 
-    /// A pod by itself, under the name that it has in common with its like: the policy learns by names.
-    pub(super) fn alone(pod: &Pod) -> Self {
+    /// Makes a single-pod gang. It gets the name that the pod shares with its replicas, because the policy learns by
+    /// job name.
+    pub(super) fn standalone(pod: &Pod) -> Self {
         let (meta, owner) = (&pod.metadata, pod.metadata.controller());
         let name = if owner.controller {
             &owner.name
         } else {
             &meta.name
         };
-        let hash = format!("-{}", meta.said("pod-template-hash").unwrap_or_default());
+        let hash = format!(
+            "-{}",
+            meta.label_or_annotation("pod-template-hash")
+                .unwrap_or_default()
+        );
         Self {
             gang: GangId {
-                kind: Kind::Pod,
+                kind: ObjectKind::Pod,
                 namespace: meta.namespace.clone(),
                 name: name.strip_suffix(&hash).unwrap_or(name).into(),
                 part: meta.uid.clone(),

@@ -1,35 +1,37 @@
-//! From places to bindings, and back to news.
+//! Tests how placements become bindings, and how pod status is reported back to the masters.
 
-use berth_pods::{Decision, Kind, Outcome, Verb};
-use berth_types::pods::{PodJob, PodStep, StopKind};
+use berth_pods::{ApiVerb, BridgeActions, CallOutcome, ObjectKind};
+use berth_types::pods::{PodJob, PodStopKind, PodTransition};
 use serde_json::json;
 
-use crate::fixture::{Lab, asks, reported, told, verbs, with};
+use crate::fixture::{
+    BridgeFixture, condition_text, container_with, merged, reported_kubelet, verbs,
+};
 
-fn steps(decision: &Decision) -> Vec<PodStep> {
+fn reported_steps(decision: &BridgeActions) -> Vec<PodTransition> {
     decision
         .reports
         .iter()
-        .flat_map(|own| &own.tasks)
-        .map(|own| own.step)
+        .flat_map(|report| &report.tasks)
+        .map(|task| task.step)
         .collect()
 }
 
-fn stops(decision: &Decision) -> Vec<StopKind> {
+fn reported_stops(decision: &BridgeActions) -> Vec<PodStopKind> {
     decision
         .reports
         .iter()
-        .flat_map(|own| &own.stops)
-        .map(|own| own.kind)
+        .flat_map(|report| &report.stops)
+        .map(|stop| stop.kind)
         .collect()
 }
 
-fn placed() -> (Lab, PodJob) {
-    let mut lab = Lab::new();
-    lab.pod("a", json!({}));
-    let job = lab.accept(1, true);
+fn fixture_with_placed_pod() -> (BridgeFixture, PodJob) {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_pod("a", json!({}));
+    let job = fixture.accept_job(1, true);
     (
-        lab,
+        fixture,
         PodJob {
             stop: Some("quota".into()),
             is_disrupted: true,
@@ -39,194 +41,206 @@ fn placed() -> (Lab, PodJob) {
 }
 
 #[test]
-fn a_claim_gets_the_chosen_gpu_and_is_freed_before_the_task_ends() {
-    let mut lab = Lab::new();
+fn claim_gets_chosen_gpu_and_is_freed_before_task_ends() {
+    let mut fixture = BridgeFixture::new();
     let mut claim = json!({ "spec": { "devices": { "requests": [{ "name": "r", "exactly": { "deviceClassName": "gpu.nvidia.com" } }] } } });
     let pod = json!({ "spec": { "resourceClaims": [{ "resourceClaimName": "c" }] } });
-    lab.put(Kind::Claim, "c", claim.clone());
-    lab.pod("a", pod.clone());
-    lab.accept(1, true);
-    let mut carry_out = |lab: &mut Lab, verb| {
-        let decision = lab.decide();
+    fixture.put(ObjectKind::Claim, "c", claim.clone());
+    fixture.put_pod("a", pod.clone());
+    fixture.accept_job(1, true);
+    let mut apply_write = |fixture: &mut BridgeFixture, verb| {
+        let decision = fixture.decide();
         assert_eq!(
-            (verbs(&decision), steps(&decision)),
+            (verbs(&decision), reported_steps(&decision)),
             (vec![(verb, "c")], vec![])
         );
-        claim = with(claim.take(), &decision.writes[0].body);
-        lab.put(Kind::Claim, "c", claim.clone());
+        claim = merged(claim.take(), &decision.writes[0].body);
+        fixture.put(ObjectKind::Claim, "c", claim.clone());
         claim["status"]["allocation"]["devices"]["results"][0]["device"].clone()
     };
-    carry_out(&mut lab, Verb::Patch);
-    assert_eq!(carry_out(&mut lab, Verb::PatchStatus), "gpu-0");
-    assert_eq!(verbs(&lab.decide()), [(Verb::Bind, "a")]);
-    assert_eq!(verbs(&lab.decide()), []);
-    lab.pod(
+    apply_write(&mut fixture, ApiVerb::Patch);
+    assert_eq!(apply_write(&mut fixture, ApiVerb::PatchStatus), "gpu-0");
+    assert_eq!(verbs(&fixture.decide()), [(ApiVerb::Bind, "a")]);
+    assert_eq!(verbs(&fixture.decide()), []);
+    fixture.put_pod(
         "a",
-        with(
+        merged(
             pod,
             &json!({ "spec": { "nodeName": "n1" }, "status": { "phase": "Succeeded" } }),
         ),
     );
-    assert!(carry_out(&mut lab, Verb::PatchStatus).is_null());
-    assert_eq!(steps(&lab.decide()), [PodStep::Exited(0)]);
+    assert!(apply_write(&mut fixture, ApiVerb::PatchStatus).is_null());
+    assert_eq!(
+        reported_steps(&fixture.decide()),
+        [PodTransition::Exited(0)]
+    );
 }
 
 #[test]
-fn a_fenced_pod_keeps_its_claim_while_a_binding_can_land() {
+fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
     for binding_lands in [true, false] {
-        let mut lab = Lab::new();
+        let mut fixture = BridgeFixture::new();
         let mut claim = json!({ "spec": { "devices": { "requests": [{ "name": "r", "exactly": { "deviceClassName": "gpu.nvidia.com" } }] } } });
         let pod = json!({ "spec": { "resourceClaims": [{ "resourceClaimName": "c" }] } });
-        lab.put(Kind::Claim, "c", claim.clone());
-        lab.pod("a", pod.clone());
-        let job = lab.accept(1, true);
-        // The finalizer, then the allocation.
+        fixture.put(ObjectKind::Claim, "c", claim.clone());
+        fixture.put_pod("a", pod.clone());
+        let job = fixture.accept_job(1, true);
+        // Apply two writes: the finalizer, then the allocation.
         for _ in 0..2 {
-            claim = with(claim, &lab.decide().writes[0].body);
-            lab.put(Kind::Claim, "c", claim.clone());
+            claim = merged(claim, &fixture.decide().writes[0].body);
+            fixture.put(ObjectKind::Claim, "c", claim.clone());
         }
-        let binding = lab.decide().writes.remove(0);
-        assert_eq!(binding.verb, Verb::Bind);
-        lab.work.ended.push(job.id);
-        let decision = lab.decide();
+        let binding = fixture.decide().writes.remove(0);
+        assert_eq!(binding.verb, ApiVerb::Bind);
+        fixture.work.ended.push(job.id);
+        let decision = fixture.decide();
         assert_eq!((verbs(&decision), decision.submissions.len()), (vec![], 0));
-        lab.bridge.on_outcome(binding, Outcome::Lost);
-        let marking = lab.decide();
-        assert_eq!(verbs(&marking), [(Verb::PatchStatus, "a")]);
+        fixture.bridge.on_outcome(binding, CallOutcome::Lost);
+        let marking = fixture.decide();
+        assert_eq!(verbs(&marking), [(ApiVerb::PatchStatus, "a")]);
         let (change, expected) = match binding_lands {
             true => (json!({ "spec": { "nodeName": "n1" } }), vec![]),
             false => (
                 marking.writes[0].body.clone(),
-                vec![(Verb::PatchStatus, "c")],
+                vec![(ApiVerb::PatchStatus, "c")],
             ),
         };
-        lab.pod("a", with(pod, &change));
-        assert_eq!(verbs(&lab.decide()), expected);
+        fixture.put_pod("a", merged(pod, &change));
+        assert_eq!(verbs(&fixture.decide()), expected);
     }
 }
 
 #[test]
-fn a_gang_is_bound_only_if_all_of_it_fits_now() {
+fn gang_is_bound_only_if_all_pods_fit_now() {
     let deleting = json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" });
     for (cpu, meta, verb) in [
-        ("6", json!({}), Some(Verb::TryBind)),
+        ("6", json!({}), Some(ApiVerb::TryBind)),
         ("7", deleting, None),
-        ("7", json!({}), Some(Verb::PatchStatus)),
+        ("7", json!({}), Some(ApiVerb::PatchStatus)),
     ] {
-        let mut lab = Lab::new();
-        lab.gang(2, &["a", "b"], json!({}));
-        lab.accept(1, true);
-        lab.pod("other", json!({ "metadata": meta, "spec": { "nodeName": "n1", "containers": [asks(json!({ "cpu": cpu }))] } }));
-        let decision = lab.decide();
+        let mut fixture = BridgeFixture::new();
+        fixture.put_gang(2, &["a", "b"], json!({}));
+        fixture.accept_job(1, true);
+        fixture.put_pod("other", json!({ "metadata": meta, "spec": { "nodeName": "n1", "containers": [container_with(json!({ "cpu": cpu }))] } }));
+        let decision = fixture.decide();
         assert_eq!(
             verbs(&decision),
-            verb.map_or(vec![], |own| vec![(own, "a"), (own, "b")])
+            verb.map_or(vec![], |verb| vec![(verb, "a"), (verb, "b")])
         );
     }
 }
 
 #[test]
-fn pods_on_their_way_count_against_what_masters_do_not() {
-    let mut lab = Lab::new();
-    let pod = json!({ "spec": { "containers": [asks(json!({ "rdma/hca": "1" }))] } });
+fn pods_being_bound_count_against_extended_resources() {
+    let mut fixture = BridgeFixture::new();
+    let pod = json!({ "spec": { "containers": [container_with(json!({ "rdma/hca": "1" }))] } });
     for (id, name) in [(1, "a"), (2, "b")] {
-        lab.pod(name, pod.clone());
-        lab.accept(id, true);
+        fixture.put_pod(name, pod.clone());
+        fixture.accept_job(id, true);
     }
-    let decision = lab.decide();
-    assert!(told(&decision).contains("job 2 gives up"));
-    assert!(reported(&decision).selectors.is_empty());
+    let decision = fixture.decide();
+    assert!(condition_text(&decision).contains("job 2 gives up"));
+    assert!(reported_kubelet(&decision).selectors.is_empty());
 }
 
 #[test]
-fn an_unbound_pod_is_written_to_before_its_place_is_given_up() {
-    let (mut lab, stopping) = placed();
-    lab.work.jobs = vec![stopping];
-    let decision = lab.decide();
+fn unbound_pod_is_patched_before_its_placement_is_released() {
+    let (mut fixture, stopping) = fixture_with_placed_pod();
+    fixture.work.jobs = vec![stopping];
+    let decision = fixture.decide();
     assert_eq!(
-        (verbs(&decision), steps(&decision)),
-        (vec![(Verb::PatchStatus, "a")], vec![])
+        (verbs(&decision), reported_steps(&decision)),
+        (vec![(ApiVerb::PatchStatus, "a")], vec![])
     );
-    lab.pod("a", decision.writes[0].body.clone());
-    assert_eq!(steps(&lab.decide()), [PodStep::Left]);
+    fixture.put_pod("a", decision.writes[0].body.clone());
+    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
 }
 
 #[test]
-fn an_evicted_pod_is_marked_deleted_and_waited_for() {
-    let (mut lab, stopping) = placed();
+fn evicted_pod_is_marked_then_deleted_then_awaited() {
+    let (mut fixture, stopping) = fixture_with_placed_pod();
     let bound = json!({ "spec": { "nodeName": "n1" } });
-    lab.work.jobs = vec![stopping];
-    lab.pod("a", bound.clone());
-    let decision = lab.decide();
-    assert!(told(&decision).contains("PreemptionByScheduler"));
-    lab.pod("a", with(bound.clone(), &decision.writes[0].body));
-    assert_eq!(verbs(&lab.decide()), [(Verb::Delete, "a")]);
-    lab.pod(
+    fixture.work.jobs = vec![stopping];
+    fixture.put_pod("a", bound.clone());
+    let decision = fixture.decide();
+    assert!(condition_text(&decision).contains("PreemptionByScheduler"));
+    fixture.put_pod("a", merged(bound.clone(), &decision.writes[0].body));
+    assert_eq!(verbs(&fixture.decide()), [(ApiVerb::Delete, "a")]);
+    fixture.put_pod(
         "a",
-        with(
+        merged(
             bound,
             &json!({ "metadata": { "deletionTimestamp": "2026-01-01T00:00:00Z" } }),
         ),
     );
-    assert_eq!(steps(&lab.decide()), []);
-    lab.bridge.begin_list(Kind::Pod);
-    lab.bridge.end_list(Kind::Pod);
-    assert_eq!(steps(&lab.decide()), [PodStep::Left]);
+    assert_eq!(reported_steps(&fixture.decide()), []);
+    fixture.bridge.begin_list(ObjectKind::Pod);
+    fixture.bridge.end_list(ObjectKind::Pod);
+    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
 }
 
 #[test]
-fn a_pod_that_no_watch_has_shown_is_looked_up() {
-    let (mut lab, job) = (Lab::new(), placed().1);
-    lab.work.jobs = vec![job];
-    let mut decision = lab.decide();
+fn pod_missing_from_watch_is_looked_up() {
+    let (mut fixture, job) = (BridgeFixture::new(), fixture_with_placed_pod().1);
+    fixture.work.jobs = vec![job];
+    let mut decision = fixture.decide();
     assert_eq!(
-        (verbs(&decision), steps(&decision)),
-        (vec![(Verb::Get, "a")], vec![])
+        (verbs(&decision), reported_steps(&decision)),
+        (vec![(ApiVerb::Get, "a")], vec![])
     );
-    lab.bridge
-        .on_outcome(decision.writes.remove(0), Outcome::Missing);
-    assert_eq!(steps(&lab.decide()), [PodStep::Left]);
+    fixture
+        .bridge
+        .on_outcome(decision.writes.remove(0), CallOutcome::Missing);
+    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
 }
 
 #[test]
-fn jobs_of_another_kubernetes_are_left_alone() {
-    let mut lab = Lab::new();
-    lab.work.jobs = vec![PodJob {
+fn jobs_of_another_kubernetes_cluster_are_ignored() {
+    let mut fixture = BridgeFixture::new();
+    fixture.work.jobs = vec![PodJob {
         cluster: "other".into(),
-        ..placed().1
+        ..fixture_with_placed_pod().1
     }];
-    assert_eq!(verbs(&lab.decide()), []);
+    assert_eq!(verbs(&fixture.decide()), []);
 }
 
 #[test]
-fn a_refused_binding_gives_up_its_place_and_backs_off() {
-    let (mut lab, job) = placed();
-    let binding = lab.decide().writes.remove(0);
-    lab.bridge
-        .on_outcome(binding, Outcome::Refused("a policy".into()));
-    let decision = lab.decide();
-    assert_eq!(stops(&decision), [], "the pod may be bound by now");
-    lab.pod("a", decision.writes[0].body.clone());
-    assert_eq!(stops(&lab.decide()), [StopKind::Retry]);
-    lab.work.ended.push(job.id);
-    let decision = lab.decide();
-    assert!(decision.submissions.is_empty() && told(&decision).contains("refuses: a policy"));
-    lab.now_ms += 10_000;
-    assert_eq!(lab.decide().submissions.len(), 1);
+fn refused_binding_releases_placement_and_backs_off() {
+    let (mut fixture, job) = fixture_with_placed_pod();
+    let binding = fixture.decide().writes.remove(0);
+    fixture
+        .bridge
+        .on_outcome(binding, CallOutcome::Refused("a policy".into()));
+    let decision = fixture.decide();
+    assert_eq!(reported_stops(&decision), [], "the pod may be bound by now");
+    fixture.put_pod("a", decision.writes[0].body.clone());
+    assert_eq!(reported_stops(&fixture.decide()), [PodStopKind::Retry]);
+    fixture.work.ended.push(job.id);
+    let decision = fixture.decide();
+    assert!(
+        decision.submissions.is_empty() && condition_text(&decision).contains("refuses: a policy")
+    );
+    fixture.now_ms += 10_000;
+    assert_eq!(fixture.decide().submissions.len(), 1);
 }
 
 #[test]
 fn no_pod_of_a_gang_is_bound_while_one_would_be_refused() {
     for (second, verb) in [
-        (Outcome::Done, Verb::Bind),
-        (Outcome::Refused("no".into()), Verb::PatchStatus),
+        (CallOutcome::Done, ApiVerb::Bind),
+        (CallOutcome::Refused("no".into()), ApiVerb::PatchStatus),
     ] {
-        let mut lab = Lab::new();
-        lab.gang(2, &["a", "b"], json!({}));
-        lab.accept(1, true);
-        for (write, outcome) in lab.decide().writes.into_iter().zip([Outcome::Done, second]) {
-            lab.bridge.on_outcome(write, outcome);
+        let mut fixture = BridgeFixture::new();
+        fixture.put_gang(2, &["a", "b"], json!({}));
+        fixture.accept_job(1, true);
+        for (write, outcome) in fixture
+            .decide()
+            .writes
+            .into_iter()
+            .zip([CallOutcome::Done, second])
+        {
+            fixture.bridge.on_outcome(write, outcome);
         }
-        assert_eq!(verbs(&lab.decide()), [(verb, "a"), (verb, "b")]);
+        assert_eq!(verbs(&fixture.decide()), [(verb, "a"), (verb, "b")]);
     }
 }

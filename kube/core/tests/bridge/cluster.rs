@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::{Proposal, Rest};
-use berth_pods::{Bridge, Kind, Outcome as Answer, Settings, Verb};
+use berth_planner::policy::{Proposal, RemainingJobs};
+use berth_pods::{ApiVerb, Bridge, BridgeSettings, CallOutcome, ObjectKind};
 use berth_state::command::{LogEntry, ProposalTag};
 use berth_state::{Command, Job, State, query};
-use berth_types::{ApiError, JobId, Outcome, QueueChange};
+use berth_types::{ApiError, FinalOutcome, JobId, QueueChange};
 use serde_json::{Value, json};
 
-use crate::fixture::{asks, with};
+use crate::fixture::{container_with, merged};
 
 #[allow(dead_code, reason = "shared with the planner's tests")]
 #[path = "../../../../scheduler/planner/tests/planner/lab.rs"]
@@ -17,49 +17,50 @@ pub(crate) mod masters;
 
 pub(crate) const GPU: &str = "nvidia.com/gpu";
 
-pub(crate) struct Cluster {
-    pub(crate) masters: masters::Lab,
-    pub(crate) outcomes: BTreeMap<JobId, Outcome>,
-    /// The API server's. A change here reaches the bridge only at its restart.
-    pub(crate) objects: BTreeMap<(Kind, String), Value>,
-    /// These, too.
-    pub(crate) settings: Settings,
+pub(crate) struct BridgeCluster {
+    pub(crate) masters: masters::TestCluster,
+    pub(crate) outcomes: BTreeMap<JobId, FinalOutcome>,
+    /// The API server's objects. Direct changes reach the bridge only when it restarts.
+    pub(crate) objects: BTreeMap<(ObjectKind, String), Value>,
+    /// The settings that take effect when the bridge restarts.
+    pub(crate) settings: BridgeSettings,
     bridge: Bridge,
     version: u64,
-    /// The state that the bridge was last told of.
-    told: Option<State>,
+    /// The state most recently sent to the bridge.
+    last_sent: Option<State>,
 }
 
-pub(crate) fn requesting(requests: Value) -> Value {
-    json!({ "spec": { "containers": [asks(requests)] } })
+pub(crate) fn pod_requesting(requests: Value) -> Value {
+    json!({ "spec": { "containers": [container_with(requests)] } })
 }
 
-impl Cluster {
-    /// Each node's device plugin offers these resources.
-    pub(crate) fn new(nodes: u32, offer: Value) -> Self {
+impl BridgeCluster {
+    /// Creates a cluster in which each node's device plugin offers `resources`.
+    pub(crate) fn new(nodes: u32, resources: Value) -> Self {
         let mut cluster = Self {
-            masters: masters::Lab::new(),
+            masters: masters::TestCluster::new(),
             outcomes: BTreeMap::new(),
             objects: BTreeMap::new(),
-            settings: Settings::default(),
+            settings: BridgeSettings::default(),
             bridge: Bridge::default(),
             version: 0,
-            told: None,
+            last_sent: None,
         };
-        let offer = with(
-            offer,
+        let resources = merged(
+            resources,
             &json!({ "cpu": "8", "memory": "64Gi", "pods": "110" }),
         );
         let ready = json!([{ "type": "Ready", "status": "True" }]);
         for name in (1..=nodes).map(|number| format!("n{number}")) {
             cluster.masters.add_node(masters::node(&name, 4, "a100"));
-            let status = json!({ "conditions": ready, "capacity": offer, "allocatable": offer });
-            cluster.patch(Kind::Node, &name, json!({ "status": status }));
+            let status =
+                json!({ "conditions": ready, "capacity": resources, "allocatable": resources });
+            cluster.patch(ObjectKind::Node, &name, json!({ "status": status }));
         }
         cluster
     }
 
-    pub(crate) fn limit(&mut self, gpus: u64) {
+    pub(crate) fn set_gpu_limit(&mut self, gpus: u64) {
         let change = QueueChange {
             limit_milligpu: Some(gpus * 1_000),
             ..QueueChange::default()
@@ -71,15 +72,15 @@ impl Cluster {
     }
 
     /// Creates or changes an object.
-    pub(crate) fn patch(&mut self, kind: Kind, name: &str, patch: Value) {
+    pub(crate) fn patch(&mut self, kind: ObjectKind, name: &str, patch: Value) {
         self.version += 1;
         let meta = json!({ "name": name, "uid": name, "namespace": "vision", "resourceVersion": self.version.to_string() });
         let object = self.objects.entry((kind, name.into())).or_default();
-        *object = with(with(object.take(), &patch), &json!({ "metadata": meta }));
+        *object = merged(merged(object.take(), &patch), &json!({ "metadata": meta }));
         self.bridge.on_object(kind, object, true);
     }
 
-    pub(crate) fn delete(&mut self, kind: Kind, name: &str) {
+    pub(crate) fn delete(&mut self, kind: ObjectKind, name: &str) {
         let object = self
             .objects
             .remove(&(kind, name.into()))
@@ -87,25 +88,25 @@ impl Cluster {
         self.bridge.on_object(kind, &object, false);
     }
 
-    pub(crate) fn pod(&mut self, name: &str, patch: Value) {
+    pub(crate) fn create_pod(&mut self, name: &str, patch: Value) {
         let now = jiff::Timestamp::from_millisecond(self.masters.now_ms as i64).expect("a date");
-        let spec = json!({ "schedulerName": "berth", "containers": [asks(json!({ GPU: "1" }))] });
+        let spec = json!({ "schedulerName": "berth", "containers": [container_with(json!({ GPU: "1" }))] });
         let pod = json!({ "metadata": { "creationTimestamp": now.to_string() }, "spec": spec });
-        self.patch(Kind::Pod, name, with(pod, &patch));
+        self.patch(ObjectKind::Pod, name, merged(pod, &patch));
     }
 
-    pub(crate) fn exit(&mut self, name: &str, code: i32) {
+    pub(crate) fn exit_pod(&mut self, name: &str, code: i32) {
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
         let containers = json!([{ "state": { "terminated": { "exitCode": code } } }]);
         self.patch(
-            Kind::Pod,
+            ObjectKind::Pod,
             name,
             json!({ "status": { "phase": phase, "containerStatuses": containers } }),
         );
     }
 
     pub(crate) fn restart_bridge(&mut self) {
-        (self.bridge, self.told) = (Bridge::new(self.settings.clone()), None);
+        (self.bridge, self.last_sent) = (Bridge::new(self.settings.clone()), None);
         for ((kind, _), object) in &self.objects {
             self.bridge.on_object(*kind, object, true);
         }
@@ -115,7 +116,7 @@ impl Cluster {
         &self.masters.state.jobs[&self.masters.state.pods[pod]]
     }
 
-    /// Lets eight seconds pass. Returns the pods that run then.
+    /// Advances time by eight seconds, and returns the running pods.
     pub(crate) fn settle(&mut self) -> Vec<&str> {
         for _ in 0..8 {
             self.masters.now_ms += 1_000;
@@ -131,18 +132,18 @@ impl Cluster {
 
     pub(crate) fn plan(&mut self) {
         let plan = self.masters.plan(&Proposal {
-            rest: Rest::InTurn,
+            remaining: RemainingJobs::InQueueOrder,
             ..Proposal::default()
         });
-        self.masters.carry_out(&plan);
+        self.masters.apply_plan(&plan);
     }
 
     fn decide(&mut self) {
         let (state, now_ms) = (&mut self.masters.state, self.masters.now_ms);
-        let before = self.told.replace(state.clone());
+        let previous = self.last_sent.replace(state.clone());
         let decision = self
             .bridge
-            .decide(now_ms, query::pod_work(state, before.as_ref()));
+            .decide(now_ms, query::pod_work(state, previous.as_ref()));
         let commands = decision
             .reports
             .into_iter()
@@ -159,26 +160,26 @@ impl Cluster {
         assert_eq!(state.check(), Ok(()));
         for write in decision.writes {
             let (kind, name, body) = (write.kind, &write.name.1, &write.body);
-            let mut answer = Answer::Done;
+            let mut outcome = CallOutcome::Done;
             match (write.verb, self.objects.get(&(kind, name.clone()))) {
-                (_, None) => answer = Answer::Missing,
-                (Verb::Get, Some(object)) => answer = Answer::Found(object.clone()),
-                (Verb::Bind, _) => {
+                (_, None) => outcome = CallOutcome::Missing,
+                (ApiVerb::Get, Some(object)) => outcome = CallOutcome::Found(object.clone()),
+                (ApiVerb::Bind, _) => {
                     let spec = json!({ "nodeName": body["target"]["name"] });
                     self.patch(kind, name, json!({ "metadata": body["metadata"], "spec": spec, "status": { "phase": "Running" } }));
                 }
-                (Verb::Patch | Verb::PatchStatus, _) => self.patch(kind, name, body.clone()),
-                (Verb::Delete, _) => self.delete(kind, name),
+                (ApiVerb::Patch | ApiVerb::PatchStatus, _) => self.patch(kind, name, body.clone()),
+                (ApiVerb::Delete, _) => self.delete(kind, name),
                 _ => {}
             }
-            self.bridge.on_outcome(write, answer);
+            self.bridge.on_outcome(write, outcome);
         }
         for spec in decision.submissions {
             match query::can_ever_fit(&self.masters.state, &spec) {
                 Ok(()) => _ = self.masters.submit(spec).expect("it is valid"),
-                Err(faults) => self
+                Err(errors) => self
                     .bridge
-                    .on_refused(&spec, &ApiError::faults("JOB_NEVER_FITS", faults)),
+                    .on_rejected(&spec, &ApiError::validation("JOB_NEVER_FITS", errors)),
             }
         }
     }

@@ -1,43 +1,45 @@
 //! Claims for devices other than whole GPUs.
 
-use berth_pods::{Decision, Kind, Verb};
+use berth_pods::{ApiVerb, BridgeActions, ObjectKind};
 use serde_json::{Value, json};
 
-use crate::fixture::{Lab, asks, job, reported, told, verbs, with};
+use crate::fixture::{
+    BridgeFixture, condition_text, container_with, merged, pod_job, reported_kubelet, verbs,
+};
 
-fn cel(expression: &str) -> Value {
+fn cel_selector(expression: &str) -> Value {
     json!({ "selectors": [{ "cel": { "expression": expression } }] })
 }
 
 /// The node has three NICs, of which the last two share a NUMA node.
-pub(crate) fn lab() -> Lab {
-    let mut lab = Lab::new();
+pub(crate) fn fixture_with_nics() -> BridgeFixture {
+    let mut fixture = BridgeFixture::new();
     let nics = (0..3).map(|index| {
         let attributes = json!({ "model": { "string": "CX7" }, "rdma": { "bool": true }, "k8s.io/numa": { "int": index.min(1) } });
         json!({ "name": format!("nic-{index}"), "attributes": attributes, "capacity": { "rate": { "value": "400G" } } })
     });
     let spec = json!({ "driver": "net", "nodeName": "n1", "pool": { "name": "n1" }, "devices": Vec::from_iter(nics) });
-    lab.put(Kind::Slice, "nics", json!({ "spec": spec }));
-    lab.put(
-        Kind::DeviceClass,
+    fixture.put(ObjectKind::Slice, "nics", json!({ "spec": spec }));
+    fixture.put(
+        ObjectKind::DeviceClass,
         "nic",
-        json!({ "spec": cel("device.driver == 'net'") }),
+        json!({ "spec": cel_selector("device.driver == 'net'") }),
     );
-    lab
+    fixture
 }
 
-pub(crate) fn claim(more: Value) -> Value {
+pub(crate) fn claim(overrides: Value) -> Value {
     let request =
-        json!({ "name": "r", "exactly": with(json!({ "deviceClassName": "nic" }), &more) });
+        json!({ "name": "r", "exactly": merged(json!({ "deviceClassName": "nic" }), &overrides) });
     json!({ "metadata": { "finalizers": ["resource.kubernetes.io/delete-protection"] }, "spec": { "devices": { "requests": [request] } } })
 }
 
 /// A claim with the alternatives `r/0`, `r/1` and so on.
-fn first_of(alternatives: &[Value]) -> Value {
-    let named = alternatives.iter().enumerate().map(|(at, more)| {
-        with(
-            json!({ "name": at.to_string(), "deviceClassName": "nic" }),
-            more,
+fn first_available_claim(alternatives: &[Value]) -> Value {
+    let named = alternatives.iter().enumerate().map(|(index, overrides)| {
+        merged(
+            json!({ "name": index.to_string(), "deviceClassName": "nic" }),
+            overrides,
         )
     });
     let mut claim = claim(json!({}));
@@ -46,11 +48,11 @@ fn first_of(alternatives: &[Value]) -> Value {
     claim
 }
 
-pub(crate) fn user(name: &str) -> Value {
+pub(crate) fn pod_with_claim(name: &str) -> Value {
     json!({ "spec": { "resourceClaims": [{ "resourceClaimName": name }] } })
 }
 
-fn allocated(decision: &Decision) -> String {
+fn allocated_devices(decision: &BridgeActions) -> String {
     let results = decision
         .writes
         .iter()
@@ -65,129 +67,136 @@ fn allocated(decision: &Decision) -> String {
 
 #[test]
 #[rustfmt::skip]
-fn a_claim_gets_what_it_selects_or_the_pod_is_told_why_not() {
+fn claim_gets_selected_devices_or_pod_reports_reason() {
     let aligned = json!({ "spec": { "devices": { "constraints": [{ "requests": ["r"], "matchAttribute": "k8s.io/numa" }] } } });
-    let gpu = |expression| with(cel(expression), &json!({ "deviceClassName": "gpu.nvidia.com" }));
+    let gpu = |expression| merged(cel_selector(expression), &json!({ "deviceClassName": "gpu.nvidia.com" }));
     for (claim, expected) in [
         (claim(json!({ "allocationMode": "All" })), "nic-0 nic-1 nic-2"),
-        (with(claim(json!({ "count": 2 })), &aligned), "nic-1 nic-2"),
+        (merged(claim(json!({ "count": 2 })), &aligned), "nic-1 nic-2"),
         (claim(json!({ "count": 4 })), "not enough free devices of the class nic"),
-        (claim(cel("device.attributes['k8s.io'].numa in [-1, 1] && device.attributes[\"net\"].rdma")), "nic-1"),
-        (claim(cel("device.attributes['net'].absent == 1 || !(device.attributes['k8s.io'].numa < 1)")), "nic-1"),
-        (claim(cel("device.attributes['net'].model.lowerAscii().matches('^cx[78]$')")), "nic-0"),
-        (claim(cel("device.capacity['net'].rate.compareTo(quantity('0.4T')) >= 0")), "nic-0"),
-        (claim(cel("'rdma' in device.attributes['net'] && !has(device.attributes['net'].absent)")), "nic-0"),
-        (claim(cel("device.attributes['net'].absent != 1")), "no node-local device of the class nic"),
-        (claim(cel("device.driver.size() > 1")), "cannot evaluate at `size`"),
-        (claim(cel("1 + 1 == 2")), "cannot evaluate at `+`"),
-        (claim(cel(&"(".repeat(500))), "cannot evaluate at `(`"),
+        (claim(cel_selector("device.attributes['k8s.io'].numa in [-1, 1] && device.attributes[\"net\"].rdma")), "nic-1"),
+        (claim(cel_selector("device.attributes['net'].absent == 1 || !(device.attributes['k8s.io'].numa < 1)")), "nic-1"),
+        (claim(cel_selector("device.attributes['net'].model.lowerAscii().matches('^cx[78]$')")), "nic-0"),
+        (claim(cel_selector("device.capacity['net'].rate.compareTo(quantity('0.4T')) >= 0")), "nic-0"),
+        (claim(cel_selector("'rdma' in device.attributes['net'] && !has(device.attributes['net'].absent)")), "nic-0"),
+        (claim(cel_selector("device.attributes['net'].absent != 1")), "no node-local device of the class nic"),
+        (claim(cel_selector("device.driver.size() > 1")), "cannot evaluate at `size`"),
+        (claim(cel_selector("1 + 1 == 2")), "cannot evaluate at `+`"),
+        (claim(cel_selector(&"(".repeat(500))), "cannot evaluate at `(`"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].uuid.startsWith('GPU')")), "gpu-0"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].uuid == 'GPU-1'")), "must match every GPU"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].index == 0")), "no GPU matches"),
-        (first_of(&[json!({ "count": 2 }), json!({})]), "nic-0 nic-1"),
-        (with(first_of(&[json!({ "count": 3 }), json!({ "count": 2 })]), &aligned), "nic-1 nic-2"),
-        (first_of(&[json!({ "count": 5 }), json!({ "count": 4 })]), "not enough free devices"),
-        (first_of(&[json!({}), json!({ "deviceClassName": "absent" })]), "absent does not exist"),
-        (first_of(&[json!({}), gpu("true")]), "different numbers of whole GPUs"),
-        (first_of(&[gpu("true"), with(gpu("true"), &json!({ "count": 2 }))]), "different numbers of whole GPUs"),
-        (first_of(&vec![json!({}); 65]), "more than 64 combinations"),
-        (claim(with(cel("device.driver != 'net'"), &json!({ "deviceClassName": "any" }))), "only by the class gpu.nvidia.com"),
+        (first_available_claim(&[json!({ "count": 2 }), json!({})]), "nic-0 nic-1"),
+        (merged(first_available_claim(&[json!({ "count": 3 }), json!({ "count": 2 })]), &aligned), "nic-1 nic-2"),
+        (first_available_claim(&[json!({ "count": 5 }), json!({ "count": 4 })]), "not enough free devices"),
+        (first_available_claim(&[json!({}), json!({ "deviceClassName": "absent" })]), "absent does not exist"),
+        (first_available_claim(&[json!({}), gpu("true")]), "different numbers of whole GPUs"),
+        (first_available_claim(&[gpu("true"), merged(gpu("true"), &json!({ "count": 2 }))]), "different numbers of whole GPUs"),
+        (first_available_claim(&vec![json!({}); 65]), "more than 64 combinations"),
+        (claim(merged(cel_selector("device.driver != 'net'"), &json!({ "deviceClassName": "any" }))), "only by the class gpu.nvidia.com"),
     ] {
-        let mut lab = lab();
-        lab.put(Kind::DeviceClass, "any", json!({}));
-        lab.put(Kind::Claim, "c", claim.clone());
-        lab.pod("a", user("c"));
-        let mut decision = lab.decide();
+        let mut fixture = fixture_with_nics();
+        fixture.put(ObjectKind::DeviceClass, "any", json!({}));
+        fixture.put(ObjectKind::Claim, "c", claim.clone());
+        fixture.put_pod("a", pod_with_claim("c"));
+        let mut decision = fixture.decide();
         if let Some(spec) = decision.submissions.first() {
-            lab.work.jobs.push(job(1, spec, true));
-            decision = lab.decide();
+            fixture.work.jobs.push(pod_job(1, spec, true));
+            decision = fixture.decide();
         }
-        assert!(allocated(&decision) == expected || told(&decision).contains(expected), "{claim}: {decision:?}");
+        assert!(allocated_devices(&decision) == expected || condition_text(&decision).contains(expected), "{claim}: {decision:?}");
     }
 }
 
 #[test]
 fn pods_placed_at_once_get_different_devices() {
-    let mut lab = lab();
+    let mut fixture = fixture_with_nics();
     for name in ["a", "b", "c", "d"] {
-        lab.put(Kind::Claim, name, claim(json!({})));
-        lab.pod(name, user(name));
+        fixture.put(ObjectKind::Claim, name, claim(json!({})));
+        fixture.put_pod(name, pod_with_claim(name));
     }
-    let specs = lab.decide().submissions;
-    lab.work
+    let specs = fixture.decide().submissions;
+    fixture
+        .work
         .jobs
-        .extend((1..).zip(&specs).map(|(id, spec)| job(id, spec, true)));
-    let decision = lab.decide();
-    assert_eq!(allocated(&decision), "nic-0 nic-1 nic-2");
-    assert!(told(&decision).contains("job 4 gives up"));
-    assert!(reported(&decision).selectors.is_empty());
+        .extend((1..).zip(&specs).map(|(id, spec)| pod_job(id, spec, true)));
+    let decision = fixture.decide();
+    assert_eq!(allocated_devices(&decision), "nic-0 nic-1 nic-2");
+    assert!(condition_text(&decision).contains("job 4 gives up"));
+    assert!(reported_kubelet(&decision).selectors.is_empty());
 }
 
 #[test]
-fn a_pod_of_a_device_plugin_is_bound_unless_another_claim_has_its_device_too() {
+fn device_plugin_pod_is_bound_unless_its_device_is_double_allocated() {
     for (names, verb) in [
-        (&["c"][..], Verb::Bind),
-        (&["c", "other"], Verb::PatchStatus),
+        (&["c"][..], ApiVerb::Bind),
+        (&["c", "other"], ApiVerb::PatchStatus),
     ] {
-        let (mut lab, gpus) = (lab(), json!({ "nvidia.com/gpu": "4" }));
-        lab.node(json!({ "status": { "capacity": gpus, "allocatable": gpus } }));
-        lab.put(Kind::Claim, "c", claim(json!({})));
-        lab.pod(
+        let (mut fixture, gpus) = (fixture_with_nics(), json!({ "nvidia.com/gpu": "4" }));
+        fixture.put_node(json!({ "status": { "capacity": gpus, "allocatable": gpus } }));
+        fixture.put(ObjectKind::Claim, "c", claim(json!({})));
+        fixture.put_pod(
             "a",
-            with(
-                user("c"),
-                &json!({ "spec": { "containers": [asks(gpus)] } }),
+            merged(
+                pod_with_claim("c"),
+                &json!({ "spec": { "containers": [container_with(gpus)] } }),
             ),
         );
-        lab.accept(1, true);
-        let allocated = with(claim(json!({})), &lab.decide().writes[0].body);
+        fixture.accept_job(1, true);
+        let allocated = merged(claim(json!({})), &fixture.decide().writes[0].body);
         names
             .iter()
-            .for_each(|name| lab.put(Kind::Claim, name, allocated.clone()));
-        let decision = lab.decide();
+            .for_each(|name| fixture.put(ObjectKind::Claim, name, allocated.clone()));
+        let decision = fixture.decide();
         assert_eq!(verbs(&decision), [(verb, "a")]);
         assert!(decision.writes[0].body["metadata"]["annotations"]["berth/gpus"].is_null());
     }
 }
 
 #[test]
-fn pods_that_are_yet_to_be_created_are_sized_by_their_claim_templates() {
+fn uncreated_pods_are_sized_by_claim_templates() {
     let key = |name: &str| format!("leaderworkerset.sigs.k8s.io/{name}");
-    let mut lab = lab();
-    lab.work.knows_workloads = true;
+    let mut fixture = fixture_with_nics();
+    fixture.work.knows_workloads = true;
     for class in ["nic", "gpu.nvidia.com"] {
         let spec = claim(json!({ "deviceClassName": class, "count": 2 }));
-        lab.put(Kind::ClaimTemplate, class, json!({ "spec": spec }));
+        fixture.put(ObjectKind::ClaimTemplate, class, json!({ "spec": spec }));
     }
     let claims = ["nic", "gpu.nvidia.com"].map(|name| json!({ "resourceClaimTemplateName": name }));
-    let worker = json!({ "spec": { "containers": [asks(json!({}))], "resourceClaims": claims } });
+    let worker =
+        json!({ "spec": { "containers": [container_with(json!({}))], "resourceClaims": claims } });
     let spec = json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 3, "workerTemplate": worker } });
-    lab.put(Kind::LeaderWorkerSet, "w", json!({ "spec": spec }));
+    fixture.put(ObjectKind::LeaderWorkerSet, "w", json!({ "spec": spec }));
     let labels = json!({ key("name"): "w", key("size"): "3", key("worker-index"): "0" });
-    lab.pod("a", json!({ "metadata": { "labels": labels } }));
-    let each = &lab.decide().submissions[0].groups[1].resources;
-    assert_eq!((each.devices(), each.per_node), (2, 1));
+    fixture.put_pod("a", json!({ "metadata": { "labels": labels } }));
+    let resources = &fixture.decide().submissions[0].groups[1].resources;
+    assert_eq!((resources.devices(), resources.per_node), (2, 1));
 }
 
 #[test]
-fn an_allocation_has_the_name_and_configuration_of_its_alternative() {
+fn allocation_has_name_and_config_of_chosen_alternative() {
     for class in ["nic", "gpu.nvidia.com"] {
-        let mut lab = lab();
-        lab.put(
-            Kind::DeviceClass,
+        let mut fixture = fixture_with_nics();
+        fixture.put(
+            ObjectKind::DeviceClass,
             class,
             json!({ "spec": { "config": [{}] } }),
         );
-        let mut claim = first_of(
-            &["false", "true", "true"]
-                .map(|holds| with(cel(holds), &json!({ "deviceClassName": class }))),
-        );
+        let mut claim = first_available_claim(&["false", "true", "true"].map(|expression| {
+            merged(
+                cel_selector(expression),
+                &json!({ "deviceClassName": class }),
+            )
+        }));
         claim["spec"]["devices"]["config"] =
             json!(["r", "r/0", "r/1"].map(|name| json!({ "requests": [name] })));
-        lab.put(Kind::Claim, "c", claim);
-        lab.pod("a", user("c"));
-        assert_eq!(lab.accept(1, true).tasks[0].gpus.is_empty(), class == "nic");
-        let devices = &lab.decide().writes[0].body["status"]["allocation"]["devices"];
+        fixture.put(ObjectKind::Claim, "c", claim);
+        fixture.put_pod("a", pod_with_claim("c"));
+        assert_eq!(
+            fixture.accept_job(1, true).tasks[0].gpus.is_empty(),
+            class == "nic"
+        );
+        let devices = &fixture.decide().writes[0].body["status"]["allocation"]["devices"];
         assert_eq!(devices["results"][0]["request"], "r/1");
         let config = [
             ("FromClass", "r/1"),
@@ -199,9 +208,9 @@ fn an_allocation_has_the_name_and_configuration_of_its_alternative() {
     }
 }
 
-/// The driver publishes so many whole GPUs, and the last GPU for VFIO. Another scheduler has allocated the device `held`.
-fn passthrough(gpus: u32, held: &str) -> Lab {
-    let mut lab = Lab::new();
+/// The driver publishes `gpus` whole GPUs, and the last GPU for VFIO. Another scheduler has allocated `foreign_device`.
+fn fixture_with_vfio(gpus: u32, foreign_device: &str) -> BridgeFixture {
+    let mut fixture = BridgeFixture::new();
     let device = |kind: &str, index: u32| {
         let (name, address) = (format!("{kind}-{index}"), format!("0000:0{index}:00.0"));
         let attributes = json!({ "type": { "string": kind }, "uuid": { "string": name }, "resource.kubernetes.io/pciBusID": { "string": address } });
@@ -213,129 +222,143 @@ fn passthrough(gpus: u32, held: &str) -> Lab {
             .chain([device("vfio", 3)]),
     );
     let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": devices });
-    lab.put(Kind::Slice, "slice", json!({ "spec": spec }));
-    let spec = cel("device.attributes['gpu.nvidia.com'].type == 'vfio'");
-    lab.put(Kind::DeviceClass, "vfio", json!({ "spec": spec }));
-    let results = json!([{ "driver": "gpu.nvidia.com", "pool": "n1", "device": held }]);
-    lab.put(
-        Kind::Claim,
+    fixture.put(ObjectKind::Slice, "slice", json!({ "spec": spec }));
+    let spec = cel_selector("device.attributes['gpu.nvidia.com'].type == 'vfio'");
+    fixture.put(ObjectKind::DeviceClass, "vfio", json!({ "spec": spec }));
+    let results = json!([{ "driver": "gpu.nvidia.com", "pool": "n1", "device": foreign_device }]);
+    fixture.put(
+        ObjectKind::Claim,
         "other",
         json!({ "status": { "allocation": { "devices": { "results": results } } } }),
     );
-    lab
+    fixture
 }
 
 #[test]
-fn a_vfio_device_is_allocated_only_if_nobody_else_can_have_its_gpu() {
-    for (published, of_agent, held, expected) in [
+fn vfio_device_is_allocated_only_if_its_gpu_is_exclusive() {
+    for (published, agent_gpus, foreign_device, expected) in [
         (4, 4, "gpu-0", "away from its Berth agent"),
         (3, 3, "gpu-0", "vfio-3"),
         (4, 0, "gpu-0", "vfio-3"),
         (4, 0, "gpu-3", "not enough free devices"),
     ] {
-        let mut lab = passthrough(published, held);
-        lab.work.nodes[0].gpus.truncate(of_agent);
-        lab.put(
-            Kind::Claim,
+        let mut fixture = fixture_with_vfio(published, foreign_device);
+        fixture.work.nodes[0].gpus.truncate(agent_gpus);
+        fixture.put(
+            ObjectKind::Claim,
             "c",
             claim(json!({ "deviceClassName": "vfio" })),
         );
-        lab.pod("a", user("c"));
-        lab.accept(1, true);
-        let decision = lab.decide();
+        fixture.put_pod("a", pod_with_claim("c"));
+        fixture.accept_job(1, true);
+        let decision = fixture.decide();
         assert!(
-            allocated(&decision) == expected || told(&decision).contains(expected),
+            allocated_devices(&decision) == expected
+                || condition_text(&decision).contains(expected),
             "{expected}: {decision:?}"
         );
     }
 }
 
 #[test]
-fn a_gpu_whose_vfio_device_is_allocated_is_withheld() {
+fn gpu_with_allocated_vfio_device_is_withheld() {
     for (published, taken) in [(4, &[3][..]), (3, &[3]), (0, &[0, 1, 2, 3])] {
         assert_eq!(
-            reported(&passthrough(published, "vfio-3").decide()).taken_gpus,
+            reported_kubelet(&fixture_with_vfio(published, "vfio-3").decide()).taken_gpus,
             taken
         );
     }
 }
 
-/// A leader on this node, or pending, whose worker is yet to be created.
-fn awaiting(worker: &Value, node: &str) -> Lab {
-    let mut lab = lab();
-    lab.work.knows_workloads = true;
-    let all = claim(json!({ "count": 3 }));
-    lab.put(Kind::ClaimTemplate, "c", json!({ "spec": all }));
-    lab.put(Kind::Claim, "c", all);
+/// Creates a leader whose worker does not exist yet. The leader is bound to `node`, or pending if that is empty.
+fn fixture_with_leader(worker: &Value, node: &str) -> BridgeFixture {
+    let mut fixture = fixture_with_nics();
+    fixture.work.knows_workloads = true;
+    let all_nics = claim(json!({ "count": 3 }));
+    fixture.put(ObjectKind::ClaimTemplate, "c", json!({ "spec": all_nics }));
+    fixture.put(ObjectKind::Claim, "c", all_nics);
     let template: Value = worker
         .to_string()
         .replace("ClaimName", "ClaimTemplateName")
         .parse()
         .expect("JSON");
     let spec = json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 2, "workerTemplate": template } });
-    lab.put(Kind::LeaderWorkerSet, "w", json!({ "spec": spec }));
-    lab.pod("a", member("0", &json!({ "spec": { "nodeName": node } })));
-    lab
+    fixture.put(ObjectKind::LeaderWorkerSet, "w", json!({ "spec": spec }));
+    fixture.put_pod(
+        "a",
+        lws_member("0", &json!({ "spec": { "nodeName": node } })),
+    );
+    fixture
 }
 
-fn member(index: &str, pod: &Value) -> Value {
+fn lws_member(index: &str, pod: &Value) -> Value {
     let key = |name: &str| format!("leaderworkerset.sigs.k8s.io/{name}");
     let labels = json!({ key("name"): "w", key("size"): "2", key("worker-index"): index });
-    with(json!({ "metadata": { "labels": labels } }), pod)
+    merged(json!({ "metadata": { "labels": labels } }), pod)
 }
 
 #[test]
-fn a_new_bridge_reserves_the_ports_and_devices_of_a_late_pod() {
+fn restarted_bridge_reserves_ports_and_devices_of_late_pod() {
     let pod = |container| json!({ "spec": { "containers": [container] } });
     let port = json!({ "ports": [{ "hostPort": 80 }] });
-    for (worker, why) in [
-        (pod(asks(json!({ "rdma/hca": "1" }))), "rdma/hca"),
-        (pod(with(asks(json!({})), &port)), "host port 80"),
-        (with(pod(asks(json!({}))), &user("c")), "the class nic"),
+    for (worker, reason) in [
+        (pod(container_with(json!({ "rdma/hca": "1" }))), "rdma/hca"),
+        (
+            pod(merged(container_with(json!({})), &port)),
+            "host port 80",
+        ),
+        (
+            merged(pod(container_with(json!({}))), &pod_with_claim("c")),
+            "the class nic",
+        ),
     ] {
-        let mut gang = awaiting(&worker, "").accept(1, true);
-        let mut lab = awaiting(&worker, "n1");
-        lab.work.jobs.push(gang.clone());
-        lab.pod("other", worker.clone());
-        let selector = lab.accept(2, true).tasks[0].pod.selector;
-        let decision = lab.decide();
-        assert!(told(&decision).contains(why), "{decision:?}");
-        assert!(!reported(&decision).selectors.contains(&selector));
-        lab.pod("b", member("1", &worker));
-        gang.tasks[1].pod = lab.decide().reports[0].takeovers[0].pod.clone();
-        lab.work.jobs.push(gang);
-        let decision = lab.decide();
+        let mut gang = fixture_with_leader(&worker, "").accept_job(1, true);
+        let mut fixture = fixture_with_leader(&worker, "n1");
+        fixture.work.jobs.push(gang.clone());
+        fixture.put_pod("other", worker.clone());
+        let selector = fixture.accept_job(2, true).tasks[0].pod.selector;
+        let decision = fixture.decide();
+        assert!(condition_text(&decision).contains(reason), "{decision:?}");
+        assert!(!reported_kubelet(&decision).selectors.contains(&selector));
+        fixture.put_pod("b", lws_member("1", &worker));
+        gang.tasks[1].pod = fixture.decide().reports[0].takeovers[0].pod.clone();
+        fixture.work.jobs.push(gang);
+        let decision = fixture.decide();
         assert!(
-            verbs(&decision) == [(Verb::Bind, "b")] || !allocated(&decision).is_empty(),
+            verbs(&decision) == [(ApiVerb::Bind, "b")] || !allocated_devices(&decision).is_empty(),
             "{decision:?}"
         );
     }
 }
 
 #[test]
-fn the_adapter_of_a_failed_pod_is_reserved_while_its_placement_is_kept() {
-    for (phase, verb) in [("Failed", Verb::PatchStatus), ("Succeeded", Verb::Bind)] {
-        let (mut lab, bound) = (lab(), json!({ "spec": { "nodeName": "n1" } }));
-        let worker = json!({ "spec": { "containers": [asks(json!({ "rdma/hca": "1" }))] } });
-        lab.work.knows_workloads = true;
-        lab.gang(2, &["a"], json!({}));
-        lab.gang(2, &["b"], worker.clone());
-        let mut gang = lab.accept(1, true);
-        lab.gang(2, &["a"], bound.clone());
-        lab.gang(
+fn failed_pods_adapter_is_reserved_while_placement_is_kept() {
+    for (phase, verb) in [
+        ("Failed", ApiVerb::PatchStatus),
+        ("Succeeded", ApiVerb::Bind),
+    ] {
+        let (mut fixture, bound) = (fixture_with_nics(), json!({ "spec": { "nodeName": "n1" } }));
+        let worker =
+            json!({ "spec": { "containers": [container_with(json!({ "rdma/hca": "1" }))] } });
+        fixture.work.knows_workloads = true;
+        fixture.put_gang(2, &["a"], json!({}));
+        fixture.put_gang(2, &["b"], worker.clone());
+        let mut gang = fixture.accept_job(1, true);
+        fixture.put_gang(2, &["a"], bound.clone());
+        fixture.put_gang(
             2,
             &["b"],
-            with(bound, &json!({ "status": { "phase": phase } })),
+            merged(bound, &json!({ "status": { "phase": phase } })),
         );
-        lab.pod("other", worker);
-        let spec = lab.decide().submissions.remove(0);
-        let waiting = job(2, &spec, false);
-        lab.work.jobs.push(job(2, &spec, true));
-        assert_eq!(verbs(&lab.decide()), [(verb, "other")]);
+        fixture.put_pod("other", worker);
+        let spec = fixture.decide().submissions.remove(0);
+        let waiting = pod_job(2, &spec, false);
+        fixture.work.jobs.push(pod_job(2, &spec, true));
+        assert_eq!(verbs(&fixture.decide()), [(verb, "other")]);
         gang.tasks[1].has_ended = true;
-        lab.work.jobs.extend([gang, waiting.clone()]);
+        fixture.work.jobs.extend([gang, waiting.clone()]);
         assert!(
-            reported(&lab.decide())
+            reported_kubelet(&fixture.decide())
                 .selectors
                 .contains(&waiting.tasks[0].pod.selector)
         );

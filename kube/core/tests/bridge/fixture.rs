@@ -1,47 +1,46 @@
-//! One node with four GPUs under DRA.
+//! A bridge fixture with scripted masters and one node that has four GPUs under DRA.
 
-use berth_pods::{Bridge, Decision, Kind, Verb};
-use berth_types::pods::{Kubelet, PodGpu, PodJob, PodNode, PodTask, PodWork};
+use berth_pods::{ApiVerb, Bridge, BridgeActions, ObjectKind};
+use berth_types::pods::{KubeletStatus, PodGpu, PodJob, PodNode, PodSync, PodTask};
 use berth_types::{Epoch, JobId, JobSpec};
 use serde_json::{Value, json};
 
-pub(crate) struct Lab {
+pub(crate) struct BridgeFixture {
     pub(crate) bridge: Bridge,
-    /// The leader's next answer.
-    pub(crate) work: PodWork,
+    /// The leader's next response.
+    pub(crate) work: PodSync,
     pub(crate) now_ms: u64,
     version: u64,
 }
 
-pub(crate) fn with(mut object: Value, patch: &Value) -> Value {
+pub(crate) fn merged(mut object: Value, patch: &Value) -> Value {
     let Some(fields) = patch.as_object() else {
         return patch.clone();
     };
     for (key, value) in fields {
-        object[key] = with(object[key].take(), value);
+        object[key] = merged(object[key].take(), value);
     }
     object
 }
 
-pub(crate) fn asks(requests: Value) -> Value {
+pub(crate) fn container_with(requests: Value) -> Value {
     json!({ "name": "main", "image": "train:1", "resources": { "requests": requests } })
 }
 
-pub(crate) fn verbs(decision: &Decision) -> Vec<(Verb, &str)> {
-    let writes = decision.writes.iter().filter(|own| !own.can_wait);
-    writes.map(|own| (own.verb, &*own.name.1)).collect()
+pub(crate) fn verbs(decision: &BridgeActions) -> Vec<(ApiVerb, &str)> {
+    let writes = decision.writes.iter().filter(|call| !call.is_informational);
+    writes.map(|call| (call.verb, &*call.name.1)).collect()
 }
 
-/// What the masters are told of the first node.
-pub(crate) fn reported(decision: &Decision) -> &Kubelet {
+/// The first node's report to the masters.
+pub(crate) fn reported_kubelet(decision: &BridgeActions) -> &KubeletStatus {
     decision.reports[0].kubelets[0]
         .1
         .as_ref()
         .expect("both have the node")
 }
 
-/// The messages of all events.
-pub(crate) fn events(decision: &Decision) -> String {
+pub(crate) fn event_messages(decision: &BridgeActions) -> String {
     decision
         .writes
         .iter()
@@ -50,32 +49,37 @@ pub(crate) fn events(decision: &Decision) -> String {
         .collect()
 }
 
-/// Reasons and messages for people.
-pub(crate) fn told(decision: &Decision) -> String {
+/// The reasons and messages of the pod conditions that a decision writes.
+pub(crate) fn condition_text(decision: &BridgeActions) -> String {
     let conditions = decision
         .writes
         .iter()
-        .map(|own| &own.body["status"]["conditions"][0]);
+        .map(|call| &call.body["status"]["conditions"][0]);
     conditions
-        .map(|own| format!("{} {}\n", own["reason"], own["message"]))
+        .map(|condition| format!("{} {}\n", condition["reason"], condition["message"]))
         .collect()
 }
 
-/// The job of a submission; on the node, with GPUs from the last, if `is_placed`.
-pub(crate) fn job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
+/// Builds the job for a submission. If `is_placed`, its tasks are on `n1`. GPUs are assigned from the highest index
+/// down.
+pub(crate) fn pod_job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
     let (pods, mut gpus) = (spec.pods.as_ref().expect("pods"), (0..4).rev().cycle());
-    let asked = spec
+    let resources = spec
         .groups
         .iter()
         .flat_map(|group| std::iter::repeat_n(&group.resources, group.min_workers as usize));
-    let tasks = pods.members.iter().zip(asked).map(|(pod, asked)| PodTask {
-        pod: pod.clone(),
-        millicpu: asked.millicpu,
-        mem_bytes: asked.mem_bytes,
-        node: if is_placed { "n1" } else { "" }.into(),
-        gpus: gpus.by_ref().take(asked.devices() as usize).collect(),
-        ..PodTask::default()
-    });
+    let tasks = pods
+        .members
+        .iter()
+        .zip(resources)
+        .map(|(pod, resources)| PodTask {
+            pod: pod.clone(),
+            millicpu: resources.millicpu,
+            mem_bytes: resources.mem_bytes,
+            node: if is_placed { "n1" } else { "" }.into(),
+            gpus: gpus.by_ref().take(resources.devices() as usize).collect(),
+            ..PodTask::default()
+        });
     PodJob {
         id: JobId(id),
         epoch: Epoch(1),
@@ -87,11 +91,11 @@ pub(crate) fn job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
     }
 }
 
-impl Lab {
+impl BridgeFixture {
     pub(crate) fn new() -> Self {
-        let mut lab = Self {
+        let mut fixture = Self {
             bridge: Bridge::default(),
-            work: PodWork::default(),
+            work: PodSync::default(),
             now_ms: 1_000,
             version: 0,
         };
@@ -99,32 +103,32 @@ impl Lab {
             uuid: format!("GPU-{gpu}"),
             ..PodGpu::default()
         });
-        lab.work.nodes.push(PodNode {
+        fixture.work.nodes.push(PodNode {
             name: "n1".into(),
             gpus: gpus.collect(),
             ..PodNode::default()
         });
-        lab.node(json!({}));
-        // The driver counts them the other way round.
+        fixture.put_node(json!({}));
+        // The driver numbers the GPUs in reverse order.
         let device = |gpu| json!({ "name": format!("gpu-{}", 3 - gpu), "attributes": { "uuid": { "string": format!("GPU-{gpu}") } } });
         let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": Vec::from_iter((0..4).map(device)) });
-        lab.put(Kind::Slice, "slice", json!({ "spec": spec }));
-        lab.put(
-            Kind::DeviceClass,
+        fixture.put(ObjectKind::Slice, "slice", json!({ "spec": spec }));
+        fixture.put(
+            ObjectKind::DeviceClass,
             "gpu.nvidia.com",
             json!({ "spec": { "extendedResourceName": "nvidia.com/gpu" } }),
         );
-        lab
+        fixture
     }
 
-    pub(crate) fn put(&mut self, kind: Kind, name: &str, object: Value) {
+    pub(crate) fn put(&mut self, kind: ObjectKind, name: &str, object: Value) {
         self.version += 1;
         let meta = json!({ "name": name, "uid": name, "namespace": "vision", "resourceVersion": self.version.to_string() });
         self.bridge
-            .on_object(kind, &with(object, &json!({ "metadata": meta })), true);
+            .on_object(kind, &merged(object, &json!({ "metadata": meta })), true);
     }
 
-    pub(crate) fn node(&mut self, patch: Value) {
+    pub(crate) fn put_node(&mut self, patch: Value) {
         let node = json!({
             "metadata": { "labels": { "zone": "a", "cores": "8" } },
             "status": {
@@ -132,43 +136,43 @@ impl Lab {
                 "allocatable": { "cpu": "8", "memory": "16Gi", "pods": "110", "rdma/hca": "1" },
             },
         });
-        self.put(Kind::Node, "n1", with(node, &patch));
+        self.put(ObjectKind::Node, "n1", merged(node, &patch));
     }
 
-    pub(crate) fn pod(&mut self, name: &str, patch: Value) {
-        let pod = json!({ "spec": { "schedulerName": "berth", "containers": [asks(json!({ "cpu": "1" }))] } });
-        self.put(Kind::Pod, name, with(pod, &patch));
+    pub(crate) fn put_pod(&mut self, name: &str, patch: Value) {
+        let pod = json!({ "spec": { "schedulerName": "berth", "containers": [container_with(json!({ "cpu": "1" }))] } });
+        self.put(ObjectKind::Pod, name, merged(pod, &patch));
     }
 
-    /// With a sweep.
-    pub(crate) fn decide(&mut self) -> Decision {
+    /// Runs one decision, after advancing time far enough to trigger a sweep.
+    pub(crate) fn decide(&mut self) -> BridgeActions {
         self.now_ms += 3_000;
         let work = std::mem::take(&mut self.work);
         self.work.knows_workloads = work.knows_workloads;
         let decision = self.bridge.decide(self.now_ms, work);
         for spec in &decision.submissions {
-            assert_eq!(spec.faults(), []);
+            assert_eq!(spec.validate(), []);
         }
         decision
     }
 
-    /// Makes a job of what is submitted next.
-    pub(crate) fn accept(&mut self, id: u64, is_placed: bool) -> PodJob {
-        let job = job(id, &self.decide().submissions[0], is_placed);
+    /// Runs one decision, and turns its first submission into a job.
+    pub(crate) fn accept_job(&mut self, id: u64, is_placed: bool) -> PodJob {
+        let job = pod_job(id, &self.decide().submissions[0], is_placed);
         self.work.jobs.push(job.clone());
         job
     }
 
-    /// Pods of one group, which needs so many.
-    pub(crate) fn gang(&mut self, least: u32, names: &[&str], patch: Value) {
+    /// Creates or updates the PodGroup `g` and the named member pods.
+    pub(crate) fn put_gang(&mut self, min_members: u32, names: &[&str], patch: Value) {
         self.put(
-            Kind::Coscheduling,
+            ObjectKind::Coscheduling,
             "g",
-            json!({ "spec": { "minMember": least } }),
+            json!({ "spec": { "minMember": min_members } }),
         );
         let member = json!({ "metadata": { "labels": { "scheduling.x-k8s.io/pod-group": "g" } } });
         for name in names {
-            self.pod(name, with(member.clone(), &patch));
+            self.put_pod(name, merged(member.clone(), &patch));
         }
     }
 }

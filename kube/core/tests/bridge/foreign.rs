@@ -1,24 +1,24 @@
-//! What another scheduler's pods hold is in use, and will be free again.
+//! Resources used by another scheduler's pods count as temporarily busy, not as unavailable.
 
-use berth_planner::WhyParts;
-use berth_planner::policy::{Proposal, Rest};
-use berth_pods::Kind;
+use berth_planner::JobExplanation;
+use berth_planner::policy::{Proposal, RemainingJobs};
+use berth_pods::ObjectKind;
 use berth_state::query;
 use berth_types::job_rules::RELEASE_0_5;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, GPU, requesting};
-use crate::fixture::{Lab, reported, with};
+use crate::cluster::{BridgeCluster, GPU, pod_requesting};
+use crate::fixture::{BridgeFixture, merged, reported_kubelet};
 
-fn foreign(requests: Value) -> Value {
-    with(
-        requesting(requests),
+fn foreign_pod(requests: Value) -> Value {
+    merged(
+        pod_requesting(requests),
         &json!({ "spec": { "schedulerName": "other", "nodeName": "n1" } }),
     )
 }
 
-fn why(cluster: &Cluster) -> WhyParts {
-    berth_planner::why(
+fn explain_pending(cluster: &BridgeCluster) -> JobExplanation {
+    berth_planner::explain_job(
         &cluster.masters.state,
         cluster.job_of("mine"),
         None,
@@ -27,31 +27,31 @@ fn why(cluster: &Cluster) -> WhyParts {
 }
 
 #[test]
-fn a_pod_waits_for_the_gpus_cpus_or_memory_of_another_scheduler() {
+fn pod_waits_for_resources_used_by_another_scheduler() {
     for (requests, used) in [
         (json!({ GPU: "3" }), 3_000),
         (json!({ GPU: "4", "cpu": "6" }), 4_000),
         (json!({ "memory": "40Gi" }), 0),
     ] {
-        let mut cluster = Cluster::new(1, json!({ GPU: "4" }));
-        cluster.pod("other", foreign(requests.clone()));
-        cluster.pod("mine", requesting(requests));
+        let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
+        cluster.create_pod("other", foreign_pod(requests.clone()));
+        cluster.create_pod("mine", pod_requesting(requests));
         assert!(cluster.settle().is_empty());
-        let (why, state) = (why(&cluster), &cluster.masters.state);
+        let (explanation, state) = (explain_pending(&cluster), &cluster.masters.state);
         assert_eq!(
-            (&*why.reason, &*why.unblock),
+            (&*explanation.reason, &*explanation.remedy),
             ("Resources", "the end of another scheduler's pods")
         );
         assert_eq!(
-            why.evidence[0].contains("in use by another scheduler"),
+            explanation.evidence[0].contains("in use by another scheduler"),
             used > 0
         );
         let plan = cluster.masters.plan(&Proposal {
-            rest: Rest::InTurn,
+            remaining: RemainingJobs::InQueueOrder,
             ..Proposal::default()
         });
         assert_eq!(
-            plan.waiting[&cluster.job_of("mine").id].code.as_str(),
+            plan.wait_reasons[&cluster.job_of("mine").id].code.as_str(),
             "Resources"
         );
         let node = query::node_view(
@@ -61,43 +61,44 @@ fn a_pod_waits_for_the_gpus_cpus_or_memory_of_another_scheduler() {
             &Default::default(),
         );
         assert_eq!(node.used_milligpu.iter().sum::<u32>(), used);
-        // No resources stay idle for a pod whose end nobody knows.
-        cluster.pod("small", requesting(json!({ "cpu": "1" })));
+        // No resources are kept idle while waiting for a pod whose end time is unknown.
+        cluster.create_pod("small", pod_requesting(json!({ "cpu": "1" })));
         assert_eq!(cluster.settle(), ["small"]);
-        cluster.exit("other", 0);
+        cluster.exit_pod("other", 0);
         assert_eq!(cluster.settle(), ["mine", "small"]);
     }
 }
 
 #[test]
 fn gpus_that_the_plugin_withholds_are_neither_in_use_nor_unhealthy() {
-    let mut cluster = Cluster::new(1, json!({ GPU: "3" }));
-    cluster.pod("other", foreign(json!({ GPU: "2" })));
-    cluster.pod("mine", requesting(json!({ GPU: "4" })));
+    let mut cluster = BridgeCluster::new(1, json!({ GPU: "3" }));
+    cluster.create_pod("other", foreign_pod(json!({ GPU: "2" })));
+    cluster.create_pod("mine", pod_requesting(json!({ GPU: "4" })));
     cluster.settle();
-    let why = why(&cluster);
-    assert_eq!(why.reason, "ReqNodeNotAvail");
+    let explanation = explain_pending(&cluster);
+    assert_eq!(explanation.reason, "ReqNodeNotAvail");
     assert!(
-        why.evidence[0].contains("2 in use by another scheduler, 1 not offered by Kubernetes,"),
-        "{why:?}"
+        explanation.evidence[0]
+            .contains("2 in use by another scheduler, 1 not offered by Kubernetes,"),
+        "{explanation:?}"
     );
 }
 
 #[test]
-fn a_foreign_claim_is_reported_to_new_masters_and_a_daemon_set_is_not() {
+fn foreign_use_includes_claims_but_not_daemon_sets_and_needs_new_masters() {
     for (version, gpus, millicpu) in [(RELEASE_0_5, vec![3], 2_000), (0, vec![], 0)] {
-        let mut lab = Lab::new();
-        lab.work.cluster_version = version;
+        let mut fixture = BridgeFixture::new();
+        fixture.work.cluster_version = version;
         let results = json!([{ "driver": "gpu.nvidia.com", "pool": "n1", "device": "gpu-0" }]);
-        lab.put(
-            Kind::Claim,
+        fixture.put(
+            ObjectKind::Claim,
             "c",
             json!({ "status": { "allocation": { "devices": { "results": results } } } }),
         );
-        lab.pod("other", foreign(json!({ "cpu": "2" })));
+        fixture.put_pod("other", foreign_pod(json!({ "cpu": "2" })));
         let owner = json!({ "metadata": { "ownerReferences": [{ "kind": "DaemonSet", "controller": true }] } });
-        lab.pod("daemon", with(foreign(json!({ "cpu": "1" })), &owner));
-        let foreign = reported(&lab.decide()).foreign.clone();
+        fixture.put_pod("daemon", merged(foreign_pod(json!({ "cpu": "1" })), &owner));
+        let foreign = reported_kubelet(&fixture.decide()).foreign.clone();
         assert_eq!((foreign.gpus, foreign.millicpu), (gpus, millicpu));
     }
 }

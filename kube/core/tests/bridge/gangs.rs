@@ -1,13 +1,14 @@
-//! Which pods become one job.
+//! Tests how pods are grouped into jobs.
 
-use berth_pods::Kind;
-use berth_types::pods::{PodJob, StopKind};
+use berth_pods::ObjectKind;
+use berth_types::pods::{PodJob, PodStopKind};
 use serde_json::{Value, json};
 
-use crate::fixture::{Lab, asks, job, told, with};
+use crate::fixture::{BridgeFixture, condition_text, container_with, merged, pod_job};
 
-fn sizes(lab: &mut Lab) -> Vec<u32> {
-    lab.decide()
+fn submitted_sizes(fixture: &mut BridgeFixture) -> Vec<u32> {
+    fixture
+        .decide()
         .submissions
         .iter()
         .map(|spec| spec.min_workers())
@@ -24,124 +25,128 @@ fn running() -> Value {
 
 #[test]
 #[rustfmt::skip]
-fn each_controller_says_how_many_of_three_pods_start_at_once() {
+fn controller_determines_gang_size() {
     let plain = json!({ "metadata": { "ownerReferences": [{ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "controller": true }] } });
-    let of_job = with(plain.clone(), &json!({ "spec": { "subdomain": "w" } }));
-    let torchrun = with(plain.clone(), &json!({ "spec": { "containers": [{ "image": "i", "args": ["--rdzv-endpoint=w"] }] } }));
-    let says = |word| with(of_job.clone(), &json!({ "metadata": { "annotations": { "berth/gang": word } } }));
-    let of_set = labels(json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" }));
+    let job_pod = merged(plain.clone(), &json!({ "spec": { "subdomain": "w" } }));
+    let torchrun = merged(plain.clone(), &json!({ "spec": { "containers": [{ "image": "i", "args": ["--rdzv-endpoint=w"] }] } }));
+    let with_gang_annotation = |value| merged(job_pod.clone(), &json!({ "metadata": { "annotations": { "berth/gang": value } } }));
+    let jobset_pod = labels(json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" }));
     let set = |after| json!({ "replicatedJobs": [{ "name": "node", "replicas": 3 }, { "name": "launcher", "dependsOn": after }] });
-    let of_lws = labels(json!({ "leaderworkerset.sigs.k8s.io/name": "w", "leaderworkerset.sigs.k8s.io/size": "4" }));
-    let of_group = json!({ "spec": { "schedulingGroup": { "podGroupName": "w" } } });
-    let of_kueue = labels(json!({ "kueue.x-k8s.io/pod-group-name": "w", "kueue.x-k8s.io/pod-group-total-count": "3" }));
+    let lws_pod = labels(json!({ "leaderworkerset.sigs.k8s.io/name": "w", "leaderworkerset.sigs.k8s.io/size": "4" }));
+    let group_pod = json!({ "spec": { "schedulingGroup": { "podGroupName": "w" } } });
+    let kueue_pod = labels(json!({ "kueue.x-k8s.io/pod-group-name": "w", "kueue.x-k8s.io/pod-group-total-count": "3" }));
     for (kind, spec, pod, expected) in [
-        (Kind::Job, json!({ "parallelism": 3 }), plain, vec![1; 3]),
-        (Kind::Job, json!({ "parallelism": 3 }), torchrun, vec![3]),
-        (Kind::Job, json!({ "parallelism": 3 }), of_job.clone(), vec![3]),
-        (Kind::Job, json!({ "parallelism": 4 }), of_job.clone(), vec![]),
-        (Kind::Job, json!({ "parallelism": 9, "completions": 3 }), of_job.clone(), vec![3]),
-        (Kind::Job, json!({ "parallelism": 3, "completions": 9 }), of_job.clone(), vec![1; 3]),
-        (Kind::Job, json!({ "parallelism": 3, "completions": 9 }), says("True "), vec![3]),
-        (Kind::Job, json!({ "parallelism": 4 }), says("false"), vec![1; 3]),
-        (Kind::JobSet, set(json!([])), of_set.clone(), vec![]),
-        (Kind::JobSet, set(json!([{ "name": "node", "status": "Ready" }])), of_set, vec![3]),
-        (Kind::LeaderWorkerSet, json!({}), of_lws.clone(), vec![]),
-        (Kind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady" }), of_lws, vec![]),
-        (Kind::PodGroup, json!({ "schedulingPolicy": { "gang": { "minCount": 3 } } }), of_group.clone(), vec![3]),
-        (Kind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), of_group.clone(), vec![1; 3]),
-        (Kind::PodGroup, json!({ "resourceClaims": { "topology": [] } }), of_group, vec![]),
-        (Kind::Volcano, json!({ "minMember": 2 }), labels(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
-        (Kind::Job, json!({}), labels(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
-        (Kind::Job, json!({}), of_kueue.clone(), vec![3]),
-        (Kind::Job, json!({}), with(of_kueue, &labels(json!({ "kueue.x-k8s.io/pod-group-fast-admission": "true" }))), vec![1; 3]),
-        (Kind::Job, json!({}), json!({ "spec": { "schedulingGates": [{ "name": "x" }] } }), vec![]),
-        (Kind::Job, json!({}), json!({ "spec": { "schedulerName": "default-scheduler" } }), vec![]),
+        (ObjectKind::Job, json!({ "parallelism": 3 }), plain, vec![1; 3]),
+        (ObjectKind::Job, json!({ "parallelism": 3 }), torchrun, vec![3]),
+        (ObjectKind::Job, json!({ "parallelism": 3 }), job_pod.clone(), vec![3]),
+        (ObjectKind::Job, json!({ "parallelism": 4 }), job_pod.clone(), vec![]),
+        (ObjectKind::Job, json!({ "parallelism": 9, "completions": 3 }), job_pod.clone(), vec![3]),
+        (ObjectKind::Job, json!({ "parallelism": 3, "completions": 9 }), job_pod.clone(), vec![1; 3]),
+        (ObjectKind::Job, json!({ "parallelism": 3, "completions": 9 }), with_gang_annotation("True "), vec![3]),
+        (ObjectKind::Job, json!({ "parallelism": 4 }), with_gang_annotation("false"), vec![1; 3]),
+        (ObjectKind::JobSet, set(json!([])), jobset_pod.clone(), vec![]),
+        (ObjectKind::JobSet, set(json!([{ "name": "node", "status": "Ready" }])), jobset_pod, vec![3]),
+        (ObjectKind::LeaderWorkerSet, json!({}), lws_pod.clone(), vec![]),
+        (ObjectKind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady" }), lws_pod, vec![]),
+        (ObjectKind::PodGroup, json!({ "schedulingPolicy": { "gang": { "minCount": 3 } } }), group_pod.clone(), vec![3]),
+        (ObjectKind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), group_pod.clone(), vec![1; 3]),
+        (ObjectKind::PodGroup, json!({ "resourceClaims": { "topology": [] } }), group_pod, vec![]),
+        (ObjectKind::Volcano, json!({ "minMember": 2 }), labels(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
+        (ObjectKind::Job, json!({}), labels(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
+        (ObjectKind::Job, json!({}), kueue_pod.clone(), vec![3]),
+        (ObjectKind::Job, json!({}), merged(kueue_pod, &labels(json!({ "kueue.x-k8s.io/pod-group-fast-admission": "true" }))), vec![1; 3]),
+        (ObjectKind::Job, json!({}), json!({ "spec": { "schedulingGates": [{ "name": "x" }] } }), vec![]),
+        (ObjectKind::Job, json!({}), json!({ "spec": { "schedulerName": "default-scheduler" } }), vec![]),
     ] {
-        let mut lab = Lab::new();
-        lab.put(kind, "w", json!({ "spec": spec }));
-        ["a", "b", "c"].iter().for_each(|name| lab.pod(name, pod.clone()));
-        assert_eq!(sizes(&mut lab), expected, "{spec} {pod}");
+        let mut fixture = BridgeFixture::new();
+        fixture.put(kind, "w", json!({ "spec": spec }));
+        ["a", "b", "c"].iter().for_each(|name| fixture.put_pod(name, pod.clone()));
+        assert_eq!(submitted_sizes(&mut fixture), expected, "{spec} {pod}");
     }
 }
 
 #[test]
-fn an_earlier_run_of_the_same_name_does_not_count() {
-    let mut lab = Lab::new();
-    lab.gang(
+fn earlier_run_with_same_name_does_not_count_towards_gang() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_gang(
         2,
         &["a", "b"],
-        with(running(), &json!({ "status": { "phase": "Succeeded" } })),
+        merged(running(), &json!({ "status": { "phase": "Succeeded" } })),
     );
-    lab.gang(2, &["c"], json!({}));
-    assert!(told(&lab.decide()).contains("starts with 2 pods at once, and has 1"));
+    fixture.put_gang(2, &["c"], json!({}));
+    assert!(condition_text(&fixture.decide()).contains("starts with 2 pods at once, and has 1"));
 }
 
 #[test]
-fn a_gang_that_was_scaled_down_gets_its_pods_after_a_while() {
-    let mut lab = Lab::new();
-    lab.gang(4, &["a"], running());
-    lab.gang(4, &["b", "c"], json!({}));
-    assert!(sizes(&mut lab).is_empty());
-    lab.now_ms += 60_000;
-    assert_eq!(sizes(&mut lab), [2]);
+fn scaled_down_gang_is_submitted_after_timeout() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_gang(4, &["a"], running());
+    fixture.put_gang(4, &["b", "c"], json!({}));
+    assert!(submitted_sizes(&mut fixture).is_empty());
+    fixture.now_ms += 60_000;
+    assert_eq!(submitted_sizes(&mut fixture), [2]);
 }
 
 #[test]
-fn a_work_queue_that_is_scaled_up_takes_what_is_free() {
+fn scaled_up_work_queue_submits_pods_separately() {
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "controller": true });
     for (subdomain, expected) in [(json!(null), vec![1, 1]), (json!("w"), vec![2])] {
-        let mut lab = Lab::new();
+        let mut fixture = BridgeFixture::new();
         let pod = json!({ "metadata": { "ownerReferences": [owner] }, "spec": { "subdomain": subdomain } });
-        lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 3 } }));
-        lab.pod("a", with(pod.clone(), &running()));
+        fixture.put(
+            ObjectKind::Job,
+            "w",
+            json!({ "spec": { "parallelism": 3 } }),
+        );
+        fixture.put_pod("a", merged(pod.clone(), &running()));
         ["b", "c"]
             .iter()
-            .for_each(|name| lab.pod(name, pod.clone()));
-        assert_eq!(sizes(&mut lab), expected);
+            .for_each(|name| fixture.put_pod(name, pod.clone()));
+        assert_eq!(submitted_sizes(&mut fixture), expected);
     }
 }
 
 #[test]
-fn a_replacement_goes_first_and_leaves_with_its_gang() {
-    let mut lab = Lab::new();
-    lab.gang(2, &["a", "b"], json!({}));
-    let first = lab.accept(1, true);
-    lab.gang(2, &["a"], running());
-    lab.gang(
+fn replacement_has_precedence_and_is_evicted_with_its_gang() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_gang(2, &["a", "b"], json!({}));
+    let first = fixture.accept_job(1, true);
+    fixture.put_gang(2, &["a"], running());
+    fixture.put_gang(
         2,
         &["b"],
-        with(running(), &json!({ "status": { "phase": "Failed" } })),
+        merged(running(), &json!({ "status": { "phase": "Failed" } })),
     );
-    lab.gang(2, &["c"], json!({}));
+    fixture.put_gang(2, &["c"], json!({}));
     assert!(
-        lab.decide().submissions[0]
+        fixture.decide().submissions[0]
             .pods
             .as_ref()
             .unwrap()
             .completes_gang
     );
-    let second = lab.accept(2, true);
-    lab.gang(2, &["c"], running());
-    lab.work.jobs.push(PodJob {
+    let second = fixture.accept_job(2, true);
+    fixture.put_gang(2, &["c"], running());
+    fixture.work.jobs.push(PodJob {
         stop: Some("quota".into()),
         is_evicted: true,
         ..first
     });
-    let stop = lab.decide().reports[0].stops[0].clone();
-    assert_eq!((stop.job, stop.kind), (second.id, StopKind::Evict));
+    let stop = fixture.decide().reports[0].stops[0].clone();
+    assert_eq!((stop.job, stop.kind), (second.id, PodStopKind::Evict));
 }
 
 #[test]
 fn pods_with_one_host_port_get_a_node_each() {
-    let mut lab = Lab::new();
+    let mut fixture = BridgeFixture::new();
     for (name, cpu) in [("master", "1"), ("worker", "3")] {
-        let container = with(
-            asks(json!({ "cpu": cpu })),
+        let container = merged(
+            container_with(json!({ "cpu": cpu })),
             &json!({ "ports": [{ "hostPort": 23456 }] }),
         );
-        lab.gang(2, &[name], json!({ "spec": { "containers": [container] } }));
+        fixture.put_gang(2, &[name], json!({ "spec": { "containers": [container] } }));
     }
-    let group = lab.decide().submissions[0].groups[0].clone();
+    let group = fixture.decide().submissions[0].groups[0].clone();
     assert_eq!(
         (
             group.min_workers,
@@ -152,72 +157,75 @@ fn pods_with_one_host_port_get_a_node_each() {
     );
 }
 
-fn shuns(term: Value) -> Value {
-    let own = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": { "app": "llm" } } });
-    let all = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [with(own, &term)] });
-    json!({ "spec": { "affinity": { "podAntiAffinity": all } } })
+fn anti_affinity(term: Value) -> Value {
+    let base = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": { "app": "llm" } } });
+    let terms = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [merged(base, &term)] });
+    json!({ "spec": { "affinity": { "podAntiAffinity": terms } } })
 }
 
 #[test]
-fn pods_that_shun_their_like_get_a_node_each() {
+fn pods_with_mutual_anti_affinity_get_a_node_each() {
     for (app, per_node) in [("llm", 1), ("web", 0)] {
-        let mut lab = Lab::new();
+        let mut fixture = BridgeFixture::new();
         for name in ["a", "b"] {
-            let own = labels(json!({ "app": app, "index": name }));
-            lab.gang(2, &[name], with(shuns(json!({})), &own));
+            let pod_labels = labels(json!({ "app": app, "index": name }));
+            fixture.put_gang(2, &[name], merged(anti_affinity(json!({})), &pod_labels));
         }
-        let groups = lab.decide().submissions.remove(0).groups;
+        let groups = fixture.decide().submissions.remove(0).groups;
         assert_eq!((groups.len(), groups[0].resources.per_node), (1, per_node));
     }
 }
 
 #[test]
-fn replicas_that_shun_each_other_go_one_by_one_while_there_is_room() {
-    let mut lab = Lab::new();
-    let replica = with(shuns(json!({})), &labels(json!({ "app": "llm" })));
+fn anti_affine_replicas_are_submitted_serially_while_they_fit() {
+    let mut fixture = BridgeFixture::new();
+    let replica = merged(anti_affinity(json!({})), &labels(json!({ "app": "llm" })));
     ["a", "b", "c", "d"]
         .iter()
-        .for_each(|name| lab.pod(name, replica.clone()));
-    assert_eq!(sizes(&mut lab), [1]);
-    lab.pod("a", with(replica, &running()));
-    let decision = lab.decide();
+        .for_each(|name| fixture.put_pod(name, replica.clone()));
+    assert_eq!(submitted_sizes(&mut fixture), [1]);
+    fixture.put_pod("a", merged(replica, &running()));
+    let decision = fixture.decide();
     let kubelet = decision.reports[0].kubelets[0].1.as_ref().unwrap();
     assert_eq!(
         (decision.submissions.len(), kubelet.selectors.len()),
         (1, 0)
     );
-    lab.work.jobs.push(job(2, &decision.submissions[0], false));
-    assert_eq!(sizes(&mut lab), [1, 1]);
+    fixture
+        .work
+        .jobs
+        .push(pod_job(2, &decision.submissions[0], false));
+    assert_eq!(submitted_sizes(&mut fixture), [1, 1]);
 }
 
 #[test]
 #[rustfmt::skip]
-fn anti_affinity_keeps_a_pod_off_the_node_of_those_that_it_means() {
-    let unless = |app| json!({ "labelSelector": { "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": [app] }] } });
-    for (term, is_kept_off) in [
+fn anti_affinity_excludes_nodes_of_selected_pods() {
+    let not_in = |app| json!({ "labelSelector": { "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": [app] }] } });
+    for (term, is_excluded) in [
         (json!({}), true),
-        (unless("web"), true),
-        (unless("llm"), false),
+        (not_in("web"), true),
+        (not_in("llm"), false),
         (json!({ "labelSelector": null }), false),
         (json!({ "namespaces": ["speech"] }), false),
         (json!({ "namespaces": ["speech", "vision"] }), true),
         (json!({ "namespaces": ["speech"], "namespaceSelector": { "matchLabels": {} } }), true),
     ] {
-        let mut lab = Lab::new();
-        lab.pod("first", labels(json!({ "app": "llm" })));
-        lab.accept(1, true);
-        lab.pod("second", shuns(term.clone()));
-        lab.accept(2, true);
-        assert_eq!(told(&lab.decide()).contains("podAntiAffinity rules out"), is_kept_off, "{term}");
+        let mut fixture = BridgeFixture::new();
+        fixture.put_pod("first", labels(json!({ "app": "llm" })));
+        fixture.accept_job(1, true);
+        fixture.put_pod("second", anti_affinity(term.clone()));
+        fixture.accept_job(2, true);
+        assert_eq!(condition_text(&fixture.decide()).contains("podAntiAffinity rules out"), is_excluded, "{term}");
     }
 }
 
 #[test]
 #[rustfmt::skip]
-fn what_is_not_checked_holds_up_the_gang_with_its_reason() {
+fn unschedulable_pod_blocks_its_gang_with_a_reason() {
     let claim = |name| json!({ "spec": { "resourceClaims": [{ "resourceClaimName": name }] } });
     for (pod, expected) in [
-        (shuns(json!({ "namespaceSelector": { "matchLabels": { "team": "a" } } })), "list the namespaces"),
+        (anti_affinity(json!({ "namespaceSelector": { "matchLabels": { "team": "a" } } })), "list the namespaces"),
         (json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), "data is not bound"),
         (json!({ "metadata": { "annotations": { "berth/expected": "2" } } }), "with its unit"),
         (json!({ "metadata": { "annotations": { "berth/qeue": "x" } } }), "Berth knows"),
@@ -225,31 +233,31 @@ fn what_is_not_checked_holds_up_the_gang_with_its_reason() {
         (claim("nic"), "DeviceClass nic does not exist"),
         (claim("none"), "none does not exist"),
     ] {
-        let mut lab = Lab::new();
-        lab.put(Kind::VolumeClaim, "data", json!({}));
-        lab.put(Kind::Claim, "nic", json!({ "spec": { "devices": { "requests": [{ "exactly": { "deviceClassName": "nic" } }] } } }));
-        lab.gang(2, &["a"], pod);
-        lab.gang(2, &["b"], json!({}));
-        let decision = lab.decide();
-        assert_eq!((told(&decision).matches(expected).count(), decision.submissions.len()), (2, 0), "{}", told(&decision));
+        let mut fixture = BridgeFixture::new();
+        fixture.put(ObjectKind::VolumeClaim, "data", json!({}));
+        fixture.put(ObjectKind::Claim, "nic", json!({ "spec": { "devices": { "requests": [{ "exactly": { "deviceClassName": "nic" } }] } } }));
+        fixture.put_gang(2, &["a"], pod);
+        fixture.put_gang(2, &["b"], json!({}));
+        let decision = fixture.decide();
+        assert_eq!((condition_text(&decision).matches(expected).count(), decision.submissions.len()), (2, 0), "{}", condition_text(&decision));
     }
 }
 
 #[test]
-fn half_a_gang_does_not_hold_its_gpus_for_ever() {
-    let mut lab = Lab::new();
-    lab.gang(2, &["a", "b"], json!({}));
-    let first = lab.accept(1, true);
-    lab.gang(2, &["a"], running());
-    lab.gang(
+fn partial_gang_is_evicted_after_timeout() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_gang(2, &["a", "b"], json!({}));
+    let first = fixture.accept_job(1, true);
+    fixture.put_gang(2, &["a"], running());
+    fixture.put_gang(
         2,
         &["b"],
-        with(running(), &json!({ "status": { "phase": "Failed" } })),
+        merged(running(), &json!({ "status": { "phase": "Failed" } })),
     );
-    lab.gang(2, &["c"], json!({}));
-    lab.accept(2, false);
-    assert_eq!(lab.decide().reports[0].stops, []);
-    lab.now_ms += 300_000;
-    let stop = lab.decide().reports[0].stops[0].clone();
-    assert_eq!((stop.job, stop.kind), (first.id, StopKind::Evict));
+    fixture.put_gang(2, &["c"], json!({}));
+    fixture.accept_job(2, false);
+    assert_eq!(fixture.decide().reports[0].stops, []);
+    fixture.now_ms += 300_000;
+    let stop = fixture.decide().reports[0].stops[0].clone();
+    assert_eq!((stop.job, stop.kind), (first.id, PodStopKind::Evict));
 }

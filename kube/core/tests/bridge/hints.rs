@@ -1,10 +1,10 @@
-//! Queue, team and QOS, and what a pod asks for in vain.
+//! Tests queue, team and QOS labels, and the events about ignored hints.
 
-use berth_pods::{Bridge, Kind, Settings};
-use berth_types::pods::StopKind;
+use berth_pods::{Bridge, BridgeSettings, ObjectKind};
+use berth_types::pods::PodStopKind;
 use serde_json::{Value, json};
 
-use crate::fixture::{Lab, events, told};
+use crate::fixture::{BridgeFixture, condition_text, event_messages};
 
 fn labelled(labels: Value) -> Value {
     json!({ "metadata": { "labels": labels } })
@@ -12,36 +12,39 @@ fn labelled(labels: Value) -> Value {
 
 #[test]
 #[rustfmt::skip]
-fn a_pod_or_its_owner_names_queue_team_and_qos() {
+fn pod_or_owner_sets_queue_team_and_qos() {
     for (pod, owner, expected) in [
         (json!({ "berth/queue": "q", "berth/qos": "low" }), json!({ "berth/queue": "r", "berth/team": "t" }), ["q", "t", "low"]),
         (json!({ "kueue.x-k8s.io/queue-name": "q" }), json!({}), ["vision", "", ""]),
         (json!({ "kai.scheduler/queue": "q" }), json!({}), ["q", "", ""]),
     ] {
-        let mut lab = Lab::new();
-        lab.bridge = Bridge::new(Settings { queue_labels: vec!["kai.scheduler/queue".into()], ..Settings::default() });
-        lab.gang(1, &["a"], labelled(pod));
-        lab.put(Kind::Coscheduling, "g", labelled(owner));
-        let spec = lab.decide().submissions.remove(0);
-        let named = spec.booking.unwrap_or_default();
-        assert_eq!([&spec.queue, &named.account, &named.qos], expected);
+        let mut fixture = BridgeFixture::new();
+        fixture.bridge = Bridge::new(BridgeSettings { queue_labels: vec!["kai.scheduler/queue".into()], ..BridgeSettings::default() });
+        fixture.put_gang(1, &["a"], labelled(pod));
+        fixture.put(ObjectKind::Coscheduling, "g", labelled(owner));
+        let spec = fixture.decide().submissions.remove(0);
+        let accounting = spec.accounting.unwrap_or_default();
+        assert_eq!([&spec.queue, &accounting.account, &accounting.qos], expected);
     }
 }
 
 #[test]
-fn a_pending_gang_follows_its_labels_and_must_agree() {
-    let mut lab = Lab::new();
-    lab.gang(2, &["a", "b"], labelled(json!({ "berth/queue": "q" })));
-    let id = lab.accept(1, false).id;
-    lab.gang(2, &["b"], labelled(json!({ "berth/queue": "r" })));
-    assert_eq!(lab.decide().reports[0].stops[0].kind, StopKind::Withdraw);
-    lab.work.ended.push(id);
-    assert!(told(&lab.decide()).contains("berth/queue is both `q` and `r`"));
+fn pending_gang_follows_label_changes_and_rejects_conflicts() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_gang(2, &["a", "b"], labelled(json!({ "berth/queue": "q" })));
+    let id = fixture.accept_job(1, false).id;
+    fixture.put_gang(2, &["b"], labelled(json!({ "berth/queue": "r" })));
+    assert_eq!(
+        fixture.decide().reports[0].stops[0].kind,
+        PodStopKind::Withdraw
+    );
+    fixture.work.ended.push(id);
+    assert!(condition_text(&fixture.decide()).contains("berth/queue is both `q` and `r`"));
 }
 
 #[test]
 #[rustfmt::skip]
-fn an_event_says_what_has_no_effect() {
+fn event_reports_ignored_hints() {
     for (pod, expected) in [
         (labelled(json!({ "kai.scheduler/queue": "vision", "volcano.sh/job-name": "j" })), None),
         (labelled(json!({ "kai.scheduler/queue": "q" })), Some("the queue is vision")),
@@ -50,53 +53,53 @@ fn an_event_says_what_has_no_effect() {
         (json!({ "spec": { "topologySpreadConstraints": [{ "whenUnsatisfiable": "ScheduleAnyway" }] } }), Some("use DoNotSchedule")),
         (json!({ "spec": { "affinity": { "nodeAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": [{}] } } } }), Some("preferred nodeAffinity")),
     ] {
-        let mut lab = Lab::new();
-        lab.pod("a", pod);
-        lab.accept(1, true);
-        let events = lab.decide().writes.remove(0).events;
+        let mut fixture = BridgeFixture::new();
+        fixture.put_pod("a", pod);
+        fixture.accept_job(1, true);
+        let events = fixture.decide().writes.remove(0).events;
         assert_eq!(events.len(), 1 + expected.iter().len());
-        assert!(expected.is_none_or(|words| events[1].to_string().contains(words)), "{events:?}");
+        assert!(expected.is_none_or(|message| events[1].to_string().contains(message)), "{events:?}");
     }
 }
 
 #[test]
 #[rustfmt::skip]
-fn an_event_says_what_was_not_checked() {
+fn event_reports_unchecked_constraints() {
     let tainted = json!({ "spec": { "taints": [{ "key": "t", "effect": "PreferNoSchedule" }] } });
     let term = json!({ "topologyKey": "zone", "labelSelector": { "matchLabels": { "app": "a" } }, "namespaces": ["speech"], "namespaceSelector": { "matchLabels": { "team": "a" } } });
-    let apart = json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
+    let anti_affinity = json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
     for (node, pod, expected) in [
         (tainted.clone(), json!({}), Some("t:PreferNoSchedule")),
         (tainted, json!({ "spec": { "tolerations": [{ "key": "t" }] } }), None),
         (json!({}), labelled(json!({ "app": "a" })), Some("selects namespaces by label")),
         (json!({}), json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), Some("attached CSI volumes")),
     ] {
-        let mut lab = Lab::new();
-        lab.node(node);
-        lab.put(Kind::Pod, "theirs", json!({ "spec": { "nodeName": "n1", "affinity": apart } }));
-        lab.put(Kind::VolumeClaim, "data", json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } }));
-        lab.put(Kind::Volume, "v", json!({ "spec": { "csi": {} } }));
-        lab.pod("a", pod);
-        lab.accept(1, true);
-        let events = events(&lab.decide());
+        let mut fixture = BridgeFixture::new();
+        fixture.put_node(node);
+        fixture.put(ObjectKind::Pod, "theirs", json!({ "spec": { "nodeName": "n1", "affinity": anti_affinity } }));
+        fixture.put(ObjectKind::VolumeClaim, "data", json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } }));
+        fixture.put(ObjectKind::Volume, "v", json!({ "spec": { "csi": {} } }));
+        fixture.put_pod("a", pod);
+        fixture.accept_job(1, true);
+        let events = event_messages(&fixture.decide());
         assert_eq!(events.contains(expected.unwrap_or("not checked")), expected.is_some(), "{events}");
     }
 }
 
 #[test]
-fn the_labels_of_a_train_job_count_for_the_pods_of_its_job_set() {
-    let mut lab = Lab::new();
-    lab.put(
-        Kind::TrainJob,
+fn train_job_labels_apply_to_its_job_set_pods() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put(
+        ObjectKind::TrainJob,
         "w",
         labelled(json!({ "berth/queue": "q", "kueue.x-k8s.io/priority-class": "high" })),
     );
-    lab.put(Kind::JobSet, "w", json!({}));
-    lab.pod(
+    fixture.put(ObjectKind::JobSet, "w", json!({}));
+    fixture.put_pod(
         "a",
         labelled(json!({ "jobset.sigs.k8s.io/jobset-name": "w" })),
     );
-    assert_eq!(lab.decide().submissions[0].queue, "q");
-    lab.accept(1, true);
-    assert!(events(&lab.decide()).contains("kueue.x-k8s.io/priority-class"));
+    assert_eq!(fixture.decide().submissions[0].queue, "q");
+    fixture.accept_job(1, true);
+    assert!(event_messages(&fixture.decide()).contains("kueue.x-k8s.io/priority-class"));
 }

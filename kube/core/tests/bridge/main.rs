@@ -1,4 +1,5 @@
-//! A bridge against objects as the API server sends them. The chaos world has it with real masters and with faults.
+//! Tests the bridge against objects as the API server sends them. The chaos simulation covers it with real masters and
+//! injected faults.
 
 mod binding;
 mod cluster;

@@ -1,37 +1,37 @@
 //! A PodGroup starts only once its `minResources` fit.
 
-use berth_pods::Kind;
-use berth_types::{JobId, Outcome};
+use berth_pods::ObjectKind;
+use berth_types::{FinalOutcome, JobId};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, GPU, requesting};
-use crate::fixture::with;
+use crate::cluster::{BridgeCluster, GPU, pod_requesting};
+use crate::fixture::merged;
 
-fn member(group: &str, requests: Value) -> Value {
-    with(
-        requesting(requests),
+fn group_member(group: &str, requests: Value) -> Value {
+    merged(
+        pod_requesting(requests),
         &json!({ "metadata": { "annotations": { "scheduling.k8s.io/group-name": group } } }),
     )
 }
 
 /// Two applications, whose drivers `a` and `b` have two CPUs each.
-fn drivers(min_resources: &Value) -> Cluster {
-    let mut cluster = Cluster::new(1, json!({ GPU: "4" }));
+fn cluster_with_drivers(min_resources: &Value) -> BridgeCluster {
+    let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
     for name in ["a", "b"] {
         cluster.patch(
-            Kind::Volcano,
+            ObjectKind::Volcano,
             name,
             json!({ "spec": { "minMember": 1, "minResources": min_resources } }),
         );
-        cluster.pod(name, member(name, json!({ "cpu": "2" })));
+        cluster.create_pod(name, group_member(name, json!({ "cpu": "2" })));
     }
     cluster
 }
 
 #[test]
 #[rustfmt::skip]
-fn executors_of_any_size_get_what_their_group_has_reserved() {
-    for (total, executors, each) in [
+fn executors_of_any_size_use_their_groups_reservation() {
+    for (total, executors, requests) in [
         (json!({ "cpu": 8, GPU: 3 }), 3, json!({ "cpu": "2", GPU: "1" })),
         (json!({ "cpu": "8", GPU: "4" }), 2, json!({ "cpu": "3", GPU: "2" })),
         (json!({ "cpu": "8000m", "memory": "3G" }), 3, json!({ "cpu": "2", "memory": "1408Mi" })),
@@ -39,38 +39,38 @@ fn executors_of_any_size_get_what_their_group_has_reserved() {
         (json!({ "cpu": "8" }), 1, json!({ "cpu": "6", GPU: "1" })),
         (json!({ "memory": "60Gi" }), 2, json!({ "cpu": "1", "memory": "30Gi" })),
     ] {
-        let mut cluster = drivers(&total);
+        let mut cluster = cluster_with_drivers(&total);
         assert_eq!(cluster.settle(), ["a"], "{total}");
         let owner = json!({ "metadata": { "ownerReferences": [{ "kind": "Pod", "uid": "a", "controller": true }] } });
         for count in 1..=executors {
             cluster.restart_bridge();
-            cluster.pod(&format!("a{count}"), with(member("a", each.clone()), &owner));
+            cluster.create_pod(&format!("a{count}"), merged(group_member("a", requests.clone()), &owner));
             let running = cluster.settle();
             assert!(running.len() == count + 1 && !running.contains(&"b"), "{total}: {running:?}");
         }
         assert!(cluster.outcomes.is_empty(), "{total}");
-        (1..=executors).for_each(|count| cluster.delete(Kind::Pod, &format!("a{count}")));
-        cluster.exit("a", 0);
+        (1..=executors).for_each(|count| cluster.delete(ObjectKind::Pod, &format!("a{count}")));
+        cluster.exit_pod("a", 0);
         assert_eq!(cluster.settle(), ["b"], "{total}");
-        assert_eq!(cluster.outcomes[&JobId(1)], Outcome::Completed);
+        assert_eq!(cluster.outcomes[&JobId(1)], FinalOutcome::Completed);
     }
 }
 
 #[test]
 fn reserved_gpus_count_against_the_limit_for_half_an_hour() {
-    let mut cluster = drivers(&json!({ GPU: "2" }));
-    cluster.limit(3);
+    let mut cluster = cluster_with_drivers(&json!({ GPU: "2" }));
+    cluster.set_gpu_limit(3);
     assert_eq!(cluster.settle(), ["a"]);
     cluster.masters.now_ms += 1_800_000;
     assert_eq!(cluster.settle(), ["a", "b"]);
 }
 
 #[test]
-fn a_pending_group_follows_an_edit() {
-    let mut cluster = drivers(&json!({ "cpu": "5" }));
+fn pending_group_follows_min_resources_change() {
+    let mut cluster = cluster_with_drivers(&json!({ "cpu": "5" }));
     assert_eq!(cluster.settle(), ["a"]);
     cluster.patch(
-        Kind::Volcano,
+        ObjectKind::Volcano,
         "b",
         json!({ "spec": { "minResources": { "cpu": "3" } } }),
     );
@@ -78,14 +78,14 @@ fn a_pending_group_follows_an_edit() {
 }
 
 #[test]
-fn nothing_is_reserved_that_the_pods_request_or_that_can_never_fit() {
+fn min_resources_are_not_reserved_if_covered_or_unsatisfiable() {
     for total in [
         json!({ "cpu": "2" }),
         json!({ "cpu": "99" }),
         json!({ GPU: "1e30" }),
         json!(null),
     ] {
-        let mut cluster = drivers(&total);
+        let mut cluster = cluster_with_drivers(&total);
         cluster.settle();
         assert_eq!(cluster.settle(), ["a", "b"], "{total}");
         assert_eq!(cluster.job_of("a").spec.min_workers(), 1);
@@ -93,9 +93,9 @@ fn nothing_is_reserved_that_the_pods_request_or_that_can_never_fit() {
 }
 
 #[test]
-fn an_upgraded_cluster_reserves_only_on_request() {
+fn upgraded_cluster_reserves_only_if_enabled() {
     for (setting, started) in [(None, 2), (Some(true), 1)] {
-        let mut cluster = drivers(&json!({ "cpu": "8" }));
+        let mut cluster = cluster_with_drivers(&json!({ "cpu": "8" }));
         cluster.masters.state.initial_version = 0;
         cluster.settings.reserve_min_resources = setting;
         cluster.restart_bridge();

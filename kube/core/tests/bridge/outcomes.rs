@@ -1,18 +1,18 @@
 //! A job that has lost pods completes only if their owner says so, and a needless eviction is cancelled.
 
-use berth_planner::policy::{Action, Proposal, ProposedBundle};
-use berth_pods::Kind;
+use berth_planner::policy::{PolicyAction, Proposal, ProposedBundle};
+use berth_pods::ObjectKind;
 use berth_state::Command;
-use berth_types::Outcome::{self, Cancelled, Completed, Failed};
+use berth_types::FinalOutcome::{self, Cancelled, Completed, Failed};
 use berth_types::{JobId, JobState};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, GPU, requesting};
-use crate::fixture::with;
+use crate::cluster::{BridgeCluster, GPU, pod_requesting};
+use crate::fixture::merged;
 
-const FIRST: JobId = JobId(1);
+const FIRST_JOB: JobId = JobId(1);
 
-fn owned(api: &str, kind: &str, labels: Value) -> Value {
+fn owned_pod(api: &str, kind: &str, labels: Value) -> Value {
     let owner =
         json!({ "apiVersion": api, "kind": kind, "name": "w", "uid": "w", "controller": true });
     json!({ "metadata": { "ownerReferences": [owner], "labels": labels }, "spec": { "subdomain": "w" } })
@@ -22,26 +22,30 @@ fn condition(name: &str) -> Value {
     json!({ "status": { "conditions": [{ "type": name, "status": "True" }] } })
 }
 
-fn outcome(cluster: &mut Cluster) -> Option<Outcome> {
+fn settled_outcome(cluster: &mut BridgeCluster) -> Option<FinalOutcome> {
     cluster.settle();
-    cluster.outcomes.get(&FIRST).copied()
+    cluster.outcomes.get(&FIRST_JOB).copied()
 }
 
 /// The Job `w` with the running pods `a` and `b`, which fill `n1`.
-fn gang(labels: &Value) -> Cluster {
-    let mut cluster = Cluster::new(2, json!({ GPU: "4" }));
-    cluster.patch(Kind::Job, "w", json!({ "spec": { "parallelism": 2 } }));
+fn cluster_with_gang(labels: &Value) -> BridgeCluster {
+    let mut cluster = BridgeCluster::new(2, json!({ GPU: "4" }));
     cluster.patch(
-        Kind::Coscheduling,
+        ObjectKind::Job,
+        "w",
+        json!({ "spec": { "parallelism": 2 } }),
+    );
+    cluster.patch(
+        ObjectKind::Coscheduling,
         "g",
         json!({ "spec": { "minMember": 2 } }),
     );
     for name in ["a", "b"] {
-        cluster.pod(
+        cluster.create_pod(
             name,
-            with(
-                owned("batch/v1", "Job", labels.clone()),
-                &requesting(json!({ GPU: "2" })),
+            merged(
+                owned_pod("batch/v1", "Job", labels.clone()),
+                &pod_requesting(json!({ GPU: "2" })),
             ),
         );
     }
@@ -50,21 +54,21 @@ fn gang(labels: &Value) -> Cluster {
 }
 
 /// `a` has exited 0, and `c` runs in another job as the replacement of `b`.
-fn replaced(labels: &Value) -> Cluster {
-    let mut cluster = gang(labels);
+fn cluster_with_replacement(labels: &Value) -> BridgeCluster {
+    let mut cluster = cluster_with_gang(labels);
     cluster.patch(
-        Kind::Node,
+        ObjectKind::Node,
         "n1",
         json!({ "spec": { "unschedulable": true } }),
     );
-    cluster.delete(Kind::Pod, "b");
-    cluster.pod("c", owned("batch/v1", "Job", labels.clone()));
+    cluster.delete(ObjectKind::Pod, "b");
+    cluster.create_pod("c", owned_pod("batch/v1", "Job", labels.clone()));
     assert_eq!(cluster.settle(), ["a", "c"]);
-    cluster.exit("a", 0);
+    cluster.exit_pod("a", 0);
     cluster.settle();
     cluster.masters.now_ms += 3_600_000;
-    assert_eq!(outcome(&mut cluster), None);
-    assert_eq!(berth_state::held_milligpu(cluster.job_of("a")), 0);
+    assert_eq!(settled_outcome(&mut cluster), None);
+    assert_eq!(berth_state::allocated_milligpu(cluster.job_of("a")), 0);
     cluster
 }
 
@@ -75,33 +79,33 @@ fn survivors_wait_for_the_result_of_a_replacement_in_another_job() {
             (0, "Complete", Completed),
             (3, "Failed", Failed { code: 1 }),
         ] {
-            let mut cluster = replaced(&labels);
+            let mut cluster = cluster_with_replacement(&labels);
             cluster.restart_bridge();
-            cluster.exit("c", code);
-            assert_eq!(outcome(&mut cluster), None);
-            cluster.patch(Kind::Job, "w", condition(status));
-            assert_eq!(outcome(&mut cluster), Some(expected), "{labels}");
+            cluster.exit_pod("c", code);
+            assert_eq!(settled_outcome(&mut cluster), None);
+            cluster.patch(ObjectKind::Job, "w", condition(status));
+            assert_eq!(settled_outcome(&mut cluster), Some(expected), "{labels}");
         }
     }
 }
 
 #[test]
-fn the_wait_for_an_owner_has_an_end() {
-    let ends: [fn(&mut Cluster); 3] = [
+fn wait_for_owner_ends_on_timeout_deletion_or_cancel() {
+    let triggers: [fn(&mut BridgeCluster); 3] = [
         |cluster| cluster.masters.now_ms += 660_000,
-        |cluster| cluster.delete(Kind::Job, "w"),
+        |cluster| cluster.delete(ObjectKind::Job, "w"),
         |cluster| {
             _ = cluster.masters.commit(Command::CancelJob {
-                job: FIRST,
+                job: FIRST_JOB,
                 user: String::new(),
             })
         },
     ];
-    for end in ends {
-        let mut cluster = replaced(&json!({}));
-        cluster.exit("c", 0);
-        assert_eq!(outcome(&mut cluster), None);
-        end(&mut cluster);
+    for trigger in triggers {
+        let mut cluster = cluster_with_replacement(&json!({}));
+        cluster.exit_pod("c", 0);
+        assert_eq!(settled_outcome(&mut cluster), None);
+        trigger(&mut cluster);
         cluster.settle();
         assert_eq!(
             cluster.masters.state.finished_by_class[berth_state::outcome_class(Cancelled)],
@@ -111,127 +115,129 @@ fn the_wait_for_an_owner_has_an_end() {
 }
 
 #[test]
-fn a_deleted_owners_result_survives_a_restart_of_the_bridge() {
+fn deleted_owners_result_survives_bridge_restart() {
     for (status, expected) in [
         ("SuccessCriteriaMet", Completed),
         ("FailureTarget", Failed { code: 1 }),
         ("Running", Cancelled),
     ] {
-        let mut cluster = gang(&json!({}));
-        cluster.exit("a", 0);
-        cluster.patch(Kind::Job, "w", condition(status));
-        assert_eq!(outcome(&mut cluster), None);
-        cluster.objects.retain(|(kind, _), _| *kind == Kind::Node);
+        let mut cluster = cluster_with_gang(&json!({}));
+        cluster.exit_pod("a", 0);
+        cluster.patch(ObjectKind::Job, "w", condition(status));
+        assert_eq!(settled_outcome(&mut cluster), None);
+        cluster
+            .objects
+            .retain(|(kind, _), _| *kind == ObjectKind::Node);
         cluster.restart_bridge();
-        assert_eq!(outcome(&mut cluster), Some(expected));
+        assert_eq!(settled_outcome(&mut cluster), Some(expected));
     }
 }
 
 #[test]
-fn a_ray_cluster_ends_as_its_ray_job() {
+fn ray_cluster_takes_result_of_its_ray_job() {
     for (status, selector, expected) in [
         ("SUCCEEDED", json!({}), Completed),
         ("FAILED", json!({}), Failed { code: 1 }),
         ("STOPPED", json!({}), Cancelled),
         ("SUCCEEDED", json!({ "ray.io/cluster": "w" }), Cancelled),
     ] {
-        let mut cluster = Cluster::new(1, json!({ GPU: "4" }));
+        let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
         cluster.patch(
-            Kind::RayCluster,
+            ObjectKind::RayCluster,
             "w",
             json!({ "spec": { "workerGroupSpecs": [{ "groupName": "g", "replicas": 1 }] } }),
         );
         for group in ["headgroup", "g"] {
-            cluster.pod(
+            cluster.create_pod(
                 group,
-                owned("ray.io/v1", "RayCluster", json!({ "ray.io/group": group })),
+                owned_pod("ray.io/v1", "RayCluster", json!({ "ray.io/group": group })),
             );
         }
         assert_eq!(cluster.settle().len(), 2);
-        cluster.exit("g", 0);
+        cluster.exit_pod("g", 0);
         let status = json!({ "rayClusterName": "w", "jobStatus": status });
         cluster.patch(
-            Kind::RayJob,
+            ObjectKind::RayJob,
             "j",
             json!({ "spec": { "clusterSelector": selector }, "status": status }),
         );
-        cluster.delete(Kind::RayCluster, "w");
-        cluster.delete(Kind::Pod, "headgroup");
-        assert_eq!(outcome(&mut cluster), Some(expected));
+        cluster.delete(ObjectKind::RayCluster, "w");
+        cluster.delete(ObjectKind::Pod, "headgroup");
+        assert_eq!(settled_outcome(&mut cluster), Some(expected));
     }
 }
 
 #[test]
-fn a_spark_application_ends_as_its_driver() {
+fn spark_application_takes_result_of_its_driver() {
     for (executor, driver, expected) in [
         (Some(0), None, Cancelled),
         (None, Some(0), Completed),
         (Some(137), Some(0), Completed),
         (None, Some(2), Failed { code: 2 }),
     ] {
-        let mut cluster = Cluster::new(1, json!({ GPU: "4" }));
+        let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
         let properties = json!({ "data": { "spark.properties": "spark.executor.instances=1" } });
         cluster
             .objects
-            .insert((Kind::Spark, "spark-drv".into()), properties);
+            .insert((ObjectKind::Spark, "spark-drv".into()), properties);
         let volume =
             json!({ "name": "spark-conf-volume-driver", "configMap": { "name": "spark-drv" } });
-        cluster.pod("w", json!({ "metadata": { "labels": { "spark-role": "driver" } }, "spec": { "volumes": [volume] } }));
+        cluster.create_pod("w", json!({ "metadata": { "labels": { "spark-role": "driver" } }, "spec": { "volumes": [volume] } }));
         cluster.settle();
-        cluster.pod(
+        cluster.create_pod(
             "e",
-            with(
-                owned("v1", "Pod", json!({ "spark-role": "executor" })),
-                &requesting(json!({ "cpu": "1" })),
+            merged(
+                owned_pod("v1", "Pod", json!({ "spark-role": "executor" })),
+                &pod_requesting(json!({ "cpu": "1" })),
             ),
         );
         assert_eq!(cluster.settle(), ["e", "w"]);
         for (name, code) in [("e", executor), ("w", driver)] {
-            assert_eq!(outcome(&mut cluster), None);
+            assert_eq!(settled_outcome(&mut cluster), None);
             match code {
-                Some(code) => cluster.exit(name, code),
-                None => cluster.delete(Kind::Pod, name),
+                Some(code) => cluster.exit_pod(name, code),
+                None => cluster.delete(ObjectKind::Pod, name),
             }
         }
-        assert_eq!(outcome(&mut cluster), Some(expected));
+        assert_eq!(settled_outcome(&mut cluster), Some(expected));
     }
 }
 
 #[test]
 fn one_role_does_not_complete_a_group_of_bare_pods() {
-    let mut cluster = Cluster::new(1, json!({ GPU: "4" }));
+    let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
     cluster.patch(
-        Kind::Coscheduling,
+        ObjectKind::Coscheduling,
         "g",
         json!({ "spec": { "minMember": 2 } }),
     );
     let member = json!({ "metadata": { "labels": { "scheduling.x-k8s.io/pod-group": "g" } } });
-    cluster.pod("loader", with(requesting(json!({})), &member));
-    cluster.pod("trainer", member);
+    cluster.create_pod("loader", merged(pod_requesting(json!({})), &member));
+    cluster.create_pod("trainer", member);
     assert_eq!(cluster.settle().len(), 2);
-    cluster.exit("loader", 0);
-    cluster.delete(Kind::Pod, "trainer");
-    assert_eq!(outcome(&mut cluster), Some(Cancelled));
+    cluster.exit_pod("loader", 0);
+    cluster.delete(ObjectKind::Pod, "trainer");
+    assert_eq!(settled_outcome(&mut cluster), Some(Cancelled));
 }
 
 #[test]
-fn an_eviction_is_cancelled_only_if_it_has_not_begun() {
+fn eviction_is_cancelled_only_if_it_has_not_begun() {
     for has_begun in [false, true] {
-        let mut cluster = gang(&json!({}));
-        cluster.pod(
+        let mut cluster = cluster_with_gang(&json!({}));
+        cluster.create_pod(
             "top",
-            with(
-                requesting(json!({ GPU: "4" })),
+            merged(
+                pod_requesting(json!({ GPU: "4" })),
                 &json!({ "spec": { "priority": 9 } }),
             ),
         );
         cluster.settle();
-        cluster.pod("urgent", json!({ "spec": { "priority": 5 } }));
+        cluster.create_pod("urgent", json!({ "spec": { "priority": 5 } }));
         cluster.settle();
         let job = cluster.job_of("urgent").id;
         let actions = vec![
-            Action::Stop(FIRST),
-            Action::Start {
+            PolicyAction::Stop(FIRST_JOB),
+            PolicyAction::Start {
                 job,
                 workers: None,
                 slots: None,
@@ -246,15 +252,15 @@ fn an_eviction_is_cancelled_only_if_it_has_not_begun() {
             bundles,
             ..Proposal::default()
         });
-        cluster.masters.carry_out(&plan);
+        cluster.masters.apply_plan(&plan);
         assert_eq!(cluster.job_of("a").state(), JobState::Stopping);
-        // The bridge is away while the other node becomes free.
-        cluster.exit("top", 0);
-        cluster.masters.end(JobId(2), 0);
+        // The bridge is down while the other node becomes free.
+        cluster.exit_pod("top", 0);
+        cluster.masters.report_exit(JobId(2), 0);
         cluster.masters.now_ms += 60_000;
         cluster.plan();
         if has_begun {
-            cluster.delete(Kind::Pod, "a");
+            cluster.delete(ObjectKind::Pod, "a");
         }
         let expected = if has_begun {
             vec!["urgent"]
@@ -262,6 +268,9 @@ fn an_eviction_is_cancelled_only_if_it_has_not_begun() {
             vec!["a", "b", "urgent"]
         };
         assert_eq!(cluster.settle(), expected);
-        assert_eq!(outcome(&mut cluster), has_begun.then_some(Cancelled));
+        assert_eq!(
+            settled_outcome(&mut cluster),
+            has_begun.then_some(Cancelled)
+        );
     }
 }

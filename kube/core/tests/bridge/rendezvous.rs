@@ -1,27 +1,31 @@
 //! A Job is a gang only if its rendezvous reaches beyond the pod.
 
-use berth_pods::Kind;
+use berth_pods::ObjectKind;
 use serde_json::{Value, json};
 
-use crate::fixture::{Lab, asks, with};
+use crate::fixture::{BridgeFixture, container_with, merged};
 
 fn is_gang(container: &Value) -> bool {
-    let mut lab = Lab::new();
-    lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 2 } }));
+    let mut fixture = BridgeFixture::new();
+    fixture.put(
+        ObjectKind::Job,
+        "w",
+        json!({ "spec": { "parallelism": 2 } }),
+    );
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "uid": "w", "controller": true });
-    let spec = json!({ "containers": [with(asks(json!({})), container)] });
+    let spec = json!({ "containers": [merged(container_with(json!({})), container)] });
     for name in ["a", "b"] {
-        lab.pod(
+        fixture.put_pod(
             name,
             json!({ "metadata": { "ownerReferences": [owner] }, "spec": spec }),
         );
     }
-    lab.decide().submissions[0].min_workers() == 2
+    fixture.decide().submissions[0].min_workers() == 2
 }
 
 #[test]
 #[rustfmt::skip]
-fn the_values_of_flags_and_variables_decide() {
+fn flag_and_variable_values_decide_whether_job_is_gang() {
     for (variables, script, expected) in [
         ("", "torchrun --standalone --nnodes=1 t.py", false),
         ("", "torchrun --nnodes 1:1 --node-rank 0 t.py", false),
@@ -65,7 +69,7 @@ fn the_values_of_flags_and_variables_decide() {
 }
 
 #[test]
-fn a_value_from_elsewhere_may_name_another_pod() {
+fn external_value_is_assumed_to_name_another_pod() {
     let address = |source| json!({ "env": [{ "name": "MASTER_ADDR", "valueFrom": source }] });
     assert!(!is_gang(&address(
         json!({ "fieldRef": { "fieldPath": "status.podIP" } })

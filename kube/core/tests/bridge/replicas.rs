@@ -1,46 +1,53 @@
-//! Time-sliced and MPS nodes.
+//! Tests nodes with time-sliced or MPS GPU replicas.
 
-use berth_pods::{Kind, Verb};
+use berth_pods::{ApiVerb, ObjectKind};
 use berth_types::pods::PodNode;
 use serde_json::{Value, json};
 
-use crate::fixture::{Lab, asks, events, job, reported, told, verbs, with};
+use crate::fixture::{
+    BridgeFixture, condition_text, container_with, event_messages, merged, pod_job,
+    reported_kubelet, verbs,
+};
 
 const GPU: &str = "nvidia.com/gpu";
-const NAMES: [&str; 2] = [GPU, "nvidia.com/gpu.shared"];
+const RESOURCE_NAMES: [&str; 2] = [GPU, "nvidia.com/gpu.shared"];
 
-fn offers(name: &str, count: u32) -> Value {
+fn node_offering(name: &str, count: u32) -> Value {
     json!({ "status": { "capacity": { name: count }, "allocatable": { name: count } } })
 }
 
-fn user(name: &str) -> Value {
-    json!({ "spec": { "containers": [asks(json!({ name: "1" }))] } })
+fn pod_requesting_one(name: &str) -> Value {
+    json!({ "spec": { "containers": [container_with(json!({ name: "1" }))] } })
 }
 
-/// The node has two replicas of each GPU, and a pod wants one.
-fn lab(name: &str) -> Lab {
-    let mut lab = Lab::new();
-    lab.node(offers(name, 8));
-    lab.pod("a", user(name));
-    lab
+/// The node has two replicas of each GPU, and a pod requests one.
+fn fixture_with_replicas(name: &str) -> BridgeFixture {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_node(node_offering(name, 8));
+    fixture.put_pod("a", pod_requesting_one(name));
+    fixture
 }
 
-fn second_node(lab: &mut Lab, node: Value) {
-    lab.work.nodes.push(PodNode {
+fn add_second_node(fixture: &mut BridgeFixture, node: Value) {
+    fixture.work.nodes.push(PodNode {
         name: "n2".into(),
-        ..lab.work.nodes[0].clone()
+        ..fixture.work.nodes[0].clone()
     });
     let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": { "pods": "110" } });
-    lab.put(Kind::Node, "n2", with(node, &json!({ "status": status })));
+    fixture.put(
+        ObjectKind::Node,
+        "n2",
+        merged(node, &json!({ "status": status })),
+    );
 }
 
 #[test]
-fn each_replica_takes_a_pod_which_is_told_that_no_quota_counts_it() {
-    for name in NAMES {
-        let mut lab = lab(name);
-        (0..8).for_each(|pod| lab.pod(&pod.to_string(), user(name)));
-        let decision = lab.decide();
-        let kubelet = reported(&decision);
+fn each_replica_runs_one_pod_with_a_quota_warning() {
+    for name in RESOURCE_NAMES {
+        let mut fixture = fixture_with_replicas(name);
+        (0..8).for_each(|pod| fixture.put_pod(&pod.to_string(), pod_requesting_one(name)));
+        let decision = fixture.decide();
+        let kubelet = reported_kubelet(&decision);
         assert_eq!(
             (
                 kubelet.picks_gpus,
@@ -49,31 +56,31 @@ fn each_replica_takes_a_pod_which_is_told_that_no_quota_counts_it() {
             ),
             (true, 4, 1)
         );
-        lab.work.jobs.extend(
+        fixture.work.jobs.extend(
             (1..)
                 .zip(&decision.submissions)
-                .map(|(id, spec)| job(id, spec, true)),
+                .map(|(id, spec)| pod_job(id, spec, true)),
         );
-        let decision = lab.decide();
-        assert_eq!(events(&decision).matches("GPU quotas").count(), 8);
-        assert!(told(&decision).contains("job 9 gives up"));
+        let decision = fixture.decide();
+        assert_eq!(event_messages(&decision).matches("GPU quotas").count(), 8);
+        assert!(condition_text(&decision).contains("job 9 gives up"));
     }
 }
 
 #[test]
-fn no_replica_is_given_beside_a_plain_job_or_a_failed_gpu() {
-    for name in NAMES {
+fn replicas_are_withheld_beside_native_job_or_failed_gpu() {
+    for name in RESOURCE_NAMES {
         for is_out in [true, false] {
-            let mut lab = lab(name);
-            let agent = &mut lab.work.nodes[0];
+            let mut fixture = fixture_with_replicas(name);
+            let agent = &mut fixture.work.nodes[0];
             (agent.gpus[0].is_out, agent.has_plain_jobs) = (is_out, !is_out);
-            assert!(reported(&lab.decide()).selectors.is_empty());
+            assert!(reported_kubelet(&fixture.decide()).selectors.is_empty());
         }
     }
 }
 
 #[test]
-fn a_pod_that_allows_whole_gpus_waits_for_those() {
+fn pod_that_allows_whole_gpus_waits_for_them() {
     let taints = json!({ "taints": [{ "key": "t", "effect": "NoSchedule" }] });
     for (node, pod, gpus) in [
         (json!({}), json!({}), 1),
@@ -81,61 +88,75 @@ fn a_pod_that_allows_whole_gpus_waits_for_those() {
         (taints, json!({}), 0),
         (json!({}), json!({ "nodeSelector": { "zone": "a" } }), 0),
     ] {
-        let mut lab = lab(GPU);
-        second_node(&mut lab, with(offers(GPU, 4), &json!({ "spec": node })));
-        lab.pod("a", with(user(GPU), &json!({ "spec": pod })));
-        let decision = lab.decide();
+        let mut fixture = fixture_with_replicas(GPU);
+        add_second_node(
+            &mut fixture,
+            merged(node_offering(GPU, 4), &json!({ "spec": node })),
+        );
+        fixture.put_pod(
+            "a",
+            merged(pod_requesting_one(GPU), &json!({ "spec": pod })),
+        );
+        let decision = fixture.decide();
         assert_eq!(decision.submissions[0].groups[0].resources.devices(), gpus);
-        assert_eq!(reported(&decision).selectors.is_empty(), gpus == 1);
+        assert_eq!(reported_kubelet(&decision).selectors.is_empty(), gpus == 1);
     }
 }
 
 #[test]
-fn a_placement_for_a_replica_gets_no_whole_gpu() {
-    let mut lab = lab(GPU);
-    lab.accept(1, true);
-    lab.node(offers(GPU, 4));
-    assert_eq!(verbs(&lab.decide()), [(Verb::PatchStatus, "a")]);
+fn replica_placement_gets_no_whole_gpu() {
+    let mut fixture = fixture_with_replicas(GPU);
+    fixture.accept_job(1, true);
+    fixture.put_node(node_offering(GPU, 4));
+    assert_eq!(verbs(&fixture.decide()), [(ApiVerb::PatchStatus, "a")]);
 }
 
 #[test]
-fn too_many_replicas_in_a_container_are_no_fault_of_the_node() {
+fn rejection_for_too_many_replicas_does_not_close_node() {
     for (message, nodes) in [
         ("maximum request size for shared resources is 1", 0),
         ("unknown device", 1),
     ] {
-        let mut lab = lab(GPU);
-        lab.accept(1, true);
+        let mut fixture = fixture_with_replicas(GPU);
+        fixture.accept_job(1, true);
         let status =
             json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError", "message": message });
-        lab.pod(
+        fixture.put_pod(
             "a",
             json!({ "spec": { "nodeName": "n1" }, "status": status }),
         );
-        lab.decide();
-        assert_eq!(lab.bridge.counts().rejecting_nodes, nodes);
+        fixture.decide();
+        assert_eq!(fixture.bridge.stats().rejecting_nodes, nodes);
     }
 }
 
 #[test]
-fn a_pod_waits_for_whole_gpus_while_their_plugin_is_away() {
-    let mut lab = lab(GPU);
-    second_node(&mut lab, offers(GPU, 0));
-    assert_eq!(lab.decide().submissions[0].groups[0].resources.devices(), 1);
+fn pod_waits_for_whole_gpus_while_their_plugin_is_down() {
+    let mut fixture = fixture_with_replicas(GPU);
+    add_second_node(&mut fixture, node_offering(GPU, 0));
+    assert_eq!(
+        fixture.decide().submissions[0].groups[0]
+            .resources
+            .devices(),
+        1
+    );
 }
 
 #[test]
-fn a_gang_is_divided_by_the_replicas_that_are_free() {
-    let mut lab = Lab::new();
-    lab.node(offers(GPU, 8));
-    second_node(&mut lab, offers(GPU, 8));
+fn gang_is_split_by_free_replicas() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_node(node_offering(GPU, 8));
+    add_second_node(&mut fixture, node_offering(GPU, 8));
     for (id, node) in [(1, "n1"), (2, "n2")] {
-        let pod = json!({ "spec": { "containers": [asks(json!({ GPU: "6" }))] } });
-        lab.pod(node, pod.clone());
-        lab.accept(id, true);
-        lab.work.jobs[0].tasks[0].node = node.into();
-        lab.pod(node, with(pod, &json!({ "spec": { "nodeName": node } })));
+        let pod = json!({ "spec": { "containers": [container_with(json!({ GPU: "6" }))] } });
+        fixture.put_pod(node, pod.clone());
+        fixture.accept_job(id, true);
+        fixture.work.jobs[0].tasks[0].node = node.into();
+        fixture.put_pod(node, merged(pod, &json!({ "spec": { "nodeName": node } })));
     }
-    lab.gang(4, &["a", "b", "c", "d"], user(GPU));
-    assert_eq!(lab.decide().submissions[0].groups[0].resources.per_node, 2);
+    fixture.put_gang(4, &["a", "b", "c", "d"], pod_requesting_one(GPU));
+    assert_eq!(
+        fixture.decide().submissions[0].groups[0].resources.per_node,
+        2
+    );
 }

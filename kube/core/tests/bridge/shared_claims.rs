@@ -1,306 +1,342 @@
 //! Claims that several pods use.
 
-use berth_pods::{Decision, Kind, Outcome, Verb};
-use berth_types::pods::{PodJob, PodNode, StopKind};
-use berth_types::{JobId, Within};
+use berth_pods::{ApiVerb, BridgeActions, CallOutcome, ObjectKind};
+use berth_types::pods::{PodJob, PodNode, PodStopKind};
+use berth_types::{JobId, TopologyScope};
 use serde_json::{Value, json};
 
-use crate::devices::{claim, lab, user};
-use crate::fixture::{Lab, asks, job, reported, told, verbs, with};
+use crate::devices::{claim, fixture_with_nics, pod_with_claim};
+use crate::fixture::{
+    BridgeFixture, condition_text, container_with, merged, pod_job, reported_kubelet, verbs,
+};
 
-const GPU: &str = "gpu.nvidia.com";
+const GPU_CLASS: &str = "gpu.nvidia.com";
 
-/// The claim `c`, for three devices.
-struct Shared {
-    lab: Lab,
+/// A fixture with the claim `c`, which requests three devices.
+struct SharedClaim {
+    fixture: BridgeFixture,
     claim: Value,
     users: Vec<Value>,
 }
 
-impl Shared {
+impl SharedClaim {
     fn new(class: &str) -> Self {
-        let (mut lab, claim) = (
-            lab(),
+        let (mut fixture, claim) = (
+            fixture_with_nics(),
             claim(json!({ "deviceClassName": class, "count": 3 })),
         );
-        lab.put(Kind::Claim, "c", claim.clone());
+        fixture.put(ObjectKind::Claim, "c", claim.clone());
         Self {
-            lab,
+            fixture,
             claim,
             users: Vec::new(),
         }
     }
 
-    /// Carries out dry runs and writes to the claim, up to the first decision without any.
-    fn settle(&mut self) -> Decision {
-        let decision = self.lab.decide();
+    /// Applies dry runs and claim writes, and returns the first decision that has none.
+    fn settle(&mut self) -> BridgeActions {
+        let decision = self.fixture.decide();
         if decision
             .writes
             .iter()
-            .all(|write| write.kind != Kind::Claim && write.verb != Verb::TryBind)
+            .all(|write| write.kind != ObjectKind::Claim && write.verb != ApiVerb::TryBind)
         {
             return decision;
         }
-        assert!(decision.writes.iter().all(|write| write.verb != Verb::Bind));
+        assert!(
+            decision
+                .writes
+                .iter()
+                .all(|write| write.verb != ApiVerb::Bind)
+        );
         for mut write in decision.writes {
-            if write.kind == Kind::Claim {
+            if write.kind == ObjectKind::Claim {
                 let listed = &mut write.body["status"]["reservedFor"];
                 match &listed[0] {
                     Value::Null => self.users.clear(),
-                    gone if gone["$patch"] == "delete" => {
-                        self.users.retain(|user| user["uid"] != gone["uid"])
+                    removed if removed["$patch"] == "delete" => {
+                        self.users.retain(|user| user["uid"] != removed["uid"])
                     }
                     user => self.users.push(user.clone()),
                 }
                 *listed = json!(self.users);
-                self.claim = with(self.claim.take(), &write.body);
-                self.lab.put(Kind::Claim, "c", self.claim.clone());
+                self.claim = merged(self.claim.take(), &write.body);
+                self.fixture.put(ObjectKind::Claim, "c", self.claim.clone());
             }
-            self.lab.bridge.on_outcome(write, Outcome::Done);
+            self.fixture.bridge.on_outcome(write, CallOutcome::Done);
         }
         self.settle()
     }
 
-    fn bound(&mut self, name: &str, phase: &str) {
+    fn put_bound_pod(&mut self, name: &str, phase: &str) {
         let patch = json!({ "spec": { "nodeName": "n1" }, "status": { "phase": phase } });
-        self.lab.pod(name, with(user("c"), &patch));
+        self.fixture
+            .put_pod(name, merged(pod_with_claim("c"), &patch));
     }
 
-    /// The pods `a` and `b` were bound in turn.
-    fn by_two(class: &str) -> (Self, [PodJob; 2]) {
+    /// Binds the pods `a` and `b`, one after the other.
+    fn with_two_users(class: &str) -> (Self, [PodJob; 2]) {
         let mut shared = Self::new(class);
         let jobs = [(1, "a"), (2, "b")].map(|(id, name)| {
-            shared.lab.pod(name, user("c"));
-            let job = shared.lab.accept(id, true);
-            assert_eq!(verbs(&shared.settle()), [(Verb::Bind, name)]);
-            shared.bound(name, "Pending");
+            shared.fixture.put_pod(name, pod_with_claim("c"));
+            let job = shared.fixture.accept_job(id, true);
+            assert_eq!(verbs(&shared.settle()), [(ApiVerb::Bind, name)]);
+            shared.put_bound_pod(name, "Pending");
             job
         });
         (shared, jobs)
     }
 }
 
-fn ended(decision: &Decision) -> Vec<u64> {
+fn ended_jobs(decision: &BridgeActions) -> Vec<u64> {
     decision
         .reports
         .iter()
         .flat_map(|report| &report.tasks)
-        .map(|news| news.key.job.0)
+        .map(|update| update.key.job.0)
         .collect()
 }
 
 #[test]
-fn a_claim_and_the_task_with_its_gpus_last_until_the_last_user_ends() {
-    for (class, gpus, early) in [(GPU, 3, vec![]), ("nic", 0, vec![1])] {
-        let (mut shared, jobs) = Shared::by_two(class);
+fn claim_and_lender_task_last_until_last_user_ends() {
+    for (class, gpus, ended_first) in [(GPU_CLASS, 3, vec![]), ("nic", 0, vec![1])] {
+        let (mut shared, jobs) = SharedClaim::with_two_users(class);
         assert_eq!(jobs.map(|job| job.tasks[0].gpus.len()), [gpus, 0]);
-        shared.bound("a", "Succeeded");
-        assert_eq!((ended(&shared.settle()), shared.users.len()), (early, 1));
+        shared.put_bound_pod("a", "Succeeded");
+        assert_eq!(
+            (ended_jobs(&shared.settle()), shared.users.len()),
+            (ended_first, 1)
+        );
         assert!(shared.claim["status"]["allocation"].is_object());
-        shared.bound("b", "Succeeded");
-        assert_eq!(ended(&shared.settle()), [1, 2]);
+        shared.put_bound_pod("b", "Succeeded");
+        assert_eq!(ended_jobs(&shared.settle()), [1, 2]);
         assert!(shared.claim["status"]["allocation"].is_null());
     }
 }
 
 #[test]
-fn a_new_bridge_keeps_the_gpus_of_a_deleted_pod_and_evicts_their_users_with_its_job() {
-    let (mut shared, mut jobs) = Shared::by_two(GPU);
-    shared.bound("a", "Succeeded");
+fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
+    let (mut shared, mut jobs) = SharedClaim::with_two_users(GPU_CLASS);
+    shared.put_bound_pod("a", "Succeeded");
     shared.settle();
-    shared.lab = lab();
-    shared.lab.put(Kind::Claim, "c", shared.claim.clone());
-    shared.bound("b", "Pending");
-    shared.lab.work.jobs = jobs.to_vec();
+    shared.fixture = fixture_with_nics();
+    shared
+        .fixture
+        .put(ObjectKind::Claim, "c", shared.claim.clone());
+    shared.put_bound_pod("b", "Pending");
+    shared.fixture.work.jobs = jobs.to_vec();
     let lookup = shared.settle().writes.remove(0);
-    shared.lab.bridge.on_outcome(lookup, Outcome::Missing);
+    shared
+        .fixture
+        .bridge
+        .on_outcome(lookup, CallOutcome::Missing);
     jobs[0].stop = Some("quota".into());
-    shared.lab.work.jobs = jobs.to_vec();
-    shared.lab.pod("late", user("c"));
+    shared.fixture.work.jobs = jobs.to_vec();
+    shared.fixture.put_pod("late", pod_with_claim("c"));
     let decision = shared.settle();
     let stop = &decision.reports[0].stops[0];
     assert_eq!(
-        (stop.job, stop.kind, ended(&decision)),
-        (JobId(2), StopKind::Evict, vec![])
+        (stop.job, stop.kind, ended_jobs(&decision)),
+        (JobId(2), PodStopKind::Evict, vec![])
     );
-    assert!(told(&decision).contains("a job that is stopping"));
+    assert!(condition_text(&decision).contains("a job that is stopping"));
 }
 
 #[test]
 fn gpus_in_use_are_withheld_once_no_task_holds_them() {
     for lost in [1, 2] {
-        let (mut shared, _) = Shared::by_two(GPU);
-        shared.bound("a", "Succeeded");
-        assert!(reported(&shared.settle()).taken_gpus.is_empty());
-        shared.lab.work.ended.push(JobId(lost));
-        shared.lab.pod("late", user("c"));
+        let (mut shared, _) = SharedClaim::with_two_users(GPU_CLASS);
+        shared.put_bound_pod("a", "Succeeded");
+        assert!(reported_kubelet(&shared.settle()).taken_gpus.is_empty());
+        shared.fixture.work.ended.push(JobId(lost));
+        shared.fixture.put_pod("late", pod_with_claim("c"));
         let decision = shared.settle();
-        assert_eq!(reported(&decision).taken_gpus, [1, 2, 3]);
-        assert!(told(&decision).contains("that no job of Berth holds"));
+        assert_eq!(reported_kubelet(&decision).taken_gpus, [1, 2, 3]);
+        assert!(condition_text(&decision).contains("that no job of Berth holds"));
     }
 }
 
 #[test]
-fn a_gang_asks_for_a_shared_claim_once_and_on_one_node() {
-    for (class, gpus, launchers) in [(GPU, 3, 0), ("nic", 0, 0), (GPU, 3, 1), ("nic", 0, 1)] {
-        let (mut shared, size) = (Shared::new(class), 3 + launchers);
-        shared.lab.gang(size as u32, &["a", "b", "d"], user("c"));
+fn gang_requests_shared_claim_once_and_on_one_node() {
+    for (class, gpus, launchers) in [
+        (GPU_CLASS, 3, 0),
+        ("nic", 0, 0),
+        (GPU_CLASS, 3, 1),
+        ("nic", 0, 1),
+    ] {
+        let (mut shared, size) = (SharedClaim::new(class), 3 + launchers);
         shared
-            .lab
-            .gang(size as u32, &["launcher"][..launchers], json!({}));
-        let spec = shared.lab.decide().submissions.remove(0);
-        assert_eq!(spec.within(), (launchers == 0).then_some(Within::Node));
+            .fixture
+            .put_gang(size as u32, &["a", "b", "d"], pod_with_claim("c"));
+        shared
+            .fixture
+            .put_gang(size as u32, &["launcher"][..launchers], json!({}));
+        let spec = shared.fixture.decide().submissions.remove(0);
+        assert_eq!(
+            spec.within(),
+            (launchers == 0).then_some(TopologyScope::Node)
+        );
         assert!(
             spec.groups
                 .iter()
                 .all(|group| group.resources.per_node == 0)
         );
-        let job = job(1, &spec, true);
+        let job = pod_job(1, &spec, true);
         assert_eq!(job.tasks.iter().flat_map(|task| &task.gpus).count(), gpus);
-        shared.lab.work.jobs.push(job);
-        let done = Vec::from_iter(shared.settle().writes.iter().map(|write| write.verb));
-        assert_eq!((done, shared.users.len()), (vec![Verb::Bind; size], 3));
+        shared.fixture.work.jobs.push(job);
+        let sent_verbs = Vec::from_iter(shared.settle().writes.iter().map(|write| write.verb));
+        assert_eq!(
+            (sent_verbs, shared.users.len()),
+            (vec![ApiVerb::Bind; size], 3)
+        );
     }
 }
 
 #[test]
-fn a_placement_is_given_up_if_its_claim_was_freed_meanwhile() {
-    let (mut shared, _) = Shared::by_two(GPU);
-    shared.lab.pod("late", user("c"));
-    let spec = shared.lab.decide().submissions.remove(0);
+fn placement_is_released_if_its_claim_was_freed() {
+    let (mut shared, _) = SharedClaim::with_two_users(GPU_CLASS);
+    shared.fixture.put_pod("late", pod_with_claim("c"));
+    let spec = shared.fixture.decide().submissions.remove(0);
     for name in ["a", "b"] {
-        shared.bound(name, "Succeeded");
+        shared.put_bound_pod(name, "Succeeded");
     }
     shared.settle();
-    shared.lab.work.jobs.push(job(3, &spec, true));
-    assert!(told(&shared.settle()).contains("job 3 gives up"));
+    shared.fixture.work.jobs.push(pod_job(3, &spec, true));
+    assert!(condition_text(&shared.settle()).contains("job 3 gives up"));
 }
 
 #[test]
-fn a_later_pod_goes_only_where_the_claim_is() {
-    let (mut shared, _) = Shared::by_two("nic");
+fn later_pod_is_restricted_to_the_claims_node() {
+    let (mut shared, _) = SharedClaim::with_two_users("nic");
     let moved = shared.claim.to_string().replace("n1", "n2");
-    shared.lab.put(Kind::Claim, "c", moved.parse().unwrap());
-    shared.lab.pod("late", user("c"));
-    shared.lab.accept(3, false);
-    assert!(told(&shared.settle()).contains("c is in use on another node"));
+    shared
+        .fixture
+        .put(ObjectKind::Claim, "c", moved.parse().unwrap());
+    shared.fixture.put_pod("late", pod_with_claim("c"));
+    shared.fixture.accept_job(3, false);
+    assert!(condition_text(&shared.settle()).contains("c is in use on another node"));
 }
 
 #[test]
-fn only_one_of_the_pods_that_share_a_claim_asks_for_its_gpus() {
-    let mut lab = Shared::new(GPU).lab;
+fn only_one_sharer_requests_the_claims_gpus() {
+    let mut fixture = SharedClaim::new(GPU_CLASS).fixture;
     for name in ["b", "c", "d"] {
-        lab.pod(name, user("c"));
+        fixture.put_pod(name, pod_with_claim("c"));
     }
     // The first submission is lost, and the next comes after the pause between such pods.
-    assert_eq!(lab.decide().submissions.len(), 1);
-    lab.pod("a", user("c"));
-    let specs = lab.decide().submissions;
+    assert_eq!(fixture.decide().submissions.len(), 1);
+    fixture.put_pod("a", pod_with_claim("c"));
+    let specs = fixture.decide().submissions;
     assert_eq!(specs.len(), 1);
-    lab.work.jobs.push(job(1, &specs[0], false));
+    fixture.work.jobs.push(pod_job(1, &specs[0], false));
     for _ in 0..2 {
-        assert_eq!(lab.decide().submissions, []);
+        assert_eq!(fixture.decide().submissions, []);
     }
 }
 
-/// The gang of `a` and `b` shares the claim, and `a`, whose task has the GPUs, has failed. The bridge is new.
-fn without_lender() -> (Shared, PodJob) {
-    let mut shared = Shared::new(GPU);
-    shared.lab.work.knows_workloads = true;
-    shared.lab.gang(2, &["a", "b"], user("c"));
-    let job = shared.lab.accept(1, true);
+/// The gang of `a` and `b` shares the claim, and `a`, whose task has the GPUs, has failed. The bridge has restarted.
+fn with_failed_lender() -> (SharedClaim, PodJob) {
+    let mut shared = SharedClaim::new(GPU_CLASS);
+    shared.fixture.work.knows_workloads = true;
+    shared.fixture.put_gang(2, &["a", "b"], pod_with_claim("c"));
+    let job = shared.fixture.accept_job(1, true);
     shared.settle();
-    shared.lab = lab();
-    shared.lab.work.knows_workloads = true;
-    shared.lab.work.jobs.push(job.clone());
-    shared.lab.put(Kind::Claim, "c", shared.claim.clone());
+    shared.fixture = fixture_with_nics();
+    shared.fixture.work.knows_workloads = true;
+    shared.fixture.work.jobs.push(job.clone());
+    shared
+        .fixture
+        .put(ObjectKind::Claim, "c", shared.claim.clone());
     for (name, phase) in [("a", "Failed"), ("b", "Pending")] {
         let patch = json!({ "spec": { "nodeName": "n1" }, "status": { "phase": phase } });
-        shared.lab.gang(2, &[name], with(user("c"), &patch));
+        shared
+            .fixture
+            .put_gang(2, &[name], merged(pod_with_claim("c"), &patch));
     }
-    assert!(ended(&shared.settle()).is_empty());
+    assert!(ended_jobs(&shared.settle()).is_empty());
     (shared, job)
 }
 
-/// The pod `next` is as given, and the masters carry out the takeover that follows.
-fn hand_over(shared: &mut Shared, job: &mut PodJob, next: Value) {
-    shared.lab.gang(2, &["next"], next);
+/// Updates the pod `next`, and applies the resulting takeover as the masters would.
+fn hand_over(shared: &mut SharedClaim, job: &mut PodJob, next: Value) {
+    shared.fixture.put_gang(2, &["next"], next);
     job.tasks[0].pod = shared.settle().reports[0].takeovers[0].pod.clone();
-    shared.lab.work.jobs.push(job.clone());
+    shared.fixture.work.jobs.push(job.clone());
 }
 
 #[test]
-fn a_replacement_takes_over_the_task_that_holds_a_shared_claim() {
-    let (mut shared, mut job) = without_lender();
+fn replacement_takes_over_lender_task() {
+    let (mut shared, mut job) = with_failed_lender();
     let allocation = shared.claim["status"]["allocation"].clone();
-    hand_over(&mut shared, &mut job, user("c"));
-    assert_eq!(verbs(&shared.settle()), [(Verb::Bind, "next")]);
+    hand_over(&mut shared, &mut job, pod_with_claim("c"));
+    assert_eq!(verbs(&shared.settle()), [(ApiVerb::Bind, "next")]);
     assert_eq!(shared.claim["status"]["allocation"], allocation);
     assert_eq!(shared.users.len(), 2);
 }
 
 #[test]
-fn a_replacement_without_the_claim_does_not_get_its_gpus() {
+fn replacement_without_the_claim_does_not_get_its_gpus() {
     for gpus in ["0", "3"] {
-        let (mut shared, _) = without_lender();
-        let containers = [asks(json!({ "nvidia.com/gpu": gpus }))];
-        shared.lab.gang(
+        let (mut shared, _) = with_failed_lender();
+        let containers = [container_with(json!({ "nvidia.com/gpu": gpus }))];
+        shared.fixture.put_gang(
             2,
             &["next"],
             json!({ "spec": { "containers": containers } }),
         );
         assert_eq!(shared.settle().submissions.len(), 1);
-        assert!(ended(&shared.settle()).is_empty());
+        assert!(ended_jobs(&shared.settle()).is_empty());
     }
 }
 
 #[test]
-fn shared_gpus_stay_allocated_if_the_replacement_is_let_go() {
-    let (mut shared, mut job) = without_lender();
-    let large = with(
-        user("c"),
-        &json!({ "spec": { "containers": [asks(json!({ "cpu": "8" }))] } }),
+fn shared_gpus_stay_allocated_if_replacement_is_released() {
+    let (mut shared, mut job) = with_failed_lender();
+    let large = merged(
+        pod_with_claim("c"),
+        &json!({ "spec": { "containers": [container_with(json!({ "cpu": "8" }))] } }),
     );
     hand_over(&mut shared, &mut job, large.clone());
-    let marked = with(large, &shared.settle().writes[0].body);
+    let marked = merged(large, &shared.settle().writes[0].body);
     hand_over(&mut shared, &mut job, marked);
     let decision = shared.settle();
-    assert!(job.tasks[0].pod.is_vacant && ended(&decision).is_empty());
+    assert!(job.tasks[0].pod.is_vacant && ended_jobs(&decision).is_empty());
     assert_eq!(decision.submissions[0].groups[0].resources.devices(), 0);
-    shared.bound("b", "Succeeded");
-    assert_eq!(ended(&shared.settle()), [1, 1]);
+    shared.put_bound_pod("b", "Succeeded");
+    assert_eq!(ended_jobs(&shared.settle()), [1, 1]);
 }
 
 #[test]
-fn the_first_user_of_a_claim_prefers_a_node_that_holds_the_others() {
-    for (each, elsewhere, attempt, moves) in [
+fn first_claim_user_prefers_node_that_fits_the_others() {
+    for (pod_cpus, other_node_cpus, attempt, moves) in [
         (5, 10, 1, true),
         (4, 10, 1, false),
         (5, 9, 1, false),
         (5, 10, 4, false),
     ] {
-        let mut lab = Shared::new("nic").lab;
-        lab.work.nodes.push(PodNode {
+        let mut fixture = SharedClaim::new("nic").fixture;
+        fixture.work.nodes.push(PodNode {
             name: "n2".into(),
             ..PodNode::default()
         });
-        let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": { "cpu": elsewhere, "pods": 9 } });
-        lab.put(Kind::Node, "n2", json!({ "status": status }));
+        let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": { "cpu": other_node_cpus, "pods": 9 } });
+        fixture.put(ObjectKind::Node, "n2", json!({ "status": status }));
         let nics = ["x", "y", "z"].map(|name| json!({ "name": name }));
         let spec =
             json!({ "driver": "net", "nodeName": "n2", "pool": { "name": "n2" }, "devices": nics });
-        lab.put(Kind::Slice, "n2", json!({ "spec": spec }));
-        let size = json!({ "spec": { "containers": [asks(json!({ "cpu": each }))] } });
+        fixture.put(ObjectKind::Slice, "n2", json!({ "spec": spec }));
+        let size =
+            json!({ "spec": { "containers": [container_with(json!({ "cpu": pod_cpus }))] } });
         for name in ["a", "b"] {
-            lab.pod(name, with(user("c"), &size));
+            fixture.put_pod(name, merged(pod_with_claim("c"), &size));
         }
-        lab.accept(1, true);
-        lab.work.jobs[0].epoch.0 = attempt;
-        let decision = lab.decide();
+        fixture.accept_job(1, true);
+        fixture.work.jobs[0].epoch.0 = attempt;
+        let decision = fixture.decide();
         assert_eq!(
             verbs(&decision),
-            [(Verb::PatchStatus, if moves { "a" } else { "c" })]
+            [(ApiVerb::PatchStatus, if moves { "a" } else { "c" })]
         );
-        assert!(!moves || reported(&decision).selectors.is_empty());
+        assert!(!moves || reported_kubelet(&decision).selectors.is_empty());
     }
 }

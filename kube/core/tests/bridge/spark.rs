@@ -1,13 +1,14 @@
 //! A Spark driver starts together with the executors that its properties declare.
 
-use berth_pods::{Outcome, Verb};
-use berth_types::pods::PodStep;
-use berth_types::{ApiError, Fault};
+use berth_pods::{ApiVerb, CallOutcome};
+use berth_types::pods::PodTransition;
+use berth_types::{ApiError, ValidationError};
 use serde_json::{Value, json};
 
-use crate::fixture::{Lab, asks, verbs, with};
+use crate::fixture::{BridgeFixture, container_with, merged, verbs};
 
-const GPUS: &str = "executor.resource.gpu.amount=2 executor.resource.gpu.vendor=nvidia.com";
+const GPU_PROPERTIES: &str =
+    "executor.resource.gpu.amount=2 executor.resource.gpu.vendor=nvidia.com";
 
 fn driver(config_map: &str) -> Value {
     let volume = json!({ "name": "spark-conf-volume-driver", "configMap": { "name": config_map } });
@@ -21,31 +22,33 @@ fn executor() -> Value {
 }
 
 fn running(pod: Value) -> Value {
-    with(
+    merged(
         pod,
         &json!({ "spec": { "nodeName": "n1" }, "status": { "phase": "Running" } }),
     )
 }
 
-/// A driver whose ConfigMap was asked for, with these outcomes.
-fn answered(outcomes: Vec<Outcome>) -> Lab {
-    let mut lab = Lab::new();
-    lab.work.knows_workloads = true;
-    lab.pod("d", driver("spark-drv-1-conf-map"));
+/// Creates a driver, and answers the bridge's ConfigMap lookups with `outcomes`.
+fn fixture_after_lookups(outcomes: Vec<CallOutcome>) -> BridgeFixture {
+    let mut fixture = BridgeFixture::new();
+    fixture.work.knows_workloads = true;
+    fixture.put_pod("d", driver("spark-drv-1-conf-map"));
     for outcome in outcomes {
-        let mut decision = lab.decide();
-        assert_eq!(verbs(&decision), [(Verb::Get, "spark-drv-1-conf-map")]);
+        let mut decision = fixture.decide();
+        assert_eq!(verbs(&decision), [(ApiVerb::Get, "spark-drv-1-conf-map")]);
         assert_eq!(decision.submissions, []);
-        lab.bridge.on_outcome(decision.writes.remove(0), outcome);
+        fixture
+            .bridge
+            .on_outcome(decision.writes.remove(0), outcome);
     }
-    lab
+    fixture
 }
 
-fn submitted(properties: &str) -> Lab {
+fn fixture_with_properties(properties: &str) -> BridgeFixture {
     let text = Vec::from_iter(properties.split(' ').map(|line| format!("spark.{line}"))).join("\n");
-    answered(vec![
-        Outcome::Missing,
-        Outcome::Found(json!({ "data": { "spark.properties": text } })),
+    fixture_after_lookups(vec![
+        CallOutcome::Missing,
+        CallOutcome::Found(json!({ "data": { "spark.properties": text } })),
     ])
 }
 
@@ -53,7 +56,7 @@ fn submitted(properties: &str) -> Lab {
 #[rustfmt::skip]
 fn executors_are_counted_and_sized_as_spark_does() {
     for (properties, expected) in [
-        (GPUS, Some((2, 2_000, 1_000, 1_408))),
+        (GPU_PROPERTIES, Some((2, 2_000, 1_000, 1_408))),
         ("executor.instances=5 executor.cores=4 executor.memory=10G", Some((5, 0, 4_000, 11_264))),
         ("kubernetes.executor.request.cores=500m executor.cores=4 executor.memoryOverhead=100", Some((2, 0, 500, 1_124))),
         ("kubernetes.memoryOverheadFactor=0.4 kubernetes.resource.type=python executor.pyspark.memory=1gb", Some((2, 0, 1_000, 2_457))),
@@ -66,32 +69,32 @@ fn executors_are_counted_and_sized_as_spark_does() {
         ("kubernetes.executor.annotation.berth/gang=false", None),
         ("executor.instances=18446744073709551615", None),
     ] {
-        let job = submitted(properties).decide().submissions.remove(0);
-        let found = job.groups.get(1).map(|group| (group.min_workers, group.resources.milligpu, group.resources.millicpu, group.resources.mem_bytes >> 20));
-        assert_eq!(found, expected, "{properties}");
+        let job = fixture_with_properties(properties).decide().submissions.remove(0);
+        let actual = job.groups.get(1).map(|group| (group.min_workers, group.resources.milligpu, group.resources.millicpu, group.resources.mem_bytes >> 20));
+        assert_eq!(actual, expected, "{properties}");
     }
 }
 
 #[test]
-fn a_driver_starts_alone_if_its_executors_are_unknown_or_too_many() {
-    let mut too_many = submitted(GPUS);
+fn driver_starts_alone_if_executors_are_unknown_or_too_many() {
+    let mut too_many = fixture_with_properties(GPU_PROPERTIES);
     let job = too_many.decide().submissions.remove(0);
-    too_many.bridge.on_refused(
+    too_many.bridge.on_rejected(
         &job,
-        &ApiError::faults(
+        &ApiError::validation(
             "JOB_NEVER_FITS",
-            vec![Fault::new("gpus", "too many", "fewer")],
+            vec![ValidationError::new("gpus", "too many", "fewer")],
         ),
     );
     too_many.now_ms += 10_000;
-    let mut elsewhere = Lab::new();
-    elsewhere.pod("d", driver("spark-drv/../../secrets/key"));
-    for mut lab in [
+    let mut unsafe_name = BridgeFixture::new();
+    unsafe_name.put_pod("d", driver("spark-drv/../../secrets/key"));
+    for mut fixture in [
         too_many,
-        elsewhere,
-        answered(vec![Outcome::Failed("forbidden".into()); 3]),
+        unsafe_name,
+        fixture_after_lookups(vec![CallOutcome::Failed("forbidden".into()); 3]),
     ] {
-        let decision = lab.decide();
+        let decision = fixture.decide();
         assert_eq!(
             (decision.submissions[0].min_workers(), verbs(&decision)),
             (1, vec![])
@@ -102,61 +105,65 @@ fn a_driver_starts_alone_if_its_executors_are_unknown_or_too_many() {
 #[test]
 fn executors_take_over_and_the_driver_outlives_their_eviction() {
     for (is_evicted, deleted) in [(true, vec!["e"]), (false, vec!["d", "e"])] {
-        let mut lab = submitted("executor.instances=1");
-        let mut job = lab.accept(1, true);
-        lab.pod("d", running(driver("spark-drv-1-conf-map")));
-        lab.pod("e", executor());
-        job.tasks[1].pod = lab.decide().reports.remove(0).takeovers.remove(0).pod;
-        lab.pod("e", running(executor()));
+        let mut fixture = fixture_with_properties("executor.instances=1");
+        let mut job = fixture.accept_job(1, true);
+        fixture.put_pod("d", running(driver("spark-drv-1-conf-map")));
+        fixture.put_pod("e", executor());
+        job.tasks[1].pod = fixture.decide().reports.remove(0).takeovers.remove(0).pod;
+        fixture.put_pod("e", running(executor()));
         (job.stop, job.is_evicted) = (Some("why".into()), is_evicted);
-        lab.work.jobs.push(job);
-        let decision = lab.decide();
+        fixture.work.jobs.push(job);
+        let decision = fixture.decide();
         assert_eq!(
             Vec::from_iter(verbs(&decision).into_iter().map(|(_, name)| name)),
             deleted
         );
-        let mut news = decision.reports.iter().flat_map(|report| &report.tasks);
+        let mut updates = decision.reports.iter().flat_map(|report| &report.tasks);
         assert_eq!(
-            news.any(|news| news.uid == "d" && news.step == PodStep::Left),
+            updates.any(|update| update.uid == "d" && update.step == PodTransition::Left),
             is_evicted
         );
     }
 }
 
 #[test]
-fn a_driver_starts_alone_if_its_node_pool_is_too_small() {
-    let mut lab = submitted(GPUS);
-    let id = lab.accept(1, false).id;
-    lab.work
+fn driver_starts_alone_if_node_pool_is_too_small() {
+    let mut fixture = fixture_with_properties(GPU_PROPERTIES);
+    let id = fixture.accept_job(1, false).id;
+    fixture
+        .work
         .reasons
         .push((id, "ReqNodeNotAvail".into(), String::new()));
-    assert_eq!(lab.decide().reports[0].stops.len(), 1);
-    lab.work.ended.push(id);
-    assert_eq!(lab.decide().submissions[0].min_workers(), 1);
+    assert_eq!(fixture.decide().reports[0].stops.len(), 1);
+    fixture.work.ended.push(id);
+    assert_eq!(fixture.decide().submissions[0].min_workers(), 1);
 }
 
 #[test]
-fn further_executors_are_in_the_queue_of_their_driver() {
-    let mut lab = submitted("dynamicAllocation.enabled=true");
+fn additional_executors_use_their_drivers_queue() {
+    let mut fixture = fixture_with_properties("dynamicAllocation.enabled=true");
     let labels = json!({ "metadata": { "labels": { "berth/queue": "etl" } } });
-    lab.pod("d", running(with(driver("spark-drv-1-conf-map"), &labels)));
-    lab.pod("e", executor());
-    assert_eq!(lab.decide().submissions[0].queue, "etl");
+    fixture.put_pod(
+        "d",
+        running(merged(driver("spark-drv-1-conf-map"), &labels)),
+    );
+    fixture.put_pod("e", executor());
+    assert_eq!(fixture.decide().submissions[0].queue, "etl");
 }
 
 #[test]
-fn a_driver_is_evicted_only_if_a_higher_priority_needs_its_cpus() {
+fn driver_is_evicted_only_if_higher_priority_needs_its_cpus() {
     for (cpus, deleted) in [("7", 0), ("8", 1)] {
-        let mut lab = submitted(GPUS);
-        let mut job = lab.accept(1, true);
-        lab.pod("d", running(driver("spark-drv-1-conf-map")));
-        lab.pod(
+        let mut fixture = fixture_with_properties(GPU_PROPERTIES);
+        let mut job = fixture.accept_job(1, true);
+        fixture.put_pod("d", running(driver("spark-drv-1-conf-map")));
+        fixture.put_pod(
             "high",
-            json!({ "spec": { "priority": 9, "containers": [asks(json!({ "cpu": cpus }))] } }),
+            json!({ "spec": { "priority": 9, "containers": [container_with(json!({ "cpu": cpus }))] } }),
         );
-        lab.accept(2, false);
+        fixture.accept_job(2, false);
         (job.stop, job.is_evicted) = (Some("why".into()), true);
-        lab.work.jobs.push(job);
-        assert_eq!(verbs(&lab.decide()).len(), deleted);
+        fixture.work.jobs.push(job);
+        assert_eq!(verbs(&fixture.decide()).len(), deleted);
     }
 }

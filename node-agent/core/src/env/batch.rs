@@ -1,16 +1,21 @@
-//! What the script of a batch job is told, as by `slurmd`. The job's other workers have the same, for its steps to start from.
+//! The variables that `slurmd` sets for a batch script. The job's other workers get them too, as the base for its
+//! steps.
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::slurm_env::{self, Component, are_made_up};
+use berth_types::slurm_env::{self, AllocationComponent, has_unresolvable_names};
 
 use super::LocalEnv;
 
-pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
+pub(super) fn set_variables(
+    launch: &LaunchTask,
+    local: &LocalEnv,
+    set: &mut impl FnMut(&str, String),
+) {
     let Some(batch) = &launch.batch else {
         return;
     };
     let nodes = launch.node_names.iter().zip(launch.addresses.iter());
-    let hosts = match are_made_up(
+    let hosts = match has_unresolvable_names(
         nodes.map(|(name, address)| (&**name, &**address)),
         &local.etc_hosts,
     ) {
@@ -19,20 +24,20 @@ pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl Fn
     };
     let host = |node: u32| hosts.get(node as usize).cloned().unwrap_or_default();
     let by_rank = launch
-        .seats
+        .rank_blocks
         .iter()
-        .flat_map(|seats| std::iter::repeat_n(host(seats.node_rank), seats.tasks as usize));
-    let components = Component::all(&batch.spec, &batch.sizes, by_rank);
+        .flat_map(|block| std::iter::repeat_n(host(block.node_rank), block.tasks as usize));
+    let components = AllocationComponent::for_job(&batch.spec, &batch.sizes, by_rank);
     for (name, value) in slurm_env::variables(launch.key.job, &batch.spec, &components) {
-        // The job's record has only the names of an export list. The parcel has its values, too.
+        // The job's record has only the names of an export list. Keep the inherited variable, which has the values too.
         if name != "SLURM_EXPORT_ENV" || !local.base.contains_key(&name) {
             set(&name, value);
         }
     }
     set("HOSTNAME", host(launch.node_rank));
-    // Scripts look for it in the node list.
+    // Scripts search for this name in the node list.
     set("SLURMD_NODENAME", host(launch.node_rank));
-    set("SLURM_TOPOLOGY_ADDR", super::own_name(launch));
+    set("SLURM_TOPOLOGY_ADDR", super::node_name(launch));
     for name in [
         "SLURM_PROCID",
         "SLURM_LOCALID",
@@ -46,8 +51,8 @@ pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl Fn
     set("ENVIRONMENT", "BATCH".to_owned());
     set("SLURM_TOPOLOGY_ADDR_PATTERN", "node".to_owned());
     set("SLURM_JOB_USER", launch.user.clone());
-    set("SLURM_JOB_UID", local.ids.0.to_string());
-    set("SLURM_JOB_GID", local.ids.1.to_string());
+    set("SLURM_JOB_UID", local.uid_gid.0.to_string());
+    set("SLURM_JOB_GID", local.uid_gid.1.to_string());
     set("SLURM_CPUS_ON_NODE", super::cpus(launch).to_string());
     if launch.time_limit_ms == 0 {
         // Slurm's "unlimited" is a year.
@@ -62,12 +67,12 @@ pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl Fn
     if launch.restart_count > 0 {
         set("SLURM_RESTART_COUNT", launch.restart_count.to_string());
     }
-    if let Some(of) = launch.element {
-        set("SLURM_ARRAY_JOB_ID", of.element.array.to_string());
-        set("SLURM_ARRAY_TASK_ID", of.element.index.to_string());
-        set("SLURM_ARRAY_TASK_COUNT", of.count.to_string());
-        set("SLURM_ARRAY_TASK_MIN", of.least.to_string());
-        set("SLURM_ARRAY_TASK_MAX", of.most.to_string());
+    if let Some(array) = launch.element {
+        set("SLURM_ARRAY_JOB_ID", array.element.array.to_string());
+        set("SLURM_ARRAY_TASK_ID", array.element.index.to_string());
+        set("SLURM_ARRAY_TASK_COUNT", array.count.to_string());
+        set("SLURM_ARRAY_TASK_MIN", array.min_index.to_string());
+        set("SLURM_ARRAY_TASK_MAX", array.max_index.to_string());
         set("SLURM_ARRAY_TASK_STEP", batch.array_step.to_string());
     }
 }

@@ -1,18 +1,18 @@
-//! The variables of Slurm's Prolog and Epilog Guide. What a job does not have is not set.
+//! The variables of Slurm's Prolog and Epilog Guide. Empty values are left unset.
 
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::slurm_env::{self, CLUSTER_NAME, Component};
-use berth_types::{HeldFor, StepExit, hostlist};
+use berth_types::slurm_env::{self, AllocationComponent, CLUSTER_NAME};
+use berth_types::{AllocationKind, StepExit, hostlist};
 
-/// Slurm's end of a job without a time limit.
+/// The duration that Slurm reports for a job without a time limit.
 const YEAR_S: u64 = 365 * 86_400;
 
-/// What both hooks are told of a job that starts at `start_s`.
-pub(crate) fn of_job(launch: &LaunchTask, start_s: u64) -> Vec<(String, String)> {
+/// Variables for both the prolog and the epilog of a job that starts at `start_s`.
+pub(crate) fn job_variables(launch: &LaunchTask, start_s: u64) -> Vec<(String, String)> {
     let limit_s = Some(launch.time_limit_ms / 1_000).filter(|seconds| *seconds > 0);
-    let mut all = vec![
+    let mut vars = vec![
         ("NAME", launch.job_name.clone()),
         ("PARTITION", launch.queue.clone()),
         (
@@ -30,35 +30,42 @@ pub(crate) fn of_job(launch: &LaunchTask, start_s: u64) -> Vec<(String, String)>
         ),
         ("WORK_DIR", launch.work_dir.clone()),
     ];
-    all.extend(of_batch(launch).into_iter().flatten());
-    all.retain(|(_, value)| {
+    vars.extend(batch_variables(launch).into_iter().flatten());
+    vars.retain(|(_, value)| {
         (1..super::MAX_VARIABLE_BYTES).contains(&value.len()) && !value.contains('\0')
     });
-    let all = all
+    let vars = vars
         .into_iter()
         .map(|(name, value)| (format!("SLURM_JOB_{name}"), value));
-    all.chain([("SLURM_CLUSTER_NAME".to_owned(), CLUSTER_NAME.to_owned())])
+    vars.chain([("SLURM_CLUSTER_NAME".to_owned(), CLUSTER_NAME.to_owned())])
         .collect()
 }
 
-fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
+fn batch_variables(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
     let job = launch.batch.as_ref()?;
     let (spec, batch) = (&job.spec, job.spec.batch.as_ref()?);
-    let components = Component::all(spec, &job.sizes, std::iter::repeat(String::new()));
+    let components =
+        AllocationComponent::for_job(spec, &job.sizes, std::iter::repeat(String::new()));
     let component = components
         .iter()
         .rfind(|component| component.first_rank <= launch.key.rank.0)?;
     let extra = batch.options.iter().find(|option| option.name == "extra");
-    let mut all = vec![
+    let mut vars = vec![
         ("ACCOUNT", slurm_env::account(spec).to_owned()),
-        ("QOS", spec.booked(|booking| &booking.qos).to_owned()),
+        (
+            "QOS",
+            spec.accounting_field(|accounting| &accounting.qos)
+                .to_owned(),
+        ),
         (
             "COMMENT",
-            spec.booked(|booking| &booking.comment).to_owned(),
+            spec.accounting_field(|accounting| &accounting.comment)
+                .to_owned(),
         ),
         (
             "RESERVATION",
-            spec.booked(|booking| &booking.reservation).to_owned(),
+            spec.accounting_field(|accounting| &accounting.reservation)
+                .to_owned(),
         ),
         (
             "EXTRA",
@@ -67,7 +74,7 @@ fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
         ("CONSTRAINTS", component.layout.features.join("|")),
         (
             "CPUS_PER_NODE",
-            slurm_env::runs(component.hosts.iter().map(|_| component.share.cpus)),
+            slurm_env::run_length_encode(component.hosts.iter().map(|_| component.share.cpus)),
         ),
         (
             "OVERSUBSCRIBE",
@@ -82,28 +89,28 @@ fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
     if let Some(setup) = spec
         .setup
         .as_ref()
-        .filter(|_| batch.held_for == HeldFor::Script)
+        .filter(|_| batch.held_for == AllocationKind::Script)
     {
-        let names = berth_types::output_pattern::Placeholders {
+        let names = berth_types::output_pattern::OutputPlaceholders {
             rank: 0,
             node_rank: 0,
             node: launch.node_names.first()?,
             ..super::placeholders(launch)
         };
-        let file = |pattern: &str, usual: &str| {
-            let name = names.fill(if pattern.is_empty() { usual } else { pattern });
+        let file = |pattern: &str, default: &str| {
+            let name = names.fill(if pattern.is_empty() { default } else { pattern });
             name.map(|name| Path::new(&launch.work_dir).join(name).display().to_string())
                 .unwrap_or_default()
         };
-        all.push(("STDIN", file(&batch.input, "/dev/null")));
-        all.push(("STDOUT", file(&setup.output, "/dev/null")));
-        all.push(("STDERR", file(&setup.error, &setup.output)));
+        vars.push(("STDIN", file(&batch.input, "/dev/null")));
+        vars.push(("STDOUT", file(&setup.output, "/dev/null")));
+        vars.push(("STDERR", file(&setup.error, &setup.output)));
     }
-    Some(all)
+    Some(vars)
 }
 
-/// What the epilog is told besides. Only the leader knows the steps.
-pub(crate) fn of_end(
+/// Additional variables for the epilog. `worst_step` is known only if the leader supplied it.
+pub(crate) fn exit_variables(
     exit: StepExit,
     worst_step: Option<StepExit>,
 ) -> impl Iterator<Item = (String, String)> {
@@ -111,7 +118,7 @@ pub(crate) fn of_end(
         0 => ((exit.code & 0xff) << 8).to_string(),
         signal => signal.to_string(),
     };
-    let all = [
+    let vars = [
         ("SLURM_JOB_EXIT_CODE", Some(wait_status(exit))),
         (
             "SLURM_JOB_EXIT_CODE2",
@@ -119,6 +126,6 @@ pub(crate) fn of_end(
         ),
         ("SLURM_JOB_DERIVED_EC", worst_step.map(wait_status)),
     ];
-    all.into_iter()
+    vars.into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
 }

@@ -1,7 +1,7 @@
-//! The environment of a task: what frameworks look for, and what Berth adds.
+//! Builds a task's environment: the variables that frameworks read, and Berth's own.
 //!
-//! Nothing of the agent's own environment reaches a task but the few names of [`LocalEnv::base`]; nothing of the
-//! submitter's but what the job file names, or what `sbatch` has taken along.
+//! A task inherits only [`LocalEnv::base`] from the agent. From the submitter it gets only what the job file names or
+//! `sbatch` exported.
 
 mod batch;
 pub(crate) mod hooks;
@@ -12,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::LaunchTask;
 use berth_types::GpuBinding;
-use berth_types::output_pattern::{NO_INDEX, Placeholders};
+use berth_types::output_pattern::{NO_INDEX, OutputPlaceholders};
 
 use crate::hooks::HookRun;
-use rank_layout::Cast;
+use rank_layout::RankLayout;
 
 /// Linux starts no program with a longer variable, its name included (`MAX_ARG_STRLEN` is 128 KiB). Thousands of nodes with
 /// names that cannot be folded make one.
 const MAX_VARIABLE_BYTES: usize = 127 << 10;
 
-/// What only the node knows.
+/// The node-local inputs to a task's environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalEnv {
     /// Inherited from the agent: `PATH`, `HOME`, `LANG` and the like; the job file may replace them.
@@ -36,22 +36,21 @@ pub struct LocalEnv {
     pub resume_step: Option<u64>,
     /// The task's own directory, where its logs are.
     pub task_dir: String,
-    /// Stable names of the node's GPUs by their index in its offer; empty where GPUs are declared.
+    /// GPU UUIDs by index in the node's roster; empty if GPUs are only declared in the configuration.
     pub gpu_uuids: Vec<String>,
-    /// CUDA's numbers of them in the order of the PCI bus, which more programs read than names; empty where they are not certain.
-    pub gpu_numbers: Vec<String>,
-    /// Where the task starts.
+    /// CUDA device ordinals in PCI bus order, which more programs accept than UUIDs; empty if they are uncertain.
+    pub cuda_ordinals: Vec<String>,
     pub work_dir: String,
-    /// The node's clock, in seconds since 1970.
+    /// Unix time on the node.
     pub now_s: u64,
     /// The ids of the user and the group that the task runs as.
-    pub ids: (u32, u32),
+    pub uid_gid: (u32, u32),
     /// The node's `/etc/hosts`, for a batch job.
     pub etc_hosts: String,
 }
 
-/// All variables of a task. What Berth says of identity and rendezvous wins over the job file; `OMP_NUM_THREADS`,
-/// `PYTHONUNBUFFERED` and the inherited names are only defaults.
+/// Builds all variables of a task. Berth's identity and rendezvous variables override the job file. `OMP_NUM_THREADS`,
+/// `PYTHONUNBUFFERED` and inherited variables are only defaults.
 pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, String> {
     let mut env = local.base.clone();
     if launch.batch.is_none() {
@@ -59,34 +58,34 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
         // Python buffers what goes into a file, and a task that is stopped or crashes loses its last lines.
         env.insert("PYTHONUNBUFFERED".into(), "1".into());
     }
-    let asked = launch.env.iter();
-    env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));
+    let job_env = launch.env.iter();
+    env.extend(job_env.map(|(name, value)| (name.clone(), value.clone())));
     if !launch.env.contains_key("PATH") {
-        activate(&mut env, &launch.env);
+        activate_virtualenv(&mut env, &launch.env);
     }
     let mut set = |name: &str, value: String| {
         env.insert(name.into(), value);
     };
-    let cast = Cast::of(launch);
-    rendezvous(launch, &cast, &mut set);
-    slurm::variables(launch, &cast, &mut set);
-    slurm::of_job(launch, local, &mut set);
-    batch::variables(launch, local, &mut set);
-    peers(launch, local, &mut set);
-    if !local.gpu_numbers.is_empty() {
+    let layout = RankLayout::for_task(launch);
+    set_rendezvous_variables(launch, &layout, &mut set);
+    slurm::set_step_variables(launch, &layout, &mut set);
+    slurm::set_job_variables(launch, local, &mut set);
+    batch::set_variables(launch, local, &mut set);
+    set_peer_variables(launch, local, &mut set);
+    if !local.cuda_ordinals.is_empty() {
         set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
     }
-    let names = match local.gpu_numbers.is_empty() {
+    let names = match local.cuda_ordinals.is_empty() {
         true => &local.gpu_uuids,
-        false => &local.gpu_numbers,
+        false => &local.cuda_ordinals,
     };
     set(
         "CUDA_VISIBLE_DEVICES",
-        visible_gpus(seen_gpus(launch).into_iter(), names),
+        format_gpu_list(visible_gpus(launch).into_iter(), names),
     );
     set(
         "BERTH_GPUS",
-        visible_gpus(launch.gpus.iter().map(|share| share.gpu), names),
+        format_gpu_list(launch.gpus.iter().map(|share| share.gpu), names),
     );
     set("BERTH_CPUS", cpus(launch).to_string());
     if launch.rules.allocation {
@@ -102,7 +101,7 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     set("BERTH_JOB_NAME", launch.job_name.clone());
     set("BERTH_USER", launch.user.clone());
     set("BERTH_ATTEMPT", launch.key.epoch.to_string());
-    set("BERTH_NODE_NAME", own_name(launch));
+    set("BERTH_NODE_NAME", node_name(launch));
     set("BERTH_CHECKPOINT_DIR", local.checkpoint_dir.clone());
     set("BERTH_RESUME_FROM", local.resume_from.clone());
     let step = local.resume_step.map(|step| step.to_string());
@@ -115,28 +114,28 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     env
 }
 
-/// Finds programs in the virtual environment that a job names, as if it were active. One that this node lacks does no harm.
-fn activate(env: &mut BTreeMap<String, String>, asked: &BTreeMap<String, String>) {
-    // An environment of Python may lie in one of Conda, and comes first then.
+/// Prepends the job's virtual environment to `PATH`. Harmless if the directory is missing on this node.
+fn activate_virtualenv(env: &mut BTreeMap<String, String>, job_env: &BTreeMap<String, String>) {
+    // A virtualenv may be nested in a Conda environment, and then takes precedence.
     for name in ["CONDA_PREFIX", "VIRTUAL_ENV"] {
-        if let Some(dir) = asked.get(name).filter(|dir| !dir.is_empty()) {
+        if let Some(dir) = job_env.get(name).filter(|dir| !dir.is_empty()) {
             let path = env.entry("PATH".into()).or_default();
             *path = format!("{dir}/bin:{path}");
         }
     }
 }
 
-/// What the placeholders in the names of a task's files stand for.
-pub fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
-    Placeholders {
+/// The values of the placeholders in a task's output file names.
+pub fn placeholders(launch: &LaunchTask) -> OutputPlaceholders<'_> {
+    OutputPlaceholders {
         job: launch.key.job.0,
         name: &launch.job_name,
         user: &launch.user,
         array: launch
             .element
-            .map_or(launch.key.job, |of| of.element.array)
+            .map_or(launch.key.job, |array| array.element.array)
             .0,
-        index: launch.element.map_or(NO_INDEX, |of| of.element.index),
+        index: launch.element.map_or(NO_INDEX, |array| array.element.index),
         rank: launch.key.rank.0,
         node_rank: launch.node_rank,
         node: launch
@@ -148,7 +147,7 @@ pub fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
     }
 }
 
-/// What a prolog or an epilog is told. Numbers of GPUs are those of the node's offer, `gpu_uuids` their stable names.
+/// Builds the environment of a prolog or epilog. GPU numbers index the node's roster, and so `gpu_uuids`.
 pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<String, String> {
     let gpus = run.gpus.iter().copied();
     let env = [
@@ -158,7 +157,7 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
         ("BERTH_USER", run.user.clone()),
         ("BERTH_ATTEMPT", run.epoch.to_string()),
         ("BERTH_NODE_NAME", node.to_owned()),
-        ("CUDA_VISIBLE_DEVICES", visible_gpus(gpus, gpu_uuids)),
+        ("CUDA_VISIBLE_DEVICES", format_gpu_list(gpus, gpu_uuids)),
         ("SLURM_JOB_ID", run.job.to_string()),
         ("SLURM_JOBID", run.job.to_string()),
         (
@@ -176,7 +175,7 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
     ]
     .into_iter()
     .filter(|_| !run.gpus.is_empty())
-    .map(|name| (name, slurm::listed(run.gpus.iter())));
+    .map(|name| (name, slurm::comma_separated(run.gpus.iter())));
     env.into_iter()
         .chain(nodes)
         .chain(indices)
@@ -185,8 +184,8 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
         .collect()
 }
 
-/// CUDA's own order of GPUs need not be the driver's, so they are named where they have a name.
-fn visible_gpus(gpus: impl Iterator<Item = u16>, names: &[String]) -> String {
+/// Lists GPUs by name where one is known, because CUDA's device order may differ from the driver's.
+fn format_gpu_list(gpus: impl Iterator<Item = u16>, names: &[String]) -> String {
     let name = |gpu: u16| match names.get(usize::from(gpu)) {
         Some(name) => name.clone(),
         None => gpu.to_string(),
@@ -194,8 +193,13 @@ fn visible_gpus(gpus: impl Iterator<Item = u16>, names: &[String]) -> String {
     gpus.map(name).collect::<Vec<_>>().join(",")
 }
 
-/// What torch.distributed and its relatives read. Tasks that do not work together have a number and nothing to meet at.
-fn rendezvous(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnMut(&str, String)) {
+/// Sets the variables that torch.distributed and similar frameworks read. Independent tasks get a rank but no process
+/// group.
+fn set_rendezvous_variables(
+    launch: &LaunchTask,
+    layout: &RankLayout<'_>,
+    set: &mut impl FnMut(&str, String),
+) {
     if launch.rules.allocation {
         return;
     }
@@ -212,33 +216,34 @@ fn rendezvous(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnMut(&str, S
         return;
     }
     set("WORLD_SIZE", launch.world_size.to_string());
-    set("LOCAL_RANK", cast.local_rank.to_string());
-    set("LOCAL_WORLD_SIZE", cast.local_size.to_string());
-    set("NODE_RANK", cast.node_rank.to_string());
-    set("GROUP_RANK", cast.node_rank.to_string());
-    set("GROUP_WORLD_SIZE", cast.len().to_string());
+    set("LOCAL_RANK", layout.local_rank.to_string());
+    set("LOCAL_WORLD_SIZE", layout.local_size.to_string());
+    set("NODE_RANK", layout.node_rank.to_string());
+    set("GROUP_RANK", layout.node_rank.to_string());
+    set("GROUP_WORLD_SIZE", layout.node_count().to_string());
     set("ROLE_RANK", rank);
     set("ROLE_WORLD_SIZE", launch.world_size.to_string());
 }
 
-/// The environment of one rank of a step: the same as that of the task beside which it runs, but for its place.
+/// Builds the environment of one rank of a step: that of its parent task, with the step's rank and rendezvous
+/// variables.
 pub fn step_env(base: &BTreeMap<String, String>, launch: &LaunchTask) -> BTreeMap<String, String> {
     let mut env = base.clone();
     env.remove("BERTH_ALLOCATION");
     let mut set = |name: &str, value: String| {
         env.insert(name.into(), value);
     };
-    let cast = Cast::of(launch);
-    rendezvous(launch, &cast, &mut set);
-    slurm::variables(launch, &cast, &mut set);
+    let layout = RankLayout::for_task(launch);
+    set_rendezvous_variables(launch, &layout, &mut set);
+    slurm::set_step_variables(launch, &layout, &mut set);
     set("BERTH_GROUP_RANK", launch.key.rank.to_string());
     set("BERTH_GROUP_SIZE", launch.world_size.to_string());
-    set("BERTH_HOSTS", hosts(launch));
+    set("BERTH_HOSTS", host_list(launch));
     env
 }
 
-/// Where the task is among the others, and where they are.
-fn peers(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
+/// Sets the task's position in its group and array, and the addresses of its peers.
+fn set_peer_variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
     let group = &launch.group;
     if group.size > 0 {
         let rank = launch.rank().saturating_sub(group.first_rank);
@@ -246,40 +251,40 @@ fn peers(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, Strin
         set("BERTH_GROUP_RANK", rank.to_string());
         set("BERTH_GROUP_SIZE", group.size.to_string());
     }
-    if group.all > 0 {
-        set("BERTH_TASKS", group.all.to_string());
+    if group.attempt_tasks > 0 {
+        set("BERTH_TASKS", group.attempt_tasks.to_string());
     }
-    if let Some(own) = launch.addresses.get(launch.node_rank as usize) {
-        set("BERTH_ADDRESS", own.clone());
+    if let Some(address) = launch.addresses.get(launch.node_rank as usize) {
+        set("BERTH_ADDRESS", address.clone());
     }
-    let hosts = hosts(launch);
+    let hosts = host_list(launch);
     if !hosts.is_empty() && hosts.len() < MAX_VARIABLE_BYTES {
         set("BERTH_HOSTS", hosts);
     }
-    if !launch.seats.is_empty() {
+    if !launch.rank_blocks.is_empty() {
         set("BERTH_HOSTFILE", format!("{}/{HOST_FILE}", local.task_dir));
     }
     if !launch.ports.is_empty() {
         let ports: Vec<String> = launch.ports.iter().map(u16::to_string).collect();
         set("BERTH_PORTS", ports.join(","));
     }
-    let peers = addresses_of_peers(launch);
+    let peers = peers_json(launch);
     if !launch.peers.is_empty() && peers.len() < MAX_VARIABLE_BYTES {
         set("BERTH_PEERS", peers);
     }
-    if let Some(of) = launch.element {
-        set("BERTH_ARRAY_ID", of.element.array.to_string());
-        set("BERTH_ARRAY_INDEX", of.element.index.to_string());
-        set("BERTH_ARRAY_COUNT", of.count.to_string());
+    if let Some(array) = launch.element {
+        set("BERTH_ARRAY_ID", array.element.array.to_string());
+        set("BERTH_ARRAY_INDEX", array.element.index.to_string());
+        set("BERTH_ARRAY_COUNT", array.count.to_string());
     }
 }
 
-/// Where the tasks of each group listen, as the `cluster` of TensorFlow's `TF_CONFIG` has it.
-fn addresses_of_peers(launch: &LaunchTask) -> String {
+/// The listening addresses of each group, in the format of `cluster` in TensorFlow's `TF_CONFIG`.
+fn peers_json(launch: &LaunchTask) -> String {
     let hosts = hosts_by_rank(launch);
     let mut hosts = hosts.into_iter();
     let groups = launch.peers.iter().map(|peers| {
-        // An IPv6 address has colons itself.
+        // IPv6 addresses need brackets.
         let tasks = peers.ports.iter().zip(&mut hosts);
         let listed = tasks.filter(|(port, _)| **port != 0);
         let text = listed.map(|(port, host)| match host.contains(':') {
@@ -292,18 +297,18 @@ fn addresses_of_peers(launch: &LaunchTask) -> String {
 }
 
 /// The address of each task, in the order of ranks.
-fn hosts(launch: &LaunchTask) -> String {
+fn host_list(launch: &LaunchTask) -> String {
     hosts_by_rank(launch).join(",")
 }
 
 fn hosts_by_rank(launch: &LaunchTask) -> Vec<&str> {
-    let mut all = Vec::new();
-    for seats in launch.seats.iter() {
-        let address = launch.addresses.get(seats.node_rank as usize);
+    let mut hosts = Vec::new();
+    for block in launch.rank_blocks.iter() {
+        let address = launch.addresses.get(block.node_rank as usize);
         let address = address.map_or("", String::as_str);
-        all.extend(std::iter::repeat_n(address, seats.tasks as usize));
+        hosts.extend(std::iter::repeat_n(address, block.tasks as usize));
     }
-    all
+    hosts
 }
 
 /// Name of the host file in the task's directory.
@@ -311,23 +316,23 @@ pub const HOST_FILE: &str = "hosts";
 
 /// The content of the host file, as `mpirun`, `deepspeed` and `horovodrun` read it: a line per node, in the order of ranks.
 pub fn host_file(launch: &LaunchTask) -> String {
-    let (mut slots, mut known) = (Vec::<(&str, u32)>::new(), BTreeMap::new());
-    for seats in launch.seats.iter() {
-        let address = launch.addresses.get(seats.node_rank as usize);
+    let (mut slots, mut indices) = (Vec::<(&str, u32)>::new(), BTreeMap::new());
+    for block in launch.rank_blocks.iter() {
+        let address = launch.addresses.get(block.node_rank as usize);
         let address = address.map_or("", String::as_str);
-        // Several agents of one host may have the same, and programs refuse a host that comes twice.
-        let place = *known.entry(address).or_insert(slots.len());
-        match slots.get_mut(place) {
-            Some((_, tasks)) => *tasks += seats.tasks,
-            None => slots.push((address, seats.tasks)),
+        // Agents on one host may share an address, and launchers reject duplicate hosts.
+        let index = *indices.entry(address).or_insert(slots.len());
+        match slots.get_mut(index) {
+            Some((_, tasks)) => *tasks += block.tasks,
+            None => slots.push((address, block.tasks)),
         }
     }
     let line = |(address, tasks)| format!("{address} slots={tasks}\n");
     slots.into_iter().map(line).collect()
 }
 
-/// GPUs that the task sees, by the node's numbers.
-pub fn seen_gpus(launch: &LaunchTask) -> Vec<u16> {
+/// Roster indices of the GPUs in the task's `CUDA_VISIBLE_DEVICES`.
+pub fn visible_gpus(launch: &LaunchTask) -> Vec<u16> {
     let has_any = !launch.gpus.is_empty();
     match launch.rules.gpu_binding {
         GpuBinding::Node if has_any && !launch.node_gpus.is_empty() => launch.node_gpus.to_vec(),
@@ -337,17 +342,17 @@ pub fn seen_gpus(launch: &LaunchTask) -> Vec<u16> {
 
 /// GPUs that the task can open, ascending: those of its whole attempt on the node. NCCL needs its neighbours' GPUs, whatever
 /// `CUDA_VISIBLE_DEVICES` says.
-pub fn open_gpus(launch: &LaunchTask) -> Vec<u16> {
-    let own = launch.gpus.iter().map(|share| share.gpu);
+pub fn accessible_gpus(launch: &LaunchTask) -> Vec<u16> {
+    let assigned = launch.gpus.iter().map(|share| share.gpu);
     let others = launch.node_gpus.iter().filter(|_| !launch.gpus.is_empty());
-    BTreeSet::from_iter(own.chain(others.copied()))
+    BTreeSet::from_iter(assigned.chain(others.copied()))
         .into_iter()
         .collect()
 }
 
-fn own_name(launch: &LaunchTask) -> String {
-    let own = launch.node_names.get(launch.node_rank as usize);
-    own.cloned().unwrap_or_default()
+fn node_name(launch: &LaunchTask) -> String {
+    let name = launch.node_names.get(launch.node_rank as usize);
+    name.cloned().unwrap_or_default()
 }
 
 fn cpus(launch: &LaunchTask) -> u32 {
@@ -355,7 +360,7 @@ fn cpus(launch: &LaunchTask) -> u32 {
     millicpu.div_ceil(berth_types::MILLI).max(1)
 }
 
-/// CPUs that come with GPUs are meant for a process on each of them.
+/// The default thread count. CPUs granted along with GPUs are divided among one process per GPU.
 fn threads(launch: &LaunchTask) -> u32 {
     let gpus = u32::try_from(launch.gpus.len()).unwrap_or(u32::MAX);
     match launch.usable_millicpu > launch.millicpu {
@@ -369,14 +374,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_of_a_virtual_environment_are_found_first() {
+    fn virtualenv_comes_first_in_path() {
         let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             let pairs = pairs.iter();
             pairs
                 .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
                 .collect()
         };
-        for (asked, path) in [
+        for (job_env, path) in [
             (&[][..], "/usr/bin"),
             (&[("VIRTUAL_ENV", "/v")], "/v/bin:/usr/bin"),
             (
@@ -386,8 +391,8 @@ mod tests {
             (&[("VIRTUAL_ENV", "")], "/usr/bin"),
         ] {
             let mut env = map(&[("PATH", "/usr/bin")]);
-            activate(&mut env, &map(asked));
-            assert_eq!(env["PATH"], path, "{asked:?}");
+            activate_virtualenv(&mut env, &map(job_env));
+            assert_eq!(env["PATH"], path, "{job_env:?}");
         }
     }
 }

@@ -1,29 +1,29 @@
-//! Which nodes there are, and which tasks are on them, as programs are to see it.
+//! The layout of ranks on nodes, as presented to a task's program.
 //!
-//! A task that sees its own GPUs alone is the only one of its node: `cuda:0` is its GPU, and `LOCAL_RANK` is 0 (as in pods). Tasks
-//! that see the GPUs of all tasks of a node, or that have none, are numbered within the node (as under torchrun).
+//! A task that sees only its own GPUs appears to be alone on its node, as in a pod: `cuda:0` is its GPU and
+//! `LOCAL_RANK` is 0. Tasks that see all of the attempt's GPUs on the node, or have none, are numbered within the node,
+//! as under torchrun.
 
 use berth_agent_protocol::LaunchTask;
 use berth_types::GpuBinding;
 
-/// The nodes of an attempt, and the place of one task.
-pub(super) struct Cast<'a> {
+/// The nodes of an attempt, and one task's position among them.
+pub(super) struct RankLayout<'a> {
     /// Node ranks and numbers of tasks, in order.
     pub(super) nodes: Vec<(u32, u32)>,
-    /// The task's node, in this list.
+    /// Index of the task's node in `nodes`.
     pub(super) node_rank: u32,
-    /// Its number there.
     pub(super) local_rank: u32,
-    /// Tasks there.
+    /// Number of tasks on the task's node.
     pub(super) local_size: u32,
     launch: &'a LaunchTask,
 }
 
-impl<'a> Cast<'a> {
-    pub(super) fn of(launch: &'a LaunchTask) -> Self {
-        // Masters of 0.1.0 do not say who sits where.
-        let is_told = !launch.seats.is_empty();
-        let sees_own = launch.rules.gpu_binding == GpuBinding::Task && !launch.gpus.is_empty();
+impl<'a> RankLayout<'a> {
+    pub(super) fn for_task(launch: &'a LaunchTask) -> Self {
+        // Masters of 0.1.0 do not send the placement of ranks.
+        let has_placement = !launch.rank_blocks.is_empty();
+        let is_isolated = launch.rules.gpu_binding == GpuBinding::Task && !launch.gpus.is_empty();
         if launch.group.independent {
             return Self {
                 nodes: vec![(launch.node_rank, 1)],
@@ -33,13 +33,13 @@ impl<'a> Cast<'a> {
                 launch,
             };
         }
-        if sees_own && is_told {
-            let seats = launch.seats.iter();
-            let one_by_one = |seats: &berth_agent_protocol::Seats| {
-                std::iter::repeat_n((seats.node_rank, 1), seats.tasks as usize)
+        if is_isolated && has_placement {
+            let blocks = launch.rank_blocks.iter();
+            let node_per_task = |block: &berth_agent_protocol::RankBlock| {
+                std::iter::repeat_n((block.node_rank, 1), block.tasks as usize)
             };
             return Self {
-                nodes: seats.flat_map(one_by_one).collect(),
+                nodes: blocks.flat_map(node_per_task).collect(),
                 node_rank: launch.rank(),
                 local_rank: 0,
                 local_size: 1,
@@ -47,11 +47,18 @@ impl<'a> Cast<'a> {
             };
         }
         let count = launch.node_names.len().max(1);
-        let each = if is_told { 0 } else { launch.local_world_size };
-        let mut nodes: Vec<(u32, u32)> = (0u32..).take(count).map(|node| (node, each)).collect();
-        for seats in launch.seats.iter() {
-            if let Some((_, tasks)) = nodes.get_mut(seats.node_rank as usize) {
-                *tasks += seats.tasks;
+        let initial_tasks = if has_placement {
+            0
+        } else {
+            launch.local_world_size
+        };
+        let mut nodes: Vec<(u32, u32)> = (0u32..)
+            .take(count)
+            .map(|node| (node, initial_tasks))
+            .collect();
+        for block in launch.rank_blocks.iter() {
+            if let Some((_, tasks)) = nodes.get_mut(block.node_rank as usize) {
+                *tasks += block.tasks;
             }
         }
         Self {
@@ -63,30 +70,29 @@ impl<'a> Cast<'a> {
         }
     }
 
-    /// How many nodes there are.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The ranks on the task's node.
-    pub(super) fn ranks_here(&self) -> impl Iterator<Item = u32> + '_ {
+    /// The global ranks on the task's node.
+    pub(super) fn ranks_on_node(&self) -> impl Iterator<Item = u32> + '_ {
         let launch = self.launch;
-        let own = if launch.group.independent {
+        let rank = if launch.group.independent {
             0
         } else {
             launch.rank()
         };
         let mut next = 0;
-        let seats = launch.seats.iter().filter(|_| self.local_size > 1);
-        let here = seats.flat_map(move |seats| {
+        let blocks = launch.rank_blocks.iter().filter(|_| self.local_size > 1);
+        let ranks = blocks.flat_map(move |block| {
             let first = next;
-            next += seats.tasks;
-            (first..next).filter(move |_| seats.node_rank == launch.node_rank)
+            next += block.tasks;
+            (first..next).filter(move |_| block.node_rank == launch.node_rank)
         });
-        here.chain((self.local_size <= 1).then_some(own))
+        ranks.chain((self.local_size <= 1).then_some(rank))
     }
 
-    /// What each of the nodes is called by others. Their names, but on a single host, where those are made up, their addresses.
+    /// The host name of each node. A single-host cluster has fictitious node names, so addresses are used instead.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + '_ {
         let launch = self.launch;
         let is_one_host = (launch.addresses.iter()).any(|a| a.starts_with("127.") || a == "::1");

@@ -1,20 +1,25 @@
-//! Slurm's variables, by which frameworks find out where they are. All of them or none: half a set leads some astray.
+//! Slurm's variables, from which frameworks detect their rank and peers. All or none are set, because a partial set
+//! misleads some frameworks.
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::slurm_env::{CLUSTER_NAME, runs};
+use berth_types::slurm_env::{CLUSTER_NAME, run_length_encode};
 
-use super::rank_layout::Cast;
-use super::{LocalEnv, MAX_VARIABLE_BYTES, cpus, open_gpus, seen_gpus};
+use super::rank_layout::RankLayout;
+use super::{LocalEnv, MAX_VARIABLE_BYTES, accessible_gpus, cpus, visible_gpus};
 
-/// What a task under `srun` finds.
-pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnMut(&str, String)) {
-    let hosts: Vec<&str> = cast.hosts().collect();
-    let list = berth_types::hostlist::fold_in_order(&hosts);
-    let tasks = runs(cast.nodes.iter().map(|(_, tasks)| *tasks));
-    // Programs would start others with `srun`.
+/// Sets the variables that a task would see under `srun`.
+pub(super) fn set_step_variables(
+    launch: &LaunchTask,
+    layout: &RankLayout<'_>,
+    set: &mut impl FnMut(&str, String),
+) {
+    let hosts: Vec<&str> = layout.hosts().collect();
+    let node_list = berth_types::hostlist::fold_in_order(&hosts);
+    let tasks = run_length_encode(layout.nodes.iter().map(|(_, tasks)| *tasks));
+    // In an allocation, these variables would make programs launch their workers with `srun`.
     if launch.rules.allocation
         || launch.rules.without_slurm
-        || list.len().max(tasks.len()) >= MAX_VARIABLE_BYTES
+        || node_list.len().max(tasks.len()) >= MAX_VARIABLE_BYTES
     {
         return;
     }
@@ -23,25 +28,25 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
         true => (0, 1),
         false => (launch.rank(), launch.world_size),
     };
-    let nodes = cast.len().to_string();
+    let nodes = layout.node_count().to_string();
     let cpus = cpus(launch);
-    let mut all = |names: &[&str], value: String| {
+    let mut set_all = |names: &[&str], value: String| {
         for name in names {
             set(name, value.clone());
         }
     };
-    all(&["SLURM_JOB_ID", "SLURM_JOBID"], launch.key.job.to_string());
-    all(&["SLURM_JOB_NAME"], launch.job_name.clone());
-    all(&["SLURM_JOB_USER"], launch.user.clone());
-    all(
+    set_all(&["SLURM_JOB_ID", "SLURM_JOBID"], launch.key.job.to_string());
+    set_all(&["SLURM_JOB_NAME"], launch.job_name.clone());
+    set_all(&["SLURM_JOB_USER"], launch.user.clone());
+    set_all(
         &[
             "SLURM_JOB_NODELIST",
             "SLURM_NODELIST",
             "SLURM_STEP_NODELIST",
         ],
-        list,
+        node_list,
     );
-    all(
+    set_all(
         &[
             "SLURM_NNODES",
             "SLURM_JOB_NUM_NODES",
@@ -49,52 +54,64 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
         ],
         nodes,
     );
-    all(
+    set_all(
         &["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_STEP_NUM_TASKS"],
         size.to_string(),
     );
-    all(
+    set_all(
         &["SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"],
         tasks,
     );
-    let even = cast.nodes.iter().all(|node| node.1 == cast.local_size);
+    let is_uniform = layout.nodes.iter().all(|node| node.1 == layout.local_size);
     // Without Berth's hooks, this makes Lightning refuse several devices in one task instead of training on one shard.
-    if even {
-        all(&["SLURM_NTASKS_PER_NODE"], cast.local_size.to_string());
+    if is_uniform {
+        set_all(&["SLURM_NTASKS_PER_NODE"], layout.local_size.to_string());
     }
-    let on_nodes = cast.nodes.iter().map(|(_, tasks)| tasks * cpus);
-    all(&["SLURM_JOB_CPUS_PER_NODE"], runs(on_nodes));
-    all(
+    let on_nodes = layout.nodes.iter().map(|(_, tasks)| tasks * cpus);
+    set_all(&["SLURM_JOB_CPUS_PER_NODE"], run_length_encode(on_nodes));
+    set_all(
         &["SLURM_CPUS_ON_NODE"],
-        (cast.local_size * cpus).to_string(),
+        (layout.local_size * cpus).to_string(),
     );
-    all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
-    all(&["SLURM_PROCID"], rank.to_string());
-    let host = hosts.get(cast.node_rank as usize).copied();
-    all(&["SLURMD_NODENAME"], host.unwrap_or_default().to_owned());
-    of_task(launch, cast, &mut all);
+    set_all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
+    set_all(&["SLURM_PROCID"], rank.to_string());
+    let host = hosts.get(layout.node_rank as usize).copied();
+    set_all(&["SLURMD_NODENAME"], host.unwrap_or_default().to_owned());
+    set_task_variables(launch, layout, &mut set_all);
 }
 
-/// Where the task is, and what it is of its job.
-fn of_task(launch: &LaunchTask, cast: &Cast<'_>, all: &mut impl FnMut(&[&str], String)) {
-    all(&["SLURM_STEP_ID", "SLURM_STEPID"], "0".to_owned());
-    all(&["SLURM_GTIDS"], listed(cast.ranks_here()));
-    all(&["SLURM_LAUNCH_NODE_IPADDR"], launch.master_addr.clone());
-    all(&["SLURM_LOCALID"], cast.local_rank.to_string());
-    all(&["SLURM_NODEID"], cast.node_rank.to_string());
-    all(&["SLURM_RESTART_COUNT"], launch.restart_count.to_string());
-    all(&["SLURM_GPUS_ON_NODE"], seen_gpus(launch).len().to_string());
-    if let Some(of) = launch.element {
-        all(&["SLURM_ARRAY_JOB_ID"], of.element.array.to_string());
-        all(&["SLURM_ARRAY_TASK_ID"], of.element.index.to_string());
-        all(&["SLURM_ARRAY_TASK_COUNT"], of.count.to_string());
-        all(&["SLURM_ARRAY_TASK_MIN"], of.least.to_string());
-        all(&["SLURM_ARRAY_TASK_MAX"], of.most.to_string());
+/// Sets the task's position in its step and array.
+fn set_task_variables(
+    launch: &LaunchTask,
+    layout: &RankLayout<'_>,
+    set_all: &mut impl FnMut(&[&str], String),
+) {
+    set_all(&["SLURM_STEP_ID", "SLURM_STEPID"], "0".to_owned());
+    set_all(&["SLURM_GTIDS"], comma_separated(layout.ranks_on_node()));
+    set_all(&["SLURM_LAUNCH_NODE_IPADDR"], launch.master_addr.clone());
+    set_all(&["SLURM_LOCALID"], layout.local_rank.to_string());
+    set_all(&["SLURM_NODEID"], layout.node_rank.to_string());
+    set_all(&["SLURM_RESTART_COUNT"], launch.restart_count.to_string());
+    set_all(
+        &["SLURM_GPUS_ON_NODE"],
+        visible_gpus(launch).len().to_string(),
+    );
+    if let Some(array) = launch.element {
+        set_all(&["SLURM_ARRAY_JOB_ID"], array.element.array.to_string());
+        set_all(&["SLURM_ARRAY_TASK_ID"], array.element.index.to_string());
+        set_all(&["SLURM_ARRAY_TASK_COUNT"], array.count.to_string());
+        set_all(&["SLURM_ARRAY_TASK_MIN"], array.min_index.to_string());
+        set_all(&["SLURM_ARRAY_TASK_MAX"], array.max_index.to_string());
     }
 }
 
-/// What is the same in the job's steps. No framework finds its place by these, so an allocation has them too.
-pub(super) fn of_job(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
+/// Sets the variables shared by all steps of a job. No framework derives its rank from these, so an allocation gets
+/// them too.
+pub(super) fn set_job_variables(
+    launch: &LaunchTask,
+    local: &LocalEnv,
+    set: &mut impl FnMut(&str, String),
+) {
     if launch.rules.without_slurm {
         return;
     }
@@ -115,13 +132,13 @@ pub(super) fn of_job(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut
         set("SLURM_MEM_PER_NODE", (on_node >> 20).to_string());
     }
     if !launch.gpus.is_empty() {
-        // By the node's numbers, not CUDA's.
-        let gpus = listed(open_gpus(launch).into_iter());
+        // Roster indices, not CUDA ordinals.
+        let gpus = comma_separated(accessible_gpus(launch).into_iter());
         set("SLURM_JOB_GPUS", gpus.clone());
         set("SLURM_STEP_GPUS", gpus);
     }
 }
 
-pub(super) fn listed(numbers: impl Iterator<Item = impl ToString>) -> String {
+pub(super) fn comma_separated(numbers: impl Iterator<Item = impl ToString>) -> String {
     Vec::from_iter(numbers.map(|number| number.to_string())).join(",")
 }

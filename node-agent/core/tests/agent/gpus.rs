@@ -1,131 +1,145 @@
-//! When a GPU that is read from a driver is handed out, and who must leave it.
+//! Tests of GPU availability and of killing leftover processes.
 
-use crate::harness::{Bench, events, exit, key, launch};
-use berth_agent_core::gpus::{Availability, FREE_TOLERANCE_BYTES, PATIENCE_MS, Tenants, judge};
-use berth_agent_core::{Effect, GpuFact, GpuProcessFact, Input};
+use crate::harness::{TestAgent, events, exit, key, launch};
+use berth_agent_core::gpus::{
+    FREE_TOLERANCE_BYTES, GPU_WAIT_TIMEOUT_MS, GpuAvailability, GpuTenants, gpu_availability,
+};
+use berth_agent_core::{AgentEffect, AgentInput, GpuObservation, ObservedProcess};
 use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::{GpuCondition, GpuDigest, GpuEvent, GpuShare, HealthCheck, TaskKey};
 
 const GIB: u64 = 1 << 30;
 
-pub(crate) fn process(pid: u32, mem_bytes: Option<u64>, claim: Option<TaskKey>) -> GpuProcessFact {
-    GpuProcessFact {
+pub(crate) fn process(
+    pid: u32,
+    mem_bytes: Option<u64>,
+    claimed_task: Option<TaskKey>,
+) -> ObservedProcess {
+    ObservedProcess {
         pid,
         start_ticks: Some(7),
         name: None,
         mem_bytes,
-        only_draws: false,
-        claim,
+        graphics_only: false,
+        claimed_task,
         ancestors: Vec::new(),
     }
 }
 
-pub(crate) fn seen(look: u64, used_bytes: Option<u64>, processes: &[GpuProcessFact]) -> GpuFact {
-    GpuFact {
-        look,
+pub(crate) fn observed(
+    poll: u64,
+    used_bytes: Option<u64>,
+    processes: &[ObservedProcess],
+) -> GpuObservation {
+    GpuObservation {
+        poll,
         condition: GpuCondition::Answering,
-        refusal: None,
+        unusable_reason: None,
         used_bytes,
         processes: Some(processes.to_vec()),
         digest: None,
         energy_mj: None,
-        codes_video: false,
+        is_coding_video: false,
     }
 }
 
-fn in_state(condition: GpuCondition) -> GpuFact {
-    GpuFact {
+fn in_state(condition: GpuCondition) -> GpuObservation {
+    GpuObservation {
         condition,
-        ..seen(9, Some(0), &[])
+        ..observed(9, Some(0), &[])
     }
 }
 
-fn says(fact: &GpuFact, tenants: &Tenants) -> String {
-    match judge(fact, 3, tenants) {
-        Availability::Free => "free".into(),
-        Availability::NotYet(why) => format!("not yet: {why}"),
-        Availability::Broken(why) => format!("broken: {why}"),
+fn describe(observation: &GpuObservation, tenants: &GpuTenants) -> String {
+    match gpu_availability(observation, 3, tenants) {
+        GpuAvailability::Free => "free".into(),
+        GpuAvailability::NotYet(reason) => format!("not yet: {reason}"),
+        GpuAvailability::Broken(reason) => format!("broken: {reason}"),
     }
 }
 
 #[test]
-fn a_gpu_is_free_only_when_its_memory_is() {
-    let over = key(2, 1, 0);
+fn gpu_is_free_only_when_its_memory_is() {
+    let ended_task = key(2, 1, 0);
     let small = FREE_TOLERANCE_BYTES;
-    let draws = |bytes| GpuProcessFact {
-        only_draws: true,
+    let graphics = |bytes| ObservedProcess {
+        graphics_only: true,
         ..process(5, Some(bytes), None)
     };
-    for (fact, verdict) in [
-        (seen(3, Some(2 * GIB), &[draws(2 * GIB)]), "free"),
+    for (observation, verdict) in [
+        (observed(3, Some(2 * GIB), &[graphics(2 * GIB)]), "free"),
         (
-            seen(3, Some(9 * GIB), &[draws(9 * GIB)]),
+            observed(3, Some(9 * GIB), &[graphics(9 * GIB)]),
             "not yet: has its memory held by process 5",
         ),
-        (seen(3, Some(0), &[]), "free"),
-        (seen(3, None, &[]), "free"),
-        (seen(3, Some(small), &[]), "free"),
+        (observed(3, Some(0), &[]), "free"),
+        (observed(3, None, &[]), "free"),
+        (observed(3, Some(small), &[]), "free"),
         (
-            seen(2, Some(0), &[]),
+            observed(2, Some(0), &[]),
             "not yet: was not looked at since its last task ended",
         ),
         (
-            seen(3, Some(2 * GIB), &[]),
+            observed(3, Some(2 * GIB), &[]),
             "not yet: has 2048 MiB of its memory in use by an unknown process",
         ),
-        // Somebody else's: a monitor is small, a program is not.
+        // A foreign process is tolerated only if it is as small as a monitoring daemon.
         (
-            seen(3, Some(small), &[process(5, Some(small), None)]),
+            observed(3, Some(small), &[process(5, Some(small), None)]),
             "free",
         ),
         (
-            seen(3, Some(GIB), &[process(5, Some(GIB), None)]),
+            observed(3, Some(GIB), &[process(5, Some(GIB), None)]),
             "not yet: has its memory held by process 5",
         ),
         (
-            seen(3, Some(GIB), &[process(5, None, None)]),
+            observed(3, Some(GIB), &[process(5, None, None)]),
             "not yet: has its memory held by process 5",
         ),
-        // Where nobody knows how much is in use, it is free if nobody is there, or only who is known to hold little.
-        (seen(3, None, &[process(5, Some(small), None)]), "free"),
+        // If total use is unknown, the GPU is free only if every listed process is known to be small.
+        (observed(3, None, &[process(5, Some(small), None)]), "free"),
         (
-            seen(3, None, &[process(5, None, None)]),
+            observed(3, None, &[process(5, None, None)]),
             "not yet: has its memory held by process 5",
         ),
         (
-            GpuFact {
+            GpuObservation {
                 processes: None,
-                ..seen(3, None, &[])
+                ..observed(3, None, &[])
             },
             "not yet: does not say whether its memory is free",
         ),
-        // What is left of a task is too much, however small.
+        // A leftover process of a task blocks the GPU, however small it is.
         (
-            seen(3, Some(0), &[process(5, Some(0), Some(over))]),
+            observed(3, Some(0), &[process(5, Some(0), Some(ended_task))]),
             "not yet: has its memory held by process 5 of task 2.1.0",
         ),
         (
-            seen(3, Some(0), &[process(5, None, Some(over))]),
+            observed(3, Some(0), &[process(5, None, Some(ended_task))]),
             "not yet: has its memory held by process 5 of task 2.1.0",
         ),
     ] {
-        assert_eq!(says(&fact, &Tenants::default()), verdict, "{fact:?}");
+        assert_eq!(
+            describe(&observation, &GpuTenants::default()),
+            verdict,
+            "{observation:?}"
+        );
     }
 }
 
 #[test]
-fn tenants_of_a_shared_gpu_keep_what_they_have() {
+fn tenant_memory_does_not_block_shared_gpu() {
     let tenant = key(1, 1, 0);
-    let mut tenants = Tenants::default();
+    let mut tenants = GpuTenants::default();
     tenants.holders.insert(tenant);
     tenants.pids.insert(500, tenant);
-    let child = GpuProcessFact {
+    let child = ObservedProcess {
         ancestors: vec![501, 500],
         ..process(9, Some(20 * GIB), None)
     };
-    for (fact, verdict) in [
+    for (observation, verdict) in [
         (
-            seen(
+            observed(
                 3,
                 Some(20 * GIB),
                 &[process(5, Some(20 * GIB), Some(tenant))],
@@ -133,15 +147,15 @@ fn tenants_of_a_shared_gpu_keep_what_they_have() {
             "free",
         ),
         (
-            seen(3, Some(20 * GIB), std::slice::from_ref(&child)),
+            observed(3, Some(20 * GIB), std::slice::from_ref(&child)),
             "free",
         ),
         (
-            seen(3, Some(20 * GIB), &[process(500, Some(20 * GIB), None)]),
+            observed(3, Some(20 * GIB), &[process(500, Some(20 * GIB), None)]),
             "free",
         ),
         (
-            seen(
+            observed(
                 3,
                 Some(23 * GIB),
                 &[process(5, Some(20 * GIB), Some(tenant))],
@@ -149,20 +163,20 @@ fn tenants_of_a_shared_gpu_keep_what_they_have() {
             "not yet: has 3072 MiB of its memory in use by an unknown process",
         ),
         (
-            seen(3, Some(23 * GIB), &[process(5, None, Some(tenant))]),
+            observed(3, Some(23 * GIB), &[process(5, None, Some(tenant))]),
             "free",
         ),
     ] {
-        assert_eq!(says(&fact, &tenants), verdict, "{fact:?}");
+        assert_eq!(describe(&observation, &tenants), verdict, "{observation:?}");
     }
-    // The same child without its parent among the tenants is a stranger.
-    let strange = seen(3, Some(20 * GIB), &[child]);
-    assert!(says(&strange, &Tenants::default()).ends_with("held by process 9"));
+    // The child counts as foreign if its parent is not a tenant.
+    let foreign = observed(3, Some(20 * GIB), &[child]);
+    assert!(describe(&foreign, &GpuTenants::default()).ends_with("held by process 9"));
 }
 
 #[test]
-fn a_gpu_that_does_not_answer_is_not_free() {
-    for (fact, verdict) in [
+fn unresponsive_gpu_is_not_free() {
+    for (observation, verdict) in [
         (
             in_state(GpuCondition::Unknown),
             "not yet: was not heard of yet",
@@ -180,7 +194,7 @@ fn a_gpu_that_does_not_answer_is_not_free() {
             "broken: needs a reset",
         ),
     ] {
-        assert_eq!(says(&fact, &Tenants::default()), verdict);
+        assert_eq!(describe(&observation, &GpuTenants::default()), verdict);
     }
 }
 
@@ -194,99 +208,106 @@ pub(crate) fn on_gpu(key: TaskKey, gpu: u16) -> LaunchTask {
     }
 }
 
-pub(crate) fn gpu(number: u16, fact: GpuFact) -> Input {
-    Input::Gpu { gpu: number, fact }
+pub(crate) fn gpu(number: u16, observation: GpuObservation) -> AgentInput {
+    AgentInput::GpuObserved {
+        gpu: number,
+        observation,
+    }
 }
 
-fn look(effects: &[Effect]) -> Option<u64> {
+fn requested_poll(effects: &[AgentEffect]) -> Option<u64> {
     effects.iter().find_map(|effect| match effect {
-        Effect::LookAtGpus { look } => Some(*look),
+        AgentEffect::PollGpus { poll } => Some(*poll),
         _ => None,
     })
 }
 
-fn prepares(effects: &[Effect]) -> bool {
-    effects.iter().any(|e| matches!(e, Effect::Prepare { .. }))
+fn prepares(effects: &[AgentEffect]) -> bool {
+    effects
+        .iter()
+        .any(|e| matches!(e, AgentEffect::Prepare { .. }))
 }
 
-fn refusal(effects: &[Effect]) -> Option<(String, bool)> {
+fn recorded_exit(effects: &[AgentEffect]) -> Option<(String, bool)> {
     effects.iter().find_map(|effect| match effect {
-        Effect::PersistExit { exit, .. } => Some((exit.reason.clone(), exit.node_fault)),
+        AgentEffect::PersistExit { exit, .. } => Some((exit.reason.clone(), exit.node_fault)),
         _ => None,
     })
 }
 
 /// Two GPUs from a driver, both free.
-pub(crate) fn two_free() -> Bench {
-    let mut bench = Bench::connected();
-    bench.step(Input::Gpus { count: 2 });
+pub(crate) fn agent_with_two_gpus() -> TestAgent {
+    let mut agent = TestAgent::connected();
+    agent.step(AgentInput::GpuCount { count: 2 });
     for number in 0..2 {
-        bench.step(gpu(number, seen(0, Some(0), &[])));
+        agent.step(gpu(number, observed(0, Some(0), &[])));
     }
-    bench
+    agent
 }
 
 #[test]
-fn declared_gpus_hold_nothing_up() {
-    let mut bench = Bench::connected();
-    let effects = bench.direct(|d| d.launch.push(on_gpu(key(1, 1, 0), 5)));
+fn declared_gpus_never_delay_a_task() {
+    let mut agent = TestAgent::connected();
+    let effects = agent.send(|d| d.launch.push(on_gpu(key(1, 1, 0), 5)));
     assert!(prepares(&effects));
 }
 
 #[test]
-fn a_task_waits_for_a_look_that_began_after_the_last_one_ended() {
-    let mut bench = two_free();
-    bench.run_task(on_gpu(key(1, 1, 0), 0));
-    let effects = bench.step(exit(key(1, 1, 0), 0));
-    let needed = look(&effects).unwrap();
-    let effects = bench.direct(|d| {
+fn task_waits_for_poll_begun_after_previous_exit() {
+    let mut agent = agent_with_two_gpus();
+    agent.run_task(on_gpu(key(1, 1, 0), 0));
+    let effects = agent.step(exit(key(1, 1, 0), 0));
+    let min_poll = requested_poll(&effects).unwrap();
+    let effects = agent.send(|d| {
         d.launch.push(on_gpu(key(2, 1, 0), 0));
         d.launch.push(on_gpu(key(3, 1, 0), 1));
     });
-    // The other GPU is not concerned.
+    // The other GPU is unaffected.
     let prepared: Vec<TaskKey> = effects
         .iter()
         .filter_map(|e| match e {
-            Effect::Prepare { launch } => Some(launch.key),
+            AgentEffect::Prepare { launch } => Some(launch.key),
             _ => None,
         })
         .collect();
     assert_eq!(prepared, [key(3, 1, 0)]);
-    // A look that began before says nothing, whatever it saw.
+    // A poll that began before the exit is stale, whatever it found.
     assert!(!prepares(
-        &bench.step(gpu(0, seen(needed - 1, Some(0), &[])))
+        &agent.step(gpu(0, observed(min_poll - 1, Some(0), &[])))
     ));
-    let full = seen(needed, Some(40 * GIB), &[]);
-    assert!(!prepares(&bench.step(gpu(0, full))));
-    assert!(prepares(&bench.step(gpu(0, seen(needed, Some(0), &[])))));
+    let full = observed(min_poll, Some(40 * GIB), &[]);
+    assert!(!prepares(&agent.step(gpu(0, full))));
+    assert!(prepares(
+        &agent.step(gpu(0, observed(min_poll, Some(0), &[])))
+    ));
 }
 
 #[test]
-fn a_look_is_asked_for_again_until_the_gpu_is_free() {
-    let mut bench = two_free();
-    bench.run_task(on_gpu(key(1, 1, 0), 0));
-    let first = look(&bench.step(exit(key(1, 1, 0), 0))).unwrap();
-    bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
-    let mut asked = Vec::new();
+fn polling_repeats_until_gpu_is_free() {
+    let mut agent = agent_with_two_gpus();
+    agent.run_task(on_gpu(key(1, 1, 0), 0));
+    let first = requested_poll(&agent.step(exit(key(1, 1, 0), 0))).unwrap();
+    agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
+    let mut polls = Vec::new();
     for _ in 0..20 {
-        asked.extend(look(&bench.tick(100)));
+        polls.extend(requested_poll(&agent.tick(100)));
     }
-    assert!((3..=5).contains(&asked.len()), "{asked:?}");
-    assert!(asked.iter().all(|number| *number > first));
-    assert!(prepares(&bench.step(gpu(0, seen(first, Some(0), &[])))));
-    assert_eq!(look(&bench.tick(1_000)), None);
+    assert!((3..=5).contains(&polls.len()), "{polls:?}");
+    assert!(polls.iter().all(|number| *number > first));
+    assert!(prepares(&agent.step(gpu(0, observed(first, Some(0), &[])))));
+    assert_eq!(requested_poll(&agent.tick(1_000)), None);
 }
 
 #[test]
-fn a_node_whose_gpu_does_not_get_free_is_to_blame() {
-    let mut bench = two_free();
-    bench.run_task(on_gpu(key(1, 1, 0), 0));
-    bench.step(exit(key(1, 1, 0), 0));
-    bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
-    let stuck = seen(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
-    bench.step(gpu(0, stuck));
-    assert_eq!(refusal(&bench.tick(PATIENCE_MS - 100)), None);
-    let (reason, node_fault) = refusal(&bench.tick(100)).unwrap();
+fn gpu_wait_timeout_is_node_fault() {
+    let mut agent = agent_with_two_gpus();
+    agent.run_task(on_gpu(key(1, 1, 0), 0));
+    agent.step(exit(key(1, 1, 0), 0));
+    agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
+    let stuck = observed(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
+    agent.step(gpu(0, stuck));
+    assert_eq!(recorded_exit(&agent.tick(GPU_WAIT_TIMEOUT_MS - 100)), None);
+    let (reason, node_fault) = recorded_exit(&agent.tick(100)).unwrap();
     assert!(node_fault);
     assert_eq!(
         reason,
@@ -294,101 +315,117 @@ fn a_node_whose_gpu_does_not_get_free_is_to_blame() {
     );
 }
 
-/// Seconds pass in which this is seen of GPU 0. What masters are told last of who has it, and why a task gave up.
-fn watch(bench: &mut Bench, seconds: u64, fact: &GpuFact) -> (Option<String>, Option<String>) {
+/// Repeats an observation of GPU 0 once per second. Returns the last reported `occupied` reason, and the reason why a
+/// task gave up.
+fn observe_for(
+    agent: &mut TestAgent,
+    seconds: u64,
+    observation: &GpuObservation,
+) -> (Option<String>, Option<String>) {
     let digest = GpuDigest {
-        condition: fact.condition,
+        condition: observation.condition,
         ..GpuDigest::default()
     };
-    let fact = GpuFact {
+    let observation = GpuObservation {
         digest: Some(Box::new(digest)),
-        ..fact.clone()
+        ..observation.clone()
     };
     let (mut occupied, mut gave_up) = (None, None);
     for _ in 0..seconds {
-        let mut effects = bench.step(gpu(0, fact.clone()));
-        effects.extend(bench.tick(1_000));
+        let mut effects = agent.step(gpu(0, observation.clone()));
+        effects.extend(agent.tick(1_000));
         for event in events(&effects) {
             if let TaskEvent::Gpu(GpuEvent::Digests(digests)) = event {
                 occupied.clone_from(&digests[0].occupied);
             }
         }
-        gave_up = gave_up.or(refusal(&effects).map(|(reason, _)| reason));
+        gave_up = gave_up.or(recorded_exit(&effects).map(|(reason, _)| reason));
     }
     (occupied, gave_up)
 }
 
 #[test]
-fn masters_hear_who_has_a_gpu_before_a_task_gives_it_up() {
-    let mut bench = two_free();
-    bench.direct(|_| ());
-    let python = GpuProcessFact {
+fn occupied_gpu_is_reported_before_task_times_out() {
+    let mut agent = agent_with_two_gpus();
+    agent.send(|_| ());
+    let python = ObservedProcess {
         name: Some("python".into()),
         ..process(5, Some(40 * GIB), None)
     };
-    let taken = seen(99, Some(40 * GIB), &[python]);
-    bench.step(gpu(0, taken.clone()));
-    bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
-    assert_eq!(watch(&mut bench, 9, &taken), (None, None), "it may pass");
-    let why = Some("has its memory held by process 5, python".to_owned());
-    assert_eq!(watch(&mut bench, 15, &taken), (why, None));
-    assert_eq!(watch(&mut bench, 6, &seen(99, Some(0), &[])).0, None);
+    let occupied = observed(99, Some(40 * GIB), &[python]);
+    agent.step(gpu(0, occupied.clone()));
+    agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)));
+    assert_eq!(
+        observe_for(&mut agent, 9, &occupied),
+        (None, None),
+        "it may pass"
+    );
+    let reason = Some("has its memory held by process 5, python".to_owned());
+    assert_eq!(observe_for(&mut agent, 15, &occupied), (reason, None));
+    assert_eq!(
+        observe_for(&mut agent, 6, &observed(99, Some(0), &[])).0,
+        None
+    );
 }
 
 #[test]
-fn a_gpu_that_is_partitioned_takes_no_task_and_masters_hear_it_at_once() {
-    let mut bench = two_free();
-    let parts = GpuFact {
-        refusal: Some("is partitioned by MIG".into()),
-        ..seen(99, Some(0), &[])
+fn partitioned_gpu_rejects_tasks_and_is_reported_at_once() {
+    let mut agent = agent_with_two_gpus();
+    let partitioned = GpuObservation {
+        unusable_reason: Some("is partitioned by MIG".into()),
+        ..observed(99, Some(0), &[])
     };
-    bench.direct(|_| ());
-    let told = watch(&mut bench, 1, &parts).0;
-    assert_eq!(told.as_deref(), Some("is partitioned by MIG"));
-    let (reason, _) = refusal(&bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))).unwrap();
+    agent.send(|_| ());
+    let reported = observe_for(&mut agent, 1, &partitioned).0;
+    assert_eq!(reported.as_deref(), Some("is partitioned by MIG"));
+    let (reason, _) =
+        recorded_exit(&agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))).unwrap();
     assert_eq!(reason, "never started: GPU 0 is partitioned by MIG");
-    assert_eq!(watch(&mut bench, 1, &seen(99, Some(0), &[])).0, None);
+    assert_eq!(
+        observe_for(&mut agent, 1, &observed(99, Some(0), &[])).0,
+        None
+    );
 }
 
 #[test]
-fn a_test_says_nothing_of_a_gpu_that_a_stranger_has() {
-    let mut bench = two_free();
+fn health_check_of_occupied_gpu_reports_no_result() {
+    let mut agent = agent_with_two_gpus();
     let check = HealthCheck {
         gpu: Some(0),
         number: 1,
     };
-    let mut effects = bench.direct(|d| d.checks.push(check));
-    let taken = seen(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
+    let mut effects = agent.send(|d| d.checks.push(check));
+    let occupied = observed(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
     for _ in 0..60 {
-        effects.extend(bench.step(gpu(0, taken.clone())));
-        effects.extend(bench.tick(1_000));
+        effects.extend(agent.step(gpu(0, occupied.clone())));
+        effects.extend(agent.tick(1_000));
     }
-    let told: Vec<&TaskEvent> = events(&effects).collect();
+    let reported: Vec<&TaskEvent> = events(&effects).collect();
     let is_result = |event: &&TaskEvent| matches!(event, TaskEvent::Gpu(GpuEvent::Checked { .. }));
-    assert!(!told.iter().any(is_result), "{told:?}");
-    bench.step(gpu(0, seen(100, Some(0), &[])));
+    assert!(!reported.iter().any(is_result), "{reported:?}");
+    agent.step(gpu(0, observed(100, Some(0), &[])));
     let again = HealthCheck { number: 2, ..check };
-    let mut effects = bench.direct(|d| d.checks.push(again));
-    effects.extend(bench.step(gpu(0, seen(101, Some(0), &[]))));
-    let runs = Effect::RunCheck { check: again };
-    assert!(effects.contains(&runs), "it is free now: {effects:?}");
+    let mut effects = agent.send(|d| d.checks.push(again));
+    effects.extend(agent.step(gpu(0, observed(101, Some(0), &[]))));
+    let run_check = AgentEffect::RunCheck { check: again };
+    assert!(effects.contains(&run_check), "it is free now: {effects:?}");
 }
 
 #[test]
-fn a_task_s_own_gpu_is_not_occupied() {
-    let mut bench = two_free();
-    bench.run_task(on_gpu(key(1, 1, 0), 0));
-    // A process that cannot be told to be the task's, as in a container of its own.
-    let full = seen(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
-    assert_eq!(watch(&mut bench, 60, &full), (None, None));
+fn gpu_with_live_task_is_not_reported_occupied() {
+    let mut agent = agent_with_two_gpus();
+    agent.run_task(on_gpu(key(1, 1, 0), 0));
+    // The process cannot be attributed to the task, as in a separate container.
+    let full = observed(99, Some(40 * GIB), &[process(5, Some(40 * GIB), None)]);
+    assert_eq!(observe_for(&mut agent, 60, &full), (None, None));
 }
 
 #[test]
-fn a_lost_gpu_is_refused_at_once() {
-    let mut bench = two_free();
-    bench.step(gpu(1, in_state(GpuCondition::Lost)));
-    let effects = bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 1)));
-    let (reason, node_fault) = refusal(&effects).unwrap();
+fn task_on_lost_gpu_fails_at_once() {
+    let mut agent = agent_with_two_gpus();
+    agent.step(gpu(1, in_state(GpuCondition::Lost)));
+    let effects = agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 1)));
+    let (reason, node_fault) = recorded_exit(&effects).unwrap();
     assert!(
         node_fault && reason.contains("GPU 1 fell off the bus"),
         "{reason}"
@@ -396,68 +433,72 @@ fn a_lost_gpu_is_refused_at_once() {
 }
 
 #[test]
-fn a_task_that_waits_for_its_gpu_can_be_stopped() {
-    let mut bench = two_free();
-    bench.step(gpu(0, in_state(GpuCondition::Unresponsive)));
+fn task_waiting_for_gpu_can_be_stopped() {
+    let mut agent = agent_with_two_gpus();
+    agent.step(gpu(0, in_state(GpuCondition::Unresponsive)));
     assert!(!prepares(
-        &bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))
+        &agent.send(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))
     ));
-    let effects = bench.direct(|d| {
+    let effects = agent.send(|d| {
         d.stop.push(berth_agent_protocol::Tombstone {
             job: key(2, 1, 0).job,
             through: key(2, 1, 0).epoch,
         });
     });
     assert!(
-        refusal(&effects)
+        recorded_exit(&effects)
             .unwrap()
             .0
             .starts_with("never started: stopped")
     );
-    assert!(!prepares(&bench.step(gpu(0, seen(9, Some(0), &[])))));
+    assert!(!prepares(&agent.step(gpu(0, observed(9, Some(0), &[])))));
 }
 
 #[test]
-fn processes_of_tasks_that_are_over_are_ended() {
-    let mut bench = two_free();
-    bench.run_task(on_gpu(key(1, 1, 0), 0));
-    let at_work = seen(1, Some(GIB), &[process(5, Some(GIB), Some(key(1, 1, 0)))]);
-    let ends = |effects: &[Effect]| {
+fn leftover_processes_of_ended_tasks_are_killed() {
+    let mut agent = agent_with_two_gpus();
+    agent.run_task(on_gpu(key(1, 1, 0), 0));
+    let busy = observed(1, Some(GIB), &[process(5, Some(GIB), Some(key(1, 1, 0)))]);
+    let kills = |effects: &[AgentEffect]| {
         effects
             .iter()
-            .any(|e| matches!(e, Effect::EndProcess { .. }))
+            .any(|e| matches!(e, AgentEffect::KillProcess { .. }))
     };
-    assert!(!ends(&bench.step(gpu(0, at_work.clone()))));
-    bench.step(exit(key(1, 1, 0), 0));
-    let effects = bench.step(gpu(0, at_work.clone()));
-    let ended = Effect::EndProcess {
+    assert!(!kills(&agent.step(gpu(0, busy.clone()))));
+    agent.step(exit(key(1, 1, 0), 0));
+    let effects = agent.step(gpu(0, busy.clone()));
+    let kill = AgentEffect::KillProcess {
         key: key(1, 1, 0),
         pid: 5,
         start_ticks: 7,
         gpu: 0,
     };
-    assert!(effects.contains(&ended), "{effects:?}");
-    // Also when nobody remembers the task, and never those of others or those that cannot be told apart.
+    assert!(effects.contains(&kill), "{effects:?}");
+    // Processes of forgotten tasks are killed too, but never foreign or unidentifiable ones.
     let forgotten = process(6, Some(GIB), Some(key(77, 1, 0)));
-    let nameless = GpuProcessFact {
+    let unidentified = ObservedProcess {
         start_ticks: None,
         ..forgotten.clone()
     };
-    assert!(ends(&bench.step(gpu(1, seen(2, Some(GIB), &[forgotten])))));
-    assert!(!ends(&bench.step(gpu(1, seen(2, Some(GIB), &[nameless])))));
-    assert!(!ends(&bench.step(gpu(
+    assert!(kills(
+        &agent.step(gpu(1, observed(2, Some(GIB), &[forgotten])))
+    ));
+    assert!(!kills(
+        &agent.step(gpu(1, observed(2, Some(GIB), &[unidentified])))
+    ));
+    assert!(!kills(&agent.step(gpu(
         1,
-        seen(2, Some(GIB), &[process(8, Some(GIB), None)])
+        observed(2, Some(GIB), &[process(8, Some(GIB), None)])
     ))));
 }
 
 #[test]
-fn nothing_is_ended_before_the_keeper_has_spoken() {
+fn no_process_is_killed_before_keeper_state_arrives() {
     use berth_agent_core::{AgentConfig, AgentCore, Fence};
     let mut core = AgentCore::new(AgentConfig::default(), Fence::default(), 0);
     let mut effects = Vec::new();
-    core.step(0, Input::Gpus { count: 1 }, &mut effects);
-    let fact = seen(0, Some(GIB), &[process(5, Some(GIB), Some(key(1, 1, 0)))]);
-    core.step(0, gpu(0, fact), &mut effects);
+    core.step(0, AgentInput::GpuCount { count: 1 }, &mut effects);
+    let observation = observed(0, Some(GIB), &[process(5, Some(GIB), Some(key(1, 1, 0)))]);
+    core.step(0, gpu(0, observation), &mut effects);
     assert_eq!(effects, []);
 }

@@ -1,42 +1,46 @@
-//! Prologs, epilogs, health checks, and what the leader hears of them.
+//! Tests of prologs, epilogs and node health reports.
 
-use crate::harness::{Bench, events, exit, key, launch, spawned, states};
-use berth_agent_core::{AgentConfig, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, TaskMemo};
+use crate::harness::{TestAgent, events, exit, key, launch, spawned, states};
+use berth_agent_core::{
+    AdoptedPhase, AdoptedTask, AgentConfig, AgentEffect, AgentInput, EnabledHooks, HookRun,
+    TaskMetadata,
+};
 use berth_agent_protocol::{TaskEvent, Tombstone};
 use berth_types::{
-    Epoch, GpuShare, Hook, HostReport, Isolation, IsolationKind, JobId, TaskExit, TaskInventory,
+    Epoch, GpuShare, HostReport, IsolationKind, JobId, NodeHook, TaskExit, TaskInventory,
+    TaskIsolation,
 };
 
-fn bench() -> Bench {
-    let hooks = Hooks {
+fn agent_with_hooks() -> TestAgent {
+    let hooks = EnabledHooks {
         prolog: true,
         epilog: true,
     };
-    Bench::with(AgentConfig {
+    TestAgent::with_config(AgentConfig {
         hooks,
         ..AgentConfig::default()
     })
 }
 
-fn hook(effects: &[Effect]) -> Option<HookRun> {
+fn started_hook(effects: &[AgentEffect]) -> Option<HookRun> {
     effects.iter().find_map(|effect| match effect {
-        Effect::RunHook(run) => Some(run.clone()),
+        AgentEffect::RunHook(run) => Some(run.clone()),
         _ => None,
     })
 }
 
-fn ended(bench: &mut Bench, run: HookRun, result: Result<(), &str>) -> Vec<Effect> {
+fn finish_hook(agent: &mut TestAgent, run: HookRun, result: Result<(), &str>) -> Vec<AgentEffect> {
     let result = result.map_err(str::to_owned);
-    bench.step(Input::HookEnded { run, result })
+    agent.step(AgentInput::HookEnded { run, result })
 }
 
-fn prepares(effects: &[Effect]) -> usize {
-    let prepare = |e: &&Effect| matches!(e, Effect::Prepare { .. });
+fn prepares(effects: &[AgentEffect]) -> usize {
+    let prepare = |e: &&AgentEffect| matches!(e, AgentEffect::Prepare { .. });
     effects.iter().filter(prepare).count()
 }
 
-fn launch_two(bench: &mut Bench) -> HookRun {
-    let effects = bench.direct(|d| {
+fn launch_two(agent: &mut TestAgent) -> HookRun {
+    let effects = agent.send(|d| {
         for rank in 0..2 {
             let mut task = launch(key(1, 1, rank));
             task.gpus = vec![GpuShare {
@@ -47,59 +51,59 @@ fn launch_two(bench: &mut Bench) -> HookRun {
         }
     });
     assert_eq!(prepares(&effects), 0, "the prolog comes first");
-    hook(&effects).unwrap()
+    started_hook(&effects).unwrap()
 }
 
 #[test]
-fn one_prolog_before_and_one_epilog_after_all_tasks_of_an_attempt() {
-    let mut bench = bench();
-    let prolog = launch_two(&mut bench);
+fn prolog_and_epilog_run_once_per_attempt() {
+    let mut agent = agent_with_hooks();
+    let prolog = launch_two(&mut agent);
     assert_eq!(
         (prolog.hook, prolog.job, prolog.epoch),
-        (Hook::Prolog, JobId(1), Epoch(1))
+        (NodeHook::Prolog, JobId(1), Epoch(1))
     );
     assert_eq!(
         (prolog.job_name.as_str(), prolog.user.as_str()),
         ("job", "u")
     );
     assert_eq!(prolog.nodes.as_deref(), Some("n1"));
-    let effects = ended(&mut bench, prolog.clone(), Ok(()));
+    let effects = finish_hook(&mut agent, prolog.clone(), Ok(()));
     assert_eq!(prepares(&effects), 2);
     for rank in 0..2 {
-        bench.prepared(key(1, 1, rank));
-        bench.step(spawned(key(1, 1, rank)));
+        agent.prepared(key(1, 1, rank));
+        agent.step(spawned(key(1, 1, rank)));
     }
-    let effects = bench.step(exit(key(1, 1, 0), 3));
-    assert!(hook(&effects).is_none(), "the other still runs");
+    let effects = agent.step(exit(key(1, 1, 0), 3));
+    assert!(started_hook(&effects).is_none(), "the other still runs");
     assert_eq!(states(&effects).len(), 1, "a failed rank is told at once");
-    let effects = bench.step(exit(key(1, 1, 1), 137));
-    let epilog = hook(&effects).unwrap();
+    let effects = agent.step(exit(key(1, 1, 1), 137));
+    let epilog = started_hook(&effects).unwrap();
     assert_eq!(
         (epilog.hook, epilog.gpus.as_slice()),
-        (Hook::Epilog, &[0, 1][..])
+        (NodeHook::Epilog, &[0, 1][..])
     );
     assert_eq!(states(&effects), [], "the last end waits for the epilog");
     // A newer attempt waits, too.
-    let effects = bench.again(|d| d.launch.push(launch(key(1, 2, 0))));
-    assert!(hook(&effects).is_none() && prepares(&effects) == 0);
-    // Of another run.
-    assert_eq!(ended(&mut bench, prolog, Ok(())), []);
-    let effects = ended(&mut bench, epilog, Ok(()));
+    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 2, 0))));
+    assert!(started_hook(&effects).is_none() && prepares(&effects) == 0);
+    // A stale hook result is ignored.
+    assert_eq!(finish_hook(&mut agent, prolog, Ok(())), []);
+    let effects = finish_hook(&mut agent, epilog, Ok(()));
     assert!(
         matches!(&states(&effects)[..], [(k, TaskInventory::Ended(e))] if *k == key(1, 1, 1) && e.code == 137)
     );
-    assert_eq!(hook(&effects).unwrap().epoch, Epoch(2));
+    assert_eq!(started_hook(&effects).unwrap().epoch, Epoch(2));
 }
 
 #[test]
-fn a_failed_prolog_is_the_nodes_fault_and_drains_it() {
-    let mut bench = bench();
-    let prolog = launch_two(&mut bench);
-    let effects = ended(&mut bench, prolog, Err("exit code 1: no scratch"));
+fn failed_prolog_is_reported_as_node_fault() {
+    let mut agent = agent_with_hooks();
+    let prolog = launch_two(&mut agent);
+    let effects = finish_hook(&mut agent, prolog, Err("exit code 1: no scratch"));
     let recorded: Vec<&TaskExit> = effects
         .iter()
         .filter_map(|e| match e {
-            Effect::PersistExit { exit, .. } => Some(exit),
+            AgentEffect::PersistExit { exit, .. } => Some(exit),
             _ => None,
         })
         .collect();
@@ -113,111 +117,111 @@ fn a_failed_prolog_is_the_nodes_fault_and_drains_it() {
         matches!(
             event,
             TaskEvent::HookFailed {
-                hook: Hook::Prolog,
+                hook: NodeHook::Prolog,
                 ..
             }
         )
     };
     assert_eq!(events(&effects).filter(failed).count(), 1);
     for rank in 0..2 {
-        let effects = bench.step(exit(key(1, 1, rank), -1));
-        assert!(hook(&effects).is_none(), "nothing was set up");
+        let effects = agent.step(exit(key(1, 1, rank), -1));
+        assert!(started_hook(&effects).is_none(), "nothing was set up");
         assert_eq!(states(&effects).len(), 1);
     }
-    // Told with every inventory until the task is forgotten.
-    let inventory = |bench: &mut Bench| {
-        let nothing = Tombstone {
+    // Every inventory repeats the failure until the task is forgotten.
+    let inventory = |agent: &mut TestAgent| {
+        let unknown_job = Tombstone {
             job: JobId(9),
             through: Epoch(1),
         };
-        let effects = bench.again(|d| d.stop.push(nothing));
-        let told: Vec<TaskEvent> = events(&effects).cloned().collect();
-        told
+        let effects = agent.send_same_index(|d| d.stop.push(unknown_job));
+        let reported: Vec<TaskEvent> = events(&effects).cloned().collect();
+        reported
     };
-    let told = inventory(&mut bench);
+    let reported = inventory(&mut agent);
     assert!(
-        failed(&&told[0]) && told.len() == 3,
-        "before the ends: {told:?}"
+        failed(&&reported[0]) && reported.len() == 3,
+        "before the ends: {reported:?}"
     );
-    bench.again(|d| d.forget = vec![key(1, 1, 0), key(1, 1, 1)]);
-    assert_eq!(inventory(&mut bench), []);
+    agent.send_same_index(|d| d.forget = vec![key(1, 1, 0), key(1, 1, 1)]);
+    assert_eq!(inventory(&mut agent), []);
 }
 
 #[test]
-fn an_attempt_that_is_stopped_during_its_prolog_gets_its_epilog() {
-    let mut bench = bench();
-    let prolog = launch_two(&mut bench);
+fn attempt_stopped_during_prolog_gets_epilog() {
+    let mut agent = agent_with_hooks();
+    let prolog = launch_two(&mut agent);
     let stop = Tombstone {
         job: JobId(1),
         through: Epoch(1),
     };
-    bench.again(|d| d.stop.push(stop));
+    agent.send_same_index(|d| d.stop.push(stop));
     for rank in 0..2 {
-        assert_eq!(states(&bench.step(exit(key(1, 1, rank), -1))).len(), 1);
+        assert_eq!(states(&agent.step(exit(key(1, 1, rank), -1))).len(), 1);
     }
-    let epilog = hook(&ended(&mut bench, prolog, Ok(()))).unwrap();
-    assert_eq!(epilog.hook, Hook::Epilog);
-    let effects = ended(&mut bench, epilog, Err("timed out"));
+    let epilog = started_hook(&finish_hook(&mut agent, prolog, Ok(()))).unwrap();
+    assert_eq!(epilog.hook, NodeHook::Epilog);
+    let effects = finish_hook(&mut agent, epilog, Err("timed out"));
     assert!(events(&effects).any(|e| matches!(
         e,
         TaskEvent::HookFailed {
-            hook: Hook::Epilog,
+            hook: NodeHook::Epilog,
             ..
         }
     )));
 }
 
 #[test]
-fn an_agent_that_was_restarted_owes_the_epilog() {
-    let mut bench = bench();
-    let memo = TaskMemo {
+fn restarted_agent_runs_outstanding_epilog() {
+    let mut agent = agent_with_hooks();
+    let meta = TaskMetadata {
         user: "ada".into(),
         gpus: vec![3],
-        ..TaskMemo::default()
+        ..TaskMetadata::default()
     };
-    let over = TaskExit {
+    let success = TaskExit {
         code: 0,
         at_ms: 5,
         reason: String::new(),
         node_fault: false,
         usage: None,
     };
-    let kept = |rank, phase| KeptTask {
+    let adopted = |rank, phase| AdoptedTask {
         key: key(4, 1, rank),
-        memo: memo.clone(),
+        meta: meta.clone(),
         phase,
     };
-    let effects = bench.step(Input::KeeperState {
+    let effects = agent.step(AgentInput::KeeperState {
         incarnation: 1,
         tasks: vec![
-            kept(0, KeptPhase::Ended(over.clone())),
-            kept(
+            adopted(0, AdoptedPhase::Ended(success.clone())),
+            adopted(
                 1,
-                KeptPhase::Running {
+                AdoptedPhase::Running {
                     pid: 9,
                     since_ms: 1,
                 },
             ),
         ],
     });
-    assert!(hook(&effects).is_none(), "one still runs");
-    let epilog = hook(&bench.step(exit(key(4, 1, 1), 0))).unwrap();
+    assert!(started_hook(&effects).is_none(), "one still runs");
+    let epilog = started_hook(&agent.step(exit(key(4, 1, 1), 0))).unwrap();
     assert_eq!(
         (epilog.user.as_str(), epilog.gpus.as_slice()),
         ("ada", &[3][..])
     );
-    let mut bench = self::bench();
-    let effects = bench.step(Input::KeeperState {
+    let mut agent = self::agent_with_hooks();
+    let effects = agent.step(AgentInput::KeeperState {
         incarnation: 1,
-        tasks: vec![kept(0, KeptPhase::Ended(over))],
+        tasks: vec![adopted(0, AdoptedPhase::Ended(success))],
     });
-    let epilog = hook(&effects).unwrap();
+    let epilog = started_hook(&effects).unwrap();
     let running = |(_, state): &(_, TaskInventory)| matches!(state, TaskInventory::Running { .. });
     assert!(
         states(&effects).iter().all(running),
         "not told as over before its epilog"
     );
-    let effects = ended(&mut bench, epilog, Ok(()));
+    let effects = finish_hook(&mut agent, epilog, Ok(()));
     assert!(matches!(
         &states(&effects)[..],
         [(_, TaskInventory::Ended(_))]
@@ -225,83 +229,106 @@ fn an_agent_that_was_restarted_owes_the_epilog() {
 }
 
 #[test]
-fn what_the_node_says_of_itself_is_told_once_and_with_each_registration() {
-    let mut bench = Bench::connected();
-    let host = |effects: &[Effect]| -> Vec<HostReport> {
-        let of = |event: &TaskEvent| match event {
+fn host_report_is_sent_on_change_and_on_registration() {
+    let mut agent = TestAgent::connected();
+    let host = |effects: &[AgentEffect]| -> Vec<HostReport> {
+        let host_report = |event: &TaskEvent| match event {
             TaskEvent::Host(host) => Some(host.clone()),
             _ => None,
         };
-        events(effects).filter_map(of).collect()
+        events(effects).filter_map(host_report).collect()
     };
-    let isolation = Isolation {
+    let isolation = TaskIsolation {
         kind: IsolationKind::Cgroup,
-        ..Isolation::default()
+        ..TaskIsolation::default()
     };
-    let effects = bench.step(Input::Isolation(isolation.clone()));
+    let effects = agent.step(AgentInput::Isolation(isolation.clone()));
     assert_eq!(host(&effects).len(), 1);
-    assert_eq!(bench.step(Input::Isolation(isolation.clone())), []);
-    assert_eq!(bench.step(Input::Fitness(Ok(()))), [], "nothing new");
-    let effects = bench.step(Input::Fitness(Err("x".repeat(1_000))));
-    let [told] = &host(&effects)[..] else {
+    assert_eq!(agent.step(AgentInput::Isolation(isolation.clone())), []);
+    assert_eq!(
+        agent.step(AgentInput::NodeHealth(Ok(()))),
+        [],
+        "nothing new"
+    );
+    let effects = agent.step(AgentInput::NodeHealth(Err("x".repeat(1_000))));
+    let [reported] = &host(&effects)[..] else {
         panic!("{effects:?}");
     };
-    assert_eq!(told.isolation, isolation);
-    assert_eq!(told.unfit.as_ref().map(String::len), Some(400));
-    let effects = bench.step(Input::Connected { session: 2 });
-    let [Effect::Register { inventory, .. }] = &effects[..] else {
+    assert_eq!(reported.isolation, isolation);
+    assert_eq!(
+        reported.unhealthy_reason.as_ref().map(String::len),
+        Some(400)
+    );
+    let effects = agent.step(AgentInput::Connected { session: 2 });
+    let [AgentEffect::Register { inventory, .. }] = &effects[..] else {
         panic!("{effects:?}");
     };
-    assert_eq!(inventory.events, [TaskEvent::Host(told.clone())]);
-    let effects = bench.step(Input::Fitness(Ok(())));
-    assert_eq!(host(&effects)[0].unfit, None);
+    assert_eq!(inventory.events, [TaskEvent::Host(reported.clone())]);
+    let effects = agent.step(AgentInput::NodeHealth(Ok(())));
+    assert_eq!(host(&effects)[0].unhealthy_reason, None);
 }
 
 #[test]
-fn a_node_is_fit_once_everybody_says_so() {
-    let mut bench = Bench::connected();
-    let mut unfit = |input: Input| -> Option<Option<String>> {
-        let effects = bench.step(input);
+fn node_is_healthy_only_when_all_sources_agree() {
+    let mut agent = TestAgent::connected();
+    let mut health_change = |input: AgentInput| -> Option<Option<String>> {
+        let effects = agent.step(input);
         events(&effects).find_map(|event| match event {
-            TaskEvent::Host(host) => Some(host.unfit.clone()),
+            TaskEvent::Host(host) => Some(host.unhealthy_reason.clone()),
             _ => None,
         })
     };
-    let says = |why: &str| Some(Some(why.to_owned()));
-    assert_eq!(unfit(Input::Room(Err("full".into()))), says("full"));
-    assert_eq!(unfit(Input::Fitness(Ok(()))), None, "still full");
-    let both = unfit(Input::Fitness(Err("no link".into())));
-    assert_eq!(both, says("full; no link"));
-    assert_eq!(unfit(Input::Room(Ok(()))), says("no link"));
-    assert_eq!(unfit(Input::Fitness(Ok(()))), Some(None));
+    let unhealthy = |reason: &str| Some(Some(reason.to_owned()));
+    assert_eq!(
+        health_change(AgentInput::DiskSpace(Err("full".into()))),
+        unhealthy("full")
+    );
+    assert_eq!(
+        health_change(AgentInput::NodeHealth(Ok(()))),
+        None,
+        "still full"
+    );
+    let both = health_change(AgentInput::NodeHealth(Err("no link".into())));
+    assert_eq!(both, unhealthy("full; no link"));
+    assert_eq!(
+        health_change(AgentInput::DiskSpace(Ok(()))),
+        unhealthy("no link")
+    );
+    assert_eq!(health_change(AgentInput::NodeHealth(Ok(()))), Some(None));
 }
 
 #[test]
-fn an_epilog_waits_for_the_leader_to_note_it_but_not_for_long() {
+fn epilog_waits_for_leader_until_timeout() {
     for is_answered in [true, false] {
-        let mut bench = bench();
-        let prolog = launch_two(&mut bench);
-        bench.direct(|d| d.knows_epilogs = true);
-        ended(&mut bench, prolog, Ok(()));
+        let mut agent = agent_with_hooks();
+        let prolog = launch_two(&mut agent);
+        agent.send(|d| d.knows_epilogs = true);
+        finish_hook(&mut agent, prolog, Ok(()));
         for rank in 0..2 {
-            bench.prepared(key(1, 1, rank));
-            bench.step(spawned(key(1, 1, rank)));
+            agent.prepared(key(1, 1, rank));
+            agent.step(spawned(key(1, 1, rank)));
         }
-        bench.step(exit(key(1, 1, 0), 3));
-        let effects = bench.step(exit(key(1, 1, 1), 0));
+        agent.step(exit(key(1, 1, 0), 3));
+        let effects = agent.step(exit(key(1, 1, 1), 0));
         assert!(events(&effects).any(|event| matches!(event, TaskEvent::Completing(_))));
-        assert_eq!(hook(&effects).or(hook(&bench.tick(1))), None);
-        let answer = berth_agent_protocol::Completion {
+        assert_eq!(
+            started_hook(&effects).or(started_hook(&agent.tick(1))),
+            None
+        );
+        let completion = berth_agent_protocol::EpilogAck {
             job: JobId(1),
             epoch: Epoch(1),
             ..Default::default()
         };
         let effects = match is_answered {
-            true => bench.direct(|d| d.completions.push(answer)),
-            false => bench.tick(2_000),
+            true => agent.send(|d| d.completions.push(completion)),
+            false => agent.tick(2_000),
         };
         let code = ("SLURM_JOB_EXIT_CODE2".to_owned(), "3:0".to_owned());
-        assert!(hook(&effects).unwrap().variables.contains(&code));
-        assert_eq!(hook(&bench.direct(|d| d.completions.push(answer))), None);
+        assert!(started_hook(&effects).unwrap().variables.contains(&code));
+        assert_eq!(
+            started_hook(&agent.send(|d| d.completions.push(completion))),
+            None
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The agent's core without a daemon: scripts on a bench, and laws on a model.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+//! Tests of the agent core without a daemon: scripted scenarios, and invariants checked against a model.
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod gpus;
 mod harness;

@@ -1,17 +1,17 @@
-//! What the core does, fact by fact.
+//! Scripted scenarios that check the core's effects after each input.
 
-use crate::harness::{Bench, exit, key, launch, spawned};
+use crate::harness::{TestAgent, exit, key, launch, spawned};
 use berth_agent_core::{
-    AgentConfig, AgentCore, Effect, Fence, Input, KnownMasters, PrepareFault, Refusal,
-    ReportedCheckpoint, StopSignal, TaskMessage,
+    AgentConfig, AgentCore, AgentEffect, AgentInput, DirectiveRejection, Fence, KnownMasters,
+    PrepareError, ReportedCheckpoint, StopSignal, TaskMessage,
 };
 use berth_agent_protocol::{Directive, TaskEvent, Tombstone};
 use berth_types::{
-    CheckpointFile, CheckpointRecord, Epoch, JobId, LostNodeRule, TaskExit, TaskInventory,
+    CheckpointFile, CheckpointRecord, Epoch, JobId, LostNodePolicy, TaskExit, TaskInventory,
     TaskProgress,
 };
 
-fn stop(job: u64, through: u32) -> Tombstone {
+fn tombstone(job: u64, through: u32) -> Tombstone {
     Tombstone {
         job: JobId(job),
         through: Epoch(through),
@@ -19,172 +19,187 @@ fn stop(job: u64, through: u32) -> Tombstone {
 }
 
 #[test]
-fn a_start_that_is_told_after_the_end_is_no_task() {
-    let mut bench = Bench::connected();
+fn late_spawn_event_does_not_revive_forgotten_task() {
+    let mut agent = TestAgent::connected();
     let (first, second) = (key(1, 1, 0), key(1, 2, 0));
-    bench.direct(|d| d.launch.push(launch(first)));
-    bench.prepared(first);
-    bench.step(exit(first, 75));
-    bench.direct(|d| d.forget.push(first));
-    assert_eq!(bench.step(spawned(first)), []);
-    let effects = bench.direct(|d| d.launch.push(launch(second)));
-    let prepares = |e: &Effect| matches!(e, Effect::Prepare { .. });
+    agent.send(|d| d.launch.push(launch(first)));
+    agent.prepared(first);
+    agent.step(exit(first, 75));
+    agent.send(|d| d.forget.push(first));
+    assert_eq!(agent.step(spawned(first)), []);
+    let effects = agent.send(|d| d.launch.push(launch(second)));
+    let prepares = |e: &AgentEffect| matches!(e, AgentEffect::Prepare { .. });
     assert!(effects.iter().any(prepares), "{effects:?}");
 }
 
 #[test]
-fn a_task_goes_from_launch_to_forgotten() {
-    let mut bench = Bench::connected();
-    let effects = bench.direct(|d| d.launch.push(launch(key(1, 1, 0))));
+fn task_goes_from_launch_to_forgotten() {
+    let mut agent = TestAgent::connected();
+    let effects = agent.send(|d| d.launch.push(launch(key(1, 1, 0))));
     assert!(
-        matches!(&effects[..], [Effect::SaveFence(_), Effect::Prepare { .. }]),
+        matches!(
+            &effects[..],
+            [AgentEffect::SaveFence(_), AgentEffect::Prepare { .. }]
+        ),
         "{effects:?}"
     );
-    let effects = bench.prepared(key(1, 1, 0));
+    let effects = agent.prepared(key(1, 1, 0));
     assert!(
-        matches!(&effects[..], [Effect::Spawn { .. }]),
+        matches!(&effects[..], [AgentEffect::Spawn { .. }]),
         "{effects:?}"
     );
-    let effects = bench.step(spawned(key(1, 1, 0)));
+    let effects = agent.step(spawned(key(1, 1, 0)));
     assert!(matches!(
         crate::harness::states(&effects)[..],
         [(_, TaskInventory::Running { since_ms: 7 })]
     ));
     // Repeats change nothing.
-    assert_eq!(bench.again(|d| d.launch.push(launch(key(1, 1, 0)))), []);
     assert_eq!(
-        bench.again(|d| d.forget.push(key(1, 1, 0))),
+        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 0)))),
+        []
+    );
+    assert_eq!(
+        agent.send_same_index(|d| d.forget.push(key(1, 1, 0))),
         [],
         "it has not ended"
     );
-    let effects = bench.step(exit(key(1, 1, 0), 3));
+    let effects = agent.step(exit(key(1, 1, 0), 3));
     assert!(
         matches!(&crate::harness::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.code == 3)
     );
-    assert_eq!(bench.again(|d| d.launch.push(launch(key(1, 1, 0)))), []);
-    let effects = bench.again(|d| d.forget.push(key(1, 1, 0)));
-    assert_eq!(effects, [Effect::Forget { key: key(1, 1, 0) }]);
     assert_eq!(
-        bench.again(|d| d.launch.push(launch(key(1, 1, 0)))),
+        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 0)))),
+        []
+    );
+    let effects = agent.send_same_index(|d| d.forget.push(key(1, 1, 0)));
+    assert_eq!(effects, [AgentEffect::Forget { key: key(1, 1, 0) }]);
+    assert_eq!(
+        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 0)))),
         [],
         "late repeats start nothing"
     );
-    assert_eq!(bench.core.held(), 0);
+    assert_eq!(agent.core.task_count(), 0);
 }
 
-/// Its copy on another node was first; the others of its attempt are not meant.
+/// For example, a copy on another node finished first. The attempt's other tasks keep running.
 #[test]
-fn one_task_is_stopped_by_itself() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 2, 0));
-    bench.run(key(1, 2, 1));
-    let effects = bench.again(|d| d.stop_tasks.push(key(1, 2, 1)));
+fn single_task_can_be_stopped() {
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 2, 0));
+    agent.run(key(1, 2, 1));
+    let effects = agent.send_same_index(|d| d.stop_tasks.push(key(1, 2, 1)));
     let signalled = effects.iter().filter_map(|effect| match effect {
-        Effect::Signal { key, signal, .. } => Some((*key, *signal)),
+        AgentEffect::Signal { key, signal, .. } => Some((*key, *signal)),
         _ => None,
     });
     let signalled: Vec<_> = signalled.collect();
     assert_eq!(signalled, [(key(1, 2, 1), StopSignal::Term)]);
-    assert_eq!(bench.again(|d| d.stop_tasks.push(key(1, 2, 1))), []);
-    let effects = bench.tick(500);
-    let killed = |e: &Effect| matches!(e, Effect::Signal { key, signal: StopSignal::Kill, .. } if key.rank.0 == 1);
+    assert_eq!(
+        agent.send_same_index(|d| d.stop_tasks.push(key(1, 2, 1))),
+        []
+    );
+    let effects = agent.tick(500);
+    let killed = |e: &AgentEffect| matches!(e, AgentEffect::Signal { key, signal: StopSignal::Kill, .. } if key.rank.0 == 1);
     assert_eq!(
         effects.iter().filter(|e| killed(e)).count(),
         1,
         "{effects:?}"
     );
-    bench.step(exit(key(1, 2, 1), 137));
-    bench.again(|d| d.forget.push(key(1, 2, 1)));
-    assert_eq!(bench.again(|d| d.stop_tasks.push(key(1, 2, 1))), []);
+    agent.step(exit(key(1, 2, 1), 137));
+    agent.send_same_index(|d| d.forget.push(key(1, 2, 1)));
+    assert_eq!(
+        agent.send_same_index(|d| d.stop_tasks.push(key(1, 2, 1))),
+        []
+    );
     // The attempt may start others here.
-    let effects = bench.again(|d| d.launch.push(launch(key(1, 2, 2))));
+    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 2, 2))));
     assert!(
-        matches!(&effects[..], [Effect::Prepare { .. }]),
+        matches!(&effects[..], [AgentEffect::Prepare { .. }]),
         "{effects:?}"
     );
 }
 
 #[test]
-fn a_tombstone_stops_and_blocks() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 2, 0));
-    let effects = bench.again(|d| d.stop.push(stop(1, 2)));
+fn tombstone_stops_tasks_and_blocks_launches() {
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 2, 0));
+    let effects = agent.send_same_index(|d| d.stop.push(tombstone(1, 2)));
     let [
-        Effect::TellTask {
+        AgentEffect::SendToTask {
             message: TaskMessage::Stop { deadline_ms, .. },
             ..
         },
-        Effect::Signal { signal, .. },
+        AgentEffect::Signal { signal, .. },
     ] = &effects[..]
     else {
         panic!("{effects:?}");
     };
     assert_eq!(
         (*deadline_ms, *signal),
-        (bench.now_ms + 500, StopSignal::Term)
+        (agent.now_ms + 500, StopSignal::Term)
     );
     assert_eq!(
-        bench.again(|d| d.stop.push(stop(1, 2))),
+        agent.send_same_index(|d| d.stop.push(tombstone(1, 2))),
         [],
         "it is being stopped"
     );
-    assert_eq!(bench.tick(499), []);
-    let kill = |e: &Effect| {
+    assert_eq!(agent.tick(499), []);
+    let kill = |e: &AgentEffect| {
         matches!(
             e,
-            Effect::Signal {
+            AgentEffect::Signal {
                 signal: StopSignal::Kill,
                 ..
             }
         )
     };
-    assert_eq!(bench.tick(1).iter().filter(|e| kill(e)).count(), 1);
-    assert_eq!(bench.tick(500).iter().filter(|e| kill(e)).count(), 0);
+    assert_eq!(agent.tick(1).iter().filter(|e| kill(e)).count(), 1);
+    assert_eq!(agent.tick(500).iter().filter(|e| kill(e)).count(), 0);
     assert_eq!(
-        bench.tick(500).iter().filter(|e| kill(e)).count(),
+        agent.tick(500).iter().filter(|e| kill(e)).count(),
         1,
         "again, until it is gone"
     );
-    let effects = bench.step(exit(key(1, 2, 0), 137));
+    let effects = agent.step(exit(key(1, 2, 0), 137));
     assert!(
         matches!(&crate::harness::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.reason == "stopped by the scheduler")
     );
     for dead in [key(1, 2, 1), key(1, 1, 0)] {
-        assert_eq!(bench.again(|d| d.launch.push(launch(dead))), []);
+        assert_eq!(agent.send_same_index(|d| d.launch.push(launch(dead))), []);
     }
-    let effects = bench.again(|d| d.launch.push(launch(key(1, 3, 0))));
-    assert!(matches!(&effects[..], [Effect::Prepare { .. }]));
+    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 3, 0))));
+    assert!(matches!(&effects[..], [AgentEffect::Prepare { .. }]));
 }
 
 #[test]
-fn a_tombstone_for_nothing_is_answered_with_everything() {
-    let mut bench = Bench::connected();
-    bench.run(key(2, 1, 0));
-    let effects = bench.again(|d| d.stop.push(stop(1, 4)));
-    let [Effect::Report { report, .. }] = &effects[..] else {
+fn tombstone_for_unknown_attempt_triggers_full_inventory() {
+    let mut agent = TestAgent::connected();
+    agent.run(key(2, 1, 0));
+    let effects = agent.send_same_index(|d| d.stop.push(tombstone(1, 4)));
+    let [AgentEffect::Report { report, .. }] = &effects[..] else {
         panic!("{effects:?}");
     };
     assert!(report.full_inventory && report.events.len() == 1);
 }
 
 #[test]
-fn stops_before_the_process_leave_a_record() {
-    let mut bench = Bench::connected();
-    bench.direct(|d| d.launch.push(launch(key(1, 1, 0))));
-    let effects = bench.again(|d| d.stop.push(stop(1, 1)));
+fn stop_before_spawn_leaves_exit_record() {
+    let mut agent = TestAgent::connected();
+    agent.send(|d| d.launch.push(launch(key(1, 1, 0))));
+    let effects = agent.send_same_index(|d| d.stop.push(tombstone(1, 1)));
     assert!(
-        matches!(&effects[..], [Effect::PersistExit { exit, .. }] if exit.code == -1),
+        matches!(&effects[..], [AgentEffect::PersistExit { exit, .. }] if exit.code == -1),
         "{effects:?}"
     );
-    assert_eq!(bench.prepared(key(1, 1, 0)), [], "too late");
+    assert_eq!(agent.prepared(key(1, 1, 0)), [], "too late");
     // Between spawn and its answer: TERM follows the answer.
-    bench.direct(|d| d.launch.push(launch(key(2, 1, 0))));
-    bench.prepared(key(2, 1, 0));
-    assert_eq!(bench.again(|d| d.stop.push(stop(2, 1))), []);
-    let effects = bench.step(spawned(key(2, 1, 0)));
+    agent.send(|d| d.launch.push(launch(key(2, 1, 0))));
+    agent.prepared(key(2, 1, 0));
+    assert_eq!(agent.send_same_index(|d| d.stop.push(tombstone(2, 1))), []);
+    let effects = agent.step(spawned(key(2, 1, 0)));
     assert!(effects.iter().any(|e| matches!(
         e,
-        Effect::Signal {
+        AgentEffect::Signal {
             signal: StopSignal::Term,
             ..
         }
@@ -192,134 +207,137 @@ fn stops_before_the_process_leave_a_record() {
 }
 
 #[test]
-fn faults_of_preparation_are_recorded_with_the_blame() {
-    let mut bench = Bench::connected();
-    for (job, fault, node_fault) in [
-        (1, PrepareFault::PortInUse { port: 9 }, true),
+fn prepare_error_is_attributed_to_node_or_job() {
+    let mut agent = TestAgent::connected();
+    for (job, error, node_fault) in [
+        (1, PrepareError::PortInUse { port: 9 }, true),
         (
             2,
-            PrepareFault::WorkDir {
+            PrepareError::WorkDir {
                 path: "/w".into(),
                 error: "gone".into(),
             },
             false,
         ),
     ] {
-        bench.direct(|d| d.launch.push(launch(key(job, 1, 0))));
-        let effects = bench.step(Input::Prepared {
+        agent.send(|d| d.launch.push(launch(key(job, 1, 0))));
+        let effects = agent.step(AgentInput::Prepared {
             key: key(job, 1, 0),
-            result: Err(fault),
+            result: Err(error),
         });
         assert!(
-            matches!(&effects[..], [Effect::PersistExit { exit, .. }] if exit.node_fault == node_fault),
+            matches!(&effects[..], [AgentEffect::PersistExit { exit, .. }] if exit.node_fault == node_fault),
             "{effects:?}"
         );
     }
 }
 
 #[test]
-fn a_newer_epoch_stops_the_older_and_waits() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 1, 0));
-    bench.run(key(1, 1, 1));
-    let effects = bench.again(|d| d.launch.push(launch(key(1, 2, 0))));
+fn newer_epoch_stops_older_one_and_waits() {
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 1, 0));
+    agent.run(key(1, 1, 1));
+    let effects = agent.send_same_index(|d| d.launch.push(launch(key(1, 2, 0))));
     let terms = effects
         .iter()
-        .filter(|e| matches!(e, Effect::Signal { .. }))
+        .filter(|e| matches!(e, AgentEffect::Signal { .. }))
         .count();
     assert_eq!((terms, effects.len()), (2, 4), "{effects:?}");
-    let prepares = |effects: &[Effect]| {
+    let prepares = |effects: &[AgentEffect]| {
         effects
             .iter()
-            .filter(|e| matches!(e, Effect::Prepare { .. }))
+            .filter(|e| matches!(e, AgentEffect::Prepare { .. }))
             .count()
     };
-    assert_eq!(prepares(&bench.step(exit(key(1, 1, 0), 143))), 0);
-    assert_eq!(prepares(&bench.step(exit(key(1, 1, 1), 143))), 1);
+    assert_eq!(prepares(&agent.step(exit(key(1, 1, 0), 143))), 0);
+    assert_eq!(prepares(&agent.step(exit(key(1, 1, 1), 143))), 1);
     assert_eq!(
-        bench.again(|d| d.launch.push(launch(key(1, 1, 2)))),
+        agent.send_same_index(|d| d.launch.push(launch(key(1, 1, 2)))),
         [],
         "the older epoch is over"
     );
 }
 
 #[test]
-fn old_and_foreign_directives_end_the_stream() {
+fn stale_and_foreign_directives_end_session() {
     for (edit, foreign) in [
         ((|d| d.applied -= 1) as fn(&mut Directive), false),
         (|d| d.term -= 1, false),
         (|d| d.cluster_id += 1, true),
     ] {
-        let mut bench = Bench::connected();
-        bench.run(key(1, 1, 0));
-        let effects = bench.again(|d| {
-            d.stop.push(stop(1, 1));
+        let mut agent = TestAgent::connected();
+        agent.run(key(1, 1, 0));
+        let effects = agent.send_same_index(|d| {
+            d.stop.push(tombstone(1, 1));
             edit(d);
         });
         let [
-            Effect::Refused { refusal, .. },
-            Effect::Disconnect { session: 1 },
+            AgentEffect::Rejected { rejection, .. },
+            AgentEffect::Disconnect { session: 1 },
         ] = &effects[..]
         else {
             panic!("{effects:?}");
         };
-        assert_eq!(matches!(refusal, Refusal::OtherCluster { .. }), foreign);
-        assert_eq!(bench.core.live().count(), 1);
+        assert_eq!(
+            matches!(rejection, DirectiveRejection::OtherCluster { .. }),
+            foreign
+        );
+        assert_eq!(agent.core.live_tasks().count(), 1);
     }
 }
 
 #[test]
-fn only_fence_tasks_end_with_the_lease() {
-    let mut bench = Bench::connected();
+fn lease_expiry_stops_only_fence_tasks() {
+    let mut agent = TestAgent::connected();
     let mut fenced = launch(key(1, 1, 0));
-    fenced.lost_node = LostNodeRule::Fence;
+    fenced.lost_node = LostNodePolicy::Fence;
     fenced.grace_ms = 1_000;
-    bench.run_task(fenced);
-    bench.run(key(2, 1, 0));
-    let effects = bench.again(|_| {});
-    assert_eq!(effects, [Effect::RenewLease { lease_ms: 7_500 }]);
-    bench.step(Input::Disconnected { session: 1 });
-    assert_eq!(bench.tick(6_499), []);
-    let effects = bench.tick(1);
+    agent.run_task(fenced);
+    agent.run(key(2, 1, 0));
+    let effects = agent.send_same_index(|_| {});
+    assert_eq!(effects, [AgentEffect::RenewLease { lease_ms: 7_500 }]);
+    agent.step(AgentInput::Disconnected { session: 1 });
+    assert_eq!(agent.tick(6_499), []);
+    let effects = agent.tick(1);
     assert!(
-        matches!(&effects[..], [Effect::TellTask { .. }, Effect::Signal { key: k, signal: StopSignal::Term, .. }] if *k == key(1, 1, 0))
+        matches!(&effects[..], [AgentEffect::SendToTask { .. }, AgentEffect::Signal { key: k, signal: StopSignal::Term, .. }] if *k == key(1, 1, 0))
     );
-    let effects = bench.tick(1_000);
+    let effects = agent.tick(1_000);
     assert!(
-        matches!(&effects[..], [Effect::Signal { key: k, signal: StopSignal::Kill, .. }] if *k == key(1, 1, 0))
+        matches!(&effects[..], [AgentEffect::Signal { key: k, signal: StopSignal::Kill, .. }] if *k == key(1, 1, 0))
     );
-    // A leader that speaks now does not save it.
-    bench.step(Input::Connected { session: 2 });
-    bench.session = 2;
-    bench.again(|_| {});
-    assert!(bench.tick(1_000).iter().any(|e| matches!(
+    // A directive after expiry does not rescue the task.
+    agent.step(AgentInput::Connected { session: 2 });
+    agent.session = 2;
+    agent.send_same_index(|_| {});
+    assert!(agent.tick(1_000).iter().any(|e| matches!(
         e,
-        Effect::Signal {
+        AgentEffect::Signal {
             signal: StopSignal::Kill,
             ..
         }
     )));
-    assert_eq!(bench.core.live().count(), 2);
+    assert_eq!(agent.core.live_tasks().count(), 2);
 }
 
 /// The agent was frozen for longer than the lease, and learns only afterwards that a task was done by then.
 #[test]
-fn an_end_before_the_lease_was_over_is_the_tasks_own() {
-    let mut bench = Bench::connected();
+fn exit_before_lease_expiry_is_not_node_fault() {
+    let mut agent = TestAgent::connected();
     for rank in 0..4 {
         let mut fenced = launch(key(1, 1, rank));
-        fenced.lost_node = LostNodeRule::Fence;
-        bench.run_task(fenced);
+        fenced.lost_node = LostNodePolicy::Fence;
+        agent.run_task(fenced);
     }
-    let frozen_ms = bench.now_ms;
-    let effects = bench.tick(9_000);
-    // What lay in the stream must not renew the lease.
-    let left = |e: &Effect| matches!(e, Effect::Disconnect { session: 1 });
-    assert!(effects.iter().any(left), "{effects:?}");
-    bench.step(Input::Connected { session: 2 });
-    bench.session = 2;
-    let mut ends = |rank, at_ms: u64, ahead_ms: i64| {
-        bench.step(Input::WallClock { ahead_ms });
+    let frozen_ms = agent.now_ms;
+    let effects = agent.tick(9_000);
+    // Buffered directives must not renew the lease.
+    let disconnects = |e: &AgentEffect| matches!(e, AgentEffect::Disconnect { session: 1 });
+    assert!(effects.iter().any(disconnects), "{effects:?}");
+    agent.step(AgentInput::Connected { session: 2 });
+    agent.session = 2;
+    let mut is_node_fault = |rank, at_ms: u64, ahead_ms: i64| {
+        agent.step(AgentInput::WallClock { ahead_ms });
         let at_ms = at_ms.saturating_add_signed(ahead_ms);
         let exit = TaskExit {
             code: 0,
@@ -329,34 +347,40 @@ fn an_end_before_the_lease_was_over_is_the_tasks_own() {
             usage: None,
         };
         let key = key(1, 1, rank);
-        let effects = bench.step(Input::TaskExited { key, exit });
+        let effects = agent.step(AgentInput::TaskExited { key, exit });
         match &crate::harness::states(&effects)[..] {
             [(_, TaskInventory::Ended(exit))] => exit.node_fault,
             other => panic!("{other:?}"),
         }
     };
-    assert!(!ends(0, frozen_ms + 2_000, 0), "it was done");
-    assert!(ends(1, frozen_ms + 9_001, 0), "it was stopped");
+    assert!(!is_node_fault(0, frozen_ms + 2_000, 0), "it was done");
+    assert!(is_node_fault(1, frozen_ms + 9_001, 0), "it was stopped");
     // The node's clock was set since the agent started.
-    assert!(!ends(2, frozen_ms + 2_000, 3_600_000), "it was done");
-    assert!(ends(3, frozen_ms + 9_001, -5_000), "it was stopped");
+    assert!(
+        !is_node_fault(2, frozen_ms + 2_000, 3_600_000),
+        "it was done"
+    );
+    assert!(
+        is_node_fault(3, frozen_ms + 9_001, -5_000),
+        "it was stopped"
+    );
 }
 
 #[test]
 fn progress_is_coalesced_and_never_lost_at_the_end() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 1, 0));
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 1, 0));
     for step in 1..=10 {
-        let progress = Input::Progress {
+        let progress = AgentInput::Progress {
             key: key(1, 1, 0),
             progress: TaskProgress {
                 step,
                 ..TaskProgress::default()
             },
         };
-        assert_eq!(bench.step(progress), []);
+        assert_eq!(agent.step(progress), []);
     }
-    let steps = |effects: &[Effect]| -> Vec<u64> {
+    let steps = |effects: &[AgentEffect]| -> Vec<u64> {
         crate::harness::events(effects)
             .filter_map(|event| match event {
                 TaskEvent::Progress { progress, .. } => Some(progress.step),
@@ -364,16 +388,16 @@ fn progress_is_coalesced_and_never_lost_at_the_end() {
             })
             .collect()
     };
-    assert_eq!(steps(&bench.tick(600)), [10]);
-    assert_eq!(steps(&bench.tick(600)), [0u64; 0]);
-    bench.step(Input::Progress {
+    assert_eq!(steps(&agent.tick(600)), [10]);
+    assert_eq!(steps(&agent.tick(600)), [0u64; 0]);
+    agent.step(AgentInput::Progress {
         key: key(1, 1, 0),
         progress: TaskProgress {
             step: 11,
             ..TaskProgress::default()
         },
     });
-    let effects = bench.step(exit(key(1, 1, 0), 0));
+    let effects = agent.step(exit(key(1, 1, 0), 0));
     assert_eq!(steps(&effects), [11]);
     assert!(matches!(
         crate::harness::events(&effects).last(),
@@ -381,10 +405,10 @@ fn progress_is_coalesced_and_never_lost_at_the_end() {
     ));
 }
 
-fn learned(effects: &[Effect]) -> Vec<&KnownMasters> {
+fn saved_masters(effects: &[AgentEffect]) -> Vec<&KnownMasters> {
     let mut learned = Vec::new();
     for effect in effects {
-        if let Effect::SaveMasters(masters) = effect {
+        if let AgentEffect::SaveMasters(masters) = effect {
             learned.push(masters);
         }
     }
@@ -392,33 +416,36 @@ fn learned(effects: &[Effect]) -> Vec<&KnownMasters> {
 }
 
 #[test]
-fn where_the_masters_are_is_learned_from_the_own_cluster_and_kept() {
-    let mut bench = Bench::connected();
-    let tell =
+fn master_addresses_are_learned_only_from_own_cluster() {
+    let mut agent = TestAgent::connected();
+    let strings =
         |addresses: &[&str]| -> Vec<String> { addresses.iter().map(|a| (*a).to_owned()).collect() };
-    assert!(learned(&bench.direct(|_| ())).is_empty(), "nothing is said");
-    let effects = bench.direct(|d| d.masters = tell(&["a:1", "b:1"]));
-    let first = learned(&effects)[0].clone();
+    assert!(
+        saved_masters(&agent.send(|_| ())).is_empty(),
+        "nothing is said"
+    );
+    let effects = agent.send(|d| d.masters = strings(&["a:1", "b:1"]));
+    let first = saved_masters(&effects)[0].clone();
     assert_eq!((first.cluster_id, first.addresses.len()), (5, 2));
-    let again = bench.direct(|d| d.masters = tell(&["a:1", "b:1"]));
-    assert!(learned(&again).is_empty(), "nothing new");
-    assert!(learned(&bench.direct(|_| ())).is_empty());
-    assert_eq!(bench.core.masters(), &first, "silence takes nothing back");
-    let foreign = bench.direct(|d| {
+    let again = agent.send(|d| d.masters = strings(&["a:1", "b:1"]));
+    assert!(saved_masters(&again).is_empty(), "nothing new");
+    assert!(saved_masters(&agent.send(|_| ())).is_empty());
+    assert_eq!(agent.core.masters(), &first, "silence takes nothing back");
+    let foreign = agent.send(|d| {
         d.cluster_id = 6;
-        d.masters = tell(&["x:1"]);
+        d.masters = strings(&["x:1"]);
     });
     assert!(matches!(
         foreign[..],
-        [Effect::Refused { .. }, Effect::Disconnect { .. }]
+        [AgentEffect::Rejected { .. }, AgentEffect::Disconnect { .. }]
     ));
-    assert_eq!(bench.core.masters(), &first);
+    assert_eq!(agent.core.masters(), &first);
 
     let restarted = |fence| {
         let core = AgentCore::new(AgentConfig::default(), fence, 0);
-        core.knowing(first.clone()).masters().clone()
+        core.with_known_masters(first.clone()).masters().clone()
     };
-    assert_eq!(restarted(bench.core.fence()), first);
+    assert_eq!(restarted(agent.core.fence()), first);
     let other = Fence {
         cluster_id: 6,
         ..Fence::default()
@@ -427,49 +454,49 @@ fn where_the_masters_are_is_learned_from_the_own_cluster_and_kept() {
 }
 
 #[test]
-fn an_older_leader_does_not_say_where_the_masters_are() {
-    let mut bench = Bench::connected();
-    bench.direct(|d| (d.term, d.masters) = (3, vec!["new:1".to_owned()]));
-    let effects = bench.direct(|d| (d.term, d.masters) = (2, vec!["old:1".to_owned()]));
-    assert!(learned(&effects).is_empty());
-    assert_eq!(bench.core.masters().addresses, ["new:1"]);
+fn stale_leader_cannot_change_master_addresses() {
+    let mut agent = TestAgent::connected();
+    agent.send(|d| (d.term, d.masters) = (3, vec!["new:1".to_owned()]));
+    let effects = agent.send(|d| (d.term, d.masters) = (2, vec!["old:1".to_owned()]));
+    assert!(saved_masters(&effects).is_empty());
+    assert_eq!(agent.core.masters().addresses, ["new:1"]);
 }
 
 #[test]
-fn a_new_keeper_makes_the_agent_register_anew() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 1, 0));
-    // The order to start it is on its way.
-    bench.direct(|d| d.launch.push(launch(key(2, 1, 0))));
-    bench.prepared(key(2, 1, 0));
-    // This one is being prepared, ...
-    bench.direct(|d| d.launch.push(launch(key(3, 1, 0))));
-    // ... and this one waits for an older attempt to end.
-    bench.run(key(4, 1, 0));
-    bench.direct(|d| d.launch.push(launch(key(4, 2, 0))));
-    let effects = bench.step(Input::KeeperState {
+fn new_keeper_forces_new_registration() {
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 1, 0));
+    // Job 2 is being spawned.
+    agent.send(|d| d.launch.push(launch(key(2, 1, 0))));
+    agent.prepared(key(2, 1, 0));
+    // Job 3 is being prepared.
+    agent.send(|d| d.launch.push(launch(key(3, 1, 0))));
+    // Job 4 waits for its older attempt to end.
+    agent.run(key(4, 1, 0));
+    agent.send(|d| d.launch.push(launch(key(4, 2, 0))));
+    let effects = agent.step(AgentInput::KeeperState {
         incarnation: 2,
         tasks: Vec::new(),
     });
-    let lost = |effect: &Effect| match effect {
-        Effect::PersistExit { key, exit } if exit.node_fault && exit.code == -1 => Some(*key),
+    let lost = |effect: &AgentEffect| match effect {
+        AgentEffect::PersistExit { key, exit } if exit.node_fault && exit.code == -1 => Some(*key),
         _ => None,
     };
-    let ends: Vec<_> = effects.iter().map_while(lost).collect();
-    let all = [(1, 1), (2, 1), (3, 1), (4, 1), (4, 2)].map(|(job, epoch)| key(job, epoch, 0));
+    let lost_keys: Vec<_> = effects.iter().map_while(lost).collect();
+    let expected = [(1, 1), (2, 1), (3, 1), (4, 1), (4, 2)].map(|(job, epoch)| key(job, epoch, 0));
     assert_eq!(
-        ends, all,
+        lost_keys, expected,
         "masters free what was launched before: {effects:?}"
     );
     assert!(
-        matches!(effects[all.len()..], [Effect::Disconnect { .. }]),
+        matches!(effects[expected.len()..], [AgentEffect::Disconnect { .. }]),
         "and nothing else happens: {effects:?}"
     );
-    let late = bench.prepared(key(3, 1, 0));
+    let late = agent.prepared(key(3, 1, 0));
     assert!(late.is_empty(), "it does not start any more: {late:?}");
-    let effects = bench.step(Input::Connected { session: 2 });
+    let effects = agent.step(AgentInput::Connected { session: 2 });
     let [
-        Effect::Register {
+        AgentEffect::Register {
             incarnation: 2,
             fence: Fence { term: 1, .. },
             inventory,
@@ -479,18 +506,18 @@ fn a_new_keeper_makes_the_agent_register_anew() {
     else {
         panic!("{effects:?}")
     };
-    let known = |event: &TaskEvent| match event {
+    let task_key = |event: &TaskEvent| match event {
         TaskEvent::State(key, _) => Some(*key),
         _ => None,
     };
-    let inventory: Vec<_> = inventory.events.iter().filter_map(known).collect();
+    let inventory: Vec<_> = inventory.events.iter().filter_map(task_key).collect();
     assert_eq!(
-        inventory, all,
+        inventory, expected,
         "none is forgotten before the log has its end"
     );
 }
 
-fn saved(shard: u32, shards: u32) -> ReportedCheckpoint {
+fn shard_report(shard: u32, shards: u32) -> ReportedCheckpoint {
     ReportedCheckpoint {
         step: 10,
         path: "/c/step-10".into(),
@@ -506,19 +533,19 @@ fn saved(shard: u32, shards: u32) -> ReportedCheckpoint {
     }
 }
 
-fn report_shard(bench: &mut Bench, rank: u32) -> Vec<Effect> {
-    let checkpoint = saved(rank, 2);
-    bench.step(Input::CheckpointReported {
+fn report_shard(agent: &mut TestAgent, rank: u32) -> Vec<AgentEffect> {
+    let checkpoint = shard_report(rank, 2);
+    agent.step(AgentInput::CheckpointReported {
         key: key(1, 1, rank),
         checkpoint,
     })
 }
 
-fn acks(effects: &[Effect]) -> usize {
-    let accepted = |e: &&Effect| {
+fn acks(effects: &[AgentEffect]) -> usize {
+    let accepted = |e: &&AgentEffect| {
         matches!(
             e,
-            Effect::TellTask {
+            AgentEffect::SendToTask {
                 message: TaskMessage::Ack { accepted: true, .. },
                 ..
             }
@@ -539,14 +566,14 @@ fn record() -> CheckpointRecord {
 }
 
 #[test]
-fn a_checkpoint_counts_when_all_shards_verify_and_the_log_has_it() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 1, 0));
-    bench.run(key(1, 1, 1));
-    assert_eq!(report_shard(&mut bench, 1), []);
-    let effects = report_shard(&mut bench, 0);
+fn checkpoint_is_acked_once_verified_and_recorded() {
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 1, 0));
+    agent.run(key(1, 1, 1));
+    assert_eq!(report_shard(&mut agent, 1), []);
+    let effects = report_shard(&mut agent, 0);
     let [
-        Effect::VerifyCheckpoint {
+        AgentEffect::VerifyCheckpoint {
             files, save_ms: 6, ..
         },
     ] = &effects[..]
@@ -557,7 +584,7 @@ fn a_checkpoint_counts_when_all_shards_verify_and_the_log_has_it() {
         files.iter().map(|f| f.path.as_str()).collect::<Vec<_>>(),
         ["f0", "f1"]
     );
-    let effects = bench.step(Input::CheckpointVerified {
+    let effects = agent.step(AgentInput::CheckpointVerified {
         job: JobId(1),
         epoch: Epoch(1),
         step: 10,
@@ -567,11 +594,11 @@ fn a_checkpoint_counts_when_all_shards_verify_and_the_log_has_it() {
         crate::harness::events(&effects).next(),
         Some(TaskEvent::CheckpointVerified { .. })
     ));
-    // Until the log has it, a new leader hears of it too.
-    bench.step(Input::Disconnected { session: 1 });
-    let effects = bench.step(Input::Connected { session: 2 });
-    bench.session = 2;
-    let [Effect::Register { inventory, .. }] = &effects[..] else {
+    // Until the log records the checkpoint, each new leader is sent it.
+    agent.step(AgentInput::Disconnected { session: 1 });
+    let effects = agent.step(AgentInput::Connected { session: 2 });
+    agent.session = 2;
+    let [AgentEffect::Register { inventory, .. }] = &effects[..] else {
         panic!("{effects:?}");
     };
     assert!(
@@ -580,26 +607,26 @@ fn a_checkpoint_counts_when_all_shards_verify_and_the_log_has_it() {
             .iter()
             .any(|e| matches!(e, TaskEvent::CheckpointVerified { .. }))
     );
-    let effects = bench.again(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), 10)));
+    let effects = agent.send_same_index(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), 10)));
     assert_eq!(acks(&effects), 2);
     assert!(matches!(
         effects.last(),
-        Some(Effect::PruneCheckpoints {
+        Some(AgentEffect::PruneCheckpoints {
             step: 10,
             keep: 2,
             ..
         })
     ));
-    assert_eq!(acks(&report_shard(&mut bench, 0)), 1, "said again");
+    assert_eq!(acks(&report_shard(&mut agent, 0)), 1, "said again");
 }
 
 #[test]
 fn impossible_shards_and_bad_checkpoints_are_refused() {
-    let mut bench = Bench::connected();
-    bench.run(key(1, 1, 0));
-    let refusal = |effects: &[Effect]| match effects {
+    let mut agent = TestAgent::connected();
+    agent.run(key(1, 1, 0));
+    let rejection = |effects: &[AgentEffect]| match effects {
         [
-            Effect::TellTask {
+            AgentEffect::SendToTask {
                 message:
                     TaskMessage::Ack {
                         accepted: false,
@@ -612,56 +639,58 @@ fn impossible_shards_and_bad_checkpoints_are_refused() {
         other => panic!("{other:?}"),
     };
     for (shard, shards) in [(0, 0), (2, 2), (0, u32::MAX)] {
-        let checkpoint = saved(shard, shards);
-        let effects = bench.step(Input::CheckpointReported {
+        let checkpoint = shard_report(shard, shards);
+        let effects = agent.step(AgentInput::CheckpointReported {
             key: key(1, 1, 0),
             checkpoint,
         });
-        assert!(refusal(&effects).contains("is not possible"));
+        assert!(rejection(&effects).contains("is not possible"));
     }
-    let checkpoint = saved(0, 1);
-    bench.step(Input::CheckpointReported {
+    let checkpoint = shard_report(0, 1);
+    agent.step(AgentInput::CheckpointReported {
         key: key(1, 1, 0),
         checkpoint,
     });
-    let effects = bench.step(Input::CheckpointVerified {
+    let effects = agent.step(AgentInput::CheckpointVerified {
         job: JobId(1),
         epoch: Epoch(1),
         step: 10,
         result: Err("file `f0` is short".into()),
     });
-    assert_eq!(refusal(&effects), "file `f0` is short");
+    assert_eq!(rejection(&effects), "file `f0` is short");
 }
 
 #[test]
-fn heartbeats_keep_the_silence_short() {
-    let mut bench = Bench::connected();
-    assert_eq!(bench.tick(999), []);
-    let effects = bench.tick(1);
-    assert!(matches!(&effects[..], [Effect::Report { report, .. }] if report.events.is_empty()));
-    assert_eq!(bench.tick(999), []);
+fn heartbeat_is_sent_every_second() {
+    let mut agent = TestAgent::connected();
+    assert_eq!(agent.tick(999), []);
+    let effects = agent.tick(1);
+    assert!(
+        matches!(&effects[..], [AgentEffect::Report { report, .. }] if report.events.is_empty())
+    );
+    assert_eq!(agent.tick(999), []);
 }
 
 #[test]
-fn a_full_inventory_does_not_swallow_a_readiness_result() {
-    let (mut bench, key) = (Bench::connected(), key(2, 1, 0));
-    bench.run(key);
-    let order = berth_types::CheckOrder {
+fn full_inventory_keeps_readiness_event() {
+    let (mut agent, key) = (TestAgent::connected(), key(2, 1, 0));
+    agent.run(key);
+    let order = berth_types::ProbeOrder {
         key,
         port: 1,
-        ready: berth_types::Check::Port,
+        ready: berth_types::ServiceProbe::Port,
         live: None,
         was_ready: false,
     };
-    bench.again(|d| d.check_orders.push(order.clone()));
-    bench.step(Input::Probed {
+    agent.send_same_index(|d| d.check_orders.push(order.clone()));
+    agent.step(AgentInput::Probed {
         key,
-        ready: berth_agent_core::Answer::Passed(Vec::new()),
+        ready: berth_agent_core::ProbeResult::Passed(Vec::new()),
         live: None,
     });
-    let effects = bench.again(|d| {
+    let effects = agent.send_same_index(|d| {
         d.check_orders.push(order);
-        d.stop.push(stop(1, 4));
+        d.stop.push(tombstone(1, 4));
     });
     assert!(
         crate::harness::events(&effects).any(|event| matches!(event, TaskEvent::Readiness(..)))

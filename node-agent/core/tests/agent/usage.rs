@@ -1,36 +1,41 @@
-//! Whose use a reading of a GPU is.
+//! Tests of attributing GPU readings to jobs.
 
 use std::collections::BTreeMap;
 
-use berth_agent_core::{GpuFact, GpuProcessFact};
+use berth_agent_core::{GpuObservation, ObservedProcess};
 use berth_agent_protocol::TaskEvent;
 use berth_types::{GpuDigest, UsageReport};
 
-use crate::gpus::{gpu, on_gpu, process, seen, two_free};
-use crate::harness::{Bench, events, key};
+use crate::gpus::{agent_with_two_gpus, gpu, observed, on_gpu, process};
+use crate::harness::{TestAgent, events, key};
 
 const GIB: u64 = 1 << 30;
 
-/// A reading of GPU 0, which takes 100 W.
-fn read(bench: &mut Bench, second: u64, util_pct: Option<u64>, processes: &[GpuProcessFact]) {
+/// Feeds a reading of GPU 0, which draws 100 W.
+fn feed_reading(
+    agent: &mut TestAgent,
+    second: u64,
+    util_pct: Option<u64>,
+    processes: &[ObservedProcess],
+) {
     let digest = GpuDigest {
         at_ms: 1_000_000 + 1_000 * second,
         util_pct,
         ..GpuDigest::default()
     };
     let used_bytes = processes.iter().map(|process| process.mem_bytes).sum();
-    let fact = GpuFact {
+    let observation = GpuObservation {
         digest: Some(Box::new(digest)),
         energy_mj: Some(100_000 * second),
-        ..seen(0, used_bytes, processes)
+        ..observed(0, used_bytes, processes)
     };
-    bench.step(gpu(0, fact));
+    agent.step(gpu(0, observation));
 }
 
-/// By job.
-fn told(bench: &mut Bench, wants_usage: bool) -> BTreeMap<u64, UsageReport> {
-    bench.direct(|directive| directive.wants_usage = wants_usage);
-    let effects = bench.tick(5_000);
+/// Advances to the next periodic report, and returns its usage by job id.
+fn usage_reports(agent: &mut TestAgent, wants_usage: bool) -> BTreeMap<u64, UsageReport> {
+    agent.send(|directive| directive.wants_usage = wants_usage);
+    let effects = agent.tick(5_000);
     let reports = events(&effects).filter_map(|event| match event {
         TaskEvent::Usage(key, report) => Some((key.job.0, **report)),
         _ => None,
@@ -39,9 +44,9 @@ fn told(bench: &mut Bench, wants_usage: bool) -> BTreeMap<u64, UsageReport> {
 }
 
 #[test]
-fn readings_are_kept_until_a_leader_wants_them_and_gaps_count_for_nothing() {
-    let mut bench = two_free();
-    bench.run_task(on_gpu(key(1, 1, 0), 0));
+fn usage_accumulates_until_requested_and_skips_gaps() {
+    let mut agent = agent_with_two_gpus();
+    agent.run_task(on_gpu(key(1, 1, 0), 0));
     for (second, percent) in [
         (0, Some(0)),
         (1, Some(90)),
@@ -50,15 +55,15 @@ fn readings_are_kept_until_a_leader_wants_them_and_gaps_count_for_nothing() {
         (501, Some(0)),
         (502, Some(0)),
     ] {
-        read(
-            &mut bench,
+        feed_reading(
+            &mut agent,
             second,
             percent,
             &[process(5, Some(GIB), Some(key(1, 1, 0)))],
         );
     }
-    assert!(told(&mut bench, false).is_empty());
-    let UsageReport { usage, idle_ms } = told(&mut bench, true)[&1];
+    assert!(usage_reports(&mut agent, false).is_empty());
+    let UsageReport { usage, idle_ms } = usage_reports(&mut agent, true)[&1];
     assert_eq!(
         (usage.utilisation(), usage.peak_pct, idle_ms),
         (Some(0.3), 90, 2_000)
@@ -67,20 +72,23 @@ fn readings_are_kept_until_a_leader_wants_them_and_gaps_count_for_nothing() {
         (usage.energy_mj, usage.gpu_mem_mean_bytes()),
         (400_000, Some(GIB))
     );
-    assert!(told(&mut bench, true).is_empty(), "nothing is told twice");
+    assert!(
+        usage_reports(&mut agent, true).is_empty(),
+        "nothing is told twice"
+    );
 }
 
 #[test]
-fn jobs_on_one_gpu_have_their_own_memory_and_no_utilisation_of_their_own() {
-    let mut bench = two_free();
+fn shared_gpu_attributes_memory_but_not_utilisation() {
+    let mut agent = agent_with_two_gpus();
     let processes = [1, 2].map(|job| process(5, Some(job * GIB), Some(key(job, 1, 0))));
     for job in [1, 2] {
-        bench.run_task(on_gpu(key(job, 1, 0), 0));
+        agent.run_task(on_gpu(key(job, 1, 0), 0));
     }
     for second in [0, 1] {
-        read(&mut bench, second, Some(60), &processes);
+        feed_reading(&mut agent, second, Some(60), &processes);
     }
-    let reports = told(&mut bench, true);
+    let reports = usage_reports(&mut agent, true);
     for job in [1, 2] {
         let usage = reports[&job].usage;
         assert_eq!(
@@ -95,8 +103,8 @@ fn jobs_on_one_gpu_have_their_own_memory_and_no_utilisation_of_their_own() {
 }
 
 #[test]
-fn a_driver_that_lists_no_process_holds_up_no_neighbour_and_tells_nobodys_memory() {
-    let mut bench = two_free();
+fn missing_process_list_allows_sharing_but_attributes_no_memory() {
+    let mut agent = agent_with_two_gpus();
     let unlisted = |second: u64| {
         let digest = GpuDigest {
             at_ms: 1_000_000 + 1_000 * second,
@@ -105,18 +113,18 @@ fn a_driver_that_lists_no_process_holds_up_no_neighbour_and_tells_nobodys_memory
         };
         gpu(
             0,
-            GpuFact {
+            GpuObservation {
                 digest: Some(Box::new(digest)),
-                codes_video: true,
-                ..seen(0, Some(10 * GIB), &[])
+                is_coding_video: true,
+                ..observed(0, Some(10 * GIB), &[])
             },
         )
     };
     for job in [1, 2] {
-        bench.run_task(on_gpu(key(job, 1, 0), 0));
-        bench.step(unlisted(job));
+        agent.run_task(on_gpu(key(job, 1, 0), 0));
+        agent.step(unlisted(job));
     }
-    let UsageReport { usage, idle_ms } = told(&mut bench, true)[&2];
+    let UsageReport { usage, idle_ms } = usage_reports(&mut agent, true)[&2];
     assert_eq!(
         (usage.shared_read_ms, usage.gpu_mem_mean_bytes()),
         (1_000, None)

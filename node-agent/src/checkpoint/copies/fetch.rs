@@ -5,152 +5,162 @@ use std::time::{Duration, Instant};
 use berth_proto::v1;
 use berth_proto::v1::checkpoint_piece::Kind;
 use berth_proto::v1::copies_client::CopiesClient;
-use berth_types::{CheckpointHolder, CheckpointRecord, CopyOrder};
+use berth_types::{CheckpointCopyOrder, CheckpointHolder, CheckpointRecord};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::Copies;
-use super::partial::Part;
-use crate::checkpoint::files::Fault;
+use super::CheckpointCopier;
+use super::partial::PartialCheckpoint;
+use crate::checkpoint::files::CheckpointError;
 
-/// How long dialling may take.
-pub(crate) const DIAL: Duration = Duration::from_secs(5);
-/// A node that sends nothing for so long is given up.
-pub(crate) const SILENCE: Duration = Duration::from_secs(30);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A transfer is abandoned if the peer sends nothing for this long.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why there is no copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
-    /// Nobody has it whole.
-    Gone(String),
-    /// There may be one later, or on another node.
-    NotNow(String),
+pub(super) enum FetchError {
+    /// No node has an intact copy.
+    Lost(String),
+    /// The fetch may succeed later, or on another node.
+    Transient(String),
 }
 
-/// What went wrong with one holder.
-enum Failure {
-    /// It does not have the checkpoint whole: what came from it is thrown away.
-    Bad(String),
-    /// It cannot be reached, or the connection broke.
-    Away(String),
-    /// This node cannot take it.
-    Here(String),
+/// A failed transfer from one holder.
+enum TransferError {
+    /// The holder's copy is missing or damaged. The data received so far is discarded.
+    Invalid(String),
+    /// The holder cannot be reached, or the connection broke.
+    Unreachable(String),
+    /// This node cannot store the checkpoint.
+    Local(String),
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
-        match fault {
-            Fault::Io { .. } => Failure::Here(fault.to_string()),
-            _ => Failure::Bad(fault.to_string()),
+impl From<CheckpointError> for TransferError {
+    fn from(error: CheckpointError) -> Self {
+        match error {
+            CheckpointError::Io { .. } => TransferError::Local(error.to_string()),
+            _ => TransferError::Invalid(error.to_string()),
         }
     }
 }
 
-impl From<Status> for Failure {
+impl From<Status> for TransferError {
     fn from(status: Status) -> Self {
         match status.code() {
-            Code::NotFound | Code::DataLoss => Failure::Bad(status.message().to_owned()),
-            _ => Failure::Away(status.message().to_owned()),
+            Code::NotFound | Code::DataLoss => TransferError::Invalid(status.message().to_owned()),
+            _ => TransferError::Unreachable(status.message().to_owned()),
         }
     }
 }
 
-impl Copies {
-    /// Has a copy of a checkpoint on this node's disk, whole and checked, or none. Blocks, also while somebody else fetches
-    /// the same one.
+impl CheckpointCopier {
+    /// Ensures that a complete, verified copy of a checkpoint is on this node's disk. Blocks, also while another thread
+    /// fetches the same checkpoint.
     pub(super) fn fetch(
         &self,
-        order: &CopyOrder,
-        in_a_hurry: bool,
-    ) -> Result<CheckpointRecord, Trouble> {
+        order: &CheckpointCopyOrder,
+        urgent: bool,
+    ) -> Result<CheckpointRecord, FetchError> {
         let (job, record) = (order.job, &order.record);
-        let _hurry = in_a_hurry.then(|| self.hurry());
-        let _turn = self.turn(order.key());
-        if let Some(copy) = self.store.find(job, record) {
+        let _unthrottled = urgent.then(|| self.suspend_rate_limit());
+        let _lock = self.lock_checkpoint(order.key());
+        if let Some(copy) = self.store.find_valid(job, record) {
             return Ok(copy);
         }
         if order.holders.is_empty() {
-            let why = "no node that can be asked has it";
-            return Err(Trouble::Gone(why.to_owned()));
+            let reason = "no node that can be asked has it";
+            return Err(FetchError::Lost(reason.to_owned()));
         }
-        let not_now = |e: std::io::Error| Trouble::NotNow(format!("the disk for copies: {e}"));
-        if !self.store.has_room(record.bytes).map_err(not_now)? {
-            let why = format!("no room for {} bytes more", record.bytes);
-            return Err(Trouble::NotNow(why));
+        let disk_error =
+            |e: std::io::Error| FetchError::Transient(format!("the disk for copies: {e}"));
+        if !self.store.has_space(record.bytes).map_err(disk_error)? {
+            let reason = format!("no room for {} bytes more", record.bytes);
+            return Err(FetchError::Transient(reason));
         }
         let begin = || {
-            let dir = self.store.begin(order.key()).map_err(not_now)?;
-            Ok(Part::new(dir, &record.manifest_sha256))
+            let dir = self.store.begin(order.key()).map_err(disk_error)?;
+            Ok(PartialCheckpoint::new(dir, &record.manifest_sha256))
         };
-        let mut part = begin()?;
-        let (mut reasons, mut may_come) = (Vec::new(), false);
+        let mut partial = begin()?;
+        let (mut reasons, mut retryable) = (Vec::new(), false);
         for holder in &order.holders {
-            let came = self.runtime.block_on(self.read(order, holder, &mut part));
-            let copy = came.and_then(|()| {
-                let dir = part.finish()?;
+            let downloaded = self
+                .runtime
+                .block_on(self.download(order, holder, &mut partial));
+            let copy = downloaded.and_then(|()| {
+                let dir = partial.finish()?;
                 Ok(self.store.commit(job, record, dir)?)
             });
-            let why = match copy {
+            let reason = match copy {
                 Ok(copy) => return Ok(copy),
-                Err(Failure::Away(why)) => {
-                    may_come = true;
-                    why
+                Err(TransferError::Unreachable(reason)) => {
+                    retryable = true;
+                    reason
                 }
-                Err(Failure::Bad(why)) => {
-                    part = begin()?;
-                    why
+                Err(TransferError::Invalid(reason)) => {
+                    partial = begin()?;
+                    reason
                 }
-                Err(Failure::Here(why)) => {
+                Err(TransferError::Local(reason)) => {
                     self.store.abandon(order.key());
-                    return Err(Trouble::NotNow(why));
+                    return Err(FetchError::Transient(reason));
                 }
             };
-            reasons.push(format!("node {}: {why}", holder.node));
+            reasons.push(format!("node {}: {reason}", holder.node));
         }
         self.store.abandon(order.key());
         let reasons = reasons.join("; ");
-        Err(match may_come {
-            true => Trouble::NotNow(reasons),
-            false => Trouble::Gone(reasons),
+        Err(match retryable {
+            true => FetchError::Transient(reasons),
+            false => FetchError::Lost(reasons),
         })
     }
 
-    /// Adds what one holder sends to what is there.
-    async fn read(
+    /// Downloads from one holder, resuming where `partial` ends.
+    async fn download(
         &self,
-        order: &CopyOrder,
+        order: &CheckpointCopyOrder,
         holder: &CheckpointHolder,
-        part: &mut Part,
-    ) -> Result<(), Failure> {
-        let away = |why: String| Failure::Away(why);
-        let silent = |_| Failure::Away("it does not respond".to_owned());
-        let dialled = self.tls.connect_node(&holder.node, &holder.address, DIAL);
-        let channel = dialled.await.map_err(|e| away(root(&e)))?;
+        partial: &mut PartialCheckpoint,
+    ) -> Result<(), TransferError> {
+        let unreachable = |reason: String| TransferError::Unreachable(reason);
+        let timed_out = |_| TransferError::Unreachable("it does not respond".to_owned());
+        let connecting = self
+            .tls
+            .connect_node(&holder.node, &holder.address, DIAL_TIMEOUT);
+        let channel = connecting.await.map_err(|e| unreachable(root_cause(&e)))?;
         let request = v1::ReadCheckpointRequest {
             job: order.job.0,
             record: Some((&order.record).into()),
-            offset: part.bytes(),
+            offset: partial.received_bytes(),
         };
-        part.begin();
+        partial.begin_transfer();
         let mut client = CopiesClient::new(channel);
-        let answer = timeout(SILENCE, client.read(request)).await;
-        let mut pieces = answer.map_err(silent)??.into_inner();
-        while let Some(piece) = timeout(SILENCE, pieces.message()).await.map_err(silent)?? {
-            match piece.kind {
-                Some(Kind::Manifest(piece)) => part.on_manifest(&piece)?,
-                Some(Kind::Files(piece)) => {
-                    part.on_files(&piece)?;
-                    sleep(self.pause_after(piece.len(), Instant::now())).await;
+        let response = timeout(IDLE_TIMEOUT, client.read(request)).await;
+        let mut chunks = response.map_err(timed_out)??.into_inner();
+        while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.message())
+            .await
+            .map_err(timed_out)??
+        {
+            match chunk.kind {
+                Some(Kind::Manifest(chunk)) => partial.on_manifest_chunk(&chunk)?,
+                Some(Kind::Files(chunk)) => {
+                    partial.on_file_chunk(&chunk)?;
+                    sleep(self.throttle_delay(chunk.len(), Instant::now())).await;
                 }
-                None => return Err(Failure::Bad("it sent something unknown".to_owned())),
+                None => {
+                    return Err(TransferError::Invalid(
+                        "it sent something unknown".to_owned(),
+                    ));
+                }
             }
         }
         Ok(())
     }
 }
 
-/// The last cause, which says most.
-fn root(error: &dyn std::error::Error) -> String {
+/// The message of the innermost error, which is the most specific.
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

@@ -1,10 +1,10 @@
-//! Copies of checkpoints from node to node, so that a dead machine's disk loses nothing.
+//! Replicates checkpoints between nodes, so that losing a machine's disk loses no work.
 //!
 //! ```text
 //! leader --copy this--> fetch --(Read, TLS between nodes)--> serve, on a node that has it
-//!                        `--> part: STEP.part/ --checked, flushed, renamed--> store: JOB/EPOCH/STEP/ --told to the leader
+//!                        `--> partial: STEP.part/ --checked, flushed, renamed--> store: JOB/EPOCH/STEP/ --reported to the leader
 //! ```
-//! A task that is to resume from a checkpoint that is not here has it fetched the same way.
+//! A checkpoint that a task resumes from is fetched the same way if it is not on this node.
 //!
 //! Connections have a thread and a runtime of their own: encrypting a checkpoint must not delay a heartbeat.
 
@@ -21,162 +21,167 @@ use std::net::TcpListener;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use berth_agent_core::{DamagedCheckpoint, Input, PrepareFault};
+use berth_agent_core::{AgentInput, DamagedCheckpoint, PrepareError};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
-use berth_tls::{Dialler, NodeAcceptor, Peer, Remote};
-use berth_types::{Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Role};
+use berth_tls::{ConnectionInfo, Dialler, NodeAcceptor, PeerAuth};
+use berth_types::{
+    AccessRole, CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord,
+    UnixAccount,
+};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
 use crate::attach::legacy_input;
-use crate::cache::Items;
+use crate::cache::CacheStore;
 use crate::checkpoint::files;
-use crate::config::{CopyKeys, dialled};
-use crate::daemon::event::{Event, EventSender};
-use crate::impersonate::acting;
-use crate::layout::Layout;
+use crate::config::{CopyConfig, join_host_port};
+use crate::daemon::event::{AgentEvent, EventSender};
+use crate::impersonate::as_account;
+use crate::layout::DataLayout;
 use crate::task::mounts::{self, TaskMounts};
-use fetch::Trouble;
-pub(crate) use fetch::{DIAL, SILENCE};
-use rate_limit::Pace;
-use serve::Reader;
-use store::Store;
+use fetch::FetchError;
+pub(crate) use fetch::{DIAL_TIMEOUT, IDLE_TIMEOUT};
+use rate_limit::BandwidthLimiter;
+use serve::CopyService;
+use store::CopyDirectory;
 
-/// This node's copies, and the way to those of others.
+/// Stores this node's checkpoint copies, serves them, and fetches those of other nodes.
 #[derive(Debug)]
-pub(crate) struct Copies {
-    store: Arc<Store>,
+pub(crate) struct CheckpointCopier {
+    store: Arc<CopyDirectory>,
     pub(crate) tls: Dialler,
-    /// Lets other nodes in, and people for [`legacy_input`].
+    /// Accepts connections from other nodes, and from users for [`legacy_input`].
     acceptor: NodeAcceptor,
     pub(crate) runtime: Handle,
-    /// Copies that tasks of accounts resume from.
+    /// Exposes copies to resuming tasks that run under user accounts.
     pub(crate) task_mounts: TaskMounts,
-    /// Where other nodes fetch, `host:port`; empty if nowhere.
+    /// The `host:port` that other nodes fetch from; empty if this node does not listen.
     pub(crate) address: String,
-    out: EventSender,
-    /// One copy at a time is made in the background.
-    background: Arc<Semaphore>,
-    traffic: Mutex<Traffic>,
-    turned: Condvar,
+    events: EventSender,
+    /// Limits background copying to one checkpoint at a time.
+    background_slot: Arc<Semaphore>,
+    transfers: Mutex<TransferState>,
+    fetch_finished: Condvar,
 }
 
 #[derive(Debug)]
-struct Traffic {
-    pace: Pace,
-    /// What is being fetched.
-    busy: BTreeSet<CheckpointKey>,
-    /// How many tasks wait for a checkpoint: while there are any, nothing is held back.
-    hurried: u32,
+struct TransferState {
+    limiter: BandwidthLimiter,
+    in_flight: BTreeSet<CheckpointKey>,
+    /// The number of fetches that a task is waiting for. While non-zero, the rate limit is suspended.
+    urgent_fetches: u32,
 }
 
-/// Ends somebody's hurry, or turn, when dropped.
-struct Leave<'a>(&'a Copies, Option<CheckpointKey>);
+/// On drop, unlocks the checkpoint (`Some`) or ends an urgent fetch (`None`).
+struct TransferGuard<'a>(&'a CheckpointCopier, Option<CheckpointKey>);
 
-impl Drop for Leave<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        let mut traffic = self.0.traffic();
+        let mut transfers = self.0.transfers();
         match &self.1 {
-            Some(key) => drop(traffic.busy.remove(key)),
-            None => traffic.hurried -= 1,
+            Some(key) => drop(transfers.in_flight.remove(key)),
+            None => transfers.urgent_fetches -= 1,
         }
-        self.0.turned.notify_all();
+        self.0.fetch_finished.notify_all();
     }
 }
 
-impl Copies {
+impl CheckpointCopier {
     /// Opens the store and listens. `host` is how other nodes reach this one.
     pub(crate) fn start(
-        keys: &CopyKeys,
+        config: &CopyConfig,
         tls: Dialler,
         host: &str,
-        (layout, items): (Layout, Arc<Items>),
-        out: EventSender,
+        (layout, cache): (DataLayout, Arc<CacheStore>),
+        events: EventSender,
     ) -> std::io::Result<Arc<Self>> {
-        let store = Arc::new(Store::open(keys.dir.clone(), keys.reserve)?);
+        let store = Arc::new(CopyDirectory::open(config.dir.clone(), config.reserve)?);
         // Agents that share a host have a loopback address each.
-        let own = host.parse().ok().filter(std::net::IpAddr::is_loopback);
-        let listen = keys.listen.map(|at| {
+        let loopback = host.parse().ok().filter(std::net::IpAddr::is_loopback);
+        let listen = config.listen.map(|addr| {
             (
-                own.filter(|_| at.ip().is_loopback()).unwrap_or(at.ip()),
-                at.port(),
+                loopback
+                    .filter(|_| addr.ip().is_loopback())
+                    .unwrap_or(addr.ip()),
+                addr.port(),
             )
         });
         let listener = listen.map(TcpListener::bind).transpose()?;
         let address = match &listener {
-            Some(listener) => dialled(host, listener.local_addr()?.port()),
+            Some(listener) => join_host_port(host, listener.local_addr()?.port()),
             None => String::new(),
         };
-        let acceptor = NodeAcceptor::new(tls.clone()).for_people();
-        let (own, reader) = (
+        let acceptor = NodeAcceptor::new(tls.clone()).allow_users();
+        let (server_acceptor, service) = (
             acceptor.clone(),
-            Reader {
+            CopyService {
                 store: Arc::clone(&store),
                 layout,
-                items,
+                cache,
             },
         );
         let serve = async move {
             if let Some(listener) = listener {
-                serve(listener, &own, reader).await;
+                serve(listener, &server_acceptor, service).await;
             }
-            // What is fetched needs this thread, too.
+            // Keep the runtime alive: outgoing fetches use it too.
             std::future::pending::<()>().await;
         };
-        let runtime = run_beside(serve)?;
+        let runtime = spawn_runtime_thread(serve)?;
         Ok(Arc::new(Self {
             store,
             tls,
             acceptor,
             runtime,
-            task_mounts: TaskMounts::below(&keys.dir),
+            task_mounts: TaskMounts::new(&config.dir),
             address,
-            out,
-            background: Arc::new(Semaphore::new(1)),
-            traffic: Mutex::new(Traffic {
-                pace: Pace::new(keys.bandwidth, Instant::now()),
-                busy: BTreeSet::new(),
-                hurried: 0,
+            events,
+            background_slot: Arc::new(Semaphore::new(1)),
+            transfers: Mutex::new(TransferState {
+                limiter: BandwidthLimiter::new(config.bandwidth, Instant::now()),
+                in_flight: BTreeSet::new(),
+                urgent_fetches: 0,
             }),
-            turned: Condvar::new(),
+            fetch_finished: Condvar::new(),
         }))
     }
 
-    /// Tells what there is. Blocks.
-    pub(crate) fn tell(&self) {
-        // Held, so that what is told last is the newest.
-        let _order = self.traffic();
-        let store = CopyStore {
+    /// Reports the stored copies to the agent's event loop. Blocks.
+    pub(crate) fn report_inventory(&self) {
+        // Holding the lock ensures that the last report sent is the newest.
+        let _guard = self.transfers();
+        let store = CheckpointCopyStore {
             address: self.address.clone(),
             copies: self.store.list(),
         };
-        self.out.send(Event::Fact(Input::CopyStore(store)));
+        self.events
+            .send(AgentEvent::CoreInput(AgentInput::CopyStore(store)));
     }
 
-    /// What lets others in. Knows whose certificates are void.
+    /// The acceptor for incoming connections, which tracks revoked certificates.
     pub(crate) fn acceptor(&self) -> &NodeAcceptor {
         &self.acceptor
     }
 
-    /// Copies a checkpoint in the background, and tells how it went.
-    pub(crate) fn copy(self: &Arc<Self>, order: CopyOrder) {
+    /// Copies a checkpoint in the background, and reports the outcome.
+    pub(crate) fn spawn_copy(self: &Arc<Self>, order: CheckpointCopyOrder) {
         let copies = Arc::clone(self);
         tokio::spawn(async move {
-            let permit = Arc::clone(&copies.background).acquire_owned().await;
+            let permit = Arc::clone(&copies.background_slot).acquire_owned().await;
             crate::blocking::spawn(move || {
                 let (job, step) = (order.job, order.record.step);
                 match copies.fetch(&order, false) {
                     Ok(_) => {
                         tracing::info!(%job, step, "a checkpoint was copied here");
-                        copies.tell();
+                        copies.report_inventory();
                     }
-                    Err(Trouble::Gone(reason) | Trouble::NotNow(reason)) => {
+                    Err(FetchError::Lost(reason) | FetchError::Transient(reason)) => {
                         tracing::warn!(%job, step, reason, "a checkpoint cannot be copied here");
                         let checkpoint = order.key();
-                        let failed = Input::CopyFailed { checkpoint, reason };
-                        copies.out.send(Event::Fact(failed));
+                        let failed = AgentInput::CopyFailed { checkpoint, reason };
+                        copies.events.send(AgentEvent::CoreInput(failed));
                     }
                 }
                 drop(permit);
@@ -185,55 +190,55 @@ impl Copies {
     }
 
     /// Deletes copies in the background.
-    pub(crate) fn drop_copies(self: &Arc<Self>, keys: Vec<CheckpointKey>) {
+    pub(crate) fn delete_copies(self: &Arc<Self>, keys: Vec<CheckpointKey>) {
         let copies = Arc::clone(self);
         crate::blocking::spawn(move || {
             keys.into_iter().for_each(|key| copies.store.remove(key));
-            copies.tell();
+            copies.report_inventory();
         });
     }
 
-    /// The newest checkpoint that a task can resume from, and newer ones that are damaged: where its job wrote it, else a copy
-    /// here, else one that is fetched. Blocks.
+    /// Returns the newest checkpoint that a task can resume from, and any newer ones that are damaged. Prefers the
+    /// original, then a local copy, then a fetch. Blocks.
     ///
     /// # Errors
-    /// If another node has a newer one and does not give it now. To fall back would lose work, and ranks on other nodes may
-    /// have got it.
-    pub(crate) fn choose(
+    /// Fails if another node has a newer checkpoint but cannot serve it now. Falling back would lose work, and ranks on
+    /// other nodes may already have fetched it.
+    pub(crate) fn choose_resume_checkpoint(
         &self,
         launch: &LaunchTask,
-        account: Option<&Account>,
-    ) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareFault> {
+        account: Option<&UnixAccount>,
+    ) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareError> {
         let mut damaged = Vec::new();
         for record in launch.resume_from.iter() {
-            let Err(fault) =
-                acting(account, || files::check(record)).map_err(PrepareFault::of_node)?
+            let Err(local_error) = as_account(account, || files::verify_recorded(record))
+                .map_err(PrepareError::node_error)?
             else {
                 return Ok((Some(record.clone()), damaged));
             };
             let holders = launch.holders.iter();
             let holders = holders.filter(|h| (h.epoch, h.step) == (record.epoch, record.step));
-            let order = CopyOrder {
+            let order = CheckpointCopyOrder {
                 job: launch.key.job,
                 record: record.clone(),
                 holders: holders.cloned().collect(),
             };
             let reason = match self.fetch(&order, true) {
                 Ok(mut copy) => {
-                    self.tell();
+                    self.report_inventory();
                     if account.is_some() {
                         copy.path = self
                             .mount_copy(launch, &copy, account)
-                            .map_err(PrepareFault::of_node)?;
+                            .map_err(PrepareError::node_error)?;
                     }
                     return Ok((Some(copy), damaged));
                 }
-                Err(Trouble::NotNow(error)) => {
+                Err(FetchError::Transient(error)) => {
                     let step = record.step;
-                    return Err(PrepareFault::Fetch { step, error });
+                    return Err(PrepareError::Fetch { step, error });
                 }
-                Err(Trouble::Gone(_)) if order.holders.is_empty() => fault.to_string(),
-                Err(Trouble::Gone(why)) => format!("{fault}; {why}"),
+                Err(FetchError::Lost(_)) if order.holders.is_empty() => local_error.to_string(),
+                Err(FetchError::Lost(remote_error)) => format!("{local_error}; {remote_error}"),
             };
             damaged.push(DamagedCheckpoint {
                 epoch: record.epoch,
@@ -244,78 +249,82 @@ impl Copies {
         Ok((None, damaged))
     }
 
-    /// Where the task's account can read a copy.
+    /// Makes a copy readable by the task's account, and returns its path there.
     fn mount_copy(
         &self,
         launch: &LaunchTask,
         copy: &CheckpointRecord,
-        account: Option<&Account>,
+        account: Option<&UnixAccount>,
     ) -> std::io::Result<String> {
-        let task_mount = self.task_mounts.begin(launch.key)?;
+        let task_mount = self.task_mounts.create(launch.key)?;
         let dir = task_mount.join(copy.step.to_string());
         mounts::link_tree(copy.path.as_ref(), &dir)?;
-        mounts::hand_over(&task_mount, account)?;
+        mounts::chown_to_account(&task_mount, account)?;
         Ok(dir.display().to_string())
     }
 
-    fn traffic(&self) -> MutexGuard<'_, Traffic> {
-        // Every change is complete in itself.
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
+    fn transfers(&self) -> MutexGuard<'_, TransferState> {
+        // Every update leaves the state consistent, so poisoning can be ignored.
+        self.transfers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until nobody else fetches this checkpoint.
-    fn turn(&self, key: CheckpointKey) -> Leave<'_> {
-        let is_busy = |traffic: &mut Traffic| traffic.busy.contains(&key);
-        let free = self.turned.wait_while(self.traffic(), is_busy);
-        let mut traffic = free.unwrap_or_else(PoisonError::into_inner);
-        traffic.busy.insert(key);
-        Leave(self, Some(key))
+    /// Waits until no other thread is fetching this checkpoint, then claims it.
+    fn lock_checkpoint(&self, key: CheckpointKey) -> TransferGuard<'_> {
+        let is_busy = |transfers: &mut TransferState| transfers.in_flight.contains(&key);
+        let waited = self.fetch_finished.wait_while(self.transfers(), is_busy);
+        let mut transfers = waited.unwrap_or_else(PoisonError::into_inner);
+        transfers.in_flight.insert(key);
+        TransferGuard(self, Some(key))
     }
 
-    fn hurry(&self) -> Leave<'_> {
-        self.traffic().hurried += 1;
-        Leave(self, None)
+    fn suspend_rate_limit(&self) -> TransferGuard<'_> {
+        self.transfers().urgent_fetches += 1;
+        TransferGuard(self, None)
     }
 
-    fn pause_after(&self, bytes: usize, now: Instant) -> Duration {
-        let mut traffic = self.traffic();
-        match traffic.hurried {
-            0 => traffic.pace.after(bytes, now),
+    fn throttle_delay(&self, bytes: usize, now: Instant) -> Duration {
+        let mut transfers = self.transfers();
+        match transfers.urgent_fetches {
+            0 => transfers.limiter.delay_after(bytes, now),
             _ => Duration::ZERO,
         }
     }
 }
 
-/// Runs this for ever on a thread and a runtime of its own.
-fn run_beside(future: impl Future<Output = ()> + Send + 'static) -> std::io::Result<Handle> {
-    let (built, handle) = std::sync::mpsc::sync_channel(1);
+/// Runs `future` on a dedicated thread and runtime.
+fn spawn_runtime_thread(
+    future: impl Future<Output = ()> + Send + 'static,
+) -> std::io::Result<Handle> {
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     let run = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
-            // Who waits for it is in the function below.
-            let _ = built.send(Ok(runtime.handle().clone()));
+            // The receiver is waiting at the end of this function.
+            let _ = sender.send(Ok(runtime.handle().clone()));
             runtime.block_on(future);
         }
-        Err(error) => drop(built.send(Err(error))),
+        Err(error) => drop(sender.send(Err(error))),
     };
     let thread = std::thread::Builder::new().name("copies".to_owned());
     thread.spawn(run)?;
-    handle.recv().map_err(std::io::Error::other)?
+    receiver.recv().map_err(std::io::Error::other)?
 }
 
-async fn serve(listener: TcpListener, acceptor: &NodeAcceptor, reader: Reader) {
+async fn serve(listener: TcpListener, acceptor: &NodeAcceptor, service: CopyService) {
     let listener = listener
         .set_nonblocking(true)
         .and_then(|()| tokio::net::TcpListener::from_std(listener));
     let served = match listener {
         Ok(listener) => {
             let incoming = acceptor.incoming(listener);
-            // A reader that lost its power must not hold a file and a thread for ever.
+            // A peer that lost power must not hold a file and a thread for ever.
             let mut server = tonic::transport::Server::builder()
                 .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
                 .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT));
             let router = server
-                .add_service(legacy_input::service(reader.layout.clone()))
-                .add_service(CopiesServer::with_interceptor(reader, only_nodes));
+                .add_service(legacy_input::service(service.layout.clone()))
+                .add_service(CopiesServer::with_interceptor(service, require_node_peer));
             let served = router.serve_with_incoming(incoming).await;
             served.map_err(|e| e.to_string())
         }
@@ -326,12 +335,12 @@ async fn serve(listener: TcpListener, acceptor: &NodeAcceptor, reader: Reader) {
     }
 }
 
-/// Without certificates only this host gets to the listener.
-fn only_nodes(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-    let remote = request.extensions().get::<Remote>();
+/// Rejects peers that are not nodes. Without TLS, only this host can reach the listener.
+fn require_node_peer(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    let remote = request.extensions().get::<ConnectionInfo>();
     match remote.map(|remote| &remote.peer) {
-        Some(Peer::Local) => Ok(request),
-        Some(Peer::Certified(leaf)) if leaf.identity.role == Role::Node => Ok(request),
+        Some(PeerAuth::Local) => Ok(request),
+        Some(PeerAuth::Certified(leaf)) if leaf.identity.role == AccessRole::Node => Ok(request),
         _ => Err(tonic::Status::permission_denied(
             "only nodes fetch from a node",
         )),

@@ -1,4 +1,4 @@
-//! A checkpoint on its way here: pieces of its manifest and of its files become files.
+//! Assembles an incoming checkpoint from chunks of its manifest and files.
 
 use std::fs::File;
 use std::io::Write;
@@ -7,126 +7,138 @@ use std::path::PathBuf;
 use berth_types::CheckpointFile;
 use sha2::{Digest, Sha256};
 
-use crate::checkpoint::files::{self, Fault, MAX_MANIFEST_BYTES, io};
+use crate::checkpoint::files::{self, CheckpointError, MAX_MANIFEST_BYTES, io_error};
 
-/// What has come so far. After a broken connection another holder can go on where it ended.
+/// A checkpoint download in progress. After a broken connection, it can resume from another holder.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct PartialCheckpoint {
     dir: PathBuf,
     manifest_sha256: String,
     manifest: Vec<u8>,
-    /// From the manifest, once that is whole.
+    /// The manifest's file list; `None` until the manifest is complete.
     files: Option<Vec<CheckpointFile>>,
-    /// Files that are whole.
-    done: usize,
-    /// The next one, and what it has.
-    open: Option<(File, u64)>,
-    bytes: u64,
+    files_done: usize,
+    /// The file being written, and its length so far.
+    current: Option<(File, u64)>,
+    received_bytes: u64,
 }
 
-impl Part {
-    /// Goes into an empty directory.
+impl PartialCheckpoint {
+    /// `dir` must be an empty directory.
     pub(super) fn new(dir: PathBuf, manifest_sha256: &str) -> Self {
         Self {
             dir,
             manifest_sha256: manifest_sha256.to_owned(),
             manifest: Vec::new(),
             files: None,
-            done: 0,
-            open: None,
-            bytes: 0,
+            files_done: 0,
+            current: None,
+            received_bytes: 0,
         }
     }
 
-    /// Bytes of files that have come.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    /// File bytes received so far, excluding the manifest.
+    pub(super) fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
-    /// A new connection begins with the manifest.
-    pub(super) fn begin(&mut self) {
+    /// Discards an incomplete manifest, since each connection sends the manifest from the start.
+    pub(super) fn begin_transfer(&mut self) {
         if self.files.is_none() {
             self.manifest.clear();
         }
     }
 
-    pub(super) fn on_manifest(&mut self, piece: &[u8]) -> Result<(), Fault> {
+    pub(super) fn on_manifest_chunk(&mut self, chunk: &[u8]) -> Result<(), CheckpointError> {
         if self.files.is_some() {
             return Ok(());
         }
-        if self.manifest.len() as u64 + piece.len() as u64 > MAX_MANIFEST_BYTES {
-            return Err(Fault::Manifest("it is too long".to_owned()));
+        if self.manifest.len() as u64 + chunk.len() as u64 > MAX_MANIFEST_BYTES {
+            return Err(CheckpointError::InvalidManifest(
+                "it is too long".to_owned(),
+            ));
         }
-        self.manifest.extend_from_slice(piece);
+        self.manifest.extend_from_slice(chunk);
         Ok(())
     }
 
-    /// The manifest is whole: from here on its files come.
-    fn files(&mut self) -> Result<(), Fault> {
+    /// Verifies and parses the manifest, unless that is already done.
+    fn finish_manifest(&mut self) -> Result<(), CheckpointError> {
         if self.files.is_some() {
             return Ok(());
         }
         if files::hex(&Sha256::digest(&self.manifest)) != self.manifest_sha256 {
-            return Err(Fault::ManifestChanged);
+            return Err(CheckpointError::ManifestChanged);
         }
         self.files = Some(files::parse_manifest(&self.manifest)?.files);
-        self.close_whole()
+        self.close_complete_files()
     }
 
-    pub(super) fn on_files(&mut self, mut piece: &[u8]) -> Result<(), Fault> {
-        self.files()?;
-        while !piece.is_empty() {
+    pub(super) fn on_file_chunk(&mut self, mut chunk: &[u8]) -> Result<(), CheckpointError> {
+        self.finish_manifest()?;
+        while !chunk.is_empty() {
             let files = self.files.as_deref().unwrap_or_default();
-            let Some((file, (open, has))) = files.get(self.done).zip(self.open.as_mut()) else {
-                return Err(Fault::Manifest(
+            let Some((file, (writer, written))) =
+                files.get(self.files_done).zip(self.current.as_mut())
+            else {
+                return Err(CheckpointError::InvalidManifest(
                     "received more data than it lists".to_owned(),
                 ));
             };
-            let missing = usize::try_from(file.bytes - *has).unwrap_or(usize::MAX);
-            let (own, rest) = piece.split_at(missing.min(piece.len()));
-            open.write_all(own)
-                .map_err(io(format!("write `{}`", file.path)))?;
-            *has += own.len() as u64;
-            self.bytes += own.len() as u64;
-            piece = rest;
-            self.close_whole()?;
+            let missing = usize::try_from(file.bytes - *written).unwrap_or(usize::MAX);
+            let (head, rest) = chunk.split_at(missing.min(chunk.len()));
+            writer
+                .write_all(head)
+                .map_err(io_error(format!("write `{}`", file.path)))?;
+            *written += head.len() as u64;
+            self.received_bytes += head.len() as u64;
+            chunk = rest;
+            self.close_complete_files()?;
         }
         Ok(())
     }
 
-    /// Nothing more comes. Says where it is.
-    pub(super) fn finish(&mut self) -> Result<&PathBuf, Fault> {
-        self.files()?;
-        if self.files.as_ref().is_some_and(|f| f.len() > self.done) {
-            return Err(Fault::Manifest(
+    /// Checks that all files have arrived, writes the manifest, and returns the directory.
+    pub(super) fn finish(&mut self) -> Result<&PathBuf, CheckpointError> {
+        self.finish_manifest()?;
+        if self
+            .files
+            .as_ref()
+            .is_some_and(|f| f.len() > self.files_done)
+        {
+            return Err(CheckpointError::InvalidManifest(
                 "received less data than it lists".to_owned(),
             ));
         }
-        files::write_manifest(&self.dir, &self.manifest).map_err(io("write the manifest"))?;
+        files::write_manifest(&self.dir, &self.manifest).map_err(io_error("write the manifest"))?;
         Ok(&self.dir)
     }
 
     /// Flushes files that have all their bytes, and opens the next one.
-    fn close_whole(&mut self) -> Result<(), Fault> {
-        while let Some(file) = self.files.as_deref().and_then(|files| files.get(self.done)) {
-            let what = || io(format!("write `{}`", file.path));
-            let (open, has) = match &mut self.open {
-                Some(open) => open,
+    fn close_complete_files(&mut self) -> Result<(), CheckpointError> {
+        while let Some(file) = self
+            .files
+            .as_deref()
+            .and_then(|files| files.get(self.files_done))
+        {
+            let write_error = || io_error(format!("write `{}`", file.path));
+            let (writer, written) = match &mut self.current {
+                Some(current) => current,
                 None => {
-                    let path = self.dir.join(files::relative(file)?);
+                    let path = self.dir.join(files::relative_path(file)?);
                     if let Some(parent) = path.parent() {
-                        std::fs::create_dir_all(parent).map_err(what())?;
+                        std::fs::create_dir_all(parent).map_err(write_error())?;
                     }
-                    let fresh = File::create_new(&path).map_err(what())?;
-                    self.open.insert((fresh, 0))
+                    let created = File::create_new(&path).map_err(write_error())?;
+                    self.current.insert((created, 0))
                 }
             };
-            if *has < file.bytes {
+            if *written < file.bytes {
                 return Ok(());
             }
-            open.sync_all().map_err(what())?;
-            self.open = None;
-            self.done += 1;
+            writer.sync_all().map_err(write_error())?;
+            self.current = None;
+            self.files_done += 1;
         }
         Ok(())
     }

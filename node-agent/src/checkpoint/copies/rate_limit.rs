@@ -1,28 +1,28 @@
-//! How fast copies may come.
+//! Limits the bandwidth of incoming checkpoint copies.
 
 use std::time::{Duration, Instant};
 
-/// Spreads bytes over time, so that no more than a rate come in the long run.
+/// Delays reads so that their average rate stays within a limit.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct BandwidthLimiter {
     bytes_per_s: u64,
-    /// When all that has come would have come at that rate.
-    even_at: Instant,
+    /// When the bytes received so far would have finished arriving at the limit.
+    caught_up_at: Instant,
 }
 
-impl Pace {
+impl BandwidthLimiter {
     pub(super) fn new(bytes_per_s: u64, now: Instant) -> Self {
         Self {
             bytes_per_s: bytes_per_s.max(1),
-            even_at: now,
+            caught_up_at: now,
         }
     }
 
-    /// So many bytes have come: how long to wait for more. Time in which nothing came is not made up for.
-    pub(super) fn after(&mut self, bytes: usize, now: Instant) -> Duration {
-        let took = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
-        self.even_at = self.even_at.max(now) + took;
-        self.even_at - now
+    /// Records received bytes, and returns how long to wait before reading more. Idle time earns no credit.
+    pub(super) fn delay_after(&mut self, bytes: usize, now: Instant) -> Duration {
+        let transfer_time = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
+        self.caught_up_at = self.caught_up_at.max(now) + transfer_time;
+        self.caught_up_at - now
     }
 }
 
@@ -31,14 +31,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_kept_and_idle_time_is_lost() {
+    fn limiter_keeps_rate_and_allows_no_burst_after_idling() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let ms = Duration::from_millis;
-        let mut pace = Pace::new(1_000, start);
-        assert_eq!(pace.after(500, start), ms(500));
-        assert_eq!(pace.after(500, at(500)), ms(500));
-        assert_eq!(pace.after(500, at(700)), ms(800), "came too soon");
-        assert_eq!(pace.after(500, at(9_000)), ms(500), "no burst after a rest");
+        let mut limiter = BandwidthLimiter::new(1_000, start);
+        assert_eq!(limiter.delay_after(500, start), ms(500));
+        assert_eq!(limiter.delay_after(500, at(500)), ms(500));
+        assert_eq!(limiter.delay_after(500, at(700)), ms(800), "came too soon");
+        assert_eq!(
+            limiter.delay_after(500, at(9_000)),
+            ms(500),
+            "no burst after a rest"
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Checkpoints, uploads and images of this node for other agents.
+//! Serves this node's checkpoints, uploads and images to other agents.
 //!
-//! Who asks must name the SHA-256 of the manifest. Only masters tell it, and only to nodes that are to copy the checkpoint or to
-//! resume from it: so a node's certificate alone reads nothing.
+//! A caller must supply the manifest's SHA-256. Only masters hand that out, and only to nodes that are to copy the
+//! checkpoint or resume from it, so a node certificate alone gives no access.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -12,43 +12,42 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use berth_proto::v1;
 use berth_proto::v1::checkpoint_piece::Kind;
 use berth_proto::{CHUNK_BYTES, to_status};
-use berth_types::{Account, CheckpointRecord, JobId};
+use berth_types::{CheckpointRecord, JobId, UnixAccount};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::store::Store;
-use crate::cache::Items;
-use crate::checkpoint::files::{self, Manifest};
-use crate::impersonate::acting;
-use crate::layout::Layout;
+use super::store::CopyDirectory;
+use crate::cache::CacheStore;
+use crate::checkpoint::files::{self, CheckpointManifest};
+use crate::impersonate::as_account;
+use crate::layout::DataLayout;
 use crate::task::manifest::TaskManifest;
 
-/// Pieces that are read ahead.
-const AHEAD: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 
-type Piece = Result<v1::CheckpointPiece, Status>;
+type ChunkResult = Result<v1::CheckpointPiece, Status>;
 
-/// Checkpoints that other nodes are reading now.
-static READERS: AtomicUsize = AtomicUsize::new(0);
+/// The number of checkpoint reads being served.
+static ACTIVE_READS: AtomicUsize = AtomicUsize::new(0);
 
 /// True while another node reads a checkpoint from this one.
 pub(crate) fn is_serving() -> bool {
-    READERS.load(Ordering::Relaxed) > 0
+    ACTIVE_READS.load(Ordering::Relaxed) > 0
 }
 
-/// The service.
-pub(super) struct Reader {
-    pub(super) store: Arc<Store>,
-    pub(super) layout: Layout,
-    pub(super) items: Arc<Items>,
+/// The gRPC service for node-to-node transfers.
+pub(super) struct CopyService {
+    pub(super) store: Arc<CopyDirectory>,
+    pub(super) layout: DataLayout,
+    pub(super) cache: Arc<CacheStore>,
 }
 
 #[tonic::async_trait]
-impl v1::copies_server::Copies for Reader {
-    type ReadStream = ReceiverStream<Piece>;
+impl v1::copies_server::Copies for CopyService {
+    type ReadStream = ReceiverStream<ChunkResult>;
 
     async fn read(
         &self,
@@ -60,28 +59,28 @@ impl v1::copies_server::Copies for Reader {
             .record
             .ok_or_else(|| Status::invalid_argument("no record"))?;
         let record = CheckpointRecord::try_from(record).map_err(|e| to_status(&e.into()))?;
-        let (pieces, stream) = mpsc::channel(AHEAD);
+        let (sender, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
         let (copy, layout) = (self.store.path(record.key(job)), self.layout.clone());
         crate::blocking::spawn(move || {
-            READERS.fetch_add(1, Ordering::Relaxed);
-            let from = |place: &Path| {
-                find(place, &record, layout.cover().exists())
-                    .map(|found| send(&found, offset, &pieces))
+            ACTIVE_READS.fetch_add(1, Ordering::Relaxed);
+            let serve_from = |path: &Path| {
+                locate(path, &record, layout.cover_file().exists())
+                    .map(|checkpoint| send_checkpoint(&checkpoint, offset, &sender))
             };
-            // The copy first: where the job wrote it may be a directory that nodes share, and damaged for all of them.
+            // Prefer the copy: the original may be in a shared directory, and so be damaged for all nodes.
             let original = || {
-                acting(writer(&layout, job, &record).as_ref(), || {
-                    from(record.path.as_ref())
+                as_account(checkpoint_owner(&layout, job, &record).as_ref(), || {
+                    serve_from(record.path.as_ref())
                 })
                 .ok()?
             };
-            let sent = from(&copy).or_else(original).unwrap_or_else(|| {
+            let sent = serve_from(&copy).or_else(original).unwrap_or_else(|| {
                 Err(Status::not_found("this node does not have the checkpoint"))
             });
-            READERS.fetch_sub(1, Ordering::Relaxed);
+            ACTIVE_READS.fetch_sub(1, Ordering::Relaxed);
             if let Err(status) = sent {
-                // Who asked may be gone.
-                let _ = pieces.blocking_send(Err(status));
+                // The caller may have disconnected.
+                let _ = sender.blocking_send(Err(status));
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -94,30 +93,35 @@ impl v1::copies_server::Copies for Reader {
         request: Request<v1::StoredItem>,
     ) -> Result<Response<Self::ReadItemStream>, Status> {
         let file = self
-            .items
+            .cache
             .open(request.get_ref())
             .ok_or_else(|| Status::not_found("this node does not have it"))?;
-        let mut file = Skipped::new(file, 0)?;
-        let (pieces, stream) = mpsc::channel(AHEAD);
+        let mut file = ChunkReader::new(file, 0)?;
+        let (sender, stream) = mpsc::channel(READ_AHEAD_CHUNKS);
         crate::blocking::spawn(move || {
-            // What is cut short has another hash.
-            while let Ok(Some(data)) = file.next()
-                && pieces.blocking_send(Ok(v1::ItemPiece { data })).is_ok()
+            // The receiver detects a truncated item by its hash.
+            while let Ok(Some(data)) = file.next_chunk()
+                && sender.blocking_send(Ok(v1::ItemPiece { data })).is_ok()
             {}
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
 
-struct Found {
+struct LocatedCheckpoint {
     dir: PathBuf,
-    text: Vec<u8>,
-    manifest: Manifest,
+    manifest_bytes: Vec<u8>,
+    manifest: CheckpointManifest,
 }
 
-/// The account that has written a checkpoint. Once its tasks are forgotten, whoever owns a directory on the way.
-fn writer(layout: &Layout, job: JobId, record: &CheckpointRecord) -> Option<Account> {
-    TaskManifest::of_attempt(layout, job, record.epoch)
+/// The account that wrote a checkpoint. Once the attempt's task records are gone, falls back to the nearest non-root
+/// owner along the path.
+fn checkpoint_owner(
+    layout: &DataLayout,
+    job: JobId,
+    record: &CheckpointRecord,
+) -> Option<UnixAccount> {
+    TaskManifest::load_for_attempt(layout, job, record.epoch)
         .map(|manifest| manifest.entry.account)
         .unwrap_or_else(|_| {
             let mut dirs = Path::new(&record.path)
@@ -125,73 +129,78 @@ fn writer(layout: &Layout, job: JobId, record: &CheckpointRecord) -> Option<Acco
                 .filter_map(|dir| dir.symlink_metadata().ok());
             let dir = dirs
                 .find(|dir| dir.uid() != 0)
-                .filter(|_| layout.cover().exists())?;
-            Some(Account {
+                .filter(|_| layout.cover_file().exists())?;
+            Some(UnixAccount {
                 uid: dir.uid(),
                 gid: dir.gid(),
-                ..Account::default()
+                ..UnixAccount::default()
             })
         })
 }
 
-fn find(place: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<Found> {
-    let dir = place.canonicalize().ok()?;
+fn locate(path: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<LocatedCheckpoint> {
+    let dir = path.canonicalize().ok()?;
     // The hash of a manifest that the caller wrote proves nothing about another account's files.
-    let (text, manifest) = match has_accounts {
-        true => files::read_own_manifest(&dir)?,
+    let (manifest_bytes, manifest) = match has_accounts {
+        true => files::read_manifest_if_owner(&dir)?,
         false => files::read_manifest(&dir).ok()?,
     };
-    let is_meant = files::hex(&Sha256::digest(&text)) == record.manifest_sha256;
-    is_meant.then_some(Found {
+    let hash_matches = files::hex(&Sha256::digest(&manifest_bytes)) == record.manifest_sha256;
+    hash_matches.then_some(LocatedCheckpoint {
         dir,
-        text,
+        manifest_bytes,
         manifest,
     })
 }
 
-fn send(found: &Found, mut skip: u64, pieces: &mpsc::Sender<Piece>) -> Result<(), Status> {
-    let gone = |_| Status::cancelled("nobody listens");
-    let tell = |kind| {
-        let piece = v1::CheckpointPiece { kind: Some(kind) };
-        pieces.blocking_send(Ok(piece)).map_err(gone)
+fn send_checkpoint(
+    checkpoint: &LocatedCheckpoint,
+    mut skip: u64,
+    sender: &mpsc::Sender<ChunkResult>,
+) -> Result<(), Status> {
+    let disconnected = |_| Status::cancelled("nobody listens");
+    let send_chunk = |kind| {
+        let chunk = v1::CheckpointPiece { kind: Some(kind) };
+        sender.blocking_send(Ok(chunk)).map_err(disconnected)
     };
-    for part in found.text.chunks(CHUNK_BYTES) {
-        tell(Kind::Manifest(Bytes::copy_from_slice(part)))?;
+    for chunk in checkpoint.manifest_bytes.chunks(CHUNK_BYTES) {
+        send_chunk(Kind::Manifest(Bytes::copy_from_slice(chunk)))?;
     }
-    for file in &found.manifest.files {
+    for file in &checkpoint.manifest.files {
         if skip >= file.bytes {
             skip -= file.bytes;
             continue;
         }
-        let damaged = |why: &dyn std::fmt::Display| Status::data_loss(why.to_string());
-        let open = files::open_file(&found.dir, file).map_err(|e| damaged(&e))?;
-        let mut open = Skipped::new(open, std::mem::take(&mut skip)).map_err(|e| damaged(&e))?;
-        while let Some(piece) = open.next().map_err(|e| damaged(&e))? {
-            tell(Kind::Files(piece))?;
+        let damaged = |reason: &dyn std::fmt::Display| Status::data_loss(reason.to_string());
+        let handle = files::open_file(&checkpoint.dir, file).map_err(|e| damaged(&e))?;
+        let mut reader =
+            ChunkReader::new(handle, std::mem::take(&mut skip)).map_err(|e| damaged(&e))?;
+        while let Some(chunk) = reader.next_chunk().map_err(|e| damaged(&e))? {
+            send_chunk(Kind::Files(chunk))?;
         }
     }
     Ok(())
 }
 
-/// A file from some place on.
-struct Skipped(std::io::Take<std::fs::File>);
+/// Reads a file in chunks, starting at an offset.
+struct ChunkReader(std::io::Take<std::fs::File>);
 
-impl Skipped {
+impl ChunkReader {
     fn new(mut file: std::fs::File, skip: u64) -> std::io::Result<Self> {
         use std::io::Seek;
         let bytes = file.metadata()?.len();
         file.seek(std::io::SeekFrom::Start(skip))?;
-        // One that grows meanwhile is none of ours.
+        // Ignore bytes that are appended meanwhile.
         Ok(Self(file.take(bytes.saturating_sub(skip))))
     }
 
-    fn next(&mut self) -> std::io::Result<Option<Bytes>> {
-        let mut piece = Vec::with_capacity(CHUNK_BYTES);
+    fn next_chunk(&mut self) -> std::io::Result<Option<Bytes>> {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         let read = self
             .0
             .by_ref()
             .take(CHUNK_BYTES as u64)
-            .read_to_end(&mut piece)?;
-        Ok((read > 0).then(|| piece.into()))
+            .read_to_end(&mut chunk)?;
+        Ok((read > 0).then(|| chunk.into()))
     }
 }

@@ -1,5 +1,5 @@
-//! Copies on this node's disk: `DIR/JOB/EPOCH/STEP/`. One that is on its way is in `STEP.part` beside it, and gets its name
-//! once it is whole and flushed. Everything here blocks.
+//! Stores checkpoint copies in `DIR/JOB/EPOCH/STEP/`. A download goes to `STEP.part`, and is renamed once it is
+//! complete and flushed. All I/O here is blocking.
 
 use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
@@ -7,40 +7,41 @@ use std::path::{Path, PathBuf};
 
 use berth_types::{CheckpointKey, CheckpointRecord, Epoch, JobId};
 
-use crate::checkpoint::files::{self, Fault};
+use crate::checkpoint::files::{self, CheckpointError};
 
-/// Where copies lie.
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct CopyDirectory {
     dir: PathBuf,
-    /// Free bytes that they leave.
-    reserve: u64,
+    /// Disk space that copies must leave free.
+    reserve_bytes: u64,
 }
 
-impl Store {
-    /// Opens the directory, and deletes what was on its way when the agent ended.
-    pub(super) fn open(dir: PathBuf, reserve: u64) -> std::io::Result<Self> {
-        make(&dir)?;
+impl CopyDirectory {
+    /// Opens the directory, deleting downloads that a previous agent left unfinished.
+    pub(super) fn open(dir: PathBuf, reserve_bytes: u64) -> std::io::Result<Self> {
+        create_private_dir(&dir)?;
         let dir = dir.canonicalize()?;
-        for epoch in numbers(&dir).flat_map(|(_, job)| numbers(&job).collect::<Vec<_>>()) {
+        for epoch in
+            numbered_entries(&dir).flat_map(|(_, job)| numbered_entries(&job).collect::<Vec<_>>())
+        {
             for entry in std::fs::read_dir(&epoch.1)?.flatten() {
                 if entry.path().extension().is_some_and(|e| e == "part") {
                     std::fs::remove_dir_all(entry.path())?;
                 }
             }
         }
-        Ok(Self { dir, reserve })
+        Ok(Self { dir, reserve_bytes })
     }
 
-    /// Every copy, in order.
+    /// Lists all copies, sorted by key.
     pub(super) fn list(&self) -> Vec<CheckpointKey> {
         let mut keys = Vec::new();
-        for (job, in_job) in numbers(&self.dir) {
-            for (epoch, in_epoch) in numbers(&in_job) {
+        for (job, job_dir) in numbered_entries(&self.dir) {
+            for (epoch, epoch_dir) in numbered_entries(&job_dir) {
                 let Ok(epoch) = u32::try_from(epoch) else {
                     continue;
                 };
-                keys.extend(numbers(&in_epoch).map(|(step, _)| CheckpointKey {
+                keys.extend(numbered_entries(&epoch_dir).map(|(step, _)| CheckpointKey {
                     job: JobId(job),
                     epoch: Epoch(epoch),
                     step,
@@ -51,14 +52,18 @@ impl Store {
         keys
     }
 
-    /// Where a copy lies, or would.
+    /// A copy's path, whether or not it exists.
     pub(super) fn path(&self, key: CheckpointKey) -> PathBuf {
         let CheckpointKey { job, epoch, step } = key;
         self.dir.join(format!("{job}/{epoch}/{step}"))
     }
 
-    /// The copy of a checkpoint, if there is one and it is sound. One that is not is deleted.
-    pub(super) fn find(&self, job: JobId, record: &CheckpointRecord) -> Option<CheckpointRecord> {
+    /// Returns the local copy of a checkpoint if it passes verification. Deletes a damaged copy.
+    pub(super) fn find_valid(
+        &self,
+        job: JobId,
+        record: &CheckpointRecord,
+    ) -> Option<CheckpointRecord> {
         let key = record.key(job);
         let path = self.path(key);
         if !path.exists() {
@@ -68,80 +73,80 @@ impl Store {
             path: path.display().to_string(),
             ..record.clone()
         };
-        match files::check(&copy) {
+        match files::verify_recorded(&copy) {
             Ok(()) => Some(copy),
-            Err(fault) => {
-                tracing::warn!(%job, attempt = %record.epoch, step = record.step, %fault, "a copy of a checkpoint is damaged: deleted");
+            Err(error) => {
+                tracing::warn!(%job, attempt = %record.epoch, step = record.step, fault = %error, "a copy of a checkpoint is damaged: deleted");
                 self.remove(key);
                 None
             }
         }
     }
 
-    /// True if so many bytes fit.
-    pub(super) fn has_room(&self, bytes: u64) -> std::io::Result<bool> {
+    pub(super) fn has_space(&self, bytes: u64) -> std::io::Result<bool> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        Ok(free >= bytes.saturating_add(self.reserve))
+        Ok(free >= bytes.saturating_add(self.reserve_bytes))
     }
 
-    /// An empty directory for a copy on its way.
+    /// Creates an empty directory for a download.
     pub(super) fn begin(&self, key: CheckpointKey) -> std::io::Result<PathBuf> {
-        let part = self.path(key).with_extension("part");
-        if part.exists() {
-            std::fs::remove_dir_all(&part)?;
+        let partial = self.path(key).with_extension("part");
+        if partial.exists() {
+            std::fs::remove_dir_all(&partial)?;
         }
-        make(&part)?;
-        Ok(part)
+        create_private_dir(&partial)?;
+        Ok(partial)
     }
 
-    /// Checks what has come, and gives it its name.
+    /// Verifies a finished download and renames it into place.
     pub(super) fn commit(
         &self,
         job: JobId,
         record: &CheckpointRecord,
-        part: &Path,
-    ) -> Result<CheckpointRecord, Fault> {
-        let at = |path: &Path| CheckpointRecord {
+        partial: &Path,
+    ) -> Result<CheckpointRecord, CheckpointError> {
+        let record_at = |path: &Path| CheckpointRecord {
             path: path.display().to_string(),
             ..record.clone()
         };
-        files::check(&at(part))?;
+        files::verify_recorded(&record_at(partial))?;
         let path = self.path(record.key(job));
-        let name = || {
-            std::fs::rename(part, &path)?;
-            // The names of all directories that may be new.
-            let mut above = path.ancestors().skip(1).take(3);
-            above.try_for_each(|dir| File::open(dir)?.sync_all())
+        let rename = || {
+            std::fs::rename(partial, &path)?;
+            // Sync every parent that may have a new entry.
+            let mut parents = path.ancestors().skip(1).take(3);
+            parents.try_for_each(|dir| File::open(dir)?.sync_all())
         };
-        let named: std::io::Result<()> = name();
-        named.map_err(files::io("give the copy its name"))?;
-        Ok(at(&path))
+        let renamed: std::io::Result<()> = rename();
+        renamed.map_err(files::io_error("give the copy its name"))?;
+        Ok(record_at(&path))
     }
 
-    /// Deletes what has come of a copy.
+    /// Deletes an unfinished download.
     pub(super) fn abandon(&self, key: CheckpointKey) {
         let path = self.path(key);
-        // Deleted at the next start, if not now.
+        // If this fails, the next start deletes the directory.
         let _ = std::fs::remove_dir_all(path.with_extension("part"));
-        remove_empty_above(&path);
+        remove_empty_parents(&path);
     }
 
-    /// Deletes a copy, and what becomes empty above it.
+    /// Deletes a copy, and any parent directories that become empty.
     pub(super) fn remove(&self, key: CheckpointKey) {
         let path = self.path(key);
-        // So that one which is half deleted is never taken for a copy.
-        let part = path.with_extension("part");
-        let gone = std::fs::rename(&path, &part).and_then(|()| std::fs::remove_dir_all(&part));
-        if let Err(error) = gone {
+        // Rename first, so that a half-deleted directory is never mistaken for a copy.
+        let partial = path.with_extension("part");
+        let removed =
+            std::fs::rename(&path, &partial).and_then(|()| std::fs::remove_dir_all(&partial));
+        if let Err(error) = removed {
             tracing::debug!(dir = %path.display(), %error, "a copy cannot be deleted");
         }
-        remove_empty_above(&path);
+        remove_empty_parents(&path);
     }
 }
 
-/// The attempt's and the job's directory, once nothing else is in them.
-fn remove_empty_above(path: &Path) {
+/// Removes the attempt's and the job's directories if they are empty.
+fn remove_empty_parents(path: &Path) {
     for parent in path.ancestors().skip(1).take(2) {
         if std::fs::remove_dir(parent).is_err() {
             break;
@@ -149,14 +154,13 @@ fn remove_empty_above(path: &Path) {
     }
 }
 
-/// Makes a directory that only its owner enters.
-fn make(dir: &Path) -> std::io::Result<()> {
+fn create_private_dir(dir: &Path) -> std::io::Result<()> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(dir)
 }
 
-/// Directories that are called by a number.
-fn numbers(dir: &Path) -> impl Iterator<Item = (u64, PathBuf)> {
+/// The entries of `dir` whose names are numbers.
+fn numbered_entries(dir: &Path) -> impl Iterator<Item = (u64, PathBuf)> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
 }

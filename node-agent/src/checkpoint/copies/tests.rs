@@ -1,36 +1,38 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use berth_tls::Authority;
-use berth_types::{CheckpointHolder, Epoch, Identity, JobId, LostNodeRule, Rank, Role, TaskKey};
+use berth_tls::CertAuthority;
+use berth_types::{
+    AccessRole, CertIdentity, CheckpointHolder, Epoch, JobId, LostNodePolicy, Rank, TaskKey,
+};
 
 use super::*;
-use crate::checkpoint::files::tests::save;
-use crate::checkpoint::files::{MANIFEST, verify};
+use crate::checkpoint::files::tests::write_checkpoint;
+use crate::checkpoint::files::{MANIFEST_FILE, verify_reported};
 
 const JOB: JobId = JobId(7);
 
-/// A node's copies below a directory of its own.
-fn node(dir: &Path, name: &str, tls: Dialler) -> Arc<Copies> {
-    let keys = CopyKeys {
+/// Starts a node's copier in its own subdirectory of `dir`.
+fn start_node(dir: &Path, name: &str, tls: Dialler) -> Arc<CheckpointCopier> {
+    let config = CopyConfig {
         listen: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
         dir: dir.join(name),
         bandwidth: 1 << 40,
         reserve: 0,
     };
-    let own = keys.dir.with_extension("agent");
-    let items = Arc::new(Items::load(&own, 0, EventSender::new().0).unwrap());
-    Copies::start(
-        &keys,
+    let data_dir = config.dir.with_extension("agent");
+    let cache = Arc::new(CacheStore::load(&data_dir, 0, EventSender::new().0).unwrap());
+    CheckpointCopier::start(
+        &config,
         tls,
         "127.0.0.1",
-        (Layout::new(own), items),
+        (DataLayout::new(data_dir), cache),
         EventSender::new().0,
     )
     .unwrap()
 }
 
-fn holder(node: &str, copies: &Copies, record: &CheckpointRecord) -> CheckpointHolder {
+fn holder(node: &str, copies: &CheckpointCopier, record: &CheckpointRecord) -> CheckpointHolder {
     CheckpointHolder {
         epoch: record.epoch,
         step: record.step,
@@ -66,42 +68,45 @@ fn launch(resume_from: &[CheckpointRecord], holders: Vec<CheckpointHolder>) -> L
         resume_from: resume_from.into(),
         holders: holders.into(),
         restart_count: 0,
-        lost_node: LostNodeRule::Restart,
+        lost_node: LostNodePolicy::Restart,
         grace_ms: 0,
         ..LaunchTask::default()
     }
 }
 
-/// Checkpoints at these steps, as a job wrote them below `dir`.
-fn written<const N: usize>(dir: &Path, steps: [u64; N]) -> [CheckpointRecord; N] {
-    steps.map(|step| verify(save(&dir.join("job"), 1, step)).unwrap())
+/// Writes checkpoints for these steps under `dir`, as a job would.
+fn write_checkpoints<const N: usize>(dir: &Path, steps: [u64; N]) -> [CheckpointRecord; N] {
+    steps.map(|step| verify_reported(write_checkpoint(&dir.join("job"), 1, step)).unwrap())
 }
 
 fn steps(damaged: &[DamagedCheckpoint]) -> Vec<u64> {
     damaged.iter().map(|d| d.step).collect()
 }
 
-/// Nothing of a copy that failed is left.
 fn is_empty(dir: &Path) -> bool {
     std::fs::read_dir(dir).unwrap().next().is_none()
 }
 
 #[test]
-fn a_damaged_newest_falls_back_to_the_one_before() {
+fn damaged_checkpoint_falls_back_to_previous_one() {
     let dir = tempfile::tempdir().unwrap();
-    let copies = node(dir.path(), "n1", Dialler::plain());
-    let records = written(dir.path(), [30, 20, 10]);
-    let choose = || copies.choose(&launch(&records, Vec::new()), None).unwrap();
+    let copies = start_node(dir.path(), "n1", Dialler::plain());
+    let records = write_checkpoints(dir.path(), [30, 20, 10]);
+    let choose = || {
+        copies
+            .choose_resume_checkpoint(&launch(&records, Vec::new()), None)
+            .unwrap()
+    };
     assert_eq!(choose().0.map(|r| r.step), Some(30));
     let epoch = dir.path().join("job/epoch-1");
     std::fs::write(epoch.join("step-30/weights"), b"w31").unwrap();
-    std::fs::remove_file(epoch.join("step-20").join(MANIFEST)).unwrap();
+    std::fs::remove_file(epoch.join("step-20").join(MANIFEST_FILE)).unwrap();
     let (chosen, damaged) = choose();
     assert_eq!(chosen.map(|r| r.step), Some(10));
     assert_eq!(steps(&damaged), [30, 20]);
     let first = &damaged[0].reason;
     assert!(first.contains("has SHA-256"), "{first}");
-    let manifest = epoch.join("step-10").join(MANIFEST);
+    let manifest = epoch.join("step-10").join(MANIFEST_FILE);
     let text = std::fs::read_to_string(&manifest).unwrap();
     std::fs::write(&manifest, text.replace("\"save_ms\":5", "\"save_ms\":6")).unwrap();
     let (chosen, damaged) = choose();
@@ -111,11 +116,12 @@ fn a_damaged_newest_falls_back_to_the_one_before() {
 }
 
 #[test]
-fn a_copy_outlives_the_disk_that_it_is_from() {
+fn copy_survives_loss_of_original() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| node(dir.path(), name, Dialler::plain()));
-    let [record] = written(dir.path(), [10]);
-    let order = |from: &str, copies: &Copies| CopyOrder {
+    let [n1, n2, n3] =
+        ["n1", "n2", "n3"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [record] = write_checkpoints(dir.path(), [10]);
+    let order = |from: &str, copies: &CheckpointCopier| CheckpointCopyOrder {
         job: JOB,
         record: record.clone(),
         holders: vec![holder(from, copies, &record)],
@@ -125,16 +131,16 @@ fn a_copy_outlives_the_disk_that_it_is_from() {
     std::fs::remove_dir_all(dir.path().join("job")).unwrap();
     let from_n2 = order("n2", &n2).holders;
     let (chosen, damaged) = n3
-        .choose(&launch(std::slice::from_ref(&record), from_n2), None)
+        .choose_resume_checkpoint(&launch(std::slice::from_ref(&record), from_n2), None)
         .unwrap();
     let chosen = chosen.unwrap();
     assert_eq!((chosen.step, steps(&damaged)), (10, Vec::new()));
     assert!(Path::new(&chosen.path).starts_with(dir.path().canonicalize().unwrap().join("n3")));
     let optimizer = Path::new(&chosen.path).join("shard-1/optimizer");
     assert_eq!(std::fs::read(optimizer).unwrap(), b"o");
-    // Nobody needs to be asked again.
+    // The local copy now suffices, without any holder.
     assert!(
-        n3.choose(&launch(std::slice::from_ref(&record), Vec::new()), None)
+        n3.choose_resume_checkpoint(&launch(std::slice::from_ref(&record), Vec::new()), None)
             .unwrap()
             .0
             .is_some()
@@ -144,16 +150,17 @@ fn a_copy_outlives_the_disk_that_it_is_from() {
 }
 
 #[test]
-fn a_damaged_copy_is_refused_and_another_is_taken() {
+fn damaged_copy_is_rejected_and_next_holder_is_tried() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| node(dir.path(), name, Dialler::plain()));
-    let records = written(dir.path(), [20, 10]);
-    let from = |name: &str, copies: &Copies, record| holder(name, copies, record);
+    let [n1, n2, n3] =
+        ["n1", "n2", "n3"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let records = write_checkpoints(dir.path(), [20, 10]);
+    let from = |name: &str, copies: &CheckpointCopier, record| holder(name, copies, record);
     for record in &records {
         let holders = vec![from("n1", &n1, record)];
         let record = record.clone();
         n2.fetch(
-            &CopyOrder {
+            &CheckpointCopyOrder {
                 job: JOB,
                 record,
                 holders,
@@ -162,16 +169,20 @@ fn a_damaged_copy_is_refused_and_another_is_taken() {
         )
         .unwrap();
     }
-    let spoil = |path: &Path| std::fs::write(path.join("weights"), b"w21").unwrap();
+    let corrupt = |path: &Path| std::fs::write(path.join("weights"), b"w21").unwrap();
     // The original is damaged, the copy is not.
-    spoil(Path::new(&records[0].path));
+    corrupt(Path::new(&records[0].path));
     let both = vec![from("n1", &n1, &records[0]), from("n2", &n2, &records[0])];
-    let chosen = n3.choose(&launch(&records, both.clone()), None).unwrap();
+    let chosen = n3
+        .choose_resume_checkpoint(&launch(&records, both.clone()), None)
+        .unwrap();
     assert_eq!((chosen.0.unwrap().step, steps(&chosen.1)), (20, Vec::new()));
-    // Now both are, and so is the one that was fetched.
-    spoil(&n2.store.path(records[0].key(JOB)));
-    spoil(&n3.store.path(records[0].key(JOB)));
-    let (chosen, damaged) = n3.choose(&launch(&records, both), None).unwrap();
+    // Damage both copies as well.
+    corrupt(&n2.store.path(records[0].key(JOB)));
+    corrupt(&n3.store.path(records[0].key(JOB)));
+    let (chosen, damaged) = n3
+        .choose_resume_checkpoint(&launch(&records, both), None)
+        .unwrap();
     assert_eq!((chosen.unwrap().step, steps(&damaged)), (10, vec![20]));
     let reason = &damaged[0].reason;
     assert!(
@@ -182,67 +193,71 @@ fn a_damaged_copy_is_refused_and_another_is_taken() {
 }
 
 #[test]
-fn what_cannot_be_fetched_now_is_not_given_up() {
+fn unreachable_holder_does_not_cause_fallback() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2] = ["n1", "n2"].map(|name| node(dir.path(), name, Dialler::plain()));
-    let records = written(dir.path(), [20, 10]);
-    let mut away = holder("n1", &n1, &records[0]);
+    let [n1, n2] = ["n1", "n2"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let records = write_checkpoints(dir.path(), [20, 10]);
+    let mut unreachable = holder("n1", &n1, &records[0]);
     // A port that was free a moment ago.
     let free = TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
         .unwrap();
-    away.address = free.to_string();
+    unreachable.address = free.to_string();
     std::fs::remove_dir_all(&records[0].path).unwrap();
-    let fault = n2.choose(&launch(&records, vec![away]), None).unwrap_err();
-    assert!(matches!(fault, PrepareFault::Fetch { step: 20, .. }) && fault.node_fault());
+    let error = n2
+        .choose_resume_checkpoint(&launch(&records, vec![unreachable]), None)
+        .unwrap_err();
+    assert!(matches!(error, PrepareError::Fetch { step: 20, .. }) && error.is_node_fault());
     assert!(is_empty(&dir.path().join("n2")));
-    // Who answers and has nothing is another matter.
+    // A reachable holder that lacks the checkpoint does cause a fallback.
     let holders = vec![holder("n1", &n1, &records[0])];
-    let (chosen, damaged) = n2.choose(&launch(&records, holders), None).unwrap();
+    let (chosen, damaged) = n2
+        .choose_resume_checkpoint(&launch(&records, holders), None)
+        .unwrap();
     assert_eq!((chosen.unwrap().step, steps(&damaged)), (10, vec![20]));
 }
 
 #[test]
-fn only_who_knows_the_manifest_reads() {
+fn fetch_requires_manifest_hash() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2] = ["n1", "n2"].map(|name| node(dir.path(), name, Dialler::plain()));
-    let [mut record] = written(dir.path(), [10]);
+    let [n1, n2] = ["n1", "n2"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [mut record] = write_checkpoints(dir.path(), [10]);
     record.manifest_sha256 = "0".repeat(64);
     let holders = vec![holder("n1", &n1, &record)];
-    let order = CopyOrder {
+    let order = CheckpointCopyOrder {
         job: JOB,
         record,
         holders,
     };
-    let trouble = n2.fetch(&order, false).unwrap_err();
+    let error = n2.fetch(&order, false).unwrap_err();
     let expected = "node n1: this node does not have the checkpoint";
-    assert_eq!(trouble, Trouble::Gone(expected.to_owned()));
+    assert_eq!(error, FetchError::Lost(expected.to_owned()));
 }
 
 #[test]
-fn a_full_disk_takes_no_copy() {
+fn full_disk_refuses_copy() {
     let dir = tempfile::tempdir().unwrap();
-    let [n1, n2] = ["n1", "n2"].map(|name| node(dir.path(), name, Dialler::plain()));
-    let [mut record] = written(dir.path(), [10]);
+    let [n1, n2] = ["n1", "n2"].map(|name| start_node(dir.path(), name, Dialler::plain()));
+    let [mut record] = write_checkpoints(dir.path(), [10]);
     record.bytes = u64::MAX / 2;
     let holders = vec![holder("n1", &n1, &record)];
-    let order = CopyOrder {
+    let order = CheckpointCopyOrder {
         job: JOB,
         record,
         holders,
     };
-    let trouble = n2.fetch(&order, false).unwrap_err();
+    let error = n2.fetch(&order, false).unwrap_err();
     assert!(
-        matches!(&trouble, Trouble::NotNow(why) if why.contains("no room")),
-        "{trouble:?}"
+        matches!(&error, FetchError::Transient(reason) if reason.contains("no room")),
+        "{error:?}"
     );
 }
 
 #[test]
-fn what_was_on_its_way_is_deleted_at_the_start() {
+fn unfinished_download_is_deleted_on_open() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || Store::open(dir.path().join("copies"), 0).unwrap();
+    let open = || CopyDirectory::open(dir.path().join("copies"), 0).unwrap();
     let key = CheckpointKey {
         job: JOB,
         epoch: Epoch(1),
@@ -254,42 +269,42 @@ fn what_was_on_its_way_is_deleted_at_the_start() {
 }
 
 #[test]
-fn nodes_show_each_other_their_certificates() {
+fn nodes_authenticate_each_other() {
     let dir = tempfile::tempdir().unwrap();
     let now = berth_tls::now_ms();
-    let authority = Authority::generate(now).unwrap();
-    let certified = |role, name: &str| {
+    let authority = CertAuthority::generate(now).unwrap();
+    let dialler_for = |role, name: &str| {
         let tls = dir.path().join(format!("tls-{name}"));
-        let identity = Identity::new(role, name.to_owned()).unwrap();
+        let identity = CertIdentity::new(role, name.to_owned()).unwrap();
         let signed = authority.issue(&identity, now, 60_000).unwrap();
         berth_tls::save_identity(&tls, &authority, &signed).unwrap();
         Dialler::from_dir(&tls).unwrap()
     };
-    let n1 = node(dir.path(), "n1", certified(Role::Node, "n1"));
-    let [record] = written(dir.path(), [10]);
-    let order = |named: &str| CopyOrder {
+    let n1 = start_node(dir.path(), "n1", dialler_for(AccessRole::Node, "n1"));
+    let [record] = write_checkpoints(dir.path(), [10]);
+    let order = |holder_name: &str| CheckpointCopyOrder {
         job: JOB,
         record: record.clone(),
-        holders: vec![holder(named, &n1, &record)],
+        holders: vec![holder(holder_name, &n1, &record)],
     };
-    let n2 = node(dir.path(), "n2", certified(Role::Node, "n2"));
+    let n2 = start_node(dir.path(), "n2", dialler_for(AccessRole::Node, "n2"));
     n2.fetch(&order("n1"), false).unwrap();
     n2.store.remove(record.key(JOB));
-    let refused = |copies: &Copies, named: &str, expected: &str| {
-        let trouble = copies.fetch(&order(named), false).unwrap_err();
+    let assert_refused = |copies: &CheckpointCopier, holder_name: &str, expected: &str| {
+        let error = copies.fetch(&order(holder_name), false).unwrap_err();
         assert!(
-            matches!(&trouble, Trouble::NotNow(why) if why.contains(expected)),
-            "{trouble:?}"
+            matches!(&error, FetchError::Transient(reason) if reason.contains(expected)),
+            "{error:?}"
         );
     };
-    refused(&n2, "n3", "not node n3");
-    let ada = node(dir.path(), "ada", certified(Role::Submitter, "ada"));
-    refused(&ada, "n1", "");
-    refused(&node(dir.path(), "plain", Dialler::plain()), "n1", "");
-    let node = |name| Identity::new(Role::Node, name).unwrap();
+    assert_refused(&n2, "n3", "not node n3");
+    let ada = start_node(dir.path(), "ada", dialler_for(AccessRole::Submitter, "ada"));
+    assert_refused(&ada, "n1", "");
+    assert_refused(&start_node(dir.path(), "plain", Dialler::plain()), "n1", "");
+    let node = |name| CertIdentity::new(AccessRole::Node, name).unwrap();
     n1.acceptor().revoke([(node("n3"), 9)].into());
     n2.fetch(&order("n1"), false).unwrap();
     n2.store.remove(record.key(JOB));
     n1.acceptor().revoke([(node("n2"), 0)].into());
-    refused(&n2, "n1", "");
+    assert_refused(&n2, "n1", "");
 }

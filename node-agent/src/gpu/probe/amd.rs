@@ -8,8 +8,8 @@ use berth_agent_core::telemetry::{
 };
 use berth_types::GpuCondition;
 
-use super::caller::Gone;
-use super::process::Known;
+use super::caller::GpuUnavailable;
+use super::process::ProcessCache;
 use crate::task::directories::entries;
 
 /// Instinct accelerators by PCI device id, also as virtual functions (the PCI ID database).
@@ -26,38 +26,38 @@ const MODELS: [(&[u64], &str); 10] = [
     (&[0x75a3, 0x75b3], "mi355x"),
 ];
 
-/// The `gfx_target_version` of the graphics in Ryzen processors. gfx1151 is not among them: people buy it to compute.
-const INTEGRATED: [u64; 12] = [
+/// The `gfx_target_version`s of Ryzen integrated graphics. gfx1151 is left out, because it is bought for compute.
+const INTEGRATED_GFX_VERSIONS: [u64; 12] = [
     90_002, 90_009, 90_012, 100_103, 100_303, 100_305, 100_306, 100_307, 110_003, 110_500, 110_502,
     110_503,
 ];
 
-type Properties = BTreeMap<String, u64>;
+type KfdProperties = BTreeMap<String, u64>;
 
 /// One GPU, or one compute partition.
 #[derive(Debug)]
-pub(super) struct Gpu {
+pub(super) struct AmdGpu {
     pub(super) identity: GpuIdentity,
-    /// In KFD's topology.
+    /// The GPU's directory in the KFD topology.
     node: PathBuf,
-    /// On the PCI bus. `None` for a partition, since the readings there are of the whole card.
+    /// The PCI device directory. `None` for a partition, since its readings cover the whole card.
     device: Option<PathBuf>,
     /// Where KFD lists processes, and the name of their file for this GPU.
     processes: (PathBuf, Option<String>),
-    /// GPUs with the same number but 0 are joined by xGMI.
+    /// GPUs with the same non-zero hive ID are connected by xGMI.
     hive: u64,
 }
 
-fn text(path: &Path) -> Option<String> {
+fn read_text(path: &Path) -> Option<String> {
     Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
 }
 
-fn number<T: std::str::FromStr>(path: &Path) -> Option<T> {
-    text(path)?.parse().ok()
+fn read_number<T: std::str::FromStr>(path: &Path) -> Option<T> {
+    read_text(path)?.parse().ok()
 }
 
-/// Lines such as `simd_count 416` or `ue: 0`.
-fn properties(path: &Path) -> Properties {
+/// Parses lines such as `simd_count 416` or `ue: 0`.
+fn read_properties(path: &Path) -> KfdProperties {
     let pair = |line: &str| {
         let (name, value) = line.split_once(' ')?;
         Some((
@@ -65,31 +65,36 @@ fn properties(path: &Path) -> Properties {
             value.trim().parse().ok()?,
         ))
     };
-    text(path)
+    read_text(path)
         .unwrap_or_default()
         .lines()
         .filter_map(pair)
         .collect()
 }
 
-fn get(properties: &Properties, name: &str) -> u64 {
+fn property(properties: &KfdProperties, name: &str) -> u64 {
     properties.get(name).copied().unwrap_or(0)
 }
 
-/// All but the integrated ones, in ROCm's order.
-pub(super) fn discover(sysfs: &Path) -> Vec<Gpu> {
+/// Finds all GPUs except integrated ones, in ROCm's order.
+pub(super) fn discover(sysfs: &Path) -> Vec<AmdGpu> {
     let numbered = |dir: PathBuf| Some((dir.file_name()?.to_str()?.parse::<u32>().ok()?, dir));
     let nodes = entries(&sysfs.join("class/kfd/kfd/topology/nodes")).filter_map(numbered);
     let nodes = BTreeMap::from_iter(nodes).into_values();
-    let nodes = nodes.map(|dir| (properties(&dir.join("properties")), dir));
-    let nodes = Vec::from_iter(nodes.filter(|(own, _)| get(own, "simd_count") > 0));
-    // The function of a partition's address is its number.
-    let card = |own: &Properties| (get(own, "domain"), get(own, "location_id") >> 3);
+    let nodes = nodes.map(|dir| (read_properties(&dir.join("properties")), dir));
+    let nodes = Vec::from_iter(nodes.filter(|(props, _)| property(props, "simd_count") > 0));
+    // A partition's number is the PCI function of its address, in the low three bits.
+    let card = |props: &KfdProperties| {
+        (
+            property(props, "domain"),
+            property(props, "location_id") >> 3,
+        )
+    };
     let mut gpus = Vec::new();
-    for (rocm_index, (own, node)) in (0u16..).zip(&nodes) {
-        if !INTEGRATED.contains(&get(own, "gfx_target_version")) {
-            let partitions = nodes.iter().filter(|(other, _)| card(other) == card(own));
-            let mut gpu = Gpu::of(sysfs, node, own, partitions.count());
+    for (rocm_index, (props, node)) in (0u16..).zip(&nodes) {
+        if !INTEGRATED_GFX_VERSIONS.contains(&property(props, "gfx_target_version")) {
+            let partitions = nodes.iter().filter(|(other, _)| card(other) == card(props));
+            let mut gpu = AmdGpu::from_kfd_node(sysfs, node, props, partitions.count());
             gpu.identity.index = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
             gpu.identity.rocm_index = Some(rocm_index);
             gpus.push(gpu);
@@ -98,25 +103,25 @@ pub(super) fn discover(sysfs: &Path) -> Vec<Gpu> {
     gpus
 }
 
-/// Pairs that xGMI joins, which is AMD's NVLink.
-pub(super) fn paths(gpus: &[Gpu]) -> Vec<GpuPath> {
+/// The paths between all pairs of GPUs. xGMI, AMD's equivalent, is reported as NVLink.
+pub(super) fn paths(gpus: &[AmdGpu]) -> Vec<GpuPath> {
     let mut paths = Vec::new();
-    for (at, one) in gpus.iter().enumerate() {
-        paths.extend(gpus[at + 1..].iter().map(|other| GpuPath {
-            a: one.identity.index,
+    for (index, gpu) in gpus.iter().enumerate() {
+        paths.extend(gpus[index + 1..].iter().map(|other| GpuPath {
+            a: gpu.identity.index,
             b: other.identity.index,
-            nvlink: one.hive != 0 && one.hive == other.hive,
+            nvlink: gpu.hive != 0 && gpu.hive == other.hive,
             pcie: None,
         }));
     }
     paths
 }
 
-fn model(own: &Properties) -> String {
+fn model_name(props: &KfdProperties) -> String {
     let listed = MODELS
         .iter()
-        .find(|(ids, _)| ids.contains(&get(own, "device_id")));
-    let version = get(own, "gfx_target_version");
+        .find(|(ids, _)| ids.contains(&property(props, "device_id")));
+    let version = property(props, "gfx_target_version");
     let (major, minor, step) = (version / 10_000, version / 100 % 100, version % 100);
     listed.map_or_else(
         || format!("gfx{major}{minor:x}{step:x}"),
@@ -124,98 +129,102 @@ fn model(own: &Properties) -> String {
     )
 }
 
-impl Gpu {
-    fn of(sysfs: &Path, node: &Path, own: &Properties, partitions: usize) -> Self {
-        let (domain, location) = (get(own, "domain"), get(own, "location_id"));
+impl AmdGpu {
+    fn from_kfd_node(sysfs: &Path, node: &Path, props: &KfdProperties, partitions: usize) -> Self {
+        let (domain, location) = (property(props, "domain"), property(props, "location_id"));
         let bus_id = format!(
             "{domain:04x}:{:02x}:{:02x}.0",
             location >> 8,
             location >> 3 & 0x1f
         );
         let device = sysfs.join("bus/pci/devices").join(&bus_id);
-        let mut uuid = match get(own, "unique_id") {
+        let mut uuid = match property(props, "unique_id") {
             0 => format!("GPU-{bus_id}"),
             unique => format!("GPU-{unique:016x}"),
         };
-        let mut name = model(own);
+        let mut name = model_name(props);
         if partitions > 1 {
-            let mode = text(&device.join("current_compute_partition"));
+            let mode = read_text(&device.join("current_compute_partition"));
             let mode = mode.map_or_else(|| format!("1of{partitions}"), |mode| mode.to_lowercase());
             name = format!("{name}-{mode}");
             uuid = format!("{uuid}-{mode}-{}", location & 7);
         }
-        let whole = (partitions == 1).then(|| device.clone());
+        let whole_card = (partitions == 1).then(|| device.clone());
         let banks = entries(&node.join("mem_banks"));
-        let banks = banks.map(|bank| get(&properties(&bank.join("properties")), "size_in_bytes"));
-        let total = || number(&whole.as_ref()?.join("mem_info_vram_total"));
+        let banks =
+            banks.map(|bank| property(&read_properties(&bank.join("properties")), "size_in_bytes"));
+        let total = || read_number(&whole_card.as_ref()?.join("mem_info_vram_total"));
         Self {
             identity: GpuIdentity {
                 uuid,
                 name,
                 pci_bus_id: Some(bus_id),
                 mem_bytes: banks.max().filter(|bytes| *bytes > 0).or_else(total),
-                numa: number(&device.join("numa_node")),
-                pcie_max_width: number(&device.join("max_link_width")),
-                max_sm_mhz: own
+                numa: read_number(&device.join("numa_node")),
+                pcie_max_width: read_number(&device.join("max_link_width")),
+                max_sm_mhz: props
                     .get("max_engine_clk_fcompute")
                     .and_then(|mhz| u32::try_from(*mhz).ok()),
-                files: vec![format!("/dev/dri/renderD{}", get(own, "drm_render_minor"))],
-                shares_memory: whole.is_none() || model(own) == "mi300a",
+                files: vec![format!(
+                    "/dev/dri/renderD{}",
+                    property(props, "drm_render_minor")
+                )],
+                shares_memory: whole_card.is_none() || model_name(props) == "mi300a",
                 ..GpuIdentity::default()
             },
             processes: (
                 sysfs.join("class/kfd/kfd/proc"),
-                text(&node.join("gpu_id")).map(|id| format!("vram_{id}")),
+                read_text(&node.join("gpu_id")).map(|id| format!("vram_{id}")),
             ),
             node: node.to_owned(),
-            device: whole,
-            hive: get(own, "hive_id"),
+            device: whole_card,
+            hive: property(props, "hive_id"),
         }
     }
 
-    /// A file that is missing is a reading that is absent.
-    pub(super) fn read(&self, known: &mut Known) -> Result<GpuReading, Gone> {
+    /// Takes a reading. Values whose sysfs file is missing are `None`.
+    pub(super) fn read(&self, cache: &mut ProcessCache) -> Result<GpuReading, GpuUnavailable> {
         if !self.node.join("properties").exists() {
-            return Err(Gone::Lost);
+            return Err(GpuUnavailable::Lost);
         }
-        let mut reading = self.device.as_deref().map(readings).unwrap_or_default();
+        let mut reading = self.device.as_deref().map(read_device).unwrap_or_default();
         reading.condition = GpuCondition::Answering;
         let (dir, file) = &self.processes;
         let process = |dir: PathBuf| {
-            let bytes: u64 = number(&dir.join(file.as_ref()?)).filter(|bytes| *bytes > 0)?;
+            let bytes: u64 = read_number(&dir.join(file.as_ref()?)).filter(|bytes| *bytes > 0)?;
             Some(GpuProcess {
                 mem_bytes: Some(bytes),
-                ..known.describe(dir.file_name()?.to_str()?.parse().ok()?)
+                ..cache.describe(dir.file_name()?.to_str()?.parse().ok()?)
             })
         };
         let processes = Vec::from_iter(entries(dir).filter_map(process));
-        known.keep(processes.iter());
+        cache.retain(processes.iter());
         reading.processes = Some(processes);
         Ok(reading)
     }
 }
 
-fn readings(device: &Path) -> GpuReading {
+fn read_device(device: &Path) -> GpuReading {
     let hwmon = entries(&device.join("hwmon")).next();
     let sensor = |files: &[&str], per_unit: u64| {
         let mut values = files
             .iter()
-            .filter_map(|file| number::<u64>(&hwmon.as_ref()?.join(file)));
+            .filter_map(|file| read_number::<u64>(&hwmon.as_ref()?.join(file)));
         u32::try_from(values.next()? / per_unit).ok()
     };
-    let [total, used] =
-        ["mem_info_vram_total", "mem_info_vram_used"].map(|file| number::<u64>(&device.join(file)));
-    let errors = properties(&device.join("ras/umc_err_count"));
+    let [total, used] = ["mem_info_vram_total", "mem_info_vram_used"]
+        .map(|file| read_number::<u64>(&device.join(file)));
+    let errors = read_properties(&device.join("ras/umc_err_count"));
     GpuReading {
-        gpu_util_pct: number(&device.join("gpu_busy_percent")),
-        mem_util_pct: number(&device.join("mem_busy_percent")),
+        gpu_util_pct: read_number(&device.join("gpu_busy_percent")),
+        mem_util_pct: read_number(&device.join("mem_busy_percent")),
         memory: total.zip(used).map(|(total_bytes, used_bytes)| GpuMemory {
             total_bytes,
             used_bytes,
             free_bytes: total_bytes.saturating_sub(used_bytes),
             reserved_bytes: 0,
         }),
-        // MI300 has no edge sensor, only that of the junction.
+        // MI300 has no edge sensor, only a junction sensor.
         temp_c: sensor(&["temp1_input", "temp2_input"], 1_000),
         mem_temp_c: sensor(&["temp3_input"], 1_000),
         power_mw: sensor(&["power1_average", "power1_input"], 1_000),
@@ -227,8 +236,8 @@ fn readings(device: &Path) -> GpuReading {
             ..GpuEcc::default()
         },
         pcie: GpuPcie {
-            width: number(&device.join("current_link_width")),
-            replays: number(&device.join("pcie_replay_count")),
+            width: read_number(&device.join("current_link_width")),
+            replays: read_number(&device.join("pcie_replay_count")),
             ..GpuPcie::default()
         },
         ..GpuReading::default()
@@ -245,32 +254,32 @@ mod tests {
         std::fs::write(path, text).unwrap();
     }
 
-    fn node(sysfs: &Path, number: u32, properties: &str) {
+    fn write_node(sysfs: &Path, number: u32, properties: &str) {
         let file = format!("class/kfd/kfd/topology/nodes/{number}/properties");
         write(sysfs, &file, &properties.replace(", ", "\n"));
     }
 
     #[test]
-    fn cards_and_partitions_are_found_but_no_cpu_and_no_integrated_gpu() {
+    fn discovery_finds_cards_and_partitions_but_no_cpus_or_integrated_gpus() {
         let dir = tempfile::tempdir().unwrap();
         let sysfs = dir.path();
-        node(sysfs, 0, "cpu_cores_count 64, simd_count 0");
-        node(
+        write_node(sysfs, 0, "cpu_cores_count 64, simd_count 0");
+        write_node(
             sysfs,
             1,
             "simd_count 4, gfx_target_version 100306, location_id 256",
         );
-        node(
+        write_node(
             sysfs,
             2,
             "simd_count 416, device_id 29711, location_id 768, drm_render_minor 129",
         );
         for (number, location) in [(3, 1280), (10, 1281)] {
-            let own = format!("location_id {location}, drm_render_minor {}", 130 + number);
-            node(
+            let props = format!("location_id {location}, drm_render_minor {}", 130 + number);
+            write_node(
                 sysfs,
                 number,
-                &format!("simd_count 608, device_id 29857, hive_id 5, {own}"),
+                &format!("simd_count 608, device_id 29857, hive_id 5, {props}"),
             );
         }
         write(
@@ -288,8 +297,12 @@ mod tests {
         }
         let gpus = discover(sysfs);
         let found = gpus.iter().map(|gpu| {
-            let own = &gpu.identity;
-            (own.name.as_str(), own.rocm_index, own.files[0].as_str())
+            let identity = &gpu.identity;
+            (
+                identity.name.as_str(),
+                identity.rocm_index,
+                identity.files[0].as_str(),
+            )
         });
         assert_eq!(
             Vec::from_iter(found),
@@ -302,7 +315,7 @@ mod tests {
         assert_ne!(gpus[1].identity.uuid, gpus[2].identity.uuid);
         assert_eq!(gpus[0].identity.mem_bytes, Some(68_702_699_520));
         assert_eq!(paths(&gpus).iter().filter(|path| path.nvlink).count(), 1);
-        let reading = readings(gpus[0].device.as_ref().unwrap());
+        let reading = read_device(gpus[0].device.as_ref().unwrap());
         assert_eq!(
             (reading.gpu_util_pct, reading.temp_c, reading.power_mw),
             (Some(93), Some(61), None)

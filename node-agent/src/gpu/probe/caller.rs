@@ -1,4 +1,4 @@
-//! One call at a time, with a note of which one and since when.
+//! Wraps driver calls so that the heartbeat can report which call a thread is in, and for how long.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -7,16 +7,16 @@ use std::time::Instant;
 use nvml_wrapper::error::NvmlError;
 
 use super::lock;
-use crate::gpu::protocol::Waiting;
+use crate::gpu::protocol::PendingCall;
 
-/// Where a thread notes the call that it is in.
+/// One thread's current driver call and its start time.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct CallTracker {
     index: Option<u16>,
     call: Mutex<Option<(&'static str, Instant)>>,
 }
 
-impl Slot {
+impl CallTracker {
     pub(super) fn new(index: Option<u16>) -> Self {
         Self {
             index,
@@ -24,17 +24,17 @@ impl Slot {
         }
     }
 
-    /// Notes a call while it lasts.
-    pub(super) fn during<T>(&self, name: &'static str, call: impl FnOnce() -> T) -> T {
+    /// Runs `call`, recording it as pending until it returns.
+    pub(super) fn track<T>(&self, name: &'static str, call: impl FnOnce() -> T) -> T {
         *lock(&self.call) = Some((name, Instant::now()));
         let result = call();
         *lock(&self.call) = None;
         result
     }
 
-    pub(super) fn waiting(&self) -> Option<Waiting> {
+    pub(super) fn pending_call(&self) -> Option<PendingCall> {
         let (call, since) = (*lock(&self.call))?;
-        Some(Waiting {
+        Some(PendingCall {
             index: self.index,
             call: call.into(),
             for_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -44,51 +44,51 @@ impl Slot {
 
 /// Why a GPU cannot be read at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Gone {
-    /// Fell off the bus, or is not listed.
+pub(super) enum GpuUnavailable {
+    /// The GPU fell off the bus, or is not listed.
     Lost,
-    /// Needs a reset.
     ResetRequired,
-    /// Answers with errors only.
+    /// The GPU returns only errors.
     Failing,
 }
 
-/// Asks one GPU, and remembers what it does not support, so that it is not asked for that again.
+/// Makes the NVML calls for one GPU, and caches which are unsupported so that they are not repeated.
 #[derive(Debug)]
-pub(super) struct Asker {
-    slot: Arc<Slot>,
+pub(super) struct NvmlCaller {
+    tracker: Arc<CallTracker>,
     unsupported: BTreeSet<&'static str>,
 }
 
-impl Asker {
-    pub(super) fn new(slot: Arc<Slot>) -> Self {
+impl NvmlCaller {
+    pub(super) fn new(tracker: Arc<CallTracker>) -> Self {
         Self {
-            slot,
+            tracker,
             unsupported: BTreeSet::new(),
         }
     }
 
-    /// One for the same thread that has yet to learn what is not supported.
-    pub(super) fn fresh(&self) -> Self {
-        Self::new(Arc::clone(&self.slot))
+    /// A caller for the same thread that does not inherit the set of unsupported calls.
+    pub(super) fn with_empty_cache(&self) -> Self {
+        Self::new(Arc::clone(&self.tracker))
     }
 
-    /// The answer, or nothing if there is none. `name` stands for function and arguments.
+    /// Returns the call's value, or `None` if it is unavailable. `name` must identify both the function and its
+    /// arguments.
     ///
     /// # Errors
-    /// If the whole GPU is gone.
-    pub(super) fn ask<T>(
+    /// Fails only if the whole GPU is unavailable.
+    pub(super) fn call<T>(
         &mut self,
         name: &'static str,
         call: impl FnOnce() -> Result<T, NvmlError>,
-    ) -> Result<Option<T>, Gone> {
+    ) -> Result<Option<T>, GpuUnavailable> {
         if self.unsupported.contains(name) {
             return Ok(None);
         }
-        match self.slot.during(name, call) {
-            Ok(answer) => Ok(Some(answer)),
-            Err(NvmlError::GpuLost) => Err(Gone::Lost),
-            Err(NvmlError::ResetRequired) => Err(Gone::ResetRequired),
+        match self.tracker.track(name, call) {
+            Ok(value) => Ok(Some(value)),
+            Err(NvmlError::GpuLost) => Err(GpuUnavailable::Lost),
+            Err(NvmlError::ResetRequired) => Err(GpuUnavailable::ResetRequired),
             Err(
                 NvmlError::NotSupported
                 | NvmlError::FailedToLoadSymbol(_)
@@ -98,17 +98,18 @@ impl Asker {
                 self.unsupported.insert(name);
                 Ok(None)
             }
-            // A value that cannot be had or understood now is absent now.
+            // Other errors may be transient, so they are not cached.
             Err(_) => Ok(None),
         }
     }
 
-    /// The same, for numbers where more than one function knows the answer, and for those with a limit of their own.
-    pub(super) fn try_ask<T>(
+    /// Tracks the call, but returns NVML's result unchanged and bypasses the cache, for callers that interpret the
+    /// error themselves.
+    pub(super) fn call_raw<T>(
         &mut self,
         name: &'static str,
         call: impl FnOnce() -> Result<T, NvmlError>,
     ) -> Result<T, NvmlError> {
-        self.slot.during(name, call)
+        self.tracker.track(name, call)
     }
 }

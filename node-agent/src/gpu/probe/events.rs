@@ -1,4 +1,4 @@
-//! XIDs, as the driver announces them.
+//! Listens for the driver's XID error events.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -10,30 +10,35 @@ use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::caller::Slot;
-use super::{Shared, say, wall_ms};
-use crate::gpu::protocol::Line;
+use super::caller::CallTracker;
+use super::{ProbeContext, emit, wall_ms};
+use crate::gpu::protocol::ProbeMessage;
 
-/// How long one call waits: well below any deadline, so that it is not taken for one that hangs.
+/// Timeout of one event wait: well below any deadline, so that the call is not mistaken for a hang.
 const WAIT_MS: u32 = 500;
 /// Pause after a call that failed at once.
-const PAUSE: Duration = Duration::from_secs(1);
-/// What the library says for an error that it has no number of.
+const ERROR_BACKOFF: Duration = Duration::from_secs(1);
+/// NVML's value for an unknown XID.
 const UNKNOWN_XID: u64 = 999;
 
-/// Listens for ever, if any GPU has events; says `ready` once nothing is missed any more.
-pub(super) fn listen(shared: &Arc<Shared>, nvml: &'static Nvml, count: u16, ready: &Sender<()>) {
-    let slot = shared.slot(None);
+/// Listens for ever, unless no GPU supports events. Signals `ready` once no event can be missed.
+pub(super) fn listen(
+    shared: &Arc<ProbeContext>,
+    nvml: &'static Nvml,
+    count: u16,
+    ready: &Sender<()>,
+) {
+    let tracker = shared.new_tracker(None);
     let mut devices: Vec<(u16, Device<'static>)> = (0..count)
-        .filter(|index| shared.options.is_wanted(*index))
+        .filter(|index| shared.options.is_selected(*index))
         .filter_map(|index| {
-            let device = slot
-                .during("nvmlDeviceGetHandleByIndex", || {
+            let device = tracker
+                .track("nvmlDeviceGetHandleByIndex", || {
                     nvml.device_by_index(index.into())
                 })
                 .ok()?;
-            let types = slot
-                .during("nvmlDeviceGetSupportedEventTypes", || {
+            let types = tracker
+                .track("nvmlDeviceGetSupportedEventTypes", || {
                     device.supported_event_types()
                 })
                 .ok()?;
@@ -42,23 +47,23 @@ pub(super) fn listen(shared: &Arc<Shared>, nvml: &'static Nvml, count: u16, read
                 .then_some((index, device))
         })
         .collect();
-    let Some(set) = register(&slot, nvml, &mut devices) else {
+    let Some(set) = register(&tracker, nvml, &mut devices) else {
         return;
     };
     let _ = ready.send(());
     loop {
-        match slot.during("nvmlEventSetWait", || set.wait(WAIT_MS)) {
+        match tracker.track("nvmlEventSetWait", || set.wait(WAIT_MS)) {
             Ok(event) if event.event_type.contains(EventTypes::CRITICAL_XID_ERROR) => {
                 let index = devices
                     .iter()
-                    .find(|(_, device)| same(device, &event.device))
+                    .find(|(_, device)| is_same_device(device, &event.device))
                     .map(|(index, _)| *index);
                 let xid = match event.event_data {
                     Some(XidError::Value(xid)) => xid,
                     Some(XidError::Unknown) | None => UNKNOWN_XID,
                 };
                 if let Some(index) = index {
-                    say(&Line::Xid(GpuXid {
+                    emit(&ProbeMessage::Xid(GpuXid {
                         index,
                         at_ms: wall_ms(),
                         xid,
@@ -66,23 +71,24 @@ pub(super) fn listen(shared: &Arc<Shared>, nvml: &'static Nvml, count: u16, read
                 }
             }
             Ok(_) | Err(NvmlError::Timeout) => {}
-            // Of one GPU that is lost; others may still have something to say.
-            Err(_) => std::thread::sleep(PAUSE),
+            // One GPU may be lost while the others still produce events.
+            Err(_) => std::thread::sleep(ERROR_BACKOFF),
         }
     }
 }
 
-/// A set with all GPUs that can be registered. The library gives a set up when one cannot, so it is begun anew without.
+/// Builds an event set of all GPUs that can be registered. A failed registration destroys the set, so start again
+/// without that GPU.
 fn register(
-    slot: &Slot,
+    tracker: &CallTracker,
     nvml: &'static Nvml,
     devices: &mut Vec<(u16, Device<'static>)>,
 ) -> Option<EventSet<'static>> {
     while !devices.is_empty() {
-        let set = slot
-            .during("nvmlEventSetCreate", || nvml.create_event_set())
+        let set = tracker
+            .track("nvmlEventSetCreate", || nvml.create_event_set())
             .ok()?;
-        match register_all(slot, set, devices) {
+        match register_all(tracker, set, devices) {
             Ok(set) => return Some(set),
             Err(refused) => drop(devices.remove(refused)),
         }
@@ -90,24 +96,24 @@ fn register(
     None
 }
 
-/// The set with all of them, or which one refused.
+/// Registers all devices, or returns the position of the first that fails.
 fn register_all(
-    slot: &Slot,
+    tracker: &CallTracker,
     mut set: EventSet<'static>,
     devices: &[(u16, Device<'static>)],
 ) -> Result<EventSet<'static>, usize> {
-    for (at, (_, device)) in devices.iter().enumerate() {
-        let registered = slot.during("nvmlDeviceRegisterEvents", || {
+    for (index, (_, device)) in devices.iter().enumerate() {
+        let registered = tracker.track("nvmlDeviceRegisterEvents", || {
             device.register_events(EventTypes::CRITICAL_XID_ERROR, set)
         });
-        set = registered.map_err(|_| at)?;
+        set = registered.map_err(|_| index)?;
     }
     Ok(set)
 }
 
-/// True if both are the same GPU. Its name cannot be asked for: a GPU that has just fallen off the bus does not answer.
+/// Compares handles rather than UUIDs, because a GPU that has just fallen off the bus cannot be queried.
 #[allow(unsafe_code)]
-fn same(one: &Device, other: &Device) -> bool {
+fn is_same_device(first: &Device, second: &Device) -> bool {
     // SAFETY: the handles are only compared, never handed to the library.
-    unsafe { one.handle() == other.handle() }
+    unsafe { first.handle() == second.handle() }
 }

@@ -1,76 +1,78 @@
-//! What a GPU is.
+//! Reads a GPU's static properties: UUID, model, memory size and limits.
 
 use berth_agent_core::telemetry::GpuIdentity;
 use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureThreshold};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 
-use super::caller::{Asker, Gone};
+use super::caller::{GpuUnavailable, NvmlCaller};
 use super::memory;
-use crate::config::Host;
+use crate::config::HostDefaults;
 
-/// Anything else is no temperature limit: from Ada on, drivers give limits as margins.
-const LIMITS_C: std::ops::RangeInclusive<u32> = 40..=150;
-/// Words of 64 NUMA nodes that are asked for.
+/// Values outside this range are not absolute temperatures: from Ada on, drivers report limits as margins.
+const PLAUSIBLE_LIMITS_C: std::ops::RangeInclusive<u32> = 40..=150;
+/// Size of the affinity mask, in words of 64 NUMA nodes.
 const AFFINITY_WORDS: usize = 16;
-/// NVML's scope of one NUMA node.
+/// `NVML_AFFINITY_SCOPE_NODE`.
 const NODE_SCOPE: u32 = 0;
 
-/// The GPU with that number.
-pub(super) fn find(
-    asker: &mut Asker,
+/// Opens the GPU with this driver index and reads its identity.
+pub(super) fn identify(
+    caller: &mut NvmlCaller,
     nvml: &'static Nvml,
     index: u16,
-) -> Result<(Device<'static>, GpuIdentity), Gone> {
-    let found = asker.try_ask("nvmlDeviceGetHandleByIndex", || {
+) -> Result<(Device<'static>, GpuIdentity), GpuUnavailable> {
+    let handle = caller.call_raw("nvmlDeviceGetHandleByIndex", || {
         nvml.device_by_index(index.into())
     });
-    let device = found.map_err(|error| match error {
-        NvmlError::GpuLost | NvmlError::InvalidArg | NvmlError::NotFound => Gone::Lost,
-        NvmlError::ResetRequired => Gone::ResetRequired,
-        _ => Gone::Failing,
+    let device = handle.map_err(|error| match error {
+        NvmlError::GpuLost | NvmlError::InvalidArg | NvmlError::NotFound => GpuUnavailable::Lost,
+        NvmlError::ResetRequired => GpuUnavailable::ResetRequired,
+        _ => GpuUnavailable::Failing,
     })?;
-    // Without its name nothing can be said of it.
-    let uuid = asker.ask("nvmlDeviceGetUUID", || device.uuid())?;
-    let uuid = uuid.filter(|uuid| !uuid.is_empty()).ok_or(Gone::Failing)?;
-    let pci = asker.ask("nvmlDeviceGetPciInfo", || device.pci_info())?;
+    // The UUID is the only required property.
+    let uuid = caller.call("nvmlDeviceGetUUID", || device.uuid())?;
+    let uuid = uuid
+        .filter(|uuid| !uuid.is_empty())
+        .ok_or(GpuUnavailable::Failing)?;
+    let pci = caller.call("nvmlDeviceGetPciInfo", || device.pci_info())?;
     let pci_bus_id = pci.map(|pci| short_bus_id(&pci.bus_id));
-    let own_bytes = memory::read(asker, &device)?.map(|memory| memory.total_bytes);
-    let is_unified = own_bytes.is_none() && memory::is_the_hosts(asker, &device);
+    let dedicated_bytes = memory::read(caller, &device)?.map(|memory| memory.total_bytes);
+    let is_unified = dedicated_bytes.is_none() && memory::is_unified(caller, &device);
     // Where a GPU is a NUMA node, the kernel keeps pages there after their process has ended (nvml.h).
-    let is_numa_node = asker.ask("nvmlDeviceGetNumaNodeId", || device.numa_node_id())?;
+    let memory_node = caller.call("nvmlDeviceGetNumaNodeId", || device.numa_node_id())?;
     let identity = GpuIdentity {
-        shares_memory: is_unified || is_numa_node.is_some_and(|node| node.cast_signed() >= 0),
+        shares_memory: is_unified || memory_node.is_some_and(|node| node.cast_signed() >= 0),
         index,
         uuid,
-        name: asker
-            .ask("nvmlDeviceGetName", || device.name())?
+        name: caller
+            .call("nvmlDeviceGetName", || device.name())?
             .unwrap_or_default(),
-        minor: asker.ask("nvmlDeviceGetMinorNumber", || device.minor_number())?,
-        mem_bytes: own_bytes.or_else(|| is_unified.then(|| Host::detect().mem_bytes)),
-        numa: numa(asker, &device, pci_bus_id.as_deref())?,
+        minor: caller.call("nvmlDeviceGetMinorNumber", || device.minor_number())?,
+        mem_bytes: dedicated_bytes.or_else(|| is_unified.then(|| HostDefaults::detect().mem_bytes)),
+        numa: host_numa_node(caller, &device, pci_bus_id.as_deref())?,
         pci_bus_id,
-        pcie_max_gen: asker.ask("nvmlDeviceGetMaxPcieLinkGeneration", || {
+        pcie_max_gen: caller.call("nvmlDeviceGetMaxPcieLinkGeneration", || {
             device.max_pcie_link_gen()
         })?,
-        pcie_max_width: asker.ask("nvmlDeviceGetMaxPcieLinkWidth", || {
+        pcie_max_width: caller.call("nvmlDeviceGetMaxPcieLinkWidth", || {
             device.max_pcie_link_width()
         })?,
-        max_sm_mhz: asker.ask("nvmlDeviceGetMaxClockInfo", || {
+        max_sm_mhz: caller.call("nvmlDeviceGetMaxClockInfo", || {
             device.max_clock_info(Clock::SM)
         })?,
-        slowdown_temp_c: asker
-            .ask("nvmlDeviceGetTemperatureThreshold/slowdown", || {
+        slowdown_temp_c: caller
+            .call("nvmlDeviceGetTemperatureThreshold/slowdown", || {
                 device.temperature_threshold(TemperatureThreshold::Slowdown)
             })?
-            .filter(|limit| LIMITS_C.contains(limit)),
-        shutdown_temp_c: asker
-            .ask("nvmlDeviceGetTemperatureThreshold/shutdown", || {
+            .filter(|limit| PLAUSIBLE_LIMITS_C.contains(limit)),
+        shutdown_temp_c: caller
+            .call("nvmlDeviceGetTemperatureThreshold/shutdown", || {
                 device.temperature_threshold(TemperatureThreshold::Shutdown)
             })?
-            .filter(|limit| LIMITS_C.contains(limit)),
-        mig: asker
-            .ask("nvmlDeviceGetMigMode", || device.mig_mode())?
+            .filter(|limit| PLAUSIBLE_LIMITS_C.contains(limit)),
+        mig: caller
+            .call("nvmlDeviceGetMigMode", || device.mig_mode())?
             .map(|mode| mode.current != 0),
         ..GpuIdentity::default()
     };
@@ -78,22 +80,26 @@ pub(super) fn find(
 }
 
 /// The host's NUMA node. (`nvmlDeviceGetNumaNodeId` is the node of the GPU's own memory, on machines where it has one.)
-fn numa(asker: &mut Asker, device: &Device, bus_id: Option<&str>) -> Result<Option<u16>, Gone> {
-    let nodes = asker.ask("nvmlDeviceGetMemoryAffinity", || {
+fn host_numa_node(
+    caller: &mut NvmlCaller,
+    device: &Device,
+    bus_id: Option<&str>,
+) -> Result<Option<u16>, GpuUnavailable> {
+    let nodes = caller.call("nvmlDeviceGetMemoryAffinity", || {
         device.memory_affinity(AFFINITY_WORDS, NODE_SCOPE)
     })?;
     let first = nodes.and_then(|words| {
-        let at = words.iter().position(|word| *word != 0)?;
-        u16::try_from(at as u32 * 64 + words.get(at)?.trailing_zeros()).ok()
+        let word_index = words.iter().position(|word| *word != 0)?;
+        u16::try_from(word_index as u32 * 64 + words.get(word_index)?.trailing_zeros()).ok()
     });
     Ok(first.or_else(|| {
         let path = format!("/sys/bus/pci/devices/{}/numa_node", bus_id?);
-        // -1 where the machine has no such thing.
+        // The file contains -1 on machines without NUMA.
         std::fs::read_to_string(path).ok()?.trim().parse().ok()
     }))
 }
 
-/// `0000:3b:00.0` as the kernel writes it; the library has a longer domain and capitals.
+/// Converts NVML's bus ID, which has a longer domain and capitals, to the kernel's form: `0000:3b:00.0`.
 fn short_bus_id(long: &str) -> String {
     let text = long.to_ascii_lowercase();
     match text.split_once(':') {
@@ -109,7 +115,7 @@ mod tests {
     use super::short_bus_id;
 
     #[test]
-    fn bus_ids_are_the_kernels() {
+    fn bus_ids_are_converted_to_kernel_format() {
         for (long, short) in [
             ("00000000:3B:00.0", "0000:3b:00.0"),
             ("00010001:3B:00.0", "00010001:3b:00.0"),

@@ -1,15 +1,15 @@
 //! The child process that talks to the driver.
 //!
 //! ```text
-//! main      beats; hands each GPU's thread a tick; makes no call into the library
+//! main      sends heartbeats; hands each GPU's thread a tick; makes no call into the library
 //! driver    loads the library, then starts the others
 //! gpu 0..n  handle, identity, then one reading per tick
-//! paths     how the GPUs reach each other
+//! topology  how the GPUs reach each other
 //! events    waits for XIDs
-//! stdin     `look N` asks for readings now; its end is the agent's
+//! stdin     `look N` asks for readings now; EOF means that the agent has exited
 //! ```
-//! Without NVIDIA's driver it reads AMD's GPUs from sysfs. A call that hangs keeps one thread, and the beat says which. Threads are never waited for: the process ends by
-//! killing itself, because leaving it in order would call into the library.
+//! Without NVIDIA's driver it reads AMD's GPUs from sysfs. A hung call blocks one thread, and the heartbeat names it. The process ends by
+//! killing itself, without joining its threads, because an orderly exit would call into the library.
 
 mod amd;
 mod caller;
@@ -36,184 +36,186 @@ use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 use rustix::process::{Signal, getpid, kill_process};
 
-use crate::gpu::protocol::{Beat, Driver, LOOK_NOW, Line, Waiting};
-use caller::{Asker, Gone, Slot};
+use crate::gpu::protocol::{DriverInfo, POLL_COMMAND, PendingCall, ProbeHeartbeat, ProbeMessage};
+use caller::{CallTracker, GpuUnavailable, NvmlCaller};
 
-/// Longest time between two beats.
-const BEAT: Duration = Duration::from_secs(1);
-/// Longest time that the first readings wait for the errors to be listened to.
-const LISTENING: Duration = Duration::from_secs(2);
-/// Most GPUs of a node.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the first readings wait for the XID listener to be ready.
+const XID_LISTENER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_GPUS: u32 = 256;
 
-/// What the probe is to do.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct ProbeOptions {
     /// Time between two readings of a GPU.
     pub interval: Duration,
-    /// The library; the driver's own if absent.
+    /// Path of NVML; `None` leaves it to the dynamic loader.
     pub library: Option<OsString>,
     /// Where sysfs is mounted.
     pub sysfs: PathBuf,
-    /// Task directories lie below this one; processes that name one are told with it.
+    /// The parent of the task directories, used to attribute GPU processes to tasks.
     pub tasks_dir: Option<OsString>,
-    /// GPUs, by the driver's number, that are not to be touched: a process that has one open keeps it from being reset.
+    /// Driver indices of GPUs to leave closed: a GPU cannot be reset while a process has it open.
     pub without: Vec<u16>,
-    /// Looks at this GPU alone, once, and ends.
+    /// If set, the probe reads only this GPU, once, and exits.
     pub only: Option<u16>,
 }
 
-impl Options {
-    fn is_wanted(&self, index: u16) -> bool {
+impl ProbeOptions {
+    fn is_selected(&self, index: u16) -> bool {
         !self.without.contains(&index) && self.only.is_none_or(|only| only == index)
     }
 }
 
-/// What all threads share.
+/// State shared by all of the probe's threads.
 #[derive(Debug)]
-struct Shared {
-    options: Options,
-    slots: Mutex<Vec<Arc<Slot>>>,
-    /// Newest `look` that was asked for.
-    look: AtomicU64,
-    wake: Mutex<Sender<Wake>>,
+struct ProbeContext {
+    options: ProbeOptions,
+    trackers: Mutex<Vec<Arc<CallTracker>>>,
+    /// The highest poll number that the agent has requested.
+    latest_poll: AtomicU64,
+    wake: Mutex<Sender<MainMessage>>,
 }
 
-/// What the main thread hears.
-enum Wake {
-    /// Readings are wanted now.
-    Look,
-    /// A GPU's thread takes ticks.
-    Gpu(SyncSender<()>),
+/// A message to the main thread.
+enum MainMessage {
+    /// Read all GPUs now.
+    Poll,
+    /// A GPU's thread subscribes to ticks.
+    RegisterGpu(SyncSender<()>),
 }
 
-/// Reads until the agent ends. Returns only by ending the process.
-pub fn run(options: Options) -> ! {
+/// Runs the probe until the agent exits.
+pub fn run(options: ProbeOptions) -> ! {
     let interval = options.interval.max(Duration::from_millis(1));
-    let (wake, woken) = channel();
-    let shared = Arc::new(Shared {
+    let (wake, inbox) = channel();
+    let context = Arc::new(ProbeContext {
         options,
-        slots: Mutex::default(),
-        look: AtomicU64::new(0),
+        trackers: Mutex::default(),
+        latest_poll: AtomicU64::new(0),
         wake: Mutex::new(wake),
     });
-    let stdin = Arc::clone(&shared);
-    start("stdin", move || listen(&stdin));
-    let driver = Arc::clone(&shared);
-    start("driver", move || find_gpus(&driver));
-    beat(&shared, &woken, interval)
+    let stdin = Arc::clone(&context);
+    spawn_thread("stdin", move || read_commands(&stdin));
+    let driver = Arc::clone(&context);
+    spawn_thread("driver", move || find_gpus(&driver));
+    heartbeat_loop(&context, &inbox, interval)
 }
 
 /// The main thread: nothing here may wait for the library.
-fn beat(shared: &Shared, woken: &Receiver<Wake>, interval: Duration) -> ! {
+fn heartbeat_loop(context: &ProbeContext, inbox: &Receiver<MainMessage>, interval: Duration) -> ! {
     let mut gpus: Vec<SyncSender<()>> = Vec::new();
-    let between = interval.min(BEAT);
+    let beat_interval = interval.min(MAX_HEARTBEAT_INTERVAL);
     let (mut beat_at, mut tick_at) = (Instant::now(), Instant::now());
     loop {
         let now = Instant::now();
         if now >= tick_at {
-            // A late tick is not made up for.
+            // Missed ticks are skipped.
             tick_at = (tick_at + interval).max(now);
             tick(&gpus);
         }
         if now >= beat_at {
-            beat_at = (beat_at + between).max(now);
-            let waiting = shared.waiting();
-            say(&Line::Beat(Beat {
+            beat_at = (beat_at + beat_interval).max(now);
+            let waiting = context.pending_calls();
+            emit(&ProbeMessage::Heartbeat(ProbeHeartbeat {
                 at_ms: wall_ms(),
                 waiting,
             }));
         }
-        match woken.recv_timeout(tick_at.min(beat_at).saturating_duration_since(now)) {
-            Ok(Wake::Gpu(gpu)) => {
-                // Its first reading at once.
+        match inbox.recv_timeout(tick_at.min(beat_at).saturating_duration_since(now)) {
+            Ok(MainMessage::RegisterGpu(gpu)) => {
+                // Take the GPU's first reading at once.
                 tick(std::slice::from_ref(&gpu));
                 gpus.push(gpu);
             }
-            Ok(Wake::Look) => tick(&gpus),
+            Ok(MainMessage::Poll) => tick(&gpus),
             Err(RecvTimeoutError::Timeout) => {}
-            // The sender is in `shared`.
-            Err(RecvTimeoutError::Disconnected) => die(),
+            // Not expected, since `context` holds a sender.
+            Err(RecvTimeoutError::Disconnected) => kill_self(),
         }
     }
 }
 
-/// A GPU's thread that is still busy has one tick in store; more would be of no use.
+/// Triggers a reading on each GPU thread. A busy thread buffers one tick, and further ones are dropped.
 fn tick(gpus: &[SyncSender<()>]) {
     for gpu in gpus {
         let _ = gpu.try_send(());
     }
 }
 
-/// The agent's wishes; the end of the agent is the end of this.
-fn listen(shared: &Shared) {
+/// Reads the agent's commands from stdin, and kills the process at EOF.
+fn read_commands(context: &ProbeContext) {
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { break };
-        let number = line
-            .strip_prefix(LOOK_NOW)
+        let poll = line
+            .strip_prefix(POLL_COMMAND)
             .and_then(|rest| rest.trim().parse().ok());
-        if let Some(number) = number {
-            shared.look.fetch_max(number, Ordering::SeqCst);
-            shared.wake(Wake::Look);
+        if let Some(poll) = poll {
+            context.latest_poll.fetch_max(poll, Ordering::SeqCst);
+            context.wake(MainMessage::Poll);
         }
     }
-    die();
+    kill_self();
 }
 
 /// Loads the library and starts a thread for each GPU that it lists.
-fn find_gpus(shared: &Arc<Shared>) {
-    let slot = shared.slot(None);
-    let (nvml, driver) = match open(shared, &slot) {
+fn find_gpus(context: &Arc<ProbeContext>) {
+    let tracker = context.new_tracker(None);
+    let (nvml, driver) = match init_nvml(context, &tracker) {
         Ok(found) => found,
         Err(NvmlError::LibloadingError(_) | NvmlError::DriverNotLoaded)
-            if let gpus = amd::discover(&shared.options.sysfs)
+            if let gpus = amd::discover(&context.options.sysfs)
                 && !gpus.is_empty() =>
         {
-            return watch_amd(shared, gpus);
+            return watch_amd(context, gpus);
         }
         Err(error) => {
-            let why = error.to_string();
-            say(&Line::Failed { why });
-            die();
+            let reason = error.to_string();
+            emit(&ProbeMessage::Failed { reason });
+            kill_self();
         }
     };
     let count = driver.gpus;
-    say(&Line::Driver(driver));
-    if shared.options.only.is_none() {
-        // What a GPU reports before somebody listens is lost, and a GPU is given to tasks as soon as it is told of.
+    emit(&ProbeMessage::Driver(driver));
+    if context.options.only.is_none() {
+        // Start listening first: earlier XIDs are lost, and a GPU may get tasks as soon as it is announced.
         let (ready, listening) = channel();
-        let for_events = Arc::clone(shared);
-        start("events", move || {
+        let for_events = Arc::clone(context);
+        spawn_thread("events", move || {
             events::listen(&for_events, nvml, count, &ready);
         });
-        let _ = listening.recv_timeout(LISTENING);
+        let _ = listening.recv_timeout(XID_LISTENER_TIMEOUT);
     }
-    let (known, found) = channel();
-    for index in (0..count).filter(|index| shared.options.is_wanted(*index)) {
-        let (shared, known) = (Arc::clone(shared), known.clone());
-        start("gpu", move || watch_gpu(&shared, nvml, index, &known));
+    let (identified, identified_rx) = channel();
+    for index in (0..count).filter(|index| context.options.is_selected(*index)) {
+        let (context, identified) = (Arc::clone(context), identified.clone());
+        spawn_thread("gpu", move || {
+            watch_nvidia_gpu(&context, nvml, index, &identified)
+        });
     }
-    let wanted = (0..count).filter(|index| shared.options.is_wanted(*index));
-    topology::tell(shared, nvml, wanted.count(), &found);
+    let selected = (0..count).filter(|index| context.options.is_selected(*index));
+    topology::report(context, nvml, selected.count(), &identified_rx);
 }
 
-fn open(shared: &Shared, slot: &Slot) -> Result<(&'static Nvml, Driver), NvmlError> {
-    let nvml = slot.during("nvmlInit", || match &shared.options.library {
+fn init_nvml(
+    context: &ProbeContext,
+    tracker: &CallTracker,
+) -> Result<(&'static Nvml, DriverInfo), NvmlError> {
+    let nvml = tracker.track("nvmlInit", || match &context.options.library {
         Some(path) => Nvml::builder().lib_path(path).init(),
         None => Nvml::init(),
     })?;
     // Never shut down: that, too, is a call that could hang.
     let nvml: &'static Nvml = Box::leak(Box::new(nvml));
-    let count = slot.during("nvmlDeviceGetCount", || nvml.device_count())?;
-    let driver = Driver {
-        version: slot
-            .during("nvmlSystemGetDriverVersion", || nvml.sys_driver_version())
+    let count = tracker.track("nvmlDeviceGetCount", || nvml.device_count())?;
+    let driver = DriverInfo {
+        version: tracker
+            .track("nvmlSystemGetDriverVersion", || nvml.sys_driver_version())
             .ok(),
-        nvml_version: slot
-            .during("nvmlSystemGetNVMLVersion", || nvml.sys_nvml_version())
+        nvml_version: tracker
+            .track("nvmlSystemGetNVMLVersion", || nvml.sys_nvml_version())
             .ok(),
-        cuda_version: slot
-            .during("nvmlSystemGetCudaDriverVersion", || {
+        cuda_version: tracker
+            .track("nvmlSystemGetCudaDriverVersion", || {
                 nvml.sys_cuda_driver_version()
             })
             .ok(),
@@ -223,129 +225,135 @@ fn open(shared: &Shared, slot: &Slot) -> Result<(&'static Nvml, Driver), NvmlErr
 }
 
 /// Reads AMD's GPUs, a thread for each: sysfs asks the driver, and can hang with it.
-fn watch_amd(shared: &Arc<Shared>, gpus: Vec<amd::Gpu>) {
+fn watch_amd(context: &Arc<ProbeContext>, gpus: Vec<amd::AmdGpu>) {
     let count = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
-    say(&Line::Driver(Driver {
+    emit(&ProbeMessage::Driver(DriverInfo {
         gpus: count,
-        ..Driver::default()
+        ..DriverInfo::default()
     }));
     gpus.iter()
-        .for_each(|gpu| say(&Line::Gpu(gpu.identity.clone())));
-    say(&Line::Paths {
+        .for_each(|gpu| emit(&ProbeMessage::Gpu(gpu.identity.clone())));
+    emit(&ProbeMessage::Paths {
         paths: amd::paths(&gpus),
     });
     for gpu in gpus
         .into_iter()
-        .filter(|gpu| shared.options.is_wanted(gpu.identity.index))
+        .filter(|gpu| context.options.is_selected(gpu.identity.index))
     {
-        let shared = Arc::clone(shared);
-        start("gpu", move || {
-            let slot = shared.slot(Some(gpu.identity.index));
-            each_tick(&shared, gpu.identity.index, |processes| {
-                slot.during("sysfs", || gpu.read(processes))
+        let context = Arc::clone(context);
+        spawn_thread("gpu", move || {
+            let tracker = context.new_tracker(Some(gpu.identity.index));
+            run_reading_loop(&context, gpu.identity.index, |processes| {
+                tracker.track("sysfs", || gpu.read(processes))
             });
         });
     }
 }
 
-/// The life of the thread of one of NVIDIA's GPUs.
-fn watch_gpu(shared: &Arc<Shared>, nvml: &'static Nvml, index: u16, known: &Sender<u16>) {
-    let mut asker = Asker::new(shared.slot(Some(index)));
-    let (mut found, mut is_told) = (None, false);
-    each_tick(shared, index, |processes| {
+/// The body of an NVIDIA GPU's thread.
+fn watch_nvidia_gpu(
+    context: &Arc<ProbeContext>,
+    nvml: &'static Nvml,
+    index: u16,
+    identified: &Sender<u16>,
+) {
+    let mut caller = NvmlCaller::new(context.new_tracker(Some(index)));
+    let (mut found, mut is_announced) = (None, false);
+    run_reading_loop(context, index, |processes| {
         let (device, identity) = match &mut found {
             Some(found) => found,
-            None => found.insert(identity::find(&mut asker, nvml, index)?),
+            None => found.insert(identity::identify(&mut caller, nvml, index)?),
         };
-        let mut tell = |identity: &GpuIdentity, is_new: bool| {
-            let is_first = !std::mem::replace(&mut is_told, true);
+        let mut announce = |identity: &GpuIdentity, is_new: bool| {
+            let is_first = !std::mem::replace(&mut is_announced, true);
             if is_first || is_new {
-                say(&Line::Gpu(identity.clone()));
+                emit(&ProbeMessage::Gpu(identity.clone()));
             }
             if is_first {
-                let _ = known.send(index);
+                let _ = identified.send(index);
             }
         };
-        // What a GPU in MIG mode offers shows only in a reading.
+        // A GPU in MIG mode is announced only once a reading has listed its instances.
         if identity.mig != Some(true) {
-            tell(identity, false);
+            announce(identity, false);
         }
-        let reading = reader::read(&mut asker, device, processes)?;
-        if let Some(now) = &reading.mig {
-            let uuids = |all: &[MigDevice]| Vec::from_iter(all.iter().map(|own| own.uuid.clone()));
-            let is_new = uuids(&now.devices) != uuids(&identity.instances)
-                || identity.mig != Some(now.enabled);
+        let reading = reader::read(&mut caller, device, processes)?;
+        if let Some(current) = &reading.mig {
+            let uuids =
+                |devices: &[MigDevice]| Vec::from_iter(devices.iter().map(|mig| mig.uuid.clone()));
+            let is_new = uuids(&current.devices) != uuids(&identity.instances)
+                || identity.mig != Some(current.enabled);
             if is_new {
                 identity.instances =
-                    mig::identities(&mut asker, device, identity.minor, &now.devices);
-                identity.mig = Some(now.enabled);
+                    mig::identities(&mut caller, device, identity.minor, &current.devices);
+                identity.mig = Some(current.enabled);
             }
-            tell(identity, is_new);
+            announce(identity, is_new);
         }
         Ok(reading)
     });
 }
 
-/// Says a reading of a GPU whenever one is due.
-fn each_tick(
-    shared: &Shared,
+/// Reads one GPU on every tick, and emits the result.
+fn run_reading_loop(
+    context: &ProbeContext,
     index: u16,
-    mut read: impl FnMut(&mut process::Known) -> Result<GpuReading, Gone>,
+    mut read: impl FnMut(&mut process::ProcessCache) -> Result<GpuReading, GpuUnavailable>,
 ) {
     let (ticks, ticked) = sync_channel(1);
-    shared.wake(Wake::Gpu(ticks));
-    let mut processes = process::Known::new(shared.options.tasks_dir.clone());
+    context.wake(MainMessage::RegisterGpu(ticks));
+    let mut processes = process::ProcessCache::new(context.options.tasks_dir.clone());
     while ticked.recv().is_ok() {
-        let look = shared.look.load(Ordering::SeqCst);
+        let poll = context.latest_poll.load(Ordering::SeqCst);
         let at_ms = wall_ms();
-        let began = Instant::now();
-        let mut reading = read(&mut processes).unwrap_or_else(|gone| GpuReading {
-            condition: match gone {
-                Gone::Lost => GpuCondition::Lost,
-                Gone::ResetRequired => GpuCondition::ResetRequired,
-                Gone::Failing => GpuCondition::Unresponsive,
+        let started = Instant::now();
+        let mut reading = read(&mut processes).unwrap_or_else(|error| GpuReading {
+            condition: match error {
+                GpuUnavailable::Lost => GpuCondition::Lost,
+                GpuUnavailable::ResetRequired => GpuCondition::ResetRequired,
+                GpuUnavailable::Failing => GpuCondition::Unresponsive,
             },
             ..GpuReading::default()
         });
         reading.index = index;
         reading.at_ms = at_ms;
-        reading.took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        reading.took_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         let reading = Box::new(reading);
-        say(&Line::Reading { look, reading });
-        if shared.options.only.is_some() {
-            die();
+        emit(&ProbeMessage::Reading { poll, reading });
+        if context.options.only.is_some() {
+            kill_self();
         }
     }
 }
 
-impl Shared {
-    /// A place where a thread says which call it is in.
-    fn slot(&self, index: Option<u16>) -> Arc<Slot> {
-        let slot = Arc::new(Slot::new(index));
-        lock(&self.slots).push(Arc::clone(&slot));
-        slot
+impl ProbeContext {
+    /// Registers a call tracker for the current thread.
+    fn new_tracker(&self, index: Option<u16>) -> Arc<CallTracker> {
+        let tracker = Arc::new(CallTracker::new(index));
+        lock(&self.trackers).push(Arc::clone(&tracker));
+        tracker
     }
 
-    fn waiting(&self) -> Vec<Waiting> {
-        lock(&self.slots)
+    fn pending_calls(&self) -> Vec<PendingCall> {
+        lock(&self.trackers)
             .iter()
-            .filter_map(|s| s.waiting())
+            .filter_map(|s| s.pending_call())
             .collect()
     }
 
-    fn wake(&self, wake: Wake) {
+    fn wake(&self, wake: MainMessage) {
         // The main thread never ends before the process.
         let _ = lock(&self.wake).send(wake);
     }
 }
 
-/// A thread that panicked has left nothing half-done behind these locks.
+/// Ignores poisoning: no update under these locks can be left half done.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Says a line; whole, because the lock is held over it.
-fn say(line: &Line) {
+/// Writes a message to stdout, under the lock so that lines do not interleave.
+fn emit(line: &ProbeMessage) {
     let text = line.encode();
     let mut out = std::io::stdout().lock();
     if out
@@ -353,22 +361,22 @@ fn say(line: &Line) {
         .and_then(|()| out.flush())
         .is_err()
     {
-        // Nobody listens any more.
-        die();
+        // The agent has closed the pipe.
+        kill_self();
     }
 }
 
-fn start(name: &str, work: impl FnOnce() + Send + 'static) {
+fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) {
     let builder = std::thread::Builder::new().name(name.into());
     if builder.spawn(work).is_err() {
-        let why = "no thread could be started".into();
-        say(&Line::Failed { why });
-        die();
+        let reason = "no thread could be started".into();
+        emit(&ProbeMessage::Failed { reason });
+        kill_self();
     }
 }
 
 /// Ends the process whatever its threads are doing.
-fn die() -> ! {
+fn kill_self() -> ! {
     let _ = kill_process(getpid(), Signal::KILL);
     loop {
         std::thread::park();

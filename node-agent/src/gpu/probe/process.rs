@@ -1,5 +1,5 @@
-//! Whose a process is: what `/proc` says of it. Read here and not in the agent, because reading the environment of a
-//! process in trouble can hang as a driver's call can.
+//! Finds out from `/proc` whom a GPU process belongs to. This runs in the probe, not the agent, because reading a stuck
+//! process's environment can hang just as a driver call can.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -9,21 +9,19 @@ use std::os::unix::ffi::OsStrExt;
 use berth_agent_core::telemetry::GpuProcess;
 
 use crate::gpu::procfs::parent_and_start;
-use crate::keeper::orphans::MARK;
+use crate::keeper::orphans::TASK_DIR_VARIABLE;
 
-/// Most of an environment that is read.
-const MAX_ENVIRON: u64 = 1 << 20;
-/// Most ancestors that are told.
+const MAX_ENVIRON_BYTES: u64 = 1 << 20;
 const MAX_ANCESTORS: usize = 16;
 
-/// What is known of processes that were seen before.
+/// Process descriptions, cached by PID and start time.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct ProcessCache {
     tasks_dir: Option<OsString>,
     seen: BTreeMap<(u32, u64), GpuProcess>,
 }
 
-impl Known {
+impl ProcessCache {
     pub(super) fn new(tasks_dir: Option<OsString>) -> Self {
         Self {
             tasks_dir,
@@ -31,84 +29,89 @@ impl Known {
         }
     }
 
-    /// A process of this number as it is now. Without a `/proc` entry (another pid namespace, or gone) only its number.
+    /// Describes a process. Only the PID is set if it has no `/proc` entry, because it has exited or is in another PID
+    /// namespace.
     pub(super) fn describe(&mut self, pid: u32) -> GpuProcess {
-        let bare = GpuProcess {
+        let pid_only = GpuProcess {
             pid,
             ..GpuProcess::default()
         };
         let Some((_, start)) = parent_and_start(pid) else {
-            return bare;
+            return pid_only;
         };
         if let Some(seen) = self.seen.get(&(pid, start)) {
             return seen.clone();
         }
-        let environ = environ(pid);
+        let environ = read_environ(pid);
         let task_dir = self.task_dir(&environ);
         let described = GpuProcess {
             start_ticks: Some(start),
-            name: name(pid),
+            name: read_name(pid),
             ancestors: match task_dir {
                 Some(_) => Vec::new(),
                 None => ancestors(pid),
             },
             task_dir,
-            cgroup: cgroup(pid),
-            ..bare
+            cgroup: read_cgroup(pid),
+            ..pid_only
         };
-        // In the middle of an exec it has none yet.
+        // The environment is empty during an exec, so do not cache that.
         if !environ.is_empty() {
             self.seen.insert((pid, start), described.clone());
         }
         described
     }
 
-    /// Forgets all but these.
-    pub(super) fn keep<'a>(&mut self, there: impl Iterator<Item = &'a GpuProcess>) {
-        let pids = Vec::from_iter(there.map(|process| process.pid));
+    /// Drops the entries of all processes that are not in `live`.
+    pub(super) fn retain<'a>(&mut self, live: impl Iterator<Item = &'a GpuProcess>) {
+        let pids = Vec::from_iter(live.map(|process| process.pid));
         self.seen.retain(|(pid, _), _| pids.contains(pid));
     }
 
-    /// The mark that a task's processes inherit, if it is one of this node's.
+    /// The task directory named in a process's environment, if it is one of this node's.
     fn task_dir(&self, environ: &[u8]) -> Option<String> {
-        let below = self.tasks_dir.as_ref()?;
+        let tasks_dir = self.tasks_dir.as_ref()?;
         let dir = environ.split(|byte| *byte == 0).find_map(|entry| {
-            let value = entry.strip_prefix(MARK.as_bytes())?.strip_prefix(b"=")?;
-            value.strip_prefix(below.as_bytes())?.strip_prefix(b"/")?;
+            let value = entry
+                .strip_prefix(TASK_DIR_VARIABLE.as_bytes())?
+                .strip_prefix(b"=")?;
+            value
+                .strip_prefix(tasks_dir.as_bytes())?
+                .strip_prefix(b"/")?;
             Some(value)
         })?;
         String::from_utf8(dir.to_vec()).ok()
     }
 }
 
-/// The kernel keeps 15 bytes of it, which the process may choose freely.
-fn name(pid: u32) -> Option<String> {
+/// The process's `comm`: up to 15 arbitrary bytes, chosen by the process.
+fn read_name(pid: u32) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{pid}/comm")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     Some(text.chars().filter(|c| !c.is_control()).collect())
 }
 
-/// Empty if it cannot be read.
-fn environ(pid: u32) -> Vec<u8> {
+/// Returns an empty environment if it cannot be read.
+fn read_environ(pid: u32) -> Vec<u8> {
     let mut environ = Vec::new();
     if let Ok(file) = std::fs::File::open(format!("/proc/{pid}/environ")) {
-        // What came before an error counts.
-        let _ = file.take(MAX_ENVIRON).read_to_end(&mut environ);
+        // Keep whatever was read before an error.
+        let _ = file.take(MAX_ENVIRON_BYTES).read_to_end(&mut environ);
     }
     environ
 }
 
 fn ancestors(pid: u32) -> Vec<u32> {
-    let up = |pid: &u32| parent_and_start(*pid).map(|(parent, _)| parent);
-    std::iter::successors(Some(pid), up)
+    let parent_of = |pid: &u32| parent_and_start(*pid).map(|(parent, _)| parent);
+    std::iter::successors(Some(pid), parent_of)
         .skip(1)
         .take_while(|pid| *pid > 1)
         .take(MAX_ANCESTORS)
         .collect()
 }
 
-/// Its path in the unified hierarchy.
-fn cgroup(pid: u32) -> Option<String> {
+/// The process's cgroup v2 path.
+fn read_cgroup(pid: u32) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{pid}/cgroup")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let path = text.lines().find_map(|line| line.strip_prefix("0::"))?;
@@ -118,21 +121,21 @@ fn cgroup(pid: u32) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gpu::procfs::Unnamed;
+    use crate::gpu::procfs::NonUtf8Process;
 
     #[test]
-    fn a_process_is_described_by_what_it_inherited() {
+    fn process_is_attributed_by_inherited_task_dir() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
-            .env(MARK, "/d/tasks/7/2/0")
+            .env(TASK_DIR_VARIABLE, "/d/tasks/7/2/0")
             .spawn()
             .unwrap();
         let pid = child.id();
-        while environ(pid).is_empty() {
+        while read_environ(pid).is_empty() {
             std::thread::yield_now();
         }
-        let marked = Known::new(Some("/d/tasks".into())).describe(pid);
-        let foreign = Known::new(Some("/e/tasks".into())).describe(pid);
+        let marked = ProcessCache::new(Some("/d/tasks".into())).describe(pid);
+        let foreign = ProcessCache::new(Some("/e/tasks".into())).describe(pid);
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(marked.task_dir.as_deref(), Some("/d/tasks/7/2/0"));
@@ -145,20 +148,20 @@ mod tests {
     }
 
     #[test]
-    fn a_process_whose_name_is_no_text_is_described_like_any_other() {
-        let process = Unnamed::start(std::path::Path::new("/d/tasks/7/2/0"));
-        let described = Known::new(Some("/d/tasks".into())).describe(process.0.id());
+    fn process_with_non_utf8_name_is_described() {
+        let process = NonUtf8Process::start(std::path::Path::new("/d/tasks/7/2/0"));
+        let described = ProcessCache::new(Some("/d/tasks".into())).describe(process.0.id());
         assert_eq!(described.task_dir.as_deref(), Some("/d/tasks/7/2/0"));
         assert!(described.start_ticks.is_some());
         assert_eq!(described.name.as_deref(), Some("\u{fffd}) (\u{fffd}"));
     }
 
     #[test]
-    fn a_process_that_is_not_there_has_only_its_number() {
+    fn missing_process_has_only_its_pid() {
         let gone = GpuProcess {
             pid: u32::MAX,
             ..GpuProcess::default()
         };
-        assert_eq!(Known::new(None).describe(u32::MAX), gone);
+        assert_eq!(ProcessCache::new(None).describe(u32::MAX), gone);
     }
 }

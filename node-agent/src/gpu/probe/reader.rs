@@ -1,9 +1,9 @@
-//! One look at one GPU.
+//! Takes one telemetry reading of an NVIDIA GPU.
 
 use berth_agent_core::telemetry::{
-    GpuEcc, GpuMig, GpuNvlink, GpuPcie, GpuProcess, GpuReading, GpuRows,
+    GpuEcc, GpuMig, GpuNvlink, GpuPcie, GpuProcess, GpuReading, GpuRowRemapping,
 };
-use berth_types::{GpuAdvice, GpuCondition};
+use berth_types::{GpuCondition, GpuRecoveryAction};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{
     Clock, ComputeMode, EccCounter, MemoryError, PcieUtilCounter, PerformancePolicy,
@@ -15,13 +15,13 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id;
 
-use super::caller::{Asker, Gone};
+use super::caller::{GpuUnavailable, NvmlCaller};
 use super::{memory, mig, process};
 
-/// Most links of one GPU that are asked for.
+/// Limit on the NVLinks queried per GPU.
 const MAX_LINKS: u32 = 64;
 
-/// Readings that come by number, in one call.
+/// Fields that are read with a single `nvmlDeviceGetFieldValues` call.
 const FIELDS: [u32; 10] = [
     field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
     field_id::NVML_FI_DEV_MEMORY_TEMP,
@@ -35,23 +35,23 @@ const FIELDS: [u32; 10] = [
     field_id::NVML_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL,
 ];
 
-/// Everything of it that is supported.
+/// Reads every value that the GPU supports.
 pub(super) fn read(
-    asker: &mut Asker,
+    caller: &mut NvmlCaller,
     device: &Device,
-    known: &mut process::Known,
-) -> Result<GpuReading, Gone> {
+    cache: &mut process::ProcessCache,
+) -> Result<GpuReading, GpuUnavailable> {
     let mut reading = GpuReading {
         condition: GpuCondition::Answering,
         ..GpuReading::default()
     };
-    // First of all, because it decides whether the GPU can be handed out.
-    reading.processes = processes(asker, device, known)?;
-    reading.memory = memory::read(asker, device)?;
-    utilisation(asker, device, &mut reading)?;
-    heat_and_clocks(asker, device, &mut reading)?;
-    reading.ecc = ecc(asker, device)?;
-    reading.pcie = pcie(asker, device)?;
+    // Processes come first, because they decide whether the GPU can be allocated.
+    reading.processes = read_processes(caller, device, cache)?;
+    reading.memory = memory::read(caller, device)?;
+    read_utilisation(caller, device, &mut reading)?;
+    read_thermals_and_clocks(caller, device, &mut reading)?;
+    reading.ecc = read_ecc(caller, device)?;
+    reading.pcie = read_pcie(caller, device)?;
     let [
         recovery_action,
         memory_temp,
@@ -60,103 +60,107 @@ pub(super) fn read(
         pending,
         failed,
         totals @ ..,
-    ] = fields(asker, device)?;
+    ] = read_fields(caller, device)?;
     reading.mem_temp_c = memory_temp.and_then(|t| u32::try_from(t).ok());
-    reading.rows = GpuRows {
+    reading.rows = GpuRowRemapping {
         corrected,
         uncorrected,
         pending: pending.map(|n| n != 0),
         failed: failed.map(|n| n != 0),
     };
-    reading.nvlink = nvlink(asker, device, totals)?;
-    reading.mig = mig::read(asker, device, known)?;
+    reading.nvlink = read_nvlink(caller, device, totals)?;
+    reading.mig = mig::read(caller, device, cache)?;
     let instances = reading.mig.iter().flat_map(|mig| &mig.devices);
     let lists = instances.map(|instance| &instance.processes);
-    known.keep(lists.chain([&reading.processes]).flatten().flatten());
-    let mode = asker.ask("nvmlDeviceGetComputeMode", || device.compute_mode())?;
+    cache.retain(lists.chain([&reading.processes]).flatten().flatten());
+    let mode = caller.call("nvmlDeviceGetComputeMode", || device.compute_mode())?;
     reading.is_prohibited = mode == Some(ComputeMode::Prohibited);
-    if let Some(fabric) = super::fabric::of(asker, device)? {
+    if let Some(fabric) = super::fabric::query(caller, device)? {
         (reading.fabric_up, reading.nvlink_domain) = (Some(fabric.is_up), fabric.domain);
     }
     reading.recovery_action = recovery_action;
-    if wants_reset(&reading) {
+    if needs_reset(&reading) {
         reading.condition = GpuCondition::ResetRequired;
     }
     Ok(reading)
 }
 
-/// True if the GPU cannot be used any more before a reset, or before a restart of its machine, though it still answers.
-fn wants_reset(reading: &GpuReading) -> bool {
+/// Whether the GPU, although it still responds, is unusable until it is reset or its machine reboots.
+fn needs_reset(reading: &GpuReading) -> bool {
     let is_idle = reading.processes.as_ref().is_some_and(Vec::is_empty);
     let leaves_mig = |mig: &GpuMig| mig.enabled && !mig.pending;
-    match GpuAdvice::of(reading.recovery_action.unwrap_or(0)) {
-        GpuAdvice::Reset | GpuAdvice::RestartMachine => true,
-        GpuAdvice::Drain if is_idle => true,
-        GpuAdvice::Drain | GpuAdvice::Nothing => {
+    match GpuRecoveryAction::from_nvml(reading.recovery_action.unwrap_or(0)) {
+        GpuRecoveryAction::Reset | GpuRecoveryAction::RestartMachine => true,
+        GpuRecoveryAction::Drain if is_idle => true,
+        GpuRecoveryAction::Drain | GpuRecoveryAction::Nothing => {
             is_idle && reading.mig.as_ref().is_some_and(leaves_mig)
         }
     }
 }
 
-fn utilisation(asker: &mut Asker, device: &Device, reading: &mut GpuReading) -> Result<(), Gone> {
-    if let Some(rates) = asker.ask("nvmlDeviceGetUtilizationRates", || {
+fn read_utilisation(
+    caller: &mut NvmlCaller,
+    device: &Device,
+    reading: &mut GpuReading,
+) -> Result<(), GpuUnavailable> {
+    if let Some(rates) = caller.call("nvmlDeviceGetUtilizationRates", || {
         device.utilization_rates()
     })? {
         reading.gpu_util_pct = Some(rates.gpu);
         reading.mem_util_pct = Some(rates.memory);
     }
-    let encoder = asker.ask("nvmlDeviceGetEncoderUtilization", || {
+    let encoder = caller.call("nvmlDeviceGetEncoderUtilization", || {
         device.encoder_utilization()
     })?;
     reading.encoder_util_pct = encoder.map(|e| e.utilization);
-    let decoder = asker.ask("nvmlDeviceGetDecoderUtilization", || {
+    let decoder = caller.call("nvmlDeviceGetDecoderUtilization", || {
         device.decoder_utilization()
     })?;
     reading.decoder_util_pct = decoder.map(|d| d.utilization);
     Ok(())
 }
 
-fn heat_and_clocks(
-    asker: &mut Asker,
+fn read_thermals_and_clocks(
+    caller: &mut NvmlCaller,
     device: &Device,
     reading: &mut GpuReading,
-) -> Result<(), Gone> {
-    reading.temp_c = asker.ask("nvmlDeviceGetTemperature", || {
+) -> Result<(), GpuUnavailable> {
+    reading.temp_c = caller.call("nvmlDeviceGetTemperature", || {
         device.temperature(TemperatureSensor::Gpu)
     })?;
-    reading.power_mw = asker.ask("nvmlDeviceGetPowerUsage", || device.power_usage())?;
-    reading.power_limit_mw = asker.ask("nvmlDeviceGetEnforcedPowerLimit", || {
+    reading.power_mw = caller.call("nvmlDeviceGetPowerUsage", || device.power_usage())?;
+    reading.power_limit_mw = caller.call("nvmlDeviceGetEnforcedPowerLimit", || {
         device.enforced_power_limit()
     })?;
-    reading.energy_mj = asker.ask("nvmlDeviceGetTotalEnergyConsumption", || {
+    reading.energy_mj = caller.call("nvmlDeviceGetTotalEnergyConsumption", || {
         device.total_energy_consumption()
     })?;
-    reading.sm_mhz = asker.ask("nvmlDeviceGetClockInfo/sm", || device.clock_info(Clock::SM))?;
-    reading.mem_mhz = asker.ask("nvmlDeviceGetClockInfo/memory", || {
+    reading.sm_mhz = caller.call("nvmlDeviceGetClockInfo/sm", || device.clock_info(Clock::SM))?;
+    reading.mem_mhz = caller.call("nvmlDeviceGetClockInfo/memory", || {
         device.clock_info(Clock::Memory)
     })?;
-    let throttle = asker.ask("nvmlDeviceGetCurrentClocksThrottleReasons", || {
+    let throttle = caller.call("nvmlDeviceGetCurrentClocksThrottleReasons", || {
         device.current_throttle_reasons()
     })?;
     reading.throttle = throttle.map(|reasons| reasons.bits());
-    let pstate = asker.ask("nvmlDeviceGetPerformanceState", || {
+    let pstate = caller.call("nvmlDeviceGetPerformanceState", || {
         device.performance_state()
     })?;
     reading.pstate = pstate.map(|state| state.as_c());
-    let held_by_power = asker.ask("nvmlDeviceGetViolationStatus/power", || {
+    let power_violation = caller.call("nvmlDeviceGetViolationStatus/power", || {
         device.violation_status(PerformancePolicy::Power)
     })?;
-    reading.power_violation_ns = held_by_power.map(|v| v.violation_time);
-    let held_by_heat = asker.ask("nvmlDeviceGetViolationStatus/thermal", || {
+    reading.power_violation_ns = power_violation.map(|v| v.violation_time);
+    let thermal_violation = caller.call("nvmlDeviceGetViolationStatus/thermal", || {
         device.violation_status(PerformancePolicy::Thermal)
     })?;
-    reading.thermal_violation_ns = held_by_heat.map(|v| v.violation_time);
+    reading.thermal_violation_ns = thermal_violation.map(|v| v.violation_time);
     Ok(())
 }
 
-fn ecc(asker: &mut Asker, device: &Device) -> Result<GpuEcc, Gone> {
+fn read_ecc(caller: &mut NvmlCaller, device: &Device) -> Result<GpuEcc, GpuUnavailable> {
     let mut count = |name, error: MemoryError, counter: EccCounter| {
-        asker.ask(name, || device.total_ecc_errors(error, counter))
+        caller.call(name, || device.total_ecc_errors(error, counter))
     };
     Ok(GpuEcc {
         corrected_volatile: count(
@@ -182,39 +186,42 @@ fn ecc(asker: &mut Asker, device: &Device) -> Result<GpuEcc, Gone> {
     })
 }
 
-fn pcie(asker: &mut Asker, device: &Device) -> Result<GpuPcie, Gone> {
+fn read_pcie(caller: &mut NvmlCaller, device: &Device) -> Result<GpuPcie, GpuUnavailable> {
     Ok(GpuPcie {
-        generation: asker.ask("nvmlDeviceGetCurrPcieLinkGeneration", || {
+        generation: caller.call("nvmlDeviceGetCurrPcieLinkGeneration", || {
             device.current_pcie_link_gen()
         })?,
-        width: asker.ask("nvmlDeviceGetCurrPcieLinkWidth", || {
+        width: caller.call("nvmlDeviceGetCurrPcieLinkWidth", || {
             device.current_pcie_link_width()
         })?,
-        tx_kb_per_s: asker.ask("nvmlDeviceGetPcieThroughput/tx", || {
+        tx_kb_per_s: caller.call("nvmlDeviceGetPcieThroughput/tx", || {
             device.pcie_throughput(PcieUtilCounter::Send)
         })?,
-        rx_kb_per_s: asker.ask("nvmlDeviceGetPcieThroughput/rx", || {
+        rx_kb_per_s: caller.call("nvmlDeviceGetPcieThroughput/rx", || {
             device.pcie_throughput(PcieUtilCounter::Receive)
         })?,
-        replays: asker
-            .ask("nvmlDeviceGetPcieReplayCounter", || {
+        replays: caller
+            .call("nvmlDeviceGetPcieReplayCounter", || {
                 device.pcie_replay_counter()
             })?
             .map(u64::from),
     })
 }
 
-fn fields(asker: &mut Asker, device: &Device) -> Result<[Option<u64>; FIELDS.len()], Gone> {
+fn read_fields(
+    caller: &mut NvmlCaller,
+    device: &Device,
+) -> Result<[Option<u64>; FIELDS.len()], GpuUnavailable> {
     let ids = FIELDS.map(FieldId);
     let mut values = [None; FIELDS.len()];
-    let answers = asker.ask("nvmlDeviceGetFieldValues", || device.field_values_for(&ids))?;
-    for (value, answer) in values.iter_mut().zip(answers.into_iter().flatten()) {
-        *value = answer.ok().and_then(|a| a.value.ok()).and_then(number);
+    let samples = caller.call("nvmlDeviceGetFieldValues", || device.field_values_for(&ids))?;
+    for (value, sample) in values.iter_mut().zip(samples.into_iter().flatten()) {
+        *value = sample.ok().and_then(|a| a.value.ok()).and_then(to_u64);
     }
     Ok(values)
 }
 
-fn number(value: SampleValue) -> Option<u64> {
+fn to_u64(value: SampleValue) -> Option<u64> {
     match value {
         SampleValue::U32(n) => Some(n.into()),
         SampleValue::U64(n) => Some(n),
@@ -224,19 +231,19 @@ fn number(value: SampleValue) -> Option<u64> {
 }
 
 /// Links and their errors. Where the driver has no totals, the errors of the links are added up.
-fn nvlink(
-    asker: &mut Asker,
+fn read_nvlink(
+    caller: &mut NvmlCaller,
     device: &Device,
     totals: [Option<u64>; 4],
-) -> Result<Option<GpuNvlink>, Gone> {
+) -> Result<Option<GpuNvlink>, GpuUnavailable> {
     let mut nvlink = GpuNvlink::default();
-    let mut up = Vec::new();
+    let mut active_links = Vec::new();
     for link in 0..MAX_LINKS {
         let link = device.link_wrapper_for(link);
-        let Some(active) = asker.ask("nvmlDeviceGetNvLinkState", || match link.is_active() {
-            // Beyond the last link; the first one answers whether there are any.
+        let Some(active) = caller.call("nvmlDeviceGetNvLinkState", || match link.is_active() {
+            // Past the last link. Only an error on the first link means that NVLink is unsupported.
             Err(NvmlError::NotSupported) if nvlink.links > 0 => Err(NvmlError::InvalidArg),
-            answer => answer,
+            result => result,
         })?
         else {
             break;
@@ -244,7 +251,7 @@ fn nvlink(
         nvlink.links += 1;
         if active {
             nvlink.up += 1;
-            up.push(link);
+            active_links.push(link);
         }
     }
     if nvlink.links == 0 {
@@ -259,8 +266,8 @@ fn nvlink(
     if totals.iter().all(Option::is_none) {
         let mut sum = |name, counter: ErrorCounter| {
             let mut sum = None;
-            for link in &up {
-                if let Some(n) = asker.ask(name, || link.error_counter(counter))? {
+            for link in &active_links {
+                if let Some(n) = caller.call(name, || link.error_counter(counter))? {
                     sum = Some(sum.unwrap_or(0u64).saturating_add(n));
                 }
             }
@@ -286,48 +293,48 @@ fn nvlink(
     Ok(Some(nvlink))
 }
 
-/// Compute processes, those under MPS, and those that draw.
-pub(super) fn processes(
-    asker: &mut Asker,
+/// Lists the GPU's compute, MPS and graphics processes.
+pub(super) fn read_processes(
+    caller: &mut NvmlCaller,
     device: &Device,
-    known: &mut process::Known,
-) -> Result<Option<Vec<GpuProcess>>, Gone> {
+    cache: &mut process::ProcessCache,
+) -> Result<Option<Vec<GpuProcess>>, GpuUnavailable> {
     let lists = [
-        asker.ask("nvmlDeviceGetComputeRunningProcesses", || {
+        caller.call("nvmlDeviceGetComputeRunningProcesses", || {
             device.running_compute_processes()
         })?,
-        asker.ask("nvmlDeviceGetMPSComputeRunningProcesses", || {
+        caller.call("nvmlDeviceGetMPSComputeRunningProcesses", || {
             device.mps_running_compute_processes()
         })?,
-        asker.ask("nvmlDeviceGetGraphicsRunningProcesses", || {
+        caller.call("nvmlDeviceGetGraphicsRunningProcesses", || {
             device.running_graphics_processes()
         })?,
     ];
     if lists[0].is_none() {
         return Ok(None);
     }
-    let mut found: Vec<GpuProcess> = Vec::new();
+    let mut merged: Vec<GpuProcess> = Vec::new();
     let lists = lists.into_iter().zip([false, false, true]);
-    for (info, only_draws) in
-        lists.flat_map(|(list, draws)| list.into_iter().flatten().map(move |info| (info, draws)))
+    for (info, graphics_only) in lists
+        .flat_map(|(list, graphics)| list.into_iter().flatten().map(move |info| (info, graphics)))
     {
         let mem_bytes = match info.used_gpu_memory {
             UsedGpuMemory::Used(bytes) => Some(bytes),
             UsedGpuMemory::Unavailable => None,
         };
-        match found.iter_mut().find(|p| p.pid == info.pid) {
-            // In more than one list, it is the same memory.
-            Some(twin) => {
-                twin.mem_bytes = twin.mem_bytes.max(mem_bytes);
+        match merged.iter_mut().find(|p| p.pid == info.pid) {
+            // A process that is in several lists reports the same memory in each.
+            Some(existing) => {
+                existing.mem_bytes = existing.mem_bytes.max(mem_bytes);
                 // Compositors and browsers hold a compute context too.
-                twin.only_draws |= only_draws && twin.task_dir.is_none();
+                existing.graphics_only |= graphics_only && existing.task_dir.is_none();
             }
-            None => found.push(GpuProcess {
+            None => merged.push(GpuProcess {
                 mem_bytes,
-                only_draws,
-                ..known.describe(info.pid)
+                graphics_only,
+                ..cache.describe(info.pid)
             }),
         }
     }
-    Ok(Some(found))
+    Ok(Some(merged))
 }

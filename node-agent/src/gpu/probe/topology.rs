@@ -1,4 +1,4 @@
-//! How GPUs reach each other.
+//! Reads the NVLink and PCIe paths between GPUs.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::Receiver;
@@ -8,92 +8,102 @@ use berth_agent_core::telemetry::{GpuPath, PciePath};
 use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, TopologyLevel};
 use nvml_wrapper::{Device, Nvml};
 
-use super::caller::Slot;
-use super::{Shared, say};
-use crate::gpu::protocol::Line;
+use super::caller::CallTracker;
+use super::{ProbeContext, emit};
+use crate::gpu::protocol::ProbeMessage;
 
-/// How long GPUs that have not answered yet are waited for.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Most links of one GPU that are asked for.
+/// How long to wait for another GPU before reporting without it.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limit on the NVLinks queried per GPU.
 const MAX_LINKS: u32 = 64;
 
-/// Tells the paths between all GPUs that answer, and again when another one does.
-pub(super) fn tell(shared: &Shared, nvml: &'static Nvml, count: usize, found: &Receiver<u16>) {
-    let slot = shared.slot(None);
-    let mut known = BTreeSet::new();
-    while known.len() < count {
-        let next = if known.is_empty() {
-            found.recv().ok()
+/// Reports the paths between all responding GPUs, and again whenever another GPU responds.
+pub(super) fn report(
+    context: &ProbeContext,
+    nvml: &'static Nvml,
+    count: usize,
+    arrivals: &Receiver<u16>,
+) {
+    let tracker = context.new_tracker(None);
+    let mut identified = BTreeSet::new();
+    while identified.len() < count {
+        let next = if identified.is_empty() {
+            arrivals.recv().ok()
         } else {
-            found.recv_timeout(PATIENCE).ok()
+            arrivals.recv_timeout(DISCOVERY_TIMEOUT).ok()
         };
         match next {
-            Some(index) => drop(known.insert(index)),
+            Some(index) => drop(identified.insert(index)),
             None => break,
         }
     }
     loop {
-        let paths = paths(&slot, nvml, &known);
-        say(&Line::Paths { paths });
-        match found.recv() {
-            Ok(late) => drop(known.insert(late)),
+        let paths = read_paths(&tracker, nvml, &identified);
+        emit(&ProbeMessage::Paths { paths });
+        match arrivals.recv() {
+            Ok(late) => drop(identified.insert(late)),
             Err(_) => return,
         }
     }
 }
 
-fn paths(slot: &Slot, nvml: &'static Nvml, known: &BTreeSet<u16>) -> Vec<GpuPath> {
-    let devices: Vec<(u16, Device<'static>, BTreeSet<String>)> = known
+fn read_paths(
+    tracker: &CallTracker,
+    nvml: &'static Nvml,
+    identified: &BTreeSet<u16>,
+) -> Vec<GpuPath> {
+    let devices: Vec<(u16, Device<'static>, BTreeSet<String>)> = identified
         .iter()
         .filter_map(|index| {
-            let device = handle(slot, nvml, *index)?;
-            let ends = link_ends(slot, &device);
+            let device = handle(tracker, nvml, *index)?;
+            let ends = link_ends(tracker, &device);
             Some((*index, device, ends))
         })
         .collect();
     let mut paths = Vec::new();
-    for (at, (a, one, one_ends)) in devices.iter().enumerate() {
-        for (b, other, other_ends) in devices.iter().skip(at + 1) {
+    for (position, (a, device, ends)) in devices.iter().enumerate() {
+        for (b, other, other_ends) in devices.iter().skip(position + 1) {
             paths.push(GpuPath {
                 a: *a,
                 b: *b,
-                nvlink: peers(slot, one, other) || !one_ends.is_disjoint(other_ends),
-                pcie: pcie(slot, nvml, one, *b),
+                nvlink: are_nvlink_peers(tracker, device, other) || !ends.is_disjoint(other_ends),
+                pcie: pcie_path(tracker, nvml, device, *b),
             });
         }
     }
     paths
 }
 
-fn handle(slot: &Slot, nvml: &'static Nvml, index: u16) -> Option<Device<'static>> {
-    slot.during("nvmlDeviceGetHandleByIndex", || {
-        nvml.device_by_index(index.into())
-    })
-    .ok()
+fn handle(tracker: &CallTracker, nvml: &'static Nvml, index: u16) -> Option<Device<'static>> {
+    tracker
+        .track("nvmlDeviceGetHandleByIndex", || {
+            nvml.device_by_index(index.into())
+        })
+        .ok()
 }
 
-/// What the driver says of direct access over NVLink.
-fn peers(slot: &Slot, one: &Device, other: &Device) -> bool {
-    let status = slot.during("nvmlDeviceGetP2PStatus", || {
-        one.p2p_status(other, P2pCapabilitiesIndex::NvLink)
+/// Whether the driver reports peer-to-peer access over NVLink.
+fn are_nvlink_peers(tracker: &CallTracker, device: &Device, other: &Device) -> bool {
+    let status = tracker.track("nvmlDeviceGetP2PStatus", || {
+        device.p2p_status(other, P2pCapabilitiesIndex::NvLink)
     });
     matches!(status, Ok(P2pStatus::Ok))
 }
 
 /// Bus ids at both ends of each active link: two GPUs with one in common are neighbours, or meet in a switch.
-fn link_ends(slot: &Slot, device: &Device) -> BTreeSet<String> {
+fn link_ends(tracker: &CallTracker, device: &Device) -> BTreeSet<String> {
     let mut ends = BTreeSet::new();
     for link in 0..MAX_LINKS {
         let link = device.link_wrapper_for(link);
-        match slot.during("nvmlDeviceGetNvLinkState", || link.is_active()) {
+        match tracker.track("nvmlDeviceGetNvLinkState", || link.is_active()) {
             Ok(true) => {}
             Ok(false) => continue,
             Err(_) => break,
         }
-        let remote = slot.during("nvmlDeviceGetNvLinkRemotePciInfo", || {
+        let remote = tracker.track("nvmlDeviceGetNvLinkRemotePciInfo", || {
             link.remote_pci_info()
         });
-        // All zeros and all ones are no places.
+        // Bus IDs of all zeros or all ones are placeholders.
         ends.extend(
             remote
                 .ok()
@@ -102,17 +112,22 @@ fn link_ends(slot: &Slot, device: &Device) -> BTreeSet<String> {
         );
     }
     if !ends.is_empty()
-        && let Ok(own) = slot.during("nvmlDeviceGetPciInfo", || device.pci_info())
+        && let Ok(local) = tracker.track("nvmlDeviceGetPciInfo", || device.pci_info())
     {
-        ends.insert(own.bus_id);
+        ends.insert(local.bus_id);
     }
     ends
 }
 
-fn pcie(slot: &Slot, nvml: &'static Nvml, one: &Device, other: u16) -> Option<PciePath> {
-    let other = handle(slot, nvml, other)?;
-    let level = slot.during("nvmlDeviceGetTopologyCommonAncestor", || {
-        one.topology_common_ancestor(other)
+fn pcie_path(
+    tracker: &CallTracker,
+    nvml: &'static Nvml,
+    device: &Device,
+    other: u16,
+) -> Option<PciePath> {
+    let other = handle(tracker, nvml, other)?;
+    let level = tracker.track("nvmlDeviceGetTopologyCommonAncestor", || {
+        device.topology_common_ancestor(other)
     });
     Some(match level.ok()? {
         TopologyLevel::Internal => PciePath::Board,

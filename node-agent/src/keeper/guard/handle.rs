@@ -1,5 +1,5 @@
-//! The keeper's side of the guard: starts it, tells it, and replaces one that is gone or does not listen. Nothing here waits for it for
-//! long, because the keeper has other tasks as well.
+//! The keeper's side of the guard: starts it, sends it updates, and replaces it if it dies or stops reading. Nothing
+//! here blocks for long, because the keeper has other tasks to serve.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -10,136 +10,143 @@ use std::time::{Duration, Instant};
 
 use berth_types::TaskKey;
 
-use super::message::Word;
+use super::message::GuardMessage;
 use crate::clock::boot_ms;
-use crate::keeper::orphans::Started;
+use crate::keeper::orphans::ProcessStart;
 
-/// A guard that takes nothing for so long, once its pipe is full, is replaced.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// A guard is replaced if its pipe stays full for this long.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a killed guard is waited for.
-const REAP: Duration = Duration::from_secs(1);
+const REAP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The guard, as the keeper has it.
+/// The keeper's handle to the guard, with the state needed to restart it.
 #[derive(Debug, Default)]
-pub(crate) struct Guard {
-    listener: Option<Listener>,
-    /// Killed, and not gone yet.
-    left: Vec<Child>,
-    tasks: BTreeMap<TaskKey, Started>,
-    /// When the lease ends, since the machine's boot.
+pub(crate) struct GuardHandle {
+    process: Option<GuardProcess>,
+    /// Guards that were killed but have not exited.
+    unreaped: Vec<Child>,
+    tasks: BTreeMap<TaskKey, ProcessStart>,
+    /// The lease expiry, in milliseconds since boot.
     until_ms: u64,
 }
 
-impl Guard {
-    /// A `fence` task runs.
-    pub(crate) fn runs(&mut self, root: &Path, key: TaskKey, started: Started) {
+impl GuardHandle {
+    /// Registers a `fence` task, starting the guard if necessary.
+    pub(crate) fn on_task_started(&mut self, root: &Path, key: TaskKey, started: ProcessStart) {
         self.tasks.insert(key, started);
-        if self.listens() {
-            let lease = self.lease();
-            self.say([Word::Runs(key, started)].into_iter().chain(lease));
+        if self.is_responsive() {
+            let lease = self.current_lease();
+            self.send(
+                [GuardMessage::TaskStarted(key, started)]
+                    .into_iter()
+                    .chain(lease),
+            );
         } else {
             self.start(root);
         }
     }
 
-    /// A task is over.
-    pub(crate) fn over(&mut self, key: TaskKey) {
+    pub(crate) fn on_task_exited(&mut self, key: TaskKey) {
         if self.tasks.remove(&key).is_some() {
-            self.say([Word::Over(key)]);
+            self.send([GuardMessage::TaskExited(key)]);
         }
     }
 
-    /// The `fence` tasks may run until then, in milliseconds since the machine's boot.
+    /// Renews the lease until `until_ms`, in milliseconds since boot.
     pub(crate) fn renew(&mut self, root: &Path, until_ms: u64) {
         self.until_ms = until_ms;
         if self.tasks.is_empty() {
             return;
         }
-        if !self.listens() {
+        if !self.is_responsive() {
             self.start(root);
         }
-        self.say([Word::Until(until_ms)]);
+        self.send([GuardMessage::LeaseUntil(until_ms)]);
     }
 
-    /// The keeper ends, and no task runs any more.
+    /// Stops the guard. Call when the keeper exits, after all tasks have ended.
     pub(crate) fn finish(&mut self) {
-        self.dismiss();
-        let deadline = Instant::now() + REAP;
-        while !self.left.is_empty() && Instant::now() < deadline {
+        self.kill_process();
+        let deadline = Instant::now() + REAP_TIMEOUT;
+        while !self.unreaped.is_empty() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
             self.reap();
         }
     }
 
-    /// A new task may begin before its lease is told: that of earlier ones says nothing of it.
-    fn lease(&self) -> Option<Word> {
-        (self.until_ms > boot_ms()).then_some(Word::Until(self.until_ms))
+    /// The lease, unless it has expired. A new task may start before its lease arrives, and must not inherit a stale
+    /// one.
+    fn current_lease(&self) -> Option<GuardMessage> {
+        (self.until_ms > boot_ms()).then_some(GuardMessage::LeaseUntil(self.until_ms))
     }
 
-    fn listens(&mut self) -> bool {
-        let listener = self.listener.as_mut();
-        listener.is_some_and(|listener| listener.is_there() && !listener.is_deaf())
+    fn is_responsive(&mut self) -> bool {
+        let process = self.process.as_mut();
+        process.is_some_and(|process| process.is_alive() && !process.is_stuck())
     }
 
-    fn dismiss(&mut self) {
-        if let Some(mut listener) = self.listener.take() {
+    fn kill_process(&mut self) {
+        if let Some(mut process) = self.process.take() {
             // It may be gone already.
-            let _ = listener.child.kill();
-            self.left.push(listener.child);
+            let _ = process.child.kill();
+            self.unreaped.push(process.child);
         }
         self.reap();
     }
 
     fn reap(&mut self) {
-        self.left
+        self.unreaped
             .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
-    /// From this very program, whatever lies at its path by now.
+    /// Starts a guard from the running executable, even if the file at its path has been replaced.
     fn start(&mut self, root: &Path) {
-        if self.listener.is_some() {
+        if self.process.is_some() {
             tracing::warn!(
                 "the guard of `fence` tasks is gone or does not listen: another one starts"
             );
         }
-        self.dismiss();
+        self.kill_process();
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0("berth-guard")
             .arg("guard")
             .arg("--dir")
             .arg(root);
-        match Listener::start(&mut command) {
-            Ok(listener) => self.listener = Some(listener),
+        match GuardProcess::start(&mut command) {
+            Ok(process) => self.process = Some(process),
             Err(error) => {
                 tracing::error!(%error, "`fence` tasks have no guard: nobody ends them if the keeper dies");
                 return;
             }
         }
-        let tasks = self.tasks.iter().map(|(key, s)| Word::Runs(*key, *s));
-        let words: Vec<Word> = tasks.chain(self.lease()).collect();
-        self.say(words);
+        let tasks = self
+            .tasks
+            .iter()
+            .map(|(key, s)| GuardMessage::TaskStarted(*key, *s));
+        let messages: Vec<GuardMessage> = tasks.chain(self.current_lease()).collect();
+        self.send(messages);
     }
 
-    fn say(&mut self, words: impl IntoIterator<Item = Word>) {
-        if let Some(listener) = &mut self.listener {
-            let words = words.into_iter().map(|word| word.to_string());
-            listener.say(&words.collect::<String>());
+    fn send(&mut self, messages: impl IntoIterator<Item = GuardMessage>) {
+        if let Some(process) = &mut self.process {
+            let messages = messages.into_iter().map(|message| message.to_string());
+            process.send(&messages.collect::<String>());
         }
     }
 }
 
-/// A process that is told lines, and never waited for.
+/// A child process whose stdin is written without blocking.
 #[derive(Debug)]
-struct Listener {
+struct GuardProcess {
     child: Child,
-    /// What its pipe had no room for.
-    unsaid: Vec<u8>,
-    /// It has taken nothing since then, and should have.
-    deaf_since: Option<Instant>,
+    /// Bytes that did not fit in the pipe.
+    unsent: Vec<u8>,
+    /// Since when the pipe has been full.
+    blocked_since: Option<Instant>,
 }
 
-impl Listener {
+impl GuardProcess {
     fn start(command: &mut Command) -> std::io::Result<Self> {
         let child = command.stdin(Stdio::piped()).spawn()?;
         if let Some(stdin) = &child.stdin {
@@ -147,39 +154,39 @@ impl Listener {
         }
         Ok(Self {
             child,
-            unsaid: Vec::new(),
-            deaf_since: None,
+            unsent: Vec::new(),
+            blocked_since: None,
         })
     }
 
-    fn is_there(&mut self) -> bool {
+    fn is_alive(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    fn is_deaf(&mut self) -> bool {
-        // It may have made room since.
-        self.say("");
-        self.deaf_since
-            .is_some_and(|since| since.elapsed() >= PATIENCE)
+    fn is_stuck(&mut self) -> bool {
+        // The pipe may have drained since the last write.
+        self.send("");
+        self.blocked_since
+            .is_some_and(|since| since.elapsed() >= BLOCKED_TIMEOUT)
     }
 
-    fn say(&mut self, lines: &str) {
-        self.unsaid.extend(lines.as_bytes());
+    fn send(&mut self, lines: &str) {
+        self.unsent.extend(lines.as_bytes());
         let Some(stdin) = &mut self.child.stdin else {
             return;
         };
-        while !self.unsaid.is_empty() {
-            match stdin.write(&self.unsaid) {
-                Ok(taken) => {
-                    self.unsaid.drain(..taken);
-                    self.deaf_since = None;
+        while !self.unsent.is_empty() {
+            match stdin.write(&self.unsent) {
+                Ok(written) => {
+                    self.unsent.drain(..written);
+                    self.blocked_since = None;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.deaf_since.get_or_insert_with(Instant::now);
+                    self.blocked_since.get_or_insert_with(Instant::now);
                     return;
                 }
-                // It is gone, and started anew with the next lease.
+                // The guard has died. The next lease renewal restarts it.
                 Err(_) => return,
             }
         }
@@ -191,46 +198,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_does_not_listen_holds_nobody_up() {
-        let mut listener = Listener::start(Command::new("sleep").arg("60")).unwrap();
-        let lines = Word::Until(1).to_string().repeat(100);
+    fn guard_that_does_not_read_never_blocks_keeper() {
+        let mut process = GuardProcess::start(Command::new("sleep").arg("60")).unwrap();
+        let lines = GuardMessage::LeaseUntil(1).to_string().repeat(100);
         // A pipe has room for 64 KiB.
         for _ in 0..100 {
-            listener.say(&lines);
+            process.send(&lines);
         }
-        assert!(listener.deaf_since.is_some() && listener.is_there());
-        let mut guard = Guard {
-            listener: Some(listener),
-            ..Guard::default()
+        assert!(process.blocked_since.is_some() && process.is_alive());
+        let mut guard = GuardHandle {
+            process: Some(process),
+            ..GuardHandle::default()
         };
         guard.finish();
-        assert!(guard.left.is_empty());
+        assert!(guard.unreaped.is_empty());
     }
 
     #[test]
-    fn what_does_not_fit_at_once_is_said_later() {
+    fn overflow_is_sent_once_pipe_drains() {
         let dir = tempfile::tempdir().unwrap();
-        let (gate, heard) = (dir.path().join("gate"), dir.path().join("heard"));
+        let (gate, received) = (dir.path().join("gate"), dir.path().join("heard"));
         let script = format!(
             "until [ -e {} ]; do sleep 0.01; done; exec cat > {}",
             gate.display(),
-            heard.display()
+            received.display()
         );
-        let mut listener = Listener::start(Command::new("sh").args(["-c", &script])).unwrap();
-        let lines: String = (0..20_000).map(|n| Word::Until(n).to_string()).collect();
-        listener.say(&lines);
-        assert!(!listener.unsaid.is_empty());
+        let mut process = GuardProcess::start(Command::new("sh").args(["-c", &script])).unwrap();
+        let lines: String = (0..20_000)
+            .map(|n| GuardMessage::LeaseUntil(n).to_string())
+            .collect();
+        process.send(&lines);
+        assert!(!process.unsent.is_empty());
         std::fs::write(gate, "").unwrap();
         for _ in 0..60_000 {
-            if listener.unsaid.is_empty() {
+            if process.unsent.is_empty() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(1));
-            listener.say("");
+            process.send("");
         }
-        assert!(!listener.is_deaf());
-        drop(listener.child.stdin.take());
-        assert!(listener.child.wait().unwrap().success());
-        assert!(std::fs::read_to_string(heard).unwrap() == lines);
+        assert!(!process.is_stuck());
+        drop(process.child.stdin.take());
+        assert!(process.child.wait().unwrap().success());
+        assert!(std::fs::read_to_string(received).unwrap() == lines);
     }
 }

@@ -1,42 +1,41 @@
-//! What the guard is told, one line each.
+//! Messages to the guard, encoded as one line of text each.
 
 use std::fmt;
 
 use berth_types::{Epoch, JobId, Rank, TaskKey};
 
-use crate::keeper::orphans::Started;
+use crate::keeper::orphans::ProcessStart;
 
-/// One thing that the guard hears.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Word {
-    /// A task runs.
-    Runs(TaskKey, Started),
-    /// It is over.
-    Over(TaskKey),
-    /// The lease ends so many milliseconds after the machine's boot. A moment means the same however late it is read.
-    Until(u64),
+pub(super) enum GuardMessage {
+    TaskStarted(TaskKey, ProcessStart),
+    TaskExited(TaskKey),
+    /// The lease expiry in milliseconds since boot. An absolute time stays correct however late it is read.
+    LeaseUntil(u64),
 }
 
-impl fmt::Display for Word {
+impl fmt::Display for GuardMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Runs(TaskKey { job, epoch, rank }, (pid, boot_ms)) => {
+            Self::TaskStarted(TaskKey { job, epoch, rank }, (pid, boot_ms)) => {
                 writeln!(f, "runs {job} {epoch} {rank} {pid} {boot_ms}")
             }
-            Self::Over(TaskKey { job, epoch, rank }) => writeln!(f, "over {job} {epoch} {rank}"),
-            Self::Until(boot_ms) => writeln!(f, "until {boot_ms}"),
+            Self::TaskExited(TaskKey { job, epoch, rank }) => {
+                writeln!(f, "over {job} {epoch} {rank}")
+            }
+            Self::LeaseUntil(boot_ms) => writeln!(f, "until {boot_ms}"),
         }
     }
 }
 
-impl Word {
+impl GuardMessage {
     pub(super) fn parse(line: &str) -> Option<Self> {
         let mut words = line.split_whitespace();
         let verb = words.next()?;
         let mut numbers = words.map(str::parse::<u64>);
         let mut number = || numbers.next()?.ok();
         if verb == "until" {
-            return number().map(Self::Until);
+            return number().map(Self::LeaseUntil);
         }
         let key = TaskKey {
             job: JobId(number()?),
@@ -44,8 +43,11 @@ impl Word {
             rank: Rank(u32::try_from(number()?).ok()?),
         };
         match verb {
-            "runs" => Some(Self::Runs(key, (u32::try_from(number()?).ok()?, number()?))),
-            "over" => Some(Self::Over(key)),
+            "runs" => Some(Self::TaskStarted(
+                key,
+                (u32::try_from(number()?).ok()?, number()?),
+            )),
+            "over" => Some(Self::TaskExited(key)),
             _ => None,
         }
     }
@@ -56,18 +58,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_come_back() {
+    fn messages_round_trip_and_malformed_lines_are_rejected() {
         let key = TaskKey {
             job: JobId(1 << 40),
             epoch: Epoch(2),
             rank: Rank(3),
         };
-        for word in [
-            Word::Runs(key, (77, 9_000)),
-            Word::Over(key),
-            Word::Until(u64::MAX),
+        for message in [
+            GuardMessage::TaskStarted(key, (77, 9_000)),
+            GuardMessage::TaskExited(key),
+            GuardMessage::LeaseUntil(u64::MAX),
         ] {
-            assert_eq!(Word::parse(&word.to_string()), Some(word));
+            assert_eq!(GuardMessage::parse(&message.to_string()), Some(message));
         }
         for line in [
             "",
@@ -77,7 +79,7 @@ mod tests {
             "runs 1 2 3 4",
             "ends 1 2 3",
         ] {
-            assert_eq!(Word::parse(line), None, "{line}");
+            assert_eq!(GuardMessage::parse(line), None, "{line}");
         }
     }
 }

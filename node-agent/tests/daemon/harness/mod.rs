@@ -1,4 +1,4 @@
-//! A master that records, an agent process that is cleaned up, and launches to fill in.
+//! Test harness: a fake master, a self-cleaning agent process, and builders for launches.
 
 mod master;
 mod node;
@@ -6,13 +6,14 @@ mod node;
 use std::time::Duration;
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::{Epoch, JobId, LostNodeRule, Rank, TaskKey};
+use berth_types::{Epoch, JobId, LostNodePolicy, Rank, TaskKey};
 
-pub(crate) use berth_testkit::wait::holds as until;
+pub(crate) use berth_testkit::wait::until_true as until;
 pub(crate) use master::FakeMaster;
-pub(crate) use node::{Node, signal};
+pub(crate) use node::{TestNode, signal};
 
-/// Longest wait for an event. No longer than the tasks' grace, so that an end by its expiry does not pass.
+/// Timeout for any awaited event. It does not exceed the tasks' grace period, so a test cannot pass by waiting that
+/// out.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(crate) fn key(job: u64, epoch: u32, rank: u32) -> TaskKey {
@@ -23,7 +24,7 @@ pub(crate) fn key(job: u64, epoch: u32, rank: u32) -> TaskKey {
     }
 }
 
-/// A launch of a shell script.
+/// Builds a launch that runs a shell script.
 pub(crate) fn shell(key: TaskKey, script: &str) -> LaunchTask {
     LaunchTask {
         key,
@@ -47,14 +48,14 @@ pub(crate) fn shell(key: TaskKey, script: &str) -> LaunchTask {
         resume_from: Default::default(),
         holders: Default::default(),
         restart_count: 0,
-        lost_node: LostNodeRule::Restart,
+        lost_node: LostNodePolicy::Restart,
         grace_ms: 60_000,
         ..LaunchTask::default()
     }
 }
 
-/// True while a process of this number exists and is no zombie.
-pub(crate) fn alive(pid: u32) -> bool {
+/// Whether the process exists and is not a zombie.
+pub(crate) fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat
         .rsplit(')')

@@ -1,46 +1,47 @@
+//! Runs a real agent in a temporary directory.
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use berth_agent::layout::Layout;
+use berth_agent::layout::DataLayout;
 use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_berth-agent");
+const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_berth-agent");
 
-/// An agent process with its own directory; ended with its keeper and tasks when dropped.
-pub(crate) struct Node {
+/// An agent process with its own directory. Dropping it kills the agent, its keeper and its tasks.
+pub(crate) struct TestNode {
     pub(crate) dir: TempDir,
     agent: Option<Child>,
-    /// More variables of the agent.
+    /// Extra environment variables for the agent.
     env: Vec<(String, String)>,
 }
 
-impl Node {
+impl TestNode {
     pub(crate) fn start(masters: &[&str]) -> Self {
         Self::start_with(masters, "")
     }
 
-    pub(crate) fn start_with(masters: &[&str], more: &str) -> Self {
+    pub(crate) fn start_with(masters: &[&str], extra_config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Self::start_in(dir, masters, more, &[])
+        Self::start_in(dir, masters, extra_config, &[])
     }
 
-    /// In this directory, with more variables.
+    /// Starts an agent in `dir`, with extra environment variables.
     pub(crate) fn start_in(
         dir: TempDir,
         masters: &[&str],
-        more: &str,
+        extra_config: &str,
         env: &[(&str, &Path)],
     ) -> Self {
-        let metrics = if more.contains("metrics = ") {
+        let metrics = if extra_config.contains("metrics = ") {
             ""
         } else {
             "metrics = \"off\"\n"
         };
         let config = format!(
-            "accounts = 'agent'\nname = \"n1\"\nmasters = {masters:?}\ndata_dir = {:?}\nheartbeat = \"100ms\"\nsilence = \"5s\"\n{metrics}{more}",
+            "accounts = 'agent'\nname = \"n1\"\nmasters = {masters:?}\ndata_dir = {:?}\nheartbeat = \"100ms\"\nsilence = \"5s\"\n{metrics}{extra_config}",
             dir.path().join("data")
         );
         std::fs::write(dir.path().join("agent.toml"), config).unwrap();
@@ -61,7 +62,7 @@ impl Node {
             .append(true)
             .open(self.dir.path().join("agent.log"))
             .unwrap();
-        let agent = Command::new(PROGRAM)
+        let agent = Command::new(AGENT_BINARY)
             .arg("--config")
             .arg(self.dir.path().join("agent.toml"))
             .env("BERTH_LOG", "info,berth_agent=debug")
@@ -76,14 +77,14 @@ impl Node {
         self.agent = Some(agent);
     }
 
-    /// kill -9 of the agent alone.
+    /// Sends SIGKILL to the agent only.
     pub(crate) fn kill_agent(&mut self) {
         let mut agent = self.agent.take().unwrap();
         agent.kill().unwrap();
         agent.wait().unwrap();
     }
 
-    /// Until [`Self::thaw_agent`].
+    /// Suspends the agent until [`Self::thaw_agent`].
     pub(crate) fn freeze_agent(&self) {
         signal(self.agent.as_ref().unwrap().id(), Signal::STOP);
     }
@@ -92,15 +93,15 @@ impl Node {
         signal(self.agent.as_ref().unwrap().id(), Signal::CONT);
     }
 
-    /// SIGTERM of the agent, as for an upgrade.
+    /// Stops the agent with SIGTERM, as an upgrade would.
     pub(crate) fn stop_agent(&mut self) {
         let mut agent = self.agent.take().unwrap();
         signal(agent.id(), Signal::TERM);
         assert!(agent.wait().unwrap().success());
     }
 
-    pub(crate) fn layout(&self) -> Layout {
-        Layout::new(self.dir.path().join("data").canonicalize().unwrap())
+    pub(crate) fn layout(&self) -> DataLayout {
+        DataLayout::new(self.dir.path().join("data").canonicalize().unwrap())
     }
 
     pub(crate) fn keeper_pid(&self) -> u32 {
@@ -119,7 +120,7 @@ impl Node {
     }
 
     pub(crate) fn keeper_stop(&self, grace: &str) -> std::process::Output {
-        Command::new(PROGRAM)
+        Command::new(AGENT_BINARY)
             .args(["keeper-stop", "--grace", grace, "--dir"])
             .arg(self.dir.path().join("data"))
             .output()
@@ -127,7 +128,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     #[allow(clippy::print_stderr)]
     fn drop(&mut self) {
         if let Some(mut agent) = self.agent.take() {

@@ -1,52 +1,62 @@
-//! What holds on every library: on the one with scenarios, and on NVIDIA's own where the machine has it.
+//! Contract tests that run against the fake NVML library, and against NVIDIA's if it is installed.
 
 use std::collections::BTreeSet;
 
-use berth_agent::gpu::protocol::Line;
+use berth_agent::gpu::protocol::ProbeMessage;
 use berth_agent_core::telemetry::GpuIdentity;
-use berth_fake_nvml::scenario::Scenario;
+use berth_fake_nvml::scenario::NvmlScenario;
 use berth_types::GpuCondition;
 
-use super::harness::Probe;
+use super::harness::TestProbe;
 
-fn everywhere(test: impl Fn(Probe)) {
-    let libraries = [Some(Probe::fake(&Scenario::healthy(2))), Probe::real()];
-    libraries.into_iter().flatten().for_each(test);
+fn for_each_library(test: impl Fn(TestProbe)) {
+    let probes = [
+        Some(TestProbe::fake(&NvmlScenario::healthy(2))),
+        TestProbe::real(),
+    ];
+    probes.into_iter().flatten().for_each(test);
 }
 
 #[test]
-fn each_gpu_is_told_once_with_its_way_to_each_other() {
-    everywhere(|mut probe| {
-        let gpus = probe.until("the driver", |line| match line {
-            Line::Driver(driver) => {
+fn every_gpu_is_reported_once_with_all_paths() {
+    for_each_library(|mut probe| {
+        let gpus = probe.wait_for("the driver", |line| match line {
+            ProbeMessage::Driver(driver) => {
                 assert!(driver.version.is_some() && driver.nvml_version.is_some());
                 Some(driver.gpus)
             }
             _ => None,
         });
         assert!(gpus > 0, "there is a driver, and it lists nothing");
-        let mut found: Vec<GpuIdentity> = Vec::new();
-        let mut ways = BTreeSet::new();
+        let mut identities: Vec<GpuIdentity> = Vec::new();
+        let mut connected = BTreeSet::new();
         let pairs = usize::from(gpus) * usize::from(gpus - 1) / 2;
-        probe.until("all GPUs and the ways between them", |line| {
+        probe.wait_for("all GPUs and the ways between them", |line| {
             match line {
-                Line::Gpu(identity) => found.push(identity.clone()),
-                Line::Paths { paths } => {
-                    ways = paths.iter().map(|path| (path.a, path.b)).collect();
+                ProbeMessage::Gpu(identity) => identities.push(identity.clone()),
+                ProbeMessage::Paths { paths } => {
+                    connected = paths.iter().map(|path| (path.a, path.b)).collect();
                 }
                 _ => {}
             }
-            (found.len() == usize::from(gpus) && ways.len() == pairs).then_some(())
+            (identities.len() == usize::from(gpus) && connected.len() == pairs).then_some(())
         });
-        let names: BTreeSet<&str> = found.iter().map(|gpu| gpu.uuid.as_str()).collect();
-        assert_eq!(names.len(), found.len(), "each has its own: {found:?}");
-        assert!(ways.iter().all(|(a, b)| a < b && *b < gpus), "{ways:?}");
+        let uuids: BTreeSet<&str> = identities.iter().map(|gpu| gpu.uuid.as_str()).collect();
+        assert_eq!(
+            uuids.len(),
+            identities.len(),
+            "each has its own: {identities:?}"
+        );
+        assert!(
+            connected.iter().all(|(a, b)| a < b && *b < gpus),
+            "{connected:?}"
+        );
     });
 }
 
 #[test]
-fn what_is_read_holds_together() {
-    everywhere(|mut probe| {
+fn readings_are_self_consistent() {
+    for_each_library(|mut probe| {
         let identity = probe.identity(0);
         assert!(identity.uuid.starts_with("GPU-"), "{identity:?}");
         assert!(!identity.name.is_empty());
@@ -54,8 +64,8 @@ fn what_is_read_holds_together() {
         assert_eq!(reading.condition, GpuCondition::Answering);
         let memory = reading.memory.unwrap();
         assert_eq!(Some(memory.total_bytes), identity.mem_bytes);
-        let parts = memory.used_bytes + memory.free_bytes + memory.reserved_bytes;
-        assert_eq!(parts, memory.total_bytes);
+        let sum = memory.used_bytes + memory.free_bytes + memory.reserved_bytes;
+        assert_eq!(sum, memory.total_bytes);
         assert!(reading.processes.is_some());
         assert!(reading.temp_c.is_some_and(|t| (1..150).contains(&t)));
         assert!(reading.gpu_util_pct.is_none_or(|share| share <= 100));
@@ -64,17 +74,20 @@ fn what_is_read_holds_together() {
 }
 
 #[test]
-fn readings_that_are_asked_for_carry_the_number_and_come_later() {
-    everywhere(|mut probe| {
+fn requested_reading_is_fresh_and_carries_request_id() {
+    for_each_library(|mut probe| {
         let reading = probe.reading(0, "a reading", |_| true);
-        probe.say("look 7");
-        let look = probe.until("an answer", |line| match line {
-            Line::Reading { look, reading } if *look > 0 => Some((*look, (**reading).clone())),
+        probe.send("look 7");
+        let reply = probe.wait_for("an answer", |line| match line {
+            ProbeMessage::Reading {
+                poll: poll_id,
+                reading,
+            } if *poll_id > 0 => Some((*poll_id, (**reading).clone())),
             _ => None,
         });
-        assert_eq!(look.0, 7);
-        assert!(look.1.at_ms >= reading.at_ms);
-        assert!(look.1.index != 0 || look.1.energy_mj >= reading.energy_mj);
-        probe.hang_up();
+        assert_eq!(reply.0, 7);
+        assert!(reply.1.at_ms >= reading.at_ms);
+        assert!(reply.1.index != 0 || reply.1.energy_mj >= reading.energy_mj);
+        probe.close_and_wait();
     });
 }

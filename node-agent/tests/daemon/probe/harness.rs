@@ -1,4 +1,4 @@
-//! A probe that is read line by line and ended by its pid.
+//! Runs the NVML probe as a child process and parses its output.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -6,60 +6,60 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use berth_agent::gpu::protocol::Line;
+use berth_agent::gpu::protocol::ProbeMessage;
 use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
-use berth_fake_nvml::Stage;
-use berth_fake_nvml::scenario::Scenario;
+use berth_fake_nvml::ScenarioPlayer;
+use berth_fake_nvml::scenario::NvmlScenario;
 use tempfile::TempDir;
 
-pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_berth-agent");
+pub(crate) const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_berth-agent");
 /// How long anything may take before a test fails; generous, because the machine may be busy.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A probe.
-pub(crate) struct Probe {
+/// A probe process, killed on drop.
+pub(crate) struct TestProbe {
     child: Child,
-    lines: Receiver<Line>,
-    stage: Option<(TempDir, Stage)>,
+    lines: Receiver<ProbeMessage>,
+    player: Option<(TempDir, ScenarioPlayer)>,
 }
 
-impl Probe {
-    /// On the library with scenarios.
-    pub(crate) fn fake(scenario: &Scenario) -> Self {
+impl TestProbe {
+    /// Starts a probe on the fake NVML library.
+    pub(crate) fn fake(scenario: &NvmlScenario) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut stage = Stage::new(dir.path());
-        stage.play(scenario).unwrap();
-        let mut command = Command::new(PROGRAM);
+        let mut player = ScenarioPlayer::new(dir.path());
+        player.play(scenario).unwrap();
+        let mut command = Command::new(AGENT_BINARY);
         command
             .args(["nvml-probe", "--interval", "30ms", "--library"])
-            .arg(berth_fake_nvml::library().unwrap())
+            .arg(berth_fake_nvml::library_path().unwrap())
             .args(["--tasks-dir", "/d/tasks"])
-            .env("FAKE_NVML_SCENARIO", stage.file());
-        Self::start(command, Some((dir, stage)))
+            .env("FAKE_NVML_SCENARIO", player.file());
+        Self::start(command, Some((dir, player)))
     }
 
-    /// On the machine's own library, if it has one.
+    /// Starts a probe on NVIDIA's library. `None` if that is not installed.
     pub(crate) fn real() -> Option<Self> {
         let start = || {
-            let mut command = Command::new(PROGRAM);
+            let mut command = Command::new(AGENT_BINARY);
             command.args(["nvml-probe", "--interval", "200ms"]);
             Self::start(command, None)
         };
-        let first = start().until("a first word", |line| match line {
-            Line::Driver(_) | Line::Failed { .. } => Some(line.clone()),
+        let first = start().wait_for("a first word", |line| match line {
+            ProbeMessage::Driver(_) | ProbeMessage::Failed { .. } => Some(line.clone()),
             _ => None,
         });
         match first {
-            Line::Failed { why } => {
-                let missing = why.contains("libnvidia-ml") && why.contains("cannot open");
-                assert!(missing, "there is a library, and it fails: {why}");
+            ProbeMessage::Failed { reason } => {
+                let missing = reason.contains("libnvidia-ml") && reason.contains("cannot open");
+                assert!(missing, "there is a library, and it fails: {reason}");
                 None
             }
             _ => Some(start()),
         }
     }
 
-    fn start(mut command: Command, stage: Option<(TempDir, Stage)>) -> Self {
+    fn start(mut command: Command, player: Option<(TempDir, ScenarioPlayer)>) -> Self {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -69,7 +69,7 @@ impl Probe {
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
-                let line = Line::decode(&line).unwrap_or_else(|e| panic!("{e}: {line}"));
+                let line = ProbeMessage::decode(&line).unwrap_or_else(|e| panic!("{e}: {line}"));
                 if sender.send(line).is_err() {
                     return;
                 }
@@ -78,29 +78,35 @@ impl Probe {
         Self {
             child,
             lines,
-            stage,
+            player,
         }
     }
 
-    /// Plays another scenario.
-    pub(crate) fn play(&mut self, scenario: &Scenario) {
-        let (_, stage) = self.stage.as_mut().expect("a scenario is played");
-        stage.play(scenario).unwrap();
+    /// Switches the fake library to another scenario.
+    pub(crate) fn play(&mut self, scenario: &NvmlScenario) {
+        let (_, player) = self.player.as_mut().expect("a scenario is played");
+        player.play(scenario).unwrap();
     }
 
-    /// The first line for which there is an answer.
-    pub(crate) fn until<T>(&mut self, what: &str, mut test: impl FnMut(&Line) -> Option<T>) -> T {
-        let end = Instant::now() + DEADLINE;
+    /// Reads lines until `extract` returns a value.
+    pub(crate) fn wait_for<T>(
+        &mut self,
+        description: &str,
+        mut extract: impl FnMut(&ProbeMessage) -> Option<T>,
+    ) -> T {
+        let deadline = Instant::now() + DEADLINE;
         loop {
-            let left = end.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.lines.recv_timeout(remaining) {
                 Ok(line) => {
-                    if let Some(found) = test(&line) {
+                    if let Some(found) = extract(&line) {
                         return found;
                     }
                 }
-                Err(RecvTimeoutError::Timeout) => panic!("in vain: {what}"),
-                Err(RecvTimeoutError::Disconnected) => panic!("the probe ended before {what}"),
+                Err(RecvTimeoutError::Timeout) => panic!("in vain: {description}"),
+                Err(RecvTimeoutError::Disconnected) => {
+                    panic!("the probe ended before {description}")
+                }
             }
         }
     }
@@ -108,11 +114,13 @@ impl Probe {
     pub(crate) fn reading(
         &mut self,
         index: u16,
-        what: &str,
-        test: impl Fn(&GpuReading) -> bool,
+        description: &str,
+        predicate: impl Fn(&GpuReading) -> bool,
     ) -> GpuReading {
-        self.until(what, |line| match line {
-            Line::Reading { reading, .. } if reading.index == index && test(reading) => {
+        self.wait_for(description, |line| match line {
+            ProbeMessage::Reading { reading, .. }
+                if reading.index == index && predicate(reading) =>
+            {
                 Some((**reading).clone())
             }
             _ => None,
@@ -120,40 +128,40 @@ impl Probe {
     }
 
     pub(crate) fn identity(&mut self, index: u16) -> GpuIdentity {
-        self.until("an identity", |line| match line {
-            Line::Gpu(identity) if identity.index == index => Some(identity.clone()),
+        self.wait_for("an identity", |line| match line {
+            ProbeMessage::Gpu(identity) if identity.index == index => Some(identity.clone()),
             _ => None,
         })
     }
 
-    pub(crate) fn say(&mut self, word: &str) {
+    pub(crate) fn send(&mut self, command: &str) {
         let stdin = self.child.stdin.as_mut().unwrap();
-        writeln!(stdin, "{word}").unwrap();
+        writeln!(stdin, "{command}").unwrap();
         stdin.flush().unwrap();
     }
 
-    /// Closes its standard input, as the agent's end does, and waits for its own end.
-    pub(crate) fn hang_up(mut self) {
+    /// Closes the probe's standard input, as an exiting agent does, and waits for it to exit.
+    pub(crate) fn close_and_wait(mut self) {
         self.child.stdin.take();
         let ended = || self.child.try_wait().unwrap();
-        berth_testkit::wait::blocking("the probe ends with its agent", ended).unwrap();
+        berth_testkit::wait::until_blocking("the probe ends with its agent", ended).unwrap();
     }
 }
 
-impl Drop for Probe {
+impl Drop for TestProbe {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A program that is the agent's with a scenario in its environment.
-pub(crate) fn with_scenario(dir: &TempDir, stage: &Stage) -> PathBuf {
+/// Writes a script that runs the agent binary with `FAKE_NVML_SCENARIO` set.
+pub(crate) fn write_agent_wrapper(dir: &TempDir, player: &ScenarioPlayer) -> PathBuf {
     use std::os::unix::fs::PermissionsExt;
     let path = dir.path().join("agent.sh");
     let script = format!(
-        "#!/bin/sh\nFAKE_NVML_SCENARIO='{}' exec '{PROGRAM}' \"$@\"\n",
-        stage.file().display()
+        "#!/bin/sh\nFAKE_NVML_SCENARIO='{}' exec '{AGENT_BINARY}' \"$@\"\n",
+        player.file().display()
     );
     std::fs::write(&path, script).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -1,4 +1,4 @@
-//! The probe as a process, on a library with scenarios; and, where the machine has NVIDIA's own, on that as well.
+//! Tests of the NVML probe process, on the fake library and, where installed, on NVIDIA's.
 
 mod contract;
 mod driver_faults;

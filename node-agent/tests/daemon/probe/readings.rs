@@ -1,17 +1,18 @@
-//! What a probe reads.
+//! Tests of the values that the probe reads from NVML.
 
-use berth_agent::gpu::protocol::Line;
+use berth_agent::gpu::protocol::ProbeMessage;
 use berth_agent_core::telemetry::{
-    GpuEcc, GpuIdentity, GpuMemory, GpuNvlink, GpuPath, GpuPcie, GpuReading, GpuRows, PciePath,
+    GpuEcc, GpuIdentity, GpuMemory, GpuNvlink, GpuPath, GpuPcie, GpuReading, GpuRowRemapping,
+    PciePath,
 };
-use berth_fake_nvml::scenario::{Curve, Mig, Nvlink, Process, Scenario};
+use berth_fake_nvml::scenario::{FakeMigDevice, FakeNvlink, FakeProcess, NvmlScenario, ValueCurve};
 use berth_types::GpuCondition;
 
-use super::harness::Probe;
+use super::harness::TestProbe;
 
 #[test]
-fn everything_that_is_supported_is_read() {
-    let mut probe = Probe::fake(&Scenario::healthy(2));
+fn all_supported_values_are_read() {
+    let mut probe = TestProbe::fake(&NvmlScenario::healthy(2));
     let identity = probe.identity(1);
     let expected = GpuIdentity {
         index: 1,
@@ -31,12 +32,12 @@ fn everything_that_is_supported_is_read() {
     };
     assert_eq!(identity, expected);
     let reading = probe.reading(1, "a reading", |_| true);
-    assert_eq!(reading, healthy(&reading));
+    assert_eq!(reading, healthy_reading(&reading));
     assert!(reading.mig.is_some_and(|mig| !mig.enabled));
 }
 
-/// What a healthy GPU shows, but for what differs from look to look.
-fn healthy(reading: &GpuReading) -> GpuReading {
+/// The expected reading of a healthy GPU. Fields that vary between samples are copied from `reading`.
+fn healthy_reading(reading: &GpuReading) -> GpuReading {
     GpuReading {
         index: 1,
         fabric_up: Some(true),
@@ -72,7 +73,7 @@ fn healthy(reading: &GpuReading) -> GpuReading {
             corrected_aggregate: Some(17),
             uncorrected_aggregate: Some(1),
         },
-        rows: GpuRows {
+        rows: GpuRowRemapping {
             corrected: Some(1),
             uncorrected: Some(0),
             pending: Some(false),
@@ -100,8 +101,8 @@ fn healthy(reading: &GpuReading) -> GpuReading {
 }
 
 #[test]
-fn what_is_not_supported_is_absent_and_never_zero() {
-    let mut probe = Probe::fake(&Scenario::bare(1));
+fn unsupported_values_are_absent_not_zero() {
+    let mut probe = TestProbe::fake(&NvmlScenario::bare(1));
     let identity = probe.identity(0);
     assert_eq!((identity.numa, identity.shares_memory), (None, true));
     let reading = probe.reading(0, "a reading", |_| true);
@@ -112,8 +113,8 @@ fn what_is_not_supported_is_absent_and_never_zero() {
         ..GpuReading::default()
     };
     assert_eq!(reading, bare);
-    let text = serde_json::to_value(&reading).unwrap();
-    let keys: Vec<&String> = text.as_object().unwrap().keys().collect();
+    let json = serde_json::to_value(&reading).unwrap();
+    let keys: Vec<&String> = json.as_object().unwrap().keys().collect();
     assert_eq!(
         keys,
         [
@@ -129,10 +130,10 @@ fn what_is_not_supported_is_absent_and_never_zero() {
 }
 
 #[test]
-fn older_drivers_tell_memory_by_the_older_call() {
-    let mut scenario = Scenario::healthy(1);
+fn memory_info_falls_back_to_v1_call() {
+    let mut scenario = NvmlScenario::healthy(1);
     scenario.gpu[0].unsupported = vec!["nvmlDeviceGetMemoryInfo_v2".into()];
-    let mut probe = Probe::fake(&scenario);
+    let mut probe = TestProbe::fake(&scenario);
     assert_eq!(probe.identity(0).mem_bytes, Some(80 << 30));
     let memory = GpuMemory {
         total_bytes: 80 << 30,
@@ -145,11 +146,11 @@ fn older_drivers_tell_memory_by_the_older_call() {
 
 #[test]
 fn values_change_over_time() {
-    let mut scenario = Scenario::healthy(1);
-    let steps = Curve::Steps(vec![(0.0, 0.0), (0.5, 40.0)]);
+    let mut scenario = NvmlScenario::healthy(1);
+    let steps = ValueCurve::Steps(vec![(0.0, 0.0), (0.5, 40.0)]);
     scenario.gpu[0].values.insert("throttle".into(), steps);
-    scenario.set(0, "temp_c", 93.0);
-    let mut probe = Probe::fake(&scenario);
+    scenario.set_reading(0, "temp_c", 93.0);
+    let mut probe = TestProbe::fake(&scenario);
     let hot = probe.reading(0, "heat that slows the clocks", |r| {
         r.throttle == Some(0x28)
     });
@@ -157,57 +158,57 @@ fn values_change_over_time() {
 }
 
 #[test]
-fn errors_of_links_are_added_up_where_there_are_no_totals() {
-    let mut scenario = Scenario::healthy(1);
+fn nvlink_errors_are_summed_without_field_values() {
+    let mut scenario = NvmlScenario::healthy(1);
     scenario.gpu[0].unsupported = vec!["nvmlDeviceGetFieldValues".into()];
-    scenario.gpu[0].nvlink = Some(Nvlink {
+    scenario.gpu[0].nvlink = Some(FakeNvlink {
         links: 4,
         switch: true,
-        ..Nvlink::default()
+        ..FakeNvlink::default()
     });
-    let reading = Probe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
     let nvlink = reading.nvlink.unwrap();
     assert_eq!((nvlink.links, nvlink.up), (4, 4));
     assert_eq!((nvlink.crc_flit, nvlink.replays), (Some(7), Some(3)));
     assert_eq!(
         (reading.mem_temp_c, reading.rows),
-        (None, GpuRows::default())
+        (None, GpuRowRemapping::default())
     );
 }
 
 #[test]
-fn links_that_are_down_are_told() {
-    let mut scenario = Scenario::healthy(1);
-    scenario.gpu[0].nvlink = Some(Nvlink {
+fn down_nvlinks_are_reported() {
+    let mut scenario = NvmlScenario::healthy(1);
+    scenario.gpu[0].nvlink = Some(FakeNvlink {
         links: 12,
         down: 5,
         switch: true,
-        ..Nvlink::default()
+        ..FakeNvlink::default()
     });
-    let reading = Probe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
     let nvlink = reading.nvlink.unwrap();
     assert_eq!((nvlink.links, nvlink.up), (12, 7));
 }
 
 #[test]
-fn parts_of_a_gpu_are_told() {
-    let mut scenario = Scenario::healthy(1);
-    scenario.set(0, "mig_mode", 1.0);
+fn mig_devices_are_reported() {
+    let mut scenario = NvmlScenario::healthy(1);
+    scenario.set_reading(0, "mig_mode", 1.0);
     scenario.gpu[0].mig = vec![
-        Mig {
+        FakeMigDevice {
             gpu_instance: 3,
             compute_instance: 3,
             memory_mib: 40_192,
             profile: None,
         },
-        Mig {
+        FakeMigDevice {
             gpu_instance: 2,
             compute_instance: 1,
             memory_mib: 20_096,
             profile: None,
         },
     ];
-    let reading = Probe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
     let mig = reading.mig.unwrap();
     assert!(mig.enabled && mig.pending);
     assert_eq!(mig.devices.len(), 2);
@@ -217,26 +218,26 @@ fn parts_of_a_gpu_are_told() {
 }
 
 #[test]
-fn processes_are_told_with_their_memory_and_whose_they_are() {
+fn processes_are_reported_with_memory_and_task() {
     let mut child = std::process::Command::new("sleep")
         .arg("60")
         .env("BERTH_TASK_DIR", "/d/tasks/7/2/0")
         .spawn()
         .unwrap();
     let pid = child.id();
-    let mut scenario = Scenario::healthy(1);
-    let process = |pid, memory| Process {
+    let mut scenario = NvmlScenario::healthy(1);
+    let process = |pid, memory| FakeProcess {
         pid,
         memory,
         from: 0.0,
         until: None,
-        ..Process::default()
+        ..FakeProcess::default()
     };
     scenario.gpu[0].process = vec![
         process(pid, Some(3 << 30)),
         process(std::process::id(), None),
     ];
-    let reading = Probe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
     child.kill().unwrap();
     child.wait().unwrap();
     let processes = reading.processes.unwrap();
@@ -250,28 +251,30 @@ fn processes_are_told_with_their_memory_and_whose_they_are() {
     assert_eq!(processes[1].task_dir, None);
 }
 
-fn paths(scenario: &Scenario) -> Vec<GpuPath> {
+fn paths(scenario: &NvmlScenario) -> Vec<GpuPath> {
     let count = scenario.gpu.len();
-    Probe::fake(scenario).until("paths between all", |line| match line {
-        Line::Paths { paths } if paths.len() == count * (count - 1) / 2 => Some(paths.clone()),
+    TestProbe::fake(scenario).wait_for("paths between all", |line| match line {
+        ProbeMessage::Paths { paths } if paths.len() == count * (count - 1) / 2 => {
+            Some(paths.clone())
+        }
         _ => None,
     })
 }
 
 #[test]
-fn paths_between_gpus_are_told() {
-    let mut scenario = Scenario::healthy(4);
+fn paths_between_gpus_are_reported() {
+    let mut scenario = NvmlScenario::healthy(4);
     for (index, gpu) in scenario.gpu.iter_mut().enumerate() {
         // Pairs 0-1 and 2-3, each on its own socket.
         let index = u32::try_from(index).unwrap();
         gpu.numa = Some(index / 2);
-        gpu.nvlink = Some(Nvlink {
+        gpu.nvlink = Some(FakeNvlink {
             links: 4,
             peers: vec![index ^ 1],
-            ..Nvlink::default()
+            ..FakeNvlink::default()
         });
     }
-    let told: Vec<(u16, u16, bool, Option<PciePath>)> = paths(&scenario)
+    let reported: Vec<(u16, u16, bool, Option<PciePath>)> = paths(&scenario)
         .iter()
         .map(|path| (path.a, path.b, path.nvlink, path.pcie))
         .collect();
@@ -284,14 +287,18 @@ fn paths_between_gpus_are_told() {
         (1, 3, false, far),
         (2, 3, true, near),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
 }
 
 #[test]
-fn a_switch_joins_all() {
-    assert!(paths(&Scenario::healthy(3)).iter().all(|path| path.nvlink));
-    // Also where the driver does not speak of direct access.
-    let mut scenario = Scenario::healthy(3);
+fn nvswitch_connects_all_gpus() {
+    assert!(
+        paths(&NvmlScenario::healthy(3))
+            .iter()
+            .all(|path| path.nvlink)
+    );
+    // This also holds if the driver does not report P2P status.
+    let mut scenario = NvmlScenario::healthy(3);
     for gpu in &mut scenario.gpu {
         gpu.unsupported = vec!["nvmlDeviceGetP2PStatus".into()];
     }
@@ -299,39 +306,39 @@ fn a_switch_joins_all() {
 }
 
 #[test]
-fn what_the_driver_advises_is_read_and_decides_whether_a_gpu_is_of_use() {
+fn recovery_action_determines_gpu_condition() {
     use GpuCondition::{Answering, ResetRequired};
-    let busy = || Process {
+    let busy = || FakeProcess {
         pid: std::process::id(),
         memory: Some(1),
         from: 0.0,
         until: None,
-        ..Process::default()
+        ..FakeProcess::default()
     };
-    for (action, idle, used) in [
+    for (action, when_idle, when_busy) in [
         (0u8, Answering, Answering),
         (1, ResetRequired, ResetRequired),
         (2, ResetRequired, ResetRequired),
-        // What runs there may end in peace.
+        // Running processes may finish first.
         (4, ResetRequired, Answering),
         (5, Answering, Answering),
     ] {
-        let mut scenario = Scenario::healthy(2);
-        scenario.set(0, "recovery_action", f64::from(action));
-        scenario.set(1, "recovery_action", f64::from(action));
+        let mut scenario = NvmlScenario::healthy(2);
+        scenario.set_reading(0, "recovery_action", f64::from(action));
+        scenario.set_reading(1, "recovery_action", f64::from(action));
         scenario.gpu[1].process = vec![busy()];
-        let mut probe = Probe::fake(&scenario);
-        let advice = |r: &GpuReading| r.recovery_action == Some(u64::from(action));
-        let found = [0, 1].map(|gpu| probe.reading(gpu, "the advice", advice).condition);
-        assert_eq!(found, [idle, used], "{action}");
+        let mut probe = TestProbe::fake(&scenario);
+        let has_action = |r: &GpuReading| r.recovery_action == Some(u64::from(action));
+        let conditions = [0, 1].map(|gpu| probe.reading(gpu, "the advice", has_action).condition);
+        assert_eq!(conditions, [when_idle, when_busy], "{action}");
     }
 }
 
 #[test]
-fn a_partitioned_gpu_that_is_to_be_whole_again_wants_its_reset() {
-    let mut scenario = Scenario::healthy(1);
-    scenario.set(0, "mig_mode", 1.0);
+fn pending_mig_disable_requires_reset() {
+    let mut scenario = NvmlScenario::healthy(1);
+    scenario.set_reading(0, "mig_mode", 1.0);
     scenario.gpu[0].mig_changes = true;
-    let reading = Probe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
     assert_eq!(reading.condition, GpuCondition::ResetRequired);
 }

@@ -1,258 +1,278 @@
-//! The agent's side: probes that are silent or hang are replaced, and somebody knows.
+//! Tests of the agent's probe supervision: silent or hung probes are reported and replaced.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_agent::gpu::supervisor::{Looks, News, Settings, start};
-use berth_fake_nvml::Stage;
+use berth_agent::gpu::supervisor::{ProbeHandle, ProbeSettings, ProbeUpdate, start};
+use berth_fake_nvml::ScenarioPlayer;
 use berth_fake_nvml::playback::device_file;
-use berth_fake_nvml::scenario::{Hang, Scenario};
+use berth_fake_nvml::scenario::{HangingCall, NvmlScenario};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::harness::{DEADLINE, PROGRAM, Probe, with_scenario};
+use super::harness::{AGENT_BINARY, DEADLINE, TestProbe, write_agent_wrapper};
 
-struct Watched {
+struct SupervisedProbe {
     dir: TempDir,
-    stage: Stage,
-    looks: Looks,
-    news: UnboundedReceiver<News>,
+    player: ScenarioPlayer,
+    handle: ProbeHandle,
+    updates: UnboundedReceiver<ProbeUpdate>,
 }
 
-impl Watched {
-    fn start(scenario: &Scenario) -> Self {
+impl SupervisedProbe {
+    fn start(scenario: &NvmlScenario) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut stage = Stage::new(dir.path());
-        stage.play(scenario).unwrap();
-        let (program, library) = (with_scenario(&dir, &stage), berth_fake_nvml::library());
-        Self::with(dir, stage, program, library.ok())
+        let mut player = ScenarioPlayer::new(dir.path());
+        player.play(scenario).unwrap();
+        let (program, library) = (
+            write_agent_wrapper(&dir, &player),
+            berth_fake_nvml::library_path(),
+        );
+        Self::with_library(dir, player, program, library.ok())
     }
 
-    fn with(dir: TempDir, stage: Stage, program: PathBuf, library: Option<PathBuf>) -> Self {
-        let settings = Settings {
+    fn with_library(
+        dir: TempDir,
+        player: ScenarioPlayer,
+        program: PathBuf,
+        library: Option<PathBuf>,
+    ) -> Self {
+        let settings = ProbeSettings {
             program,
             library,
             tasks_dir: dir.path().join("tasks"),
-            // A GPU that was let go of is looked at every 30 intervals: more than once within the deadline.
+            // A released GPU is checked every 30 intervals, which is more than once per deadline.
             interval: Duration::from_millis(20),
             deadline: Duration::from_millis(1_500),
             host_root: dir.path().into(),
             sysfs: "/nowhere".into(),
         };
-        let (sender, news) = unbounded_channel();
-        let looks = start(settings, move |n| drop(sender.send(n)));
+        let (sender, updates) = unbounded_channel();
+        let handle = start(settings, move |update| drop(sender.send(update)));
         Self {
             dir,
-            stage,
-            looks,
-            news,
+            player,
+            handle,
+            updates,
         }
     }
 
-    /// On the library with scenarios, and on the machine's own if it has one.
-    fn everywhere() -> Vec<Self> {
-        let mut all = vec![Self::start(&Scenario::healthy(2))];
-        if Probe::real().is_some() {
+    /// One probe on the fake NVML library, and one on NVIDIA's if it is installed.
+    fn on_each_library() -> Vec<Self> {
+        let mut probes = vec![Self::start(&NvmlScenario::healthy(2))];
+        if TestProbe::real().is_some() {
             let dir = tempfile::tempdir().unwrap();
-            let stage = Stage::new(dir.path());
-            all.push(Self::with(dir, stage, PROGRAM.into(), None));
+            let player = ScenarioPlayer::new(dir.path());
+            probes.push(Self::with_library(dir, player, AGENT_BINARY.into(), None));
         }
-        all
+        probes
     }
 
-    async fn until<T>(&mut self, what: &str, mut test: impl FnMut(News) -> Option<T>) -> T {
+    async fn wait_for<T>(
+        &mut self,
+        description: &str,
+        mut extract: impl FnMut(ProbeUpdate) -> Option<T>,
+    ) -> T {
         let found = async {
             loop {
-                let news = self.news.recv().await.expect("it is watched");
-                if let Some(found) = test(news) {
+                let update = self.updates.recv().await.expect("it is watched");
+                if let Some(found) = extract(update) {
                     return found;
                 }
             }
         };
         let found = tokio::time::timeout(DEADLINE, found).await;
-        found.unwrap_or_else(|_| panic!("in vain: {what}"))
+        found.unwrap_or_else(|_| panic!("in vain: {description}"))
     }
 
     async fn started(&mut self) -> (u32, u64) {
-        self.until("a start", |news| match news {
-            News::Started { pid, restarts, .. } => Some((pid, restarts)),
+        self.wait_for("a start", |update| match update {
+            ProbeUpdate::Started { pid, restarts, .. } => Some((pid, restarts)),
             _ => None,
         })
         .await
     }
 
     async fn reading(&mut self, index: u16) -> u64 {
-        self.until("a reading", |news| match news {
-            News::Reading { look, reading } if reading.index == index => Some(look),
+        self.wait_for("a reading", |update| match update {
+            ProbeUpdate::Reading {
+                poll: poll_id,
+                reading,
+            } if reading.index == index => Some(poll_id),
             _ => None,
         })
         .await
     }
 }
 
-fn pid(number: u32) -> Pid {
-    Pid::from_raw(i32::try_from(number).unwrap()).unwrap()
+fn pid(raw_pid: u32) -> Pid {
+    Pid::from_raw(i32::try_from(raw_pid).unwrap()).unwrap()
 }
 
-fn alive(number: u32) -> bool {
-    std::path::Path::new(&format!("/proc/{number}")).exists()
+fn is_alive(raw_pid: u32) -> bool {
+    std::path::Path::new(&format!("/proc/{raw_pid}")).exists()
 }
 
 #[tokio::test]
-async fn the_operators_driver_is_picked_up_and_released() {
+async fn gpu_operator_driver_is_picked_up_and_released() {
     let dir = tempfile::tempdir().unwrap();
     let libraries = dir.path().join("run/nvidia/driver/usr/lib64");
     let ready = dir.path().join("run/nvidia/validations/.driver-ctr-ready");
     std::fs::create_dir_all(&libraries).unwrap();
     std::fs::create_dir_all(ready.parent().unwrap()).unwrap();
-    let library = berth_fake_nvml::library().unwrap();
+    let library = berth_fake_nvml::library_path().unwrap();
     std::fs::copy(library, libraries.join("libnvidia-ml.so.1")).unwrap();
-    let mut stage = Stage::new(dir.path());
-    stage.play(&Scenario::healthy(1)).unwrap();
-    let program = with_scenario(&dir, &stage);
-    let mut watched = Watched::with(dir, stage, program, None);
-    watched.started().await;
+    let mut player = ScenarioPlayer::new(dir.path());
+    player.play(&NvmlScenario::healthy(1)).unwrap();
+    let program = write_agent_wrapper(&dir, &player);
+    let mut probe = SupervisedProbe::with_library(dir, player, program, None);
+    probe.started().await;
     std::fs::write(&ready, "").unwrap();
-    let (holder, _) = watched.started().await;
-    watched.reading(0).await;
+    let (holder, _) = probe.started().await;
+    probe.reading(0).await;
     std::fs::remove_file(&ready).unwrap();
-    watched.started().await;
-    assert!(!alive(holder));
+    probe.started().await;
+    assert!(!is_alive(holder));
 }
 
 #[tokio::test]
-async fn a_silent_probe_is_killed_and_another_one_reads_on() {
-    for watched in Watched::everywhere() {
-        silent(watched).await;
+async fn silent_probe_is_replaced() {
+    for probe in SupervisedProbe::on_each_library() {
+        check_silent_probe(probe).await;
     }
 }
 
-async fn silent(mut watched: Watched) {
-    let (first, restarts) = watched.started().await;
+async fn check_silent_probe(mut probe: SupervisedProbe) {
+    let (first, restarts) = probe.started().await;
     assert_eq!(restarts, 0);
-    watched.reading(0).await;
-    watched.looks.ask(5);
+    probe.reading(0).await;
+    probe.handle.request_poll(5);
     kill_process(pid(first), Signal::STOP).unwrap();
-    let why = watched
-        .until("silence", |news| match news {
-            News::Silent { why } => Some(why),
+    let reason = probe
+        .wait_for("silence", |update| match update {
+            ProbeUpdate::Silent { reason } => Some(reason),
             _ => None,
         })
         .await;
-    assert!(why.contains("silent for 1.5s"), "{why}");
-    assert!(!alive(first));
-    let (second, restarts) = watched.started().await;
+    assert!(reason.contains("silent for 1.5s"), "{reason}");
+    assert!(!is_alive(first));
+    let (second, restarts) = probe.started().await;
     assert_ne!(second, first);
     assert_eq!(restarts, 1);
-    // What was asked of the one before is asked again.
-    while watched.reading(0).await < 5 {}
+    // The request sent to the old probe is repeated to the new one.
+    while probe.reading(0).await < 5 {}
 }
 
 #[tokio::test]
-async fn a_hanging_call_is_told_and_the_probe_replaced() {
-    let mut scenario = Scenario::healthy(2);
-    let mut watched = Watched::start(&scenario);
-    let (first, _) = watched.started().await;
-    watched.reading(0).await;
-    watched.reading(1).await;
-    scenario.hang = vec![Hang {
+async fn hung_call_is_reported_and_probe_replaced() {
+    let mut scenario = NvmlScenario::healthy(2);
+    let mut probe = SupervisedProbe::start(&scenario);
+    let (first, _) = probe.started().await;
+    probe.reading(0).await;
+    probe.reading(1).await;
+    scenario.hang = vec![HangingCall {
         call: "*".into(),
         gpu: Some(1),
         from: 0.0,
         until: None,
     }];
-    watched.stage.play(&scenario).unwrap();
-    let calls = watched
-        .until("the hang", |news| match news {
-            News::Hanging(calls) => Some(calls),
+    probe.player.play(&scenario).unwrap();
+    let calls = probe
+        .wait_for("the hang", |update| match update {
+            ProbeUpdate::Hanging(calls) => Some(calls),
             _ => None,
         })
         .await;
     assert!(calls.iter().any(|call| call.index == Some(1)), "{calls:?}");
-    let (second, _) = watched.started().await;
-    assert!(!alive(first) && second != first);
-    // The other GPU is read by the new one, too.
-    watched.reading(0).await;
+    let (second, _) = probe.started().await;
+    assert!(!is_alive(first) && second != first);
+    // The new probe still reads the other GPU.
+    probe.reading(0).await;
     scenario.hang.clear();
-    watched.stage.play(&scenario).unwrap();
-    watched.reading(1).await;
+    probe.player.play(&scenario).unwrap();
+    probe.reading(1).await;
 }
 
 #[tokio::test]
-async fn a_driver_that_comes_later_is_found() {
-    let mut scenario = Scenario::healthy(1);
+async fn driver_loaded_later_is_found() {
+    let mut scenario = NvmlScenario::healthy(1);
     scenario.driver_loaded = false;
-    let mut watched = Watched::start(&scenario);
-    let why = watched
-        .until("silence", |news| match news {
-            News::Silent { why } => Some(why),
+    let mut probe = SupervisedProbe::start(&scenario);
+    let reason = probe
+        .wait_for("silence", |update| match update {
+            ProbeUpdate::Silent { reason } => Some(reason),
             _ => None,
         })
         .await;
-    assert!(why.contains("driver is not loaded"), "{why}");
+    assert!(reason.contains("driver is not loaded"), "{reason}");
     scenario.driver_loaded = true;
-    watched.stage.play(&scenario).unwrap();
-    watched.reading(0).await;
+    probe.player.play(&scenario).unwrap();
+    probe.reading(0).await;
 }
 
 #[tokio::test]
-async fn nobody_is_left_when_nobody_wants_readings() {
-    for mut watched in Watched::everywhere() {
-        let (first, _) = watched.started().await;
-        watched.reading(0).await;
-        let Watched {
-            looks,
-            mut news,
+async fn probe_exits_when_handle_is_dropped() {
+    for mut probe in SupervisedProbe::on_each_library() {
+        let (first, _) = probe.started().await;
+        probe.reading(0).await;
+        let SupervisedProbe {
+            handle,
+            mut updates,
             dir: _dir,
             ..
-        } = watched;
-        drop(looks);
-        let closed = async { while news.recv().await.is_some() {} };
+        } = probe;
+        drop(handle);
+        let closed = async { while updates.recv().await.is_some() {} };
         tokio::time::timeout(DEADLINE, closed).await.unwrap();
-        assert!(!alive(first));
+        assert!(!is_alive(first));
     }
 }
 
 /// Processes that have a GPU's device file open.
 fn holders(file: &Path) -> Vec<String> {
     let file = file.canonicalize().unwrap();
-    let has_it = |process: &PathBuf| {
+    let has_open = |process: &PathBuf| {
         let open = std::fs::read_dir(process.join("fd"));
         let mut links = open.into_iter().flatten().flatten();
-        links.any(|link| std::fs::read_link(link.path()).is_ok_and(|to| to == file))
+        links.any(|link| std::fs::read_link(link.path()).is_ok_and(|target| target == file))
     };
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
-    let holders = processes.map(|process| process.path()).filter(has_it);
+    let holders = processes.map(|process| process.path()).filter(has_open);
     holders.map(|path| path.display().to_string()).collect()
 }
 
 #[tokio::test]
-async fn a_gpu_that_is_to_be_reset_is_let_go_of_until_it_was() {
-    let mut scenario = Scenario::healthy(2);
-    let mut watched = Watched::start(&scenario);
-    let file = |gpu| device_file(watched.stage.file(), gpu);
+async fn gpu_awaiting_reset_is_released_until_reset() {
+    let mut scenario = NvmlScenario::healthy(2);
+    let mut probe = SupervisedProbe::start(&scenario);
+    let file = |gpu| device_file(probe.player.file(), gpu);
     let files = [file(0), file(1)];
-    watched.reading(1).await;
+    probe.reading(1).await;
     assert_eq!(holders(&files[1]).len(), 1);
-    scenario.set(1, "recovery_action", 1.0);
-    watched.stage.play(&scenario).unwrap();
-    let without = |news| match news {
-        News::Started { without, .. } => Some(without),
+    scenario.set_reading(1, "recovery_action", 1.0);
+    probe.player.play(&scenario).unwrap();
+    let excluded_gpus = |update| match update {
+        ProbeUpdate::Started {
+            without: excluded, ..
+        } => Some(excluded),
         _ => None,
     };
-    assert_eq!(watched.until("another probe", without).await, [1]);
-    watched.reading(0).await;
+    assert_eq!(probe.wait_for("another probe", excluded_gpus).await, [1]);
+    probe.reading(0).await;
     assert_eq!(holders(&files[0]).len(), 1, "the other one is read on");
-    // But for the moments in which somebody looks whether it was reset.
-    let free = async {
+    // The device is closed, except for brief checks of whether it has been reset.
+    let released = async {
         while !holders(&files[1]).is_empty() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, free).await.unwrap();
-    scenario.set(1, "recovery_action", 0.0);
-    watched.stage.play(&scenario).unwrap();
-    assert_eq!(watched.until("another probe", without).await, [0u16; 0]);
-    watched.reading(1).await;
+    tokio::time::timeout(DEADLINE, released).await.unwrap();
+    scenario.set_reading(1, "recovery_action", 0.0);
+    probe.player.play(&scenario).unwrap();
+    assert_eq!(
+        probe.wait_for("another probe", excluded_gpus).await,
+        [0u16; 0]
+    );
+    probe.reading(1).await;
 }

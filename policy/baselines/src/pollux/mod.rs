@@ -1,15 +1,15 @@
-//! `pollux`: goodput by a genetic search, blind to GPU models.
+//! `pollux`: maximises goodput with a genetic search that ignores GPU models.
 //!
 //! Source: Qiao, Choe, Subramanya, Neiswanger, Ho, Zhang, Ganger and Xing, "Pollux: Co-adaptive Cluster Scheduling for
-//! Goodput-Optimized Deep Learning", OSDI 2021, section 4.2, on several GPU models as the Sia artifact (SOSP 2023) runs it:
-//! nodes are cut into pieces of the size of the smallest; a job's model of its speed is one for all; an allocation that
-//! mixes GPU models keeps only the commonest.
+//! Goodput-Optimized Deep Learning", OSDI 2021, section 4.2. Mixed clusters are handled as in the Sia artifact (SOSP
+//! 2023): nodes are split into virtual nodes of the smallest node's size, each job has one speed model for all GPUs,
+//! and an allocation that mixes GPU models keeps only the commonest.
 //!
 //! Deviations:
 //! - Ties between GPU models go to the scarcer one.
-//! - Jobs that are being launched or stopped are left out of the search, with their GPUs; so are running jobs whose speed
-//!   nobody knows.
-//! - Jobs of other shapes than one gang of single-GPU workers are left to the planner, behind the others.
+//! - Jobs that are launching or stopping, and running jobs of unknown speed, are left out of the search with their
+//!   GPUs.
+//! - Jobs other than a single gang of one-GPU workers are left to the planner, after the others.
 
 mod pareto;
 mod problem;
@@ -18,79 +18,80 @@ mod virtual_nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::estimate::Configuration;
-use berth_planner::policy::{Backfill, Policy, Proposal, View};
-use berth_policy::fleet::{Cadence, Fleet, Managed, exchange, rest, waits_for_others};
-use berth_policy::options::{NameError, Options};
+use berth_planner::estimate::WorkerConfiguration;
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
+use berth_policy::fleet::{
+    DecisionTimer, GpuFleet, ManagedJob, transition_bundles, unplaced_bundles, waits_for_capacity,
+};
+use berth_policy::options::{PolicyNameError, PolicyOptions};
 use berth_types::JobId;
-use problem::{Contender, Dice, Genes, Problem, RESTART_MS};
+use problem::{AllocationMatrix, AllocationProblem, RESTART_MS, SearchJob, SplitMix64};
 use rand_chacha::ChaCha8Rng;
 use search::search;
-use virtual_nodes::Pieces;
+use virtual_nodes::VirtualNodes;
 
-/// Usual time between two rounds.
-const INTERVAL_MS: u64 = 60_000;
+const DEFAULT_INTERVAL_MS: u64 = 60_000;
 
-/// Why a job waits that gets nothing.
-const WAITS: &str = "other jobs get more goodput from the GPUs";
+const WAIT_REASON: &str = "other jobs get more goodput from the GPUs";
 
-/// Goodput by a genetic search.
+/// The `pollux` policy.
 #[derive(Debug)]
 pub struct Pollux {
     power: f64,
-    cadence: Cadence,
-    /// The last round's best solutions, and whose their rows are.
-    solutions: Vec<Genes>,
-    order: Vec<JobId>,
-    /// What each job was last given, piece by piece.
-    given: BTreeMap<JobId, Genes>,
+    timer: DecisionTimer,
+    /// The last round's best solutions. Their rows belong to the jobs in `row_jobs`.
+    solutions: Vec<AllocationMatrix>,
+    row_jobs: Vec<JobId>,
+    /// Each job's last allocation, in GPUs per virtual node.
+    allocations: BTreeMap<JobId, AllocationMatrix>,
 }
 
 impl Default for Pollux {
     fn default() -> Self {
         Self {
             power: -1.0,
-            cadence: Cadence::new(INTERVAL_MS),
+            timer: DecisionTimer::new(DEFAULT_INTERVAL_MS),
             solutions: Vec::new(),
-            order: Vec::new(),
-            given: BTreeMap::new(),
+            row_jobs: Vec::new(),
+            allocations: BTreeMap::new(),
         }
     }
 }
 
 impl Pollux {
-    /// With settings: `power` (below 0), `interval` (seconds).
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        let usual = Self::default();
-        let interval_s: u64 = options.number("interval", INTERVAL_MS / 1000, 0..=86_400)?;
+    /// Reads the options `power` (negative) and `interval` (seconds).
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        let defaults = Self::default();
+        let interval_s: u64 = options.number("interval", DEFAULT_INTERVAL_MS / 1000, 0..=86_400)?;
         Ok(Self {
-            power: options.number("power", usual.power, -10.0..=-0.01)?,
-            cadence: Cadence::new(interval_s * 1000),
-            ..usual
+            power: options.number("power", defaults.power, -10.0..=-0.01)?,
+            timer: DecisionTimer::new(interval_s * 1000),
+            ..defaults
         })
     }
 
-    /// The last round's solutions for today's jobs; what they have now if there are none. As in the artifact, rows go to the
-    /// jobs that are still there by rank: jobs that overtook each other change places.
-    fn seeds(&self, jobs: &[&Managed<'_>], problem: &Problem) -> Vec<Genes> {
+    /// Maps the last round's solutions to the current jobs, or falls back to the current allocation. As in the
+    /// artifact, rows are matched by rank, so jobs that overtook each other swap rows.
+    fn seeds(
+        &self,
+        jobs: &[&ManagedJob<'_>],
+        problem: &AllocationProblem,
+    ) -> Vec<AllocationMatrix> {
         let nodes = problem.nodes();
-        let now: BTreeSet<JobId> = jobs.iter().map(|job| job.job.id).collect();
-        let before: BTreeSet<JobId> = self.order.iter().copied().collect();
-        let stayed = self
-            .order
+        let current: BTreeSet<JobId> = jobs.iter().map(|job| job.job.id).collect();
+        let previous: BTreeSet<JobId> = self.row_jobs.iter().copied().collect();
+        let surviving = self
+            .row_jobs
             .iter()
             .enumerate()
-            .filter(|(_, job)| now.contains(job));
-        let from: Vec<usize> = stayed.map(|(row, _)| row).collect();
-        let known = jobs
+            .filter(|(_, job)| current.contains(job));
+        let from: Vec<usize> = surviving.map(|(row, _)| row).collect();
+        let carried = jobs
             .iter()
             .enumerate()
-            .filter(|(_, job)| before.contains(&job.job.id));
-        let to: Vec<usize> = known.map(|(row, _)| row).collect();
-        let seed = |old: &Genes| {
+            .filter(|(_, job)| previous.contains(&job.job.id));
+        let to: Vec<usize> = carried.map(|(row, _)| row).collect();
+        let seed = |old: &AllocationMatrix| {
             let mut seed = vec![0; jobs.len() * nodes];
             for (from, to) in from.iter().zip(&to) {
                 let row = &old[from * nodes..(from + 1) * nodes];
@@ -98,10 +99,10 @@ impl Pollux {
             }
             seed
         };
-        let fits = |old: &&Genes| old.len() == self.order.len() * nodes;
-        let seeds: Vec<Genes> = self.solutions.iter().filter(fits).map(seed).collect();
+        let fits = |old: &&AllocationMatrix| old.len() == self.row_jobs.len() * nodes;
+        let seeds: Vec<AllocationMatrix> = self.solutions.iter().filter(fits).map(seed).collect();
         if seeds.is_empty() {
-            vec![problem.base.clone()]
+            vec![problem.current.clone()]
         } else {
             seeds
         }
@@ -113,135 +114,139 @@ impl Policy for Pollux {
         "pollux"
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = Proposal {
             bundles: Vec::new(),
-            backfill: Backfill::Greedy,
+            backfill: BackfillMode::Greedy,
             sizes_jobs: true,
             ..Proposal::default()
         };
-        let due = self.cadence.is_due(view.now_ms);
-        proposal.wake_ms = self.cadence.wake_ms();
+        let due = self.timer.restart_if_due(view.now_ms);
+        proposal.wake_ms = self.timer.wake_ms();
         if !due {
             return proposal;
         }
-        let fleet = Fleet::of(view).keeping_unknown();
-        let pieces = Pieces::of(&fleet);
-        let mut jobs: Vec<&Managed<'_>> = fleet.jobs.iter().filter(|job| !job.pinned).collect();
-        // Least served first: they keep contested GPUs.
-        jobs.sort_by_key(|job| (attained(job, view.now_ms), job.job.submitted_ms));
-        let mut given: BTreeMap<JobId, Genes> = BTreeMap::new();
+        let fleet = GpuFleet::from_view(view).pin_unprofiled();
+        let vnodes = VirtualNodes::new(&fleet);
+        let mut jobs: Vec<&ManagedJob<'_>> = fleet.jobs.iter().filter(|job| !job.pinned).collect();
+        // Jobs with the least attained service go first, and so keep contested GPUs.
+        jobs.sort_by_key(|job| (attained_gpu_ms(job, view.now_ms), job.job.submitted_ms));
+        let mut allocations: BTreeMap<JobId, AllocationMatrix> = BTreeMap::new();
         let mut chosen: Vec<usize> = Vec::new();
-        if !jobs.is_empty() && pieces.count() > 0 {
-            let problem = self.problem(&fleet, &pieces, &jobs, view.now_ms);
+        if !jobs.is_empty() && vnodes.count() > 0 {
+            let problem = self.build_problem(&fleet, &vnodes, &jobs, view.now_ms);
             let seeds = self.seeds(&jobs, &problem);
-            let solutions = search(&problem, seeds, &mut Dice::new(rng));
+            let solutions = search(&problem, seeds, &mut SplitMix64::new(rng));
             let best = solutions.first().map_or(&[][..], Vec::as_slice);
             let rows = best.chunks_exact(problem.nodes()).map(<[u8]>::to_vec);
-            given = jobs.iter().map(|job| job.job.id).zip(rows).collect();
-            self.order = jobs.iter().map(|job| job.job.id).collect();
+            allocations = jobs.iter().map(|job| job.job.id).zip(rows).collect();
+            self.row_jobs = jobs.iter().map(|job| job.job.id).collect();
             self.solutions = solutions;
-            given.retain(|_, row| row.iter().any(|count| *count > 0));
-            chosen.extend(given.keys().filter_map(|id| fleet.position(*id)));
-            for (index, row) in chosen.iter().zip(given.values_mut()) {
-                pieces.keep_commonest(row, &fleet, &fleet.jobs[*index]);
+            allocations.retain(|_, row| row.iter().any(|count| *count > 0));
+            chosen.extend(allocations.keys().filter_map(|id| fleet.position(*id)));
+            for (index, row) in chosen.iter().zip(allocations.values_mut()) {
+                vnodes.keep_commonest(row, &fleet, &fleet.jobs[*index]);
             }
         }
-        let least = |job: &Managed<'_>, row: &Genes| {
-            row.iter().map(|count| u32::from(*count)).sum::<u32>() >= job.bounds.0
+        let has_min_size = |job: &ManagedJob<'_>, row: &AllocationMatrix| {
+            row.iter().map(|count| u32::from(*count)).sum::<u32>() >= job.gpu_range.0
         };
-        given.retain(|id, row| {
+        allocations.retain(|id, row| {
             fleet
                 .position(*id)
-                .is_some_and(|index| least(&fleet.jobs[index], row))
+                .is_some_and(|index| has_min_size(&fleet.jobs[index], row))
         });
-        let seats = pieces.seat(&fleet, &given);
-        self.given = given;
-        proposal.bundles = exchange(&fleet, &seats, |_| String::new());
-        // Where the search found nothing for an idle cluster, the planner will, and so it does for gangs, for which there is
-        // seldom a solution with room in as many places at once.
-        let is_idle = seats.is_empty() && fleet.jobs.iter().all(|job| job.held.is_none());
-        let waits = waits_for_others(&fleet, &seats, chosen.into_iter());
-        let waits = |index: usize| !is_idle && fleet.jobs[index].bounds.0 == 1 && waits(index);
-        proposal.bundles.extend(rest(&fleet, &seats, waits, WAITS));
+        let placements = vnodes.place(&fleet, &allocations);
+        self.allocations = allocations;
+        proposal.bundles = transition_bundles(&fleet, &placements, |_| String::new());
+        // The planner places the jobs if the search found nothing for an idle cluster. It also places gangs, for which
+        // the search seldom finds enough GPUs at once.
+        let is_idle =
+            placements.is_empty() && fleet.jobs.iter().all(|job| job.allocation.is_none());
+        let waits = waits_for_capacity(&fleet, &placements, chosen.into_iter());
+        let waits = |index: usize| !is_idle && fleet.jobs[index].gpu_range.0 == 1 && waits(index);
+        proposal
+            .bundles
+            .extend(unplaced_bundles(&fleet, &placements, waits, WAIT_REASON));
         proposal
     }
 }
 
 impl Pollux {
-    fn problem(
+    fn build_problem(
         &self,
-        fleet: &Fleet<'_>,
-        pieces: &Pieces,
-        jobs: &[&Managed<'_>],
+        fleet: &GpuFleet<'_>,
+        vnodes: &VirtualNodes,
+        jobs: &[&ManagedJob<'_>],
         now_ms: u64,
-    ) -> Problem {
-        let room = pieces.room();
-        let gpus: u32 = room.iter().map(|room| u32::from(*room)).sum();
+    ) -> AllocationProblem {
+        let capacity = vnodes.capacities();
+        let gpus: u32 = capacity.iter().map(|gpus| u32::from(*gpus)).sum();
         let smallest = fleet
             .kinds
             .iter()
             .map(|kind| kind.gpus())
             .min()
             .unwrap_or(0);
-        let most_of = |job: &Managed<'_>| {
-            let known = job.insight.map_or(0, |insight| insight.max_workers);
-            let known = if known == 0 { u32::MAX } else { known };
-            known
-                .min(job.bounds.1)
+        let max_gpus_of = |job: &ManagedJob<'_>| {
+            let limit = job.estimate.map_or(0, |estimate| estimate.max_workers);
+            let limit = if limit == 0 { u32::MAX } else { limit };
+            limit
+                .min(job.gpu_range.1)
                 .min(smallest)
-                .max(job.bounds.0)
+                .max(job.gpu_range.0)
                 .min(gpus)
         };
-        let stride = jobs.iter().map(|job| most_of(job)).max().unwrap_or(0) as usize + 1;
-        let fair = gpus.div_ceil(jobs.len().max(1) as u32).max(1);
-        let contenders = jobs.iter().map(|job| Contender {
-            speedups: speedups(job, room.len(), stride, fair),
-            least: job.bounds.0,
-            most: most_of(job),
-            changed: changed(job, now_ms),
+        let stride = jobs.iter().map(|job| max_gpus_of(job)).max().unwrap_or(0) as usize + 1;
+        let fair_gpus = gpus.div_ceil(jobs.len().max(1) as u32).max(1);
+        let search_jobs = jobs.iter().map(|job| SearchJob {
+            speedups: speedups(job, capacity.len(), stride, fair_gpus),
+            min_gpus: job.gpu_range.0,
+            max_gpus: max_gpus_of(job),
+            restart_factor: restart_factor(job, now_ms),
         });
-        Problem {
-            jobs: contenders.collect(),
-            base: jobs
+        AllocationProblem {
+            jobs: search_jobs.collect(),
+            current: jobs
                 .iter()
-                .flat_map(|job| pieces.held(job, &self.given))
+                .flat_map(|job| vnodes.current_row(job, &self.allocations))
                 .collect(),
-            scale: room.len() as f64 / f64::from(gpus.max(1)),
-            room,
+            scale: capacity.len() as f64 / f64::from(gpus.max(1)),
+            capacity,
             stride,
             power: self.power,
         }
     }
 }
 
-/// What a change is worth, given the restarts that the job has had.
-fn changed(job: &Managed<'_>, now_ms: u64) -> f64 {
+/// Returns the factor that discounts a job's speed-up if its allocation changes, given its past restarts.
+fn restart_factor(job: &ManagedJob<'_>, now_ms: u64) -> f64 {
     let age = now_ms.saturating_sub(job.job.submitted_ms) as f64;
-    let restarts = job.insight.map_or(0, |insight| insight.restarts);
+    let restarts = job.estimate.map_or(0, |estimate| estimate.restarts);
     (age - f64::from(restarts) * RESTART_MS).max(0.0) / (age + RESTART_MS)
 }
 
-/// Speedup over a fair share on one node, by nodes and GPUs; in proportion to GPUs if nothing is known.
-fn speedups(job: &Managed<'_>, pieces: usize, stride: usize, fair: u32) -> Vec<f64> {
-    let speed = job.insight.and_then(|insight| insight.speed.as_ref());
+/// Tabulates the speed-up over a fair share on one node, by node and GPU count. Without a speed model, it is linear in
+/// GPUs.
+fn speedups(job: &ManagedJob<'_>, node_count: usize, stride: usize, fair_gpus: u32) -> Vec<f64> {
+    let speed = job.estimate.and_then(|estimate| estimate.speed.as_ref());
     let goodput = |nodes: usize, gpus: u32| {
         speed.and_then(|speed| {
-            speed.goodput(&Configuration {
+            speed.goodput(&WorkerConfiguration {
                 gpu_model: "",
                 nodes: nodes as u32,
                 workers: gpus,
             })
         })
     };
-    let base = goodput(1, fair).filter(|base| *base > 0.0);
-    let mut table = vec![0.0; (pieces + 1) * stride];
-    for nodes in 1..=pieces {
+    let base = goodput(1, fair_gpus).filter(|base| *base > 0.0);
+    let mut table = vec![0.0; (node_count + 1) * stride];
+    for nodes in 1..=node_count {
         for gpus in nodes..stride {
             table[nodes * stride + gpus] = match (base, nodes) {
-                (None, _) => gpus as f64 / f64::from(fair),
+                (None, _) => gpus as f64 / f64::from(fair_gpus),
                 (Some(base), 1 | 2) => goodput(nodes, gpus as u32).unwrap_or(0.0) / base,
-                // The model of speed tells one node from several, and no more.
+                // The speed model distinguishes only one node from several.
                 (Some(_), _) => table[2 * stride + gpus],
             };
         }
@@ -249,11 +254,13 @@ fn speedups(job: &Managed<'_>, pieces: usize, stride: usize, fair: u32) -> Vec<f
     table
 }
 
-/// GPU time that a job has had.
-fn attained(job: &Managed<'_>, now_ms: u64) -> u64 {
-    let now = job.job.attempt.as_ref().map_or(0, |attempt| {
+fn attained_gpu_ms(job: &ManagedJob<'_>, now_ms: u64) -> u64 {
+    let current = job.job.attempt.as_ref().map_or(0, |attempt| {
         now_ms.saturating_sub(attempt.started_ms)
-            * job.held.as_ref().map_or(0, |h| h.gpus.len() as u64)
+            * job
+                .allocation
+                .as_ref()
+                .map_or(0, |allocation| allocation.gpus.len() as u64)
     });
-    job.job.attained_gpu_ms + now
+    job.job.attained_gpu_ms + current
 }

@@ -1,18 +1,17 @@
-//! Ranks of solutions with two objectives, both to be made small.
+//! Non-dominated sorting and crowding distance for two objectives, both minimised.
 //!
 //! Source: Deb, Pratap, Agarwal and Meyarivan, "A fast and elitist multiobjective genetic algorithm: NSGA-II", IEEE
 //! Transactions on Evolutionary Computation 6 (2002), section III.
 
-/// Two objectives.
-pub(super) type Values = [f64; 2];
+pub(super) type ObjectiveValues = [f64; 2];
 
-/// True if the first is no worse in both and better in one.
-pub(super) fn dominates(a: Values, b: Values) -> bool {
+/// True if `a` is no worse than `b` in both objectives, and better in one.
+pub(super) fn dominates(a: ObjectiveValues, b: ObjectiveValues) -> bool {
     a[0] <= b[0] && a[1] <= b[1] && a != b
 }
 
 /// Indices by front, the best front first. In each front, ascending by the first objective.
-pub(super) fn fronts(values: &[Values]) -> Vec<Vec<usize>> {
+pub(super) fn fronts(values: &[ObjectiveValues]) -> Vec<Vec<usize>> {
     let mut order: Vec<usize> = (0..values.len()).collect();
     order.sort_by(|&a, &b| {
         let first = values[a][0].total_cmp(&values[b][0]);
@@ -22,14 +21,15 @@ pub(super) fn fronts(values: &[Values]) -> Vec<Vec<usize>> {
     });
     let mut fronts: Vec<Vec<usize>> = Vec::new();
     for index in order {
-        // The last of a front has the least second objective of it, and no larger first one than this.
-        let free = |front: &Vec<usize>| {
+        // Checking a front's last member suffices: it has the front's lowest second objective, and no higher first one
+        // than this solution.
+        let accepts = |front: &Vec<usize>| {
             front
                 .last()
                 .is_some_and(|&last| !dominates(values[last], values[index]))
         };
-        let at = fronts.partition_point(|front| !free(front));
-        match fronts.get_mut(at) {
+        let position = fronts.partition_point(|front| !accepts(front));
+        match fronts.get_mut(position) {
             Some(front) => front.push(index),
             None => fronts.push(vec![index]),
         }
@@ -37,17 +37,17 @@ pub(super) fn fronts(values: &[Values]) -> Vec<Vec<usize>> {
     fronts
 }
 
-/// How lonely each member of a front is; its ends are lonelier than all others, and repeated values are not lonely at all.
-pub(super) fn crowding(values: &[Values], front: &[usize]) -> Vec<f64> {
+/// Returns each member's crowding distance: infinite at the front's ends, and 0 for duplicates.
+pub(super) fn crowding_distances(values: &[ObjectiveValues], front: &[usize]) -> Vec<f64> {
     let mut distance = vec![0.0; front.len()];
     // In a front, ascending in one objective is descending in the other.
     let mut distinct: Vec<usize> = Vec::with_capacity(front.len());
-    for at in 0..front.len() {
+    for position in 0..front.len() {
         let is_new = distinct
             .last()
-            .is_none_or(|&last| values[front[last]] != values[front[at]]);
+            .is_none_or(|&last| values[front[last]] != values[front[position]]);
         if is_new {
-            distinct.push(at);
+            distinct.push(position);
         }
     }
     let (Some(&first), Some(&last)) = (distinct.first(), distinct.last()) else {
@@ -56,11 +56,11 @@ pub(super) fn crowding(values: &[Values], front: &[usize]) -> Vec<f64> {
     distance[first] = f64::INFINITY;
     distance[last] = f64::INFINITY;
     for objective in [0, 1] {
-        let of = |at: usize| values[front[at]][objective];
-        let range = (of(last) - of(first)).abs();
+        let value_at = |position: usize| values[front[position]][objective];
+        let range = (value_at(last) - value_at(first)).abs();
         if range > 0.0 {
-            for near in distinct.windows(3) {
-                distance[near[1]] += (of(near[2]) - of(near[0])).abs() / range;
+            for window in distinct.windows(3) {
+                distance[window[1]] += (value_at(window[2]) - value_at(window[0])).abs() / range;
             }
         }
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fronts_peel_off_one_after_the_other() {
+    fn solutions_are_sorted_into_pareto_fronts() {
         let values = [
             [1.0, 3.0],
             [2.0, 2.0],
@@ -85,16 +85,16 @@ mod tests {
     }
 
     #[test]
-    fn every_front_is_free_of_dominance_and_dominated_by_the_one_before() {
+    fn each_front_is_undominated_and_dominated_by_previous_one() {
         let value = |i: u32| [f64::from(i * 7919 % 23), f64::from(i * 104_729 % 19)];
-        let values: Vec<Values> = (0..60).map(value).collect();
+        let values: Vec<ObjectiveValues> = (0..60).map(value).collect();
         let fronts = fronts(&values);
         for (rank, front) in fronts.iter().enumerate() {
             for &a in front {
                 assert!(!front.iter().any(|&b| dominates(values[b], values[a])));
-                if let Some(before) = rank.checked_sub(1) {
+                if let Some(previous) = rank.checked_sub(1) {
                     assert!(
-                        fronts[before]
+                        fronts[previous]
                             .iter()
                             .any(|&b| dominates(values[b], values[a]))
                     );
@@ -104,9 +104,9 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_lonely_and_copies_are_not() {
+    fn crowding_distance_is_infinite_at_ends_and_zero_for_duplicates() {
         let values = [[0.0, 4.0], [1.0, 1.0], [1.0, 1.0], [4.0, 0.0]];
-        let distance = crowding(&values, &[0, 1, 2, 3]);
+        let distance = crowding_distances(&values, &[0, 1, 2, 3]);
         assert_eq!(distance, [f64::INFINITY, 2.0, 0.0, f64::INFINITY]);
     }
 }

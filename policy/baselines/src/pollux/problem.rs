@@ -1,4 +1,4 @@
-//! What Pollux searches: GPUs of each job on each node, how good that is, and what is allowed.
+//! Pollux's search space: allocation matrices, with their fitness, mutation and repair.
 //!
 //! Source: Qiao et al., OSDI 2021, section 4.2 (fitness, equations 15 and 16; interference; restarts), with the operators
 //! of its artifact.
@@ -6,60 +6,61 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
 
-use super::pareto::Values;
+use super::pareto::ObjectiveValues;
 
-/// Added to each speedup, so that a job without GPUs does not make all others worthless.
-const LEAST_SPEEDUP: f64 = 1e-3;
-/// What a restart is taken to cost.
+/// Added to each speed-up, so that one job without GPUs does not zero the fitness.
+const SPEEDUP_EPSILON: f64 = 1e-3;
+/// Assumed cost of a restart.
 pub(super) const RESTART_MS: f64 = 30_000.0;
-/// Share of jobs that a mutation puts back to what they have, and of those in which it frees GPUs.
-const RESET: f64 = 0.1;
-const THIN: f64 = 0.1;
+/// Probability that a mutation resets a job to its current allocation.
+const RESET_PROBABILITY: f64 = 0.1;
+/// Probability that a mutation thins out a job, and then that it drops each of the job's nodes.
+const THIN_PROBABILITY: f64 = 0.1;
 
-/// GPUs by job and node: row after row.
-pub(super) type Genes = Vec<u8>;
+/// GPU counts in row-major order, with one row per job and one column per node.
+pub(super) type AllocationMatrix = Vec<u8>;
 
-/// A job in the search.
 #[derive(Debug)]
-pub(super) struct Contender {
-    /// Speedup by nodes and GPUs, relative to a fair share: row after row.
+pub(super) struct SearchJob {
+    /// Speed-up relative to a fair share, at index `nodes * stride + gpus`.
     pub(super) speedups: Vec<f64>,
-    /// Fewest GPUs, if it has any.
-    pub(super) least: u32,
-    /// Most GPUs.
-    pub(super) most: u32,
-    /// What its speedup is multiplied by if it changes.
-    pub(super) changed: f64,
+    /// Minimum GPU count, unless the job gets none.
+    pub(super) min_gpus: u32,
+    pub(super) max_gpus: u32,
+    /// Multiplies the speed-up if the job's allocation changes.
+    pub(super) restart_factor: f64,
 }
 
 /// A round's problem. Jobs come in the order in which they keep contested GPUs.
 #[derive(Debug)]
-pub(super) struct Problem {
-    pub(super) jobs: Vec<Contender>,
+pub(super) struct AllocationProblem {
+    pub(super) jobs: Vec<SearchJob>,
     /// Free GPUs of each node.
-    pub(super) room: Vec<u8>,
-    /// What jobs have now.
-    pub(super) base: Genes,
-    /// GPUs in all, divided by those of a node: nodes' worth of a speedup of 1.
+    pub(super) capacity: Vec<u8>,
+    /// The jobs' current allocation.
+    pub(super) current: AllocationMatrix,
+    /// Nodes per GPU, by which speed-ups are multiplied.
     pub(super) scale: f64,
-    /// GPUs of a speedup table's row.
+    /// Row length of the speed-up tables.
     pub(super) stride: usize,
     /// Fairness: power of the mean.
     pub(super) power: f64,
 }
 
-impl Problem {
+impl AllocationProblem {
     pub(super) fn nodes(&self) -> usize {
-        self.room.len()
+        self.capacity.len()
     }
 
-    /// Both objectives of a solution: the mean of speedups, and how well GPUs are used; negative, as small is good.
-    pub(super) fn evaluate(&self, genes: &[u8]) -> Values {
+    /// Returns the power mean of the speed-ups and the GPU efficiency, both negated for minimisation.
+    pub(super) fn evaluate(&self, genes: &[u8]) -> ObjectiveValues {
         let nodes = self.nodes();
         let mut active = vec![false; nodes];
-        let (mut sum, mut used_well) = (0.0, 0.0);
-        let rows = genes.chunks_exact(nodes).zip(self.base.chunks_exact(nodes));
-        for (job, (row, base)) in self.jobs.iter().zip(rows) {
+        let (mut sum, mut total_speedup) = (0.0, 0.0);
+        let rows = genes
+            .chunks_exact(nodes)
+            .zip(self.current.chunks_exact(nodes));
+        for (job, (row, current)) in self.jobs.iter().zip(rows) {
             let (mut span, mut gpus) = (0usize, 0usize);
             for (node, count) in row.iter().enumerate().filter(|(_, count)| **count > 0) {
                 span += 1;
@@ -67,29 +68,36 @@ impl Problem {
                 active[node] = true;
             }
             let speedup = job.speedups[span * self.stride + gpus];
-            used_well += speedup;
-            let factor = if row == base { 1.0 } else { job.changed };
-            sum += (speedup * self.scale * factor + LEAST_SPEEDUP).powf(self.power);
+            total_speedup += speedup;
+            let factor = if row == current {
+                1.0
+            } else {
+                job.restart_factor
+            };
+            sum += (speedup * self.scale * factor + SPEEDUP_EPSILON).powf(self.power);
         }
         let mean = (sum / self.jobs.len().max(1) as f64).powf(1.0 / self.power);
-        let rooms = active.iter().zip(&self.room).filter(|(active, _)| **active);
-        let total: f64 = rooms.map(|(_, room)| f64::from(*room)).sum();
-        [-mean, -(used_well / total.max(1.0))]
+        let capacities = active
+            .iter()
+            .zip(&self.capacity)
+            .filter(|(active, _)| **active);
+        let total: f64 = capacities.map(|(_, capacity)| f64::from(*capacity)).sum();
+        [-mean, -(total_speedup / total.max(1.0))]
     }
 
-    /// Puts jobs back, frees GPUs, takes free ones.
-    pub(super) fn mutate(&self, genes: &mut [u8], dice: &mut Dice) {
+    /// Randomly resets jobs, frees GPUs, and hands out free GPUs.
+    pub(super) fn mutate(&self, genes: &mut [u8], rng: &mut SplitMix64) {
         let nodes = self.nodes();
-        for (row, base) in genes
+        for (row, current) in genes
             .chunks_exact_mut(nodes)
-            .zip(self.base.chunks_exact(nodes))
+            .zip(self.current.chunks_exact(nodes))
         {
-            if dice.chance(RESET) {
-                row.copy_from_slice(base);
+            if rng.chance(RESET_PROBABILITY) {
+                row.copy_from_slice(current);
             }
-            if dice.chance(THIN) {
+            if rng.chance(THIN_PROBABILITY) {
                 for count in row.iter_mut().filter(|count| **count > 0) {
-                    if dice.chance(THIN) {
+                    if rng.chance(THIN_PROBABILITY) {
                         *count = 0;
                     }
                 }
@@ -97,31 +105,31 @@ impl Problem {
         }
         let jobs = self.jobs.len().max(1) as f64;
         for node in 0..nodes {
-            let here = |row: usize| row * nodes + node;
-            let held = (0..self.jobs.len()).map(|row| genes[here(row)]);
-            let (used, holders) = held.fold((0u32, 0u32), |(used, holders), count| {
+            let cell = |row: usize| row * nodes + node;
+            let counts = (0..self.jobs.len()).map(|row| genes[cell(row)]);
+            let (used, holders) = counts.fold((0u32, 0u32), |(used, holders), count| {
                 (used + u32::from(count), holders + u32::from(count > 0))
             });
-            if used >= u32::from(self.room[node]) {
+            if used >= u32::from(self.capacity[node]) {
                 continue;
             }
-            let (anyone, holder) = (1.0 / jobs, 1.0 / f64::from(holders.max(1)));
+            let (p_any, p_holder) = (1.0 / jobs, 1.0 / f64::from(holders.max(1)));
             for row in 0..self.jobs.len() {
-                let count = genes[here(row)];
-                let holder = if count > 0 { holder } else { 0.0 };
-                if dice.chance(anyone + holder - anyone * holder) {
-                    let most = self.room[node].max(count);
-                    genes[here(row)] = count + dice.below(u32::from(most - count) + 1) as u8;
+                let count = genes[cell(row)];
+                let p_holder = if count > 0 { p_holder } else { 0.0 };
+                if rng.chance(p_any + p_holder - p_any * p_holder) {
+                    let max_gpus = self.capacity[node].max(count);
+                    genes[cell(row)] = count + rng.below(u32::from(max_gpus - count) + 1) as u8;
                 }
             }
         }
     }
 
-    /// Makes a solution one that is allowed: one job per node that spans several, no job
-    /// above its most or below its least, no node overfull.
-    pub(super) fn repair(&self, genes: &mut [u8], dice: &mut Dice) {
+    /// Makes a solution feasible: at most one multi-node job per node, every job within its size range, and no node
+    /// over capacity.
+    pub(super) fn repair(&self, genes: &mut [u8], rng: &mut SplitMix64) {
         let nodes = self.nodes();
-        // As in the artifact, the second one empties the node for all that come after it.
+        // As in the artifact, a node's second multi-node job loses its GPUs there, and so does every later job.
         let mut spread = vec![0u32; nodes];
         for row in genes.chunks_exact_mut(nodes) {
             let is_spread = row.iter().filter(|count| **count > 0).count() > 1;
@@ -135,43 +143,43 @@ impl Problem {
         let mut order: Vec<usize> = (0..nodes).collect();
         for (job, row) in self.jobs.iter().zip(genes.chunks_exact_mut(nodes)) {
             let gpus: u32 = row.iter().map(|count| u32::from(*count)).sum();
-            if gpus <= job.most {
+            if gpus <= job.max_gpus {
                 continue;
             }
-            dice.shuffle(&mut order);
-            let mut left = job.most;
+            rng.shuffle(&mut order);
+            let mut remaining = job.max_gpus;
             for &node in &order {
-                let keep = left.min(u32::from(row[node]));
+                let keep = remaining.min(u32::from(row[node]));
                 row[node] = keep as u8;
-                left -= keep;
+                remaining -= keep;
             }
         }
         for node in 0..nodes {
-            let mut left = self.room[node];
+            let mut remaining = self.capacity[node];
             for row in genes.chunks_exact_mut(nodes) {
-                row[node] = row[node].min(left);
-                left -= row[node];
+                row[node] = row[node].min(remaining);
+                remaining -= row[node];
             }
         }
         for (job, row) in self.jobs.iter().zip(genes.chunks_exact_mut(nodes)) {
-            if row.iter().map(|count| u32::from(*count)).sum::<u32>() < job.least {
+            if row.iter().map(|count| u32::from(*count)).sum::<u32>() < job.min_gpus {
                 row.fill(0);
             }
         }
     }
 }
 
-/// A small fast generator, seeded from the round's.
+/// A small, fast generator, seeded from the round's RNG.
 #[derive(Debug)]
-pub(super) struct Dice(u64);
+pub(super) struct SplitMix64(u64);
 
-impl Dice {
+impl SplitMix64 {
     pub(super) fn new(rng: &mut ChaCha8Rng) -> Self {
         Self(rng.next_u64())
     }
 
     /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014).
-    fn next(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -180,12 +188,12 @@ impl Dice {
     }
 
     pub(super) fn chance(&mut self, probability: f64) -> bool {
-        ((self.next() >> 11) as f64) < probability * (1u64 << 53) as f64
+        ((self.next_u64() >> 11) as f64) < probability * (1u64 << 53) as f64
     }
 
-    /// From 0 to below `bound`; 0 if that is 0.
+    /// Returns a value in `0..bound`, or 0 if `bound` is 0.
     pub(super) fn below(&mut self, bound: u32) -> u32 {
-        ((u128::from(self.next()) * u128::from(bound)) >> 64) as u32
+        ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u32
     }
 
     pub(super) fn shuffle(&mut self, order: &mut [usize]) {
@@ -201,22 +209,22 @@ mod tests {
 
     use super::*;
 
-    fn contender(most: u32) -> Contender {
-        // As fast as it has GPUs, on however many nodes.
+    fn search_job(max_gpus: u32) -> SearchJob {
+        // The speed-up is linear in GPUs, on any number of nodes.
         let speedups = (0..3).flat_map(|_| (0..9).map(f64::from)).collect();
-        Contender {
+        SearchJob {
             speedups,
-            least: 1,
-            most,
-            changed: 0.5,
+            min_gpus: 1,
+            max_gpus,
+            restart_factor: 0.5,
         }
     }
 
-    fn problem() -> Problem {
-        Problem {
-            jobs: vec![contender(6), contender(8)],
-            room: vec![4, 4],
-            base: vec![2, 0, 0, 2],
+    fn problem() -> AllocationProblem {
+        AllocationProblem {
+            jobs: vec![search_job(6), search_job(8)],
+            capacity: vec![4, 4],
+            current: vec![2, 0, 0, 2],
             scale: 1.0,
             stride: 9,
             power: -1.0,
@@ -224,45 +232,45 @@ mod tests {
     }
 
     #[test]
-    fn repaired_solutions_are_allowed_whatever_they_were() {
+    fn repair_is_feasible_and_idempotent() {
         let problem = problem();
-        let mut dice = Dice::new(&mut ChaCha8Rng::seed_from_u64(1));
+        let mut rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(1));
         for _ in 0..500 {
-            let mut genes: Genes = (0..4).map(|_| dice.below(9) as u8).collect();
-            problem.repair(&mut genes, &mut dice);
+            let mut genes: AllocationMatrix = (0..4).map(|_| rng.below(9) as u8).collect();
+            problem.repair(&mut genes, &mut rng);
             assert!(genes[0] + genes[1] <= 6 && genes[2] + genes[3] <= 8);
             assert!(genes[0] + genes[2] <= 4 && genes[1] + genes[3] <= 4);
             let spread = |row: &[u8]| row.iter().all(|count| *count > 0);
             assert!(!(spread(&genes[..2]) && spread(&genes[2..])));
             let mut again = genes.clone();
-            problem.repair(&mut again, &mut dice);
+            problem.repair(&mut again, &mut rng);
             assert_eq!(again, genes);
         }
     }
 
     #[test]
-    fn changes_cost_and_balance_is_better_than_the_sum() {
+    fn fitness_penalises_restarts_and_imbalance() {
         let problem = problem();
-        let value = |genes: [u8; 4]| -problem.evaluate(&genes)[0];
-        assert!((value([2, 0, 0, 2]) - 2.001).abs() < 1e-9);
+        let fitness = |genes: [u8; 4]| -problem.evaluate(&genes)[0];
+        assert!((fitness([2, 0, 0, 2]) - 2.001).abs() < 1e-9);
         assert!(
-            value([3, 0, 0, 3]) < value([2, 0, 0, 2]),
+            fitness([3, 0, 0, 3]) < fitness([2, 0, 0, 2]),
             "half of three is less than two"
         );
-        assert!(value([2, 2, 0, 0]) < 0.01, "one has nothing");
+        assert!(fitness([2, 2, 0, 0]) < 0.01, "one has nothing");
         assert!((-problem.evaluate(&[4, 0, 0, 0])[1] - 1.0).abs() < 1e-9);
     }
 
     #[test]
-    fn the_dice_are_even() {
-        let mut dice = Dice::new(&mut ChaCha8Rng::seed_from_u64(7));
+    fn rng_is_uniform() {
+        let mut rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(7));
         let mut counts = [0u32; 5];
-        (0..50_000).for_each(|_| counts[dice.below(5) as usize] += 1);
+        (0..50_000).for_each(|_| counts[rng.below(5) as usize] += 1);
         assert!(
             counts.iter().all(|count| (9_500..10_500).contains(count)),
             "{counts:?}"
         );
-        let hits = (0..50_000).filter(|_| dice.chance(0.1)).count();
+        let hits = (0..50_000).filter(|_| rng.chance(0.1)).count();
         assert!((4_700..5_300).contains(&hits), "{hits}");
     }
 }

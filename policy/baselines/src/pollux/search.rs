@@ -1,56 +1,59 @@
 //! The genetic search of Pollux: NSGA-II over solutions, seeded with the last round's best.
 //!
 //! Source: Qiao et al., OSDI 2021, section 4.2.1; Deb et al., 2002. Numbers as in the artifact: 100 solutions, 100
-//! generations, nine of ten pairs crossed at one job.
+//! generations, and single-point crossover between jobs with probability 0.9.
 
 use std::collections::BTreeSet;
 
-use super::pareto::{Values, crowding, dominates, fronts};
-use super::problem::{Dice, Genes, Problem};
+use super::pareto::{ObjectiveValues, crowding_distances, dominates, fronts};
+use super::problem::{AllocationMatrix, AllocationProblem, SplitMix64};
 
 const POPULATION: usize = 100;
 const GENERATIONS: usize = 100;
-const CROSSED: f64 = 0.9;
-/// Times that parents are paired for what a generation lacks of new solutions before it stays smaller.
-const TRIES: usize = 100;
-/// So many children in a row that are known, and all that can be made of these parents is taken to be: few jobs on few nodes
-/// have few solutions.
-const ALL_KNOWN: usize = 500;
+const CROSSOVER_PROBABILITY: f64 = 0.9;
+/// Attempts to fill a generation with new solutions, after which it stays smaller.
+const MAX_MATING_ROUNDS: usize = 100;
+/// After this many duplicate children in a row, the parents count as exhausted. Few jobs on few nodes have few
+/// solutions.
+const MAX_DUPLICATES: usize = 500;
 
-/// A solution.
 #[derive(Clone, Debug)]
-struct Solution {
-    genes: Genes,
-    values: Values,
+struct RankedSolution {
+    genes: AllocationMatrix,
+    values: ObjectiveValues,
     crowding: f64,
 }
 
-/// The best solutions found, by the first objective: the front of the last generation.
-pub(super) fn search(problem: &Problem, seeds: Vec<Genes>, dice: &mut Dice) -> Vec<Genes> {
-    let mut known: BTreeSet<Genes> = BTreeSet::new();
-    let mut population: Vec<Solution> = Vec::new();
+/// Returns the last generation's Pareto front, the best by the first objective first.
+pub(super) fn search(
+    problem: &AllocationProblem,
+    seeds: Vec<AllocationMatrix>,
+    rng: &mut SplitMix64,
+) -> Vec<AllocationMatrix> {
+    let mut seen: BTreeSet<AllocationMatrix> = BTreeSet::new();
+    let mut population: Vec<RankedSolution> = Vec::new();
     for mut genes in seeds {
-        problem.repair(&mut genes, dice);
-        add(problem, genes, &mut known, &mut population);
+        problem.repair(&mut genes, rng);
+        add_if_new(problem, genes, &mut seen, &mut population);
     }
-    population = survivors(population, dice);
+    population = survivors(population, rng);
     for _ in 1..GENERATIONS {
-        known = population
+        seen = population
             .iter()
             .map(|solution| solution.genes.clone())
             .collect();
-        let mut offspring: Vec<Solution> = Vec::with_capacity(POPULATION);
-        let mut in_vain = 0;
-        for _ in 0..TRIES {
+        let mut offspring: Vec<RankedSolution> = Vec::with_capacity(POPULATION);
+        let mut duplicates = 0;
+        for _ in 0..MAX_MATING_ROUNDS {
             let (found, missing) = (offspring.len(), POPULATION - offspring.len());
-            for genes in children(problem, &population, missing, dice) {
-                add(problem, genes, &mut known, &mut offspring);
+            for genes in breed(problem, &population, missing, rng) {
+                add_if_new(problem, genes, &mut seen, &mut offspring);
             }
-            in_vain = match offspring.len() > found {
+            duplicates = match offspring.len() > found {
                 true => 0,
-                false => in_vain + missing,
+                false => duplicates + missing,
             };
-            if offspring.len() == POPULATION || in_vain >= ALL_KNOWN {
+            if offspring.len() == POPULATION || duplicates >= MAX_DUPLICATES {
                 break;
             }
         }
@@ -58,9 +61,9 @@ pub(super) fn search(problem: &Problem, seeds: Vec<Genes>, dice: &mut Dice) -> V
             break;
         }
         population.append(&mut offspring);
-        population = survivors(population, dice);
+        population = survivors(population, rng);
     }
-    let values: Vec<Values> = population.iter().map(|solution| solution.values).collect();
+    let values: Vec<ObjectiveValues> = population.iter().map(|solution| solution.values).collect();
     let front = fronts(&values).into_iter().next().unwrap_or_default();
     front
         .into_iter()
@@ -68,38 +71,48 @@ pub(super) fn search(problem: &Problem, seeds: Vec<Genes>, dice: &mut Dice) -> V
         .collect()
 }
 
-fn add(problem: &Problem, genes: Genes, known: &mut BTreeSet<Genes>, to: &mut Vec<Solution>) {
-    if known.contains(&genes) {
+fn add_if_new(
+    problem: &AllocationProblem,
+    genes: AllocationMatrix,
+    seen: &mut BTreeSet<AllocationMatrix>,
+    solutions: &mut Vec<RankedSolution>,
+) {
+    if seen.contains(&genes) {
         return;
     }
     let values = problem.evaluate(&genes);
-    known.insert(genes.clone());
-    to.push(Solution {
+    seen.insert(genes.clone());
+    solutions.push(RankedSolution {
         genes,
         values,
         crowding: 0.0,
     });
 }
 
-/// Solutions made of pairs of parents.
-fn children(
-    problem: &Problem,
-    population: &[Solution],
+/// Produces `count` children by tournament selection, crossover, mutation and repair.
+fn breed(
+    problem: &AllocationProblem,
+    population: &[RankedSolution],
     count: usize,
-    dice: &mut Dice,
-) -> Vec<Genes> {
+    rng: &mut SplitMix64,
+) -> Vec<AllocationMatrix> {
     let mut children = Vec::with_capacity(count + 1);
-    let mut lots = Lots::of(population.len());
+    let mut sampler = ParentSampler::new(population.len());
     while children.len() < count {
-        let mut winner = || tournament(&population[lots.draw(dice)], &population[lots.draw(dice)]);
+        let mut winner = || {
+            tournament(
+                &population[sampler.draw(rng)],
+                &population[sampler.draw(rng)],
+            )
+        };
         let (mut a, mut b) = (winner().genes.clone(), winner().genes.clone());
-        if dice.chance(CROSSED) {
-            let at = dice.below(problem.jobs.len() as u32) as usize * problem.nodes();
-            a[..at].swap_with_slice(&mut b[..at]);
+        if rng.chance(CROSSOVER_PROBABILITY) {
+            let cut = rng.below(problem.jobs.len() as u32) as usize * problem.nodes();
+            a[..cut].swap_with_slice(&mut b[..cut]);
         }
         for mut child in [a, b] {
-            problem.mutate(&mut child, dice);
-            problem.repair(&mut child, dice);
+            problem.mutate(&mut child, rng);
+            problem.repair(&mut child, rng);
             children.push(child);
         }
     }
@@ -107,23 +120,23 @@ fn children(
     children
 }
 
-/// Draws of whom to pair: everyone has a turn before anyone has another.
-struct Lots {
+/// Samples population indices without replacement, reshuffling when they run out.
+struct ParentSampler {
     order: Vec<usize>,
     next: usize,
 }
 
-impl Lots {
-    fn of(count: usize) -> Self {
+impl ParentSampler {
+    fn new(count: usize) -> Self {
         Self {
             order: (0..count).collect(),
             next: count,
         }
     }
 
-    fn draw(&mut self, dice: &mut Dice) -> usize {
+    fn draw(&mut self, rng: &mut SplitMix64) -> usize {
         if self.next == self.order.len() {
-            dice.shuffle(&mut self.order);
+            rng.shuffle(&mut self.order);
             self.next = 0;
         }
         self.next += 1;
@@ -131,34 +144,34 @@ impl Lots {
     }
 }
 
-/// The better of two: by dominance, then the lonelier.
-fn tournament<'p>(a: &'p Solution, b: &'p Solution) -> &'p Solution {
+/// Picks by dominance, then by the larger crowding distance.
+fn tournament<'p>(a: &'p RankedSolution, b: &'p RankedSolution) -> &'p RankedSolution {
     if dominates(b.values, a.values) {
         return b;
     }
-    let lonelier = !dominates(a.values, b.values) && b.crowding > a.crowding;
-    if lonelier { b } else { a }
+    let is_less_crowded = !dominates(a.values, b.values) && b.crowding > a.crowding;
+    if is_less_crowded { b } else { a }
 }
 
-/// The best so many: whole fronts, and of the last one the loneliest; of equally lonely ones some, so that the search does not
-/// come back to the same of many equal solutions for ever.
-fn survivors(mut all: Vec<Solution>, dice: &mut Dice) -> Vec<Solution> {
-    let values: Vec<Values> = all.iter().map(|solution| solution.values).collect();
-    let mut kept: Vec<Solution> = Vec::with_capacity(POPULATION);
+/// Selects the next population: whole fronts, then the least crowded members of the last one. Ties are broken at
+/// random, so that the search does not keep returning to the same solutions.
+fn survivors(mut population: Vec<RankedSolution>, rng: &mut SplitMix64) -> Vec<RankedSolution> {
+    let values: Vec<ObjectiveValues> = population.iter().map(|solution| solution.values).collect();
+    let mut kept: Vec<RankedSolution> = Vec::with_capacity(POPULATION);
     for front in fronts(&values) {
-        let distance = crowding(&values, &front);
+        let distance = crowding_distances(&values, &front);
         let mut order: Vec<usize> = (0..front.len()).collect();
         if kept.len() + front.len() > POPULATION {
-            dice.shuffle(&mut order);
+            rng.shuffle(&mut order);
             order.sort_by(|&a, &b| distance[b].total_cmp(&distance[a]));
             order.truncate(POPULATION - kept.len());
         }
-        for at in order {
-            let solution = &mut all[front[at]];
-            kept.push(Solution {
+        for position in order {
+            let solution = &mut population[front[position]];
+            kept.push(RankedSolution {
                 genes: std::mem::take(&mut solution.genes),
                 values: solution.values,
-                crowding: distance[at],
+                crowding: distance[position],
             });
         }
         if kept.len() == POPULATION {
@@ -173,13 +186,13 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
     use rand_chacha::rand_core::SeedableRng;
 
-    use super::super::problem::Contender;
+    use super::super::problem::SearchJob;
     use super::*;
 
     #[test]
-    fn the_best_shares_are_found_again_and_again() {
+    fn search_finds_optimum_deterministically() {
         // Two jobs that gain from each GPU up to four, and two nodes of four: one node each is best.
-        let contender = || Contender {
+        let search_job = || SearchJob {
             speedups: (0..3)
                 .flat_map(|span| {
                     (0..9).map(move |gpus| match (span, gpus) {
@@ -189,23 +202,23 @@ mod tests {
                     })
                 })
                 .collect(),
-            least: 1,
-            most: 8,
-            changed: 1.0,
+            min_gpus: 1,
+            max_gpus: 8,
+            restart_factor: 1.0,
         };
-        let problem = Problem {
-            jobs: vec![contender(), contender()],
-            room: vec![4, 4],
-            base: vec![0; 4],
+        let problem = AllocationProblem {
+            jobs: vec![search_job(), search_job()],
+            capacity: vec![4, 4],
+            current: vec![0; 4],
             scale: 1.0,
             stride: 9,
             power: -1.0,
         };
         for seed in 0..5 {
-            let mut dice = Dice::new(&mut ChaCha8Rng::seed_from_u64(seed));
-            let best = search(&problem, vec![vec![0; 4]], &mut dice);
-            let mut again = Dice::new(&mut ChaCha8Rng::seed_from_u64(seed));
-            assert_eq!(best, search(&problem, vec![vec![0; 4]], &mut again));
+            let mut rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(seed));
+            let best = search(&problem, vec![vec![0; 4]], &mut rng);
+            let mut same_rng = SplitMix64::new(&mut ChaCha8Rng::seed_from_u64(seed));
+            assert_eq!(best, search(&problem, vec![vec![0; 4]], &mut same_rng));
             assert!(
                 best[0] == [4, 0, 0, 4] || best[0] == [0, 4, 4, 0],
                 "{:?}",

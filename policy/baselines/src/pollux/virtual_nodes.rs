@@ -1,34 +1,31 @@
-//! Nodes cut into pieces of equal size, as Pollux sees them, and back.
+//! Splits nodes into the equal-sized virtual nodes that Pollux expects, and maps allocations back to real GPUs.
 
 use std::collections::BTreeMap;
 
-use berth_policy::fleet::{Fleet, Host, Managed, Seated};
+use berth_policy::fleet::{GpuFleet, GpuPlacement, HostResources, ManagedJob};
 use berth_types::{JobId, NodeId};
 
-use super::problem::Genes;
+use super::problem::AllocationMatrix;
 
-/// A part of a node.
 #[derive(Clone, Copy, Debug)]
-struct Piece {
+struct VirtualNode {
     kind: usize,
     node: NodeId,
     gpus: u8,
 }
 
-/// A job, how many GPUs it still wants of each node, and those that it has.
-type Wanted<'f, 'a> = (&'f Managed<'a>, BTreeMap<NodeId, u8>, Vec<(NodeId, u16)>);
+/// A job, the number of GPUs that it still needs on each node, and the GPUs that it has so far.
+type PartialPlacement<'f, 'a> = (&'f ManagedJob<'a>, BTreeMap<NodeId, u8>, Vec<(NodeId, u16)>);
 
-/// All nodes in pieces.
 #[derive(Debug)]
-pub(super) struct Pieces {
-    pieces: Vec<Piece>,
-    /// GPUs by kind.
-    gpus: Vec<u32>,
+pub(super) struct VirtualNodes {
+    vnodes: Vec<VirtualNode>,
+    gpus_by_kind: Vec<u32>,
 }
 
-impl Pieces {
-    /// Pieces of the size of the smallest node; what jobs that are left out hold is not part of them.
-    pub(super) fn of(fleet: &Fleet<'_>) -> Self {
+impl VirtualNodes {
+    /// Splits every node to the size of the smallest one, leaving out the GPUs of pinned jobs.
+    pub(super) fn new(fleet: &GpuFleet<'_>) -> Self {
         let size = fleet
             .kinds
             .iter()
@@ -36,21 +33,25 @@ impl Pieces {
             .min()
             .unwrap_or(1)
             .max(1);
-        let mut gone: BTreeMap<NodeId, u32> = BTreeMap::new();
+        let mut pinned: BTreeMap<NodeId, u32> = BTreeMap::new();
         for job in fleet.jobs.iter().filter(|job| job.pinned) {
-            for (node, _) in job.held.iter().flat_map(|held| &held.gpus) {
-                *gone.entry(*node).or_default() += 1;
+            for (node, _) in job
+                .allocation
+                .iter()
+                .flat_map(|allocation| &allocation.gpus)
+            {
+                *pinned.entry(*node).or_default() += 1;
             }
         }
-        let mut pieces = Vec::new();
+        let mut vnodes = Vec::new();
         for (index, kind) in fleet.kinds.iter().enumerate() {
             for node in &kind.nodes {
-                let gone = gone.get(&node.node).copied().unwrap_or(0);
-                let mut left = (node.gpus.len() as u32).saturating_sub(gone);
+                let pinned = pinned.get(&node.node).copied().unwrap_or(0);
+                let mut remaining = (node.gpus.len() as u32).saturating_sub(pinned);
                 for _ in 0..kind.gpus_per_node.div_ceil(size) {
-                    let gpus = left.min(size);
-                    left -= gpus;
-                    pieces.push(Piece {
+                    let gpus = remaining.min(size);
+                    remaining -= gpus;
+                    vnodes.push(VirtualNode {
                         kind: index,
                         node: node.node,
                         gpus: u8::try_from(gpus).unwrap_or(u8::MAX),
@@ -59,128 +60,155 @@ impl Pieces {
             }
         }
         Self {
-            pieces,
-            gpus: fleet.kinds.iter().map(|kind| kind.gpus()).collect(),
+            vnodes,
+            gpus_by_kind: fleet.kinds.iter().map(|kind| kind.gpus()).collect(),
         }
     }
 
     pub(super) fn count(&self) -> usize {
-        self.pieces.len()
+        self.vnodes.len()
     }
 
-    pub(super) fn room(&self) -> Vec<u8> {
-        self.pieces.iter().map(|piece| piece.gpus).collect()
+    pub(super) fn capacities(&self) -> Vec<u8> {
+        self.vnodes.iter().map(|vnode| vnode.gpus).collect()
     }
 
-    /// What a job holds, piece by piece: as it was given, if that is still so.
-    pub(super) fn held(&self, job: &Managed<'_>, given: &BTreeMap<JobId, Genes>) -> Genes {
-        let mut held: BTreeMap<NodeId, u8> = BTreeMap::new();
-        for (node, _) in job.held.iter().flat_map(|held| &held.gpus) {
-            *held.entry(*node).or_default() += 1;
+    /// Returns a job's current GPUs per virtual node, reusing its row in `allocations` if that still matches.
+    pub(super) fn current_row(
+        &self,
+        job: &ManagedJob<'_>,
+        allocations: &BTreeMap<JobId, AllocationMatrix>,
+    ) -> AllocationMatrix {
+        let mut counts: BTreeMap<NodeId, u8> = BTreeMap::new();
+        for (node, _) in job
+            .allocation
+            .iter()
+            .flat_map(|allocation| &allocation.gpus)
+        {
+            *counts.entry(*node).or_default() += 1;
         }
-        if let Some(row) = given
+        if let Some(row) = allocations
             .get(&job.job.id)
-            .filter(|row| row.len() == self.pieces.len())
-            && self.by_node(row) == held
+            .filter(|row| row.len() == self.vnodes.len())
+            && self.by_node(row) == counts
         {
             return row.clone();
         }
-        let part = |piece: &Piece| {
-            let here = held.get_mut(&piece.node);
-            here.map_or(0, |left| {
-                let part = piece.gpus.min(*left);
-                *left -= part;
+        let part = |vnode: &VirtualNode| {
+            let on_node = counts.get_mut(&vnode.node);
+            on_node.map_or(0, |remaining| {
+                let part = vnode.gpus.min(*remaining);
+                *remaining -= part;
                 part
             })
         };
-        self.pieces.iter().map(part).collect()
+        self.vnodes.iter().map(part).collect()
     }
 
     fn by_node(&self, row: &[u8]) -> BTreeMap<NodeId, u8> {
         let mut counts = BTreeMap::new();
-        for (piece, count) in self.pieces.iter().zip(row).filter(|(_, count)| **count > 0) {
-            *counts.entry(piece.node).or_default() += count;
+        for (vnode, count) in self.vnodes.iter().zip(row).filter(|(_, count)| **count > 0) {
+            *counts.entry(vnode.node).or_default() += count;
         }
         counts
     }
 
-    /// Gives up all GPUs but those of the kind that there are most of, among those that suit; of equally many, of the scarcer
-    /// kind.
-    pub(super) fn keep_commonest(&self, row: &mut [u8], fleet: &Fleet<'_>, job: &Managed<'_>) {
-        let mut counts = vec![0u32; self.gpus.len()];
-        for (piece, count) in self.pieces.iter().zip(row.iter()) {
-            counts[piece.kind] += u32::from(*count);
+    /// Keeps only the GPUs of the commonest suitable kind in `row`. Ties go to the scarcer kind.
+    pub(super) fn keep_commonest(
+        &self,
+        row: &mut [u8],
+        fleet: &GpuFleet<'_>,
+        job: &ManagedJob<'_>,
+    ) {
+        let mut counts = vec![0u32; self.gpus_by_kind.len()];
+        for (vnode, count) in self.vnodes.iter().zip(row.iter()) {
+            counts[vnode.kind] += u32::from(*count);
         }
-        let rank = |kind: &usize| (counts[*kind], std::cmp::Reverse(self.gpus[*kind]), *kind);
+        let rank = |kind: &usize| {
+            (
+                counts[*kind],
+                std::cmp::Reverse(self.gpus_by_kind[*kind]),
+                *kind,
+            )
+        };
         let kept = (0..counts.len())
             .filter(|kind| job.suits(&fleet.kinds[*kind]))
             .max_by_key(rank);
-        for (piece, count) in self.pieces.iter().zip(row.iter_mut()) {
-            if Some(piece.kind) != kept || !job.may_use(piece.node) {
+        for (vnode, count) in self.vnodes.iter().zip(row.iter_mut()) {
+            if Some(vnode.kind) != kept || !job.may_use(vnode.node) {
                 *count = 0;
             }
         }
     }
 
-    /// GPUs for these rows, as far as there are CPUs and memory for them: jobs keep those that they hold as far as they still
-    /// have some on the node. Who gets less than its least size gets nothing.
-    pub(super) fn seat(
+    /// Turns rows into concrete GPUs, as far as CPUs and memory allow. Jobs keep their current GPUs on the nodes where
+    /// they stay. A job that falls below its minimum size gets nothing.
+    pub(super) fn place(
         &self,
-        fleet: &Fleet<'_>,
-        given: &BTreeMap<JobId, Genes>,
-    ) -> BTreeMap<JobId, Seated> {
+        fleet: &GpuFleet<'_>,
+        allocations: &BTreeMap<JobId, AllocationMatrix>,
+    ) -> BTreeMap<JobId, GpuPlacement> {
         let nodes = fleet.kinds.iter().flat_map(|kind| &kind.nodes);
         let mut free: BTreeMap<NodeId, Vec<u16>> =
             nodes.map(|node| (node.node, node.gpus.clone())).collect();
         let mut take = |node: NodeId, gpu: u16| {
             let free = free.get_mut(&node)?;
-            let at = free.iter().position(|known| *known == gpu)?;
-            Some((node, free.remove(at)))
+            let index = free.iter().position(|other| *other == gpu)?;
+            Some((node, free.remove(index)))
         };
         let nodes = fleet.kinds.iter().flat_map(|kind| &kind.nodes);
-        let mut host: BTreeMap<NodeId, Host> = nodes.map(|node| (node.node, node.host)).collect();
-        let mut seat_on = |node: NodeId, gpus: usize, needed: &Host| {
+        let mut host: BTreeMap<NodeId, HostResources> =
+            nodes.map(|node| (node.node, node.host)).collect();
+        let mut reserve_host = |node: NodeId, gpus: usize, needed: &HostResources| {
             let host = host.entry(node).or_default();
-            let gpus = gpus.min(host.holds(needed));
-            (0..gpus).for_each(|_| *host = host.without(*needed));
+            let gpus = gpus.min(host.fit_count(needed));
+            (0..gpus).for_each(|_| *host = host.minus(*needed));
             gpus
         };
         for job in fleet.jobs.iter().filter(|job| job.pinned) {
-            for (node, gpu) in job.held.iter().flat_map(|held| &held.gpus) {
+            for (node, gpu) in job
+                .allocation
+                .iter()
+                .flat_map(|allocation| &allocation.gpus)
+            {
                 take(*node, *gpu);
-                seat_on(*node, 1, &job.needed());
+                reserve_host(*node, 1, &job.worker_request());
             }
         }
-        let mut wanted: Vec<Wanted<'_, '_>> = Vec::new();
+        let mut partial: Vec<PartialPlacement<'_, '_>> = Vec::new();
         for job in fleet.jobs.iter().filter(|job| !job.pinned) {
-            let Some(row) = given.get(&job.job.id) else {
+            let Some(row) = allocations.get(&job.job.id) else {
                 continue;
             };
             let mut counts = self.by_node(row);
-            let mut seat = Vec::new();
-            for (node, gpu) in job.held.iter().flat_map(|held| &held.gpus) {
-                if let Some(left) = counts.get_mut(node).filter(|left| **left > 0) {
-                    *left -= 1;
-                    seat.extend(take(*node, *gpu));
-                    seat_on(*node, 1, &job.needed());
+            let mut gpus = Vec::new();
+            for (node, gpu) in job
+                .allocation
+                .iter()
+                .flat_map(|allocation| &allocation.gpus)
+            {
+                if let Some(remaining) = counts.get_mut(node).filter(|remaining| **remaining > 0) {
+                    *remaining -= 1;
+                    gpus.extend(take(*node, *gpu));
+                    reserve_host(*node, 1, &job.worker_request());
                 }
             }
-            wanted.push((job, counts, seat));
+            partial.push((job, counts, gpus));
         }
-        let mut seats = BTreeMap::new();
-        for (job, counts, mut seat) in wanted {
-            for (node, left) in counts {
+        let mut placements = BTreeMap::new();
+        for (job, counts, mut gpus) in partial {
+            for (node, remaining) in counts {
                 let free = free.get_mut(&node).map(|free| {
-                    let most = usize::from(left).min(free.len());
-                    free.drain(..seat_on(node, most, &job.needed()))
+                    let count = usize::from(remaining).min(free.len());
+                    free.drain(..reserve_host(node, count, &job.worker_request()))
                 });
-                seat.extend(free.into_iter().flatten().map(|gpu| (node, gpu)));
+                gpus.extend(free.into_iter().flatten().map(|gpu| (node, gpu)));
             }
-            if seat.len() >= job.bounds.0 as usize {
-                seat.sort_unstable();
-                seats.insert(job.job.id, Seated(seat));
+            if gpus.len() >= job.gpu_range.0 as usize {
+                gpus.sort_unstable();
+                placements.insert(job.job.id, GpuPlacement(gpus));
             }
         }
-        seats
+        placements
     }
 }

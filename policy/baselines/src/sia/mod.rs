@@ -6,34 +6,34 @@
 //! costs a factor that grows with the restarts that a job has had.
 //!
 //! Deviations from the paper's simulator, whose rules it otherwise keeps:
-//! - The integer program is solved by an exact method of its own (`fleet::assign`).
+//! - The integer program is solved by an exact method of Berth's own (`fleet::assign`).
 //! - Of configurations that the rounding makes equal, a job keeps the one it has, or takes the one with the fewest GPUs; a
-//!   job without GPUs begins on the kind that there is most of.
+//!   job without GPUs starts on the most plentiful kind.
 //! - Jobs that need not move stay where they are, since a move would cost a restart; the paper's simulator places all jobs
 //!   anew each round and does not charge for it.
-//! - A running job whose speed nobody knows keeps what it has until it ends.
-//! - Jobs of other shapes than one gang of single-GPU workers are left to the planner, behind the others.
+//! - A running job of unknown speed keeps its GPUs until it ends.
+//! - Jobs other than one gang of single-GPU workers are left to the planner, behind the others.
 
 mod rows;
 
 use std::collections::BTreeSet;
 
-use berth_planner::policy::{Backfill, Policy, Proposal, View};
+use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal};
 use berth_policy::fleet::{
-    Cadence, Candidate, Fleet, Order, Share, assign, exchange, rest, seat, waits_for_others,
+    AssignmentOption, DecisionTimer, GpuFleet, PlacementStrategy, TargetAllocation, assign,
+    place_jobs, transition_bundles, unplaced_bundles, waits_for_capacity,
 };
-use berth_policy::options::{NameError, Options};
+use berth_policy::options::{PolicyNameError, PolicyOptions};
 use rand_chacha::ChaCha8Rng;
-use rows::Rows;
+use rows::RowCache;
 
-/// Parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SiaConfig {
-    /// Fairness: the power of normalised goodputs, below 0; the paper's default (section 4.3).
+    /// Fairness exponent of the normalised goodputs, which is negative. The default is the paper's (section 4.3).
     pub power: f64,
-    /// What a job without GPUs costs, where one with its least configuration costs 1.
-    pub without: f64,
-    /// Least time between two rounds, in milliseconds.
+    /// Cost of a job without GPUs, where its smallest configuration costs 1.
+    pub unallocated_cost: f64,
+    /// Minimum time between decisions.
     pub interval_ms: u64,
 }
 
@@ -41,24 +41,23 @@ impl Default for SiaConfig {
     fn default() -> Self {
         Self {
             power: -0.5,
-            without: 1.1,
+            unallocated_cost: 1.1,
             interval_ms: 60_000,
         }
     }
 }
 
-/// Why a job waits that gets nothing.
-const WAITS: &str = "other jobs get more goodput from the GPUs";
+const WAIT_REASON: &str = "other jobs get more goodput from the GPUs";
 
 /// Costs are in hundredths, as the paper's simulator rounds them.
-const HUNDREDTHS: f64 = 100.0;
+const COST_SCALE: f64 = 100.0;
 
-/// Goodput-optimal shares.
+/// The `sia` policy.
 #[derive(Debug)]
 pub struct Sia {
     config: SiaConfig,
-    rows: Rows,
-    cadence: Cadence,
+    rows: RowCache,
+    timer: DecisionTimer,
 }
 
 impl Default for Sia {
@@ -68,25 +67,22 @@ impl Default for Sia {
 }
 
 impl Sia {
-    /// With these parameters.
     pub fn new(config: SiaConfig) -> Self {
         Self {
             config,
-            rows: Rows::default(),
-            cadence: Cadence::new(config.interval_ms),
+            rows: RowCache::default(),
+            timer: DecisionTimer::new(config.interval_ms),
         }
     }
 
-    /// With settings: `power` (below 0), `without`, `interval` (seconds; 0 for every round).
-    ///
-    /// # Errors
-    /// If one does not hold.
-    pub fn with(options: &mut Options) -> Result<Self, NameError> {
-        let usual = SiaConfig::default();
-        let interval_s: u64 = options.number("interval", usual.interval_ms / 1000, 0..=86_400)?;
+    /// Reads the options `power` (negative), `without` and `interval` (seconds; 0 for every round).
+    pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
+        let defaults = SiaConfig::default();
+        let interval_s: u64 =
+            options.number("interval", defaults.interval_ms / 1000, 0..=86_400)?;
         let config = SiaConfig {
-            power: options.number("power", usual.power, -10.0..=-0.01)?,
-            without: options.number("without", usual.without, 1.0..=1000.0)?,
+            power: options.number("power", defaults.power, -10.0..=-0.01)?,
+            unallocated_cost: options.number("without", defaults.unallocated_cost, 1.0..=1000.0)?,
             interval_ms: interval_s * 1000,
         };
         Ok(Self::new(config))
@@ -98,57 +94,62 @@ impl Policy for Sia {
         "sia"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = Proposal {
             bundles: Vec::new(),
-            backfill: Backfill::Greedy,
+            backfill: BackfillMode::Greedy,
             sizes_jobs: true,
             ..Proposal::default()
         };
-        let due = self.cadence.is_due(view.now_ms);
-        proposal.wake_ms = self.cadence.wake_ms();
+        let due = self.timer.restart_if_due(view.now_ms);
+        proposal.wake_ms = self.timer.wake_ms();
         if !due {
             return proposal;
         }
-        let mut fleet = Fleet::of(view).keeping_unknown();
-        // What has just been moved is given the time to begin.
+        let mut fleet = GpuFleet::from_view(view).pin_unprofiled();
+        // A job that has just moved gets time to start up.
         for job in &mut fleet.jobs {
-            job.pinned |= job.insight.is_some_and(|insight| insight.starting);
+            job.pinned |= job.estimate.is_some_and(|estimate| estimate.is_starting);
         }
         let fleet = fleet;
-        self.rows.keep_up(&fleet);
+        self.rows.drop_stale(&fleet);
         let mut capacity: Vec<u32> = fleet.kinds.iter().map(|kind| kind.gpus()).collect();
-        let mut shares: Vec<(usize, Share)> = Vec::with_capacity(fleet.jobs.len());
-        let mut free: Vec<usize> = Vec::with_capacity(fleet.jobs.len());
+        let mut targets: Vec<(usize, TargetAllocation)> = Vec::with_capacity(fleet.jobs.len());
+        let mut unpinned: Vec<usize> = Vec::with_capacity(fleet.jobs.len());
         for (index, job) in fleet.jobs.iter().enumerate() {
-            match (job.pinned, job.share()) {
+            match (job.pinned, job.kind_and_gpus()) {
                 (true, Some((kind, gpus))) => {
                     capacity[kind] = capacity[kind].saturating_sub(gpus);
-                    shares.push((index, Share { kind, gpus }));
+                    targets.push((index, TargetAllocation { kind, gpus }));
                 }
                 (true, None) => {}
-                (false, _) => free.push(index),
+                (false, _) => unpinned.push(index),
             }
         }
-        let rows = free.iter();
+        let rows = unpinned.iter();
         let rows = rows.map(|&job| self.rows.candidates(&fleet, job, view.now_ms, &self.config));
-        let candidates: Vec<Vec<Candidate>> = rows.collect();
+        let candidates: Vec<Vec<AssignmentOption>> = rows.collect();
         let chosen = assign(&candidates, &capacity, 0.0);
-        for ((index, candidates), chosen) in free.iter().zip(&candidates).zip(&chosen) {
+        for ((index, candidates), chosen) in unpinned.iter().zip(&candidates).zip(&chosen) {
             if let Some(chosen) = chosen {
-                let Candidate { kind, gpus, .. } = candidates[*chosen];
-                shares.push((*index, Share { kind, gpus }));
+                let AssignmentOption { kind, gpus, .. } = candidates[*chosen];
+                targets.push((*index, TargetAllocation { kind, gpus }));
             }
         }
-        let seats = seat(&fleet, &shares, Order::Packed);
-        proposal.bundles = exchange(&fleet, &seats, |_| String::new());
-        let chosen = shares.iter().map(|(job, _)| *job);
-        let waits = waits_for_others(&fleet, &seats, chosen);
-        let without = free.iter().zip(&candidates).filter(|(_, c)| c.is_empty());
-        let without: BTreeSet<usize> = without.map(|(index, _)| *index).collect();
-        let waits = |index: usize| !without.contains(&index) && waits(index);
-        proposal.bundles.extend(rest(&fleet, &seats, waits, WAITS));
-        self.cadence.hurry_after(&proposal.bundles);
+        let placements = place_jobs(&fleet, &targets, PlacementStrategy::Packed);
+        proposal.bundles = transition_bundles(&fleet, &placements, |_| String::new());
+        let chosen = targets.iter().map(|(job, _)| *job);
+        let waits = waits_for_capacity(&fleet, &placements, chosen);
+        let infeasible = unpinned
+            .iter()
+            .zip(&candidates)
+            .filter(|(_, c)| c.is_empty());
+        let infeasible: BTreeSet<usize> = infeasible.map(|(index, _)| *index).collect();
+        let waits = |index: usize| !infeasible.contains(&index) && waits(index);
+        proposal
+            .bundles
+            .extend(unplaced_bundles(&fleet, &placements, waits, WAIT_REASON));
+        self.timer.expire_if_plan_overflows(&proposal.bundles);
         proposal
     }
 }

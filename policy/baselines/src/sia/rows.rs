@@ -1,221 +1,240 @@
-//! A job's row of the integer program: its configurations and what each costs.
+//! Builds a job's row of the integer program: its configurations and their costs.
 //!
-//! Source: SOSP 2023, sections 3.3 and 3.4: goodputs relative to the job's least; a discount on every change; a power; and
-//! rounding to hundredths, as in the paper's simulator.
+//! Source: SOSP 2023, sections 3.3 and 3.4. Goodputs are normalised by the job's lowest, discounted for a change,
+//! raised to a power, and rounded to hundredths as in the paper's simulator.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::estimate::{Configuration, Speed};
-use berth_policy::fleet::{self, Candidate, Fleet, Kind, Managed};
+use berth_planner::estimate::{JobSpeed, WorkerConfiguration};
+use berth_policy::fleet::{self, AssignmentOption, GpuFleet, GpuKind, ManagedJob};
 use berth_types::JobId;
 
-use super::{HUNDREDTHS, SiaConfig};
+use super::{COST_SCALE, SiaConfig};
 
-/// Goodputs below this are taken for none.
-const LEAST_GOODPUT: f64 = 1e-4;
+/// Goodputs below this count as zero.
+const MIN_GOODPUT: f64 = 1e-4;
 
-/// Estimates asked for once, for as long as they are the same.
+/// Caches each job's goodputs while their inputs are unchanged.
 #[derive(Debug, Default)]
-pub(super) struct Rows {
-    known: BTreeMap<JobId, Known>,
-    kinds: Vec<Offer>,
+pub(super) struct RowCache {
+    by_job: BTreeMap<JobId, CachedRow>,
+    kinds: Vec<KindSignature>,
 }
 
-/// What there is of a kind: its model, GPUs and sizes.
-type Offer = (String, u32, Vec<u32>);
+/// A kind's model, GPU count and candidate sizes.
+type KindSignature = (String, u32, Vec<u32>);
 
 #[derive(Debug)]
-struct Known {
-    speed: Arc<dyn Speed>,
-    most: u32,
-    /// GPUs of each kind that its workers could have, with the CPUs and the memory that there were.
-    room: Vec<u32>,
-    options: Vec<Option_>,
+struct CachedRow {
+    speed: Arc<dyn JobSpeed>,
+    max_gpus: u32,
+    /// GPUs of each kind that the job's workers could use, given the available CPUs and memory.
+    usable_gpus: Vec<u32>,
+    options: Vec<GoodputOption>,
 }
 
-/// A configuration with its goodput relative to the least.
+/// A configuration, with its goodput relative to the job's lowest.
 #[derive(Clone, Copy, Debug)]
-struct Option_ {
+struct GoodputOption {
     kind: usize,
     gpus: u32,
-    relative: f64,
+    relative_goodput: f64,
 }
 
-impl Rows {
-    /// Forgets jobs that are gone, and everything once there are other GPUs.
-    pub(super) fn keep_up(&mut self, fleet: &Fleet<'_>) {
+impl RowCache {
+    /// Drops the rows of ended jobs, or all rows if the GPUs have changed.
+    pub(super) fn drop_stale(&mut self, fleet: &GpuFleet<'_>) {
         let kinds = fleet.kinds.iter();
-        let kinds = kinds.map(|kind| (kind.gpu_model.clone(), kind.gpus(), kind.sizes()));
-        let kinds: Vec<Offer> = kinds.collect();
+        let kinds = kinds.map(|kind| (kind.gpu_model.clone(), kind.gpus(), kind.candidate_sizes()));
+        let kinds: Vec<KindSignature> = kinds.collect();
         if kinds != self.kinds {
-            self.known.clear();
+            self.by_job.clear();
             self.kinds = kinds;
         }
-        self.known.retain(|job, _| fleet.position(*job).is_some());
+        self.by_job.retain(|job, _| fleet.position(*job).is_some());
     }
 
-    /// What the job may get, with costs below that of going without; what it has first, then by kind and size.
+    /// Returns the options that cost less than getting no GPUs: the current one first, then by kind and size.
     pub(super) fn candidates(
         &mut self,
-        fleet: &Fleet<'_>,
+        fleet: &GpuFleet<'_>,
         index: usize,
         now_ms: u64,
         config: &SiaConfig,
-    ) -> Vec<Candidate> {
+    ) -> Vec<AssignmentOption> {
         let job = &fleet.jobs[index];
-        let options = self.options(fleet, job);
-        let discount = discount(job, now_ms);
-        let held = job.share();
-        let without = (config.without * HUNDREDTHS).round() as i64;
-        let candidate = |option: &Option_| {
-            let keeps = held == Some((option.kind, option.gpus));
-            let factor = if held.is_some() && !keeps {
+        let options = self.cached_options(fleet, job);
+        let discount = restart_discount(job, now_ms);
+        let current = job.kind_and_gpus();
+        let idle_cost = (config.unallocated_cost * COST_SCALE).round() as i64;
+        let candidate = |option: &GoodputOption| {
+            let is_current = current == Some((option.kind, option.gpus));
+            let factor = if current.is_some() && !is_current {
                 discount
             } else {
                 1.0
             };
-            let power = (option.relative * factor).powf(config.power);
-            let cost = (power * HUNDREDTHS).round_ties_even();
-            let cost = cost.min(f64::from(u32::MAX)) as i64 - without;
-            Candidate {
+            let power = (option.relative_goodput * factor).powf(config.power);
+            let cost = (power * COST_SCALE).round_ties_even();
+            let cost = cost.min(f64::from(u32::MAX)) as i64 - idle_cost;
+            AssignmentOption {
                 kind: option.kind,
                 gpus: option.gpus,
                 cost,
             }
         };
-        let mut candidates: Vec<Candidate> = options.iter().map(candidate).collect();
-        // A job without GPUs begins where there are most, which leaves scarce ones to those that know their worth.
-        let plenty = |c: &Candidate| match held {
+        let mut candidates: Vec<AssignmentOption> = options.iter().map(candidate).collect();
+        // A job without GPUs starts on the most plentiful kind, leaving scarce kinds to jobs that are known to benefit.
+        let kind_rank = |c: &AssignmentOption| match current {
             None => (Reverse(fleet.kinds[c.kind].gpus()), Reverse(c.kind)),
             Some(_) => (Reverse(0), Reverse(usize::MAX - c.kind)),
         };
-        candidates.sort_by_key(|c| (held != Some((c.kind, c.gpus)), plenty(c), c.gpus));
+        candidates.sort_by_key(|c| (current != Some((c.kind, c.gpus)), kind_rank(c), c.gpus));
         fleet::undominated(&candidates)
     }
 
-    fn options(&mut self, fleet: &Fleet<'_>, job: &Managed<'_>) -> Vec<Option_> {
+    fn cached_options(&mut self, fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<GoodputOption> {
         let id = job.job.id;
-        let speed = job.insight.and_then(|insight| insight.speed.as_ref());
-        let most = job.insight.map_or(0, |insight| insight.max_workers);
+        let speed = job.estimate.and_then(|estimate| estimate.speed.as_ref());
+        let max_gpus = job.estimate.map_or(0, |estimate| estimate.max_workers);
         let Some(speed) = speed else {
-            return relative(first_options(fleet, job));
+            return normalise(uniform_options(fleet, job));
         };
-        let room = fleet.kinds.iter().map(|k| k.gpus_for(&job.needed()));
-        let room: Vec<u32> = room.collect();
-        if let Some(known) = self.known.get(&id)
-            && known.most == most
-            && known.room == room
-            && Arc::ptr_eq(&known.speed, speed)
+        let usable_gpus = fleet
+            .kinds
+            .iter()
+            .map(|kind| kind.usable_gpus(&job.worker_request()));
+        let usable_gpus: Vec<u32> = usable_gpus.collect();
+        if let Some(cached) = self.by_job.get(&id)
+            && cached.max_gpus == max_gpus
+            && cached.usable_gpus == usable_gpus
+            && Arc::ptr_eq(&cached.speed, speed)
         {
-            return known.options.clone();
+            return cached.options.clone();
         }
-        let options = options(fleet, job, &**speed, most);
-        let known = Known {
+        let options = compute_options(fleet, job, &**speed, max_gpus);
+        let cached = CachedRow {
             speed: Arc::clone(speed),
-            most,
-            room,
+            max_gpus,
+            usable_gpus,
             options: options.clone(),
         };
-        self.known.insert(id, known);
+        self.by_job.insert(id, cached);
         options
     }
 }
 
-/// How much a change is worth, given the restarts that the job has had: Pollux's factor (OSDI 2021, section 4.2.1).
-fn discount(job: &Managed<'_>, now_ms: u64) -> f64 {
+/// Returns the factor that discounts a change, given the job's past restarts (Pollux, OSDI 2021, section 4.2.1).
+fn restart_discount(job: &ManagedJob<'_>, now_ms: u64) -> f64 {
     let age = now_ms.saturating_sub(job.job.submitted_ms) as f64;
-    let Some(insight) = job.insight else {
+    let Some(estimate) = job.estimate else {
         return 1.0;
     };
-    let cost = insight.restart_ms as f64;
+    let cost = estimate.restart_ms as f64;
     if age < cost {
         return 1.0;
     }
-    let lost = f64::from(insight.restarts) * cost;
+    let lost = f64::from(estimate.restarts) * cost;
     (age - lost).max(0.0) / (age + cost).max(1.0)
 }
 
-fn options(fleet: &Fleet<'_>, job: &Managed<'_>, speed: &dyn Speed, most: u32) -> Vec<Option_> {
-    let (least, all) = job.bounds;
-    if least == all {
-        return rigid(fleet, job, speed);
+fn compute_options(
+    fleet: &GpuFleet<'_>,
+    job: &ManagedJob<'_>,
+    speed: &dyn JobSpeed,
+    max_gpus: u32,
+) -> Vec<GoodputOption> {
+    let (min_gpus, limit) = job.gpu_range;
+    if min_gpus == limit {
+        return rigid_options(fleet, job, speed);
     }
-    let most = if most == 0 {
-        all
+    let max_gpus = if max_gpus == 0 {
+        limit
     } else {
-        most.clamp(least, all)
+        max_gpus.clamp(min_gpus, limit)
     };
-    let mut found = Vec::new();
-    for (index, kind) in fleet.kinds.iter().enumerate().filter(|(_, k)| job.suits(k)) {
-        let most = most.min(kind.gpus_for(&job.needed()));
-        for gpus in (kind.sizes().into_iter()).filter(|gpus| (least..=most).contains(gpus)) {
-            let configuration = Configuration {
+    let mut goodputs = Vec::new();
+    for (index, kind) in fleet
+        .kinds
+        .iter()
+        .enumerate()
+        .filter(|(_, kind)| job.suits(kind))
+    {
+        let max_gpus = max_gpus.min(kind.usable_gpus(&job.worker_request()));
+        for gpus in
+            (kind.candidate_sizes().into_iter()).filter(|gpus| (min_gpus..=max_gpus).contains(gpus))
+        {
+            let configuration = WorkerConfiguration {
                 gpu_model: &kind.gpu_model,
-                nodes: kind.span(gpus),
+                nodes: kind.nodes_spanned(gpus),
                 workers: gpus,
             };
             let goodput = speed.goodput(&configuration);
-            if let Some(goodput) = goodput.filter(|goodput| *goodput > LEAST_GOODPUT) {
-                found.push((index, gpus, goodput));
+            if let Some(goodput) = goodput.filter(|goodput| *goodput > MIN_GOODPUT) {
+                goodputs.push((index, gpus, goodput));
             }
         }
     }
-    if found.is_empty() {
-        return relative(first_options(fleet, job));
+    if goodputs.is_empty() {
+        return normalise(uniform_options(fleet, job));
     }
-    relative(found)
+    normalise(goodputs)
 }
 
-/// True if a job's least size fits on GPUs of this kind, with the CPUs and the memory that it needs.
-fn has_room(kind: &Kind, job: &Managed<'_>) -> bool {
-    job.suits(kind) && kind.gpus_for(&job.needed()) >= job.bounds.0
+/// True if the job's minimum size fits on `kind`, including its CPUs and memory.
+fn fits_min_size(kind: &GpuKind, job: &ManagedJob<'_>) -> bool {
+    job.suits(kind) && kind.usable_gpus(&job.worker_request()) >= job.gpu_range.0
 }
 
-/// Of a job about which nothing is known: its least size, the same everywhere.
-fn first_options(fleet: &Fleet<'_>, job: &Managed<'_>) -> Vec<(usize, u32, f64)> {
-    let least = job.bounds.0;
+/// Fallback without a speed model: the minimum size, with equal goodput on every kind.
+fn uniform_options(fleet: &GpuFleet<'_>, job: &ManagedJob<'_>) -> Vec<(usize, u32, f64)> {
+    let min_gpus = job.gpu_range.0;
     let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(_, kind)| has_room(kind, job));
-    kinds.map(|(index, _)| (index, least, 1.0)).collect()
+    let kinds = kinds.filter(|(_, kind)| fits_min_size(kind, job));
+    kinds.map(|(index, _)| (index, min_gpus, 1.0)).collect()
 }
 
-/// A job of a fixed size: its speed on each kind, the slowest being worth its GPUs.
-fn rigid(fleet: &Fleet<'_>, job: &Managed<'_>, speed: &dyn Speed) -> Vec<Option_> {
-    let gpus = job.bounds.0;
+/// Returns a fixed-size job's speed on each kind, scaled so that the slowest equals its GPU count.
+fn rigid_options(
+    fleet: &GpuFleet<'_>,
+    job: &ManagedJob<'_>,
+    speed: &dyn JobSpeed,
+) -> Vec<GoodputOption> {
+    let gpus = job.gpu_range.0;
     let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(_, kind)| has_room(kind, job));
+    let kinds = kinds.filter(|(_, kind)| fits_min_size(kind, job));
     let speeds = kinds.filter_map(|(index, kind)| {
-        let configuration = Configuration {
+        let configuration = WorkerConfiguration {
             gpu_model: &kind.gpu_model,
-            nodes: kind.span(gpus),
+            nodes: kind.nodes_spanned(gpus),
             workers: gpus,
         };
         let steps = speed.steps_per_s(&configuration)?;
         (steps > 0.0).then_some((index, gpus, steps))
     });
-    let mut found: Vec<(usize, u32, f64)> = speeds.collect();
-    if found.is_empty() {
-        found = first_options(fleet, job);
+    let mut goodputs: Vec<(usize, u32, f64)> = speeds.collect();
+    if goodputs.is_empty() {
+        goodputs = uniform_options(fleet, job);
     }
-    let mut options = relative(found);
+    let mut options = normalise(goodputs);
     for option in &mut options {
-        option.relative *= f64::from(gpus);
+        option.relative_goodput *= f64::from(gpus);
     }
     options
 }
 
-/// Goodputs relative to the least.
-fn relative(found: Vec<(usize, u32, f64)>) -> Vec<Option_> {
-    let least = found
+/// Divides the goodputs by the lowest one.
+fn normalise(goodputs: Vec<(usize, u32, f64)>) -> Vec<GoodputOption> {
+    let lowest = goodputs
         .iter()
         .map(|(.., goodput)| *goodput)
         .fold(f64::INFINITY, f64::min);
-    let option = |(kind, gpus, goodput): (usize, u32, f64)| Option_ {
+    let option = |(kind, gpus, goodput): (usize, u32, f64)| GoodputOption {
         kind,
         gpus,
-        relative: goodput / least,
+        relative_goodput: goodput / lowest,
     };
-    found.into_iter().map(option).collect()
+    goodputs.into_iter().map(option).collect()
 }

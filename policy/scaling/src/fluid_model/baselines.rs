@@ -1,195 +1,195 @@
-//! What people scale with otherwise. The knob of each is the share of a replica's capacity that it aims at. They count requests as
-//! exactly as Berth does.
+//! Baseline autoscalers. Each is tuned by a target utilisation of a replica's capacity, and gets the same exact request
+//! counts as Berth.
 
 use std::collections::VecDeque;
 
-use super::Control;
-use super::load::Load;
-use crate::scaler::Situation;
-use crate::{MINUTE, TICK_S};
+use super::ScalingController;
+use super::load::LoadTrace;
+use crate::scaler::ServiceTickStats;
+use crate::{TICK_S, TICKS_PER_MINUTE};
 
-/// The mean of the last so many values.
+/// The values in a sliding window, and their sum.
 #[derive(Clone, Debug, Default)]
-struct Mean(VecDeque<f64>, f64);
+struct SlidingMean(VecDeque<f64>, f64);
 
-impl Mean {
-    fn with(&mut self, value: f64, seconds: u64) -> f64 {
+impl SlidingMean {
+    fn push(&mut self, value: f64, window_s: u64) -> f64 {
         self.0.push_back(value);
         self.1 += value;
-        if self.0.len() as u64 > (seconds / TICK_S).max(1) {
+        if self.0.len() as u64 > (window_s / TICK_S).max(1) {
             self.1 -= self.0.pop_front().unwrap_or(0.0);
         }
-        // Less what rounding may have left.
+        // Subtract any rounding residue.
         (self.1 / self.0.len() as f64 - 1e-9).max(0.0)
     }
 }
 
-/// The largest of the last so many values.
+/// The maximum over a sliding window, as a monotonic queue of `(tick, value)`.
 #[derive(Clone, Debug, Default)]
-struct Most(VecDeque<(usize, u32)>);
+struct SlidingMax(VecDeque<(usize, u32)>);
 
-impl Most {
-    fn with(&mut self, tick: usize, value: u32, seconds: u64) -> u32 {
+impl SlidingMax {
+    fn push(&mut self, tick: usize, value: u32, window_s: u64) -> u32 {
         while self.0.pop_back_if(|last| last.1 <= value).is_some() {}
         self.0.push_back((tick, value));
-        let ticks = (seconds / TICK_S) as usize;
+        let ticks = (window_s / TICK_S) as usize;
         while (self.0.pop_front_if(|first| first.0 + ticks < tick)).is_some() {}
         self.0.front().map_or(value, |first| first.1)
     }
 }
 
-fn in_replicas(load: &Load, requests: f64) -> f64 {
-    requests * MINUTE as f64 / load.terms.each
+fn in_replicas(load: &LoadTrace, requests: f64) -> f64 {
+    requests * TICKS_PER_MINUTE as f64 / load.params.replica_rpm
 }
 
-/// Always so many.
 #[derive(Clone, Copy, Debug)]
-pub struct Fixed(pub u32);
+pub struct FixedReplicas(pub u32);
 
-impl Control for Fixed {
-    fn replicas(&mut self, _: &Load, _: usize, _: &Situation) -> u32 {
+impl ScalingController for FixedReplicas {
+    fn desired_replicas(&mut self, _: &LoadTrace, _: usize, _: &ServiceTickStats) -> u32 {
         self.0
     }
 }
 
-/// Kubernetes' HorizontalPodAutoscaler on requests for each pod, as in its documentation ("Algorithm details", "Default behavior"):
-/// every 15 s, with a tolerance of a tenth, up by at most 4 pods or 100 %, down to the most that it has wanted in a window, never to zero.
+/// Kubernetes' HorizontalPodAutoscaler on requests per pod, following its documentation ("Algorithm details", "Default
+/// behavior"). It runs every 15 s with a 10 % tolerance, scales up by at most 4 pods or 100 %, scales down to the
+/// highest recommendation in a window, and never scales to zero.
 #[derive(Clone, Debug)]
-pub struct Hpa {
-    /// Its knob.
+pub struct HpaBaseline {
+    /// The target utilisation of a replica.
     pub target: f64,
     /// `minReplicas`.
-    pub least: u32,
-    /// Over which the metric is averaged.
+    pub min_replicas: u32,
+    /// The window over which the metric is averaged.
     pub metric_s: u64,
     /// `scaleDown.stabilizationWindowSeconds`.
     pub window_s: u64,
-    metric: Mean,
-    wishes: Most,
+    metric: SlidingMean,
+    recommendations: SlidingMax,
 }
 
-impl Hpa {
-    /// Of the metric and of stabilisation.
-    pub const DEFAULT: (u64, u64) = (60, 300);
+impl HpaBaseline {
+    /// The default `(metric_s, window_s)`.
+    pub const DEFAULT_SETTINGS: (u64, u64) = (60, 300);
 
-    /// With these windows.
-    pub fn new(target: f64, least: u32, (metric_s, window_s): (u64, u64)) -> Self {
+    pub fn new(target: f64, min_replicas: u32, (metric_s, window_s): (u64, u64)) -> Self {
         Self {
             target,
-            least,
+            min_replicas,
             metric_s,
             window_s,
-            metric: Mean::default(),
-            wishes: Most::default(),
+            metric: SlidingMean::default(),
+            recommendations: SlidingMax::default(),
         }
     }
 }
 
-impl Control for Hpa {
-    fn replicas(&mut self, load: &Load, tick: usize, now: &Situation) -> u32 {
+impl ScalingController for HpaBaseline {
+    fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
         let needed =
-            (self.metric).with(in_replicas(load, now.requests), self.metric_s) / self.target;
-        let (current, seconds) = (now.wanted.max(1), tick as u64 * TICK_S);
-        if seconds / 15 == (seconds + TICK_S) / 15 {
+            (self.metric).push(in_replicas(load, stats.requests), self.metric_s) / self.target;
+        let (current, now_s) = (stats.desired.max(1), tick as u64 * TICK_S);
+        if now_s / 15 == (now_s + TICK_S) / 15 {
             return current;
         }
-        let wish = match (needed / f64::from(current) - 1.0).abs() <= 0.1 {
+        let desired = match (needed / f64::from(current) - 1.0).abs() <= 0.1 {
             true => current,
             false => needed.ceil() as u32,
         };
-        let stable = self.wishes.with(tick, wish, self.window_s);
-        let most = (current + 4).max(2 * current);
-        (current.clamp(wish, stable).min(most))
-            .clamp(self.least.clamp(1, load.terms.most), load.terms.most)
+        let stable = self.recommendations.push(tick, desired, self.window_s);
+        let max_step = (current + 4).max(2 * current);
+        (current.clamp(desired, stable).min(max_step)).clamp(
+            self.min_replicas.clamp(1, load.params.max_replicas),
+            load.params.max_replicas,
+        )
     }
 }
 
-/// Knative's pod autoscaler on concurrency, as in its documentation ("Configuring KPA") and `autoscaler.go`: a stable window, a panic
-/// window of a tenth of it in which nothing is scaled down, at most half down at once, and to zero.
+/// Knative's pod autoscaler on concurrency, following its documentation ("Configuring KPA") and `autoscaler.go`. It has
+/// a stable window and a panic window a tenth as long, never scales down in panic mode, at most halves in one step, and
+/// scales to zero.
 #[derive(Clone, Debug)]
-pub struct Kpa {
-    /// Its knob.
+pub struct KpaBaseline {
+    /// The target utilisation of a replica.
     pub target: f64,
     /// `min-scale`.
-    pub least: u32,
+    pub min_replicas: u32,
     /// `stable-window`, `scale-down-delay`, and `panic-threshold-percentage`.
     pub settings: (u64, u64, u64),
-    stable: Mean,
-    panic: Mean,
-    wishes: Most,
-    /// Its last tick above the threshold, and the most that it has wanted since it began.
-    panics: Option<(usize, u32)>,
+    stable: SlidingMean,
+    panic: SlidingMean,
+    recommendations: SlidingMax,
+    /// While in panic mode: the last tick above the threshold, and the highest recommendation since the panic began.
+    panic_mode: Option<(usize, u32)>,
 }
 
-impl Kpa {
-    /// Of [`Kpa::settings`].
-    pub const DEFAULT: (u64, u64, u64) = (60, 0, 200);
+impl KpaBaseline {
+    pub const DEFAULT_SETTINGS: (u64, u64, u64) = (60, 0, 200);
 
-    /// With these settings.
-    pub fn new(target: f64, least: u32, settings: (u64, u64, u64)) -> Self {
+    pub fn new(target: f64, min_replicas: u32, settings: (u64, u64, u64)) -> Self {
         Self {
             target,
-            least,
+            min_replicas,
             settings,
-            stable: Mean::default(),
-            panic: Mean::default(),
-            wishes: Most::default(),
-            panics: None,
+            stable: SlidingMean::default(),
+            panic: SlidingMean::default(),
+            recommendations: SlidingMax::default(),
+            panic_mode: None,
         }
     }
 }
 
-impl Control for Kpa {
-    fn replicas(&mut self, load: &Load, tick: usize, now: &Situation) -> u32 {
+impl ScalingController for KpaBaseline {
+    fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
         let (window_s, delay_s, threshold) = self.settings;
-        let open = now.in_flight + in_replicas(load, now.queue);
-        let ready = now.ready.max(1);
+        let concurrency = stats.in_flight + in_replicas(load, stats.queued);
+        let ready = stats.ready.max(1);
         let [stable, panic] = [
             (&mut self.stable, window_s),
             (&mut self.panic, window_s / 10),
         ]
-        .map(|(mean, seconds)| (mean.with(open, seconds) / self.target).ceil() as u32);
+        .map(|(mean, window_s)| (mean.push(concurrency, window_s) / self.target).ceil() as u32);
         if u64::from(panic) * 100 >= u64::from(ready) * threshold {
-            self.panics = Some((tick, self.panics.map_or(0, |(_, most)| most)));
+            self.panic_mode = Some((tick, self.panic_mode.map_or(0, |(_, peak)| peak)));
         }
-        (self.panics).take_if(|(at, _)| (tick - *at) as u64 * TICK_S > window_s);
-        let mut wish = stable.max(ready / 2);
-        if let Some((_, most)) = &mut self.panics {
-            *most = wish.max(panic).max(*most);
-            wish = *most;
+        (self.panic_mode).take_if(|(last_tick, _)| (tick - *last_tick) as u64 * TICK_S > window_s);
+        let mut desired = stable.max(ready / 2);
+        if let Some((_, peak)) = &mut self.panic_mode {
+            *peak = desired.max(panic).max(*peak);
+            desired = *peak;
         }
-        let wish = self
-            .wishes
-            .with(tick, wish.min(ready.saturating_mul(1_000)), delay_s);
-        wish.max(self.least).min(load.terms.most)
+        let desired =
+            self.recommendations
+                .push(tick, desired.min(ready.saturating_mul(1_000)), delay_s);
+        desired.max(self.min_replicas).min(load.params.max_replicas)
     }
 }
 
-/// Knows what will come. It has replicas ready for each tick's requests, and keeps one rather than start it again within the time of a
-/// start.
+/// An autoscaler that knows the future load. It has replicas ready for each tick's requests, and keeps any that it
+/// would need again within one start-up time.
 #[derive(Clone, Debug)]
-pub struct Clairvoyant(Vec<u32>);
+pub struct OracleScaler(Vec<u32>);
 
-impl Clairvoyant {
-    /// `share` is its knob.
-    pub fn new(load: &Load, share: f64) -> Self {
-        let ticks = &load.requests;
-        let next = |at: usize| ticks.get(at + 1).copied().unwrap_or(0.0);
-        // A request may be done in the next tick.
-        let needs = (0..ticks.len()).map(|at| f64::from(ticks[at] + next(at)) / 2.0);
+impl OracleScaler {
+    /// `target` is the target utilisation of a replica.
+    pub fn new(load: &LoadTrace, target: f64) -> Self {
+        let requests = &load.requests;
+        let next = |tick: usize| requests.get(tick + 1).copied().unwrap_or(0.0);
+        // A request may complete in the next tick.
+        let needs = (0..requests.len()).map(|tick| f64::from(requests[tick] + next(tick)) / 2.0);
         let needs =
-            Vec::from_iter(needs.map(|need| (in_replicas(load, need) / share).ceil() as u32));
-        let ahead = (load.terms.start_s / TICK_S as f64).ceil() as u64 * TICK_S;
-        let (mut most, mut plan) = (Most::default(), vec![0; needs.len()]);
-        for (back, at) in (1..needs.len()).rev().enumerate() {
-            plan[at - 1] = most.with(back, needs[at], ahead);
+            Vec::from_iter(needs.map(|need| (in_replicas(load, need) / target).ceil() as u32));
+        let lookahead_s = (load.params.startup_s / TICK_S as f64).ceil() as u64 * TICK_S;
+        let (mut window, mut plan) = (SlidingMax::default(), vec![0; needs.len()]);
+        for (step, tick) in (1..needs.len()).rev().enumerate() {
+            plan[tick - 1] = window.push(step, needs[tick], lookahead_s);
         }
         Self(plan)
     }
 }
 
-impl Control for Clairvoyant {
-    fn replicas(&mut self, load: &Load, tick: usize, _: &Situation) -> u32 {
-        self.0[tick].clamp(load.terms.least, load.terms.most)
+impl ScalingController for OracleScaler {
+    fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, _: &ServiceTickStats) -> u32 {
+        self.0[tick].clamp(load.params.min_replicas, load.params.max_replicas)
     }
 }

@@ -1,28 +1,27 @@
-//! Scalers side by side, on the second half of a load. The first half is their past.
+//! Compares autoscalers on the second half of a load trace. The first half is their history.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::baselines::{Clairvoyant, Fixed, Hpa, Kpa};
-use super::load::Load;
-use super::{Control, Learned, Outcome, run, training};
-use crate::network::Network;
-use crate::scaler::{Margin, Scaler};
-use crate::{DAY, MINUTE, TICK_S};
+use super::baselines::{FixedReplicas, HpaBaseline, KpaBaseline, OracleScaler};
+use super::load::LoadTrace;
+use super::{BerthController, ScalingController, ScalingOutcome, simulate, training};
+use crate::network::ScalerNetwork;
+use crate::scaler::{ReplicaScaler, SafetyMargin};
+use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
 
-/// Halvings of the range of a knob.
-const STEPS: usize = 10;
-/// Ticks that a scaler runs before it is judged, if it learns nothing meanwhile.
-pub const WARM_UP: usize = DAY / 8 * MINUTE;
-/// Of the knob of a baseline: the logarithm of replicas over load.
-const HEADROOMS: (f64, f64) = (-1.0, 6.0);
-/// Times the mean load.
-const MINIMUMS: [f64; 12] = [
+const BISECTION_STEPS: usize = 10;
+/// Ticks that a non-learning scaler runs before evaluation begins.
+pub const WARM_UP_TICKS: usize = MINUTES_PER_DAY / 8 * TICKS_PER_MINUTE;
+/// The search range for a baseline's headroom, `ln(replicas / load)`.
+const LOG_HEADROOM_RANGE: (f64, f64) = (-1.0, 6.0);
+/// Minimum replica counts to try, as multiples of the mean load.
+const MIN_REPLICA_FACTORS: [f64; 12] = [
     0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 8.0, 12.0, 18.0, 27.0, 60.0,
 ];
-const MARGINS: (f64, f64) = (-4.0, 20.0);
+const MARGIN_RANGE: (f64, f64) = (-4.0, 20.0);
 
-/// The scalers, as they are named in results, and what each is.
+/// Each scaler's name in the results, and its description.
 pub const SCALERS: [(&str, &str); 11] = [
     ("fixed", "fixed replica count"),
     ("hpa", "Kubernetes' HPA with default windows"),
@@ -52,195 +51,254 @@ pub const SCALERS: [(&str, &str); 11] = [
     ),
 ];
 
-/// The knob, and the outcome, at which no more than `budget` is missed and the least is spent. More of the knob misses less.
-pub fn matched(
+/// Bisects for the cheapest parameter value that stays within the miss budget. A higher value must miss less.
+pub fn tune_to_budget(
     (mut low, mut high): (f64, f64),
     budget: f64,
-    run: impl Fn(f64) -> Outcome,
-) -> (f64, Outcome) {
-    let mut best: Option<(f64, Outcome)> = None;
-    for _ in 0..STEPS {
-        let knob = (low + high) / 2.0;
-        let outcome = run(knob);
-        if outcome.missed > budget {
-            low = knob;
+    run: impl Fn(f64) -> ScalingOutcome,
+) -> (f64, ScalingOutcome) {
+    let mut best: Option<(f64, ScalingOutcome)> = None;
+    for _ in 0..BISECTION_STEPS {
+        let parameter = (low + high) / 2.0;
+        let outcome = run(parameter);
+        if outcome.miss_rate > budget {
+            low = parameter;
             continue;
         }
-        high = knob;
+        high = parameter;
         if best.is_none_or(|(_, best)| outcome.replica_hours <= best.replica_hours) {
-            best = Some((knob, outcome));
+            best = Some((parameter, outcome));
         }
     }
     best.unwrap_or_else(|| (high, run(high)))
 }
 
-/// With a margin that stays.
-pub fn with_margin(load: &Load, network: &Network, margin: f64, ticks: &Range<usize>) -> Outcome {
-    let mut scaler = Scaler::default();
-    (scaler.margin, scaler.is_fixed) = (Margin(margin), true);
-    let from = ticks.start.saturating_sub(WARM_UP);
-    run(
+/// Runs Berth's scaler with a fixed margin.
+pub fn run_with_margin(
+    load: &LoadTrace,
+    network: &ScalerNetwork,
+    margin: f64,
+    ticks: &Range<usize>,
+) -> ScalingOutcome {
+    let mut scaler = ReplicaScaler::default();
+    (scaler.margin, scaler.is_margin_fixed) = (SafetyMargin(margin), true);
+    let from = ticks.start.saturating_sub(WARM_UP_TICKS);
+    simulate(
         load,
-        &mut Learned(Some(network), scaler),
+        &mut BerthController(Some(network), scaler),
         from,
         ticks.clone(),
     )
 }
 
-/// The margin that keeps the budget in hindsight.
-pub fn learned(load: &Load, network: &Network, ticks: &Range<usize>) -> (f64, Outcome) {
-    matched(MARGINS, load.terms.budget, |margin| {
-        with_margin(load, network, margin, ticks)
+/// Finds, in hindsight, the margin that meets the miss budget.
+pub fn tune_margin(
+    load: &LoadTrace,
+    network: &ScalerNetwork,
+    ticks: &Range<usize>,
+) -> (f64, ScalingOutcome) {
+    tune_to_budget(MARGIN_RANGE, load.params.miss_budget, |margin| {
+        run_with_margin(load, network, margin, ticks)
     })
 }
 
 /// The replicas that the load keeps busy on average.
-pub fn mean_replicas(load: &Load) -> f64 {
-    let all: f64 = load.requests.iter().copied().map(f64::from).sum();
-    all * MINUTE as f64 / load.requests.len() as f64 / load.terms.each
+pub fn mean_replicas(load: &LoadTrace) -> f64 {
+    let total: f64 = load.requests.iter().copied().map(f64::from).sum();
+    total * TICKS_PER_MINUTE as f64 / load.requests.len() as f64 / load.params.replica_rpm
 }
 
-fn by_knob<C: Control>(load: &Load, ticks: &Range<usize>, new: impl Fn(f64) -> C) -> Outcome {
-    best_knob(load, ticks, new).1
-}
-
-fn best_knob<C: Control>(
-    load: &Load,
+fn tuned_outcome<C: ScalingController>(
+    load: &LoadTrace,
     ticks: &Range<usize>,
-    new: impl Fn(f64) -> C,
-) -> (f64, Outcome) {
-    let from = ticks.start.saturating_sub(WARM_UP);
-    let outcome = |knob: f64| run(load, &mut new((-knob).exp()), from, ticks.clone());
-    matched(HEADROOMS, load.terms.budget, outcome)
+    build: impl Fn(f64) -> C,
+) -> ScalingOutcome {
+    tune_target(load, ticks, build).1
 }
 
-/// The cheapest of those that keep the budget, or else the one that misses least.
-fn best<T>(load: &Load, tried: impl Iterator<Item = (Outcome, T)>) -> Option<(Outcome, T)> {
-    let cost = |outcome: &Outcome| (outcome.missed.max(load.terms.budget), outcome.replica_hours);
-    tried.reduce(|one, other| {
-        if cost(&other.0) < cost(&one.0) {
-            other
+fn tune_target<C: ScalingController>(
+    load: &LoadTrace,
+    ticks: &Range<usize>,
+    build: impl Fn(f64) -> C,
+) -> (f64, ScalingOutcome) {
+    let from = ticks.start.saturating_sub(WARM_UP_TICKS);
+    let outcome =
+        |log_headroom: f64| simulate(load, &mut build((-log_headroom).exp()), from, ticks.clone());
+    tune_to_budget(LOG_HEADROOM_RANGE, load.params.miss_budget, outcome)
+}
+
+/// The cheapest trial within the miss budget, or else the one with the fewest misses.
+fn cheapest<T>(
+    load: &LoadTrace,
+    trials: impl Iterator<Item = (ScalingOutcome, T)>,
+) -> Option<(ScalingOutcome, T)> {
+    let cost = |outcome: &ScalingOutcome| {
+        (
+            outcome.miss_rate.max(load.params.miss_budget),
+            outcome.replica_hours,
+        )
+    };
+    trials.reduce(|best, trial| {
+        if cost(&trial.0) < cost(&best.0) {
+            trial
         } else {
-            one
+            best
         }
     })
 }
 
-/// With the best of some minimums: without one, no target helps against a burst out of silence.
-fn with_minimum<C: Control>(
-    load: &Load,
+/// Finds the best minimum replica count. Without a minimum, no target utilisation copes with a burst after an idle
+/// period.
+fn tune_minimum<C: ScalingController>(
+    load: &LoadTrace,
     ticks: &Range<usize>,
-    new: impl Fn(f64, u32) -> C,
-) -> Option<(Outcome, u32)> {
+    build: impl Fn(f64, u32) -> C,
+) -> Option<(ScalingOutcome, u32)> {
     let mean = mean_replicas(load);
-    let all = MINIMUMS.map(|times| ((times * mean).round() as u32).max(load.terms.least));
-    let mut found: Option<(Outcome, u32)> = None;
-    for least in all {
-        let floor = f64::from(least) * (ticks.len() as u64 * TICK_S) as f64 / 3_600.0;
-        if found.is_none_or(|(known, _)| {
-            known.missed > load.terms.budget || floor < known.replica_hours
+    let minimums = MIN_REPLICA_FACTORS
+        .map(|factor| ((factor * mean).round() as u32).max(load.params.min_replicas));
+    let mut best: Option<(ScalingOutcome, u32)> = None;
+    for minimum in minimums {
+        let min_hours = f64::from(minimum) * (ticks.len() as u64 * TICK_S) as f64 / 3_600.0;
+        if best.is_none_or(|(best, _)| {
+            best.miss_rate > load.params.miss_budget || min_hours < best.replica_hours
         }) {
-            let outcome = by_knob(load, ticks, |target| new(target, least));
-            found = best(load, found.into_iter().chain([(outcome, least)]));
+            let outcome = tuned_outcome(load, ticks, |target| build(target, minimum));
+            best = cheapest(load, best.into_iter().chain([(outcome, minimum)]));
         }
     }
     // The grid is coarse, and the minimum can be all of the cost.
-    let mut step = found?.1 / 5;
+    let mut step = best?.1 / 5;
     while step > 0 {
-        let least = found?.1.saturating_sub(step).max(load.terms.least);
-        let outcome = by_knob(load, ticks, |target| new(target, least));
-        found = best(load, found.into_iter().chain([(outcome, least)]));
+        let minimum = best?.1.saturating_sub(step).max(load.params.min_replicas);
+        let outcome = tuned_outcome(load, ticks, |target| build(target, minimum));
+        best = cheapest(load, best.into_iter().chain([(outcome, minimum)]));
         step /= 2;
     }
-    found
+    best
 }
 
-/// The knob and the minimum with which a baseline is cheapest in the second half. The knob is the logarithm of replicas over load.
-pub fn best_settings<C: Control>(load: &Load, new: impl Fn(f64, u32) -> C) -> Option<(f64, u32)> {
-    let [_, judged] = load.halves();
-    let (_, least) = with_minimum(load, &judged, &new)?;
+/// The headroom, as `ln(replicas / load)`, and the minimum replica count with which a baseline is cheapest in the
+/// second half.
+pub fn best_settings<C: ScalingController>(
+    load: &LoadTrace,
+    build: impl Fn(f64, u32) -> C,
+) -> Option<(f64, u32)> {
+    let [_, evaluated] = load.halves();
+    let (_, minimum) = tune_minimum(load, &evaluated, &build)?;
     Some((
-        best_knob(load, &judged, |target| new(target, least)).0,
-        least,
+        tune_target(load, &evaluated, |target| build(target, minimum)).0,
+        minimum,
     ))
 }
 
-/// With the windows that were cheapest in the past.
-fn tuned<S: Copy, C: Control>(
-    load: &Load,
-    (usual, all): (S, impl Iterator<Item = S>),
-    new: impl Fn(f64, u32, S) -> C,
-) -> Option<Outcome> {
-    let [past, judged] = load.halves();
-    let past = past.start + WARM_UP.min(past.len() / 4)..past.end;
-    let (_, least) = with_minimum(load, &past, |target, least| new(target, least, usual))?;
-    let minimums = BTreeSet::from([load.terms.least, least]);
-    let pairs = all.flat_map(|one| minimums.iter().map(move |least| (one, *least)));
-    let tried =
-        pairs.map(|(one, least)| (by_knob(load, &past, |target| new(target, least, one)), one));
-    let (_, windows) = best(load, tried)?;
-    Some(with_minimum(load, &judged, |target, least| new(target, least, windows))?.0)
+/// Evaluates a baseline with the windows that were cheapest in the first half.
+fn tune_windows<S: Copy, C: ScalingController>(
+    load: &LoadTrace,
+    (defaults, grid): (S, impl Iterator<Item = S>),
+    build: impl Fn(f64, u32, S) -> C,
+) -> Option<ScalingOutcome> {
+    let [past, evaluated] = load.halves();
+    let past = past.start + WARM_UP_TICKS.min(past.len() / 4)..past.end;
+    let (_, minimum) = tune_minimum(load, &past, |target, minimum| {
+        build(target, minimum, defaults)
+    })?;
+    let minimums = BTreeSet::from([load.params.min_replicas, minimum]);
+    let pairs = grid.flat_map(|windows| minimums.iter().map(move |minimum| (windows, *minimum)));
+    let trials = pairs.map(|(windows, minimum)| {
+        (
+            tuned_outcome(load, &past, |target| build(target, minimum, windows)),
+            windows,
+        )
+    });
+    let (_, windows) = cheapest(load, trials)?;
+    Some(
+        tune_minimum(load, &evaluated, |target, minimum| {
+            build(target, minimum, windows)
+        })?
+        .0,
+    )
 }
 
-/// What one of [`SCALERS`] does in the second half. All but the last two have their knob set in hindsight, so that they miss alike.
-pub fn outcome(name: &str, load: &Load, shipped: &Network, seed: u64) -> Option<Outcome> {
-    let [past, judged] = load.halves();
-    let forecast = Network::zeros();
-    let as_it_is = |network| {
-        run(
+/// Evaluates one of [`SCALERS`] on the second half. All but the last two are tuned in hindsight to the same miss
+/// budget.
+pub fn evaluate_scaler(
+    name: &str,
+    load: &LoadTrace,
+    shipped: &ScalerNetwork,
+    seed: u64,
+) -> Option<ScalingOutcome> {
+    let [past, evaluated] = load.halves();
+    let forecast = ScalerNetwork::zeros();
+    let run_untuned = |network| {
+        simulate(
             load,
-            &mut Learned(network, Scaler::default()),
+            &mut BerthController(network, ReplicaScaler::default()),
             0,
-            judged.clone(),
+            evaluated.clone(),
         )
     };
     Some(match name {
         "fixed" => {
             let mean = mean_replicas(load);
-            by_knob(load, &judged, |target| {
-                Fixed(((mean / target).ceil() as u32).min(load.terms.most))
+            tuned_outcome(load, &evaluated, |target| {
+                FixedReplicas(((mean / target).ceil() as u32).min(load.params.max_replicas))
             })
         }
         "hpa" => {
-            with_minimum(load, &judged, |target, least| {
-                Hpa::new(target, least, Hpa::DEFAULT)
+            tune_minimum(load, &evaluated, |target, minimum| {
+                HpaBaseline::new(target, minimum, HpaBaseline::DEFAULT_SETTINGS)
             })?
             .0
         }
         "kpa" => {
-            with_minimum(load, &judged, |target, least| {
-                Kpa::new(target, least, Kpa::DEFAULT)
+            tune_minimum(load, &evaluated, |target, minimum| {
+                KpaBaseline::new(target, minimum, KpaBaseline::DEFAULT_SETTINGS)
             })?
             .0
         }
         "hpa-tuned" => {
             let windows = [0, 60, 300, 900, 1_800, 3_600];
-            let all =
+            let grid =
                 [10, 60, 180, 600].map(|metric_s| windows.map(|window_s| (metric_s, window_s)));
-            tuned(load, (Hpa::DEFAULT, all.into_iter().flatten()), Hpa::new)?
+            tune_windows(
+                load,
+                (HpaBaseline::DEFAULT_SETTINGS, grid.into_iter().flatten()),
+                HpaBaseline::new,
+            )?
         }
         "kpa-tuned" => {
-            let with = |window_s| {
+            let grid_for = |window_s| {
                 [0, 300, 900, 3_600]
                     .map(|delay_s| [200, 1_000].map(|panic| (window_s, delay_s, panic)))
             };
-            let all = [20, 60, 180, 600, 3_600].map(with);
-            tuned(
+            let grid = [20, 60, 180, 600, 3_600].map(grid_for);
+            tune_windows(
                 load,
-                (Kpa::DEFAULT, all.into_iter().flatten().flatten()),
-                Kpa::new,
+                (
+                    KpaBaseline::DEFAULT_SETTINGS,
+                    grid.into_iter().flatten().flatten(),
+                ),
+                KpaBaseline::new,
             )?
         }
-        "forecast" => learned(load, &Network::zeros(), &judged).1,
-        "learned" => learned(load, shipped, &judged).1,
+        "forecast" => tune_margin(load, &ScalerNetwork::zeros(), &evaluated).1,
+        "learned" => tune_margin(load, shipped, &evaluated).1,
         "learned-own" => {
-            let own = training::own(load, (None, shipped), past, seed);
-            let taken = own.filter(|own| own.wins()).map(|own| own.network);
-            learned(load, &taken.unwrap_or_else(Network::zeros), &judged).1
+            let tuned = training::fine_tune(load, (None, shipped), past, seed);
+            let adopted = tuned
+                .filter(|tuned| tuned.is_improvement())
+                .map(|tuned| tuned.network);
+            tune_margin(
+                load,
+                &adopted.unwrap_or_else(ScalerNetwork::zeros),
+                &evaluated,
+            )
+            .1
         }
-        "clairvoyant" => by_knob(load, &judged, |share| Clairvoyant::new(load, share)),
-        "learned-untuned" => as_it_is(Some(&forecast)),
-        "reactive" => as_it_is(None),
+        "clairvoyant" => tuned_outcome(load, &evaluated, |target| OracleScaler::new(load, target)),
+        "learned-untuned" => run_untuned(Some(&forecast)),
+        "reactive" => run_untuned(None),
         _ => return None,
     })
 }

@@ -1,88 +1,90 @@
-//! Requests by tick, with what an observer has seen at each.
+//! Load traces for the simulated service.
 
 use std::ops::Range;
 
-use crate::observer::{Observer, Sight};
-use crate::random::Random;
-use crate::scaler::Terms;
-use crate::{MINUTE, TICK_S};
+use crate::observer::{LoadObservation, LoadObserver};
+use crate::random::ScalingRng;
+use crate::scaler::ScalingParams;
+use crate::{TICK_S, TICKS_PER_MINUTE};
 
-/// What scalers are run on.
+/// Request counts, with the load statistics and forecasts precomputed for each tick.
 #[derive(Clone, Debug)]
-pub struct Load {
-    /// By tick.
+pub struct LoadTrace {
+    /// The number of requests in each tick.
     pub requests: Vec<f32>,
-    /// After each tick.
-    pub sights: Vec<Sight>,
-    /// Of the service.
-    pub terms: Terms,
-    /// What a GPU is worth to jobs.
-    pub worth: f64,
+    /// The observer's output after each tick.
+    pub observations: Vec<LoadObservation>,
+    pub params: ScalingParams,
+    /// The value of a GPU to batch jobs, from 0 to 1.
+    pub gpu_price: f64,
 }
 
-impl Load {
-    /// Has an observer look at all ticks.
-    pub fn new(requests: Vec<f32>, terms: Terms) -> Self {
-        let mut observer = Observer::default();
+impl LoadTrace {
+    pub fn new(requests: Vec<f32>, params: ScalingParams) -> Self {
+        let mut observer = LoadObserver::default();
         let ticks = (0..).zip(&requests);
-        let sights = ticks.map(|(tick, count)| observer.count(tick, *count, terms.start_s));
+        let observations =
+            ticks.map(|(tick, count)| observer.record_tick(tick, *count, params.startup_s));
         Self {
-            sights: sights.collect(),
+            observations: observations.collect(),
             requests,
-            terms,
-            worth: 1.0,
+            params,
+            gpu_price: 1.0,
         }
     }
 
-    /// A request takes as much work as keeps so many replicas busy on average.
-    pub fn for_replicas(requests: Vec<f32>, replicas: f64, start_s: f64, budget: f64) -> Self {
-        let all: f64 = requests.iter().copied().map(f64::from).sum();
-        let a_minute = all * MINUTE as f64 / requests.len().max(1) as f64;
-        let terms = Terms {
-            least: 0,
-            most: 100_000,
-            budget,
-            each: (a_minute / replicas).max(f64::MIN_POSITIVE),
-            start_s,
+    /// Sets the replica capacity so that the trace keeps `replicas` replicas busy on average.
+    pub fn for_replicas(requests: Vec<f32>, replicas: f64, startup_s: f64, budget: f64) -> Self {
+        let total: f64 = requests.iter().copied().map(f64::from).sum();
+        let per_minute = total * TICKS_PER_MINUTE as f64 / requests.len().max(1) as f64;
+        let params = ScalingParams {
+            min_replicas: 0,
+            max_replicas: 100_000,
+            miss_budget: budget,
+            replica_rpm: (per_minute / replicas).max(f64::MIN_POSITIVE),
+            startup_s,
         };
-        Self::new(requests, terms)
+        Self::new(requests, params)
     }
 
-    /// The past, and what is judged.
+    /// The tick ranges for history and for evaluation.
     pub fn halves(&self) -> [Range<usize>; 2] {
-        let all = self.requests.len();
-        [0..all / 2, all / 2..all]
+        let len = self.requests.len();
+        [0..len / 2, len / 2..len]
     }
 }
 
-/// Spreads counts of `step_s` each over ticks, as requests come that know nothing of each other.
-pub fn spread(counts: &[f64], step_s: f64, seed: u64) -> Vec<f32> {
-    let mut random = Random::new(seed, 2);
+/// Distributes request counts, each covering `step_s`, over ticks, assuming independent arrivals.
+pub fn spread_over_ticks(counts: &[f64], step_s: f64, seed: u64) -> Vec<f32> {
+    let mut rng = ScalingRng::new(seed, 2);
     let tick_s = TICK_S as f64;
     let mut ticks = vec![0.0; (counts.len() as f64 * step_s / tick_s).ceil() as usize];
     for (row, count) in counts.iter().enumerate() {
-        let (mut at_s, end_s, mut left) = (row as f64 * step_s, (row + 1) as f64 * step_s, *count);
+        let (mut at_s, end_s, mut remaining) =
+            (row as f64 * step_s, (row + 1) as f64 * step_s, *count);
         while at_s < end_s {
             let tick = (at_s / tick_s) as usize;
             let until_s = end_s.min((tick + 1) as f64 * tick_s);
-            let part = binomial(left, (until_s - at_s) / (end_s - at_s), &mut random);
+            let part = binomial(remaining, (until_s - at_s) / (end_s - at_s), &mut rng);
             if let Some(sum) = ticks.get_mut(tick) {
                 *sum += part as f32;
             }
-            (at_s, left) = (until_s, left - part);
+            (at_s, remaining) = (until_s, remaining - part);
         }
     }
     ticks
 }
 
-fn binomial(count: f64, share: f64, random: &mut Random) -> f64 {
-    if share >= 1.0 || count.fract() != 0.0 {
-        count * share.min(1.0)
+fn binomial(count: f64, probability: f64, rng: &mut ScalingRng) -> f64 {
+    if probability >= 1.0 || count.fract() != 0.0 {
+        count * probability.min(1.0)
     } else if count < 50.0 {
-        (0..count as u32).filter(|_| random.share() < share).count() as f64
+        (0..count as u32)
+            .filter(|_| rng.uniform() < probability)
+            .count() as f64
     } else {
-        let deviation = (count * share * (1.0 - share)).sqrt();
-        (count * share + deviation * random.normal())
+        let deviation = (count * probability * (1.0 - probability)).sqrt();
+        (count * probability + deviation * rng.normal())
             .round()
             .clamp(0.0, count)
     }
@@ -93,11 +95,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_request_is_lost_or_moved_to_another_row() {
-        let ticks = spread(&[7.0, 0.0, 12_345.0, 2.5], 60.0, 1);
-        let minutes = Vec::from_iter(ticks.chunks(MINUTE).map(|ticks| ticks.iter().sum::<f32>()));
+    fn spreading_preserves_each_rows_count() {
+        let ticks = spread_over_ticks(&[7.0, 0.0, 12_345.0, 2.5], 60.0, 1);
+        let minutes = Vec::from_iter(
+            ticks
+                .chunks(TICKS_PER_MINUTE)
+                .map(|ticks| ticks.iter().sum::<f32>()),
+        );
         assert_eq!(minutes[..3], [7.0, 0.0, 12_345.0]);
         assert!((minutes[3] - 2.5).abs() < 1e-5);
-        assert_eq!(spread(&[1.0; 25], 1.0, 1), [10.0, 10.0, 5.0]);
+        assert_eq!(spread_over_ticks(&[1.0; 25], 1.0, 1), [10.0, 10.0, 5.0]);
     }
 }

@@ -1,92 +1,103 @@
-//! Requests wait in their order. One misses if it is not done by the end of the next tick, and its client gives up after a minute.
+//! A FIFO fluid queue and the simulation loop. A request misses if it is not done by the end of the next tick, and its
+//! client gives up after a minute.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::load::Load;
-use crate::network::Network;
-use crate::scaler::{Scaler, Situation};
-use crate::{MINUTE, TICK_S};
+use super::load::LoadTrace;
+use crate::network::ScalerNetwork;
+use crate::scaler::{ReplicaScaler, ServiceTickStats};
+use crate::{TICK_S, TICKS_PER_MINUTE};
 
-/// Requests that wait, by the ticks since they came.
+/// Waiting requests, indexed by their age in ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Queue([f64; MINUTE]);
+pub struct FluidQueue([f64; TICKS_PER_MINUTE]);
 
-impl Queue {
-    /// Takes a tick's requests and serves up to `room`. Answers with those served, and those that have missed now.
-    pub fn tick(&mut self, requests: f64, room: f64) -> (f64, f64) {
-        self.0.copy_within(..MINUTE - 1, 1);
+impl FluidQueue {
+    /// Adds a tick's requests and serves up to `capacity`. Returns `(served, newly missed)`.
+    pub fn tick(&mut self, requests: f64, capacity: f64) -> (f64, f64) {
+        self.0.copy_within(..TICKS_PER_MINUTE - 1, 1);
         self.0[0] = requests;
-        let mut left = room;
+        let mut remaining = capacity;
         for waiting in self.0.iter_mut().rev() {
-            let served = waiting.min(left);
-            (*waiting, left) = (*waiting - served, left - served);
+            let served = waiting.min(remaining);
+            (*waiting, remaining) = (*waiting - served, remaining - served);
         }
-        (room - left, self.0[1])
+        (capacity - remaining, self.0[1])
     }
 
-    /// Requests that wait.
     pub fn waiting(&self) -> f64 {
-        self.0[..MINUTE - 1].iter().sum()
+        self.0[..TICKS_PER_MINUTE - 1].iter().sum()
     }
 }
 
-/// A model of NVML's utilisation and power, as shares, for replicas that are so busy. Utilisation is the time in which any kernel runs,
-/// so it saturates early on a server that batches. Power keeps rising.
+/// Models NVML's utilisation and power, from 0 to 1, for replicas at the load `busy`. Utilisation is the time in which
+/// any kernel runs, so it saturates early on a server that batches. Power keeps rising.
 pub fn gpu_readings(busy: f64) -> (f64, f64) {
     let utilisation = 1.0 - (1.0 - busy).powi(4);
     (utilisation, 0.2 + 0.4 * utilisation + 0.4 * busy)
 }
 
-/// Decides about replicas.
-pub trait Control {
-    /// How many, after this tick of the load.
-    fn replicas(&mut self, load: &Load, tick: usize, now: &Situation) -> u32;
+/// An autoscaler under simulation.
+pub trait ScalingController {
+    /// The replica count to run after `tick`.
+    fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32;
 }
 
-/// Berth's own; the reactive rule without a network.
+/// Berth's scaler. Without a network, it uses the reactive rule.
 #[derive(Clone, Debug)]
-pub struct Learned<'n>(pub Option<&'n Network>, pub Scaler);
+pub struct BerthController<'n>(pub Option<&'n ScalerNetwork>, pub ReplicaScaler);
 
-impl Control for Learned<'_> {
-    fn replicas(&mut self, load: &Load, tick: usize, now: &Situation) -> u32 {
-        let decision = (self.1).decide(self.0, &load.terms, &load.sights[tick], now);
+impl ScalingController for BerthController<'_> {
+    fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
+        let decision = (self.1).decide(self.0, &load.params, &load.observations[tick], stats);
         decision.replicas
     }
 }
 
-/// Of the ticks that are judged.
+/// Totals over the evaluated ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Outcome {
-    /// Starting ones count.
+pub struct ScalingOutcome {
+    /// Replica time, including start-up.
     pub replica_hours: f64,
-    /// Share of the requests.
-    pub missed: f64,
-    /// Replicas that were begun.
+    pub miss_rate: f64,
     pub starts: u64,
 }
 
-/// Runs from the tick `from` on, with replicas that suit the load there. Those that are still starting are stopped first.
-pub fn run(load: &Load, control: &mut impl Control, from: usize, judged: Range<usize>) -> Outcome {
-    let room = load.terms.each / MINUTE as f64;
-    let start_ticks = (load.terms.start_s / TICK_S as f64).ceil() as usize;
-    let first = load.requests[from..].iter().take(MINUTE).sum::<f32>();
-    let mut ready = ((1.3 * f64::from(first) / load.terms.each).ceil() as u32).min(load.terms.most);
-    let mut wanted = ready;
-    let (mut queue, mut starting) = (Queue::default(), VecDeque::<(usize, u32)>::new());
-    let (mut outcome, mut all) = (Outcome::default(), 0.0);
-    for tick in from..judged.end {
-        while let Some((_, count)) = starting.pop_front_if(|(at, _)| *at <= tick) {
+/// Simulates from tick `from`, beginning with enough replicas for the load there. A scale-down stops starting replicas
+/// before ready ones.
+pub fn simulate(
+    load: &LoadTrace,
+    controller: &mut impl ScalingController,
+    from: usize,
+    evaluated: Range<usize>,
+) -> ScalingOutcome {
+    let replica_capacity = load.params.replica_rpm / TICKS_PER_MINUTE as f64;
+    let start_ticks = (load.params.startup_s / TICK_S as f64).ceil() as usize;
+    let first_minute = load.requests[from..]
+        .iter()
+        .take(TICKS_PER_MINUTE)
+        .sum::<f32>();
+    let mut ready = ((1.3 * f64::from(first_minute) / load.params.replica_rpm).ceil() as u32)
+        .min(load.params.max_replicas);
+    let mut desired = ready;
+    let (mut queue, mut starting) = (FluidQueue::default(), VecDeque::<(usize, u32)>::new());
+    let (mut outcome, mut total_requests) = (ScalingOutcome::default(), 0.0);
+    for tick in from..evaluated.end {
+        while let Some((_, count)) = starting.pop_front_if(|(ready_tick, _)| *ready_tick <= tick) {
             ready += count;
         }
-        let (requests, capacity) = (f64::from(load.requests[tick]), f64::from(ready) * room);
+        let (requests, capacity) = (
+            f64::from(load.requests[tick]),
+            f64::from(ready) * replica_capacity,
+        );
         let (served, missed) = queue.tick(requests, capacity);
         let busy = served / capacity.max(f64::MIN_POSITIVE);
         let (gpu_utilisation, gpu_power) = gpu_readings(busy);
-        let now = Situation {
+        let stats = ServiceTickStats {
             ready,
-            wanted,
-            queue: queue.waiting(),
+            desired,
+            queued: queue.waiting(),
             in_flight: busy * f64::from(ready),
             has_requests: false,
             requests,
@@ -94,10 +105,10 @@ pub fn run(load: &Load, control: &mut impl Control, from: usize, judged: Range<u
             busy,
             gpu_utilisation: Some(gpu_utilisation),
             gpu_power: Some(gpu_power),
-            worth: load.worth,
+            gpu_price: load.gpu_price,
         };
-        let next = control.replicas(load, tick, &now);
-        let (starts, mut surplus) = (next.saturating_sub(wanted), wanted.saturating_sub(next));
+        let next = controller.desired_replicas(load, tick, &stats);
+        let (starts, mut surplus) = (next.saturating_sub(desired), desired.saturating_sub(next));
         starting.extend((starts > 0).then_some((tick + 1 + start_ticks, starts)));
         while let Some((_, count)) = starting.back_mut().filter(|_| surplus > 0) {
             let stopped = surplus.min(*count);
@@ -105,16 +116,16 @@ pub fn run(load: &Load, control: &mut impl Control, from: usize, judged: Range<u
             starting.pop_back_if(|(_, count)| *count == 0);
         }
         ready -= surplus;
-        let replicas = std::mem::replace(&mut wanted, next);
-        if tick >= judged.start {
+        let replicas = std::mem::replace(&mut desired, next);
+        if tick >= evaluated.start {
             outcome.replica_hours += f64::from(replicas);
-            outcome.missed += missed;
+            outcome.miss_rate += missed;
             outcome.starts += u64::from(starts);
-            all += requests;
+            total_requests += requests;
         }
     }
     outcome.replica_hours *= TICK_S as f64 / 3_600.0;
-    outcome.missed = (outcome.missed / all.max(f64::MIN_POSITIVE)).min(1.0);
+    outcome.miss_rate = (outcome.miss_rate / total_requests.max(f64::MIN_POSITIVE)).min(1.0);
     outcome
 }
 
@@ -123,8 +134,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_misses_once_after_the_next_tick_and_waits_for_a_minute() {
-        let mut queue = Queue::default();
+    fn request_misses_once_and_is_dropped_after_a_minute() {
+        let mut queue = FluidQueue::default();
         assert_eq!(queue.tick(25.0, 10.0), (10.0, 0.0));
         assert_eq!(queue.tick(0.0, 10.0), (10.0, 5.0));
         assert_eq!(queue.tick(0.0, 10.0), (5.0, 0.0));

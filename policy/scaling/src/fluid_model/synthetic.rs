@@ -1,81 +1,85 @@
-//! Loads that are made up: days and weeks, drift, bursts, timers and chance, in every mixture.
+//! Synthetic loads: random mixtures of daily and weekly cycles, drift, periodic and random bursts, and noise.
 
-use crate::DAY;
-use crate::random::Random;
+use crate::MINUTES_PER_DAY;
+use crate::random::ScalingRng;
 
-/// Something that comes on top of the usual load.
-struct Bursts {
-    /// Times the usual load.
+/// Recurring bursts on top of the base load.
+struct BurstPattern {
+    /// A burst's height, as a multiple of the base load.
     height: f64,
-    minutes: f64,
-    /// Minutes between two.
-    gap: f64,
-    is_timed: bool,
+    duration_minutes: f64,
+    gap_minutes: f64,
+    is_periodic: bool,
 }
 
-impl Bursts {
-    fn drawn(random: &mut Random) -> Self {
-        let is_timed = random.share() < 0.4;
+impl BurstPattern {
+    fn sample(rng: &mut ScalingRng) -> Self {
+        let is_periodic = rng.uniform() < 0.4;
         let periods = [
             5.0, 10.0, 15.0, 30.0, 60.0, 60.0, 120.0, 360.0, 1_440.0, 1_440.0,
         ];
-        let gap = match is_timed {
-            true => periods[random.index(periods.len())],
-            false => random.magnitude(20.0, 1_500.0),
+        let gap_minutes = match is_periodic {
+            true => periods[rng.index(periods.len())],
+            false => rng.log_uniform(20.0, 1_500.0),
         };
         Self {
-            height: random.magnitude(0.2, 30.0),
-            minutes: random.magnitude(1.0, (gap / 4.0).min(90.0)),
-            gap,
-            is_timed,
+            height: rng.log_uniform(0.2, 30.0),
+            duration_minutes: rng.log_uniform(1.0, (gap_minutes / 4.0).min(90.0)),
+            gap_minutes,
+            is_periodic,
         }
     }
 
-    fn add_to(&self, load: &mut [f64], random: &mut Random) {
-        let spread = if self.is_timed {
-            random.magnitude(0.03, 0.5)
+    fn add_to(&self, load: &mut [f64], rng: &mut ScalingRng) {
+        let spread = if self.is_periodic {
+            rng.log_uniform(0.03, 0.5)
         } else {
             0.7
         };
-        let mut at = self.gap * random.share();
-        while (at as usize) < load.len() {
-            let height = self.height * (spread * random.normal()).exp();
-            let minutes = (self.minutes * (spread * random.normal()).exp()).ceil() as usize;
-            for value in load.iter_mut().skip(at as usize).take(minutes) {
-                *value += height * (0.3 * spread * random.normal()).exp();
+        let mut start_minute = self.gap_minutes * rng.uniform();
+        while (start_minute as usize) < load.len() {
+            let height = self.height * (spread * rng.normal()).exp();
+            let minutes = (self.duration_minutes * (spread * rng.normal()).exp()).ceil() as usize;
+            for value in load.iter_mut().skip(start_minute as usize).take(minutes) {
+                *value += height * (0.3 * spread * rng.normal()).exp();
             }
-            at += match self.is_timed {
-                true => self.gap,
-                false => self.gap * (1.3 * random.normal() - 0.8).exp(),
+            start_minute += match self.is_periodic {
+                true => self.gap_minutes,
+                false => self.gap_minutes * (1.3 * rng.normal() - 0.8).exp(),
             };
         }
     }
 }
 
-/// Requests in each minute of so many days.
-pub fn minutes(days: usize, seed: u64) -> Vec<f64> {
-    let mut random = Random::new(seed, 4);
-    let (swing, phase, weekend) = (
-        random.magnitude(0.05, 1.5),
-        random.share(),
-        random.magnitude(0.4, 1.0),
+pub fn requests_per_minute(days: usize, seed: u64) -> Vec<f64> {
+    let mut rng = ScalingRng::new(seed, 4);
+    let (amplitude, phase, weekend) = (
+        rng.log_uniform(0.05, 1.5),
+        rng.uniform(),
+        rng.log_uniform(0.4, 1.0),
     );
-    let (drift, chance) = (random.magnitude(0.02, 0.5), random.magnitude(0.005, 0.5));
-    let (kept, mut level) = (1.0 - 1.0 / random.magnitude(3.0, 300.0), 0.0);
-    let mut load = Vec::from_iter((0..days * DAY).map(|minute| {
-        let angle = std::f64::consts::TAU * (minute as f64 / DAY as f64 + phase);
-        level = kept * level + drift * (1.0 - kept * kept).sqrt() * random.normal();
-        let day = if minute / DAY % 7 >= 5 { weekend } else { 1.0 };
-        day * (swing * (angle.sin() + 0.3 * (2.0 * angle).cos()) + level + chance * random.normal())
-            .exp()
+    let (drift, noise) = (rng.log_uniform(0.02, 0.5), rng.log_uniform(0.005, 0.5));
+    let (persistence, mut level) = (1.0 - 1.0 / rng.log_uniform(3.0, 300.0), 0.0);
+    let mut load = Vec::from_iter((0..days * MINUTES_PER_DAY).map(|minute| {
+        let angle = std::f64::consts::TAU * (minute as f64 / MINUTES_PER_DAY as f64 + phase);
+        level =
+            persistence * level + drift * (1.0 - persistence * persistence).sqrt() * rng.normal();
+        let day_factor = if minute / MINUTES_PER_DAY % 7 >= 5 {
+            weekend
+        } else {
+            1.0
+        };
+        day_factor
+            * (amplitude * (angle.sin() + 0.3 * (2.0 * angle).cos()) + level + noise * rng.normal())
+                .exp()
     }));
-    for _ in 0..random.index(3) {
-        Bursts::drawn(&mut random).add_to(&mut load, &mut random);
+    for _ in 0..rng.index(3) {
+        BurstPattern::sample(&mut rng).add_to(&mut load, &mut rng);
     }
-    let scale = random.magnitude(30.0, 100_000.0) * load.len() as f64 / load.iter().sum::<f64>();
-    let counted = |mean: f64| (mean + mean.sqrt() * random.normal()).round().max(0.0);
+    let scale = rng.log_uniform(30.0, 100_000.0) * load.len() as f64 / load.iter().sum::<f64>();
+    let sample_count = |mean: f64| (mean + mean.sqrt() * rng.normal()).round().max(0.0);
     load.into_iter()
         .map(|value| value * scale)
-        .map(counted)
+        .map(sample_count)
         .collect()
 }

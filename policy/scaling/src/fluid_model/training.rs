@@ -1,215 +1,232 @@
-//! Policy gradients with parameter-based exploration (Sehnke et al., 2010). A stretch of the load is played twice, with opposite noise
-//! on the weights, so that its own chance cancels out. Noise on single decisions misleads here: replicas follow every outlier of a band.
+//! Trains the scaling network by policy gradients with parameter-based exploration (Sehnke et al., 2010).
 //!
-//! The reward is replica time, starts, and misses at the price that the budget puts on them.
+//! Each episode runs twice, with opposite noise on the weights, so that the load's own randomness cancels out. Noise on
+//! single decisions would mislead, because the replica count follows every outlier of the band.
+//!
+//! The cost is replica time, starts, and misses at the price that the miss budget implies.
 
 use std::ops::Range;
 
-use super::compare::{learned, with_margin};
-use super::load::Load;
-use super::{Learned, Outcome, run};
-use crate::forecast::LEAST_MINUTES;
-use crate::network::{Network, WEIGHTS};
-use crate::random::Random;
-use crate::scaler::{Margin, Scaler};
-use crate::{DAY, MINUTE, TICK_S};
+use super::compare::{run_with_margin, tune_margin};
+use super::load::LoadTrace;
+use super::{BerthController, ScalingOutcome, simulate};
+use crate::forecast::MIN_HISTORY_MINUTES;
+use crate::network::{ScalerNetwork, WEIGHTS};
+use crate::random::ScalingRng;
+use crate::scaler::{ReplicaScaler, SafetyMargin};
+use crate::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
 
-/// A start costs so many seconds of a replica beside its loading, and so many more while no job wants the GPU.
-const START_S: (f64, f64) = (360.0, 360.0);
+/// The cost of a start in replica-seconds, beyond its loading time: `(base, surcharge while no job wants the GPU)`.
+const START_COST_S: (f64, f64) = (360.0, 360.0);
 /// Standard deviation of the noise on each weight.
-pub const NOISE: f32 = 0.025;
-/// To both sides of the margin, for the price of a miss.
-const STEP: f64 = 0.4;
-/// Ticks of an episode, and those before it that do not count.
-const EPISODE: usize = DAY / 6 * MINUTE;
-const SETTLING: usize = 30 * MINUTE;
-/// Of a service's own learning: steps, episodes in each, and their size.
-const OWN: (usize, usize, f32) = (100, 48, 0.004);
-/// Own weights must save at least this share.
-const LEAST_GAIN: f64 = 0.005;
+pub const NOISE_STD: f32 = 0.025;
+/// The finite-difference step on the margin, for estimating the price of a miss.
+const MARGIN_STEP: f64 = 0.4;
+const EPISODE_TICKS: usize = MINUTES_PER_DAY / 6 * TICKS_PER_MINUTE;
+/// Unscored ticks before each episode.
+const SETTLING_TICKS: usize = 30 * TICKS_PER_MINUTE;
+/// `(gradient steps, episode pairs per step, learning rate)` for fine-tuning on one service.
+const FINE_TUNING: (usize, usize, f32) = (100, 48, 0.004);
+/// The share of the cost that fine-tuned weights must save.
+const MIN_GAIN: f64 = 0.005;
 
-/// Hours that an outcome has cost, with its starts.
-pub fn cost(load: &Load, outcome: &Outcome) -> f64 {
-    outcome.replica_hours + outcome.starts as f64 * start_s(load) / 3_600.0
+/// An outcome's cost in replica-hours, including its starts.
+pub fn cost(load: &LoadTrace, outcome: &ScalingOutcome) -> f64 {
+    outcome.replica_hours + outcome.starts as f64 * start_cost_s(load) / 3_600.0
 }
 
-fn start_s(load: &Load) -> f64 {
-    START_S.0 + (1.0 - load.worth) * START_S.1
+fn start_cost_s(load: &LoadTrace) -> f64 {
+    START_COST_S.0 + (1.0 - load.gpu_price) * START_COST_S.1
 }
 
-/// Ticks of a load to learn from, with what the budget means for the present weights.
+/// A training environment: part of a load trace, with the margin and miss price that meet the budget under the current
+/// weights.
 #[derive(Clone, Debug)]
-pub struct Lesson<'l> {
-    load: &'l Load,
+pub struct ScalingEnv<'l> {
+    load: &'l LoadTrace,
     ticks: Range<usize>,
     margin: f64,
-    /// Replicas in a mean tick, with their starts.
-    usual: f64,
-    /// Ticks of a replica that a missed request costs.
-    price: f64,
+    /// The mean cost of a tick in replicas, including starts.
+    mean_tick_cost: f64,
+    /// The cost of a missed request, in replica-ticks.
+    miss_price: f64,
 }
 
-/// Two episodes.
+/// Two runs of one episode, with opposite noise on the weights.
 #[derive(Clone, Debug)]
-pub struct Pair {
-    /// What was added to the weights in the one, and taken from them in the other.
+pub struct AntitheticPair {
+    /// The noise added to the weights in the first run, and subtracted in the second.
     pub noise: Vec<f32>,
-    /// By how much the first was cheaper, as a share of what is usual.
+    /// How much cheaper the first run was, as a share of the mean cost.
     pub advantage: f32,
 }
 
-/// Of the reward, by the weights.
-pub fn gradient(pairs: &[Pair]) -> Vec<f32> {
+/// Estimates the gradient of the reward with respect to the weights.
+pub fn gradient(pairs: &[AntitheticPair]) -> Vec<f32> {
     let mut sums = vec![0.0; WEIGHTS];
-    for Pair { noise, advantage } in pairs {
-        let times = advantage / (2.0 * NOISE * NOISE * pairs.len() as f32);
-        (sums.iter_mut().zip(noise)).for_each(|(sum, noise)| *sum += times * noise);
+    for AntitheticPair { noise, advantage } in pairs {
+        let scale = advantage / (2.0 * NOISE_STD * NOISE_STD * pairs.len() as f32);
+        (sums.iter_mut().zip(noise)).for_each(|(sum, noise)| *sum += scale * noise);
     }
     sums
 }
 
-impl<'l> Lesson<'l> {
-    /// `None` if there is no forecast in these ticks.
-    pub fn new(load: &'l Load, network: &Network, ticks: Range<usize>) -> Option<Self> {
-        let ticks = ticks.start.max((LEAST_MINUTES + 1) * MINUTE)..ticks.end;
-        let mut lesson = (ticks.len() >= DAY * MINUTE).then_some(Self {
+impl<'l> ScalingEnv<'l> {
+    /// Returns `None` unless at least a day of `ticks` has a forecast.
+    pub fn new(load: &'l LoadTrace, network: &ScalerNetwork, ticks: Range<usize>) -> Option<Self> {
+        let ticks = ticks
+            .start
+            .max((MIN_HISTORY_MINUTES + 1) * TICKS_PER_MINUTE)..ticks.end;
+        let mut env = (ticks.len() >= MINUTES_PER_DAY * TICKS_PER_MINUTE).then_some(Self {
             load,
             ticks,
             margin: 0.0,
-            usual: 0.0,
-            price: 0.0,
+            mean_tick_cost: 0.0,
+            miss_price: 0.0,
         })?;
-        lesson.margin = learned(load, network, &lesson.ticks).0;
-        lesson.review(network);
-        Some(lesson)
+        env.margin = tune_margin(load, network, &env.ticks).0;
+        env.recalibrate(network);
+        Some(env)
     }
 
-    /// Corrects margin and price for other weights. Answers with what they cost within the budget.
-    pub fn review(&mut self, network: &Network) -> f64 {
-        let (load, ticks, budget) = (self.load, &self.ticks, self.load.terms.budget);
-        let [less, more] =
-            [-STEP, STEP].map(|step| with_margin(load, network, self.margin + step, ticks));
-        let [high, low] = [less, more].map(|outcome| (outcome.missed / budget).max(0.01).ln());
-        // How far from the one to the other the budget lies.
+    /// Adjusts the margin and miss price to new weights. Returns their cost at the miss budget.
+    pub fn recalibrate(&mut self, network: &ScalerNetwork) -> f64 {
+        let (load, ticks, budget) = (self.load, &self.ticks, self.load.params.miss_budget);
+        let [narrow, wide] = [-MARGIN_STEP, MARGIN_STEP]
+            .map(|step| run_with_margin(load, network, self.margin + step, ticks));
+        let [high, low] = [narrow, wide].map(|outcome| (outcome.miss_rate / budget).max(0.01).ln());
+        // Interpolate to the margin at which the misses equal the budget.
         let share = (high / (high - low).max(0.05)).clamp(-1.0, 2.0);
-        let [less, more] = [less, more].map(|outcome| cost(load, &outcome));
-        let (hours, in_ticks) = (less + share * (more - less), 3_600.0 / TICK_S as f64);
+        let [narrow, wide] = [narrow, wide].map(|outcome| cost(load, &outcome));
+        let (hours, ticks_per_hour) = (narrow + share * (wide - narrow), 3_600.0 / TICK_S as f64);
         let requests: f32 = load.requests[ticks.clone()].iter().sum();
-        let spared = (high - low).max(0.05) * budget * f64::from(requests);
-        self.margin += STEP * (2.0 * share - 1.0);
-        self.price = in_ticks * (more - less).max(0.0) / spared.max(f64::MIN_POSITIVE);
-        self.usual = (in_ticks * hours / ticks.len() as f64).max(0.01);
+        let misses_avoided = (high - low).max(0.05) * budget * f64::from(requests);
+        self.margin += MARGIN_STEP * (2.0 * share - 1.0);
+        self.miss_price =
+            ticks_per_hour * (wide - narrow).max(0.0) / misses_avoided.max(f64::MIN_POSITIVE);
+        self.mean_tick_cost = (ticks_per_hour * hours / ticks.len() as f64).max(0.01);
         hours
     }
 
-    /// Plays one pair of episodes.
-    pub fn play(&self, network: &Network, random: &mut Random) -> Pair {
+    /// Runs a random episode twice, with opposite noise.
+    pub fn run_pair(&self, network: &ScalerNetwork, rng: &mut ScalingRng) -> AntitheticPair {
         let load = self.load;
-        let from = self.ticks.start + random.index(self.ticks.len() - EPISODE - SETTLING);
-        let judged = from + SETTLING..from + SETTLING + EPISODE;
-        let requests: f32 = load.requests[judged.clone()].iter().sum();
-        let noise = Vec::from_iter((0..WEIGHTS).map(|_| NOISE * random.normal() as f32));
-        let [more, less] = [1.0, -1.0].map(|sign| {
-            let mut tried = network.clone();
-            (tried.0.iter_mut().zip(&noise)).for_each(|(weight, noise)| *weight += sign * noise);
-            let mut scaler = Scaler::default();
-            (scaler.margin, scaler.is_fixed) = (Margin(self.margin), true);
-            let outcome = run(
+        let from = self.ticks.start + rng.index(self.ticks.len() - EPISODE_TICKS - SETTLING_TICKS);
+        let evaluated = from + SETTLING_TICKS..from + SETTLING_TICKS + EPISODE_TICKS;
+        let requests: f32 = load.requests[evaluated.clone()].iter().sum();
+        let noise = Vec::from_iter((0..WEIGHTS).map(|_| NOISE_STD * rng.normal() as f32));
+        let [plus_cost, minus_cost] = [1.0, -1.0].map(|sign| {
+            let mut perturbed = network.clone();
+            (perturbed.0.iter_mut().zip(&noise))
+                .for_each(|(weight, noise)| *weight += sign * noise);
+            let mut scaler = ReplicaScaler::default();
+            (scaler.margin, scaler.is_margin_fixed) = (SafetyMargin(self.margin), true);
+            let outcome = simulate(
                 load,
-                &mut Learned(Some(&tried), scaler),
+                &mut BerthController(Some(&perturbed), scaler),
                 from,
-                judged.clone(),
+                evaluated.clone(),
             );
-            let misses = self.price * outcome.missed * f64::from(requests);
-            cost(load, &outcome) * 3_600.0 / TICK_S as f64 + misses
+            let miss_cost = self.miss_price * outcome.miss_rate * f64::from(requests);
+            cost(load, &outcome) * 3_600.0 / TICK_S as f64 + miss_cost
         });
-        Pair {
+        AntitheticPair {
             noise,
-            advantage: ((less - more) / self.usual / EPISODE as f64) as f32,
+            advantage: ((minus_cost - plus_cost) / self.mean_tick_cost / EPISODE_TICKS as f64)
+                as f32,
         }
     }
 }
 
-/// Adam (Kingma and Ba, 2015), upwards.
+/// Adam (Kingma and Ba, 2015), for gradient ascent.
 #[derive(Clone, Debug, Default)]
-pub struct Adam {
+pub struct AdamAscent {
     moments: Vec<(f32, f32)>,
     steps: i32,
 }
 
-impl Adam {
-    /// One step of this size.
-    pub fn step(&mut self, network: &mut Network, gradient: &[f32], size: f32) {
+impl AdamAscent {
+    pub fn step(&mut self, network: &mut ScalerNetwork, gradient: &[f32], learning_rate: f32) {
         self.moments.resize(gradient.len(), (0.0, 0.0));
         self.steps += 1;
-        let unbiased = |moment: f32, kept: f32| moment / (1.0 - kept.powi(self.steps));
-        for ((weight, moments), pull) in network.0.iter_mut().zip(&mut self.moments).zip(gradient) {
+        let unbiased = |moment: f32, beta: f32| moment / (1.0 - beta.powi(self.steps));
+        for ((weight, moments), grad) in network.0.iter_mut().zip(&mut self.moments).zip(gradient) {
             *moments = (
-                0.9 * moments.0 + 0.1 * pull,
-                0.99 * moments.1 + 0.01 * pull * pull,
+                0.9 * moments.0 + 0.1 * grad,
+                0.99 * moments.1 + 0.01 * grad * grad,
             );
-            *weight += size * unbiased(moments.0, 0.9) / (unbiased(moments.1, 0.99).sqrt() + 1e-9);
+            *weight += learning_rate * unbiased(moments.0, 0.9)
+                / (unbiased(moments.1, 0.99).sqrt() + 1e-9);
         }
     }
 }
 
-/// Weights of one service, and their test.
+/// Weights trained on one service, and their validation result.
 #[derive(Clone, Debug)]
-pub struct Own {
-    /// The weights.
-    pub network: Network,
-    /// What they cost on the newest quarter, over what the present ones do at the same misses.
-    pub ratio: f64,
+pub struct FineTunedNetwork {
+    pub network: ScalerNetwork,
+    /// The new weights' cost on the newest quarter, divided by that of the current weights at the same miss rate.
+    pub cost_ratio: f64,
 }
 
-impl Own {
-    /// True if they are to replace the present ones.
-    pub fn wins(&self) -> bool {
-        self.ratio <= 1.0 - LEAST_GAIN
+impl FineTunedNetwork {
+    /// Whether the new weights should replace the current ones.
+    pub fn is_improvement(&self) -> bool {
+        self.cost_ratio <= 1.0 - MIN_GAIN
     }
 }
 
-fn trained(load: &Load, present: &Network, ticks: Range<usize>, seed: u64) -> Option<Network> {
-    let mut lesson = Lesson::new(load, present, ticks)?;
-    let (mut network, mut adam) = (present.clone(), Adam::default());
-    let (mut random, (steps, episodes, size)) = (Random::new(seed, 3), OWN);
+fn train(
+    load: &LoadTrace,
+    current: &ScalerNetwork,
+    ticks: Range<usize>,
+    seed: u64,
+) -> Option<ScalerNetwork> {
+    let mut env = ScalingEnv::new(load, current, ticks)?;
+    let (mut network, mut adam) = (current.clone(), AdamAscent::default());
+    let (mut rng, (steps, episodes, learning_rate)) = (ScalingRng::new(seed, 3), FINE_TUNING);
     for step in 1..=steps {
-        let pairs = Vec::from_iter((0..episodes).map(|_| lesson.play(&network, &mut random)));
+        let pairs = Vec::from_iter((0..episodes).map(|_| env.run_pair(&network, &mut rng)));
         let gradient = gradient(&pairs);
         adam.step(
             &mut network,
             &gradient,
-            size * (1.1 - step as f32 / steps as f32),
+            learning_rate * (1.1 - step as f32 / steps as f32),
         );
         if step.is_multiple_of(10) {
-            lesson.review(&network);
+            env.recalibrate(&network);
         }
     }
     Some(network)
 }
 
-/// Trains on the older three quarters of a service's past, and tests on the newest. `None` if that is too short.
+/// Trains on the older three quarters of a service's history, and validates on the newest. Returns `None` if the
+/// history is too short.
 ///
-/// A service without weights of its own goes by the forecast alone, so that is what the new weights have to beat. They start from
-/// `shipped` then.
-pub fn own(
-    load: &Load,
-    (present, shipped): (Option<&Network>, &Network),
+/// A service without weights of its own uses the forecast alone. Training then starts from `shipped`, and has to beat
+/// the forecast.
+pub fn fine_tune(
+    load: &LoadTrace,
+    (current, shipped): (Option<&ScalerNetwork>, &ScalerNetwork),
     past: Range<usize>,
     seed: u64,
-) -> Option<Own> {
-    let tested = past.start + past.len() * 3 / 4..past.end;
-    let network = trained(
+) -> Option<FineTunedNetwork> {
+    let validation = past.start + past.len() * 3 / 4..past.end;
+    let network = train(
         load,
-        present.unwrap_or(shipped),
-        past.start..tested.start,
+        current.unwrap_or(shipped),
+        past.start..validation.start,
         seed,
     )?;
-    let present = present.cloned().unwrap_or_else(Network::zeros);
-    let [before, after] = [&present, &network].map(|one| learned(load, one, &tested).1);
-    let ratio = match after.missed > before.missed.max(load.terms.budget) {
+    let current = current.cloned().unwrap_or_else(ScalerNetwork::zeros);
+    let [before, after] =
+        [&current, &network].map(|weights| tune_margin(load, weights, &validation).1);
+    let cost_ratio = match after.miss_rate > before.miss_rate.max(load.params.miss_budget) {
         true => f64::INFINITY,
         false => cost(load, &after) / cost(load, &before).max(f64::MIN_POSITIVE),
     };
-    Some(Own { network, ratio })
+    Some(FineTunedNetwork {
+        network,
+        cost_ratio,
+    })
 }

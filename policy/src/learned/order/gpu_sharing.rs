@@ -1,39 +1,40 @@
-//! Who starts on the GPUs of another job, and which pairs are parted.
+//! GPU sharing: starts a pending job (the guest) on the GPUs of a running one (the host), and separates pairs that
+//! interfere.
 
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
-use berth_planner::policy::{Action, ProposedBundle};
-use berth_types::Sharing;
+use berth_planner::policy::{PolicyAction, ProposedBundle};
+use berth_types::GpuSharing;
 
-use super::{LOOK_AGAIN_MS, Round};
+use super::{OrderingRound, RECHECK_MS};
 use crate::duration;
-use crate::learned::families::Need;
-use crate::learned::ranking::Head;
+use crate::learned::families::GpuFootprint;
+use crate::learned::ranking::GroupHead;
 use crate::learned::victims;
 
-/// What two jobs must get done together, in speeds of one alone: to be paired, and to stay so.
-const WORTH_PAIRING: f64 = 1.3;
-const WORTH_KEEPING: f64 = 1.15;
-/// No job is to keep less of its speed for the sake of another.
-const LEAST_SPEED: f64 = 0.4;
-/// A job that is slower than this moves to GPUs that nobody waits for.
-const WORTH_MOVING: f64 = 0.9;
-/// For so long after its start, a guest is asked to save and leave even if it has never saved.
-const ON_TRIAL_MS: u64 = 600_000;
-/// Most hosts that are compared for a guest.
+/// The sum of both jobs' relative speeds that is needed to form a pair, and to keep it.
+const MIN_THROUGHPUT_TO_PAIR: f64 = 1.3;
+const MIN_THROUGHPUT_TO_KEEP: f64 = 1.15;
+/// Lowest relative speed that sharing may impose on either job.
+const MIN_SPEED: f64 = 0.4;
+/// Below this relative speed, a job moves to free GPUs that no pending job needs.
+const MOVE_BELOW_SPEED: f64 = 0.9;
+/// For this long after its start, a guest may be asked to checkpoint and leave even if it has never checkpointed.
+const TRIAL_PERIOD_MS: u64 = 600_000;
+/// Limit on the hosts compared for one guest.
 const MAX_HOSTS: usize = 512;
 
 /// A running job that would take a guest.
-pub(super) struct Host<'v> {
+pub(super) struct HostJob<'v> {
     job: &'v Job,
-    need: Need,
-    /// Of the smallest of its GPUs.
+    footprint: GpuFootprint,
+    /// Memory of the job's smallest GPU.
     mem_bytes: u64,
 }
 
-/// By workers, and the GPUs of each.
-pub(super) type Hosts<'v> = BTreeMap<(u32, u32), Vec<Host<'v>>>;
+/// Keyed by worker count and milli-GPUs per worker.
+pub(super) type HostsByLayout<'v> = BTreeMap<(u32, u32), Vec<HostJob<'v>>>;
 
 fn layout(job: &Job) -> (u32, u32) {
     let group = job.spec.groups.first();
@@ -42,7 +43,7 @@ fn layout(job: &Job) -> (u32, u32) {
     })
 }
 
-fn alone(action: Action, reason: String) -> ProposedBundle {
+fn single_action(action: PolicyAction, reason: String) -> ProposedBundle {
     ProposedBundle {
         actions: vec![action],
         score: 0.0,
@@ -50,15 +51,15 @@ fn alone(action: Action, reason: String) -> ProposedBundle {
     }
 }
 
-impl<'v> Round<'v, '_> {
-    fn find_hosts(&self) -> Hosts<'v> {
-        let (state, mut hosts) = (&self.view.state, Hosts::new());
-        let is_open = |job: &Job| {
-            state.sharing(job) != Sharing::Off
-                && state.neighbour(job).is_none()
-                && (self.is_free)(job)
+impl<'v> OrderingRound<'v, '_> {
+    fn find_hosts(&self) -> HostsByLayout<'v> {
+        let (state, mut hosts) = (&self.view.state, HostsByLayout::new());
+        let is_eligible = |job: &Job| {
+            state.sharing_mode(job) != GpuSharing::Off
+                && state.sharing_partner(job).is_none()
+                && (self.may_change)(job)
         };
-        for job in state.active_jobs().filter(|job| is_open(job)) {
+        for job in state.active_jobs().filter(|job| is_eligible(job)) {
             let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
             let gpus = tasks.flat_map(|task| {
                 let node = state.nodes.get(&task.placement.node);
@@ -67,16 +68,16 @@ impl<'v> Round<'v, '_> {
             });
             let found = self
                 .ranking
-                .known
+                .predictor
                 .families
-                .need(job)
+                .footprint(job)
                 .zip(gpus.map(|gpu| gpu.mem_bytes).min());
-            if let Some((need, mem_bytes)) =
+            if let Some((footprint, mem_bytes)) =
                 found.filter(|_| berth_planner::is_evictable(state, job))
             {
-                hosts.entry(layout(job)).or_default().push(Host {
+                hosts.entry(layout(job)).or_default().push(HostJob {
                     job,
-                    need,
+                    footprint,
                     mem_bytes,
                 });
             }
@@ -84,101 +85,116 @@ impl<'v> Round<'v, '_> {
         hosts
     }
 
-    /// True if it starts beside a job with which it gets more done than either alone.
-    pub(super) fn start_beside(&mut self, head: &Head<'v>) -> bool {
-        let (job, state, families) = (head.job, &self.view.state, self.ranking.known.families);
-        let may = state.sharing(job) != Sharing::Off && self.is_within_limit(job);
-        let Some(need) = may.then(|| families.need(job)).flatten() else {
+    /// Starts `head` on a host's GPUs if the pair's throughput is high enough. Returns whether it did.
+    pub(super) fn try_start_shared(&mut self, head: &GroupHead<'v>) -> bool {
+        let (job, state, families) = (head.job, &self.view.state, self.ranking.predictor.families);
+        let may_share = state.sharing_mode(job) != GpuSharing::Off && self.is_within_limit(job);
+        let Some(footprint) = may_share.then(|| families.footprint(job)).flatten() else {
             return false;
         };
-        let shape = self.scratch.shape(job);
+        let shape = self.scratch.intern_shape(job);
         let hosts = self.hosts.take().unwrap_or_else(|| self.find_hosts());
-        let is_open = |host: &&Host<'v>| {
+        let is_eligible = |host: &&HostJob<'v>| {
             !self.order.touched.contains(&host.job.id)
                 && host.job.spec.priority <= job.spec.priority
-                && self.scratch.is_in_the_way(shape, host.job)
+                && self.scratch.holds_usable_node(shape, host.job)
         };
-        let gain = |host: &Host<'v>| {
-            let [own, other] = families.speeds(need, host.need, host.mem_bytes)?;
-            let is_worth = own + other >= WORTH_PAIRING && own.min(other) >= LEAST_SPEED;
-            (is_worth && state.may_start_beside(job, host.job)).then_some((
-                own + other,
+        let gain = |host: &HostJob<'v>| {
+            let [speed, host_speed] =
+                families.predict_shared_speeds(footprint, host.footprint, host.mem_bytes)?;
+            let pays_off =
+                speed + host_speed >= MIN_THROUGHPUT_TO_PAIR && speed.min(host_speed) >= MIN_SPEED;
+            (pays_off && state.may_share_gpus(job, host.job)).then_some((
+                speed + host_speed,
                 host.job,
-                host.need,
+                host.footprint,
             ))
         };
-        let alike = hosts.get(&layout(job)).into_iter().flatten();
-        let mut best = Vec::from_iter(alike.filter(is_open).take(MAX_HOSTS).filter_map(gain));
+        let same_layout = hosts.get(&layout(job)).into_iter().flatten();
+        let mut best = Vec::from_iter(
+            same_layout
+                .filter(is_eligible)
+                .take(MAX_HOSTS)
+                .filter_map(gain),
+        );
         self.hosts = Some(hosts);
         best.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let found = best.into_iter().find_map(|(_, host, other)| {
-            Some((self.scratch.fit_beside(shape, host)?, host, other))
+        let found = best.into_iter().find_map(|(_, host, host_footprint)| {
+            Some((self.scratch.fit_beside(shape, host)?, host, host_footprint))
         });
-        let Some((place, host, other)) = found else {
+        let Some((plan, host, host_footprint)) = found else {
             return false;
         };
-        self.scratch.carry_out(shape, &place);
-        *self.used_milligpu.entry(self.queue(job)).or_default() += duration::asked_milligpu(job);
+        self.scratch.apply(shape, &plan);
+        *self.used_milligpu.entry(self.queue_name(job)).or_default() +=
+            duration::requested_milligpu(job);
         self.order.touched.insert(host.id);
         self.order.started.insert(job.id);
-        let [own, theirs] = [need, other].map(|need| (100.0 * need.utilisation).round());
-        let why = format!(
-            "shares the GPUs of job {}: GPU utilisation when alone is {theirs} % for that job and {own} % for this one",
+        let [guest_pct, host_pct] =
+            [footprint, host_footprint].map(|footprint| (100.0 * footprint.utilisation).round());
+        let reason = format!(
+            "shares the GPUs of job {}: GPU utilisation when alone is {host_pct} % for that job and {guest_pct} % for this one",
             host.id
         );
-        self.order.first.push(alone(
-            Action::Share {
+        self.order.leading.push(single_action(
+            PolicyAction::Share {
                 job: job.id,
                 beside: host.id,
             },
-            why,
+            reason,
         ));
-        // The planner may have promised those nodes to somebody.
-        self.queue_up(head);
-        self.wake_at(self.view.now_ms + LOOK_AGAIN_MS);
+        // Also propose a normal start, since the host's nodes may be under a backfill reservation.
+        self.propose_blocked(head);
+        self.wake_at(self.view.now_ms + RECHECK_MS);
         true
     }
 
-    /// Moves a job to GPUs of its own if nobody waits for them, and sends it back to the queue if the pair loses too much.
-    pub(super) fn review_pair(&mut self, job: &'v Job) {
-        let (state, families) = (&self.view.state, self.ranking.known.families);
-        let is_open = |job: &Job| {
+    /// Moves a sharing job to free GPUs that no pending job needs, or requeues it if the pair is too slow.
+    pub(super) fn check_pair(&mut self, job: &'v Job) {
+        let (state, families) = (&self.view.state, self.ranking.predictor.families);
+        let is_eligible = |job: &Job| {
             berth_planner::is_evictable(state, job) && !self.order.touched.contains(&job.id)
         };
         let Some(other) = state
-            .neighbour(job)
-            .filter(|other| is_open(other) && is_open(job) && (self.is_free)(job))
+            .sharing_partner(job)
+            .filter(|other| is_eligible(other) && is_eligible(job) && (self.may_change)(job))
         else {
             return;
         };
-        self.wake_at(self.view.now_ms + LOOK_AGAIN_MS / 2);
-        let Some((own, theirs)) = families.speed(job.id).zip(families.speed(other.id)) else {
+        self.wake_at(self.view.now_ms + RECHECK_MS / 2);
+        let Some((speed, other_speed)) = families
+            .shared_speed(job.id)
+            .zip(families.shared_speed(other.id))
+        else {
             return;
         };
         let started_ms = |job: &Job| job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
         let is_guest = started_ms(job) > started_ms(other);
         let may_stop = |job: &Job, is_guest: bool| {
-            berth_planner::can_restart(self.view, job)
-                && (victims::has_saved(self.view, job)
-                    || is_guest && self.view.now_ms < started_ms(job) + ON_TRIAL_MS)
+            berth_planner::can_restart_losslessly(self.view, job)
+                && (victims::has_checkpointed(self.view, job)
+                    || is_guest && self.view.now_ms < started_ms(job) + TRIAL_PERIOD_MS)
         };
-        let is_to_go = may_stop(job, is_guest) && (is_guest || !may_stop(other, true));
-        let is_bad = own + theirs < WORTH_KEEPING || own.min(theirs) < LEAST_SPEED * WORTH_MOVING;
-        let why = format!(
+        let should_leave = may_stop(job, is_guest) && (is_guest || !may_stop(other, true));
+        let is_too_slow = speed + other_speed < MIN_THROUGHPUT_TO_KEEP
+            || speed.min(other_speed) < MIN_SPEED * MOVE_BELOW_SPEED;
+        let reason = format!(
             "while sharing GPUs with job {}, it ran at {:.0} % of its speed, and that job at {:.0} %",
             other.id,
-            100.0 * own,
-            100.0 * theirs
+            100.0 * speed,
+            100.0 * other_speed
         );
-        let action = if is_to_go && is_bad {
-            Action::Part(job.id)
-        } else if own.min(theirs) < WORTH_MOVING && victims::yields(self.view, job) {
-            let shape = self.scratch.shape(job);
-            let Some(free) = self.scratch.fit(shape) else {
+        let action = if should_leave && is_too_slow {
+            PolicyAction::Unshare(job.id)
+        } else if speed.min(other_speed) < MOVE_BELOW_SPEED
+            && victims::yields_to_urgency(self.view, job)
+        {
+            let shape = self.scratch.intern_shape(job);
+            let Some(free) = self.scratch.fit_largest(shape) else {
                 return;
             };
-            self.scratch.carry_out(shape, &free);
-            Action::Resize {
+            self.scratch.apply(shape, &free);
+            PolicyAction::Resize {
                 job: job.id,
                 workers: free.placed.sizes,
                 slots: Some(free.placed.tasks),
@@ -187,6 +203,6 @@ impl<'v> Round<'v, '_> {
             return;
         };
         self.order.touched.extend([job.id, other.id]);
-        self.order.last.push(alone(action, why));
+        self.order.trailing.push(single_action(action, reason));
     }
 }

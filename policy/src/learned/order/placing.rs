@@ -1,123 +1,130 @@
-//! The agent's choice, tried on the round's scratch capacity. The planner asks the same agent again, with the real one.
+//! Runs the placer on the round's scratch capacity. The planner later calls the same placer with the real capacity.
 
-use berth_planner::{Job, MAX_DECLINED, Placer, ShapeId, may_avoid_models};
+use berth_planner::{Job, MAX_DECLINED, PlacementScorer, ShapeId, may_avoid_models};
 use berth_types::MILLI;
 
-use super::Round;
+use super::OrderingRound;
 use crate::duration;
 use crate::learned::durations::ForecastBasis;
-use crate::learned::placement::{Agent, Outlook};
-use crate::learned::ranking::Head;
+use crate::learned::placement::{JobPrediction, LearnedPlacer};
+use crate::learned::ranking::GroupHead;
 use crate::learned::urgency;
-use crate::scratch_capacity::Clearing;
+use crate::scratch_capacity::PreemptionPlan;
 
-/// Most running jobs from which the release rates are estimated.
-const MAX_SAMPLED: usize = 256;
+/// Limit on the running jobs from which release rates are estimated.
+const MAX_SAMPLED_JOBS: usize = 256;
 
-impl<'v> Round<'v, '_> {
-    /// Tells the agent what is expected of a job, which the planner may start although it does not fit here.
-    pub(super) fn foretell(&mut self, head: &Head<'v>) {
-        if let Some(mut agent) = self.order.agent.take() {
-            let outlook = self.outlook(head.job);
-            self.avoid_slow_models(&agent, head.job, &outlook);
-            agent.outlooks.insert(head.job.id, outlook);
-            self.order.agent = Some(agent);
+impl<'v> OrderingRound<'v, '_> {
+    /// Gives the placer a job's prediction. The planner may start the job even if it does not fit here.
+    pub(super) fn record_prediction(&mut self, head: &GroupHead<'v>) {
+        if let Some(mut placer) = self.order.placer.take() {
+            let prediction = self.predict(head.job);
+            self.avoid_slow_models(&placer, head.job, &prediction);
+            placer.predictions.insert(head.job.id, prediction);
+            self.order.placer = Some(placer);
         }
     }
 
-    fn avoid_slow_models(&mut self, agent: &Agent, job: &'v Job, outlook: &Outlook) {
-        if agent.model_count() < 2
+    fn avoid_slow_models(
+        &mut self,
+        placer: &LearnedPlacer,
+        job: &'v Job,
+        prediction: &JobPrediction,
+    ) {
+        if placer.model_count() < 2
             || self.order.avoided_models.len() >= MAX_DECLINED
-            || self.ranking.known.sized.contains(&job.id)
+            || self.ranking.predictor.resizable.contains(&job.id)
             || !may_avoid_models(self.view, job)
         {
             return;
         }
         if self.running_rates.is_empty() {
-            self.running_rates = self.release_rates(agent);
+            self.running_rates = self.release_rates(placer);
         }
-        let shape = self.scratch.shape(job);
-        let avoided = agent.slow_models(
+        let shape = self.scratch.intern_shape(job);
+        let avoided = placer.slow_models(
             job,
-            outlook,
+            prediction,
             &self.scratch.supply(shape),
             &self.running_rates,
             self.avoiding_gpus,
-            duration::asked_milligpu(job) > self.ranking.node_milligpu,
+            duration::requested_milligpu(job) > self.ranking.node_milligpu,
         );
         if !avoided.is_empty() {
-            self.avoiding_gpus += duration::asked_milligpu(job) as f64 / f64::from(MILLI);
+            self.avoiding_gpus += duration::requested_milligpu(job) as f64 / f64::from(MILLI);
             self.order.avoided_models.insert(job.id, avoided);
         }
     }
 
-    pub(super) fn outlook(&mut self, job: &Job) -> Outlook {
-        let known = &mut self.ranking.known;
-        let (left, waited_s) = known.of(job, self.view.now_ms);
-        Outlook {
-            left_s: urgency::time(left).exp(),
-            mean_left_s: left.mean.exp(),
+    pub(super) fn predict(&mut self, job: &Job) -> JobPrediction {
+        let predictor = &mut self.ranking.predictor;
+        let (remaining, waited_s) = predictor.remaining_and_waited(job, self.view.now_ms);
+        JobPrediction {
+            remaining_s: urgency::effective_log_runtime(remaining).exp(),
+            mean_remaining_s: remaining.log_mean.exp(),
             waited_s,
-            peak_bytes: known.families.peak_bytes(job),
+            peak_bytes: predictor.families.peak_bytes(job),
             has_evidence: job.spec.expected_ms > 0
-                || known.evidence(job, 0, ForecastBasis::Comparable).is_some(),
-            ..Outlook::default()
+                || predictor
+                    .informed_forecast(job, 0, ForecastBasis::Comparable)
+                    .is_some(),
+            ..JobPrediction::default()
         }
     }
 
     /// The best placement for a job that fits; `None` if it waits for a better one.
-    pub(super) fn choose(
+    pub(super) fn choose_placement(
         &mut self,
         job: &'v Job,
         shape: ShapeId,
-        tightest: Clearing<'v>,
-    ) -> Option<Clearing<'v>> {
-        let has_gpus = duration::asked_milligpu(job) > 0;
-        let Some(mut agent) = self.order.agent.take_if(|_| has_gpus) else {
+        tightest: PreemptionPlan<'v>,
+    ) -> Option<PreemptionPlan<'v>> {
+        let has_gpus = duration::requested_milligpu(job) > 0;
+        let Some(mut placer) = self.order.placer.take_if(|_| has_gpus) else {
             return Some(tightest);
         };
-        let mut offers =
+        let mut candidates =
             self.scratch
-                .offers(self.view, job, shape, tightest.placed, agent.suspects());
-        offers.waiting_ahead = self.declined.ahead_of(self.view, job);
-        if agent.could_wait(&offers) {
+                .candidates(self.view, job, shape, tightest.placed, placer.suspects());
+        candidates.waiting_ahead = self.declined.milligpu_ahead_of(self.view, job);
+        if placer.could_wait(&candidates) {
             if self.running_rates.is_empty() {
-                self.running_rates = self.release_rates(&agent);
+                self.running_rates = self.release_rates(&placer);
             }
             let mut rates = self.running_rates.clone();
             self.started_rates
                 .iter()
                 .for_each(|(model, rate)| rates[*model] += rate);
-            agent.outlooks.entry(job.id).or_default().release_rates = rates;
+            placer.predictions.entry(job.id).or_default().release_rates = rates;
         }
-        let scored = agent.score(self.view, job, &offers, false);
-        self.order.scored.push(scored.rows);
-        let offer = offers.placements.swap_remove(scored.choice.placement);
+        let scored = placer.score(self.view, job, &candidates, false);
+        self.order.placement_rows.push(scored.rows);
+        let chosen = candidates.placements.swap_remove(scored.choice.index);
         if scored.choice.waits {
             self.declined.add(job);
-        } else if let Some(model) = offer
+        } else if let Some(model) = chosen
             .models
             .first()
-            .and_then(|model| agent.model_index(&offers.supply[*model].model.name))
+            .and_then(|model| placer.model_index(&candidates.supply[*model].model.name))
         {
-            let left_s = agent
-                .outlooks
+            let remaining_s = placer
+                .predictions
                 .get(&job.id)
-                .map_or(f64::INFINITY, |outlook| outlook.mean_left_s);
+                .map_or(f64::INFINITY, |prediction| prediction.mean_remaining_s);
             self.started_rates
-                .push((model, offer.gpus.len() as f64 / left_s));
+                .push((model, chosen.gpus.len() as f64 / remaining_s));
         }
-        self.order.agent = Some(agent);
-        (!scored.choice.waits).then(|| Clearing {
+        self.order.placer = Some(placer);
+        (!scored.choice.waits).then(|| PreemptionPlan {
             evicted: Vec::new(),
-            placed: offer.placed,
+            placed: chosen.placement,
         })
     }
 
-    /// By model: the GPUs that running jobs are expected to free in a second.
-    fn release_rates(&mut self, agent: &Agent) -> Vec<f64> {
-        let (state, mut rates) = (&self.view.state, vec![0.0; agent.model_count()]);
-        let step = state.active.len().div_ceil(MAX_SAMPLED).max(1);
+    /// Estimates, for each model, the GPUs that running jobs free per second.
+    fn release_rates(&mut self, placer: &LearnedPlacer) -> Vec<f64> {
+        let (state, mut rates) = (&self.view.state, vec![0.0; placer.model_count()]);
+        let step = state.active.len().div_ceil(MAX_SAMPLED_JOBS).max(1);
         for job in state
             .active
             .iter()
@@ -127,7 +134,7 @@ impl<'v> Round<'v, '_> {
             let mut tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
             let model = tasks.find_map(|task| {
                 let gpu = usize::from(task.placement.gpus.first()?.gpu);
-                agent.model_index(
+                placer.model_index(
                     &state
                         .nodes
                         .get(&task.placement.node)?
@@ -138,9 +145,12 @@ impl<'v> Round<'v, '_> {
                 )
             });
             if let Some(model) = model.filter(|_| job.replica.is_none()) {
-                let (left, _) = self.ranking.known.of(job, self.view.now_ms);
-                let gpus = duration::held_milligpu(job) as f64 / f64::from(MILLI);
-                rates[model] += step as f64 * gpus / left.mean.exp();
+                let (remaining, _) = self
+                    .ranking
+                    .predictor
+                    .remaining_and_waited(job, self.view.now_ms);
+                let gpus = duration::allocated_milligpu(job) as f64 / f64::from(MILLI);
+                rates[model] += step as f64 * gpus / remaining.log_mean.exp();
             }
         }
         rates

@@ -1,22 +1,22 @@
-//! What a job's own attempts say about where it works.
+//! Infers from a job's past attempts on which GPU models and nodes it can run.
 
-use berth_planner::{Job, State, Supply};
+use berth_planner::{GpuSupply, Job, State};
 use berth_types::{AttemptEnd, PastAttempt};
 
 /// An attempt that fails so soon may not have found a kernel for its GPU.
-const AT_ONCE_MS: u64 = 60_000;
+const EARLY_EXIT_MS: u64 = 60_000;
 
-/// With an index into the supply.
+/// Evidence about a job on one GPU model, given as an index into the supply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lesson {
-    /// It wrote its newest checkpoint on this model, and has just failed on another.
+pub(super) enum ModelCompatibility {
+    /// The job wrote its newest checkpoint on this model, and has just failed on another.
     WorksOn(usize),
-    /// Its last two attempts failed at once on this model.
+    /// The job's last two attempts failed immediately on this model.
     FailsOn(usize),
 }
 
-impl Lesson {
-    pub(super) fn of(state: &State, job: &Job, supply: &[Supply]) -> Option<Self> {
+impl ModelCompatibility {
+    pub(super) fn infer(state: &State, job: &Job, supply: &[GpuSupply]) -> Option<Self> {
         let has_failed = |past: &PastAttempt| {
             matches!(
                 past.end,
@@ -27,26 +27,26 @@ impl Lesson {
             .past
             .last()
             .filter(|last| job.is_pending() && has_failed(last))?;
-        let model = |past: &PastAttempt| {
+        let model_of = |past: &PastAttempt| {
             let (node, gpu) = past.gpus.first()?;
             let gpu = state.nodes.get(node)?.spec.gpus.get(usize::from(*gpu))?;
-            supply.iter().position(|own| {
-                own.gpus > 0
-                    && own.model.name.eq_ignore_ascii_case(&gpu.model)
-                    && own.model.mem_bytes >> 30 == gpu.mem_bytes >> 30
+            supply.iter().position(|entry| {
+                entry.gpus > 0
+                    && entry.model.name.eq_ignore_ascii_case(&gpu.model)
+                    && entry.model.mem_bytes >> 30 == gpu.mem_bytes >> 30
             })
         };
-        let failed_on = model(last)?;
+        let failed_on = model_of(last)?;
         if let Some(newest) = job.checkpoints.first() {
-            let saved_on = model(job.past.iter().find(|past| past.epoch == newest.epoch)?)?;
+            let saved_on = model_of(job.past.iter().find(|past| past.epoch == newest.epoch)?)?;
             return (saved_on != failed_on).then_some(Self::WorksOn(saved_on));
         }
-        let is_alike = |past: &PastAttempt| {
+        let failed_early = |past: &PastAttempt| {
             has_failed(past)
-                && past.ended_ms < past.started_ms + AT_ONCE_MS
-                && model(past) == Some(failed_on)
+                && past.ended_ms < past.started_ms + EARLY_EXIT_MS
+                && model_of(past) == Some(failed_on)
         };
-        (job.past.last_chunk::<2>()?.iter().all(is_alike)).then_some(Self::FailsOn(failed_on))
+        (job.past.last_chunk::<2>()?.iter().all(failed_early)).then_some(Self::FailsOn(failed_on))
     }
 }
 
@@ -54,17 +54,17 @@ impl Lesson {
 /// local, so it must have served another node before.
 pub(super) fn can_change_nodes(job: &Job) -> bool {
     let checkpoint = &job.spec.checkpoint;
-    let first = job
+    let current = job
         .attempt
         .as_ref()
         .and_then(|attempt| Some((attempt.tasks.first()?.placement.node, attempt.resumed_step)));
-    // One that ended at once may not have read the checkpoint that it was given.
+    // An attempt that ended immediately may not have read its checkpoint.
     let past = job
         .past
         .iter()
-        .filter(|past| past.ended_ms >= past.started_ms + AT_ONCE_MS)
+        .filter(|past| past.ended_ms >= past.started_ms + EARLY_EXIT_MS)
         .filter_map(|past| Some((*past.nodes.first()?, past.resumed_step)));
-    let attempts = Vec::from_iter(past.chain(first));
+    let attempts = Vec::from_iter(past.chain(current));
     checkpoint.dir.is_empty()
         || checkpoint.copies.is_some_and(|copies| copies > 0)
         || attempts

@@ -7,51 +7,51 @@ use std::collections::BTreeMap;
 
 use berth_types::{GpuDigest, NodeId};
 
-/// NVML's reasons for a lower clock.
+/// Bits of NVML's clock throttle reasons.
 pub(super) const POWER_CAP: u64 = 0x4;
-pub(super) const HEAT: u64 = 0x20 | 0x40;
-pub(super) const HARDWARE: u64 = 0x8 | 0x80;
+pub(super) const THERMAL: u64 = 0x20 | 0x40;
+pub(super) const HW_SLOWDOWN: u64 = 0x8 | 0x80;
 /// Below this utilisation a low clock may only mean that the GPU has little to do.
-const LOADED_PCT: u64 = 30;
+const MIN_LOAD_PCT: u64 = 30;
 /// Smaller differences are noise, or the steps in which clocks move.
 const TOLERANCE: f64 = 0.05;
 /// A heavy kernel alone can bring a healthy GPU to its power cap, and its clock down to this share of other jobs' GPUs.
-const HEAVY_KERNEL: f64 = 0.75;
+const HEAVY_KERNEL_RATIO: f64 = 0.75;
 /// A GPU that is capped at less than this share of what others of its model have drawn has a lower power limit than they do.
-const LOW_CAP: f64 = 0.7;
+const LOW_CAP_RATIO: f64 = 0.7;
 
 /// Percent of the highest clock.
-type Percent = u8;
+type ClockPercent = u8;
 
-/// The clock of a GPU under load; `None` if it is idle or does not say.
-pub(super) fn under_load(digest: &GpuDigest) -> Option<Percent> {
+/// Returns the GPU's clock, or `None` if the GPU is idle or does not report it.
+pub(super) fn under_load(digest: &GpuDigest) -> Option<ClockPercent> {
     let is_loaded = match digest.util_pct {
-        Some(pct) => pct >= LOADED_PCT,
-        None => is_held_down(digest),
+        Some(pct) => pct >= MIN_LOAD_PCT,
+        None => is_throttled(digest),
     };
-    let (now, most) = digest
+    let (mhz, max_mhz) = digest
         .sm_mhz
         .zip(digest.max_sm_mhz)
-        .filter(|(now, most)| is_loaded && *now > 0 && *most > 0)?;
-    Some((now.saturating_mul(100) / most).clamp(1, 100) as Percent)
+        .filter(|(mhz, max_mhz)| is_loaded && *mhz > 0 && *max_mhz > 0)?;
+    Some((mhz.saturating_mul(100) / max_mhz).clamp(1, 100) as ClockPercent)
 }
 
-fn is_held_down(digest: &GpuDigest) -> bool {
-    digest.throttle.unwrap_or(0) & (HEAT | HARDWARE) != 0
+fn is_throttled(digest: &GpuDigest) -> bool {
+    digest.throttle.unwrap_or(0) & (THERMAL | HW_SLOWDOWN) != 0
 }
 
-/// The latest clocks of all GPUs that were neither hot nor held down by hardware.
+/// The latest clocks of all GPUs that had no thermal or hardware slowdown.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Peers {
-    latest: BTreeMap<(NodeId, u16), (usize, Percent)>,
+pub(super) struct PeerClocks {
+    latest: BTreeMap<(NodeId, u16), (usize, ClockPercent)>,
     /// Models as nodes report them, with the number of GPUs at each clock.
     models: Vec<(String, [u32; 101])>,
-    /// The highest power draw of each.
-    most_mw: Vec<u64>,
+    /// Highest power draw seen for each entry of `models`.
+    max_power_mw: Vec<u64>,
 }
 
-impl Peers {
-    pub(super) fn read(&mut self, node: NodeId, model: &str, digest: &GpuDigest) {
+impl PeerClocks {
+    pub(super) fn record(&mut self, node: NodeId, model: &str, digest: &GpuDigest) {
         let Some(clock) = under_load(digest) else {
             return;
         };
@@ -61,23 +61,23 @@ impl Peers {
             .position(|(name, _)| name == model)
             .unwrap_or_else(|| {
                 self.models.push((model.to_owned(), [0; 101]));
-                self.most_mw.push(0);
+                self.max_power_mw.push(0);
                 self.models.len() - 1
             });
-        self.most_mw[index] = self.most_mw[index].max(digest.power_mw.unwrap_or(0));
-        let before = match is_held_down(digest) {
+        self.max_power_mw[index] = self.max_power_mw[index].max(digest.power_mw.unwrap_or(0));
+        let previous = match is_throttled(digest) {
             true => self.latest.remove(&(node, digest.gpu)),
             false => {
                 self.models[index].1[usize::from(clock)] += 1;
                 self.latest.insert((node, digest.gpu), (index, clock))
             }
         };
-        if let Some((index, clock)) = before {
+        if let Some((index, clock)) = previous {
             self.models[index].1[usize::from(clock)] -= 1;
         }
     }
 
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(super) fn remove_node(&mut self, node: NodeId) {
         for (_, (index, clock)) in self
             .latest
             .extract_if((node, 0)..=(node, u16::MAX), |_, _| true)
@@ -86,45 +86,49 @@ impl Peers {
         }
     }
 
-    /// True if a GPU is at its power cap, and that may be the same as its peers'.
-    pub(super) fn has_usual_cap(&self, model: &str, digest: &GpuDigest) -> bool {
+    /// True if the GPU is at a power cap that is plausibly the same as its peers'.
+    pub(super) fn is_at_normal_cap(&self, model: &str, digest: &GpuDigest) -> bool {
         let is_low = |power_mw: u64| {
             let index = self.models.iter().position(|(name, _)| name == model);
-            index.is_some_and(|index| (power_mw as f64) < LOW_CAP * self.most_mw[index] as f64)
+            index.is_some_and(|index| {
+                (power_mw as f64) < LOW_CAP_RATIO * self.max_power_mw[index] as f64
+            })
         };
         digest.throttle.unwrap_or(0) & POWER_CAP != 0 && !digest.power_mw.is_some_and(is_low)
     }
 
     /// The upper median of a model's clocks, and how many GPUs that rests on.
-    pub(super) fn median(&self, model: &str) -> Option<(Percent, u32)> {
+    pub(super) fn median(&self, model: &str) -> Option<(ClockPercent, u32)> {
         let (_, counts) = self.models.iter().find(|(name, _)| name == model)?;
-        let (all, mut below) = (counts.iter().sum::<u32>(), 0);
+        let (total, mut below) = (counts.iter().sum::<u32>(), 0);
         let median = counts.iter().position(|count| {
             below += count;
-            2 * below > all
+            2 * below > total
         })?;
-        Some((median as Percent, all))
+        Some((median as ClockPercent, total))
     }
 }
 
-/// The share of its speed that a GPU lacks; `None` if nothing can be said. `in_job` is the median clock of the job's other GPUs on
-/// this node, which run the same kernels, and `median` that of the model. For `is_capped`, see [`Peers::has_usual_cap`].
+/// Returns the fraction of its speed that a GPU lacks, or `None` if unknown. `job_median` is the median clock of the job's other GPUs on
+/// this node, which run the same kernels, and `median` that of the model. For `is_capped`, see [`PeerClocks::is_at_normal_cap`].
 pub(super) fn deficit(
     digest: &GpuDigest,
-    median: Option<(Percent, u32)>,
-    in_job: Option<Percent>,
+    median: Option<(ClockPercent, u32)>,
+    job_median: Option<ClockPercent>,
     is_capped: bool,
 ) -> Option<f64> {
     let clock = f64::from(under_load(digest)?);
-    let of_model = match median {
-        _ if is_held_down(digest) => Some(median.map_or(100.0, |(median, _)| f64::from(median))),
-        Some((median, 2..)) => Some(f64::from(median) * if is_capped { HEAVY_KERNEL } else { 1.0 }),
-        // It is its own only peer.
+    let model_reference = match median {
+        _ if is_throttled(digest) => Some(median.map_or(100.0, |(median, _)| f64::from(median))),
+        Some((median, 2..)) => {
+            Some(f64::from(median) * if is_capped { HEAVY_KERNEL_RATIO } else { 1.0 })
+        }
+        // The GPU has no peers.
         _ => (clock >= 100.0 * (1.0 - TOLERANCE)).then_some(clock),
     };
-    let reference = of_model
+    let reference = model_reference
         .into_iter()
-        .chain(in_job.map(f64::from))
+        .chain(job_median.map(f64::from))
         .reduce(f64::max)?;
     Some(
         Some(1.0 - clock / reference)
@@ -138,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_low_clock_counts_only_under_load_and_against_peers() {
+    fn low_clock_counts_only_under_load_and_against_peers() {
         let cases = [
             // Utilisation, clock, reasons, the model's median, the job's median, and the deficit in percent.
             (0, 10, 0x1, Some((100, 9)), None, None),
@@ -149,7 +153,7 @@ mod tests {
             (97, 80, POWER_CAP, Some((100, 9)), Some(100), Some(20)),
             (97, 70, 0, Some((72, 9)), Some(71), Some(0)),
         ];
-        for (util_pct, clock, throttle, median, in_job, expected) in cases {
+        for (util_pct, clock, throttle, median, job_median, expected) in cases {
             let digest = GpuDigest {
                 util_pct: Some(util_pct),
                 sm_mhz: Some(20 * clock),
@@ -157,14 +161,14 @@ mod tests {
                 throttle: Some(throttle),
                 ..GpuDigest::default()
             };
-            let found = deficit(&digest, median, in_job, throttle == POWER_CAP)
+            let found = deficit(&digest, median, job_median, throttle == POWER_CAP)
                 .map(|deficit| (100.0 * deficit).round() as u32);
-            assert_eq!(found, expected, "{digest:?} {median:?} {in_job:?}");
+            assert_eq!(found, expected, "{digest:?} {median:?} {job_median:?}");
         }
     }
 
     #[test]
-    fn a_cap_far_below_the_draw_of_peers_is_no_heavy_kernel() {
+    fn power_cap_far_below_peers_is_abnormal() {
         let capped = |watts: u64| GpuDigest {
             util_pct: Some(97),
             sm_mhz: Some(1_500),
@@ -173,10 +177,10 @@ mod tests {
             power_mw: Some(1_000 * watts),
             ..GpuDigest::default()
         };
-        let mut peers = Peers::default();
-        peers.read(NodeId(1), "v100", &capped(300));
+        let mut peers = PeerClocks::default();
+        peers.record(NodeId(1), "v100", &capped(300));
         assert_eq!(
-            [290, 150].map(|watts| peers.has_usual_cap("v100", &capped(watts))),
+            [290, 150].map(|watts| peers.is_at_normal_cap("v100", &capped(watts))),
             [true, false]
         );
     }

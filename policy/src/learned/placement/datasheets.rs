@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_found_as_drivers_and_operators_write_them() {
+    fn driver_names_and_short_names_match_same_model() {
         let slowest_first = [
             ["Tesla K80", "k80"],
             ["Tesla T4", "t4"],

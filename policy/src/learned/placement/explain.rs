@@ -1,48 +1,55 @@
-//! A placement's alternatives, and the readings that decided, for `berth why`.
+//! Explains a placement for `berth why`: the alternatives, and the measurements that decided.
 
-use berth_planner::policy::View;
-use berth_types::units::{counted, duration};
+use berth_planner::policy::ClusterSnapshot;
+use berth_types::units::{approx_duration, pluralise};
 
-use super::attempts::Lesson;
-use super::conditions::Summary;
-use super::rule::{Candidate, Evaluation, Fit};
+use super::attempts::ModelCompatibility;
+use super::conditions::ConditionSummary;
+use super::rule::{CostedCandidate, ModelFit, PlacementEvaluation};
 
-/// An attempt keeps 512 bytes of its reason.
+/// Kept low, because an attempt stores only 512 bytes of its reason.
 const MAX_ALTERNATIVES: usize = 3;
-/// A smaller difference in cost is not worth a word about the network.
-const SAME_COST: f64 = 0.01;
+/// A smaller difference in cost is not attributed to the network.
+const COST_TOLERANCE: f64 = 0.01;
 
-/// Why `chosen` is the choice, and `placement` the best that is free. Empty if there was nothing to choose from, and nothing amiss.
-pub(super) fn reason(
-    view: &View,
-    conditions: &Summary,
-    evaluation: &Evaluation<'_>,
+/// Explains the candidate `chosen`. `placement` is the best candidate that is free now. The result is empty if there
+/// was no alternative and no degraded hardware.
+pub(super) fn placement_reason(
+    view: &ClusterSnapshot,
+    conditions: &ConditionSummary,
+    evaluation: &PlacementEvaluation<'_>,
     chosen: usize,
     placement: usize,
 ) -> String {
     let candidates = &evaluation.candidates;
-    let own = &candidates[chosen];
-    if own.waits() {
-        return waiting(evaluation, own, &candidates[placement]);
+    let winner = &candidates[chosen];
+    if winner.waits() {
+        return wait_reason(evaluation, winner, &candidates[placement]);
     }
-    let readings = |candidate: &Candidate| readings(view, conditions, evaluation, candidate);
-    if evaluation.outlook.restart_s.is_some() {
-        let present = &candidates[0];
-        let factor = (own.log_speed - present.log_speed).exp() * own.pace / present.pace;
+    let evidence = |candidate: &CostedCandidate| evidence(view, conditions, evaluation, candidate);
+    if evaluation.prediction.restart_s.is_some() {
+        let current = &candidates[0];
+        let factor = (winner.log_speed - current.log_speed).exp() * winner.speed_factor
+            / current.speed_factor;
         return format!(
             "moving to {} GPUs, predicted to be {factor:.1} times as fast as its previous ones ({})",
-            models(evaluation, own),
-            readings(present).join(", ")
+            model_names(evaluation, winner),
+            evidence(current).join(", ")
         );
     }
-    let mut others = Vec::from_iter(candidates.iter().filter(|other| other.offer != own.offer));
+    let mut others = Vec::from_iter(
+        candidates
+            .iter()
+            .filter(|other| other.placement != winner.placement),
+    );
     others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
-    let mut text = Vec::from_iter(Some(readings(own).join(", ")).filter(|text| !text.is_empty()));
-    text.extend(detour(own, &others).map(str::to_owned));
+    let mut text =
+        Vec::from_iter(Some(evidence(winner).join(", ")).filter(|text| !text.is_empty()));
+    text.extend(concession_reason(winner, &others).map(str::to_owned));
     for other in others.into_iter().take(MAX_ALTERNATIVES) {
         let name = match other
-            .offer
-            .map(|index| &evaluation.offers.placements[index].nodes[..])
+            .placement
+            .map(|index| &evaluation.available.placements[index].nodes[..])
         {
             Some([first, rest @ ..]) => {
                 let name = view
@@ -58,8 +65,8 @@ pub(super) fn reason(
             }
             Some([]) | None => "waiting".to_owned(),
         };
-        let mut parts = readings(other);
-        let factor = other.expected_s / own.expected_s;
+        let mut parts = evidence(other);
+        let factor = other.expected_s / winner.expected_s;
         parts.extend(
             ((factor - 1.0).abs() >= 0.05).then(|| format!("takes {factor:.1} times as long")),
         );
@@ -75,12 +82,15 @@ pub(super) fn reason(
     text.join("; ")
 }
 
-/// Why a job does not get what would be best for itself.
-fn detour(chosen: &Candidate, others: &[&Candidate]) -> Option<&'static str> {
+/// Explains why a job does not get the placement that would be best for itself.
+fn concession_reason(
+    chosen: &CostedCandidate,
+    others: &[&CostedCandidate],
+) -> Option<&'static str> {
     let mut eligible = others.iter().filter(|other| other.is_eligible);
     if eligible
         .clone()
-        .any(|other| other.cost < chosen.cost - SAME_COST)
+        .any(|other| other.cost < chosen.cost - COST_TOLERANCE)
     {
         Some("chosen by the policy network, for the sake of other jobs")
     } else if chosen.is_probe {
@@ -92,15 +102,15 @@ fn detour(chosen: &Candidate, others: &[&Candidate]) -> Option<&'static str> {
     }
 }
 
-/// What speaks for or against a candidate.
-fn readings(
-    view: &View,
-    conditions: &Summary,
-    evaluation: &Evaluation<'_>,
-    candidate: &Candidate,
+/// Lists the facts for and against a candidate.
+fn evidence(
+    view: &ClusterSnapshot,
+    conditions: &ConditionSummary,
+    evaluation: &PlacementEvaluation<'_>,
+    candidate: &CostedCandidate,
 ) -> Vec<String> {
     let is_mixed = evaluation
-        .offers
+        .available
         .supply
         .iter()
         .filter(|supply| supply.gpus > 0)
@@ -108,16 +118,17 @@ fn readings(
         > 1;
     let mut parts = Vec::new();
     if is_mixed {
-        parts.push(speed(evaluation, candidate));
+        parts.push(describe_speed(evaluation, candidate));
     }
-    parts.extend(obstacle(evaluation, candidate).filter(|_| !candidate.is_eligible));
-    if let Some(offer) = candidate
-        .offer
-        .map(|index| &evaluation.offers.placements[index])
+    parts.extend(exclusion_reason(evaluation, candidate).filter(|_| !candidate.is_eligible));
+    if let Some(placement) = candidate
+        .placement
+        .map(|index| &evaluation.available.placements[index])
     {
-        let notable = conditions.of(&offer.nodes, &offer.gpus);
-        let worst =
-            notable.min_by(|a, b| (a.1.pace - a.1.hazard).total_cmp(&(b.1.pace - b.1.hazard)));
+        let degraded = conditions.affecting(&placement.nodes, &placement.gpus);
+        let worst = degraded.min_by(|a, b| {
+            (a.1.speed_factor - a.1.hazard).total_cmp(&(b.1.speed_factor - b.1.hazard))
+        });
         parts.extend(worst.map(|((node, gpu), condition)| {
             let name = view
                 .state
@@ -127,44 +138,50 @@ fn readings(
             let gpu = gpu.map(|gpu| format!(" GPU {gpu}")).unwrap_or_default();
             format!("{name}{gpu}: {}", condition.evidence)
         }));
-        parts.extend(offer.fetches.then(|| "datasets not cached".to_owned()));
+        parts.extend(
+            placement
+                .fetches_datasets
+                .then(|| "datasets not cached".to_owned()),
+        );
     }
     parts
 }
 
-fn models(evaluation: &Evaluation<'_>, candidate: &Candidate) -> String {
+fn model_names(evaluation: &PlacementEvaluation<'_>, candidate: &CostedCandidate) -> String {
     let names = candidate
         .models
         .iter()
-        .map(|model| &*evaluation.offers.supply[*model].model.name);
+        .map(|model| &*evaluation.available.supply[*model].model.name);
     Vec::from_iter(names).join(" and ")
 }
 
-fn speed(evaluation: &Evaluation<'_>, candidate: &Candidate) -> String {
+fn describe_speed(evaluation: &PlacementEvaluation<'_>, candidate: &CostedCandidate) -> String {
     let source = match candidate.speed.is_measured {
-        true => format!("from {}", counted(candidate.speed.runs as u64, "run")),
+        true => format!("from {}", pluralise(candidate.speed.runs as u64, "run")),
         false => "estimated".to_owned(),
     };
     format!(
         "{} at speed {:.2}, {source}",
-        models(evaluation, candidate),
+        model_names(evaluation, candidate),
         candidate.log_speed.exp()
     )
 }
 
-/// What rules a candidate out.
-fn obstacle(evaluation: &Evaluation<'_>, candidate: &Candidate) -> Option<String> {
+fn exclusion_reason(
+    evaluation: &PlacementEvaluation<'_>,
+    candidate: &CostedCandidate,
+) -> Option<String> {
     let size = |bytes: f64| format!("{:.0} GiB", bytes / f64::from(1 << 30));
-    let has = size(candidate.mem_bytes as f64);
-    let name = |model: usize| &evaluation.offers.supply[model].model.name;
-    match evaluation.lesson {
-        Some(Lesson::WorksOn(model)) if candidate.fit == Fit::No => {
+    let capacity = size(candidate.mem_bytes as f64);
+    let name = |model: usize| &evaluation.available.supply[model].model.name;
+    match evaluation.compatibility {
+        Some(ModelCompatibility::WorksOn(model)) if candidate.fit == ModelFit::No => {
             return Some(format!(
                 "the job worked on {}, and has failed on another model",
                 name(model)
             ));
         }
-        Some(Lesson::FailsOn(model)) if candidate.models.contains(&model) => {
+        Some(ModelCompatibility::FailsOn(model)) if candidate.models.contains(&model) => {
             return Some(format!(
                 "the job has failed at once on {}, twice",
                 name(model)
@@ -172,34 +189,49 @@ fn obstacle(evaluation: &Evaluation<'_>, candidate: &Candidate) -> Option<String
         }
         _ => {}
     }
-    match (candidate.fit, evaluation.outlook.peak_bytes) {
-        (Fit::Yes, _) => None,
-        (Fit::Unknown | Fit::No, Some(peak)) => Some(format!(
-            "{has} of memory, and the family's peak is {}",
+    match (candidate.fit, evaluation.prediction.peak_bytes) {
+        (ModelFit::Yes, _) => None,
+        (ModelFit::Unknown | ModelFit::No, Some(peak)) => Some(format!(
+            "{capacity} of memory, and the family's peak is {}",
             size(peak)
         )),
-        (Fit::Unknown | Fit::No, None) => Some(format!(
-            "only {has} of memory, and the job's need is not known"
+        (ModelFit::Unknown | ModelFit::No, None) => Some(format!(
+            "only {capacity} of memory, and the job's need is not known"
         )),
     }
 }
 
-fn waiting(evaluation: &Evaluation<'_>, later: &Candidate, now: &Candidate) -> String {
-    let (wanted, free) = (models(evaluation, later), models(evaluation, now));
-    let why = match obstacle(evaluation, now).filter(|_| evaluation.must_wait) {
-        Some(lesson) if matches!(evaluation.lesson, Some(Lesson::WorksOn(_))) => lesson,
+fn wait_reason(
+    evaluation: &PlacementEvaluation<'_>,
+    later: &CostedCandidate,
+    now: &CostedCandidate,
+) -> String {
+    let (awaited, free) = (model_names(evaluation, later), model_names(evaluation, now));
+    let cause = match exclusion_reason(evaluation, now).filter(|_| evaluation.must_wait) {
+        Some(incompatibility)
+            if matches!(
+                evaluation.compatibility,
+                Some(ModelCompatibility::WorksOn(_))
+            ) =>
+        {
+            incompatibility
+        }
         Some(memory) => format!("the free {free} GPUs have {memory}"),
         None => {
-            let factor = (later.log_speed - now.log_speed).exp() / now.pace;
-            let throttled = if now.pace < 1.0 { "throttled " } else { "" };
+            let factor = (later.log_speed - now.log_speed).exp() / now.speed_factor;
+            let throttled = if now.speed_factor < 1.0 {
+                "throttled "
+            } else {
+                ""
+            };
             format!(
                 "it is predicted to run {factor:.1} times as fast there as on the free {throttled}{free} GPUs"
             )
         }
     };
-    let left_ms = (1000.0 * (evaluation.patience_s - evaluation.outlook.waited_s)) as u64;
+    let remaining_ms = (1000.0 * (evaluation.max_wait_s - evaluation.prediction.waited_s)) as u64;
     format!(
-        "waits for {wanted} GPUs, for at most {} more: {why}; `gpu_types` chooses the model instead",
-        duration(left_ms)
+        "waits for {awaited} GPUs, for at most {} more: {cause}; `gpu_types` chooses the model instead",
+        approx_duration(remaining_ms)
     )
 }

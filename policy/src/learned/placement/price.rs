@@ -1,34 +1,34 @@
-//! What a placement costs other jobs: the GPU time that it takes, valued at what the average job gets out of those GPUs.
+//! The cost of a placement to other jobs: its GPU time, valued at the average job's speed on those GPUs.
 
-use berth_planner::{GpuModel, Job, Supply};
+use berth_planner::{GpuModel, GpuSupply, Job};
 use berth_types::{AttemptEnd, MILLI};
 
-use super::rule::{FILLED, Outlook, WORTH_WAITING};
-use super::speeds::{self, Speed};
-use super::{Agent, Placement};
+use super::rule::{JobPrediction, MAX_FILL, MIN_WAIT_GAIN};
+use super::speeds::{self, SpeedEstimate};
+use super::{LearnedPlacer, PlacementMode};
 use crate::{duration, priors};
 
 /// The price of an average GPU on a full cluster.
 const FULL_PRICE: f64 = 0.3;
-/// A speedup counts as lower than its estimate by so many standard deviations.
-const DOUBT: f64 = 0.5;
+/// Standard deviations by which an estimated speed-up is discounted.
+const SPEEDUP_MARGIN_SD: f64 = 0.5;
 /// A gang that spans models holds the faster GPUs at the speed of the slower. On a full cluster, that costs others this multiple of its
 /// own loss.
 const GANG_WASTE: f64 = 30.0;
 
 /// The seconds by which others are delayed for each second that a job holds one GPU of a model.
-pub(super) fn gpu_price(agent: &Agent, supply: &Supply, speed: Speed) -> f64 {
+pub(super) fn gpu_price(placer: &LearnedPlacer, supply: &GpuSupply, speed: SpeedEstimate) -> f64 {
     let busy = 1.0 - f64::from(supply.free) / f64::from(supply.gpus.max(1));
-    FULL_PRICE * agent.load.allocated * busy * speed.usual_log.exp()
+    FULL_PRICE * placer.load.allocated * busy * speed.average_log.exp()
 }
 
-impl Agent {
-    /// The models on which a job would lose more than it has to wait for faster ones.
+impl LearnedPlacer {
+    /// Returns the models to avoid: those on which the job would lose more time than it would wait for faster ones.
     pub(in crate::learned) fn slow_models(
         &self,
         job: &Job,
-        outlook: &Outlook,
-        supply: &[Supply],
+        prediction: &JobPrediction,
+        supply: &[GpuSupply],
         release_rates: &[f64],
         ahead_gpus: f64,
         spans_nodes: bool,
@@ -37,58 +37,63 @@ impl Agent {
             .past
             .iter()
             .any(|past| !matches!(past.end, AttemptEnd::Evicted { .. }));
-        if self.mode != Placement::Learned || !outlook.has_evidence || has_failed {
+        if self.mode != PlacementMode::Learned || !prediction.has_evidence || has_failed {
             return Vec::new();
         }
-        let family = speeds::key(&priors::family(job));
-        if job.spec.restart.change_gpu_type && self.speeds.saves(family) && job.tolerates_restarts()
+        let family = speeds::family_key(&priors::family_of(job));
+        if job.spec.restart.change_gpu_type
+            && self.speeds.is_checkpointing(family)
+            && job.tolerates_restarts()
         {
             return Vec::new();
         }
-        let speeds = self.speeds.of(family);
+        let speeds = self.speeds.for_family(family);
         let usable = supply.iter().filter(|supply| supply.gpus > 0);
         let mut models = Vec::from_iter(
             usable.filter_map(|supply| Some((supply, self.model_index(&supply.model.name)?))),
         );
         models.sort_by(|(_, a), (_, b)| speeds[*b].log.total_cmp(&speeds[*a].log));
-        let gpus = duration::asked_milligpu(job) as f64 / f64::from(MILLI);
+        let gpus = duration::requested_milligpu(job) as f64 / f64::from(MILLI);
         let weight = 1.0
             + if spans_nodes {
                 GANG_WASTE * self.load.allocated.powi(2)
             } else {
                 0.0
             };
-        let pays = |kept: &usize| {
-            let (fast, slow) = models.split_at(*kept);
-            let sum = |of: &dyn Fn(&Supply, usize) -> f64| {
+        let is_worth_waiting = |fast_count: &usize| {
+            let (fast, slow) = models.split_at(*fast_count);
+            let sum = |value: &dyn Fn(&GpuSupply, usize) -> f64| {
                 fast.iter()
-                    .map(|(supply, index)| of(supply, *index))
+                    .map(|(supply, index)| value(supply, *index))
                     .sum::<f64>()
             };
-            let most_bytes = |models: &[(&Supply, usize)]| {
+            let max_bytes = |models: &[(&GpuSupply, usize)]| {
                 models
                     .iter()
                     .map(|(supply, _)| supply.model.mem_bytes)
                     .max()
                     .unwrap_or(0) as f64
             };
-            let has_memory = most_bytes(fast) >= FILLED * most_bytes(slow)
-                || outlook
+            let has_memory = max_bytes(fast) >= MAX_FILL * max_bytes(slow)
+                || prediction
                     .peak_bytes
-                    .is_some_and(|peak| peak <= FILLED * most_bytes(fast));
-            let (faster, slower) = (speeds[fast[kept - 1].1], speeds[slow[0].1]);
-            let log_speedup = faster.log - slower.log - DOUBT * faster.log_sd.hypot(slower.log_sd);
-            let loss_s = outlook.mean_left_s * (-faster.log).exp() * log_speedup.exp_m1();
-            let ends_per_s = sum(&|_, index| release_rates[index]);
-            let wait_s = outlook.wait_s(gpus, ahead_gpus, ends_per_s);
+                    .is_some_and(|peak| peak <= MAX_FILL * max_bytes(fast));
+            let (faster, slower) = (speeds[fast[fast_count - 1].1], speeds[slow[0].1]);
+            let log_speedup =
+                faster.log - slower.log - SPEEDUP_MARGIN_SD * faster.log_sd.hypot(slower.log_sd);
+            let loss_s = prediction.mean_remaining_s * (-faster.log).exp() * log_speedup.exp_m1();
+            let release_rate = sum(&|_, index| release_rates[index]);
+            let wait_s = prediction.wait_s(gpus, ahead_gpus, release_rate);
             has_memory
                 && sum(&|supply, _| supply.gpus.into()) >= gpus
-                && log_speedup >= WORTH_WAITING.0.ln()
+                && log_speedup >= MIN_WAIT_GAIN.0.ln()
                 && weight * loss_s > wait_s
-                && loss_s >= WORTH_WAITING.1
+                && loss_s >= MIN_WAIT_GAIN.1
         };
-        let kept = (1..models.len()).find(pays).unwrap_or(models.len());
-        models[kept..]
+        let fast_count = (1..models.len())
+            .find(is_worth_waiting)
+            .unwrap_or(models.len());
+        models[fast_count..]
             .iter()
             .map(|(supply, _)| supply.model.clone())
             .collect()

@@ -1,234 +1,245 @@
-//! The rule: the least expected time to completion, with the work that faults would cost and the [price](super::price) of the GPUs.
+//! The placement heuristic: minimises the expected time to completion, including work lost to faults and the
+//! [price](super::price) of the GPUs.
 
-use berth_planner::policy::View;
-use berth_planner::{Job, Offer, Offers, Supply};
+use berth_planner::policy::ClusterSnapshot;
+use berth_planner::{CandidatePlacement, GpuSupply, Job, PlacementCandidates};
 use berth_types::MILLI;
 
-use super::Agent;
-use super::attempts::{self, Lesson};
+use super::LearnedPlacer;
+use super::attempts::{self, ModelCompatibility};
 use super::conditions::BASE_HAZARD;
 use super::price::gpu_price;
-use super::speeds::{self, Speed};
-use crate::learned::victims::has_saved;
+use super::speeds::{self, SpeedEstimate};
+use crate::learned::victims::has_checkpointed;
 use crate::{duration, priors};
 
 const DAY_S: f64 = 86_400.0;
-/// The runtime of a job of which nothing is known, and that of a replica.
-const USUAL_S: (f64, f64) = (3_600.0, 7.0 * DAY_S);
-/// What a fault costs beyond lost work, and the work that a job with checkpoints loses.
+/// Assumed runtime of a job without any estimate, and of a replica.
+const DEFAULT_RUNTIME_S: (f64, f64) = (3_600.0, 7.0 * DAY_S);
+/// Cost of a fault beyond the lost work.
 const RESTART_S: f64 = 600.0;
+/// Work that a checkpointing job loses in a fault.
 const SINCE_CHECKPOINT_S: f64 = 900.0;
-/// What fetching a job's datasets is taken to cost, since their size is not known beforehand.
+/// Assumed time to fetch a job's datasets, whose size is not known in advance.
 const FETCH_S: f64 = 300.0;
-/// By this share a gang slows down for each layer of the network that it spans, and for each doubling of its nodes.
-const SPREAD: f64 = 0.05;
-/// Costs that only break ties: of the free share of the nodes that a job takes, and of mixing models, which wastes the faster one.
-const SLACK: f64 = 0.000_3;
-const MIXING: f64 = 0.01;
+/// Relative slowdown of a gang per network layer that it spans, and per doubling of its nodes.
+const SPREAD_PENALTY: f64 = 0.05;
+/// Tie-breaking costs: for the free share of the chosen nodes, and for mixing models, which wastes the faster one.
+const SLACK_COST: f64 = 0.000_3;
+const MIXING_COST: f64 = 0.01;
 /// A model that a family has not run on counts as faster by this share of its uncertainty, so that it gets tried.
 const OPTIMISM: f64 = 0.15;
-/// One in so many short jobs probes a model on which its family's speed is unknown, while the family has this many runs in all. The
-/// upper bound also ends the probing of a model on which its jobs fail.
+/// One short job in `PROBE_EVERY` probes a model on which its family's speed is unknown, while the family's total runs
+/// are within `PROBE_RUNS`. The upper bound also ends the probing of a model on which the jobs fail.
 const PROBE_EVERY: u64 = 4;
 const PROBE_RUNS: std::ops::Range<f64> = 3.0..20.0;
-/// A probe must run long enough to be measured, and may take so many more GPU-seconds than on the best model.
+/// A probe must run long enough to be measured.
 const PROBE_MIN_S: f64 = 120.0;
+/// Extra GPU-seconds that a probe may take, compared with the best model.
 const PROBE_MAX_COST_S: f64 = 1_800.0;
-/// Below this allocated share of the cluster, nobody needs the slower models.
+/// Below this cluster load, the slower models are not needed.
 const PROBE_MIN_LOAD: f64 = 0.25;
-/// A job waits only for GPUs that are at least so many times as fast, and save it so many seconds.
-pub(super) const WORTH_WAITING: (f64, f64) = (1.25, 60.0);
-/// It counts on a speedup that is lower than the estimate by so many standard deviations.
-const WAIT_DOUBT: f64 = 1.0;
+/// Minimum speed-up, and minimum seconds saved, for which a job waits.
+pub(super) const MIN_WAIT_GAIN: (f64, f64) = (1.25, 60.0);
+/// Standard deviations by which the speed-up is discounted before a job waits for it.
+const WAIT_MARGIN_SD: f64 = 1.0;
 /// A job that joins the queue for a model delays later ones, by about this multiple of its own wait.
-const WAIT_OF_OTHERS: f64 = 1.0;
-/// A job moves only if it then runs at least so many times as fast, and saves so many times what the move costs.
-pub(in crate::learned) const WORTH_MOVING: (f64, f64) = (1.15, 5.0);
-/// What a move costs beyond the job's start: saving, and reading the checkpoint.
+const WAIT_EXTERNALITY: f64 = 1.0;
+/// Minimum speed-up, and minimum ratio of time saved to the move's cost, for which a job moves.
+pub(in crate::learned) const MIN_MOVE_GAIN: (f64, f64) = (1.15, 5.0);
+/// Cost of a move beyond the job's start-up: writing and reading the checkpoint.
 const MOVE_S: f64 = 60.0;
 /// Longest wait for GPUs with enough memory. The family's peak may be that of a larger job.
 pub(super) const MEMORY_WAIT_S: f64 = 21_600.0;
 /// A peak above this share of a GPU's memory may have been cut off by it. Memory within this share of another counts as equal.
-pub(super) const FILLED: f64 = 0.9;
+pub(super) const MAX_FILL: f64 = 0.9;
 
-/// What the policy expects of a job.
+/// The policy's predictions for a job that is being placed.
 #[derive(Clone, Debug, Default)]
-pub(in crate::learned) struct Outlook {
-    /// Its remaining runtime on an average GPU: the figure that orders jobs, and the mean, which long tails make far larger.
-    pub(in crate::learned) left_s: f64,
-    pub(in crate::learned) mean_left_s: f64,
+pub(in crate::learned) struct JobPrediction {
+    /// Remaining runtime on an average GPU, as used for ordering jobs.
+    pub(in crate::learned) remaining_s: f64,
+    /// Mean remaining runtime, which long tails make far larger than `remaining_s`.
+    pub(in crate::learned) mean_remaining_s: f64,
     pub(in crate::learned) waited_s: f64,
-    /// The most memory that it or its family has used on a GPU.
+    /// Peak memory per GPU of the job or its family.
     pub(in crate::learned) peak_bytes: Option<f64>,
     /// False if the runtime is only the built-in prior.
     pub(in crate::learned) has_evidence: bool,
-    /// By the cluster's models: the GPUs that running jobs are expected to free in a second. Empty if it may not wait.
+    /// GPUs that running jobs are expected to free per second, by model. Empty if the job may not wait.
     pub(in crate::learned) release_rates: Vec<f64>,
-    /// For a running job, whose first offer is to stay: what its start has taken.
+    /// Start-up time of a running job, whose first candidate is its current placement. `None` for a pending job.
     pub(in crate::learned) restart_s: Option<f64>,
 }
 
-impl Outlook {
-    /// The wait for GPUs that are freed at this rate. A gang needs its GPUs at once, and a wait that was long will be.
+impl JobPrediction {
+    /// Estimates the wait for GPUs that are freed at `rate`. A gang needs all of its GPUs at once, and a long wait so
+    /// far predicts a long one ahead.
     pub(super) fn wait_s(&self, gpus: f64, ahead_gpus: f64, rate: f64) -> f64 {
         (ahead_gpus + gpus * (1.0 + gpus.max(1.0).ln())) / rate + self.waited_s
     }
 
-    /// From the job's request alone.
-    pub(super) fn stated(job: &Job) -> Self {
-        let left_s = duration::said_ms(job).map_or(USUAL_S.0, |ms| ms as f64 / 1000.0);
+    pub(super) fn from_spec(job: &Job) -> Self {
+        let remaining_s =
+            duration::declared_ms(job).map_or(DEFAULT_RUNTIME_S.0, |ms| ms as f64 / 1000.0);
         Self {
-            left_s,
-            mean_left_s: left_s,
+            remaining_s,
+            mean_remaining_s: remaining_s,
             ..Self::default()
         }
     }
 }
 
-/// Whether a job can run on a model: by its memory, or by the job's own [`Lesson`].
+/// Whether a job can run on a model: by its memory, or by the job's own [`ModelCompatibility`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fit {
+pub(super) enum ModelFit {
     Yes,
     Unknown,
     No,
 }
 
-/// A placement, or waiting.
+/// A placement, or the option of waiting, with its expected cost.
 #[derive(Clone, Debug)]
-pub(super) struct Candidate {
-    /// Index into the offers; `None` for waiting.
-    pub(super) offer: Option<usize>,
+pub(super) struct CostedCandidate {
+    /// Index into the available placements, or `None` for waiting.
+    pub(super) placement: Option<usize>,
     /// Indexes into the supply.
     pub(super) models: Vec<usize>,
-    /// The family on the slowest of them.
-    pub(super) speed: Speed,
-    /// Logarithms of that speed and of the average family's, relative to the best model that suits the job.
+    /// The family's speed on the slowest of `models`.
+    pub(super) speed: SpeedEstimate,
+    /// Log speeds of this family and of the average one, relative to the best model that suits the job.
     pub(super) log_speed: f64,
-    pub(super) usual_log_speed: f64,
-    /// Of the slowest GPU.
-    pub(super) pace: f64,
-    /// Faults a day and node beyond those of healthy hardware.
+    pub(super) average_log_speed: f64,
+    /// Fraction of full speed of the slowest GPU.
+    pub(super) speed_factor: f64,
+    /// Faults per day and node beyond those of healthy hardware.
     pub(super) hazard: f64,
     pub(super) slack: f64,
     /// The share of the model's GPUs that stays free.
     pub(super) free_share: f64,
-    pub(super) fit: Fit,
+    pub(super) fit: ModelFit,
     pub(super) mem_bytes: u64,
-    /// False if its memory, or the job's past, rules it out.
+    /// False if GPU memory or the job's past attempts rule the candidate out.
     pub(super) is_eligible: bool,
     pub(super) risks_time_limit: bool,
-    /// True if it counts as fast as the best model, so that this one gets measured.
+    /// True if the model is treated as being as fast as the best one, so that it gets measured.
     pub(super) is_probe: bool,
     /// The expected time to completion.
     pub(super) expected_s: f64,
-    /// Its logarithm, with the cost to others and what breaks ties.
+    /// Logarithm of `expected_s`, plus the cost to other jobs and the tie-breakers.
     pub(super) cost: f64,
 }
 
-impl Candidate {
+impl CostedCandidate {
     pub(super) fn waits(&self) -> bool {
-        self.offer.is_none()
+        self.placement.is_none()
     }
 }
 
-/// What the rule makes of a job's offers.
-pub(super) struct Evaluation<'e> {
+/// The costs of all of a job's candidates.
+pub(super) struct PlacementEvaluation<'e> {
     pub(super) job: &'e Job,
-    pub(super) outlook: &'e Outlook,
-    pub(super) offers: &'e Offers,
+    pub(super) prediction: &'e JobPrediction,
+    pub(super) available: &'e PlacementCandidates,
     pub(super) gpus: f64,
-    /// One for each offer, and then waiting if that could pay.
-    pub(super) candidates: Vec<Candidate>,
+    /// One candidate per available placement, followed by waiting if that could pay off.
+    pub(super) candidates: Vec<CostedCandidate>,
     /// True if no free GPU has enough memory, and others do.
     pub(super) must_wait: bool,
-    /// The longest that it waits in all.
-    pub(super) patience_s: f64,
-    /// By index in the supply.
-    speeds: Vec<Speed>,
-    family_saves: bool,
-    pub(super) lesson: Option<Lesson>,
+    /// Limit on the job's total wait.
+    pub(super) max_wait_s: f64,
+    /// The family's speeds, indexed like the supply.
+    speeds: Vec<SpeedEstimate>,
+    family_checkpoints: bool,
+    pub(super) compatibility: Option<ModelCompatibility>,
 }
 
-impl<'e> Evaluation<'e> {
-    pub(super) fn of(
-        agent: &Agent,
-        view: &View,
+impl<'e> PlacementEvaluation<'e> {
+    pub(super) fn new(
+        placer: &LearnedPlacer,
+        view: &ClusterSnapshot,
         job: &'e Job,
-        outlook: &'e Outlook,
-        offers: &'e Offers,
+        prediction: &'e JobPrediction,
+        available: &'e PlacementCandidates,
     ) -> Self {
-        let family = speeds::key(&priors::family(job));
-        let by_model = agent.speeds.of(family);
-        let speed = |supply: &Supply| {
-            agent
+        let family = speeds::family_key(&priors::family_of(job));
+        let by_model = placer.speeds.for_family(family);
+        let speed = |supply: &GpuSupply| {
+            placer
                 .model_index(&supply.model.name)
-                .map(|at| by_model[at])
+                .map(|index| by_model[index])
                 .unwrap_or_default()
         };
         let mut evaluation = Self {
             job,
-            outlook,
-            offers,
-            gpus: duration::asked_milligpu(job) as f64 / f64::from(MILLI),
-            candidates: Vec::with_capacity(offers.placements.len() + 1),
+            prediction,
+            available,
+            gpus: duration::requested_milligpu(job) as f64 / f64::from(MILLI),
+            candidates: Vec::with_capacity(available.placements.len() + 1),
             must_wait: false,
-            patience_s: 0.0,
-            lesson: Lesson::of(&view.state, job, &offers.supply),
-            family_saves: agent.speeds.saves(family),
-            speeds: offers.supply.iter().map(speed).collect(),
+            max_wait_s: 0.0,
+            compatibility: ModelCompatibility::infer(&view.state, job, &available.supply),
+            family_checkpoints: placer.speeds.is_checkpointing(family),
+            speeds: available.supply.iter().map(speed).collect(),
         };
-        let saves = has_saved(view, job) || job.replica.is_some();
-        for (index, offer) in offers.placements.iter().enumerate() {
-            let candidate = evaluation.placed(agent, index, offer, saves);
+        let checkpoints = has_checkpointed(view, job) || job.replica.is_some();
+        for (index, placement) in available.placements.iter().enumerate() {
+            let candidate = evaluation.cost_placement(placer, index, placement, checkpoints);
             evaluation.candidates.push(candidate);
         }
-        let is_avoided = |candidate: &Candidate| match evaluation.lesson {
-            Some(Lesson::FailsOn(model)) => candidate.models.contains(&model),
-            Some(Lesson::WorksOn(_)) | None => false,
+        let is_avoided = |candidate: &CostedCandidate| match evaluation.compatibility {
+            Some(ModelCompatibility::FailsOn(model)) => candidate.models.contains(&model),
+            Some(ModelCompatibility::WorksOn(_)) | None => false,
         };
         let others = evaluation
             .candidates
             .iter()
             .filter(|candidate| !is_avoided(candidate));
-        let most_bytes = others.map(|candidate| candidate.mem_bytes).max();
+        let max_bytes = others.map(|candidate| candidate.mem_bytes).max();
         let avoided = Vec::from_iter(
             evaluation
                 .candidates
                 .iter()
-                .map(|candidate| most_bytes.is_some() && is_avoided(candidate)),
+                .map(|candidate| max_bytes.is_some() && is_avoided(candidate)),
         );
-        let most_bytes = most_bytes.unwrap_or(0);
-        let has_room = |candidate: &Candidate| {
-            candidate.fit == Fit::Yes || candidate.mem_bytes as f64 >= FILLED * most_bytes as f64
+        let max_bytes = max_bytes.unwrap_or(0);
+        let has_memory = |candidate: &CostedCandidate| {
+            candidate.fit == ModelFit::Yes
+                || candidate.mem_bytes as f64 >= MAX_FILL * max_bytes as f64
         };
         let any_fits =
             (evaluation.candidates.iter().zip(&avoided)).any(|(candidate, is_avoided)| {
-                !is_avoided && has_room(candidate) && candidate.fit != Fit::No
+                !is_avoided && has_memory(candidate) && candidate.fit != ModelFit::No
             });
         for (candidate, is_avoided) in evaluation.candidates.iter_mut().zip(avoided) {
-            candidate.is_eligible =
-                !is_avoided && has_room(candidate) && (candidate.fit != Fit::No || !any_fits);
+            candidate.is_eligible = !is_avoided
+                && has_memory(candidate)
+                && (candidate.fit != ModelFit::No || !any_fits);
         }
-        if let Some(restart_s) = outlook.restart_s {
+        if let Some(restart_s) = prediction.restart_s {
             evaluation.price_moves(restart_s + MOVE_S);
-        } else if let Some(ahead_milligpu) = offers.waiting_ahead {
-            evaluation.add_waiting(agent, ahead_milligpu as f64 / f64::from(MILLI), &has_room);
+        } else if let Some(ahead_milligpu) = available.waiting_ahead {
+            evaluation.add_wait_candidate(
+                placer,
+                ahead_milligpu as f64 / f64::from(MILLI),
+                &has_memory,
+            );
         }
         evaluation
     }
 
-    /// The runtime on an average GPU.
-    pub(super) fn left_s(&self) -> f64 {
+    /// Returns the remaining runtime on an average GPU.
+    pub(super) fn remaining_s(&self) -> f64 {
         if self.job.replica.is_some() {
-            USUAL_S.1
+            DEFAULT_RUNTIME_S.1
         } else {
-            self.outlook.left_s
+            self.prediction.remaining_s
         }
     }
 
-    /// On these models, with healthy GPUs and nothing to pay.
-    fn on(&self, models: &[usize]) -> Candidate {
-        let supply = &self.offers.supply;
+    /// Returns a candidate on `models`, assuming healthy GPUs and no other costs.
+    fn ideal_candidate(&self, models: &[usize]) -> CostedCandidate {
+        let supply = &self.available.supply;
         let suitable = || {
             self.speeds
                 .iter()
@@ -245,132 +256,148 @@ impl<'e> Evaluation<'e> {
             .iter()
             .copied()
             .min_by_key(|model| supply[*model].model.mem_bytes);
-        let [free, all] =
-            [|own: &Supply| own.free, |own: &Supply| own.gpus].map(|count: fn(&Supply) -> u32| {
-                models
-                    .iter()
-                    .map(|model| f64::from(count(&supply[*model])))
-                    .sum::<f64>()
-            });
-        Candidate {
-            offer: None,
+        let [free, total] = [
+            |supply: &GpuSupply| supply.free,
+            |supply: &GpuSupply| supply.gpus,
+        ]
+        .map(|count: fn(&GpuSupply) -> u32| {
+            models
+                .iter()
+                .map(|model| f64::from(count(&supply[*model])))
+                .sum::<f64>()
+        });
+        CostedCandidate {
+            placement: None,
             models: models.to_vec(),
             speed,
             log_speed: speed.log - suitable().map(|other| other.log).fold(speed.log, f64::max),
-            usual_log_speed: speed.usual_log
+            average_log_speed: speed.average_log
                 - suitable()
-                    .map(|other| other.usual_log)
-                    .fold(speed.usual_log, f64::max),
-            pace: 1.0,
+                    .map(|other| other.average_log)
+                    .fold(speed.average_log, f64::max),
+            speed_factor: 1.0,
             hazard: 0.0,
             slack: 0.0,
-            free_share: (free - self.gpus).max(0.0) / all.max(1.0),
-            fit: match self.lesson {
-                Some(Lesson::WorksOn(model)) if models == [model] => Fit::Yes,
-                Some(Lesson::WorksOn(_)) => Fit::No,
-                Some(Lesson::FailsOn(_)) | None => {
-                    smallest.map_or(Fit::Yes, |model| self.fit(model))
+            free_share: (free - self.gpus).max(0.0) / total.max(1.0),
+            fit: match self.compatibility {
+                Some(ModelCompatibility::WorksOn(model)) if models == [model] => ModelFit::Yes,
+                Some(ModelCompatibility::WorksOn(_)) => ModelFit::No,
+                Some(ModelCompatibility::FailsOn(_)) | None => {
+                    smallest.map_or(ModelFit::Yes, |model| self.fit(model))
                 }
             },
             mem_bytes: smallest.map_or(0, |model| supply[model].model.mem_bytes),
             is_eligible: true,
             risks_time_limit: false,
             is_probe: false,
-            expected_s: self.left_s() / speed.log.exp(),
+            expected_s: self.remaining_s() / speed.log.exp(),
             cost: 0.0,
         }
     }
 
     /// The logarithm of the factor by which the delay of other jobs adds to this one's own time.
-    fn cost_to_others(&self, agent: &Agent, models: &[usize]) -> f64 {
+    fn cost_to_others(&self, placer: &LearnedPlacer, models: &[usize]) -> f64 {
         let prices = models
             .iter()
-            .map(|model| gpu_price(agent, &self.offers.supply[*model], self.speeds[*model]));
+            .map(|model| gpu_price(placer, &self.available.supply[*model], self.speeds[*model]));
         (self.gpus * prices.sum::<f64>() / models.len().max(1) as f64).ln_1p()
     }
 
-    fn fit(&self, model: usize) -> Fit {
-        let mem_bytes = self.offers.supply[model].model.mem_bytes as f64;
+    fn fit(&self, model: usize) -> ModelFit {
+        let mem_bytes = self.available.supply[model].model.mem_bytes as f64;
         let has_run = self.speeds[model].runs > 0.0;
-        // What the job states is a constraint already.
+        // A declared GPU type or memory is already enforced as a constraint.
         let mut groups = self.job.spec.groups.iter().map(|group| &group.resources);
-        let is_stated = groups.all(|asked| {
-            asked.milligpu == 0 || asked.gpu_mem_bytes > 0 || !asked.gpu_types.is_empty()
+        let is_constrained = groups.all(|request| {
+            request.milligpu == 0 || request.gpu_mem_bytes > 0 || !request.gpu_types.is_empty()
         });
-        match self.outlook.peak_bytes {
-            _ if is_stated || mem_bytes == 0.0 => Fit::Yes,
-            Some(peak) if peak <= FILLED * mem_bytes => Fit::Yes,
+        match self.prediction.peak_bytes {
+            _ if is_constrained || mem_bytes == 0.0 => ModelFit::Yes,
+            Some(peak) if peak <= MAX_FILL * mem_bytes => ModelFit::Yes,
             // Some frameworks fill whatever GPU they get.
             Some(peak) if peak > mem_bytes => {
                 if has_run {
-                    Fit::Unknown
+                    ModelFit::Unknown
                 } else {
-                    Fit::No
+                    ModelFit::No
                 }
             }
             Some(_) | None => {
                 if has_run {
-                    Fit::Yes
+                    ModelFit::Yes
                 } else {
-                    Fit::Unknown
+                    ModelFit::Unknown
                 }
             }
         }
     }
 
-    fn placed(&self, agent: &Agent, index: usize, offer: &Offer, saves: bool) -> Candidate {
-        let mut candidate = self.on(&offer.models);
-        let (mut hazard, nodes) = (0.0, offer.nodes.len() as f64);
-        for (_, condition) in agent.conditions.of(&offer.nodes, &offer.gpus) {
-            candidate.pace = candidate.pace.min(condition.pace);
+    fn cost_placement(
+        &self,
+        placer: &LearnedPlacer,
+        index: usize,
+        placement: &CandidatePlacement,
+        checkpoints: bool,
+    ) -> CostedCandidate {
+        let mut candidate = self.ideal_candidate(&placement.models);
+        let (mut hazard, nodes) = (0.0, placement.nodes.len() as f64);
+        for (_, condition) in placer
+            .conditions
+            .affecting(&placement.nodes, &placement.gpus)
+        {
+            candidate.speed_factor = candidate.speed_factor.min(condition.speed_factor);
             hazard += condition.hazard;
         }
-        let spread = 1.0 + SPREAD * (f64::from(offer.distance()) + nodes.log2());
-        let stretch = spread / candidate.pace / candidate.speed.log.exp();
-        let mean_run_s = self.outlook.mean_left_s.max(self.left_s()) * stretch;
+        let spread = 1.0 + SPREAD_PENALTY * (f64::from(placement.distance()) + nodes.log2());
+        let stretch = spread / candidate.speed_factor / candidate.speed.log.exp();
+        let mean_run_s = self.prediction.mean_remaining_s.max(self.remaining_s()) * stretch;
         let lost_s = RESTART_S
-            + (mean_run_s / 2.0).min(if saves {
+            + (mean_run_s / 2.0).min(if checkpoints {
                 SINCE_CHECKPOINT_S
             } else {
                 f64::INFINITY
             });
         let rework = (hazard + BASE_HAZARD * nodes) * lost_s / DAY_S;
-        let expected_s =
-            self.left_s() * stretch * (1.0 + rework) + if offer.fetches { FETCH_S } else { 0.0 };
+        let expected_s = self.remaining_s() * stretch * (1.0 + rework)
+            + if placement.fetches_datasets {
+                FETCH_S
+            } else {
+                0.0
+            };
         let limit_s = self.job.spec.time_limit_ms as f64 / 1000.0;
         let risks_time_limit = limit_s > 0.0 && 2.0 * mean_run_s > limit_s;
-        let is_probe = !risks_time_limit && self.is_probe(agent, &candidate, mean_run_s);
+        let is_probe = !risks_time_limit && self.is_probe(placer, &candidate, mean_run_s);
         let optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs)
             - if is_probe { candidate.log_speed } else { 0.0 };
         // A model on which the job might reach its time limit gets no discount.
-        let priced = match risks_time_limit {
+        let externality = match risks_time_limit {
             true => (0..self.speeds.len())
-                .map(|model| self.cost_to_others(agent, &[model]))
+                .map(|model| self.cost_to_others(placer, &[model]))
                 .fold(0.0, f64::max),
-            false => self.cost_to_others(agent, &offer.models),
+            false => self.cost_to_others(placer, &placement.models),
         };
-        Candidate {
-            offer: Some(index),
+        CostedCandidate {
+            placement: Some(index),
             hazard: hazard / nodes,
-            slack: offer.slack,
+            slack: placement.slack,
             risks_time_limit,
             is_probe,
             expected_s,
-            cost: expected_s.ln() + priced - optimism
-                + SLACK * offer.slack
-                + MIXING * offer.models.len().saturating_sub(1) as f64,
+            cost: expected_s.ln() + externality - optimism
+                + SLACK_COST * placement.slack
+                + MIXING_COST * placement.models.len().saturating_sub(1) as f64,
             ..candidate
         }
     }
 
-    fn is_probe(&self, agent: &Agent, candidate: &Candidate, run_s: f64) -> bool {
+    fn is_probe(&self, placer: &LearnedPlacer, candidate: &CostedCandidate, run_s: f64) -> bool {
         let job = self.job;
-        agent.probes
+        placer.may_probe
             && job.id.0.is_multiple_of(PROBE_EVERY)
             && job.first_started_ms.is_none()
             && job.kind().can_wait_for_better_gpus()
-            && agent.load.allocated >= PROBE_MIN_LOAD
-            && self.outlook.has_evidence
+            && placer.load.allocated >= PROBE_MIN_LOAD
+            && self.prediction.has_evidence
             && candidate.models.len() == 1
             && candidate.speed.runs == 0.0
             && PROBE_RUNS.contains(&self.speeds.iter().map(|speed| speed.runs).sum())
@@ -378,103 +405,108 @@ impl<'e> Evaluation<'e> {
             && -self.gpus * run_s * candidate.log_speed.exp_m1() <= PROBE_MAX_COST_S
     }
 
-    /// A running job goes only to GPUs that are clearly faster, and only if it opts in to another model, which it is known to work on.
+    /// Adds the cost of moving. A running job moves only to clearly faster GPUs, and to another model only if it has
+    /// opted in and is known to work there.
     fn price_moves(&mut self, move_s: f64) {
         let (speeds, candidates) = (&self.speeds, &mut self.candidates);
-        let Some((present, others)) = candidates.split_first_mut() else {
+        let Some((current, others)) = candidates.split_first_mut() else {
             return;
         };
-        present.is_eligible = true;
-        let (offers, can_leave) = (
-            &self.offers.placements,
+        current.is_eligible = true;
+        let (placements, can_leave) = (
+            &self.available.placements,
             attempts::can_change_nodes(self.job),
         );
         let may_change = self.job.spec.restart.change_gpu_type;
         for other in others {
             let is_allowed = |model: &usize| {
-                present.models.contains(model) || may_change && speeds[*model].runs > 0.0
+                current.models.contains(model) || may_change && speeds[*model].runs > 0.0
             };
-            let has_room = other.mem_bytes >= present.mem_bytes
-                || other.fit == Fit::Yes && self.outlook.peak_bytes.is_some();
-            let speedup = (other.speed.log - present.speed.log).exp() * other.pace / present.pace;
-            let gain_s = (present.expected_s - other.expected_s)
-                * (self.outlook.mean_left_s / self.outlook.left_s).max(1.0);
+            let has_memory = other.mem_bytes >= current.mem_bytes
+                || other.fit == ModelFit::Yes && self.prediction.peak_bytes.is_some();
+            let speedup = (other.speed.log - current.speed.log).exp() * other.speed_factor
+                / current.speed_factor;
+            let gain_s = (current.expected_s - other.expected_s)
+                * (self.prediction.mean_remaining_s / self.prediction.remaining_s).max(1.0);
             other.is_eligible = other.models.iter().all(is_allowed)
-                && (may_change || other.models.len() == present.models.len())
-                && has_room
+                && (may_change || other.models.len() == current.models.len())
+                && has_memory
                 && (can_leave
                     || other
-                        .offer
-                        .is_some_and(|at| offers[at].nodes == offers[0].nodes))
-                && speedup >= WORTH_MOVING.0
-                && gain_s >= WORTH_MOVING.1 * move_s;
+                        .placement
+                        .is_some_and(|index| placements[index].nodes == placements[0].nodes))
+                && speedup >= MIN_MOVE_GAIN.0
+                && gain_s >= MIN_MOVE_GAIN.1 * move_s;
             other.cost += (move_s / other.expected_s).ln_1p();
             other.expected_s += move_s;
         }
     }
 
-    /// Waiting for the model on which the job would end soonest.
-    fn add_waiting(
+    /// Adds the option of waiting for the model on which the job would finish soonest.
+    fn add_wait_candidate(
         &mut self,
-        agent: &Agent,
+        placer: &LearnedPlacer,
         ahead_gpus: f64,
-        has_room: &dyn Fn(&Candidate) -> bool,
+        has_memory: &dyn Fn(&CostedCandidate) -> bool,
     ) {
         let eligible = self
             .candidates
             .iter()
             .filter(|candidate| candidate.is_eligible);
-        let Some(now) = eligible.min_by(|a, b| a.cost.total_cmp(&b.cost)).cloned() else {
+        let Some(best_free) = eligible.min_by(|a, b| a.cost.total_cmp(&b.cost)).cloned() else {
             return;
         };
-        let waited_s = self.outlook.waited_s;
-        let lacks_memory = now.fit == Fit::No && waited_s < MEMORY_WAIT_S;
-        let option = |(model, supply): (usize, &Supply)| {
+        let waited_s = self.prediction.waited_s;
+        let lacks_memory = best_free.fit == ModelFit::No && waited_s < MEMORY_WAIT_S;
+        let option = |(model, supply): (usize, &GpuSupply)| {
             let rate = *self
-                .outlook
+                .prediction
                 .release_rates
-                .get(agent.model_index(&supply.model.name)?)?;
-            let later = self.on(&[model]);
-            let is_other = !now.models.contains(&model);
-            let doubt = if is_other {
-                WAIT_DOUBT * later.speed.log_sd.hypot(now.speed.log_sd)
+                .get(placer.model_index(&supply.model.name)?)?;
+            let awaited = self.ideal_candidate(&[model]);
+            let is_other = !best_free.models.contains(&model);
+            let margin = if is_other {
+                WAIT_MARGIN_SD * awaited.speed.log_sd.hypot(best_free.speed.log_sd)
             } else {
                 0.0
             };
-            let speedup = (later.speed.log - now.speed.log - doubt).exp() / now.pace;
-            let gain_s = self.left_s() / (now.speed.log.exp() * now.pace) * (1.0 - 1.0 / speedup);
-            // It gets there as well by starting now.
-            let could_move = self.family_saves
-                && later.speed.runs > 0.0
+            let speedup =
+                (awaited.speed.log - best_free.speed.log - margin).exp() / best_free.speed_factor;
+            let gain_s = self.remaining_s() / (best_free.speed.log.exp() * best_free.speed_factor)
+                * (1.0 - 1.0 / speedup);
+            // The job could start now and move there later.
+            let could_move = self.family_checkpoints
+                && awaited.speed.runs > 0.0
                 && self.job.tolerates_restarts()
                 && (!is_other || self.job.spec.restart.change_gpu_type);
-            let pays = self.outlook.has_evidence
+            let pays_off = self.prediction.has_evidence
                 && !could_move
-                && speedup >= WORTH_WAITING.0
-                && gain_s >= WORTH_WAITING.1
+                && speedup >= MIN_WAIT_GAIN.0
+                && gain_s >= MIN_WAIT_GAIN.1
                 && waited_s < gain_s;
             let is_possible = f64::from(supply.gpus) >= self.gpus
                 && rate > 0.0
-                && later.fit != Fit::No
-                && has_room(&later);
-            let wait_s = self.outlook.wait_s(self.gpus, ahead_gpus, rate);
-            // The same faults and the same spread await it there.
-            let expected_s = wait_s + now.expected_s / speedup;
-            let cost = now.cost + ((expected_s + WAIT_OF_OTHERS * wait_s) / now.expected_s).ln();
-            (is_possible && (pays || lacks_memory)).then_some((
-                Candidate {
+                && awaited.fit != ModelFit::No
+                && has_memory(&awaited);
+            let wait_s = self.prediction.wait_s(self.gpus, ahead_gpus, rate);
+            // Assume the same fault risk and spread on the awaited GPUs.
+            let expected_s = wait_s + best_free.expected_s / speedup;
+            let cost = best_free.cost
+                + ((expected_s + WAIT_EXTERNALITY * wait_s) / best_free.expected_s).ln();
+            (is_possible && (pays_off || lacks_memory)).then_some((
+                CostedCandidate {
                     expected_s,
                     cost,
-                    ..later
+                    ..awaited
                 },
                 gain_s,
             ))
         };
-        let options = self.offers.supply.iter().enumerate().filter_map(option);
+        let options = self.available.supply.iter().enumerate().filter_map(option);
         if let Some((candidate, gain_s)) = options.min_by(|a, b| a.0.cost.total_cmp(&b.0.cost)) {
             self.candidates.push(candidate);
             self.must_wait = lacks_memory;
-            self.patience_s = if lacks_memory { MEMORY_WAIT_S } else { gain_s };
+            self.max_wait_s = if lacks_memory { MEMORY_WAIT_S } else { gain_s };
         }
     }
 }

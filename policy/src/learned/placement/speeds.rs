@@ -7,40 +7,39 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::Notes;
-use berth_planner::policy::Note;
+use berth_planner::LearnedState;
+use berth_planner::policy::LearnedStateEntry;
 use berth_types::FamilySpeed;
 use serde::{Deserialize, Serialize};
 
 use super::datasheets;
-use crate::learned_state::{Memory, hash};
+use crate::learned_state::{LearnedMap, stable_hash};
 
-/// The subjects of its notes.
-const SPEEDS: &str = "speeds";
-const MODELS: &str = "models";
-/// Most cells of a family; the one that was not used for longest is dropped.
+/// Subjects under which the model is stored in the learned state.
+const SPEEDS_SUBJECT: &str = "speeds";
+const MODELS_SUBJECT: &str = "models";
+/// Limit on cells per family. The least recently used cell is dropped.
 const MAX_CELLS: usize = 24;
-/// Most runs that count for a cell; older ones fade.
+/// Effective number of runs per cell. Older ones decay.
 const MAX_RUNS: f32 = 20.0;
-/// Longest name that is kept.
 const MAX_NAME_BYTES: usize = 80;
 /// Standard deviation of a family's deviation from the cluster's average.
 const FAMILY_SD: f64 = 0.35;
 /// For a model with a data sheet, and for one without: the standard deviation of its prior, and how many runs that counts as.
-const LISTED: (f64, f32) = (0.2, 4.0);
-const UNLISTED: (f64, f32) = (0.8, 1.0);
+const LISTED_PRIOR: (f64, f32) = (0.2, 4.0);
+const UNLISTED_PRIOR: (f64, f32) = (0.8, 1.0);
 /// The speed of a model without a data sheet is taken to grow with its memory to this power.
 const MEMORY_EXPONENT: f64 = 0.5;
 /// Only a cell's first runs correct a model, so that a busy family does not speak for all.
 const CORRECTING_RUNS: f32 = 3.0;
-/// Most runs that count for a correction.
+/// Effective number of runs per correction.
 const MAX_CORRECTIONS: f32 = 50.0;
 /// Passes of Gauss-Seidel over levels and deviations.
 const SWEEPS: usize = 6;
 
 /// How a speed was measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Source {
+pub(super) enum RateSource {
     /// Steps per second.
     #[default]
     Steps,
@@ -48,90 +47,87 @@ pub(super) enum Source {
     Runtime,
 }
 
-impl Source {
+impl RateSource {
     /// The variance of a measurement, until a family has shown its own. It counts as one run.
     fn prior_variance(self) -> f64 {
         match self {
-            Source::Steps => 0.03,
-            Source::Runtime => 1.0,
+            RateSource::Steps => 0.03,
+            RateSource::Runtime => 1.0,
         }
     }
 }
 
 /// One run on one model.
-pub(super) struct Measurement<'m> {
+pub(super) struct SpeedMeasurement<'m> {
     pub(super) family: &'m str,
     pub(super) user: &'m str,
     pub(super) model: &'m str,
     /// Equal for runs that are comparable.
     pub(super) setup: u64,
-    pub(super) source: Source,
+    pub(super) source: RateSource,
     pub(super) log_rate: f64,
 }
 
 /// The runs of one setup on one model.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Cell {
+struct RateCell {
     setup: u64,
-    source: Source,
+    source: RateSource,
     model: String,
     runs: f32,
-    /// Of the logarithm of the rate.
+    /// Mean and variance of the log rate.
     mean: f32,
     variance: f32,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Family {
+struct FamilyRates {
     name: String,
     user: String,
-    /// The least recently used first.
-    cells: Vec<Cell>,
-    /// True once one of its jobs has saved on request.
+    /// Ordered from least to most recently used.
+    cells: Vec<RateCell>,
+    /// True once a job of the family has checkpointed on request.
     #[serde(default)]
     saves: bool,
 }
 
-/// A model of the cluster.
+/// One of the cluster's GPU models, with its prior log speed.
 #[derive(Clone, Debug)]
-pub(super) struct Model {
-    /// In lower case.
+pub(super) struct ModelPrior {
+    /// The lower-case model name.
     pub(super) name: String,
     key: u64,
     prior: f64,
     is_listed: bool,
 }
 
-/// What is believed of a family on one model. Logarithms are centred on the cluster's models.
+/// A family's estimated speed on one model. Logarithms are centred on the cluster's models.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Speed {
+pub(super) struct SpeedEstimate {
     pub(super) log: f64,
     pub(super) log_sd: f64,
-    /// That of the average family.
-    pub(super) usual_log: f64,
+    /// Log speed of the average family.
+    pub(super) average_log: f64,
     /// The family's runs on this model, comparable or not.
     pub(super) runs: f64,
     /// True if `log` rests on runs of this family on this model and another.
     pub(super) is_measured: bool,
 }
 
-/// See the [module](self).
 #[derive(Clone, Debug, Default)]
-pub(super) struct Speeds {
-    families: Memory<Family, 4_096>,
+pub(super) struct FamilySpeedModel {
+    families: LearnedMap<FamilyRates, 4_096>,
     /// By model: the correction, and the runs behind it.
-    corrections: Memory<(f32, f32), 256>,
-    models: Vec<Model>,
+    corrections: LearnedMap<(f32, f32), 256>,
+    models: Vec<ModelPrior>,
 }
 
-/// The key of a family's name.
-pub(super) fn key(family: &str) -> u64 {
-    hash(0, family.as_bytes())
+pub(super) fn family_key(family: &str) -> u64 {
+    stable_hash(0, family.as_bytes())
 }
 
-impl Speeds {
-    /// The cluster's models.
-    pub(super) fn models(&self) -> &[Model] {
+impl FamilySpeedModel {
+    pub(super) fn models(&self) -> &[ModelPrior] {
         &self.models
     }
 
@@ -141,34 +137,36 @@ impl Speeds {
             .position(|model| model.name.eq_ignore_ascii_case(name))
     }
 
-    /// Each model's name, with its memory in bytes. One without a data sheet is compared with the others by that, so that a display card
-    /// or a MIG slice counts as slow.
+    /// Sets the cluster's models from their names and memory in bytes. A model without a data sheet is ranked by its
+    /// memory, so that a display card or a MIG slice counts as slow.
     pub(super) fn set_models(&mut self, models: &BTreeMap<&str, u64>) {
         let listed = Vec::from_iter(models.keys().map(|name| datasheets::log_speed(name)));
         let has_listed = listed.iter().any(Option::is_some);
         let mean = |values: Vec<f64>| values.iter().sum::<f64>() / values.len().max(1) as f64;
-        let known = models
+        let references = models
             .values()
             .zip(&listed)
             .filter(|(bytes, listed)| **bytes > 0 && listed.is_some() == has_listed);
-        let usual_bytes = Some(mean(known.map(|(bytes, _)| (*bytes as f64).ln()).collect()))
-            .filter(|log| *log > 0.0);
-        let usual_speed = mean(listed.iter().flatten().copied().collect());
+        let mean_log_bytes = Some(mean(
+            references.map(|(bytes, _)| (*bytes as f64).ln()).collect(),
+        ))
+        .filter(|log| *log > 0.0);
+        let mean_log_speed = mean(listed.iter().flatten().copied().collect());
         let model = |((name, bytes), listed): ((&&str, &u64), &Option<f64>)| {
-            let by_memory = usual_bytes.filter(|_| *bytes > 0).map_or(0.0, |usual| {
-                MEMORY_EXPONENT * ((*bytes as f64).ln() - usual)
-            });
-            Model {
+            let by_memory = mean_log_bytes
+                .filter(|_| *bytes > 0)
+                .map_or(0.0, |mean| MEMORY_EXPONENT * ((*bytes as f64).ln() - mean));
+            ModelPrior {
                 name: (*name).to_owned(),
-                key: key(name),
-                prior: listed.map_or(by_memory, |log| log - usual_speed),
+                key: family_key(name),
+                prior: listed.map_or(by_memory, |log| log - mean_log_speed),
                 is_listed: listed.is_some(),
             }
         };
         self.models = models.iter().zip(&listed).map(model).collect();
     }
 
-    pub(super) fn learn(&mut self, run: &Measurement<'_>) {
+    pub(super) fn learn(&mut self, run: &SpeedMeasurement<'_>) {
         let Some(index) = self
             .index_of(run.model)
             .filter(|_| run.log_rate.is_finite())
@@ -177,81 +175,85 @@ impl Speeds {
         };
         let (model, family) = (
             &self.models[index].name,
-            self.families.change(key(run.family)),
+            self.families.entry_mut(family_key(run.family)),
         );
         run.family[..run.family.floor_char_boundary(MAX_NAME_BYTES)].clone_into(&mut family.name);
         run.user.clone_into(&mut family.user);
-        let known = family.cells.iter().position(|cell| {
+        let existing = family.cells.iter().position(|cell| {
             (cell.setup, cell.source, &cell.model) == (run.setup, run.source, model)
         });
-        let mut cell = known.map_or_else(
-            || Cell {
+        let mut cell = existing.map_or_else(
+            || RateCell {
                 setup: run.setup,
                 source: run.source,
                 model: model.clone(),
-                ..Cell::default()
+                ..RateCell::default()
             },
-            |at| family.cells.remove(at),
+            |position| family.cells.remove(position),
         );
         cell.runs = (cell.runs + 1.0).min(MAX_RUNS);
-        let (value, off) = (run.log_rate as f32, run.log_rate as f32 - cell.mean);
-        cell.mean += off / cell.runs;
-        cell.variance += (off * (value - cell.mean) - cell.variance) / cell.runs;
+        let (value, delta) = (run.log_rate as f32, run.log_rate as f32 - cell.mean);
+        cell.mean += delta / cell.runs;
+        cell.variance += (delta * (value - cell.mean) - cell.variance) / cell.runs;
         let corrects = cell.runs <= CORRECTING_RUNS;
         if family.cells.len() >= MAX_CELLS {
             family.cells.remove(0);
         }
         family.cells.push(cell);
         if corrects {
-            self.correct(key(run.family));
+            self.update_corrections(family_key(run.family));
         }
     }
 
-    pub(super) fn saves(&self, family: u64) -> bool {
+    pub(super) fn is_checkpointing(&self, family: u64) -> bool {
         self.families.get(family).is_some_and(|family| family.saves)
     }
 
-    /// True for a family that was measured, and is not known to save yet.
-    pub(super) fn may_learn_saves(&self, family: u64) -> bool {
+    /// True if the family has measurements, but has not been seen to checkpoint.
+    pub(super) fn is_checkpointing_unknown(&self, family: u64) -> bool {
         self.families
             .get(family)
             .is_some_and(|family| !family.saves)
     }
 
-    pub(super) fn learn_saves(&mut self, family: u64) {
-        self.families.change(family).saves = true;
+    pub(super) fn mark_checkpointing(&mut self, family: u64) {
+        self.families.entry_mut(family).saves = true;
     }
 
     /// Moves the cluster's average towards what a family has shown.
-    fn correct(&mut self, family: u64) {
+    fn update_corrections(&mut self, family: u64) {
         for (speed, model) in self
-            .of(family)
+            .for_family(family)
             .into_iter()
             .zip(&self.models)
             .filter(|(speed, _)| speed.is_measured)
         {
-            let (log, runs) = self.corrections.change(model.key);
+            let (log, runs) = self.corrections.entry_mut(model.key);
             *runs = (*runs + 1.0).min(MAX_CORRECTIONS);
             let prior_runs = if model.is_listed {
-                LISTED.1
+                LISTED_PRIOR.1
             } else {
-                UNLISTED.1
+                UNLISTED_PRIOR.1
             };
-            *log += (speed.log - speed.usual_log) as f32 / (*runs + prior_runs);
+            *log += (speed.log - speed.average_log) as f32 / (*runs + prior_runs);
         }
     }
 
-    /// By index in [`models`](Self::models).
-    pub(super) fn of(&self, family: u64) -> Vec<Speed> {
+    /// Returns the family's speeds, indexed like [`models`](Self::models).
+    pub(super) fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
         let mut speeds = Vec::from_iter(self.models.iter().map(|model| {
             let (correction, runs) = self.corrections.get(model.key).copied().unwrap_or_default();
-            let (sd, _) = if model.is_listed { LISTED } else { UNLISTED };
+            let (sd, _) = if model.is_listed {
+                LISTED_PRIOR
+            } else {
+                UNLISTED_PRIOR
+            };
             let log = model.prior + f64::from(correction);
-            Speed {
+            SpeedEstimate {
                 log,
-                usual_log: log,
+                average_log: log,
                 log_sd: (FAMILY_SD.powi(2) + sd.powi(2) / f64::from(1.0 + runs)).sqrt(),
-                ..Speed::default()
+                ..SpeedEstimate::default()
             }
         }));
         if let Some(family) = self.families.get(family) {
@@ -263,60 +265,66 @@ impl Speeds {
             cells
                 .iter()
                 .for_each(|(model, cell)| speeds[*model].runs += f64::from(cell.runs));
-            // Runtimes say little beside steps.
-            if cells.iter().any(|(_, cell)| cell.source == Source::Steps) {
-                cells.retain(|(_, cell)| cell.source == Source::Steps);
+            // Runtimes add little where there are step rates.
+            if cells
+                .iter()
+                .any(|(_, cell)| cell.source == RateSource::Steps)
+            {
+                cells.retain(|(_, cell)| cell.source == RateSource::Steps);
             }
             cells.sort_by_key(|(_, cell)| cell.setup);
-            fit(&cells, &mut speeds);
+            fit_deviations(&cells, &mut speeds);
         }
         speeds
     }
 
-    /// The families that ran last, on each model.
-    pub(super) fn report(&self, most: usize) -> Vec<FamilySpeed> {
-        let rows = self.families.newest(most).flat_map(|(key, family)| {
-            let speeds = self.of(key);
-            let fastest = speeds
-                .iter()
-                .map(|speed| speed.log)
-                .fold(f64::MIN, f64::max);
-            speeds
-                .into_iter()
-                .zip(&self.models)
-                .map(move |(speed, model)| FamilySpeed {
-                    family: family.name.clone(),
-                    user: family.user.clone(),
-                    gpu_model: model.name.clone(),
-                    speed: (speed.log - fastest).exp(),
-                    log_sd: speed.log_sd,
-                    runs: if speed.is_measured {
-                        speed.runs as u32
-                    } else {
-                        0
-                    },
-                })
-        });
+    /// Reports the most recently run families' speeds on each model.
+    pub(super) fn report(&self, max_families: usize) -> Vec<FamilySpeed> {
+        let rows = self
+            .families
+            .newest(max_families)
+            .flat_map(|(key, family)| {
+                let speeds = self.for_family(key);
+                let fastest = speeds
+                    .iter()
+                    .map(|speed| speed.log)
+                    .fold(f64::MIN, f64::max);
+                speeds
+                    .into_iter()
+                    .zip(&self.models)
+                    .map(move |(speed, model)| FamilySpeed {
+                        family: family.name.clone(),
+                        user: family.user.clone(),
+                        gpu_model: model.name.clone(),
+                        speed: (speed.log - fastest).exp(),
+                        log_sd: speed.log_sd,
+                        runs: if speed.is_measured {
+                            speed.runs as u32
+                        } else {
+                            0
+                        },
+                    })
+            });
         rows.collect()
     }
 
-    pub(super) fn has_news(&self) -> bool {
-        self.families.has_news() || self.corrections.has_news()
+    pub(super) fn is_dirty(&self) -> bool {
+        self.families.is_dirty() || self.corrections.is_dirty()
     }
 
-    pub(super) fn note(&mut self, news: &mut Vec<Note>) {
-        self.families.note(SPEEDS, news);
-        self.corrections.note(MODELS, news);
+    pub(super) fn export_state(&mut self, updates: &mut Vec<LearnedStateEntry>) {
+        self.families.export_state(SPEEDS_SUBJECT, updates);
+        self.corrections.export_state(MODELS_SUBJECT, updates);
     }
 
-    pub(super) fn recall(&mut self, notes: &Notes) {
-        self.families.recall(SPEEDS, notes);
-        self.corrections.recall(MODELS, notes);
+    pub(super) fn restore_state(&mut self, state: &LearnedState) {
+        self.families.restore_state(SPEEDS_SUBJECT, state);
+        self.corrections.restore_state(MODELS_SUBJECT, state);
     }
 }
 
-/// Adds a family's most probable deviations to the usual speeds. `cells` are sorted by setup, each with the index of its model.
-fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
+/// Adds a family's most probable deviations to the average speeds. `cells` are sorted by setup, each with the index of its model.
+fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
     let Some((_, first)) = cells.first() else {
         return;
     };
@@ -329,7 +337,7 @@ fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
         .map(|(_, cell)| f64::from(cell.runs) - 1.0)
         .sum();
     let variance = (first.source.prior_variance() + squares) / (1.0 + freedom);
-    let precision = |cell: &Cell| f64::from(cell.runs) / variance;
+    let precision = |cell: &RateCell| f64::from(cell.runs) / variance;
     let setups = || {
         cells
             .chunk_by(|a, b| a.1.setup == b.1.setup)
@@ -342,7 +350,7 @@ fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
         for (model, cell) in setup {
             let speed = &mut speeds[*model];
             weights[*model] += precision(cell);
-            // The setup's unknown level takes a part of what its runs say.
+            // Estimating the setup's unknown level uses up part of the information in its runs.
             speed.log_sd = (speed.log_sd.powi(-2)
                 + precision(cell) * (1.0 - precision(cell) / total))
                 .powf(-0.5);
@@ -360,7 +368,7 @@ fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
             let level = offsets.sum::<f64>() / total;
             for (model, cell) in setup {
                 sums[*model] +=
-                    precision(cell) * (f64::from(cell.mean) - level - speeds[*model].usual_log);
+                    precision(cell) * (f64::from(cell.mean) - level - speeds[*model].average_log);
             }
         }
         // The levels would absorb a shift of all deviations only slowly, and the prior puts their weighted mean at zero.
@@ -371,7 +379,7 @@ fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
             .sum::<f64>()
             / measured.iter().map(|model| priors[*model]).sum::<f64>();
         for &model in &measured {
-            speeds[model].log = speeds[model].usual_log + deviation(model) - shift;
+            speeds[model].log = speeds[model].average_log + deviation(model) - shift;
         }
     }
 }
@@ -380,20 +388,20 @@ fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
 mod tests {
     use super::*;
 
-    fn cluster(models: &[&str]) -> Speeds {
-        let mut speeds = Speeds::default();
+    fn cluster(models: &[&str]) -> FamilySpeedModel {
+        let mut speeds = FamilySpeedModel::default();
         speeds.set_models(&models.iter().map(|name| (*name, 16 << 30)).collect());
         speeds
     }
 
-    fn run(
-        speeds: &mut Speeds,
+    fn record_run(
+        speeds: &mut FamilySpeedModel,
         family: &str,
-        (setup, source): (u64, Source),
+        (setup, source): (u64, RateSource),
         model: &str,
         rate: f64,
     ) {
-        speeds.learn(&Measurement {
+        speeds.learn(&SpeedMeasurement {
             family,
             user: "ada",
             model,
@@ -403,43 +411,46 @@ mod tests {
         });
     }
 
-    fn ratio(speeds: &Speeds, family: &str) -> f64 {
-        let all = speeds.of(key(family));
-        (all[1].log - all[0].log).exp()
+    fn ratio(speeds: &FamilySpeedModel, family: &str) -> f64 {
+        let estimates = speeds.for_family(family_key(family));
+        (estimates[1].log - estimates[0].log).exp()
     }
 
     #[test]
-    fn steps_overrule_the_data_sheet_and_other_families_lean_towards_them() {
+    fn step_rates_override_data_sheet_and_shift_other_families() {
         let mut speeds = cluster(&["a10", "h100"]);
-        let (listed, doubt) = (ratio(&speeds, "new"), speeds.of(key("loader"))[1].log_sd);
+        let (listed, prior_sd) = (
+            ratio(&speeds, "new"),
+            speeds.for_family(family_key("loader"))[1].log_sd,
+        );
         assert!(listed > 5.0, "{listed}");
         for model in ["a10", "h100"].repeat(3) {
-            run(&mut speeds, "loader", (1, Source::Steps), model, 10.0);
+            record_run(&mut speeds, "loader", (1, RateSource::Steps), model, 10.0);
         }
         assert!((0.95..1.1).contains(&ratio(&speeds, "loader")));
         assert!((2.0..listed).contains(&ratio(&speeds, "new")));
-        assert!(speeds.of(key("loader"))[1].log_sd < doubt / 3.0);
+        assert!(speeds.for_family(family_key("loader"))[1].log_sd < prior_sd / 3.0);
     }
 
     #[test]
     fn runs_of_different_setups_are_not_compared() {
         let mut speeds = cluster(&["one", "other"]);
-        run(&mut speeds, "a", (1, Source::Steps), "one", 1.0);
-        run(&mut speeds, "a", (2, Source::Steps), "other", 50.0);
+        record_run(&mut speeds, "a", (1, RateSource::Steps), "one", 1.0);
+        record_run(&mut speeds, "a", (2, RateSource::Steps), "other", 50.0);
         assert_eq!(ratio(&speeds, "a"), 1.0);
         assert!(speeds.report(9).iter().all(|row| row.runs == 0));
     }
 
     #[test]
-    fn steady_runtimes_count_and_scattered_ones_hardly_do() {
+    fn steady_runtimes_weigh_more_than_scattered_ones() {
         let (mut steady, mut scattered) = (cluster(&["h100", "t4"]), cluster(&["h100", "t4"]));
         for factor in [1.0, 60.0, 0.02] {
             for (model, rate) in [("h100", 1.0), ("t4", 4.0)] {
-                run(&mut steady, "a", (1, Source::Runtime), model, rate);
-                run(
+                record_run(&mut steady, "a", (1, RateSource::Runtime), model, rate);
+                record_run(
                     &mut scattered,
                     "a",
-                    (1, Source::Runtime),
+                    (1, RateSource::Runtime),
                     model,
                     rate * factor,
                 );

@@ -1,43 +1,47 @@
 //! Situations that users of other schedulers have reported, scaled down and with default settings.
 
-use berth_types::{ArraySpec, Indices, JobId, JobSpec};
+use berth_types::{ArraySpec, IndexRanges, JobId, JobSpec};
 
-use super::{HOUR, MINUTE, Site};
+use super::{HOUR, MINUTE, PolicyHarness};
 use crate::lab;
 
 /// Submission time, user, GPUs, time limit and runtime. Times are in minutes.
 type Submission = (u64, &'static str, u32, u64, u64);
 
 /// The minute in which each job starts. `adjust` edits each spec before it is submitted.
-fn start_minutes(mut site: Site, jobs: &[Submission], adjust: impl Fn(&mut JobSpec)) -> Vec<u64> {
+fn start_minutes(
+    mut harness: PolicyHarness,
+    jobs: &[Submission],
+    adjust: impl Fn(&mut JobSpec),
+) -> Vec<u64> {
     let (mut ids, mut starts) = (vec![JobId(0); jobs.len()], vec![u64::MAX; jobs.len()]);
     for minute in 0..3_000 {
         for (at, &(submitted, user, gpus, limit, runtime)) in jobs.iter().enumerate() {
             if submitted == minute {
-                ids[at] = site.submit(gpus, |spec| {
+                ids[at] = harness.submit(gpus, |spec| {
                     (spec.user, spec.time_limit_ms) = (user.into(), limit * MINUTE);
                     adjust(spec);
                 });
             } else if starts[at].saturating_add(runtime) == minute {
-                site.lab.end(ids[at], 0);
+                harness.cluster.report_exit(ids[at], 0);
             }
         }
-        site.pass(0);
+        harness.advance(0);
         for (start, id) in starts.iter_mut().zip(&ids) {
-            if site.runs(*id) {
+            if harness.is_running(*id) {
                 *start = minute.min(*start);
             }
         }
         if !starts.contains(&u64::MAX) {
             break;
         }
-        site.lab.now_ms += MINUTE;
+        harness.cluster.now_ms += MINUTE;
     }
     starts
 }
 
-fn cluster(nodes: &[u16]) -> Site {
-    Site::new("learned", nodes)
+fn cluster(nodes: &[u16]) -> PolicyHarness {
+    PolicyHarness::new("learned", nodes)
 }
 
 /// flux-sched 572.
@@ -82,12 +86,12 @@ fn backfill_reservation_does_not_slip_for_a_heavier_user_in_another_queue() {
         (0, "heavy", 1, 121, 120),
     ];
     jobs.extend([(11, "heavy", 1, 181, 180); 5]);
-    let mut site = cluster(&[1; 2]);
+    let mut harness = cluster(&[1; 2]);
     for queue in ["light", "heavy"] {
-        site.set_queue(queue, |_| {});
+        harness.set_queue(queue, |_| {});
     }
     assert_eq!(
-        start_minutes(site, &jobs, |spec| spec.queue.clone_from(&spec.user))[0],
+        start_minutes(harness, &jobs, |spec| spec.queue.clone_from(&spec.user))[0],
         120
     );
 }
@@ -95,27 +99,34 @@ fn backfill_reservation_does_not_slip_for_a_heavier_user_in_another_queue() {
 /// cbio-cluster 204.
 #[test]
 fn array_that_has_filled_the_cluster_for_days_leaves_freed_gpus_to_another_user() {
-    let mut site = cluster(&[4; 5]);
-    site.submit(1, |spec| {
+    let mut harness = cluster(&[4; 5]);
+    harness.submit(1, |spec| {
         spec.time_limit_ms = 49 * HOUR;
         spec.array = Some(Box::new(ArraySpec {
-            indices: Indices::of_numbers(0..320),
+            indices: IndexRanges::from_sorted(0..320),
             ..ArraySpec::default()
         }));
     });
-    site.pass(0);
-    site.pass(28 * HOUR);
+    harness.advance(0);
+    harness.advance(28 * HOUR);
     let others = [(); 10].map(|()| {
-        site.submit(1, |spec| {
+        harness.submit(1, |spec| {
             (spec.user, spec.time_limit_ms) = ("b".into(), 4 * HOUR)
         })
     });
-    site.pass(20 * HOUR);
-    for element in site.lab.state.active.clone().into_iter().take(others.len()) {
-        site.lab.end(element, 0);
-        site.pass(MINUTE);
+    harness.advance(20 * HOUR);
+    for element in harness
+        .cluster
+        .state
+        .active
+        .clone()
+        .into_iter()
+        .take(others.len())
+    {
+        harness.cluster.report_exit(element, 0);
+        harness.advance(MINUTE);
     }
-    assert_eq!(others.map(|job| site.runs(job)), [true; 10]);
+    assert_eq!(others.map(|job| harness.is_running(job)), [true; 10]);
 }
 
 /// Volcano 4165.
@@ -134,40 +145,47 @@ fn users_of_cpu_jobs_share_equally_whoever_came_first() {
     assert_eq!(Vec::from_iter(second_wave), [4, 4, 4]);
 }
 
-fn estimated_wait_minutes<const N: usize>(site: &mut Site, jobs: [JobId; N]) -> [u64; N] {
-    let estimates = site.round().foreseen.expect("they are due");
+fn estimated_wait_minutes<const N: usize>(
+    harness: &mut PolicyHarness,
+    jobs: [JobId; N],
+) -> [u64; N] {
+    let estimates = harness.round().start_estimates.expect("they are due");
     jobs.map(|job| {
-        (estimates[&job].expected.expect("it has an estimate").at_ms - site.lab.now_ms) / MINUTE
+        (estimates[&job].expected.expect("it has an estimate").at_ms - harness.cluster.now_ms)
+            / MINUTE
     })
 }
 
 /// flux-sched 1015.
 #[test]
 fn start_estimates_of_cluster_wide_gangs_follow_one_another() {
-    let mut site = cluster(&[1; 54]);
+    let mut harness = cluster(&[1; 54]);
     let [_, waiting @ ..] = ["a", "b", "c", "d"].map(|user| {
-        site.submit(54, |spec| {
+        harness.submit(54, |spec| {
             (spec.user, spec.time_limit_ms) = (user.into(), 126 * MINUTE)
         })
     });
-    site.round();
-    site.lab.now_ms += 28 * MINUTE;
-    assert_eq!(estimated_wait_minutes(&mut site, waiting), [98, 224, 350]);
+    harness.round();
+    harness.cluster.now_ms += 28 * MINUTE;
+    assert_eq!(
+        estimated_wait_minutes(&mut harness, waiting),
+        [98, 224, 350]
+    );
 }
 
 /// cbio-cluster 260.
 #[test]
 fn start_estimate_discounts_a_time_limit_that_is_never_reached() {
-    let mut site = cluster(&[1]);
+    let mut harness = cluster(&[1]);
     for _ in 0..8 {
-        let job = site.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
-        site.pass(18 * MINUTE);
-        site.lab.end(job, 0);
+        let job = harness.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
+        harness.advance(18 * MINUTE);
+        harness.cluster.report_exit(job, 0);
     }
-    site.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
-    let next = site.submit(1, |spec| spec.user = "b".into());
-    site.lab.now_ms += 13 * MINUTE;
-    let [minutes] = estimated_wait_minutes(&mut site, [next]);
+    harness.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
+    let next = harness.submit(1, |spec| spec.user = "b".into());
+    harness.cluster.now_ms += 13 * MINUTE;
+    let [minutes] = estimated_wait_minutes(&mut harness, [next]);
     assert!((2..15).contains(&minutes), "{minutes}");
 }
 
@@ -189,11 +207,11 @@ fn short_job_backfills_while_a_gang_waits_for_a_job_of_unknown_length() {
 /// KubeRay 2099.
 #[test]
 fn head_and_workers_start_together_on_different_gpu_models() {
-    let mut site = cluster(&[8; 2]);
-    site.lab.add_node(lab::node("small", 1, "t4"));
+    let mut harness = cluster(&[8; 2]);
+    harness.cluster.add_node(lab::node("small", 1, "t4"));
     let mut jobs = vec![(1, "b", 16, 0, 60)];
     jobs.extend((0..9).map(|number| (10 * number, "a", 4, 0, 30)));
-    let starts = start_minutes(site, &jobs, |spec| {
+    let starts = start_minutes(harness, &jobs, |spec| {
         if spec.user == "b" {
             let mut head = lab::group(1, 1_000);
             (head.name, head.resources.gpu_types) = ("head".into(), vec!["t4".into()]);

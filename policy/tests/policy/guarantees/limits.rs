@@ -1,142 +1,142 @@
-//! What is reserved for a higher priority: all that it needs, and no more.
+//! Tests that a higher-priority job reserves all that it needs of nodes and limits, and no more.
 
 use berth_state::Command;
 use berth_types::{JobSpec, QueueChange};
 
-use super::order::site;
+use super::order::without_preemption;
 use super::{HOUR, MINUTE};
 
 const POLICIES: [&str; 2] = ["learned", "fifo"];
 
-fn on(node: &str, priority: i32) -> impl Fn(&mut JobSpec) {
+fn on_node(node: &str, priority: i32) -> impl Fn(&mut JobSpec) {
     move |spec| (spec.groups[0].nodes, spec.priority) = (vec![node.to_owned()], priority)
 }
 
 #[test]
-fn a_users_last_job_slot_is_kept() {
+fn last_job_slot_of_a_user_is_held_for_the_higher_priority() {
     for policy in POLICIES {
-        let mut site = site(policy, &[1, 1]);
-        site.set_queue("default", |queue| queue.user_limit_jobs = Some(1));
-        let first = site.start(1, |spec| {
-            on("n0", 0)(spec);
+        let mut harness = without_preemption(policy, &[1, 1]);
+        harness.set_queue("default", |queue| queue.user_limit_jobs = Some(1));
+        let first = harness.start(1, |spec| {
+            on_node("n0", 0)(spec);
             spec.user = "other".into();
         });
-        let urgent = site.submit(1, on("n0", 9));
-        site.submit(1, |_| {});
-        site.pass(MINUTE);
-        site.lab.end(first, 0);
-        site.pass(MINUTE);
-        assert!(site.runs(urgent));
+        let urgent = harness.submit(1, on_node("n0", 9));
+        harness.submit(1, |_| {});
+        harness.advance(MINUTE);
+        harness.cluster.report_exit(first, 0);
+        harness.advance(MINUTE);
+        assert!(harness.is_running(urgent));
     }
 }
 
 #[test]
-fn only_short_jobs_backfill_while_it_waits_for_a_limit() {
+fn only_short_jobs_backfill_past_a_job_blocked_by_a_limit() {
     let limits: [fn(&mut QueueChange); 2] = [
         |queue| queue.user_limit_milligpu = Some(4_000),
         |queue| queue.limit_milligpu = Some(4_000),
     ];
     for policy in POLICIES {
         for limit in limits {
-            let mut site = site(policy, &[4]);
-            site.set_queue("default", limit);
-            site.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
-            site.submit(4, |spec| spec.priority = 9);
-            let long = site.submit(1, |spec| spec.user = "other".into());
+            let mut harness = without_preemption(policy, &[4]);
+            harness.set_queue("default", limit);
+            harness.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
+            harness.submit(4, |spec| spec.priority = 9);
+            let long = harness.submit(1, |spec| spec.user = "other".into());
             for _ in 0..2 {
-                site.start(1, |spec| spec.time_limit_ms = HOUR);
+                harness.start(1, |spec| spec.time_limit_ms = HOUR);
             }
-            assert!(!site.runs(long));
+            assert!(!harness.is_running(long));
         }
     }
 }
 
 #[test]
-fn a_sweep_reserves_no_more_than_can_run_at_once() {
+fn sweep_reserves_no_more_than_can_run_at_once() {
     for policy in POLICIES {
-        let mut site = site(policy, &[2, 2]);
-        site.set_queue("default", |queue| queue.limit_milligpu = Some(6_000));
-        site.start(1, |spec| {
-            on("n0", 0)(spec);
+        let mut harness = without_preemption(policy, &[2, 2]);
+        harness.set_queue("default", |queue| queue.limit_milligpu = Some(6_000));
+        harness.start(1, |spec| {
+            on_node("n0", 0)(spec);
             spec.time_limit_ms = 10 * HOUR;
         });
         for _ in 0..50 {
-            site.submit(2, on("n0", 9));
+            harness.submit(2, on_node("n0", 9));
         }
-        site.start(2, on("n1", 0));
-        site.start(1, |spec| spec.time_limit_ms = HOUR);
+        harness.start(2, on_node("n1", 0));
+        harness.start(1, |spec| spec.time_limit_ms = HOUR);
     }
 }
 
 #[test]
-fn scaling_takes_nothing_that_is_reserved() {
+fn scale_up_takes_no_reserved_capacity() {
     for policy in POLICIES {
-        let mut site = site(policy, &[4]);
-        let [first, job] = [2, 1].map(|workers| site.start(workers, |_| {}));
-        let urgent = site.submit(3, |spec| spec.priority = 9);
-        site.lab.commit(Command::ScaleJob {
+        let mut harness = without_preemption(policy, &[4]);
+        let [first, job] = [2, 1].map(|workers| harness.start(workers, |_| {}));
+        let urgent = harness.submit(3, |spec| spec.priority = 9);
+        harness.cluster.commit(Command::ScaleJob {
             job,
             group: 0,
             min_workers: 2,
             max_workers: 2,
             user: String::new(),
         });
-        site.pass(MINUTE);
-        site.lab.end(first, 0);
-        site.pass(MINUTE);
-        assert!(site.runs(urgent));
-        site.lab.end(urgent, 0);
-        site.pass(MINUTE);
-        assert_eq!(site.size(job), 2);
+        harness.advance(MINUTE);
+        harness.cluster.report_exit(first, 0);
+        harness.advance(MINUTE);
+        assert!(harness.is_running(urgent));
+        harness.cluster.report_exit(urgent, 0);
+        harness.advance(MINUTE);
+        assert_eq!(harness.worker_count(job), 2);
     }
 }
 
 #[test]
-fn later_jobs_on_other_nodes_use_up_a_limit_only_until_the_bound() {
+fn later_jobs_consume_a_limit_only_until_the_maximum_delay() {
     for policy in POLICIES {
-        let mut site = site(policy, &[2, 2]);
-        site.set_queue("default", |queue| queue.limit_milligpu = Some(2_000));
-        let first = site.start(1, on("n1", 0));
-        let large = site.submit(2, on("n0", 0));
-        let second = site.start(1, on("n1", 0));
-        site.pass(2 * HOUR);
-        site.submit(1, on("n1", 0));
+        let mut harness = without_preemption(policy, &[2, 2]);
+        harness.set_queue("default", |queue| queue.limit_milligpu = Some(2_000));
+        let first = harness.start(1, on_node("n1", 0));
+        let large = harness.submit(2, on_node("n0", 0));
+        let second = harness.start(1, on_node("n1", 0));
+        harness.advance(2 * HOUR);
+        harness.submit(1, on_node("n1", 0));
         for job in [first, second] {
-            site.lab.end(job, 0);
-            site.pass(MINUTE);
+            harness.cluster.report_exit(job, 0);
+            harness.advance(MINUTE);
         }
-        assert!(site.runs(large));
+        assert!(harness.is_running(large));
     }
 }
 
 #[test]
-fn the_rest_of_a_reserved_node_is_used() {
+fn unreserved_part_of_a_node_stays_usable() {
     for policy in POLICIES {
-        let mut site = site(policy, &[8]);
-        site.set_queue("default", |queue| queue.user_limit_milligpu = Some(4_000));
-        let first = site.start(2, |spec| spec.time_limit_ms = 10 * HOUR);
-        let urgent = site.submit(4, |spec| spec.priority = 9);
-        site.start(2, |spec| spec.user = "other".into());
-        site.submit(3, |spec| spec.user = "third".into());
-        site.pass(MINUTE);
-        site.lab.end(first, 0);
-        site.pass(MINUTE);
-        assert!(site.runs(urgent));
+        let mut harness = without_preemption(policy, &[8]);
+        harness.set_queue("default", |queue| queue.user_limit_milligpu = Some(4_000));
+        let first = harness.start(2, |spec| spec.time_limit_ms = 10 * HOUR);
+        let urgent = harness.submit(4, |spec| spec.priority = 9);
+        harness.start(2, |spec| spec.user = "other".into());
+        harness.submit(3, |spec| spec.user = "third".into());
+        harness.advance(MINUTE);
+        harness.cluster.report_exit(first, 0);
+        harness.advance(MINUTE);
+        assert!(harness.is_running(urgent));
     }
 }
 
 #[test]
-fn the_first_minutes_count_between_queues() {
+fn fair_share_between_queues_counts_the_first_minutes_of_usage() {
     for policy in POLICIES {
-        let mut site = site(policy, &[1]);
+        let mut harness = without_preemption(policy, &[1]);
         for name in ["a", "b"] {
-            site.set_queue(name, |queue| queue.weight = Some(1));
+            harness.set_queue(name, |queue| queue.weight = Some(1));
         }
-        let first = site.start(1, |spec| spec.queue = "a".into());
-        let [_, next] = ["a", "b"].map(|name| site.submit(1, |spec| spec.queue = name.into()));
-        site.lab.now_ms += MINUTE;
-        site.lab.end(first, 0);
-        site.pass(0);
-        assert!(site.runs(next));
+        let first = harness.start(1, |spec| spec.queue = "a".into());
+        let [_, next] = ["a", "b"].map(|name| harness.submit(1, |spec| spec.queue = name.into()));
+        harness.cluster.now_ms += MINUTE;
+        harness.cluster.report_exit(first, 0);
+        harness.advance(0);
+        assert!(harness.is_running(next));
     }
 }

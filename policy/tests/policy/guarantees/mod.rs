@@ -1,4 +1,4 @@
-//! The statements of `docs/operate/priorities.md`, under every policy.
+//! Tests of the guarantees in `docs/operate/priorities.md`, under every policy.
 
 mod blocked_jobs;
 mod checkpoints;
@@ -12,12 +12,12 @@ mod preemption;
 mod teams;
 
 use berth_planner::policy::Policy;
-use berth_planner::{Plan, Planner, View};
+use berth_planner::{ClusterSnapshot, Plan, Planner};
 use berth_state::Command;
 use berth_state::apply::CommandResult;
 use berth_types::{JobId, JobSpec, JobState, QueueChange};
 
-use crate::lab::{self, Lab};
+use crate::lab::{self, TestCluster};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -33,35 +33,35 @@ fn policies() -> impl Iterator<Item = &'static str> {
         .chain(with_settings)
 }
 
-struct Site {
-    lab: Lab,
+struct PolicyHarness {
+    cluster: TestCluster,
     policy: Box<dyn Policy>,
     planner: Planner,
     rounds: u64,
 }
 
-impl Site {
-    /// With a node for each number of GPUs.
+impl PolicyHarness {
+    /// `nodes` holds each node's GPU count.
     #[allow(clippy::print_stderr)] // a failure has to say under which policy
     fn new(policy: &str, nodes: &[u16]) -> Self {
         eprintln!("under {policy}");
-        let mut lab = Lab::new();
+        let mut cluster = TestCluster::new();
         for (number, gpus) in nodes.iter().enumerate() {
-            lab.add_node(lab::node(&format!("n{number}"), *gpus, "a100"));
+            cluster.add_node(lab::node(&format!("n{number}"), *gpus, "a100"));
         }
         Self {
-            lab,
+            cluster,
             policy: crate::policy(policy),
             planner: Planner::new(),
             rounds: 0,
         }
     }
 
-    fn set_queue(&mut self, name: &str, set: impl FnOnce(&mut QueueChange)) {
+    fn set_queue(&mut self, name: &str, configure: impl FnOnce(&mut QueueChange)) {
         let mut change = QueueChange::default();
-        set(&mut change);
+        configure(&mut change);
         assert_eq!(
-            self.lab.commit(Command::SetQueue {
+            self.cluster.commit(Command::SetQueue {
                 name: name.to_owned(),
                 change
             }),
@@ -69,57 +69,57 @@ impl Site {
         );
     }
 
-    /// A gang with a GPU for each worker.
-    fn submit(&mut self, workers: u32, set: impl FnOnce(&mut JobSpec)) -> JobId {
+    /// Submits a gang with one GPU per worker.
+    fn submit(&mut self, workers: u32, configure: impl FnOnce(&mut JobSpec)) -> JobId {
         let mut spec = lab::job(workers, 1_000);
-        set(&mut spec);
-        self.lab.submit(spec).expect("it is valid")
+        configure(&mut spec);
+        self.cluster.submit(spec).expect("it is valid")
     }
 
-    fn start(&mut self, workers: u32, set: impl FnOnce(&mut JobSpec)) -> JobId {
-        let job = self.submit(workers, set);
-        self.pass(7 * MINUTE);
-        assert!(self.runs(job), "job {job} does not start");
+    fn start(&mut self, workers: u32, configure: impl FnOnce(&mut JobSpec)) -> JobId {
+        let job = self.submit(workers, configure);
+        self.advance(7 * MINUTE);
+        assert!(self.is_running(job), "job {job} does not start");
         job
     }
 
     fn round(&mut self) -> Plan {
         self.rounds += 1;
-        let view = View {
+        let view = ClusterSnapshot {
             round: self.rounds,
-            ..self.lab.view()
+            ..self.cluster.view()
         };
         let plan = self
             .planner
-            .decide(&mut *self.policy, &view, &self.lab.limits);
-        self.lab.carry_out(&plan);
-        for job in self.lab.state.active.clone() {
-            self.lab.run(job);
+            .decide(&mut *self.policy, &view, &self.cluster.limits);
+        self.cluster.apply_plan(&plan);
+        for job in self.cluster.state.active.clone() {
+            self.cluster.report_running(job);
         }
         plan
     }
 
-    /// Time passes, then there is a round; evicted jobs save and leave, and there is another.
-    fn pass(&mut self, ms: u64) {
-        self.lab.now_ms += ms;
+    /// Advances the clock, runs a round, lets evicted jobs checkpoint and exit, and runs another round.
+    fn advance(&mut self, ms: u64) {
+        self.cluster.now_ms += ms;
         self.round();
-        self.lab.stop_stopping();
+        self.cluster.finish_evictions();
         self.round();
     }
 
-    fn runs(&self, job: JobId) -> bool {
-        self.lab
+    fn is_running(&self, job: JobId) -> bool {
+        self.cluster
             .state
             .job(job)
             .is_some_and(|job| job.state() == JobState::Running)
     }
 
     fn is_undisturbed(&self, job: JobId) -> bool {
-        self.runs(job) && self.lab.state.jobs[&job].past.is_empty()
+        self.is_running(job) && self.cluster.state.jobs[&job].past.is_empty()
     }
 
-    fn size(&self, job: JobId) -> usize {
-        self.lab.state.jobs[&job]
+    fn worker_count(&self, job: JobId) -> usize {
+        self.cluster.state.jobs[&job]
             .attempt
             .as_ref()
             .map_or(0, |attempt| attempt.size())

@@ -1,60 +1,60 @@
-//! Priorities, the bound on delays, fair share, and the order that is shown.
+//! Tests of priorities, the maximum delay, fair share, and the displayed queue order.
 
 use berth_types::JobSpec;
 
-use super::{HOUR, MINUTE, Site, policies};
+use super::{HOUR, MINUTE, PolicyHarness, policies};
 
-/// No job is preempted in these tests.
-pub(super) fn site(policy: &str, nodes: &[u16]) -> Site {
-    let mut site = Site::new(policy, nodes);
-    site.set_queue("default", |queue| queue.min_run_ms = Some(1_000 * HOUR));
-    site
+/// A cluster whose minimum run time is too long for any job to be preempted.
+pub(super) fn without_preemption(policy: &str, nodes: &[u16]) -> PolicyHarness {
+    let mut harness = PolicyHarness::new(policy, nodes);
+    harness.set_queue("default", |queue| queue.min_run_ms = Some(1_000 * HOUR));
+    harness
 }
 
-pub(super) fn of(user: &str, expected_ms: u64) -> impl Fn(&mut JobSpec) {
+pub(super) fn user_job(user: &str, expected_ms: u64) -> impl Fn(&mut JobSpec) {
     move |spec| (spec.user, spec.expected_ms) = (user.to_owned(), expected_ms)
 }
 
 #[test]
-fn backfill_delays_no_higher_priority_whatever_it_claims() {
+fn backfill_never_delays_a_higher_priority_whatever_its_estimate() {
     for policy in policies() {
-        let mut site = site(policy, &[4]);
-        let first = site.start(2, |spec| spec.time_limit_ms = HOUR);
-        let urgent = site.submit(4, |spec| spec.priority = 9);
-        let long = site.submit(1, |spec| {
+        let mut harness = without_preemption(policy, &[4]);
+        let first = harness.start(2, |spec| spec.time_limit_ms = HOUR);
+        let urgent = harness.submit(4, |spec| spec.priority = 9);
+        let long = harness.submit(1, |spec| {
             (spec.expected_ms, spec.time_limit_ms) = (MINUTE, 50 * HOUR)
         });
-        site.pass(7 * MINUTE);
-        assert!(!site.runs(long));
-        site.lab.end(first, 0);
-        site.pass(7 * MINUTE);
-        assert!(site.runs(urgent));
+        harness.advance(7 * MINUTE);
+        assert!(!harness.is_running(long));
+        harness.cluster.report_exit(first, 0);
+        harness.advance(7 * MINUTE);
+        assert!(harness.is_running(urgent));
     }
 }
 
 #[test]
-fn the_second_higher_priority_is_not_delayed_either_and_harmless_jobs_pass() {
+fn backfill_protects_every_higher_priority_and_admits_harmless_jobs() {
     for policy in ["learned", "fifo", "fifo:backfill=greedy"] {
-        let mut site = site(policy, &[4, 4]);
+        let mut harness = without_preemption(policy, &[4, 4]);
         for _ in 0..2 {
-            site.start(3, |spec| spec.time_limit_ms = 2 * HOUR);
+            harness.start(3, |spec| spec.time_limit_ms = 2 * HOUR);
         }
         for _ in 0..2 {
-            site.submit(4, |spec| spec.priority = 9);
+            harness.submit(4, |spec| spec.priority = 9);
         }
-        let long = site.submit(1, |_| {});
-        let short = site.submit(1, |spec| spec.time_limit_ms = HOUR);
-        let without_gpu = site.submit(1, |spec| {
+        let long = harness.submit(1, |_| {});
+        let short = harness.submit(1, |spec| spec.time_limit_ms = HOUR);
+        let without_gpu = harness.submit(1, |spec| {
             let resources = &mut spec.groups[0].resources;
             (resources.milligpu, resources.millicpu) = (0, 4_000);
         });
-        site.pass(MINUTE);
+        harness.advance(MINUTE);
         assert_eq!(
-            [long, short, without_gpu].map(|job| site.runs(job)),
+            [long, short, without_gpu].map(|job| harness.is_running(job)),
             [false, true, true]
         );
         assert!(
-            site.round().waiting[&long]
+            harness.round().wait_reasons[&long]
                 .text
                 .contains("has a higher priority")
         );
@@ -65,88 +65,100 @@ fn the_second_higher_priority_is_not_delayed_either_and_harmless_jobs_pass() {
 fn small_jobs_do_not_use_up_a_limit_that_a_higher_priority_waits_for() {
     for policy in policies() {
         for by_user in [false, true] {
-            let mut site = site(policy, &[8]);
-            site.set_queue("default", |queue| match by_user {
+            let mut harness = without_preemption(policy, &[8]);
+            harness.set_queue("default", |queue| match by_user {
                 true => queue.user_limit_milligpu = Some(4_000),
                 false => queue.limit_milligpu = Some(4_000),
             });
-            let first = site.start(2, |_| {});
-            let urgent = site.submit(4, |spec| spec.priority = 1);
-            let small = site.submit(1, |_| {});
-            site.pass(7 * MINUTE);
-            site.lab.end(first, 0);
-            site.pass(7 * MINUTE);
-            assert!(site.runs(urgent) && !site.runs(small));
+            let first = harness.start(2, |_| {});
+            let urgent = harness.submit(4, |spec| spec.priority = 1);
+            let small = harness.submit(1, |_| {});
+            harness.advance(7 * MINUTE);
+            harness.cluster.report_exit(first, 0);
+            harness.advance(7 * MINUTE);
+            assert!(harness.is_running(urgent) && !harness.is_running(small));
         }
     }
 }
 
 #[test]
-fn a_job_that_can_never_start_holds_nobody_up_and_says_so() {
-    let mut site = site("learned", &[4]);
-    let large = site.submit(3, |spec| spec.priority = 1);
-    site.set_queue("default", |queue| queue.limit_milligpu = Some(2_000));
-    site.start(1, |_| {});
-    let state = &site.lab.state;
-    let why = berth_planner::why(state, &state.jobs[&large], None, site.lab.now_ms);
+fn unschedulable_job_blocks_no_others_and_is_explained() {
+    let mut harness = without_preemption("learned", &[4]);
+    let large = harness.submit(3, |spec| spec.priority = 1);
+    harness.set_queue("default", |queue| queue.limit_milligpu = Some(2_000));
+    harness.start(1, |_| {});
+    let state = &harness.cluster.state;
+    let explanation =
+        berth_planner::explain_job(state, &state.jobs[&large], None, harness.cluster.now_ms);
     assert!(
-        why.unblock
+        explanation
+            .remedy
             .starts_with("only a higher limit (`berth queue set default --limit 3`)"),
-        "{why:?}"
+        "{explanation:?}"
     );
 }
 
 #[test]
-fn with_strict_backfill_an_endless_stream_of_small_jobs_delays_an_earlier_one_by_the_bound() {
+fn strict_backfill_bounds_the_delay_from_a_stream_of_small_jobs() {
     for policy in policies() {
         for (gpus, limit, user) in [(2, None, "ann"), (2, None, "bo"), (8, Some(2_000), "ann")] {
-            let mut site = site(policy, &[gpus]);
-            site.set_queue("default", |queue| queue.limit_milligpu = limit);
-            site.set_terms(|terms| terms.strict_backfill = Some(true));
-            site.start(1, |_| {});
-            let large = site.submit(2, of("ann", 40 * HOUR));
-            // Two hours past its turn, and the half hours for which the two jobs that run by then go on.
+            let mut harness = without_preemption(policy, &[gpus]);
+            harness.set_queue("default", |queue| queue.limit_milligpu = limit);
+            harness.set_limits(|limits| limits.strict_backfill = Some(true));
+            harness.start(1, |_| {});
+            let large = harness.submit(2, user_job("ann", 40 * HOUR));
+            // Allow two hours past the FIFO start time, plus the half hours that the two jobs running by then still
+            // take.
             for _ in 0..7 {
-                if site.runs(large) {
+                if harness.is_running(large) {
                     break;
                 }
-                site.submit(1, of(user, MINUTE));
-                site.submit(1, of(user, MINUTE));
-                site.pass(30 * MINUTE);
-                if let Some(oldest) = site.lab.state.active.get_min().filter(|job| **job != large) {
-                    site.lab.end(*oldest, 0);
+                harness.submit(1, user_job(user, MINUTE));
+                harness.submit(1, user_job(user, MINUTE));
+                harness.advance(30 * MINUTE);
+                if let Some(oldest) = harness
+                    .cluster
+                    .state
+                    .active
+                    .get_min()
+                    .filter(|job| **job != large)
+                {
+                    harness.cluster.report_exit(*oldest, 0);
                 }
             }
-            assert!(site.runs(large), "behind {user}, with the limit {limit:?}");
+            assert!(
+                harness.is_running(large),
+                "behind {user}, with the limit {limit:?}"
+            );
         }
     }
 }
 
 #[test]
-fn users_take_turns_whatever_they_claim() {
+fn users_alternate_regardless_of_their_estimates() {
     for policy in policies() {
-        let mut site = Site::new(policy, &[1]);
+        let mut harness = PolicyHarness::new(policy, &[1]);
         for name in ["oak", "elm", "ash"] {
-            site.submit(1, |spec| {
-                of("bo", 1_000)(spec);
+            harness.submit(1, |spec| {
+                user_job("bo", 1_000)(spec);
                 name.clone_into(&mut spec.name);
             });
         }
         for _ in 0..3 {
-            site.submit(1, of("cy", 10 * HOUR));
+            harness.submit(1, user_job("cy", 10 * HOUR));
         }
         let mut users = Vec::new();
         for minutes in [10, 20, 20, 20, 20, 20] {
-            site.pass(7 * MINUTE);
-            let job = site
-                .lab
+            harness.advance(7 * MINUTE);
+            let job = harness
+                .cluster
                 .state
                 .active_jobs()
                 .next()
                 .expect("one runs")
                 .clone();
-            site.lab.now_ms += minutes * MINUTE;
-            site.lab.end(job.id, 0);
+            harness.cluster.now_ms += minutes * MINUTE;
+            harness.cluster.report_exit(job.id, 0);
             users.push(job.spec.user.clone());
         }
         assert_eq!(users, ["bo", "cy", "bo", "cy", "bo", "cy"]);
@@ -154,63 +166,66 @@ fn users_take_turns_whatever_they_claim() {
 }
 
 #[test]
-fn without_fair_share_estimates_count_as_far_as_they_have_held() {
-    for (ran_ms, is_believed) in [(MINUTE, true), (3 * HOUR, false)] {
-        let mut site = Site::new("learned", &[1]);
-        site.set_queue("default", |queue| queue.fair_share = Some(false));
+fn estimates_are_trusted_by_past_accuracy_without_fair_share() {
+    for (ran_ms, is_trusted) in [(MINUTE, true), (3 * HOUR, false)] {
+        let mut harness = PolicyHarness::new("learned", &[1]);
+        harness.set_queue("default", |queue| queue.fair_share = Some(false));
         for _ in 0..3 {
-            let job = site.start(1, of("bo", MINUTE));
-            site.lab.now_ms += ran_ms;
-            site.lab.end(job, 0);
+            let job = harness.start(1, user_job("bo", MINUTE));
+            harness.cluster.now_ms += ran_ms;
+            harness.cluster.report_exit(job, 0);
         }
-        site.submit(1, of("cy", 10 * MINUTE));
-        let renamed = site.submit(1, |spec| {
-            of("bo", MINUTE)(spec);
+        harness.submit(1, user_job("cy", 10 * MINUTE));
+        let renamed = harness.submit(1, |spec| {
+            user_job("bo", MINUTE)(spec);
             "other".clone_into(&mut spec.name);
         });
-        site.round();
-        assert_eq!(site.runs(renamed), is_believed);
+        harness.round();
+        assert_eq!(harness.is_running(renamed), is_trusted);
     }
 }
 
 #[test]
-fn jobs_start_in_the_order_that_is_shown() {
+fn jobs_start_in_the_displayed_order() {
     for policy in ["learned", "fifo", "sjf"] {
-        let mut site = Site::new(policy, &[1]);
-        let mut running = site.start(1, |_| {});
+        let mut harness = PolicyHarness::new(policy, &[1]);
+        let mut running = harness.start(1, |_| {});
         for (user, hours) in [("bo", 20), ("bo", 5), ("bo", 1), ("cy", 9)] {
-            site.submit(1, of(user, hours * HOUR));
+            harness.submit(1, user_job(user, hours * HOUR));
         }
-        site.submit(1, |spec| spec.priority = -1);
-        site.lab.now_ms += MINUTE;
-        let order = site.round().order.expect("it is due");
-        let shown = Vec::from_iter(order.all(&site.lab.state));
+        harness.submit(1, |spec| spec.priority = -1);
+        harness.cluster.now_ms += MINUTE;
+        let order = harness.round().order.expect("it is due");
+        let shown = Vec::from_iter(order.pending_jobs(&harness.cluster.state));
         assert!(shown.len() == 5 && !shown.is_sorted());
         for job in shown {
-            assert_eq!(order.ahead(&site.lab.state, &site.lab.state.jobs[&job]), 0);
-            site.lab.now_ms += MINUTE;
-            site.lab.end(running, 0);
-            site.round();
-            assert!(site.runs(job), "job {job} is next");
+            assert_eq!(
+                order.jobs_ahead(&harness.cluster.state, &harness.cluster.state.jobs[&job]),
+                0
+            );
+            harness.cluster.now_ms += MINUTE;
+            harness.cluster.report_exit(running, 0);
+            harness.round();
+            assert!(harness.is_running(job), "job {job} is next");
             running = job;
         }
     }
 }
 
-/// More jobs than a plan starts would fit, but their GPUs are kept for a gang.
+/// More jobs fit than one plan can start, but their GPUs are held for a gang.
 #[test]
-fn a_round_that_starts_nothing_does_not_ask_for_the_next_at_once() {
-    let mut site = Site::new("learned", &[8; 66]);
-    site.start(1, |spec| spec.priority = 1);
-    site.submit(66 * 8, |spec| spec.priority = 1);
+fn round_without_starts_requests_no_immediate_rerun() {
+    let mut harness = PolicyHarness::new("learned", &[8; 66]);
+    harness.start(1, |spec| spec.priority = 1);
+    harness.submit(66 * 8, |spec| spec.priority = 1);
     for _ in 0..520 {
-        site.submit(1, |_| {});
+        harness.submit(1, |_| {});
     }
-    site.lab.now_ms += HOUR;
-    let plan = site.round();
-    assert!(plan.bundles.is_empty() && !plan.stats.cut);
+    harness.cluster.now_ms += HOUR;
+    let plan = harness.round();
+    assert!(plan.bundles.is_empty() && !plan.stats.truncated);
     assert!(
-        plan.wake_ms >= Some(site.lab.now_ms + MINUTE),
+        plan.wake_ms >= Some(harness.cluster.now_ms + MINUTE),
         "{:?}",
         plan.wake_ms
     );

@@ -1,33 +1,37 @@
-//! Gangs of pods, which end when a bridge says so.
+//! Tests of gangs of Kubernetes pods, whose ends are reported by a bridge.
 
 use berth_state::{Command, outcome_class};
-use berth_types::pods::{Kubelet, PodNews, PodRef, PodReport, PodStep, PodStop, Pods, StopKind};
-use berth_types::{Epoch, JobId, JobSpec, Outcome, Rank, TaskKey};
+use berth_types::pods::{
+    JobPods, KubeletStatus, PodRef, PodReport, PodStop, PodStopKind, PodTransition, PodUpdate,
+};
+use berth_types::{Epoch, FinalOutcome, JobId, JobSpec, Rank, TaskKey};
 
-use super::{MINUTE, Site};
+use super::{MINUTE, PolicyHarness};
 use crate::lab;
 
-impl Site {
+impl PolicyHarness {
     fn with_kubelets(nodes: &[u16]) -> Self {
-        let mut site = Self::new("learned", nodes);
-        let kubelet = Kubelet {
+        let mut harness = Self::new("learned", nodes);
+        let kubelet = KubeletStatus {
             cluster: "c".into(),
             millicpu: u32::MAX,
             mem_bytes: u64::MAX,
             selectors: vec![7],
-            ..Kubelet::default()
+            ..KubeletStatus::default()
         };
         let kubelets = (0..nodes.len())
             .map(|number| (format!("n{number}"), Some(kubelet.clone())))
             .collect();
-        site.lab.commit(Command::RecordPods(Box::new(PodReport {
-            kubelets,
-            ..PodReport::default()
-        })));
-        site
+        harness
+            .cluster
+            .commit(Command::RecordPods(Box::new(PodReport {
+                kubelets,
+                ..PodReport::default()
+            })));
+        harness
     }
 
-    /// Each pod has a GPU and a role of its own.
+    /// Submits a gang in which each pod has one GPU and its own role.
     fn submit_pods(&mut self, names: &[&str], priority: i32) -> JobId {
         let pod = |&name: &&str| PodRef {
             name: name.into(),
@@ -36,12 +40,12 @@ impl Site {
             selector: 7,
             ..PodRef::default()
         };
-        let pods = Pods {
+        let pods = JobPods {
             cluster: "c".into(),
             namespace: "vision".into(),
             workload: "w".into(),
             members: names.iter().map(pod).collect(),
-            ..Pods::default()
+            ..JobPods::default()
         };
         let groups = vec![lab::group(names.len() as u32, 1_000)];
         let spec = JobSpec {
@@ -50,26 +54,26 @@ impl Site {
             groups,
             ..pods.into_job()
         };
-        let job = self.lab.submit(spec).expect("it is valid");
+        let job = self.cluster.submit(spec).expect("it is valid");
         self.round();
-        (0..names.len() as u32).for_each(|rank| self.report(job, rank, PodStep::Runs));
+        (0..names.len() as u32).for_each(|rank| self.report_pod(job, rank, PodTransition::Runs));
         job
     }
 
-    fn report(&mut self, job: JobId, rank: u32, step: PodStep) {
+    fn report_pod(&mut self, job: JobId, rank: u32, step: PodTransition) {
         let key = TaskKey {
             job,
             epoch: Epoch(1),
             rank: Rank(rank),
         };
-        let tasks = vec![PodNews {
+        let tasks = vec![PodUpdate {
             key,
             step,
             at_ms: None,
             reason: String::new(),
             uid: String::new(),
         }];
-        self.lab.commit(Command::RecordPods(Box::new(PodReport {
+        self.cluster.commit(Command::RecordPods(Box::new(PodReport {
             tasks,
             ..PodReport::default()
         })));
@@ -81,18 +85,18 @@ impl Site {
             false => self.submit_pods(&["urgent"], 5),
         };
         self.round();
-        assert!(self.lab.state.reservations.contains_key(&job));
+        assert!(self.cluster.state.nominations.contains_key(&job));
         job
     }
 
-    fn resumes(&mut self, job: JobId) -> bool {
+    fn try_resume(&mut self, job: JobId) -> bool {
         let stops = vec![PodStop {
             job,
             epoch: Epoch(1),
-            kind: StopKind::Resume,
+            kind: PodStopKind::Resume,
             reason: String::new(),
         }];
-        self.lab.commit(Command::RecordPods(Box::new(PodReport {
+        self.cluster.commit(Command::RecordPods(Box::new(PodReport {
             stops,
             ..PodReport::default()
         })));
@@ -100,86 +104,86 @@ impl Site {
     }
 
     fn is_placed_soon(&mut self, job: JobId) -> bool {
-        self.lab.now_ms += MINUTE;
+        self.cluster.now_ms += MINUTE;
         self.round();
-        self.lab.state.jobs[&job].attempt.is_some()
+        self.cluster.state.jobs[&job].attempt.is_some()
     }
 }
 
 #[test]
-fn a_preemptor_takes_the_first_node_that_its_victim_leaves() {
+fn preemptor_takes_the_first_node_that_its_victim_frees() {
     for rank in [0, 1] {
-        let mut site = Site::with_kubelets(&[1, 1]);
-        let low = site.submit_pods(&["a", "b"], 0);
-        site.submit_pods(&["waiting"], 0);
-        let high = site.submit_pods(&["c"], 5);
-        assert!(!site.is_placed_soon(high));
-        site.report(low, rank, PodStep::Left);
-        assert!(site.is_placed_soon(high));
-        assert!(site.lab.state.reservations.is_empty());
+        let mut harness = PolicyHarness::with_kubelets(&[1, 1]);
+        let low = harness.submit_pods(&["a", "b"], 0);
+        harness.submit_pods(&["waiting"], 0);
+        let high = harness.submit_pods(&["c"], 5);
+        assert!(!harness.is_placed_soon(high));
+        harness.report_pod(low, rank, PodTransition::Left);
+        assert!(harness.is_placed_soon(high));
+        assert!(harness.cluster.state.nominations.is_empty());
     }
 }
 
 #[test]
-fn a_preemptor_leaves_a_free_node_to_a_higher_priority() {
-    let mut site = Site::with_kubelets(&[1, 1]);
-    let top = site.submit_pods(&["a"], 9);
-    site.submit_pods(&["b"], 0);
-    let high = site.submit_pods(&["c"], 5);
-    let higher = site.submit_pods(&["d"], 7);
-    assert!(site.lab.state.reservations.contains_key(&high));
-    site.report(top, 0, PodStep::Exited(0));
-    assert!(site.is_placed_soon(higher) && !site.is_placed_soon(high));
-    site.report(higher, 0, PodStep::Exited(0));
-    assert!(site.is_placed_soon(high));
+fn preemptor_leaves_a_free_node_to_a_higher_priority() {
+    let mut harness = PolicyHarness::with_kubelets(&[1, 1]);
+    let top = harness.submit_pods(&["a"], 9);
+    harness.submit_pods(&["b"], 0);
+    let high = harness.submit_pods(&["c"], 5);
+    let higher = harness.submit_pods(&["d"], 7);
+    assert!(harness.cluster.state.nominations.contains_key(&high));
+    harness.report_pod(top, 0, PodTransition::Exited(0));
+    assert!(harness.is_placed_soon(higher) && !harness.is_placed_soon(high));
+    harness.report_pod(higher, 0, PodTransition::Exited(0));
+    assert!(harness.is_placed_soon(high));
 }
 
 #[test]
-fn a_preemptor_leaves_a_backfill_reservation_alone() {
+fn preemptor_respects_a_backfill_reservation() {
     for is_native in [false, true] {
-        let mut site = Site::with_kubelets(&[1, 1, 1]);
-        let [first, second] = ["a", "b"].map(|name| site.submit_pods(&[name], 9));
-        site.submit_pods(&["victim"], 0);
-        let gang = site.submit_pods(&["c", "d"], 0);
-        let urgent = site.submit_preemptor(is_native);
-        site.report(first, 0, PodStep::Exited(0));
-        assert!(!site.is_placed_soon(urgent));
-        site.report(second, 0, PodStep::Exited(0));
-        assert!(site.is_placed_soon(gang) && !site.is_placed_soon(urgent));
+        let mut harness = PolicyHarness::with_kubelets(&[1, 1, 1]);
+        let [first, second] = ["a", "b"].map(|name| harness.submit_pods(&[name], 9));
+        harness.submit_pods(&["victim"], 0);
+        let gang = harness.submit_pods(&["c", "d"], 0);
+        let urgent = harness.submit_preemptor(is_native);
+        harness.report_pod(first, 0, PodTransition::Exited(0));
+        assert!(!harness.is_placed_soon(urgent));
+        harness.report_pod(second, 0, PodTransition::Exited(0));
+        assert!(harness.is_placed_soon(gang) && !harness.is_placed_soon(urgent));
     }
 }
 
 #[test]
-fn a_victim_resumes_once_its_preemptor_has_started_elsewhere() {
+fn victim_resumes_once_its_preemptor_starts_elsewhere() {
     for is_native in [false, true] {
-        let mut site = Site::with_kubelets(&[1, 1]);
-        let top = site.submit_pods(&["a"], 9);
-        let victim = site.submit_pods(&["victim"], 0);
-        let urgent = site.submit_preemptor(is_native);
-        assert!(!site.resumes(victim));
-        site.report(top, 0, PodStep::Exited(0));
-        assert!(site.is_placed_soon(urgent) && site.resumes(victim));
+        let mut harness = PolicyHarness::with_kubelets(&[1, 1]);
+        let top = harness.submit_pods(&["a"], 9);
+        let victim = harness.submit_pods(&["victim"], 0);
+        let urgent = harness.submit_preemptor(is_native);
+        assert!(!harness.try_resume(victim));
+        harness.report_pod(top, 0, PodTransition::Exited(0));
+        assert!(harness.is_placed_soon(urgent) && harness.try_resume(victim));
     }
 }
 
 #[test]
-fn a_workload_ends_as_its_owner_does() {
-    use PodStep::{Aborted, Dismissed, Exited, Left};
+fn workload_outcome_matches_its_owner() {
+    use PodTransition::{Aborted, Dismissed, Exited, Left};
     for (steps, outcome) in [
-        ([Exited(0), Aborted], Outcome::Cancelled),
-        ([Exited(1), Aborted], Outcome::Failed { code: 1 }),
-        ([Dismissed, Dismissed], Outcome::Completed),
-        ([Dismissed, Exited(1)], Outcome::Failed { code: 1 }),
-        ([Left, Exited(0)], Outcome::Completed),
-        ([Left, Left], Outcome::Cancelled),
+        ([Exited(0), Aborted], FinalOutcome::Cancelled),
+        ([Exited(1), Aborted], FinalOutcome::Failed { code: 1 }),
+        ([Dismissed, Dismissed], FinalOutcome::Completed),
+        ([Dismissed, Exited(1)], FinalOutcome::Failed { code: 1 }),
+        ([Left, Exited(0)], FinalOutcome::Completed),
+        ([Left, Left], FinalOutcome::Cancelled),
     ] {
-        let mut site = Site::with_kubelets(&[2]);
-        let job = site.submit_pods(&["a", "b"], 0);
+        let mut harness = PolicyHarness::with_kubelets(&[2]);
+        let job = harness.submit_pods(&["a", "b"], 0);
         (0..)
             .zip(steps)
-            .for_each(|(rank, step)| site.report(job, rank, step));
+            .for_each(|(rank, step)| harness.report_pod(job, rank, step));
         assert_eq!(
-            site.lab.state.finished_by_class[outcome_class(outcome)],
+            harness.cluster.state.finished_by_class[outcome_class(outcome)],
             1,
             "{steps:?}"
         );
@@ -188,10 +192,11 @@ fn a_workload_ends_as_its_owner_does() {
 
 #[test]
 fn why_names_only_the_nodes_that_still_have_pods() {
-    let mut site = Site::with_kubelets(&[1, 1]);
-    let job = site.submit_pods(&["a", "b"], 0);
-    site.report(job, 0, PodStep::Dismissed);
-    let state = &site.lab.state;
-    let text = berth_planner::why(state, &state.jobs[&job], None, site.lab.now_ms).text;
+    let mut harness = PolicyHarness::with_kubelets(&[1, 1]);
+    let job = harness.submit_pods(&["a", "b"], 0);
+    harness.report_pod(job, 0, PodTransition::Dismissed);
+    let state = &harness.cluster.state;
+    let text =
+        berth_planner::explain_job(state, &state.jobs[&job], None, harness.cluster.now_ms).text;
     assert!(text.starts_with("runs on n1;"), "{text}");
 }

@@ -1,37 +1,38 @@
-//! The statements of `docs/operate/teams.md`, under every policy.
+//! Tests of the guarantees in `docs/operate/teams.md`, under every policy.
 
 use std::sync::Arc;
 
 use berth_state::apply::CommandResult;
 use berth_state::{Command, query};
 use berth_types::{
-    Amounts, Booking, Budget, JobId, JobSpec, Period, Qos, QueueState, SiteConfig, Team,
+    CalendarPeriod, GpuBudget, JobAccounting, JobId, JobSpec, Qos, QueueState, ResourceAmounts,
+    SiteConfig, Team,
 };
 
-use super::{HOUR, MINUTE, Site, policies};
+use super::{HOUR, MINUTE, PolicyHarness, policies};
 use crate::lab;
 
-fn amounts(resource: &str, count: u64) -> Amounts {
-    Amounts::from([(resource.to_owned(), 1_000 * count)])
+fn amounts(resource: &str, count: u64) -> ResourceAmounts {
+    ResourceAmounts::from([(resource.to_owned(), 1_000 * count)])
 }
 
-/// `TEAM`, or `TEAM/QOS`.
-fn of(names: &str) -> impl Fn(&mut JobSpec) {
+/// `names` is `TEAM` or `TEAM/QOS`.
+fn in_team(names: &str) -> impl Fn(&mut JobSpec) {
     move |spec| {
         let (account, qos) = names.split_once('/').unwrap_or((names, ""));
-        spec.booking = Some(Arc::new(Booking {
+        spec.accounting = Some(Arc::new(JobAccounting {
             account: account.into(),
             qos: qos.into(),
-            ..Booking::default()
+            ..JobAccounting::default()
         }));
     }
 }
 
-impl Site {
-    /// `vision` and `speech` are in `research`, and `ads` is beside that.
+impl PolicyHarness {
+    /// Creates the top-level teams `ads` and `research`, with `vision` and `speech` under `research`.
     fn with_teams(policy: &str, nodes: &[u16]) -> Self {
-        let mut site = Self::new(policy, nodes);
-        site.configure(|config| {
+        let mut harness = Self::new(policy, nodes);
+        harness.configure(|config| {
             for (name, parent) in [
                 ("research", ""),
                 ("vision", "research"),
@@ -62,14 +63,15 @@ impl Site {
                 );
             }
         });
-        site
+        harness
     }
 
     pub(super) fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
-        let mut config = query::config(&self.lab.state);
+        let mut config = query::site_config(&self.cluster.state);
         change(&mut config);
         assert_eq!(
-            self.lab.commit(Command::ApplyConfig(config.into(), None)),
+            self.cluster
+                .commit(Command::ApplyConfig(config.into(), None)),
             CommandResult::Done
         );
     }
@@ -78,306 +80,323 @@ impl Site {
         self.configure(|config| change(config.teams.get_mut(name).expect("it exists")));
     }
 
-    fn why(&self, job: JobId) -> String {
-        let why = berth_planner::why(
-            &self.lab.state,
-            &self.lab.state.jobs[&job],
+    fn pending_reason(&self, job: JobId) -> String {
+        let explanation = berth_planner::explain_job(
+            &self.cluster.state,
+            &self.cluster.state.jobs[&job],
             None,
-            self.lab.now_ms,
+            self.cluster.now_ms,
         );
-        format!("{}: {}", why.reason, why.text)
+        format!("{}: {}", explanation.reason, explanation.text)
     }
 
-    fn stays_pending(&mut self, workers: u32, set: impl FnOnce(&mut JobSpec), why: &str) -> JobId {
-        let job = self.submit(workers, set);
-        self.pass(7 * MINUTE);
+    fn submit_blocked(
+        &mut self,
+        workers: u32,
+        configure: impl FnOnce(&mut JobSpec),
+        reason: &str,
+    ) -> JobId {
+        let job = self.submit(workers, configure);
+        self.advance(7 * MINUTE);
         assert!(
-            !self.runs(job) && self.why(job).contains(why),
+            !self.is_running(job) && self.pending_reason(job).contains(reason),
             "{}",
-            self.why(job)
+            self.pending_reason(job)
         );
         job
     }
 }
 
 #[test]
-fn the_limit_of_each_level_holds_and_why_names_it() {
+fn limit_at_each_level_is_enforced_and_explained() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8, 8]);
-        site.set_team("research", |team| team.limits.total = amounts("gpus", 6));
-        site.set_team("vision", |team| team.limits.total = amounts("gpus", 4));
-        let first = site.start(4, of("vision"));
-        site.stays_pending(
+        let mut harness = PolicyHarness::with_teams(policy, &[8, 8]);
+        harness.set_team("research", |team| team.limits.total = amounts("gpus", 6));
+        harness.set_team("vision", |team| team.limits.total = amounts("gpus", 4));
+        let first = harness.start(4, in_team("vision"));
+        harness.submit_blocked(
             1,
-            of("vision"),
+            in_team("vision"),
             "AssocGrpGRES: team vision has a limit of 4",
         );
-        let sibling = site.stays_pending(3, of("speech"), "team research has a limit of 6");
-        site.start(8, of("ads"));
-        site.lab.end(first, 0);
-        site.pass(7 * MINUTE);
-        assert!(site.runs(sibling));
+        let sibling =
+            harness.submit_blocked(3, in_team("speech"), "team research has a limit of 6");
+        harness.start(8, in_team("ads"));
+        harness.cluster.report_exit(first, 0);
+        harness.advance(7 * MINUTE);
+        assert!(harness.is_running(sibling));
     }
 }
 
 #[test]
-fn an_elastic_job_takes_the_size_that_its_limits_leave() {
+fn elastic_job_grows_only_within_team_limits() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8]);
-        site.set_team("research", |team| team.limits.total = amounts("gpus", 3));
-        let job = site.start(2, |spec| {
-            of("vision")(spec);
+        let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        harness.set_team("research", |team| team.limits.total = amounts("gpus", 3));
+        let job = harness.start(2, |spec| {
+            in_team("vision")(spec);
             (spec.groups[0].max_workers, spec.borrow) = (8, Some(true));
         });
-        site.lab.save(job);
-        site.pass(HOUR);
-        assert!((2..=3).contains(&site.size(job)));
-        site.start(1, of("speech"));
+        harness.cluster.report_checkpoint(job);
+        harness.advance(HOUR);
+        assert!((2..=3).contains(&harness.worker_count(job)));
+        harness.start(1, in_team("speech"));
     }
 }
 
 #[test]
-fn unused_quota_goes_to_the_sibling_first_and_comes_back() {
+fn unused_quota_goes_to_siblings_first_and_is_reclaimed() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8]);
-        site.set_team("vision", |team| team.quota = amounts("gpus", 4));
-        let borrowers = [(); 2].map(|()| site.start(4, of("ads")));
-        let sibling = site.start(4, of("speech"));
+        let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        harness.set_team("vision", |team| team.quota = amounts("gpus", 4));
+        let borrowers = [(); 2].map(|()| harness.start(4, in_team("ads")));
+        let sibling = harness.start(4, in_team("speech"));
         assert_eq!(
             borrowers
                 .iter()
-                .filter(|job| site.is_undisturbed(**job))
+                .filter(|job| harness.is_undisturbed(**job))
                 .count(),
             1
         );
-        site.stays_pending(4, of("speech"), "Resources");
-        site.start(4, of("vision"));
-        site.pass(HOUR);
-        assert!(!site.runs(sibling) && borrowers.iter().any(|job| site.is_undisturbed(*job)));
+        harness.submit_blocked(4, in_team("speech"), "Resources");
+        harness.start(4, in_team("vision"));
+        harness.advance(HOUR);
+        assert!(
+            !harness.is_running(sibling)
+                && borrowers.iter().any(|job| harness.is_undisturbed(*job))
+        );
     }
 }
 
 #[test]
-fn a_parent_at_its_limit_keeps_nobody_from_a_quota_or_a_higher_qos() {
+fn parent_limit_blocks_neither_quota_reclaim_nor_a_higher_qos() {
     for (policy, holder) in
         policies().flat_map(|policy| [(policy, "speech"), (policy, "speech/spot")])
     {
-        let mut site = Site::with_teams(policy, &[8, 8]);
-        site.set_team("research", |team| team.limits.total = amounts("gpus", 4));
+        let mut harness = PolicyHarness::with_teams(policy, &[8, 8]);
+        harness.set_team("research", |team| team.limits.total = amounts("gpus", 4));
         if holder == "speech" {
-            site.set_team("vision", |team| team.quota = amounts("gpus", 2));
+            harness.set_team("vision", |team| team.quota = amounts("gpus", 2));
         }
-        let holders = [(); 2].map(|()| site.start(2, of(holder)));
-        let outsider = site.start(2, of("ads/spot"));
-        site.start(2, of("vision"));
-        site.pass(HOUR);
+        let holders = [(); 2].map(|()| harness.start(2, in_team(holder)));
+        let outsider = harness.start(2, in_team("ads/spot"));
+        harness.start(2, in_team("vision"));
+        harness.advance(HOUR);
         assert_eq!(
             holders
                 .iter()
-                .filter(|job| site.is_undisturbed(**job))
+                .filter(|job| harness.is_undisturbed(**job))
                 .count(),
             1
         );
-        assert!(site.is_undisturbed(outsider));
+        assert!(harness.is_undisturbed(outsider));
     }
 }
 
 #[test]
-fn a_qos_decides_who_goes_first_and_who_can_be_preempted() {
+fn qos_determines_order_and_preemptibility() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[4]);
-        let spot = site.start(4, of("vision/spot"));
-        let safe = site.start(4, of("ads/safe"));
-        assert!(!site.runs(spot));
-        let normal = site.stays_pending(4, of("speech"), "Resources");
-        let high = site.stays_pending(4, of("ads/high"), "Resources");
+        let mut harness = PolicyHarness::with_teams(policy, &[4]);
+        let spot = harness.start(4, in_team("vision/spot"));
+        let safe = harness.start(4, in_team("ads/safe"));
+        assert!(!harness.is_running(spot));
+        let normal = harness.submit_blocked(4, in_team("speech"), "Resources");
+        let high = harness.submit_blocked(4, in_team("ads/high"), "Resources");
         assert!(
-            site.why(normal)
+            harness
+                .pending_reason(normal)
                 .contains("behind team ads, whose next job has a higher QOS")
         );
-        site.set_team("speech", |team| team.quota = amounts("gpus", 4));
-        site.pass(HOUR);
-        assert!(site.is_undisturbed(safe));
-        site.set_team("speech", |team| team.quota.clear());
-        site.lab.end(safe, 0);
-        site.pass(7 * MINUTE);
-        assert!(site.runs(high));
+        harness.set_team("speech", |team| team.quota = amounts("gpus", 4));
+        harness.advance(HOUR);
+        assert!(harness.is_undisturbed(safe));
+        harness.set_team("speech", |team| team.quota.clear());
+        harness.cluster.report_exit(safe, 0);
+        harness.advance(7 * MINUTE);
+        assert!(harness.is_running(high));
     }
 }
 
 #[test]
-fn quotas_and_limits_of_a_model_hold_for_jobs_that_name_none() {
+fn per_model_quotas_and_limits_apply_to_jobs_without_a_model() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[2]);
-        site.lab.add_node(lab::node("new", 4, "h100"));
-        site.set_team("ads", |team| team.limits.total = amounts("gpus:h100", 2));
-        let jobs = [(); 2].map(|()| site.start(2, of("ads")));
-        site.stays_pending(1, of("ads"), "a limit of 2 h100 GPUs");
-        site.set_team("vision", |team| team.quota = amounts("gpus:h100", 4));
-        site.start(4, of("vision"));
-        let views = query::team_views(&site.lab.state, 0);
+        let mut harness = PolicyHarness::with_teams(policy, &[2]);
+        harness.cluster.add_node(lab::node("new", 4, "h100"));
+        harness.set_team("ads", |team| team.limits.total = amounts("gpus:h100", 2));
+        let jobs = [(); 2].map(|()| harness.start(2, in_team("ads")));
+        harness.submit_blocked(1, in_team("ads"), "a limit of 2 h100 GPUs");
+        harness.set_team("vision", |team| team.quota = amounts("gpus:h100", 4));
+        harness.start(4, in_team("vision"));
+        let views = query::team_views(&harness.cluster.state, 0);
         assert_eq!(
             (&*views[3].name, views[3].used["gpus:h100"]),
             ("vision", 4_000)
         );
-        assert!(jobs.iter().any(|job| site.is_undisturbed(*job)));
+        assert!(jobs.iter().any(|job| harness.is_undisturbed(*job)));
     }
 }
 
 #[test]
 fn small_jobs_do_not_starve_a_large_one_at_a_shared_limit() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8]);
-        site.set_team("research", |team| team.limits.total = amounts("gpus", 4));
-        let mut small = site.start(1, of("speech"));
-        let large = site.submit(4, of("vision"));
+        let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        harness.set_team("research", |team| team.limits.total = amounts("gpus", 4));
+        let mut small = harness.start(1, in_team("speech"));
+        let large = harness.submit(4, in_team("vision"));
         for _ in 0..4 {
-            let next = site.submit(1, of("speech"));
-            site.pass(HOUR);
-            if site.runs(small) {
-                site.lab.end(std::mem::replace(&mut small, next), 0);
+            let next = harness.submit(1, in_team("speech"));
+            harness.advance(HOUR);
+            if harness.is_running(small) {
+                harness
+                    .cluster
+                    .report_exit(std::mem::replace(&mut small, next), 0);
             }
         }
-        assert!(site.runs(large));
+        assert!(harness.is_running(large));
     }
 }
 
 #[test]
-fn nothing_starts_on_a_spent_budget_until_it_is_renewed() {
+fn spent_budget_blocks_starts_until_renewed() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8]);
-        site.lab.now_ms = Period::Month.around(site.lab.now_ms).end;
-        let first = site.start(4, of("vision"));
-        site.pass(3 * HOUR);
-        let budget = Budget {
+        let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        harness.cluster.now_ms = CalendarPeriod::Month.containing(harness.cluster.now_ms).end;
+        let first = harness.start(4, in_team("vision"));
+        harness.advance(3 * HOUR);
+        let budget = GpuBudget {
             gpu_ms: 10 * HOUR,
-            period: Period::Month,
+            period: CalendarPeriod::Month,
             is_strict: false,
         };
-        site.set_team("research", |team| team.budget = Some(budget));
-        let second = site.stays_pending(
+        harness.set_team("research", |team| team.budget = Some(budget));
+        let second = harness.submit_blocked(
             1,
-            of("speech"),
+            in_team("speech"),
             "team research has spent its budget of 10 GPU-hours a month",
         );
-        site.start(1, of("ads"));
-        assert!(site.is_undisturbed(first));
-        let renews_ms = Period::Month.around(site.lab.now_ms).end;
-        assert!(site.round().wake_ms.is_some_and(|at_ms| at_ms <= renews_ms));
-        site.pass(renews_ms - site.lab.now_ms);
-        assert!(site.runs(second));
+        harness.start(1, in_team("ads"));
+        assert!(harness.is_undisturbed(first));
+        let renews_ms = CalendarPeriod::Month.containing(harness.cluster.now_ms).end;
+        assert!(
+            harness
+                .round()
+                .wake_ms
+                .is_some_and(|at_ms| at_ms <= renews_ms)
+        );
+        harness.advance(renews_ms - harness.cluster.now_ms);
+        assert!(harness.is_running(second));
     }
 }
 
 #[test]
-fn a_strict_budget_counts_the_time_limits_of_running_jobs() {
+fn strict_budget_counts_time_limits_of_running_jobs() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8]);
-        let budget = Budget {
+        let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        let budget = GpuBudget {
             gpu_ms: 10 * HOUR,
-            period: Period::Total,
+            period: CalendarPeriod::Total,
             is_strict: true,
         };
-        site.set_team("ads", |team| team.budget = Some(budget));
-        let lasting = |hours: u64| {
+        harness.set_team("ads", |team| team.budget = Some(budget));
+        let with_time_limit = |hours: u64| {
             move |spec: &mut JobSpec| {
-                of("ads")(spec);
+                in_team("ads")(spec);
                 spec.time_limit_ms = hours * HOUR;
             }
         };
-        let first = site.start(2, lasting(3));
-        let second = site.stays_pending(2, lasting(3), "4 GPU-hours left");
-        site.stays_pending(2, lasting(0), "AssocGrpGRESMinutes");
-        site.start(2, lasting(1));
-        site.lab.end(first, 0);
-        site.pass(7 * MINUTE);
-        assert!(site.runs(second));
+        let first = harness.start(2, with_time_limit(3));
+        let second = harness.submit_blocked(2, with_time_limit(3), "4 GPU-hours left");
+        harness.submit_blocked(2, with_time_limit(0), "AssocGrpGRESMinutes");
+        harness.start(2, with_time_limit(1));
+        harness.cluster.report_exit(first, 0);
+        harness.advance(7 * MINUTE);
+        assert!(harness.is_running(second));
     }
 }
 
 #[test]
-fn a_paused_queue_starts_nothing_and_stops_nothing() {
+fn paused_queue_starts_and_stops_nothing() {
     for policy in policies() {
-        let mut site = Site::new(policy, &[8]);
-        let first = site.start(1, |_| {});
-        site.configure(|config| {
+        let mut harness = PolicyHarness::new(policy, &[8]);
+        let first = harness.start(1, |_| {});
+        harness.configure(|config| {
             config
                 .queues
                 .entry("default".into())
                 .or_default()
-                .terms
+                .limits
                 .state = QueueState::Paused
         });
-        let second = site.stays_pending(1, |spec| spec.priority = 9, "PartitionDown");
-        site.configure(|config| config.queues.clear());
-        site.pass(7 * MINUTE);
-        assert!(site.is_undisturbed(first) && site.runs(second));
+        let second = harness.submit_blocked(1, |spec| spec.priority = 9, "PartitionDown");
+        harness.configure(|config| config.queues.clear());
+        harness.advance(7 * MINUTE);
+        assert!(harness.is_undisturbed(first) && harness.is_running(second));
     }
 }
 
 #[test]
-fn a_node_that_jobs_share_counts_once() {
+fn shared_node_counts_once_against_a_node_limit() {
     for policy in policies() {
-        let mut site = Site::with_teams(policy, &[8, 2]);
-        site.set_team("research", |team| {
-            team.limits.total = Amounts::from([("nodes".to_owned(), 1)])
+        let mut harness = PolicyHarness::with_teams(policy, &[8, 2]);
+        harness.set_team("research", |team| {
+            team.limits.total = ResourceAmounts::from([("nodes".to_owned(), 1)])
         });
         let gpus = |team, gpus: u32| {
             move |spec: &mut JobSpec| {
-                of(team)(spec);
+                in_team(team)(spec);
                 spec.groups[0].resources.milligpu = 1_000 * gpus;
             }
         };
-        site.start(1, gpus("vision", 4));
-        // These would fit the other node best.
-        site.start(1, gpus("speech", 2));
-        site.start(1, gpus("vision", 2));
-        site.stays_pending(1, of("vision"), "team research has a limit of 1 node");
+        harness.start(1, gpus("vision", 4));
+        // Best fit alone would put these jobs on the other node.
+        harness.start(1, gpus("speech", 2));
+        harness.start(1, gpus("vision", 2));
+        harness.submit_blocked(1, in_team("vision"), "team research has a limit of 1 node");
     }
 }
 
 #[test]
 fn nodes_are_held_for_a_team_below_its_share_but_not_against_a_quota() {
     for policy in ["fifo", "learned"] {
-        let mut site = Site::with_teams(policy, &[2, 2, 2]);
-        let small = [(); 6].map(|()| site.start(1, of("ads")));
-        site.pass(HOUR);
+        let mut harness = PolicyHarness::with_teams(policy, &[2, 2, 2]);
+        let small = [(); 6].map(|()| harness.start(1, in_team("ads")));
+        harness.advance(HOUR);
         let large = [(); 2].map(|()| {
-            site.submit(1, |spec| {
-                of("vision")(spec);
+            harness.submit(1, |spec| {
+                in_team("vision")(spec);
                 spec.groups[0].resources.milligpu = 2_000;
             })
         });
-        site.lab.end(small[0], 0);
-        site.lab.end(small[2], 0);
-        let next = site.stays_pending(1, of("ads"), "Priority");
-        site.set_team("ads", |team| team.quota = amounts("gpus", 5));
-        site.lab.end(small[1], 0);
-        site.pass(7 * MINUTE);
-        assert!(site.runs(next) && site.runs(large[0]));
+        harness.cluster.report_exit(small[0], 0);
+        harness.cluster.report_exit(small[2], 0);
+        let next = harness.submit_blocked(1, in_team("ads"), "Priority");
+        harness.set_team("ads", |team| team.quota = amounts("gpus", 5));
+        harness.cluster.report_exit(small[1], 0);
+        harness.advance(7 * MINUTE);
+        assert!(harness.is_running(next) && harness.is_running(large[0]));
     }
 }
 
 #[test]
-fn a_job_that_is_scaled_up_reclaims_its_quota_and_no_more() {
+fn scaled_up_job_reclaims_only_its_quota() {
     for (policy, (workers, size, spared)) in
         policies().flat_map(|policy| [(policy, (4, 4, 2)), (policy, (6, 2, 3))])
     {
-        let mut site = Site::with_teams(policy, &[8]);
-        site.set_team("vision", |team| team.quota = amounts("gpus", 4));
-        let job = site.start(2, of("vision"));
-        let borrowers = [(); 3].map(|()| site.start(2, of("ads")));
-        site.lab.commit(Command::ScaleJob {
+        let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        harness.set_team("vision", |team| team.quota = amounts("gpus", 4));
+        let job = harness.start(2, in_team("vision"));
+        let borrowers = [(); 3].map(|()| harness.start(2, in_team("ads")));
+        harness.cluster.commit(Command::ScaleJob {
             job,
             group: 0,
             min_workers: workers,
             max_workers: workers,
             user: String::new(),
         });
-        site.pass(7 * MINUTE);
-        let undisturbed = borrowers.iter().filter(|job| site.is_undisturbed(**job));
+        harness.advance(7 * MINUTE);
+        let undisturbed = borrowers.iter().filter(|job| harness.is_undisturbed(**job));
         assert_eq!(
-            (site.size(job), undisturbed.count()),
+            (harness.worker_count(job), undisturbed.count()),
             (size, spared),
             "{policy}"
         );
@@ -385,39 +404,42 @@ fn a_job_that_is_scaled_up_reclaims_its_quota_and_no_more() {
 }
 
 #[test]
-fn a_new_budget_counts_what_a_deleted_team_below_it_has_used() {
-    let mut site = Site::with_teams("fifo", &[8]);
-    site.lab.now_ms = Period::Year.around(site.lab.now_ms).end;
-    let first = site.start(4, of("vision"));
-    site.pass(3 * HOUR);
-    site.lab.end(first, 0);
-    site.configure(|config| _ = config.teams.remove("vision"));
-    site.pass(24 * HOUR);
+fn new_budget_counts_usage_of_a_deleted_subteam() {
+    let mut harness = PolicyHarness::with_teams("fifo", &[8]);
+    harness.cluster.now_ms = CalendarPeriod::Year.containing(harness.cluster.now_ms).end;
+    let first = harness.start(4, in_team("vision"));
+    harness.advance(3 * HOUR);
+    harness.cluster.report_exit(first, 0);
+    harness.configure(|config| _ = config.teams.remove("vision"));
+    harness.advance(24 * HOUR);
     let budget = |period| {
-        Some(Budget {
+        Some(GpuBudget {
             gpu_ms: 10 * HOUR,
             period,
             is_strict: false,
         })
     };
-    site.set_team("research", |team| team.budget = budget(Period::Day));
-    site.start(1, of("speech"));
-    site.set_team("research", |team| team.budget = budget(Period::Year));
-    site.stays_pending(1, of("speech"), "has spent its budget");
+    harness.set_team("research", |team| team.budget = budget(CalendarPeriod::Day));
+    harness.start(1, in_team("speech"));
+    harness.set_team("research", |team| {
+        team.budget = budget(CalendarPeriod::Year)
+    });
+    harness.submit_blocked(1, in_team("speech"), "has spent its budget");
 }
 
 #[test]
-fn usage_is_recorded_by_gpu_model_once_all_masters_can() {
+fn usage_is_recorded_by_gpu_model_from_cluster_version_18() {
     for version in [17, 18] {
-        let mut site = Site::with_teams("fifo", &[2]);
-        site.lab.state.cluster_version = version;
-        site.lab.add_node(lab::node("small", 1, "t4"));
-        let jobs = [(); 3].map(|()| site.submit(1, of("vision")));
-        site.pass(0);
-        site.pass(2 * HOUR);
-        site.lab.end(jobs[0], 0);
-        let usage = query::team_usage(&site.lab.state, 0, u64::MAX, site.lab.now_ms);
-        let mut expected = Amounts::from([("a100".into(), 4 * HOUR), ("t4".into(), 2 * HOUR)]);
+        let mut harness = PolicyHarness::with_teams("fifo", &[2]);
+        harness.cluster.state.cluster_version = version;
+        harness.cluster.add_node(lab::node("small", 1, "t4"));
+        let jobs = [(); 3].map(|()| harness.submit(1, in_team("vision")));
+        harness.advance(0);
+        harness.advance(2 * HOUR);
+        harness.cluster.report_exit(jobs[0], 0);
+        let usage = query::team_usage(&harness.cluster.state, 0, u64::MAX, harness.cluster.now_ms);
+        let mut expected =
+            ResourceAmounts::from([("a100".into(), 4 * HOUR), ("t4".into(), 2 * HOUR)]);
         expected.retain(|_, _| version == 18);
         assert_eq!(usage.rows[0].gpu_ms, 6 * HOUR);
         assert_eq!(usage.rows[0].gpu_ms_by_model, expected);

@@ -9,20 +9,20 @@ use std::sync::Arc;
 use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
 use berth_api::Request;
 use berth_planner::policy::Policy;
-use berth_planner::{Plan, PlanLimits, Planner, View};
-use berth_policy::guard::{Guard, rules_for};
-use berth_replica::{Bootstrap, Effect, Input, Read, Replica, ReplicaConfig};
+use berth_planner::{ClusterSnapshot, Plan, PlanLimits, Planner};
+use berth_policy::guard::{PolicyGuard, fallback_for};
+use berth_replica::{Bootstrap, Effect, Input, PreparedRead, Replica, ReplicaConfig};
 use berth_types::{
     CheckpointRecord, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank,
-    Resources, TaskExit, TaskInventory, TaskKey,
+    TaskExit, TaskInventory, TaskKey, WorkerResources,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 pub(crate) const USERS: u64 = 20;
 const HOUR_MS: u64 = 3_600_000;
-/// Percent of all jobs, least and most workers, and GPUs of each.
-const SIZES: [(u64, u32, u32, u32); 10] = [
+/// `(percent of jobs, min workers, max workers, GPUs per worker)`.
+const JOB_SIZES: [(u64, u32, u32, u32); 10] = [
     (42, 1, 1, 1),
     (12, 1, 1, 2),
     (12, 1, 1, 4),
@@ -36,13 +36,13 @@ const SIZES: [(u64, u32, u32, u32); 10] = [
 ];
 
 pub(crate) fn default_policy() -> Box<dyn Policy> {
-    let rules = rules_for("learned").expect("it has rules");
-    Box::new(Guard::timeless(
+    let rules = fallback_for("learned").expect("it has rules");
+    Box::new(PolicyGuard::without_deadline(
         berth_baselines::by_name(&rules).expect("it is listed"),
     ))
 }
 
-pub(crate) struct Busy {
+pub(crate) struct BusyLeader {
     pub(crate) replica: Replica,
     pub(crate) now_ms: u64,
     pub(crate) planner: Planner,
@@ -50,19 +50,19 @@ pub(crate) struct Busy {
     pub(crate) users: u64,
     policy: Box<dyn Policy>,
     inputs: VecDeque<Input>,
-    asked: Option<Box<View>>,
-    /// For the caller to answer.
-    pub(crate) reads: Vec<Read>,
-    /// The tasks of running jobs, with their agents.
+    requested_round: Option<Box<ClusterSnapshot>>,
+    /// Reads for the caller to answer.
+    pub(crate) reads: Vec<PreparedRead>,
+    /// The tasks of running jobs, with their agents' sessions.
     tasks: BTreeMap<JobId, BTreeSet<(TaskKey, u64)>>,
-    /// The same jobs to draw from, and some that have stopped.
+    /// Running jobs, for random selection. May include jobs that have stopped.
     running: Vec<JobId>,
     rng: ChaCha8Rng,
-    calls: u64,
+    last_request_id: u64,
 }
 
-impl Busy {
-    /// With so many idle nodes of eight GPUs.
+impl BusyLeader {
+    /// Creates a cluster of idle nodes with eight GPUs each.
     pub(crate) fn new(nodes: u64, planner: Planner) -> Self {
         let config = ReplicaConfig {
             id: MasterId(1),
@@ -79,7 +79,7 @@ impl Busy {
         };
         let limits = config.plan_limits.clone();
         let (replica, effects) = Replica::new(config, Default::default()).expect("a new disk");
-        let mut busy = Self {
+        let mut cluster = Self {
             replica,
             now_ms: 1_700_000_000_000,
             planner,
@@ -87,43 +87,43 @@ impl Busy {
             users: USERS,
             policy: default_policy(),
             inputs: VecDeque::new(),
-            asked: None,
+            requested_round: None,
             reads: Vec::new(),
             tasks: BTreeMap::new(),
             running: Vec::new(),
             rng: ChaCha8Rng::seed_from_u64(1),
-            calls: 0,
+            last_request_id: 0,
         };
-        busy.carry_out(effects);
-        (0..100).for_each(|_| busy.tick(20));
+        cluster.apply_effects(effects);
+        (0..100).for_each(|_| cluster.tick(20));
         for session in 1..=nodes {
             let inventory = AgentReport {
                 full_inventory: true,
                 events: Vec::new(),
             };
-            busy.inputs.push_back(Input::AgentConnected {
+            cluster.inputs.push_back(Input::AgentConnected {
                 session,
-                spec: node(session),
+                spec: node_spec(session),
                 incarnation: 1,
                 cluster_id: 0,
                 inventory,
-                most_tasks: MAX_TASKS,
+                max_tasks: MAX_TASKS,
                 machine: 0,
             });
         }
-        busy.tick(20);
-        busy
+        cluster.tick(20);
+        cluster
     }
 
-    /// Submits jobs until the cluster is full, and so many wait. They then run, end and are replaced for an hour.
+    /// Submits jobs until the cluster is full and `waiting` jobs are pending, then simulates an hour of job turnover.
     pub(crate) fn warm_up(
         &mut self,
         waiting: usize,
-        mut before_round: impl FnMut(&mut Planner, &View),
+        mut before_round: impl FnMut(&mut Planner, &ClusterSnapshot),
     ) {
         let nodes = self.replica.state().nodes.len();
         for _ in 0..12 {
-            (0..nodes / 10).for_each(|_| self.end_one());
+            (0..nodes / 10).for_each(|_| self.end_random_job());
             loop {
                 for number in self.replica.state().pending.len()..waiting {
                     self.submit();
@@ -145,70 +145,70 @@ impl Busy {
         self.round(before_round, |_| ());
     }
 
-    /// Lets time pass, and the leader work off its inputs.
+    /// Advances the clock and lets the leader process its inputs.
     pub(crate) fn tick(&mut self, ms: u64) {
         self.now_ms += ms;
         self.inputs.push_back(Input::Tick);
-        self.settle();
+        self.drain_inputs();
     }
 
-    fn settle(&mut self) {
+    fn drain_inputs(&mut self) {
         while !self.inputs.is_empty() {
             let mut effects = Vec::new();
             self.replica
                 .step_all(self.now_ms, self.inputs.drain(..), &mut effects);
-            self.carry_out(effects);
+            self.apply_effects(effects);
         }
     }
 
-    /// Plans the round that the leader has asked for, if any, shows the plan to `look`, and carries it out.
+    /// Plans the round that the leader has requested, if any, passes the plan to `inspect`, and applies it.
     pub(crate) fn round<T>(
         &mut self,
-        before: impl FnOnce(&mut Planner, &View),
-        look: impl FnOnce(&Plan) -> T,
+        before: impl FnOnce(&mut Planner, &ClusterSnapshot),
+        inspect: impl FnOnce(&Plan) -> T,
     ) -> Option<T> {
-        let view = self.asked.take()?;
+        let view = self.requested_round.take()?;
         before(&mut self.planner, &view);
         let plan = self.planner.decide(&mut *self.policy, &view, &self.limits);
-        let seen = look(&plan);
+        let result = inspect(&plan);
         self.inputs.push_back(Input::PolicyAnswer {
             round: view.round,
             plan: Some(Box::new(plan)),
         });
         drop(view);
-        self.settle();
-        Some(seen)
+        self.drain_inputs();
+        Some(result)
     }
 
     pub(crate) fn call(&mut self, request: Request) {
-        self.calls += 1;
+        self.last_request_id += 1;
         self.inputs.push_back(Input::Request {
-            id: self.calls,
+            id: self.last_request_id,
             request,
         });
     }
 
     pub(crate) fn submit(&mut self) {
-        let key = u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.calls);
-        let spec = Arc::new(job(&mut self.rng, self.users));
+        let key =
+            u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.last_request_id);
+        let spec = Arc::new(random_job(&mut self.rng, self.users));
         self.call(Request::Submit { key, spec });
     }
 
-    /// The agents of a random running job report its end.
-    pub(crate) fn end_one(&mut self) {
+    pub(crate) fn end_random_job(&mut self) {
         while !self.running.is_empty() {
             let job = self
                 .running
                 .swap_remove(self.rng.next_u64() as usize % self.running.len());
             if let Some(tasks) = self.tasks.remove(&job).filter(|tasks| !tasks.is_empty()) {
-                return tasks
-                    .into_iter()
-                    .for_each(|(key, session)| self.tell(session, ended(key, 0, self.now_ms)));
+                return tasks.into_iter().for_each(|(key, session)| {
+                    self.report(session, exit_event(key, 0, self.now_ms))
+                });
             }
         }
     }
 
-    fn tell(&mut self, session: u64, event: TaskEvent) {
+    fn report(&mut self, session: u64, event: TaskEvent) {
         let report = AgentReport {
             full_inventory: false,
             events: vec![event],
@@ -217,13 +217,15 @@ impl Busy {
             .push_back(Input::AgentReport { session, report });
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Persist(batch) => self.inputs.push_back(Input::Persisted(batch.number)),
-                Effect::AskPolicy { view, .. } => self.asked = Some(view),
-                Effect::SendAgent { session, directive } => self.obey(session, &directive),
-                // Nothing restarts from it, but the log is compacted.
+                Effect::AskPolicy { view, .. } => self.requested_round = Some(view),
+                Effect::SendAgent { session, directive } => {
+                    self.apply_directive(session, &directive)
+                }
+                // A dummy snapshot is never restored, but lets the log be compacted.
                 Effect::TakeSnapshot { index, .. } => self.inputs.push_back(Input::SnapshotTaken {
                     index,
                     data: vec![0].into(),
@@ -235,7 +237,7 @@ impl Busy {
         }
     }
 
-    fn obey(&mut self, session: u64, directive: &Directive) {
+    fn apply_directive(&mut self, session: u64, directive: &Directive) {
         for key in directive.launch.iter().map(|launch| launch.key) {
             if !self
                 .tasks
@@ -245,7 +247,7 @@ impl Busy {
             {
                 continue;
             }
-            self.tell(
+            self.report(
                 session,
                 TaskEvent::State(
                     key,
@@ -257,12 +259,15 @@ impl Busy {
             if key.rank == Rank(0) {
                 self.running.push(key.job);
                 if key.job.0.is_multiple_of(2) {
-                    self.tell(session, saved(key.job, key.epoch, self.now_ms));
+                    self.report(session, checkpoint_event(key.job, key.epoch, self.now_ms));
                 }
             }
         }
         for notice in &directive.notices {
-            self.tell(session, saved(notice.job, notice.epoch, self.now_ms + 1));
+            self.report(
+                session,
+                checkpoint_event(notice.job, notice.epoch, self.now_ms + 1),
+            );
         }
         for stop in &directive.stop {
             let Some(tasks) = self.tasks.get_mut(&stop.job) else {
@@ -271,13 +276,13 @@ impl Busy {
             for (key, _) in Vec::from_iter(tasks.extract_if(.., |(key, agent)| {
                 *agent == session && key.epoch <= stop.through
             })) {
-                self.tell(session, ended(key, 143, self.now_ms));
+                self.report(session, exit_event(key, 143, self.now_ms));
             }
         }
     }
 }
 
-fn ended(key: TaskKey, code: i32, at_ms: u64) -> TaskEvent {
+fn exit_event(key: TaskKey, code: i32, at_ms: u64) -> TaskEvent {
     TaskEvent::State(
         key,
         TaskInventory::Ended(TaskExit {
@@ -290,7 +295,7 @@ fn ended(key: TaskKey, code: i32, at_ms: u64) -> TaskEvent {
     )
 }
 
-fn saved(job: JobId, epoch: berth_types::Epoch, step: u64) -> TaskEvent {
+fn checkpoint_event(job: JobId, epoch: berth_types::Epoch, step: u64) -> TaskEvent {
     let record = CheckpointRecord {
         epoch,
         step,
@@ -306,7 +311,7 @@ fn saved(job: JobId, epoch: berth_types::Epoch, step: u64) -> TaskEvent {
     }
 }
 
-fn node(number: u64) -> Arc<NodeSpec> {
+fn node_spec(number: u64) -> Arc<NodeSpec> {
     let model = if number.is_multiple_of(4) {
         "h100"
     } else {
@@ -332,9 +337,9 @@ fn node(number: u64) -> Arc<NodeSpec> {
     })
 }
 
-fn job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
-    let mut draw = |below: u64| rng.next_u64() % below;
-    let mut sizes = SIZES
+fn random_job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
+    let mut draw = |bound: u64| rng.next_u64() % bound;
+    let mut sizes = JOB_SIZES
         .iter()
         .flat_map(|size| std::iter::repeat_n(*size, size.0 as usize));
     let (_, min_workers, max_workers, gpus) =
@@ -345,11 +350,11 @@ fn job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
         min_workers,
         max_workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 1_000 * gpus,
             millicpu: 8_000 * gpus,
             mem_bytes: u64::from(gpus) << 35,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         ..GroupSpec::default()
     };

@@ -1,60 +1,56 @@
-//! One master on a disk that always works, with agents whose jobs train and report, in virtual time.
+//! A single master in virtual time, with a reliable disk and simulated agents whose jobs train and report progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
-use berth_planner::View;
+use berth_planner::ClusterSnapshot;
 use berth_planner::policy::Policy;
-use berth_planner::{PlanLimits, Planner, Reviewer};
+use berth_planner::{BackgroundPlanner, PlanLimits, Planner};
 use berth_replica::Bootstrap;
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
-    BatchReport, CheckpointRecord, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GroupSpec, JobId,
-    JobSpec, MasterId, MasterInfo, NodeSpec, Rank, Resources, StepTimes, TaskExit, TaskInventory,
-    TaskKey, TaskProgress,
+    BatchSizeReport, CheckpointRecord, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GroupSpec,
+    JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, StepTimes, TaskExit, TaskInventory,
+    TaskKey, TaskProgress, WorkerResources,
 };
 
-/// Time between two reports of a job.
-const REPORT_MS: u64 = 1_000;
-/// Samples of a step of all workers.
-const BATCH: u32 = 512;
+const REPORT_INTERVAL_MS: u64 = 1_000;
+/// Samples per step, over all workers.
+const GLOBAL_BATCH: u32 = 512;
 /// `nvmlClocksEventReasonHwThermalSlowdown`.
-const HOT: u64 = 0x40;
+const THERMAL_THROTTLE: u64 = 0x40;
 
-/// See the [module](self).
-pub(crate) struct Master {
+pub(crate) struct TestMaster {
     pub(crate) replica: Replica,
     pub(crate) now_ms: u64,
-    pub(crate) view: Option<Box<View>>,
+    pub(crate) last_snapshot: Option<Box<ClusterSnapshot>>,
     policy: Box<dyn Policy>,
     planner: Planner,
-    reviewer: Option<Reviewer>,
+    background: Option<BackgroundPlanner>,
     inputs: VecDeque<Input>,
     replies: BTreeMap<u64, Response>,
-    calls: u64,
-    /// By session: what runs on that node.
-    running: BTreeMap<u64, BTreeMap<TaskKey, Training>>,
-    /// False if jobs keep to themselves how they get on.
-    pub(crate) reports: bool,
-    /// False if no job ever saves what it has done.
-    pub(crate) saves: bool,
-    /// GPUs that are too hot and run at 0.4 of their clock, by session and index.
-    pub(crate) hot: Vec<(u64, u16)>,
+    last_request_id: u64,
+    /// Running tasks, by agent session.
+    running: BTreeMap<u64, BTreeMap<TaskKey, TaskTraining>>,
+    pub(crate) reports_progress: bool,
+    pub(crate) writes_checkpoints: bool,
+    /// `(session, GPU index)` of the GPUs that are thermally throttled to 40 % of their clock.
+    pub(crate) hot_gpus: Vec<(u64, u16)>,
 }
 
-/// What a task has done since it began.
+/// A simulated task's progress since its launch.
 #[derive(Clone, Copy, Debug, Default)]
-struct Training {
+struct TaskTraining {
     workers: u32,
     busy_ms: u64,
     step: u64,
     times: StepTimes,
 }
 
-impl Master {
-    /// With nodes of so many GPUs each.
+impl TestMaster {
+    /// `nodes` holds each node's GPU count.
     pub(crate) fn new(policy: Box<dyn Policy>, nodes: &[u16]) -> Self {
         let masters = vec![(MasterId(1), MasterInfo::default())];
         let config = ReplicaConfig {
@@ -72,20 +68,20 @@ impl Master {
         let mut master = Self {
             replica,
             now_ms: 1_700_000_000_000,
-            view: None,
+            last_snapshot: None,
             policy,
             planner: Planner::new(),
-            reviewer: None,
+            background: None,
             inputs: VecDeque::new(),
             replies: BTreeMap::new(),
-            calls: 0,
+            last_request_id: 0,
             running: BTreeMap::new(),
-            reports: true,
-            saves: true,
-            hot: Vec::new(),
+            reports_progress: true,
+            writes_checkpoints: true,
+            hot_gpus: Vec::new(),
         };
-        master.carry_out(effects);
-        master.run(2_000);
+        master.apply_effects(effects);
+        master.advance(2_000);
         for (session, gpus) in (1..).zip(nodes) {
             master.running.insert(session, BTreeMap::new());
             master.inputs.push_back(Input::AgentConnected {
@@ -97,41 +93,40 @@ impl Master {
                     full_inventory: true,
                     events: Vec::new(),
                 },
-                most_tasks: MAX_TASKS,
+                max_tasks: MAX_TASKS,
                 machine: 0,
             });
         }
-        master.run(1_000);
+        master.advance(1_000);
         master
     }
 
-    /// From now on it works as on a large cluster. Every other round is reviewed by this second instance of its policy.
-    pub(crate) fn with_reviews(self, policy: Box<dyn Policy>) -> Self {
+    /// Plans as on a large cluster: `policy`, a second instance, runs a background pass after every other round.
+    pub(crate) fn with_background_passes(self, policy: Box<dyn Policy>) -> Self {
         Self {
-            planner: Planner::with_reviews(0).audited(true),
-            reviewer: Some(Reviewer::new(policy)),
+            planner: Planner::with_background_passes(0).audited(true),
+            background: Some(BackgroundPlanner::new(policy)),
             ..self
         }
     }
 
-    /// Lets virtual time pass.
-    pub(crate) fn run(&mut self, ms: u64) {
+    pub(crate) fn advance(&mut self, ms: u64) {
         const TICK_MS: u64 = 20;
         for _ in 0..ms / TICK_MS {
             self.now_ms += TICK_MS;
-            if self.now_ms.is_multiple_of(REPORT_MS) {
+            if self.now_ms.is_multiple_of(REPORT_INTERVAL_MS) {
                 self.train();
             }
             self.inputs.push_back(Input::Tick);
             while let Some(input) = self.inputs.pop_front() {
                 let mut effects = Vec::new();
                 self.replica.step(self.now_ms, input, &mut effects);
-                self.carry_out(effects);
+                self.apply_effects(effects);
             }
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Persist(batch) => self.inputs.push_back(Input::Persisted(batch.number)),
@@ -139,20 +134,23 @@ impl Master {
                     let limits = PlanLimits::default();
                     let plan = self.planner.decide(&mut *self.policy, &view, &limits);
                     if round.is_multiple_of(2)
-                        && let Some((reviewer, request)) = self
-                            .reviewer
+                        && let Some((background, request)) = self
+                            .background
                             .as_mut()
-                            .zip(self.planner.review_request(&view))
+                            .zip(self.planner.background_request(&view))
                     {
-                        self.planner.heed(reviewer.review(request, &limits));
+                        self.planner
+                            .accept_background_result(background.run_pass(request, &limits));
                     }
-                    self.view = Some(view);
+                    self.last_snapshot = Some(view);
                     let plan = Some(Box::new(plan));
                     self.inputs.push_back(Input::PolicyAnswer { round, plan });
                 }
-                Effect::SendAgent { session, directive } => self.obey(session, &directive),
-                Effect::Read(read) => self.carry_out(Vec::from_iter(
-                    read.answer().map(|answer| read.origin.reply(answer)),
+                Effect::SendAgent { session, directive } => {
+                    self.apply_directive(session, &directive)
+                }
+                Effect::Read(read) => self.apply_effects(Vec::from_iter(
+                    read.answer().map(|response| read.origin.reply(response)),
                 )),
                 Effect::Reply { id, response } => {
                     self.replies.insert(id, response);
@@ -163,14 +161,14 @@ impl Master {
         }
     }
 
-    /// Tasks run at once, and end as soon as they are asked to stop. They save on their own schedule.
-    fn obey(&mut self, session: u64, directive: &Directive) {
+    /// Starts and stops tasks instantly. Checkpoint requests are ignored, since tasks checkpoint on their own schedule.
+    fn apply_directive(&mut self, session: u64, directive: &Directive) {
         let tasks = self.running.entry(session).or_default();
         let mut events = Vec::new();
         for launch in &directive.launch {
-            let training = Training {
+            let training = TaskTraining {
                 workers: launch.world_size,
-                ..Training::default()
+                ..TaskTraining::default()
             };
             if tasks.insert(launch.key, training).is_none() {
                 let since_ms = self.now_ms;
@@ -181,18 +179,18 @@ impl Master {
 
         let stopped = directive.stop.iter().map(|stop| (stop.job, stop.through));
         for (job, through) in stopped {
-            let is_over = |key: &TaskKey| key.job == job && key.epoch <= through;
-            for (key, _) in tasks.extract_if(.., |key, _| is_over(key)) {
+            let is_stopped = |key: &TaskKey| key.job == job && key.epoch <= through;
+            for (key, _) in tasks.extract_if(.., |key, _| is_stopped(key)) {
                 events.push(TaskEvent::State(key, stopped_at(self.now_ms)));
             }
         }
-        // An empty report asks for an answer.
+        // An empty report would trigger another directive.
         if !events.is_empty() {
-            self.tell(session, events);
+            self.report(session, events);
         }
     }
 
-    fn tell(&mut self, session: u64, events: Vec<TaskEvent>) {
+    fn report(&mut self, session: u64, events: Vec<TaskEvent>) {
         let report = AgentReport {
             full_inventory: false,
             events,
@@ -201,91 +199,95 @@ impl Master {
             .push_back(Input::AgentReport { session, report });
     }
 
-    /// Every task trains for the time between two reports: 1 ms for each sample, and 10 ms to synchronise.
+    /// Advances every task by one report interval. A step takes 1 ms per sample, plus 10 ms to synchronise.
     fn train(&mut self) {
         for session in self.running.keys().copied().collect::<Vec<_>>() {
             let tasks = self.running.get_mut(&session).expect("it was just there");
             let mut events = Vec::new();
             for (key, training) in &mut *tasks {
-                let own = u64::from(BATCH / training.workers.max(1));
+                let local_batch = u64::from(GLOBAL_BATCH / training.workers.max(1));
                 let synchronise_ms = if training.workers > 1 { 10 } else { 0 };
-                let step_ms = own + synchronise_ms;
-                training.busy_ms += REPORT_MS;
+                let step_ms = local_batch + synchronise_ms;
+                training.busy_ms += REPORT_INTERVAL_MS;
                 let steps = training.busy_ms / step_ms - training.step;
                 training.step += steps;
                 training.times.total_us += steps * step_ms * 1_000;
-                training.times.compute_us += steps * own * 1_000;
-                training.times.samples += steps * own;
+                training.times.compute_us += steps * local_batch * 1_000;
+                training.times.samples += steps * local_batch;
                 let progress = TaskProgress {
                     step: training.step,
-                    samples: training.step * u64::from(BATCH),
+                    samples: training.step * u64::from(GLOBAL_BATCH),
                     times: Some(training.times),
-                    batch: Some(BatchReport {
-                        local: BATCH / training.workers.max(1),
-                        ..BatchReport::default()
+                    batch: Some(BatchSizeReport {
+                        local: GLOBAL_BATCH / training.workers.max(1),
+                        ..BatchSizeReport::default()
                     }),
                     ..TaskProgress::default()
                 };
                 let key = *key;
                 events.push(TaskEvent::Progress { key, progress });
             }
-            if !self.reports {
+            if !self.reports_progress {
                 events.clear();
             }
-            let first = tasks.iter().filter(|(key, _)| key.rank == Rank(0));
-            let record = |(key, training): (&TaskKey, &Training)| TaskEvent::CheckpointVerified {
-                job: key.job,
-                record: CheckpointRecord {
-                    epoch: key.epoch,
-                    step: training.step,
-                    path: "/checkpoints".into(),
-                    bytes: 1,
-                    manifest_sha256: "ab".repeat(32),
-                    save_ms: 1,
-                },
-                trains_on: false,
-            };
-            events.extend(first.filter(|_| self.saves).map(record));
-            let hot = self.hot.iter().filter(|(node, _)| *node == session);
-            let digests = hot.map(|(_, gpu)| GpuDigest {
+            let rank_zero = tasks.iter().filter(|(key, _)| key.rank == Rank(0));
+            let record =
+                |(key, training): (&TaskKey, &TaskTraining)| TaskEvent::CheckpointVerified {
+                    job: key.job,
+                    record: CheckpointRecord {
+                        epoch: key.epoch,
+                        step: training.step,
+                        path: "/checkpoints".into(),
+                        bytes: 1,
+                        manifest_sha256: "ab".repeat(32),
+                        save_ms: 1,
+                    },
+                    trains_on: false,
+                };
+            events.extend(rank_zero.filter(|_| self.writes_checkpoints).map(record));
+            let hot_gpus = self.hot_gpus.iter().filter(|(node, _)| *node == session);
+            let digests = hot_gpus.map(|(_, gpu)| GpuDigest {
                 gpu: *gpu,
                 at_ms: self.now_ms,
                 condition: GpuCondition::Answering,
                 sm_mhz: Some(792),
                 max_sm_mhz: Some(1_980),
-                throttle: Some(HOT),
+                throttle: Some(THERMAL_THROTTLE),
                 ..GpuDigest::default()
             });
             let digests: Vec<GpuDigest> = digests.collect();
             if !digests.is_empty() {
                 events.push(TaskEvent::Gpu(GpuEvent::Digests(digests)));
             }
-            self.tell(session, events);
+            self.report(session, events);
         }
     }
 
-    pub(crate) fn ask(&mut self, request: Request) -> Response {
-        self.calls += 1;
-        let id = self.calls;
+    pub(crate) fn call(&mut self, request: Request) -> Response {
+        self.last_request_id += 1;
+        let id = self.last_request_id;
         self.inputs.push_back(Input::Request { id, request });
-        self.run(200);
+        self.advance(200);
         self.replies.remove(&id).expect("an answer")
     }
 
     pub(crate) fn submit(&mut self, spec: JobSpec) -> JobId {
-        self.calls += 1;
-        let key = u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.calls);
+        self.last_request_id += 1;
+        let key =
+            u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.last_request_id);
         let spec = Arc::new(spec);
-        match self.ask(Request::Submit { key, spec }) {
+        match self.call(Request::Submit { key, spec }) {
             Response::Submitted { job, .. } => job,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Workers that a job has now.
     pub(crate) fn workers(&self, job: JobId) -> usize {
         let record = self.replica.state().job(job).expect("it is not over");
-        record.attempt.as_ref().map_or(0, |a| a.tasks.len())
+        record
+            .attempt
+            .as_ref()
+            .map_or(0, |attempt| attempt.tasks.len())
     }
 }
 
@@ -320,7 +322,7 @@ fn node(number: u64, gpus: u16) -> NodeSpec {
     }
 }
 
-/// A gang of so many workers with a GPU each.
+/// A gang with one GPU per worker.
 pub(crate) fn gang(name: &str, min_workers: u32, max_workers: u32) -> JobSpec {
     let group = GroupSpec {
         name: "worker".into(),
@@ -328,9 +330,9 @@ pub(crate) fn gang(name: &str, min_workers: u32, max_workers: u32) -> JobSpec {
         min_workers,
         max_workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 1_000,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()

@@ -1,4 +1,4 @@
-//! Policies behind a whole replica: what they see in production, and what comes of it.
+//! Tests of policies behind a full replica, with the inputs that they get in production.
 
 mod busy;
 mod job_estimates;

@@ -1,19 +1,19 @@
-//! Priorities, quotas and limits of queues under policies that share out GPUs by what they are worth.
+//! Tests of priorities, quotas and queue limits under policies that allocate GPUs by utility.
 
 use berth_api::{Request, Response};
 use berth_baselines::by_name;
-use berth_types::{Budget, JobSpec, QueueChange, SiteConfig, Team};
+use berth_types::{GpuBudget, JobSpec, QueueChange, SiteConfig, Team};
 
-use super::master::{Master, gang};
+use super::master::{TestMaster, gang};
 
-/// Time in which a job becomes known, and gets what it can use.
-const KNOWN_MS: u64 = 300_000;
+/// Long enough for a job to be measured and to reach its best size.
+const SETTLE_MS: u64 = 300_000;
 const POLICIES: [&str; 2] = ["flow", "learned"];
 
-/// A node with four GPUs, and rules for the queue `a`.
-fn ruled(policy: &str, change: QueueChange) -> Master {
-    let mut master = Master::new(by_name(policy).expect("it is listed"), &[4]);
-    master.ask(Request::SetQueue {
+/// A cluster of one node with four GPUs, with `change` applied to the queue `a`.
+fn master_with_queue(policy: &str, change: QueueChange) -> TestMaster {
+    let mut master = TestMaster::new(by_name(policy).expect("it is listed"), &[4]);
+    master.call(Request::SetQueue {
         name: "a".into(),
         change,
     });
@@ -21,89 +21,89 @@ fn ruled(policy: &str, change: QueueChange) -> Master {
 }
 
 #[test]
-fn a_job_grows_up_to_the_limit_of_its_queue_and_others_get_the_rest() {
+fn job_grows_to_its_queue_limit_and_others_get_the_rest() {
     for policy in POLICIES {
         let limit = QueueChange {
             limit_milligpu: Some(2_000),
             ..QueueChange::default()
         };
-        let mut master = ruled(policy, limit);
+        let mut master = master_with_queue(policy, limit);
         let mut spec = gang("bert-1", 1, 4);
         spec.queue = "a".into();
         let limited = master.submit(spec);
-        master.run(KNOWN_MS);
+        master.advance(SETTLE_MS);
         assert_eq!(master.workers(limited), 2, "{policy}");
         let other = master.submit(gang("gpt", 1, 4));
-        master.run(2 * KNOWN_MS);
+        master.advance(2 * SETTLE_MS);
         assert_eq!(master.workers(other), 2, "{policy}");
     }
 }
 
 #[test]
-fn a_queue_gets_its_quota_back_from_who_borrows_it() {
+fn queue_reclaims_its_quota_from_a_borrower() {
     for policy in POLICIES {
         let quota = QueueChange {
             quota_milligpu: Some(3_000),
             ..QueueChange::default()
         };
-        let mut master = ruled(policy, quota);
+        let mut master = master_with_queue(policy, quota);
         let borrower = master.submit(gang("gpt", 1, 4));
-        master.run(KNOWN_MS);
+        master.advance(SETTLE_MS);
         assert_eq!(master.workers(borrower), 4, "{policy}");
         let mut spec = gang("bert-1", 3, 3);
         spec.queue = "a".into();
         let owner = master.submit(spec);
-        master.run(60_000);
+        master.advance(60_000);
         let workers = [borrower, owner].map(|job| master.workers(job));
         assert_eq!(workers, [1, 3], "{policy}");
     }
 }
 
 #[test]
-fn a_higher_priority_goes_first() {
+fn higher_priority_goes_first() {
     for policy in POLICIES {
-        let mut master = ruled(policy, QueueChange::default());
+        let mut master = master_with_queue(policy, QueueChange::default());
         let low = master.submit(gang("gpt", 1, 4));
-        master.run(KNOWN_MS);
+        master.advance(SETTLE_MS);
         let mut spec = gang("bert-1", 4, 4);
         spec.priority = 1;
         let high = master.submit(spec);
-        master.run(60_000);
+        master.advance(60_000);
         let workers = [low, high].map(|job| master.workers(job));
         assert_eq!(workers, [0, 4], "{policy}");
     }
 }
 
 #[test]
-fn nobody_borrows_what_a_queue_uses_of_its_quota() {
+fn quota_in_use_is_never_lent() {
     for policy in POLICIES {
         let quota = QueueChange {
             quota_milligpu: Some(3_000),
             ..QueueChange::default()
         };
-        let mut master = ruled(policy, quota);
+        let mut master = master_with_queue(policy, quota);
         let mut spec = gang("bert-1", 1, 4);
         spec.queue = "a".into();
         let owner = master.submit(spec);
-        master.run(KNOWN_MS);
+        master.advance(SETTLE_MS);
         assert_eq!(master.workers(owner), 4, "{policy}");
         for name in ["gpt", "eval"] {
             master.submit(gang(name, 1, 2));
-            master.run(4 * KNOWN_MS);
+            master.advance(4 * SETTLE_MS);
             assert!(master.workers(owner) >= 3, "{policy}");
         }
     }
 }
 
 #[test]
-fn a_small_job_of_higher_priority_takes_the_place_of_a_large_one() {
+fn small_job_of_higher_priority_preempts_a_large_one() {
     for policy in POLICIES {
-        let mut master = ruled(policy, QueueChange::default());
+        let mut master = master_with_queue(policy, QueueChange::default());
         let jobs = [(0, 1), (1, 4), (2, 1)].map(|(priority, workers)| {
             let mut spec = gang("bert", workers, workers);
             spec.priority = priority;
             let job = master.submit(spec);
-            master.run(60_000);
+            master.advance(60_000);
             job
         });
         let workers = jobs.map(|job| master.workers(job));
@@ -118,14 +118,14 @@ fn jobs_of_a_queue_share_its_quota() {
             quota_milligpu: Some(4_000),
             ..QueueChange::default()
         };
-        let mut master = ruled(policy, quota);
+        let mut master = master_with_queue(policy, quota);
         let mut spec = gang("bert-1", 1, 4);
         spec.queue = "a".into();
         let first = master.submit(spec.clone());
-        master.run(KNOWN_MS);
+        master.advance(SETTLE_MS);
         assert_eq!(master.workers(first), 4, "{policy}");
         let second = master.submit(spec);
-        master.run(60_000);
+        master.advance(60_000);
         assert!(master.workers(first) > 0, "{policy}");
         assert!(master.workers(second) > 0, "{policy}");
     }
@@ -133,8 +133,8 @@ fn jobs_of_a_queue_share_its_quota() {
 
 #[test]
 fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
-    let mut master = Master::new(by_name("learned").unwrap(), &[4]);
-    let configure = |master: &mut Master, change: fn(&mut Team)| {
+    let mut master = TestMaster::new(by_name("learned").unwrap(), &[4]);
+    let configure = |master: &mut TestMaster, change: fn(&mut Team)| {
         let mut team = Team {
             members: vec!["*".into()],
             ..Team::default()
@@ -144,12 +144,12 @@ fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
             teams: [("lab".into(), team)].into(),
             ..SiteConfig::default()
         };
-        let answer = master.ask(Request::ApplyConfig {
+        let response = master.call(Request::ApplyConfig {
             config: config.into(),
             revision: None,
         });
-        assert!(matches!(answer, Response::Done(_)), "{answer:?}");
-        master.run(3_000);
+        assert!(matches!(response, Response::Done(_)), "{response:?}");
+        master.advance(3_000);
     };
     configure(&mut master, |_| {});
     let [_, job] = [(); 2].map(|()| {
@@ -160,12 +160,12 @@ fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
     });
     let mut is_predicted = |change: fn(&mut Team)| {
         configure(&mut master, change);
-        matches!(master.ask(Request::Why { job }), Response::Why(why) if why.expected.is_some())
+        matches!(master.call(Request::Why { job }), Response::Why(explanation) if explanation.expected.is_some())
     };
     assert!(is_predicted(|team| team.weight = 2));
-    assert!(!is_predicted(|team| team.budget = Some(Budget {
+    assert!(!is_predicted(|team| team.budget = Some(GpuBudget {
         gpu_ms: 1,
-        ..Budget::default()
+        ..GpuBudget::default()
     })));
     assert!(!is_predicted(|team| team.members.clear()));
     assert!(!is_predicted(

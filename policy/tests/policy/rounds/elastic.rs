@@ -1,46 +1,45 @@
-//! Policies that share out GPUs among jobs that may change their size.
+//! Tests of the policies that divide GPUs among elastic jobs.
 
 use super::*;
 
-/// Twice the workers, 1.7 times the speed; per worker and second one sample counts.
+/// One worker processes a sample per second, and twice the workers are 1.7 times as fast.
 #[derive(Debug)]
-struct Concave;
+struct ConcaveSpeed;
 
-impl Speed for Concave {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
+impl JobSpeed for ConcaveSpeed {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         Some(f64::from(configuration.workers).powf(0.77))
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         self.goodput(configuration)
     }
 }
 
-/// What is known of a job whose speed and work are known, with a restart that takes a minute.
-pub(super) fn known(total: f64, done: f64) -> Arc<Insight> {
-    let record = Record {
-        done,
+/// The estimate for a job with known speed and total work, whose restart takes a minute.
+pub(super) fn job_estimate(total: f64, done: f64) -> Arc<JobEstimate> {
+    let record = TrainingHistory {
+        progress: done,
         total: Some(total),
-        ..Record::default()
+        ..TrainingHistory::default()
     };
-    Arc::new(Insight {
-        speed: Some(Arc::new(Concave)),
+    Arc::new(JobEstimate {
+        speed: Some(Arc::new(ConcaveSpeed)),
         restart_ms: 60_000,
-        saves: true,
-        resizes: true,
-        record: Some(Arc::new(record)),
-        ..Insight::default()
+        checkpoints_on_stop: true,
+        is_resize_safe: true,
+        history: Some(Arc::new(record)),
+        ..JobEstimate::default()
     })
 }
 
-fn elastic() -> JobSpec {
+fn elastic_job() -> JobSpec {
     let mut spec = job(1, 1_000);
     spec.groups[0].max_workers = 8;
     spec
 }
 
-/// GPUs by job that runs.
-fn held(cluster: &Cluster) -> BTreeMap<u64, usize> {
+fn gpus_by_job(cluster: &RoundCluster) -> BTreeMap<u64, usize> {
     let active = cluster.state.active.iter().filter_map(|id| {
         let attempt = cluster.state.job(*id)?.attempt.as_ref()?;
         Some((id.0, attempt.tasks.len()))
@@ -49,34 +48,34 @@ fn held(cluster: &Cluster) -> BTreeMap<u64, usize> {
 }
 
 #[test]
-fn flow_gives_more_to_who_has_less_left() {
-    let mut cluster = Cluster::new(&[8]);
-    let (short, long) = (cluster.submit(elastic()), cluster.submit(elastic()));
+fn flow_favours_the_job_with_less_remaining_work() {
+    let mut cluster = RoundCluster::new(&[8]);
+    let (short, long) = (cluster.submit(elastic_job()), cluster.submit(elastic_job()));
     let (short, long) = (short.expect("it fits"), long.expect("it fits"));
-    cluster.insights.insert(short, known(1_000.0, 0.0));
-    cluster.insights.insert(long, known(100_000.0, 0.0));
+    cluster.estimates.insert(short, job_estimate(1_000.0, 0.0));
+    cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *by_name("flow").expect("it is listed"));
-    let held = held(&cluster);
-    let of = |id: JobId| held.get(&id.0).copied().unwrap_or(0);
-    assert!(of(short) > of(long), "{held:?}");
-    assert_eq!(of(short) + of(long), 8, "nothing is left over");
+    let allocated = gpus_by_job(&cluster);
+    let gpus_of = |id: JobId| allocated.get(&id.0).copied().unwrap_or(0);
+    assert!(gpus_of(short) > gpus_of(long), "{allocated:?}");
+    assert_eq!(gpus_of(short) + gpus_of(long), 8, "nothing is left over");
 }
 
 #[test]
 fn flow_moves_a_job_only_if_the_gain_outweighs_the_restart() {
-    for (left, grows) in [(100_000.0, true), (100.0, false)] {
-        let mut cluster = Cluster::new(&[8]);
-        let first = cluster.submit(elastic()).expect("it fits");
-        let other = cluster.submit(elastic()).expect("it fits");
+    for (remaining, grows) in [(100_000.0, true), (100.0, false)] {
+        let mut cluster = RoundCluster::new(&[8]);
+        let first = cluster.submit(elastic_job()).expect("it fits");
+        let other = cluster.submit(elastic_job()).expect("it fits");
         cluster
-            .insights
-            .insert(first, known(100_000.0, 100_000.0 - left));
+            .estimates
+            .insert(first, job_estimate(100_000.0, 100_000.0 - remaining));
         cluster
-            .insights
-            .insert(other, known(100_000.0, 100_000.0 - left));
+            .estimates
+            .insert(other, job_estimate(100_000.0, 100_000.0 - remaining));
         let mut flow = by_name("flow:interval=0").expect("it is listed");
         cluster.round(&mut *flow);
-        let before = held(&cluster);
+        let before = gpus_by_job(&cluster);
         assert_eq!(before.values().sum::<usize>(), 8, "{before:?}");
         assert_eq!(
             before.len(),
@@ -85,9 +84,9 @@ fn flow_moves_a_job_only_if_the_gain_outweighs_the_restart() {
         );
         cluster.end(other);
         cluster.now_ms += 1_000;
-        cluster.begin(first);
+        cluster.start_tasks(first);
         cluster.round(&mut *flow);
-        let after = held(&cluster);
+        let after = gpus_by_job(&cluster);
         assert_eq!(
             after[&first.0] > before[&first.0],
             grows,
@@ -97,24 +96,26 @@ fn flow_moves_a_job_only_if_the_gain_outweighs_the_restart() {
 }
 
 #[test]
-fn flow_lets_nobody_starve_for_jobs_that_always_have_little_left() {
-    let mut cluster = Cluster::new(&[1]);
+fn flow_does_not_starve_long_jobs() {
+    let mut cluster = RoundCluster::new(&[1]);
     let mut flow = by_name("flow:interval=0").expect("it is listed");
-    let short = cluster.submit(elastic()).expect("it fits");
-    let long = cluster.submit(elastic()).expect("it fits");
-    cluster.insights.insert(short, known(100_000.0, 99_990.0));
-    cluster.insights.insert(long, known(100_000.0, 0.0));
+    let short = cluster.submit(elastic_job()).expect("it fits");
+    let long = cluster.submit(elastic_job()).expect("it fits");
+    cluster
+        .estimates
+        .insert(short, job_estimate(100_000.0, 99_990.0));
+    cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
-    cluster.begin(short);
-    cluster.save(short);
+    cluster.start_tasks(short);
+    cluster.checkpoint(short);
     cluster.now_ms += 14_399_000;
     cluster.round(&mut *flow);
     assert_eq!(cluster.running(), [short.0]);
     cluster.now_ms += 1_000;
     cluster.round(&mut *flow);
     assert_eq!(cluster.running(), [long.0], "it has waited for four hours");
-    cluster.begin(long);
-    cluster.save(long);
+    cluster.start_tasks(long);
+    cluster.checkpoint(long);
     cluster.now_ms += 14_399_000;
     cluster.round(&mut *flow);
     assert_eq!(cluster.running(), [long.0], "and has its turn");
@@ -124,58 +125,62 @@ fn flow_lets_nobody_starve_for_jobs_that_always_have_little_left() {
 }
 
 #[test]
-fn flow_gives_a_job_the_size_that_somebody_asks_for_later() {
-    let mut cluster = Cluster::new(&[8]);
+fn flow_grows_a_job_after_its_range_is_widened() {
+    let mut cluster = RoundCluster::new(&[8]);
     let mut flow = by_name("flow:interval=0").expect("it is listed");
     let id = cluster.submit(job(1, 1_000)).expect("it fits");
-    cluster.insights.insert(id, known(100_000.0, 0.0));
+    cluster.estimates.insert(id, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
-    cluster.begin(id);
-    assert_eq!(held(&cluster)[&id.0], 1);
-    let done = cluster.commit(Command::ScaleJob {
+    cluster.start_tasks(id);
+    assert_eq!(gpus_by_job(&cluster)[&id.0], 1);
+    let result = cluster.commit(Command::ScaleJob {
         job: id,
         group: 0,
         min_workers: 1,
         max_workers: 8,
         user: "ann".to_owned(),
     });
-    assert_eq!(done, CommandResult::Done);
+    assert_eq!(result, CommandResult::Done);
     cluster.now_ms += 1_000;
     cluster.round(&mut *flow);
-    assert_eq!(held(&cluster)[&id.0], 8);
+    assert_eq!(gpus_by_job(&cluster)[&id.0], 8);
 }
 
 #[test]
-fn nobody_waits_for_gpus_that_others_want_elsewhere() {
+fn job_blocked_by_node_labels_blocks_no_others() {
     for policy in ["flow", "learned", "sia", "gavel"] {
-        let mut cluster = Cluster::new(&[2]);
-        let mut elsewhere = node(1, 2);
-        elsewhere.labels.insert("zone".to_owned(), "b".to_owned());
+        let mut cluster = RoundCluster::new(&[2]);
+        let mut zoned_node = node(1, 2);
+        zoned_node.labels.insert("zone".to_owned(), "b".to_owned());
         cluster.commit(Command::RegisterNode {
-            spec: Arc::new(elsewhere),
+            spec: Arc::new(zoned_node),
             incarnation: 1,
         });
-        let mut there = job(2, 1_000);
-        let wanted = ("zone".to_owned(), "b".to_owned());
-        there.groups[0].node_labels.extend([wanted]);
-        let holds = cluster.submit(there.clone()).expect("it fits");
+        let mut zoned = job(2, 1_000);
+        let label = ("zone".to_owned(), "b".to_owned());
+        zoned.groups[0].node_labels.extend([label]);
+        let holder = cluster.submit(zoned.clone()).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.begin(holds);
-        let waits = cluster.submit(there).expect("it fits");
-        let starts = cluster.submit(job(2, 1_000)).expect("it fits");
+        cluster.start_tasks(holder);
+        let pending = cluster.submit(zoned).expect("it fits");
+        let unconstrained = cluster.submit(job(2, 1_000)).expect("it fits");
         let plan = cluster.decide(policy);
-        assert_eq!(started(&plan), [starts.0], "{policy}: {waits} has no room");
+        assert_eq!(
+            started_jobs(&plan),
+            [unconstrained.0],
+            "{policy}: {pending} has no room"
+        );
     }
 }
 
 #[test]
-fn a_wish_that_comes_too_early_breaks_no_rule() {
-    let mut cluster = Cluster::new(&[2]);
+fn start_proposed_during_restart_backoff_is_not_counted_as_refused() {
+    let mut cluster = RoundCluster::new(&[2]);
     let id = cluster.submit(job(1, 500)).expect("it fits");
-    // The first failure is forgiven at once.
+    // The first failure has no back-off, so fail twice.
     for _ in 0..2 {
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.begin(id);
+        cluster.start_tasks(id);
         cluster.fail(id);
     }
     let record = cluster.state.job(id).expect("it starts again");
@@ -187,77 +192,77 @@ fn a_wish_that_comes_too_early_breaks_no_rule() {
         };
         let mut flow = by_name("flow").expect("it is listed");
         let plan = decide(&mut *flow, &cluster.view(), &limits);
-        assert_eq!((started(&plan), plan.stats.refused), (vec![], 0));
+        assert_eq!((started_jobs(&plan), plan.stats.refused), (vec![], 0));
     }
 }
 
 #[test]
-fn nothing_is_learned_of_a_job_whose_end_nobody_saw() {
-    let mut cluster = Cluster::new(&[1]);
-    let mut history = History::default();
-    let mut ends = |is_seen: bool| {
+fn history_ignores_jobs_whose_end_was_not_observed() {
+    let mut cluster = RoundCluster::new(&[1]);
+    let mut history = RuntimeHistory::default();
+    let mut predict_after_end = |is_seen: bool| {
         let id = cluster.submit(job(1, 1_000)).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.begin(id);
+        cluster.start_tasks(id);
         history.observe(&cluster.view());
         cluster.now_ms += 5_000;
         cluster.end(id);
         if !is_seen {
-            // As on a master that did not lead for days.
+            // Simulate a master that was not the leader for days.
             cluster.now_ms += 500_000_000;
             cluster.state.events.clear();
         }
         history.observe(&cluster.view());
-        let like = cluster.submit(job(1, 1_000)).expect("it fits");
-        let like = Arc::clone(cluster.state.job(like).expect("it waits"));
+        let similar = cluster.submit(job(1, 1_000)).expect("it fits");
+        let similar = Arc::clone(cluster.state.job(similar).expect("it waits"));
         cluster.commit(Command::CancelJob {
-            job: like.id,
+            job: similar.id,
             user: "ann".to_owned(),
         });
-        history.predict_ms(&like)
+        history.predict_ms(&similar)
     };
-    assert_eq!(ends(false), None);
-    assert_eq!(ends(true), Some(5_000));
-    assert_eq!(ends(false), Some(5_000));
+    assert_eq!(predict_after_end(false), None);
+    assert_eq!(predict_after_end(true), Some(5_000));
+    assert_eq!(predict_after_end(false), Some(5_000));
 }
 
 #[test]
-fn what_is_out_of_service_is_proposed_by_nobody() {
+fn no_policy_proposes_an_out_of_service_gpu() {
     for policy in NAMES {
-        let mut cluster = Cluster::new(&[4]);
-        let evidence = Evidence::Xid { xid: 79, at_ms: 1 };
-        let findings = vec![Finding {
+        let mut cluster = RoundCluster::new(&[4]);
+        let evidence = HealthEvidence::Xid { xid: 79, at_ms: 1 };
+        let findings = vec![HealthFinding {
             gpu: Some(0),
             evidence,
         }];
         let node = *cluster.state.nodes.keys().next().expect("there is one");
         cluster.commit(Command::RecordHealth { node, findings });
-        let mut spec = elastic();
+        let mut spec = elastic_job();
         spec.groups[0].max_workers = 2;
         for _ in 0..2 {
             let id = cluster.submit(spec.clone()).expect("it fits");
-            cluster.insights.insert(id, known(100_000.0, 0.0));
+            cluster.estimates.insert(id, job_estimate(100_000.0, 0.0));
         }
         let plan = cluster.decide(policy);
         assert_eq!(plan.stats.refused, 0, "{policy}");
-        assert_eq!(started(&plan).len(), 2, "{policy}");
+        assert_eq!(started_jobs(&plan).len(), 2, "{policy}");
     }
 }
 
 #[test]
-fn what_was_known_of_gpus_is_forgotten_with_them() {
-    let mut cluster = Cluster::new(&[8, 4]);
+fn sia_forgets_gpu_kinds_of_lost_nodes() {
+    let mut cluster = RoundCluster::new(&[8, 4]);
     let mut sia = by_name("sia:interval=0").expect("it is listed");
-    let mut spec = elastic();
+    let mut spec = elastic_job();
     spec.groups[0].min_workers = 2;
-    let holds = cluster.submit(job(8, 1_000)).expect("it fits");
+    let holder = cluster.submit(job(8, 1_000)).expect("it fits");
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.begin(holds);
-    let waits = [(); 3].map(|()| cluster.submit(spec.clone()).expect("it fits"));
-    for job in waits {
-        cluster.insights.insert(job, known(100_000.0, 0.0));
+    cluster.start_tasks(holder);
+    let pending = [(); 3].map(|()| cluster.submit(spec.clone()).expect("it fits"));
+    for job in pending {
+        cluster.estimates.insert(job, job_estimate(100_000.0, 0.0));
     }
-    assert!(!started(&cluster.ask(&mut *sia)).is_empty());
+    assert!(!started_jobs(&cluster.plan_with(&mut *sia)).is_empty());
     let node = *cluster.state.nodes.keys().next().expect("there are two");
     let lost = cluster.commit(Command::MarkNodeLost {
         node,
@@ -265,25 +270,25 @@ fn what_was_known_of_gpus_is_forgotten_with_them() {
     });
     assert_eq!(lost, CommandResult::Done);
     assert!(
-        !started(&cluster.ask(&mut *sia)).is_empty(),
+        !started_jobs(&cluster.plan_with(&mut *sia)).is_empty(),
         "there is one kind left"
     );
 }
 
 #[test]
-fn flow_knows_a_job_by_its_family() {
-    let mut cluster = Cluster::new(&[8]);
+fn flow_sizes_a_new_job_by_its_family() {
+    let mut cluster = RoundCluster::new(&[8]);
     let mut flow = by_name("flow:interval=0").expect("it is listed");
     let named = |name: &str| JobSpec {
         name: name.to_owned(),
         borrow: Some(true),
-        ..elastic()
+        ..elastic_job()
     };
     let limits = BatchLimits {
-        first: 64,
-        most: 4_096,
-        local_least: 8,
-        local_most: 512,
+        initial: 64,
+        max_global: 4_096,
+        min_local: 8,
+        max_local: 512,
         fixed: false,
     };
     let model = GpuSpeedModel {
@@ -293,7 +298,7 @@ fn flow_knows_a_job_by_its_family() {
         single_gpu: 100.0,
         fitted: None,
     };
-    let seen = [(1, 64), (2, 64), (4, 128)].map(|(workers, samples)| Observation {
+    let observations = [(1, 64), (2, 64), (4, 128)].map(|(workers, samples)| StepObservation {
         nodes: 1,
         workers,
         samples,
@@ -305,149 +310,156 @@ fn flow_knows_a_job_by_its_family() {
         variance: 10_000.0,
     };
     let record = |done: f64, at_ms: u64| {
-        let record = Record {
-            done,
+        let record = TrainingHistory {
+            progress: done,
             at_ms,
             noise: Some(noise),
-            models: vec![(model.clone(), Arc::new(seen.to_vec()))],
-            most_batch: 4_096,
-            ..Record::default()
+            models: vec![(model.clone(), Arc::new(observations.to_vec()))],
+            max_batch: 4_096,
+            ..TrainingHistory::default()
         };
-        Arc::new(Insight {
-            record: Some(Arc::new(record)),
-            ..Insight::default()
+        Arc::new(JobEstimate {
+            history: Some(Arc::new(record)),
+            ..JobEstimate::default()
         })
     };
     let first = cluster.submit(named("resnet-1")).expect("it fits");
     cluster.round(&mut *flow);
-    assert_eq!(held(&cluster)[&first.0], 1, "nothing is known of it");
+    assert_eq!(gpus_by_job(&cluster)[&first.0], 1, "nothing is known of it");
     cluster.now_ms += 60_000;
-    cluster.begin(first);
+    cluster.start_tasks(first);
     cluster
-        .insights
+        .estimates
         .insert(first, record(6_000.0, cluster.now_ms));
-    cluster.ask(&mut *flow);
+    cluster.plan_with(&mut *flow);
     cluster.end(first);
-    cluster.insights.remove(&first);
-    let like = cluster.submit(named("resnet-2")).expect("it fits");
-    cluster.round(&mut *flow);
-    assert_eq!(held(&cluster)[&like.0], 8, "its family makes use of all");
-    cluster.end(like);
-    let unlike = cluster.submit(named("bert-1")).expect("it fits");
+    cluster.estimates.remove(&first);
+    let similar = cluster.submit(named("resnet-2")).expect("it fits");
     cluster.round(&mut *flow);
     assert_eq!(
-        held(&cluster)[&unlike.0],
+        gpus_by_job(&cluster)[&similar.0],
+        8,
+        "its family makes use of all"
+    );
+    cluster.end(similar);
+    let unrelated = cluster.submit(named("bert-1")).expect("it fits");
+    cluster.round(&mut *flow);
+    assert_eq!(
+        gpus_by_job(&cluster)[&unrelated.0],
         1,
         "this one is of another family"
     );
 }
 
 #[test]
-fn a_family_is_known_by_what_its_starts_really_cost() {
-    let mut cluster = Cluster::new(&[1]);
+fn family_start_cost_is_learned_from_progress() {
+    let mut cluster = RoundCluster::new(&[1]);
     let id = cluster.submit(job(1, 1_000)).expect("it fits");
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.begin(id);
-    let mut priors = Priors::default();
-    // It is said to start in 30 s. After a minute it has done what takes 10 s.
+    cluster.start_tasks(id);
+    let mut priors = FamilyPriors::default();
+    // The estimated start cost is 30 s, but after a minute the job has done only 10 s of work.
     for (minute, done) in [(0, 0.0), (1, 100.0), (2, 700.0)] {
-        let record = Record {
-            done,
+        let record = TrainingHistory {
+            progress: done,
             at_ms: START_MS + 60_000 * minute,
-            ..Record::default()
+            ..TrainingHistory::default()
         };
-        let insight = Insight {
+        let estimate = JobEstimate {
             restart_ms: 30_000,
-            starting: minute == 0,
-            record: Some(Arc::new(record)),
-            ..Insight::default()
+            is_starting: minute == 0,
+            history: Some(Arc::new(record)),
+            ..JobEstimate::default()
         };
-        cluster.insights.insert(id, Arc::new(insight));
+        cluster.estimates.insert(id, Arc::new(estimate));
         priors.observe(&cluster.view());
     }
     let record = cluster.state.job(id).expect("it is there");
-    assert_eq!(priors.outlook(record, None).start_s, Some(50.0));
+    assert_eq!(priors.forecast(record, None).start_s, Some(50.0));
 }
 
 #[test]
-fn a_job_that_goes_on_far_beyond_its_family_is_not_taken_to_end_soon() {
-    let mut cluster = Cluster::new(&[2]);
-    let mut priors = Priors::default();
-    let mut left_after = |done: f64| {
+fn job_far_beyond_its_familys_work_is_not_expected_to_end_soon() {
+    let mut cluster = RoundCluster::new(&[2]);
+    let mut priors = FamilyPriors::default();
+    let mut remaining_after = |done: f64| {
         let id = cluster.submit(job(1, 1_000)).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.begin(id);
-        let record = Record {
-            done,
+        cluster.start_tasks(id);
+        let record = TrainingHistory {
+            progress: done,
             at_ms: cluster.now_ms,
-            ..Record::default()
+            ..TrainingHistory::default()
         };
-        let insight = Insight {
-            record: Some(Arc::new(record)),
-            ..Insight::default()
+        let estimate = JobEstimate {
+            history: Some(Arc::new(record)),
+            ..JobEstimate::default()
         };
-        cluster.insights.insert(id, Arc::new(insight));
+        cluster.estimates.insert(id, Arc::new(estimate));
         priors.observe(&cluster.view());
         let record = Arc::clone(cluster.state.job(id).expect("it is there"));
-        let shown = cluster.insights.remove(&id);
-        let left = priors.outlook(&record, shown.as_deref()).left;
+        let estimate = cluster.estimates.remove(&id);
+        let remaining = priors.forecast(&record, estimate.as_deref()).remaining_work;
         cluster.end(id);
         priors.observe(&cluster.view());
-        left
+        remaining
     };
     for _ in 0..4 {
-        left_after(100.0);
+        remaining_after(100.0);
     }
-    assert!((left_after(60.0) - 40.0).abs() < 1.0);
-    assert!(left_after(110.0) < 10.0, "a little beyond what is usual");
-    assert!(left_after(1_000.0) > 500.0, "it is of another kind");
+    assert!((remaining_after(60.0) - 40.0).abs() < 1.0);
+    assert!(
+        remaining_after(110.0) < 10.0,
+        "a little beyond what is usual"
+    );
+    assert!(remaining_after(1_000.0) > 500.0, "it is of another kind");
 }
 
-/// What `learned` plans with these weights for four jobs of different length on eight GPUs.
-fn learned(network: Network) -> (Plan, Plan) {
-    let mut cluster = Cluster::new(&[8]);
+/// The plans of `flow` and of `learned` with these weights, for four jobs of different lengths on eight GPUs.
+fn flow_and_learned_plans(network: ScoringNetwork) -> (Plan, Plan) {
+    let mut cluster = RoundCluster::new(&[8]);
     for total in [1_000.0, 5_000.0, 20_000.0, 100_000.0] {
-        let job = cluster.submit(elastic()).expect("it fits");
-        cluster.insights.insert(job, known(total, 0.0));
+        let job = cluster.submit(elastic_job()).expect("it fits");
+        cluster.estimates.insert(job, job_estimate(total, 0.0));
     }
-    let mut learned = Learned::new(FlowConfig::default(), network, Priors::default());
+    let mut learned = LearnedPolicy::new(FlowConfig::default(), network, FamilyPriors::default());
     let plan = Plan {
-        foreseen: None,
-        ..cluster.ask(&mut learned)
+        start_estimates: None,
+        ..cluster.plan_with(&mut learned)
     };
     (cluster.decide("flow"), plan)
 }
 
 #[test]
-fn an_untrained_network_decides_like_flow() {
-    let mut network = Artifact::untrained().network;
-    let (flow, corrected) = learned(network.clone());
+fn untrained_network_decides_like_flow() {
+    let mut network = ModelArtifact::untrained().sizing;
+    let (flow, corrected) = flow_and_learned_plans(network.clone());
     assert!(!flow.bundles.is_empty());
     assert_eq!(flow, corrected);
-    // As drawn for training: only what features count is zero.
+    // As in the initialisation for training, only the output weights are zero.
     network.embed.fill(0.5);
-    let (flow, corrected) = learned(network);
+    let (flow, corrected) = flow_and_learned_plans(network);
     assert_eq!(flow, corrected);
 }
 
 #[test]
-fn a_network_has_the_last_word_unless_it_says_no_number() {
-    let mut network = Artifact::untrained().network;
+fn network_overrides_flow_unless_its_output_is_nan() {
+    let mut network = ModelArtifact::untrained().sizing;
     let gpus = features::NAMES.iter().position(|name| *name == "gpus");
     let gpus = gpus.expect("it is a feature");
     network.linear[gpus] = -2.0;
-    let (flow, corrected) = learned(network.clone());
-    let most = |plan: &Plan| {
+    let (flow, corrected) = flow_and_learned_plans(network.clone());
+    let max_workers = |plan: &Plan| {
         let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
         starts.map(|start| start.placements.len()).max()
     };
-    assert!(most(&flow) > Some(1), "{flow:?}");
+    assert!(max_workers(&flow) > Some(1), "{flow:?}");
     assert_eq!(
-        most(&corrected),
+        max_workers(&corrected),
         Some(1),
         "every GPU beyond the first costs more than it gives"
     );
     network.linear[gpus] = f32::NAN;
-    let (flow, corrected) = learned(network);
+    let (flow, corrected) = flow_and_learned_plans(network);
     assert_eq!(flow, corrected);
 }

@@ -1,88 +1,92 @@
-//! Who shares GPUs under `learned`.
+//! Tests of which jobs share a GPU under `learned`.
 
-use berth_types::{Usage, UsageReport};
+use berth_types::{MeasuredUsage, UsageReport};
 
-use super::order::{Site, of};
+use super::order::{LearnedHarness, user_job};
 use super::*;
 
-const READ_MS: u64 = 300_000;
+const SAMPLE_MS: u64 = 300_000;
 
-fn open(name: &str) -> JobSpec {
+fn shareable_job(name: &str) -> JobSpec {
     JobSpec {
         share_gpus: Some(true),
-        ..of("ann", name)
+        ..user_job("ann", name)
     }
 }
 
-/// Five minutes of readings.
-fn read(site: &mut Site, job: JobId, percent: u64, gib: u64) {
-    let record = site.cluster.state.job(job).expect("it runs");
-    let mut usage = Usage {
-        gpu_mem_read_ms: READ_MS,
+/// Records five minutes of GPU utilisation and memory readings.
+fn record_usage(harness: &mut LearnedHarness, job: JobId, percent: u64, gib: u64) {
+    let record = harness.cluster.state.job(job).expect("it runs");
+    let mut usage = MeasuredUsage {
+        gpu_mem_read_ms: SAMPLE_MS,
         gpu_mem_peak_bytes: gib << 30,
-        ..Usage::default()
+        ..MeasuredUsage::default()
     };
-    match site.cluster.state.neighbour(record) {
-        None => (usage.read_ms, usage.busy_ms) = (READ_MS, READ_MS * percent / 100),
+    match harness.cluster.state.sharing_partner(record) {
+        None => (usage.read_ms, usage.busy_ms) = (SAMPLE_MS, SAMPLE_MS * percent / 100),
         Some(_) => {
-            (usage.shared_read_ms, usage.shared_busy_ms) = (READ_MS, READ_MS * percent / 100)
+            (usage.shared_read_ms, usage.shared_busy_ms) = (SAMPLE_MS, SAMPLE_MS * percent / 100)
         }
     }
     let report = (job, record.epoch, UsageReport { usage, idle_ms: 0 });
-    site.cluster.commit(Command::RecordUsage(vec![report]));
+    harness.cluster.commit(Command::RecordUsage(vec![report]));
 }
 
-/// One GPU, on which a job of each family has run.
-fn knowing(families: &[(&str, u64, u64)]) -> Site {
-    let mut site = Site::new(&[1]);
+/// A cluster with one GPU, on which a job of each family `(name, utilisation in percent, GiB)` has run.
+fn with_history(families: &[(&str, u64, u64)]) -> LearnedHarness {
+    let mut harness = LearnedHarness::new(&[1]);
     for (name, percent, gib) in families {
-        let job = site.submit(open(name));
-        site.after(0);
-        read(&mut site, job, *percent, *gib);
-        site.after(5);
-        site.cluster.end(job);
+        let job = harness.submit(shareable_job(name));
+        harness.advance_minutes(0);
+        record_usage(&mut harness, job, *percent, *gib);
+        harness.advance_minutes(5);
+        harness.cluster.end(job);
     }
-    site
+    harness
 }
 
 #[test]
-fn jobs_share_if_both_may_and_were_seen_to_leave_room() {
+fn jobs_share_a_gpu_if_both_opt_in_and_were_measured_to_fit() {
     for (host, guest, shares) in [
-        ("light", open("light"), true),
-        ("light", open("large"), true),
-        ("large", open("large"), false),
-        ("busy", open("busy"), false),
-        ("light", open("unknown"), false),
-        ("unknown", open("light"), false),
-        ("light", of("ann", "light"), false),
+        ("light", shareable_job("light"), true),
+        ("light", shareable_job("large"), true),
+        ("large", shareable_job("large"), false),
+        ("busy", shareable_job("busy"), false),
+        ("light", shareable_job("unknown"), false),
+        ("unknown", shareable_job("light"), false),
+        ("light", user_job("ann", "light"), false),
     ] {
-        let mut site = knowing(&[("light", 30, 5), ("large", 30, 25), ("busy", 95, 5)]);
-        site.submit(open(host));
-        site.after(0);
+        let mut harness = with_history(&[("light", 30, 5), ("large", 30, 25), ("busy", 95, 5)]);
+        harness.submit(shareable_job(host));
+        harness.advance_minutes(0);
         let name = guest.name.clone();
-        site.submit(guest);
-        assert_eq!(site.after(1).len() == 2, shares, "{name} beside {host}");
+        harness.submit(guest);
+        assert_eq!(
+            harness.advance_minutes(1).len() == 2,
+            shares,
+            "{name} beside {host}"
+        );
     }
 }
 
 #[test]
-fn a_pair_that_slows_down_is_parted_and_the_next_leader_remembers() {
-    let mut site = knowing(&[("first", 40, 5), ("second", 40, 5)]);
-    let host = site.submit(open("first"));
-    site.after(0);
-    let guest = site.submit(open("second"));
-    assert_eq!(site.after(1), [host.0, guest.0]);
-    site.cluster.save(guest);
-    // Together they get no more done than one alone. The first readings only mark the beginning.
-    for stay in [&[host.0, guest.0][..], &[host.0]] {
-        site.after(0);
+fn slow_pair_is_separated_and_remembered_after_failover() {
+    let mut harness = with_history(&[("first", 40, 5), ("second", 40, 5)]);
+    let host = harness.submit(shareable_job("first"));
+    harness.advance_minutes(0);
+    let guest = harness.submit(shareable_job("second"));
+    assert_eq!(harness.advance_minutes(1), [host.0, guest.0]);
+    harness.cluster.checkpoint(guest);
+    // The pair gets no more done than one job alone. The first readings only set the baseline.
+    for expected in [&[host.0, guest.0][..], &[host.0]] {
+        harness.advance_minutes(0);
         for job in [host, guest] {
-            read(&mut site, job, 40, 5);
+            record_usage(&mut harness, job, 40, 5);
         }
-        assert_eq!(site.after(4), stay);
+        assert_eq!(harness.advance_minutes(4), expected);
     }
-    site.change_leader();
-    assert_eq!(site.after(5), [host.0]);
-    let other = site.submit(open("first"));
-    assert_eq!(site.after(1), [host.0, other.0]);
+    harness.change_leader();
+    assert_eq!(harness.advance_minutes(5), [host.0]);
+    let other = harness.submit(shareable_job("first"));
+    assert_eq!(harness.advance_minutes(1), [host.0, other.0]);
 }

@@ -1,14 +1,15 @@
-//! Nobody waits for ever for room that there is, and nobody takes turns for ever: each policy lives on from round to round, on
-//! nodes of two GPU models whose CPUs do not suffice for all of their GPUs.
+//! Liveness tests: no job starves while it would fit, and no jobs preempt each other for ever.
+//!
+//! Each policy keeps its state between rounds. The nodes have two GPU models, and too few CPUs for all their GPUs.
 
-use berth_types::Within;
+use berth_types::TopologyScope;
 use proptest::test_runner::{TestCaseError, TestRunner};
 
-use super::elastic::known;
+use super::elastic::job_estimate;
 use super::*;
 
-/// Those that look at all jobs at intervals, at the shortest one, and those that evict.
-const LIVING: [&str; 10] = [
+/// The periodic optimisers, at their shortest interval, and the preempting policies.
+const POLICIES: [&str; 10] = [
     "sia:interval=1",
     "flow:interval=1",
     "learned:interval=1",
@@ -21,80 +22,94 @@ const LIVING: [&str; 10] = [
     "soft:min_run=1+las:queues=3",
 ];
 
-/// Runs of each.
-const CASES: u32 = 12;
+const CASES_PER_POLICY: u32 = 12;
 
-/// Jobs of a run that begin with it or come while it lasts.
 #[derive(Clone, Debug, Default)]
-struct Asked {
+struct JobParams {
     workers: u32,
-    more: u32,
+    extra_workers: u32,
     milligpu: u32,
     cpus: u32,
     is_gang: bool,
     wants_a100: bool,
     priority: i32,
-    runs_s: u64,
-    place: Place,
+    runtime_s: u64,
+    constraints: PlacementParams,
 }
 
-/// Where a job may run; nodes by their numbers, which need not exist.
+/// Where a job may run. Nodes are given by index, and need not exist.
 #[derive(Clone, Debug, Default)]
-struct Place {
+struct PlacementParams {
     nodes: Vec<usize>,
     exclude_nodes: Vec<usize>,
-    within: Option<Within>,
+    within: Option<TopologyScope>,
 }
 
-fn place() -> impl Strategy<Value = Place> {
+fn arb_constraints() -> impl Strategy<Value = PlacementParams> {
     let names = || prop_oneof![4 => Just(Vec::new()), 1 => prop::collection::vec(0..4usize, 1..3)];
-    let within =
-        prop_oneof![4 => Just(None), 1 => Just(Some(Within::Node)), 1 => Just(Some(Within::Rack))];
-    (names(), names(), within).prop_map(|(nodes, exclude_nodes, within)| Place {
+    let within = prop_oneof![4 => Just(None), 1 => Just(Some(TopologyScope::Node)), 1 => Just(Some(TopologyScope::Rack))];
+    (names(), names(), within).prop_map(|(nodes, exclude_nodes, within)| PlacementParams {
         nodes,
         exclude_nodes,
         within,
     })
 }
 
-impl Asked {
+impl JobParams {
     fn spec(&self) -> JobSpec {
         let mut spec = job(self.workers, self.milligpu);
         let group = &mut spec.groups[0];
-        group.max_workers += self.more;
+        group.max_workers += self.extra_workers;
         group.gang = self.is_gang;
         group.resources.millicpu = 1_000 * self.cpus;
         if self.wants_a100 && self.milligpu > 0 {
             group.resources.gpu_types = vec!["a100".to_owned()];
         }
         let names = |nodes: &[usize]| nodes.iter().map(|index| format!("n{index}")).collect();
-        group.nodes = names(&self.place.nodes);
-        group.exclude_nodes = names(&self.place.exclude_nodes);
-        group.within = self.place.within;
+        group.nodes = names(&self.constraints.nodes);
+        group.exclude_nodes = names(&self.constraints.exclude_nodes);
+        group.within = self.constraints.within;
         spec.priority = self.priority;
         spec
     }
 }
 
-fn asked() -> impl Strategy<Value = Asked> {
+fn arb_job() -> impl Strategy<Value = JobParams> {
     let size = prop::sample::select(vec![0, 250, 500, 1_000, 1_000, 1_000, 1_000, 2_000]);
     let workers = prop::sample::select(vec![1u32, 1, 2, 3, 4, 8]);
-    let more = prop::sample::select(vec![0u32, 0, 1, 4]);
+    let extra_workers = prop::sample::select(vec![0u32, 0, 1, 4]);
     let cpus = prop::sample::select(vec![0u32, 1, 1, 4]);
     let flags = (0..8u8, 0..8u8, 0..4i32);
-    (workers, more, size, cpus, flags, 1..6u64, place()).prop_map(
-        |(workers, more, milligpu, cpus, (gang, model, priority), runs_s, place)| Asked {
-            workers,
-            more,
-            milligpu,
-            cpus,
-            is_gang: gang > 0,
-            wants_a100: model == 0,
-            priority: priority / 3,
-            runs_s,
-            place,
-        },
+    (
+        workers,
+        extra_workers,
+        size,
+        cpus,
+        flags,
+        1..6u64,
+        arb_constraints(),
     )
+        .prop_map(
+            |(
+                workers,
+                extra_workers,
+                milligpu,
+                cpus,
+                (gang, model, priority),
+                runtime_s,
+                constraints,
+            )| JobParams {
+                workers,
+                extra_workers,
+                milligpu,
+                cpus,
+                is_gang: gang > 0,
+                wants_a100: model == 0,
+                priority: priority / 3,
+                runtime_s,
+                constraints,
+            },
+        )
 }
 
 fn small_node(index: usize, gpus: u16, model: &str) -> NodeSpec {
@@ -107,9 +122,9 @@ fn small_node(index: usize, gpus: u16, model: &str) -> NodeSpec {
     spec
 }
 
-/// A cluster of nodes with so many GPUs of these models.
-fn mixed(nodes: &[(u16, &str)]) -> Cluster {
-    let mut cluster = Cluster::new(&[]);
+/// `nodes` holds `(GPU count, GPU model)` for each node.
+fn mixed_cluster(nodes: &[(u16, &str)]) -> RoundCluster {
+    let mut cluster = RoundCluster::new(&[]);
     for (index, (gpus, model)) in nodes.iter().enumerate() {
         let spec = Arc::new(small_node(index, *gpus, model));
         let incarnation = 1;
@@ -118,18 +133,23 @@ fn mixed(nodes: &[(u16, &str)]) -> Cluster {
     cluster
 }
 
-/// Runs the policy until nothing has moved for some seconds. Each job ends once it has run for its time without a break.
-fn live(cluster: &mut Cluster, policy: &mut dyn Policy, jobs: &[Asked]) -> Result<(), String> {
-    let mut runs_ms: BTreeMap<JobId, u64> = BTreeMap::new();
-    let mut coming = jobs.iter();
-    let mut still = 0;
+/// Runs the policy until the cluster has been idle for five rounds. A job ends after an uninterrupted run of its full
+/// runtime.
+fn run_until_idle(
+    cluster: &mut RoundCluster,
+    policy: &mut dyn Policy,
+    jobs: &[JobParams],
+) -> Result<(), String> {
+    let mut runtimes_ms: BTreeMap<JobId, u64> = BTreeMap::new();
+    let mut arrivals = jobs.iter();
+    let mut idle_rounds = 0;
     for round in 0..3_000 {
         cluster.now_ms += 1_000;
         if round % 2 == 0
-            && let Some(asked) = coming.next()
-            && let Some(job) = cluster.submit(asked.spec())
+            && let Some(params) = arrivals.next()
+            && let Some(job) = cluster.submit(params.spec())
         {
-            runs_ms.insert(job, 1_000 * asked.runs_s);
+            runtimes_ms.insert(job, 1_000 * params.runtime_s);
         }
         for id in cluster.state.active.clone() {
             let record = cluster.state.job(id).expect("it is active");
@@ -137,45 +157,45 @@ fn live(cluster: &mut Cluster, policy: &mut dyn Policy, jobs: &[Asked]) -> Resul
                 .attempt
                 .as_ref()
                 .map_or(0, |attempt| attempt.started_ms);
-            if started_ms + runs_ms[&id] <= cluster.now_ms {
+            if started_ms + runtimes_ms[&id] <= cluster.now_ms {
                 cluster.end(id);
             }
         }
-        let view = View {
+        let view = ClusterSnapshot {
             round,
             seed: round,
             ..cluster.view()
         };
         let plan = decide(policy, &view, &PlanLimits::default());
         let bundles = plan.bundles.clone();
-        cluster.carry_out(plan);
+        cluster.apply_plan(plan);
         for eviction in bundles.iter().flat_map(|bundle| &bundle.evictions) {
             cluster.end(eviction.job);
         }
         for id in cluster.state.active.clone() {
-            cluster.begin(id);
+            cluster.start_tasks(id);
         }
-        let moves = !bundles.is_empty() || !cluster.state.active.is_empty();
-        still = if moves || coming.len() > 0 {
+        let is_active = !bundles.is_empty() || !cluster.state.active.is_empty();
+        idle_rounds = if is_active || arrivals.len() > 0 {
             0
         } else {
-            still + 1
+            idle_rounds + 1
         };
-        if still == 5 {
-            let fits = started(&cluster.decide("fifo"));
-            return match fits.as_slice() {
+        if idle_rounds == 5 {
+            let startable = started_jobs(&cluster.decide("fifo"));
+            return match startable.as_slice() {
                 [] => Ok(()),
                 jobs => Err(format!(
                     "jobs {jobs:?} fit and wait for ever: {:?}",
-                    plan_of(cluster)
+                    describe_pending(cluster)
                 )),
             };
         }
     }
-    Err(format!("it never ends: {:?}", plan_of(cluster)))
+    Err(format!("it never ends: {:?}", describe_pending(cluster)))
 }
 
-fn plan_of(cluster: &Cluster) -> Vec<String> {
+fn describe_pending(cluster: &RoundCluster) -> Vec<String> {
     let pending = cluster.state.pending.iter();
     let pending = pending.filter_map(|key| cluster.state.job(key.job));
     pending
@@ -184,85 +204,85 @@ fn plan_of(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn nobody_waits_for_ever() {
+fn no_schedulable_job_starves() {
     let node = (0u16..9, prop::sample::select(vec!["a100", "h100"]));
     let nodes = prop::collection::vec(node, 1..5);
-    let jobs = prop::collection::vec(asked(), 1..10);
-    let runs = (nodes, jobs);
-    let failures = LIVING.iter().filter_map(|name| {
+    let jobs = prop::collection::vec(arb_job(), 1..10);
+    let cases = (nodes, jobs);
+    let failures = POLICIES.iter().filter_map(|name| {
         let config = ProptestConfig {
-            cases: CASES,
+            cases: CASES_PER_POLICY,
             failure_persistence: None,
             ..ProptestConfig::default()
         };
-        let lived = TestRunner::new(config).run(&runs, |(nodes, jobs)| {
+        let result = TestRunner::new(config).run(&cases, |(nodes, jobs)| {
             let mut policy = by_name(name).expect("it is listed");
-            let lived = live(&mut mixed(&nodes), &mut *policy, &jobs);
-            lived.map_err(TestCaseError::fail)
+            let result = run_until_idle(&mut mixed_cluster(&nodes), &mut *policy, &jobs);
+            result.map_err(TestCaseError::fail)
         });
-        Some(format!("{name}: {}", lived.err()?))
+        Some(format!("{name}: {}", result.err()?))
     });
     let failures: Vec<String> = failures.collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
-fn nobody_waits_behind_a_job_that_has_the_gpus_and_never_the_cpus() {
-    let workers = |workers, milligpu, cpus, priority| Asked {
+fn job_that_never_gets_enough_cpus_blocks_no_others() {
+    let workers = |workers, milligpu, cpus, priority| JobParams {
         workers,
         milligpu,
         cpus,
         priority,
         is_gang: true,
-        runs_s: 1,
-        ..Asked::default()
+        runtime_s: 1,
+        ..JobParams::default()
     };
-    for name in LIVING {
+    for name in POLICIES {
         for first in [workers(8, 250, 4, 1), workers(1, 2_000, 17, 1)] {
             let mut policy = by_name(name).expect("it is listed");
             let jobs = [first, workers(3, 1_000, 0, 0)];
-            let lived = live(&mut mixed(&[(4, "a100")]), &mut *policy, &jobs);
-            assert_eq!(lived, Ok(()), "{name}");
+            let result = run_until_idle(&mut mixed_cluster(&[(4, "a100")]), &mut *policy, &jobs);
+            assert_eq!(result, Ok(()), "{name}");
         }
     }
 }
 
-/// Eight workers that need more than the CPUs of any eight GPUs.
-fn gang() -> JobSpec {
+/// Eight workers that need more CPUs than a node with eight GPUs has.
+fn cpu_heavy_gang() -> JobSpec {
     let mut gang = job(8, 1_000);
     gang.groups[0].resources.millicpu = 4_000;
     gang
 }
 
 #[test]
-fn a_gang_that_fits_only_on_two_gpu_models_starts_there() {
+fn gang_spans_two_gpu_models_if_it_must() {
     for name in ["sia", "flow", "learned", "gavel", "pollux"] {
-        let mut cluster = mixed(&[(8, "a100"), (8, "h100")]);
-        let gang = cluster.submit(gang()).expect("it fits");
-        assert_eq!(started(&cluster.decide(name)), [gang.0], "{name}");
+        let mut cluster = mixed_cluster(&[(8, "a100"), (8, "h100")]);
+        let gang = cluster.submit(cpu_heavy_gang()).expect("it fits");
+        assert_eq!(started_jobs(&cluster.decide(name)), [gang.0], "{name}");
     }
 }
 
 #[test]
-fn a_gang_does_not_wait_for_a_job_that_stays_if_it_fits_beside_it() {
+fn gang_starts_beside_an_unmovable_job() {
     for name in ["sia", "gavel", "pollux"] {
-        let mut cluster = mixed(&[(4, "a100"), (8, "h100")]);
-        let mut stays = job(2, 1_000);
-        stays.groups[0].resources.gpu_types = vec!["h100".to_owned()];
-        let stays = cluster.submit(stays).expect("it fits");
+        let mut cluster = mixed_cluster(&[(4, "a100"), (8, "h100")]);
+        let mut blocker = job(2, 1_000);
+        blocker.groups[0].resources.gpu_types = vec!["h100".to_owned()];
+        let blocker = cluster.submit(blocker).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.begin(stays);
-        // Nobody knows how fast the first one is, so it stays until it ends. Eight are free on one model without it.
+        cluster.start_tasks(blocker);
+        // The blocker's speed is unknown, so it is never moved. Without it, the gang would fit on one model.
         let gang = cluster.submit(job(8, 1_000)).expect("it fits");
-        assert_eq!(started(&cluster.decide(name)), [gang.0], "{name}");
+        assert_eq!(started_jobs(&cluster.decide(name)), [gang.0], "{name}");
     }
 }
 
 #[test]
-fn a_job_gets_no_more_workers_than_there_are_cpus_for() {
+fn worker_count_is_limited_by_cpus() {
     for name in ["sia", "flow", "learned", "gavel", "pollux"] {
-        let mut cluster = mixed(&[(8, "a100")]);
-        let mut spec = gang();
+        let mut cluster = mixed_cluster(&[(8, "a100")]);
+        let mut spec = cpu_heavy_gang();
         spec.groups[0].min_workers = 2;
         cluster.submit(spec).expect("it fits");
         let plan = cluster.decide(name);
@@ -273,19 +293,21 @@ fn a_job_gets_no_more_workers_than_there_are_cpus_for() {
 }
 
 #[test]
-fn a_job_starts_once_others_have_left_it_cpus() {
-    let mut cluster = mixed(&[(8, "a100")]);
-    let mut host = job(1, 0);
-    host.groups[0].resources.millicpu = 15_000;
-    let host = cluster.submit(host).expect("it fits");
+fn job_starts_once_cpus_are_freed() {
+    let mut cluster = mixed_cluster(&[(8, "a100")]);
+    let mut cpu_job = job(1, 0);
+    cpu_job.groups[0].resources.millicpu = 15_000;
+    let cpu_job = cluster.submit(cpu_job).expect("it fits");
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    cluster.begin(host);
-    let mut spec = gang();
+    cluster.start_tasks(cpu_job);
+    let mut spec = cpu_heavy_gang();
     spec.groups[0].min_workers = 2;
-    let waits = cluster.submit(spec).expect("it fits");
-    cluster.insights.insert(waits, known(100_000.0, 0.0));
+    let pending = cluster.submit(spec).expect("it fits");
+    cluster
+        .estimates
+        .insert(pending, job_estimate(100_000.0, 0.0));
     let mut sia = by_name("sia:interval=0").expect("it is listed");
-    assert_eq!(started(&cluster.ask(&mut *sia)), [0; 0]);
-    cluster.end(host);
-    assert_eq!(started(&cluster.ask(&mut *sia)), [waits.0]);
+    assert_eq!(started_jobs(&cluster.plan_with(&mut *sia)), [0; 0]);
+    cluster.end(cpu_job);
+    assert_eq!(started_jobs(&cluster.plan_with(&mut *sia)), [pending.0]);
 }

@@ -1,25 +1,28 @@
-//! Whole rounds of every policy: what it proposes becomes a plan that `apply` accepts, and the order is the one that
-//! its documentation tells.
+//! Tests of full scheduling rounds: every policy's proposals become plans that `apply` accepts, in the documented
+//! order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_baselines::{NAMES, by_name};
-use berth_planner::View;
-use berth_planner::estimate::{Configuration, Insight, Insights, Record, Speed};
-use berth_planner::goodput::{BatchLimits, GpuSpeedModel, GradientNoise, Observation};
+use berth_planner::ClusterSnapshot;
+use berth_planner::estimate::{
+    JobEstimate, JobEstimates, JobSpeed, TrainingHistory, WorkerConfiguration,
+};
+use berth_planner::goodput::{BatchLimits, GpuSpeedModel, GradientNoise, StepObservation};
 use berth_planner::policy::Policy;
 use berth_planner::{Plan, PlanLimits, WaitCode, decide};
-use berth_policy::Priors;
+use berth_policy::FamilyPriors;
 use berth_policy::flow::FlowConfig;
-use berth_policy::history::History;
-use berth_policy::learned::{Artifact, Learned, Network, features};
+use berth_policy::history::RuntimeHistory;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, features};
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, ProposalTag};
 use berth_state::{Command, LogEntry, State};
 use berth_types::{
-    ArraySpec, CheckpointRecord, Dependency, Evidence, Finding, GpuInfo, GroupSpec, Indices, JobId,
-    JobSpec, NodeSpec, Resources, TaskExit, TaskInventory, TaskKey, When,
+    ArraySpec, CheckpointRecord, DependencyKind, GpuInfo, GroupSpec, HealthEvidence, HealthFinding,
+    IndexRanges, JobDependency, JobId, JobSpec, NodeSpec, TaskExit, TaskInventory, TaskKey,
+    WorkerResources,
 };
 use proptest::prelude::*;
 
@@ -34,7 +37,7 @@ mod placement;
 const START_MS: u64 = 1_000_000;
 
 /// Policies with settings that change what they do. None blocks for ever behind a job that cannot start.
-const SETTINGS: [&str; 7] = [
+const POLICY_VARIANTS: [&str; 7] = [
     "fifo:preempt=yes",
     "fifo:backfill=greedy",
     "sjf:backfill=none",
@@ -44,15 +47,15 @@ const SETTINGS: [&str; 7] = [
     "soft:min_run=1+las:queues=1",
 ];
 
-struct Cluster {
+struct RoundCluster {
     state: State,
     now_ms: u64,
     submitted: u128,
-    insights: Insights,
-    telemetry: berth_state::health::Telemetry,
+    estimates: JobEstimates,
+    telemetry: berth_state::health::GpuTelemetry,
 }
 
-impl Cluster {
+impl RoundCluster {
     fn new(nodes: &[u16]) -> Self {
         let mut cluster = Self {
             state: State {
@@ -61,16 +64,16 @@ impl Cluster {
             },
             now_ms: START_MS,
             submitted: 0,
-            insights: Insights::new(),
+            estimates: JobEstimates::new(),
             telemetry: Default::default(),
         };
         for (index, gpus) in nodes.iter().enumerate() {
             let spec = Arc::new(node(index, *gpus));
-            let done = cluster.commit(Command::RegisterNode {
+            let result = cluster.commit(Command::RegisterNode {
                 spec,
                 incarnation: 1,
             });
-            assert_eq!(done, CommandResult::Done);
+            assert_eq!(result, CommandResult::Done);
         }
         cluster
     }
@@ -98,36 +101,38 @@ impl Cluster {
     }
 
     fn decide(&self, policy: &str) -> Plan {
-        self.ask(&mut *by_name(policy).expect("it is listed"))
+        self.plan_with(&mut *by_name(policy).expect("it is listed"))
     }
 
-    fn ask(&self, policy: &mut dyn Policy) -> Plan {
+    fn plan_with(&self, policy: &mut dyn Policy) -> Plan {
         decide(policy, &self.view(), &PlanLimits::default())
     }
 
-    fn view(&self) -> View {
-        View {
+    fn view(&self) -> ClusterSnapshot {
+        ClusterSnapshot {
             round: 1,
             seed: 1,
             now_ms: self.now_ms,
             state: self.state.clone(),
-            insights: self.insights.clone(),
+            estimates: self.estimates.clone(),
             pools: Arc::default(),
             telemetry: self.telemetry.clone(),
         }
     }
 
-    /// A round, with the tasks that it stops gone at once; then another one if it stopped some.
+    /// Runs rounds until one evicts nothing. Evicted jobs exit at once.
     fn round(&mut self, policy: &mut dyn Policy) {
         for _ in 0..8 {
-            let plan = self.ask(policy);
+            let plan = self.plan_with(policy);
             let evicted = plan.bundles.iter().flat_map(|bundle| &bundle.evictions);
             let evicted: Vec<JobId> = evicted.map(|eviction| eviction.job).collect();
-            self.carry_out(plan);
+            self.apply_plan(plan);
             if evicted.is_empty() {
                 return;
             }
-            evicted.into_iter().for_each(|job| self.leave(job));
+            evicted
+                .into_iter()
+                .for_each(|job| self.finish_eviction(job));
         }
         panic!("evicts without end");
     }
@@ -136,8 +141,8 @@ impl Cluster {
         self.state.active.iter().map(|job| job.0).collect()
     }
 
-    fn carry_out(&mut self, plan: Plan) {
-        self.commit(Command::RecordTurns(plan.turns));
+    fn apply_plan(&mut self, plan: Plan) {
+        self.commit(Command::RecordTurns(plan.fifo_starts));
         self.commit(Command::OpenBackfillWindows(
             plan.backfill_windows.into_iter().collect(),
         ));
@@ -151,8 +156,7 @@ impl Cluster {
         }
     }
 
-    /// Its tasks run.
-    fn begin(&mut self, job: JobId) {
+    fn start_tasks(&mut self, job: JobId) {
         let record = Arc::clone(self.state.job(job).expect("it is there"));
         let attempt = record.attempt.as_ref().expect("it is placed");
         for task in &attempt.tasks {
@@ -169,8 +173,7 @@ impl Cluster {
         }
     }
 
-    /// It has saved what it has done.
-    fn save(&mut self, job: JobId) {
+    fn checkpoint(&mut self, job: JobId) {
         let record = CheckpointRecord {
             epoch: self.state.job(job).expect("it is there").epoch,
             step: self.state.next_event,
@@ -186,24 +189,24 @@ impl Cluster {
         });
     }
 
-    /// All placed jobs run, and would save on request.
-    fn train(&mut self) {
+    /// Starts the tasks of all placed jobs, and marks the jobs as able to checkpoint on request.
+    fn start_training(&mut self) {
         for job in self.state.active.clone() {
-            self.begin(job);
-            self.insights.insert(
+            self.start_tasks(job);
+            self.estimates.insert(
                 job,
-                Arc::new(Insight {
-                    saves: true,
-                    ..Insight::default()
+                Arc::new(JobEstimate {
+                    checkpoints_on_stop: true,
+                    ..JobEstimate::default()
                 }),
             );
         }
     }
 
-    /// An evicted job saves if it is asked to, and ends.
-    fn leave(&mut self, job: JobId) {
-        if self.state.jobs[&job].is_asked_to_save() {
-            self.save(job);
+    /// Ends an evicted job, after a checkpoint if one was requested.
+    fn finish_eviction(&mut self, job: JobId) {
+        if self.state.jobs[&job].is_checkpoint_requested() {
+            self.checkpoint(job);
         }
         self.end(job);
     }
@@ -265,9 +268,9 @@ fn job(workers: u32, milligpu: u32) -> JobSpec {
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()
@@ -280,14 +283,14 @@ fn job(workers: u32, milligpu: u32) -> JobSpec {
     }
 }
 
-fn started(plan: &Plan) -> Vec<u64> {
+fn started_jobs(plan: &Plan) -> Vec<u64> {
     let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
     starts.map(|start| start.job.0).collect()
 }
 
 #[test]
-fn fifo_goes_by_priority_then_arrival() {
-    let mut cluster = Cluster::new(&[2]);
+fn fifo_orders_by_priority_then_arrival() {
+    let mut cluster = RoundCluster::new(&[2]);
     for priority in [0, 0, 5] {
         let spec = JobSpec {
             priority,
@@ -295,12 +298,12 @@ fn fifo_goes_by_priority_then_arrival() {
         };
         cluster.submit(spec).expect("it fits");
     }
-    assert_eq!(started(&cluster.decide("fifo")), [3, 1]);
+    assert_eq!(started_jobs(&cluster.decide("fifo")), [3, 1]);
 }
 
 #[test]
 fn srtf_takes_the_shortest_first() {
-    let mut cluster = Cluster::new(&[1]);
+    let mut cluster = RoundCluster::new(&[1]);
     for expected_ms in [0, 9_000, 3_000] {
         let spec = JobSpec {
             expected_ms,
@@ -308,33 +311,33 @@ fn srtf_takes_the_shortest_first() {
         };
         cluster.submit(spec).expect("it fits");
     }
-    assert_eq!(started(&cluster.decide("srtf")), [3]);
-    assert_eq!(started(&cluster.decide("fifo")), [1]);
+    assert_eq!(started_jobs(&cluster.decide("srtf")), [3]);
+    assert_eq!(started_jobs(&cluster.decide("fifo")), [1]);
 }
 
 #[test]
-fn best_fit_keeps_room_that_fifo_breaks_up() {
-    // In order, the first job takes part of the small node, and the third no longer fits anywhere.
-    let mut cluster = Cluster::new(&[4, 6]);
+fn best_fit_avoids_fragmentation_that_fifo_causes() {
+    // Under FIFO, the first job takes part of the small node, and the third no longer fits anywhere.
+    let mut cluster = RoundCluster::new(&[4, 6]);
     for milligpu in [2_000, 4_000, 4_000] {
         cluster.submit(job(1, milligpu)).expect("it fits");
     }
-    assert_eq!(started(&cluster.decide("fifo")), [1, 2]);
-    assert_eq!(started(&cluster.decide("best-fit")), [1, 2, 3]);
+    assert_eq!(started_jobs(&cluster.decide("fifo")), [1, 2]);
+    assert_eq!(started_jobs(&cluster.decide("best-fit")), [1, 2, 3]);
 }
 
 #[test]
-fn best_fit_decides_who_starts_in_the_order_of_fifo() {
-    let mut cluster = Cluster::new(&[4]);
+fn best_fit_admits_jobs_in_fifo_order() {
+    let mut cluster = RoundCluster::new(&[4]);
     for milligpu in [1_000, 4_000] {
         cluster.submit(job(1, milligpu)).expect("it fits");
     }
-    assert_eq!(started(&cluster.decide("best-fit")), [1]);
+    assert_eq!(started_jobs(&cluster.decide("best-fit")), [1]);
 }
 
 #[test]
-fn sjf_and_qssf_differ_in_what_they_call_short() {
-    let mut cluster = Cluster::new(&[4]);
+fn sjf_orders_by_runtime_and_qssf_by_gpu_time() {
+    let mut cluster = RoundCluster::new(&[4]);
     for (gpus, expected_ms) in [(4, 2_000), (1, 3_000)] {
         let spec = JobSpec {
             expected_ms,
@@ -342,21 +345,24 @@ fn sjf_and_qssf_differ_in_what_they_call_short() {
         };
         cluster.submit(spec).expect("it fits");
     }
-    assert_eq!(started(&cluster.decide("sjf")), [1]);
-    assert_eq!(started(&cluster.decide("qssf:estimate=given")), [2]);
+    assert_eq!(started_jobs(&cluster.decide("sjf")), [1]);
+    assert_eq!(started_jobs(&cluster.decide("qssf:estimate=given")), [2]);
 }
 
 #[test]
-fn without_backfill_nothing_passes_a_job_that_does_not_fit() {
-    let mut cluster = Cluster::new(&[4]);
+fn blocked_job_is_not_overtaken_without_backfill() {
+    let mut cluster = RoundCluster::new(&[4]);
     for gpus in [2, 4, 1] {
         cluster.submit(job(1, 1_000 * gpus)).expect("it fits");
     }
-    assert_eq!(started(&cluster.decide("fifo:backfill=none")), [1]);
-    assert_eq!(started(&cluster.decide("fifo:backfill=greedy")), [1, 3]);
+    assert_eq!(started_jobs(&cluster.decide("fifo:backfill=none")), [1]);
+    assert_eq!(
+        started_jobs(&cluster.decide("fifo:backfill=greedy")),
+        [1, 3]
+    );
 }
 
-fn short(gpus: u32, seconds: u64) -> JobSpec {
+fn timed_job(gpus: u32, seconds: u64) -> JobSpec {
     JobSpec {
         expected_ms: 1_000 * seconds,
         ..job(1, 1_000 * gpus)
@@ -364,17 +370,17 @@ fn short(gpus: u32, seconds: u64) -> JobSpec {
 }
 
 #[test]
-fn a_shorter_job_takes_the_place_of_a_longer_one_and_of_no_more_than_it_needs() {
-    let mut cluster = Cluster::new(&[2, 2]);
+fn srtf_preempts_no_more_longer_jobs_than_needed() {
+    let mut cluster = RoundCluster::new(&[2, 2]);
     let mut srtf = by_name("srtf:preempt=yes").expect("it is there");
     for seconds in [100, 200, 300, 400] {
-        cluster.submit(short(1, seconds)).expect("it fits");
+        cluster.submit(timed_job(1, seconds)).expect("it fits");
     }
     cluster.round(&mut *srtf);
     assert_eq!(cluster.running(), [1, 2, 3, 4]);
-    cluster.train();
+    cluster.start_training();
     cluster.now_ms += 1_000;
-    cluster.submit(short(2, 10)).expect("it fits");
+    cluster.submit(timed_job(2, 10)).expect("it fits");
     cluster.round(&mut *srtf);
     assert_eq!(
         cluster.running(),
@@ -382,24 +388,24 @@ fn a_shorter_job_takes_the_place_of_a_longer_one_and_of_no_more_than_it_needs() 
         "the two longest sat on one node"
     );
     cluster.now_ms += 1_000;
-    cluster.submit(short(1, 250)).expect("it fits");
+    cluster.submit(timed_job(1, 250)).expect("it fits");
     cluster.round(&mut *srtf);
     assert_eq!(cluster.running(), [1, 2, 5], "who runs has less before it");
-    assert_eq!(cluster.state.reservations.len(), 0);
+    assert_eq!(cluster.state.nominations.len(), 0);
 }
 
 #[test]
-fn nobody_is_evicted_for_a_start_that_would_not_fit() {
-    let mut cluster = Cluster::new(&[2, 1, 1]);
+fn no_job_is_evicted_for_a_start_that_would_not_fit() {
+    let mut cluster = RoundCluster::new(&[2, 1, 1]);
     let mut srtf = by_name("srtf:preempt=yes").expect("it is there");
     for seconds in [900, 900, 5, 5] {
-        cluster.submit(short(1, seconds)).expect("it fits");
+        cluster.submit(timed_job(1, seconds)).expect("it fits");
         cluster.round(&mut *srtf);
     }
-    cluster.train();
+    cluster.start_training();
     // Two GPUs would be vacated, but on two nodes.
-    cluster.submit(short(2, 50)).expect("it fits");
-    let plan = cluster.ask(&mut *srtf);
+    cluster.submit(timed_job(2, 50)).expect("it fits");
+    let plan = cluster.plan_with(&mut *srtf);
     assert_eq!((plan.stats.evictions, plan.stats.refused), (0, 0));
     cluster.end(JobId(3));
     cluster.end(JobId(4));
@@ -408,8 +414,8 @@ fn nobody_is_evicted_for_a_start_that_would_not_fit() {
 }
 
 #[test]
-fn who_has_had_much_service_makes_room_and_comes_back_once_it_starved() {
-    let mut cluster = Cluster::new(&[1]);
+fn las_demotes_by_attained_service_and_promotes_on_starvation() {
+    let mut cluster = RoundCluster::new(&[1]);
     let mut las = by_name("las:queues=10,starvation=2").expect("it is there");
     cluster.submit(job(1, 1_000)).expect("it fits");
     cluster.round(&mut *las);
@@ -417,11 +423,11 @@ fn who_has_had_much_service_makes_room_and_comes_back_once_it_starved() {
     cluster.submit(job(1, 1_000)).expect("it fits");
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [1], "both are in the first queue");
-    cluster.train();
+    cluster.start_training();
     cluster.now_ms += 1_000;
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [2], "ten GPU-seconds are over");
-    cluster.train();
+    cluster.start_training();
     cluster.now_ms += 9_000;
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [2]);
@@ -435,8 +441,8 @@ fn who_has_had_much_service_makes_room_and_comes_back_once_it_starved() {
 }
 
 #[test]
-fn qssf_learns_from_the_jobs_of_a_user_that_ended() {
-    let mut cluster = Cluster::new(&[1]);
+fn qssf_learns_from_a_users_finished_jobs() {
+    let mut cluster = RoundCluster::new(&[1]);
     let mut qssf = by_name("qssf").expect("it is there");
     let named = |name: &str| JobSpec {
         name: name.to_owned(),
@@ -462,40 +468,44 @@ fn qssf_learns_from_the_jobs_of_a_user_that_ended() {
     };
     let order = [id("short-3"), id("other"), id("long-3")];
     for expected in order {
-        let plan = cluster.ask(&mut *qssf);
-        assert_eq!(started(&plan), [expected.0]);
-        cluster.carry_out(plan);
+        let plan = cluster.plan_with(&mut *qssf);
+        assert_eq!(started_jobs(&plan), [expected.0]);
+        cluster.apply_plan(plan);
         cluster.now_ms += 1;
         cluster.end(expected);
     }
 }
 
 #[test]
-fn soft_rules_let_a_job_rest_and_weigh_what_an_eviction_throws_away() {
-    let mut cluster = Cluster::new(&[1]);
+fn soft_rules_enforce_a_minimum_run_and_price_lost_work() {
+    let mut cluster = RoundCluster::new(&[1]);
     let mut hard = by_name("srtf:preempt=yes").expect("it is there");
     let mut soft = by_name("soft:price=0.5,min_run=60+srtf:preempt=yes").expect("it is there");
-    cluster.submit(short(1, 10_000)).expect("it fits");
+    cluster.submit(timed_job(1, 10_000)).expect("it fits");
     cluster.round(&mut *soft);
-    cluster.train();
-    cluster.submit(short(1, 200)).expect("it fits");
+    cluster.start_training();
+    cluster.submit(timed_job(1, 200)).expect("it fits");
     let evictions = |plan: Plan| plan.stats.evictions;
     cluster.now_ms += 59_000;
-    assert_eq!(evictions(cluster.ask(&mut *hard)), 1);
-    assert_eq!(evictions(cluster.ask(&mut *soft)), 0, "it has not rested");
+    assert_eq!(evictions(cluster.plan_with(&mut *hard)), 1);
+    assert_eq!(
+        evictions(cluster.plan_with(&mut *soft)),
+        0,
+        "it has not rested"
+    );
     cluster.now_ms += 1_000;
     assert_eq!(
-        evictions(cluster.ask(&mut *soft)),
+        evictions(cluster.plan_with(&mut *soft)),
         1,
         "60 s are less than half of 200 s"
     );
     cluster.now_ms += 41_000;
     assert_eq!(
-        evictions(cluster.ask(&mut *soft)),
+        evictions(cluster.plan_with(&mut *soft)),
         0,
         "101 s are lost for 200 s"
     );
-    assert_eq!(evictions(cluster.ask(&mut *hard)), 1);
+    assert_eq!(evictions(cluster.plan_with(&mut *hard)), 1);
 }
 
 proptest! {
@@ -505,43 +515,43 @@ proptest! {
     fn every_policy_finishes_every_job_that_fits(
         nodes in prop::collection::vec(1u16..9, 1..5),
         jobs in prop::collection::vec((1u32..5, 0usize..6, 0u64..4, 0i32..3, 0u32..3), 1..25),
-        policy in 0usize..NAMES.len() + SETTINGS.len(),
+        policy in 0usize..NAMES.len() + POLICY_VARIANTS.len(),
     ) {
-        let name = NAMES.iter().chain(&SETTINGS).nth(policy).expect("it is listed");
-        let mut cluster = Cluster::new(&nodes);
-        let mut before = None;
-        for (number, (workers, size, seconds, priority, more)) in jobs.into_iter().enumerate() {
+        let name = NAMES.iter().chain(&POLICY_VARIANTS).nth(policy).expect("it is listed");
+        let mut cluster = RoundCluster::new(&nodes);
+        let mut previous = None;
+        for (number, (workers, size, seconds, priority, extra_workers)) in jobs.into_iter().enumerate() {
             let mut spec = job(workers, [0, 300, 500, 1_000, 1_000, 2_000][size]);
-            spec.groups[0].max_workers += more;
+            spec.groups[0].max_workers += extra_workers;
             spec.expected_ms = 1_000 * seconds;
             spec.priority = priority;
             if number % 4 == 3 {
                 spec.array = Some(Box::new(ArraySpec {
-                    indices: Indices::of_numbers(0..1 + number as u32 % 5),
+                    indices: IndexRanges::from_sorted(0..1 + number as u32 % 5),
                     limit: number as u32 % 3,
                     ..ArraySpec::default()
                 }));
             }
-            if let Some(job) = before.filter(|_| number % 3 == 2) {
-                spec.starts.after.push(Dependency { job, when: When::Any });
+            if let Some(job) = previous.filter(|_| number % 3 == 2) {
+                spec.starts.after.push(JobDependency { job, when: DependencyKind::Any });
             }
-            before = cluster.submit(spec);
+            previous = cluster.submit(spec);
         }
         for round in 0.. {
             prop_assert!(round < 2_000, "{} gets nowhere", name);
             let plan = cluster.decide(name);
             prop_assert_eq!(&plan, &cluster.decide(name), "equal views give equal plans");
             if plan.bundles.is_empty() && cluster.state.active.is_empty() {
-                // What is left does not fit the empty cluster.
-                prop_assert_eq!(plan.waiting.len(), cluster.state.pending.len());
-                for reason in plan.waiting.values() {
+                // The remaining jobs do not fit even the empty cluster.
+                prop_assert_eq!(plan.wait_reasons.len(), cluster.state.pending.len());
+                for reason in plan.wait_reasons.values() {
                     prop_assert_eq!(reason.code, WaitCode::ReqNodeNotAvail);
                 }
                 break;
             }
             let evicted = plan.bundles.iter().flat_map(|bundle| bundle.evictions.clone());
             let evicted: Vec<JobId> = evicted.map(|eviction| eviction.job).collect();
-            cluster.carry_out(plan);
+            cluster.apply_plan(plan);
             cluster.now_ms += 1_000;
             if !evicted.is_empty() {
                 evicted.into_iter().for_each(|job| cluster.end(job));

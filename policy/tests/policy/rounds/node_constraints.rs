@@ -1,38 +1,39 @@
-//! Every policy knows which nodes suit a job: it proposes places that hold, and evicts only where the job can go.
+//! Tests that every policy respects node constraints: it proposes valid placements, and evicts only where the job can
+//! run.
 
 use std::collections::BTreeSet;
 
-use berth_types::{Setup, Within};
+use berth_types::{JobEnvironment, TopologyScope};
 
-use super::elastic::known;
+use super::elastic::job_estimate;
 use super::*;
 
-/// Those that make room for a higher priority.
-const EVICTING: [&str; 3] = ["fifo:preempt=yes", "flow", "learned"];
+/// The policies that preempt for a higher priority.
+const PREEMPTING_POLICIES: [&str; 3] = ["fifo:preempt=yes", "flow", "learned"];
 
-type Select = fn(&mut JobSpec);
+type Constrain = fn(&mut JobSpec);
 
-/// Ways to ask for the last of the four nodes alone.
-const LAST_NODE: [Select; 4] = [
+/// Constraints that only the last of the four nodes satisfies.
+const LAST_NODE_CONSTRAINTS: [Constrain; 4] = [
     |job| job.groups[0].nodes = vec!["n3".into()],
     |job| job.groups[0].exclude_nodes = ["n0", "n1", "n2"].map(String::from).into(),
     |job| job.groups[0].node_labels = [("disk".into(), "fast".into())].into(),
     |job| {
-        job.setup = Some(Arc::new(Setup {
+        job.setup = Some(Arc::new(JobEnvironment {
             output: "/logs/out".into(),
-            ..Setup::default()
+            ..JobEnvironment::default()
         }));
     },
 ];
 
 fn policies() -> impl Iterator<Item = &'static str> {
     let wrapped = ["soft+sia", "autoscale+flow"];
-    NAMES.into_iter().chain(SETTINGS).chain(wrapped)
+    NAMES.into_iter().chain(POLICY_VARIANTS).chain(wrapped)
 }
 
-/// Four nodes with four GPUs, in two racks by turns. The last one has a label, and an agent that can write output files.
-fn racks() -> Cluster {
-    let mut cluster = Cluster::new(&[]);
+/// Four nodes with four GPUs, alternating between two racks. The last one has a label, and an agent that can write output files.
+fn two_rack_cluster() -> RoundCluster {
+    let mut cluster = RoundCluster::new(&[]);
     for index in 0..4 {
         let mut spec = node(index, 4);
         spec.rack = format!("r{}", index % 2);
@@ -46,27 +47,27 @@ fn racks() -> Cluster {
     cluster
 }
 
-/// The same, with a long job on each GPU but for so many on each node.
-fn busy(free: [usize; 4]) -> Cluster {
-    let mut cluster = racks();
+/// A `two_rack_cluster` with a long job on every GPU, except for `free[i]` GPUs on node `i`.
+fn busy_cluster(free: [usize; 4]) -> RoundCluster {
+    let mut cluster = two_rack_cluster();
     let jobs: Vec<JobId> = (0..16)
-        .filter_map(|_| cluster.submit(short(1, 9_000)))
+        .filter_map(|_| cluster.submit(timed_job(1, 9_000)))
         .collect();
     cluster.round(&mut *by_name("fifo").expect("it is listed"));
-    jobs.iter().for_each(|job| cluster.begin(*job));
+    jobs.iter().for_each(|job| cluster.start_tasks(*job));
     for (node, free) in free.into_iter().enumerate() {
-        let here = jobs
+        let on_node = jobs
             .iter()
             .filter(|job| nodes_of(&cluster, **job) == [node]);
-        let here: Vec<JobId> = here.take(free).copied().collect();
-        here.into_iter().for_each(|job| cluster.end(job));
+        let on_node: Vec<JobId> = on_node.take(free).copied().collect();
+        on_node.into_iter().for_each(|job| cluster.end(job));
     }
     cluster.now_ms += 5_000;
     cluster
 }
 
-/// Numbers of the nodes that a job runs on, ascending.
-fn nodes_of(cluster: &Cluster, job: JobId) -> Vec<usize> {
+/// Indices of the nodes that a job runs on, ascending.
+fn nodes_of(cluster: &RoundCluster, job: JobId) -> Vec<usize> {
     let attempt = cluster.state.job(job).and_then(|job| job.attempt.as_ref());
     let tasks = attempt.iter().flat_map(|attempt| &attempt.tasks);
     let name = |task: &berth_types::TaskRecord| cluster.state.nodes[&task.placement.node].name();
@@ -74,20 +75,20 @@ fn nodes_of(cluster: &Cluster, job: JobId) -> Vec<usize> {
     nodes.collect::<BTreeSet<usize>>().into_iter().collect()
 }
 
-/// Short, and with a high priority: whatever a policy looks at, this one comes first.
-fn urgent(workers: u32, select: Select) -> JobSpec {
+/// A short job with a high priority, which every policy ranks first.
+fn urgent_job(workers: u32, constrain: Constrain) -> JobSpec {
     let mut spec = JobSpec {
         priority: 5,
         expected_ms: 10_000,
         ..job(workers, 1_000)
     };
-    select(&mut spec);
+    constrain(&mut spec);
     spec
 }
 
-/// A round, and the next if it evicts. For each job that was evicted, the node that it was on.
-fn evictions(cluster: &mut Cluster, name: &str) -> Vec<usize> {
-    // `fifo` evicts only for who has waited for as long as the victims lose.
+/// Runs a round, and a second one if it evicts. Returns the nodes that the evicted jobs were on.
+fn run_evictions(cluster: &mut RoundCluster, name: &str) -> Vec<usize> {
+    // `fifo` preempts only for a job that has waited as long as the work that the victims would lose.
     cluster.now_ms += 60_000;
     let plan = cluster.decide(name);
     assert_eq!((plan.stats.refused, plan.stats.replaced), (0, 0), "{name}");
@@ -97,61 +98,69 @@ fn evictions(cluster: &mut Cluster, name: &str) -> Vec<usize> {
         .iter()
         .flat_map(|job| nodes_of(cluster, *job))
         .collect();
-    cluster.carry_out(plan);
+    cluster.apply_plan(plan);
     if !evicted.is_empty() {
-        evicted.into_iter().for_each(|job| cluster.leave(job));
-        cluster.carry_out(cluster.decide(name));
+        evicted
+            .into_iter()
+            .for_each(|job| cluster.finish_eviction(job));
+        cluster.apply_plan(cluster.decide(name));
     }
     nodes
 }
 
 #[test]
-fn a_job_starts_on_the_node_that_suits_it_and_nobody_leaves_while_there_is_room() {
+fn constrained_job_starts_without_evictions_if_its_node_has_capacity() {
     for name in policies() {
-        for (way, select) in LAST_NODE.into_iter().enumerate() {
-            for mut cluster in [racks(), busy([2, 0, 0, 3])] {
-                let job = cluster.submit(urgent(2, select)).expect("it fits");
-                assert_eq!(evictions(&mut cluster, name), [0; 0], "{name}, way {way}");
-                assert_eq!(nodes_of(&cluster, job), [3], "{name}, way {way}");
+        for (case, constrain) in LAST_NODE_CONSTRAINTS.into_iter().enumerate() {
+            for mut cluster in [two_rack_cluster(), busy_cluster([2, 0, 0, 3])] {
+                let job = cluster.submit(urgent_job(2, constrain)).expect("it fits");
+                assert_eq!(
+                    run_evictions(&mut cluster, name),
+                    [0; 0],
+                    "{name}, way {case}"
+                );
+                assert_eq!(nodes_of(&cluster, job), [3], "{name}, way {case}");
             }
         }
     }
 }
 
 #[test]
-fn a_gang_starts_in_the_one_domain_that_has_room() {
-    let rack: Select = |job| job.groups[0].within = Some(Within::Rack);
-    let node: Select = |job| job.groups[0].within = Some(Within::Node);
+fn gang_starts_in_the_only_domain_with_capacity() {
+    let rack: Constrain = |job| job.groups[0].within = Some(TopologyScope::Rack);
+    let node: Constrain = |job| job.groups[0].within = Some(TopologyScope::Node);
     for name in policies() {
-        for (free, workers, select, expected) in [
+        for (free, workers, constrain, expected) in [
             ([4, 3, 0, 3], 6, rack, &[1, 3][..]),
             ([1, 2, 3, 2], 3, node, &[2]),
         ] {
-            let mut cluster = busy(free);
-            let job = cluster.submit(urgent(workers, select)).expect("it fits");
-            assert_eq!(evictions(&mut cluster, name), [0; 0], "{name}");
+            let mut cluster = busy_cluster(free);
+            let job = cluster
+                .submit(urgent_job(workers, constrain))
+                .expect("it fits");
+            assert_eq!(run_evictions(&mut cluster, name), [0; 0], "{name}");
             assert_eq!(nodes_of(&cluster, job), expected, "{name}");
         }
     }
 }
 
 #[test]
-fn only_who_is_in_the_way_is_evicted() {
+fn only_jobs_on_eligible_nodes_are_evicted() {
     for name in policies() {
-        for (way, select) in LAST_NODE.into_iter().enumerate() {
-            let mut cluster = busy([0; 4]);
-            let job = cluster.submit(urgent(2, select)).expect("it fits");
-            let evicted = evictions(&mut cluster, name);
-            if EVICTING.contains(&name) || !evicted.is_empty() {
-                assert_eq!(evicted, [3, 3], "{name}, way {way}");
-                assert_eq!(nodes_of(&cluster, job), [3], "{name}, way {way}");
+        for (case, constrain) in LAST_NODE_CONSTRAINTS.into_iter().enumerate() {
+            let mut cluster = busy_cluster([0; 4]);
+            let job = cluster.submit(urgent_job(2, constrain)).expect("it fits");
+            let evicted = run_evictions(&mut cluster, name);
+            if PREEMPTING_POLICIES.contains(&name) || !evicted.is_empty() {
+                assert_eq!(evicted, [3, 3], "{name}, way {case}");
+                assert_eq!(nodes_of(&cluster, job), [3], "{name}, way {case}");
             }
         }
-        let mut cluster = busy([1, 3, 0, 0]);
-        let gang = urgent(8, |job| job.groups[0].within = Some(Within::Rack));
+        let mut cluster = busy_cluster([1, 3, 0, 0]);
+        let gang = urgent_job(8, |job| job.groups[0].within = Some(TopologyScope::Rack));
         let gang = cluster.submit(gang).expect("it fits");
-        let mut evicted = evictions(&mut cluster, name);
-        if EVICTING.contains(&name) || !evicted.is_empty() {
+        let mut evicted = run_evictions(&mut cluster, name);
+        if PREEMPTING_POLICIES.contains(&name) || !evicted.is_empty() {
             evicted.sort_unstable();
             evicted.dedup();
             assert!(
@@ -164,17 +173,17 @@ fn only_who_is_in_the_way_is_evicted() {
 }
 
 #[test]
-fn nobody_is_evicted_for_a_job_that_has_no_place() {
-    let ways: [(u32, Select); 3] = [
-        (5, LAST_NODE[0]),
-        (5, LAST_NODE[1]),
-        (9, |job| job.groups[0].within = Some(Within::Rack)),
+fn no_job_is_evicted_for_an_unplaceable_job() {
+    let cases: [(u32, Constrain); 3] = [
+        (5, LAST_NODE_CONSTRAINTS[0]),
+        (5, LAST_NODE_CONSTRAINTS[1]),
+        (9, |job| job.groups[0].within = Some(TopologyScope::Rack)),
     ];
     for name in policies() {
-        for (workers, select) in ways {
-            let mut cluster = busy([0; 4]);
+        for (workers, constrain) in cases {
+            let mut cluster = busy_cluster([0; 4]);
             cluster
-                .submit(urgent(workers, select))
+                .submit(urgent_job(workers, constrain))
                 .expect("it is sound");
             assert_eq!(cluster.decide(name).bundles, [], "{name}");
         }
@@ -182,23 +191,25 @@ fn nobody_is_evicted_for_a_job_that_has_no_place() {
 }
 
 #[test]
-fn nobody_shrinks_for_the_second_of_two_jobs_that_want_one_place() {
+fn no_job_shrinks_when_two_jobs_compete_for_another_node() {
     for name in ["flow", "learned"] {
-        let mut cluster = Cluster::new(&[4, 4]);
+        let mut cluster = RoundCluster::new(&[4, 4]);
         let mut elastic = job(1, 1_000);
         elastic.groups[0].max_workers = 4;
         let elastic = cluster.submit(elastic).expect("it fits");
         cluster.round(&mut *by_name("fifo").expect("it is listed"));
-        cluster.begin(elastic);
-        cluster.insights.insert(elastic, known(100_000.0, 0.0));
+        cluster.start_tasks(elastic);
+        cluster
+            .estimates
+            .insert(elastic, job_estimate(100_000.0, 0.0));
         assert_eq!(nodes_of(&cluster, elastic), [0]);
         for _ in 0..2 {
-            let second = urgent(3, |job| job.groups[0].nodes = vec!["n1".into()]);
+            let second = urgent_job(3, |job| job.groups[0].nodes = vec!["n1".into()]);
             cluster.submit(second).expect("it fits");
         }
         let plan = cluster.decide(name);
         assert_eq!(
-            (started(&plan).len(), plan.stats.evictions),
+            (started_jobs(&plan).len(), plan.stats.evictions),
             (1, 0),
             "{name}"
         );
@@ -206,8 +217,8 @@ fn nobody_shrinks_for_the_second_of_two_jobs_that_want_one_place() {
 }
 
 #[test]
-fn a_running_job_that_selects_nodes_grows_on_them_and_yields() {
-    let ways: [(Select, &[usize]); 3] = [
+fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
+    let cases: [(Constrain, &[usize]); 3] = [
         (
             |job| job.groups[0].exclude_nodes = vec!["n0".into()],
             &[1, 2],
@@ -216,11 +227,14 @@ fn a_running_job_that_selects_nodes_grows_on_them_and_yields() {
             |job| job.groups[0].nodes = vec!["n0".into(), "n2".into()],
             &[0, 2],
         ),
-        (|job| job.groups[0].within = Some(Within::Rack), &[0, 2]),
+        (
+            |job| job.groups[0].within = Some(TopologyScope::Rack),
+            &[0, 2],
+        ),
     ];
     for name in ["flow", "learned", "sia"] {
-        for (select, expected) in ways {
-            let mut cluster = Cluster::new(&[]);
+        for (constrain, expected) in cases {
+            let mut cluster = RoundCluster::new(&[]);
             for index in 0..3 {
                 let mut spec = node(index, 4);
                 spec.rack = format!("r{}", index % 2);
@@ -228,23 +242,23 @@ fn a_running_job_that_selects_nodes_grows_on_them_and_yields() {
                 cluster.commit(Command::RegisterNode { spec, incarnation });
             }
             let mut spec = job(2, 1_000);
-            select(&mut spec);
+            constrain(&mut spec);
             (spec.groups[0].max_workers, spec.grace_ms) = (12, 30_000);
             let other = cluster.submit(job(10, 1_000)).expect("it fits");
             cluster.round(&mut *by_name("fifo").expect("it is listed"));
             let elastic = cluster.submit(spec).expect("it fits");
             cluster.round(&mut *by_name("fifo").expect("it is listed"));
-            cluster.begin(elastic);
+            cluster.start_tasks(elastic);
             cluster.end(other);
-            cluster.insights.insert(elastic, known(1e6, 0.0));
+            cluster.estimates.insert(elastic, job_estimate(1e6, 0.0));
             cluster.now_ms += 3_600_000;
-            cluster.save(elastic);
-            assert!(!evictions(&mut cluster, name).is_empty(), "{name}");
+            cluster.checkpoint(elastic);
+            assert!(!run_evictions(&mut cluster, name).is_empty(), "{name}");
             assert_eq!(nodes_of(&cluster, elastic), expected, "{name}");
-            cluster.begin(elastic);
+            cluster.start_tasks(elastic);
             if name != "sia" {
-                let large = cluster.submit(urgent(12, |_| ())).expect("it fits");
-                evictions(&mut cluster, name);
+                let large = cluster.submit(urgent_job(12, |_| ())).expect("it fits");
+                run_evictions(&mut cluster, name);
                 assert_eq!(nodes_of(&cluster, large), [0, 1, 2], "{name}");
             }
         }

@@ -1,20 +1,20 @@
-//! Which GPUs jobs get under `learned`.
+//! Tests of which GPUs jobs get under `learned`.
 
-use berth_types::pods::{Kubelet, PodRef, PodReport, Pods};
+use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport};
 use berth_types::{
-    Batch, Drain, GpuCondition, GpuDigest, HeldFor, NodeId, Progress, SecretValue, ServiceSpec,
-    Usage, UsageReport,
+    AllocationKind, BatchSpec, GpuCondition, GpuDigest, JobProgress, MeasuredUsage, NodeDrain,
+    NodeId, SecretValue, ServiceSpec, UsageReport,
 };
 
-use super::order::{Site, of};
+use super::order::{LearnedHarness, user_job};
 use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
-pub(super) const THERMAL: u64 = 0x20;
+pub(super) const THERMAL_THROTTLE: u64 = 0x20;
 
-/// Nodes by model, GiB of memory and GPUs, from `n0` on.
-pub(super) fn site(nodes: &[(&str, u64, u16)]) -> Site {
-    let mut site = Site::new(&[]);
+/// `nodes` holds `(GPU model, GiB per GPU, GPU count)` for `n0`, `n1`, and so on.
+pub(super) fn with_nodes(nodes: &[(&str, u64, u16)]) -> LearnedHarness {
+    let mut harness = LearnedHarness::new(&[]);
     for (index, (model, gib, gpus)) in nodes.iter().enumerate() {
         let mut spec = node(index, *gpus);
         (
@@ -24,31 +24,34 @@ pub(super) fn site(nodes: &[(&str, u64, u16)]) -> Site {
         for gpu in &mut spec.gpus {
             (gpu.model, gpu.mem_bytes) = ((*model).to_owned(), gib << 30);
         }
-        site.cluster.commit(Command::RegisterNode {
+        harness.cluster.commit(Command::RegisterNode {
             spec: Arc::new(spec),
             incarnation: 1,
         });
     }
-    site
+    harness
 }
 
-pub(super) fn on(model: &str, mut spec: JobSpec) -> JobSpec {
+pub(super) fn on_model(model: &str, mut spec: JobSpec) -> JobSpec {
     spec.groups[0].resources.gpu_types = vec![model.to_owned()];
     spec
 }
 
-pub(super) fn lasting(hours: u64, name: &str) -> JobSpec {
+pub(super) fn job_of_hours(hours: u64, name: &str) -> JobSpec {
     JobSpec {
         expected_ms: hours * HOUR_MS,
-        ..of("ann", name)
+        ..user_job("ann", name)
     }
 }
 
-/// Starts a job. Its node's index, its first GPU, and why it is there.
-pub(super) fn start(site: &mut Site, spec: JobSpec) -> (JobId, Option<(u32, u16, String)>) {
-    let job = site.submit(spec);
-    site.after(0);
-    let attempt = site.cluster.state.jobs[&job].attempt.as_ref();
+/// Submits a job and runs a round. If the job starts, also returns `(node index, first GPU, placement reason)`.
+pub(super) fn start(
+    harness: &mut LearnedHarness,
+    spec: JobSpec,
+) -> (JobId, Option<(u32, u16, String)>) {
+    let job = harness.submit(spec);
+    harness.advance_minutes(0);
+    let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
     let placed = attempt.map(|attempt| {
         let first = &attempt.tasks[0].placement;
         (
@@ -60,32 +63,32 @@ pub(super) fn start(site: &mut Site, spec: JobSpec) -> (JobId, Option<(u32, u16,
     (job, placed)
 }
 
-/// Where such a job goes now.
-fn probe(site: &mut Site, spec: JobSpec) -> (u32, u16, String) {
-    let (job, placed) = start(site, spec);
-    site.cluster.fail(job);
-    site.cluster.commit(Command::CancelJob {
+/// Returns where a job would be placed now, by starting and cancelling it.
+fn probe(harness: &mut LearnedHarness, spec: JobSpec) -> (u32, u16, String) {
+    let (job, placed) = start(harness, spec);
+    harness.cluster.fail(job);
+    harness.cluster.commit(Command::CancelJob {
         job,
         user: "ann".to_owned(),
     });
     placed.expect("it starts")
 }
 
-pub(super) fn run(site: &mut Site, spec: JobSpec, minutes: u64) {
-    let (job, _) = start(site, spec);
-    site.after(minutes);
-    site.cluster.end(job);
+pub(super) fn run_to_completion(harness: &mut LearnedHarness, spec: JobSpec, minutes: u64) {
+    let (job, _) = start(harness, spec);
+    harness.advance_minutes(minutes);
+    harness.cluster.end(job);
 }
 
-/// Each GPU of a node with its utilisation, its clock in percent, and NVML's reasons.
-pub(super) fn read(site: &mut Site, node: u32, gpus: &[(u64, u64, u64)]) {
-    site.cluster.now_ms += 10_000;
+/// Reports `(utilisation, clock in percent, NVML throttle reasons)` for each GPU of a node.
+pub(super) fn report_telemetry(harness: &mut LearnedHarness, node: u32, gpus: &[(u64, u64, u64)]) {
+    harness.cluster.now_ms += 10_000;
     let digests = gpus
         .iter()
         .zip(0..)
         .map(|(&(util_pct, clock, throttle), gpu)| GpuDigest {
             gpu,
-            at_ms: site.cluster.now_ms,
+            at_ms: harness.cluster.now_ms,
             condition: GpuCondition::Answering,
             util_pct: Some(util_pct),
             sm_mhz: Some(20 * clock),
@@ -93,42 +96,44 @@ pub(super) fn read(site: &mut Site, node: u32, gpus: &[(u64, u64, u64)]) {
             throttle: Some(throttle),
             ..GpuDigest::default()
         });
-    site.cluster
+    harness
+        .cluster
         .telemetry
         .insert(NodeId(node + 1), Arc::new(digests.collect()));
-    site.after(0);
+    harness.advance_minutes(0);
 }
 
-fn reboot(site: &mut Site, index: u32) {
-    let known = Arc::clone(&site.cluster.state.nodes[&NodeId(index + 1)]);
-    site.cluster.commit(Command::MarkNodeLost {
-        node: known.id,
+fn reboot(harness: &mut LearnedHarness, index: u32) {
+    let record = Arc::clone(&harness.cluster.state.nodes[&NodeId(index + 1)]);
+    harness.cluster.commit(Command::MarkNodeLost {
+        node: record.id,
         reason: String::new(),
     });
-    site.cluster.commit(Command::RegisterNode {
-        spec: Arc::clone(&known.spec),
-        incarnation: known.incarnation + 1,
+    harness.cluster.commit(Command::RegisterNode {
+        spec: Arc::clone(&record.spec),
+        incarnation: record.incarnation + 1,
     });
 }
 
 #[test]
-fn without_measurements_the_data_sheet_decides_in_any_order_of_registration() {
+fn data_sheet_decides_without_measurements_in_any_node_order() {
     for (nodes, fast) in [
         ([("t4", 16, 4), ("h100", 80, 8)], 1),
         ([("h100", 80, 8), ("t4", 16, 4)], 0),
     ] {
-        let (node, _, why) = probe(&mut site(&nodes), of("ann", "train"));
+        let (node, _, reason) = probe(&mut with_nodes(&nodes), user_job("ann", "train"));
         assert_eq!(node, fast);
         assert!(
-            why.contains("h100 at speed 1.00, estimated") && why.contains("(t4 at speed 0.09"),
-            "{why}"
+            reason.contains("h100 at speed 1.00, estimated")
+                && reason.contains("(t4 at speed 0.09"),
+            "{reason}"
         );
     }
 }
 
 #[test]
-fn each_family_goes_where_its_runtimes_were_shortest_also_under_the_next_leader() {
-    let mut site = site(&[("alpha", 40, 2), ("beta", 40, 2)]);
+fn each_family_gets_its_fastest_model_after_failover() {
+    let mut harness = with_nodes(&[("alpha", 40, 2), ("beta", 40, 2)]);
     for _ in 0..3 {
         for (name, model, minutes) in [
             ("vision", "alpha", 40),
@@ -136,11 +141,16 @@ fn each_family_goes_where_its_runtimes_were_shortest_also_under_the_next_leader(
             ("graph", "alpha", 10),
             ("graph", "beta", 40),
         ] {
-            run(&mut site, on(model, of("ann", name)), minutes);
+            run_to_completion(
+                &mut harness,
+                on_model(model, user_job("ann", name)),
+                minutes,
+            );
         }
     }
-    site.change_leader();
-    let [vision, graph] = ["vision-7", "graph-7"].map(|name| probe(&mut site, of("ann", name)));
+    harness.change_leader();
+    let [vision, graph] =
+        ["vision-7", "graph-7"].map(|name| probe(&mut harness, user_job("ann", name)));
     assert_eq!((vision.0, graph.0), (1, 0));
     assert!(
         vision.2.contains("beta at speed 1.00, from 3 runs"),
@@ -151,57 +161,62 @@ fn each_family_goes_where_its_runtimes_were_shortest_also_under_the_next_leader(
 
 #[test]
 fn step_rates_overrule_the_data_sheet() {
-    let mut site = site(&[("h100", 80, 2), ("a100", 80, 2)]);
+    let mut harness = with_nodes(&[("h100", 80, 2), ("a100", 80, 2)]);
     for (model, steps) in [("h100", 100), ("a100", 200)] {
-        let (job, _) = start(&mut site, on(model, of("ann", "loader")));
+        let (job, _) = start(&mut harness, on_model(model, user_job("ann", "loader")));
         for minute in 1..5 {
-            let progress = Progress {
+            let progress = JobProgress {
                 step: minute * steps,
-                at_ms: site.cluster.now_ms,
-                ..Progress::default()
+                at_ms: harness.cluster.now_ms,
+                ..JobProgress::default()
             };
-            let epoch = site.cluster.state.jobs[&job].epoch;
-            site.cluster.commit(Command::RecordProgress {
+            let epoch = harness.cluster.state.jobs[&job].epoch;
+            harness.cluster.commit(Command::RecordProgress {
                 progress: vec![(job, epoch, progress)],
             });
-            site.after(1);
+            harness.advance_minutes(1);
         }
-        site.cluster.end(job);
+        harness.cluster.end(job);
     }
-    assert_eq!(probe(&mut site, of("ann", "loader")).0, 1);
+    assert_eq!(probe(&mut harness, user_job("ann", "loader")).0, 1);
 }
 
 #[test]
 fn less_memory_is_chosen_only_once_the_family_was_seen_to_fit() {
     for (peak_gib, expected) in [(None, 1), (Some(10), 0), (Some(30), 1)] {
-        let mut site = site(&[("a100", 24, 2), ("t4", 48, 2)]);
+        let mut harness = with_nodes(&[("a100", 24, 2), ("t4", 48, 2)]);
         if let Some(gib) = peak_gib {
-            let (job, _) = start(&mut site, on("t4", of("ann", "train")));
-            let usage = Usage {
+            let (job, _) = start(&mut harness, on_model("t4", user_job("ann", "train")));
+            let usage = MeasuredUsage {
                 read_ms: HOUR_MS,
                 busy_ms: HOUR_MS,
                 gpu_mem_read_ms: HOUR_MS,
                 gpu_mem_peak_bytes: gib << 30,
-                ..Usage::default()
+                ..MeasuredUsage::default()
             };
             let report = (
                 job,
-                site.cluster.state.jobs[&job].epoch,
+                harness.cluster.state.jobs[&job].epoch,
                 UsageReport { usage, idle_ms: 0 },
             );
-            site.cluster.commit(Command::RecordUsage(vec![report]));
-            site.after(60);
-            site.cluster.end(job);
+            harness.cluster.commit(Command::RecordUsage(vec![report]));
+            harness.advance_minutes(60);
+            harness.cluster.end(job);
         }
         assert_eq!(
-            probe(&mut site, of("ann", "train")).0,
+            probe(&mut harness, user_job("ann", "train")).0,
             expected,
             "{peak_gib:?}"
         );
         if peak_gib == Some(30) {
-            (0..2).for_each(|_| drop(start(&mut site, on("t4", lasting(1, "holder")))));
+            (0..2).for_each(|_| {
+                drop(start(
+                    &mut harness,
+                    on_model("t4", job_of_hours(1, "holder")),
+                ))
+            });
             assert_eq!(
-                start(&mut site, of("ann", "train")).1,
+                start(&mut harness, user_job("ann", "train")).1,
                 None,
                 "it would run out of memory"
             );
@@ -210,88 +225,94 @@ fn less_memory_is_chosen_only_once_the_family_was_seen_to_fit() {
 }
 
 #[test]
-fn a_throttled_gpu_is_taken_last_until_the_evidence_has_faded() {
-    let mut site = site(&[("h100", 80, 2)]);
+fn throttled_gpu_is_used_last_until_the_evidence_decays() {
+    let mut harness = with_nodes(&[("h100", 80, 2)]);
     let (both, _) = start(
-        &mut site,
+        &mut harness,
         JobSpec {
             name: "both".to_owned(),
             ..job(2, 1_000)
         },
     );
-    (0..3).for_each(|_| read(&mut site, 0, &[(97, 60, THERMAL), (97, 100, 0)]));
-    site.cluster.end(both);
-    read(&mut site, 0, &[(0, 10, 1), (0, 10, 1)]);
-    site.change_leader();
-    let (first, placed) = start(&mut site, lasting(72, "first"));
-    let (_, gpu, why) = placed.expect("it starts");
+    (0..3).for_each(|_| {
+        report_telemetry(&mut harness, 0, &[(97, 60, THERMAL_THROTTLE), (97, 100, 0)])
+    });
+    harness.cluster.end(both);
+    report_telemetry(&mut harness, 0, &[(0, 10, 1), (0, 10, 1)]);
+    harness.change_leader();
+    let (first, placed) = start(&mut harness, job_of_hours(72, "first"));
+    let (_, gpu, reason) = placed.expect("it starts");
     assert!(
-        gpu == 1 && why.contains("n0 GPU 0: clock at 6") && why.contains("thermal"),
-        "{why}"
+        gpu == 1 && reason.contains("n0 GPU 0: clock at 6") && reason.contains("thermal"),
+        "{reason}"
     );
     assert_eq!(
-        probe(&mut site, lasting(1, "second")).1,
+        probe(&mut harness, job_of_hours(1, "second")).1,
         0,
         "better slow than much later"
     );
-    site.cluster.end(first);
-    site.after(60 * 24 * 60);
-    assert_eq!(probe(&mut site, lasting(72, "first")).1, 0);
+    harness.cluster.end(first);
+    harness.advance_minutes(60 * 24 * 60);
+    assert_eq!(probe(&mut harness, job_of_hours(72, "first")).1, 0);
 }
 
 #[test]
-fn gpus_that_all_run_below_their_highest_clock_are_not_suspects() {
-    let mut site = site(&[("t4", 16, 2), ("t4", 16, 2)]);
+fn uniformly_lowered_clocks_are_not_suspect() {
+    let mut harness = with_nodes(&[("t4", 16, 2), ("t4", 16, 2)]);
     for node in [0, 1, 0, 1] {
-        read(&mut site, node, &[(97, 62, 0x4), (97, 61, 0x4)]);
+        report_telemetry(&mut harness, node, &[(97, 62, 0x4), (97, 61, 0x4)]);
     }
-    assert!(probe(&mut site, lasting(72, "train")).2.ends_with("on n0"));
+    assert!(
+        probe(&mut harness, job_of_hours(72, "train"))
+            .2
+            .ends_with("on n0")
+    );
 }
 
 #[test]
-fn a_node_that_has_failed_is_taken_last_unless_it_was_drained_for_that() {
+fn failed_node_is_used_last_unless_it_was_drained() {
     for (is_drained, expected) in [(false, 1), (true, 0)] {
-        let mut site = site(&[("h100", 80, 2), ("h100", 80, 8)]);
+        let mut harness = with_nodes(&[("h100", 80, 2), ("h100", 80, 8)]);
         let drain = |drain| Command::SetDrain {
             node: NodeId(1),
             drain,
         };
-        site.cluster.commit(drain(is_drained.then(|| Drain {
+        harness.cluster.commit(drain(is_drained.then(|| NodeDrain {
             reason: "firmware".to_owned(),
             evict: false,
         })));
-        reboot(&mut site, 0);
-        site.cluster.commit(drain(None));
-        site.change_leader();
-        let (node, _, why) = probe(&mut site, lasting(24, "train"));
+        reboot(&mut harness, 0);
+        harness.cluster.commit(drain(None));
+        harness.change_leader();
+        let (node, _, reason) = probe(&mut harness, job_of_hours(24, "train"));
         assert_eq!(node, expected);
-        assert_eq!(why.contains("n0: 1 outage"), !is_drained, "{why}");
+        assert_eq!(reason.contains("n0: 1 outage"), !is_drained, "{reason}");
     }
 }
 
 #[test]
-fn a_long_job_waits_for_a_fast_gpu_that_is_soon_free_but_never_for_long() {
-    let busy = || {
-        let mut site = site(&[("h100", 80, 1), ("t4", 80, 1)]);
-        let (holder, _) = start(&mut site, lasting(1, "holder"));
-        (site, holder)
+fn long_job_waits_a_bounded_time_for_a_fast_gpu() {
+    let with_fast_gpu_taken = || {
+        let mut harness = with_nodes(&[("h100", 80, 1), ("t4", 80, 1)]);
+        let (holder, _) = start(&mut harness, job_of_hours(1, "holder"));
+        (harness, holder)
     };
-    let (mut site, holder) = busy();
-    let (long, placed) = start(&mut site, lasting(48, "long"));
+    let (mut harness, holder) = with_fast_gpu_taken();
+    let (long, placed) = start(&mut harness, job_of_hours(48, "long"));
     assert_eq!(placed, None);
-    let plan = site.cluster.ask(&mut *site.policy);
+    let plan = harness.cluster.plan_with(&mut *harness.policy);
     assert!(
-        plan.waiting[&long]
+        plan.wait_reasons[&long]
             .text
             .contains("waits for faster GPUs than t4")
             && plan.wake_ms.is_some(),
         "{:?}",
-        plan.waiting
+        plan.wait_reasons
     );
-    site.cluster.end(holder);
-    assert_eq!(site.after(0), [long.0]);
+    harness.cluster.end(holder);
+    assert_eq!(harness.advance_minutes(0), [long.0]);
     assert_eq!(
-        site.cluster.state.jobs[&long]
+        harness.cluster.state.jobs[&long]
             .attempt
             .as_ref()
             .expect("it runs")
@@ -301,42 +322,45 @@ fn a_long_job_waits_for_a_fast_gpu_that_is_soon_free_but_never_for_long() {
         NodeId(1)
     );
 
-    let (mut site, holder) = busy();
-    let (long, _) = start(&mut site, lasting(48, "long"));
+    let (mut harness, holder) = with_fast_gpu_taken();
+    let (long, _) = start(&mut harness, job_of_hours(48, "long"));
     assert_eq!(
-        site.after(10 * 24 * 60),
+        harness.advance_minutes(10 * 24 * 60),
         [holder.0, long.0],
         "the holder has outlived its estimate"
     );
 
-    let (mut site, _) = busy();
+    let (mut harness, _) = with_fast_gpu_taken();
     let brief = JobSpec {
         expected_ms: 60_000,
-        ..of("ann", "brief")
+        ..user_job("ann", "brief")
     };
-    assert!(start(&mut site, brief).1.is_some());
+    assert!(start(&mut harness, brief).1.is_some());
 
-    let (mut site, _) = busy();
-    site.submit(JobSpec {
+    let (mut harness, _) = with_fast_gpu_taken();
+    harness.submit(JobSpec {
         priority: -1,
-        ..lasting(48, "low")
+        ..job_of_hours(48, "low")
     });
     assert!(
-        start(&mut site, lasting(48, "long")).1.is_some(),
+        start(&mut harness, job_of_hours(48, "long")).1.is_some(),
         "a lower priority would pass it"
     );
 }
 
 #[test]
-fn no_weights_send_a_job_to_a_slow_gpu_of_an_idle_cluster() {
+fn idle_cluster_uses_fast_gpus_whatever_the_weights() {
     for weight in [-9.0, 9.0] {
-        let mut site = site(&[("t4", 80, 4), ("h100", 80, 8)]);
-        let mut artifact = Artifact::untrained();
+        let mut harness = with_nodes(&[("t4", 80, 4), ("h100", 80, 8)]);
+        let mut artifact = ModelArtifact::untrained();
         artifact.placement.linear.fill(weight);
-        site.policy = Box::new(Learned::of(&artifact, Priors::default()));
+        harness.policy = Box::new(LearnedPolicy::from_artifact(
+            &artifact,
+            FamilyPriors::default(),
+        ));
         for _ in 0..4 {
             assert_eq!(
-                start(&mut site, lasting(1, "train"))
+                start(&mut harness, job_of_hours(1, "train"))
                     .1
                     .expect("it starts")
                     .0,
@@ -347,44 +371,51 @@ fn no_weights_send_a_job_to_a_slow_gpu_of_an_idle_cluster() {
 }
 
 #[test]
-fn on_a_busy_cluster_the_network_decides() {
+fn network_decides_on_a_busy_cluster() {
     let nodes = [-9.0, 9.0].map(|weight| {
-        let mut site = site(&[("a100", 80, 8), ("h100", 80, 8)]);
-        let mut artifact = Artifact::untrained();
+        let mut harness = with_nodes(&[("a100", 80, 8), ("h100", 80, 8)]);
+        let mut artifact = ModelArtifact::untrained();
         artifact.placement.linear[0] = weight;
-        site.policy = Box::new(Learned::of(&artifact, Priors::default()));
-        start(&mut site, on("h100", job(6, 1_000)));
-        probe(&mut site, lasting(1, "train")).0
+        harness.policy = Box::new(LearnedPolicy::from_artifact(
+            &artifact,
+            FamilyPriors::default(),
+        ));
+        start(&mut harness, on_model("h100", job(6, 1_000)));
+        probe(&mut harness, job_of_hours(1, "train")).0
     });
     assert_eq!(nodes, [0, 1]);
 }
 
 #[test]
-fn a_display_card_without_a_data_sheet_is_not_tried_beside_a_free_accelerator() {
-    let mut site = site(&[("quadro p400", 2, 1), ("a100", 40, 2)]);
-    run(&mut site, on("quadro p400", of("ann", "small")), 1);
-    assert_eq!(probe(&mut site, of("ann", "small")).0, 1);
+fn unknown_display_card_is_not_tried_beside_a_free_accelerator() {
+    let mut harness = with_nodes(&[("quadro p400", 2, 1), ("a100", 40, 2)]);
+    run_to_completion(
+        &mut harness,
+        on_model("quadro p400", user_job("ann", "small")),
+        1,
+    );
+    assert_eq!(probe(&mut harness, user_job("ann", "small")).0, 1);
 }
 
-fn of_kind(kind: &str) -> JobSpec {
-    let mut spec = lasting(48, "train");
+fn job_of_kind(kind: &str) -> JobSpec {
+    let mut spec = job_of_hours(48, "train");
     match kind {
         "array" => {
             spec.array = Some(Box::new(ArraySpec {
-                indices: Indices::of_numbers(0..2),
+                indices: IndexRanges::from_sorted(0..2),
                 ..ArraySpec::default()
             }))
         }
         "script" => {
-            spec.batch = Some(Arc::new(Batch {
-                parcel: SecretValue(vec![7]),
-                ..Batch::default()
+            spec.batch = Some(Arc::new(BatchSpec {
+                payload: SecretValue(vec![7]),
+                ..BatchSpec::default()
             }))
         }
         "allocation" => {
-            spec.batch = Some(Arc::new(Batch {
-                held_for: HeldFor::Caller,
-                ..Batch::default()
+            spec.batch = Some(Arc::new(BatchSpec {
+                held_for: AllocationKind::Caller,
+                ..BatchSpec::default()
             }))
         }
         "service" => {
@@ -401,11 +432,11 @@ fn of_kind(kind: &str) -> JobSpec {
                 selector: 7,
                 ..PodRef::default()
             }];
-            let pods = Pods {
+            let pods = JobPods {
                 cluster: "c".into(),
                 namespace: "vision".into(),
                 members,
-                ..Pods::default()
+                ..JobPods::default()
             };
             spec = JobSpec {
                 name: spec.name,
@@ -428,24 +459,29 @@ fn every_kind_of_work_gets_the_fast_model_and_only_batch_work_waits_for_it() {
         ("pods", false),
     ] {
         for is_taken in [false, true] {
-            let mut site = site(&[("t4", 80, 2), ("h100", 80, 4)]);
-            let kubelet = Kubelet {
+            let mut harness = with_nodes(&[("t4", 80, 2), ("h100", 80, 4)]);
+            let kubelet = KubeletStatus {
                 cluster: "c".into(),
                 millicpu: 8_000,
                 mem_bytes: u64::MAX,
                 selectors: vec![7],
-                ..Kubelet::default()
+                ..KubeletStatus::default()
             };
             let kubelets = ["n0", "n1"].map(|name| (name.into(), Some(kubelet.clone())));
             let report = PodReport {
                 kubelets: kubelets.into(),
                 ..PodReport::default()
             };
-            site.cluster.commit(Command::RecordPods(report.into()));
+            harness.cluster.commit(Command::RecordPods(report.into()));
             let holders = if is_taken { 4 } else { 0 };
-            (0..holders).for_each(|_| drop(start(&mut site, on("h100", lasting(1, "holder")))));
-            site.submit(of_kind(kind));
-            let plan = site.cluster.ask(&mut *site.policy);
+            (0..holders).for_each(|_| {
+                drop(start(
+                    &mut harness,
+                    on_model("h100", job_of_hours(1, "holder")),
+                ))
+            });
+            harness.submit(job_of_kind(kind));
+            let plan = harness.cluster.plan_with(&mut *harness.policy);
             let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
             let nodes = std::collections::BTreeSet::from_iter(
                 starts.map(|start| start.placements[0].node.0 - 1),
@@ -455,31 +491,31 @@ fn every_kind_of_work_gets_the_fast_model_and_only_batch_work_waits_for_it() {
                 Vec::from_iter(nodes),
                 Vec::from_iter(expected),
                 "{kind}, {is_taken}: {:?}",
-                plan.waiting
+                plan.wait_reasons
             );
         }
     }
 }
 
 #[test]
-fn a_round_follows_a_start_at_once_but_not_a_start_that_the_planner_refuses() {
-    let mut site = site(&[("t4", 80, 2), ("h100", 80, 2)]);
-    start(&mut site, lasting(2, "holder"));
-    site.after(60);
-    let pause_ms = |site: &mut Site| {
-        let plan = site.cluster.ask(&mut *site.policy);
+fn immediate_round_follows_only_an_accepted_start() {
+    let mut harness = with_nodes(&[("t4", 80, 2), ("h100", 80, 2)]);
+    start(&mut harness, job_of_hours(2, "holder"));
+    harness.advance_minutes(60);
+    let pause_ms = |harness: &mut LearnedHarness| {
+        let plan = harness.cluster.plan_with(&mut *harness.policy);
         (
             plan.stats.starts,
-            plan.wake_ms.map(|ms| ms - site.cluster.now_ms),
+            plan.wake_ms.map(|ms| ms - harness.cluster.now_ms),
         )
     };
-    site.submit(lasting(48, "small"));
-    assert_eq!(pause_ms(&mut site), (1, Some(1)));
-    site.submit(JobSpec {
+    harness.submit(job_of_hours(48, "small"));
+    assert_eq!(pause_ms(&mut harness), (1, Some(1)));
+    harness.submit(JobSpec {
         priority: 1,
         ..job(4, 1_000)
     });
-    let (starts, pause_ms) = pause_ms(&mut site);
+    let (starts, pause_ms) = pause_ms(&mut harness);
     assert!(
         starts == 0 && pause_ms >= Some(60_000),
         "{starts} {pause_ms:?}"
@@ -487,33 +523,37 @@ fn a_round_follows_a_start_at_once_but_not_a_start_that_the_planner_refuses() {
 }
 
 #[test]
-fn a_job_that_fails_at_once_twice_tries_another_model() {
-    let mut site = site(&[("t4", 16, 1), ("h100", 80, 1)]);
-    let (job, _) = start(&mut site, lasting(48, "train"));
+fn job_tries_another_model_after_two_immediate_failures() {
+    let mut harness = with_nodes(&[("t4", 16, 1), ("h100", 80, 1)]);
+    let (job, _) = start(&mut harness, job_of_hours(48, "train"));
     let nodes = [(); 2].map(|()| {
-        site.cluster.fail(job);
-        site.after(5);
-        let attempt = site.cluster.state.jobs[&job].attempt.as_ref();
+        harness.cluster.fail(job);
+        harness.advance_minutes(5);
+        let attempt = harness.cluster.state.jobs[&job].attempt.as_ref();
         attempt.expect("it has restarted").tasks[0].placement.node
     });
     assert_eq!(nodes, [NodeId(2), NodeId(1)]);
 }
 
 #[test]
-fn a_gang_that_must_mix_models_leaves_out_the_slowest() {
-    let mut site = site(&[
+fn mixed_model_gang_omits_the_slowest_model() {
+    let mut harness = with_nodes(&[
         ("t4", 16, 2),
         ("h100", 16, 2),
         ("v100", 16, 2),
         ("h100", 16, 2),
     ]);
-    let why = probe(&mut site, job(3, 2_000)).2;
-    assert!(why.contains("; h100 and v100 at speed"), "{why}");
+    let reason = probe(&mut harness, job(3, 2_000)).2;
+    assert!(reason.contains("; h100 and v100 at speed"), "{reason}");
 }
 
 #[test]
-fn no_job_waits_for_a_gpu_that_is_taken_for_longer_than_the_wait_could_pay() {
-    let mut site = site(&[("h100", 80, 1), ("t4", 80, 1)]);
-    start(&mut site, lasting(30 * 24, "holder"));
-    assert!(start(&mut site, lasting(3 * 24, "train")).1.is_some());
+fn job_does_not_wait_for_a_fast_gpu_beyond_break_even() {
+    let mut harness = with_nodes(&[("h100", 80, 1), ("t4", 80, 1)]);
+    start(&mut harness, job_of_hours(30 * 24, "holder"));
+    assert!(
+        start(&mut harness, job_of_hours(3 * 24, "train"))
+            .1
+            .is_some()
+    );
 }

@@ -1,4 +1,4 @@
-//! Filled jobs, run by real shells.
+//! Expands jobs and runs the results in real shells.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // shells are started
 
 mod fields;
@@ -8,11 +8,11 @@ mod validation;
 
 use std::process::Command;
 
-use berth_template::{Filled, Instance, faults, fill};
-use berth_types::{ArraySpec, Axis, Element, GroupSpec, Indices, JobId, JobSpec};
+use berth_template::{ExpandedJob, JobInstance, expand_job, validate_job};
+use berth_types::{ArrayElement, ArraySpec, GroupSpec, IndexRanges, JobId, JobSpec, ParameterAxis};
 
 /// Values that a shell would split, expand or run.
-const ODD: [&str; 19] = [
+const TRICKY_VALUES: [&str; 19] = [
     "0.1",
     "",
     "a b",
@@ -42,9 +42,9 @@ fn list(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// A grid of these parameters.
+/// Builds an array job over the grid of `parameters`, or a plain job if there are none.
 fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
-    let axis = |(name, values): &(&str, &[&str])| Axis {
+    let axis = |(name, values): &(&str, &[&str])| ParameterAxis {
         names: list(&[name]),
         rows: values.iter().map(|value| list(&[value])).collect(),
     };
@@ -61,7 +61,7 @@ fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
         }],
         array: (!parameters.is_empty()).then(|| {
             Box::new(ArraySpec {
-                indices: Indices::below(count),
+                indices: IndexRanges::below(count),
                 limit: 0,
                 axes: parameters.iter().map(axis).collect(),
                 max_failures: 0,
@@ -72,32 +72,34 @@ fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
     }
 }
 
-/// The first element, as job 8 of array 7.
-fn first(spec: &JobSpec) -> Filled {
-    assert_eq!(faults(spec), [], "{:?}", spec.groups[0].command);
+/// Validates the spec and expands its first element, as job 8 of array 7.
+fn expand_first(spec: &JobSpec) -> ExpandedJob {
+    assert_eq!(validate_job(spec), [], "{:?}", spec.groups[0].command);
     let array = spec.array.as_ref();
-    let instance = Instance {
+    let instance = JobInstance {
         id: JobId(8),
-        element: array.map(|_| Element {
+        element: array.map(|_| ArrayElement {
             array: JobId(7),
             index: 0,
         }),
-        parameters: &array.map(|array| array.values(0)).unwrap_or_default(),
+        parameters: &array
+            .map(|array| array.parameter_map(0))
+            .unwrap_or_default(),
     };
-    fill(spec, instance)
+    expand_job(spec, instance)
 }
 
-/// What a worker of the first group prints.
-fn run(filled: &Filled, env: &[(&str, &str)]) -> String {
-    let command = &filled.commands[0];
-    let done = Command::new(&command[0])
+/// Runs the first group's command and returns its standard output.
+fn run(expanded: &ExpandedJob, env: &[(&str, &str)]) -> String {
+    let command = &expanded.commands[0];
+    let output = Command::new(&command[0])
         .args(&command[1..])
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
-        .envs(&filled.env)
+        .envs(&expanded.env)
         .envs(env.iter().copied())
         .output()
         .expect("the shell starts");
-    assert_eq!(String::from_utf8_lossy(&done.stderr), "", "{command:?}");
-    String::from_utf8(done.stdout).expect("text")
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{command:?}");
+    String::from_utf8(output.stdout).expect("text")
 }

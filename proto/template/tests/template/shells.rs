@@ -1,9 +1,9 @@
-//! A parameter arrives unharmed wherever it stands.
+//! Tests that parameter values arrive unchanged in every shell quoting context.
 
-use super::{ODD, first, list, run, shell, sweep};
+use super::{TRICKY_VALUES, expand_first, list, run, shell, sweep};
 
-/// Each prints the value between brackets.
-const PLACES: [&str; 35] = [
+/// Scripts that each print the value of `V` between brackets.
+const SCRIPTS: [&str; 35] = [
     "printf '[%s]' {V}",
     "printf '[%s]' $V",
     "printf '[%s]' ${V}",
@@ -42,13 +42,13 @@ const PLACES: [&str; 35] = [
 ];
 
 #[test]
-fn every_value_arrives_in_every_place_of_a_shell_text() {
+fn values_survive_every_quoting_context() {
     for program in ["/bin/sh", "bash"] {
-        for text in PLACES {
-            for value in ODD {
+        for text in SCRIPTS {
+            for value in TRICKY_VALUES {
                 let command = list(&[program, "-c", &format!("set -f; {text}")]);
                 let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
-                let printed = run(&first(&spec), &[]);
+                let printed = run(&expand_first(&spec), &[]);
                 assert_eq!(printed, format!("[{value}]"), "{program}: {text}");
             }
         }
@@ -56,32 +56,32 @@ fn every_value_arrives_in_every_place_of_a_shell_text() {
 }
 
 #[test]
-fn a_wildcard_is_not_expanded() {
+fn wildcard_in_value_is_not_globbed() {
     let spec = sweep(shell("printf '[%s]' {V} $V"), &[("V", &["/*"])]);
-    assert_eq!(run(&first(&spec), &[]), "[/*][/*]");
+    assert_eq!(run(&expand_first(&spec), &[]), "[/*][/*]");
 }
 
 #[test]
-fn in_a_list_a_value_stays_one_argument() {
-    for value in ODD {
+fn value_in_argument_list_stays_one_argument() {
+    for value in TRICKY_VALUES {
         let command = list(&[
             "printf", "[%s]", "{V}", "$V", "${V}", "x={V}.", "$HOME", "{}",
         ]);
         let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
         let expected = format!("[{value}][{value}][{value}][x={value}.][$HOME][{{}}]");
-        assert_eq!(run(&first(&spec), &[]), expected);
+        assert_eq!(run(&expand_first(&spec), &[]), expected);
     }
 }
 
 #[test]
-fn names_that_no_shell_takes_have_values_too() {
+fn non_identifier_parameter_names_expand() {
     let command = shell("printf '[%s]' {model.name} ${model.name} {drop-out}");
     let spec = sweep(command, &[("model.name", &["a b"]), ("drop-out", &["0.5"])]);
-    assert_eq!(run(&first(&spec), &[]), "[a b][a b][0.5]");
+    assert_eq!(run(&expand_first(&spec), &[]), "[a b][a b][0.5]");
 }
 
 #[test]
-fn the_shell_keeps_what_is_its_own() {
+fn shell_syntax_is_preserved() {
     for (text, printed) in [
         ("echo $(( {N} * 2 )) $(( $N + 1 ))", "6 4"),
         ("echo {1..{N}} {a,b}", "1 2 3 a b"),
@@ -99,19 +99,19 @@ fn the_shell_keeps_what_is_its_own() {
             list(&["bash", "-c", text]),
             &[("N", &["3"]), ("ARGS", &["-a 1"])],
         );
-        assert_eq!(run(&first(&spec), &[]).trim_end(), printed, "{text}");
+        assert_eq!(run(&expand_first(&spec), &[]).trim_end(), printed, "{text}");
     }
 }
 
 #[test]
-fn a_job_without_parameters_runs_as_it_was_written() {
+fn job_without_parameters_is_unchanged() {
     let command = shell("echo {LR} $LR ${x:-{}} <<E\n'");
-    let filled = first(&sweep(command.clone(), &[]));
-    assert_eq!(filled.commands[0].last(), command.last());
+    let expanded = expand_first(&sweep(command.clone(), &[]));
+    assert_eq!(expanded.commands[0].last(), command.last());
 }
 
 #[test]
-fn no_text_makes_the_scanner_panic() {
+fn scanner_never_panics() {
     let pieces = [
         "'", "\"", "\\", "`", "$", "(", ")", "{", "}", "V", "<<", "-", "\n", "é", " sh -c ", "#",
         "{V}",
@@ -125,29 +125,29 @@ fn no_text_makes_the_scanner_panic() {
             })
             .collect();
         let spec = sweep(shell(&text), &[("V", &["it's"])]);
-        if berth_template::faults(&spec).is_empty() {
-            let filled = first(&spec).commands[0].last().unwrap().clone();
-            assert!(filled.matches('é').eq(text.matches('é')), "{text:?}");
+        if berth_template::validate_job(&spec).is_empty() {
+            let expanded = expand_first(&spec).commands[0].last().unwrap().clone();
+            assert!(expanded.matches('é').eq(text.matches('é')), "{text:?}");
         }
     }
 }
 
 #[test]
-fn a_value_that_a_second_shell_would_run_is_refused() {
+fn value_executed_by_nested_shell_is_rejected() {
     let job = |value| sweep(shell("bash <<END\necho {V}\nEND"), &[("V", &["1", value])]);
-    let faults = berth_template::faults(&job("a; echo ran"));
-    assert!(faults[0].to_string().contains("<<'END'"), "{faults:?}");
-    assert_eq!(run(&first(&job("--a 1")), &[]), "1\n");
+    let errors = berth_template::validate_job(&job("a; echo ran"));
+    assert!(errors[0].to_string().contains("<<'END'"), "{errors:?}");
+    assert_eq!(run(&expand_first(&job("--a 1")), &[]), "1\n");
 }
 
 #[test]
-fn words_have_the_variables_of_the_job() {
+fn job_variables_expand_in_single_word_arguments() {
     let words = [
         "--out=/o/$BERTH_JOB_ID",
         "$SLURM_JOB_ID",
         "f('$BERTH_JOB_ID')",
     ];
-    let filled = |parameters| first(&sweep(list(&words), parameters)).commands[0].to_vec();
-    assert_eq!(filled(&[]), ["--out=/o/8", words[1], words[2]]);
-    assert_eq!(filled(&[("V", &["1"])]), ["--out=/o/8", "8", words[2]]);
+    let expanded = |parameters| expand_first(&sweep(list(&words), parameters)).commands[0].to_vec();
+    assert_eq!(expanded(&[]), ["--out=/o/8", words[1], words[2]]);
+    assert_eq!(expanded(&[("V", &["1"])]), ["--out=/o/8", "8", words[2]]);
 }

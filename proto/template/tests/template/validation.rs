@@ -1,18 +1,18 @@
-//! What is refused before it runs.
+//! Tests of placeholder validation.
 
 use std::sync::Arc;
 
-use berth_template::{faults, unsplit};
-use berth_types::{Image, JobSpec, Setup, Watch};
+use berth_template::{find_unsplit_options, validate_job};
+use berth_types::{CheckpointWatch, ContainerImage, JobEnvironment, JobSpec};
 
 use super::{list, shell, sweep};
 
-fn told(spec: &JobSpec) -> String {
-    let faults: Vec<String> = faults(spec).iter().map(ToString::to_string).collect();
-    faults.join("; ")
+fn error_text(spec: &JobSpec) -> String {
+    let errors: Vec<String> = validate_job(spec).iter().map(ToString::to_string).collect();
+    errors.join("; ")
 }
 
-const NAMES: [(&str, &[&str]); 5] = [
+const PARAMETERS: [(&str, &[&str]); 5] = [
     ("LR", &["1"]),
     ("batch_size", &["1"]),
     ("rank", &["1"]),
@@ -21,8 +21,8 @@ const NAMES: [(&str, &[&str]); 5] = [
 ];
 
 #[test]
-fn what_nearly_is_a_parameter_is_refused_with_the_name() {
-    for (text, meant) in [
+fn misspelt_parameter_is_rejected_with_suggestion() {
+    for (text, suggestion) in [
         ("mkdir runs/{lr}", "{LR}"),
         ("train lr={lr}", "{LR}"),
         ("train --lr $lr", "{LR}"),
@@ -38,19 +38,19 @@ fn what_nearly_is_a_parameter_is_refused_with_the_name() {
         ("mkdir ckpt/$LR_run", "{LR}"),
         ("mkdir ckpt/{LR:.2f}", "{LR}"),
     ] {
-        let told = told(&sweep(shell(text), &NAMES));
+        let errors = error_text(&sweep(shell(text), &PARAMETERS));
         assert!(
-            told.starts_with("groups[0].command") && told.contains(meant),
-            "{text}: {told}"
+            errors.starts_with("groups[0].command") && errors.contains(suggestion),
+            "{text}: {errors}"
         );
     }
-    let mut spec = sweep(shell("true"), &NAMES);
+    let mut spec = sweep(shell("true"), &PARAMETERS);
     spec.work_dir = "/runs/{lr}".into();
-    assert!(told(&spec).starts_with("work_dir"));
+    assert!(error_text(&spec).starts_with("work_dir"));
 }
 
 #[test]
-fn other_braces_and_variables_stay_allowed() {
+fn unrelated_braces_and_variables_are_allowed() {
     for text in [
         "awk '{print}' | xargs -I{} echo {} {a,b} {1..3}",
         "curl -d '{\"lr\": {LR}, \"x\": {\"y\": {LR}}}'",
@@ -59,26 +59,29 @@ fn other_braces_and_variables_stay_allowed() {
         "for lr in 1 2; do echo $lr; done",
         "python -c 'lr = 2; print(f\"{lr}\")'",
     ] {
-        assert_eq!(told(&sweep(shell(text), &NAMES)), "", "{text}");
+        assert_eq!(error_text(&sweep(shell(text), &PARAMETERS)), "", "{text}");
     }
 }
 
 #[test]
-fn limits_hold_for_what_results() {
+fn size_limit_applies_after_expansion() {
     let large = "x".repeat(11_000);
     for command in [
         shell(&"{V}".repeat(3_600)),
         list(&["echo", &"$V".repeat(3_600)]),
     ] {
         let spec = sweep(command, &[("V", &["small", &large])]);
-        assert!(spec.faults().is_empty());
-        assert!(told(&spec).contains("39600000 bytes once they are filled in"));
+        assert!(spec.validate().is_empty());
+        assert!(error_text(&spec).contains("39600000 bytes once they are filled in"));
     }
-    assert_eq!(told(&sweep(shell("echo {V} {V}"), &[("V", &[&large])])), "");
-    // A value is not looked at again, so values that name each other do not grow.
+    assert_eq!(
+        error_text(&sweep(shell("echo {V} {V}"), &[("V", &[&large])])),
+        ""
+    );
+    // Values are not rescanned, so values that refer to each other do not grow.
     let chain = "{B}".repeat(3_000);
     assert_eq!(
-        told(&sweep(
+        error_text(&sweep(
             shell("echo {A}"),
             &[("A", &[&chain]), ("B", &[&large])]
         )),
@@ -87,33 +90,35 @@ fn limits_hold_for_what_results() {
 }
 
 #[test]
-fn values_that_cannot_be_used_are_named() {
-    let with = |values: &[&str], change: fn(&mut JobSpec)| {
+fn unusable_parameter_values_are_reported() {
+    let errors_with = |values: &[&str], change: fn(&mut JobSpec)| {
         let mut spec = sweep(shell("true"), &[("V", values)]);
         change(&mut spec);
-        told(&spec)
+        error_text(&spec)
     };
     let work_dir: fn(&mut JobSpec) = |spec| spec.work_dir = "{V}/run".into();
-    assert_eq!(with(&["/a", "/b"], work_dir), "");
-    assert!(with(&["/long", "b"], work_dir).contains("work_dir: `b` is not absolute"));
-    assert!(with(&["/a\nb"], work_dir).contains("belongs in no path"));
-    assert!(with(&["a\0"], |_| {}).contains("NUL"));
-    assert!(with(&["a", ""], |spec| spec.groups[0].command = list(&["{V}"])).contains("empty"));
+    assert_eq!(errors_with(&["/a", "/b"], work_dir), "");
+    assert!(errors_with(&["/long", "b"], work_dir).contains("work_dir: `b` is not absolute"));
+    assert!(errors_with(&["/a\nb"], work_dir).contains("belongs in no path"));
+    assert!(errors_with(&["a\0"], |_| {}).contains("NUL"));
+    assert!(
+        errors_with(&["a", ""], |spec| spec.groups[0].command = list(&["{V}"])).contains("empty")
+    );
     let image: fn(&mut JobSpec) = |spec| {
-        spec.setup = Some(Arc::new(Setup {
-            image: Some(Image {
+        spec.setup = Some(Arc::new(JobEnvironment {
+            image: Some(ContainerImage {
                 source: "/images/{V}.sif".into(),
-                ..Image::default()
+                ..ContainerImage::default()
             }),
-            ..Setup::default()
+            ..JobEnvironment::default()
         }));
     };
-    assert!(with(&["a"], image).contains("the same for all elements"));
+    assert!(errors_with(&["a"], image).contains("the same for all elements"));
 }
 
 #[test]
-fn elements_watch_places_of_their_own() {
-    for (pattern, work_dir, is_own) in [
+fn array_elements_must_watch_distinct_paths() {
+    for (pattern, work_dir, is_unique) in [
         ("out/*.pt", "", false),
         ("out/{A}/*.pt", "", false),
         ("$HOME/out/*.pt", "", false),
@@ -127,18 +132,19 @@ fn elements_watch_places_of_their_own() {
             &[("A", &["1", "2"]), ("B", &["x", "y"]), ("C", &["1"])],
         );
         spec.work_dir = work_dir.into();
-        spec.checkpoint.watch = Some(Arc::new(Watch {
+        spec.checkpoint.watch = Some(Arc::new(CheckpointWatch {
             pattern: pattern.into(),
             complete: String::new(),
         }));
-        assert_eq!(told(&spec).is_empty(), is_own, "{pattern}");
+        assert_eq!(error_text(&spec).is_empty(), is_unique, "{pattern}");
     }
 }
 
 #[test]
-fn options_that_somebody_may_expect_to_be_split_are_found() {
-    let found =
-        |text: &str, values: &[&str]| unsplit(&sweep(shell(text), &[("V", values)])).is_some();
+fn values_relying_on_word_splitting_are_detected() {
+    let found = |text: &str, values: &[&str]| {
+        find_unsplit_options(&sweep(shell(text), &[("V", values)])).is_some()
+    };
     assert!(found("train $V", &["--a 1"]));
     assert!(found("train {V}", &["", "--amp"]));
     assert!(!found("train \"$V\" ${V:-}", &["--a 1"]));
@@ -146,20 +152,20 @@ fn options_that_somebody_may_expect_to_be_split_are_found() {
 }
 
 #[test]
-fn longer_names_that_may_be_set_elsewhere_stay_allowed() {
+fn suffixed_names_set_elsewhere_are_allowed() {
     for text in [
         "ls $MODEL_DIR",
         "source env.sh; ls $MODEL_dir",
         "LR_run=1; echo $LR_run",
         "echo ${LR:-1} ${LR}_run; jq '{LR:1}'",
     ] {
-        assert_eq!(told(&sweep(shell(text), &NAMES)), "", "{text}");
+        assert_eq!(error_text(&sweep(shell(text), &PARAMETERS)), "", "{text}");
     }
 }
 
 #[test]
-fn an_array_takes_no_input() {
-    let mut spec = sweep(shell("cat"), &NAMES);
+fn array_with_stdin_is_rejected() {
+    let mut spec = sweep(shell("cat"), &PARAMETERS);
     Arc::make_mut(spec.origin.get_or_insert_default()).input = Some("input0000".into());
-    assert!(told(&spec).contains("cannot share standard input"));
+    assert!(error_text(&spec).contains("cannot share standard input"));
 }

@@ -1,14 +1,14 @@
-//! What leaders tell agents, and what they hear of resizing.
+//! Round trips of directives, and of agents' reports about resizing.
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{Imports, StandbyOrder};
-use berth_types::{Generation, GenerationOrder, Membership};
+use berth_agent_protocol::{PythonImports, StandbyOrder};
+use berth_types::{Generation, GenerationOrder, MembershipReport};
 
 use super::*;
 
-fn imports() -> Arc<Imports> {
-    Arc::new(Imports {
+fn imports() -> Arc<PythonImports> {
+    Arc::new(PythonImports {
         python: "/usr/bin/python3".into(),
         recipe: "{}".into(),
     })
@@ -33,44 +33,44 @@ pub(super) fn generation() -> Box<Generation> {
 }
 
 #[test]
-fn reports_of_resizing() {
+fn resize_report_round_trips() {
     let key = TaskKey::default();
-    let said = Membership {
+    let membership = MembershipReport {
         generation: 1,
         port: 2,
         survives: true,
         pause_ms: 3,
     };
     let events = vec![
-        TaskEvent::Membership(key, said),
+        TaskEvent::Membership(key, membership),
         TaskEvent::Imports(key, imports()),
         TaskEvent::Standbys(vec![JobId(4)]),
         TaskEvent::Described(Box::new(description())),
         TaskEvent::Completing(description().key),
     ];
-    survives::<v1::AgentReport, _>(&AgentReport {
+    assert_round_trip::<v1::AgentReport, _>(&AgentReport {
         full_inventory: false,
         events,
     });
 }
 
-fn completion() -> berth_agent_protocol::Completion {
-    berth_agent_protocol::Completion {
+fn completion() -> berth_agent_protocol::EpilogAck {
+    berth_agent_protocol::EpilogAck {
         job: description().key.job,
         epoch: description().key.epoch,
-        exit: Some(berth_types::StepExit::of_code(3)),
-        worst_step: Some(berth_types::StepExit::of_signal(9)),
+        exit: Some(berth_types::StepExit::from_code(3)),
+        worst_step: Some(berth_types::StepExit::from_signal(9)),
     }
 }
 
 #[test]
-fn directives() {
+fn directive_round_trips() {
     let key = TaskKey {
         job: JobId(1),
         epoch: Epoch(2),
         rank: Rank(3),
     };
-    survives::<v1::Directive, _>(&Directive {
+    assert_round_trip::<v1::Directive, _>(&Directive {
         cluster_id: 1,
         term: 2,
         applied: 3,
@@ -87,13 +87,13 @@ fn directives() {
             .map(|(gpu, number)| HealthCheck { gpu, number })
             .into(),
         show_stacks: vec![key],
-        shares: vec![Shares {
+        shares: vec![BatchShares {
             job: JobId(1),
             epoch: Epoch(2),
             from_step: 3,
             parts: vec![1_250, 750],
         }],
-        notices: vec![Notice {
+        notices: vec![PreemptionNotice {
             job: JobId(7),
             epoch: Epoch(2),
             save_ms: 30_000,
@@ -103,7 +103,7 @@ fn directives() {
             epoch: Epoch(2),
             interval_ms: 754_000,
         }],
-        copy: vec![CopyOrder {
+        copy: vec![CheckpointCopyOrder {
             job: JobId(7),
             record: checkpoint(),
             holders: vec![holder()],
@@ -111,20 +111,20 @@ fn directives() {
         drop_copies: vec![checkpoint().key(JobId(8))],
         stop_tasks: vec![key],
         revoked: [("gpu-07".to_owned(), 12)].into(),
-        revoked_people: [(Identity::new(Role::Viewer, "ada").unwrap(), 13)].into(),
+        revoked_people: [(CertIdentity::new(AccessRole::Viewer, "ada").unwrap(), 13)].into(),
         signals: Vec::new(),
         wants_usage: true,
         knows_resizing: true,
         knows_epilogs: true,
         completions: vec![completion()],
-        generations: vec![order()],
+        generations: vec![generation_order()],
         standbys: vec![StandbyOrder {
             launch: launch(key),
             imports: Some(imports()),
             is_planned: true,
         }],
         drop_standbys: vec![JobId(9)],
-        check_orders: service::orders(key),
+        check_orders: service::check_orders(key),
         describe: vec![key],
         deliveries: super::batch::deliveries(),
         stop_notes: super::batch::stop_notes(),
@@ -133,11 +133,11 @@ fn directives() {
 }
 
 #[test]
-fn empty_directives() {
-    survives::<v1::Directive, _>(&Directive::default());
+fn empty_directive_round_trips() {
+    assert_round_trip::<v1::Directive, _>(&Directive::default());
 }
 
-fn order() -> GenerationOrder {
+fn generation_order() -> GenerationOrder {
     GenerationOrder {
         job: JobId(1),
         epoch: Epoch(2),

@@ -1,15 +1,16 @@
-//! What batch jobs add to the other messages, and their own.
+//! Fixtures and round trips for batch jobs.
 
 use std::sync::Arc;
 
 use berth_proto::v1;
 use berth_types::{
-    Batch, BatchLaunch, Booking, Delivery, Epoch, HeldFor, HostUsage, JobId, JobSpec, Layout,
-    QueueChange, Recipients, SecretValue, StepExit, StepRecord, Window,
+    AllocationKind, BatchLaunch, BatchSpec, Epoch, HostUsage, JobAccounting, JobId, JobSpec,
+    NodeReservation, QueueChange, SecretValue, SignalDelivery, SignalTarget, SlurmLayout, StepExit,
+    StepRecord,
 };
 
-pub(super) fn layout() -> Arc<Layout> {
-    Arc::new(Layout {
+pub(super) fn layout() -> Arc<SlurmLayout> {
+    Arc::new(SlurmLayout {
         nodes: 1,
         max_nodes: 2,
         tasks: 3,
@@ -31,10 +32,10 @@ pub(super) fn layout() -> Arc<Layout> {
     })
 }
 
-pub(super) fn batch() -> Arc<Batch> {
-    Arc::new(Batch {
-        held_for: HeldFor::Caller,
-        parcel: SecretValue::default(),
+pub(super) fn batch() -> Arc<BatchSpec> {
+    Arc::new(BatchSpec {
+        held_for: AllocationKind::Caller,
+        payload: SecretValue::default(),
         input: "in-%a".into(),
         deadline_ms: 9,
         min_time_ms: 8,
@@ -55,8 +56,8 @@ pub(super) fn batch() -> Arc<Batch> {
     })
 }
 
-pub(super) fn booking() -> Arc<Booking> {
-    Arc::new(Booking {
+pub(super) fn accounting() -> Arc<JobAccounting> {
+    Arc::new(JobAccounting {
         account: "vision".into(),
         qos: "high".into(),
         comment: "again".into(),
@@ -71,7 +72,7 @@ pub(super) fn steps() -> Vec<StepRecord> {
         cpu_ms: 1,
         mem_peak_bytes: 2,
     });
-    let over = StepRecord {
+    let finished = StepRecord {
         time_limit_ms: 7,
         mem_bytes: 6,
         key: "abcdefghi".into(),
@@ -91,7 +92,7 @@ pub(super) fn steps() -> Vec<StepRecord> {
             usage,
         }),
     };
-    vec![over, StepRecord::default()]
+    vec![finished, StepRecord::default()]
 }
 
 pub(super) fn launch() -> Arc<BatchLaunch> {
@@ -106,37 +107,39 @@ pub(super) fn launch() -> Arc<BatchLaunch> {
     })
 }
 
-pub(super) fn deliveries() -> Vec<Delivery> {
-    let all = [
-        Recipients::Steps,
-        Recipients::Script,
-        Recipients::All,
-        Recipients::Step(0),
+pub(super) fn deliveries() -> Vec<SignalDelivery> {
+    let recipients = [
+        SignalTarget::Steps,
+        SignalTarget::Script,
+        SignalTarget::All,
+        SignalTarget::Step(0),
     ];
-    all.map(|to| Delivery {
-        job: JobId(1),
-        epoch: Epoch(2),
-        serial: 3,
-        signal: 10,
-        to,
-    })
-    .into()
-}
-
-pub(super) fn stop_notes() -> Vec<berth_types::StopNote> {
-    use berth_types::StopCause::{Cancelled, NodeFailure, Preempted, Requeued, TimeLimit};
-    let all = [Cancelled, TimeLimit, Requeued, Preempted, NodeFailure];
-    let (job, epoch) = (JobId(1), Epoch(2));
-    all.map(|cause| berth_types::StopNote { job, epoch, cause })
+    recipients
+        .map(|to| SignalDelivery {
+            job: JobId(1),
+            epoch: Epoch(2),
+            serial: 3,
+            signal: 10,
+            to,
+        })
         .into()
 }
 
-pub(super) fn requested() -> berth_types::Requested {
-    berth_types::Requested {
+pub(super) fn stop_notes() -> Vec<berth_types::StopNotice> {
+    use berth_types::StopCause::{Cancelled, NodeFailure, Preempted, Requeued, TimeLimit};
+    let causes = [Cancelled, TimeLimit, Requeued, Preempted, NodeFailure];
+    let (job, epoch) = (JobId(1), Epoch(2));
+    causes
+        .map(|cause| berth_types::StopNotice { job, epoch, cause })
+        .into()
+}
+
+pub(super) fn requested() -> berth_types::OriginalRequest {
+    berth_types::OriginalRequest {
         queue: "lab".into(),
         default_time: true,
         qos_priority: -3,
-        signal: Some(berth_types::LimitSignal {
+        signal: Some(berth_types::TimeLimitSignal {
             signal: 10,
             before_ms: 5,
         }),
@@ -148,13 +151,13 @@ pub(super) fn requested() -> berth_types::Requested {
 }
 
 #[test]
-fn a_revision_arrives_without_what_only_a_leader_says() {
-    use berth_types::{Conditions, Dependency, Revision, When};
-    let (job, when) = (JobId(1), When::Started);
-    let asked = Revision {
+fn revision_drops_leader_only_fields() {
+    use berth_types::{DependencyKind, DependencyUpdate, JobDependency, PendingJobUpdate};
+    let (job, when) = (JobId(1), DependencyKind::Started);
+    let expected = PendingJobUpdate {
         other_queues: vec!["shared".into()],
-        after: Some(Conditions {
-            jobs: vec![Dependency { job, when }],
+        after: Some(DependencyUpdate {
+            jobs: vec![JobDependency { job, when }],
             one_of: true,
             delay_ms: 5,
         }),
@@ -166,12 +169,12 @@ fn a_revision_arrives_without_what_only_a_leader_says() {
         admitted: None,
         unix_groups: None,
     };
-    let sent = Revision {
+    let sent = PendingJobUpdate {
         admitted: Some(Default::default()),
-        ..asked.clone()
+        ..expected.clone()
     };
-    let arrived = Revision::try_from(berth_proto::v1::Revision::from(&sent));
-    assert_eq!(arrived.expect("sound"), asked);
+    let decoded = PendingJobUpdate::try_from(berth_proto::v1::Revision::from(&sent));
+    assert_eq!(decoded.expect("sound"), expected);
 }
 
 pub(super) fn partition() -> QueueChange {
@@ -193,8 +196,8 @@ pub(super) fn partition() -> QueueChange {
 }
 
 #[test]
-fn a_reservation_comes_back_whole() {
-    let window = Window {
+fn node_reservation_round_trips() {
+    let reservation = NodeReservation {
         name: "course".into(),
         from_ms: 1,
         until_ms: 2,
@@ -204,7 +207,10 @@ fn a_reservation_comes_back_whole() {
         maintenance: true,
         repeat_ms: 3,
     };
-    assert_eq!(Window::from(v1::Reservation::from(window.clone())), window);
+    assert_eq!(
+        NodeReservation::from(v1::Reservation::from(reservation.clone())),
+        reservation
+    );
 }
 
 pub(super) fn array_view() -> berth_types::ArrayView {

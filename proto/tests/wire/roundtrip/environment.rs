@@ -1,17 +1,18 @@
-//! Setups with every field set.
+//! Fixtures for job environments, secrets and node admission.
 
 use std::sync::Arc;
 
 use berth_types::{
-    Abilities, Account, Admission, Image, Mount, SecretValue, Setup, TaskSecret, Upload,
+    AgentCapabilities, BindMount, ContainerImage, DirectoryUpload, JobEnvironment, NodeAdmission,
+    SecretValue, TaskSecret, UnixAccount,
 };
 
-pub(super) fn whole() -> Arc<Setup> {
-    Arc::new(Setup {
+pub(super) fn with_all_fields() -> Arc<JobEnvironment> {
+    Arc::new(JobEnvironment {
         output: "%j.out".into(),
         error: "%j.err".into(),
         append: true,
-        upload: Some(Upload {
+        upload: Some(DirectoryUpload {
             directory: "/src".into(),
             index: "1".repeat(64),
             sha256: "2".repeat(64),
@@ -21,16 +22,16 @@ pub(super) fn whole() -> Arc<Setup> {
         datasets: [("train".into(), "/data".into())].into(),
         secrets: vec!["KEY".into()],
         secret_files: vec!["FILE".into()],
-        image: Some(Image {
+        image: Some(ContainerImage {
             source: "docker://python".into(),
             pinned: "/image".into(),
-            mounts: vec![Mount {
+            mounts: vec![BindMount {
                 source: "/a".into(),
                 target: "/b".into(),
                 read_only: true,
             }],
         }),
-        account: Some(Account {
+        account: Some(UnixAccount {
             name: "ada".into(),
             uid: 1_000,
             gid: 100,
@@ -50,10 +51,10 @@ pub(super) fn secrets() -> Arc<[TaskSecret]> {
         .into()
 }
 
-pub(super) fn admission() -> Admission {
-    Admission {
+pub(super) fn admission() -> NodeAdmission {
+    NodeAdmission {
         users: vec!["ada".into()],
-        abilities: Abilities {
+        abilities: AgentCapabilities {
             files: true,
             images: false,
             datasets: true,

@@ -1,4 +1,4 @@
-//! Everything that goes onto the wire comes back the same.
+//! Tests that every message decodes to the value that was encoded.
 
 mod agents;
 mod batch;
@@ -14,27 +14,29 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use berth_agent_protocol::{
-    AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, Notice,
-    PeersOfGroup, Seats, TaskEvent, Tombstone,
+    AgentReport, ArrayElementInfo, CheckpointInterval, Directive, GroupPorts, LaunchTask,
+    PreemptionNotice, RankBlock, TaskEvent, TaskGroupInfo, Tombstone,
 };
 use berth_api::{MasterView, NodeCounts, Request, StatusView, WhyView};
 use berth_proto::{DecodeError, v1};
 use berth_types::{
-    ArraySpec, Attempt, AttemptEnd, AttemptPhase, Axis, BatchReport, Canary, CheckpointHolder,
-    CheckpointPlaces, CheckpointRecord, CheckpointSpec, CopyOrder, CopyStore, Dependency, Element,
-    Epoch, Event, GpuBinding, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GpuShare, GroupSpec,
-    HealthCheck, HealthNote, HealthStage, HealthView, Hook, HostLoad, HostReport, Identity,
-    Isolation, IsolationKind, JobFilter, JobId, JobSpec, JobState, JobView, LimitSignal,
-    LostNodeRule, MasterId, MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView, Outcome,
-    PastAttempt, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode,
-    PolicyStage, PolicyTally, PolicyView, Progress, QueueChange, QueueRules, QueueView, Rank,
-    Resources, RestartSpec, Role, Shares, StartRules, StepTimes, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, Unmet, When, Within,
+    AccessRole, ArrayElement, ArraySpec, Attempt, AttemptEnd, AttemptPhase, BatchShares,
+    BatchSizeReport, CanaryScope, CertIdentity, CheckpointCopyOrder, CheckpointCopyStore,
+    CheckpointHolder, CheckpointLocations, CheckpointRecord, CheckpointSpec, ClusterEvent,
+    DependencyKind, Epoch, FinalOutcome, GpuBinding, GpuCondition, GpuDigest, GpuEvent, GpuInfo,
+    GpuShare, GroupSpec, HealthCheck, HealthLogEntry, HealthStage, HealthView, HostLoad,
+    HostReport, IsolationKind, JobDependency, JobFilter, JobId, JobProgress, JobSpec, JobState,
+    JobView, LostNodePolicy, MasterId, MasterInfo, NO_LIMIT, NodeHook, NodeId, NodeSpec, NodeState,
+    NodeView, ParameterAxis, PastAttempt, PolicyArtifact, PolicyChange, PolicyExplanation,
+    PolicyFeature, PolicyMode, PolicyStage, PolicyStats, PolicyView, QueueChange, QueueQuota,
+    QueueView, Rank, RestartSpec, StartRules, StepTimes, TaskExit, TaskInventory, TaskIsolation,
+    TaskKey, TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, TimeLimitSignal,
+    TopologyScope, UnmetDependencyAction, WorkerResources,
 };
 use prost::Message;
 
 /// Encodes to bytes and back.
-fn through<W, D>(value: &D) -> Result<D, DecodeError>
+fn round_trip<W, D>(value: &D) -> Result<D, DecodeError>
 where
     W: Message + Default + for<'a> From<&'a D>,
     D: TryFrom<W, Error = DecodeError>,
@@ -43,12 +45,12 @@ where
     D::try_from(W::decode(bytes.as_slice()).expect("just encoded"))
 }
 
-fn survives<W, D>(value: &D)
+fn assert_round_trip<W, D>(value: &D)
 where
     W: Message + Default + for<'a> From<&'a D>,
     D: TryFrom<W, Error = DecodeError> + Debug + PartialEq,
 {
-    assert_eq!(through::<W, D>(value).as_ref(), Ok(value));
+    assert_eq!(round_trip::<W, D>(value).as_ref(), Ok(value));
 }
 
 fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -58,17 +60,17 @@ fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         .collect()
 }
 
-fn element() -> Element {
-    Element {
+fn element() -> ArrayElement {
+    ArrayElement {
         array: JobId(7),
         index: 3,
     }
 }
 
-fn after() -> Vec<Dependency> {
-    let after = When::ALL.into_iter().zip(1..);
-    after
-        .map(|((_, when), job)| Dependency {
+fn dependencies() -> Vec<JobDependency> {
+    let conditions = DependencyKind::ALL.into_iter().zip(1..);
+    conditions
+        .map(|((_, when), job)| JobDependency {
             job: JobId(job),
             when,
         })
@@ -82,7 +84,7 @@ fn group() -> GroupSpec {
         min_workers: 2,
         max_workers: 4,
         gang: false,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 500,
             millicpu: 1,
             mem_bytes: u64::MAX,
@@ -97,18 +99,18 @@ fn group() -> GroupSpec {
         node_labels: map(&[("zone", "a")]),
         nodes: vec!["n1".into()],
         exclude_nodes: vec!["n2".into(), "n3".into()],
-        within: Some(Within::Rack),
+        within: Some(TopologyScope::Rack),
         needs: Default::default(),
         layout: Some(batch::layout()),
         sizes: vec![2, 4],
         role: Some(
             berth_types::RoleSpec {
-                launcher: Some(berth_types::Launcher::default()),
+                launcher: Some(berth_types::LauncherSpec::default()),
                 env: map(&[("STAGE", "1")]),
                 own_world: Some(false),
                 after: vec!["server".into()],
-                ready: Some(berth_types::Check::Port),
-                live: Some(berth_types::Check::Http("/health".into())),
+                ready: Some(berth_types::ServiceProbe::Port),
+                live: Some(berth_types::ServiceProbe::Http("/health".into())),
                 start_timeout_ms: Some(1),
             }
             .into(),
@@ -120,7 +122,7 @@ fn restart() -> RestartSpec {
     RestartSpec {
         max_restarts: 0,
         backoff_ms: 0,
-        on_lost_node: LostNodeRule::Fence,
+        on_lost_node: LostNodePolicy::Fence,
         hang_timeout_ms: Some(1_000),
         cure_slow: Some(false),
         after_time_limit: Some(true),
@@ -164,11 +166,11 @@ fn spec() -> JobSpec {
         origin: Some(start::origin()),
         dashboard: Some(6006),
         service: Some(service::spec().into()),
-        setup: Some(environment::whole()),
+        setup: Some(environment::with_all_fields()),
         array: Some(Box::new(ArraySpec {
             indices: "0-9:3,20".parse().expect("they are indices"),
             limit: 2,
-            axes: vec![Axis {
+            axes: vec![ParameterAxis {
                 names: vec!["lr".into()],
                 rows: vec![vec!["0.1".into()], vec![String::new()]],
             }],
@@ -176,8 +178,8 @@ fn spec() -> JobSpec {
             part_of: None,
         })),
         starts: StartRules {
-            after: after(),
-            unmet: Unmet::Hold,
+            after: dependencies(),
+            unmet: UnmetDependencyAction::Hold,
             one_at_a_time: true,
             one_of: true,
             delay_ms: 60_000,
@@ -190,7 +192,7 @@ fn spec() -> JobSpec {
             allocation: true,
             gpu_binding: GpuBinding::Node,
             without_slurm: true,
-            signal: Some(LimitSignal {
+            signal: Some(TimeLimitSignal {
                 signal: 10,
                 before_ms: 4,
             }),
@@ -199,11 +201,11 @@ fn spec() -> JobSpec {
         notify: None,
         borrow: Some(true),
         preemptible: Some(false),
-        clearance: None,
+        authorization: None,
         requested: Some(Arc::new(batch::requested())),
-        gradient_compression: Some(berth_types::Compression::PowerSgd),
+        gradient_compression: Some(berth_types::GradientCompression::PowerSgd),
         batch: Some(batch::batch()),
-        booking: Some(batch::booking()),
+        accounting: Some(batch::accounting()),
         pods: Some(pods::pods().into()),
     }
 }
@@ -219,7 +221,7 @@ fn checkpoint() -> CheckpointRecord {
     }
 }
 
-fn ends() -> Vec<AttemptEnd> {
+fn attempt_ends() -> Vec<AttemptEnd> {
     vec![
         AttemptEnd::Completed,
         AttemptEnd::Failed {
@@ -275,7 +277,7 @@ fn attempt(phase: AttemptPhase) -> Attempt {
         placed_because: "one node".into(),
         ports: vec![1, 65_535],
         usage: Some(Box::new(usage::measured())),
-        beside: Some(JobId(9)),
+        shared_with: Some(JobId(9)),
         generation: Some(agents::generation()),
     }
 }
@@ -296,13 +298,13 @@ fn job(state: JobState) -> JobView {
         past: vec![],
         restarts: 1,
         checkpoints: vec![checkpoint()],
-        places: vec![CheckpointPlaces {
+        checkpoint_locations: vec![CheckpointLocations {
             epoch: Epoch(2),
             step: 3,
             written_on: Some(NodeId(0)),
             copied_to: vec![NodeId(1), NodeId(9)],
         }],
-        progress: Some(Progress {
+        progress: Some(JobProgress {
             step: 1,
             samples: 2,
             loss_micros: Some(-3),
@@ -310,20 +312,20 @@ fn job(state: JobState) -> JobView {
             at_ms: 4,
         }),
         node_names: [(NodeId(9), "n9".to_owned())].into(),
-        at_stake_ms: Some(0),
-        saves_first: true,
+        restart_cost_ms: Some(0),
+        checkpoints_first: true,
         array: Some(batch::array_view()),
         element: Some(element()),
-        waits_for: after(),
+        waits_for: dependencies(),
         service: Some(service::view().into()),
         replica_of: Some(JobId(3)),
-        figures: [(
+        metrics: [(
             "loss".to_owned(),
-            berth_types::metric_series::Figure::new(0.5),
+            berth_types::metric_series::MetricValue::new(0.5),
         )]
         .into(),
         expected: None,
-        lent_milligpu: 2_000,
+        borrowed_milligpu: 2_000,
         position: Some(3),
         unblocked_ms: 4,
         steps: batch::steps(),
@@ -332,23 +334,23 @@ fn job(state: JobState) -> JobView {
 }
 
 #[test]
-fn job_specs() {
-    survives::<v1::JobSpec, _>(&spec());
+fn job_spec_round_trips() {
+    assert_round_trip::<v1::JobSpec, _>(&spec());
     for on_lost_node in [
-        LostNodeRule::Restart,
-        LostNodeRule::Fence,
-        LostNodeRule::Wait,
+        LostNodePolicy::Restart,
+        LostNodePolicy::Fence,
+        LostNodePolicy::Wait,
     ] {
         let restart = RestartSpec {
             on_lost_node,
             ..RestartSpec::default()
         };
-        survives::<v1::JobSpec, _>(&JobSpec { restart, ..spec() });
+        assert_round_trip::<v1::JobSpec, _>(&JobSpec { restart, ..spec() });
     }
 }
 
 #[test]
-fn an_absent_field_is_its_default() {
+fn absent_field_decodes_to_default() {
     let wire = v1::JobSpec {
         groups: vec![v1::GroupSpec {
             min_workers: 3,
@@ -368,25 +370,25 @@ fn an_absent_field_is_its_default() {
 }
 
 #[test]
-fn jobs_in_every_state() {
+fn job_round_trips_in_every_state() {
     use JobState::*;
     for state in [
         Pending, Starting, Running, Stopping, Fencing, Completed, Failed, Cancelled, TimedOut,
     ] {
-        survives::<v1::Job, _>(&job(state));
+        assert_round_trip::<v1::Job, _>(&job(state));
     }
     let outcomes = [
-        Outcome::Completed,
-        Outcome::Failed { code: 137 },
-        Outcome::Failed { code: -1 },
-        Outcome::Cancelled,
-        Outcome::TimedOut,
-        Outcome::NodeLost,
-        Outcome::Rejected,
+        FinalOutcome::Completed,
+        FinalOutcome::Failed { code: 137 },
+        FinalOutcome::Failed { code: -1 },
+        FinalOutcome::Cancelled,
+        FinalOutcome::TimedOut,
+        FinalOutcome::NodeLost,
+        FinalOutcome::Rejected,
     ];
     for outcome in outcomes {
         let (outcome, attempt, progress) = (Some(outcome), None, None);
-        survives::<v1::Job, _>(&JobView {
+        assert_round_trip::<v1::Job, _>(&JobView {
             outcome,
             attempt,
             progress,
@@ -396,11 +398,11 @@ fn jobs_in_every_state() {
 }
 
 #[test]
-fn attempts_in_every_phase_and_with_every_end() {
-    survives::<v1::Attempt, _>(&attempt(AttemptPhase::Starting));
-    for end in ends() {
-        survives::<v1::Attempt, _>(&attempt(AttemptPhase::Stopping(end.clone())));
-        survives::<v1::PastAttempt, _>(&PastAttempt {
+fn attempt_round_trips_in_every_phase() {
+    assert_round_trip::<v1::Attempt, _>(&attempt(AttemptPhase::Starting));
+    for end in attempt_ends() {
+        assert_round_trip::<v1::Attempt, _>(&attempt(AttemptPhase::Stopping(end.clone())));
+        assert_round_trip::<v1::PastAttempt, _>(&PastAttempt {
             epoch: Epoch(1),
             started_ms: 2,
             ended_ms: 3,
@@ -408,7 +410,7 @@ fn attempts_in_every_phase_and_with_every_end() {
             nodes: vec![NodeId(1), NodeId(1)],
             resumed_step: None,
             usage: Some(Box::new(usage::measured())),
-            beside: Some(JobId(9)),
+            shared_with: Some(JobId(9)),
             gpus: Vec::new(),
             workers: 3,
         });
@@ -441,10 +443,10 @@ fn node_spec() -> NodeSpec {
 }
 
 #[test]
-fn nodes_in_every_state() {
-    survives::<v1::NodeSpec, _>(&node_spec());
+fn node_round_trips_in_every_state() {
+    assert_round_trip::<v1::NodeSpec, _>(&node_spec());
     for state in [NodeState::Ready, NodeState::Draining, NodeState::Lost] {
-        survives::<v1::Node, _>(&NodeView {
+        assert_round_trip::<v1::Node, _>(&NodeView {
             id: NodeId(1),
             spec: Arc::new(node_spec()),
             state,
@@ -465,11 +467,11 @@ fn nodes_in_every_state() {
                 strikes: 2,
                 until_ms: 9,
                 by_hand: true,
-                evidence: vec![HealthNote {
+                evidence: vec![HealthLogEntry {
                     at_ms: 7,
                     text: "XID 79".into(),
                 }],
-                history: vec![HealthNote::default()],
+                history: vec![HealthLogEntry::default()],
             }],
             telemetry: vec![GpuDigest {
                 gpu: 3,
@@ -482,8 +484,8 @@ fn nodes_in_every_state() {
     }
 }
 
-fn isolation() -> Isolation {
-    Isolation {
+fn isolation() -> TaskIsolation {
+    TaskIsolation {
         kind: IsolationKind::Cgroup,
         enforced: vec!["cpu".into(), "memory".into()],
         note: "devices are not enforced".into(),
@@ -491,7 +493,7 @@ fn isolation() -> Isolation {
 }
 
 #[test]
-fn status_and_members() {
+fn cluster_status_round_trips() {
     let master = MasterView {
         id: MasterId(2),
         info: MasterInfo {
@@ -504,7 +506,7 @@ fn status_and_members() {
         clock_ahead_ms: Some(-86_400_000),
         is_disk_full: true,
     };
-    survives::<v1::StatusResponse, _>(&StatusView {
+    assert_round_trip::<v1::StatusResponse, _>(&StatusView {
         cluster_id: u64::MAX,
         cluster_version: 1,
         term: 2,
@@ -526,8 +528,8 @@ fn status_and_members() {
 }
 
 #[test]
-fn events_and_reasons() {
-    let event = Event {
+fn events_and_pending_reasons_round_trip() {
+    let event = ClusterEvent {
         seq: 1,
         at_ms: 2,
         kind: "job.submitted".into(),
@@ -535,13 +537,13 @@ fn events_and_reasons() {
         node: None,
         text: "ada submitted digits".into(),
     };
-    survives::<v1::Event, _>(&event);
-    survives::<v1::Event, _>(&Event {
+    assert_round_trip::<v1::Event, _>(&event);
+    assert_round_trip::<v1::Event, _>(&ClusterEvent {
         job: None,
         node: Some(NodeId(3)),
         ..event
     });
-    let why = WhyView {
+    let explanation = WhyView {
         job: JobId(1),
         state: JobState::Pending,
         reason: "Priority".into(),
@@ -549,16 +551,16 @@ fn events_and_reasons() {
         unblock: "job 2 ends".into(),
         ahead: Some(0),
         evidence: vec!["a".into(), "b".into()],
-        turn: "by its size".into(),
-        expected: Some(usage::EXPECTED),
+        ranking: "by its size".into(),
+        expected: Some(usage::EXPECTED_START),
     };
-    let back = WhyView::try_from(v1::WhyResponse::from(why.clone()));
-    assert_eq!(back, Ok(why));
+    let decoded = WhyView::try_from(v1::WhyResponse::from(explanation.clone()));
+    assert_eq!(decoded, Ok(explanation));
 }
 
 fn launch(key: TaskKey) -> LaunchTask {
     LaunchTask {
-        setup: Some(environment::whole()),
+        setup: Some(environment::with_all_fields()),
         secrets: environment::secrets(),
         submitted_ms: 5,
         origin: Some(start::origin()),
@@ -586,42 +588,42 @@ fn launch(key: TaskKey) -> LaunchTask {
         checkpoint_keep: 3,
         resume_from: [checkpoint()].into(),
         restart_count: 1,
-        lost_node: LostNodeRule::Wait,
+        lost_node: LostNodePolicy::Wait,
         grace_ms: 10,
         holders: [holder()].into(),
         addresses: ["10.0.0.1".into(), "10.0.0.2".into()].into(),
-        seats: [Seats {
+        rank_blocks: [RankBlock {
             node_rank: 1,
             tasks: 6,
         }]
         .into(),
-        group: GroupOfTask {
+        group: TaskGroupInfo {
             name: "workers".into(),
             first_rank: 1,
             size: 5,
             independent: true,
-            outsiders: 1,
+            rank_offset: 1,
             serves: true,
-            all: 6,
+            attempt_tasks: 6,
         },
         node_gpus: [3, 0].into(),
         rules: spec().tasks,
         time_limit_ms: 11,
         ports: vec![30_000, 30_001],
-        peers: vec![PeersOfGroup {
+        peers: vec![GroupPorts {
             group: "worker".into(),
             ports: vec![4000, 0],
         }]
         .into(),
-        element: Some(ElementOfTask {
+        element: Some(ArrayElementInfo {
             element: element(),
             count: 5,
-            least: 0,
-            most: 20,
+            min_index: 0,
+            max_index: 20,
         }),
         usable_millicpu: 0,
         queue: String::new(),
-        gradient_compression: Some(berth_types::Compression::PowerSgd),
+        gradient_compression: Some(berth_types::GradientCompression::PowerSgd),
         joins: true,
         batch: Some(batch::launch()),
     }
@@ -637,7 +639,7 @@ fn holder() -> CheckpointHolder {
 }
 
 #[test]
-fn reports_of_pace() {
+fn progress_report_round_trips() {
     let key = TaskKey {
         job: JobId(1),
         epoch: Epoch(2),
@@ -662,12 +664,12 @@ fn reports_of_pace() {
                 }),
                 pause_ms: Some(6),
                 balances: true,
-                batch: Some(BatchReport {
+                batch: Some(BatchSizeReport {
                     local: 64,
                     accumulated: 1,
-                    first: 512,
-                    most: 4_096,
-                    local_most: 256,
+                    initial_global: 512,
+                    max_global: 4_096,
+                    max_local: 256,
                     noise_scale: 9_000,
                 }),
             },
@@ -678,7 +680,7 @@ fn reports_of_pace() {
             memory: 3,
             io: 4,
         }),
-        TaskEvent::CopyStore(CopyStore {
+        TaskEvent::CopyStore(CheckpointCopyStore {
             address: "127.0.0.1:7601".into(),
             copies: vec![checkpoint().key(JobId(8))],
         }),
@@ -687,14 +689,14 @@ fn reports_of_pace() {
             reason: "no room".into(),
         },
     ];
-    survives::<v1::AgentReport, _>(&AgentReport {
+    assert_round_trip::<v1::AgentReport, _>(&AgentReport {
         full_inventory: false,
         events,
     });
 }
 
 #[test]
-fn reports_with_every_event() {
+fn agent_report_events_round_trip() {
     let key = TaskKey {
         job: JobId(1),
         epoch: Epoch(2),
@@ -705,7 +707,7 @@ fn reports_with_every_event() {
         at_ms: 1,
         reason: "out of memory".into(),
         node_fault: true,
-        usage: Some(usage::OF_HOST),
+        usage: Some(usage::HOST_USAGE),
     };
     let events = vec![
         TaskEvent::State(key, TaskInventory::Preparing),
@@ -724,7 +726,7 @@ fn reports_with_every_event() {
         },
         TaskEvent::Host(HostReport {
             isolation: isolation(),
-            unfit: Some("no InfiniBand".into()),
+            unhealthy_reason: Some("no InfiniBand".into()),
             can_reboot: true,
             is_checking: true,
             is_shutting_down: true,
@@ -733,7 +735,7 @@ fn reports_with_every_event() {
         TaskEvent::Host(HostReport::default()),
         TaskEvent::HookFailed {
             key,
-            hook: Hook::Prolog,
+            hook: NodeHook::Prolog,
             reason: "exit code 1".into(),
         },
         TaskEvent::Gpu(GpuEvent::Xid {
@@ -757,14 +759,14 @@ fn reports_with_every_event() {
             text: "sound".into(),
         }),
     ];
-    survives::<v1::AgentReport, _>(&AgentReport {
+    assert_round_trip::<v1::AgentReport, _>(&AgentReport {
         full_inventory: true,
         events,
     });
 }
 
 #[test]
-fn filters_and_submissions() {
+fn list_and_submit_requests_round_trip() {
     let filter = JobFilter {
         states: vec![JobState::Running, JobState::Failed],
         user: Some("ada".into()),
@@ -776,7 +778,7 @@ fn filters_and_submissions() {
         limit: 7,
         array: Some(JobId(3)),
         workflow: Some("night".into()),
-        in_turn: false,
+        in_queue_order: false,
         elements: true,
         steps: true,
         ended_since_ms: 5,

@@ -1,12 +1,12 @@
-//! Pods, and what bridges tell and are told.
+//! Round trips of the messages between Kubernetes bridges and the leader.
 
 use berth_api::{Request, Response};
 use berth_proto::v1;
 use berth_types::pods::*;
 use berth_types::{Epoch, JobId, TaskKey};
 
-pub(super) fn pods() -> Pods {
-    Pods {
+pub(super) fn pods() -> JobPods {
+    JobPods {
         cluster: "c".into(),
         namespace: "vision".into(),
         members: vec![PodRef {
@@ -21,18 +21,18 @@ pub(super) fn pods() -> Pods {
         completes_gang: false,
         workload: "w".into(),
         is_protected: true,
-        ..Pods::default()
+        ..JobPods::default()
     }
 }
 
-fn kubelet() -> Option<Kubelet> {
-    Some(Kubelet {
+fn kubelet() -> Option<KubeletStatus> {
+    Some(KubeletStatus {
         cluster: "c".into(),
         millicpu: 1,
         mem_bytes: 2,
         picks_gpus: true,
         taken_gpus: vec![3],
-        foreign: ForeignUse {
+        foreign: ForeignUsage {
             gpus: vec![3],
             millicpu: 5,
             mem_bytes: 6,
@@ -45,21 +45,21 @@ fn kubelet() -> Option<Kubelet> {
 }
 
 #[test]
-fn what_a_bridge_tells() {
+fn bridge_requests_round_trip() {
     use OwnerResult::*;
     let stops = [
-        StopKind::Withdraw,
-        StopKind::Retry,
-        StopKind::Evict,
-        StopKind::Resume,
+        PodStopKind::Withdraw,
+        PodStopKind::Retry,
+        PodStopKind::Evict,
+        PodStopKind::Resume,
     ];
     let steps = [
-        PodStep::Runs,
-        PodStep::Exited(0),
-        PodStep::Exited(-1),
-        PodStep::Left,
-        PodStep::Dismissed,
-        PodStep::Aborted,
+        PodTransition::Runs,
+        PodTransition::Exited(0),
+        PodTransition::Exited(-1),
+        PodTransition::Left,
+        PodTransition::Dismissed,
+        PodTransition::Aborted,
     ];
     let report = PodReport {
         takeovers: vec![PodTakeover {
@@ -82,7 +82,7 @@ fn what_a_bridge_tells() {
             })
             .into(),
         tasks: steps
-            .map(|step| PodNews {
+            .map(|step| PodUpdate {
                 key: TaskKey::default(),
                 step,
                 at_ms: Some(5),
@@ -106,7 +106,7 @@ fn what_a_bridge_tells() {
 }
 
 #[test]
-fn what_it_is_told() {
+fn bridge_response_round_trips() {
     let task = PodTask {
         pod: pods().members.remove(0),
         millicpu: 1,
@@ -122,7 +122,7 @@ fn what_it_is_told() {
         is_used: true,
         is_out: false,
     };
-    let work = PodWork {
+    let work = PodSync {
         version: 1,
         is_whole: true,
         knows_workloads: true,

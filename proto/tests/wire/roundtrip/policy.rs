@@ -1,16 +1,16 @@
-//! Queues and the policy.
+//! Round trips of queue and policy messages.
 
 use berth_proto::v1;
-use berth_types::{PolicyTrial, QueueTerms, Sharing};
+use berth_types::{GpuSharing, PolicyTrial, QueueLimits};
 
 use super::*;
 
 #[test]
-fn queues_and_what_changes_them() {
+fn queues_and_queue_changes_round_trip() {
     for limit_milligpu in [0, 64_000, NO_LIMIT] {
-        survives::<v1::Queue, _>(&QueueView {
+        assert_round_trip::<v1::Queue, _>(&QueueView {
             name: "night".into(),
-            rules: QueueRules {
+            quota: QueueQuota {
                 quota_milligpu: 500,
                 weight: 3,
                 limit_milligpu,
@@ -18,10 +18,10 @@ fn queues_and_what_changes_them() {
             used_milligpu: 4_000,
             pending: 7,
             served_per_mille: 1_250,
-            terms: QueueTerms {
+            limits: QueueLimits {
                 idle_limit_ms: 5,
-                share_gpus: Sharing::All,
-                ..QueueTerms::default()
+                share_gpus: GpuSharing::All,
+                ..QueueLimits::default()
             },
             averages: [("ada".to_owned(), 1_500)].into(),
         });
@@ -35,7 +35,7 @@ fn queues_and_what_changes_them() {
             max_priority: None,
             users: None,
             idle_limit_ms: limit_milligpu,
-            share_gpus: limit_milligpu.map(|_| Sharing::Off),
+            share_gpus: limit_milligpu.map(|_| GpuSharing::Off),
             ..super::batch::partition()
         };
         let name = "night".to_owned();
@@ -46,12 +46,12 @@ fn queues_and_what_changes_them() {
 }
 
 #[test]
-fn the_learned_policy_s_rollout() {
+fn policy_rollout_round_trips() {
     let modes = [
         PolicyMode::Off,
         PolicyMode::Shadow,
-        PolicyMode::Canary(Canary::Queue("night".into())),
-        PolicyMode::Canary(Canary::Percent(7)),
+        PolicyMode::Canary(CanaryScope::Queue("night".into())),
+        PolicyMode::Canary(CanaryScope::Percent(7)),
         PolicyMode::Live,
     ];
     for mode in modes {
@@ -59,7 +59,7 @@ fn the_learned_policy_s_rollout() {
             mode: mode.clone(),
             artifact: "a".into(),
         };
-        survives::<v1::PolicyRollout, _>(&PolicyView {
+        assert_round_trip::<v1::PolicyRollout, _>(&PolicyView {
             configured: "fifo".into(),
             stage: stage.clone(),
             since_ms: 5,
@@ -74,7 +74,7 @@ fn the_learned_policy_s_rollout() {
                 results: "| t |".into(),
                 file: Vec::new(),
             }],
-            tally: PolicyTally {
+            tally: PolicyStats {
                 decisions: 9,
                 fallbacks: BTreeMap::from([("deadline".into(), 2)]),
                 jobs: 8,
@@ -105,7 +105,7 @@ fn the_learned_policy_s_rollout() {
 }
 
 #[test]
-fn an_explanation_of_the_learned_policy() {
+fn policy_explanation_round_trips() {
     let explanation = PolicyExplanation {
         job: JobId(7),
         at_ms: 5,
@@ -142,7 +142,7 @@ fn placement_report() -> berth_types::PlacementReport {
             faults_per_month: 0.5,
             evidence: "hot".into(),
         }],
-        runtime_errors: vec![berth_types::RuntimeError {
+        runtime_errors: vec![berth_types::RuntimePredictionError {
             day_ms: 86_400_000,
             jobs: 7,
             factor: 1.5,

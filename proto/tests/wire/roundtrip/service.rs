@@ -1,21 +1,21 @@
-//! Services, and what gateways and the leader tell each other.
+//! Service fixtures, and round trips of the messages between gateways and the leader.
 
-use berth_api::gateway::{Answered, CROWDS, Counts};
+use berth_api::gateway::{BucketStats, CONCURRENCY_BUCKETS, RequestCounts};
 use berth_api::{GatewayReport, Request, Response};
 use berth_proto::v1;
-use berth_types::gateway::{Endpoint, KeyUsage, Route, TokenCounts};
-use berth_types::service::Traffic;
+use berth_types::gateway::{KeyUsage, ReplicaEndpoint, ServiceRoute, TokenCounts};
+use berth_types::service::ServiceTraffic;
 use berth_types::{
-    AccessKey, Check, CheckOrder, Epoch, JobId, ReplicaState, ReplicaView, Routes, ServiceName,
-    ServiceSpec, ServiceView, TaskKey,
+    AccessKey, Epoch, GatewayRoutes, JobId, ProbeOrder, ReplicaState, ReplicaView, ServiceName,
+    ServiceProbe, ServiceSpec, ServiceView, TaskKey,
 };
 
 pub(super) fn spec() -> ServiceSpec {
     ServiceSpec {
         min_replicas: 0,
         max_replicas: 8,
-        ready: Check::Http("/health".into()),
-        live: Some(Check::Grpc(String::new())),
+        ready: ServiceProbe::Http("/health".into()),
+        live: Some(ServiceProbe::Grpc(String::new())),
         start_timeout_ms: 1,
         drain_ms: 0,
         share_ppm: 999_000,
@@ -36,13 +36,13 @@ pub(super) fn view() -> ServiceView {
         open: 7,
     };
     ServiceView {
-        wanted: 2,
+        desired: 2,
         last_restart_cause: "replica 4: task 0 exited 1".into(),
         replicas: ReplicaState::ALL.map(replica).into(),
         last_replica: Some(JobId(2)),
         models: vec!["org/model".into()],
         urls: vec!["http://127.0.0.1:1/services/ada/chat".into()],
-        traffic: Some(Traffic {
+        traffic: Some(ServiceTraffic {
             span_ms: 1,
             requests: 2,
             missed: 3,
@@ -51,29 +51,29 @@ pub(super) fn view() -> ServiceView {
     }
 }
 
-pub(super) fn orders(key: TaskKey) -> Vec<CheckOrder> {
-    let order = |ready| CheckOrder {
+pub(super) fn check_orders(key: TaskKey) -> Vec<ProbeOrder> {
+    let order = |ready| ProbeOrder {
         key,
         port: 65_535,
         ready,
-        live: Some(Check::Port),
+        live: Some(ServiceProbe::Port),
         was_ready: true,
     };
     [
-        Check::Port,
-        Check::Command(vec!["test".into(), "-e".into()]),
+        ServiceProbe::Port,
+        ServiceProbe::Command(vec!["test".into(), "-e".into()]),
     ]
     .map(order)
     .into()
 }
 
 #[test]
-fn reports() {
+fn gateway_report_round_trips() {
     let service = ServiceName {
         user: "ada".into(),
         name: "chat".into(),
     };
-    let endpoint = Endpoint {
+    let endpoint = ReplicaEndpoint {
         job: JobId(1),
         epoch: Epoch(2),
         address: "n1:80".into(),
@@ -85,19 +85,19 @@ fn reports() {
         is_canary: true,
     };
     let answered = vec![
-        Answered {
+        BucketStats {
             requests: 1,
             late: 2,
             busy_us: 3
         };
-        CROWDS.len()
+        CONCURRENCY_BUCKETS.len()
     ];
     let report = GatewayReport {
         gateway: u64::MAX,
         serial: 2,
         url: "https://models".into(),
         holds: vec![endpoint.clone()],
-        counts: vec![Counts {
+        counts: vec![RequestCounts {
             service: service.clone(),
             requests: 4,
             missed: 5,
@@ -119,12 +119,12 @@ fn reports() {
         }],
         usage_serial: 1,
     };
-    let read = Request::try_from(v1::GatewayReport::from(&report));
-    assert_eq!(read, Ok(Request::Route(report.into())));
+    let decoded = Request::try_from(v1::GatewayReport::from(&report));
+    assert_eq!(decoded, Ok(Request::Route(report.into())));
 }
 
 #[test]
-fn routes_keep_restricted_keys_from_older_gateways() {
+fn routes_hide_restricted_keys_from_older_gateways() {
     let key = AccessKey {
         user: "ada".into(),
         name: "laptop".into(),
@@ -141,8 +141,8 @@ fn routes_keep_restricted_keys_from_older_gateways() {
         expires_ms: Some(3),
         ..key.clone()
     };
-    let routes = Routes {
-        routes: vec![Route {
+    let routes = GatewayRoutes {
+        routes: vec![ServiceRoute {
             service: ServiceName {
                 user: "ada".into(),
                 name: "chat".into(),
@@ -151,9 +151,9 @@ fn routes_keep_restricted_keys_from_older_gateways() {
             within_ms: 1,
             hold_ms: 2,
             waited_ms: 4,
-            endpoints: vec![Endpoint {
+            endpoints: vec![ReplicaEndpoint {
                 models: vec!["adapter".into()],
-                ..Endpoint::default()
+                ..ReplicaEndpoint::default()
             }],
             max_concurrency: Some(3),
         }],
@@ -161,5 +161,5 @@ fn routes_keep_restricted_keys_from_older_gateways() {
     };
     let wire = v1::Routes::try_from(Response::Routes(routes.clone())).unwrap();
     assert_eq!((wire.keys.len(), wire.restricted_keys.len()), (1, 2));
-    assert_eq!(Routes::from(wire), routes);
+    assert_eq!(GatewayRoutes::from(wire), routes);
 }

@@ -1,13 +1,16 @@
-//! Launchers, origins and workflows with every field set.
+//! Fixtures and round trips for launchers, submission context and workflows.
 
 use std::sync::Arc;
 
 use berth_api::Request;
 use berth_proto::v1;
-use berth_types::{After, Launcher, Origin, Terminal, Watch, When, Workflow, WorkflowJob};
+use berth_types::{
+    CheckpointWatch, DependencyKind, LauncherSpec, NamedDependency, SubmitContext, TerminalSpec,
+    WorkflowJob, WorkflowSpec,
+};
 
-pub(super) fn launcher() -> Arc<Launcher> {
-    Arc::new(Launcher {
+pub(super) fn launcher() -> Arc<LauncherSpec> {
+    Arc::new(LauncherSpec {
         name: "ray".into(),
         drops: vec!["python".into()],
         prepare: "p".into(),
@@ -19,12 +22,12 @@ pub(super) fn launcher() -> Arc<Launcher> {
     })
 }
 
-pub(super) fn origin() -> Arc<Origin> {
-    Arc::new(Origin {
+pub(super) fn origin() -> Arc<SubmitContext> {
+    Arc::new(SubmitContext {
         directory: "/src".into(),
         umask: Some(0),
         input: Some("abcdefghi".into()),
-        terminal: Some(Terminal {
+        terminal: Some(TerminalSpec {
             step: "123456789".into(),
             rows: 24,
             columns: u16::MAX,
@@ -32,20 +35,20 @@ pub(super) fn origin() -> Arc<Origin> {
     })
 }
 
-pub(super) fn watch() -> Arc<Watch> {
-    Arc::new(Watch {
+pub(super) fn watch() -> Arc<CheckpointWatch> {
+    Arc::new(CheckpointWatch {
         pattern: "out/*".into(),
         complete: "done".into(),
     })
 }
 
 #[test]
-fn workflows() {
-    let after = When::ALL.map(|(name, when)| After {
+fn workflow_round_trips() {
+    let after = DependencyKind::ALL.map(|(name, when)| NamedDependency {
         name: name.into(),
         when,
     });
-    let workflow = Workflow {
+    let workflow = WorkflowSpec {
         name: "night".into(),
         jobs: vec![WorkflowJob {
             key: "train".into(),
@@ -54,27 +57,27 @@ fn workflows() {
         }],
     };
     let key = 0x0190_0000_0000_7000_8000_0000_0000_0001;
-    let read = Request::try_from(v1::SubmitWorkflowRequest::new(key, &workflow));
-    let sent = Request::SubmitWorkflow {
+    let decoded = Request::try_from(v1::SubmitWorkflowRequest::new(key, &workflow));
+    let expected = Request::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
         earlier: [].into(),
     };
-    assert_eq!(read, Ok(sent));
+    assert_eq!(decoded, Ok(expected));
 }
 
 #[test]
-fn a_launcher_without_its_template_says_where_to_get_one() {
+fn launcher_without_template_is_rejected_with_hint() {
     let launcher = v1::Launcher {
         name: "torchrun".into(),
         source: None,
     };
-    let error = Launcher::try_from(launcher).unwrap_err();
+    let error = LauncherSpec::try_from(launcher).unwrap_err();
     assert!(error.hint.contains("berth launchers show"), "{error:?}");
 }
 
-pub(super) fn inheritance() -> Arc<berth_types::inheritance::Inheritance> {
-    Arc::new(berth_types::inheritance::Inheritance {
+pub(super) fn inheritance() -> Arc<berth_types::inheritance::CheckpointInheritance> {
+    Arc::new(berth_types::inheritance::CheckpointInheritance {
         from_jobs: vec![berth_types::JobId(3)],
         checkpoints: Vec::new(),
     })

@@ -1,22 +1,22 @@
-//! What was measured and what is expected.
+//! Fixtures and round trips for measured usage and estimated start times.
 
-use berth_types::{ExpectedStart, HostUsage, ReportRow, Usage, UsageReport};
+use berth_types::{ExpectedStart, GoodputRow, HostUsage, MeasuredUsage, UsageReport};
 
 use super::*;
 
-pub(super) const OF_HOST: HostUsage = HostUsage {
+pub(super) const HOST_USAGE: HostUsage = HostUsage {
     cpu_ms: 1,
     mem_peak_bytes: 2,
 };
-pub(super) const EXPECTED: ExpectedStart = ExpectedStart {
+pub(super) const EXPECTED_START: ExpectedStart = ExpectedStart {
     at_ms: 2,
     between_ms: Some((1, 3)),
     measured: 20,
 };
 
-/// No two fields are equal.
-pub(super) fn measured() -> Usage {
-    Usage {
+/// Every field has a different value, so that swapped fields are detected.
+pub(super) fn measured() -> MeasuredUsage {
+    MeasuredUsage {
         read_ms: 1,
         busy_ms: 2,
         peak_pct: 3,
@@ -36,7 +36,7 @@ pub(super) fn measured() -> Usage {
 }
 
 #[test]
-fn use_in_reports_of_agents_and_for_people() {
+fn usage_reports_round_trip() {
     let key = TaskKey {
         job: JobId(1),
         epoch: Epoch(2),
@@ -46,11 +46,11 @@ fn use_in_reports_of_agents_and_for_people() {
         usage: measured(),
         idle_ms: 16,
     });
-    survives::<v1::AgentReport, _>(&AgentReport {
+    assert_round_trip::<v1::AgentReport, _>(&AgentReport {
         full_inventory: false,
         events: vec![TaskEvent::Usage(key, report)],
     });
-    survives::<v1::ReportRow, _>(&ReportRow {
+    assert_round_trip::<v1::ReportRow, _>(&GoodputRow {
         queue: "night".into(),
         user: "ada".into(),
         classes: Default::default(),

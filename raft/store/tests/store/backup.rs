@@ -1,27 +1,27 @@
-//! Backups and what is restored from them.
+//! Tests of backup and restore.
 
 use std::fs;
 use std::path::Path;
 
-use berth_raft::{Config, Membership, Raft, Role, Snapshot, SnapshotMeta};
+use berth_raft::{Membership, RaftConfig, RaftNode, RaftRole, RaftSnapshot, SnapshotMeta};
 use berth_raft_store::{
-    Backend, StoreError, StoreOptions, backup, open, read_backup_info, restore,
+    StoreBackend, StoreError, StoreOptions, backup, open, read_backup_info, restore,
 };
 use bytes::Bytes;
 
-fn snapshot() -> Snapshot {
-    Snapshot {
+fn snapshot() -> RaftSnapshot {
+    RaftSnapshot {
         meta: SnapshotMeta {
             index: 70,
             term: 9,
-            membership: Membership::of_voters([1, 2, 3]),
+            membership: Membership::from_voters([1, 2, 3]),
         },
         data: Bytes::from_static(b"the whole state"),
     }
 }
 
-/// A backup with 2,500 records of history.
-fn make(dir: &Path, backend: Backend) -> std::path::PathBuf {
+/// Writes a backup with 2,500 history records.
+fn write_backup(dir: &Path, backend: StoreBackend) -> std::path::PathBuf {
     let (_, store, history) = open(&dir.join("old"), backend, options(1)).unwrap();
     let rows: Vec<_> = (1..=2_500)
         .map(|s| (s, 10_000 + s, Bytes::from(format!("job {s}"))))
@@ -47,11 +47,11 @@ fn options(member: u64) -> StoreOptions {
 }
 
 #[test]
-fn a_restored_group_has_everything_and_starts_in_a_later_term() {
-    for backend in [Backend::Sled, Backend::Redb] {
+fn restored_group_keeps_all_data_and_starts_in_a_later_term() {
+    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
         let dir = tempfile::tempdir().unwrap();
-        let path = make(dir.path(), backend);
-        let voters = Membership::of_voters([11, 12]);
+        let path = write_backup(dir.path(), backend);
+        let voters = Membership::from_voters([11, 12]);
         let mut members = Vec::new();
         for id in [11, 12] {
             let store = dir.path().join(format!("new-{id}"));
@@ -70,24 +70,24 @@ fn a_restored_group_has_everything_and_starts_in_a_later_term() {
                 Some(Bytes::from_static(b"job 2000"))
             );
             members.push(
-                Raft::new(
-                    Config {
+                RaftNode::new(
+                    RaftConfig {
                         id,
-                        ..Config::default()
+                        ..RaftConfig::default()
                     },
                     recovered,
                 )
                 .unwrap(),
             );
         }
-        // They agree and elect a leader.
+        // The restored members elect a leader.
         for _ in 0..60 {
             for i in 0..2 {
                 members[i].tick();
                 for _ in 0..4 {
                     let ready = members[i].ready();
                     if let Some(batch) = ready.persist {
-                        members[i].persisted(batch.number).unwrap();
+                        members[i].on_persisted(batch.number).unwrap();
                     }
                     ready
                         .messages
@@ -99,65 +99,68 @@ fn a_restored_group_has_everything_and_starts_in_a_later_term() {
         assert!(
             members
                 .iter()
-                .any(|m| m.role() == Role::Leader && m.ready_to_lead())
+                .any(|m| m.role() == RaftRole::Leader && m.is_ready_to_lead())
         );
         assert!(members.iter().all(|m| m.status().first_index == 72));
     }
 }
 
 #[test]
-fn a_store_is_never_restored_over_something() {
+fn restore_rejects_a_non_empty_directory_and_a_non_voter() {
     let dir = tempfile::tempdir().unwrap();
-    let path = make(dir.path(), Backend::Sled);
-    let voters = Membership::of_voters([1]);
-    let over = restore(
+    let path = write_backup(dir.path(), StoreBackend::Sled);
+    let voters = Membership::from_voters([1]);
+    let non_empty = restore(
         &path,
         &dir.path().join("old"),
-        Backend::Sled,
+        StoreBackend::Sled,
         options(1),
         voters.clone(),
     );
-    assert!(matches!(over, Err(StoreError::NotEmpty { .. })), "{over:?}");
-    let stranger = restore(
+    assert!(
+        matches!(non_empty, Err(StoreError::NotEmpty { .. })),
+        "{non_empty:?}"
+    );
+    let non_voter = restore(
         &path,
         &dir.path().join("new"),
-        Backend::Sled,
+        StoreBackend::Sled,
         options(2),
         voters,
     );
     assert!(
-        matches!(stranger, Err(StoreError::Invalid(_))),
-        "{stranger:?}"
+        matches!(non_voter, Err(StoreError::Invalid(_))),
+        "{non_voter:?}"
     );
     assert!(!dir.path().join("new").exists());
 }
 
 #[test]
-fn a_damaged_backup_restores_nothing() {
+fn corrupt_backup_restores_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let path = make(dir.path(), Backend::Redb);
-    let whole = fs::read(&path).unwrap();
-    let mut cases: Vec<Vec<u8>> = [0, 7, 20, whole.len() / 2, whole.len() - 1]
-        .map(|n| whole[..n].to_vec())
+    let path = write_backup(dir.path(), StoreBackend::Redb);
+    let intact = fs::read(&path).unwrap();
+    let mut cases: Vec<Vec<u8>> = [0, 7, 20, intact.len() / 2, intact.len() - 1]
+        .map(|n| intact[..n].to_vec())
         .into();
-    for at in (0..whole.len()).step_by(whole.len() / 40) {
-        let mut bytes = whole.clone();
-        bytes[at] ^= 0x10;
+    for offset in (0..intact.len()).step_by(intact.len() / 40) {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 0x10;
         cases.push(bytes);
     }
     for bytes in cases {
         fs::write(&path, bytes).unwrap();
         let target = dir.path().join("new");
-        let refused = restore(
+        let result = restore(
             &path,
             &target,
-            Backend::Redb,
+            StoreBackend::Redb,
             options(1),
-            Membership::of_voters([1]),
+            Membership::from_voters([1]),
         );
         assert!(
-            matches!(refused, Err(StoreError::Backup { .. })),
-            "{refused:?}"
+            matches!(result, Err(StoreError::Backup { .. })),
+            "{result:?}"
         );
         assert!(!target.exists());
     }
@@ -166,12 +169,16 @@ fn a_damaged_backup_restores_nothing() {
 }
 
 #[test]
-fn a_huge_file_is_refused_without_being_read_whole() {
+fn huge_file_is_rejected_without_being_read_in_full() {
     let dir = tempfile::tempdir().unwrap();
-    let path = make(dir.path(), Backend::Redb);
+    let path = write_backup(dir.path(), StoreBackend::Redb);
     let file = fs::File::options().write(true).open(&path).unwrap();
-    let whole = file.metadata().unwrap().len();
-    for (kept, cause) in [(whole, "damaged"), (8, "damaged"), (0, "not a backup")] {
+    let full_length = file.metadata().unwrap().len();
+    for (kept, cause) in [
+        (full_length, "damaged"),
+        (8, "damaged"),
+        (0, "not a backup"),
+    ] {
         file.set_len(kept).unwrap();
         // Sparse, and larger than memory.
         file.set_len(1 << 40).unwrap();

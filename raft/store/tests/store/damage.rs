@@ -1,14 +1,16 @@
-//! What was acknowledged is all there, or the store says what is missing and how to repair it. Never a silent loss.
+//! A damaged store must either recover all acknowledged data, or report the damage and how to repair it.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use berth_raft::{Entry, HardState, Membership, Persist, Recovered, Snapshot, SnapshotMeta};
-use berth_raft_store::{Backend, StoreError, StoreOptions, open};
+use berth_raft::{
+    HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta,
+};
+use berth_raft_store::{StoreBackend, StoreError, StoreOptions, open};
 use bytes::Bytes;
 
-const BACKENDS: [Backend; 2] = [Backend::Sled, Backend::Redb];
+const BACKENDS: [StoreBackend; 2] = [StoreBackend::Sled, StoreBackend::Redb];
 
 fn options() -> StoreOptions {
     StoreOptions {
@@ -17,10 +19,10 @@ fn options() -> StoreOptions {
     }
 }
 
-fn one(index: u64) -> Persist {
-    Persist {
+fn batch_at(index: u64) -> PersistBatch {
+    PersistBatch {
         number: index,
-        entries: vec![Entry::normal(
+        entries: vec![RaftEntry::normal(
             index,
             1 + index / 100,
             Bytes::from(vec![index as u8; 200]),
@@ -31,35 +33,35 @@ fn one(index: u64) -> Persist {
             commit: index - 1,
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     }
 }
 
-/// A store with `count` acknowledged batches and a snapshot, as it lies on the disk at `copy` if the process were killed
-/// now.
-fn killed(backend: Backend, count: u64, copy: &Path) -> Recovered {
+/// Writes a snapshot and `count` batches, and copies the open store to `copy`, as a kill would leave it. Returns the
+/// expected log.
+fn write_crash_image(backend: StoreBackend, count: u64, copy: &Path) -> RecoveredLog {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
-    let mut model = Recovered::default();
-    let mut persist = |batch: Persist| {
+    let mut model = RecoveredLog::default();
+    let mut persist = |batch: PersistBatch| {
         store.persist(std::slice::from_ref(&batch)).unwrap();
         model.apply(&batch);
     };
-    persist(Persist {
-        membership: Some(Membership::of_voters([1, 2, 3])),
+    persist(PersistBatch {
+        membership: Some(Membership::from_voters([1, 2, 3])),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     });
     // A snapshot that replaces the log is durable on return, whatever the background does.
     let meta = SnapshotMeta {
         index: 10,
         term: 1,
-        membership: Membership::of_voters([1, 2, 3]),
+        membership: Membership::from_voters([1, 2, 3]),
     };
-    persist(Persist {
+    persist(PersistBatch {
         reset_log: true,
         membership: Some(meta.membership.clone()),
-        snapshot: Some(Snapshot {
+        snapshot: Some(RaftSnapshot {
             meta,
             data: Bytes::from(vec![5; 5_000]),
         }),
@@ -69,9 +71,9 @@ fn killed(backend: Backend, count: u64, copy: &Path) -> Recovered {
             commit: 10,
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     });
-    (11..=10 + count).for_each(|index| persist(one(index)));
+    (11..=10 + count).for_each(|index| persist(batch_at(index)));
     copy_dir(dir.path(), copy);
     drop((store, history));
     model
@@ -104,13 +106,14 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Opens a damaged store: everything must be back, or the damage named together with its repair.
-fn all_or_corrupt(dir: &Path, backend: Backend, model: &Recovered, what: &str) -> bool {
+/// Opens a store and returns whether it recovered. Panics unless it matches `model` or reports corruption with the
+/// repair command.
+fn try_recover(dir: &Path, backend: StoreBackend, model: &RecoveredLog, case: &str) -> bool {
     match open(dir, backend, options()) {
         Ok((recovered, store, history)) => {
             assert!(
                 recovered == *model,
-                "{what}: a silent loss, ends at {}",
+                "{case}: a silent loss, ends at {}",
                 recovered.last_index()
             );
             drop((store, history));
@@ -118,35 +121,35 @@ fn all_or_corrupt(dir: &Path, backend: Backend, model: &Recovered, what: &str) -
         }
         Err(e @ StoreError::Corrupt { .. }) => {
             let text = e.to_string();
-            assert!(text.contains("berth masters replace 3"), "{what}: {text}");
+            assert!(text.contains("berth masters replace 3"), "{case}: {text}");
             false
         }
-        Err(e) => panic!("{what}: {e}"),
+        Err(e) => panic!("{case}: {e}"),
     }
 }
 
 #[test]
-fn a_killed_store_comes_back_whole() {
+fn killed_store_recovers_everything() {
     for backend in BACKENDS {
         for count in [0, 1, 50, 700] {
             let dir = tempfile::tempdir().unwrap();
-            let model = killed(backend, count, dir.path());
-            assert!(all_or_corrupt(dir.path(), backend, &model, "untouched"));
-            // And once more, from what the first recovery left.
-            assert!(all_or_corrupt(dir.path(), backend, &model, "recovered"));
+            let model = write_crash_image(backend, count, dir.path());
+            assert!(try_recover(dir.path(), backend, &model, "untouched"));
+            // Recover again from the files that the first recovery left.
+            assert!(try_recover(dir.path(), backend, &model, "recovered"));
         }
     }
 }
 
 #[test]
-fn no_file_can_be_cut_short_unnoticed() {
+fn truncated_file_never_loses_data_silently() {
     for backend in BACKENDS {
-        let whole = tempfile::tempdir().unwrap();
-        let model = killed(backend, 600, whole.path());
+        let intact = tempfile::tempdir().unwrap();
+        let model = write_crash_image(backend, 600, intact.path());
         let mut refused = 0;
-        for file in files_in(whole.path()) {
+        for file in files_in(intact.path()) {
             let length = fs::metadata(&file).unwrap().len();
-            let name = file.strip_prefix(whole.path()).unwrap();
+            let name = file.strip_prefix(intact.path()).unwrap();
             let cuts = [
                 0,
                 1,
@@ -161,19 +164,19 @@ fn no_file_can_be_cut_short_unnoticed() {
             ];
             for cut in cuts.into_iter().filter(|cut| *cut < length) {
                 let dir = tempfile::tempdir().unwrap();
-                copy_dir(whole.path(), dir.path());
+                copy_dir(intact.path(), dir.path());
                 OpenOptions::new()
                     .write(true)
                     .open(dir.path().join(name))
                     .unwrap()
                     .set_len(cut)
                     .unwrap();
-                let what = format!(
+                let case = format!(
                     "{} of {length} cut to {cut} ({})",
                     name.display(),
                     backend.name()
                 );
-                refused += u32::from(!all_or_corrupt(dir.path(), backend, &model, &what));
+                refused += u32::from(!try_recover(dir.path(), backend, &model, &case));
             }
         }
         assert!(refused > 10, "{refused} cuts refused");
@@ -181,81 +184,85 @@ fn no_file_can_be_cut_short_unnoticed() {
 }
 
 #[test]
-fn a_torn_last_record_that_was_never_acknowledged_is_no_damage() {
+fn torn_unacknowledged_record_is_ignored() {
     for backend in BACKENDS {
         let before = tempfile::tempdir().unwrap();
         let after = tempfile::tempdir().unwrap();
-        let model = killed(backend, 20, before.path());
-        killed(backend, 21, after.path());
+        let model = write_crash_image(backend, 20, before.path());
+        write_crash_image(backend, 21, after.path());
         // The first bytes of the next record reached the disk, the acknowledgement did not.
         for name in ["journal-a", "journal-b"] {
             let (old, new) = (
                 fs::read(before.path().join(name)).unwrap(),
                 fs::read(after.path().join(name)).unwrap(),
             );
-            let Some(at) = old.iter().zip(&new).position(|(a, b)| a != b) else {
+            let Some(offset) = old.iter().zip(&new).position(|(a, b)| a != b) else {
                 continue;
             };
             let file = OpenOptions::new()
                 .write(true)
                 .open(before.path().join(name))
                 .unwrap();
-            file.write_all_at(&new[at..at + 40], at as u64).unwrap();
+            file.write_all_at(&new[offset..offset + 40], offset as u64)
+                .unwrap();
         }
-        assert!(all_or_corrupt(before.path(), backend, &model, "torn tail"));
+        assert!(try_recover(before.path(), backend, &model, "torn tail"));
     }
 }
 
 #[test]
-fn a_store_is_opened_only_by_its_owner() {
+fn store_opens_only_for_its_owner() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
-        let with = |member, cluster: &str| StoreOptions {
+        let options_for = |member, cluster: &str| StoreOptions {
             cluster: Some(cluster.to_owned()),
             journal_bytes: 8 << 10,
             ..StoreOptions::new(member)
         };
-        drop(open(dir.path(), backend, with(3, "a")).unwrap());
-        let other = if backend == Backend::Sled {
-            Backend::Redb
+        drop(open(dir.path(), backend, options_for(3, "a")).unwrap());
+        let other = if backend == StoreBackend::Sled {
+            StoreBackend::Redb
         } else {
-            Backend::Sled
+            StoreBackend::Sled
         };
         for (backend, options) in [
-            (backend, with(4, "a")),
-            (backend, with(3, "b")),
-            (other, with(3, "a")),
+            (backend, options_for(4, "a")),
+            (backend, options_for(3, "b")),
+            (other, options_for(3, "a")),
         ] {
-            let refused = open(dir.path(), backend, options).map(drop);
+            let result = open(dir.path(), backend, options).map(drop);
             assert!(
-                matches!(refused, Err(StoreError::Mismatch { .. })),
-                "{refused:?}"
+                matches!(result, Err(StoreError::Mismatch { .. })),
+                "{result:?}"
             );
         }
-        let (recovered, store, _history) = open(dir.path(), backend, with(3, "a")).unwrap();
+        let (recovered, store, _history) = open(dir.path(), backend, options_for(3, "a")).unwrap();
         assert!(recovered.is_blank());
-        let twice = open(dir.path(), backend, with(3, "a")).map(drop);
-        assert!(matches!(twice, Err(StoreError::Engine { .. })), "{twice:?}");
+        let reopened = open(dir.path(), backend, options_for(3, "a")).map(drop);
+        assert!(
+            matches!(reopened, Err(StoreError::Engine { .. })),
+            "{reopened:?}"
+        );
         drop(store);
     }
 }
 
 #[test]
-fn a_creation_that_was_cut_short_starts_over() {
+fn interrupted_creation_starts_over() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path(), backend, options()).unwrap());
         fs::remove_file(dir.path().join("berth.format")).unwrap();
         let (recovered, mut store, history) = open(dir.path(), backend, options()).unwrap();
         assert!(recovered.is_blank());
-        store.persist(&[one(1)]).unwrap();
+        store.persist(&[batch_at(1)]).unwrap();
         drop((store, history));
-        // Now something was acknowledged, and the same loss is damage.
+        // Once data has been acknowledged, a missing format file is corruption.
         fs::remove_file(dir.path().join("berth.format")).unwrap();
-        let refused = open(dir.path(), backend, options()).map(drop);
+        let result = open(dir.path(), backend, options()).map(drop);
         assert!(
-            matches!(refused, Err(StoreError::Corrupt { .. })),
-            "{refused:?}"
+            matches!(result, Err(StoreError::Corrupt { .. })),
+            "{result:?}"
         );
     }
 }
@@ -264,43 +271,43 @@ mod full_size {
     use super::*;
 
     #[test]
-    fn no_file_can_be_overwritten_or_removed_unnoticed() {
+    fn overwritten_or_removed_file_never_loses_data_silently() {
         for backend in BACKENDS {
-            let whole = tempfile::tempdir().unwrap();
-            let model = killed(backend, 600, whole.path());
-            for file in files_in(whole.path()) {
+            let intact = tempfile::tempdir().unwrap();
+            let model = write_crash_image(backend, 600, intact.path());
+            for file in files_in(intact.path()) {
                 let length = fs::metadata(&file).unwrap().len();
-                let name = file.strip_prefix(whole.path()).unwrap();
+                let name = file.strip_prefix(intact.path()).unwrap();
                 let mut damages: Vec<(String, u64, Vec<u8>)> = Vec::new();
                 for part in 0..8 {
-                    let at = length * part / 8;
+                    let offset = length * part / 8;
                     damages.push((
-                        format!("zeros at {at}"),
-                        at,
-                        vec![0; 512.min((length - at) as usize)],
+                        format!("zeros at {offset}"),
+                        offset,
+                        vec![0; 512.min((length - offset) as usize)],
                     ));
                     damages.push((
-                        format!("noise at {at}"),
-                        at,
-                        vec![0xa5; 16.min((length - at) as usize)],
+                        format!("noise at {offset}"),
+                        offset,
+                        vec![0xa5; 16.min((length - offset) as usize)],
                     ));
                 }
                 damages.push(("all zeros".to_owned(), 0, vec![0; length as usize]));
-                for (damage, at, bytes) in damages {
+                for (damage, offset, bytes) in damages {
                     let dir = tempfile::tempdir().unwrap();
-                    copy_dir(whole.path(), dir.path());
+                    copy_dir(intact.path(), dir.path());
                     let target = OpenOptions::new()
                         .write(true)
                         .open(dir.path().join(name))
                         .unwrap();
-                    target.write_all_at(&bytes, at).unwrap();
-                    let what = format!("{damage} in {} ({})", name.display(), backend.name());
-                    all_or_corrupt(dir.path(), backend, &model, &what);
+                    target.write_all_at(&bytes, offset).unwrap();
+                    let case = format!("{damage} in {} ({})", name.display(), backend.name());
+                    try_recover(dir.path(), backend, &model, &case);
                 }
                 let dir = tempfile::tempdir().unwrap();
-                copy_dir(whole.path(), dir.path());
+                copy_dir(intact.path(), dir.path());
                 fs::remove_file(dir.path().join(name)).unwrap();
-                all_or_corrupt(
+                try_recover(
                     dir.path(),
                     backend,
                     &model,

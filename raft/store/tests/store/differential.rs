@@ -1,16 +1,17 @@
 //! sled, redb and the model in memory are given the same batches and must agree, also after reopening.
 
 use berth_raft::{
-    Entry, EntryKind, HardState, Membership, Persist, Recovered, Snapshot, SnapshotMeta,
+    EntryKind, HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog,
+    SnapshotMeta,
 };
-use berth_raft_store::{Backend, HistoryStore, LogStore, StoreOptions, open};
+use berth_raft_store::{HistoryStore, LogStore, StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// What a replica may do to its log, as numbers that are fitted to the log as it is then.
+/// An operation on the store. Positions are relative, so that they fit any log.
 #[derive(Debug, Clone)]
-enum Step {
+enum StoreOp {
     /// Appends `count` entries of `size` bytes after dropping up to `back` of the last ones.
     Append {
         back: u64,
@@ -38,48 +39,48 @@ enum Step {
     Reopen,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let step = prop_oneof![
+fn ops() -> impl Strategy<Value = Vec<StoreOp>> {
+    let op = prop_oneof![
         8 => (0..4u64, 1..30u64, prop_oneof![8 => 0..300usize, 1 => 5_000..9_000usize])
-            .prop_map(|(back, count, size)| Step::Append { back, count, size }),
-        2 => (0..3u64, 1..4u64).prop_map(|(term, vote)| Step::Vote { term, vote }),
-        2 => (0..20u64, 0..20u64).prop_map(|(behind, keep)| Step::Compact { behind, keep }),
-        1 => (0..40u64, 0..20_000usize).prop_map(|(ahead, size)| Step::Install { ahead, size }),
-        2 => (0..60u64, 1..9u64).prop_map(|(from, count)| Step::History { from, count }),
-        1 => Just(Step::Reopen),
+            .prop_map(|(back, count, size)| StoreOp::Append { back, count, size }),
+        2 => (0..3u64, 1..4u64).prop_map(|(term, vote)| StoreOp::Vote { term, vote }),
+        2 => (0..20u64, 0..20u64).prop_map(|(behind, keep)| StoreOp::Compact { behind, keep }),
+        1 => (0..40u64, 0..20_000usize).prop_map(|(ahead, size)| StoreOp::Install { ahead, size }),
+        2 => (0..60u64, 1..9u64).prop_map(|(from, count)| StoreOp::History { from, count }),
+        1 => Just(StoreOp::Reopen),
     ];
-    vec(step, 1..60)
+    vec(op, 1..60)
 }
 
-/// Turns steps into batches that fit the log so far.
-struct Writer {
-    model: Recovered,
+/// Turns operations into batches that are valid for the log so far.
+struct BatchGenerator {
+    model: RecoveredLog,
     number: u64,
 }
 
-impl Writer {
-    /// The batch of a step, if the log allows it; it is in the model then.
-    fn batch(&mut self, step: &Step) -> Option<Persist> {
-        let mut batch = match *step {
-            Step::Append { back, count, size } => self.append(back, count, size),
-            Step::Vote { term, vote } => self.vote(term, vote),
-            Step::Compact { behind, keep } => self.compact(behind, keep)?,
-            Step::Install { ahead, size } => self.install(ahead, size),
-            Step::History { .. } | Step::Reopen => return None,
+impl BatchGenerator {
+    /// Builds the batch for `op` and applies it to the model. `None` if the operation does not change the log.
+    fn batch(&mut self, op: &StoreOp) -> Option<PersistBatch> {
+        let mut batch = match *op {
+            StoreOp::Append { back, count, size } => self.append(back, count, size),
+            StoreOp::Vote { term, vote } => self.vote(term, vote),
+            StoreOp::Compact { behind, keep } => self.compact(behind, keep)?,
+            StoreOp::Install { ahead, size } => self.install(ahead, size),
+            StoreOp::History { .. } | StoreOp::Reopen => return None,
         };
         self.number += 1;
         batch.number = self.number;
         self.model.apply(&batch);
-        self.model.check().unwrap();
+        self.model.validate().unwrap();
         Some(batch)
     }
 
-    fn append(&self, back: u64, count: u64, size: usize) -> Persist {
+    fn append(&self, back: u64, count: u64, size: usize) -> PersistBatch {
         let hard = self.model.hard_state;
-        let (last, base) = (self.model.last_index(), self.base());
+        let (last, base) = (self.model.last_index(), self.snapshot_index());
         let first = (last - back.min(last - base.max(hard.commit))) + 1;
         let term = hard.term.max(1);
-        Persist {
+        PersistBatch {
             entries: (first..first + count)
                 .map(|i| entry(i, term, size))
                 .collect(),
@@ -89,25 +90,25 @@ impl Writer {
                 ..hard
             }),
             must_sync: true,
-            ..Persist::default()
+            ..PersistBatch::default()
         }
     }
 
-    fn vote(&self, term: u64, vote: u64) -> Persist {
+    fn vote(&self, term: u64, vote: u64) -> PersistBatch {
         let hard = self.model.hard_state;
         let hard_state = Some(HardState {
             term: hard.term + term,
             vote,
             ..hard
         });
-        Persist {
+        PersistBatch {
             hard_state,
             must_sync: true,
-            ..Persist::default()
+            ..PersistBatch::default()
         }
     }
 
-    fn compact(&self, behind: u64, keep: u64) -> Option<Persist> {
+    fn compact(&self, behind: u64, keep: u64) -> Option<PersistBatch> {
         let index = self
             .model
             .last_index()
@@ -117,20 +118,20 @@ impl Writer {
         let meta = SnapshotMeta {
             index,
             term,
-            membership: Membership::of_voters([1, 2]),
+            membership: Membership::from_voters([1, 2]),
         };
-        (index > self.base()).then(|| Persist {
+        (index > self.snapshot_index()).then(|| PersistBatch {
             membership: Some(meta.membership.clone()),
-            snapshot: Some(Snapshot {
+            snapshot: Some(RaftSnapshot {
                 meta,
                 data: Bytes::from(vec![index as u8; 1_000]),
             }),
             compact_to: Some(index.saturating_sub(keep)),
-            ..Persist::default()
+            ..PersistBatch::default()
         })
     }
 
-    fn install(&self, ahead: u64, size: usize) -> Persist {
+    fn install(&self, ahead: u64, size: usize) -> PersistBatch {
         let hard = self.model.hard_state;
         let (index, term) = (self.model.last_index().max(1) + ahead, hard.term.max(1));
         let meta = SnapshotMeta {
@@ -138,7 +139,7 @@ impl Writer {
             term,
             membership: Membership::new([1, 2], [ahead + 3]),
         };
-        Persist {
+        PersistBatch {
             reset_log: true,
             hard_state: Some(HardState {
                 term,
@@ -146,22 +147,22 @@ impl Writer {
                 ..hard
             }),
             membership: Some(meta.membership.clone()),
-            snapshot: Some(Snapshot {
+            snapshot: Some(RaftSnapshot {
                 meta,
                 data: Bytes::from(vec![7; size]),
             }),
             must_sync: true,
-            ..Persist::default()
+            ..PersistBatch::default()
         }
     }
 
-    fn base(&self) -> u64 {
+    fn snapshot_index(&self) -> u64 {
         self.model.snapshot.as_ref().map_or(0, |s| s.meta.index)
     }
 }
 
-fn entry(index: u64, term: u64, size: usize) -> Entry {
-    let mut entry = Entry::normal(index, term, Bytes::from(vec![(index * term) as u8; size]));
+fn entry(index: u64, term: u64, size: usize) -> RaftEntry {
+    let mut entry = RaftEntry::normal(index, term, Bytes::from(vec![(index * term) as u8; size]));
     if index.is_multiple_of(7) {
         entry.kind = EntryKind::Membership;
         entry.change = Bytes::from(index.to_le_bytes().to_vec());
@@ -169,9 +170,9 @@ fn entry(index: u64, term: u64, size: usize) -> Entry {
     entry
 }
 
-type Handles = (Box<dyn LogStore>, std::sync::Arc<dyn HistoryStore>);
+type StoreHandles = (Box<dyn LogStore>, std::sync::Arc<dyn HistoryStore>);
 
-fn reopen(dir: &std::path::Path, backend: Backend) -> (Recovered, Handles) {
+fn reopen(dir: &std::path::Path, backend: StoreBackend) -> (RecoveredLog, StoreHandles) {
     let options = StoreOptions {
         journal_bytes: 16 << 10,
         ..StoreOptions::new(1)
@@ -180,9 +181,9 @@ fn reopen(dir: &std::path::Path, backend: Backend) -> (Recovered, Handles) {
     (recovered, (store, history))
 }
 
-/// Where two logs differ, without their payload.
-fn difference(found: &Recovered, expected: &Recovered) -> String {
-    let shape = |r: &Recovered| {
+/// Summarises two differing logs, without their payloads.
+fn describe_difference(actual: &RecoveredLog, expected: &RecoveredLog) -> String {
+    let summary = |r: &RecoveredLog| {
         let meta = r.snapshot.as_ref().map(|s| s.meta.clone());
         (
             r.hard_state,
@@ -192,23 +193,23 @@ fn difference(found: &Recovered, expected: &Recovered) -> String {
             r.last_index(),
         )
     };
-    format!("{:?} instead of {:?}", shape(found), shape(expected))
+    format!("{:?} instead of {:?}", summary(actual), summary(expected))
 }
 
-fn run(steps: &[Step], group: usize) -> Result<(), TestCaseError> {
+fn run(ops: &[StoreOp], group_size: usize) -> Result<(), TestCaseError> {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let backends = [Backend::Sled, Backend::Redb];
-    let mut handles: Vec<Handles> = (0..2)
+    let backends = [StoreBackend::Sled, StoreBackend::Redb];
+    let mut handles: Vec<StoreHandles> = (0..2)
         .map(|i| reopen(dirs[i].path(), backends[i]).1)
         .collect();
-    let mut writer = Writer {
-        model: Recovered::default(),
+    let mut generator = BatchGenerator {
+        model: RecoveredLog::default(),
         number: 0,
     };
-    let mut waiting = Vec::new();
-    for step in steps.iter().chain([&Step::Reopen]) {
-        waiting.extend(writer.batch(step));
-        if let Step::History { from, count } = step {
+    let mut pending = Vec::new();
+    for op in ops.iter().chain([&StoreOp::Reopen]) {
+        pending.extend(generator.batch(op));
+        if let StoreOp::History { from, count } = op {
             let rows: Vec<_> = (*from..from + count)
                 .map(|s| (s, s / 2, Bytes::from(vec![s as u8; 40])))
                 .collect();
@@ -217,23 +218,23 @@ fn run(steps: &[Step], group: usize) -> Result<(), TestCaseError> {
                 .try_for_each(|(_, h)| h.append(&rows))
                 .unwrap();
         }
-        let reopens = matches!(step, Step::Reopen);
-        if waiting.len() >= group || reopens {
+        let reopens = matches!(op, StoreOp::Reopen);
+        if pending.len() >= group_size || reopens {
             handles
                 .iter_mut()
-                .try_for_each(|(s, _)| s.persist(&waiting))
+                .try_for_each(|(s, _)| s.persist(&pending))
                 .unwrap();
-            waiting.clear();
+            pending.clear();
         }
         if reopens {
             handles.clear();
             for i in 0..2 {
                 let (recovered, pair) = reopen(dirs[i].path(), backends[i]);
                 prop_assert!(
-                    recovered == writer.model,
+                    recovered == generator.model,
                     "{}: {}",
                     backends[i].name(),
-                    difference(&recovered, &writer.model)
+                    describe_difference(&recovered, &generator.model)
                 );
                 handles.push(pair);
             }
@@ -254,24 +255,24 @@ fn run(steps: &[Step], group: usize) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Found by a random case: the second snapshot waits with the first, keeps more of the log, and replaced it whole.
+/// A queued compaction is replaced by one that keeps more of the log. The higher `compact_to` must survive.
 #[test]
-fn what_a_replaced_snapshot_gave_up_stays_given_up() {
-    let append = |count| Step::Append {
+fn superseded_compaction_still_drops_its_entries() {
+    let append = |count| StoreOp::Append {
         back: 0,
         count,
         size: 0,
     };
-    let compact = |behind, keep| Step::Compact { behind, keep };
-    let steps = [append(20), append(1), compact(11, 0), compact(0, 11)];
-    run(&steps, 2).unwrap();
+    let compact = |behind, keep| StoreOp::Compact { behind, keep };
+    let ops = [append(20), append(1), compact(11, 0), compact(0, 11)];
+    run(&ops, 2).unwrap();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 30, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_engines_agree_with_the_model(steps in steps(), group in 1..5usize) {
-        run(&steps, group)?;
+    fn engines_agree_with_the_model(ops in ops(), group_size in 1..5usize) {
+        run(&ops, group_size)?;
     }
 }

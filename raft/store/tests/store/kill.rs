@@ -1,4 +1,4 @@
-//! A writer is killed (`kill -9`) again and again; whatever it had acknowledged must be there.
+//! A writer is killed (`kill -9`) repeatedly, and everything that it acknowledged must survive.
 //!
 //! The writer is this same test binary, started with the test `writer` alone and a directory in its environment. It prints
 //! the last index of every batch after `persist` has returned.
@@ -10,12 +10,12 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use berth_raft::{Entry, HardState, Persist, Recovered, Snapshot, SnapshotMeta};
-use berth_raft_store::{Backend, StoreOptions, open};
+use berth_raft::{HardState, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_raft_store::{StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 
-const DIR: &str = "BERTH_STORE_KILL_DIR";
-const BACKEND: &str = "BERTH_STORE_KILL_BACKEND";
+const DIR_ENV: &str = "BERTH_STORE_KILL_DIR";
+const BACKEND_ENV: &str = "BERTH_STORE_KILL_BACKEND";
 
 fn options() -> StoreOptions {
     StoreOptions {
@@ -29,10 +29,10 @@ fn data(index: u64) -> Bytes {
     Bytes::from(index.to_le_bytes().repeat(1 + (index % 40) as usize))
 }
 
-fn batch(from: u64, count: u64) -> Persist {
-    Persist {
+fn batch(from: u64, count: u64) -> PersistBatch {
+    PersistBatch {
         entries: (from..from + count)
-            .map(|i| Entry::normal(i, 1, data(i)))
+            .map(|i| RaftEntry::normal(i, 1, data(i)))
             .collect(),
         hard_state: Some(HardState {
             term: 1,
@@ -40,13 +40,13 @@ fn batch(from: u64, count: u64) -> Persist {
             commit: from - 1,
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     }
 }
 
 #[test]
 fn writer() {
-    let (Ok(dir), Ok(backend)) = (std::env::var(DIR), std::env::var(BACKEND)) else {
+    let (Ok(dir), Ok(backend)) = (std::env::var(DIR_ENV), std::env::var(BACKEND_ENV)) else {
         return;
     };
     let (recovered, mut store, _history) =
@@ -62,13 +62,13 @@ fn writer() {
                 term: 1,
                 ..SnapshotMeta::default()
             };
-            batches.push(Persist {
-                snapshot: Some(Snapshot {
+            batches.push(PersistBatch {
+                snapshot: Some(RaftSnapshot {
                     meta,
                     data: Bytes::from(vec![3; 3_000]),
                 }),
                 compact_to: Some((next - 1).saturating_sub(50)),
-                ..Persist::default()
+                ..PersistBatch::default()
             });
         }
         store.persist(&batches).unwrap();
@@ -76,10 +76,10 @@ fn writer() {
     }
 }
 
-/// A writer in a process group of its own, killed at the latest when the test is over.
-struct Writer(Child);
+/// A writer in its own process group, killed on drop.
+struct WriterProcess(Child);
 
-impl Drop for Writer {
+impl Drop for WriterProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -87,36 +87,36 @@ impl Drop for Writer {
 }
 
 /// Starts a writer, kills it after `lines` acknowledgements, and returns the last one it printed.
-fn write_and_kill(dir: &Path, backend: Backend, lines: usize) -> u64 {
+fn write_and_kill(dir: &Path, backend: StoreBackend, lines: usize) -> u64 {
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["kill::writer", "--exact", "--nocapture"])
-        .env(DIR, dir)
-        .env(BACKEND, backend.name())
+        .env(DIR_ENV, dir)
+        .env(BACKEND_ENV, backend.name())
         .stdout(Stdio::piped())
         .process_group(0)
         .spawn();
-    let mut writer = Writer(child.unwrap());
+    let mut writer = WriterProcess(child.unwrap());
     let mut output = BufReader::new(writer.0.stdout.take().unwrap()).lines();
-    let acked = |line: String| {
+    let parse_ack = |line: String| {
         line.strip_prefix("acked ")
             .and_then(|n| n.parse::<u64>().ok())
     };
     let printed = output
         .by_ref()
         .map_while(Result::ok)
-        .filter_map(acked)
+        .filter_map(parse_ack)
         .nth(lines);
     drop(writer);
     let printed = printed.expect("the writer goes on until it is killed");
-    // What it printed before it died counts too.
+    // Include the acknowledgements printed just before the kill.
     output
         .map_while(Result::ok)
-        .filter_map(acked)
+        .filter_map(parse_ack)
         .last()
         .unwrap_or(printed)
 }
 
-fn check(recovered: &Recovered, acked: u64) {
+fn assert_recovered(recovered: &RecoveredLog, acked: u64) {
     assert!(
         recovered.last_index() >= acked,
         "acknowledged {acked}, found {}",
@@ -128,14 +128,14 @@ fn check(recovered: &Recovered, acked: u64) {
 }
 
 #[test]
-fn no_acknowledged_entry_is_lost_when_the_writer_is_killed() {
-    for backend in [Backend::Sled, Backend::Redb] {
+fn acknowledged_entries_survive_a_killed_writer() {
+    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
         let dir = tempfile::tempdir().unwrap();
         let mut snapshots = 0;
         for round in 0..12 {
             let acked = write_and_kill(dir.path(), backend, 1 + round * 37);
             let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
-            check(&recovered, acked);
+            assert_recovered(&recovered, acked);
             snapshots = recovered.snapshot.map_or(snapshots, |s| s.meta.index);
             drop((store, history));
         }

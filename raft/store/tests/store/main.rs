@@ -1,5 +1,5 @@
-//! Both backends on real files: reopened, damaged, killed, and without power.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+//! Tests of both backends on real files: reopening, corruption, kills and power cuts.
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod backup;
 mod damage;

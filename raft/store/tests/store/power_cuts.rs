@@ -1,7 +1,7 @@
-//! The power is cut under a writer again and again: whatever was acknowledged is there, and the store opens by itself.
+//! After each of many power cuts, the store must open without repair and hold all acknowledged data.
 //!
-//! The writer is this same test binary, started with the test `writer` alone, on a [disk](Disk) that forgets what was not
-//! synced. It opens the store, checks everything that must be there, writes on, and prints what was acknowledged.
+//! The writer is this test binary, running only the test `writer` on a [disk](FaultyDisk) that loses unsynced writes. It
+//! opens the store, verifies it, appends more, and prints each acknowledged index.
 
 #![allow(clippy::print_stdout)]
 
@@ -10,20 +10,20 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use berth_fake_host::disk::Disk;
-use berth_raft::{Entry, HardState, Persist, Recovered, Snapshot, SnapshotMeta};
-use berth_raft_store::{Backend, HistoryStore, StoreOptions, open};
+use berth_fake_host::disk::FaultyDisk;
+use berth_raft::{HardState, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta};
+use berth_raft_store::{HistoryStore, StoreBackend, StoreOptions, open};
 use bytes::Bytes;
 
-const DIR: &str = "BERTH_STORE_POWER_DIR";
-const BACKEND: &str = "BERTH_STORE_POWER_BACKEND";
-/// What was acknowledged before.
-const ACKED: &str = "BERTH_STORE_POWER_ACKED";
+const DIR_ENV: &str = "BERTH_STORE_POWER_DIR";
+const BACKEND_ENV: &str = "BERTH_STORE_POWER_BACKEND";
+/// Passes the last index that an earlier writer acknowledged.
+const ACKED_ENV: &str = "BERTH_STORE_POWER_ACKED";
 
 /// Entries between snapshots.
 const SNAPSHOT_EVERY: u64 = 150;
 /// The largest entry that masters write.
-const LARGEST: usize = 1 << 20;
+const MAX_ENTRY_BYTES: usize = 1 << 20;
 
 fn options() -> StoreOptions {
     StoreOptions {
@@ -32,45 +32,45 @@ fn options() -> StoreOptions {
     }
 }
 
-/// The bytes of an entry follow from its index: 1 to 30 KB, and now and then as many as there may be.
+/// Derives an entry's payload from its index: usually 1 to 30 KB, and sometimes the maximum size.
 fn data(index: u64) -> Bytes {
     let length = match index % 61 {
-        60 => LARGEST,
+        60 => MAX_ENTRY_BYTES,
         i => 1_000 + 7_919 * i as usize % 29_000,
     };
     Bytes::from(vec![index as u8 ^ 0x5a; length])
 }
 
-fn batch(index: u64) -> Persist {
-    Persist {
-        entries: vec![Entry::normal(index, 1, data(index))],
+fn batch(index: u64) -> PersistBatch {
+    PersistBatch {
+        entries: vec![RaftEntry::normal(index, 1, data(index))],
         hard_state: Some(HardState {
             term: 1,
             vote: 1,
             commit: index - 1,
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     }
 }
 
-fn snapshot(index: u64) -> Persist {
+fn snapshot(index: u64) -> PersistBatch {
     let meta = SnapshotMeta {
         index,
         term: 1,
         ..SnapshotMeta::default()
     };
-    Persist {
-        snapshot: Some(Snapshot {
+    PersistBatch {
+        snapshot: Some(RaftSnapshot {
             meta,
             data: Bytes::from(vec![3; 50_000]),
         }),
         compact_to: Some(index.saturating_sub(40)),
-        ..Persist::default()
+        ..PersistBatch::default()
     }
 }
 
-fn check(recovered: &Recovered, history: &dyn HistoryStore, acked: u64) {
+fn assert_recovered(recovered: &RecoveredLog, history: &dyn HistoryStore, acked: u64) {
     let last = recovered.last_index();
     assert!(last >= acked, "acknowledged {acked}, found {last}");
     for entry in &recovered.entries {
@@ -79,9 +79,9 @@ fn check(recovered: &Recovered, history: &dyn HistoryStore, acked: u64) {
     // Jobs that finished after the snapshot come back with the log.
     let covered = recovered.snapshot.as_ref().map_or(0, |s| s.meta.index);
     for seq in 1..=covered {
-        let found = history.get(seq).unwrap();
+        let record = history.get(seq).unwrap();
         assert!(
-            found.is_some_and(|d| d[..] == seq.to_le_bytes()),
+            record.is_some_and(|d| d[..] == seq.to_le_bytes()),
             "finished job {seq}"
         );
     }
@@ -90,25 +90,25 @@ fn check(recovered: &Recovered, history: &dyn HistoryStore, acked: u64) {
 #[test]
 fn writer() {
     let (Ok(dir), Ok(backend), Ok(acked)) = (
-        std::env::var(DIR),
-        std::env::var(BACKEND),
-        std::env::var(ACKED),
+        std::env::var(DIR_ENV),
+        std::env::var(BACKEND_ENV),
+        std::env::var(ACKED_ENV),
     ) else {
         return;
     };
     let (recovered, mut store, history) =
         open(Path::new(&dir), backend.parse().unwrap(), options()).unwrap();
-    check(&recovered, &*history, acked.parse().unwrap());
+    assert_recovered(&recovered, &*history, acked.parse().unwrap());
     println!("opened");
-    let finish = |index: u64| {
+    let finish_job = |index: u64| {
         let finished = (index, index, Bytes::copy_from_slice(&index.to_le_bytes()));
         history.append(&[finished]).unwrap();
     };
-    // As a master does that applies its log again.
+    // Recreate the history as a master does when it replays its log.
     let covered = recovered.snapshot.as_ref().map_or(0, |s| s.meta.index);
-    (covered + 1..=recovered.last_index()).for_each(finish);
+    (covered + 1..=recovered.last_index()).for_each(finish_job);
     for index in recovered.last_index() + 1.. {
-        finish(index);
+        finish_job(index);
         let mut batches = vec![batch(index)];
         if index % SNAPSHOT_EVERY == 0 {
             batches.push(snapshot(index));
@@ -118,68 +118,78 @@ fn writer() {
     }
 }
 
-/// Killed at the latest when the test is over.
-struct Writer(Child);
+/// A child process that is killed on drop.
+struct WriterProcess(Child);
 
-impl Drop for Writer {
+impl Drop for WriterProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn writer_of(dir: &Path, backend: Backend, acked: u64) -> Command {
+fn writer_command(dir: &Path, backend: StoreBackend, acked: u64) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["power_cuts::writer", "--exact", "--nocapture"])
-        .env(DIR, dir)
-        .env(BACKEND, backend.name())
-        .env(ACKED, acked.to_string())
+        .env(DIR_ENV, dir)
+        .env(BACKEND_ENV, backend.name())
+        .env(ACKED_ENV, acked.to_string())
         .stdout(Stdio::piped())
         .process_group(0);
     command
 }
 
-/// Lets a writer acknowledge `lines` batches and cuts the power. Returns the last one that it acknowledged.
-fn write_and_cut(disk: &Disk, dir: &Path, backend: Backend, acked: u64, lines: usize) -> u64 {
-    let mut command = writer_of(dir, backend, acked);
-    disk.hold(&mut command).unwrap();
-    let mut writer = Writer(command.spawn().unwrap());
+/// Kills a writer after it has acknowledged `lines` batches, and returns the last acknowledged index.
+fn write_and_kill(
+    disk: &FaultyDisk,
+    dir: &Path,
+    backend: StoreBackend,
+    acked: u64,
+    lines: usize,
+) -> u64 {
+    let mut command = writer_command(dir, backend, acked);
+    disk.attach_to(&mut command).unwrap();
+    let mut writer = WriterProcess(command.spawn().unwrap());
     let output = BufReader::new(writer.0.stdout.take().unwrap()).lines();
     let mut output = output.map_while(Result::ok);
     let opened = output.by_ref().any(|line| line == "opened");
     assert!(opened, "{} refused after {acked}", backend.name());
-    let index = |line: String| line.strip_prefix("acked ")?.parse::<u64>().ok();
-    let seen = output.by_ref().filter_map(index).take(lines).last();
+    let parse_ack = |line: String| line.strip_prefix("acked ")?.parse::<u64>().ok();
+    let last_ack = output.by_ref().filter_map(parse_ack).take(lines).last();
     drop(writer);
-    // What it had printed before it died counts too.
-    output.filter_map(index).last().or(seen).unwrap_or(acked)
+    // Include the acknowledgements printed just before the kill.
+    output
+        .filter_map(parse_ack)
+        .last()
+        .or(last_ack)
+        .unwrap_or(acked)
 }
 
-/// Starts a writer whose power fails at this sync at the latest. True if it acknowledged something before.
-fn write_until(disk: &Disk, dir: &Path, backend: Backend, syncs: u32) -> bool {
-    let mut command = writer_of(dir, backend, 0);
-    disk.hold_for(&mut command, syncs).unwrap();
+/// Runs a writer that loses power after at most `syncs` syncs. Returns whether it acknowledged anything.
+fn write_until_sync(disk: &FaultyDisk, dir: &Path, backend: StoreBackend, syncs: u32) -> bool {
+    let mut command = writer_command(dir, backend, 0);
+    disk.attach_with_sync_limit(&mut command, syncs).unwrap();
     let output = command.stderr(Stdio::null()).output().unwrap();
     String::from_utf8_lossy(&output.stdout).contains("acked 1\n")
 }
 
 #[test]
-fn power_cuts_lose_nothing_that_was_acknowledged() {
-    for backend in [Backend::Sled, Backend::Redb] {
-        let place = tempfile::tempdir().unwrap();
-        let dir = place.path().join("store");
-        let disk = Disk::new(&dir, &place.path().join("synced")).unwrap();
+fn power_cuts_lose_no_acknowledged_data() {
+    for backend in [StoreBackend::Sled, StoreBackend::Redb] {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("store");
+        let disk = FaultyDisk::new(&dir, &root.path().join("synced")).unwrap();
         let (mut acked, mut changed) = (0, 0);
         for round in 0..14 {
-            // Sometimes at once, sometimes after the journals were written over.
+            // Cut early in some rounds, and after the journal files have been reused in others.
             let lines = [0, 3, 40, 11, 160][round % 5] + round;
-            acked = write_and_cut(&disk, &dir, backend, acked, lines);
-            changed += disk.cut(round as u64).unwrap();
+            acked = write_and_kill(&disk, &dir, backend, acked, lines);
+            changed += disk.cut_power(round as u64).unwrap();
         }
         assert!(acked > 400, "{acked}");
         assert!(changed > 8, "hardly anything was lost: {changed}");
-        write_and_cut(&disk, &dir, backend, acked, 1);
+        write_and_kill(&disk, &dir, backend, acked, 1);
     }
 }
 
@@ -187,17 +197,17 @@ mod full_size {
     use super::*;
 
     #[test]
-    fn a_store_can_be_made_again_wherever_its_making_was_cut_short() {
-        for backend in [Backend::Sled, Backend::Redb] {
+    fn creation_survives_a_power_cut_at_any_sync() {
+        for backend in [StoreBackend::Sled, StoreBackend::Redb] {
             let (mut syncs, mut seed) = (0, 0);
             loop {
-                let place = tempfile::tempdir().unwrap();
-                let dir = place.path().join("store");
-                let disk = Disk::new(&dir, &place.path().join("synced")).unwrap();
-                let has_acked = write_until(&disk, &dir, backend, syncs);
+                let root = tempfile::tempdir().unwrap();
+                let dir = root.path().join("store");
+                let disk = FaultyDisk::new(&dir, &root.path().join("synced")).unwrap();
+                let has_acked = write_until_sync(&disk, &dir, backend, syncs);
                 seed += 1;
-                disk.cut(seed).unwrap();
-                write_and_cut(&disk, &dir, backend, u64::from(has_acked), 1);
+                disk.cut_power(seed).unwrap();
+                write_and_kill(&disk, &dir, backend, u64::from(has_acked), 1);
                 if has_acked {
                     break;
                 }

@@ -1,10 +1,12 @@
-//! What was persisted comes back.
+//! Persisted data survives closing and reopening the store.
 
-use berth_raft::{Entry, HardState, Membership, Persist, Recovered, Snapshot, SnapshotMeta};
-use berth_raft_store::{Backend, StoreError, StoreOptions, open};
+use berth_raft::{
+    HardState, Membership, PersistBatch, RaftEntry, RaftSnapshot, RecoveredLog, SnapshotMeta,
+};
+use berth_raft_store::{StoreBackend, StoreError, StoreOptions, open};
 use bytes::Bytes;
 
-const BACKENDS: [Backend; 2] = [Backend::Sled, Backend::Redb];
+const BACKENDS: [StoreBackend; 2] = [StoreBackend::Sled, StoreBackend::Redb];
 
 fn options() -> StoreOptions {
     StoreOptions {
@@ -13,14 +15,14 @@ fn options() -> StoreOptions {
     }
 }
 
-fn entries(indices: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
+fn entries(indices: std::ops::RangeInclusive<u64>, term: u64) -> Vec<RaftEntry> {
     indices
-        .map(|i| Entry::normal(i, term, Bytes::from(vec![i as u8; 300])))
+        .map(|i| RaftEntry::normal(i, term, Bytes::from(vec![i as u8; 300])))
         .collect()
 }
 
-fn batch(entries: Vec<Entry>, term: u64, commit: u64) -> Persist {
-    Persist {
+fn batch(entries: Vec<RaftEntry>, term: u64, commit: u64) -> PersistBatch {
+    PersistBatch {
         entries,
         hard_state: Some(HardState {
             term,
@@ -28,20 +30,20 @@ fn batch(entries: Vec<Entry>, term: u64, commit: u64) -> Persist {
             commit,
         }),
         must_sync: true,
-        ..Persist::default()
+        ..PersistBatch::default()
     }
 }
 
 #[test]
-fn a_log_comes_back_with_its_conflicts_resolved() {
+fn log_reopens_with_conflicts_resolved() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
-        let mut model = Recovered::default();
+        let mut model = RecoveredLog::default();
         let (blank, mut store, history) = open(dir.path(), backend, options()).unwrap();
         assert!(blank.is_blank());
-        let first = Persist {
-            membership: Some(Membership::of_voters([1, 2, 3])),
-            ..Persist::default()
+        let first = PersistBatch {
+            membership: Some(Membership::from_voters([1, 2, 3])),
+            ..PersistBatch::default()
         };
         let mut batches = vec![first, batch(entries(1..=50, 1), 1, 0)];
         batches.extend((51..=400).map(|i| batch(entries(i..=i, 1), 1, i - 1)));
@@ -51,15 +53,15 @@ fn a_log_comes_back_with_its_conflicts_resolved() {
             group.iter().for_each(|b| model.apply(b));
         }
         drop((store, history));
-        let (again, store, history) = open(dir.path(), backend, options()).unwrap();
-        assert_eq!(again, model);
-        assert_eq!(again.last_index(), 399);
+        let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(recovered, model);
+        assert_eq!(recovered.last_index(), 399);
         drop((store, history));
     }
 }
 
 #[test]
-fn a_snapshot_compacts_the_log_and_survives() {
+fn snapshot_compacts_the_log_and_survives_reopening() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
@@ -69,33 +71,36 @@ fn a_snapshot_compacts_the_log_and_survives() {
         let meta = SnapshotMeta {
             index: 4_900,
             term: 1,
-            membership: Membership::of_voters([1]),
+            membership: Membership::from_voters([1]),
         };
-        let snapshot = Snapshot {
+        let snapshot = RaftSnapshot {
             meta: meta.clone(),
             data: Bytes::from(vec![9; 100_000]),
         };
-        let compaction = Persist {
+        let compaction = PersistBatch {
             snapshot: Some(snapshot.clone()),
             membership: Some(meta.membership.clone()),
             compact_to: Some(4_800),
-            ..Persist::default()
+            ..PersistBatch::default()
         };
         store.persist(&[compaction]).unwrap();
         store
             .persist(&[batch(entries(5_001..=5_001, 1), 1, 5_000)])
             .unwrap();
         drop((store, history));
-        let (again, store, history) = open(dir.path(), backend, options()).unwrap();
-        assert_eq!(again.snapshot, Some(snapshot));
-        assert_eq!(again.membership, meta.membership);
-        assert_eq!((again.entries[0].index, again.last_index()), (4_801, 5_001));
+        let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(recovered.snapshot, Some(snapshot));
+        assert_eq!(recovered.membership, meta.membership);
+        assert_eq!(
+            (recovered.entries[0].index, recovered.last_index()),
+            (4_801, 5_001)
+        );
         drop((store, history));
     }
 }
 
 #[test]
-fn history_is_kept_by_number_and_by_job() {
+fn history_is_indexed_by_sequence_and_by_job() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let (_, store, history) = open(dir.path(), backend, options()).unwrap();
@@ -131,7 +136,7 @@ fn history_is_kept_by_number_and_by_job() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_more_is_acknowledged() {
+fn failed_write_blocks_later_writes() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
@@ -140,18 +145,18 @@ fn after_a_failed_write_nothing_more_is_acknowledged() {
         let meta = SnapshotMeta {
             index: 9,
             term: 1,
-            membership: Membership::of_voters([1]),
+            membership: Membership::from_voters([1]),
         };
         let name = format!("snapshot-{:020}-1", meta.index);
         std::fs::create_dir(dir.path().join(&name)).unwrap();
-        let install = Persist {
+        let install = PersistBatch {
             reset_log: true,
-            snapshot: Some(Snapshot {
+            snapshot: Some(RaftSnapshot {
                 meta,
                 data: Bytes::from_static(b"x"),
             }),
             must_sync: true,
-            ..Persist::default()
+            ..PersistBatch::default()
         };
         assert!(matches!(
             store.persist(&[install]),
@@ -161,14 +166,14 @@ fn after_a_failed_write_nothing_more_is_acknowledged() {
         assert!(matches!(next, Err(StoreError::Failed(_))), "{next:?}");
         drop((store, history));
         std::fs::remove_dir(dir.path().join(&name)).unwrap();
-        let (again, store, history) = open(dir.path(), backend, options()).unwrap();
-        assert_eq!(again.last_index(), 3);
+        let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(recovered.last_index(), 3);
         drop((store, history));
     }
 }
 
 #[test]
-fn a_gap_in_the_history_is_filled_later() {
+fn history_gap_can_be_filled_later() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let (_, store, history) = open(dir.path(), backend, options()).unwrap();
@@ -194,13 +199,13 @@ fn a_gap_in_the_history_is_filled_later() {
     }
 }
 
-/// A row of the history as the engine has it: `None` to remove it.
-fn spoil(file: &std::path::Path, rows: &[(u8, u64, Option<&[u8]>)]) {
+/// Overwrites raw history rows, given as tag, number and value. `None` deletes the row.
+fn corrupt_history(file: &std::path::Path, rows: &[(u8, u64, Option<&[u8]>)]) {
     const HISTORY: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("history");
     let db = redb::Database::open(file).unwrap();
-    let change = db.begin_write().unwrap();
+    let tx = db.begin_write().unwrap();
     {
-        let mut table = change.open_table(HISTORY).unwrap();
+        let mut table = tx.open_table(HISTORY).unwrap();
         for (tag, number, bytes) in rows {
             let key = [&[*tag][..], &number.to_be_bytes()].concat();
             match bytes {
@@ -209,12 +214,15 @@ fn spoil(file: &std::path::Path, rows: &[(u8, u64, Option<&[u8]>)]) {
             }
         }
     }
-    change.commit().unwrap();
+    tx.commit().unwrap();
 }
 
 #[test]
-fn old_finished_jobs_that_are_lost_are_noticed_and_can_be_had_again() {
-    for (backend, file) in [(Backend::Sled, "history.redb"), (Backend::Redb, "redb")] {
+fn lost_history_records_are_detected_and_refilled() {
+    for (backend, file) in [
+        (StoreBackend::Sled, "history.redb"),
+        (StoreBackend::Redb, "redb"),
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let record = |seq: u64| (seq, 1_000 + seq, Bytes::from(vec![seq as u8; 90]));
         let (_, store, history) = open(dir.path(), backend, options()).unwrap();
@@ -222,22 +230,22 @@ fn old_finished_jobs_that_are_lost_are_noticed_and_can_be_had_again() {
             .append(&(1..=100).map(record).collect::<Vec<_>>())
             .unwrap();
         drop((store, history));
-        // Record 40 is damaged, 50 is gone, and job 1060 is not found by its number.
+        // Record 40 is damaged, 50 is gone, and job 1060 is missing from the job index.
         let lost = [
             (1, 40, Some(&b"noise"[..])),
             (1, 50, None),
             (2, 1_060, None),
         ];
-        spoil(&dir.path().join(file), &lost);
+        corrupt_history(&dir.path().join(file), &lost);
 
         let (_, _store, history) = open(dir.path(), backend, options()).unwrap();
         assert_eq!(history.get(1_060).unwrap(), None);
         let first = history.verify(1..=100, 70).unwrap();
-        let rest = history.verify(first.next.unwrap()..=100, 70).unwrap();
-        assert_eq!(rest.next, Some(101));
-        assert_eq!((first.sound + rest.sound, first.damaged), (98, 1));
+        let rest = history.verify(first.next_seq.unwrap()..=100, 70).unwrap();
+        assert_eq!(rest.next_seq, Some(101));
+        assert_eq!((first.valid + rest.valid, first.damaged), (98, 1));
         assert_eq!(history.count(), 99);
-        history.note_missing(1).unwrap();
+        history.record_missing(1).unwrap();
         assert_eq!(history.count(), 98);
         assert_eq!(history.get(1_060).unwrap(), Some(record(60).2));
 

@@ -1,110 +1,113 @@
-//! Chaos from a seed: loss, duplication, reordering, partitions, crashes that lose unflushed batches, slow disks,
-//! snapshots, membership changes. The harness checks safety at every step; at the end everything heals and must go on.
+//! Seeded chaos: loss, duplication, reordering, partitions, crashes that lose unflushed batches, slow disks, snapshots
+//! and membership changes. The harness checks safety at every step. Finally all faults are healed, and the group must
+//! make progress.
 
-use berth_raft::{Config, Membership, MembershipChange, Role};
+use berth_raft::{Membership, MembershipChange, RaftConfig, RaftRole};
 
-use super::harness::{Cluster, Rng};
+use super::harness::{SplitMix64, TestGroup};
 
 const STEPS: usize = 4_000;
 
-struct Chaos {
-    c: Cluster,
-    rng: Rng,
+struct ChaosRun {
+    cluster: TestGroup,
+    rng: SplitMix64,
     proposals: u64,
     next_member: u64,
-    /// Of a hundred occasions to crash, how many are taken.
-    crashes: u64,
+    /// The chance that a member picked for a crash does crash.
+    crash_percent: u64,
 }
 
-impl Chaos {
-    fn new(seed: u64) -> Chaos {
-        let mut rng = Rng(seed);
+impl ChaosRun {
+    fn new(seed: u64) -> ChaosRun {
+        let mut rng = SplitMix64(seed);
         let size = [1, 3, 3, 3, 5][rng.below(5)];
-        let config = Config {
+        let config = RaftConfig {
             max_size_per_msg: [0, 64, 1 << 20][rng.below(3)],
             max_inflight_msgs: [1, 4, 256][rng.below(3)],
             tail_max_bytes: [0, 200, 1 << 20][rng.below(3)],
             snapshot_timeout_ticks: 40,
             broadcast_commits: rng.chance(50),
-            ..Config::default()
+            ..RaftConfig::default()
         };
-        let crashes = [5, 30, 100][rng.below(3)];
-        let mut c = Cluster::new(size, config);
-        c.instant_disks = false;
-        Chaos {
-            c,
+        let crash_percent = [5, 30, 100][rng.below(3)];
+        let mut cluster = TestGroup::new(size, config);
+        cluster.instant_disks = false;
+        ChaosRun {
+            cluster,
             rng,
             proposals: 0,
             next_member: 10,
-            crashes,
+            crash_percent,
         }
     }
 
-    fn any_node(&mut self) -> u64 {
-        let ids: Vec<u64> = self.c.nodes.keys().copied().collect();
+    fn random_node(&mut self) -> u64 {
+        let ids: Vec<u64> = self.cluster.nodes.keys().copied().collect();
         ids[self.rng.below(ids.len())]
     }
 
     fn step(&mut self) {
         match self.rng.below(100) {
-            0..45 => self.network(),
+            0..45 => self.deliver_message(),
             45..65 => {
-                let id = self.any_node();
-                self.c.tick(id);
+                let id = self.random_node();
+                self.cluster.tick(id);
             }
             65..82 => {
-                let (id, count) = (self.any_node(), 1 + self.rng.below(4));
-                self.c.flush(id, count);
+                let (id, count) = (self.random_node(), 1 + self.rng.below(4));
+                self.cluster.flush(id, count);
             }
-            82..92 => self.client(),
+            82..92 => self.client_request(),
             92..95 => {
-                let (id, keep) = (self.any_node(), self.rng.below(8) as u64);
-                self.c.compact(id, keep);
+                let (id, keep) = (self.random_node(), self.rng.below(8) as u64);
+                self.cluster.compact(id, keep);
             }
-            95 => self.membership(),
+            95 => self.change_membership(),
             96 => self.partition(),
-            97 => self.hint(),
+            97 => self.poke_leader(),
             _ => self.crash_or_restart(),
         }
     }
 
-    fn network(&mut self) {
-        if self.c.queue.is_empty() {
+    fn deliver_message(&mut self) {
+        if self.cluster.queue.is_empty() {
             return;
         }
-        let at = if self.rng.chance(70) {
+        let index = if self.rng.chance(70) {
             0
         } else {
-            self.rng.below(self.c.queue.len())
+            self.rng.below(self.cluster.queue.len())
         };
-        let m = self.c.queue.remove(at).unwrap();
+        let message = self.cluster.queue.remove(index).unwrap();
         match self.rng.below(20) {
             0 => {}
             1 => {
-                self.c.queue.push_back(m.clone());
-                self.c.deliver(m);
+                self.cluster.queue.push_back(message.clone());
+                self.cluster.deliver(message);
             }
-            _ => self.c.deliver(m),
+            _ => self.cluster.deliver(message),
         }
     }
 
-    fn client(&mut self) {
-        let Some(leader) = self.c.leader() else {
+    fn client_request(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
             return;
         };
         if self.rng.chance(30) {
-            let _ = self.c.read(leader);
+            let _ = self.cluster.read(leader);
         } else {
             self.proposals += 1;
-            let _ = self.c.propose(leader, &format!("p{}", self.proposals));
+            let _ = self
+                .cluster
+                .propose(leader, &format!("p{}", self.proposals));
         }
     }
 
-    fn membership(&mut self) {
-        let Some(leader) = self.c.leader() else {
+    fn change_membership(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
             return;
         };
-        let members = self.c.raft(leader).membership();
+        let members = self.cluster.raft(leader).membership();
         let change = match self.rng.below(3) {
             0 if members.learners.is_empty() && members.voters.len() < 6 => {
                 MembershipChange::AddLearner(self.next_member)
@@ -115,103 +118,104 @@ impl Chaos {
             }
             _ => return,
         };
-        if self.c.change(leader, change).is_ok()
+        if self.cluster.change_membership(leader, change).is_ok()
             && change == MembershipChange::AddLearner(self.next_member)
         {
-            self.c.add_blank(self.next_member);
+            self.cluster.add_blank(self.next_member);
             self.next_member += 1;
         }
     }
 
     fn partition(&mut self) {
         if self.rng.chance(60) {
-            self.c.cut.clear();
+            self.cluster.cut_links.clear();
             return;
         }
-        let (a, b) = (self.any_node(), self.any_node());
-        self.c.cut.insert((a.min(b), a.max(b)));
+        let (a, b) = (self.random_node(), self.random_node());
+        self.cluster.cut_links.insert((a.min(b), a.max(b)));
     }
 
-    fn hint(&mut self) {
-        let Some(leader) = self.c.leader() else {
+    fn poke_leader(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
             return;
         };
-        let other = self.any_node();
+        let other = self.random_node();
         match self.rng.below(3) {
-            0 => self.c.raft(leader).transfer_leader(other),
-            1 => self.c.raft(leader).report_unreachable(other),
+            0 => self.cluster.raft(leader).transfer_leader(other),
+            1 => self.cluster.raft(leader).report_unreachable(other),
             _ => {
                 let ok = self.rng.chance(50);
-                self.c.raft(leader).report_snapshot(other, ok);
+                self.cluster.raft(leader).report_snapshot(other, ok);
             }
         }
-        self.c.execute(leader);
+        self.cluster.execute(leader);
     }
 
     fn crash_or_restart(&mut self) {
-        let id = self.any_node();
-        if self.c.nodes[&id].raft.is_none() {
-            self.c.restart(id);
-        } else if self.rng.chance(self.crashes) {
-            self.c.crash(id);
+        let id = self.random_node();
+        if self.cluster.nodes[&id].raft.is_none() {
+            self.cluster.restart(id);
+        } else if self.rng.chance(self.crash_percent) {
+            self.cluster.crash(id);
         }
     }
 
-    /// No more faults: a leader must emerge, take a proposal, and everybody must have it.
+    /// Ends all faults. A leader must then emerge and accept a proposal, and all members must converge.
     fn heal(&mut self, seed: u64) {
-        self.c.cut.clear();
-        let ids: Vec<u64> = self.c.nodes.keys().copied().collect();
+        self.cluster.cut_links.clear();
+        let ids: Vec<u64> = self.cluster.nodes.keys().copied().collect();
         for id in ids {
-            if self.c.nodes[&id].raft.is_none() {
-                self.c.restart(id);
+            if self.cluster.nodes[&id].raft.is_none() {
+                self.cluster.restart(id);
             }
-            self.c.flush(id, usize::MAX);
+            self.cluster.flush(id, usize::MAX);
         }
-        self.c.instant_disks = true;
-        let ready = |c: &Cluster| {
-            c.leader()
-                .is_some_and(|l| c.nodes[&l].raft.as_ref().unwrap().ready_to_lead())
+        self.cluster.instant_disks = true;
+        let ready = |cluster: &TestGroup| {
+            cluster
+                .leader()
+                .is_some_and(|l| cluster.nodes[&l].raft.as_ref().unwrap().is_ready_to_lead())
         };
         assert!(
-            self.c.run_until(400, ready),
+            self.cluster.run_until(400, ready),
             "seed {seed}: no leader after the heal"
         );
-        let taken = self.c.run_until(100, |_| true) && {
-            let leader = self.c.leader().unwrap();
-            self.c.raft(leader).status().transferring_to.is_some()
-                || self.c.propose(leader, "final").is_ok()
+        let accepted = self.cluster.run_until(100, |_| true) && {
+            let leader = self.cluster.leader().unwrap();
+            self.cluster.raft(leader).status().transferring_to.is_some()
+                || self.cluster.propose(leader, "final").is_ok()
         };
-        assert!(taken, "seed {seed}");
-        let converged = |c: &Cluster| {
-            let Some(leader) = c.leader() else {
+        assert!(accepted, "seed {seed}");
+        let converged = |cluster: &TestGroup| {
+            let Some(leader) = cluster.leader() else {
                 return false;
             };
-            let leader = &c.nodes[&leader];
+            let leader = &cluster.nodes[&leader];
             let members = leader.raft.as_ref().unwrap().membership();
             members
                 .members()
-                .all(|id| c.nodes[&id].applied.len() == leader.applied.len())
+                .all(|id| cluster.nodes[&id].applied.len() == leader.applied.len())
                 && leader.applied.len() as u64 == leader.raft.as_ref().unwrap().status().last_index
         };
         assert!(
-            self.c.run_until(400, converged),
+            self.cluster.run_until(400, converged),
             "seed {seed}: the members do not converge"
         );
-        let leader = self.c.leader().unwrap();
-        assert_eq!(self.c.raft(leader).role(), Role::Leader);
-        let members: Membership = self.c.raft(leader).membership();
-        self.c.check_converged(&members);
-        self.c.check_logs();
+        let leader = self.cluster.leader().unwrap();
+        assert_eq!(self.cluster.raft(leader).role(), RaftRole::Leader);
+        let members: Membership = self.cluster.raft(leader).membership();
+        self.cluster.assert_converged(&members);
+        self.cluster.assert_logs_match();
     }
 }
 
-fn run(seed: u64) -> Chaos {
+fn run(seed: u64) -> ChaosRun {
     println!("seed {seed}");
-    let mut chaos = Chaos::new(seed);
+    let mut chaos = ChaosRun::new(seed);
     for step in 0..STEPS {
         chaos.step();
         if step % 500 == 0 {
-            chaos.c.check_logs();
+            chaos.cluster.assert_logs_match();
         }
     }
     chaos.heal(seed);
@@ -219,20 +223,21 @@ fn run(seed: u64) -> Chaos {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods)] // `make soak` names other seeds
-fn promises_hold_through_chaos_and_progress_resumes() {
-    let number = |name: &str, or| std::env::var(name).map_or(or, |n| n.parse().unwrap());
-    let first: u64 = number("BERTH_RAFT_FIRST_SEED", 0);
-    let seeds: u64 = number("BERTH_RAFT_SEEDS", 300);
+#[allow(clippy::disallowed_methods)] // `make soak` sets other seeds
+fn invariants_hold_under_chaos_and_progress_resumes() {
+    let env_number =
+        |name: &str, default| std::env::var(name).map_or(default, |n| n.parse().unwrap());
+    let first: u64 = env_number("BERTH_RAFT_FIRST_SEED", 0);
+    let seeds: u64 = env_number("BERTH_RAFT_SEEDS", 300);
     let (mut proposals, mut reads, mut installs, mut members) = (0, 0, 0, 0);
     for seed in first..first + seeds {
         let chaos = run(seed);
         proposals += chaos.proposals;
-        reads += chaos.c.reads_served;
-        installs += chaos.c.installs;
+        reads += chaos.cluster.reads_served;
+        installs += chaos.cluster.installs;
         members += chaos.next_member - 10;
     }
-    // The chaos must have been some: a test that never gets to a snapshot proves nothing about it.
+    // Guard against vacuous runs, which never reach a read, a snapshot or a membership change.
     println!(
         "{proposals} proposals, {reads} reads, {installs} snapshots installed, {members} members added"
     );
@@ -245,11 +250,11 @@ fn promises_hold_through_chaos_and_progress_resumes() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_the_same_run() {
     let state = |seed| {
         let chaos = run(seed);
         let nodes = chaos
-            .c
+            .cluster
             .nodes
             .values()
             .map(|n| (n.applied.clone(), n.disk.clone()));

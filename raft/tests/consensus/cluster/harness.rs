@@ -1,18 +1,19 @@
-//! A group in one thread: messages in a queue, disks that lose what was not flushed, and the promises checked as it goes.
+//! A single-threaded Raft group with a message queue and disks that lose unflushed batches. It checks Raft's safety
+//! invariants as it runs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use berth_raft::{
-    Config, Entry, EntryKind, Membership, MembershipChange, Message, PeerId, Persist, ProposeError,
-    Raft, Recovered, Role, Snapshot, SnapshotMeta,
+    EntryKind, Membership, MembershipChange, PeerId, PersistBatch, ProposeError, RaftConfig,
+    RaftEntry, RaftMessage, RaftNode, RaftRole, RaftSnapshot, RecoveredLog, SnapshotMeta,
 };
 use bytes::Bytes;
 
-/// A small seeded generator (splitmix64).
-pub(crate) struct Rng(pub u64);
+/// A small seeded random number generator.
+pub(crate) struct SplitMix64(pub u64);
 
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
+impl SplitMix64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let x = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -20,22 +21,21 @@ impl Rng {
     }
 
     pub(crate) fn below(&mut self, n: usize) -> usize {
-        (self.next() % n.max(1) as u64) as usize
+        (self.next_u64() % n.max(1) as u64) as usize
     }
 
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
-        self.next() % 100 < percent
+        self.next_u64() % 100 < percent
     }
 }
 
 /// A member with its disk.
-pub(crate) struct Node {
-    /// `None` while it is down.
-    pub(crate) raft: Option<Raft>,
-    /// What survives a crash.
-    pub(crate) disk: Recovered,
-    /// Handed to the disk and not flushed.
-    pub(crate) unflushed: VecDeque<Persist>,
+pub(crate) struct TestMember {
+    /// `None` while the member is down.
+    pub(crate) raft: Option<RaftNode>,
+    /// The flushed state, which survives a crash.
+    pub(crate) disk: RecoveredLog,
+    pub(crate) unflushed: VecDeque<PersistBatch>,
     /// Everything applied, in order: index and data. Rebuilt from snapshot and log after a crash.
     pub(crate) applied: Vec<(u64, Bytes)>,
     reads: BTreeMap<u64, u64>,
@@ -43,29 +43,29 @@ pub(crate) struct Node {
 }
 
 /// The group and the network.
-pub(crate) struct Cluster {
-    pub(crate) nodes: BTreeMap<PeerId, Node>,
-    pub(crate) queue: VecDeque<Message>,
-    /// Pairs that cannot talk.
-    pub(crate) cut: BTreeSet<(PeerId, PeerId)>,
-    /// Flush at once instead of when told to.
+pub(crate) struct TestGroup {
+    pub(crate) nodes: BTreeMap<PeerId, TestMember>,
+    pub(crate) queue: VecDeque<RaftMessage>,
+    /// Partitioned pairs of members, lower id first.
+    pub(crate) cut_links: BTreeSet<(PeerId, PeerId)>,
+    /// Whether batches are flushed at once, without a call to `flush`.
     pub(crate) instant_disks: bool,
     pub(crate) reads_served: usize,
     pub(crate) installs: usize,
-    config: Config,
+    config: RaftConfig,
     leaders: BTreeMap<u64, PeerId>,
     history: BTreeMap<u64, (u64, Bytes)>,
     acknowledged: u64,
     next_read: u64,
 }
 
-impl Cluster {
-    pub(crate) fn new(size: u64, config: Config) -> Cluster {
-        let members = Membership::of_voters(1..=size);
-        let mut cluster = Cluster {
+impl TestGroup {
+    pub(crate) fn new(size: u64, config: RaftConfig) -> TestGroup {
+        let members = Membership::from_voters(1..=size);
+        let mut cluster = TestGroup {
             nodes: BTreeMap::new(),
             queue: VecDeque::new(),
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             instant_disks: true,
             reads_served: 0,
             installs: 0,
@@ -76,18 +76,18 @@ impl Cluster {
             next_read: 0,
         };
         for id in 1..=size {
-            cluster.add(id, Recovered::bootstrap(members.clone()));
+            cluster.add(id, RecoveredLog::bootstrap(members.clone()));
         }
         cluster
     }
 
-    /// Adds a member with an empty disk, which waits to be taken in.
+    /// Adds a member with an empty disk, which waits to join the group.
     pub(crate) fn add_blank(&mut self, id: PeerId) {
-        self.add(id, Recovered::default());
+        self.add(id, RecoveredLog::default());
     }
 
-    fn add(&mut self, id: PeerId, disk: Recovered) {
-        let node = Node {
+    fn add(&mut self, id: PeerId, disk: RecoveredLog) {
+        let node = TestMember {
             raft: None,
             disk,
             unflushed: VecDeque::new(),
@@ -106,23 +106,23 @@ impl Cluster {
     }
 
     pub(crate) fn restart(&mut self, id: PeerId) {
-        let config = Config {
+        let config = RaftConfig {
             id,
             seed: id.wrapping_mul(7_919),
             ..self.config.clone()
         };
         let node = self.nodes.get_mut(&id).unwrap();
-        node.disk.check().unwrap();
+        node.disk.validate().unwrap();
         node.applied = node
             .disk
             .snapshot
             .as_ref()
             .map_or_else(Vec::new, |s| decode_state(&s.data));
         node.reads.clear();
-        node.raft = Some(Raft::new(config, node.disk.clone()).unwrap());
+        node.raft = Some(RaftNode::new(config, node.disk.clone()).unwrap());
     }
 
-    pub(crate) fn raft(&mut self, id: PeerId) -> &mut Raft {
+    pub(crate) fn raft(&mut self, id: PeerId) -> &mut RaftNode {
         self.nodes.get_mut(&id).unwrap().raft.as_mut().unwrap()
     }
 
@@ -132,7 +132,7 @@ impl Cluster {
             .nodes
             .iter()
             .filter_map(|(id, n)| n.raft.as_ref().map(|r| (*id, r)));
-        live.filter(|(_, r)| r.role() == Role::Leader)
+        live.filter(|(_, r)| r.role() == RaftRole::Leader)
             .max_by_key(|(_, r)| r.term())
             .map(|(id, _)| id)
     }
@@ -150,10 +150,10 @@ impl Cluster {
         }
     }
 
-    /// Delivers until nothing is under way.
-    pub(crate) fn settle(&mut self) {
-        while let Some(m) = self.queue.pop_front() {
-            self.deliver(m);
+    /// Delivers messages until the queue is empty.
+    pub(crate) fn deliver_all(&mut self) {
+        while let Some(message) = self.queue.pop_front() {
+            self.deliver(message);
         }
     }
 
@@ -161,28 +161,28 @@ impl Cluster {
     pub(crate) fn run_until(
         &mut self,
         ticks: usize,
-        mut done: impl FnMut(&Cluster) -> bool,
+        mut done: impl FnMut(&TestGroup) -> bool,
     ) -> bool {
         for _ in 0..ticks {
             if done(self) {
                 return true;
             }
             self.tick_all();
-            self.settle();
+            self.deliver_all();
         }
         done(self)
     }
 
-    pub(crate) fn deliver(&mut self, m: Message) {
-        let pair = (m.from.min(m.to), m.from.max(m.to));
-        let to = m.to;
-        if self.cut.contains(&pair) {
+    pub(crate) fn deliver(&mut self, message: RaftMessage) {
+        let pair = (message.from.min(message.to), message.from.max(message.to));
+        let to = message.to;
+        if self.cut_links.contains(&pair) {
             return;
         }
-        let m = Message::decode(m.encode()).unwrap();
+        let message = RaftMessage::decode(message.encode()).unwrap();
         if let Some(raft) = self.nodes.get_mut(&to).and_then(|n| n.raft.as_mut()) {
-            match raft.step(m) {
-                // A member that was removed, or not yet taken in, may still answer.
+            match raft.step(message) {
+                // A member that was removed, or not yet added, may still answer.
                 Ok(()) | Err(berth_raft::RaftError::Refused { .. }) => {}
                 Err(e) => panic!("member {to}: {e}"),
             }
@@ -202,13 +202,13 @@ impl Cluster {
             last = Some(batch.number);
         }
         if let (Some(number), Some(raft)) = (last, &mut node.raft) {
-            node.disk.check().unwrap();
-            raft.persisted(number).unwrap();
+            node.disk.validate().unwrap();
+            raft.on_persisted(number).unwrap();
             self.execute(id);
         }
     }
 
-    /// Executes what a member wants done.
+    /// Executes a member's `RaftReady`.
     pub(crate) fn execute(&mut self, id: PeerId) {
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(raft) = &mut node.raft else { return };
@@ -218,7 +218,7 @@ impl Cluster {
         if let Some((role, term, _)) = ready.role_changed {
             node.reads.clear();
             node.term = term;
-            if role == Role::Leader {
+            if role == RaftRole::Leader {
                 let first = *self.leaders.entry(term).or_insert(id);
                 assert_eq!(first, id, "two leaders in term {term}");
             }
@@ -229,11 +229,11 @@ impl Cluster {
             self.installs += 1;
         }
         for read in ready.reads {
-            let asked_at = node
+            let min_index = node
                 .reads
                 .remove(&read.context)
                 .expect("a read that was asked");
-            assert!(read.index >= asked_at, "a stale read");
+            assert!(read.index >= min_index, "a stale read");
             self.reads_served += 1;
         }
         if let Some(batch) = ready.persist {
@@ -245,7 +245,7 @@ impl Cluster {
         }
     }
 
-    fn apply(&mut self, id: PeerId, committed: Vec<Entry>) {
+    fn apply(&mut self, id: PeerId, committed: Vec<RaftEntry>) {
         let node = self.nodes.get_mut(&id).unwrap();
         let raft = node.raft.as_mut().unwrap();
         for entry in committed {
@@ -266,31 +266,31 @@ impl Cluster {
                 entry.index
             );
             node.applied.push((entry.index, entry.data));
-            if raft.role() == Role::Leader && entry.term == raft.term() {
+            if raft.role() == RaftRole::Leader && entry.term == raft.term() {
                 self.acknowledged = self.acknowledged.max(entry.index);
             }
         }
     }
 
     pub(crate) fn propose(&mut self, id: PeerId, data: &str) -> Result<(), ProposeError> {
-        let outcome = self.raft(id).propose(Bytes::from(data.to_owned()));
+        let result = self.raft(id).propose(Bytes::from(data.to_owned()));
         self.execute(id);
-        outcome
+        result
     }
 
-    pub(crate) fn change(
+    pub(crate) fn change_membership(
         &mut self,
         id: PeerId,
         change: MembershipChange,
     ) -> Result<(), ProposeError> {
-        let outcome = self
+        let result = self
             .raft(id)
             .propose_membership(change, Bytes::from(format!("{change:?}")));
         self.execute(id);
-        outcome
+        result
     }
 
-    /// Asks for a read; it must see everything acknowledged so far.
+    /// Starts a read, which must observe everything acknowledged so far.
     pub(crate) fn read(&mut self, id: PeerId) -> Result<(), ProposeError> {
         self.next_read += 1;
         let (context, acknowledged) = (self.next_read, self.acknowledged);
@@ -314,31 +314,32 @@ impl Cluster {
             index: *index,
             ..SnapshotMeta::default()
         };
-        let taken = raft.compact(
-            Snapshot {
+        let compacted = raft.compact(
+            RaftSnapshot {
                 meta,
                 data: encode_state(&node.applied),
             },
             keep,
         );
         self.execute(id);
-        taken
+        compacted
     }
 
     /// Log matching: where two durable logs have an entry of the same index and term, they are equal up to there.
-    pub(crate) fn check_logs(&self) {
-        let disks: Vec<&Recovered> = self.nodes.values().map(|n| &n.disk).collect();
+    pub(crate) fn assert_logs_match(&self) {
+        let disks: Vec<&RecoveredLog> = self.nodes.values().map(|n| &n.disk).collect();
         for (i, a) in disks.iter().enumerate() {
             for b in &disks[i + 1..] {
-                let theirs: BTreeMap<u64, &Entry> =
+                let other_log: BTreeMap<u64, &RaftEntry> =
                     b.entries.iter().map(|e| (e.index, e)).collect();
-                let same = |e: &&Entry| theirs.get(&e.index).is_some_and(|t| t.term == e.term);
-                let Some(last) = a.entries.iter().rev().find(same) else {
+                let same_term =
+                    |e: &&RaftEntry| other_log.get(&e.index).is_some_and(|t| t.term == e.term);
+                let Some(last) = a.entries.iter().rev().find(same_term) else {
                     continue;
                 };
                 for e in a.entries.iter().filter(|e| e.index <= last.index) {
                     assert!(
-                        theirs.get(&e.index).is_none_or(|t| *t == e),
+                        other_log.get(&e.index).is_none_or(|t| *t == e),
                         "logs differ at {}",
                         e.index
                     );
@@ -347,8 +348,8 @@ impl Cluster {
         }
     }
 
-    /// Everything acknowledged is in the state of every live member of the group.
-    pub(crate) fn check_converged(&self, members: &Membership) {
+    /// Asserts that all members have the same state, and that it includes every acknowledged entry.
+    pub(crate) fn assert_converged(&self, members: &Membership) {
         let live = members.members().map(|id| &self.nodes[&id]);
         let states: Vec<&Vec<(u64, Bytes)>> = live.map(|n| &n.applied).collect();
         for state in &states {
@@ -372,12 +373,12 @@ fn encode_state(applied: &[(u64, Bytes)]) -> Bytes {
 }
 
 fn decode_state(data: &Bytes) -> Vec<(u64, Bytes)> {
-    let (mut at, mut applied) = (0, Vec::new());
-    while at < data.len() {
-        let index = u64::from_le_bytes(data[at..at + 8].try_into().unwrap());
-        let length = u32::from_le_bytes(data[at + 8..at + 12].try_into().unwrap()) as usize;
-        applied.push((index, data.slice(at + 12..at + 12 + length)));
-        at += 12 + length;
+    let (mut offset, mut applied) = (0, Vec::new());
+    while offset < data.len() {
+        let index = u64::from_le_bytes(data[offset..offset + 8].try_into().unwrap());
+        let length = u32::from_le_bytes(data[offset + 8..offset + 12].try_into().unwrap()) as usize;
+        applied.push((index, data.slice(offset + 12..offset + 12 + length)));
+        offset += 12 + length;
     }
     applied
 }

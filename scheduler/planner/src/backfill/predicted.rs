@@ -1,67 +1,68 @@
-//! Backfill by predicted runtimes.
+//! Backfill based on predicted runtimes.
 //!
-//! Nothing ends a job at its prediction, so predictions count against a blocked job only during its
-//! [window](berth_state::BackfillWindow). The log has the window, and later submissions cannot move it.
+//! Predictions are not enforced, so they may delay a blocked job only during its [backfill
+//! window](berth_state::BackfillWindow). The window is stored in the log, and later submissions cannot move it.
 
 use std::collections::BTreeMap;
 
-use berth_state::command::{RELEASE_0_5, Start};
+use berth_state::command::{JobStart, RELEASE_0_5};
 use berth_state::{BackfillPhase, Job, State};
 use berth_types::JobId;
 use imbl::OrdSet;
 
-use super::release::{Trust, duration};
-use crate::index::Length;
-use crate::round::Round;
+use super::release::{RuntimeSource, stated_runtime_ms};
+use crate::index::RuntimeMeasure;
+use crate::round::SchedulingRound;
 
-/// Once a job has missed its predicted start, others must fit so many times into the time that is left. Otherwise each job of a sweep
-/// would make room for the next.
+/// Safety factor on the runtimes of backfilled jobs once the blocked job has missed its predicted start. Without it,
+/// each job of a sweep would open a gap for the next.
 const LATE_MARGIN: u64 = 2;
-/// A job with an unknown start is assumed to need this part of its wait so far once more. Its nodes would otherwise take no job, however short.
-const ASSUMED_WAIT_PART: u64 = 4;
+/// A job with an unknown start is assumed to start after its wait so far, divided by this.
+/// Its nodes would otherwise take no job, however short.
+const ASSUMED_WAIT_DIVISOR: u64 = 4;
 
-/// A policy's predictions. Without them, the planner goes by `expected` and time limits.
+/// A policy's runtime predictions. Without them, the planner uses `expected` and time limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimePredictions {
-    /// The end of every running job, or [`UNKNOWN`](Self::UNKNOWN).
+    /// Predicted end time of every running job, or [`UNKNOWN`](Self::UNKNOWN).
     pub ends: OrdSet<(u64, JobId)>,
-    /// For some waiting jobs: the milliseconds that an attempt would run.
-    pub waiting: BTreeMap<JobId, u64>,
+    /// Predicted attempt runtime in milliseconds, for some of the pending jobs.
+    pub pending_ms: BTreeMap<JobId, u64>,
 }
 
 impl RuntimePredictions {
-    /// The end of a job that has no prediction.
+    /// The end time of a job without a prediction.
     pub const UNKNOWN: u64 = u64::MAX;
 }
 
-/// How long an attempt of a waiting job would run.
+/// Returns how long an attempt of a pending job would run, if known.
 pub(crate) fn runtime_ms(
     state: &State,
     runtimes: Option<&RuntimePredictions>,
     job: &Job,
-    trust: Trust,
+    source: RuntimeSource,
 ) -> Option<u64> {
     let spec = &job.spec;
-    if trust != Trust::Predicted {
-        return duration(spec, trust);
+    if source != RuntimeSource::Predicted {
+        return stated_runtime_ms(spec, source);
     }
     let stated = || {
         (spec.expected_ms > 0).then(|| state.corrected_estimate_ms(&spec.user, spec.expected_ms))
     };
     let predicted = runtimes
-        .and_then(|runtimes| runtimes.waiting.get(&job.id))
+        .and_then(|runtimes| runtimes.pending_ms.get(&job.id))
         .copied()
         .or_else(stated);
     predicted
         .into_iter()
-        .chain(duration(spec, Trust::Enforced))
+        .chain(stated_runtime_ms(spec, RuntimeSource::Enforced))
         .min()
 }
 
-pub(crate) fn trust_in(phase: BackfillPhase) -> Trust {
+pub(crate) fn runtime_source_for(phase: BackfillPhase) -> RuntimeSource {
     match phase.trusts_predictions() {
-        true => Trust::Predicted,
-        false => Trust::Enforced,
+        true => RuntimeSource::Predicted,
+        false => RuntimeSource::Enforced,
     }
 }
 
@@ -69,7 +70,7 @@ pub(crate) fn trust_in(phase: BackfillPhase) -> Trust {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BackfillGap {
     pub(crate) start_ms: Option<u64>,
-    pub(crate) trust: Trust,
+    pub(crate) source: RuntimeSource,
     pub(crate) phase: BackfillPhase,
     pub(crate) pending_since_ms: u64,
 }
@@ -78,14 +79,15 @@ impl BackfillGap {
     fn length_ms(self, now_ms: u64) -> Option<u64> {
         match self.start_ms {
             Some(start_ms) => start_ms.checked_sub(now_ms),
-            None => (self.trust == Trust::Predicted)
-                .then(|| now_ms.saturating_sub(self.pending_since_ms) / ASSUMED_WAIT_PART),
+            None => (self.source == RuntimeSource::Predicted)
+                .then(|| now_ms.saturating_sub(self.pending_since_ms) / ASSUMED_WAIT_DIVISOR),
         }
     }
 }
 
-impl Round<'_> {
-    /// Without the guarantees, which only a simulation of this release can lack, a policy's predictions count for ever.
+impl SchedulingRound<'_> {
+    /// Returns a blocked job's backfill phase. With guarantees off, which since release 0.5 happens only in
+    /// simulations, a policy's predictions are trusted indefinitely.
     pub(crate) fn backfill_phase(&self, job: &Job) -> BackfillPhase {
         let state = &self.view.state;
         match !state.has_guarantees()
@@ -99,26 +101,33 @@ impl Round<'_> {
 
     /// True if a job that starts now ends within the gap.
     pub(crate) fn fits_gap(&self, job: &Job, gap: BackfillGap) -> bool {
-        self.is_within(gap, |trust| {
-            runtime_ms(&self.view.state, self.runtimes, job, trust)
+        self.ends_within(gap, |source| {
+            runtime_ms(&self.view.state, self.runtimes, job, source)
         })
     }
 
-    /// True if some job of this one's line may. Those that the policy has predicted are in its proposal, and get a look anyway.
-    pub(crate) fn line_fits_gap(&self, job: &Job, gap: BackfillGap) -> bool {
+    /// True if any job of this job's request group may end within the gap. Per-job predictions are ignored, since those
+    /// jobs are in the proposal and are examined anyway.
+    pub(crate) fn request_group_fits_gap(&self, job: &Job, gap: BackfillGap) -> bool {
         let state = &self.view.state;
-        self.is_within(gap, |trust| {
-            let shortest_ms = self
-                .index
-                .shortest_ms(state, job, Length::Duration(trust))?;
-            Some(match trust {
-                Trust::Predicted => state.corrected_estimate_ms(&job.spec.user, shortest_ms),
-                Trust::Expected | Trust::Enforced => shortest_ms,
+        self.ends_within(gap, |source| {
+            let shortest_ms =
+                self.index
+                    .shortest_ms(state, job, RuntimeMeasure::Duration(source))?;
+            Some(match source {
+                RuntimeSource::Predicted => {
+                    state.corrected_estimate_ms(&job.spec.user, shortest_ms)
+                }
+                RuntimeSource::Expected | RuntimeSource::Enforced => shortest_ms,
             })
         })
     }
 
-    fn is_within(&self, gap: BackfillGap, runtime_ms: impl Fn(Trust) -> Option<u64>) -> bool {
+    fn ends_within(
+        &self,
+        gap: BackfillGap,
+        runtime_ms: impl Fn(RuntimeSource) -> Option<u64>,
+    ) -> bool {
         let Some(left_ms) = gap.length_ms(self.view.now_ms) else {
             return false;
         };
@@ -127,18 +136,18 @@ impl Round<'_> {
         } else {
             1
         };
-        let fits = |trust, most_ms| runtime_ms(trust).is_some_and(|ms| ms <= most_ms);
-        gap.trust != Trust::Enforced && fits(gap.trust, left_ms / margin)
-            || fits(Trust::Enforced, left_ms)
+        let fits = |source, max_ms| runtime_ms(source).is_some_and(|ms| ms <= max_ms);
+        gap.source != RuntimeSource::Enforced && fits(gap.source, left_ms / margin)
+            || fits(RuntimeSource::Enforced, left_ms)
     }
 
-    /// Jobs start, so each backfill reservation that rests on predictions needs a window.
-    pub(crate) fn open_backfill_windows(&mut self, starts: &[Start]) {
-        let promised = self
-            .promises
+    /// Opens a backfill window for each reservation that relies on predictions, now that `starts` overtake it.
+    pub(crate) fn open_backfill_windows(&mut self, starts: &[JobStart]) {
+        let reserved = self
+            .reservations
             .iter()
-            .map(|promise| (promise.told.job, promise.gap()));
-        for (job, gap) in promised.chain(self.holds.gaps()) {
+            .map(|reservation| (reservation.details.job, reservation.gap()));
+        for (job, gap) in reserved.chain(self.holds.gaps()) {
             for start in starts
                 .iter()
                 .filter_map(|start| self.view.state.job(start.job))
@@ -147,7 +156,7 @@ impl Round<'_> {
                     && !self.fits_gap(
                         start,
                         BackfillGap {
-                            trust: Trust::Enforced,
+                            source: RuntimeSource::Enforced,
                             ..gap
                         },
                     )

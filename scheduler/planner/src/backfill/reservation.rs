@@ -1,164 +1,166 @@
-//! The promise to a job that does not fit yet, so that a large gang never starves behind small jobs (EASY backfill:
-//! Lifka, "The ANL/IBM SP scheduling system", 1995; here with topology, fractions and unknown durations).
+//! Backfill reservations, which keep a large gang from starving behind small jobs. This is EASY backfill (Lifka, "The
+//! ANL/IBM SP scheduling system", 1995), extended to topology, GPU fractions and unknown runtimes.
 //!
-//! The first job in order that does not fit gets the place where it can start soonest. What runs is let go one by one,
-//! in the order of expected ends, until the job fits; the last one let go tells the time that the promise falls due.
-//! Jobs behind may start if they leave the promised GPUs, CPUs and memory alone, or end before the promise falls due.
+//! The head, the first job in queue order that does not fit, reserves the placement where it can start earliest. The
+//! search releases running attempts in order of expected end until the head fits; the last release gives its start
+//! time. Later jobs may start if they avoid the reserved GPUs, CPUs and memory, or end before that time.
 //!
-//! **Nothing is remembered, and yet nothing flaps.** Let *t* be the place in the order of the last attempt that the
-//! promise depends on. Nothing that outlasts the promise is put on the promised place, so in the next round the job
-//! still fits once everything up to *t* is let go: *t* only ever moves forward in the order, whichever of several
-//! equally good places is chosen. That needs an order in which nobody moves back: by enforced limits first, then,
-//! where there is none, by start, oldest first (then *t* is a start before the promise was first made, and everything
-//! as old ends within the longest run time). Expected durations make a better order, but an attempt that outlasts its
-//! expectation moves back in it, and one that merely claims to be short moves to the front. So they count, for the
-//! order and for borrowing, only during the head's [window](super::predicted), or with strict backfill while it has waited for less than
-//! [`patience_ms`](crate::PlanLimits::patience_ms).
+//! **Stability.** Reservations are recomputed in every round, yet do not flap. Let *t* be the position in the release
+//! order of the last attempt that the reservation depends on. Nothing that outlasts the reservation is put on the
+//! reserved resources, so in the next round the head still fits once everything up to *t* is released. Thus *t* only
+//! moves earlier, whichever of several equally good placements is chosen.
 //!
-//! **Bound.** The head starts within `D + L` after that: *D* is the longest time that an attempt
-//! without a limit runs (for *D* up to a day, see [`release`](crate::backfill::release)), *L* the longest limit with its grace.
-//! The tests hold the planner to it. Jobs of higher priority that arrive later go first, as they should, and a new head
-//! is promised anew.
+//! This needs an order in which no attempt moves back: first by enforced time limit, then, for attempts without one,
+//! oldest start first. In the latter case *t* started before the reservation was first made, and everything as old ends
+//! within the longest runtime. Expected runtimes give a better order, but an attempt that overruns moves back in it,
+//! and one that merely claims to be short moves to the front. So they are used, for ordering and for backfilling, only
+//! during the head's [backfill window](super::predicted), or under strict backfill while the head has waited less than
+//! [`trust_expected_ms`](crate::PlanLimits::trust_expected_ms).
 //!
-//! **No promise for what cannot start.** A job that would not fit even if everything running on nodes in service were
-//! let go (it needs nodes that are lost or drain, or that do not exist) gets no promise and blocks nobody; the next
-//! one that does not fit is the head. So is a job that can only use classes of nodes that no promise covers yet: a
-//! head that waits for one kind of GPU does not leave a gang that waits for another to starve.
+//! **Bound.** After that, the head starts within `D + L`, as the tests check. *D* is the longest runtime of an attempt
+//! without a time limit (up to a day, see [`release`](crate::backfill::release)), and *L* is the longest time limit
+//! plus grace period. Later jobs of higher priority still go first, and a new head gets a new reservation.
+//!
+//! **Unschedulable jobs.** A job that would not fit even if all schedulable nodes were empty (it needs lost, draining
+//! or missing nodes) gets no reservation and blocks nobody; the next job that does not fit becomes the head.
+//!
+//! **Several heads.** A job whose node classes are not yet covered by any reservation gets its own, so a head that
+//! waits for one kind of GPU does not let a gang that waits for another starve.
 
 use berth_state::{BackfillPhase, Job};
 use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
-use crate::HeadReservation;
+use crate::BackfillReservation;
 use crate::backfill::predicted::BackfillGap;
-use crate::backfill::release::{Release, Trust, When};
-use crate::capacity::node::Access;
-use crate::capacity::shape::Shape;
-use crate::capacity::{Capacity, Leeway};
-use crate::place::{Placed, place};
-use crate::policy::View;
-use crate::round::Round;
+use crate::backfill::release::{ReleaseTime, ResourceRelease, RuntimeSource};
+use crate::capacity::node::NodeAccess;
+use crate::capacity::shape::RequestShape;
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::{JobPlacement, place};
+use crate::policy::ClusterSnapshot;
+use crate::round::SchedulingRound;
 
-/// A place and a time for a job that does not fit yet.
+/// A backfill reservation of the current round, with the rules for backfilling into it.
 #[derive(Clone, Debug)]
-pub(crate) struct Promise {
-    /// As it is told to others.
-    pub(crate) told: HeadReservation,
-    /// What the durations of those who may borrow from it are told by.
-    pub(crate) trust: Trust,
+pub(crate) struct ActiveReservation {
+    /// The part that is published in the plan.
+    pub(crate) details: BackfillReservation,
+    /// Which runtimes decide whether a job ends before the reservation starts.
+    pub(crate) source: RuntimeSource,
     pub(crate) phase: BackfillPhase,
     pub(crate) pending_since_ms: u64,
 }
 
-impl Promise {
+impl ActiveReservation {
     pub(crate) fn gap(&self) -> BackfillGap {
         BackfillGap {
-            start_ms: self.told.start_ms,
-            trust: self.trust,
+            start_ms: self.details.start_ms,
+            source: self.source,
             phase: self.phase,
             pending_since_ms: self.pending_since_ms,
         }
     }
 
-    /// True if it covers one of these classes, which are in ascending order.
-    pub(crate) fn concerns(&self, capacity: &Capacity, classes: &[u32]) -> bool {
+    /// True if the reservation is on one of `classes`, which must be sorted.
+    pub(crate) fn covers_any_class(&self, capacity: &ClusterCapacity, classes: &[u32]) -> bool {
         let first = self
-            .told
+            .details
             .nodes
             .first()
-            .and_then(|node| capacity.seat_of(*node));
-        first.is_some_and(|seat| {
-            let class = capacity.seats[seat as usize].class;
+            .and_then(|node| capacity.node_index(*node));
+        first.is_some_and(|node_index| {
+            let class = capacity.nodes[node_index as usize].class;
             classes.binary_search(&class).is_ok()
         })
     }
 }
 
-/// Finds the soonest place for a job with the fewest workers, and the releases until then; `None` if it would not fit even after all
-/// of them. Leaves the capacity as it was.
-pub(crate) fn promise<'r>(
-    capacity: &mut Capacity,
-    mut releases: impl Iterator<Item = Release<'r>>,
-    shape: &Shape<'_>,
+/// Finds the earliest placement for a job at its minimum size, and the releases up to then. Returns `None` if the job
+/// does not fit even after all releases. Leaves `capacity` unchanged.
+pub(crate) fn find_earliest_start<'r>(
+    capacity: &mut ClusterCapacity,
+    mut releases: impl Iterator<Item = ResourceRelease<'r>>,
+    shape: &RequestShape<'_>,
     job: JobId,
     checks: &mut u64,
-) -> Option<(HeadReservation, Vec<Release<'r>>)> {
-    capacity.undone(|cleared| {
-        cleared.access = Access::Later;
-        let mut search = Search {
-            cleared,
-            gone: 0,
+) -> Option<(BackfillReservation, Vec<ResourceRelease<'r>>)> {
+    capacity.dry_run(|capacity| {
+        capacity.access = NodeAccess::Later;
+        let mut search = ReleaseSearch {
+            capacity,
+            applied: 0,
             relevant: Vec::new(),
-            further: &mut releases,
+            remaining: &mut releases,
             shape,
             checks,
         };
-        let found = search.fewest().map(|(fits, placed)| {
+        let found = search.find_min_releases().map(|(count, placement)| {
             (
-                tell(
-                    search.cleared,
+                build_reservation(
+                    search.capacity,
                     job,
                     shape.groups,
-                    placed,
-                    &search.relevant[..fits],
+                    placement,
+                    &search.relevant[..count],
                 ),
-                fits,
+                count,
             )
         });
-        search.go_to(0);
-        let (told, fits) = found?;
-        search.relevant.truncate(fits);
-        Some((told, search.relevant))
+        search.seek(0);
+        let (reservation, count) = found?;
+        search.relevant.truncate(count);
+        Some((reservation, search.relevant))
     })
 }
 
-struct Search<'s, 'r> {
-    /// What is free once the first releases have happened.
-    cleared: &'s mut Capacity,
-    /// How many of them.
-    gone: usize,
-    /// The releases on nodes that suit the job, as far as they were needed.
-    relevant: Vec<Release<'r>>,
-    further: &'s mut dyn Iterator<Item = Release<'r>>,
-    shape: &'s Shape<'s>,
+struct ReleaseSearch<'s, 'r> {
+    /// Free capacity after the first `applied` releases.
+    capacity: &'s mut ClusterCapacity,
+    /// Number of `relevant` releases that are applied to `capacity`.
+    applied: usize,
+    /// The releases fetched so far that are on nodes the job can use.
+    relevant: Vec<ResourceRelease<'r>>,
+    remaining: &'s mut dyn Iterator<Item = ResourceRelease<'r>>,
+    shape: &'s RequestShape<'s>,
     checks: &'s mut u64,
 }
 
-impl Search<'_, '_> {
-    /// The fewest releases after which the job fits, and its place then. It looks no further ahead than twice as far as it
-    /// has to, so that a job costs little that only waits for a few.
-    fn fewest(&mut self) -> Option<(usize, Placed)> {
-        let mut least = self.fewest_by_count();
-        let mut fits = least;
+impl ReleaseSearch<'_, '_> {
+    /// Returns the smallest number of releases after which the job fits, and its placement then. The search doubles and
+    /// then bisects, so a job that waits for few releases is cheap.
+    fn find_min_releases(&mut self) -> Option<(usize, JobPlacement)> {
+        let mut low = self.min_releases_by_gpu_count();
+        let mut high = low;
         let mut found = loop {
-            match self.after(fits) {
-                Some(placed) => break placed,
+            match self.place_after(high) {
+                Some(placement) => break placement,
                 None => {
-                    (0..fits.max(1)).try_for_each(|_| self.look_further().map(drop));
-                    if fits == self.relevant.len() {
+                    (0..high.max(1)).try_for_each(|_| self.fetch_next_release().map(drop));
+                    if high == self.relevant.len() {
                         return None;
                     }
-                    (least, fits) = (fits + 1, self.relevant.len());
+                    (low, high) = (high + 1, self.relevant.len());
                 }
             }
         };
-        while least < fits {
-            let middle = least + (fits - least) / 2;
-            match self.after(middle) {
-                Some(placed) => (fits, found) = (middle, placed),
-                None => least = middle + 1,
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.place_after(middle) {
+                Some(placement) => (high, found) = (middle, placement),
+                None => low = middle + 1,
             }
         }
-        self.go_to(fits);
-        Some((fits, found))
+        self.seek(high);
+        Some((high, found))
     }
 
-    /// Takes the next release that is of use, and says on how many suitable GPUs it is.
-    fn look_further(&mut self) -> Option<usize> {
+    /// Fetches the next release on a node that the job can use, and returns how many GPUs it frees on such nodes.
+    fn fetch_next_release(&mut self) -> Option<usize> {
         loop {
-            let release = self.further.next()?;
+            let release = self.remaining.next()?;
             let tasks = release
                 .placements()
-                .filter(|task| self.cleared.suits(self.shape, task.node));
+                .filter(|task| self.capacity.can_host(self.shape, task.node));
             if let Some(gpus) = tasks.map(|task| task.gpus.len()).reduce(|a, b| a + b) {
                 self.relevant.push(release);
                 return Some(gpus);
@@ -166,121 +168,132 @@ impl Search<'_, '_> {
         }
     }
 
-    /// With fewer releases, too few whole GPUs are free.
-    fn fewest_by_count(&mut self) -> usize {
-        let groups = self.shape.groups.iter().zip(self.shape.least());
+    /// Returns a lower bound on the releases needed, by counting free whole GPUs.
+    fn min_releases_by_gpu_count(&mut self) -> usize {
+        let groups = self.shape.groups.iter().zip(self.shape.min_sizes());
         let needed: usize = groups
             .map(|(group, size)| (group.resources.milligpu / MILLI) as usize * size as usize)
             .sum();
         let mut free: usize = self
             .shape
             .classes()
-            .map(|class| self.cleared.now.whole_in_class[class as usize] as usize)
+            .map(|class| self.capacity.free.whole_in_class[class as usize] as usize)
             .sum();
         while free < needed
-            && let Some(gpus) = self.look_further()
+            && let Some(gpus) = self.fetch_next_release()
         {
             free += gpus;
         }
         self.relevant.len()
     }
 
-    /// The job's place once the first `count` releases have happened.
-    fn after(&mut self, count: usize) -> Option<Placed> {
-        self.go_to(count);
-        let least = self.shape.least();
-        place(self.cleared, self.shape, &least, Leeway::ALL, self.checks)
+    /// Places the job as if the first `count` releases had happened.
+    fn place_after(&mut self, count: usize) -> Option<JobPlacement> {
+        self.seek(count);
+        let sizes = self.shape.min_sizes();
+        place(
+            self.capacity,
+            self.shape,
+            &sizes,
+            BackfillMask::ALL,
+            self.checks,
+        )
     }
 
-    fn go_to(&mut self, count: usize) {
-        let (from, sign) = match count > self.gone {
-            true => (self.gone..count, 1),
-            false => (count..self.gone, -1),
+    /// Applies or reverts releases until exactly the first `count` are applied.
+    fn seek(&mut self, count: usize) {
+        let (range, sign) = match count > self.applied {
+            true => (self.applied..count, 1),
+            false => (count..self.applied, -1),
         };
-        *self.checks += from.len() as u64;
-        for release in &self.relevant[from] {
+        *self.checks += range.len() as u64;
+        for release in &self.relevant[range] {
             for placement in release.placements() {
-                self.cleared.shift(release.groups(), placement, sign);
+                self.capacity.adjust_free(release.groups(), placement, sign);
             }
         }
-        self.gone = count;
+        self.applied = count;
     }
 }
 
-/// `cleared` is what is free after the releases `before`.
-fn tell(
-    cleared: &mut Capacity,
+/// Builds the reservation for a placement. `capacity` must have `releases` applied.
+fn build_reservation(
+    capacity: &mut ClusterCapacity,
     job: JobId,
     groups: &[GroupSpec],
-    placed: Placed,
-    before: &[Release<'_>],
-) -> HeadReservation {
-    let mut nodes: Vec<NodeId> = placed.tasks.iter().map(|task| task.node).collect();
+    placement: JobPlacement,
+    releases: &[ResourceRelease<'_>],
+) -> BackfillReservation {
+    let mut nodes: Vec<NodeId> = placement.tasks.iter().map(|task| task.node).collect();
     nodes.sort_unstable();
     nodes.dedup();
-    let start_ms = match before.last().map(|release| release.when) {
-        Some(When::At(at)) => Some(at),
-        Some(When::Unknown(_) | When::Outlived(_)) => None,
+    let start_ms = match releases.last().map(|release| release.time) {
+        Some(ReleaseTime::At(at_ms)) => Some(at_ms),
+        Some(ReleaseTime::Unknown(_) | ReleaseTime::LongRunning(_)) => None,
         None => Some(0),
     };
     let claims = Vec::from_iter(
-        placed
+        placement
             .tasks
             .iter()
-            .filter_map(|task| cleared.claim(groups, task)),
+            .filter_map(|task| capacity.claim(groups, task)),
     );
     claims
         .iter()
-        .for_each(|claim| cleared.now.amounts.take(&cleared.seats, *claim));
-    let waits_for = needed(cleared, &nodes, before);
+        .for_each(|claim| capacity.free.amounts.allocate(&capacity.nodes, *claim));
+    let waits_for = blocking_jobs(capacity, &nodes, releases);
     claims
         .iter()
-        .for_each(|claim| cleared.now.amounts.give(&cleared.seats, *claim));
-    HeadReservation {
+        .for_each(|claim| capacity.free.amounts.release(&capacity.nodes, *claim));
+    BackfillReservation {
         job,
         start_ms,
         nodes,
-        placements: placed.tasks,
+        placements: placement.tasks,
         waits_for,
     }
 }
 
-/// The releases that the promised place really needs: those that cannot be left out, the last ones left out first.
-fn needed(left: &mut Capacity, nodes: &[NodeId], before: &[Release<'_>]) -> Vec<JobId> {
-    let (mut needed, mut taken) = (Vec::new(), Vec::new());
-    for release in before.iter().rev() {
-        let here = release
+/// Returns the jobs whose releases the reserved placement needs. Unneeded releases are dropped latest first.
+fn blocking_jobs(
+    capacity: &mut ClusterCapacity,
+    nodes: &[NodeId],
+    releases: &[ResourceRelease<'_>],
+) -> Vec<JobId> {
+    let (mut jobs, mut taken) = (Vec::new(), Vec::new());
+    for release in releases.iter().rev() {
+        let on_reserved = release
             .placements()
             .filter(|task| nodes.binary_search(&task.node).is_ok());
         let first = taken.len();
-        taken.extend(here.filter_map(|task| left.claim(release.groups(), task)));
-        let (amounts, seats) = (&mut left.now.amounts, &left.seats);
+        taken.extend(on_reserved.filter_map(|task| capacity.claim(release.groups(), task)));
+        let (amounts, all_nodes) = (&mut capacity.free.amounts, &capacity.nodes);
         taken[first..]
             .iter()
-            .for_each(|claim| amounts.take(seats, *claim));
+            .for_each(|claim| amounts.allocate(all_nodes, *claim));
         if taken[first..]
             .iter()
-            .any(|claim| !amounts.is_sound(seats, *claim))
+            .any(|claim| !amounts.is_within_capacity(all_nodes, *claim))
         {
             taken
                 .drain(first..)
-                .for_each(|claim| amounts.give(seats, claim));
-            if !needed.contains(&release.job) {
-                needed.push(release.job);
+                .for_each(|claim| amounts.release(all_nodes, claim));
+            if !jobs.contains(&release.job) {
+                jobs.push(release.job);
             }
         }
     }
     taken
         .into_iter()
-        .for_each(|claim| left.now.amounts.give(&left.seats, claim));
-    needed.reverse();
-    needed
+        .for_each(|claim| capacity.free.amounts.release(&capacity.nodes, claim));
+    jobs.reverse();
+    jobs
 }
 
 /// True if a backfill reservation waits for a gang of pods that cannot end without this job. Holding the job back would deadlock both.
-fn waits_for_gang_of(promise: &Promise, job: &Job, view: &View) -> bool {
-    let mut awaited = promise
-        .told
+fn waits_for_gang_of(reservation: &ActiveReservation, job: &Job, view: &ClusterSnapshot) -> bool {
+    let mut awaited = reservation
+        .details
         .waits_for
         .iter()
         .filter_map(|id| view.state.job(*id));
@@ -291,41 +304,42 @@ fn waits_for_gang_of(promise: &Promise, job: &Job, view: &View) -> bool {
         && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
 }
 
-impl Round<'_> {
-    /// Which promises a job may borrow from if it starts now: those that fall due after it has ended.
-    pub(crate) fn leeway(&self, job: &Job) -> Leeway {
-        let mut leeway = Leeway::none_of(self.promises.len());
-        for (index, promise) in self.promises.iter().enumerate() {
-            if self.fits_gap(job, self.gap_for(job, promise))
-                || promise.told.job == job.id
-                || waits_for_gang_of(promise, job, self.view)
+impl SchedulingRound<'_> {
+    /// Returns the reservations that a job may backfill into if it starts now: those that start after it ends.
+    pub(crate) fn backfill_mask(&self, job: &Job) -> BackfillMask {
+        let mut mask = BackfillMask::excluding_first(self.reservations.len());
+        for (index, reservation) in self.reservations.iter().enumerate() {
+            if self.fits_gap(job, self.gap_for(job, reservation))
+                || reservation.details.job == job.id
+                || waits_for_gang_of(reservation, job, self.view)
             {
-                leeway = leeway.with(index);
+                mask = mask.with(index);
             }
         }
-        leeway
+        mask
     }
 
-    /// Only time limits count against a higher priority or class, against a quota, and with strict backfill against another user.
-    pub(crate) fn gap_for(&self, job: &Job, promise: &Promise) -> BackfillGap {
-        let (state, spec, gap) = (&self.view.state, &job.spec, promise.gap());
-        if gap.trust == Trust::Enforced || !state.has_guarantees() {
+    /// Returns the gap that a reservation leaves to `job`. Only time limits are trusted against a higher priority or
+    /// class, against a quota, and under strict backfill against another user.
+    pub(crate) fn gap_for(&self, job: &Job, reservation: &ActiveReservation) -> BackfillGap {
+        let (state, spec, gap) = (&self.view.state, &job.spec, reservation.gap());
+        if gap.source == RuntimeSource::Enforced || !state.has_guarantees() {
             return gap;
         }
-        let is_believed = state.job(promise.told.job).is_some_and(|head| {
-            if gap.trust == Trust::Expected {
+        let is_trusted = state.job(reservation.details.job).is_some_and(|head| {
+            if gap.source == RuntimeSource::Expected {
                 head.spec.user == spec.user && head.spec.priority <= spec.priority
-            } else if self.queues.lane_of(&head.spec) == self.queues.lane_of(spec) {
+            } else if self.queues.team_queue_of(&head.spec) == self.queues.team_queue_of(spec) {
                 head.spec.priority <= spec.priority
             } else {
-                state.class_of(&head.spec) <= state.class_of(spec)
+                state.priority_class(&head.spec) <= state.priority_class(spec)
                     && !self.has_quota_against(head, job, |_| true)
             }
         });
-        match is_believed {
+        match is_trusted {
             true => gap,
             false => BackfillGap {
-                trust: Trust::Enforced,
+                source: RuntimeSource::Enforced,
                 ..gap
             },
         }

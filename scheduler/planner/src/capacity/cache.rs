@@ -1,72 +1,75 @@
-//! Free capacity from one round to the next, so that a round reads only the nodes that have changed.
+//! Caches free capacity between rounds, so that a round reloads only the nodes that have changed.
 //!
-//! If the nodes in service or their hardware change, everything is built anew. A plan never depends on what was kept.
+//! The cache is rebuilt if the schedulable nodes or their hardware change. It never affects the resulting plan.
 
 use std::sync::Arc;
 
-use berth_state::{Node, State, Table};
+use berth_state::{Node, State, TrackedMap};
 use berth_types::NodeId;
 use imbl::ordmap::DiffItem;
 
-use crate::capacity::Capacity;
-use crate::capacity::free::Look;
+use crate::capacity::ClusterCapacity;
+use crate::capacity::free::CapacityMode;
 
-/// The capacity of the last round.
+/// The capacity of the previous round.
 #[derive(Debug, Default)]
 pub struct CapacityCache {
-    /// Shared with that round's view.
-    nodes: Table<NodeId, Node>,
-    capacity: Option<Capacity>,
-    /// What would be free if nothing ran; built when first needed.
-    emptied: Option<Capacity>,
+    /// The node table of the previous round's snapshot, for diffing.
+    nodes: TrackedMap<NodeId, Node>,
+    capacity: Option<ClusterCapacity>,
+    /// The capacity of the empty cluster, built on first use.
+    empty_cluster: Option<ClusterCapacity>,
 }
 
 impl CapacityCache {
-    /// What is free on the nodes in service. Has to be [put back](Self::put_back).
-    pub fn take(&mut self, state: &State) -> Capacity {
-        let before = std::mem::replace(&mut self.nodes, state.nodes.clone());
+    /// Returns the current free capacity. The caller must [put it back](Self::put_back).
+    pub fn take(&mut self, state: &State) -> ClusterCapacity {
+        let previous = std::mem::replace(&mut self.nodes, state.nodes.clone());
         if let Some(mut capacity) = self.capacity.take()
-            && before
+            && previous
                 .diff(&state.nodes)
-                .all(|change| follow(&mut capacity, &change))
+                .all(|change| apply_node_change(&mut capacity, &change))
         {
-            capacity.reset(state.lines.len());
+            capacity.reset(state.request_groups.len());
             return capacity;
         }
-        self.emptied = None;
-        Capacity::of(state)
+        self.empty_cluster = None;
+        ClusterCapacity::from_state(state)
     }
 
-    /// Returns what [`take`](Self::take) lent, whatever was taken from it. No node may be left closed.
-    pub fn put_back(&mut self, capacity: Capacity) {
+    /// Stores the capacity from [`take`](Self::take) again. It may have allocations, but no closed nodes.
+    pub fn put_back(&mut self, capacity: ClusterCapacity) {
         self.capacity = Some(capacity);
     }
 
-    /// The same nodes as if nothing ran on them. Nothing may be taken from it.
-    pub(crate) fn emptied(&mut self) -> &mut Capacity {
-        self.emptied.get_or_insert_with(|| {
-            Capacity::of_nodes(
+    /// Returns the capacity as if nothing ran. The caller must not allocate from it.
+    pub(crate) fn empty_cluster(&mut self) -> &mut ClusterCapacity {
+        self.empty_cluster.get_or_insert_with(|| {
+            ClusterCapacity::from_nodes(
                 self.nodes.values().filter(|node| node.is_schedulable()),
-                Look::Emptied,
+                CapacityMode::Empty,
             )
         })
     }
 }
 
-/// False if the change needs a new capacity.
-fn follow(capacity: &mut Capacity, change: &DiffItem<'_, '_, NodeId, Arc<Node>>) -> bool {
+/// Applies a node change. Returns false if the capacity must be rebuilt instead.
+fn apply_node_change(
+    capacity: &mut ClusterCapacity,
+    change: &DiffItem<'_, '_, NodeId, Arc<Node>>,
+) -> bool {
     let (old, new) = match change {
         DiffItem::Add(_, node) | DiffItem::Remove(_, node) => return !node.is_schedulable(),
         DiffItem::Update { old, new } => (old.1, new.1),
     };
-    let Some(seat) = capacity.seat_of(new.id) else {
+    let Some(node_index) = capacity.node_index(new.id) else {
         return !new.is_schedulable();
     };
-    capacity.seats[seat as usize].node = Arc::clone(new);
-    capacity.now.touched.push(seat);
+    capacity.nodes[node_index as usize].record = Arc::clone(new);
+    capacity.free.touched.push(node_index);
     new.is_schedulable()
         && old.spec == new.spec
-        && old.named == new.named
+        && old.is_named == new.is_named
         && old.host_capacity() == new.host_capacity()
         && old
             .gpus

@@ -1,29 +1,27 @@
-//! Classes of nodes that are equal in the eyes of a request: same labels, same CPUs and GPUs, same links between them.
+//! Node classes: nodes that no request can tell apart, since they have the same labels, CPUs, GPUs and GPU links.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::NodeSpec;
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 
 /// GPU indexes of a node by NVLink group.
-pub(crate) type Links = Vec<Vec<u16>>;
+pub(crate) type NvlinkGroups = Vec<Vec<u16>>;
 
-/// Equal nodes.
+/// A set of interchangeable nodes.
 #[derive(Clone, Debug)]
-pub(crate) struct Class {
-    /// One of its nodes, which suits a group if all do: a node that a job names is a class by itself.
+pub(crate) struct NodeClass {
+    /// The spec of one representative node. A node that some job names forms a class of its own.
     pub(crate) spec: Arc<NodeSpec>,
-    /// How many nodes it has.
-    pub(crate) nodes: u32,
-    /// GPU indexes by NVLink group.
-    pub(crate) links: Arc<Links>,
+    pub(crate) node_count: u32,
+    pub(crate) nvlink_groups: Arc<NvlinkGroups>,
 }
 
-impl Class {
-    /// Such as `with 8 a100 GPUs`.
-    pub(crate) fn name(&self) -> String {
+impl NodeClass {
+    /// Returns text such as `with 8 a100 GPUs`.
+    pub(crate) fn describe(&self) -> String {
         let mut counts: Vec<(&str, usize)> = Vec::new();
         for gpu in &self.spec.gpus {
             match counts.iter_mut().find(|(model, _)| *model == gpu.model) {
@@ -36,26 +34,25 @@ impl Class {
         }
         let parts: Vec<String> = counts
             .iter()
-            .map(|(model, count)| counted(count, &format!("{model} GPU")))
+            .map(|(model, count)| pluralise(count, &format!("{model} GPU")))
             .collect();
         format!("with {}", parts.join(" and "))
     }
 }
 
-/// The NVLink groups of a node.
-pub(crate) fn links(spec: &NodeSpec) -> Arc<Links> {
-    let mut links: BTreeMap<u16, Vec<u16>> = BTreeMap::new();
+pub(crate) fn nvlink_groups(spec: &NodeSpec) -> Arc<NvlinkGroups> {
+    let mut groups: BTreeMap<u16, Vec<u16>> = BTreeMap::new();
     for (index, gpu) in (0u16..).zip(&spec.gpus) {
-        links.entry(gpu.nvlink_group).or_default().push(index);
+        groups.entry(gpu.nvlink_group).or_default().push(index);
     }
-    Arc::new(links.into_values().collect())
+    Arc::new(groups.into_values().collect())
 }
 
-/// Sort key that makes equal nodes equal. Borrows from the node's spec.
+/// A sort key that is equal for nodes of one class: the spec, and the node's name if some job names it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClassKey<'a>(pub(crate) &'a NodeSpec, pub(crate) Option<&'a str>);
+pub(crate) struct NodeClassKey<'a>(pub(crate) &'a NodeSpec, pub(crate) Option<&'a str>);
 
-impl ClassKey<'_> {
+impl NodeClassKey<'_> {
     fn gpus(&self) -> impl Iterator<Item = (u64, u16, &str)> {
         self.0
             .gpus
@@ -64,7 +61,7 @@ impl ClassKey<'_> {
     }
 }
 
-impl Ord for ClassKey<'_> {
+impl Ord for NodeClassKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         (self.0.gpus.len().cmp(&other.0.gpus.len()))
             .then_with(|| self.gpus().cmp(other.gpus()))
@@ -75,16 +72,16 @@ impl Ord for ClassKey<'_> {
     }
 }
 
-impl PartialOrd for ClassKey<'_> {
+impl PartialOrd for NodeClassKey<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for ClassKey<'_> {
+impl PartialEq for NodeClassKey<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for ClassKey<'_> {}
+impl Eq for NodeClassKey<'_> {}

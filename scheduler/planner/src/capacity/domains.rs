@@ -1,42 +1,42 @@
-//! Which nodes are near each other: below one switch of a [`Layer`] of the network.
+//! Topology domains: the sets of nodes below one switch of a network [`TopologyLayer`].
 
 use std::collections::BTreeMap;
 
-use berth_types::Layer;
+use berth_types::TopologyLayer;
 
 use berth_state::Node;
 
-/// Numbers of domains by layer, then seat. Nothing for a layer that no node tells of.
+/// Domain ids by layer, then by node index. Empty for a layer that no node reports.
 #[derive(Debug, Default)]
-pub(crate) struct Domains([Vec<Option<u32>>; Layer::ALL.len()]);
+pub(crate) struct TopologyDomains([Vec<Option<u32>>; TopologyLayer::ALL.len()]);
 
-impl Domains {
-    pub(crate) fn of<'n>(nodes: &[&'n Node]) -> Self {
-        Self(Layer::ALL.map(|layer| {
-            let mut numbers: BTreeMap<[&str; Layer::ALL.len()], u32> = BTreeMap::new();
-            let number = |&node: &&'n Node| {
-                let next = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
+impl TopologyDomains {
+    pub(crate) fn from_nodes<'n>(nodes: &[&'n Node]) -> Self {
+        Self(TopologyLayer::ALL.map(|layer| {
+            let mut ids: BTreeMap<[&str; TopologyLayer::ALL.len()], u32> = BTreeMap::new();
+            let domain_id = |&node: &&'n Node| {
+                let next_id = u32::try_from(ids.len()).unwrap_or(u32::MAX);
                 let name = node.spec.domain_path(layer)?;
-                Some(*numbers.entry(name).or_insert(next))
+                Some(*ids.entry(name).or_insert(next_id))
             };
-            let by_seat: Vec<Option<u32>> = nodes.iter().map(number).collect();
-            match by_seat.iter().any(Option::is_some) {
-                true => by_seat,
+            let by_node: Vec<Option<u32>> = nodes.iter().map(domain_id).collect();
+            match by_node.iter().any(Option::is_some) {
+                true => by_node,
                 false => Vec::new(),
             }
         }))
     }
 
-    /// Layers that nodes tell of, from the nodes upwards.
-    pub(crate) fn layers(&self) -> impl Iterator<Item = Layer> + '_ {
-        let told = Layer::ALL.into_iter().zip(&self.0);
-        told.filter(|(_, by_seat)| !by_seat.is_empty())
+    /// Returns the layers that some node reports, lowest first.
+    pub(crate) fn layers(&self) -> impl Iterator<Item = TopologyLayer> + '_ {
+        let layers = TopologyLayer::ALL.into_iter().zip(&self.0);
+        layers
+            .filter(|(_, by_node)| !by_node.is_empty())
             .map(|(layer, _)| layer)
     }
 
-    /// The domain of a seat.
-    pub(crate) fn number(&self, layer: Layer, seat: u32) -> Option<u32> {
-        let by_seat = &self.0[layer as usize];
-        by_seat.get(seat as usize).copied().flatten()
+    pub(crate) fn domain_id(&self, layer: TopologyLayer, node_index: u32) -> Option<u32> {
+        let by_node = &self.0[layer as usize];
+        by_node.get(node_index as usize).copied().flatten()
     }
 }

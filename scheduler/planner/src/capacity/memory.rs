@@ -1,63 +1,68 @@
-//! Workflow tools size each job's memory by its input, so thousands of requests may differ in nothing else. One pass over the
+//! A fast check for requests that differ only in memory.
+//!
+//! Workflow tools size each job's memory by its input, which can yield thousands of such requests. One pass over the
 //! nodes answers them all.
 
 use std::collections::BTreeMap;
 
-use berth_types::Resources;
+use berth_types::WorkerResources;
 
-use super::Capacity;
-use super::free::bytes;
-use super::shape::{GpuMatch, Shape};
+use super::ClusterCapacity;
+use super::free::signed_bytes;
+use super::shape::{GpuMatch, RequestShape};
 use crate::place::gpu_pick;
 
-/// By a worker's GPUs and CPUs, then by class: the most memory that is free beside them on one node, or -1. Holds until something is freed.
+/// The largest free memory on any node that fits a worker's GPUs and CPUs, or -1 if none does. Keyed by (milli-GPUs,
+/// milli-CPUs), then by class. Valid until resources are freed.
 #[derive(Debug, Default)]
-pub(crate) struct MostMemory(BTreeMap<(u32, u32), Vec<i64>>);
+pub(crate) struct MaxFreeMemory(BTreeMap<(u32, u32), Vec<i64>>);
 
-impl MostMemory {
-    /// True if no node has room for one worker of the first group.
+impl MaxFreeMemory {
+    /// True if no node fits even one worker of the first group.
     pub(crate) fn rules_out(
         &mut self,
-        capacity: &Capacity,
-        shape: &Shape<'_>,
+        capacity: &ClusterCapacity,
+        shape: &RequestShape<'_>,
         checks: &mut u64,
     ) -> bool {
         let Some(group) = shape.groups.first().filter(|group| group.min_workers > 0) else {
             return false;
         };
-        let Resources {
+        let WorkerResources {
             milligpu,
             millicpu,
             mem_bytes,
             ..
         } = group.resources;
-        let most = self.0.entry((milligpu, millicpu)).or_insert_with(|| {
-            *checks += capacity.seats.len() as u64;
-            let worker = Resources {
+        let max_mem = self.0.entry((milligpu, millicpu)).or_insert_with(|| {
+            *checks += capacity.nodes.len() as u64;
+            let worker = WorkerResources {
                 milligpu,
                 millicpu,
                 mem_bytes: 0,
-                ..Resources::default()
+                ..WorkerResources::default()
             };
-            let (mut most, free) = (vec![-1; capacity.classes.len()], &capacity.now.amounts);
-            for (at, seat) in capacity.seats.iter().enumerate() {
-                let (most, mem) = (&mut most[seat.class as usize], free.mem[at]);
-                if mem > *most
-                    && gpu_pick::slots(
-                        &free.gpus[seat.gpus()],
-                        free.cpu[at],
+            let (mut max_mem, free) = (vec![-1; capacity.classes.len()], &capacity.free.amounts);
+            for (index, node) in capacity.nodes.iter().enumerate() {
+                let (max_mem, mem) = (&mut max_mem[node.class as usize], free.mem[index]);
+                if mem > *max_mem
+                    && gpu_pick::worker_slots(
+                        &free.gpus[node.gpu_range()],
+                        free.cpu[index],
                         mem,
                         &worker,
                         &GpuMatch::All,
                         1,
                     ) > 0
                 {
-                    *most = mem;
+                    *max_mem = mem;
                 }
             }
-            most
+            max_mem
         });
-        let mut classes = shape.matches[0].iter().zip(most);
-        classes.all(|(suits, most)| *suits == GpuMatch::No || *most < bytes(mem_bytes))
+        let mut classes = shape.matches[0].iter().zip(max_mem);
+        classes.all(|(gpu_match, max_mem)| {
+            *gpu_match == GpuMatch::No || *max_mem < signed_bytes(mem_bytes)
+        })
     }
 }

@@ -1,152 +1,159 @@
-//! What is known of each distinct request while the nodes in service stay the same.
+//! Caches results per distinct resource request, for as long as the schedulable nodes stay the same.
 //!
-//! A request that did not fit sleeps until a node changes that then has room for one of its workers, like Nomad's blocked
+//! A request that did not fit stays blocked until a changed node can fit one of its workers, like Nomad's blocked
 //! evaluations and Kueue's inadmissible workloads.
 
 use std::sync::Arc;
 
 use berth_types::JobSpec;
 
-use super::node::Access;
-use super::shape::{GpuMatch, Matches, Request, Shape};
-use super::{Capacity, Leeway};
+use super::node::NodeAccess;
+use super::shape::{GpuMatch, GpuMatches, PlacementKey, RequestShape};
+use super::{BackfillMask, ClusterCapacity};
 use crate::place::{gpu_pick, place};
 
-/// All requests are forgotten once there are so many more than twice the lines of pending jobs.
-const MAX_STALE: usize = 4_096;
-/// Beyond so many changes of nodes, all requests wake.
+/// The cache is cleared once its size exceeds twice the number of request groups by this much.
+const MAX_STALE_ENTRIES: usize = 4_096;
+/// Maximum length of the node change log. Beyond it, the log is cleared and all requests are unblocked.
 const MAX_CHANGES: usize = 1 << 18;
 
 #[derive(Clone, Debug)]
-struct Known {
+struct CachedRequest {
     spec: Arc<JobSpec>,
-    matches: Arc<Matches>,
+    matches: Arc<GpuMatches>,
     fits_when_empty: Option<bool>,
-    sleep: Option<Sleep>,
+    blocked: Option<BlockedRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sleep {
-    /// How many of the changes are known to be of no use.
-    seen: usize,
+struct BlockedRequest {
+    /// Number of logged node changes that are known not to help.
+    changes_seen: usize,
     /// Node checks of the search that failed. With more changes than this, searching again is cheaper.
     search_checks: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Requests {
-    known: Vec<Known>,
-    /// Indexes of `known`, sorted by request.
+pub(super) struct RequestCache {
+    entries: Vec<CachedRequest>,
+    /// Indexes into `entries`, sorted by request.
     sorted: Vec<u32>,
-    /// Seats that changed between rounds, in order.
+    /// Log of the node indexes that changed between rounds.
     changes: Vec<u32>,
 }
 
-impl Requests {
+impl RequestCache {
     /// Called between rounds, when no shape refers to a request.
-    pub(super) fn on_changed(&mut self, seats: &[u32], lines: usize) {
-        self.changes.extend(seats);
-        if self.known.len() > 2 * lines + MAX_STALE {
+    pub(super) fn on_nodes_changed(&mut self, nodes: &[u32], request_groups: usize) {
+        self.changes.extend(nodes);
+        if self.entries.len() > 2 * request_groups + MAX_STALE_ENTRIES {
             *self = Self::default();
         } else if self.changes.len() > MAX_CHANGES {
             self.changes.clear();
-            self.known.iter_mut().for_each(|known| known.sleep = None);
+            self.entries
+                .iter_mut()
+                .for_each(|entry| entry.blocked = None);
         }
     }
 }
 
-impl Capacity {
-    /// A request's number, and which GPUs suit it.
-    pub(super) fn request(&mut self, spec: &Arc<JobSpec>) -> (usize, &Arc<Matches>) {
-        let Requests { known, sorted, .. } = &mut self.requests;
-        let found = sorted.binary_search_by(|number| {
-            Request(&known[*number as usize].spec.groups).cmp(&Request(&spec.groups))
+impl ClusterCapacity {
+    /// Returns a request's cache id and the GPUs that match it.
+    pub(super) fn intern_request(&mut self, spec: &Arc<JobSpec>) -> (usize, &Arc<GpuMatches>) {
+        let RequestCache {
+            entries, sorted, ..
+        } = &mut self.requests;
+        let found = sorted.binary_search_by(|id| {
+            PlacementKey(&entries[*id as usize].spec.groups).cmp(&PlacementKey(&spec.groups))
         });
-        let at = found.unwrap_or_else(|at| {
-            sorted.insert(at, known.len() as u32);
-            known.push(Known {
+        let position = found.unwrap_or_else(|position| {
+            sorted.insert(position, entries.len() as u32);
+            entries.push(CachedRequest {
                 spec: Arc::clone(spec),
-                matches: Arc::new(GpuMatch::all(&spec.groups, &self.classes)),
+                matches: Arc::new(GpuMatch::for_groups(&spec.groups, &self.classes)),
                 fits_when_empty: None,
-                sleep: None,
+                blocked: None,
             });
-            at
+            position
         });
-        let number = sorted[at] as usize;
-        (number, &known[number].matches)
+        let id = sorted[position] as usize;
+        (id, &entries[id].matches)
     }
 
-    /// What `find_out` says, or has said of an equal request.
+    /// Returns whether a shape fits the empty cluster, calling `compute` on a cache miss.
     pub(crate) fn fits_when_empty(
         &mut self,
-        shape: &Shape<'_>,
-        find_out: impl FnOnce() -> bool,
+        shape: &RequestShape<'_>,
+        compute: impl FnOnce() -> bool,
     ) -> bool {
-        match shape.request {
-            Some(number) => *self.requests.known[number]
+        match shape.cache_id {
+            Some(id) => *self.requests.entries[id]
                 .fits_when_empty
-                .get_or_insert_with(find_out),
-            None => find_out(),
+                .get_or_insert_with(compute),
+            None => compute(),
         }
     }
 
-    /// True if a request is known not to fit, without a search.
-    pub fn is_asleep(&mut self, shape: &Shape<'_>, checks: &mut u64) -> bool {
-        let Some((number, sleep)) = shape
-            .request
-            .and_then(|number| Some((number, self.requests.known[number].sleep.take()?)))
+    /// True if a request did not fit earlier and no node change since can help, so no search is needed.
+    pub fn is_still_blocked(&mut self, shape: &RequestShape<'_>, checks: &mut u64) -> bool {
+        let Some((id, blocked)) = shape
+            .cache_id
+            .and_then(|id| Some((id, self.requests.entries[id].blocked.take()?)))
         else {
             return false;
         };
-        let (earlier, amounts) = (&self.requests.changes[sleep.seen..], &self.now.amounts);
-        if (earlier.len() + self.now.touched.len()) as u64 > sleep.search_checks {
+        let (changed, amounts) = (
+            &self.requests.changes[blocked.changes_seen..],
+            &self.free.amounts,
+        );
+        if (changed.len() + self.free.touched.len()) as u64 > blocked.search_checks {
             return false;
         }
-        let wakes = earlier.iter().chain(&self.now.touched).any(|index| {
+        let may_fit = changed.iter().chain(&self.free.touched).any(|index| {
             *checks += 1;
-            let at = *index as usize;
-            let seat = &self.seats[at];
-            let suits = &shape.matches[0][seat.class as usize];
-            *suits != GpuMatch::No
-                && amounts.times(*index, seat, &shape.groups[0].resources.counted) > 0
-                && gpu_pick::slots(
-                    &amounts.gpus[seat.gpus()],
-                    amounts.cpu[at],
-                    amounts.mem[at],
+            let i = *index as usize;
+            let node = &self.nodes[i];
+            let gpu_match = &shape.matches[0][node.class as usize];
+            *gpu_match != GpuMatch::No
+                && amounts.counted_fit(*index, node, &shape.groups[0].resources.counted) > 0
+                && gpu_pick::worker_slots(
+                    &amounts.gpus[node.gpu_range()],
+                    amounts.cpu[i],
+                    amounts.mem[i],
                     &shape.groups[0].resources,
-                    suits,
+                    gpu_match,
                     1,
                 ) > 0
         });
-        self.requests.known[number].sleep = (!wakes).then_some(Sleep {
-            seen: self.requests.changes.len(),
-            ..sleep
+        self.requests.entries[id].blocked = (!may_fit).then_some(BlockedRequest {
+            changes_seen: self.requests.changes.len(),
+            ..blocked
         });
-        !wakes
+        !may_fit
     }
 
-    /// True if a request fits nowhere, even on nodes that are closed or reserved. It sleeps then.
-    pub fn lacks_room(&mut self, shape: &Shape<'_>, checks: &mut u64) -> bool {
-        if self.is_asleep(shape, checks) {
+    /// True if a request fits nowhere, even on closed or reserved nodes. If so, marks it as blocked.
+    pub fn fits_nowhere(&mut self, shape: &RequestShape<'_>, checks: &mut u64) -> bool {
+        if self.is_still_blocked(shape, checks) {
             return true;
         }
         let mut search_checks = 0;
-        let fits = self.undone(|capacity| {
-            capacity.access = Access::Any;
+        let fits = self.dry_run(|capacity| {
+            capacity.access = NodeAccess::Any;
             place(
                 capacity,
                 shape,
-                &shape.least(),
-                Leeway::ALL,
+                &shape.min_sizes(),
+                BackfillMask::ALL,
                 &mut search_checks,
             )
             .is_some()
         });
         *checks += search_checks;
         // The search for several groups is bounded, so its failure proves nothing about later rounds.
-        if let (false, Some(number), [_]) = (fits, shape.request, shape.groups) {
-            self.requests.known[number].sleep = Some(Sleep {
-                seen: self.requests.changes.len(),
+        if let (false, Some(id), [_]) = (fits, shape.cache_id, shape.groups) {
+            self.requests.entries[id].blocked = Some(BlockedRequest {
+                changes_seen: self.requests.changes.len(),
                 search_checks,
             });
         }

@@ -1,92 +1,88 @@
-//! Request shapes: jobs that ask for the same are looked at once.
+//! Request shapes, which let jobs with equal requests share one search.
 //!
-//! Within a round nothing is freed, so a shape that did not fit cannot fit later in the round. Ten thousand pending
-//! jobs of a dozen shapes cost a dozen searches.
+//! Nothing is freed within a round, so a shape that did not fit cannot fit later in it. Ten thousand pending jobs of a
+//! dozen shapes cost a dozen searches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::limits::names_model;
-use berth_types::{GroupSpec, JobSpec, NodeSpec, Within};
+use berth_types::limits::matches_model;
+use berth_types::{GroupSpec, JobSpec, NodeSpec, TopologyScope};
 
-use crate::capacity::class::Class;
-pub(crate) use berth_state::Request;
+use crate::capacity::class::NodeClass;
+pub(crate) use berth_state::PlacementKey;
 
-/// Number of a shape in its [`Shapes`].
+/// The index of a shape in its [`ShapeTable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShapeId(pub(crate) u32);
 
 impl ShapeId {
-    /// Counted from 0 per [`Shapes`].
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// What a job asks for, and which classes of nodes can give it.
+/// A job's resource request, and the node classes that can satisfy it.
 #[derive(Clone, Debug)]
-pub struct Shape<'a> {
-    /// The groups, in the spec's order.
+pub struct RequestShape<'a> {
+    /// The worker groups, in spec order.
     pub groups: &'a [GroupSpec],
-    /// By group, then by class.
-    pub(crate) matches: Arc<Matches>,
-    /// The only number of workers that will do, for a single group that keeps its size.
-    pub(crate) size: Option<u32>,
-    /// Its number in the capacity, if that remembers it between rounds.
-    pub(crate) request: Option<usize>,
+    pub(crate) matches: Arc<GpuMatches>,
+    /// The required number of workers, for a single group that must keep its size.
+    pub(crate) fixed_size: Option<u32>,
+    /// The id in the capacity's request cache, if results for this shape are cached between rounds.
+    pub(crate) cache_id: Option<usize>,
 }
 
-/// Which GPUs suit, by group, then by class.
-pub(crate) type Matches = Vec<Vec<GpuMatch>>;
+/// Matching GPUs by worker group, then by node class.
+pub(crate) type GpuMatches = Vec<Vec<GpuMatch>>;
 
-/// Which GPUs of a class's nodes suit a group.
+/// Which GPUs of a node class a worker group can use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GpuMatch {
-    /// The class does not suit at all.
+    /// The group cannot run on the class at all.
     No,
-    /// Every one.
     All,
-    /// Those marked, by index.
+    /// One flag per GPU index.
     Some(Vec<bool>),
 }
 
 impl GpuMatch {
-    pub(crate) fn suits(&self, gpu: usize) -> bool {
+    pub(crate) fn accepts(&self, gpu: usize) -> bool {
         match self {
             GpuMatch::No => false,
             GpuMatch::All => true,
-            GpuMatch::Some(marks) => marks.get(gpu).copied().unwrap_or(false),
+            GpuMatch::Some(accepted) => accepted.get(gpu).copied().unwrap_or(false),
         }
     }
 
-    /// Of these groups on these classes.
-    pub(crate) fn all(groups: &[GroupSpec], classes: &[Class]) -> Matches {
+    pub(crate) fn for_groups(groups: &[GroupSpec], classes: &[NodeClass]) -> GpuMatches {
         let by_class = |group| {
             classes
                 .iter()
-                .map(|class| Self::of(group, &class.spec))
+                .map(|class| Self::for_node(group, &class.spec))
                 .collect()
         };
         groups.iter().map(by_class).collect()
     }
 
-    pub(crate) fn of(group: &GroupSpec, node: &NodeSpec) -> Self {
+    pub(crate) fn for_node(group: &GroupSpec, node: &NodeSpec) -> Self {
         let constraints = group.constraints();
-        if !constraints.allow(node) {
+        if !constraints.accepts_node(node) {
             return GpuMatch::No;
         }
         let gpus = node.gpus.iter();
-        let marks = gpus.map(|gpu| constraints.accepts_gpu(&gpu.model, gpu.mem_bytes));
-        match constraints.gpus == 0 || marks.clone().all(|suits| suits) {
+        let accepted = gpus.map(|gpu| constraints.accepts_gpu(&gpu.model, gpu.mem_bytes));
+        match constraints.gpus == 0 || accepted.clone().all(|is_accepted| is_accepted) {
             true => GpuMatch::All,
-            false => GpuMatch::Some(marks.collect()),
+            false => GpuMatch::Some(accepted.collect()),
         }
     }
 }
 
-impl Shape<'_> {
+impl RequestShape<'_> {
     /// True if every group can run on nodes of this class.
-    pub(crate) fn suits_class(&self, class: u32) -> bool {
+    pub(crate) fn matches_class(&self, class: u32) -> bool {
         (self.matches.iter()).all(|by_class| by_class[class as usize] != GpuMatch::No)
     }
 
@@ -98,196 +94,196 @@ impl Shape<'_> {
         })
     }
 
-    /// How near its tasks must be.
-    pub(crate) fn within(&self) -> Option<Within> {
-        Within::of(self.groups)
+    /// The topology constraint on the job's tasks, if any.
+    pub(crate) fn within(&self) -> Option<TopologyScope> {
+        TopologyScope::strictest(self.groups)
     }
 
-    /// The same for groups that differ in their numbers of workers alone.
-    pub(crate) fn with<'b>(&self, groups: &'b [GroupSpec]) -> Shape<'b> {
-        Shape {
+    /// Returns a shape with the same matches for `groups`, which must have the same node and GPU constraints.
+    pub(crate) fn with_groups<'b>(&self, groups: &'b [GroupSpec]) -> RequestShape<'b> {
+        RequestShape {
             groups,
             matches: Arc::clone(&self.matches),
-            request: None,
-            size: None,
+            cache_id: None,
+            fixed_size: None,
         }
     }
 
-    /// Fewest workers by group.
-    pub fn least(&self) -> Vec<u32> {
+    /// Returns the minimum number of workers of each group.
+    pub fn min_sizes(&self) -> Vec<u32> {
         self.groups
             .iter()
-            .map(|group| self.size.unwrap_or(group.min_workers))
+            .map(|group| self.fixed_size.unwrap_or(group.min_workers))
             .collect()
     }
 
-    /// Thousandths of GPUs that the fewest workers are charged for.
-    pub(crate) fn least_milligpu(&self) -> u64 {
-        let each = |group: &GroupSpec| {
-            u64::from(self.size.unwrap_or(group.min_workers)) * group.resources.charged_milligpu()
+    /// Returns the milli-GPUs that the job is charged at its minimum size.
+    pub(crate) fn min_milligpu(&self) -> u64 {
+        let group_milligpu = |group: &GroupSpec| {
+            u64::from(self.fixed_size.unwrap_or(group.min_workers))
+                * group.resources.charged_milligpu()
         };
-        self.groups.iter().map(each).sum()
+        self.groups.iter().map(group_milligpu).sum()
     }
 }
 
-/// The shapes met in a round.
+/// The shapes interned during a round.
 #[derive(Debug, Default)]
-pub struct Shapes<'a> {
-    by_request: BTreeMap<Request<'a>, ShapeId>,
-    by_number: Vec<Option<ShapeId>>,
+pub struct ShapeTable<'a> {
+    by_request: BTreeMap<PlacementKey<'a>, ShapeId>,
+    by_cache_id: Vec<Option<ShapeId>>,
     by_size: BTreeMap<(ShapeId, u32), ShapeId>,
-    by_bars: BTreeMap<(ShapeId, u64), ShapeId>,
+    by_exclusions: BTreeMap<(ShapeId, u64), ShapeId>,
     by_models: BTreeMap<(ShapeId, Vec<&'a str>), ShapeId>,
     by_avoided: BTreeMap<(ShapeId, Vec<bool>), ShapeId>,
-    shapes: Vec<Shape<'a>>,
+    shapes: Vec<RequestShape<'a>>,
 }
 
-impl<'a> Shapes<'a> {
-    /// No shapes yet.
+impl<'a> ShapeTable<'a> {
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The shape of a spec, against the classes of `capacity`.
-    pub fn intern(&mut self, spec: &'a JobSpec, capacity: &crate::Capacity) -> ShapeId {
+    /// Returns the shape of a spec, matched against the node classes of `capacity`.
+    pub fn intern(&mut self, spec: &'a JobSpec, capacity: &crate::ClusterCapacity) -> ShapeId {
         *self
             .by_request
-            .entry(Request(&spec.groups))
+            .entry(PlacementKey(&spec.groups))
             .or_insert_with(|| {
-                let matches = Arc::new(GpuMatch::all(&spec.groups, &capacity.classes));
-                push(
+                let matches = Arc::new(GpuMatch::for_groups(&spec.groups, &capacity.classes));
+                push_shape(
                     &mut self.shapes,
-                    Shape {
+                    RequestShape {
                         groups: &spec.groups,
                         matches,
-                        size: None,
-                        request: None,
+                        fixed_size: None,
+                        cache_id: None,
                     },
                 )
             })
     }
 
-    /// The same, with what `capacity` remembers of equal requests. The shape is good for this capacity only.
+    /// Like `intern`, but uses the request cache of `capacity`. The shape is valid for that capacity only.
     pub fn intern_cached(
         &mut self,
         spec: &'a Arc<JobSpec>,
-        capacity: &mut crate::Capacity,
+        capacity: &mut crate::ClusterCapacity,
     ) -> ShapeId {
-        let (number, matches) = capacity.request(spec);
-        if self.by_number.len() <= number {
-            self.by_number.resize(number + 1, None);
+        let (cache_id, matches) = capacity.intern_request(spec);
+        if self.by_cache_id.len() <= cache_id {
+            self.by_cache_id.resize(cache_id + 1, None);
         }
-        *self.by_number[number].get_or_insert_with(|| {
-            push(
+        *self.by_cache_id[cache_id].get_or_insert_with(|| {
+            push_shape(
                 &mut self.shapes,
-                Shape {
+                RequestShape {
                     groups: &spec.groups,
                     matches: Arc::clone(matches),
-                    size: None,
-                    request: Some(number),
+                    fixed_size: None,
+                    cache_id: Some(cache_id),
                 },
             )
         })
     }
 
-    /// A shape of one group with exactly so many workers.
-    pub(crate) fn with_size(&mut self, id: ShapeId, size: u32) -> ShapeId {
+    /// Derives a single-group shape with exactly `size` workers.
+    pub(crate) fn with_fixed_size(&mut self, id: ShapeId, size: u32) -> ShapeId {
         *self.by_size.entry((id, size)).or_insert_with(|| {
-            self.shapes.push(Shape {
-                size: Some(size),
-                request: None,
+            self.shapes.push(RequestShape {
+                fixed_size: Some(size),
+                cache_id: None,
                 ..self.shapes[id.index()].clone()
             });
             ShapeId(u32::try_from(self.shapes.len() - 1).unwrap_or(u32::MAX))
         })
     }
 
-    /// A copy for the jobs that these node reservations bar, since what holds for them does not hold for others.
-    pub(crate) fn with_bars(&mut self, id: ShapeId, bits: u64) -> ShapeId {
+    /// Derives a separate shape for jobs that the node reservations in `bits` exclude, since their results do not apply
+    /// to other jobs.
+    pub(crate) fn with_exclusions(&mut self, id: ShapeId, bits: u64) -> ShapeId {
         if bits == 0 {
             return id;
         }
-        *self.by_bars.entry((id, bits)).or_insert_with(|| {
+        *self.by_exclusions.entry((id, bits)).or_insert_with(|| {
             let copy = self.shapes[id.index()].clone();
-            push(&mut self.shapes, copy)
+            push_shape(&mut self.shapes, copy)
         })
     }
 
-    /// A copy that no GPU of these models suits.
+    /// Derives a shape that matches no GPU of the named models.
     pub(crate) fn without_models(
         &mut self,
         id: ShapeId,
         models: Vec<&'a str>,
-        classes: &[Class],
+        classes: &[NodeClass],
     ) -> ShapeId {
         *self
             .by_models
             .entry((id, models))
             .or_insert_with_key(|(_, models)| {
-                let mut shape = Shape {
-                    request: None,
+                let mut shape = RequestShape {
+                    cache_id: None,
                     ..self.shapes[id.index()].clone()
                 };
-                let mut known = BTreeMap::new();
+                let mut allowed = BTreeMap::new();
                 let groups = shape.groups.iter().zip(Arc::make_mut(&mut shape.matches));
                 for (_, by_class) in groups.filter(|(group, _)| group.resources.milligpu > 0) {
-                    for (suitable, class) in by_class.iter_mut().zip(classes) {
-                        let marks =
-                            Vec::from_iter(class.spec.gpus.iter().enumerate().map(|(at, gpu)| {
-                                let is_left =
-                                    || models.iter().all(|name| !names_model(name, &gpu.model));
-                                suitable.suits(at)
-                                    && *known.entry(&gpu.model).or_insert_with(is_left)
-                            }));
-                        *suitable = match (marks.contains(&true), marks.contains(&false)) {
+                    for (gpu_match, class) in by_class.iter_mut().zip(classes) {
+                        let accepted = Vec::from_iter(class.spec.gpus.iter().enumerate().map(
+                            |(index, gpu)| {
+                                let is_allowed =
+                                    || models.iter().all(|name| !matches_model(name, &gpu.model));
+                                gpu_match.accepts(index)
+                                    && *allowed.entry(&gpu.model).or_insert_with(is_allowed)
+                            },
+                        ));
+                        *gpu_match = match (accepted.contains(&true), accepted.contains(&false)) {
                             (false, _) => GpuMatch::No,
                             (true, false) => GpuMatch::All,
-                            (true, true) => GpuMatch::Some(marks),
+                            (true, true) => GpuMatch::Some(accepted),
                         };
                     }
                 }
-                push(&mut self.shapes, shape)
+                push_shape(&mut self.shapes, shape)
             })
     }
 
-    /// A copy without exactly these models, for each group that can use another.
-    pub fn avoiding(
+    /// Derives a shape in which each group avoids exactly these models, provided that it can use another.
+    pub fn avoiding_models(
         &mut self,
         id: ShapeId,
         avoided: &[crate::GpuModel],
-        capacity: &crate::Capacity,
+        capacity: &crate::ClusterCapacity,
     ) -> ShapeId {
-        let kept = capacity
+        let allowed = capacity
             .models
             .all
             .iter()
             .map(|model| !avoided.contains(model));
         *self
             .by_avoided
-            .entry((id, kept.collect()))
-            .or_insert_with_key(|(_, kept)| {
-                let shape = capacity.narrowed(&self.shapes[id.index()], &|model| kept[model]);
-                push(&mut self.shapes, shape)
+            .entry((id, allowed.collect()))
+            .or_insert_with_key(|(_, allowed)| {
+                let shape =
+                    capacity.restrict_to_models(&self.shapes[id.index()], &|model| allowed[model]);
+                push_shape(&mut self.shapes, shape)
             })
     }
 
-    /// A shape by its number.
-    pub fn get(&self, id: ShapeId) -> &Shape<'a> {
+    pub fn get(&self, id: ShapeId) -> &RequestShape<'a> {
         &self.shapes[id.0 as usize]
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.shapes.len()
     }
 
-    /// True if there is none.
     pub fn is_empty(&self) -> bool {
         self.shapes.is_empty()
     }
 }
 
-fn push<'a>(shapes: &mut Vec<Shape<'a>>, shape: Shape<'a>) -> ShapeId {
+fn push_shape<'a>(shapes: &mut Vec<RequestShape<'a>>, shape: RequestShape<'a>) -> ShapeId {
     shapes.push(shape);
     ShapeId(u32::try_from(shapes.len() - 1).unwrap_or(u32::MAX))
 }

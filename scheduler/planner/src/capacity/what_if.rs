@@ -1,66 +1,64 @@
-//! A cluster as it would be: with nodes that there are not, and jobs where they do not run.
+//! A hypothetical cluster, for trying out extra nodes, queue moves and plans.
 
 use berth_state::apply::apply;
-use berth_state::command::{Bundle, Command, LogEntry, ProposalTag};
+use berth_state::command::{Command, LogEntry, PlanBundle, ProposalTag};
 use berth_types::{JobId, NodeId, NodeSpec};
 
-use crate::policy::View;
+use crate::policy::ClusterSnapshot;
 
-/// A view that changes as the replicated state would.
+/// A private copy of a snapshot, to which commands apply as they would to the replicated state.
 #[derive(Clone, Debug)]
-pub struct WhatIf {
-    view: View,
-    changes: u64,
+pub struct WhatIfCluster {
+    view: ClusterSnapshot,
+    log_index: u64,
 }
 
-impl WhatIf {
-    /// What there is now.
-    pub fn new(view: &View) -> Self {
+impl WhatIfCluster {
+    pub fn new(view: &ClusterSnapshot) -> Self {
         Self {
             view: view.clone(),
-            changes: 0,
+            log_index: 0,
         }
     }
 
-    /// The same once these jobs are in these queues.
-    pub fn with_moves(view: &View, moves: &[(JobId, String)]) -> Self {
+    /// Copies a snapshot and moves the given jobs to the given queues.
+    pub fn with_moves(view: &ClusterSnapshot, moves: &[(JobId, String)]) -> Self {
         let mut moved = Self::new(view);
-        moved.change(Command::MoveJobs(moves.to_vec()));
-        // Policies go by the numbers of events, which the log has yet to give.
+        moved.apply_command(Command::MoveJobs(moves.to_vec()));
+        // Drop the moves' events: policies track event numbers, and the log has not assigned these yet.
         (moved.view.state.events, moved.view.state.next_event) =
             (view.state.events.clone(), view.state.next_event);
         moved
     }
 
-    /// What there would be.
-    pub fn view(&self) -> &View {
+    pub fn view(&self) -> &ClusterSnapshot {
         &self.view
     }
 
-    /// A node joins. `None` if it is refused.
-    pub fn join(&mut self, spec: NodeSpec) -> Option<NodeId> {
+    /// Registers a node. Returns `None` if it is rejected.
+    pub fn add_node(&mut self, spec: NodeSpec) -> Option<NodeId> {
         let name = spec.name.clone();
-        self.change(Command::RegisterNode {
+        self.apply_command(Command::RegisterNode {
             spec: spec.into(),
             incarnation: 1,
         });
         self.view.state.node_named(&name).map(|node| node.id)
     }
 
-    /// Jobs start and stop. What is refused stays as it was.
-    pub fn carry_out(&mut self, bundles: Vec<Bundle>) {
+    /// Applies starts and evictions. Rejected bundles have no effect.
+    pub fn apply_bundles(&mut self, bundles: Vec<PlanBundle>) {
         if !bundles.is_empty() {
-            self.change(Command::ApplyPlan { plan: 0, bundles });
+            self.apply_command(Command::ApplyPlan { plan: 0, bundles });
         }
     }
 
-    fn change(&mut self, command: Command) {
-        self.changes += 1;
+    fn apply_command(&mut self, command: Command) {
+        self.log_index += 1;
         let entry = LogEntry {
             tag: ProposalTag::default(),
             stamp_ms: self.view.now_ms,
             commands: vec![command],
         };
-        apply(&mut self.view.state, self.changes, &entry);
+        apply(&mut self.view.state, self.log_index, &entry);
     }
 }

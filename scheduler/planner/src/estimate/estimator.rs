@@ -1,96 +1,98 @@
-//! What a leader knows of jobs from what they report: the same [`Insight`] as the twin publishes of its own jobs.
+//! Derives each [`JobEstimate`] on the leader from progress reports, in the same form as the workload simulator
+//! publishes.
 //!
-//! Rank 0 speaks for its gang. How far its totals move on in a while without pauses is one [`Observation`] of the shape that
-//! the job runs in. A throughput model is fitted to those on each GPU model; what the job says of its batches tells what
-//! more workers would be worth. A job that reports neither samples nor batches stays unknown, and has no insight.
+//! Rank 0 reports for its gang. Its progress over an interval without pauses is one [`StepObservation`] of the current
+//! configuration. A throughput model is fitted to the observations on each GPU model, and the reported batch statistics
+//! give the benefit of more workers. A job that reports neither samples nor batches gets no estimate.
 //!
-//! All of it is the memory of one leader. The next one knows a running job again after two measurements' time, and a waiting
-//! one after it has run again.
+//! Nothing here is replicated. A new leader has an estimate for a running job after two measurement intervals, and for
+//! a pending job once it has run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{Attempt, BatchReport, Epoch, JobId, MILLI, Rank, StepTimes, TaskProgress};
+use berth_types::{Attempt, BatchSizeReport, Epoch, JobId, MILLI, Rank, StepTimes, TaskProgress};
 
-use super::Change;
-use super::gpu_speeds::Speeds;
-use super::{Insight, Insights, Record, Speed};
+use super::ResizeCost;
+use super::gpu_speeds::RelativeGpuSpeeds;
+use super::{JobEstimate, JobEstimates, JobSpeed, TrainingHistory};
 use crate::goodput::{
-    BatchLimits, GpuSpeedModel, GradientNoise, Observation, Seen, SpeedModel, fit,
+    BatchLimits, GpuSpeedModel, GradientNoise, ObservedThroughput, SpeedModel, StepObservation,
+    fit_throughput,
 };
 use berth_state::{Job, State};
 
-/// A measurement takes at least so long, and so many steps. The first one of an attempt warms up and does not count.
-const MEASURED_MS: u64 = 10_000;
-const MEASURED_STEPS: u64 = 10;
-/// What a start costs, until the job has shown it.
-const USUAL_START_MS: u64 = 30_000;
-/// A start that lasts longer is no longer waited for: the job may have stopped reporting.
-const LONGEST_START_MS: u64 = 600_000;
-/// An attempt that begins so soon after the last one has not waited for room.
-const AT_ONCE_MS: u64 = 2_000;
+/// Minimum length of a measurement, in time and in steps. An attempt's first measurement is discarded as warm-up.
+const MIN_INTERVAL_MS: u64 = 10_000;
+const MIN_INTERVAL_STEPS: u64 = 10;
+/// Start-up time assumed until one is measured.
+const DEFAULT_STARTUP_MS: u64 = 30_000;
+/// After this long a job no longer counts as starting, since it may have stopped reporting.
+const MAX_STARTUP_MS: u64 = 600_000;
+/// An attempt that starts within this time of the previous one's end is taken not to have queued.
+const IMMEDIATE_RESTART_MS: u64 = 2_000;
 
-/// What is known of all jobs that report.
+/// Maintains estimates for all jobs that report progress.
 #[derive(Debug, Default)]
-pub struct Reported {
-    /// Attempts that started before were not seen to start.
+pub struct JobEstimator {
+    /// When this leader took over. The start-up time of earlier attempts is unknown.
     since_ms: u64,
-    jobs: BTreeMap<JobId, Known>,
-    /// Those whose insight may be outdated: they have reported, have a new attempt, or are starting.
+    jobs: BTreeMap<JobId, JobTracker>,
+    /// Jobs whose estimate may be outdated: they have reported, have a new attempt, or are starting.
     stale: BTreeSet<JobId>,
-    speeds: Speeds,
-    insights: Insights,
+    speeds: RelativeGpuSpeeds,
+    estimates: JobEstimates,
 }
 
-/// What is known of one.
+/// The measurement state of one job.
 #[derive(Debug, Default)]
-struct Known {
+struct JobTracker {
     /// The generation of the attempt in `epoch`.
     generation: u32,
-    /// Its workers.
+    /// Number of workers in that generation.
     size: usize,
-    change: Option<Change>,
-    /// The attempt that was heard of last.
+    last_resize: Option<ResizeCost>,
+    /// The attempt that reported last.
     epoch: Epoch,
-    place: Option<Place>,
-    batch: Option<BatchReport>,
-    /// Samples of a step of all workers.
-    global: f64,
-    most_global: f64,
+    layout: Option<GpuLayout>,
+    batch: Option<BatchSizeReport>,
+    /// Samples per step over all workers.
+    global_batch: f64,
+    max_global_batch: f64,
     step: u64,
-    /// As reported last, and what of it counted.
+    /// The latest sample count. `progress` is the same count, weighted by statistical efficiency.
     samples: f64,
-    done: f64,
+    progress: f64,
     at_ms: u64,
-    mark: Option<Mark>,
+    interval_start: Option<ProgressPoint>,
     is_warm: bool,
-    start_ms: Option<u64>,
-    seen: BTreeMap<Arc<str>, Seen>,
-    speed: Option<Arc<dyn Speed>>,
-    /// Something is not published yet.
-    is_news: bool,
+    startup_ms: Option<u64>,
+    profiles: BTreeMap<Arc<str>, ObservedThroughput>,
+    speed: Option<Arc<dyn JobSpeed>>,
+    /// True if there are changes that the published estimate lacks.
+    is_dirty: bool,
     is_starting: bool,
 }
 
-/// Whole GPUs of one model, one for each worker.
+/// An allocation in which each worker has one whole GPU of the same model.
 #[derive(Clone, Debug)]
-struct Place {
+struct GpuLayout {
     gpu_model: Arc<str>,
     nodes: u32,
     workers: u32,
 }
 
-/// Where a measurement begins.
+/// A job's counters at the start or end of a measurement.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct ProgressPoint {
     at_ms: u64,
     step: u64,
     samples: f64,
     times: Option<StepTimes>,
 }
 
-impl Reported {
-    /// Of a leader that begins now.
+impl JobEstimator {
+    /// Creates the estimator of a leader that takes over at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         Self {
             since_ms: now_ms,
@@ -98,88 +100,99 @@ impl Reported {
         }
     }
 
-    /// A rank of a job's current attempt said how far it is.
-    pub fn hear(&mut self, now_ms: u64, state: &State, job: &Job, rank: Rank, said: &TaskProgress) {
+    /// Records a progress report from a rank of the job's current attempt.
+    pub fn record_progress(
+        &mut self,
+        now_ms: u64,
+        state: &State,
+        job: &Job,
+        rank: Rank,
+        report: &TaskProgress,
+    ) {
         let Some(attempt) = job
             .attempt
             .as_deref()
-            .filter(|attempt| attempt.member(rank) == Some(0))
+            .filter(|attempt| attempt.member_rank(rank) == Some(0))
         else {
             return;
         };
-        if said.samples == 0 && said.batch.is_none() {
+        if report.samples == 0 && report.batch.is_none() {
             return;
         }
-        let known = self.jobs.entry(job.id).or_default();
+        let tracker = self.jobs.entry(job.id).or_default();
         self.stale.insert(job.id);
-        if job.generation().is_some_and(|own| own.is_forming) {
+        if job
+            .generation()
+            .is_some_and(|generation| generation.is_forming)
+        {
             return;
         }
-        known.change = known.changed(job, attempt, now_ms).or(known.change);
-        if known.epoch != attempt.epoch {
-            known.begin(attempt, Place::of(attempt, state));
+        tracker.last_resize = tracker
+            .resize_cost(job, attempt, now_ms)
+            .or(tracker.last_resize);
+        if tracker.epoch != attempt.epoch {
+            tracker.begin_generation(attempt, GpuLayout::from_attempt(attempt, state));
             if attempt.started_ms >= self.since_ms {
-                known.start_ms = Some(now_ms.saturating_sub(attempt.started_ms));
+                tracker.startup_ms = Some(now_ms.saturating_sub(attempt.started_ms));
             }
         }
-        if known.generation != attempt.training().0 {
-            known.begin(attempt, Place::of(attempt, state));
+        if tracker.generation != attempt.generation_and_size().0 {
+            tracker.begin_generation(attempt, GpuLayout::from_attempt(attempt, state));
         }
-        let Some((gpu_model, observation)) = known.hear(now_ms, said) else {
+        let Some((gpu_model, observation)) = tracker.record_progress(now_ms, report) else {
             return;
         };
-        let seen = known.seen.entry(Arc::clone(&gpu_model)).or_default();
-        if seen.learn(observation, fit) {
-            known.speed = None;
-            self.speeds.learn(&gpu_model, &known.seen);
+        let profile = tracker.profiles.entry(Arc::clone(&gpu_model)).or_default();
+        if profile.record(observation, fit_throughput) {
+            tracker.speed = None;
+            self.speeds.record(&gpu_model, &tracker.profiles);
         }
     }
 
-    /// An attempt of a job has begun or ended.
+    /// Marks a job's estimate as stale after an attempt has started or ended.
     pub fn on_attempt_changed(&mut self, job: JobId) {
         if self.jobs.contains_key(&job) {
             self.stale.insert(job);
         }
     }
 
-    /// A job is over.
-    pub fn forget(&mut self, job: JobId) {
+    pub fn remove_job(&mut self, job: JobId) {
         if self.jobs.remove(&job).is_some() {
             self.stale.remove(&job);
-            self.insights.remove(&job);
+            self.estimates.remove(&job);
         }
     }
 
-    /// What policies may know now. The entries of unchanged jobs are shared with the previous result.
-    pub fn insights(&mut self, now_ms: u64, state: &State) -> Insights {
-        if !self.jobs.is_empty() && self.speeds.look(state) {
-            for (id, known) in &mut self.jobs {
-                (known.speed, known.is_news) = (None, true);
+    /// Returns the current estimates. The entries of unchanged jobs are shared with the previous result.
+    pub fn estimates(&mut self, now_ms: u64, state: &State) -> JobEstimates {
+        if !self.jobs.is_empty() && self.speeds.refresh(state) {
+            for (id, tracker) in &mut self.jobs {
+                (tracker.speed, tracker.is_dirty) = (None, true);
                 self.stale.insert(*id);
             }
         }
         self.stale.retain(|id| {
-            let (Some(known), Some(job)) = (self.jobs.get_mut(id), state.job(*id)) else {
+            let (Some(tracker), Some(job)) = (self.jobs.get_mut(id), state.job(*id)) else {
                 return false;
             };
-            let is_starting = known.is_starting(now_ms, job);
-            if known.is_news || is_starting != known.is_starting {
-                (known.is_news, known.is_starting) = (false, is_starting);
-                self.insights
-                    .insert(*id, Arc::new(known.insight(job, &self.speeds)));
+            let is_starting = tracker.is_starting(now_ms, job);
+            if tracker.is_dirty || is_starting != tracker.is_starting {
+                (tracker.is_dirty, tracker.is_starting) = (false, is_starting);
+                self.estimates
+                    .insert(*id, Arc::new(tracker.estimate(job, &self.speeds)));
             }
             is_starting
         });
-        self.insights.clone()
+        self.estimates.clone()
     }
 }
 
-impl Place {
-    /// `None` if workers share GPUs, have several, or have different ones: nothing could be learned for other shapes.
-    fn of(attempt: &Attempt, state: &State) -> Option<Self> {
+impl GpuLayout {
+    /// Returns `None` if workers share GPUs, have several, or mix models, since such measurements would not generalise.
+    fn from_attempt(attempt: &Attempt, state: &State) -> Option<Self> {
         let mut nodes = Vec::new();
         let mut gpu_model: Option<&str> = None;
-        let (_, workers) = attempt.training();
+        let (_, workers) = attempt.generation_and_size();
         for task in attempt.workers().take(workers) {
             let [share] = task.placement.gpus.as_slice() else {
                 return None;
@@ -201,218 +214,237 @@ impl Place {
     }
 }
 
-impl Known {
-    fn begin(&mut self, attempt: &Attempt, place: Option<Place>) {
-        (self.epoch, self.generation) = (attempt.epoch, attempt.training().0);
-        self.place = place;
-        self.size = attempt.training().1;
-        (self.mark, self.is_warm) = (None, false);
+impl JobTracker {
+    fn begin_generation(&mut self, attempt: &Attempt, layout: Option<GpuLayout>) {
+        (self.epoch, self.generation) = (attempt.epoch, attempt.generation_and_size().0);
+        self.layout = layout;
+        self.size = attempt.generation_and_size().1;
+        (self.interval_start, self.is_warm) = (None, false);
     }
 
-    /// The change that lies between the last word of a job and this one, if it has not waited in between.
-    fn changed(&self, job: &Job, attempt: &Attempt, at_ms: u64) -> Option<Change> {
-        let (generation, size) = attempt.training();
-        let ms = if self.epoch == attempt.epoch {
+    /// Returns the cost of a resize or move since the previous report, unless the job queued in between.
+    fn resize_cost(&self, job: &Job, attempt: &Attempt, at_ms: u64) -> Option<ResizeCost> {
+        let (generation, size) = attempt.generation_and_size();
+        let cost_ms = if self.epoch == attempt.epoch {
             job.generation()
                 .filter(|_| generation != self.generation)?
                 .pause_ms?
         } else {
-            let before = job.past.last().filter(|past| past.epoch == self.epoch)?;
-            let has_waited = attempt.started_ms > before.ended_ms + AT_ONCE_MS;
-            let was_planned = matches!(before.end, berth_types::AttemptEnd::Evicted { .. });
-            (was_planned && !has_waited).then(|| at_ms.saturating_sub(before.ended_ms))?
+            let previous = job.past.last().filter(|past| past.epoch == self.epoch)?;
+            let has_waited = attempt.started_ms > previous.ended_ms + IMMEDIATE_RESTART_MS;
+            let was_planned = matches!(previous.end, berth_types::AttemptEnd::Evicted { .. });
+            (was_planned && !has_waited).then(|| at_ms.saturating_sub(previous.ended_ms))?
         };
         let direction = size.cmp(&self.size);
-        Some(Change {
+        Some(ResizeCost {
             direction,
-            ms,
+            cost_ms,
             at_ms,
         })
     }
 
-    /// Takes a report down. An observation and its GPU model, if a measurement of a new shape is complete.
-    fn hear(&mut self, now_ms: u64, said: &TaskProgress) -> Option<(Arc<str>, Observation)> {
-        self.is_news = true;
-        let workers = self.place.as_ref().map_or(1, |place| place.workers);
-        if let Some(batch) = said.batch {
+    /// Records a report. Returns the GPU model and the observation if this completes a measurement.
+    fn record_progress(
+        &mut self,
+        now_ms: u64,
+        report: &TaskProgress,
+    ) -> Option<(Arc<str>, StepObservation)> {
+        self.is_dirty = true;
+        let workers = self.layout.as_ref().map_or(1, |layout| layout.workers);
+        if let Some(batch) = report.batch {
             if self.batch.replace(batch) != Some(batch) {
                 self.speed = None;
             }
-            self.resize(batch.global(workers) as f64);
+            self.set_global_batch(batch.global(workers) as f64);
         }
-        let samples = match said.samples {
-            // Of steps that are new, each has the samples that it has now.
-            0 => (self.samples + (said.step as f64 - self.step as f64) * self.global).max(0.0),
+        let samples = match report.samples {
+            // Without a sample count, assume that each new step used the current batch size.
+            0 => (self.samples + (report.step as f64 - self.step as f64) * self.global_batch)
+                .max(0.0),
             samples => samples as f64,
         };
-        self.step = said.step;
-        self.count(samples);
+        self.step = report.step;
+        self.update_progress(samples);
         self.at_ms = now_ms;
-        let here = Mark {
+        let current = ProgressPoint {
             at_ms: now_ms,
-            step: said.step,
+            step: report.step,
             samples,
-            times: said.times,
+            times: report.times,
         };
-        if said.pause_ms.is_some() {
-            self.mark = None;
+        if report.pause_ms.is_some() {
+            self.interval_start = None;
             return None;
         }
-        let mark = *self.mark.get_or_insert(here);
-        let steps = said.step.saturating_sub(mark.step);
-        if steps < MEASURED_STEPS || now_ms < mark.at_ms + MEASURED_MS {
+        let start = *self.interval_start.get_or_insert(current);
+        let steps = report.step.saturating_sub(start.step);
+        if steps < MIN_INTERVAL_STEPS || now_ms < start.at_ms + MIN_INTERVAL_MS {
             return None;
         }
-        self.mark = Some(here);
+        self.interval_start = Some(current);
         if !std::mem::replace(&mut self.is_warm, true) {
             return None;
         }
-        let place = self.place.clone()?;
-        let observation = self.observation(&place, &mark, &here)?;
-        Some((place.gpu_model, observation))
+        let layout = self.layout.clone()?;
+        let observation = self.observation(&layout, &start, &current)?;
+        Some((layout.gpu_model, observation))
     }
 
-    /// Samples that are new count as much as those of the first batch would; an attempt that begins further back has lost
-    /// what lies between.
-    fn count(&mut self, samples: f64) {
+    /// Adds new samples, weighted by statistical efficiency. If the count went back, a restart has lost that part of
+    /// the progress.
+    fn update_progress(&mut self, samples: f64) {
         if self.samples == 0.0 {
-            self.done = samples;
+            self.progress = samples;
         } else if samples < self.samples {
-            self.done *= samples / self.samples;
+            self.progress *= samples / self.samples;
         } else {
-            let scale = self.global / f64::from(self.limits().first);
-            let worth = match scale > 1.0 {
+            let scale = self.global_batch / f64::from(self.batch_limits().initial);
+            let efficiency = match scale > 1.0 {
                 true => self.noise().gain(scale) / scale,
                 false => 1.0,
             };
-            self.done += (samples - self.samples) * worth;
+            self.progress += (samples - self.samples) * efficiency;
         }
         self.samples = samples;
     }
 
-    /// The batch of all workers is this now.
-    fn resize(&mut self, global: f64) {
-        if global > 0.0 && global != self.global {
-            self.global = global;
-            self.most_global = self.most_global.max(global);
-            (self.mark, self.speed) = (None, None);
+    /// Sets the global batch size, restarting the measurement if it changed.
+    fn set_global_batch(&mut self, global_batch: f64) {
+        if global_batch > 0.0 && global_batch != self.global_batch {
+            self.global_batch = global_batch;
+            self.max_global_batch = self.max_global_batch.max(global_batch);
+            (self.interval_start, self.speed) = (None, None);
         }
     }
 
-    fn observation(&mut self, place: &Place, from: &Mark, to: &Mark) -> Option<Observation> {
+    fn observation(
+        &mut self,
+        layout: &GpuLayout,
+        from: &ProgressPoint,
+        to: &ProgressPoint,
+    ) -> Option<StepObservation> {
         let steps = to.step.saturating_sub(from.step) as f64;
         if self.batch.is_none_or(|batch| batch.local == 0) {
-            let global = ((to.samples - from.samples) / steps).round();
-            // What fewer than all workers do is no step of the gang.
-            let is_new = (global / self.global.max(1.0) - 1.0).abs() > 0.01;
+            let global_batch = ((to.samples - from.samples) / steps).round();
+            // Ignore deviations of up to 1 %: work by only some of the workers is not a step of the gang.
+            let is_new = (global_batch / self.global_batch.max(1.0) - 1.0).abs() > 0.01;
             if is_new {
-                self.resize(global);
+                self.set_global_batch(global_batch);
             }
         }
         let accumulated = self.batch.map_or(0, |batch| batch.accumulated);
-        let parts = f64::from(accumulated) + 1.0;
-        let samples = (self.global / f64::from(place.workers) / parts).round();
+        let micro_batches = f64::from(accumulated) + 1.0;
+        let samples = (self.global_batch / f64::from(layout.workers) / micro_batches).round();
         let measured_s = to.at_ms.saturating_sub(from.at_ms) as f64 / 1e3 / steps;
-        let (whole_s, compute_s) = match (from.times, to.times) {
+        let (total_s, compute_s) = match (from.times, to.times) {
             (Some(from), Some(to)) => {
                 let spent_s = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e6 / steps;
                 let compute_s =
                     spent_s(from.compute_us, to.compute_us) + spent_s(from.input_us, to.input_us);
                 (spent_s(from.total_us, to.total_us), compute_s)
             }
-            // Without a word on it, all of a step is computing.
+            // Without reported step times, treat the whole step as computation.
             _ => (measured_s, measured_s),
         };
-        let is_sound = 0.0 < compute_s && compute_s <= whole_s && samples >= 1.0;
-        let synchronise_s = whole_s - compute_s;
-        is_sound.then(|| Observation {
-            nodes: place.nodes,
-            workers: place.workers,
+        let is_valid = 0.0 < compute_s && compute_s <= total_s && samples >= 1.0;
+        let synchronise_s = total_s - compute_s;
+        is_valid.then(|| StepObservation {
+            nodes: layout.nodes,
+            workers: layout.workers,
             samples: samples as u32,
-            step_s: compute_s / parts + synchronise_s,
+            step_s: compute_s / micro_batches + synchronise_s,
             synchronise_s,
         })
     }
 
-    /// What the job's batch may be. One that says nothing of it keeps the batch that it has.
-    fn limits(&self) -> BatchLimits {
+    /// Returns the allowed batch sizes. A job that reports no limits keeps its current size.
+    fn batch_limits(&self) -> BatchLimits {
         let batch = self.batch.unwrap_or_default();
-        let now = (self.global.round() as u32).max(1);
-        let first = if batch.first > 0 { batch.first } else { now };
-        let most = batch.most.max(first);
+        let current = (self.global_batch.round() as u32).max(1);
+        let initial = if batch.initial_global > 0 {
+            batch.initial_global
+        } else {
+            current
+        };
+        let max_global = batch.max_global.max(initial);
         BatchLimits {
-            first,
-            most,
-            local_least: 1,
-            local_most: match batch.local_most {
-                0 => most,
-                fits => fits,
+            initial,
+            max_global,
+            min_local: 1,
+            max_local: match batch.max_local {
+                0 => max_global,
+                max_local => max_local,
             },
-            fixed: most == first,
+            fixed: max_global == initial,
         }
     }
 
-    /// Without a word on it, larger batches are worth nothing.
+    /// Returns the gradient statistics. Without a reported noise scale, larger batches gain nothing.
     fn noise(&self) -> GradientNoise {
         let scale = self.batch.map_or(0, |batch| batch.noise_scale);
         GradientNoise {
             squared_norm: 1.0,
-            variance: scale as f64 / f64::from(self.limits().first),
+            variance: scale as f64 / f64::from(self.batch_limits().initial),
         }
     }
 
-    /// True while the newest attempt of a job that reports has not reported yet.
+    /// True while the job's latest attempt has not reported yet.
     fn is_starting(&self, now_ms: u64, job: &Job) -> bool {
         let attempt = job.attempt.as_ref();
         attempt.is_some_and(|attempt| {
-            attempt.epoch != self.epoch && now_ms < attempt.started_ms + LONGEST_START_MS
+            attempt.epoch != self.epoch && now_ms < attempt.started_ms + MAX_STARTUP_MS
         })
     }
 
-    fn insight(&mut self, job: &Job, speeds: &Speeds) -> Insight {
-        let (limits, noise) = (self.limits(), self.noise());
+    fn estimate(&mut self, job: &Job, speeds: &RelativeGpuSpeeds) -> JobEstimate {
+        let (limits, noise) = (self.batch_limits(), self.noise());
         let models = speeds
             .models()
             .map(|(gpu_model, gpus_per_node, single_gpu)| {
-                let seen = self.seen.get(gpu_model).cloned().unwrap_or_default();
+                let profile = self.profiles.get(gpu_model).cloned().unwrap_or_default();
                 let model = GpuSpeedModel {
                     gpu_model: Arc::clone(gpu_model),
                     gpus_per_node,
                     limits,
                     single_gpu,
-                    fitted: seen.fitted,
+                    fitted: profile.fitted,
                 };
-                (model, seen.observations)
+                (model, profile.observations)
             });
-        let models: Vec<(GpuSpeedModel, Arc<Vec<Observation>>)> = models.collect();
-        let largest = self.seen.values().map(Seen::largest).max().unwrap_or(0);
-        if self.speed.is_none() && largest > 0 {
+        let models: Vec<(GpuSpeedModel, Arc<Vec<StepObservation>>)> = models.collect();
+        let max_observed = self
+            .profiles
+            .values()
+            .map(ObservedThroughput::max_workers)
+            .max()
+            .unwrap_or(0);
+        if self.speed.is_none() && max_observed > 0 {
             let fitted = models.iter().find_map(|(model, _)| model.fitted);
             self.speed = Some(Arc::new(SpeedModel {
                 models: models.iter().map(|(model, _)| model.clone()).collect(),
-                blind: fitted.map(|fitted| (fitted, limits)),
+                any_gpu: fitted.map(|fitted| (fitted, limits)),
                 noise: Some(noise),
-                asked_batch: limits.first,
+                requested_batch: limits.initial,
             }));
         }
-        Insight {
+        JobEstimate {
             duration: None,
             speed: self.speed.clone(),
-            restart_ms: self.start_ms.unwrap_or(USUAL_START_MS),
-            saves: !job.checkpoints.is_empty() && job.spec.grace_ms > 0,
-            resizes: false,
-            // As for jobs in the twin: each size is tried before the next one that is twice as large.
-            max_workers: largest.saturating_mul(2).min(limits.most),
+            restart_ms: self.startup_ms.unwrap_or(DEFAULT_STARTUP_MS),
+            checkpoints_on_stop: !job.checkpoints.is_empty() && job.spec.grace_ms > 0,
+            is_resize_safe: false,
+            // As in the workload simulator, a job may grow to at most twice the largest size measured.
+            max_workers: max_observed.saturating_mul(2).min(limits.max_global),
             restarts: job.epoch.0.saturating_sub(1),
-            starting: self.is_starting,
-            change: self.change,
-            record: Some(Arc::new(Record {
-                done: self.done,
+            is_starting: self.is_starting,
+            last_resize: self.last_resize,
+            history: Some(Arc::new(TrainingHistory {
+                progress: self.progress,
                 total: None,
                 at_ms: self.at_ms,
                 noise: Some(noise),
                 models,
-                most_batch: (self.most_global as u32).max(limits.most),
+                max_batch: (self.max_global_batch as u32).max(limits.max_global),
             })),
         }
     }

@@ -1,84 +1,89 @@
-//! How fast GPU models are beside each other, from jobs that have run on several.
+//! Relative speeds of GPU models, learned from jobs that have run on several.
 //!
-//! A job that has run on one model only is expected to keep this ratio on another (Jayaram Subramanya et al., SOSP 2023,
-//! section 3.3). Models that no job has compared count as equal, so that they are tried.
+//! The ratios are assumed to carry over to jobs that have run on only one model (Jayaram Subramanya et al., SOSP 2023,
+//! section 3.3). Models that no job has compared count as equally fast, so that they get explored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::goodput::{LocalBatch, Observation, Seen, ThroughputModel};
+use crate::goodput::{LocalBatch, ObservedThroughput, StepObservation, ThroughputModel};
 use berth_state::State;
 
-/// Rounds in which the ratios of pairs settle to one speed for each model.
-const SWEEPS: u32 = 50;
+/// Iterations used to turn pairwise ratios into one speed per model.
+const SOLVER_SWEEPS: u32 = 50;
 
-/// GPU models of a cluster and how fast one GPU of each is.
 #[derive(Debug, Default)]
-pub(super) struct Speeds {
-    /// GPUs of a node, and speed.
+pub(super) struct RelativeGpuSpeeds {
+    /// (GPUs per node, relative speed) by model name.
     models: BTreeMap<Arc<str>, (u32, f64)>,
-    /// Logarithm of how much faster the second is: sum over jobs, and their number.
+    /// For each pair of models: the sum over jobs of the second's log speed-up over the first, and the number of jobs.
     pairs: BTreeMap<(Arc<str>, Arc<str>), (f64, u32)>,
-    is_news: bool,
+    is_dirty: bool,
 }
 
-impl Speeds {
-    /// A job has shown something on this model; compares it with the others that it was seen on.
-    pub(super) fn learn(&mut self, gpu_model: &Arc<str>, seen: &BTreeMap<Arc<str>, Seen>) {
-        let Some(new) = seen
+impl RelativeGpuSpeeds {
+    /// Compares a job's first observation on `gpu_model` with its profiles on other models.
+    pub(super) fn record(
+        &mut self,
+        gpu_model: &Arc<str>,
+        profiles: &BTreeMap<Arc<str>, ObservedThroughput>,
+    ) {
+        let Some(profile) = profiles
             .get(gpu_model)
-            .filter(|new| new.observations.len() == 1)
+            .filter(|profile| profile.observations.len() == 1)
         else {
             return;
         };
-        let others = seen.iter().filter(|(name, _)| *name != gpu_model);
+        let others = profiles.iter().filter(|(name, _)| *name != gpu_model);
         for (name, other) in others {
-            let (Some(to), Some(from)) = (new.fitted, other.fitted) else {
+            let (Some(to), Some(from)) = (profile.fitted, other.fitted) else {
                 continue;
             };
-            let ratio = (step_s(&from, &new.observations) / step_s(&to, &new.observations)).ln();
-            if ratio.is_finite() {
+            let log_ratio = (single_gpu_step_s(&from, &profile.observations)
+                / single_gpu_step_s(&to, &profile.observations))
+            .ln();
+            if log_ratio.is_finite() {
                 let pair = (Arc::clone(name), Arc::clone(gpu_model));
                 let (sum, count) = self.pairs.entry(pair).or_default();
-                (*sum, *count, self.is_news) = (*sum + ratio, *count + 1, true);
+                (*sum, *count, self.is_dirty) = (*sum + log_ratio, *count + 1, true);
             }
         }
     }
 
-    /// Which models there are now. True if that or their speeds have changed.
-    pub(super) fn look(&mut self, state: &State) -> bool {
-        // Sizes ascend, so the largest node of each model stays.
-        let mut there: BTreeMap<&str, u32> = BTreeMap::new();
+    /// Reloads the cluster's GPU models. Returns true if they or their speeds have changed.
+    pub(super) fn refresh(&mut self, state: &State) -> bool {
+        // Sizes ascend, so the largest node of each model wins.
+        let mut current: BTreeMap<&str, u32> = BTreeMap::new();
         for (model, gpus) in state.index.gpu_models.keys() {
-            there.insert(model, u32::try_from(*gpus).unwrap_or(u32::MAX));
+            current.insert(model, u32::try_from(*gpus).unwrap_or(u32::MAX));
         }
-        let known = self.models.iter().map(|(name, (gpus, _))| (&**name, *gpus));
-        let is_same = known.eq(there.iter().map(|(name, gpus)| (*name, *gpus)));
-        if is_same && !std::mem::take(&mut self.is_news) {
+        let previous = self.models.iter().map(|(name, (gpus, _))| (&**name, *gpus));
+        let is_same = previous.eq(current.iter().map(|(name, gpus)| (*name, *gpus)));
+        if is_same && !std::mem::take(&mut self.is_dirty) {
             return false;
         }
-        let models = there.into_iter();
+        let models = current.into_iter();
         self.models = models
             .map(|(name, gpus)| (name.into(), (gpus, 1.0)))
             .collect();
-        self.settle();
+        self.solve();
         true
     }
 
-    /// Name, GPUs of a node, and speed of one GPU against the others.
+    /// Returns each model's name, GPUs per node and relative speed.
     pub(super) fn models(&self) -> impl Iterator<Item = (&Arc<str>, u32, f64)> {
         let models = self.models.iter();
         models.map(|(name, (gpus, speed))| (name, *gpus, *speed))
     }
 
-    /// Speeds whose ratios are closest to those of the pairs, by least squares.
-    fn settle(&mut self) {
-        let mut logs: BTreeMap<Arc<str>, f64> = BTreeMap::new();
-        for _ in 0..SWEEPS {
+    /// Computes the speeds that best match the pairwise ratios, by least squares.
+    fn solve(&mut self) {
+        let mut log_speeds: BTreeMap<Arc<str>, f64> = BTreeMap::new();
+        for _ in 0..SOLVER_SWEEPS {
             for name in self.models.keys() {
                 let (mut sum, mut count) = (0.0, 0.0);
                 for ((from, to), (ratios, jobs)) in &self.pairs {
-                    let log = |of: &Arc<str>| logs.get(of).copied().unwrap_or(0.0);
+                    let log = |model: &Arc<str>| log_speeds.get(model).copied().unwrap_or(0.0);
                     let jobs = f64::from(*jobs);
                     if to == name {
                         (sum, count) = (sum + log(from) * jobs + ratios, count + jobs);
@@ -87,19 +92,19 @@ impl Speeds {
                     }
                 }
                 if count > 0.0 {
-                    logs.insert(Arc::clone(name), sum / count);
+                    log_speeds.insert(Arc::clone(name), sum / count);
                 }
             }
         }
         for (name, (_, speed)) in &mut self.models {
-            *speed = logs.get(name).copied().unwrap_or(0.0).exp();
+            *speed = log_speeds.get(name).copied().unwrap_or(0.0).exp();
         }
     }
 }
 
-/// Time of one worker for the micro-batch that was seen first.
-fn step_s(model: &ThroughputModel, seen: &[Observation]) -> f64 {
-    let samples = seen.first().map_or(1, |seen| seen.samples);
+/// Returns one worker's step time at the first observation's micro-batch size.
+fn single_gpu_step_s(model: &ThroughputModel, observations: &[StepObservation]) -> f64 {
+    let samples = observations.first().map_or(1, |first| first.samples);
     let batch = LocalBatch {
         samples,
         accumulated: 0,
@@ -111,23 +116,23 @@ fn step_s(model: &ThroughputModel, seen: &[Observation]) -> f64 {
 mod tests {
     use super::*;
 
-    fn pairs(known: &[(&str, &str, f64)]) -> Speeds {
+    fn speeds_from_ratios(ratios: &[(&str, &str, f64)]) -> RelativeGpuSpeeds {
         let pair = |&(from, to, ratio): &(&str, &str, f64)| {
             ((Arc::from(from), Arc::from(to)), (ratio.ln(), 1))
         };
         let names = ["a", "b", "c", "d"].map(|name| (Arc::from(name), (8, 1.0)));
-        let mut speeds = Speeds {
+        let mut speeds = RelativeGpuSpeeds {
             models: names.into_iter().collect(),
-            pairs: known.iter().map(pair).collect(),
-            is_news: false,
+            pairs: ratios.iter().map(pair).collect(),
+            is_dirty: false,
         };
-        speeds.settle();
+        speeds.solve();
         speeds
     }
 
     #[test]
-    fn ratios_go_through_models_that_were_compared_with_both() {
-        let speeds = pairs(&[("a", "b", 2.0), ("c", "b", 0.5)]);
+    fn speed_ratios_are_transitive() {
+        let speeds = speeds_from_ratios(&[("a", "b", 2.0), ("c", "b", 0.5)]);
         let speed = |name: &str| speeds.models[name].1;
         assert!((speed("b") / speed("a") - 2.0).abs() < 1e-6);
         assert!((speed("c") / speed("a") - 4.0).abs() < 1e-6);

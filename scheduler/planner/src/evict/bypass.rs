@@ -1,27 +1,27 @@
-//! Only kubelets can end preempted pods, so a preemptor that has waited for them starts on free resources instead.
+//! Lets a preemptor start on free resources if its victims are slow to end, since only kubelets can end preempted pods.
 //!
-//! It chooses before the pending jobs do, or lower priorities would take whatever becomes free. The round has made no backfill
-//! reservation by then, so a trial round finds what the preemptor must leave alone.
+//! The preemptor is placed before the pending jobs, or lower priorities would take whatever becomes free. The round has
+//! no backfill reservations at that point, so a trial round finds the resources that it must avoid.
 
-use berth_state::command::Bundle;
-use berth_state::{Job, Reservation};
+use berth_state::command::PlanBundle;
+use berth_state::{Job, NominatedPlacement};
 use berth_types::TaskPlacement;
 
-use crate::backfill::release::{Trust, duration};
-use crate::capacity::Leeway;
+use crate::backfill::release::{RuntimeSource, stated_runtime_ms};
+use crate::capacity::BackfillMask;
 use crate::capacity::cache::CapacityCache;
-use crate::place::Placed;
-use crate::policy::{Backfill, Proposal, Rest};
-use crate::round::{Round, StartRequest};
+use crate::place::JobPlacement;
+use crate::policy::{BackfillMode, Proposal, RemainingJobs};
+use crate::round::{SchedulingRound, StartRequest};
 use crate::{JobIndex, Plan};
 
-/// A job waits so long for evicted pods before it looks for other resources.
-const VACATING_MS: u64 = 10_000;
+/// How long a job waits for evicted pods before it looks for other resources.
+const VICTIM_WAIT_MS: u64 = 10_000;
 
-/// What pending jobs would get if every preemptor kept waiting.
+/// The placements that pending jobs would get if every preemptor kept waiting.
 pub(super) struct CompetingStarts<'p> {
     proposal: &'p Proposal,
-    /// Planned only once a preemptor has found free resources.
+    /// The trial plan, computed only once a preemptor has found free resources.
     trial: Option<Plan>,
 }
 
@@ -34,29 +34,29 @@ impl<'p> CompetingStarts<'p> {
     }
 }
 
-impl<'a> Round<'a> {
-    /// Starts a job whose victims are slow to end on resources that are free now, which may be its reserved ones.
-    pub(super) fn bypass(
+impl<'a> SchedulingRound<'a> {
+    /// Starts a job whose victims are slow to end on resources that are free now, which may include its nominated ones.
+    pub(super) fn bypass_victims(
         &mut self,
         job: &'a Job,
-        reservation: &Reservation,
-        rivals: &mut CompetingStarts<'_>,
+        nomination: &NominatedPlacement,
+        competing: &mut CompetingStarts<'_>,
     ) -> Option<()> {
-        let is_due = reservation.since_ms + VACATING_MS <= self.view.now_ms;
-        if !is_due || !self.view.state.may_bypass(reservation) || self.is_spent() {
+        let is_due = nomination.since_ms + VICTIM_WAIT_MS <= self.view.now_ms;
+        if !is_due || !self.view.state.may_bypass(nomination) || self.is_budget_exhausted() {
             return None;
         }
-        self.place_preemptor(job, reservation, &[])?;
-        let trial = rivals
+        self.place_preemptor(job, nomination, &[])?;
+        let trial = competing
             .trial
-            .get_or_insert_with(|| self.trial_round(rivals.proposal));
-        let claims = self.claims_against(job, trial);
-        let (placed, leeway) = self.place_preemptor(job, reservation, &claims)?;
-        let why = "does not wait for the pods that it has preempted";
-        let start = self.start(job, &placed, why)?;
-        self.take(job, &placed.tasks, leeway);
-        self.try_for_team(job, &placed.tasks, true);
-        self.push(Bundle {
+            .get_or_insert_with(|| self.trial_round(competing.proposal));
+        let claims = self.protected_placements(job, trial);
+        let (placement, mask) = self.place_preemptor(job, nomination, &claims)?;
+        let reason = "does not wait for the pods that it has preempted";
+        let start = self.build_start(job, &placement, reason)?;
+        self.allocate(job, &placement.tasks, mask);
+        self.charge_team(job, &placement.tasks, true);
+        self.push_bundle(PlanBundle {
             evictions: Vec::new(),
             starts: vec![start],
         });
@@ -66,31 +66,31 @@ impl<'a> Round<'a> {
     fn trial_round(&self, proposal: &Proposal) -> Plan {
         let proposal = Proposal {
             bundles: proposal.bundles.clone(),
-            rest: Rest::InTurn,
-            backfill: Backfill::BehindReservation,
+            remaining: RemainingJobs::InQueueOrder,
+            backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         };
         let (mut cache, mut index) = (CapacityCache::default(), JobIndex::default());
-        let mut trial = Round::new(self.view, self.limits, &mut cache, &mut index);
-        trial.start_reserved(None);
-        trial.take_turns(&proposal);
-        trial.promise_deferred();
+        let mut trial = SchedulingRound::new(self.view, self.limits, &mut cache, &mut index);
+        trial.start_nominated(None);
+        trial.schedule_queues(&proposal);
+        trial.reserve_deferred();
         trial.finish()
     }
 
     /// The backfill reservations and starts of a trial round that a preemptor must not take.
-    fn claims_against<'t>(
+    fn protected_placements<'t>(
         &self,
         job: &Job,
         trial: &'t Plan,
     ) -> Vec<(&'a Job, &'t [TaskPlacement])> {
         let state = &self.view.state;
-        let end_ms =
-            duration(&job.spec, Trust::Enforced).map(|ms| ms.saturating_add(self.view.now_ms));
+        let end_ms = stated_runtime_ms(&job.spec, RuntimeSource::Enforced)
+            .map(|ms| ms.saturating_add(self.view.now_ms));
         let reserved = trial
             .reservation
             .iter()
-            .chain(&trial.further)
+            .chain(&trial.other_reservations)
             .filter(|head| {
                 let ends_before = end_ms.is_some() && end_ms <= head.start_ms;
                 // A job that waits for the preemptor's end only gains by an earlier start.
@@ -99,12 +99,12 @@ impl<'a> Round<'a> {
         // A larger job may start because its backfill reservation has just become free.
         let yields = |other: &Job| {
             other.spec.priority < job.spec.priority
-                && state.lane_of(&other.spec) == state.lane_of(&job.spec)
+                && state.team_queue_of(&other.spec) == state.team_queue_of(&job.spec)
                 && other.spec.min_milligpu() <= job.spec.min_milligpu()
         };
         let starts = trial.bundles.iter().flat_map(|bundle| &bundle.starts);
         let starts = starts.filter(|start| {
-            !state.reservations.contains_key(&start.job)
+            !state.nominations.contains_key(&start.job)
                 && state.job(start.job).is_some_and(|other| !yields(other))
         });
         reserved
@@ -114,30 +114,31 @@ impl<'a> Round<'a> {
             .collect()
     }
 
-    /// A placement beside these claims and the holds of the jobs ahead. Leaves the capacity as it was.
+    /// Finds a placement that avoids `claims` and the holds of preceding jobs. Leaves the capacity unchanged.
     fn place_preemptor(
         &mut self,
         job: &'a Job,
-        reservation: &Reservation,
+        nomination: &NominatedPlacement,
         claims: &[(&Job, &[TaskPlacement])],
-    ) -> Option<(Placed, Leeway)> {
+    ) -> Option<(JobPlacement, BackfillMask)> {
         let request = StartRequest {
             job: job.id,
             workers: None,
             slots: None,
-            why: "",
+            reason: "",
         };
-        self.hold_ahead_of(job);
-        self.give(job, &reservation.placements);
+        self.add_holds_ahead_of(job);
+        self.release(job, &nomination.placements);
         for (other, tasks) in claims {
-            self.capacity.take(&other.spec.groups, tasks, Leeway::ALL);
+            self.capacity
+                .allocate(&other.spec.groups, tasks, BackfillMask::ALL);
         }
         let found = self.place_all(&[job], &[(job, request)]);
         for (other, tasks) in claims {
-            self.capacity.give(&other.spec.groups, tasks);
+            self.capacity.release(&other.spec.groups, tasks);
         }
-        // Other jobs can have the reserved resources from the next round on.
-        self.take(job, &reservation.placements, Leeway::ALL);
+        // The nominated resources become available to other jobs only in the next round.
+        self.allocate(job, &nomination.placements, BackfillMask::ALL);
         self.drop_holds();
         found.ok()?.pop()
     }

@@ -1,81 +1,88 @@
-//! What an eviction costs, so that it can be chosen whom it costs least.
+//! Estimates the cost of evictions, for choosing the cheapest victims.
 
 use berth_state::JobKind;
 use berth_types::MILLI;
 
-use crate::policy::View;
+use crate::policy::ClusterSnapshot;
 use berth_state::Job;
 
-/// GPU-milliseconds that evicting a job throws away: the work that no checkpoint has kept, and the start of its next
-/// attempt. The [ledger](berth_state::ledger) knows both; of a job without an account the whole attempt counts as lost.
-pub fn lost_gpu_ms(victim: &Job, view: &View) -> u64 {
+/// Returns the GPU-milliseconds that evicting a job wastes: its work since the last checkpoint plus its restart. Both
+/// come from the [ledger](berth_state::ledger). Without a ledger account, the whole attempt counts as lost.
+pub fn lost_gpu_ms(victim: &Job, view: &ClusterSnapshot) -> u64 {
     let Some(attempt) = &victim.attempt else {
         return 0;
     };
-    let held = attempt.held_milligpu();
+    let milligpu = attempt.allocated_milligpu();
     let account = view.state.accounts.get(&victim.id);
     let unsaved = account.map_or_else(
-        || (view.now_ms.saturating_sub(attempt.started_ms)).saturating_mul(held),
+        || (view.now_ms.saturating_sub(attempt.started_ms)).saturating_mul(milligpu),
         |account| account.unsaved(view.now_ms),
     );
-    unsaved.saturating_add(start_ms(victim, view).saturating_mul(held)) / u64::from(MILLI)
+    unsaved.saturating_add(restart_cost_ms(victim, view).saturating_mul(milligpu))
+        / u64::from(MILLI)
 }
 
-/// What the start of a job's next attempt takes, as far as that is known.
-pub fn start_ms(job: &Job, view: &View) -> u64 {
+/// Returns the start-up time of a job's next attempt, or 0 if unknown.
+pub fn restart_cost_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
     let account = view.state.accounts.get(&job.id);
-    let told_ms = view.insights.get(&job.id).map_or(0, |i| i.restart_ms);
-    account.map_or(0, |account| account.start_ms()).max(told_ms)
+    let estimated_ms = view
+        .estimates
+        .get(&job.id)
+        .map_or(0, |estimate| estimate.restart_ms);
+    account
+        .map_or(0, |account| account.startup_ms())
+        .max(estimated_ms)
 }
 
-/// What a change in place is taken to cost a job that has had none.
-const USUAL_PAUSE_MS: u64 = 1_000;
+/// Assumed pause for a job's first in-place resize.
+const DEFAULT_PAUSE_MS: u64 = 1_000;
 
-/// For how long another number of workers keeps a job from working.
-pub fn resize_ms(job: &Job, view: &View) -> u64 {
-    let last = view
-        .insights
+/// Returns how long a resize interrupts a job.
+pub fn resize_cost_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
+    let last_resize = view
+        .estimates
         .get(&job.id)
-        .and_then(|insight| insight.change);
-    match (job.generation(), last) {
-        (Some(own), _) => own.pause_ms.unwrap_or(USUAL_PAUSE_MS),
-        (None, Some(change)) => change.ms,
-        (None, None) => start_ms(job, view),
+        .and_then(|estimate| estimate.last_resize);
+    match (job.generation(), last_resize) {
+        (Some(generation), _) => generation.pause_ms.unwrap_or(DEFAULT_PAUSE_MS),
+        (None, Some(change)) => change.cost_ms,
+        (None, None) => restart_cost_ms(job, view),
     }
 }
 
-/// More unsaved work than this is too much to lose, in milliseconds.
-const MOST_LOST_MS: u64 = 600_000;
+/// The largest amount of work since the last checkpoint that is acceptable to lose.
+const MAX_LOST_WORK_MS: u64 = 600_000;
 
-pub(crate) fn has_much_unsaved(job: &Job, view: &View) -> bool {
-    let known = view.state.accounts.get(&job.id).zip(job.attempt.as_ref());
-    known.is_some_and(|(account, attempt)| {
-        account.unsaved(view.now_ms) / attempt.held_milligpu().max(1) > MOST_LOST_MS
+pub(crate) fn has_much_unsaved_work(job: &Job, view: &ClusterSnapshot) -> bool {
+    let running = view.state.accounts.get(&job.id).zip(job.attempt.as_ref());
+    running.is_some_and(|(account, attempt)| {
+        account.unsaved(view.now_ms) / attempt.allocated_milligpu().max(1) > MAX_LOST_WORK_MS
     })
 }
 
-/// True if stopping a job now would throw too much of its work away. One that has saved is taken to save on request until it has missed one.
-pub fn would_lose(job: &Job, view: &View) -> bool {
+/// True if stopping a job now would lose too much work. A job that has checkpointed before is assumed to do so on
+/// request, until it misses one.
+pub fn would_lose_work(job: &Job, view: &ClusterSnapshot) -> bool {
     if job.attempt.is_none() || !view.state.accounts.contains_key(&job.id) {
         return false;
     }
-    let is_told = view
-        .insights
+    let known_to_checkpoint = view
+        .estimates
         .get(&job.id)
-        .is_some_and(|insight| insight.saves);
-    let saves = match job.saves_on_own_schedule() {
-        true => job.has_just_saved(view.now_ms),
+        .is_some_and(|estimate| estimate.checkpoints_on_stop);
+    let checkpoints = match job.ignores_checkpoint_requests() {
+        true => job.has_fresh_checkpoint(view.now_ms),
         false => {
-            is_told
+            known_to_checkpoint
                 || job.generation().is_some()
                 || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
         }
     };
     let is_fragile = || match job.kind() {
-        JobKind::Command | JobKind::Pods => has_much_unsaved(job, view),
+        JobKind::Command | JobKind::Pods => has_much_unsaved_work(job, view),
         // Slurm never stops a job of its own accord, so scripts are not written to run twice.
         JobKind::Script | JobKind::Allocation => true,
         JobKind::Service => false,
     };
-    job.spec.runs_once() || job.resumes_badly() || (!saves && is_fragile())
+    job.spec.runs_once() || job.resumes_badly() || (!checkpoints && is_fragile())
 }

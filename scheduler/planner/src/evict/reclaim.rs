@@ -1,61 +1,64 @@
-//! A queue gets its quota whenever it asks: what others have borrowed of it is taken back.
+//! Reclaims a queue's quota from the queues that have borrowed it.
 //!
-//! A job that does not fit, but that its queue's quota covers, may start in the place of jobs whose queues hold more than
-//! their own quotas: of those that cost least to stop, and of only as many as it takes. As every eviction, this one is part
-//! of a bundle that is proven to start the job, and the place is kept for it meanwhile. So nobody is stopped in vain, and
-//! who was stopped does not come back before the owner has had its turn.
+//! A job that does not fit, but is within its queue's quota, may preempt jobs of queues that exceed theirs. The
+//! cheapest victims are chosen, and only as many as needed. Like every eviction, this is part of a bundle that is
+//! proven to start the job, whose placement is nominated meanwhile. So no job is stopped in vain, and victims cannot
+//! return before the preemptor has started.
 //!
-//! What was [lent](crate::resize::lend) is taken back first, and for any job that waits, but only at a checkpoint or in place.
+//! [Borrowed workers](crate::resize::lend) are reclaimed first, and for any pending job, but only at a checkpoint or in
+//! place.
 //!
-//! In a queue at its limit, a higher priority likewise takes the place of lower ones, if the policy preempts for priorities.
+//! In a queue at its limit, a higher priority likewise preempts lower ones if the policy enables priority preemption.
 //!
-//! Nobody is stopped for the sake of weights: they only say who goes first.
+//! Queue weights affect only the order, and never cause preemption.
 
 use std::collections::BTreeMap;
 
-use crate::capacity::shape::{Shape, ShapeId};
-use crate::capacity::{Capacity, Leeway};
-use crate::evict::cost::{lost_gpu_ms, would_lose};
-use crate::evict::{held, is_evictable};
-use crate::guarantees::preemption::{Ground, is_protected, may_preempt};
-use crate::place::{Placed, place};
-use crate::policy::ByPriority;
-use crate::queues::own_milligpu;
-use crate::resize::in_place::{listed_size, numbered, workers_of};
-use crate::round::{Round, StartRequest};
+use crate::capacity::shape::{RequestShape, ShapeId};
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::evict::cost::{lost_gpu_ms, would_lose_work};
+use crate::evict::{is_evictable, live_placements};
+use crate::guarantees::preemption::{PreemptionCause, is_protected, may_preempt};
+use crate::place::{JobPlacement, place};
+use crate::policy::PriorityPreemption;
+use crate::queues::base_milligpu;
+use crate::resize::in_place::{renumber_ranks, supported_size, worker_placements};
+use crate::round::{SchedulingRound, StartRequest};
 use berth_state::{Job, milligpu_of};
 use berth_types::TaskPlacement;
 
-/// Most borrowers considered for one start, the cheapest ones. A start that needs more of them gone waits.
-pub(crate) const MAX_BORROWERS: usize = 4_096;
+/// Maximum number of victims considered for one start, cheapest first. A start that needs more waits.
+pub(crate) const MAX_VICTIM_CANDIDATES: usize = 4_096;
 
-/// Tasks of a job that go together or not at all.
-pub(crate) type Part<'a> = (&'a Job, Vec<TaskPlacement>);
+/// Tasks of one job that are evicted together or not at all.
+pub(crate) type VictimTasks<'a> = (&'a Job, Vec<TaskPlacement>);
 
-impl<'a> Round<'a> {
-    /// True if others may have to make room for this job, as far as is known.
+impl<'a> SchedulingRound<'a> {
+    /// True if the job may reclaim resources and this round has not yet shown that to be futile.
     pub(crate) fn may_reclaim(&self, job: &Job, shape: ShapeId) -> bool {
-        let has_loans = self.limits.lends
+        let has_borrowed = self.limits.lend_idle_gpus
             && !self.view.state.resizable.is_empty()
-            && !self.index.loans(&self.view.state).is_empty();
+            && !self.index.borrowers(&self.view.state).is_empty();
         let memo = &self.memos[shape.0 as usize];
-        ((has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable))
+        ((has_borrowed && !memo.borrowed_insufficient)
+            || (self.is_within_quota(job) && !memo.unreclaimable))
             && !memo
                 .without_victims
-                .contains(&self.queues.lane_of(&job.spec))
+                .contains(&self.queues.team_queue_of(&job.spec))
     }
 
-    /// True if its queue's quota covers it.
-    fn is_owed(&self, job: &Job) -> bool {
-        let needs = lacking(job, self.view.state.next_spec(job).min_milligpu());
-        needs > 0
+    /// True if the job may preempt and its queue's quota covers the GPUs that it lacks.
+    fn is_within_quota(&self, job: &Job) -> bool {
+        let needed = missing_milligpu(job, self.view.state.next_spec(job).min_milligpu());
+        needed > 0
             && !job.spec.start_now
             && may_preempt(job)
             && self.view.state.is_preemptible(&job.spec) != Some(true)
-            && self.queues.is_covered(&job.spec, needs)
+            && self.queues.quota_covers(&job.spec, needed)
     }
 
-    /// Starts a job that does not fit in the place of loans and borrowers. False if that cannot be, or is not due to it.
+    /// Starts a job by evicting borrowed workers and over-quota jobs. Returns false if that is impossible or the job is
+    /// not entitled to it.
     pub(crate) fn reclaim(&mut self, job: &'a Job, shape: ShapeId) -> bool {
         if self.reclaim_for_team(job, shape) {
             return true;
@@ -63,170 +66,185 @@ impl<'a> Round<'a> {
         if !self.may_reclaim(job, shape) {
             return false;
         }
-        let is_owed = self.is_owed(job);
-        let mut parts = self.loans();
-        let loans = parts.len();
-        if is_owed {
-            add_whole(&mut parts, self.borrowers_for(shape));
+        let is_within_quota = self.is_within_quota(job);
+        let mut candidates = self.borrowed_workers();
+        let borrowed_count = candidates.len();
+        if is_within_quota {
+            add_whole_jobs(&mut candidates, self.borrowers_for(shape));
         }
         let mut started = false;
-        if (is_owed || loans > 0)
-            && let Some((gone, placed)) = self.room_among(job, shape, &parts)
+        if (is_within_quota || borrowed_count > 0)
+            && let Some((victims, placement)) = self.find_victims(job, shape, &candidates)
         {
-            let why = match gone.iter().any(|at| *at >= loans) {
+            let reason = match victims.iter().any(|index| *index >= borrowed_count) {
                 true => format!("queue {} needs its quota", self.queues.name_of(&job.spec)),
-                false => loan_reason(job),
+                false => reclaim_reason(job),
             };
-            let gone: Vec<Part<'a>> = gone.into_iter().map(|at| parts[at].clone()).collect();
-            started = self.start_instead_of(job, Some(&placed), &gone, &why);
+            let victims: Vec<VictimTasks<'a>> = victims
+                .into_iter()
+                .map(|index| candidates[index].clone())
+                .collect();
+            started = self.preempt_and_start(job, Some(&placement), &victims, &reason);
         }
         let is_held_back = !self.holds_against(job).is_empty();
         let memo = &mut self.memos[shape.0 as usize];
         if is_held_back {
             memo.without_victims
-                .extend((!started).then(|| self.queues.lane_of(&job.spec)));
+                .extend((!started).then(|| self.queues.team_queue_of(&job.spec)));
             return started;
         }
-        memo.loans_are_no_help = !started;
-        memo.unreclaimable = !started && (is_owed || memo.unreclaimable);
+        memo.borrowed_insufficient = !started;
+        memo.unreclaimable = !started && (is_within_quota || memo.unreclaimable);
         started
     }
 
-    /// The same for a running job that was scaled up, if a quota covers what it lacks.
+    /// Reclaims resources for a running job that was scaled up, if a quota covers the growth.
     pub(crate) fn reclaim_for_growth(&mut self, job: &'a Job) {
         let shape = self.shape_of(job);
-        if self.is_owed(job) || self.is_owed_by_team(job, shape) {
+        if self.is_within_quota(job) || self.is_within_team_quota(job, shape) {
             self.reclaim(job, shape);
-            // A failure says nothing of the pending jobs of this shape.
+            // A failure here does not apply to pending jobs of this shape.
             self.memos[shape.index()] = Default::default();
             self.team_memo.without_victims.clear();
         }
     }
 
-    /// Starts a job for which its queue's limit lacks so much, in the place of that queue's loans and lower priorities.
+    /// Starts a job that exceeds its queue's limit by `shortfall` milli-GPUs, by evicting that queue's borrowed workers
+    /// and lower priorities.
     pub(crate) fn reclaim_within_limit(
         &mut self,
         job: &'a Job,
         shape: ShapeId,
-        lacks: u64,
+        shortfall: u64,
     ) -> bool {
-        let (queue, lane) = (
+        let (queue, team_queue) = (
             self.queues.index_of(&job.spec),
-            self.queues.lane_of(&job.spec),
+            self.queues.team_queue_of(&job.spec),
         );
-        let has_loans = self.limits.lends && self.queues.lent(&job.spec) >= lacks;
-        // What is being vacated may be enough, and nobody is to be stopped in vain.
-        let preempts = self.by_priority != ByPriority::Never
+        let has_borrowed =
+            self.limits.lend_idle_gpus && self.queues.borrowed_by_jobs(&job.spec) >= shortfall;
+        // Evictions under way may free enough, so wait for them before preempting more.
+        let preempts = self.priority_preemption != PriorityPreemption::Never
             && self.view.state.has_guarantees()
             && may_preempt(job)
             && !job.spec.start_now
-            && !self.queues.is_vacating(&job.spec);
-        if !has_loans && !preempts || self.memos[shape.index()].without_victims.contains(&lane) {
+            && !self.queues.has_stopping_jobs(&job.spec);
+        if !has_borrowed && !preempts
+            || self.memos[shape.index()]
+                .without_victims
+                .contains(&team_queue)
+        {
             return false;
         }
-        let mut parts = self.loans();
-        parts.retain(|(other, _)| self.queues.index_of(&other.spec) == queue);
-        let loans = parts.len();
+        let mut candidates = self.borrowed_workers();
+        candidates.retain(|(other, _)| self.queues.index_of(&other.spec) == queue);
+        let borrowed_count = candidates.len();
         if preempts {
-            add_whole(&mut parts, self.outranked_by(job));
+            add_whole_jobs(&mut candidates, self.lower_priority_victims(job));
         }
         let started = self
-            .make_room_within_limit(job, shape, &parts, lacks)
-            .is_some_and(|gone| {
-                let why = match gone.iter().any(|at| *at >= loans) {
+            .find_victims_within_limit(job, shape, &candidates, shortfall)
+            .is_some_and(|victims| {
+                let reason = match victims.iter().any(|index| *index >= borrowed_count) {
                     true => format!(
                         "job {} has a higher priority, and their queue is at its limit",
                         job.id
                     ),
-                    false => loan_reason(job),
+                    false => reclaim_reason(job),
                 };
-                let gone = Vec::from_iter(gone.into_iter().map(|at| parts[at].clone()));
-                self.start_instead_of(job, None, &gone, &why)
+                let victims =
+                    Vec::from_iter(victims.into_iter().map(|index| candidates[index].clone()));
+                self.preempt_and_start(job, None, &victims, &reason)
             });
         self.memos[shape.index()]
             .without_victims
-            .extend((!started).then_some(lane));
+            .extend((!started).then_some(team_queue));
         started
     }
 
-    /// Starts a job in the place of lower priorities on nodes that are not held. The policy knows no holds, and would choose the same
-    /// victims on a held node in every round.
+    /// Starts a job by preempting lower priorities on nodes without a hold. The policy is unaware of holds, and would
+    /// choose the same victims on a held node in every round.
     pub(crate) fn preempt_behind_holds(&mut self, job: &'a Job) -> bool {
-        if self.by_priority == ByPriority::Never
-            || self.stopped
+        if self.priority_preemption == PriorityPreemption::Never
+            || self.is_head_blocking
             || self.holds_against(job).is_empty()
         {
             return false;
         }
-        let (shape, mut parts) = (self.shape_of(job), Vec::new());
-        add_whole(&mut parts, self.outranked_by(job));
-        self.room_among(job, shape, &parts)
-            .is_some_and(|(gone, placed)| {
-                let gone = Vec::from_iter(gone.into_iter().map(|at| parts[at].clone()));
-                let why = format!("job {} has a higher priority", job.label());
-                !gone.is_empty() && self.start_instead_of(job, Some(&placed), &gone, &why)
+        let (shape, mut candidates) = (self.shape_of(job), Vec::new());
+        add_whole_jobs(&mut candidates, self.lower_priority_victims(job));
+        self.find_victims(job, shape, &candidates)
+            .is_some_and(|(victims, placement)| {
+                let victims =
+                    Vec::from_iter(victims.into_iter().map(|index| candidates[index].clone()));
+                let reason = format!("job {} has a higher priority", job.label());
+                !victims.is_empty()
+                    && self.preempt_and_start(job, Some(&placement), &victims, &reason)
             })
     }
 
-    /// The parts that have to go for a job to fit behind promises and holds, and where it fits then.
-    pub(crate) fn room_among(
+    /// Returns the indexes of the candidates to evict and the job's placement, respecting backfill reservations and
+    /// holds.
+    pub(crate) fn find_victims(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        parts: &[Part<'a>],
-    ) -> Option<(Vec<usize>, Placed)> {
-        self.promise_deferred();
-        self.hold_ahead_of(job);
-        self.search_behind_holds(job);
-        let (leeway, own) = (self.leeway(job), held(job));
-        self.capacity.give(&job.spec.groups, &own);
-        let room = make_room(
+        candidates: &[VictimTasks<'a>],
+    ) -> Option<(Vec<usize>, JobPlacement)> {
+        self.reserve_deferred();
+        self.add_holds_ahead_of(job);
+        self.prepare_search_with_holds(job);
+        let (mask, current) = (self.backfill_mask(job), live_placements(job));
+        self.capacity.release(&job.spec.groups, &current);
+        let found = select_victims(
             &mut self.capacity,
             self.shapes.get(shape),
-            parts,
-            leeway,
+            candidates,
+            mask,
             &mut self.checks,
         );
-        self.capacity.take(&job.spec.groups, &own, Leeway::ALL);
-        room
+        self.capacity
+            .allocate(&job.spec.groups, &current, BackfillMask::ALL);
+        found
     }
 
-    /// The parts that are in a job's way, and as many more as free what the limit lacks.
-    fn make_room_within_limit(
+    /// Returns the indexes of the candidates that block the job's placement, plus enough others to free `shortfall`.
+    fn find_victims_within_limit(
         &mut self,
         job: &'a Job,
         shape: ShapeId,
-        parts: &[Part<'a>],
-        lacks: u64,
+        candidates: &[VictimTasks<'a>],
+        shortfall: u64,
     ) -> Option<Vec<usize>> {
-        let size = |at: usize| milligpu_of(&parts[at].1);
-        if (0..parts.len()).map(size).sum::<u64>() < lacks {
+        let size = |index: usize| milligpu_of(&candidates[index].1);
+        if (0..candidates.len()).map(size).sum::<u64>() < shortfall {
             return None;
         }
-        let (mut gone, _) = self.room_among(job, shape, parts)?;
-        let mut freed: u64 = gone.iter().copied().map(size).sum();
-        let mut more = Vec::from_iter((0..parts.len()).filter(|at| !gone.contains(at)));
-        freed += more.iter().copied().map(size).sum::<u64>();
-        // The dearest stay if they can.
-        while let Some(at) = more.pop() {
-            match freed - size(at) >= lacks {
-                true => freed -= size(at),
-                false => gone.push(at),
+        let (mut victims, _) = self.find_victims(job, shape, candidates)?;
+        let mut freed: u64 = victims.iter().copied().map(size).sum();
+        let mut extra =
+            Vec::from_iter((0..candidates.len()).filter(|index| !victims.contains(index)));
+        freed += extra.iter().copied().map(size).sum::<u64>();
+        // Spare the most expensive candidates where possible.
+        while let Some(index) = extra.pop() {
+            match freed - size(index) >= shortfall {
+                true => freed -= size(index),
+                false => victims.push(index),
             }
         }
-        Some(gone)
+        Some(victims)
     }
 
-    /// Jobs that may be preempted for this one's priority: the lowest first, then the cheapest.
-    pub(crate) fn outranked_by(&mut self, job: &'a Job) -> Vec<&'a Job> {
+    /// Returns the jobs that `job` may preempt by priority: lowest priority first, then cheapest.
+    pub(crate) fn lower_priority_victims(&mut self, job: &'a Job) -> Vec<&'a Job> {
         let view = self.view;
-        let lower = self.index.below(&view.state, &job.spec);
+        let lower = self.index.lower_priority_jobs(&view.state, &job.spec);
         let mut victims = Vec::from_iter(lower.filter_map(|id| self.evictable(id)));
         victims.retain(|victim| {
-            let may_lose = self.by_priority == ByPriority::Always
+            let may_lose = self.priority_preemption == PriorityPreemption::Always
                 || victim.kind().always_yields_to_priority()
-                || !would_lose(victim, view);
-            may_lose && self.preemptions.ground(victim, job) == Some(Ground::Priority)
+                || !would_lose_work(victim, view);
+            may_lose && self.preemptions.cause(victim, job) == Some(PreemptionCause::Priority)
         });
         victims.sort_by_cached_key(|victim| {
             (
@@ -236,11 +254,11 @@ impl<'a> Round<'a> {
                 victim.id,
             )
         });
-        victims.truncate(MAX_BORROWERS);
+        victims.truncate(MAX_VICTIM_CANDIDATES);
         victims
     }
 
-    /// True if a job has waited for its queue's maximum delay since it could last have started.
+    /// True if a job has waited for its queue's maximum delay since it last became eligible.
     pub(crate) fn has_waited_max_delay(&self, job: &Job) -> bool {
         let since_ms = job
             .past
@@ -251,44 +269,45 @@ impl<'a> Round<'a> {
             >= self.view.state.delay_left_ms(job, self.view.now_ms)
     }
 
-    /// True if a job has waited so long for its quota that loans go back without a checkpoint.
+    /// True if a job has waited so long for its quota that borrowed workers are reclaimed without a checkpoint.
     fn is_quota_overdue(&mut self, job: &'a Job) -> bool {
         let shape = self.shape_of(job);
-        (self.is_owed(job) || self.is_owed_by_team(job, shape))
+        (self.is_within_quota(job) || self.is_within_team_quota(job, shape))
             && job.attempt.is_none()
             && self.has_waited_max_delay(job)
     }
 
-    /// Jobs that lose no more than their loans go on with the rest.
-    pub(crate) fn start_instead_of(
+    /// Plans a bundle that evicts `victims` and starts `job`. Jobs that lose only borrowed workers continue with the
+    /// rest.
+    pub(crate) fn preempt_and_start(
         &mut self,
         job: &'a Job,
-        placed: Option<&Placed>,
-        gone: &[Part<'a>],
-        why: &str,
+        placement: Option<&JobPlacement>,
+        victims: &[VictimTasks<'a>],
+        reason: &str,
     ) -> bool {
-        let mut left = remainders(gone);
-        let mut evicted: Vec<&Job> = left.iter().map(|(job, _)| *job).collect();
-        left.retain(|(job, tasks)| {
-            job.lent_milligpu() > 0
+        let mut survivors = surviving_tasks(victims);
+        let mut evicted: Vec<&Job> = survivors.iter().map(|(job, _)| *job).collect();
+        survivors.retain(|(job, tasks)| {
+            job.borrowed_milligpu() > 0
                 && tasks
                     .first()
-                    .is_some_and(|first| workers_of(job).first() == Some(first))
+                    .is_some_and(|first| worker_placements(job).first() == Some(first))
         });
-        if left.iter().any(|(other, tasks)| {
-            !other.can_regroup(false) && self.restart_delays(job, other, tasks)
+        if survivors.iter().any(|(other, tasks)| {
+            !other.can_regroup(false) && self.restart_delays_hold(job, other, tasks)
         }) {
             return false;
         }
-        let left: Vec<_> = (left.into_iter())
+        let survivors: Vec<_> = (survivors.into_iter())
             .map(|(job, mut tasks)| {
-                tasks.truncate(listed_size(job, tasks.len()));
+                tasks.truncate(supported_size(job, tasks.len()));
                 let workers = [u32::try_from(tasks.len()).unwrap_or(u32::MAX)];
-                (job, workers, numbered(tasks))
+                (job, workers, renumber_ranks(tasks))
             })
             .collect();
 
-        let mut requests: Vec<_> = (left.iter())
+        let mut requests: Vec<_> = (survivors.iter())
             .map(|(job, workers, slots)| {
                 (
                     *job,
@@ -296,50 +315,55 @@ impl<'a> Round<'a> {
                         job: job.id,
                         workers: Some(workers),
                         slots: Some(slots),
-                        why,
+                        reason,
                     },
                 )
             })
             .collect();
-        if !requests.iter().all(|(other, _)| self.can_change_now(other))
+        if !requests
+            .iter()
+            .all(|(other, _)| self.can_resize_losslessly(other))
             && !self.is_quota_overdue(job)
         {
-            self.return_loans_early(requests, why);
+            self.shrink_at_checkpoints(requests, reason);
             return false;
         }
-        let is_lossless =
-            |other: &&&Job| match requests.iter().any(|(shrinks, _)| shrinks.id == other.id) {
-                true => self.can_change_now(other),
-                false => self.awaits_checkpoint(other),
-            };
+        let is_lossless = |other: &&&Job| match requests
+            .iter()
+            .any(|(shrinking, _)| shrinking.id == other.id)
+        {
+            true => self.can_resize_losslessly(other),
+            false => self.awaits_checkpoint(other),
+        };
         let lossless = Vec::from_iter(evicted.iter().filter(is_lossless).map(|other| other.id));
-        let least = [job.spec.min_workers()];
+        let min_sizes = [job.spec.min_workers()];
         let request = StartRequest {
             job: job.id,
-            workers: placed
-                .map(|placed| &placed.sizes[..])
-                .or(job.only_gang().map(|_| &least[..])),
-            slots: placed.map(|placed| &placed.tasks[..]),
-            why,
+            workers: placement
+                .map(|placement| &placement.sizes[..])
+                .or(job.sole_gang().map(|_| &min_sizes[..])),
+            slots: placement.map(|placement| &placement.tasks[..]),
+            reason,
         };
         requests.push((job, request));
         evicted.extend(job.attempt.as_ref().map(|_| job));
-        self.try_bundle(&evicted, &requests, &lossless, why).is_ok()
+        self.try_bundle(&evicted, &requests, &lossless, reason)
+            .is_ok()
     }
 
-    /// The checkpoints of several borrowers never fall together, so each gives its loan back at its own.
-    fn return_loans_early(&mut self, shrinks: Vec<(&'a Job, StartRequest<'_>)>, why: &str) {
-        self.awaits_loans = true;
+    /// Shrinks each borrower separately at its own checkpoint, since the checkpoints of several jobs never coincide.
+    fn shrink_at_checkpoints(&mut self, shrinks: Vec<(&'a Job, StartRequest<'_>)>, reason: &str) {
+        self.awaits_borrowed = true;
         for (job, request) in shrinks
             .into_iter()
-            .filter(|(job, _)| job.saves_on_own_schedule())
+            .filter(|(job, _)| job.ignores_checkpoint_requests())
         {
-            let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], why);
+            let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], reason);
         }
     }
 
-    /// Jobs that may be stopped for one of this shape, the cheapest first, each as long as its queue still borrows without
-    /// those before it.
+    /// Returns the over-quota jobs on nodes that match the shape, cheapest first. A job is included only if its queue
+    /// still exceeds its quota without the earlier ones.
     fn borrowers_for(&mut self, shape: ShapeId) -> Vec<&'a Job> {
         if self.borrowers.is_none() {
             self.borrowers = Some(self.all_borrowers());
@@ -348,17 +372,20 @@ impl<'a> Round<'a> {
         let mut borrowed = BTreeMap::new();
         let mut chosen = Vec::new();
         for job in self.borrowers.iter().flatten() {
-            let sits_on = self.capacity.classes_of(&held(job));
-            let is_of_use = sits_on.iter().any(|c| classes.binary_search(c).is_ok());
-            if !is_of_use || self.decided.contains(&job.id) || chosen.len() >= MAX_BORROWERS {
+            let job_classes = self.capacity.classes_of(&live_placements(job));
+            let is_relevant = job_classes.iter().any(|c| classes.binary_search(c).is_ok());
+            if !is_relevant
+                || self.decided.contains(&job.id)
+                || chosen.len() >= MAX_VICTIM_CANDIDATES
+            {
                 continue;
             }
             let queue = self.queues.index_of(&job.spec);
-            let left = borrowed
+            let excess = borrowed
                 .entry(queue)
-                .or_insert_with(|| self.queues.borrowed(&job.spec));
-            if *left > 0 {
-                *left = left.saturating_sub(own_milligpu(job));
+                .or_insert_with(|| self.queues.over_quota(&job.spec));
+            if *excess > 0 {
+                *excess = excess.saturating_sub(base_milligpu(job));
                 chosen.push(*job);
             }
         }
@@ -367,13 +394,13 @@ impl<'a> Round<'a> {
 
     fn all_borrowers(&self) -> Vec<&'a Job> {
         let state = &self.view.state;
-        if !self.queues.has_borrowers() {
+        if !self.queues.any_over_quota() {
             return Vec::new();
         }
         let active = state.active.iter().filter_map(|id| state.jobs.get(id));
         let mut borrowers: Vec<&Job> = active
             .map(|job| &**job)
-            .filter(|job| self.queues.borrowed(&job.spec) > 0 && own_milligpu(job) > 0)
+            .filter(|job| self.queues.over_quota(&job.spec) > 0 && base_milligpu(job) > 0)
             .filter(|job| is_evictable(state, job) && !is_protected(self.view, job))
             .collect();
         // An eviction ends a job that runs once, so those go last.
@@ -389,101 +416,108 @@ impl<'a> Round<'a> {
     }
 }
 
-/// What a job lacks of so many GPUs.
-pub(crate) fn lacking(job: &Job, milligpu: u64) -> u64 {
-    milligpu.saturating_sub(job.attempt.as_ref().map_or(0, |_| own_milligpu(job)))
+/// Returns `milligpu` minus the job's current allocation, not counting borrowed GPUs.
+pub(crate) fn missing_milligpu(job: &Job, milligpu: u64) -> u64 {
+    milligpu.saturating_sub(job.attempt.as_ref().map_or(0, |_| base_milligpu(job)))
 }
 
-/// The jobs of these parts, each with its other tasks.
-fn remainders<'a>(gone: &[Part<'a>]) -> Vec<Part<'a>> {
-    let mut left: Vec<Part<'a>> = Vec::new();
-    for (other, tasks) in gone {
-        let at = left.iter().position(|(known, _)| known.id == other.id);
-        let at = at.unwrap_or_else(|| {
-            left.push((other, workers_of(other)));
-            left.len() - 1
+/// Returns each victim's job with the tasks that are not evicted.
+fn surviving_tasks<'a>(victims: &[VictimTasks<'a>]) -> Vec<VictimTasks<'a>> {
+    let mut survivors: Vec<VictimTasks<'a>> = Vec::new();
+    for (other, tasks) in victims {
+        let index = survivors.iter().position(|(job, _)| job.id == other.id);
+        let index = index.unwrap_or_else(|| {
+            survivors.push((other, worker_placements(other)));
+            survivors.len() - 1
         });
-        left[at].1.retain(|task| !tasks.contains(task));
+        survivors[index].1.retain(|task| !tasks.contains(task));
     }
-    left
+    survivors
 }
 
-/// Adds to loans what else these jobs hold.
-pub(crate) fn add_whole<'a>(parts: &mut Vec<Part<'a>>, jobs: Vec<&'a Job>) {
-    let loans = parts.len();
+/// Appends each job's tasks as one candidate, except for the borrowed workers already in `candidates`.
+pub(crate) fn add_whole_jobs<'a>(candidates: &mut Vec<VictimTasks<'a>>, jobs: Vec<&'a Job>) {
+    let borrowed_count = candidates.len();
     for job in jobs {
-        let lent = parts[..loans]
+        let borrowed = candidates[..borrowed_count]
             .iter()
             .filter(|(other, _)| other.id == job.id);
-        let lent: Vec<&TaskPlacement> = lent.flat_map(|(_, tasks)| tasks).collect();
-        let mut rest = held(job);
-        rest.retain(|task| !lent.contains(&task));
-        parts.push((job, rest));
+        let borrowed: Vec<&TaskPlacement> = borrowed.flat_map(|(_, tasks)| tasks).collect();
+        let mut rest = live_placements(job);
+        rest.retain(|task| !borrowed.contains(&task));
+        candidates.push((job, rest));
     }
 }
 
-pub(crate) fn loan_reason(job: &Job) -> String {
+pub(crate) fn reclaim_reason(job: &Job) -> String {
     format!("borrowed GPUs are reclaimed for job {}", job.id)
 }
 
-/// Which parts have to go for a shape to fit, and where it fits then: the first of them, and of those only what is in the
-/// way. Leaves the capacity as it was.
-fn make_room(
-    capacity: &mut Capacity,
-    shape: &Shape<'_>,
-    parts: &[Part<'_>],
-    leeway: Leeway,
+/// Finds the shortest prefix of `candidates` whose eviction lets the shape fit. Returns the indexes of those that
+/// conflict with the placement, and the placement. Leaves `capacity` unchanged.
+fn select_victims(
+    capacity: &mut ClusterCapacity,
+    shape: &RequestShape<'_>,
+    candidates: &[VictimTasks<'_>],
+    mask: BackfillMask,
     checks: &mut u64,
-) -> Option<(Vec<usize>, Placed)> {
-    let (jobs, places): (Vec<&Job>, Vec<&[TaskPlacement]>) =
-        parts.iter().map(|(job, tasks)| (*job, &tasks[..])).unzip();
-    let mut gone = 0;
-    let mut vacate = |capacity: &mut Capacity, wanted: usize| {
-        for at in gone.min(wanted)..gone.max(wanted) {
-            let groups = &jobs[at].spec.groups;
-            match wanted > gone {
-                true => capacity.give(groups, places[at]),
-                false => capacity.take(groups, places[at], Leeway::ALL),
+) -> Option<(Vec<usize>, JobPlacement)> {
+    let (jobs, placements): (Vec<&Job>, Vec<&[TaskPlacement]>) = candidates
+        .iter()
+        .map(|(job, tasks)| (*job, &tasks[..]))
+        .unzip();
+    let mut released = 0;
+    let mut release_first = |capacity: &mut ClusterCapacity, count: usize| {
+        for index in released.min(count)..released.max(count) {
+            let groups = &jobs[index].spec.groups;
+            match count > released {
+                true => capacity.release(groups, placements[index]),
+                false => capacity.allocate(groups, placements[index], BackfillMask::ALL),
             }
         }
-        gone = wanted;
+        released = count;
     };
-    let mut fit = |capacity: &Capacity| place(capacity, shape, &shape.least(), leeway, checks);
+    let mut try_place =
+        |capacity: &ClusterCapacity| place(capacity, shape, &shape.min_sizes(), mask, checks);
     let (mut fails, mut fits, mut found) = (0, 0, None);
     while found.is_none() && fits < jobs.len() {
         fails = fits;
         fits = (2 * fits).clamp(1, jobs.len());
-        vacate(capacity, fits);
-        found = fit(capacity);
+        release_first(capacity, fits);
+        found = try_place(capacity);
     }
     while found.is_some() && fits - fails > 1 {
         let middle = fails + (fits - fails) / 2;
-        vacate(capacity, middle);
-        match fit(capacity) {
+        release_first(capacity, middle);
+        match try_place(capacity) {
             Some(better) => (fits, found) = (middle, Some(better)),
             None => fails = middle,
         }
     }
-    let Some(placed) = found else {
-        vacate(capacity, 0);
+    let Some(placement) = found else {
+        release_first(capacity, 0);
         return None;
     };
-    vacate(capacity, fits);
-    capacity.take(shape.groups, &placed.tasks, Leeway::ALL);
-    // Of those in question, the more expensive ones stay if they can.
+    release_first(capacity, fits);
+    capacity.allocate(shape.groups, &placement.tasks, BackfillMask::ALL);
+    // Spare candidates that do not conflict, most expensive first.
     let mut evicted = Vec::new();
-    for at in (0..fits).rev() {
-        let groups = &jobs[at].spec.groups;
-        capacity.take(groups, places[at], Leeway::ALL);
-        if !capacity.is_sound(groups, places[at]) {
-            capacity.give(groups, places[at]);
-            evicted.push(at);
+    for index in (0..fits).rev() {
+        let groups = &jobs[index].spec.groups;
+        capacity.allocate(groups, placements[index], BackfillMask::ALL);
+        if !capacity.is_within_capacity(groups, placements[index]) {
+            capacity.release(groups, placements[index]);
+            evicted.push(index);
         }
     }
-    capacity.give(shape.groups, &placed.tasks);
-    for &at in &evicted {
-        capacity.take(&jobs[at].spec.groups, places[at], Leeway::ALL);
+    capacity.release(shape.groups, &placement.tasks);
+    for &index in &evicted {
+        capacity.allocate(
+            &jobs[index].spec.groups,
+            placements[index],
+            BackfillMask::ALL,
+        );
     }
     evicted.reverse();
-    Some((evicted, placed))
+    Some((evicted, placement))
 }

@@ -1,30 +1,29 @@
-//! What was looked at: a line per class of equal nodes, and what no node offers.
+//! The evidence in `berth why`: a summary per node class, and the requirements that no node meets.
 
 use std::collections::BTreeMap;
 
-use berth_types::units::counted;
-use berth_types::{GroupSpec, Mismatch, NodeState, Resources};
+use berth_types::units::pluralise;
+use berth_types::{GroupSpec, NodeMismatch, NodeState, WorkerResources};
 
-use crate::capacity::class::Class;
-use crate::capacity::free::Look;
+use crate::capacity::class::NodeClass;
+use crate::capacity::free::CapacityMode;
 use crate::capacity::shape::GpuMatch;
-use crate::capacity::{Capacity, Leeway};
+use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::explain::reason::{self, plural};
-use crate::place::gpu_pick::{NodeRoom, slots};
+use crate::place::gpu_pick::{NodeFreeResources, worker_slots};
 use berth_state::{Node, State};
 
-/// Most lines of evidence.
 const MAX_LINES: usize = 16;
 
-/// Counts over equal nodes in one state.
+/// Totals over the nodes of one class and status.
 #[derive(Default)]
-struct Tally {
+struct ClassTally {
     nodes: u32,
     gpus: u32,
     free: u32,
-    most_free: u32,
+    max_free: u32,
     workers: u32,
-    short_of_host: u32,
+    short_of_host_resources: u32,
     unhealthy: usize,
     /// GPUs that other schedulers' pods use.
     foreign: usize,
@@ -32,41 +31,47 @@ struct Tally {
     withheld: usize,
 }
 
-/// A line per class of equal nodes and state, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one node`.
-pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
+/// Returns one line per node class and status, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one
+/// node`.
+pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String> {
     let Some(group) = groups.iter().max_by_key(|group| group.resources.milligpu) else {
         return Vec::new();
     };
-    let capacity = Capacity::of_nodes(state.nodes.values(), Look::Now);
-    let mut tallies: BTreeMap<(u32, u8), Tally> = BTreeMap::new();
-    // Classes that a pod's selector or the like rules out share a line with the first that reads the same.
-    let mut first = BTreeMap::new();
-    let shown = Vec::from_iter((0u32..).zip(&capacity.classes).map(|(index, class)| {
+    let capacity = ClusterCapacity::from_nodes(state.nodes.values(), CapacityMode::Current);
+    let mut tallies: BTreeMap<(u32, u8), ClassTally> = BTreeMap::new();
+    // Classes ruled out by admission, such as by a pod's selector, are merged if their lines would read the same.
+    let mut first_by_text = BTreeMap::new();
+    let shown_as = Vec::from_iter((0u32..).zip(&capacity.classes).map(|(index, class)| {
         match group.constraints().mismatch(&*class.spec) {
-            Some(Mismatch::Admission(_)) => *first
-                .entry(line(class, 0, group, &Tally::default()))
+            Some(NodeMismatch::Admission(_)) => *first_by_text
+                .entry(describe_class(class, 0, group, &ClassTally::default()))
                 .or_insert(index),
             _ => index,
         }
     }));
-    for (index, seat) in (0u32..).zip(&capacity.seats) {
-        let status = match seat.node.state() {
-            NodeState::Ready if seat.node.resting => 3,
+    for (index, node) in (0u32..).zip(&capacity.nodes) {
+        let status = match node.record.state() {
+            NodeState::Ready if node.record.quarantined => 3,
             NodeState::Ready => 0,
             NodeState::Draining => 1,
             NodeState::Lost => 2,
         };
-        let class = &capacity.classes[seat.class as usize];
-        let room = NodeRoom::of(&capacity, groups, index, Leeway::ALL);
+        let class = &capacity.classes[node.class as usize];
+        let free = NodeFreeResources::for_node(&capacity, groups, index, BackfillMask::ALL);
         let tally = tallies
-            .entry((shown[seat.class as usize], status))
+            .entry((shown_as[node.class as usize], status))
             .or_default();
-        tally.add_blocked(state, &seat.node);
-        tally.add(class, group, &room, capacity.now.whole[index as usize]);
+        tally.add_blocked(state, &node.record);
+        tally.add(
+            class,
+            group,
+            &free,
+            capacity.free.whole_gpus[index as usize],
+        );
     }
     let mut lines: Vec<String> = (tallies.iter())
-        .map(|(&(class, state), tally)| {
-            line(&capacity.classes[class as usize], state, group, tally)
+        .map(|(&(class, status), tally)| {
+            describe_class(&capacity.classes[class as usize], status, group, tally)
         })
         .collect();
     let hidden = lines.len().saturating_sub(MAX_LINES);
@@ -77,7 +82,7 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
     lines
 }
 
-impl Tally {
+impl ClassTally {
     fn add_blocked(&mut self, state: &State, node: &Node) {
         let health = state.health.get(&node.id);
         for (index, gpu) in (0..).zip(&node.gpus).filter(|(_, gpu)| gpu.blocked) {
@@ -91,31 +96,31 @@ impl Tally {
         }
     }
 
-    fn add(&mut self, class: &Class, group: &GroupSpec, room: &NodeRoom, whole: u16) {
-        let suits = GpuMatch::of(group, &class.spec);
-        let r = &group.resources;
+    fn add(&mut self, class: &NodeClass, group: &GroupSpec, free: &NodeFreeResources, whole: u16) {
+        let gpu_match = GpuMatch::for_node(group, &class.spec);
+        let resources = &group.resources;
         self.nodes += 1;
         self.gpus += u32::try_from(class.spec.gpus.len()).unwrap_or(0);
         self.free += u32::from(whole);
-        self.most_free = self.most_free.max(u32::from(whole));
-        let here = room.slots(r, &suits, group.max_workers);
-        self.workers = self.workers.saturating_add(here);
-        let gpus_alone = Resources {
+        self.max_free = self.max_free.max(u32::from(whole));
+        let workers = free.worker_slots(resources, &gpu_match, group.max_workers);
+        self.workers = self.workers.saturating_add(workers);
+        let gpus_only = WorkerResources {
             millicpu: 0,
             mem_bytes: 0,
-            ..r.clone()
+            ..resources.clone()
         };
-        let without_host = slots(&room.gpus, 0, 0, &gpus_alone, &suits, 1);
-        self.short_of_host += u32::from(here == 0 && without_host > 0);
+        let without_host = worker_slots(&free.gpus, 0, 0, &gpus_only, &gpu_match, 1);
+        self.short_of_host_resources += u32::from(workers == 0 && without_host > 0);
     }
 }
 
-fn line(class: &Class, state: u8, group: &GroupSpec, tally: &Tally) -> String {
-    let mut head = format!(
+fn describe_class(class: &NodeClass, status: u8, group: &GroupSpec, tally: &ClassTally) -> String {
+    let mut prefix = format!(
         "{} {} {}",
         tally.nodes,
         plural("node", tally.nodes),
-        class.name()
+        class.describe()
     );
     if !class.spec.labels.is_empty() && !group.node_labels.is_empty() {
         let labels: Vec<String> = class
@@ -124,45 +129,45 @@ fn line(class: &Class, state: u8, group: &GroupSpec, tally: &Tally) -> String {
             .iter()
             .map(|(k, v)| format!("{k}={v}"))
             .collect();
-        head = format!("{head} ({})", labels.join(", "));
+        prefix = format!("{prefix} ({})", labels.join(", "));
     }
-    if let Some(mismatch) = mismatch(class, group) {
-        return format!("{head}: {mismatch}");
+    if let Some(mismatch) = describe_mismatch(class, group) {
+        return format!("{prefix}: {mismatch}");
     }
-    match state {
-        1 => return format!("{head}: out of service, draining"),
-        2 => return format!("{head}: out of service, lost"),
-        3 => return format!("{head}: out of service, unhealthy"),
+    match status {
+        1 => return format!("{prefix}: out of service, draining"),
+        2 => return format!("{prefix}: out of service, lost"),
+        3 => return format!("{prefix}: out of service, unhealthy"),
         _ => {}
     }
     let mut text = if tally.gpus > 0 {
         format!(
-            "{head}: {} {} free of {}",
+            "{prefix}: {} {} free of {}",
             tally.free,
             plural("GPU", tally.free),
             tally.gpus
         )
     } else {
-        head
+        prefix
     };
-    for (count, what) in [
+    for (count, label) in [
         (tally.foreign, "in use by another scheduler"),
         (tally.withheld, "not offered by Kubernetes"),
         (tally.unhealthy, "unhealthy"),
     ] {
         if count > 0 {
-            text = format!("{text}, {count} {what}");
+            text = format!("{text}, {count} {label}");
         }
     }
     let devices = group.resources.devices();
     if devices > 1 {
         text = format!(
             "{text}, at most {} on one node, needs {devices} on one node",
-            tally.most_free
+            tally.max_free
         );
     }
-    if tally.short_of_host > 0 {
-        let nodes = tally.short_of_host;
+    if tally.short_of_host_resources > 0 {
+        let nodes = tally.short_of_host_resources;
         let mut names = Vec::from_iter(group.resources.counted.as_map().keys().map(String::as_str));
         names.push("CPUs or memory");
         let lacking = names.join(", ");
@@ -173,40 +178,40 @@ fn line(class: &Class, state: u8, group: &GroupSpec, tally: &Tally) -> String {
     }
     format!(
         "{text}; room for {}, needs {}",
-        counted(tally.workers, "worker"),
+        pluralise(tally.workers, "worker"),
         group.min_workers
     )
 }
 
-/// Why a class does not suit a group at all.
-fn mismatch(class: &Class, group: &GroupSpec) -> Option<String> {
+/// Returns why a group cannot run on a class at all, or `None` if it can.
+fn describe_mismatch(class: &NodeClass, group: &GroupSpec) -> Option<String> {
     Some(match group.constraints().mismatch(&*class.spec)? {
-        Mismatch::Name => {
+        NodeMismatch::Name => {
             "outside its queue or reservation, or excluded by `nodes` or `exclude_nodes`".to_owned()
         }
-        Mismatch::Admission(why) => why.to_owned(),
-        Mismatch::Label(name, value) => format!("no label {name}={value}"),
-        Mismatch::Gpus(0) => format!("no {}", reason::gpus_wanted(group)),
-        Mismatch::Gpus(suiting) => format!(
-            "{suiting} such {} per node, needs {} on one node",
-            plural("GPU", suiting),
+        NodeMismatch::Admission(reason) => reason.to_owned(),
+        NodeMismatch::Label(name, value) => format!("no label {name}={value}"),
+        NodeMismatch::Gpus(0) => format!("no {}", reason::describe_gpu_kind(group)),
+        NodeMismatch::Gpus(matching) => format!(
+            "{matching} such {} per node, needs {} on one node",
+            plural("GPU", matching),
             group.resources.devices()
         ),
     })
 }
 
 /// True if a node could run at least one worker of some group if it were empty and in service.
-pub(crate) fn suits_some(node: &Node, groups: &[GroupSpec]) -> bool {
-    groups.iter().any(|group| holds_one(node, group))
+pub(crate) fn can_host_any_group(node: &Node, groups: &[GroupSpec]) -> bool {
+    groups.iter().any(|group| can_host_worker(node, group))
 }
 
-fn holds_one(node: &Node, group: &GroupSpec) -> bool {
+fn can_host_worker(node: &Node, group: &GroupSpec) -> bool {
     let (millicpu, mem_bytes) = node.host_capacity();
-    group.workers_on(&*node.spec, millicpu, mem_bytes) > 0
+    group.max_workers_on(&*node.spec, millicpu, mem_bytes) > 0
 }
 
-/// What no set of known nodes offers, and what would change that.
-pub(crate) fn unmet(state: &State, groups: &[GroupSpec]) -> (String, String) {
+/// Returns (problem, remedy) for a request that the known nodes can never satisfy.
+pub(crate) fn unmet_requirement(state: &State, groups: &[GroupSpec]) -> (String, String) {
     if state.nodes.is_empty() {
         return (
             "no node has registered yet".to_owned(),
@@ -219,70 +224,74 @@ pub(crate) fn unmet(state: &State, groups: &[GroupSpec]) -> (String, String) {
         }
     }
     if let Some(group) = groups.iter().find(|group| group.within.is_some()) {
-        let within = group.within.map_or("", berth_types::Within::name);
-        let what = format!("no {within} has room for {} workers", group.min_workers);
+        let within = group.within.map_or("", berth_types::TopologyScope::name);
+        let problem = format!("no {within} has room for {} workers", group.min_workers);
         return (
-            what,
+            problem,
             "fewer workers, or a wider topology level in `within`".to_owned(),
         );
     }
-    let what = match groups.len() {
+    let problem = match groups.len() {
         0 | 1 => "all known nodes together do not have that many",
         _ => "all known nodes together cannot fit all groups at once",
     };
-    (what.to_owned(), "fewer workers, or more nodes".to_owned())
+    (
+        problem.to_owned(),
+        "fewer workers, or more nodes".to_owned(),
+    )
 }
 
 fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> {
     let nodes = || state.nodes.values().map(|node| &**node);
-    if nodes().any(|node| holds_one(node, group)) {
+    if nodes().any(|node| can_host_worker(node, group)) {
         return None;
     }
     let constraints = group.constraints();
     let mismatches = || nodes().map(|node| constraints.mismatch(&*node.spec));
-    let named = || mismatches().filter(|mismatch| *mismatch != Some(Mismatch::Name));
+    let named = || mismatches().filter(|mismatch| *mismatch != Some(NodeMismatch::Name));
     let Some(first) = named().next() else {
-        let what = "its queue, `nodes` and `exclude_nodes` leave no node".to_owned();
-        return Some((what, "a change to `nodes` or `exclude_nodes`".to_owned()));
+        let problem = "its queue, `nodes` and `exclude_nodes` leave no node".to_owned();
+        return Some((problem, "a change to `nodes` or `exclude_nodes`".to_owned()));
     };
-    if let Some(Mismatch::Admission(why)) = first
-        && named().all(|mismatch| matches!(mismatch, Some(Mismatch::Admission(_))))
+    if let Some(NodeMismatch::Admission(reason)) = first
+        && named().all(|mismatch| matches!(mismatch, Some(NodeMismatch::Admission(_))))
     {
         return Some((
-            format!("no node takes it: {why}"),
+            format!("no node takes it: {reason}"),
             "a node that takes it; ask an admin".to_owned(),
         ));
     }
-    let labelled = nodes().filter(|node| constraints.allow_host(&*node.spec));
+    let labelled = nodes().filter(|node| constraints.accepts_host(&*node.spec));
     let labelled: Vec<&Node> = labelled.collect();
     if labelled.is_empty() {
         let labels = (group.node_labels.iter()).map(|(k, v)| format!("{k}={v}"));
         let labels = labels.collect::<Vec<_>>().join(", ");
-        let change = format!("other node labels, or a node with {labels}");
-        return Some((format!("no node has {labels}"), change));
+        let remedy = format!("other node labels, or a node with {labels}");
+        return Some((format!("no node has {labels}"), remedy));
     }
-    let found = unmet_gpus(state, group, &labelled).or_else(|| unmet_host(group, &labelled));
+    let found =
+        unmet_gpus(state, group, &labelled).or_else(|| unmet_host_resources(group, &labelled));
     Some(found.unwrap_or_else(|| {
-        let what = "no single node has its GPUs, CPUs and memory together".to_owned();
-        (what, "less of one of them per worker".to_owned())
+        let problem = "no single node has its GPUs, CPUs and memory together".to_owned();
+        (problem, "less of one of them per worker".to_owned())
     }))
 }
 
-/// No node has so many GPUs of the kind.
+/// Returns (problem, remedy) if no node has enough matching GPUs for one worker.
 fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
     let constraints = group.constraints();
-    let suiting = |node: &&Node| constraints.acceptable_gpus(&*node.spec);
-    let most = nodes.iter().map(suiting).max().unwrap_or(0);
-    if most >= constraints.gpus {
+    let matching = |node: &&Node| constraints.acceptable_gpus(&*node.spec);
+    let max = nodes.iter().map(matching).max().unwrap_or(0);
+    if max >= constraints.gpus {
         return None;
     }
-    if most > 0 {
-        let what = format!("no node has more than {most} such {}", plural("GPU", most));
+    if max > 0 {
+        let problem = format!("no node has more than {max} such {}", plural("GPU", max));
         return Some((
-            what,
+            problem,
             format!(
                 "at most {} per worker, with more workers",
-                counted(most, "GPU")
+                pluralise(max, "GPU")
             ),
         ));
     }
@@ -290,49 +299,49 @@ fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(Stri
     let mut models: Vec<&str> = gpus.map(|gpu| gpu.model.as_str()).collect();
     models.sort_unstable();
     models.dedup();
-    let known = match models.is_empty() {
+    let model_names = match models.is_empty() {
         true => "none".to_owned(),
-        false => reason::names(models.into_iter()),
+        false => reason::list_names(models.into_iter()),
     };
-    let what = format!(
-        "no node has a {} (known models: {known})",
-        reason::gpus_wanted(group)
+    let problem = format!(
+        "no node has a {} (known models: {model_names})",
+        reason::describe_gpu_kind(group)
     );
     Some((
-        what,
+        problem,
         "another gpu_types or gpu_memory, or a node that has it".to_owned(),
     ))
 }
 
-/// No node has so many CPUs or so much memory.
-fn unmet_host(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
-    let r = &group.resources;
+/// Returns (problem, remedy) if no node has enough CPUs, memory or counted resources for one worker.
+fn unmet_host_resources(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
+    let resources = &group.resources;
     let cpus = nodes
         .iter()
         .map(|node| node.host_capacity().0)
         .max()
         .unwrap_or(0);
-    if cpus < r.millicpu {
-        let cpus = reason::milli(u64::from(cpus));
-        let change = format!("at most {cpus} CPUs per worker");
-        return Some((format!("no node has more than {cpus} CPUs"), change));
+    if cpus < resources.millicpu {
+        let cpus = reason::format_milli(u64::from(cpus));
+        let remedy = format!("at most {cpus} CPUs per worker");
+        return Some((format!("no node has more than {cpus} CPUs"), remedy));
     }
     let mem = nodes
         .iter()
         .map(|node| node.host_capacity().1)
         .max()
         .unwrap_or(0);
-    if mem < r.mem_bytes {
-        let mem = reason::size(mem);
-        let change = format!("at most {mem} per worker");
-        return Some((format!("no node has more than {mem} of memory"), change));
+    if mem < resources.mem_bytes {
+        let mem = reason::format_bytes(mem);
+        let remedy = format!("at most {mem} per worker");
+        return Some((format!("no node has more than {mem} of memory"), remedy));
     }
-    let (name, most) = r
+    let (name, max) = resources
         .counted
-        .beyond(nodes.iter().map(|node| &node.spec.counted))?;
-    let most = berth_types::custom_resources::text(name, most);
+        .first_unsatisfiable(nodes.iter().map(|node| &node.spec.counted))?;
+    let max = berth_types::custom_resources::format_amount(name, max);
     Some((
-        format!("no node has more than {most}"),
-        format!("at most {most} per worker"),
+        format!("no node has more than {max}"),
+        format!("at most {max} per worker"),
     ))
 }

@@ -1,53 +1,53 @@
-//! Why jobs wait and why they sit where they sit, in words and codes.
+//! Wait codes, and the text that explains waits and placements.
 
 use std::fmt::Write;
 use std::sync::Arc;
 
-use berth_types::Counts;
-use berth_types::units::duration;
+use berth_types::ResourceCounts;
+use berth_types::units::approx_duration;
 use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
-use crate::capacity::node::Seat;
-use crate::capacity::shape::Shape;
-use crate::capacity::{Capacity, Leeway};
-use crate::place::{Placed, Spread, workers_that_fit};
+use crate::capacity::node::NodeCapacity;
+use crate::capacity::shape::RequestShape;
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::{JobPlacement, PlacementSpread, workers_that_fit};
 
-/// Most nodes or jobs named in one sentence.
-const MAX_NAMED: usize = 4;
+/// Maximum number of nodes or jobs listed in one sentence.
+const MAX_LISTED: usize = 4;
 
-/// Machine-readable reason why a job waits. Slurm's name where the meaning is the same.
+/// Machine-readable reason why a job waits. Uses Slurm's name where the meaning is the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitCode {
-    /// Does not fit into what is free.
+    /// The job does not fit into the free resources.
     Resources,
-    /// Jobs ahead of it go first.
+    /// Other jobs go first.
     Priority,
-    /// Its queue has as much as it may have.
+    /// The queue is at its GPU limit.
     QosGrpGres,
-    /// Its user has as many GPUs as its queue allows one.
+    /// The user is at the queue's per-user GPU limit.
     QosMaxGresPerUser,
-    /// Its user has as many jobs as its queue allows one.
+    /// The user is at the queue's per-user job limit.
     QosMaxJobsPerUser,
-    /// The reservation that it names is not open.
+    /// The node reservation that the job names is not open.
     Reservation,
-    /// Not before a time: its back-off.
+    /// The job's begin time or back-off has not passed.
     BeginTime,
-    /// Needs nodes that are lost or out of service.
+    /// The job needs nodes that are lost or out of service.
     ReqNodeNotAvail,
-    /// No node that the cluster ever saw can run it.
+    /// No known node can run the job.
     BadConstraints,
-    /// A lost node may still run it.
+    /// The job may still be running on a lost node.
     NodeDown,
-    /// The policy lets it wait.
+    /// The policy is delaying the job.
     Policy,
     /// Scheduling is stopped by an alarm.
     Alarm,
-    /// A setting of its team, its QOS or its queue, by the name that Slurm has for that.
+    /// A team, QOS or queue setting blocks the job. Holds Slurm's name for the reason.
     Team(&'static str),
 }
 
 impl WaitCode {
-    /// As shown and matched by scripts.
+    /// Returns the name that users see and scripts match.
     pub fn as_str(self) -> &'static str {
         match self {
             WaitCode::Resources => "Resources",
@@ -76,9 +76,8 @@ impl std::fmt::Display for WaitCode {
 /// Why a job waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitReason {
-    /// For scripts.
     pub code: WaitCode,
-    /// For people. Shared by jobs that wait for the same.
+    /// Human-readable text, shared by jobs that wait for the same reason.
     pub text: Arc<str>,
 }
 
@@ -91,22 +90,29 @@ impl WaitReason {
     }
 }
 
-/// What one group asks for, such as `4 workers of 2 GPUs (a100 or h100) and 8 CPUs`.
-pub(crate) fn request(group: &GroupSpec) -> String {
-    let r = &group.resources;
+/// Describes one group's request, such as `4 workers of 2 GPUs (a100 or h100) and 8 CPUs`.
+pub(crate) fn describe_group(group: &GroupSpec) -> String {
+    let resources = &group.resources;
     let mut parts = Vec::new();
-    if r.milligpu > 0 {
-        parts.push(gpus(group));
+    if resources.milligpu > 0 {
+        parts.push(describe_gpus(group));
     }
-    // CPUs that come with its GPUs are not what it has asked for.
-    if r.millicpu > 0 && !r.cpus_by_gpus {
-        let unit = if r.millicpu == 1_000 { "CPU" } else { "CPUs" };
-        parts.push(format!("{} {unit}", milli(u64::from(r.millicpu))));
+    // Omit CPUs that are implied by the GPUs rather than requested.
+    if resources.millicpu > 0 && !resources.cpus_by_gpus {
+        let unit = if resources.millicpu == 1_000 {
+            "CPU"
+        } else {
+            "CPUs"
+        };
+        parts.push(format!(
+            "{} {unit}",
+            format_milli(u64::from(resources.millicpu))
+        ));
     }
-    if r.mem_bytes > 0 {
-        parts.push(format!("{} memory", size(r.mem_bytes)));
+    if resources.mem_bytes > 0 {
+        parts.push(format!("{} memory", format_bytes(resources.mem_bytes)));
     }
-    parts.extend(r.counted.texts());
+    parts.extend(resources.counted.descriptions());
     let mut text = if parts.is_empty() {
         "a slot".to_owned()
     } else {
@@ -124,43 +130,46 @@ pub(crate) fn request(group: &GroupSpec) -> String {
     text
 }
 
-/// The GPUs of one worker, such as `2 a100 GPUs of at least 40 GiB`.
-pub(crate) fn gpus(group: &GroupSpec) -> String {
-    let count = milli(u64::from(group.resources.milligpu));
-    let mut text = gpus_wanted(group);
+/// Describes one worker's GPUs, such as `2 a100 GPUs of at least 40 GiB`.
+pub(crate) fn describe_gpus(group: &GroupSpec) -> String {
+    let count = format_milli(u64::from(group.resources.milligpu));
+    let mut text = describe_gpu_kind(group);
     if group.resources.milligpu > MILLI {
         text = text.replacen("GPU", "GPUs", 1);
     }
     format!("{count} {text}")
 }
 
-/// The kind of GPU, such as `a100 GPU of at least 40 GiB`.
-pub(crate) fn gpus_wanted(group: &GroupSpec) -> String {
-    let r = &group.resources;
-    let mut text = r.gpu_types.join(" or ");
+/// Describes the requested kind of GPU, such as `a100 GPU of at least 40 GiB`.
+pub(crate) fn describe_gpu_kind(group: &GroupSpec) -> String {
+    let resources = &group.resources;
+    let mut text = resources.gpu_types.join(" or ");
     if !text.is_empty() {
         text.push(' ');
     }
     text.push_str("GPU");
-    if r.gpu_mem_bytes > 0 {
-        let _ = write!(text, " of at least {}", size(r.gpu_mem_bytes));
+    if resources.gpu_mem_bytes > 0 {
+        let _ = write!(
+            text,
+            " of at least {}",
+            format_bytes(resources.gpu_mem_bytes)
+        );
     }
     text
 }
 
-/// What a job asks for.
-pub(crate) fn requests(groups: &[GroupSpec]) -> String {
-    let parts: Vec<String> = groups.iter().map(request).collect();
+pub(crate) fn describe_request(groups: &[GroupSpec]) -> String {
+    let parts: Vec<String> = groups.iter().map(describe_group).collect();
     parts.join(" and ")
 }
 
-/// Why a shape does not fit now, such as `needs 4 a100 GPUs; best node n3 has 2 GPUs free`.
-pub(crate) fn does_not_fit(capacity: &Capacity, shape: &Shape<'_>) -> String {
-    let mut text = format!("needs {}", requests(shape.groups));
+/// Explains why a shape does not fit now, such as `needs 4 a100 GPUs; best node n3 has 2 GPUs free`.
+pub(crate) fn explain_no_fit(capacity: &ClusterCapacity, shape: &RequestShape<'_>) -> String {
+    let mut text = format!("needs {}", describe_request(shape.groups));
     if let [group] = shape.groups
         && group.min_workers > 1
     {
-        let fit = workers_that_fit(capacity, shape, 0, Leeway::ALL);
+        let fit = workers_that_fit(capacity, shape, 0, BackfillMask::ALL);
         if fit > 0 {
             let _ = write!(text, "; {fit} of {} workers would fit", group.min_workers);
             if group.resources.per_node > 0 {
@@ -169,55 +178,55 @@ pub(crate) fn does_not_fit(capacity: &Capacity, shape: &Shape<'_>) -> String {
                     ", with at most {} on a node",
                     group.resources.per_node
                 );
-            } else if let Some(short) = short_of(capacity, shape) {
-                let _ = write!(text, ", the others lack {short}");
+            } else if let Some(shortage) = limiting_resource(capacity, shape) {
+                let _ = write!(text, ", the others lack {shortage}");
             }
             return text;
         }
     }
-    let most = shape
+    let max_milligpu = shape
         .groups
         .iter()
         .map(|group| group.resources.milligpu)
         .max()
         .unwrap_or(0);
-    match best_seat(capacity, shape).filter(|_| most > 0) {
-        Some((seat, free)) if u32::from(free) * MILLI >= most => {
-            let short = if seat.ports_left > 0 {
-                left_of_host(capacity, seat, shape)
+    match best_node(capacity, shape).filter(|_| max_milligpu > 0) {
+        Some((node, free)) if u32::from(free) * MILLI >= max_milligpu => {
+            let shortage = if node.ports_left > 0 {
+                describe_node_shortage(capacity, node, shape)
             } else {
                 "no port".to_owned()
             };
             let gpus = plural("GPU", free);
             let _ = write!(
                 text,
-                "; best node {} has {free} {gpus} free, but {short}",
-                seat.name()
+                "; best node {} has {free} {gpus} free, but {shortage}",
+                node.name()
             );
         }
-        Some((_, 0)) if most < MILLI => text.push_str("; no GPU has that much free"),
+        Some((_, 0)) if max_milligpu < MILLI => text.push_str("; no GPU has that much free"),
         Some((_, 0)) => text.push_str("; no matching GPU is completely free"),
-        Some((seat, free)) => {
+        Some((node, free)) => {
             let gpus = plural("GPU", free);
-            let _ = write!(text, "; best node {} has {free} {gpus} free", seat.name());
+            let _ = write!(text, "; best node {} has {free} {gpus} free", node.name());
         }
         None => text.push_str("; no matching node has enough free resources"),
     }
     text
 }
 
-/// What more of would let all workers of the only group fit, if it is not GPUs.
-fn short_of(capacity: &Capacity, shape: &Shape<'_>) -> Option<&'static str> {
+/// Names the resource other than GPUs that keeps a single-group shape from fitting, if there is one.
+fn limiting_resource(capacity: &ClusterCapacity, shape: &RequestShape<'_>) -> Option<&'static str> {
     let fit_without = |cpus: bool, memory: bool| {
         let mut groups = shape.groups.to_vec();
         let needs = &mut groups[0].resources;
         if !cpus && !memory {
-            needs.counted = Counts::default();
+            needs.counted = ResourceCounts::default();
         }
         needs.millicpu *= u32::from(!cpus);
         needs.mem_bytes *= u64::from(!memory);
-        let less = shape.with(&groups);
-        workers_that_fit(capacity, &less, 0, Leeway::ALL) >= groups[0].min_workers
+        let relaxed = shape.with_groups(&groups);
+        workers_that_fit(capacity, &relaxed, 0, BackfillMask::ALL) >= groups[0].min_workers
     };
     let counted = shape.groups[0].resources.counted.as_map();
     if !counted.is_empty() && fit_without(false, false) {
@@ -237,100 +246,119 @@ fn short_of(capacity: &Capacity, shape: &Shape<'_>) -> Option<&'static str> {
     }
 }
 
-/// What a node has left for a worker that its GPUs would suit, such as `only 2 CPUs`.
-fn left_of_host(capacity: &Capacity, seat: &Seat, shape: &Shape<'_>) -> String {
-    let amounts = &capacity.now.amounts;
-    let index = capacity.seat_of(seat.node.id).map_or(0, |i| i as usize);
-    let left = |free: &[i64]| {
+/// Describes what a node with enough free GPUs is short of, such as `only 2 CPUs`.
+fn describe_node_shortage(
+    capacity: &ClusterCapacity,
+    node: &NodeCapacity,
+    shape: &RequestShape<'_>,
+) -> String {
+    let amounts = &capacity.free.amounts;
+    let index = capacity
+        .node_index(node.record.id)
+        .map_or(0, |i| i as usize);
+    let free_here = |free: &[i64]| {
         free.get(index)
             .map_or(0, |free| free.max(&0).unsigned_abs())
     };
-    let (cpu, mem) = (left(&amounts.cpu), left(&amounts.mem));
+    let (cpu, mem) = (free_here(&amounts.cpu), free_here(&amounts.mem));
     let needs = || shape.groups.iter().map(|group| &group.resources);
-    let mut short = Vec::new();
-    if needs().any(|r| u64::from(r.millicpu) > cpu) {
-        short.push(format!("{} CPUs", milli(cpu)));
+    let mut shortage = Vec::new();
+    if needs().any(|resources| u64::from(resources.millicpu) > cpu) {
+        shortage.push(format!("{} CPUs", format_milli(cpu)));
     }
-    if needs().any(|r| r.mem_bytes > mem) {
-        short.push(format!("{} of memory", size(mem)));
+    if needs().any(|resources| resources.mem_bytes > mem) {
+        shortage.push(format!("{} of memory", format_bytes(mem)));
     }
-    let mut free = seat.node.spec.counted.clone();
-    free.remove(amounts.counted(index as u32));
-    let lacking = needs().find_map(|r| r.counted.beyond(std::iter::once(&free)));
-    short.extend(lacking.map(|(name, free)| berth_types::custom_resources::text(name, free)));
+    let mut free = node.record.spec.counted.clone();
+    free.remove(amounts.used_counted(index as u32));
+    let lacking = needs().find_map(|resources| {
+        resources
+            .counted
+            .first_unsatisfiable(std::iter::once(&free))
+    });
+    shortage.extend(
+        lacking.map(|(name, free)| berth_types::custom_resources::format_amount(name, free)),
+    );
     let is_accepted = |gpu: &berth_types::GpuInfo| {
         (shape.groups.iter())
             .all(|group| group.constraints().accepts_gpu(&gpu.model, gpu.mem_bytes))
     };
-    match short.is_empty() {
+    match shortage.is_empty() {
         true if shape.groups.len() > 1 => "there is no room for all workers at once".to_owned(),
-        true if seat.node.spec.gpus.iter().any(|gpu| !is_accepted(gpu)) => {
+        true if node.record.spec.gpus.iter().any(|gpu| !is_accepted(gpu)) => {
             "too few of them are of a model that it accepts".to_owned()
         }
         true => "not the CPUs or memory".to_owned(),
-        false => format!("only {}", short.join(" and ")),
+        false => format!("only {}", shortage.join(" and ")),
     }
 }
 
-/// The node with most free GPUs among those that suit the largest workers, and how many.
-pub(crate) fn best_seat<'c>(capacity: &'c Capacity, shape: &Shape<'_>) -> Option<(&'c Seat, u16)> {
+/// Returns the matching node with the most free GPUs, and their number.
+pub(crate) fn best_node<'c>(
+    capacity: &'c ClusterCapacity,
+    shape: &RequestShape<'_>,
+) -> Option<(&'c NodeCapacity, u16)> {
     let best = (shape.classes())
-        .filter(|&class| shape.suits_class(class))
+        .filter(|&class| shape.matches_class(class))
         .filter_map(|class| {
-            let by_whole = &capacity.now.by_whole[class as usize];
-            let most = by_whole.last()?.0;
-            by_whole.range((most, 0)..).next().copied()
+            let by_whole = &capacity.free.by_whole_gpus[class as usize];
+            let max_free = by_whole.last()?.0;
+            by_whole.range((max_free, 0)..).next().copied()
         })
-        .max_by_key(|&(whole, seat)| (whole, std::cmp::Reverse(seat)))?;
-    Some((&capacity.seats[best.1 as usize], best.0))
+        .max_by_key(|&(whole, node_index)| (whole, std::cmp::Reverse(node_index)))?;
+    Some((&capacity.nodes[best.1 as usize], best.0))
 }
 
-/// Why a job was put where it is, such as `best fit: 2 GPUs on n1, whole gang on one node`.
-pub(crate) fn because(capacity: &Capacity, groups: &[GroupSpec], placed: &Placed) -> String {
-    let mut seats: Vec<u32> = (placed.tasks.iter())
-        .filter_map(|t| capacity.seat_of(t.node))
+/// Explains a placement, such as `best fit: 2 GPUs on n1, whole gang on one node`.
+pub(crate) fn explain_placement(
+    capacity: &ClusterCapacity,
+    groups: &[GroupSpec],
+    placement: &JobPlacement,
+) -> String {
+    let mut nodes: Vec<u32> = (placement.tasks.iter())
+        .filter_map(|task| capacity.node_index(task.node))
         .collect();
-    seats.dedup();
-    seats.sort_unstable();
-    seats.dedup();
-    let milligpu: u64 = (placed.tasks.iter())
+    nodes.dedup();
+    nodes.sort_unstable();
+    nodes.dedup();
+    let milligpu: u64 = (placement.tasks.iter())
         .flat_map(|task| task.gpus.iter())
         .map(|share| u64::from(share.milligpu))
         .sum();
-    let what = match milligpu {
+    let amount = match milligpu {
         0 => format!(
             "{} {}",
-            placed.tasks.len(),
-            plural("task", placed.tasks.len() as u64)
+            placement.tasks.len(),
+            plural("task", placement.tasks.len() as u64)
         ),
-        MILLI_1..=MILLI_MAX => format!("{} GPU", milli(milligpu)),
-        _ => format!("{} GPUs", milli(milligpu)),
+        SINGULAR_MIN_MILLIGPU..=SINGULAR_MAX_MILLIGPU => format!("{} GPU", format_milli(milligpu)),
+        _ => format!("{} GPUs", format_milli(milligpu)),
     };
-    let names = names(
-        seats
+    let names = list_names(
+        nodes
             .iter()
-            .map(|&seat| capacity.seats[seat as usize].name()),
+            .map(|&node_index| capacity.nodes[node_index as usize].name()),
     );
-    let mut text = match placed.spread {
-        Spread::Node => one_node(capacity, placed, &what, &names),
-        Spread::Below(layer) => {
-            let first = seats
+    let mut text = match placement.spread {
+        PlacementSpread::Node => explain_single_node(capacity, placement, &amount, &names),
+        PlacementSpread::Below(layer) => {
+            let first = nodes
                 .first()
-                .map(|&seat| &capacity.seats[seat as usize].node);
+                .map(|&node_index| &capacity.nodes[node_index as usize].record);
             let domain = first.and_then(|node| node.spec.domain(layer));
             format!(
-                "best fit: {what} over {} nodes of {} {} ({names})",
-                seats.len(),
+                "best fit: {amount} over {} nodes of {} {} ({names})",
+                nodes.len(),
                 layer.name(),
                 domain.unwrap_or_default()
             )
         }
-        Spread::Wide => {
-            let count = seats.len();
-            format!("best fit: {what} over {count} nodes ({names}), the fewest with room")
+        PlacementSpread::Wide => {
+            let count = nodes.len();
+            format!("best fit: {amount} over {count} nodes ({names}), the fewest with room")
         }
     };
-    for (group, size) in groups.iter().zip(&placed.sizes) {
+    for (group, size) in groups.iter().zip(&placement.sizes) {
         if *size < group.max_workers {
             let _ = write!(text, "; {size} of at most {} workers", group.max_workers);
         }
@@ -338,109 +366,115 @@ pub(crate) fn because(capacity: &Capacity, groups: &[GroupSpec], placed: &Placed
     text
 }
 
-const MILLI_1: u64 = 1;
-const MILLI_MAX: u64 = MILLI as u64;
+const SINGULAR_MIN_MILLIGPU: u64 = 1;
+const SINGULAR_MAX_MILLIGPU: u64 = MILLI as u64;
 
-fn one_node(capacity: &Capacity, placed: &Placed, what: &str, name: &str) -> String {
-    let seat = placed
+fn explain_single_node(
+    capacity: &ClusterCapacity,
+    placement: &JobPlacement,
+    amount: &str,
+    name: &str,
+) -> String {
+    let node_index = placement
         .tasks
         .first()
-        .and_then(|task| capacity.seat_of(task.node));
-    let free = seat.map_or(0, |seat| capacity.now.whole[seat as usize]);
-    let gang = if placed.tasks.len() > 1 {
+        .and_then(|task| capacity.node_index(task.node));
+    let free = node_index.map_or(0, |node_index| {
+        capacity.free.whole_gpus[node_index as usize]
+    });
+    let gang = if placement.tasks.len() > 1 {
         ", whole gang on one node"
     } else {
         ""
     };
-    let shared =
-        (placed.tasks.iter()).any(|task| task.gpus.iter().any(|share| share.milligpu < MILLI));
-    let none = placed.tasks.iter().all(|task| task.gpus.is_empty());
-    if none {
-        format!("best fit: {what} on {name}{gang}")
-    } else if shared {
-        format!("best fit: {what} on {name}, sharing GPUs{gang}")
+    let is_shared =
+        (placement.tasks.iter()).any(|task| task.gpus.iter().any(|share| share.milligpu < MILLI));
+    let is_cpu_only = placement.tasks.iter().all(|task| task.gpus.is_empty());
+    if is_cpu_only {
+        format!("best fit: {amount} on {name}{gang}")
+    } else if is_shared {
+        format!("best fit: {amount} on {name}, sharing GPUs{gang}")
     } else {
-        let what = what.split(' ').next().unwrap_or(what);
+        let amount = amount.split(' ').next().unwrap_or(amount);
         format!(
-            "best fit: {what} of {free} free {} on {name}{gang}",
+            "best fit: {amount} of {free} free {} on {name}{gang}",
             plural("GPU", free)
         )
     }
 }
 
-/// A list of names, shortened.
-pub(crate) fn names<'n>(names: impl Iterator<Item = &'n str>) -> String {
+/// Joins names with commas, abbreviating after `MAX_LISTED`.
+pub(crate) fn list_names<'n>(names: impl Iterator<Item = &'n str>) -> String {
     let mut text = String::new();
     let mut count = 0;
     for name in names {
         count += 1;
-        if count <= MAX_NAMED {
+        if count <= MAX_LISTED {
             if count > 1 {
                 text.push_str(", ");
             }
             text.push_str(name);
         }
     }
-    if count > MAX_NAMED {
-        let _ = write!(text, " and {} more", count - MAX_NAMED);
+    if count > MAX_LISTED {
+        let _ = write!(text, " and {} more", count - MAX_LISTED);
     }
     text
 }
 
-/// `job 17` or `jobs 17, 18 and 3 more`.
-pub(crate) fn jobs(jobs: &[JobId]) -> String {
+/// Formats job ids as `job 17` or `jobs 17, 18 and 3 more`.
+pub(crate) fn list_jobs(jobs: &[JobId]) -> String {
     let ids: Vec<String> = jobs
         .iter()
-        .take(MAX_NAMED + 1)
+        .take(MAX_LISTED + 1)
         .map(ToString::to_string)
         .collect();
-    let list = names(ids.iter().map(String::as_str));
-    let hidden = jobs.len().saturating_sub(MAX_NAMED);
+    let list = list_names(ids.iter().map(String::as_str));
+    let hidden = jobs.len().saturating_sub(MAX_LISTED);
     match jobs.len() {
         1 => format!("job {list}"),
-        n if n > MAX_NAMED + 1 => {
-            let shown = ids[..MAX_NAMED].join(", ");
+        n if n > MAX_LISTED + 1 => {
+            let shown = ids[..MAX_LISTED].join(", ");
             format!("jobs {shown} and {hidden} more")
         }
         _ => format!("jobs {list}"),
     }
 }
 
-/// Names of nodes, shortened.
-pub(crate) fn node_names(capacity: &Capacity, nodes: &[NodeId]) -> String {
-    names((nodes.iter()).map(|&node| {
-        let seat = capacity.seat_of(node);
-        seat.map_or("?", |seat| capacity.seats[seat as usize].name())
+pub(crate) fn list_nodes(capacity: &ClusterCapacity, nodes: &[NodeId]) -> String {
+    list_names((nodes.iter()).map(|&node| {
+        let node_index = capacity.node_index(node);
+        node_index.map_or("?", |node_index| capacity.nodes[node_index as usize].name())
     }))
 }
 
-/// Thousandths as a decimal number: `2`, `0.25`.
-pub(crate) fn milli(milli: u64) -> String {
-    let one = u64::from(MILLI);
-    match milli % one {
-        0 => (milli / one).to_string(),
+/// Formats thousandths as a decimal number: `2`, `0.25`.
+pub(crate) fn format_milli(milli: u64) -> String {
+    let scale = u64::from(MILLI);
+    match milli % scale {
+        0 => (milli / scale).to_string(),
         rest => format!(
             "{}.{}",
-            milli / one,
+            milli / scale,
             format!("{rest:03}").trim_end_matches('0')
         ),
     }
 }
 
-/// Bytes with a unit, rounded down: `40 GiB`.
-pub(crate) fn size(bytes: u64) -> String {
+/// Formats bytes with a unit, rounded down: `40 GiB`.
+pub(crate) fn format_bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    for (unit, one) in UNITS {
-        if bytes >= one {
-            return format!("{} {unit}", bytes / one);
+    for (unit, scale) in UNITS {
+        if bytes >= scale {
+            return format!("{} {unit}", bytes / scale);
         }
     }
     format!("{bytes} bytes")
 }
 
-/// A duration for people: `about 5 min`.
-pub(crate) fn about(ms: u64) -> String {
-    format!("about {}", duration(ms))
+/// Formats a duration as `about 5 min`.
+pub(crate) fn format_about(ms: u64) -> String {
+    format!("about {}", approx_duration(ms))
 }
 
 pub(crate) fn plural<N: Into<u64>>(word: &str, count: N) -> String {

@@ -1,60 +1,69 @@
-//! Why one job is where it is: the one reason, and the nearest change that would start it.
+//! Implements `berth why`: the main reason for a job's state, and the smallest change that would let it start.
 
 use std::collections::BTreeSet;
 
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 use berth_types::{Attempt, JobId, JobState, NodeState, TaskPhase};
 
-use crate::HeadReservation;
-use crate::backfill::release::Trust;
+use crate::BackfillReservation;
+use crate::backfill::release::RuntimeSource;
 use crate::backfill::{release, reservation};
-use crate::capacity::free::Look;
-use crate::capacity::shape::{Shape, Shapes};
-use crate::capacity::{Capacity, Leeway};
+use crate::capacity::free::CapacityMode;
+use crate::capacity::shape::{RequestShape, ShapeTable};
+use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::explain::evidence;
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use crate::guarantees::size::trained_size;
+use crate::guarantees::size::checkpoint_size;
 use crate::place::place;
-use crate::queues::Queues;
-use crate::queues::tournament::Tournament;
-use crate::teams::Teams;
+use crate::queues::QueueAccounts;
+use crate::queues::tournament::FairShareTournament;
+use crate::teams::TeamAccounts;
 use crate::teams::models::UsableModels;
 use berth_state::{GpuUse, HoldCause, Job, Node, State, query};
 
-/// Most characters of the reason of one drain.
-const MAX_REASON: usize = 160;
+const MAX_DRAIN_REASON_CHARS: usize = 160;
 
-/// The answer to `why`, but for the job's id and state.
+/// The answer to `berth why`, without the job's id and state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WhyParts {
-    /// The one reason, machine-readable; see [`WaitCode::as_str`]. `None` for a placed job.
+pub struct JobExplanation {
+    /// The machine-readable reason, see [`WaitCode::as_str`]. The string `None` for a placed job.
     pub reason: String,
-    /// The one reason, for people.
+    /// The human-readable reason.
     pub text: String,
-    /// The nearest change that would start it; empty if it is placed.
-    pub unblock: String,
-    /// Jobs ahead of it in the queue, if it waits.
+    /// The smallest change that would let the job start. Empty for a placed job.
+    pub remedy: String,
+    /// Number of jobs ahead in the queue, for a pending job.
     pub ahead: Option<u32>,
-    /// A line per class of equal nodes.
+    /// One line per node class, then the status of the job's queue and teams.
     pub evidence: Vec<String>,
 }
 
-/// Explains an unfinished job. `told` is what the newest plan says of it, if it does.
-pub fn why(state: &State, job: &Job, told: Option<&WaitReason>, now_ms: u64) -> WhyParts {
+/// Explains an unfinished job. `plan_reason` is its wait reason in the latest plan, if any.
+pub fn explain_job(
+    state: &State,
+    job: &Job,
+    plan_reason: Option<&WaitReason>,
+    now_ms: u64,
+) -> JobExplanation {
     match (job.state(), &job.attempt) {
-        (JobState::Fencing, _) => fencing(state, job, now_ms),
-        (job_state, Some(attempt)) => placed(state, job, job_state, attempt),
-        (_, None) => Pending {
+        (JobState::Fencing, _) => explain_fencing(state, job, now_ms),
+        (job_state, Some(attempt)) => explain_placed(state, job, job_state, attempt),
+        (_, None) => PendingJobExplainer {
             state,
             now_ms,
-            told,
+            plan_reason,
             job,
         }
         .explain(),
     }
 }
 
-fn placed(state: &State, job: &Job, job_state: JobState, attempt: &Attempt) -> WhyParts {
+fn explain_placed(
+    state: &State,
+    job: &Job,
+    job_state: JobState,
+    attempt: &Attempt,
+) -> JobExplanation {
     let has_pods = job.spec.pods.is_some();
     let mut nodes: Vec<&str> = (attempt.workers())
         .filter(|task| !has_pods || !matches!(task.phase, TaskPhase::Ended { .. }))
@@ -63,133 +72,139 @@ fn placed(state: &State, job: &Job, job_state: JobState, attempt: &Attempt) -> W
         .collect();
     let mut seen = BTreeSet::new();
     nodes.retain(|node| seen.insert(*node));
-    let does = match job_state {
+    let verb = match job_state {
         _ if job.awaits_owner() => {
-            return WhyParts {
+            return JobExplanation {
                 reason: "OwnerResult".to_owned(),
                 text: "its pods have ended; it waits for their owner's result".to_owned(),
-                ..WhyParts::default()
+                ..JobExplanation::default()
             };
         }
         JobState::Starting => "starts on",
         JobState::Stopping => "is being stopped on",
-        _ if has_pods && job.tally.assigned == job.tally.live() => "waits for new pods on",
+        _ if has_pods && job.task_counts.assigned == job.task_counts.live() => {
+            "waits for new pods on"
+        }
         _ => "runs on",
     };
-    let mut text = format!("{does} {}", reason::names(nodes.into_iter()));
+    let mut text = format!("{verb} {}", reason::list_names(nodes.into_iter()));
     if !attempt.placed_because.is_empty() {
         text = format!("{text}; {}", attempt.placed_because);
     }
-    if job.lent_milligpu() > 0 {
+    if job.borrowed_milligpu() > 0 {
         text = format!(
             "{text}; {} of its GPUs are borrowed",
-            reason::milli(job.lent_milligpu())
+            reason::format_milli(job.borrowed_milligpu())
         );
     }
-    WhyParts {
+    JobExplanation {
         reason: "None".to_owned(),
         text,
-        ..WhyParts::default()
+        ..JobExplanation::default()
     }
 }
 
-fn fencing(state: &State, job: &Job, now_ms: u64) -> WhyParts {
+fn explain_fencing(state: &State, job: &Job, now_ms: u64) -> JobExplanation {
     let fencing = job.fencing.as_ref();
     let nodes: Vec<&str> = (fencing.iter().flat_map(|fencing| &fencing.nodes))
         .filter_map(|id| state.nodes.get(id))
         .map(|node| node.spec.name.as_str())
         .collect();
-    let names = reason::names(nodes.iter().copied());
-    if let Some(wait) = state.away.waits.get(&job.id) {
-        return WhyParts {
+    let names = reason::list_names(nodes.iter().copied());
+    if let Some(wait) = state.absences.waits.get(&job.id) {
+        return JobExplanation {
             reason: WaitCode::NodeDown.as_str().to_owned(),
             text: wait.describe(&names, now_ms),
-            unblock: format!("the return of {names}, or a start elsewhere"),
-            ..WhyParts::default()
+            remedy: format!("the return of {names}, or a start elsewhere"),
+            ..JobExplanation::default()
         };
     }
-    let unblock = if fencing.is_some_and(|fencing| fencing.operator_only) {
+    let remedy = if fencing.is_some_and(|fencing| fencing.operator_only) {
         format!("the return of {names}, or `berth node fence` by an operator")
     } else {
         format!("the return of {names}, or the end of its lease")
     };
-    WhyParts {
+    JobExplanation {
         reason: WaitCode::NodeDown.as_str().to_owned(),
         text: format!("{names} is lost and may still run it"),
-        unblock,
-        ..WhyParts::default()
+        remedy,
+        ..JobExplanation::default()
     }
 }
 
-/// A pending job under examination.
-struct Pending<'a> {
+/// Explains a pending job. The `*_reason` methods return (code, text, remedy), or `None` if their cause does not apply.
+struct PendingJobExplainer<'a> {
     state: &'a State,
     now_ms: u64,
-    told: Option<&'a WaitReason>,
+    plan_reason: Option<&'a WaitReason>,
     job: &'a Job,
 }
 
-impl<'a> Pending<'a> {
-    fn explain(&self) -> WhyParts {
-        if let Some((code, text)) = query::of_order(self.state, self.job) {
-            return WhyParts {
+impl<'a> PendingJobExplainer<'a> {
+    fn explain(&self) -> JobExplanation {
+        if let Some((code, text)) = query::blocked_reason(self.state, self.job) {
+            return JobExplanation {
                 reason: code.to_owned(),
                 text,
-                unblock: self.who_releases(),
-                ..WhyParts::default()
+                remedy: self.remedy_if_ineligible(),
+                ..JobExplanation::default()
             };
         }
-        let (code, text, unblock) = self.reason();
+        let (code, text, remedy) = self.wait_reason();
         let spec = &self.job.spec;
-        let queues = Queues::of(self.state, self.now_ms);
-        let mut evidence = evidence::lines(self.state, &spec.groups);
-        evidence.extend(queues.told(spec));
-        evidence.extend(queues.teams.iter().flat_map(|teams| teams.told(spec)));
-        evidence.extend(self.overdue());
-        WhyParts {
+        let queues = QueueAccounts::new(self.state, self.now_ms);
+        let mut evidence = evidence::class_summaries(self.state, &spec.groups);
+        evidence.extend(queues.describe(spec));
+        evidence.extend(queues.teams.iter().flat_map(|teams| teams.describe(spec)));
+        evidence.extend(self.describe_overdue());
+        JobExplanation {
             reason: code.as_str().to_owned(),
             text,
-            unblock,
-            ahead: Some(u32::try_from(self.ahead()).unwrap_or(u32::MAX)),
+            remedy,
+            ahead: Some(u32::try_from(self.jobs_ahead()).unwrap_or(u32::MAX)),
             evidence,
         }
     }
 
-    /// What would let a job go on that waits for something else than room.
-    fn who_releases(&self) -> String {
+    /// Returns the remedy for a job that waits for something other than resources.
+    fn remedy_if_ineligible(&self) -> String {
         let job = self.job;
         if let Some(hold) = &job.hold {
-            let who = if hold.cause == HoldCause::Admin {
+            let by_whom = if hold.cause == HoldCause::Admin {
                 " by an admin"
             } else {
                 ""
             };
-            return format!("`berth release {}`{who}", job.label());
+            return format!("`berth release {}`{by_whom}", job.label());
         }
-        if job.spec.awaited_image().is_some() {
+        if job.spec.unpinned_image().is_some() {
             return "a node that has imported its image".to_owned();
         }
-        let ids: Vec<JobId> = job.waits_for.iter().map(|before| before.job).collect();
+        let ids: Vec<JobId> = job
+            .waits_for
+            .iter()
+            .map(|dependency| dependency.job)
+            .collect();
         match ids.as_slice() {
             [] if job.array.is_none() => "the return of its nodes, or another queue".to_owned(),
             [] => "the end of running elements, or free resources for more".to_owned(),
-            ids => format!("a state change of {}", reason::jobs(ids)),
+            ids => format!("a state change of {}", reason::list_jobs(ids)),
         }
     }
 
-    /// Jobs of its queue before it.
-    fn ahead(&self) -> usize {
+    /// Counts the jobs ahead in the same queue.
+    fn jobs_ahead(&self) -> usize {
         let before = ..self.job.pending_key();
         let queue = self.state.queue_of(&self.job.spec).map(AsRef::as_ref);
         if queue.is_none() {
             return self.state.pending.range(before).count();
         }
-        let lines = self.state.lines.iter();
-        let own = lines.filter(|(asked, _)| asked.queue() == queue);
-        own.map(|(_, line)| line.range(before).count()).sum()
+        let groups = self.state.request_groups.iter();
+        let in_queue = groups.filter(|(request, _)| request.queue() == queue);
+        in_queue.map(|(_, group)| group.range(before).count()).sum()
     }
 
-    fn reason(&self) -> (WaitCode, String, String) {
+    fn wait_reason(&self) -> (WaitCode, String, String) {
         if let Some(alarm) = &self.state.alarm {
             let text = format!("scheduling is stopped: {alarm}");
             return (
@@ -198,54 +213,62 @@ impl<'a> Pending<'a> {
                 "an operator who looks into the alarm".to_owned(),
             );
         }
-        if let Some(reservation) = self.state.reservations.get(&self.job.id) {
-            let ids: Vec<JobId> = reservation.waits_for.iter().map(|(job, _)| *job).collect();
+        if let Some(nomination) = self.state.nominations.get(&self.job.id) {
+            let ids: Vec<JobId> = nomination.waits_for.iter().map(|(job, _)| *job).collect();
             return match ids.as_slice() {
                 [] => starts_next_round("its reserved resources are free"),
                 ids => {
-                    let jobs = reason::jobs(ids);
+                    let jobs = reason::list_jobs(ids);
                     let text = format!("its reserved resources are being vacated by {jobs}");
                     (WaitCode::Resources, text, format!("the end of {jobs}"))
                 }
             };
         }
         if self.job.not_before_ms > self.now_ms {
-            let wait = reason::about(self.job.not_before_ms - self.now_ms);
+            let wait = reason::format_about(self.job.not_before_ms - self.now_ms);
             let text = match self.job.epoch.0 {
                 0 => format!("its begin time is in {wait}"),
                 _ => format!("its back-off after its last attempt ends in {wait}"),
             };
             return (WaitCode::BeginTime, text, "the end of that wait".to_owned());
         }
-        (self.at_team_limit())
-            .or_else(|| self.above_limit())
-            .or_else(|| self.set_aside())
-            .or_else(|| self.at_queue_limit())
-            .or_else(|| self.unavailable())
-            .unwrap_or_else(|| self.unplaced())
+        (self.team_limit_reason())
+            .or_else(|| self.oversized_reason())
+            .or_else(|| self.user_limit_or_reservation_reason())
+            .or_else(|| self.queue_limit_reason())
+            .or_else(|| self.unavailable_nodes_reason())
+            .unwrap_or_else(|| self.capacity_reason())
     }
 
-    /// The reason, if it is a setting of its team, its QOS, or the state of its queue.
-    fn at_team_limit(&self) -> Option<(WaitCode, String, String)> {
+    /// Applies if a team or QOS setting, or the queue's state, blocks the job.
+    fn team_limit_reason(&self) -> Option<(WaitCode, String, String)> {
         let (state, job) = (self.state, self.job);
-        if let Some((code, text, remedy)) = state.suspension(&job.spec) {
+        if let Some((code, text, remedy)) = state.suspension_reason(&job.spec) {
             return Some((WaitCode::Team(code), text, remedy.to_owned()));
         }
-        let teams = Teams::of(state, self.now_ms)?;
+        let teams = TeamAccounts::new(state, self.now_ms)?;
         let mut has_other_models = false;
-        let excess = teams.least_excess(job).or_else(|| {
-            // A limit of some models holds it back if it does not fit on the others.
+        let excess = teams.violation_at_min_size(job).or_else(|| {
+            // A per-model limit blocks the job only if it does not fit on the other models.
             state.teams.tree.models.first()?;
-            let (capacity, mut shapes) = (Capacity::of(state), Shapes::new());
+            let (capacity, mut shapes) = (ClusterCapacity::from_state(state), ShapeTable::new());
             let shape = shapes.intern(&job.spec, &capacity);
-            let usable = UsableModels::of(state, &capacity, shapes.get(shape)).all;
-            let (full, mut limits) = teams.full_models(job, &usable, job.spec.min_milligpu());
-            let shape = shapes.without_models(shape, full, &capacity.classes);
+            let usable = UsableModels::from_shape(state, &capacity, shapes.get(shape)).names;
+            let (exhausted, mut limits) =
+                teams.exhausted_models(job, &usable, job.spec.min_milligpu());
+            let shape = shapes.without_models(shape, exhausted, &capacity.classes);
             let shape = shapes.get(shape);
             has_other_models = shape.classes().next().is_some();
-            limits
-                .pop()
-                .filter(|_| place(&capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_none())
+            limits.pop().filter(|_| {
+                place(
+                    &capacity,
+                    shape,
+                    &shape.min_sizes(),
+                    BackfillMask::ALL,
+                    &mut 0,
+                )
+                .is_none()
+            })
         })?;
         let (mut text, mut remedy) = (excess.text(state), excess.remedy(state));
         if has_other_models {
@@ -255,22 +278,25 @@ impl<'a> Pending<'a> {
         Some((WaitCode::Team(excess.code()), text, remedy))
     }
 
-    /// The reason, if a limit was lowered below what the job needs.
-    fn above_limit(&self) -> Option<(WaitCode, String, String)> {
-        let (queues, spec) = (Queues::of(self.state, self.now_ms), &self.job.spec);
+    /// Applies if a queue or user limit was lowered below the job's minimum size.
+    fn oversized_reason(&self) -> Option<(WaitCode, String, String)> {
+        let (queues, spec) = (QueueAccounts::new(self.state, self.now_ms), &self.job.spec);
         let ceiling =
-            Some(queues.ceiling(spec)).filter(|ceiling| *ceiling < spec.min_milligpu())?;
+            Some(queues.max_milligpu(spec)).filter(|ceiling| *ceiling < spec.min_milligpu())?;
         let name = queues.name_of(spec);
-        let (code, flag) = match self.state.queues.get(name)?.rules.limit_milligpu == ceiling {
+        let (code, flag) = match self.state.queues.get(name)?.quota.limit_milligpu == ceiling {
             true => (WaitCode::QosGrpGres, "limit"),
             false => (WaitCode::QosMaxGresPerUser, "user-limit"),
         };
-        let (needs, ceiling) = (reason::milli(spec.min_milligpu()), reason::milli(ceiling));
+        let (needs, ceiling) = (
+            reason::format_milli(spec.min_milligpu()),
+            reason::format_milli(ceiling),
+        );
         Some((
             code,
             format!(
                 "it needs {}, and the {} of queue {name} is {ceiling}",
-                counted(&needs, "GPU"),
+                pluralise(&needs, "GPU"),
                 flag.replace('-', " ")
             ),
             format!(
@@ -279,17 +305,17 @@ impl<'a> Pending<'a> {
         ))
     }
 
-    fn overdue(&self) -> Option<String> {
+    fn describe_overdue(&self) -> Option<String> {
         Some(match self.state.overdue_at_ms(self.job)?.saturating_sub(self.now_ms) {
 0 => "it is overdue: later jobs of its priority start only where they do not delay it".to_owned(),
-left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then goes first", reason::about(left_ms)),
+left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then goes first", reason::format_about(left_ms)),
 })
     }
 
-    /// The reason, if it is a reservation or its user's limit.
-    fn set_aside(&self) -> Option<(WaitCode, String, String)> {
+    /// Applies if the user's limit or a node reservation blocks the job.
+    fn user_limit_or_reservation_reason(&self) -> Option<(WaitCode, String, String)> {
         let (state, spec) = (self.state, &*self.job.spec);
-        let at_limit = Queues::of(state, self.now_ms).at_user_limit(spec);
+        let at_limit = QueueAccounts::new(state, self.now_ms).user_limit_reason(spec);
         if let Some(WaitReason { code, text }) = at_limit {
             return Some((
                 code,
@@ -297,22 +323,23 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
                 format!("the end of other jobs of {}", spec.user),
             ));
         }
-        let WaitReason { code, text } = crate::node_reservations::awaited(state, spec, self.now_ms)
-            .or_else(|| {
-                state.windows.get_min()?;
-                let mut capacity = Capacity::of_nodes(
-                    state.nodes.values().filter(|node| node.is_schedulable()),
-                    Look::Emptied,
-                );
-                let mut shapes = Shapes::new();
-                let shape = shapes.intern(spec, &capacity);
-                crate::node_reservations::in_the_way(
-                    &mut capacity,
-                    state,
-                    (spec, shapes.get(shape)),
-                    self.now_ms,
-                )
-            })?;
+        let WaitReason { code, text } =
+            crate::node_reservations::reservation_or_suspension_wait(state, spec, self.now_ms)
+                .or_else(|| {
+                    state.node_reservations.get_min()?;
+                    let mut capacity = ClusterCapacity::from_nodes(
+                        state.nodes.values().filter(|node| node.is_schedulable()),
+                        CapacityMode::Empty,
+                    );
+                    let mut shapes = ShapeTable::new();
+                    let shape = shapes.intern(spec, &capacity);
+                    crate::node_reservations::reason_if_blocked(
+                        &mut capacity,
+                        state,
+                        (spec, shapes.get(shape)),
+                        self.now_ms,
+                    )
+                })?;
         Some((
             code,
             text.to_string(),
@@ -320,70 +347,86 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         ))
     }
 
-    /// The reason, if its queue may not have that much more.
-    fn at_queue_limit(&self) -> Option<(WaitCode, String, String)> {
-        let queues = Queues::of(self.state, self.now_ms);
+    /// Applies if starting the job would exceed its queue's limit.
+    fn queue_limit_reason(&self) -> Option<(WaitCode, String, String)> {
+        let queues = QueueAccounts::new(self.state, self.now_ms);
         let spec = &self.job.spec;
         let needs = spec.min_milligpu();
         let missing = needs.saturating_sub(queues.headroom(spec));
-        let WaitReason { code, text } = queues.why_at_limit(spec, needs);
-        let unblock = format!(
+        let WaitReason { code, text } = queues.limit_wait_reason(spec, needs);
+        let remedy = format!(
             "jobs of queue {} releasing {}, or a higher limit",
             queues.name_of(spec),
-            counted(reason::milli(missing), "more GPU")
+            pluralise(reason::format_milli(missing), "more GPU")
         );
-        (missing > 0).then(|| (code, text.to_string(), unblock))
+        (missing > 0).then(|| (code, text.to_string(), remedy))
     }
 
-    /// The reason, if it does not fit the nodes in service even if they were empty.
-    fn unavailable(&self) -> Option<(WaitCode, String, String)> {
+    /// Applies if the job would not fit even if all schedulable nodes were empty.
+    fn unavailable_nodes_reason(&self) -> Option<(WaitCode, String, String)> {
         let nodes = || self.state.nodes.values();
-        let fits = |nodes: &mut dyn Iterator<Item = &'a std::sync::Arc<Node>>, look: Look| {
-            let capacity = Capacity::of_nodes(nodes, look);
-            let mut shapes = Shapes::new();
+        let fits = |nodes: &mut dyn Iterator<Item = &'a std::sync::Arc<Node>>,
+                    mode: CapacityMode| {
+            let capacity = ClusterCapacity::from_nodes(nodes, mode);
+            let mut shapes = ShapeTable::new();
             let shape = shapes.intern(&self.job.spec, &capacity);
             let shape = shapes.get(shape);
-            place(&capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some()
+            place(
+                &capacity,
+                shape,
+                &shape.min_sizes(),
+                BackfillMask::ALL,
+                &mut 0,
+            )
+            .is_some()
         };
         if fits(
             &mut nodes().filter(|node| node.is_schedulable()),
-            Look::Emptied,
+            CapacityMode::Empty,
         ) {
             return None;
         }
-        let needs = format!("needs {}", reason::requests(&self.job.spec.groups));
-        if !fits(&mut nodes(), Look::Mended) {
-            let (what, change) = evidence::unmet(self.state, &self.job.spec.groups);
-            return Some((WaitCode::BadConstraints, format!("{needs}; {what}"), change));
+        let needs = format!("needs {}", reason::describe_request(&self.job.spec.groups));
+        if !fits(&mut nodes(), CapacityMode::EmptyAndHealthy) {
+            let (problem, remedy) = evidence::unmet_requirement(self.state, &self.job.spec.groups);
+            return Some((
+                WaitCode::BadConstraints,
+                format!("{needs}; {problem}"),
+                remedy,
+            ));
         }
-        let away: Vec<String> = nodes()
+        let unavailable: Vec<String> = nodes()
             .filter(|node| {
-                let is_out =
+                let is_unavailable =
                     !node.is_schedulable() || node.gpus.iter().any(GpuUse::is_out_of_service);
-                is_out && evidence::suits_some(node, &self.job.spec.groups)
+                is_unavailable && evidence::can_host_any_group(node, &self.job.spec.groups)
             })
-            .map(|node| self.why_away(node))
+            .map(|node| self.describe_unavailable(node))
             .collect();
-        let away = reason::names(away.iter().map(String::as_str));
-        let text = format!("{needs}; required nodes are out of service: {away}");
+        let unavailable = reason::list_names(unavailable.iter().map(String::as_str));
+        let text = format!("{needs}; required nodes are out of service: {unavailable}");
         Some((
             WaitCode::ReqNodeNotAvail,
             text,
-            format!("the return of {away}"),
+            format!("the return of {unavailable}"),
         ))
     }
 
-    /// Such as `n3 (GPU 2 quarantined: XID 79 (fell off the bus))`.
-    fn why_away(&self, node: &Node) -> String {
+    /// Returns text such as `n3 (GPU 2 quarantined: XID 79 (fell off the bus))`.
+    fn describe_unavailable(&self, node: &Node) -> String {
         let name = &node.spec.name;
         let drain = node.drain_reason();
         match node.state() {
             NodeState::Lost => return format!("{name} (lost)"),
             NodeState::Draining => {
-                let why: String = drain.unwrap_or_default().chars().take(MAX_REASON).collect();
-                return match why.as_str() {
+                let reason: String = drain
+                    .unwrap_or_default()
+                    .chars()
+                    .take(MAX_DRAIN_REASON_CHARS)
+                    .collect();
+                return match reason.as_str() {
                     "" => format!("{name} (draining)"),
-                    why => format!("{name} (draining: {why})"),
+                    reason => format!("{name} (draining: {reason})"),
                 };
             }
             NodeState::Ready => {}
@@ -392,63 +435,79 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let Some(health) = self.state.health.get(&node.id) else {
             return withheld();
         };
-        if health.is_resting() {
-            return format!("{name} ({})", health.machine.why_now(self.now_ms));
+        if health.is_quarantined() {
+            return format!(
+                "{name} ({})",
+                health.machine.reason_with_next_test(self.now_ms)
+            );
         }
-        let mut out = health.gpus.iter().filter(|(_, h)| !h.stage.is_usable());
-        match out.next() {
-            Some((gpu, record)) => match out.count() {
-                0 => format!("{name} (GPU {gpu} {})", record.why()),
-                more => format!("{name} (GPU {gpu} {}, and {more} more)", record.why()),
+        let mut unusable = health.gpus.iter().filter(|(_, h)| !h.stage.is_usable());
+        match unusable.next() {
+            Some((gpu, record)) => match unusable.count() {
+                0 => format!("{name} (GPU {gpu} {})", record.reason()),
+                more => format!("{name} (GPU {gpu} {}, and {more} more)", record.reason()),
             },
             None => withheld(),
         }
     }
 
-    fn unplaced(&self) -> (WaitCode, String, String) {
-        let mut capacity = Capacity::of(self.state);
-        let mut shapes = Shapes::new();
+    fn capacity_reason(&self) -> (WaitCode, String, String) {
+        let mut capacity = ClusterCapacity::from_state(self.state);
+        let mut shapes = ShapeTable::new();
         let shape = shapes.intern(&self.job.spec, &capacity);
-        let size = trained_size(self.state, self.job);
-        let shape = size.map_or(shape, |size| shapes.with_size(shape, size));
+        let size = checkpoint_size(self.state, self.job);
+        let shape = size.map_or(shape, |size| shapes.with_fixed_size(shape, size));
         let shape = shapes.get(shape);
-        let fits = |capacity: &Capacity| {
-            place(capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some()
+        let fits = |capacity: &ClusterCapacity| {
+            place(
+                capacity,
+                shape,
+                &shape.min_sizes(),
+                BackfillMask::ALL,
+                &mut 0,
+            )
+            .is_some()
         };
-        let (spec, has_room) = (&self.job.spec, fits(&capacity));
-        capacity.bar_reserved(self.state, crate::barring(self.state, spec, self.now_ms));
-        if has_room && fits(&capacity) {
-            return self.held_back();
+        let (spec, fits_unrestricted) = (&self.job.spec, fits(&capacity));
+        capacity.exclude_reserved(
+            self.state,
+            crate::excluding_reservations(self.state, spec, self.now_ms),
+        );
+        if fits_unrestricted && fits(&capacity) {
+            return self.held_back_reason();
         }
-        let reserved = crate::node_reservations::why_shut_out(self.state, spec, self.now_ms);
-        let mut text = match reserved.filter(|_| has_room) {
+        let reserved = crate::node_reservations::exclusion_reason(self.state, spec, self.now_ms);
+        let mut text = match reserved.filter(|_| fits_unrestricted) {
             Some(reason) => format!("it fits now only on reserved nodes: {}", reason.text),
-            None => reason::does_not_fit(&capacity, shape),
+            None => reason::explain_no_fit(&capacity, shape),
         };
         if let Some(size) = size {
             text = format!(
                 "{text}; it resumes with {size} workers as before, unless `berth scale` says otherwise"
             );
         }
-        let queues = Queues::of(self.state, self.now_ms);
-        if let Some(first) = Tournament::who_goes_first(self.state, &queues, self.job) {
+        let queues = QueueAccounts::new(self.state, self.now_ms);
+        if let Some(first) = FairShareTournament::explain_precedence(self.state, &queues, self.job)
+        {
             text = format!("{text}; {first}");
         }
-        let index = crate::JobIndex::at(self.state, self.now_ms);
-        let releases = release::releases(self.state, &index, &[], (Trust::Expected, None));
-        let soonest = reservation::promise(&mut capacity, releases, shape, self.job.id, &mut 0);
-        let unblock = soonest.map_or_else(
-            || self.unforeseen_end().to_owned(),
-            |(told, _)| self.unblock(&capacity, shape, &told),
+        let index = crate::JobIndex::new(self.state, self.now_ms);
+        let releases =
+            release::all_releases(self.state, &index, &[], (RuntimeSource::Expected, None));
+        let earliest =
+            reservation::find_earliest_start(&mut capacity, releases, shape, self.job.id, &mut 0);
+        let remedy = earliest.map_or_else(
+            || self.fallback_remedy().to_owned(),
+            |(reservation, _)| self.describe_remedy(&capacity, shape, &reservation),
         );
-        (WaitCode::Resources, text, unblock)
+        (WaitCode::Resources, text, remedy)
     }
 
-    /// What a job waits for if the end of Berth's running jobs is not enough.
-    fn unforeseen_end(&self) -> &'static str {
+    /// Returns the remedy for a job that would not fit even after Berth's running jobs end.
+    fn fallback_remedy(&self) -> &'static str {
         let is_shared = self.state.nodes.values().any(|node| {
             (node.foreign_gpus() > 0 || node.has_foreign_load())
-                && evidence::suits_some(node, &self.job.spec.groups)
+                && evidence::can_host_any_group(node, &self.job.spec.groups)
         });
         match is_shared {
             true => "the end of another scheduler's pods",
@@ -456,32 +515,44 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         }
     }
 
-    /// Fits, and yet waits.
-    fn held_back(&self) -> (WaitCode, String, String) {
-        match self.told.map(|told| (told.code, told.text.to_string())) {
+    /// Explains a job that fits but has not started.
+    fn held_back_reason(&self) -> (WaitCode, String, String) {
+        match self
+            .plan_reason
+            .map(|reason| (reason.code, reason.text.to_string()))
+        {
             Some((WaitCode::Policy, text)) => (
                 WaitCode::Policy,
                 text,
                 "another decision of the policy".to_owned(),
             ),
             Some((WaitCode::Priority, text)) => {
-                let unblock =
+                let remedy =
                     "the start of the job ahead, or an enforced time limit that ends before it";
-                (WaitCode::Priority, text, unblock.to_owned())
+                (WaitCode::Priority, text, remedy.to_owned())
             }
             _ => starts_next_round("it fits and has not been scheduled yet"),
         }
     }
 
-    /// Such as `the end of job 17, at the latest in about 5 min by time limits; or 2 more free GPUs on n3`.
-    fn unblock(&self, capacity: &Capacity, shape: &Shape<'_>, told: &HeadReservation) -> String {
-        let mut text = match told.waits_for.as_slice() {
+    /// Returns text such as `the end of job 17, at the latest in about 5 min by time limits; or 2 more free GPUs on
+    /// n3`.
+    fn describe_remedy(
+        &self,
+        capacity: &ClusterCapacity,
+        shape: &RequestShape<'_>,
+        reservation: &BackfillReservation,
+    ) -> String {
+        let mut text = match reservation.waits_for.as_slice() {
             [] => "reaching the head of the queue".to_owned(),
-            jobs => format!("the end of {}", reason::jobs(jobs)),
+            jobs => format!("the end of {}", reason::list_jobs(jobs)),
         };
-        if let Some(start_ms) = told.start_ms {
-            let wait = reason::about(start_ms.saturating_sub(self.now_ms));
-            let mut awaited = told.waits_for.iter().filter_map(|id| self.state.job(*id));
+        if let Some(start_ms) = reservation.start_ms {
+            let wait = reason::format_about(start_ms.saturating_sub(self.now_ms));
+            let mut awaited = reservation
+                .waits_for
+                .iter()
+                .filter_map(|id| self.state.job(*id));
             text += &if awaited.clone().any(|job| job.spec.expected_ms > 0) {
                 format!(", expected in {wait} by stated runtimes")
             } else if awaited.any(|job| job.spec.time_limit_ms > 0) {
@@ -492,23 +563,23 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         }
         if let [group] = shape.groups
             && group.min_workers == 1
-            && let Some((seat, free)) = reason::best_seat(capacity, shape)
+            && let Some((node, free)) = reason::best_node(capacity, shape)
             && let Some(missing @ 1..) = group.resources.devices().checked_sub(u32::from(free))
         {
             text = format!(
                 "{text}; or {missing} more free {} on {}",
                 reason::plural("GPU", missing),
-                seat.name()
+                node.name()
             );
         }
         text
     }
 }
 
-fn starts_next_round(what: &str) -> (WaitCode, String, String) {
+fn starts_next_round(text: &str) -> (WaitCode, String, String) {
     (
         WaitCode::Priority,
-        what.to_owned(),
+        text.to_owned(),
         "the next scheduling round".to_owned(),
     )
 }

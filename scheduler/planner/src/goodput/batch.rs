@@ -1,4 +1,4 @@
-//! Which batch a job runs best with.
+//! Chooses the batch size that maximises a job's goodput.
 //!
 //! Source: Qiao et al., OSDI 2021, section 3.3 (goodput is throughput times efficiency, maximised over the batch), with the
 //! grid and the rules of gradient accumulation of the Sia artifact (SOSP 2023): 50 batches in geometric steps, and at
@@ -7,51 +7,54 @@
 use super::noise::GradientNoise;
 use super::throughput::{LocalBatch, ThroughputModel};
 
-/// Batches tried, in geometric steps.
-const TRIED: u32 = 50;
-/// Slack of the roundings up, so that an exact quotient stays what it is.
-const SLACK: f64 = 1e-8;
+/// Number of batch sizes tried, spaced geometrically.
+const GRID_POINTS: u32 = 50;
+/// Tolerance that keeps an exact quotient from being rounded up.
+const CEIL_EPSILON: f64 = 1e-8;
 
-/// What a job's batch may be.
+/// The batch sizes that a job allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BatchLimits {
-    /// Batch of all workers that the job begins with; efficiency is relative to it.
-    pub first: u32,
-    /// Largest batch of all workers.
-    pub most: u32,
+    /// The initial global batch size, to which statistical efficiency is relative.
+    #[serde(rename = "first")]
+    pub initial: u32,
+    /// Largest batch of all workers together.
+    #[serde(rename = "most")]
+    pub max_global: u32,
     /// Smallest micro-batch of a worker.
-    pub local_least: u32,
+    #[serde(rename = "local_least")]
+    pub min_local: u32,
     /// Largest micro-batch of a worker, as its memory allows.
-    pub local_most: u32,
-    /// True if the batch is always `most`.
+    #[serde(rename = "local_most")]
+    pub max_local: u32,
+    /// True if the global batch size is always `max_global`.
     pub fixed: bool,
 }
 
-/// A batch with what it yields.
+/// A batch configuration and its goodput.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BatchChoice {
-    /// Samples per second that count as much as those of the first batch; 0 if no batch within the limits exists.
+    /// Samples per second, weighted by statistical efficiency. 0 if no batch is within the limits.
     pub goodput: f64,
-    /// What each worker does.
     pub batch: LocalBatch,
 }
 
-/// How a batch of all workers is divided: micro-batches as large as fits.
-pub fn divide(global: f64, workers: u32, first: u32, local_most: u32) -> LocalBatch {
+/// Splits a global batch into per-worker micro-batches that are as large as memory allows.
+pub fn split_batch(global: f64, workers: u32, initial: u32, max_local: u32) -> LocalBatch {
     let local = global / f64::from(workers.max(1));
-    let mut accumulated = (local / f64::from(local_most.max(1)) - SLACK).ceil() - 1.0;
-    if workers == 1 && local > f64::from(first) + SLACK {
+    let mut accumulated = (local / f64::from(max_local.max(1)) - CEIL_EPSILON).ceil() - 1.0;
+    if workers == 1 && local > f64::from(initial) + CEIL_EPSILON {
         accumulated = accumulated.max(1.0);
     }
     let accumulated = accumulated.max(0.0);
-    let samples = (local / (accumulated + 1.0) - SLACK).ceil();
+    let samples = (local / (accumulated + 1.0) - CEIL_EPSILON).ceil();
     LocalBatch {
         samples: samples as u32,
         accumulated: accumulated as u32,
     }
 }
 
-/// The best batch of so many workers on so many nodes; of equally good ones the first.
+/// Returns the batch with the highest goodput for this many nodes and workers. Ties go to the first one tried.
 pub fn best_batch(
     model: &ThroughputModel,
     noise: GradientNoise,
@@ -59,40 +62,45 @@ pub fn best_batch(
     nodes: u32,
     workers: u32,
 ) -> BatchChoice {
-    let most = f64::from(limits.most);
-    let least = match limits.fixed {
-        true => most,
-        false => f64::from(limits.first.max(limits.local_least.saturating_mul(workers))),
+    let max_global = f64::from(limits.max_global);
+    let min_global = match limits.fixed {
+        true => max_global,
+        false => f64::from(limits.initial.max(limits.min_local.saturating_mul(workers))),
     };
-    let step = ((most / least).ln() / f64::from(TRIED - 1)).exp();
-    let mut tried: Vec<(LocalBatch, f64)> = Vec::with_capacity(TRIED as usize);
-    let mut global = least;
-    for turn in 0..TRIED {
-        if turn == TRIED - 1 {
-            global = most;
+    let ratio = ((max_global / min_global).ln() / f64::from(GRID_POINTS - 1)).exp();
+    let mut candidates: Vec<(LocalBatch, f64)> = Vec::with_capacity(GRID_POINTS as usize);
+    let mut global = min_global;
+    for point in 0..GRID_POINTS {
+        if point == GRID_POINTS - 1 {
+            global = max_global;
         }
-        let batch = divide(global, workers, limits.first, limits.local_most);
-        global *= step;
-        if tried.last().is_none_or(|(last, _)| *last != batch) {
-            tried.push((batch, worth(noise, limits, workers, batch)));
+        let batch = split_batch(global, workers, limits.initial, limits.max_local);
+        global *= ratio;
+        if candidates.last().is_none_or(|(last, _)| *last != batch) {
+            candidates.push((batch, effective_samples(noise, limits, workers, batch)));
         }
     }
     let synchronise_s = model.synchronise_s(nodes, workers);
-    // Exact times are dear. No batch takes less than this, so most are out of the question once one is known.
-    let at_most = |(batch, worth): &(LocalBatch, f64)| worth / model.least_s(synchronise_s, *batch);
+    // Exact step times are expensive to compute, so prune candidates with a cheap upper bound on goodput.
+    let upper_bound = |(batch, samples): &(LocalBatch, f64)| {
+        samples / model.min_iteration_s(synchronise_s, *batch)
+    };
     let goodput =
-        |(batch, worth): &(LocalBatch, f64)| worth / model.iteration_s(nodes, workers, *batch);
-    let hopeful = tried
+        |(batch, samples): &(LocalBatch, f64)| samples / model.iteration_s(nodes, workers, *batch);
+    let most_promising = candidates
         .iter()
-        .max_by(|a, b| at_most(a).total_cmp(&at_most(b)));
-    let reached = hopeful.map_or(0.0, goodput);
+        .max_by(|a, b| upper_bound(a).total_cmp(&upper_bound(b)));
+    let lower_bound = most_promising.map_or(0.0, goodput);
     let mut best: Option<BatchChoice> = None;
-    for one in tried.iter().filter(|one| at_most(one) >= reached) {
-        let goodput = goodput(one);
+    for candidate in candidates
+        .iter()
+        .filter(|candidate| upper_bound(candidate) >= lower_bound)
+    {
+        let goodput = goodput(candidate);
         if best.is_none_or(|best| goodput > best.goodput) {
             best = Some(BatchChoice {
                 goodput,
-                batch: one.0,
+                batch: candidate.0,
             });
         }
     }
@@ -105,13 +113,18 @@ pub fn best_batch(
     })
 }
 
-/// Samples of the first batch that an update at this one is worth; 0 if memory does not hold it.
-fn worth(noise: GradientNoise, limits: &BatchLimits, workers: u32, batch: LocalBatch) -> f64 {
-    if !(limits.local_least..=limits.local_most).contains(&batch.samples) {
+/// Returns the progress of one update in samples at the initial batch size, or 0 if the micro-batch is out of bounds.
+fn effective_samples(
+    noise: GradientNoise,
+    limits: &BatchLimits,
+    workers: u32,
+    batch: LocalBatch,
+) -> f64 {
+    if !(limits.min_local..=limits.max_local).contains(&batch.samples) {
         return 0.0;
     }
-    let first = f64::from(limits.first);
-    first * noise.gain(batch.global(workers) / first)
+    let initial = f64::from(limits.initial);
+    initial * noise.gain(batch.global(workers) / initial)
 }
 
 #[cfg(test)]
@@ -119,10 +132,10 @@ mod tests {
     use super::*;
 
     const LIMITS: BatchLimits = BatchLimits {
-        first: 128,
-        most: 4096,
-        local_least: 32,
-        local_most: 1024,
+        initial: 128,
+        max_global: 4096,
+        min_local: 32,
+        max_local: 1024,
         fixed: false,
     };
 
@@ -151,41 +164,41 @@ mod tests {
     }
 
     #[test]
-    fn a_single_worker_accumulates_beyond_the_first_batch() {
-        assert_eq!(divide(128.0, 1, 128, 1024), local(128, 0));
-        assert_eq!(divide(256.0, 1, 128, 1024), local(128, 1));
-        assert_eq!(divide(4096.0, 1, 128, 1024), local(1024, 3));
-        assert_eq!(divide(256.0, 2, 128, 1024), local(128, 0));
-        assert_eq!(divide(4096.0, 2, 128, 1000), local(683, 2));
+    fn single_worker_accumulates_above_initial_batch() {
+        assert_eq!(split_batch(128.0, 1, 128, 1024), local(128, 0));
+        assert_eq!(split_batch(256.0, 1, 128, 1024), local(128, 1));
+        assert_eq!(split_batch(4096.0, 1, 128, 1024), local(1024, 3));
+        assert_eq!(split_batch(256.0, 2, 128, 1024), local(128, 0));
+        assert_eq!(split_batch(4096.0, 2, 128, 1000), local(683, 2));
     }
 
     #[test]
-    fn dear_synchronisation_asks_for_larger_batches() {
+    fn costly_synchronisation_favours_larger_batches() {
         let cheap = best_batch(&model(0.0), NOISY, &LIMITS, 2, 8);
-        let dear = best_batch(&model(5.0), NOISY, &LIMITS, 2, 8);
-        assert!(dear.batch.global(8) > cheap.batch.global(8));
-        assert_eq!(dear.batch.global(8), 4096.0);
-        assert!(dear.goodput < cheap.goodput);
+        let costly = best_batch(&model(5.0), NOISY, &LIMITS, 2, 8);
+        assert!(costly.batch.global(8) > cheap.batch.global(8));
+        assert_eq!(costly.batch.global(8), 4096.0);
+        assert!(costly.goodput < cheap.goodput);
     }
 
     #[test]
-    fn the_best_is_at_least_as_good_as_both_ends() {
+    fn best_batch_is_no_worse_than_range_ends() {
         let limits = LIMITS;
         for workers in [1, 2, 4, 16] {
             let best = best_batch(&model(0.05), NOISY, &limits, 1, workers);
-            for global in [f64::from(limits.first.max(32 * workers)), 4096.0] {
-                let batch = divide(global, workers, limits.first, limits.local_most);
-                let worth = worth(NOISY, &limits, workers, batch);
-                assert!(best.goodput >= worth / model(0.05).iteration_s(1, workers, batch));
+            for global in [f64::from(limits.initial.max(32 * workers)), 4096.0] {
+                let batch = split_batch(global, workers, limits.initial, limits.max_local);
+                let samples = effective_samples(NOISY, &limits, workers, batch);
+                assert!(best.goodput >= samples / model(0.05).iteration_s(1, workers, batch));
             }
         }
     }
 
     #[test]
-    fn a_fixed_batch_stays() {
+    fn fixed_batch_is_kept() {
         let limits = BatchLimits {
             fixed: true,
-            most: 1000,
+            max_global: 1000,
             ..LIMITS
         };
         let best = best_batch(&model(0.05), NOISY, &limits, 1, 4);
@@ -193,9 +206,9 @@ mod tests {
     }
 
     #[test]
-    fn more_workers_than_the_batch_can_feed_yield_nothing() {
+    fn goodput_is_zero_if_fixed_batch_is_too_small_for_workers() {
         let limits = BatchLimits {
-            most: 128,
+            max_global: 128,
             ..LIMITS
         };
         let first_only = best_batch(&model(0.05), NOISY, &limits, 2, 8);

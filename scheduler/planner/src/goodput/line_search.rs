@@ -3,278 +3,307 @@
 //! Source: Moré and Thuente, "Line search algorithms with guaranteed sufficient decrease", ACM Transactions on Mathematical
 //! Software 20 (1994), sections 2 to 4, with the constants that L-BFGS-B 3.0 uses.
 
-/// Sufficient decrease.
-const DECREASE: f64 = 1e-3;
-/// Curvature: the slope must shrink to this share.
-const CURVATURE: f64 = 0.9;
-/// Relative width of an interval that is not worth dividing.
-const WIDTH: f64 = 0.1;
-/// How far beyond the newest step an unbracketed search goes, at least and at most.
-const FURTHER: (f64, f64) = (1.1, 4.0);
+/// The constant of the sufficient decrease (Armijo) condition.
+const DECREASE_TOLERANCE: f64 = 1e-3;
+/// The constant of the curvature condition: the slope must shrink to this fraction.
+const CURVATURE_TOLERANCE: f64 = 0.9;
+/// The relative interval width at which the search stops.
+const MIN_RELATIVE_WIDTH: f64 = 0.1;
+/// Minimum and maximum extrapolation factors while no minimum is bracketed.
+const EXTRAPOLATION: (f64, f64) = (1.1, 4.0);
 
-/// Value and slope at a step.
+/// The function's value and slope at one step length.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
+pub(super) struct LineSample {
     pub(super) step: f64,
     pub(super) value: f64,
     pub(super) slope: f64,
 }
 
-/// What to do after a sample.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Next {
-    /// Evaluate here.
+pub(super) enum LineSearchAction {
+    /// Evaluate the function at this step length.
     Try(f64),
-    /// The last step is good, or as good as it gets.
+    /// The last step meets the conditions or cannot be improved.
     Accept,
 }
 
-/// A search under way.
 #[derive(Debug)]
 pub(super) struct LineSearch {
-    start: Sample,
-    most: f64,
+    start: LineSample,
+    max_step: f64,
     bracketed: bool,
-    auxiliary: bool,
-    best: Sample,
-    other: Sample,
+    is_first_stage: bool,
+    best: LineSample,
+    other: LineSample,
     bounds: (f64, f64),
     width: f64,
-    width_before: f64,
+    previous_width: f64,
 }
 
 impl LineSearch {
-    /// From a point with this value and slope (negative), to try `step` first and nothing beyond `most`.
-    pub(super) fn new(value: f64, slope: f64, step: f64, most: f64) -> Self {
-        let start = Sample {
+    /// Starts a search from a point with this value and (negative) slope. The caller evaluates `step` first.
+    pub(super) fn new(value: f64, slope: f64, step: f64, max_step: f64) -> Self {
+        let start = LineSample {
             step: 0.0,
             value,
             slope,
         };
         Self {
             start,
-            most,
+            max_step,
             bracketed: false,
-            auxiliary: true,
+            is_first_stage: true,
             best: start,
             other: start,
-            bounds: (0.0, step + FURTHER.1 * step),
-            width: most,
-            width_before: 2.0 * most,
+            bounds: (0.0, step + EXTRAPOLATION.1 * step),
+            width: max_step,
+            previous_width: 2.0 * max_step,
         }
     }
 
-    /// Takes the sample at the step that was to be tried.
-    pub(super) fn next(&mut self, at: Sample) -> Next {
-        let descent = DECREASE * self.start.slope;
-        let enough = self.start.value + at.step * descent;
-        if self.auxiliary && at.value <= enough && at.slope >= 0.0 {
-            self.auxiliary = false;
+    /// Takes the sample at the requested step and returns what to do next.
+    pub(super) fn advance(&mut self, trial: LineSample) -> LineSearchAction {
+        let descent = DECREASE_TOLERANCE * self.start.slope;
+        let threshold = self.start.value + trial.step * descent;
+        if self.is_first_stage && trial.value <= threshold && trial.slope >= 0.0 {
+            self.is_first_stage = false;
         }
         let (low, high) = self.bounds;
-        let exhausted =
-            self.bracketed && (at.step <= low || at.step >= high || high - low <= WIDTH * high);
-        let at_most = at.step == self.most && at.value <= enough && at.slope <= descent;
-        let at_least = at.step == 0.0 && (at.value > enough || at.slope >= descent);
-        let converged = at.value <= enough && at.slope.abs() <= CURVATURE * -self.start.slope;
-        if exhausted || at_most || at_least || converged {
-            return Next::Accept;
+        let exhausted = self.bracketed
+            && (trial.step <= low || trial.step >= high || high - low <= MIN_RELATIVE_WIDTH * high);
+        let at_max =
+            trial.step == self.max_step && trial.value <= threshold && trial.slope <= descent;
+        let at_min = trial.step == 0.0 && (trial.value > threshold || trial.slope >= descent);
+        let converged = trial.value <= threshold
+            && trial.slope.abs() <= CURVATURE_TOLERANCE * -self.start.slope;
+        if exhausted || at_max || at_min || converged {
+            return LineSearchAction::Accept;
         }
-        // The first stage works on the function less the line of sufficient decrease.
-        let lowered = match self.auxiliary && at.value <= self.best.value && at.value > enough {
+        // The first stage works on the function minus the line of sufficient decrease.
+        let slope_offset = match self.is_first_stage
+            && trial.value <= self.best.value
+            && trial.value > threshold
+        {
             true => descent,
             false => 0.0,
         };
-        let step = self.interpolate(at, lowered);
+        let step = self.interpolate(trial, slope_offset);
         self.narrow(step)
     }
 
-    fn interpolate(&mut self, at: Sample, lowered: f64) -> f64 {
-        let shift = |s: Sample, by: f64| Sample {
+    fn interpolate(&mut self, trial: LineSample, slope_offset: f64) -> f64 {
+        let shift = |s: LineSample, offset: f64| LineSample {
             step: s.step,
-            value: s.value - s.step * by,
-            slope: s.slope - by,
+            value: s.value - s.step * offset,
+            slope: s.slope - offset,
         };
-        let (mut best, mut other) = (shift(self.best, lowered), shift(self.other, lowered));
-        let at = shift(at, lowered);
-        let step = trial(&mut best, &mut other, at, &mut self.bracketed, self.bounds);
-        self.best = shift(best, -lowered);
-        self.other = shift(other, -lowered);
+        let (mut best, mut other) = (
+            shift(self.best, slope_offset),
+            shift(self.other, slope_offset),
+        );
+        let trial = shift(trial, slope_offset);
+        let step = next_trial_step(
+            &mut best,
+            &mut other,
+            trial,
+            &mut self.bracketed,
+            self.bounds,
+        );
+        self.best = shift(best, -slope_offset);
+        self.other = shift(other, -slope_offset);
         step
     }
 
-    fn narrow(&mut self, mut step: f64) -> Next {
+    fn narrow(&mut self, mut step: f64) -> LineSearchAction {
         let (best, other) = (self.best.step, self.other.step);
         if self.bracketed {
-            if (other - best).abs() >= 0.66 * self.width_before {
+            if (other - best).abs() >= 0.66 * self.previous_width {
                 step = best + 0.5 * (other - best);
             }
-            self.width_before = self.width;
+            self.previous_width = self.width;
             self.width = (other - best).abs();
             self.bounds = (best.min(other), best.max(other));
         } else {
-            let beyond = step - best;
-            self.bounds = (step + FURTHER.0 * beyond, step + FURTHER.1 * beyond);
+            let distance = step - best;
+            self.bounds = (
+                step + EXTRAPOLATION.0 * distance,
+                step + EXTRAPOLATION.1 * distance,
+            );
         }
-        let mut step = step.max(0.0).min(self.most);
+        let mut step = step.max(0.0).min(self.max_step);
         let (low, high) = self.bounds;
-        if self.bracketed && (step <= low || step >= high || high - low <= WIDTH * high) {
+        if self.bracketed
+            && (step <= low || step >= high || high - low <= MIN_RELATIVE_WIDTH * high)
+        {
             step = best;
         }
-        Next::Try(step)
+        LineSearchAction::Try(step)
     }
 }
 
-/// The next step from the best one, the other end of the interval and the newest one; replaces the ends.
-fn trial(
-    best: &mut Sample,
-    other: &mut Sample,
-    at: Sample,
+/// Chooses the next step from the interval's ends and the latest sample, and updates the ends.
+fn next_trial_step(
+    best: &mut LineSample,
+    other: &mut LineSample,
+    trial: LineSample,
     bracketed: &mut bool,
     bounds: (f64, f64),
 ) -> f64 {
-    let turns = at.slope * (best.slope / best.slope.abs()) < 0.0;
-    let next = if at.value > best.value {
+    let slope_flips = trial.slope * (best.slope / best.slope.abs()) < 0.0;
+    let next = if trial.value > best.value {
         *bracketed = true;
-        let cubic = cubic_between(*best, at);
-        let run = at.step - best.step;
-        let fall = (best.value - at.value) / run + best.slope;
-        let quadratic = best.step + best.slope / fall / 2.0 * run;
+        let cubic = cubic_from_best(*best, trial);
+        let span = trial.step - best.step;
+        let fall = (best.value - trial.value) / span + best.slope;
+        let quadratic = best.step + best.slope / fall / 2.0 * span;
         match (cubic - best.step).abs() < (quadratic - best.step).abs() {
             true => cubic,
             false => cubic + (quadratic - cubic) / 2.0,
         }
-    } else if turns {
+    } else if slope_flips {
         *bracketed = true;
-        farther(at, cubic_back(at, *best), secant(at, *best))
-    } else if at.slope.abs() < best.slope.abs() {
-        flattening(*best, *other, at, *bracketed, bounds)
+        farther_step(trial, cubic_from_trial(trial, *best), secant(trial, *best))
+    } else if trial.slope.abs() < best.slope.abs() {
+        step_for_shrinking_slope(*best, *other, trial, *bracketed, bounds)
     } else if *bracketed {
-        cubic_back(at, *other)
-    } else if at.step > best.step {
+        cubic_from_trial(trial, *other)
+    } else if trial.step > best.step {
         bounds.1
     } else {
         bounds.0
     };
-    if at.value > best.value {
-        *other = at;
+    if trial.value > best.value {
+        *other = trial;
     } else {
-        if turns {
+        if slope_flips {
             *other = *best;
         }
-        *best = at;
+        *best = trial;
     }
     next
 }
 
-/// The slope keeps its sign and shrinks: the cubic may have no minimum ahead, so the secant has a say.
-fn flattening(best: Sample, other: Sample, at: Sample, bracketed: bool, bounds: (f64, f64)) -> f64 {
-    let run = best.step - at.step;
-    let theta = 3.0 * (best.value - at.value) / (at.step - best.step) + best.slope + at.slope;
-    let scale = theta.abs().max(best.slope.abs()).max(at.slope.abs());
-    let under = (theta / scale).powi(2) - best.slope / scale * (at.slope / scale);
-    let mut gamma = scale * under.max(0.0).sqrt();
-    if at.step > best.step {
+/// Chooses the step when the slope keeps its sign and shrinks. The cubic may have no minimum ahead, so the secant step
+/// is also considered.
+fn step_for_shrinking_slope(
+    best: LineSample,
+    other: LineSample,
+    trial: LineSample,
+    bracketed: bool,
+    bounds: (f64, f64),
+) -> f64 {
+    let span = best.step - trial.step;
+    let theta =
+        3.0 * (best.value - trial.value) / (trial.step - best.step) + best.slope + trial.slope;
+    let scale = theta.abs().max(best.slope.abs()).max(trial.slope.abs());
+    let discriminant = (theta / scale).powi(2) - best.slope / scale * (trial.slope / scale);
+    let mut gamma = scale * discriminant.max(0.0).sqrt();
+    if trial.step > best.step {
         gamma = -gamma;
     }
-    let ratio = (gamma - at.slope + theta) / (gamma + (best.slope - at.slope) + gamma);
+    let ratio = (gamma - trial.slope + theta) / (gamma + (best.slope - trial.slope) + gamma);
     let cubic = if ratio < 0.0 && gamma != 0.0 {
-        at.step + ratio * run
-    } else if at.step > best.step {
+        trial.step + ratio * span
+    } else if trial.step > best.step {
         bounds.1
     } else {
         bounds.0
     };
-    let secant = secant(at, best);
+    let secant = secant(trial, best);
     if bracketed {
-        let next = match (cubic - at.step).abs() < (secant - at.step).abs() {
+        let next = match (cubic - trial.step).abs() < (secant - trial.step).abs() {
             true => cubic,
             false => secant,
         };
-        let limit = at.step + 0.66 * (other.step - at.step);
-        return match at.step > best.step {
+        let limit = trial.step + 0.66 * (other.step - trial.step);
+        return match trial.step > best.step {
             true => next.min(limit),
             false => next.max(limit),
         };
     }
-    farther(at, cubic, secant).max(bounds.0).min(bounds.1)
+    farther_step(trial, cubic, secant)
+        .max(bounds.0)
+        .min(bounds.1)
 }
 
-fn farther(at: Sample, cubic: f64, secant: f64) -> f64 {
-    match (cubic - at.step).abs() > (secant - at.step).abs() {
+fn farther_step(trial: LineSample, cubic: f64, secant: f64) -> f64 {
+    match (cubic - trial.step).abs() > (secant - trial.step).abs() {
         true => cubic,
         false => secant,
     }
 }
 
-fn secant(at: Sample, best: Sample) -> f64 {
-    at.step + at.slope / (at.slope - best.slope) * (best.step - at.step)
+fn secant(trial: LineSample, best: LineSample) -> f64 {
+    trial.step + trial.slope / (trial.slope - best.slope) * (best.step - trial.step)
 }
 
-/// Minimiser of the cubic through both, `at` being the higher one.
-fn cubic_between(best: Sample, at: Sample) -> f64 {
-    let theta = 3.0 * (best.value - at.value) / (at.step - best.step) + best.slope + at.slope;
-    let scale = theta.abs().max(best.slope.abs()).max(at.slope.abs());
-    let under = (theta / scale).powi(2) - best.slope / scale * (at.slope / scale);
-    let mut gamma = scale * under.sqrt();
-    if at.step < best.step {
+/// Returns the minimiser of the cubic through both samples, where `trial` has the higher value.
+fn cubic_from_best(best: LineSample, trial: LineSample) -> f64 {
+    let theta =
+        3.0 * (best.value - trial.value) / (trial.step - best.step) + best.slope + trial.slope;
+    let scale = theta.abs().max(best.slope.abs()).max(trial.slope.abs());
+    let discriminant = (theta / scale).powi(2) - best.slope / scale * (trial.slope / scale);
+    let mut gamma = scale * discriminant.sqrt();
+    if trial.step < best.step {
         gamma = -gamma;
     }
-    let ratio = (gamma - best.slope + theta) / (gamma - best.slope + gamma + at.slope);
-    best.step + ratio * (at.step - best.step)
+    let ratio = (gamma - best.slope + theta) / (gamma - best.slope + gamma + trial.slope);
+    best.step + ratio * (trial.step - best.step)
 }
 
-/// Minimiser of the cubic through both, looking back from `at`.
-fn cubic_back(at: Sample, from: Sample) -> f64 {
-    let theta = 3.0 * (from.value - at.value) / (at.step - from.step) + from.slope + at.slope;
-    let scale = theta.abs().max(from.slope.abs()).max(at.slope.abs());
-    let under = (theta / scale).powi(2) - from.slope / scale * (at.slope / scale);
-    let mut gamma = scale * under.sqrt();
-    if at.step > from.step {
+/// Returns the minimiser of the cubic through both samples, computed relative to `trial`.
+fn cubic_from_trial(trial: LineSample, other: LineSample) -> f64 {
+    let theta =
+        3.0 * (other.value - trial.value) / (trial.step - other.step) + other.slope + trial.slope;
+    let scale = theta.abs().max(other.slope.abs()).max(trial.slope.abs());
+    let discriminant = (theta / scale).powi(2) - other.slope / scale * (trial.slope / scale);
+    let mut gamma = scale * discriminant.sqrt();
+    if trial.step > other.step {
         gamma = -gamma;
     }
-    let ratio = (gamma - at.slope + theta) / (gamma - at.slope + gamma + from.slope);
-    at.step + ratio * (from.step - at.step)
+    let ratio = (gamma - trial.slope + theta) / (gamma - trial.slope + gamma + other.slope);
+    trial.step + ratio * (other.step - trial.step)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn search(f: impl Fn(f64) -> (f64, f64), first: f64, most: f64) -> (f64, usize) {
+    fn run_search(f: impl Fn(f64) -> (f64, f64), first_step: f64, max_step: f64) -> (f64, usize) {
         let (value, slope) = f(0.0);
-        let mut search = LineSearch::new(value, slope, first, most);
-        let mut step = first;
-        for tried in 1..50 {
+        let mut search = LineSearch::new(value, slope, first_step, max_step);
+        let mut step = first_step;
+        for evaluations in 1..50 {
             let (value, slope) = f(step);
-            match search.next(Sample { step, value, slope }) {
-                Next::Accept => return (step, tried),
-                Next::Try(next) => step = next,
+            match search.advance(LineSample { step, value, slope }) {
+                LineSearchAction::Accept => return (step, evaluations),
+                LineSearchAction::Try(next) => step = next,
             }
         }
         panic!("no end of the search");
     }
 
     #[test]
-    fn a_parabola_is_left_with_a_tenth_of_its_slope_at_most() {
+    fn step_on_parabola_meets_wolfe_conditions() {
         let f = |x: f64| ((x - 3.0).powi(2), 2.0 * (x - 3.0));
-        for first in [0.001, 1.0, 100.0] {
-            let (step, tried) = search(f, first, 1e10);
+        for first_step in [0.001, 1.0, 100.0] {
+            let (step, evaluations) = run_search(f, first_step, 1e10);
             assert!(f(step).0 < f(0.0).0 && f(step).1.abs() <= 0.9 * 6.0);
-            assert!(tried < 12, "{tried} tries from {first}");
+            assert!(evaluations < 12, "{evaluations} tries from {first_step}");
         }
     }
 
     #[test]
-    fn a_function_that_only_falls_goes_as_far_as_it_may() {
-        let (step, _) = search(|x| (-x, -1.0), 1.0, 7.0);
+    fn decreasing_function_reaches_max_step() {
+        let (step, _) = run_search(|x| (-x, -1.0), 1.0, 7.0);
         assert_eq!(step, 7.0);
     }
 
     #[test]
-    fn a_kink_is_found() {
+    fn non_smooth_function_is_decreased() {
         let f = |x: f64| ((x - 2.0).abs(), (x - 2.0).signum());
-        let (step, _) = search(f, 10.0, 1e10);
+        let (step, _) = run_search(f, 10.0, 1e10);
         assert!(f(step).0 < 2.0);
     }
 }

@@ -1,9 +1,9 @@
-//! Goodput of adaptive-batch training: throughput times statistical efficiency, and what of it is known.
+//! Goodput of adaptive-batch training: throughput times statistical efficiency.
 //!
-//! A job that may change its batch runs best where the product of samples per second ([`ThroughputModel`]) and the worth
-//! of a sample ([`GradientNoise`]) is largest ([`best_batch`]). Jobs use this to choose their batch, policies to compare
-//! configurations ([`SpeedModel`], a [`Speed`](crate::estimate::Speed)). The model is fitted to what a job was seen to do
-//! ([`fit()`]).
+//! A job that can change its batch size progresses fastest where the product of samples per second
+//! ([`ThroughputModel`]) and progress per sample ([`GradientNoise`]) is largest ([`best_batch`]). Jobs use this to
+//! choose their batch size, and policies to compare configurations ([`SpeedModel`], a
+//! [`JobSpeed`](crate::estimate::JobSpeed)). The model is fitted to a job's measured steps ([`fit_throughput()`]).
 //!
 //! Sources: Qiao et al., OSDI 2021 (Pollux); Jayaram Subramanya et al., SOSP 2023 (Sia).
 
@@ -16,9 +16,9 @@ mod profile;
 mod speed_model;
 mod throughput;
 
-pub use batch::{BatchChoice, BatchLimits, best_batch, divide};
-pub use fit::{Observation, fit};
+pub use batch::{BatchChoice, BatchLimits, best_batch, split_batch};
+pub use fit::{StepObservation, fit_throughput};
 pub use noise::GradientNoise;
-pub use profile::Seen;
+pub use profile::ObservedThroughput;
 pub use speed_model::{GpuSpeedModel, SpeedModel};
-pub use throughput::{LocalBatch, NOTHING_S, ThroughputModel};
+pub use throughput::{EPSILON_S, LocalBatch, ThroughputModel};

@@ -1,42 +1,43 @@
-//! What a job was seen to do on one GPU model.
+//! A job's measured throughput on one GPU model.
 
 use std::sync::Arc;
 
-use super::fit::Observation;
+use super::fit::StepObservation;
 use super::throughput::ThroughputModel;
 
-/// Measured configurations, each once, with the model that explains them.
+/// One observation per measured configuration, and the model fitted to them.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
-    /// In the order in which they were met.
-    pub observations: Arc<Vec<Observation>>,
-    /// Fitted to all of them; `None` before the first.
+pub struct ObservedThroughput {
+    /// Observations, oldest first.
+    pub observations: Arc<Vec<StepObservation>>,
+    /// The model fitted to all observations, or `None` before the first.
     pub fitted: Option<ThroughputModel>,
 }
 
-impl Seen {
+impl ObservedThroughput {
     /// True if this configuration was measured.
-    pub fn knows(&self, nodes: u32, workers: u32, samples: u32) -> bool {
-        let same = |o: &Observation| (o.nodes, o.workers, o.samples) == (nodes, workers, samples);
-        self.observations.iter().any(same)
+    pub fn contains(&self, nodes: u32, workers: u32, samples: u32) -> bool {
+        let matches =
+            |o: &StepObservation| (o.nodes, o.workers, o.samples) == (nodes, workers, samples);
+        self.observations.iter().any(matches)
     }
 
-    /// Adds an observation and fits anew if its configuration was not known yet; true then.
-    pub fn learn(
+    /// Adds an observation and refits the model if the configuration is new. Returns whether it was.
+    pub fn record(
         &mut self,
-        new: Observation,
-        fit: impl FnOnce(&[Observation]) -> Option<ThroughputModel>,
+        observation: StepObservation,
+        fit: impl FnOnce(&[StepObservation]) -> Option<ThroughputModel>,
     ) -> bool {
-        let is_news = !self.knows(new.nodes, new.workers, new.samples);
-        if is_news {
-            Arc::make_mut(&mut self.observations).push(new);
+        let is_new = !self.contains(observation.nodes, observation.workers, observation.samples);
+        if is_new {
+            Arc::make_mut(&mut self.observations).push(observation);
             self.fitted = fit(&self.observations);
         }
-        is_news
+        is_new
     }
 
-    /// Most workers ever seen.
-    pub fn largest(&self) -> u32 {
+    /// Returns the largest worker count observed, or 0.
+    pub fn max_workers(&self) -> u32 {
         let workers = self.observations.iter().map(|o| o.workers);
         workers.max().unwrap_or(0)
     }

@@ -1,115 +1,121 @@
-//! Backfill delays neither a higher priority nor an overdue job of its queue and team, nor a team that is [`fair_share`] its fair share.
+//! Capacity holds keep backfill from delaying a higher priority or an overdue job of the same team queue, or a team
+//! that is below its [`fair_share`].
 //!
-//! Before a job starts, each waiting job that [`precedes`] it gets a hold: the nodes on which it can start soonest by the time limits of
-//! what runs, and its part of the queue's and its user's limits. The job may use these only if its own time limit ends before then.
+//! Before a job starts, each pending job that [`precedes`] it gets a hold on the nodes where it can start earliest,
+//! judged by the time limits of running jobs, and on its part of the queue and user limits. The job may use held
+//! capacity only if its own time limit ends before that start.
 //!
-//! Except against a higher priority, [predictions](crate::backfill::predicted) may stand in for time limits. Then only the first of the
-//! overdue jobs that want the same nodes has a hold, as in EASY backfill: many uncertain holds would keep most nodes idle.
+//! Except against a higher priority, [predictions](crate::backfill::predicted) may replace time limits. Then only the
+//! first of the overdue jobs that compete for the same nodes gets a hold, as in EASY backfill, since many uncertain
+//! holds would keep most nodes idle.
 //!
-//! A [promise](crate::backfill::promise) is finer, but there is only one for each class of nodes, and only if the policy wants it.
+//! A [backfill reservation](crate::backfill::reservation) is finer-grained, but there is only one per node class, and
+//! only if the policy enables it.
 
 mod fair_share;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::command::Bundle;
-use berth_state::teams::LaneKey;
-use berth_state::{BackfillPhase, Job, Turns};
+use berth_state::command::PlanBundle;
+use berth_state::teams::TeamQueueKey;
+use berth_state::{BackfillPhase, Job, PendingCursor};
 use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
-use crate::backfill::predicted::{BackfillGap, trust_in};
-use crate::backfill::release::{self, Trust};
-use crate::capacity::Leeway;
+use crate::backfill::predicted::{BackfillGap, runtime_source_for};
+use crate::backfill::release::{self, RuntimeSource};
+use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
-use crate::policy::View;
-use crate::round::Round;
+use crate::policy::ClusterSnapshot;
+use crate::round::SchedulingRound;
 
-/// Most jobs of one queue for which nodes are searched. Further ones hold the GPUs of all nodes that suit them.
+/// Maximum number of node searches per team queue. Further jobs hold the GPUs of all matching nodes.
 const MAX_SEARCHES: usize = 32;
 
-/// What is kept for one waiting job.
-struct Hold<'a> {
+/// Capacity set aside for one pending job.
+struct CapacityHold<'a> {
     job: &'a Job,
     shape: ShapeId,
-    scope: Scope,
-    /// Ascending.
+    scope: HoldScope,
+    /// The held nodes, sorted.
     nodes: Vec<NodeId>,
-    /// Where the job would sit on them.
-    hosts: Vec<TaskPlacement>,
+    /// The job's intended placement on the held nodes.
+    placements: Vec<TaskPlacement>,
     milligpu: u64,
     /// When the job can start, if that is known.
     start_ms: Option<u64>,
     phase: BackfillPhase,
-    /// If it holds against the teams or users who have had more.
-    deficit: Option<fair_share::Deficit<'a>>,
+    /// Set for a fair-share hold, which applies to teams or users with higher usage.
+    deficit: Option<fair_share::ShareDeficit<'a>>,
 }
 
-impl Hold<'_> {
+impl CapacityHold<'_> {
     fn gap(&self) -> BackfillGap {
         BackfillGap {
             start_ms: self.start_ms,
-            trust: trust_in(self.phase),
+            source: runtime_source_for(self.phase),
             phase: self.phase,
-            pending_since_ms: super::overload::queued_ms(self.job),
+            pending_since_ms: super::overload::queued_since_ms(self.job),
         }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    /// Whole nodes, and limits.
+enum HoldScope {
+    /// Holds whole nodes and limit headroom.
     Nodes,
-    /// Nodes and limits, against jobs with GPUs.
+    /// Holds nodes and limit headroom, but only against jobs with GPUs.
     Gpus,
-    /// Limits alone, since a promise keeps its nodes.
+    /// Holds only limit headroom, since a backfill reservation protects the nodes.
     Limits,
-    /// Its user's limit, for which it waits. If time limits tell until when, also nodes against lower priorities.
+    /// Holds the user limit that the job waits for. If time limits bound that wait, also holds nodes against lower
+    /// priorities.
     User,
 }
 
-/// The holds of a round; made when a job is about to pass others.
+/// The holds of a round, created lazily when a job is about to overtake others.
 #[derive(Default)]
-pub(crate) struct Holds<'a> {
-    all: Vec<Hold<'a>>,
-    queues: BTreeMap<LaneKey<'a>, Unheld<'a>>,
-    owed: fair_share::Owed<'a>,
-    /// The jobs of the bundle under trial, which hold nothing against each other.
-    pub(crate) served: Vec<JobId>,
+pub(crate) struct CapacityHolds<'a> {
+    all: Vec<CapacityHold<'a>>,
+    queues: BTreeMap<TeamQueueKey<'a>, HoldCandidates<'a>>,
+    fair_share: fair_share::FairShareHolds<'a>,
+    /// The jobs of the bundle being tried, whose holds do not apply to each other.
+    pub(crate) exempt: Vec<JobId>,
 }
 
-impl Holds<'_> {
+impl CapacityHolds<'_> {
     pub(crate) fn gaps(&self) -> impl Iterator<Item = (JobId, BackfillGap)> {
         self.all.iter().map(|hold| (hold.job.id, hold.gap()))
     }
 }
 
-/// The waiting jobs of a queue that were not looked at yet.
-struct Unheld<'a> {
-    by_priority: Turns<'a>,
-    /// `by_priority` has the lines whose first job has a higher priority than this.
+/// The pending jobs of a team queue that have not yet been considered for a hold.
+struct HoldCandidates<'a> {
+    by_priority: PendingCursor<'a>,
+    /// `by_priority` contains the request groups whose head has a priority above this.
     loaded_above: i32,
-    overdue: Turns<'a>,
+    overdue: PendingCursor<'a>,
     seen: BTreeSet<JobId>,
     searches: usize,
-    /// Sets of classes whose GPUs are held altogether.
-    closed: BTreeSet<Vec<u32>>,
-    /// Shapes and users whose further jobs can only take the place of one that has a hold.
+    /// Sets of node classes whose GPUs are all held.
+    closed_classes: BTreeSet<Vec<u32>>,
+    /// (shape, user) pairs whose further jobs could only run in place of one that has a hold.
     saturated: BTreeSet<(usize, &'a str)>,
-    /// The priority of the overdue jobs that take turns at a hold, and the classes of nodes that have one.
+    /// The priority of the overdue jobs that share one hold per node class. `overdue_classes` lists the classes that
+    /// have one.
     overdue_priority: Option<i32>,
     overdue_classes: BTreeSet<u32>,
 }
 
-/// A line of [`Unheld`] whose first job was taken.
+/// The request group in [`HoldCandidates`] whose head was just popped.
 #[derive(Clone, Copy)]
-enum Line {
+enum CursorGroup {
     ByPriority(usize),
     Overdue(usize),
 }
 
 /// True if `job` must not delay `waiting`.
-fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
+fn precedes(view: &ClusterSnapshot, waiting: &Job, job: &Job) -> bool {
     let state = &view.state;
     let is_overdue = || {
         job.replica.is_none()
@@ -117,20 +123,24 @@ fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
             && state.is_overdue(waiting, view.now_ms)
     };
     (waiting.spec.priority > job.spec.priority || is_overdue())
-        && state.lane_of(&waiting.spec) == state.lane_of(&job.spec)
+        && state.team_queue_of(&waiting.spec) == state.team_queue_of(&job.spec)
 }
 
-impl<'a> Unheld<'a> {
-    fn move_up(&mut self, line: Option<Line>) {
-        match line {
-            Some(Line::ByPriority(line)) => self.by_priority.move_up(line),
-            Some(Line::Overdue(line)) => self.overdue.move_up(line),
+impl<'a> HoldCandidates<'a> {
+    fn advance(&mut self, group: Option<CursorGroup>) {
+        match group {
+            Some(CursorGroup::ByPriority(group)) => self.by_priority.advance(group),
+            Some(CursorGroup::Overdue(group)) => self.overdue.advance(group),
             None => {}
         }
     }
 
-    /// The next job that precedes `job`, with its line if the caller may move that up.
-    fn next(&mut self, view: &'a View, job: &Job) -> Option<(&'a Job, Option<Line>)> {
+    /// Pops the next job that precedes `job`, with its request group if the caller may advance that.
+    fn next_preceding(
+        &mut self,
+        view: &'a ClusterSnapshot,
+        job: &Job,
+    ) -> Option<(&'a Job, Option<CursorGroup>)> {
         loop {
             let higher = self
                 .by_priority
@@ -145,55 +155,57 @@ impl<'a> Unheld<'a> {
                 .peek()
                 .and_then(|key| view.state.job(key.job))
                 .map(AsRef::as_ref);
-            let (next, line) = match overdue.filter(is_next) {
+            let (next, group) = match overdue.filter(is_next) {
                 Some(overdue) => (
                     overdue,
-                    self.overdue.pop().map(|(_, line)| Line::Overdue(line)),
+                    self.overdue
+                        .pop()
+                        .map(|(_, group)| CursorGroup::Overdue(group)),
                 ),
                 None => {
-                    let (key, line) = higher.and_then(|_| self.by_priority.pop())?;
-                    let goes_on =
-                        self.closed.is_empty() || !self.by_priority.asked(line).is_plain();
+                    let (key, group) = higher.and_then(|_| self.by_priority.pop())?;
+                    let can_advance = self.closed_classes.is_empty()
+                        || !self.by_priority.request_key(group).is_plain();
                     (
                         &**view.state.job(key.job)?,
-                        goes_on.then_some(Line::ByPriority(line)),
+                        can_advance.then_some(CursorGroup::ByPriority(group)),
                     )
                 }
             };
             if self.seen.insert(next.id) {
-                return Some((next, line));
+                return Some((next, group));
             }
-            self.move_up(line);
+            self.advance(group);
         }
     }
 }
 
-impl<'a> Round<'a> {
+impl<'a> SchedulingRound<'a> {
     /// True if `job` must not delay the job of a hold.
-    fn is_behind(&self, job: &Job, hold: &Hold<'_>) -> bool {
+    fn must_yield_to(&self, job: &Job, hold: &CapacityHold<'_>) -> bool {
         match &hold.deficit {
-            Some(deficit) => self.owes_held(job, hold.job, deficit),
+            Some(deficit) => self.must_yield_for_deficit(job, hold.job, deficit),
             None => precedes(self.view, hold.job, job),
         }
     }
 
-    /// Makes the holds of all jobs that precede this one.
-    pub(crate) fn hold_ahead_of(&mut self, job: &Job) {
+    /// Creates holds for all jobs that precede `job`.
+    pub(crate) fn add_holds_ahead_of(&mut self, job: &Job) {
         let (view, state) = (self.view, &self.view.state);
-        let lane = state.lane_of(&job.spec);
+        let team_queue = state.team_queue_of(&job.spec);
         if self
             .holds
             .queues
-            .get(&lane)
-            .is_some_and(|unheld| unheld.overdue_priority > Some(job.spec.priority))
+            .get(&team_queue)
+            .is_some_and(|candidates| candidates.overdue_priority > Some(job.spec.priority))
         {
-            // Against this job, each of those needs a hold by time limits.
-            let served = std::mem::take(&mut self.holds.served);
+            // Against this lower priority, each overdue job needs its own hold based on time limits.
+            let exempt = std::mem::take(&mut self.holds.exempt);
             self.drop_holds();
-            self.holds.served = served;
+            self.holds.exempt = exempt;
         }
-        self.hold_for_teams_behind(job);
-        self.hold_for_users_behind(job);
+        self.hold_for_underserved_teams(job);
+        self.hold_for_underserved_users(job);
         let is_outranked = state
             .pending
             .get_min()
@@ -201,63 +213,69 @@ impl<'a> Round<'a> {
         if !state.has_guarantees() || !is_outranked && self.index.overdue(state).next().is_none() {
             return;
         }
-        let mut unheld = self.holds.queues.remove(&lane).unwrap_or_else(|| Unheld {
-            by_priority: Turns::default(),
-            loaded_above: i32::MAX,
-            overdue: Turns::of(self.overdue_lines_of(lane), None),
-            seen: BTreeSet::new(),
-            searches: 0,
-            closed: BTreeSet::new(),
-            saturated: BTreeSet::new(),
-            overdue_priority: None,
-            overdue_classes: BTreeSet::new(),
-        });
-        if job.spec.priority < unheld.loaded_above
-            && let Some(pending) = self.pending_in(lane)
+        let mut candidates =
+            self.holds
+                .queues
+                .remove(&team_queue)
+                .unwrap_or_else(|| HoldCandidates {
+                    by_priority: PendingCursor::default(),
+                    loaded_above: i32::MAX,
+                    overdue: PendingCursor::new(self.overdue_groups_of(team_queue), None),
+                    seen: BTreeSet::new(),
+                    searches: 0,
+                    closed_classes: BTreeSet::new(),
+                    saturated: BTreeSet::new(),
+                    overdue_priority: None,
+                    overdue_classes: BTreeSet::new(),
+                });
+        if job.spec.priority < candidates.loaded_above
+            && let Some(pending) = self.pending_in(team_queue)
         {
             pending
-                .lines_with(job.spec.priority + 1..=unheld.loaded_above)
-                .for_each(|line| unheld.by_priority.push(line));
-            unheld.loaded_above = job.spec.priority;
+                .groups_with_priority(job.spec.priority + 1..=candidates.loaded_above)
+                .for_each(|group| candidates.by_priority.push(group));
+            candidates.loaded_above = job.spec.priority;
         }
-        while let Some((waiting, line)) = unheld.next(view, job) {
-            let shape = self.contender(waiting);
+        while let Some((waiting, group)) = candidates.next_preceding(view, job) {
+            let shape = self.contending_shape(waiting);
             let hold = shape.and_then(|shape| match waiting.spec.priority > job.spec.priority {
-                true => self.hold_for(waiting, shape, BackfillPhase::Strict, &mut unheld),
-                false => self.hold_for_overdue(waiting, shape, &mut unheld),
+                true => self.hold_for(waiting, shape, BackfillPhase::Strict, &mut candidates),
+                false => self.hold_for_overdue(waiting, shape, &mut candidates),
             });
-            // Equal jobs behind one that needs no hold of its own need none either.
-            let needs_none = match shape {
-                Some(shape) => hold.is_none() && self.speaks_for_line(waiting, shape),
-                None => self.is_line_shut_out(waiting) || self.is_line_at_team_limit(waiting),
+            // If a job needs no hold, neither does the rest of its request group.
+            let skips_group = match shape {
+                Some(shape) => hold.is_none() && self.represents_request_group(waiting, shape),
+                None => {
+                    self.group_awaits_reservation(waiting) || self.is_group_at_team_limit(waiting)
+                }
             };
-            unheld.move_up(line.filter(|_| !needs_none));
+            candidates.advance(group.filter(|_| !skips_group));
             self.holds.all.extend(hold);
         }
-        self.holds.queues.insert(lane, unheld);
+        self.holds.queues.insert(team_queue, candidates);
     }
 
     fn hold_for_overdue(
         &mut self,
         job: &'a Job,
         shape: ShapeId,
-        unheld: &mut Unheld<'a>,
-    ) -> Option<Hold<'a>> {
+        candidates: &mut HoldCandidates<'a>,
+    ) -> Option<CapacityHold<'a>> {
         let phase = self.backfill_phase(job);
-        if phase == BackfillPhase::Strict || self.queues.at_user_limit(&job.spec).is_some() {
-            return self.hold_for(job, shape, BackfillPhase::Strict, unheld);
+        if phase == BackfillPhase::Strict || self.queues.user_limit_reason(&job.spec).is_some() {
+            return self.hold_for(job, shape, BackfillPhase::Strict, candidates);
         }
-        unheld.overdue_priority = Some(job.spec.priority);
+        candidates.overdue_priority = Some(job.spec.priority);
         if self
             .shapes
             .get(shape)
             .classes()
-            .all(|class| unheld.overdue_classes.contains(&class))
+            .all(|class| candidates.overdue_classes.contains(&class))
         {
             return None;
         }
-        let hold = self.hold_for(job, shape, phase, unheld)?;
-        unheld
+        let hold = self.hold_for(job, shape, phase, candidates)?;
+        candidates
             .overdue_classes
             .extend(self.shapes.get(shape).classes());
         Some(hold)
@@ -268,60 +286,65 @@ impl<'a> Round<'a> {
         job: &'a Job,
         shape: ShapeId,
         phase: BackfillPhase,
-        unheld: &mut Unheld<'a>,
-    ) -> Option<Hold<'a>> {
-        let milligpu = self.shapes.get(shape).least_milligpu();
-        let kind = (shape.index(), job.spec.user.as_str());
-        if unheld.saturated.contains(&kind) || self.is_saturated(job, shape, false) {
-            unheld.saturated.insert(kind);
+        candidates: &mut HoldCandidates<'a>,
+    ) -> Option<CapacityHold<'a>> {
+        let milligpu = self.shapes.get(shape).min_milligpu();
+        let key = (shape.index(), job.spec.user.as_str());
+        if candidates.saturated.contains(&key) || self.is_saturated(job, shape, false) {
+            candidates.saturated.insert(key);
             return None;
         }
-        let mut hold = Hold {
+        let mut hold = CapacityHold {
             job,
             shape,
-            scope: Scope::Limits,
+            scope: HoldScope::Limits,
             nodes: Vec::new(),
-            hosts: Vec::new(),
+            placements: Vec::new(),
             milligpu,
             start_ms: None,
             phase,
             deficit: None,
         };
-        if self.queues.at_user_limit(&job.spec).is_some() {
+        if self.queues.user_limit_reason(&job.spec).is_some() {
             return self.hold_at_user_limit(hold);
         }
-        unheld.searches += 1;
-        if unheld.searches > MAX_SEARCHES {
+        candidates.searches += 1;
+        if candidates.searches > MAX_SEARCHES {
             let classes = Vec::from_iter(self.shapes.get(shape).classes());
-            unheld.closed.insert(classes.clone()).then_some(())?;
-            let seats = self
+            candidates
+                .closed_classes
+                .insert(classes.clone())
+                .then_some(())?;
+            let nodes = self
                 .capacity
-                .seats
+                .nodes
                 .iter()
-                .filter(|seat| classes.binary_search(&seat.class).is_ok());
-            hold.nodes = seats.map(|seat| seat.id).collect();
+                .filter(|node| classes.binary_search(&node.class).is_ok());
+            hold.nodes = nodes.map(|node| node.id).collect();
             hold.scope = if milligpu > 0 {
-                Scope::Gpus
+                HoldScope::Gpus
             } else {
-                Scope::Nodes
+                HoldScope::Nodes
             };
-            // None of the jobs that it stands for starts before something ends.
+            // None of the jobs that this hold represents can start before the first release.
             hold.start_ms = self
-                .coming_releases(Trust::Enforced)
+                .upcoming_releases(RuntimeSource::Enforced)
                 .next()
-                .and_then(|first| first.when.at_ms());
+                .and_then(|first| first.time.at_ms());
         } else {
-            hold.start_ms = self.relief(job, milligpu, trust_in(phase)).at_ms;
-            self.find_nodes(&mut hold)?;
+            hold.start_ms = self
+                .limit_wait(job, milligpu, runtime_source_for(phase))
+                .ends_ms;
+            self.find_hold_nodes(&mut hold)?;
         }
         Some(hold)
     }
 
-    fn hold_at_user_limit(&mut self, mut hold: Hold<'a>) -> Option<Hold<'a>> {
+    fn hold_at_user_limit(&mut self, mut hold: CapacityHold<'a>) -> Option<CapacityHold<'a>> {
         let (job, milligpu) = (hold.job, hold.milligpu);
-        // One is enough: it takes all that the limit leaves.
-        let is_same = |other: &Hold<'_>| {
-            other.scope == Scope::User
+        // One hold per user is enough, since it takes all headroom under the limit.
+        let is_same = |other: &CapacityHold<'_>| {
+            other.scope == HoldScope::User
                 && other.job.spec.user == job.spec.user
                 && other.job.spec.queue == job.spec.queue
                 && other.job.spec.team() == job.spec.team()
@@ -329,71 +352,75 @@ impl<'a> Round<'a> {
         if self.holds.all.iter().any(is_same) {
             return None;
         }
-        let relief = self.relief(job, milligpu, Trust::Enforced);
-        hold.start_ms = relief.at_ms;
-        if relief.at_ms.is_some() && !relief.frees_its_place && self.holds.all.len() < MAX_SEARCHES
+        let limit_wait = self.limit_wait(job, milligpu, RuntimeSource::Enforced);
+        hold.start_ms = limit_wait.ends_ms;
+        if limit_wait.ends_ms.is_some()
+            && !limit_wait.frees_same_shape
+            && self.holds.all.len() < MAX_SEARCHES
         {
-            self.find_nodes(&mut hold);
+            self.find_hold_nodes(&mut hold);
         }
-        hold.scope = Scope::User;
+        hold.scope = HoldScope::User;
         Some(hold)
     }
 
-    /// True if as many equal jobs have holds as limits and GPUs ever let run at once.
-    fn is_saturated(&self, job: &Job, shape: ShapeId, is_owed: bool) -> bool {
-        let is_equal = |hold: &&Hold<'_>| {
+    /// True if as many equal jobs have holds as the limits and GPUs could ever run at once.
+    fn is_saturated(&self, job: &Job, shape: ShapeId, for_fair_share: bool) -> bool {
+        let is_equal = |hold: &&CapacityHold<'_>| {
             hold.shape == shape
-                && hold.deficit.is_some() == is_owed
+                && hold.deficit.is_some() == for_fair_share
                 && hold.job.spec.team() == job.spec.team()
                 && (&hold.job.spec.user, &hold.job.spec.queue) == (&job.spec.user, &job.spec.queue)
         };
         let equal = self.holds.all.iter().filter(is_equal).count() as u64;
         let request = self.shapes.get(shape);
-        let most_milligpu = || {
+        let max_milligpu = || {
             let classes = request
                 .classes()
                 .map(|class| &self.capacity.classes[class as usize]);
             let gpus: usize = classes
-                .map(|class| class.nodes as usize * class.spec.gpus.len())
+                .map(|class| class.node_count as usize * class.spec.gpus.len())
                 .sum();
-            (gpus as u64 * u64::from(MILLI)).min(self.queues.ceiling(&job.spec))
+            (gpus as u64 * u64::from(MILLI)).min(self.queues.max_milligpu(&job.spec))
         };
         equal > 0
             && (equal >= self.queues.free_job_slots(&job.spec)
-                || (equal + 1) * request.least_milligpu() > most_milligpu())
+                || (equal + 1) * request.min_milligpu() > max_milligpu())
     }
 
-    /// Beside the nodes of earlier holds, or else on them once those jobs have ended.
-    fn find_nodes(&mut self, hold: &mut Hold<'a>) -> Option<()> {
-        let (shape, trust) = (hold.shape, trust_in(hold.phase));
-        let queue = self.queues.lane_of(&hold.job.spec);
+    /// Chooses a hold's nodes, avoiding those of earlier holds if possible and otherwise sharing them.
+    fn find_hold_nodes(&mut self, hold: &mut CapacityHold<'a>) -> Option<()> {
+        let (shape, source) = (hold.shape, runtime_source_for(hold.phase));
+        let queue = self.queues.team_queue_of(&hold.job.spec);
         let earlier = self.holds.all.iter().filter(|other| match other.deficit {
             Some(_) => hold.deficit.is_some(),
-            None => hold.deficit.is_none() && self.queues.lane_of(&other.job.spec) == queue,
+            None => hold.deficit.is_none() && self.queues.team_queue_of(&other.job.spec) == queue,
         });
         let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
         self.checks += taken.len() as u64;
-        let promised = self.promises.iter().find(|promise| {
-            promise.told.job == hold.job.id
-                && [promise.trust, trust] == [Trust::Predicted; 2]
+        let reserved = self.reservations.iter().find(|reservation| {
+            reservation.details.job == hold.job.id
+                && [reservation.source, source] == [RuntimeSource::Predicted; 2]
                 && taken.is_empty()
         });
-        let found = promised.map(|promise| promise.told.clone()).or_else(|| {
-            self.capacity.set_closed(&taken, true);
-            let beside = self.soonest(hold.job, shape, trust);
-            self.capacity.set_closed(&taken, false);
-            beside.or_else(|| self.soonest(hold.job, shape, trust))
-        })?;
-        let is_kept = self.promises.iter().any(|promise| {
-            promise.told == found
-                && (promise.trust == trust
-                    || (promise.trust == Trust::Expected || self.runtimes.is_none())
+        let found = reserved
+            .map(|reservation| reservation.details.clone())
+            .or_else(|| {
+                self.capacity.set_closed(&taken, true);
+                let disjoint = self.earliest_start(hold.job, shape, source);
+                self.capacity.set_closed(&taken, false);
+                disjoint.or_else(|| self.earliest_start(hold.job, shape, source))
+            })?;
+        let is_reserved = self.reservations.iter().any(|reservation| {
+            reservation.details == found
+                && (reservation.source == source
+                    || (reservation.source == RuntimeSource::Expected || self.runtimes.is_none())
                         && !self.has_estimates_on(&found.nodes))
         });
-        if !is_kept {
-            hold.scope = Scope::Nodes;
+        if !is_reserved {
+            hold.scope = HoldScope::Nodes;
         }
-        hold.hosts = found.placements;
+        hold.placements = found.placements;
 
         hold.nodes = found.nodes;
         hold.start_ms = hold
@@ -403,7 +430,8 @@ impl<'a> Round<'a> {
         Some(())
     }
 
-    /// True if a job on these nodes has an `expected`. A promise that trusts it may give away what that job will still hold.
+    /// True if a job on these nodes states an `expected` runtime. A reservation that trusts it may give away resources
+    /// that the job will still occupy.
     fn has_estimates_on(&self, nodes: &[NodeId]) -> bool {
         let state = &self.view.state;
         let mut running = nodes
@@ -411,11 +439,11 @@ impl<'a> Round<'a> {
             .filter_map(|node| state.nodes.get(node))
             .flat_map(|node| node.jobs.keys())
             .filter_map(|id| state.job(*id));
-        let mut unstarted = release::unstarted(
+        let mut unstarted = release::unstarted_releases(
             state,
             &self.plan.bundles,
             self.view.now_ms,
-            (Trust::Enforced, None),
+            (RuntimeSource::Enforced, None),
         );
         running.any(|job| job.spec.expected_ms > 0)
             || unstarted.any(|release| {
@@ -426,132 +454,146 @@ impl<'a> Round<'a> {
             })
     }
 
-    /// The holds made so far that are in this job's way, by index.
+    /// Returns the indexes of the existing holds that apply to `job`.
     pub(crate) fn holds_against(&self, job: &Job) -> Vec<usize> {
-        let binds = |hold: &Hold<'_>| {
-            let is_own = || hold.job.spec.user == job.spec.user;
+        let applies = |hold: &CapacityHold<'_>| {
+            let is_same_user = || hold.job.spec.user == job.spec.user;
             let is_in_scope = match hold.scope {
-                Scope::Nodes => true,
-                Scope::Limits if !self.shares_queue(hold, job) => false,
-                Scope::Gpus | Scope::Limits => {
+                HoldScope::Nodes => true,
+                HoldScope::Limits if !self.shares_queue(hold, job) => false,
+                HoldScope::Gpus | HoldScope::Limits => {
                     job.spec.min_milligpu() > 0
-                        || is_own() && self.queues.free_job_slots(&job.spec) < NO_LIMIT
+                        || is_same_user() && self.queues.free_job_slots(&job.spec) < NO_LIMIT
                 }
-                Scope::User => {
-                    is_own() || !hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority
+                HoldScope::User => {
+                    is_same_user()
+                        || !hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority
                 }
             };
             is_in_scope
                 && !self.fits_gap(job, hold.gap())
-                && !self.holds.served.contains(&hold.job.id)
-                && self.is_behind(job, hold)
+                && !self.holds.exempt.contains(&hold.job.id)
+                && self.must_yield_to(job, hold)
         };
         (0..self.holds.all.len())
-            .filter(|at| binds(&self.holds.all[*at]))
+            .filter(|index| applies(&self.holds.all[*index]))
             .collect()
     }
 
-    /// True for a job without GPUs that leaves the jobs of these holds, which wait for GPUs, all their CPUs and memory.
-    pub(crate) fn fits_beside(
+    /// True if `job` needs no GPUs, all held jobs do, and `tasks` leave them enough CPUs and memory.
+    pub(crate) fn fits_beside_holds(
         &mut self,
         holds: &[usize],
         job: &Job,
         tasks: &[TaskPlacement],
     ) -> bool {
-        let holds = || holds.iter().map(|at| &self.holds.all[*at]);
+        let holds = || holds.iter().map(|index| &self.holds.all[*index]);
         if job.spec.min_milligpu() > 0 || holds().any(|hold| hold.milligpu == 0) {
             return false;
         }
         let claims = || {
             holds()
-                .map(|hold| (hold.job, &hold.hosts[..]))
+                .map(|hold| (hold.job, &hold.placements[..]))
                 .chain([(job, tasks)])
         };
-        claims().for_each(|(job, tasks)| self.capacity.take(&job.spec.groups, tasks, Leeway::ALL));
-        let fits = self.capacity.is_sound(&job.spec.groups, tasks);
-        claims().for_each(|(job, tasks)| self.capacity.give(&job.spec.groups, tasks));
+        claims().for_each(|(job, tasks)| {
+            self.capacity
+                .allocate(&job.spec.groups, tasks, BackfillMask::ALL)
+        });
+        let fits = self.capacity.is_within_capacity(&job.spec.groups, tasks);
+        claims().for_each(|(job, tasks)| self.capacity.release(&job.spec.groups, tasks));
         fits
     }
 
-    /// The placements of these holds, if the rest of their nodes may be used. Several jobs that wait for nodes could need it.
-    pub(crate) fn exact_claims(
+    /// Returns the holds' placements if the rest of their nodes may be used. That is not so if several jobs wait for
+    /// nodes, since they could need the rest.
+    pub(crate) fn exact_hold_placements(
         &self,
         holds: &[usize],
     ) -> Option<Vec<(&'a Job, Vec<TaskPlacement>)>> {
-        let is_exact = |hold: &Hold<'_>| {
-            hold.scope == Scope::User || holds.len() == 1 && !hold.hosts.is_empty()
+        let is_exact = |hold: &CapacityHold<'_>| {
+            hold.scope == HoldScope::User || holds.len() == 1 && !hold.placements.is_empty()
         };
-        let holds = holds.iter().map(|at| &self.holds.all[*at]);
+        let holds = holds.iter().map(|index| &self.holds.all[*index]);
         holds
-            .map(|hold| is_exact(hold).then(|| (hold.job, hold.hosts.clone())))
+            .map(|hold| is_exact(hold).then(|| (hold.job, hold.placements.clone())))
             .collect()
     }
 
     /// True if restarting `other` on these placements for the sake of `job` could delay a job that precedes `job`, because the time
-    /// limit of `other` begins anew.
-    pub(crate) fn restart_delays(&self, job: &Job, other: &Job, tasks: &[TaskPlacement]) -> bool {
-        let ends_ms = release::duration(&other.spec, Trust::Enforced)
+    /// limit of `other` restarts.
+    pub(crate) fn restart_delays_hold(
+        &self,
+        job: &Job,
+        other: &Job,
+        tasks: &[TaskPlacement],
+    ) -> bool {
+        let ends_ms = release::stated_runtime_ms(&other.spec, RuntimeSource::Enforced)
             .map(|ms| ms.saturating_add(self.view.now_ms));
         self.holds.all.iter().any(|hold| {
             ends_ms
                 .zip(hold.start_ms)
                 .is_some_and(|(ends_ms, start_ms)| ends_ms > start_ms)
-                && self.is_behind(job, hold)
+                && self.must_yield_to(job, hold)
                 && tasks
                     .iter()
                     .any(|task| hold.nodes.binary_search(&task.node).is_ok())
         })
     }
 
-    /// True if no job of this one's line is short enough to pass one of these holds.
-    pub(crate) fn bind_line(&self, holds: &[usize], job: &Job) -> bool {
+    /// True if no job of `job`'s request group is short enough to backfill past any of these holds.
+    pub(crate) fn holds_block_request_group(&self, holds: &[usize], job: &Job) -> bool {
         !holds
             .iter()
-            .any(|at| self.line_fits_gap(job, self.holds.all[*at].gap()))
+            .any(|index| self.request_group_fits_gap(job, self.holds.all[*index].gap()))
     }
 
-    /// The nodes that these holds close.
     pub(crate) fn held_nodes(&self, holds: &[usize]) -> Vec<NodeId> {
-        let holds = holds.iter().map(|at| &self.holds.all[*at]);
+        let holds = holds.iter().map(|index| &self.holds.all[*index]);
         holds
-            .filter(|hold| hold.scope != Scope::Limits)
+            .filter(|hold| hold.scope != HoldScope::Limits)
             .flat_map(|hold| &hold.nodes)
             .copied()
             .collect()
     }
 
-    fn shares_queue(&self, hold: &Hold<'_>, job: &Job) -> bool {
+    fn shares_queue(&self, hold: &CapacityHold<'_>, job: &Job) -> bool {
         hold.deficit.is_none()
             || self.queues.index_of(&hold.job.spec) == self.queues.index_of(&job.spec)
     }
 
-    /// False if all jobs that its user may still start are held for others.
+    /// False if all of the user's remaining job slots are held for other jobs.
     pub(crate) fn has_job_slot(&self, job: &Job) -> bool {
         let free = self.queues.free_job_slots(&job.spec);
-        let is_own = |at: &usize| {
-            let hold = &self.holds.all[*at];
+        let is_same_user = |index: &usize| {
+            let hold = &self.holds.all[*index];
             hold.job.spec.user == job.spec.user && self.shares_queue(hold, job)
         };
         free == NO_LIMIT
             || job.attempt.is_some()
-            || free.max(1) > self.holds_against(job).into_iter().filter(is_own).count() as u64
+            || free.max(1)
+                > self
+                    .holds_against(job)
+                    .into_iter()
+                    .filter(is_same_user)
+                    .count() as u64
     }
 
-    /// What a job may still take by the limits of its queue and user, beside what is held for others.
+    /// Returns the milli-GPUs that a job may still take under its queue and user limits, after subtracting holds.
     pub(crate) fn headroom(&self, job: &Job) -> u64 {
-        if self.queues.ceiling(&job.spec) == NO_LIMIT {
+        if self.queues.max_milligpu(&job.spec) == NO_LIMIT {
             return NO_LIMIT;
         }
-        let against = self.holds_against(job);
-        let left = |free: u64, counts: &dyn Fn(&Hold<'_>) -> bool| {
-            let holds = (against.iter().map(|at| &self.holds.all[*at]))
+        let blocking = self.holds_against(job);
+        let remaining = |free: u64, counts: &dyn Fn(&CapacityHold<'_>) -> bool| {
+            let holds = (blocking.iter().map(|index| &self.holds.all[*index]))
                 .filter(|hold| counts(hold) && self.shares_queue(hold, job));
             let mut held: u64 = holds.clone().map(|hold| hold.milligpu).sum();
-            let is_in_the_way = free
+            let conflicts = free
                 .checked_sub(job.spec.min_milligpu())
                 .is_some_and(|spare| spare < held);
             // Jobs that are held on the same nodes run one after the other.
-            if is_in_the_way && holds.clone().all(|hold| !hold.nodes.is_empty()) {
+            if conflicts && holds.clone().all(|hold| !hold.nodes.is_empty()) {
                 let nodes = BTreeSet::from_iter(holds.flat_map(|hold| &hold.nodes));
                 let nodes = nodes
                     .into_iter()
@@ -564,23 +606,23 @@ impl<'a> Round<'a> {
             }
             free.saturating_sub(held)
         };
-        let of_queue = left(self.queues.queue_headroom(&job.spec), &|hold| {
-            hold.scope != Scope::User
+        let queue_headroom = remaining(self.queues.queue_headroom(&job.spec), &|hold| {
+            hold.scope != HoldScope::User
         });
-        let of_user = left(self.queues.user_headroom(&job.spec), &|hold| {
+        let user_headroom = remaining(self.queues.user_headroom(&job.spec), &|hold| {
             hold.job.spec.user == job.spec.user
         });
-        of_queue.min(of_user)
+        queue_headroom.min(user_headroom)
     }
 
-    /// Why a job waits that would fit but for these holds.
-    pub(crate) fn why_held_back(&self, job: &Job, holds: &[usize]) -> Option<WaitReason> {
-        let Hold {
+    /// Returns the wait reason of a job that would fit without these holds.
+    pub(crate) fn hold_wait_reason(&self, job: &Job, holds: &[usize]) -> Option<WaitReason> {
+        let CapacityHold {
             job: first,
             deficit,
             ..
         } = &self.holds.all[*holds.first()?];
-        let why = if let Some(fair_share::Deficit::User(_)) = deficit {
+        let reason = if let Some(fair_share::ShareDeficit::User(_)) = deficit {
             "whose user has had less than their fair share"
         } else if deficit.is_some() {
             "whose team has used less of its fair share"
@@ -589,40 +631,40 @@ impl<'a> Round<'a> {
         } else {
             "which is overdue"
         };
-        let text = format!("it could delay job {}, {why}", first.label());
+        let text = format!("it could delay job {}, {reason}", first.label());
         Some(WaitReason::new(WaitCode::Priority, text))
     }
 
-    /// Drops all holds if a bundle has started one of their jobs, or has taken nodes by a right that goes before theirs.
-    pub(crate) fn review_holds(&mut self, bundle: &Bundle) {
-        let is_void = |hold: &Hold<'_>| {
+    /// Drops all holds if a bundle starts a held job, or gives held nodes to a job that takes precedence.
+    pub(crate) fn invalidate_holds(&mut self, bundle: &PlanBundle) {
+        let is_stale = |hold: &CapacityHold<'_>| {
             bundle.starts.iter().any(|start| {
                 let takes_nodes = || {
-                    hold.scope != Scope::Gpus
+                    hold.scope != HoldScope::Gpus
                         && start
                             .placements
                             .iter()
                             .any(|task| hold.nodes.binary_search(&task.node).is_ok())
                 };
-                let is_bound = || {
+                let must_yield = || {
                     self.view
                         .state
                         .job(start.job)
-                        .is_some_and(|job| self.is_behind(job, hold))
+                        .is_some_and(|job| self.must_yield_to(job, hold))
                 };
-                start.job == hold.job.id || takes_nodes() && !is_bound()
+                start.job == hold.job.id || takes_nodes() && !must_yield()
             })
         };
-        if self.holds.all.iter().any(is_void) {
-            // New holds may leave other nodes open, which those who were held back must be offered first.
-            self.plan.stats.cut |= self.memos.iter().any(|memo| !memo.held_back.is_empty());
+        if self.holds.all.iter().any(is_stale) {
+            // New holds may free other nodes. Jobs that were held back must get those first, so end the round.
+            self.plan.stats.truncated |= self.memos.iter().any(|memo| !memo.held_back.is_empty());
             self.drop_holds();
         }
     }
 
     pub(crate) fn drop_holds(&mut self) {
-        self.bar(self.barring.0, Vec::new());
-        self.holds = Holds::default();
+        self.set_exclusions(self.exclusions.0, Vec::new());
+        self.holds = CapacityHolds::default();
         self.memos
             .iter_mut()
             .for_each(|memo| memo.held_back.clear());

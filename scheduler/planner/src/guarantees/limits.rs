@@ -1,50 +1,54 @@
-//! When the limits of its queue and user will let a waiting job start.
+//! Estimates when queue and user limits will let a pending job start.
 
-use berth_state::{Job, Request, milligpu_of};
+use berth_state::{Job, PlacementKey, milligpu_of};
 
-use crate::backfill::release::Trust;
-use crate::round::Round;
+use crate::backfill::release::RuntimeSource;
+use crate::round::SchedulingRound;
 
-/// The end of a job's wait for limits.
-pub(super) struct Relief {
-    /// `None` if no runtimes tell; 0 if it does not wait for any.
-    pub(super) at_ms: Option<u64>,
-    /// The last job that it waits for asks for the same.
-    pub(super) frees_its_place: bool,
+/// A job's wait for queue and user limits.
+pub(super) struct LimitWait {
+    /// When the wait ends: `None` if the runtimes are unknown, or 0 if no limit blocks the job.
+    pub(super) ends_ms: Option<u64>,
+    /// True if the last job waited for has the same request, and so also frees a suitable placement.
+    pub(super) frees_same_shape: bool,
 }
 
-impl Round<'_> {
-    pub(super) fn relief(&self, job: &Job, milligpu: u64, trust: Trust) -> Relief {
+impl SchedulingRound<'_> {
+    pub(super) fn limit_wait(&self, job: &Job, milligpu: u64, source: RuntimeSource) -> LimitWait {
         let (state, spec) = (&self.view.state, &job.spec);
-        // GPUs of the queue, GPUs of the user, and jobs of the user.
-        let mut lacks = [
+        // The shortfalls under the queue's GPU limit, the user's GPU limit and the user's job limit.
+        let mut shortfalls = [
             milligpu.saturating_sub(self.queues.queue_headroom(spec)),
             milligpu.saturating_sub(self.queues.user_headroom(spec)),
             u64::from(self.queues.free_job_slots(spec) == 0),
         ];
-        if lacks == [0; 3] {
-            return Relief {
-                at_ms: Some(0),
-                frees_its_place: false,
+        if shortfalls == [0; 3] {
+            return LimitWait {
+                ends_ms: Some(0),
+                frees_same_shape: false,
             };
         }
-        let releases = self.coming_releases(trust);
+        let releases = self.upcoming_releases(source);
         let mut in_queue =
             releases.filter(|release| state.queue_name(release.spec) == state.queue_name(spec));
         let last = in_queue.find(|release| {
-            let (freed, own) = (
+            let (freed, same_user) = (
                 milligpu_of(release.placements()),
                 u64::from(release.spec.user == spec.user),
             );
-            for (lack, freed) in lacks.iter_mut().zip([freed, own * freed, own]) {
-                *lack = lack.saturating_sub(freed);
+            for (shortfall, freed) in
+                shortfalls
+                    .iter_mut()
+                    .zip([freed, same_user * freed, same_user])
+            {
+                *shortfall = shortfall.saturating_sub(freed);
             }
-            lacks == [0; 3]
+            shortfalls == [0; 3]
         });
-        Relief {
-            at_ms: last.as_ref().and_then(|last| last.when.at_ms()),
-            frees_its_place: last
-                .is_some_and(|last| Request(last.groups()) == Request(&spec.groups)),
+        LimitWait {
+            ends_ms: last.as_ref().and_then(|last| last.time.at_ms()),
+            frees_same_shape: last
+                .is_some_and(|last| PlacementKey(last.groups()) == PlacementKey(&spec.groups)),
         }
     }
 }

@@ -1,147 +1,159 @@
-//! Who may be stopped for whom. The planner refuses everything else; policies ask in order to choose victims that it will accept.
+//! The rules for which job may preempt which. The planner enforces them, and policies query them to choose acceptable
+//! victims.
 
 use std::borrow::Cow;
 
-use berth_state::teams::{Allocated, TeamRoom};
+use berth_state::teams::{ResourceTotals, TeamCapacity};
 use berth_state::{Job, JobKind, State};
 use berth_types::{AttemptPhase, JobId};
 
 use super::size::may_resize;
 use crate::JobIndex;
-use crate::evict::cost::has_much_unsaved;
-use crate::policy::{ByPriority, View};
-use crate::queues::Queues;
-use crate::queues::usage::{Usage, weight};
-use crate::round::{Round, StartRequest};
+use crate::evict::cost::has_much_unsaved_work;
+use crate::policy::{ClusterSnapshot, PriorityPreemption};
+use crate::queues::QueueAccounts;
+use crate::queues::usage::{UsageTracker, usage_weight};
+use crate::round::{SchedulingRound, StartRequest};
 
-/// A job is preempted for a later one only if it could then wait so long before it is overdue.
-const LEAST_DELAY_LEFT_MS: u64 = 900_000;
+/// A job is preempted for a later submission only if it could then wait this long before becoming overdue.
+const MIN_DELAY_LEFT_MS: u64 = 900_000;
 
-/// Why one job may take the place of another.
+/// The justification for a preemption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Ground {
+pub enum PreemptionCause {
     /// The policy expects jobs to end sooner. The victim stops only at a checkpoint.
     Speed,
-    /// It has a higher priority in the same queue and team.
+    /// The preemptor has a higher priority in the same queue and team.
     Priority,
 }
 
-/// Answers for one view.
+/// Evaluates the preemption rules against one snapshot.
 #[derive(Debug)]
-pub struct Preemptions<'a> {
-    view: &'a View,
-    pub(crate) usage: Usage<'a>,
-    /// Counted when a user's limit is first asked about.
-    queues: Option<Queues<'a>>,
-    teams: Option<TeamRoom<'a>>,
+pub struct PreemptionRules<'a> {
+    view: &'a ClusterSnapshot,
+    pub(crate) usage: UsageTracker<'a>,
+    /// Queue usage, computed when a user limit is first checked.
+    queues: Option<QueueAccounts<'a>>,
+    teams: Option<TeamCapacity<'a>>,
 }
 
-impl<'a> Preemptions<'a> {
-    /// Costs nothing until it is asked.
-    pub fn new(view: &'a View) -> Self {
+impl<'a> PreemptionRules<'a> {
+    /// Cheap, since all indexes are built on first use.
+    pub fn new(view: &'a ClusterSnapshot) -> Self {
         Self {
             view,
             queues: None,
             teams: None,
-            usage: Usage::new(
+            usage: UsageTracker::new(
                 &view.state,
-                Cow::Owned(JobIndex::at(&view.state, view.now_ms)),
+                Cow::Owned(JobIndex::new(&view.state, view.now_ms)),
             ),
         }
     }
 
-    /// The same with an index that has followed this view.
-    pub fn with(view: &'a View, index: &'a JobIndex) -> Self {
+    /// Like `new`, but reuses an index that is synced to `view`.
+    pub fn with_index(view: &'a ClusterSnapshot, index: &'a JobIndex) -> Self {
         Self {
             view,
             queues: None,
             teams: None,
-            usage: Usage::new(&view.state, Cow::Borrowed(index)),
+            usage: UsageTracker::new(&view.state, Cow::Borrowed(index)),
         }
     }
 
-    /// Why `victim` may be stopped for `job`, if it may. Quotas are the planner's own business.
-    pub fn ground(&mut self, victim: &'a Job, job: &'a Job) -> Option<Ground> {
+    /// Returns why `job` may preempt `victim`, or `None` if it may not. The planner reclaims quotas separately.
+    pub fn cause(&mut self, victim: &'a Job, job: &'a Job) -> Option<PreemptionCause> {
         let state = &self.view.state;
-        let is_raised = job
+        let is_boosted = job
             .spec
             .pods
             .as_ref()
             .is_some_and(|pods| pods.completes_gang);
-        let outranks = job.spec.priority.saturating_sub(is_raised.into()) > victim.spec.priority;
+        let outranks = job.spec.priority.saturating_sub(is_boosted.into()) > victim.spec.priority;
         if !state.has_guarantees() {
             return if outranks {
-                Some(Ground::Priority)
+                Some(PreemptionCause::Priority)
             } else {
-                victim.kind().yields_for_speed().then_some(Ground::Speed)
+                victim
+                    .kind()
+                    .yields_for_speed()
+                    .then_some(PreemptionCause::Speed)
             };
         }
-        let is_rival = state.lane_of(&victim.spec) == state.lane_of(&job.spec)
+        let is_eligible = state.team_queue_of(&victim.spec) == state.team_queue_of(&job.spec)
             && job.spec.priority >= victim.spec.priority;
-        if !is_rival || !may_preempt(job) || is_protected(self.view, victim) {
+        if !is_eligible || !may_preempt(job) || is_protected(self.view, victim) {
             return None;
         }
         if outranks && job.attempt.is_none() {
-            return Some(Ground::Priority);
+            return Some(PreemptionCause::Priority);
         }
-        let can_wait = job.id < victim.id || can_wait(self.view, victim);
+        let can_wait = job.id < victim.id || can_afford_wait(self.view, victim);
         let goes_first = outranks || job.replica.is_some();
-        (can_restart(self.view, victim) && (goes_first || can_wait && self.is_fair(victim, job)))
-            .then_some(Ground::Speed)
+        (can_restart_losslessly(self.view, victim)
+            && (goes_first || can_wait && self.is_fair(victim, job)))
+        .then_some(PreemptionCause::Speed)
     }
 
-    /// True if a job would still wait after these evictions, for its reservation or a limit of its user, team or QOS. It must not claim the room then.
+    /// True if a job would still wait after these evictions, for its node reservation or a user, team or QOS limit.
+    /// Such a job must not preempt.
     pub fn is_futile(&mut self, job: &Job, evicted: &[&Job]) -> bool {
         let (state, spec) = (&self.view.state, &job.spec);
-        let has_limit = (state.terms_of(spec))
-            .is_some_and(|(_, terms)| terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0);
+        let has_limit = (state.limits_for(spec)).is_some_and(|(_, limits)| {
+            limits.user_limit_jobs > 0 || limits.user_limit_milligpu > 0
+        });
         let is_at_limit =
             has_limit && evicted.iter().all(|victim| victim.spec.user != spec.user) && {
-                let queues =
-                    (self.queues).get_or_insert_with(|| Queues::with(state, &self.usage.index));
-                queues.at_user_limit(spec).is_some()
+                let queues = (self.queues)
+                    .get_or_insert_with(|| QueueAccounts::with_index(state, &self.usage.index));
+                queues.user_limit_reason(spec).is_some()
             };
         is_at_limit
-            || crate::node_reservations::awaited(state, spec, self.view.now_ms).is_some()
-            || !self.take_from_team(job, evicted)
+            || crate::node_reservations::reservation_or_suspension_wait(
+                state,
+                spec,
+                self.view.now_ms,
+            )
+            .is_some()
+            || !self.try_charge_team(job, evicted)
     }
 
-    /// False if the job would pass a limit of its teams or QOS. Otherwise it counts against them from now on.
-    fn take_from_team(&mut self, job: &Job, evicted: &[&Job]) -> bool {
+    /// Charges the job against its team and QOS limits, or returns false if it would exceed one.
+    fn try_charge_team(&mut self, job: &Job, evicted: &[&Job]) -> bool {
         let state = &self.view.state;
         if !state.teams.is_active() {
             return true;
         }
-        let room = self
+        let headroom = self
             .teams
-            .get_or_insert_with(|| TeamRoom::new(state, self.view.now_ms));
-        let wanted = Allocated::least(state, &job.spec);
+            .get_or_insert_with(|| TeamCapacity::new(state, self.view.now_ms));
+        let requested = ResourceTotals::minimum(state, &job.spec);
         evicted
             .iter()
-            .for_each(|victim| room.change_charge(victim, false));
-        let fits = room.excess(job, &wanted).is_none();
+            .for_each(|victim| headroom.adjust_charge(victim, false));
+        let fits = headroom.excess(job, &requested).is_none();
         evicted
             .iter()
-            .for_each(|victim| room.change_charge(victim, true));
+            .for_each(|victim| headroom.adjust_charge(victim, true));
         if fits {
-            room.change(&job.spec, wanted, true);
+            headroom.adjust(&job.spec, requested, true);
         }
         fits
     }
 
-    /// True if the victim's user has had more than the job's user will have.
+    /// True if fair share allows the preemption: the victim's user has higher usage than the job's user will have.
     fn is_fair(&mut self, victim: &'a Job, job: &'a Job) -> bool {
         let state = &self.view.state;
         victim.spec.user == job.spec.user
             || !state.has_fair_share(state.queue_name(&job.spec))
-            || self.usage.of(&victim.spec)
-                > self.usage.of(&job.spec) + weight(job.spec.min_milligpu())
+            || self.usage.total(&victim.spec)
+                > self.usage.total(&job.spec) + usage_weight(job.spec.min_milligpu())
     }
 }
 
 /// True if a running job would not soon be overdue after a preemption.
-pub fn can_wait(view: &View, job: &Job) -> bool {
-    view.state.delay_left_ms(job, view.now_ms) >= LEAST_DELAY_LEFT_MS
+pub fn can_afford_wait(view: &ClusterSnapshot, job: &Job) -> bool {
+    view.state.delay_left_ms(job, view.now_ms) >= MIN_DELAY_LEFT_MS
 }
 
 /// False for pods with `preemptionPolicy: Never`.
@@ -153,43 +165,45 @@ pub fn may_preempt(job: &Job) -> bool {
 }
 
 /// True until an attempt has run for its queue's minimum run time, and always if its QOS or queue is not preemptible.
-pub(crate) fn is_protected(view: &View, job: &Job) -> bool {
+pub(crate) fn is_protected(view: &ClusterSnapshot, job: &Job) -> bool {
     let min_run_ms = view
         .state
-        .terms_of(&job.spec)
-        .map_or(0, |(_, terms)| terms.min_run_ms);
+        .limits_for(&job.spec)
+        .map_or(0, |(_, limits)| limits.min_run_ms);
     job.attempt
         .as_ref()
         .is_none_or(|attempt| view.now_ms.saturating_sub(attempt.started_ms) < min_run_ms)
         || view.state.is_preemptible(&job.spec) == Some(false)
 }
 
-/// True if Berth can restart a running job now without costing it work: it may save on request, or it has just saved.
-pub fn can_restart(view: &View, job: &Job) -> bool {
-    let is_told = view
-        .insights
+/// True if a running job can be restarted now without losing work: it can checkpoint on request, or has just done so.
+pub fn can_restart_losslessly(view: &ClusterSnapshot, job: &Job) -> bool {
+    let known_to_checkpoint = view
+        .estimates
         .get(&job.id)
-        .is_some_and(|insight| insight.saves);
+        .is_some_and(|estimate| estimate.checkpoints_on_stop);
     // Only a single gang is held to its size when it starts again.
-    let keeps_size = job.only_gang().is_some()
+    let keeps_size = job.sole_gang().is_some()
         || job
             .spec
             .groups
             .iter()
             .all(|group| group.min_workers == group.max_workers);
-    can_move(&view.state, job, is_told, view.now_ms) && (keeps_size || may_resize(view, job))
+    can_move(&view.state, job, known_to_checkpoint, view.now_ms)
+        && (keeps_size || may_resize(view, job))
 }
 
-/// [`can_restart`] at the same size. `is_told` if the job is known to save although the state does not show it.
-pub(crate) fn can_move(state: &State, job: &Job, is_told: bool, now_ms: u64) -> bool {
-    let runs = job
+/// Like [`can_restart_losslessly`], for a restart at the same size. `known_to_checkpoint` says that the job checkpoints
+/// even if the state does not show it.
+pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_ms: u64) -> bool {
+    let is_running = job
         .attempt
         .as_ref()
         .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
-    let saves = match job.saves_on_own_schedule() {
-        true => job.has_just_saved(now_ms),
+    let checkpoints = match job.ignores_checkpoint_requests() {
+        true => job.has_fresh_checkpoint(now_ms),
         false => {
-            is_told
+            known_to_checkpoint
                 || !job.checkpoints.is_empty()
                 || job.progress.is_some()
                 || job.generation().is_some()
@@ -198,10 +212,10 @@ pub(crate) fn can_move(state: &State, job: &Job, is_told: bool, now_ms: u64) -> 
     !state.has_guarantees()
         || job.tolerates_restarts()
             && state.is_preemptible(&job.spec) != Some(false)
-            && (job.replica.is_some() || runs && saves)
+            && (job.replica.is_some() || is_running && checkpoints)
 }
 
-/// True if an eviction that nobody has asked for waits for this job's checkpoint. A replica is drained instead.
+/// True if an eviction on Berth's own initiative must wait for this job's checkpoint. A replica is drained instead.
 pub(crate) fn needs_checkpoint(state: &State, job: &Job) -> bool {
     match job.kind() {
         JobKind::Service => false,
@@ -211,9 +225,9 @@ pub(crate) fn needs_checkpoint(state: &State, job: &Job) -> bool {
     }
 }
 
-impl<'a> Round<'a> {
-    /// Those of a policy's evictions that must cost no work; `None` if one of them is not allowed.
-    pub(crate) fn judge(
+impl<'a> SchedulingRound<'a> {
+    /// Checks a policy's evictions. Returns those that must be lossless, or `None` if any is not allowed.
+    pub(crate) fn check_evictions(
         &mut self,
         evicted: &[&'a Job],
         requests: &[(&'a Job, StartRequest<'_>)],
@@ -221,11 +235,11 @@ impl<'a> Round<'a> {
         let mut lossless = Vec::new();
         for victim in evicted {
             let restart = requests.iter().find(|(job, _)| job.id == victim.id);
-            if restart.is_some() && self.can_change_now(victim) {
+            if restart.is_some() && self.can_resize_losslessly(victim) {
                 lossless.push(victim.id);
                 continue;
             }
-            // A job that a higher priority could stop may as well move, at its size.
+            // A job that a higher priority could stop may also be moved, at the same size.
             let size = victim.attempt.as_ref()?.size();
             let resizes = restart.is_some_and(|(_, request)| {
                 request.slots.is_none_or(|slots| slots.len() != size)
@@ -234,20 +248,24 @@ impl<'a> Round<'a> {
             let others = requests
                 .iter()
                 .filter(|(job, _)| job.id != victim.id && !resizes);
-            let ground = others
-                .filter_map(|(job, _)| self.preemptions.ground(victim, job))
+            let cause = others
+                .filter_map(|(job, _)| self.preemptions.cause(victim, job))
                 .max()?;
-            if ground == Ground::Speed || self.awaits_checkpoint(victim) {
+            if cause == PreemptionCause::Speed || self.awaits_checkpoint(victim) {
                 lossless.push(victim.id);
             }
         }
         Some(lossless)
     }
 
-    /// True if even a higher priority stops this job at a checkpoint: one is there already, or much is at stake.
+    /// True if even a higher priority stops this job only at a checkpoint, because it has just written one or would
+    /// lose much work.
     pub(crate) fn awaits_checkpoint(&self, victim: &Job) -> bool {
-        let is_dear =
-            || self.by_priority != ByPriority::Always && has_much_unsaved(victim, self.view);
-        can_restart(self.view, victim) && (victim.saves_on_own_schedule() || is_dear())
+        let is_costly = || {
+            self.priority_preemption != PriorityPreemption::Always
+                && has_much_unsaved_work(victim, self.view)
+        };
+        can_restart_losslessly(self.view, victim)
+            && (victim.ignores_checkpoint_requests() || is_costly())
     }
 }

@@ -1,4 +1,4 @@
-//! The jobs that may start, by queue, team and user. With it, a round ranks all users without reading their jobs.
+//! Indexes eligible pending jobs by queue, team and user, so that a round can rank users without reading their jobs.
 
 use std::cell::OnceCell;
 use std::cmp::Reverse;
@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use berth_state::teams::LaneKey;
-use berth_state::{Asked, Job, PendingKey, Queue, State, USAGE_DECAY_STEP_MS};
+use berth_state::teams::TeamQueueKey;
+use berth_state::{Job, PendingKey, Queue, RequestKey, State, USAGE_DECAY_STEP_MS};
 use berth_types::{JobId, JobSpec, TeamId};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use super::JobIndex;
-use super::allocations::Holding;
+use super::allocations::AllocationTotals;
 
 /// A request, and the pending jobs that make it.
-pub(crate) type LineRef<'a> = (&'a Asked, &'a OrdSet<PendingKey>);
+pub(crate) type RequestGroupRef<'a> = (&'a RequestKey, &'a OrdSet<PendingKey>);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingIndex {
@@ -27,30 +27,30 @@ pub(crate) struct PendingIndex {
 
 #[derive(Clone, Debug, Default)]
 struct PendingQueue {
-    teams: BTreeMap<TeamId, PendingLane>,
+    teams: BTreeMap<TeamId, PendingTeamQueue>,
     teams_by_user: BTreeMap<String, BTreeSet<TeamId>>,
 }
 
 /// The pending jobs of one queue and team.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PendingLane {
-    by_head: BTreeMap<PendingKey, (Asked, OrdSet<PendingKey>)>,
+pub(crate) struct PendingTeamQueue {
+    by_head: BTreeMap<PendingKey, (RequestKey, OrdSet<PendingKey>)>,
     pub(crate) users: BTreeMap<String, PendingUser>,
 }
 
-/// One user's part of a [`PendingLane`].
+/// One user's part of a [`PendingTeamQueue`].
 #[derive(Clone, Debug)]
 pub(crate) struct PendingUser {
-    /// Of any job that they have had here.
+    /// The spec of any job that the user has had in this team queue.
     pub(crate) spec: Arc<JobSpec>,
-    pub(crate) lines: BTreeMap<Asked, OrdSet<PendingKey>>,
-    first: OnceCell<Option<(JobRank, Arc<Job>)>>,
+    pub(crate) groups: BTreeMap<RequestKey, OrdSet<PendingKey>>,
+    first_job: OnceCell<Option<(PendingRank, Arc<Job>)>>,
     usage: OnceCell<RecordedUsage>,
 }
 
-/// What the order between users needs of a job.
+/// The properties of a job that the ordering between users depends on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct JobRank {
+pub(crate) struct PendingRank {
     pub(crate) key: PendingKey,
     pub(crate) is_replica: bool,
 }
@@ -60,11 +60,11 @@ pub(crate) struct JobRank {
 pub(crate) struct RecordedUsage {
     ended: u64,
     pub(crate) last_end_ms: Option<u64>,
-    pub(crate) running: Holding,
+    pub(crate) running: AllocationTotals,
 }
 
-impl JobRank {
-    pub(crate) fn of(job: &Job) -> Self {
+impl PendingRank {
+    pub(crate) fn for_job(job: &Job) -> Self {
         Self {
             key: job.pending_key(),
             is_replica: job.replica.is_some(),
@@ -77,71 +77,74 @@ impl RecordedUsage {
         i128::from(self.ended) + self.running.usage(now_ms)
     }
 
-    pub(crate) fn of(state: &State, index: &JobIndex, spec: &JobSpec) -> Self {
+    pub(crate) fn for_user(state: &State, index: &JobIndex, spec: &JobSpec) -> Self {
         let queue = state.queue_name(spec);
-        let share = state.shares.get(&(queue.into(), spec.user.clone()));
+        let share = state.user_usage.get(&(queue.into(), spec.user.clone()));
         let running = index
-            .holdings(state)
+            .allocations(state)
             .get(queue)
             .and_then(|users| users.get(&spec.user));
         Self {
-            ended: share.map_or(0, |share| share.had_by(index.now_ms)),
-            last_end_ms: share.map(|share| share.had_until_ms),
+            ended: share.map_or(0, |share| share.usage_at(index.now_ms)),
+            last_end_ms: share.map(|share| share.usage_until_ms),
             running: running.copied().unwrap_or_default(),
         }
     }
 }
 
 impl PendingUser {
-    pub(crate) fn first(&self, state: &State) -> Option<(JobRank, &Job)> {
-        let first = self.first.get_or_init(|| {
-            let job = state.job(self.lines.values().filter_map(OrdSet::get_min).min()?.job)?;
-            Some((JobRank::of(job), Arc::clone(job)))
+    pub(crate) fn first_job(&self, state: &State) -> Option<(PendingRank, &Job)> {
+        let first = self.first_job.get_or_init(|| {
+            let job = state.job(self.groups.values().filter_map(OrdSet::get_min).min()?.job)?;
+            Some((PendingRank::for_job(job), Arc::clone(job)))
         });
         first.as_ref().map(|(rank, job)| (*rank, &**job))
     }
 
     pub(crate) fn usage(&self, state: &State, index: &JobIndex) -> &RecordedUsage {
         self.usage
-            .get_or_init(|| RecordedUsage::of(state, index, &self.spec))
+            .get_or_init(|| RecordedUsage::for_user(state, index, &self.spec))
     }
 }
 
-impl PendingLane {
-    /// By their first jobs.
-    pub(crate) fn lines(&self) -> impl Iterator<Item = LineRef<'_>> {
-        self.by_head.values().map(|(asked, jobs)| (asked, jobs))
+impl PendingTeamQueue {
+    /// Returns the request groups, ordered by their head jobs.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = RequestGroupRef<'_>> {
+        self.by_head.values().map(|(request, jobs)| (request, jobs))
     }
 
-    /// Those whose first job has one of these priorities, of which there must be some.
-    pub(crate) fn lines_with(
+    /// Returns the request groups whose head has a priority in this range, which must not be empty.
+    pub(crate) fn groups_with_priority(
         &self,
         priorities: RangeInclusive<i32>,
-    ) -> impl Iterator<Item = LineRef<'_>> {
+    ) -> impl Iterator<Item = RequestGroupRef<'_>> {
         let key = |priority: &i32, job| PendingKey {
             priority: Reverse(*priority),
             job: JobId(job),
         };
-        let lines = self
+        let groups = self
             .by_head
             .range(key(priorities.end(), 0)..=key(priorities.start(), u64::MAX));
-        lines.map(|(_, (asked, jobs))| (asked, jobs))
+        groups.map(|(_, (request, jobs))| (request, jobs))
     }
 
-    pub(crate) fn lines_of_user(&self, user: &str) -> impl Iterator<Item = LineRef<'_>> + use<'_> {
+    pub(crate) fn groups_of_user(
+        &self,
+        user: &str,
+    ) -> impl Iterator<Item = RequestGroupRef<'_>> + use<'_> {
         self.users
             .get(user)
             .into_iter()
-            .flat_map(|user| &user.lines)
+            .flat_map(|user| &user.groups)
     }
 
     pub(crate) fn oldest_head(&self) -> Option<JobId> {
         let next_priority = |key: &PendingKey| {
-            let behind = PendingKey {
+            let last_key = PendingKey {
                 job: JobId(u64::MAX),
                 ..*key
             };
-            self.by_head.range(behind..).next().map(|(key, _)| *key)
+            self.by_head.range(last_key..).next().map(|(key, _)| *key)
         };
         std::iter::successors(self.by_head.keys().next().copied(), next_priority)
             .map(|key| key.job)
@@ -150,63 +153,73 @@ impl PendingLane {
 }
 
 impl PendingIndex {
-    pub(super) fn of<'a>(state: &State, lines: impl Iterator<Item = LineRef<'a>>) -> Self {
+    pub(super) fn build<'a>(
+        state: &State,
+        groups: impl Iterator<Item = RequestGroupRef<'a>>,
+    ) -> Self {
         let mut index = Self {
-            shares: state.shares.clone(),
+            shares: state.user_usage.clone(),
             ..Self::default()
         };
-        lines.for_each(|line| index.insert(line));
+        groups.for_each(|group| index.insert(group));
         index
     }
 
-    pub(crate) fn lanes(&self) -> impl Iterator<Item = (LaneKey<'_>, &PendingLane)> {
+    pub(crate) fn team_queues(
+        &self,
+    ) -> impl Iterator<Item = (TeamQueueKey<'_>, &PendingTeamQueue)> {
         self.queues.iter().flat_map(|(name, queue)| {
             queue
                 .teams
                 .iter()
-                .map(move |(team, lane)| ((name.as_str(), *team), lane))
+                .map(move |(team, team_queue)| ((name.as_str(), *team), team_queue))
         })
     }
 
-    pub(crate) fn lane(&self, (queue, team): LaneKey<'_>) -> Option<&PendingLane> {
+    pub(crate) fn team_queue(&self, (queue, team): TeamQueueKey<'_>) -> Option<&PendingTeamQueue> {
         self.queues.get(queue)?.teams.get(&team)
     }
 
-    pub(super) fn insert(&mut self, (asked, jobs): LineRef<'_>) {
-        let ((queue, team), spec) = (asked.lane(), asked.spec());
+    pub(super) fn insert(&mut self, (request, jobs): RequestGroupRef<'_>) {
+        let ((queue, team), spec) = (request.team_queue(), request.spec());
         let queue = self.queues.entry(queue.to_owned()).or_default();
-        let lane = queue.teams.entry(team).or_default();
-        lane.by_head.extend(
+        let team_queue = queue.teams.entry(team).or_default();
+        team_queue.by_head.extend(
             jobs.get_min()
-                .map(|head| (*head, (asked.clone(), jobs.clone()))),
+                .map(|head| (*head, (request.clone(), jobs.clone()))),
         );
-        let user = lane.users.entry(spec.user.clone()).or_insert_with(|| {
-            queue
-                .teams_by_user
-                .entry(spec.user.clone())
-                .or_default()
-                .insert(team);
-            PendingUser {
-                spec: Arc::clone(spec),
-                lines: BTreeMap::new(),
-                first: OnceCell::new(),
-                usage: OnceCell::new(),
-            }
-        });
-        user.lines.insert(asked.clone(), jobs.clone());
-        user.first.take();
+        let user = team_queue
+            .users
+            .entry(spec.user.clone())
+            .or_insert_with(|| {
+                queue
+                    .teams_by_user
+                    .entry(spec.user.clone())
+                    .or_default()
+                    .insert(team);
+                PendingUser {
+                    spec: Arc::clone(spec),
+                    groups: BTreeMap::new(),
+                    first_job: OnceCell::new(),
+                    usage: OnceCell::new(),
+                }
+            });
+        user.groups.insert(request.clone(), jobs.clone());
+        user.first_job.take();
     }
 
-    pub(super) fn remove(&mut self, asked: &Asked) -> Option<()> {
-        let ((queue, team), name) = (asked.lane(), &asked.spec().user);
+    pub(super) fn remove(&mut self, request: &RequestKey) -> Option<()> {
+        let ((queue, team), name) = (request.team_queue(), &request.spec().user);
         let queue = self.queues.get_mut(queue)?;
-        let lane = queue.teams.get_mut(&team)?;
-        let user = lane.users.get_mut(name)?;
-        lane.by_head.remove(user.lines.remove(asked)?.get_min()?);
-        user.first.take();
-        if user.lines.is_empty() {
-            lane.users.remove(name);
-            if lane.users.is_empty() {
+        let team_queue = queue.teams.get_mut(&team)?;
+        let user = team_queue.users.get_mut(name)?;
+        team_queue
+            .by_head
+            .remove(user.groups.remove(request)?.get_min()?);
+        user.first_job.take();
+        if user.groups.is_empty() {
+            team_queue.users.remove(name);
+            if team_queue.users.is_empty() {
                 queue.teams.remove(&team);
             }
             let teams = queue.teams_by_user.get_mut(name)?;
@@ -227,20 +240,20 @@ impl PendingIndex {
     }
 
     /// Drops the cached usage that has been charged, reset or decayed between two times.
-    pub(super) fn follow_shares(&mut self, state: &State, from_ms: u64, to_ms: u64) {
-        let before = std::mem::replace(&mut self.shares, state.shares.clone());
+    pub(super) fn sync_usage(&mut self, state: &State, from_ms: u64, to_ms: u64) {
+        let previous = std::mem::replace(&mut self.shares, state.user_usage.clone());
         if from_ms / USAGE_DECAY_STEP_MS != to_ms / USAGE_DECAY_STEP_MS {
-            let lanes = self
+            let team_queues = self
                 .queues
                 .values_mut()
                 .flat_map(|queue| queue.teams.values_mut());
-            return lanes
-                .flat_map(|lane| lane.users.values_mut())
+            return team_queues
+                .flat_map(|team_queue| team_queue.users.values_mut())
                 .for_each(|user| _ = user.usage.take());
         }
         for DiffItem::Add(key, _)
         | DiffItem::Remove(key, _)
-        | DiffItem::Update { new: (key, _), .. } in before.diff(&state.shares)
+        | DiffItem::Update { new: (key, _), .. } in previous.diff(&state.user_usage)
         {
             self.invalidate_usage(&key.0, &key.1);
         }

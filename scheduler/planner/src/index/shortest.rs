@@ -1,91 +1,97 @@
-//! The shortest job of each line. If that one is too long for backfill, no job of the line needs to be looked at.
+//! Tracks the shortest job of each request group. If even that job is too long to backfill, the whole group can be
+//! skipped.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_state::{Asked, Job, State};
+use berth_state::{Job, RequestKey, State};
 use berth_types::JobId;
 
-use super::{NEVER, Step, line_of};
-use crate::backfill::release::{Trust, duration};
+use super::{NEVER, SnapshotDiff, request_key_of};
+use crate::backfill::release::{RuntimeSource, stated_runtime_ms};
 
-/// A measure of how long a job runs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Length {
-    /// As backfill counts it.
-    Duration(Trust),
-    /// Without the grace period, as node reservations count it.
+pub(crate) enum RuntimeMeasure {
+    /// The runtime that backfill assumes.
+    Duration(RuntimeSource),
+    /// The time limit without the grace period, as used for node reservations.
     TimeLimit,
 }
 
-impl Length {
+impl RuntimeMeasure {
     const ALL: [Self; 3] = [
-        Self::Duration(Trust::Expected),
-        Self::Duration(Trust::Enforced),
+        Self::Duration(RuntimeSource::Expected),
+        Self::Duration(RuntimeSource::Enforced),
         Self::TimeLimit,
     ];
 
     fn index(self) -> usize {
         match self {
-            Self::Duration(Trust::Expected | Trust::Predicted) => 0,
-            Self::Duration(Trust::Enforced) => 1,
+            Self::Duration(RuntimeSource::Expected | RuntimeSource::Predicted) => 0,
+            Self::Duration(RuntimeSource::Enforced) => 1,
             Self::TimeLimit => 2,
         }
     }
 
-    fn of(self, job: &Job) -> Option<u64> {
+    fn runtime_ms(self, job: &Job) -> Option<u64> {
         match self {
-            Self::Duration(trust) => duration(&job.spec, trust),
+            Self::Duration(source) => stated_runtime_ms(&job.spec, source),
             Self::TimeLimit => Some(job.spec.time_limit_ms).filter(|ms| *ms > 0),
         }
     }
 }
 
-/// Of equally short jobs it has the latest, which is likely to stay longest.
-type Least = (u64, Reverse<JobId>);
+/// A runtime and its job. Ties go to the latest job, which is likely to stay pending longest.
+type ShortestJob = (u64, Reverse<JobId>);
 
-/// By line, then by [`Length`]. A line is counted when it is asked for, and again after its shortest job has left.
+/// The shortest job by request group, then by [`RuntimeMeasure`]. A group is scanned on first use, and again after its
+/// shortest job leaves.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shortest(BTreeMap<Asked, [Least; 3]>);
+pub(super) struct ShortestJobIndex(BTreeMap<RequestKey, [ShortestJob; 3]>);
 
-fn lower(least: &mut [Least; 3], job: &Job) {
-    for length in Length::ALL {
-        let least = &mut least[length.index()];
-        *least = (length.of(job).unwrap_or(NEVER), Reverse(job.id)).min(*least);
+fn update_shortest(shortest: &mut [ShortestJob; 3], job: &Job) {
+    for measure in RuntimeMeasure::ALL {
+        let shortest = &mut shortest[measure.index()];
+        *shortest = (measure.runtime_ms(job).unwrap_or(NEVER), Reverse(job.id)).min(*shortest);
     }
 }
 
-impl Shortest {
-    pub(super) fn of(&mut self, state: &State, line: Asked, length: Length) -> Option<u64> {
-        let least = self.0.entry(line).or_insert_with_key(|line| {
-            let mut least = [(NEVER, Reverse(JobId(0))); 3];
-            let keys = state.lines.get(line).into_iter().flatten();
+impl ShortestJobIndex {
+    pub(super) fn shortest_ms(
+        &mut self,
+        state: &State,
+        request: RequestKey,
+        measure: RuntimeMeasure,
+    ) -> Option<u64> {
+        let shortest = self.0.entry(request).or_insert_with_key(|request| {
+            let mut shortest = [(NEVER, Reverse(JobId(0))); 3];
+            let keys = state.request_groups.get(request).into_iter().flatten();
             keys.filter_map(|key| state.job(key.job))
-                .for_each(|job| lower(&mut least, job));
-            least
+                .for_each(|job| update_shortest(&mut shortest, job));
+            shortest
         });
-        Some(least[length.index()].0).filter(|ms| *ms != NEVER)
+        Some(shortest[measure.index()].0).filter(|ms| *ms != NEVER)
     }
 
-    pub(super) fn update(&mut self, step: &Step<'_>) {
+    pub(super) fn update(&mut self, diff: &SnapshotDiff<'_>) {
         if self.0.is_empty() {
             return;
         }
-        for (id, old, new) in &step.changes {
-            if let Some(line) = old
+        for (id, old, new) in &diff.changes {
+            if let Some(request) = old
                 .filter(|job| job.is_pending())
-                .map(|job| line_of(step.state, job))
+                .map(|job| request_key_of(diff.state, job))
                 && self
                     .0
-                    .get(&line)
-                    .is_some_and(|least| least.iter().any(|(_, job)| job.0 == *id))
+                    .get(&request)
+                    .is_some_and(|shortest| shortest.iter().any(|(_, job)| job.0 == *id))
             {
-                self.0.remove(&line);
+                self.0.remove(&request);
             }
             if let Some(job) = new.filter(|job| job.is_pending())
-                && let Some(least) = self.0.get_mut(&line_of(step.state, job))
+                && let Some(shortest) = self.0.get_mut(&request_key_of(diff.state, job))
             {
-                lower(least, job);
+                update_shortest(shortest, job);
             }
         }
     }

@@ -1,7 +1,8 @@
-//! The legal placements that a [`Placer`] chooses from.
+//! Generates the candidate placements that a [`PlacementScorer`] chooses from.
 //!
-//! Beside the tightest fit, which is also the closest in the network, there is the tightest fit on each GPU model. Each of these
-//! may have a variant that avoids [`Suspects`], and one on nodes that have the job's datasets. All have the same number of workers.
+//! The candidates are the tightest fit overall, which is also the closest in the network, and the tightest fit on each
+//! GPU model. Each may have a variant that avoids [`SuspectHardware`], and one on nodes that have the job's datasets.
+//! All have the same number of workers.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -11,61 +12,67 @@ use berth_state::{Job, State};
 use berth_types::{GpuShare, MILLI, NodeId, Rank, TaskPlacement};
 
 use crate::capacity::models::GpuModel;
-use crate::capacity::shape::{GpuMatch, Shape};
-use crate::capacity::{Capacity, Leeway};
-use crate::place::locality::{has_datasets, near_datasets};
-use crate::place::{Placed, place, slots};
-use crate::policy::View;
+use crate::capacity::shape::{GpuMatch, RequestShape};
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::locality::{has_datasets, place_near_datasets};
+use crate::place::{JobPlacement, place, slots};
+use crate::policy::ClusterSnapshot;
 
-/// Most jobs in a round that wait although they fit. With more of them, no GPU should stay idle.
+/// Maximum number of jobs per round that may wait although they fit. Beyond that, no GPU should stay idle.
 pub const MAX_DECLINED: usize = 64;
 
-/// Chooses among placements. A policy hands one to the planner with its [proposal](crate::Proposal::placer).
+/// Chooses among candidate placements. A policy passes one to the planner in its [proposal](crate::Proposal::scorer).
 ///
-/// It must give the same answer to the same question.
-pub trait Placer: Debug + Send + Sync {
-    /// The hardware that offers should avoid.
-    fn suspects(&self) -> &Suspects;
+/// Implementations must be deterministic.
+pub trait PlacementScorer: Debug + Send + Sync {
+    /// Returns the hardware that candidates should avoid.
+    fn suspects(&self) -> &SuspectHardware;
 
-    /// True if a round is to follow each start at once. A job that ends before the next round leaves no trace of where it ran.
-    fn follows_starts(&self) -> bool;
+    /// True if each start should trigger another round at once. A job that ends before the next round leaves no trace
+    /// of where it ran.
+    fn needs_round_after_start(&self) -> bool;
 
-    /// The choice for a job. `offers` has at least one placement.
-    fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice;
+    /// Chooses a job's placement. There is always at least one candidate.
+    fn choose(
+        &self,
+        view: &ClusterSnapshot,
+        job: &Job,
+        candidates: &PlacementCandidates,
+        explain: bool,
+    ) -> PlacementChoice;
 }
 
-/// By identity, so that proposals can be compared.
-impl PartialEq for dyn Placer {
+/// Compares by identity, so that proposals can be compared.
+impl PartialEq for dyn PlacementScorer {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::addr_eq(self, other)
     }
 }
 
 /// A node as a whole, or one of its GPUs.
-pub type Hardware = (NodeId, Option<u16>);
+pub type HardwareId = (NodeId, Option<u16>);
 
 /// Hardware that is in service, but slow or likely to fail.
 #[derive(Clone, Debug, Default)]
-pub struct Suspects {
-    worst_first: Vec<Hardware>,
-    all: BTreeSet<Hardware>,
+pub struct SuspectHardware {
+    worst_first: Vec<HardwareId>,
+    all: BTreeSet<HardwareId>,
 }
 
-impl Suspects {
-    /// Where not all can be avoided, the first ones are.
-    pub fn new(worst_first: Vec<Hardware>) -> Self {
+impl SuspectHardware {
+    /// If not all hardware can be avoided, earlier entries take precedence.
+    pub fn new(worst_first: Vec<HardwareId>) -> Self {
         Self {
             all: worst_first.iter().copied().collect(),
             worst_first,
         }
     }
 
-    /// True if there is nothing to avoid.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    fn are_among(&self, gpus: &[(NodeId, u16)]) -> bool {
+    fn contains_any(&self, gpus: &[(NodeId, u16)]) -> bool {
         let is_suspect = |&(node, gpu): &(NodeId, u16)| {
             self.all.contains(&(node, None)) || self.all.contains(&(node, Some(gpu)))
         };
@@ -73,79 +80,78 @@ impl Suspects {
     }
 }
 
-/// One legal placement.
+/// A valid placement, with the features that a scorer needs.
 #[derive(Clone, Debug)]
-pub struct Offer {
-    /// The tasks.
-    pub placed: Placed,
-    /// The GPUs that the job may get, ascending. Where a device plugin picks them, that is all GPUs of its nodes.
+pub struct CandidatePlacement {
+    pub placement: JobPlacement,
+    /// The GPUs that the job may get, sorted. Where a device plugin picks them, these are all GPUs of the node.
     pub gpus: Vec<(NodeId, u16)>,
-    /// Their models, as indexes into [`Offers::supply`], ascending.
+    /// The GPU models used, as sorted indexes into [`PlacementCandidates::supply`].
     pub models: Vec<usize>,
-    /// The nodes, ascending.
+    /// The nodes used, sorted.
     pub nodes: Vec<NodeId>,
-    /// The share of those nodes' GPUs that stays free.
+    /// The fraction of these nodes' GPUs that stays free.
     pub slack: f64,
     /// True if a node would have to fetch a dataset first.
-    pub fetches: bool,
+    pub fetches_datasets: bool,
 }
 
-impl Offer {
-    /// How far apart its tasks are: 0 on one node, and one more for each layer of the network.
+impl CandidatePlacement {
+    /// Returns the network distance between the tasks: 0 on one node, plus 1 for each layer.
     pub fn distance(&self) -> u8 {
-        self.placed.spread.distance()
+        self.placement.spread.distance()
     }
 }
 
-/// What there is of a GPU model for a job.
+/// The GPUs of one model that a job could use.
 #[derive(Clone, Debug)]
-pub struct Supply {
-    /// The model.
+pub struct GpuSupply {
     pub model: GpuModel,
-    /// GPUs in service that suit the job.
+    /// Number of matching GPUs on schedulable nodes.
     pub gpus: u32,
-    /// Those that are free.
+    /// Number of matching GPUs that are free.
     pub free: u32,
 }
 
-/// What a job may choose from.
+/// The placements available to one job.
 #[derive(Clone, Debug)]
-pub struct Offers {
-    /// The tightest fit first, or a running job's present placement.
-    pub placements: Vec<Offer>,
-    /// For each model of the cluster.
-    pub supply: Vec<Supply>,
-    /// If the job may wait for a better placement: the thousandths of GPUs that jobs ahead of it wait for in the same way.
+pub struct PlacementCandidates {
+    /// The candidates. The first is the tightest fit, or a running job's current placement.
+    pub placements: Vec<CandidatePlacement>,
+    /// One entry per GPU model of the cluster.
+    pub supply: Vec<GpuSupply>,
+    /// Milli-GPUs requested by earlier jobs that wait for a better placement. `None` if this job may not wait.
     pub waiting_ahead: Option<u64>,
 }
 
-impl Offers {
-    /// The placement that a job gets without a placer: the tightest fit, on nodes with its datasets if those are as good.
-    pub fn without_placer(&self) -> usize {
+impl PlacementCandidates {
+    /// Returns the index that is chosen without a scorer: the tightest fit, or an equally good one on nodes with the
+    /// job's datasets.
+    pub fn default_choice(&self) -> usize {
         let tightest = &self.placements[0];
-        let is_as_good = |offer: &Offer| {
-            !offer.fetches
-                && offer.models == tightest.models
-                && offer.distance() <= tightest.distance()
+        let is_as_good = |candidate: &CandidatePlacement| {
+            !candidate.fetches_datasets
+                && candidate.models == tightest.models
+                && candidate.distance() <= tightest.distance()
         };
         self.placements.iter().position(is_as_good).unwrap_or(0)
     }
 }
 
-/// A [`Placer`]'s answer.
+/// The decision of a [`PlacementScorer`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Choice {
-    /// The best of [`Offers::placements`].
-    pub placement: usize,
-    /// True if the job would rather wait.
+pub struct PlacementChoice {
+    /// Index of the best of [`PlacementCandidates::placements`].
+    pub index: usize,
+    /// True if the job should wait for a better placement instead.
     pub waits: bool,
-    /// The alternatives and the readings that decided, if an explanation was asked for.
+    /// The alternatives and the deciding measurements, if an explanation was requested.
     pub reason: String,
 }
 
 /// True if a job may leave free GPUs of [some models](crate::Proposal::avoided_models) to others. It keeps its backfill reservation on
 /// the remaining models, so it may do so until its window closes.
-pub fn may_avoid_models(view: &View, job: &Job) -> bool {
+pub fn may_avoid_models(view: &ClusterSnapshot, job: &Job) -> bool {
     let (state, now_ms) = (&view.state, view.now_ms);
     job.is_pending()
         && job.kind().can_wait_for_better_gpus()
@@ -155,149 +161,176 @@ pub fn may_avoid_models(view: &View, job: &Job) -> bool {
             || state.backfill_phase(job, now_ms).trusts_predictions())
 }
 
-/// Jobs of a round that fit, and wait for a better placement.
+/// The jobs of a round that fit but wait for a better placement.
 #[derive(Clone, Debug, Default)]
-pub struct Declined {
+pub struct DeclinedJobs {
     pub(crate) jobs: BTreeSet<berth_types::JobId>,
     milligpu: u64,
 }
 
-impl Declined {
-    /// See [`Offers::waiting_ahead`]. A job that waits lets others pass, so it must not be overdue or outrank any of them.
-    pub fn ahead_of(&self, view: &View, job: &Job) -> Option<u64> {
+impl DeclinedJobs {
+    /// Computes [`PlacementCandidates::waiting_ahead`]. A waiting job lets others overtake it, so it must not be
+    /// overdue or outrank any of them.
+    pub fn milligpu_ahead_of(&self, view: &ClusterSnapshot, job: &Job) -> Option<u64> {
         let may_wait = self.jobs.len() < MAX_DECLINED
             && may_avoid_models(view, job)
             && !view.state.is_overdue(job, view.now_ms);
         may_wait.then_some(self.milligpu)
     }
 
-    /// One more waits.
     pub fn add(&mut self, job: &Job) {
         self.jobs.insert(job.id);
         self.milligpu += job.spec.min_milligpu();
     }
 }
 
-/// The search for a job's offers. It leaves the capacity as it was.
-pub struct OfferSearch<'s> {
-    /// What is free.
-    pub capacity: &'s mut Capacity,
-    /// The state that `capacity` is of.
+/// The search for a job's candidate placements. It leaves the capacity unchanged.
+pub struct CandidateSearch<'s> {
+    pub capacity: &'s mut ClusterCapacity,
+    /// The state that `capacity` was built from.
     pub state: &'s State,
-    /// The job.
     pub job: &'s Job,
-    /// What it may borrow from backfill reservations.
-    pub leeway: Leeway,
-    /// Counts the nodes looked at.
+    /// The backfill reservations whose resources the job may use.
+    pub mask: BackfillMask,
+    /// Counter of the nodes examined.
     pub checks: &'s mut u64,
 }
 
-impl OfferSearch<'_> {
-    /// The alternatives to the tightest fit, without the choice to wait.
-    pub fn run(mut self, shape: &Shape<'_>, tightest: Placed, suspects: &Suspects) -> Offers {
-        let supply = self.capacity.supply(shape);
+impl CandidateSearch<'_> {
+    /// Returns the tightest fit and its alternatives, without the option to wait.
+    pub fn run(
+        mut self,
+        shape: &RequestShape<'_>,
+        tightest: JobPlacement,
+        suspects: &SuspectHardware,
+    ) -> PlacementCandidates {
+        let supply = self.capacity.gpu_supply(shape);
         let sizes = tightest.sizes.clone();
-        let first = self.offer(tightest);
+        let first = self.to_candidate(tightest);
         let is_mixed = first.models.len() > 1;
-        let own_model = first.models.first().copied().filter(|_| !is_mixed);
+        let first_model = first.models.first().copied().filter(|_| !is_mixed);
         let mut placements = vec![first.clone()];
         for model in (0..supply.len()).filter(|model| supply[*model].gpus > 0) {
-            let narrowed = self.capacity.narrowed(shape, &|own| own == model);
-            let base = match own_model == Some(model) {
+            let narrowed = self
+                .capacity
+                .restrict_to_models(shape, &|other| other == model);
+            let base = match first_model == Some(model) {
                 true => Some(first.clone()),
-                false => place(self.capacity, &narrowed, &sizes, self.leeway, self.checks)
-                    .map(|placed| self.offer(placed)),
+                false => place(self.capacity, &narrowed, &sizes, self.mask, self.checks)
+                    .map(|placement| self.to_candidate(placement)),
             };
             if let Some(base) = base {
                 self.add_variants(&narrowed, base, suspects, &mut placements);
             }
         }
         if is_mixed {
-            // A gang is as slow as its slowest GPU, and only the placer knows which that is.
-            for left_out in first.models.iter().filter(|_| supply.len() > 2) {
-                let narrowed = self.capacity.narrowed(shape, &|own| own != *left_out);
-                if let Some(placed) =
-                    place(self.capacity, &narrowed, &sizes, self.leeway, self.checks)
+            // A gang is as slow as its slowest GPU, and only the scorer knows which that is.
+            for excluded in first.models.iter().filter(|_| supply.len() > 2) {
+                let narrowed = self
+                    .capacity
+                    .restrict_to_models(shape, &|other| other != *excluded);
+                if let Some(placement) =
+                    place(self.capacity, &narrowed, &sizes, self.mask, self.checks)
                 {
-                    let base = self.offer(placed);
+                    let base = self.to_candidate(placement);
                     self.add_variants(&narrowed, base, suspects, &mut placements);
                 }
             }
             self.add_variants(shape, first, suspects, &mut placements);
         }
-        Offers {
+        PlacementCandidates {
             placements,
             supply,
             waiting_ahead: None,
         }
     }
 
-    /// For a running job: its present placement first, then the alternatives. `None` if it could not start where it is.
-    pub fn run_for_running(self, shape: &Shape<'_>, suspects: &Suspects) -> Option<Offers> {
-        let (groups, tasks) = (&self.job.spec.groups, crate::held(self.job));
-        self.capacity.undone(|capacity| {
-            capacity.give(groups, &tasks);
-            let present = slots::check(capacity, shape, &tasks, self.leeway);
-            let search = OfferSearch { capacity, ..self };
-            let offers = present.map(|present| search.run(shape, present, suspects));
-            capacity.take(groups, &tasks, Leeway::ALL);
-            offers
+    /// Returns a running job's current placement and its alternatives, or `None` if the job could not start where it
+    /// is.
+    pub fn run_for_running(
+        self,
+        shape: &RequestShape<'_>,
+        suspects: &SuspectHardware,
+    ) -> Option<PlacementCandidates> {
+        let (groups, tasks) = (&self.job.spec.groups, crate::live_placements(self.job));
+        self.capacity.dry_run(|capacity| {
+            capacity.release(groups, &tasks);
+            let current = slots::validate(capacity, shape, &tasks, self.mask);
+            let search = CandidateSearch { capacity, ..self };
+            let candidates = current.map(|current| search.run(shape, current, suspects));
+            capacity.allocate(groups, &tasks, BackfillMask::ALL);
+            candidates
         })
     }
 
     /// Adds a placement, its healthier variants, and the one that has the datasets.
     fn add_variants(
         &mut self,
-        shape: &Shape<'_>,
-        base: Offer,
-        suspects: &Suspects,
-        all: &mut Vec<Offer>,
+        shape: &RequestShape<'_>,
+        base: CandidatePlacement,
+        suspects: &SuspectHardware,
+        candidates: &mut Vec<CandidatePlacement>,
     ) {
-        let mut found = Vec::new();
-        if suspects.are_among(&base.gpus) {
-            let is_as_close = |placed: &Placed| {
-                placed.spread <= base.placed.spread && nodes_of(placed).len() <= base.nodes.len()
+        let mut variants = Vec::new();
+        if suspects.contains_any(&base.gpus) {
+            let is_as_close = |placement: &JobPlacement| {
+                placement.spread <= base.placement.spread
+                    && nodes_of(placement).len() <= base.nodes.len()
             };
-            let widest = self.avoiding(shape, &base.placed.sizes, suspects, &|_| true);
-            if widest.as_ref().is_some_and(|placed| !is_as_close(placed)) {
-                found.extend(self.avoiding(shape, &base.placed.sizes, suspects, &is_as_close));
+            let healthiest =
+                self.place_avoiding_worst(shape, &base.placement.sizes, suspects, &|_| true);
+            if healthiest
+                .as_ref()
+                .is_some_and(|placement| !is_as_close(placement))
+            {
+                variants.extend(self.place_avoiding_worst(
+                    shape,
+                    &base.placement.sizes,
+                    suspects,
+                    &is_as_close,
+                ));
             }
-            found.extend(widest);
+            variants.extend(healthiest);
         }
-        if base.fetches {
-            let search = (&mut *self.capacity, self.leeway, &mut *self.checks);
-            found.extend(near_datasets(
+        if base.fetches_datasets {
+            let search = (&mut *self.capacity, self.mask, &mut *self.checks);
+            variants.extend(place_near_datasets(
                 search,
                 self.state,
                 self.job,
                 shape,
-                &base.placed,
+                &base.placement,
             ));
         }
-        let found = found.into_iter().map(|placed| self.offer(placed));
-        for offer in std::iter::once(base).chain(found) {
-            if all
+        let variants = variants
+            .into_iter()
+            .map(|placement| self.to_candidate(placement));
+        for candidate in std::iter::once(base).chain(variants) {
+            if candidates
                 .iter()
-                .all(|known| known.placed.tasks != offer.placed.tasks)
+                .all(|existing| existing.placement.tasks != candidate.placement.tasks)
             {
-                all.push(offer);
+                candidates.push(candidate);
             }
         }
     }
 
-    /// An acceptable placement that avoids as many of the worst suspects as possible.
-    fn avoiding(
+    /// Finds an acceptable placement that avoids as many of the worst suspects as possible.
+    fn place_avoiding_worst(
         &mut self,
-        shape: &Shape<'_>,
+        shape: &RequestShape<'_>,
         sizes: &[u32],
-        suspects: &Suspects,
-        accepts: &dyn Fn(&Placed) -> bool,
-    ) -> Option<Placed> {
-        let all = &suspects.worst_first;
-        let (mut fits, mut fails, mut count, mut best) = (0, all.len() + 1, all.len(), None);
+        suspects: &SuspectHardware,
+        accepts: &dyn Fn(&JobPlacement) -> bool,
+    ) -> Option<JobPlacement> {
+        let ranked = &suspects.worst_first;
+        let (mut fits, mut fails, mut count, mut best) = (0, ranked.len() + 1, ranked.len(), None);
         while count > fits {
-            match self.without(shape, sizes, &all[..count]).filter(accepts) {
-                Some(placed) => (fits, best) = (count, Some(placed)),
+            match self
+                .place_excluding(shape, sizes, &ranked[..count])
+                .filter(accepts)
+            {
+                Some(placement) => (fits, best) = (count, Some(placement)),
                 None => fails = count,
             }
             count = usize::midpoint(fits, fails);
@@ -305,25 +338,25 @@ impl OfferSearch<'_> {
         best
     }
 
-    fn without(
+    fn place_excluding(
         &mut self,
-        shape: &Shape<'_>,
+        shape: &RequestShape<'_>,
         sizes: &[u32],
-        avoided: &[Hardware],
-    ) -> Option<Placed> {
+        avoided: &[HardwareId],
+    ) -> Option<JobPlacement> {
         *self.checks += avoided.len() as u64;
         let (mut nodes, mut gpus) = (Vec::new(), Vec::new());
         for &(node, gpu) in avoided {
-            let Some(seat) = self.capacity.seat_of(node) else {
+            let Some(node_index) = self.capacity.node_index(node) else {
                 continue;
             };
-            let seat = &self.capacity.seats[seat as usize];
-            match gpu.filter(|_| self.picks_gpus(node)) {
+            let entry = &self.capacity.nodes[node_index as usize];
+            match gpu.filter(|_| self.can_pick_gpus(node)) {
                 Some(gpu)
-                    if gpu < seat.gpu_count
-                        && self.capacity.now.amounts.gpus[seat.gpu(gpu)] > 0 =>
+                    if gpu < entry.gpu_count
+                        && self.capacity.free.amounts.gpus[entry.gpu_offset(gpu)] > 0 =>
                 {
-                    let gpus_of_task = vec![GpuShare {
+                    let shares = vec![GpuShare {
                         gpu,
                         milligpu: MILLI,
                     }];
@@ -331,27 +364,27 @@ impl OfferSearch<'_> {
                         rank: Rank(0),
                         group: 0,
                         node,
-                        gpus: gpus_of_task,
+                        gpus: shares,
                         slice_milligpu: 0,
                     });
                 }
-                None if !seat.closed => nodes.push(node),
+                None if !entry.closed => nodes.push(node),
                 Some(_) | None => {}
             }
         }
-        let (leeway, checks) = (self.leeway, &mut *self.checks);
-        self.capacity.undone(|capacity| {
+        let (mask, checks) = (self.mask, &mut *self.checks);
+        self.capacity.dry_run(|capacity| {
             capacity.set_closed(&nodes, true);
-            capacity.take(&[], &gpus, Leeway::ALL);
-            let placed = place(capacity, shape, sizes, leeway, checks);
-            capacity.give(&[], &gpus);
+            capacity.allocate(&[], &gpus, BackfillMask::ALL);
+            let placement = place(capacity, shape, sizes, mask, checks);
+            capacity.release(&[], &gpus);
             capacity.set_closed(&nodes, false);
-            placed
+            placement
         })
     }
 
     /// False where a device plugin picks the GPUs.
-    fn picks_gpus(&self, node: NodeId) -> bool {
+    fn can_pick_gpus(&self, node: NodeId) -> bool {
         self.job.spec.pods.is_none()
             || self
                 .state
@@ -360,44 +393,48 @@ impl OfferSearch<'_> {
                 .is_none_or(|node| !node.spec.admission.only_pods)
     }
 
-    fn offer(&self, placed: Placed) -> Offer {
+    fn to_candidate(&self, placement: JobPlacement) -> CandidatePlacement {
         let capacity = &*self.capacity;
-        let seat_of = |node| capacity.seat_of(node).map(|seat| seat as usize);
-        let nodes = nodes_of(&placed);
+        let index_of = |node| {
+            capacity
+                .node_index(node)
+                .map(|node_index| node_index as usize)
+        };
+        let nodes = nodes_of(&placement);
         let (mut gpus, mut models) = (Vec::new(), Vec::new());
-        for task in &placed.tasks {
-            let Some(seat) = seat_of(task.node).map(|seat| &capacity.seats[seat]) else {
+        for task in &placement.tasks {
+            let Some(entry) = index_of(task.node).map(|entry| &capacity.nodes[entry]) else {
                 continue;
             };
-            let by_gpu = &capacity.models.by_class[seat.class as usize];
+            let by_gpu = &capacity.models.by_class[entry.class as usize];
             models.extend(
                 task.gpus
                     .iter()
                     .filter_map(|share| by_gpu.get(usize::from(share.gpu))),
             );
-            match self.picks_gpus(task.node) || task.gpus.is_empty() {
+            match self.can_pick_gpus(task.node) || task.gpus.is_empty() {
                 true => gpus.extend(task.gpus.iter().map(|share| (task.node, share.gpu))),
-                false => gpus.extend((0..seat.gpu_count).map(|gpu| (task.node, gpu))),
+                false => gpus.extend((0..entry.gpu_count).map(|gpu| (task.node, gpu))),
             }
         }
         gpus.sort_unstable();
         gpus.dedup();
         models.sort_unstable();
         models.dedup();
-        let seats = || nodes.iter().filter_map(|node| seat_of(*node));
-        let all: f64 = seats()
-            .map(|seat| f64::from(capacity.seats[seat].gpu_count))
+        let indexes = || nodes.iter().filter_map(|node| index_of(*node));
+        let total: f64 = indexes()
+            .map(|node_index| f64::from(capacity.nodes[node_index].gpu_count))
             .sum();
-        let free: f64 = seats()
-            .map(|seat| f64::from(capacity.now.whole[seat]))
+        let free: f64 = indexes()
+            .map(|node_index| f64::from(capacity.free.whole_gpus[node_index]))
             .sum();
-        let taken = berth_state::milligpu_of(&placed.tasks) as f64 / f64::from(MILLI);
-        Offer {
-            slack: (free - taken).max(0.0) / all.max(1.0),
-            fetches: nodes
+        let taken = berth_state::milligpu_of(&placement.tasks) as f64 / f64::from(MILLI);
+        CandidatePlacement {
+            slack: (free - taken).max(0.0) / total.max(1.0),
+            fetches_datasets: nodes
                 .iter()
                 .any(|node| !has_datasets(self.state, self.job, *node)),
-            placed,
+            placement,
             gpus,
             models,
             nodes,
@@ -405,49 +442,49 @@ impl OfferSearch<'_> {
     }
 }
 
-impl Capacity {
-    /// The shape with each group that can use one of these models confined to them.
-    pub(crate) fn narrowed<'a>(
+impl ClusterCapacity {
+    /// Restricts each group of a shape to the allowed GPU models, unless it can use none of them.
+    pub(crate) fn restrict_to_models<'a>(
         &self,
-        shape: &Shape<'a>,
-        is_kept: &dyn Fn(usize) -> bool,
-    ) -> Shape<'a> {
+        shape: &RequestShape<'a>,
+        is_allowed: &dyn Fn(usize) -> bool,
+    ) -> RequestShape<'a> {
         let by_class = &self.models.by_class;
-        let narrow = |(suits, gpus): (&GpuMatch, &Vec<usize>)| {
-            let marks = gpus
+        let narrow = |(gpu_match, gpus): (&GpuMatch, &Vec<usize>)| {
+            let accepted = gpus
                 .iter()
                 .enumerate()
-                .map(|(gpu, own)| is_kept(*own) && suits.suits(gpu));
-            match marks.clone().filter(|mark| *mark).count() {
+                .map(|(gpu, model)| is_allowed(*model) && gpu_match.accepts(gpu));
+            match accepted.clone().filter(|is_accepted| *is_accepted).count() {
                 0 => GpuMatch::No,
                 count if count == gpus.len() => GpuMatch::All,
-                _ => GpuMatch::Some(marks.collect()),
+                _ => GpuMatch::Some(accepted.collect()),
             }
         };
         let matches = shape
             .groups
             .iter()
             .zip(shape.matches.iter())
-            .map(|(group, all)| {
-                let narrowed = Vec::from_iter(all.iter().zip(by_class).map(narrow));
+            .map(|(group, original)| {
+                let narrowed = Vec::from_iter(original.iter().zip(by_class).map(narrow));
                 match group.resources.milligpu > 0
-                    && narrowed.iter().any(|suits| *suits != GpuMatch::No)
+                    && narrowed.iter().any(|gpu_match| *gpu_match != GpuMatch::No)
                 {
                     true => narrowed,
-                    false => all.clone(),
+                    false => original.clone(),
                 }
             });
-        Shape {
+        RequestShape {
             matches: Arc::new(matches.collect()),
-            request: None,
+            cache_id: None,
             ..shape.clone()
         }
     }
 
-    /// What there is of each GPU model for a shape.
-    pub fn supply(&self, shape: &Shape<'_>) -> Vec<Supply> {
+    /// Returns the matching and free GPUs of each model for a shape.
+    pub fn gpu_supply(&self, shape: &RequestShape<'_>) -> Vec<GpuSupply> {
         let models = self.models.all.iter();
-        let mut supply = Vec::from_iter(models.map(|model| Supply {
+        let mut supply = Vec::from_iter(models.map(|model| GpuSupply {
             model: model.clone(),
             gpus: 0,
             free: 0,
@@ -456,13 +493,13 @@ impl Capacity {
             let groups = shape.groups.iter().zip(shape.matches.iter());
             let with_gpus = groups.filter(|(group, _)| group.resources.milligpu > 0);
             // A class's free GPUs are not counted by model, so those of a node with several models are shared out evenly.
-            let (free, count) = (self.now.whole_in_class[class] as usize, gpus.len());
+            let (free, count) = (self.free.whole_in_class[class] as usize, gpus.len());
             for (gpu, model) in gpus.iter().enumerate() {
                 if with_gpus
                     .clone()
-                    .any(|(_, matches)| matches[class].suits(gpu))
+                    .any(|(_, matches)| matches[class].accepts(gpu))
                 {
-                    supply[*model].gpus += self.classes[class].nodes;
+                    supply[*model].gpus += self.classes[class].node_count;
                     supply[*model].free += ((free + gpu) / count) as u32;
                 }
             }
@@ -471,8 +508,8 @@ impl Capacity {
     }
 }
 
-fn nodes_of(placed: &Placed) -> Vec<NodeId> {
-    let mut nodes = Vec::from_iter(placed.tasks.iter().map(|task| task.node));
+fn nodes_of(placement: &JobPlacement) -> Vec<NodeId> {
+    let mut nodes = Vec::from_iter(placement.tasks.iter().map(|task| task.node));
     nodes.sort_unstable();
     nodes.dedup();
     nodes

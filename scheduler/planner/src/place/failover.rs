@@ -1,185 +1,189 @@
-//! Room for jobs that wait for a lost node, and for those that could use what such jobs hold meanwhile.
+//! Finds capacity for jobs that wait for a lost node, and for pending jobs that could use what those still occupy.
 //!
-//! Giving up a wait throws work away, so it has to serve somebody: each free place is promised once, and nobody leaves a place
-//! for a job that would not fit there all the same.
+//! Abandoning the wait loses work, so it must benefit some job: free capacity is counted only once, and no job yields
+//! to one that would still not fit.
 
 use std::collections::BTreeSet;
 
 use berth_types::{AttemptEnd, AttemptPhase, JobId, NodeId};
 
-use crate::capacity::free::Look;
-use crate::capacity::shape::{ShapeId, Shapes};
-use crate::capacity::{Capacity, Leeway};
-use crate::evict::held;
-use crate::place::{Placed, largest_of};
-use crate::queues::{QueueIndex, Queues, most_workers};
+use crate::capacity::free::CapacityMode;
+use crate::capacity::shape::{ShapeId, ShapeTable};
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::evict::live_placements;
+use crate::place::{JobPlacement, place_largest_up_to};
+use crate::queues::{QueueAccounts, QueueIndex, max_sizes_within};
 use berth_state::{Job, Node, State};
 
-/// Jobs between two places that are counted with; each costs a placement.
-const MOST_MOVING: usize = 256;
-/// Queued jobs that are looked at,
-const MOST_QUEUED: usize = 1_000;
-/// as long as they ask for no more different things than this: each costs a placement.
-const MOST_SHAPES: usize = 32;
+/// Maximum number of restarting jobs accounted for. Each costs a placement search.
+const MAX_MOVING_JOBS: usize = 256;
+/// Maximum number of pending jobs examined.
+const MAX_PENDING_JOBS: usize = 1_000;
+/// Maximum number of distinct requests tried without success. Each costs a placement search.
+const MAX_BLOCKED_SHAPES: usize = 32;
 
-/// What is free, and what jobs that move take and leave of it.
-pub struct Elsewhere<'a> {
+/// Free capacity, adjusted for the jobs that are restarting after a node loss.
+pub struct FailoverPlanner<'a> {
     state: &'a State,
-    capacity: Capacity,
-    shapes: Shapes<'a>,
-    queues: Queues<'a>,
-    coming: Vec<NodeId>,
+    capacity: ClusterCapacity,
+    shapes: ShapeTable<'a>,
+    queues: QueueAccounts<'a>,
+    incoming: Vec<NodeId>,
 }
 
-impl<'a> Elsewhere<'a> {
-    /// Looks at the nodes in service, and at those that pools would bring, whose ids are above all others. `None` while so many jobs
-    /// are on their way that nobody can say what they leave.
-    pub fn of(state: &'a State, coming: &'a [Node]) -> Option<Self> {
-        let records = Vec::from_iter(coming.iter().cloned().map(std::sync::Arc::new));
-        let here = state.nodes.values();
-        let here = here.filter(|node| node.is_schedulable());
-        let mut elsewhere = Self {
+impl<'a> FailoverPlanner<'a> {
+    /// Considers the schedulable nodes and the `incoming` ones that pools would add, whose ids must be above all
+    /// others. Returns `None` while too many jobs are restarting to predict the free capacity.
+    pub fn new(state: &'a State, incoming: &'a [Node]) -> Option<Self> {
+        let records = Vec::from_iter(incoming.iter().cloned().map(std::sync::Arc::new));
+        let existing = state.nodes.values();
+        let existing = existing.filter(|node| node.is_schedulable());
+        let mut planner = Self {
             state,
-            capacity: Capacity::of_nodes(here.chain(&records), Look::Now),
-            shapes: Shapes::new(),
-            queues: Queues::of(state, state.time_ms),
-            coming: coming.iter().map(|node| node.id).collect(),
+            capacity: ClusterCapacity::from_nodes(existing.chain(&records), CapacityMode::Current),
+            shapes: ShapeTable::new(),
+            queues: QueueAccounts::new(state, state.time_ms),
+            incoming: incoming.iter().map(|node| node.id).collect(),
         };
         let active = state.active.iter();
-        let queued = state.pending.iter().take(MOST_QUEUED).map(|key| &key.job);
+        let queued = state
+            .pending
+            .iter()
+            .take(MAX_PENDING_JOBS)
+            .map(|key| &key.job);
         let jobs = active.chain(queued).filter_map(|id| state.jobs.get(id));
-        let (mut looks, mut blocked) = (0, BTreeSet::new());
+        let (mut examined, mut blocked) = (0, BTreeSet::new());
         for job in jobs.filter(|job| is_moving(state, job)) {
-            let asks = elsewhere.asks(job);
-            if job.is_pending() && blocked.contains(&asks) {
+            let key = planner.demand_key(job);
+            if job.is_pending() && blocked.contains(&key) {
                 continue;
             }
-            if looks == MOST_MOVING {
+            if examined == MAX_MOVING_JOBS {
                 return None;
             }
-            looks += 1;
-            if !elsewhere.move_job(job) {
-                blocked.insert(asks);
+            examined += 1;
+            if !planner.try_move(job) {
+                blocked.insert(key);
             }
         }
-        Some(elsewhere)
+        Some(planner)
     }
 
-    /// Moves a job, if it could start anew at once, were it stopped: what it still holds counts as free.
-    pub fn move_job(&mut self, job: &'a Job) -> bool {
-        self.give(job);
-        let moves = self.seat(job);
-        if !moves {
-            self.take(job);
+    /// Moves a job if it could restart at once, counting its current resources as free. Returns whether it could.
+    pub fn try_move(&mut self, job: &'a Job) -> bool {
+        self.release(job);
+        let fits = self.try_place(job);
+        if !fits {
+            self.allocate(job);
         }
-        moves
+        fits
     }
 
-    /// Which of these jobs leave their places for queued ones that can start there and nowhere else. `victims` are in the order in which
-    /// they had better leave, and `yields` tells whether the first job makes way for the second.
-    pub fn make_way(
+    /// Returns the jobs to stop for pending jobs that can start only on their resources. `victims` is in order of
+    /// preference, and `yields` says whether its first argument gives way to the second.
+    pub fn select_victims(
         &mut self,
         mut victims: Vec<&'a Job>,
         yields: impl Fn(&Job, &Job) -> bool,
     ) -> Vec<JobId> {
         let state = self.state;
-        // A pool may bring a node for a queued job, or not: that is up to the policy.
-        self.capacity.set_closed(&self.coming, true);
-        let mut left = Vec::new();
+        // Pending jobs cannot count on incoming nodes, since the policy decides whether a pool grows for them.
+        self.capacity.set_closed(&self.incoming, true);
+        let mut evicted = Vec::new();
         let mut blocked = BTreeSet::new();
-        for key in state.pending.iter().take(MOST_QUEUED) {
-            if victims.is_empty() || blocked.len() == MOST_SHAPES {
+        for key in state.pending.iter().take(MAX_PENDING_JOBS) {
+            if victims.is_empty() || blocked.len() == MAX_BLOCKED_SHAPES {
                 break;
             }
             let is_ready = |job: &&'a std::sync::Arc<Job>| {
-                job.not_before_ms <= state.time_ms && !state.reservations.contains_key(&job.id)
+                job.not_before_ms <= state.time_ms && !state.nominations.contains_key(&job.id)
             };
             let Some(queued) = state.jobs.get(&key.job).filter(is_ready) else {
                 continue;
             };
-            // Those behind it have the same or a lower priority, so nobody makes way for one that asks for the same.
-            let asks = self.asks(queued);
-            if blocked.contains(&asks) {
+            // Later jobs have no higher priority, so a request that failed once would fail again.
+            let key = self.demand_key(queued);
+            if blocked.contains(&key) {
                 continue;
             }
-            let willing = victims.iter().copied();
-            let willing: Vec<&Job> = willing.filter(|job| yields(job, queued)).collect();
-            let leaving = self.clear(queued, &willing);
+            let candidates = victims.iter().copied();
+            let candidates: Vec<&Job> = candidates.filter(|job| yields(job, queued)).collect();
+            let leaving = self.evict_for(queued, &candidates);
             if leaving.is_empty() {
-                blocked.insert(asks);
+                blocked.insert(key);
             }
             victims.retain(|job| !leaving.contains(&job.id));
-            left.extend(leaving);
+            evicted.extend(leaving);
         }
-        left
+        evicted
     }
 
-    /// Has no more of these jobs leave than it takes for a queued one to fit, and seats that.
-    fn clear(&mut self, queued: &'a Job, willing: &[&'a Job]) -> Vec<JobId> {
-        // The planner starts it, or has its reasons.
-        if willing.is_empty() || self.find(queued).is_some() {
+    /// Evicts only as many candidates as `queued` needs, places it, and returns the evicted jobs.
+    fn evict_for(&mut self, queued: &'a Job, candidates: &[&'a Job]) -> Vec<JobId> {
+        // If the job already fits, the planner will start it or has a reason not to.
+        if candidates.is_empty() || self.find_placement(queued).is_some() {
             return Vec::new();
         }
-        willing.iter().for_each(|job| self.give(job));
-        if self.find(queued).is_none() {
-            willing.iter().for_each(|job| self.take(job));
+        candidates.iter().for_each(|job| self.release(job));
+        if self.find_placement(queued).is_none() {
+            candidates.iter().for_each(|job| self.allocate(job));
             return Vec::new();
         }
         let mut leaving = Vec::new();
-        for job in willing.iter().rev() {
-            self.take(job);
-            if self.find(queued).is_none() {
-                self.give(job);
+        for job in candidates.iter().rev() {
+            self.allocate(job);
+            if self.find_placement(queued).is_none() {
+                self.release(job);
                 leaving.push(job.id);
             }
         }
-        self.seat(queued);
+        self.try_place(queued);
         leaving
     }
 
-    /// What a job asks for, and of whose share.
-    fn asks(&mut self, job: &'a Job) -> (ShapeId, (QueueIndex, berth_types::TeamId)) {
+    /// Returns a job's request shape and team queue.
+    fn demand_key(&mut self, job: &'a Job) -> (ShapeId, (QueueIndex, berth_types::TeamId)) {
         let spec = self.state.next_spec(job);
         let shape = self.shapes.intern(spec, &self.capacity);
-        (shape, self.queues.lane_of(&job.spec))
+        (shape, self.queues.team_queue_of(&job.spec))
     }
 
-    /// Takes the places that a planner would give a job now. False if it does not fit.
-    fn seat(&mut self, job: &'a Job) -> bool {
-        let Some(placed) = self.find(job) else {
+    /// Allocates the placement that the planner would give a job now. Returns false if it does not fit.
+    fn try_place(&mut self, job: &'a Job) -> bool {
+        let Some(placement) = self.find_placement(job) else {
             return false;
         };
         let spec = self.state.next_spec(job);
-        (self.capacity).take(&spec.groups, &placed.tasks, Leeway::ALL);
-        self.queues.take(&job.spec, &placed.tasks);
+        (self.capacity).allocate(&spec.groups, &placement.tasks, BackfillMask::ALL);
+        self.queues.allocate(&job.spec, &placement.tasks);
         true
     }
 
-    fn find(&mut self, job: &'a Job) -> Option<Placed> {
+    fn find_placement(&mut self, job: &'a Job) -> Option<JobPlacement> {
         let spec = self.state.next_spec(job);
         let headroom = self.queues.headroom(&job.spec);
-        let is_kept_back = job.attempt.is_none()
-            && (self.state.suspension(spec).is_some()
+        let is_blocked = job.attempt.is_none()
+            && (self.state.suspension_reason(spec).is_some()
                 || (self.queues.teams.as_ref())
-                    .is_some_and(|teams| teams.least_excess(job).is_some()));
-        if is_kept_back || spec.min_milligpu() > headroom {
+                    .is_some_and(|teams| teams.violation_at_min_size(job).is_some()));
+        if is_blocked || spec.min_milligpu() > headroom {
             return None;
         }
         let shape = self.shapes.intern(spec, &self.capacity);
-        let (shape, most) = (self.shapes.get(shape), most_workers(spec, headroom));
-        largest_of(&self.capacity, shape, most, Leeway::ALL, &mut 0)
+        let (shape, max_sizes) = (self.shapes.get(shape), max_sizes_within(spec, headroom));
+        place_largest_up_to(&self.capacity, shape, max_sizes, BackfillMask::ALL, &mut 0)
     }
 
-    fn give(&mut self, job: &Job) {
-        let held = held(job);
-        self.capacity.give(&job.spec.groups, &held);
-        self.queues.give(&job.spec, &held);
+    fn release(&mut self, job: &Job) {
+        let tasks = live_placements(job);
+        self.capacity.release(&job.spec.groups, &tasks);
+        self.queues.release(&job.spec, &tasks);
     }
 
-    fn take(&mut self, job: &Job) {
-        let held = held(job);
-        (self.capacity).take(&job.spec.groups, &held, Leeway::ALL);
-        self.queues.take(&job.spec, &held);
+    fn allocate(&mut self, job: &Job) {
+        let tasks = live_placements(job);
+        (self.capacity).allocate(&job.spec.groups, &tasks, BackfillMask::ALL);
+        self.queues.allocate(&job.spec, &tasks);
     }
 }
 
@@ -192,5 +196,5 @@ fn is_moving(state: &State, job: &Job) -> bool {
         },
         None => job.past.last().map(|past| &past.end),
     };
-    matches!(end, Some(AttemptEnd::NodeLost { .. })) && !state.reservations.contains_key(&job.id)
+    matches!(end, Some(AttemptEnd::NodeLost { .. })) && !state.nominations.contains_key(&job.id)
 }

@@ -1,143 +1,189 @@
-//! Which GPUs of one node a group's workers get: inside one NVLink group where they fit, fractions on GPUs that are
-//! in use already.
+//! Chooses GPUs within one node. Whole GPUs come from one NVLink group where possible, and fractions go to GPUs that
+//! are already in use.
 
-use berth_types::Counts;
+use berth_types::ResourceCounts;
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{GpuInfo, GpuShare, GroupSpec, MILLI, Resources};
+use berth_types::{GpuInfo, GpuShare, GroupSpec, MILLI, WorkerResources};
 
-use crate::capacity::class::Class;
-use crate::capacity::free::{WHOLE, bytes, signed};
+use crate::capacity::class::NodeClass;
+use crate::capacity::free::{WHOLE_GPU, signed_bytes, signed_milli};
 use crate::capacity::shape::GpuMatch;
-use crate::capacity::{Capacity, Leeway};
+use crate::capacity::{BackfillMask, ClusterCapacity};
 
-/// A node's free amounts while a job is tried on it.
+/// A scratch copy of one node's free resources, used while placing a job.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeRoom {
+pub(crate) struct NodeFreeResources {
     pub(crate) gpus: Vec<i32>,
     pub(crate) cpu: i64,
     pub(crate) mem: i64,
-    /// The counted resources that are free.
-    pub(crate) counted: Counts,
+    pub(crate) counted: ResourceCounts,
 }
 
-impl NodeRoom {
-    /// What a job with these groups and this leeway sees of a node.
-    pub(crate) fn of(capacity: &Capacity, groups: &[GroupSpec], seat: u32, leeway: Leeway) -> Self {
-        let info = &capacity.seats[seat as usize];
-        let amounts = &capacity.room(info.class, leeway).amounts;
-        let mut counted = Counts::default();
+impl NodeFreeResources {
+    /// Copies the resources that a job with these groups and this mask may use on a node.
+    pub(crate) fn for_node(
+        capacity: &ClusterCapacity,
+        groups: &[GroupSpec],
+        node_index: u32,
+        mask: BackfillMask,
+    ) -> Self {
+        let node = &capacity.nodes[node_index as usize];
+        let amounts = &capacity.free_for(node.class, mask).amounts;
+        let mut counted = ResourceCounts::default();
         if groups
             .iter()
             .any(|group| !group.resources.counted.is_empty())
         {
-            counted = info.node.spec.counted.clone();
-            counted.remove(amounts.counted(seat));
+            counted = node.record.spec.counted.clone();
+            counted.remove(amounts.used_counted(node_index));
         }
         Self {
             counted,
-            gpus: amounts.gpus[info.gpus()].to_vec(),
-            cpu: amounts.cpu[seat as usize],
-            mem: amounts.mem[seat as usize],
+            gpus: amounts.gpus[node.gpu_range()].to_vec(),
+            cpu: amounts.cpu[node_index as usize],
+            mem: amounts.mem[node_index as usize],
         }
     }
 
-    /// Workers that fit here, at most `most`.
-    pub(crate) fn slots(&self, resources: &Resources, suits: &GpuMatch, most: u32) -> u32 {
-        let times = resources.counted.times_in(&self.counted, &NO_COUNTS);
-        let most = most.min(u32::try_from(times).unwrap_or(most));
-        slots(&self.gpus, self.cpu, self.mem, resources, suits, most)
+    /// Returns how many workers fit, up to `max_workers`.
+    pub(crate) fn worker_slots(
+        &self,
+        resources: &WorkerResources,
+        gpu_match: &GpuMatch,
+        max_workers: u32,
+    ) -> u32 {
+        let counted_fit = resources.counted.fit_count(&self.counted, &NO_COUNTS);
+        let max_workers = max_workers.min(u32::try_from(counted_fit).unwrap_or(max_workers));
+        worker_slots(
+            &self.gpus,
+            self.cpu,
+            self.mem,
+            resources,
+            gpu_match,
+            max_workers,
+        )
     }
 
-    /// Seats `count` workers and pushes their GPU shares, or leaves `out` as it was and says false.
-    pub(crate) fn seat(
+    /// Assigns `count` workers and appends their GPU shares to `out`. Returns false and changes nothing if they do not
+    /// fit.
+    pub(crate) fn assign(
         &mut self,
-        class: &Class,
-        suits: &GpuMatch,
-        resources: &Resources,
+        class: &NodeClass,
+        gpu_match: &GpuMatch,
+        resources: &WorkerResources,
         count: u32,
         out: &mut Vec<Vec<GpuShare>>,
     ) -> bool {
-        if self.slots(resources, suits, count) < count {
+        if self.worker_slots(resources, gpu_match, count) < count {
             return false;
         }
         self.cpu -= i64::from(resources.millicpu) * i64::from(count);
-        self.mem -= bytes(resources.mem_bytes).saturating_mul(i64::from(count));
+        self.mem -= signed_bytes(resources.mem_bytes).saturating_mul(i64::from(count));
         (0..count).for_each(|_| self.counted.remove(&resources.counted));
         let devices = resources.devices() as usize;
         if devices == 0 {
             out.extend((0..count).map(|_| Vec::new()));
         } else if resources.milligpu < MILLI {
-            out.extend((0..count).map(|_| self.take_fraction(class, suits, resources.milligpu)));
+            out.extend(
+                (0..count).map(|_| self.take_fraction(class, gpu_match, resources.milligpu)),
+            );
         } else {
-            let gpus = self.pick_whole(class, suits, devices * count as usize);
+            let gpus = self.pick_whole(class, gpu_match, devices * count as usize);
             for &gpu in &gpus {
-                self.gpus[usize::from(gpu)] -= WHOLE;
+                self.gpus[usize::from(gpu)] -= WHOLE_GPU;
             }
             out.extend(gpus.chunks(devices).map(whole_shares));
         }
         true
     }
 
-    /// The fullest GPU that has room, else one of the NVLink group that is broken up most.
-    fn take_fraction(&mut self, class: &Class, suits: &GpuMatch, milligpu: u32) -> Vec<GpuShare> {
-        let need = signed(milligpu);
+    /// Allocates a fraction on the fullest GPU that fits it, or else on a free GPU of the most fragmented NVLink group.
+    fn take_fraction(
+        &mut self,
+        class: &NodeClass,
+        gpu_match: &GpuMatch,
+        milligpu: u32,
+    ) -> Vec<GpuShare> {
+        let need = signed_milli(milligpu);
         let used = (0u16..)
             .zip(&self.gpus)
-            .filter(|&(gpu, &free)| suits.suits(usize::from(gpu)) && (need..WHOLE).contains(&free))
+            .filter(|&(gpu, &free)| {
+                gpu_match.accepts(usize::from(gpu)) && (need..WHOLE_GPU).contains(&free)
+            })
             .min_by_key(|&(gpu, &free)| (free, gpu))
             .map(|(gpu, _)| gpu);
-        let fresh = || {
-            (class.links.iter())
-                .filter_map(|link| {
-                    let free: Vec<u16> = self.free_of(link, suits);
+        let unused = || {
+            (class.nvlink_groups.iter())
+                .filter_map(|link_group| {
+                    let free: Vec<u16> = self.free_gpus_in(link_group, gpu_match);
                     free.first().map(|&first| (free.len(), first))
                 })
                 .min()
                 .map(|(_, gpu)| gpu)
         };
-        let Some(gpu) = used.or_else(fresh) else {
+        let Some(gpu) = used.or_else(unused) else {
             return Vec::new();
         };
         self.gpus[usize::from(gpu)] -= need;
         vec![GpuShare { gpu, milligpu }]
     }
 
-    /// Wholly free GPUs: the tightest NVLink group that holds them all, else as few groups as possible.
-    pub(crate) fn pick_whole(&self, class: &Class, suits: &GpuMatch, count: usize) -> Vec<u16> {
-        let links = class.links.iter().map(|link| self.free_of(link, suits));
-        let mut links: Vec<Vec<u16>> = links.collect();
-        keep_one_model(class, &mut links, count);
-        links.retain(|free| !free.is_empty());
+    /// Picks free GPUs from the tightest NVLink group that has enough, or else from as few groups as possible.
+    pub(crate) fn pick_whole(
+        &self,
+        class: &NodeClass,
+        gpu_match: &GpuMatch,
+        count: usize,
+    ) -> Vec<u16> {
+        let link_groups = class
+            .nvlink_groups
+            .iter()
+            .map(|link_group| self.free_gpus_in(link_group, gpu_match));
+        let mut link_groups: Vec<Vec<u16>> = link_groups.collect();
+        keep_one_model(class, &mut link_groups, count);
+        link_groups.retain(|free| !free.is_empty());
         let tightest =
-            (links.iter().filter(|free| free.len() >= count)).min_by_key(|free| free.len());
+            (link_groups.iter().filter(|free| free.len() >= count)).min_by_key(|free| free.len());
         if let Some(free) = tightest {
             return free[..count].to_vec();
         }
-        links.sort_by_key(|free| std::cmp::Reverse(free.len()));
-        links.into_iter().flatten().take(count).collect()
+        link_groups.sort_by_key(|free| std::cmp::Reverse(free.len()));
+        link_groups.into_iter().flatten().take(count).collect()
     }
 
-    fn free_of(&self, link: &[u16], suits: &GpuMatch) -> Vec<u16> {
-        let free =
-            |&gpu: &u16| self.gpus[usize::from(gpu)] >= WHOLE && suits.suits(usize::from(gpu));
-        link.iter().copied().filter(|gpu| free(gpu)).collect()
+    fn free_gpus_in(&self, link_group: &[u16], gpu_match: &GpuMatch) -> Vec<u16> {
+        let is_free = |&gpu: &u16| {
+            self.gpus[usize::from(gpu)] >= WHOLE_GPU && gpu_match.accepts(usize::from(gpu))
+        };
+        link_group
+            .iter()
+            .copied()
+            .filter(|gpu| is_free(gpu))
+            .collect()
     }
 }
 
-/// If a model has `count` of these GPUs, keeps only such a one's: that with most memory, which is not a workstation's display card.
-fn keep_one_model(class: &Class, links: &mut [Vec<u16>], count: usize) {
+/// Restricts the GPUs to one model if some model has `count` of them. Prefers the most memory, to avoid a workstation's
+/// display card.
+fn keep_one_model(class: &NodeClass, link_groups: &mut [Vec<u16>], count: usize) {
     let gpus = &class.spec.gpus;
     if gpus.iter().all(|gpu| gpu.model == gpus[0].model) {
         return;
     }
-    let free = || links.iter().flatten().map(|gpu| &gpus[usize::from(*gpu)]);
-    let has_enough = |own: &&GpuInfo| free().filter(|gpu| gpu.model == own.model).count() >= count;
+    let free = || {
+        link_groups
+            .iter()
+            .flatten()
+            .map(|gpu| &gpus[usize::from(*gpu)])
+    };
+    let has_enough =
+        |candidate: &&GpuInfo| free().filter(|gpu| gpu.model == candidate.model).count() >= count;
     let best = free()
         .filter(has_enough)
         .min_by_key(|gpu| std::cmp::Reverse(gpu.mem_bytes));
     if let Some(best) = best {
-        for link in links {
-            link.retain(|gpu| gpus[usize::from(*gpu)].model == best.model);
+        for link_group in link_groups {
+            link_group.retain(|gpu| gpus[usize::from(*gpu)].model == best.model);
         }
     }
 }
@@ -153,43 +199,46 @@ fn whole_shares(gpus: &[u16]) -> Vec<GpuShare> {
     shares
 }
 
-/// Workers that fit into these free amounts, at most `most`.
-pub(crate) fn slots(
+/// Returns how many workers fit into these free amounts, up to `max_workers`.
+pub(crate) fn worker_slots(
     gpus: &[i32],
     cpu: i64,
     mem: i64,
-    resources: &Resources,
-    suits: &GpuMatch,
-    most: u32,
+    resources: &WorkerResources,
+    gpu_match: &GpuMatch,
+    max_workers: u32,
 ) -> u32 {
-    let most = most.min(resources.most_per_node());
-    // Less than nothing is free while a reservation overlaps what it waits for.
-    let by = |free: i64, need: i64| match need {
+    let max_workers = max_workers.min(resources.max_per_node());
+    // Free amounts are negative while a nomination overlaps its victims.
+    let fit_count = |free: i64, need: i64| match need {
         _ if free < 0 => 0,
-        0 => most,
-        need => u32::try_from(free / need).unwrap_or(most).min(most),
+        0 => max_workers,
+        need => u32::try_from(free / need)
+            .unwrap_or(max_workers)
+            .min(max_workers),
     };
-    let host = by(cpu, i64::from(resources.millicpu)).min(by(mem, bytes(resources.mem_bytes)));
-    if host == 0 || *suits == GpuMatch::No {
+    let host_slots = fit_count(cpu, i64::from(resources.millicpu))
+        .min(fit_count(mem, signed_bytes(resources.mem_bytes)));
+    if host_slots == 0 || *gpu_match == GpuMatch::No {
         return 0;
     }
-    let need = signed(resources.milligpu);
+    let need = signed_milli(resources.milligpu);
     if need == 0 {
-        return host;
+        return host_slots;
     }
-    let suiting = || {
+    let matching = || {
         gpus.iter()
             .enumerate()
-            .filter(|(gpu, _)| suits.suits(*gpu))
+            .filter(|(gpu, _)| gpu_match.accepts(*gpu))
             .map(|(_, &free)| free)
     };
-    let fit = if need < WHOLE {
-        suiting().map(|free| i64::from(free.max(0) / need)).sum()
+    let fit = if need < WHOLE_GPU {
+        matching().map(|free| i64::from(free.max(0) / need)).sum()
     } else {
-        let whole = suiting().filter(|&free| free >= WHOLE).count();
+        let whole = matching().filter(|&free| free >= WHOLE_GPU).count();
         i64::try_from(whole).unwrap_or(0) / i64::from(resources.devices())
     };
-    host.min(u32::try_from(fit).unwrap_or(most))
+    host_slots.min(u32::try_from(fit).unwrap_or(max_workers))
 }
 
 #[cfg(test)]
@@ -197,10 +246,10 @@ mod tests {
     use berth_types::NodeSpec;
 
     use super::*;
-    use crate::capacity::class::links;
+    use crate::capacity::class::nvlink_groups;
 
     #[test]
-    fn a_display_card_is_taken_last() {
+    fn display_gpu_is_picked_last() {
         let gpu = |(model, mem_bytes, nvlink_group): (&str, u64, u16)| GpuInfo {
             model: model.into(),
             mem_bytes,
@@ -214,18 +263,18 @@ mod tests {
                 .into(),
             ..NodeSpec::default()
         };
-        let class = Class {
-            links: links(&spec),
+        let class = NodeClass {
+            nvlink_groups: nvlink_groups(&spec),
             spec: spec.into(),
-            nodes: 1,
+            node_count: 1,
         };
-        let room = NodeRoom {
-            gpus: vec![WHOLE; 3],
+        let free = NodeFreeResources {
+            gpus: vec![WHOLE_GPU; 3],
             cpu: 0,
             mem: 0,
-            counted: Counts::default(),
+            counted: ResourceCounts::default(),
         };
-        let picked = [1, 2, 3].map(|count| room.pick_whole(&class, &GpuMatch::All, count));
+        let picked = [1, 2, 3].map(|count| free.pick_whole(&class, &GpuMatch::All, count));
         assert_eq!(picked, [vec![0], vec![0, 2], vec![0, 1, 2]]);
     }
 }

@@ -1,98 +1,97 @@
-//! A job tried on a capacity that stays as it is: on one node, below one switch, anywhere.
+//! The greedy placement strategies: on one node, below one switch, or anywhere.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_types::Counts;
-use berth_types::{GpuShare, GroupSpec, Layer, MILLI};
+use berth_types::ResourceCounts;
+use berth_types::{GpuShare, GroupSpec, MILLI, TopologyLayer};
 
-use crate::capacity::free::{bytes, signed};
-use crate::capacity::shape::{GpuMatch, Shape};
-use crate::capacity::{Capacity, Leeway};
-use crate::place::gpu_pick::{self, NodeRoom};
+use crate::capacity::free::{signed_bytes, signed_milli};
+use crate::capacity::shape::{GpuMatch, RequestShape};
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::gpu_pick::{self, NodeFreeResources};
 
-/// Domains of a layer tried before a gang is spread over several.
+/// Maximum number of domains tried per layer before a gang is spread more widely.
 const MAX_DOMAINS_TRIED: usize = 8;
 
-/// A domain of a layer, where a search keeps to it.
-pub(crate) type Within = Option<(Layer, u32)>;
+/// The layer and id of the topology domain that a search is confined to, if any.
+pub(crate) type DomainFilter = Option<(TopologyLayer, u32)>;
 
-/// Workers of one group, each with its seat and GPUs.
-pub(crate) type Workers = Vec<(u32, Vec<GpuShare>)>;
+/// The node index and GPUs of each worker of one group.
+pub(crate) type AssignedWorkers = Vec<(u32, Vec<GpuShare>)>;
 
-/// A node that has room for some workers of a group.
+/// A node that fits `slots` workers of a group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Candidate {
+pub(crate) struct CandidateNode {
     pub(crate) slots: u32,
     touched: bool,
-    whole: u16,
-    seat: u32,
+    whole_gpus: u16,
+    node_index: u32,
 }
 
-/// What all workers together need.
-struct Demand {
-    /// Whole GPUs.
-    whole: u32,
-    /// The largest share of one GPU.
-    share: i32,
+/// The resources that all workers of a job need together.
+struct TotalDemand {
+    whole_gpus: u32,
+    /// The largest fractional request, in milli-GPUs.
+    max_fraction: i32,
     milligpu: u64,
     cpu: i64,
     mem: i64,
-    counted: Counts,
+    counted: ResourceCounts,
 }
 
-impl Demand {
-    fn of(groups: &[GroupSpec], sizes: &[u32]) -> Self {
+impl TotalDemand {
+    fn new(groups: &[GroupSpec], sizes: &[u32]) -> Self {
         let mut demand = Self {
-            whole: 0,
-            share: 0,
+            whole_gpus: 0,
+            max_fraction: 0,
             milligpu: 0,
             cpu: 0,
             mem: 0,
-            counted: Counts::default(),
+            counted: ResourceCounts::default(),
         };
         for (group, &size) in groups.iter().zip(sizes) {
-            let r = &group.resources;
-            if r.milligpu >= MILLI {
-                demand.whole = demand
-                    .whole
-                    .saturating_add(r.devices().saturating_mul(size));
+            let resources = &group.resources;
+            if resources.milligpu >= MILLI {
+                demand.whole_gpus = demand
+                    .whole_gpus
+                    .saturating_add(resources.devices().saturating_mul(size));
             } else {
-                demand.share = demand.share.max(signed(r.milligpu));
+                demand.max_fraction = demand.max_fraction.max(signed_milli(resources.milligpu));
             }
-            demand.milligpu += u64::from(r.milligpu) * u64::from(size);
-            demand.cpu += i64::from(r.millicpu) * i64::from(size);
-            let mem = bytes(r.mem_bytes).saturating_mul(i64::from(size));
+            demand.milligpu += u64::from(resources.milligpu) * u64::from(size);
+            demand.cpu += i64::from(resources.millicpu) * i64::from(size);
+            let mem = signed_bytes(resources.mem_bytes).saturating_mul(i64::from(size));
             demand.mem = demand.mem.saturating_add(mem);
-            demand.counted.add(&r.counted, size);
+            demand.counted.add(&resources.counted, size);
         }
         demand
     }
 }
 
-/// A job tried on a capacity that stays as it is.
-pub(crate) struct Trial<'t, 'a> {
-    capacity: &'t Capacity,
-    shape: &'t Shape<'a>,
-    leeway: Leeway,
+/// A placement search for one job. It does not modify the capacity.
+pub(crate) struct GreedySearch<'t, 'a> {
+    capacity: &'t ClusterCapacity,
+    shape: &'t RequestShape<'a>,
+    mask: BackfillMask,
     checks: &'t mut u64,
-    /// A gang meets on a leased port; a single task does without one where none is left.
+    /// True for a gang, which needs a rendezvous port. A single task can do without one.
     needs_port: bool,
-    /// Seats that this job uses already, with what it leaves there.
-    touched: BTreeMap<u32, NodeRoom>,
+    /// The remaining resources of the nodes that this job already uses.
+    touched: BTreeMap<u32, NodeFreeResources>,
 }
 
-impl<'t, 'a> Trial<'t, 'a> {
+impl<'t, 'a> GreedySearch<'t, 'a> {
     pub(crate) fn new(
-        capacity: &'t Capacity,
-        shape: &'t Shape<'a>,
-        leeway: Leeway,
+        capacity: &'t ClusterCapacity,
+        shape: &'t RequestShape<'a>,
+        mask: BackfillMask,
         checks: &'t mut u64,
     ) -> Self {
         Self {
             capacity,
             shape,
-            leeway,
+            mask,
             checks,
             needs_port: shape.groups.iter().any(|group| group.max_workers > 1)
                 || shape.groups.len() > 1,
@@ -100,144 +99,153 @@ impl<'t, 'a> Trial<'t, 'a> {
         }
     }
 
-    /// Groups with the largest workers first: what is hard to place goes while there is most room.
-    fn order(&self) -> Vec<usize> {
+    /// Orders groups by descending worker size, so that the hardest are placed while most capacity is free.
+    fn largest_first(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.shape.groups.len()).collect();
         order.sort_by_key(|&index| {
-            let r = &self.shape.groups[index].resources;
-            Reverse((r.milligpu, r.millicpu, r.mem_bytes))
+            let resources = &self.shape.groups[index].resources;
+            Reverse((resources.milligpu, resources.millicpu, resources.mem_bytes))
         });
         order
     }
 
-    pub(crate) fn on_one_node(&mut self, sizes: &[u32]) -> Option<Vec<Workers>> {
-        let demand = Demand::of(self.shape.groups, sizes);
+    pub(crate) fn on_one_node(&mut self, sizes: &[u32]) -> Option<Vec<AssignedWorkers>> {
+        let demand = TotalDemand::new(self.shape.groups, sizes);
         if let ([group], [1]) = (self.shape.groups, sizes)
             && (1..MILLI).contains(&group.resources.milligpu)
-            && let Some(seat) = self.fullest_shared(signed(group.resources.milligpu), &demand)
+            && let Some(node_index) =
+                self.fullest_shared_node(signed_milli(group.resources.milligpu), &demand)
         {
-            return self.seat_all(seat, sizes);
+            return self.assign_all(node_index, sizes);
         }
-        let whole = u16::try_from(demand.whole).ok()?;
-        let order = self.order();
-        let mut best: Option<((u16, u32), Vec<Workers>)> = None;
+        let whole = u16::try_from(demand.whole_gpus).ok()?;
+        let order = self.largest_first();
+        let mut best: Option<((u16, u32), Vec<AssignedWorkers>)> = None;
         for class in (0u32..).take(self.capacity.classes.len()) {
-            if !self.shape.suits_class(class) {
+            if !self.shape.matches_class(class) {
                 continue;
             }
-            let room = self.capacity.room(class, self.leeway);
-            for (whole, seat) in room.seats_with(class, whole, demand.share) {
-                if best.as_ref().is_some_and(|(key, _)| *key <= (whole, seat)) {
+            let free = self.capacity.free_for(class, self.mask);
+            for (whole, node_index) in free.nodes_with(class, whole, demand.max_fraction) {
+                if best
+                    .as_ref()
+                    .is_some_and(|(key, _)| *key <= (whole, node_index))
+                {
                     break;
                 }
                 *self.checks += 1;
-                if !self.host_holds(seat, &demand) {
+                if !self.node_may_fit(node_index, &demand) {
                     continue;
                 }
-                if let Some(seated) = self.seat_groups(seat, sizes, &order) {
-                    best = Some(((whole, seat), seated));
+                if let Some(assigned) = self.assign_groups(node_index, sizes, &order) {
+                    best = Some(((whole, node_index), assigned));
                     break;
                 }
             }
         }
-        best.map(|(_, seated)| seated)
+        best.map(|(_, assigned)| assigned)
     }
 
-    /// The node whose fullest shared GPU still has room for a fraction.
-    fn fullest_shared(&mut self, need: i32, demand: &Demand) -> Option<u32> {
+    /// Returns the node with the fullest partly used GPU that still fits `need` milli-GPUs.
+    fn fullest_shared_node(&mut self, need: i32, demand: &TotalDemand) -> Option<u32> {
         let mut best: Option<(i32, u32)> = None;
         for class in (0u32..).take(self.capacity.classes.len()) {
-            let suits = &self.shape.matches[0][class as usize];
-            if *suits == GpuMatch::No {
+            let gpu_match = &self.shape.matches[0][class as usize];
+            if *gpu_match == GpuMatch::No {
                 continue;
             }
-            let room = self.capacity.room(class, self.leeway);
-            let found =
-                room.partial[class as usize]
-                    .range((need, 0, 0)..)
-                    .find(|(_, seat, gpu)| {
-                        *self.checks += 1;
-                        suits.suits(usize::from(*gpu)) && self.host_holds(*seat, demand)
-                    });
-            let found = found.map(|&(free, seat, _)| (free, seat));
+            let free = self.capacity.free_for(class, self.mask);
+            let found = free.partial_gpus[class as usize]
+                .range((need, 0, 0)..)
+                .find(|(_, node_index, gpu)| {
+                    *self.checks += 1;
+                    gpu_match.accepts(usize::from(*gpu)) && self.node_may_fit(*node_index, demand)
+                });
+            let found = found.map(|&(milligpu, node_index, _)| (milligpu, node_index));
             best = best.into_iter().chain(found).min();
         }
-        best.map(|(_, seat)| seat)
+        best.map(|(_, node_index)| node_index)
     }
 
-    fn host_holds(&self, seat: u32, demand: &Demand) -> bool {
-        let info = &self.capacity.seats[seat as usize];
-        let amounts = &self.capacity.room(info.class, self.leeway).amounts;
-        info.is_open(self.capacity.access, self.needs_port)
-            && amounts.cpu[seat as usize] >= demand.cpu
-            && amounts.mem[seat as usize] >= demand.mem
-            && amounts.times(seat, info, &demand.counted) > 0
-            && u64::from(info.gpu_count) * u64::from(MILLI) >= demand.milligpu
+    fn node_may_fit(&self, node_index: u32, demand: &TotalDemand) -> bool {
+        let node = &self.capacity.nodes[node_index as usize];
+        let amounts = &self.capacity.free_for(node.class, self.mask).amounts;
+        node.is_open(self.capacity.access, self.needs_port)
+            && amounts.cpu[node_index as usize] >= demand.cpu
+            && amounts.mem[node_index as usize] >= demand.mem
+            && amounts.counted_fit(node_index, node, &demand.counted) > 0
+            && u64::from(node.gpu_count) * u64::from(MILLI) >= demand.milligpu
     }
 
-    fn seat_all(&self, seat: u32, sizes: &[u32]) -> Option<Vec<Workers>> {
-        self.seat_groups(seat, sizes, &self.order())
+    fn assign_all(&self, node_index: u32, sizes: &[u32]) -> Option<Vec<AssignedWorkers>> {
+        self.assign_groups(node_index, sizes, &self.largest_first())
     }
 
-    /// Every worker on one node, or none.
-    fn seat_groups(&self, seat: u32, sizes: &[u32], order: &[usize]) -> Option<Vec<Workers>> {
-        let class_id = self.capacity.seats[seat as usize].class as usize;
+    /// Assigns all workers to one node, or returns `None`.
+    fn assign_groups(
+        &self,
+        node_index: u32,
+        sizes: &[u32],
+        order: &[usize],
+    ) -> Option<Vec<AssignedWorkers>> {
+        let class_id = self.capacity.nodes[node_index as usize].class as usize;
         let class = &self.capacity.classes[class_id];
-        let mut room = NodeRoom::of(self.capacity, self.shape.groups, seat, self.leeway);
-        let mut seated: Vec<Workers> = vec![Vec::new(); sizes.len()];
+        let mut free =
+            NodeFreeResources::for_node(self.capacity, self.shape.groups, node_index, self.mask);
+        let mut assigned: Vec<AssignedWorkers> = vec![Vec::new(); sizes.len()];
         for &index in order {
             let resources = &self.shape.groups[index].resources;
-            let suits = &self.shape.matches[index][class_id];
+            let gpu_match = &self.shape.matches[index][class_id];
             let mut shares = Vec::with_capacity(sizes[index] as usize);
-            if !room.seat(class, suits, resources, sizes[index], &mut shares) {
+            if !free.assign(class, gpu_match, resources, sizes[index], &mut shares) {
                 return None;
             }
-            seated[index] = shares.into_iter().map(|gpus| (seat, gpus)).collect();
+            assigned[index] = shares.into_iter().map(|gpus| (node_index, gpus)).collect();
         }
-        Some(seated)
+        Some(assigned)
     }
 
-    /// Below one switch, of the lowest layer where that is possible.
+    /// Places the job within one domain of the lowest possible layer.
     pub(crate) fn below_one_switch(
         &mut self,
         sizes: &[u32],
-        furthest: Option<Layer>,
-    ) -> Option<(Vec<Workers>, Layer)> {
+        max_layer: Option<TopologyLayer>,
+    ) -> Option<(Vec<AssignedWorkers>, TopologyLayer)> {
         let domains = &*self.capacity.domains;
-        let is_near = |layer: &Layer| furthest.is_none_or(|furthest| *layer <= furthest);
+        let is_near = |layer: &TopologyLayer| max_layer.is_none_or(|max_layer| *layer <= max_layer);
         let mut layers = domains.layers().filter(is_near).peekable();
         layers.peek()?;
-        let lead = *self.order().first()?;
-        let options = self.options(lead, None, sizes[lead]);
-        if slots_of(&options) < u64::from(sizes[lead]) {
+        let largest_group = *self.largest_first().first()?;
+        let candidates = self.candidates(largest_group, None, sizes[largest_group]);
+        if total_slots(&candidates) < u64::from(sizes[largest_group]) {
             return None;
         }
-        layers.find_map(|layer| Some((self.in_one(layer, &options, sizes)?, layer)))
+        layers.find_map(|layer| Some((self.in_one_domain(layer, &candidates, sizes)?, layer)))
     }
 
-    /// The domain that needs fewest nodes for the largest workers, which have these `options`; then the one with least
-    /// to spare.
-    fn in_one(
+    /// Places the job within one domain of `layer`. Prefers the domain that needs the fewest nodes for the largest
+    /// workers, whose `candidates` are given, and then the one with the fewest spare slots.
+    fn in_one_domain(
         &mut self,
-        layer: Layer,
-        options: &[Candidate],
+        layer: TopologyLayer,
+        candidates: &[CandidateNode],
         sizes: &[u32],
-    ) -> Option<Vec<Workers>> {
-        let lead = *self.order().first()?;
+    ) -> Option<Vec<AssignedWorkers>> {
+        let largest_group = *self.largest_first().first()?;
         let mut by_domain: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-        for option in options {
-            if let Some(domain) = self.capacity.domains.number(layer, option.seat) {
-                by_domain.entry(domain).or_default().push(option.slots);
+        for candidate in candidates {
+            if let Some(domain) = self.capacity.domains.domain_id(layer, candidate.node_index) {
+                by_domain.entry(domain).or_default().push(candidate.slots);
             }
         }
         let mut domains: Vec<(usize, u64, u32)> = Vec::new();
         for (domain, mut slots) in by_domain {
             let total: u64 = slots.iter().map(|&n| u64::from(n)).sum();
-            if total < u64::from(sizes[lead]) {
+            if total < u64::from(sizes[largest_group]) {
                 continue;
             }
             slots.sort_unstable_by_key(|&n| Reverse(n));
-            let mut missing = sizes[lead];
+            let mut missing = sizes[largest_group];
             let used = slots.iter().take_while(|&&n| {
                 let needed = missing > 0;
                 missing = missing.saturating_sub(n);
@@ -252,147 +260,173 @@ impl<'t, 'a> Trial<'t, 'a> {
             .find_map(|&(_, _, domain)| self.spread(sizes, Some((layer, domain))))
     }
 
-    /// As few nodes as possible, of one domain or of all.
-    pub(crate) fn spread(&mut self, sizes: &[u32], within: Within) -> Option<Vec<Workers>> {
-        self.spread_in(&self.order(), sizes, within)
+    /// Places the job on as few nodes as possible.
+    pub(crate) fn spread(
+        &mut self,
+        sizes: &[u32],
+        within: DomainFilter,
+    ) -> Option<Vec<AssignedWorkers>> {
+        self.spread_in_order(&self.largest_first(), sizes, within)
     }
 
-    /// Groups by how few nodes have room for them, largest workers first among equals; `None` if one does not fit even
-    /// without the others.
+    /// Orders groups by ascending number of candidate nodes, then largest workers first. Returns `None` if a group does
+    /// not fit even alone.
     pub(crate) fn scarcest_first(&mut self, sizes: &[u32]) -> Option<Vec<usize>> {
         self.touched.clear();
-        let mut order = self.order();
-        let mut suiting = vec![0; sizes.len()];
+        let mut order = self.largest_first();
+        let mut node_counts = vec![0; sizes.len()];
         for &index in &order {
-            let options = self.options(index, None, sizes[index]);
-            if slots_of(&options) < u64::from(sizes[index]) {
+            let candidates = self.candidates(index, None, sizes[index]);
+            if total_slots(&candidates) < u64::from(sizes[index]) {
                 return None;
             }
-            suiting[index] = options.len();
+            node_counts[index] = candidates.len();
         }
-        order.sort_by_key(|&index| suiting[index]);
+        order.sort_by_key(|&index| node_counts[index]);
         Some(order)
     }
 
-    /// As few nodes as possible, the groups one after the other in this order.
-    pub(crate) fn spread_in(
+    /// Places the groups in the given order, each on as few nodes as possible.
+    pub(crate) fn spread_in_order(
         &mut self,
         order: &[usize],
         sizes: &[u32],
-        within: Within,
-    ) -> Option<Vec<Workers>> {
+        within: DomainFilter,
+    ) -> Option<Vec<AssignedWorkers>> {
         self.touched.clear();
-        let mut seated: Vec<Workers> = vec![Vec::new(); sizes.len()];
+        let mut assigned: Vec<AssignedWorkers> = vec![Vec::new(); sizes.len()];
         for &index in order {
-            seated[index] = self.spread_group(index, sizes[index], within)?;
+            assigned[index] = self.spread_group(index, sizes[index], within)?;
         }
-        Some(seated)
+        Some(assigned)
     }
 
-    fn spread_group(&mut self, index: usize, size: u32, within: Within) -> Option<Workers> {
-        let mut options = self.options(index, within, size);
-        if slots_of(&options) < u64::from(size) {
+    fn spread_group(
+        &mut self,
+        index: usize,
+        size: u32,
+        within: DomainFilter,
+    ) -> Option<AssignedWorkers> {
+        let mut candidates = self.candidates(index, within, size);
+        if total_slots(&candidates) < u64::from(size) {
             return None;
         }
-        options.sort_unstable_by_key(|o| (Reverse(o.slots), !o.touched, o.whole, o.seat));
-        let mut workers = Workers::with_capacity(size as usize);
+        candidates.sort_unstable_by_key(|node| {
+            (
+                Reverse(node.slots),
+                !node.touched,
+                node.whole_gpus,
+                node.node_index,
+            )
+        });
+        let mut workers = AssignedWorkers::with_capacity(size as usize);
         let mut remaining = size;
-        let mut largest = options.iter();
+        let mut largest = candidates.iter();
         while remaining > 0 {
             let rest = largest.as_slice();
-            let enough = rest.partition_point(|o| o.slots >= remaining);
-            let tightest =
-                (rest[..enough].iter()).min_by_key(|o| (o.slots, !o.touched, o.whole, o.seat));
-            let option = match tightest {
-                Some(option) => option,
+            let enough = rest.partition_point(|node| node.slots >= remaining);
+            let tightest = (rest[..enough].iter())
+                .min_by_key(|node| (node.slots, !node.touched, node.whole_gpus, node.node_index));
+            let candidate = match tightest {
+                Some(candidate) => candidate,
                 None => largest.next()?,
             };
-            let count = option.slots.min(remaining);
-            self.seat_some(option.seat, index, count, &mut workers)?;
+            let count = candidate.slots.min(remaining);
+            self.assign_workers(candidate.node_index, index, count, &mut workers)?;
             remaining -= count;
         }
         Some(workers)
     }
 
-    fn seat_some(
+    fn assign_workers(
         &mut self,
-        seat: u32,
+        node_index: u32,
         index: usize,
         count: u32,
-        workers: &mut Workers,
+        workers: &mut AssignedWorkers,
     ) -> Option<()> {
-        let class_id = self.capacity.seats[seat as usize].class as usize;
+        let class_id = self.capacity.nodes[node_index as usize].class as usize;
         let class = &self.capacity.classes[class_id];
-        let mut room = self
-            .touched
-            .remove(&seat)
-            .unwrap_or_else(|| NodeRoom::of(self.capacity, self.shape.groups, seat, self.leeway));
+        let mut free = self.touched.remove(&node_index).unwrap_or_else(|| {
+            NodeFreeResources::for_node(self.capacity, self.shape.groups, node_index, self.mask)
+        });
         let mut shares = Vec::with_capacity(count as usize);
         let resources = &self.shape.groups[index].resources;
-        let suits = &self.shape.matches[index][class_id];
-        let held = room.seat(class, suits, resources, count, &mut shares);
-        self.touched.insert(seat, room);
-        workers.extend(shares.into_iter().map(|gpus| (seat, gpus)));
-        held.then_some(())
+        let gpu_match = &self.shape.matches[index][class_id];
+        let fits = free.assign(class, gpu_match, resources, count, &mut shares);
+        self.touched.insert(node_index, free);
+        workers.extend(shares.into_iter().map(|gpus| (node_index, gpus)));
+        fits.then_some(())
     }
 
-    /// Nodes with room for at least one worker of a group.
-    pub(crate) fn options(&mut self, index: usize, within: Within, most: u32) -> Vec<Candidate> {
+    /// Returns the nodes that fit at least one worker of a group.
+    pub(crate) fn candidates(
+        &mut self,
+        index: usize,
+        within: DomainFilter,
+        max_workers: u32,
+    ) -> Vec<CandidateNode> {
         let resources = &self.shape.groups[index].resources;
         let is_whole = resources.milligpu >= MILLI;
         let whole = if is_whole { resources.devices() } else { 0 };
         let share = if is_whole {
             0
         } else {
-            signed(resources.milligpu)
+            signed_milli(resources.milligpu)
         };
         let Ok(whole) = u16::try_from(whole) else {
             return Vec::new();
         };
-        let mut options = Vec::new();
+        let mut candidates = Vec::new();
         for class in (0u32..).take(self.capacity.classes.len()) {
-            let suits = &self.shape.matches[index][class as usize];
-            if *suits == GpuMatch::No {
+            let gpu_match = &self.shape.matches[index][class as usize];
+            if *gpu_match == GpuMatch::No {
                 continue;
             }
-            let room = self.capacity.room(class, self.leeway);
-            for (whole, seat) in room.seats_with(class, whole, share) {
+            let free = self.capacity.free_for(class, self.mask);
+            for (whole, node_index) in free.nodes_with(class, whole, share) {
                 *self.checks += 1;
-                let info = &self.capacity.seats[seat as usize];
+                let node = &self.capacity.nodes[node_index as usize];
                 let is_near = within.is_none_or(|(layer, domain)| {
-                    self.capacity.domains.number(layer, seat) == Some(domain)
+                    self.capacity.domains.domain_id(layer, node_index) == Some(domain)
                 });
-                if !info.is_open(self.capacity.access, self.needs_port) || !is_near {
+                if !node.is_open(self.capacity.access, self.needs_port) || !is_near {
                     continue;
                 }
-                let touched = self.touched.get(&seat);
+                let touched = self.touched.get(&node_index);
                 let slots = match touched {
-                    Some(room) => room.slots(resources, suits, most),
+                    Some(free) => free.worker_slots(resources, gpu_match, max_workers),
                     None => {
-                        let gpus = &room.amounts.gpus[info.gpus()];
+                        let gpus = &free.amounts.gpus[node.gpu_range()];
                         let (cpu, mem) = (
-                            room.amounts.cpu[seat as usize],
-                            room.amounts.mem[seat as usize],
+                            free.amounts.cpu[node_index as usize],
+                            free.amounts.mem[node_index as usize],
                         );
-                        let most = most.min(room.amounts.times(seat, info, &resources.counted));
-                        gpu_pick::slots(gpus, cpu, mem, resources, suits, most)
+                        let max_workers = max_workers.min(free.amounts.counted_fit(
+                            node_index,
+                            node,
+                            &resources.counted,
+                        ));
+                        gpu_pick::worker_slots(gpus, cpu, mem, resources, gpu_match, max_workers)
                     }
                 };
                 if slots > 0 {
-                    options.push(Candidate {
+                    candidates.push(CandidateNode {
                         slots,
                         touched: touched.is_some(),
-                        whole,
-                        seat,
+                        whole_gpus: whole,
+                        node_index,
                     });
                 }
             }
         }
-        options
+        candidates
     }
 }
 
-/// Workers that fit these nodes.
-fn slots_of(options: &[Candidate]) -> u64 {
-    options.iter().map(|option| u64::from(option.slots)).sum()
+fn total_slots(candidates: &[CandidateNode]) -> u64 {
+    candidates
+        .iter()
+        .map(|candidate| u64::from(candidate.slots))
+        .sum()
 }

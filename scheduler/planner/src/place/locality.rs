@@ -1,11 +1,11 @@
-//! A job goes where its datasets are, if it fits there as well as anywhere. It never waits for such a node.
+//! Data locality: a job prefers nodes that have its datasets if it fits there equally well. It never waits for them.
 
 use berth_state::{Job, State};
 use berth_types::NodeId;
 
-use crate::capacity::shape::Shape;
-use crate::capacity::{Capacity, Leeway};
-use crate::place::{Placed, place};
+use crate::capacity::shape::RequestShape;
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::{JobPlacement, place};
 
 /// True if a node has all of the job's datasets.
 pub(crate) fn has_datasets(state: &State, job: &Job, node: NodeId) -> bool {
@@ -15,33 +15,33 @@ pub(crate) fn has_datasets(state: &State, job: &Job, node: NodeId) -> bool {
     })
 }
 
-/// Places of the same sizes on nodes that have all of the job's datasets: on the same models of GPUs, which a policy may have
-/// chosen, and no further apart.
-pub(crate) fn near_datasets(
-    (capacity, leeway, checks): (&mut Capacity, Leeway, &mut u64),
+/// Finds an alternative to `baseline` on nodes that have all of the job's datasets. It has the same sizes, no wider
+/// spread, and the same GPU models, which a policy may have chosen.
+pub(crate) fn place_near_datasets(
+    (capacity, mask, checks): (&mut ClusterCapacity, BackfillMask, &mut u64),
     state: &State,
     job: &Job,
-    shape: &Shape<'_>,
-    found: &Placed,
-) -> Option<Placed> {
-    if found
+    shape: &RequestShape<'_>,
+    baseline: &JobPlacement,
+) -> Option<JobPlacement> {
+    if baseline
         .tasks
         .iter()
         .all(|task| has_datasets(state, job, task.node))
     {
         return None;
     }
-    let open = capacity.seats.iter().filter(|seat| !seat.closed);
-    let without: Vec<NodeId> = open
-        .map(|seat| seat.id)
+    let open = capacity.nodes.iter().filter(|node| !node.closed);
+    let uncached: Vec<NodeId> = open
+        .map(|node| node.id)
         .filter(|node| !has_datasets(state, job, *node))
         .collect();
-    *checks += without.len() as u64;
-    capacity.set_closed(&without, true);
-    let near = place(capacity, shape, &found.sizes, leeway, checks);
-    capacity.set_closed(&without, false);
-    let models = |placed: &Placed| -> Vec<_> {
-        let tasks = placed.tasks.iter();
+    *checks += uncached.len() as u64;
+    capacity.set_closed(&uncached, true);
+    let local = place(capacity, shape, &baseline.sizes, mask, checks);
+    capacity.set_closed(&uncached, false);
+    let models = |placement: &JobPlacement| -> Vec<_> {
+        let tasks = placement.tasks.iter();
         tasks
             .map(|task| {
                 let gpus = &state.nodes.get(&task.node)?.spec.gpus;
@@ -49,5 +49,5 @@ pub(crate) fn near_datasets(
             })
             .collect()
     };
-    near.filter(|near| near.spread <= found.spread && models(near) == models(found))
+    local.filter(|local| local.spread <= baseline.spread && models(local) == models(baseline))
 }

@@ -1,24 +1,24 @@
-//! Another place for a job that runs, away from some nodes or from those that are lost.
+//! Moves a running job away from given or lost nodes.
 
 use berth_types::{NodeId, TaskPlacement};
 
-use crate::capacity::shape::Shapes;
-use crate::capacity::{Capacity, Leeway};
-use crate::evict::{held, is_evictable};
+use crate::capacity::shape::ShapeTable;
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::evict::{is_evictable, live_placements};
 use crate::guarantees::preemption::{can_move, needs_checkpoint};
 use crate::place::place;
-use berth_state::command::{Bundle, Eviction, Start};
+use berth_state::command::{Eviction, JobStart, PlanBundle};
 use berth_state::{Job, State};
 
-/// Moves a job of as many workers off these nodes, if there is room for it elsewhere: what it holds itself counts as free.
-/// Nobody has asked for the move, so it happens at a checkpoint or not at all.
+/// Plans a move off the `avoided` nodes at the same size, counting the job's own resources as free. No user asked for
+/// the move, so it happens at a checkpoint or not at all.
 pub fn relocate(
     state: &State,
     job: &Job,
-    away: &[NodeId],
-    why: &str,
+    avoided: &[NodeId],
+    reason: &str,
     now_ms: u64,
-) -> Option<Bundle> {
+) -> Option<PlanBundle> {
     if !is_evictable(state, job) || !can_move(state, job, false, now_ms) {
         return None;
     }
@@ -27,30 +27,36 @@ pub fn relocate(
     for task in attempt.workers() {
         *sizes.get_mut(usize::from(task.placement.group))? += 1;
     }
-    let held: Vec<TaskPlacement> = held(job);
-    let mut capacity = Capacity::of(state);
-    capacity.give(&job.spec.groups, &held);
-    capacity.set_closed(away, true);
-    let mut shapes = Shapes::new();
+    let current: Vec<TaskPlacement> = live_placements(job);
+    let mut capacity = ClusterCapacity::from_state(state);
+    capacity.release(&job.spec.groups, &current);
+    capacity.set_closed(avoided, true);
+    let mut shapes = ShapeTable::new();
     let shape = shapes.intern(&job.spec, &capacity);
-    let placed = place(&capacity, shapes.get(shape), &sizes, Leeway::ALL, &mut 0)?;
+    let placement = place(
+        &capacity,
+        shapes.get(shape),
+        &sizes,
+        BackfillMask::ALL,
+        &mut 0,
+    )?;
     let eviction = Eviction {
         job: job.id,
         epoch: attempt.epoch,
-        reason: why.to_owned(),
+        reason: reason.to_owned(),
         keeps: Vec::new(),
         at_checkpoint: needs_checkpoint(state, job),
     };
-    let start = Start {
+    let start = JobStart {
         job: job.id,
         epoch: state.next_epoch(job)?,
-        placements: placed.tasks,
-        // A reservation keeps no port: one is leased when it is redeemed.
+        placements: placement.tasks,
+        // A nomination holds no port. One is leased when the job starts.
         master_port: 0,
-        because: why.to_owned(),
-        beside: None,
+        reason: reason.to_owned(),
+        shared_with: None,
     };
-    Some(Bundle {
+    Some(PlanBundle {
         evictions: vec![eviction],
         starts: vec![start],
     })

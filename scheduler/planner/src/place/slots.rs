@@ -1,48 +1,51 @@
-//! Whether the slots that a policy proposes hold.
+//! Validates the slots that a policy proposes.
 
 use std::collections::BTreeMap;
 
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{GroupSpec, MILLI, Resources, TaskPlacement};
+use berth_types::{GroupSpec, MILLI, TaskPlacement, WorkerResources};
 
-use crate::capacity::free::{WHOLE, bytes, signed};
-use crate::capacity::shape::{GpuMatch, Shape};
-use crate::capacity::{Capacity, Leeway};
-use crate::place::gpu_pick::NodeRoom;
-use crate::place::{Placed, Spread};
+use crate::capacity::free::{WHOLE_GPU, signed_bytes, signed_milli};
+use crate::capacity::shape::{GpuMatch, RequestShape};
+use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::gpu_pick::NodeFreeResources;
+use crate::place::{JobPlacement, PlacementSpread};
 
-/// The proposed places, if every hard rule holds for them.
-pub(crate) fn check(
-    capacity: &Capacity,
-    shape: &Shape<'_>,
+/// Returns the slots as a placement if they satisfy every hard constraint.
+pub(crate) fn validate(
+    capacity: &ClusterCapacity,
+    shape: &RequestShape<'_>,
     slots: &[TaskPlacement],
-    leeway: Leeway,
-) -> Option<Placed> {
-    let sizes = sizes(shape, slots).filter(|_| are_apart(shape.groups, slots))?;
-    let mut rooms: BTreeMap<u32, NodeRoom> = BTreeMap::new();
+    mask: BackfillMask,
+) -> Option<JobPlacement> {
+    let sizes =
+        group_sizes(shape, slots).filter(|_| respects_per_node_limit(shape.groups, slots))?;
+    let mut free_by_node: BTreeMap<u32, NodeFreeResources> = BTreeMap::new();
     let within = shape.within();
-    let first = &capacity.seats[capacity.seat_of(slots.first()?.node)? as usize].node;
+    let first = &capacity.nodes[capacity.node_index(slots.first()?.node)? as usize].record;
     for task in slots {
-        let index = capacity.seat_of(task.node)?;
-        let seat = &capacity.seats[index as usize];
+        let index = capacity.node_index(task.node)?;
+        let node = &capacity.nodes[index as usize];
         let group = usize::from(task.group);
         let resources = &shape.groups[group].resources;
-        let suits = &shape.matches[group][seat.class as usize];
-        let is_near = within.is_none_or(|within| within.joins(&first.spec, &seat.node.spec));
-        if !seat.is_open(capacity.access, slots.len() > 1) || *suits == GpuMatch::No || !is_near {
+        let gpu_match = &shape.matches[group][node.class as usize];
+        let is_near =
+            within.is_none_or(|within| within.is_same_domain(&first.spec, &node.record.spec));
+        if !node.is_open(capacity.access, slots.len() > 1) || *gpu_match == GpuMatch::No || !is_near
+        {
             return None;
         }
-        let room = rooms
+        let free = free_by_node
             .entry(index)
-            .or_insert_with(|| NodeRoom::of(capacity, shape.groups, index, leeway));
-        if !seat_one(room, resources, suits, task) {
+            .or_insert_with(|| NodeFreeResources::for_node(capacity, shape.groups, index, mask));
+        if !allocate_task(free, resources, gpu_match, task) {
             return None;
         }
     }
-    let spread = if rooms.len() == 1 {
-        Spread::Node
+    let spread = if free_by_node.len() == 1 {
+        PlacementSpread::Node
     } else {
-        Spread::Wide
+        PlacementSpread::Wide
     };
     // Policies place only GPUs.
     let with_slices = |task: &TaskPlacement| TaskPlacement {
@@ -51,65 +54,67 @@ pub(crate) fn check(
             .slice_milligpu,
         ..task.clone()
     };
-    Some(Placed {
+    Some(JobPlacement {
         tasks: slots.iter().map(with_slices).collect(),
         sizes,
         spread,
     })
 }
 
-/// True if no node has more workers of a group than that allows.
-pub(crate) fn are_apart(groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
+/// True if no node has more workers of a group than the group's `per_node` allows.
+pub(crate) fn respects_per_node_limit(groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
     let mut counts = BTreeMap::new();
     tasks.iter().all(|task| {
         let group = groups.get(usize::from(task.group));
-        let most = group.map_or(0, |group| group.resources.per_node);
-        most == 0 || {
+        let limit = group.map_or(0, |group| group.resources.per_node);
+        limit == 0 || {
             let count = counts.entry((task.group, task.node)).or_insert(0);
             *count += 1;
-            *count <= most
+            *count <= limit
         }
     })
 }
 
-/// Workers by group, if ranks count from 0 and groups follow the spec's order within their bounds.
-fn sizes(shape: &Shape<'_>, slots: &[TaskPlacement]) -> Option<Vec<u32>> {
-    let ranks_hold = (0u32..).zip(slots).all(|(rank, task)| task.rank.0 == rank);
-    if !ranks_hold || !slots.is_sorted_by_key(|task| task.group) {
+/// Returns the workers per group, provided that ranks count from 0, groups are in spec order, and the sizes are
+/// allowed.
+fn group_sizes(shape: &RequestShape<'_>, slots: &[TaskPlacement]) -> Option<Vec<u32>> {
+    let ranks_valid = (0u32..).zip(slots).all(|(rank, task)| task.rank.0 == rank);
+    if !ranks_valid || !slots.is_sorted_by_key(|task| task.group) {
         return None;
     }
     let mut sizes = vec![0u32; shape.groups.len()];
     for task in slots {
         *sizes.get_mut(usize::from(task.group))? += 1;
     }
-    let held = (shape.groups.iter().zip(&sizes))
-        .all(|(group, size)| group.supports(*size) && shape.size.is_none_or(|kept| kept == *size));
-    held.then_some(sizes)
+    let sizes_valid = (shape.groups.iter().zip(&sizes)).all(|(group, size)| {
+        group.supports_size(*size) && shape.fixed_size.is_none_or(|fixed| fixed == *size)
+    });
+    sizes_valid.then_some(sizes)
 }
 
-fn seat_one(
-    room: &mut NodeRoom,
-    resources: &Resources,
-    suits: &GpuMatch,
+fn allocate_task(
+    free: &mut NodeFreeResources,
+    resources: &WorkerResources,
+    gpu_match: &GpuMatch,
     task: &TaskPlacement,
 ) -> bool {
-    room.cpu -= i64::from(resources.millicpu);
-    room.mem -= bytes(resources.mem_bytes);
-    let counts_hold = resources.counted.times_in(&room.counted, &NO_COUNTS) > 0;
-    room.counted.remove(&resources.counted);
+    free.cpu -= i64::from(resources.millicpu);
+    free.mem -= signed_bytes(resources.mem_bytes);
+    let counted_fit = resources.counted.fit_count(&free.counted, &NO_COUNTS) > 0;
+    free.counted.remove(&resources.counted);
     let share = resources.milligpu.min(MILLI);
-    let shares_hold = task.gpus.len() == resources.devices() as usize
+    let shares_valid = task.gpus.len() == resources.devices() as usize
         && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
         && task
             .gpus
             .iter()
-            .all(|s| s.milligpu == share && suits.suits(usize::from(s.gpu)));
-    let gpus_hold = task.gpus.iter().all(|s| {
-        let Some(free) = room.gpus.get_mut(usize::from(s.gpu)) else {
+            .all(|s| s.milligpu == share && gpu_match.accepts(usize::from(s.gpu)));
+    let gpus_fit = task.gpus.iter().all(|s| {
+        let Some(gpu_free) = free.gpus.get_mut(usize::from(s.gpu)) else {
             return false;
         };
-        *free -= signed(s.milligpu).min(WHOLE);
-        *free >= 0
+        *gpu_free -= signed_milli(s.milligpu).min(WHOLE_GPU);
+        *gpu_free >= 0
     });
-    shares_hold && gpus_hold && counts_hold && room.cpu >= 0 && room.mem >= 0
+    shares_valid && gpus_fit && counted_fit && free.cpu >= 0 && free.mem >= 0
 }

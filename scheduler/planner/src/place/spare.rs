@@ -1,72 +1,72 @@
-//! Places for copies of tasks. One that only saves time goes where nobody waits to start.
+//! Places speculative copies of tasks. A copy that only saves time uses nodes that no pending job is waiting for.
 
 use std::collections::BTreeSet;
 
 use berth_types::{Attempt, GroupSpec, JobSpec, NodeId, TaskPhase, TaskPlacement};
 
-use crate::capacity::shape::Shapes;
-use crate::capacity::{Capacity, Leeway};
+use crate::capacity::shape::ShapeTable;
+use crate::capacity::{BackfillMask, ClusterCapacity};
 use crate::place::place;
 use berth_state::{Job, PendingKey, State};
 
-/// Who has waited for less may only wait for the next plan.
-const WAITS_MS: u64 = 2_000;
+/// A job that has been pending for less than this may just be waiting for the next round.
+const MIN_WAIT_MS: u64 = 2_000;
 
-/// What is free on nodes that no pending job could use.
-pub struct Spare<'a> {
+/// The free capacity available to speculative copies.
+pub struct SpareCapacity<'a> {
     state: &'a State,
-    capacity: Capacity,
-    /// Classes of nodes that somebody waits for.
-    wanted: BTreeSet<u32>,
+    capacity: ClusterCapacity,
+    /// Node classes that some pending job waits for.
+    contended: BTreeSet<u32>,
 }
 
-/// Looks at everything that is free and at everybody who waits.
-pub fn spare_places(state: &State, now_ms: u64) -> Spare<'_> {
-    let mut capacity = Capacity::of(state);
-    let (mut shapes, mut wanted) = (Shapes::new(), BTreeSet::new());
-    let waits = |key: &PendingKey| {
+/// Returns the free capacity of the nodes that no pending job could use.
+pub fn uncontended_capacity(state: &State, now_ms: u64) -> SpareCapacity<'_> {
+    let mut capacity = ClusterCapacity::from_state(state);
+    let (mut shapes, mut contended) = (ShapeTable::new(), BTreeSet::new());
+    let has_waited = |key: &PendingKey| {
         let since_ms = state
             .job(key.job)
             .map(|job| job.submitted_ms.max(job.not_before_ms));
-        since_ms.is_some_and(|since_ms| since_ms.saturating_add(WAITS_MS) <= now_ms)
+        since_ms.is_some_and(|since_ms| since_ms.saturating_add(MIN_WAIT_MS) <= now_ms)
     };
-    for (asked, _) in state
-        .lines
+    for (request, _) in state
+        .request_groups
         .iter()
-        .filter(|(_, line)| line.iter().any(waits))
+        .filter(|(_, group)| group.iter().any(has_waited))
     {
-        let shape = shapes.intern(asked.spec(), &capacity);
-        wanted.extend(shapes.get(shape).classes());
+        let shape = shapes.intern(request.spec(), &capacity);
+        contended.extend(shapes.get(shape).classes());
     }
-    for seat in &mut capacity.seats {
-        seat.closed = wanted.contains(&seat.class);
+    for entry in &mut capacity.nodes {
+        entry.closed = contended.contains(&entry.class);
     }
-    Spare {
+    SpareCapacity {
         state,
         capacity,
-        wanted,
+        contended,
     }
 }
 
-/// Looks at everything that is free, whoever waits.
-pub fn free_places(state: &State) -> Spare<'_> {
-    Spare {
+/// Returns all free capacity, regardless of pending jobs.
+pub fn all_free_capacity(state: &State) -> SpareCapacity<'_> {
+    SpareCapacity {
         state,
-        capacity: Capacity::of(state),
-        wanted: BTreeSet::new(),
+        capacity: ClusterCapacity::from_state(state),
+        contended: BTreeSet::new(),
     }
 }
 
-impl Spare<'_> {
+impl SpareCapacity<'_> {
     /// True if a pending job could use this node, were it free.
-    pub fn is_wanted(&self, node: NodeId) -> bool {
-        let seat = self.capacity.seat_of(node);
-        let seat = seat.and_then(|seat| self.capacity.seats.get(seat as usize));
-        seat.is_some_and(|seat| self.wanted.contains(&seat.class))
+    pub fn is_contended(&self, node: NodeId) -> bool {
+        let node_index = self.capacity.node_index(node);
+        let entry = node_index.and_then(|entry| self.capacity.nodes.get(entry as usize));
+        entry.is_some_and(|entry| self.contended.contains(&entry.class))
     }
 
-    /// A second place for a task of a job that runs: on another node, and on none where a task of its attempt has failed.
-    pub fn place(
+    /// Places a copy of a running task on another node, avoiding nodes where a task of the attempt has failed.
+    pub fn place_copy(
         &mut self,
         job: &Job,
         attempt: &Attempt,
@@ -78,15 +78,15 @@ impl Spare<'_> {
             .map(|(_, copy)| &copy.task);
         let failed = (attempt.tasks.iter().chain(copies))
             .filter(|task| matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0));
-        // An agent that has stopped one rank's lost copy starts no rank of the attempt again.
+        // An agent that has stopped one rank's lost copy never starts another rank of that attempt.
         let copies = self.state.speculations_of(job.id);
-        let away = failed
+        let avoided = failed
             .map(|task| task.placement.node)
             .chain(copies.flat_map(|(_, copy)| copy.nodes_before.iter().copied()))
             .chain([original.node]);
-        let away: Vec<NodeId> = away.filter(|node| !self.is_wanted(*node)).collect();
+        let avoided: Vec<NodeId> = avoided.filter(|node| !self.is_contended(*node)).collect();
         let group = job.spec.groups.get(usize::from(original.group))?;
-        let one = JobSpec {
+        let single_worker = JobSpec {
             groups: vec![GroupSpec {
                 min_workers: 1,
                 max_workers: 1,
@@ -94,12 +94,18 @@ impl Spare<'_> {
             }],
             ..JobSpec::default()
         };
-        self.capacity.set_closed(&away, true);
-        let mut shapes = Shapes::new();
-        let shape = shapes.intern(&one, &self.capacity);
-        let placed = place(&self.capacity, shapes.get(shape), &[1], Leeway::ALL, &mut 0);
-        self.capacity.set_closed(&away, false);
-        let found = placed?.tasks.into_iter().next()?;
+        self.capacity.set_closed(&avoided, true);
+        let mut shapes = ShapeTable::new();
+        let shape = shapes.intern(&single_worker, &self.capacity);
+        let placement = place(
+            &self.capacity,
+            shapes.get(shape),
+            &[1],
+            BackfillMask::ALL,
+            &mut 0,
+        );
+        self.capacity.set_closed(&avoided, false);
+        let found = placement?.tasks.into_iter().next()?;
         Some(TaskPlacement {
             rank: original.rank,
             group: original.group,

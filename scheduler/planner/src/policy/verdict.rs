@@ -1,69 +1,67 @@
-//! What came of the learned policy in a round: for whoever counts it, explains it, or takes its say away.
+//! The guard's verdict on the learned policy, used for metrics, explanations and demotion.
 
 use std::collections::BTreeMap;
 
-use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyTally};
+use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyStats};
 
-use berth_state::command::{Command, PolicyOrder};
+use berth_state::command::{Command, PolicyCommand};
 
-/// What a round found out about the learned policy.
+/// The evaluation of the learned policy in one round.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Verdict {
-    /// The [`Rollout::serial`](berth_state::Rollout::serial) that it was asked under.
+pub struct GuardVerdict {
+    /// The [`PolicyRollout::serial`](berth_state::PolicyRollout::serial) under which the policy ran.
     pub serial: u64,
-    /// The candidate that it is about, if not about the artifact that is promoted.
+    /// The version of the evaluated candidate, or `None` for the promoted artifact.
     pub candidate: Option<String>,
-    /// Why its decision did not count, if it was passed over for its own sake.
-    pub fallback: Option<Fallback>,
-    /// Jobs that would have started, stopped or changed, by it or by the configured policy.
+    /// Why the learned policy's decision was discarded, if the policy itself was at fault.
+    pub fallback: Option<FallbackReason>,
+    /// Number of jobs that the learned or the configured policy would have started, stopped or changed.
     pub jobs: u64,
-    /// Those of them about which the two did not agree.
+    /// Number of those jobs on which the two policies disagreed.
     pub differing: u64,
-    /// Mean regret over its newest decisions, see [`PolicyTally::regret`].
+    /// Mean regret over the latest decisions, see [`PolicyStats::regret`].
     pub regret: f64,
-    /// It should decide no more, and why.
+    /// The reason to demote the policy, if it should stop deciding.
     pub demotion: Option<String>,
-    /// Why it wanted what it wanted.
-    pub explained: BTreeMap<JobId, PolicyExplanation>,
+    /// The learned policy's reasons for its decisions.
+    pub explanations: BTreeMap<JobId, PolicyExplanation>,
 }
 
-/// Why a decision of the learned policy does not count.
+/// Why a decision of the learned policy was discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fallback {
-    /// Its artifact cannot be read by this binary.
+pub enum FallbackReason {
+    /// This binary cannot read the artifact.
     Artifact,
-    /// It took too long.
+    /// The policy took too long.
     Deadline,
-    /// It panicked.
     Panic,
-    /// A score is no finite number.
+    /// A score was NaN or infinite.
     NotFinite,
-    /// The jobs and the cluster are unlike what it was trained on.
+    /// The jobs and the cluster are outside the training distribution.
     Unfamiliar,
-    /// The planner refused too much of what it wanted.
+    /// The planner refused too much of the proposal.
     Refused,
-    /// By the heuristic's own estimate it gives away too much.
+    /// The decision is too much worse than the heuristic's, by the heuristic's own estimate.
     Regret,
 }
 
-impl Fallback {
-    /// Its name. Stable.
+impl FallbackReason {
+    /// Returns the reason's stable name.
     pub fn as_str(self) -> &'static str {
         match self {
-            Fallback::Artifact => "artifact",
-            Fallback::Deadline => "deadline",
-            Fallback::Panic => "panic",
-            Fallback::NotFinite => "not_finite",
-            Fallback::Unfamiliar => "unfamiliar",
-            Fallback::Refused => "refused",
-            Fallback::Regret => "regret",
+            FallbackReason::Artifact => "artifact",
+            FallbackReason::Deadline => "deadline",
+            FallbackReason::Panic => "panic",
+            FallbackReason::NotFinite => "not_finite",
+            FallbackReason::Unfamiliar => "unfamiliar",
+            FallbackReason::Refused => "refused",
+            FallbackReason::Regret => "regret",
         }
     }
 }
 
-impl Verdict {
-    /// Counts it.
-    pub fn count(&self, tally: &mut PolicyTally) {
+impl GuardVerdict {
+    pub fn add_to(&self, tally: &mut PolicyStats) {
         tally.decisions += 1;
         if let Some(fallback) = self.fallback {
             *tally.fallbacks.entry(fallback.as_str().into()).or_default() += 1;
@@ -73,12 +71,12 @@ impl Verdict {
         tally.regret = self.regret;
     }
 
-    /// The command that takes its say away, if that is due.
-    pub fn command(&self) -> Option<Command> {
+    /// Returns the command that demotes the policy or drops the candidate, if the verdict calls for it.
+    pub fn demotion_command(&self) -> Option<Command> {
         let (serial, reason) = (self.serial, self.demotion.clone()?);
         Some(match self.candidate.clone() {
             None => Command::DemotePolicy { serial, reason },
-            Some(version) => Command::ChangePolicy(PolicyOrder {
+            Some(version) => Command::ChangePolicy(PolicyCommand {
                 change: PolicyChange::Drop(version),
                 reason,
                 user: String::new(),

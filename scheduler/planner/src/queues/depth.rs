@@ -1,17 +1,18 @@
 //! On a large cluster, most rounds stop at a queue depth, as with Slurm's `default_queue_depth`.
 //!
-//! Such a quick pass plans a prefix of what a full pass would, so no job passes another by it. Deeper jobs backfill in the next full pass.
+//! Such a quick pass plans a prefix of what a full pass would, so no job overtakes another. Deeper jobs backfill in the next full pass.
 
-use super::team_queue::Item;
-use crate::policy::{Action, Proposal, ProposedBundle};
-use crate::round::Round;
+use super::team_queue::QueueItem;
+use crate::policy::{PolicyAction, Proposal, ProposedBundle};
+use crate::round::SchedulingRound;
 
-/// A quick pass ends after so many jobs in a row have not started.
+/// A quick pass ends after this many consecutive jobs fail to start.
 pub(crate) const QUEUE_DEPTH: usize = 100;
 
 pub(crate) struct QuickPass {
     next_full_ms: u64,
-    /// Preemptions, resizes and moves that are still to come. The policy may not propose them again.
+    /// Number of proposed preemptions, resizes and moves not yet examined. The pass must reach them, since the policy
+    /// might not propose them again.
     changes_left: usize,
     bundles_planned: usize,
     depth: usize,
@@ -21,7 +22,7 @@ fn changes_running_jobs(bundle: &ProposedBundle) -> bool {
     !bundle.actions.iter().all(|action| {
         matches!(
             action,
-            Action::Start { .. } | Action::Wait(_) | Action::Keep(_)
+            PolicyAction::Start { .. } | PolicyAction::Wait(_) | PolicyAction::Keep(_)
         )
     })
 }
@@ -41,9 +42,9 @@ impl QuickPass {
     }
 }
 
-impl Round<'_> {
-    /// Counts the next item. True if it and all behind it are left to the next full pass.
-    pub(super) fn is_beyond_depth(&mut self, item: Item<'_>) -> bool {
+impl SchedulingRound<'_> {
+    /// Counts the next item. Returns true if it and all later items are left to the next full pass.
+    pub(super) fn is_beyond_depth(&mut self, item: QueueItem<'_>) -> bool {
         let Some(pass) = &mut self.quick_pass else {
             return false;
         };
@@ -55,8 +56,9 @@ impl Round<'_> {
             return true;
         }
         pass.depth += 1;
-        pass.changes_left -=
-            usize::from(matches!(item, Item::Bundle(bundle, _) if changes_running_jobs(bundle)));
+        pass.changes_left -= usize::from(
+            matches!(item, QueueItem::Bundle(bundle, _) if changes_running_jobs(bundle)),
+        );
         false
     }
 }

@@ -1,57 +1,59 @@
-//! A job that names several queues starts in the one that has room first.
+//! Starts a job that names several queues in whichever has capacity first.
 //!
-//! It waits in one of them. When another has free capacity, a trial round shows whether the job would get that capacity there, under all
-//! limits and guarantees. Only then is it moved, and the real round sees it in its new queue.
+//! The job waits in one of them. When another has free capacity, a trial round checks whether the job would start there
+//! under all limits and guarantees. Only then is it moved, and the real round sees it in its new queue.
 
 use std::collections::BTreeSet;
 
 use berth_state::{Job, Node, State, resolve};
 use berth_types::{GroupSpec, JobId, JobSpec, MILLI};
 
-use crate::{PlanLimits, Planner, Proposal, Rest, View, WhatIf};
+use crate::{ClusterSnapshot, PlanLimits, Planner, Proposal, RemainingJobs, WhatIfCluster};
 
-/// A round looks at so many of the first lines of such jobs, and at as many others in rotation.
-const LINES: usize = 64;
-/// Most jobs in one trial.
+/// Each round examines this many of the first request groups, and as many others in rotation.
+const GROUPS_PER_ROUND: usize = 64;
+/// Maximum number of jobs moved in one trial.
 const MAX_MOVES: usize = 256;
 
 impl Planner {
-    /// Jobs that cannot start in their queue now, each with a queue in which it can.
+    /// Returns the jobs that cannot start in their current queue, each with a queue in which it can.
     pub(crate) fn choose_queues(
         &mut self,
-        view: &View,
+        view: &ClusterSnapshot,
         limits: &PlanLimits,
     ) -> Vec<(JobId, String)> {
         let (mut moves, mut started) = (Vec::new(), None);
-        let lines = lines(view);
-        let choices = lines
+        let groups = multi_queue_groups(view);
+        let choices = groups
             .iter()
-            .map(|line| line[0].spec.queues().count())
+            .map(|group| group[0].spec.queues().count())
             .max()
             .unwrap_or(0);
         for choice in 0..choices {
-            let mut tried = Vec::new();
-            for line in &lines {
-                let Some(queue) = line[0]
+            let mut trial_moves = Vec::new();
+            for group in &groups {
+                let Some(queue) = group[0]
                     .spec
                     .queues()
                     .nth(choice)
-                    .filter(|queue| *queue != line[0].spec.queue)
+                    .filter(|queue| *queue != group[0].spec.queue)
                 else {
                     continue;
                 };
-                let room = resolve::moved(&view.state, line[0], queue)
-                    .map_or(0, |spec| room_for(&view.state, &spec));
-                if room > 0 {
-                    let started = started.get_or_insert_with(|| self.trial(view, limits));
-                    let waiting = line.iter().filter(|job| !started.contains(&job.id));
-                    tried.extend(waiting.take(room).map(|job| (job.id, queue.to_owned())));
+                let max_jobs = resolve::moved_spec(&view.state, group[0], queue)
+                    .map_or(0, |spec| max_fitting_jobs(&view.state, &spec));
+                if max_jobs > 0 {
+                    let started = started.get_or_insert_with(|| self.trial_starts(view, limits));
+                    let waiting = group.iter().filter(|job| !started.contains(&job.id));
+                    trial_moves
+                        .extend(waiting.take(max_jobs).map(|job| (job.id, queue.to_owned())));
                 }
             }
-            tried.truncate(MAX_MOVES);
-            if !tried.is_empty() {
-                moves.extend(tried);
-                let now_started = self.trial(WhatIf::with_moves(view, &moves).view(), limits);
+            trial_moves.truncate(MAX_MOVES);
+            if !trial_moves.is_empty() {
+                moves.extend(trial_moves);
+                let now_started =
+                    self.trial_starts(WhatIfCluster::with_moves(view, &moves).view(), limits);
                 moves.retain(|(job, _)| now_started.contains(job));
                 started = Some(now_started);
             }
@@ -59,10 +61,10 @@ impl Planner {
         moves
     }
 
-    /// The jobs that would start in the order of their turn.
-    fn trial(&mut self, view: &View, limits: &PlanLimits) -> BTreeSet<JobId> {
+    /// Returns the jobs that a round in queue order would start.
+    fn trial_starts(&mut self, view: &ClusterSnapshot, limits: &PlanLimits) -> BTreeSet<JobId> {
         let proposal = Proposal {
-            rest: Rest::InTurn,
+            remaining: RemainingJobs::InQueueOrder,
             ..Proposal::default()
         };
         let plan = self.plan(
@@ -81,35 +83,38 @@ impl Planner {
     }
 }
 
-/// Pending jobs with several queues, by what they ask for. No line is empty.
-fn lines(view: &View) -> Vec<Vec<&Job>> {
+/// Returns the pending jobs that name several queues, in non-empty request groups.
+fn multi_queue_groups(view: &ClusterSnapshot) -> Vec<Vec<&Job>> {
     let state = &view.state;
     if state.queues.len() < 2 || !state.keeps_requests() {
         return Vec::new();
     }
-    let lines = state
-        .lines
+    let groups = state
+        .request_groups
         .iter()
-        .filter(|(asked, _)| asked.spec().has_several_queues());
-    let mut lines = Vec::from_iter(lines.map(|(_, line)| line));
-    lines.sort_by_key(|line| line.get_min());
-    if let Some(rest) = lines.get_mut(LINES..).filter(|rest| !rest.is_empty()) {
-        rest.rotate_left((view.round as usize).wrapping_mul(LINES) % rest.len());
+        .filter(|(request, _)| request.spec().has_several_queues());
+    let mut groups = Vec::from_iter(groups.map(|(_, group)| group));
+    groups.sort_by_key(|group| group.get_min());
+    if let Some(rest) = groups
+        .get_mut(GROUPS_PER_ROUND..)
+        .filter(|rest| !rest.is_empty())
+    {
+        rest.rotate_left((view.round as usize).wrapping_mul(GROUPS_PER_ROUND) % rest.len());
     }
-    let is_due =
-        |job: &&Job| job.not_before_ms <= view.now_ms && !state.reservations.contains_key(&job.id);
-    let jobs = lines.into_iter().take(2 * LINES).map(|line| {
-        let jobs = line
+    let is_eligible =
+        |job: &&Job| job.not_before_ms <= view.now_ms && !state.nominations.contains_key(&job.id);
+    let jobs = groups.into_iter().take(2 * GROUPS_PER_ROUND).map(|group| {
+        let jobs = group
             .iter()
             .filter_map(|key| state.job(key.job))
             .map(AsRef::as_ref);
-        Vec::from_iter(jobs.filter(is_due).take(MAX_MOVES))
+        Vec::from_iter(jobs.filter(is_eligible).take(MAX_MOVES))
     });
     jobs.filter(|jobs| !jobs.is_empty()).collect()
 }
 
-/// At most so many such jobs fit into what is free or lent.
-fn room_for(state: &State, spec: &JobSpec) -> usize {
+/// Returns an upper bound on how many jobs with this spec fit into free or borrowed resources.
+fn max_fitting_jobs(state: &State, spec: &JobSpec) -> usize {
     let jobs = |group: &GroupSpec| {
         let named = group.nodes.iter().filter_map(|name| state.node_named(name));
         let nodes = named.chain(state.nodes.values().take_while(|_| group.nodes.is_empty()));
@@ -129,10 +134,13 @@ fn room_for(state: &State, spec: &JobSpec) -> usize {
 fn workers_on(state: &State, node: &Node, group: &GroupSpec) -> u64 {
     let spec = &*node.spec;
     let borrows = |id: &JobId| {
-        state.resizable.contains(id) && state.job(*id).is_some_and(|job| job.lent_milligpu() > 0)
+        state.resizable.contains(id)
+            && state
+                .job(*id)
+                .is_some_and(|job| job.borrowed_milligpu() > 0)
     };
     if node.jobs.keys().any(borrows) {
-        return group.workers_on(spec, spec.millicpu, spec.mem_bytes);
+        return group.max_workers_on(spec, spec.millicpu, spec.mem_bytes);
     }
     let free = node
         .gpus
@@ -144,7 +152,7 @@ fn workers_on(state: &State, node: &Node, group: &GroupSpec) -> u64 {
         .unwrap_or(u64::MAX)
     {
         0 => 0,
-        most => most.min(group.workers_on(
+        gpu_fit => gpu_fit.min(group.max_workers_on(
             spec,
             spec.millicpu.saturating_sub(node.used_millicpu),
             spec.mem_bytes.saturating_sub(node.used_mem_bytes),

@@ -1,141 +1,151 @@
-//! The order of waiting jobs as people are shown it: that in which rounds would start them if everything fitted.
+//! The queue order shown to users: the order in which pending jobs would start if all of them fitted.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::teams::Allocated;
+use berth_state::teams::ResourceTotals;
 use berth_state::{Job, State};
 use berth_types::JobId;
 
-use super::Queues;
-use super::team_queue::{Item, Lane, is_start};
-use super::tournament::{Head, Tournament};
-use super::usage::{Usage, weight};
-use crate::policy::{Action, Proposal, ProposedBundle, Rest, View};
-use crate::{JobIndex, MAX_WAITING};
+use super::QueueAccounts;
+use super::team_queue::{QueueItem, TeamQueue, is_start};
+use super::tournament::{FairShareTournament, QueueHead};
+use super::usage::{UsageTracker, usage_weight};
+use crate::policy::{ClusterSnapshot, PolicyAction, Proposal, ProposedBundle, RemainingJobs};
+use crate::{JobIndex, MAX_WAIT_REASONS};
 
-/// The first [`MAX_WAITING`] waiting jobs in the planner's order, given a policy's. Jobs that it leaves out follow by arrival.
-pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
+/// Returns the first [`MAX_WAIT_REASONS`] pending jobs in the planner's order, given the policy's ranking. Unranked
+/// jobs follow by arrival.
+pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
     let state = &view.state;
     let proposal = Proposal {
         bundles: ranked.map(ProposedBundle::start).collect(),
-        rest: Rest::InTurn,
+        remaining: RemainingJobs::InQueueOrder,
         ..Proposal::default()
     };
-    let index = JobIndex::at(state, view.now_ms);
+    let index = JobIndex::new(state, view.now_ms);
     let (mut queues, mut usage) = (
-        Queues::with(state, &index),
-        Usage::new(state, Cow::Borrowed(&index)),
+        QueueAccounts::with_index(state, &index),
+        UsageTracker::new(state, Cow::Borrowed(&index)),
     );
-    let mut lanes = Lane::all(state, &queues, &proposal, &index, &mut usage);
-    let heads = lanes.iter().map(|lane| head_of(state, &queues, lane));
-    let mut due = Tournament::new(state, &queues, heads.collect());
-    let reserved = state
-        .reservations
+    let mut team_queues = TeamQueue::build_all(state, &queues, &proposal, &index, &mut usage);
+    let heads = team_queues
+        .iter()
+        .map(|team_queue| head_of(state, &queues, team_queue));
+    let mut tournament = FairShareTournament::new(state, &queues, heads.collect());
+    let nominated = state
+        .nominations
         .keys()
         .filter(|id| !state.active.contains(*id));
-    let mut order = Vec::from_iter(reserved.copied());
+    let mut order = Vec::from_iter(nominated.copied());
     let mut seen = BTreeSet::from_iter(order.iter().copied());
-    while let Some(index) = due.take().filter(|_| order.len() < MAX_WAITING) {
-        let lane = &mut lanes[index];
-        let Some(item) = lane.peek() else { break };
+    while let Some(index) = tournament.pop().filter(|_| order.len() < MAX_WAIT_REASONS) {
+        let team_queue = &mut team_queues[index];
+        let Some(item) = team_queue.peek() else { break };
         if let Some(job) = item.job().filter(|job| {
             job.is_pending() && job.not_before_ms <= view.now_ms && seen.insert(job.id)
         }) {
             order.push(job.id);
-            usage.add(&job.spec, weight(job.spec.min_milligpu()));
+            usage.add(&job.spec, usage_weight(job.spec.min_milligpu()));
             if let Some(teams) = &mut queues.teams {
-                teams.take(&job.spec, Allocated::least(state, &job.spec));
+                teams.allocate(&job.spec, ResourceTotals::minimum(state, &job.spec));
             }
-            if let Some(standing) = queues.standing_mut(&job.spec) {
-                standing.given += job.spec.min_milligpu();
+            if let Some(account) = queues.account_mut(&job.spec) {
+                account.added += job.spec.min_milligpu();
             }
         }
-        lane.advance(item, false, &mut usage);
-        if let Item::Overdue(_) = item {
-            lane.rerank(&mut usage);
+        team_queue.advance(item, false, &mut usage);
+        if let QueueItem::Overdue(_) = item {
+            team_queue.rerank(&mut usage);
         }
-        due.put_back(&queues, index, head_of(state, &queues, lane));
+        tournament.put_back(&queues, index, head_of(state, &queues, team_queue));
     }
     order
 }
 
-fn head_of<'a>(state: &'a State, queues: &Queues<'a>, lane: &Lane<'a>) -> Option<Head<'a>> {
-    let head = lane.peek()?.job().map(|job| Head::of(state, queues, job));
+fn head_of<'a>(
+    state: &'a State,
+    queues: &QueueAccounts<'a>,
+    team_queue: &TeamQueue<'a>,
+) -> Option<QueueHead<'a>> {
+    let head = team_queue
+        .peek()?
+        .job()
+        .map(|job| QueueHead::for_job(state, queues, job));
     Some(head.unwrap_or_default())
 }
 
-/// The waiting jobs that a proposal names, in its order.
-pub(crate) fn proposed(proposal: &Proposal) -> impl Iterator<Item = JobId> {
+/// Returns the pending jobs that a proposal names, in its order.
+pub(crate) fn proposed_jobs(proposal: &Proposal) -> impl Iterator<Item = JobId> {
     let actions = proposal.bundles.iter().flat_map(|bundle| &bundle.actions);
     actions
-        .filter(|action| is_start(action) || matches!(action, Action::Wait(_)))
-        .map(Action::job)
+        .filter(|action| is_start(action) || matches!(action, PolicyAction::Wait(_)))
+        .map(PolicyAction::job)
 }
 
-/// The planner's order as of one round. Jobs that it does not have follow by priority and arrival.
+/// The planner's order as of one round. Jobs that are missing from it follow by priority and arrival.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueOrder {
     jobs: Vec<JobId>,
-    /// The position and priority of each.
-    known: BTreeMap<JobId, (u32, i32)>,
+    /// Each job's position and its priority at the time.
+    positions: BTreeMap<JobId, (u32, i32)>,
 }
 
 impl QueueOrder {
     pub(crate) fn new(state: &State, jobs: Vec<JobId>) -> Self {
-        let known = jobs
+        let positions = jobs
             .iter()
             .zip(1..)
             .filter_map(|(id, position)| Some((*id, (position, state.job(*id)?.spec.priority))));
         Self {
-            known: known.collect(),
+            positions: positions.collect(),
             jobs,
         }
     }
 
-    /// From 1, if the job still waits as it did then.
+    /// Returns a job's position, counted from 1, if it is still pending with the same priority.
     pub fn position(&self, job: &Job) -> Option<u32> {
-        let (position, priority) = self.known.get(&job.id)?;
+        let (position, priority) = self.positions.get(&job.id)?;
         (job.is_pending() && job.spec.priority == *priority).then_some(*position)
     }
 
-    /// All jobs that wait for resources now.
-    pub fn all<'s>(&'s self, state: &'s State) -> impl Iterator<Item = JobId> + 's {
+    /// Returns all currently pending jobs in order.
+    pub fn pending_jobs<'s>(&'s self, state: &'s State) -> impl Iterator<Item = JobId> + 's {
         let ranked = self.jobs.iter().filter_map(|id| state.job(*id));
         let mut ranked = ranked.filter(|job| self.position(job).is_some()).peekable();
-        let others = state.pending.iter().filter(|key| {
-            self.known
+        let unranked = state.pending.iter().filter(|key| {
+            self.positions
                 .get(&key.job)
                 .is_none_or(|(_, priority)| *priority != key.priority.0)
         });
-        let mut others = others.peekable();
+        let mut unranked = unranked.peekable();
         std::iter::from_fn(move || {
             let outranks = |id: JobId, next: &Job| {
                 state.job(id).is_some_and(|job| {
                     job.spec.priority > next.spec.priority
                         && job.not_before_ms <= state.time_ms
-                        && state.lane_of(&job.spec) == state.lane_of(&next.spec)
+                        && state.team_queue_of(&job.spec) == state.team_queue_of(&next.spec)
                 })
             };
             let other =
-                others.next_if(|key| ranked.peek().is_none_or(|next| outranks(key.job, next)));
+                unranked.next_if(|key| ranked.peek().is_none_or(|next| outranks(key.job, next)));
             other.map(|key| key.job).or_else(|| Some(ranked.next()?.id))
         })
     }
 
-    /// How many jobs of its queue are before a waiting job.
-    pub fn ahead(&self, state: &State, job: &Job) -> u32 {
+    /// Counts the jobs ahead of a pending job in its queue.
+    pub fn jobs_ahead(&self, state: &State, job: &Job) -> u32 {
         let queue = state.queue_name(&job.spec);
-        let is_rival = |id: &JobId| {
+        let is_same_queue = |id: &JobId| {
             state.queues.is_empty()
                 || state
                     .job(*id)
                     .is_some_and(|other| state.queue_name(&other.spec) == queue)
         };
         let ahead = self
-            .all(state)
+            .pending_jobs(state)
             .take_while(|id| *id != job.id)
-            .filter(is_rival);
+            .filter(is_same_queue);
         u32::try_from(ahead.count()).unwrap_or(u32::MAX)
     }
 }

@@ -1,71 +1,71 @@
-//! The order within one queue and team: priority, then overdue jobs, then the user who has had least, then the policy's order.
+//! Orders the jobs of one queue and team: by priority, then overdue jobs, then the user with the lowest usage, then the
+//! policy's order.
 //!
-//! A policy may [expedite](Proposal::expedited) jobs of users who are within their share. That ends as soon as a user has had more than
-//! the average of those who wait, so over time nobody gains GPUs by it.
+//! A policy may [expedite](Proposal::expedited) jobs of users who are within their share. That stops once a user's
+//! usage exceeds the average of the waiting users, so nobody gains GPUs from it over time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-use berth_state::{Job, State, Turns};
+use berth_state::{Job, PendingCursor, State};
 use berth_types::{JobId, TeamId};
 
-use super::usage::{Usage, UserUsage, weight};
-use super::{QueueIndex, Queues};
+use super::usage::{UsageTracker, UserUsage, usage_weight};
+use super::{QueueAccounts, QueueIndex};
 use crate::JobIndex;
-use crate::index::pending::{JobRank, PendingLane, PendingUser};
-use crate::policy::{Action, Proposal, ProposedBundle, Rest};
+use crate::index::pending::{PendingRank, PendingTeamQueue, PendingUser};
+use crate::policy::{PolicyAction, Proposal, ProposedBundle, RemainingJobs};
 
-/// What is looked at next.
+/// One entry for a round to examine.
 #[derive(Clone, Copy)]
-pub(crate) enum Item<'a> {
-    /// A bundle of the policy, and the job that it is for.
+pub(crate) enum QueueItem<'a> {
+    /// A proposed bundle and its primary job.
     Bundle(&'a ProposedBundle, Option<&'a Job>),
-    /// An overdue job.
     Overdue(&'a Job),
-    /// The first job of a line, which the policy may not have named.
-    Rest(&'a Job),
+    /// The head of a request group, which the policy may not have proposed.
+    Pending(&'a Job),
 }
 
-/// The jobs of one user, or of all if the queue has no fair share.
+/// The jobs of one user, or of all users if the queue has no fair share.
 #[derive(Default)]
-struct Strand<'a> {
+struct UserQueue<'a> {
     user: Option<(&'a str, &'a PendingUser)>,
     bundles: VecDeque<(&'a ProposedBundle, Option<&'a Job>)>,
-    /// Made when first needed, since most users' turn never comes.
-    rest: Option<Box<Turns<'a>>>,
-    /// Its first waiting job, which breaks ties between users.
-    first: JobId,
+    /// The user's pending jobs. Created lazily, since a round never reaches most users.
+    cursor: Option<Box<PendingCursor<'a>>>,
+    /// The user's first pending job, which breaks ties between users.
+    first_job: JobId,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Precedence {
-    /// Replicas wait for no user.
+enum UserPrecedence {
+    /// Not subject to fair share between users, as for replicas.
     Exempt,
     Expedited(usize),
     Usage(i128),
 }
 
-/// The least goes first: priority, precedence, the user's first job, and the strand's index.
-type Rank = (Reverse<i32>, Precedence, JobId, usize);
+/// Priority, precedence, the user's first job and the user queue's index. The smallest goes first.
+type UserRank = (Reverse<i32>, UserPrecedence, JobId, usize);
 
-/// What a round has yet to look at of one queue and team.
-pub(crate) struct Lane<'a> {
+/// The items of one queue and team that a round has yet to examine.
+pub(crate) struct TeamQueue<'a> {
     pub(crate) key: (QueueIndex, TeamId),
     state: &'a State,
     queue: &'a str,
-    overdue: Turns<'a>,
-    strands: Vec<Strand<'a>>,
-    due: BinaryHeap<Reverse<Rank>>,
+    overdue: PendingCursor<'a>,
+    user_queues: Vec<UserQueue<'a>>,
+    heap: BinaryHeap<Reverse<UserRank>>,
     expedited: &'a BTreeMap<JobId, usize>,
-    /// The most that a user within their share has; `None` if nothing is expedited.
-    share: Option<UserUsage>,
+    /// The highest usage at which a user is within their share, or `None` if nothing is expedited.
+    fair_share: Option<UserUsage>,
 }
 
-impl<'a> Item<'a> {
+impl<'a> QueueItem<'a> {
     pub(crate) fn job(self) -> Option<&'a Job> {
         match self {
-            Item::Bundle(_, job) => job,
-            Item::Overdue(job) | Item::Rest(job) => Some(job),
+            QueueItem::Bundle(_, job) => job,
+            QueueItem::Overdue(job) | QueueItem::Pending(job) => Some(job),
         }
     }
 }
@@ -75,12 +75,15 @@ fn priority(job: Option<&Job>) -> i32 {
 }
 
 /// True if the action starts a waiting job.
-pub(crate) fn is_start(action: &Action) -> bool {
-    matches!(action, Action::Start { .. } | Action::Share { .. })
+pub(crate) fn is_start(action: &PolicyAction) -> bool {
+    matches!(
+        action,
+        PolicyAction::Start { .. } | PolicyAction::Share { .. }
+    )
 }
 
-/// The job that a bundle is for: the highest priority that it starts, or else the first that it names.
-fn concerned<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job> {
+/// Returns the highest-priority job that a bundle starts, or else the first job that it names.
+fn primary_job<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job> {
     let starts = bundle.actions.iter().filter(|action| is_start(action));
     let highest = starts
         .filter_map(|action| state.job(action.job()))
@@ -90,75 +93,80 @@ fn concerned<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job> {
         .map(|job| &**job)
 }
 
-impl<'a> Strand<'a> {
-    fn advance_rest(&mut self, skips_line: bool) {
-        let lines = self.user.iter().flat_map(|(_, user)| &user.lines);
-        let rest = self
-            .rest
-            .get_or_insert_with(|| Turns::of(lines, None).into());
-        if let Some((_, line)) = rest.pop().filter(|_| !skips_line) {
-            rest.move_up(line);
+impl<'a> UserQueue<'a> {
+    fn advance_cursor(&mut self, skip_group: bool) {
+        let groups = self.user.iter().flat_map(|(_, user)| &user.groups);
+        let cursor = self
+            .cursor
+            .get_or_insert_with(|| PendingCursor::new(groups, None).into());
+        if let Some((_, group)) = cursor.pop().filter(|_| !skip_group) {
+            cursor.advance(group);
         }
     }
 
-    fn peek(&self, state: &'a State) -> Option<Item<'a>> {
+    fn peek(&self, state: &'a State) -> Option<QueueItem<'a>> {
         let first = self
             .user
-            .filter(|_| self.rest.is_none())
-            .and_then(|(_, user)| user.first(state));
-        let rest = first
+            .filter(|_| self.cursor.is_none())
+            .and_then(|(_, user)| user.first_job(state));
+        let next_key = first
             .map(|(rank, _)| rank.key)
-            .or_else(|| self.rest.as_ref()?.peek());
+            .or_else(|| self.cursor.as_ref()?.peek());
         match self.bundles.front() {
             Some((bundle, job))
                 if !state.has_guarantees()
-                    || rest.is_none_or(|key| key.priority.0 <= priority(*job)) =>
+                    || next_key.is_none_or(|key| key.priority.0 <= priority(*job)) =>
             {
-                Some(Item::Bundle(bundle, *job))
+                Some(QueueItem::Bundle(bundle, *job))
             }
-            _ => Some(Item::Rest(match first {
+            _ => Some(QueueItem::Pending(match first {
                 Some((_, job)) => job,
-                None => state.job(rest?.job)?,
+                None => state.job(next_key?.job)?,
             })),
         }
     }
 }
 
-impl<'a> Lane<'a> {
-    /// One for each queue and team that have jobs.
-    pub(crate) fn all(
+impl<'a> TeamQueue<'a> {
+    /// Builds a team queue for each queue and team that has jobs.
+    pub(crate) fn build_all(
         state: &'a State,
-        queues: &Queues<'a>,
+        queues: &QueueAccounts<'a>,
         proposal: &'a Proposal,
         index: &'a JobIndex,
-        usage: &mut Usage<'a>,
+        usage: &mut UsageTracker<'a>,
     ) -> Vec<Self> {
-        let new_lane = |key| Self {
+        let new_queue = |key| Self {
             key,
             state,
             queue: "",
-            overdue: Turns::default(),
-            strands: Vec::new(),
-            due: BinaryHeap::new(),
+            overdue: PendingCursor::default(),
+            user_queues: Vec::new(),
+            heap: BinaryHeap::new(),
             expedited: &proposal.expedited,
-            share: None,
+            fair_share: None,
         };
-        let mut lanes = BTreeMap::new();
-        if proposal.rest == Rest::InTurn || state.has_guarantees() && !proposal.bundles.is_empty() {
-            for ((queue, team), pending) in index.pending(state).lanes() {
+        let mut team_queues = BTreeMap::new();
+        if proposal.remaining == RemainingJobs::InQueueOrder
+            || state.has_guarantees() && !proposal.bundles.is_empty()
+        {
+            for ((queue, team), pending) in index.pending(state).team_queues() {
                 let key = (queues.index_by_name(queue).unwrap_or_default(), team);
-                lanes
+                team_queues
                     .entry(key)
-                    .or_insert_with(|| new_lane(key))
+                    .or_insert_with(|| new_queue(key))
                     .set_pending(queue, pending, index);
             }
         }
         let mut by_user: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for bundle in &proposal.bundles {
-            let job = concerned(state, bundle);
+            let job = primary_job(state, bundle);
             let key = job.map(|Job { spec, .. }| {
-                let is_fair = state.has_fair_share(state.queue_name(spec));
-                (queues.lane_of(spec), is_fair.then_some(spec.user.as_str()))
+                let has_fair_share = state.has_fair_share(state.queue_name(spec));
+                (
+                    queues.team_queue_of(spec),
+                    has_fair_share.then_some(spec.user.as_str()),
+                )
             });
             by_user
                 .entry(key.unwrap_or_default())
@@ -169,68 +177,69 @@ impl<'a> Lane<'a> {
             if state.has_guarantees() || user.is_some() {
                 bundles.sort_by_key(|(_, job)| Reverse(priority(*job)));
             }
-            lanes
+            team_queues
                 .entry(key)
-                .or_insert_with(|| new_lane(key))
-                .strand_of(user)
+                .or_insert_with(|| new_queue(key))
+                .user_queue_mut(user)
                 .bundles = bundles.into();
         }
-        for line in index.overdue(state) {
-            let key = queues.lane_of(line.0.spec());
-            lanes
+        for group in index.overdue(state) {
+            let key = queues.team_queue_of(group.0.spec());
+            team_queues
                 .entry(key)
-                .or_insert_with(|| new_lane(key))
+                .or_insert_with(|| new_queue(key))
                 .overdue
-                .push(line);
+                .push(group);
         }
-        for lane in lanes.values_mut() {
-            let mut ranks = Vec::with_capacity(lane.strands.len());
+        for team_queue in team_queues.values_mut() {
+            let mut ranks = Vec::with_capacity(team_queue.user_queues.len());
             ranks.extend(
-                (0..lane.strands.len()).filter_map(|strand| lane.rank(strand, usage).map(Reverse)),
+                (0..team_queue.user_queues.len())
+                    .filter_map(|i| team_queue.rank(i, usage).map(Reverse)),
             );
-            lane.due = ranks.into();
+            team_queue.heap = ranks.into();
         }
-        lanes.into_values().collect()
+        team_queues.into_values().collect()
     }
 
-    fn set_pending(&mut self, queue: &'a str, pending: &'a PendingLane, index: &JobIndex) {
+    fn set_pending(&mut self, queue: &'a str, pending: &'a PendingTeamQueue, index: &JobIndex) {
         self.queue = queue;
         if !self.state.has_fair_share(queue) {
-            let rest = Some(Turns::of(pending.lines(), None).into());
-            return self.strands.push(Strand {
-                rest,
-                ..Strand::default()
+            let cursor = Some(PendingCursor::new(pending.groups(), None).into());
+            return self.user_queues.push(UserQueue {
+                cursor,
+                ..UserQueue::default()
             });
         }
-        self.strands
+        self.user_queues
             .extend(pending.users.iter().map(|(name, user)| {
-                Strand {
+                UserQueue {
                     user: Some((name, user)),
-                    first: user
-                        .first(self.state)
+                    first_job: user
+                        .first_job(self.state)
                         .map(|(first, _)| first.key.job)
                         .unwrap_or_default(),
-                    ..Strand::default()
+                    ..UserQueue::default()
                 }
             }));
-        self.share = self.equal_share(pending, index);
+        self.fair_share = self.equal_share(pending, index);
     }
 
-    /// Users with pending jobs are sorted by name. The others follow.
-    fn strand_of(&mut self, user: Option<&str>) -> &mut Strand<'a> {
-        let name = |strand: &Strand<'a>| strand.user.map(|(name, _)| name);
-        let mut at = self
-            .strands
-            .partition_point(|strand| strand.user.is_some() && name(strand) < user);
-        if self.strands.get(at).map(name) != Some(user) {
-            at = self.strands.len();
-            self.strands.push(Strand::default());
+    /// Finds or appends a user's queue. Users with pending jobs come first, sorted by name.
+    fn user_queue_mut(&mut self, user: Option<&str>) -> &mut UserQueue<'a> {
+        let name = |user_queue: &UserQueue<'a>| user_queue.user.map(|(name, _)| name);
+        let mut index = self
+            .user_queues
+            .partition_point(|user_queue| user_queue.user.is_some() && name(user_queue) < user);
+        if self.user_queues.get(index).map(name) != Some(user) {
+            index = self.user_queues.len();
+            self.user_queues.push(UserQueue::default());
         }
-        &mut self.strands[at]
+        &mut self.user_queues[index]
     }
 
-    /// The mean past usage of the users who wait, and an equal part of the cluster's GPUs.
-    fn equal_share(&self, pending: &PendingLane, index: &JobIndex) -> Option<UserUsage> {
+    /// Returns the mean past usage of the waiting users, and an equal part of the cluster's GPUs.
+    fn equal_share(&self, pending: &PendingTeamQueue, index: &JobIndex) -> Option<UserUsage> {
         let (state, users) = (self.state, pending.users.values());
         if self.expedited.is_empty()
             || users.len() < 2
@@ -244,66 +253,74 @@ impl<'a> Lane<'a> {
             .sum();
         Some(UserUsage {
             past: past / count,
-            held: weight(state.index.nodes.usable_milligpu) / count,
+            current: usage_weight(state.index.nodes.usable_milligpu) / count,
         })
     }
 
-    fn precedence(&self, job: JobId, UserUsage { past, held }: UserUsage) -> Precedence {
-        let is_within = self
-            .share
-            .is_some_and(|share| past <= share.past && held < share.held);
-        match self.expedited.get(&job).filter(|_| is_within) {
-            Some(position) => Precedence::Expedited(*position),
-            None => Precedence::Usage(past + held),
+    fn precedence(&self, job: JobId, UserUsage { past, current }: UserUsage) -> UserPrecedence {
+        let is_within_share = self
+            .fair_share
+            .is_some_and(|share| past <= share.past && current < share.current);
+        match self.expedited.get(&job).filter(|_| is_within_share) {
+            Some(position) => UserPrecedence::Expedited(*position),
+            None => UserPrecedence::Usage(past + current),
         }
     }
 
-    /// True if the lane may depart from the policy's order for the sake of fairness.
-    pub(crate) fn reorders(&self) -> bool {
-        self.strands.len() > 1 || self.overdue.peek().is_some()
+    /// True if fairness may change the policy's order.
+    pub(crate) fn may_reorder(&self) -> bool {
+        self.user_queues.len() > 1 || self.overdue.peek().is_some()
     }
 
-    fn rank(&self, at: usize, usage: &mut Usage<'a>) -> Option<Rank> {
-        let strand = &self.strands[at];
-        let (next, spec) = match strand.user {
-            Some((_, user)) if strand.bundles.is_empty() && strand.rest.is_none() => {
-                (user.first(self.state)?.0, &user.spec)
+    fn rank(&self, index: usize, usage: &mut UsageTracker<'a>) -> Option<UserRank> {
+        let user_queue = &self.user_queues[index];
+        let (next, spec) = match user_queue.user {
+            Some((_, user)) if user_queue.bundles.is_empty() && user_queue.cursor.is_none() => {
+                (user.first_job(self.state)?.0, &user.spec)
             }
-            _ => match strand.peek(self.state)?.job() {
-                Some(job) => (JobRank::of(job), &job.spec),
-                None => return Some((Reverse(i32::MAX), Precedence::Exempt, strand.first, at)),
+            _ => match user_queue.peek(self.state)?.job() {
+                Some(job) => (PendingRank::for_job(job), &job.spec),
+                None => {
+                    return Some((
+                        Reverse(i32::MAX),
+                        UserPrecedence::Exempt,
+                        user_queue.first_job,
+                        index,
+                    ));
+                }
             },
         };
-        let precedence = match strand.user {
-            _ if self.strands.len() < 2 || next.is_replica => Precedence::Exempt,
-            Some((name, user)) => {
-                self.precedence(next.key.job, usage.of_pending((name, self.queue), user))
-            }
-            None => self.precedence(next.key.job, usage.parts(spec)),
+        let precedence = match user_queue.user {
+            _ if self.user_queues.len() < 2 || next.is_replica => UserPrecedence::Exempt,
+            Some((name, user)) => self.precedence(
+                next.key.job,
+                usage.for_pending_user((name, self.queue), user),
+            ),
+            None => self.precedence(next.key.job, usage.for_job(spec)),
         };
-        Some((next.key.priority, precedence, strand.first, at))
+        Some((next.key.priority, precedence, user_queue.first_job, index))
     }
 
-    fn line_up(&mut self, strand: usize, usage: &mut Usage<'a>) {
-        self.due.extend(self.rank(strand, usage).map(Reverse));
+    fn push_user(&mut self, index: usize, usage: &mut UsageTracker<'a>) {
+        self.heap.extend(self.rank(index, usage).map(Reverse));
     }
 
-    /// Ranks the users anew, after a change in what several of them hold.
-    pub(crate) fn rerank(&mut self, usage: &mut Usage<'a>) {
-        for Reverse((.., strand)) in std::mem::take(&mut self.due) {
-            self.line_up(strand, usage);
+    /// Ranks all users again, after the allocations of several have changed.
+    pub(crate) fn rerank(&mut self, usage: &mut UsageTracker<'a>) {
+        for Reverse((.., index)) in std::mem::take(&mut self.heap) {
+            self.push_user(index, usage);
         }
     }
 
-    /// What is next; it stays so until [`advance`](Self::advance).
-    pub(crate) fn peek(&self) -> Option<Item<'a>> {
+    /// Returns the next item, which stays the same until [`advance`](Self::advance).
+    pub(crate) fn peek(&self) -> Option<QueueItem<'a>> {
         let next = self
-            .due
+            .heap
             .peek()
-            .and_then(|Reverse((.., strand))| self.strands[*strand].peek(self.state));
+            .and_then(|Reverse((.., index))| self.user_queues[*index].peek(self.state));
         let rank = |job: &Job| (job.spec.priority, job.replica.is_some());
         let goes_first = |overdue: &&Job| {
-            next.and_then(Item::job)
+            next.and_then(QueueItem::job)
                 .is_none_or(|job| rank(overdue) >= rank(job))
         };
         self.overdue
@@ -311,24 +328,29 @@ impl<'a> Lane<'a> {
             .and_then(|key| self.state.job(key.job))
             .map(AsRef::as_ref)
             .filter(goes_first)
-            .map(Item::Overdue)
+            .map(QueueItem::Overdue)
             .or(next)
     }
 
-    /// Moves past the item that `peek` has given. With `skips_line`, also past the jobs that ask for the same.
-    pub(crate) fn advance(&mut self, item: Item<'a>, skips_line: bool, usage: &mut Usage<'a>) {
-        if let Item::Overdue(_) = item {
-            if let Some((_, line)) = self.overdue.pop().filter(|_| !skips_line) {
-                self.overdue.move_up(line);
+    /// Moves past the item from `peek`. With `skip_group`, also skips the rest of its request group.
+    pub(crate) fn advance(
+        &mut self,
+        item: QueueItem<'a>,
+        skip_group: bool,
+        usage: &mut UsageTracker<'a>,
+    ) {
+        if let QueueItem::Overdue(_) = item {
+            if let Some((_, group)) = self.overdue.pop().filter(|_| !skip_group) {
+                self.overdue.advance(group);
             }
-        } else if let Some(Reverse((.., index))) = self.due.pop() {
-            let strand = &mut self.strands[index];
-            if let Item::Bundle(..) = item {
-                strand.bundles.pop_front();
+        } else if let Some(Reverse((.., index))) = self.heap.pop() {
+            let user_queue = &mut self.user_queues[index];
+            if let QueueItem::Bundle(..) = item {
+                user_queue.bundles.pop_front();
             } else {
-                strand.advance_rest(skips_line);
+                user_queue.advance_cursor(skip_group);
             }
-            self.line_up(index, usage);
+            self.push_user(index, usage);
         }
     }
 }

@@ -1,93 +1,103 @@
-//! Pending jobs in the order of their turn, without looking at each of them.
+//! Walks pending jobs in queue order without examining each one.
 //!
-//! Jobs that ask for the same stand in one line ([`Turns`](berth_state::Turns)). Once a head did not fit, and nobody behind it in its line may
-//! borrow more from promises than it could, the rest of the line cannot start in this round and is passed over: within a
-//! round nothing is freed, and promises only take away. Only as long as a plan tells why jobs wait, each of them is looked at.
+//! Jobs with equal requests form a request group (see [`PendingCursor`](berth_state::PendingCursor)). If its head does not fit, and no
+//! later job of the group may backfill into more reservations, the rest of the group is skipped: nothing is freed
+//! within a round, and reservations only reduce capacity. Every job is examined only while the plan still collects wait
+//! reasons.
 //!
-//! Each queue and team has a [lane](super::team_queue) of its own, and after each job the lane goes on that
-//! is [due most](super::tournament). What cannot start in this round any more takes no turn.
+//! Each queue and team has its own [team queue](super::team_queue), and after each job the
+//! [tournament](super::tournament) picks the next one. Jobs that can no longer start in this round do not enter the
+//! tournament.
 
 use berth_state::Job;
 
-use super::team_queue::{Item, Lane, is_start};
-use super::tournament::{Head, Tournament};
-use crate::MAX_WAITING;
-use crate::capacity::Leeway;
+use super::team_queue::{QueueItem, TeamQueue, is_start};
+use super::tournament::{FairShareTournament, QueueHead};
+use crate::MAX_WAIT_REASONS;
+use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
-use crate::policy::{Action, Proposal, ProposedBundle, Rest};
-use crate::round::{Round, StartRequest};
+use crate::policy::{PolicyAction, Proposal, ProposedBundle, RemainingJobs};
+use crate::round::{SchedulingRound, StartRequest};
 
-impl<'a> Round<'a> {
-    /// True if the next job that does not start will be told why.
-    pub(crate) fn tells_why(&self) -> bool {
-        self.tells_reasons && self.plan.waiting.len() < MAX_WAITING
+impl<'a> SchedulingRound<'a> {
+    /// True if the next job that does not start gets a wait reason.
+    pub(crate) fn wants_wait_reason(&self) -> bool {
+        self.explains_waits && self.plan.wait_reasons.len() < MAX_WAIT_REASONS
     }
 
-    /// Goes through a proposal in turns: after each job the queue goes on that is due most.
-    pub(crate) fn take_turns(&mut self, proposal: &'a Proposal) {
+    /// Examines the proposal and the pending jobs, choosing the next team queue by fair share after each job.
+    pub(crate) fn schedule_queues(&mut self, proposal: &'a Proposal) {
         let usage = &mut self.preemptions.usage;
-        let mut lanes = Lane::all(&self.view.state, &self.queues, proposal, self.index, usage);
-        self.has_overruled = self.queues.teams.is_some() || lanes.iter().any(Lane::reorders);
-        self.starts_proposed = proposal
+        let mut team_queues =
+            TeamQueue::build_all(&self.view.state, &self.queues, proposal, self.index, usage);
+        self.has_overruled =
+            self.queues.teams.is_some() || team_queues.iter().any(TeamQueue::may_reorder);
+        self.proposed_starts_left = proposal
             .bundles
             .iter()
             .filter(|bundle| bundle.actions.iter().any(is_start))
             .count();
-        if let [lane] = lanes.as_mut_slice() {
-            while lane
-                .peek()
-                .is_some_and(|item| !self.is_beyond_depth(item) && self.serve(lane, item, proposal))
-            {
-            }
+        if let [team_queue] = team_queues.as_mut_slice() {
+            while team_queue.peek().is_some_and(|item| {
+                !self.is_beyond_depth(item) && self.examine_item(team_queue, item, proposal)
+            }) {}
             return;
         }
-        let heads = lanes
+        let heads = team_queues
             .iter_mut()
-            .map(|lane| self.next_head(lane, proposal))
+            .map(|team_queue| self.next_head(team_queue, proposal))
             .collect();
-        let mut due = Tournament::new(&self.view.state, &self.queues, heads);
-        while let Some(index) = due.take() {
-            let lane = &mut lanes[index];
-            let item = lane.peek();
-            if item
-                .is_some_and(|item| self.is_beyond_depth(item) || !self.serve(lane, item, proposal))
-            {
+        let mut tournament = FairShareTournament::new(&self.view.state, &self.queues, heads);
+        while let Some(index) = tournament.pop() {
+            let team_queue = &mut team_queues[index];
+            let item = team_queue.peek();
+            if item.is_some_and(|item| {
+                self.is_beyond_depth(item) || !self.examine_item(team_queue, item, proposal)
+            }) {
                 return;
             }
-            if let Some(job) = item.and_then(Item::job) {
-                self.on_turn_taken(job);
+            if let Some(job) = item.and_then(QueueItem::job) {
+                self.record_if_skipped(job);
             }
-            let head = self.next_head(lane, proposal);
-            due.put_back(&self.queues, index, head);
+            let head = self.next_head(team_queue, proposal);
+            tournament.put_back(&self.queues, index, head);
         }
     }
 
-    /// A lane's next job that may still start.
-    fn next_head(&mut self, lane: &mut Lane<'a>, proposal: &Proposal) -> Option<Head<'a>> {
+    /// Returns a team queue's next job that may still start.
+    fn next_head(
+        &mut self,
+        team_queue: &mut TeamQueue<'a>,
+        proposal: &Proposal,
+    ) -> Option<QueueHead<'a>> {
         loop {
-            let item = lane.peek()?;
-            let takes_part = !matches!(item, Item::Bundle(bundle, _) if !is_plain(bundle));
-            // What cannot start now, whatever is free, says nothing of when its queue is due.
-            let is_over = self.is_unwanted(item, proposal)
-                || takes_part
+            let item = team_queue.peek()?;
+            let is_plain_start =
+                !matches!(item, QueueItem::Bundle(bundle, _) if !is_plain_start_bundle(bundle));
+            // A job that cannot start regardless of free capacity must not determine its queue's rank.
+            let is_ineligible = self.is_omitted_by_policy(item, proposal)
+                || is_plain_start
                     && item
                         .job()
-                        .is_none_or(|job| self.if_startable(job).is_none());
-            let is_hopeless =
-                !is_over && takes_part && item.job().is_some_and(|job| self.is_hopeless(job));
-            if is_hopeless && matches!(item, Item::Rest(job) if self.needs_no_look(job)) {
-                self.plan.stats.looked_at += 1;
-                self.has_overruled |= self.starts_proposed > 0;
-                lane.advance(item, true, &mut self.preemptions.usage);
+                        .is_none_or(|job| self.check_startable(job).is_none());
+            let is_blocked = !is_ineligible
+                && is_plain_start
+                && item
+                    .job()
+                    .is_some_and(|job| self.is_request_group_blocked(job));
+            if is_blocked && matches!(item, QueueItem::Pending(job) if self.can_skip_blocked(job)) {
+                self.plan.stats.examined += 1;
+                self.has_overruled |= self.proposed_starts_left > 0;
+                team_queue.advance(item, true, &mut self.preemptions.usage);
                 continue;
             }
-            if !is_over && !is_hopeless {
+            if !is_ineligible && !is_blocked {
                 let (state, job) = (&self.view.state, item.job());
                 let shape = job
                     .filter(|_| state.teams.is_active())
                     .map(|job| self.shape_of(job));
-                return Some(Head {
-                    lane: lane.key,
+                return Some(QueueHead {
+                    team_queue: team_queue.key,
                     job,
                     milligpu: job.map_or(0, |job| state.next_spec(job).min_milligpu()),
                     models: shape
@@ -95,142 +105,153 @@ impl<'a> Round<'a> {
                         .unwrap_or_default(),
                 });
             }
-            if !self.serve(lane, item, proposal) {
+            if !self.examine_item(team_queue, item, proposal) {
                 return None;
             }
         }
     }
 
-    /// True if a [hopeless](Self::is_hopeless) job gets neither a reason nor a promise, and waits for no limit.
-    fn needs_no_look(&mut self, job: &'a Job) -> bool {
+    /// True if a [blocked](Self::is_request_group_blocked) job gets neither a wait reason nor a reservation, and waits
+    /// for no limit.
+    fn can_skip_blocked(&mut self, job: &'a Job) -> bool {
         let shape = self.shape_of(job);
-        !self.tells_why()
-            && !self.is_spent()
+        !self.wants_wait_reason()
+            && !self.is_budget_exhausted()
             && self.memos[shape.index()].deferred
-            && self.shapes.get(shape).least_milligpu() <= self.queues.headroom(&job.spec)
-            && self.team_excess(job, shape).is_none()
+            && self.shapes.get(shape).min_milligpu() <= self.queues.headroom(&job.spec)
+            && self.team_violation(job, shape).is_none()
     }
 
-    /// A job that the policy has left out is looked at only if the policy would start another one behind it.
-    fn is_unwanted(&self, item: Item<'_>, proposal: &Proposal) -> bool {
-        matches!(item, Item::Rest(_)) && proposal.rest == Rest::Nothing && self.starts_proposed == 0
+    /// True for a job that the policy left out, unless a proposed start is still to come behind it.
+    fn is_omitted_by_policy(&self, item: QueueItem<'_>, proposal: &Proposal) -> bool {
+        matches!(item, QueueItem::Pending(_))
+            && proposal.remaining == RemainingJobs::Skip
+            && self.proposed_starts_left == 0
     }
 
-    /// Looks at a queue's next item. False if the round is spent.
-    fn serve(&mut self, lane: &mut Lane<'a>, item: Item<'a>, proposal: &Proposal) -> bool {
-        if self.is_unwanted(item, proposal) {
-            lane.advance(item, true, &mut self.preemptions.usage);
+    /// Examines a team queue's next item. Returns false if the round's budget is exhausted.
+    fn examine_item(
+        &mut self,
+        team_queue: &mut TeamQueue<'a>,
+        item: QueueItem<'a>,
+        proposal: &Proposal,
+    ) -> bool {
+        if self.is_omitted_by_policy(item, proposal) {
+            team_queue.advance(item, true, &mut self.preemptions.usage);
             return true;
         }
-        if self.is_spent() {
-            self.plan.stats.cut = true;
+        if self.is_budget_exhausted() {
+            self.plan.stats.truncated = true;
             return false;
         }
-        self.plan.stats.looked_at += 1;
+        self.plan.stats.examined += 1;
         let before = self.plan.stats;
         match item {
-            Item::Bundle(bundle, _) => {
-                self.starts_proposed -= usize::from(bundle.actions.iter().any(is_start));
-                self.consider(bundle, proposal);
+            QueueItem::Bundle(bundle, _) => {
+                self.proposed_starts_left -= usize::from(bundle.actions.iter().any(is_start));
+                self.plan_proposed_bundle(bundle, proposal);
             }
-            Item::Overdue(job) | Item::Rest(job) => {
-                self.has_overruled |= self.starts_proposed > 0;
+            QueueItem::Overdue(job) | QueueItem::Pending(job) => {
+                self.has_overruled |= self.proposed_starts_left > 0;
                 self.start_unproposed(job, proposal);
             }
         }
-        let skips_line = matches!(item, Item::Rest(job) | Item::Overdue(job) if !self.tells_why() && self.is_hopeless(job));
-        lane.advance(item, skips_line, &mut self.preemptions.usage);
-        let own_starts = usize::from(!matches!(item, Item::Overdue(_)));
+        let skip_group = matches!(item, QueueItem::Pending(job) | QueueItem::Overdue(job) if !self.wants_wait_reason() && self.is_request_group_blocked(job));
+        team_queue.advance(item, skip_group, &mut self.preemptions.usage);
+        let expected_starts = usize::from(!matches!(item, QueueItem::Overdue(_)));
         if self.plan.stats.evictions > before.evictions
-            || self.plan.stats.starts > before.starts + own_starts
+            || self.plan.stats.starts > before.starts + expected_starts
         {
-            lane.rerank(&mut self.preemptions.usage);
+            team_queue.rerank(&mut self.preemptions.usage);
         }
         true
     }
 
-    /// Starts a job if it fits: at its least size if the policy chooses sizes and has not chosen this one's.
+    /// Starts a job that the policy did not propose, if it fits. If the policy chooses sizes, the job gets its minimum
+    /// size.
     pub(crate) fn start_unproposed(&mut self, job: &Job, proposal: &Proposal) {
         let groups = &job.spec.groups;
         let is_sized = proposal.sizes_jobs
-            && proposal.rest == Rest::Nothing
+            && proposal.remaining == RemainingJobs::Skip
             && groups
                 .iter()
                 .any(|group| group.min_workers < group.max_workers);
-        let least = (is_sized && crate::may_resize(self.view, job))
+        let min_sizes = (is_sized && crate::may_resize(self.view, job))
             .then(|| Vec::from_iter(groups.iter().map(|group| group.min_workers)));
         let request = StartRequest {
             job: job.id,
-            workers: least.as_deref(),
+            workers: min_sizes.as_deref(),
             slots: None,
-            why: "",
+            reason: "",
         };
-        self.start_one(&request, proposal.backfill);
+        self.try_start(&request, proposal.backfill);
     }
 
-    /// True if no job that asks for the same as this one, in its queue, can start in this round any more.
-    fn is_hopeless(&mut self, job: &'a Job) -> bool {
-        // Each of these has to be rejected.
+    /// True if no job of this job's request group can start in the rest of the round.
+    fn is_request_group_blocked(&mut self, job: &'a Job) -> bool {
+        // Each `start_now` job must be rejected individually.
         if job.spec.start_now {
             return false;
         }
-        if self.stopped
-            || self.team_memo.blocked_line == Some(job.id)
-            || self.is_line_shut_out(job)
-            || self.queues.at_user_limit(&job.spec).is_some()
+        if self.is_head_blocking
+            || self.team_memo.blocked_group_head == Some(job.id)
+            || self.group_awaits_reservation(job)
+            || self.queues.user_limit_reason(&job.spec).is_some()
         {
             return true;
         }
-        let needs = self.view.state.next_spec(job).min_milligpu();
-        if needs > self.queues.queue_headroom(&job.spec) {
-            return needs
+        let milligpu = self.view.state.next_spec(job).min_milligpu();
+        if milligpu > self.queues.queue_headroom(&job.spec) {
+            return milligpu
                 > self
                     .queues
                     .queue_headroom(&job.spec)
-                    .saturating_add(self.queues.lent(&job.spec));
+                    .saturating_add(self.queues.borrowed_by_jobs(&job.spec));
         }
         let shape = self.shape_of(job);
         let memo = &self.memos[shape.index()];
-        let is_untried = memo.failed.is_empty() && memo.held_back.is_empty();
-        if is_untried && (self.queues.is_empty() || needs <= self.headroom(job))
+        let is_untried = memo.failed_masks.is_empty() && memo.held_back.is_empty();
+        if is_untried && (self.queues.is_empty() || milligpu <= self.headroom(job))
             || self.may_reclaim(job, shape)
             || self.may_reclaim_for_team(job, shape)
-            || !self.speaks_for_line(job, shape)
+            || !self.represents_request_group(job, shape)
         {
             return false;
         }
         let memo = &self.memos[shape.0 as usize];
-        if memo.failed.contains(&Leeway::ALL) {
+        if memo.failed_masks.contains(&BackfillMask::ALL) {
             return true;
         }
-        if !self.queues.is_empty() && needs > self.headroom(job) {
-            return self.bind_line(&self.holds_against(job), job);
+        if !self.queues.is_empty() && milligpu > self.headroom(job) {
+            return self.holds_block_request_group(&self.holds_against(job), job);
         }
-        let widest = self.widest_leeway(job);
-        memo.failed.iter().any(|failed| failed.covers(widest))
+        let widest = self.widest_mask(job);
+        memo.failed_masks
+            .iter()
+            .any(|failed| failed.is_superset(widest))
             || self
-                .held_back(job, shape, widest)
-                .is_some_and(|holds| self.bind_line(holds, job))
+                .known_blocking_holds(job, shape, widest)
+                .is_some_and(|holds| self.holds_block_request_group(holds, job))
     }
 
-    /// True if no job of this one's line could do with fewer workers, or use more nodes.
-    pub(crate) fn speaks_for_line(&self, job: &Job, shape: ShapeId) -> bool {
-        self.shapes.get(shape).size.is_none()
+    /// True if no other job of the request group could run with fewer workers or use more nodes.
+    pub(crate) fn represents_request_group(&self, job: &Job, shape: ShapeId) -> bool {
+        self.shapes.get(shape).fixed_size.is_none()
             && self.models_avoided_by(job).is_none()
-            && self.is_line_as_barred(job)
+            && self.is_group_equally_excluded(job)
     }
 
-    /// The promises that any job of this one's line may borrow from.
-    fn widest_leeway(&self, job: &Job) -> Leeway {
+    /// Returns the reservations that any job of this job's request group may backfill into.
+    fn widest_mask(&self, job: &Job) -> BackfillMask {
         let is_predicted = self
             .runtimes
-            .is_some_and(|runtimes| runtimes.waiting.contains_key(&job.id));
+            .is_some_and(|runtimes| runtimes.pending_ms.contains_key(&job.id));
         let mut widest = match job.spec.pods.is_some() || is_predicted {
-            true => self.leeway(job),
-            false => Leeway::none_of(self.promises.len()),
+            true => self.backfill_mask(job),
+            false => BackfillMask::excluding_first(self.reservations.len()),
         };
-        for (index, promise) in self.promises.iter().enumerate() {
-            if self.line_fits_gap(job, self.gap_for(job, promise)) {
+        for (index, reservation) in self.reservations.iter().enumerate() {
+            if self.request_group_fits_gap(job, self.gap_for(job, reservation)) {
                 widest = widest.with(index);
             }
         }
@@ -238,11 +259,11 @@ impl<'a> Round<'a> {
     }
 }
 
-/// True if a bundle says no more than that a job is to start.
-fn is_plain(bundle: &ProposedBundle) -> bool {
+/// True if a bundle is a single start without a size or slots.
+fn is_plain_start_bundle(bundle: &ProposedBundle) -> bool {
     matches!(
         bundle.actions.as_slice(),
-        [Action::Start {
+        [PolicyAction::Start {
             workers: None,
             slots: None,
             ..

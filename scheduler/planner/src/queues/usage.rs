@@ -1,41 +1,40 @@
-//! What each user has had of a queue, for fair share: the GPUs that they hold now, plus those that they have held on average.
+//! Each user's fair-share usage of a queue: their current GPU allocation plus their average past allocation.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use berth_state::{COUNTED_MS, State, milligpu_of};
+use berth_state::{State, USAGE_WINDOW_MS, milligpu_of};
 use berth_types::JobSpec;
 
 use crate::JobIndex;
 use crate::index::pending::{PendingUser, RecordedUsage};
 
-/// By user and queue, in the unit of [`Queue::had`](berth_state::Queue::had).
-type Sums<'a> = BTreeMap<(&'a str, &'a str), i128>;
+/// Usage keyed by (user, queue), in the unit of [`Queue::usage`](berth_state::Queue::usage).
+type UsageByUser<'a> = BTreeMap<(&'a str, &'a str), i128>;
 
-/// The two parts of a user's usage.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UserUsage {
     pub(crate) past: i128,
-    pub(crate) held: i128,
+    pub(crate) current: i128,
 }
 
-/// Counts only once two users are compared.
+/// Computes each user's usage lazily, when users are compared.
 #[derive(Debug)]
-pub(crate) struct Usage<'a> {
+pub(crate) struct UsageTracker<'a> {
     state: &'a State,
     pub(crate) index: Cow<'a, JobIndex>,
-    /// Of the users who were asked for by a job.
+    /// Cached usage from before the round, for users looked up through a job.
     recorded: BTreeMap<(&'a str, &'a str), RecordedUsage>,
-    /// What reservations and this round add to it; counted when first needed.
-    planned: Option<Sums<'a>>,
+    /// Usage added by nominations and by this round, computed on first use.
+    planned: Option<UsageByUser<'a>>,
 }
 
-/// What holding so much counts. Jobs without GPUs count a little, so that their users take turns, too.
-pub(crate) fn weight(milligpu: u64) -> i128 {
-    (i128::from(milligpu) + 1) * i128::from(COUNTED_MS)
+/// Converts an allocation to usage. Jobs without GPUs count slightly, so that their users also alternate.
+pub(crate) fn usage_weight(milligpu: u64) -> i128 {
+    (i128::from(milligpu) + 1) * i128::from(USAGE_WINDOW_MS)
 }
 
-impl<'a> Usage<'a> {
+impl<'a> UsageTracker<'a> {
     pub(crate) fn new(state: &'a State, index: Cow<'a, JobIndex>) -> Self {
         Self {
             state,
@@ -45,59 +44,64 @@ impl<'a> Usage<'a> {
         }
     }
 
-    /// Of a job's user in its queue.
-    pub(crate) fn of(&mut self, spec: &'a JobSpec) -> i128 {
-        let parts = self.parts(spec);
-        parts.past + parts.held
+    /// Returns the past plus current usage of a job's user in its queue.
+    pub(crate) fn total(&mut self, spec: &'a JobSpec) -> i128 {
+        let usage = self.for_job(spec);
+        usage.past + usage.current
     }
 
-    pub(crate) fn parts(&mut self, spec: &'a JobSpec) -> UserUsage {
-        let key = key(self.state, spec);
+    pub(crate) fn for_job(&mut self, spec: &'a JobSpec) -> UserUsage {
+        let key = usage_key(self.state, spec);
         let recorded = *self
             .recorded
             .entry(key)
-            .or_insert_with(|| RecordedUsage::of(self.state, &self.index, spec));
+            .or_insert_with(|| RecordedUsage::for_user(self.state, &self.index, spec));
         self.with_planned(key, &recorded)
     }
 
-    /// The same from the index's cache, by user and queue.
-    pub(crate) fn of_pending(&mut self, key: (&'a str, &'a str), user: &PendingUser) -> UserUsage {
+    /// Like `for_job`, but reads the pending index's cache. `key` is (user, queue).
+    pub(crate) fn for_pending_user(
+        &mut self,
+        key: (&'a str, &'a str),
+        user: &PendingUser,
+    ) -> UserUsage {
         self.with_planned(key, user.usage(self.state, &self.index))
     }
 
     fn with_planned(&mut self, key: (&'a str, &'a str), recorded: &RecordedUsage) -> UserUsage {
         UserUsage {
             past: recorded.past(self.index.now_ms),
-            held: recorded.running.weight + self.planned().get(&key).unwrap_or(&0),
+            current: recorded.running.weight + self.planned().get(&key).unwrap_or(&0),
         }
     }
 
-    fn planned(&mut self) -> &mut Sums<'a> {
-        self.planned.get_or_insert_with(|| reserved(self.state))
+    fn planned(&mut self) -> &mut UsageByUser<'a> {
+        self.planned
+            .get_or_insert_with(|| nominated_usage(self.state))
     }
 
-    /// A job of this user starts or stops.
+    /// Records a start (positive `weight`) or a stop (negative) for a job's user.
     pub(crate) fn add(&mut self, spec: &'a JobSpec, weight: i128) {
-        let key = key(self.state, spec);
+        let key = usage_key(self.state, spec);
         *self.planned().entry(key).or_default() += weight;
     }
 }
 
-fn key<'a>(state: &'a State, spec: &'a JobSpec) -> (&'a str, &'a str) {
+fn usage_key<'a>(state: &'a State, spec: &'a JobSpec) -> (&'a str, &'a str) {
     (&spec.user, state.queue_name(spec))
 }
 
-fn reserved(state: &State) -> Sums<'_> {
-    let mut sums = Sums::new();
-    for reservation in state
-        .reservations
+fn nominated_usage(state: &State) -> UsageByUser<'_> {
+    let mut usage = UsageByUser::new();
+    for nomination in state
+        .nominations
         .values()
-        .filter(|reservation| !reservation.joins)
+        .filter(|nomination| !nomination.joins)
     {
-        if let Some(job) = state.job(reservation.job) {
-            *sums.entry(key(state, &job.spec)).or_default() +=
-                weight(milligpu_of(&reservation.placements));
+        if let Some(job) = state.job(nomination.job) {
+            *usage.entry(usage_key(state, &job.spec)).or_default() +=
+                usage_weight(milligpu_of(&nomination.placements));
         }
     }
-    sums
+    usage
 }

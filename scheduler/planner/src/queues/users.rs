@@ -1,42 +1,45 @@
-//! Users within a queue: what each may still take.
+//! Enforces a queue's per-user limits on GPUs and jobs.
 
 use std::collections::BTreeMap;
 
-use berth_state::{Job, State, held_milligpu, milligpu_of};
-use berth_types::units::counted;
-use berth_types::{JobSpec, NO_LIMIT, QueueTerms};
+use berth_state::{Job, State, allocated_milligpu, milligpu_of};
+use berth_types::units::pluralise;
+use berth_types::{JobSpec, NO_LIMIT, QueueLimits};
 
-use super::Queues;
+use super::QueueAccounts;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 
-/// The users of one queue.
+/// Usage per user in a queue that has per-user limits.
 #[derive(Clone, Debug)]
-pub(super) struct Users<'a> {
-    terms: &'a QueueTerms,
-    all: BTreeMap<String, User>,
+pub(super) struct UserAccounts<'a> {
+    limits: &'a QueueLimits,
+    by_name: BTreeMap<String, UserAccount>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct User {
-    /// Thousandths of GPUs.
-    held: u64,
+struct UserAccount {
+    milligpu: u64,
     jobs: u32,
 }
 
-impl<'a> Users<'a> {
-    pub(super) fn of(state: &'a State, index: &crate::JobIndex, queue: &str) -> Option<Self> {
-        let (_, terms) = state.terms_in(queue)?;
-        let counts = terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0;
-        let holdings = index.holdings(state).get(queue).into_iter().flatten();
-        counts.then(|| Self {
-            terms,
-            all: holdings
-                .map(|(name, holding)| {
+impl<'a> UserAccounts<'a> {
+    pub(super) fn for_queue(
+        state: &'a State,
+        index: &crate::JobIndex,
+        queue: &str,
+    ) -> Option<Self> {
+        let (_, limits) = state.queue_limits(queue)?;
+        let has_limits = limits.user_limit_jobs > 0 || limits.user_limit_milligpu > 0;
+        let allocations = index.allocations(state).get(queue).into_iter().flatten();
+        has_limits.then(|| Self {
+            limits,
+            by_name: allocations
+                .map(|(name, totals)| {
                     (
                         name.clone(),
-                        User {
-                            held: holding.held,
-                            jobs: holding.jobs,
+                        UserAccount {
+                            milligpu: totals.allocated,
+                            jobs: totals.jobs,
                         },
                     )
                 })
@@ -44,58 +47,58 @@ impl<'a> Users<'a> {
         })
     }
 
-    fn get(&self, name: &str) -> User {
-        self.all.get(name).copied().unwrap_or_default()
+    fn get(&self, name: &str) -> UserAccount {
+        self.by_name.get(name).copied().unwrap_or_default()
     }
 
-    pub(super) fn change(&mut self, name: &str, taken: u64, freed: u64) {
-        let user = self.all.entry(name.to_owned()).or_default();
-        user.held = (user.held + taken).saturating_sub(freed);
+    pub(super) fn adjust(&mut self, name: &str, added: u64, freed: u64) {
+        let user = self.by_name.entry(name.to_owned()).or_default();
+        user.milligpu = (user.milligpu + added).saturating_sub(freed);
     }
 }
 
-impl Queues<'_> {
-    fn users(&self, spec: &JobSpec) -> Option<&Users<'_>> {
-        self.standing(spec)?.users.as_ref()
+impl QueueAccounts<'_> {
+    fn users(&self, spec: &JobSpec) -> Option<&UserAccounts<'_>> {
+        self.account(spec)?.users.as_ref()
     }
 
-    fn user_mut(&mut self, spec: &JobSpec) -> Option<&mut User> {
-        let users = self.standing_mut(spec)?.users.as_mut()?;
-        Some(users.all.entry(spec.user.clone()).or_default())
+    fn user_mut(&mut self, spec: &JobSpec) -> Option<&mut UserAccount> {
+        let users = self.account_mut(spec)?.users.as_mut()?;
+        Some(users.by_name.entry(spec.user.clone()).or_default())
     }
 
-    pub(super) fn count_reservations(&mut self, state: &State) {
-        if self.all.iter().all(|queue| queue.users.is_none()) {
+    pub(super) fn count_nominations(&mut self, state: &State) {
+        if self.accounts.iter().all(|queue| queue.users.is_none()) {
             return;
         }
-        for (id, reservation) in &state.reservations {
+        for (id, nomination) in &state.nominations {
             if let Some(job) = state.job(*id)
                 && let Some(user) = self.user_mut(&job.spec)
             {
-                user.held +=
-                    milligpu_of(&reservation.placements).saturating_sub(held_milligpu(job));
+                user.milligpu +=
+                    milligpu_of(&nomination.placements).saturating_sub(allocated_milligpu(job));
                 user.jobs += u32::from(job.attempt.is_none());
             }
         }
     }
 
-    /// A job gets a place in this round.
+    /// Counts a job that this round places towards its user's job limit.
     pub(crate) fn count_start(&mut self, state: &State, job: &Job) {
         if job.attempt.is_none()
             && let Some(user) = self.user_mut(&job.spec)
         {
-            user.jobs += u32::from(!state.reservations.contains_key(&job.id));
+            user.jobs += u32::from(!state.nominations.contains_key(&job.id));
         }
     }
 
-    /// How many more jobs a job's user may run.
+    /// Returns how many more jobs the user may run, or `NO_LIMIT`.
     pub(crate) fn free_job_slots(&self, spec: &JobSpec) -> u64 {
         let limited = self
             .users(spec)
-            .filter(|users| users.terms.user_limit_jobs > 0);
+            .filter(|users| users.limits.user_limit_jobs > 0);
         limited.map_or(NO_LIMIT, |users| {
             users
-                .terms
+                .limits
                 .user_limit_jobs
                 .saturating_sub(users.get(&spec.user).jobs)
                 .into()
@@ -105,48 +108,48 @@ impl Queues<'_> {
     pub(crate) fn user_headroom(&self, spec: &JobSpec) -> u64 {
         let limited = self
             .users(spec)
-            .filter(|users| users.terms.user_limit_milligpu > 0);
+            .filter(|users| users.limits.user_limit_milligpu > 0);
         limited.map_or(NO_LIMIT, |users| {
             users
-                .terms
+                .limits
                 .user_limit_milligpu
-                .saturating_sub(users.get(&spec.user).held)
+                .saturating_sub(users.get(&spec.user).milligpu)
         })
     }
 
-    /// Why a job cannot start, if its user has all that the queue allows one.
-    pub(crate) fn at_user_limit(&self, spec: &JobSpec) -> Option<WaitReason> {
+    /// Returns the wait reason if a per-user limit blocks the job.
+    pub(crate) fn user_limit_reason(&self, spec: &JobSpec) -> Option<WaitReason> {
         let users = self.users(spec)?;
-        let (user, terms, queue) = (users.get(&spec.user), users.terms, self.name_of(spec));
-        if (1..=user.jobs).contains(&terms.user_limit_jobs) {
+        let (user, limits, queue) = (users.get(&spec.user), users.limits, self.name_of(spec));
+        if (1..=user.jobs).contains(&limits.user_limit_jobs) {
             let text = format!(
                 "queue {queue} runs at most {} jobs of one user",
-                terms.user_limit_jobs
+                limits.user_limit_jobs
             );
             return Some(WaitReason::new(WaitCode::QosMaxJobsPerUser, text));
         }
         (spec.min_milligpu() > self.user_headroom(spec)).then(|| {
-            let (most, held) = (
-                counted(reason::milli(terms.user_limit_milligpu), "GPU"),
-                reason::milli(user.held),
+            let (limit, in_use) = (
+                pluralise(reason::format_milli(limits.user_limit_milligpu), "GPU"),
+                reason::format_milli(user.milligpu),
             );
             let text = format!(
-                "queue {queue} gives one user at most {most}, and {} has {held}",
+                "queue {queue} gives one user at most {limit}, and {} has {in_use}",
                 spec.user
             );
             WaitReason::new(WaitCode::QosMaxGresPerUser, text)
         })
     }
 
-    /// The most that a job could ever hold by the limits of its queue and user.
-    pub(crate) fn ceiling(&self, spec: &JobSpec) -> u64 {
-        let of_user = self
+    /// Returns the largest allocation that a job's queue and user limits could ever allow.
+    pub(crate) fn max_milligpu(&self, spec: &JobSpec) -> u64 {
+        let user_limit = self
             .users(spec)
-            .map(|users| users.terms.user_limit_milligpu)
+            .map(|users| users.limits.user_limit_milligpu)
             .filter(|limit| *limit > 0);
-        let of_queue = self
-            .standing(spec)
-            .map_or(NO_LIMIT, |queue| queue.rules.limit_milligpu);
-        of_queue.min(of_user.unwrap_or(NO_LIMIT))
+        let queue_limit = self
+            .account(spec)
+            .map_or(NO_LIMIT, |queue| queue.quota.limit_milligpu);
+        queue_limit.min(user_limit.unwrap_or(NO_LIMIT))
     }
 }

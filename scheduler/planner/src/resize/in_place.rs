@@ -1,83 +1,89 @@
-//! A job that can regroup keeps as many of its tasks as its new size allows.
+//! In-place resizing: a job that can regroup keeps as many of its tasks running as its new size allows.
 
 use berth_state::Job;
 use berth_types::{Rank, TaskPlacement};
 
-use crate::capacity::Leeway;
+use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
-use crate::place::largest_of;
-use crate::queues::most_workers;
-use crate::round::{Round, StartRequest};
+use crate::place::place_largest_up_to;
+use crate::queues::max_sizes_within;
+use crate::round::{SchedulingRound, StartRequest};
 
-/// The places of a job's workers, in the order of the program's ranks.
-pub(crate) fn workers_of(job: &Job) -> Vec<TaskPlacement> {
+/// Returns the placements of a job's workers, in the order of the program's ranks.
+pub(crate) fn worker_placements(job: &Job) -> Vec<TaskPlacement> {
     let workers = job.attempt.iter().flat_map(|attempt| attempt.workers());
     workers.map(|task| task.placement.clone()).collect()
 }
 
-/// The largest size up to so many workers that a job's gang supports.
-pub(crate) fn listed_size(job: &Job, workers: usize) -> usize {
-    let group = job.only_gang().zip(u32::try_from(workers).ok());
+/// Rounds `workers` down to a size that the job's gang supports.
+pub(crate) fn supported_size(job: &Job, workers: usize) -> usize {
+    let group = job.sole_gang().zip(u32::try_from(workers).ok());
     group.map_or(workers, |(group, workers)| {
         group.round_down(workers) as usize
     })
 }
 
-/// The same places with ranks from 0, as a start has them.
-pub(crate) fn numbered(mut places: Vec<TaskPlacement>) -> Vec<TaskPlacement> {
-    for (place, rank) in places.iter_mut().zip(0..) {
-        place.rank = Rank(rank);
+/// Numbers the ranks from 0, as a start requires.
+pub(crate) fn renumber_ranks(mut placements: Vec<TaskPlacement>) -> Vec<TaskPlacement> {
+    for (task, rank) in placements.iter_mut().zip(0..) {
+        task.rank = Rank(rank);
     }
-    places
+    placements
 }
 
-/// Which tasks can go on if a job gets these places. Theirs are put first then. None if it has to restart.
-pub(crate) fn keep(job: &Job, least: u32, places: &mut Vec<TaskPlacement>) -> Vec<Rank> {
-    let Some(own) = job.generation().filter(|_| job.can_regroup(false)) else {
+/// Returns the ranks that can keep running under `placements`, and moves them to the front of it. The result is empty
+/// if the job must restart.
+pub(crate) fn keep_running_tasks(
+    job: &Job,
+    min_workers: u32,
+    placements: &mut Vec<TaskPlacement>,
+) -> Vec<Rank> {
+    let Some(generation) = job.generation().filter(|_| job.can_regroup(false)) else {
         return Vec::new();
     };
-    let (workers, mut new) = (workers_of(job), places.clone());
+    let (workers, mut added) = (worker_placements(job), placements.clone());
     let mut kept = Vec::new();
     for old in &workers {
-        let is_same = |new: &TaskPlacement| (old.node, &old.gpus) == (new.node, &new.gpus);
-        if let Some(at) = new.iter().position(is_same) {
-            new.remove(at);
+        let is_same = |task: &TaskPlacement| (old.node, &old.gpus) == (task.node, &task.gpus);
+        if let Some(index) = added.iter().position(is_same) {
+            added.remove(index);
             kept.push(old.clone());
         }
     }
-    let keeps: Vec<Rank> = kept.iter().map(|place| place.rank).collect();
-    let members = own
+    let kept_ranks: Vec<Rank> = kept.iter().map(|task| task.rank).collect();
+    let members = generation
         .members
         .iter()
-        .filter(|rank| keeps.contains(rank))
+        .filter(|rank| kept_ranks.contains(rank))
         .count();
-    let is_possible = keeps.first() == own.members.first()
-        && (kept.len() < workers.len() || !new.is_empty())
-        && job.can_regroup(!new.is_empty())
-        && (members == own.members.len()
-            || members >= least as usize && listed_size(job, members) == members);
+    let is_possible = kept_ranks.first() == generation.members.first()
+        && (kept.len() < workers.len() || !added.is_empty())
+        && job.can_regroup(!added.is_empty())
+        && (members == generation.members.len()
+            || members >= min_workers as usize && supported_size(job, members) == members);
     if !is_possible {
         return Vec::new();
     }
-    kept.append(&mut new);
-    *places = numbered(kept);
-    keeps
+    kept.append(&mut added);
+    *placements = renumber_ranks(kept);
+    kept_ranks
 }
 
-/// A policy's places with the job's own GPUs instead of others of the same node, unless `is_taken` says so of them.
-pub(crate) fn with_own_gpus(
+/// Adjusts a policy's slots to use the job's current GPUs rather than others of the same node, unless `is_taken` rules
+/// them out.
+pub(crate) fn prefer_current_gpus(
     job: &Job,
     slots: &[TaskPlacement],
     is_taken: impl Fn(&TaskPlacement) -> bool,
 ) -> Vec<TaskPlacement> {
-    let workers = workers_of(job);
+    let workers = worker_placements(job);
     let mut slots = slots.to_vec();
     for old in workers.iter().filter(|old| !is_taken(old)) {
-        if slots.iter().any(|slot| overlap(slot, old)) {
+        if slots.iter().any(|slot| shares_gpu(slot, old)) {
             continue;
         }
         let is_new = |slot: &&mut TaskPlacement| {
-            slot.node == old.node && !workers.iter().any(|own| overlap(slot, own))
+            slot.node == old.node && !workers.iter().any(|worker| shares_gpu(slot, worker))
         };
         if let Some(slot) = slots.iter_mut().find(is_new) {
             slot.gpus.clone_from(&old.gpus);
@@ -86,95 +92,96 @@ pub(crate) fn with_own_gpus(
     slots
 }
 
-pub(crate) fn overlap(one: &TaskPlacement, other: &TaskPlacement) -> bool {
-    let has = |gpu: u16| other.gpus.iter().any(|share| share.gpu == gpu);
-    one.node == other.node && one.gpus.iter().any(|share| has(share.gpu))
+pub(crate) fn shares_gpu(a: &TaskPlacement, b: &TaskPlacement) -> bool {
+    let is_used = |gpu: u16| b.gpus.iter().any(|share| share.gpu == gpu);
+    a.node == b.node && a.gpus.iter().any(|share| is_used(share.gpu))
 }
 
-impl Round<'_> {
-    /// The first workers of a job, and more where there is room. What it holds has been given back. `None` if that does not come to
-    /// the size that is asked for.
-    pub(crate) fn around_workers(
+impl SchedulingRound<'_> {
+    /// Keeps a job's first workers and adds more where they fit. The caller must have released the job's resources.
+    /// Returns `None` if the requested size cannot be reached.
+    pub(crate) fn place_around_workers(
         &mut self,
         job: &Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
     ) -> Option<Vec<TaskPlacement>> {
         let spec = self.view.state.next_spec(job);
-        let (least, most) = match request.workers {
+        let (min_workers, max_workers) = match request.workers {
             Some(workers) => (*workers.first()?, *workers.first()?),
             None => (
                 spec.min_workers(),
-                *most_workers(spec, self.headroom(job)).first()?,
+                *max_sizes_within(spec, self.headroom(job)).first()?,
             ),
         };
-        let mut places = workers_of(job);
-        places.truncate(most as usize);
-        if places.len() < most as usize {
-            self.capacity.take(&spec.groups, &places, Leeway::ALL);
-            let more = self.more_places(job, shape, &places, most);
-            self.capacity.give(&spec.groups, &places);
-            places.extend(more);
+        let mut placements = worker_placements(job);
+        placements.truncate(max_workers as usize);
+        if placements.len() < max_workers as usize {
+            self.capacity
+                .allocate(&spec.groups, &placements, BackfillMask::ALL);
+            let extra = self.place_extra_workers(job, shape, &placements, max_workers);
+            self.capacity.release(&spec.groups, &placements);
+            placements.extend(extra);
         }
-        places.truncate(listed_size(job, places.len()));
-        (places.len() >= least as usize).then(|| numbered(places))
+        placements.truncate(supported_size(job, placements.len()));
+        (placements.len() >= min_workers as usize).then(|| renumber_ranks(placements))
     }
 
-    /// As many places as there are beside those that a job has, up to `most` in all.
-    pub(crate) fn more_places(
+    /// Places as many additional workers as fit, up to `max_workers` including `current`.
+    pub(crate) fn place_extra_workers(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        has: &[TaskPlacement],
-        most: u32,
+        current: &[TaskPlacement],
+        max_workers: u32,
     ) -> Vec<TaskPlacement> {
-        self.search_behind_holds(job);
-        let leeway = self.leeway(job);
+        self.prepare_search_with_holds(job);
+        let mask = self.backfill_mask(job);
         let shape = self.shapes.get(shape);
         let mut groups = shape.groups.to_vec();
-        let more = most.saturating_sub(u32::try_from(has.len()).unwrap_or(u32::MAX));
-        let Some(group) = groups.first_mut().filter(|_| more > 0) else {
+        let extra = max_workers.saturating_sub(u32::try_from(current.len()).unwrap_or(u32::MAX));
+        let Some(group) = groups.first_mut().filter(|_| extra > 0) else {
             return Vec::new();
         };
-        (group.min_workers, group.max_workers) = (1, more);
+        (group.min_workers, group.max_workers) = (1, extra);
         group.sizes.clear();
         let per_node = group.resources.per_node as usize;
-        let mut full: Vec<_> = has
+        let mut occupied: Vec<_> = current
             .iter()
-            .map(|place| place.node)
+            .map(|task| task.node)
             .filter(|_| per_node > 0)
             .collect();
-        full.sort_unstable();
-        full.dedup();
-        self.capacity.set_closed(&full, true);
-        let found = largest_of(
+        occupied.sort_unstable();
+        occupied.dedup();
+        self.capacity.set_closed(&occupied, true);
+        let found = place_largest_up_to(
             &self.capacity,
-            &shape.with(&groups),
-            vec![more],
-            leeway,
+            &shape.with_groups(&groups),
+            vec![extra],
+            mask,
             &mut self.checks,
         );
-        self.capacity.set_closed(&full, false);
+        self.capacity.set_closed(&occupied, false);
         found.map_or_else(Vec::new, |found| found.tasks)
     }
 
-    /// Finds places for the workers that attempts lack, after a loss or where kept places have fallen through.
-    pub(crate) fn replace_workers(&mut self) {
+    /// Places the workers that attempts lack after a loss or a failed nomination.
+    pub(crate) fn replace_missing_workers(&mut self) {
         if self.view.state.resizable.is_empty() {
             return;
         }
-        for id in self.index.short(&self.view.state) {
+        for id in self.index.missing_workers(&self.view.state) {
             let Some(job) = self.evictable(*id) else {
                 continue;
             };
-            let why = "gets the workers that it lacks";
+            let reason = "gets the workers that it lacks";
             let request = StartRequest {
                 job: *id,
                 workers: None,
                 slots: None,
-                why: "",
+                reason: "",
             };
-            let _ = self.try_bundle(&[job], &[(job, request)], &[], why);
+            let _ = self.try_bundle(&[job], &[(job, request)], &[], reason);
         }
     }
 }

@@ -1,163 +1,174 @@
-//! GPUs that nobody has got in a round go to jobs that can grow. Whoever waits gets them back, see [`reclaim`](crate::evict::reclaim).
+//! Lends the GPUs left idle by a round to elastic jobs. Pending jobs get them back, see
+//! [`reclaim`](crate::evict::reclaim).
 
 use std::collections::BTreeSet;
 
-use berth_state::{Job, held_milligpu};
+use berth_state::{Job, allocated_milligpu};
 use berth_types::{AttemptPhase, TaskPlacement};
 
-use super::in_place::{listed_size, numbered, workers_of};
-use crate::estimate::Configuration;
-use crate::evict::cost::resize_ms;
-use crate::guarantees::preemption::can_restart;
-use crate::queues::most_workers;
-use crate::round::{Round, StartRequest};
+use super::in_place::{renumber_ranks, supported_size, worker_placements};
+use crate::estimate::WorkerConfiguration;
+use crate::evict::cost::resize_cost_ms;
+use crate::guarantees::preemption::can_restart_losslessly;
+use crate::queues::max_sizes_within;
+use crate::round::{SchedulingRound, StartRequest};
 
-/// A job works so many times as long as a change takes before it grows, which bounds what loans can cost it.
-const RUNS_PER_CHANGE: u64 = 10;
-/// And at least so long, in place and by a restart. Freed GPUs are often wanted again within seconds.
-const LEAST_RUN_MS: (u64, u64) = (3_000, 10_000);
-/// More workers must make it so much faster, if its speed is known.
-const LEAST_GAIN: f64 = 1.05;
+/// Before it grows, a job must run for this multiple of its resize cost, which bounds the overhead of borrowing.
+const MIN_RUN_TO_RESIZE_RATIO: u64 = 10;
+/// Minimum run time before growing: (in place, by restart). Freed GPUs are often needed again within seconds.
+const MIN_RUN_MS: (u64, u64) = (3_000, 10_000);
+/// The speed-up that additional workers must give, if the job's speed is known.
+const MIN_SPEEDUP: f64 = 1.05;
 
-impl<'a> Round<'a> {
-    /// The smallest jobs first, which gain most by a GPU. `is_policys` if the policy sizes those that tell their speed.
-    pub(crate) fn lend(&mut self, is_policys: bool) {
+impl<'a> SchedulingRound<'a> {
+    /// Grows elastic jobs, smallest first since they gain most per GPU. With `policy_sizes_jobs`, skips jobs that
+    /// report their speed.
+    pub(crate) fn lend_idle_gpus(&mut self, policy_sizes_jobs: bool) {
         let state = &self.view.state;
         let jobs = state.resizable.iter().filter_map(|id| self.evictable(*id));
         let mut jobs: Vec<&Job> = jobs
-            .filter(|job| can_grow(job) && self.can_change_now(job))
+            .filter(|job| can_grow(job) && self.can_resize_losslessly(job))
             .collect();
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
-        let tells = |job: &Job| {
+        let reports_speed = |job: &Job| {
             self.view
-                .insights
+                .estimates
                 .get(&job.id)
-                .is_some_and(|insight| insight.record.is_some() || insight.speed.is_some())
+                .is_some_and(|estimate| estimate.history.is_some() || estimate.speed.is_some())
         };
-        jobs.retain(|job| !(is_policys && tells(job)));
-        jobs.sort_by_cached_key(|job| (held_milligpu(job), job.id));
-        let mut hopeless = BTreeSet::new();
+        jobs.retain(|job| !(policy_sizes_jobs && reports_speed(job)));
+        jobs.sort_by_cached_key(|job| (allocated_milligpu(job), job.id));
+        let mut exhausted = BTreeSet::new();
         for job in jobs {
-            let due_ms = self.grows_at_ms(job);
+            let due_ms = self.earliest_growth_ms(job);
             if due_ms > self.view.now_ms {
                 self.plan.wake_ms = Some(self.plan.wake_ms.unwrap_or(u64::MAX).min(due_ms));
                 continue;
             }
             let shape = self.shape_of(job);
-            if self.is_spent() || hopeless.contains(&shape) {
+            if self.is_budget_exhausted() || exhausted.contains(&shape) {
                 continue;
             }
-            self.promise_deferred();
-            self.hold_ahead_of(job);
-            let mut places = workers_of(job);
-            let headroom = self.headroom(job).saturating_add(held_milligpu(job));
-            let most = most_workers(&job.spec, headroom);
-            self.count_for_teams(&[job], false);
-            let most = self.most_within_team_limits(job, shape, most)[0];
-            self.count_for_teams(&[job], true);
-            let more = self.more_places(job, shape, &places, most);
-            if more.is_empty() && self.holds_against(job).is_empty() && most as usize > places.len()
+            self.reserve_deferred();
+            self.add_holds_ahead_of(job);
+            let mut placements = worker_placements(job);
+            let headroom = self.headroom(job).saturating_add(allocated_milligpu(job));
+            let max_sizes = max_sizes_within(&job.spec, headroom);
+            self.set_team_charges(&[job], false);
+            let max_workers = self.max_sizes_for_team(job, shape, max_sizes)[0];
+            self.set_team_charges(&[job], true);
+            let extra = self.place_extra_workers(job, shape, &placements, max_workers);
+            if extra.is_empty()
+                && self.holds_against(job).is_empty()
+                && max_workers as usize > placements.len()
             {
-                hopeless.insert(shape);
+                exhausted.insert(shape);
             }
-            let before = places.len();
-            places.extend(more);
-            places.truncate(listed_size(job, places.len()));
-            if places.len() > before && self.is_faster(job, &places[..before], &places) {
-                self.grow(job, &numbered(places));
+            let old_size = placements.len();
+            placements.extend(extra);
+            placements.truncate(supported_size(job, placements.len()));
+            if placements.len() > old_size
+                && self.is_faster(job, &placements[..old_size], &placements)
+            {
+                self.grow(job, &renumber_ranks(placements));
             }
         }
     }
 
-    fn grow(&mut self, job: &'a Job, places: &[TaskPlacement]) {
-        let why = "borrows idle GPUs";
-        let workers = [u32::try_from(places.len()).unwrap_or(u32::MAX)];
+    fn grow(&mut self, job: &'a Job, placements: &[TaskPlacement]) {
+        let reason = "borrows idle GPUs";
+        let workers = [u32::try_from(placements.len()).unwrap_or(u32::MAX)];
         let request = StartRequest {
             job: job.id,
             workers: Some(&workers),
-            slots: Some(places),
-            why,
+            slots: Some(placements),
+            reason,
         };
-        let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], why);
+        let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], reason);
     }
 
-    /// True if another size would cost a job no work now.
-    pub(crate) fn can_change_now(&self, job: &Job) -> bool {
-        job.can_regroup(false) || can_restart(self.view, job)
+    /// True if resizing the job now would lose no work.
+    pub(crate) fn can_resize_losslessly(&self, job: &Job) -> bool {
+        job.can_regroup(false) || can_restart_losslessly(self.view, job)
     }
 
-    fn grows_at_ms(&self, job: &Job) -> u64 {
+    fn earliest_growth_ms(&self, job: &Job) -> u64 {
         let started_ms = job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
-        let (since_ms, least_ms) = match job.generation() {
-            Some(own) => (own.since_ms, LEAST_RUN_MS.0),
-            None => (started_ms, LEAST_RUN_MS.1),
+        let (since_ms, min_run_ms) = match job.generation() {
+            Some(generation) => (generation.since_ms, MIN_RUN_MS.0),
+            None => (started_ms, MIN_RUN_MS.1),
         };
-        let run_ms = resize_ms(job, self.view).saturating_mul(RUNS_PER_CHANGE);
-        since_ms.saturating_add(run_ms.max(least_ms))
+        let run_ms = resize_cost_ms(job, self.view).saturating_mul(MIN_RUN_TO_RESIZE_RATIO);
+        since_ms.saturating_add(run_ms.max(min_run_ms))
     }
 
     fn is_faster(&self, job: &Job, before: &[TaskPlacement], after: &[TaskPlacement]) -> bool {
         let speed = self
             .view
-            .insights
+            .estimates
             .get(&job.id)
-            .and_then(|insight| insight.speed.as_ref());
-        let goodput = |places: &[TaskPlacement]| {
-            let last = places.last()?;
+            .and_then(|estimate| estimate.speed.as_ref());
+        let goodput = |placements: &[TaskPlacement]| {
+            let last = placements.last()?;
             let gpus = &self.view.state.nodes.get(&last.node)?.spec.gpus;
-            let nodes = BTreeSet::from_iter(places.iter().map(|place| place.node));
-            speed?.goodput(&Configuration {
+            let nodes = BTreeSet::from_iter(placements.iter().map(|task| task.node));
+            speed?.goodput(&WorkerConfiguration {
                 gpu_model: &gpus.get(usize::from(last.gpus.first()?.gpu))?.model,
                 nodes: u32::try_from(nodes.len()).ok()?,
-                workers: u32::try_from(places.len()).ok()?,
+                workers: u32::try_from(placements.len()).ok()?,
             })
         };
         goodput(before)
             .zip(goodput(after))
-            .is_none_or(|(before, after)| after >= before * LEAST_GAIN)
+            .is_none_or(|(before, after)| after >= before * MIN_SPEEDUP)
     }
 
-    /// What can be taken back of each job that has a loan, a task at a time and the last first. Jobs for which that is cheap come first.
-    pub(crate) fn loans(&self) -> Vec<(&'a Job, Vec<TaskPlacement>)> {
+    /// Returns each reclaimable borrowed worker as a separate victim: jobs that are cheapest to shrink first, and their
+    /// last worker first.
+    pub(crate) fn borrowed_workers(&self) -> Vec<(&'a Job, Vec<TaskPlacement>)> {
         let state = &self.view.state;
-        if !self.limits.lends || state.resizable.is_empty() {
+        if !self.limits.lend_idle_gpus || state.resizable.is_empty() {
             return Vec::new();
         }
         let ids = self
             .index
-            .loans(state)
+            .borrowers(state)
             .iter()
             .filter(|id| state.resizable.contains(*id));
         let mut jobs = Vec::from_iter(ids.filter_map(|id| self.evictable(*id)));
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
         jobs.sort_by_cached_key(|job| {
-            (!self.can_change_now(job), resize_ms(job, self.view), job.id)
+            (
+                !self.can_resize_losslessly(job),
+                resize_cost_ms(job, self.view),
+                job.id,
+            )
         });
         let tasks = jobs.into_iter().flat_map(|job| {
-            let lent = workers_of(job)
+            let borrowed = worker_placements(job)
                 .into_iter()
                 .skip(job.spec.min_workers() as usize);
-            Vec::from_iter(lent)
+            Vec::from_iter(borrowed)
                 .into_iter()
                 .rev()
-                .map(move |place| (job, vec![place]))
+                .map(move |task| (job, vec![task]))
         });
         tasks.collect()
     }
 }
 
-/// True if a job may get more workers now. One that can regroup does not restart for that.
+/// True if a job may get more workers now. A job that can regroup is never restarted to grow.
 fn can_grow(job: &Job) -> bool {
-    let (Some(attempt), Some(group)) = (&job.attempt, job.only_gang()) else {
+    let (Some(attempt), Some(group)) = (&job.attempt, job.sole_gang()) else {
         return false;
     };
-    let is_steady = job.generation().is_none_or(|own| {
+    let is_steady = job.generation().is_none_or(|generation| {
         job.can_regroup(true)
-            && own.joining.is_empty()
-            && own.loss.is_none()
-            && !job.has_outsiders()
+            && generation.joining.is_empty()
+            && generation.loss.is_none()
+            && !job.has_departing_tasks()
     });
-    job.borrows()
+    job.is_borrowing()
         && is_steady
         && attempt.phase == AttemptPhase::Running
         && attempt.size() < group.max_workers as usize

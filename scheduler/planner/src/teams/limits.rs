@@ -1,113 +1,119 @@
-//! A job waits while it would pass a limit of its teams or QOS.
+//! Keeps a job waiting while it would exceed a team or QOS limit.
 //!
-//! Smaller jobs could take each GPU that such a limit frees. So the first job that waits for a limit claims it against the jobs
-//! behind it: at once against lower priorities, and against all once it has waited for its queue's maximum delay.
+//! Smaller jobs could take each GPU that becomes free under such a limit. So the first job that waits for a limit
+//! claims it against later jobs: at once against lower priorities, and against all once it has waited for its queue's
+//! maximum delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::teams::{Allocated, Excess, Scope};
+use berth_state::teams::{LimitExcess, LimitScope, ResourceTotals};
 use berth_state::{Job, State};
-use berth_types::{JobId, MILLI, Resource, TaskPlacement, TeamId};
+use berth_types::{JobId, MILLI, TaskPlacement, TeamId, TrackedResource};
 
 use super::models::UsableModels;
-use crate::capacity::Leeway;
+use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
-use crate::index::Length;
-use crate::round::{Round, StartRequest};
+use crate::index::RuntimeMeasure;
+use crate::round::{SchedulingRound, StartRequest};
 
-/// What a round has found out about the limits and quotas of teams.
+/// Results about team limits and quotas, memoised for the round.
 #[derive(Default)]
 pub(crate) struct TeamMemo<'a> {
     models: BTreeMap<ShapeId, UsableModels<'a>>,
-    /// By limit: the first job that waits for it, and the first that has waited long.
-    claims: BTreeMap<(Scope, Resource<'a>), (&'a Job, Option<&'a Job>)>,
-    /// The last job that a limit has kept waiting, if the rest of its line must wait too.
-    pub(crate) blocked_line: Option<JobId>,
-    /// Requests by queue, QOS and team for which nobody could be preempted. Without a team, for all that have no quota left.
+    /// For each limit, the first job that waits for it and the first that has waited for its maximum delay.
+    claims: BTreeMap<(LimitScope, TrackedResource<'a>), (&'a Job, Option<&'a Job>)>,
+    /// The last job that a limit blocked, if the rest of its request group is blocked too.
+    pub(crate) blocked_group_head: Option<JobId>,
+    /// The (shape, queue, QOS, team) keys for which no victims were found. A team of `None` stands for all teams
+    /// without quota left.
     pub(crate) without_victims: BTreeSet<(ShapeId, &'a str, &'a str, Option<TeamId>)>,
-    /// The same at a limit.
-    pub(super) stuck: BTreeSet<(ShapeId, &'a str, &'a str, TeamId, Scope)>,
-    /// Jobs of preemptible classes, and jobs beyond their team's quota: the cheapest to stop first, found when first needed.
+    /// The (shape, queue, QOS, team, limit scope) keys for which preemption at a limit was already tried.
+    pub(super) tried_at_limit: BTreeSet<(ShapeId, &'a str, &'a str, TeamId, LimitScope)>,
+    /// Jobs of preemptible classes, cheapest to evict first. Computed on first use.
     pub(super) preemptible: Option<Vec<&'a Job>>,
+    /// Jobs beyond their team's quota, cheapest to evict first. Computed on first use.
     pub(super) borrowers: Option<Vec<&'a Job>>,
 }
 
-pub(crate) fn reason(state: &State, excess: &Excess<'_>) -> WaitReason {
-    WaitReason::new(WaitCode::Team(excess.code()), excess.text(state))
+pub(crate) fn limit_wait_reason(state: &State, violation: &LimitExcess<'_>) -> WaitReason {
+    WaitReason::new(WaitCode::Team(violation.code()), violation.text(state))
 }
 
-impl<'a> Round<'a> {
+impl<'a> SchedulingRound<'a> {
     pub(crate) fn usable_models(&mut self, shape: ShapeId) -> UsableModels<'a> {
         let state = &self.view.state;
         if !state.teams.is_active() {
             return UsableModels::default();
         }
-        let known = self.team_memo.models.entry(shape);
-        known
-            .or_insert_with(|| UsableModels::of(state, &self.capacity, self.shapes.get(shape)))
+        let entry = self.team_memo.models.entry(shape);
+        entry
+            .or_insert_with(|| {
+                UsableModels::from_shape(state, &self.capacity, self.shapes.get(shape))
+            })
             .clone()
     }
 
-    /// A job's shape without the models whose limits it would pass, or one of those limits if it cannot do without them.
+    /// Removes the GPU models whose limits the job would exceed from its shape. Fails with one such limit if the job
+    /// cannot run without them.
     pub(crate) fn within_model_limits(
         &mut self,
         job: &Job,
         shape: ShapeId,
-    ) -> Result<ShapeId, Excess<'a>> {
+    ) -> Result<ShapeId, LimitExcess<'a>> {
         if self.view.state.teams.tree.models.is_empty() {
             return Ok(shape);
         }
-        let usable = self.usable_models(shape).all;
+        let usable = self.usable_models(shape).names;
         let Some(teams) = self.queues.teams.as_ref().filter(|_| !usable.is_empty()) else {
             return Ok(shape);
         };
-        let (full, mut limits) =
-            teams.full_models(job, &usable, self.shapes.get(shape).least_milligpu());
+        let (exhausted, mut limits) =
+            teams.exhausted_models(job, &usable, self.shapes.get(shape).min_milligpu());
         let Some(limit) = limits.pop() else {
             return Ok(shape);
         };
         let narrowed = self
             .shapes
-            .without_models(shape, full, &self.capacity.classes);
+            .without_models(shape, exhausted, &self.capacity.classes);
         self.memos.resize_with(self.shapes.len(), Default::default);
         self.fits_when_empty(narrowed)
             .then_some(narrowed)
             .ok_or(limit)
     }
 
-    /// What a job needs at the least size of its shape.
-    pub(crate) fn least_of(&self, job: &Job, shape: ShapeId) -> Allocated {
+    /// Returns a job's allocation at the minimum size of its shape.
+    pub(crate) fn min_allocation(&self, job: &Job, shape: ShapeId) -> ResourceTotals {
         let (state, shape) = (&self.view.state, self.shapes.get(shape));
         let workers = shape
             .groups
             .iter()
-            .map(|group| shape.size.unwrap_or(group.min_workers));
-        Allocated::requested(state, state.next_spec(job), workers)
+            .map(|group| shape.fixed_size.unwrap_or(group.min_workers));
+        ResourceTotals::requested(state, state.next_spec(job), workers)
     }
 
-    /// The limit that keeps a job from starting anywhere.
-    pub(crate) fn team_excess(&mut self, job: &Job, shape: ShapeId) -> Option<Excess<'a>> {
-        let excess = self
+    /// Returns the limit that keeps a job from starting anywhere, if any.
+    pub(crate) fn team_violation(&mut self, job: &Job, shape: ShapeId) -> Option<LimitExcess<'a>> {
+        let violation = self
             .queues
             .teams
             .as_ref()?
-            .room
-            .excess(job, &self.least_of(job, shape));
-        excess.or_else(|| self.within_model_limits(job, shape).err())
+            .headroom
+            .excess(job, &self.min_allocation(job, shape));
+        violation.or_else(|| self.within_model_limits(job, shape).err())
     }
 
-    /// True if a limit keeps all jobs of this one's line from starting.
-    pub(crate) fn is_line_at_team_limit(&self, job: &Job) -> bool {
-        let excess = self
+    /// True if a limit blocks every job of this job's request group.
+    pub(crate) fn is_group_at_team_limit(&self, job: &Job) -> bool {
+        let violation = self
             .queues
             .teams
             .as_ref()
-            .and_then(|teams| teams.least_excess(job));
-        excess.is_some_and(|excess| {
+            .and_then(|teams| teams.violation_at_min_size(job));
+        violation.is_some_and(|violation| {
             !matches!(
-                excess,
-                Excess::Budget {
+                violation,
+                LimitExcess::Budget {
                     left_gpu_ms: Some(_),
                     ..
                 }
@@ -115,44 +121,46 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// True if a limit has decided about a job: it waits, or others are preempted for it.
-    pub(crate) fn meets_team_limit(&mut self, job: &'a Job, shape: ShapeId) -> bool {
-        let is_told = self.tells_why() || job.spec.start_now;
-        let Some(excess) = self.team_excess(job, shape) else {
-            let Some((first, scope)) = self.claimant_before(job, shape) else {
+    /// If a limit blocks the job, makes it wait or frees enough of the limit to start it. Returns false if no limit
+    /// applies.
+    pub(crate) fn handle_team_limit(&mut self, job: &'a Job, shape: ShapeId) -> bool {
+        let needs_reason = self.wants_wait_reason() || job.spec.start_now;
+        let Some(violation) = self.team_violation(job, shape) else {
+            let Some((claimant, scope)) = self.earlier_claimant(job, shape) else {
                 return false;
             };
-            self.team_memo.blocked_line = Some(job.id);
-            if is_told {
-                let (first, whose) = (first.label(), scope.text(&self.view.state));
+            self.team_memo.blocked_group_head = Some(job.id);
+            if needs_reason {
+                let (claimant, owner) = (claimant.label(), scope.text(&self.view.state));
                 let text =
-                    format!("it could delay job {first}, which waits for the limit of {whose}");
-                self.turn_away(job, WaitReason::new(WaitCode::Priority, text));
+                    format!("it could delay job {claimant}, which waits for the limit of {owner}");
+                self.wait_or_reject(job, WaitReason::new(WaitCode::Priority, text));
             }
             return true;
         };
-        let mut holds_for_line = self.shapes.get(shape).size.is_none();
-        match &excess {
-            Excess::Shared {
+        let mut blocks_group = self.shapes.get(shape).fixed_size.is_none();
+        match &violation {
+            LimitExcess::Shared {
                 scope,
                 resource,
                 limit,
-                wanted,
+                requested,
                 ..
-            } if wanted <= limit => {
-                if *resource == Resource::Nodes && self.start_on_counted_nodes(job, shape, scope)
+            } if requested <= limit => {
+                if *resource == TrackedResource::Nodes
+                    && self.start_on_counted_nodes(job, shape, scope)
                     || self.reclaim_within_team_limit(job, shape, scope, *resource)
                 {
                     return true;
                 }
-                self.claim(job, shape, (scope.clone(), *resource));
+                self.claim_limit(job, shape, (scope.clone(), *resource));
             }
-            Excess::Budget {
+            LimitExcess::Budget {
                 budget,
                 left_gpu_ms,
                 ..
             } => {
-                let least_gpu_ms = match budget.is_strict && job.replica.is_none() {
+                let min_gpu_ms = match budget.is_strict && job.replica.is_none() {
                     true => job
                         .spec
                         .min_milligpu()
@@ -160,57 +168,64 @@ impl<'a> Round<'a> {
                         .div_ceil(MILLI.into()),
                     false => 1,
                 };
-                let renews_ms = Some(budget.period.around(self.view.now_ms).end)
-                    .filter(|ms| *ms < u64::MAX && (1..=budget.gpu_ms).contains(&least_gpu_ms));
+                let renews_ms = Some(budget.period.containing(self.view.now_ms).end)
+                    .filter(|ms| *ms < u64::MAX && (1..=budget.gpu_ms).contains(&min_gpu_ms));
                 self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(renews_ms).min();
-                holds_for_line &= left_gpu_ms.is_none_or(|left| {
+                blocks_group &= left_gpu_ms.is_none_or(|left| {
                     let shortest_ms =
-                        (self.index).shortest_ms(&self.view.state, job, Length::TimeLimit);
+                        (self.index).shortest_ms(&self.view.state, job, RuntimeMeasure::TimeLimit);
                     shortest_ms.is_none_or(|ms| {
                         ms.saturating_mul(job.spec.min_milligpu()) / u64::from(MILLI) > left
                     })
                 });
             }
-            Excess::Shared { .. } | Excess::Job { .. } => {}
+            LimitExcess::Shared { .. } | LimitExcess::Job { .. } => {}
         }
-        self.team_memo.blocked_line = holds_for_line.then_some(job.id);
-        if is_told {
-            self.turn_away(job, reason(&self.view.state, &excess));
+        self.team_memo.blocked_group_head = blocks_group.then_some(job.id);
+        if needs_reason {
+            self.wait_or_reject(job, limit_wait_reason(&self.view.state, &violation));
         }
         true
     }
 
-    /// A job at a limit of nodes may still share those that count already.
-    fn start_on_counted_nodes(&mut self, job: &'a Job, shape: ShapeId, scope: &Scope) -> bool {
-        let mut wanted = self.least_of(job, shape);
-        wanted.nodes = 0;
+    /// Tries to start a job that is at a node-count limit on the nodes that already count towards it.
+    fn start_on_counted_nodes(&mut self, job: &'a Job, shape: ShapeId, scope: &LimitScope) -> bool {
+        let mut requested = self.min_allocation(job, shape);
+        requested.nodes = 0;
         let Some(teams) = self
             .queues
             .teams
             .as_ref()
-            .filter(|teams| teams.room.excess(job, &wanted).is_none())
+            .filter(|teams| teams.headroom.excess(job, &requested).is_none())
         else {
             return false;
         };
-        if self.memos[shape.index()].failed.contains(&Leeway::ALL)
-            || self.claimant_before(job, shape).is_some()
+        if self.memos[shape.index()]
+            .failed_masks
+            .contains(&BackfillMask::ALL)
+            || self.earlier_claimant(job, shape).is_some()
         {
             return false;
         }
-        let counted = &teams.room.held(scope).hosts;
-        let nodes = self.capacity.seats.iter().map(|seat| seat.id);
+        let counted = &teams.headroom.allocated(scope).hosts;
+        let nodes = self.capacity.nodes.iter().map(|node| node.id);
         let others = Vec::from_iter(nodes.filter(|node| !counted.contains_key(node)));
         self.checks += others.len() as u64;
         self.start_avoiding(job, shape, &others) || self.start_avoiding(job, shape, &[])
     }
 
-    fn claim(&mut self, job: &'a Job, shape: ShapeId, limit: (Scope, Resource<'a>)) {
+    fn claim_limit(
+        &mut self,
+        job: &'a Job,
+        shape: ShapeId,
+        limit: (LimitScope, TrackedResource<'a>),
+    ) {
         let is_settled =
             (self.team_memo.claims.get(&limit)).is_some_and(|(_, overdue)| overdue.is_some());
         if is_settled
             || job.spec.start_now
             || !self.fits_when_empty(shape)
-            || self.is_shut_out(job, shape)
+            || self.is_blocked_by_reservations(job, shape)
         {
             return;
         }
@@ -218,49 +233,54 @@ impl<'a> Round<'a> {
         self.team_memo.claims.entry(limit).or_insert((job, None)).1 = overdue;
     }
 
-    /// A job that has claimed a limit which this one would take from.
-    fn claimant_before(&self, job: &Job, shape: ShapeId) -> Option<(&'a Job, Scope)> {
+    /// Returns a job that has claimed a limit which `job` would use, and the limit's scope.
+    fn earlier_claimant(&self, job: &Job, shape: ShapeId) -> Option<(&'a Job, LimitScope)> {
         let (state, claims) = (&self.view.state, &self.team_memo.claims);
-        let wanted = (!claims.is_empty()).then(|| self.least_of(job, shape))?;
-        let outranks = |first: &&Job| match state.lane_of(&first.spec) == state.lane_of(&job.spec) {
+        let requested = (!claims.is_empty()).then(|| self.min_allocation(job, shape))?;
+        let outranks = |first: &&Job| match state.team_queue_of(&first.spec)
+            == state.team_queue_of(&job.spec)
+        {
             true => first.spec.priority > job.spec.priority,
-            false => state.class_of(&first.spec) > state.class_of(&job.spec),
+            false => state.priority_class(&first.spec) > state.priority_class(&job.spec),
         };
-        state.scopes(&job.spec).find_map(|(scope, limits)| {
-            let mut needed =
-                Resource::each(limits).filter(|(resource, _)| wanted.get(*resource) > 0);
-            let first = needed.find_map(|(resource, _)| {
+        state.limit_scopes(&job.spec).find_map(|(scope, limits)| {
+            let mut needed = TrackedResource::entries(limits)
+                .filter(|(resource, _)| requested.get(*resource) > 0);
+            let claimant = needed.find_map(|(resource, _)| {
                 let (first, overdue) = claims.get(&(scope.clone(), resource))?;
                 Some(*first)
                     .filter(outranks)
                     .or(overdue.filter(|_| job.replica.is_none()))
             });
-            Some((first?, scope))
+            Some((claimant?, scope))
         })
     }
 
     /// True if the limits of a job's teams and QOS allow these placements.
     pub(crate) fn team_allows(&self, job: &Job, tasks: &[TaskPlacement]) -> bool {
         self.queues.teams.as_ref().is_none_or(|teams| {
-            let wanted = Allocated::placed(teams.state, &job.spec, tasks);
-            teams.room.excess(job, &wanted).is_none()
+            let requested = ResourceTotals::placed(teams.state, &job.spec, tasks);
+            teams.headroom.excess(job, &requested).is_none()
         })
     }
 
-    /// True if they allow so many workers by group, on whichever GPUs suit.
+    /// True if the team and QOS limits allow `workers` per group on every matching GPU model.
     fn team_allows_workers(&mut self, job: &Job, shape: ShapeId, workers: &[u32]) -> bool {
-        let (usable, state) = (self.usable_models(shape).all, &self.view.state);
-        let mut wanted = Allocated::requested(state, state.next_spec(job), workers.iter().copied());
-        (wanted.models).extend(
+        let (usable, state) = (self.usable_models(shape).names, &self.view.state);
+        let mut requested =
+            ResourceTotals::requested(state, state.next_spec(job), workers.iter().copied());
+        (requested.models).extend(
             usable
                 .into_iter()
-                .map(|model| (model.to_owned(), wanted.milligpu)),
+                .map(|model| (model.to_owned(), requested.milligpu)),
         );
-        (self.queues.teams.as_ref()).is_none_or(|teams| teams.room.excess(job, &wanted).is_none())
+        (self.queues.teams.as_ref())
+            .is_none_or(|teams| teams.headroom.excess(job, &requested).is_none())
     }
 
-    /// Policies know nothing of these limits. If they ask for too much, the largest size within the limits will do.
-    pub(crate) fn within_team_limits<'w>(
+    /// Drops a size or slots that exceed team limits, which policies are unaware of, so that the largest allowed size
+    /// is used.
+    pub(crate) fn cap_to_team_limits<'w>(
         &mut self,
         job: &Job,
         shape: ShapeId,
@@ -275,38 +295,38 @@ impl<'a> Round<'a> {
         request
     }
 
-    /// The most workers by group, up to these, that the limits allow. Never fewer than the job needs.
-    pub(crate) fn most_within_team_limits(
+    /// Reduces `max_sizes` until the limits allow it, but never below the job's minimum.
+    pub(crate) fn max_sizes_for_team(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        most: Vec<u32>,
+        max_sizes: Vec<u32>,
     ) -> Vec<u32> {
-        let groups = self.shapes.get(shape).groups.iter().zip(&most);
+        let groups = self.shapes.get(shape).groups.iter().zip(&max_sizes);
         let extra = groups
             .clone()
-            .map(|(group, most)| most.saturating_sub(group.min_workers));
+            .map(|(group, max)| max.saturating_sub(group.min_workers));
         let Some(mut high) = extra
             .max()
             .filter(|extra| *extra > 0 && self.queues.teams.is_some())
         else {
-            return most;
+            return max_sizes;
         };
-        let with = |extra: u32| {
+        let sizes_with = |extra: u32| {
             Vec::from_iter(
                 groups
                     .clone()
-                    .map(|(group, most)| group.min_workers.saturating_add(extra).min(*most)),
+                    .map(|(group, max)| group.min_workers.saturating_add(extra).min(*max)),
             )
         };
         let mut low = 0;
         while low < high {
             let middle = low + (high - low).div_ceil(2);
-            match self.team_allows_workers(job, shape, &with(middle)) {
+            match self.team_allows_workers(job, shape, &sizes_with(middle)) {
                 true => low = middle,
                 false => high = middle - 1,
             }
         }
-        with(low)
+        sizes_with(low)
     }
 }

@@ -1,54 +1,57 @@
-//! Preemption for a higher class, and for a team's quota. Loans go first, then preemptible jobs, then borrowers.
+//! Preemption for a higher class or a team's quota. Borrowed workers are evicted first, then preemptible jobs, then
+//! over-quota jobs.
 //!
-//! A job takes its quota back from another team if, below the level where both meet in the tree, some quota covers the job and the
-//! other team is beyond its quota at every level. So what a team leaves unused is safe with its siblings.
+//! A job reclaims quota from another team if, below their common ancestor, some quota covers the job and the other team
+//! exceeds its quota at every level. So siblings can use a team's idle quota without being preempted from outside.
 
 use berth_state::Job;
-use berth_state::teams::{Allocated, Excess, Scope};
-use berth_types::Resource;
+use berth_state::teams::{LimitExcess, LimitScope, ResourceTotals};
+use berth_types::TrackedResource;
 
-use super::{borrows, branch, change_firm};
+use super::{adjust_quota_usage, diverging_ancestors, is_over_quota};
 use crate::capacity::shape::ShapeId;
 use crate::evict::cost::lost_gpu_ms;
-use crate::evict::reclaim::{MAX_BORROWERS, Part, add_whole, lacking, loan_reason};
-use crate::evict::{held, is_evictable};
+use crate::evict::reclaim::{
+    MAX_VICTIM_CANDIDATES, VictimTasks, add_whole_jobs, missing_milligpu, reclaim_reason,
+};
+use crate::evict::{is_evictable, live_placements};
 use crate::guarantees::preemption::{is_protected, may_preempt};
-use crate::place::Placed;
-use crate::policy::ByPriority;
-use crate::round::Round;
+use crate::place::JobPlacement;
+use crate::policy::PriorityPreemption;
+use crate::round::SchedulingRound;
 
-impl<'a> Round<'a> {
-    /// True if the quota of a job's team, or of one above it, covers the job.
-    pub(crate) fn is_owed_by_team(&mut self, job: &Job, shape: ShapeId) -> bool {
+impl<'a> SchedulingRound<'a> {
+    /// True if the quota of a job's team or of an ancestor covers the job.
+    pub(crate) fn is_within_team_quota(&mut self, job: &Job, shape: ShapeId) -> bool {
         let state = &self.view.state;
         if !state.teams.tree.has_quotas || state.is_preemptible(&job.spec) == Some(true) {
             return false;
         }
-        let (usable, needs) = (
-            self.usable_models(shape).all,
-            lacking(job, self.shapes.get(shape).least_milligpu()),
+        let (usable, needed) = (
+            self.usable_models(shape).names,
+            missing_milligpu(job, self.shapes.get(shape).min_milligpu()),
         );
         self.queues.teams.as_ref().is_some_and(|teams| {
             (state.teams.tree.lineage(job.spec.team()))
-                .any(|team| teams.covers(team, needs, |model| usable.contains(&model)))
+                .any(|team| teams.quota_covers(team, needed, |model| usable.contains(&model)))
         })
     }
 
-    /// True if some running job may be of a preemptible class below this one's.
-    fn outclasses_some(&self, job: &Job) -> bool {
+    /// True if some running job may be of a preemptible class below that of `job`.
+    fn may_preempt_by_class(&self, job: &Job) -> bool {
         let state = &self.view.state;
         (state.teams.tree.lowest_preemptible)
-            .is_some_and(|lowest| state.class_of(&job.spec) > lowest)
+            .is_some_and(|lowest| state.priority_class(&job.spec) > lowest)
             && !self.index.preemptible(state).is_empty()
     }
 
-    /// True if others may have to make room for a job's class or team, as far as is known.
+    /// True if the job may preempt for its class or team quota, and this round has not yet shown that to be futile.
     pub(crate) fn may_reclaim_for_team(&mut self, job: &'a Job, shape: ShapeId) -> bool {
         if self.queues.teams.is_none() || job.spec.start_now || !may_preempt(job) {
             return false;
         }
         let has_borrowers = (self.team_memo.borrowers.as_ref()).is_none_or(|jobs| !jobs.is_empty());
-        let is_owed = has_borrowers && self.is_owed_by_team(job, shape);
+        let has_quota = has_borrowers && self.is_within_team_quota(job, shape);
         let has_failed = |team| {
             (self.team_memo.without_victims).contains(&(
                 shape,
@@ -57,63 +60,71 @@ impl<'a> Round<'a> {
                 team,
             ))
         };
-        (is_owed || self.outclasses_some(job) && !has_failed(None))
+        (has_quota || self.may_preempt_by_class(job) && !has_failed(None))
             && !has_failed(Some(job.spec.team()))
     }
 
-    /// Starts a job that does not fit in the place of others. False if that cannot be, or is not due to it.
+    /// Starts a job by preempting for its class or team quota. Returns false if that is impossible or the job is not
+    /// entitled to it.
     pub(crate) fn reclaim_for_team(&mut self, job: &'a Job, shape: ShapeId) -> bool {
         if !self.may_reclaim_for_team(job, shape) {
             return false;
         }
-        let mut parts = self.loans();
-        let (loans, classes) = (
-            parts.len(),
+        let mut candidates = self.borrowed_workers();
+        let (borrowed_count, classes) = (
+            candidates.len(),
             Vec::from_iter(self.shapes.get(shape).classes()),
         );
         let victims = self.team_victims(job, shape, |round, victim| {
-            let sits_on = round.capacity.classes_of(&held(victim));
-            sits_on
+            let victim_classes = round.capacity.classes_of(&live_placements(victim));
+            victim_classes
                 .iter()
                 .any(|class| classes.binary_search(class).is_ok())
         });
-        add_whole(&mut parts, victims);
-        let started = parts.len() > loans
+        add_whole_jobs(&mut candidates, victims);
+        let started = candidates.len() > borrowed_count
             && self
-                .room_among(job, shape, &parts)
-                .is_some_and(|(gone, placed)| {
-                    self.displace(job, Some(&placed), (&parts, loans), &gone)
+                .find_victims(job, shape, &candidates)
+                .is_some_and(|(evicted, placement)| {
+                    self.preempt_for_team(
+                        job,
+                        Some(&placement),
+                        (&candidates, borrowed_count),
+                        &evicted,
+                    )
                 });
         if !started {
-            let is_particular =
-                self.is_owed_by_team(job, shape) || !self.holds_against(job).is_empty();
-            let team = is_particular.then_some(job.spec.team());
+            let is_team_specific =
+                self.is_within_team_quota(job, shape) || !self.holds_against(job).is_empty();
+            let team = is_team_specific.then_some(job.spec.team());
             (self.team_memo.without_victims).insert((shape, &job.spec.queue, job.spec.qos(), team));
         }
         started
     }
 
-    /// Starts a job that waits for a limit in the place of others under that limit. Only loans go for the limit of a user or a QOS.
+    /// Starts a job that waits for a limit by preempting others under the same limit. For a user or QOS limit, only
+    /// borrowed workers are evicted.
     pub(super) fn reclaim_within_team_limit(
         &mut self,
         job: &'a Job,
         shape: ShapeId,
-        scope: &Scope,
-        resource: Resource<'_>,
+        scope: &LimitScope,
+        resource: TrackedResource<'_>,
     ) -> bool {
         let (state, spec) = (&self.view.state, &*job.spec);
-        let team = if let Scope::Team(team) = scope {
+        let team = if let LimitScope::Team(team) = scope {
             *team
         } else {
             spec.team()
         };
-        // What is being vacated may be enough, and nobody is to be stopped in vain.
-        let is_vacating = state.teams.record(team).leaving.get(resource) > 0
-            || (self.queues.teams.as_ref()).is_some_and(|teams| teams.staying.contains_key(&team));
-        let preempts = matches!(scope, Scope::Team(_)) && may_preempt(job) && !spec.start_now;
-        if is_vacating
+        // Evictions under way may free enough, so wait for them before preempting more.
+        let has_stopping = state.teams.record(team).leaving.get(resource) > 0
+            || (self.queues.teams.as_ref())
+                .is_some_and(|teams| teams.surviving.contains_key(&team));
+        let preempts = matches!(scope, LimitScope::Team(_)) && may_preempt(job) && !spec.start_now;
+        if has_stopping
             || !preempts && state.resizable.is_empty()
-            || !(self.team_memo.stuck).insert((
+            || !(self.team_memo.tried_at_limit).insert((
                 shape,
                 &spec.queue,
                 spec.qos(),
@@ -123,102 +134,121 @@ impl<'a> Round<'a> {
         {
             return false;
         }
-        let is_in_scope = |other: &Job| state.scopes(&other.spec).any(|(own, _)| own == *scope);
-        let mut parts = self.loans();
-        let loans = parts.len();
+        let is_in_scope = |other: &Job| {
+            state
+                .limit_scopes(&other.spec)
+                .any(|(job_scope, _)| job_scope == *scope)
+        };
+        let mut candidates = self.borrowed_workers();
+        let borrowed_count = candidates.len();
         if preempts {
             let mut victims = self.team_victims(job, shape, |_, victim| is_in_scope(victim));
-            if self.by_priority != ByPriority::Never {
-                let outranked = self.outranked_by(job).into_iter();
+            if self.priority_preemption != PriorityPreemption::Never {
+                let outranked = self.lower_priority_victims(job).into_iter();
                 victims
                     .extend(outranked.filter(|victim| !state.yields_to_class(&victim.spec, spec)));
             }
-            add_whole(&mut parts, victims);
+            add_whole_jobs(&mut candidates, victims);
         }
-        let mut wanted = self.least_of(job, shape);
-        if let Resource::Model(model) = resource {
-            wanted.models.insert(model.to_owned(), wanted.milligpu);
+        let mut requested = self.min_allocation(job, shape);
+        if let TrackedResource::Model(model) = resource {
+            requested
+                .models
+                .insert(model.to_owned(), requested.milligpu);
         }
-        let Some(gone) = self.freeing_limits(job, &wanted, (&parts, loans), Vec::new()) else {
+        let Some(evicted) =
+            self.victims_for_limits(job, &requested, (&candidates, borrowed_count), Vec::new())
+        else {
             return false;
         };
-        self.promise_deferred();
-        self.hold_ahead_of(job);
-        self.displace(job, None, (&parts, loans), &gone)
-            || (self.room_among(job, shape, &parts))
-                .and_then(|(in_the_way, _)| {
-                    self.freeing_limits(job, &wanted, (&parts, loans), in_the_way)
+        self.reserve_deferred();
+        self.add_holds_ahead_of(job);
+        self.preempt_for_team(job, None, (&candidates, borrowed_count), &evicted)
+            || (self.find_victims(job, shape, &candidates))
+                .and_then(|(blocking, _)| {
+                    self.victims_for_limits(
+                        job,
+                        &requested,
+                        (&candidates, borrowed_count),
+                        blocking,
+                    )
                 })
-                .is_some_and(|gone| self.displace(job, None, (&parts, loans), &gone))
+                .is_some_and(|evicted| {
+                    self.preempt_for_team(job, None, (&candidates, borrowed_count), &evicted)
+                })
     }
 
-    /// Adds to `gone` as many of the first parts as a job needs to be within all limits. The first `loans` parts end no job.
-    fn freeing_limits(
+    /// Extends `evicted` with the earliest candidates needed to bring the job within all limits. The first
+    /// `borrowed_count` candidates are borrowed workers, which free no job slot.
+    fn victims_for_limits(
         &self,
         job: &Job,
-        wanted: &Allocated,
-        (parts, loans): (&[Part<'a>], usize),
-        mut gone: Vec<usize>,
+        requested: &ResourceTotals,
+        (candidates, borrowed_count): (&[VictimTasks<'a>], usize),
+        mut evicted: Vec<usize>,
     ) -> Option<Vec<usize>> {
         let state = &self.view.state;
-        let mut room = self
+        let mut headroom = self
             .queues
             .teams
             .as_ref()
-            .filter(|_| !parts.is_empty())?
-            .room
+            .filter(|_| !candidates.is_empty())?
+            .headroom
             .clone();
-        let spec = |at: usize| &parts[at].0.spec;
-        let size = |at: usize| {
-            let mut size = Allocated::placed(state, spec(at), &parts[at].1);
-            size.jobs = (at >= loans).into();
+        let spec = |index: usize| &candidates[index].0.spec;
+        let size = |index: usize| {
+            let mut size = ResourceTotals::placed(state, spec(index), &candidates[index].1);
+            size.jobs = (index >= borrowed_count).into();
             size
         };
-        gone.iter()
-            .for_each(|at| room.change(spec(*at), size(*at), false));
+        evicted
+            .iter()
+            .for_each(|index| headroom.adjust(spec(*index), size(*index), false));
         let mut added = Vec::new();
-        while let Some(excess) = room.excess(job, wanted) {
-            let Excess::Shared {
+        while let Some(violation) = headroom.excess(job, requested) {
+            let LimitExcess::Shared {
                 scope, resource, ..
-            } = excess
+            } = violation
             else {
                 return None;
             };
-            let at = (0..parts.len()).find(|at| {
-                !gone.contains(at)
-                    && !added.contains(at)
-                    && size(*at).get(resource) > 0
-                    && state.scopes(spec(*at)).any(|(own, _)| own == scope)
+            let index = (0..candidates.len()).find(|index| {
+                !evicted.contains(index)
+                    && !added.contains(index)
+                    && size(*index).get(resource) > 0
+                    && state
+                        .limit_scopes(spec(*index))
+                        .any(|(job_scope, _)| job_scope == scope)
             })?;
-            room.change(spec(at), size(at), false);
-            added.push(at);
+            headroom.adjust(spec(index), size(index), false);
+            added.push(index);
         }
-        // The dearest stay if they can.
-        for at in added.into_iter().rev() {
-            room.change(spec(at), size(at), true);
-            if room.excess(job, wanted).is_some() {
-                room.change(spec(at), size(at), false);
-                gone.push(at);
+        // Spare the most expensive candidates where possible.
+        for index in added.into_iter().rev() {
+            headroom.adjust(spec(index), size(index), true);
+            if headroom.excess(job, requested).is_some() {
+                headroom.adjust(spec(index), size(index), false);
+                evicted.push(index);
             }
         }
-        Some(gone)
+        Some(evicted)
     }
 
-    fn displace(
+    fn preempt_for_team(
         &mut self,
         job: &'a Job,
-        placed: Option<&Placed>,
-        (parts, loans): (&[Part<'a>], usize),
-        gone: &[usize],
+        placement: Option<&JobPlacement>,
+        (candidates, borrowed_count): (&[VictimTasks<'a>], usize),
+        evicted: &[usize],
     ) -> bool {
         let (state, spec) = (&self.view.state, &job.spec);
-        let why = match gone
+        let reason = match evicted
             .iter()
             .max()
-            .filter(|at| **at >= loans)
-            .map(|at| &parts[*at].0.spec)
+            .filter(|index| **index >= borrowed_count)
+            .map(|index| &candidates[*index].0.spec)
         {
-            None => loan_reason(job),
+            None => reclaim_reason(job),
             Some(victim) if state.yields_to_class(victim, spec) => {
                 format!(
                     "it is preemptible, and job {} has a higher QOS or queue tier",
@@ -236,55 +266,56 @@ impl<'a> Round<'a> {
                 state.teams.tree.name(spec.team())
             ),
         };
-        let gone = Vec::from_iter(gone.iter().map(|at| parts[*at].clone()));
-        self.start_instead_of(job, placed, &gone, &why)
+        let evicted = Vec::from_iter(evicted.iter().map(|index| candidates[*index].clone()));
+        self.preempt_and_start(job, placement, &evicted, &reason)
     }
 
-    /// Running jobs that may be preempted for this one's class or quota, the first choice first.
+    /// Returns the running jobs that `job` may preempt for its class or quota, in order of preference.
     fn team_victims(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        is_of_use: impl Fn(&Self, &Job) -> bool,
+        is_relevant: impl Fn(&Self, &Job) -> bool,
     ) -> Vec<&'a Job> {
-        let (state, is_owed) = (&self.view.state, self.is_owed_by_team(job, shape));
-        if !is_owed && !self.outclasses_some(job) {
+        let (state, has_quota) = (&self.view.state, self.is_within_team_quota(job, shape));
+        if !has_quota && !self.may_preempt_by_class(job) {
             return Vec::new();
         }
-        self.find_candidates(is_owed);
+        self.cache_victim_candidates(has_quota);
         let Some(teams) = &self.queues.teams else {
             return Vec::new();
         };
-        let (needs, mut staying) = (
-            lacking(job, self.shapes.get(shape).least_milligpu()),
-            teams.staying.clone(),
+        let (needed, mut surviving) = (
+            missing_milligpu(job, self.shapes.get(shape).min_milligpu()),
+            teams.surviving.clone(),
         );
-        let mut owes = |victim: &Job| {
+        let mut try_reclaim = |victim: &Job| {
             let charge = state
                 .teams
                 .charges
                 .get(&victim.id)
                 .filter(|charge| charge.running.milligpu > 0)?;
             let has_model = |model: &str| charge.running.models.contains_key(model);
-            branch(state, job.spec.team(), charge.team)
-                .find(|team| teams.covers(team, needs, has_model))?;
+            diverging_ancestors(state, job.spec.team(), charge.team)
+                .find(|team| teams.quota_covers(team, needed, has_model))?;
             if state.is_preemptible(&victim.spec) == Some(true) {
                 return Some(());
             }
-            let firm = |team| {
-                staying
+            let quota_usage = |team| {
+                surviving
                     .get(&team)
                     .unwrap_or_else(|| &state.teams.record(team).firm)
             };
-            let is_beyond = branch(state, charge.team, job.spec.team())
-                .all(|team| borrows(team, firm(team.id), &charge.firm));
+            let is_excess = diverging_ancestors(state, charge.team, job.spec.team())
+                .all(|team| is_over_quota(team, quota_usage(team.id), &charge.firm));
             let is_unguaranteed = self.queues.index_of(&victim.spec)
                 == self.queues.index_of(&job.spec)
-                || self.queues.borrowed(&victim.spec) > 0;
-            (is_beyond && is_unguaranteed)
-                .then(|| change_firm(state, &mut staying, charge.team, &charge.firm, false))
+                || self.queues.over_quota(&victim.spec) > 0;
+            (is_excess && is_unguaranteed).then(|| {
+                adjust_quota_usage(state, &mut surviving, charge.team, &charge.firm, false)
+            })
         };
-        let borrowers = self.team_memo.borrowers.iter().filter(|_| is_owed);
+        let borrowers = self.team_memo.borrowers.iter().filter(|_| has_quota);
         let candidates = self
             .team_memo
             .preemptible
@@ -292,15 +323,17 @@ impl<'a> Round<'a> {
             .chain(borrowers)
             .flatten()
             .copied();
-        (candidates.filter(|victim| !self.decided.contains(&victim.id) && is_of_use(self, victim)))
-            .filter(|victim| {
-                state.yields_to_class(&victim.spec, &job.spec) || is_owed && owes(victim).is_some()
-            })
-            .take(MAX_BORROWERS)
-            .collect()
+        (candidates
+            .filter(|victim| !self.decided.contains(&victim.id) && is_relevant(self, victim)))
+        .filter(|victim| {
+            state.yields_to_class(&victim.spec, &job.spec)
+                || has_quota && try_reclaim(victim).is_some()
+        })
+        .take(MAX_VICTIM_CANDIDATES)
+        .collect()
     }
 
-    fn find_candidates(&mut self, with_borrowers: bool) {
+    fn cache_victim_candidates(&mut self, with_borrowers: bool) {
         let (view, state) = (self.view, &self.view.state);
         let ranked = |ids: &mut dyn Iterator<Item = &berth_types::JobId>| {
             let jobs = ids.filter_map(|id| state.job(*id)).map(AsRef::as_ref);
@@ -311,7 +344,7 @@ impl<'a> Round<'a> {
             jobs.sort_by_cached_key(|job| {
                 (
                     job.spec.runs_once(),
-                    state.class_of(&job.spec),
+                    state.priority_class(&job.spec),
                     job.spec.has_disruption_budget(),
                     lost_gpu_ms(job, view),
                     job.id,
@@ -322,15 +355,15 @@ impl<'a> Round<'a> {
         (self.team_memo.preemptible)
             .get_or_insert_with(|| ranked(&mut self.index.preemptible(state).iter()));
         if with_borrowers && self.team_memo.borrowers.is_none() {
-            // The jobs of a team with teams below it can be in the way of their quotas.
-            let beyond = state.teams.charges.iter().filter(|(_, charge)| {
+            // A parent team's own jobs can occupy the quotas of its children.
+            let over_quota = state.teams.charges.iter().filter(|(_, charge)| {
                 charge.firm.milligpu > 0
                     && state.teams.tree.get(charge.team).is_none_or(|team| {
                         !team.children.is_empty()
-                            || borrows(team, &state.teams.record(team.id).firm, &charge.firm)
+                            || is_over_quota(team, &state.teams.record(team.id).firm, &charge.firm)
                     })
             });
-            self.team_memo.borrowers = Some(ranked(&mut beyond.map(|(id, _)| id)));
+            self.team_memo.borrowers = Some(ranked(&mut over_quota.map(|(id, _)| id)));
         }
     }
 }

@@ -1,43 +1,43 @@
-//! A team's usage for its weight, which orders it among its siblings.
+//! Computes a team's usage per weight, which ranks it among its siblings.
 
-use berth_state::teams::{Scope, TeamNode};
-use berth_state::{COUNTED_MS, Job};
-use berth_types::{Resource, TeamId};
+use berth_state::teams::{LimitScope, TeamNode};
+use berth_state::{Job, USAGE_WINDOW_MS};
+use berth_types::{TeamId, TrackedResource};
 
-use super::Teams;
+use super::TeamAccounts;
 use super::models::UsableModels;
 
-/// How much more the past average counts than the current allocation. A team of large jobs is below its share while it waits for nodes,
-/// and makes up this many parts of that for each part that it loses.
+/// Weight of past average usage relative to the current allocation. A team of large jobs falls below its share while it
+/// waits for nodes, and recovers this many parts of the deficit for each part that it loses.
 const PAST_WEIGHT: u128 = 8;
-/// A past usage counts as lower if it is so by one part in so many.
-const TOLERANCE: u128 = 100;
+/// Past usage counts as lower only if it is lower by more than one part in this many.
+const TOLERANCE_DIVISOR: u128 = 100;
 
-/// The first job of a lane whose turn has passed without a start.
+/// The first job of a team queue that was examined but did not start.
 #[derive(Clone, Debug)]
-pub(crate) struct Passed<'a> {
+pub(crate) struct SkippedHead<'a> {
     pub(crate) job: &'a Job,
     pub(crate) models: UsableModels<'a>,
-    /// What it and the equal jobs behind it ask for.
+    /// The total demand of the job's request group.
     pub(crate) milligpu: u64,
 }
 
-/// GPU usage, in the unit of [`Queue::had`](berth_state::Queue::had) times a constant.
+/// GPU usage, in the unit of [`Queue::usage`](berth_state::Queue::usage) times a constant.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Served {
+pub(crate) struct FairShareUsage {
     /// The past average.
     pub(crate) past: u128,
-    /// The weighted sum of that and the current allocation.
+    /// The weighted sum of the past average and the current allocation.
     pub(crate) total: u128,
 }
 
-impl Served {
-    /// True if it is lower by both measures.
-    pub(crate) fn is_behind(self, other: Self) -> bool {
-        self.total < other.total && self.past + self.past / TOLERANCE < other.past
+impl FairShareUsage {
+    /// True if both the past and the total usage are lower.
+    pub(crate) fn is_lower_than(self, other: Self) -> bool {
+        self.total < other.total && self.past + self.past / TOLERANCE_DIVISOR < other.past
     }
 
-    fn without(self, part: Self) -> Self {
+    fn saturating_sub(self, part: Self) -> Self {
         Self {
             past: self.past.saturating_sub(part.past),
             total: self.total.saturating_sub(part.total),
@@ -45,107 +45,112 @@ impl Served {
     }
 }
 
-fn weight(team: &TeamNode, models: &UsableModels<'_>) -> u128 {
-    let of_model = Resource::each(&team.model_weights)
-        .find(|(resource, _)| Some(*resource) == models.weighted.map(Resource::Model));
-    of_model
+fn team_weight(team: &TeamNode, models: &UsableModels<'_>) -> u128 {
+    let model_weight = TrackedResource::entries(&team.model_weights)
+        .find(|(resource, _)| Some(*resource) == models.weighted.map(TrackedResource::Model));
+    model_weight
         .map_or(team.weight.into(), |(_, weight)| weight)
         .max(1)
         .into()
 }
 
-impl Teams<'_> {
-    /// Of one model, or of all. Jobs without GPUs count a little.
-    fn usage_of(&self, team: TeamId, model: Option<&str>) -> Served {
-        let (record, held) = (
+impl TeamAccounts<'_> {
+    /// Returns a team's usage of one GPU model, or of all if `model` is `None`. Jobs without GPUs count slightly.
+    fn model_usage(&self, team: TeamId, model: Option<&str>) -> FairShareUsage {
+        let (record, allocated) = (
             self.state.teams.record(team),
-            self.room.held(&Scope::Team(team)),
+            self.headroom.allocated(&LimitScope::Team(team)),
         );
-        let now = match model.map(Resource::Model) {
-            Some(model) => held.get(model).saturating_sub(record.leaving.get(model)),
-            None => (held.milligpu + held.jobs)
-                .saturating_sub(record.lent_milligpu + record.leaving.milligpu),
+        let current = match model.map(TrackedResource::Model) {
+            Some(model) => allocated
+                .get(model)
+                .saturating_sub(record.leaving.get(model)),
+            None => (allocated.milligpu + allocated.jobs)
+                .saturating_sub(record.borrowed_milligpu + record.leaving.milligpu),
         };
-        let past = u128::from(record.had_by(model, self.now_ms));
-        Served {
+        let past = u128::from(record.usage_at(model, self.now_ms));
+        FairShareUsage {
             past: past << 20,
-            total: (PAST_WEIGHT * past + u128::from(now) * u128::from(COUNTED_MS)) << 20,
+            total: (PAST_WEIGHT * past + u128::from(current) * u128::from(USAGE_WINDOW_MS)) << 20,
         }
     }
 
-    /// What counts for a job. A model with weights of its own counts only for jobs that can use it.
-    fn usage(&self, team: TeamId, models: &UsableModels<'_>) -> Served {
+    /// Returns the usage that ranks a job. A model with its own weights counts only for jobs that can use it.
+    fn usage(&self, team: TeamId, models: &UsableModels<'_>) -> FairShareUsage {
         let weighted = self.state.teams.tree.weighted_models.iter();
         weighted
-            .filter(|model| models.weighted.is_none() && !models.all.contains(&model.as_str()))
-            .map(|model| self.usage_of(team, Some(model)))
-            .fold(self.usage_of(team, models.weighted), Served::without)
+            .filter(|model| models.weighted.is_none() && !models.names.contains(&model.as_str()))
+            .map(|model| self.model_usage(team, Some(model)))
+            .fold(
+                self.model_usage(team, models.weighted),
+                FairShareUsage::saturating_sub,
+            )
     }
 
-    /// Among siblings, the least goes first.
-    fn served(&self, team: &TeamNode, models: &UsableModels<'_>) -> Served {
-        let (usage, weight) = (self.usage(team.id, models), weight(team, models));
-        Served {
+    /// Returns a team's usage divided by its weight. Among siblings, the lowest goes first.
+    fn weighted_usage(&self, team: &TeamNode, models: &UsableModels<'_>) -> FairShareUsage {
+        let (usage, weight) = (self.usage(team.id, models), team_weight(team, models));
+        FairShareUsage {
             past: usage.past / weight,
             total: usage.total / weight,
         }
     }
 
-    /// The same for the jobs of a team itself, which compete with the teams below it at a weight of 1.
-    pub(crate) fn served_itself(&self, team: TeamId, models: &UsableModels<'_>) -> Served {
+    /// Returns the usage of a team's own jobs, which compete with its child teams at a weight of 1.
+    pub(crate) fn direct_usage(&self, team: TeamId, models: &UsableModels<'_>) -> FairShareUsage {
         let tree = &self.state.teams.tree;
         let children = tree.get(team).map_or(&[][..], |team| &team.children);
         if tree.ids.is_empty() || children.is_empty() && team != TeamId::ROOT {
-            return Served::default();
+            return FairShareUsage::default();
         }
         (children.iter().map(|child| self.usage(*child, models)))
-            .fold(self.usage(team, models), Served::without)
+            .fold(self.usage(team, models), FairShareUsage::saturating_sub)
     }
 
-    /// What `level` has had for its weight when the turn comes to a job of `team`, at or below it. What other teams there are owed and
-    /// could not take counts too, or `team` would use up their part of the level's share.
+    /// Returns the usage per weight of `level` for a job of `team`, which is `level` or a descendant. The unmet
+    /// entitlement of its other descendants is included, or `team` would use up their part of the level's share.
     pub(crate) fn rank(
         &self,
         level: &TeamNode,
         team: TeamId,
         models: &UsableModels<'_>,
-        passed: &[Passed<'_>],
+        skipped: &[SkippedHead<'_>],
     ) -> u128 {
-        let passed = if level.children.is_empty() {
+        let skipped = if level.children.is_empty() {
             &[]
         } else {
-            passed
+            skipped
         };
-        let owed = passed.iter().filter_map(|passed| {
-            let other = passed.job.spec.team();
-            self.state.teams.tree.lineage(other).find(|above| {
-                above.id == level.id && models.classes & !passed.models.classes == 0
+        let unmet = skipped.iter().filter_map(|skipped| {
+            let other = skipped.job.spec.team();
+            self.state.teams.tree.lineage(other).find(|ancestor| {
+                ancestor.id == level.id && models.class_bits & !skipped.models.class_bits == 0
             })?;
             let (behind, ahead) = (
-                self.served_beside(other, team, models),
-                self.served_beside(team, other, models),
+                self.usage_against(other, team, models),
+                self.usage_against(team, other, models),
             );
-            let weight = super::branch(self.state, other, team)
+            let weight = super::diverging_ancestors(self.state, other, team)
                 .last()
-                .map_or(1, |rival| weight(rival, models));
-            let demand = (u128::from(passed.milligpu) * u128::from(COUNTED_MS)) << 20;
+                .map_or(1, |sibling| team_weight(sibling, models));
+            let demand = (u128::from(skipped.milligpu) * u128::from(USAGE_WINDOW_MS)) << 20;
             behind
-                .is_behind(ahead)
+                .is_lower_than(ahead)
                 .then(|| demand.min((ahead.total - behind.total).saturating_mul(weight)))
         });
-        (self.usage(level.id, models).total + owed.sum::<u128>()) / weight(level, models)
+        (self.usage(level.id, models).total + unmet.sum::<u128>()) / team_weight(level, models)
     }
 
-    /// A team's usage for its weight at the level where its jobs compete with those of `other`.
-    pub(crate) fn served_beside(
+    /// Returns a team's usage per weight at the level where it competes with `other`.
+    pub(crate) fn usage_against(
         &self,
         team: TeamId,
         other: TeamId,
         models: &UsableModels<'_>,
-    ) -> Served {
-        match super::branch(self.state, team, other).last() {
-            Some(level) => self.served(level, models),
-            None => self.served_itself(team, models),
+    ) -> FairShareUsage {
+        match super::diverging_ancestors(self.state, team, other).last() {
+            Some(level) => self.weighted_usage(level, models),
+            None => self.direct_usage(team, models),
         }
     }
 }

@@ -1,199 +1,213 @@
-//! What a round need not look at.
+//! Tests that rounds skip jobs and nodes that cannot affect the plan.
 
 use std::sync::Arc;
 
-use berth_planner::{Backfill, Plan, PlanLimits, Planner, Proposal, Rest};
+use berth_planner::{BackfillMode, Plan, PlanLimits, Planner, Proposal, RemainingJobs};
 use berth_state::Command;
-use berth_types::{Booking, JobId, JobSpec, Window};
+use berth_types::{JobAccounting, JobId, JobSpec, NodeReservation};
 
-use crate::lab::{Lab, job, node};
+use crate::lab::{TestCluster, job, node};
 
-fn round(lab: &mut Lab, planner: &mut Planner, backfill: Backfill) -> Plan {
+fn run_round(cluster: &mut TestCluster, planner: &mut Planner, backfill: BackfillMode) -> Plan {
     let proposal = Proposal {
-        rest: Rest::InTurn,
+        remaining: RemainingJobs::InQueueOrder,
         backfill,
         ..Proposal::default()
     };
     let plan = planner.plan(
-        &lab.view(),
+        &cluster.view(),
         &proposal,
         &PlanLimits {
             explain: false,
             ..PlanLimits::default()
         },
     );
-    lab.carry_out(&plan);
+    cluster.apply_plan(&plan);
     plan
 }
 
 #[test]
-fn a_request_sleeps_until_a_node_has_room_for_it() {
-    let (mut lab, mut planner) = (Lab::new(), Planner::new().audited(true));
+fn blocked_request_is_not_searched_until_node_frees_up() {
+    let (mut cluster, mut planner) = (TestCluster::new(), Planner::new().audited(true));
     let mut all_cpus = job(1, 0);
     all_cpus.groups[0].resources.millicpu = node("any", 0, "").millicpu;
     for number in 0..50 {
-        lab.add_node(node(&format!("n{number}"), 0, ""));
-        lab.submit(all_cpus.clone()).unwrap();
+        cluster.add_node(node(&format!("n{number}"), 0, ""));
+        cluster.submit(all_cpus.clone()).unwrap();
     }
     assert_eq!(
-        round(&mut lab, &mut planner, Backfill::Greedy).stats.starts,
+        run_round(&mut cluster, &mut planner, BackfillMode::Greedy)
+            .stats
+            .starts,
         50
     );
-    let waiting = lab.submit(all_cpus).unwrap();
+    let waiting = cluster.submit(all_cpus).unwrap();
     assert!(
-        round(&mut lab, &mut planner, Backfill::Greedy)
+        run_round(&mut cluster, &mut planner, BackfillMode::Greedy)
             .stats
             .node_checks
             >= 50
     );
     assert_eq!(
-        round(&mut lab, &mut planner, Backfill::Greedy)
+        run_round(&mut cluster, &mut planner, BackfillMode::Greedy)
             .stats
             .node_checks,
         0
     );
-    lab.end(JobId(17), 0);
+    cluster.report_exit(JobId(17), 0);
     assert_eq!(
-        round(&mut lab, &mut planner, Backfill::Greedy).bundles[0].starts[0].job,
+        run_round(&mut cluster, &mut planner, BackfillMode::Greedy).bundles[0].starts[0].job,
         waiting
     );
 }
 
 #[test]
-fn backfill_skips_a_line_until_it_has_a_job_that_is_short_enough() {
-    let (mut lab, mut planner) = (Lab::new(), Planner::new().audited(true));
-    let limited = |minutes: u64| JobSpec {
+fn backfill_skips_request_group_until_it_has_short_job() {
+    let (mut cluster, mut planner) = (TestCluster::new(), Planner::new().audited(true));
+    let with_time_limit = |minutes: u64| JobSpec {
         time_limit_ms: minutes * 60_000,
         ..job(1, 1_000)
     };
-    lab.add_node(node("n1", 2, "a100"));
-    for spec in [limited(60), job(2, 1_000)]
+    cluster.add_node(node("n1", 2, "a100"));
+    for spec in [with_time_limit(60), job(2, 1_000)]
         .into_iter()
-        .chain(vec![limited(120); 200])
+        .chain(vec![with_time_limit(120); 200])
     {
-        lab.submit(spec).unwrap();
+        cluster.submit(spec).unwrap();
     }
-    round(&mut lab, &mut planner, Backfill::BehindReservation);
-    let stats = round(&mut lab, &mut planner, Backfill::BehindReservation).stats;
-    assert_eq!((stats.starts, stats.looked_at), (0, 2));
-    let short = lab.submit(limited(10)).unwrap();
+    run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation);
+    let stats = run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation).stats;
+    assert_eq!((stats.starts, stats.examined), (0, 2));
+    let short = cluster.submit(with_time_limit(10)).unwrap();
     assert_eq!(
-        round(&mut lab, &mut planner, Backfill::BehindReservation).bundles[0].starts[0].job,
+        run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation).bundles[0].starts[0]
+            .job,
         short
     );
 }
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Two nodes with one GPU each, and 200 such jobs.
-fn pile(change: impl Fn(&mut JobSpec, u64)) -> (Lab, Planner) {
-    let mut lab = Lab::new();
-    lab.add_node(node("n1", 1, "a100"));
-    lab.add_node(node("n2", 1, "a100"));
+/// Returns a cluster of two single-GPU nodes with 200 pending single-GPU jobs, each modified by `edit`.
+fn cluster_with_backlog(edit: impl Fn(&mut JobSpec, u64)) -> (TestCluster, Planner) {
+    let mut cluster = TestCluster::new();
+    cluster.add_node(node("n1", 1, "a100"));
+    cluster.add_node(node("n2", 1, "a100"));
     for _ in 0..200 {
         let mut spec = job(1, 1_000);
-        change(&mut spec, lab.now_ms);
-        lab.submit(spec).expect("a valid job");
+        edit(&mut spec, cluster.now_ms);
+        cluster.submit(spec).expect("a valid job");
     }
-    (lab, Planner::new().audited(true))
+    (cluster, Planner::new().audited(true))
 }
 
-fn reserve(lab: &mut Lab, nodes: &[&str]) {
-    lab.commit(Command::SetWindow(Arc::new(Window {
+fn reserve_nodes(cluster: &mut TestCluster, nodes: &[&str]) {
+    cluster.commit(Command::SetWindow(Arc::new(NodeReservation {
         name: "course".into(),
-        from_ms: lab.now_ms + HOUR_MS,
-        until_ms: lab.now_ms + 2 * HOUR_MS,
+        from_ms: cluster.now_ms + HOUR_MS,
+        until_ms: cluster.now_ms + 2 * HOUR_MS,
         nodes: nodes.iter().map(ToString::to_string).collect(),
         users: vec![job(1, 0).user],
-        ..Window::default()
+        ..NodeReservation::default()
     })));
 }
 
-/// The jobs that start, and how many were looked at.
-fn starts(lab: &mut Lab, planner: &mut Planner) -> (Vec<u64>, usize) {
-    let plan = round(lab, planner, Backfill::BehindReservation);
+/// Runs a round. Returns the ids of the started jobs and the number of jobs examined.
+fn started_and_examined(cluster: &mut TestCluster, planner: &mut Planner) -> (Vec<u64>, usize) {
+    let plan = run_round(cluster, planner, BackfillMode::BehindReservation);
     let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
     (
         starts.map(|start| start.job.0).collect(),
-        plan.stats.looked_at,
+        plan.stats.examined,
     )
 }
 
 #[test]
-fn jobs_cost_nothing_before_their_begin_time_and_are_one_line_after_it() {
-    let (mut lab, mut planner) = pile(|spec, now_ms| spec.starts.begin_ms = now_ms + HOUR_MS);
-    lab.submit(job(1, 1_000)).unwrap();
-    assert_eq!(starts(&mut lab, &mut planner), (vec![201], 1));
-    let wake_ms = round(&mut lab, &mut planner, Backfill::Greedy).wake_ms;
-    lab.now_ms += HOUR_MS;
-    assert_eq!(wake_ms, Some(lab.now_ms));
-    assert_eq!(starts(&mut lab, &mut planner), (vec![1], 2));
+fn delayed_jobs_are_ignored_until_begin_time_then_form_one_group() {
+    let (mut cluster, mut planner) =
+        cluster_with_backlog(|spec, now_ms| spec.starts.begin_ms = now_ms + HOUR_MS);
+    cluster.submit(job(1, 1_000)).unwrap();
+    assert_eq!(
+        started_and_examined(&mut cluster, &mut planner),
+        (vec![201], 1)
+    );
+    let wake_ms = run_round(&mut cluster, &mut planner, BackfillMode::Greedy).wake_ms;
+    cluster.now_ms += HOUR_MS;
+    assert_eq!(wake_ms, Some(cluster.now_ms));
+    assert_eq!(
+        started_and_examined(&mut cluster, &mut planner),
+        (vec![1], 2)
+    );
 }
 
 #[test]
-fn a_line_that_does_not_fit_beside_a_reservation_is_skipped_until_it_has_a_short_job() {
+fn group_blocked_by_reservation_is_skipped_until_it_has_short_job() {
     for (nodes, expected) in [(&["n1"][..], (vec![1], 2)), (&[], (vec![], 1))] {
-        let (mut lab, mut planner) = pile(|_, _| {});
-        reserve(&mut lab, nodes);
-        assert_eq!(starts(&mut lab, &mut planner), expected);
-        lab.submit(JobSpec {
-            time_limit_ms: HOUR_MS,
-            ..job(1, 1_000)
-        })
-        .unwrap();
-        let plan = round(&mut lab, &mut planner, Backfill::Greedy);
+        let (mut cluster, mut planner) = cluster_with_backlog(|_, _| {});
+        reserve_nodes(&mut cluster, nodes);
+        assert_eq!(started_and_examined(&mut cluster, &mut planner), expected);
+        cluster
+            .submit(JobSpec {
+                time_limit_ms: HOUR_MS,
+                ..job(1, 1_000)
+            })
+            .unwrap();
+        let plan = run_round(&mut cluster, &mut planner, BackfillMode::Greedy);
         assert_eq!(plan.bundles[0].starts[0].job, JobId(201));
     }
 }
 
 #[test]
-fn jobs_that_wait_for_their_reservation_are_a_line_of_their_own() {
-    let (mut lab, mut planner) = pile(|spec, _| {
-        spec.booking = Some(Arc::new(Booking {
+fn jobs_awaiting_their_reservation_form_separate_group() {
+    let (mut cluster, mut planner) = cluster_with_backlog(|spec, _| {
+        spec.accounting = Some(Arc::new(JobAccounting {
             reservation: "course".into(),
-            ..Booking::default()
+            ..JobAccounting::default()
         }));
     });
-    reserve(&mut lab, &["n1"]);
-    lab.submit(job(1, 1_000)).unwrap();
-    assert_eq!(starts(&mut lab, &mut planner), (vec![201], 2));
+    reserve_nodes(&mut cluster, &["n1"]);
+    cluster.submit(job(1, 1_000)).unwrap();
+    assert_eq!(
+        started_and_examined(&mut cluster, &mut planner),
+        (vec![201], 2)
+    );
 }
 
 #[test]
-fn a_job_starts_behind_any_number_of_requests_that_differ_in_memory() {
+fn job_starts_behind_any_number_of_requests_differing_in_memory() {
     let checks = |requests: u64| {
-        let mut lab = Lab::new();
+        let mut cluster = TestCluster::new();
         let with_memory = |mem_bytes| {
             let mut spec = job(1, 0);
             spec.groups[0].resources.mem_bytes = mem_bytes;
             spec
         };
-        let most = node("any", 0, "").mem_bytes - (1 << 20);
+        let max_mem = node("any", 0, "").mem_bytes - (1 << 20);
         for number in 0..20 {
-            lab.add_node(node(&format!("n{number}"), 0, ""));
-            lab.submit(with_memory(most)).unwrap();
+            cluster.add_node(node(&format!("n{number}"), 0, ""));
+            cluster.submit(with_memory(max_mem)).unwrap();
         }
-        round(&mut lab, &mut Planner::new(), Backfill::Greedy);
+        run_round(&mut cluster, &mut Planner::new(), BackfillMode::Greedy);
         for number in 0..requests {
-            lab.submit(with_memory(most - number)).unwrap();
+            cluster.submit(with_memory(max_mem - number)).unwrap();
         }
         let proposal = Proposal {
-            rest: Rest::InTurn,
-            backfill: Backfill::Greedy,
+            remaining: RemainingJobs::InQueueOrder,
+            backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
         let limits = PlanLimits {
             explain: false,
-            max_looked_at: 10,
+            max_examined: 10,
             max_node_checks: 10,
             ..PlanLimits::default()
         };
-        let checks = berth_planner::plan(&lab.view(), &proposal, &limits)
+        let checks = berth_planner::plan(&cluster.view(), &proposal, &limits)
             .stats
             .node_checks;
-        let small = lab.submit(with_memory(1 << 20)).unwrap();
+        let small = cluster.submit(with_memory(1 << 20)).unwrap();
         assert_eq!(
-            berth_planner::plan(&lab.view(), &proposal, &limits).bundles[0].starts[0].job,
+            berth_planner::plan(&cluster.view(), &proposal, &limits).bundles[0].starts[0].job,
             small
         );
         checks

@@ -1,34 +1,34 @@
-//! A job that fits an idle cluster, by an independent count that tries everything, is placed on it; `why` and the check
-//! at submission say the same.
+//! Checks placement on an idle cluster against a brute-force search. `berth why` and the check at submission must agree
+//! with it.
 
 use std::collections::BTreeSet;
 
-use berth_planner::policy::Backfill;
-use berth_planner::why;
+use berth_planner::explain_job;
+use berth_planner::policy::BackfillMode;
 use berth_state::query::can_ever_fit;
 use berth_types::{GroupSpec, JobSpec, NodeSpec};
 use proptest::prelude::*;
 
-use crate::lab::{self, Lab};
+use crate::lab::{self, TestCluster};
 
 const MODELS: [&str; 2] = ["a100", "h100"];
 
-/// What is free: by node, thousandths by GPU, then CPUs.
-type Free = Vec<(Vec<u32>, u32)>;
+/// For each node, the free milli-GPUs per GPU and the free milli-CPUs.
+type FreeByNode = Vec<(Vec<u32>, u32)>;
 
-/// Tries every place for every worker, one after the other; what failed before is not tried again.
-struct Everything<'a> {
+/// Tries every placement of every worker, memoising failed states.
+struct BruteForceSearch<'a> {
     nodes: &'a [NodeSpec],
     workers: Vec<&'a GroupSpec>,
-    failed: BTreeSet<(usize, Free)>,
+    failed: BTreeSet<(usize, FreeByNode)>,
 }
 
-impl Everything<'_> {
-    fn fits(&mut self, at: usize, free: &Free) -> bool {
-        let Some(group) = self.workers.get(at).copied() else {
+impl BruteForceSearch<'_> {
+    fn fits(&mut self, worker: usize, free: &FreeByNode) -> bool {
+        let Some(group) = self.workers.get(worker).copied() else {
             return true;
         };
-        if self.failed.contains(&(at, free.clone())) {
+        if self.failed.contains(&(worker, free.clone())) {
             return false;
         }
         for node in 0..free.len() {
@@ -37,32 +37,32 @@ impl Everything<'_> {
                 continue;
             }
             for gpus in self.gpu_sets(node, group, &free[node].0) {
-                let mut left = free.clone();
-                left[node].1 -= cpus;
+                let mut remaining = free.clone();
+                remaining[node].1 -= cpus;
                 for gpu in gpus {
-                    left[node].0[gpu] -= group.resources.milligpu.min(1_000);
+                    remaining[node].0[gpu] -= group.resources.milligpu.min(1_000);
                 }
-                if self.fits(at + 1, &left) {
+                if self.fits(worker + 1, &remaining) {
                     return true;
                 }
             }
         }
-        self.failed.insert((at, free.clone()));
+        self.failed.insert((worker, free.clone()));
         false
     }
 
     fn gpu_sets(&self, node: usize, group: &GroupSpec, free: &[u32]) -> Vec<Vec<usize>> {
-        let r = &group.resources;
-        let count = r.milligpu.div_ceil(1_000) as usize;
-        let suits = |gpu: usize| {
+        let resources = &group.resources;
+        let count = resources.milligpu.div_ceil(1_000) as usize;
+        let is_usable = |gpu: usize| {
             let model = &self.nodes[node].gpus[gpu].model;
-            free[gpu] >= r.milligpu.min(1_000)
-                && (r.gpu_types.is_empty() || r.gpu_types.contains(model))
+            free[gpu] >= resources.milligpu.min(1_000)
+                && (resources.gpu_types.is_empty() || resources.gpu_types.contains(model))
         };
         let bits = |set: usize| (0..free.len()).filter(move |gpu| set & (1 << gpu) != 0);
         let sets = (0..1usize << free.len()).filter(|set| set.count_ones() as usize == count);
         sets.map(|set| bits(set).collect::<Vec<usize>>())
-            .filter(|set| set.iter().all(|&gpu| suits(gpu)))
+            .filter(|set| set.iter().all(|&gpu| is_usable(gpu)))
             .collect()
     }
 }
@@ -73,30 +73,30 @@ fn fits_idle(nodes: &[NodeSpec], job: &JobSpec) -> bool {
     let free = nodes
         .iter()
         .map(|node| (vec![1_000; node.gpus.len()], node.millicpu));
-    let free: Free = free.collect();
-    let mut everything = Everything {
+    let free: FreeByNode = free.collect();
+    let mut search = BruteForceSearch {
         nodes,
         workers: workers.collect(),
         failed: BTreeSet::new(),
     };
-    everything.fits(0, &free)
+    search.fits(0, &free)
 }
 
-fn nodes(drawn: &[(Vec<bool>, u32)]) -> Vec<NodeSpec> {
-    let nodes = drawn.iter().enumerate().map(|(index, (models, cpus))| {
+fn node_specs(params: &[(Vec<bool>, u32)]) -> Vec<NodeSpec> {
+    let nodes = params.iter().enumerate().map(|(index, (models, cpus))| {
         let gpus = u16::try_from(models.len()).expect("few");
         let mut spec = lab::node(&format!("n{index}"), gpus, MODELS[0]);
         spec.millicpu = 1_000 * cpus;
-        for (gpu, &other) in spec.gpus.iter_mut().zip(models) {
-            gpu.model = MODELS[usize::from(other)].to_owned();
+        for (gpu, &is_h100) in spec.gpus.iter_mut().zip(models) {
+            gpu.model = MODELS[usize::from(is_h100)].to_owned();
         }
         spec
     });
     nodes.collect()
 }
 
-fn job(drawn: &[(u32, u32, u32, u8)]) -> JobSpec {
-    let groups = drawn.iter().enumerate();
+fn job_spec(params: &[(u32, u32, u32, u8)]) -> JobSpec {
+    let groups = params.iter().enumerate();
     let groups = groups.map(|(index, &(workers, milligpu, cpus, kind))| {
         let mut group = lab::group(workers, milligpu);
         group.name = format!("g{index}");
@@ -112,7 +112,7 @@ fn job(drawn: &[(u32, u32, u32, u8)]) -> JobSpec {
     }
 }
 
-fn drawn_node() -> impl Strategy<Value = (Vec<bool>, u32)> {
+fn arb_node() -> impl Strategy<Value = (Vec<bool>, u32)> {
     let gpus = prop_oneof![
         3 => (0usize..5, any::<bool>()).prop_map(|(count, model)| vec![model; count]),
         1 => prop::collection::vec(any::<bool>(), 0..5),
@@ -120,7 +120,7 @@ fn drawn_node() -> impl Strategy<Value = (Vec<bool>, u32)> {
     (gpus, 1u32..9)
 }
 
-fn drawn_group() -> impl Strategy<Value = (u32, u32, u32, u8)> {
+fn arb_group() -> impl Strategy<Value = (u32, u32, u32, u8)> {
     let milligpu = prop::sample::select(vec![0, 250, 400, 500, 600, 700, 1_000, 1_000, 2_000]);
     (1u32..5, milligpu, 0u32..4, 0u8..5)
 }
@@ -129,24 +129,24 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_fits_an_idle_cluster_is_placed_on_it(
-        cluster in prop::collection::vec(drawn_node(), 1..4),
-        groups in prop::collection::vec(drawn_group(), 1..4),
+    fn job_is_placed_exactly_if_it_fits_idle_cluster(
+        node_params in prop::collection::vec(arb_node(), 1..4),
+        groups in prop::collection::vec(arb_group(), 1..4),
     ) {
-        let (nodes, spec) = (nodes(&cluster), job(&groups));
-        let mut lab = Lab::new();
-        nodes.iter().for_each(|node| lab.add_node(node.clone()));
+        let (nodes, spec) = (node_specs(&node_params), job_spec(&groups));
+        let mut cluster = TestCluster::new();
+        nodes.iter().for_each(|node| cluster.add_node(node.clone()));
         let fits = fits_idle(&nodes, &spec);
-        let accepted = can_ever_fit(&lab.state, &spec).is_ok();
+        let accepted = can_ever_fit(&cluster.state, &spec).is_ok();
         prop_assert!(accepted || !fits, "it fits and is refused");
-        let Ok(id) = lab.submit(spec) else {
+        let Ok(id) = cluster.submit(spec) else {
             return Ok(());
         };
-        let plan = lab.plan(&lab::in_order(&lab.state, Backfill::Strict));
+        let plan = cluster.plan(&lab::propose_all(&cluster.state, BackfillMode::Strict));
         prop_assert_eq!(plan.stats.starts == 1, fits);
-        let job = lab.state.job(id).expect("it is pending");
-        let parts = why(&lab.state, job, plan.waiting.get(&id), lab.now_ms);
-        prop_assert_eq!(parts.reason == "BadConstraints", !fits, "{}", parts.text);
-        lab.carry_out(&plan);
+        let job = cluster.state.job(id).expect("it is pending");
+        let explanation = explain_job(&cluster.state, job, plan.wait_reasons.get(&id), cluster.now_ms);
+        prop_assert_eq!(explanation.reason == "BadConstraints", !fits, "{}", explanation.text);
+        cluster.apply_plan(&plan);
     }
 }

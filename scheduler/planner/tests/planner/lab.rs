@@ -1,20 +1,22 @@
-//! A cluster in a test tube: the real state, `apply` and planner, with agents that do at once what they are told.
+//! An in-memory test cluster: the real state, `apply` and planner, with simulated agents that respond instantly.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::View;
-use berth_planner::estimate::Insights;
-use berth_planner::policy::{Backfill, POOL_LABEL, Pool, Proposal, ProposedBundle, Rest};
+use berth_planner::ClusterSnapshot;
+use berth_planner::estimate::JobEstimates;
+use berth_planner::policy::{
+    BackfillMode, NodePool, POOL_LABEL, Proposal, ProposedBundle, RemainingJobs,
+};
 use berth_planner::{Plan, PlanLimits, Planner, plan};
 use berth_state::Node;
 use berth_state::apply::{CommandResult, apply};
-use berth_state::command::{Bundle, CLUSTER_VERSION, ProposalTag};
+use berth_state::command::{CLUSTER_VERSION, PlanBundle, ProposalTag};
 use berth_state::{Command, LogEntry, State};
 use berth_types::{
-    AttemptPhase, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, Resources,
-    TaskExit, TaskInventory, TaskKey, TaskPhase,
+    AttemptPhase, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, TaskExit,
+    TaskInventory, TaskKey, TaskPhase, WorkerResources,
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
@@ -47,9 +49,9 @@ pub(crate) fn group(workers: u32, milligpu: u32) -> GroupSpec {
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()
@@ -65,8 +67,8 @@ pub(crate) fn job(workers: u32, milligpu: u32) -> JobSpec {
     }
 }
 
-/// All pending jobs in order.
-pub(crate) fn in_order(state: &State, backfill: Backfill) -> Proposal {
+/// Proposes a start for every pending job, in queue order.
+pub(crate) fn propose_all(state: &State, backfill: BackfillMode) -> Proposal {
     let pending = state.pending.iter();
     Proposal {
         bundles: pending.map(|key| ProposedBundle::start(key.job)).collect(),
@@ -75,24 +77,24 @@ pub(crate) fn in_order(state: &State, backfill: Backfill) -> Proposal {
     }
 }
 
-pub(crate) struct Lab {
+pub(crate) struct TestCluster {
     pub(crate) state: State,
     pub(crate) now_ms: u64,
     pub(crate) limits: PlanLimits,
-    /// Pools that can grow; how many nodes they have is the state's to say.
-    pub(crate) pools: Vec<Pool>,
-    submitted: u128,
-    kept: RefCell<Kept>,
+    /// Autoscaled pools. Their node counts are taken from the state.
+    pub(crate) pools: Vec<NodePool>,
+    submission_count: u128,
+    planners: RefCell<CachingPlanners>,
 }
 
-/// Planners that have seen every round so far.
+/// Planners that keep their caches across all rounds.
 #[derive(Default)]
-struct Kept {
+struct CachingPlanners {
     explaining: Planner,
-    brief: Planner,
+    silent: Planner,
 }
 
-impl Lab {
+impl TestCluster {
     pub(crate) fn new() -> Self {
         Self {
             state: State {
@@ -103,8 +105,8 @@ impl Lab {
             now_ms: START_MS,
             limits: PlanLimits::default(),
             pools: Vec::new(),
-            submitted: 0,
-            kept: RefCell::default(),
+            submission_count: 0,
+            planners: RefCell::default(),
         }
     }
 
@@ -132,8 +134,8 @@ impl Lab {
     }
 
     pub(crate) fn submit(&mut self, spec: JobSpec) -> Result<JobId, String> {
-        self.submitted += 1;
-        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | self.submitted;
+        self.submission_count += 1;
+        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | self.submission_count;
         let hash = berth_state::codec::spec_hash(&spec);
         let spec = Arc::new(spec);
         match self.commit(Command::SubmitJob { key, hash, spec }) {
@@ -143,35 +145,38 @@ impl Lab {
         }
     }
 
-    pub(crate) fn view(&self) -> View {
-        View {
+    pub(crate) fn view(&self) -> ClusterSnapshot {
+        ClusterSnapshot {
             round: 1,
             seed: 1,
             now_ms: self.now_ms,
             state: self.state.clone(),
-            insights: Insights::new(),
-            pools: self.pools.iter().map(|pool| self.counted(pool)).collect(),
+            estimates: JobEstimates::new(),
+            pools: self
+                .pools
+                .iter()
+                .map(|pool| self.with_node_count(pool))
+                .collect(),
             telemetry: Default::default(),
         }
     }
 
-    fn counted(&self, pool: &Pool) -> Pool {
-        let label = |node: &Node| node.spec.labels.get(POOL_LABEL) == Some(&pool.name);
-        let nodes = self.state.nodes.values().filter(|node| label(node));
-        Pool {
+    fn with_node_count(&self, pool: &NodePool) -> NodePool {
+        let is_in_pool = |node: &Node| node.spec.labels.get(POOL_LABEL) == Some(&pool.name);
+        let nodes = self.state.nodes.values().filter(|node| is_in_pool(node));
+        NodePool {
             nodes: u32::try_from(nodes.count()).expect("few nodes"),
             ..pool.clone()
         }
     }
 
-    /// A plan by a planner that has seen nothing. One that has seen everything, and one that explains nothing, must
-    /// decide the same.
+    /// Plans without caches, and asserts that caching planners decide the same with and without explanations.
     pub(crate) fn plan(&self, proposal: &Proposal) -> Plan {
         let view = self.view();
         let fresh = plan(&view, proposal, &self.limits);
-        let kept = &mut *self.kept.borrow_mut();
-        let mut explained = kept.explaining.plan(&view, proposal, &self.limits);
-        // Saving these is what it remembers for.
+        let planners = &mut *self.planners.borrow_mut();
+        let mut explained = planners.explaining.plan(&view, proposal, &self.limits);
+        // Caching is meant to save node checks, so that count may differ.
         explained.stats.node_checks = fresh.stats.node_checks;
         assert_eq!(
             explained, fresh,
@@ -181,19 +186,19 @@ impl Lab {
             explain: false,
             ..self.limits.clone()
         };
-        let brief = kept.brief.plan(&view, proposal, &limits);
+        let silent = planners.silent.plan(&view, proposal, &limits);
         assert_eq!(
-            decisions(&brief),
+            decisions(&silent),
             decisions(&fresh),
             "explaining changes decisions"
         );
         fresh
     }
 
-    /// The plan of all pending jobs in order is the same if they are not named one by one, explained or not.
-    pub(crate) fn says_the_same_in_turn(&self, backfill: Backfill, named: &Plan) {
+    /// Asserts that `InQueueOrder` gives the same plan as proposing each pending job, with and without explanations.
+    pub(crate) fn assert_queue_order_matches(&self, backfill: BackfillMode, expected: &Plan) {
         let proposal = Proposal {
-            rest: Rest::InTurn,
+            remaining: RemainingJobs::InQueueOrder,
             backfill,
             ..Proposal::default()
         };
@@ -202,11 +207,11 @@ impl Lab {
                 explain,
                 ..self.limits.clone()
             };
-            let in_turn = plan(&self.view(), &proposal, &limits);
-            assert_eq!(in_turn.bundles.len(), named.bundles.len());
-            for (a, b) in in_turn.bundles.iter().zip(&named.bundles) {
+            let actual = plan(&self.view(), &proposal, &limits);
+            assert_eq!(actual.bundles.len(), expected.bundles.len());
+            for (a, b) in actual.bundles.iter().zip(&expected.bundles) {
                 assert_eq!(a.evictions, b.evictions);
-                let starts = |bundle: &Bundle| -> Vec<_> {
+                let starts = |bundle: &PlanBundle| -> Vec<_> {
                     let starts = bundle.starts.iter();
                     starts
                         .map(|s| (s.job, s.epoch, s.placements.clone(), s.master_port))
@@ -215,13 +220,13 @@ impl Lab {
                 assert_eq!(starts(a), starts(b), "explained: {explain}");
             }
             let jobs = |plan: &Plan| -> Vec<JobId> { plan.rejects.iter().map(|r| r.0).collect() };
-            assert_eq!(jobs(&in_turn), jobs(named));
-            assert_eq!(in_turn.wake_ms, named.wake_ms);
+            assert_eq!(jobs(&actual), jobs(expected));
+            assert_eq!(actual.wake_ms, expected.wake_ms);
         }
     }
 
     /// Commits a plan: every bundle must be accepted, since nothing happened in between.
-    pub(crate) fn carry_out(&mut self, plan: &Plan) {
+    pub(crate) fn apply_plan(&mut self, plan: &Plan) {
         for (job, reason) in &plan.rejects {
             let (job, reason) = (*job, reason.clone());
             assert_eq!(
@@ -229,7 +234,7 @@ impl Lab {
                 CommandResult::Done
             );
         }
-        self.commit(Command::RecordTurns(plan.turns.clone()));
+        self.commit(Command::RecordTurns(plan.fifo_starts.clone()));
         self.commit(Command::OpenBackfillWindows(
             plan.backfill_windows.clone().into_iter().collect(),
         ));
@@ -243,18 +248,17 @@ impl Lab {
         }
     }
 
-    /// Says that all tasks of a job's attempt run.
-    pub(crate) fn run(&mut self, job: JobId) {
+    /// Reports all tasks of a job's attempt as running.
+    pub(crate) fn report_running(&mut self, job: JobId) {
         let since_ms = self.now_ms;
-        self.tell(job, |_| TaskInventory::Running { since_ms });
+        self.report_tasks(job, |_| TaskInventory::Running { since_ms });
     }
 
-    /// Says that a job has completed a checkpoint.
-    pub(crate) fn save(&mut self, job: JobId) {
-        let known = &self.state.jobs[&job];
+    pub(crate) fn report_checkpoint(&mut self, job: JobId) {
+        let current = &self.state.jobs[&job];
         let record = CheckpointRecord {
-            epoch: known.epoch,
-            step: known
+            epoch: current.epoch,
+            step: current
                 .checkpoints
                 .first()
                 .map_or(1, |newest| newest.step + 1),
@@ -273,19 +277,19 @@ impl Lab {
         );
     }
 
-    /// Says that all tasks of a job's attempt ended with this code.
-    pub(crate) fn end(&mut self, job: JobId, code: i32) {
-        self.exit(job, code, false);
+    /// Reports that all tasks of a job's attempt exited with `code`.
+    pub(crate) fn report_exit(&mut self, job: JobId, code: i32) {
+        self.end_tasks(job, code, false);
     }
 
-    /// Says that no task of a job's attempt could start, which is the node's fault.
-    pub(crate) fn fault(&mut self, job: JobId) {
-        self.exit(job, -1, true);
+    /// Reports that no task of a job's attempt could start, through the node's fault.
+    pub(crate) fn report_node_fault(&mut self, job: JobId) {
+        self.end_tasks(job, -1, true);
     }
 
-    fn exit(&mut self, job: JobId, code: i32, node_fault: bool) {
+    fn end_tasks(&mut self, job: JobId, code: i32, node_fault: bool) {
         let at_ms = self.now_ms;
-        self.tell(job, |_| {
+        self.report_tasks(job, |_| {
             TaskInventory::Ended(TaskExit {
                 code,
                 at_ms,
@@ -296,11 +300,11 @@ impl Lab {
         });
     }
 
-    /// Ends the attempts that were asked to stop, after the checkpoint that they were asked for.
-    pub(crate) fn stop_stopping(&mut self) {
+    /// Completes all requested checkpoints, then ends the attempts that are stopping.
+    pub(crate) fn finish_evictions(&mut self) {
         for job in self.state.active.clone() {
-            if self.state.jobs[&job].is_asked_to_save() {
-                self.save(job);
+            if self.state.jobs[&job].is_checkpoint_requested() {
+                self.report_checkpoint(job);
             }
         }
         let stopping: Vec<JobId> = (self.state.active.iter())
@@ -312,11 +316,11 @@ impl Lab {
             .map(|job| job.id)
             .collect();
         for job in stopping {
-            self.end(job, 143);
+            self.report_exit(job, 143);
         }
     }
 
-    pub(crate) fn tell(&mut self, job: JobId, says: impl Fn(Epoch) -> TaskInventory) {
+    pub(crate) fn report_tasks(&mut self, job: JobId, status: impl Fn(Epoch) -> TaskInventory) {
         let record = Arc::clone(self.state.job(job).expect("the job is there"));
         let attempt = record.attempt.as_ref().expect("it is placed");
         for task in &attempt.tasks {
@@ -328,7 +332,7 @@ impl Lab {
                 epoch: attempt.epoch,
                 rank: task.placement.rank,
             };
-            let tasks = vec![(key, says(attempt.epoch))];
+            let tasks = vec![(key, status(attempt.epoch))];
             let node = task.placement.node;
             let result = self.commit(Command::RecordTasks { node, tasks });
             assert_eq!(result, CommandResult::Done);
@@ -336,11 +340,11 @@ impl Lab {
     }
 }
 
-/// What a plan does, without its words, and without how much was looked at for them.
-fn decisions(plan: &Plan) -> (Vec<Bundle>, Vec<JobId>, Option<u64>, [usize; 4]) {
+/// Returns a plan's decisions, without explanations and work counters.
+fn decisions(plan: &Plan) -> (Vec<PlanBundle>, Vec<JobId>, Option<u64>, [usize; 4]) {
     let mut bundles = plan.bundles.clone();
     for start in bundles.iter_mut().flat_map(|bundle| &mut bundle.starts) {
-        start.because.clear();
+        start.reason.clear();
     }
     let rejects = plan.rejects.iter().map(|(job, _)| *job).collect();
     let stats = &plan.stats;

@@ -1,4 +1,4 @@
-//! Tests of the planner: scripts with golden output, laws over random clusters, and bounded waiting.
+//! Tests of the planner: golden scripts, property tests over random clusters, and bounds on waiting time.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // tests read golden files and UPDATE_GOLDEN
 
 mod cost;
@@ -14,7 +14,7 @@ mod scripts;
 mod single_worker;
 mod starvation;
 
-/// Policies are another crate's; its tests run scripts with them.
+/// A stub for the script runner. Policies live in another crate, whose tests reuse the runner with real ones.
 fn policy(name: &str) -> Box<dyn berth_planner::policy::Policy> {
     panic!("this crate has no policy `{name}`")
 }

@@ -1,87 +1,90 @@
-//! Reservations, and the users of one queue.
+//! Tests of node reservations, and of limits and fair share between the users of one queue.
 
 use std::sync::Arc;
 
-use berth_planner::policy::Backfill;
+use berth_planner::policy::BackfillMode;
 use berth_state::Command;
 use berth_state::apply::CommandResult;
-use berth_types::{Booking, JobId, JobSpec, QueueChange, Window};
+use berth_types::{JobAccounting, JobId, JobSpec, NodeReservation, QueueChange};
 
-use crate::lab::{self, Lab};
+use crate::lab::{self, TestCluster};
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn lab_with(change: QueueChange) -> Lab {
-    let mut lab = Lab::new();
-    lab.add_node(lab::node("n1", 4, "a100"));
+fn cluster_with_queue(change: QueueChange) -> TestCluster {
+    let mut cluster = TestCluster::new();
+    cluster.add_node(lab::node("n1", 4, "a100"));
     let name = "default".to_owned();
     assert_eq!(
-        lab.commit(Command::SetQueue { name, change }),
+        cluster.commit(Command::SetQueue { name, change }),
         CommandResult::Done
     );
-    lab
+    cluster
 }
 
-fn submit(lab: &mut Lab, user: &str, change: impl FnOnce(&mut JobSpec)) -> JobId {
+fn submit(cluster: &mut TestCluster, user: &str, edit: impl FnOnce(&mut JobSpec)) -> JobId {
     let mut spec = JobSpec {
         user: user.to_owned(),
         ..lab::job(1, 1_000)
     };
-    change(&mut spec);
-    lab.submit(spec).expect("a sound job")
+    edit(&mut spec);
+    cluster.submit(spec).expect("a sound job")
 }
 
-/// What starts, and when the next round is due.
-fn round(lab: &mut Lab) -> (Vec<JobId>, Option<u64>) {
-    let plan = lab.plan(&lab::in_order(&lab.state, Backfill::BehindReservation));
-    lab.carry_out(&plan);
+/// Runs a round. Returns the started jobs and the time at which the next round is due.
+fn run_round(cluster: &mut TestCluster) -> (Vec<JobId>, Option<u64>) {
+    let plan = cluster.plan(&lab::propose_all(
+        &cluster.state,
+        BackfillMode::BehindReservation,
+    ));
+    cluster.apply_plan(&plan);
     let started = Vec::from_iter(
         plan.bundles
             .iter()
             .flat_map(|bundle| &bundle.starts)
             .map(|start| start.job),
     );
-    started.iter().for_each(|job| lab.run(*job));
+    started.iter().for_each(|job| cluster.report_running(*job));
     (started, plan.wake_ms)
 }
 
 #[test]
-fn only_what_ends_in_time_starts_before_a_reservation_and_only_its_own_jobs_in_it() {
-    let mut lab = lab_with(QueueChange {
+fn reservation_admits_only_its_jobs_and_those_that_end_before_it() {
+    let mut cluster = cluster_with_queue(QueueChange {
         weight: Some(1),
         ..QueueChange::default()
     });
-    let (from_ms, until_ms) = (lab.now_ms + HOUR_MS, lab.now_ms + 2 * HOUR_MS);
-    let window = Window {
+    let (from_ms, until_ms) = (cluster.now_ms + HOUR_MS, cluster.now_ms + 2 * HOUR_MS);
+    let reservation = NodeReservation {
         name: "course".into(),
         from_ms,
         until_ms,
         users: vec!["ada".into()],
-        ..Window::default()
+        ..NodeReservation::default()
     };
     assert_eq!(
-        lab.commit(Command::SetWindow(Arc::new(window))),
+        cluster.commit(Command::SetWindow(Arc::new(reservation))),
         CommandResult::Done
     );
-    let endless = submit(&mut lab, "bob", |_| {});
-    let long = submit(&mut lab, "bob", |spec| spec.time_limit_ms = HOUR_MS + 1);
-    let short = submit(&mut lab, "bob", |spec| spec.time_limit_ms = HOUR_MS / 2);
-    let booking = Booking {
+    let unlimited = submit(&mut cluster, "bob", |_| {});
+    let long = submit(&mut cluster, "bob", |spec| spec.time_limit_ms = HOUR_MS + 1);
+    let short = submit(&mut cluster, "bob", |spec| spec.time_limit_ms = HOUR_MS / 2);
+    let accounting = JobAccounting {
         reservation: "course".into(),
-        ..Booking::default()
+        ..JobAccounting::default()
     };
-    let own = submit(&mut lab, "ada", |spec| {
-        spec.booking = Some(Arc::new(booking))
+    let reserved = submit(&mut cluster, "ada", |spec| {
+        spec.accounting = Some(Arc::new(accounting))
     });
-    assert_eq!(round(&mut lab), (vec![short], Some(from_ms)));
-    lab.now_ms = from_ms;
-    assert_eq!(round(&mut lab), (vec![own], Some(until_ms)));
-    lab.now_ms = until_ms;
-    assert_eq!(round(&mut lab).0, [endless, long]);
+    assert_eq!(run_round(&mut cluster), (vec![short], Some(from_ms)));
+    cluster.now_ms = from_ms;
+    assert_eq!(run_round(&mut cluster), (vec![reserved], Some(until_ms)));
+    cluster.now_ms = until_ms;
+    assert_eq!(run_round(&mut cluster).0, [unlimited, long]);
 }
 
 #[test]
-fn a_user_at_a_limit_holds_up_no_other() {
+fn user_at_limit_does_not_block_other_users() {
     let by_jobs = QueueChange {
         user_limit_jobs: Some(2),
         ..QueueChange::default()
@@ -91,50 +94,53 @@ fn a_user_at_a_limit_holds_up_no_other() {
         ..QueueChange::default()
     };
     for change in [by_jobs, by_gpus] {
-        let mut lab = lab_with(change);
-        let jobs = ["ada", "ada", "ada", "bob"].map(|user| submit(&mut lab, user, |_| {}));
-        assert_eq!(round(&mut lab).0, [jobs[0], jobs[3], jobs[1]]);
-        assert_eq!(round(&mut lab).0, []);
-        lab.end(jobs[0], 0);
-        assert_eq!(round(&mut lab).0, [jobs[2]]);
+        let mut cluster = cluster_with_queue(change);
+        let jobs = ["ada", "ada", "ada", "bob"].map(|user| submit(&mut cluster, user, |_| {}));
+        assert_eq!(run_round(&mut cluster).0, [jobs[0], jobs[3], jobs[1]]);
+        assert_eq!(run_round(&mut cluster).0, []);
+        cluster.report_exit(jobs[0], 0);
+        assert_eq!(run_round(&mut cluster).0, [jobs[2]]);
     }
 }
 
 #[test]
-fn under_fair_share_who_has_had_less_goes_first() {
-    let mut lab = lab_with(QueueChange {
+fn fair_share_starts_user_with_lower_usage_first() {
+    let mut cluster = cluster_with_queue(QueueChange {
         fair_share: Some(true),
         ..QueueChange::default()
     });
-    let whole = |spec: &mut JobSpec| spec.groups[0].resources.milligpu = 4_000;
-    let [first, second] = [(); 2].map(|()| submit(&mut lab, "ada", whole));
-    assert_eq!(round(&mut lab).0, [first]);
-    lab.now_ms += HOUR_MS;
-    let other = submit(&mut lab, "bob", whole);
-    lab.end(first, 0);
-    assert_eq!(round(&mut lab).0, [other]);
-    lab.end(other, 0);
-    assert_eq!(round(&mut lab).0, [second]);
+    let whole_node = |spec: &mut JobSpec| spec.groups[0].resources.milligpu = 4_000;
+    let [first, second] = [(); 2].map(|()| submit(&mut cluster, "ada", whole_node));
+    assert_eq!(run_round(&mut cluster).0, [first]);
+    cluster.now_ms += HOUR_MS;
+    let other = submit(&mut cluster, "bob", whole_node);
+    cluster.report_exit(first, 0);
+    assert_eq!(run_round(&mut cluster).0, [other]);
+    cluster.report_exit(other, 0);
+    assert_eq!(run_round(&mut cluster).0, [second]);
 }
 
 #[test]
-fn a_repeating_reservation_keeps_its_nodes_for_its_next_time() {
-    let mut lab = lab_with(QueueChange::default());
-    let (from_ms, repeat_ms) = (lab.now_ms, 24 * HOUR_MS);
-    let window = Window {
+fn repeating_reservation_protects_its_next_occurrence() {
+    let mut cluster = cluster_with_queue(QueueChange::default());
+    let (from_ms, repeat_ms) = (cluster.now_ms, 24 * HOUR_MS);
+    let reservation = NodeReservation {
         name: "lab".into(),
         from_ms,
         until_ms: from_ms + HOUR_MS,
         repeat_ms,
-        ..Window::default()
+        ..NodeReservation::default()
     };
-    lab.commit(Command::SetWindow(Arc::new(window)));
-    let [_, short] =
-        [23, 22].map(|hours| submit(&mut lab, "bob", |spec| spec.time_limit_ms = hours * HOUR_MS));
-    lab.now_ms += 3 * repeat_ms + 2 * HOUR_MS;
-    lab.commit(Command::RenewWindows);
+    cluster.commit(Command::SetWindow(Arc::new(reservation)));
+    let [_, short] = [23, 22].map(|hours| {
+        submit(&mut cluster, "bob", |spec| {
+            spec.time_limit_ms = hours * HOUR_MS
+        })
+    });
+    cluster.now_ms += 3 * repeat_ms + 2 * HOUR_MS;
+    cluster.commit(Command::RenewWindows);
     assert_eq!(
-        round(&mut lab),
+        run_round(&mut cluster),
         (vec![short], Some(from_ms + 4 * repeat_ms))
     );
 }

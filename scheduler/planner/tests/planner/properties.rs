@@ -1,38 +1,41 @@
-//! Laws over random clusters, queues and happenings: whatever the planner emits is accepted whole by `apply` on the
-//! same state, nothing is over-committed (the lab checks the invariants after each command), equal views give equal
-//! plans, and nothing that fits is left lying.
+//! Property tests over random clusters, queues and events:
+//! - `apply` accepts every plan in full on the same state.
+//! - Nothing is overcommitted; the test cluster checks the invariants after each command.
+//! - Equal snapshots give equal plans.
+//! - No job that fits is left pending.
 
 use std::collections::BTreeMap;
 
 use berth_planner::Plan;
-use berth_planner::policy::{Action, Backfill, Proposal, ProposedBundle};
+use berth_planner::policy::{BackfillMode, PolicyAction, Proposal, ProposedBundle};
 use berth_state::Command;
 use berth_state::{Job, Node, State};
-use berth_types::{Drain, JobId, JobSpec, MILLI, NodeId, QueueChange, Resources, TaskPlacement};
+use berth_types::{
+    JobId, JobSpec, MILLI, NodeDrain, NodeId, QueueChange, TaskPlacement, WorkerResources,
+};
 use proptest::prelude::*;
 
-use crate::lab::{self, GIB, Lab};
+use crate::lab::{self, GIB, TestCluster};
 
-/// Something that happens.
 #[derive(Clone, Debug)]
-enum Happening {
-    Submit(Request),
+enum TestEvent {
+    Submit(SubmitParams),
     Round(u8),
-    /// A bundle of actions: kind, job, workers.
+    /// Proposes one bundle of (kind, job, workers) actions.
     Propose(Vec<(u8, u8, u8)>),
-    End(u8, bool),
-    Stopped,
+    EndJob(u8, bool),
+    FinishEvictions,
     Drain(u8, u8),
-    Lose(u8),
-    /// Rules of a queue: which, quota, weight, limit.
-    Queue(u8, u8, u8, u8),
-    Wait(u16),
+    LoseNode(u8),
+    /// Configures a queue: index, quota, weight and limit.
+    SetQueue(u8, u8, u8, u8),
+    AdvanceClock(u16),
 }
 
 #[derive(Clone, Debug)]
-struct Request {
+struct SubmitParams {
     workers: u8,
-    more: u8,
+    extra_workers: u8,
     milligpu: u32,
     cpus: u8,
     mem_gib: u8,
@@ -40,12 +43,12 @@ struct Request {
     limit: u8,
     expected: u8,
     second_group: bool,
-    now: bool,
+    start_now: bool,
     priority: u8,
     queue: u8,
 }
 
-fn request() -> impl Strategy<Value = Request> {
+fn arb_job() -> impl Strategy<Value = SubmitParams> {
     let milligpu = prop::sample::select(vec![0, 250, 400, 500, 1000, 1000, 2000, 4000]);
     let sizes = (1u8..5, 0u8..4, milligpu, 0u8..12, 0u8..32);
     let rest = (
@@ -57,75 +60,77 @@ fn request() -> impl Strategy<Value = Request> {
         0u8..3,
         0u8..4,
     );
-    (sizes, rest).prop_map(|((workers, more, milligpu, cpus, mem_gib), rest)| {
-        let (kind, limit, expected, second, now, priority, queue) = rest;
-        Request {
-            workers,
-            more,
-            milligpu,
-            cpus,
-            mem_gib,
-            kind,
-            limit,
-            expected,
-            second_group: second && now % 3 == 0,
-            now: now == 0,
-            priority,
-            queue,
-        }
-    })
+    (sizes, rest).prop_map(
+        |((workers, extra_workers, milligpu, cpus, mem_gib), rest)| {
+            let (kind, limit, expected, second, start_now, priority, queue) = rest;
+            SubmitParams {
+                workers,
+                extra_workers,
+                milligpu,
+                cpus,
+                mem_gib,
+                kind,
+                limit,
+                expected,
+                second_group: second && start_now % 3 == 0,
+                start_now: start_now == 0,
+                priority,
+                queue,
+            }
+        },
+    )
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn arb_event() -> impl Strategy<Value = TestEvent> {
     let action = (0u8..5, any::<u8>(), 0u8..6);
     prop_oneof![
-        5 => request().prop_map(Happening::Submit),
-        5 => (0u8..3).prop_map(Happening::Round),
-        3 => prop::collection::vec(action, 1..4).prop_map(Happening::Propose),
-        3 => (any::<u8>(), any::<bool>()).prop_map(|(job, ok)| Happening::End(job, ok)),
-        1 => Just(Happening::Stopped),
-        1 => (any::<u8>(), 0u8..3).prop_map(|(node, how)| Happening::Drain(node, how)),
-        1 => any::<u8>().prop_map(Happening::Lose),
-        1 => (0u8..3, 0u8..6, 0u8..4, 0u8..16).prop_map(|(q, a, b, c)| Happening::Queue(q, a, b, c)),
-        2 => (0u16..20_000).prop_map(Happening::Wait),
+        5 => arb_job().prop_map(TestEvent::Submit),
+        5 => (0u8..3).prop_map(TestEvent::Round),
+        3 => prop::collection::vec(action, 1..4).prop_map(TestEvent::Propose),
+        3 => (any::<u8>(), any::<bool>()).prop_map(|(job, ok)| TestEvent::EndJob(job, ok)),
+        1 => Just(TestEvent::FinishEvictions),
+        1 => (any::<u8>(), 0u8..3).prop_map(|(node, mode)| TestEvent::Drain(node, mode)),
+        1 => any::<u8>().prop_map(TestEvent::LoseNode),
+        1 => (0u8..3, 0u8..6, 0u8..4, 0u8..16).prop_map(|(q, a, b, c)| TestEvent::SetQueue(q, a, b, c)),
+        2 => (0u16..20_000).prop_map(TestEvent::AdvanceClock),
     ]
 }
 
-fn spec(request: &Request) -> JobSpec {
-    let mut spec = lab::job(u32::from(request.workers), request.milligpu);
+fn job_spec(params: &SubmitParams) -> JobSpec {
+    let mut spec = lab::job(u32::from(params.workers), params.milligpu);
     let group = &mut spec.groups[0];
-    group.max_workers += u32::from(request.more);
+    group.max_workers += u32::from(params.extra_workers);
     let resources = &mut group.resources;
-    resources.millicpu = 1_000 * u32::from(request.cpus);
-    resources.mem_bytes = GIB * u64::from(request.mem_gib);
-    match request.kind {
-        0 if request.milligpu > 0 => resources.gpu_types = vec!["H100".to_owned()],
-        1 if request.milligpu > 0 => resources.gpu_mem_bytes = 64 * GIB,
+    resources.millicpu = 1_000 * u32::from(params.cpus);
+    resources.mem_bytes = GIB * u64::from(params.mem_gib);
+    match params.kind {
+        0 if params.milligpu > 0 => resources.gpu_types = vec!["H100".to_owned()],
+        1 if params.milligpu > 0 => resources.gpu_mem_bytes = 64 * GIB,
         2 => {
             group.node_labels.insert("zone".to_owned(), "a".to_owned());
         }
         _ => {}
     }
-    if request.second_group {
+    if params.second_group {
         let mut second = lab::group(1, 0);
         second.name = "second".to_owned();
         second.resources.millicpu = 2_000;
         spec.groups.push(second);
     }
-    spec.time_limit_ms = 5_000 * u64::from(request.limit);
-    spec.expected_ms = 4_000 * u64::from(request.expected);
+    spec.time_limit_ms = 5_000 * u64::from(params.limit);
+    spec.expected_ms = 4_000 * u64::from(params.expected);
     spec.grace_ms = 1_000;
-    spec.start_now = request.now;
-    spec.priority = i32::from(request.priority);
-    spec.queue = QUEUES[usize::from(request.queue)].to_owned();
+    spec.start_now = params.start_now;
+    spec.priority = i32::from(params.priority);
+    spec.queue = QUEUES[usize::from(params.queue)].to_owned();
     spec
 }
 
-/// The last one never has rules.
+/// Queue names. The last one is never configured.
 const QUEUES: [&str; 4] = ["default", "nlp", "vision", "other"];
 
-fn cluster(nodes: &[(u8, u8)]) -> Lab {
-    let mut lab = Lab::new();
+fn build_cluster(nodes: &[(u8, u8)]) -> TestCluster {
+    let mut cluster = TestCluster::new();
     for (index, (gpus, kind)) in nodes.iter().enumerate() {
         let model = if kind % 2 == 0 { "a100" } else { "h100" };
         let mut spec = lab::node(&format!("n{index}"), u16::from(*gpus), model);
@@ -144,56 +149,56 @@ fn cluster(nodes: &[(u8, u8)]) -> Lab {
             let pod = format!("p{}", kind % 2);
             spec.labels.insert("pod".to_owned(), pod);
         }
-        lab.add_node(spec);
+        cluster.add_node(spec);
     }
-    lab
+    cluster
 }
 
-fn pick<T: Copy>(items: &[T], at: u8) -> Option<T> {
-    items.get(usize::from(at) % items.len().max(1)).copied()
+fn pick<T: Copy>(items: &[T], index: u8) -> Option<T> {
+    items.get(usize::from(index) % items.len().max(1)).copied()
 }
 
-fn happen(lab: &mut Lab, what: &Happening) {
-    match what {
-        Happening::Submit(request) => {
-            // A job that can never fit is refused; that is no concern of the planner's.
-            let _ = lab.submit(spec(request));
+fn apply_event(cluster: &mut TestCluster, event: &TestEvent) {
+    match event {
+        TestEvent::Submit(params) => {
+            // A job that can never fit is rejected before it reaches the planner.
+            let _ = cluster.submit(job_spec(params));
         }
-        Happening::Round(backfill) => round(lab, *backfill),
-        Happening::Propose(actions) => propose(lab, actions),
-        Happening::End(job, ok) => {
-            let active: Vec<JobId> = lab.state.active.iter().copied().collect();
+        TestEvent::Round(backfill) => run_round(cluster, *backfill),
+        TestEvent::Propose(actions) => propose(cluster, actions),
+        TestEvent::EndJob(job, ok) => {
+            let active: Vec<JobId> = cluster.state.active.iter().copied().collect();
             if let Some(job) = pick(&active, *job) {
-                lab.end(job, i32::from(!*ok));
+                cluster.report_exit(job, i32::from(!*ok));
             }
         }
-        Happening::Stopped => lab.stop_stopping(),
-        Happening::Drain(node, how) => {
-            let nodes: Vec<NodeId> = lab.state.nodes.keys().copied().collect();
+        TestEvent::FinishEvictions => cluster.finish_evictions(),
+        TestEvent::Drain(node, mode) => {
+            let nodes: Vec<NodeId> = cluster.state.nodes.keys().copied().collect();
             if let Some(node) = pick(&nodes, *node) {
-                let drain = (*how > 0).then(|| Drain {
+                let drain = (*mode > 0).then(|| NodeDrain {
                     reason: String::new(),
-                    evict: *how > 1,
+                    evict: *mode > 1,
                 });
-                lab.commit(Command::SetDrain { node, drain });
+                cluster.commit(Command::SetDrain { node, drain });
             }
         }
-        Happening::Lose(node) => {
-            let nodes: Vec<NodeId> = lab.state.nodes.keys().copied().collect();
+        TestEvent::LoseNode(node) => {
+            let nodes: Vec<NodeId> = cluster.state.nodes.keys().copied().collect();
             let Some(node) = pick(&nodes, *node) else {
                 return;
             };
-            let spec = lab.state.nodes[&node].spec.clone();
+            let spec = cluster.state.nodes[&node].spec.clone();
             let reason = String::new();
-            lab.commit(Command::MarkNodeLost { node, reason });
+            cluster.commit(Command::MarkNodeLost { node, reason });
             if node.0.is_multiple_of(2) {
-                lab.commit(Command::RegisterNode {
+                cluster.commit(Command::RegisterNode {
                     spec,
-                    incarnation: lab.now_ms,
+                    incarnation: cluster.now_ms,
                 });
             }
         }
-        Happening::Queue(queue, quota, weight, limit) => {
+        TestEvent::SetQueue(queue, quota, weight, limit) => {
             let change = QueueChange {
                 quota_milligpu: Some(1_000 * u64::from(*quota)),
                 weight: Some(u32::from(*weight)),
@@ -206,68 +211,72 @@ fn happen(lab: &mut Lab, what: &Happening) {
                 ..Default::default()
             };
             let name = QUEUES[usize::from(*queue)].to_owned();
-            // Some are refused: a weight of 0, a quota above the limit.
-            lab.commit(match *weight == 0 && *limit == 0 {
+            // Some changes are rejected, such as a weight of 0 or a quota above the limit.
+            cluster.commit(match *weight == 0 && *limit == 0 {
                 true => Command::DeleteQueue { name },
                 false => Command::SetQueue { name, change },
             });
         }
-        Happening::Wait(ms) => lab.now_ms += u64::from(*ms),
+        TestEvent::AdvanceClock(ms) => cluster.now_ms += u64::from(*ms),
     }
 }
 
-fn round(lab: &mut Lab, backfill: u8) {
+fn run_round(cluster: &mut TestCluster, backfill: u8) {
     let backfill = match backfill {
-        0 => Backfill::BehindReservation,
-        1 => Backfill::Greedy,
-        _ => Backfill::Strict,
+        0 => BackfillMode::BehindReservation,
+        1 => BackfillMode::Greedy,
+        _ => BackfillMode::Strict,
     };
-    let proposal = lab::in_order(&lab.state, backfill);
-    let plan = lab.plan(&proposal);
-    assert_eq!(plan, lab.plan(&proposal), "equal views give equal plans");
-    lab.says_the_same_in_turn(backfill, &plan);
-    check_plan(&lab.state, &plan);
-    lab.carry_out(&plan);
+    let proposal = lab::propose_all(&cluster.state, backfill);
+    let plan = cluster.plan(&proposal);
+    assert_eq!(
+        plan,
+        cluster.plan(&proposal),
+        "equal views give equal plans"
+    );
+    cluster.assert_queue_order_matches(backfill, &plan);
+    check_plan(&cluster.state, &plan);
+    cluster.apply_plan(&plan);
     for bundle in plan
         .bundles
         .iter()
         .filter(|bundle| bundle.evictions.is_empty())
     {
         for start in &bundle.starts {
-            lab.run(start.job);
+            cluster.report_running(start.job);
         }
     }
-    if backfill == Backfill::Greedy {
-        nothing_that_fits_is_left(lab);
+    if backfill == BackfillMode::Greedy {
+        assert_no_pending_job_fits(cluster);
     }
-    everything_is_explained(lab, &plan);
+    assert_all_jobs_explained(cluster, &plan);
 }
 
-fn propose(lab: &mut Lab, actions: &[(u8, u8, u8)]) {
-    let pending: Vec<JobId> = lab.state.pending.iter().map(|key| key.job).collect();
-    let active: Vec<JobId> = lab.state.active.iter().copied().collect();
-    let actions: Vec<Action> = actions
+fn propose(cluster: &mut TestCluster, actions: &[(u8, u8, u8)]) {
+    let pending: Vec<JobId> = cluster.state.pending.iter().map(|key| key.job).collect();
+    let active: Vec<JobId> = cluster.state.active.iter().copied().collect();
+    let actions: Vec<PolicyAction> = actions
         .iter()
         .filter_map(|&(kind, job, workers)| {
             let workers = vec![u32::from(workers)];
             Some(match kind {
-                0 => Action::Stop(pick(&active, job)?),
-                1 => Action::Resize {
+                0 => PolicyAction::Stop(pick(&active, job)?),
+                1 => PolicyAction::Resize {
                     job: pick(&active, job)?,
                     workers,
                     slots: None,
                 },
-                2 => Action::Start {
+                2 => PolicyAction::Start {
                     job: pick(&pending, job)?,
                     workers: Some(workers),
                     slots: None,
                 },
-                3 => Action::Start {
+                3 => PolicyAction::Start {
                     job: pick(&pending, job)?,
                     workers: None,
-                    slots: Some(made_up_slots(workers[0], job)),
+                    slots: Some(arbitrary_slots(workers[0], job)),
                 },
-                _ => Action::Start {
+                _ => PolicyAction::Start {
                     job: pick(&pending, job)?,
                     workers: None,
                     slots: None,
@@ -282,23 +291,23 @@ fn propose(lab: &mut Lab, actions: &[(u8, u8, u8)]) {
     };
     let proposal = Proposal {
         bundles: vec![bundle],
-        backfill: Backfill::BehindReservation,
+        backfill: BackfillMode::BehindReservation,
         ..Proposal::default()
     };
-    let plan = lab.plan(&proposal);
-    check_plan(&lab.state, &plan);
-    lab.carry_out(&plan);
+    let plan = cluster.plan(&proposal);
+    check_plan(&cluster.state, &plan);
+    cluster.apply_plan(&plan);
 }
 
-/// Slots that sometimes hold.
-fn made_up_slots(workers: u32, dice: u8) -> Vec<TaskPlacement> {
+/// Returns slots that may or may not be valid.
+fn arbitrary_slots(workers: u32, seed: u8) -> Vec<TaskPlacement> {
     (0..workers.max(1))
         .map(|rank| TaskPlacement {
             rank: berth_types::Rank(rank),
             group: 0,
-            node: NodeId(1 + u32::from(dice % 7)),
+            node: NodeId(1 + u32::from(seed % 7)),
             gpus: vec![berth_types::GpuShare {
-                gpu: u16::from(dice % 3) + u16::try_from(rank).unwrap_or(0),
+                gpu: u16::from(seed % 3) + u16::try_from(rank).unwrap_or(0),
                 milligpu: MILLI,
             }],
             slice_milligpu: 0,
@@ -306,7 +315,7 @@ fn made_up_slots(workers: u32, dice: u8) -> Vec<TaskPlacement> {
         .collect()
 }
 
-/// Gangs are whole, sizes are within bounds, and every waiting job waits for one reason.
+/// Asserts that group sizes are within bounds, that starts and waits have reasons, and that no job does both.
 fn check_plan(state: &State, plan: &Plan) {
     for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
         let job = state.job(start.job).expect("it exists");
@@ -317,71 +326,82 @@ fn check_plan(state: &State, plan: &Plan) {
         for (group, size) in job.spec.groups.iter().zip(sizes) {
             assert!((group.min_workers..=group.max_workers).contains(&size));
         }
-        assert!(!start.because.is_empty());
+        assert!(!start.reason.is_empty());
         assert!(
-            !plan.waiting.contains_key(&start.job),
+            !plan.wait_reasons.contains_key(&start.job),
             "started, and told to wait"
         );
     }
-    assert!(plan.waiting.values().all(|reason| !reason.text.is_empty()));
+    assert!(
+        plan.wait_reasons
+            .values()
+            .all(|reason| !reason.text.is_empty())
+    );
 }
 
-/// By an independent count: no pending job of one group fits.
-fn nothing_that_fits_is_left(lab: &Lab) {
-    for key in &lab.state.pending {
-        let job = lab.state.job(key.job).expect("it is pending");
+/// Asserts by an independent count that no pending single-group job fits.
+fn assert_no_pending_job_fits(cluster: &TestCluster) {
+    for key in &cluster.state.pending {
+        let job = cluster.state.job(key.job).expect("it is pending");
         let [group] = job.spec.groups.as_slice() else {
             continue;
         };
-        let reserved = lab.state.reservations.contains_key(&job.id);
-        let queue = lab.state.queue_of(&job.spec);
+        let is_nominated = cluster.state.nominations.contains_key(&job.id);
+        let queue = cluster.state.queue_of(&job.spec);
         let is_full = queue.is_some_and(|name| {
-            let queue = &lab.state.queues[name];
-            let limit = queue.rules.limit_milligpu;
-            job.spec.min_milligpu() > limit.saturating_sub(queue.held_milligpu())
+            let queue = &cluster.state.queues[name];
+            let limit = queue.quota.limit_milligpu;
+            job.spec.min_milligpu() > limit.saturating_sub(queue.allocated_milligpu())
         });
-        let mut waiting = lab
+        let mut waiting = cluster
             .state
             .pending
             .iter()
-            .map(|key| &lab.state.jobs[&key.job].spec);
-        let is_outranked = waiting
-            .any(|other| other.priority > job.spec.priority && lab.state.queue_of(other) == queue);
-        if job.not_before_ms > lab.now_ms || reserved || is_full || is_outranked {
+            .map(|key| &cluster.state.jobs[&key.job].spec);
+        let is_outranked = waiting.any(|other| {
+            other.priority > job.spec.priority && cluster.state.queue_of(other) == queue
+        });
+        if job.not_before_ms > cluster.now_ms || is_nominated || is_full || is_outranked {
             continue;
         }
         let needs_port = group.max_workers > 1;
-        let room: u32 = (lab.state.nodes.values())
+        let slots: u32 = (cluster.state.nodes.values())
             .filter(|node| !needs_port || node.ports.len() < usize::from(node.spec.port_count))
             .map(|node| workers_on(node, job))
             .sum();
-        assert!(room < group.min_workers, "job {} fits and was left", job.id);
+        assert!(
+            slots < group.min_workers,
+            "job {} fits and was left",
+            job.id
+        );
     }
 }
 
 fn workers_on(node: &Node, job: &Job) -> u32 {
     let group = &job.spec.groups[0];
-    let labels = group
+    let labels_match = group
         .node_labels
         .iter()
         .all(|(k, v)| node.spec.labels.get(k) == Some(v));
-    if !node.is_schedulable() || !labels {
+    if !node.is_schedulable() || !labels_match {
         return 0;
     }
-    let r = &group.resources;
+    let resources = &group.resources;
     let free: BTreeMap<usize, u32> = (node.spec.gpus.iter().enumerate())
-        .filter(|(_, gpu)| gpu.mem_bytes >= r.gpu_mem_bytes && type_suits(r, &gpu.model))
+        .filter(|(_, gpu)| {
+            gpu.mem_bytes >= resources.gpu_mem_bytes && matches_gpu_type(resources, &gpu.model)
+        })
         .map(|(index, _)| {
             let used = node.gpus[index];
             (index, MILLI.saturating_sub(used.milligpu + used.reserved))
         })
         .collect();
     let mut workers = 64;
-    if r.milligpu >= MILLI {
+    if resources.milligpu >= MILLI {
         let whole = free.values().filter(|free| **free == MILLI).count();
-        workers = workers.min(u32::try_from(whole).unwrap_or(0) / r.devices());
-    } else if r.milligpu > 0 {
-        workers = workers.min(free.values().map(|free| free / r.milligpu).sum());
+        workers = workers.min(u32::try_from(whole).unwrap_or(0) / resources.devices());
+    } else if resources.milligpu > 0 {
+        workers = workers.min(free.values().map(|free| free / resources.milligpu).sum());
     }
     let (Some(cpu), Some(mem)) = (
         node.spec.millicpu.checked_sub(node.used_millicpu),
@@ -389,34 +409,39 @@ fn workers_on(node: &Node, job: &Job) -> u32 {
     ) else {
         return 0;
     };
-    workers = workers.min(cpu.checked_div(r.millicpu).unwrap_or(workers));
-    workers.min(u32::try_from(mem.checked_div(r.mem_bytes).unwrap_or(64)).unwrap_or(64))
+    workers = workers.min(cpu.checked_div(resources.millicpu).unwrap_or(workers));
+    workers.min(u32::try_from(mem.checked_div(resources.mem_bytes).unwrap_or(64)).unwrap_or(64))
 }
 
-fn type_suits(r: &Resources, model: &str) -> bool {
-    r.gpu_types.is_empty() || r.gpu_types.iter().any(|t| t.eq_ignore_ascii_case(model))
+fn matches_gpu_type(resources: &WorkerResources, model: &str) -> bool {
+    resources.gpu_types.is_empty()
+        || resources
+            .gpu_types
+            .iter()
+            .any(|t| t.eq_ignore_ascii_case(model))
 }
 
-/// `why` has an answer for every job, whatever happened.
-fn everything_is_explained(lab: &Lab, plan: &Plan) {
-    for job in lab.state.jobs.values() {
-        let told = plan.waiting.get(&job.id);
-        let parts = berth_planner::why(&lab.state, job, told, lab.now_ms);
-        assert!(!parts.reason.is_empty() && !parts.text.is_empty());
+fn assert_all_jobs_explained(cluster: &TestCluster, plan: &Plan) {
+    for job in cluster.state.jobs.values() {
+        let plan_reason = plan.wait_reasons.get(&job.id);
+        let explanation =
+            berth_planner::explain_job(&cluster.state, job, plan_reason, cluster.now_ms);
+        assert!(!explanation.reason.is_empty() && !explanation.text.is_empty());
         assert_eq!(
-            parts.unblock.is_empty(),
+            explanation.remedy.is_empty(),
             job.attempt.is_some() && job.fencing.is_none()
         );
     }
 }
 
-/// A gang was left though it fitted: an evicted job's next start had leased the last port, which no reservation keeps.
+/// Regression test: a gang that fitted stayed pending because an evicted job's nominated start had leased the last
+/// port.
 #[test]
-fn a_reserved_start_takes_no_port_from_a_gang() {
-    let request = |workers: u8, milligpu: u32, now: bool| {
-        Happening::Submit(Request {
+fn nominated_start_takes_no_port_from_gang() {
+    let submit = |workers: u8, milligpu: u32, start_now: bool| {
+        TestEvent::Submit(SubmitParams {
             workers,
-            more: 0,
+            extra_workers: 0,
             milligpu,
             cpus: 0,
             mem_gib: 0,
@@ -424,37 +449,42 @@ fn a_reserved_start_takes_no_port_from_a_gang() {
             limit: 0,
             expected: 0,
             second_group: false,
-            now,
+            start_now,
             priority: 0,
             queue: 0,
         })
     };
-    let mut lab = cluster(&[(0, 0), (2, 12)]);
-    happen(&mut lab, &request(1, 0, false));
-    round(&mut lab, 0);
-    let node = lab.state.jobs.values().next().expect("it was submitted");
-    let node = node.attempt.as_ref().expect("it fits").tasks[0]
+    let mut cluster = build_cluster(&[(0, 0), (2, 12)]);
+    apply_event(&mut cluster, &submit(1, 0, false));
+    run_round(&mut cluster, 0);
+    let job = cluster
+        .state
+        .jobs
+        .values()
+        .next()
+        .expect("it was submitted");
+    let node = job.attempt.as_ref().expect("it fits").tasks[0]
         .placement
         .node;
-    lab.commit(Command::SetDrain {
+    cluster.commit(Command::SetDrain {
         node,
-        drain: Some(Drain {
+        drain: Some(NodeDrain {
             reason: String::new(),
             evict: true,
         }),
     });
-    happen(&mut lab, &request(2, 0, false));
-    round(&mut lab, 1);
+    apply_event(&mut cluster, &submit(2, 0, false));
+    run_round(&mut cluster, 1);
 }
 
-/// A job was left though its queue was below its limit: what another one held had been counted twice since its places were
-/// tried out.
+/// Regression test: a job stayed pending below its queue's limit because a trial placement had counted another job's
+/// GPUs twice.
 #[test]
-fn trying_places_out_leaves_nothing_on_a_queue() {
-    let request = |workers: u8, more: u8, milligpu: u32, cpus: u8, kind: u8| {
-        Happening::Submit(Request {
+fn trial_placement_leaves_queue_usage_unchanged() {
+    let submit = |workers: u8, extra_workers: u8, milligpu: u32, cpus: u8, kind: u8| {
+        TestEvent::Submit(SubmitParams {
             workers,
-            more,
+            extra_workers,
             milligpu,
             cpus,
             mem_gib: 0,
@@ -462,28 +492,28 @@ fn trying_places_out_leaves_nothing_on_a_queue() {
             limit: 0,
             expected: 0,
             second_group: false,
-            now: true,
+            start_now: true,
             priority: 0,
             queue: 0,
         })
     };
-    let mut lab = cluster(&[(4, 188), (4, 218), (0, 0), (4, 123), (4, 18)]);
-    for what in [
-        request(3, 1, 400, 0, 0),
-        request(1, 3, 250, 9, 2),
-        request(1, 0, 0, 0, 0),
-        Happening::Lose(71),
-        request(2, 0, 500, 0, 1),
-        request(1, 2, 2000, 0, 3),
-        Happening::Round(0),
-        Happening::Queue(0, 0, 1, 7),
-        request(1, 0, 0, 0, 0),
-        Happening::Drain(105, 2),
-        Happening::Lose(153),
+    let mut cluster = build_cluster(&[(4, 188), (4, 218), (0, 0), (4, 123), (4, 18)]);
+    for event in [
+        submit(3, 1, 400, 0, 0),
+        submit(1, 3, 250, 9, 2),
+        submit(1, 0, 0, 0, 0),
+        TestEvent::LoseNode(71),
+        submit(2, 0, 500, 0, 1),
+        submit(1, 2, 2000, 0, 3),
+        TestEvent::Round(0),
+        TestEvent::SetQueue(0, 0, 1, 7),
+        submit(1, 0, 0, 0, 0),
+        TestEvent::Drain(105, 2),
+        TestEvent::LoseNode(153),
     ] {
-        happen(&mut lab, &what);
+        apply_event(&mut cluster, &event);
     }
-    round(&mut lab, 1);
+    run_round(&mut cluster, 1);
 }
 
 proptest! {
@@ -492,12 +522,12 @@ proptest! {
     #[test]
     fn every_bundle_is_accepted_and_nothing_is_over_committed(
         nodes in prop::collection::vec((0u8..9, any::<u8>()), 1..7),
-        happenings in prop::collection::vec(happening(), 1..60),
+        events in prop::collection::vec(arb_event(), 1..60),
     ) {
-        let mut lab = cluster(&nodes);
-        for what in &happenings {
-            happen(&mut lab, what);
+        let mut cluster = build_cluster(&nodes);
+        for event in &events {
+            apply_event(&mut cluster, event);
         }
-        round(&mut lab, 1);
+        run_round(&mut cluster, 1);
     }
 }

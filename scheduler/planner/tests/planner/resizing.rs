@@ -1,52 +1,63 @@
-//! Loans, and jobs that regroup: plans carried out on a real state, whose invariants the lab checks.
+//! Tests of borrowed GPUs and in-place resizing. Plans are applied to a real state, whose invariants the test cluster
+//! checks.
 
-use berth_planner::policy::Backfill;
+use berth_planner::policy::BackfillMode;
 use berth_state::Command;
-use berth_state::command::{RegroupOrder, RegroupStep};
+use berth_state::command::{RegroupCommand, RegroupStep};
 use berth_types::{
     AttemptEnd, Generation, JobId, JobSpec, JobState, QueueChange, Rank, TaskExit, TaskInventory,
     TaskKey,
 };
 
-use crate::lab::{self, Lab};
+use crate::lab::{self, TestCluster};
 
-/// Two nodes of two GPUs, and a job of `least` to `most` workers that has been running there for a minute.
-fn running(least: u32, most: u32, change: impl FnOnce(&mut JobSpec)) -> (Lab, JobId) {
-    let mut lab = Lab::new();
+/// Returns a cluster of two nodes with two GPUs each, and an elastic job that has run there for a minute.
+fn start_elastic_job(
+    min_workers: u32,
+    max_workers: u32,
+    edit: impl FnOnce(&mut JobSpec),
+) -> (TestCluster, JobId) {
+    let mut cluster = TestCluster::new();
     for name in ["n1", "n2"] {
-        lab.add_node(lab::node(name, 2, "a100"));
+        cluster.add_node(lab::node(name, 2, "a100"));
     }
-    let mut spec = lab::job(least, 1_000);
-    spec.groups[0].max_workers = most;
-    change(&mut spec);
-    let job = lab.submit(spec).expect("it is sound");
-    round(&mut lab);
-    lab.run(job);
-    lab.now_ms += 60_000;
-    (lab, job)
+    let mut spec = lab::job(min_workers, 1_000);
+    spec.groups[0].max_workers = max_workers;
+    edit(&mut spec);
+    let job = cluster.submit(spec).expect("it is sound");
+    run_round(&mut cluster);
+    cluster.report_running(job);
+    cluster.now_ms += 60_000;
+    (cluster, job)
 }
 
-fn regrouping(least: u32, most: u32) -> (Lab, JobId) {
-    let (mut lab, job) = running(least, most, |_| ());
-    step(&mut lab, job, RegroupStep::Open { survives: true });
-    (lab, job)
+fn start_regrouping_job(min_workers: u32, max_workers: u32) -> (TestCluster, JobId) {
+    let (mut cluster, job) = start_elastic_job(min_workers, max_workers, |_| ());
+    regroup(&mut cluster, job, RegroupStep::Open { survives: true });
+    (cluster, job)
 }
 
-fn round(lab: &mut Lab) {
-    let plan = lab.plan(&lab::in_order(&lab.state, Backfill::BehindReservation));
-    lab.carry_out(&plan);
+fn run_round(cluster: &mut TestCluster) {
+    let plan = cluster.plan(&lab::propose_all(
+        &cluster.state,
+        BackfillMode::BehindReservation,
+    ));
+    cluster.apply_plan(&plan);
 }
 
-fn generation(lab: &Lab, job: JobId) -> Generation {
-    lab.state.jobs[&job]
+fn generation(cluster: &TestCluster, job: JobId) -> Generation {
+    cluster.state.jobs[&job]
         .generation()
         .cloned()
         .unwrap_or_default()
 }
 
-fn step(lab: &mut Lab, job: JobId, step: RegroupStep) {
-    let (epoch, generation) = (lab.state.jobs[&job].epoch, generation(lab, job).number);
-    lab.commit(Command::Regroup(RegroupOrder {
+fn regroup(cluster: &mut TestCluster, job: JobId, step: RegroupStep) {
+    let (epoch, generation) = (
+        cluster.state.jobs[&job].epoch,
+        generation(cluster, job).number,
+    );
+    cluster.commit(Command::Regroup(RegroupCommand {
         job,
         epoch,
         generation,
@@ -54,12 +65,12 @@ fn step(lab: &mut Lab, job: JobId, step: RegroupStep) {
     }));
 }
 
-fn settle(lab: &mut Lab, job: JobId) {
-    step(lab, job, RegroupStep::Settle { pause_ms: 100 });
+fn finish_regroup(cluster: &mut TestCluster, job: JobId) {
+    regroup(cluster, job, RegroupStep::Settle { pause_ms: 100 });
 }
 
-fn exit(lab: &mut Lab, job: JobId, rank: u32, code: i32) {
-    let attempt = lab.state.jobs[&job].attempt.as_ref().expect("it runs");
+fn exit_task(cluster: &mut TestCluster, job: JobId, rank: u32, code: i32) {
+    let attempt = cluster.state.jobs[&job].attempt.as_ref().expect("it runs");
     let node = attempt.tasks[rank as usize].placement.node;
     let key = TaskKey {
         job,
@@ -68,111 +79,114 @@ fn exit(lab: &mut Lab, job: JobId, rank: u32, code: i32) {
     };
     let exit = TaskExit {
         code,
-        at_ms: lab.now_ms,
+        at_ms: cluster.now_ms,
         reason: String::new(),
         node_fault: false,
         usage: None,
     };
     let tasks = vec![(key, TaskInventory::Ended(exit))];
-    lab.commit(Command::RecordTasks { node, tasks });
+    cluster.commit(Command::RecordTasks { node, tasks });
 }
 
-fn size(lab: &Lab, job: JobId) -> usize {
-    lab.state.jobs[&job]
+fn worker_count(cluster: &TestCluster, job: JobId) -> usize {
+    cluster.state.jobs[&job]
         .attempt
         .as_ref()
         .map_or(0, |attempt| attempt.size())
 }
 
 #[test]
-fn a_loan_goes_back_as_far_as_it_is_needed_and_is_made_again() {
-    let (mut lab, job) = regrouping(2, 4);
-    let waiter = lab.submit(lab::job(1, 1_000)).unwrap();
-    round(&mut lab);
-    assert_eq!(generation(&lab, job).leaving, [Rank(3)]);
-    exit(&mut lab, job, 3, 0);
-    settle(&mut lab, job);
-    round(&mut lab);
-    assert_eq!((size(&lab, job), size(&lab, waiter)), (3, 1));
-    let large = lab.submit(lab::job(2, 1_000)).unwrap();
-    round(&mut lab);
+fn borrowed_gpus_are_reclaimed_as_needed_and_lent_again() {
+    let (mut cluster, job) = start_regrouping_job(2, 4);
+    let pending = cluster.submit(lab::job(1, 1_000)).unwrap();
+    run_round(&mut cluster);
+    assert_eq!(generation(&cluster, job).leaving, [Rank(3)]);
+    exit_task(&mut cluster, job, 3, 0);
+    finish_regroup(&mut cluster, job);
+    run_round(&mut cluster);
     assert_eq!(
-        (size(&lab, job), size(&lab, large)),
+        (worker_count(&cluster, job), worker_count(&cluster, pending)),
+        (3, 1)
+    );
+    let large = cluster.submit(lab::job(2, 1_000)).unwrap();
+    run_round(&mut cluster);
+    assert_eq!(
+        (worker_count(&cluster, job), worker_count(&cluster, large)),
         (3, 0),
         "never below two"
     );
-    lab.commit(Command::CancelJob {
+    cluster.commit(Command::CancelJob {
         job: large,
         user: String::new(),
     });
-    lab.end(waiter, 0);
-    lab.now_ms += 3_000;
-    round(&mut lab);
-    assert_eq!(generation(&lab, job).joining, [Rank(4)]);
-    assert_eq!(lab.state.jobs[&job].epoch.0, 1);
+    cluster.report_exit(pending, 0);
+    cluster.now_ms += 3_000;
+    run_round(&mut cluster);
+    assert_eq!(generation(&cluster, job).joining, [Rank(4)]);
+    assert_eq!(cluster.state.jobs[&job].epoch.0, 1);
 }
 
 #[test]
-fn only_a_job_that_keeps_its_work_gives_gpus_back() {
+fn only_borrowing_job_returns_gpus_at_checkpoint() {
     for (borrow, state) in [
         (None, JobState::Running),
         (Some(false), JobState::Running),
         (Some(true), JobState::Stopping),
     ] {
-        let (mut lab, job) = running(1, 4, |spec| spec.borrow = borrow);
-        lab.save(job);
-        lab.submit(lab::job(1, 1_000)).unwrap();
-        round(&mut lab);
-        assert_eq!(lab.state.jobs[&job].state(), JobState::Running);
-        lab.save(job);
-        assert_eq!(lab.state.jobs[&job].state(), state, "{borrow:?}");
+        let (mut cluster, job) = start_elastic_job(1, 4, |spec| spec.borrow = borrow);
+        cluster.report_checkpoint(job);
+        cluster.submit(lab::job(1, 1_000)).unwrap();
+        run_round(&mut cluster);
+        assert_eq!(cluster.state.jobs[&job].state(), JobState::Running);
+        cluster.report_checkpoint(job);
+        assert_eq!(cluster.state.jobs[&job].state(), state, "{borrow:?}");
     }
 }
 
 #[test]
-fn a_loan_counts_for_no_share_and_yields_at_the_limit() {
-    let (mut lab, job) = regrouping(1, 3);
+fn borrowed_gpus_are_exempt_from_fair_share_and_yield_at_limit() {
+    let (mut cluster, job) = start_regrouping_job(1, 3);
     let change = QueueChange {
         limit_milligpu: Some(3_000),
         ..QueueChange::default()
     };
-    lab.commit(Command::SetQueue {
+    cluster.commit(Command::SetQueue {
         name: "default".into(),
         change,
     });
     assert_eq!(
-        lab.state.queues["default"].served_milligpu(lab.now_ms),
+        cluster.state.queues["default"].fair_share_milligpu(cluster.now_ms),
         1_000
     );
-    let waiter = lab.submit(lab::job(1, 1_000)).unwrap();
-    round(&mut lab);
-    assert_eq!(size(&lab, job), 2);
-    assert!(lab.state.reservations.contains_key(&waiter));
+    let pending = cluster.submit(lab::job(1, 1_000)).unwrap();
+    run_round(&mut cluster);
+    assert_eq!(worker_count(&cluster, job), 2);
+    assert!(cluster.state.nominations.contains_key(&pending));
 }
 
 #[test]
 fn too_few_survivors_wait_for_a_replacement() {
-    let (mut lab, job) = regrouping(2, 2);
-    exit(&mut lab, job, 0, 137);
-    assert_eq!(generation(&lab, job).number, 1);
-    round(&mut lab);
-    step(&mut lab, job, RegroupStep::Admit(vec![Rank(2)]));
-    settle(&mut lab, job);
-    let own = generation(&lab, job);
+    let (mut cluster, job) = start_regrouping_job(2, 2);
+    exit_task(&mut cluster, job, 0, 137);
+    assert_eq!(generation(&cluster, job).number, 1);
+    run_round(&mut cluster);
+    regroup(&mut cluster, job, RegroupStep::Admit(vec![Rank(2)]));
+    finish_regroup(&mut cluster, job);
+    let current = generation(&cluster, job);
     assert_eq!(
-        (own.number, own.members, own.loss),
+        (current.number, current.members, current.loss),
         (2, vec![Rank(1), Rank(2)], None)
     );
-    assert_eq!(lab.state.jobs[&job].restarts, 1);
+    assert_eq!(cluster.state.jobs[&job].restarts, 1);
 }
 
 #[test]
-fn a_second_death_restarts_the_job_and_is_charged_once() {
-    let (mut lab, job) = regrouping(1, 3);
+fn second_worker_failure_restarts_job_and_counts_once() {
+    let (mut cluster, job) = start_regrouping_job(1, 3);
     for (rank, code) in [(1, 7), (0, 1), (2, 143)] {
-        exit(&mut lab, job, rank, code);
+        exit_task(&mut cluster, job, rank, code);
     }
-    let record = &lab.state.jobs[&job];
+    let record = &cluster.state.jobs[&job];
     assert!(matches!(
         record.past[0].end,
         AttemptEnd::Failed { code: 7, .. }
@@ -181,57 +195,63 @@ fn a_second_death_restarts_the_job_and_is_charged_once() {
 }
 
 #[test]
-fn a_failure_after_the_loop_is_not_hidden_by_those_that_end_well() {
-    let (mut lab, job) = regrouping(1, 2);
-    exit(&mut lab, job, 0, 1);
-    exit(&mut lab, job, 1, 0);
-    assert_eq!(lab.state.jobs[&job].state(), JobState::Pending);
+fn late_failure_is_not_hidden_by_successful_workers() {
+    let (mut cluster, job) = start_regrouping_job(1, 2);
+    exit_task(&mut cluster, job, 0, 1);
+    exit_task(&mut cluster, job, 1, 0);
+    assert_eq!(cluster.state.jobs[&job].state(), JobState::Pending);
 }
 
 #[test]
-fn a_newcomer_that_fails_costs_nothing_and_is_the_last() {
-    let (mut lab, job) = regrouping(2, 2);
+fn failed_joining_worker_costs_no_restart_and_stops_growth() {
+    let (mut cluster, job) = start_regrouping_job(2, 2);
     let (min_workers, max_workers, user) = (2, 4, String::new());
-    lab.commit(Command::ScaleJob {
+    cluster.commit(Command::ScaleJob {
         job,
         group: 0,
         min_workers,
         max_workers,
         user,
     });
-    lab.now_ms += 60_000;
-    round(&mut lab);
-    assert_eq!(size(&lab, job), 4);
-    exit(&mut lab, job, 2, 1);
-    exit(&mut lab, job, 3, 143);
-    lab.now_ms += 60_000;
-    round(&mut lab);
-    assert_eq!((size(&lab, job), lab.state.jobs[&job].restarts), (2, 0));
+    cluster.now_ms += 60_000;
+    run_round(&mut cluster);
+    assert_eq!(worker_count(&cluster, job), 4);
+    exit_task(&mut cluster, job, 2, 1);
+    exit_task(&mut cluster, job, 3, 143);
+    cluster.now_ms += 60_000;
+    run_round(&mut cluster);
+    assert_eq!(
+        (
+            worker_count(&cluster, job),
+            cluster.state.jobs[&job].restarts
+        ),
+        (2, 0)
+    );
 }
 
 #[test]
-fn only_failed_changes_in_a_row_end_changes_in_place() {
-    let (mut lab, job) = regrouping(4, 4);
-    let mut shrink = |to: u32, fails: bool| {
-        lab.commit(Command::ScaleJob {
+fn only_consecutive_regroup_failures_are_counted() {
+    let (mut cluster, job) = start_regrouping_job(4, 4);
+    let mut shrink = |workers: u32, fails: bool| {
+        cluster.commit(Command::ScaleJob {
             job,
             group: 0,
-            min_workers: to,
-            max_workers: to,
+            min_workers: workers,
+            max_workers: workers,
             user: String::new(),
         });
-        round(&mut lab);
+        run_round(&mut cluster);
         if fails {
-            step(&mut lab, job, RegroupStep::GiveUp("late".into()));
-            lab.end(job, 143);
-            round(&mut lab);
-            lab.run(job);
-            step(&mut lab, job, RegroupStep::Open { survives: true });
+            regroup(&mut cluster, job, RegroupStep::GiveUp("late".into()));
+            cluster.report_exit(job, 143);
+            run_round(&mut cluster);
+            cluster.report_running(job);
+            regroup(&mut cluster, job, RegroupStep::Open { survives: true });
         } else {
-            exit(&mut lab, job, to, 0);
-            settle(&mut lab, job);
+            exit_task(&mut cluster, job, workers, 0);
+            finish_regroup(&mut cluster, job);
         }
-        lab.state.jobs[&job].failed_regroups
+        cluster.state.jobs[&job].failed_regroups
     };
     assert_eq!(
         [shrink(3, true), shrink(2, false), shrink(1, true)],
@@ -240,15 +260,18 @@ fn only_failed_changes_in_a_row_end_changes_in_place() {
 }
 
 #[test]
-fn a_backfill_reservation_counts_the_gpu_of_a_survivor_once() {
-    let (mut lab, job) = regrouping(2, 2);
-    exit(&mut lab, job, 0, 137);
-    lab.submit(lab::job(6, 500)).expect("it is sound");
-    let plan = lab.plan(&lab::in_order(&lab.state, Backfill::BehindReservation));
-    let places = plan.reservation.expect("it has to wait").placements;
-    let on_node = |node| places.iter().filter(|place| place.node == node).count();
+fn backfill_reservation_counts_surviving_worker_once() {
+    let (mut cluster, job) = start_regrouping_job(2, 2);
+    exit_task(&mut cluster, job, 0, 137);
+    cluster.submit(lab::job(6, 500)).expect("it is sound");
+    let plan = cluster.plan(&lab::propose_all(
+        &cluster.state,
+        BackfillMode::BehindReservation,
+    ));
+    let tasks = plan.reservation.expect("it has to wait").placements;
+    let on_node = |node| tasks.iter().filter(|task| task.node == node).count();
     assert!(
-        places.iter().all(|place| on_node(place.node) <= 4),
-        "{places:?}"
+        tasks.iter().all(|task| on_node(task.node) <= 4),
+        "{tasks:?}"
     );
 }

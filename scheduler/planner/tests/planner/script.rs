@@ -1,18 +1,18 @@
-//! The language of the planner's scripts.
+//! The interpreter for the planner's golden scripts.
 //!
 //! ```text
 //! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V] [ports=100] [fpga=0]
 //! job NAME [workers=1|MIN..MAX] [gpus=1] [cpus=0] [mem=0] [types=a,b] [gpumem=0] [label.K=V] [prio=0] [fpga=0]
 //!          [limit=S] [expected=S] [now] [borrow] [queue=default] [+ workers=… for another group]
-//! policy NAME                 whom later rounds ask, where there are policies; otherwise it is the queue's own order
-//! pool NAME [gpus=8] [max=9] [coming=0]    nodes that there could be, with the label `pool`
-//! queue NAME [quota=0] [weight=1] [limit=N]     sets all rules of a queue; `queues` tells how they stand
-//! plan [greedy|strict]        prints a plan and forgets it
-//! round [greedy|strict]       prints a plan and carries it out; the tasks run at once
-//! propose ACTION…             the same for one bundle: start:JOB[:N] stop:JOB resize:JOB:N wait:JOB
+//! policy NAME                 sets the policy of later rounds, if the crate has any; the default is queue order
+//! pool NAME [gpus=8] [max=9] [coming=0]    an autoscaled pool, whose nodes have the label `pool`
+//! queue NAME [quota=0] [weight=1] [limit=N]     configures a queue; `queues` prints their usage
+//! plan [greedy|strict]        prints a plan without applying it
+//! round [greedy|strict]       prints a plan and applies it; the tasks run at once
+//! propose ACTION…             like `round`, for one bundle: start:JOB[:N] stop:JOB resize:JOB:N wait:JOB
 //! at S                        moves the clock to S seconds
-//! end JOB [CODE] | fault JOB   tasks end; they could not start, and the node is to blame
-//! save JOB                    it completes a checkpoint
+//! end JOB [CODE] | fault JOB   the tasks exit, or fail to start through the node's fault
+//! save JOB                    the job completes a checkpoint
 
 //! stopped                     tasks that were asked to stop end
 //! drain NODE [evict] | undrain NODE | lose NODE
@@ -23,111 +23,113 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 
-use berth_planner::policy::{Action, Backfill, POOL_LABEL, Policy, Pool, Proposal, ProposedBundle};
-use berth_planner::{HeadReservation, Plan, why};
+use berth_planner::policy::{
+    BackfillMode, NodePool, POOL_LABEL, Policy, PolicyAction, Proposal, ProposedBundle,
+};
+use berth_planner::{BackfillReservation, Plan, explain_job};
 use berth_state::Job;
 use berth_state::apply::CommandResult;
-use berth_state::{Command, Start};
+use berth_state::{Command, JobStart};
 use berth_types::{
-    Drain, GpuShare, GroupSpec, JobId, JobSpec, NO_LIMIT, NodeId, NodeSpec, QueueChange,
+    GpuShare, GroupSpec, JobId, JobSpec, NO_LIMIT, NodeDrain, NodeId, NodeSpec, QueueChange,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
-use crate::lab::{self, GIB, Lab, START_MS};
+use crate::lab::{self, GIB, START_MS, TestCluster};
 
-/// Places that are printed of a list.
-const MOST_PLACES: usize = 16;
+const MAX_PRINTED_ITEMS: usize = 16;
 
-fn few(places: &[String]) -> String {
-    match places.get(MOST_PLACES..) {
-        None | Some([]) => places.join(" "),
+fn abbreviate(items: &[String]) -> String {
+    match items.get(MAX_PRINTED_ITEMS..) {
+        None | Some([]) => items.join(" "),
         Some(_) => format!(
             "{} … {} in all",
-            places[..MOST_PLACES].join(" "),
-            places.len()
+            items[..MAX_PRINTED_ITEMS].join(" "),
+            items.len()
         ),
     }
 }
 
-pub(crate) struct Script {
-    lab: Lab,
+pub(crate) struct PlannerScript {
+    cluster: TestCluster,
     policy: Option<Box<dyn Policy>>,
     jobs: BTreeMap<String, JobId>,
-    last: Plan,
+    last_plan: Plan,
 }
 
-impl Script {
+impl PlannerScript {
     pub(crate) fn new() -> Self {
         Self {
-            lab: Lab::new(),
+            cluster: TestCluster::new(),
             policy: None,
             jobs: BTreeMap::new(),
-            last: Plan::default(),
+            last_plan: Plan::default(),
         }
     }
 
-    /// Carries out a line and returns what it prints.
-    pub(crate) fn line(&mut self, line: &str) -> String {
+    /// Runs one script line and returns its output.
+    pub(crate) fn run_line(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let (verb, rest) = words.split_first().expect("a line has a word");
+        let (verb, args) = words.split_first().expect("a line has a word");
         match *verb {
-            "node" => self.node(rest),
-            "job" => self.job(rest),
-            "pool" => self.pool(rest),
+            "node" => self.add_node(args),
+            "job" => self.submit_job(args),
+            "pool" => self.set_pool(args),
             "policy" => {
-                self.policy = Some(crate::policy(rest[0]));
+                self.policy = Some(crate::policy(args[0]));
                 String::new()
             }
-            "plan" => self.round(rest, false),
-            "scale" => self.scale(rest),
-            "round" => self.round(rest, true),
-            "propose" => self.propose(rest),
-            "queue" => self.queue(rest),
-            "queues" => self.queues(),
+            "plan" => self.run_round(args, false),
+            "scale" => self.scale(args),
+            "round" => self.run_round(args, true),
+            "propose" => self.propose(args),
+            "queue" => self.set_queue(args),
+            "queues" => self.show_queues(),
             "at" => {
-                self.lab.now_ms = START_MS + 1_000 * number(rest[0]);
+                self.cluster.now_ms = START_MS + 1_000 * parse_number(args[0]);
                 String::new()
             }
             "end" => {
-                let code = rest.get(1).map_or(0, |code| number(code));
-                let job = self.jobs[rest[0]];
-                self.lab.end(job, i32::try_from(code).expect("a code"));
+                let code = args.get(1).map_or(0, |code| parse_number(code));
+                let job = self.jobs[args[0]];
+                self.cluster
+                    .report_exit(job, i32::try_from(code).expect("a code"));
                 String::new()
             }
             "cancel" => {
-                let (job, user) = (self.jobs[rest[0]], String::new());
-                self.lab.commit(Command::CancelJob { job, user });
+                let (job, user) = (self.jobs[args[0]], String::new());
+                self.cluster.commit(Command::CancelJob { job, user });
                 String::new()
             }
             "save" => {
-                self.lab.save(self.jobs[rest[0]]);
+                self.cluster.report_checkpoint(self.jobs[args[0]]);
                 String::new()
             }
 
             "fault" => {
-                self.lab.fault(self.jobs[rest[0]]);
+                self.cluster.report_node_fault(self.jobs[args[0]]);
                 String::new()
             }
             "stopped" => {
-                self.lab.stop_stopping();
+                self.cluster.finish_evictions();
                 String::new()
             }
-            "drain" | "undrain" => self.drain(verb, rest),
+            "drain" | "undrain" => self.drain(verb, args),
             "lose" => {
-                let node = self.node_id(rest[0]);
+                let node = self.node_id(args[0]);
                 let reason = "silent".to_owned();
-                self.lab.commit(Command::MarkNodeLost { node, reason });
+                self.cluster.commit(Command::MarkNodeLost { node, reason });
                 String::new()
             }
-            "why" => self.why(rest[0]),
-            "use" => self.usage(),
+            "why" => self.explain(args[0]),
+            "use" => self.show_gpu_usage(),
             other => panic!("no such verb: {other}"),
         }
     }
 
-    fn node(&mut self, words: &[&str]) -> String {
-        let options = Options::of(&words[1..]);
+    fn add_node(&mut self, words: &[&str]) -> String {
+        let options = ScriptOptions::parse(&words[1..]);
         let gpus = u16::try_from(options.number("gpus", 8)).expect("few GPUs");
         let mut spec: NodeSpec = lab::node(words[0], gpus, options.text("model", "a100"));
         let links = u16::try_from(options.number("links", 4)).expect("few links");
@@ -144,10 +146,10 @@ impl Script {
         spec.port_count = u16::try_from(options.number("ports", 100)).expect("few ports");
         spec.labels = options.labels();
         match options.number("count", 0) {
-            0 => self.lab.add_node(spec),
+            0 => self.cluster.add_node(spec),
             count => (1..=count).for_each(|n| {
                 let name = format!("{}{n}", words[0]);
-                self.lab.add_node(NodeSpec {
+                self.cluster.add_node(NodeSpec {
                     name,
                     ..spec.clone()
                 });
@@ -156,15 +158,18 @@ impl Script {
         String::new()
     }
 
-    fn job(&mut self, words: &[&str]) -> String {
+    fn submit_job(&mut self, words: &[&str]) -> String {
         let mut spec = JobSpec {
-            groups: words[1..].split(|word| *word == "+").map(group).collect(),
+            groups: words[1..]
+                .split(|word| *word == "+")
+                .map(parse_group)
+                .collect(),
             ..lab::job(1, 0)
         };
         for (index, group) in spec.groups.iter_mut().enumerate() {
             group.name = format!("g{index}");
         }
-        let options = Options::of(&words[1..]);
+        let options = ScriptOptions::parse(&words[1..]);
         spec.name = words[0].to_owned();
         spec.priority = i32::try_from(options.number("prio", 0)).expect("small");
         spec.time_limit_ms = 1_000 * options.number("limit", 0);
@@ -172,7 +177,7 @@ impl Script {
         spec.start_now = words.contains(&"now");
         spec.borrow = words.contains(&"borrow").then_some(true);
         spec.queue = options.text("queue", "default").to_owned();
-        match self.lab.submit(spec) {
+        match self.cluster.submit(spec) {
             Ok(job) => {
                 self.jobs.insert(words[0].to_owned(), job);
                 String::new()
@@ -181,11 +186,11 @@ impl Script {
         }
     }
 
-    fn queue(&mut self, words: &[&str]) -> String {
-        let options = Options::of(&words[1..]);
+    fn set_queue(&mut self, words: &[&str]) -> String {
+        let options = ScriptOptions::parse(&words[1..]);
         let milligpu = |key, default| match options.text(key, "") {
             "" => default,
-            gpus => 1_000 * number(gpus),
+            gpus => 1_000 * parse_number(gpus),
         };
         let change = QueueChange {
             quota_milligpu: Some(milligpu("quota", 0)),
@@ -199,15 +204,15 @@ impl Script {
             ..Default::default()
         };
         let name = words[0].to_owned();
-        match self.lab.commit(Command::SetQueue { name, change }) {
+        match self.cluster.commit(Command::SetQueue { name, change }) {
             CommandResult::Done => String::new(),
             refused => format!("{refused:?}\n"),
         }
     }
 
-    fn queues(&self) -> String {
+    fn show_queues(&self) -> String {
         let mut out = String::new();
-        for queue in berth_state::query::queue_views(&self.lab.state, self.lab.now_ms) {
+        for queue in berth_state::query::queue_views(&self.cluster.state, self.cluster.now_ms) {
             let gpus = |milligpu: u64| milligpu as f64 / 1_000.0;
             let _ = writeln!(
                 out,
@@ -222,33 +227,33 @@ impl Script {
         out
     }
 
-    fn round(&mut self, words: &[&str], commits: bool) -> String {
+    fn run_round(&mut self, words: &[&str], should_apply: bool) -> String {
         let backfill = match words.first() {
-            Some(&"greedy") => Backfill::Greedy,
-            Some(&"strict") => Backfill::Strict,
-            _ => Backfill::BehindReservation,
+            Some(&"greedy") => BackfillMode::Greedy,
+            Some(&"strict") => BackfillMode::Strict,
+            _ => BackfillMode::BehindReservation,
         };
         let proposal = match &mut self.policy {
-            Some(policy) => policy.propose(&self.lab.view(), &mut ChaCha8Rng::seed_from_u64(1)),
-            None => lab::in_order(&self.lab.state, backfill),
+            Some(policy) => policy.propose(&self.cluster.view(), &mut ChaCha8Rng::seed_from_u64(1)),
+            None => lab::propose_all(&self.cluster.state, backfill),
         };
-        self.show(&proposal, commits)
+        self.plan_and_show(&proposal, should_apply)
     }
 
-    fn pool(&mut self, words: &[&str]) -> String {
-        let options = Options::of(&words[1..]);
-        let few = |key, default| u32::try_from(options.number(key, default)).expect("few");
+    fn set_pool(&mut self, words: &[&str]) -> String {
+        let options = ScriptOptions::parse(&words[1..]);
+        let count = |key, default| u32::try_from(options.number(key, default)).expect("few");
         let gpus = u16::try_from(options.number("gpus", 8)).expect("few GPUs");
         let mut node = lab::node("imagined", gpus, "a100");
         (node.labels).insert(POOL_LABEL.to_owned(), words[0].to_owned());
-        self.lab.pools.retain(|pool| pool.name != words[0]);
-        self.lab.pools.push(Pool {
+        self.cluster.pools.retain(|pool| pool.name != words[0]);
+        self.cluster.pools.push(NodePool {
             name: words[0].to_owned(),
             node: Arc::new(node),
             nodes: 0,
-            coming: few("coming", 0),
+            provisioning: count("coming", 0),
             min_nodes: 0,
-            max_nodes: few("max", 9),
+            max_nodes: count("max", 9),
             boot_ms: 60_000,
             price_per_hour: 1.0,
             denied_until_ms: 0,
@@ -262,17 +267,17 @@ impl Script {
             let job = self.jobs[parts[1]];
             let workers = parts
                 .get(2)
-                .map(|n| vec![u32::try_from(number(n)).expect("small")]);
+                .map(|n| vec![u32::try_from(parse_number(n)).expect("small")]);
             match parts[0] {
-                "start" => Action::Start {
+                "start" => PolicyAction::Start {
                     job,
                     workers,
                     slots: None,
                 },
-                "stop" => Action::Stop(job),
-                "wait" => Action::Wait(job),
-                "keep" => Action::Keep(job),
-                "resize" => Action::Resize {
+                "stop" => PolicyAction::Stop(job),
+                "wait" => PolicyAction::Wait(job),
+                "keep" => PolicyAction::Keep(job),
+                "resize" => PolicyAction::Resize {
                     job,
                     workers: workers.expect("resize:JOB:N"),
                     slots: None,
@@ -287,38 +292,38 @@ impl Script {
         };
         let proposal = Proposal {
             bundles: vec![bundle],
-            backfill: Backfill::BehindReservation,
+            backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         };
-        self.show(&proposal, true)
+        self.plan_and_show(&proposal, true)
     }
 
-    fn show(&mut self, proposal: &Proposal, commits: bool) -> String {
-        let plan = self.lab.plan(proposal);
-        let text = self.print(&plan);
-        if commits {
-            self.lab.carry_out(&plan);
+    fn plan_and_show(&mut self, proposal: &Proposal, should_apply: bool) -> String {
+        let plan = self.cluster.plan(proposal);
+        let text = self.format_plan(&plan);
+        if should_apply {
+            self.cluster.apply_plan(&plan);
             for start in plan
                 .bundles
                 .iter()
-                .filter(|b| b.evictions.is_empty())
-                .flat_map(|b| &b.starts)
+                .filter(|bundle| bundle.evictions.is_empty())
+                .flat_map(|bundle| &bundle.starts)
             {
-                self.lab.run(start.job);
+                self.cluster.report_running(start.job);
             }
         }
-        self.last = plan;
+        self.last_plan = plan;
         text
     }
 
-    fn print(&self, plan: &Plan) -> String {
+    fn format_plan(&self, plan: &Plan) -> String {
         let mut out = String::new();
         for bundle in &plan.bundles {
             for eviction in &bundle.evictions {
                 let _ = writeln!(
                     out,
                     "evict {}: {}",
-                    self.name(eviction.job),
+                    self.job_name(eviction.job),
                     eviction.reason
                 );
             }
@@ -328,23 +333,23 @@ impl Script {
                 "reserve"
             };
             for start in &bundle.starts {
-                let _ = writeln!(out, "{verb} {}", self.start(start));
+                let _ = writeln!(out, "{verb} {}", self.format_start(start));
             }
         }
         for (job, reason) in &plan.rejects {
-            let _ = writeln!(out, "reject {}: {reason}", self.name(*job));
+            let _ = writeln!(out, "reject {}: {reason}", self.job_name(*job));
         }
         for (pool, nodes) in &plan.pools {
             let _ = writeln!(out, "pool {pool}: {nodes} nodes wanted");
         }
-        for told in plan.reservation.iter().chain(&plan.further) {
-            let _ = writeln!(out, "promise {}", self.promise(told));
+        for reservation in plan.reservation.iter().chain(&plan.other_reservations) {
+            let _ = writeln!(out, "promise {}", self.format_reservation(reservation));
         }
-        for (job, reason) in &plan.waiting {
+        for (job, reason) in &plan.wait_reasons {
             let _ = writeln!(
                 out,
                 "wait {}: {}: {}",
-                self.name(*job),
+                self.job_name(*job),
                 reason.code,
                 reason.text
             );
@@ -355,16 +360,16 @@ impl Script {
         out
     }
 
-    fn start(&self, start: &Start) -> String {
-        let mut places: Vec<String> = Vec::new();
+    fn format_start(&self, start: &JobStart) -> String {
+        let mut tasks: Vec<String> = Vec::new();
         for task in &start.placements {
-            let gpus: Vec<String> = task.gpus.iter().map(share).collect();
+            let gpus: Vec<String> = task.gpus.iter().map(format_share).collect();
             let group = if task.group > 0 {
                 format!("g{} ", task.group)
             } else {
                 String::new()
             };
-            places.push(format!(
+            tasks.push(format!(
                 "{group}{}[{}]",
                 self.node_name(task.node),
                 gpus.join(",")
@@ -372,41 +377,45 @@ impl Script {
         }
         format!(
             "{}: {}\n  {}",
-            self.name(start.job),
-            few(&places),
-            start.because
+            self.job_name(start.job),
+            abbreviate(&tasks),
+            start.reason
         )
     }
 
-    fn promise(&self, told: &HeadReservation) -> String {
-        let nodes = told.nodes.iter().map(|node| self.node_name(*node));
+    fn format_reservation(&self, reservation: &BackfillReservation) -> String {
+        let nodes = reservation.nodes.iter().map(|node| self.node_name(*node));
         let nodes: Vec<String> = nodes.map(str::to_owned).collect();
-        let jobs: Vec<&str> = told.waits_for.iter().map(|job| self.name(*job)).collect();
-        let when = told.start_ms.map_or("some time".to_owned(), |ms| {
+        let jobs: Vec<&str> = reservation
+            .waits_for
+            .iter()
+            .map(|job| self.job_name(*job))
+            .collect();
+        let when = reservation.start_ms.map_or("some time".to_owned(), |ms| {
             format!("{} s", ms.saturating_sub(START_MS) / 1_000)
         });
         format!(
             "{}: {} at {when} after {}",
-            self.name(told.job),
-            few(&nodes),
+            self.job_name(reservation.job),
+            abbreviate(&nodes),
             jobs.join(" ")
         )
     }
 
     fn drain(&mut self, verb: &str, words: &[&str]) -> String {
         let node = self.node_id(words[0]);
-        let drain = (verb == "drain").then(|| Drain {
+        let drain = (verb == "drain").then(|| NodeDrain {
             reason: "repair".to_owned(),
             evict: words.contains(&"evict"),
         });
-        self.lab.commit(Command::SetDrain { node, drain });
+        self.cluster.commit(Command::SetDrain { node, drain });
         String::new()
     }
 
     /// `scale NAME WORKERS`
     fn scale(&mut self, words: &[&str]) -> String {
-        let workers = u32::try_from(number(words[1])).expect("a small number");
-        self.lab.commit(Command::ScaleJob {
+        let workers = u32::try_from(parse_number(words[1])).expect("a small number");
+        self.cluster.commit(Command::ScaleJob {
             job: self.jobs[words[0]],
             group: 0,
             min_workers: workers,
@@ -416,35 +425,35 @@ impl Script {
         String::new()
     }
 
-    fn why(&self, name: &str) -> String {
+    fn explain(&self, name: &str) -> String {
         let job: &Job = self
-            .lab
+            .cluster
             .state
             .job(self.jobs[name])
             .expect("it is unfinished");
-        let told = self.last.waiting.get(&job.id);
-        let parts = why(&self.lab.state, job, told, self.lab.now_ms);
-        let mut out = format!("{}: {}\n", parts.reason, parts.text);
-        if !parts.unblock.is_empty() {
-            let _ = writeln!(out, "  would start with: {}", parts.unblock);
+        let plan_reason = self.last_plan.wait_reasons.get(&job.id);
+        let explanation = explain_job(&self.cluster.state, job, plan_reason, self.cluster.now_ms);
+        let mut out = format!("{}: {}\n", explanation.reason, explanation.text);
+        if !explanation.remedy.is_empty() {
+            let _ = writeln!(out, "  would start with: {}", explanation.remedy);
         }
-        if let Some(ahead) = parts.ahead {
+        if let Some(ahead) = explanation.ahead {
             let _ = writeln!(out, "  ahead: {ahead}");
         }
-        for line in parts.evidence {
+        for line in explanation.evidence {
             let _ = writeln!(out, "  {line}");
         }
         out
     }
 
-    /// Free thousandths by GPU.
-    fn usage(&self) -> String {
+    /// Prints the allocated and nominated milli-GPUs of each GPU.
+    fn show_gpu_usage(&self) -> String {
         let mut out = String::new();
-        for node in self.lab.state.nodes.values() {
+        for node in self.cluster.state.nodes.values() {
             let gpus: Vec<String> = (node.gpus.iter())
                 .map(|gpu| match (gpu.milligpu, gpu.reserved) {
                     (used, 0) => used.to_string(),
-                    (used, reserved) => format!("{used}+{reserved}"),
+                    (used, nominated) => format!("{used}+{nominated}"),
                 })
                 .collect();
             let _ = writeln!(out, "{}: {}", node.spec.name, gpus.join(" "));
@@ -452,17 +461,21 @@ impl Script {
         out
     }
 
-    fn name(&self, job: JobId) -> &str {
+    fn job_name(&self, job: JobId) -> &str {
         let found = self.jobs.iter().find(|(_, id)| **id == job);
         found.map_or("?", |(name, _)| name)
     }
 
     fn node_id(&self, name: &str) -> NodeId {
-        self.lab.state.node_named(name).expect("a known node").id
+        self.cluster
+            .state
+            .node_named(name)
+            .expect("a known node")
+            .id
     }
 
     fn node_name(&self, node: NodeId) -> &str {
-        self.lab
+        self.cluster
             .state
             .nodes
             .get(&node)
@@ -470,21 +483,21 @@ impl Script {
     }
 }
 
-fn share(share: &GpuShare) -> String {
+fn format_share(share: &GpuShare) -> String {
     match share.milligpu {
         1_000 => share.gpu.to_string(),
-        part => format!("{}:{part}", share.gpu),
+        milligpu => format!("{}:{milligpu}", share.gpu),
     }
 }
 
-fn group(words: &[&str]) -> GroupSpec {
-    let options = Options::of(words);
+fn parse_group(words: &[&str]) -> GroupSpec {
+    let options = ScriptOptions::parse(words);
     let gpus: f64 = options.text("gpus", "1").parse().expect("a number of GPUs");
     let mut group = lab::group(1, (gpus * 1_000.0).round() as u32);
     let workers = options.text("workers", "1");
-    let (least, most) = workers.split_once("..").unwrap_or((workers, workers));
-    group.min_workers = u32::try_from(number(least)).expect("small");
-    group.max_workers = u32::try_from(number(most)).expect("small");
+    let (min, max) = workers.split_once("..").unwrap_or((workers, workers));
+    group.min_workers = u32::try_from(parse_number(min)).expect("small");
+    group.max_workers = u32::try_from(parse_number(max)).expect("small");
     let resources = &mut group.resources;
     resources.millicpu = u32::try_from(1_000 * options.number("cpus", 0)).expect("few CPUs");
     resources.mem_bytes = options.number("mem", 0) * GIB;
@@ -498,16 +511,16 @@ fn group(words: &[&str]) -> GroupSpec {
     group
 }
 
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.parse()
         .unwrap_or_else(|_| panic!("`{text}` is no number"))
 }
 
 /// Words of the form `key=value`.
-struct Options<'w>(BTreeMap<&'w str, &'w str>);
+struct ScriptOptions<'w>(BTreeMap<&'w str, &'w str>);
 
-impl<'w> Options<'w> {
-    fn of(words: &[&'w str]) -> Self {
+impl<'w> ScriptOptions<'w> {
+    fn parse(words: &[&'w str]) -> Self {
         Self(
             words
                 .iter()
@@ -521,7 +534,7 @@ impl<'w> Options<'w> {
     }
 
     fn number(&self, key: &str, default: u64) -> u64 {
-        self.0.get(key).map_or(default, |text| number(text))
+        self.0.get(key).map_or(default, |text| parse_number(text))
     }
 
     fn labels(&self) -> BTreeMap<String, String> {

@@ -1,32 +1,32 @@
-//! Runs the test program's `scripts/*.txt`: blocks of commands, `----`, and what they must print. `UPDATE_GOLDEN=1`
-//! rewrites them; read the difference before you commit it.
+//! Golden tests. Each `scripts/*.txt` holds blocks of commands, `----`, and the expected output. `UPDATE_GOLDEN=1`
+//! rewrites the files; review the diff before committing.
 
 use std::fs;
 use std::path::PathBuf;
 
-use crate::script::Script;
+use crate::script::PlannerScript;
 
-/// Runs every block of a file and returns the file as it should be. A line `== title` begins a new cluster.
-fn run(text: &str) -> String {
-    let mut script = Script::new();
+/// Runs every block and returns the script with the actual output filled in. A line `== title` starts a new cluster.
+fn run_script(text: &str) -> String {
+    let mut script = PlannerScript::new();
     let mut out = String::new();
     for block in text.trim_end().split("\n\n") {
         let input = block.split("----").next().unwrap_or_default();
         let mut printed = String::new();
-        let mut any = false;
+        let mut has_commands = false;
         for line in input.lines() {
             out += line;
             out.push('\n');
             if line.starts_with("==") {
-                script = Script::new();
+                script = PlannerScript::new();
             }
             if line.is_empty() || line.starts_with('#') || line.starts_with("==") {
                 continue;
             }
-            any = true;
-            printed += &script.line(line);
+            has_commands = true;
+            printed += &script.run_line(line);
         }
-        if any {
+        if has_commands {
             out += "----\n";
             out += &printed;
         }
@@ -36,7 +36,7 @@ fn run(text: &str) -> String {
 }
 
 #[test]
-fn scripts_print_what_they_should() {
+fn scripts_match_golden_output() {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(concat!(
         "tests/",
         env!("CARGO_CRATE_NAME"),
@@ -53,15 +53,21 @@ fn scripts_print_what_they_should() {
     for file in files {
         let text = fs::read_to_string(&file).expect("readable");
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let is = run(&text);
+        let actual = run_script(&text);
         if update {
-            fs::write(&file, is).expect("writable");
+            fs::write(&file, actual).expect("writable");
             continue;
         }
-        let mut pairs = (1..).zip(is.lines().zip(text.lines()));
-        if let Some((n, (is, should))) = pairs.find(|(_, (a, b))| a != b) {
-            panic!("{name}:{n}: expected\n  {should}\nbut got\n  {is}\n(UPDATE_GOLDEN=1 rewrites)");
+        let mut pairs = (1..).zip(actual.lines().zip(text.lines()));
+        if let Some((line_number, (actual, expected))) = pairs.find(|(_, (a, b))| a != b) {
+            panic!(
+                "{name}:{line_number}: expected\n  {expected}\nbut got\n  {actual}\n(UPDATE_GOLDEN=1 rewrites)"
+            );
         }
-        assert_eq!(is.lines().count(), text.lines().count(), "{name}: length");
+        assert_eq!(
+            actual.lines().count(),
+            text.lines().count(),
+            "{name}: length"
+        );
     }
 }

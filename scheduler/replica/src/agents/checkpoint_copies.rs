@@ -1,113 +1,117 @@
-//! Copies of checkpoints: who is told to keep one, and who to drop it.
+//! Replicates checkpoints between nodes, and deletes obsolete copies.
 //!
-//! The log has where checkpoints lie. Which node is copying what is the leader's memory: a new leader chooses the same nodes
-//! again, and an agent that is told twice copies once.
+//! The log records where checkpoints are stored. Copies in progress are only in the leader's memory: a new leader
+//! chooses the same nodes again, and an agent ignores a repeated order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, JobId, NodeId};
+use berth_types::{
+    CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord, JobId, NodeId,
+};
 
 use crate::leader::Leader;
-use berth_state::apply::MAX_HOLDERS;
-use berth_state::checkpoint::copies::{choose_keeper, holders};
-use berth_state::command::{Command, CopyNote};
+use berth_state::apply::MAX_CHECKPOINT_HOLDERS;
+use berth_state::checkpoint::copies::{choose_copy_node, nearest_holders};
+use berth_state::command::{CheckpointCopyUpdate, Command};
 use berth_state::{Job, State};
 
-/// A node that could not copy a checkpoint is asked again after this.
-const AGAIN_MS: u64 = 60_000;
+/// The delay before a node that failed to copy a checkpoint is tried again.
+const RETRY_MS: u64 = 60_000;
 
-/// What a leader remembers of copies on their way.
+/// The leader's record of checkpoint copies in progress.
 #[derive(Default)]
-pub(super) struct Copying {
+pub(super) struct CopyTracker {
     /// Jobs that may lack a copy.
     due: BTreeSet<JobId>,
-    /// Nodes to compare with the log again: they keep copies, or it lacks their address.
-    keepers: BTreeSet<NodeId>,
-    /// One for each job at a time.
-    orders: BTreeMap<JobId, Order>,
-    /// Nodes that could not take a job's checkpoint, and until when they are left alone.
-    refused: BTreeMap<(JobId, NodeId), u64>,
+    /// Nodes to compare with the log again, because they store copies or the log lacks their address.
+    to_reconcile: BTreeSet<NodeId>,
+    /// At most one copy per job.
+    in_flight: BTreeMap<JobId, PendingCopy>,
+    /// When each node that failed to copy a job's checkpoint may be tried again.
+    backoff_until_ms: BTreeMap<(JobId, NodeId), u64>,
 }
 
-/// A copy that was asked for.
-struct Order {
+struct PendingCopy {
     checkpoint: CheckpointKey,
     node: NodeId,
-    /// It ends with the connection over which it was asked for.
+    /// The session that got the order. The order lapses when it closes.
     session: u64,
 }
 
-impl Copying {
-    /// The log has something new of a job's checkpoints.
-    pub(super) fn look_at(&mut self, job: JobId) {
+impl CopyTracker {
+    /// Schedules a check of the job's copy count.
+    pub(super) fn mark_due(&mut self, job: JobId) {
         self.due.insert(job);
     }
 }
 
 impl Leader<'_> {
-    /// A checkpoint is on the disk of the node that has verified it.
+    /// Records that a checkpoint is on the disk of the node that verified it.
     pub(super) fn on_checkpoint_written(&mut self, session: u64, checkpoint: CheckpointKey) {
         let job = self.state.job(checkpoint.job);
         let node = self.agents.node_of(session);
-        if let (Some(node), true) = (node, job.is_some_and(|job| saves_on_node(job))) {
-            let note = CopyNote::Written(checkpoint);
+        if let (Some(node), true) = (node, job.is_some_and(|job| may_use_local_disk(job))) {
+            let note = CheckpointCopyUpdate::Written(checkpoint);
             self.proposals
                 .push(Command::RecordCopy { node, note }, None);
         }
     }
 
-    pub(super) fn on_copy_store(&mut self, id: u64, store: CopyStore) {
+    pub(super) fn on_copy_store(&mut self, id: u64, store: CheckpointCopyStore) {
         if let Some(session) = self.agents.sessions.get_mut(&id) {
             session.copy_store = Some(store);
-            self.note_lost_copies(id);
-            self.compare_copies(id);
+            self.record_lost_copies(id);
+            self.reconcile_copies(id);
         }
     }
 
-    /// What the node does not name any more, it has lost.
-    fn note_lost_copies(&mut self, id: u64) {
+    /// Records as lost the copies that the node no longer lists.
+    fn record_lost_copies(&mut self, id: u64) {
         let Some(session) = self.agents.sessions.get(&id) else {
             return;
         };
         let (Some(node), Some(store)) = (session.node, &session.copy_store) else {
             return;
         };
-        let has: BTreeSet<&CheckpointKey> = store.copies.iter().collect();
-        let copies = self.state.copies.iter();
-        for (key, _) in copies.filter(|(key, c)| c.nodes.contains(&node) && !has.contains(key)) {
-            let note = CopyNote::Lost(*key);
+        let stored: BTreeSet<&CheckpointKey> = store.copies.iter().collect();
+        let copies = self.state.checkpoint_copies.iter();
+        for (key, _) in
+            copies.filter(|(key, copies)| copies.nodes.contains(&node) && !stored.contains(key))
+        {
+            let note = CheckpointCopyUpdate::Lost(*key);
             self.proposals
                 .push(Command::RecordCopy { node, note }, None);
         }
     }
 
     pub(super) fn on_copy_failed(&mut self, id: u64, checkpoint: CheckpointKey) {
-        let until_ms = self.now_ms + AGAIN_MS;
-        let copying = &mut self.agents.copying;
-        let is_meant = |order: &Order| order.session == id && order.checkpoint == checkpoint;
-        if copying.orders.get(&checkpoint.job).is_some_and(is_meant)
-            && let Some(order) = copying.orders.remove(&checkpoint.job)
+        let until_ms = self.now_ms + RETRY_MS;
+        let tracker = &mut self.agents.copies;
+        let is_match =
+            |pending: &PendingCopy| pending.session == id && pending.checkpoint == checkpoint;
+        if tracker.in_flight.get(&checkpoint.job).is_some_and(is_match)
+            && let Some(pending) = tracker.in_flight.remove(&checkpoint.job)
         {
-            copying
-                .refused
-                .insert((checkpoint.job, order.node), until_ms);
-            copying.look_at(checkpoint.job);
+            tracker
+                .backoff_until_ms
+                .insert((checkpoint.job, pending.node), until_ms);
+            tracker.mark_due(checkpoint.job);
         }
     }
 
-    /// Brings together what the log has of copies and what agents have, and looks at every job anew.
-    pub(crate) fn compare_all_copies(&mut self) {
-        let jobs = self.state.copies.keys().map(|key| key.job);
-        self.agents.copying.due.extend(jobs);
-        for node in std::mem::take(&mut self.agents.copying.keepers) {
-            if let Some(&id) = self.agents.by_node.get(&node) {
-                self.compare_copies(id);
+    /// Reconciles the log with the copies that agents store, and rechecks every job.
+    pub(crate) fn reconcile_all_copies(&mut self) {
+        let jobs = self.state.checkpoint_copies.keys().map(|key| key.job);
+        self.agents.copies.due.extend(jobs);
+        for node in std::mem::take(&mut self.agents.copies.to_reconcile) {
+            if let Some(&id) = self.agents.session_by_node.get(&node) {
+                self.reconcile_copies(id);
             }
         }
     }
 
-    /// The log follows what this node says that it keeps; the node drops what no job has any more.
-    pub(super) fn compare_copies(&mut self, id: u64) {
+    /// Logs the copies that a node reports, and orders it to drop those that no job needs.
+    pub(super) fn reconcile_copies(&mut self, id: u64) {
         let (state, proposals) = (self.state, &mut *self.proposals);
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
@@ -115,63 +119,72 @@ impl Leader<'_> {
         let (Some(node), Some(store)) = (session.node, &mut session.copy_store) else {
             return;
         };
-        let has_moved = state.copy_stores.get(&node).map_or("", |known| &**known) != store.address;
+        let has_moved = state
+            .copy_stores
+            .get(&node)
+            .map_or("", |address| &**address)
+            != store.address;
         if has_moved || !store.copies.is_empty() {
-            self.agents.copying.keepers.insert(node);
+            self.agents.copies.to_reconcile.insert(node);
         }
         if has_moved {
-            let note = CopyNote::Served(store.address.clone());
+            let note = CheckpointCopyUpdate::Served(store.address.clone());
             proposals.push(Command::RecordCopy { node, note }, None);
         }
-        let is_over = |key: &CheckpointKey| {
-            // What a restored master does not know is left alone.
+        let is_obsolete = |key: &CheckpointKey| {
+            // Keep copies that a restored master does not know about.
             let is_adopted = state.restored.orphans.contains_key(&key.job);
             let is_known = state.was_issued(key.job)
                 && (is_adopted || !state.may_be_orphan(key.job, key.epoch));
             is_known && !is_registered(state, key)
         };
-        let (over, kept): (Vec<_>, Vec<_>) = store.copies.iter().partition(|key| is_over(key));
+        let (obsolete, kept): (Vec<_>, Vec<_>) =
+            store.copies.iter().partition(|key| is_obsolete(key));
         store.copies = kept;
-        if !over.is_empty() {
-            session.out.drop_copies.extend(over);
-            self.agents.dirty.insert(id);
+        if !obsolete.is_empty() {
+            session.outbox.drop_copies.extend(obsolete);
+            self.agents.dirty_sessions.insert(id);
         }
         for key in &store.copies {
-            let known = state.copies.get(key);
-            let is_known = known.is_some_and(|copies| {
-                copies.nodes.len() >= MAX_HOLDERS || copies.holders().any(|n| n == node)
+            let logged = state.checkpoint_copies.get(key);
+            let is_logged = logged.is_some_and(|copies| {
+                copies.nodes.len() >= MAX_CHECKPOINT_HOLDERS
+                    || copies.holders().any(|holder| holder == node)
             });
-            if !is_known && is_registered(state, key) {
-                let note = CopyNote::Copied(*key);
+            if !is_logged && is_registered(state, key) {
+                let note = CheckpointCopyUpdate::Copied(*key);
                 proposals.push(Command::RecordCopy { node, note }, None);
             }
         }
     }
 
-    /// Asks for copies that are missing. Of each job only the newest checkpoint is copied: older ones are superseded before
-    /// anybody needs them.
-    pub(crate) fn ask_for_copies(&mut self) {
+    /// Orders the missing copies. Only a job's newest checkpoint is copied, since older ones are superseded before they
+    /// are needed.
+    pub(crate) fn request_copies(&mut self) {
         let (state, now_ms, agents) = (self.state, self.now_ms, &mut *self.agents);
-        let copying = &mut agents.copying;
-        copying.refused.retain(|_, until_ms| *until_ms > now_ms);
-        let (by_node, sessions) = (&agents.by_node, &mut agents.sessions);
-        copying.orders.retain(|_, order| {
-            let copies = state.copies.get(&order.checkpoint);
-            let is_done = copies.is_none_or(|copies| copies.nodes.contains(&order.node));
-            !is_done && sessions.contains_key(&order.session)
+        let tracker = &mut agents.copies;
+        tracker
+            .backoff_until_ms
+            .retain(|_, until_ms| *until_ms > now_ms);
+        let (by_node, sessions) = (&agents.session_by_node, &mut agents.sessions);
+        tracker.in_flight.retain(|_, pending| {
+            let copies = state.checkpoint_copies.get(&pending.checkpoint);
+            let is_done = copies.is_none_or(|copies| copies.nodes.contains(&pending.node));
+            !is_done && sessions.contains_key(&pending.session)
         });
-        let due = std::mem::take(&mut copying.due);
+        let due = std::mem::take(&mut tracker.due);
         for job in due.into_iter().filter_map(|id| state.job(id)) {
-            let Some((record, checkpoint)) = missing(state, job) else {
+            let Some((record, checkpoint)) = under_replicated(state, job) else {
                 continue;
             };
-            if copying.orders.contains_key(&job.id) {
+            if tracker.in_flight.contains_key(&job.id) {
                 continue;
             }
             let can_take = |node| {
-                by_node.contains_key(&node) && !copying.refused.contains_key(&(job.id, node))
+                by_node.contains_key(&node)
+                    && !tracker.backoff_until_ms.contains_key(&(job.id, node))
             };
-            let Some(node) = choose_keeper(state, checkpoint, can_take) else {
+            let Some(node) = choose_copy_node(state, checkpoint, can_take) else {
                 continue;
             };
             let Some(id) = by_node.get(&node).copied() else {
@@ -180,48 +193,56 @@ impl Leader<'_> {
             let Some(session) = sessions.get_mut(&id) else {
                 continue;
             };
-            let holders = holders(state, job.id, std::slice::from_ref(record), node);
+            let holders = nearest_holders(state, job.id, std::slice::from_ref(record), node);
             if holders.is_empty() {
-                // Whoever has it has not said yet where it can be asked: the next comparison finds it.
+                // No holder has reported its address yet. The next reconciliation retries.
                 continue;
             }
-            session.out.copy.push(CopyOrder {
+            session.outbox.copy.push(CheckpointCopyOrder {
                 job: job.id,
                 record: record.clone(),
                 holders,
             });
-            agents.dirty.insert(id);
-            let order = Order {
+            agents.dirty_sessions.insert(id);
+            let pending = PendingCopy {
                 checkpoint,
                 node,
                 session: id,
             };
-            copying.orders.insert(job.id, order);
+            tracker.in_flight.insert(job.id, pending);
         }
     }
 }
 
-/// True if a job may write where other nodes do not reach it: it names no directory, or wants copies.
-fn saves_on_node(job: &Job) -> bool {
-    job.spec.checkpoint.dir.is_empty() || wanted(job) > 0
+/// Whether a job's checkpoints may be out of other nodes' reach: it names no directory, or requests copies.
+fn may_use_local_disk(job: &Job) -> bool {
+    job.spec.checkpoint.dir.is_empty() || desired_copies(job) > 0
 }
 
-/// How many copies a job wants of each checkpoint. What lies on a node's own disk is lost with it, unless it has one.
-fn wanted(job: &Job) -> usize {
+/// The number of copies per checkpoint. On a node's local disk it defaults to one, so that the checkpoint survives the
+/// node.
+fn desired_copies(job: &Job) -> usize {
     let copies = (job.spec.checkpoint.copies).unwrap_or(job.spec.checkpoint.dir.is_empty().into());
     usize::try_from(copies).unwrap_or(0)
 }
 
 /// A job's newest checkpoint, if it has fewer copies than it should.
-fn missing<'a>(state: &State, job: &'a Job) -> Option<(&'a CheckpointRecord, CheckpointKey)> {
+fn under_replicated<'a>(
+    state: &State,
+    job: &'a Job,
+) -> Option<(&'a CheckpointRecord, CheckpointKey)> {
     let record = job.checkpoints.first()?;
     let key = record.key(job.id);
-    let copies = state.copies.get(&key)?;
-    let is_there = |id: &&NodeId| state.nodes.get(*id).is_some_and(|node| !node.lost);
-    (copies.nodes.iter().filter(is_there).count() < wanted(job)).then_some((record, key))
+    let copies = state.checkpoint_copies.get(&key)?;
+    let is_present = |id: &&NodeId| state.nodes.get(*id).is_some_and(|node| !node.lost);
+    (copies.nodes.iter().filter(is_present).count() < desired_copies(job)).then_some((record, key))
 }
 
 fn is_registered(state: &State, key: &CheckpointKey) -> bool {
     let job = state.job(key.job);
-    job.is_some_and(|job| job.checkpoints.iter().any(|c| c.key(key.job) == *key))
+    job.is_some_and(|job| {
+        job.checkpoints
+            .iter()
+            .any(|record| record.key(key.job) == *key)
+    })
 }

@@ -1,4 +1,4 @@
-//! How long jobs are to work between two checkpoints, as this leader has told them.
+//! Caches the checkpoint interval that this leader has chosen for each attempt.
 
 use std::collections::BTreeMap;
 
@@ -8,37 +8,35 @@ use berth_state::checkpoint::failures::FailureRates;
 use berth_state::checkpoint::interval_ms;
 use berth_state::{Job, State};
 
-/// Failure rates are worked out anew after this.
-const RATES_MS: u64 = 60_000;
-/// A job is told again if its interval has changed by more than a tenth.
-const CHANGE: u64 = 10;
+/// How long failure rates are cached.
+const RATES_TTL_MS: u64 = 60_000;
+/// An interval is updated only if it changes by more than a tenth.
+const CHANGE_DIVISOR: u64 = 10;
 
-/// Chosen intervals.
 #[derive(Default)]
-pub(super) struct Intervals {
+pub(super) struct CheckpointIntervals {
     by_attempt: BTreeMap<(JobId, Epoch), u64>,
     rates: Option<(u64, FailureRates)>,
 }
 
-impl Intervals {
-    /// An attempt's interval.
-    pub(super) fn of(&mut self, state: &State, job: &Job, attempt: &Attempt) -> u64 {
+impl CheckpointIntervals {
+    pub(super) fn for_attempt(&mut self, state: &State, job: &Job, attempt: &Attempt) -> u64 {
         let key = (job.id, attempt.epoch);
         if let Some(interval_ms) = self.by_attempt.get(&key) {
             return *interval_ms;
         }
-        let chosen = self.choose(state, job, attempt);
-        self.by_attempt.insert(key, chosen);
-        chosen
+        let computed = self.compute(state, job, attempt);
+        self.by_attempt.insert(key, computed);
+        computed
     }
 
-    /// A checkpoint was recorded, so more is known of what one costs. True if the interval is another one now.
-    pub(super) fn review(&mut self, state: &State, job: &Job, attempt: &Attempt) -> bool {
-        let chosen = self.choose(state, job, attempt);
-        let known = self.by_attempt.entry((job.id, attempt.epoch)).or_default();
-        let changed = known.abs_diff(chosen) > *known / CHANGE;
+    /// Recomputes the interval after a checkpoint, whose cost is now known. Returns whether it changed.
+    pub(super) fn update(&mut self, state: &State, job: &Job, attempt: &Attempt) -> bool {
+        let computed = self.compute(state, job, attempt);
+        let current = self.by_attempt.entry((job.id, attempt.epoch)).or_default();
+        let changed = current.abs_diff(computed) > *current / CHANGE_DIVISOR;
         if changed {
-            *known = chosen;
+            *current = computed;
         }
         changed
     }
@@ -47,14 +45,15 @@ impl Intervals {
         self.by_attempt.remove(&(job, epoch));
     }
 
-    fn choose(&mut self, state: &State, job: &Job, attempt: &Attempt) -> u64 {
+    fn compute(&mut self, state: &State, job: &Job, attempt: &Attempt) -> u64 {
         let now_ms = state.time_ms;
-        let fresh = |(at_ms, _): &(u64, FailureRates)| now_ms < at_ms + RATES_MS;
-        let (_, rates) = match self.rates.filter(fresh) {
-            Some(known) => known,
-            None => *self
-                .rates
-                .insert((now_ms, FailureRates::new(state.services.values(), now_ms))),
+        let is_fresh = |(at_ms, _): &(u64, FailureRates)| now_ms < at_ms + RATES_TTL_MS;
+        let (_, rates) = match self.rates.filter(is_fresh) {
+            Some(cached) => cached,
+            None => *self.rates.insert((
+                now_ms,
+                FailureRates::new(state.node_reliability.values(), now_ms),
+            )),
         };
         interval_ms(state, &rates, job, attempt).max(1)
     }

@@ -1,6 +1,7 @@
-//! Attempts whose epilogs run. A node reports the end of its last task only after the epilog, so the log has them as running.
+//! Tracks attempts whose epilogs are running. A node reports the end of its last task only after the epilog, so the log
+//! still shows them as running.
 
-use berth_agent_protocol::Completion;
+use berth_agent_protocol::EpilogAck;
 use berth_state::Job;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{AttemptEnd, AttemptPhase, NodeId, StepExit, TaskKey, TaskPhase};
@@ -13,10 +14,10 @@ impl Leader<'_> {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
-        let mut answer = Completion {
+        let mut completion = EpilogAck {
             job: key.job,
             epoch: key.epoch,
-            ..Completion::default()
+            ..EpilogAck::default()
         };
         if let Some((job, node)) = self.state.job(key.job).zip(session.node)
             && job.epoch == key.epoch
@@ -26,14 +27,14 @@ impl Leader<'_> {
             let steps = job
                 .steps()
                 .filter(|step| step.epoch == key.epoch && step.number != SCRIPT_STEP);
-            answer.worst_step = steps
+            completion.worst_step = steps
                 .filter_map(|step| step.exit)
                 .max_by_key(|exit| exit.shell_code());
-            answer.exit = exit_of(job);
+            completion.exit = exit_of(job);
         }
-        session.out.completions.push(answer);
-        session.answer_due = true;
-        self.agents.dirty.insert(id);
+        session.outbox.completions.push(completion);
+        session.reply_due = true;
+        self.agents.dirty_sessions.insert(id);
     }
 }
 
@@ -44,26 +45,26 @@ fn exit_of(job: &Job) -> Option<StepExit> {
         AttemptPhase::Stopping(AttemptEnd::Failed { code, .. }) => *code,
         _ => return None,
     };
-    // Only a step's record tells a signal from an exit code.
+    // Only a step's record distinguishes a signal from an exit code.
     let mut exits = job
         .steps()
         .filter(|step| step.epoch == job.epoch)
         .filter_map(|step| step.exit);
     exits
         .find(|exit| exit.shell_code() == code)
-        .or(Some(StepExit::of_code(code.unsigned_abs())))
+        .or(Some(StepExit::from_code(code.unsigned_abs())))
 }
 
 /// True if a job's work is over, given the nodes that have begun its epilog.
 pub(super) fn is_completing(job: &Job, nodes: &OrdSet<NodeId>) -> bool {
-    let deciding = if job.spec.tasks.allocation {
+    let deciding_tasks = if job.spec.tasks.allocation {
         1
     } else {
         usize::MAX
     };
     job.attempt.as_ref().is_some_and(|attempt| {
         !matches!(attempt.phase, AttemptPhase::Stopping(_))
-            && attempt.tasks.iter().take(deciding).all(|task| {
+            && attempt.tasks.iter().take(deciding_tasks).all(|task| {
                 matches!(task.phase, TaskPhase::Ended { .. })
                     || nodes.contains(&task.placement.node)
             })

@@ -1,39 +1,41 @@
-//! Attempts that regroup: what their tasks have said, what follows from that, and what their nodes are told.
+//! Regroups running attempts: collects tasks' membership reports, proposes the next step, and sends each generation to
+//! its nodes.
 //!
-//! The log has every step of a change. Agents repeat what tasks have said, so a new leader goes on where the old one was.
+//! The log has every step of a regroup, and agents repeat the reports, so a new leader continues where the old one
+//! stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use berth_state::command::{Command, RegroupOrder, RegroupStep};
-use berth_state::{Concern, Job, Node, State};
+use berth_state::command::{Command, RegroupCommand, RegroupStep};
+use berth_state::{Job, JobConcern, Node, State};
 use berth_types::{
-    Attempt, AttemptPhase, Epoch, Generation, GenerationOrder, JobId, Membership, Rank, TaskKey,
-    TaskPhase,
+    Attempt, AttemptPhase, Epoch, Generation, GenerationOrder, JobId, MembershipReport, Rank,
+    TaskKey, TaskPhase,
 };
 
-use super::session::Session;
+use super::session::NodeSession;
 use super::task_validity::is_awaited;
 use crate::leader::Leader;
 
-/// Members may be in the middle of an evaluation, and newcomers may have an image to fetch.
-const CHANGE_MS: u64 = 600_000;
-/// Others wait for the GPUs of members that cannot be ended alone.
-const LEAVE_MS: u64 = 60_000;
-/// So long do the others hold their GPUs while no place is found for a replacement.
-const REPLACE_MS: u64 = 10_000;
+/// Long, because members may be in an evaluation, and new workers may have to fetch an image.
+const REGROUP_TIMEOUT_MS: u64 = 600_000;
+/// Short, because other jobs wait for the GPUs of members that cannot be stopped individually.
+const LEAVE_TIMEOUT_MS: u64 = 60_000;
+/// How long the survivors hold their GPUs while a replacement cannot be placed.
+const REPLACEMENT_TIMEOUT_MS: u64 = 10_000;
 
-/// What a leader has heard.
+/// The membership reports that this leader has received.
 #[derive(Default)]
-pub(super) struct Generations {
-    said: BTreeMap<TaskKey, Membership>,
-    /// Jobs to look at.
+pub(super) struct RegroupTracker {
+    memberships: BTreeMap<TaskKey, MembershipReport>,
+    /// Jobs whose next step has to be evaluated.
     due: BTreeSet<JobId>,
-    /// Jobs to look at after the next tick: they have changed, or their last step may be refused.
+    /// Jobs to evaluate after the next tick, because they have changed or their last step may be rejected.
     unsettled: BTreeSet<JobId>,
 }
 
-fn tasks_of(job: JobId) -> RangeInclusive<TaskKey> {
+fn task_range(job: JobId) -> RangeInclusive<TaskKey> {
     let key = |bound: u32| TaskKey {
         job,
         epoch: Epoch(bound),
@@ -42,58 +44,66 @@ fn tasks_of(job: JobId) -> RangeInclusive<TaskKey> {
     key(0)..=key(u32::MAX)
 }
 
-impl Generations {
+impl RegroupTracker {
     pub(super) fn on_job_changed(&mut self, job: JobId) {
-        if self.said.range(tasks_of(job)).next().is_some() {
+        if self.memberships.range(task_range(job)).next().is_some() {
             self.unsettled.insert(job);
         }
     }
 
-    pub(super) fn look_at(&mut self, job: JobId) {
+    pub(super) fn mark_due(&mut self, job: JobId) {
         self.due.insert(job);
     }
 
-    fn of(&self, job: &Job, rank: Rank) -> Option<&Membership> {
+    fn membership(&self, job: &Job, rank: Rank) -> Option<&MembershipReport> {
         let (job, epoch) = (job.id, job.epoch);
-        self.said.get(&TaskKey { job, epoch, rank })
+        self.memberships.get(&TaskKey { job, epoch, rank })
     }
 
-    /// The step that follows from what tasks have said.
+    /// The regroup step that follows from the membership reports.
     fn next_step(&self, job: &Job, attempt: &Attempt) -> Option<RegroupStep> {
-        let Some(own) = &attempt.generation else {
-            let all = attempt
+        let Some(generation) = &attempt.generation else {
+            let members = attempt
                 .tasks
                 .iter()
-                .map(|task| self.of(job, task.placement.rank));
-            let all: Vec<&Membership> = all.collect::<Option<_>>()?;
-            let survives = all.iter().all(|said| said.survives);
+                .map(|task| self.membership(job, task.placement.rank));
+            let members: Vec<&MembershipReport> = members.collect::<Option<_>>()?;
+            let survives = members.iter().all(|membership| membership.survives);
             return job.may_regroup().then_some(RegroupStep::Open { survives });
         };
-        if own.is_forming {
+        if generation.is_forming {
             let entered = |rank: &Rank| {
-                self.of(job, *rank)
-                    .filter(|said| said.generation == own.number)
+                self.membership(job, *rank)
+                    .filter(|membership| membership.generation == generation.number)
             };
-            let all: Vec<&Membership> = own.members.iter().map(entered).collect::<Option<_>>()?;
-            let pause_ms = all.iter().map(|said| said.pause_ms).max()?;
+            let members: Vec<&MembershipReport> = generation
+                .members
+                .iter()
+                .map(entered)
+                .collect::<Option<_>>()?;
+            let pause_ms = members.iter().map(|membership| membership.pause_ms).max()?;
             return Some(RegroupStep::Settle { pause_ms });
         }
-        let are_ready = own.joining.iter().all(|rank| self.of(job, *rank).is_some());
-        let are_enough = !job.is_short() || own.loss.is_none();
-        (!own.joining.is_empty() && are_ready && are_enough)
-            .then(|| RegroupStep::Admit(own.joining.clone()))
+        let are_ready = generation
+            .joining
+            .iter()
+            .all(|rank| self.membership(job, *rank).is_some());
+        let are_enough = !job.lacks_workers() || generation.loss.is_none();
+        (!generation.joining.is_empty() && are_ready && are_enough)
+            .then(|| RegroupStep::Admit(generation.joining.clone()))
     }
 
-    /// Adds to the session's next directive who trains together, and which tasks have been let go. True if anything was added.
+    /// Adds the current generation and the stops of removed tasks to the session's next directive. Returns whether
+    /// anything was added.
     pub(super) fn refresh(
         &self,
         state: &State,
         node: &Node,
         job: &Job,
-        session: &mut Session,
+        session: &mut NodeSession,
         now_ms: u64,
     ) -> bool {
-        let (Some(attempt), Some(own)) = (&job.attempt, job.generation()) else {
+        let (Some(attempt), Some(generation)) = (&job.attempt, job.generation()) else {
             return false;
         };
         let mut added = false;
@@ -104,88 +114,104 @@ impl Generations {
                 epoch: job.epoch,
                 rank,
             };
-            let goes = own.is_rid_of(rank)
-                || (own.leaving.contains(&rank) && are_overdue(job, own, now_ms));
-            if goes && session.told_to_stop_alone.insert(key) {
-                session.out.stop_tasks.push(key);
+            let must_stop = generation.has_removed(rank)
+                || (generation.leaving.contains(&rank)
+                    && are_leavers_overdue(job, generation, now_ms));
+            if must_stop && session.sent_task_stops.insert(key) {
+                session.outbox.stop_tasks.push(key);
                 added = true;
             }
         }
-        let first = own.members.first().copied().unwrap_or_default();
+        let first = generation.members.first().copied().unwrap_or_default();
         let host = attempt
             .workers()
             .next()
             .and_then(|task| state.nodes.get(&task.placement.node));
-        let (Some(host), Some(said)) = (host, self.of(job, first)) else {
+        let (Some(host), Some(membership)) = (host, self.membership(job, first)) else {
             return added;
         };
         let order = GenerationOrder {
             job: job.id,
             epoch: job.epoch,
-            number: own.number,
-            members: own.members.clone(),
+            number: generation.number,
+            members: generation.members.clone(),
             address: host.spec.address.clone(),
-            port: said.port,
-            has_loss: own.loss.is_some(),
-            is_broken: own.loss.is_some() && !own.is_forming,
+            port: membership.port,
+            has_loss: generation.loss.is_some(),
+            is_broken: generation.loss.is_some() && !generation.is_forming,
         };
-        let is_news = session.generations.get(&job.id) != Some(&order);
-        if is_news {
-            session.generations.insert(job.id, order.clone());
-            session.out.generations.push(order);
+        let is_new = session.sent_generations.get(&job.id) != Some(&order);
+        if is_new {
+            session.sent_generations.insert(job.id, order.clone());
+            session.outbox.generations.push(order);
         }
-        added || is_news
+        added || is_new
     }
 }
 
-/// True if those that leave have not come to the end of a step within the job's grace. The others lose that step then.
-fn are_overdue(job: &Job, own: &Generation, now_ms: u64) -> bool {
-    own.survives
-        && !own.leaving.is_empty()
-        && now_ms >= own.since_ms.saturating_add(job.spec.grace_ms)
+/// Whether leaving workers have failed to finish a step within the job's grace period. The others then lose that step.
+fn are_leavers_overdue(job: &Job, generation: &Generation, now_ms: u64) -> bool {
+    generation.survives
+        && !generation.leaving.is_empty()
+        && now_ms >= generation.since_ms.saturating_add(job.spec.grace_ms)
 }
 
-/// Why a change will not come to an end, if it is time to say so.
-fn hopeless(state: &State, job: &Job, own: &Generation, now_ms: u64) -> Option<String> {
-    let (since_ms, limit_ms, what) = match own {
-        _ if own.is_forming && !own.survives && !own.leaving.is_empty() => (
-            own.since_ms,
-            LEAVE_MS.max(job.spec.grace_ms),
+/// The reason to abandon a regroup, if it has timed out.
+fn timeout_reason(
+    state: &State,
+    job: &Job,
+    generation: &Generation,
+    now_ms: u64,
+) -> Option<String> {
+    let (since_ms, limit_ms, reason) = match generation {
+        _ if generation.is_forming && !generation.survives && !generation.leaving.is_empty() => (
+            generation.since_ms,
+            LEAVE_TIMEOUT_MS.max(job.spec.grace_ms),
             "its workers did not complete the rendezvous",
         ),
-        _ if own.is_forming => (
-            own.since_ms,
-            CHANGE_MS,
+        _ if generation.is_forming => (
+            generation.since_ms,
+            REGROUP_TIMEOUT_MS,
             "its workers did not complete the rendezvous",
         ),
-        _ if own.loss.is_some() && job.is_short() && !state.reservations.contains_key(&job.id) => (
-            own.since_ms,
-            REPLACE_MS,
-            "there was no room for a replacement",
+        _ if generation.loss.is_some()
+            && job.lacks_workers()
+            && !state.nominations.contains_key(&job.id) =>
+        {
+            (
+                generation.since_ms,
+                REPLACEMENT_TIMEOUT_MS,
+                "there was no room for a replacement",
+            )
+        }
+        _ if !generation.joining.is_empty() => (
+            generation.joining_ms,
+            REGROUP_TIMEOUT_MS,
+            "new workers were not ready",
         ),
-        _ if !own.joining.is_empty() => (own.joining_ms, CHANGE_MS, "new workers were not ready"),
         _ => return None,
     };
     (now_ms >= since_ms.saturating_add(limit_ms))
-        .then(|| format!("{what} within {} s", limit_ms / 1_000))
+        .then(|| format!("{reason} within {} s", limit_ms / 1_000))
 }
 
 impl Leader<'_> {
-    pub(super) fn on_membership(&mut self, id: u64, key: TaskKey, said: Membership) {
+    pub(super) fn on_membership(&mut self, id: u64, key: TaskKey, membership: MembershipReport) {
         if !is_awaited(self.state, self.agents.node_of(id), key) {
             return;
         }
         let generations = &mut self.agents.generations;
-        let is_new = generations.said.insert(key, said).is_none();
-        generations.look_at(key.job);
-        let own = self.state.job(key.job).and_then(|job| job.generation());
-        // Nodes could not be told where to meet until now.
-        if is_new && own.is_some_and(|own| own.members.first() == Some(&key.rank)) {
-            self.agents.touch_job(self.state, key.job);
+        let is_new = generations.memberships.insert(key, membership).is_none();
+        generations.mark_due(key.job);
+        let generation = self.state.job(key.job).and_then(|job| job.generation());
+        // The rendezvous port was unknown until this report.
+        if is_new
+            && generation.is_some_and(|generation| generation.members.first() == Some(&key.rank))
+        {
+            self.agents.mark_job_dirty(self.state, key.job);
         }
     }
 
-    /// Proposes what follows from the newest words of tasks.
     pub(super) fn propose_regroups(&mut self) {
         for id in std::mem::take(&mut self.agents.generations.due) {
             let Some(job) = self.state.job(id) else {
@@ -194,56 +220,60 @@ impl Leader<'_> {
             let attempt = job
                 .attempt
                 .as_deref()
-                .filter(|a| a.phase == AttemptPhase::Running);
+                .filter(|attempt| attempt.phase == AttemptPhase::Running);
             if let Some(step) =
                 attempt.and_then(|attempt| self.agents.generations.next_step(job, attempt))
             {
-                self.proposals.push(order(job, step), None);
+                self.proposals.push(regroup_command(job, step), None);
                 self.agents.generations.unsettled.insert(id);
             }
         }
     }
 
-    /// Ends changes that take too long, and forgets tasks that are over.
-    pub(crate) fn watch_generations(&mut self) {
+    /// Abandons regroups that have timed out, and forgets ended tasks.
+    pub(crate) fn poll_regroups(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms.max(self.state.time_ms));
         let generations = &mut self.agents.generations;
         for id in std::mem::take(&mut generations.unsettled) {
             let attempt = state.job(id).and_then(|job| job.attempt.as_ref());
             let is_forming = attempt
-                .and_then(|a| a.generation.as_ref())
-                .is_some_and(|own| own.is_forming);
-            let over = generations.said.extract_if(tasks_of(id), |key, _| {
-                let task = attempt
-                    .filter(|a| a.epoch == key.epoch)
-                    .and_then(|a| a.tasks.get(key.rank.0 as usize));
-                task.is_none_or(|task| !is_forming && matches!(task.phase, TaskPhase::Ended { .. }))
-            });
-            over.for_each(drop);
-            generations.look_at(id);
+                .and_then(|attempt| attempt.generation.as_ref())
+                .is_some_and(|generation| generation.is_forming);
+            let ended = generations
+                .memberships
+                .extract_if(task_range(id), |key, _| {
+                    let task = attempt
+                        .filter(|attempt| attempt.epoch == key.epoch)
+                        .and_then(|attempt| attempt.tasks.get(key.rank.0 as usize));
+                    task.is_none_or(|task| {
+                        !is_forming && matches!(task.phase, TaskPhase::Ended { .. })
+                    })
+                });
+            ended.for_each(drop);
+            generations.mark_due(id);
         }
-        for job in state.jobs_with(Concern::Regrouping) {
-            let Some(own) = job.generation() else {
+        for job in state.jobs_with(JobConcern::Regrouping) {
+            let Some(generation) = job.generation() else {
                 continue;
             };
-            if are_overdue(job, own, now_ms) {
-                self.agents.touch_job(state, job.id);
+            if are_leavers_overdue(job, generation, now_ms) {
+                self.agents.mark_job_dirty(state, job.id);
             }
-            if let Some(why) = hopeless(state, job, own, now_ms) {
+            if let Some(reason) = timeout_reason(state, job, generation, now_ms) {
                 self.proposals
-                    .push(order(job, RegroupStep::GiveUp(why)), None);
-            } else if job.is_short() {
-                self.rounds.want_for_policy();
+                    .push(regroup_command(job, RegroupStep::GiveUp(reason)), None);
+            } else if job.lacks_workers() {
+                self.rounds.request_for_policy();
             }
         }
     }
 }
 
-fn order(job: &Job, step: RegroupStep) -> Command {
-    Command::Regroup(RegroupOrder {
+fn regroup_command(job: &Job, step: RegroupStep) -> Command {
+    Command::Regroup(RegroupCommand {
         job: job.id,
         epoch: job.epoch,
-        generation: job.generation().map_or(0, |own| own.number),
+        generation: job.generation().map_or(0, |generation| generation.number),
         step,
     })
 }

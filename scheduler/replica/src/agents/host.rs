@@ -1,69 +1,72 @@
-//! What nodes say of themselves: isolation is shown, and a node that says it is unfit takes no new work.
+//! Handles nodes' reports about themselves: task isolation, health checks, failed hooks and reboots.
 //!
-//! A drain for a failing health check carries [`CHECK`] in front of its reason, so that any leader knows it for the node's
-//! own and ends it when the check passes again. What an operator said, and what a failed hook said, stays until an
-//! operator says otherwise.
+//! A failing health check drains the node with a reason that starts with [`HEALTH_CHECK_PREFIX`], so that any leader
+//! can end the drain when the check passes again. A drain by an operator or a failed hook stays until an operator ends
+//! it.
 
 use berth_types::host::SHUTTING_DOWN;
-use berth_types::{Drain, Hook, HostReport, NodeChange, NodeId, TaskKey};
+use berth_types::{HostReport, NodeChange, NodeDrain, NodeHook, NodeId, TaskKey};
 
-use super::Agents;
+use super::AgentTracker;
 use crate::leader::Leader;
-use berth_state::command::{Command, NodeOrder, REQUESTS_SINCE};
+use berth_state::command::{Command, NodeCommand, REQUESTS_SINCE};
 use berth_state::health::INFINIBAND;
 use berth_state::reboot;
 
-const REBOOTS_EVERY_MS: u64 = 1_000;
+const REBOOT_POLL_MS: u64 = 1_000;
 
-/// Begins the reason of a drain that a node's health check asked for, and of no other.
-pub(crate) const CHECK: &str = "health check: ";
+/// Marks the reason of a drain by a node's health check. No other drain may use it.
+pub(crate) const HEALTH_CHECK_PREFIX: &str = "health check: ";
 
-/// True if the node's own health check asked for this drain, and not an operator.
-pub(crate) fn is_by_check(drain: &Drain) -> bool {
-    drain.reason.starts_with(CHECK)
+pub(crate) fn is_health_check_drain(drain: &NodeDrain) -> bool {
+    drain.reason.starts_with(HEALTH_CHECK_PREFIX)
 }
 
-/// An operator's drain, which must not look like a node's own.
-pub(crate) fn by_operator(drain: &Drain) -> Drain {
-    let reason = match drain.reason.strip_prefix(CHECK) {
+/// Rewrites an operator's drain so that it cannot be mistaken for an automatic one.
+pub(crate) fn operator_drain(drain: &NodeDrain) -> NodeDrain {
+    let reason = match drain.reason.strip_prefix(HEALTH_CHECK_PREFIX) {
         Some(rest) => format!("operator: {rest}"),
-        None if reboot::is_its_drain(drain) => format!("operator: {}", drain.reason),
+        None if reboot::is_reboot_drain(drain) => format!("operator: {}", drain.reason),
         None => drain.reason.clone(),
     };
-    Drain {
+    NodeDrain {
         reason,
         evict: drain.evict,
     }
 }
 
-/// What is to become of a node's drain, if anything, now that it says this of its fitness.
-fn wanted(drain: Option<&Drain>, unfit: Option<&str>) -> Option<Option<Drain>> {
-    let own = |why: &str| Drain {
-        reason: format!("{CHECK}{why}"),
+/// The node's new drain, given the health check's `failure`, if any. `None` means no change, and `Some(None)` ends the
+/// drain.
+fn drain_update(drain: Option<&NodeDrain>, failure: Option<&str>) -> Option<Option<NodeDrain>> {
+    let check_drain = |reason: &str| NodeDrain {
+        reason: format!("{HEALTH_CHECK_PREFIX}{reason}"),
         evict: false,
     };
-    // These reasons are out of date once the node says something else.
-    let gives_way = |drain: &Drain, why: &str| {
-        let is_passing = reboot::is_its_drain(drain) || *drain == own(SHUTTING_DOWN);
-        is_passing && !drain.evict && why != SHUTTING_DOWN
+    // A reboot or shutdown drain is out of date once the node reports another failure.
+    let is_superseded = |drain: &NodeDrain, reason: &str| {
+        let is_transient = reboot::is_reboot_drain(drain) || *drain == check_drain(SHUTTING_DOWN);
+        is_transient && !drain.evict && reason != SHUTTING_DOWN
     };
-    match (drain, unfit) {
-        (None, Some(why)) => Some(Some(own(why))),
-        (Some(drain), Some(why)) if gives_way(drain, why) => Some(Some(own(why))),
-        (Some(drain), None) if is_by_check(drain) => Some(None),
+    match (drain, failure) {
+        (None, Some(reason)) => Some(Some(check_drain(reason))),
+        (Some(drain), Some(reason)) if is_superseded(drain, reason) => {
+            Some(Some(check_drain(reason)))
+        }
+        (Some(drain), None) if is_health_check_drain(drain) => Some(None),
         (None, None) | (Some(_), _) => None,
     }
 }
 
-impl Agents {
-    /// What a connected node says of itself.
-    pub(crate) fn host_of(&self, node: NodeId) -> Option<&HostReport> {
-        self.sessions.get(self.by_node.get(&node)?)?.host.as_ref()
+impl AgentTracker {
+    pub(crate) fn host_report(&self, node: NodeId) -> Option<&HostReport> {
+        self.sessions
+            .get(self.session_by_node.get(&node)?)?
+            .host
+            .as_ref()
     }
 
-    /// Records how a connected node isolates tasks, as far as it has said so.
-    pub(super) fn note_isolation(&mut self, node: NodeId) {
-        if let Some(id) = self.by_node.get(&node) {
+    pub(super) fn record_isolation(&mut self, node: NodeId) {
+        if let Some(id) = self.session_by_node.get(&node) {
             let host = self
                 .sessions
                 .get(id)
@@ -80,89 +83,96 @@ impl Leader<'_> {
         if let Some(session) = self.agents.sessions.get_mut(&id) {
             session.host = Some(report);
             if let Some(node) = session.node {
-                self.agents.note_isolation(node);
+                self.agents.record_isolation(node);
             }
         }
     }
 
-    /// Drains a node that says it is unfit, and ends such a drain. Called on every report, so that nothing that was lost on
-    /// its way into the log stays lost; a repeated command changes nothing.
-    pub(super) fn heed_fitness(&mut self, id: u64) {
+    /// Drains a node whose health check fails, and undrains it on recovery. Runs on every report, so that a lost
+    /// proposal is retried; the commands are idempotent.
+    pub(super) fn sync_health_drain(&mut self, id: u64) {
         let session = self.agents.sessions.get(&id);
-        let Some((node, host)) = session.and_then(|s| Some((s.node?, s.host.as_ref()?))) else {
+        let Some((node, host)) =
+            session.and_then(|session| Some((session.node?, session.host.as_ref()?)))
+        else {
             return;
         };
-        let Some(known) = self.state.nodes.get(&node) else {
+        let Some(record) = self.state.nodes.get(&node) else {
             return;
         };
         let rules = &self.config.health;
         let ports = (!host.ports_down.is_empty() && !rules.ignore.contains(INFINIBAND))
             .then(|| format!("InfiniBand ports have gone down: {}", host.ports_down));
         let drains = rules.quarantine_on.contains(INFINIBAND);
-        let unfit = (host.unfit.as_deref()).or(ports.as_deref().filter(|_| drains));
-        if let Some(drain) = wanted(known.drain.as_ref(), unfit)
+        let failure = (host.unhealthy_reason.as_deref()).or(ports.as_deref().filter(|_| drains));
+        if let Some(drain) = drain_update(record.drain.as_ref(), failure)
             && (drain.is_some() || !host.is_checking)
         {
             self.proposals.push(Command::SetDrain { node, drain }, None);
         }
         if host.is_shutting_down
             && self.state.cluster_version >= REQUESTS_SINCE
-            && self.state.jobs_to_vacate(known).next().is_some()
+            && self.state.jobs_to_vacate(record).next().is_some()
         {
             self.proposals
-                .push(Command::OrderNode(node, NodeOrder::Vacate), None);
+                .push(Command::OrderNode(node, NodeCommand::Vacate), None);
         }
         if let Some(text) = ports.filter(|_| !drains) {
-            self.warn_of_node(node, INFINIBAND, text);
+            self.propose_node_warning(node, INFINIBAND, text);
         }
     }
 
-    /// An operator's undrain. An unfit node must not be open until its next report, because a round would fill it.
+    /// The command for an operator's undrain. An unhealthy node stays drained, since a round would fill it before its
+    /// next report.
     pub(crate) fn undrain(&self, node: NodeId) -> Command {
-        let host = self.agents.host_of(node);
-        let drain = wanted(None, host.and_then(|host| host.unfit.as_deref())).flatten();
-        let is_drained = (self.state.nodes.get(&node)).is_some_and(|known| known.drain.is_some());
-        // A reboot that waits for its turn has no drain to end.
+        let host = self.agents.host_report(node);
+        let drain =
+            drain_update(None, host.and_then(|host| host.unhealthy_reason.as_deref())).flatten();
+        let is_drained = (self.state.nodes.get(&node)).is_some_and(|record| record.drain.is_some());
+        // A reboot that is still queued has no drain to end.
         match !is_drained && self.state.reboots.contains_key(&node) {
-            true => Command::OrderNode(node, NodeOrder::Change(NodeChange::CancelReboot)),
+            true => Command::OrderNode(node, NodeCommand::Change(NodeChange::CancelReboot)),
             false => Command::SetDrain { node, drain },
         }
     }
 
     /// Proposes the next steps of requested reboots.
-    pub(crate) fn watch_reboots(&mut self) {
-        if self.state.reboots.is_empty() || self.now_ms < self.agents.reboots_ms + REBOOTS_EVERY_MS
+    pub(crate) fn poll_reboots(&mut self) {
+        if self.state.reboots.is_empty()
+            || self.now_ms < self.agents.reboots_polled_ms + REBOOT_POLL_MS
         {
             return;
         }
-        self.agents.reboots_ms = self.now_ms;
-        let is_fit = |node| {
-            let session = self.agents.by_node.get(&node);
+        self.agents.reboots_polled_ms = self.now_ms;
+        let is_healthy = |node| {
+            let session = self.agents.session_by_node.get(&node);
             let session = session.and_then(|id| self.agents.sessions.get(id));
             let host = session
-                .filter(|own| own.gpus_answer)
-                .and_then(|own| own.host.as_ref());
-            host.is_some_and(|host| host.unfit.is_none() && !host.is_checking)
+                .filter(|session| session.gpus_responsive)
+                .and_then(|session| session.host.as_ref());
+            host.is_some_and(|host| host.unhealthy_reason.is_none() && !host.is_checking)
         };
-        for (node, order) in reboot::due(self.state, is_fit) {
+        for (node, order) in reboot::due_steps(self.state, is_healthy) {
             self.proposals.push(Command::OrderNode(node, order), None);
         }
     }
 
-    /// Proposed before the end of the task, which comes later in the same report or in a later one.
-    pub(super) fn on_hook_failed(&mut self, id: u64, key: TaskKey, hook: Hook, reason: &str) {
+    /// Drains the node. The drain is proposed before the task's end, which follows in the same report or a later one.
+    pub(super) fn on_hook_failed(&mut self, id: u64, key: TaskKey, hook: NodeHook, reason: &str) {
         let Some(node) = self.agents.node_of(id) else {
             return;
         };
-        let known = self.state.nodes.get(&node);
-        let taken = known.and_then(|node| node.drain.as_ref());
-        // Neither a recovering check nor a finished reboot may end what a failed hook began.
-        if taken.is_some_and(|drain| !is_by_check(drain) && !reboot::is_its_drain(drain)) {
+        let record = self.state.nodes.get(&node);
+        let current = record.and_then(|node| node.drain.as_ref());
+        // Replace an automatic drain, so that neither a recovered check nor a finished reboot undrains the node.
+        if current
+            .is_some_and(|drain| !is_health_check_drain(drain) && !reboot::is_reboot_drain(drain))
+        {
             return;
         }
         let reason = format!("{} of job {}: {reason}", hook.name(), key.job);
-        let evict = taken.is_some_and(|drain| drain.evict);
-        let drain = Some(Drain { reason, evict });
+        let evict = current.is_some_and(|drain| drain.evict);
+        let drain = Some(NodeDrain { reason, evict });
         self.proposals.push(Command::SetDrain { node, drain }, None);
     }
 }
@@ -172,28 +182,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_nodes_own_drain_ends_with_its_cause() {
-        let drain = |reason: &str| Drain {
+    fn only_health_check_drains_end_automatically() {
+        let drain = |reason: &str| NodeDrain {
             reason: reason.into(),
             evict: false,
         };
-        let (own, other) = (drain("health check: no link"), drain("new fan"));
-        for (now, unfit, expected) in [
+        let (check_drain, manual) = (drain("health check: no link"), drain("new fan"));
+        for (current, failure, expected) in [
             (None, None, None),
-            (None, Some("no link"), Some(Some(&own))),
-            (Some(&own), Some("no link"), None),
-            (Some(&own), Some("no disk"), None),
-            (Some(&own), None, Some(None)),
-            (Some(&other), Some("no link"), None),
-            (Some(&other), None, None),
+            (None, Some("no link"), Some(Some(&check_drain))),
+            (Some(&check_drain), Some("no link"), None),
+            (Some(&check_drain), Some("no disk"), None),
+            (Some(&check_drain), None, Some(None)),
+            (Some(&manual), Some("no link"), None),
+            (Some(&manual), None, None),
         ] {
             assert_eq!(
-                wanted(now, unfit),
-                expected.map(|d| d.cloned()),
-                "{now:?} {unfit:?}"
+                drain_update(current, failure),
+                expected.map(|drain| drain.cloned()),
+                "{current:?} {failure:?}"
             );
         }
-        assert_eq!(by_operator(&own), drain("operator: no link"));
-        assert_eq!(by_operator(&other), other);
+        assert_eq!(operator_drain(&check_drain), drain("operator: no link"));
+        assert_eq!(operator_drain(&manual), manual);
     }
 }

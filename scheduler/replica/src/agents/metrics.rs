@@ -1,98 +1,103 @@
-//! Figures that tasks report: gathered by attempt, and put into the log now and then, and before a task's end.
+//! Buffers the metrics that tasks report, by attempt, and logs them periodically and before a task's end.
 
 use std::sync::Arc;
 
 use berth_state::Job;
 use berth_state::command::Command;
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::metric_series::{Curves, Figure, FigureReport, Gathered, Points};
+use berth_types::metric_series::{
+    JobMetricSeries, MetricBuffer, MetricReport, MetricValue, PointsByMetric,
+};
 use berth_types::{JobId, TaskKey, TaskProgress};
 
 use crate::leader::Leader;
 
-/// A command is closed when it has so many.
-const MOST_POINTS: usize = 4_096;
-/// A loss that comes with progress alone counts after every rank's own figures.
-const AFTER_FIGURES: u32 = 1 << 31;
+/// The number of points at which a command is full.
+const MAX_POINTS: usize = 4_096;
+/// Gives a loss from a progress report a lower precedence than any rank's explicit metrics.
+const PROGRESS_RANK_OFFSET: u32 = 1 << 31;
 
-pub(super) type Figures = imbl::OrdMap<JobId, (berth_types::Epoch, Arc<Gathered>)>;
+pub(super) type MetricBuffers = imbl::OrdMap<JobId, (berth_types::Epoch, Arc<MetricBuffer>)>;
 
-pub(super) fn heard_curves<'a>(
-    figures: &'a Figures,
+pub(super) fn buffered_series<'a>(
+    buffers: &'a MetricBuffers,
     job: &Job,
-) -> impl Iterator<Item = (&'a String, &'a [(u64, Figure)])> {
-    let heard = figures
+) -> impl Iterator<Item = (&'a String, &'a [(u64, MetricValue)])> {
+    let current = buffers
         .get(&job.id)
         .filter(|(epoch, _)| *epoch == job.epoch);
-    heard
+    current
         .into_iter()
-        .flat_map(|(_, gathered)| gathered.curves())
+        .flat_map(|(_, buffer)| buffer.all_series())
 }
 
 impl Leader<'_> {
-    fn gathered(&mut self, key: TaskKey) -> &mut Gathered {
-        let (epoch, gathered) = self.agents.figures.entry(key.job).or_default();
+    fn metric_buffer(&mut self, key: TaskKey) -> &mut MetricBuffer {
+        let (epoch, buffer) = self.agents.metrics.entry(key.job).or_default();
         if std::mem::replace(epoch, key.epoch) != key.epoch {
-            *gathered = Arc::default();
+            *buffer = Arc::default();
         }
-        Arc::make_mut(gathered)
+        Arc::make_mut(buffer)
     }
 
-    pub(super) fn on_figures(&mut self, session: u64, key: TaskKey, report: &FigureReport) {
+    pub(super) fn on_metrics(&mut self, session: u64, key: TaskKey, report: &MetricReport) {
         let node = self.agents.node_of(session);
         if node.is_some_and(|node| self.state.task_on(node, key).is_some()) {
-            let gathered = self.gathered(key);
+            let buffer = self.metric_buffer(key);
             for (name, points) in &report.points {
-                gathered.hear(report.rank, name, points);
+                buffer.record(report.rank, name, points);
             }
         }
     }
 
-    pub(super) fn on_loss(&mut self, key: TaskKey, said: &TaskProgress) {
-        if let Some(micros) = said.loss_micros {
-            let point = (said.step, Figure::new(micros as f64 / 1e6));
-            (self.gathered(key)).hear(AFTER_FIGURES | key.rank.0, "loss", &[point]);
+    pub(super) fn on_loss(&mut self, key: TaskKey, progress: &TaskProgress) {
+        if let Some(micros) = progress.loss_micros {
+            let point = (progress.step, MetricValue::new(micros as f64 / 1e6));
+            (self.metric_buffer(key)).record(PROGRESS_RANK_OFFSET | key.rank.0, "loss", &[point]);
         }
     }
 
-    /// With what the log does not have yet.
-    pub(crate) fn curves_of(&self, job: &Job) -> Curves {
-        let mut curves = job.curves.as_deref().cloned().unwrap_or_default();
-        let heard = heard_curves(&self.agents.figures, job);
-        curves.add(
-            &heard
-                .map(|(name, own)| (name.clone(), own.to_vec()))
+    /// A job's metrics, including points that are not in the log yet.
+    pub(crate) fn metric_series(&self, job: &Job) -> JobMetricSeries {
+        let mut series = job.metrics.as_deref().cloned().unwrap_or_default();
+        let buffered = buffered_series(&self.agents.metrics, job);
+        series.add(
+            &buffered
+                .map(|(name, points)| (name.clone(), points.to_vec()))
                 .collect(),
         );
-        curves
+        series
     }
 
-    pub(crate) fn propose_figures(&mut self) {
-        self.propose_figures_of(Vec::from_iter(self.agents.figures.keys().copied()));
+    pub(crate) fn propose_metrics(&mut self) {
+        self.propose_metrics_of(Vec::from_iter(self.agents.metrics.keys().copied()));
     }
 
-    pub(super) fn propose_figures_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
+    pub(super) fn propose_metrics_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
         if self.state.cluster_version < RELEASE_0_3 {
             return;
         }
-        let (mut all, mut size) = (Vec::new(), 0);
+        let (mut batch, mut size) = (Vec::new(), 0);
         for job in jobs {
-            let Some((epoch, gathered)) = self.agents.figures.get_mut(&job) else {
+            let Some((epoch, buffer)) = self.agents.metrics.get_mut(&job) else {
                 continue;
             };
-            let news = Arc::make_mut(gathered).news(0).into_iter();
-            let points: Points = news.flat_map(|report| report.points).collect();
-            // A name takes the room of a few points.
-            size += points.values().map(|own| own.len() + 8).sum::<usize>();
-            all.extend((!points.is_empty()).then_some((job, *epoch, points)));
-            if size >= MOST_POINTS {
-                let full = Command::RecordFigures(std::mem::take(&mut all));
-                self.proposals.push(full, None);
+            let reports = Arc::make_mut(buffer).take_reports(0).into_iter();
+            let points: PointsByMetric = reports.flat_map(|report| report.points).collect();
+            // A name takes as much space as a few points.
+            size += points
+                .values()
+                .map(|points| points.len() + 8)
+                .sum::<usize>();
+            batch.extend((!points.is_empty()).then_some((job, *epoch, points)));
+            if size >= MAX_POINTS {
+                let command = Command::RecordFigures(std::mem::take(&mut batch));
+                self.proposals.push(command, None);
                 size = 0;
             }
         }
-        if !all.is_empty() {
-            self.proposals.push(Command::RecordFigures(all), None);
+        if !batch.is_empty() {
+            self.proposals.push(Command::RecordFigures(batch), None);
         }
     }
 }

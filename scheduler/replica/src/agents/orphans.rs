@@ -1,4 +1,4 @@
-//! After a restore: what agents run that the backup lacks.
+//! Discovers orphans after a restore: tasks that agents run but the backup lacks.
 //!
 //! ```text
 //! unknown task in an inventory --describe--> described --RecordOrphans--> recorded --all nodes heard--> its end may be recorded
@@ -9,55 +9,58 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::{TaskEvent, Tombstone};
 use berth_state::command::Command;
-use berth_state::{Node, RESTORED_MS, State};
+use berth_state::{Node, RESTORE_GRACE_MS, State};
 use berth_types::orphan::TaskDescription;
 use berth_types::{NodeId, TaskInventory, TaskKey};
 
-use super::session::Session;
-use super::task_validity::is_given_up;
+use super::session::NodeSession;
+use super::task_validity::is_abandoned;
 use crate::Effect;
 use crate::leader::Leader;
 
-/// An agent of an older release describes nothing. After so long, its tasks are taken to hold all of its GPUs.
-const DESCRIBE_MS: u64 = 5_000;
-/// Nodes that joined after the backup are on no list. Their agents dial several times within this.
-const NEWCOMERS_MS: u64 = 2_000;
+/// Older agents send no descriptions. After this timeout, their tasks are assumed to hold all of the node's GPUs.
+const DESCRIBE_TIMEOUT_MS: u64 = 5_000;
+/// The wait for nodes that joined after the backup. Their agents try to connect several times within it.
+const NEW_NODE_WAIT_MS: u64 = 2_000;
 /// Keeps a command below the size of an entry, also with the longest names.
 const TASKS_PER_COMMAND: usize = 100;
 
-/// What a leader has yet to learn.
+/// The leader's progress in collecting task inventories after a restore.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct OrphanCensus {
     /// Nodes of the backup that have not reported to this leader.
-    pub(super) unheard: BTreeSet<NodeId>,
+    pub(super) unreported: BTreeSet<NodeId>,
     since_ms: u64,
-    awaits_newcomers: bool,
-    /// By session.
-    unrecorded: BTreeMap<u64, Unrecorded>,
-    /// Ends and checkpoints of orphans, by session, that wait until the log can take them.
+    awaits_new_nodes: bool,
+    /// Orphans that are not in the log yet, by session.
+    unrecorded: BTreeMap<u64, UnrecordedOrphans>,
+    /// Orphans' exits and checkpoints, with their sessions, deferred until the log can accept them.
     deferred: Vec<(u64, TaskEvent)>,
 }
 
-struct Unrecorded {
+struct UnrecordedOrphans {
     tasks: BTreeMap<TaskKey, Option<TaskDescription>>,
-    asked_ms: u64,
+    requested_ms: u64,
     is_proposed: bool,
 }
 
-impl Census {
+impl OrphanCensus {
     pub(super) fn new(state: &State, now_ms: u64) -> Self {
-        let awaited = state.nodes.values().filter(|node| node.is_awaited(now_ms));
-        let unheard = BTreeSet::from_iter(awaited.map(|node| node.id));
+        let awaited = state
+            .nodes
+            .values()
+            .filter(|node| node.is_in_restore_grace(now_ms));
+        let unreported = BTreeSet::from_iter(awaited.map(|node| node.id));
         Self {
-            awaits_newcomers: !unheard.is_empty(),
-            unheard,
+            awaits_new_nodes: !unreported.is_empty(),
+            unreported,
             since_ms: now_ms,
             ..Self::default()
         }
     }
 
     fn is_open(&self) -> bool {
-        self.awaits_newcomers || !self.unheard.is_empty() || !self.unrecorded.is_empty()
+        self.awaits_new_nodes || !self.unreported.is_empty() || !self.unrecorded.is_empty()
     }
 }
 
@@ -67,12 +70,12 @@ impl Leader<'_> {
         self.agents.census.is_open()
     }
 
-    /// The first nodes that have not reported since the restore.
-    pub(crate) fn unheard_nodes(&self) -> Vec<&str> {
+    /// Up to four nodes that have not reported since the restore.
+    pub(crate) fn unreported_nodes(&self) -> Vec<&str> {
         let nodes = self
             .agents
             .census
-            .unheard
+            .unreported
             .iter()
             .filter_map(|id| self.state.nodes.get(id));
         nodes.map(|node| node.name()).take(4).collect()
@@ -85,30 +88,30 @@ impl Leader<'_> {
         };
         let (state, census) = (self.state, &mut self.agents.census);
         if let Some(node) = session.node {
-            census.unheard.remove(&node);
+            census.unreported.remove(&node);
         }
         let is_recorded = |key: TaskKey| {
             session
                 .node
                 .is_some_and(|node| state.orphan_task(node, key).is_some())
         };
-        let keys = session.known.iter().copied();
-        session.out.describe = keys
+        let keys = session.tasks.iter().copied();
+        session.outbox.describe = keys
             .filter(|key| state.may_be_orphan(key.job, key.epoch) && !is_recorded(*key))
             .collect();
-        if !session.out.describe.is_empty() {
-            session.has_unrecorded = true;
+        if !session.outbox.describe.is_empty() {
+            session.has_unrecorded_orphans = true;
             let tasks = session
-                .out
+                .outbox
                 .describe
                 .iter()
                 .map(|key| (*key, None))
                 .collect();
             census.unrecorded.insert(
                 id,
-                Unrecorded {
+                UnrecordedOrphans {
                     tasks,
-                    asked_ms: self.now_ms,
+                    requested_ms: self.now_ms,
                     is_proposed: false,
                 },
             );
@@ -116,8 +119,8 @@ impl Leader<'_> {
     }
 
     pub(super) fn on_described(&mut self, id: u64, mut task: TaskDescription) {
-        let asked = self.agents.census.unrecorded.get_mut(&id);
-        if let Some(slot) = asked.and_then(|asked| asked.tasks.get_mut(&task.key)) {
+        let pending = self.agents.census.unrecorded.get_mut(&id);
+        if let Some(slot) = pending.and_then(|pending| pending.tasks.get_mut(&task.key)) {
             for name in [&mut task.job_name, &mut task.user] {
                 name.truncate(name.floor_char_boundary(berth_types::job::MAX_NAME_LEN));
             }
@@ -133,14 +136,14 @@ impl Leader<'_> {
     /// Returns the event unless it has to wait. An orphan must not end while other nodes may have more of its tasks.
     pub(super) fn defer_for_orphan(&mut self, id: u64, event: TaskEvent) -> Option<TaskEvent> {
         let census = &mut self.agents.census;
-        let waits = match &event {
+        let must_defer = match &event {
             TaskEvent::State(key, TaskInventory::Ended(_)) => {
                 census.is_open() && self.state.may_be_orphan(key.job, key.epoch)
             }
             TaskEvent::CheckpointVerified { .. } => census.unrecorded.contains_key(&id),
             _ => false,
         };
-        if !waits {
+        if !must_defer {
             return Some(event);
         }
         let entry = (id, event);
@@ -150,10 +153,10 @@ impl Leader<'_> {
         None
     }
 
-    /// Proposes what agents have described, and takes up the events that have waited.
-    pub(crate) fn take_census(&mut self) {
+    /// Proposes the orphans that agents have described, and processes deferred events.
+    pub(crate) fn advance_census(&mut self) {
         let (census, sessions) = (&mut self.agents.census, &self.agents.sessions);
-        census.awaits_newcomers &= self.now_ms < census.since_ms + NEWCOMERS_MS;
+        census.awaits_new_nodes &= self.now_ms < census.since_ms + NEW_NODE_WAIT_MS;
         let is_expected = |node: &NodeId| {
             self.state
                 .nodes
@@ -161,40 +164,40 @@ impl Leader<'_> {
                 .is_some_and(|node| node.drain.is_none() && !node.lost)
         };
         census
-            .unheard
-            .retain(|node| self.now_ms < census.since_ms + RESTORED_MS && is_expected(node));
+            .unreported
+            .retain(|node| self.now_ms < census.since_ms + RESTORE_GRACE_MS && is_expected(node));
         census.unrecorded.retain(|id, _| sessions.contains_key(id));
         census.deferred.retain(|(id, _)| sessions.contains_key(id));
-        for (id, asked) in &mut census.unrecorded {
-            let is_due = asked.tasks.values().all(Option::is_some)
-                || self.now_ms >= asked.asked_ms + DESCRIBE_MS;
+        for (id, pending) in &mut census.unrecorded {
+            let is_due = pending.tasks.values().all(Option::is_some)
+                || self.now_ms >= pending.requested_ms + DESCRIBE_TIMEOUT_MS;
             let session = &sessions[id];
-            let Some(node) = session.node.filter(|_| is_due && !asked.is_proposed) else {
+            let Some(node) = session.node.filter(|_| is_due && !pending.is_proposed) else {
                 continue;
             };
-            asked.is_proposed = true;
-            let unknown = |key| TaskDescription {
+            pending.is_proposed = true;
+            let placeholder = |key| TaskDescription {
                 key,
                 gpus: (0..).take(session.spec.gpus.len()).collect(),
                 independent: true,
                 ..TaskDescription::default()
             };
             let tasks = Vec::from_iter(
-                asked
+                pending
                     .tasks
                     .iter()
-                    .map(|(key, task)| task.clone().unwrap_or_else(|| unknown(*key))),
+                    .map(|(key, task)| task.clone().unwrap_or_else(|| placeholder(*key))),
             );
-            for part in tasks.chunks(TASKS_PER_COMMAND) {
+            for chunk in tasks.chunks(TASKS_PER_COMMAND) {
                 self.proposals
-                    .push(Command::RecordOrphans(node, part.to_vec()), None);
+                    .push(Command::RecordOrphans(node, chunk.to_vec()), None);
             }
         }
         let is_open = census.is_open();
         let is_due =
             |(_, event): &mut (u64, TaskEvent)| !is_open || !matches!(event, TaskEvent::State(..));
         for (id, event) in Vec::from_iter(census.deferred.extract_if(.., is_due)) {
-            self.take_events(id, vec![event]);
+            self.process_events(id, vec![event]);
         }
     }
 
@@ -204,18 +207,18 @@ impl Leader<'_> {
         tasks: &[TaskDescription],
         out: &mut Vec<Effect>,
     ) -> Option<()> {
-        let id = *self.agents.by_node.get(&node)?;
-        let asked = self.agents.census.unrecorded.get_mut(&id)?;
+        let id = *self.agents.session_by_node.get(&node)?;
+        let pending = self.agents.census.unrecorded.get_mut(&id)?;
         for task in tasks {
-            asked.tasks.remove(&task.key);
+            pending.tasks.remove(&task.key);
         }
-        asked.tasks.is_empty().then_some(())?;
+        pending.tasks.is_empty().then_some(())?;
         self.agents.census.unrecorded.remove(&id);
-        self.agents.touched.insert(node);
+        self.agents.dirty_nodes.insert(node);
         let session = self.agents.sessions.get_mut(&id)?;
-        session.has_unrecorded = false;
-        let mut live = session.known.difference(&session.ended);
-        if live.any(|key| !session.stale.contains(key) && is_given_up(self.state, node, *key)) {
+        session.has_unrecorded_orphans = false;
+        let mut live = session.tasks.difference(&session.ended);
+        if live.any(|key| !session.stale.contains(key) && is_abandoned(self.state, node, *key)) {
             let name = session.spec.name.clone();
             self.close_session_of(
                 &name,
@@ -227,9 +230,9 @@ impl Leader<'_> {
     }
 }
 
-/// Has the orphans on a node stopped that are to end. True if that is news to the session.
-pub(super) fn stop(state: &State, node: &Node, session: &mut Session) -> bool {
-    let before = session.out.stop.len();
+/// Adds tombstones for the node's orphans that must stop. Returns whether any were added.
+pub(super) fn queue_stops(state: &State, node: &Node, session: &mut NodeSession) -> bool {
+    let before = session.outbox.stop.len();
     for key in &node.orphans {
         let tombstone = Tombstone {
             job: key.job,
@@ -240,9 +243,9 @@ pub(super) fn stop(state: &State, node: &Node, session: &mut Session) -> bool {
             .orphans
             .get(&key.job)
             .is_some_and(|orphan| orphan.stops);
-        if stops && session.told_to_stop.insert(tombstone) {
-            session.out.stop.push(tombstone);
+        if stops && session.sent_tombstones.insert(tombstone) {
+            session.outbox.stop.push(tombstone);
         }
     }
-    session.out.stop.len() > before
+    session.outbox.stop.len() > before
 }

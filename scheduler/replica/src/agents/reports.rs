@@ -1,30 +1,30 @@
-//! What agents say: what they have when they connect, and what has happened since.
+//! Processes agents' reports: the inventory on connection, and the task events after it.
 
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, TaskEvent, Tombstone};
 use berth_types::{
-    AttemptEnd, AttemptPhase, HostLoad, JobId, NodeId, Progress, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskProgress,
+    AttemptEnd, AttemptPhase, HostLoad, JobId, JobProgress, NodeId, TaskExit, TaskInventory,
+    TaskKey, TaskPhase, TaskProgress,
 };
 
 use super::MAX_TASKS_PER_COMMAND;
 use super::speculation::copies_on;
-use super::task_validity::{Standing, is_awaited, judge};
+use super::task_validity::{TaskValidity, classify_task, is_awaited};
 use crate::launch;
 use crate::leader::Leader;
 use berth_state::Job;
 use berth_state::command::Command;
 
-/// An agent's words on why a task ended; more would only make entries large.
+/// Bounds a task's exit reason, to keep log entries small.
 const MAX_REASON_BYTES: usize = 512;
 
 /// Exit code of a task that SIGTERM has ended.
 const EXIT_SIGTERM: i32 = 143;
 
 impl Leader<'_> {
-    /// Sorts everything that a newly connected agent has into current, stale, and unknown.
-    pub(super) fn take_inventory(&mut self, id: u64, inventory: AgentReport) {
+    /// Classifies a newly connected agent's tasks as current, stale or unknown.
+    pub(super) fn process_inventory(&mut self, id: u64, inventory: AgentReport) {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
@@ -32,34 +32,34 @@ impl Leader<'_> {
             let TaskEvent::State(key, task) = event else {
                 continue;
             };
-            session.known.insert(*key);
+            session.tasks.insert(*key);
             if matches!(task, TaskInventory::Ended(_)) {
                 continue;
             }
-            if let Standing::Stale = judge(self.state, session.node, *key) {
+            if let TaskValidity::Stale = classify_task(self.state, session.node, *key) {
                 session.stale.insert(*key);
-                // A tombstone would bar the tasks that its attempt starts here later.
+                // A tombstone would block the tasks that its attempt starts here later.
                 let job = self.state.job(key.job).filter(|job| job.epoch == key.epoch);
                 if job.is_some_and(|job| {
                     job.generation().is_some() && job.state() != berth_types::JobState::Stopping
                 }) {
-                    session.out.stop_tasks.push(*key);
+                    session.outbox.stop_tasks.push(*key);
                     continue;
                 }
                 let tombstone = Tombstone {
                     job: key.job,
                     through: key.epoch,
                 };
-                if session.told_to_stop.insert(tombstone) {
-                    session.out.stop.push(tombstone);
+                if session.sent_tombstones.insert(tombstone) {
+                    session.outbox.stop.push(tombstone);
                 }
             }
         }
         self.find_orphans(id);
         let missing = self.missing_tasks(id);
-        self.take_events(id, inventory.events);
+        self.process_events(id, inventory.events);
         if let Some(session) = self.agents.sessions.get_mut(&id) {
-            // They must not be launched while their end is being recorded.
+            // Missing tasks must not be launched while their end is being recorded.
             let unlaunched = missing.iter().map(|(_, key)| *key).filter(|key| {
                 let task = self
                     .state
@@ -68,7 +68,7 @@ impl Leader<'_> {
                     .and_then(|job| job.task_and_group(key.rank));
                 task.is_some_and(|(task, _)| task.phase == TaskPhase::Assigned)
             });
-            session.known.extend(unlaunched);
+            session.tasks.extend(unlaunched);
         }
         for (node, key) in missing {
             let exit = TaskExit {
@@ -79,19 +79,20 @@ impl Leader<'_> {
                 usage: None,
             };
             self.agents
-                .reports
+                .pending_reports
                 .entry(node)
                 .or_default()
                 .push((key, TaskInventory::Ended(exit)));
         }
         if let Some(node) = self.agents.node_of(id) {
-            self.agents.touched.insert(node);
+            self.agents.dirty_nodes.insert(node);
         }
     }
 
-    /// Tasks that were seen to run on this node and of which its agent, unchanged since, knows nothing.
+    /// Tasks that the state has as running on this node, but that its agent does not list.
     ///
-    /// A task that was starting when a backup was taken may have run since, and its agent would never launch it again.
+    /// Includes tasks that were starting when a backup was taken: they may have run since, and the agent would never
+    /// launch them again.
     fn missing_tasks(&self, id: u64) -> Vec<(NodeId, TaskKey)> {
         let Some(session) = self.agents.sessions.get(&id) else {
             return Vec::new();
@@ -116,7 +117,7 @@ impl Leader<'_> {
                 rank: task.placement.rank,
             })
             .chain(node.orphans.iter().copied())
-            .filter(|key| !session.known.contains(key))
+            .filter(|key| !session.tasks.contains(key))
             .map(|key| (node.id, key))
             .collect()
     }
@@ -126,20 +127,20 @@ impl Leader<'_> {
             return;
         };
 
-        // A busy agent renews its lease by what it is told anyway; an idle one needs an answer.
+        // Directives renew a busy agent's lease anyway; an idle agent needs a reply.
         if report.events.is_empty() || session.sent_ms + 500 <= self.now_ms {
-            session.answer_due = true;
-            self.agents.dirty.insert(id);
+            session.reply_due = true;
+            self.agents.dirty_sessions.insert(id);
         }
         if let Some(node) = session.node {
-            self.hear_node(node);
+            self.record_heartbeat(node);
         }
-        self.take_events(id, report.events);
+        self.process_events(id, report.events);
         self.register_if_clean(id);
-        self.heed_fitness(id);
+        self.sync_health_drain(id);
     }
 
-    pub(super) fn take_events(&mut self, id: u64, events: Vec<TaskEvent>) {
+    pub(super) fn process_events(&mut self, id: u64, events: Vec<TaskEvent>) {
         for event in events {
             let Some(event) = self.defer_for_orphan(id, event) else {
                 continue;
@@ -150,15 +151,15 @@ impl Leader<'_> {
                 TaskEvent::State(key, task) => self.on_task_state(id, key, task),
                 TaskEvent::Progress { key, progress } => self.on_progress(id, key, &progress),
                 TaskEvent::Usage(key, report) => self.on_usage(id, key, &report),
-                TaskEvent::Figures(key, report) => self.on_figures(id, key, &report),
-                TaskEvent::Readiness(key, said) => self.on_readiness(id, key, said),
+                TaskEvent::Metrics(key, report) => self.on_metrics(id, key, &report),
+                TaskEvent::Readiness(key, readiness) => self.on_readiness(id, key, readiness),
                 TaskEvent::HostLoad(load) => self.on_host_load(id, load),
                 TaskEvent::Gpu(event) => self.on_gpu_event(id, event),
-                TaskEvent::Membership(key, said) => self.on_membership(id, key, said),
+                TaskEvent::Membership(key, membership) => self.on_membership(id, key, membership),
                 TaskEvent::Imports(key, imports) => self.on_imports(id, key, imports),
                 TaskEvent::Standbys(ready) => self.on_standbys(id, ready),
                 TaskEvent::CheckpointVerified { job, record, .. }
-                    if self.is_left_behind(id, job, record.epoch) => {}
+                    if self.is_regrouped_out(id, job, record.epoch) => {}
                 TaskEvent::CheckpointVerified {
                     job,
                     record,
@@ -208,8 +209,8 @@ impl Leader<'_> {
         }
     }
 
-    /// True if an attempt has regrouped without this session's node. What its tasks there have done since does not count.
-    fn is_left_behind(&self, id: u64, job: JobId, epoch: berth_types::Epoch) -> bool {
+    /// Whether the attempt has regrouped without this session's node, whose later results then do not count.
+    fn is_regrouped_out(&self, id: u64, job: JobId, epoch: berth_types::Epoch) -> bool {
         let job = self
             .state
             .job(job)
@@ -222,11 +223,12 @@ impl Leader<'_> {
 
     fn on_task_state(&mut self, id: u64, key: TaskKey, mut task: TaskInventory) {
         if let TaskInventory::Ended(exit) = &mut task {
-            let whole = (0..=MAX_REASON_BYTES.min(exit.reason.len()))
-                .rfind(|at| exit.reason.is_char_boundary(*at));
-            exit.reason.truncate(whole.unwrap_or(0));
-            // The earliest failure counts as the cause. What was stopped for it came later, whatever its node's clock says.
-            // An agent that has restarted since no longer knows that it sent the signal.
+            let end = (0..=MAX_REASON_BYTES.min(exit.reason.len()))
+                .rfind(|index| exit.reason.is_char_boundary(*index));
+            exit.reason.truncate(end.unwrap_or(0));
+            // The earliest failure counts as the cause, so a task that was stopped for it must end later, whatever its
+            // node's clock says. The exit code is checked too, since a restarted agent no longer knows that it sent the
+            // signal.
             if exit.reason.contains(TaskExit::STOPPED) || exit.code == EXIT_SIGTERM {
                 let failed_ms = self.state.job(key.job).and_then(|job| failed_at_ms(job));
                 exit.at_ms = exit.at_ms.max(failed_ms.unwrap_or(0));
@@ -245,34 +247,34 @@ impl Leader<'_> {
         match &task {
             TaskInventory::Preparing => {}
             TaskInventory::Running { .. } => {
-                session.known.insert(key);
+                session.tasks.insert(key);
             }
             TaskInventory::Ended(_) => {
                 session.ended.insert(key);
                 if session.stale.remove(&key) {
-                    // Others may have waited for its place.
-                    self.agents.touched.extend(session.node);
+                    // Other tasks may be waiting for its resources.
+                    self.agents.dirty_nodes.extend(session.node);
                 }
                 let known_to_state = self.state.was_issued(key.job);
                 if !awaited && known_to_state {
-                    session.known.remove(&key);
+                    session.tasks.remove(&key);
                     session.ended.remove(&key);
-                    session.out.forget.push(key);
-                    self.agents.dirty.insert(id);
+                    session.outbox.forget.push(key);
+                    self.agents.dirty_sessions.insert(id);
                 }
             }
         }
         if let (true, Some(node), false) = (awaited, session.node, task == TaskInventory::Preparing)
         {
             self.agents
-                .reports
+                .pending_reports
                 .entry(node)
                 .or_default()
                 .push((key, task));
         }
     }
 
-    fn on_progress(&mut self, id: u64, key: TaskKey, said: &TaskProgress) {
+    fn on_progress(&mut self, id: u64, key: TaskKey, report: &TaskProgress) {
         let job = self.state.jobs.get(&key.job);
         let is_current = |job: &&Arc<Job>| job.epoch == key.epoch && job.attempt.is_some();
         let Some(job) = job.filter(is_current) else {
@@ -280,33 +282,35 @@ impl Leader<'_> {
         };
         if job
             .generation()
-            .is_some_and(|own| !own.members.contains(&key.rank))
+            .is_some_and(|generation| !generation.members.contains(&key.rank))
         {
             return;
         }
         if job
             .task_and_group(key.rank)
-            .is_some_and(|(_, group)| !job.spec.trains(group))
+            .is_some_and(|(_, group)| !job.spec.is_in_main_world(group))
         {
             return;
         }
-        // Two copies of a task would be taken for one that goes back and forth.
+        // Ignore a speculative copy, or the task's progress would seem to jump back and forth.
         let node = self.agents.node_of(id);
         let copy = self.state.speculation(key.job, key.rank);
         if copy.is_some_and(|copy| Some(copy.task.placement.node) == node) {
             return;
         }
-        if works_with_others(job, key) {
-            self.agents.paces.hear(self.now_ms, job, key, said);
+        if steps_in_lockstep(job, key) {
+            self.agents
+                .step_rates
+                .on_progress(self.now_ms, job, key, report);
         }
-        let reported = &mut self.agents.reported;
-        reported.hear(self.now_ms, self.state, job, key.rank, said);
-        self.on_loss(key, said);
-        let progress = Progress {
-            step: said.step,
-            samples: said.samples,
-            loss_micros: said.loss_micros,
-            step_us: said.step_us,
+        let estimator = &mut self.agents.estimator;
+        estimator.record_progress(self.now_ms, self.state, job, key.rank, report);
+        self.on_loss(key, report);
+        let progress = JobProgress {
+            step: report.step,
+            samples: report.samples,
+            loss_micros: report.loss_micros,
+            step_us: report.step_us,
             at_ms: self.now_ms,
         };
         let newest = self
@@ -323,16 +327,16 @@ impl Leader<'_> {
 
     fn on_host_load(&mut self, id: u64, load: HostLoad) {
         if let Some(node) = self.agents.node_of(id) {
-            self.agents.paces.on_host_load(node, load);
+            self.agents.step_rates.on_host_load(node, load);
         }
     }
 
     /// Proposes what agents reported, as one command per node.
     pub(crate) fn propose_reports(&mut self) {
         self.propose_regroups();
-        // The last step of an attempt counts only before its end, and so do its last readings.
+        // An attempt's last progress, metrics and usage count only if logged before its end.
         let agents = &mut *self.agents;
-        let tasks = agents.reports.values().flatten();
+        let tasks = agents.pending_reports.values().flatten();
         let ended = tasks.filter(|(_, task)| matches!(task, TaskInventory::Ended(_)));
         let ended = Vec::from_iter(ended.map(|(key, _)| *key));
         let changed = ended
@@ -340,14 +344,14 @@ impl Leader<'_> {
             .filter_map(|key| agents.progress_changed.take(&key.job));
         let changed: Vec<JobId> = changed.collect();
         self.propose_progress_of(changed);
-        self.propose_figures_of(ended.iter().map(|key| key.job));
+        self.propose_metrics_of(ended.iter().map(|key| key.job));
         self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
-        for (node, tasks) in std::mem::take(&mut self.agents.reports) {
-            for part in tasks.chunks(MAX_TASKS_PER_COMMAND) {
+        for (node, tasks) in std::mem::take(&mut self.agents.pending_reports) {
+            for chunk in tasks.chunks(MAX_TASKS_PER_COMMAND) {
                 self.proposals.push(
                     Command::RecordTasks {
                         node,
-                        tasks: part.to_vec(),
+                        tasks: chunk.to_vec(),
                     },
                     None,
                 );
@@ -362,12 +366,14 @@ impl Leader<'_> {
     }
 
     fn propose_progress_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
-        let entry = |job| (self.agents.progress.get(&job)).map(|(epoch, p)| (job, *epoch, *p));
+        let entry = |job| {
+            (self.agents.progress.get(&job)).map(|(epoch, progress)| (job, *epoch, *progress))
+        };
         let progress: Vec<_> = jobs.into_iter().filter_map(entry).collect();
-        for part in progress.chunks(MAX_TASKS_PER_COMMAND) {
+        for chunk in progress.chunks(MAX_TASKS_PER_COMMAND) {
             self.proposals.push(
                 Command::RecordProgress {
-                    progress: part.to_vec(),
+                    progress: chunk.to_vec(),
                 },
                 None,
             );
@@ -375,7 +381,7 @@ impl Leader<'_> {
     }
 }
 
-/// When the rank ended for whose failure a job's attempt is being stopped.
+/// The end time of the failed rank, if the attempt is stopping because of a failure.
 fn failed_at_ms(job: &Job) -> Option<u64> {
     let attempt = job.attempt.as_ref()?;
     let AttemptPhase::Stopping(AttemptEnd::Failed { rank, .. }) = &attempt.phase else {
@@ -387,9 +393,9 @@ fn failed_at_ms(job: &Job) -> Option<u64> {
     }
 }
 
-/// True if a task's steps are those of its whole attempt. Independent tasks have each their own: one that is behind the others
-/// neither hangs nor holds anybody up.
-fn works_with_others(job: &Job, key: TaskKey) -> bool {
+/// Whether a task's steps are those of its whole attempt. An independent task that falls behind is neither hung nor a
+/// straggler.
+fn steps_in_lockstep(job: &Job, key: TaskKey) -> bool {
     let attempt = job.attempt.as_ref();
     attempt.is_some_and(|attempt| {
         let index = usize::try_from(key.rank.0).unwrap_or(usize::MAX);

@@ -1,77 +1,78 @@
-//! Which nodes get ready for which jobs: those where a place is kept for one, and those where one runs that has told what it imports.
+//! Decides which nodes prepare a standby for a job: the nodes of its nominated placement, and those where it runs once
+//! it has reported its imports.
 //!
-//! A job that moves or changes its size trains on until its new nodes are ready, unless a job that does not run waits for its GPUs. All of this is the
-//! leader's memory, since nothing is lost without it but time.
+//! A job that moves or is resized keeps training until its new nodes are ready, unless a pending job waits for its
+//! GPUs. None of this is replicated, since losing it costs only time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_agent_protocol::{Imports, StandbyOrder};
-use berth_state::command::Bundle;
+use berth_agent_protocol::{PythonImports, StandbyOrder};
+use berth_state::command::PlanBundle;
 use berth_state::{Job, Node, State};
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskKey};
 
-use super::Agents;
-use super::eviction_notices::saves_first;
-use super::session::Session;
+use super::AgentTracker;
+use super::eviction_notices::checkpoints_before_eviction;
+use super::session::NodeSession;
 use super::task_validity::is_awaited;
-use crate::launch::Launcher;
+use crate::launch::LaunchBuilder;
 use crate::leader::Leader;
 
-/// An attempt that has run for so long is worth the imports of a standby for its failure.
-const SPARE_AFTER_MS: u64 = 15_000;
-/// A job waits at most so long for its new nodes.
-const HOLD_MS: u64 = 120_000;
-/// A standby stays for so long after its job has gone back to the queue.
+/// The age at which an attempt is worth a standby in case it fails.
+const MIN_ATTEMPT_AGE_MS: u64 = 15_000;
+/// The longest that an eviction is deferred while the job's new nodes prepare.
+const MAX_DEFERRAL_MS: u64 = 120_000;
+/// How long a standby is kept after its job is requeued.
 const LINGER_MS: u64 = 60_000;
 
 #[derive(Default)]
-pub(super) struct Standbys {
-    imports: BTreeMap<JobId, Arc<Imports>>,
-    /// When attempts will be old enough for one.
-    young: BTreeMap<JobId, u64>,
-    /// Where places are kept, for jobs that have something to make ready.
+pub(super) struct StandbyTracker {
+    imports: BTreeMap<JobId, Arc<PythonImports>>,
+    /// When each young attempt becomes old enough for a standby.
+    eligible_at_ms: BTreeMap<JobId, u64>,
+    /// The nominated nodes of jobs that have imports or input files to prepare.
     planned: BTreeSet<(NodeId, JobId)>,
-    /// Since when nodes have had one for a job that is neither there nor to come.
+    /// Since when a node has had a standby for a job that neither runs nor is nominated there.
     lingering: BTreeMap<(NodeId, JobId), u64>,
-    /// Evicted jobs that train on, and until when at most.
-    held: BTreeMap<JobId, u64>,
+    /// Evicted jobs that keep training, each with its deadline.
+    deferred: BTreeMap<JobId, u64>,
 }
 
-/// What a session was told of a job.
+/// The standby order last sent to a session for a job.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Told {
-    imports: Option<Arc<Imports>>,
+pub(super) struct SentStandby {
+    imports: Option<Arc<PythonImports>>,
     is_planned: bool,
 }
 
-impl Standbys {
+impl StandbyTracker {
     pub(super) fn forget(&mut self, job: JobId) {
         self.imports.remove(&job);
     }
 
-    /// What a node may import for a job.
-    fn imports_on(&self, state: &State, node: NodeId, id: JobId) -> Option<&Arc<Imports>> {
+    /// The job's imports, if it may start warm on the node.
+    fn imports_on(&self, state: &State, node: NodeId, id: JobId) -> Option<&Arc<PythonImports>> {
         let (imports, node) = (self.imports.get(&id)?, state.nodes.get(&node)?);
         state.job(id)?.may_start_warm(node).then_some(imports)
     }
 
-    /// True while an evicted job is not to hear of it.
-    pub(super) fn holds_back(&self, job: &Job) -> bool {
-        self.held.contains_key(&job.id) && super::eviction_notices::is_evicted_job(job)
+    /// Whether the job's eviction is being withheld from its tasks.
+    pub(super) fn defers_eviction(&self, job: &Job) -> bool {
+        self.deferred.contains_key(&job.id) && super::eviction_notices::is_eviction_pending(job)
     }
 
-    /// Adds to the session's next directive what its node is to get ready for, and what not any more. True if anything was added.
+    /// Adds the standbys to prepare and to drop to the session's next directive. Returns whether anything was added.
     pub(super) fn refresh(
         &mut self,
-        launcher: &Launcher<'_>,
+        launcher: &LaunchBuilder<'_>,
         node: &Node,
-        session: &mut Session,
+        session: &mut NodeSession,
         now_ms: u64,
     ) -> bool {
         let state = launcher.state();
-        if session.ready_for.is_none()
+        if session.ready_standbys.is_none()
             || (self.imports.is_empty() && self.planned.is_empty() && session.standbys.is_empty())
         {
             return false;
@@ -83,86 +84,89 @@ impl Standbys {
             let grows = state
                 .job(**id)
                 .and_then(|job| job.generation())
-                .is_some_and(|own| !own.joining.is_empty());
-            let is_old = !self.young.contains_key(id) || grows || session.standbys.contains_key(id);
-            self.imports_on(state, node.id, **id).is_some() && is_old
+                .is_some_and(|generation| !generation.joining.is_empty());
+            let is_eligible =
+                !self.eligible_at_ms.contains_key(id) || grows || session.standbys.contains_key(id);
+            self.imports_on(state, node.id, **id).is_some() && is_eligible
         };
-        let mut wanted =
+        let mut desired =
             BTreeMap::from_iter(node.jobs.keys().filter(is_due).map(|id| (*id, false)));
-        wanted.extend(planned.map(|(_, id)| (*id, true)));
-        let before = session.out.standbys.len() + session.out.drop_standbys.len();
-        for (id, is_planned) in &wanted {
+        desired.extend(planned.map(|(_, id)| (*id, true)));
+        let before = session.outbox.standbys.len() + session.outbox.drop_standbys.len();
+        for (id, is_planned) in &desired {
             self.lingering.remove(&(node.id, *id));
-            let told = Told {
+            let standby = SentStandby {
                 imports: self.imports_on(state, node.id, *id).cloned(),
                 is_planned: *is_planned,
             };
-            if session.standbys.get(id) != Some(&told)
+            if session.standbys.get(id) != Some(&standby)
                 && let Some(launch) = state
                     .job(*id)
                     .and_then(|job| launcher.any_task(job, node.id))
             {
                 session
-                    .ready_for
+                    .ready_standbys
                     .iter_mut()
                     .for_each(|ready| _ = ready.remove(id));
-                let (imports, is_planned) = (told.imports.clone(), told.is_planned);
-                session.out.standbys.push(StandbyOrder {
+                let (imports, is_planned) = (standby.imports.clone(), standby.is_planned);
+                session.outbox.standbys.push(StandbyOrder {
                     launch,
                     imports,
                     is_planned,
                 });
-                session.standbys.insert(*id, told);
+                session.standbys.insert(*id, standby);
             }
         }
         session.standbys.retain(|id, _| {
-            if wanted.contains_key(id) {
+            if desired.contains_key(id) {
                 return true;
             }
             let since_ms = *self.lingering.entry((node.id, *id)).or_insert(now_ms);
-            let may_come = |job: &Arc<Job>| {
+            let may_return = |job: &Arc<Job>| {
                 job.may_start_warm(node)
                     && (node.jobs.contains_key(id) || job.state() != berth_types::JobState::Running)
             };
-            let stays = now_ms < since_ms + LINGER_MS && state.job(*id).is_some_and(may_come);
+            let stays = now_ms < since_ms + LINGER_MS && state.job(*id).is_some_and(may_return);
             if !stays {
                 self.lingering.remove(&(node.id, *id));
-                session.out.drop_standbys.push(*id);
+                session.outbox.drop_standbys.push(*id);
             }
             stays
         });
-        session.out.standbys.len() + session.out.drop_standbys.len() > before
+        session.outbox.standbys.len() + session.outbox.drop_standbys.len() > before
     }
 }
 
-impl Agents {
-    /// A plan is applied: jobs that it moves train on for now.
-    pub(super) fn on_plan(&mut self, state: &State, bundles: &[Bundle], now_ms: u64) {
+impl AgentTracker {
+    /// Defers the evictions of the jobs that an applied plan moves.
+    pub(super) fn on_plan(&mut self, state: &State, bundles: &[PlanBundle], now_ms: u64) {
         let evictions = bundles.iter().flat_map(|bundle| &bundle.evictions);
         let mut evictions = evictions
             .filter(|eviction| eviction.keeps.is_empty())
             .peekable();
         if state.cluster_version < RELEASE_0_3
-            || (evictions.peek().is_none() && state.reservations.is_empty())
+            || (evictions.peek().is_none() && state.nominations.is_empty())
         {
             return;
         }
         for eviction in evictions {
-            // It has not been asked yet unless the bundle was refused as a repetition.
+            // If the bundle was rejected as a duplicate, the job may already have had its notice.
             if state
-                .reservations
+                .nominations
                 .get(&eviction.job)
-                .is_some_and(|kept| kept.since_ms == state.time_ms)
+                .is_some_and(|nomination| nomination.since_ms == state.time_ms)
             {
-                self.standbys.held.insert(eviction.job, now_ms + HOLD_MS);
+                self.standbys
+                    .deferred
+                    .insert(eviction.job, now_ms + MAX_DEFERRAL_MS);
             }
         }
-        self.review_standbys(state, now_ms);
+        self.update_standbys(state, now_ms);
     }
 
-    fn review_standbys(&mut self, state: &State, now_ms: u64) {
+    fn update_standbys(&mut self, state: &State, now_ms: u64) {
         let mut planned = BTreeSet::new();
-        for (id, kept) in &state.reservations {
+        for (id, nomination) in &state.nominations {
             let has_files = |job: &Arc<Job>| {
                 job.spec
                     .setup
@@ -172,54 +176,72 @@ impl Agents {
             let is_allowed = |job: &&Arc<Job>| job.spec.restart.standby != Some(false);
             let job = state.job(*id).filter(is_allowed);
             if job.is_some_and(|job| has_files(job) || self.standbys.imports.contains_key(id)) {
-                planned.extend(kept.placements.iter().map(|place| (place.node, *id)));
+                planned.extend(
+                    nomination
+                        .placements
+                        .iter()
+                        .map(|placement| (placement.node, *id)),
+                );
             }
         }
         let changed = planned.symmetric_difference(&self.standbys.planned);
-        self.touched.extend(changed.map(|(node, _)| *node));
+        self.dirty_nodes.extend(changed.map(|(node, _)| *node));
         self.standbys.planned = planned;
-        let over =
-            self.standbys.held.iter().filter(|(id, until_ms)| {
+        let released =
+            self.standbys.deferred.iter().filter(|(id, until_ms)| {
                 now_ms >= **until_ms || !self.is_worth_waiting(state, **id)
             });
-        for id in over.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.standbys.held.remove(&id);
-            self.touch_job(state, id);
+        for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.standbys.deferred.remove(&id);
+            self.mark_job_dirty(state, id);
         }
     }
 
     fn is_worth_waiting(&self, state: &State, id: JobId) -> bool {
-        let (Some(job), Some(kept)) = (state.job(id), state.reservations.get(&id)) else {
+        let (Some(job), Some(nomination)) = (state.job(id), state.nominations.get(&id)) else {
             return false;
         };
-        let is_wanted = (state.reservations.values()).any(|other| {
+        let blocks_pending_job = (state.nominations.values()).any(|other| {
             !state.active.contains(&other.job) && other.waits_for.contains(&(id, job.epoch))
         });
-        let gets_ready = |node: NodeId| {
-            let session = self.by_node.get(&node).and_then(|id| self.sessions.get(id));
-            let lacks = |session: &Session| {
-                // What it has is replaced if the job has told other imports since.
-                let told = session.standbys.get(&id);
-                let is_stale = told.is_some_and(|told| {
-                    told.imports.as_ref() != self.standbys.imports_on(state, node, id)
+        let is_preparing = |node: NodeId| {
+            let session = self
+                .session_by_node
+                .get(&node)
+                .and_then(|id| self.sessions.get(id));
+            let is_unready = |session: &NodeSession| {
+                // A standby is replaced if the job has reported different imports since.
+                let sent = session.standbys.get(&id);
+                let is_stale = sent.is_some_and(|sent| {
+                    sent.imports.as_ref() != self.standbys.imports_on(state, node, id)
                 });
-                let ready = session.ready_for.as_ref();
+                let ready = session.ready_standbys.as_ref();
                 ready.is_some_and(|ready| is_stale || !ready.contains(&id))
             };
-            self.standbys.planned.contains(&(node, id)) && session.is_some_and(lacks)
+            self.standbys.planned.contains(&(node, id)) && session.is_some_and(is_unready)
         };
-        let speaks = saves_first(job) || self.progress(id, job.epoch).is_some();
-        let is_whole = job
+        let is_reporting =
+            checkpoints_before_eviction(job) || self.progress(id, job.epoch).is_some();
+        let is_complete = job
             .attempt
             .as_ref()
-            .is_some_and(|attempt| job.tally.running as usize >= attempt.size());
-        let trains = speaks && is_whole && job.generation().is_none_or(|own| own.loss.is_none());
-        trains && !is_wanted && kept.placements.iter().any(|place| gets_ready(place.node))
+            .is_some_and(|attempt| job.task_counts.running as usize >= attempt.size());
+        let is_training = is_reporting
+            && is_complete
+            && job
+                .generation()
+                .is_none_or(|generation| generation.loss.is_none());
+        is_training
+            && !blocks_pending_job
+            && nomination
+                .placements
+                .iter()
+                .any(|placement| is_preparing(placement.node))
     }
 }
 
 impl Leader<'_> {
-    pub(super) fn on_imports(&mut self, id: u64, key: TaskKey, imports: Arc<Imports>) {
+    pub(super) fn on_imports(&mut self, id: u64, key: TaskKey, imports: Arc<PythonImports>) {
         let job = self
             .state
             .job(key.job)
@@ -234,10 +256,12 @@ impl Leader<'_> {
         if standbys.imports.get(&key.job) != Some(&imports) {
             standbys.imports.insert(key.job, imports);
             standbys
-                .young
-                .insert(key.job, attempt.started_ms + SPARE_AFTER_MS);
+                .eligible_at_ms
+                .insert(key.job, attempt.started_ms + MIN_ATTEMPT_AGE_MS);
             let planned = standbys.planned.iter().filter(|(_, job)| *job == key.job);
-            self.agents.touched.extend(planned.map(|(node, _)| *node));
+            self.agents
+                .dirty_nodes
+                .extend(planned.map(|(node, _)| *node));
         }
     }
 
@@ -245,18 +269,18 @@ impl Leader<'_> {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
-        // Those of an earlier leader are dropped like its own.
+        // Adopt the standbys that an earlier leader ordered, so that they are dropped in time.
         for job in &ready {
             session.standbys.entry(*job).or_default();
         }
-        session.ready_for = Some(ready.into_iter().collect());
-        self.agents.touched.extend(session.node);
-        if !self.agents.standbys.held.is_empty() {
-            self.agents.review_standbys(self.state, self.now_ms);
+        session.ready_standbys = Some(ready.into_iter().collect());
+        self.agents.dirty_nodes.extend(session.node);
+        if !self.agents.standbys.deferred.is_empty() {
+            self.agents.update_standbys(self.state, self.now_ms);
         }
     }
 
-    pub(crate) fn watch_standbys(&mut self) {
+    pub(crate) fn poll_standbys(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
         let agents = &mut *self.agents;
         let standbys = &mut agents.standbys;
@@ -264,14 +288,14 @@ impl Leader<'_> {
             .lingering
             .retain(|_, since_ms| now_ms < *since_ms + 2 * LINGER_MS);
         agents
-            .touched
+            .dirty_nodes
             .extend(standbys.lingering.keys().map(|(node, _)| *node));
-        let old = standbys
-            .young
+        let eligible = standbys
+            .eligible_at_ms
             .extract_if(.., |_, at_ms| *at_ms <= now_ms.max(state.time_ms));
-        for (id, _) in old.collect::<Vec<_>>() {
-            agents.touch_job(state, id);
+        for (id, _) in eligible.collect::<Vec<_>>() {
+            agents.mark_job_dirty(state, id);
         }
-        agents.review_standbys(state, now_ms);
+        agents.update_standbys(state, now_ms);
     }
 }

@@ -1,11 +1,10 @@
-//! The pace of running attempts, as their ranks report it: who holds the others up, whether there are steps at all, and what
-//! is done about it.
+//! Monitors the step rate of running attempts: detects stragglers and hangs, and mitigates them.
 //!
 //! ```text
-//! steps --none for too long--> hangs (told, stacks into the logs) --none for the job's `hang_timeout`--> its attempt ends
+//! steps --none for too long--> hangs (event, stacks are logged) --none for the job's `hang_timeout`--> its attempt ends
 //!   ^-----------a step-----------'
 //! ```
-//! All but batch splits is the leader's memory. A new leader knows how long steps take from the job's record, and learns the rest anew.
+//! Only batch splits are replicated. A new leader reads the step time from the job's record, and relearns the rest.
 
 mod batch_splits;
 mod event_text;
@@ -14,246 +13,265 @@ mod mitigation_history;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_api::views::RankPace;
+use berth_api::views::RankProgress;
 use berth_types::{
-    Epoch, Evidence, Finding, HostLoad, JobId, NodeId, Rank, Sign, TaskKey, TaskProgress,
+    Epoch, HealthEvidence, HealthFinding, HealthSymptom, HostLoad, JobId, NodeId, Rank, TaskKey,
+    TaskProgress,
 };
 
-use super::Agents;
-use super::timers::Timers;
+use super::AgentTracker;
+use super::timers::KeyedTimers;
 use crate::leader::Leader;
-use crate::stragglers::{Beat, Change, Gang, Thresholds};
-use berth_state::command::{Command, PaceNote, Straggling};
+use crate::stragglers::{HangDetector, SlowdownChange, SlowdownThresholds, StragglerDetector};
+use berth_state::command::{Command, StragglerDelay, StragglerEvent};
 use berth_state::{Job, State};
-use mitigation::Coming;
-use mitigation_history::Care;
+use mitigation::PendingSplit;
+use mitigation_history::MitigationHistory;
 
-/// An attempt that makes no steps for so long ends, unless its job says otherwise or its ranks do not tell where their time
-/// goes: those cannot tell of pauses either.
-const HANG_MS: u64 = 600_000;
-/// Who has not been heard of for so long may have steps to tell.
-const HEARD_MS: u64 = 2_500;
-/// A node on which so many jobs are slowed down is to blame, and not the jobs.
-const JOBS: usize = 2;
-/// How often it is booked what slow ranks cost.
-const BOOK_EVERY_MS: u64 = 10_000;
-/// What that adds to the score against it.
-const POINTS: u32 = 500;
+/// An attempt is ended after this long without a step. The default applies only if its ranks report step times, since
+/// others cannot announce pauses.
+const DEFAULT_HANG_TIMEOUT_MS: u64 = 600_000;
+/// A node that has been silent for longer may have unreported steps.
+const MAX_REPORT_AGE_MS: u64 = 2_500;
+/// The number of jobs with stragglers on one node at which the node is blamed.
+const MIN_SLOWED_JOBS: usize = 2;
+/// How often the time lost to stragglers is logged.
+const ACCOUNTING_INTERVAL_MS: u64 = 10_000;
+/// Added to the health score of a node that slows several jobs down.
+const SLOW_NODE_POINTS: u32 = 500;
 
-/// What is known of the pace of all attempts.
+/// The step-rate monitors of all running attempts.
 #[derive(Default)]
-pub(super) struct Paces {
-    attempts: BTreeMap<JobId, Pace>,
-    /// When each is looked at next.
-    looks: Timers<JobId>,
-    /// What hosts take from their tasks.
-    hosts: BTreeMap<NodeId, HostLoad>,
-    /// Nodes that slow several jobs down, as told.
+pub(super) struct StepRateTracker {
+    attempts: BTreeMap<JobId, AttemptMonitor>,
+    /// When each attempt is next polled.
+    timers: KeyedTimers<JobId>,
+    /// The CPU and memory contention on each node.
+    host_loads: BTreeMap<NodeId, HostLoad>,
+    /// Nodes that have already been reported for slowing several jobs down.
     slow_nodes: BTreeSet<NodeId>,
-    /// What was done for jobs so far.
-    care: BTreeMap<JobId, Care>,
+    mitigations: BTreeMap<JobId, MitigationHistory>,
 }
 
-/// The pace of one attempt.
-struct Pace {
+/// Straggler and hang detection for one attempt.
+struct AttemptMonitor {
     epoch: Epoch,
     generation: u32,
-    gang: Gang,
-    beat: Beat,
+    stragglers: StragglerDetector,
+    hang_detector: HangDetector,
     /// Each rank's newest step, and how long that took.
     steps: BTreeMap<Rank, (u64, Option<u64>)>,
-    /// When its first step was heard of.
-    first_ms: u64,
-    /// What was told of a hang that lasts.
-    hang: Option<PaceNote>,
-    /// Ranks that take any part of a batch.
-    balancing: BTreeSet<Rank>,
-    /// New parts that are not in force yet.
-    coming: Option<Coming>,
+    first_report_ms: u64,
+    /// The last event emitted for the current hang.
+    hang: Option<StragglerEvent>,
+    /// Ranks that support uneven batch splits.
+    balancing_ranks: BTreeSet<Rank>,
+    /// A batch split that has not taken effect yet.
+    pending_split: Option<PendingSplit>,
     splits: batch_splits::BatchSplitProgress,
-    /// The step at which it was last found to be slowed down, and when that was heard of.
-    slow_from: (u64, u64),
-    /// What slow ranks cost is booked up to here.
-    booked_ms: u64,
+    /// `(step, time)` at which a slowdown was last detected.
+    slow_since: (u64, u64),
+    /// The time up to which straggler losses have been logged.
+    accounted_ms: u64,
 }
 
-/// Something to tell, for people.
-type Note = (PaceNote, String);
+/// An event's kind, and its text for users.
+type StepRateEvent = (StragglerEvent, String);
 
-impl Paces {
-    /// A rank of a job's current attempt said how far it is.
-    pub(super) fn hear(&mut self, now_ms: u64, job: &Job, key: TaskKey, said: &TaskProgress) {
+impl StepRateTracker {
+    pub(super) fn on_progress(
+        &mut self,
+        now_ms: u64,
+        job: &Job,
+        key: TaskKey,
+        progress: &TaskProgress,
+    ) {
         let Some((attempt, rank)) = job
             .attempt
             .as_ref()
-            .and_then(|a| Some((a, a.member(key.rank)?)))
+            .and_then(|attempt| Some((attempt, attempt.member_rank(key.rank)?)))
         else {
             return;
         };
-        let (generation, ranks) = attempt.training();
-        let new = || Pace {
+        let (generation, ranks) = attempt.generation_and_size();
+        let new = || AttemptMonitor {
             epoch: key.epoch,
             generation,
-            gang: Gang::new(ranks, Thresholds::default()),
-            beat: Beat::expecting(job.progress.as_ref().and_then(|p| p.step_us)),
+            stragglers: StragglerDetector::new(ranks, SlowdownThresholds::default()),
+            hang_detector: HangDetector::with_step_time(
+                job.progress.as_ref().and_then(|progress| progress.step_us),
+            ),
             steps: BTreeMap::new(),
-            first_ms: now_ms,
+            first_report_ms: now_ms,
             hang: None,
-            balancing: BTreeSet::new(),
-            coming: None,
+            balancing_ranks: BTreeSet::new(),
+            pending_split: None,
             splits: batch_splits::BatchSplitProgress::default(),
-            slow_from: (0, now_ms),
-            booked_ms: now_ms,
+            slow_since: (0, now_ms),
+            accounted_ms: now_ms,
         };
-        let pace = self.attempts.entry(key.job).or_insert_with(new);
-        if (pace.epoch, pace.generation) != (key.epoch, generation) {
-            *pace = new();
+        let monitor = self.attempts.entry(key.job).or_insert_with(new);
+        if (monitor.epoch, monitor.generation) != (key.epoch, generation) {
+            *monitor = new();
         }
-        pace.beat.hear(now_ms, key.rank, said);
-        self.looks.wake(key.job);
-        pace.steps.insert(key.rank, (said.step, said.step_us));
-        if said.balances {
-            pace.balancing.insert(key.rank);
+        monitor
+            .hang_detector
+            .on_progress(now_ms, key.rank, progress);
+        self.timers.wake(key.job);
+        monitor
+            .steps
+            .insert(key.rank, (progress.step, progress.step_us));
+        if progress.balances {
+            monitor.balancing_ranks.insert(key.rank);
         }
-        if let Some(times) = said.times {
-            pace.gang.report(rank, said.step, times);
+        if let Some(times) = progress.times {
+            monitor.stragglers.report(rank, progress.step, times);
         }
     }
 
     pub(super) fn on_job_changed(&mut self, job: JobId) {
         if self.attempts.contains_key(&job) {
-            self.looks.wake(job);
+            self.timers.wake(job);
         }
     }
 
     pub(super) fn forget(&mut self, job: JobId) {
-        self.care.remove(&job);
+        self.mitigations.remove(&job);
     }
 
     pub(super) fn on_host_load(&mut self, node: NodeId, load: HostLoad) {
-        self.hosts.insert(node, load);
+        self.host_loads.insert(node, load);
     }
 
-    /// Nodes that have come to slow several jobs down, and how many. Every slow job is among those that are `due`.
-    fn blame_nodes(&mut self, state: &State, due: &[JobId]) -> Vec<(NodeId, usize)> {
+    /// Nodes that have begun to slow several jobs down, each with its job count. `due` includes every slow job.
+    fn new_slow_nodes(&mut self, state: &State, due: &[JobId]) -> Vec<(NodeId, usize)> {
         let mut jobs: BTreeMap<NodeId, BTreeSet<JobId>> = BTreeMap::new();
-        for (id, pace) in due.iter().filter_map(|id| self.attempts.get_key_value(id)) {
-            let slow = pace.gang.slow().filter(|slow| slow.cause.is_of_node());
+        for (id, monitor) in due.iter().filter_map(|id| self.attempts.get_key_value(id)) {
+            let slow = monitor
+                .stragglers
+                .slowdowns()
+                .filter(|slow| slow.cause.is_node_related());
             for node in slow.filter_map(|slow| node_of(state.job(*id)?, slow.rank?)) {
                 jobs.entry(node).or_default().insert(*id);
             }
         }
-        jobs.retain(|_, jobs| jobs.len() >= JOBS);
-        let known = std::mem::replace(&mut self.slow_nodes, jobs.keys().copied().collect());
-        let new = jobs.iter().filter(|(node, _)| !known.contains(node));
+        jobs.retain(|_, jobs| jobs.len() >= MIN_SLOWED_JOBS);
+        let previous = std::mem::replace(&mut self.slow_nodes, jobs.keys().copied().collect());
+        let new = jobs.iter().filter(|(node, _)| !previous.contains(node));
         new.map(|(node, jobs)| (*node, jobs.len())).collect()
     }
 }
 
 impl Leader<'_> {
     /// The ranks of a job's current attempt that have reported steps.
-    pub(crate) fn rank_paces(&self, job: &Job) -> Vec<RankPace> {
-        let pace = self.agents.paces.attempts.get(&job.id);
-        let Some(pace) = pace.filter(|pace| is_current(self.state, job.id, pace.epoch)) else {
+    pub(crate) fn rank_step_rates(&self, job: &Job) -> Vec<RankProgress> {
+        let monitor = self.agents.step_rates.attempts.get(&job.id);
+        let Some(monitor) = monitor.filter(|monitor| is_current(self.state, job.id, monitor.epoch))
+        else {
             return Vec::new();
         };
-        let slow = pace.gang.slow();
+        let slow = monitor.stragglers.slowdowns();
         let slow = BTreeMap::from_iter(slow.filter_map(|slow| Some((slow.rank?, slow.cause))));
-        let one = |(rank, (step, step_us)): (&Rank, &(u64, Option<u64>))| RankPace {
+        let to_view = |(rank, (step, step_us)): (&Rank, &(u64, Option<u64>))| RankProgress {
             rank: rank.0,
             step: *step,
             step_us: *step_us,
-            slow: (job
+            straggler_reason: (job
                 .attempt
                 .as_ref()
-                .and_then(|attempt| slow.get(&attempt.member(*rank)?)))
+                .and_then(|attempt| slow.get(&attempt.member_rank(*rank)?)))
             .map_or_else(String::new, ToString::to_string),
         };
-        pace.steps.iter().map(one).collect()
+        monitor.steps.iter().map(to_view).collect()
     }
 
-    /// Looks at the attempts that have reported, changed or gone silent, and does what there is to do about them.
-    pub(crate) fn watch_pace(&mut self) {
+    /// Checks the attempts that have reported, changed or gone silent, and proposes events and mitigations.
+    pub(crate) fn poll_step_rates(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
-        let mut paces = std::mem::take(&mut self.agents.paces);
-        let due = paces.looks.take_due(now_ms);
+        let mut tracker = std::mem::take(&mut self.agents.step_rates);
+        let due = tracker.timers.take_due(now_ms);
         for id in &due {
-            let pace = paces.attempts.get_mut(id).filter(|pace| {
-                is_current(state, *id, pace.epoch) && is_steady(state, *id, pace.generation)
+            let monitor = tracker.attempts.get_mut(id).filter(|monitor| {
+                is_current(state, *id, monitor.epoch)
+                    && is_membership_stable(state, *id, monitor.generation)
             });
-            let (Some(pace), Some(job)) = (pace, state.job(*id)) else {
-                paces.attempts.remove(id);
+            let (Some(monitor), Some(job)) = (monitor, state.job(*id)) else {
+                tracker.attempts.remove(id);
                 continue;
             };
-            let hosts = &paces.hosts;
-            let host = |rank| hosts.get(&node_of(job, rank)?).copied();
-            let changes = pace.gang.look(host);
+            let host_loads = &tracker.host_loads;
+            let host = |rank| host_loads.get(&node_of(job, rank)?).copied();
+            let changes = monitor.stragglers.observe(host);
             if changes
                 .iter()
-                .any(|change| matches!(change, Change::Slow(_)))
+                .any(|change| matches!(change, SlowdownChange::Began(_)))
             {
-                pace.slow_from = pace.beat.last();
+                monitor.slow_since = monitor.hang_detector.last_step();
             }
-            let mut notes: Vec<Note> = Vec::new();
+            let mut events: Vec<StepRateEvent> = Vec::new();
             let telemetry = &self.agents.telemetry;
-            let said = changes
+            let described = changes
                 .iter()
-                .map(|c| event_text::change(state, telemetry, job, c));
-            notes.extend(said);
-            if self.agents.hears_all_of(job, now_ms) {
-                notes.extend(pace.watch_beat(now_ms, job));
+                .map(|change| event_text::slowdown_event(state, telemetry, job, change));
+            events.extend(described);
+            if self.agents.all_nodes_reporting(job, now_ms) {
+                events.extend(monitor.check_hang(now_ms, job));
             }
-            if notes.iter().any(|(note, _)| *note == PaceNote::Hangs) {
-                self.agents.show_stacks(job);
+            if events
+                .iter()
+                .any(|(note, _)| *note == StragglerEvent::Hangs)
+            {
+                self.agents.request_stack_dumps(job);
             }
-            let care = paces.care.entry(*id).or_default();
-            notes.extend(care.gained(pace));
-            let cure = pace.cure(now_ms, state, job, care);
-            self.advance_split(job, pace);
-            let (bundle, done) = cure.unzip();
-            notes.extend(done);
-            for note in notes {
-                self.proposals.push(pace.told(*id, note), None);
+            let history = tracker.mitigations.entry(*id).or_default();
+            events.extend(history.measure_gain(monitor));
+            let mitigation = monitor.mitigate(now_ms, state, job, history);
+            self.advance_split(job, monitor);
+            let (bundle, event) = mitigation.unzip();
+            events.extend(event);
+            for event in events {
+                self.proposals.push(monitor.event_command(*id, event), None);
             }
-            if let Some(command) = pace.book(now_ms, *id) {
+            if let Some(command) = monitor.account_lost_time(now_ms, *id) {
                 self.proposals.push(command, None);
             }
-            paces.looks.set(*id, pace.next_look_ms(care));
-            // Last, because nothing is told of an attempt that ends.
+            tracker.timers.set(*id, monitor.next_poll_ms(history));
+            // Propose the move last, because events of a stopping attempt are dropped.
             if let Some(bundle) = bundle.flatten() {
-                self.proposals.push(self.rounds.plan_of(bundle), None);
+                self.proposals
+                    .push(self.rounds.single_bundle_plan(bundle), None);
             }
         }
-        for (node, jobs) in paces.blame_nodes(state, &due) {
+        for (node, jobs) in tracker.new_slow_nodes(state, &due) {
             let text = format!("{jobs} jobs have stragglers on this node");
-            let (sign, points) = (Sign::SlowsJobs, POINTS);
-            let evidence = Evidence::Sign { sign, points, text };
-            let findings = vec![Finding {
+            let (sign, points) = (HealthSymptom::SlowsJobs, SLOW_NODE_POINTS);
+            let evidence = HealthEvidence::Sign { sign, points, text };
+            let findings = vec![HealthFinding {
                 gpu: None,
                 evidence,
             }];
             self.propose_findings(node, findings);
         }
-        self.agents.paces = paces;
+        self.agents.step_rates = tracker;
     }
 }
 
-impl Pace {
-    /// When time alone may change something. An attempt in trouble is looked at on every tick.
-    fn next_look_ms(&self, care: &Care) -> u64 {
+impl AttemptMonitor {
+    /// When the next timeout may expire. An attempt that is slow, hanging or being mitigated is polled on every tick.
+    fn next_poll_ms(&self, history: &MitigationHistory) -> u64 {
         if self.hang.is_some()
-            || self.coming.is_some()
-            || care.is_measuring()
-            || self.gang.slow().next().is_some()
+            || self.pending_split.is_some()
+            || history.is_measuring()
+            || self.stragglers.slowdowns().next().is_some()
         {
             return 0;
         }
-        self.beat
-            .hangs_from_ms()
-            .min(self.booked_ms + BOOK_EVERY_MS)
+        self.hang_detector
+            .deadline_ms()
+            .min(self.accounted_ms + ACCOUNTING_INTERVAL_MS)
     }
 
-    fn told(&self, job: JobId, (note, text): Note) -> Command {
+    fn event_command(&self, job: JobId, (note, text): StepRateEvent) -> Command {
         let epoch = self.epoch;
         Command::RecordPace {
             job,
@@ -263,14 +281,14 @@ impl Pace {
         }
     }
 
-    /// What slow ranks have cost since the last time, for the ledger.
-    fn book(&mut self, now_ms: u64, job: JobId) -> Option<Command> {
-        if self.booked_ms + BOOK_EVERY_MS > now_ms {
+    /// The ledger entry for the time lost to stragglers since the last one, if it is due.
+    fn account_lost_time(&mut self, now_ms: u64, job: JobId) -> Option<Command> {
+        if self.accounted_ms + ACCOUNTING_INTERVAL_MS > now_ms {
             return None;
         }
-        let since_ms = std::mem::replace(&mut self.booked_ms, now_ms);
-        let lost_ms = self.gang.take_lost_ms();
-        let waited = Straggling {
+        let since_ms = std::mem::replace(&mut self.accounted_ms, now_ms);
+        let lost_ms = self.stragglers.take_lost_ms();
+        let waited = StragglerDelay {
             epoch: self.epoch,
             since_ms,
             lost_ms,
@@ -278,40 +296,49 @@ impl Pace {
         (lost_ms > 0).then_some(Command::RecordStraggling { job, waited })
     }
 
-    /// Whether there are steps, if that has changed.
-    fn watch_beat(&mut self, now_ms: u64, job: &Job) -> Option<Note> {
-        let usual_ms = self.gang.is_reporting().then_some(HANG_MS);
-        let timeout_ms = job.spec.restart.hang_timeout_ms.or(usual_ms);
-        let silent_ms = self.beat.hangs(now_ms);
-        let is_over = |silent_ms| timeout_ms.is_some_and(|timeout_ms| silent_ms >= timeout_ms);
-        let hang = silent_ms.map(|silent_ms| match is_over(silent_ms) {
-            true => PaceNote::Hung,
-            false => PaceNote::Hangs,
+    /// Returns an event if the attempt has begun to hang, timed out, or recovered.
+    fn check_hang(&mut self, now_ms: u64, job: &Job) -> Option<StepRateEvent> {
+        let default_ms = self
+            .stragglers
+            .is_reporting()
+            .then_some(DEFAULT_HANG_TIMEOUT_MS);
+        let timeout_ms = job.spec.restart.hang_timeout_ms.or(default_ms);
+        let silent_ms = self.hang_detector.hung_for_ms(now_ms);
+        let has_timed_out =
+            |silent_ms| timeout_ms.is_some_and(|timeout_ms| silent_ms >= timeout_ms);
+        let hang = silent_ms.map(|silent_ms| match has_timed_out(silent_ms) {
+            true => StragglerEvent::Hung,
+            false => StragglerEvent::Hangs,
         });
         if self.hang == hang {
             return None;
         }
         self.hang = hang;
         Some(match (hang, silent_ms) {
-            (Some(note), Some(silent_ms)) => (note, event_text::silence(&self.beat, silent_ms)),
-            _ => (PaceNote::Recovered, "is making progress again".to_owned()),
+            (Some(note), Some(silent_ms)) => {
+                (note, event_text::hang_text(&self.hang_detector, silent_ms))
+            }
+            _ => (
+                StragglerEvent::Recovered,
+                "is making progress again".to_owned(),
+            ),
         })
     }
 }
 
-impl Agents {
-    /// True if every node of a job's attempt was heard of just now.
-    fn hears_all_of(&self, job: &Job, now_ms: u64) -> bool {
-        let heard = |node: &NodeId| {
-            let heard_ms = self.heard_ms.get(node).copied().unwrap_or(0);
-            self.is_connected(*node) && heard_ms + HEARD_MS >= now_ms
+impl AgentTracker {
+    /// Whether every node of the job's attempt has reported recently.
+    fn all_nodes_reporting(&self, job: &Job, now_ms: u64) -> bool {
+        let is_reporting = |node: &NodeId| {
+            let last_seen_ms = self.last_seen_ms.get(node).copied().unwrap_or(0);
+            self.is_connected(*node) && last_seen_ms + MAX_REPORT_AGE_MS >= now_ms
         };
         let mut tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
-        tasks.all(|task| heard(&task.placement.node))
+        tasks.all(|task| is_reporting(&task.placement.node))
     }
 
-    /// Has every rank's stacks written to its log.
-    fn show_stacks(&mut self, job: &Job) {
+    /// Asks every rank to write its stack traces to its log.
+    fn request_stack_dumps(&mut self, job: &Job) {
         let Some(attempt) = &job.attempt else {
             return;
         };
@@ -321,9 +348,9 @@ impl Agents {
                 epoch: attempt.epoch,
                 rank: task.placement.rank,
             };
-            if let Some((id, session)) = self.of_node(task.placement.node) {
-                session.out.show_stacks.push(key);
-                self.dirty.insert(id);
+            if let Some((id, session)) = self.session_of(task.placement.node) {
+                session.outbox.show_stacks.push(key);
+                self.dirty_sessions.insert(id);
             }
         }
     }
@@ -334,10 +361,10 @@ fn is_current(state: &State, job: JobId, epoch: Epoch) -> bool {
     attempt.is_some_and(|attempt| attempt.epoch == epoch)
 }
 
-/// False once its members are others, or wait for one.
-fn is_steady(state: &State, job: JobId, generation: u32) -> bool {
-    let own = state.job(job).and_then(|job| job.generation());
-    own.is_none_or(|own| own.number == generation && own.loss.is_none())
+/// False once the attempt has regrouped, or has lost a member.
+fn is_membership_stable(state: &State, job: JobId, generation: u32) -> bool {
+    let current = state.job(job).and_then(|job| job.generation());
+    current.is_none_or(|current| current.number == generation && current.loss.is_none())
 }
 
 fn node_of(job: &Job, rank: usize) -> Option<NodeId> {

@@ -1,22 +1,22 @@
-//! One deadline for each key, so that a tick costs only what is due.
+//! A timer queue with one deadline per key, so that a tick visits only the keys that are due.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(super) struct Timers<K> {
-    at_ms: BTreeMap<K, u64>,
-    order: BTreeSet<(u64, K)>,
+pub(super) struct KeyedTimers<K> {
+    deadlines: BTreeMap<K, u64>,
+    by_deadline: BTreeSet<(u64, K)>,
 }
 
-impl<K: Ord + Copy> Timers<K> {
+impl<K: Ord + Copy> KeyedTimers<K> {
     /// Replaces a key's deadline.
     pub(super) fn set(&mut self, key: K, at_ms: u64) {
-        match self.at_ms.insert(key, at_ms) {
+        match self.deadlines.insert(key, at_ms) {
             Some(old_ms) if old_ms == at_ms => return,
-            Some(old_ms) => _ = self.order.remove(&(old_ms, key)),
+            Some(old_ms) => _ = self.by_deadline.remove(&(old_ms, key)),
             None => {}
         }
-        self.order.insert((at_ms, key));
+        self.by_deadline.insert((at_ms, key));
     }
 
     /// Makes a key due at the next tick.
@@ -27,9 +27,13 @@ impl<K: Ord + Copy> Timers<K> {
     /// Removes the keys that are due, and returns them in ascending order.
     pub(super) fn take_due(&mut self, now_ms: u64) -> Vec<K> {
         let mut due: Vec<K> = Vec::new();
-        while let Some(&(_, key)) = self.order.first().filter(|(at_ms, _)| *at_ms <= now_ms) {
-            self.order.pop_first();
-            self.at_ms.remove(&key);
+        while let Some(&(_, key)) = self
+            .by_deadline
+            .first()
+            .filter(|(at_ms, _)| *at_ms <= now_ms)
+        {
+            self.by_deadline.pop_first();
+            self.deadlines.remove(&key);
             due.push(key);
         }
         due.sort_unstable();

@@ -1,36 +1,35 @@
-//! What agents tell of their tasks' use: summed by attempt, and put into the log now and then, and before a task's end.
+//! Sums the resource usage that agents report, by attempt, and logs it periodically and before a task's end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::Job;
 use berth_state::command::Command;
-use berth_types::{Epoch, JobId, Rank, TaskKey, Usage, UsageReport};
+use berth_types::{Epoch, JobId, MeasuredUsage, Rank, TaskKey, UsageReport};
 
 use super::MAX_TASKS_PER_COMMAND;
 use crate::leader::Leader;
 
-/// What a leader that dies can lose.
+/// Bounds the usage that is lost when a leader dies.
 const RECORD_EVERY_MS: u64 = 30_000;
-/// So that the next report is not missed by a moment.
+/// Tolerance on the interval, so that a report is not narrowly missed.
 const SLACK_MS: u64 = 2_000;
-/// A task that has not been heard of for so long is not known to be idle.
-const HEARD_MS: u64 = 15_000;
+/// A task whose last report is older than this does not count as idle.
+const MAX_REPORT_AGE_MS: u64 = 15_000;
 
-/// Of one attempt.
 #[derive(Clone, Default)]
-pub(super) struct Meter {
+pub(super) struct AttemptMeter {
     epoch: Epoch,
-    /// Not proposed yet.
-    news: Option<Usage>,
-    /// The newest word of each task: when, for how long a GPU had been idle, and how many were ever busy.
+    /// Usage that has not been proposed yet.
+    pending: Option<MeasuredUsage>,
+    /// Each task's last report: `(time, GPU idle time, number of GPUs that were ever busy)`.
     tasks: BTreeMap<Rank, (u64, u64, u32)>,
     recorded_ms: u64,
 }
 
-impl Meter {
-    /// What the job's current attempt has used and the log does not have yet.
-    pub(super) fn unrecorded(&self, job: &Job, now_ms: u64) -> Option<Usage> {
+impl AttemptMeter {
+    /// The current attempt's usage that is not in the log yet.
+    pub(super) fn unrecorded(&self, job: &Job, now_ms: u64) -> Option<MeasuredUsage> {
         Some(
             self.report(now_ms)
                 .filter(|_| self.epoch == job.epoch)?
@@ -44,16 +43,16 @@ impl Meter {
             .values()
             .map(|task| task.2)
             .fold(0, u32::saturating_add);
-        let heard = self
+        let recent = self
             .tasks
             .values()
-            .filter(|task| now_ms < task.0 + HEARD_MS);
+            .filter(|task| now_ms < task.0 + MAX_REPORT_AGE_MS);
         Some(UsageReport {
-            usage: Usage {
+            usage: MeasuredUsage {
                 busy_gpus,
-                ..self.news?
+                ..self.pending?
             },
-            idle_ms: heard.map(|task| task.1).max().unwrap_or(0),
+            idle_ms: recent.map(|task| task.1).max().unwrap_or(0),
         })
     }
 }
@@ -69,31 +68,31 @@ impl Leader<'_> {
         }
         let meter = Arc::make_mut(self.agents.meters.entry(key.job).or_default());
         if meter.epoch != key.epoch {
-            *meter = Meter {
+            *meter = AttemptMeter {
                 epoch: key.epoch,
-                ..Meter::default()
+                ..AttemptMeter::default()
             };
         }
-        meter.news.get_or_insert_default().add(&report.usage);
+        meter.pending.get_or_insert_default().add(&report.usage);
         (meter.tasks).insert(
             key.rank,
             (self.now_ms, report.idle_ms, report.usage.busy_gpus),
         );
     }
 
-    /// Of the attempts that are due: all the time where a queue's limit for idle GPUs is near.
+    /// Proposes the usage of the attempts that are due. An attempt near its queue's idle limit is always due.
     pub(crate) fn propose_usage(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
 
-        let is_due = |id: &JobId, meter: &Meter| {
+        let is_due = |id: &JobId, meter: &AttemptMeter| {
             let job = state.job(*id)?;
             let limit_ms = state
-                .terms_of(&job.spec)
-                .map_or(0, |(_, terms)| terms.idle_limit_ms);
+                .limits_for(&job.spec)
+                .map_or(0, |(_, limits)| limits.idle_limit_ms);
             let is_idle = limit_ms > 0 && meter.report(now_ms)?.idle_ms >= limit_ms / 2;
             Some(
                 is_idle
-                    || job.idle_told_ms.is_some()
+                    || job.idle_warned_ms.is_some()
                     || meter.recorded_ms + RECORD_EVERY_MS <= now_ms + SLACK_MS,
             )
         };
@@ -101,11 +100,11 @@ impl Leader<'_> {
             .agents
             .meters
             .iter()
-            .filter(|(id, meter)| meter.news.is_some() && is_due(id, meter) == Some(true));
+            .filter(|(id, meter)| meter.pending.is_some() && is_due(id, meter) == Some(true));
         self.propose_usage_of(Vec::from_iter(due.map(|(id, _)| *id)), &[]);
     }
 
-    /// The GPUs of tasks that have `ended` are nobody's, so they are not idle.
+    /// Proposes the usage of `jobs`. The GPUs of `ended` tasks are released, so they do not count as idle.
     pub(crate) fn propose_usage_of(&mut self, jobs: Vec<JobId>, ended: &[TaskKey]) {
         for key in ended {
             let meter = self
@@ -121,14 +120,14 @@ impl Leader<'_> {
         }
         let report = |id: JobId| {
             let meter = Arc::make_mut(self.agents.meters.get_mut(&id)?);
-            let report = meter.news.and_then(|_| meter.report(self.now_ms))?;
-            (meter.news, meter.recorded_ms) = (None, self.now_ms);
+            let report = meter.pending.and_then(|_| meter.report(self.now_ms))?;
+            (meter.pending, meter.recorded_ms) = (None, self.now_ms);
             Some((id, meter.epoch, report))
         };
         let reports = Vec::from_iter(jobs.into_iter().filter_map(report));
-        for part in reports.chunks(MAX_TASKS_PER_COMMAND) {
+        for chunk in reports.chunks(MAX_TASKS_PER_COMMAND) {
             self.proposals
-                .push(Command::RecordUsage(part.to_vec()), None);
+                .push(Command::RecordUsage(chunk.to_vec()), None);
         }
     }
 }

@@ -1,33 +1,33 @@
-//! What agents have reported and the log does not have, for reads. The maps are persistent, so a view shares them.
+//! A snapshot of agents' unlogged reports, for reads. The maps are persistent, so a snapshot shares them.
 
 use std::sync::Arc;
 
 use berth_state::Job;
-use berth_state::health::Telemetry;
-use berth_types::{Epoch, Isolation, JobId, JobView, NodeId, Progress};
+use berth_state::health::GpuTelemetry;
+use berth_types::{Epoch, JobId, JobProgress, JobView, NodeId, TaskIsolation};
 use imbl::OrdMap;
 
-use super::Agents;
-use super::metrics::{Figures, heard_curves};
-use super::usage::Meter;
+use super::AgentTracker;
+use super::metrics::{MetricBuffers, buffered_series};
+use super::usage::AttemptMeter;
 
 pub(crate) struct AgentsView {
-    pub(crate) connected: OrdMap<NodeId, Arc<Isolation>>,
-    pub(crate) telemetry: Telemetry,
-    progress: OrdMap<JobId, (Epoch, Progress)>,
-    meters: OrdMap<JobId, Arc<Meter>>,
-    figures: Figures,
+    pub(crate) connected: OrdMap<NodeId, Arc<TaskIsolation>>,
+    pub(crate) telemetry: GpuTelemetry,
+    progress: OrdMap<JobId, (Epoch, JobProgress)>,
+    meters: OrdMap<JobId, Arc<AttemptMeter>>,
+    metrics: MetricBuffers,
     epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
 }
 
-impl Agents {
+impl AgentTracker {
     pub(crate) fn view(&self) -> AgentsView {
         AgentsView {
             connected: self.connected.clone(),
             telemetry: self.telemetry.clone(),
             progress: self.progress.clone(),
             meters: self.meters.clone(),
-            figures: self.figures.clone(),
+            metrics: self.metrics.clone(),
             epilogs: self.epilogs.clone(),
         }
     }
@@ -35,7 +35,7 @@ impl Agents {
 
 impl AgentsView {
     /// Adds the newest metrics, progress and usage to the view of a job.
-    pub(crate) fn complete(&self, job: &Job, now_ms: u64, view: &mut JobView) {
+    pub(crate) fn add_live_data(&self, job: &Job, now_ms: u64, view: &mut JobView) {
         if self
             .epilogs
             .get(&job.id)
@@ -44,9 +44,9 @@ impl AgentsView {
             view.reason = berth_types::slurm_job::EPILOG_REASON.to_owned();
             view.reason_text = "its work has ended, and the epilog runs".to_owned();
         }
-        let heard = heard_curves(&self.figures, job);
-        (view.figures)
-            .extend(heard.filter_map(|(name, points)| Some((name.clone(), points.last()?.1))));
+        let buffered = buffered_series(&self.metrics, job);
+        (view.metrics)
+            .extend(buffered.filter_map(|(name, points)| Some((name.clone(), points.last()?.1))));
         if let Some((epoch, progress)) = self.progress.get(&job.id)
             && *epoch == job.epoch
         {

@@ -1,20 +1,20 @@
-//! What a user is told after changing a job.
+//! Confirmation messages for changes to a job.
 
 use berth_state::{Job, State};
 use berth_types::units::exact_duration;
 use berth_types::{JobChange, JobId};
 
-/// What has become of an unfinished job after a change.
-pub(super) fn changed_text(state: &State, job: &Job, change: &JobChange) -> String {
+/// Describes the effect of a change, given the unfinished job's current state.
+pub(super) fn change_result_text(state: &State, job: &Job, change: &JobChange) -> String {
     let id = job.id;
-    let runs = || {
+    let is_running = || {
         state
             .with_children(job)
             .iter()
             .any(|job| state.active.contains(job))
     };
     match change.unprivileged() {
-        JobChange::Requeue { hold: false } if !runs() => {
+        JobChange::Requeue { hold: false } if !is_running() => {
             format!("job {id} is not running, and stays in the queue")
         }
         JobChange::Requeue { hold: false } if job.service.is_some() => {
@@ -23,7 +23,9 @@ pub(super) fn changed_text(state: &State, job: &Job, change: &JobChange) -> Stri
         JobChange::Hold if job.attempt.is_some() => {
             format!("job {id} keeps running, and is held if it is requeued")
         }
-        JobChange::Hold if runs() => format!("job {id} is held; its running elements continue"),
+        JobChange::Hold if is_running() => {
+            format!("job {id} is held; its running elements continue")
+        }
         _ => change_text(id, change),
     }
 }

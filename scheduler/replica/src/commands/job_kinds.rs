@@ -1,30 +1,31 @@
-//! Operations that make no sense for a kind of work.
+//! Rejects operations that a job's kind does not support.
 
 use berth_api::Request;
 use berth_state::{Job, JobKind, State};
 use berth_types::{ApiError, ErrorKind, JobChange};
 
-use crate::errors::for_kubectl;
+use crate::errors::use_kubectl_error;
 
-/// Why a request is refused for the kind of its job, if it is.
-pub(super) fn refusal(state: &State, request: &Request) -> Option<ApiError> {
+pub(super) fn unsupported_error(state: &State, request: &Request) -> Option<ApiError> {
     match request {
-        Request::Cancel { job, .. } => cancel(state.job(*job)?),
-        Request::Scale { job, .. } => scale(state.job(*job)?),
-        Request::ChangeJob { job, change, .. } => update(state.job(*job)?, change.unprivileged()),
+        Request::Cancel { job, .. } => cancel_error(state.job(*job)?),
+        Request::Scale { job, .. } => scale_error(state.job(*job)?),
+        Request::ChangeJob { job, change, .. } => {
+            change_error(state.job(*job)?, change.unprivileged())
+        }
         _ => None,
     }
 }
 
-fn refused(reason: &'static str, what: String, hint: &str) -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, reason, what, hint)
+fn precondition_error(reason: &'static str, message: String, hint: &str) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, reason, message, hint)
 }
 
-fn cancel(job: &Job) -> Option<ApiError> {
+fn cancel_error(job: &Job) -> Option<ApiError> {
     match job.kind() {
-        // The bridge would submit them again at once.
+        // The bridge would submit the pods again at once.
         JobKind::Pods if job.attempt.is_none() => {
-            for_kubectl(job, "delete them, or their Job or other owner")
+            use_kubectl_error(job, "delete them, or their Job or other owner")
         }
         JobKind::Command
         | JobKind::Script
@@ -34,10 +35,10 @@ fn cancel(job: &Job) -> Option<ApiError> {
     }
 }
 
-fn scale(job: &Job) -> Option<ApiError> {
+fn scale_error(job: &Job) -> Option<ApiError> {
     match job.kind() {
         JobKind::Command => None,
-        JobKind::Script | JobKind::Allocation => Some(refused(
+        JobKind::Script | JobKind::Allocation => Some(precondition_error(
             "SIZE_IS_FIXED",
             format!(
                 "the size of job {} is fixed by its Slurm options",
@@ -45,7 +46,7 @@ fn scale(job: &Job) -> Option<ApiError> {
             ),
             "submit it again with other --nodes or --ntasks",
         )),
-        JobKind::Service => Some(refused(
+        JobKind::Service => Some(precondition_error(
             "IS_REPLICA",
             format!(
                 "job {} is a replica of service {}",
@@ -54,17 +55,17 @@ fn scale(job: &Job) -> Option<ApiError> {
             ),
             "scale the service for another number of replicas, or submit its file with other `workers`",
         )),
-        JobKind::Pods => for_kubectl(job, "scale their owner"),
+        JobKind::Pods => use_kubectl_error(job, "scale their owner"),
     }
 }
 
-fn update(job: &Job, change: &JobChange) -> Option<ApiError> {
+fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
     match job.kind() {
         JobKind::Command | JobKind::Script | JobKind::Allocation => None,
         JobKind::Service => {
             let holds = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
             (holds && job.service.as_ref()?.begun.is_some()).then(|| {
-                refused(
+                precondition_error(
                     "JOB_RUNS",
                     format!("service {} is active, and cannot be held", job.id),
                     "`berth scale ID 0` stops its replicas",
@@ -73,9 +74,9 @@ fn update(job: &Job, change: &JobChange) -> Option<ApiError> {
         }
         JobKind::Pods => match change {
             JobChange::Requeue { .. } => {
-                for_kubectl(job, "for new ones from their owner, delete them")
+                use_kubectl_error(job, "for new ones from their owner, delete them")
             }
-            JobChange::Signal(..) => for_kubectl(job, "run `kill` in them"),
+            JobChange::Signal(..) => use_kubectl_error(job, "run `kill` in them"),
             _ => None,
         },
     }

@@ -1,31 +1,32 @@
-//! Which tasks of an attempt are numbered together, and what they are told of the others.
+//! Worlds, in PyTorch's sense: the sets of an attempt's tasks that share a rank numbering, and the peer addresses that
+//! they get.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::{Job, State, ports_of};
-use berth_template::roles::{self, Endpoint};
-use berth_template::{Filled, PORT, with_port};
+use berth_template::roles::{self, WorkerEndpoint};
+use berth_template::{ExpandedJob, PORT_VAR, expand_port};
 use berth_types::{Attempt, GpuBinding, GroupSpec, JobSpec, TaskRecord};
 
-use super::{Gang, LaunchTask, numbered};
+use super::{LaunchTask, WorldLayout, renumbered};
 
-const PEERS: &str = "BERTH_PEERS";
+const PEERS_VAR: &str = "BERTH_PEERS";
 
-/// The groups among whose tasks a task has its rank.
+/// The groups that make up a task's world.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum World {
-    /// All without a world of their own.
+pub(super) enum RankScope {
+    /// All groups without a world of their own.
     Job,
-    /// The gangs among those, if others are independent.
+    /// Only the gangs among the job's groups, if it also has independent ones.
     Gangs,
-    /// One role.
+    /// A role with its own world.
     Group(u16),
 }
 
-/// True if some tasks of the job's world work together and others do not, such as trainers beside TensorBoard, or the head of a Ray
-/// cluster and its workers.
-pub(super) fn has_both(spec: &JobSpec) -> bool {
+/// Whether the job's world has both gangs and independent tasks, such as trainers beside TensorBoard, or a Ray head and
+/// its workers.
+pub(super) fn has_mixed_groups(spec: &JobSpec) -> bool {
     let has = |gang: bool| {
         spec.groups
             .iter()
@@ -38,16 +39,16 @@ pub(super) fn group_of<'a>(spec: &'a JobSpec, task: &TaskRecord) -> &'a GroupSpe
     &spec.groups[usize::from(task.placement.group)]
 }
 
-impl World {
-    pub(super) fn of(spec: &JobSpec, task: &TaskRecord) -> Self {
+impl RankScope {
+    pub(super) fn for_task(spec: &JobSpec, task: &TaskRecord) -> Self {
         match group_of(spec, task) {
             group if group.has_own_world() => Self::Group(task.placement.group),
-            group if group.gang && has_both(spec) => Self::Gangs,
+            group if group.gang && has_mixed_groups(spec) => Self::Gangs,
             _ => Self::Job,
         }
     }
 
-    fn has(self, spec: &JobSpec, index: u16) -> bool {
+    fn contains(self, spec: &JobSpec, index: u16) -> bool {
         let group = &spec.groups[usize::from(index)];
         match self {
             Self::Job => !group.has_own_world(),
@@ -57,9 +58,9 @@ impl World {
     }
 
     /// An attempt with the tasks of this world alone.
-    fn part_of(self, spec: &JobSpec, attempt: &Attempt) -> Attempt {
-        let all = || ports_of(spec, attempt).zip(&attempt.tasks);
-        let members = || all().filter(|(_, task)| self.has(spec, task.placement.group));
+    fn restrict(self, spec: &JobSpec, attempt: &Attempt) -> Attempt {
+        let tasks = || ports_of(spec, attempt).zip(&attempt.tasks);
+        let members = || tasks().filter(|(_, task)| self.contains(spec, task.placement.group));
         let first = members().find(|(_, task)| group_of(spec, task).leases_rendezvous());
         let port = first.and_then(|((_, ports), _)| ports.last().copied());
         Attempt {
@@ -68,28 +69,29 @@ impl World {
                 .flat_map(|((_, ports), _)| ports)
                 .copied()
                 .collect(),
-            ..numbered(attempt, members().map(|(_, task)| task.clone()))
+            ..renumbered(attempt, members().map(|(_, task)| task.clone()))
         }
     }
 
-    /// Tasks of other worlds in the groups before `end`. Groups come one after the other.
-    pub(super) fn outsiders(self, spec: &JobSpec, attempt: &Attempt, end: usize) -> usize {
+    /// Counts the tasks of other worlds in the groups before `end`. Tasks are sorted by group.
+    pub(super) fn outside_tasks(self, spec: &JobSpec, attempt: &Attempt, end: usize) -> usize {
         let before = |end: u16| {
             attempt
                 .tasks
                 .partition_point(|task| task.placement.group < end)
         };
-        let others = (0u16..).take(end).filter(|index| !self.has(spec, *index));
+        let others = (0u16..)
+            .take(end)
+            .filter(|index| !self.contains(spec, *index));
         others.map(|index| before(index + 1) - before(index)).sum()
     }
 
-    /// What its tasks are told alike.
-    pub(super) fn gang(self, state: &State, job: &Job, attempt: &Attempt) -> Gang {
+    pub(super) fn layout(self, state: &State, job: &Job, attempt: &Attempt) -> WorldLayout {
         let spec = &job.spec;
         if self == Self::Job && !spec.has_roles() {
-            return Gang::of(state, job, attempt, |_| {});
+            return WorldLayout::for_attempt(state, job, attempt, |_| {});
         }
-        let mut workers: Vec<Vec<Endpoint<'_>>> = vec![Vec::new(); spec.groups.len()];
+        let mut workers: Vec<Vec<WorkerEndpoint<'_>>> = vec![Vec::new(); spec.groups.len()];
         for ((node, ports), task) in ports_of(spec, attempt).zip(&attempt.tasks) {
             let host = state.nodes.get(&node).map_or("", |node| &node.spec.address);
             let port = ports
@@ -98,56 +100,57 @@ impl World {
                 .filter(|_| group_of(spec, task).listens());
             workers[usize::from(task.placement.group)].push((host, port));
         }
-        // The agent lists this world alone for those who may take their peers for a framework's cluster, as in `TF_CONFIG`.
+        // If tasks may treat their peers as a framework's cluster, as in `TF_CONFIG`, the agent lists only this world.
         let reads_peers = |group: &GroupSpec| match spec.has_roles() {
             true => spec
                 .launcher_of(group)
-                .is_some_and(|launcher| launcher.mentions(PEERS)),
+                .is_some_and(|launcher| launcher.mentions(PEERS_VAR)),
             false => group.listens(),
         };
         let mut groups = (0u16..).zip(&spec.groups);
-        let is_cluster = groups.any(|(index, group)| self.has(spec, index) && reads_peers(group));
-        let peers = roles::peers(spec, &workers).filter(|_| !is_cluster);
+        let is_cluster =
+            groups.any(|(index, group)| self.contains(spec, index) && reads_peers(group));
+        let peers = roles::peers_json(spec, &workers).filter(|_| !is_cluster);
         let has_peers = peers.is_some();
-        let mut gang = Gang::of(
+        let mut layout = WorldLayout::for_attempt(
             state,
             job,
-            &self.part_of(spec, attempt),
-            |filled: &mut Filled| {
+            &self.restrict(spec, attempt),
+            |rendered: &mut ExpandedJob| {
                 if spec.has_roles() {
-                    filled.set_variables(roles::variables(spec, &workers));
+                    rendered.set_variables(roles::variables(spec, &workers));
                 }
-                filled
+                rendered
                     .env
-                    .extend(peers.map(|peers| (PEERS.to_owned(), peers)));
+                    .extend(peers.map(|peers| (PEERS_VAR.to_owned(), peers)));
             },
         );
         if has_peers {
-            gang.peers = Arc::default();
+            layout.peers = Arc::default();
         }
         if spec.has_roles() && spec.tasks.gpu_binding == GpuBinding::Task {
             // NCCL opens the other roles' GPUs on the node when it sends them weights.
             for (node, gpu) in attempt.gpus() {
-                if let Some(here) = gang
+                if let Some(local) = layout
                     .nodes
                     .get_mut(&node)
-                    .filter(|here| !here.shared_gpus.contains(&gpu))
+                    .filter(|local| !local.shared_gpus.contains(&gpu))
                 {
-                    here.shared_gpus = here.shared_gpus.iter().copied().chain([gpu]).collect();
+                    local.shared_gpus = local.shared_gpus.iter().copied().chain([gpu]).collect();
                 }
             }
         }
-        gang
+        layout
     }
 }
 
-/// Tasks in the world of this one, with the independent ones beside a gang.
-pub(super) fn size(spec: &JobSpec, attempt: &Attempt, task: &TaskRecord) -> usize {
-    let world = match World::of(spec, task) {
-        World::Gangs => World::Job,
+/// The number of tasks in this task's world, including independent tasks beside a gang.
+pub(super) fn world_size(spec: &JobSpec, attempt: &Attempt, task: &TaskRecord) -> usize {
+    let world = match RankScope::for_task(spec, task) {
+        RankScope::Gangs => RankScope::Job,
         other => other,
     };
-    attempt.tasks.len() - world.outsiders(spec, attempt, spec.groups.len())
+    attempt.tasks.len() - world.outside_tasks(spec, attempt, spec.groups.len())
 }
 
 /// The ports of each task, by rank, without that of the rendezvous.
@@ -161,45 +164,45 @@ pub(super) fn task_ports(spec: &JobSpec, attempt: &Attempt) -> Vec<Vec<u16>> {
     ports.collect()
 }
 
-/// Takes the variables of each group out of `filled`.
-pub(super) fn take_envs(filled: &mut Filled) -> Vec<Arc<BTreeMap<String, String>>> {
-    let of_job = Arc::new(std::mem::take(&mut filled.env));
-    let mut envs = vec![of_job; filled.commands.len()];
-    for (env, of_role) in envs.iter_mut().zip(filled.role_envs.drain(..)) {
-        Arc::make_mut(env).extend(of_role);
+/// Moves each group's environment out of `rendered`.
+pub(super) fn take_envs(rendered: &mut ExpandedJob) -> Vec<Arc<BTreeMap<String, String>>> {
+    let job_env = Arc::new(std::mem::take(&mut rendered.env));
+    let mut envs = vec![job_env; rendered.commands.len()];
+    for (env, role_env) in envs.iter_mut().zip(rendered.role_envs.drain(..)) {
+        Arc::make_mut(env).extend(role_env);
     }
     envs
 }
 
-/// Adds what differs between the roles of a job.
-pub(super) fn for_role(
+/// Adds the role-specific settings to a launch order.
+pub(super) fn apply_role(
     mut launch: LaunchTask,
-    gang: &Gang,
+    layout: &WorldLayout,
     spec: &JobSpec,
     group: &GroupSpec,
 ) -> LaunchTask {
     // Each world has a rank 0, and only one may register checkpoints. A server would die of the signal.
-    if !spec.trains(group) {
+    if !spec.is_in_main_world(group) {
         (launch.watch, launch.rules.signal) = (None, None);
     }
-    let checked = if group.gang {
+    let probed_rank = if group.gang {
         launch.group.first_rank
     } else {
         launch.rank()
     };
     if let Some(&port) = group
         .ready()
-        .and_then(|_| gang.ports.get(checked as usize)?.first())
+        .and_then(|_| layout.ports.get(probed_rank as usize)?.first())
     {
         launch.command = launch
             .command
             .iter()
-            .map(|word| with_port(word, port))
+            .map(|word| expand_port(word, port))
             .collect();
         let env = Arc::make_mut(&mut launch.env);
         env.values_mut()
-            .for_each(|value| *value = with_port(value, port));
-        env.insert(PORT.to_owned(), port.to_string());
+            .for_each(|value| *value = expand_port(value, port));
+        env.insert(PORT_VAR.to_owned(), port.to_string());
         // A launcher takes all of `BERTH_PORTS` for its framework.
         launch
             .ports

@@ -1,81 +1,82 @@
-//! The nodes of a pool, by what can be expected of them.
+//! Classifies the nodes of a pool by their lifecycle state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{PoolConfig, Pools, is_given_back};
-use crate::agents::is_by_check;
-use berth_state::{Change, Node, NodeSummary, State};
+use super::{PoolConfig, PoolManager, is_released};
+use crate::agents::is_health_check_drain;
+use berth_state::{Node, NodeSummary, RecordChange, State};
 use berth_types::{NodeId, NodeState};
 
-/// The nodes that the log has of one pool, kept up to date from its changes.
+/// An index of one pool's registered nodes, updated from state changes.
 #[derive(Default)]
-pub(super) struct Roster {
-    /// Neither lost nor given back.
+pub(super) struct PoolRoster {
+    /// Nodes that are neither lost nor released.
     serving: BTreeSet<NodeId>,
-    /// Either lost or given back. A node that is both is no member.
-    out: BTreeSet<NodeId>,
-    /// Those that are not lost, by their number of GPUs.
+    /// Nodes that are either lost or released. A node that is both has left the pool.
+    out_of_service: BTreeSet<NodeId>,
+    /// Nodes that are not lost, ordered by GPU count.
     pub(super) by_size: BTreeSet<(usize, NodeId)>,
 }
 
 /// The nodes of one pool.
 #[derive(Default)]
-pub(super) struct Members<'s> {
-    /// In service.
+pub(super) struct PoolMembers<'s> {
     serving: u32,
-    /// Lost, and still expected back.
-    away: Vec<&'s Node>,
-    /// Asked for, and not in service yet.
-    pub(super) coming: u32,
-    /// Away for so long that they will not come back, and missed by nobody.
-    pub(super) gone: Vec<&'s Node>,
-    /// Given back, but nobody was asked to take them away yet.
-    pub(super) given_back: Vec<&'s Node>,
-    /// Being taken away.
-    pub(super) leaving: u32,
+    /// Lost nodes that are still expected back.
+    lost: Vec<&'s Node>,
+    pub(super) launching: u32,
+    /// Idle nodes that have been lost for too long to be expected back.
+    pub(super) dead: Vec<&'s Node>,
+    /// Released nodes whose termination has not begun.
+    pub(super) released: Vec<&'s Node>,
+    pub(super) terminating: u32,
 }
 
-impl Members<'_> {
-    /// What counts towards a target.
-    pub(super) fn held(&self) -> u32 {
+impl PoolMembers<'_> {
+    /// The number of nodes that count towards the target size.
+    pub(super) fn size(&self) -> u32 {
         self.serving
-            .saturating_add(count(&self.away))
-            .saturating_add(self.coming)
+            .saturating_add(count(&self.lost))
+            .saturating_add(self.launching)
     }
 
-    /// How many more there may be: whoever is on the way out still takes up its place.
-    pub(super) fn room(&self, pool: &PoolConfig) -> u32 {
-        let there = self.held().saturating_add(self.leaving);
-        let there = there.saturating_add(count(&self.given_back));
-        pool.max_nodes.saturating_sub(there)
+    /// How many more nodes `max_nodes` allows. Released and terminating nodes still count.
+    pub(super) fn headroom(&self, pool: &PoolConfig) -> u32 {
+        let total = self.size().saturating_add(self.terminating);
+        let total = total.saturating_add(count(&self.released));
+        pool.max_nodes.saturating_sub(total)
     }
 
-    /// Those that only have to take work again.
-    pub(super) fn idle(&self) -> u32 {
-        count(&self.given_back)
+    /// The number of released nodes, which only need to be undrained.
+    pub(super) fn reusable(&self) -> u32 {
+        count(&self.released)
     }
 
-    /// Those that nobody would expect back, if no job waited for them.
-    pub(super) fn awaited(&self, pool: &PoolConfig, now_ms: u64) -> u32 {
-        let late = self.away.iter().filter(|node| is_late(pool, node, now_ms));
+    /// The number of lost nodes that would count as dead if no job waited for them.
+    pub(super) fn overdue(&self, pool: &PoolConfig, now_ms: u64) -> u32 {
+        let late = self
+            .lost
+            .iter()
+            .filter(|node| is_overdue(pool, node, now_ms));
         u32::try_from(late.count()).unwrap_or(u32::MAX)
     }
 
-    /// True if most nodes are out of contact. Machines rarely die together: it is the network, and they may well be at work.
-    pub(super) fn are_cut_off(&self) -> bool {
-        let away = self.away.len() + self.gone.len();
-        let all = self.serving as usize + away + self.given_back.len();
-        away * 2 > all
+    /// Whether most nodes are lost. Machines rarely die together, so the network is the likely cause, and they may
+    /// still be working.
+    pub(super) fn is_partitioned(&self) -> bool {
+        let lost = self.lost.len() + self.dead.len();
+        let total = self.serving as usize + lost + self.released.len();
+        lost * 2 > total
     }
 }
 
-impl Pools {
+impl PoolManager {
     pub(crate) fn on_node_changed(
         &mut self,
         pools: &[PoolConfig],
         state: &State,
-        change: &Change<NodeId, NodeSummary>,
+        change: &RecordChange<NodeId, NodeSummary>,
     ) {
         // Most changes are tasks that come and go.
         if let (Some(before), Some(after)) = (&change.before, &change.after)
@@ -91,16 +92,16 @@ impl Pools {
             };
             if let Some(before) = &change.before {
                 roster.serving.remove(&id);
-                roster.out.remove(&id);
+                roster.out_of_service.remove(&id);
                 roster.by_size.remove(&(before.spec.gpus.len(), id));
             }
             let Some(node) = state.nodes.get(&id).filter(|node| pool.owns(node)) else {
                 continue;
             };
-            match (node.lost, is_given_back(node)) {
+            match (node.lost, is_released(node)) {
                 (true, true) => {}
                 (false, false) => _ = roster.serving.insert(id),
-                _ => _ = roster.out.insert(id),
+                _ => _ = roster.out_of_service.insert(id),
             }
             if !node.lost {
                 roster.by_size.insert((node.spec.gpus.len(), id));
@@ -108,9 +109,9 @@ impl Pools {
         }
     }
 
-    /// The nodes of any pool that the log knows and that are coming or leaving.
+    /// The registered nodes, of any pool, that are launching or terminating.
     pub(super) fn in_transit<'s>(&self, state: &'s State) -> BTreeMap<NodeId, &'s Node> {
-        let names = self.coming.keys().chain(self.leaving.names());
+        let names = self.launching.keys().chain(self.terminating.names());
         let nodes = names.filter_map(|name| state.node_named(name));
         nodes.map(|node| (node.id, &**node)).collect()
     }
@@ -132,40 +133,46 @@ impl Pools {
         pool: &PoolConfig,
         state: &'s State,
         now_ms: u64,
-    ) -> Members<'s> {
-        let coming = self.coming.keys().filter(|name| pool.named(name));
+    ) -> PoolMembers<'s> {
+        let launching = self.launching.keys().filter(|name| pool.owns_name(name));
         let (roster, in_transit) = (&self.rosters[&pool.name], self.in_transit(state));
         let moving = in_transit.keys().filter(|id| roster.serving.contains(id));
-        let mut members = Members {
+        let mut members = PoolMembers {
             serving: u32::try_from(roster.serving.len() - moving.count()).unwrap_or(u32::MAX),
-            coming: u32::try_from(coming.count()).unwrap_or(u32::MAX),
-            leaving: self.leaving.count(&pool.name),
-            ..Members::default()
+            launching: u32::try_from(launching.count()).unwrap_or(u32::MAX),
+            terminating: self.terminating.count(&pool.name),
+            ..PoolMembers::default()
         };
-        let out = roster.out.iter().filter(|id| !in_transit.contains_key(id));
-        for node in out.filter_map(|id| state.nodes.get(id)) {
+        let out_of_service = roster
+            .out_of_service
+            .iter()
+            .filter(|id| !in_transit.contains_key(id));
+        for node in out_of_service.filter_map(|id| state.nodes.get(id)) {
             if !node.lost {
-                members.given_back.push(node);
-            } else if is_gone(pool, node, now_ms) {
-                members.gone.push(node);
+                members.released.push(node);
+            } else if is_dead(pool, node, now_ms) {
+                members.dead.push(node);
             } else {
-                members.away.push(node);
+                members.lost.push(node);
             }
         }
         members
     }
 }
 
-/// A job that waits for a lost node still expects something of it.
-fn is_gone(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
-    is_late(pool, node, now_ms) && node.is_idle()
+/// A lost node does not count as dead while a job waits for it.
+fn is_dead(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
+    is_overdue(pool, node, now_ms) && node.is_idle()
 }
 
-/// So does an operator who keeps it out of service.
-fn is_late(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
-    let is_kept = node.drain.as_ref().is_some_and(|drain| !is_by_check(drain));
-    let is_late = node.since_ms.saturating_add(pool.patience_ms()) <= now_ms;
-    node.lost && is_late && !is_kept
+/// Whether a node has been lost for longer than the boot timeout. A node that an operator has drained is exempt.
+fn is_overdue(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
+    let is_operator_drained = node
+        .drain
+        .as_ref()
+        .is_some_and(|drain| !is_health_check_drain(drain));
+    let is_overdue = node.since_ms.saturating_add(pool.boot_timeout_ms()) <= now_ms;
+    node.lost && is_overdue && !is_operator_drained
 }
 
 fn count(nodes: &[&Node]) -> u32 {

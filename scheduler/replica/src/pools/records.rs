@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use berth_state::command::{Command, RELEASE_0_5};
-use berth_state::operations::{Instance, InstancePhase, OperationStep};
+use berth_state::operations::{InstancePhase, OperationStep, PoolInstance};
 use berth_state::{Node, State};
 
-use super::{Launch, PoolConfig, Pools, SETTLE_MS, is_given_back};
+use super::{LaunchStage, PoolConfig, PoolManager, SETTLE_MS, is_released};
 use crate::leader::Leader;
 
 /// How many records of each instance are proposed and not applied yet.
@@ -15,7 +15,7 @@ pub(crate) struct PendingInstanceRecords(BTreeMap<String, u32>);
 
 impl PendingInstanceRecords {
     /// True if any later leader will find the instance in this phase, or the cluster version is too low to record it.
-    pub(super) fn has(&self, state: &State, name: &str, phase: InstancePhase) -> bool {
+    pub(super) fn is_logged(&self, state: &State, name: &str, phase: InstancePhase) -> bool {
         state.cluster_version < RELEASE_0_5
             || !self.0.contains_key(name) && logged_phase(state, name) == Some(phase)
     }
@@ -32,7 +32,7 @@ fn logged_phase(state: &State, name: &str) -> Option<InstancePhase> {
     Some(state.operations.instances.get(name)?.phase)
 }
 
-fn logged<'s>(
+fn logged_instances<'s>(
     pool: &PoolConfig,
     state: &'s State,
 ) -> impl Iterator<Item = (&'s String, InstancePhase)> {
@@ -41,18 +41,20 @@ fn logged<'s>(
         .map(|(name, instance)| (name, instance.phase))
 }
 
-impl Pools {
+impl PoolManager {
     /// Takes over what earlier leaders began. Their provider commands may still run, so none is repeated at once.
     pub(super) fn resume(&mut self, pool: &PoolConfig, state: &State, now_ms: u64) {
-        let repeat = Launch::Due(now_ms + pool.boot_ms.min(SETTLE_MS));
-        let wait = Launch::Booting(now_ms.saturating_add(pool.patience_ms()));
-        for (name, phase) in logged(pool, state) {
+        let retry = LaunchStage::Due(now_ms + pool.boot_ms.min(SETTLE_MS));
+        let wait = LaunchStage::Booting(now_ms.saturating_add(pool.boot_timeout_ms()));
+        for (name, phase) in logged_instances(pool, state) {
             match phase {
-                InstancePhase::Launching => _ = self.coming.insert(name.clone(), repeat),
-                InstancePhase::Booting if pool.named(name) => {
-                    _ = self.coming.insert(name.clone(), wait)
+                InstancePhase::Launching => _ = self.launching.insert(name.clone(), retry),
+                InstancePhase::Booting if pool.owns_name(name) => {
+                    _ = self.launching.insert(name.clone(), wait)
                 }
-                InstancePhase::Terminating => self.leaving.add(&pool.name, name, self.settled_ms),
+                InstancePhase::Terminating => {
+                    self.terminating.add(&pool.name, name, self.settled_ms)
+                }
                 InstancePhase::Booting | InstancePhase::Draining => {}
             }
         }
@@ -64,24 +66,22 @@ impl Pools {
         pool: &PoolConfig,
         state: &'s State,
     ) -> Vec<&'s Node> {
-        logged(pool, state)
-            .filter(|(name, _)| self.phase(state, name) == Some(InstancePhase::Draining))
+        logged_instances(pool, state)
+            .filter(|(name, _)| self.desired_phase(state, name) == Some(InstancePhase::Draining))
             .filter_map(|(name, _)| state.node_named(name).map(AsRef::as_ref))
             .filter(|node: &&Node| node.lost && node.is_idle())
             .collect()
     }
 
     /// The phase that the log should have.
-    fn phase(&self, state: &State, name: &str) -> Option<InstancePhase> {
-        match self.coming.get(name) {
-            Some(Launch::Due(_) | Launch::Asked) => Some(InstancePhase::Launching),
-            Some(Launch::Booting(_)) => Some(InstancePhase::Booting),
-            None if self.leaving.has(name) => Some(InstancePhase::Terminating),
+    fn desired_phase(&self, state: &State, name: &str) -> Option<InstancePhase> {
+        match self.launching.get(name) {
+            Some(LaunchStage::Due(_) | LaunchStage::Requested) => Some(InstancePhase::Launching),
+            Some(LaunchStage::Booting(_)) => Some(InstancePhase::Booting),
+            None if self.terminating.contains(name) => Some(InstancePhase::Terminating),
             None => logged_phase(state, name).filter(|phase| {
                 *phase == InstancePhase::Draining
-                    && state
-                        .node_named(name)
-                        .is_some_and(|node| is_given_back(node))
+                    && state.node_named(name).is_some_and(|node| is_released(node))
             }),
         }
     }
@@ -91,12 +91,12 @@ impl Leader<'_> {
     /// Proposes the records of a pool that are out of date.
     pub(super) fn record_instances(&mut self, pool: &PoolConfig) {
         let (pools, state) = (&*self.pools, self.state);
-        let changed: BTreeMap<String, Option<InstancePhase>> = logged(pool, state)
+        let changed: BTreeMap<String, Option<InstancePhase>> = logged_instances(pool, state)
             .map(|(name, _)| name)
-            .chain(pools.coming.keys().filter(|name| pool.named(name)))
-            .chain(pools.leaving.names_in(&pool.name))
+            .chain(pools.launching.keys().filter(|name| pool.owns_name(name)))
+            .chain(pools.terminating.names_in(&pool.name))
             .filter(|name| !pools.records.0.contains_key(*name))
-            .map(|name| (name.clone(), pools.phase(state, name)))
+            .map(|name| (name.clone(), pools.desired_phase(state, name)))
             .filter(|(name, phase)| *phase != logged_phase(state, name))
             .collect();
         for (name, phase) in changed {
@@ -110,12 +110,15 @@ impl Leader<'_> {
         name: &str,
         phase: Option<InstancePhase>,
     ) {
-        let instance = phase.map(|phase| Instance {
+        let instance = phase.map(|phase| PoolInstance {
             pool: pool.name.clone(),
             phase,
         });
         let step = OperationStep::SetInstance(name.to_owned(), instance);
-        if self.proposals.offer(Command::RecordOperation(step), None) {
+        if self
+            .proposals
+            .try_push(Command::RecordOperation(step), None)
+        {
             *self.pools.records.0.entry(name.to_owned()).or_default() += 1;
         }
     }

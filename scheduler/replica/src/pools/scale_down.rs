@@ -1,14 +1,14 @@
-//! Which nodes a pool can do without.
+//! Chooses the nodes to release when a pool scales down.
 
 use std::collections::BTreeSet;
 
 use berth_types::NodeId;
 
-use super::is_given_back;
-use berth_state::{Copies, Node, State};
+use super::is_released;
+use berth_state::{CheckpointCopies, Node, State};
 
-/// Nodes to give back, the newest first: those on which nothing runs and nothing will.
-pub(super) fn spare<'s>(
+/// Up to `count` nodes, newest first, that are idle and have no planned tasks.
+pub(super) fn nodes_to_release<'s>(
     state: &State,
     serving: impl Iterator<Item = &'s Node>,
     keep: &BTreeSet<NodeId>,
@@ -17,59 +17,59 @@ pub(super) fn spare<'s>(
     if count == 0 {
         return Vec::new();
     }
-    let places = state.reservations.values();
-    let places = places.flat_map(|kept| &kept.placements);
-    let reserved: BTreeSet<NodeId> = places.map(|place| place.node).collect();
-    let going = state.nodes.values().filter(|node| is_given_back(node));
-    let mut checkpoints = LocalCheckpoints::new(state, going.map(|node| node.id).collect());
+    let placements = state.nominations.values();
+    let placements = placements.flat_map(|nomination| &nomination.placements);
+    let nominated: BTreeSet<NodeId> = placements.map(|placement| placement.node).collect();
+    let released = state.nodes.values().filter(|node| is_released(node));
+    let mut checkpoints = LocalCheckpoints::new(state, released.map(|node| node.id).collect());
     let idle = serving.filter(|node| {
-        let is_wanted = keep.contains(&node.id) || reserved.contains(&node.id);
-        node.drain.is_none() && node.is_idle() && !is_wanted
+        let is_needed = keep.contains(&node.id) || nominated.contains(&node.id);
+        node.drain.is_none() && node.is_idle() && !is_needed
     });
-    let idle = idle.filter(|node| checkpoints.release(node));
+    let idle = idle.filter(|node| checkpoints.try_release(node));
     idle.take(count as usize).map(|node| node.id).collect()
 }
 
-/// Newest checkpoints of unfinished jobs that lie on nodes' own disks.
+/// The newest checkpoints of unfinished jobs that are stored on nodes' local disks.
 pub(super) struct LocalCheckpoints<'s> {
     state: &'s State,
-    newest: Vec<&'s Copies>,
-    /// Nodes whose disks will not be there any more.
-    going: BTreeSet<NodeId>,
+    newest: Vec<&'s CheckpointCopies>,
+    /// Nodes whose disks are going away.
+    released: BTreeSet<NodeId>,
 }
 
 impl<'s> LocalCheckpoints<'s> {
-    pub(super) fn new(state: &'s State, going: BTreeSet<NodeId>) -> Self {
+    pub(super) fn new(state: &'s State, released: BTreeSet<NodeId>) -> Self {
         let mut newest = Vec::new();
-        let mut of = None;
-        // In order of jobs, newest first.
-        for (key, copies) in state.copies.iter().rev() {
-            if of.replace(key.job) != Some(key.job) {
+        let mut last_job = None;
+        // In reverse key order, each job's newest checkpoint comes first.
+        for (key, copies) in state.checkpoint_copies.iter().rev() {
+            if last_job.replace(key.job) != Some(key.job) {
                 newest.push(copies);
             }
         }
         Self {
             state,
             newest,
-            going,
+            released,
         }
     }
 
-    /// Lets a node go, unless a job would lose its newest checkpoint with it.
-    pub(super) fn release(&mut self, node: &Node) -> bool {
+    /// Releases a node, unless it has the last copy of a job's newest checkpoint.
+    pub(super) fn try_release(&mut self, node: &Node) -> bool {
         let stays = |other: NodeId| {
             let record = self.state.nodes.get(&other);
-            let is_there = record.is_some_and(|record| !record.lost);
-            other != node.id && is_there && !self.going.contains(&other)
+            let is_present = record.is_some_and(|record| !record.lost);
+            other != node.id && is_present && !self.released.contains(&other)
         };
-        let has_last = |copies: &&Copies| {
+        let has_last_copy = |copies: &&CheckpointCopies| {
             copies.holders().any(|holder| holder == node.id) && !copies.holders().any(stays)
         };
-        let can_go = !self.newest.iter().any(has_last);
-        if can_go {
-            self.going.insert(node.id);
+        let can_release = !self.newest.iter().any(has_last_copy);
+        if can_release {
+            self.released.insert(node.id);
         }
-        can_go
+        can_release
     }
 }
 
@@ -95,34 +95,34 @@ mod tests {
                 epoch: Epoch(1),
                 step: *step,
             };
-            let copies = Copies {
+            let copies = CheckpointCopies {
                 origin: None,
                 nodes: holders.iter().map(|id| NodeId(*id)).collect(),
             };
-            state.copies.insert(key, copies);
+            state.checkpoint_copies.insert(key, copies);
         }
         state
     }
 
-    fn released(state: &State) -> Vec<u32> {
+    fn released_nodes(state: &State) -> Vec<u32> {
         let mut checkpoints = LocalCheckpoints::new(state, BTreeSet::new());
         let nodes = state
             .nodes
             .values()
-            .filter(|node| checkpoints.release(node));
+            .filter(|node| checkpoints.try_release(node));
         nodes.map(|node| node.id.0).collect()
     }
 
     #[test]
-    fn the_last_copy_of_the_newest_checkpoint_stays() {
-        assert_eq!(released(&state(&[])), [1, 2, 3]);
-        assert_eq!(released(&state(&[(1, &[1]), (2, &[2])])), [1, 3]);
-        // One after the other, or both would go.
-        assert_eq!(released(&state(&[(2, &[1, 2])])), [1, 3]);
-        let mut away = state(&[(2, &[1, 2])]);
-        let mut lost = (*away.nodes[&NodeId(2)]).clone();
+    fn last_copy_of_the_newest_checkpoint_is_kept() {
+        assert_eq!(released_nodes(&state(&[])), [1, 2, 3]);
+        assert_eq!(released_nodes(&state(&[(1, &[1]), (2, &[2])])), [1, 3]);
+        // Releasing the first holder makes the second one the last.
+        assert_eq!(released_nodes(&state(&[(2, &[1, 2])])), [1, 3]);
+        let mut with_lost_node = state(&[(2, &[1, 2])]);
+        let mut lost = (*with_lost_node.nodes[&NodeId(2)]).clone();
         lost.lost = true;
-        away.nodes.insert(lost.id, Arc::new(lost));
-        assert_eq!(released(&away), [2, 3]);
+        with_lost_node.nodes.insert(lost.id, Arc::new(lost));
+        assert_eq!(released_nodes(&with_lost_node), [2, 3]);
     }
 }

@@ -1,42 +1,42 @@
-//! Machines that are being taken away.
+//! Tracks the termination of pool nodes.
 //!
 //! ```text
 //! due --the provider is asked--> asked --done--> done --no machine of this name any more--> forgotten
 //!  ^                              |               |
-//!  `--refused: later, and later---'---------------'--it still speaks after a while
+//!  `--failed: retry, backed off---'---------------'--still reporting after a timeout
 //! ```
-//! A name stays here until the provider has done it, whether the log knows a node of this name or not: a machine that nobody
-//! remembers would be paid for for ever.
+//! A name stays here until the provider succeeds, whether or not the log has such a node, because a forgotten machine
+//! would be billed for ever.
 
 use std::collections::BTreeMap;
 
-use super::{PATIENCE_MS, PendingInstanceRecords, is_absent, pause_ms};
+use super::{PendingInstanceRecords, TIMEOUT_SLACK_MS, backoff_ms, is_absent};
 use berth_state::State;
 use berth_state::operations::InstancePhase;
 
-/// By name of the node.
+/// Terminations in progress, by node name.
 #[derive(Default)]
-pub(super) struct Leaving(BTreeMap<String, Departure>);
+pub(super) struct PoolTerminations(BTreeMap<String, Termination>);
 
-struct Departure {
+struct Termination {
     pool: String,
-    stage: Stage,
-    /// Times in a row that the provider has not done it.
-    refusals: u32,
+    stage: TerminationStage,
+    /// Consecutive failures of the provider.
+    failures: u32,
 }
 
 #[derive(Clone, Copy)]
-enum Stage {
-    /// The provider is to be asked, no earlier than this.
+enum TerminationStage {
+    /// The provider is to be called, no earlier than this.
     Due(u64),
-    /// The provider has it in hand.
-    Asked,
-    /// It is done, though the node may still speak until then.
+    /// The provider's command is running.
+    Requested,
+    /// The provider has succeeded. The node may keep reporting until this time.
     Done(u64),
 }
 
-impl Leaving {
-    pub(super) fn has(&self, name: &str) -> bool {
+impl PoolTerminations {
+    pub(super) fn contains(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
@@ -45,74 +45,74 @@ impl Leaving {
     }
 
     pub(super) fn names_in(&self, pool: &str) -> impl Iterator<Item = &String> {
-        let of_pool = self
+        let in_pool = self
             .0
             .iter()
-            .filter(move |(_, departure)| departure.pool == pool);
-        of_pool.map(|(name, _)| name)
+            .filter(move |(_, termination)| termination.pool == pool);
+        in_pool.map(|(name, _)| name)
     }
 
-    /// How many of a pool.
     pub(super) fn count(&self, pool: &str) -> u32 {
         u32::try_from(self.names_in(pool).count()).unwrap_or(u32::MAX)
     }
 
-    /// A machine is to be taken away.
     pub(super) fn add(&mut self, pool: &str, name: &str, now_ms: u64) {
-        let departure = || Departure {
+        let termination = || Termination {
             pool: pool.to_owned(),
-            stage: Stage::Due(now_ms),
-            refusals: 0,
+            stage: TerminationStage::Due(now_ms),
+            failures: 0,
         };
-        self.0.entry(name.to_owned()).or_insert_with(departure);
+        self.0.entry(name.to_owned()).or_insert_with(termination);
     }
 
-    /// Forgets those that are gone.
+    /// Drops the completed terminations whose nodes are gone.
     pub(super) fn forget_absent(&mut self, state: &State) {
-        self.0.retain(|name, departure| match departure.stage {
-            Stage::Due(_) | Stage::Asked => true,
-            Stage::Done(_) => !is_absent(state, name),
+        self.0.retain(|name, termination| match termination.stage {
+            TerminationStage::Due(_) | TerminationStage::Requested => true,
+            TerminationStage::Done(_) => !is_absent(state, name),
         });
     }
 
-    /// Those of a pool that the provider is to be asked for now. A job that came there in the last moment may finish.
-    pub(super) fn ask(
+    /// Marks and returns the pool's nodes for which the provider is to be called now. A job that started there at the
+    /// last moment may finish first.
+    pub(super) fn start_due(
         &mut self,
         pool: &str,
         records: &PendingInstanceRecords,
         state: &State,
         now_ms: u64,
     ) -> Vec<String> {
-        let may_go = |name: &str| {
+        let may_terminate = |name: &str| {
             let node = state.node_named(name);
             node.is_none_or(|node| node.is_idle() && (node.lost || node.drain.is_some()))
-                && records.has(state, name, InstancePhase::Terminating)
+                && records.is_logged(state, name, InstancePhase::Terminating)
         };
-        let mut asked = Vec::new();
-        for (name, departure) in &mut self.0 {
-            let is_due = match departure.stage {
-                Stage::Due(from_ms) | Stage::Done(from_ms) => from_ms <= now_ms,
-                Stage::Asked => false,
+        let mut started = Vec::new();
+        for (name, termination) in &mut self.0 {
+            let is_due = match termination.stage {
+                TerminationStage::Due(from_ms) | TerminationStage::Done(from_ms) => {
+                    from_ms <= now_ms
+                }
+                TerminationStage::Requested => false,
             };
-            if is_due && departure.pool == pool && may_go(name) {
-                departure.stage = Stage::Asked;
-                asked.push(name.clone());
+            if is_due && termination.pool == pool && may_terminate(name) {
+                termination.stage = TerminationStage::Requested;
+                started.push(name.clone());
             }
         }
-        asked
+        started
     }
 
-    /// What came of asking.
-    pub(super) fn on_answer(&mut self, name: &str, ok: bool, now_ms: u64) {
-        let Some(departure) = self.0.get_mut(name) else {
+    pub(super) fn on_result(&mut self, name: &str, ok: bool, now_ms: u64) {
+        let Some(termination) = self.0.get_mut(name) else {
             return;
         };
         if ok {
-            departure.stage = Stage::Done(now_ms + PATIENCE_MS);
-            departure.refusals = 0;
+            termination.stage = TerminationStage::Done(now_ms + TIMEOUT_SLACK_MS);
+            termination.failures = 0;
         } else {
-            departure.stage = Stage::Due(now_ms + pause_ms(departure.refusals));
-            departure.refusals += 1;
+            termination.stage = TerminationStage::Due(now_ms + backoff_ms(termination.failures));
+            termination.failures += 1;
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use berth_api::{Request, Response};
 use berth_state::query;
-use berth_types::{ApiError, ErrorKind, MAX_PAGE};
+use berth_types::{ApiError, ErrorKind, MAX_PAGE_SIZE};
 
-use super::{Snapshot, page_size};
+use super::{ReadSnapshot, page_size};
 use crate::errors::no_such_node;
 
-impl Snapshot {
+impl ReadSnapshot {
     pub(super) fn answer_cluster(&self, request: &Request) -> Response {
         match request {
             Request::ListNodes => Response::Nodes(
@@ -21,12 +21,12 @@ impl Snapshot {
                 Some(node) => Response::Nodes(vec![self.node_view(node)]),
                 None => Response::Error(no_such_node(name)),
             },
-            Request::Overview(wanted) => self.overview(wanted),
+            Request::Overview(request) => self.overview(request),
             Request::ListScripts { after } => {
                 Response::Scripts(crate::secrets::scripts(&self.state, *after))
             }
             Request::Report { last_ms } => {
-                Response::Report(query::report(&self.state, *last_ms, self.now_ms))
+                Response::Report(query::goodput_report(&self.state, *last_ms, self.now_ms))
             }
             Request::ListCertificates => {
                 Response::Certificates(self.state.certificates.views(self.state.time_ms))
@@ -39,7 +39,9 @@ impl Snapshot {
                 *to_ms,
                 self.now_ms,
             )),
-            Request::ListWindows => Response::Windows(query::windows(&self.state, self.now_ms)),
+            Request::ListWindows => {
+                Response::Windows(query::node_reservations(&self.state, self.now_ms))
+            }
             Request::ListQueues => {
                 Response::Queues(query::queue_views(&self.state, self.state.time_ms))
             }
@@ -47,24 +49,26 @@ impl Snapshot {
                 Response::Secrets(crate::secrets::list(&self.state, user.as_deref()))
             }
             Request::ListServices => {
-                let services = self.state.served.values().flatten();
+                let services = self.state.services.values().flatten();
                 let jobs = services.filter_map(|id| self.state.job(*id));
                 let jobs = jobs.map(|job| self.view_of(job)).collect();
                 Response::Jobs { jobs, next: None }
             }
             Request::ListKeys { user } => {
-                Response::Keys(self.state.keys_of(user).cloned().collect())
+                Response::Keys(self.state.api_keys_of(user).cloned().collect())
             }
-            Request::FindPerson { name } => {
-                Response::Certificates(self.state.certificates.of_person(name, self.state.time_ms))
-            }
+            Request::FindPerson { name } => Response::Certificates(
+                self.state
+                    .certificates
+                    .views_for_user(name, self.state.time_ms),
+            ),
             Request::GetSubscription { user } => {
                 let stored = self.state.outbox.users.get(user);
                 Response::Subscription(stored.cloned().unwrap_or_default())
             }
-            Request::ListMessages { after } => self.messages_after(*after),
-            Request::ListImports => Response::Imports(query::imports(&self.state)),
-            Request::ListUploads => Response::Uploads(query::uploads(&self.state)),
+            Request::ListMessages { after } => self.notifications_after(*after),
+            Request::ListImports => Response::Imports(query::pending_imports(&self.state)),
+            Request::ListUploads => Response::Uploads(query::referenced_uploads(&self.state)),
             Request::Events { since_seq, limit } => self.events(*since_seq, *limit),
             _ => {
                 let text = "this call cannot be answered as a read";
@@ -78,10 +82,13 @@ impl Snapshot {
         }
     }
 
-    fn messages_after(&self, after: u64) -> Response {
+    fn notifications_after(&self, after: u64) -> Response {
         let later = self.state.outbox.waiting.range(after.saturating_add(1)..);
-        let page = later.take(MAX_PAGE as usize);
-        Response::Messages(page.map(|(_, one)| one.as_ref().clone()).collect())
+        let page = later.take(MAX_PAGE_SIZE as usize);
+        Response::Messages(
+            page.map(|(_, notification)| notification.as_ref().clone())
+                .collect(),
+        )
     }
 
     fn events(&self, since_seq: u64, limit: u32) -> Response {
@@ -89,14 +96,16 @@ impl Snapshot {
             .state
             .events
             .front()
-            .map_or(self.state.next_event, |e| e.seq);
+            .map_or(self.state.next_event, |event| event.seq);
         let skip = since_seq.saturating_sub(oldest) as usize;
         let events: Vec<_> = (skip..self.state.events.len())
-            .map(|at| &self.state.events[at])
+            .map(|index| &self.state.events[index])
             .take(page_size(limit) as usize)
-            .map(|e| e.as_ref().clone())
+            .map(|event| event.as_ref().clone())
             .collect();
-        let next_seq = events.last().map_or(since_seq.max(oldest), |e| e.seq + 1);
+        let next_seq = events
+            .last()
+            .map_or(since_seq.max(oldest), |event| event.seq + 1);
         Response::Events { events, next_seq }
     }
 
@@ -109,14 +118,14 @@ impl Snapshot {
             &self.agents.telemetry,
         );
         view.isolation = isolation
-            .map(|known| known.as_ref().clone())
+            .map(|isolation| isolation.as_ref().clone())
             .unwrap_or_default();
         view
     }
 
     fn config(&self) -> Response {
         Response::Config {
-            config: Box::new(query::config(&self.state)),
+            config: Box::new(query::site_config(&self.state)),
             revision: self.state.teams.revision,
         }
     }

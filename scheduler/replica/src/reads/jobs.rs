@@ -1,27 +1,29 @@
-//! One job as callers see it, and why it waits.
+//! Job views, and the explanations for `berth why`.
 
 use berth_api::{Response, WhyView};
-use berth_planner::{MAX_WAITING, WaitCode};
+use berth_planner::{MAX_WAIT_REASONS, WaitCode};
 use berth_state::{FinishedJob, Job, State, query};
-use berth_types::{ApiError, AttemptPhase, ErrorKind, JobBrief, JobId, JobState, JobView, Outcome};
+use berth_types::{
+    ApiError, AttemptPhase, ErrorKind, FinalOutcome, JobBrief, JobId, JobState, JobView,
+};
 
-use super::Snapshot;
-use crate::agents::saves_first;
+use super::ReadSnapshot;
+use crate::agents::checkpoints_before_eviction;
 use crate::errors::not_found;
 
-impl Snapshot {
-    /// An unfinished job, or an element that has yet to become one.
+impl ReadSnapshot {
+    /// The view of an unfinished job, or of an array element that has no job record yet.
     pub(super) fn job_view(&self, id: JobId) -> Option<JobView> {
         match self.state.job(id) {
             Some(job) => Some(self.view_of(job)),
-            None => query::element_to_come(&self.state, id).map(with_values),
+            None => query::uncreated_element_view(&self.state, id).map(rendered),
         }
     }
 
     fn wait_reason(&self, job: &Job) -> Option<(&str, &str)> {
-        match self.waiting.get(&job.id) {
+        match self.wait_reasons.get(&job.id) {
             Some(reason) => Some((reason.code.as_str(), &*reason.text)),
-            None => (self.waiting.len() >= MAX_WAITING).then_some((
+            None => (self.wait_reasons.len() >= MAX_WAIT_REASONS).then_some((
                 WaitCode::Priority.as_str(),
                 "many jobs are ahead of it; `berth why` tells more",
             )),
@@ -30,8 +32,8 @@ impl Snapshot {
 
     pub(super) fn brief_of(&self, job: &Job) -> Option<JobBrief> {
         let mut brief = query::job_brief(&self.state, job, self.wait_reason(job))?;
-        if let Some(why) = self.why_unplanned(job) {
-            brief.reason = why.reason;
+        if let Some(explanation) = self.explain_unplanned(job) {
+            brief.reason = explanation.reason;
         }
         brief.position = self.order.position(job);
         Some(brief)
@@ -44,36 +46,38 @@ impl Snapshot {
             let next = self.view_of(next);
             (view.reason, view.reason_text) = (next.reason, next.reason_text);
         }
-        if let Some(why) = self.why_unplanned(job) {
-            (view.reason, view.reason_text) = (why.reason, why.text);
+        if let Some(explanation) = self.explain_unplanned(job) {
+            (view.reason, view.reason_text) = (explanation.reason, explanation.text);
         }
-        let waits = next.map_or(job, |next| next);
-        view.position = self.order.position(waits);
-        let standing = self.foreseen.get(&waits.id);
-        view.expected = (standing.filter(|_| waits.is_pending()))
-            .and_then(|own| self.if_credible(job, own.expected));
+        let pending = next.map_or(job, |next| next);
+        view.position = self.order.position(pending);
+        let estimate = self.start_estimates.get(&pending.id);
+        view.expected = (estimate.filter(|_| pending.is_pending()))
+            .and_then(|estimate| self.credible_estimate(job, estimate.expected));
         if let Some(service) = &mut view.service {
-            self.complete_service(job, service);
+            self.add_service_data(job, service);
         }
-        self.agents.complete(job, self.now_ms, &mut view);
-        if let Some(text) = query::of_wait(&self.state, job, self.now_ms) {
+        self.agents.add_live_data(job, self.now_ms, &mut view);
+        if let Some(text) = query::lost_node_reason(&self.state, job, self.now_ms) {
             view.reason_text = text;
         }
         let attempt = job.attempt.as_ref();
         if attempt.is_some_and(|attempt| attempt.phase == AttemptPhase::Running) {
-            // While it waits for a node it does nothing that it could lose.
-            let wait = self.state.away.waits.get(&job.id);
+            // While a job waits for a lost node, the work at stake does not grow.
+            let wait = self.state.absences.waits.get(&job.id);
             let loss_ms = wait.map(|wait| wait.loss_ms);
-            view.at_stake_ms = loss_ms.or_else(|| self.state.at_stake_ms(job, self.now_ms));
-            view.saves_first = job.fencing.is_none() && saves_first(job);
+            view.restart_cost_ms = loss_ms.or_else(|| self.state.restart_cost_ms(job, self.now_ms));
+            view.checkpoints_first = job.fencing.is_none() && checkpoints_before_eviction(job);
         }
-        with_values(view)
+        rendered(view)
     }
 
-    /// An element that is no job yet waits for whatever its array waits for.
-    pub(super) fn why_to_come(&self, view: JobView) -> WhyView {
-        let array = view.element.and_then(|of| self.state.job(of.array));
-        let own = WhyView {
+    /// An element without a job record waits for the same thing as its array.
+    pub(super) fn explain_future_element(&self, view: JobView) -> WhyView {
+        let array = view
+            .element
+            .and_then(|element| self.state.job(element.array));
+        let explanation = WhyView {
             job: view.id,
             state: view.state,
             reason: view.reason,
@@ -81,86 +85,92 @@ impl Snapshot {
             unblock: "the start of those elements".to_owned(),
             ahead: None,
             evidence: Vec::new(),
-            turn: String::new(),
+            ranking: String::new(),
             expected: None,
         };
         match array.filter(|array| query::next_element(&self.state, array).is_none()) {
             Some(array) => WhyView {
-                unblock: self.why(array).unblock,
-                ..own
+                unblock: self.explain(array).unblock,
+                ..explanation
             },
-            None => own,
+            None => explanation,
         }
     }
 
-    pub(crate) fn why(&self, job: &Job) -> WhyView {
-        if let Some(why) = self.why_replicas(job).or_else(|| self.why_unplanned(job)) {
-            return why;
+    pub(crate) fn explain(&self, job: &Job) -> WhyView {
+        if let Some(explanation) = self
+            .explain_service(job)
+            .or_else(|| self.explain_unplanned(job))
+        {
+            return explanation;
         }
         if let Some(next) = query::next_element(&self.state, job) {
-            let why = self.why(next);
+            let explanation = self.explain(next);
             return WhyView {
                 job: job.id,
                 state: job.state(),
-                text: format!("its next element, {}: {}", next.label(), why.text),
-                ..why
+                text: format!("its next element, {}: {}", next.label(), explanation.text),
+                ..explanation
             };
         }
-        let policy_reason = self.waiting.get(&job.id);
-        let parts = berth_planner::why(
+        let policy_reason = self.wait_reasons.get(&job.id);
+        let parts = berth_planner::explain_job(
             &self.state,
             job,
             policy_reason,
             self.now_ms.max(self.state.time_ms),
         );
-        let waits_for_room =
-            parts.ahead.is_some() && !self.state.reservations.contains_key(&job.id);
-        let standing = self.foreseen.get(&job.id).filter(|_| waits_for_room);
+        let awaits_capacity =
+            parts.ahead.is_some() && !self.state.nominations.contains_key(&job.id);
+        let estimate = self
+            .start_estimates
+            .get(&job.id)
+            .filter(|_| awaits_capacity);
         WhyView {
             job: job.id,
             state: job.state(),
             reason: parts.reason,
             text: parts.text,
-            unblock: parts.unblock,
-            ahead: parts.ahead.map(|_| self.order.ahead(&self.state, job)),
+            unblock: parts.remedy,
+            ahead: parts.ahead.map(|_| self.order.jobs_ahead(&self.state, job)),
             evidence: parts.evidence,
-            turn: standing
-                .map(|standing| standing.text.clone())
+            ranking: estimate
+                .map(|estimate| estimate.text.clone())
                 .unwrap_or_default(),
-            expected: standing.and_then(|standing| self.if_credible(job, standing.expected)),
+            expected: estimate.and_then(|estimate| self.credible_estimate(job, estimate.expected)),
         }
     }
 }
 
-pub(super) fn why_finished(found: &FinishedJob) -> WhyView {
-    let view = query::finished_view(found);
+pub(super) fn explain_finished(record: &FinishedJob) -> WhyView {
+    let view = query::finished_view(record);
     let state: JobState = view.state;
     WhyView {
-        job: found.job.id,
+        job: record.job.id,
         state,
-        // As for a job that runs: nothing holds it back.
+        // Use the same reason as for a running job.
         reason: if view.reason.is_empty() {
             "None".to_owned()
         } else {
             view.reason
         },
-        text: found.reason.clone(),
+        text: record.reason.clone(),
         unblock: String::new(),
         ahead: None,
         evidence: Vec::new(),
-        turn: String::new(),
+        ranking: String::new(),
         expected: None,
     }
 }
 
-pub(super) fn with_values(mut view: JobView) -> JobView {
-    berth_template::fill_view(&mut view);
+pub(super) fn rendered(mut view: JobView) -> JobView {
+    berth_template::expand_view(&mut view);
     view
 }
 
-/// Why there is no record of a job that is over.
-pub(super) fn without_record(state: &State, job: JobId) -> ApiError {
-    if state.miss(job) == Some(Outcome::Cancelled) {
+/// The error for a finished job that is not in the history.
+pub(super) fn missing_record_error(state: &State, job: JobId) -> ApiError {
+    if state.unsuccessful_outcome(job) == Some(FinalOutcome::Cancelled) {
         let text = format!("job {} was cancelled before it started", state.label(job));
         let hint = "`berth jobs --all` lists those that did";
         return not_found("NEVER_STARTED", text, hint);
@@ -170,9 +180,9 @@ pub(super) fn without_record(state: &State, job: JobId) -> ApiError {
     ApiError::new(ErrorKind::Unavailable, "HISTORY_INCOMPLETE", text, hint)
 }
 
-pub(super) fn finished_ledger(found: &FinishedJob) -> Response {
-    let job = found.job.id;
-    match query::finished_ledger(found) {
+pub(super) fn finished_ledger(record: &FinishedJob) -> Response {
+    let job = record.job.id;
+    match query::finished_ledger(record) {
         Some(ledger) => Response::Ledger(ledger),
         None => Response::Error(not_found(
             "NO_LEDGER",

@@ -1,53 +1,53 @@
-//! Pages of jobs, and their tokens: the unfinished jobs first, then the history.
+//! Paginated job lists: unfinished jobs first, then the history.
 
 use std::cmp::Reverse;
 
 use berth_api::Response;
-use berth_state::query::{self, Cursor};
+use berth_state::query::{self, JobListCursor};
 use berth_state::{FinishedJob, PendingKey, State};
 use berth_types::{JobFilter, JobId, JobView};
 
-use super::jobs::with_values;
-use super::{Cost, HISTORY_PAGE, Snapshot, page_size};
+use super::jobs::rendered;
+use super::{HISTORY_PAGE, ReadCost, ReadSnapshot, page_size};
 use crate::HistoryLookup;
 
-/// Set in the tokens of a list in queue order. The next two bits tell the kind of [`Cursor`].
-const TURN_PAGE: u64 = 1 << 62;
-const TAIL: u64 = 1 << 61;
-const REST: u64 = 1 << 60;
+/// Set in the tokens of a list in queue order. The next two bits encode the kind of [`JobListCursor`].
+const QUEUE_ORDER_PAGE: u64 = 1 << 62;
+const TAIL_CURSOR: u64 = 1 << 61;
+const REST_CURSOR: u64 = 1 << 60;
 /// A token of the tail has the job's id in its low bits, and above them the priority, saturated to 16 bits.
 const ID_BITS: u32 = 44;
 
-fn token_of(cursor: Cursor) -> u64 {
-    TURN_PAGE
+fn encode_token(cursor: JobListCursor) -> u64 {
+    QUEUE_ORDER_PAGE
         | match cursor {
-            Cursor::Head(at) => at as u64,
-            Cursor::Tail(key) => {
+            JobListCursor::Head(index) => index as u64,
+            JobListCursor::Tail(key) => {
                 let priority = key.priority.0.clamp(i16::MIN.into(), i16::MAX.into()) as u16;
-                TAIL | u64::from(priority) << ID_BITS | key.job.0
+                TAIL_CURSOR | u64::from(priority) << ID_BITS | key.job.0
             }
-            Cursor::Rest(job) => REST | job.0,
+            JobListCursor::Rest(job) => REST_CURSOR | job.0,
         }
 }
 
-fn cursor_of(state: &State, token: u64) -> Cursor {
+fn decode_token(state: &State, token: u64) -> JobListCursor {
     let job = JobId(token & ((1 << ID_BITS) - 1));
-    match token & (TAIL | REST) {
-        0 => Cursor::Head(job.0 as usize),
-        TAIL => {
+    match token & (TAIL_CURSOR | REST_CURSOR) {
+        0 => JobListCursor::Head(job.0 as usize),
+        TAIL_CURSOR => {
             let priority = Reverse(match (token >> ID_BITS) as i16 {
                 i16::MIN | i16::MAX if let Some(job) = state.job(job) => job.spec.priority,
                 // The job is gone. Repeating others is better than skipping them.
                 i16::MAX => i32::MAX,
                 priority => priority.into(),
             });
-            Cursor::Tail(PendingKey { priority, job })
+            JobListCursor::Tail(PendingKey { priority, job })
         }
-        _ => Cursor::Rest(job),
+        _ => JobListCursor::Rest(job),
     }
 }
 
-pub(super) fn cost(state: &State, filter: &JobFilter) -> Cost {
+pub(super) fn cost(state: &State, filter: &JobFilter) -> ReadCost {
     let token = filter.page_token.unwrap_or(0);
     let unindexed = [
         &filter.queue,
@@ -55,29 +55,28 @@ pub(super) fn cost(state: &State, filter: &JobFilter) -> Cost {
         &filter.id_prefix,
         &filter.workflow,
     ];
-    let whole = Cost::of(query::candidates(state, filter));
+    let full_scan = ReadCost::for_records(query::candidate_count(state, filter));
     let cost = match unindexed.iter().any(|text| text.is_some()) {
-        true => whole,
-        false => whole.min(Cost::of(page_size(filter.limit) as usize)),
+        true => full_scan,
+        false => full_scan.min(ReadCost::for_records(page_size(filter.limit) as usize)),
     };
     // Even one job may have thousands of tasks.
     if token & HISTORY_PAGE == 0 {
-        cost.max(Cost::Small)
+        cost.max(ReadCost::Small)
     } else {
-        Cost::Trivial
+        ReadCost::Trivial
     }
 }
 
-/// A job as a list has it.
-fn listed(filter: &JobFilter, mut view: JobView) -> JobView {
+fn trim_for_list(filter: &JobFilter, mut view: JobView) -> JobView {
     if !filter.steps {
         view.steps = Vec::new();
     }
     view
 }
 
-impl Snapshot {
-    /// A page of unfinished jobs, or what to ask the history for.
+impl ReadSnapshot {
+    /// A page of unfinished jobs, or the history lookup for the next page.
     pub(super) fn list(&self, filter: &JobFilter) -> Result<Response, Box<HistoryLookup>> {
         let (state, limit) = (&self.state, page_size(filter.limit));
         let lookup = |before| {
@@ -87,21 +86,26 @@ impl Snapshot {
                 limit,
             })
         };
-        let (page, mut next) = match filter.page_token.or(filter.in_turn.then_some(TURN_PAGE)) {
+        let (page, mut next) = match filter
+            .page_token
+            .or(filter.in_queue_order.then_some(QUEUE_ORDER_PAGE))
+        {
             Some(token) if token & HISTORY_PAGE != 0 => return Err(lookup(token & !HISTORY_PAGE)),
-            Some(token) if token & TURN_PAGE != 0 => {
-                let (order, from) = (self.order.all(state), cursor_of(state, token));
-                let (page, next) = query::list_in_turn(state, order, filter, from, limit as usize);
-                (page, next.map(token_of))
+            Some(token) if token & QUEUE_ORDER_PAGE != 0 => {
+                let (order, from) = (self.order.pending_jobs(state), decode_token(state, token));
+                let (page, next) =
+                    query::list_in_queue_order(state, order, filter, from, limit as usize);
+                (page, next.map(encode_token))
             }
             before => {
-                let (page, more) =
+                let (page, has_more) =
                     query::list_jobs(state, filter, before.map(JobId), limit as usize);
-                let next = page.last().filter(|_| more).map(|job| job.id.0);
+                let next = page.last().filter(|_| has_more).map(|job| job.id.0);
                 (page, next)
             }
         };
-        let wants_finished = filter.finished || filter.states.iter().any(|s| s.is_final());
+        let wants_finished =
+            filter.finished || filter.states.iter().any(|job_state| job_state.is_final());
         if next.is_none() && wants_finished && state.finished > 0 {
             if page.is_empty() {
                 return Err(lookup(state.finished + 1));
@@ -111,7 +115,7 @@ impl Snapshot {
         if !filter.briefs {
             let jobs = page
                 .iter()
-                .map(|job| listed(filter, self.view_of(job)))
+                .map(|job| trim_for_list(filter, self.view_of(job)))
                 .collect();
             return Ok(Response::Jobs { jobs, next });
         }
@@ -119,7 +123,7 @@ impl Snapshot {
         for job in page {
             match self.brief_of(job) {
                 Some(brief) => briefs.push(brief),
-                None => jobs.push(listed(filter, self.view_of(job))),
+                None => jobs.push(trim_for_list(filter, self.view_of(job))),
             }
         }
         Ok(Response::Briefs { briefs, jobs, next })
@@ -132,7 +136,7 @@ pub(super) fn finished_page(filter: &JobFilter, found: &[FinishedJob]) -> Respon
     let views = found.iter().map(query::finished_view);
     Response::Jobs {
         jobs: views
-            .map(|view| listed(filter, with_values(view)))
+            .map(|view| trim_for_list(filter, rendered(view)))
             .collect(),
         next: is_full.then_some(HISTORY_PAGE | oldest),
     }

@@ -1,27 +1,31 @@
-//! Where the output of a task lies.
+//! Locates a task's logs.
 
 use berth_api::Response;
 use berth_state::{Job, State};
 use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
-use crate::errors::{for_kubectl, not_found};
+use crate::errors::{not_found, use_kubectl_error};
 
-/// Which node has the log files of a task.
+/// Finds the node that has a task's log files.
 pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
-    if let Some(error) = for_kubectl(job, "read their logs or run commands in them") {
+    if let Some(error) = use_kubectl_error(job, "read their logs or run commands in them") {
         return Response::Error(error);
     }
     let orphan = state.orphan_attempt(job);
     let attempt = job.attempt.as_deref().or(orphan.as_ref());
     let newest = attempt
-        .map(|a| a.epoch)
-        .or(job.past.last().map(|p| p.epoch));
+        .map(|attempt| attempt.epoch)
+        .or(job.past.last().map(|past| past.epoch));
     let Some(epoch) = epoch.or(newest) else {
-        return nothing_printed(job);
+        return no_logs_error(job);
     };
-    let current = attempt.filter(|a| a.epoch == epoch);
-    let nodes: Vec<NodeId> = match (current, job.past.iter().find(|p| p.epoch == epoch)) {
-        (Some(attempt), _) => attempt.tasks.iter().map(|t| t.placement.node).collect(),
+    let current = attempt.filter(|attempt| attempt.epoch == epoch);
+    let nodes: Vec<NodeId> = match (current, job.past.iter().find(|past| past.epoch == epoch)) {
+        (Some(attempt), _) => attempt
+            .tasks
+            .iter()
+            .map(|task| task.placement.node)
+            .collect(),
         (None, Some(past)) => past.nodes.clone(),
         (None, None) => {
             let text = format!("job {} has no attempt {epoch} on record", job.id);
@@ -41,12 +45,12 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         return Response::Error(not_found("RANK_NOT_FOUND", text, "choose a smaller rank"));
     };
     let copy = current.and(state.speculation(job.id, rank));
-    let replacement = copy.filter(|copy| copy.stake == berth_state::Stake::Alone);
+    let replacement = copy.filter(|copy| copy.role == berth_state::CopyRole::Alone);
     let node = replacement.map_or(node, |copy| copy.task.placement.node);
     let node_name = state
         .nodes
         .get(&node)
-        .map(|n| n.spec.name.clone())
+        .map(|node| node.spec.name.clone())
         .unwrap_or_default();
     Response::Logs {
         node,
@@ -56,7 +60,7 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
     }
 }
 
-fn nothing_printed(job: &Job) -> Response {
+fn no_logs_error(job: &Job) -> Response {
     let (text, hint) = match &job.spec.array {
         Some(array) => (
             format!(
@@ -66,7 +70,7 @@ fn nothing_printed(job: &Job) -> Response {
             format!(
                 "such as `berth logs {}_{}`",
                 job.id,
-                array.indices.at(0).unwrap_or(0)
+                array.indices.index_at(0).unwrap_or(0)
             ),
         ),
         None if job.service.is_some() => (

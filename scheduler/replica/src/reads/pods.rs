@@ -1,44 +1,45 @@
-//! What bridges are told.
+//! Incremental pod lists for Kubernetes bridges.
 
 use std::collections::BTreeMap;
 
 use berth_api::Response;
 use berth_state::{State, query};
-use berth_types::MAX_PAGE;
+use berth_types::MAX_PAGE_SIZE;
 use berth_types::pods::PodQuery;
 
 use crate::leader::Leader;
 
-/// More bridges than this at a time get everything in each answer.
+/// With more concurrent bridges than this, responses are full rather than incremental.
 const MAX_BRIDGES: usize = 4;
-/// A bridge that has not asked during so many answers to others is gone.
+/// A bridge's baseline is dropped after this many responses to other bridges.
 const MAX_AGE: u64 = 1_000;
 
-/// The states that bridges were last told of, by version. They share nearly all with the present one.
+/// The state as last sent to each bridge, by version. Each shares most of its structure with the current state.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct BridgeBaselines {
     count: u64,
     states: BTreeMap<u64, State>,
 }
 
 impl Leader<'_> {
-    pub(super) fn list_pods(&mut self, asked: PodQuery) -> Response {
-        let told = &mut self.changes.bridges;
+    pub(super) fn list_pods(&mut self, request: PodQuery) -> Response {
+        let baselines = &mut self.changes.bridges;
         let mut work = query::pod_work(
             self.state,
-            told.states.remove(&asked.changed_after).as_ref(),
+            baselines.states.remove(&request.changed_after).as_ref(),
         );
-        told.count += 1;
-        work.version = self.changes.base + told.count;
-        told.states.insert(work.version, self.state.clone());
-        told.states
+        baselines.count += 1;
+        work.version = self.changes.base + baselines.count;
+        baselines.states.insert(work.version, self.state.clone());
+        baselines
+            .states
             .retain(|version, _| version + MAX_AGE > work.version);
-        if told.states.len() > MAX_BRIDGES {
-            told.states.pop_first();
+        if baselines.states.len() > MAX_BRIDGES {
+            baselines.states.pop_first();
         }
-        if let Some(from) = asked.reasons_from {
+        if let Some(from) = request.reasons_from {
             let mut jobs = self.state.jobs.range(from..).map(|(_, job)| job);
-            let page = jobs.by_ref().take(MAX_PAGE as usize);
+            let page = jobs.by_ref().take(MAX_PAGE_SIZE as usize);
             let waiting = page.filter(|job| job.spec.pods.is_some() && job.attempt.is_none());
             let snapshot = self.snapshot();
             let views = waiting.map(|job| snapshot.view_of(job));

@@ -1,4 +1,4 @@
-//! The cluster at a glance.
+//! The cluster's status summary: masters, node and job counts, and the alarm.
 
 use berth_api::{MasterView, NodeCounts, StatusView};
 use berth_state::query;
@@ -32,7 +32,7 @@ impl Leader<'_> {
             nodes,
             milligpu: (totals.used_milligpu, totals.usable_milligpu),
             policy: self.config.policy.clone(),
-            rounds: (self.rounds.count, self.rounds.last_took_ms * 1000),
+            rounds: (self.rounds.count, self.rounds.last_duration_ms * 1000),
             time_ms: self.now_ms.max(self.state.time_ms),
             alarm: self.alarm_text(),
         }
@@ -45,23 +45,23 @@ impl Leader<'_> {
 
     fn master_view(
         &self,
-        raft: &berth_raft::Status,
+        raft: &berth_raft::RaftStatus,
         id: MasterId,
         info: berth_types::MasterInfo,
     ) -> MasterView {
-        let peer = raft.peers.iter().find(|p| p.id == id.0);
-        let own = id == self.config.id;
+        let peer = raft.peers.iter().find(|peer| peer.id == id.0);
+        let is_self = id == self.config.id;
         MasterView {
             id,
             info,
-            leader: own,
+            leader: is_self,
             voter: raft.membership.voters.contains(&id.0),
-            matched: if own {
+            matched: if is_self {
                 raft.last_index
             } else {
-                peer.map_or(0, |p| p.matched)
+                peer.map_or(0, |peer| peer.matched)
             },
-            reachable: own || peer.is_some_and(|p| p.recent_active),
+            reachable: is_self || peer.is_some_and(|peer| peer.recent_active),
             clock_ahead_ms: None,
             is_disk_full: false,
         }

@@ -1,44 +1,50 @@
-//! Reasons that the planner cannot give, because it is not asked.
+//! Pending reasons that arise outside the planner.
 
 use berth_api::WhyView;
-use berth_state::teams::{Allocated, Excess, TeamRoom};
+use berth_state::teams::{LimitExcess, ResourceTotals, TeamCapacity};
 use berth_state::{Job, query};
 use berth_types::ExpectedStart;
 
-use super::Snapshot;
+use super::ReadSnapshot;
 
-impl Snapshot {
-    /// Policies estimate starts as if the GPUs of orphans were free, a job's reservation open, and its team allowed to run it.
-    pub(super) fn if_credible(
+impl ReadSnapshot {
+    /// Drops a start estimate whose assumptions fail. Policies assume that orphans' GPUs are free, that the job's
+    /// reservation is open, and that its team may run it.
+    pub(super) fn credible_estimate(
         &self,
         job: &Job,
         expected: Option<ExpectedStart>,
     ) -> Option<ExpectedStart> {
-        let name = job.spec.booked(|booking| &booking.reservation);
+        let name = job
+            .spec
+            .accounting_field(|accounting| &accounting.reservation);
         let is_open = name.is_empty()
             || self
                 .state
-                .windows
+                .node_reservations
                 .get(name)
-                .is_some_and(|window| window.is_open(self.now_ms));
-        expected
-            .filter(|_| is_open && self.state.restored.orphans.is_empty() && !self.is_barred(job))
+                .is_some_and(|reservation| reservation.is_active(self.now_ms));
+        expected.filter(|_| {
+            is_open && self.state.restored.orphans.is_empty() && !self.is_blocked_by_team(job)
+        })
     }
 
     /// True if free resources would not let a job start: it needs a new budget period, or an admin.
-    fn is_barred(&self, job: &Job) -> bool {
-        let wanted = Allocated::least(&self.state, &job.spec);
-        match TeamRoom::new(&self.state, self.now_ms).excess_of(&job.spec, &wanted) {
-            Some(Excess::Budget { .. } | Excess::Job { .. }) => true,
-            Some(Excess::Shared { wanted, limit, .. }) if wanted > limit => true,
-            _ => self.state.suspension(&job.spec).is_some(),
+    fn is_blocked_by_team(&self, job: &Job) -> bool {
+        let requested = ResourceTotals::minimum(&self.state, &job.spec);
+        match TeamCapacity::new(&self.state, self.now_ms).excess_if_added(&job.spec, &requested) {
+            Some(LimitExcess::Budget { .. } | LimitExcess::Job { .. }) => true,
+            Some(LimitExcess::Shared {
+                requested, limit, ..
+            }) if requested > limit => true,
+            _ => self.state.suspension_reason(&job.spec).is_some(),
         }
     }
 
-    /// For an orphan, and for a waiting job while nothing is planned.
-    pub(super) fn why_unplanned(&self, job: &Job) -> Option<WhyView> {
+    /// Explains an orphan, a job that waits for a role, or a pending job while planning is stopped.
+    pub(super) fn explain_unplanned(&self, job: &Job) -> Option<WhyView> {
         let ((reason, text), unblock) = match &self.alarm {
-            _ if job.is_orphaned() => (query::of_order(&self.state, job)?, ""),
+            _ if job.is_orphaned() => (query::blocked_reason(&self.state, job)?, ""),
             _ if job.state() == berth_types::JobState::Starting => (
                 ("RoleNotReady", job.role_wait_text()?),
                 "once that group is ready; its `start_timeout` ends the wait",
@@ -48,7 +54,7 @@ impl Snapshot {
                 ("Alarm", format!("scheduling is stopped: {alarm}")),
                 "an operator who looks into the alarm",
             ),
-            None if let Some(nodes) = &self.unheard => {
+            None if let Some(nodes) = &self.unreported_nodes => {
                 let colon = if nodes.is_empty() { "" } else { ": " };
                 let text = format!(
                     "the cluster was restored, and nodes have yet to report what they run{colon}{nodes}"
@@ -68,7 +74,7 @@ impl Snapshot {
             unblock: unblock.to_owned(),
             ahead: None,
             evidence: Vec::new(),
-            turn: String::new(),
+            ranking: String::new(),
             expected: None,
         })
     }

@@ -1,4 +1,4 @@
-//! Reads for those who watch all the time. They cost what has changed, not what there is.
+//! Reads for clients that poll continuously. Their cost depends on what has changed, not on the size of the cluster.
 
 mod allocations;
 mod tiles;
@@ -7,49 +7,51 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_api::Response;
-use berth_api::views::{Holdings, HoldingsRequest, JobCurves, Overview, OverviewRequest};
+use berth_api::views::{
+    AllocationsPage, AllocationsRequest, ClusterOverview, JobMetricsView, OverviewRequest,
+};
 use berth_state::{FinishedJob, Job, query};
-use berth_types::{Event, JobId, MAX_PAGE, NodeId, ServiceName};
+use berth_types::{ClusterEvent, JobId, MAX_PAGE_SIZE, NodeId, ServiceName};
 use imbl::OrdMap;
 
-use super::{HISTORY_PAGE, Snapshot};
+use super::{HISTORY_PAGE, ReadSnapshot};
 use crate::HistoryLookup;
 use crate::leader::Leader;
 
-/// When nodes have changed. Nothing is kept until somebody asks.
+/// Tracks the version at which each node last changed, starting with the first overview request.
 #[derive(Default)]
-pub(crate) struct Changes {
-    /// Versions count from here, so that none of an earlier leadership is taken for one of this.
+pub(crate) struct ChangeTracker {
+    /// The first version of this leader's tenure, so that versions from earlier leaders are not mistaken for its own.
     pub(super) base: u64,
-    pub(super) versions: Versions,
-    pub(super) bridges: super::pods::Told,
+    pub(super) versions: NodeVersions,
+    pub(super) bridges: super::pods::BridgeBaselines,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Versions {
+pub(super) struct NodeVersions {
     /// The first version, and the newest.
     span: Option<(u64, u64)>,
     nodes: OrdMap<NodeId, u64>,
 }
 
-impl Changes {
-    /// A master takes office again within its term after it has set the cluster's time; `office` tells these apart.
-    pub(crate) fn new(term: u64, office: u8) -> Self {
+impl ChangeTracker {
+    /// `tenure` is needed because a master starts serving again, within the same term, after it sets the cluster's
+    /// time.
+    pub(crate) fn new(term: u64, tenure: u8) -> Self {
         Self {
-            base: (term << 40) + (u64::from(office) << 32),
+            base: (term << 40) + (u64::from(tenure) << 32),
             ..Self::default()
         }
     }
 
-    /// Keeps versions from now on.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn start_tracking(&mut self) {
         self.versions.span.get_or_insert((self.base, self.base));
     }
 
-    pub(crate) fn note(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<Event>]) {
+    pub(crate) fn record(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<ClusterEvent>]) {
         if let Some((first, newest)) = &mut self.versions.span {
             *newest += 1;
-            // Only a whole overview shows that a node is gone.
+            // Only a full overview shows that a node is gone.
             if events.iter().any(|event| &*event.kind == "node.removed") {
                 *first = *newest;
             }
@@ -63,26 +65,33 @@ impl Changes {
 }
 
 impl Leader<'_> {
-    pub(super) fn job_curves(&self, job: &Job) -> Response {
-        let service = job.service.as_ref().map(|_| ServiceName::of(&job.spec));
-        Response::Curves(Box::new(JobCurves {
+    pub(super) fn job_metrics(&self, job: &Job) -> Response {
+        let service = job
+            .service
+            .as_ref()
+            .map(|_| ServiceName::from_spec(&job.spec));
+        Response::Curves(Box::new(JobMetricsView {
             user: job.spec.user.clone(),
-            curves: self.curves_of(job),
-            ranks: self.rank_paces(job),
-            minutes: service.map_or_else(Vec::new, |name| self.minutes_of(&name)),
+            series: self.metric_series(job),
+            ranks: self.rank_step_rates(job),
+            minutes: service.map_or_else(Vec::new, |name| self.minute_stats(&name)),
         }))
     }
 }
 
-impl Snapshot {
+impl ReadSnapshot {
     pub(super) fn overview(&self, request: &OverviewRequest) -> Response {
         let (state, after, (from, more)) = (&self.state, request.changed_after, request.more);
         let (first, version) = self.versions.span.unwrap_or_default();
-        let is_whole = !(first..=version).contains(&after);
-        let nodes = if is_whole {
+        let is_full = !(first..=version).contains(&after);
+        let nodes = if is_full {
             Vec::from_iter(state.nodes.values())
         } else {
-            let changed = self.versions.nodes.iter().filter(|(_, at)| **at > after);
+            let changed = self
+                .versions
+                .nodes
+                .iter()
+                .filter(|(_, version)| **version > after);
             let more = state.nodes.range(from..).take(more as usize);
             let ids = (changed.map(|(id, _)| id)).chain(more.map(|(id, _)| id));
             let ids = BTreeSet::from_iter(ids).into_iter();
@@ -90,17 +99,22 @@ impl Snapshot {
         };
         let mut jobs = BTreeMap::new();
         let nodes = nodes.into_iter().map(|node| {
-            // What a silent node has said last is not what its GPUs do now.
+            // A disconnected node's last readings are stale.
             let readings = self.agents.telemetry.get(&node.id);
             let readings = readings.filter(|_| self.agents.connected.contains_key(&node.id));
-            tiles::node_tiles(state, node, readings.map_or(&[], |own| own), &mut jobs)
+            tiles::node_tiles(
+                state,
+                node,
+                readings.map_or(&[], |digests| digests),
+                &mut jobs,
+            )
         });
-        Response::Overview(Box::new(Overview {
+        Response::Overview(Box::new(ClusterOverview {
             version,
-            is_whole,
+            is_whole: is_full,
             nodes: nodes.collect(),
             jobs,
-            counts: (query::waiting(state), state.active.len() as u64),
+            counts: (query::pending_count(state), state.active.len() as u64),
             next_event: state.next_event,
             time_ms: self.now_ms.max(state.time_ms),
             alarm: state
@@ -111,53 +125,54 @@ impl Snapshot {
         }))
     }
 
-    /// A page of unfinished jobs, or what to ask the history for.
+    /// A page of unfinished jobs' GPU allocations, or the history lookup for the next page.
     pub(super) fn holdings(
         &self,
-        request: &HoldingsRequest,
+        request: &AllocationsRequest,
     ) -> Result<Response, Box<HistoryLookup>> {
         let (state, token) = (&self.state, request.page_token.unwrap_or(0));
         if token & HISTORY_PAGE != 0 {
             let before = token & !HISTORY_PAGE;
-            let left = before.saturating_sub(request.after_finished.saturating_add(1));
-            let limit = left.min(MAX_PAGE.into()) as u32;
+            let remaining = before.saturating_sub(request.after_finished.saturating_add(1));
+            let limit = remaining.min(MAX_PAGE_SIZE.into()) as u32;
             return Err(HistoryLookup::Newest { before, limit }.into());
         }
         // Every job that was ever placed has an account.
         let ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);
-        let mut ids = Vec::from_iter(ids.take(MAX_PAGE as usize + 1));
-        let more = ids.drain(ids.len().min(MAX_PAGE as usize)..).next();
+        let mut ids = Vec::from_iter(ids.take(MAX_PAGE_SIZE as usize + 1));
+        let more = ids.drain(ids.len().min(MAX_PAGE_SIZE as usize)..).next();
         let finished = (state.finished > request.after_finished).then_some(state.finished + 1);
         let jobs = ids.iter().filter_map(|id| state.job(*id));
-        Ok(Response::Holdings(Holdings {
-            attempts: jobs.flat_map(|job| allocations::holdings(job)).collect(),
+        Ok(Response::Holdings(AllocationsPage {
+            attempts: jobs.flat_map(|job| allocations::allocations(job)).collect(),
             next: (more.map(|id| id.0)).or(finished.map(|before| HISTORY_PAGE | before)),
             finished: state.finished,
         }))
     }
 }
 
-pub(super) fn finished_curves(found: &FinishedJob) -> Response {
-    Response::Curves(Box::new(JobCurves {
+pub(super) fn finished_metrics(found: &FinishedJob) -> Response {
+    Response::Curves(Box::new(JobMetricsView {
         user: found.job.spec.user.clone(),
-        curves: found.job.curves.as_deref().cloned().unwrap_or_default(),
-        ..JobCurves::default()
+        series: found.job.metrics.as_deref().cloned().unwrap_or_default(),
+        ..JobMetricsView::default()
     }))
 }
 
 pub(super) fn finished_holdings(
-    request: &HoldingsRequest,
+    request: &AllocationsRequest,
     found: &[FinishedJob],
     finished: u64,
 ) -> Response {
-    let is_wanted =
-        |one: &&FinishedJob| one.ended_ms >= request.from_ms && one.seq > request.after_finished;
-    let last = found.last().filter(is_wanted);
+    let is_in_range = |record: &&FinishedJob| {
+        record.ended_ms >= request.from_ms && record.seq > request.after_finished
+    };
+    let last = found.last().filter(is_in_range);
     let last = last.filter(|last| last.seq - 1 > request.after_finished);
-    let wanted = found.iter().filter(is_wanted);
-    Response::Holdings(Holdings {
-        attempts: wanted
-            .flat_map(|one| allocations::holdings(&one.job))
+    let records = found.iter().filter(is_in_range);
+    Response::Holdings(AllocationsPage {
+        attempts: records
+            .flat_map(|record| allocations::allocations(&record.job))
             .collect(),
         next: last.map(|last| HISTORY_PAGE | last.seq),
         finished,

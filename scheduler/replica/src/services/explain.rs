@@ -1,75 +1,83 @@
-//! A number of replicas, explained.
+//! Explains autoscaling decisions to users.
 
-use berth_scaling::forecast::LEAST_MINUTES;
-use berth_scaling::scaler::{Basis, Decision, Terms};
+use berth_scaling::forecast::MIN_HISTORY_MINUTES;
+use berth_scaling::scaler::{ScalingDecision, ScalingParams, ScalingReason};
 use berth_types::ServiceSpec;
-use berth_types::service::Traffic;
-use berth_types::units::duration;
+use berth_types::service::ServiceTraffic;
+use berth_types::units::approx_duration;
 
-use super::load::LoadView;
+use super::load::ServiceLoadView;
 
-pub(super) fn because(decision: &Decision, terms: &Terms) -> String {
-    let Decision { load, expected, .. } = decision;
-    let start = duration((terms.start_s * 1_000.0) as u64);
-    let seen = match decision.basis {
-        Basis::Idle => return "no request has come for a while, and none is expected".to_owned(),
-        Basis::Backlog => return "requests keep queueing and missing the target".to_owned(),
-        Basis::Misses => return "with fewer replicas, requests kept missing the target".to_owned(),
-        Basis::Learned => {
+pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams) -> String {
+    let ScalingDecision { load, expected, .. } = decision;
+    let start = approx_duration((params.startup_s * 1_000.0) as u64);
+    let expectation = match decision.reason {
+        ScalingReason::Idle => {
+            return "no request has come for a while, and none is expected".to_owned();
+        }
+        ScalingReason::BacklogState => {
+            return "requests keep queueing and missing the target".to_owned();
+        }
+        ScalingReason::Misses => {
+            return "with fewer replicas, requests kept missing the target".to_owned();
+        }
+        ScalingReason::Learned => {
             format!("{expected:.1} are forecast for when a new one is ready, in {start}")
         }
-        Basis::Rule | Basis::NoHistory | Basis::Guard => format!("{expected:.1} at the last peak"),
+        ScalingReason::Rule | ScalingReason::NoHistory | ScalingReason::Guard => {
+            format!("{expected:.1} at the last peak")
+        }
     };
-    format!("its requests keep {load:.1} replicas busy, and {seen}")
+    format!("its requests keep {load:.1} replicas busy, and {expectation}")
 }
 
-pub(super) fn evidence(load: &LoadView, spec: &ServiceSpec) -> Vec<String> {
+pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Vec<String> {
     let traffic = load.traffic;
-    let Traffic {
+    let ServiceTraffic {
         requests,
         missed,
         held,
         ..
     } = traffic;
-    let (span, target) = (duration(traffic.span_ms), spec.target_text());
+    let (span, target) = (approx_duration(traffic.span_ms), spec.target_text());
     let mut lines = vec![format!(
         "{requests} requests in the last {span}, of which {missed} missed the target of {target}; {held} wait now"
     )];
-    let Some((decision, terms, measure)) = &load.last else {
+    let Some((decision, params, measure)) = &load.last_decision else {
         return lines;
     };
-    lines.push(because(decision, terms));
+    lines.push(scaling_reason(decision, params));
     lines.push(match measure {
-        Some(measure) if measure.observed < measure.each => format!(
+        Some(measure) if measure.observed_rpm < measure.rpm => format!(
             "a replica serves about {:.0} requests a minute; none was seen saturated, so {:.0} are assumed, {:.0} at once",
-            measure.observed, measure.each, measure.at_once
+            measure.observed_rpm, measure.rpm, measure.concurrency
         ),
         Some(measure) => format!(
             "a replica serves about {:.0} requests a minute, {:.0} at once",
-            measure.each, measure.at_once
+            measure.rpm, measure.concurrency
         ),
         None => "no request was answered yet, so what a replica can serve is not known".to_owned(),
     });
-    if let Some(measure) = measure.filter(|measure| measure.late_alone > terms.budget) {
-        let percent = 100.0 * measure.late_alone;
+    if let Some(measure) = measure.filter(|measure| measure.base_late_share > params.miss_budget) {
+        let percent = 100.0 * measure.base_late_share;
         lines.push(format!("{percent:.0}% are late even on an otherwise idle replica: more replicas cannot meet the target"));
     }
-    let who = match decision.basis {
-        Basis::Idle | Basis::Backlog | Basis::Misses => return lines,
-        Basis::Learned => "the learned policy".to_owned(),
-        Basis::Rule => "the learned policy is not live, so the reactive rule".to_owned(),
-        Basis::Guard => {
+    let decided_by = match decision.reason {
+        ScalingReason::Idle | ScalingReason::BacklogState | ScalingReason::Misses => return lines,
+        ScalingReason::Learned => "the learned policy".to_owned(),
+        ScalingReason::Rule => "the learned policy is not live, so the reactive rule".to_owned(),
+        ScalingReason::Guard => {
             "the latency target was missed for too long, so for an hour the reactive rule"
                 .to_owned()
         }
-        Basis::NoHistory => format!(
-            "with {} of the {LEAST_MINUTES} minutes that a forecast needs, the reactive rule",
-            load.minutes
+        ScalingReason::NoHistory => format!(
+            "with {} of the {MIN_HISTORY_MINUTES} minutes that a forecast needs, the reactive rule",
+            load.history_minutes
         ),
     };
     let (grow, keep) = (decision.band.0.max(1), decision.band.1.max(1));
     lines.push(format!(
-        "{who} wants at least {grow} and keeps up to {keep}; `replicas` is {}",
+        "{decided_by} wants at least {grow} and keeps up to {keep}; `replicas` is {}",
         spec.replicas_text()
     ));
     lines

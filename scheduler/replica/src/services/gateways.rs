@@ -1,99 +1,100 @@
-//! Which gateway may have requests at which replica.
+//! Tracks which gateways may have requests open at which replicas.
 //!
-//! A gateway holds a replica from the answer that names it until a later report that does not. So a replica that no gateway holds can
-//! be stopped without cutting a request.
+//! A gateway holds a replica from the response that lists it until a later report that omits it. A replica that no
+//! gateway holds can be stopped without dropping a request.
 
 use std::collections::BTreeMap;
 
 use berth_api::GatewayReport;
 use berth_state::{Job, State};
-use berth_types::{Epoch, JobId, Routes, ServiceName};
+use berth_types::{Epoch, GatewayRoutes, JobId, ServiceName};
 
-/// A gateway that was silent for so long is gone.
-const SILENT_MS: u64 = 20_000;
-/// So long a new leader waits for gateways that it has not heard of.
-const GATHER_MS: u64 = 5_000;
-/// Other routers ask now and then which replicas there are.
-const LEAST_DRAIN_MS: u64 = 1_000;
-/// Others yield to the queue of a gateway for so long after its report.
-const FRESH_MS: u64 = 2_000;
-const MOST_GATEWAYS: usize = 256;
-const MOST_URL_BYTES: usize = 256;
+const GATEWAY_TIMEOUT_MS: u64 = 20_000;
+/// How long a new leader waits for all gateways to report.
+const DISCOVERY_MS: u64 = 5_000;
+/// The minimum drain time, since other routers only poll the replica list periodically.
+const MIN_DRAIN_MS: u64 = 1_000;
+/// How long after a gateway's report the other gateways yield to its queue.
+const QUEUE_REPORT_TTL_MS: u64 = 2_000;
+const MAX_GATEWAYS: usize = 256;
+const MAX_URL_BYTES: usize = 256;
 
 #[derive(Clone, Default)]
-struct Gateway {
-    heard_ms: u64,
+struct GatewayRecord {
+    last_seen_ms: u64,
     serial: u64,
     usage_serial: u64,
     url: String,
-    /// With the requests that are open at each.
+    /// The replicas that this gateway holds, each with its number of open requests.
     holds: BTreeMap<(JobId, Epoch), u32>,
     /// Queued requests, and their `waited_ms`.
-    held: BTreeMap<ServiceName, (u32, u64)>,
+    queued: BTreeMap<ServiceName, (u32, u64)>,
 }
 
-/// All times are by the master's steady clock.
+/// The known gateways, and the replicas that are draining. Times are by the master's monotonic clock.
 #[derive(Clone, Default)]
-pub(crate) struct Gateways {
+pub(crate) struct GatewayTracker {
     led_since_ms: Option<u64>,
-    all: BTreeMap<u64, Gateway>,
-    /// Since when each attempt drains; `None` once that is over.
+    by_id: BTreeMap<u64, GatewayRecord>,
+    /// When each attempt began to drain; `None` once it has finished.
     drains: BTreeMap<(JobId, Epoch), Option<u64>>,
 }
 
-impl Gateways {
-    /// True if the usage in a report is new. To be asked before the report is heard.
+impl GatewayTracker {
+    /// Whether the report's usage is new. Must be called before `record_report`.
     pub(super) fn has_new_usage(&self, report: &GatewayReport) -> bool {
-        (self.all.get(&report.gateway)).is_none_or(|known| report.usage_serial > known.usage_serial)
+        (self.by_id.get(&report.gateway))
+            .is_none_or(|gateway| report.usage_serial > gateway.usage_serial)
     }
 
     /// False while a new leader may not have heard from all gateways yet.
-    pub(super) fn are_gathered(&self, now_ms: u64) -> bool {
-        (self.led_since_ms).is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= GATHER_MS)
+    pub(super) fn is_discovery_over(&self, now_ms: u64) -> bool {
+        (self.led_since_ms).is_some_and(|since_ms| now_ms.abs_diff(since_ms) >= DISCOVERY_MS)
     }
 
-    /// True if its counts are new.
-    pub(super) fn hear(&mut self, report: &GatewayReport, now_ms: u64) -> bool {
+    /// Returns whether the report's counts are new.
+    pub(super) fn record_report(&mut self, report: &GatewayReport, now_ms: u64) -> bool {
         if report.is_last
-            || self.all.len() >= MOST_GATEWAYS && !self.all.contains_key(&report.gateway)
+            || self.by_id.len() >= MAX_GATEWAYS && !self.by_id.contains_key(&report.gateway)
         {
-            return self.all.remove(&report.gateway).is_some();
+            return self.by_id.remove(&report.gateway).is_some();
         }
-        let gateway = self.all.entry(report.gateway).or_default();
+        let gateway = self.by_id.entry(report.gateway).or_default();
         if report.serial <= gateway.serial {
             return false;
         }
         let holds = report
             .holds
             .iter()
-            .map(|one| ((one.job, one.epoch), one.open));
-        let held = report
+            .map(|hold| ((hold.job, hold.epoch), hold.open));
+        let queued = report
             .counts
             .iter()
             .map(|counts| (counts.service.clone(), (counts.held, counts.waited_ms)));
-        *gateway = Gateway {
-            heard_ms: now_ms,
+        *gateway = GatewayRecord {
+            last_seen_ms: now_ms,
             serial: report.serial,
             usage_serial: report.usage_serial,
             url: report
                 .url
                 .chars()
                 .filter(|c| c.is_ascii_graphic())
-                .take(MOST_URL_BYTES)
+                .take(MAX_URL_BYTES)
                 .collect(),
             holds: holds.collect(),
-            held: held.collect(),
+            queued: queued.collect(),
         };
         true
     }
 
-    /// Adds what the other gateways have open, and how long their requests have waited.
-    pub(super) fn tell(&mut self, id: u64, routes: &mut Routes, now_ms: u64) {
-        let mut own = self.all.remove(&id);
+    /// Adds the other gateways' open requests and queueing times to `routes`, and records that gateway `id` holds every
+    /// listed replica.
+    pub(super) fn annotate_routes(&mut self, id: u64, routes: &mut GatewayRoutes, now_ms: u64) {
+        let mut caller = self.by_id.remove(&id);
         for route in &mut routes.routes {
-            let fresh =
-                (self.all.values()).filter(|other| now_ms.abs_diff(other.heard_ms) < FRESH_MS);
-            let waits = fresh.filter_map(|other| Some(other.held.get(&route.service)?.1));
+            let fresh = (self.by_id.values())
+                .filter(|other| now_ms.abs_diff(other.last_seen_ms) < QUEUE_REPORT_TTL_MS);
+            let waits = fresh.filter_map(|other| Some(other.queued.get(&route.service)?.1));
             route.waited_ms = waits.max().unwrap_or(0);
         }
         for endpoint in routes
@@ -101,52 +102,56 @@ impl Gateways {
             .iter_mut()
             .flat_map(|route| &mut route.endpoints)
         {
-            endpoint.open = self.open(endpoint.job);
-            if let Some(own) = &mut own {
-                own.holds.entry((endpoint.job, endpoint.epoch)).or_default();
+            endpoint.open = self.open_requests(endpoint.job);
+            if let Some(caller) = &mut caller {
+                caller
+                    .holds
+                    .entry((endpoint.job, endpoint.epoch))
+                    .or_default();
             }
         }
-        self.all.extend(own.map(|own| (id, own)));
+        self.by_id.extend(caller.map(|caller| (id, caller)));
     }
 
     pub(super) fn forget_silent(&mut self, now_ms: u64) {
-        self.all
-            .retain(|_, gateway| now_ms.abs_diff(gateway.heard_ms) < SILENT_MS);
+        self.by_id
+            .retain(|_, gateway| now_ms.abs_diff(gateway.last_seen_ms) < GATEWAY_TIMEOUT_MS);
     }
 
-    /// Each once.
+    /// The gateways' distinct URLs.
     pub(super) fn urls(&self) -> impl Iterator<Item = &str> {
-        std::collections::BTreeSet::from_iter(self.all.values().map(|gateway| gateway.url.as_str()))
-            .into_iter()
+        std::collections::BTreeSet::from_iter(
+            self.by_id.values().map(|gateway| gateway.url.as_str()),
+        )
+        .into_iter()
     }
 
-    /// True if some gateway has spoken since then.
-    pub(super) fn count_since(&self, since_ms: u64) -> bool {
-        self.all
+    pub(super) fn any_reported_since(&self, since_ms: u64) -> bool {
+        self.by_id
             .values()
-            .any(|gateway| gateway.heard_ms >= since_ms)
+            .any(|gateway| gateway.last_seen_ms >= since_ms)
     }
 
-    pub(super) fn open(&self, job: JobId) -> u32 {
+    pub(super) fn open_requests(&self, job: JobId) -> u32 {
         let attempts = (job, Epoch(0))..=(job, Epoch(u32::MAX));
         let holds = self
-            .all
+            .by_id
             .values()
             .flat_map(|gateway| gateway.holds.range(attempts.clone()));
         holds.fold(0, |sum, (_, open)| sum.saturating_add(*open))
     }
 
-    pub(super) fn held(&self, name: &ServiceName) -> u32 {
-        let held = self
-            .all
+    pub(super) fn queued_requests(&self, name: &ServiceName) -> u32 {
+        let queued = self
+            .by_id
             .values()
-            .filter_map(|gateway| gateway.held.get(name));
-        held.fold(0, |sum, (held, _)| sum.saturating_add(*held))
+            .filter_map(|gateway| gateway.queued.get(name));
+        queued.fold(0, |sum, (queued, _)| sum.saturating_add(*queued))
     }
 
-    /// True while the tasks of a job that is being stopped are to go on.
-    pub(crate) fn keeps(&mut self, job: &Job, now_ms: u64) -> bool {
-        job.drains()
+    /// Whether a stopping job's tasks must keep running to drain. The first call starts the drain.
+    pub(crate) fn keep_draining(&mut self, job: &Job, now_ms: u64) -> bool {
+        job.is_draining()
             && self
                 .drains
                 .entry((job.id, job.epoch))
@@ -155,10 +160,10 @@ impl Gateways {
     }
 
     /// The replicas whose drain is over now.
-    pub(super) fn drained(&mut self, state: &State, now_ms: u64) -> Vec<JobId> {
+    pub(super) fn take_drained(&mut self, state: &State, now_ms: u64) -> Vec<JobId> {
         self.led_since_ms.get_or_insert(now_ms);
-        let is_gathered = self.are_gathered(now_ms);
-        let mut over = Vec::new();
+        let knows_all = self.is_discovery_over(now_ms);
+        let mut drained = Vec::new();
         self.drains.retain(|key @ (id, epoch), since| {
             let Some(job) = state
                 .job(*id)
@@ -166,24 +171,24 @@ impl Gateways {
             else {
                 return false;
             };
-            let is_held = !is_gathered
+            let is_held = !knows_all
                 || self
-                    .all
+                    .by_id
                     .values()
                     .any(|gateway| gateway.holds.contains_key(key));
-            let most_ms = job.spec.service.as_ref().map_or(0, |spec| spec.drain_ms);
-            let lasts_ms = if is_held {
-                most_ms
+            let max_ms = job.spec.service.as_ref().map_or(0, |spec| spec.drain_ms);
+            let drain_ms = if is_held {
+                max_ms
             } else {
-                most_ms.min(LEAST_DRAIN_MS)
+                max_ms.min(MIN_DRAIN_MS)
             };
-            over.extend(
+            drained.extend(
                 since
-                    .take_if(|since_ms| now_ms.abs_diff(*since_ms) >= lasts_ms)
+                    .take_if(|since_ms| now_ms.abs_diff(*since_ms) >= drain_ms)
                     .map(|_| *id),
             );
             true
         });
-        over
+        drained
     }
 }

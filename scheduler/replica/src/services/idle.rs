@@ -1,17 +1,17 @@
-//! Idle replicas above their service's minimum give their GPUs to a service whose requests wait for them.
+//! Releases idle replicas above their service's minimum, to free GPUs for a service with queued requests.
 
 use std::collections::BTreeMap;
 
 use berth_planner::WaitCode;
-use berth_state::command::{Command, REQUESTS_SINCE, ServiceOrder};
+use berth_state::command::{Command, REQUESTS_SINCE, ServiceCommand};
 use berth_state::{Job, Node, State};
 use berth_types::{GroupSpec, JobId, MILLI, NodeId, ServiceName};
 
 use crate::leader::Leader;
 
 /// A replica is idle after a quarter of its start time without a request, within these bounds.
-const IDLE_MS: (u64, u64) = (5_000, 30_000);
-/// Between two releases for one service. The first needs time to take effect.
+const IDLE_RANGE_MS: (u64, u64) = (5_000, 30_000);
+/// The minimum time between two releases for one service, so that the first can take effect.
 const RELEASE_EVERY_MS: u64 = 15_000;
 
 /// How many workers of a group would fit on a node without these replicas.
@@ -32,23 +32,26 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
             }
         }
     }
-    let (constraints, each) = (group.constraints(), &group.resources);
+    let (constraints, per_worker) = (group.constraints(), &group.resources);
     let gpus = node.spec.gpus.iter().zip(&node.gpus).zip(used);
     let shares = gpus
         .filter(|((info, gpu), _)| {
             !gpu.blocked && constraints.accepts_gpu(&info.model, info.mem_bytes)
         })
-        .map(|(_, used)| u64::from(MILLI.saturating_sub(used) / each.milligpu.clamp(1, MILLI)));
-    let by_gpus = shares.sum::<u64>() / u64::from(each.devices().max(1));
+        .map(|(_, used)| {
+            u64::from(MILLI.saturating_sub(used) / per_worker.milligpu.clamp(1, MILLI))
+        });
+    let by_gpus = shares.sum::<u64>() / u64::from(per_worker.devices().max(1));
     let free = (
         node.spec.millicpu.saturating_sub(millicpu),
         node.spec.mem_bytes.saturating_sub(mem_bytes),
     );
-    by_gpus.min(group.workers_on(&*node.spec, free.0, free.1))
+    by_gpus.min(group.max_workers_on(&*node.spec, free.0, free.1))
 }
 
-/// The idle replicas without which a waiting one would fit; none if they do not suffice. `spare` is how many each service can lose.
-pub(super) fn in_the_way<'s>(
+/// The idle replicas to release so that `waiting` fits; empty if they do not suffice. `spare` is how many replicas each
+/// service can lose.
+pub(super) fn select_victims<'s>(
     state: &State,
     waiting: &Job,
     idle: &[&'s Job],
@@ -76,20 +79,22 @@ pub(super) fn in_the_way<'s>(
         let Some(node) = state.nodes.get(&node).filter(|node| node.is_schedulable()) else {
             continue;
         };
-        let (mut tried, mut left) = (chosen.clone(), spare.clone());
+        let (mut candidates, mut remaining) = (chosen.clone(), spare.clone());
         for replica in replicas {
-            let count = replica.parent().and_then(|service| left.get_mut(&service));
-            if workers_without(group, node, &tried) < missing
-                && tried.iter().all(|other| other.id != replica.id)
+            let count = replica
+                .parent()
+                .and_then(|service| remaining.get_mut(&service));
+            if workers_without(group, node, &candidates) < missing
+                && candidates.iter().all(|other| other.id != replica.id)
                 && let Some(count) = count.filter(|count| **count > 0)
             {
                 *count -= 1;
-                tried.push(replica);
+                candidates.push(replica);
             }
         }
-        let workers = workers_without(group, node, &tried);
+        let workers = workers_without(group, node, &candidates);
         if workers > 0 {
-            (chosen, spare, missing) = (tried, left, missing.saturating_sub(workers));
+            (chosen, spare, missing) = (candidates, remaining, missing.saturating_sub(workers));
         }
         if missing == 0 {
             return chosen;
@@ -105,27 +110,27 @@ impl Leader<'_> {
         if state.cluster_version < REQUESTS_SINCE {
             return;
         }
-        for name in state.served.keys() {
-            if self.services.gateways.held(name) == 0
+        for name in state.services.keys() {
+            if self.services.gateways.queued_requests(name) == 0
                 || self.services.released_ms.contains_key(name)
             {
                 continue;
             }
-            let Some((waiting, needs_queue)) = self.blocked_replica(name) else {
+            let Some((waiting, needs_quota)) = self.blocked_replica(name) else {
                 continue;
             };
             let (mut idle, spare) = self.idle_replicas();
             idle.retain(|job| {
                 job.spec.priority <= waiting.spec.priority
-                    && (!needs_queue || job.spec.queue == waiting.spec.queue)
+                    && (!needs_quota || job.spec.queue == waiting.spec.queue)
                     && state.is_preemptible(&job.spec) != Some(false)
             });
-            let chosen = in_the_way(state, waiting, &idle, spare).into_iter();
+            let chosen = select_victims(state, waiting, &idle, spare).into_iter();
             let chosen = Vec::from_iter(chosen.map(|replica| replica.id));
             for replica in &chosen {
-                let order = ServiceOrder::Release {
+                let order = ServiceCommand::Release {
                     replica: *replica,
-                    because: format!("one is idle, and requests wait for {name}"),
+                    reason: format!("one is idle, and requests wait for {name}"),
                 };
                 self.proposals.push(Command::Serve(order), None);
             }
@@ -139,10 +144,10 @@ impl Leader<'_> {
 
     /// A replica of a service that waits for GPUs, and whether it waits for the quota of its queue.
     pub(super) fn blocked_replica<'s>(&'s self, name: &ServiceName) -> Option<(&'s Job, bool)> {
-        let (_, service) = self.state.versions(name).pop()?;
+        let (_, service) = self.state.service_versions(name).pop()?;
         let mut replicas = self.state.replicas_of(service);
         let job = replicas.find(|job| job.is_pending() && job.spec.min_milligpu() > 0)?;
-        match self.rounds.waiting.get(&job.id)?.code {
+        match self.rounds.wait_reasons.get(&job.id)?.code {
             WaitCode::Resources | WaitCode::Priority | WaitCode::Policy => Some((job, false)),
             WaitCode::QosGrpGres => Some((job, true)),
             _ => None,
@@ -152,30 +157,32 @@ impl Leader<'_> {
     /// Idle replicas with GPUs, and how many replicas each of their services has above its minimum.
     fn idle_replicas(&self) -> (Vec<&Job>, BTreeMap<JobId, u32>) {
         let (mut idle, mut spare) = (Vec::new(), BTreeMap::new());
-        for name in self.state.served.keys() {
-            let [(job, service)] = self.state.versions(name)[..] else {
+        for name in self.state.services.keys() {
+            let [(job, service)] = self.state.service_versions(name)[..] else {
                 continue;
             };
-            let least = job
+            let min_replicas = job
                 .spec
                 .service
                 .as_ref()
                 .map_or(0, |spec| spec.min_replicas);
-            if service.wanted <= least || self.services.gateways.held(name) > 0 {
+            if service.desired <= min_replicas || self.services.gateways.queued_requests(name) > 0 {
                 continue;
             }
-            let idle_ms = (service.start_ms.unwrap_or(0) / 4).clamp(IDLE_MS.0, IDLE_MS.1);
+            let idle_ms =
+                (service.start_ms.unwrap_or(0) / 4).clamp(IDLE_RANGE_MS.0, IDLE_RANGE_MS.1);
             let is_idle = |replica: &Job| {
-                let outcome = self.services.outcomes.of(replica);
+                let outcome = self.services.outcomes.for_job(replica);
                 outcome.is_some_and(|outcome| {
-                    self.clock.steady_ms.abs_diff(outcome.used_ms) >= idle_ms
+                    self.clock.steady_ms.abs_diff(outcome.last_used_ms) >= idle_ms
                 })
             };
             let replicas = self.state.replicas_of(service).map(|job| &**job);
             idle.extend(
-                replicas.filter(|job| job.serves() && job.spec.min_milligpu() > 0 && is_idle(job)),
+                replicas
+                    .filter(|job| job.is_serving() && job.spec.min_milligpu() > 0 && is_idle(job)),
             );
-            spare.insert(job.id, service.wanted - least);
+            spare.insert(job.id, service.desired - min_replicas);
         }
         (idle, spare)
     }

@@ -1,148 +1,153 @@
-//! From what gateways count to a number of replicas. What is learned on the way goes into the log as notes.
+//! Service autoscaling: turns the gateways' request counts into replica counts, and persists the autoscalers' learned
+//! state in the log.
 
 use std::collections::{BTreeSet, VecDeque};
 
-use berth_api::gateway::Counts;
-use berth_codec::Layout;
-use berth_scaling::autoscaler::{Autoscaler, Facts};
-use berth_scaling::capacity::{Capacity, Measure};
-use berth_scaling::history::{DAYS, History};
-use berth_scaling::network::{Network, PREFIX};
-use berth_scaling::observer::Observer;
-use berth_scaling::scaler::{Basis, Decision, Margin, Terms};
-use berth_scaling::{DAY, MINUTE, TICK_S};
-use berth_state::command::{Command, ServiceOrder};
-use berth_state::{Job, ServiceProgress, State};
-use berth_types::service::Traffic;
+use berth_api::gateway::RequestCounts;
+use berth_codec::RecordLayout;
+use berth_scaling::autoscaler::{ServiceAutoscaler, ServiceConditions};
+use berth_scaling::capacity::{CapacityEstimator, ReplicaCapacity};
+use berth_scaling::history::{RETAINED_DAYS, RequestHistory};
+use berth_scaling::network::{ScalerNetwork, TENSOR_PREFIX};
+use berth_scaling::observer::LoadObserver;
+use berth_scaling::scaler::{SafetyMargin, ScalingDecision, ScalingParams, ScalingReason};
+use berth_scaling::{MINUTES_PER_DAY, TICK_S, TICKS_PER_MINUTE};
+use berth_state::command::{Command, ServiceCommand};
+use berth_state::{Job, ServiceStatus, State};
+use berth_types::service::ServiceTraffic;
 use berth_types::{GpuDigest, JobId, PolicyMode, PolicyStage, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use super::explain;
-use super::minute_stats::Minutes;
+use super::minute_stats::MinuteStats;
 use crate::leader::Leader;
 
 const TICK_MS: u64 = TICK_S * 1_000;
-/// What a leader that dies can lose of a history.
-const NOTE_EVERY: u64 = 5 * MINUTE as u64;
-/// Ticks that [`Traffic`] sums up.
-const HOUR: usize = 60 * MINUTE;
-/// What stays of a measured capacity after an update.
-const KEPT: f64 = 0.02;
-/// Waiting jobs that are looked at for one that wants GPUs.
-const MOST_WAITING: usize = 64;
-/// Subjects of notes.
-const REQUESTS: &str = "requests";
-const SCALERS: &str = "scalers";
+/// Bounds how much request history is lost when the leader dies.
+const PERSIST_EVERY_TICKS: u64 = 5 * TICKS_PER_MINUTE as u64;
+/// Number of ticks that [`ServiceTraffic`] covers: one hour.
+const TRAFFIC_WINDOW_TICKS: usize = 60 * TICKS_PER_MINUTE;
+/// Weight that earlier capacity measurements keep after a service update.
+const CAPACITY_FADE_FACTOR: f64 = 0.02;
+/// Limit on the search for a pending job that needs GPUs.
+const MAX_PENDING_SCANNED: usize = 64;
+/// Key prefixes in the learned state.
+const REQUESTS_PREFIX: &str = "requests";
+const SCALERS_PREFIX: &str = "scalers";
 
-/// What was learned of a service beside its history.
+/// A service's persisted autoscaler state, apart from its request history.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Learnt {
-    /// Of the scaler.
-    pub margin: Margin,
-    /// Of a replica.
-    pub capacity: Capacity,
-    /// The version that it was measured on.
+pub struct LearnedScaling {
+    pub margin: SafetyMargin,
+    /// Measured capacity of one replica.
+    pub capacity: CapacityEstimator,
+    /// The service version on which `capacity` was measured.
     pub job: JobId,
 }
 
-/// The requests that the log has of a service.
-pub fn history_of(state: &State, name: &ServiceName) -> History {
-    History::read(
+/// Reads a service's request history from the learned state.
+pub fn request_history(state: &State, name: &ServiceName) -> RequestHistory {
+    RequestHistory::decode(
         state
-            .notes
-            .about(&format!("{REQUESTS}/{name}"))
+            .learned_state
+            .entries_for(&format!("{REQUESTS_PREFIX}/{name}"))
             .map(|(_, day)| day),
     )
 }
 
-/// What else it has.
-pub fn learnt_of(state: &State, name: &ServiceName) -> Learnt {
-    let subject = format!("{SCALERS}/{}", name.user);
-    let note = state
-        .notes
-        .about(&subject)
+/// Reads a service's autoscaler state. Returns the default if it is missing or invalid.
+pub fn learned_scaling(state: &State, name: &ServiceName) -> LearnedScaling {
+    let prefix = format!("{SCALERS_PREFIX}/{}", name.user);
+    let entry = state
+        .learned_state
+        .entries_for(&prefix)
         .find(|(key, _)| *key == name.name);
-    let learnt =
-        note.and_then(|(_, bytes)| berth_codec::from_slice::<Learnt>(Layout::Growing, bytes).ok());
-    learnt
-        .filter(|learnt| learnt.margin.0.is_finite())
+    let learned = entry.and_then(|(_, bytes)| {
+        berth_codec::from_slice::<LearnedScaling>(RecordLayout::Growing, bytes).ok()
+    });
+    learned
+        .filter(|learned| learned.margin.0.is_finite())
         .unwrap_or_default()
 }
 
-/// Of one service.
-pub(super) struct Load {
-    autoscaler: Autoscaler,
-    /// The version that the capacity was measured on.
-    measured_on: JobId,
+/// The autoscaler and recent traffic of one service.
+pub(super) struct ServiceLoad {
+    autoscaler: ServiceAutoscaler,
+    /// The service version on which the capacity was measured.
+    measured_version: JobId,
     /// The latency target at the last tick.
-    within_ms: Option<u64>,
-    by_minute: Minutes,
-    /// The artifact that decides, and its weights for this service. Without any, the forecast decides alone.
-    weights: Option<(String, Network)>,
-    /// The tick that is being counted, since 1970.
+    latency_target_ms: Option<u64>,
+    by_minute: MinuteStats,
+    /// The deciding artifact's version, and its network for this service (all zeros if it has none, which leaves the
+    /// forecast alone to decide).
+    weights: Option<(String, ScalerNetwork)>,
+    /// The current tick, counted from the Unix epoch.
     tick: u64,
     /// Requests and misses by tick, the newest first.
     counts: VecDeque<(u64, u64)>,
-    /// When a first replica was asked for last.
+    /// Time of the last scale-up from zero replicas.
     woken_ms: u64,
-    pub(super) last: Option<(Decision, Terms, Option<Measure>)>,
+    pub(super) last_decision: Option<(ScalingDecision, ScalingParams, Option<ReplicaCapacity>)>,
 }
 
-/// What reads need of a [`Load`].
-pub(super) struct LoadView {
-    pub(super) traffic: Traffic,
-    /// The length of its history.
-    pub(super) minutes: usize,
-    pub(super) last: Option<(Decision, Terms, Option<Measure>)>,
+/// The part of a [`ServiceLoad`] that read requests need.
+pub(super) struct ServiceLoadView {
+    pub(super) traffic: ServiceTraffic,
+    pub(super) history_minutes: usize,
+    pub(super) last_decision: Option<(ScalingDecision, ScalingParams, Option<ReplicaCapacity>)>,
 }
 
-impl Load {
+impl ServiceLoad {
     fn new(state: &State, name: &ServiceName, now_ms: u64) -> Self {
-        let (learnt, mut autoscaler) = (learnt_of(state, name), Autoscaler::default());
-        autoscaler.observer = Observer::new(history_of(state, name));
-        (autoscaler.scaler.margin, autoscaler.capacity) = (learnt.margin, learnt.capacity);
+        let (learned, mut autoscaler) =
+            (learned_scaling(state, name), ServiceAutoscaler::default());
+        autoscaler.observer = LoadObserver::new(request_history(state, name));
+        (autoscaler.scaler.margin, autoscaler.capacity) = (learned.margin, learned.capacity);
         Self {
             autoscaler,
-            measured_on: learnt.job,
-            within_ms: None,
-            by_minute: Minutes::read(state, name),
+            measured_version: learned.job,
+            latency_target_ms: None,
+            by_minute: MinuteStats::restore(state, name),
             weights: None,
             tick: now_ms / TICK_MS,
             counts: VecDeque::from([(0, 0)]),
             woken_ms: 0,
-            last: None,
+            last_decision: None,
         }
     }
 
-    /// True if the service was asked anything in the last minute.
+    /// True if the service received a request in the last minute.
     pub(super) fn has_traffic(&self) -> bool {
-        (self.counts.iter().take(MINUTE + 1)).any(|(requests, _)| *requests > 0)
+        (self.counts.iter().take(TICKS_PER_MINUTE + 1)).any(|(requests, _)| *requests > 0)
     }
 
     /// The replicas that the recent load needs, whatever the service's range; `None` until that is measured.
     pub(super) fn needed_replicas(&self) -> Option<u32> {
-        let (decision, terms, measure) = self.last.filter(|_| self.counts.len() > MINUTE / 2)?;
-        match (measure, decision.basis) {
-            (_, Basis::Idle) => Some(0),
-            (_, Basis::Backlog | Basis::Misses) => None,
+        let (decision, params, measure) = self
+            .last_decision
+            .filter(|_| self.counts.len() > TICKS_PER_MINUTE / 2)?;
+        match (measure, decision.reason) {
+            (_, ScalingReason::Idle) => Some(0),
+            (_, ScalingReason::BacklogState | ScalingReason::Misses) => None,
             (None, _) => (!self.has_traffic()).then_some(0),
-            (Some(measure), _) => {
-                Some((f64::from(decision.band.1) * terms.each / measure.observed).ceil() as u32)
-            }
+            (Some(measure), _) => Some(
+                (f64::from(decision.band.1) * params.replica_rpm / measure.observed_rpm).ceil()
+                    as u32,
+            ),
         }
     }
 
-    pub(super) fn view(&self, held: u32) -> LoadView {
-        let traffic = Traffic {
+    pub(super) fn view(&self, held: u32) -> ServiceLoadView {
+        let traffic = ServiceTraffic {
             span_ms: self.counts.len() as u64 * TICK_MS,
             requests: self.counts.iter().map(|counts| counts.0).sum(),
             missed: self.counts.iter().map(|counts| counts.1).sum(),
             held,
         };
-        LoadView {
+        ServiceLoadView {
             traffic,
-            minutes: self.autoscaler.observer.history().counts().len(),
-            last: self.last,
+            history_minutes: self.autoscaler.observer.history().counts().len(),
+            last_decision: self.last_decision,
         }
     }
 
@@ -151,17 +156,22 @@ impl Load {
         tick: u64,
         counts: (u64, u64),
         ready: u32,
-        last: (Decision, Terms, Option<Measure>),
+        last_decision: (ScalingDecision, ScalingParams, Option<ReplicaCapacity>),
     ) {
-        let (decision, terms, _) = *self.last.insert(last);
-        self.by_minute.count(tick / MINUTE as u64, counts, ready);
-        if decision.basis == Basis::Learned {
-            let ahead = (tick + terms.start_s as u64 / TICK_S) / MINUTE as u64 + 1;
-            (self.by_minute).expect(ahead, (decision.expected * terms.each) as u64);
+        let (decision, params, _) = *self.last_decision.insert(last_decision);
+        self.by_minute
+            .record(tick / TICKS_PER_MINUTE as u64, counts, ready);
+        if decision.reason == ScalingReason::Learned {
+            let ready_minute =
+                (tick + params.startup_s as u64 / TICK_S) / TICKS_PER_MINUTE as u64 + 1;
+            (self.by_minute).record_forecast(
+                ready_minute,
+                (decision.expected * params.replica_rpm) as u64,
+            );
         }
     }
 
-    /// By the same rollout as the policy for jobs.
+    /// Selects the autoscaler's weights, following the rollout of the job scheduling policy.
     fn choose_weights(&mut self, state: &State, job: &Job, name: &ServiceName) {
         let decides = |stage: &&PolicyStage| match &stage.mode {
             PolicyMode::Canary(canary) => canary.covers(job.id, &job.spec.queue),
@@ -175,107 +185,118 @@ impl Load {
         if version != self.weights.as_ref().map(|(version, _)| version) {
             self.weights = version.map(|version| {
                 let artifact = state.rollout.artifact(version);
-                let own = artifact
-                    .and_then(|artifact| Network::read(&artifact.file, &format!("{PREFIX}{name}")));
-                (version.clone(), own.unwrap_or_else(Network::zeros))
+                let network = artifact.and_then(|artifact| {
+                    ScalerNetwork::from_safetensors(
+                        &artifact.file,
+                        &format!("{TENSOR_PREFIX}{name}"),
+                    )
+                });
+                (
+                    version.clone(),
+                    network.unwrap_or_else(ScalerNetwork::zeros),
+                )
             });
         }
     }
 
-    fn notes(&mut self, name: &ServiceName) -> Vec<(String, Vec<u8>)> {
+    fn export_state(&mut self, name: &ServiceName) -> Vec<(String, Vec<u8>)> {
         let history = self.autoscaler.observer.history();
-        let days = [2 * NOTE_EVERY / MINUTE as u64, 1]
-            .map(|back| history.end().saturating_sub(back) / DAY as u64);
+        let days = [2 * PERSIST_EVERY_TICKS / TICKS_PER_MINUTE as u64, 1].map(|minutes_ago| {
+            history.end_minute().saturating_sub(minutes_ago) / MINUTES_PER_DAY as u64
+        });
         let day = |day: u64| {
             (
-                format!("{REQUESTS}/{name}/{}", day % DAYS as u64),
-                history.write_day(day),
+                format!("{REQUESTS_PREFIX}/{name}/{}", day % RETAINED_DAYS as u64),
+                history.encode_day(day),
             )
         };
-        let learnt = Learnt {
+        let learned = LearnedScaling {
             margin: self.autoscaler.scaler.margin,
             capacity: self.autoscaler.capacity.clone(),
-            job: self.measured_on,
+            job: self.measured_version,
         };
-        let learnt = (
-            format!("{SCALERS}/{name}"),
-            berth_codec::to_vec(Layout::Growing, &learnt),
+        let learned = (
+            format!("{SCALERS_PREFIX}/{name}"),
+            berth_codec::to_vec(RecordLayout::Growing, &learned),
         );
-        let hours = [2 * NOTE_EVERY / MINUTE as u64, 0]
-            .map(|back| (self.tick / MINUTE as u64).saturating_sub(back) / 60);
+        let hours = [2 * PERSIST_EVERY_TICKS / TICKS_PER_MINUTE as u64, 0].map(|minutes_ago| {
+            (self.tick / TICKS_PER_MINUTE as u64).saturating_sub(minutes_ago) / 60
+        });
         let hours = BTreeSet::from(hours).into_iter();
         (BTreeSet::from(days).into_iter().map(day))
-            .chain(hours.map(|hour| self.by_minute.note(name, hour * 60)))
-            .chain([learnt])
+            .chain(hours.map(|hour| self.by_minute.export_hour(name, hour * 60)))
+            .chain([learned])
             .collect()
     }
 }
 
 impl Leader<'_> {
-    /// A service without replicas gets one as soon as a request waits.
-    pub(super) fn count(&mut self, counts: &Counts) {
+    /// Records a gateway's counts. A service without replicas gets one as soon as a request waits.
+    pub(super) fn record_counts(&mut self, counts: &RequestCounts) {
         let (name, now_ms) = (&counts.service, self.now_ms);
         let Some((job, service)) = self.state.scaled_version(name) else {
             return;
         };
         let load = self.services.loads.entry(name.clone());
-        let load = load.or_insert_with(|| Load::new(self.state, name, now_ms));
+        let load = load.or_insert_with(|| ServiceLoad::new(self.state, name, now_ms));
         if let Some((requests, missed)) = load.counts.front_mut() {
             (*requests, *missed) = (
                 *requests + u64::from(counts.requests),
                 *missed + u64::from(counts.missed),
             );
         }
-        load.autoscaler.count(counts);
-        if counts.held > 0 && service.wanted == 0 && now_ms.abs_diff(load.woken_ms) >= 1_000 {
+        load.autoscaler.record_report(counts);
+        if counts.held > 0 && service.desired == 0 && now_ms.abs_diff(load.woken_ms) >= 1_000 {
             load.woken_ms = now_ms;
             self.set_replicas(job.id, 1, "a request waits".to_owned());
         }
     }
 
-    /// Shows the autoscalers what is in flight.
-    pub(super) fn look_at_loads(&mut self) {
+    /// Passes the numbers of in-flight and queued requests to the autoscalers.
+    pub(super) fn sample_loads(&mut self) {
         let gateways = &self.services.gateways;
         for (name, load) in &mut self.services.loads {
-            let versions = self.state.versions(name).into_iter();
+            let versions = self.state.service_versions(name).into_iter();
             let replicas = versions.flat_map(|(_, service)| &service.replicas);
-            load.autoscaler
-                .look(replicas.map(|id| gateways.open(*id)), gateways.held(name));
+            load.autoscaler.sample(
+                replicas.map(|id| gateways.open_requests(*id)),
+                gateways.queued_requests(name),
+            );
         }
     }
 
-    pub(crate) fn minutes_of(&self, name: &ServiceName) -> Vec<berth_api::views::ServiceMinute> {
+    pub(crate) fn minute_stats(&self, name: &ServiceName) -> Vec<berth_api::views::ServiceMinute> {
         let load = self.services.loads.get(name);
         load.map_or_else(Vec::new, |load| load.by_minute.before(self.now_ms / 60_000))
     }
 
-    fn set_replicas(&mut self, job: JobId, wanted: u32, because: String) {
-        let order = ServiceOrder::SetReplicas {
+    fn set_replicas(&mut self, job: JobId, replicas: u32, reason: String) {
+        let order = ServiceCommand::SetReplicas {
             job,
-            wanted,
-            because,
+            desired: replicas,
+            reason,
         };
         self.proposals.push(Command::Serve(order), None);
     }
 
     pub(super) fn scale_services(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
-        // A fit takes some milliseconds, so services do not all have their turn at once.
-        let mut turns = 32;
-        for name in state.served.keys() {
+        // Fitting a forecast takes milliseconds, so each call handles a limited number of services.
+        let mut budget = 32;
+        for name in state.services.keys() {
             let load = self.services.loads.get(name);
-            if load.is_some_and(|load| load.tick == now_ms / TICK_MS) || turns == 0 {
+            if load.is_some_and(|load| load.tick == now_ms / TICK_MS) || budget == 0 {
                 continue;
             }
-            turns -= 1;
+            budget -= 1;
             let mut load = (self.services.loads.remove(name))
-                .unwrap_or_else(|| Load::new(state, name, now_ms));
+                .unwrap_or_else(|| ServiceLoad::new(state, name, now_ms));
             let tick = std::mem::replace(&mut load.tick, now_ms / TICK_MS);
             if tick != load.tick
                 && self
                     .services
                     .gateways
-                    .count_since(self.clock.steady_ms.saturating_sub(TICK_MS))
+                    .any_reported_since(self.clock.steady_ms.saturating_sub(TICK_MS))
             {
                 self.end_tick(name, &mut load, tick);
             }
@@ -283,86 +304,90 @@ impl Leader<'_> {
         }
     }
 
-    fn end_tick(&mut self, name: &ServiceName, load: &mut Load, tick: u64) {
-        let versions = self.state.versions(name);
+    fn end_tick(&mut self, name: &ServiceName, load: &mut ServiceLoad, tick: u64) {
+        let versions = self.state.service_versions(name);
         let Some((job, service, spec)) = self
             .state
             .scaled_version(name)
-            .and_then(|(job, own)| Some((job, own, job.spec.service.as_ref()?)))
+            .and_then(|(job, service)| Some((job, service, job.spec.service.as_ref()?)))
         else {
             return;
         };
         load.counts.push_front((0, 0));
-        load.counts.truncate(HOUR);
-        let start_ms = versions.iter().rev().find_map(|(_, own)| own.start_ms);
+        load.counts.truncate(TRAFFIC_WINDOW_TICKS);
+        let start_ms = versions
+            .iter()
+            .rev()
+            .find_map(|(_, service)| service.start_ms);
         // Replicas that are older than their service were adopted, and are as fast as before.
         let has_adopted = service.replicas.first().is_some_and(|id| *id < job.id);
         let has_new_target = load
-            .within_ms
+            .latency_target_ms
             .replace(spec.within_ms)
             .is_some_and(|ms| ms != spec.within_ms);
-        if service.is_proven()
-            && std::mem::replace(&mut load.measured_on, job.id) != job.id
+        if service.has_been_ready()
+            && std::mem::replace(&mut load.measured_version, job.id) != job.id
             && (!has_adopted || has_new_target)
         {
-            load.autoscaler.capacity.fade(KEPT);
+            load.autoscaler.capacity.decay(CAPACITY_FADE_FACTOR);
         }
         load.choose_weights(self.state, job, name);
         let (ready, [gpu_percent, gpu_milliwatts]) =
-            self.replicas_at_work(versions.iter().map(|(_, own)| *own));
+            self.serving_replica_stats(versions.iter().map(|(_, service)| *service));
         // While versions share the load, the measured capacity is that of neither, and no reason to scale down.
         let is_rolling = versions
             .iter()
             .any(|(_, older)| older.begun < service.begun);
-        let least = match is_rolling && !self.is_stalled(name) {
-            true => service.wanted,
+        let min_replicas = match is_rolling && !self.is_stalled(name) {
+            true => service.desired,
             // An old version may have released replicas below its minimum.
-            false => spec.min_replicas.min(service.wanted),
+            false => spec.min_replicas.min(service.desired),
         };
-        let facts = Facts {
-            range: (least.min(spec.max_replicas), spec.max_replicas),
-            within_s: spec.within_ms as f64 / 1_000.0,
-            budget: spec.budget(),
-            start_s: start_ms.unwrap_or(120_000).max(1_000) as f64 / 1_000.0,
+        let inputs = ServiceConditions {
+            replica_range: (min_replicas.min(spec.max_replicas), spec.max_replicas),
+            latency_target_s: spec.within_ms as f64 / 1_000.0,
+            miss_budget: spec.error_budget(),
+            startup_s: start_ms.unwrap_or(120_000).max(1_000) as f64 / 1_000.0,
             ready,
-            wanted: service.wanted,
+            desired: service.desired,
             max_concurrency: spec.max_concurrency,
             gpu_utilisation: gpu_percent.map(|percent| (percent / 100.0).min(1.0)),
             gpu_watts: gpu_milliwatts.map(|milliwatts| milliwatts / 1_000.0),
-            worth: f64::from(u8::from(self.jobs_wait_for_gpus())),
+            gpu_price: f64::from(u8::from(self.jobs_wait_for_gpus())),
         };
-        let review = load.autoscaler.review(tick, &facts);
+        let review = load.autoscaler.end_tick(tick, &inputs);
         let network = load.weights.as_ref().map(|(_, network)| network);
-        let (decision, terms) = (load.autoscaler.decide(&review, network), review.terms);
+        let (decision, params) = (load.autoscaler.decide(&review, network), review.params);
         let counts = (review.requests, review.missed);
-        load.end_tick(tick, counts, ready, (decision, terms, review.measure));
-        // The first replica has yet to show that it works.
-        if decision.replicas != service.wanted
-            && (start_ms.is_some() || decision.replicas > service.wanted)
+        load.end_tick(tick, counts, ready, (decision, params, review.capacity));
+        // Do not scale down before the first replica has become ready.
+        if decision.replicas != service.desired
+            && (start_ms.is_some() || decision.replicas > service.desired)
         {
             self.set_replicas(
                 job.id,
                 decision.replicas,
-                explain::because(&decision, &terms),
+                explain::scaling_reason(&decision, &params),
             );
         }
-        if (tick + job.id.0).is_multiple_of(NOTE_EVERY) {
+        if (tick + job.id.0).is_multiple_of(PERSIST_EVERY_TICKS) {
             self.proposals
-                .push(Command::RecordNotes(load.notes(name)), None);
+                .push(Command::RecordNotes(load.export_state(name)), None);
         }
     }
 
-    /// The replicas that get requests, and the mean utilisation (percent) and power (milliwatts) of their GPUs.
-    fn replicas_at_work<'s>(
+    /// Returns the number of replicas that receive requests, and the mean utilisation (percent) and power (milliwatts) of their GPUs.
+    fn serving_replica_stats<'s>(
         &self,
-        versions: impl Iterator<Item = &'s ServiceProgress>,
+        versions: impl Iterator<Item = &'s ServiceStatus>,
     ) -> (u32, [Option<f64>; 2]) {
         let replicas = versions.flat_map(|service| self.state.replicas_of(service));
-        let ready = Vec::from_iter(replicas.filter(|replica| replica.serves()));
-        let tasks = (ready.iter().flat_map(|replica| &replica.attempt)).flat_map(|own| &own.tasks);
+        let ready = Vec::from_iter(replicas.filter(|replica| replica.is_serving()));
+        let tasks =
+            (ready.iter().flat_map(|replica| &replica.attempt)).flat_map(|attempt| &attempt.tasks);
         let digests = Vec::from_iter(tasks.map(|task| &task.placement).flat_map(|placement| {
-            let of_node = self.agents.telemetry().get(&placement.node).into_iter();
-            (of_node.flat_map(|all| all.iter()))
+            let telemetry = self.agents.telemetry().get(&placement.node).into_iter();
+            (telemetry.flat_map(|digests| digests.iter()))
                 .filter(|digest| placement.gpus.iter().any(|share| share.gpu == digest.gpu))
         }));
         let mean = |reading: fn(&GpuDigest) -> Option<u64>| {
@@ -372,7 +397,7 @@ impl Leader<'_> {
         };
         let outcomes = &self.services.outcomes;
         let ejected = ready.iter().filter(|job| outcomes.is_failing(job)).count();
-        // Gateways eject none while all fail.
+        // Gateways eject no replica while all of them are failing.
         let working = if ejected < ready.len() {
             ready.len() - ejected
         } else {
@@ -385,7 +410,7 @@ impl Leader<'_> {
     }
 
     fn jobs_wait_for_gpus(&self) -> bool {
-        let waiting = self.state.pending.iter().take(MOST_WAITING);
+        let waiting = self.state.pending.iter().take(MAX_PENDING_SCANNED);
         let mut waiting = waiting.filter_map(|key| self.state.job(key.job));
         waiting.any(|job| job.replica.is_none() && job.spec.min_milligpu() > 0)
     }

@@ -1,83 +1,90 @@
-//! How the requests of each replica have ended, as gateways report it.
+//! Request successes and failures per service replica, as reported by gateways.
 
 use std::collections::BTreeMap;
 
 use berth_state::{Job, State};
-use berth_types::gateway::Endpoint;
+use berth_types::gateway::ReplicaEndpoint;
 use berth_types::{Epoch, JobId};
 
-/// Of one attempt of a replica. Times are by the master's steady clock.
+/// Request statistics for one attempt of a replica. Times are on the master's steady clock.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outcome {
-    /// When a gateway first named it.
-    pub(super) known_ms: u64,
-    /// When it last had a request.
-    pub(super) used_ms: u64,
+pub(super) struct RequestOutcomes {
+    /// When a gateway first reported the replica.
+    pub(super) first_seen_ms: u64,
+    pub(super) last_used_ms: u64,
     pub(super) succeeded: u64,
     pub(super) failed: u64,
-    /// Failures since its last success, and the ejections that a gateway reported with the last of them.
-    pub(super) streak: u64,
+    /// Failures since the last success. `ejections` is the count that a gateway reported with the latest of them.
+    pub(super) failure_streak: u64,
     pub(super) ejections: u32,
-    /// Since when it is ejected: the successes and failures that the other replicas of its service had by then.
-    pub(super) others_before: Option<(u64, u64)>,
-    /// Its liveness probe has failed while it had requests in flight: since when, and why.
-    pub(super) dying: Option<(u64, String)>,
+    /// Successes and failures of the service's other replicas at the time this one was ejected.
+    pub(super) others_at_ejection: Option<(u64, u64)>,
+    /// Start time and reason of a liveness probe failure that occurred with requests in flight.
+    pub(super) liveness_failure: Option<(u64, String)>,
 }
 
 #[derive(Default)]
-pub(super) struct Outcomes(pub(super) BTreeMap<(JobId, Epoch), Outcome>);
+pub(super) struct OutcomesByReplica(pub(super) BTreeMap<(JobId, Epoch), RequestOutcomes>);
 
-impl Outcomes {
-    pub(super) fn entry(&mut self, job: &Job, now_ms: u64) -> &mut Outcome {
+impl OutcomesByReplica {
+    pub(super) fn entry(&mut self, job: &Job, now_ms: u64) -> &mut RequestOutcomes {
         self.0
             .entry((job.id, job.epoch))
-            .or_insert_with(|| Outcome {
-                known_ms: now_ms,
-                used_ms: now_ms,
-                ..Outcome::default()
+            .or_insert_with(|| RequestOutcomes {
+                first_seen_ms: now_ms,
+                last_used_ms: now_ms,
+                ..RequestOutcomes::default()
             })
     }
 
-    pub(super) fn of(&self, job: &Job) -> Option<&Outcome> {
+    pub(super) fn for_job(&self, job: &Job) -> Option<&RequestOutcomes> {
         self.0.get(&(job.id, job.epoch))
     }
 
-    pub(super) fn hear(&mut self, state: &State, holds: &[Endpoint], now_ms: u64) {
-        for held in holds {
-            let Some(job) = state.job(held.job).filter(|job| job.epoch == held.epoch) else {
+    pub(super) fn record_report(
+        &mut self,
+        state: &State,
+        endpoints: &[ReplicaEndpoint],
+        now_ms: u64,
+    ) {
+        for endpoint in endpoints {
+            let Some(job) = state
+                .job(endpoint.job)
+                .filter(|job| job.epoch == endpoint.epoch)
+            else {
                 continue;
             };
             let outcome = self.entry(job, now_ms);
-            if held.open > 0 || held.succeeded > 0 || held.failed > 0 {
-                outcome.used_ms = now_ms;
+            if endpoint.open > 0 || endpoint.succeeded > 0 || endpoint.failed > 0 {
+                outcome.last_used_ms = now_ms;
             }
-            outcome.succeeded += u64::from(held.succeeded);
-            outcome.failed += u64::from(held.failed);
-            if held.succeeded > 0 {
-                (outcome.streak, outcome.ejections) = (0, held.ejections);
+            outcome.succeeded += u64::from(endpoint.succeeded);
+            outcome.failed += u64::from(endpoint.failed);
+            if endpoint.succeeded > 0 {
+                (outcome.failure_streak, outcome.ejections) = (0, endpoint.ejections);
             }
-            if held.failed > 0 {
-                outcome.streak += u64::from(held.failed);
-                outcome.ejections = held.ejections;
+            if endpoint.failed > 0 {
+                outcome.failure_streak += u64::from(endpoint.failed);
+                outcome.ejections = endpoint.ejections;
             }
         }
     }
 
-    /// True if a gateway has ejected it, and it has answered nothing since.
+    /// True if a gateway has ejected the replica, and no request has succeeded since.
     pub(super) fn is_failing(&self, job: &Job) -> bool {
-        self.of(job).is_some_and(Outcome::is_failing)
+        self.for_job(job).is_some_and(RequestOutcomes::is_failing)
     }
 
-    /// A text for each replica that is failing.
+    /// Describes each failing replica.
     pub(super) fn failures(&self) -> BTreeMap<JobId, String> {
         let failing = self.0.iter().filter(|(_, outcome)| outcome.is_failing());
         (failing.map(|((job, _), outcome)| (*job, outcome.describe()))).collect()
     }
 }
 
-impl Outcome {
+impl RequestOutcomes {
     pub(super) fn is_failing(&self) -> bool {
-        self.ejections > 0 && self.streak > 0
+        self.ejections > 0 && self.failure_streak > 0
     }
 
     pub(super) fn describe(&self) -> String {
@@ -85,7 +92,7 @@ impl Outcome {
             "it has failed {} of its {} requests, the last {} in a row",
             self.failed,
             self.failed + self.succeeded,
-            self.streak
+            self.failure_streak
         )
     }
 }

@@ -1,10 +1,10 @@
 //! Replicas never end by themselves, so they are moved off nodes before a reservation begins.
 
-use berth_state::command::{Command, ServiceOrder};
+use berth_state::command::{Command, ServiceCommand};
 use berth_state::{Job, State};
 
 /// Starts a replica's successor when a reservation of its nodes is near, and cancels the replica when that begins.
-pub(super) fn vacate(state: &State, replica: &Job, now_ms: u64) -> Option<Command> {
+pub(super) fn vacate_reserved_nodes(state: &State, replica: &Job, now_ms: u64) -> Option<Command> {
     if !state.has_guarantees() || replica.is_being_cancelled() {
         return None;
     }
@@ -14,20 +14,20 @@ pub(super) fn vacate(state: &State, replica: &Job, now_ms: u64) -> Option<Comman
             .iter()
             .filter_map(|task| state.nodes.get(&task.placement.node))
     };
-    let first = state
-        .windows
+    let earliest = state
+        .node_reservations
         .values()
-        .filter(|window| {
-            state.bars(window, &replica.spec, now_ms)
-                && nodes().any(|node| window.covers(node.name()))
+        .filter(|reservation| {
+            state.is_excluded_by(reservation, &replica.spec, now_ms)
+                && nodes().any(|node| reservation.covers(node.name()))
         })
-        .min_by_key(|window| window.from_ms)?;
-    if first.is_open(now_ms) {
+        .min_by_key(|reservation| reservation.from_ms)?;
+    if earliest.is_active(now_ms) {
         return Some(Command::CancelJob {
             job: replica.id,
-            user: format!("reservation {}", first.name),
+            user: format!("reservation {}", earliest.name),
         });
     }
     (!replica.replica.as_ref()?.is_outdated)
-        .then_some(Command::Serve(ServiceOrder::Replace(replica.id)))
+        .then_some(Command::Serve(ServiceCommand::Replace(replica.id)))
 }

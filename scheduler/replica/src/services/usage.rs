@@ -1,25 +1,24 @@
-//! Requests and tokens by API key, on their way from gateways into the log.
+//! Buffers the gateways' request and token counts per API key, and writes them to the log.
 
 use std::collections::BTreeMap;
 
-use berth_state::command::{Command, REQUESTS_SINCE, ServiceOrder};
+use berth_state::command::{Command, REQUESTS_SINCE, ServiceCommand};
 use berth_types::ServiceName;
 use berth_types::gateway::{KeyUsage, TokenCounts};
 
 use crate::leader::Leader;
 
-/// What a leader that dies can lose.
+/// Bounds how much usage is lost when the leader dies.
 const RECORD_EVERY_MS: u64 = 5_000;
-/// Rows of one command.
-const MOST_ROWS: usize = 1_000;
+const MAX_ROWS_PER_COMMAND: usize = 1_000;
 
 #[derive(Default)]
-pub(super) struct Unrecorded {
+pub(super) struct KeyUsageBuffer {
     rows: BTreeMap<(ServiceName, String), TokenCounts>,
     recorded_ms: u64,
 }
 
-impl Unrecorded {
+impl KeyUsageBuffer {
     pub(super) fn add(&mut self, usage: &[KeyUsage]) {
         for row in usage {
             let sum = self.rows.entry((row.service.clone(), row.key.clone()));
@@ -43,8 +42,8 @@ impl Leader<'_> {
             key,
             tokens,
         }));
-        for rows in rows.chunks(MOST_ROWS) {
-            let order = ServiceOrder::RecordKeyUsage(rows.to_vec());
+        for rows in rows.chunks(MAX_ROWS_PER_COMMAND) {
+            let order = ServiceCommand::RecordKeyUsage(rows.to_vec());
             self.proposals.push(Command::Serve(order), None);
         }
     }

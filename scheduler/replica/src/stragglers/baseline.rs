@@ -1,25 +1,24 @@
-//! What is usual: among ranks, and over time.
+//! Robust baselines for step costs, across ranks and over time.
 
 use std::collections::VecDeque;
 
-use super::Need;
+use super::StepCost;
 
-/// Looks remembered.
-const RECENT: usize = 64;
-/// Half of all draws of a normal distribution are nearer to its mean than this part of its deviation.
-const HALF: f64 = 0.6745;
-/// The same for nine in ten.
-const NINE_TENTHS: f64 = 1.645;
+const WINDOW_LEN: usize = 64;
+/// Half of a normal distribution lies within this many standard deviations of its mean.
+const Z_50: f64 = 0.6745;
+/// 90 % of a normal distribution lies within this many standard deviations of its mean.
+const Z_90: f64 = 1.645;
 
 /// The newest values of a series.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Recent {
+pub(super) struct RecentValues {
     values: VecDeque<f64>,
 }
 
-impl Recent {
+impl RecentValues {
     pub(super) fn push(&mut self, value: f64) {
-        if self.values.len() >= RECENT {
+        if self.values.len() >= WINDOW_LEN {
             self.values.pop_front();
         }
         self.values.push_back(value);
@@ -29,73 +28,74 @@ impl Recent {
         self.values.len()
     }
 
-    /// 0 if there are none.
+    /// Returns 0 if empty.
     pub(super) fn median(&self) -> f64 {
         median(self.values.iter().copied().collect())
     }
 }
 
-/// What a step took all ranks in better times.
+/// A job's recent step costs while it was not slow.
 #[derive(Clone, Debug, Default)]
-pub(super) struct UsualPace {
-    compute: Recent,
-    input: Recent,
-    network: Recent,
-    samples: Recent,
-    changes: Recent,
+pub(super) struct StepBaseline {
+    compute: RecentValues,
+    input: RecentValues,
+    network: RecentValues,
+    samples: RecentValues,
+    changes: RecentValues,
 }
 
-impl UsualPace {
-    /// Adds a look, and how much it differed from what was usual.
-    pub(super) fn push(&mut self, need: &Need, change: f64) {
-        self.compute.push(need.compute);
-        self.input.push(need.input);
-        self.network.push(need.network);
-        self.samples.push(need.samples);
+impl StepBaseline {
+    /// Adds an observation and its relative deviation from the baseline.
+    pub(super) fn push(&mut self, cost: &StepCost, change: f64) {
+        self.compute.push(cost.compute);
+        self.input.push(cost.input);
+        self.network.push(cost.network);
+        self.samples.push(cost.samples);
         self.changes.push(change.abs());
     }
 
-    pub(super) fn looks(&self) -> usize {
+    pub(super) fn observations(&self) -> usize {
         self.changes.len()
     }
 
-    /// How much looks differ: a standard deviation.
+    /// The standard deviation of the observations, relative to the baseline.
     pub(super) fn noise(&self) -> f64 {
-        self.changes.median() / HALF
+        self.changes.median() / Z_50
     }
 
-    /// What a step with so many samples would have taken.
-    pub(super) fn need_for(&self, samples: f64) -> Need {
+    /// The baseline cost of a step with `samples` samples.
+    pub(super) fn cost_for(&self, samples: f64) -> StepCost {
         let before = self.samples.median();
-        let more = match before > 0.0 && samples > 0.0 {
+        let scale = match before > 0.0 && samples > 0.0 {
             true => samples / before,
             false => 1.0,
         };
-        Need {
-            compute: self.compute.median() * more,
-            input: self.input.median() * more,
+        StepCost {
+            compute: self.compute.median() * scale,
+            input: self.input.median() * scale,
             network: self.network.median(),
             samples,
         }
     }
 }
 
-/// 0 if there are none.
+/// Returns 0 if empty.
 pub(super) fn median(values: Vec<f64>) -> f64 {
     nth(values, |last| last / 2)
 }
 
-/// What all but the slower ones have: a location that holds while fewer than two thirds are slow, because ranks are slowed
-/// down but never sped up. 0 if there are none.
+/// The 1/3 quantile, or 0 if empty. Ranks are slowed down but never sped up, so it is robust while fewer than two
+/// thirds are slow.
 pub(super) fn lower_third(values: Vec<f64>) -> f64 {
     nth(values, |last| last / 3)
 }
 
-/// The deviation of single looks, from differences between two. Long tails count: nine in ten must fit in, too.
+/// Estimates the standard deviation from absolute differences between consecutive observations. Uses the 90th
+/// percentile as well as the median, to allow for long tails.
 pub(super) fn deviation(differences: Vec<f64>) -> f64 {
-    let most = nth(differences.clone(), |last| last * 9 / 10) / NINE_TENTHS;
-    // The difference of two draws deviates by the root of two more than one does.
-    most.max(median(differences) / HALF) / std::f64::consts::SQRT_2
+    let tail_estimate = nth(differences.clone(), |last| last * 9 / 10) / Z_90;
+    // The difference of two draws has sqrt(2) times the standard deviation of one.
+    tail_estimate.max(median(differences) / Z_50) / std::f64::consts::SQRT_2
 }
 
 fn nth(mut values: Vec<f64>, index: impl Fn(usize) -> usize) -> f64 {
@@ -110,7 +110,7 @@ mod tests {
     use super::{lower_third, median};
 
     #[test]
-    fn the_lower_third_does_not_care_how_slow_the_slow_ones_are() {
+    fn lower_third_ignores_how_slow_the_stragglers_are() {
         assert_eq!(lower_third(vec![9.0, 1.0]), 1.0);
         assert_eq!(lower_third(vec![1.0, 9.0, 1.1, 1.2]), 1.1);
         assert_eq!(lower_third(vec![1.0, 9.0, 9.0, 1.2, 9.0]), 1.2);

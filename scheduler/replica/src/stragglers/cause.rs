@@ -1,129 +1,149 @@
-//! What takes so long.
+//! Attributes a slowdown to its cause.
 
 use std::fmt;
 
 use berth_types::HostLoad;
 
-use super::Need;
+use super::StepCost;
 
 /// Why a rank, or a whole job, is slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
-    /// Its processor: low clocks, throttling, others that compute there.
+pub enum SlowdownCause {
+    /// A slow processor: low clocks, throttling, or competing work.
     Compute,
-    /// Its input comes late.
+    /// Slow input loading.
     Input,
-    /// Its way to the other ranks.
+    /// Slow communication with the other ranks.
     Network,
-    /// Its host gives it less: CPU time stolen by the hypervisor, others that compute there, memory pressure, swap.
+    /// Host contention: CPU steal, competing processes, memory pressure or swap.
     Host,
-    /// It has more to work on than the others.
+    /// More samples than the other ranks.
     Data,
 }
 
-impl Cause {
-    /// Every cause.
-    pub const ALL: [Cause; 5] = [
-        Cause::Compute,
-        Cause::Input,
-        Cause::Network,
-        Cause::Host,
-        Cause::Data,
+impl SlowdownCause {
+    pub const ALL: [SlowdownCause; 5] = [
+        SlowdownCause::Compute,
+        SlowdownCause::Input,
+        SlowdownCause::Network,
+        SlowdownCause::Host,
+        SlowdownCause::Data,
     ];
 
-    /// True if it is of the node that the rank runs on.
-    pub fn is_of_node(self) -> bool {
-        self != Cause::Data
+    pub fn is_node_related(self) -> bool {
+        self != SlowdownCause::Data
     }
 
-    /// One word, for scripts. Stable.
+    /// A stable one-word name, for scripts.
     pub fn as_str(self) -> &'static str {
         match self {
-            Cause::Compute => "compute",
-            Cause::Input => "input",
-            Cause::Network => "network",
-            Cause::Host => "host",
-            Cause::Data => "data",
+            SlowdownCause::Compute => "compute",
+            SlowdownCause::Input => "input",
+            SlowdownCause::Network => "network",
+            SlowdownCause::Host => "host",
+            SlowdownCause::Data => "data",
         }
     }
 }
 
-impl fmt::Display for Cause {
+impl fmt::Display for SlowdownCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
 }
 
-/// A host that takes this much more from its tasks than the others' hosts is to blame, in thousandths of the time.
-const HOST: f64 = 80.0;
+/// A host is blamed if its contention exceeds that of the others by this much, in thousandths of the time.
+const HOST_CONTENTION_THRESHOLD: f64 = 80.0;
 
-/// What a host takes from its tasks. Waiting for a CPU counts half: a host's own tasks wait for each other, too.
-pub(super) fn taken(host: &HostLoad) -> u16 {
+/// The time that tasks lose to their host, in thousandths. CPU wait counts half, since a host's own tasks also wait for
+/// each other.
+pub(super) fn host_contention(host: &HostLoad) -> u16 {
     host.steal.max(host.memory).max(host.cpu / 2)
 }
 
-/// Why `slow` needs more than `usual`, when its host takes `host` thousandths more than the others' hosts do.
-pub(super) fn attribute(slow: &Need, usual: &Need, host: f64) -> Cause {
-    let more = |slow: f64, usual: f64| slow - usual;
-    let compute = more(slow.compute, usual.compute);
-    let input = more(slow.input, usual.input);
-    let network = more(slow.network, usual.network);
+/// Explains why `slow` takes longer than `baseline`. `contention` is the host's excess over the other hosts, in
+/// thousandths.
+pub(super) fn attribute_cause(
+    slow: &StepCost,
+    baseline: &StepCost,
+    contention: f64,
+) -> SlowdownCause {
+    let excess = |slow: f64, baseline: f64| slow - baseline;
+    let compute = excess(slow.compute, baseline.compute);
+    let input = excess(slow.input, baseline.input);
+    let network = excess(slow.network, baseline.network);
     if network >= compute && network >= input {
-        return Cause::Network;
+        return SlowdownCause::Network;
     }
-    if host >= HOST {
-        return Cause::Host;
+    if contention >= HOST_CONTENTION_THRESHOLD {
+        return SlowdownCause::Host;
     }
     if input >= compute {
-        return Cause::Input;
+        return SlowdownCause::Input;
     }
-    // What its share of the samples explains is no fault of the processor.
-    let explained = match usual.samples > 0.0 {
-        true => usual.compute * more(slow.samples / usual.samples, 1.0),
+    // Compute time that extra samples explain is not the processor's fault.
+    let explained = match baseline.samples > 0.0 {
+        true => baseline.compute * excess(slow.samples / baseline.samples, 1.0),
         false => 0.0,
     };
     if explained >= compute / 2.0 {
-        Cause::Data
+        SlowdownCause::Data
     } else {
-        Cause::Compute
+        SlowdownCause::Compute
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Cause, HOST, Need, attribute};
+    use super::{HOST_CONTENTION_THRESHOLD, SlowdownCause, StepCost, attribute_cause};
 
     #[test]
-    fn the_part_that_grew_most_tells_unless_the_host_or_the_samples_explain_it() {
-        let usual = Need {
+    fn cause_is_the_largest_increase_unless_host_or_samples_explain_it() {
+        let baseline = StepCost {
             compute: 80.0,
             input: 5.0,
             network: 10.0,
             samples: 32.0,
         };
-        let with = |change: fn(&mut Need)| {
-            let mut slow = usual;
+        let with = |change: fn(&mut StepCost)| {
+            let mut slow = baseline;
             change(&mut slow);
             slow
         };
-        let rows = [
-            (with(|n| n.compute = 120.0), 0.0, Cause::Compute),
-            (with(|n| n.compute = 120.0), HOST, Cause::Host),
-            (with(|n| n.input = 50.0), 0.0, Cause::Input),
-            (with(|n| n.network = 70.0), HOST, Cause::Network),
+        let cases = [
             (
-                with(|n| (n.compute, n.samples) = (120.0, 48.0)),
+                with(|cost| cost.compute = 120.0),
                 0.0,
-                Cause::Data,
+                SlowdownCause::Compute,
             ),
             (
-                with(|n| (n.compute, n.samples) = (120.0, 34.0)),
+                with(|cost| cost.compute = 120.0),
+                HOST_CONTENTION_THRESHOLD,
+                SlowdownCause::Host,
+            ),
+            (with(|cost| cost.input = 50.0), 0.0, SlowdownCause::Input),
+            (
+                with(|cost| cost.network = 70.0),
+                HOST_CONTENTION_THRESHOLD,
+                SlowdownCause::Network,
+            ),
+            (
+                with(|cost| (cost.compute, cost.samples) = (120.0, 48.0)),
                 0.0,
-                Cause::Compute,
+                SlowdownCause::Data,
+            ),
+            (
+                with(|cost| (cost.compute, cost.samples) = (120.0, 34.0)),
+                0.0,
+                SlowdownCause::Compute,
             ),
         ];
-        for (slow, host, cause) in rows {
-            assert_eq!(attribute(&slow, &usual, host), cause, "{slow:?} {host}");
+        for (slow, contention, cause) in cases {
+            assert_eq!(
+                attribute_cause(&slow, &baseline, contention),
+                cause,
+                "{slow:?} {contention}"
+            );
         }
     }
 }

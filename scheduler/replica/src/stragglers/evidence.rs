@@ -1,106 +1,101 @@
-//! Whether a rank, or a whole job, is slow, with the evidence since there was any.
+//! Accumulates the evidence that a rank, or a whole job, is slow.
 
-use super::cause::attribute;
-use super::cusum::{Rise, Thresholds};
-use super::{Cause, Need};
+use super::cause::attribute_cause;
+use super::cusum::{CusumTest, SlowdownThresholds};
+use super::{SlowdownCause, StepCost};
 
-/// How fast what is held against somebody follows what is seen: the first looks are few, and troubles change.
-const FOLLOWS: f64 = 0.2;
+/// The smoothing factor for a detected slowdown's costs, which start from few observations and change over time.
+const SMOOTHING: f64 = 0.2;
 
-/// Something slow.
+/// A straggler, or a slowdown of the whole job.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Slow {
-    /// The rank; the whole job if `None`.
+pub struct DetectedSlowdown {
+    /// `None` if the whole job is slow.
     pub rank: Option<usize>,
-    /// Why.
-    pub cause: Cause,
-    /// What a step takes it now.
-    pub need: Need,
-    /// What a step takes the other ranks; what it took before, if it is the whole job.
-    pub usual: Need,
+    pub cause: SlowdownCause,
+    /// The current step cost.
+    pub cost: StepCost,
+    /// The other ranks' step cost or, for a whole job, its earlier one.
+    pub baseline: StepCost,
 }
 
-/// What a look found new.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Change {
-    /// It is slow.
-    Slow(Slow),
-    /// It no longer is.
-    Over(Slow),
+pub enum SlowdownChange {
+    Began(DetectedSlowdown),
+    Ended(DetectedSlowdown),
 }
 
-/// What a look saw of somebody.
+/// One observation of a rank or a job.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sight {
-    pub(super) need: Need,
-    pub(super) usual: Need,
-    /// What its host takes from it beyond what others' hosts do, in thousandths.
-    pub(super) load: f64,
+pub(super) struct CostSample {
+    pub(super) cost: StepCost,
+    pub(super) baseline: StepCost,
+    /// The host's contention above that of the other hosts, in thousandths.
+    pub(super) contention: f64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Suspicion {
-    rise: Rise,
-    /// Looks since there was any evidence, and their sums.
-    looks: u32,
-    seen: Sight,
-    slow: Option<Slow>,
+pub(super) struct SlowdownEvidence {
+    test: CusumTest,
+    /// The number of observations in `sums`, counted since the first evidence.
+    observations: u32,
+    sums: CostSample,
+    slowdown: Option<DetectedSlowdown>,
 }
 
-impl Suspicion {
-    /// Takes a look. `rise` above the usual and the `noise` of such figures are parts of the usual.
-    pub(super) fn take(
+impl SlowdownEvidence {
+    /// Adds an observation. `rise` and `noise` are fractions of the baseline.
+    pub(super) fn update(
         &mut self,
         rank: Option<usize>,
-        seen: Sight,
+        sample: CostSample,
         (rise, noise): (f64, f64),
-        thresholds: &Thresholds,
-    ) -> Option<Change> {
-        let change = self.rise.take(rise, noise, thresholds);
-        if !self.is_any() {
-            (self.looks, self.seen) = (0, Sight::default());
-            return self.slow.take().map(Change::Over);
+        thresholds: &SlowdownThresholds,
+    ) -> Option<SlowdownChange> {
+        let change = self.test.update(rise, noise, thresholds);
+        if !self.is_suspect() {
+            (self.observations, self.sums) = (0, CostSample::default());
+            return self.slowdown.take().map(SlowdownChange::Ended);
         }
         let add = |a: f64, b: f64| a + b;
-        self.looks += 1;
-        self.seen = Sight {
-            need: self.seen.need.with(&seen.need, add),
-            usual: self.seen.usual.with(&seen.usual, add),
-            load: self.seen.load + seen.load,
+        self.observations += 1;
+        self.sums = CostSample {
+            cost: self.sums.cost.zip_with(&sample.cost, add),
+            baseline: self.sums.baseline.zip_with(&sample.baseline, add),
+            contention: self.sums.contention + sample.contention,
         };
-        if let Some(slow) = &mut self.slow {
-            let follow = |old: f64, new: f64| old + FOLLOWS * (new - old);
-            slow.need = slow.need.with(&seen.need, follow);
-            slow.usual = slow.usual.with(&seen.usual, follow);
+        if let Some(slow) = &mut self.slowdown {
+            let smooth = |old: f64, new: f64| old + SMOOTHING * (new - old);
+            slow.cost = slow.cost.zip_with(&sample.cost, smooth);
+            slow.baseline = slow.baseline.zip_with(&sample.baseline, smooth);
         }
-        (change == Some(true)).then(|| Change::Slow(self.accuse(rank)))
+        (change == Some(true)).then(|| SlowdownChange::Began(self.confirm(rank)))
     }
 
-    fn accuse(&mut self, rank: Option<usize>) -> Slow {
-        let looks = f64::from(self.looks);
-        let mean = |sum: &Need| sum.with(sum, |sum, _| sum / looks);
-        let (need, usual) = (mean(&self.seen.need), mean(&self.seen.usual));
-        let cause = attribute(&need, &usual, self.seen.load / looks);
-        *self.slow.insert(Slow {
+    fn confirm(&mut self, rank: Option<usize>) -> DetectedSlowdown {
+        let observations = f64::from(self.observations);
+        let mean = |sum: &StepCost| sum.zip_with(sum, |sum, _| sum / observations);
+        let (cost, baseline) = (mean(&self.sums.cost), mean(&self.sums.baseline));
+        let cause = attribute_cause(&cost, &baseline, self.sums.contention / observations);
+        *self.slowdown.insert(DetectedSlowdown {
             rank,
             cause,
-            need,
-            usual,
+            cost,
+            baseline,
         })
     }
 
-    /// True while there is any evidence.
-    pub(super) fn is_any(&self) -> bool {
-        self.rise.is_suspect()
+    pub(super) fn is_suspect(&self) -> bool {
+        self.test.is_suspect()
     }
 
-    /// Looks since there was any evidence.
-    pub(super) fn looks(&self) -> u32 {
-        self.looks
+    /// The number of observations since the first evidence.
+    pub(super) fn observations(&self) -> u32 {
+        self.observations
     }
 
-    /// What is held against it, once that is enough.
-    pub(super) fn slow(&self) -> Option<&Slow> {
-        self.slow.as_ref()
+    /// The slowdown, once the evidence has raised the alarm.
+    pub(super) fn slowdown(&self) -> Option<&DetectedSlowdown> {
+        self.slowdown.as_ref()
     }
 }

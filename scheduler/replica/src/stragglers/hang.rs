@@ -1,43 +1,43 @@
-//! Whether an attempt still makes steps.
+//! Detects attempts that have stopped making steps.
 
 use std::collections::BTreeMap;
 
 use berth_types::{Rank, TaskProgress};
 
-use super::baseline::Recent;
+use super::baseline::RecentValues;
 
-/// No step for so many times as long as one usually takes is a hang.
-const STEPS: f64 = 3.0;
-/// On top of that. Reports take up to a second, so a hang is told within 5 s.
+/// An attempt hangs after this many median step times without a step.
+const HANG_FACTOR: f64 = 3.0;
+/// Added to the timeout. Reports take up to a second, so a hang is reported within 5 s.
 const MARGIN_MS: u64 = 3_500;
-/// Advances seen before silence means anything.
-const KNOWN: usize = 3;
+/// Step times needed before a hang can be detected.
+const MIN_SAMPLES: usize = 3;
 
-/// The steps of an attempt, by the clock of whoever hears of them.
+/// Tracks an attempt's steps, by the receiver's clock.
 #[derive(Clone, Debug, Default)]
-pub struct Beat {
+pub struct HangDetector {
     step: u64,
-    /// When that was heard, or when the last pause ended since.
+    /// When `step` was reported, or when a later pause ended.
     at_ms: u64,
-    each_ms: Recent,
-    /// Longest time between two advances: what a job does now and then is no hang.
-    longest_ms: u64,
-    /// Ranks that do something else, and until when at most.
+    step_times_ms: RecentValues,
+    /// The longest time between two advances, so that a job's occasional long steps do not count as hangs.
+    longest_gap_ms: u64,
+    /// The deadline of each rank's announced pause.
     pauses: BTreeMap<Rank, u64>,
 }
 
-impl Beat {
-    /// An attempt whose steps should take so long, if that is known.
-    pub fn expecting(step_us: Option<u64>) -> Self {
-        let mut beat = Beat::default();
+impl HangDetector {
+    /// Seeds the detector with the expected step time, if it is known.
+    pub fn with_step_time(step_us: Option<u64>) -> Self {
+        let mut detector = HangDetector::default();
         if let Some(step_us) = step_us {
-            (0..KNOWN).for_each(|_| beat.each_ms.push(step_us as f64 / 1000.0));
+            (0..MIN_SAMPLES).for_each(|_| detector.step_times_ms.push(step_us as f64 / 1000.0));
         }
-        beat
+        detector
     }
 
-    /// A rank said how far it is. The furthest rank's step is the attempt's.
-    pub fn hear(&mut self, now_ms: u64, rank: Rank, progress: &TaskProgress) {
+    /// Records a rank's progress. The furthest rank's step counts as the attempt's.
+    pub fn on_progress(&mut self, now_ms: u64, rank: Rank, progress: &TaskProgress) {
         let paused = self.pauses.remove(&rank).is_some();
         if let Some(pause_ms) = progress.pause_ms {
             self.pauses.insert(rank, now_ms.saturating_add(pause_ms));
@@ -46,7 +46,7 @@ impl Beat {
         }
         if progress.step <= self.step {
             if self.at_ms == 0 {
-                // Its first word, before its first step: silence counts from here.
+                // Before the first step, the timeout counts from the first report.
                 self.at_ms = now_ms;
             }
             return;
@@ -54,8 +54,8 @@ impl Beat {
         if self.at_ms > 0 && !paused {
             let took_ms = now_ms.saturating_sub(self.at_ms);
             let steps = progress.step - self.step;
-            self.each_ms.push(took_ms as f64 / steps as f64);
-            self.longest_ms = self.longest_ms.max(took_ms);
+            self.step_times_ms.push(took_ms as f64 / steps as f64);
+            self.longest_gap_ms = self.longest_gap_ms.max(took_ms);
         }
         (self.step, self.at_ms) = (progress.step, now_ms);
     }
@@ -65,30 +65,30 @@ impl Beat {
         self.step
     }
 
-    /// The newest step, and when it was heard of.
-    pub fn last(&self) -> (u64, u64) {
+    /// The newest step, and when it was reported.
+    pub fn last_step(&self) -> (u64, u64) {
         (self.step, self.at_ms)
     }
 
-    /// What a step usually takes; 0 if that is not known.
+    /// The median step time; 0 if unknown.
     pub fn step_ms(&self) -> u64 {
-        self.each_ms.median() as u64
+        self.step_times_ms.median() as u64
     }
 
-    /// For how long there has been no step, if that is longer than can be.
-    pub fn hangs(&self, now_ms: u64) -> Option<u64> {
-        (now_ms >= self.hangs_from_ms()).then(|| now_ms - self.at_ms)
+    /// The time since the last step, if the attempt counts as hung.
+    pub fn hung_for_ms(&self, now_ms: u64) -> Option<u64> {
+        (now_ms >= self.deadline_ms()).then(|| now_ms - self.at_ms)
     }
 
-    /// From when on it hangs, unless it is heard of before.
-    pub(crate) fn hangs_from_ms(&self) -> u64 {
-        if self.each_ms.len() < KNOWN {
+    /// When the attempt counts as hung, unless it makes progress first.
+    pub(crate) fn deadline_ms(&self) -> u64 {
+        if self.step_times_ms.len() < MIN_SAMPLES {
             return u64::MAX;
         }
-        let usual_ms = (STEPS * self.each_ms.median()) as u64 + MARGIN_MS;
+        let timeout_ms = (HANG_FACTOR * self.step_times_ms.median()) as u64 + MARGIN_MS;
         let late_ms = self
             .at_ms
-            .saturating_add(usual_ms.max(2 * self.longest_ms) + 1);
+            .saturating_add(timeout_ms.max(2 * self.longest_gap_ms) + 1);
         self.pauses.values().copied().fold(late_ms, u64::max)
     }
 }
@@ -97,63 +97,67 @@ impl Beat {
 mod tests {
     use super::*;
 
-    fn at(step: u64) -> TaskProgress {
+    fn at_step(step: u64) -> TaskProgress {
         TaskProgress {
             step,
             ..TaskProgress::default()
         }
     }
 
-    fn beat(step_ms: u64) -> Beat {
-        let mut beat = Beat::default();
+    fn after_ten_steps(step_ms: u64) -> HangDetector {
+        let mut detector = HangDetector::default();
         for step in 1..=10 {
-            beat.hear(1_000 + step * step_ms, Rank(0), &at(step));
-            beat.hear(1_000 + step * step_ms + 5, Rank(1), &at(step));
+            detector.on_progress(1_000 + step * step_ms, Rank(0), &at_step(step));
+            detector.on_progress(1_000 + step * step_ms + 5, Rank(1), &at_step(step));
         }
-        beat
+        detector
     }
 
     #[test]
     fn silence_is_a_hang_after_three_steps_and_a_margin() {
-        let beat = beat(2_000);
-        assert_eq!(beat.step_ms(), 2_000);
+        let detector = after_ten_steps(2_000);
+        assert_eq!(detector.step_ms(), 2_000);
         let last_ms = 21_000;
-        assert_eq!(beat.hangs(last_ms + 9_500), None);
-        assert_eq!(beat.hangs(last_ms + 9_501), Some(9_501));
-        assert_eq!(Beat::default().hangs(1_000_000), None);
+        assert_eq!(detector.hung_for_ms(last_ms + 9_500), None);
+        assert_eq!(detector.hung_for_ms(last_ms + 9_501), Some(9_501));
+        assert_eq!(HangDetector::default().hung_for_ms(1_000_000), None);
     }
 
     #[test]
-    fn an_attempt_that_counts_from_0_does_not_hang_before_its_first_step() {
-        let mut beat = Beat::expecting(Some(100_000));
+    fn timeout_before_the_first_step_counts_from_the_first_report() {
+        let mut detector = HangDetector::with_step_time(Some(100_000));
         let first_ms = 1_000_000_000;
-        beat.hear(first_ms, Rank(0), &at(0));
-        assert_eq!(beat.hangs(first_ms + 3_800), None);
-        assert_eq!(beat.hangs(first_ms + 3_801), Some(3_801));
+        detector.on_progress(first_ms, Rank(0), &at_step(0));
+        assert_eq!(detector.hung_for_ms(first_ms + 3_800), None);
+        assert_eq!(detector.hung_for_ms(first_ms + 3_801), Some(3_801));
     }
 
     #[test]
-    fn a_rank_that_pauses_speaks_for_all_until_it_goes_on() {
-        let mut beat = beat(100);
+    fn pause_by_one_rank_suspends_detection() {
+        let mut detector = after_ten_steps(100);
         let pause = TaskProgress {
             pause_ms: Some(60_000),
-            ..at(10)
+            ..at_step(10)
         };
-        beat.hear(3_000, Rank(0), &pause);
-        // The others only repeat where they are.
-        beat.hear(3_100, Rank(1), &at(10));
-        assert_eq!(beat.hangs(50_000), None);
-        assert_eq!(beat.hangs(63_001), Some(61_001), "it paused for too long");
-        beat.hear(50_000, Rank(0), &at(10));
-        assert_eq!(beat.hangs(53_500), None);
-        assert_eq!(beat.hangs(54_500), Some(4_500));
+        detector.on_progress(3_000, Rank(0), &pause);
+        // The other ranks only repeat their last step.
+        detector.on_progress(3_100, Rank(1), &at_step(10));
+        assert_eq!(detector.hung_for_ms(50_000), None);
+        assert_eq!(
+            detector.hung_for_ms(63_001),
+            Some(61_001),
+            "it paused for too long"
+        );
+        detector.on_progress(50_000, Rank(0), &at_step(10));
+        assert_eq!(detector.hung_for_ms(53_500), None);
+        assert_eq!(detector.hung_for_ms(54_500), Some(4_500));
     }
 
     #[test]
-    fn what_a_job_does_now_and_then_is_no_hang() {
-        let mut beat = beat(100);
-        beat.hear(32_000, Rank(0), &at(11));
-        assert_eq!(beat.hangs(32_000 + 50_000), None);
-        assert_eq!(beat.hangs(32_000 + 61_000), Some(61_000));
+    fn occasional_long_steps_raise_the_timeout() {
+        let mut detector = after_ten_steps(100);
+        detector.on_progress(32_000, Rank(0), &at_step(11));
+        assert_eq!(detector.hung_for_ms(32_000 + 50_000), None);
+        assert_eq!(detector.hung_for_ms(32_000 + 61_000), Some(61_000));
     }
 }

@@ -1,88 +1,115 @@
-//! What is worth doing about something slow.
+//! Decides when a slowdown is worth mitigating, as a ski-rental problem.
 //!
-//! Waiting costs rent: the time that every step of the gang takes longer. A cure costs its price at once: the time that the
-//! gang does not get on. Nobody knows how long the trouble will last, so rent is paid until it has come to the price of the
-//! cheapest cure that helps, and then that cure is bought. This never costs more than twice what somebody would pay who
-//! knows the future (Karlin, Manasse, Rudolph and Sleator, "Competitive snoopy caching", Algorithmica 3, 1988).
+//! Waiting loses time on every step, while a mitigation costs a one-off pause. The slowdown's duration is unknown, so
+//! the gang waits until the lost time equals the cost of the cheapest useful mitigation, and then applies it. This
+//! costs at most twice the offline optimum (Karlin, Manasse, Rudolph and Sleator, "Competitive snoopy caching",
+//! Algorithmica 3, 1988).
 
-use super::{Cause, Slow};
+use super::{DetectedSlowdown, SlowdownCause};
 
-/// Something that can be done, from the cheapest on.
+/// A response to a slowdown, from the cheapest to the most expensive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cure {
-    /// Ranks get shares of each batch by their speed.
+pub enum Mitigation {
+    /// Split each batch among the ranks by their speed.
     Rebalance,
-    /// The gang goes on from its checkpoint, with the slow rank on another node.
+    /// Resume from the checkpoint, with the slow rank on another node.
     Move,
-    /// The gang goes on from its checkpoint, on other nodes altogether.
+    /// Resume from the checkpoint, with all ranks on other nodes.
     Restart,
 }
 
-impl Cure {
-    /// True if it can help with this.
-    pub fn helps(self, slow: &Slow) -> bool {
+impl Mitigation {
+    /// Whether this mitigation addresses the slowdown's cause.
+    pub fn helps(self, slow: &DetectedSlowdown) -> bool {
         match (self, slow.rank.is_some()) {
-            // The way to others does not get shorter with fewer samples.
-            (Cure::Rebalance, true) => slow.cause != Cause::Network,
-            // What it has to work on moves with it.
-            (Cure::Move, true) => slow.cause != Cause::Data,
-            // All ranks that compute longer at once have more to compute.
-            (Cure::Restart, false) => matches!(slow.cause, Cause::Network | Cause::Input),
-            (Cure::Rebalance | Cure::Move, false) | (Cure::Restart, true) => false,
+            // Fewer samples do not speed up communication.
+            (Mitigation::Rebalance, true) => slow.cause != SlowdownCause::Network,
+            // A rank's data moves with it.
+            (Mitigation::Move, true) => slow.cause != SlowdownCause::Data,
+            // If all ranks compute for longer at once, the work itself has grown.
+            (Mitigation::Restart, false) => {
+                matches!(slow.cause, SlowdownCause::Network | SlowdownCause::Input)
+            }
+            (Mitigation::Rebalance | Mitigation::Move, false) | (Mitigation::Restart, true) => {
+                false
+            }
         }
     }
 }
 
-/// A cure that can be had now.
+/// A mitigation that is available now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Offer {
-    /// Which.
-    pub cure: Cure,
-    /// Time that the gang does not get on for it.
-    pub price_ms: u64,
+pub struct MitigationOption {
+    pub mitigation: Mitigation,
+    /// The training time that the mitigation costs.
+    pub cost_ms: u64,
 }
 
-/// The cure to buy now that waiting has cost `rent_ms`, if it is time for one.
-pub fn choose(slow: &Slow, rent_ms: u64, offers: &[Offer]) -> Option<Offer> {
-    let helping = offers.iter().filter(|offer| offer.cure.helps(slow));
-    let cheapest = helping.min_by_key(|offer| (offer.price_ms, offer.cure));
-    cheapest.filter(|offer| offer.price_ms <= rent_ms).copied()
+/// The cheapest useful mitigation, once `lost_ms` has reached its cost.
+pub fn choose_mitigation(
+    slow: &DetectedSlowdown,
+    lost_ms: u64,
+    options: &[MitigationOption],
+) -> Option<MitigationOption> {
+    let applicable = options
+        .iter()
+        .filter(|option| option.mitigation.helps(slow));
+    let cheapest = applicable.min_by_key(|option| (option.cost_ms, option.mitigation));
+    cheapest.filter(|option| option.cost_ms <= lost_ms).copied()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Cause, Cure, Offer, Slow, choose};
-    use crate::stragglers::Need;
+    use super::{DetectedSlowdown, Mitigation, MitigationOption, SlowdownCause, choose_mitigation};
+    use crate::stragglers::StepCost;
 
     #[test]
-    fn rent_is_paid_until_it_has_come_to_the_price_of_what_helps() {
-        let slow = |rank, cause| Slow {
+    fn cheapest_useful_mitigation_is_chosen_at_break_even() {
+        let slow = |rank, cause| DetectedSlowdown {
             rank,
             cause,
-            need: Need::default(),
-            usual: Need::default(),
+            cost: StepCost::default(),
+            baseline: StepCost::default(),
         };
-        let offer = |cure, price_ms| Offer { cure, price_ms };
-        let offers = [
-            offer(Cure::Move, 900),
-            offer(Cure::Rebalance, 100),
-            offer(Cure::Restart, 900),
+        let option = |mitigation, cost_ms| MitigationOption {
+            mitigation,
+            cost_ms,
+        };
+        let options = [
+            option(Mitigation::Move, 900),
+            option(Mitigation::Rebalance, 100),
+            option(Mitigation::Restart, 900),
         ];
-        let rows = [
-            (Some(3), Cause::Compute, 99, None),
-            (Some(3), Cause::Compute, 100, Some(Cure::Rebalance)),
-            (Some(3), Cause::Network, 899, None),
-            (Some(3), Cause::Network, 900, Some(Cure::Move)),
-            (Some(3), Cause::Data, 5_000, Some(Cure::Rebalance)),
-            (None, Cause::Network, 5_000, Some(Cure::Restart)),
-            (None, Cause::Data, 5_000, None),
+        let cases = [
+            (Some(3), SlowdownCause::Compute, 99, None),
+            (
+                Some(3),
+                SlowdownCause::Compute,
+                100,
+                Some(Mitigation::Rebalance),
+            ),
+            (Some(3), SlowdownCause::Network, 899, None),
+            (Some(3), SlowdownCause::Network, 900, Some(Mitigation::Move)),
+            (
+                Some(3),
+                SlowdownCause::Data,
+                5_000,
+                Some(Mitigation::Rebalance),
+            ),
+            (
+                None,
+                SlowdownCause::Network,
+                5_000,
+                Some(Mitigation::Restart),
+            ),
+            (None, SlowdownCause::Data, 5_000, None),
         ];
-        for (rank, cause, rent_ms, cure) in rows {
-            let chosen = choose(&slow(rank, cause), rent_ms, &offers);
+        for (rank, cause, lost_ms, mitigation) in cases {
+            let chosen = choose_mitigation(&slow(rank, cause), lost_ms, &options);
             assert_eq!(
-                chosen.map(|offer| offer.cure),
-                cure,
-                "{rank:?} {cause} {rent_ms}"
+                chosen.map(|option| option.mitigation),
+                mitigation,
+                "{rank:?} {cause} {lost_ms}"
             );
         }
     }

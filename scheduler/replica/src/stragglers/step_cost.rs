@@ -1,109 +1,105 @@
-//! What steps take a rank by itself.
+//! The time that a rank itself spends on a step, excluding waits for other ranks.
 
 use berth_types::StepTimes;
 
 use super::baseline::{lower_third, median};
 
-/// What one step takes a rank by itself, in microseconds.
+/// A rank's own time per step, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Need {
-    /// Computing.
+pub struct StepCost {
     pub compute: f64,
-    /// Waiting for its input.
+    /// Time spent waiting for input.
     pub input: f64,
-    /// Moving data, without waiting for others.
+    /// Time spent communicating, excluding waits for other ranks.
     pub network: f64,
-    /// Samples that it works on.
+    /// Samples per step.
     pub samples: f64,
 }
 
-impl Need {
-    /// All of it.
+impl StepCost {
     pub fn total(&self) -> f64 {
-        self.own() + self.network
+        self.local() + self.network
     }
 
-    /// What its part of the batch takes.
-    pub(super) fn own(&self) -> f64 {
+    /// The time that depends on the rank's share of the batch.
+    pub(super) fn local(&self) -> f64 {
         self.compute + self.input
     }
 
-    /// With `batch` times as many samples.
-    pub(super) fn scaled(&self, batch: f64) -> Need {
-        Need {
-            compute: self.compute * batch,
-            input: self.input * batch,
+    /// The cost with `factor` times as many samples.
+    pub(super) fn scaled(&self, factor: f64) -> StepCost {
+        StepCost {
+            compute: self.compute * factor,
+            input: self.input * factor,
             network: self.network,
-            samples: self.samples * batch,
+            samples: self.samples * factor,
         }
     }
 
-    /// Part by part.
-    pub(super) fn with(&self, other: &Need, part: impl Fn(f64, f64) -> f64) -> Need {
-        Need {
-            compute: part(self.compute, other.compute),
-            input: part(self.input, other.input),
-            network: part(self.network, other.network),
-            samples: part(self.samples, other.samples),
+    /// Combines two costs field by field.
+    pub(super) fn zip_with(&self, other: &StepCost, combine: impl Fn(f64, f64) -> f64) -> StepCost {
+        StepCost {
+            compute: combine(self.compute, other.compute),
+            input: combine(self.input, other.input),
+            network: combine(self.network, other.network),
+            samples: combine(self.samples, other.samples),
         }
     }
 
-    /// What ranks that are not slow need, part by part.
-    pub(super) fn usual(needs: impl Iterator<Item = Need> + Clone) -> Need {
-        Need {
-            compute: lower_third(needs.clone().map(|need| need.compute).collect()),
-            input: lower_third(needs.clone().map(|need| need.input).collect()),
-            network: lower_third(needs.clone().map(|need| need.network).collect()),
-            samples: median(needs.map(|need| need.samples).collect()),
+    /// The typical cost among ranks that are not slow, field by field.
+    pub(super) fn baseline(costs: impl Iterator<Item = StepCost> + Clone) -> StepCost {
+        StepCost {
+            compute: lower_third(costs.clone().map(|cost| cost.compute).collect()),
+            input: lower_third(costs.clone().map(|cost| cost.input).collect()),
+            network: lower_third(costs.clone().map(|cost| cost.network).collect()),
+            samples: median(costs.map(|cost| cost.samples).collect()),
         }
     }
 }
 
-/// Steps of one rank between two looks.
+/// One rank's steps between two observations.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stride {
-    /// Number of the rank.
+pub(super) struct StepSpan {
     pub(super) rank: usize,
-    /// How many.
     pub(super) steps: f64,
-    /// What one of them took.
-    pub(super) need: Need,
-    /// The rest of its duration.
+    /// The mean cost per step.
+    pub(super) cost: StepCost,
+    /// The step duration that `cost` does not account for.
     rest: f64,
 }
 
-impl Stride {
-    /// From one report to the next; `None` if that has no new step.
+impl StepSpan {
+    /// The span between two reports; `None` if it has no steps.
     pub(super) fn between(
         rank: usize,
         (before, old): (u64, StepTimes),
         (step, new): (u64, StepTimes),
     ) -> Option<Self> {
         let steps = step.checked_sub(before).filter(|steps| *steps > 0)? as f64;
-        let each = |new: u64, old: u64| new.saturating_sub(old) as f64 / steps;
-        let need = Need {
-            compute: each(new.compute_us, old.compute_us),
-            input: each(new.input_us, old.input_us),
-            network: each(new.network_us, old.network_us),
-            samples: each(new.samples, old.samples),
+        let per_step = |new: u64, old: u64| new.saturating_sub(old) as f64 / steps;
+        let cost = StepCost {
+            compute: per_step(new.compute_us, old.compute_us),
+            input: per_step(new.input_us, old.input_us),
+            network: per_step(new.network_us, old.network_us),
+            samples: per_step(new.samples, old.samples),
         };
-        let rest = (each(new.total_us, old.total_us) - need.total()).max(0.0);
+        let rest = (per_step(new.total_us, old.total_us) - cost.total()).max(0.0);
         Some(Self {
             rank,
             steps,
-            need,
+            cost,
             rest,
         })
     }
 }
 
-/// Takes out of the network time what was waiting: whoever is ready earlier waits for the last one, and what of that is not
-/// in the rest of its step is in its network time.
-pub(super) fn without_waiting(strides: &mut [Stride]) {
-    let last = strides.iter().map(|stride| stride.need.own());
-    let last = last.fold(0.0, f64::max);
-    for Stride { need, rest, .. } in strides {
-        let waited = (last - need.own() - *rest).max(0.0);
-        need.network = (need.network - waited).max(0.0);
+/// Removes waiting from the network time. Each rank waits for the slowest, and any wait that `rest` does not cover was
+/// counted as network time.
+pub(super) fn subtract_waiting(spans: &mut [StepSpan]) {
+    let slowest = spans.iter().map(|span| span.cost.local());
+    let slowest = slowest.fold(0.0, f64::max);
+    for StepSpan { cost, rest, .. } in spans {
+        let waited = (slowest - cost.local() - *rest).max(0.0);
+        cost.network = (cost.network - waited).max(0.0);
     }
 }

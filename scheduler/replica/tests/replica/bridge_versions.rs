@@ -1,26 +1,26 @@
-//! The versions by which Kubernetes bridges ask for changes.
+//! Tests of the version cursor with which Kubernetes bridges poll for changes.
 
 use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_types::pods::{PodQuery, PodWork};
+use berth_types::pods::{PodQuery, PodSync};
 
-use crate::cluster::Cluster;
+use crate::cluster::ReplicaCluster;
 use crate::job_kinds;
 
-fn list_pods(cluster: &mut Cluster, changed_after: u64) -> PodWork {
+fn list_pods(cluster: &mut ReplicaCluster, changed_after: u64) -> PodSync {
     let query = PodQuery {
         changed_after,
         ..PodQuery::default()
     };
-    match cluster.ask(cluster.leader(), Request::ListPods(query)) {
+    match cluster.request(cluster.leader(), Request::ListPods(query)) {
         Response::Pods(work) => *work,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_bridge_misses_no_job_when_the_leader_begins_to_serve_twice_in_one_term() {
-    let mut cluster = Cluster::for_all_kinds();
+fn bridge_misses_no_job_when_leader_resets_within_a_term() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
     let leader = cluster.leader();
     let version = list_pods(&mut cluster, 0).version;
     let job = cluster.submit(leader, job_kinds::spec("pods"));
@@ -31,7 +31,7 @@ fn a_bridge_misses_no_job_when_the_leader_begins_to_serve_twice_in_one_term() {
         .push_back((leader, Input::WallClock { now_ms }));
     cluster.run(1_000);
     assert!(cluster.closed.contains_key(&1));
-    // Another bridge asks first.
+    // Another bridge polls first.
     list_pods(&mut cluster, 0);
     let changed = list_pods(&mut cluster, version).jobs;
     assert_eq!(Vec::from_iter(changed.iter().map(|job| job.id)), [job]);

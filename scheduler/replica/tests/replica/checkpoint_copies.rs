@@ -1,24 +1,25 @@
-//! Who is told to copy a checkpoint and to drop the copy, and whom a task's node asks for it.
+//! Tests of checkpoint replication: which nodes copy and drop a checkpoint, and where a task fetches it from.
 
 use berth_agent_protocol::{AgentReport, TaskEvent};
 use berth_api::Request;
 use berth_replica::Input;
 use berth_types::{
-    CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Drain, Epoch, JobId, NodeId,
+    CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord, Epoch, JobId,
+    NodeDrain, NodeId,
 };
 
-use crate::cluster::{Cluster, exit, gang, key, running};
+use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
 
-/// A job of one worker on one of four nodes, each with a connection of its own number.
-struct Saving {
-    cluster: Cluster,
+/// A one-worker job on one of four nodes. Each node's session id equals its number.
+struct CopyFixture {
+    cluster: ReplicaCluster,
     job: JobId,
-    on: u64,
+    job_node: u64,
 }
 
-impl Saving {
+impl CopyFixture {
     fn start(copies: u32) -> Self {
-        let mut cluster = Cluster::new(1);
+        let mut cluster = ReplicaCluster::new(1);
         for session in 1..=4 {
             cluster.connect(session, &format!("n{session}"), 7, Vec::new());
         }
@@ -26,20 +27,24 @@ impl Saving {
         spec.checkpoint.copies = Some(copies);
         let master = cluster.leader();
         let job = cluster.submit(master, spec);
-        let on = node_of(&mut cluster, job);
-        cluster.report(on, key(job, 1, 0), running());
-        let mut saving = Self { cluster, job, on };
-        (1..=4).for_each(|node| saving.keeps(node, Vec::new()));
-        saving.told();
-        saving
+        let job_node = node_of(&mut cluster, job);
+        cluster.report(job_node, task_key(job, 1, 0), running());
+        let mut fixture = Self {
+            cluster,
+            job,
+            job_node,
+        };
+        (1..=4).for_each(|node| fixture.report_copies(node, Vec::new()));
+        fixture.take_copy_orders();
+        fixture
     }
 
     fn report(&mut self, session: u64, event: TaskEvent) {
-        self.say(session, vec![event]);
+        self.send_events(session, vec![event]);
         self.cluster.run(600);
     }
 
-    fn say(&mut self, session: u64, events: Vec<TaskEvent>) {
+    fn send_events(&mut self, session: u64, events: Vec<TaskEvent>) {
         let report = AgentReport {
             full_inventory: false,
             events,
@@ -49,21 +54,21 @@ impl Saving {
         self.cluster.inputs.push_back((master, input));
     }
 
-    /// Time passes, and agents are in contact.
-    fn pass(&mut self, seconds: u32) {
+    /// Advances time while all agents send heartbeats.
+    fn advance(&mut self, seconds: u32) {
         for _ in 0..seconds {
-            (1..=4).for_each(|session| self.say(session, Vec::new()));
+            (1..=4).for_each(|session| self.send_events(session, Vec::new()));
             self.cluster.run(1_000);
         }
     }
 
-    fn keeps(&mut self, node: u64, copies: Vec<CheckpointKey>) {
+    fn report_copies(&mut self, node: u64, copies: Vec<CheckpointKey>) {
         let address = format!("n{node}:7601");
-        let store = CopyStore { address, copies };
+        let store = CheckpointCopyStore { address, copies };
         self.report(node, TaskEvent::CopyStore(store));
     }
 
-    fn saves(&mut self, step: u64) -> CheckpointKey {
+    fn write_checkpoint(&mut self, step: u64) -> CheckpointKey {
         let record = CheckpointRecord {
             epoch: Epoch(1),
             step,
@@ -72,141 +77,165 @@ impl Saving {
             manifest_sha256: "ab".repeat(32),
             save_ms: 5,
         };
-        let (job, on) = (self.job, self.on);
-        let saved = record.key(job);
+        let (job, job_node) = (self.job, self.job_node);
+        let checkpoint = record.key(job);
         self.report(
-            on,
+            job_node,
             TaskEvent::CheckpointVerified {
                 job,
                 record,
                 trains_on: false,
             },
         );
-        saved
+        checkpoint
     }
 
-    /// What nodes were told to copy since the last look.
-    fn told(&mut self) -> Vec<(u64, CopyOrder)> {
-        let told = (1..=4).flat_map(|node| {
-            let directives = self.cluster.told(node).into_iter();
+    /// Returns the copy orders sent since the last call, with their nodes.
+    fn take_copy_orders(&mut self) -> Vec<(u64, CheckpointCopyOrder)> {
+        let all_orders = (1..=4).flat_map(|node| {
+            let directives = self.cluster.take_directives(node).into_iter();
             let orders = directives.flat_map(|directive| directive.copy);
             orders.map(|order| (node, order)).collect::<Vec<_>>()
         });
-        told.collect()
+        all_orders.collect()
     }
 
     fn copied_to(&mut self) -> Vec<NodeId> {
-        let places = self.cluster.job(self.job).places;
-        places
+        let locations = self.cluster.job(self.job).checkpoint_locations;
+        locations
             .into_iter()
-            .flat_map(|place| place.copied_to)
+            .flat_map(|location| location.copied_to)
             .collect()
     }
 }
 
-fn node_of(cluster: &mut Cluster, job: JobId) -> u64 {
+fn node_of(cluster: &mut ReplicaCluster, job: JobId) -> u64 {
     let attempt = cluster.job(job).attempt.expect("it fits");
     attempt.tasks[0].placement.node.0.into()
 }
 
 #[test]
-fn nobody_copies_before_the_saver_can_be_asked() {
-    let mut saving = Saving::start(1);
-    let nowhere = CopyStore {
+fn copy_waits_until_source_node_has_an_address() {
+    let mut fixture = CopyFixture::start(1);
+    let unreachable = CheckpointCopyStore {
         address: String::new(),
         copies: Vec::new(),
     };
-    saving.report(saving.on, TaskEvent::CopyStore(nowhere));
-    let saved = saving.saves(10);
-    assert_eq!(saving.told(), []);
-    saving.keeps(saving.on, Vec::new());
-    saving.pass(6);
-    let told: Vec<_> = saving.told().iter().map(|(_, o)| o.key()).collect();
-    assert_eq!(told, [saved]);
+    fixture.report(fixture.job_node, TaskEvent::CopyStore(unreachable));
+    let checkpoint = fixture.write_checkpoint(10);
+    assert_eq!(fixture.take_copy_orders(), []);
+    fixture.report_copies(fixture.job_node, Vec::new());
+    fixture.advance(6);
+    let keys: Vec<_> = fixture
+        .take_copy_orders()
+        .iter()
+        .map(|(_, order)| order.key())
+        .collect();
+    assert_eq!(keys, [checkpoint]);
 }
 
 #[test]
 fn each_checkpoint_is_copied_once_and_dropped_with_its_job() {
-    let mut saving = Saving::start(1);
-    let first = saving.saves(10);
-    let told = saving.told();
-    let [(keeper, order)] = told.as_slice() else {
-        panic!("one node is told: {told:?}");
+    let mut fixture = CopyFixture::start(1);
+    let first = fixture.write_checkpoint(10);
+    let orders = fixture.take_copy_orders();
+    let [(target, order)] = orders.as_slice() else {
+        panic!("one node is told: {orders:?}");
     };
-    assert_ne!(*keeper, saving.on);
+    assert_ne!(*target, fixture.job_node);
     assert_eq!(order.key(), first);
-    let from: Vec<_> = order.holders.iter().map(|h| h.address.clone()).collect();
-    assert_eq!(from, [format!("n{}:7601", saving.on)]);
-    // While that is under way nothing else is asked for; then the newest.
-    saving.saves(20);
-    let newest = saving.saves(30);
-    assert_eq!(saving.told(), []);
-    saving.keeps(*keeper, vec![first]);
-    assert_eq!(saving.copied_to(), [NodeId(*keeper as u32)]);
-    let told = saving.told();
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!((told[0].0, told[0].1.key()), (*keeper, newest));
-    saving.keeps(*keeper, vec![first, newest]);
-    saving.pass(10);
-    assert_eq!(saving.told(), [], "there are enough");
+    let sources: Vec<_> = order
+        .holders
+        .iter()
+        .map(|holder| holder.address.clone())
+        .collect();
+    assert_eq!(sources, [format!("n{}:7601", fixture.job_node)]);
+    // No other copy is ordered while one is in progress. Afterwards only the newest checkpoint is copied.
+    fixture.write_checkpoint(20);
+    let newest = fixture.write_checkpoint(30);
+    assert_eq!(fixture.take_copy_orders(), []);
+    fixture.report_copies(*target, vec![first]);
+    assert_eq!(fixture.copied_to(), [NodeId(*target as u32)]);
+    let orders = fixture.take_copy_orders();
+    assert_eq!(orders.len(), 1, "{orders:?}");
+    assert_eq!((orders[0].0, orders[0].1.key()), (*target, newest));
+    fixture.report_copies(*target, vec![first, newest]);
+    fixture.advance(10);
+    assert_eq!(fixture.take_copy_orders(), [], "there are enough");
 
-    let (job, user) = (saving.job, "ada".to_owned());
-    let master = saving.cluster.leader();
-    saving.cluster.ask(master, Request::Cancel { job, user });
-    let on = saving.on;
-    saving.cluster.report(on, key(job, 1, 0), exit(143));
-    saving.pass(6);
-    let told = saving.cluster.told(*keeper);
-    let dropped: Vec<_> = told.into_iter().flat_map(|d| d.drop_copies).collect();
+    let (job, user) = (fixture.job, "ada".to_owned());
+    let master = fixture.cluster.leader();
+    fixture
+        .cluster
+        .request(master, Request::Cancel { job, user });
+    let job_node = fixture.job_node;
+    fixture
+        .cluster
+        .report(job_node, task_key(job, 1, 0), exit(143));
+    fixture.advance(6);
+    let directives = fixture.cluster.take_directives(*target);
+    let dropped: Vec<_> = directives
+        .into_iter()
+        .flat_map(|directive| directive.drop_copies)
+        .collect();
     assert_eq!(dropped, [first, newest]);
 }
 
 #[test]
-fn another_node_is_asked_if_one_cannot() {
-    let mut saving = Saving::start(1);
-    let checkpoint = saving.saves(10);
-    let mut asked = vec![saving.on];
+fn failed_copy_is_retried_on_another_node() {
+    let mut fixture = CopyFixture::start(1);
+    let checkpoint = fixture.write_checkpoint(10);
+    let mut tried = vec![fixture.job_node];
     for _ in 0..3 {
-        let told = saving.told();
-        assert_eq!(told.len(), 1, "{told:?}");
-        let (node, _) = told[0];
-        assert!(!asked.contains(&node), "node {node} is asked again");
-        asked.push(node);
+        let orders = fixture.take_copy_orders();
+        assert_eq!(orders.len(), 1, "{orders:?}");
+        let (node, _) = orders[0];
+        assert!(!tried.contains(&node), "node {node} is asked again");
+        tried.push(node);
         let reason = "no room".to_owned();
-        saving.report(node, TaskEvent::CopyFailed { checkpoint, reason });
+        fixture.report(node, TaskEvent::CopyFailed { checkpoint, reason });
     }
-    assert_eq!(saving.told(), [], "nobody is left");
-    saving.pass(70);
-    assert_eq!(saving.told().len(), 1, "after a while they are asked again");
+    assert_eq!(fixture.take_copy_orders(), [], "nobody is left");
+    fixture.advance(70);
+    assert_eq!(
+        fixture.take_copy_orders().len(),
+        1,
+        "after a while they are asked again"
+    );
 }
 
 #[test]
-fn a_task_is_told_who_has_its_checkpoint() {
-    let mut saving = Saving::start(0);
-    saving.saves(10);
-    assert_eq!(saving.told(), [], "no copies are wanted");
-    let (job, on) = (saving.job, saving.on);
-    // It goes on somewhere else.
-    let master = saving.cluster.leader();
-    let drain = Drain {
+fn launch_lists_nodes_that_hold_the_checkpoint() {
+    let mut fixture = CopyFixture::start(0);
+    fixture.write_checkpoint(10);
+    assert_eq!(fixture.take_copy_orders(), [], "no copies are wanted");
+    let (job, job_node) = (fixture.job, fixture.job_node);
+    // Restart the job on another node.
+    let master = fixture.cluster.leader();
+    let drain = NodeDrain {
         reason: "maintenance".into(),
         evict: false,
     };
-    let (name, drain) = (format!("n{on}"), Some(drain));
-    saving
+    let (name, drain) = (format!("n{job_node}"), Some(drain));
+    fixture
         .cluster
-        .ask(master, Request::SetDrain { name, drain });
-    saving.cluster.report(on, key(job, 1, 0), exit(1));
-    saving.pass(3);
-    let now_on = node_of(&mut saving.cluster, job);
-    assert_ne!(now_on, on);
-    let told = saving.cluster.told(now_on);
-    let launch = told.into_iter().flat_map(|d| d.launch).next();
+        .request(master, Request::SetDrain { name, drain });
+    fixture
+        .cluster
+        .report(job_node, task_key(job, 1, 0), exit(1));
+    fixture.advance(3);
+    let new_node = node_of(&mut fixture.cluster, job);
+    assert_ne!(new_node, job_node);
+    let directives = fixture.cluster.take_directives(new_node);
+    let launch = directives
+        .into_iter()
+        .flat_map(|directive| directive.launch)
+        .next();
     let launch = launch.expect("its task starts there");
     let holders: Vec<_> = launch
         .holders
         .iter()
-        .map(|h| (h.step, h.node.clone()))
+        .map(|holder| (holder.step, holder.node.clone()))
         .collect();
-    assert_eq!(holders, [(10, format!("n{on}"))]);
+    assert_eq!(holders, [(10, format!("n{job_node}"))]);
 }

@@ -1,4 +1,4 @@
-//! Masters whose machines' clocks are set wrong: who leads, and that no job notices.
+//! Tests that clock skew between masters affects leadership, but not jobs.
 
 use std::collections::BTreeSet;
 
@@ -7,60 +7,65 @@ use berth_replica::Input;
 use berth_state::command::CLUSTER_VERSION;
 use berth_types::{JobId, JobState, MasterId};
 
-use crate::cluster::{Cluster, exit, gang, key, running};
+use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
 
-const HOUR: i64 = 3_600_000;
-const DAY: i64 = 24 * HOUR;
+const HOUR_MS: i64 = 3_600_000;
+const DAY_MS: i64 = 24 * HOUR_MS;
 
-impl Cluster {
-    /// Somebody sets a master's clock so far ahead of the others'.
+impl ReplicaCluster {
+    /// Sets a master's wall clock `ahead_ms` ahead of the true time.
     fn set_clock(&mut self, master: MasterId, ahead_ms: i64) {
         let now_ms = self.now_ms.saturating_add_signed(ahead_ms);
         self.inputs.push_back((master, Input::WallClock { now_ms }));
     }
 
-    /// How far the cluster's time is ahead of the right time.
+    /// How far the cluster's time is ahead of the true time.
     fn time_ahead_ms(&mut self) -> i64 {
         let master = self.leader();
-        let Response::Status(status) = self.ask(master, Request::Status) else {
+        let Response::Status(status) = self.request(master, Request::Status) else {
             panic!("no status");
         };
         status.time_ms.wrapping_sub(self.now_ms).cast_signed()
     }
 
     fn reconnect(&mut self, session: u64, job: JobId) {
-        self.connect(session, "n1", 7, vec![(key(job, 1, 0), running())]);
+        self.connect(session, "n1", 7, vec![(task_key(job, 1, 0), running())]);
     }
 }
 
-/// A cluster with a job that runs and may do so for half an hour.
-fn with_limited_job(masters: u64, old: BTreeSet<MasterId>) -> (Cluster, JobId) {
-    let mut cluster = Cluster::with_old(masters, old.clone());
+/// Returns a cluster with one running job, which has a 30-minute time limit.
+fn cluster_with_time_limited_job(
+    masters: u64,
+    old_masters: BTreeSet<MasterId>,
+) -> (ReplicaCluster, JobId) {
+    let mut cluster = ReplicaCluster::with_old_masters(masters, old_masters.clone());
     cluster.run(1_000);
     let version = cluster.replicas[&cluster.leader()].state().cluster_version;
-    assert_eq!(version == CLUSTER_VERSION, old.is_empty());
+    assert_eq!(version == CLUSTER_VERSION, old_masters.is_empty());
     cluster.connect(1, "n1", 7, Vec::new());
     let master = cluster.leader();
     let mut spec = gang(1);
     spec.time_limit_ms = 1_800_000;
     let job = cluster.submit(master, spec);
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     assert_eq!(cluster.job(job).state, JobState::Running);
     (cluster, job)
 }
 
 #[test]
-fn a_leader_whose_clock_is_off_hands_over_and_says_so() {
-    let (mut cluster, job) = with_limited_job(3, BTreeSet::new());
-    for (session, ahead_ms) in (2..).zip([DAY, HOUR, -DAY]) {
-        let old = cluster.leader();
-        cluster.set_clock(old, ahead_ms);
+fn leader_with_skewed_clock_hands_over_and_reports_skew() {
+    let (mut cluster, job) = cluster_with_time_limited_job(3, BTreeSet::new());
+    for (session, ahead_ms) in (2..).zip([DAY_MS, HOUR_MS, -DAY_MS]) {
+        let old_leader = cluster.leader();
+        cluster.set_clock(old_leader, ahead_ms);
         cluster.run(2_000);
-        assert_ne!(cluster.leader(), old);
-        let report = cluster.replicas[&old].clocks();
+        assert_ne!(cluster.leader(), old_leader);
+        let report = cluster.replicas[&old_leader].clocks();
         assert_eq!(
-            report.off_ms.map(|ms| (ms + HOUR / 2).div_euclid(HOUR)),
-            Some(ahead_ms / HOUR)
+            report
+                .skew_ms
+                .map(|ms| (ms + HOUR_MS / 2).div_euclid(HOUR_MS)),
+            Some(ahead_ms / HOUR_MS)
         );
         assert_eq!(report.ahead_ms.len(), 3);
         assert!(
@@ -68,21 +73,21 @@ fn a_leader_whose_clock_is_off_hands_over_and_says_so() {
             "the others' clocks are right"
         );
         cluster.reconnect(session, job);
-        cluster.submit(old, gang(1));
-        cluster.set_clock(old, 0);
+        cluster.submit(old_leader, gang(1));
+        cluster.set_clock(old_leader, 0);
         cluster.run(1_000);
-        assert_eq!(cluster.replicas[&old].clocks().off_ms, None);
+        assert_eq!(cluster.replicas[&old_leader].clocks().skew_ms, None);
         let view = cluster.job(job);
         assert_eq!((view.state, view.past.len()), (JobState::Running, 0));
     }
 }
 
 #[test]
-fn when_every_clock_is_wrong_time_is_too_and_nothing_else() {
+fn skew_on_all_masters_shifts_cluster_time_without_affecting_jobs() {
     for masters in [1, 3] {
-        let (mut cluster, job) = with_limited_job(masters, BTreeSet::new());
+        let (mut cluster, job) = cluster_with_time_limited_job(masters, BTreeSet::new());
         let started_ms = cluster.job(job).started_ms.unwrap();
-        for (session, ahead_ms) in (2..).zip([DAY, HOUR, 0, -DAY, 0]) {
+        for (session, ahead_ms) in (2..).zip([DAY_MS, HOUR_MS, 0, -DAY_MS, 0]) {
             for master in (1..=masters).map(MasterId) {
                 cluster.set_clock(master, ahead_ms);
             }
@@ -92,25 +97,25 @@ fn when_every_clock_is_wrong_time_is_too_and_nothing_else() {
             let master = cluster.leader();
             cluster.submit(master, gang(1));
             assert_eq!(cluster.job(job).state, JobState::Running);
-            // Its start stays, until it would lie in the future.
+            // The job's start time is unchanged unless it would lie in the future.
             assert_eq!(cluster.job(job).started_ms == Some(started_ms), session < 5);
         }
-        cluster.report(6, key(job, 1, 0), exit(0));
+        cluster.report(6, task_key(job, 1, 0), exit(0));
         assert_eq!(cluster.replicas[&cluster.leader()].state().finished, 1);
     }
 }
 
-/// Two of three: nobody can say which is right, and somebody has to lead.
+/// With two of three masters up, neither clock has a majority, but one master must still lead.
 #[test]
-fn two_masters_that_disagree_still_serve() {
-    let (mut cluster, job) = with_limited_job(3, BTreeSet::new());
+fn two_masters_with_disagreeing_clocks_still_serve() {
+    let (mut cluster, job) = cluster_with_time_limited_job(3, BTreeSet::new());
     let (leader, follower) = (cluster.leader(), cluster.follower());
     cluster.replicas.remove(&follower);
     for _ in 0..4 {
         cluster.run(1_000);
-        cluster.report(1, key(job, 1, 0), running());
+        cluster.report(1, task_key(job, 1, 0), running());
     }
-    cluster.set_clock(leader, DAY);
+    cluster.set_clock(leader, DAY_MS);
     cluster.run(2_000);
     let master = cluster.leader();
     cluster.reconnect(2, job);
@@ -118,26 +123,27 @@ fn two_masters_that_disagree_still_serve() {
     assert_eq!(cluster.job(job).state, JobState::Running);
 }
 
-/// Masters of the last release do not say what their clocks are, and could not apply a correction.
+/// Masters of the previous release do not report their clocks, and could not apply a correction.
 #[test]
-fn beside_older_masters_time_goes_on_as_it_was() {
-    let (mut cluster, job) = with_limited_job(3, BTreeSet::from([MasterId(1), MasterId(2)]));
+fn cluster_time_ignores_clock_jumps_while_old_masters_remain() {
+    let (mut cluster, job) =
+        cluster_with_time_limited_job(3, BTreeSet::from([MasterId(1), MasterId(2)]));
     let leader = cluster.leader();
-    for ahead_ms in [DAY, -DAY] {
+    for ahead_ms in [DAY_MS, -DAY_MS] {
         cluster.set_clock(leader, ahead_ms);
         cluster.run(2_000);
-        cluster.report(1, key(job, 1, 0), running());
+        cluster.report(1, task_key(job, 1, 0), running());
         cluster.submit(leader, gang(1));
         assert!(cluster.time_ahead_ms().abs() < 2_000);
         assert_eq!(cluster.job(job).state, JobState::Running);
     }
 }
 
-/// What passes while nothing happens is in the log, so a master that starts anew can tell it from a clock that was set.
+/// Logging idle time lets a restarted master tell it apart from a clock jump.
 #[test]
-fn the_log_says_that_time_passes() {
-    let (mut cluster, _) = with_limited_job(1, BTreeSet::new());
+fn idle_cluster_records_time_in_log() {
+    let (mut cluster, _) = cluster_with_time_limited_job(1, BTreeSet::new());
     cluster.run(120_000);
-    let in_log = cluster.replicas[&MasterId(1)].state().time_ms;
-    assert!(cluster.now_ms - in_log < 35_000);
+    let logged_ms = cluster.replicas[&MasterId(1)].state().time_ms;
+    assert!(cluster.now_ms - logged_ms < 35_000);
 }

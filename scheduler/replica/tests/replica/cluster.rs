@@ -1,4 +1,4 @@
-//! Replicas in one thread with disks that always work.
+//! Test harness: replicas in one thread, with disks that never lose data.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -6,26 +6,26 @@ use std::sync::Arc;
 use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
 use berth_planner::PlanLimits;
-use berth_planner::policy::Pool;
-use berth_planner::{Action, Backfill, Proposal, View};
-use berth_raft::Recovered;
+use berth_planner::policy::NodePool;
+use berth_planner::{BackfillMode, ClusterSnapshot, PolicyAction, Proposal};
+use berth_raft::RecoveredLog;
 use berth_replica::{Bootstrap, PeerMessage, PoolConfig, ProviderRequest};
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
-    Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, Resources,
-    TaskExit, TaskInventory, TaskKey,
+    Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, TaskExit,
+    TaskInventory, TaskKey, WorkerResources,
 };
 
-struct Fifo;
+struct FifoPolicy;
 
-impl berth_planner::policy::Policy for Fifo {
+impl berth_planner::policy::Policy for FifoPolicy {
     fn name(&self) -> &str {
         "fifo"
     }
 
-    fn propose(&mut self, view: &View, _: &mut rand_chacha::ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _: &mut rand_chacha::ChaCha8Rng) -> Proposal {
         let start = |key: &berth_state::PendingKey| berth_planner::policy::ProposedBundle {
-            actions: vec![Action::Start {
+            actions: vec![PolicyAction::Start {
                 job: key.job,
                 workers: None,
                 slots: None,
@@ -36,97 +36,106 @@ impl berth_planner::policy::Policy for Fifo {
         let bundles = view.state.pending.iter().map(start).collect();
         Proposal {
             bundles,
-            backfill: Backfill::BehindReservation,
+            backfill: BackfillMode::BehindReservation,
             ..Proposal::default()
         }
     }
 }
 
-/// Masters joined by perfect wires, and the agents' ends of their connections.
-pub(crate) struct Cluster {
+/// Masters on a lossless network, and the agents' ends of their connections.
+pub(crate) struct ReplicaCluster {
     pub(crate) replicas: BTreeMap<MasterId, Replica>,
     pub(crate) now_ms: u64,
     pub(crate) inputs: VecDeque<(MasterId, Input)>,
     pub(crate) replies: BTreeMap<u64, Response>,
-    /// Jobs that a master's watchers have heard of.
-    news: BTreeSet<(MasterId, JobId)>,
+    /// Jobs for which each master has published an event.
+    published_jobs: BTreeSet<(MasterId, JobId)>,
     pub(crate) directives: BTreeMap<u64, Vec<Directive>>,
     pub(crate) closed: BTreeMap<u64, String>,
-    /// Masters whose binary is older: they never say what they can apply.
-    pub(crate) old: BTreeSet<MasterId>,
-    /// The master whose disk takes nothing, and what waits for it.
-    pub(crate) hung: Option<(MasterId, VecDeque<u64>)>,
-    /// The policy does not answer.
-    pub(crate) ponders: bool,
-    /// The rounds that were left without an answer for that.
-    pub(crate) pondered: Vec<u64>,
-    /// Reads are collected here instead of being answered.
-    pub(crate) reads: Option<Vec<berth_replica::Read>>,
+    /// Masters that act like an older binary: they report neither version nor clock.
+    pub(crate) old_masters: BTreeSet<MasterId>,
+    /// The master whose disk hangs, and the numbers of its unwritten batches.
+    pub(crate) hung_disk: Option<(MasterId, VecDeque<u64>)>,
+    /// If true, the policy does not answer.
+    pub(crate) policy_paused: bool,
+    /// Rounds that began while `policy_paused` was set.
+    pub(crate) unanswered_rounds: Vec<u64>,
+    /// If set, reads are collected here instead of being answered.
+    pub(crate) held_reads: Option<Vec<berth_replica::PreparedRead>>,
     pub(crate) next_id: u64,
-    /// Sizes that the policy wants pools to have.
-    pub(crate) targets: BTreeMap<String, u32>,
-    /// Pools as the policy was shown them last.
-    pub(crate) shown: Arc<[Pool]>,
-    /// What was asked of whoever has the machines.
-    pub(crate) requests: Vec<(String, ProviderRequest)>,
-    /// How many tasks agents hold that connect from now on.
-    pub(crate) most_tasks: u32,
-    /// Carries the large messages between masters, if they take time.
+    /// Pool sizes that the policy proposes.
+    pub(crate) pool_targets: BTreeMap<String, u32>,
+    /// The pools in the policy's latest snapshot.
+    pub(crate) policy_pools: Arc<[NodePool]>,
+    /// Requests sent to the node provider, with the node's name.
+    pub(crate) provider_requests: Vec<(String, ProviderRequest)>,
+    /// Task limit announced by agents that connect from now on.
+    pub(crate) max_tasks: u32,
+    /// If set, delays large messages between masters.
     pub(crate) slow_link: Option<crate::slow_links::SlowLink>,
 }
 
-impl Cluster {
+impl ReplicaCluster {
     pub(crate) fn new(masters: u64) -> Self {
-        Self::with_old(masters, BTreeSet::new())
+        Self::with_old_masters(masters, BTreeSet::new())
     }
 
-    pub(crate) fn with_old(masters: u64, old: BTreeSet<MasterId>) -> Self {
-        Self::with(masters, old, &[])
+    pub(crate) fn with_old_masters(masters: u64, old_masters: BTreeSet<MasterId>) -> Self {
+        Self::with_pools(masters, old_masters, &[])
     }
 
-    pub(crate) fn with(masters: u64, old: BTreeSet<MasterId>, pools: &[PoolConfig]) -> Self {
-        let list: Vec<_> = (1..=masters)
+    pub(crate) fn with_pools(
+        masters: u64,
+        old_masters: BTreeSet<MasterId>,
+        pools: &[PoolConfig],
+    ) -> Self {
+        let members: Vec<_> = (1..=masters)
             .map(|id| {
                 let address = format!("127.0.0.1:{}", 7600 + id);
                 (MasterId(id), MasterInfo { address })
             })
             .collect();
-        let mut cluster = Cluster {
+        let mut cluster = ReplicaCluster {
             replicas: BTreeMap::new(),
             now_ms: 1_700_000_000_000,
             inputs: VecDeque::new(),
             replies: BTreeMap::new(),
-            news: BTreeSet::new(),
+            published_jobs: BTreeSet::new(),
             directives: BTreeMap::new(),
             closed: BTreeMap::new(),
-            old,
-            hung: None,
-            ponders: false,
-            pondered: Vec::new(),
-            reads: None,
+            old_masters,
+            hung_disk: None,
+            policy_paused: false,
+            unanswered_rounds: Vec::new(),
+            held_reads: None,
             next_id: 0,
-            targets: BTreeMap::new(),
-            shown: Arc::default(),
-            requests: Vec::new(),
-            most_tasks: MAX_TASKS,
+            pool_targets: BTreeMap::new(),
+            policy_pools: Arc::default(),
+            provider_requests: Vec::new(),
+            max_tasks: MAX_TASKS,
             slow_link: None,
         };
-        for (id, _) in &list {
+        for (id, _) in &members {
             let bootstrap = Some(Bootstrap {
                 cluster_id: 42,
-                masters: list.clone(),
+                masters: members.clone(),
             });
-            cluster.add_with(*id, bootstrap, pools);
+            cluster.add_master_with_pools(*id, bootstrap, pools);
         }
         cluster.run(1_000);
         cluster
     }
 
-    pub(crate) fn add(&mut self, id: MasterId, bootstrap: Option<Bootstrap>) {
-        self.add_with(id, bootstrap, &[]);
+    pub(crate) fn add_master(&mut self, id: MasterId, bootstrap: Option<Bootstrap>) {
+        self.add_master_with_pools(id, bootstrap, &[]);
     }
 
-    fn add_with(&mut self, id: MasterId, bootstrap: Option<Bootstrap>, pools: &[PoolConfig]) {
+    fn add_master_with_pools(
+        &mut self,
+        id: MasterId,
+        bootstrap: Option<Bootstrap>,
+        pools: &[PoolConfig],
+    ) {
         let config = ReplicaConfig {
             id,
             seed: id.0,
@@ -136,35 +145,41 @@ impl Cluster {
             pools: pools.to_vec(),
             ..ReplicaConfig::default()
         };
-        let (replica, effects) = Replica::new(config, Recovered::default()).unwrap();
+        let (replica, effects) = Replica::new(config, RecoveredLog::default()).unwrap();
         self.replicas.insert(id, replica);
-        self.carry_out(id, effects);
+        self.apply_effects(id, effects);
     }
 
     pub(crate) fn state(&self) -> &berth_state::State {
         self.replicas[&self.leader()].state()
     }
 
-    /// All masters stop. Three days later, the first `present` of them start from this state.
-    pub(crate) fn reopen(&mut self, state: &berth_state::State, present: u64, check_every: u64) {
+    /// Stops all masters, and restarts the first `present` of them from `state` three days later.
+    pub(crate) fn restart_from(
+        &mut self,
+        state: &berth_state::State,
+        present: u64,
+        check_every: u64,
+    ) {
         self.now_ms += 3 * 86_400_000;
         self.replicas.clear();
         self.directives.clear();
         for id in (1..=present).map(MasterId) {
-            let membership = berth_raft::Membership::of_voters(state.masters.keys().map(|id| id.0));
+            let membership =
+                berth_raft::Membership::from_voters(state.masters.keys().map(|id| id.0));
             let meta = berth_raft::SnapshotMeta {
                 index: 9,
                 term: 9,
                 membership: membership.clone(),
             };
-            let snapshot = Some(berth_raft::Snapshot {
+            let snapshot = Some(berth_raft::RaftSnapshot {
                 meta,
                 data: berth_state::codec::encode_state(state),
             });
-            let mut recovered = Recovered {
+            let mut recovered = RecoveredLog {
                 snapshot,
                 membership,
-                ..Recovered::default()
+                ..RecoveredLog::default()
             };
             (recovered.hard_state.term, recovered.hard_state.commit) = (9, 9);
             let config = ReplicaConfig {
@@ -176,33 +191,39 @@ impl Cluster {
             };
             let (replica, effects) = Replica::new(config, recovered).unwrap();
             self.replicas.insert(id, replica);
-            self.carry_out(id, effects);
+            self.apply_effects(id, effects);
         }
         self.run(3_000);
     }
 
     pub(crate) fn leader(&self) -> MasterId {
-        let serving = self.replicas.iter().find(|(_, r)| r.is_serving());
+        let serving = self
+            .replicas
+            .iter()
+            .find(|(_, replica)| replica.is_serving());
         *serving.expect("somebody leads").0
     }
 
     pub(crate) fn follower(&self) -> MasterId {
-        let following = self.replicas.iter().find(|(_, r)| !r.is_serving());
+        let following = self
+            .replicas
+            .iter()
+            .find(|(_, replica)| !replica.is_serving());
         *following.expect("somebody follows").0
     }
 
-    /// Whoever leads hands over to another master.
+    /// Makes the leader hand over to another master.
     pub(crate) fn change_leader(&mut self) {
         let (leader, mut effects) = (self.leader(), Vec::new());
         self.replicas
             .get_mut(&leader)
             .unwrap()
-            .step_aside(&mut effects);
-        self.carry_out(leader, effects);
+            .step_down(&mut effects);
+        self.apply_effects(leader, effects);
         self.run(100);
     }
 
-    /// Lets virtual time pass.
+    /// Advances virtual time.
     pub(crate) fn run(&mut self, ms: u64) {
         for _ in 0..ms / 20 {
             self.now_ms += 20;
@@ -213,33 +234,33 @@ impl Cluster {
             for id in ids {
                 self.inputs.push_back((id, Input::Tick));
             }
-            self.settle();
+            self.drain_inputs();
         }
     }
 
-    /// Handles all inputs, while time stands still.
-    pub(crate) fn settle(&mut self) {
+    /// Handles all queued inputs without advancing time.
+    pub(crate) fn drain_inputs(&mut self) {
         while let Some((id, input)) = self.inputs.pop_front() {
             let Some(replica) = self.replicas.get_mut(&id) else {
                 continue;
             };
             let mut effects = Vec::new();
             replica.step(self.now_ms, input, &mut effects);
-            self.carry_out(id, effects);
+            self.apply_effects(id, effects);
         }
     }
 
-    pub(crate) fn carry_out(&mut self, id: MasterId, effects: Vec<Effect>) {
+    pub(crate) fn apply_effects(&mut self, id: MasterId, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Persist(batch) => match &mut self.hung {
+                Effect::Persist(batch) => match &mut self.hung_disk {
                     Some((hung, waiting)) if *hung == id => waiting.push_back(batch.number),
                     _ => self.inputs.push_back((id, Input::Persisted(batch.number))),
                 },
                 Effect::SendPeer {
                     message: PeerMessage::Version { .. } | PeerMessage::Clock { .. },
                     ..
-                } if self.old.contains(&id) => {}
+                } if self.old_masters.contains(&id) => {}
                 Effect::SendPeer { to, message } => self.send_peer(id, to, &message),
                 Effect::SendAgent { session, directive } => {
                     self.directives.entry(session).or_default().push(directive);
@@ -249,36 +270,41 @@ impl Cluster {
                 } => {
                     self.closed.insert(session, reason);
                 }
-                Effect::AskPolicy { round, .. } if self.ponders => self.pondered.push(round),
+                Effect::AskPolicy { round, .. } if self.policy_paused => {
+                    self.unanswered_rounds.push(round)
+                }
                 Effect::AskPolicy { round, view } => {
-                    self.shown = Arc::clone(&view.pools);
-                    let mut plan = berth_planner::decide(&mut Fifo, &view, &PlanLimits::default());
-                    plan.pools.clone_from(&self.targets);
+                    self.policy_pools = Arc::clone(&view.pools);
+                    let mut plan =
+                        berth_planner::decide(&mut FifoPolicy, &view, &PlanLimits::default());
+                    plan.pools.clone_from(&self.pool_targets);
                     let plan = Some(Box::new(plan));
                     self.inputs
                         .push_back((id, Input::PolicyAnswer { round, plan }));
                 }
                 Effect::Publish(events) => {
                     let jobs = events.iter().filter_map(|event| event.job);
-                    self.news.extend(jobs.map(|job| (id, job)));
+                    self.published_jobs.extend(jobs.map(|job| (id, job)));
                 }
                 Effect::Reply { id: call, response } => {
                     if let Response::Submitted { job, duplicate } = &response
                         && self.replicas[&id].is_serving()
                     {
-                        let heard = *duplicate || self.news.contains(&(id, *job));
-                        assert!(heard, "the answer is ahead of the news of job {job}");
+                        let is_published = *duplicate || self.published_jobs.contains(&(id, *job));
+                        assert!(is_published, "the answer is ahead of the news of job {job}");
                     }
                     self.replies.insert(call, response);
                 }
-                Effect::Read(read) => match &mut self.reads {
+                Effect::Read(read) => match &mut self.held_reads {
                     Some(held) => held.push(*read),
-                    None => self.carry_out(
+                    None => self.apply_effects(
                         id,
                         Vec::from_iter(read.answer().map(|answer| read.origin.reply(answer))),
                     ),
                 },
-                Effect::Provide { node, wanted, .. } => self.requests.push((node, wanted)),
+                Effect::Provide { node, request, .. } => {
+                    self.provider_requests.push((node, request))
+                }
                 Effect::CheckState(state) => self
                     .inputs
                     .push_back((id, Input::StateChecked(state.first_violation()))),
@@ -299,14 +325,13 @@ impl Cluster {
         }
     }
 
-    /// The disk that hung goes on.
-    pub(crate) fn unhang(&mut self) {
-        let (id, waiting) = self.hung.take().expect("a disk hangs");
+    pub(crate) fn resume_disk(&mut self) {
+        let (id, waiting) = self.hung_disk.take().expect("a disk hangs");
         let persisted = waiting.into_iter().map(|n| (id, Input::Persisted(n)));
         self.inputs.extend(persisted);
     }
 
-    pub(crate) fn call(&mut self, master: MasterId, request: Request) -> u64 {
+    pub(crate) fn send_request(&mut self, master: MasterId, request: Request) -> u64 {
         self.next_id += 1;
         let id = self.next_id;
         self.inputs
@@ -314,15 +339,15 @@ impl Cluster {
         id
     }
 
-    pub(crate) fn ask(&mut self, master: MasterId, request: Request) -> Response {
-        let id = self.call(master, request);
+    pub(crate) fn request(&mut self, master: MasterId, request: Request) -> Response {
+        let id = self.send_request(master, request);
         self.run(400);
         self.replies.remove(&id).expect("an answer")
     }
 
     pub(crate) fn submit(&mut self, master: MasterId, spec: JobSpec) -> JobId {
-        let key = self.key();
-        match self.ask(
+        let key = self.submission_key();
+        match self.request(
             master,
             Request::Submit {
                 key,
@@ -337,8 +362,8 @@ impl Cluster {
         }
     }
 
-    /// A UUIDv7 of this moment.
-    pub(crate) fn key(&mut self) -> u128 {
+    /// Returns a new UUIDv7 for the current virtual time.
+    pub(crate) fn submission_key(&mut self) -> u128 {
         self.next_id += 1;
         u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.next_id)
     }
@@ -374,7 +399,7 @@ impl Cluster {
                 full_inventory: true,
                 events,
             },
-            most_tasks: self.most_tasks,
+            max_tasks: self.max_tasks,
             machine: 0,
         };
         self.inputs.push_back((master, input));
@@ -395,13 +420,13 @@ impl Cluster {
 
     pub(crate) fn job(&mut self, job: JobId) -> berth_types::JobView {
         let master = self.leader();
-        match self.ask(master, Request::GetJob { job }) {
+        match self.request(master, Request::GetJob { job }) {
             Response::Job(view) => *view,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(crate) fn told(&mut self, session: u64) -> Vec<Directive> {
+    pub(crate) fn take_directives(&mut self, session: u64) -> Vec<Directive> {
         self.directives.remove(&session).unwrap_or_default()
     }
 }
@@ -434,9 +459,9 @@ pub(crate) fn gang(workers: u32) -> JobSpec {
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 1_000,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()
@@ -463,7 +488,7 @@ pub(crate) fn exit(code: i32) -> TaskInventory {
     })
 }
 
-pub(crate) fn key(job: JobId, epoch: u32, rank: u32) -> TaskKey {
+pub(crate) fn task_key(job: JobId, epoch: u32, rank: u32) -> TaskKey {
     TaskKey {
         job,
         epoch: Epoch(epoch),

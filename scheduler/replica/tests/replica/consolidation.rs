@@ -1,4 +1,4 @@
-//! When the policy gets a chance to consolidate a pool.
+//! Tests of when the policy gets a round in which to consolidate a pool.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use berth_agent_protocol::{AgentReport, TaskEvent};
 use berth_replica::{Input, PoolConfig};
 use berth_types::{CheckpointRecord, Epoch};
 
-use crate::cluster::{Cluster, gang, key, node, running};
+use crate::cluster::{ReplicaCluster, gang, node, running, task_key};
 
 #[test]
 fn only_the_first_checkpoint_of_an_attempt_starts_a_round() {
@@ -18,15 +18,15 @@ fn only_the_first_checkpoint_of_an_attempt_starts_a_round() {
         boot_ms: 1,
         price_per_hour: 1.0,
     };
-    let mut cluster = Cluster::with(1, BTreeSet::new(), &[pool]);
+    let mut cluster = ReplicaCluster::with_pools(1, BTreeSet::new(), &[pool]);
     let leader = cluster.leader();
     cluster.connect_as(1, node("n1"), 1, Vec::new());
     let job = cluster.submit(leader, gang(1));
     cluster.run(200);
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     cluster.run(200);
     for step in [1, 2] {
-        cluster.shown = [].into();
+        cluster.policy_pools = [].into();
         let record = CheckpointRecord {
             epoch: Epoch(1),
             step,
@@ -48,6 +48,6 @@ fn only_the_first_checkpoint_of_an_attempt_starts_a_round() {
             .push_back((leader, Input::AgentReport { session: 1, report }));
         cluster.run(200);
         assert_eq!(cluster.job(job).checkpoints[0].step, step);
-        assert_eq!(cluster.shown.is_empty(), step > 1);
+        assert_eq!(cluster.policy_pools.is_empty(), step > 1);
     }
 }

@@ -1,30 +1,31 @@
-//! What Raft's thread visits follows the change, not the size of the cluster. The policy's thread is not counted here.
+//! Tests that the number of records visited on the Raft thread depends on the change, not on cluster size. The policy
+//! thread is not counted.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
 use berth_api::Request;
-use berth_planner::{Plan, View};
-use berth_raft::Recovered;
+use berth_planner::{ClusterSnapshot, Plan};
+use berth_raft::RecoveredLog;
 use berth_replica::{Bootstrap, Effect, Input, PoolConfig, Replica, ReplicaConfig};
-use berth_state::{Bundle, Start, visits};
+use berth_state::{JobStart, PlanBundle, visit_count};
 use berth_types::{
     Epoch, GpuShare, JobId, JobSpec, MasterId, MasterInfo, NodeId, Rank, TaskPlacement,
     TaskProgress,
 };
 
-use crate::cluster::{exit, gang, key, node, running};
+use crate::cluster::{exit, gang, node, running, task_key};
 
-/// One master with a pool of nodes. Job `n` trains on node `n`, and nine times as many wait.
-struct Busy {
+/// One master with a pool of nodes. Job `n` trains on node `n`, and nine times as many jobs are pending.
+struct BusyCluster {
     replica: Replica,
     now_ms: u64,
     nodes: u64,
     submitted: u128,
     /// The policy's next answer.
-    bundles: Vec<Bundle>,
-    view: Option<Box<View>>,
+    bundles: Vec<PlanBundle>,
+    view: Option<Box<ClusterSnapshot>>,
     launched: BTreeSet<JobId>,
 }
 
@@ -47,16 +48,16 @@ fn progress(job: u64, step: u64) -> Input {
     report(
         job,
         vec![TaskEvent::Progress {
-            key: key(JobId(job), 1, 0),
+            key: task_key(JobId(job), 1, 0),
             progress,
         }],
     )
 }
 
-fn runs(node: u64, job: u64) -> Input {
+fn running_report(node: u64, job: u64) -> Input {
     report(
         node,
-        vec![TaskEvent::State(key(JobId(job), 1, 0), running())],
+        vec![TaskEvent::State(task_key(JobId(job), 1, 0), running())],
     )
 }
 
@@ -70,12 +71,12 @@ fn connect(session: u64) -> Input {
             full_inventory: true,
             events: Vec::new(),
         },
-        most_tasks: MAX_TASKS,
+        max_tasks: MAX_TASKS,
         machine: 0,
     }
 }
 
-impl Busy {
+impl BusyCluster {
     fn new(nodes: u64) -> Self {
         let (id, address) = (MasterId(1), "127.0.0.1:7601".to_owned());
         let pool = PoolConfig {
@@ -97,8 +98,8 @@ impl Busy {
             pools: vec![pool],
             ..ReplicaConfig::default()
         };
-        let (replica, effects) = Replica::new(config, Recovered::default()).unwrap();
-        let mut busy = Self {
+        let (replica, effects) = Replica::new(config, RecoveredLog::default()).unwrap();
+        let mut cluster = Self {
             replica,
             now_ms: 1_700_000_000_000,
             nodes,
@@ -107,23 +108,23 @@ impl Busy {
             view: None,
             launched: BTreeSet::new(),
         };
-        let inputs = busy.carry_out(effects);
-        busy.feed(inputs);
-        busy.tick(1_000);
-        busy.feed((1..=nodes).map(connect).collect());
-        busy.submit(10 * nodes);
-        (1..=nodes).for_each(|job| busy.place(job, job));
-        busy.tick(1_000);
-        busy.feed(
+        let inputs = cluster.apply_effects(effects);
+        cluster.feed(inputs);
+        cluster.tick(1_000);
+        cluster.feed((1..=nodes).map(connect).collect());
+        cluster.submit(10 * nodes);
+        (1..=nodes).for_each(|job| cluster.place(job, job));
+        cluster.tick(1_000);
+        cluster.feed(
             (1..=nodes)
-                .flat_map(|job| [runs(job, job), progress(job, 1)])
+                .flat_map(|job| [running_report(job, job), progress(job, 1)])
                 .collect(),
         );
         for _ in 0..4 {
-            busy.heartbeats();
-            busy.tick(1_000);
+            cluster.heartbeats();
+            cluster.tick(1_000);
         }
-        busy
+        cluster
     }
 
     fn feed(&mut self, mut inputs: VecDeque<Input>) {
@@ -132,12 +133,12 @@ impl Busy {
             while !batch.is_empty() {
                 let mut effects: Vec<Effect> = Vec::new();
                 self.replica.step_all(self.now_ms, batch, &mut effects);
-                batch = self.carry_out(effects);
+                batch = self.apply_effects(effects);
             }
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) -> VecDeque<Input> {
+    fn apply_effects(&mut self, effects: Vec<Effect>) -> VecDeque<Input> {
         let mut inputs = VecDeque::new();
         for effect in effects {
             match effect {
@@ -206,54 +207,56 @@ impl Busy {
             }],
             slice_milligpu: 0,
         };
-        let start = Start {
+        let start = JobStart {
             job: JobId(job),
             epoch: Epoch(1),
             placements: vec![placement],
             master_port: 0,
-            because: String::new(),
-            beside: None,
+            reason: String::new(),
+            shared_with: None,
         };
-        self.bundles.push(Bundle {
+        self.bundles.push(PlanBundle {
             starts: vec![start],
             evictions: Vec::new(),
         });
     }
 
-    fn count(&mut self, act: impl FnOnce(&mut Self)) -> u64 {
+    fn count_visits(&mut self, action: impl FnOnce(&mut Self)) -> u64 {
         self.heartbeats();
-        let before = visits();
-        act(self);
-        visits() - before
+        let before = visit_count();
+        action(self);
+        visit_count() - before
     }
 
-    /// Job 1 ends, and the first waiting job takes its place.
+    /// Ends job 1, and starts the first pending job in its place.
     fn replace_job(&mut self) {
         let next = self.nodes + 1;
         self.place(next, 1);
         self.feed(
             [report(
                 1,
-                vec![TaskEvent::State(key(JobId(1), 1, 0), exit(0))],
+                vec![TaskEvent::State(task_key(JobId(1), 1, 0), exit(0))],
             )]
             .into(),
         );
-        self.feed([runs(1, next)].into());
+        self.feed([running_report(1, next)].into());
         self.tick(200);
         assert!(self.launched.contains(&JobId(next)));
     }
 }
 
-/// Visits for five quiet seconds, for a submission, and for a job's end with the next start.
-fn costs(nodes: u64) -> [u64; 3] {
-    let mut busy = Busy::new(nodes);
-    let quiet = (0..5).map(|_| busy.count(|busy| busy.tick(1_000))).sum();
-    let costs = [
+/// Counts the records visited for five idle seconds, for a submission, and for a job's end with the next start.
+fn visit_counts(nodes: u64) -> [u64; 3] {
+    let mut cluster = BusyCluster::new(nodes);
+    let quiet = (0..5)
+        .map(|_| cluster.count_visits(|cluster| cluster.tick(1_000)))
+        .sum();
+    let counts = [
         quiet,
-        busy.count(|busy| busy.submit(1)),
-        busy.count(Busy::replace_job),
+        cluster.count_visits(|cluster| cluster.submit(1)),
+        cluster.count_visits(BusyCluster::replace_job),
     ];
-    let state = busy.replica.state();
+    let state = cluster.replica.state();
     assert_eq!(
         (
             state.active.len() as u64,
@@ -264,26 +267,26 @@ fn costs(nodes: u64) -> [u64; 3] {
     );
     assert_eq!(u64::from(state.index.nodes.ready), nodes);
     state.check().unwrap();
-    costs
+    counts
 }
 
 #[test]
 fn ticks_and_entries_visit_as_many_records_on_1_000_nodes_as_on_100() {
-    let (small, large) = (costs(100), costs(1_000));
+    let (small, large) = (visit_counts(100), visit_counts(1_000));
     println!("records visited: {small:?} and {large:?}");
     assert!(small.iter().all(|count| *count > 0), "{small:?}");
     assert_eq!(small, large);
 }
 
 #[test]
-fn only_the_insights_of_changed_jobs_are_replaced() {
-    let mut busy = Busy::new(4);
-    let before = busy.view.take().unwrap().insights;
-    busy.tick(1_000);
-    assert!(busy.view.take().unwrap().insights.ptr_eq(&before));
-    busy.feed([progress(2, 2)].into());
-    busy.replace_job();
-    let after = busy.view.take().unwrap().insights;
+fn only_estimates_of_changed_jobs_are_replaced() {
+    let mut cluster = BusyCluster::new(4);
+    let before = cluster.view.take().unwrap().estimates;
+    cluster.tick(1_000);
+    assert!(cluster.view.take().unwrap().estimates.ptr_eq(&before));
+    cluster.feed([progress(2, 2)].into());
+    cluster.replace_job();
+    let after = cluster.view.take().unwrap().estimates;
     let shared =
         [1, 2, 3, 4].map(|job| Some(Arc::ptr_eq(&before[&JobId(job)], after.get(&JobId(job))?)));
     assert_eq!(shared, [None, Some(false), Some(true), Some(true)]);

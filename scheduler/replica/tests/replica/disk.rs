@@ -1,23 +1,23 @@
-//! Disks that hang: who leads then.
+//! Tests of leadership while a master's disk hangs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
 
-use crate::cluster::{Cluster, gang};
+use crate::cluster::{ReplicaCluster, gang};
 
 #[test]
-fn a_leader_whose_disk_hangs_hands_over_and_follows_when_it_goes_on() {
-    let mut cluster = Cluster::new(3);
+fn leader_with_hung_disk_hands_over_and_later_catches_up() {
+    let mut cluster = ReplicaCluster::new(3);
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    cluster.hung = Some((leader, VecDeque::new()));
-    let key = cluster.key();
+    cluster.hung_disk = Some((leader, VecDeque::new()));
+    let key = cluster.submission_key();
     let submit = Request::Submit {
         key,
         spec: Arc::new(gang(1)),
     };
-    let calls = [leader, follower].map(|master| cluster.call(master, submit.clone()));
+    let calls = [leader, follower].map(|master| cluster.send_request(master, submit.clone()));
     cluster.run(1_700);
     assert_ne!(cluster.leader(), leader);
     let jobs = calls.map(|call| match cluster.replies.remove(&call) {
@@ -25,22 +25,22 @@ fn a_leader_whose_disk_hangs_hands_over_and_follows_when_it_goes_on() {
         other => panic!("{other:?}"),
     });
     assert_eq!(jobs[0], jobs[1]);
-    assert!(cluster.replicas[&leader].disk_hangs_for_ms().is_some());
-    cluster.unhang();
+    assert!(cluster.replicas[&leader].disk_stalled_ms().is_some());
+    cluster.resume_disk();
     cluster.run(500);
     let state = cluster.replicas[&leader].state();
     assert!(state.jobs.contains_key(&jobs[0]));
-    assert_eq!(cluster.replicas[&leader].disk_hangs_for_ms(), None);
+    assert_eq!(cluster.replicas[&leader].disk_stalled_ms(), None);
 }
 
 #[test]
-fn a_single_master_goes_on_where_its_disk_does() {
-    let mut cluster = Cluster::new(1);
+fn single_master_resumes_when_its_disk_recovers() {
+    let mut cluster = ReplicaCluster::new(1);
     let leader = cluster.leader();
-    cluster.hung = Some((leader, VecDeque::new()));
-    let key = cluster.key();
+    cluster.hung_disk = Some((leader, VecDeque::new()));
+    let key = cluster.submission_key();
     let spec = Arc::new(gang(1));
-    let call = cluster.call(leader, Request::Submit { key, spec });
+    let call = cluster.send_request(leader, Request::Submit { key, spec });
     cluster.run(3_000);
     assert!(!cluster.replies.contains_key(&call));
     cluster.run(6_000);
@@ -49,8 +49,8 @@ fn a_single_master_goes_on_where_its_disk_does() {
         other => panic!("{other:?}"),
     }
     let spec = Arc::new(gang(1));
-    let call = cluster.call(leader, Request::Submit { key, spec });
-    cluster.unhang();
+    let call = cluster.send_request(leader, Request::Submit { key, spec });
+    cluster.resume_disk();
     cluster.run(100);
     let reply = cluster.replies.remove(&call);
     assert!(

@@ -1,21 +1,21 @@
-//! Calls that a master forwards to the leader right after it has started.
+//! Tests of calls that a master forwards to the leader right after it has started.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_raft::Recovered;
+use berth_raft::RecoveredLog;
 use berth_replica::{Effect, Input, PeerMessage, Replica, ReplicaConfig};
-use berth_types::{Dependency, JobId, MasterId, MasterInfo, When};
+use berth_types::{DependencyKind, JobDependency, JobId, MasterId, MasterInfo};
 
-use crate::cluster::{Cluster, gang};
+use crate::cluster::{ReplicaCluster, gang};
 
 const JOINER: MasterId = MasterId(4);
 
-fn cluster_with_joiner() -> Cluster {
-    let mut cluster = Cluster::new(3);
+fn cluster_with_joiner() -> ReplicaCluster {
+    let mut cluster = ReplicaCluster::new(3);
     let address = "127.0.0.1:7604".into();
-    cluster.must(Request::AddMaster {
+    cluster.expect_done(Request::AddMaster {
         id: JOINER,
         info: MasterInfo { address },
         replaces: None,
@@ -25,22 +25,22 @@ fn cluster_with_joiner() -> Cluster {
 }
 
 /// Starts the joining master on a disk that hangs, so that it knows the leader and nothing of the log.
-fn start_joiner(cluster: &mut Cluster, proposer: u64) {
+fn start_joiner(cluster: &mut ReplicaCluster, proposer: u64) {
     let config = ReplicaConfig {
         id: JOINER,
         proposer,
         ..ReplicaConfig::default()
     };
-    let (replica, effects) = Replica::new(config, Recovered::default()).unwrap();
+    let (replica, effects) = Replica::new(config, RecoveredLog::default()).unwrap();
     cluster.replicas.insert(JOINER, replica);
-    cluster.hung = Some((JOINER, VecDeque::new()));
-    cluster.carry_out(JOINER, effects);
+    cluster.hung_disk = Some((JOINER, VecDeque::new()));
+    cluster.apply_effects(JOINER, effects);
     cluster.run(400);
     assert_eq!(cluster.replicas[&JOINER].state().cluster_id, 0);
 }
 
 /// Asks the joining master for a job, and returns the forwarded call instead of delivering it.
-fn delayed_forward(cluster: &mut Cluster, id: u64, job: JobId) -> Vec<Effect> {
+fn delayed_forward(cluster: &mut ReplicaCluster, id: u64, job: JobId) -> Vec<Effect> {
     let (request, mut effects) = (Request::GetJob { job }, Vec::new());
     let joiner = cluster.replicas.get_mut(&JOINER).unwrap();
     joiner.step(cluster.now_ms, Input::Request { id, request }, &mut effects);
@@ -55,14 +55,14 @@ fn delayed_forward(cluster: &mut Cluster, id: u64, job: JobId) -> Vec<Effect> {
 }
 
 #[test]
-fn an_answer_to_a_call_from_before_a_restart_reaches_no_other_client() {
+fn reply_to_call_from_before_restart_reaches_no_other_client() {
     let mut cluster = cluster_with_joiner();
     let [first, second] = [1, 2].map(|workers| cluster.submit(cluster.leader(), gang(workers)));
     let before = delayed_forward(&mut cluster, 100, first);
     start_joiner(&mut cluster, 0x5555_6666_7777_8888);
     let after = delayed_forward(&mut cluster, 200, second);
     for forward in [before, after] {
-        cluster.carry_out(JOINER, forward);
+        cluster.apply_effects(JOINER, forward);
         cluster.run(100);
     }
     let reply = &cluster.replies[&200];
@@ -73,19 +73,19 @@ fn an_answer_to_a_call_from_before_a_restart_reaches_no_other_client() {
 }
 
 #[test]
-fn a_job_keeps_its_dependencies_through_a_master_that_has_just_joined() {
+fn job_forwarded_by_newly_joined_master_keeps_its_dependencies() {
     let mut cluster = cluster_with_joiner();
     let job = cluster.submit(cluster.leader(), gang(1));
-    let after = [Dependency {
+    let after = [JobDependency {
         job,
-        when: When::Ok,
+        when: DependencyKind::Ok,
     }];
     let mut spec = gang(1);
     spec.starts.after = after.to_vec();
-    let (key, spec) = (cluster.key(), Arc::new(spec));
-    let call = cluster.call(JOINER, Request::Submit { key, spec });
+    let (key, spec) = (cluster.submission_key(), Arc::new(spec));
+    let call = cluster.send_request(JOINER, Request::Submit { key, spec });
     cluster.run(200);
-    cluster.unhang();
+    cluster.resume_disk();
     cluster.run(2_000);
     let reply = &cluster.replies[&call];
     let Response::Submitted { job, .. } = reply else {

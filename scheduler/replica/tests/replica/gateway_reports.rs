@@ -1,25 +1,25 @@
-//! What a leader makes of a gateway's reports: restarts, rollbacks, released replicas, and usage.
+//! Tests of how the leader acts on gateway reports: restarts, rollbacks, released replicas and usage.
 
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, TaskEvent};
-use berth_api::gateway::{Answered, Counts};
+use berth_api::gateway::{BucketStats, RequestCounts};
 use berth_api::{GatewayReport, Request, Response};
 use berth_replica::Input;
-use berth_types::gateway::{Endpoint, KeyUsage, TokenCounts};
-use berth_types::{JobId, JobSpec, Readiness, ServiceName, ServiceSpec};
+use berth_types::gateway::{KeyUsage, ReplicaEndpoint, TokenCounts};
+use berth_types::{JobId, JobSpec, ProbeStatus, ServiceName, ServiceSpec};
 
-use crate::cluster::{Cluster, gang, key};
+use crate::cluster::{ReplicaCluster, gang, task_key};
 
 /// A cluster of four GPUs with one gateway.
-struct Site {
-    cluster: Cluster,
+struct GatewayFixture {
+    cluster: ReplicaCluster,
     serial: u64,
-    endpoints: Vec<Endpoint>,
-    /// The service whose requests wait.
-    asked: Option<&'static str>,
-    /// The durations in each report.
-    answered: Option<Answered>,
+    endpoints: Vec<ReplicaEndpoint>,
+    /// The service that has a request queued at the gateway.
+    queued_service: Option<&'static str>,
+    /// Request durations to include in each report.
+    answered: Option<BucketStats>,
     files_digest: Option<u64>,
 }
 
@@ -30,21 +30,21 @@ fn name(name: &str) -> ServiceName {
     }
 }
 
-fn works(endpoint: &mut Endpoint) {
+fn succeeds(endpoint: &mut ReplicaEndpoint) {
     endpoint.succeeded = 1;
 }
 
-fn fails(endpoint: &mut Endpoint) {
+fn fails(endpoint: &mut ReplicaEndpoint) {
     (endpoint.failed, endpoint.ejections) = (1, 3);
 }
 
-impl Site {
+impl GatewayFixture {
     fn new() -> Self {
         Self {
-            cluster: Cluster::for_all_kinds(),
+            cluster: ReplicaCluster::for_all_kinds(),
             serial: 0,
             endpoints: Vec::new(),
-            asked: None,
+            queued_service: None,
             answered: None,
             files_digest: None,
         }
@@ -73,11 +73,11 @@ impl Site {
             serial: self.serial,
             ..report
         };
-        let answer = self
+        let response = self
             .cluster
-            .ask(self.cluster.leader(), Request::Route(report.into()));
-        let Response::Routes(routes) = answer else {
-            panic!("{answer:?}")
+            .request(self.cluster.leader(), Request::Route(report.into()));
+        let Response::Routes(routes) = response else {
+            panic!("{response:?}")
         };
         self.endpoints = routes
             .routes
@@ -86,31 +86,37 @@ impl Site {
             .collect();
     }
 
-    /// For so many seconds, the gateway reports what `see` says of each ready replica.
-    fn pass(&mut self, seconds: u32, see: impl Fn(&mut Endpoint)) {
+    /// Advances time while the gateway reports each ready replica, as modified by `update`.
+    fn advance(&mut self, seconds: u32, update: impl Fn(&mut ReplicaEndpoint)) {
         for _ in 0..2 * seconds {
-            let mut holds = self.endpoints.clone();
-            holds.iter_mut().for_each(&see);
-            let counts = Counts {
-                service: name(self.asked.unwrap_or("chat")),
-                requests: holds.iter().map(|one| one.succeeded + one.failed).sum(),
-                held: self.asked.is_some().into(),
+            let mut endpoints = self.endpoints.clone();
+            endpoints.iter_mut().for_each(&update);
+            let counts = RequestCounts {
+                service: name(self.queued_service.unwrap_or("chat")),
+                requests: endpoints
+                    .iter()
+                    .map(|endpoint| endpoint.succeeded + endpoint.failed)
+                    .sum(),
+                held: self.queued_service.is_some().into(),
                 answered: self.answered.into_iter().collect(),
-                ..Counts::default()
+                ..RequestCounts::default()
             };
             self.report(GatewayReport {
-                holds,
+                holds: endpoints,
                 counts: vec![counts],
                 ..GatewayReport::default()
             });
-            self.cluster.obey(1);
+            self.cluster.run_agents(1);
         }
     }
 
     /// Reports a probe's verdict on the first replica.
-    fn probe(&mut self, readiness: Readiness) {
+    fn report_probe(&mut self, readiness: ProbeStatus) {
         for session in [1, 2] {
-            let events = vec![TaskEvent::Readiness(key(JobId(2), 1, 0), readiness.clone())];
+            let events = vec![TaskEvent::Readiness(
+                task_key(JobId(2), 1, 0),
+                readiness.clone(),
+            )];
             let report = AgentReport {
                 full_inventory: false,
                 events,
@@ -127,115 +133,121 @@ impl Site {
     fn ready(&self) -> Vec<(u64, u32)> {
         self.endpoints
             .iter()
-            .map(|one| (one.job.0, one.epoch.0))
+            .map(|endpoint| (endpoint.job.0, endpoint.epoch.0))
             .collect()
     }
 }
 
 #[test]
-fn a_replica_that_fails_alone_is_restarted_and_none_if_all_do() {
-    let mut site = Site::new();
-    let service = site.submit("chat", (3, 3), 1);
-    site.pass(3, works);
-    site.pass(20, fails);
-    assert_eq!(site.ready(), [(2, 1), (3, 1), (4, 1)]);
-    let replicas = site.cluster.job(service).service.unwrap().replicas;
+fn failing_replica_is_restarted_unless_all_replicas_fail() {
+    let mut fixture = GatewayFixture::new();
+    let service = fixture.submit("chat", (3, 3), 1);
+    fixture.advance(3, succeeds);
+    fixture.advance(20, fails);
+    assert_eq!(fixture.ready(), [(2, 1), (3, 1), (4, 1)]);
+    let replicas = fixture.cluster.job(service).service.unwrap().replicas;
     assert!(
         replicas[0].text.contains("has failed 40 of its"),
         "{replicas:?}"
     );
-    site.pass(5, works);
-    site.pass(10, |one| {
-        if (one.job.0, one.epoch.0) == (3, 1) {
-            fails(one)
+    fixture.advance(5, succeeds);
+    fixture.advance(10, |endpoint| {
+        if (endpoint.job.0, endpoint.epoch.0) == (3, 1) {
+            fails(endpoint)
         } else {
-            works(one)
+            succeeds(endpoint)
         }
     });
-    assert_eq!(site.ready(), [(2, 1), (3, 2), (4, 1)]);
+    assert_eq!(fixture.ready(), [(2, 1), (3, 2), (4, 1)]);
 }
 
 #[test]
-fn a_service_that_has_stopped_answering_gets_one_new_replica() {
+fn unresponsive_service_gets_one_new_replica() {
     for (count, expected) in [(1, &[(3, 1)][..]), (2, &[(3, 1), (4, 1)])] {
-        let mut site = Site::new();
-        site.submit("chat", (count, count), 1);
-        site.pass(3, works);
-        site.pass(30, |one| (one.failed, one.ejections) = (1, 6));
-        assert_eq!(site.ready(), expected);
+        let mut fixture = GatewayFixture::new();
+        fixture.submit("chat", (count, count), 1);
+        fixture.advance(3, succeeds);
+        fixture.advance(30, |endpoint| {
+            (endpoint.failed, endpoint.ejections) = (1, 6)
+        });
+        assert_eq!(fixture.ready(), expected);
     }
 }
 
 #[test]
-fn a_version_that_is_ready_and_fails_its_requests_is_rolled_back() {
-    let mut site = Site::new();
-    site.submit("chat", (1, 1), 1);
-    site.pass(3, works);
-    let broken = site.submit("chat", (1, 1), 1);
-    site.pass(10, |one| {
-        if one.job > broken {
-            fails(one)
+fn ready_version_that_fails_requests_is_rolled_back() {
+    let mut fixture = GatewayFixture::new();
+    fixture.submit("chat", (1, 1), 1);
+    fixture.advance(3, succeeds);
+    let broken = fixture.submit("chat", (1, 1), 1);
+    fixture.advance(10, |endpoint| {
+        if endpoint.job > broken {
+            fails(endpoint)
         } else {
-            works(one)
+            succeeds(endpoint)
         }
     });
-    assert_eq!(site.ready(), [(2, 1)]);
-    assert!(site.cluster.state().job(broken).is_none());
+    assert_eq!(fixture.ready(), [(2, 1)]);
+    assert!(fixture.cluster.state().job(broken).is_none());
 
-    // One that answers takes over, and so does one that gets no request.
-    for is_asked in [true, false] {
-        let next = site.submit("chat", (1, 1), 1);
-        site.pass(if is_asked { 8 } else { 310 }, |one| {
-            one.succeeded = u32::from(is_asked || one.job < next)
+    // A version that answers requests takes over, and so does one that receives none.
+    for has_requests in [true, false] {
+        let next = fixture.submit("chat", (1, 1), 1);
+        fixture.advance(if has_requests { 8 } else { 310 }, |endpoint| {
+            endpoint.succeeded = u32::from(has_requests || endpoint.job < next)
         });
-        assert_eq!(site.ready(), [(next.0 + 1, 1)]);
+        assert_eq!(fixture.ready(), [(next.0 + 1, 1)]);
     }
 }
 
 #[test]
-fn a_replica_that_is_too_busy_for_its_probe_finishes_its_request_first() {
-    for revives in [true, false] {
-        let mut site = Site::new();
-        site.submit("chat", (1, 1), 2);
-        // No successor finds a GPU.
-        site.cluster.submit(site.cluster.leader(), gang(2));
-        site.pass(6, |one| one.open = 1);
-        let busy = site.endpoints.clone();
-        site.probe(Readiness::Dead("no answer".into()));
+fn replica_too_busy_for_its_probe_finishes_its_request_first() {
+    for recovers in [true, false] {
+        let mut fixture = GatewayFixture::new();
+        fixture.submit("chat", (1, 1), 2);
+        // Occupy the remaining GPUs, so that no successor can start.
+        fixture.cluster.submit(fixture.cluster.leader(), gang(2));
+        fixture.advance(6, |endpoint| endpoint.open = 1);
+        let busy = fixture.endpoints.clone();
+        fixture.report_probe(ProbeStatus::Dead("no answer".into()));
         for _ in 0..60 {
-            site.endpoints.clone_from(&busy);
-            site.pass(1, |one| one.open = 1);
+            fixture.endpoints.clone_from(&busy);
+            fixture.advance(1, |endpoint| endpoint.open = 1);
         }
-        assert!(site.ready().is_empty() && site.cluster.job(JobId(2)).past.is_empty());
-        if revives {
-            site.probe(Readiness::Ready(Vec::new()));
+        assert!(fixture.ready().is_empty() && fixture.cluster.job(JobId(2)).past.is_empty());
+        if recovers {
+            fixture.report_probe(ProbeStatus::Ready(Vec::new()));
         }
-        site.pass(20, |_| ());
-        assert_eq!(site.ready(), [(2, if revives { 1 } else { 2 })]);
+        fixture.advance(20, |_| ());
+        assert_eq!(fixture.ready(), [(2, if recovers { 1 } else { 2 })]);
     }
 }
 
 #[test]
-fn only_an_idle_replica_above_its_minimum_gives_its_gpus_to_a_service_that_is_asked() {
-    let mut site = Site::new();
-    site.submit("kept", (1, 1), 2);
-    let spare = site.submit("spare", (0, 1), 2);
-    site.pass(2, |_| ());
-    let asked = site.submit("asked", (0, 1), 1);
-    site.pass(10, |_| ());
-    assert_eq!(site.ready(), [(2, 1), (4, 1)], "nobody asks yet");
-    site.pass(1, |one| one.open = u32::from(one.job > spare));
-    site.asked = Some("asked");
-    site.pass(10, |one| one.open = u32::from(one.job > spare));
-    assert_eq!(site.ready(), [(2, 1), (4, 1)], "it is in use");
-    site.pass(10, |_| ());
-    assert_eq!(site.ready(), [(asked.0 + 1, 1), (2, 1)]);
-    assert_eq!(site.cluster.job(spare).service.unwrap().wanted, 0);
+fn only_idle_replica_above_minimum_yields_gpus_to_service_with_queued_requests() {
+    let mut fixture = GatewayFixture::new();
+    fixture.submit("kept", (1, 1), 2);
+    let spare = fixture.submit("spare", (0, 1), 2);
+    fixture.advance(2, |_| ());
+    let in_demand = fixture.submit("asked", (0, 1), 1);
+    fixture.advance(10, |_| ());
+    assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "nobody asks yet");
+    fixture.advance(1, |endpoint| {
+        endpoint.open = u32::from(endpoint.job > spare)
+    });
+    fixture.queued_service = Some("asked");
+    fixture.advance(10, |endpoint| {
+        endpoint.open = u32::from(endpoint.job > spare)
+    });
+    assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "it is in use");
+    fixture.advance(10, |_| ());
+    assert_eq!(fixture.ready(), [(in_demand.0 + 1, 1), (2, 1)]);
+    assert_eq!(fixture.cluster.job(spare).service.unwrap().desired, 0);
 }
 
 #[test]
-fn a_batch_of_usage_counts_once_however_often_it_comes() {
-    let mut site = Site::new();
+fn repeated_usage_batch_counts_once() {
+    let mut fixture = GatewayFixture::new();
     let row = |times: u64| KeyUsage {
         service: name("chat"),
         key: "alice".into(),
@@ -247,74 +259,74 @@ fn a_batch_of_usage_counts_once_however_often_it_comes() {
         },
     };
     for usage_serial in [1, 1, 2, 2, 2] {
-        site.report(GatewayReport {
+        fixture.report(GatewayReport {
             usage: vec![row(1)],
             usage_serial,
             ..GatewayReport::default()
         });
     }
-    site.cluster.obey(12);
-    let answer = site.cluster.ask(
-        site.cluster.leader(),
+    fixture.cluster.run_agents(12);
+    let response = fixture.cluster.request(
+        fixture.cluster.leader(),
         Request::Report { last_ms: 3_600_000 },
     );
-    let Response::Report(report) = answer else {
-        panic!("{answer:?}")
+    let Response::Report(report) = response else {
+        panic!("{response:?}")
     };
     assert_eq!(report.keys, [row(2)]);
 }
 
 #[test]
-fn a_frozen_replica_gets_a_successor_while_its_request_is_open() {
-    let mut site = Site::new();
-    let service = site.submit("chat", (1, 1), 1);
-    site.pass(6, |one| one.open = 1);
-    let holds = vec![Endpoint {
+fn frozen_replica_gets_successor_while_its_request_is_open() {
+    let mut fixture = GatewayFixture::new();
+    let service = fixture.submit("chat", (1, 1), 1);
+    fixture.advance(6, |endpoint| endpoint.open = 1);
+    let endpoints = vec![ReplicaEndpoint {
         open: 1,
-        ..site.endpoints[0].clone()
+        ..fixture.endpoints[0].clone()
     }];
-    site.probe(Readiness::Dead("no answer".into()));
+    fixture.report_probe(ProbeStatus::Dead("no answer".into()));
     for _ in 0..40 {
-        site.report(GatewayReport {
-            holds: holds.clone(),
+        fixture.report(GatewayReport {
+            holds: endpoints.clone(),
             ..GatewayReport::default()
         });
-        site.cluster.obey(1);
+        fixture.cluster.run_agents(1);
     }
-    assert_eq!(site.ready(), [(3, 1)]);
+    assert_eq!(fixture.ready(), [(3, 1)]);
     assert!(
-        site.cluster.job(JobId(2)).past.is_empty(),
+        fixture.cluster.job(JobId(2)).past.is_empty(),
         "it may still answer"
     );
-    site.pass(10, |_| ());
-    assert!(site.cluster.state().job(JobId(2)).is_none());
-    assert_eq!(site.cluster.job(service).restarts, 1);
+    fixture.advance(10, |_| ());
+    assert!(fixture.cluster.state().job(JobId(2)).is_none());
+    assert_eq!(fixture.cluster.job(service).restarts, 1);
 }
 
 #[test]
-fn an_update_on_a_full_cluster_takes_only_replicas_that_the_load_can_spare() {
-    // Each old replica gets a request a second. The old and the new count, the duration of a request, and whether the update gets through.
+fn update_on_full_cluster_releases_only_spare_replicas() {
+    // Each old replica receives one request per second. `old` and `new` are replica counts.
     for (old, new, request_ms, completes) in [
         (4, 2, 10, true),
         (4, 2, 900, false),
         (4, 4, 10, false),
         (2, 4, 10, true),
     ] {
-        let mut site = Site::new();
-        site.answered = Some(Answered {
+        let mut fixture = GatewayFixture::new();
+        fixture.answered = Some(BucketStats {
             requests: old,
             late: 0,
             busy_us: u64::from(old) * request_ms * 1_000,
         });
-        site.submit("chat", (old, old), 1);
-        site.pass(45, works);
-        let update = site.submit("chat", (new, new), 1);
+        fixture.submit("chat", (old, old), 1);
+        fixture.advance(45, succeeds);
+        let update = fixture.submit("chat", (new, new), 1);
         for _ in 0..45 {
-            site.pass(1, works);
-            let (ready, least) = (site.ready(), if completes { 2 } else { old });
-            assert!(ready.len() as u32 >= least, "{old} to {new}: {ready:?}");
+            fixture.advance(1, succeeds);
+            let (ready, min_ready) = (fixture.ready(), if completes { 2 } else { old });
+            assert!(ready.len() as u32 >= min_ready, "{old} to {new}: {ready:?}");
         }
-        let updated = site
+        let updated = fixture
             .ready()
             .iter()
             .filter(|(job, _)| *job > update.0)
@@ -328,22 +340,22 @@ fn an_update_on_a_full_cluster_takes_only_replicas_that_the_load_can_spare() {
 }
 
 #[test]
-fn an_unchanged_spec_replaces_the_replicas_even_after_scaling() {
-    let mut site = Site::new();
-    site.files_digest = Some(7);
-    site.submit("chat", (1, 1), 1);
-    site.pass(3, works);
-    let job = site.submit("chat", (2, 2), 1);
-    site.cluster.must(Request::Scale {
+fn unchanged_spec_replaces_replicas_even_after_scaling() {
+    let mut fixture = GatewayFixture::new();
+    fixture.files_digest = Some(7);
+    fixture.submit("chat", (1, 1), 1);
+    fixture.advance(3, succeeds);
+    let job = fixture.submit("chat", (2, 2), 1);
+    fixture.cluster.expect_done(Request::Scale {
         job,
         group: None,
         min_workers: 3,
         max_workers: 3,
         user: "ada".into(),
     });
-    site.pass(3, works);
-    assert_eq!(site.ready(), [(2, 1), (4, 1), (5, 1)]);
-    site.submit("chat", (2, 2), 1);
-    site.pass(15, works);
-    assert_eq!(site.ready(), [(7, 1), (8, 1)]);
+    fixture.advance(3, succeeds);
+    assert_eq!(fixture.ready(), [(2, 1), (4, 1), (5, 1)]);
+    fixture.submit("chat", (2, 2), 1);
+    fixture.advance(15, succeeds);
+    assert_eq!(fixture.ready(), [(7, 1), (8, 1)]);
 }

@@ -1,13 +1,13 @@
-//! Groups that work together beside others that only serve: what their tasks are told, and what becomes of a lost one.
+//! Tests of jobs that combine a gang with independent helper tasks: launch parameters, and the loss of a helper.
 
 use berth_agent_protocol::{AgentReport, LaunchTask};
 use berth_replica::Input;
 use berth_types::{GroupSpec, JobSpec};
 
-use crate::cluster::{Cluster, exit, gang, key, running};
+use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
 
-/// `helpers` tasks that serve, and then `workers` of a gang, whose end is the job's.
-fn mixed(helpers: u32, workers: u32) -> JobSpec {
+/// Returns a job of `helpers` serving tasks, followed by a gang of `workers`. The job ends with the gang.
+fn gang_with_helpers(helpers: u32, workers: u32) -> JobSpec {
     let mut spec = gang(workers);
     let helper = GroupSpec {
         name: "helper".into(),
@@ -24,31 +24,33 @@ fn mixed(helpers: u32, workers: u32) -> JobSpec {
     spec
 }
 
-fn launched(cluster: &mut Cluster, nodes: u64) -> Vec<(u64, LaunchTask)> {
-    let mut all = Vec::new();
+fn take_launches(cluster: &mut ReplicaCluster, nodes: u64) -> Vec<(u64, LaunchTask)> {
+    let mut launches = Vec::new();
     for node in 1..=nodes {
-        let told = cluster.told(node).into_iter();
-        all.extend(
-            told.flat_map(|directive| directive.launch)
-                .map(|l| (node, l)),
+        let directives = cluster.take_directives(node).into_iter();
+        launches.extend(
+            directives
+                .flat_map(|directive| directive.launch)
+                .map(|launch| (node, launch)),
         );
     }
-    all.sort_by_key(|(_, launch)| launch.key.rank);
-    all
+    launches.sort_by_key(|(_, launch)| launch.key.rank);
+    launches
 }
 
 #[test]
-fn trainers_have_a_world_of_their_own_beside_a_helper() {
-    let mut cluster = Cluster::new(1);
+fn helper_is_excluded_from_trainer_ranks_and_world_size() {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     cluster.connect(2, "n2", 7, Vec::new());
     let master = cluster.leader();
-    cluster.submit(master, mixed(1, 2));
-    let launches = launched(&mut cluster, 2);
-    let told = |launch: &LaunchTask| (launch.rank(), launch.world_size, launch.group.independent);
-    let all: Vec<_> = launches.iter().map(|(_, launch)| told(launch)).collect();
-    assert_eq!(all[1..], [(0, 2, false), (1, 2, false)]);
-    assert!(all[0].2, "the helper works alone");
+    cluster.submit(master, gang_with_helpers(1, 2));
+    let launches = take_launches(&mut cluster, 2);
+    let summary =
+        |launch: &LaunchTask| (launch.rank(), launch.world_size, launch.group.independent);
+    let summaries: Vec<_> = launches.iter().map(|(_, launch)| summary(launch)).collect();
+    assert_eq!(summaries[1..], [(0, 2, false), (1, 2, false)]);
+    assert!(summaries[0].2, "the helper works alone");
     let helper = &launches[0].1;
     let trainer = &launches[1].1;
     assert!(helper.group.serves && !trainer.group.serves);
@@ -56,8 +58,8 @@ fn trainers_have_a_world_of_their_own_beside_a_helper() {
         helper.master_addr, trainer.master_addr,
         "it knows where they meet"
     );
-    let seats: u32 = trainer.seats.iter().map(|seats| seats.tasks).sum();
-    assert_eq!((seats, trainer.group.all), (2, 3));
+    let seats: u32 = trainer.rank_blocks.iter().map(|seats| seats.tasks).sum();
+    assert_eq!((seats, trainer.group.attempt_tasks), (2, 3));
     let groups: Vec<&str> = trainer
         .peers
         .iter()
@@ -67,49 +69,49 @@ fn trainers_have_a_world_of_their_own_beside_a_helper() {
 }
 
 #[test]
-fn a_lost_helper_runs_elsewhere_and_the_job_goes_on() {
-    let mut cluster = Cluster::new(1);
+fn lost_helper_restarts_elsewhere_in_same_attempt() {
+    let mut cluster = ReplicaCluster::new(1);
     for node in 1..=3 {
         cluster.connect(node, &format!("n{node}"), 7, Vec::new());
     }
     let master = cluster.leader();
-    let job = cluster.submit(master, mixed(3, 1));
-    let first = launched(&mut cluster, 3);
+    let job = cluster.submit(master, gang_with_helpers(3, 1));
+    let first = take_launches(&mut cluster, 3);
     for (node, launch) in &first {
         cluster.report(*node, launch.key, running());
     }
-    // The trainer's node stays, and one of the others goes with what it has.
-    let (own, _) = first[3];
-    let gone = first
+    // Lose a node that runs helpers, but not the trainer.
+    let (trainer_node, _) = first[3];
+    let lost_node = first
         .iter()
         .map(|(node, _)| *node)
-        .find(|node| *node != own)
+        .find(|node| *node != trainer_node)
         .unwrap();
-    let lost = first.iter().filter(|(node, _)| *node == gone).count();
-    let mut again = Vec::new();
+    let lost = first.iter().filter(|(node, _)| *node == lost_node).count();
+    let mut relaunched = Vec::new();
     for _ in 0..40 {
-        for session in (1..=3).filter(|node| *node != gone) {
+        for session in (1..=3).filter(|node| *node != lost_node) {
             let report = AgentReport::default();
             let input = Input::AgentReport { session, report };
             cluster.inputs.push_back((master, input));
         }
         cluster.run(1_000);
-        for (node, launch) in launched(&mut cluster, 3) {
+        for (node, launch) in take_launches(&mut cluster, 3) {
             assert_eq!(launch.key.epoch.0, 1, "the attempt goes on");
             assert_eq!((launch.ports.len(), launch.group.serves), (1, true));
             cluster.report(node, launch.key, running());
-            again.push((node, launch.key));
+            relaunched.push((node, launch.key));
         }
     }
-    assert_eq!(again.len(), lost, "{again:?}");
-    assert!(again.iter().all(|(node, _)| *node != gone));
-    cluster.report(own, key(job, 1, 3), exit(0));
+    assert_eq!(relaunched.len(), lost, "{relaunched:?}");
+    assert!(relaunched.iter().all(|(node, _)| *node != lost_node));
+    cluster.report(trainer_node, task_key(job, 1, 3), exit(0));
     for (node, key) in first
         .iter()
         .map(|(node, launch)| (*node, launch.key))
-        .chain(again)
+        .chain(relaunched)
     {
-        if node != gone && key.rank.0 != 3 {
+        if node != lost_node && key.rank.0 != 3 {
             cluster.report(node, key, exit(143));
         }
     }

@@ -1,4 +1,5 @@
-//! Every operation on every kind of work, pending and running: it has its effect, or is refused and changes nothing.
+//! Tests every operation on every kind of job, pending and running. Each either takes effect, or is rejected and
+//! changes nothing.
 
 use std::sync::Arc;
 
@@ -6,15 +7,16 @@ use berth_agent_protocol::{AgentReport, TaskEvent};
 use berth_api::{Request, Response};
 use berth_replica::Input;
 use berth_state::Job;
-use berth_types::pods::{Kubelet, PodNews, PodRef, PodReport, PodStep, Pods};
+use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport, PodTransition, PodUpdate};
 use berth_types::{
-    Amendment, ArraySpec, Batch, HeldFor, Indices, JobChange, JobFilter, JobId, JobSpec, JobState,
-    Readiness, Recipients, Revision, SecretValue, ServiceSpec, Window,
+    AllocationKind, ArraySpec, BatchSpec, IndexRanges, JobAmendment, JobChange, JobFilter, JobId,
+    JobSpec, JobState, NodeReservation, PendingJobUpdate, ProbeStatus, SecretValue, ServiceSpec,
+    SignalTarget,
 };
 
-use crate::cluster::{Cluster, exit, gang, key, node, running};
+use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/jobs/changing.md");
+const MANUAL_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/jobs/changing.md");
 pub(crate) const KINDS: [&str; 7] = [
     "job",
     "array",
@@ -29,7 +31,7 @@ pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub(crate) fn spec(kind: &str) -> JobSpec {
     let mut spec = gang(1);
     if kind.ends_with("array") {
-        let indices = Indices::of_numbers(0..2);
+        let indices = IndexRanges::from_sorted(0..2);
         spec.array = Some(Box::new(ArraySpec {
             indices,
             ..ArraySpec::default()
@@ -37,15 +39,15 @@ pub(crate) fn spec(kind: &str) -> JobSpec {
     }
     match kind {
         "script" | "script array" => {
-            spec.batch = Some(Arc::new(Batch {
-                parcel: SecretValue(vec![7]),
-                ..Batch::default()
+            spec.batch = Some(Arc::new(BatchSpec {
+                payload: SecretValue(vec![7]),
+                ..BatchSpec::default()
             }))
         }
         "allocation" => {
-            spec.batch = Some(Arc::new(Batch {
-                held_for: HeldFor::Caller,
-                ..Batch::default()
+            spec.batch = Some(Arc::new(BatchSpec {
+                held_for: AllocationKind::Caller,
+                ..BatchSpec::default()
             }))
         }
         "service" => {
@@ -62,11 +64,11 @@ pub(crate) fn spec(kind: &str) -> JobSpec {
                 selector: 7,
                 ..PodRef::default()
             }];
-            let pods = Pods {
+            let pods = JobPods {
                 cluster: "c".into(),
                 namespace: "vision".into(),
                 members,
-                ..Pods::default()
+                ..JobPods::default()
             };
             spec = JobSpec {
                 name: spec.name,
@@ -80,8 +82,8 @@ pub(crate) fn spec(kind: &str) -> JobSpec {
     spec
 }
 
-impl Cluster {
-    /// Two nodes that take every kind.
+impl ReplicaCluster {
+    /// Returns a cluster of two nodes that can run every kind of job.
     pub(crate) fn for_all_kinds() -> Self {
         let mut cluster = Self::new(1);
         for (session, name) in [(1, "n1"), (2, "n2")] {
@@ -90,41 +92,42 @@ impl Cluster {
             node.admission.abilities.services = true;
             cluster.connect_as(session, node, 7, Vec::new());
         }
-        let kubelet = Kubelet {
+        let kubelet = KubeletStatus {
             cluster: "c".into(),
             millicpu: 8_000,
             mem_bytes: u64::MAX,
             selectors: vec![7],
-            ..Kubelet::default()
+            ..KubeletStatus::default()
         };
         let report = PodReport {
             kubelets: vec![("n1".into(), Some(kubelet))],
             ..PodReport::default()
         };
-        cluster.must(Request::ReportPods(report.into()));
+        cluster.expect_done(Request::ReportPods(report.into()));
         cluster
     }
 
-    pub(crate) fn must(&mut self, request: Request) {
-        let answer = self.ask(self.leader(), request);
-        assert!(matches!(answer, Response::Done(_)), "{answer:?}");
+    pub(crate) fn expect_done(&mut self, request: Request) {
+        let response = self.request(self.leader(), request);
+        assert!(matches!(response, Response::Done(_)), "{response:?}");
     }
 
-    /// For so many half seconds, agents start and stop what they are told to.
-    pub(crate) fn obey(&mut self, rounds: u32) {
+    /// Runs `rounds` half-second rounds, in which the agents start and stop tasks as directed.
+    pub(crate) fn run_agents(&mut self, rounds: u32) {
         for _ in 0..rounds {
             for session in [1, 2] {
                 let mut events = Vec::new();
-                for told in self.told(session) {
-                    for task in told.launch {
+                for directive in self.take_directives(session) {
+                    for task in directive.launch {
                         events.push(TaskEvent::State(task.key, running()));
-                        events.push(TaskEvent::Readiness(task.key, Readiness::Ready(Vec::new())));
+                        events.push(TaskEvent::Readiness(
+                            task.key,
+                            ProbeStatus::Ready(Vec::new()),
+                        ));
                     }
-                    events.extend(
-                        told.stop.iter().map(|stop| {
-                            TaskEvent::State(key(stop.job, stop.through.0, 0), exit(143))
-                        }),
-                    );
+                    events.extend(directive.stop.iter().map(|stop| {
+                        TaskEvent::State(task_key(stop.job, stop.through.0, 0), exit(143))
+                    }));
                 }
                 let report = AgentReport {
                     full_inventory: false,
@@ -138,22 +141,22 @@ impl Cluster {
     }
 }
 
-/// A request, and whether it has had its effect on a job, element or replica that was there before.
-type Operation = (&'static str, Request, fn(&Cluster, &Job) -> bool);
+/// An operation's name, its request, and a check that it took effect on an existing job, array element or replica.
+type OperationCase = (&'static str, Request, fn(&ReplicaCluster, &Job) -> bool);
 
-fn operations(job: JobId) -> [Operation; 9] {
+fn operations(job: JobId) -> [OperationCase; 9] {
     let change = |change| Request::ChangeJob {
         job,
         change,
         user: "ada".into(),
     };
-    let priority = Amendment {
+    let priority = JobAmendment {
         priority: Some(-5),
-        ..Amendment::default()
+        ..JobAmendment::default()
     };
-    let queue = Revision {
+    let queue = PendingJobUpdate {
         queue: Some("other".into()),
-        ..Revision::default()
+        ..PendingJobUpdate::default()
     };
     let scale = Request::Scale {
         job,
@@ -200,29 +203,29 @@ fn operations(job: JobId) -> [Operation; 9] {
         ),
         (
             "`scancel --signal`",
-            change(JobChange::Signal(10, Recipients::Steps)),
+            change(JobChange::Signal(10, SignalTarget::Steps)),
             is_signalled,
         ),
     ]
 }
 
 /// The service of a replica, the array of an element that runs, or else the job itself.
-fn owner<'a>(cluster: &'a Cluster, job: &'a Job) -> &'a Job {
+fn owner<'a>(cluster: &'a ReplicaCluster, job: &'a Job) -> &'a Job {
     let parent = job
         .parent()
         .filter(|_| job.replica.is_some() || job.attempt.is_some());
     parent.map_or(job, |id| &cluster.state().jobs[&id])
 }
 
-fn is_held(cluster: &Cluster, job: &Job) -> bool {
+fn is_held(cluster: &ReplicaCluster, job: &Job) -> bool {
     owner(cluster, job).hold.is_some()
 }
 
-fn is_moved(cluster: &Cluster, job: &Job) -> bool {
+fn is_moved(cluster: &ReplicaCluster, job: &Job) -> bool {
     owner(cluster, job).spec.queue == "other"
 }
 
-fn has_limit(cluster: &Cluster, job: &Job) -> bool {
+fn has_limit(cluster: &ReplicaCluster, job: &Job) -> bool {
     let limited = if job.replica.is_some() {
         owner(cluster, job)
     } else {
@@ -231,7 +234,7 @@ fn has_limit(cluster: &Cluster, job: &Job) -> bool {
     limited.spec.time_limit_ms == HOUR_MS
 }
 
-fn is_requeued(_: &Cluster, job: &Job) -> bool {
+fn is_requeued(_: &ReplicaCluster, job: &Job) -> bool {
     matches!(job.state(), JobState::Pending | JobState::Stopping)
         || job
             .replica
@@ -239,90 +242,94 @@ fn is_requeued(_: &Cluster, job: &Job) -> bool {
             .is_some_and(|replica| replica.is_outdated)
 }
 
-fn is_scaled(cluster: &Cluster, job: &Job) -> bool {
+fn is_scaled(cluster: &ReplicaCluster, job: &Job) -> bool {
     match &owner(cluster, job).service {
         Some(service) => service.replicas.len() == 2,
         None => cluster.state().next_spec(job).min_workers() == 2,
     }
 }
 
-fn is_signalled(cluster: &Cluster, job: &Job) -> bool {
+fn is_signalled(cluster: &ReplicaCluster, job: &Job) -> bool {
     let mut sent = cluster
         .directives
         .values()
         .flatten()
-        .flat_map(|told| &told.deliveries);
+        .flat_map(|directive| &directive.deliveries);
     sent.any(|delivery| delivery.job == job.id && delivery.signal == 10)
 }
 
-/// Lists, single jobs and the queue's counts show what the state has.
-fn assert_views_agree(cluster: &mut Cluster, cell: &str) {
+/// Asserts that job lists, single-job views and queue counts match the state.
+fn assert_views_agree(cluster: &mut ReplicaCluster, case: &str) {
     let filter = JobFilter {
         elements: true,
         limit: 100,
         ..JobFilter::default()
     };
-    let Response::Jobs { jobs, .. } = cluster.ask(cluster.leader(), Request::ListJobs(filter))
+    let Response::Jobs { jobs, .. } = cluster.request(cluster.leader(), Request::ListJobs(filter))
     else {
-        panic!("{cell}: no list")
+        panic!("{case}: no list")
     };
-    assert_eq!(jobs.len(), cluster.state().jobs.len(), "{cell}");
+    assert_eq!(jobs.len(), cluster.state().jobs.len(), "{case}");
     for listed in jobs {
         let single = cluster.job(listed.id);
         let job = &cluster.state().jobs[&listed.id];
         assert_eq!(
             (&listed.spec, listed.state, &listed.reason),
             (&single.spec, single.state, &single.reason),
-            "{cell}"
+            "{case}"
         );
         assert_eq!(
             (listed.state, listed.spec.priority, &listed.spec.queue),
             (job.state(), job.spec.priority, &job.spec.queue),
-            "{cell}"
+            "{case}"
         );
     }
-    let Response::Queues(queues) = cluster.ask(cluster.leader(), Request::ListQueues) else {
-        panic!("{cell}: no queues")
+    let Response::Queues(queues) = cluster.request(cluster.leader(), Request::ListQueues) else {
+        panic!("{case}: no queues")
     };
     let jobs = || cluster.state().jobs.values();
     assert_eq!(
         queues[0].pending,
         jobs().filter(|job| job.is_pending()).count() as u64,
-        "{cell}"
+        "{case}"
     );
     assert_eq!(
         queues[0].used_milligpu,
         jobs()
-            .map(|job| berth_state::held_milligpu(job))
+            .map(|job| berth_state::allocated_milligpu(job))
             .sum::<u64>(),
-        "{cell}"
+        "{case}"
     );
 }
 
 /// True if the operation is accepted.
-fn try_cell(kind: &str, state: JobState, (name, request, has_effect): &Operation) -> bool {
-    let cell = format!("{name} of a {state:?} {kind}");
-    let mut cluster = Cluster::for_all_kinds();
-    cluster.ponders = state == JobState::Pending;
+fn check_operation(
+    kind: &str,
+    state: JobState,
+    (name, request, has_effect): &OperationCase,
+) -> bool {
+    let case = format!("{name} of a {state:?} {kind}");
+    let mut cluster = ReplicaCluster::for_all_kinds();
+    cluster.policy_paused = state == JobState::Pending;
     let id = cluster.submit(cluster.leader(), spec(kind));
     if kind == "pods" && state == JobState::Running {
-        let news = PodNews {
+        let update = PodUpdate {
             uid: String::new(),
-            key: key(id, 1, 0),
-            step: PodStep::Runs,
+            key: task_key(id, 1, 0),
+            step: PodTransition::Runs,
             at_ms: None,
             reason: String::new(),
         };
-        cluster.must(Request::ReportPods(
+        cluster.expect_done(Request::ReportPods(
             PodReport {
-                tasks: vec![news],
+                tasks: vec![update],
                 ..PodReport::default()
             }
             .into(),
         ));
     }
-    cluster.obey(2);
-    cluster.ponders = true;
+    cluster.run_agents(2);
+    cluster.policy_paused = true;
     let before = cluster.state().jobs.clone();
     let leaves = Vec::from_iter(
         before
@@ -331,25 +338,25 @@ fn try_cell(kind: &str, state: JobState, (name, request, has_effect): &Operation
     );
     assert!(
         !leaves.is_empty() && leaves.iter().all(|job| job.state() == state),
-        "{cell}: {leaves:?}"
+        "{case}: {leaves:?}"
     );
 
-    let answer = cluster.ask(cluster.leader(), request.clone());
-    assert_eq!(cluster.state().check(), Ok(()), "{cell}");
-    if let Response::Error(error) = answer {
+    let response = cluster.request(cluster.leader(), request.clone());
+    assert_eq!(cluster.state().check(), Ok(()), "{case}");
+    if let Response::Error(error) = response {
         assert!(
             !error.hint.is_empty() && cluster.state().jobs == before,
-            "{cell}: {error:?}"
+            "{case}: {error:?}"
         );
         return false;
     }
-    assert_views_agree(&mut cluster, &cell);
+    assert_views_agree(&mut cluster, &case);
     for leaf in leaves {
         let after = cluster.state().job(leaf.id);
         let is_cancel = matches!(request, Request::Cancel { .. });
         assert!(
             after.map_or(is_cancel, |job| has_effect(&cluster, job)),
-            "{cell} has no effect: {after:?}"
+            "{case} has no effect: {after:?}"
         );
     }
     true
@@ -357,7 +364,7 @@ fn try_cell(kind: &str, state: JobState, (name, request, has_effect): &Operation
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the table is kept in the manual")]
-fn every_operation_has_its_effect_or_is_refused_as_the_manual_says() {
+fn operations_take_effect_or_are_rejected_as_documented() {
     let mut table = format!(
         "| operation | {} |\n|{}\n",
         KINDS.join(" | "),
@@ -366,7 +373,7 @@ fn every_operation_has_its_effect_or_is_refused_as_the_manual_says() {
     for operation in operations(JobId(1)) {
         let cells = KINDS.map(|kind| {
             match [JobState::Pending, JobState::Running]
-                .map(|state| try_cell(kind, state, &operation))
+                .map(|state| check_operation(kind, state, &operation))
             {
                 [true, true] => "yes",
                 [true, false] => "if pending",
@@ -376,54 +383,56 @@ fn every_operation_has_its_effect_or_is_refused_as_the_manual_says() {
         });
         table += &format!("| {} | {} |\n", operation.0, cells.join(" | "));
     }
-    let page = std::fs::read_to_string(PAGE).unwrap();
+    let page = std::fs::read_to_string(MANUAL_PAGE).unwrap();
     let (prose, written) = page.split_once("-->\n").unwrap();
     if std::env::var_os("BERTH_UPDATE_GOLDEN").is_some() {
-        return std::fs::write(PAGE, format!("{prose}-->\n{table}")).unwrap();
+        return std::fs::write(MANUAL_PAGE, format!("{prose}-->\n{table}")).unwrap();
     }
     assert_eq!(written, table, "BERTH_UPDATE_GOLDEN=1 rewrites the page");
 }
 
 /// The nodes of the replicas that get requests.
-fn serving(cluster: &Cluster) -> Vec<u64> {
-    let replicas = cluster.state().jobs.values().filter(|job| job.serves());
-    replicas.map(|job| job.door().unwrap().0.0.into()).collect()
+fn serving_nodes(cluster: &ReplicaCluster) -> Vec<u64> {
+    let replicas = cluster.state().jobs.values().filter(|job| job.is_serving());
+    replicas
+        .map(|job| job.endpoint().unwrap().0.0.into())
+        .collect()
 }
 
-/// A service that starts eleven minutes before a minute of maintenance of these nodes.
-fn before_maintenance(nodes: &[&str]) -> Cluster {
-    let mut cluster = Cluster::for_all_kinds();
+/// Starts a service eleven minutes before a one-minute maintenance reservation of `nodes`.
+fn cluster_before_maintenance(nodes: &[&str]) -> ReplicaCluster {
+    let mut cluster = ReplicaCluster::for_all_kinds();
     let from_ms = cluster.now_ms + 660_000;
     let nodes = nodes.iter().map(ToString::to_string).collect();
-    let window = Window {
+    let reservation = NodeReservation {
         name: "firmware".into(),
         from_ms,
         until_ms: from_ms + 60_000,
         nodes,
-        ..Window::default()
+        ..NodeReservation::default()
     };
-    cluster.must(Request::SetWindow(window.into()));
+    cluster.expect_done(Request::SetWindow(reservation.into()));
     cluster.submit(cluster.leader(), spec("service"));
-    cluster.obey(4);
-    assert_eq!(serving(&cluster), [1]);
+    cluster.run_agents(4);
+    assert_eq!(serving_nodes(&cluster), [1]);
     cluster
 }
 
 #[test]
-fn a_service_moves_off_a_reserved_node_without_a_gap() {
-    let mut cluster = before_maintenance(&["n1"]);
+fn service_moves_off_reserved_node_without_downtime() {
+    let mut cluster = cluster_before_maintenance(&["n1"]);
     for _ in 0..140 {
-        cluster.obey(1);
-        assert!(!serving(&cluster).is_empty());
+        cluster.run_agents(1);
+        assert!(!serving_nodes(&cluster).is_empty());
     }
-    assert_eq!(serving(&cluster), [2]);
+    assert_eq!(serving_nodes(&cluster), [2]);
 }
 
 #[test]
-fn a_service_is_down_only_while_all_nodes_are_reserved() {
-    let mut cluster = before_maintenance(&[]);
+fn service_is_down_only_while_all_nodes_are_reserved() {
+    let mut cluster = cluster_before_maintenance(&[]);
     for (seconds, replicas) in [(650, 1), (20, 0), (60, 1)] {
-        cluster.obey(2 * seconds);
-        assert_eq!(serving(&cluster).len(), replicas, "{seconds} s later");
+        cluster.run_agents(2 * seconds);
+        assert_eq!(serving_nodes(&cluster).len(), replicas, "{seconds} s later");
     }
 }

@@ -1,17 +1,17 @@
-//! A job's request stays as it was submitted, and follows its queues and its reservation.
+//! Tests that a job's request is kept as submitted, and is resolved again when its queues or its reservation change.
 
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_state::{codec, script_payload};
 use berth_types::{
-    Amendment, Booking, JobChange, JobId, JobSpec, JobUpdate, Layout, QueueChange, Revision,
-    SecretValue, Window,
+    JobAccounting, JobAmendment, JobChange, JobId, JobSpec, JobUpdate, NodeReservation,
+    PendingJobUpdate, QueueChange, SecretValue, SlurmLayout,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-use crate::cluster::{Cluster, node};
+use crate::cluster::{ReplicaCluster, node};
 use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
 fn names(list: &str) -> Vec<String> {
@@ -21,15 +21,15 @@ fn names(list: &str) -> Vec<String> {
 fn in_queues(kind: &str, list: &str) -> JobSpec {
     let mut other_queues = names(list);
     let queue = other_queues.remove(0);
-    let booking = (!other_queues.is_empty()).then(|| {
-        Arc::new(Booking {
+    let accounting = (!other_queues.is_empty()).then(|| {
+        Arc::new(JobAccounting {
             other_queues,
-            ..Booking::default()
+            ..JobAccounting::default()
         })
     });
     JobSpec {
         queue,
-        booking,
+        accounting,
         ..spec(kind)
     }
 }
@@ -40,8 +40,8 @@ fn whole_node(list: &str) -> JobSpec {
     spec
 }
 
-impl Cluster {
-    /// `lab` has n2, and `shared` has n1.
+impl ReplicaCluster {
+    /// Returns a cluster in which queue `lab` has node n2, and queue `shared` has n1.
     fn with_partitions() -> Self {
         let mut cluster = Self::for_all_kinds();
         cluster.set_nodes("lab", "n2");
@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     fn set_queue(&mut self, name: &str, change: QueueChange) {
-        self.must(Request::SetQueue {
+        self.expect_done(Request::SetQueue {
             name: name.into(),
             change,
         });
@@ -69,21 +69,21 @@ impl Cluster {
 
     fn start(&mut self, spec: JobSpec) -> JobId {
         let job = self.submit(self.leader(), spec);
-        self.obey(2);
+        self.run_agents(2);
         job
     }
 
-    fn end(&mut self, job: JobId) {
-        self.must(Request::Cancel {
+    fn cancel(&mut self, job: JobId) {
+        self.expect_done(Request::Cancel {
             job,
             user: "ada".into(),
         });
-        self.obey(3);
+        self.run_agents(3);
     }
 
     fn try_change(&mut self, job: JobId, change: JobChange) -> bool {
         matches!(
-            self.ask(
+            self.request(
                 self.leader(),
                 Request::ChangeJob {
                     job,
@@ -95,49 +95,52 @@ impl Cluster {
         )
     }
 
-    /// As `queue/node`, for the job or its elements or replicas; empty while all wait.
-    fn places(&mut self, job: JobId) -> String {
-        self.obey(3);
+    /// Returns where the job, its elements or its replicas run, as `queue/node`. Empty while all are pending.
+    fn placements(&mut self, job: JobId) -> String {
+        self.run_agents(3);
         let state = self.state();
-        let mut places = Vec::from_iter(state.with_children(&state.jobs[&job]).iter().filter_map(
-            |id| {
-                let job = &state.jobs[id];
-                Some(format!(
-                    "{}/{}",
-                    job.spec.queue,
-                    state.nodes[&job.attempt.as_ref()?.tasks[0].placement.node].name()
-                ))
-            },
-        ));
-        places.dedup();
-        places.join(" ")
+        let mut placements = Vec::from_iter(
+            state
+                .with_children(&state.jobs[&job])
+                .iter()
+                .filter_map(|id| {
+                    let job = &state.jobs[id];
+                    Some(format!(
+                        "{}/{}",
+                        job.spec.queue,
+                        state.nodes[&job.attempt.as_ref()?.tasks[0].placement.node].name()
+                    ))
+                }),
+        );
+        placements.dedup();
+        placements.join(" ")
     }
 }
 
 #[test]
 fn every_kind_starts_on_a_node_that_joins_its_partition() {
     for kind in KINDS {
-        let mut cluster = Cluster::with_partitions();
+        let mut cluster = ReplicaCluster::with_partitions();
         cluster.start(whole_node("lab"));
         let job = cluster.start(in_queues(kind, "lab"));
-        assert_eq!(cluster.places(job), "", "{kind}");
+        assert_eq!(cluster.placements(job), "", "{kind}");
         cluster.set_nodes("lab", "n1,n2");
-        assert_eq!(cluster.places(job), "lab/n1", "{kind}");
+        assert_eq!(cluster.placements(job), "lab/n1", "{kind}");
     }
 }
 
 #[test]
 fn no_kind_starts_on_a_node_that_has_left_its_partition() {
     for kind in KINDS {
-        let mut cluster = Cluster::with_partitions();
+        let mut cluster = ReplicaCluster::with_partitions();
         cluster.start(whole_node("lab"));
         let first = cluster.start(whole_node("shared"));
         let job = cluster.start(in_queues(kind, "shared"));
         cluster.set_nodes("shared", "n2");
-        assert_eq!(cluster.places(first), "shared/n1", "it runs on");
+        assert_eq!(cluster.placements(first), "shared/n1", "it runs on");
         assert!(cluster.try_change(first, JobChange::Requeue { hold: false }));
         assert_eq!(
-            [cluster.places(first), cluster.places(job)],
+            [cluster.placements(first), cluster.placements(job)],
             ["", ""],
             "{kind}"
         );
@@ -145,13 +148,13 @@ fn no_kind_starts_on_a_node_that_has_left_its_partition() {
 }
 
 #[test]
-fn every_kind_starts_in_the_queue_that_has_room() {
+fn every_kind_starts_in_the_queue_with_free_capacity() {
     for kind in KINDS.into_iter().filter(|kind| *kind != "pods") {
-        let mut cluster = Cluster::with_partitions();
+        let mut cluster = ReplicaCluster::with_partitions();
         let first = cluster.start(whole_node("lab,shared"));
         let job = cluster.start(in_queues(kind, "lab,shared"));
         assert_eq!(
-            [cluster.places(first), cluster.places(job)],
+            [cluster.placements(first), cluster.placements(job)],
             ["lab/n2", "shared/n1"],
             "{kind}"
         );
@@ -159,8 +162,8 @@ fn every_kind_starts_in_the_queue_that_has_room() {
 }
 
 #[test]
-fn a_job_takes_its_turn_in_its_second_queue_and_gets_that_queue_s_defaults() {
-    let mut cluster = Cluster::with_partitions();
+fn job_keeps_queue_order_and_gets_defaults_in_second_queue() {
+    let mut cluster = ReplicaCluster::with_partitions();
     cluster.set_queue(
         "shared",
         QueueChange {
@@ -170,14 +173,14 @@ fn a_job_takes_its_turn_in_its_second_queue_and_gets_that_queue_s_defaults() {
     );
     let [_, running, earlier, job, later] = ["lab", "shared", "shared", "lab,shared", "shared"]
         .map(|queues| cluster.start(whole_node(queues)));
-    cluster.end(running);
+    cluster.cancel(running);
     assert_eq!(
-        [cluster.places(earlier), cluster.places(job)],
+        [cluster.placements(earlier), cluster.placements(job)],
         ["shared/n1", ""]
     );
-    cluster.end(earlier);
+    cluster.cancel(earlier);
     assert_eq!(
-        [cluster.places(job), cluster.places(later)],
+        [cluster.placements(job), cluster.placements(later)],
         ["shared/n1", ""]
     );
     let spec = cluster.job(job).spec;
@@ -188,12 +191,12 @@ fn a_job_takes_its_turn_in_its_second_queue_and_gets_that_queue_s_defaults() {
 }
 
 #[test]
-fn one_unknown_queue_refuses_the_whole_list() {
-    let mut cluster = Cluster::with_partitions();
+fn queue_list_with_unknown_queue_is_rejected() {
+    let mut cluster = ReplicaCluster::with_partitions();
     let [_, job] = ["lab", "lab"].map(|queue| cluster.start(whole_node(queue)));
     let key = u128::from(cluster.now_ms) << 80 | 7 << 76 | 2 << 62 | 0xffff;
     for list in ["lab,nope", "nope,lab"] {
-        let answer = cluster.ask(
+        let response = cluster.request(
             cluster.leader(),
             Request::Submit {
                 key,
@@ -201,15 +204,15 @@ fn one_unknown_queue_refuses_the_whole_list() {
             },
         );
         assert!(
-            format!("{answer:?}").contains("no queue `nope`"),
-            "{answer:?}"
+            format!("{response:?}").contains("no queue `nope`"),
+            "{response:?}"
         );
     }
     for (other, is_accepted) in [("nope", false), ("shared", true)] {
-        let revision = Revision {
+        let revision = PendingJobUpdate {
             queue: Some("lab".into()),
             other_queues: names(other),
-            ..Revision::default()
+            ..PendingJobUpdate::default()
         };
         assert_eq!(
             cluster.try_change(job, JobChange::Revise(revision.into())),
@@ -219,12 +222,12 @@ fn one_unknown_queue_refuses_the_whole_list() {
 }
 
 #[test]
-fn a_longer_time_limit_moves_a_job_to_the_queue_that_allows_it() {
+fn longer_time_limit_moves_job_to_queue_that_allows_it() {
     for kind in KINDS
         .into_iter()
         .filter(|kind| !["service", "pods"].contains(kind))
     {
-        let mut cluster = Cluster::with_partitions();
+        let mut cluster = ReplicaCluster::with_partitions();
         let [short, long] = [("lab", 1), ("shared", 3)].map(|(queue, hours)| {
             cluster.set_queue(
                 queue,
@@ -246,17 +249,17 @@ fn a_longer_time_limit_moves_a_job_to_the_queue_that_allows_it() {
             )
         });
         assert_eq!(accepted, [false, true], "{kind}");
-        cluster.end(short);
-        assert_eq!(cluster.places(job), "", "{kind}");
-        cluster.end(long);
-        assert_eq!(cluster.places(job), "shared/n1", "{kind}");
+        cluster.cancel(short);
+        assert_eq!(cluster.placements(job), "", "{kind}");
+        cluster.cancel(long);
+        assert_eq!(cluster.placements(job), "shared/n1", "{kind}");
         assert_eq!(cluster.job(job).spec.time_limit_ms, 2 * HOUR_MS, "{kind}");
     }
 }
 
 #[test]
-fn a_job_waits_in_the_queue_that_still_has_its_node() {
-    let mut cluster = Cluster::with_partitions();
+fn pinned_job_waits_in_queue_that_still_has_its_node() {
+    let mut cluster = ReplicaCluster::with_partitions();
     cluster.set_nodes("shared", "n2");
     cluster.start(whole_node("lab"));
     let mut pinned = whole_node("lab,shared");
@@ -264,13 +267,14 @@ fn a_job_waits_in_the_queue_that_still_has_its_node() {
     let job = cluster.start(pinned);
     for (queue, reason) in [("lab", "Resources"), ("shared", "BadConstraints")] {
         cluster.set_nodes(queue, "n1");
-        cluster.obey(3);
-        let Response::Why(why) = cluster.ask(cluster.leader(), Request::Why { job }) else {
+        cluster.run_agents(3);
+        let Response::Why(explanation) = cluster.request(cluster.leader(), Request::Why { job })
+        else {
             panic!("no reason")
         };
         let view = cluster.job(job);
         assert_eq!(
-            [&view.spec.queue, &view.reason, &why.reason],
+            [&view.spec.queue, &view.reason, &explanation.reason],
             ["shared", reason, reason]
         );
     }
@@ -278,10 +282,10 @@ fn a_job_waits_in_the_queue_that_still_has_its_node() {
 
 #[test]
 fn equal_jobs_share_a_spec_also_after_a_snapshot_and_change_separately() {
-    let mut cluster = Cluster::with_partitions();
+    let mut cluster = ReplicaCluster::with_partitions();
     let [_, first, other, second] =
         ["lab", "lab", "shared", "lab"].map(|queue| cluster.start(whole_node(queue)));
-    cluster.end(other);
+    cluster.cancel(other);
     let restored = codec::decode_state(&codec::encode_state(cluster.state())).unwrap();
     for state in [cluster.state(), &restored] {
         assert!(Arc::ptr_eq(
@@ -303,7 +307,7 @@ fn equal_jobs_share_a_spec_also_after_a_snapshot_and_change_separately() {
 }
 
 #[test]
-fn a_second_queue_keeps_its_limits() {
+fn second_queue_enforces_its_limits() {
     let closed = QueueChange {
         users: Some(names("bob")),
         ..QueueChange::default()
@@ -313,19 +317,19 @@ fn a_second_queue_keeps_its_limits() {
         ..QueueChange::default()
     };
     for change in [closed, small] {
-        let mut cluster = Cluster::with_partitions();
+        let mut cluster = ReplicaCluster::with_partitions();
         cluster.set_queue("shared", change);
         let [_, job] = ["lab", "lab,shared"].map(|queues| cluster.start(whole_node(queues)));
         assert_eq!(
-            (cluster.places(job), &*cluster.job(job).spec.queue),
+            (cluster.placements(job), &*cluster.job(job).spec.queue),
             (String::new(), "lab")
         );
     }
 }
 
 #[test]
-fn a_new_default_time_is_for_jobs_that_have_not_started_and_name_none() {
-    let mut cluster = Cluster::with_partitions();
+fn new_default_time_applies_only_to_pending_jobs_without_a_limit() {
+    let mut cluster = ReplicaCluster::with_partitions();
     let jobs = [0, 0, 5].map(|hours| {
         cluster.start(JobSpec {
             time_limit_ms: hours * HOUR_MS,
@@ -346,30 +350,30 @@ fn a_new_default_time_is_for_jobs_that_have_not_started_and_name_none() {
 }
 
 #[test]
-fn a_job_whose_own_node_has_left_says_so_until_it_returns() {
-    let mut cluster = Cluster::with_partitions();
+fn pinned_job_reports_bad_constraints_while_its_node_is_outside_the_partition() {
+    let mut cluster = ReplicaCluster::with_partitions();
     let first = cluster.start(whole_node("lab"));
     let mut pinned = whole_node("lab");
     pinned.groups[0].nodes = names("n2");
     let job = cluster.start(pinned);
     cluster.set_nodes("lab", "n1");
-    cluster.end(first);
+    cluster.cancel(first);
     assert_eq!(
-        (cluster.places(job), &*cluster.job(job).reason),
+        (cluster.placements(job), &*cluster.job(job).reason),
         (String::new(), "BadConstraints")
     );
     cluster.set_nodes("lab", "n1,n2");
-    assert_eq!(cluster.places(job), "lab/n2");
+    assert_eq!(cluster.placements(job), "lab/n2");
 }
 
 #[test]
-fn an_exclusive_script_is_sized_for_the_node_that_replaces_its_own() {
-    let mut cluster = Cluster::with_partitions();
+fn exclusive_script_is_resized_for_replacement_node() {
+    let mut cluster = ReplicaCluster::with_partitions();
     cluster.start(whole_node("lab"));
     let mut script = in_queues("script", "lab");
-    script.groups[0].layout = Some(Arc::new(Layout {
+    script.groups[0].layout = Some(Arc::new(SlurmLayout {
         whole_nodes: true,
-        ..Layout::default()
+        ..SlurmLayout::default()
     }));
     let job = cluster.start(script);
     cluster.set_nodes("lab", "n3");
@@ -377,84 +381,84 @@ fn an_exclusive_script_is_sized_for_the_node_that_replaces_its_own() {
     larger.gpus.extend(node("more").gpus);
     larger.admission.abilities.scripts = true;
     cluster.connect_as(3, larger, 7, Vec::new());
-    assert_eq!(cluster.places(job), "lab/n3");
+    assert_eq!(cluster.placements(job), "lab/n3");
     assert_eq!(cluster.job(job).spec.groups[0].resources.milligpu, 4_000);
 }
 
 #[test]
 fn gpus_that_do_not_divide_evenly_leave_the_rest_to_others() {
-    // Older clients do not ask for it.
-    for (exact_gpus, held, other_place) in [(true, 3, "default/n2"), (false, 4, "")] {
-        let mut cluster = Cluster::for_all_kinds();
+    // Older clients do not set `exact_gpus`.
+    for (exact_gpus, gpu_count, other_placement) in [(true, 3, "default/n2"), (false, 4, "")] {
+        let mut cluster = ReplicaCluster::for_all_kinds();
         let mut script = spec("script");
         Arc::make_mut(script.batch.as_mut().unwrap()).exact_gpus = exact_gpus;
-        script.groups[0].layout = Some(Arc::new(Layout {
+        script.groups[0].layout = Some(Arc::new(SlurmLayout {
             gpus: 3,
-            ..Layout::default()
+            ..SlurmLayout::default()
         }));
         let job = cluster.start(script);
         let other = cluster.start(spec("job"));
         assert_eq!(
             cluster.job(job).attempt.as_ref().unwrap().gpus().len(),
-            held
+            gpu_count
         );
-        assert_eq!(cluster.places(other), other_place);
+        assert_eq!(cluster.placements(other), other_placement);
         assert_eq!(cluster.state().check(), Ok(()));
     }
 }
 
 #[test]
-fn a_job_records_the_end_of_its_hold_and_of_its_dependency() {
-    let mut cluster = Cluster::for_all_kinds();
+fn job_records_when_hold_and_dependency_end() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
     let first = cluster.start(spec("job"));
     let mut script = spec("script");
     script.starts.held = true;
-    script.starts.after = vec![berth_types::Dependency {
+    script.starts.after = vec![berth_types::JobDependency {
         job: first,
-        when: berth_types::When::Any,
+        when: berth_types::DependencyKind::Any,
     }];
     let job = cluster.start(script);
     assert_eq!(cluster.job(job).unblocked_ms, 0);
     assert!(cluster.try_change(job, JobChange::Release));
     let released_ms = cluster.job(job).unblocked_ms;
     assert!(released_ms > cluster.job(job).submitted_ms);
-    cluster.obey(2);
-    cluster.end(first);
+    cluster.run_agents(2);
+    cluster.cancel(first);
     assert!(cluster.job(job).unblocked_ms > released_ms);
 }
 
 #[test]
-fn a_job_follows_its_reservation_to_other_nodes() {
-    let mut cluster = Cluster::for_all_kinds();
+fn job_follows_its_reservation_to_other_nodes() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
     let from_ms = cluster.now_ms + 5_000;
-    let on = |nodes| {
-        let window = Window {
+    let reserve = |nodes| {
+        let reservation = NodeReservation {
             name: "course".into(),
             from_ms,
             until_ms: from_ms + HOUR_MS,
             nodes: names(nodes),
             users: names("ada"),
-            ..Window::default()
+            ..NodeReservation::default()
         };
-        Request::SetWindow(window.into())
+        Request::SetWindow(reservation.into())
     };
-    cluster.must(on("n1"));
-    let booking = Some(Arc::new(Booking {
+    cluster.expect_done(reserve("n1"));
+    let accounting = Some(Arc::new(JobAccounting {
         reservation: "course".into(),
-        ..Booking::default()
+        ..JobAccounting::default()
     }));
     let job = cluster.start(JobSpec {
-        booking,
+        accounting,
         ..spec("job")
     });
-    cluster.must(on("n2"));
-    cluster.obey(10);
-    assert_eq!(cluster.places(job), "default/n2");
+    cluster.expect_done(reserve("n2"));
+    cluster.run_agents(10);
+    assert_eq!(cluster.placements(job), "default/n2");
 }
 
 #[test]
-fn a_job_of_an_earlier_release_follows_its_partition() {
-    let mut cluster = Cluster::with_partitions();
+fn job_from_earlier_release_follows_its_partition() {
+    let mut cluster = ReplicaCluster::with_partitions();
     let [_, job] = ["lab", "lab"].map(|queue| cluster.start(whole_node(queue)));
     let mut state = cluster.state().clone();
     Arc::make_mut(&mut Arc::make_mut(&mut state.jobs[&job]).spec).requested = None;
@@ -483,8 +487,8 @@ fn a_job_of_an_earlier_release_follows_its_partition() {
 }
 
 #[test]
-fn an_update_takes_effect_whole_or_not_at_all() {
-    let mut cluster = Cluster::with_partitions();
+fn job_update_is_atomic() {
+    let mut cluster = ReplicaCluster::with_partitions();
     cluster.set_queue(
         "shared",
         QueueChange {
@@ -499,30 +503,30 @@ fn an_update_takes_effect_whole_or_not_at_all() {
         ..whole_node("lab")
     });
     let update = |priority, hours: u64, array_limit| {
-        let amendment = Amendment {
+        let amendment = JobAmendment {
             priority: Some(priority),
-            ..Amendment::default()
+            ..JobAmendment::default()
         };
-        let revision = Revision {
+        let revision = PendingJobUpdate {
             queue: Some("shared".into()),
-            ..Revision::default()
+            ..PendingJobUpdate::default()
         };
         JobChange::Update(Box::new(JobUpdate {
             time_limit_ms: Some(hours * HOUR_MS),
             array_limit,
-            ..JobUpdate::of(amendment, revision)
+            ..JobUpdate::new(amendment, revision)
         }))
     };
     let before = cluster.state().jobs.clone();
-    for refused in [
+    for rejected in [
         update(6, 1, None),
         update(5, 2, None),
         update(5, 1, Some(1)),
     ] {
-        assert!(!cluster.try_change(job, refused) && cluster.state().jobs == before);
+        assert!(!cluster.try_change(job, rejected) && cluster.state().jobs == before);
     }
     assert!(cluster.try_change(job, update(5, 1, None)));
-    assert_eq!(cluster.places(job), "shared/n1");
+    assert_eq!(cluster.placements(job), "shared/n1");
     assert_eq!(
         cluster.job(job).spec.as_submitted(),
         JobSpec {
@@ -537,8 +541,8 @@ fn an_update_takes_effect_whole_or_not_at_all() {
 fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
     for seed in 0..8 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut pick = |all: &[&'static str]| all[rng.next_u32() as usize % all.len()];
-        let mut cluster = Cluster::with_partitions();
+        let mut pick = |choices: &[&'static str]| choices[rng.next_u32() as usize % choices.len()];
+        let mut cluster = ReplicaCluster::with_partitions();
         for _ in 0..60 {
             let before = cluster.state().jobs.clone();
             match (
@@ -548,7 +552,7 @@ fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
                 ("nodes", _) => {
                     cluster.set_nodes(pick(&["lab", "shared"]), pick(&["n1", "n2", "n1,n2"]))
                 }
-                ("cancel", Some(job)) => cluster.end(job),
+                ("cancel", Some(job)) => cluster.cancel(job),
                 ("requeue", Some(job)) => {
                     _ = cluster.try_change(job, JobChange::Requeue { hold: false })
                 }
@@ -559,7 +563,7 @@ fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
                     ))
                 }
             }
-            cluster.obey(4);
+            cluster.run_agents(4);
             let state = cluster.state();
             assert_eq!(state.check(), Ok(()), "seed {seed}");
             assert!(
@@ -568,7 +572,7 @@ fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
             );
             let nodes = |queue: &str| {
                 state
-                    .terms_in(queue)
+                    .queue_limits(queue)
                     .unwrap()
                     .1
                     .nodes
@@ -599,9 +603,9 @@ fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
 }
 
 #[test]
-fn equal_environments_are_stored_once_and_go_with_their_last_job() {
-    let mut cluster = Cluster::new(1);
-    let parcel = |number: u8| {
+fn equal_environments_are_stored_once_and_freed_with_their_last_job() {
+    let mut cluster = ReplicaCluster::new(1);
+    let payload = |number: u8| {
         script_payload::join(vec![
             SecretValue(vec![7; 40_000]),
             SecretValue(vec![number]),
@@ -609,27 +613,33 @@ fn equal_environments_are_stored_once_and_go_with_their_last_job() {
     };
     let jobs = Vec::from_iter((0..50).map(|number| {
         let mut script = spec("script");
-        Arc::make_mut(script.batch.as_mut().unwrap()).parcel = parcel(number);
+        Arc::make_mut(script.batch.as_mut().unwrap()).payload = payload(number);
         cluster.submit(cluster.leader(), script)
     }));
     let bytes = codec::encode_state(cluster.state());
     assert!(bytes.len() < 80_000, "{}", bytes.len());
     let state = codec::decode_state(&bytes).unwrap();
-    assert!(state.pieces.abridged(&parcel(99)).0.len() < 100);
+    assert!(state.script_chunks.abridged(&payload(99)).0.len() < 100);
     for (number, job) in (0..).zip(jobs) {
-        assert_eq!(state.parcel_of(&state.jobs[&job]), Some(parcel(number)));
-        cluster.must(Request::Cancel {
+        assert_eq!(
+            state.script_payload_of(&state.jobs[&job]),
+            Some(payload(number))
+        );
+        cluster.expect_done(Request::Cancel {
             job,
             user: "ada".into(),
         });
         assert_eq!(cluster.state().check(), Ok(()));
     }
-    assert_eq!(cluster.state().pieces, script_payload::Pieces::default());
+    assert_eq!(
+        cluster.state().script_chunks,
+        script_payload::ScriptChunks::default()
+    );
 }
 
 #[test]
-fn an_element_keeps_to_the_limits_of_its_own_queue() {
-    let mut cluster = Cluster::with_partitions();
+fn array_element_obeys_limits_of_its_own_queue() {
+    let mut cluster = ReplicaCluster::with_partitions();
     cluster.set_queue(
         "shared",
         QueueChange {
@@ -637,7 +647,7 @@ fn an_element_keeps_to_the_limits_of_its_own_queue() {
             ..QueueChange::default()
         },
     );
-    cluster.ponders = true;
+    cluster.policy_paused = true;
     let array = cluster.start(in_queues("script array", "lab"));
     let [first, second] = [1, 2].map(|offset| JobId(array.0 + offset));
     let longer = || JobChange::TimeLimit {
@@ -645,9 +655,9 @@ fn an_element_keeps_to_the_limits_of_its_own_queue() {
         by_admin: false,
     };
     let moved = || {
-        JobChange::Revise(Box::new(Revision {
+        JobChange::Revise(Box::new(PendingJobUpdate {
             queue: Some("shared".into()),
-            ..Revision::default()
+            ..PendingJobUpdate::default()
         }))
     };
     assert!(cluster.try_change(first, moved()) && !cluster.try_change(array, longer()));
@@ -655,8 +665,8 @@ fn an_element_keeps_to_the_limits_of_its_own_queue() {
 }
 
 #[test]
-fn a_job_is_not_scaled_beyond_what_its_partition_has_left() {
-    let mut cluster = Cluster::with_partitions();
+fn job_cannot_scale_beyond_its_partition() {
+    let mut cluster = ReplicaCluster::with_partitions();
     let job = cluster.start(whole_node("lab"));
     cluster.set_nodes("lab", "n1");
     let scale = Request::Scale {
@@ -667,16 +677,16 @@ fn a_job_is_not_scaled_beyond_what_its_partition_has_left() {
         user: "ada".into(),
     };
     assert!(
-        matches!(cluster.ask(cluster.leader(), scale), Response::Error(error) if error.reason == "JOB_NEVER_FITS")
+        matches!(cluster.request(cluster.leader(), scale), Response::Error(error) if error.reason == "JOB_NEVER_FITS")
     );
 }
 
 #[test]
-fn an_array_is_listed_in_each_queue_that_its_elements_may_run_in() {
-    let mut cluster = Cluster::with_partitions();
+fn array_is_listed_in_each_queue_its_elements_may_use() {
+    let mut cluster = ReplicaCluster::with_partitions();
     let single = cluster.start(whole_node("lab,shared"));
     let array = cluster.start(in_queues("array", "lab,shared"));
-    assert!(cluster.places(array).starts_with("shared/n1"));
+    assert!(cluster.placements(array).starts_with("shared/n1"));
     for (queue, expected) in [
         ("shared", vec![array]),
         ("lab", vec![array, single]),
@@ -686,6 +696,6 @@ fn an_array_is_listed_in_each_queue_that_its_elements_may_run_in() {
             queue: Some(queue.into()),
             ..Default::default()
         };
-        assert_eq!(cluster.pages(filter).0, expected, "{queue}");
+        assert_eq!(cluster.list_all_pages(filter).0, expected, "{queue}");
     }
 }

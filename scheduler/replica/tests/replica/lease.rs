@@ -1,10 +1,10 @@
-//! A node is fenced only once its lease is certainly over.
+//! Tests that a node is fenced only once its lease has certainly expired.
 
-use crate::cluster::{Cluster, gang};
+use crate::cluster::{ReplicaCluster, gang};
 
 #[test]
-fn a_directive_to_a_silent_node_postpones_its_fencing() {
-    let mut cluster = Cluster::new(3);
+fn directive_to_silent_node_postpones_fencing() {
+    let mut cluster = ReplicaCluster::new(3);
     cluster.connect(1, "n1", 7, Vec::new());
     cluster.run(3_000);
     cluster.submit(cluster.leader(), gang(1));

@@ -1,19 +1,19 @@
-//! Where lost independent tasks run again. An agent that has stopped a task of an attempt ignores further launches of that attempt.
+//! Tests of where lost independent tasks are restarted. An agent that has stopped a task of an attempt ignores further launches of that attempt.
 
 use berth_types::{JobId, TaskKey};
 
-use crate::cluster::{Cluster, gang, key, running};
-use crate::scripted_agents::{launched, run_with_heartbeats};
+use crate::cluster::{ReplicaCluster, gang, running, task_key};
+use crate::scripted_agents::{run_with_heartbeats, take_launched};
 
-/// Each node's session has the node's number.
+/// Each node's session id equals its number.
 const NODES: [u64; 6] = [1, 2, 3, 4, 5, 6];
 
-/// Starts what the leader launches within two seconds, and returns it by node.
-fn start_tasks(cluster: &mut Cluster) -> Vec<(u64, TaskKey)> {
+/// Starts the tasks that the leader launches within two seconds, and returns them with their nodes.
+fn start_tasks(cluster: &mut ReplicaCluster) -> Vec<(u64, TaskKey)> {
     run_with_heartbeats(cluster, &NODES, 2_000);
     let mut started = Vec::new();
     for node in NODES {
-        for task in launched(cluster, node) {
+        for task in take_launched(cluster, node) {
             cluster.report(node, task, running());
             started.push((node, task));
         }
@@ -22,13 +22,13 @@ fn start_tasks(cluster: &mut Cluster) -> Vec<(u64, TaskKey)> {
 }
 
 /// Adds a node, or reboots it so that its tasks are lost.
-fn boot(cluster: &mut Cluster, node: u64) {
+fn boot(cluster: &mut ReplicaCluster, node: u64) {
     cluster.connect(node, &format!("n{node}"), cluster.now_ms, Vec::new());
 }
 
 /// Three tasks that fill a node each. Rank 1 was lost on n2 and on n4, which are both idle now, and runs on n5.
-fn lost_twice() -> (Cluster, JobId) {
-    let mut cluster = Cluster::new(1);
+fn cluster_with_task_lost_twice() -> (ReplicaCluster, JobId) {
+    let mut cluster = ReplicaCluster::new(1);
     (1..=3).for_each(|node| boot(&mut cluster, node));
     let mut spec = gang(3);
     spec.groups[0].gang = false;
@@ -38,25 +38,25 @@ fn lost_twice() -> (Cluster, JobId) {
     for (lost, new) in [(2, 4), (4, 5)] {
         boot(&mut cluster, lost);
         boot(&mut cluster, new);
-        assert_eq!(start_tasks(&mut cluster), [(new, key(job, 1, 1))]);
+        assert_eq!(start_tasks(&mut cluster), [(new, task_key(job, 1, 1))]);
     }
     (cluster, job)
 }
 
 #[test]
-fn a_task_that_is_lost_a_third_time_avoids_the_node_of_its_first_copy() {
-    let (mut cluster, job) = lost_twice();
+fn task_lost_a_third_time_avoids_node_of_its_first_copy() {
+    let (mut cluster, job) = cluster_with_task_lost_twice();
     boot(&mut cluster, 5);
     assert_eq!(start_tasks(&mut cluster), []);
     boot(&mut cluster, 6);
-    assert_eq!(start_tasks(&mut cluster), [(6, key(job, 1, 1))]);
+    assert_eq!(start_tasks(&mut cluster), [(6, task_key(job, 1, 1))]);
 }
 
 #[test]
-fn a_lost_task_avoids_the_node_that_lost_another_ranks_copy() {
-    let (mut cluster, job) = lost_twice();
+fn lost_task_avoids_node_that_lost_another_ranks_copy() {
+    let (mut cluster, job) = cluster_with_task_lost_twice();
     boot(&mut cluster, 3);
     assert_eq!(start_tasks(&mut cluster), []);
     boot(&mut cluster, 6);
-    assert_eq!(start_tasks(&mut cluster), [(6, key(job, 1, 2))]);
+    assert_eq!(start_tasks(&mut cluster), [(6, task_key(job, 1, 2))]);
 }

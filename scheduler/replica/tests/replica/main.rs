@@ -1,6 +1,6 @@
-//! Three replicas in one thread with disks that always work: calls, agents, rounds and membership.
+//! Tests of replicas running in one thread: calls, agents, scheduling rounds and membership.
 //!
-//! Faults are the simulator's business (`berth-world`); this holds what each input must lead to.
+//! These check the expected effect of each input. Fault injection is left to the chaos simulation (`berth-world`).
 
 #![allow(clippy::unwrap_used)]
 
@@ -48,46 +48,54 @@ use berth_types::{
     Epoch, ErrorKind, HostReport, JobFilter, JobId, JobState, MasterId, MasterInfo, NodeSpec,
     NodeState, TaskKey,
 };
-use cluster::{Cluster, exit, gang, key, running};
+use cluster::{ReplicaCluster, exit, gang, running, task_key};
 
 #[test]
-fn a_job_runs_from_submission_through_a_follower_to_its_end() {
-    let mut cluster = Cluster::new(3);
+fn job_submitted_through_follower_runs_to_completion() {
+    let mut cluster = ReplicaCluster::new(3);
     cluster.connect(1, "n1", 7, Vec::new());
     let follower = cluster.follower();
     let job = cluster.submit(follower, gang(2));
-    let launched: Vec<_> = cluster.told(1).into_iter().flat_map(|d| d.launch).collect();
+    let launched: Vec<_> = cluster
+        .take_directives(1)
+        .into_iter()
+        .flat_map(|directive| directive.launch)
+        .collect();
     assert_eq!(
-        launched.iter().map(|l| l.key).collect::<Vec<_>>(),
-        [key(job, 1, 0), key(job, 1, 1)]
+        launched.iter().map(|launch| launch.key).collect::<Vec<_>>(),
+        [task_key(job, 1, 0), task_key(job, 1, 1)]
     );
     assert!(
         launched
             .iter()
-            .all(|l| l.world_size == 2 && l.master_port >= 20_000)
+            .all(|launch| launch.world_size == 2 && launch.master_port >= 20_000)
     );
     for rank in 0..2 {
-        cluster.report(1, key(job, 1, rank), running());
+        cluster.report(1, task_key(job, 1, rank), running());
     }
     assert_eq!(cluster.job(job).state, JobState::Running);
-    cluster.report(1, key(job, 1, 0), exit(0));
-    cluster.report(1, key(job, 1, 1), exit(0));
-    let forgotten: Vec<_> = cluster.told(1).into_iter().flat_map(|d| d.forget).collect();
-    assert_eq!(forgotten, [key(job, 1, 0), key(job, 1, 1)]);
+    cluster.report(1, task_key(job, 1, 0), exit(0));
+    cluster.report(1, task_key(job, 1, 1), exit(0));
+    let forgotten: Vec<_> = cluster
+        .take_directives(1)
+        .into_iter()
+        .flat_map(|directive| directive.forget)
+        .collect();
+    assert_eq!(forgotten, [task_key(job, 1, 0), task_key(job, 1, 1)]);
     let state = cluster.replicas[&follower].state();
     assert!(state.jobs.is_empty() && state.finished_by_class == [1, 0, 0, 0]);
 }
 
 #[test]
-fn the_same_key_is_the_same_job_whichever_master_is_asked() {
-    let mut cluster = Cluster::new(3);
+fn submission_key_is_idempotent_across_masters() {
+    let mut cluster = ReplicaCluster::new(3);
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    let key = cluster.key();
+    let key = cluster.submission_key();
     let request = Request::Submit {
         key,
         spec: Arc::new(gang(1)),
     };
-    let first = cluster.ask(leader, request.clone());
+    let first = cluster.request(leader, request.clone());
     let Response::Submitted {
         job,
         duplicate: false,
@@ -96,7 +104,7 @@ fn the_same_key_is_the_same_job_whichever_master_is_asked() {
         panic!("{first:?}")
     };
     assert_eq!(
-        cluster.ask(follower, request),
+        cluster.request(follower, request),
         Response::Submitted {
             job,
             duplicate: true
@@ -106,7 +114,7 @@ fn the_same_key_is_the_same_job_whichever_master_is_asked() {
         key,
         spec: Arc::new(gang(2)),
     };
-    let Response::Error(error) = cluster.ask(follower, other) else {
+    let Response::Error(error) = cluster.request(follower, other) else {
         panic!("accepted")
     };
     assert_eq!(error.kind, ErrorKind::AlreadyExists);
@@ -114,17 +122,17 @@ fn the_same_key_is_the_same_job_whichever_master_is_asked() {
 
 #[test]
 fn calls_survive_the_loss_of_the_leader() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = ReplicaCluster::new(3);
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    let key = cluster.key();
-    let submission = cluster.call(
+    let key = cluster.submission_key();
+    let submission = cluster.send_request(
         follower,
         Request::Submit {
             key,
             spec: Arc::new(gang(1)),
         },
     );
-    // The leader dies before it hears of the call.
+    // The leader dies before it receives the call.
     cluster.replicas.remove(&leader);
     cluster.run(2_000);
     assert!(matches!(
@@ -135,7 +143,7 @@ fn calls_survive_the_loss_of_the_leader() {
         }
     ));
     let Response::Jobs { jobs, .. } =
-        cluster.ask(follower, Request::ListJobs(JobFilter::default()))
+        cluster.request(follower, Request::ListJobs(JobFilter::default()))
     else {
         panic!("no list")
     };
@@ -143,21 +151,21 @@ fn calls_survive_the_loss_of_the_leader() {
 }
 
 #[test]
-fn calls_that_wait_at_followers_are_served_as_soon_as_there_is_a_leader() {
-    let mut cluster = Cluster::new(3);
+fn calls_waiting_at_followers_are_served_right_after_election() {
+    let mut cluster = ReplicaCluster::new(3);
     let leader = cluster.leader();
     cluster.replicas.remove(&leader);
     let followers: Vec<_> = cluster.replicas.keys().copied().collect();
     let mut calls = Vec::new();
     for follower in followers {
-        let key = cluster.key();
+        let key = cluster.submission_key();
         let spec = Arc::new(gang(1));
-        calls.push(cluster.call(follower, Request::Submit { key, spec }));
+        calls.push(cluster.send_request(follower, Request::Submit { key, spec }));
     }
     while !cluster.replicas.values().any(Replica::is_serving) {
         cluster.run(20);
     }
-    // Far less than a follower waits before it asks again.
+    // This is far shorter than a follower's retry interval.
     cluster.run(100);
     for call in calls {
         let reply = cluster.replies.get(&call);
@@ -169,19 +177,19 @@ fn calls_that_wait_at_followers_are_served_as_soon_as_there_is_a_leader() {
 }
 
 #[test]
-fn without_a_majority_calls_fail_as_unavailable_and_change_nothing() {
-    let mut cluster = Cluster::new(3);
+fn calls_fail_as_unavailable_without_a_majority() {
+    let mut cluster = ReplicaCluster::new(3);
     let leader = cluster.leader();
     cluster.replicas.retain(|id, _| *id == leader);
-    let key = cluster.key();
-    let write = cluster.call(
+    let key = cluster.submission_key();
+    let write = cluster.send_request(
         leader,
         Request::Submit {
             key,
             spec: Arc::new(gang(1)),
         },
     );
-    let read = cluster.call(leader, Request::Status);
+    let read = cluster.send_request(leader, Request::Status);
     cluster.run(10_000);
     for id in [write, read] {
         let Response::Error(error) = &cluster.replies[&id] else {
@@ -192,11 +200,11 @@ fn without_a_majority_calls_fail_as_unavailable_and_change_nothing() {
 }
 
 #[test]
-fn a_call_too_large_to_be_read_back_is_refused() {
-    let mut cluster = Cluster::new(1);
+fn oversized_request_is_rejected() {
+    let mut cluster = ReplicaCluster::new(1);
     let leader = cluster.leader();
     cluster.connect(1, "n1", 7, Vec::new());
-    let drain = berth_types::Drain {
+    let drain = berth_types::NodeDrain {
         reason: "x".repeat(900_000),
         evict: false,
     };
@@ -204,7 +212,7 @@ fn a_call_too_large_to_be_read_back_is_refused() {
         name: "n1".into(),
         drain: Some(drain),
     };
-    let Response::Error(error) = cluster.ask(leader, request) else {
+    let Response::Error(error) = cluster.request(leader, request) else {
         panic!("accepted")
     };
     assert_eq!(error.reason, "REQUEST_TOO_LARGE");
@@ -213,7 +221,7 @@ fn a_call_too_large_to_be_read_back_is_refused() {
 
 #[test]
 fn ranks_that_fail_because_a_node_died_are_not_charged_to_the_job() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     cluster.connect(2, "n2", 8, Vec::new());
     let leader = cluster.leader();
@@ -222,11 +230,13 @@ fn ranks_that_fail_because_a_node_died_are_not_charged_to_the_job() {
         .into_iter()
         .flat_map(|session| {
             let launches: Vec<_> = cluster
-                .told(session)
+                .take_directives(session)
                 .into_iter()
-                .flat_map(|d| d.launch)
+                .flat_map(|directive| directive.launch)
                 .collect();
-            launches.into_iter().map(move |l| (session, l.key))
+            launches
+                .into_iter()
+                .map(move |launch| (session, launch.key))
         })
         .collect();
     for (session, key) in &tasks {
@@ -255,41 +265,48 @@ fn ranks_that_fail_because_a_node_died_are_not_charged_to_the_job() {
 }
 
 #[test]
-fn a_master_that_knows_nothing_stops_nothing() {
-    let mut cluster = Cluster::new(1);
-    let unknown = key(JobId(17), 3, 0);
+fn master_with_empty_state_leaves_unknown_tasks_running() {
+    let mut cluster = ReplicaCluster::new(1);
+    let unknown = task_key(JobId(17), 3, 0);
     cluster.connect(1, "n1", 7, vec![(unknown, running())]);
-    let told = cluster.told(1);
+    let directives = cluster.take_directives(1);
     assert!(
-        !told.is_empty()
-            && told
+        !directives.is_empty()
+            && directives
                 .iter()
-                .all(|d| d.stop.is_empty() && d.forget.is_empty())
+                .all(|directive| directive.stop.is_empty() && directive.forget.is_empty())
     );
 }
 
 #[test]
 fn superseded_tasks_are_stopped_before_a_lost_node_returns() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     let leader = cluster.leader();
     let job = cluster.submit(leader, gang(1));
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     cluster
         .inputs
         .push_back((leader, Input::AgentGone { session: 1 }));
     cluster.run(6_000);
     let fence = Request::FenceNode { name: "n1".into() };
-    assert!(matches!(cluster.ask(leader, fence), Response::Done(_)));
+    assert!(matches!(cluster.request(leader, fence), Response::Done(_)));
     assert_eq!(
         cluster.job(job).state,
         JobState::Pending,
         "its only node is lost"
     );
-    cluster.connect(2, "n1", 7, vec![(key(job, 1, 0), running())]);
-    let stops: Vec<_> = cluster.told(2).into_iter().flat_map(|d| d.stop).collect();
+    cluster.connect(2, "n1", 7, vec![(task_key(job, 1, 0), running())]);
+    let stops: Vec<_> = cluster
+        .take_directives(2)
+        .into_iter()
+        .flat_map(|directive| directive.stop)
+        .collect();
     assert_eq!(
-        stops.iter().map(|t| (t.job, t.through)).collect::<Vec<_>>(),
+        stops
+            .iter()
+            .map(|stop| (stop.job, stop.through))
+            .collect::<Vec<_>>(),
         [(job, Epoch(1))]
     );
     assert_eq!(
@@ -297,24 +314,29 @@ fn superseded_tasks_are_stopped_before_a_lost_node_returns() {
         JobState::Pending,
         "the old copy still runs"
     );
-    cluster.report(2, key(job, 1, 0), exit(143));
+    cluster.report(2, task_key(job, 1, 0), exit(143));
     cluster.run(2_000);
-    let told = cluster.told(2);
-    assert!(told.iter().any(|d| d.forget == [key(job, 1, 0)]));
+    let directives = cluster.take_directives(2);
     assert!(
-        told.iter()
-            .flat_map(|d| &d.launch)
-            .any(|l| l.key == key(job, 2, 0))
+        directives
+            .iter()
+            .any(|directive| directive.forget == [task_key(job, 1, 0)])
+    );
+    assert!(
+        directives
+            .iter()
+            .flat_map(|directive| &directive.launch)
+            .any(|launch| launch.key == task_key(job, 2, 0))
     );
 }
 
-/// Two nodes, a job that has run on the first for a while, and that node is silent for so long.
-fn one_of_two_is_away(ms: u64) -> (Cluster, JobId) {
-    let mut cluster = Cluster::new(1);
+/// Returns a two-node cluster with a job on the first node, which has been silent for `ms`.
+fn cluster_with_silent_node(ms: u64) -> (ReplicaCluster, JobId) {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     let leader = cluster.leader();
     let job = cluster.submit(leader, gang(1));
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     cluster.connect(2, "n2", 8, Vec::new());
     for _ in 0..ms / 200 {
         let report = AgentReport::default();
@@ -326,8 +348,8 @@ fn one_of_two_is_away(ms: u64) -> (Cluster, JobId) {
 }
 
 #[test]
-fn a_node_that_is_away_for_seconds_costs_no_restart() {
-    let (mut cluster, job) = one_of_two_is_away(7_000);
+fn brief_node_outage_causes_no_restart() {
+    let (mut cluster, job) = cluster_with_silent_node(7_000);
     let view = cluster.job(job);
     assert_eq!(view.state, JobState::Fencing);
     assert!(
@@ -335,35 +357,40 @@ fn a_node_that_is_away_for_seconds_costs_no_restart() {
         "{}",
         view.reason_text
     );
-    cluster.connect(3, "n1", 7, vec![(key(job, 1, 0), running())]);
+    cluster.connect(3, "n1", 7, vec![(task_key(job, 1, 0), running())]);
     cluster.run(1_000);
     assert_eq!(cluster.job(job).state, JobState::Running);
-    let told = [cluster.told(2), cluster.told(3)].concat();
+    let directives = [cluster.take_directives(2), cluster.take_directives(3)].concat();
     assert!(
-        told.iter()
-            .all(|d| d.launch.is_empty() && d.stop.is_empty())
+        directives
+            .iter()
+            .all(|directive| directive.launch.is_empty() && directive.stop.is_empty())
     );
 }
 
 #[test]
-fn a_dead_node_is_waited_for_only_while_that_is_cheaper() {
-    let (mut cluster, job) = one_of_two_is_away(17_000);
-    let launches: Vec<_> = cluster.told(2).into_iter().flat_map(|d| d.launch).collect();
+fn job_waits_for_lost_node_only_while_cheaper_than_restarting() {
+    let (mut cluster, job) = cluster_with_silent_node(17_000);
+    let launches: Vec<_> = cluster
+        .take_directives(2)
+        .into_iter()
+        .flat_map(|directive| directive.launch)
+        .collect();
     assert_eq!(launches.len(), 1);
-    assert_eq!(launches[0].key, key(job, 2, 0));
+    assert_eq!(launches[0].key, task_key(job, 2, 0));
 }
 
 #[test]
-fn a_job_with_nowhere_else_to_go_waits_for_its_node() {
-    let mut cluster = Cluster::new(1);
+fn job_without_alternative_placement_waits_for_its_node() {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     cluster.connect(2, "n2", 8, Vec::new());
     let leader = cluster.leader();
     let job = cluster.submit(leader, gang(4));
     for (session, rank) in [(1, 0), (1, 1), (2, 2), (2, 3)] {
-        cluster.report(session, key(job, 1, rank), running());
+        cluster.report(session, task_key(job, 1, rank), running());
     }
-    let pass = |cluster: &mut Cluster, ms: u64| {
+    let advance = |cluster: &mut ReplicaCluster, ms: u64| {
         for _ in 0..ms / 200 {
             let report = AgentReport::default();
             let input = Input::AgentReport { session: 2, report };
@@ -372,30 +399,39 @@ fn a_job_with_nowhere_else_to_go_waits_for_its_node() {
         }
         cluster.job(job)
     };
-    let view = pass(&mut cluster, 100_000);
+    let view = advance(&mut cluster, 100_000);
     assert_eq!(view.state, JobState::Fencing);
     assert!(
         view.reason_text.contains("no room elsewhere"),
         "{}",
         view.reason_text
     );
-    assert!(cluster.told(2).iter().all(|d| d.stop.is_empty()));
-    // Somebody else can use what it holds.
+    assert!(
+        cluster
+            .take_directives(2)
+            .iter()
+            .all(|directive| directive.stop.is_empty())
+    );
+    // Submit a job that could use the GPUs of the waiting one.
     cluster.submit(leader, gang(1));
-    pass(&mut cluster, 2_000);
+    advance(&mut cluster, 2_000);
     assert_eq!(
-        cluster.told(2).iter().map(|d| d.stop.len()).sum::<usize>(),
+        cluster
+            .take_directives(2)
+            .iter()
+            .map(|directive| directive.stop.len())
+            .sum::<usize>(),
         1
     );
 }
 
 #[test]
-fn a_task_that_a_node_has_no_trace_of_is_not_waited_for() {
-    let mut cluster = Cluster::new(1);
+fn task_missing_from_inventory_ends_attempt_uncharged() {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     let leader = cluster.leader();
     let job = cluster.submit(leader, gang(1));
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     cluster.connect(2, "n1", 7, Vec::new());
     cluster.run(2_000);
     let view = cluster.job(job);
@@ -404,12 +440,12 @@ fn a_task_that_a_node_has_no_trace_of_is_not_waited_for() {
 }
 
 #[test]
-fn a_node_out_of_contact_is_lost_within_the_timeout_and_its_job_moves() {
-    let mut cluster = Cluster::new(1);
+fn silent_node_is_lost_within_timeout_and_its_job_moves() {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     let leader = cluster.leader();
     let job = cluster.submit(leader, gang(2));
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     cluster.connect(2, "n2", 8, Vec::new());
     for _ in 0..30 {
         let report = AgentReport::default();
@@ -419,35 +455,40 @@ fn a_node_out_of_contact_is_lost_within_the_timeout_and_its_job_moves() {
         cluster.run(200);
     }
     let launches: Vec<_> = cluster
-        .told(2)
+        .take_directives(2)
         .into_iter()
-        .flat_map(|d| d.launch)
-        .map(|l| l.key)
+        .flat_map(|directive| directive.launch)
+        .map(|launch| launch.key)
         .collect();
-    assert_eq!(launches, [key(job, 2, 0), key(job, 2, 1)]);
+    assert_eq!(launches, [task_key(job, 2, 0), task_key(job, 2, 1)]);
 }
 
 #[test]
-fn cancelling_tells_the_agent_and_ends_the_job() {
-    let mut cluster = Cluster::new(1);
+fn cancel_stops_tasks_and_ends_job() {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     let leader = cluster.leader();
     let job = cluster.submit(leader, gang(1));
-    cluster.report(1, key(job, 1, 0), running());
-    cluster.told(1);
+    cluster.report(1, task_key(job, 1, 0), running());
+    cluster.take_directives(1);
     let cancel = Request::Cancel {
         job,
         user: "ada".into(),
     };
     assert!(matches!(
-        cluster.ask(leader, cancel.clone()),
+        cluster.request(leader, cancel.clone()),
         Response::Done(_)
     ));
-    assert!(cluster.told(1).iter().any(|d| d.stop.len() == 1));
-    cluster.report(1, key(job, 1, 0), exit(143));
+    assert!(
+        cluster
+            .take_directives(1)
+            .iter()
+            .any(|directive| directive.stop.len() == 1)
+    );
+    cluster.report(1, task_key(job, 1, 0), exit(143));
     let state = cluster.replicas[&leader].state();
     assert_eq!(state.finished_by_class, [0, 0, 1, 0]);
-    let Response::Done(text) = cluster.ask(leader, cancel) else {
+    let Response::Done(text) = cluster.request(leader, cancel) else {
         panic!("not done")
     };
     assert!(text.contains("already"), "{text}");
@@ -456,30 +497,37 @@ fn cancelling_tells_the_agent_and_ends_the_job() {
         user: "ada".into(),
     };
     assert!(
-        matches!(cluster.ask(leader, unknown), Response::Error(e) if e.kind == ErrorKind::NotFound)
+        matches!(cluster.request(leader, unknown), Response::Error(error) if error.kind == ErrorKind::NotFound)
     );
 }
 
 #[test]
-fn a_master_joins_replaces_another_and_gets_its_vote() {
-    let mut cluster = Cluster::new(3);
+fn joining_master_replaces_another_and_becomes_voter() {
+    let mut cluster = ReplicaCluster::new(3);
     let (leader, old) = (cluster.leader(), cluster.follower());
     let info = MasterInfo {
         address: "127.0.0.1:7700".into(),
     };
     cluster.replicas.remove(&old);
-    cluster.add(MasterId(4), None);
+    cluster.add_master(MasterId(4), None);
     let request = Request::AddMaster {
         id: MasterId(4),
         info,
         replaces: Some(old),
     };
-    assert!(matches!(cluster.ask(leader, request), Response::Done(_)));
+    assert!(matches!(
+        cluster.request(leader, request),
+        Response::Done(_)
+    ));
     cluster.run(4_000);
-    let Response::Status(status) = cluster.ask(leader, Request::Status) else {
+    let Response::Status(status) = cluster.request(leader, Request::Status) else {
         panic!("no status")
     };
-    let ids: Vec<_> = status.masters.iter().map(|m| (m.id.0, m.voter)).collect();
+    let ids: Vec<_> = status
+        .masters
+        .iter()
+        .map(|master| (master.id.0, master.voter))
+        .collect();
     let expected: Vec<_> = (1..=4)
         .filter(|id| *id != old.0)
         .map(|id| (id, true))
@@ -488,32 +536,35 @@ fn a_master_joins_replaces_another_and_gets_its_vote() {
     assert_eq!(cluster.replicas[&MasterId(4)].state().masters.len(), 3);
 }
 
-/// What agents were told of where the masters are.
-fn masters_told(directives: &[Directive]) -> Vec<&[String]> {
-    let said = |d: &&Directive| !d.masters.is_empty();
+/// Returns the lists of master addresses that `directives` contain.
+fn announced_masters(directives: &[Directive]) -> Vec<&[String]> {
+    let has_masters = |directive: &&Directive| !directive.masters.is_empty();
     directives
         .iter()
-        .filter(said)
-        .map(|d| d.masters.as_slice())
+        .filter(has_masters)
+        .map(|directive| directive.masters.as_slice())
         .collect()
 }
 
 #[test]
-fn agents_are_told_where_the_masters_are_and_when_that_changes() {
-    let mut cluster = Cluster::new(3);
+fn agents_receive_master_addresses_on_connect_and_on_change() {
+    let mut cluster = ReplicaCluster::new(3);
     let leader = cluster.leader();
     cluster.connect(1, "n1", 1, Vec::new());
-    let told = cluster.told(1);
+    let directives = cluster.take_directives(1);
     let first = ["127.0.0.1:7601", "127.0.0.1:7602", "127.0.0.1:7603"];
-    assert_eq!(masters_told(&told), [first]);
-    assert!(!told[0].masters.is_empty(), "in the first directive");
+    assert_eq!(announced_masters(&directives), [first]);
+    assert!(!directives[0].masters.is_empty(), "in the first directive");
     let report = AgentReport::default();
     let idle = Input::AgentReport { session: 1, report };
     cluster.inputs.push_back((leader, idle));
     cluster.run(1_000);
-    let told = cluster.told(1);
-    assert!(!told.is_empty());
-    assert!(masters_told(&told).is_empty(), "once is enough: {told:?}");
+    let directives = cluster.take_directives(1);
+    assert!(!directives.is_empty());
+    assert!(
+        announced_masters(&directives).is_empty(),
+        "once is enough: {directives:?}"
+    );
 
     let request = Request::AddMaster {
         id: MasterId(4),
@@ -522,23 +573,29 @@ fn agents_are_told_where_the_masters_are_and_when_that_changes() {
         },
         replaces: None,
     };
-    cluster.add(MasterId(4), None);
-    assert!(matches!(cluster.ask(leader, request), Response::Done(_)));
+    cluster.add_master(MasterId(4), None);
+    assert!(matches!(
+        cluster.request(leader, request),
+        Response::Done(_)
+    ));
     let grown = [first[0], first[1], first[2], "127.0.0.1:7700"];
-    assert_eq!(masters_told(&cluster.told(1)), [grown]);
+    assert_eq!(announced_masters(&cluster.take_directives(1)), [grown]);
     let request = Request::RemoveMaster { id: MasterId(4) };
     cluster.run(2_000);
-    cluster.told(1);
-    assert!(matches!(cluster.ask(leader, request), Response::Done(_)));
-    assert_eq!(masters_told(&cluster.told(1)), [first]);
+    cluster.take_directives(1);
+    assert!(matches!(
+        cluster.request(leader, request),
+        Response::Done(_)
+    ));
+    assert_eq!(announced_masters(&cluster.take_directives(1)), [first]);
 }
 
 #[test]
-fn a_node_that_says_it_is_unfit_drains_until_it_is_fit_or_an_operator_has_spoken() {
-    let mut cluster = Cluster::new(1);
+fn unhealthy_node_drains_until_it_recovers_and_other_drains_persist() {
+    let mut cluster = ReplicaCluster::new(1);
     cluster.connect(1, "n1", 7, Vec::new());
     let leader = cluster.leader();
-    let say = |cluster: &mut Cluster, event: TaskEvent| {
+    let send_event = |cluster: &mut ReplicaCluster, event: TaskEvent| {
         let report = AgentReport {
             full_inventory: false,
             events: vec![event],
@@ -546,100 +603,103 @@ fn a_node_that_says_it_is_unfit_drains_until_it_is_fit_or_an_operator_has_spoken
         let input = Input::AgentReport { session: 1, report };
         cluster.inputs.push_back((leader, input));
         cluster.run(200);
-        match cluster.ask(leader, Request::ListNodes) {
+        match cluster.request(leader, Request::ListNodes) {
             Response::Nodes(nodes) => (nodes[0].state, nodes[0].reason.clone()),
             other => panic!("{other:?}"),
         }
     };
-    let host = |unfit: Option<&str>| {
+    let host = |problem: Option<&str>| {
         TaskEvent::Host(HostReport {
-            unfit: unfit.map(str::to_owned),
+            unhealthy_reason: problem.map(str::to_owned),
             ..HostReport::default()
         })
     };
-    let drain = |cluster: &mut Cluster, reason: Option<&str>| {
-        let drain = reason.map(|reason| berth_types::Drain {
+    let drain = |cluster: &mut ReplicaCluster, reason: Option<&str>| {
+        let drain = reason.map(|reason| berth_types::NodeDrain {
             reason: reason.into(),
             evict: false,
         });
         let name = "n1".into();
-        cluster.ask(leader, Request::SetDrain { name, drain })
+        cluster.request(leader, Request::SetDrain { name, drain })
     };
     let ready = (NodeState::Ready, String::new());
     let draining = |reason: &str| (NodeState::Draining, reason.to_owned());
-    assert_eq!(say(&mut cluster, host(None)), ready);
-    let unfit = host(Some("ib0 is down"));
+    assert_eq!(send_event(&mut cluster, host(None)), ready);
+    let unhealthy = host(Some("ib0 is down"));
     assert_eq!(
-        say(&mut cluster, unfit.clone()),
+        send_event(&mut cluster, unhealthy.clone()),
         draining("health check: ib0 is down")
     );
     let stays = "node n1 stays drained: health check: ib0 is down";
     assert_eq!(drain(&mut cluster, None), Response::Done(stays.into()));
-    assert_eq!(say(&mut cluster, host(None)), ready);
-    // What an operator says meanwhile stays, whatever the words.
-    say(&mut cluster, unfit.clone());
+    assert_eq!(send_event(&mut cluster, host(None)), ready);
+    // An operator's drain outlasts the recovery, even if its reason looks like a health check's.
+    send_event(&mut cluster, unhealthy.clone());
     drain(&mut cluster, Some("health check: by hand"));
-    assert_eq!(say(&mut cluster, host(None)), draining("operator: by hand"));
+    assert_eq!(
+        send_event(&mut cluster, host(None)),
+        draining("operator: by hand")
+    );
     drain(&mut cluster, None);
-    assert_eq!(say(&mut cluster, host(None)), ready);
-    let hook = berth_types::Hook::Epilog;
-    let (key, reason) = (key(JobId(3), 1, 0), "exit code 1".to_owned());
+    assert_eq!(send_event(&mut cluster, host(None)), ready);
+    let hook = berth_types::NodeHook::Epilog;
+    let (key, reason) = (task_key(JobId(3), 1, 0), "exit code 1".to_owned());
     let failed = TaskEvent::HookFailed { key, hook, reason };
     assert_eq!(
-        say(&mut cluster, failed),
+        send_event(&mut cluster, failed),
         draining("epilog of job 3: exit code 1")
     );
     assert_eq!(
-        say(&mut cluster, host(None)),
+        send_event(&mut cluster, host(None)),
         draining("epilog of job 3: exit code 1")
     );
 }
 
 #[test]
-fn what_an_old_master_cannot_apply_waits_for_its_upgrade() {
-    let order = |cluster: &mut Cluster| {
+fn new_command_is_rejected_until_all_masters_are_upgraded() {
+    let set_health = |cluster: &mut ReplicaCluster| {
         let request = Request::SetHealth {
             name: "n1".into(),
             gpu: None,
             order: berth_types::HealthOrder::Return,
         };
-        let call = cluster.call(cluster.leader(), request);
+        let call = cluster.send_request(cluster.leader(), request);
         cluster.run(4_000);
         cluster.replies.remove(&call).expect("an answer")
     };
-    let mut cluster = Cluster::with_old(3, (1..=3).map(MasterId).collect());
+    let mut cluster = ReplicaCluster::with_old_masters(3, (1..=3).map(MasterId).collect());
     cluster.connect(1, "n1", 7, Vec::new());
-    let version = |cluster: &Cluster| {
+    let version = |cluster: &ReplicaCluster| {
         let leader = cluster.leader();
         cluster.replicas[&leader].state().cluster_version
     };
     assert_eq!(version(&cluster), 1);
-    let refused = order(&mut cluster);
+    let refused = set_health(&mut cluster);
     assert!(
-        matches!(&refused, Response::Error(e) if e.reason == "CLUSTER_NOT_UPGRADED"),
+        matches!(&refused, Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED"),
         "{refused:?}"
     );
-    // One after the other; the last one opens it.
+    // Upgrade the masters in stages. The cluster version rises only with the last one.
     let follower = cluster.follower();
-    cluster.old.remove(&follower);
+    cluster.old_masters.remove(&follower);
     cluster.run(1_000);
     assert_eq!(version(&cluster), 1);
-    cluster.old.clear();
+    cluster.old_masters.clear();
     cluster.run(1_000);
     assert_eq!(version(&cluster), CLUSTER_VERSION);
-    let done = order(&mut cluster);
+    let done = set_health(&mut cluster);
     assert!(matches!(done, Response::Done(_)), "{done:?}");
 }
 
 #[test]
-fn what_an_old_master_cannot_keep_of_a_node_follows_after_its_upgrade() {
-    let mut cluster = Cluster::with_old(3, (1..=3).map(MasterId).collect());
+fn new_node_fields_are_recorded_once_all_masters_are_upgraded() {
+    let mut cluster = ReplicaCluster::with_old_masters(3, (1..=3).map(MasterId).collect());
     let spec = NodeSpec {
         metrics: "10.9.0.1:9400".into(),
         ..cluster::node("n1")
     };
     cluster.connect_as(1, spec, 7, Vec::new());
-    let beat = |cluster: &mut Cluster| {
+    let heartbeat = |cluster: &mut ReplicaCluster| {
         let (session, report) = (1, AgentReport::default());
         let master = cluster.leader();
         let input = Input::AgentReport { session, report };
@@ -649,11 +709,11 @@ fn what_an_old_master_cannot_keep_of_a_node_follows_after_its_upgrade() {
         let node = state.node_named("n1").expect("registered");
         (node.spec.metrics.clone(), state.next_event)
     };
-    let first = beat(&mut cluster);
+    let first = heartbeat(&mut cluster);
     assert_eq!(first.0, "");
-    assert_eq!(beat(&mut cluster), first, "it registers once");
-    cluster.old.clear();
+    assert_eq!(heartbeat(&mut cluster), first, "it registers once");
+    cluster.old_masters.clear();
     cluster.run(1_000);
-    beat(&mut cluster);
-    assert_eq!(beat(&mut cluster).0, "10.9.0.1:9400");
+    heartbeat(&mut cluster);
+    assert_eq!(heartbeat(&mut cluster).0, "10.9.0.1:9400");
 }

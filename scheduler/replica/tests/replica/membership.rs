@@ -1,11 +1,11 @@
-//! Changes of membership finish under any leader.
+//! Tests that Raft membership changes complete under any leader.
 
 use berth_api::{Request, Response};
 use berth_types::{MasterId, MasterInfo};
 
-use crate::cluster::Cluster;
+use crate::cluster::ReplicaCluster;
 
-fn add(id: u64, replaces: Option<MasterId>) -> Request {
+fn add_request(id: u64, replaces: Option<MasterId>) -> Request {
     let address = format!("127.0.0.1:{}", 7600 + id);
     Request::AddMaster {
         id: MasterId(id),
@@ -14,16 +14,16 @@ fn add(id: u64, replaces: Option<MasterId>) -> Request {
     }
 }
 
-fn accepted(cluster: &mut Cluster, request: Request) -> String {
-    match cluster.ask(cluster.leader(), request) {
+fn expect_accepted(cluster: &mut ReplicaCluster, request: Request) -> String {
+    match cluster.request(cluster.leader(), request) {
         Response::Done(text) => text,
         other => panic!("{other:?}"),
     }
 }
 
-/// Soon the voters are the masters up to `last` without `removed`, and nothing is left to do.
+/// Asserts that the voters soon are masters 1 to `last` except `removed`, with no change still pending.
 #[track_caller]
-fn assert_voters(cluster: &mut Cluster, last: u64, removed: &[MasterId]) {
+fn assert_voters(cluster: &mut ReplicaCluster, last: u64, removed: &[MasterId]) {
     cluster.run(4_000);
     let expected = Vec::from_iter((1..=last).filter(|id| !removed.contains(&MasterId(*id))));
     assert_eq!(
@@ -40,26 +40,26 @@ fn assert_voters(cluster: &mut Cluster, last: u64, removed: &[MasterId]) {
 #[test]
 fn all_masters_are_replaced_at_once_the_leader_included() {
     for count in [1, 3] {
-        let mut cluster = Cluster::new(count);
+        let mut cluster = ReplicaCluster::new(count);
         let old = Vec::from_iter((1..=count).map(MasterId));
         for id in &old {
-            accepted(&mut cluster, add(id.0 + count, Some(*id)));
+            expect_accepted(&mut cluster, add_request(id.0 + count, Some(*id)));
         }
         for id in &old {
-            cluster.add(MasterId(id.0 + count), None);
+            cluster.add_master(MasterId(id.0 + count), None);
         }
         assert_voters(&mut cluster, 2 * count, &old);
     }
 }
 
 #[test]
-fn a_replacement_finishes_whenever_the_leader_dies() {
+fn replacement_finishes_whenever_the_leader_dies() {
     for after_ms in (20..700).step_by(60) {
-        for choose in [Cluster::leader, Cluster::follower] {
-            let mut cluster = Cluster::new(3);
+        for choose in [ReplicaCluster::leader, ReplicaCluster::follower] {
+            let mut cluster = ReplicaCluster::new(3);
             let (leader, old) = (cluster.leader(), choose(&cluster));
-            cluster.add(MasterId(4), None);
-            cluster.call(leader, add(4, Some(old)));
+            cluster.add_master(MasterId(4), None);
+            cluster.send_request(leader, add_request(4, Some(old)));
             cluster.run(after_ms);
             cluster.replicas.remove(&leader);
             assert_voters(&mut cluster, 4, &[old]);
@@ -68,20 +68,20 @@ fn a_replacement_finishes_whenever_the_leader_dies() {
 }
 
 #[test]
-fn a_master_that_votes_already_can_replace_another() {
-    let mut cluster = Cluster::new(4);
+fn existing_voter_can_replace_another_master() {
+    let mut cluster = ReplicaCluster::new(4);
     let old = MasterId(1);
-    accepted(&mut cluster, add(4, Some(old)));
+    expect_accepted(&mut cluster, add_request(4, Some(old)));
     assert_voters(&mut cluster, 4, &[old]);
 }
 
 #[test]
 fn one_call_removes_the_leader_even_if_it_dies() {
     for dies in [false, true] {
-        let mut cluster = Cluster::new(3);
+        let mut cluster = ReplicaCluster::new(3);
         let id = cluster.leader();
-        let call = cluster.call(id, Request::RemoveMaster { id });
-        cluster.settle();
+        let call = cluster.send_request(id, Request::RemoveMaster { id });
+        cluster.drain_inputs();
         if dies {
             cluster.replicas.remove(&id);
         }
@@ -92,27 +92,27 @@ fn one_call_removes_the_leader_even_if_it_dies() {
 }
 
 #[test]
-fn a_removal_never_costs_the_quorum() {
-    let mut cluster = Cluster::new(3);
+fn removal_that_risks_quorum_is_rejected() {
+    let mut cluster = ReplicaCluster::new(3);
     let dead = cluster.follower();
     cluster.replicas.remove(&dead);
     cluster.run(1_000);
     for id in [cluster.leader(), cluster.follower()] {
-        match cluster.ask(cluster.leader(), Request::RemoveMaster { id }) {
+        match cluster.request(cluster.leader(), Request::RemoveMaster { id }) {
             Response::Error(error) => assert_eq!(error.reason, "QUORUM_AT_RISK"),
             other => panic!("{other:?}"),
         }
     }
-    accepted(&mut cluster, Request::RemoveMaster { id: dead });
+    expect_accepted(&mut cluster, Request::RemoveMaster { id: dead });
     assert_voters(&mut cluster, 3, &[dead]);
 }
 
 #[test]
-fn a_master_that_holds_up_an_upgrade_is_replaced_with_a_warning() {
-    let mut cluster = Cluster::with_old(3, (1..=3).map(MasterId).collect());
+fn master_blocking_an_upgrade_is_replaced_with_a_warning() {
+    let mut cluster = ReplicaCluster::with_old_masters(3, (1..=3).map(MasterId).collect());
     let old = cluster.follower();
-    cluster.add(MasterId(4), None);
-    let text = accepted(&mut cluster, add(4, Some(old)));
+    cluster.add_master(MasterId(4), None);
+    let text = expect_accepted(&mut cluster, add_request(4, Some(old)));
     assert!(
         text.contains(&format!("berth masters remove {old}")),
         "{text}"
@@ -121,12 +121,12 @@ fn a_master_that_holds_up_an_upgrade_is_replaced_with_a_warning() {
 }
 
 #[test]
-fn a_repeated_replacement_is_not_logged_again() {
-    let mut cluster = Cluster::new(3);
+fn repeated_replacement_is_not_logged_again() {
+    let mut cluster = ReplicaCluster::new(3);
     let old = cluster.follower();
-    accepted(&mut cluster, add(4, Some(old)));
-    let text = accepted(&mut cluster, add(4, Some(old)));
+    expect_accepted(&mut cluster, add_request(4, Some(old)));
+    let text = expect_accepted(&mut cluster, add_request(4, Some(old)));
     assert!(text.contains("nothing to do"), "{text}");
-    cluster.add(MasterId(4), None);
+    cluster.add_master(MasterId(4), None);
     assert_voters(&mut cluster, 4, &[old]);
 }

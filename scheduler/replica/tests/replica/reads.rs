@@ -1,21 +1,21 @@
-//! Reads from snapshots, and what pages of jobs hold and cost.
+//! Tests of reads from state snapshots, and of the contents and cost of job list pages.
 
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_replica::{Cost, Read};
-use berth_state::{query, visits};
-use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
+use berth_replica::{PreparedRead, ReadCost};
+use berth_state::{query, visit_count};
+use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 
-use crate::cluster::{Cluster, gang};
+use crate::cluster::{ReplicaCluster, gang};
 use crate::job_kinds::spec;
 
-impl Cluster {
-    fn confirm(&mut self, request: Request) -> Read {
-        self.reads = Some(Vec::new());
-        self.call(self.leader(), request);
-        self.settle();
-        self.reads
+impl ReplicaCluster {
+    fn confirmed_read(&mut self, request: Request) -> PreparedRead {
+        self.held_reads = Some(Vec::new());
+        self.send_request(self.leader(), request);
+        self.drain_inputs();
+        self.held_reads
             .take()
             .unwrap()
             .pop()
@@ -23,31 +23,32 @@ impl Cluster {
     }
 
     /// The jobs of all pages, and how many records each page has visited.
-    pub(crate) fn pages(&mut self, mut filter: JobFilter) -> (Vec<JobId>, Vec<u64>) {
-        let (mut all, mut costs) = (Vec::new(), Vec::new());
+    pub(crate) fn list_all_pages(&mut self, mut filter: JobFilter) -> (Vec<JobId>, Vec<u64>) {
+        let (mut ids, mut costs) = (Vec::new(), Vec::new());
         loop {
-            let read = self.confirm(Request::ListJobs(filter.clone()));
-            let before = visits();
+            let read = self.confirmed_read(Request::ListJobs(filter.clone()));
+            let before = visit_count();
             let Ok(Response::Jobs { jobs, next }) = read.answer() else {
                 panic!("no page")
             };
-            costs.push(visits() - before);
-            all.extend(jobs.iter().map(|job| job.id));
+            costs.push(visit_count() - before);
+            ids.extend(jobs.iter().map(|job| job.id));
             filter.page_token = next;
             if next.is_none() {
-                return (all, costs);
+                return (ids, costs);
             }
         }
     }
 
-    /// A service, an array and a job run. Of those that wait, bob has few, some are held and some are arrays.
-    fn crowded(jobs: usize) -> Self {
+    /// Runs a service, an array and a job, then queues `jobs` more. A few of those are bob's, some are held and some
+    /// are arrays.
+    fn with_backlog(jobs: usize) -> Self {
         let mut cluster = Self::for_all_kinds();
         for kind in ["service", "array", "job"] {
             cluster.submit(cluster.leader(), spec(kind));
         }
-        cluster.obey(3);
-        cluster.ponders = true;
+        cluster.run_agents(3);
+        cluster.policy_paused = true;
         for n in 0..jobs {
             let mut spec = spec(if n % 97 == 0 { "array" } else { "job" });
             spec.priority = [0, 100_000, -3, -100_000, 2][n % 5];
@@ -55,8 +56,8 @@ impl Cluster {
             if n % 291 < 2 {
                 spec.user = "bob".into();
             }
-            let (key, spec) = (cluster.key(), Arc::new(spec));
-            cluster.call(cluster.leader(), Request::Submit { key, spec });
+            let (key, spec) = (cluster.submission_key(), Arc::new(spec));
+            cluster.send_request(cluster.leader(), Request::Submit { key, spec });
         }
         cluster.run(100);
         assert!(cluster.state().jobs.len() > jobs);
@@ -71,37 +72,37 @@ fn filter(change: impl FnOnce(&mut JobFilter)) -> JobFilter {
 }
 
 #[test]
-fn a_read_that_is_computed_late_shows_the_moment_of_its_confirmation() {
-    let mut cluster = Cluster::new(3);
+fn delayed_read_shows_state_at_confirmation() {
+    let mut cluster = ReplicaCluster::new(3);
     let before = cluster.submit(cluster.follower(), gang(1));
-    let read = cluster.confirm(Request::ListJobs(JobFilter::default()));
-    let shown = cluster.job(before);
+    let read = cluster.confirmed_read(Request::ListJobs(JobFilter::default()));
+    let view = cluster.job(before);
     cluster.connect(1, "n1", 7, Vec::new());
     cluster.submit(cluster.leader(), gang(1));
-    assert_ne!(cluster.job(before), shown);
+    assert_ne!(cluster.job(before), view);
     assert_eq!(
         read.answer(),
         Ok(Response::Jobs {
-            jobs: vec![shown],
+            jobs: vec![view],
             next: None
         })
     );
 }
 
 #[test]
-fn a_leader_without_a_majority_hands_out_no_snapshot() {
-    let mut cluster = Cluster::new(3);
+fn leader_without_majority_confirms_no_read() {
+    let mut cluster = ReplicaCluster::new(3);
     let leader = cluster.leader();
     cluster.replicas.retain(|id, _| *id == leader);
-    cluster.reads = Some(Vec::new());
-    cluster.call(leader, Request::ListQueues);
+    cluster.held_reads = Some(Vec::new());
+    cluster.send_request(leader, Request::ListQueues);
     cluster.run(2_000);
-    assert!(cluster.reads.unwrap().is_empty());
+    assert!(cluster.held_reads.unwrap().is_empty());
 }
 
 #[test]
-fn pages_have_what_a_scan_finds() {
-    let mut cluster = Cluster::crowded(3_000);
+fn pages_match_a_full_scan() {
+    let mut cluster = ReplicaCluster::with_backlog(3_000);
     let state = cluster.state().clone();
     let mut filters = vec![
         JobFilter::default(),
@@ -121,55 +122,68 @@ fn pages_have_what_a_scan_finds() {
     for mut filter in filters {
         let matches = |id: &JobId| query::matches(&filter, &state.jobs[id]);
         let newest_first = Vec::from_iter(state.jobs.keys().rev().copied().filter(matches));
-        assert_eq!(cluster.pages(filter.clone()).0, newest_first, "{filter:?}");
+        assert_eq!(
+            cluster.list_all_pages(filter.clone()).0,
+            newest_first,
+            "{filter:?}"
+        );
         let pending = state.pending.iter().map(|key| {
             let element = state.jobs[&key.job]
                 .element
                 .filter(|_| filter.array.is_none());
-            element.map_or(key.job, |of| of.array)
+            element.map_or(key.job, |element| element.array)
         });
         let mut seen = std::collections::BTreeSet::new();
-        let in_turn = Vec::from_iter(
+        let in_queue_order = Vec::from_iter(
             pending
                 .chain(state.jobs.keys().copied())
                 .filter(|id| matches(id) && seen.insert(*id)),
         );
-        filter.in_turn = true;
-        assert_eq!(cluster.pages(filter.clone()).0, in_turn, "{filter:?}");
+        filter.in_queue_order = true;
+        assert_eq!(
+            cluster.list_all_pages(filter.clone()).0,
+            in_queue_order,
+            "{filter:?}"
+        );
     }
 }
 
 #[test]
-fn a_page_costs_the_same_wherever_it_is_in_the_queue() {
-    let mut cluster = Cluster::crowded(6_000);
+fn page_cost_is_independent_of_queue_position() {
+    let mut cluster = ReplicaCluster::with_backlog(6_000);
     for filter in [
         JobFilter::default(),
         filter(|f| f.user = Some("bob".into())),
         filter(|f| f.states = JobState::PLACED.into()),
     ] {
-        assert!(cluster.confirm(Request::ListJobs(filter.clone())).cost() <= Cost::Small);
-        let (_, costs) = cluster.pages(filter);
+        assert!(
+            cluster
+                .confirmed_read(Request::ListJobs(filter.clone()))
+                .cost()
+                <= ReadCost::Small
+        );
+        let (_, costs) = cluster.list_all_pages(filter);
         assert!(
             costs.iter().all(|cost| (1..200).contains(cost)),
             "{costs:?}"
         );
     }
-    let (_, costs) = cluster.pages(filter(|f| f.in_turn = true));
+    let (_, costs) = cluster.list_all_pages(filter(|f| f.in_queue_order = true));
     assert!(costs[0] < 200 && costs[55] < costs[21] + 50, "{costs:?}");
     assert_eq!(
         cluster
-            .confirm(Request::ListJobs(filter(|f| f.limit = MAX_PAGE)))
+            .confirmed_read(Request::ListJobs(filter(|f| f.limit = MAX_PAGE_SIZE)))
             .cost(),
-        Cost::Large
+        ReadCost::Large
     );
 }
 
 #[test]
-fn briefs_agree_with_whole_jobs() {
-    let mut cluster = Cluster::crowded(10);
-    cluster.ponders = false;
-    cluster.obey(24);
-    let read = cluster.confirm(Request::ListJobs(filter(|f| {
+fn briefs_match_full_job_views() {
+    let mut cluster = ReplicaCluster::with_backlog(10);
+    cluster.policy_paused = false;
+    cluster.run_agents(24);
+    let read = cluster.confirmed_read(Request::ListJobs(filter(|f| {
         (f.briefs, f.elements) = (true, true)
     })));
     let Ok(Response::Briefs { briefs, jobs, .. }) = read.answer() else {
@@ -178,9 +192,9 @@ fn briefs_agree_with_whole_jobs() {
     assert_eq!(briefs.len() + jobs.len(), cluster.state().jobs.len());
     assert!(briefs.len() >= 5);
     for brief in briefs {
-        let whole = cluster.job(JobId(brief.id));
-        let mut filled = JobView::clone(&whole);
+        let full = cluster.job(JobId(brief.id));
+        let mut filled = JobView::clone(&full);
         brief.fill(&mut filled);
-        assert_eq!(filled, whole);
+        assert_eq!(filled, full);
     }
 }

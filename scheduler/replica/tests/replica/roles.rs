@@ -1,4 +1,4 @@
-//! Two trainers beside a server, on one node. The server is task 0.
+//! Tests of job roles, using two trainers and a server on one node. The server is task 0.
 
 use std::sync::Arc;
 
@@ -6,23 +6,23 @@ use berth_agent_protocol::{AgentReport, LaunchTask, TaskEvent};
 use berth_api::Request;
 use berth_replica::Input;
 use berth_types::{
-    AttemptEnd, Check, GroupSpec, JobId, JobSpec, JobState, Launcher, LimitSignal, Readiness,
-    RoleSpec, TaskInventory, TaskKey, Watch,
+    AttemptEnd, CheckpointWatch, GroupSpec, JobId, JobSpec, JobState, LauncherSpec, ProbeStatus,
+    RoleSpec, ServiceProbe, TaskInventory, TaskKey, TimeLimitSignal,
 };
 
-use crate::cluster::{Cluster, exit, gang, key, node, running};
+use crate::cluster::{ReplicaCluster, exit, gang, node, running, task_key};
 
 fn role(spec: &mut JobSpec, group: usize) -> &mut RoleSpec {
     Arc::make_mut(spec.groups[group].role.get_or_insert_default())
 }
 
-fn connect(cluster: &mut Cluster, session: u64, tasks: Vec<(TaskKey, TaskInventory)>) {
+fn connect(cluster: &mut ReplicaCluster, session: u64, tasks: Vec<(TaskKey, TaskInventory)>) {
     let mut node = node("n1");
     node.admission.abilities.services = true;
     cluster.connect_as(session, node, 7, tasks);
 }
 
-fn started(change: fn(&mut JobSpec)) -> (Cluster, JobId) {
+fn start_job(change: fn(&mut JobSpec)) -> (ReplicaCluster, JobId) {
     let mut spec = gang(2);
     spec.groups.insert(
         0,
@@ -32,18 +32,23 @@ fn started(change: fn(&mut JobSpec)) -> (Cluster, JobId) {
             ..GroupSpec::default()
         },
     );
-    role(&mut spec, 0).ready = Some(Check::Port);
+    role(&mut spec, 0).ready = Some(ServiceProbe::Port);
     role(&mut spec, 1).after = vec!["server".into()];
     change(&mut spec);
-    spec.arrange_roles();
-    let mut cluster = Cluster::new(3);
+    spec.normalise_roles();
+    let mut cluster = ReplicaCluster::new(3);
     connect(&mut cluster, 1, Vec::new());
     let job = cluster.submit(cluster.leader(), spec);
-    cluster.report(1, key(job, 1, 0), running());
+    cluster.report(1, task_key(job, 1, 0), running());
     (cluster, job)
 }
 
-fn answer(cluster: &mut Cluster, session: u64, key: TaskKey, readiness: Readiness) {
+fn report_readiness(
+    cluster: &mut ReplicaCluster,
+    session: u64,
+    key: TaskKey,
+    readiness: ProbeStatus,
+) {
     let report = AgentReport {
         full_inventory: false,
         events: vec![TaskEvent::Readiness(key, readiness)],
@@ -54,40 +59,40 @@ fn answer(cluster: &mut Cluster, session: u64, key: TaskKey, readiness: Readines
     cluster.run(1_000);
 }
 
-const READY: Readiness = Readiness::Ready(Vec::new());
+const READY: ProbeStatus = ProbeStatus::Ready(Vec::new());
 
-fn launched(cluster: &mut Cluster, session: u64) -> Vec<LaunchTask> {
+fn take_launches(cluster: &mut ReplicaCluster, session: u64) -> Vec<LaunchTask> {
     cluster
-        .told(session)
+        .take_directives(session)
         .into_iter()
-        .flat_map(|told| told.launch)
+        .flat_map(|directive| directive.launch)
         .collect()
 }
 
 #[test]
 fn trainers_wait_for_the_server_and_the_job_ends_without_it() {
-    let (mut cluster, job) = started(|spec| {
+    let (mut cluster, job) = start_job(|spec| {
         role(spec, 1)
             .env
             .insert("URL".into(), "http://$BERTH_ROLE_SERVER_ADDR/v1".into());
-        spec.checkpoint.watch = Some(Arc::new(Watch {
+        spec.checkpoint.watch = Some(Arc::new(CheckpointWatch {
             pattern: "last.pt".into(),
             complete: String::new(),
         }));
     });
-    answer(
+    report_readiness(
         &mut cluster,
         1,
-        key(job, 1, 0),
-        Readiness::NotReady("503".into()),
+        task_key(job, 1, 0),
+        ProbeStatus::NotReady("503".into()),
     );
-    let [server] = launched(&mut cluster, 1).try_into().unwrap();
+    let [server] = take_launches(&mut cluster, 1).try_into().unwrap();
     assert_eq!(
         cluster.job(job).reason_text,
         "group worker waits for group server: task 0: 503"
     );
-    answer(&mut cluster, 1, server.key, READY);
-    let [first, second] = launched(&mut cluster, 1).try_into().unwrap();
+    report_readiness(&mut cluster, 1, server.key, READY);
+    let [first, second] = take_launches(&mut cluster, 1).try_into().unwrap();
     let seen = [&server, &first, &second].map(|task| {
         (
             task.rank(),
@@ -116,12 +121,12 @@ fn trainers_wait_for_the_server_and_the_job_ends_without_it() {
 }
 
 #[test]
-fn a_gang_is_told_of_other_groups_unless_its_launcher_reads_that() {
-    fn plain(spec: &mut JobSpec) {
+fn gang_sees_other_groups_unless_its_launcher_reads_the_peer_list() {
+    fn without_roles(spec: &mut JobSpec) {
         spec.groups.iter_mut().for_each(|group| group.role = None);
         (spec.groups[0].gang, spec.groups[0].resources.ports) = (false, 1);
     }
-    let tasks = launched(&mut started(plain).0, 1);
+    let tasks = take_launches(&mut start_job(without_roles).0, 1);
     assert_eq!(tasks[1].world_size, 2);
     assert_eq!(
         tasks[1].env["BERTH_PEERS"],
@@ -130,32 +135,32 @@ fn a_gang_is_told_of_other_groups_unless_its_launcher_reads_that() {
             tasks[0].ports[0]
         )
     );
-    let (mut cluster, _) = started(|spec| {
-        plain(spec);
+    let (mut cluster, _) = start_job(|spec| {
+        without_roles(spec);
         role(spec, 0).own_world = Some(true);
         spec.groups[1].resources.ports = 1;
-        spec.launcher = Some(Arc::new(Launcher {
+        spec.launcher = Some(Arc::new(LauncherSpec {
             name: "tf".into(),
             prepare: "CLUSTER=$BERTH_PEERS".into(),
-            ..Launcher::default()
+            ..LauncherSpec::default()
         }));
     });
-    assert_eq!(launched(&mut cluster, 1)[1].peers.len(), 1);
+    assert_eq!(take_launches(&mut cluster, 1)[1].peers.len(), 1);
 }
 
 #[test]
-fn a_server_that_is_never_ready_or_leaves_fails_the_attempt() {
-    let (mut cluster, job) = started(|spec| role(spec, 0).start_timeout_ms = Some(500));
-    answer(
+fn server_that_is_never_ready_or_exits_fails_the_attempt() {
+    let (mut cluster, job) = start_job(|spec| role(spec, 0).start_timeout_ms = Some(500));
+    report_readiness(
         &mut cluster,
         1,
-        key(job, 1, 0),
-        Readiness::NotReady("503".into()),
+        task_key(job, 1, 0),
+        ProbeStatus::NotReady("503".into()),
     );
     cluster.run(1_000);
-    cluster.report(1, key(job, 1, 0), exit(143));
+    cluster.report(1, task_key(job, 1, 0), exit(143));
     cluster.run(500);
-    cluster.report(1, key(job, 2, 0), exit(0));
+    cluster.report(1, task_key(job, 2, 0), exit(0));
     cluster.run(200);
     let view = cluster.job(job);
     assert!(
@@ -167,105 +172,105 @@ fn a_server_that_is_never_ready_or_leaves_fails_the_attempt() {
     );
     assert_eq!(view.restarts, 2);
     assert!(
-        launched(&mut cluster, 1)
+        take_launches(&mut cluster, 1)
             .iter()
             .all(|task| task.group.name == "server")
     );
 }
 
 #[test]
-fn a_new_leader_asks_before_it_gives_a_server_up() {
-    let (mut cluster, job) = started(|spec| role(spec, 0).start_timeout_ms = Some(2_500));
-    let server = key(job, 1, 0);
-    answer(&mut cluster, 1, server, Readiness::NotReady("503".into()));
+fn new_leader_awaits_readiness_report_before_timing_out_server() {
+    let (mut cluster, job) = start_job(|spec| role(spec, 0).start_timeout_ms = Some(2_500));
+    let server = task_key(job, 1, 0);
+    report_readiness(&mut cluster, 1, server, ProbeStatus::NotReady("503".into()));
     cluster.replicas.remove(&cluster.leader());
     cluster.run(3_000);
     connect(&mut cluster, 2, vec![(server, running())]);
     cluster.run(1_000);
-    assert!(launched(&mut cluster, 2).is_empty());
-    answer(&mut cluster, 2, server, READY);
-    assert_eq!(launched(&mut cluster, 2).len(), 2);
-    // The agent restarts before it has started them.
+    assert!(take_launches(&mut cluster, 2).is_empty());
+    report_readiness(&mut cluster, 2, server, READY);
+    assert_eq!(take_launches(&mut cluster, 2).len(), 2);
+    // The agent restarts before it has started the trainers.
     connect(&mut cluster, 3, vec![(server, running())]);
-    assert_eq!(launched(&mut cluster, 3).len(), 2);
+    assert_eq!(take_launches(&mut cluster, 3).len(), 2);
 }
 
 #[test]
 fn independent_servers_are_all_awaited_and_a_crash_restarts_all_roles() {
-    let (mut cluster, job) = started(|spec| {
+    let (mut cluster, job) = start_job(|spec| {
         let server = &mut spec.groups[0];
         (server.gang, server.min_workers, server.max_workers) = (false, 2, 2);
     });
-    answer(&mut cluster, 1, key(job, 1, 0), READY);
-    let [first, second] = launched(&mut cluster, 1).try_into().unwrap();
+    report_readiness(&mut cluster, 1, task_key(job, 1, 0), READY);
+    let [first, second] = take_launches(&mut cluster, 1).try_into().unwrap();
     assert_ne!(first.command, second.command);
-    answer(&mut cluster, 1, second.key, READY);
-    assert_eq!(launched(&mut cluster, 1).len(), 2);
+    report_readiness(&mut cluster, 1, second.key, READY);
+    assert_eq!(take_launches(&mut cluster, 1).len(), 2);
     cluster.report(1, first.key, exit(1));
     assert_eq!(cluster.job(job).state, JobState::Stopping);
-    (1..4).for_each(|rank| cluster.report(1, key(job, 1, rank), exit(143)));
+    (1..4).for_each(|rank| cluster.report(1, task_key(job, 1, rank), exit(143)));
     cluster.run(500);
-    let keys: Vec<TaskKey> = launched(&mut cluster, 1)
+    let keys: Vec<TaskKey> = take_launches(&mut cluster, 1)
         .iter()
         .map(|task| task.key)
         .collect();
-    assert_eq!(keys, [key(job, 2, 0), key(job, 2, 1)]);
+    assert_eq!(keys, [task_key(job, 2, 0), task_key(job, 2, 1)]);
 }
 
 #[test]
 fn only_a_liveness_probe_ends_a_server_that_was_ready() {
-    let with_probe = started(|spec| role(spec, 0).live = Some(Check::Port));
-    for ((mut cluster, job), stops) in [(started(|_| {}), false), (with_probe, true)] {
-        answer(&mut cluster, 1, key(job, 1, 0), READY);
-        answer(
+    let with_probe = start_job(|spec| role(spec, 0).live = Some(ServiceProbe::Port));
+    for ((mut cluster, job), stops) in [(start_job(|_| {}), false), (with_probe, true)] {
+        report_readiness(&mut cluster, 1, task_key(job, 1, 0), READY);
+        report_readiness(
             &mut cluster,
             1,
-            key(job, 1, 0),
-            Readiness::Dead("silent".into()),
+            task_key(job, 1, 0),
+            ProbeStatus::Dead("silent".into()),
         );
         assert_eq!(cluster.job(job).state == JobState::Stopping, stops);
     }
 }
 
 #[test]
-fn a_server_after_a_download_runs_on() {
-    let (mut cluster, job) = started(|spec| role(spec, 1).ready = role(spec, 0).ready.take());
-    assert_eq!(launched(&mut cluster, 1).len(), 1);
-    cluster.report(1, key(job, 1, 0), exit(0));
-    assert_eq!(launched(&mut cluster, 1).len(), 2);
+fn server_starts_after_download_role_exits() {
+    let (mut cluster, job) = start_job(|spec| role(spec, 1).ready = role(spec, 0).ready.take());
+    assert_eq!(take_launches(&mut cluster, 1).len(), 1);
+    cluster.report(1, task_key(job, 1, 0), exit(0));
+    assert_eq!(take_launches(&mut cluster, 1).len(), 2);
 }
 
 #[test]
-fn a_cancel_does_not_wait_for_roles_that_never_started() {
-    let (mut cluster, job) = started(|_| {});
-    cluster.ask(
+fn cancel_does_not_wait_for_unstarted_roles() {
+    let (mut cluster, job) = start_job(|_| {});
+    cluster.request(
         cluster.leader(),
         Request::Cancel {
             job,
             user: "ada".into(),
         },
     );
-    cluster.report(1, key(job, 1, 0), exit(143));
+    cluster.report(1, task_key(job, 1, 0), exit(143));
     assert_eq!(cluster.state().finished_by_class, [0, 0, 1, 0]);
 }
 
 #[test]
-fn the_signal_before_the_time_limit_allows_for_the_wait() {
-    let (mut cluster, job) = started(|spec| {
+fn time_limit_signal_accounts_for_delayed_role_start() {
+    let (mut cluster, job) = start_job(|spec| {
         spec.time_limit_ms = 60_000;
-        spec.tasks.signal = Some(LimitSignal {
+        spec.tasks.signal = Some(TimeLimitSignal {
             signal: 10,
             before_ms: 10_000,
         });
     });
-    assert_eq!(launched(&mut cluster, 1)[0].rules.signal, None);
-    answer(&mut cluster, 1, key(job, 1, 0), READY);
+    assert_eq!(take_launches(&mut cluster, 1)[0].rules.signal, None);
+    report_readiness(&mut cluster, 1, task_key(job, 1, 0), READY);
     let since_ms = cluster.job(job).attempt.unwrap().started_ms + 900;
-    cluster.report(1, key(job, 1, 1), TaskInventory::Running { since_ms });
+    cluster.report(1, task_key(job, 1, 1), TaskInventory::Running { since_ms });
     let last = cluster
-        .told(1)
+        .take_directives(1)
         .into_iter()
-        .flat_map(|told| told.signals)
+        .flat_map(|directive| directive.signals)
         .next_back();
     assert_eq!(last.unwrap().after_ms, 49_100);
 }

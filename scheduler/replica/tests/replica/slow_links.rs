@@ -1,28 +1,28 @@
-//! Large entries, calls and answers cross a slow link once.
+//! Tests that large entries, calls and replies cross a slow link only once.
 
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_types::{JobFilter, MasterId, Workflow, WorkflowJob};
+use berth_types::{JobFilter, MasterId, WorkflowJob, WorkflowSpec};
 
-use crate::cluster::{Cluster, gang};
+use crate::cluster::{ReplicaCluster, gang};
 
 const JOBS: usize = 30;
 const JOB_BYTES: usize = 20_000;
 
 type Delivery = (MasterId, Input);
 
-/// As between daemons, large messages share the bandwidth and small ones overtake them.
+/// Models the link between daemons: large messages share the bandwidth, and small ones overtake them.
 pub(crate) struct SlowLink {
     bytes_per_tick: usize,
-    /// With the bytes that are left.
+    /// Messages in transit, each with its remaining bytes.
     in_flight: Vec<(usize, Delivery)>,
     sent: usize,
 }
 
 impl SlowLink {
-    /// Returns a small message at once.
+    /// Queues a large message. A small one is returned for immediate delivery.
     pub(crate) fn send(&mut self, bytes: usize, delivery: Delivery) -> Option<Delivery> {
         if bytes < JOBS * JOB_BYTES {
             return Some(delivery);
@@ -42,8 +42,8 @@ impl SlowLink {
     }
 }
 
-impl Cluster {
-    /// From now on, one large message alone takes about so long.
+impl ReplicaCluster {
+    /// Limits the bandwidth so that a single large message takes about `transfer_ms`.
     fn slow_down(&mut self, transfer_ms: usize) {
         self.slow_link = Some(SlowLink {
             bytes_per_tick: JOBS * JOB_BYTES * 20 / transfer_ms,
@@ -64,12 +64,12 @@ impl Cluster {
                 spec: Arc::new(spec),
             }
         };
-        let workflow = Arc::new(Workflow {
+        let workflow = Arc::new(WorkflowSpec {
             name: "large".into(),
             jobs: (0..JOBS).map(job).collect(),
         });
-        let key = self.key();
-        self.call(
+        let key = self.submission_key();
+        self.send_request(
             master,
             Request::SubmitWorkflow {
                 key,
@@ -97,17 +97,17 @@ impl Cluster {
 }
 
 #[test]
-fn a_large_entry_is_sent_once_to_each_follower() {
-    let mut cluster = Cluster::new(3);
+fn large_entry_is_sent_once_to_each_follower() {
+    let mut cluster = ReplicaCluster::new(3);
     cluster.slow_down(500);
     let call = cluster.submit_large(cluster.leader());
     assert_eq!(cluster.outcome(call, 7_000), (true, 2));
 }
 
 #[test]
-fn a_lost_entry_is_sent_again_and_sooner_if_the_loss_is_reported() {
+fn lost_entry_is_resent_sooner_if_loss_is_reported() {
     for (is_reported, within_ms) in [(true, 1_500), (false, 4_500)] {
-        let mut cluster = Cluster::new(3);
+        let mut cluster = ReplicaCluster::new(3);
         cluster.slow_down(500);
         let call = cluster.submit_large(cluster.leader());
         cluster.lose_transfers(is_reported);
@@ -116,9 +116,9 @@ fn a_lost_entry_is_sent_again_and_sooner_if_the_loss_is_reported() {
 }
 
 #[test]
-fn a_large_call_is_forwarded_again_only_if_it_was_lost() {
+fn large_call_is_forwarded_again_only_if_lost() {
     for losses in [0, 1] {
-        let mut cluster = Cluster::new(3);
+        let mut cluster = ReplicaCluster::new(3);
         cluster.slow_down(1_200);
         let call = cluster.submit_large(cluster.follower());
         if losses > 0 {
@@ -130,13 +130,14 @@ fn a_large_call_is_forwarded_again_only_if_it_was_lost() {
 }
 
 #[test]
-fn a_large_answer_is_sent_again_only_if_it_was_lost() {
+fn large_reply_is_resent_only_if_lost() {
     for losses in [0, 1] {
-        let mut cluster = Cluster::new(3);
+        let mut cluster = ReplicaCluster::new(3);
         cluster.submit_large(cluster.leader());
         cluster.run(200);
         cluster.slow_down(3_000);
-        let call = cluster.call(cluster.follower(), Request::ListJobs(JobFilter::default()));
+        let call =
+            cluster.send_request(cluster.follower(), Request::ListJobs(JobFilter::default()));
         if losses > 0 {
             cluster.lose_transfers(true);
         }

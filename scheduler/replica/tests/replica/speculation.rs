@@ -1,23 +1,23 @@
-//! A leader has the last tasks of a sweep copied: what it tells whom, whoever is first.
+//! Tests of speculative execution, in which the leader starts copies of a sweep's last tasks.
 
 use berth_agent_protocol::{AgentReport, Directive, LaunchTask, TaskEvent};
 use berth_replica::Input;
 use berth_types::{JobId, JobState, TaskKey, TaskProgress};
 
-use crate::cluster::{Cluster, exit, gang, key, running};
+use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
 
-/// Four independent tasks on three nodes with two GPUs each; all but rank 3 are done, which takes long.
-struct Sweep {
-    cluster: Cluster,
+/// Four independent tasks on three nodes with two GPUs each; only the slow rank 3 is still running.
+struct SweepFixture {
+    cluster: ReplicaCluster,
     job: JobId,
-    /// Where rank 3 runs, and where its copy does once there is one.
+    /// The node that runs rank 3. `copy` is the node of its copy, once there is one.
     original: u64,
     copy: u64,
 }
 
-impl Sweep {
+impl SweepFixture {
     fn start() -> Self {
-        let mut cluster = Cluster::new(1);
+        let mut cluster = ReplicaCluster::new(1);
         for (session, name) in [(1, "n1"), (2, "n2"), (3, "n3")] {
             cluster.connect(session, name, 7, Vec::new());
         }
@@ -29,12 +29,12 @@ impl Sweep {
         let job = cluster.submit(master, spec);
         let attempt = cluster.job(job).attempt.expect("it fits");
         let tasks = attempt.tasks.iter();
-        let nodes: Vec<u64> = tasks.map(|t| u64::from(t.placement.node.0)).collect();
+        let nodes: Vec<u64> = tasks.map(|task| u64::from(task.placement.node.0)).collect();
         for (rank, node) in (0..).zip(&nodes) {
-            cluster.report(*node, key(job, 1, rank), running());
+            cluster.report(*node, task_key(job, 1, rank), running());
         }
         for (rank, node) in (0..3).zip(&nodes) {
-            cluster.report(*node, key(job, 1, rank), exit(0));
+            cluster.report(*node, task_key(job, 1, rank), exit(0));
         }
         Self {
             cluster,
@@ -44,8 +44,8 @@ impl Sweep {
         }
     }
 
-    /// Agents are in contact, and tasks go on.
-    fn wait(&mut self, ms: u64) {
+    /// Advances time while all agents send heartbeats.
+    fn advance(&mut self, ms: u64) {
         for _ in 0..ms / 1_000 {
             let master = self.cluster.leader();
             for session in 1..=3 {
@@ -57,55 +57,60 @@ impl Sweep {
         }
     }
 
-    /// Everything that the agent of a node was told since the last time, in one.
-    fn told(&mut self, node: u64) -> Directive {
-        let mut all = Directive::default();
-        for directive in self.cluster.told(node) {
-            all.launch.extend(directive.launch);
-            all.stop.extend(directive.stop);
-            all.stop_tasks.extend(directive.stop_tasks);
-            all.forget.extend(directive.forget);
+    /// Merges the directives sent to a node since the last call.
+    fn take_directive(&mut self, node: u64) -> Directive {
+        let mut merged = Directive::default();
+        for directive in self.cluster.take_directives(node) {
+            merged.launch.extend(directive.launch);
+            merged.stop.extend(directive.stop);
+            merged.stop_tasks.extend(directive.stop_tasks);
+            merged.forget.extend(directive.forget);
         }
-        all
+        merged
     }
 
-    /// What was to start since the last time, and on which node.
-    fn launched(&mut self) -> Vec<(u64, LaunchTask)> {
-        let launches = |node| self.told(node).launch.into_iter().map(move |l| (node, l));
+    /// Returns the launches since the last call, with their nodes.
+    fn take_launches(&mut self) -> Vec<(u64, LaunchTask)> {
+        let launches = |node| {
+            self.take_directive(node)
+                .launch
+                .into_iter()
+                .map(move |launch| (node, launch))
+        };
         (1..=3).flat_map(launches).collect()
     }
 
-    fn last(&self) -> TaskKey {
-        key(self.job, 1, 3)
+    fn straggler(&self) -> TaskKey {
+        task_key(self.job, 1, 3)
     }
 
-    /// Waits for the copy of rank 3 and has it run.
-    fn copied(&mut self) {
-        self.launched();
-        self.wait(3_000);
-        assert_eq!(self.launched(), [], "it is not late yet");
-        self.wait(4_000);
-        let launched = self.launched();
+    /// Waits for the copy of rank 3 to be launched, and reports it as running.
+    fn start_copy(&mut self) {
+        self.take_launches();
+        self.advance(3_000);
+        assert_eq!(self.take_launches(), [], "it is not late yet");
+        self.advance(4_000);
+        let launched = self.take_launches();
         let [(node, launch)] = launched.as_slice() else {
             panic!("one copy is to start: {launched:?}");
         };
         self.copy = *node;
         assert_ne!(self.copy, self.original);
-        assert_eq!(launch.key, self.last());
-        let (launch, own) = (
+        assert_eq!(launch.key, self.straggler());
+        let (launch, copy_dir) = (
             launch,
             format!("/shared/job-{}/copy-of-3/epoch-1", self.job),
         );
-        assert_eq!((&launch.checkpoint_dir, launch.master_port), (&own, 0));
+        assert_eq!((&launch.checkpoint_dir, launch.master_port), (&copy_dir, 0));
         assert_eq!(launch.env.get("BERTH_COPY").map(String::as_str), Some("1"));
         assert_eq!(
             launch.node_names[launch.node_rank as usize],
             format!("n{}", self.copy)
         );
-        let last = self.last();
-        self.cluster.report(self.copy, last, running());
-        self.wait(3_000);
-        assert_eq!(self.launched(), [], "one copy is enough");
+        let straggler = self.straggler();
+        self.cluster.report(self.copy, straggler, running());
+        self.advance(3_000);
+        assert_eq!(self.take_launches(), [], "one copy is enough");
     }
 
     fn events(&self, kind: &str) -> Vec<String> {
@@ -114,73 +119,79 @@ impl Sweep {
         events.map(|event| event.text.clone()).collect()
     }
 
-    fn ends_well(&self) {
+    fn assert_finished(&self) {
         assert_eq!(self.events("job.finished").len(), 1);
         assert_eq!(self.events("job.restarting"), [""; 0]);
     }
 }
 
 #[test]
-fn the_copy_wins_and_the_original_is_stopped() {
-    let mut sweep = Sweep::start();
-    sweep.copied();
-    let why = sweep.events("job.copied").concat();
-    assert!(why.contains("3 of 4 tasks took"), "{why}");
-    let (last, original, copy) = (sweep.last(), sweep.original, sweep.copy);
-    sweep.told(original);
-    sweep.cluster.report(copy, last, exit(0));
-    assert_eq!(sweep.told(copy).forget, [last]);
-    let told = sweep.told(original);
-    assert_eq!((told.stop_tasks, told.stop), (vec![last], Vec::new()));
+fn original_is_stopped_when_copy_finishes_first() {
+    let mut sweep = SweepFixture::start();
+    sweep.start_copy();
+    let reason = sweep.events("job.copied").concat();
+    assert!(reason.contains("3 of 4 tasks took"), "{reason}");
+    let (straggler, original, copy) = (sweep.straggler(), sweep.original, sweep.copy);
+    sweep.take_directive(original);
+    sweep.cluster.report(copy, straggler, exit(0));
+    assert_eq!(sweep.take_directive(copy).forget, [straggler]);
+    let directive = sweep.take_directive(original);
+    assert_eq!(
+        (directive.stop_tasks, directive.stop),
+        (vec![straggler], Vec::new())
+    );
     assert_eq!(sweep.cluster.job(sweep.job).state, JobState::Running);
-    sweep.cluster.report(original, last, exit(143));
-    sweep.ends_well();
+    sweep.cluster.report(original, straggler, exit(143));
+    sweep.assert_finished();
 }
 
 #[test]
-fn the_original_wins_and_the_copy_is_stopped() {
-    let mut sweep = Sweep::start();
-    sweep.copied();
-    let (last, original, copy) = (sweep.last(), sweep.original, sweep.copy);
-    sweep.cluster.report(original, last, exit(0));
-    let told = sweep.told(copy);
-    assert_eq!((told.stop_tasks, told.stop), (vec![last], Vec::new()));
+fn copy_is_stopped_when_original_finishes_first() {
+    let mut sweep = SweepFixture::start();
+    sweep.start_copy();
+    let (straggler, original, copy) = (sweep.straggler(), sweep.original, sweep.copy);
+    sweep.cluster.report(original, straggler, exit(0));
+    let directive = sweep.take_directive(copy);
+    assert_eq!(
+        (directive.stop_tasks, directive.stop),
+        (vec![straggler], Vec::new())
+    );
     assert_eq!(sweep.cluster.job(sweep.job).state, JobState::Running);
-    // The agent connects anew before it could say so: it is told again, and may go on with other work.
-    let tasks = vec![(last, running())];
+    // The agent reconnects before reporting the exit. It gets the stop order again, and may continue its other work.
+    let tasks = vec![(straggler, running())];
     sweep.cluster.connect(copy, &format!("n{copy}"), 7, tasks);
-    assert_eq!(sweep.told(copy).stop_tasks, [last]);
-    sweep.cluster.report(copy, last, exit(143));
-    assert_eq!(sweep.told(copy).forget, [last]);
-    sweep.ends_well();
+    assert_eq!(sweep.take_directive(copy).stop_tasks, [straggler]);
+    sweep.cluster.report(copy, straggler, exit(143));
+    assert_eq!(sweep.take_directive(copy).forget, [straggler]);
+    sweep.assert_finished();
 }
 
 #[test]
-fn a_copy_gives_way_to_whoever_waits() {
-    let mut sweep = Sweep::start();
-    sweep.copied();
+fn copy_yields_to_pending_job() {
+    let mut sweep = SweepFixture::start();
+    sweep.start_copy();
     let master = sweep.cluster.leader();
     let large = sweep.cluster.submit(master, gang(5));
-    sweep.wait(3_000);
-    let (last, copy) = (sweep.last(), sweep.copy);
-    assert_eq!(sweep.told(copy).stop_tasks, [last]);
-    sweep.cluster.report(copy, last, exit(143));
+    sweep.advance(3_000);
+    let (straggler, copy) = (sweep.straggler(), sweep.copy);
+    assert_eq!(sweep.take_directive(copy).stop_tasks, [straggler]);
+    sweep.cluster.report(copy, straggler, exit(143));
     assert_eq!(sweep.cluster.job(large).state, JobState::Starting);
-    sweep.wait(10_000);
+    sweep.advance(10_000);
     let copies = sweep.events("job.copied");
     assert_eq!(copies.len(), 1, "{copies:?}");
 }
 
 #[test]
-fn a_task_that_is_behind_the_others_does_not_hang() {
-    let mut sweep = Sweep::start();
-    let said = (1..=5).map(|step| (0, 100 * step));
-    for (rank, step) in said.chain((1..=12).map(|step| (3, step))) {
+fn lagging_task_is_not_reported_as_hung() {
+    let mut sweep = SweepFixture::start();
+    let fast_steps = (1..=5).map(|step| (0, 100 * step));
+    for (rank, step) in fast_steps.chain((1..=12).map(|step| (3, step))) {
         let progress = TaskProgress {
             step,
             ..TaskProgress::default()
         };
-        let key = key(sweep.job, 1, rank);
+        let key = task_key(sweep.job, 1, rank);
         let report = AgentReport {
             full_inventory: false,
             events: vec![TaskEvent::Progress { key, progress }],
@@ -188,7 +199,7 @@ fn a_task_that_is_behind_the_others_does_not_hang() {
         let (master, session) = (sweep.cluster.leader(), sweep.original);
         let input = Input::AgentReport { session, report };
         sweep.cluster.inputs.push_back((master, input));
-        sweep.wait(1_000);
+        sweep.advance(1_000);
     }
     assert_eq!(sweep.events("job.hangs"), [""; 0]);
 }

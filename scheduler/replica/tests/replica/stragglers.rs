@@ -1,4 +1,4 @@
-//! What a leader makes of the pace that ranks report.
+//! Tests of straggler and hang detection from the step times that ranks report.
 
 use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
 use berth_replica::Input;
@@ -7,29 +7,29 @@ use berth_types::{
     StepTimes, TaskProgress, TimeClass,
 };
 
-use crate::cluster::{Cluster, exit, gang, key, running};
+use crate::cluster::{ReplicaCluster, exit, gang, running, task_key};
 
 const RANKS: usize = 4;
 const STEP_MS: u64 = 500;
 
-/// A gang, and what its ranks have done so far.
-struct Gang {
+/// A running gang, with each rank's cumulative step times.
+struct ScriptedGang {
     job: JobId,
-    /// By rank: its node, which is also the number of its agent's connection.
+    /// Each rank's node id, which is also its agent's session id.
     nodes: Vec<u64>,
     step: u64,
     times: Vec<StepTimes>,
 }
 
-impl Gang {
-    fn start(cluster: &mut Cluster, spec: JobSpec) -> Self {
+impl ScriptedGang {
+    fn start(cluster: &mut ReplicaCluster, spec: JobSpec) -> Self {
         let master = cluster.leader();
         let job = cluster.submit(master, spec);
         let attempt = cluster.job(job).attempt.expect("it fits");
         let tasks = attempt.tasks.iter();
-        let nodes: Vec<u64> = tasks.map(|t| u64::from(t.placement.node.0)).collect();
+        let nodes: Vec<u64> = tasks.map(|task| u64::from(task.placement.node.0)).collect();
         for (rank, node) in (0..).zip(&nodes) {
-            cluster.report(*node, key(job, 1, rank), running());
+            cluster.report(*node, task_key(job, 1, rank), running());
         }
         let times = vec![StepTimes::default(); nodes.len()];
         Self {
@@ -40,8 +40,8 @@ impl Gang {
         }
     }
 
-    /// Every rank does a step, which takes as long as the slowest needs to compute, and then the exchange. What agents say
-    /// of it, by connection.
+    /// Runs one step, which lasts for the slowest rank's compute time plus `network_ms`. Returns the progress events
+    /// with their session ids.
     fn step(
         &mut self,
         compute_ms: &[u64],
@@ -49,10 +49,10 @@ impl Gang {
         balances: bool,
     ) -> Vec<(u64, TaskEvent)> {
         self.step += 1;
-        let last = compute_ms.iter().max().copied().unwrap_or(0);
+        let slowest_ms = compute_ms.iter().max().copied().unwrap_or(0);
         let ranks = self.times.iter_mut().zip(&self.nodes).zip(compute_ms);
-        let said = (0..).zip(ranks).map(|(rank, ((times, node), compute))| {
-            times.total_us += (last + network_ms) * 1_000;
+        let reports = (0..).zip(ranks).map(|(rank, ((times, node), compute))| {
+            times.total_us += (slowest_ms + network_ms) * 1_000;
             times.compute_us += compute * 1_000;
             times.network_us += network_ms * 1_000;
             times.samples += 32;
@@ -62,32 +62,32 @@ impl Gang {
                 balances,
                 ..TaskProgress::default()
             };
-            let key = key(self.job, 1, rank);
+            let key = task_key(self.job, 1, rank);
             (*node, TaskEvent::Progress { key, progress })
         });
-        said.collect()
+        reports.collect()
     }
 }
 
 /// Three nodes with two GPUs each, and a gang that trains on two of them.
-struct Training {
-    cluster: Cluster,
-    gang: Gang,
+struct TrainingFixture {
+    cluster: ReplicaCluster,
+    gang: ScriptedGang,
     balances: bool,
 }
 
-impl Training {
-    fn start(shape: impl FnOnce(&mut JobSpec)) -> Self {
-        Self::start_on(Cluster::new(1), shape)
+impl TrainingFixture {
+    fn start(configure: impl FnOnce(&mut JobSpec)) -> Self {
+        Self::start_on(ReplicaCluster::new(1), configure)
     }
 
-    fn start_on(mut cluster: Cluster, shape: impl FnOnce(&mut JobSpec)) -> Self {
+    fn start_on(mut cluster: ReplicaCluster, configure: impl FnOnce(&mut JobSpec)) -> Self {
         for (session, name) in [(1, "n1"), (2, "n2"), (3, "n3")] {
             cluster.connect(session, name, 7, Vec::new());
         }
         let mut spec = gang(RANKS as u32);
-        shape(&mut spec);
-        let gang = Gang::start(&mut cluster, spec);
+        configure(&mut spec);
+        let gang = ScriptedGang::start(&mut cluster, spec);
         Self {
             cluster,
             gang,
@@ -96,14 +96,14 @@ impl Training {
     }
 
     fn step(&mut self, compute_ms: [u64; RANKS]) {
-        let said = self.gang.step(&compute_ms, 0, self.balances);
-        let last = compute_ms.iter().max().copied().unwrap_or(0);
-        self.hear(said, last.max(STEP_MS));
+        let reports = self.gang.step(&compute_ms, 0, self.balances);
+        let slowest_ms = compute_ms.iter().max().copied().unwrap_or(0);
+        self.deliver(reports, slowest_ms.max(STEP_MS));
     }
 
-    /// Agents say this, and the time passes that it took.
-    fn hear(&mut self, said: Vec<(u64, TaskEvent)>, took_ms: u64) {
-        for (session, event) in said {
+    /// Sends the agents' reports, and advances time by `took_ms`.
+    fn deliver(&mut self, reports: Vec<(u64, TaskEvent)>, took_ms: u64) {
+        for (session, event) in reports {
             self.report(session, vec![event]);
         }
         (1..=3).for_each(|session| self.report(session, Vec::new()));
@@ -124,8 +124,8 @@ impl Training {
         self.cluster.inputs.push_back((master, input));
     }
 
-    /// Agents go on, tasks do not.
-    fn silence(&mut self, ms: u64) {
+    /// Advances time while agents send heartbeats, but tasks report no progress.
+    fn stall(&mut self, ms: u64) {
         for _ in 0..ms / 1_000 {
             (1..=3).for_each(|session| self.report(session, Vec::new()));
             self.cluster.run(1_000);
@@ -139,16 +139,16 @@ impl Training {
         events.map(|event| event.text.clone()).collect()
     }
 
-    fn told(&mut self) -> Vec<Directive> {
+    fn take_directives(&mut self) -> Vec<Directive> {
         (1..=3)
-            .flat_map(|session| self.cluster.told(session))
+            .flat_map(|session| self.cluster.take_directives(session))
             .collect()
     }
 }
 
 #[test]
-fn a_slow_rank_is_named_with_its_node_and_the_cause() {
-    let mut training = Training::start(|spec| spec.restart.cure_slow = Some(false));
+fn straggler_event_names_rank_node_and_cause() {
+    let mut training = TrainingFixture::start(|spec| spec.restart.cure_slow = Some(false));
     training.steps(20, [400; RANKS]);
     assert_eq!(training.events("job.slow"), [""; 0]);
     training.steps(10, [400, 400, 400, 700]);
@@ -165,8 +165,8 @@ fn a_slow_rank_is_named_with_its_node_and_the_cause() {
 }
 
 #[test]
-fn a_slow_rank_s_gpu_says_what_holds_it_down() {
-    let mut training = Training::start(|spec| spec.restart.cure_slow = Some(false));
+fn straggler_event_includes_gpu_throttle_reason() {
+    let mut training = TrainingFixture::start(|spec| spec.restart.cure_slow = Some(false));
     training.steps(20, [400; RANKS]);
     let hot = |gpu| GpuDigest {
         gpu,
@@ -190,11 +190,11 @@ fn a_slow_rank_s_gpu_says_what_holds_it_down() {
 }
 
 #[test]
-fn ranks_that_take_any_part_of_a_batch_get_one_by_their_speed() {
-    let mut training = Training::start(|_| ());
+fn batch_is_split_by_rank_speed() {
+    let mut training = TrainingFixture::start(|_| ());
     training.balances = true;
     training.steps(20, [400; RANKS]);
-    training.told();
+    training.take_directives();
     let uneven = [400, 400, 400, 800];
     for _ in 0..25 {
         if training.events("job.cured").is_empty() {
@@ -202,26 +202,30 @@ fn ranks_that_take_any_part_of_a_batch_get_one_by_their_speed() {
         }
     }
     training.steps(1, uneven);
-    let shares: Vec<_> = training.told().into_iter().flat_map(|d| d.shares).collect();
+    let shares: Vec<_> = training
+        .take_directives()
+        .into_iter()
+        .flat_map(|directive| directive.shares)
+        .collect();
     assert_eq!(shares.len(), 2, "one for each node of the gang");
     assert_eq!(shares[0], shares[1]);
     assert_eq!(shares[0].parts, [1142, 1142, 1142, 571]);
-    // They are in force from a step on, and good as they are from then on.
+    // The shares apply from `from_step`, and need no further adjustment.
     training.steps(shares[0].from_step - training.gang.step, uneven);
     training.steps(40, [457, 457, 457, 457]);
-    let cured = training.events("job.cured");
-    assert_eq!(cured.len(), 1, "{cured:?}");
-    let gained = training.events("job.recovered");
+    let mitigated = training.events("job.cured");
+    assert_eq!(mitigated.len(), 1, "{mitigated:?}");
+    let recovered = training.events("job.recovered");
     let expected = "needs 515 ms for a step since the mitigation, 800 ms before";
     assert!(
-        matches!(&gained[..], [text] if text.ends_with(expected)),
-        "{gained:?}"
+        matches!(&recovered[..], [text] if text.ends_with(expected)),
+        "{recovered:?}"
     );
 }
 
 #[test]
-fn the_next_leader_brings_a_batch_split_to_all_ranks() {
-    let mut training = Training::start_on(Cluster::new(3), |_| ());
+fn new_leader_resends_batch_split_to_all_ranks() {
+    let mut training = TrainingFixture::start_on(ReplicaCluster::new(3), |_| ());
     training.balances = true;
     training.steps(20, [400; RANKS]);
     assert!((0..25).any(|_| {
@@ -230,18 +234,21 @@ fn the_next_leader_brings_a_batch_split_to_all_ranks() {
     }));
     training.cluster.change_leader();
     // The old leader's directives are lost.
-    training.told();
+    training.take_directives();
     for node in 1..=3 {
         let ranks = (0..)
             .zip(&training.gang.nodes)
-            .filter(|(_, on)| **on == node);
-        let tasks = ranks.map(|(rank, _)| (key(training.gang.job, 1, rank), running()));
+            .filter(|(_, host)| **host == node);
+        let tasks = ranks.map(|(rank, _)| (task_key(training.gang.job, 1, rank), running()));
         training
             .cluster
             .connect(node, &format!("n{node}"), 7, tasks.collect());
     }
     training.steps(2, [400, 400, 400, 800]);
-    let shares = training.told().into_iter().flat_map(|told| told.shares);
+    let shares = training
+        .take_directives()
+        .into_iter()
+        .flat_map(|directive| directive.shares);
     assert_eq!(
         Vec::from_iter(shares.map(|shares| shares.parts)),
         [[1142, 1142, 1142, 571]; 2]
@@ -249,10 +256,10 @@ fn the_next_leader_brings_a_batch_split_to_all_ranks() {
 }
 
 #[test]
-fn a_job_moves_away_from_a_slow_rank_once_that_costs_less_than_waiting_did() {
-    let mut training = Training::start(|_| ());
+fn job_migrates_from_straggler_once_cheaper_than_waiting() {
+    let mut training = TrainingFixture::start(|_| ());
     training.steps(20, [400; RANKS]);
-    // Without a checkpoint everything would be done again.
+    // Without a checkpoint, migrating would lose all progress.
     training.steps(40, [400, 400, 400, 800]);
     assert_eq!(training.events("job.cured"), [""; 0]);
     let record = CheckpointRecord {
@@ -264,87 +271,93 @@ fn a_job_moves_away_from_a_slow_rank_once_that_costs_less_than_waiting_did() {
         save_ms: 5,
     };
     let job = training.gang.job;
-    let saved = TaskEvent::CheckpointVerified {
+    let verified = TaskEvent::CheckpointVerified {
         job,
         record,
         trains_on: false,
     };
-    training.report(training.gang.nodes[0], vec![saved]);
+    training.report(training.gang.nodes[0], vec![verified]);
     training.steps(2, [400, 400, 400, 800]);
     assert_eq!(training.events("job.cured").len(), 1);
     let master = training.cluster.leader();
     let state = training.cluster.replicas[&master].state();
-    let kept = &state.reservations[&training.gang.job].placements;
+    let nominated = &state.nominations[&training.gang.job].placements;
     let slow = NodeId(training.gang.nodes[3] as u32);
-    assert!(kept.iter().all(|place| place.node != slow), "{kept:?}");
+    assert!(
+        nominated.iter().all(|placement| placement.node != slow),
+        "{nominated:?}"
+    );
 }
 
 #[test]
-fn a_job_that_hangs_shows_its_stacks_and_is_ended_by_its_timeout() {
-    let mut training = Training::start(|spec| spec.restart.hang_timeout_ms = Some(20_000));
+fn hung_job_dumps_stacks_and_restarts_after_timeout() {
+    let mut training = TrainingFixture::start(|spec| spec.restart.hang_timeout_ms = Some(20_000));
     training.steps(10, [400; RANKS]);
-    training.told();
-    training.silence(4_000);
+    training.take_directives();
+    training.stall(4_000);
     assert_eq!(training.events("job.hangs"), [""; 0]);
-    training.silence(3_000);
+    training.stall(3_000);
     assert_eq!(training.events("job.hangs").len(), 1);
-    let shown = training.told().into_iter().flat_map(|d| d.show_stacks);
-    assert_eq!(shown.count(), RANKS);
-    training.silence(15_000);
+    let stack_dumps = training
+        .take_directives()
+        .into_iter()
+        .flat_map(|directive| directive.show_stacks);
+    assert_eq!(stack_dumps.count(), RANKS);
+    training.stall(15_000);
     assert_eq!(training.events("job.hung").len(), 1);
     for (rank, node) in (0..).zip(training.gang.nodes.clone()) {
         training
             .cluster
-            .report(node, key(training.gang.job, 1, rank), exit(143));
+            .report(node, task_key(training.gang.job, 1, rank), exit(143));
     }
     let view = training.cluster.job(training.gang.job);
     assert_eq!((view.restarts, view.state), (1, JobState::Starting));
 }
 
 #[test]
-fn what_slow_ranks_cost_is_in_the_ledger() {
-    let mut training = Training::start(|spec| spec.restart.cure_slow = Some(false));
+fn straggler_time_is_recorded_in_ledger() {
+    let mut training = TrainingFixture::start(|spec| spec.restart.cure_slow = Some(false));
     training.steps(20, [400; RANKS]);
-    let straggled = |training: &Training| {
+    let ledger_times = |training: &TrainingFixture| {
         let state = training.cluster.replicas[&training.cluster.leader()].state();
         let account = &state.accounts[&training.gang.job];
         (account.ledger[TimeClass::Straggling], account.sum())
     };
-    assert_eq!(straggled(&training).0, 0);
-    let before = straggled(&training).1;
-    // Steps come each half a second here, whatever they say that they take: a fifth of each was waiting.
+    assert_eq!(ledger_times(&training).0, 0);
+    let before = ledger_times(&training).1;
+    // Steps arrive every 500 ms here, whatever times they report, so a fifth of each is spent waiting.
     training.steps(100, [400, 400, 400, 500]);
-    let (waited, held) = straggled(&training);
-    let part = waited as f64 / (held - before) as f64;
-    assert!((0.15..=0.2).contains(&part), "{part}");
+    let (waited, total) = ledger_times(&training);
+    let fraction = waited as f64 / (total - before) as f64;
+    assert!((0.15..=0.2).contains(&fraction), "{fraction}");
 }
 
 #[test]
-fn a_node_that_slows_two_jobs_down_is_to_blame_itself() {
-    let shape = |spec: &mut JobSpec| {
+fn node_that_slows_two_jobs_becomes_suspect() {
+    let configure = |spec: &mut JobSpec| {
         (spec.groups[0].min_workers, spec.groups[0].max_workers) = (3, 3);
         spec.restart.cure_slow = Some(false);
     };
-    let mut training = Training::start(shape);
+    let mut training = TrainingFixture::start(configure);
     let mut spec = gang(0);
-    shape(&mut spec);
-    let mut other = Gang::start(&mut training.cluster, spec);
-    let shared = |node: &&u64| other.nodes.contains(node);
+    configure(&mut spec);
+    let mut other = ScriptedGang::start(&mut training.cluster, spec);
+    let is_shared = |node: &&u64| other.nodes.contains(node);
     let shared = *training
         .gang
         .nodes
         .iter()
-        .find(shared)
+        .find(is_shared)
         .expect("one node has both");
-    let mut steps = |training: &mut Training, count: u64, there_ms: u64| {
+    let mut steps = |training: &mut TrainingFixture, count: u64, shared_ms: u64| {
         for _ in 0..count {
-            let mut said = Vec::new();
+            let mut reports = Vec::new();
             for gang in [&mut training.gang, &mut other] {
-                let takes = |node: &u64| if *node == shared { there_ms } else { 400 };
-                let compute_ms: Vec<u64> = gang.nodes.iter().map(takes).collect();
-                said.extend(gang.step(&compute_ms, 0, false));
+                let compute_time = |node: &u64| if *node == shared { shared_ms } else { 400 };
+                let compute_ms: Vec<u64> = gang.nodes.iter().map(compute_time).collect();
+                reports.extend(gang.step(&compute_ms, 0, false));
             }
-            training.hear(said, there_ms.max(STEP_MS));
+            training.deliver(reports, shared_ms.max(STEP_MS));
         }
     };
     steps(&mut training, 20, 400);
@@ -352,20 +365,21 @@ fn a_node_that_slows_two_jobs_down_is_to_blame_itself() {
     steps(&mut training, 12, 700);
     assert_eq!(training.events("job.slow").len(), 2);
     let events = training.events("node.suspect");
-    let why = "2 jobs have stragglers on this node";
+    let reason = "2 jobs have stragglers on this node";
     assert!(
-        matches!(&events[..], [text] if text.contains(&format!("n{shared} ")) && text.ends_with(why)),
+        matches!(&events[..], [text] if text.contains(&format!("n{shared} ")) && text.ends_with(reason)),
         "{events:?}"
     );
 }
 
 #[test]
-fn a_gang_that_is_slow_as_a_whole_goes_on_elsewhere() {
-    let mut training =
-        Training::start(|spec| (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2));
-    let step = |training: &mut Training, network_ms| {
-        let said = training.gang.step(&[400, 400], network_ms, false);
-        training.hear(said, 400 + network_ms);
+fn uniformly_slow_gang_migrates() {
+    let mut training = TrainingFixture::start(|spec| {
+        (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2)
+    });
+    let step = |training: &mut TrainingFixture, network_ms| {
+        let reports = training.gang.step(&[400, 400], network_ms, false);
+        training.deliver(reports, 400 + network_ms);
     };
     (0..30).for_each(|_| step(&mut training, 100));
     assert_eq!(training.events("job.slow"), [""; 0]);
@@ -379,12 +393,12 @@ fn a_gang_that_is_slow_as_a_whole_goes_on_elsewhere() {
         manifest_sha256: "ab".repeat(32),
         save_ms: 5,
     };
-    let saved = TaskEvent::CheckpointVerified {
+    let verified = TaskEvent::CheckpointVerified {
         job,
         record,
         trains_on: false,
     };
-    training.report(training.gang.nodes[0], vec![saved]);
+    training.report(training.gang.nodes[0], vec![verified]);
     (0..2).for_each(|_| step(&mut training, 500));
     let events = training.events("job.slow");
     assert!(
@@ -393,11 +407,12 @@ fn a_gang_that_is_slow_as_a_whole_goes_on_elsewhere() {
     );
     assert_eq!(training.events("job.cured").len(), 1);
     let master = training.cluster.leader();
-    let kept = &training.cluster.replicas[&master].state().reservations[&job].placements;
+    let nominated = &training.cluster.replicas[&master].state().nominations[&job].placements;
     let before = &training.gang.nodes;
     assert!(
-        kept.iter()
-            .all(|place| !before.contains(&u64::from(place.node.0))),
-        "{kept:?}"
+        nominated
+            .iter()
+            .all(|placement| !before.contains(&u64::from(placement.node.0))),
+        "{nominated:?}"
     );
 }

@@ -1,25 +1,25 @@
-//! Teams, QOS and an admin's rights, for every kind of work.
+//! Tests of teams, QOS and admin privileges, for every kind of job.
 
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_state::{codec, query};
 use berth_types::{
-    AdminChange, Amendment, Booking, Clearance, JobChange, JobId, JobSpec, Layout, Qos, QueueState,
-    Revision, SiteConfig, Team,
+    AdminChange, JobAccounting, JobAmendment, JobAuthorization, JobChange, JobId, JobSpec,
+    PendingJobUpdate, Qos, QueueState, SiteConfig, SlurmLayout, Team,
 };
 
-use crate::cluster::Cluster;
+use crate::cluster::ReplicaCluster;
 use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
-fn booked(kind: &str, account: &str, qos: &str) -> JobSpec {
-    let booking = Booking {
+fn with_account(kind: &str, account: &str, qos: &str) -> JobSpec {
+    let accounting = JobAccounting {
         account: account.into(),
         qos: qos.into(),
-        ..Booking::default()
+        ..JobAccounting::default()
     };
     JobSpec {
-        booking: Some(Arc::new(booking)),
+        accounting: Some(Arc::new(accounting)),
         ..spec(kind)
     }
 }
@@ -28,23 +28,24 @@ fn team<'a>(config: &'a mut SiteConfig, name: &str) -> &'a mut Team {
     config.teams.entry(name.into()).or_default()
 }
 
-fn outcome(answer: Response) -> Result<Response, String> {
-    match answer {
+fn into_result(response: Response) -> Result<Response, String> {
+    match response {
         Response::Error(error) => Err(format!("{}: {}", error.reason, error.message)),
-        answer => Ok(answer),
+        response => Ok(response),
     }
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, String>, why: &str) {
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
     assert!(
-        result.as_ref().is_err_and(|error| error.contains(why)),
+        result.as_ref().is_err_and(|error| error.contains(expected)),
         "{result:?}"
     );
 }
 
-impl Cluster {
-    /// The user of this kind is in `vision`, below `research`, and not in `ads`.
+impl ReplicaCluster {
+    /// Returns a cluster in which the user of `spec(kind)` belongs to `vision`, a child of `research`, but not to
+    /// `ads`.
     fn with_teams(kind: &str) -> Self {
         let mut cluster = Self::for_all_kinds();
         cluster.configure(|config| {
@@ -72,9 +73,9 @@ impl Cluster {
         revision: Option<u64>,
         change: impl FnOnce(&mut SiteConfig),
     ) -> Result<Response, String> {
-        let mut config = query::config(self.state());
+        let mut config = query::site_config(self.state());
         change(&mut config);
-        let answer = self.ask(
+        let response = self.request(
             self.leader(),
             Request::ApplyConfig {
                 config: config.into(),
@@ -82,16 +83,16 @@ impl Cluster {
             },
         );
         assert_eq!(self.state().check(), Ok(()));
-        outcome(answer)
+        into_result(response)
     }
 
     fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
         self.try_configure(None, change).expect("it is valid");
     }
 
-    fn offer(&mut self, spec: JobSpec) -> Result<JobId, String> {
-        let key = self.key();
-        match outcome(self.ask(
+    fn try_submit(&mut self, spec: JobSpec) -> Result<JobId, String> {
+        let key = self.submission_key();
+        match into_result(self.request(
             self.leader(),
             Request::Submit {
                 key,
@@ -103,8 +104,8 @@ impl Cluster {
         }
     }
 
-    fn order(&mut self, job: JobId, change: JobChange) -> Result<Response, String> {
-        outcome(self.ask(
+    fn change_job(&mut self, job: JobId, change: JobChange) -> Result<Response, String> {
+        into_result(self.request(
             self.leader(),
             Request::ChangeJob {
                 job,
@@ -114,8 +115,8 @@ impl Cluster {
         ))
     }
 
-    fn running(&mut self) -> usize {
-        self.obey(4);
+    fn running_jobs(&mut self) -> usize {
+        self.run_agents(4);
         assert_eq!(self.state().check(), Ok(()));
         self.state().active.len()
     }
@@ -124,37 +125,40 @@ impl Cluster {
 #[test]
 fn membership_and_limits_hold_for_every_kind() {
     for kind in KINDS {
-        let mut cluster = Cluster::with_teams(kind);
-        assert_refused(
-            cluster.offer(booked(kind, "ads", "")),
+        let mut cluster = ReplicaCluster::with_teams(kind);
+        assert_rejected(
+            cluster.try_submit(with_account(kind, "ads", "")),
             "no member of team `ads`",
         );
-        assert_refused(cluster.offer(booked(kind, "research", "")), "no member");
-        assert_refused(
-            cluster.offer(booked(kind, "", "high")),
+        assert_rejected(
+            cluster.try_submit(with_account(kind, "research", "")),
+            "no member",
+        );
+        assert_rejected(
+            cluster.try_submit(with_account(kind, "", "high")),
             "may not use QOS `high`",
         );
         cluster.configure(|config| {
             team(config, "research").limits.total = [("jobs".into(), 0)].into()
         });
-        let job = cluster.offer(booked(kind, "", "LONG")).unwrap();
+        let job = cluster.try_submit(with_account(kind, "", "LONG")).unwrap();
         let admitted = &cluster.state().jobs[&job].spec;
         assert_eq!(
             (
-                admitted.booked(|booking| &booking.account),
+                admitted.accounting_field(|accounting| &accounting.account),
                 admitted.qos(),
                 admitted.priority
             ),
             ("vision", "long", 7)
         );
-        assert_eq!(cluster.running(), 0, "{kind}");
+        assert_eq!(cluster.running_jobs(), 0, "{kind}");
         cluster.configure(|config| {
             team(config, "research").limits.total = [("gpus".into(), 1_000)].into();
             team(config, "vision").members.clear();
         });
-        assert_eq!(cluster.running(), 0, "{kind}");
+        assert_eq!(cluster.running_jobs(), 0, "{kind}");
         cluster.configure(|config| team(config, "vision").members = vec![spec(kind).user]);
-        assert_eq!(cluster.running(), 1, "{kind}");
+        assert_eq!(cluster.running_jobs(), 1, "{kind}");
         let state = cluster.state();
         assert_eq!(
             codec::decode_state(&codec::encode_state(state))
@@ -171,41 +175,41 @@ fn membership_and_limits_hold_for_every_kind() {
 }
 
 #[test]
-fn a_user_of_several_teams_names_one_or_has_a_default() {
-    let mut cluster = Cluster::with_teams("job");
-    let clearance = Some(Arc::new(Clearance {
+fn user_in_several_teams_must_name_one_or_have_a_default() {
+    let mut cluster = ReplicaCluster::with_teams("job");
+    let authorization = Some(Arc::new(JobAuthorization {
         groups: vec!["staff".into()],
-        ..Clearance::default()
+        ..JobAuthorization::default()
     }));
     let staff = || JobSpec {
-        clearance: clearance.clone(),
+        authorization: authorization.clone(),
         ..spec("job")
     };
-    assert_refused(cluster.offer(staff()), "several teams");
-    assert_refused(
-        cluster.offer(JobSpec {
+    assert_rejected(cluster.try_submit(staff()), "several teams");
+    assert_rejected(
+        cluster.try_submit(JobSpec {
             user: "guest".into(),
             ..spec("job")
         }),
         "in no team",
     );
     cluster.configure(|config| config.default_teams = [(staff().user, "ads".into())].into());
-    let job = cluster.offer(staff()).unwrap();
+    let job = cluster.try_submit(staff()).unwrap();
     assert_eq!(
         cluster
             .state()
             .teams
-            .names_above(&cluster.state().jobs[&job].spec),
+            .lineage_names(&cluster.state().jobs[&job].spec),
         ["ads"]
     );
 }
 
 #[test]
-fn a_configuration_applies_whole_or_not_at_all() {
-    let mut cluster = Cluster::with_teams("job");
-    cluster.offer(spec("job")).unwrap();
+fn config_change_is_atomic() {
+    let mut cluster = ReplicaCluster::with_teams("job");
+    cluster.try_submit(spec("job")).unwrap();
     let (before, revision) = (
-        query::config(cluster.state()),
+        query::site_config(cluster.state()),
         cluster.state().teams.revision,
     );
     type Change = fn(&mut SiteConfig);
@@ -227,30 +231,30 @@ fn a_configuration_applies_whole_or_not_at_all() {
         ),
         (|_| {}, revision - 1, "CONFIG_CHANGED"),
     ];
-    for (change, revision, why) in changes {
+    for (change, revision, expected) in changes {
         let result = cluster.try_configure(Some(revision), |config| {
             config.queues.entry("new".into()).or_default();
             change(config);
         });
-        assert_refused(result, why);
-        assert_eq!(query::config(cluster.state()), before);
+        assert_rejected(result, expected);
+        assert_eq!(query::site_config(cluster.state()), before);
     }
 }
 
 #[test]
-fn jobs_from_before_the_teams_go_on_and_a_moved_team_takes_its_jobs_along() {
-    let mut cluster = Cluster::for_all_kinds();
-    cluster.offer(spec("job")).unwrap();
+fn existing_jobs_survive_new_teams_and_move_with_their_team() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
+    cluster.try_submit(spec("job")).unwrap();
     let mut outsider = JobSpec {
         user: "guest".into(),
-        ..booked("job", "vision", "")
+        ..with_account("job", "vision", "")
     };
     outsider.starts.held = true;
-    let outsider = cluster.offer(outsider).unwrap();
-    assert_eq!(cluster.running(), 1);
+    let outsider = cluster.try_submit(outsider).unwrap();
+    assert_eq!(cluster.running_jobs(), 1);
     cluster.configure(|config| team(config, "vision").members = vec![spec("job").user]);
-    cluster.order(outsider, JobChange::Release).unwrap();
-    assert_eq!(cluster.running(), 2);
+    cluster.change_job(outsider, JobChange::Release).unwrap();
+    assert_eq!(cluster.running_jobs(), 2);
     cluster.configure(|config| {
         team(config, "research");
         team(config, "vision").parent = "research".into();
@@ -263,8 +267,8 @@ fn jobs_from_before_the_teams_go_on_and_a_moved_team_takes_its_jobs_along() {
 }
 
 #[test]
-fn no_update_gets_around_what_a_submission_is_refused() {
-    let mut cluster = Cluster::with_teams("job");
+fn updates_cannot_bypass_submission_checks() {
+    let mut cluster = ReplicaCluster::with_teams("job");
     cluster.configure(|config| {
         team(config, "research").limits.time_limit_ms = HOUR_MS;
         config.qos.entry("long".into()).or_default().limits.per_user =
@@ -273,37 +277,39 @@ fn no_update_gets_around_what_a_submission_is_refused() {
             .queues
             .entry("default".into())
             .or_default()
-            .terms
+            .limits
             .state = QueueState::Paused;
         config
             .queues
             .entry("strict".into())
             .or_default()
-            .terms
+            .limits
             .admins_raise = true;
     });
-    cluster.offer(booked("array", "", "long")).unwrap();
-    assert_refused(
-        cluster.offer(booked("job", "", "long")),
+    cluster
+        .try_submit(with_account("array", "", "long"))
+        .unwrap();
+    assert_rejected(
+        cluster.try_submit(with_account("job", "", "long")),
         "QOSMaxSubmitJobPerUserLimit",
     );
-    let job = cluster.offer(spec("job")).unwrap();
+    let job = cluster.try_submit(spec("job")).unwrap();
     assert_eq!(cluster.state().jobs[&job].spec.time_limit_ms, HOUR_MS);
     cluster
-        .order(
+        .change_job(
             job,
-            JobChange::Amend(Amendment {
+            JobChange::Amend(JobAmendment {
                 priority: Some(9),
-                ..Amendment::default()
+                ..JobAmendment::default()
             }),
         )
         .unwrap();
-    let revise = |change: fn(&mut Revision)| {
-        let mut revision = Box::<Revision>::default();
+    let revise = |change: fn(&mut PendingJobUpdate)| {
+        let mut revision = Box::<PendingJobUpdate>::default();
         change(&mut revision);
         JobChange::Revise(revision)
     };
-    for (change, why) in [
+    for (change, expected) in [
         (revise(|new| new.account = Some("ads".into())), "no member"),
         (revise(|new| new.qos = Some("high".into())), "may not use"),
         (
@@ -322,19 +328,19 @@ fn no_update_gets_around_what_a_submission_is_refused() {
             "longer than team",
         ),
     ] {
-        assert_refused(cluster.order(job, change), why);
+        assert_rejected(cluster.change_job(job, change), expected);
     }
 }
 
 #[test]
-fn a_script_gets_the_cpus_and_memory_of_its_gpus() {
-    let mut cluster = Cluster::for_all_kinds();
+fn script_gets_default_cpus_and_memory_per_gpu() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
     cluster.configure(|config| {
-        let terms = &mut config.queues.entry("default".into()).or_default().terms;
+        let limits = &mut config.queues.entry("default".into()).or_default().limits;
         (
-            terms.cpus_per_gpu,
-            terms.mem_per_gpu_bytes,
-            terms.mem_per_cpu_bytes,
+            limits.cpus_per_gpu,
+            limits.mem_per_gpu_bytes,
+            limits.mem_per_cpu_bytes,
         ) = (3, 100, 7);
     });
     for (gpus_per_node, cpus_per_task, expected) in [
@@ -343,56 +349,56 @@ fn a_script_gets_the_cpus_and_memory_of_its_gpus() {
         (0, 2, (2_000, 14)),
     ] {
         let mut script = spec("script");
-        script.groups[0].layout = Some(Arc::new(Layout {
+        script.groups[0].layout = Some(Arc::new(SlurmLayout {
             gpus_per_node,
             cpus_per_task,
-            ..Layout::default()
+            ..SlurmLayout::default()
         }));
-        let job = cluster.offer(script).unwrap();
-        let each = &cluster.state().jobs[&job].spec.groups[0].resources;
-        assert_eq!((each.millicpu, each.mem_bytes), expected);
+        let job = cluster.try_submit(script).unwrap();
+        let resources = &cluster.state().jobs[&job].spec.groups[0].resources;
+        assert_eq!((resources.millicpu, resources.mem_bytes), expected);
     }
 }
 
 #[test]
 fn only_an_admin_ends_an_admins_hold() {
     for kind in ["job", "array", "script", "script array"] {
-        let mut cluster = Cluster::for_all_kinds();
-        let job = cluster.offer(spec(kind)).unwrap();
-        let running = cluster.running();
+        let mut cluster = ReplicaCluster::for_all_kinds();
+        let job = cluster.try_submit(spec(kind)).unwrap();
+        let running = cluster.running_jobs();
         cluster
-            .order(job, JobChange::ByAdmin(AdminChange::RequeueAndHold))
+            .change_job(job, JobChange::ByAdmin(AdminChange::RequeueAndHold))
             .unwrap();
-        assert_eq!(cluster.running(), 0);
-        for part in cluster.state().with_children(&cluster.state().jobs[&job]) {
+        assert_eq!(cluster.running_jobs(), 0);
+        for id in cluster.state().with_children(&cluster.state().jobs[&job]) {
             cluster
-                .order(part, JobChange::Requeue { hold: true })
+                .change_job(id, JobChange::Requeue { hold: true })
                 .unwrap();
-            assert_refused(cluster.order(part, JobChange::Release), "HELD_BY_ADMIN");
+            assert_rejected(cluster.change_job(id, JobChange::Release), "HELD_BY_ADMIN");
         }
         cluster
-            .order(job, JobChange::ByAdmin(AdminChange::HoldForOwner))
+            .change_job(job, JobChange::ByAdmin(AdminChange::HoldForOwner))
             .unwrap();
-        cluster.order(job, JobChange::Release).unwrap();
-        assert_eq!(cluster.running(), running, "{kind}");
+        cluster.change_job(job, JobChange::Release).unwrap();
+        assert_eq!(cluster.running_jobs(), running, "{kind}");
     }
 }
 
 #[test]
-fn a_second_component_gets_around_neither_the_state_nor_the_limits_of_its_queue() {
-    let mut cluster = Cluster::for_all_kinds();
+fn second_component_obeys_state_and_limits_of_its_queue() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
     cluster.configure(|config| {
         config
             .queues
             .entry("paused".into())
             .or_default()
-            .terms
+            .limits
             .state = QueueState::Paused;
         config
             .queues
             .entry("small".into())
             .or_default()
-            .terms
+            .limits
             .job_limit = [("nodes".into(), 1)].into();
     });
     let with_second_in = |queue: &str| {
@@ -407,16 +413,19 @@ fn a_second_component_gets_around_neither_the_state_nor_the_limits_of_its_queue(
         Arc::make_mut(script.batch.as_mut().unwrap()).components = names.into();
         script
     };
-    assert_refused(cluster.offer(with_second_in("small")), "limits of `small`");
-    cluster.offer(with_second_in("paused")).unwrap();
-    cluster.offer(with_second_in("")).unwrap();
-    assert_eq!(cluster.running(), 1);
+    assert_rejected(
+        cluster.try_submit(with_second_in("small")),
+        "limits of `small`",
+    );
+    cluster.try_submit(with_second_in("paused")).unwrap();
+    cluster.try_submit(with_second_in("")).unwrap();
+    assert_eq!(cluster.running_jobs(), 1);
 }
 
 #[test]
-fn a_job_is_not_scaled_beyond_what_its_team_may_ever_have() {
-    let mut cluster = Cluster::with_teams("job");
-    let job = cluster.offer(spec("job")).unwrap();
+fn job_cannot_scale_beyond_team_limit() {
+    let mut cluster = ReplicaCluster::with_teams("job");
+    let job = cluster.try_submit(spec("job")).unwrap();
     let mut scale = |limit, workers| {
         cluster.configure(|config| {
             team(config, "research").limits.total = [("gpus".into(), limit)].into()
@@ -428,10 +437,10 @@ fn a_job_is_not_scaled_beyond_what_its_team_may_ever_have() {
             max_workers: workers,
             user: "ada".into(),
         };
-        outcome(cluster.ask(cluster.leader(), request))
+        into_result(cluster.request(cluster.leader(), request))
     };
     let worker = spec("job").min_milligpu();
-    assert_refused(scale(worker, 2), "team research has a limit");
+    assert_rejected(scale(worker, 2), "team research has a limit");
     scale(2 * worker, 2).unwrap();
     scale(0, 1).unwrap();
 }

@@ -1,4 +1,4 @@
-//! An attempt from its start to what its job does next.
+//! Transitions of an attempt, from its start until its job restarts or finishes.
 
 pub(super) mod checkpoint_copies;
 mod checkpoint_eviction;

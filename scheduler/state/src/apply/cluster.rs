@@ -1,4 +1,4 @@
-//! What belongs to no job and no node: masters, time, certificates, queues, secrets, messages, the learned policy.
+//! Cluster-wide transitions: masters, time, certificates, queues, secrets, notifications and the learned policy.
 
 pub(super) mod certificates;
 pub(super) mod config;

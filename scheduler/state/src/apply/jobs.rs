@@ -1,4 +1,4 @@
-//! Jobs come in, wait for each other, and are changed by their owners.
+//! Transitions of jobs: submission, arrays, dependencies, holds and updates.
 
 pub(super) mod admission;
 pub(super) mod arrays;

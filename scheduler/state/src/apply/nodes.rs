@@ -1,4 +1,4 @@
-//! Nodes come and go, and are in or out of service.
+//! Transitions of nodes: registration, loss, health and maintenance.
 
 pub(super) mod health;
 mod kubelets;

@@ -1,4 +1,4 @@
-//! Services: what is said about them. `review` makes and cancels their replicas, and `replicas` follows each one's life.
+//! Applies service commands. `reconcile` creates and cancels replicas, and `replicas` tracks the lifecycle of each.
 
 mod adoption;
 mod coverage;
@@ -9,214 +9,229 @@ mod replicas;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use berth_types::{JobId, JobSpec, Outcome, ServiceName};
+use berth_types::{FinalOutcome, JobId, JobSpec, ServiceName};
 
 use super::Rejection;
-use super::attempts::lifecycle::by;
-use super::transition::{Transition, short};
-use crate::command::{RELEASE_0_5, ServiceOrder};
-use crate::{Job, ServiceProgress};
+use super::attempts::lifecycle::by_user;
+use super::transition::{Transition, truncate_reason};
+use crate::command::{RELEASE_0_5, ServiceCommand};
+use crate::{Job, ServiceStatus};
 
-pub(super) use replicas::pause_ms;
+pub(super) use replicas::next_backoff_ms;
 
 impl Transition<'_> {
-    pub(super) fn serve(&mut self, order: &ServiceOrder) -> Result<(), Rejection> {
-        match order {
-            ServiceOrder::SetReplicas {
+    pub(super) fn apply_service_command(
+        &mut self,
+        command: &ServiceCommand,
+    ) -> Result<(), Rejection> {
+        match command {
+            ServiceCommand::SetReplicas {
                 job,
-                wanted,
-                because,
-            } => self.set_replicas(*job, *wanted, because),
-            ServiceOrder::RecordReadiness {
+                desired,
+                reason,
+            } => self.set_replicas(*job, *desired, reason),
+            ServiceCommand::RecordReadiness {
                 job,
                 epoch,
                 readiness,
             } => self.record_readiness(*job, *epoch, readiness),
-            ServiceOrder::RecordRoleReadiness(key, readiness) => {
+            ServiceCommand::RecordRoleReadiness(key, readiness) => {
                 self.record_role_readiness(*key, readiness)
             }
-            ServiceOrder::Expire(job) => {
-                self.known_job(*job)?;
+            ServiceCommand::Expire(job) => {
+                self.require_job(*job)?;
                 self.stop_service(
                     *job,
-                    Outcome::TimedOut,
+                    FinalOutcome::TimedOut,
                     "its time limit was reached".to_owned(),
                 );
                 Ok(())
             }
-            ServiceOrder::ChangeKey(key) => self.change_key(key),
-            ServiceOrder::UpdateKey(update) => self.update_key(update),
-            ServiceOrder::RecordUnresponsive(replica, epoch) => {
+            ServiceCommand::ChangeKey(key) => self.change_key(key),
+            ServiceCommand::UpdateKey(update) => self.update_key(update),
+            ServiceCommand::RecordUnresponsive(replica, epoch) => {
                 self.record_unresponsive(*replica, *epoch)
             }
-            ServiceOrder::Replace(replica) => {
-                self.known_job(*replica)?;
+            ServiceCommand::Replace(replica) => {
+                self.require_job(*replica)?;
                 self.replace_replica(*replica);
                 Ok(())
             }
-            ServiceOrder::RecordKeyUsage(rows) => {
+            ServiceCommand::RecordKeyUsage(rows) => {
                 self.record_key_usage(rows);
                 Ok(())
             }
-            ServiceOrder::Release { replica, because } => self.release_replica(*replica, because),
-            ServiceOrder::SetCanary(job, is_canary) => {
-                self.known_job(*job)?;
-                let service = self.service_mut(*job).ok_or(Rejection::NoService(*job))?;
-                service.is_canary = *is_canary && (service.is_canary || !service.is_proven());
+            ServiceCommand::Release { replica, reason } => self.release_replica(*replica, reason),
+            ServiceCommand::SetCanary(job, is_canary) => {
+                self.require_job(*job)?;
+                let service = self.service_mut(*job).ok_or(Rejection::NotAService(*job))?;
+                service.is_canary = *is_canary && (service.is_canary || !service.has_been_ready());
                 Ok(())
             }
-            ServiceOrder::RollBack(job, why) => {
-                let name = ServiceName::of(&self.known_job(*job)?.spec);
-                self.roll_back(*job, &name, &short(why));
+            ServiceCommand::RollBack(job, reason) => {
+                let name = ServiceName::from_spec(&self.require_job(*job)?.spec);
+                self.roll_back(*job, &name, &truncate_reason(reason));
                 Ok(())
             }
         }
     }
 
-    /// To be changed. Its replicas are looked at afterwards.
-    fn service_mut(&mut self, id: JobId) -> Option<&mut ServiceProgress> {
-        self.look_at_service(id);
+    /// Returns a service's status for modification, and marks the service for reconciliation.
+    fn service_mut(&mut self, id: JobId) -> Option<&mut ServiceStatus> {
+        self.mark_service_due(id);
         self.state.job_mut(id)?.service.as_deref_mut()
     }
 
-    /// Of a service or a replica; nothing for any other job.
-    pub(super) fn look_at_service(&mut self, id: JobId) {
-        if self.state.served.is_empty() {
+    /// Marks a service, or a replica's service, for reconciliation. Does nothing for other jobs.
+    pub(super) fn mark_service_due(&mut self, id: JobId) {
+        if self.state.services.is_empty() {
             return;
         }
         let spec = self.state.job(id).map(|job| &job.spec);
         let spec = spec.filter(|spec| spec.service.is_some());
         self.services_due
-            .extend(spec.map(|spec| ServiceName::of(spec)));
+            .extend(spec.map(|spec| ServiceName::from_spec(spec)));
     }
 
-    /// A node has changed, so replicas may have to leave it.
-    pub(super) fn look_at_services(&mut self) {
-        self.services_due.extend(self.state.served.keys().cloned());
+    /// Marks every service for reconciliation after a node has changed, since replicas may have to leave it.
+    pub(super) fn mark_all_services_due(&mut self) {
+        self.services_due
+            .extend(self.state.services.keys().cloned());
     }
 
-    fn set_replicas(&mut self, id: JobId, wanted: u32, because: &str) -> Result<(), Rejection> {
-        let job = self.known_job(id)?;
+    fn set_replicas(&mut self, id: JobId, desired: u32, reason: &str) -> Result<(), Rejection> {
+        let job = self.require_job(id)?;
         let (Some(spec), Some(service)) = (&job.spec.service, &job.service) else {
-            return Err(Rejection::NoService(id));
+            return Err(Rejection::NotAService(id));
         };
-        let wanted = wanted.max(spec.min_replicas).min(spec.max_replicas);
-        let before = service.wanted;
-        self.change_wanted(id, (before, wanted), because);
+        let desired = desired.max(spec.min_replicas).min(spec.max_replicas);
+        let before = service.desired;
+        self.change_desired(id, (before, desired), reason);
         // The next version takes over with the count that the load needs by then.
         if let Some((old, new)) = self.pending_update(id).filter(|(old, _)| old.id == id)
             && let Some(next) = self.service_mut(new.id)
         {
-            next.wanted = coverage::inherited_count(&old.spec, wanted.max(1), &new.spec);
+            next.desired = coverage::inherited_count(&old.spec, desired.max(1), &new.spec);
         }
         Ok(())
     }
 
-    /// The serving version and the newest one of a service, while the newest has yet to pass.
+    /// Returns the serving and the newest version of a service, while the newest cannot take over yet.
     fn pending_update(&self, id: JobId) -> Option<(Arc<Job>, Arc<Job>)> {
-        let name = ServiceName::of(&self.state.job(id)?.spec);
+        let name = ServiceName::from_spec(&self.state.job(id)?.spec);
         let (old, _) = self.state.scaled_version(&name)?;
-        let (new, _) = self.state.versions(&name).pop()?;
+        let (new, _) = self.state.service_versions(&name).pop()?;
         (old.id != new.id).then(|| (Arc::clone(old), Arc::clone(new)))
     }
 
-    fn change_wanted(&mut self, id: JobId, (before, wanted): (u32, u32), because: &str) {
-        if let Some(service) = self.service_mut(id).filter(|_| wanted != before) {
-            service.wanted = wanted;
+    fn change_desired(&mut self, id: JobId, (before, desired): (u32, u32), reason: &str) {
+        if let Some(service) = self.service_mut(id).filter(|_| desired != before) {
+            service.desired = desired;
             let text = format!(
-                "goes from {before} to {wanted} replicas: {}",
-                short(because)
+                "goes from {before} to {desired} replicas: {}",
+                truncate_reason(reason)
             );
             self.job_event("service.scaled", id, &text);
         }
     }
 
-    /// Another range of replicas.
+    /// Sets a service's minimum and maximum number of replicas.
     pub(super) fn scale_service(
         &mut self,
         id: JobId,
         range: RangeInclusive<u32>,
         user: &str,
     ) -> Result<(), Rejection> {
-        let job = self.known_job(id)?;
-        let (mut spec, wanted) = (
+        let job = self.require_job(id)?;
+        let (mut spec, desired) = (
             JobSpec::clone(&job.spec),
-            job.service.as_ref().map(|own| own.wanted),
+            job.service.as_ref().map(|service| service.desired),
         );
-        let (Some(service), Some(wanted)) = (spec.service.as_mut().map(Arc::make_mut), wanted)
+        let (Some(service), Some(desired)) = (spec.service.as_mut().map(Arc::make_mut), desired)
         else {
-            return Err(Rejection::NoService(id));
+            return Err(Rejection::NotAService(id));
         };
         (service.min_replicas, service.max_replicas) = range.clone().into_inner();
-        let text = format!("may have {} replicas{}", service.replicas_text(), by(user));
-        let faults = spec.faults_at(self.state.cluster_version);
-        if !faults.is_empty() {
-            return Err(Rejection::BadSpec(faults));
+        let text = format!(
+            "may have {} replicas{}",
+            service.replicas_text(),
+            by_user(user)
+        );
+        let errors = spec.validate_for_version(self.state.cluster_version);
+        if !errors.is_empty() {
+            return Err(Rejection::BadSpec(errors));
         }
         self.change_spec(id, Arc::new(spec));
         self.job_event("job.scaled", id, &text);
-        self.set_replicas(id, wanted, "its range was changed")?;
+        self.set_replicas(id, desired, "its range was changed")?;
         // The old version still carries the load, and the count means the same for replicas of the same size.
         if let Some((old, new)) = self.pending_update(id)
             && new.id == id
             && old.spec.min_milligpu() == new.spec.min_milligpu()
         {
-            // The range has just passed the checks.
+            // The range has just been validated.
             let _ = self.scale_service(old.id, range, user);
         }
         Ok(())
     }
 
-    /// Each replica gets a successor.
-    pub(super) fn renew_replicas(&mut self, id: JobId, user: &str) {
-        let replicas = self.service_mut(id).map(|own| own.replicas.clone());
+    pub(super) fn replace_all_replicas(&mut self, id: JobId, user: &str) {
+        let replicas = self.service_mut(id).map(|service| service.replicas.clone());
         for replica in replicas.into_iter().flatten() {
             self.replace_replica(replica);
         }
         self.job_event(
             "job.requeued",
             id,
-            &format!("gets new replicas{}", by(user)),
+            &format!("gets new replicas{}", by_user(user)),
         );
     }
 
-    /// A replica that has started gets a successor, and is cancelled once that is ready.
+    /// Marks a started replica as outdated: it gets a successor, and is cancelled once that is ready.
     fn replace_replica(&mut self, replica: JobId) {
-        self.look_at_service(replica);
+        self.mark_service_due(replica);
         let job = self
             .state
             .job_mut(replica)
             .filter(|job| job.attempt.is_some());
-        if let Some(of) = job.and_then(|job| job.replica.as_mut()) {
-            of.is_outdated = true;
+        if let Some(status) = job.and_then(|job| job.replica.as_mut()) {
+            status.is_outdated = true;
         }
     }
 
-    /// It ends so once its replicas have, unless it is ending already.
-    pub(super) fn stop_service(&mut self, id: JobId, outcome: Outcome, why: String) {
+    /// Ends a service with this outcome once its replicas have ended. An outcome that was set earlier stays.
+    pub(super) fn stop_service(&mut self, id: JobId, outcome: FinalOutcome, reason: String) {
         if let Some(service) = self.service_mut(id) {
-            service.end.get_or_insert((outcome, short(&why)));
+            service
+                .end
+                .get_or_insert((outcome, truncate_reason(&reason)));
         }
     }
 
-    fn release_replica(&mut self, replica: JobId, because: &str) -> Result<(), Rejection> {
-        let job = self.known_job(replica)?;
-        let of = job.replica.as_ref().ok_or(Rejection::NoService(replica))?;
-        let (id, serves) = (of.service, job.serves());
-        let job = self.known_job(id)?;
+    fn release_replica(&mut self, replica: JobId, reason: &str) -> Result<(), Rejection> {
+        let job = self.require_job(replica)?;
+        let status = job
+            .replica
+            .as_ref()
+            .ok_or(Rejection::NotAService(replica))?;
+        let (id, is_serving) = (status.service, job.is_serving());
+        let job = self.require_job(id)?;
         // The minimum of a version that is being replaced does not hold up its successor.
-        let newest = self.state.versions(&ServiceName::of(&job.spec)).pop();
+        let newest = self
+            .state
+            .service_versions(&ServiceName::from_spec(&job.spec))
+            .pop();
         let is_superseded = self.state.cluster_version >= RELEASE_0_5
             && newest.is_some_and(|(newest, _)| newest.id != id);
-        let spare =
+        let releasable =
             (job.service.as_ref().zip(job.spec.service.as_ref())).filter(|(service, spec)| {
-                serves && (is_superseded || service.wanted > spec.min_replicas)
+                is_serving && (is_superseded || service.desired > spec.min_replicas)
             });
-        if let Some((service, _)) = spare {
-            self.change_wanted(
+        if let Some((service, _)) = releasable {
+            self.change_desired(
                 id,
-                (service.wanted, service.wanted.saturating_sub(1)),
-                because,
+                (service.desired, service.desired.saturating_sub(1)),
+                reason,
             );
             self.cancel_job(replica, "its service")?;
         }

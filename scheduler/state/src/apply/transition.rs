@@ -1,28 +1,28 @@
-//! One entry being applied: the state, and what is to be told about it.
+//! The context in which one log entry is applied: the state, and the effects to report afterwards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::{Event, JobId, NodeId};
+use berth_types::{ClusterEvent, JobId, NodeId};
 
-use super::{Applied, CommandResult};
+use super::{ApplyOutput, CommandResult};
 use crate::{FinishedJob, MAX_EVENTS, State};
 
-/// Most bytes of free text from outside (an agent's reason, an operator's words) that are kept.
+/// The length limit for stored free text, such as an agent's or an operator's reason.
 const MAX_REASON_BYTES: usize = 512;
 
-/// Applies commands and gathers what follows from them.
+/// Applies commands and collects their effects.
 pub(super) struct Transition<'a> {
     pub(super) state: &'a mut State,
     pub(super) finished: Vec<FinishedJob>,
-    pub(super) touched: BTreeSet<NodeId>,
-    /// Jobs that have started or ended: others may wait for that.
-    pub(super) ended: Vec<JobId>,
+    pub(super) touched_nodes: BTreeSet<NodeId>,
+    /// Jobs that have started or ended, whose dependents must be checked.
+    pub(super) dependents_due: Vec<JobId>,
     /// Arrays whose elements have started or ended.
     pub(super) arrays_due: BTreeSet<JobId>,
-    /// Services whose replicas may not be what they should.
+    /// Services whose replicas must be reconciled.
     pub(super) services_due: BTreeSet<berth_types::ServiceName>,
-    events: Vec<Arc<Event>>,
+    events: Vec<Arc<ClusterEvent>>,
 }
 
 impl<'a> Transition<'a> {
@@ -31,30 +31,30 @@ impl<'a> Transition<'a> {
         Self {
             state,
             finished: Vec::new(),
-            touched: BTreeSet::new(),
-            ended: Vec::new(),
+            touched_nodes: BTreeSet::new(),
+            dependents_due: Vec::new(),
             arrays_due: BTreeSet::new(),
             services_due: BTreeSet::new(),
             events: Vec::new(),
         }
     }
 
-    pub(super) fn into_applied(self, results: Vec<CommandResult>) -> Applied {
-        Applied {
+    pub(super) fn into_applied(self, results: Vec<CommandResult>) -> ApplyOutput {
+        ApplyOutput {
             results,
             events: self.events,
             finished: self.finished,
-            touched: self.touched,
+            touched: self.touched_nodes,
             changes: self.state.index_changes(),
         }
     }
 
-    /// State time.
+    /// Returns the state time in milliseconds.
     pub(super) fn now(&self) -> u64 {
         self.state.time_ms
     }
 
-    /// A node's name, for people.
+    /// Returns a node's name for messages, or its id if the node is unknown.
     pub(super) fn node_name(&self, node: NodeId) -> String {
         match self.state.name_of_node(node) {
             Some(name) => name.to_owned(),
@@ -62,10 +62,10 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// An event of an unfinished job.
+    /// Emits an event about an unfinished job.
     pub(super) fn job_event(&mut self, kind: &str, job: JobId, text: &str) {
         let text = match self.state.jobs.get(&job) {
-            Some(known) => format!("job {} `{}` {text}", known.label(), known.spec.name),
+            Some(record) => format!("job {} `{}` {text}", record.label(), record.spec.name),
             None => format!("job {job} `` {text}"),
         };
         self.event(kind, Some(job), None, text);
@@ -84,9 +84,9 @@ impl<'a> Transition<'a> {
         text: String,
     ) {
         if job.is_none() && !self.state.outbox.users.is_empty() {
-            self.tell_operators(kind, &text);
+            self.notify_operators(kind, &text);
         }
-        let event = Arc::new(Event {
+        let event = Arc::new(ClusterEvent {
             seq: self.state.next_event,
             at_ms: self.state.time_ms,
             kind: kind.to_owned(),
@@ -103,8 +103,8 @@ impl<'a> Transition<'a> {
     }
 }
 
-/// Free text from outside, cut to a length that the state can afford.
-pub(super) fn short(text: &str) -> String {
+/// Truncates external free text, to bound the size of the state.
+pub(super) fn truncate_reason(text: &str) -> String {
     if text.len() <= MAX_REASON_BYTES {
         return text.to_owned();
     }

@@ -1,12 +1,12 @@
-//! Certificates carry numbers that were given, each once; tokens count within their bounds.
+//! Checks that certificate serial numbers were issued and are unique, and that tokens stay within their use limits.
 
 use std::collections::BTreeSet;
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 use crate::apply::{MAX_CERTIFICATES, MAX_REVOCATIONS, MAX_TOKENS};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let records = &state.certificates;
     let sizes = (
         records.newest.len(),
@@ -24,13 +24,15 @@ pub(super) fn check(state: &State, report: &mut Report) {
     let mut seen = BTreeSet::new();
     for (identity, certificate) in &records.newest {
         let serial = certificate.serial;
-        let given = serial > 0 && serial <= records.issued && seen.insert(serial);
-        report.expect(given, "CERTIFICATE_SERIAL", || {
+        let was_issued = serial > 0 && serial <= records.issued && seen.insert(serial);
+        report.expect(was_issued, "CERTIFICATE_SERIAL", || {
             format!("certificate {serial} of {identity} was not given, or twice")
         });
-        report.expect(identity.fault().is_none(), "CERTIFICATE_NAME", || {
-            format!("a certificate for {identity:?}")
-        });
+        report.expect(
+            identity.validation_error().is_none(),
+            "CERTIFICATE_NAME",
+            || format!("a certificate for {identity:?}"),
+        );
     }
     for (id, token) in &records.tokens {
         report.expect((1..=token.uses).contains(&token.used), "TOKEN_USES", || {

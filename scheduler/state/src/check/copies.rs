@@ -1,25 +1,25 @@
-//! Only registered checkpoints lie somewhere, and only on nodes that there are.
+//! Checks that only registered checkpoints have copies, and only on existing nodes.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
-    for (key, copies) in &state.copies {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
+    for (key, copies) in &state.checkpoint_copies {
         let job = state.jobs.get(&key.job);
         let is_registered =
             job.is_some_and(|job| job.checkpoints.iter().any(|c| c.key(key.job) == *key));
         report.expect(is_registered, "COPY_OF_NOTHING", || {
             format!("there are copies of {key:?}, which no job has")
         });
-        let are_known = copies.holders().all(|node| state.nodes.contains_key(&node));
+        let nodes_exist = copies.holders().all(|node| state.nodes.contains_key(&node));
         let count = copies.holders().count();
-        report.expect(are_known && count > 0, "COPY_NOWHERE", || {
+        report.expect(nodes_exist && count > 0, "COPY_NOWHERE", || {
             format!("{key:?} lies on nodes that are not there: {copies:?}")
         });
-        let twice = copies
+        let is_self_copy = copies
             .origin
             .is_some_and(|node| copies.nodes.contains(&node));
-        report.expect(!twice, "COPY_OF_ITSELF", || {
+        report.expect(!is_self_copy, "COPY_OF_ITSELF", || {
             format!("{key:?} is copied to the node that wrote it")
         });
     }

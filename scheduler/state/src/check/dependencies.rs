@@ -1,15 +1,15 @@
-//! Arrays count their elements, nobody runs before its time, and everybody who waits for a job is known to it.
+//! Checks the element counts of arrays, the dependency indexes, and that no job starts before its dependencies are met.
 
 use berth_types::JobId;
 
-use super::Report;
+use super::ViolationReport;
 use crate::{Job, State};
 
-pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
-    let same = derived.arrays == state.arrays
-        && derived.followers == state.followers
-        && derived.singles == state.singles;
-    report.expect(same, "ORDER_INDEX", || {
+pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport) {
+    let indexes_match = derived.arrays == state.arrays
+        && derived.dependents == state.dependents
+        && derived.singletons == state.singletons;
+    report.expect(indexes_match, "ORDER_INDEX", || {
         "the indexes of arrays and of jobs that wait for others are not what the jobs say"
             .to_owned()
     });
@@ -22,16 +22,16 @@ pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
             let elements = elements(state, job);
             let live = u32::try_from(elements.len()).unwrap_or(u32::MAX);
             let placed = elements.iter().filter(|job| job.attempt.is_some()).count();
-            let counted = (progress.live, progress.placed as usize) == (live, placed);
-            report.expect(counted, "ARRAY_COUNT", || {
+            let counts_match = (progress.live, progress.placed as usize) == (live, placed);
+            report.expect(counts_match, "ARRAY_COUNT", || {
                 format!(
                     "array {id} counts {progress:?}, and has {live} jobs, {placed} of them placed"
                 )
             });
             let ended: u32 = progress.ended.iter().sum();
-            let all = progress.left + progress.live + ended;
-            report.expect(all == spec.len(), "ARRAY_ELEMENTS", || {
-                format!("array {id} of {} elements accounts for {all}", spec.len())
+            let total = progress.left + progress.live + ended;
+            report.expect(total == spec.len(), "ARRAY_ELEMENTS", || {
+                format!("array {id} of {} elements accounts for {total}", spec.len())
             });
         }
     }

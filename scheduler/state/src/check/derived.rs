@@ -1,46 +1,56 @@
-//! Indexes and use are exactly what jobs, nodes and reservations say.
+//! Checks that indexes and usage counters equal those rebuilt from jobs, nodes and nominations.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
-    if let Some(name) = state.index.difference(&derived.index) {
+pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport) {
+    if let Some(name) = state.index.first_difference(&derived.index) {
         report.expect(false, "INDEXES", || {
             format!("the index of {name} is not what the records say")
         });
     }
     report.expect(derived.pending == state.pending, "PENDING_INDEX", || {
-        let (is, should) = (state.pending.len(), derived.pending.len());
-        format!("{is} jobs in the pending index, {should} jobs wait")
+        let (actual, expected) = (state.pending.len(), derived.pending.len());
+        format!("{actual} jobs in the pending index, {expected} jobs wait")
     });
-    report.expect(derived.passed == state.passed, "PASSED_INDEX", || {
-        format!("{:?} are not {:?}", state.passed, derived.passed)
+    report.expect(derived.overtaken == state.overtaken, "PASSED_INDEX", || {
+        format!("{:?} are not {:?}", state.overtaken, derived.overtaken)
     });
-    report.expect(derived.lines == state.lines, "PENDING_LINES", || {
-        let (is, should) = (state.lines.len(), derived.lines.len());
-        format!("{is} lines of pending jobs are not the {should} that there should be")
-    });
+    report.expect(
+        derived.request_groups == state.request_groups,
+        "PENDING_LINES",
+        || {
+            let (actual, expected) = (state.request_groups.len(), derived.request_groups.len());
+            format!("{actual} lines of pending jobs are not the {expected} that there should be")
+        },
+    );
     report.expect(derived.active == state.active, "ACTIVE_INDEX", || {
-        let (is, should) = (state.active.len(), derived.active.len());
-        format!("{is} jobs in the active index, {should} have an attempt")
+        let (actual, expected) = (state.active.len(), derived.active.len());
+        format!("{actual} jobs in the active index, {expected} have an attempt")
     });
     report.expect(
         derived.resizable == state.resizable,
         "RESIZABLE_INDEX",
         || format!("{:?} are not {:?}", state.resizable, derived.resizable),
     );
-    for (job, should) in state.jobs.values().zip(derived.jobs.values()) {
-        report.expect(job.tally == should.tally, "TASK_COUNT", || {
-            let (id, is, should) = (job.id, job.tally, should.tally);
-            format!("job {id} counts its tasks as {is:?} but should as {should:?}")
-        });
+    for (job, expected) in state.jobs.values().zip(derived.jobs.values()) {
+        report.expect(
+            job.task_counts == expected.task_counts,
+            "TASK_COUNT",
+            || {
+                let (id, actual, expected) = (job.id, job.task_counts, expected.task_counts);
+                format!("job {id} counts its tasks as {actual:?} but should as {expected:?}")
+            },
+        );
     }
     report.expect(derived.queues == state.queues, "QUEUE_USE", || {
-        let (is, should) = (&state.queues, &derived.queues);
-        format!("what queues hold is recorded as {is:?} but should be {should:?}")
+        let (actual, expected) = (&state.queues, &derived.queues);
+        format!("what queues hold is recorded as {actual:?} but should be {expected:?}")
     });
-    let both = state.pending.iter().find(|k| state.active.contains(&k.job));
-    report.expect(both.is_none(), "PENDING_AND_ACTIVE", || format!("{both:?}"));
+    let overlap = state.pending.iter().find(|k| state.active.contains(&k.job));
+    report.expect(overlap.is_none(), "PENDING_AND_ACTIVE", || {
+        format!("{overlap:?}")
+    });
     report.expect(derived.shapes == state.shapes, "SHAPE_INDEX", || {
         "the count of nodes by shape is not what the nodes are".to_owned()
     });
@@ -48,9 +58,9 @@ pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
         "the index of node names is not what the nodes are called".to_owned()
     });
     for (id, node) in &state.nodes {
-        let should = derived.nodes.get(id);
-        report.expect(should == Some(node), "NODE_USE", || {
-            format!("node {id} is recorded as {node:?} but should be {should:?}")
+        let expected = derived.nodes.get(id);
+        report.expect(expected == Some(node), "NODE_USE", || {
+            format!("node {id} is recorded as {node:?} but should be {expected:?}")
         });
     }
 }

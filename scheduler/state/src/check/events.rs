@@ -1,9 +1,9 @@
-//! Events are bounded and their numbers have no gaps.
+//! Checks that the event list is bounded and that its sequence numbers have no gaps.
 
-use super::Report;
+use super::ViolationReport;
 use crate::{MAX_EVENTS, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let count = state.events.len();
     report.expect(count <= MAX_EVENTS, "EVENTS_TOO_MANY", || {
         format!("{count} events")

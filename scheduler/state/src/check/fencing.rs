@@ -1,35 +1,35 @@
-//! A job waits for exactly those lost nodes that hold its tasks, and as its rule says.
+//! Checks that a job waits for exactly the lost nodes that hold its tasks, and as its `on_lost_node` rule requires.
 
 use std::collections::BTreeSet;
 
-use berth_types::{LostNodeRule, NodeId, TaskPhase};
+use berth_types::{LostNodePolicy, NodeId, TaskPhase};
 
-use super::Report;
+use super::ViolationReport;
 use crate::{Job, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in &state.jobs {
         let lost = lost_nodes(state, job);
-        let waits = job.fencing.as_ref();
-        let nodes = waits.map(|f| &f.nodes);
+        let fencing = job.fencing.as_ref();
+        let nodes = fencing.map(|f| &f.nodes);
         report.expect(
             nodes == Some(&lost).filter(|l| !l.is_empty()),
             "FENCING_NODES",
             || format!("job {id} waits for {nodes:?}, but its lost nodes are {lost:?}"),
         );
         let rule = job.spec.restart.on_lost_node;
-        let by_cost = state.away.waits.contains_key(id);
-        let agrees = match (waits, rule) {
+        let by_cost = state.absences.waits.contains_key(id);
+        let matches_rule = match (fencing, rule) {
             (None, _) => !by_cost,
-            (Some(f), LostNodeRule::Restart) => !f.operator_only && by_cost,
-            (Some(f), LostNodeRule::Fence) => !f.operator_only && !by_cost,
-            (Some(f), LostNodeRule::Wait) => f.operator_only && !by_cost,
+            (Some(f), LostNodePolicy::Restart) => !f.operator_only && by_cost,
+            (Some(f), LostNodePolicy::Fence) => !f.operator_only && !by_cost,
+            (Some(f), LostNodePolicy::Wait) => f.operator_only && !by_cost,
         };
-        report.expect(agrees, "FENCING_RULE", || {
-            format!("job {id} with rule {rule:?} waits: {waits:?}, for the cost: {by_cost}")
+        report.expect(matches_rule, "FENCING_RULE", || {
+            format!("job {id} with rule {rule:?} waits: {fencing:?}, for the cost: {by_cost}")
         });
     }
-    for id in state.away.waits.keys() {
+    for id in state.absences.waits.keys() {
         report.expect(state.jobs.contains_key(id), "FENCING_JOB", || {
             format!("job {id} waits for a node, but is over")
         });

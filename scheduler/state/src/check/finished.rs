@@ -1,9 +1,9 @@
-//! No job is lost: every id that was issued is an unfinished job's or was counted as finished, once.
+//! Checks that no job is lost: every issued id belongs to an unfinished job or was counted as finished, exactly once.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let skipped = state
         .restored
         .skipped
@@ -11,12 +11,12 @@ pub(super) fn check(state: &State, report: &mut Report) {
         .map(|(first, end)| end.saturating_sub(*first));
     let issued = skipped.fold(state.next_job.saturating_sub(1), u64::saturating_sub);
     let arrays = state.jobs.values().filter_map(|job| job.array.as_ref());
-    let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
-    let known = (state.jobs.len() as u64).saturating_add(state.finished);
-    let known = known
-        .saturating_add(to_come)
-        .saturating_add(state.never_jobs);
-    report.expect(issued == known, "JOBS_CONSERVED", || {
+    let uncreated: u64 = arrays.map(|array| u64::from(array.left)).sum();
+    let accounted = (state.jobs.len() as u64).saturating_add(state.finished);
+    let accounted = accounted
+        .saturating_add(uncreated)
+        .saturating_add(state.cancelled_elements);
+    report.expect(issued == accounted, "JOBS_CONSERVED", || {
         let unfinished = state.jobs.len();
         format!(
             "{issued} jobs were accepted, {unfinished} are unfinished and {} finished",

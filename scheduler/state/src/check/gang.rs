@@ -1,14 +1,14 @@
-//! An attempt has all its ranks, in order and in the sizes that its groups allow, and at least one that is not gone,
-//! unless it waits for the result of its pods' owner.
+//! Checks that an attempt has all its ranks, in order and in the sizes that its groups allow. At least one task is
+//! live, unless the attempt waits for the result of its pods' owner.
 
 use std::collections::BTreeMap;
 
 use berth_types::{AttemptPhase, TaskPhase};
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in &state.jobs {
         let Some(attempt) = &job.attempt else {
             continue;
@@ -19,20 +19,20 @@ pub(super) fn check(state: &State, report: &mut Report) {
         for (index, group) in job.spec.groups.iter().enumerate() {
             let in_group = |t: &&berth_types::TaskRecord| usize::from(t.placement.group) == index;
             let workers = attempt.workers().filter(in_group).count() as u64;
-            // One that regroups may wait for more.
-            let least = attempt.generation.as_ref().map_or(group.min_workers, |_| 1);
-            let sizes = u64::from(least)..=u64::from(group.max_workers);
+            // An attempt that regroups may be below its minimum while it waits for more workers.
+            let min_workers = attempt.generation.as_ref().map_or(group.min_workers, |_| 1);
+            let sizes = u64::from(min_workers)..=u64::from(group.max_workers);
             report.expect(sizes.contains(&workers), "GROUP_SIZE", || {
                 format!("group {} of job {id} has {workers} workers", group.name)
             });
-            let most = group.resources.per_node;
+            let per_node = group.resources.per_node;
             let mut on_node = BTreeMap::<_, u32>::new();
-            for task in attempt.workers().filter(|_| most > 0).filter(in_group) {
+            for task in attempt.workers().filter(|_| per_node > 0).filter(in_group) {
                 *on_node.entry(task.placement.node).or_default() += 1;
             }
-            report.expect(on_node.values().all(|n| *n <= most), "PER_NODE", || {
+            report.expect(on_node.values().all(|n| *n <= per_node), "PER_NODE", || {
                 format!(
-                    "group {} of job {id} has more than {most} workers on a node",
+                    "group {} of job {id} has more than {per_node} workers on a node",
                     group.name
                 )
             });
@@ -43,11 +43,11 @@ pub(super) fn check(state: &State, report: &mut Report) {
             format!("every task of job {id} is gone but its attempt is not over")
         });
         let assigned = |phase| matches!(phase, TaskPhase::Assigned);
-        let waits = attempt.tasks.iter().any(|t| assigned(t.phase));
+        let has_unstarted = attempt.tasks.iter().any(|t| assigned(t.phase));
         let phase_holds = match attempt.phase {
-            AttemptPhase::Starting => waits || job.awaits_owner(),
+            AttemptPhase::Starting => has_unstarted || job.awaits_owner(),
             AttemptPhase::Running => {
-                !waits || attempt.generation.is_some() || job.spec.pods.is_some()
+                !has_unstarted || attempt.generation.is_some() || job.spec.pods.is_some()
             }
             AttemptPhase::Stopping(_) => true,
         };

@@ -1,14 +1,14 @@
-//! A task has at most one part in a generation, somebody holds the state, and what is on loan is what jobs hold beyond their fewest
-//! workers.
+//! Checks that a task appears at most once in a generation, that some member holds the training state, and that a job's
+//! borrowed GPUs are those beyond its minimum size.
 
 use std::collections::BTreeSet;
 
 use berth_types::{AttemptPhase, TaskPhase};
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for job in state.active_jobs() {
         let id = job.id;
         let surplus = if state.is_resizable(job) {
@@ -16,28 +16,39 @@ pub(super) fn check(state: &State, report: &mut Report) {
         } else {
             0
         };
-        report.expect(job.lent_milligpu() == surplus, "LOAN", || {
+        report.expect(job.borrowed_milligpu() == surplus, "LOAN", || {
             format!(
                 "job {id} has {:?}, and {surplus} beyond its fewest",
-                job.loan
+                job.borrowed
             )
         });
-        let (Some(attempt), Some(own)) = (&job.attempt, job.generation()) else {
+        let (Some(attempt), Some(generation)) = (&job.attempt, job.generation()) else {
             continue;
         };
-        let parts = Vec::from_iter(own.members.iter().chain(&own.joining).chain(&own.leaving));
-        let is_sound = BTreeSet::from_iter(&parts).len() == parts.len()
-            && parts
+        let ranks = Vec::from_iter(
+            generation
+                .members
+                .iter()
+                .chain(&generation.joining)
+                .chain(&generation.leaving),
+        );
+        let is_valid = BTreeSet::from_iter(&ranks).len() == ranks.len()
+            && ranks
                 .iter()
                 .all(|rank| (rank.0 as usize) < attempt.tasks.len())
-            && (own.newcomers as usize) < own.members.len()
-            && (own.is_forming || (own.newcomers == 0 && own.leaving.is_empty()));
-        report.expect(is_sound, "GENERATION", || format!("job {id} has {own:?}"));
-        let trains = attempt.phase == AttemptPhase::Running && !own.is_final && !own.is_forming;
-        let is_gone = |phase| matches!(phase, TaskPhase::Ended { .. });
-        let has_gap = trains && attempt.workers().any(|task| is_gone(task.phase));
+            && (generation.newcomers as usize) < generation.members.len()
+            && (generation.is_forming
+                || (generation.newcomers == 0 && generation.leaving.is_empty()));
+        report.expect(is_valid, "GENERATION", || {
+            format!("job {id} has {generation:?}")
+        });
+        let is_training = attempt.phase == AttemptPhase::Running
+            && !generation.is_final
+            && !generation.is_forming;
+        let has_ended = |phase| matches!(phase, TaskPhase::Ended { .. });
+        let has_gap = is_training && attempt.workers().any(|task| has_ended(task.phase));
         report.expect(!has_gap, "GENERATION_GAP", || {
-            format!("job {id} trains on with a worker that is gone: {own:?}")
+            format!("job {id} trains on with a worker that is gone: {generation:?}")
         });
     }
 }

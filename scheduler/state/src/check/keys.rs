@@ -1,10 +1,10 @@
-//! Remembered submissions point to jobs that exist or existed.
+//! Checks that idempotency keys are valid, bounded in number, and point to issued job ids.
 
-use super::Report;
+use super::ViolationReport;
 use crate::apply::key_time_ms;
 use crate::{MAX_KEYS, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let count = state.submissions.len();
     report.expect(count <= MAX_KEYS, "KEYS_TOO_MANY", || {
         format!("{count} keys")

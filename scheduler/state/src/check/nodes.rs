@@ -1,17 +1,19 @@
-//! Node names and ids are one to one, only a lost node is fenced, and a node that reboots is drained.
+//! Checks that node names and ids are one to one, that only lost nodes are fenced, and that rebooting nodes are
+//! drained.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
-use crate::reboot::Stage;
+use crate::reboot::RebootStage;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let (names, nodes) = (state.node_ids.len(), state.nodes.len());
     report.expect(names == nodes, "NODE_NAME_TWICE", || {
         format!("{nodes} nodes have {names} names")
     });
     for (id, reboot) in &state.reboots {
         let is_drained = state.nodes.get(id).map(|node| node.drain.is_some());
-        let holds = is_drained.is_some_and(|drained| drained || reboot.stage == Stage::Requested);
+        let holds =
+            is_drained.is_some_and(|drained| drained || reboot.stage == RebootStage::Requested);
         report.expect(holds, "REBOOT_IN_SERVICE", || {
             format!("node {id} is unknown or takes work, and is {reboot:?}")
         });

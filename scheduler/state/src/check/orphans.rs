@@ -1,9 +1,9 @@
-//! A job is held as orphaned exactly while it has an orphan with a live task, and it has no attempt beside that.
+//! Checks that a job is held as orphaned exactly while it has an orphan with a live task, and has no attempt meanwhile.
 
-use super::Report;
+use super::ViolationReport;
 use crate::{OrphanTask, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let held = state.jobs.values().filter(|job| job.is_orphaned());
     report.expect(
         held.map(|job| &job.id).eq(state.restored.orphans.keys()),

@@ -1,21 +1,26 @@
-//! Each message that waits has an id that was given, and is counted once for its user.
+//! Checks that each queued notification has an issued id, and is counted once for its user.
 
 use std::collections::BTreeMap;
 
-use super::Report;
-use crate::{MAX_MESSAGES, State};
+use super::ViolationReport;
+use crate::{MAX_NOTIFICATIONS, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let (outbox, mut counted) = (&state.outbox, BTreeMap::<&str, u32>::new());
     for (id, message) in &outbox.waiting {
         *counted.entry(&message.user).or_default() += 1;
-        let is_sound = *id == message.id && *id <= outbox.numbered;
-        report.expect(is_sound, "MESSAGE_ID", || format!("message {id}"));
+        let is_valid = *id == message.id && *id <= outbox.last_id;
+        report.expect(is_valid, "MESSAGE_ID", || format!("message {id}"));
     }
-    let known = outbox.users.iter().filter(|(_, own)| own.waiting > 0);
-    let known = BTreeMap::from_iter(known.map(|(user, own)| (user.as_str(), own.waiting)));
-    let is_sound = known == counted && outbox.waiting.len() <= MAX_MESSAGES.0;
-    report.expect(is_sound, "MESSAGE_COUNT", || {
-        format!("{known:?} are not {counted:?}")
+    let recorded = outbox
+        .users
+        .iter()
+        .filter(|(_, subscription)| subscription.waiting > 0);
+    let recorded = BTreeMap::from_iter(
+        recorded.map(|(user, subscription)| (user.as_str(), subscription.waiting)),
+    );
+    let is_valid = recorded == counted && outbox.waiting.len() <= MAX_NOTIFICATIONS.0;
+    report.expect(is_valid, "MESSAGE_COUNT", || {
+        format!("{recorded:?} are not {counted:?}")
     });
 }

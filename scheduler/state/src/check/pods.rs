@@ -1,17 +1,17 @@
-//! A pod is in one job at most, and a node takes the pods that its kubelet does.
+//! Checks that a pod belongs to at most one job, and that a node admits the same pods as its kubelet.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let mut count = 0;
     for job in state.jobs.values() {
         for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
-            let known = state.pods.get(&pod.uid);
+            let indexed = state.pods.get(&pod.uid);
             count += 1;
-            report.expect(known == Some(&job.id), "POD_TWICE", || {
+            report.expect(indexed == Some(&job.id), "POD_TWICE", || {
                 format!(
-                    "pod {} of job {} is known as one of {known:?}",
+                    "pod {} of job {} is known as one of {indexed:?}",
                     pod.name, job.id
                 )
             });
@@ -21,12 +21,16 @@ pub(super) fn check(state: &State, report: &mut Report) {
         format!("{} pods in the index, {count} in jobs", state.pods.len())
     });
     for node in state.nodes.values() {
-        let takes = &node.spec.admission;
-        let agrees = node.kubelet.as_ref().is_none_or(|own| {
-            own.selectors == takes.pod_selectors && own.picks_gpus == takes.only_pods
+        let admission = &node.spec.admission;
+        let agrees = node.kubelet.as_ref().is_none_or(|kubelet| {
+            kubelet.selectors == admission.pod_selectors
+                && kubelet.picks_gpus == admission.only_pods
         });
         report.expect(agrees, "KUBELET", || {
-            format!("node {} takes {takes:?} with {:?}", node.id, node.kubelet)
+            format!(
+                "node {} takes {admission:?} with {:?}",
+                node.id, node.kubelet
+            )
         });
     }
 }

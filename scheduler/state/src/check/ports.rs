@@ -1,11 +1,11 @@
-//! A port of a node is leased to at most one gang, and every gang's port is leased to it.
+//! Checks that every gang has a port, and that no port of a node is leased to two gangs.
 
 use std::collections::BTreeMap;
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let mut leases = BTreeMap::new();
     for (id, job) in &state.jobs {
         let Some(attempt) = &job.attempt else {

@@ -1,14 +1,14 @@
-//! No queue holds more than its limit, but for what it held already when the limit was set.
+//! Checks that no queue exceeds its GPU limit, except by the allocation that it had when the limit was set.
 
 use berth_types::DEFAULT_QUEUE;
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 use crate::apply::MAX_QUEUES;
 
-pub(super) fn check(state: &State, report: &mut Report) {
-    let is_sound = state.queues.is_empty() || state.queues.contains_key(DEFAULT_QUEUE);
-    report.expect(is_sound, "QUEUE_DEFAULT", || {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
+    let has_default = state.queues.is_empty() || state.queues.contains_key(DEFAULT_QUEUE);
+    report.expect(has_default, "QUEUE_DEFAULT", || {
         "there are queues, but not the one of all other jobs".to_owned()
     });
     report.expect(
@@ -17,16 +17,16 @@ pub(super) fn check(state: &State, report: &mut Report) {
         || format!("{} queues", state.queues.len()),
     );
     for (name, queue) in &state.queues {
-        let most = queue.rules.limit_milligpu.max(queue.kept_milligpu);
-        report.expect(queue.used_milligpu <= most, "QUEUE_LIMIT", || {
+        let limit = queue.quota.limit_milligpu.max(queue.grandfathered_milligpu);
+        report.expect(queue.used_milligpu <= limit, "QUEUE_LIMIT", || {
             format!(
-                "queue {name} holds {} thousandths of GPUs, its limit is {most}",
+                "queue {name} holds {} thousandths of GPUs, its limit is {limit}",
                 queue.used_milligpu
             )
         });
-        let faults = queue.rules.faults(name);
-        report.expect(faults.is_empty(), "QUEUE_RULES", || {
-            format!("the rules of queue {name} do not hold: {faults:?}")
+        let errors = queue.quota.validate(name);
+        report.expect(errors.is_empty(), "QUEUE_RULES", || {
+            format!("the rules of queue {name} do not hold: {errors:?}")
         });
     }
 }

@@ -1,11 +1,11 @@
-//! Readiness is recorded only for the checked tasks of a current attempt, so a new attempt waits again.
+//! Checks that readiness is recorded only for probed tasks of the current attempt, so that a new attempt waits again.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in &state.jobs {
-        let holds = job.readiness.keys().all(|rank| job.is_checked(*rank));
+        let holds = job.readiness.keys().all(|rank| job.is_probed(*rank));
         report.expect(holds, "ROLE_READINESS", || {
             format!("job {id} has the readiness of a task without a check")
         });

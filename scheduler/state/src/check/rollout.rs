@@ -1,27 +1,33 @@
-//! The learned policy decides by an artifact that is there, and can return only to such.
+//! Checks that every rollout stage, including rollback targets, refers to a loaded artifact, and that policy data is
+//! bounded.
 
 use berth_types::MAX_ARTIFACT_BYTES;
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 use crate::apply::{MAX_ARTIFACTS, MAX_STAGES};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let rollout = &*state.rollout;
     let trial = rollout.trial.iter().map(|trial| &trial.stage);
     for stage in rollout.before.iter().chain([&rollout.stage]).chain(trial) {
-        report.expect(rollout.has(&stage.artifact), "POLICY_ARTIFACT", || {
-            format!(
-                "there is no artifact {} of the learned policy",
-                stage.artifact
-            )
-        });
-        report.expect(stage.mode.faults().is_empty(), "POLICY_MODE", || {
+        report.expect(
+            rollout.has_artifact(&stage.artifact),
+            "POLICY_ARTIFACT",
+            || {
+                format!(
+                    "there is no artifact {} of the learned policy",
+                    stage.artifact
+                )
+            },
+        );
+        report.expect(stage.mode.validate().is_empty(), "POLICY_MODE", || {
             format!("the learned policy's mode {:?} does not hold", stage.mode)
         });
     }
-    let is_little = state.notes.is_sound() && state.ended_usage.len() <= crate::MAX_ENDED_USAGE;
-    report.expect(is_little, "POLICY_NOTES", || {
+    let is_within_limits =
+        state.learned_state.is_valid() && state.ended_usage.len() <= crate::MAX_ENDED_USAGE;
+    report.expect(is_within_limits, "POLICY_NOTES", || {
         "what is kept for policies is too much, or miscounted".to_owned()
     });
     let sizes = rollout.artifacts.iter().map(|artifact| artifact.file.len());

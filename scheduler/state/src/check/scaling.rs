@@ -1,9 +1,9 @@
-//! Only a job with an attempt may ask for something else next: any other asks for it now.
+//! Checks that only a job with an attempt has a deferred spec change. Other jobs change their spec at once.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for id in state.next_specs.keys() {
         let has_attempt = state.job(*id).is_some_and(|job| job.attempt.is_some());
         report.expect(has_attempt, "NEXT_SPEC", || {

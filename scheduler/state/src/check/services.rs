@@ -1,50 +1,51 @@
-//! A service knows its replicas, has one for each that is wanted unless another version stands in, and has no attempt itself.
+//! Checks that a service lists exactly its replicas, has no attempt itself, and has its desired number of replicas
+//! unless another version stands in.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 use crate::apply::MAX_UNFINISHED;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let (mut replicas, mut services) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
     for (id, job) in &state.jobs {
-        if let Some(of) = &job.replica {
-            replicas.entry(of.service).or_default().insert(*id);
+        if let Some(replica) = &job.replica {
+            replicas.entry(replica.service).or_default().insert(*id);
         }
         services.extend(job.service.as_ref().map(|_| *id));
     }
-    let indexed = BTreeSet::from_iter(state.served.values().flatten().copied());
+    let indexed = BTreeSet::from_iter(state.services.values().flatten().copied());
     report.expect(indexed == services, "SERVICE_INDEX", || {
         format!("{indexed:?} are not {services:?}")
     });
     for job in services.iter().filter_map(|id| state.job(*id)) {
-        let (known, real) = (
-            job.service.as_ref().map(|own| &own.replicas),
+        let (recorded, actual) = (
+            job.service.as_ref().map(|service| &service.replicas),
             replicas.remove(&job.id),
         );
-        let holds = known == Some(&real.unwrap_or_default()) && job.attempt.is_none();
+        let holds = recorded == Some(&actual.unwrap_or_default()) && job.attempt.is_none();
         report.expect(holds, "SERVICE_REPLICAS", || {
-            format!("service {} counts {known:?}", job.id)
+            format!("service {} counts {recorded:?}", job.id)
         });
     }
     report.expect(replicas.is_empty(), "REPLICA_ALONE", || {
         format!("{replicas:?} have no service")
     });
     for name in state
-        .served
+        .services
         .keys()
         .filter(|_| state.jobs.len() < MAX_UNFINISHED / 2)
     {
-        if let [(job, service)] = state.versions(name)[..] {
+        if let [(job, service)] = state.service_versions(name)[..] {
             let live = state
                 .replicas_of(service)
                 .filter(|job| !job.is_being_cancelled())
                 .count();
-            report.expect(live >= service.wanted as usize, "REPLICAS_MISSING", || {
+            report.expect(live >= service.desired as usize, "REPLICAS_MISSING", || {
                 format!(
                     "service {} wants {} replicas and has {live}",
-                    job.id, service.wanted
+                    job.id, service.desired
                 )
             });
         }

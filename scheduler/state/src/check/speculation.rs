@@ -1,11 +1,12 @@
-//! Copies of tasks belong to an attempt that runs, sit apart from their originals, and mean only what they may.
+//! Checks that each speculative copy belongs to a current attempt, runs on another node than its original, and has a
+//! role that fits the original's phase.
 
-use berth_types::{AttemptPhase, LostNodeRule, TaskPhase};
+use berth_types::{AttemptPhase, LostNodePolicy, TaskPhase};
 
-use super::Report;
-use crate::{Stake, State};
+use super::ViolationReport;
+use crate::{CopyRole, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for ((id, rank), copy) in &state.speculations {
         let job = state.jobs.get(id);
         let attempt = job.and_then(|job| job.attempt.as_ref());
@@ -17,28 +18,30 @@ pub(super) fn check(state: &State, report: &mut Report) {
             });
             continue;
         };
-        let (own, other) = (&copy.task.placement, &original.placement);
-        let is_twin = own.rank == *rank && own.group == other.group && own.node != other.node;
-        report.expect(is_twin, "COPY_ELSEWHERE", || {
-            format!("the copy of task {rank} of job {id} is {own:?}, the original {other:?}")
+        let (placement, source) = (&copy.task.placement, &original.placement);
+        let is_valid_copy = placement.rank == *rank
+            && placement.group == source.group
+            && placement.node != source.node;
+        report.expect(is_valid_copy, "COPY_ELSEWHERE", || {
+            format!("the copy of task {rank} of job {id} is {placement:?}, the original {source:?}")
         });
-        let group = job.spec.groups.get(usize::from(own.group));
-        let may_double = group.is_some_and(|group| !group.gang)
-            && job.spec.restart.on_lost_node == LostNodeRule::Restart;
-        report.expect(may_double, "COPY_FORBIDDEN", || {
+        let group = job.spec.groups.get(usize::from(placement.group));
+        let may_speculate = group.is_some_and(|group| !group.gang)
+            && job.spec.restart.on_lost_node == LostNodePolicy::Restart;
+        report.expect(may_speculate, "COPY_FORBIDDEN", || {
             format!("task {rank} of job {id} must not have a copy")
         });
-        let is_over = matches!(original.phase, TaskPhase::Ended { .. });
+        let has_ended = matches!(original.phase, TaskPhase::Ended { .. });
         let is_running = attempt.phase == AttemptPhase::Running;
-        let holds = match copy.stake {
-            Stake::Race => is_running && !is_over,
-            Stake::Alone => is_running && is_over,
-            Stake::None => true,
+        let holds = match copy.role {
+            CopyRole::Race => is_running && !has_ended,
+            CopyRole::Alone => is_running && has_ended,
+            CopyRole::None => true,
         };
         report.expect(holds || !copy.is_live(), "COPY_STAKE", || {
             format!(
                 "the copy of task {rank} of job {id} is in it for {:?}",
-                copy.stake
+                copy.role
             )
         });
     }

@@ -1,18 +1,18 @@
-//! A job's steps have numbers of their own, and only those of its current attempt run.
+//! Checks that a job's step numbers are unique, and that only steps of its current attempt run.
 
 use berth_types::slurm_job::SCRIPT_STEP;
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
+pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in state.jobs.iter().filter(|(_, job)| job.batch.is_some()) {
         let numbers = job
             .steps()
             .map(|step| step.number)
             .filter(|number| *number != SCRIPT_STEP);
         report.expect(
-            numbers.is_sorted_by(|one, next| one < next),
+            numbers.is_sorted_by(|previous, next| previous < next),
             "STEP_NUMBER",
             || format!("job {id} has a step's number twice"),
         );

@@ -1,25 +1,26 @@
-//! Each job is charged with what it holds, and the sums of teams and QOS are those of the charges.
+//! Checks that each job's charge matches its allocation, and that the totals of teams and QOS are the sums of the
+//! charges.
 
-use super::Report;
+use super::ViolationReport;
 use crate::State;
-use crate::teams::{Charge, TeamRecord};
+use crate::teams::{JobCharge, TeamRecord};
 
-pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
+pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport) {
     let teams = &state.teams;
     report.expect(teams.tree == derived.teams.tree, "TEAM_TREE", || {
         "the tree of teams is not what the configuration says".to_owned()
     });
-    // Without models, which a node can change under a running job.
-    let essence = |charge: &Charge| {
-        let held = &charge.held;
+    // GPU models are left out, since a node's models can change under a running job.
+    let comparable = |charge: &JobCharge| {
+        let allocated = &charge.allocated;
         (
             charge.team,
             charge.scopes.clone(),
             [
-                held.milligpu,
-                held.millicpu,
-                held.jobs,
-                held.submitted,
+                allocated.milligpu,
+                allocated.millicpu,
+                allocated.jobs,
+                allocated.submitted,
                 charge.firm.milligpu,
             ],
         )
@@ -30,19 +31,25 @@ pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
         .take_while(|_| teams.is_active())
         .chain(teams.charges.keys())
     {
-        let is = teams.charges.get(id).map(|charge| essence(charge));
-        let should = state
+        let actual = teams.charges.get(id).map(|charge| comparable(charge));
+        let expected = state
             .job(*id)
-            .and_then(|job| Some(essence(&state.charge_of(job)?)));
-        report.expect(is == should, "TEAM_CHARGE", || {
-            format!("job {id} is charged with {is:?} but holds {should:?}")
+            .and_then(|job| Some(comparable(&state.charge_of(job)?)));
+        report.expect(actual == expected, "TEAM_CHARGE", || {
+            format!("job {id} is charged with {actual:?} but holds {expected:?}")
         });
     }
     let mut summed = teams.clone();
     (summed.records, summed.sums) = Default::default();
-    (teams.charges.values()).for_each(|charge| summed.count(charge, true, 0));
+    (teams.charges.values()).for_each(|charge| summed.apply_charge(charge, true, 0));
     let sums = |record: &TeamRecord| {
-        [&record.held, &record.firm, &record.running, &record.leaving].map(Clone::clone)
+        [
+            &record.allocated,
+            &record.firm,
+            &record.running,
+            &record.leaving,
+        ]
+        .map(Clone::clone)
     };
     let mut ids = teams.records.keys().chain(summed.records.keys());
     let is_equal = summed.sums == teams.sums

@@ -1,49 +1,48 @@
-//! How often nodes fail, by what this cluster has seen.
+//! Estimates node failure rates from the cluster's history.
 //!
-//! Failures are taken for Poisson processes whose rates have gamma priors. The cluster's begins at a published rate and
-//! gives it up soon; a node's begins at the cluster's and needs more to be taken for better or worse than others. So a
-//! young cluster believes the literature, an old one itself, and a node that fails again and again is known for it.
+//! Failures are modelled as Poisson processes whose rates have gamma priors. The cluster's rate has a weak prior at a
+//! published rate, and each node's has a stronger prior at the cluster's rate. So a young cluster follows the
+//! literature, an old one its own data, and a node that fails repeatedly stands out.
 
 use serde::{Deserialize, Serialize};
 
-/// Failures of a node each second, before anything was seen: 419 unplanned interruptions in 54 days on 16,384 GPUs, 8 to a
+/// The prior rate of failures per node and second: 419 unplanned interruptions in 54 days on 16,384 GPUs, 8 to a
 /// node. Source: Llama Team, "The Llama 3 Herd of Models", 2024.
 const PUBLISHED_PER_S: f64 = 419.0 / (54.0 * 86_400.0 * 2_048.0);
 
-/// Failures that the published rate is worth beside the cluster's own.
-const PUBLISHED_WORTH: f64 = 1.0;
-/// Failures that the cluster's rate is worth beside a node's own: one or two in a week are chance.
-const CLUSTER_WORTH: f64 = 4.0;
+/// The weight of the published rate against the cluster's observations, in failures.
+const PUBLISHED_PRIOR_WEIGHT: f64 = 1.0;
+/// The weight of the cluster's rate against a node's observations, in failures: one or two in a week are chance.
+const CLUSTER_PRIOR_WEIGHT: f64 = 4.0;
 
-/// What was seen of one node.
+/// The observed failures and uptime of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
-    /// Failures of the kind that ends whatever runs there.
+#[serde(rename = "Service")]
+pub struct NodeReliability {
+    /// The number of failures that ended all tasks on the node.
     pub failures: u32,
-    /// Time in contact, without the stretch that lasts.
-    pub served_ms: u64,
-    /// When that began; none while the node is lost.
+    /// Time in contact, excluding the current period.
+    #[serde(rename = "served_ms")]
+    pub uptime_ms: u64,
+    /// The start of the current period in contact; `None` while the node is lost.
     pub since_ms: Option<u64>,
 }
 
-impl Service {
-    /// The node is in contact from now on.
-    pub fn begin(&mut self, now_ms: u64) {
+impl NodeReliability {
+    pub fn mark_up(&mut self, now_ms: u64) {
         self.since_ms.get_or_insert(now_ms);
     }
 
-    /// It no longer is.
-    pub fn end(&mut self, now_ms: u64) {
-        self.served_ms = self.total_ms(now_ms);
+    pub fn mark_down(&mut self, now_ms: u64) {
+        self.uptime_ms = self.total_uptime_ms(now_ms);
         self.since_ms = None;
     }
 
-    /// Time in contact up to now.
-    pub fn total_ms(&self, now_ms: u64) -> u64 {
+    pub fn total_uptime_ms(&self, now_ms: u64) -> u64 {
         let current = self
             .since_ms
             .map_or(0, |since| now_ms.saturating_sub(since));
-        self.served_ms.saturating_add(current)
+        self.uptime_ms.saturating_add(current)
     }
 }
 
@@ -51,35 +50,34 @@ impl Service {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FailureRates {
     now_ms: u64,
-    /// Of a node of which nothing is known.
-    pub of_any_per_s: f64,
+    /// The cluster-wide rate per node, which also applies to a node without history.
+    pub cluster_per_s: f64,
 }
 
 impl FailureRates {
-    /// The rates that follow from what was seen of all nodes up to now.
-    pub fn new<'a>(services: impl Iterator<Item = &'a Service>, now_ms: u64) -> Self {
-        let (mut failures, mut served_s) = (0.0, 0.0);
-        for service in services {
-            failures += f64::from(service.failures);
-            served_s += seconds(service.total_ms(now_ms));
+    pub fn new<'a>(nodes: impl Iterator<Item = &'a NodeReliability>, now_ms: u64) -> Self {
+        let (mut failures, mut uptime_s) = (0.0, 0.0);
+        for node in nodes {
+            failures += f64::from(node.failures);
+            uptime_s += seconds(node.total_uptime_ms(now_ms));
         }
         Self {
             now_ms,
-            of_any_per_s: posterior(PUBLISHED_PER_S, PUBLISHED_WORTH, failures, served_s),
+            cluster_per_s: posterior(PUBLISHED_PER_S, PUBLISHED_PRIOR_WEIGHT, failures, uptime_s),
         }
     }
 
-    /// Failures a second of a node of which this was seen.
-    pub fn of_node(&self, service: &Service) -> f64 {
-        let served_s = seconds(service.total_ms(self.now_ms));
-        let failures = f64::from(service.failures);
-        posterior(self.of_any_per_s, CLUSTER_WORTH, failures, served_s)
+    /// Returns the estimated failures per second of one node.
+    pub fn node_per_s(&self, node: &NodeReliability) -> f64 {
+        let uptime_s = seconds(node.total_uptime_ms(self.now_ms));
+        let failures = f64::from(node.failures);
+        posterior(self.cluster_per_s, CLUSTER_PRIOR_WEIGHT, failures, uptime_s)
     }
 }
 
-/// Mean rate after so many failures in that time, if a prior that is worth `worth` of them had this mean.
-fn posterior(prior_per_s: f64, worth: f64, failures: f64, served_s: f64) -> f64 {
-    (worth + failures) / (worth / prior_per_s + served_s)
+/// Returns the posterior mean rate, for a prior that weighs as much as `prior_weight` failures.
+fn posterior(prior_per_s: f64, prior_weight: f64, failures: f64, uptime_s: f64) -> f64 {
+    (prior_weight + failures) / (prior_weight / prior_per_s + uptime_s)
 }
 
 fn seconds(ms: u64) -> f64 {
@@ -92,43 +90,43 @@ mod tests {
 
     const DAY_MS: u64 = 86_400_000;
 
-    fn served(days: u64, failures: u32) -> Service {
-        Service {
+    fn observed(days: u64, failures: u32) -> NodeReliability {
+        NodeReliability {
             failures,
-            served_ms: days * DAY_MS,
+            uptime_ms: days * DAY_MS,
             since_ms: None,
         }
     }
 
     #[test]
-    fn nothing_seen_is_as_published_and_much_seen_is_as_seen() {
+    fn rate_moves_from_published_prior_to_observed() {
         let young = FailureRates::new([].iter(), 0);
-        assert!((1.0 / young.of_any_per_s / 86_400.0 - 264.0).abs() < 0.5);
+        assert!((1.0 / young.cluster_per_s / 86_400.0 - 264.0).abs() < 0.5);
         // Each of 1000 nodes fails every 10 days.
-        let nodes = vec![served(100, 10); 1000];
+        let nodes = vec![observed(100, 10); 1000];
         let rates = FailureRates::new(nodes.iter(), 0);
-        assert!((rates.of_any_per_s * 10.0 * 86_400.0 - 1.0).abs() < 0.01);
+        assert!((rates.cluster_per_s * 10.0 * 86_400.0 - 1.0).abs() < 0.01);
     }
 
     #[test]
-    fn a_bad_node_is_known_for_it() {
-        let mut nodes = vec![served(100, 1); 99];
-        nodes.push(served(100, 20));
+    fn failing_node_gets_a_higher_rate() {
+        let mut nodes = vec![observed(100, 1); 99];
+        nodes.push(observed(100, 20));
         let rates = FailureRates::new(nodes.iter(), 0);
-        let (good, bad) = (rates.of_node(&nodes[0]), rates.of_node(&nodes[99]));
+        let (good, bad) = (rates.node_per_s(&nodes[0]), rates.node_per_s(&nodes[99]));
         assert!(bad > 4.0 * good, "{bad} and {good}");
-        assert!(rates.of_node(&Service::default()) > good);
+        assert!(rates.node_per_s(&NodeReliability::default()) > good);
     }
 
     #[test]
-    fn only_time_in_contact_counts() {
-        let mut node = Service::default();
-        node.begin(1_000);
-        node.begin(2_000);
-        assert_eq!(node.total_ms(3_000), 2_000);
-        node.end(4_000);
-        assert_eq!(node.total_ms(9_000), 3_000);
-        node.begin(10_000);
-        assert_eq!(node.total_ms(11_000), 4_000);
+    fn uptime_counts_only_time_in_contact() {
+        let mut node = NodeReliability::default();
+        node.mark_up(1_000);
+        node.mark_up(2_000);
+        assert_eq!(node.total_uptime_ms(3_000), 2_000);
+        node.mark_down(4_000);
+        assert_eq!(node.total_uptime_ms(9_000), 3_000);
+        node.mark_up(10_000);
+        assert_eq!(node.total_uptime_ms(11_000), 4_000);
     }
 }

@@ -1,11 +1,12 @@
-//! What a checkpoint is worth: how often nodes fail, how long to work between two, and who keeps a copy.
+//! Checkpoint planning: node failure rates, checkpoint intervals and the placement of copies.
 //!
-//! Floating point, so nothing of it but [`copies`] and what [`failures`] counts may be used by [`apply`](crate::apply).
+//! This module uses floating point, so [`apply`](crate::apply) may use only [`copies`] and the counters in
+//! [`failures`].
 
 pub mod copies;
 pub mod failures;
 mod interval;
 mod job;
 
-pub use interval::Costs;
+pub use interval::CheckpointCosts;
 pub use job::interval_ms;

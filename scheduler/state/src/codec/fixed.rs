@@ -1,38 +1,38 @@
-//! How masters of 0.1.0 write and read: records without lengths, and settings of jobs as labels.
+//! The format of 0.1.0: records have no lengths, and job settings are stored as labels.
 //!
-//! What their state got after its first formats stands behind it in numbered parts, each in bytes of its own. A part that is absent is
-//! empty; one that this binary does not know is an error.
+//! Fields that were added to the state after its first formats follow it as numbered parts, each encoded separately. An
+//! absent part is empty, and an unknown part is an error.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use berth_codec::{Layout, extend, to_vec};
-use berth_types::{JobSpec, Ledger};
+use berth_codec::{RecordLayout, extend, to_vec};
+use berth_types::{GoodputLedger, JobSpec};
 use bytes::Bytes;
 use imbl::OrdMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecError, finish, take};
+use super::{CodecError, decode_prefix, expect_end};
 use crate::command::{Command, LogEntry};
 use crate::records::persistent;
-use crate::{Certificates, FinishedJob, Job, Rollout, State};
+use crate::{CertificateRegistry, FinishedJob, Job, PolicyRollout, State};
 
-const FIXED: Layout = Layout::Fixed;
+const FIXED: RecordLayout = RecordLayout::Fixed;
 
 pub(super) const ENTRY_VERSION: u8 = 1;
-/// 1 is without certificates, 2 without health, 3 without numbered parts.
+/// Version 1 lacks certificates, 2 lacks health, and 3 lacks numbered parts.
 pub(super) const STATE_VERSIONS: RangeInclusive<u8> = 1..=4;
-/// 1 is without a ledger, and still written of jobs that have none.
+/// Version 1 lacks the ledger, and is still written for jobs that have none.
 pub(super) const FINISHED_VERSIONS: RangeInclusive<u8> = 1..=2;
 
 /// A part's number and its bytes.
-type Part = (u32, Vec<u8>);
+type StatePart = (u32, Vec<u8>);
 
-/// A map that stands by itself.
+/// Serialises a persistent map that is not a field of a record.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
-struct Map<K: Ord + Clone, V: Clone>(
+struct StandaloneMap<K: Ord + Clone, V: Clone>(
     #[serde(
         with = "persistent::map",
         bound(
@@ -44,11 +44,11 @@ struct Map<K: Ord + Clone, V: Clone>(
 );
 
 pub(super) fn encode_entry(entry: &LogEntry) -> Bytes {
-    let mut bytes = extend(FIXED, &entry.head(), vec![ENTRY_VERSION]);
+    let mut bytes = extend(FIXED, &entry.header(), vec![ENTRY_VERSION]);
     for command in &entry.commands {
-        let known = match command {
+        let legacy = match command {
             Command::SubmitJob { key, hash, spec } => {
-                spec.without_settings().map(|spec| Command::SubmitJob {
+                spec.to_legacy_labels().map(|spec| Command::SubmitJob {
                     key: *key,
                     hash: *hash,
                     spec: spec.into(),
@@ -56,30 +56,30 @@ pub(super) fn encode_entry(entry: &LogEntry) -> Bytes {
             }
             _ => None,
         };
-        bytes = extend(FIXED, known.as_ref().unwrap_or(command), bytes);
+        bytes = extend(FIXED, legacy.as_ref().unwrap_or(command), bytes);
     }
     bytes.into()
 }
 
-/// A command as this binary has it.
-pub(super) fn bring_in(command: &mut Command) {
+/// Turns the settings labels of a decoded submission back into fields.
+pub(super) fn upgrade_command(command: &mut Command) {
     if let Command::SubmitJob { spec, .. } = command {
-        Arc::make_mut(spec).take_settings();
+        Arc::make_mut(spec).migrate_legacy_labels();
     }
 }
 
 pub(super) fn encode_state(state: &State) -> Bytes {
-    let mut known = state.clone();
-    let changed = |job: &Arc<Job>| Some((job.id, with_spec(job, job.spec.without_settings()?)));
+    let mut legacy = state.clone();
+    let changed = |job: &Arc<Job>| Some((job.id, with_spec(job, job.spec.to_legacy_labels()?)));
     let changed: Vec<_> = state.jobs.values().filter_map(changed).collect();
-    let next = |(id, spec): (&_, &Arc<JobSpec>)| Some((*id, Arc::new(spec.without_settings()?)));
+    let next = |(id, spec): (&_, &Arc<JobSpec>)| Some((*id, Arc::new(spec.to_legacy_labels()?)));
     let next: Vec<_> = state.next_specs.iter().filter_map(next).collect();
     for (id, job) in changed {
-        known.jobs.insert(id, job);
+        legacy.jobs.insert(id, job);
     }
-    known.next_specs.extend(next);
+    legacy.next_specs.extend(next);
     let version = vec![*STATE_VERSIONS.end()];
-    extend(FIXED, &(&known, parts(&known)), version).into()
+    extend(FIXED, &(&legacy, encode_parts(&legacy)), version).into()
 }
 
 fn with_spec(job: &Job, spec: JobSpec) -> Arc<Job> {
@@ -90,147 +90,142 @@ fn with_spec(job: &Job, spec: JobSpec) -> Arc<Job> {
 }
 
 pub(super) fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
-    const WHAT: &str = "state";
+    const RECORD: &str = "state";
     let Some((version, body)) = bytes.split_first() else {
-        return Err(CodecError::Empty(WHAT));
+        return Err(CodecError::Empty(RECORD));
     };
-    // What the first formats lack stands behind everything else, empty.
-    let mut grown = body.to_vec();
+    // The fields that the first formats lack come last, so they are appended empty.
+    let mut padded = body.to_vec();
     if *version < 2 {
-        grown = extend(FIXED, &Certificates::default(), grown);
+        padded = extend(FIXED, &CertificateRegistry::default(), padded);
     }
     if *version < 3 {
-        grown = extend(FIXED, &0u32, grown);
+        padded = extend(FIXED, &0u32, padded);
     }
-    let (mut state, rest) = take::<State>(FIXED, &grown, WHAT)?;
+    let (mut state, rest) = decode_prefix::<State>(FIXED, &padded, RECORD)?;
     if *version < 4 {
-        let (health, rest) = take(FIXED, rest, WHAT)?;
-        finish(rest, WHAT)?;
+        let (health, rest) = decode_prefix(FIXED, rest, RECORD)?;
+        expect_end(rest, RECORD)?;
         state.health = health;
     } else {
-        let (parts, rest) = take::<Vec<Part>>(FIXED, rest, WHAT)?;
-        finish(rest, WHAT)?;
+        let (parts, rest) = decode_prefix::<Vec<StatePart>>(FIXED, rest, RECORD)?;
+        expect_end(rest, RECORD)?;
         for part in parts {
-            restore(&mut state, part)?;
+            restore_part(&mut state, part)?;
         }
     }
     let has_labels = |spec: &JobSpec| !spec.labels.is_empty();
     let jobs = state.jobs.clone();
     for job in jobs.values().filter(|job| has_labels(&job.spec)) {
         let mut spec = (*job.spec).clone();
-        spec.take_settings();
+        spec.migrate_legacy_labels();
         state.jobs.insert(job.id, with_spec(job, spec));
     }
     for (id, spec) in state.next_specs.clone() {
         let mut spec = (*spec).clone();
-        spec.take_settings();
+        spec.migrate_legacy_labels();
         state.next_specs.insert(id, Arc::new(spec));
     }
     Ok(state)
 }
 
 pub(super) fn encode_finished(job: &FinishedJob) -> Bytes {
-    let known = job.job.spec.without_settings().map(|spec| FinishedJob {
+    let legacy = job.job.spec.to_legacy_labels().map(|spec| FinishedJob {
         job: Arc::unwrap_or_clone(with_spec(&job.job, spec)),
         ..job.clone()
     });
-    let job = known.as_ref().unwrap_or(job);
-    let (without, with) = FINISHED_VERSIONS.into_inner();
+    let job = legacy.as_ref().unwrap_or(job);
+    let (without_ledger, with_ledger) = FINISHED_VERSIONS.into_inner();
     match &job.ledger {
-        Some(ledger) => extend(FIXED, &(job, ledger), vec![with]),
-        None => extend(FIXED, job, vec![without]),
+        Some(ledger) => extend(FIXED, &(job, ledger), vec![with_ledger]),
+        None => extend(FIXED, job, vec![without_ledger]),
     }
     .into()
 }
 
 pub(super) fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
-    const WHAT: &str = "finished job";
+    const RECORD: &str = "finished job";
     let Some((version, body)) = bytes.split_first() else {
-        return Err(CodecError::Empty(WHAT));
+        return Err(CodecError::Empty(RECORD));
     };
-    let (mut job, mut rest) = take::<FinishedJob>(FIXED, body, WHAT)?;
+    let (mut job, mut rest) = decode_prefix::<FinishedJob>(FIXED, body, RECORD)?;
     if version == FINISHED_VERSIONS.end() {
-        let (ledger, after) = take::<Ledger>(FIXED, rest, WHAT)?;
+        let (ledger, after) = decode_prefix::<GoodputLedger>(FIXED, rest, RECORD)?;
         (job.ledger, rest) = (Some(ledger), after);
     }
-    finish(rest, WHAT)?;
-    Arc::make_mut(&mut job.job.spec).take_settings();
+    expect_end(rest, RECORD)?;
+    Arc::make_mut(&mut job.job.spec).migrate_legacy_labels();
     Ok(job)
 }
 
-/// How GPUs and nodes are doing.
+// The numbers of the parts, each named after its field of `State`.
 const HEALTH: u32 = 0;
-/// What jobs have held.
 const ACCOUNTS: u32 = 1;
-/// What the cluster has held, by hour.
 const HOURS: u32 = 2;
-/// Queues that have rules.
 const QUEUES: u32 = 3;
-/// What jobs will ask for next.
 const NEXT_SPECS: u32 = 4;
-/// What was seen of nodes.
-const SERVICES: u32 = 5;
-/// Where checkpoints lie on nodes' own disks, and where they are fetched.
+const NODE_RELIABILITY: u32 = 5;
+/// This part holds both `checkpoint_copies` and `copy_stores`.
 const COPIES: u32 = 6;
-/// How much say the learned policy has, and its artifacts.
 const ROLLOUT: u32 = 7;
-/// Copies of tasks that take long.
 const SPECULATIONS: u32 = 8;
 
-/// Every part that is not empty.
-fn parts(state: &State) -> Vec<Part> {
+/// Encodes every part that is not empty.
+fn encode_parts(state: &State) -> Vec<StatePart> {
     let mut parts = Vec::new();
-    fn map<K: Ord + Clone + Serialize, V: Clone + Serialize>(
-        parts: &mut Vec<Part>,
+    fn push_map<K: Ord + Clone + Serialize, V: Clone + Serialize>(
+        parts: &mut Vec<StatePart>,
         number: u32,
         map: &OrdMap<K, V>,
     ) {
         if !map.is_empty() {
-            parts.push((number, to_vec(FIXED, &Map(map.clone()))));
+            parts.push((number, to_vec(FIXED, &StandaloneMap(map.clone()))));
         }
     }
-    map(&mut parts, HEALTH, &state.health);
-    map(&mut parts, ACCOUNTS, &state.accounts);
+    push_map(&mut parts, HEALTH, &state.health);
+    push_map(&mut parts, ACCOUNTS, &state.accounts);
     if state.hours != Default::default() {
         parts.push((HOURS, to_vec(FIXED, &state.hours)));
     }
-    map(&mut parts, QUEUES, &state.queues);
-    map(&mut parts, NEXT_SPECS, &state.next_specs);
-    map(&mut parts, SERVICES, &state.services);
-    if !state.copies.is_empty() || !state.copy_stores.is_empty() {
-        let both = (Map(state.copies.clone()), Map(state.copy_stores.clone()));
+    push_map(&mut parts, QUEUES, &state.queues);
+    push_map(&mut parts, NEXT_SPECS, &state.next_specs);
+    push_map(&mut parts, NODE_RELIABILITY, &state.node_reliability);
+    if !state.checkpoint_copies.is_empty() || !state.copy_stores.is_empty() {
+        let both = (
+            StandaloneMap(state.checkpoint_copies.clone()),
+            StandaloneMap(state.copy_stores.clone()),
+        );
         parts.push((COPIES, to_vec(FIXED, &both)));
     }
-    if *state.rollout != Rollout::default() {
+    if *state.rollout != PolicyRollout::default() {
         parts.push((ROLLOUT, to_vec(FIXED, &*state.rollout)));
     }
-    map(&mut parts, SPECULATIONS, &state.speculations);
+    push_map(&mut parts, SPECULATIONS, &state.speculations);
     parts
 }
 
-/// Puts a part back where it belongs.
-fn restore(state: &mut State, (number, bytes): Part) -> Result<(), CodecError> {
+fn restore_part(state: &mut State, (number, bytes): StatePart) -> Result<(), CodecError> {
     match number {
-        HEALTH => state.health = read(&bytes)?,
-        ACCOUNTS => state.accounts = read::<Map<_, _>>(&bytes)?.0,
-        HOURS => state.hours = read(&bytes)?,
-        QUEUES => state.queues = read::<Map<_, _>>(&bytes)?.0,
-        NEXT_SPECS => state.next_specs = read::<Map<_, _>>(&bytes)?.0,
-        SERVICES => state.services = read::<Map<_, _>>(&bytes)?.0,
+        HEALTH => state.health = decode_part(&bytes)?,
+        ACCOUNTS => state.accounts = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
+        HOURS => state.hours = decode_part(&bytes)?,
+        QUEUES => state.queues = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
+        NEXT_SPECS => state.next_specs = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
+        NODE_RELIABILITY => state.node_reliability = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
         COPIES => {
-            let (copies, stores): (Map<_, _>, Map<_, _>) = read(&bytes)?;
-            (state.copies, state.copy_stores) = (copies.0, stores.0);
+            let (copies, stores): (StandaloneMap<_, _>, StandaloneMap<_, _>) = decode_part(&bytes)?;
+            (state.checkpoint_copies, state.copy_stores) = (copies.0, stores.0);
         }
-        ROLLOUT => state.rollout = Arc::new(read(&bytes)?),
-        SPECULATIONS => state.speculations = read::<Map<_, _>>(&bytes)?.0,
+        ROLLOUT => state.rollout = Arc::new(decode_part(&bytes)?),
+        SPECULATIONS => state.speculations = decode_part::<StandaloneMap<_, _>>(&bytes)?.0,
         unknown => return Err(CodecError::UnknownPart(unknown)),
     }
     Ok(())
 }
 
-fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    const WHAT: &str = "part of a state";
-    let (value, rest) = take(FIXED, bytes, WHAT)?;
-    finish(rest, WHAT)?;
+fn decode_part<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    const RECORD: &str = "part of a state";
+    let (value, rest) = decode_prefix(FIXED, bytes, RECORD)?;
+    expect_end(rest, RECORD)?;
     Ok(value)
 }

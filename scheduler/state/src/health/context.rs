@@ -1,49 +1,49 @@
-//! What the state knows of a node's GPUs while their readings are judged.
+//! The replicated state that is needed to interpret a node's GPU readings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{GpuInfo, JobId, NodeId, Outage};
+use berth_types::{GpuInfo, GpuOutage, JobId, NodeId};
 
 use super::record::NodeHealth;
 use super::xid::{self, XidClass};
 use crate::State;
 
-/// Errors that the driver announced count for this long.
-const ERRORS_MS: u64 = 24 * 3_600_000;
+/// XIDs count towards a forecast for this long.
+const XID_WINDOW_MS: u64 = 24 * 3_600_000;
 
-/// What is known of a node's GPUs beside their readings.
+/// The health records, models and jobs of a node's GPUs.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings<'a> {
-    /// The node's health, if there is anything to say of it.
+pub struct GpuContext<'a> {
+    /// `None` if the node has no health history.
     pub record: Option<&'a NodeHealth>,
-    /// What the node offers.
     pub gpus: &'a [GpuInfo],
-    /// Who uses which GPU.
+    /// The jobs on each GPU.
     pub jobs: BTreeMap<u16, BTreeSet<JobId>>,
 }
 
-impl<'a> Surroundings<'a> {
-    /// Those of a node of the state.
-    pub fn of(state: &'a State, node: NodeId) -> Self {
+impl<'a> GpuContext<'a> {
+    pub fn for_node(state: &'a State, node: NodeId) -> Self {
         let mut jobs: BTreeMap<u16, BTreeSet<JobId>> = BTreeMap::new();
-        let known = state.nodes.get(&node);
-        let ids = known.iter().flat_map(|known| known.jobs.keys());
+        let node_record = state.nodes.get(&node);
+        let ids = node_record
+            .iter()
+            .flat_map(|node_record| node_record.jobs.keys());
         for job in ids.filter_map(|id| state.job(*id)) {
-            let here = state.tasks_on(job, node);
-            for share in here.flat_map(|task| &task.placement.gpus) {
+            let tasks = state.tasks_on(job, node);
+            for share in tasks.flat_map(|task| &task.placement.gpus) {
                 jobs.entry(share.gpu).or_default().insert(job.id);
             }
         }
         Self {
             record: state.health.get(&node).map(AsRef::as_ref),
-            gpus: known.map_or(&[], |known| &known.spec.gpus),
+            gpus: node_record.map_or(&[], |node_record| &node_record.spec.gpus),
             jobs,
         }
     }
 
-    /// The outage that a GPU's record has.
-    pub(super) fn outage(&self, gpu: u16) -> Option<Outage> {
-        self.record?.gpus.get(&gpu)?.out
+    /// Returns the recorded outage of a GPU.
+    pub(super) fn outage(&self, gpu: u16) -> Option<GpuOutage> {
+        self.record?.gpus.get(&gpu)?.outage
     }
 
     /// True unless the GPU is out of service.
@@ -51,13 +51,13 @@ impl<'a> Surroundings<'a> {
         self.record.is_none_or(|record| !record.is_blocked(gpu))
     }
 
-    /// Errors within a day that are no program's fault, since the GPU was out of service last.
-    pub(super) fn errors(&self, gpu: u16, now_ms: u64) -> usize {
+    /// Counts the last day's non-application XIDs, since the GPU was last taken out of service.
+    pub(super) fn recent_xids(&self, gpu: u16, now_ms: u64) -> usize {
         let Some(record) = self.record.and_then(|record| record.gpus.get(&gpu)) else {
             return 0;
         };
         let counts = |at_ms: u64, number: u32| {
-            let recent = at_ms.saturating_add(ERRORS_MS) > now_ms && at_ms > record.strike_ms;
+            let recent = at_ms.saturating_add(XID_WINDOW_MS) > now_ms && at_ms > record.strike_ms;
             let class = xid::class(number);
             recent
                 && matches!(
@@ -70,13 +70,13 @@ impl<'a> Surroundings<'a> {
             .count()
     }
 
-    /// True if both GPUs are of one model and belong to the same jobs, and to any at all.
-    pub fn are_peers(&self, one: u16, other: u16) -> bool {
+    /// True if two different GPUs have the same model and the same non-empty set of jobs.
+    pub fn are_peers(&self, first: u16, second: u16) -> bool {
         let model = |gpu: u16| self.gpus.get(usize::from(gpu)).map(|info| &info.model);
-        let jobs = self.jobs.get(&one);
-        one != other
+        let jobs = self.jobs.get(&first);
+        first != second
             && jobs.is_some()
-            && jobs == self.jobs.get(&other)
-            && model(one) == model(other)
+            && jobs == self.jobs.get(&second)
+            && model(first) == model(second)
     }
 }

@@ -1,96 +1,105 @@
-//! When failing tasks are their node's fault.
+//! Decides when task failures are the fault of their node.
 //!
-//! A node that breaks every task at once is the freest of all, so it would take the whole queue, job by job. Failures of
-//! different jobs are therefore counted per node. A job that fails on another node as well is at fault itself and counts
-//! nowhere; a job that ends well clears the node that it ran on. Where whole series of jobs are broken, they fail on one node after
-//! the other, and none after the first stands out: what failed on a node counts against the others' guilt while it cools down, too.
-//! One person's broken jobs say little of a node, however many there are: it takes those of several people, or the same program doing
-//! well elsewhere.
+//! A node that fails every task at once is always free, so it would consume the whole queue job by job. Failures of
+//! different jobs are therefore counted per node, with these exceptions:
+//!
+//! - A job that also fails on another node is at fault itself, and counts nowhere.
+//! - A job that succeeds clears the node that it ran on.
+//! - A series of broken jobs fails on one node after another. Failures on a node keep exonerating the others during its
+//!   cooldown, so no node after the first stands out.
+//! - One user's failures never suffice, unless the same program runs well elsewhere.
 
 use berth_types::{AttemptPhase, JobId, JobSpec, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Job, State};
 
-/// Different jobs that must have failed.
-const ENOUGH: usize = 3;
+/// The number of different jobs that must fail before a node is blamed.
+const MIN_FAILED_JOBS: usize = 3;
 /// Failures count for this long.
 const WINDOW_MS: u64 = 1_800_000;
-/// So many times as much must have failed on a node as on all others.
-const MUCH_MORE: usize = 2;
+/// A node is blamed only if its failures exceed those of all other nodes by this factor.
+const OUTLIER_FACTOR: usize = 2;
 /// From this cluster version on, a node that cools down keeps its failures.
-pub(crate) const KEPT_SINCE: u32 = 4;
-/// From this cluster version on, the jobs are named.
-const NAMED_SINCE: u32 = 5;
-/// From this cluster version on, one person's jobs are not enough.
-pub(crate) const SEVERAL_SINCE: u32 = 6;
-/// Most jobs that are named.
-const MAX_NAMED: usize = 5;
-/// Most characters of what a job runs.
-const MAX_PROGRAM: usize = 64;
-/// Most failures kept per node.
+pub(crate) const FAILURES_KEPT_SINCE: u32 = 4;
+/// From this cluster version on, the reason lists the failed jobs.
+const JOBS_NAMED_SINCE: u32 = 5;
+/// From this cluster version on, one user's jobs are not enough.
+pub(crate) const SEVERAL_USERS_SINCE: u32 = 6;
+const MAX_NAMED_JOBS: usize = 5;
+const MAX_PROGRAM_CHARS: usize = 64;
+/// The maximum number of failures kept per node.
 pub(crate) const MAX_FAILURES: usize = 16;
 
 /// A job whose task failed on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
-    /// The job.
+#[serde(rename = "Failure")]
+pub struct TaskFailure {
     pub job: JobId,
-    /// When, in state time.
+    /// The time of the failure, in state time.
     pub at_ms: u64,
-    /// True if the node could not even start it.
+    /// True if the node could not even start the task.
     pub not_started: bool,
-    /// Whose job it is.
     #[serde(default)]
     pub user: String,
-    /// What it ran.
+    /// The program, as `program_of` identifies it.
     #[serde(default)]
     pub program: String,
-    /// It has ended well on another node since.
-    #[serde(default)]
-    pub sound: bool,
+    /// True if the job has since succeeded on another node, or has started there after failing to start here.
+    #[serde(default, rename = "sound")]
+    pub succeeded_elsewhere: bool,
 }
 
-/// Jobs that failed on a node, oldest first, if that is its own fault.
-pub(crate) fn blamed(state: &State, node: NodeId) -> Option<Vec<JobId>> {
+/// Returns the jobs that failed on a node, oldest first, if the node is to blame.
+pub(crate) fn failures_blamed_on(state: &State, node: NodeId) -> Option<Vec<JobId>> {
     let now_ms = state.time_ms;
     let health = state.health.get(&node)?;
-    let recent = |failure: &&Failure| failure.at_ms.saturating_add(WINDOW_MS) > now_ms;
-    let keeps = state.cluster_version >= KEPT_SINCE;
-    // Those from before it was last out of service have been paid for.
-    let since_ms = health.of(None).filter(|_| keeps).map_or(0, |h| h.since_ms);
-    let own = health.failures.iter().filter(recent);
-    let here = own.clone().filter(|f| f.at_ms >= since_ms);
-    let here: Vec<&Failure> = here.collect();
-    let jobs: Vec<JobId> = here.iter().map(|failure| failure.job).collect();
-    if !keeps && own.filter(|f| f.not_started).count() >= ENOUGH {
+    let is_recent = |failure: &&TaskFailure| failure.at_ms.saturating_add(WINDOW_MS) > now_ms;
+    let keeps_failures = state.cluster_version >= FAILURES_KEPT_SINCE;
+    // Failures from before the node was last out of service no longer count.
+    let since_ms = health
+        .record(None)
+        .filter(|_| keeps_failures)
+        .map_or(0, |h| h.since_ms);
+    let on_node = health.failures.iter().filter(is_recent);
+    let counted = on_node.clone().filter(|f| f.at_ms >= since_ms);
+    let counted: Vec<&TaskFailure> = counted.collect();
+    let jobs: Vec<JobId> = counted.iter().map(|failure| failure.job).collect();
+    if !keeps_failures && on_node.filter(|f| f.not_started).count() >= MIN_FAILED_JOBS {
         return Some(jobs);
     }
-    // The cheap tests come first, and each walk stops early: every failed task comes here.
-    if jobs.len() < ENOUGH {
+    // This runs for every failed task, so the cheap tests come first and each scan stops early.
+    if jobs.len() < MIN_FAILED_JOBS {
         return None;
     }
     let others = state.health.iter().filter(|(other, _)| **other != node);
-    let mut elsewhere = others.flat_map(|(_, other)| &other.failures).filter(recent);
-    let too_many = jobs.len().div_ceil(if keeps { MUCH_MORE } else { 1 });
+    let mut elsewhere = others
+        .flat_map(|(_, other)| &other.failures)
+        .filter(is_recent);
+    let too_many = jobs
+        .len()
+        .div_ceil(if keeps_failures { OUTLIER_FACTOR } else { 1 });
     let is_blamed = elsewhere.nth(too_many - 1).is_none()
         && state
             .nodes
             .values()
             .any(|other| other.id != node && other.is_schedulable())
-        && (state.cluster_version < SEVERAL_SINCE || is_proof(state, node, &here));
+        && (state.cluster_version < SEVERAL_USERS_SINCE || implicates_node(state, node, &counted));
     is_blamed.then_some(jobs)
 }
 
 /// True if it is unlikely that the jobs themselves are to blame.
-fn is_proof(state: &State, node: NodeId, failures: &[&Failure]) -> bool {
+fn implicates_node(state: &State, node: NodeId, failures: &[&TaskFailure]) -> bool {
     let Some(first) = failures.first() else {
         return false;
     };
-    if failures.iter().any(|f| f.sound || f.user != first.user) {
+    if failures
+        .iter()
+        .any(|f| f.succeeded_elsewhere || f.user != first.user)
+    {
         return true;
     }
-    // Elsewhere it has run since before the first failure here.
+    // Look for the same program running elsewhere since before the first failure here.
     let runs_well = |job: &Job| {
         let attempt = job.attempt.as_ref();
         let attempt = attempt.filter(|a| a.phase == AttemptPhase::Running);
@@ -104,7 +113,7 @@ fn is_proof(state: &State, node: NodeId, failures: &[&Failure]) -> bool {
     state.active_jobs().any(|job| runs_well(job))
 }
 
-/// What a job runs, as far as that tells it from others: its first two words.
+/// Identifies a job's program by the first two words of its command.
 pub(crate) fn program_of(spec: &JobSpec) -> String {
     let command = spec.groups.first().map_or(&[][..], |group| &group.command);
     let text = match command {
@@ -112,19 +121,19 @@ pub(crate) fn program_of(spec: &JobSpec) -> String {
         command => command.get(..2).unwrap_or(command).join(" "),
     };
     let words: Vec<&str> = text.split_whitespace().take(2).collect();
-    words.join(" ").chars().take(MAX_PROGRAM).collect()
+    words.join(" ").chars().take(MAX_PROGRAM_CHARS).collect()
 }
 
-/// Why a node is blamed: `tasks of jobs 1, 2 and 3 failed here in a row`.
-pub(crate) fn why(state: &State, jobs: &[JobId]) -> String {
+/// Returns a reason such as `tasks of jobs 1, 2 and 3 failed here in a row`.
+pub(crate) fn blame_reason(state: &State, jobs: &[JobId]) -> String {
     let count = jobs.len();
-    if state.cluster_version < NAMED_SINCE {
+    if state.cluster_version < JOBS_NAMED_SINCE {
         return format!("tasks of {count} jobs failed here in a row");
     }
-    // The newest say most, and the text is kept for long.
-    let shown = jobs.iter().rev().take(MAX_NAMED).rev();
+    // The text is stored for long, so it lists only the newest jobs, which matter most.
+    let shown = jobs.iter().rev().take(MAX_NAMED_JOBS).rev();
     let mut names: Vec<String> = shown.map(ToString::to_string).collect();
-    let last = match count.saturating_sub(MAX_NAMED) {
+    let last = match count.saturating_sub(MAX_NAMED_JOBS) {
         0 => names.pop().unwrap_or_default(),
         more => format!("{more} more"),
     };
@@ -132,12 +141,12 @@ pub(crate) fn why(state: &State, jobs: &[JobId]) -> String {
     format!("tasks of jobs {names} and {last} failed here in a row")
 }
 
-/// Notes a failure. A job counts once, with its newest.
-pub(crate) fn note(failures: &mut Vec<Failure>, failure: Failure) {
-    let old = |known: &Failure| {
-        known.job == failure.job || known.at_ms.saturating_add(WINDOW_MS) <= failure.at_ms
+/// Records a failure. Only the newest failure of each job is kept.
+pub(crate) fn record_failure(failures: &mut Vec<TaskFailure>, failure: TaskFailure) {
+    let is_stale = |earlier: &TaskFailure| {
+        earlier.job == failure.job || earlier.at_ms.saturating_add(WINDOW_MS) <= failure.at_ms
     };
-    failures.retain(|known| !old(known));
+    failures.retain(|earlier| !is_stale(earlier));
     if failures.len() >= MAX_FAILURES {
         failures.remove(0);
     }

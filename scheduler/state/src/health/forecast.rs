@@ -1,68 +1,68 @@
-//! Forecasts: which GPUs will probably fail soon, and which are slower than their peers, by the trend of their readings.
+//! Forecasts which GPUs will probably fail soon, and finds those that are slower than their peers, from trends in their
+//! readings.
 //!
 //! ```text
-//!  readings --> trend --> clues --> model --> "will probably fail soon": what runs there moves at its next checkpoint
+//!  readings --> trend --> features --> model --> "will probably fail soon": what runs there moves at its next checkpoint
 //!                 ^
 //!  GPUs under the same load --> "slower than its peers": the same
 //! ```
 //!
-//! Most failures announce nothing, so this spares some of them and replaces no checkpoint. What is out of service is not
+//! Most failures give no warning, so this avoids only some and is no substitute for checkpoints. A GPU that is out of service is not
 //! watched, and its trend begins anew when it is back.
 //!
-//! - `trend`: what is remembered of a GPU;
-//! - [`model`]: what that weighs, and where the numbers come from.
+//! - `trend`: the decaying statistics of one GPU;
+//! - [`model`]: the weights of the features, and their source.
 
 pub mod model;
 mod trend;
 
 use std::collections::BTreeMap;
 
-use berth_types::{Evidence, Finding, GpuCondition, GpuDigest, Sign};
+use berth_types::{GpuCondition, GpuDigest, HealthEvidence, HealthFinding, HealthSymptom};
 
-use super::context::Surroundings;
-use model::{CLUES, FITTED, Weights};
-pub use trend::Clues;
-use trend::{Peers, Trend};
+use super::context::GpuContext;
+use model::{FEATURES, FITTED, ForecastWeights};
+pub use trend::ForecastFeatures;
+use trend::{GpuTrend, PeerMedians};
 
-/// Utilisation from which a GPU is at work, in percent.
-const AT_WORK_PCT: u64 = 50;
-/// Clocks that are lower than those of the peers by so many percent, over an hour of the same work, are no scatter: GPUs of
-/// one model differ by 8 % in the mean and 22 % at most (Sinha et al., "Not All GPUs Are Created Equal", SC 2022).
+/// The utilisation from which a GPU counts as busy.
+const BUSY_UTIL_PCT: u64 = 50;
+/// A clock deficit against peers, over an hour of the same work, that is beyond normal variation. GPUs of one model
+/// differ by 8 % on average and 22 % at most (Sinha et al., "Not All GPUs Are Created Equal", SC 2022).
 const SLOWER_PCT: f64 = 20.0;
-/// Points of that: enough to be left.
+/// The score of a slow GPU, which suffices to take it out of service.
 const SLOWER_POINTS: u32 = 1_000;
-/// Clues that a forecast names at most, and what one must add to the sum for that.
-const NAMED: usize = 3;
-const WORTH_NAMING: f64 = 0.5;
+/// A forecast's text names at most this many features, each adding at least `MIN_NAMED_CONTRIBUTION` to the logit.
+const MAX_NAMED_FEATURES: usize = 3;
+const MIN_NAMED_CONTRIBUTION: f64 = 0.5;
 
 /// The trends of a node's GPUs.
 #[derive(Clone, Debug, Default)]
-pub struct Trends {
+pub struct GpuTrends {
     newest: BTreeMap<u16, GpuDigest>,
-    gpus: BTreeMap<u16, Trend>,
+    gpus: BTreeMap<u16, GpuTrend>,
 }
 
-impl Trends {
-    /// Takes readings.
-    pub fn take(&mut self, digests: &[GpuDigest], around: &Surroundings<'_>) {
+impl GpuTrends {
+    pub fn observe(&mut self, digests: &[GpuDigest], context: &GpuContext<'_>) {
         self.newest
-            .extend(digests.iter().map(|now| (now.gpu, now.clone())));
-        for now in digests {
-            if !around.is_usable(now.gpu) {
-                self.gpus.remove(&now.gpu);
-            } else if now.condition == GpuCondition::Answering {
-                let peers = self.peers(now, around);
-                let usual_look_us = self.usual_look_us(now.gpu);
-                let trend = self.gpus.entry(now.gpu).or_default();
-                trend.take(now, peers, usual_look_us);
+            .extend(digests.iter().map(|reading| (reading.gpu, reading.clone())));
+        for reading in digests {
+            if !context.is_usable(reading.gpu) {
+                self.gpus.remove(&reading.gpu);
+            } else if reading.condition == GpuCondition::Answering {
+                let peers = self.peer_medians(reading, context);
+                let baseline_poll_us = self.baseline_poll_us(reading.gpu);
+                let trend = self.gpus.entry(reading.gpu).or_default();
+                trend.observe(reading, peers, baseline_poll_us);
             }
         }
     }
 
-    /// Forgets GPUs beyond so many.
-    pub(super) fn trim(&mut self, offered: usize) {
-        self.newest.retain(|gpu, _| usize::from(*gpu) < offered);
-        self.gpus.retain(|gpu, _| usize::from(*gpu) < offered);
+    /// Forgets the GPUs from index `gpu_count` on.
+    pub(super) fn trim(&mut self, gpu_count: usize) {
+        self.newest.retain(|gpu, _| usize::from(*gpu) < gpu_count);
+        self.gpus.retain(|gpu, _| usize::from(*gpu) < gpu_count);
     }
 
     /// The newest readings, by GPU.
@@ -70,57 +70,59 @@ impl Trends {
         self.newest.values()
     }
 
-    /// The newest reading of a GPU.
-    pub(super) fn last(&self, gpu: u16) -> Option<&GpuDigest> {
+    pub(super) fn last_reading(&self, gpu: u16) -> Option<&GpuDigest> {
         self.newest.get(&gpu)
     }
 
-    /// What speaks against a GPU; `None` if it is not watched.
-    pub fn clues(&self, gpu: u16, around: &Surroundings<'_>) -> Option<Clues> {
-        let errors = around.errors(gpu, self.newest.get(&gpu)?.at_ms);
-        Some(self.gpus.get(&gpu)?.clues(errors))
+    /// Returns the model's inputs for a GPU; `None` if it is not monitored.
+    pub fn features(&self, gpu: u16, context: &GpuContext<'_>) -> Option<ForecastFeatures> {
+        let errors = context.recent_xids(gpu, self.newest.get(&gpu)?.at_ms);
+        Some(self.gpus.get(&gpu)?.features(errors))
     }
 
-    /// What follows from the trends of these GPUs. Each thing is said once; then the GPU's trend begins anew.
+    /// Returns the findings for these GPUs. A finding resets its GPU's trend, so it is reported once.
     pub(super) fn findings(
         &mut self,
         digests: &[GpuDigest],
-        around: &Surroundings<'_>,
-    ) -> Vec<Finding> {
+        context: &GpuContext<'_>,
+    ) -> Vec<HealthFinding> {
         let mut findings = Vec::new();
         for gpu in digests.iter().map(|digest| digest.gpu) {
-            let fails = self.clues(gpu, around).and_then(|clues| forecast(&clues));
-            let evidence = fails.or_else(|| slower(self.gpus.get(&gpu)?));
+            let failure = self
+                .features(gpu, context)
+                .and_then(|features| failure_evidence(&features));
+            let evidence = failure.or_else(|| slowness_evidence(self.gpus.get(&gpu)?));
             if let Some(evidence) = evidence {
                 self.gpus.remove(&gpu);
                 let gpu = Some(gpu);
-                findings.push(Finding { gpu, evidence });
+                findings.push(HealthFinding { gpu, evidence });
             }
         }
         findings
     }
 
-    /// What a look at the other GPUs takes.
-    fn usual_look_us(&self, gpu: u16) -> Option<f64> {
+    /// Returns the median time that polling takes for the node's other GPUs.
+    fn baseline_poll_us(&self, gpu: u16) -> Option<f64> {
         let others = self.newest.values().filter(|other| other.gpu != gpu);
-        let mut looks: Vec<u64> = others.filter_map(|other| other.took_us).collect();
-        median(&mut looks)
+        let mut poll_times: Vec<u64> = others.filter_map(|other| other.took_us).collect();
+        median(&mut poll_times)
     }
 
-    /// What GPUs under the same load show, if this one is at work.
-    fn peers(&self, now: &GpuDigest, around: &Surroundings<'_>) -> Option<Peers> {
-        let at_work = |digest: &GpuDigest| digest.util_pct.is_some_and(|pct| pct >= AT_WORK_PCT);
-        if !at_work(now) {
+    /// Returns the median readings of GPUs under the same load, if this GPU is busy.
+    fn peer_medians(&self, reading: &GpuDigest, context: &GpuContext<'_>) -> Option<PeerMedians> {
+        let is_busy = |digest: &GpuDigest| digest.util_pct.is_some_and(|pct| pct >= BUSY_UTIL_PCT);
+        if !is_busy(reading) {
             return None;
         }
         let peers = self.newest.values();
-        let peers = peers.filter(|other| at_work(other) && around.are_peers(now.gpu, other.gpu));
+        let peers =
+            peers.filter(|other| is_busy(other) && context.are_peers(reading.gpu, other.gpu));
         let (mut temps, mut clocks) = (Vec::new(), Vec::new());
         for peer in peers {
             temps.extend(peer.temp_c);
             clocks.extend(peer.sm_mhz);
         }
-        Some(Peers {
+        Some(PeerMedians {
             temp_c: median(&mut temps)?,
             sm_mhz: median(&mut clocks)?,
         })
@@ -135,30 +137,40 @@ fn median(values: &mut [u64]) -> Option<f64> {
     Some(0.5 * (lower + upper))
 }
 
-fn forecast(clues: &Clues) -> Option<Evidence> {
-    let weights: &Weights = &FITTED;
-    let sum = weights.sum(clues);
-    if sum < weights.threshold {
+fn failure_evidence(features: &ForecastFeatures) -> Option<HealthEvidence> {
+    let weights: &ForecastWeights = &FITTED;
+    let logit = weights.logit(features);
+    if logit < weights.threshold {
         return None;
     }
-    let mut parts: Vec<(f64, usize)> = weights.parts(clues).into_iter().zip(0..).collect();
-    parts.sort_by(|one, other| other.0.total_cmp(&one.0));
-    let named = parts
+    let mut contributions: Vec<(f64, usize)> = weights
+        .contributions(features)
+        .into_iter()
+        .zip(0..)
+        .collect();
+    contributions.sort_by(|left, right| right.0.total_cmp(&left.0));
+    let named = contributions
         .iter()
-        .take(NAMED)
-        .filter(|(part, _)| *part >= WORTH_NAMING);
-    let named = named.map(|(_, at)| format!("{:.0} {}", clues[*at].ceil(), CLUES[*at].what));
-    let per_mille: f64 = 1_000.0 / (1.0 + (-sum).exp());
-    Some(Evidence::Forecast {
+        .take(MAX_NAMED_FEATURES)
+        .filter(|(contribution, _)| *contribution >= MIN_NAMED_CONTRIBUTION);
+    let named = named.map(|(_, index)| {
+        format!(
+            "{:.0} {}",
+            features[*index].ceil(),
+            FEATURES[*index].description
+        )
+    });
+    let per_mille: f64 = 1_000.0 / (1.0 + (-logit).exp());
+    Some(HealthEvidence::Forecast {
         per_mille: per_mille.round() as u32,
         text: named.collect::<Vec<_>>().join(", "),
     })
 }
 
-fn slower(trend: &Trend) -> Option<Evidence> {
+fn slowness_evidence(trend: &GpuTrend) -> Option<HealthEvidence> {
     let slower = trend.slower_pct();
-    (slower >= SLOWER_PCT).then(|| Evidence::Sign {
-        sign: Sign::SlowerThanPeers,
+    (slower >= SLOWER_PCT).then(|| HealthEvidence::Sign {
+        sign: HealthSymptom::SlowerThanPeers,
         points: SLOWER_POINTS,
         text: format!("clocks {slower:.0} % below those of GPUs under the same load"),
     })
@@ -171,13 +183,13 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    /// Feeds a reading a minute for some hours, and returns what was found first, and after how many minutes.
-    fn watch(
-        around: &Surroundings<'_>,
+    /// Feeds one reading per minute, and returns the first finding with its minute.
+    fn first_finding(
+        context: &GpuContext<'_>,
         hours: u64,
         read: impl Fn(u64) -> Vec<GpuDigest>,
-    ) -> Option<(u64, Finding)> {
-        let mut trends = Trends::default();
+    ) -> Option<(u64, HealthFinding)> {
+        let mut trends = GpuTrends::default();
         (1..hours * 60).find_map(|minute| {
             let mut digests = read(minute);
             for (digest, gpu) in digests.iter_mut().zip(0..) {
@@ -185,13 +197,13 @@ mod tests {
                 digest.at_ms = minute * MINUTE_MS;
                 digest.condition = GpuCondition::Answering;
             }
-            trends.take(&digests, around);
-            let found = trends.findings(&digests, around).into_iter().next();
+            trends.observe(&digests, context);
+            let found = trends.findings(&digests, context).into_iter().next();
             found.map(|finding| (minute, finding))
         })
     }
 
-    fn memory(corrected: u64, rows: u64) -> Vec<GpuDigest> {
+    fn memory_readings(corrected: u64, rows: u64) -> Vec<GpuDigest> {
         vec![GpuDigest {
             ecc_corrected: Some(corrected),
             rows_replaced: Some(rows),
@@ -200,27 +212,31 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_gets_worse_is_foreseen_and_harmless_errors_are_not() {
-        let around = Surroundings::default();
-        let worse = |minute: u64| memory(minute * minute / 60, minute / 120);
-        let (_, finding) = watch(&around, 24, worse).expect("it is plain to see");
-        let Evidence::Forecast { per_mille, text } = finding.evidence else {
+    fn worsening_memory_is_forecast_but_harmless_errors_are_not() {
+        let context = GpuContext::default();
+        let worse = |minute: u64| memory_readings(minute * minute / 60, minute / 120);
+        let (_, finding) = first_finding(&context, 24, worse).expect("it is plain to see");
+        let HealthEvidence::Forecast { per_mille, text } = finding.evidence else {
             panic!("{finding:?}")
         };
         assert!(
             per_mille > 0 && text.contains("memory"),
             "{per_mille} {text}"
         );
-        let trickle = |minute: u64| memory(minute / 10, 3);
-        assert_eq!(watch(&around, 24 * 7, trickle), None);
-        let burst = |minute: u64| memory(if minute > 100 { 3_000 } else { 0 }, 0);
-        assert_eq!(watch(&around, 24, burst), None);
-        let new_driver = |minute: u64| memory(1_000_000 / minute, 0);
-        assert_eq!(watch(&around, 24, new_driver), None, "counters begin anew");
+        let trickle = |minute: u64| memory_readings(minute / 10, 3);
+        assert_eq!(first_finding(&context, 24 * 7, trickle), None);
+        let burst = |minute: u64| memory_readings(if minute > 100 { 3_000 } else { 0 }, 0);
+        assert_eq!(first_finding(&context, 24, burst), None);
+        let new_driver = |minute: u64| memory_readings(1_000_000 / minute, 0);
+        assert_eq!(
+            first_finding(&context, 24, new_driver),
+            None,
+            "counters begin anew"
+        );
     }
 
     #[test]
-    fn a_gpu_is_slow_beside_those_that_do_the_same_work() {
+    fn slow_gpu_is_detected_only_against_peers_in_its_job() {
         let gpu = GpuInfo {
             uuid: String::new(),
             model: "h100".into(),
@@ -229,7 +245,7 @@ mod tests {
             numa: 0,
         };
         let gpus = vec![gpu; 4];
-        let together = |jobs: [u64; 4]| Surroundings {
+        let with_jobs = |jobs: [u64; 4]| GpuContext {
             record: None,
             gpus: &gpus,
             jobs: (0..)
@@ -239,28 +255,33 @@ mod tests {
         };
         let read = |mhz: u64| {
             move |_: u64| {
-                let at = |sm_mhz| GpuDigest {
+                let reading = |sm_mhz| GpuDigest {
                     util_pct: Some(99),
                     temp_c: Some(60),
                     sm_mhz: Some(sm_mhz),
                     ..GpuDigest::default()
                 };
-                vec![at(1_980), at(1_980), at(mhz), at(1_965)]
+                vec![reading(1_980), reading(1_980), reading(mhz), reading(1_965)]
             }
         };
-        let (minute, finding) = watch(&together([1; 4]), 6, read(1_400)).expect("it is slow");
+        let (minute, finding) =
+            first_finding(&with_jobs([1; 4]), 6, read(1_400)).expect("it is slow");
         assert_eq!(finding.gpu, Some(2));
         assert!((30..120).contains(&minute), "after {minute} minutes");
         let sign = matches!(
             finding.evidence,
-            Evidence::Sign {
-                sign: Sign::SlowerThanPeers,
+            HealthEvidence::Sign {
+                sign: HealthSymptom::SlowerThanPeers,
                 ..
             }
         );
         assert!(sign, "{finding:?}");
-        assert_eq!(watch(&together([1; 4]), 24, read(1_800)), None, "scatter");
-        let alone = together([1, 1, 2, 1]);
-        assert_eq!(watch(&alone, 24, read(1_400)), None, "other work");
+        assert_eq!(
+            first_finding(&with_jobs([1; 4]), 24, read(1_800)),
+            None,
+            "scatter"
+        );
+        let alone = with_jobs([1, 1, 2, 1]);
+        assert_eq!(first_finding(&alone, 24, read(1_400)), None, "other work");
     }
 }

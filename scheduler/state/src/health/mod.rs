@@ -10,21 +10,21 @@
 //!      '-----------------------------------------------------passes-------------------------'
 //! ```
 //!
-//! What something else than a task occupies is quarantined for as long as that lasts, and healthy right after.
+//! A GPU that a foreign process occupies is quarantined for as long as that lasts, and healthy right after.
 //!
-//! A GPU is taken out of service by itself, and the rest of its node goes on; the node as a whole only for what is not a
+//! A GPU is taken out of service alone, and the rest of its node keeps working. A whole node goes only for faults that are not a
 //! GPU's: tasks of several jobs that fail there, losses of contact, errors that concern the machine.
 //!
 //! - `xid`: what NVIDIA's error numbers mean for the GPU, the machine and the job;
 //! - `record`: the replicated record and its rules, in integers;
 //! - `rules`: which evidence only warns;
-//! - `failures`: when failing tasks are their node's fault;
-//! - `signs`: what readings give away, at the leader;
-//! - [`forecast`]: what their trend gives away;
-//! - `surroundings`: what the state knows of GPUs while their readings are judged;
-//! - [`due`]: what time alone changes.
+//! - `failures`: attribution of task failures to nodes;
+//! - `monitor`: evidence from GPU readings, at the leader;
+//! - [`forecast`]: evidence from trends in those readings;
+//! - `context`: the state that is needed to interpret readings;
+//! - [`due_reviews`]: the records whose timers have expired.
 //!
-//! [`apply`](crate::apply) keeps the records; masters and the simulator only bring evidence, and answer tests.
+//! [`apply`](crate::apply) keeps the records; masters and the simulator only supply evidence and test results.
 
 mod context;
 pub(crate) mod failures;
@@ -39,31 +39,33 @@ use std::sync::Arc;
 use berth_types::{GpuDigest, HealthView, NodeId};
 use imbl::OrdMap;
 
-pub use context::Surroundings;
-pub use failures::Failure;
-pub use monitor::{Watch, pace};
-pub use record::{COOLED, Cooling, Health, NodeHealth, SUSPECT_POINTS, TOO_MUCH_POINTS};
-pub(crate) use record::{Consequence, cooling};
-pub use rules::{INFINIBAND, Rules};
+pub use context::GpuContext;
+pub use failures::TaskFailure;
+pub use monitor::{HealthMonitor, throttled_speed};
+pub use record::{
+    COOLDOWNS, CooldownPolicy, HealthRecord, NodeHealth, OUT_OF_SERVICE_POINTS, SUSPECT_POINTS,
+};
+pub(crate) use record::{HealthEffect, cooldown_policy};
+pub use rules::{HealthRules, INFINIBAND};
 
-use crate::{State, Table};
+use crate::{State, TrackedMap};
 
-/// Records by node. A persistent map, so a view shares it.
-pub type Records = Table<NodeId, NodeHealth>;
+/// Health records by node. The map is persistent, so snapshots share it.
+pub type HealthRecords = TrackedMap<NodeId, NodeHealth>;
 
-/// Newest readings by node, as far as the leader heard any; by GPU. A persistent map, so a view shares it.
-pub type Telemetry = OrdMap<NodeId, Arc<Vec<GpuDigest>>>;
+/// The latest GPU readings that the leader has received, by node. The map is persistent, so snapshots share it.
+pub type GpuTelemetry = OrdMap<NodeId, Arc<Vec<GpuDigest>>>;
 
-fn unhealthy(state: &State) -> impl Iterator<Item = (&NodeId, &Arc<NodeHealth>)> {
+fn unhealthy_nodes(state: &State) -> impl Iterator<Item = (&NodeId, &Arc<NodeHealth>)> {
     let nodes = state.index.unhealthy.iter();
     nodes.filter_map(|id| Some((id, state.health.get(id)?)))
 }
 
-/// Records whose time has come at `now_ms`: to be tested, or to be forgiven. Each is a
-/// [`ReviewHealth`](crate::Command::ReviewHealth) to propose.
-pub fn due(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
+/// Returns the records that are due to be tested or cleared. The caller proposes a
+/// [`ReviewHealth`](crate::Command::ReviewHealth) for each.
+pub fn due_reviews(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
     let mut due = Vec::new();
-    for (id, health) in unhealthy(state) {
+    for (id, health) in unhealthy_nodes(state) {
         let Some(node) = state.nodes.get(id).filter(|node| !node.lost) else {
             continue;
         };
@@ -83,20 +85,22 @@ pub fn due(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
     due
 }
 
-/// When something will be [`due`] next, lost nodes and GPUs in use apart.
+/// Returns when the next record's timer expires, regardless of whether its node is lost or its GPU is in use.
 pub fn next_due_ms(state: &State) -> Option<u64> {
-    let records = unhealthy(state)
+    let records = unhealthy_nodes(state)
         .flat_map(|(_, health)| std::iter::once(&health.machine).chain(health.gpus.values()));
-    records.filter_map(Health::due_ms).min()
+    records.filter_map(HealthRecord::due_ms).min()
 }
 
-/// A node's records for people, its own first.
+/// Returns a node's health records for display, the machine's first.
 pub fn views(state: &State, node: NodeId, now_ms: u64) -> Vec<HealthView> {
     let Some(health) = state.health.get(&node) else {
         return Vec::new();
     };
     let machine = (!health.machine.is_blank()).then_some((None, &health.machine));
     let gpus = health.gpus.iter().map(|(gpu, record)| (Some(*gpu), record));
-    let all = machine.into_iter().chain(gpus);
-    all.map(|(gpu, record)| record.view(gpu, now_ms)).collect()
+    let records = machine.into_iter().chain(gpus);
+    records
+        .map(|(gpu, record)| record.view(gpu, now_ms))
+        .collect()
 }

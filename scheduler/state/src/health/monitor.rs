@@ -1,246 +1,265 @@
-//! What readings give away, at whoever watches them: the leader, or the simulator.
+//! Turns GPU readings into health evidence, in the leader or the simulator.
 //!
-//! Compares each reading with the one before. What holds on (a GPU that is lost) is told once when it begins and once when
-//! it ends, and again to a new leader, which the record ignores; what counts (errors) is told by its growth. What takes hours
-//! to show is [`forecast`](super::forecast)'s.
+//! Each reading is compared with the previous one. A lasting condition, such as a lost GPU, is reported when it begins
+//! and when it ends; the record ignores a repeated report to a new leader. Error counters are reported by their
+//! increase. Trends over hours are left to [`forecast`](super::forecast).
 
 use std::collections::BTreeMap;
 
-use berth_types::{Evidence, Finding, GpuAdvice, GpuCondition, GpuDigest, Outage, Sign};
+use berth_types::{
+    GpuCondition, GpuDigest, GpuOutage, GpuRecoveryAction, HealthEvidence, HealthFinding,
+    HealthSymptom,
+};
 
-use super::context::Surroundings;
-use super::forecast::Trends;
-use super::record::TOO_MUCH_POINTS;
+use super::context::GpuContext;
+use super::forecast::GpuTrends;
+use super::record::OUT_OF_SERVICE_POINTS;
 
-/// NVML's reasons for lower clocks that hardware gives: slow-down, heat, power brake
+/// NVML's hardware throttle reasons: slowdown, heat and power brake
 /// (`nvmlClocksEventReasonHwSlowdown`, `…HwThermalSlowdown`, `…HwPowerBrakeSlowdown`).
 pub(super) const HARDWARE_SLOWDOWN: u64 = 0x8 | 0x40 | 0x80;
 
-/// Share of its speed that hardware leaves a GPU: 1 unless it holds the clocks down for heat or power.
-pub fn pace(digest: &GpuDigest) -> f64 {
+/// Returns a GPU's speed as a fraction of its maximum: 1 unless hardware throttles it for heat or power.
+pub fn throttled_speed(digest: &GpuDigest) -> f64 {
     let bits = digest.throttle.unwrap_or(0);
     match (digest.sm_mhz, digest.max_sm_mhz) {
-        (Some(now), Some(most @ 1..)) if bits & HARDWARE_SLOWDOWN != 0 => {
-            (now as f64 / most as f64).min(1.0)
+        (Some(mhz), Some(max_mhz @ 1..)) if bits & HARDWARE_SLOWDOWN != 0 => {
+            (mhz as f64 / max_mhz as f64).min(1.0)
         }
         _ => 1.0,
     }
 }
 
-/// The same sign is told again after this.
-const TELL_AGAIN_MS: u64 = 600_000;
-/// Who was occupied is free once nobody was seen there for so long; agents need 10 s to tell.
+/// The minimum time between two reports of the same sign.
+const REPORT_INTERVAL_MS: u64 = 600_000;
+/// An occupied GPU counts as free after this long without a foreign process. Agents need 10 s to detect one.
 const FREE_FOR_MS: u64 = 15_000;
-/// A sign that lasts is told once it was seen this many times in a row, so that a spike says nothing.
-const LASTING: u32 = 3;
-/// Corrected memory errors a second that are a storm.
-const STORM: u64 = 200;
-/// PCIe replays a second that are many.
-const REPLAYS: u64 = 20;
-/// NVLink errors a second that are many.
-const LINK_ERRORS: u64 = 20;
-/// A look that takes longer is slow; most take a few milliseconds.
-const SLOW_LOOK_US: u64 = 1_000_000;
+/// A persistent sign is reported after this many consecutive readings, so that spikes are ignored.
+const MIN_STREAK: u32 = 3;
+/// The rate from which corrected memory errors are reported.
+const CORRECTED_ERRORS_PER_S: u64 = 200;
+/// The rate from which PCIe replays are reported.
+const PCIE_REPLAYS_PER_S: u64 = 20;
+/// The rate from which NVLink errors are reported.
+const NVLINK_ERRORS_PER_S: u64 = 20;
+/// A poll that takes this long is slow; most take a few milliseconds.
+const SLOW_POLL_US: u64 = 1_000_000;
 
-/// What is known of a node's GPUs from earlier readings.
+/// Monitors the GPUs of one node.
 #[derive(Clone, Debug, Default)]
-pub struct Watch {
-    gpus: BTreeMap<u16, Seen>,
-    trends: Trends,
+pub struct HealthMonitor {
+    gpus: BTreeMap<u16, SignHistory>,
+    trends: GpuTrends,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Seen {
-    lasting: BTreeMap<Sign, u32>,
-    told: BTreeMap<Sign, u64>,
-    /// It was occupied and nobody has been there since then, by the node's clock.
+struct SignHistory {
+    streaks: BTreeMap<HealthSymptom, u32>,
+    reported_ms: BTreeMap<HealthSymptom, u64>,
+    /// The time since which an occupied GPU has been seen free, by the node's clock.
     free_since_ms: Option<u64>,
-    /// Most PCIe lanes that it has used. Many healthy slots have fewer than the card.
-    most_lanes: u64,
+    /// The widest PCIe link seen so far. Many healthy slots have fewer lanes than the card.
+    max_lanes: u64,
 }
 
-impl Watch {
+impl HealthMonitor {
     /// Newest readings, by GPU.
     pub fn newest(&self) -> impl Iterator<Item = &GpuDigest> {
         self.trends.newest()
     }
 
-    /// Forgets GPUs beyond so many: the node no longer offers them.
-    pub fn trim(&mut self, offered: usize) {
-        self.gpus.retain(|gpu, _| usize::from(*gpu) < offered);
-        self.trends.trim(offered);
+    /// Forgets the GPUs from index `gpu_count` on, which the node no longer has.
+    pub fn trim(&mut self, gpu_count: usize) {
+        self.gpus.retain(|gpu, _| usize::from(*gpu) < gpu_count);
+        self.trends.trim(gpu_count);
     }
 
-    /// Takes readings of a node's GPUs.
-    pub fn take(&mut self, digests: &[GpuDigest], around: &Surroundings<'_>) -> Vec<Finding> {
+    /// Adds readings of the node's GPUs, and returns new findings.
+    pub fn observe(
+        &mut self,
+        digests: &[GpuDigest],
+        context: &GpuContext<'_>,
+    ) -> Vec<HealthFinding> {
         let mut findings = Vec::new();
         for digest in digests {
-            let seen = self.gpus.entry(digest.gpu).or_default();
-            let out = outage(digest);
-            let known = around.outage(digest.gpu);
-            match (out, &digest.occupied) {
-                (Some(Outage::Unresponsive), Some(why)) if known != out => {
-                    let text = why.clone();
-                    findings.push(finding(digest.gpu, Evidence::DriverError { text }));
+            let history = self.gpus.entry(digest.gpu).or_default();
+            let observed = outage(digest);
+            let recorded = context.outage(digest.gpu);
+            match (observed, &digest.occupied) {
+                (Some(GpuOutage::Unresponsive), Some(reason)) if recorded != observed => {
+                    let text = reason.clone();
+                    findings.push(finding(digest.gpu, HealthEvidence::DriverError { text }));
                 }
-                (Some(outage), _) if known != Some(outage) => {
-                    findings.push(finding(digest.gpu, Evidence::Out(outage)));
+                (Some(outage), _) if recorded != Some(outage) => {
+                    findings.push(finding(digest.gpu, HealthEvidence::Out(outage)));
                 }
                 (Some(_), _) => {}
-                (None, Some(why)) if around.is_usable(digest.gpu) => {
-                    let text = why.clone();
-                    findings.push(finding(digest.gpu, Evidence::Occupied { text }));
+                (None, Some(reason)) if context.is_usable(digest.gpu) => {
+                    let text = reason.clone();
+                    findings.push(finding(digest.gpu, HealthEvidence::Occupied { text }));
                 }
-                (None, Some(_)) if known == Some(Outage::Occupied) => seen.free_since_ms = None,
-                // An agent that has just started, or that looks anew, does not know yet who is there.
+                (None, Some(_)) if recorded == Some(GpuOutage::Occupied) => {
+                    history.free_since_ms = None
+                }
+                // An agent that has just started, or that probes anew, has not detected foreign processes yet.
                 (None, None)
-                    if known == Some(Outage::Occupied) && !seen.is_free_for_long(digest) => {}
-                (None, _) if known.is_some() && digest.condition == GpuCondition::Answering => {
-                    findings.push(finding(digest.gpu, Evidence::Back));
+                    if recorded == Some(GpuOutage::Occupied)
+                        && !history.has_stayed_free(digest) => {}
+                (None, _) if recorded.is_some() && digest.condition == GpuCondition::Answering => {
+                    findings.push(finding(digest.gpu, HealthEvidence::Back));
                 }
                 (None, _) => {}
             }
-            if out.is_none() {
-                let last = self.trends.last(digest.gpu).cloned().unwrap_or_default();
-                let signs = seen.signs(&last, digest);
+            if observed.is_none() {
+                let last = self
+                    .trends
+                    .last_reading(digest.gpu)
+                    .cloned()
+                    .unwrap_or_default();
+                let signs = history.signs(&last, digest);
                 findings.extend(signs.into_iter().map(|e| finding(digest.gpu, e)));
             }
         }
-        self.trends.take(digests, around);
-        findings.extend(self.trends.findings(digests, around));
+        self.trends.observe(digests, context);
+        findings.extend(self.trends.findings(digests, context));
         findings
     }
 }
 
-fn advice(digest: &GpuDigest) -> GpuAdvice {
-    GpuAdvice::of(digest.recovery_action.unwrap_or(0))
+fn advice(digest: &GpuDigest) -> GpuRecoveryAction {
+    GpuRecoveryAction::from_nvml(digest.recovery_action.unwrap_or(0))
 }
 
-fn outage(digest: &GpuDigest) -> Option<Outage> {
+fn outage(digest: &GpuDigest) -> Option<GpuOutage> {
     match digest.condition {
-        GpuCondition::ResetRequired if advice(digest) == GpuAdvice::RestartMachine => {
-            Some(Outage::RestartRequired)
+        GpuCondition::ResetRequired if advice(digest) == GpuRecoveryAction::RestartMachine => {
+            Some(GpuOutage::RestartRequired)
         }
         GpuCondition::Unknown | GpuCondition::Answering => None,
-        GpuCondition::Unresponsive => Some(Outage::Unresponsive),
-        GpuCondition::Lost => Some(Outage::Lost),
-        GpuCondition::ResetRequired => Some(Outage::ResetRequired),
+        GpuCondition::Unresponsive => Some(GpuOutage::Unresponsive),
+        GpuCondition::Lost => Some(GpuOutage::Lost),
+        GpuCondition::ResetRequired => Some(GpuOutage::ResetRequired),
     }
 }
 
-fn finding(gpu: u16, evidence: Evidence) -> Finding {
-    Finding {
+fn finding(gpu: u16, evidence: HealthEvidence) -> HealthFinding {
+    HealthFinding {
         gpu: Some(gpu),
         evidence,
     }
 }
 
-impl Seen {
-    fn is_free_for_long(&mut self, now: &GpuDigest) -> bool {
-        let since_ms = *self.free_since_ms.get_or_insert(now.at_ms);
-        let is_long = now.at_ms.saturating_sub(since_ms) >= FREE_FOR_MS;
+impl SignHistory {
+    fn has_stayed_free(&mut self, reading: &GpuDigest) -> bool {
+        let since_ms = *self.free_since_ms.get_or_insert(reading.at_ms);
+        let is_long = reading.at_ms.saturating_sub(since_ms) >= FREE_FOR_MS;
         self.free_since_ms.take_if(|_| is_long);
         is_long
     }
 
-    fn signs(&mut self, last: &GpuDigest, now: &GpuDigest) -> Vec<Evidence> {
-        let mut found: Vec<(Sign, u32, String)> = Vec::new();
+    fn signs(&mut self, last: &GpuDigest, reading: &GpuDigest) -> Vec<HealthEvidence> {
+        let mut signs: Vec<(HealthSymptom, u32, String)> = Vec::new();
         // Without an earlier reading nothing has grown.
-        let grown = |now: Option<u64>, before: Option<u64>| match (now, before) {
-            (Some(now), Some(before)) => now.saturating_sub(before),
+        let increase = |value: Option<u64>, before: Option<u64>| match (value, before) {
+            (Some(value), Some(before)) => value.saturating_sub(before),
             _ => 0,
         };
-        let passed_s = now.at_ms.saturating_sub(last.at_ms).max(1_000) / 1_000;
-        let a_second = |now, before| grown(now, before) / passed_s;
-        let errors = grown(now.ecc_uncorrected, last.ecc_uncorrected);
+        let elapsed_s = reading.at_ms.saturating_sub(last.at_ms).max(1_000) / 1_000;
+        let per_second = |value, before| increase(value, before) / elapsed_s;
+        let errors = increase(reading.ecc_uncorrected, last.ecc_uncorrected);
         if errors > 0 {
             let text = format!("{errors} more memory errors that were not corrected");
-            found.push((Sign::UncorrectedErrors, 500, text));
+            signs.push((HealthSymptom::UncorrectedErrors, 500, text));
         }
-        let errors = a_second(now.ecc_corrected, last.ecc_corrected);
-        if errors >= STORM {
+        let errors = per_second(reading.ecc_corrected, last.ecc_corrected);
+        if errors >= CORRECTED_ERRORS_PER_S {
             let text = format!("{errors} memory errors corrected a second");
-            found.push((Sign::CorrectedErrors, 200, text));
+            signs.push((HealthSymptom::CorrectedErrors, 200, text));
         }
-        let errors = a_second(now.pcie_replays, last.pcie_replays);
-        if errors >= REPLAYS {
+        let errors = per_second(reading.pcie_replays, last.pcie_replays);
+        if errors >= PCIE_REPLAYS_PER_S {
             let text = format!("{errors} PCIe packets sent again a second");
-            found.push((Sign::PcieReplays, 200, text));
+            signs.push((HealthSymptom::PcieReplays, 200, text));
         }
-        let errors = a_second(now.nvlink_errors, last.nvlink_errors);
-        if errors >= LINK_ERRORS {
+        let errors = per_second(reading.nvlink_errors, last.nvlink_errors);
+        if errors >= NVLINK_ERRORS_PER_S {
             let text = format!("{errors} NVLink errors a second");
-            found.push((Sign::NvlinkErrors, 200, text));
+            signs.push((HealthSymptom::NvlinkErrors, 200, text));
         }
-        found.extend(self.lasting(now));
-        let mut told = |sign: Sign| {
-            let before = self.told.get(&sign).copied();
-            let is_due = before.is_none_or(|at| now.at_ms >= at.saturating_add(TELL_AGAIN_MS));
+        signs.extend(self.persistent_signs(reading));
+        let mut should_report = |sign: HealthSymptom| {
+            let before = self.reported_ms.get(&sign).copied();
+            let is_due = before
+                .is_none_or(|at_ms| reading.at_ms >= at_ms.saturating_add(REPORT_INTERVAL_MS));
             if is_due {
-                self.told.insert(sign, now.at_ms);
+                self.reported_ms.insert(sign, reading.at_ms);
             }
             is_due
         };
-        found.retain(|(sign, _, _)| told(*sign));
-        let evidence = found.into_iter();
+        signs.retain(|(sign, _, _)| should_report(*sign));
+        let evidence = signs.into_iter();
         evidence
-            .map(|(sign, points, text)| Evidence::Sign { sign, points, text })
+            .map(|(sign, points, text)| HealthEvidence::Sign { sign, points, text })
             .collect()
     }
 
-    /// Signs that hold on.
-    fn lasting(&mut self, now: &GpuDigest) -> Vec<(Sign, u32, String)> {
-        let mut found = Vec::new();
-        if now.rows_failed == Some(1) {
+    /// Returns the conditions that have held for `MIN_STREAK` readings.
+    fn persistent_signs(&mut self, reading: &GpuDigest) -> Vec<(HealthSymptom, u32, String)> {
+        let mut signs = Vec::new();
+        if reading.rows_failed == Some(1) {
             let text = "no rows of memory are left to replace a bad one";
-            found.push((Sign::RowsFailed, 1_000, text.to_owned()));
+            signs.push((HealthSymptom::RowsFailed, 1_000, text.to_owned()));
         }
-        if now.rows_pending == Some(1) {
+        if reading.rows_pending == Some(1) {
             let text = "a row of memory is replaced at the next reset";
-            found.push((Sign::RowsPending, 300, text.to_owned()));
+            signs.push((HealthSymptom::RowsPending, 300, text.to_owned()));
         }
-        if advice(now) == GpuAdvice::Drain {
+        if advice(reading) == GpuRecoveryAction::Drain {
             let text = "its driver advises to give it nothing new, and then to reset it";
-            found.push((Sign::DrainAdvised, TOO_MUCH_POINTS, text.to_owned()));
+            signs.push((
+                HealthSymptom::DrainAdvised,
+                OUT_OF_SERVICE_POINTS,
+                text.to_owned(),
+            ));
         }
-        self.most_lanes = self.most_lanes.max(now.pcie_width.unwrap_or(0));
+        self.max_lanes = self.max_lanes.max(reading.pcie_width.unwrap_or(0));
         // An idle card may give up lanes to save power.
-        if let Some(width) = now.pcie_width.filter(|_| now.util_pct != Some(0))
-            && width < self.most_lanes
+        if let Some(width) = reading.pcie_width.filter(|_| reading.util_pct != Some(0))
+            && width < self.max_lanes
         {
-            let text = format!("{width} of {} PCIe lanes in use", self.most_lanes);
-            found.push((Sign::PcieWidth, 300, text));
+            let text = format!("{width} of {} PCIe lanes in use", self.max_lanes);
+            signs.push((HealthSymptom::PcieWidth, 300, text));
         }
-        if let (Some(up), Some(links)) = (now.nvlinks_up, now.nvlinks)
+        if let (Some(up), Some(links)) = (reading.nvlinks_up, reading.nvlinks)
             && up < links
         {
             let text = format!("{} of {links} NVLinks are down", links - up);
-            found.push((Sign::NvlinkDown, 500, text));
+            signs.push((HealthSymptom::NvlinkDown, 500, text));
         }
-        if let (Some(temp), Some(limit)) = (now.temp_c, now.slowdown_temp_c)
+        if let (Some(temp), Some(limit)) = (reading.temp_c, reading.slowdown_temp_c)
             && temp >= limit
         {
             let text = format!("{temp} °C; it slows down from {limit} °C on");
-            found.push((Sign::Hot, 100, text));
+            signs.push((HealthSymptom::Hot, 100, text));
         }
-        if now
+        if reading
             .throttle
             .is_some_and(|bits| bits & HARDWARE_SLOWDOWN != 0)
         {
             let text = "hardware holds its clocks down".to_owned();
-            found.push((Sign::Slowed, 200, text));
+            signs.push((HealthSymptom::Slowed, 200, text));
         }
-        if now.took_us.is_some_and(|us| us >= SLOW_LOOK_US) {
+        if reading.took_us.is_some_and(|us| us >= SLOW_POLL_US) {
             let text = "looking at it takes more than a second".to_owned();
-            found.push((Sign::SlowToAnswer, 100, text));
+            signs.push((HealthSymptom::SlowToAnswer, 100, text));
         }
-        let present: Vec<Sign> = found.iter().map(|(sign, _, _)| *sign).collect();
-        self.lasting.retain(|sign, _| present.contains(sign));
-        found.retain(|(sign, _, _)| {
-            let times = self.lasting.entry(*sign).or_insert(0);
-            *times = times.saturating_add(1);
-            *times >= LASTING
+        let present: Vec<HealthSymptom> = signs.iter().map(|(sign, _, _)| *sign).collect();
+        self.streaks.retain(|sign, _| present.contains(sign));
+        signs.retain(|(sign, _, _)| {
+            let streak = self.streaks.entry(*sign).or_insert(0);
+            *streak = streak.saturating_add(1);
+            *streak >= MIN_STREAK
         });
-        found
+        signs
     }
 }

@@ -1,11 +1,11 @@
-//! Which evidence may take hardware out of service.
+//! Decides which evidence may take hardware out of service.
 //!
 //! Hard evidence always does: a fatal Xid, a lost GPU, uncorrected memory errors, a failed row remapping, the driver's advice to drain.
 //! Healthy machines show the other signs too, so those only warn, unless the operator says otherwise.
 
 use std::collections::BTreeSet;
 
-use berth_types::{Evidence, Sign};
+use berth_types::{HealthEvidence, HealthSymptom};
 
 use super::record::forecast_text;
 
@@ -13,36 +13,36 @@ use super::record::forecast_text;
 pub const INFINIBAND: &str = "infiniband";
 const FORECAST: &str = "forecast";
 
-const SOFT: [(Sign, &str); 11] = [
-    (Sign::CorrectedErrors, "corrected_errors"),
-    (Sign::RowsPending, "rows_pending"),
-    (Sign::PcieWidth, "pcie_width"),
-    (Sign::PcieReplays, "pcie_replays"),
-    (Sign::NvlinkDown, "nvlink_down"),
-    (Sign::NvlinkErrors, "nvlink_errors"),
-    (Sign::Hot, "temperature"),
-    (Sign::Slowed, "hardware_slowdown"),
-    (Sign::SlowToAnswer, "slow_driver"),
-    (Sign::SlowerThanPeers, "slower_than_peers"),
-    (Sign::SlowsJobs, "stragglers"),
+const SOFT_SIGNS: [(HealthSymptom, &str); 11] = [
+    (HealthSymptom::CorrectedErrors, "corrected_errors"),
+    (HealthSymptom::RowsPending, "rows_pending"),
+    (HealthSymptom::PcieWidth, "pcie_width"),
+    (HealthSymptom::PcieReplays, "pcie_replays"),
+    (HealthSymptom::NvlinkDown, "nvlink_down"),
+    (HealthSymptom::NvlinkErrors, "nvlink_errors"),
+    (HealthSymptom::Hot, "temperature"),
+    (HealthSymptom::Slowed, "hardware_slowdown"),
+    (HealthSymptom::SlowToAnswer, "slow_driver"),
+    (HealthSymptom::SlowerThanPeers, "slower_than_peers"),
+    (HealthSymptom::SlowsJobs, "stragglers"),
 ];
 
-/// What the operator has said about soft signs, by [name](Rules::names).
+/// The operator's settings for soft signs, by [name](HealthRules::names).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
-    /// These count like hard evidence.
+pub struct HealthRules {
+    /// Signs that count as hard evidence.
     pub quarantine_on: BTreeSet<&'static str>,
-    /// These do not even warn.
+    /// Signs that do not even warn.
     pub ignore: BTreeSet<&'static str>,
 }
 
-impl Rules {
+impl HealthRules {
     /// The names of all soft signs.
     pub fn names() -> impl Iterator<Item = &'static str> {
-        (SOFT.iter().map(|(_, name)| *name)).chain([FORECAST, INFINIBAND])
+        (SOFT_SIGNS.iter().map(|(_, name)| *name)).chain([FORECAST, INFINIBAND])
     }
 
-    /// Every sign counts like hard evidence.
+    /// Returns rules under which every sign counts as hard evidence.
     pub fn strict() -> Self {
         Self {
             quarantine_on: Self::names().collect(),
@@ -50,12 +50,14 @@ impl Rules {
         }
     }
 
-    /// What goes into the log for a piece of evidence, if anything.
-    pub fn weigh(&self, evidence: Evidence) -> Option<Evidence> {
+    /// Returns the evidence to log: unchanged, downgraded to a warning, or `None` if it is ignored.
+    pub fn classify(&self, evidence: HealthEvidence) -> Option<HealthEvidence> {
         let (name, text) = match &evidence {
-            Evidence::Forecast { per_mille, text } => (FORECAST, forecast_text(*per_mille, text)),
-            Evidence::Sign { sign, text, .. }
-                if let Some((_, name)) = SOFT.iter().find(|(soft, _)| soft == sign) =>
+            HealthEvidence::Forecast { per_mille, text } => {
+                (FORECAST, forecast_text(*per_mille, text))
+            }
+            HealthEvidence::Sign { sign, text, .. }
+                if let Some((_, name)) = SOFT_SIGNS.iter().find(|(soft, _)| soft == sign) =>
             {
                 (*name, text.clone())
             }
@@ -63,7 +65,7 @@ impl Rules {
         };
         match self.quarantine_on.contains(name) {
             true => Some(evidence),
-            false => (!self.ignore.contains(name)).then_some(Evidence::Warning { text }),
+            false => (!self.ignore.contains(name)).then_some(HealthEvidence::Warning { text }),
         }
     }
 }
@@ -72,8 +74,8 @@ impl Rules {
 mod tests {
     use super::*;
 
-    fn sign(sign: Sign) -> Evidence {
-        Evidence::Sign {
+    fn sign(sign: HealthSymptom) -> HealthEvidence {
+        HealthEvidence::Sign {
             sign,
             points: 1_000,
             text: "seen".into(),
@@ -81,29 +83,32 @@ mod tests {
     }
 
     #[test]
-    fn soft_signs_warn_unless_the_operator_says_otherwise() {
-        let rules = Rules {
+    fn soft_signs_only_warn_by_default() {
+        let rules = HealthRules {
             quarantine_on: ["temperature"].into(),
             ignore: ["pcie_replays"].into(),
         };
         let text = "seen".into();
         assert_eq!(
-            rules.weigh(sign(Sign::PcieWidth)),
-            Some(Evidence::Warning { text })
+            rules.classify(sign(HealthSymptom::PcieWidth)),
+            Some(HealthEvidence::Warning { text })
         );
-        assert_eq!(rules.weigh(sign(Sign::PcieReplays)), None);
-        assert_eq!(rules.weigh(sign(Sign::Hot)), Some(sign(Sign::Hot)));
+        assert_eq!(rules.classify(sign(HealthSymptom::PcieReplays)), None);
+        assert_eq!(
+            rules.classify(sign(HealthSymptom::Hot)),
+            Some(sign(HealthSymptom::Hot))
+        );
     }
 
     #[test]
     fn hard_evidence_cannot_be_ignored() {
-        let deaf = Rules {
-            ignore: Rules::names().collect(),
-            ..Rules::default()
+        let ignore_all = HealthRules {
+            ignore: HealthRules::names().collect(),
+            ..HealthRules::default()
         };
-        let xid = Evidence::Xid { xid: 79, at_ms: 1 };
-        for evidence in [xid, sign(Sign::DrainAdvised)] {
-            assert_eq!(deaf.weigh(evidence.clone()), Some(evidence));
+        let xid = HealthEvidence::Xid { xid: 79, at_ms: 1 };
+        for evidence in [xid, sign(HealthSymptom::DrainAdvised)] {
+            assert_eq!(ignore_all.classify(evidence.clone()), Some(evidence));
         }
     }
 }

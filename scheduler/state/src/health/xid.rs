@@ -1,22 +1,22 @@
-//! What NVIDIA's error numbers mean here.
+//! Classifies NVIDIA's XID error numbers.
 //!
 //! Numbers, meanings and remedies are those of NVIDIA's catalogue ("Xid Errors", docs.nvidia.com/deploy/xid-errors, the
 //! catalogue for Ampere and newer, column "immediate action"). A remedy becomes a class like this:
 //!
 //! | immediate action | class |
 //! | --- | --- |
-//! | `RESTART_APP`, then check the program | [`Application`] |
+//! | `RESTART_APP`, then check the program | [`TrainingApplication`] |
 //! | `RESTART_APP`, then contact support, or a contained memory error | [`Contained`] |
-//! | a workflow for NVLink | [`Link`] |
+//! | a workflow for NVLink | [`PeerLink`] |
 //! | `RESET_GPU` and the workflow of 48 | [`ResetGpu`] |
 //! | `RESTART_BM` | [`RestartMachine`] |
 //! | `RESTART_VM`, `UPDATE_SWFW`, `CHECK_MECHANICALS` | [`DrainMachine`] |
 //! | `IGNORE`, or informational | [`Harmless`] |
 
-/// What an XID asks for.
+/// The response that an XID requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum XidClass {
-    /// Nothing: it informs, or follows from another one.
+    /// The XID is informational, or follows from another one.
     Harmless,
     /// The program is to blame: its failure is charged to the job.
     Application,
@@ -29,7 +29,7 @@ pub enum XidClass {
     /// The GPU comes back with a restart of the machine only: it is quarantined like one that has to be reset, and the rest
     /// of the machine goes on.
     RestartMachine,
-    /// The machine as a whole needs somebody's hand: it takes no new work.
+    /// The machine needs an operator's attention, and takes no new work.
     DrainMachine,
     /// Not in the catalogue.
     Unlisted,
@@ -39,7 +39,7 @@ use XidClass::{
     Application, Contained, DrainMachine, Harmless, Link, ResetGpu, RestartMachine, Unlisted,
 };
 
-/// First and last number, class, and what it says; in order of numbers.
+/// The first and last number, class and description of each range of XIDs, in ascending order.
 pub const CATALOGUE: &[(u32, u32, XidClass, &str)] = &[
     (8, 8, Contained, "GPU stopped processing"),
     (11, 11, Application, "invalid or missing engine"),
@@ -105,20 +105,19 @@ pub const CATALOGUE: &[(u32, u32, XidClass, &str)] = &[
     (160, 161, Harmless, "channel retirement"),
 ];
 
-/// The class of an XID.
 pub fn class(xid: u32) -> XidClass {
-    row(xid).map_or(Unlisted, |(_, _, class, _)| *class)
+    catalogue_row(xid).map_or(Unlisted, |(_, _, class, _)| *class)
 }
 
-/// Such as `XID 79 (fell off the bus)`.
+/// Returns a label such as `XID 79 (fell off the bus)`.
 pub fn name(xid: u32) -> String {
-    match row(xid) {
-        Some((_, _, _, what)) => format!("XID {xid} ({what})"),
+    match catalogue_row(xid) {
+        Some((_, _, _, description)) => format!("XID {xid} ({description})"),
         None => format!("XID {xid}"),
     }
 }
 
-fn row(xid: u32) -> Option<&'static (u32, u32, XidClass, &'static str)> {
+fn catalogue_row(xid: u32) -> Option<&'static (u32, u32, XidClass, &'static str)> {
     let mut rows = CATALOGUE.iter();
     rows.find(|(first, last, _, _)| (*first..=*last).contains(&xid))
 }
@@ -128,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_catalogue_is_in_order_and_unambiguous() {
+    fn catalogue_is_sorted_without_overlaps() {
         for pair in CATALOGUE.windows(2) {
             assert!(pair[0].1 < pair[1].0, "{pair:?}");
         }
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn remedies_of_the_catalogue() {
+    fn classes_match_nvidia_remedies() {
         for (xid, expected) in [
             (13, Application),
             (31, Application),

@@ -1,78 +1,76 @@
-//! The GPU time of the whole cluster, by hour, queue and user: what a report reads.
+//! The cluster's GPU time by hour, queue and user, for reports.
 //!
-//! Time stands in the hour in which it was held, however much later its class was settled.
+//! Time belongs to the hour in which it was allocated, however much later its class is settled.
 
 use std::sync::Arc;
 
 use berth_types::gateway::{KeyUsage, TokenCounts};
-use berth_types::{Ledger, ServiceName, Usage};
+use berth_types::{GoodputLedger, MeasuredUsage, ServiceName};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::account::Settled;
+use super::account::SettledTime;
 use crate::records::persistent;
 
-/// One hour.
 pub const HOUR_MS: u64 = 3_600_000;
 /// Hours kept: 31 days.
 pub const MAX_HOURS: u64 = 31 * 24;
-/// Most rows kept; beyond it the oldest go first. Enough for 134 pairs of queue and user at work in every hour.
+/// The row limit, beyond which the oldest rows go. It suffices for 134 active pairs of queue and user in every hour.
 pub const MAX_ROWS: usize = 100_000;
 
-/// Whose time, and when.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Row {
+#[serde(rename = "Row")]
+pub struct HourKey {
     /// Hours since 1970.
     pub hour: u64,
-    /// The queue.
     pub queue: String,
-    /// The user.
     pub user: String,
 }
 
 /// Settled GPU time of all jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Hours {
+#[serde(rename = "Hours")]
+pub struct HourlyLedger {
     /// The hours that are kept.
     #[serde(with = "persistent::map")]
-    pub rows: OrdMap<Row, Ledger>,
-    /// Everything older.
-    pub before: Ledger,
-    /// Of the same time, what jobs that are over held: with the accounts of the others it makes up the rows.
-    pub finished: Ledger,
-    /// What was measured, by the hour in which it was recorded.
+    pub rows: OrdMap<HourKey, GoodputLedger>,
+    /// The sum of all dropped rows.
+    pub before: GoodputLedger,
+    /// The total of finished jobs. With the accounts of unfinished jobs, it equals `rows` plus `before`.
+    pub finished: GoodputLedger,
+    /// Measured usage, by the hour in which it was recorded.
     #[serde(default, with = "persistent::map")]
-    pub usage: OrdMap<Row, Arc<Usage>>,
+    pub usage: OrdMap<HourKey, Arc<MeasuredUsage>>,
     /// Requests to services, by the hour in which they were recorded, service and API key.
     #[serde(default, with = "persistent::map")]
     pub keys: OrdMap<(u64, ServiceName, String), TokenCounts>,
 }
 
-impl Hours {
-    /// Books settled time. `now_ms` tells which hours are kept.
-    pub fn book(&mut self, now_ms: u64, queue: &str, user: &str, settled: &[Settled]) {
+impl HourlyLedger {
+    /// Adds settled time, and drops the rows that have expired at `now_ms`.
+    pub fn record(&mut self, now_ms: u64, queue: &str, user: &str, settled: &[SettledTime]) {
         let first = first_hour(now_ms);
         for &(class, work) in settled {
             let (old, mut rest) = work.split(first * HOUR_MS);
             if let Some(old) = old {
-                self.before.add(&Ledger::from([(class, old.amount)]));
+                self.before.add(&GoodputLedger::from([(class, old.amount)]));
             }
             while let Some(work) = rest {
                 let hour = work.from_ms / HOUR_MS;
                 let (part, next) = work.split((hour + 1).saturating_mul(HOUR_MS));
                 rest = next;
                 if let Some(part) = part {
-                    let row = Row {
+                    let row = HourKey {
                         hour,
                         queue: queue.to_owned(),
                         user: user.to_owned(),
                     };
-                    let time = Ledger::from([(class, part.amount)]);
+                    let time = GoodputLedger::from([(class, part.amount)]);
                     self.rows.entry(row).or_default().add(&time);
                 }
             }
         }
-        while self.rows.len() > MAX_ROWS || self.oldest().is_some_and(|hour| hour < first) {
+        while self.rows.len() > MAX_ROWS || self.oldest_hour().is_some_and(|hour| hour < first) {
             let Some((row, ledger)) = self.rows.get_min().cloned() else {
                 break;
             };
@@ -81,9 +79,9 @@ impl Hours {
         }
     }
 
-    /// Books what was measured up to now.
-    pub fn book_usage(&mut self, now_ms: u64, queue: &str, user: &str, usage: &Usage) {
-        let row = Row {
+    /// Adds measured usage to the current hour.
+    pub fn record_usage(&mut self, now_ms: u64, queue: &str, user: &str, usage: &MeasuredUsage) {
+        let row = HourKey {
             hour: now_ms / HOUR_MS,
             queue: queue.to_owned(),
             user: user.to_owned(),
@@ -96,8 +94,8 @@ impl Hours {
         }
     }
 
-    /// Books requests that were counted up to now.
-    pub fn book_requests(&mut self, now_ms: u64, usage: &KeyUsage) {
+    /// Adds request counts to the current hour.
+    pub fn record_requests(&mut self, now_ms: u64, usage: &KeyUsage) {
         let row = (now_ms / HOUR_MS, usage.service.clone(), usage.key.clone());
         self.keys.entry(row).or_default().add(&usage.tokens);
         while let Some((row, _)) = self.keys.get_min()
@@ -107,7 +105,7 @@ impl Hours {
         }
     }
 
-    fn oldest(&self) -> Option<u64> {
+    fn oldest_hour(&self) -> Option<u64> {
         self.rows.get_min().map(|(row, _)| row.hour)
     }
 }

@@ -1,14 +1,14 @@
-//! The goodput ledger: what every GPU-millisecond that was allocated went into.
+//! The goodput ledger, which classifies every allocated GPU-millisecond.
 //!
-//! Start reading at `account` (one job), then `hours` (the cluster, for reports). [`apply`](mod@crate::apply) keeps both;
-//! [`check`](crate::check) holds their sums.
+//! Start reading at `account` (one job), then `hours` (the cluster, for reports). [`apply`](mod@crate::apply) maintains
+//! both, and [`check`](crate::check) verifies their sums.
 
 mod account;
 mod hours;
 mod periods;
 mod span;
 
-pub use account::{Account, Held, Settled};
-pub use hours::{HOUR_MS, Hours, MAX_HOURS, MAX_ROWS, Row};
-pub use periods::Periods;
-pub use span::Work;
+pub use account::{CurrentAllocation, JobAccount, SettledTime};
+pub use hours::{HOUR_MS, HourKey, HourlyLedger, MAX_HOURS, MAX_ROWS};
+pub use periods::UsageHistory;
+pub use span::GpuTimeSpan;

@@ -1,9 +1,9 @@
-//! Allocated time by team and user, for years: by hour while there is room, then by day, then by month.
+//! Keeps years of allocated time by team and user. Old hourly rows are merged into days, and those into months.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use berth_types::Period;
+use berth_types::CalendarPeriod;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -11,23 +11,23 @@ use super::{HOUR_MS, MAX_ROWS};
 use crate::records::persistent;
 
 /// Thousandths of GPUs and of CPUs, or those times milliseconds.
-type Pair = [u64; 2];
-/// The GPUs of a [`Pair`], by model.
-type ByModel = BTreeMap<String, u64>;
+type GpuCpuPair = [u64; 2];
+/// The GPUs of a [`GpuCpuPair`], by model.
+type GpusByModel = BTreeMap<String, u64>;
 
-/// By the start of an hour, a day or a month, then team and user.
+/// Rows keyed by the start of an hour, a day or a month, then by team and user.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct PeriodRows {
     #[serde(with = "persistent::map")]
-    rows: OrdMap<(u64, String, String), Pair>,
+    rows: OrdMap<(u64, String, String), GpuCpuPair>,
     /// The GPU time of the same rows by model. A list takes less memory than a map.
     #[serde(default, with = "persistent::map")]
     models: OrdMap<(u64, String, String), Vec<(String, u64)>>,
 }
 
-/// Hours, days and months. No time is in two of them.
+/// Allocated time at three resolutions: hours, days and months. No time is counted at two of them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Periods {
+pub struct UsageHistory {
     levels: [PeriodRows; 3],
     /// Months before this time have been dropped.
     kept_from_ms: u64,
@@ -36,13 +36,16 @@ pub struct Periods {
 fn bucket(level: usize, at_ms: u64) -> Range<u64> {
     match level {
         0 => at_ms - at_ms % HOUR_MS..(at_ms - at_ms % HOUR_MS).saturating_add(HOUR_MS),
-        1 => Period::Day.around(at_ms),
-        _ => Period::Month.around(at_ms),
+        1 => CalendarPeriod::Day.containing(at_ms),
+        _ => CalendarPeriod::Month.containing(at_ms),
     }
 }
 
 impl PeriodRows {
-    fn within(&self, span: Range<u64>) -> impl Iterator<Item = (&(u64, String, String), &Pair)> {
+    fn within(
+        &self,
+        span: Range<u64>,
+    ) -> impl Iterator<Item = (&(u64, String, String), &GpuCpuPair)> {
         let rows = self
             .rows
             .range((span.start, String::new(), String::new())..);
@@ -50,13 +53,13 @@ impl PeriodRows {
     }
 }
 
-impl Periods {
-    /// A user of a team has held so much during a span.
-    pub(crate) fn book(
+impl UsageHistory {
+    /// Records that a user of a team had the allocation `rates` during `span`.
+    pub(crate) fn record(
         &mut self,
         (team, user): (&str, &str),
-        rates: Pair,
-        models: &ByModel,
+        rates: GpuCpuPair,
+        models: &GpusByModel,
         mut span: Range<u64>,
     ) {
         // A span longer than all kept hours comes from a wrong clock.
@@ -84,9 +87,9 @@ impl Periods {
         &mut self,
         level: usize,
         (at_ms, team, user): (u64, String, String),
-        time: Pair,
-        mut by_model: ByModel,
-        most: usize,
+        time: GpuCpuPair,
+        mut by_model: GpusByModel,
+        max_rows: usize,
     ) {
         let span = bucket(level, at_ms);
         let Some(PeriodRows { rows, models }) = self.levels.get_mut(level) else {
@@ -102,19 +105,19 @@ impl Periods {
             models.insert(key.clone(), by_model.into_iter().collect());
         }
         let sum = rows.entry(key).or_default();
-        *sum = [0, 1].map(|at| sum[at].saturating_add(time[at]));
-        if rows.len() > most
+        *sum = [0, 1].map(|index| sum[index].saturating_add(time[index]));
+        if rows.len() > max_rows
             && let Some((oldest, time)) = rows.get_min().cloned()
         {
             rows.remove(&oldest);
             let by_model = models.remove(&oldest).into_iter().flatten().collect();
-            self.add(level + 1, oldest, time, by_model, most);
+            self.add(level + 1, oldest, time, by_model, max_rows);
         }
     }
 
-    /// The least span around this one that splits no row.
-    pub fn widened(&self, span: Range<u64>) -> Range<u64> {
-        let around = |at_ms: u64| {
+    /// Returns the smallest span around `span` that splits no row.
+    pub fn align_to_rows(&self, span: Range<u64>) -> Range<u64> {
+        let bucket_at = |at_ms: u64| {
             let is_kept = |level: &usize| {
                 self.levels[*level]
                     .within(bucket(*level, at_ms))
@@ -123,7 +126,8 @@ impl Periods {
             };
             bucket((1..self.levels.len()).rfind(is_kept).unwrap_or(0), at_ms)
         };
-        around(span.start.max(self.kept_from_ms)).start..around(span.end.saturating_sub(1)).end
+        bucket_at(span.start.max(self.kept_from_ms)).start
+            ..bucket_at(span.end.saturating_sub(1)).end
     }
 
     /// Team, user, GPU model and GPU time within the same rows as [`rows`](Self::rows).
@@ -142,7 +146,7 @@ impl Periods {
     }
 
     /// Team, user and time of each row that begins within a span.
-    pub fn rows(&self, span: Range<u64>) -> impl Iterator<Item = (&str, &str, Pair)> {
+    pub fn rows(&self, span: Range<u64>) -> impl Iterator<Item = (&str, &str, GpuCpuPair)> {
         let rows = self
             .levels
             .iter()
@@ -156,8 +160,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_widened_span_has_exactly_its_time() {
-        let (mut periods, hours) = (Periods::default(), 24 * 2_000);
+    fn aligned_spans_sum_to_their_exact_time() {
+        let (mut periods, hours) = (UsageHistory::default(), 24 * 2_000);
         for hour in 0..hours {
             periods.add(
                 0,
@@ -172,13 +176,13 @@ mod tests {
             .step_by(331)
             .zip([1, 30, 900].into_iter().cycle())
         {
-            let span = periods.widened(from * HOUR_MS..(from + length) * HOUR_MS);
+            let span = periods.align_to_rows(from * HOUR_MS..(from + length) * HOUR_MS);
             let sum: u64 = periods.rows(span.clone()).map(|(.., time)| time[0]).sum();
             let by_model = periods.model_rows(span.clone()).map(|(.., time)| time);
             assert_eq!(by_model.sum::<u64>(), sum);
             assert_eq!(sum, span.end.saturating_sub(span.start) / HOUR_MS, "{from}");
         }
         let last = (hours - 3) * HOUR_MS..hours * HOUR_MS;
-        assert_eq!(periods.widened(last.clone()), last);
+        assert_eq!(periods.align_to_rows(last.clone()), last);
     }
 }

@@ -1,22 +1,22 @@
-//! GPU time between two moments, which can be cut without losing any of it.
+//! Spans of GPU time that can be split without rounding losses.
 
 use serde::{Deserialize, Serialize};
 
-use crate::Shift;
+use crate::TimeShift;
 
-/// GPU time that was held between two moments, spread evenly over them.
+/// GPU time that is spread evenly over an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Work {
-    /// From.
+#[serde(rename = "Work")]
+pub struct GpuTimeSpan {
     pub from_ms: u64,
-    /// To; later than `from_ms`.
+    /// The end, which is later than `from_ms`.
     pub to_ms: u64,
-    /// In thousandths of GPUs times milliseconds; more than 0.
+    /// Thousandths of GPUs times milliseconds; never 0.
     pub amount: u64,
 }
 
-impl Work {
-    /// So many thousandths of GPUs over this time; `None` if that comes to nothing.
+impl GpuTimeSpan {
+    /// Returns `None` if the span would hold no GPU time.
     pub fn new(from_ms: u64, to_ms: u64, milligpu: u64) -> Option<Self> {
         let amount = to_ms.saturating_sub(from_ms).wrapping_mul(milligpu);
         (amount > 0).then_some(Self {
@@ -26,7 +26,7 @@ impl Work {
         })
     }
 
-    /// What lies before a moment and what lies behind it; together exactly what there was.
+    /// Splits the span at a time. The amounts of the two parts add up exactly.
     pub fn split(self, at_ms: u64) -> (Option<Self>, Option<Self>) {
         if at_ms <= self.from_ms {
             return (None, Some(self));
@@ -42,28 +42,28 @@ impl Work {
             amount: part,
             ..self
         };
-        let behind = Self {
+        let after = Self {
             from_ms: at_ms,
             amount: self.amount - part,
             ..self
         };
-        let some = |work: Self| (work.amount > 0).then_some(work);
-        (some(before), some(behind))
+        let non_empty = |span: Self| (span.amount > 0).then_some(span);
+        (non_empty(before), non_empty(after))
     }
 
     fn length_ms(&self) -> u64 {
         self.to_ms.saturating_sub(self.from_ms)
     }
 
-    /// At most so many thousandths of GPUs of it, and the rest.
-    fn divide(self, milligpu: u64) -> (Option<Self>, Option<Self>) {
-        let most = self.length_ms().saturating_mul(milligpu);
-        let part = self.amount.min(most);
-        let with = |amount| (amount > 0).then_some(Self { amount, ..self });
-        (with(part), with(self.amount - part))
+    /// Splits off at most `milligpu` over the whole interval, and returns that part and the rest.
+    fn split_by_gpus(self, milligpu: u64) -> (Option<Self>, Option<Self>) {
+        let max_amount = self.length_ms().saturating_mul(milligpu);
+        let part = self.amount.min(max_amount);
+        let with_amount = |amount| (amount > 0).then_some(Self { amount, ..self });
+        (with_amount(part), with_amount(self.amount - part))
     }
 
-    /// The same time as one piece with what follows it.
+    /// Merges the span with the one that follows it.
     fn join(self, next: Self) -> Self {
         Self {
             from_ms: self.from_ms,
@@ -72,75 +72,71 @@ impl Work {
         }
     }
 
-    /// True if `next` goes on at the same rate.
-    fn continues_in(&self, next: &Self) -> bool {
+    /// True if `next` follows directly at the same rate.
+    fn is_continued_by(&self, next: &Self) -> bool {
         let (length, next_length) = (self.length_ms(), next.length_ms());
         let rate = u128::from(self.amount) * u128::from(next_length);
         self.to_ms == next.from_ms && rate == u128::from(next.amount) * u128::from(length)
     }
 }
 
-/// Most pieces of work kept apart. Beyond it the oldest are taken as one: their sum stays exact, and only how it was
-/// spread over them is forgotten.
-const MAX_PIECES: usize = 64;
+/// Beyond this many spans the oldest are merged. Their sum stays exact, and only its distribution over time is lost.
+const MAX_SPANS: usize = 64;
 
-/// Work in the order of time.
+/// Spans in chronological order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Pieces(Vec<Work>);
+pub(super) struct SpanList(Vec<GpuTimeSpan>);
 
-impl Pieces {
-    /// Work that comes after all there is.
-    pub(super) fn push(&mut self, work: Work) {
+impl SpanList {
+    /// Appends a span, which must be later than all others.
+    pub(super) fn push(&mut self, span: GpuTimeSpan) {
         match self.0.last_mut() {
-            Some(last) if last.continues_in(&work) => *last = last.join(work),
-            _ => self.0.push(work),
+            Some(last) if last.is_continued_by(&span) => *last = last.join(span),
+            _ => self.0.push(span),
         }
-        if self.0.len() > MAX_PIECES {
+        if self.0.len() > MAX_SPANS {
             let first = self.0.remove(0);
             self.0[0] = first.join(self.0[0]);
         }
     }
 
-    /// Takes out what was done between two moments, of at most so many thousandths of GPUs.
-    pub(super) fn take(&mut self, from_ms: u64, to_ms: u64, milligpu: u64) -> Vec<Work> {
+    /// Removes and returns the time of at most `milligpu` between two times.
+    pub(super) fn take(&mut self, from_ms: u64, to_ms: u64, milligpu: u64) -> Vec<GpuTimeSpan> {
         let mut taken = Vec::new();
         if from_ms >= to_ms || self.end_ms().is_none_or(|end_ms| end_ms <= from_ms) {
             return taken;
         }
-        for work in std::mem::take(&mut self.0) {
-            let (before, rest) = work.split(from_ms);
-            let (within, behind) = rest.map_or((None, None), |rest| rest.split(to_ms));
-            let (part, left) = within.map_or((None, None), |within| within.divide(milligpu));
+        for span in std::mem::take(&mut self.0) {
+            let (before, rest) = span.split(from_ms);
+            let (within, after) = rest.map_or((None, None), |rest| rest.split(to_ms));
+            let (part, left) = within.map_or((None, None), |within| within.split_by_gpus(milligpu));
             taken.extend(part);
-            for work in [before, left, behind].into_iter().flatten() {
-                self.push(work);
+            for span in [before, left, after].into_iter().flatten() {
+                self.push(span);
             }
         }
         taken
     }
 
-    /// State time is corrected.
-    pub(super) fn shift(&mut self, shift: Shift) {
-        for work in &mut self.0 {
-            shift.apply(&mut work.from_ms);
-            shift.apply(&mut work.to_ms);
+    /// Applies a correction of state time.
+    pub(super) fn shift(&mut self, shift: TimeShift) {
+        for span in &mut self.0 {
+            shift.apply(&mut span.from_ms);
+            shift.apply(&mut span.to_ms);
         }
     }
 
-    /// Takes out everything.
-    pub(super) fn take_all(&mut self) -> Vec<Work> {
+    pub(super) fn take_all(&mut self) -> Vec<GpuTimeSpan> {
         std::mem::take(&mut self.0)
     }
 
-    /// All of it together.
     pub(super) fn sum(&self) -> u64 {
-        let amounts = self.0.iter().map(|work| work.amount);
+        let amounts = self.0.iter().map(|span| span.amount);
         amounts.fold(0, u64::wrapping_add)
     }
 
-    /// When the last of it was done.
     pub(super) fn end_ms(&self) -> Option<u64> {
-        self.0.last().map(|work| work.to_ms)
+        self.0.last().map(|span| span.to_ms)
     }
 }
 
@@ -152,41 +148,41 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_it_is_cut_nothing_is_lost_or_made(
+        fn cuts_conserve_gpu_time(
             pushes in proptest::collection::vec((1u64..500, 0u64..4_000), 1..200),
             cuts in proptest::collection::vec((0u64..60_000, 0u64..9_000, 0u64..5_000), 0..40),
         ) {
-            let (mut pieces, mut now_ms, mut sum) = (Pieces::default(), 0, 0);
+            let (mut spans, mut now_ms, mut sum) = (SpanList::default(), 0, 0);
             for (ms, milligpu) in pushes {
-                if let Some(work) = Work::new(now_ms, now_ms + ms, milligpu) {
-                    sum += work.amount;
-                    pieces.push(work);
+                if let Some(span) = GpuTimeSpan::new(now_ms, now_ms + ms, milligpu) {
+                    sum += span.amount;
+                    spans.push(span);
                 }
                 now_ms += ms;
             }
             let mut taken = 0;
             for (from_ms, ms, milligpu) in cuts {
-                let part = pieces.take(from_ms, from_ms + ms, milligpu);
+                let part = spans.take(from_ms, from_ms + ms, milligpu);
                 prop_assert!(part.iter().all(|w| w.from_ms >= from_ms && w.to_ms <= from_ms + ms));
-                taken += part.iter().map(|work| work.amount).sum::<u64>();
-                prop_assert_eq!(taken + pieces.sum(), sum);
-                prop_assert!(pieces.0.len() <= MAX_PIECES);
-                prop_assert!(pieces.0.is_sorted_by_key(|work| work.from_ms));
+                taken += part.iter().map(|span| span.amount).sum::<u64>();
+                prop_assert_eq!(taken + spans.sum(), sum);
+                prop_assert!(spans.0.len() <= MAX_SPANS);
+                prop_assert!(spans.0.is_sorted_by_key(|span| span.from_ms));
             }
-            let rest: u64 = pieces.take_all().iter().map(|work| work.amount).sum();
+            let rest: u64 = spans.take_all().iter().map(|span| span.amount).sum();
             prop_assert_eq!(taken + rest, sum);
         }
     }
 
     #[test]
-    fn one_rank_s_share_leaves_that_of_the_others() {
-        let mut pieces = Pieces::default();
-        pieces.push(Work::new(0, 100, 4_000).unwrap());
-        pieces.push(Work::new(100, 200, 4_000).unwrap());
-        assert_eq!(pieces.0.len(), 1, "the same rate is one piece");
-        let idle = pieces.take(150, 1_000, 1_000);
-        assert_eq!(idle, [Work::new(150, 200, 1_000).unwrap()]);
-        let left: Vec<u64> = pieces.0.iter().map(|work| work.amount).collect();
+    fn taking_one_rank_leaves_the_other_ranks() {
+        let mut spans = SpanList::default();
+        spans.push(GpuTimeSpan::new(0, 100, 4_000).unwrap());
+        spans.push(GpuTimeSpan::new(100, 200, 4_000).unwrap());
+        assert_eq!(spans.0.len(), 1, "the same rate is one piece");
+        let idle = spans.take(150, 1_000, 1_000);
+        assert_eq!(idle, [GpuTimeSpan::new(150, 200, 1_000).unwrap()]);
+        let left: Vec<u64> = spans.0.iter().map(|span| span.amount).collect();
         assert_eq!(left, [600_000, 150_000]);
     }
 }

@@ -1,32 +1,32 @@
-//! Whether a job could start on this cluster if it were empty.
+//! Checks whether a job could start on this cluster if it were empty.
 //!
-//! Looks at every node ever known, lost and draining ones too, because they may come back. Works on shapes of nodes, of
-//! which there are few, and stops at the first that suffices: asked once per submission.
+//! Lost and draining nodes count, because they may come back. The check runs for each submission, so it works on the
+//! few node shapes, and stops as soon as they suffice.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::{Fault, GroupSpec, JobSpec, MILLI, NodeSpec, Within};
+use berth_types::{GroupSpec, JobSpec, MILLI, NodeSpec, TopologyScope, ValidationError};
 
-use super::shortage::{gpus_of, short_of, size, too_large};
+use super::shortage::{format_bytes, format_gpus, shortage_error, worker_size_error};
 use crate::{NodeShape, State};
 
-/// Every reason why the job can never start here; also fine if no node is known yet.
+/// Returns every reason why the job can never start here. A cluster without nodes accepts any size.
 ///
-/// Necessary, not sufficient: each group's workers must fit some nodes, and all groups together the cluster's totals and
-/// the queue's limit.
-pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
-    fits_offers(state, spec).or_else(|faults| {
+/// The check is necessary but not sufficient: each group's workers must fit some nodes, and all groups together must
+/// fit the cluster's totals and the queue's limit.
+pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationError>> {
+    fits_capacity(state, spec).or_else(|errors| {
         // A job for whole nodes is sized by what they offer now.
         let mut layouts = spec.groups.iter().flat_map(|group| &group.layout);
         match without_foreign_load(state) {
-            Some(state) if !layouts.any(|layout| layout.whole_nodes) => fits_offers(&state, spec),
-            _ => Err(faults),
+            Some(state) if !layouts.any(|layout| layout.whole_nodes) => fits_capacity(&state, spec),
+            _ => Err(errors),
         }
     })
 }
 
-/// The state with the CPUs and memory that other schedulers' pods use; `None` if they use none.
+/// Returns the state with the CPUs and memory of other schedulers' pods added back; `None` if they use none.
 fn without_foreign_load(state: &State) -> Option<State> {
     let mut freed = None;
     for node in state.nodes.values().filter(|node| node.has_foreign_load()) {
@@ -40,75 +40,79 @@ fn without_foreign_load(state: &State) -> Option<State> {
     freed
 }
 
-fn fits_offers(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
-    if let Some(fault) = above_limit(state, spec) {
-        return Err(vec![fault]);
+fn fits_capacity(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationError>> {
+    if let Some(error) = queue_limit_error(state, spec) {
+        return Err(vec![error]);
     }
     if state.shapes.is_empty() {
         return Ok(());
     }
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (i, group) in spec.groups.iter().enumerate() {
-        let of_queue = state
-            .terms_of(spec)
-            .map_or(&[][..], |(_, terms)| &terms.nodes);
-        if let Some(fault) = unknown_node(state, (i, group), of_queue) {
-            faults.push(fault);
+        let queue_nodes = state
+            .limits_for(spec)
+            .map_or(&[][..], |(_, limits)| &limits.nodes);
+        if let Some(error) = unknown_node_error(state, (i, group), queue_nodes) {
+            errors.push(error);
             continue;
         }
-        let most = workers_that_fit(state, group, u64::from(group.min_workers));
-        if most == 0 {
-            faults.push(too_large(state, i, group));
-        } else if let Some(fault) = too_spread(state, (i, group), most) {
-            faults.push(fault);
-        } else if most < u64::from(group.min_workers) {
-            faults.push(short_of(state, i, group, most));
-        } else if let Some(fault) = scattered(state, i, group) {
-            faults.push(fault);
-        } else if let Some(fault) = shut_out(state, i, group) {
-            faults.push(fault);
+        let capacity = workers_that_fit(state, group, u64::from(group.min_workers));
+        if capacity == 0 {
+            errors.push(worker_size_error(state, i, group));
+        } else if let Some(error) = per_node_error(state, (i, group), capacity) {
+            errors.push(error);
+        } else if capacity < u64::from(group.min_workers) {
+            errors.push(shortage_error(state, i, group, capacity));
+        } else if let Some(error) = single_node_error(state, i, group) {
+            errors.push(error);
+        } else if let Some(error) = exclusion_error(state, i, group) {
+            errors.push(error);
         }
     }
-    if faults.is_empty() && spec.groups.len() > 1 {
-        faults.extend(totals(state, spec));
+    if errors.is_empty() && spec.groups.len() > 1 {
+        errors.extend(total_capacity_errors(state, spec));
     }
-    if faults.is_empty() {
+    if errors.is_empty() {
         Ok(())
     } else {
-        Err(faults)
+        Err(errors)
     }
 }
 
-fn above_limit(state: &State, spec: &JobSpec) -> Option<Fault> {
+fn queue_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
     let name = state.queue_of(spec)?;
-    let limit = state.queues.get(name)?.rules.limit_milligpu;
-    let needs = spec.min_milligpu();
-    (needs > limit).then(|| {
-        let what = format!(
+    let limit = state.queues.get(name)?.quota.limit_milligpu;
+    let needed = spec.min_milligpu();
+    (needed > limit).then(|| {
+        let message = format!(
             "the job needs {}, and queue `{name}` never gets more than {}",
-            gpus_of(needs),
-            gpus_of(limit)
+            format_gpus(needed),
+            format_gpus(limit)
         );
-        Fault::new("queue", what, "ask for fewer GPUs, or see `berth queues`")
+        ValidationError::new(
+            "queue",
+            message,
+            "ask for fewer GPUs, or see `berth queues`",
+        )
     })
 }
 
-/// A name among those that a group asks for or will not have that is no node's.
-/// A queue may name nodes that have yet to join.
-fn unknown_node(
+/// Reports an unknown name in a group's `nodes` or `exclude_nodes`. Names from the queue pass, since a queue may list
+/// nodes that have yet to join.
+fn unknown_node_error(
     state: &State,
     (i, group): (usize, &GroupSpec),
-    of_queue: &[String],
-) -> Option<Fault> {
-    let both = [
+    queue_nodes: &[String],
+) -> Option<ValidationError> {
+    let lists = [
         ("nodes", &group.nodes),
         ("exclude_nodes", &group.exclude_nodes),
     ];
-    both.iter().find_map(|(field, names)| {
+    lists.iter().find_map(|(field, names)| {
         let is_unknown =
-            |name: &&String| !state.node_ids.contains_key(*name) && !of_queue.contains(name);
+            |name: &&String| !state.node_ids.contains_key(*name) && !queue_nodes.contains(name);
         let name = names.iter().find(is_unknown)?;
-        let what = format!("no node is called `{name}`");
+        let message = format!("no node is called `{name}`");
         let field = format!("groups[{i}].{field}");
         let hint = match name.parse::<u32>() {
             Ok(_) => {
@@ -116,47 +120,59 @@ fn unknown_node(
             }
             Err(_) => "`berth nodes` lists them",
         };
-        Some(Fault::new(field, what, hint))
+        Some(ValidationError::new(field, message, hint))
     })
 }
 
-/// Only `most` workers fit, and without `workers_per_node` all would.
-fn too_spread(state: &State, (i, group): (usize, &GroupSpec), most: u64) -> Option<Fault> {
-    let (per_node, wanted) = (group.resources.per_node, u64::from(group.min_workers));
+/// Reports a group of which only `capacity` workers fit, if all would fit without `workers_per_node`.
+fn per_node_error(
+    state: &State,
+    (i, group): (usize, &GroupSpec),
+    capacity: u64,
+) -> Option<ValidationError> {
+    let (per_node, needed) = (group.resources.per_node, u64::from(group.min_workers));
     let mut packed = Some(group)
-        .filter(|_| per_node > 0 && most < wanted)?
+        .filter(|_| per_node > 0 && capacity < needed)?
         .clone();
     packed.resources.per_node = 0;
-    (workers_that_fit(state, &packed, wanted) >= wanted).then(|| {
-        let what = format!(
-            "with {per_node} on each node, the cluster has room for {most} of {wanted} workers"
+    (workers_that_fit(state, &packed, needed) >= needed).then(|| {
+        let message = format!(
+            "with {per_node} on each node, the cluster has room for {capacity} of {needed} workers"
         );
         let field = format!("groups[{i}].workers_per_node");
-        Fault::new(
+        ValidationError::new(
             field,
-            what,
+            message,
             "allow more on a node, or ask for fewer workers",
         )
     })
 }
 
-/// All workers are to run on one node, and none has room for them.
-fn scattered(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
+/// Reports a group that must run on one node, and fits on none.
+fn single_node_error(state: &State, i: usize, group: &GroupSpec) -> Option<ValidationError> {
     let on_each = state.shapes.keys().map(|shape| workers_on(shape, group));
-    let most = on_each.max().unwrap_or(0);
-    if group.within != Some(Within::Node) || most >= u64::from(group.min_workers) {
+    let capacity = on_each.max().unwrap_or(0);
+    if group.within != Some(TopologyScope::Node) || capacity >= u64::from(group.min_workers) {
         return None;
     }
-    let what = format!(
-        "{} workers on one node, and no node has room for more than {most}",
+    let message = format!(
+        "{} workers on one node, and no node has room for more than {capacity}",
         group.min_workers
     );
     let hint = "ask for fewer workers, or for a wider place such as \"rack\"";
-    Some(Fault::new(format!("groups[{i}].within"), what, hint))
+    Some(ValidationError::new(
+        format!("groups[{i}].within"),
+        message,
+        hint,
+    ))
 }
 
-/// The workers fit only with nodes that the group excludes.
-pub(crate) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
+/// Reports a group that fits only with the nodes that it excludes.
+pub(crate) fn exclusion_error(
+    state: &State,
+    i: usize,
+    group: &GroupSpec,
+) -> Option<ValidationError> {
     if group.exclude_nodes.is_empty() {
         return None;
     }
@@ -165,15 +181,15 @@ pub(crate) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fau
         .into_iter()
         .filter(|name| named.is_empty() || named.contains(name))
         .filter_map(|name| state.node_named(name));
-    let wanted = u64::from(group.min_workers);
-    let with_them = excluded.fold(wanted, |sum, node| {
-        sum.saturating_add(workers_on(&NodeShape::of(&node.spec), group))
+    let needed = u64::from(group.min_workers);
+    let with_excluded = excluded.fold(needed, |sum, node| {
+        sum.saturating_add(workers_on(&NodeShape::from_spec(&node.spec), group))
     });
-    (workers_that_fit(state, group, with_them) < with_them).then(|| {
-        let what = "the other nodes have no room for the job";
-        Fault::new(
+    (workers_that_fit(state, group, with_excluded) < with_excluded).then(|| {
+        let message = "the other nodes have no room for the job";
+        ValidationError::new(
             format!("groups[{i}].exclude_nodes"),
-            what,
+            message,
             "exclude fewer nodes",
         )
     })
@@ -183,15 +199,15 @@ pub(crate) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fau
 pub(crate) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) -> u64 {
     let mut workers = 0u64;
     if !group.nodes.is_empty() {
-        let wanted = group.nodes.iter().filter_map(|name| state.node_named(name));
-        let shapes = wanted.map(|node| NodeShape::of(&node.spec));
+        let nodes = group.nodes.iter().filter_map(|name| state.node_named(name));
+        let shapes = nodes.map(|node| NodeShape::from_spec(&node.spec));
         return shapes.fold(0, |sum: u64, shape| {
             sum.saturating_add(workers_on(&shape, group))
         });
     }
     for (shape, count) in &state.shapes {
-        let each = workers_on(shape, group);
-        workers = workers.saturating_add(each.saturating_mul(u64::from(*count)));
+        let per_node = workers_on(shape, group);
+        workers = workers.saturating_add(per_node.saturating_mul(u64::from(*count)));
         if workers >= enough.max(1) {
             break;
         }
@@ -201,44 +217,49 @@ pub(crate) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) ->
 
 /// Workers of a group that fit on one empty node.
 pub(crate) fn workers_on(shape: &NodeShape, group: &GroupSpec) -> u64 {
-    group.workers_on(shape, shape.millicpu, shape.mem_bytes)
+    group.max_workers_on(shape, shape.millicpu, shape.mem_bytes)
 }
 
-/// Several groups at their smallest against everything that there is.
-fn totals(state: &State, spec: &JobSpec) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    let sum = |of: &dyn Fn(&GroupSpec) -> u64| {
+/// Compares all groups at their minimum sizes with the cluster's total capacity.
+fn total_capacity_errors(state: &State, spec: &JobSpec) -> Vec<ValidationError> {
+    let mut errors = Vec::new();
+    let demand = |amount: &dyn Fn(&GroupSpec) -> u64| {
         spec.groups.iter().fold(0u64, |n, g| {
-            n.saturating_add(of(g).saturating_mul(u64::from(g.min_workers)))
+            n.saturating_add(amount(g).saturating_mul(u64::from(g.min_workers)))
         })
     };
-    let all = |of: &dyn Fn(&NodeShape) -> u64| {
+    let supply = |amount: &dyn Fn(&NodeShape) -> u64| {
         state.shapes.iter().fold(0u64, |n, (shape, count)| {
-            n.saturating_add(of(shape).saturating_mul(u64::from(*count)))
+            n.saturating_add(amount(shape).saturating_mul(u64::from(*count)))
         })
     };
-    let mut compare = |needed: u64, there: u64, told: &dyn Fn(u64) -> String| {
-        if needed > there {
-            let (needed, there) = (told(needed), told(there));
-            let text = format!("all groups together need {needed}, and the cluster has {there}");
-            faults.push(Fault::new("groups", text, "ask for fewer workers"));
+    let mut compare = |needed: u64, available: u64, describe: &dyn Fn(u64) -> String| {
+        if needed > available {
+            let (needed, available) = (describe(needed), describe(available));
+            let text =
+                format!("all groups together need {needed}, and the cluster has {available}");
+            errors.push(ValidationError::new(
+                "groups",
+                text,
+                "ask for fewer workers",
+            ));
         }
     };
     let cpus = |milli: u64| format!("{} CPUs", milli as f64 / f64::from(MILLI));
     compare(
-        sum(&|g| u64::from(g.resources.milligpu)),
-        all(&|s| u64::from(s.gpu_count()) * u64::from(MILLI)),
-        &gpus_of,
+        demand(&|g| u64::from(g.resources.milligpu)),
+        supply(&|s| u64::from(s.gpu_count()) * u64::from(MILLI)),
+        &format_gpus,
     );
     compare(
-        sum(&|g| u64::from(g.resources.millicpu)),
-        all(&|s| u64::from(s.millicpu)),
+        demand(&|g| u64::from(g.resources.millicpu)),
+        supply(&|s| u64::from(s.millicpu)),
         &cpus,
     );
     compare(
-        sum(&|g| g.resources.mem_bytes),
-        all(&|s| s.mem_bytes),
-        &|bytes| format!("{} of memory", size(bytes)),
+        demand(&|g| g.resources.mem_bytes),
+        supply(&|s| s.mem_bytes),
+        &|bytes| format!("{} of memory", format_bytes(bytes)),
     );
-    faults
+    errors
 }

@@ -1,49 +1,56 @@
-//! The goodput ledger as callers see it.
+//! Views of the goodput ledger.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_types::gateway::{KeyUsage, TokenCounts};
-use berth_types::{JobId, JobLedger, Ledger, MAX_PAGE, Report, ReportRow, ServiceName, Usage};
+use berth_types::{
+    GoodputLedger, GoodputReport, GoodputRow, JobId, JobLedger, MAX_PAGE_SIZE, MeasuredUsage,
+    ServiceName,
+};
 
-use crate::ledger::{HOUR_MS, MAX_HOURS, Row, Settled};
+use crate::ledger::{HOUR_MS, HourKey, MAX_HOURS, SettledTime};
 use crate::{FinishedJob, State};
 
-/// What an unfinished job has held up to now.
+/// Returns the GPU time of an unfinished job up to now.
 pub fn job_ledger(state: &State, job: JobId, now_ms: u64) -> JobLedger {
     let account = state.accounts.get(&job).cloned().unwrap_or_default();
     JobLedger {
         job,
-        classes: account.so_far(now_ms).0,
-        // Of a job that waits, that much is lost already.
-        unsaved: account.held.map_or(0, |_| account.unsaved(now_ms)),
-        lent: (state.job(job).and_then(|job| job.loan.as_ref()))
-            .map_or(0, |loan| loan.until(now_ms)),
+        classes: account.provisional(now_ms).0,
+        // A pending job has already lost its open work.
+        unsaved: account.allocation.map_or(0, |_| account.unsaved(now_ms)),
+        borrowed: (state.job(job).and_then(|job| job.borrowed.as_ref()))
+            .map_or(0, |borrowed| borrowed.total_until(now_ms)),
     }
 }
 
-/// What a job of the history held; `None` if it ended before the cluster kept a ledger.
+/// Returns the GPU time of a finished job; `None` if it ended before the cluster kept a ledger.
 pub fn finished_ledger(finished: &FinishedJob) -> Option<JobLedger> {
     finished.ledger.map(|classes| JobLedger {
         job: finished.job.id,
         classes,
         unsaved: 0,
-        lent: finished.job.loan.as_ref().map_or(0, |loan| loan.before),
+        borrowed: finished
+            .job
+            .borrowed
+            .as_ref()
+            .map_or(0, |borrowed| borrowed.before),
     })
 }
 
-/// What the cluster's GPU time was for in the last so many milliseconds, by whole hours, as far as they are kept.
-pub fn report(state: &State, last_ms: u64, now_ms: u64) -> Report {
-    let kept = (now_ms / HOUR_MS).saturating_sub(MAX_HOURS - 1);
-    let first = (now_ms.saturating_sub(last_ms) / HOUR_MS).max(kept);
+/// Reports the cluster's GPU time by class over the last `last_ms`, in whole hours and as far back as rows are kept.
+pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport {
+    let oldest = (now_ms / HOUR_MS).saturating_sub(MAX_HOURS - 1);
+    let first = (now_ms.saturating_sub(last_ms) / HOUR_MS).max(oldest);
     let from_ms = first * HOUR_MS;
-    let mut sums: BTreeMap<(&str, &str), Ledger> = BTreeMap::new();
-    let from = Row {
+    let mut sums: BTreeMap<(&str, &str), GoodputLedger> = BTreeMap::new();
+    let from = HourKey {
         hour: first,
         queue: String::new(),
         user: String::new(),
     };
-    let mut used: BTreeMap<(&str, &str), Usage> = BTreeMap::new();
+    let mut used: BTreeMap<(&str, &str), MeasuredUsage> = BTreeMap::new();
     for (row, usage) in state.hours.usage.range(from.clone()..) {
         used.entry((&row.queue, &row.user)).or_default().add(usage);
         // Jobs without GPUs have a row, too.
@@ -57,27 +64,27 @@ pub fn report(state: &State, last_ms: u64, now_ms: u64) -> Report {
         let Some(job) = state.jobs.get(id) else {
             continue;
         };
-        let (_, open) = account.so_far(now_ms);
+        let (_, open) = account.provisional(now_ms);
         let sum = sums.entry((&job.spec.queue, &job.spec.user)).or_default();
-        for time in open.iter().filter_map(|open| since(from_ms, open)) {
+        for time in open.iter().filter_map(|open| time_since(from_ms, open)) {
             sum.add(&time);
         }
     }
-    let mut rows: Vec<ReportRow> = (sums.into_iter())
-        .filter(|(whose, classes)| classes.held() > 0 || used.contains_key(whose))
-        .map(|((queue, user), classes)| ReportRow {
+    let mut rows: Vec<GoodputRow> = (sums.into_iter())
+        .filter(|(key, classes)| classes.total() > 0 || used.contains_key(key))
+        .map(|((queue, user), classes)| GoodputRow {
             queue: queue.to_owned(),
             user: user.to_owned(),
             classes,
             usage: used.get(&(queue, user)).copied().unwrap_or_default(),
         })
         .collect();
-    rows.sort_by_key(|row| Reverse(row.classes.held()));
-    let mut others = Ledger::default();
-    for row in rows.drain(rows.len().min(MAX_PAGE as usize)..) {
+    rows.sort_by_key(|row| Reverse(row.classes.total()));
+    let mut others = GoodputLedger::default();
+    for row in rows.drain(rows.len().min(MAX_PAGE_SIZE as usize)..) {
         others.add(&row.classes);
     }
-    Report {
+    GoodputReport {
         from_ms,
         to_ms: now_ms,
         rows,
@@ -86,7 +93,7 @@ pub fn report(state: &State, last_ms: u64, now_ms: u64) -> Report {
     }
 }
 
-/// Requests by service and API key from this hour on, the most first.
+/// Sums requests by service and API key from `first_hour` on, busiest first.
 fn key_usage(state: &State, first_hour: u64) -> Vec<KeyUsage> {
     let mut sums: BTreeMap<(&ServiceName, &str), TokenCounts> = BTreeMap::new();
     let from = (first_hour, ServiceName::default(), String::new());
@@ -102,7 +109,7 @@ fn key_usage(state: &State, first_hour: u64) -> Vec<KeyUsage> {
     rows
 }
 
-fn since(from_ms: u64, &(class, work): &Settled) -> Option<Ledger> {
+fn time_since(from_ms: u64, &(class, work): &SettledTime) -> Option<GoodputLedger> {
     let (_, work) = work.split(from_ms);
-    Some(Ledger::from([(class, work?.amount)]))
+    Some(GoodputLedger::from([(class, work?.amount)]))
 }

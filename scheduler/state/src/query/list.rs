@@ -9,14 +9,15 @@ use imbl::OrdSet;
 use super::final_state;
 use crate::{FinishedJob, Job, PendingKey, State};
 
-/// Jobs that are taken from the planner's order: twice as many as it ranks. The rest follow by priority and arrival.
-const HEAD: usize = 2_000;
-const END: JobId = JobId(u64::MAX);
+/// The number of jobs taken from the planner's order: twice as many as it ranks. The rest follow by priority and
+/// arrival.
+const HEAD_LEN: usize = 2_000;
+const MAX_JOB_ID: JobId = JobId(u64::MAX);
 
-type Jobs<'s> = Box<dyn Iterator<Item = &'s Arc<Job>> + 's>;
+type JobIter<'s> = Box<dyn Iterator<Item = &'s Arc<Job>> + 's>;
 
 /// A superset of the jobs that pass a filter.
-enum Source<'s> {
+enum CandidateSet<'s> {
     All,
     Ids(Vec<JobId>),
     User(&'s OrdSet<JobId>),
@@ -25,9 +26,9 @@ enum Source<'s> {
     Placed,
 }
 
-impl<'s> Source<'s> {
-    /// The smallest one, and its size.
-    fn of(state: &'s State, filter: &JobFilter) -> (Self, usize) {
+impl<'s> CandidateSet<'s> {
+    /// Returns the smallest candidate set for a filter, and its size.
+    fn smallest(state: &'s State, filter: &JobFilter) -> (Self, usize) {
         let none = || (Self::Ids(Vec::new()), 0);
         let by_user = filter.user.as_deref().map(|user| {
             let jobs = state.index.by_user.get(user);
@@ -43,11 +44,11 @@ impl<'s> Source<'s> {
         });
         let placed = state.active.len()
             + state.arrays.len()
-            + state.served.len()
+            + state.services.len()
             + state.restored.orphans.len();
         let by_state = match () {
             () if matches_state(filter, JobState::Pending) => (Self::All, state.jobs.len()),
-            () if filter.states.iter().all(|wanted| wanted.is_final()) => none(),
+            () if filter.states.iter().all(|job_state| job_state.is_final()) => none(),
             () => (Self::Placed, placed),
         };
         let others = by_user.into_iter().chain(by_parent);
@@ -57,44 +58,49 @@ impl<'s> Source<'s> {
         )
     }
 
-    /// Its jobs with ids in `from..to`.
-    fn jobs(&self, state: &'s State, from: JobId, to: JobId, newest_first: bool) -> Jobs<'s> {
+    /// Returns the set's jobs with ids in `from..to`.
+    fn jobs(&self, state: &'s State, from: JobId, to: JobId, newest_first: bool) -> JobIter<'s> {
         let job = |id: &JobId| state.job(*id);
-        let of_set =
-            |ids: &'s OrdSet<JobId>| directed(ids.range(from..to).filter_map(job), newest_first);
+        let from_set = |ids: &'s OrdSet<JobId>| {
+            in_direction(ids.range(from..to).filter_map(job), newest_first)
+        };
         match self {
             _ if from >= to => Box::new(std::iter::empty()),
-            Self::All => directed(state.jobs.range(from..to).map(|(_, job)| job), newest_first),
+            Self::All => in_direction(state.jobs.range(from..to).map(|(_, job)| job), newest_first),
             Self::Ids(ids) => {
                 let ids = ids
                     .clone()
                     .into_iter()
                     .filter(move |id| (from..to).contains(id));
-                directed(ids.filter_map(|id| state.job(id)), newest_first)
+                in_direction(ids.filter_map(|id| state.job(id)), newest_first)
             }
-            Self::User(ids) => of_set(ids),
+            Self::User(ids) => from_set(ids),
             Self::Elements(array) => {
                 let end = JobId(array.last_element().0.saturating_add(1));
                 Self::All.jobs(state, from.max(array.id), to.min(end), newest_first)
             }
             Self::Placed => {
                 let few = state
-                    .served
+                    .services
                     .values()
                     .flatten()
                     .chain(state.restored.orphans.keys());
                 let few = Self::Ids(BTreeSet::from_iter(few.copied()).into_iter().collect());
-                let many = merge(of_set(&state.active), of_set(&state.arrays), newest_first);
+                let many = merge(
+                    from_set(&state.active),
+                    from_set(&state.arrays),
+                    newest_first,
+                );
                 merge(many, few.jobs(state, from, to, newest_first), newest_first)
             }
         }
     }
 }
 
-fn directed<'s>(
+fn in_direction<'s>(
     jobs: impl DoubleEndedIterator<Item = &'s Arc<Job>> + 's,
     newest_first: bool,
-) -> Jobs<'s> {
+) -> JobIter<'s> {
     if newest_first {
         Box::new(jobs.rev())
     } else {
@@ -103,7 +109,7 @@ fn directed<'s>(
 }
 
 /// The union of two sorted sequences.
-fn merge<'s>(left: Jobs<'s>, right: Jobs<'s>, newest_first: bool) -> Jobs<'s> {
+fn merge<'s>(left: JobIter<'s>, right: JobIter<'s>, newest_first: bool) -> JobIter<'s> {
     let (mut left, mut right) = (left.peekable(), right.peekable());
     Box::new(std::iter::from_fn(move || {
         let heads = left
@@ -116,34 +122,37 @@ fn merge<'s>(left: Jobs<'s>, right: Jobs<'s>, newest_first: bool) -> Jobs<'s> {
         } else {
             heads.min()
         }?;
-        let of_right = right.next_if(|job| job.id == id);
-        left.next_if(|job| job.id == id).or(of_right)
+        let from_right = right.next_if(|job| job.id == id);
+        left.next_if(|job| job.id == id).or(from_right)
     }))
 }
 
-/// How many jobs [`list_jobs`] looks at for all pages together.
-pub fn candidates(state: &State, filter: &JobFilter) -> usize {
-    Source::of(state, filter).1
+/// Returns how many jobs [`list_jobs`] visits for all pages together.
+pub fn candidate_count(state: &State, filter: &JobFilter) -> usize {
+    CandidateSet::smallest(state, filter).1
 }
 
-/// Unfinished jobs that match, newest first, with ids below `before`: at most `limit`, and whether there are more.
+/// Returns up to `limit` matching unfinished jobs with ids below `before`, newest first, and whether there are more.
 pub fn list_jobs<'s>(
     state: &'s State,
     filter: &JobFilter,
     before: Option<JobId>,
     limit: usize,
 ) -> (Vec<&'s Arc<Job>>, bool) {
-    let jobs = Source::of(state, filter)
-        .0
-        .jobs(state, JobId(0), before.unwrap_or(END), true);
+    let jobs = CandidateSet::smallest(state, filter).0.jobs(
+        state,
+        JobId(0),
+        before.unwrap_or(MAX_JOB_ID),
+        true,
+    );
     let mut matching = jobs.filter(|job| matches(filter, job));
     let page = matching.by_ref().take(limit).collect();
     (page, matching.next().is_some())
 }
 
-/// Where a page of [`list_in_turn`] begins.
+/// Where a page of [`list_in_queue_order`] begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cursor {
+pub enum JobListCursor {
     /// At an index of the planner's order.
     Head(usize),
     /// Among the other jobs that wait for resources.
@@ -152,64 +161,64 @@ pub enum Cursor {
     Rest(JobId),
 }
 
-/// Unfinished jobs that match: those that wait for resources in the planner's `order`, then the others from the oldest on. At most
-/// `limit`, and where the next page begins.
-pub fn list_in_turn<'s>(
+/// Returns up to `limit` matching unfinished jobs, and the cursor of the next page. Jobs that wait for resources come
+/// first, in the planner's `order`, then the others, oldest first.
+pub fn list_in_queue_order<'s>(
     state: &'s State,
     order: impl Iterator<Item = JobId>,
     filter: &JobFilter,
-    from: Cursor,
+    from: JobListCursor,
     limit: usize,
-) -> (Vec<&'s Arc<Job>>, Option<Cursor>) {
-    let (source, size) = Source::of(state, filter);
-    let (mut found, mut seen, wanted) = (Vec::new(), BTreeSet::new(), limit.saturating_add(1));
+) -> (Vec<&'s Arc<Job>>, Option<JobListCursor>) {
+    let (source, size) = CandidateSet::smallest(state, filter);
+    let (mut found, mut seen, needed) = (Vec::new(), BTreeSet::new(), limit.saturating_add(1));
     // An array takes the position of its next element.
     let listed = |job: &'s Arc<Job>| match job.element.filter(|_| filter.array.is_none()) {
-        Some(of) => state.job(of.array),
+        Some(element) => state.job(element.array),
         None => Some(job),
     };
-    let mut is_wanted = |job: &Job| matches(filter, job) && seen.insert(job.id);
-    if !matches!(from, Cursor::Rest(_)) {
+    let mut accept = |job: &Job| matches(filter, job) && seen.insert(job.id);
+    if !matches!(from, JobListCursor::Rest(_)) {
         let head = order
-            .take(HEAD)
+            .take(HEAD_LEN)
             .enumerate()
-            .filter_map(|(at, id)| Some((Cursor::Head(at), listed(state.job(id)?)?)));
+            .filter_map(|(index, id)| Some((JobListCursor::Head(index), listed(state.job(id)?)?)));
         found.extend(
-            head.filter(|(at, job)| is_wanted(job) && from <= *at)
-                .take(wanted),
+            head.filter(|(cursor, job)| accept(job) && from <= *cursor)
+                .take(needed),
         );
     }
-    if !matches!(from, Cursor::Rest(_)) && found.len() < wanted {
+    if !matches!(from, JobListCursor::Rest(_)) && found.len() < needed {
         // Sorting costs the size of the source. Walking the queue costs the gaps between its jobs.
-        let sorts = size.saturating_mul(size) <= wanted.saturating_mul(state.pending.len());
-        let of_key = |key: &PendingKey| state.job(key.job);
-        let jobs: Jobs<'s> = match from {
-            _ if sorts => source.jobs(state, JobId(0), END, false),
-            Cursor::Tail(key) => Box::new(state.pending.range(key..).filter_map(of_key)),
-            _ => Box::new(state.pending.iter().filter_map(of_key)),
+        let should_sort = size.saturating_mul(size) <= needed.saturating_mul(state.pending.len());
+        let job_at = |key: &PendingKey| state.job(key.job);
+        let jobs: JobIter<'s> = match from {
+            _ if should_sort => source.jobs(state, JobId(0), MAX_JOB_ID, false),
+            JobListCursor::Tail(key) => Box::new(state.pending.range(key..).filter_map(job_at)),
+            _ => Box::new(state.pending.iter().filter_map(job_at)),
         };
-        let tail = jobs.filter_map(listed).filter(|job| is_wanted(job));
-        let tail = tail.filter_map(|job| Some((Cursor::Tail(first_key(state, job)?), job)));
-        found.extend(tail.filter(|(at, _)| from <= *at).take(if sorts {
-            usize::MAX
-        } else {
-            wanted
-        }));
-        found.sort_by_key(|(at, _)| *at);
+        let tail = jobs.filter_map(listed).filter(|job| accept(job));
+        let tail =
+            tail.filter_map(|job| Some((JobListCursor::Tail(first_pending_key(state, job)?), job)));
+        found.extend(
+            tail.filter(|(cursor, _)| from <= *cursor)
+                .take(if should_sort { usize::MAX } else { needed }),
+        );
+        found.sort_by_key(|(cursor, _)| *cursor);
     }
-    let first = if let Cursor::Rest(id) = from {
+    let first = if let JobListCursor::Rest(id) = from {
         id
     } else {
         JobId(0)
     };
-    let rest = source
-        .jobs(state, first, END, false)
-        .filter(|job| !job.is_pending() && matches(filter, job) && first_key(state, job).is_none());
+    let rest = source.jobs(state, first, MAX_JOB_ID, false).filter(|job| {
+        !job.is_pending() && matches(filter, job) && first_pending_key(state, job).is_none()
+    });
     found.extend(
-        rest.map(|job| (Cursor::Rest(job.id), job))
-            .take(wanted.saturating_sub(found.len())),
+        rest.map(|job| (JobListCursor::Rest(job.id), job))
+            .take(needed.saturating_sub(found.len())),
     );
-    let next = found.get(limit).map(|(at, _)| *at);
+    let next = found.get(limit).map(|(cursor, _)| *cursor);
     (
         found.into_iter().take(limit).map(|(_, job)| job).collect(),
         next,
@@ -217,7 +226,7 @@ pub fn list_in_turn<'s>(
 }
 
 /// The key of a job that waits for resources, or of an array's first element that does.
-fn first_key(state: &State, job: &Job) -> Option<PendingKey> {
+fn first_pending_key(state: &State, job: &Job) -> Option<PendingKey> {
     let key = |job: &Job| job.is_pending().then(|| job.pending_key());
     match job.array {
         Some(_) => state
@@ -237,8 +246,8 @@ pub fn matches(filter: &JobFilter, job: &Job) -> bool {
 /// True if a finished job passes the filter, which must ask for finished ones.
 pub fn matches_finished(filter: &JobFilter, finished: &FinishedJob) -> bool {
     let state = final_state(finished.outcome);
-    let wanted = filter.finished || filter.states.contains(&state);
-    wanted
+    let is_requested = filter.finished || filter.states.contains(&state);
+    is_requested
         && finished.ended_ms >= filter.ended_since_ms
         && matches_state(filter, state)
         && matches_job(filter, &finished.job)
@@ -249,17 +258,18 @@ fn matches_state(filter: &JobFilter, state: JobState) -> bool {
 }
 
 fn matches_job(filter: &JobFilter, job: &Job) -> bool {
-    let same = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|w| w == is);
+    let passes =
+        |expected: &Option<String>, actual: &str| expected.as_ref().is_none_or(|w| w == actual);
     let name = filter.name_prefix.as_ref();
     let id = filter.id_prefix.as_ref();
     let workflow = filter.workflow.as_ref();
     (job.parent() == filter.array || (filter.elements && filter.array.is_none()))
         && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
-        && same(&filter.user, &job.spec.user)
-        && (same(&filter.queue, &job.spec.queue)
+        && passes(&filter.user, &job.spec.user)
+        && (passes(&filter.queue, &job.spec.queue)
             // Each element of an array may start in any of its queues.
 || (job.first_started_ms.is_none() || job.array.is_some())
-                && job.spec.queues().any(|queue| same(&filter.queue, queue)))
+                && job.spec.queues().any(|queue| passes(&filter.queue, queue)))
         && name.is_none_or(|prefix| job.spec.name.starts_with(prefix))
         && id.is_none_or(|prefix| job.id.to_string().starts_with(prefix))
 }

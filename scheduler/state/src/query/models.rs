@@ -1,38 +1,44 @@
-//! GPU models that a job asks for, by the names that its cluster has for them.
+//! Translates the GPU models that a job requests into the names that the cluster's nodes use.
 
 use std::collections::BTreeSet;
 
-use berth_types::{JobSpec, Resources, gpu_model};
+use berth_types::{JobSpec, WorkerResources, gpu_model};
 
 use crate::State;
 
 /// The label with a site's own name for a node's GPUs, as in Slurm's `gres.conf`.
 const TYPE_LABEL: &str = "gpu-type";
 
-/// The job with the GPU models as nodes call them: `NVIDIA A100-SXM4-40GB` becomes `a100` with at least 40 GB. `None` if it
-/// names them so already.
+/// Returns the spec with GPU models as nodes name them: `NVIDIA A100-SXM4-40GB` becomes `a100` with at least 40 GB.
+/// Returns `None` if nothing changes.
 ///
-/// Whoever takes a submission asks; the log then says what was meant, and all masters read it alike.
-pub fn with_known_models(state: &State, spec: &JobSpec) -> Option<JobSpec> {
-    let is_typed = |r: &Resources| !r.gpu_types.is_empty();
+/// This runs before a submission is proposed, so the log has the resolved names and all masters read them alike.
+pub fn resolve_gpu_models(state: &State, spec: &JobSpec) -> Option<JobSpec> {
+    let is_typed = |r: &WorkerResources| !r.gpu_types.is_empty();
     if !spec.groups.iter().any(|group| is_typed(&group.resources)) {
         return None;
     }
     let gpus = state.shapes.keys().flat_map(|shape| shape.gpus.keys());
-    let known: BTreeSet<(&str, u64)> = gpus.map(|(model, mem)| (model.as_str(), *mem)).collect();
-    let mut named = spec.clone();
-    for group in &mut named.groups {
-        by_label(state, &mut group.resources, &known);
-        name(&mut group.resources, &known);
+    let available: BTreeSet<(&str, u64)> =
+        gpus.map(|(model, mem)| (model.as_str(), *mem)).collect();
+    let mut resolved = spec.clone();
+    for group in &mut resolved.groups {
+        resolve_labels(state, &mut group.resources, &available);
+        resolve_names(&mut group.resources, &available);
     }
-    (named != *spec).then_some(named)
+    (resolved != *spec).then_some(resolved)
 }
 
-/// A type that means no model stands for the models of the nodes that have it as their label.
-fn by_label(state: &State, wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
-    for wanted in std::mem::take(&mut wants.gpu_types) {
+/// Replaces a type that names no model with the models of the nodes that have it as their label.
+fn resolve_labels(
+    state: &State,
+    resources: &mut WorkerResources,
+    available: &BTreeSet<(&str, u64)>,
+) {
+    for requested in std::mem::take(&mut resources.gpu_types) {
         let labelled = state.shapes.keys().filter(|shape| {
-            (shape.labels.get(TYPE_LABEL)).is_some_and(|label| label.eq_ignore_ascii_case(&wanted))
+            (shape.labels.get(TYPE_LABEL))
+                .is_some_and(|label| label.eq_ignore_ascii_case(&requested))
         });
         let models = BTreeSet::from_iter(
             labelled
@@ -40,17 +46,17 @@ fn by_label(state: &State, wants: &mut Resources, known: &BTreeSet<(&str, u64)>)
                 .map(|(model, _)| model.clone()),
         );
         match models.is_empty()
-            || known
+            || available
                 .iter()
-                .any(|(model, _)| gpu_model::is_same(&wanted, model))
+                .any(|(model, _)| gpu_model::is_same(&requested, model))
         {
-            true => wants.gpu_types.push(wanted),
-            false => wants.gpu_types.extend(models),
+            true => resources.gpu_types.push(requested),
+            false => resources.gpu_types.extend(models),
         }
     }
 }
 
-fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
+fn resolve_names(resources: &mut WorkerResources, available: &BTreeSet<(&str, u64)>) {
     let mut types: Vec<String> = Vec::new();
     let mut add = |model: &str| {
         if !types.iter().any(|t| t.eq_ignore_ascii_case(model)) {
@@ -58,45 +64,54 @@ fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
         }
     };
     let mut memory = Some(u64::MAX);
-    for wanted in &wants.gpu_types {
-        let instances = known.iter().map(|(model, _)| *model);
-        let instances = Vec::from_iter(instances.filter(|m| gpu_model::names_instance(wanted, m)));
+    for requested in &resources.gpu_types {
+        let instances = available.iter().map(|(model, _)| *model);
+        let instances =
+            Vec::from_iter(instances.filter(|m| gpu_model::matches_mig_model(requested, m)));
         if !instances.is_empty() {
             instances.into_iter().for_each(&mut add);
             // The memory in such a name is the whole GPU's.
             memory = None;
             continue;
         }
-        let is_known = known.iter().any(|(m, _)| m.eq_ignore_ascii_case(wanted));
-        let alike = known.iter().filter(|(m, _)| gpu_model::is_same(wanted, m));
-        let alike: Vec<_> = alike.collect();
-        if is_known {
-            add(wanted);
-            let spellings = alike.iter().filter(|(model, _)| also_means(wanted, model));
+        let is_declared = available
+            .iter()
+            .any(|(m, _)| m.eq_ignore_ascii_case(requested));
+        let same_model = available
+            .iter()
+            .filter(|(m, _)| gpu_model::is_same(requested, m));
+        let same_model: Vec<_> = same_model.collect();
+        if is_declared {
+            add(requested);
+            let spellings = same_model
+                .iter()
+                .filter(|(model, _)| is_alias_of(requested, model));
             spellings.for_each(|(model, _)| add(model));
-        } else if alike.is_empty() && !gpu_model::is_long(wanted) {
-            add(wanted);
-        } else if alike.is_empty() {
-            add(&gpu_model::short(wanted));
+        } else if same_model.is_empty() && !gpu_model::has_brand(requested) {
+            add(requested);
+        } else if same_model.is_empty() {
+            add(&gpu_model::short_name(requested));
         } else {
-            alike.iter().for_each(|(model, _)| add(model));
+            same_model.iter().for_each(|(model, _)| add(model));
         }
-        // A GPU whose driver does not tell its memory would never do.
-        let told = gpu_model::memory_bytes(wanted);
-        let told = told.filter(|_| alike.is_empty() || alike.iter().any(|(_, mem)| *mem > 0));
-        memory = memory.and_then(|least| Some(least.min(told?)));
+        // A memory requirement would exclude every GPU whose driver reports no memory.
+        let implied = gpu_model::memory_bytes(requested);
+        let implied =
+            implied.filter(|_| same_model.is_empty() || same_model.iter().any(|(_, mem)| *mem > 0));
+        memory = memory.and_then(|min_bytes| Some(min_bytes.min(implied?)));
     }
-    if let Some(least) = memory.filter(|_| !types.is_empty() && wants.gpu_mem_bytes == 0) {
-        wants.gpu_mem_bytes = least;
+    if let Some(min_bytes) = memory.filter(|_| !types.is_empty() && resources.gpu_mem_bytes == 0) {
+        resources.gpu_mem_bytes = min_bytes;
     }
-    wants.gpu_types = types;
+    resources.gpu_types = types;
 }
 
 /// Whether a name that nodes declare also means another declared name of its model. The short name means all of them, and the
 /// driver's name means the short one. Other names tell variants apart, as `h100-sxm` and `h100-pcie` do, and stay apart.
-fn also_means(wanted: &str, other: &str) -> bool {
+fn is_alias_of(requested: &str, other: &str) -> bool {
     let is_short = |name: &str| {
-        gpu_model::short(name).eq_ignore_ascii_case(name) && gpu_model::memory_bytes(name).is_none()
+        gpu_model::short_name(name).eq_ignore_ascii_case(name)
+            && gpu_model::memory_bytes(name).is_none()
     };
-    is_short(wanted) || (gpu_model::is_long(wanted) && is_short(other))
+    is_short(requested) || (gpu_model::has_brand(requested) && is_short(other))
 }

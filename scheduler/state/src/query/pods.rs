@@ -1,33 +1,33 @@
-//! Jobs of pods and nodes as a bridge sees them, at the cost of what has changed.
+//! Builds a bridge's view of pod jobs and nodes, at a cost proportional to the changes.
 
-use berth_types::pods::{PodGpu, PodJob, PodNode, PodTask, PodWork};
+use berth_types::pods::{PodGpu, PodJob, PodNode, PodSync, PodTask};
 use berth_types::{AttemptEnd, AttemptPhase, TaskPhase};
 use imbl::ordmap::DiffItem;
 
 use crate::{Job, Node, State};
 
-/// What is different from an earlier state, or everything.
-pub fn pod_work(state: &State, before: Option<&State>) -> PodWork {
-    let mut work = PodWork {
+/// Returns the changes since `before`, or everything if it is `None`.
+pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
+    let mut work = PodSync {
         is_whole: before.is_none(),
         knows_workloads: state.keeps_requests(),
         cluster_version: state.cluster_version,
         initial_version: state.initial_version,
-        ..PodWork::default()
+        ..PodSync::default()
     };
     let empty = State::default();
     let before = before.unwrap_or(&empty);
     for item in before.jobs.diff(&state.jobs) {
         match item {
             DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => {
-                work.jobs.extend(job_of(state, job))
+                work.jobs.extend(pod_job(state, job))
             }
             DiffItem::Remove(id, job) => work.ended.extend(job.spec.pods.as_ref().map(|_| *id)),
         }
     }
     for item in before.nodes.diff(&state.nodes) {
         if let DiffItem::Add(_, node) | DiffItem::Update { new: (_, node), .. } = item {
-            work.nodes.push(node_of(state, node));
+            work.nodes.push(pod_node(state, node));
         }
     }
     // A GPU that Kubernetes withholds looks the same in its node's record, whatever its health.
@@ -36,26 +36,32 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodWork {
         | DiffItem::Update { new: (id, _), .. }
         | DiffItem::Remove(id, _)) = item;
         work.nodes
-            .extend(state.nodes.get(id).map(|node| node_of(state, node)));
+            .extend(state.nodes.get(id).map(|node| pod_node(state, node)));
     }
     work
 }
 
-fn job_of(state: &State, job: &Job) -> Option<PodJob> {
+fn pod_job(state: &State, job: &Job) -> Option<PodJob> {
     use AttemptEnd::{Evicted, GpuFault, NodeLost, NotStarted};
     let pods = job.spec.pods.as_deref()?;
     let groups = job.spec.groups.iter();
-    let asked = groups.flat_map(|group| (0..group.min_workers).map(|_| &group.resources));
-    let mut tasks = Vec::from_iter(pods.members.iter().zip(asked).map(|(pod, asked)| PodTask {
-        pod: pod.clone(),
-        millicpu: asked.millicpu,
-        mem_bytes: asked.mem_bytes,
-        slice_milligpu: asked.slice_milligpu,
-        ..PodTask::default()
-    }));
+    let requests = groups.flat_map(|group| (0..group.min_workers).map(|_| &group.resources));
+    let mut tasks =
+        Vec::from_iter(
+            pods.members
+                .iter()
+                .zip(requests)
+                .map(|(pod, request)| PodTask {
+                    pod: pod.clone(),
+                    millicpu: request.millicpu,
+                    mem_bytes: request.mem_bytes,
+                    slice_milligpu: request.slice_milligpu,
+                    ..PodTask::default()
+                }),
+        );
     for (task, record) in tasks
         .iter_mut()
-        .zip(job.attempt.iter().flat_map(|own| &own.tasks))
+        .zip(job.attempt.iter().flat_map(|attempt| &attempt.tasks))
     {
         let node = state.nodes.get(&record.placement.node);
         task.node = node.map_or("(removed)", |node| node.name()).to_owned();
@@ -68,7 +74,7 @@ fn job_of(state: &State, job: &Job) -> Option<PodJob> {
         task.runs = matches!(record.phase, TaskPhase::Running { .. });
         task.has_ended = matches!(record.phase, TaskPhase::Ended { .. });
     }
-    let end = match job.attempt.as_ref().map(|own| &own.phase) {
+    let end = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
         Some(AttemptPhase::Stopping(end)) => Some(end),
         _ => None,
     };
@@ -82,7 +88,7 @@ fn job_of(state: &State, job: &Job) -> Option<PodJob> {
         cluster: pods.cluster.clone(),
         namespace: pods.namespace.clone(),
         tasks,
-        stop: end.map(|end| super::reason::of_stop(state, end).1),
+        stop: end.map(|end| super::reason::stop_reason(state, end).1),
         is_disrupted: is_evicted || matches!(end, Some(NotStarted { .. })),
         is_evicted,
         workload: pods.workload.clone(),
@@ -92,7 +98,7 @@ fn job_of(state: &State, job: &Job) -> Option<PodJob> {
     })
 }
 
-fn node_of(state: &State, node: &Node) -> PodNode {
+fn pod_node(state: &State, node: &Node) -> PodNode {
     let health = state.health.get(&node.id);
     let gpus = (0u16..).zip(node.spec.gpus.iter().zip(&node.gpus));
     let gpus = gpus.map(|(index, (gpu, used))| PodGpu {

@@ -1,28 +1,28 @@
-//! Queues as callers see them.
+//! Views of queues and node reservations.
 
-use berth_types::{DEFAULT_QUEUE, QueueRules, QueueTerms, QueueView};
+use berth_types::{DEFAULT_QUEUE, QueueLimits, QueueQuota, QueueView};
 
 use crate::{Queue, State};
 
-pub(super) fn shown_terms(state: &State, name: &str) -> QueueTerms {
-    QueueTerms {
+pub(super) fn effective_limits(state: &State, name: &str) -> QueueLimits {
+    QueueLimits {
         fair_share: state.has_fair_share(name),
         fair_share_off: false,
         ..state
-            .terms_in(name)
-            .map_or_else(QueueTerms::default, |(_, terms)| terms.clone())
+            .queue_limits(name)
+            .map_or_else(QueueLimits::default, |(_, limits)| limits.clone())
     }
 }
 
-/// All queues that have rules, by name; only `default` if there is none.
+/// Returns all configured queues by name, or only `default` if there is none.
 pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
     let averages = |name: &str| {
         state
-            .averages(name, now_ms)
-            .map(|(user, had)| (user.to_owned(), had))
+            .user_averages(name, now_ms)
+            .map(|(user, average)| (user.to_owned(), average))
             .collect()
     };
-    let terms = |name: &str| shown_terms(state, name);
+    let limits = |name: &str| effective_limits(state, name);
     if state.queues.is_empty() {
         let gpus = state.nodes.values().flat_map(|node| &node.gpus);
         let active = state
@@ -38,7 +38,7 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             .map(|task| task.placement.slice_milligpu);
         return vec![QueueView {
             name: DEFAULT_QUEUE.to_owned(),
-            rules: QueueRules::default(),
+            quota: QueueQuota::default(),
             used_milligpu: gpus
                 .map(|gpu| gpu.milligpu)
                 .chain(slices)
@@ -46,42 +46,47 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
                 .sum(),
             pending: state.pending.len() as u64,
             served_per_mille: 1_000,
-            terms: terms(DEFAULT_QUEUE),
+            limits: limits(DEFAULT_QUEUE),
             averages: averages(DEFAULT_QUEUE),
         }];
     }
     let pending = |name: &str| -> u64 {
-        let lines = state.lines.iter();
-        let own = lines.filter(|(asked, _)| asked.queue() == Some(name));
-        own.map(|(_, line)| line.len() as u64).sum()
+        let groups = state.request_groups.iter();
+        let in_queue = groups.filter(|(key, _)| key.queue() == Some(name));
+        in_queue.map(|(_, group)| group.len() as u64).sum()
     };
-    let served = |queue: &Queue| queue.served_milligpu(now_ms);
-    let weight = |queue: &Queue| u64::from(queue.rules.weight);
-    // Who neither has nor wants anything takes no part.
-    let taking_part =
-        (state.queues.iter()).filter(|(name, queue)| served(queue) > 0 || pending(name) > 0);
-    let (all_served, all_weights) = taking_part.fold((0u64, 0u64), |(all, weights), (_, queue)| {
-        (all + served(queue), weights + weight(queue))
+    let usage = |queue: &Queue| queue.fair_share_milligpu(now_ms);
+    let weight = |queue: &Queue| u64::from(queue.quota.weight);
+    // A queue with neither usage nor pending jobs does not compete for a share.
+    let competing =
+        (state.queues.iter()).filter(|(name, queue)| usage(queue) > 0 || pending(name) > 0);
+    let (total_usage, total_weight) = competing.fold((0u64, 0u64), |(sum, weights), (_, queue)| {
+        (sum + usage(queue), weights + weight(queue))
     });
     let views = state.queues.iter().map(|(name, queue)| {
-        let due = u128::from(all_served) * u128::from(weight(queue));
-        let had = u128::from(served(queue)) * u128::from(all_weights) * 1_000;
+        let entitled = u128::from(total_usage) * u128::from(weight(queue));
+        let received = u128::from(usage(queue)) * u128::from(total_weight) * 1_000;
         QueueView {
             name: name.to_string(),
-            rules: queue.rules,
+            quota: queue.quota,
             averages: averages(name),
             used_milligpu: queue.used_milligpu,
             pending: pending(name),
-            served_per_mille: u64::try_from(had.checked_div(due).unwrap_or(1_000))
+            served_per_mille: u64::try_from(received.checked_div(entitled).unwrap_or(1_000))
                 .unwrap_or(u64::MAX),
-            terms: terms(name),
+            limits: limits(name),
         }
     });
     views.collect()
 }
 
-/// Reservations that are not over, by name.
-pub fn windows(state: &State, now_ms: u64) -> Vec<berth_types::Window> {
-    let open = state.windows.values().filter(|own| own.until_ms > now_ms);
-    open.map(|own| (**own).clone()).collect()
+/// Returns the node reservations that have not expired, by name.
+pub fn node_reservations(state: &State, now_ms: u64) -> Vec<berth_types::NodeReservation> {
+    let unexpired = state
+        .node_reservations
+        .values()
+        .filter(|reservation| reservation.until_ms > now_ms);
+    unexpired
+        .map(|reservation| (**reservation).clone())
+        .collect()
 }

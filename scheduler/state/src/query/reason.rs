@@ -1,29 +1,33 @@
-//! The one reason that a job list shows, with Slurm's names where the meaning is the same.
+//! Chooses the reason that a job list shows, with Slurm's names where the meaning is the same.
 
-use berth_types::{AttemptEnd, AttemptPhase, Dependency, Outcome, When};
+use berth_types::{AttemptEnd, AttemptPhase, DependencyKind, FinalOutcome, JobDependency};
 
 use crate::{FinishedJob, HoldCause, Job, State};
 
-/// Most jobs named in one sentence.
-const MAX_NAMED: usize = 4;
+const MAX_NAMED_JOBS: usize = 4;
 
-/// What a job of rule `restart` says that waits for a lost node.
-pub fn of_wait(state: &State, job: &Job, now_ms: u64) -> Option<String> {
-    let wait = state.away.waits.get(&job.id)?;
+/// Describes the wait of a job with the rule `restart` for a lost node.
+pub fn lost_node_reason(state: &State, job: &Job, now_ms: u64) -> Option<String> {
+    let wait = state.absences.waits.get(&job.id)?;
     let nodes = job.fencing.iter().flat_map(|fencing| &fencing.nodes);
     let names = nodes.filter_map(|id| Some(state.nodes.get(id)?.name()));
     let names: Vec<&str> = names.collect();
     Some(wait.describe(&names.join(", "), now_ms))
 }
 
-/// Code and text for an unfinished job. What the state knows for certain goes before what the planner says.
-pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (String, String) {
-    let both = |code: &str, text: String| (code.to_owned(), text);
+/// Returns the reason code and text of an unfinished job. Facts from the state take precedence over the planner's
+/// reason.
+pub(super) fn job_reason(
+    state: &State,
+    job: &Job,
+    planner: Option<(&str, &str)>,
+) -> (String, String) {
+    let with_code = |code: &str, text: String| (code.to_owned(), text);
     if let Some(fencing) = &job.fencing {
         let nodes = fencing.nodes.iter().filter_map(|id| state.nodes.get(id));
         let names: Vec<&str> = nodes.map(|node| node.name()).collect();
-        if let Some(text) = of_wait(state, job, state.time_ms) {
-            return both("NodeDown", text);
+        if let Some(text) = lost_node_reason(state, job, state.time_ms) {
+            return with_code("NodeDown", text);
         }
         let until = match fencing.operator_only {
             true => "is back, or an operator runs `berth node fence`",
@@ -33,63 +37,67 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
             "part of it may still run on lost node {}: waits until it {until}",
             names.join(", ")
         );
-        return both("NodeDown", text);
+        return with_code("NodeDown", text);
     }
     if let Some(attempt) = &job.attempt {
         return match &attempt.phase {
-            _ if job.awaits_owner() => both(
+            _ if job.awaits_owner() => with_code(
                 "OwnerResult",
                 "its pods have ended; it waits for their owner's result".to_owned(),
             ),
-            AttemptPhase::Running if job.idle_told_ms.is_some() => {
+            AttemptPhase::Running if job.idle_warned_ms.is_some() => {
                 let limit_ms = state
-                    .terms_of(&job.spec)
-                    .map_or(0, |(_, terms)| terms.idle_limit_ms);
+                    .limits_for(&job.spec)
+                    .map_or(0, |(_, limits)| limits.idle_limit_ms);
                 let limit = berth_types::units::exact_duration(limit_ms);
-                both(
+                with_code(
                     "IdleGpus",
                     format!("one of its GPUs is idle; its queue evicts it after {limit} of that"),
                 )
             }
             AttemptPhase::Starting if let Some(text) = job.role_wait_text() => {
-                both("RoleNotReady", text)
+                with_code("RoleNotReady", text)
             }
             AttemptPhase::Starting | AttemptPhase::Running => (String::new(), String::new()),
             AttemptPhase::Stopping(end) => {
-                let (code, text) = of_stop(state, end);
-                both(code, text)
+                let (code, text) = stop_reason(state, end);
+                with_code(code, text)
             }
         };
     }
-    if let Some(service) = job.service.as_ref().filter(|own| own.begun.is_some()) {
+    if let Some(service) = job
+        .service
+        .as_ref()
+        .filter(|service| service.begun.is_some())
+    {
         let (code, text) = super::services::reason(state, job, service);
-        return both(code, text);
+        return with_code(code, text);
     }
-    if let Some((code, text)) = of_order(state, job) {
-        return both(code, text);
+    if let Some((code, text)) = blocked_reason(state, job) {
+        return with_code(code, text);
     }
     if job.not_before_ms > state.time_ms {
         let left_ms = job.not_before_ms - state.time_ms;
-        let left = berth_types::units::duration(left_ms);
+        let left = berth_types::units::approx_duration(left_ms);
         let text = match job.epoch.0 {
             0 => format!("starts in {left} at the earliest"),
             _ => format!("pauses for {left} more before its next attempt"),
         };
-        return both("BeginTime", text);
+        return with_code("BeginTime", text);
     }
-    if let Some(reservation) = state.reservations.get(&job.id) {
-        let left = reservation.waits_for.len();
+    if let Some(nomination) = state.nominations.get(&job.id) {
+        let left = nomination.waits_for.len();
         let text = format!(
             "resources are reserved for it; {left} evicted attempts have yet to release them"
         );
-        return both("Resources", text);
+        return with_code("Resources", text);
     }
-    let (code, text) = of_round(state, job, planner);
-    both(code, text.to_owned())
+    let (code, text) = planner_reason(state, job, planner);
+    with_code(code, text.to_owned())
 }
 
 /// The planner's reason. A round looks only at the nodes in service, so it cannot tell that no other node would do either.
-fn of_round<'a>(
+fn planner_reason<'a>(
     state: &State,
     job: &Job,
     planner: Option<(&'a str, &'a str)>,
@@ -105,8 +113,8 @@ fn of_round<'a>(
     }
 }
 
-/// What keeps a job from being looked at for a place.
-pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
+/// Returns why a job is not eligible for placement, such as a hold or a dependency.
+pub fn blocked_reason(state: &State, job: &Job) -> Option<(&'static str, String)> {
     if let Some(hold) = &job.hold {
         let code = match hold.cause {
             HoldCause::Orphaned => "Orphaned",
@@ -123,7 +131,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         );
         return Some(("BadConstraints", text));
     }
-    if job.spec.awaited_image().is_some() {
+    if job.spec.unpinned_image().is_some() {
         let text = match super::importers(state, &job.spec).next() {
             Some(_) => "its image is being imported",
             None => {
@@ -133,22 +141,27 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         return Some(("Image", text.to_owned()));
     }
     if !job.waits_for.is_empty() {
-        let told = |d: &Dependency| {
-            let what = match d.when {
-                When::Ok | When::Each => "to succeed",
-                When::Any => "to end",
-                When::Failed => "to fail",
-                When::Started => "to start",
+        let describe = |d: &JobDependency| {
+            let condition = match d.when {
+                DependencyKind::Ok | DependencyKind::Each => "to succeed",
+                DependencyKind::Any => "to end",
+                DependencyKind::Failed => "to fail",
+                DependencyKind::Started => "to start",
             };
-            format!("job {} {what}", state.label(d.job))
+            format!("job {} {condition}", state.label(d.job))
         };
-        let shown: Vec<String> = job.waits_for.iter().take(MAX_NAMED).map(told).collect();
-        let more = match job.waits_for.len().saturating_sub(MAX_NAMED) {
+        let shown: Vec<String> = job
+            .waits_for
+            .iter()
+            .take(MAX_NAMED_JOBS)
+            .map(describe)
+            .collect();
+        let more = match job.waits_for.len().saturating_sub(MAX_NAMED_JOBS) {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        let between = if job.spec.starts.one_of { " or " } else { ", " };
-        let text = format!("waits for {}{more}", shown.join(between));
+        let separator = if job.spec.starts.one_of { " or " } else { ", " };
+        let text = format!("waits for {}{more}", shown.join(separator));
         return Some(("Dependency", text));
     }
     let array = job.array.as_ref()?;
@@ -162,14 +175,14 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
     Some(("JobArrayTaskLimit", text))
 }
 
-pub(super) fn of_stop(state: &State, end: &AttemptEnd) -> (&'static str, String) {
+pub(super) fn stop_reason(state: &State, end: &AttemptEnd) -> (&'static str, String) {
     match end {
         AttemptEnd::Completed => ("Completed", "every task exited 0".to_owned()),
         AttemptEnd::Failed { rank, code, reason } => {
-            let said = if reason.is_empty() { "" } else { ": " };
+            let separator = if reason.is_empty() { "" } else { ": " };
             (
                 "NonZeroExitCode",
-                format!("task {rank} exited {code}{said}{reason}"),
+                format!("task {rank} exited {code}{separator}{reason}"),
             )
         }
         AttemptEnd::NodeLost { node } => {
@@ -187,18 +200,18 @@ pub(super) fn of_stop(state: &State, end: &AttemptEnd) -> (&'static str, String)
     }
 }
 
-/// Code for a finished job.
-pub(super) fn of_end(finished: &FinishedJob) -> &'static str {
+/// Returns the reason code of a finished job.
+pub(super) fn final_reason(finished: &FinishedJob) -> &'static str {
     match finished.outcome {
-        Outcome::Completed => "",
-        Outcome::Failed { code: -1 } => "JobLaunchFailure",
-        Outcome::Failed { .. } => "NonZeroExitCode",
-        Outcome::Cancelled => "Cancelled",
-        Outcome::TimedOut => "TimeLimit",
-        Outcome::NodeLost => "NodeFail",
-        Outcome::Rejected if finished.job.is_too_late(finished.ended_ms) => {
+        FinalOutcome::Completed => "",
+        FinalOutcome::Failed { code: -1 } => "JobLaunchFailure",
+        FinalOutcome::Failed { .. } => "NonZeroExitCode",
+        FinalOutcome::Cancelled => "Cancelled",
+        FinalOutcome::TimedOut => "TimeLimit",
+        FinalOutcome::NodeLost => "NodeFail",
+        FinalOutcome::Rejected if finished.job.misses_deadline(finished.ended_ms) => {
             berth_types::slurm_job::DEADLINE_REASON
         }
-        Outcome::Rejected => "Rejected",
+        FinalOutcome::Rejected => "Rejected",
     }
 }

@@ -1,18 +1,20 @@
-//! Services as callers and gateways see them.
+//! Views of services, and the routing table for gateways.
 
 use std::collections::BTreeSet;
 
-use berth_types::gateway::{Endpoint, Route};
-use berth_types::{AttemptPhase, ReplicaState, ReplicaView, Routes, ServiceName, ServiceView};
+use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
+use berth_types::{
+    AttemptPhase, GatewayRoutes, ReplicaState, ReplicaView, ServiceName, ServiceView,
+};
 
-use crate::{Job, ServiceProgress, State};
+use crate::{Job, ServiceStatus, State};
 
 /// A request waits for a replica twice as long as a start takes, within these bounds.
-const HOLD_MS: (u64, u64) = (60_000, 600_000);
+const HOLD_RANGE_MS: (u64, u64) = (60_000, 600_000);
 
-pub(super) fn outline(service: &ServiceProgress) -> ServiceView {
+pub(super) fn view_without_replicas(service: &ServiceStatus) -> ServiceView {
     ServiceView {
-        wanted: service.wanted,
+        desired: service.desired,
         last_replica: service.last_replica,
         models: service.models.clone(),
         last_restart_cause: service.last_restart_cause.clone(),
@@ -20,64 +22,60 @@ pub(super) fn outline(service: &ServiceProgress) -> ServiceView {
     }
 }
 
-pub(super) fn view(state: &State, service: &ServiceProgress) -> ServiceView {
+pub(super) fn view(state: &State, service: &ServiceStatus) -> ServiceView {
     ServiceView {
         replicas: state
             .replicas_of(service)
             .map(|job| replica_view(state, job))
             .collect(),
         models: models_of(state, [service].into_iter()),
-        ..outline(service)
+        ..view_without_replicas(service)
     }
 }
 
 fn replica_view(state: &State, job: &Job) -> ReplicaView {
-    let of = job.replica.as_deref().cloned().unwrap_or_default();
+    let status = job.replica.as_deref().cloned().unwrap_or_default();
     let (replica_state, text) = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
         None => (ReplicaState::Waiting, None),
         Some(AttemptPhase::Stopping(_)) => (ReplicaState::Stopping, None),
-        Some(_) if job.serves() => {
-            let leaves = state.why_to_leave(job);
+        Some(_) if job.is_serving() => {
+            let replacement = state.replacement_reason(job);
             (
                 ReplicaState::Ready,
-                leaves.map(|why| format!("leaves once another is ready: {why}")),
+                replacement.map(|cause| format!("leaves once another is ready: {cause}")),
             )
         }
-        Some(_) if of.was_ready => (
+        Some(_) if status.was_ready => (
             ReplicaState::NotReady,
-            of.unready.or(state.why_to_leave(job)),
+            status.unready.or(state.replacement_reason(job)),
         ),
-        Some(_) => (ReplicaState::Starting, of.unready),
+        Some(_) => (ReplicaState::Starting, status.unready),
     };
-    let node = job.door().and_then(|(node, _)| state.nodes.get(&node));
+    let node = job.endpoint().and_then(|(node, _)| state.nodes.get(&node));
     ReplicaView {
         job: job.id,
         state: replica_state,
         address: state.address_of(job).unwrap_or_default(),
         node: node.map(|node| node.name().to_owned()).unwrap_or_default(),
-        text: text.unwrap_or_else(|| super::reason::of(state, job, None).1),
+        text: text.unwrap_or_else(|| super::reason::job_reason(state, job, None).1),
         open: 0,
     }
 }
 
-/// Code and text for a service that has begun.
-pub(super) fn reason(
-    state: &State,
-    job: &Job,
-    service: &ServiceProgress,
-) -> (&'static str, String) {
-    if let Some((_, why)) = &service.end {
+/// Returns the reason code and text of a service that has begun.
+pub(super) fn reason(state: &State, job: &Job, service: &ServiceStatus) -> (&'static str, String) {
+    if let Some((_, cause)) = &service.end {
         return (
             "Cancelled",
-            format!("its replicas answer their last requests: {why}"),
+            format!("its replicas answer their last requests: {cause}"),
         );
     }
     let ready = state
         .replicas_of(service)
-        .filter(|job| job.serves())
+        .filter(|job| job.is_serving())
         .count();
-    let versions = state.versions(&ServiceName::of(&job.spec));
-    let mut text = format!("{ready} of {} replicas are ready", service.wanted);
+    let versions = state.service_versions(&ServiceName::from_spec(&job.spec));
+    let mut text = format!("{ready} of {} replicas are ready", service.desired);
     match versions[..] {
         [.., (last, _)] if last.id != job.id => {
             text = format!("job {} is taking over; {ready} replicas are left", last.id)
@@ -85,7 +83,7 @@ pub(super) fn reason(
         [.., (before, _), _] => text += &format!("; it is taking over from job {}", before.id),
         _ => {}
     }
-    if service.is_canary && service.is_proven() {
+    if service.is_canary && service.has_been_ready() {
         text += "; its first replica has yet to answer requests";
     }
     if service.failures > 0 {
@@ -95,8 +93,8 @@ pub(super) fn reason(
 }
 
 /// The models of a replica. Before cluster version 17, only its service has a list.
-fn listed_by<'s>(replica: &'s Job, service: &'s ServiceProgress) -> &'s [String] {
-    let listed = replica.replica.as_ref().map(|of| &of.models);
+fn replica_models<'s>(replica: &'s Job, service: &'s ServiceStatus) -> &'s [String] {
+    let listed = replica.replica.as_ref().map(|status| &status.models);
     listed
         .filter(|models| !models.is_empty())
         .unwrap_or(&service.models)
@@ -105,12 +103,12 @@ fn listed_by<'s>(replica: &'s Job, service: &'s ServiceProgress) -> &'s [String]
 /// The models that these versions or any of their ready replicas list, each once.
 fn models_of<'s>(
     state: &'s State,
-    versions: impl Iterator<Item = &'s ServiceProgress>,
+    versions: impl Iterator<Item = &'s ServiceStatus>,
 ) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let listed = versions.flat_map(|service| {
-        let ready = state.replicas_of(service).filter(|job| job.serves());
-        (service.models.iter()).chain(ready.flat_map(move |job| listed_by(job, service)))
+        let ready = state.replicas_of(service).filter(|job| job.is_serving());
+        (service.models.iter()).chain(ready.flat_map(move |job| replica_models(job, service)))
     });
     listed
         .filter(|model| seen.insert(*model))
@@ -118,11 +116,11 @@ fn models_of<'s>(
         .collect()
 }
 
-/// Where the requests of every service go.
-pub fn routes(state: &State) -> Routes {
-    let mut all = Routes::default();
-    for name in state.served.keys() {
-        let versions = state.versions(name);
+/// Returns the routes and API keys of all services.
+pub fn routes(state: &State) -> GatewayRoutes {
+    let mut table = GatewayRoutes::default();
+    for name in state.services.keys() {
+        let versions = state.service_versions(name);
         let Some((job, _)) = versions.last() else {
             continue;
         };
@@ -132,10 +130,10 @@ pub fn routes(state: &State) -> Routes {
         let replicas = versions
             .iter()
             .flat_map(|(_, service)| state.replicas_of(service).map(move |job| (job, *service)));
-        let ready = replicas.filter(|(job, _)| job.serves());
+        let ready = replicas.filter(|(job, _)| job.is_serving());
         let endpoints = ready.filter_map(|(job, service)| {
-            let listed = listed_by(job, service);
-            Some(Endpoint {
+            let listed = replica_models(job, service);
+            Some(ReplicaEndpoint {
                 job: job.id,
                 epoch: job.epoch,
                 address: state.address_of(job)?,
@@ -145,25 +143,25 @@ pub fn routes(state: &State) -> Routes {
                 } else {
                     listed.to_vec()
                 },
-                ..Endpoint::default()
+                ..ReplicaEndpoint::default()
             })
         });
-        if all
+        if table
             .routes
             .last()
             .is_none_or(|last| last.service.user != name.user)
         {
-            all.keys.extend(state.keys_of(&name.user).cloned());
+            table.keys.extend(state.api_keys_of(&name.user).cloned());
         }
         let is_paused = job
             .spec
             .service
             .as_ref()
             .is_some_and(|spec| spec.max_replicas == 0);
-        let hold_ms = start_ms.map_or(HOLD_MS.1, |ms| {
-            ms.saturating_mul(2).clamp(HOLD_MS.0, HOLD_MS.1)
+        let hold_ms = start_ms.map_or(HOLD_RANGE_MS.1, |ms| {
+            ms.saturating_mul(2).clamp(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1)
         });
-        all.routes.push(Route {
+        table.routes.push(ServiceRoute {
             service: name.clone(),
             endpoints: endpoints.collect(),
             models,
@@ -173,5 +171,5 @@ pub fn routes(state: &State) -> Routes {
             waited_ms: 0,
         });
     }
-    all
+    table
 }

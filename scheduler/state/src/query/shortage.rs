@@ -1,82 +1,81 @@
-//! What a job that can never start is short of, and how much less would do.
+//! Explains which resource a job that can never start lacks, and suggests a request that would fit.
 
 use std::collections::BTreeSet;
 
 use berth_types::custom_resources;
 use berth_types::suitability::accepts_model;
-use berth_types::{Fault, GroupSpec, MILLI};
+use berth_types::{GroupSpec, MILLI, ValidationError};
 
 use super::fit::{workers_on, workers_that_fit};
 use crate::{NodeShape, State};
 
-/// Most names in one message.
-const MAX_NAMED: usize = 8;
-/// Step of amounts that are advised: a hundredth of a CPU, and 64 MiB.
+const MAX_NAMED_MODELS: usize = 8;
+/// Suggestions are searched in steps of a hundredth of a CPU, and of 64 MiB.
 const CPU_STEP: u64 = 10;
 const MEMORY_STEP: u64 = 64 << 20;
 
-/// Something that workers take of a node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum ResourceKind {
     Gpus,
     Cpus,
     Memory,
 }
 
-impl Part {
-    const ALL: [Part; 3] = [Part::Gpus, Part::Cpus, Part::Memory];
+impl ResourceKind {
+    const ALL: [ResourceKind; 3] = [ResourceKind::Gpus, ResourceKind::Cpus, ResourceKind::Memory];
 
     fn name(self) -> &'static str {
         match self {
-            Part::Gpus => "GPUs",
-            Part::Cpus => "CPUs",
-            Part::Memory => "memory",
+            ResourceKind::Gpus => "GPUs",
+            ResourceKind::Cpus => "CPUs",
+            ResourceKind::Memory => "memory",
         }
     }
 
-    /// Its key in a job file.
+    /// Returns the resource's key in a job file.
     fn key(self) -> &'static str {
         match self {
-            Part::Gpus => "gpus",
-            Part::Cpus => "cpus",
-            Part::Memory => "memory",
+            ResourceKind::Gpus => "gpus",
+            ResourceKind::Cpus => "cpus",
+            ResourceKind::Memory => "memory",
         }
     }
 
-    /// The group with another amount of it for each worker.
-    fn with(self, group: &GroupSpec, amount: u64) -> GroupSpec {
+    /// Returns the group with `amount` of this resource per worker.
+    fn with_amount(self, group: &GroupSpec, amount: u64) -> GroupSpec {
         let mut group = group.clone();
-        let small = u32::try_from(amount).unwrap_or(u32::MAX);
+        let clamped = u32::try_from(amount).unwrap_or(u32::MAX);
         match self {
-            Part::Gpus => group.resources.milligpu = small,
-            Part::Cpus => group.resources.millicpu = small,
-            Part::Memory => group.resources.mem_bytes = amount,
+            ResourceKind::Gpus => group.resources.milligpu = clamped,
+            ResourceKind::Cpus => group.resources.millicpu = clamped,
+            ResourceKind::Memory => group.resources.mem_bytes = amount,
         }
         group
     }
 
-    /// What each worker takes of it, for people.
-    fn of(self, group: &GroupSpec) -> String {
+    /// Formats the amount that each worker requests.
+    fn describe(self, group: &GroupSpec) -> String {
         let r = &group.resources;
         match self {
-            Part::Gpus => gpus_of(r.milligpu.into()),
-            Part::Cpus => counted(r.millicpu.into(), "CPU"),
-            Part::Memory => format!("{} of memory", size(r.mem_bytes)),
+            ResourceKind::Gpus => format_gpus(r.milligpu.into()),
+            ResourceKind::Cpus => format_milli(r.millicpu.into(), "CPU"),
+            ResourceKind::Memory => format!("{} of memory", format_bytes(r.mem_bytes)),
         }
     }
 
-    /// The largest amount with which all workers fit, as a job file says it.
-    fn advice(self, state: &State, group: &GroupSpec) -> Option<String> {
-        let enough = u64::from(group.min_workers);
-        let (now, step) = match self {
-            // Half of a GPU is another job.
-            Part::Gpus => return None,
-            Part::Cpus => (u64::from(group.resources.millicpu), CPU_STEP),
-            Part::Memory => (group.resources.mem_bytes, MEMORY_STEP),
+    /// Returns the largest amount with which all workers fit, as a line of a job file.
+    fn suggestion(self, state: &State, group: &GroupSpec) -> Option<String> {
+        let needed = u64::from(group.min_workers);
+        let (current, step) = match self {
+            // With less of a GPU it would be a different job.
+            ResourceKind::Gpus => return None,
+            ResourceKind::Cpus => (u64::from(group.resources.millicpu), CPU_STEP),
+            ResourceKind::Memory => (group.resources.mem_bytes, MEMORY_STEP),
         };
-        let fits =
-            |steps: u64| workers_that_fit(state, &self.with(group, steps * step), enough) >= enough;
-        let (mut low, mut high) = (0, now / step + 1);
+        let fits = |steps: u64| {
+            workers_that_fit(state, &self.with_amount(group, steps * step), needed) >= needed
+        };
+        let (mut low, mut high) = (0, current / step + 1);
         while high - low > 1 {
             let middle = low + (high - low) / 2;
             if fits(middle) {
@@ -85,100 +84,108 @@ impl Part {
                 high = middle;
             }
         }
-        let most = round(low * step, steps_for_people(self));
-        (most > 0).then(|| match self {
-            Part::Memory => format!("memory = \"{}\"", size(most).replace(' ', "")),
-            _ => format!("cpus = {}", most as f64 / f64::from(MILLI)),
+        let amount = round_down(low * step, rounding_steps(self));
+        (amount > 0).then(|| match self {
+            ResourceKind::Memory => {
+                format!("memory = \"{}\"", format_bytes(amount).replace(' ', ""))
+            }
+            _ => format!("cpus = {}", amount as f64 / f64::from(MILLI)),
         })
     }
 }
 
-/// Amounts whose multiples people ask for, largest first.
-fn steps_for_people(part: Part) -> &'static [u64] {
-    match part {
-        Part::Memory => &[1 << 30, 256 << 20],
-        Part::Gpus | Part::Cpus => &[500, 250, 100],
+/// Returns the round amounts whose multiples people request, largest first.
+fn rounding_steps(kind: ResourceKind) -> &'static [u64] {
+    match kind {
+        ResourceKind::Memory => &[1 << 30, 256 << 20],
+        ResourceKind::Gpus | ResourceKind::Cpus => &[500, 250, 100],
     }
 }
 
-/// The next multiple below of the largest step that is not above the amount.
-fn round(amount: u64, steps: &[u64]) -> u64 {
+/// Rounds down to a multiple of the largest step that does not exceed the amount.
+fn round_down(amount: u64, steps: &[u64]) -> u64 {
     let step = steps.iter().find(|step| amount >= **step);
     step.map_or(amount, |step| amount - amount % step)
 }
 
-/// Some workers fit, and not as many as the group needs.
-pub(super) fn short_of(state: &State, index: usize, group: &GroupSpec, most: u64) -> Fault {
-    let enough = u64::from(group.min_workers);
-    let fits = |group: &GroupSpec| workers_that_fit(state, group, enough) >= enough;
+/// Explains why only `capacity` of a group's workers fit.
+pub(super) fn shortage_error(
+    state: &State,
+    index: usize,
+    group: &GroupSpec,
+    capacity: u64,
+) -> ValidationError {
+    let needed = u64::from(group.min_workers);
+    let fits = |group: &GroupSpec| workers_that_fit(state, group, needed) >= needed;
     let mut without_counted = group.clone();
-    without_counted.resources.counted = berth_types::Counts::default();
+    without_counted.resources.counted = berth_types::ResourceCounts::default();
     if fits(&without_counted) {
-        let taken = Vec::from_iter(group.resources.counted.texts()).join(" and ");
-        let what = format!(
-            "{enough} workers are asked for, and the cluster has room for {most}: each worker takes {taken}"
+        let taken = Vec::from_iter(group.resources.counted.descriptions()).join(" and ");
+        let message = format!(
+            "{needed} workers are asked for, and the cluster has room for {capacity}: each worker takes {taken}"
         );
         let hint = format!(
-            "ask for less of that, or for {most} {}",
-            plural("worker", most)
+            "ask for less of that, or for {capacity} {}",
+            plural("worker", capacity)
         );
-        return Fault::new(format!("groups[{index}].min_workers"), what, hint);
+        return ValidationError::new(format!("groups[{index}].min_workers"), message, hint);
     }
     let group = &without_counted;
-    let only = |part: &Part| {
-        let others = Part::ALL.into_iter().filter(|other| other != part);
-        others.fold(group.clone(), |group, other| other.with(&group, 0))
+    let only = |kind: &ResourceKind| {
+        let others = ResourceKind::ALL.into_iter().filter(|other| other != kind);
+        others.fold(group.clone(), |group, other| other.with_amount(&group, 0))
     };
-    let mut parts = Part::ALL.to_vec();
-    parts.retain(|part| !fits(&only(part)));
-    if parts.is_empty() {
-        // There is enough of each, on different nodes. Less of something else is easier to ask for than fewer GPUs.
-        let in_order = [Part::Cpus, Part::Memory, Part::Gpus];
-        parts = in_order.to_vec();
-        parts.retain(|part| fits(&part.with(group, 0)));
-        parts.truncate(1);
+    let mut kinds = ResourceKind::ALL.to_vec();
+    kinds.retain(|kind| !fits(&only(kind)));
+    if kinds.is_empty() {
+        // Each resource suffices, but on different nodes. GPUs come last, since other requests are easier to reduce.
+        let in_order = [ResourceKind::Cpus, ResourceKind::Memory, ResourceKind::Gpus];
+        kinds = in_order.to_vec();
+        kinds.retain(|kind| fits(&kind.with_amount(group, 0)));
+        kinds.truncate(1);
     }
-    if parts.is_empty() {
-        parts = Part::ALL.to_vec();
+    if kinds.is_empty() {
+        kinds = ResourceKind::ALL.to_vec();
     }
-    let names: Vec<&str> = parts.iter().map(|part| part.name()).collect();
-    let taken: Vec<String> = parts.iter().map(|part| part.of(group)).collect();
-    let what = format!(
-        "{enough} workers are asked for, and the cluster has {} for {most}: each worker takes {}",
+    let names: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
+    let taken: Vec<String> = kinds.iter().map(|kind| kind.describe(group)).collect();
+    let message = format!(
+        "{needed} workers are asked for, and the cluster has {} for {capacity}: each worker takes {}",
         names.join(" and "),
         taken.join(" and ")
     );
-    let fewer = format!("ask for {most} {}", plural("worker", most));
-    let advice = match parts.as_slice() {
-        [part] => part.advice(state, group),
+    let fewer = format!("ask for {capacity} {}", plural("worker", capacity));
+    let suggestion = match kinds.as_slice() {
+        [kind] => kind.suggestion(state, group),
         _ => None,
     };
-    let hint = match advice {
-        Some(advice) => format!("{advice} would do; or {fewer}"),
+    let hint = match suggestion {
+        Some(suggestion) => format!("{suggestion} would do; or {fewer}"),
         None => fewer,
     };
-    Fault::new(format!("groups[{index}].min_workers"), what, hint)
+    ValidationError::new(format!("groups[{index}].min_workers"), message, hint)
 }
 
-/// What about a worker is too much for every node: the first thing, in the order in which people think of them.
-pub(super) fn too_large(state: &State, index: usize, group: &GroupSpec) -> Fault {
+/// Explains why one worker fits on no node. Only the first cause is given, in the order in which people think of them.
+pub(super) fn worker_size_error(state: &State, index: usize, group: &GroupSpec) -> ValidationError {
     let shapes: Vec<&NodeShape> = state.shapes.keys().map(AsRef::as_ref).collect();
     let labelled: Vec<&NodeShape> = (shapes.iter().copied())
-        .filter(|shape| group.constraints().allow_host(*shape))
+        .filter(|shape| group.constraints().accepts_host(*shape))
         .collect();
-    let found = if labelled.is_empty() {
-        Some(no_labels(&shapes, group))
+    let shortage = if labelled.is_empty() {
+        Some(label_shortage(&shapes, group))
     } else {
-        no_gpus(&labelled, group).or_else(|| no_host(&labelled, group))
+        gpu_shortage(&labelled, group).or_else(|| host_shortage(&labelled, group))
     };
-    let (field, what, hint) = found.unwrap_or_else(|| no_node(&labelled, group));
-    Fault::new(format!("groups[{index}].{field}"), what, hint)
+    let (field, message, hint) = shortage.unwrap_or_else(|| combined_shortage(&labelled, group));
+    ValidationError::new(format!("groups[{index}].{field}"), message, hint)
 }
 
-type Found = (&'static str, String, String);
+/// The field, message and hint of a validation error.
+type Shortage = (&'static str, String, String);
 
-fn no_labels(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
-    let is_there = |(key, value): &(&String, &String)| {
+fn label_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
+    let exists = |(key, value): &(&String, &String)| {
         let mut nodes = shapes.iter();
         nodes.any(|shape| shape.labels.get(*key) == Some(*value))
     };
@@ -188,155 +195,169 @@ fn no_labels(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
             .iter()
             .any(|shape| berth_types::layout::has_features(*shape, features))
     {
-        let what = format!("no node has `{}`", features.join("|").escape_debug());
+        let message = format!("no node has `{}`", features.join("|").escape_debug());
         return (
             "layout.features",
-            what,
+            message,
             "`sinfo -o '%N %f'` shows the features of nodes".to_owned(),
         );
     }
-    let told =
+    let describe =
         |(key, value): (&String, &String)| format!("`{key}={value}`").escape_debug().to_string();
-    let missing = group.node_labels.iter().find(|label| !is_there(label));
-    let what = match missing {
-        Some(label) => format!("no node has the label {}", told(label)),
+    let missing = group.node_labels.iter().find(|label| !exists(label));
+    let message = match missing {
+        Some(label) => format!("no node has the label {}", describe(label)),
         None => "no node has all of these labels together".to_owned(),
     };
     let hint = "`berth node NAME` shows the labels of a node";
-    ("node_labels", what, hint.to_owned())
+    ("node_labels", message, hint.to_owned())
 }
 
-fn no_gpus(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
-    let needs = &group.resources;
-    let devices = needs.devices();
-    let most = shapes.iter().map(|s| s.gpu_count()).max().unwrap_or(0);
-    if devices > most {
-        let what = format!("{devices} GPUs for one worker, but no node has more than {most}");
-        let hint = match most {
+fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
+    let request = &group.resources;
+    let devices = request.devices();
+    let max = shapes.iter().map(|s| s.gpu_count()).max().unwrap_or(0);
+    if devices > max {
+        let message = format!("{devices} GPUs for one worker, but no node has more than {max}");
+        let hint = match max {
             0 => "no node of this cluster offers GPUs; `berth nodes` lists them",
             _ => "use more workers with fewer GPUs each",
         };
-        return Some(("resources.gpus", what, hint.to_owned()));
+        return Some(("resources.gpus", message, hint.to_owned()));
     }
     let suitable = |s: &&NodeShape| group.constraints().acceptable_gpus(*s);
-    let most = shapes.iter().map(suitable).max().unwrap_or(0);
-    if devices <= most {
+    let max = shapes.iter().map(suitable).max().unwrap_or(0);
+    if devices <= max {
         return None;
     }
-    let types = needs.gpu_types.join(" or ").escape_debug().to_string();
+    let types = request.gpu_types.join(" or ").escape_debug().to_string();
     let gpus = || shapes.iter().flat_map(|shape| shape.gpus.keys());
-    let is_named = |model: &str| accepts_model(&needs.gpu_types, model);
+    let is_named = |model: &str| accepts_model(&request.gpu_types, model);
     let memory = gpus().filter(|(model, _)| is_named(model)).map(|gpu| gpu.1);
     let Some(memory) = memory.max() else {
-        let what = match types.is_empty() {
+        let message = match types.is_empty() {
             true => "the nodes have only MIG instances, which a job requests by profile".to_owned(),
             false => format!("no node has a GPU of type {types}"),
         };
         let models: BTreeSet<&str> = gpus().map(|(model, _)| model.as_str()).collect();
-        let shown: Vec<&str> = models.iter().copied().take(MAX_NAMED).collect();
+        let shown: Vec<&str> = models.iter().copied().take(MAX_NAMED_MODELS).collect();
         let hint = format!("this cluster has {}", shown.join(", "));
-        return Some(("resources.gpu_types", what, hint));
+        return Some(("resources.gpu_types", message, hint));
     };
     let kind: &str = if types.is_empty() { "GPU" } else { &types };
-    if memory < needs.gpu_mem_bytes {
-        let what = format!(
+    if memory < request.gpu_mem_bytes {
+        let message = format!(
             "{} of memory for each GPU, but no {kind} has more than {}",
-            size(needs.gpu_mem_bytes),
-            size(memory)
+            format_bytes(request.gpu_mem_bytes),
+            format_bytes(memory)
         );
-        return Some(("resources.gpu_memory", what, "ask for less".to_owned()));
+        return Some(("resources.gpu_memory", message, "ask for less".to_owned()));
     }
-    let field = match needs.gpu_types.is_empty() && needs.gpu_mem_bytes > 0 {
+    let field = match request.gpu_types.is_empty() && request.gpu_mem_bytes > 0 {
         true => "resources.gpu_memory",
         false => "resources.gpu_types",
     };
-    let mut such = match needs.gpu_types.is_empty() {
-        true if needs.gpu_mem_bytes == 0 => "GPUs that are no MIG instances".to_owned(),
+    let mut description = match request.gpu_types.is_empty() {
+        true if request.gpu_mem_bytes == 0 => "GPUs that are no MIG instances".to_owned(),
         true => "GPUs".to_owned(),
         false => format!("GPUs of type {types}"),
     };
-    if needs.gpu_mem_bytes > 0 {
-        such = format!("{such} with at least {}", size(needs.gpu_mem_bytes));
+    if request.gpu_mem_bytes > 0 {
+        description = format!(
+            "{description} with at least {}",
+            format_bytes(request.gpu_mem_bytes)
+        );
     }
-    let what = format!("{devices} {such} for one worker, but no node has more than {most}");
+    let message =
+        format!("{devices} {description} for one worker, but no node has more than {max}");
     let hint = "use more workers with fewer GPUs each, or accept other GPUs";
-    Some((field, what, hint.to_owned()))
+    Some((field, message, hint.to_owned()))
 }
 
-fn no_host(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
-    let needs = &group.resources;
+fn host_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
+    let request = &group.resources;
     let cpus = shapes.iter().map(|s| s.millicpu).max().unwrap_or(0);
-    if needs.millicpu > cpus {
-        let what = format!(
+    if request.millicpu > cpus {
+        let message = format!(
             "{} for one worker, but no node has more than {}",
-            Part::Cpus.of(group),
+            ResourceKind::Cpus.describe(group),
             f64::from(cpus) / f64::from(MILLI)
         );
-        return Some(("resources.cpus", what, "ask for fewer".to_owned()));
+        return Some(("resources.cpus", message, "ask for fewer".to_owned()));
     }
-    if let Some((name, most)) = needs.counted.beyond(shapes.iter().map(|s| &s.counted)) {
-        return Some(no_counted(name, needs.counted.get(name), most));
+    if let Some((name, max)) = request
+        .counted
+        .first_unsatisfiable(shapes.iter().map(|s| &s.counted))
+    {
+        return Some(counted_shortage(name, request.counted.get(name), max));
     }
     let memory = shapes.iter().map(|s| s.mem_bytes).max().unwrap_or(0);
-    (needs.mem_bytes > memory).then(|| {
-        let what = format!(
+    (request.mem_bytes > memory).then(|| {
+        let message = format!(
             "{} for one worker, but no node has more than {}",
-            Part::Memory.of(group),
-            size(memory)
+            ResourceKind::Memory.describe(group),
+            format_bytes(memory)
         );
-        ("resources.memory", what, "ask for less".to_owned())
+        ("resources.memory", message, "ask for less".to_owned())
     })
 }
 
-fn no_counted(name: &str, wanted: u64, most: u64) -> Found {
+fn counted_shortage(name: &str, requested: u64, max: u64) -> Shortage {
     let field = match name {
         custom_resources::SCRATCH => "resources.scratch",
         custom_resources::BANDWIDTH => "resources.bandwidth",
         _ => "resources.custom_resources",
     };
-    let (has, hint) = match most {
+    let (available, hint) = match max {
         0 => (
             "any".to_owned(),
             "`berth node NAME` lists the resources that a node declares",
         ),
         _ => (
-            format!("more than {}", custom_resources::text(name, most)),
+            format!("more than {}", custom_resources::format_amount(name, max)),
             "ask for less",
         ),
     };
-    let what = format!(
-        "{} for one worker, but no node has {has}",
-        custom_resources::text(name, wanted)
+    let message = format!(
+        "{} for one worker, but no node has {available}",
+        custom_resources::format_amount(name, requested)
     );
-    (field, what, hint.to_owned())
+    (field, message, hint.to_owned())
 }
 
-/// Each wish is met by some node, and no node meets all.
-fn no_node(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
-    let helps = |part: &Part| {
-        let less = part.with(group, 0);
+/// Explains the case in which some node meets each request, but none meets all.
+fn combined_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
+    let helps = |kind: &ResourceKind| {
+        let less = kind.with_amount(group, 0);
         shapes.iter().any(|shape| workers_on(shape, &less) > 0)
     };
-    let wishes: Vec<String> = (Part::ALL.into_iter())
-        .filter(|part| part.with(group, 0) != *group)
-        .map(|part| part.of(group))
-        .chain(group.resources.counted.texts())
+    let requests: Vec<String> = (ResourceKind::ALL.into_iter())
+        .filter(|kind| kind.with_amount(group, 0) != *group)
+        .map(|kind| kind.describe(group))
+        .chain(group.resources.counted.descriptions())
         .collect();
-    let what = format!("no single node has {} for one worker", wishes.join(" and "));
-    let less: Vec<&str> = Part::ALL.into_iter().filter(helps).map(Part::key).collect();
+    let message = format!(
+        "no single node has {} for one worker",
+        requests.join(" and ")
+    );
+    let less: Vec<&str> = ResourceKind::ALL
+        .into_iter()
+        .filter(helps)
+        .map(ResourceKind::key)
+        .collect();
     let hint = match less.is_empty() {
         true => "ask for less".to_owned(),
         false => format!("lower {}", less.join(" or ")),
     };
-    ("resources", what, hint)
+    ("resources", message, hint)
 }
 
-/// `1 GPU`, `0.5 GPUs`.
-pub(crate) fn gpus_of(milligpu: u64) -> String {
-    counted(milligpu, "GPU")
+/// Formats an amount as `1 GPU` or `0.5 GPUs`.
+pub(crate) fn format_gpus(milligpu: u64) -> String {
+    format_milli(milligpu, "GPU")
 }
 
-fn counted(milli: u64, word: &str) -> String {
+fn format_milli(milli: u64, word: &str) -> String {
     let number = milli as f64 / f64::from(MILLI);
     let plural = if milli == u64::from(MILLI) { "" } else { "s" };
     format!("{number} {word}{plural}")
@@ -350,7 +371,7 @@ fn plural(word: &str, count: u64) -> String {
 }
 
 /// Bytes with a unit, with at most one decimal and rounded down: `79.6 GiB`.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_bytes(bytes: u64) -> String {
     let (unit, name) = match bytes {
         0..1_073_741_824 => (1u64 << 20, "MiB"),
         _ => (1 << 30, "GiB"),

@@ -1,18 +1,19 @@
-//! The configuration, the teams and their usage as callers see them.
+//! Views of the site configuration, the teams and their usage.
 
 use std::collections::BTreeMap;
 
 use berth_types::{
-    DEFAULT_QUEUE, MILLI, QueueConfig, Resource, SiteConfig, TeamUsage, TeamUsageRow, TeamView,
+    DEFAULT_QUEUE, MILLI, QueueConfig, SiteConfig, TeamUsage, TeamUsageRow, TeamView,
+    TrackedResource,
 };
 
-use crate::{COUNTED_MS, State};
+use crate::{State, USAGE_WINDOW_MS};
 
 /// All queues, teams and QOS.
-pub fn config(state: &State) -> SiteConfig {
+pub fn site_config(state: &State) -> SiteConfig {
     let queues = state.queues.iter().map(|(name, queue)| {
-        let (rules, terms) = (queue.rules, super::queues::shown_terms(state, name));
-        (name.to_string(), QueueConfig { rules, terms })
+        let (quota, limits) = (queue.quota, super::queues::effective_limits(state, name));
+        (name.to_string(), QueueConfig { quota, limits })
     });
     let queues =
         queues.filter(|(name, queue)| name != DEFAULT_QUEUE || *queue != QueueConfig::default());
@@ -26,9 +27,9 @@ pub fn config(state: &State) -> SiteConfig {
 pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
     let tree = &state.teams.tree;
     let mut pending = vec![0; tree.id_count()];
-    for (asked, line) in &state.lines {
-        (tree.lineage(asked.spec().team()))
-            .for_each(|team| pending[team.id.index()] += line.len() as u64);
+    for (key, group) in &state.request_groups {
+        (tree.lineage(key.spec().team()))
+            .for_each(|team| pending[team.id.index()] += group.len() as u64);
     }
     let views = tree
         .ids
@@ -49,17 +50,17 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
                 .into_iter()
                 .chain(models);
             let used = names.filter_map(|name| {
-                let amount = record.running.get(Resource::parse(&name)?);
+                let amount = record.running.get(TrackedResource::parse(&name)?);
                 Some((name, amount))
             });
-            let renews_ms = period.map(|period| period.around(now_ms).end);
+            let renews_ms = period.map(|period| period.containing(now_ms).end);
             TeamView {
                 name: team.name.clone(),
                 used: used.collect(),
                 pending: pending[team.id.index()],
-                average_milligpu: record.had_by(None, now_ms) / COUNTED_MS,
+                average_milligpu: record.usage_at(None, now_ms) / USAGE_WINDOW_MS,
                 spent_gpu_ms: period.map_or(0, |period| {
-                    record.spent_by(period, now_ms) / u64::from(MILLI)
+                    record.spent_at(period, now_ms) / u64::from(MILLI)
                 }),
                 renews_ms: renews_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0),
             }
@@ -67,12 +68,12 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
     views.collect()
 }
 
-/// Allocated time by team and user, with that of running jobs.
+/// Returns the allocated time by team and user, including that of running jobs.
 pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamUsage {
     let teams = &state.teams;
-    let span = teams.periods.widened(from_ms..to_ms);
+    let span = teams.periods.align_to_rows(from_ms..to_ms);
     let to_ms = span.end.min(now_ms);
-    let open = teams.charges.values().map(|charge| {
+    let ongoing = teams.charges.values().map(|charge| {
         let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
         let time =
             [charge.running.milligpu, charge.running.millicpu].map(|rate| rate.saturating_mul(ms));
@@ -80,12 +81,12 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
     });
     let mut sums: BTreeMap<(&str, &str), [u64; 2]> = BTreeMap::new();
     for (team, user, time) in
-        (teams.periods.rows(span.clone()).chain(open)).filter(|(.., time)| *time != [0; 2])
+        (teams.periods.rows(span.clone()).chain(ongoing)).filter(|(.., time)| *time != [0; 2])
     {
         let sum = sums.entry((team, user)).or_default();
-        *sum = [0, 1].map(|at| sum[at].saturating_add(time[at] / u64::from(MILLI)));
+        *sum = [0, 1].map(|index| sum[index].saturating_add(time[index] / u64::from(MILLI)));
     }
-    let open = teams.charges.values().flat_map(|charge| {
+    let ongoing = teams.charges.values().flat_map(|charge| {
         let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
         let (team, user) = (teams.tree.name(charge.team), charge.user.as_str());
         charge
@@ -94,7 +95,7 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
             .map(move |(model, rate)| (team, user, model.as_str(), rate.saturating_mul(ms)))
     });
     let mut by_model: BTreeMap<(&str, &str), BTreeMap<String, u64>> = BTreeMap::new();
-    let model_rows = teams.periods.model_rows(span.clone()).chain(open);
+    let model_rows = teams.periods.model_rows(span.clone()).chain(ongoing);
     for (team, user, model, time) in model_rows.filter(|(.., time)| *time > 0) {
         let models = by_model.entry((team, user)).or_default();
         let sum = models.entry(model.to_owned()).or_default();

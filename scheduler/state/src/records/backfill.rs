@@ -1,4 +1,5 @@
-//! For how long predicted runtimes count against a blocked job, and how far each user's estimates are believed.
+//! Limits how long jobs may backfill ahead of a blocked job by predicted runtimes, and corrects users' runtime
+//! estimates.
 
 use berth_types::{JobId, JobSpec};
 use serde::{Deserialize, Serialize};
@@ -8,38 +9,39 @@ use crate::command::RELEASE_0_5;
 
 /// A window lasts for the queue's maximum delay plus this multiple of the predicted wait. Once it closes, nodes idle until the job starts,
 /// so that must be rare even with poor predictions.
-const WINDOW_WAITS: u64 = 4;
-/// Before a job is overdue, only this part of the maximum delay is added, so that a gang behind short jobs starts within minutes.
-const FIRST_WINDOW_PART: u64 = 12;
+const WINDOW_WAIT_FACTOR: u64 = 4;
+/// Until a job is overdue, the maximum delay is divided by this, so that a gang behind short jobs starts within
+/// minutes.
+const FIRST_WINDOW_DIVISOR: u64 = 12;
 /// The longest window, in maximum delays. Other users' estimates are part of the predicted wait, and must not decide the bound.
 const MAX_WINDOW_DELAYS: u64 = 36;
-/// About so many of a user's attempts count for their overrun.
+/// The approximate number of attempts in a user's moving average of overruns.
 const OVERRUN_MEMORY: u64 = 8;
 const MAX_OVERRUN_PERCENT: u64 = 1_000_000;
-/// Most users whose overrun is kept; the smallest is forgotten.
+/// Beyond this many users, the one with the smallest overrun is forgotten.
 const MAX_OVERRUN_USERS: usize = 20_000;
 
-/// Fixed when a job first backfills ahead of a blocked one, and once more after that one has become overdue.
+/// The period in which predictions justify backfill ahead of a blocked job. It is fixed at the first such backfill, and
+/// once more after the job has become overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackfillWindow {
-    /// When.
     pub opened_ms: u64,
-    /// How long the blocked job was then predicted to wait.
+    /// The blocked job's predicted wait when the window opened.
     pub predicted_wait_ms: u64,
 }
 
-/// What lets other jobs backfill ahead of a blocked one.
+/// The basis on which other jobs may backfill ahead of a blocked job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackfillPhase {
-    /// Its queue does not backfill by predictions.
+    /// The job's queue does not backfill by predictions.
     Strict,
-    /// Predictions. The first job that passes opens its window.
+    /// Predictions count, and the first backfill opens the window.
     Unopened,
-    /// Predictions.
+    /// Predictions count.
     Open,
-    /// Predictions with a wide margin, since the job has missed its predicted start.
+    /// Predictions count with a wide margin, since the job has missed its predicted start.
     Late,
-    /// Only time limits.
+    /// Only time limits count.
     Closed,
 }
 
@@ -58,16 +60,15 @@ impl State {
     /// True if no policy may depart from the order of usage in this job's queue.
     pub fn has_strict_fair_share(&self, spec: &JobSpec) -> bool {
         self.is_strict(
-            self.terms_of(spec)
-                .and_then(|(_, terms)| terms.strict_fair_share),
+            self.limits_for(spec)
+                .and_then(|(_, limits)| limits.strict_fair_share),
         )
     }
 
-    /// Of a waiting job.
     pub fn backfill_phase(&self, job: &Job, now_ms: u64) -> BackfillPhase {
         let setting = self
-            .terms_of(&job.spec)
-            .and_then(|(_, terms)| terms.strict_backfill);
+            .limits_for(&job.spec)
+            .and_then(|(_, limits)| limits.strict_backfill);
         let max_delay_ms = self.max_delay_ms(job);
         if self.is_strict(setting) || max_delay_ms == 0 || job.replica.is_some() {
             return BackfillPhase::Strict;
@@ -78,13 +79,13 @@ impl State {
         let Some(window) = job.delay.window.as_deref().filter(is_current) else {
             return BackfillPhase::Unopened;
         };
-        let part = if self.is_overdue(job, now_ms) {
+        let divisor = if self.is_overdue(job, now_ms) {
             1
         } else {
-            FIRST_WINDOW_PART
+            FIRST_WINDOW_DIVISOR
         };
-        let length_ms = (window.predicted_wait_ms.saturating_mul(WINDOW_WAITS))
-            .saturating_add(max_delay_ms.div_ceil(part))
+        let length_ms = (window.predicted_wait_ms.saturating_mul(WINDOW_WAIT_FACTOR))
+            .saturating_add(max_delay_ms.div_ceil(divisor))
             .min(max_delay_ms.saturating_mul(MAX_WINDOW_DELAYS));
         match now_ms.saturating_sub(window.opened_ms) {
             age_ms if age_ms >= length_ms => BackfillPhase::Closed,
@@ -93,7 +94,7 @@ impl State {
         }
     }
 
-    /// Does nothing for a job that has its window, or no longer waits.
+    /// Opens a job's backfill window, unless it has one or is no longer pending.
     pub(crate) fn open_backfill_window(&mut self, id: JobId, predicted_wait_ms: u64) {
         let opened_ms = self.time_ms;
         let is_due = self.job(id).is_some_and(|job| {
@@ -116,7 +117,7 @@ impl State {
             })
     }
 
-    /// An attempt has ended. An early end earns no credit, since many are crashes.
+    /// Updates a user's overrun when an attempt ends. An early end earns no credit, since many are crashes.
     pub(crate) fn record_overrun(&mut self, spec: &JobSpec, ran_ms: u64) {
         if self.cluster_version < RELEASE_0_5 || spec.expected_ms == 0 {
             return;
@@ -130,9 +131,9 @@ impl State {
             users.insert(spec.user.clone(), mean);
         }
         if users.len() > MAX_OVERRUN_USERS
-            && let Some((least, _)) = users.iter().min_by_key(|(_, percent)| **percent)
+            && let Some((user, _)) = users.iter().min_by_key(|(_, percent)| **percent)
         {
-            users.remove(&least.clone());
+            users.remove(&user.clone());
         }
     }
 }

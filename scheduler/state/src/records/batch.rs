@@ -1,48 +1,49 @@
-//! What a job has besides if it has a script, steps or signals.
+//! The script, steps and signals of a job.
 
 use std::sync::Arc;
 
 use berth_types::slurm_job::SCRIPT_STEP;
-use berth_types::{Delivery, Epoch, HeldFor, SecretValue, StepRecord};
+use berth_types::{AllocationKind, Epoch, SecretValue, SignalDelivery, StepRecord};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
 
-/// Steps that a job keeps. Beyond it the oldest that are over go first.
+/// The maximum number of steps that a job keeps. The oldest ended steps are dropped first.
 pub const MAX_STEPS: usize = 1_000;
-/// A signal that has not reached a node after so long is dropped.
-pub const SIGNAL_LASTS_MS: u64 = 60_000;
-/// Nodes that are held for one step wait so long for it: its `srun` may have been killed while it waited for them.
-const STEP_PATIENCE_MS: u64 = 120_000;
+/// A signal that has not reached a node after this long is dropped.
+pub const SIGNAL_TTL_MS: u64 = 60_000;
+/// An allocation for one step waits this long for the step, since its `srun` may have been killed while pending.
+const STEP_START_TIMEOUT_MS: u64 = 120_000;
 
 /// See [`Job::batch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BatchProgress {
-    /// Its script and environment. An array has them for its elements, and a job that is over has none.
-    pub parcel: Option<Arc<SecretValue>>,
-    /// Oldest first.
+pub struct BatchStatus {
+    /// The sealed script and environment. An array holds them for its elements, and a finished job has none.
+    #[serde(rename = "parcel")]
+    pub payload: Option<Arc<SecretValue>>,
+    /// The job's steps, oldest first.
     pub steps: Vec<Arc<StepRecord>>,
-    /// The number of its next step.
     pub next_step: u32,
-    /// Its newest signals, each with the time at which it was sent.
-    pub signals: Vec<(Delivery, u64)>,
-    /// Who has cancelled it.
+    /// The latest signals, each with the time at which it was sent.
+    pub signals: Vec<(SignalDelivery, u64)>,
+    /// The user who cancelled the job.
     pub cancelled_by: String,
 }
 
-impl BatchProgress {
+impl BatchStatus {
     pub(crate) fn add_step(&mut self, step: StepRecord) {
         if self.steps.len() >= MAX_STEPS {
-            let is_over =
-                |own: &Arc<StepRecord>| own.ended_ms.is_some() && own.number != SCRIPT_STEP;
+            let has_ended = |record: &Arc<StepRecord>| {
+                record.ended_ms.is_some() && record.number != SCRIPT_STEP
+            };
             self.steps
-                .remove(self.steps.iter().position(is_over).unwrap_or(0));
+                .remove(self.steps.iter().position(has_ended).unwrap_or(0));
         }
         self.steps.push(Arc::new(step));
     }
 
-    /// The attempt is over, and its steps with it.
-    pub(crate) fn close(&mut self, now_ms: u64) {
+    /// Ends all running steps when their attempt ends.
+    pub(crate) fn end_steps(&mut self, now_ms: u64) {
         for step in self.steps.iter_mut().filter(|step| step.ended_ms.is_none()) {
             Arc::make_mut(step).ended_ms = Some(now_ms);
         }
@@ -50,38 +51,43 @@ impl BatchProgress {
 }
 
 impl Job {
-    /// Its steps, oldest first.
+    /// Returns the job's steps, oldest first.
     pub fn steps(&self) -> impl Iterator<Item = &StepRecord> {
         self.batch
             .iter()
-            .flat_map(|own| &own.steps)
+            .flat_map(|batch| &batch.steps)
             .map(AsRef::as_ref)
     }
 
     /// Signals that nodes are still to deliver to this attempt.
-    pub fn deliveries(&self, epoch: Epoch, now_ms: u64) -> impl Iterator<Item = Delivery> {
-        let all = self.batch.iter().flat_map(|own| &own.signals);
-        all.filter(move |(own, at_ms)| {
-            own.epoch == epoch && now_ms < at_ms.saturating_add(SIGNAL_LASTS_MS)
-        })
-        .map(|(own, _)| *own)
+    pub fn pending_signals(
+        &self,
+        epoch: Epoch,
+        now_ms: u64,
+    ) -> impl Iterator<Item = SignalDelivery> {
+        let signals = self.batch.iter().flat_map(|batch| &batch.signals);
+        signals
+            .filter(move |(delivery, at_ms)| {
+                delivery.epoch == epoch && now_ms < at_ms.saturating_add(SIGNAL_TTL_MS)
+            })
+            .map(|(delivery, _)| *delivery)
     }
 
     /// The time from which a waiting job cannot meet its deadline. The elements of an array miss it one by one.
-    pub(crate) fn too_late_ms(&self) -> Option<u64> {
+    pub(crate) fn misses_deadline_at_ms(&self) -> Option<u64> {
         let latest_ms = self.spec.latest_start_ms()?;
         (self.array.is_none() && self.state() == berth_types::JobState::Pending)
             .then_some(latest_ms.saturating_add(1))
     }
 
-    pub(crate) fn is_too_late(&self, now_ms: u64) -> bool {
-        self.too_late_ms().is_some_and(|ms| now_ms >= ms)
+    pub(crate) fn misses_deadline(&self, now_ms: u64) -> bool {
+        self.misses_deadline_at_ms().is_some_and(|ms| now_ms >= ms)
     }
 
-    /// How long its attempt may last; for ever if 0.
-    pub(super) fn lasts_ms(&self) -> u64 {
-        let is_unused = self.spec.is_held_for(HeldFor::Step)
-            && self.tally.assigned == 0
+    /// Returns how long the attempt may run; 0 means no limit.
+    pub(super) fn effective_limit_ms(&self) -> u64 {
+        let is_unused = self.spec.is_held_for(AllocationKind::Step)
+            && self.task_counts.assigned == 0
             && self.steps().next().is_none();
         let since_ms = self.attempt.as_ref().filter(|_| is_unused).map(|attempt| {
             let phases = attempt.tasks.iter().map(|task| task.phase);
@@ -93,21 +99,24 @@ impl Job {
         });
         match (
             self.spec.time_limit_ms,
-            since_ms.map(|ms| ms + STEP_PATIENCE_MS),
+            since_ms.map(|ms| ms + STEP_START_TIMEOUT_MS),
         ) {
             (limit_ms, None) => limit_ms,
-            (0, Some(patience_ms)) => patience_ms,
-            (limit_ms, Some(patience_ms)) => limit_ms.min(patience_ms),
+            (0, Some(timeout_ms)) => timeout_ms,
+            (limit_ms, Some(timeout_ms)) => limit_ms.min(timeout_ms),
         }
     }
 }
 
 impl State {
-    /// The script and environment of a job, as masters keep them.
-    pub fn parcel_of(&self, job: &Job) -> Option<SecretValue> {
-        let owner = job
-            .element
-            .map_or(Some(job), |of| self.job(of.array).map(AsRef::as_ref));
-        Some(self.pieces.whole(owner?.batch.as_ref()?.parcel.as_deref()?))
+    /// Returns a job's script and environment, still sealed.
+    pub fn script_payload_of(&self, job: &Job) -> Option<SecretValue> {
+        let owner = job.element.map_or(Some(job), |element| {
+            self.job(element.array).map(AsRef::as_ref)
+        });
+        Some(
+            self.script_chunks
+                .expanded(owner?.batch.as_ref()?.payload.as_deref()?),
+        )
     }
 }

@@ -1,4 +1,4 @@
-//! What a job has shown of its checkpoints, and the eviction that waits for its next one.
+//! A job's observed checkpoint behaviour, and the eviction that waits for its next checkpoint.
 
 use berth_types::Epoch;
 use serde::{Deserialize, Serialize};
@@ -6,23 +6,24 @@ use serde::{Deserialize, Serialize};
 use super::JobKind;
 use super::{Job, Node};
 
-/// A checkpoint counts as just completed for so long after it was recorded: time for a planning round and its commit.
-pub const FRESH_MS: u64 = 3_000;
+/// A checkpoint counts as fresh for this long after it is recorded, which allows for a planning round and its commit.
+pub const CHECKPOINT_FRESH_MS: u64 = 3_000;
 
-/// Kept from cluster version 16 on.
+/// A job's checkpoint status. Recorded from cluster version 16 on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saving {
+pub struct CheckpointStatus {
     /// When the current attempt's newest checkpoint was recorded.
     pub saved_ms: Option<u64>,
     /// The reason for which the current attempt stops at its next checkpoint.
     pub stops_for: Option<String>,
-    /// A request for that checkpoint is open, and the attempt's GPUs may be reserved for others.
+    /// True while a checkpoint request is open. The attempt's GPUs may then be nominated for other jobs.
     pub is_requested: bool,
-    /// The job has let such a request run out, so it is taken to save only on its own schedule.
+    /// True if a request has timed out, so the job is assumed to checkpoint only on its own schedule.
     pub own_schedule: bool,
     /// The last attempt that was stopped at a checkpoint.
     pub stopped: Option<Epoch>,
-    /// The job has failed after such a stop, or has ignored a checkpoint. Berth no longer restarts it unasked.
+    /// True if the job has failed after a stop at a checkpoint, or has ignored a checkpoint. Berth then no longer
+    /// restarts it unasked.
     pub resumes_badly: bool,
     /// The attempt in which a task that started from a standby has failed. The job starts cold from then on.
     #[serde(default)]
@@ -31,48 +32,51 @@ pub struct Saving {
 
 impl Job {
     /// True while an eviction waits for the checkpoint that the job was asked for.
-    pub fn is_asked_to_save(&self) -> bool {
-        self.saving
+    pub fn is_checkpoint_requested(&self) -> bool {
+        self.checkpointing
             .as_ref()
-            .is_some_and(|saving| saving.is_requested)
+            .is_some_and(|status| status.is_requested)
     }
 
     /// True if asking the job for a checkpoint is of no use.
-    pub fn saves_on_own_schedule(&self) -> bool {
+    pub fn ignores_checkpoint_requests(&self) -> bool {
         self.spec.checkpoint.grace_ms == Some(0)
             || self
-                .saving
+                .checkpointing
                 .as_ref()
-                .is_some_and(|saving| saving.own_schedule)
+                .is_some_and(|status| status.own_schedule)
     }
 
     /// True if the current attempt has just completed a checkpoint.
-    pub fn has_just_saved(&self, now_ms: u64) -> bool {
-        let saved_ms = self.saving.as_ref().and_then(|saving| saving.saved_ms);
-        saved_ms.is_some_and(|saved_ms| now_ms.abs_diff(saved_ms) <= FRESH_MS)
+    pub fn has_fresh_checkpoint(&self, now_ms: u64) -> bool {
+        let saved_ms = self
+            .checkpointing
+            .as_ref()
+            .and_then(|status| status.saved_ms);
+        saved_ms.is_some_and(|saved_ms| now_ms.abs_diff(saved_ms) <= CHECKPOINT_FRESH_MS)
     }
 
     /// True if the newest attempt was stopped at a checkpoint, and so has nothing more to save.
     pub fn was_stopped_at_checkpoint(&self) -> bool {
-        self.saving
+        self.checkpointing
             .as_ref()
-            .is_some_and(|saving| saving.stopped == Some(self.epoch))
+            .is_some_and(|status| status.stopped == Some(self.epoch))
     }
 
-    /// True if the newest attempt is that of [`Saving::failed_warm`].
+    /// True if the newest attempt is that of [`CheckpointStatus::failed_warm`].
     pub(crate) fn has_failed_warm(&self) -> bool {
-        self.saving
+        self.checkpointing
             .as_ref()
-            .is_some_and(|saving| saving.failed_warm == Some(self.epoch))
+            .is_some_and(|status| status.failed_warm == Some(self.epoch))
     }
 
     /// True if a standby on this node may import the job's libraries. On real GPUs the job has to opt in.
     pub fn may_start_warm(&self, node: &Node) -> bool {
         let has_failed = self
-            .saving
+            .checkpointing
             .as_ref()
-            .is_some_and(|saving| saving.failed_warm.is_some());
-        let wants_gpus = self
+            .is_some_and(|status| status.failed_warm.is_some());
+        let needs_gpus = self
             .spec
             .groups
             .iter()
@@ -83,14 +87,14 @@ impl Job {
                 .spec
                 .restart
                 .standby
-                .unwrap_or(!wants_gpus || node.spec.simulated_gpus)
+                .unwrap_or(!needs_gpus || node.spec.simulated_gpus)
     }
 
-    /// See [`Saving::resumes_badly`].
+    /// See [`CheckpointStatus::resumes_badly`].
     pub fn resumes_badly(&self) -> bool {
-        self.saving
+        self.checkpointing
             .as_ref()
-            .is_some_and(|saving| saving.resumes_badly)
+            .is_some_and(|status| status.resumes_badly)
     }
 
     /// False if Berth must never restart the job unasked. Evicted pods come back as a new job.
@@ -105,9 +109,12 @@ impl Job {
         can_resume && !spec.runs_once() && spec.preemptible != Some(false) && !self.resumes_badly()
     }
 
-    /// True from a restart that Berth chose until the job has saved again. A failure in that time is not charged to the job.
-    pub(crate) fn is_unproven_after_change(&self) -> bool {
-        let stopped = self.saving.as_ref().and_then(|saving| saving.stopped);
+    /// True from a restart that Berth chose until the job has checkpointed again. A failure in that time is not charged to the job.
+    pub(crate) fn is_resume_unproven(&self) -> bool {
+        let stopped = self
+            .checkpointing
+            .as_ref()
+            .and_then(|status| status.stopped);
         let saved = self.checkpoints.first().map(|checkpoint| checkpoint.epoch);
         stopped.is_some() && saved <= stopped && !self.resumes_badly()
     }

@@ -1,49 +1,54 @@
-//! Where a checkpoint lies that nodes have on their own disks.
+//! Tracks which nodes have a checkpoint on their local disks.
 
 use std::collections::BTreeSet;
 
-use berth_types::{CheckpointKey, CheckpointPlaces, Epoch, JobId, NodeId};
+use berth_types::{CheckpointKey, CheckpointLocations, Epoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::State;
 
 /// The nodes that have a registered checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copies {
-    /// The one that wrote it.
+#[serde(rename = "Copies")]
+pub struct CheckpointCopies {
+    /// The node that wrote the checkpoint.
     pub origin: Option<NodeId>,
-    /// Those that have copied it.
+    /// The nodes that have copied the checkpoint.
     pub nodes: BTreeSet<NodeId>,
 }
 
-impl Copies {
-    /// All of them.
+impl CheckpointCopies {
+    /// Returns the origin and all nodes with a copy.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.origin.into_iter().chain(self.nodes.iter().copied())
     }
 }
 
 impl State {
-    /// Where a job's checkpoints lie, oldest first; none of a job that saves where every node reaches it.
-    pub fn copies_of(&self, job: JobId) -> impl Iterator<Item = (&CheckpointKey, &Copies)> {
+    /// Returns the copies of a job's checkpoints, oldest first. A job that checkpoints to shared storage has none.
+    pub fn copies_of(
+        &self,
+        job: JobId,
+    ) -> impl Iterator<Item = (&CheckpointKey, &CheckpointCopies)> {
         let key = |epoch, step| CheckpointKey {
             job,
             epoch: Epoch(epoch),
             step,
         };
-        self.copies.range(key(0, 0)..=key(u32::MAX, u64::MAX))
+        self.checkpoint_copies
+            .range(key(0, 0)..=key(u32::MAX, u64::MAX))
     }
 
-    /// The same, newest first, for people.
-    pub fn places_of(&self, job: JobId) -> Vec<CheckpointPlaces> {
-        let place = |(key, copies): (&CheckpointKey, &Copies)| CheckpointPlaces {
+    /// Returns the locations of a job's checkpoints for display, newest first.
+    pub fn checkpoint_locations(&self, job: JobId) -> Vec<CheckpointLocations> {
+        let location = |(key, copies): (&CheckpointKey, &CheckpointCopies)| CheckpointLocations {
             epoch: key.epoch,
             step: key.step,
             written_on: copies.origin,
             copied_to: copies.nodes.iter().copied().collect(),
         };
-        let mut places: Vec<CheckpointPlaces> = self.copies_of(job).map(place).collect();
-        places.reverse();
-        places
+        let mut locations: Vec<CheckpointLocations> = self.copies_of(job).map(location).collect();
+        locations.reverse();
+        locations
     }
 }

@@ -1,4 +1,4 @@
-//! How long later submissions have kept a job waiting, and when it is overdue.
+//! Tracks how long later submissions have kept a job waiting, and when it is overdue.
 
 use berth_types::queue::DEFAULT_MAX_DELAY_MS;
 use serde::{Deserialize, Serialize};
@@ -6,16 +6,17 @@ use serde::{Deserialize, Serialize};
 use super::{BackfillWindow, Job, State};
 use crate::command::GUARANTEES_SINCE;
 
-/// Kept from cluster version 16 on.
+/// The delay that later submissions have caused a job. Recorded from cluster version 16 on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delay {
-    /// While the job waits: since when it would run but for later submissions. That is its first-come turn.
-    pub turn_ms: Option<u64>,
-    /// The time that it has waited past its turn before its attempts so far.
+pub struct JobDelay {
+    /// The FIFO start of a pending job: the time since which it would run but for later submissions.
+    #[serde(rename = "turn_ms")]
+    pub fifo_start_ms: Option<u64>,
+    /// The total wait past the FIFO start before the job's attempts so far.
     pub waited_ms: u64,
-    /// The time that its ended attempts have run.
+    /// The total runtime of the job's ended attempts.
     pub ran_ms: u64,
-    /// While the job waits, once another has backfilled ahead of it by predicted runtimes.
+    /// The window of a pending job, once another job has backfilled ahead of it by predicted runtimes.
     #[serde(default)]
     pub window: Option<Box<BackfillWindow>>,
 }
@@ -28,13 +29,14 @@ impl State {
 
     /// The maximum delay of a job's queue.
     pub fn max_delay_ms(&self, job: &Job) -> u64 {
-        let set_ms = self
-            .terms_of(&job.spec)
-            .and_then(|(_, terms)| terms.max_delay_ms);
-        set_ms.unwrap_or(DEFAULT_MAX_DELAY_MS)
+        let configured_ms = self
+            .limits_for(&job.spec)
+            .and_then(|(_, limits)| limits.max_delay_ms);
+        configured_ms.unwrap_or(DEFAULT_MAX_DELAY_MS)
     }
 
-    /// How long a job may wait past its next turn. In all, that is its queue's maximum delay plus half of its own run time.
+    /// Returns how long a job may wait past its next FIFO start. Its total allowance is its queue's maximum delay plus
+    /// half its runtime.
     pub fn delay_left_ms(&self, job: &Job, now_ms: u64) -> u64 {
         let running_ms = job
             .attempt
@@ -45,10 +47,10 @@ impl State {
         allowed_ms.saturating_sub(job.delay.waited_ms)
     }
 
-    /// When a waiting job is overdue, if its turn has come.
+    /// Returns when a pending job becomes overdue; `None` before its FIFO start.
     pub fn overdue_at_ms(&self, job: &Job) -> Option<u64> {
-        let turn_ms = job.delay.turn_ms?;
-        Some(turn_ms.saturating_add(self.delay_left_ms(job, turn_ms)))
+        let fifo_start_ms = job.delay.fifo_start_ms?;
+        Some(fifo_start_ms.saturating_add(self.delay_left_ms(job, fifo_start_ms)))
     }
 
     /// True if this waiting job now goes before all later submissions.

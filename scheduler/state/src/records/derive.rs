@@ -1,15 +1,15 @@
-//! The derived parts of the state, built from scratch: after a snapshot was read, and to check what
-//! [`usage`](super::usage) kept.
+//! Rebuilds the derived parts of the state from scratch: after reading a snapshot, and to check the incremental updates
+//! of [`usage`](super::usage).
 
 use std::sync::Arc;
 
 use berth_types::{JobId, TaskPhase};
 
-use super::usage::Claim;
-use super::{GpuUse, Indexes, Job, Reservation, Speculation, State, Tally};
+use super::usage::ResourceClaim;
+use super::{GpuUse, Job, NominatedPlacement, SpeculativeCopy, State, StateIndexes, TaskCounts};
 
 impl State {
-    /// Builds every derived part anew from jobs, nodes and reservations.
+    /// Rebuilds every derived field from jobs, nodes and nominations.
     pub fn rebuild_derived(&mut self) {
         self.clear_derived();
         self.derive_tree();
@@ -18,37 +18,38 @@ impl State {
         for job in &jobs {
             self.derive_job(job);
         }
-        let reservations: Vec<Arc<Reservation>> = self.reservations.values().cloned().collect();
-        for reservation in &reservations {
-            self.derive_reservation(reservation.job, reservation);
+        let nominations: Vec<Arc<NominatedPlacement>> =
+            self.nominations.values().cloned().collect();
+        for nomination in &nominations {
+            self.derive_nomination(nomination.job, nomination);
         }
         self.derive_orphans();
         self.derive_queues();
         let kubelets = self.nodes.values().filter(|node| node.kubelet.is_some());
-        let unwell = Vec::from_iter(
+        let to_refresh = Vec::from_iter(
             self.health
                 .keys()
                 .copied()
                 .chain(kubelets.map(|node| node.id)),
         );
-        for node in unwell {
+        for node in to_refresh {
             self.refresh_health(node);
         }
-        self.index = Indexes::of(self);
+        self.index = StateIndexes::build(self);
     }
 
     fn clear_derived(&mut self) {
         self.pending.clear();
-        self.passed.clear();
-        self.lines.clear();
+        self.overtaken.clear();
+        self.request_groups.clear();
         self.active.clear();
         self.resizable.clear();
         self.arrays.clear();
         self.importing.clear();
-        self.followers.clear();
-        self.singles.clear();
-        self.served.clear();
-        self.named.clear();
+        self.dependents.clear();
+        self.singletons.clear();
+        self.services.clear();
+        self.node_references.clear();
         self.pods.clear();
         self.node_ids.clear();
         self.shapes.clear();
@@ -69,8 +70,8 @@ impl State {
             node.orphans.clear();
             node.orphan_ports.clear();
             node.ports.clear();
-            node.resting = false;
-            node.named = false;
+            node.quarantined = false;
+            node.is_named = false;
             let spec = Arc::clone(&node.spec);
             self.node_ids.insert(spec.name.clone(), id);
             self.add_shape(&spec);
@@ -78,19 +79,22 @@ impl State {
     }
 
     fn count_tasks(&mut self) {
-        let counted = self.jobs.values().map(|job| (job.id, Tally::of(job)));
-        let wrong = counted.filter(|(id, tally)| self.jobs[id].tally != *tally);
-        for (id, tally) in wrong.collect::<Vec<_>>() {
+        let counted = self
+            .jobs
+            .values()
+            .map(|job| (job.id, TaskCounts::from_job(job)));
+        let stale = counted.filter(|(id, counts)| self.jobs[id].task_counts != *counts);
+        for (id, counts) in stale.collect::<Vec<_>>() {
             if let Some(job) = self.job_mut(id) {
-                job.tally = tally;
+                job.task_counts = counts;
             }
         }
     }
 
     fn derive_job(&mut self, job: &Job) {
-        self.derive_order(job);
+        self.index_job(job);
         if job.is_pending() {
-            self.join_pending(job.id);
+            self.add_pending(job.id);
         }
         let Some(attempt) = &job.attempt else {
             return;
@@ -103,15 +107,16 @@ impl State {
             if matches!(task.phase, TaskPhase::Ended { .. }) {
                 continue;
             }
-            let claim = Claim::of(job, &task.placement);
+            let claim = ResourceClaim::new(job, &task.placement);
             if let Some(node) = self.node_mut(claim.node) {
                 node.take_task(job.id, claim);
             }
         }
         let copies = self.speculations_of(job.id).map(|(_, copy)| copy);
-        let live: Vec<Arc<Speculation>> = copies.filter(|copy| copy.is_live()).cloned().collect();
+        let live: Vec<Arc<SpeculativeCopy>> =
+            copies.filter(|copy| copy.is_live()).cloned().collect();
         for copy in &live {
-            let claim = Claim::of(job, &copy.task.placement);
+            let claim = ResourceClaim::new(job, &copy.task.placement);
             if let Some(node) = self.node_mut(claim.node) {
                 node.take_task(job.id, claim);
                 let ports = copy.ports.iter().map(|port| (*port, job.id));
@@ -139,38 +144,38 @@ impl State {
                 || job.generation().is_some())
     }
 
-    /// Who goes before whom.
-    pub(crate) fn derive_order(&mut self, job: &Job) {
-        if job.spec.awaited_image().is_some() {
+    /// Adds a job to the indexes of imports, arrays, services, dependents, named nodes, pods and singletons.
+    pub(crate) fn index_job(&mut self, job: &Job) {
+        if job.spec.unpinned_image().is_some() {
             self.importing.insert(job.id);
         }
         if job.array.is_some() {
             self.arrays.insert(job.id);
         }
         if job.service.is_some() {
-            let name = berth_types::ServiceName::of(&job.spec);
-            self.served.entry(name).or_default().insert(job.id);
+            let name = berth_types::ServiceName::from_spec(&job.spec);
+            self.services.entry(name).or_default().insert(job.id);
         }
         for dependency in &job.waits_for {
-            let followers = self.followers.entry(dependency.job).or_default();
-            followers.insert(job.id);
+            let dependents = self.dependents.entry(dependency.job).or_default();
+            dependents.insert(job.id);
         }
-        self.name_nodes(job, true);
+        self.count_node_references(job, true);
         for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
             self.pods.insert(pod.uid.clone(), job.id);
         }
         if job.spec.starts.one_at_a_time {
             let key = (job.spec.user.clone(), job.spec.name.clone());
-            self.singles.entry(key).or_default().insert(job.id);
+            self.singletons.entry(key).or_default().insert(job.id);
         }
     }
 
-    fn derive_reservation(&mut self, job: JobId, reservation: &Reservation) {
+    fn derive_nomination(&mut self, job: JobId, nomination: &NominatedPlacement) {
         let Some(job) = self.jobs.get(&job).cloned() else {
             return;
         };
-        for placement in &reservation.placements {
-            let claim = Claim::of(&job, placement);
+        for placement in &nomination.placements {
+            let claim = ResourceClaim::new(&job, placement);
             if let Some(node) = self.node_mut(claim.node) {
                 node.reserve(claim);
             }

@@ -1,94 +1,95 @@
-//! What keeps a job from being looked at for a place: other jobs, people, or being an array, whose elements are looked at instead.
+//! Holds, dependencies and arrays, which decide whether a job is eligible for placement. An array is never placed
+//! itself; its elements are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{Dependency, Element, Indices, JobId, JobSpec, Outcome, StartRules};
+use berth_types::{
+    ArrayElement, FinalOutcome, IndexRanges, JobDependency, JobId, JobSpec, StartRules,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State, outcome_class};
 
-/// Most ends that are remembered for jobs that will come after them.
-pub const MAX_MISSES: usize = 100_000;
+/// The maximum number of unsuccessful outcomes that are remembered for future dependents.
+pub const MAX_UNSUCCESSFUL: usize = 100_000;
 
-/// Most failed elements that the end of an array names.
+/// The maximum number of failed elements that an array's summary lists.
 const MAX_NAMED_FAILURES: usize = 20;
 
-/// The cluster version from which on jobs come after others.
-pub(crate) const ORDER_SINCE: u32 = 6;
+/// The first cluster version with job dependencies.
+pub(crate) const DEPENDENCIES_SINCE: u32 = 6;
 
-/// Why a job waits for somebody's word.
+/// A hold, which blocks a job until it is released.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// What led to it.
+pub struct JobHold {
     pub cause: HoldCause,
-    /// For people.
+    /// A human-readable explanation.
     pub text: String,
 }
 
-/// What led to a hold. Kept in snapshots: the list is append-only.
+/// The cause of a hold. Stored in snapshots, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldCause {
-    /// Somebody wanted it.
+    /// A user requested the hold.
     User,
-    /// It waits for what can never be.
+    /// A dependency can never be met.
     Unmet,
-    /// It asks to be started again and again.
+    /// The job keeps asking to be requeued.
     Loop,
-    /// It left GPUs idle for longer than its queue allows.
+    /// The job left GPUs idle for longer than its queue allows.
     Idle,
-    /// An attempt of it runs that the restored backup lacks.
+    /// The job has a running attempt that the restored backup lacks.
     Orphaned,
-    /// An admin wanted it, and only an admin can release it.
+    /// An admin requested the hold, and only an admin can release it.
     Admin,
 }
 
-/// How far an array is.
+/// The status of an array's elements.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArrayProgress {
+pub struct ArrayStatus {
     /// Elements before this position have become jobs, or never will.
     pub next: u32,
-    /// Positions from there on of elements that were cancelled, or have become jobs out of turn.
-    pub skipped: Indices,
+    /// The positions from `next` on whose elements were cancelled, or have become jobs out of order.
+    pub skipped: IndexRanges,
     /// Elements that have yet to become jobs.
     pub left: u32,
     /// Elements that are unfinished jobs.
     pub live: u32,
-    /// Those of them that have an attempt.
+    /// Live elements that have an attempt.
     pub placed: u32,
-    /// Elements that are over, by class of outcome.
+    /// Finished elements, by outcome class.
     pub ended: [u32; 4],
-    /// The largest exit code of those that failed.
+    /// The largest exit code of the failed elements.
     pub code: i32,
-    /// Most elements that have places at a time; 0 if that does not matter.
+    /// The maximum number of elements placed at a time; 0 for no limit.
     pub limit: u32,
-    /// Arrays whose elements go before those of this one, with the indices that they had.
-    pub each: Vec<(JobId, Indices)>,
-    /// All of it was cancelled.
+    /// Arrays on which this one depends element by element, with their indices.
+    pub each: Vec<(JobId, IndexRanges)>,
+    /// True if the whole array was cancelled.
     pub stops: bool,
-    /// Its parameters are values. In an array from before cluster version 8 they are text that is pasted into commands.
+    /// True if parameters are passed as values. In an array from before cluster version 8 they are text that is pasted
+    /// into commands.
     #[serde(default)]
     pub has_values: bool,
     /// Indices of the first elements that failed or ran out of time, ascending.
     #[serde(default)]
     pub failed: Vec<u32>,
-    /// Somebody has held one of its elements, so those that are ready must be counted.
+    /// True once an element has been held, after which the eligible elements must be counted.
     #[serde(default)]
     pub has_held: bool,
 }
 
-/// A job that did not end well, or several in a row.
+/// Jobs with consecutive ids that ended with the same unsuccessful outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Miss {
-    /// The last of them.
+pub struct UnsuccessfulRange {
+    /// The last id of the range, inclusive.
     pub last: JobId,
-    /// How they ended.
-    pub outcome: Outcome,
+    pub outcome: FinalOutcome,
 }
 
-impl ArrayProgress {
-    /// True once every element is over.
-    pub fn is_over(&self) -> bool {
+impl ArrayStatus {
+    pub fn is_finished(&self) -> bool {
         self.left == 0 && self.live == 0
     }
 
@@ -97,38 +98,38 @@ impl ArrayProgress {
         self.limit == 0 || self.live < self.limit
     }
 
-    /// How the array has ended, if all of its elements have.
-    pub fn outcome(&self) -> Outcome {
+    /// Returns the outcome of an array whose elements have all ended.
+    pub fn outcome(&self) -> FinalOutcome {
         let [_, failed, cancelled, timed_out] = self.ended;
         if failed > 0 && self.code == 0 && self.has_values {
-            Outcome::NodeLost
+            FinalOutcome::NodeLost
         } else if failed > 0 {
-            Outcome::Failed { code: self.code }
+            FinalOutcome::Failed { code: self.code }
         } else if timed_out > 0 {
-            Outcome::TimedOut
+            FinalOutcome::TimedOut
         } else if cancelled > 0 {
-            Outcome::Cancelled
+            FinalOutcome::Cancelled
         } else {
-            Outcome::Completed
+            FinalOutcome::Completed
         }
     }
 
-    /// Such as `97 completed, 3 failed`.
-    pub fn told(&self) -> String {
+    /// Returns a text such as `97 completed, 3 failed`.
+    pub fn summary(&self) -> String {
         let names = ["completed", "failed", "cancelled", "timed out"];
         let counts = self.ended.iter().zip(names);
-        let told = counts.filter(|(count, _)| **count > 0);
-        let told: Vec<String> = told
+        let non_zero = counts.filter(|(count, _)| **count > 0);
+        let parts: Vec<String> = non_zero
             .map(|(count, name)| format!("{count} {name}"))
             .collect();
-        let failed = Indices::of_numbers(self.failed.iter().copied());
-        match (told.is_empty(), self.failed.len()) {
+        let failed = IndexRanges::from_sorted(self.failed.iter().copied());
+        match (parts.is_empty(), self.failed.len()) {
             (true, _) => "no element has ended".to_owned(),
-            (false, 0) => told.join(", "),
+            (false, 0) => parts.join(", "),
             (false, named) if named < self.failures() as usize => {
-                format!("{}; failed: {failed} and more", told.join(", "))
+                format!("{}; failed: {failed} and more", parts.join(", "))
             }
-            (false, _) => format!("{}; failed: {failed}", told.join(", ")),
+            (false, _) => format!("{}; failed: {failed}", parts.join(", ")),
         }
     }
 
@@ -138,19 +139,19 @@ impl ArrayProgress {
         failed.saturating_add(timed_out)
     }
 
-    pub(crate) fn note_failure(&mut self, index: u32, outcome: Outcome) {
-        let has_failed = !matches!(outcome, Outcome::Completed | Outcome::Cancelled);
+    pub(crate) fn record_failure(&mut self, index: u32, outcome: FinalOutcome) {
+        let has_failed = !matches!(outcome, FinalOutcome::Completed | FinalOutcome::Cancelled);
         if has_failed && self.failed.len() < MAX_NAMED_FAILURES {
-            let at = self.failed.partition_point(|other| *other < index);
-            self.failed.insert(at, index);
+            let position = self.failed.partition_point(|other| *other < index);
+            self.failed.insert(position, index);
         }
     }
 
-    pub(crate) fn count(&mut self, outcome: Outcome, elements: u32) {
+    pub(crate) fn count_ended(&mut self, outcome: FinalOutcome, elements: u32) {
         if let Some(ended) = self.ended.get_mut(outcome_class(outcome)) {
             *ended = ended.saturating_add(elements);
         }
-        if let Outcome::Failed { code } = outcome {
+        if let FinalOutcome::Failed { code } = outcome {
             // An element that could not start has a code below 0, which arrays from before version 8 pass over.
             let is_first = self.code == 0 && self.has_values;
             self.code = if is_first { code } else { self.code.max(code) };
@@ -163,21 +164,21 @@ impl Job {
         (self.hold.as_ref()).is_some_and(|hold| hold.cause == HoldCause::Admin)
     }
 
-    /// An admin's hold stays whatever else holds the job.
-    pub(crate) fn set_hold(&mut self, hold: Hold) {
+    /// Sets a hold, but never replaces an admin's.
+    pub(crate) fn set_hold(&mut self, hold: JobHold) {
         if !self.is_held_by_admin() {
             self.hold = Some(Box::new(hold));
         }
     }
 
-    /// True if nothing but room keeps it from an attempt.
-    pub fn is_free(&self) -> bool {
-        self.array.is_none() && self.service.is_none() && self.may_begin()
+    /// True if the job needs only free capacity to start an attempt.
+    pub fn is_eligible(&self) -> bool {
+        self.array.is_none() && self.service.is_none() && self.is_unblocked()
     }
 
-    /// True if it waits for nobody and for no image.
-    pub fn may_begin(&self) -> bool {
-        self.hold.is_none() && self.waits_for.is_empty() && self.spec.awaited_image().is_none()
+    /// True if the job waits for no hold, dependency or image.
+    pub fn is_unblocked(&self) -> bool {
+        self.hold.is_none() && self.waits_for.is_empty() && self.spec.unpinned_image().is_none()
     }
 
     /// The id of an array's element at a position.
@@ -191,7 +192,7 @@ impl Job {
         JobId(self.id.0.saturating_add(count.into()))
     }
 
-    /// As people name it: `7`, or `7_3` for an element.
+    /// Returns the id as users write it: `7`, or `7_3` for an element.
     pub fn label(&self) -> String {
         match self.element {
             Some(element) => element.to_string(),
@@ -200,7 +201,7 @@ impl Job {
     }
 }
 
-/// What an element asks for: the same as its array, but for what makes that one.
+/// Returns the spec of an array's elements: the array's spec without the fields that apply to the array as a whole.
 pub fn element_spec(spec: &JobSpec) -> Arc<JobSpec> {
     Arc::new(JobSpec {
         array: None,
@@ -226,115 +227,116 @@ impl State {
         (id <= array.last_element()).then_some((array, position))
     }
 
-    /// The values of an element whose array is not over.
-    pub fn parameters_of(&self, element: Element) -> BTreeMap<String, String> {
+    /// Returns the parameter values of an element of an unfinished array.
+    pub fn parameters_of(&self, element: ArrayElement) -> BTreeMap<String, String> {
         let array = self.jobs.get(&element.array);
         let array = array.and_then(|array| array.spec.array.as_ref());
-        array.map_or_else(BTreeMap::new, |array| array.values(element.index))
+        array.map_or_else(BTreeMap::new, |array| array.parameter_map(element.index))
     }
 
-    /// A job as people name it, as far as that is known.
+    /// Returns a job's id as users write it, or the plain number if its array is no longer known.
     pub fn label(&self, id: JobId) -> String {
         if let Some(job) = self.jobs.get(&id) {
             return job.label();
         }
         let index = |(array, position): (&Arc<Job>, u32)| {
-            let index = array.spec.array.as_ref()?.indices.at(position)?;
+            let index = array.spec.array.as_ref()?.indices.index_at(position)?;
             let array = array.id;
-            Some(Element { array, index }.to_string())
+            Some(ArrayElement { array, index }.to_string())
         };
         let element = self.array_of(id).and_then(index);
         element.unwrap_or_else(|| id.to_string())
     }
 
     /// True for an element that has yet to become a job.
-    pub fn is_to_come(&self, id: JobId) -> bool {
-        let progress = |(array, position): (&Arc<Job>, u32)| {
-            let progress = array.array.as_ref()?;
-            Some(position >= progress.next && progress.skipped.position(position).is_none())
+    pub fn is_uncreated_element(&self, id: JobId) -> bool {
+        let is_uncreated = |(array, position): (&Arc<Job>, u32)| {
+            let status = array.array.as_ref()?;
+            Some(position >= status.next && status.skipped.position(position).is_none())
         };
-        self.array_of(id).and_then(progress).unwrap_or(false)
+        self.array_of(id).and_then(is_uncreated).unwrap_or(false)
     }
 
-    /// How a job that is over did not end well; `None` if it did.
-    pub fn miss(&self, id: JobId) -> Option<Outcome> {
-        let (_, miss) = self.misses.range(..=id).next_back()?;
-        (id <= miss.last).then_some(miss.outcome)
+    /// Returns the outcome of a finished job that did not succeed; `None` if it did.
+    pub fn unsuccessful_outcome(&self, id: JobId) -> Option<FinalOutcome> {
+        let (_, range) = self.unsuccessful.range(..=id).next_back()?;
+        (id <= range.last).then_some(range.outcome)
     }
 
-    pub(crate) fn note_miss(&mut self, first: JobId, last: JobId, outcome: Outcome) {
-        if self.cluster_version < ORDER_SINCE {
+    pub(crate) fn record_outcome(&mut self, first: JobId, last: JobId, outcome: FinalOutcome) {
+        if self.cluster_version < DEPENDENCIES_SINCE {
             return;
         }
-        if outcome != Outcome::Completed {
-            self.misses.insert(first, Miss { last, outcome });
+        if outcome != FinalOutcome::Completed {
+            self.unsuccessful
+                .insert(first, UnsuccessfulRange { last, outcome });
         }
-        while self.misses.len() > MAX_MISSES {
-            let Some((first, miss)) = self.misses.get_min().map(|(f, m)| (*f, *m)) else {
+        while self.unsuccessful.len() > MAX_UNSUCCESSFUL {
+            let Some((first, range)) = self.unsuccessful.get_min().map(|(f, m)| (*f, *m)) else {
                 return;
             };
-            self.misses.remove(&first);
-            self.misses_from = self.misses_from.max(miss.last.0.saturating_add(1));
+            self.unsuccessful.remove(&first);
+            self.outcomes_known_from = self.outcomes_known_from.max(range.last.0.saturating_add(1));
         }
     }
 
-    /// Nodes that a job names are told apart from others for as long as it is there.
-    pub(crate) fn name_nodes(&mut self, job: &Job, comes: bool) {
+    /// Adds or removes a job's references to nodes by name. A referenced node is not interchangeable with others.
+    pub(crate) fn count_node_references(&mut self, job: &Job, is_added: bool) {
         let groups = job.spec.groups.iter();
         let names = groups.flat_map(|group| group.nodes.iter().chain(&group.exclude_nodes));
         for name in names {
-            let count = self.named.get(name).copied().unwrap_or(0);
-            let count = if comes {
+            let count = self.node_references.get(name).copied().unwrap_or(0);
+            let count = if is_added {
                 count + 1
             } else {
                 count.saturating_sub(1)
             };
             match count {
-                0 => _ = self.named.remove(name),
-                _ => _ = self.named.insert(name.clone(), count),
+                0 => _ = self.node_references.remove(name),
+                _ => _ = self.node_references.insert(name.clone(), count),
             }
             let node = self.node_ids.get(name).copied();
             let is_named = count > 0;
             let node = node.and_then(|id| self.nodes.get_mut(&id));
-            if let Some(node) = node.filter(|node| node.named != is_named) {
-                Arc::make_mut(node).named = is_named;
+            if let Some(node) = node.filter(|node| node.is_named != is_named) {
+                Arc::make_mut(node).is_named = is_named;
             }
         }
     }
 
-    /// A job is over: nobody goes before or after it any more.
-    pub(crate) fn leave_order(&mut self, id: JobId) {
+    /// Removes a finished job from the indexes that `index_job` fills.
+    pub(crate) fn unindex_job(&mut self, id: JobId) {
         self.set_waits_for(id, Vec::new());
         self.arrays.remove(&id);
         self.importing.remove(&id);
         let Some(job) = self.jobs.get(&id).cloned() else {
             return;
         };
-        self.name_nodes(&job, false);
+        self.count_node_references(&job, false);
         for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
             self.pods.remove(&pod.uid);
         }
         if job.service.is_some() {
-            let name = berth_types::ServiceName::of(&job.spec);
-            let others = self.served.remove(&name).map(|ids| ids.without(&id));
-            self.served
+            let name = berth_types::ServiceName::from_spec(&job.spec);
+            let others = self.services.remove(&name).map(|ids| ids.without(&id));
+            self.services
                 .extend(others.filter(|ids| !ids.is_empty()).map(|ids| (name, ids)));
         }
         if !job.spec.starts.one_at_a_time {
             return;
         }
         let key = (job.spec.user.clone(), job.spec.name.clone());
-        let is_empty = self.singles.get_mut(&key).is_some_and(|jobs| {
+        let is_empty = self.singletons.get_mut(&key).is_some_and(|jobs| {
             jobs.remove(&id);
             jobs.is_empty()
         });
         if is_empty {
-            self.singles.remove(&key);
+            self.singletons.remove(&key);
         }
     }
 
-    /// What a job still waits for.
-    pub(crate) fn set_waits_for(&mut self, id: JobId, waits_for: Vec<Dependency>) {
+    /// Sets a job's unmet dependencies, and updates the index of dependents.
+    pub(crate) fn set_waits_for(&mut self, id: JobId, waits_for: Vec<JobDependency>) {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
@@ -347,23 +349,23 @@ impl State {
             .waits_for
             .iter()
             .filter(|old| added.next_if_eq(old).is_none());
-        let mut gone = Vec::from_iter(dropped.map(|old| old.job));
-        gone.sort_unstable();
-        for other in &gone {
-            let is_empty = self.followers.get_mut(other).is_some_and(|jobs| {
+        let mut removed = Vec::from_iter(dropped.map(|old| old.job));
+        removed.sort_unstable();
+        for other in &removed {
+            let is_empty = self.dependents.get_mut(other).is_some_and(|jobs| {
                 jobs.remove(&id);
                 jobs.is_empty()
             });
             if is_empty {
-                self.followers.remove(other);
+                self.dependents.remove(other);
             }
         }
         // A job may be named twice, for its start and for its end.
         let kept = waits_for
             .iter()
-            .filter(|own| gone.binary_search(&own.job).is_ok());
+            .filter(|dependency| removed.binary_search(&dependency.job).is_ok());
         for dependency in added.chain(kept) {
-            let jobs = self.followers.entry(dependency.job).or_default();
+            let jobs = self.dependents.entry(dependency.job).or_default();
             jobs.insert(id);
         }
         if let Some(job) = self.job_mut(id) {

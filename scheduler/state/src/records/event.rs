@@ -1,28 +1,25 @@
-//! The kinds of events that policies and masters act on. Their names are stored and shown, so an event has a string.
+//! Typed kinds of the events that policies and masters act on. An event has its kind as a string, which is stored and
+//! shown.
 
-use berth_types::{Event, Outcome};
+use berth_types::{ClusterEvent, FinalOutcome};
 
-/// What an event says of its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobEvent {
-    /// It waits for its image.
+    /// The job waits for its image.
     Importing,
     /// An attempt was placed.
     Started,
-    /// It has ended well.
     Completed,
-    /// It has failed.
     Failed,
-    /// It was cancelled.
     Cancelled,
-    /// It has reached its time limit.
+    /// The job has reached its time limit.
     TimedOut,
 }
 
 impl JobEvent {
-    /// `None` for any other kind.
-    pub fn of(event: &Event) -> Option<Self> {
-        let all = [
+    /// Returns `None` for any other kind of event.
+    pub fn from_event(event: &ClusterEvent) -> Option<Self> {
+        let kinds = [
             Self::Importing,
             Self::Started,
             Self::Completed,
@@ -30,11 +27,11 @@ impl JobEvent {
             Self::Cancelled,
             Self::TimedOut,
         ];
-        all.into_iter().find(|kind| kind.is(event))
+        kinds.into_iter().find(|kind| kind.matches(event))
     }
 
     /// True if the event is of this kind.
-    pub fn is(self, event: &Event) -> bool {
+    pub fn matches(self, event: &ClusterEvent) -> bool {
         event.kind == self.name()
     }
 
@@ -42,30 +39,29 @@ impl JobEvent {
         match self {
             Self::Importing => "job.importing",
             Self::Started => "job.started",
-            Self::Completed => Outcome::Completed.event().0,
-            Self::Failed => Outcome::NodeLost.event().0,
-            Self::Cancelled => Outcome::Cancelled.event().0,
-            Self::TimedOut => Outcome::TimedOut.event().0,
+            Self::Completed => FinalOutcome::Completed.event().0,
+            Self::Failed => FinalOutcome::NodeLost.event().0,
+            Self::Cancelled => FinalOutcome::Cancelled.event().0,
+            Self::TimedOut => FinalOutcome::TimedOut.event().0,
         }
     }
 }
 
-/// What an event says of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeEvent {
-    /// It was lost, and is back.
+    /// A lost node is back.
     Returned,
-    /// It came back without its tasks, before it counted as lost.
+    /// The node came back without its tasks, before it counted as lost.
     Restarted,
-    /// An operator has put it back into service.
+    /// An operator has returned the node to service.
     Undrained,
 }
 
 impl NodeEvent {
-    /// `None` for any other kind.
-    pub fn of(event: &Event) -> Option<Self> {
-        let all = [Self::Returned, Self::Restarted, Self::Undrained];
-        all.into_iter().find(|kind| event.kind == kind.name())
+    /// Returns `None` for any other kind of event.
+    pub fn from_event(event: &ClusterEvent) -> Option<Self> {
+        let kinds = [Self::Returned, Self::Restarted, Self::Undrained];
+        kinds.into_iter().find(|kind| event.kind == kind.name())
     }
 
     pub(crate) fn name(self) -> &'static str {

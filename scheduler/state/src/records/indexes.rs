@@ -7,15 +7,14 @@ use std::sync::Arc;
 use berth_types::{JobId, JobState, NodeId, NodeState};
 use imbl::{OrdMap, OrdSet};
 
-use super::{Change, Concern, Job, JobSummary, NodeSummary, State};
+use super::{Job, JobConcern, JobSummary, NodeSummary, RecordChange, State};
 
 /// The records that an entry has written to, each once, by id.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Changes {
-    /// Jobs. One that came and went within the entry has neither summary.
-    pub jobs: Vec<Change<JobId, JobSummary>>,
-    /// Nodes.
-    pub nodes: Vec<Change<NodeId, NodeSummary>>,
+pub struct EntryChanges {
+    /// A job that was created and removed within the entry has neither summary.
+    pub jobs: Vec<RecordChange<JobId, JobSummary>>,
+    pub nodes: Vec<RecordChange<NodeId, NodeSummary>>,
 }
 
 /// Sums over all nodes.
@@ -25,21 +24,19 @@ pub struct NodeTotals {
     pub ready: u32,
     /// Nodes that are out of service only for their health.
     pub quarantined: u32,
-    /// Nodes that drain.
     pub draining: u32,
-    /// Lost nodes.
     pub lost: u32,
     /// Nodes with jobs that a drain is to evict.
     pub evicting: u32,
-    /// Held by tasks.
+    /// GPUs allocated to tasks.
     pub used_milligpu: u64,
-    /// In service, on nodes that are not lost.
+    /// GPUs in service, on nodes that are not lost.
     pub usable_milligpu: u64,
 }
 
-/// Derived from jobs, nodes and health records.
+/// Indexes derived from jobs, nodes and health records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Indexes {
+pub struct StateIndexes {
     /// Unfinished jobs by user.
     pub by_user: OrdMap<Arc<str>, OrdSet<JobId>>,
     /// How many unfinished jobs name each queue.
@@ -50,17 +47,16 @@ pub struct Indexes {
     pub active_by_state: OrdMap<JobState, u64>,
     /// Elements of arrays that have yet to become jobs.
     pub elements_left: u64,
-    /// Sums over all nodes.
     pub nodes: NodeTotals,
     /// How many nodes there are, by the model of their first GPU and their number of GPUs.
     pub gpu_models: OrdMap<(Arc<str>, usize), u64>,
     /// Nodes that are not healthy, or have a GPU that is not.
     pub unhealthy: OrdSet<NodeId>,
-    concerns: OrdSet<(Concern, JobId)>,
+    concerns: OrdSet<(JobConcern, JobId)>,
 }
 
-impl Indexes {
-    pub(super) fn of(state: &State) -> Self {
+impl StateIndexes {
+    pub(super) fn build(state: &State) -> Self {
         let mut indexes = Self::default();
         state
             .jobs
@@ -77,8 +73,8 @@ impl Indexes {
         indexes
     }
 
-    /// The name of an index that is not as in `other`.
-    pub(crate) fn difference(&self, other: &Self) -> Option<&'static str> {
+    /// Returns the name of the first index that differs from `other`.
+    pub(crate) fn first_difference(&self, other: &Self) -> Option<&'static str> {
         let parts = [
             ("jobs by user", self.by_user == other.by_user),
             ("deadlines", self.deadlines == other.deadlines),
@@ -91,39 +87,41 @@ impl Indexes {
             .find_map(|(name, is_equal)| (!is_equal).then_some(name))
     }
 
-    fn on_job(&mut self, change: &Change<JobId, JobSummary>) {
+    fn on_job(&mut self, change: &RecordChange<JobId, JobSummary>) {
         let id = change.id;
-        for (user, sign) in moves(change, |job| Some(&*job.spec.user)) {
+        for (user, sign) in key_changes(change, |job| Some(&*job.spec.user)) {
             match self.by_user.get_mut(user) {
-                Some(jobs) if sign > 0 || jobs.len() > 1 => include(jobs, id, sign),
+                Some(jobs) if sign > 0 || jobs.len() > 1 => update_set(jobs, id, sign),
                 _ if sign > 0 => _ = self.by_user.insert(user.into(), OrdSet::unit(id)),
                 _ => _ = self.by_user.remove(user),
             }
         }
-        for (queue, sign) in moves(change, |job| Some(&*job.spec.queue)) {
-            count(&mut self.queue_names, queue, || queue.into(), sign);
+        for (queue, sign) in key_changes(change, |job| Some(&*job.spec.queue)) {
+            update_count(&mut self.queue_names, queue, || queue.into(), sign);
         }
-        for (at_ms, sign) in moves(change, |job| job.deadline_ms) {
-            include(&mut self.deadlines, (at_ms, id), sign);
+        for (at_ms, sign) in key_changes(change, |job| job.deadline_ms) {
+            update_set(&mut self.deadlines, (at_ms, id), sign);
         }
-        for (state, sign) in moves(change, |job| job.attempt.map(|_| job.state)) {
-            count(&mut self.active_by_state, &state, || state, sign);
+        for (state, sign) in key_changes(change, |job| job.attempt.map(|_| job.state)) {
+            update_count(&mut self.active_by_state, &state, || state, sign);
         }
-        for (left, sign) in moves(change, |job| Some(job.elements_left)) {
-            add(&mut self.elements_left, left.into(), sign);
+        for (left, sign) in key_changes(change, |job| Some(job.elements_left)) {
+            update_sum(&mut self.elements_left, left.into(), sign);
         }
-        for concern in Concern::ALL {
-            for (key, sign) in moves(change, |job| job.has(concern).then_some((concern, id))) {
-                include(&mut self.concerns, key, sign);
+        for concern in JobConcern::ALL {
+            for (key, sign) in key_changes(change, |job| {
+                job.has_concern(concern).then_some((concern, id))
+            }) {
+                update_set(&mut self.concerns, key, sign);
             }
         }
     }
 
-    fn on_node(&mut self, change: &Change<NodeId, NodeSummary>) {
+    fn on_node(&mut self, change: &RecordChange<NodeId, NodeSummary>) {
         let totals = &mut self.nodes;
         for (node, sign) in signed(change.before.as_ref(), change.after.as_ref()) {
             let nodes = match node.state {
-                NodeState::Ready if node.resting => &mut totals.quarantined,
+                NodeState::Ready if node.quarantined => &mut totals.quarantined,
                 NodeState::Ready => &mut totals.ready,
                 NodeState::Draining => &mut totals.draining,
                 NodeState::Lost => &mut totals.lost,
@@ -132,20 +130,20 @@ impl Indexes {
             totals.evicting = totals
                 .evicting
                 .saturating_add_signed(sign * i32::from(node.is_evicting));
-            add(&mut totals.used_milligpu, node.used_milligpu, sign);
-            add(&mut totals.usable_milligpu, node.usable_milligpu, sign);
+            update_sum(&mut totals.used_milligpu, node.used_milligpu, sign);
+            update_sum(&mut totals.usable_milligpu, node.usable_milligpu, sign);
         }
-        for ((model, gpus), sign) in moves(change, |node| {
+        for ((model, gpus), sign) in key_changes(change, |node| {
             Some((&*node.spec.gpus.first()?.model, node.spec.gpus.len()))
         }) {
             let key: (Arc<str>, usize) = (model.into(), gpus);
-            count(&mut self.gpu_models, &key, || key.clone(), sign);
+            update_count(&mut self.gpu_models, &key, || key.clone(), sign);
         }
     }
 
-    fn on_health(&mut self, change: &Change<NodeId, bool>) {
-        for (id, sign) in moves(change, |is_unhealthy| is_unhealthy.then_some(change.id)) {
-            include(&mut self.unhealthy, id, sign);
+    fn on_health(&mut self, change: &RecordChange<NodeId, bool>) {
+        for (id, sign) in key_changes(change, |is_unhealthy| is_unhealthy.then_some(change.id)) {
+            update_set(&mut self.unhealthy, id, sign);
         }
     }
 }
@@ -158,8 +156,8 @@ fn signed<T>(before: Option<T>, after: Option<T>) -> impl Iterator<Item = (T, i3
 }
 
 /// A record's old key in an index with -1, then its new one with 1. Nothing if they are equal.
-fn moves<'a, K, S, T: PartialEq>(
-    change: &'a Change<K, S>,
+fn key_changes<'a, K, S, T: PartialEq>(
+    change: &'a RecordChange<K, S>,
     key: impl Fn(&'a S) -> Option<T>,
 ) -> impl Iterator<Item = (T, i32)> {
     let (before, after) = (
@@ -173,7 +171,7 @@ fn moves<'a, K, S, T: PartialEq>(
     }
 }
 
-fn include<T: Ord + Clone>(set: &mut OrdSet<T>, key: T, sign: i32) {
+fn update_set<T: Ord + Clone>(set: &mut OrdSet<T>, key: T, sign: i32) {
     if sign > 0 {
         set.insert(key);
     } else {
@@ -181,19 +179,19 @@ fn include<T: Ord + Clone>(set: &mut OrdSet<T>, key: T, sign: i32) {
     }
 }
 
-fn add(sum: &mut u64, amount: u64, sign: i32) {
+fn update_sum(sum: &mut u64, amount: u64, sign: i32) {
     *sum = sum.saturating_add_signed(amount.cast_signed() * i64::from(sign));
 }
 
 /// Changes a count. Keys with a count of 0 are absent.
-fn count<K: Ord + Clone + Borrow<Q>, Q: Ord + ?Sized>(
+fn update_count<K: Ord + Clone + Borrow<Q>, Q: Ord + ?Sized>(
     counts: &mut OrdMap<K, u64>,
     key: &Q,
     owned: impl FnOnce() -> K,
     sign: i32,
 ) {
     match counts.get_mut(key) {
-        Some(count) if sign > 0 || *count > 1 => add(count, 1, sign),
+        Some(count) if sign > 0 || *count > 1 => update_sum(count, 1, sign),
         _ if sign > 0 => _ = counts.insert(owned(), 1),
         _ => _ = counts.remove(key),
     }
@@ -201,7 +199,7 @@ fn count<K: Ord + Clone + Borrow<Q>, Q: Ord + ?Sized>(
 
 impl State {
     /// The jobs that a concern applies to, by id.
-    pub fn jobs_with(&self, concern: Concern) -> impl Iterator<Item = &Job> {
+    pub fn jobs_with(&self, concern: JobConcern) -> impl Iterator<Item = &Job> {
         let keys = self
             .index
             .concerns
@@ -216,7 +214,7 @@ impl State {
     }
 
     /// Brings the indexes up to date with what has changed since [`track_changes`](Self::track_changes).
-    pub(crate) fn index_changes(&mut self) -> Changes {
+    pub(crate) fn index_changes(&mut self) -> EntryChanges {
         let (jobs, nodes) = (self.jobs.take_changes(), self.nodes.take_changes());
         for change in &jobs {
             self.index.on_job(change);
@@ -227,7 +225,7 @@ impl State {
         for change in &self.health.take_changes() {
             self.index.on_health(change);
         }
-        let changes = Changes { jobs, nodes };
+        let changes = EntryChanges { jobs, nodes };
         self.charge_changes(&changes);
         changes
     }

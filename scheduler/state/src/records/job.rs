@@ -5,33 +5,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, Dependency, Element, Epoch, JobId,
-    JobSpec, JobState, Ledger, NodeId, Outcome, PastAttempt, Progress, Rank, TaskPhase,
-    TaskPlacement,
+    ArrayElement, Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, Epoch, FinalOutcome,
+    GoodputLedger, JobDependency, JobId, JobProgress, JobSpec, JobState, NodeId, PastAttempt, Rank,
+    TaskPhase, TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
 
-use super::eligibility::{ArrayProgress, Hold};
+use super::eligibility::{ArrayStatus, JobHold};
 
 /// Past attempts kept in the record; older ones are only counted.
-pub const MAX_PAST: usize = 16;
+pub const MAX_PAST_ATTEMPTS: usize = 16;
 
 /// An unfinished job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Job {
-    /// Its id.
     pub id: JobId,
-    /// What was submitted.
     pub spec: Arc<JobSpec>,
-    /// When it was accepted.
     pub submitted_ms: u64,
-    /// When its first attempt was placed.
+    /// The time at which the first attempt was placed.
     pub first_started_ms: Option<u64>,
-    /// Newest epoch given; 0 before the first attempt.
+    /// The latest epoch issued; 0 before the first attempt.
     pub epoch: Epoch,
     /// The current attempt.
     pub attempt: Option<Box<Attempt>>,
-    /// Ended attempts, oldest first, the newest [`MAX_PAST`].
+    /// The latest [`MAX_PAST_ATTEMPTS`] ended attempts, oldest first.
     pub past: Vec<PastAttempt>,
     /// Restarts charged to the budget.
     pub restarts: u32,
@@ -41,80 +38,80 @@ pub struct Job {
     pub start_faults: u32,
     /// Attempts that asked to be queued again by their exit code; not charged, but bounded.
     pub requeues: u32,
-    /// First failure of a task that does not stop its attempt (a group that is no gang): the attempt's end once the
-    /// other tasks have ended by themselves.
+    /// The first failure of a task outside a gang, which does not stop the attempt. It becomes the attempt's result
+    /// once the other tasks have ended.
     pub failure: Option<Box<AttemptEnd>>,
-    /// Not to be placed before this time.
+    /// The earliest time at which the job may be placed.
     pub not_before_ms: u64,
-    /// Waits for lost nodes, if it does; only while it has an attempt.
-    pub fencing: Option<Fencing>,
+    /// The lost nodes that the current attempt waits for.
+    pub fencing: Option<FencingWait>,
     /// Registered checkpoints, newest first; at most `spec.checkpoint.keep` (and 16).
     pub checkpoints: Vec<CheckpointRecord>,
-    /// Newest progress.
-    pub progress: Option<Box<Progress>>,
+    /// The latest reported progress.
+    pub progress: Option<Box<JobProgress>>,
     /// GPU-milliseconds attained by ended attempts (thousandths of GPUs times milliseconds / 1000).
     pub attained_gpu_ms: u64,
-    /// How far it is, if it is an array.
+    /// The status of the elements, if the job is an array.
     #[serde(default)]
-    pub array: Option<Box<ArrayProgress>>,
-    /// Which element of which array it is.
+    pub array: Option<Box<ArrayStatus>>,
+    /// The array and index, if the job is an array element.
     #[serde(default)]
-    pub element: Option<Element>,
-    /// It waits until somebody releases it.
+    pub element: Option<ArrayElement>,
+    /// The hold that blocks the job until it is released.
     #[serde(default)]
-    pub hold: Option<Box<Hold>>,
-    /// What must have happened before it can start.
+    pub hold: Option<Box<JobHold>>,
+    /// The dependencies that are not met yet.
     #[serde(default)]
-    pub waits_for: Vec<Dependency>,
+    pub waits_for: Vec<JobDependency>,
     /// Attempts in a row that were over within seconds and asked to be queued again.
     #[serde(default)]
     pub short_runs: u32,
-    /// Tasks of the current attempt that went with their nodes and are to run elsewhere, because the others go on without them.
+    /// Tasks of the current attempt that were lost with their nodes, and must run elsewhere while the others continue.
     #[serde(default)]
     pub lost: BTreeSet<Rank>,
-    /// Its values, if it is an element of an array with parameters: the history has them when the array is gone.
+    /// The parameter values of an array element, kept here so that the history has them once the array is gone.
     #[serde(default)]
     pub parameters: Option<Arc<BTreeMap<String, String>>>,
-    /// Tasks of the current attempt by phase, so that nobody has to look at thousands after each word of one. Derived.
+    /// The current attempt's tasks by phase, which saves scanning thousands of tasks on each report. Derived.
     #[serde(skip)]
-    pub tally: Tally,
-    /// Time of the current attempt that its limit does not count: the cluster's time was set forward by so much.
+    pub task_counts: TaskCounts,
+    /// Time that does not count against the current attempt's limit, because the cluster's time was set forward.
     #[serde(default)]
     pub uncounted_ms: u64,
-    /// For how long one of its GPUs had been idle when its owner was told, while that lasts.
+    /// The time for which a GPU had been idle when the owner was warned; `None` once it is no longer idle.
+    #[serde(default, rename = "idle_told_ms")]
+    pub idle_warned_ms: Option<u64>,
+    /// The service status, if the job is a service.
     #[serde(default)]
-    pub idle_told_ms: Option<u64>,
-    /// How far it is, if it is a service.
+    pub service: Option<Box<super::ServiceStatus>>,
+    /// The replica status, if the job is a replica of a service.
     #[serde(default)]
-    pub service: Option<Box<super::ServiceProgress>>,
-    /// Whose replica it is.
-    #[serde(default)]
-    pub replica: Option<Box<super::ReplicaOf>>,
-    /// What it has reported, and what was measured of its GPUs.
-    #[serde(default)]
-    pub curves: Option<Arc<berth_types::metric_series::Curves>>,
-    /// Its owner was sent a message about its wait.
+    pub replica: Option<Box<super::ReplicaStatus>>,
+    /// The metrics that the job has reported, and those measured on its GPUs.
+    #[serde(default, rename = "curves")]
+    pub metrics: Option<Arc<berth_types::metric_series::JobMetricSeries>>,
+    /// True once the owner has been notified of a long wait.
     #[serde(default)]
     pub wait_sent: bool,
-    /// The last attempt about whose idle GPUs they were sent one.
+    /// The last attempt for which the owner was notified of idle GPUs.
     #[serde(default)]
     pub idle_sent: Epoch,
-    /// What it was lent.
-    #[serde(default)]
-    pub loan: Option<Box<berth_types::Loan>>,
+    /// The GPUs borrowed beyond the job's minimum size.
+    #[serde(default, rename = "loan")]
+    pub borrowed: Option<Box<berth_types::BorrowedGpus>>,
     /// Planned changes in a row that have ended in a restart.
     #[serde(default)]
     pub failed_regroups: u32,
-    /// Its script, steps and signals.
+    /// The job's script, steps and signals.
     #[serde(default)]
-    pub batch: Option<Box<super::BatchProgress>>,
-    /// What it has shown of its checkpoints.
+    pub batch: Option<Box<super::BatchStatus>>,
+    /// The job's observed checkpoint behaviour, and any eviction that waits for a checkpoint.
+    #[serde(default, rename = "saving")]
+    pub checkpointing: Option<Box<super::CheckpointStatus>>,
+    /// The delay that later submissions have caused.
     #[serde(default)]
-    pub saving: Option<Box<super::Saving>>,
-    /// How long later submissions have kept it waiting.
-    #[serde(default)]
-    pub delay: super::Delay,
-    /// The checked tasks of the current attempt's roles: why each is not ready yet, or `None` once it has been.
+    pub delay: super::JobDelay,
+    /// For each probed task of the current attempt's roles, why it is not ready yet, or `None` once it has been ready.
     #[serde(default)]
     pub readiness: BTreeMap<Rank, Option<String>>,
     /// When a hold or a dependency last stopped blocking its first start; 0 if none has.
@@ -122,83 +119,77 @@ pub struct Job {
     pub unblocked_ms: u64,
 }
 
-/// How many tasks of an attempt are how far.
+/// The number of an attempt's live tasks in each phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Placed; not yet seen to run.
+pub struct TaskCounts {
+    /// Tasks that are placed but not yet reported as running.
     pub assigned: u32,
-    /// Running.
     pub running: u32,
 }
 
-/// Lost nodes on which tasks of a job's current attempt may still run, if it waits for them: a `fence` or `wait` job does, and a
-/// `restart` job while that costs less than a new start. The attempt keeps them: it goes on if they come back in time.
+/// A job's wait for lost nodes on which its tasks may still run. A `fence` or `wait` job always waits, and a `restart`
+/// job while that costs less than a restart. The attempt keeps the nodes, and continues if they return in time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fencing {
+#[serde(rename = "Fencing")]
+pub struct FencingWait {
     /// Nodes not yet fenced or returned.
     pub nodes: BTreeSet<NodeId>,
-    /// True if only an operator (or the node's return) releases it.
+    /// True if only an operator, or the node's return, ends the wait.
     pub operator_only: bool,
 }
 
 /// Sort key of a pending job: higher priority first, then by id, which is by arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PendingKey {
-    /// Priority.
     pub priority: Reverse<i32>,
-    /// The job.
     pub job: JobId,
 }
 
-/// GPUs kept for a job whose evictions are under way.
+/// Resources set aside for a job while the evictions that free them are under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reservation {
-    /// The job that will start.
+#[serde(rename = "Reservation")]
+pub struct NominatedPlacement {
     pub job: JobId,
-    /// Where.
     pub placements: Vec<TaskPlacement>,
-    /// Attempts that vacate; the reservation is ready when none is left.
+    /// The attempts that must still vacate. The nomination is ready when none is left.
     pub waits_for: BTreeSet<(JobId, Epoch)>,
-    /// Since when.
     pub since_ms: u64,
-    /// Why, in the policy's words.
-    pub because: String,
-    /// The places are for more tasks of its present attempt.
+    /// The policy's explanation of the placement.
+    #[serde(rename = "because")]
+    pub reason: String,
+    /// True if the placements add tasks to the job's current attempt.
     #[serde(default)]
     pub joins: bool,
 }
 
-/// A job that is over, as kept in the history.
+/// A finished job, as kept in the history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FinishedJob {
-    /// Counted from 1 over the cluster's life.
+    /// The position in the history, counted from 1 over the cluster's life.
     pub seq: u64,
-    /// Its last record.
+    /// The job's final record.
     pub job: Job,
-    /// How it ended.
-    pub outcome: Outcome,
-    /// Why, for people.
+    pub outcome: FinalOutcome,
     pub reason: String,
-    /// When.
     pub ended_ms: u64,
     /// Names of the nodes in its attempts.
     pub node_names: Vec<(NodeId, String)>,
-    /// What its attempts held, and for what; none of a job that ended before the cluster kept a ledger.
+    /// The job's GPU time by class; `None` if it ended before the cluster kept a ledger.
     #[serde(default)]
-    pub ledger: Option<Ledger>,
-    /// The nodes that wrote its checkpoints to their own disks. Copies go with the job.
-    #[serde(default)]
-    pub places: Vec<berth_types::CheckpointPlaces>,
+    pub ledger: Option<GoodputLedger>,
+    /// The nodes that wrote the job's checkpoints to their local disks. Copies are deleted when the job ends.
+    #[serde(default, rename = "places")]
+    pub checkpoint_locations: Vec<berth_types::CheckpointLocations>,
 }
 
-impl Tally {
+impl TaskCounts {
     /// Counts the tasks of a job's current attempt.
-    pub fn of(job: &Job) -> Self {
-        let mut tally = Self::default();
+    pub fn from_job(job: &Job) -> Self {
+        let mut counts = Self::default();
         for task in job.attempt.iter().flat_map(|attempt| &attempt.tasks) {
-            tally.count(task.phase, 1);
+            counts.adjust(task.phase, 1);
         }
-        tally
+        counts
     }
 
     /// Tasks that have not ended.
@@ -206,7 +197,7 @@ impl Tally {
         self.assigned.saturating_add(self.running)
     }
 
-    fn count(&mut self, phase: TaskPhase, change: i32) {
+    fn adjust(&mut self, phase: TaskPhase, change: i32) {
         let count = match phase {
             TaskPhase::Assigned => &mut self.assigned,
             TaskPhase::Running { .. } => &mut self.running,
@@ -216,11 +207,10 @@ impl Tally {
     }
 }
 
-// With this, an `Arc<Job>` equals itself without a look at its fields, which makes comparing two states cheap.
+// With `Eq`, two `Arc<Job>`s compare by pointer first, which makes comparing two states cheap.
 impl Eq for Job {}
 
 impl Job {
-    /// A job that was just accepted.
     pub fn new(id: JobId, spec: Arc<JobSpec>, submitted_ms: u64) -> Self {
         Self {
             id,
@@ -247,19 +237,19 @@ impl Job {
             short_runs: 0,
             lost: BTreeSet::new(),
             parameters: None,
-            tally: Tally::default(),
+            task_counts: TaskCounts::default(),
             uncounted_ms: 0,
-            idle_told_ms: None,
+            idle_warned_ms: None,
             service: None,
             replica: None,
-            curves: None,
+            metrics: None,
             wait_sent: false,
             idle_sent: Epoch(0),
-            loan: None,
+            borrowed: None,
             failed_regroups: 0,
             batch: None,
-            saving: None,
-            delay: super::Delay::default(),
+            checkpointing: None,
+            delay: super::JobDelay::default(),
             readiness: BTreeMap::new(),
             unblocked_ms: 0,
         }
@@ -267,12 +257,12 @@ impl Job {
 
     /// When the current attempt reaches its time limit.
     pub fn deadline_ms(&self) -> Option<u64> {
-        let limit_ms = Some(self.lasts_ms()).filter(|ms| *ms > 0)?;
+        let limit_ms = Some(self.effective_limit_ms()).filter(|ms| *ms > 0)?;
         let from_ms = (self.attempt.as_ref()?.started_ms).saturating_add(self.uncounted_ms);
         Some(from_ms.saturating_add(limit_ms))
     }
 
-    /// How long after their start its tasks get the signal before the time limit, if they get one.
+    /// Returns how long after their start the tasks get the signal that precedes the time limit, if there is one.
     pub fn signal_after_ms(&self) -> Option<u64> {
         let limit_ms = Some(self.spec.time_limit_ms)
             .filter(|ms| *ms > 0)
@@ -281,7 +271,7 @@ impl Job {
         Some(limit_ms.saturating_sub(self.spec.tasks.signal?.before_ms))
     }
 
-    /// What has failed while others went on.
+    /// Returns the failure or loss of a task that did not stop the other tasks.
     pub fn failure(&self) -> Option<AttemptEnd> {
         let lost = self.lost.first().and_then(|rank| {
             let index = usize::try_from(rank.0).ok()?;
@@ -292,16 +282,16 @@ impl Job {
         self.failure.as_deref().cloned().or(lost)
     }
 
-    /// Sets how far a task of the current attempt is, which began at the time that `phase` is given.
+    /// Sets the phase of a task of the current attempt. `phase` receives the attempt's start time.
     pub(crate) fn set_phase(&mut self, rank: Rank, phase: impl FnOnce(u64) -> TaskPhase) {
         let Some(attempt) = &mut self.attempt else {
             return;
         };
         let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
         if let Some(task) = attempt.tasks.get_mut(index) {
-            self.tally.count(task.phase, -1);
+            self.task_counts.adjust(task.phase, -1);
             task.phase = phase(attempt.started_ms);
-            self.tally.count(task.phase, 1);
+            self.task_counts.adjust(task.phase, 1);
         }
     }
 
@@ -313,12 +303,12 @@ impl Job {
         }
     }
 
-    /// True if it waits for resources (its back-off may still run).
+    /// True if the job waits for resources, even if its backoff has not expired.
     pub fn is_pending(&self) -> bool {
-        self.attempt.is_none() && self.fencing.is_none() && self.is_free()
+        self.attempt.is_none() && self.fencing.is_none() && self.is_eligible()
     }
 
-    /// True if the nodes that it requests have left its queue or reservation.
+    /// True if the nodes that the job requests have left its queue or reservation.
     pub(crate) fn is_outside_queue(&self) -> bool {
         self.spec
             .groups
@@ -326,7 +316,6 @@ impl Job {
             .any(|group| group.needs.outside_queue)
     }
 
-    /// Where it is in its life.
     pub fn state(&self) -> JobState {
         match &self.array {
             Some(array) if array.stops => return JobState::Stopping,
@@ -335,7 +324,7 @@ impl Job {
         }
         match &self.service {
             Some(service) if service.end.is_some() => return JobState::Stopping,
-            Some(service) if service.is_proven() => return JobState::Running,
+            Some(service) if service.has_been_ready() => return JobState::Running,
             Some(service) if service.begun.is_some() => return JobState::Starting,
             _ => {}
         }

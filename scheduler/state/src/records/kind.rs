@@ -1,13 +1,13 @@
 //! The kinds of work. A rule that depends on the kind matches on it exhaustively, so that a new kind must be decided for each.
 
-use berth_types::{HeldFor, JobId, JobSpec, Window};
+use berth_types::{AllocationKind, JobId, JobSpec, NodeReservation};
 
 use super::{Job, State};
 
 /// Replicas leave reserved nodes this long before the reservation begins, so that their successors can get ready.
 const REPLICA_LEAD_MS: u64 = 600_000;
 
-/// What a job runs. An array has the kind of its elements.
+/// The kind of work that a job runs. An array has the kind of its elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
     /// The command of a job file, on each worker.
@@ -23,18 +23,17 @@ pub enum JobKind {
 }
 
 impl JobKind {
-    /// The kind of a job with this spec.
-    pub fn of(spec: &JobSpec) -> Self {
+    pub fn from_spec(spec: &JobSpec) -> Self {
         match spec.batch.as_ref().map(|batch| batch.held_for) {
-            Some(HeldFor::Script) => Self::Script,
-            Some(HeldFor::Step | HeldFor::Caller) => Self::Allocation,
+            Some(AllocationKind::Script) => Self::Script,
+            Some(AllocationKind::Step | AllocationKind::Caller) => Self::Allocation,
             None if spec.service.is_some() => Self::Service,
             None if spec.pods.is_some() => Self::Pods,
             None => Self::Command,
         }
     }
 
-    /// True if a policy may stop or move it to speed up other jobs. Kubernetes would replace a pod, and not resume it.
+    /// True if a policy may stop or move the job to speed up other jobs. Kubernetes would replace a pod, and not resume it.
     pub fn yields_for_speed(self) -> bool {
         match self {
             Self::Command | Self::Script | Self::Allocation | Self::Service => true,
@@ -42,7 +41,7 @@ impl JobKind {
         }
     }
 
-    /// True if it may stay pending for faster GPUs while slower ones are free. For the others, a person, requests or a controller wait.
+    /// True if the job may stay pending for faster GPUs while slower ones are free. For the others, a person, requests or a controller wait.
     pub fn can_wait_for_better_gpus(self) -> bool {
         match self {
             Self::Command | Self::Script => true,
@@ -50,7 +49,7 @@ impl JobKind {
         }
     }
 
-    /// True if a higher priority preempts it even where work is lost, as users of Kubernetes expect.
+    /// True if a higher priority preempts the job even where work is lost, as users of Kubernetes expect.
     pub fn always_yields_to_priority(self) -> bool {
         match self {
             Self::Pods => true,
@@ -60,14 +59,13 @@ impl JobKind {
 }
 
 impl Job {
-    /// What it runs.
     pub fn kind(&self) -> JobKind {
-        JobKind::of(&self.spec)
+        JobKind::from_spec(&self.spec)
     }
 }
 
 impl State {
-    /// A job, then the unfinished elements of an array or the replicas of a service: all that an operation on it acts on.
+    /// Returns a job followed by its unfinished array elements or replicas, which an operation on the job also affects.
     pub fn with_children(&self, job: &Job) -> Vec<JobId> {
         let elements = self
             .jobs
@@ -80,14 +78,20 @@ impl State {
             .collect()
     }
 
-    /// True if a reservation keeps a job that would start now off its nodes.
-    pub fn bars(&self, window: &Window, spec: &JobSpec, now_ms: u64) -> bool {
-        let can_leave_in_time = match JobKind::of(spec) {
+    /// True if a reservation excludes a job that would start now from the reserved nodes.
+    pub fn is_excluded_by(
+        &self,
+        reservation: &NodeReservation,
+        spec: &JobSpec,
+        now_ms: u64,
+    ) -> bool {
+        let can_leave_in_time = match JobKind::from_spec(spec) {
             JobKind::Service => {
-                self.has_guarantees() && now_ms.saturating_add(REPLICA_LEAD_MS) < window.from_ms
+                self.has_guarantees()
+                    && now_ms.saturating_add(REPLICA_LEAD_MS) < reservation.from_ms
             }
             JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => false,
         };
-        !can_leave_in_time && window.bars(spec, now_ms)
+        !can_leave_in_time && reservation.excludes(spec, now_ms)
     }
 }

@@ -1,4 +1,4 @@
-//! What policies have learned, as bytes that only they can read. Every master and every backup has them.
+//! Stores the learned state of policies as opaque bytes, so that every master and every backup has it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,65 +8,68 @@ use serde::{Deserialize, Serialize};
 
 use super::persistent;
 
-/// Largest note, with its key.
-pub const MAX_NOTE_BYTES: usize = 64 << 10;
-/// Beyond this in all, the older half is forgotten.
+/// The size limit of one entry, including its key.
+pub const MAX_LEARNED_ENTRY_BYTES: usize = 64 << 10;
+/// Beyond this total size, the older half is evicted.
 const MAX_BYTES: u64 = 16 << 20;
-/// What a note counts beside its key and its bytes, so that their number is bounded, too.
+/// The size charged per entry in addition to its key and value, which bounds the number of entries.
 const OVERHEAD_BYTES: u64 = 64;
 
-/// By key, which is a subject, `/`, and whatever tells its notes apart.
+/// A bounded key-value store. Keys have the form `subject/name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notes {
-    /// Each with the number of its writing.
-    #[serde(with = "persistent::map")]
-    all: OrdMap<Arc<str>, Arc<(u64, Vec<u8>)>>,
+pub struct LearnedState {
+    /// Each value with the sequence number of its last write.
+    #[serde(with = "persistent::map", rename = "all")]
+    entries: OrdMap<Arc<str>, Arc<(u64, Vec<u8>)>>,
     written: u64,
     bytes: u64,
 }
 
-fn size(key: &str, note: &[u8]) -> u64 {
-    (key.len() + note.len()) as u64 + OVERHEAD_BYTES
+fn entry_size(key: &str, value: &[u8]) -> u64 {
+    (key.len() + value.len()) as u64 + OVERHEAD_BYTES
 }
 
-impl Notes {
-    /// Replaces the note of a key. One that is too large is left out.
-    pub fn write(&mut self, key: &str, note: &[u8]) {
-        if key.len() + note.len() > MAX_NOTE_BYTES {
+impl LearnedState {
+    /// Sets the value of a key. An entry that is too large is ignored.
+    pub fn write(&mut self, key: &str, value: &[u8]) {
+        if key.len() + value.len() > MAX_LEARNED_ENTRY_BYTES {
             return;
         }
         self.written = self.written.saturating_add(1);
-        let new = Arc::new((self.written, note.to_vec()));
-        let before = self.all.insert(key.into(), new);
-        self.bytes += size(key, note);
-        self.bytes -= before.map_or(0, |before| size(key, &before.1));
+        let new = Arc::new((self.written, value.to_vec()));
+        let before = self.entries.insert(key.into(), new);
+        self.bytes += entry_size(key, value);
+        self.bytes -= before.map_or(0, |before| entry_size(key, &before.1));
         if self.bytes > MAX_BYTES {
-            self.forget_older_half();
+            self.evict_older_half();
         }
     }
 
-    fn forget_older_half(&mut self) {
-        let by_age = self.all.iter().map(|(key, note)| (note.0, Arc::clone(key)));
+    fn evict_older_half(&mut self) {
+        let by_age = self
+            .entries
+            .iter()
+            .map(|(key, entry)| (entry.0, Arc::clone(key)));
         for key in BTreeMap::from_iter(by_age).into_values() {
             if self.bytes <= MAX_BYTES / 2 {
                 break;
             }
-            let gone = self.all.remove(&key);
-            self.bytes -= gone.map_or(0, |note| size(&key, &note.1));
+            let removed = self.entries.remove(&key);
+            self.bytes -= removed.map_or(0, |entry| entry_size(&key, &entry.1));
         }
     }
 
-    /// The notes of a subject, each with the rest of its key.
-    pub fn about(&self, subject: &str) -> impl Iterator<Item = (&str, &[u8])> {
+    /// Returns the entries of a subject, each with the rest of its key.
+    pub fn entries_for(&self, subject: &str) -> impl Iterator<Item = (&str, &[u8])> {
         let prefix: Arc<str> = format!("{subject}/").into();
-        let from = self.all.range(Arc::clone(&prefix)..);
-        from.map_while(move |(key, note)| Some((key.strip_prefix(&*prefix)?, &note.1[..])))
+        let range = self.entries.range(Arc::clone(&prefix)..);
+        range.map_while(move |(key, entry)| Some((key.strip_prefix(&*prefix)?, &entry.1[..])))
     }
 
-    /// How many each subject has.
+    /// Counts the entries of each subject.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-        for key in self.all.keys() {
+        for key in self.entries.keys() {
             *counts
                 .entry(key.split('/').next().unwrap_or(key))
                 .or_default() += 1;
@@ -77,8 +80,11 @@ impl Notes {
             .collect()
     }
 
-    pub(crate) fn is_sound(&self) -> bool {
-        let sizes = self.all.iter().map(|(key, note)| size(key, &note.1));
+    pub(crate) fn is_valid(&self) -> bool {
+        let sizes = self
+            .entries
+            .iter()
+            .map(|(key, entry)| entry_size(key, &entry.1));
         self.bytes <= MAX_BYTES && self.bytes == sizes.sum::<u64>()
     }
 }
@@ -88,19 +94,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_written_for_longest_is_forgotten() {
-        let mut notes = Notes::default();
+    fn least_recently_written_entries_are_evicted() {
+        let mut learned = LearnedState::default();
         for number in 0..1_000 {
-            notes.write(&format!("large/{number}"), &[7; 60_000]);
-            notes.write("small/often", &[1]);
-            assert!(notes.is_sound());
+            learned.write(&format!("large/{number}"), &[7; 60_000]);
+            learned.write("small/often", &[1]);
+            assert!(learned.is_valid());
         }
-        notes.write("huge/one", &vec![0; MAX_NOTE_BYTES]);
-        assert_eq!(Vec::from_iter(notes.about("small")), [("often", &[1][..])]);
-        let kept = Vec::from_iter(notes.about("large").map(|(key, _)| key));
+        learned.write("huge/one", &vec![0; MAX_LEARNED_ENTRY_BYTES]);
+        assert_eq!(
+            Vec::from_iter(learned.entries_for("small")),
+            [("often", &[1][..])]
+        );
+        let kept = Vec::from_iter(learned.entries_for("large").map(|(key, _)| key));
         assert!(kept.contains(&"999") && !kept.contains(&"0"));
         assert_eq!(
-            Vec::from_iter(notes.counts().into_keys()),
+            Vec::from_iter(learned.counts().into_keys()),
             ["large", "small"]
         );
     }

@@ -1,9 +1,9 @@
-//! The replicated state: what every master knows alike after the same log.
+//! The replicated state, which is identical on all masters that have applied the same log.
 //!
-//! Large collections are persistent maps with shared records, so a clone of the whole state (a policy's view, a
-//! snapshot) costs nothing noticeable, and a change copies one record.
+//! Large collections are persistent maps of shared records, so cloning the state for a policy or a snapshot is cheap,
+//! and a change copies one record.
 //!
-//! Invariants are re-derived by [`check`](crate::check). Finished jobs are not here: they leave for the history.
+//! [`check`](crate::check) verifies the invariants. Finished jobs leave the state for the history.
 
 mod backfill;
 mod batch;
@@ -44,114 +44,118 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::{
-    CheckpointKey, Epoch, Event, JobId, JobSpec, MasterId, MasterInfo, NodeId, Outcome, QueueTerms,
-    Rank, SealedSecret, TaskPhase, TaskRecord, Usage,
+    CheckpointKey, ClusterEvent, Epoch, FinalOutcome, JobId, JobSpec, MasterId, MasterInfo,
+    MeasuredUsage, NodeId, QueueLimits, Rank, SealedSecret, TaskPhase, TaskRecord,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
-use crate::absence::Away;
-use crate::checkpoint::failures::Service;
-use crate::health::Records;
-use crate::ledger::{Account, Hours};
+use crate::absence::NodeAbsences;
+use crate::checkpoint::failures::NodeReliability;
+use crate::health::HealthRecords;
+use crate::ledger::{HourlyLedger, JobAccount};
 pub use backfill::{BackfillPhase, BackfillWindow};
-pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
-pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
-pub use checkpointing::{FRESH_MS, Saving};
-pub use copies::Copies;
-pub use delay::Delay;
-pub use eligibility::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
+pub use batch::{BatchStatus, MAX_STEPS, SIGNAL_TTL_MS};
+pub use certificates::{CertificateRecord, CertificateRegistry, Revocation, Revocations, TokenUse};
+pub use checkpointing::{CHECKPOINT_FRESH_MS, CheckpointStatus};
+pub use copies::CheckpointCopies;
+pub use delay::JobDelay;
+pub use eligibility::{
+    ArrayStatus, HoldCause, JobHold, MAX_UNSUCCESSFUL, UnsuccessfulRange, element_spec,
+};
 pub use event::{JobEvent, NodeEvent};
-pub use indexes::{Changes, Indexes, NodeTotals};
-pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
+pub use indexes::{EntryChanges, NodeTotals, StateIndexes};
+pub use job::{
+    FencingWait, FinishedJob, Job, MAX_PAST_ATTEMPTS, NominatedPlacement, PendingKey, TaskCounts,
+};
 pub use kind::JobKind;
-pub use learned_state::{MAX_NOTE_BYTES, Notes};
-pub use node::{GpuUse, Node, RESTORED_MS};
-pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
-pub use pending_cursor::Turns;
+pub use learned_state::{LearnedState, MAX_LEARNED_ENTRY_BYTES};
+pub use node::{GpuUse, Node, RESTORE_GRACE_MS};
+pub use outbox::{MAX_NOTIFICATIONS, MAX_SUBSCRIBERS, NotificationOutbox};
+pub use pending_cursor::PendingCursor;
 pub use ports::ports_of;
-pub(crate) use queue::decayed;
-pub use queue::{COUNTED_MS, Queue, USAGE_DECAY_STEP_MS, held_milligpu, milligpu_of};
-pub use request_groups::Asked;
-pub use request_groups::Request;
-pub use restored::{DEFAULT_BUMP, MAX_BUMP, Orphan, OrphanTask, Restored};
-pub use rollout::Rollout;
+pub(crate) use queue::decayed_usage;
+pub use queue::{Queue, USAGE_DECAY_STEP_MS, USAGE_WINDOW_MS, allocated_milligpu, milligpu_of};
+pub use request_groups::PlacementKey;
+pub use request_groups::RequestKey;
+pub use restored::{DEFAULT_ID_BUMP, MAX_ID_BUMP, OrphanAttempt, OrphanTask, RestoreRecord};
+pub use rollout::PolicyRollout;
 pub(crate) use service::replica_spec;
-pub use service::{ReplicaOf, ServiceProgress};
+pub use service::{ReplicaStatus, ServiceStatus};
 pub use shape::NodeShape;
-pub use speculation::{Speculation, Stake};
-pub use submission_marks::KeyMarks;
-pub use summary::{Concern, JobSummary, NodeSummary};
-pub use table::{Change, Summarise, Table, Visiting, visits};
-pub(crate) use time_shift::Shift;
-pub(crate) use usage::Claim;
+pub use speculation::{CopyRole, SpeculativeCopy};
+pub use submission_marks::SubmissionMarks;
+pub use summary::{JobConcern, JobSummary, NodeSummary};
+pub use table::{CountingIter, RecordChange, Summarise, TrackedMap, visit_count};
+pub(crate) use time_shift::TimeShift;
+pub(crate) use usage::ResourceClaim;
 
 /// The cluster version from which on GPU time is accounted for.
 const LEDGER_VERSION: u32 = 3;
-/// Newest events kept in the state; older ones are forgotten.
+/// The number of recent events kept in the state.
 pub const MAX_EVENTS: usize = 10_000;
-/// Most entries of [`State::ended_usage`].
+/// The maximum length of [`State::ended_usage`].
 pub const MAX_ENDED_USAGE: usize = 1_024;
 /// How long an idempotency key is remembered, in state time.
 pub const KEY_WINDOW_MS: u64 = 600_000;
-/// Most idempotency keys remembered; beyond it the oldest go first and keys as old as those are refused as expired.
+/// Beyond this many keys the oldest are dropped, and any key as old as those is rejected as expired.
 pub const MAX_KEYS: usize = 1_000_000;
 
-/// A remembered submission.
+/// The submission for which an idempotency key was used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Submission {
+#[serde(rename = "Submission")]
+pub struct SubmissionRecord {
     /// Hash of the payload.
     pub hash: u128,
-    /// The job that it became.
     pub job: JobId,
 }
 
-/// Everything replicated.
+/// The replicated state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
-    /// Drawn at bootstrap; 0 before.
+    /// A random id from bootstrap; 0 before.
     pub cluster_id: u64,
-    /// Format that all masters can apply.
+    /// The version that all masters can apply.
     pub cluster_version: u32,
-    /// Where masters listen.
+    /// The masters and their addresses.
     #[serde(with = "persistent::map")]
     pub masters: OrdMap<MasterId, MasterInfo>,
-    /// State time: never runs backwards, and is only set with all that is measured in it
-    /// ([`Command::SetTime`](crate::Command::SetTime)).
+    /// State time. Only [`Command::SetTime`](crate::Command::SetTime) can move it back, and that shifts all timers with
+    /// it.
     pub time_ms: u64,
     /// Id of the next job.
     pub next_job: u64,
-    /// Attempts start above this epoch. A restored cluster raises it: what the old one started after the backup may still
-    /// run under numbers that the backup does not know, and must not be taken for what starts now.
+    /// Attempts start above this epoch. A restore raises it, because attempts from after the backup may still run, and
+    /// must not be mistaken for new ones.
     pub epoch_floor: u32,
     /// Unfinished jobs.
-    pub jobs: Table<JobId, Job>,
-    /// Jobs that wait for resources, in the order of their turn. Derived from `jobs`.
+    pub jobs: TrackedMap<JobId, Job>,
+    /// Jobs that wait for resources, in queue order. Derived from `jobs`.
     #[serde(skip)]
     pub pending: OrdSet<PendingKey>,
-    /// Those of them whose first-come turn has come. Derived from `jobs`.
+    /// Pending jobs that are past their FIFO start. Derived from `jobs`.
     #[serde(skip)]
-    pub passed: OrdSet<PendingKey>,
-    /// The same jobs by what they ask for. Derived from `jobs`.
+    pub overtaken: OrdSet<PendingKey>,
+    /// Pending jobs, grouped by user and request. Derived from `jobs`.
     #[serde(skip)]
-    pub lines: OrdMap<Asked, OrdSet<PendingKey>>,
+    pub request_groups: OrdMap<RequestKey, OrdSet<PendingKey>>,
     /// Jobs with a current attempt. Derived from `jobs`.
     #[serde(skip)]
     pub active: OrdSet<JobId>,
     /// All nodes ever seen and not removed.
-    pub nodes: Table<NodeId, Node>,
-    /// Node names. Derived from `nodes`.
+    pub nodes: TrackedMap<NodeId, Node>,
+    /// Node ids by name. Derived from `nodes`.
     #[serde(skip)]
     pub node_ids: OrdMap<String, NodeId>,
     /// How many nodes there are of each shape, lost and draining ones included. Derived from `nodes`.
     #[serde(skip)]
     pub shapes: OrdMap<Arc<NodeShape>, u32>,
-    /// GPUs kept for jobs whose evictions are under way.
-    #[serde(with = "persistent::map")]
-    pub reservations: OrdMap<JobId, Arc<Reservation>>,
+    /// Resources set aside for jobs whose evictions are under way.
+    #[serde(with = "persistent::map", rename = "reservations")]
+    pub nominations: OrdMap<JobId, Arc<NominatedPlacement>>,
     /// Idempotency keys; UUIDv7 keys sort by age.
     #[serde(with = "persistent::map")]
-    pub submissions: OrdMap<u128, Submission>,
+    pub submissions: OrdMap<u128, SubmissionRecord>,
     /// Keys whose time is before this are refused as expired.
     pub keys_from_ms: u64,
     /// Finished jobs so far; the newest one's sequence number in the history.
@@ -160,67 +164,67 @@ pub struct State {
     pub finished_by_class: [u64; 4],
     /// Newest events, oldest first.
     #[serde(with = "persistent::vector")]
-    pub events: Vector<Arc<Event>>,
+    pub events: Vector<Arc<ClusterEvent>>,
     /// Sequence number of the next event.
     pub next_event: u64,
-    /// Who was given a certificate, and whose is no longer good.
-    pub certificates: Certificates,
+    /// Issued and revoked certificates.
+    pub certificates: CertificateRegistry,
     /// A broken invariant that stopped scheduling. Set by the replica that saw it, for itself: neither replicated nor
     /// read by [`apply`](crate::apply).
     #[serde(skip)]
     pub alarm: Option<String>,
-    /// How GPUs and nodes are doing; nodes that there was never anything to say of have no record.
+    /// The health of GPUs and nodes. Nodes without a health history have no record.
     #[serde(default)]
-    pub health: Records,
-    /// What jobs that are not over held, and for what; only of those that were ever placed.
+    pub health: HealthRecords,
+    /// The GPU time of each unfinished job that has ever been placed.
     #[serde(default, with = "persistent::map")]
-    pub accounts: OrdMap<JobId, Arc<Account>>,
-    /// The same of all jobs, by hour.
+    pub accounts: OrdMap<JobId, Arc<JobAccount>>,
+    /// The GPU time of all jobs, by hour.
     #[serde(default)]
-    pub hours: Hours,
-    /// Queues that have rules, by name; `default` is among them as soon as there is one.
+    pub hours: HourlyLedger,
+    /// Configured queues by name. `default` is among them as soon as there is any.
     #[serde(default, with = "persistent::map")]
     pub queues: OrdMap<Arc<str>, Queue>,
-    /// What jobs will ask for from their next attempt on, where it is not what they ask for now.
+    /// Changed specs that take effect with each job's next attempt.
     #[serde(default, with = "persistent::map")]
     pub next_specs: OrdMap<JobId, Arc<JobSpec>>,
-    /// What was seen of nodes since it is counted.
-    #[serde(default, with = "persistent::map")]
-    pub services: OrdMap<NodeId, Service>,
-    /// Where checkpoints lie that nodes have on their own disks; only of jobs that may save there.
-    #[serde(default, with = "persistent::map")]
-    pub copies: OrdMap<CheckpointKey, Copies>,
-    /// Where other nodes fetch them, `host:port`.
+    /// The observed failures and uptime of each node.
+    #[serde(default, with = "persistent::map", rename = "services")]
+    pub node_reliability: OrdMap<NodeId, NodeReliability>,
+    /// The nodes that have each checkpoint on their local disks, for jobs that may checkpoint there.
+    #[serde(default, with = "persistent::map", rename = "copies")]
+    pub checkpoint_copies: OrdMap<CheckpointKey, CheckpointCopies>,
+    /// The `host:port` at which each node serves its checkpoints.
     #[serde(default, with = "persistent::map")]
     pub copy_stores: OrdMap<NodeId, Arc<str>>,
-    /// How much say the learned policy has.
+    /// The mode and artifacts of the learned policy.
     #[serde(default)]
-    pub rollout: Arc<Rollout>,
-    /// Copies of tasks that take long, of current attempts.
+    pub rollout: Arc<PolicyRollout>,
+    /// Speculative copies of the tasks of current attempts.
     #[serde(default, with = "persistent::map")]
-    pub speculations: OrdMap<(JobId, Rank), Arc<Speculation>>,
-    /// When submissions were accepted, as far as keys are remembered for it.
+    pub speculations: OrdMap<(JobId, Rank), Arc<SpeculativeCopy>>,
+    /// The times of recent submissions, for expiring idempotency keys.
     #[serde(default)]
-    pub key_marks: KeyMarks,
-    /// For how long nodes were lost, and who waits for one.
-    #[serde(default)]
-    pub away: Away,
-    /// Jobs that did not end well, by the first of several in a row.
-    #[serde(default, with = "persistent::map")]
-    pub misses: OrdMap<JobId, Miss>,
-    /// How jobs with smaller ids ended is no longer known.
-    #[serde(default)]
-    pub misses_from: u64,
+    pub key_marks: SubmissionMarks,
+    /// The durations of past node losses, and the jobs that wait for a lost node.
+    #[serde(default, rename = "away")]
+    pub absences: NodeAbsences,
+    /// Ranges of jobs that ended unsuccessfully, by their first id.
+    #[serde(default, with = "persistent::map", rename = "misses")]
+    pub unsuccessful: OrdMap<JobId, UnsuccessfulRange>,
+    /// The job id below which outcomes have been forgotten.
+    #[serde(default, rename = "misses_from")]
+    pub outcomes_known_from: u64,
     /// Elements of arrays that were cancelled before they became jobs.
-    #[serde(default)]
-    pub never_jobs: u64,
+    #[serde(default, rename = "never_jobs")]
+    pub cancelled_elements: u64,
     /// Secrets by user and name.
     #[serde(default, with = "persistent::map")]
     pub secrets: OrdMap<(String, String), Arc<SealedSecret>>,
     /// The datasets that nodes have in their stores.
     #[serde(default, with = "persistent::map")]
     pub datasets: OrdMap<NodeId, Arc<BTreeSet<String>>>,
-    /// Users for whom a node is kept, or once was.
+    /// Users to whom some node is, or once was, dedicated.
     #[serde(default)]
     pub node_users: Arc<BTreeSet<String>>,
     /// Jobs that wait for their images. Derived from `jobs`.
@@ -229,66 +233,65 @@ pub struct State {
     /// Unfinished arrays. Derived from `jobs`.
     #[serde(skip)]
     pub arrays: OrdSet<JobId>,
-    /// Who waits for a job. Derived from `jobs`.
+    /// The jobs that depend on each job. Derived from `jobs`.
     #[serde(skip)]
-    pub followers: OrdMap<JobId, OrdSet<JobId>>,
-    /// Jobs that go one at a time, by user and name. Derived from `jobs`.
+    pub dependents: OrdMap<JobId, OrdSet<JobId>>,
+    /// Jobs that run one at a time, by user and name. Derived from `jobs`.
     #[serde(skip)]
-    pub singles: OrdMap<(String, String), OrdSet<JobId>>,
-    /// Names of nodes that jobs ask for or will not have, and how often. Derived from `jobs`.
+    pub singletons: OrdMap<(String, String), OrdSet<JobId>>,
+    /// The number of times that jobs request or exclude each node name. Derived from `jobs`.
     #[serde(skip)]
-    pub named: OrdMap<String, u32>,
-    /// Where snapshots have [`Queue::terms`]. Empty outside the codec.
-    #[serde(default, with = "persistent::map")]
-    pub stored_terms: OrdMap<Arc<str>, Arc<QueueTerms>>,
-    /// What policies have learned.
-    #[serde(default)]
-    pub notes: Notes,
-    /// What the newest attempts that are over have used of their GPUs, oldest first: policies learn from it.
+    pub node_references: OrdMap<String, u32>,
+    /// Carries [`Queue::limits`] in snapshots. Empty outside the codec.
+    #[serde(default, with = "persistent::map", rename = "stored_terms")]
+    pub stored_limits: OrdMap<Arc<str>, Arc<QueueLimits>>,
+    #[serde(default, rename = "notes")]
+    pub learned_state: LearnedState,
+    /// The GPU usage of recently ended attempts, oldest first, for policies to learn from.
     #[serde(default, with = "persistent::vector")]
-    pub ended_usage: Vector<Arc<(JobId, Usage)>>,
-    /// Keys to services, by user and name.
-    #[serde(default, with = "persistent::map")]
-    pub keys: OrdMap<(String, String), Arc<berth_types::AccessKey>>,
-    /// Services that are not over. Derived from `jobs`.
+    pub ended_usage: Vector<Arc<(JobId, MeasuredUsage)>>,
+    /// API keys for services, by user and name.
+    #[serde(default, with = "persistent::map", rename = "keys")]
+    pub api_keys: OrdMap<(String, String), Arc<berth_types::AccessKey>>,
+    /// The unfinished versions of each service. Derived from `jobs`.
     #[serde(skip)]
-    pub served: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
-    /// Who is to be told of what, and what has yet to be sent.
+    pub services: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
+    /// Notification subscriptions, and the notifications that have yet to be sent.
     #[serde(default)]
-    pub outbox: Outbox,
+    pub outbox: NotificationOutbox,
     /// Jobs with an attempt that regroups, or that may borrow GPUs. Derived from `jobs`.
     #[serde(skip)]
     pub resizable: OrdSet<JobId>,
-    /// Reservations by name; some may be over.
-    #[serde(default, with = "persistent::map")]
-    pub windows: OrdMap<String, Arc<berth_types::Window>>,
-    /// What users have had in attempts that are over, by queue and user; only of queues with fair share.
-    #[serde(default, with = "persistent::map")]
-    pub shares: OrdMap<(Arc<str>, String), Queue>,
+    /// Node reservations by name; some may have expired.
+    #[serde(default, with = "persistent::map", rename = "windows")]
+    pub node_reservations: OrdMap<String, Arc<berth_types::NodeReservation>>,
+    /// The decayed usage of ended attempts by queue and user, for queues with fair share.
+    #[serde(default, with = "persistent::map", rename = "shares")]
+    pub user_usage: OrdMap<(Arc<str>, String), Queue>,
     /// The jobs of pods, by UID. Derived from `jobs`.
     #[serde(skip)]
     pub pods: OrdMap<String, JobId>,
-    /// What came after the backup from which the cluster was restored.
+    /// Orphans and skipped job ids, if the cluster was restored from a backup.
     #[serde(default)]
-    pub restored: Restored,
+    pub restored: RestoreRecord,
     /// The scripts and environments of batch jobs.
-    #[serde(default)]
-    pub pieces: crate::script_payload::Pieces,
-    /// Nodes that are to reboot, or do.
+    #[serde(default, rename = "pieces")]
+    pub script_chunks: crate::script_payload::ScriptChunks,
+    /// Reboots that are requested or in progress.
     #[serde(default, with = "persistent::map")]
-    pub reboots: OrdMap<NodeId, crate::reboot::Reboot>,
+    pub reboots: OrdMap<NodeId, crate::reboot::NodeReboot>,
     /// Names of removed nodes, which earlier attempts refer to. Their ids are not given again.
     #[serde(default, with = "persistent::map")]
     pub removed_nodes: OrdMap<NodeId, Arc<str>>,
     /// Teams and QOS.
     #[serde(default)]
-    pub teams: crate::teams::Teams,
+    pub teams: crate::teams::TeamAccounting,
     /// Changes of masters, pools and batch splits that are in progress.
     #[serde(default)]
-    pub operations: crate::operations::Operations,
+    pub operations: crate::operations::PendingOperations,
     /// Deadlines, users and counts. Derived.
     #[serde(skip)]
-    pub index: Indexes,
+    pub index: StateIndexes,
     /// The cluster version before the first job; 0 if that was below 18. A new default that could break a working site applies only to
     /// clusters that began with it.
     #[serde(default)]
@@ -299,12 +302,12 @@ pub struct State {
 }
 
 /// Index into [`State::finished_by_class`].
-pub fn outcome_class(outcome: Outcome) -> usize {
+pub fn outcome_class(outcome: FinalOutcome) -> usize {
     match outcome {
-        Outcome::Completed => 0,
-        Outcome::Failed { .. } | Outcome::NodeLost | Outcome::Rejected => 1,
-        Outcome::Cancelled => 2,
-        Outcome::TimedOut => 3,
+        FinalOutcome::Completed => 0,
+        FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::Rejected => 1,
+        FinalOutcome::Cancelled => 2,
+        FinalOutcome::TimedOut => 3,
     }
 }
 
@@ -318,35 +321,37 @@ impl State {
         }
     }
 
-    /// The secrets of a user, by name.
+    /// Returns a user's secrets, sorted by name.
     pub fn secrets_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a SealedSecret> {
-        let from = self.secrets.range((user.to_owned(), String::new())..);
-        from.map(|(_, secret)| &**secret)
+        let entries = self.secrets.range((user.to_owned(), String::new())..);
+        entries
+            .map(|(_, secret)| &**secret)
             .take_while(move |secret| secret.user == user)
     }
 
-    /// The keys of a user, by name.
-    pub fn keys_of<'a>(
+    /// Returns a user's API keys, sorted by name.
+    pub fn api_keys_of<'a>(
         &'a self,
         user: &'a str,
     ) -> impl Iterator<Item = &'a berth_types::AccessKey> {
-        let from = self.keys.range((user.to_owned(), String::new())..);
-        from.map(|(_, key)| &**key)
+        let entries = self.api_keys.range((user.to_owned(), String::new())..);
+        entries
+            .map(|(_, key)| &**key)
             .take_while(move |key| key.user == user)
     }
 
-    /// The queue by which a job goes, and its terms, if it has any.
-    pub fn terms_of(&self, spec: &JobSpec) -> Option<(&str, &QueueTerms)> {
-        self.terms_in(&spec.queue)
+    /// Returns the name and limits of the queue that applies to a job, if it has limits.
+    pub fn limits_for(&self, spec: &JobSpec) -> Option<(&str, &QueueLimits)> {
+        self.queue_limits(&spec.queue)
     }
 
-    /// The same for the jobs that name this queue.
-    pub fn terms_in(&self, queue: &str) -> Option<(&str, &QueueTerms)> {
+    /// Returns the name and limits of a queue, falling back to `default` if the queue is not configured.
+    pub fn queue_limits(&self, queue: &str) -> Option<(&str, &QueueLimits)> {
         let (name, queue) = self
             .queues
             .get_key_value(queue)
             .or_else(|| self.queues.get_key_value(berth_types::DEFAULT_QUEUE))?;
-        Some((name, queue.terms.as_deref()?))
+        Some((name, queue.limits.as_deref()?))
     }
 
     /// An unfinished job.
@@ -359,7 +364,7 @@ impl State {
         self.active.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// Tasks of a job's current attempt that hold resources on a node, by rank. Copies of others are not among them.
+    /// Returns the tasks of a job's current attempt that hold resources on a node, by rank, without speculative copies.
     pub fn tasks_on<'a>(
         &'a self,
         job: &'a Job,
@@ -372,12 +377,12 @@ impl State {
             attempt?.tasks.get(index)
         });
         tasks.filter(move |task| {
-            let is_over = matches!(task.phase, TaskPhase::Ended { .. });
-            task.placement.node == node && !is_over
+            let has_ended = matches!(task.phase, TaskPhase::Ended { .. });
+            task.placement.node == node && !has_ended
         })
     }
 
-    /// What a job's next attempt will ask for.
+    /// Returns the spec of a job's next attempt.
     pub fn next_spec<'a>(&'a self, job: &'a Job) -> &'a Arc<JobSpec> {
         self.next_specs.get(&job.id).unwrap_or(&job.spec)
     }
@@ -387,24 +392,22 @@ impl State {
         job.epoch.0.max(self.epoch_floor).checked_add(1).map(Epoch)
     }
 
-    /// A job without an attempt joins those that wait.
-    pub(crate) fn join_pending(&mut self, id: JobId) {
+    pub(crate) fn add_pending(&mut self, id: JobId) {
         if let Some(job) = self.jobs.get(&id) {
             let queue = self.queue_of(&job.spec).cloned();
-            request_groups::join(&mut self.pending, &mut self.lines, job, queue);
-            if job.delay.turn_ms.is_some() {
-                self.passed.insert(job.pending_key());
+            request_groups::insert_pending(&mut self.pending, &mut self.request_groups, job, queue);
+            if job.delay.fifo_start_ms.is_some() {
+                self.overtaken.insert(job.pending_key());
             }
         }
     }
 
-    /// A job waits no more.
-    pub(crate) fn leave_pending(&mut self, id: JobId) {
+    pub(crate) fn remove_pending(&mut self, id: JobId) {
         if let Some(job) = self.jobs.get(&id) {
             let queue = self.queue_of(&job.spec).cloned();
-            request_groups::leave(&mut self.pending, &mut self.lines, job, queue);
-            if job.delay.turn_ms.is_some() {
-                self.passed.remove(&job.pending_key());
+            request_groups::remove_pending(&mut self.pending, &mut self.request_groups, job, queue);
+            if job.delay.fifo_start_ms.is_some() {
+                self.overtaken.remove(&job.pending_key());
             }
         }
     }
@@ -416,18 +419,17 @@ impl State {
 
     /// The name of a node, also of a removed one.
     pub fn name_of_node(&self, node: NodeId) -> Option<&str> {
-        let known = self.nodes.get(&node).map(|known| known.name());
-        known.or_else(|| self.removed_nodes.get(&node).map(AsRef::as_ref))
+        let current = self.nodes.get(&node).map(|current| current.name());
+        current.or_else(|| self.removed_nodes.get(&node).map(AsRef::as_ref))
     }
 
-    /// The greatest id that a node was given; 0 before the first.
-    pub fn newest_node(&self) -> u32 {
+    /// Returns the highest node id issued; 0 before the first.
+    pub fn max_node_id(&self) -> u32 {
         let present = self.nodes.get_max().map(|(id, _)| id.0);
         let removed = self.removed_nodes.get_max().map(|(id, _)| id.0);
         present.max(removed).unwrap_or(0)
     }
 
-    /// A node by name.
     pub fn node_named(&self, name: &str) -> Option<&Arc<Node>> {
         self.node_ids.get(name).and_then(|id| self.nodes.get(id))
     }

@@ -3,29 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::Counts;
-use berth_types::pods::Kubelet;
-use berth_types::{Drain, JobId, MILLI, NodeId, NodeSpec, NodeState, Rank, TaskKey};
+use berth_types::ResourceCounts;
+use berth_types::pods::KubeletStatus;
+use berth_types::{JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, Rank, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
 
-/// What is used of one GPU.
+/// The allocation of one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuUse {
-    /// Held by tasks, in thousandths.
+    /// Thousandths allocated to tasks.
     pub milligpu: u32,
-    /// Kept by reservations, in thousandths.
+    /// Thousandths set aside for nominations and orphans.
     pub reserved: u32,
-    /// Nothing new may be placed on it. Derived from [`State::health`](super::State::health) and [`Node::kubelet`].
+    /// True if nothing new may be placed on the GPU. Derived from [`State::health`](super::State::health) and [`Node::kubelet`].
     pub blocked: bool,
-    /// Blocked only because a pod of another scheduler uses it.
+    /// True if the GPU is blocked only because another scheduler's pod uses it.
     #[serde(skip)]
     pub foreign: bool,
 }
 
 impl GpuUse {
-    /// True if the GPU is unhealthy or withheld, so that the end of no job or pod frees it.
+    /// True if the GPU is unhealthy or withheld, so that it stays unavailable when jobs or pods end.
     pub fn is_out_of_service(&self) -> bool {
         self.blocked && !self.foreign
     }
@@ -40,99 +40,99 @@ impl GpuUse {
     }
 }
 
-/// A node.
+/// A registered node, and the resources allocated on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its id.
     pub id: NodeId,
-    /// What it offers.
+    /// The node's schedulable resources and labels.
     pub spec: Arc<NodeSpec>,
     /// The newest registration's incarnation.
     pub incarnation: u64,
-    /// True once it was marked lost, until it registers again.
+    /// True from when the node is marked lost until it registers again.
     pub lost: bool,
     /// True once a lost node has been fenced.
     pub fenced: bool,
-    /// Set while it is out of service.
-    pub drain: Option<Drain>,
-    /// Since when it is in this state.
+    /// `Some` while the node is drained.
+    pub drain: Option<NodeDrain>,
+    /// The time at which the node entered its current state.
     pub since_ms: u64,
-    /// For people: why it is lost.
+    /// A human-readable reason why the node is lost.
     pub reason: String,
-    /// Use of each GPU, by index. Derived from attempts and reservations.
+    /// The allocation of each GPU, by index. Derived from attempts and nominations.
     #[serde(skip)]
     pub gpus: Vec<GpuUse>,
-    /// CPUs in use, in thousandths (reservations included). Derived.
+    /// CPUs in use, including reserved ones. Derived.
     #[serde(skip)]
     pub used_millicpu: u32,
-    /// Memory in use (reservations included). Derived.
+    /// Memory in use, including reserved memory. Derived.
     #[serde(skip)]
     pub used_mem_bytes: u64,
-    /// What of `used_millicpu` only reservations keep. Derived.
+    /// The part of `used_millicpu` that is set aside for nominations and orphans. Derived.
     #[serde(skip)]
     pub reserved_millicpu: u32,
-    /// What of `used_mem_bytes` only reservations keep. Derived.
+    /// The part of `used_mem_bytes` that is set aside for nominations and orphans. Derived.
     #[serde(skip)]
     pub reserved_mem_bytes: u64,
-    /// Counted resources in use (reservations included). Derived.
+    /// Counted resources in use, including reserved ones. Derived.
     #[serde(skip)]
-    pub used_counted: Counts,
-    /// What of `used_counted` only reservations keep. Derived.
+    pub used_counted: ResourceCounts,
+    /// The part of `used_counted` that is set aside for nominations. Derived.
     #[serde(skip)]
-    pub reserved_counted: Counts,
+    pub reserved_counted: ResourceCounts,
     /// Tasks that hold resources here, per job: their ranks, ascending. Derived.
     #[serde(skip)]
     pub jobs: BTreeMap<JobId, Vec<Rank>>,
     /// Ports leased to gangs. Derived.
     #[serde(skip)]
     pub ports: BTreeMap<u16, JobId>,
-    /// Out of service for its health: nothing new may be placed here. Derived from
-    /// [`State::health`](super::State::health).
+    /// True if the node takes no new work because of its health. Derived from [`State::health`](super::State::health).
     #[serde(skip)]
-    pub resting: bool,
-    /// Some unfinished job asks for it by name, or will not have it. Derived.
+    pub quarantined: bool,
+    /// True if some unfinished job requests or excludes the node by name. Derived.
     #[serde(skip)]
-    pub named: bool,
-    /// What Kubernetes says of it.
+    pub is_named: bool,
+    /// The node's status in Kubernetes.
     #[serde(default)]
-    pub kubelet: Option<Arc<Kubelet>>,
-    /// What its agent offers, if the kubelet makes `spec` something else.
-    #[serde(default)]
-    pub of_agent: Option<Arc<NodeSpec>>,
-    /// Live tasks of [orphans](super::Orphan). Derived.
+    pub kubelet: Option<Arc<KubeletStatus>>,
+    /// The spec that the agent registered, if the kubelet's status makes `spec` differ from it.
+    #[serde(default, rename = "of_agent")]
+    pub agent_spec: Option<Arc<NodeSpec>>,
+    /// Live tasks of [orphans](super::OrphanAttempt). Derived.
     #[serde(skip)]
     pub orphans: BTreeSet<TaskKey>,
-    /// Their ports, which an attempt in the backup may lease as well. Derived.
+    /// The ports of orphans, which an attempt in the backup may lease as well. Derived.
     #[serde(skip)]
     pub orphan_ports: BTreeSet<(u16, TaskKey)>,
 }
 
-/// Why nothing is known of a node that is not lost.
-const RESTORED: &str = "not heard of since the cluster was restored";
-/// Agents may have to be told where the restored masters listen, and their tasks go on meanwhile.
-pub const RESTORED_MS: u64 = 600_000;
+/// The `reason` of a node that is not lost, but has not registered since a restore.
+const RESTORED_REASON: &str = "not heard of since the cluster was restored";
+/// The grace period after a restore. Agents may need the addresses of the new masters, and their tasks keep running
+/// meanwhile.
+pub const RESTORE_GRACE_MS: u64 = 600_000;
 
 impl State {
-    /// False if a job may really have other GPUs of a node than its places say, because a device plugin has picked them.
-    pub fn knows_gpus(&self, job: &Job, node: NodeId) -> bool {
-        let held = || {
+    /// False if a job's real GPUs on a node may differ from its placements, because a device plugin has picked them.
+    pub fn has_exact_gpus(&self, job: &Job, node: NodeId) -> bool {
+        let allocated = || {
             self.tasks_on(job, node)
                 .map(|task| task.placement.gpus.len())
                 .sum::<usize>()
         };
-        let is_known =
-            |own: &Arc<Node>| !own.spec.admission.only_pods || held() >= own.spec.gpus.len();
-        job.spec.pods.is_none() || self.nodes.get(&node).is_some_and(is_known)
+        let is_exact = |record: &Arc<Node>| {
+            !record.spec.admission.only_pods || allocated() >= record.spec.gpus.len()
+        };
+        job.spec.pods.is_none() || self.nodes.get(&node).is_some_and(is_exact)
     }
 
-    /// The cluster was restored from a backup just now: nodes have more time than usual to be heard of.
-    pub(super) fn await_nodes(&mut self) {
+    /// Gives all nodes extra time to reconnect after a restore from a backup.
+    pub(super) fn start_restore_grace(&mut self) {
         // State time, which the first leader moves to the present.
         let now_ms = self.time_ms;
-        let known: Vec<NodeId> = self.nodes.keys().copied().collect();
-        for id in known {
+        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for id in ids {
             if let Some(node) = self.node_mut(id).filter(|node| !node.lost) {
-                node.reason = RESTORED.to_owned();
+                node.reason = RESTORED_REASON.to_owned();
                 node.since_ms = now_ms;
             }
         }
@@ -140,9 +140,9 @@ impl State {
 }
 
 impl Node {
-    /// True if the cluster was restored lately: the node need not be lost if nothing was heard of it yet.
-    pub fn is_awaited(&self, now_ms: u64) -> bool {
-        self.reason == RESTORED && now_ms < self.since_ms.saturating_add(RESTORED_MS)
+    /// True if the node's silence does not yet count as a loss, because the cluster was restored recently.
+    pub fn is_in_restore_grace(&self, now_ms: u64) -> bool {
+        self.reason == RESTORED_REASON && now_ms < self.since_ms.saturating_add(RESTORE_GRACE_MS)
     }
 
     /// A node that registers for the first time.
@@ -162,43 +162,41 @@ impl Node {
             used_mem_bytes: 0,
             reserved_millicpu: 0,
             reserved_mem_bytes: 0,
-            used_counted: Counts::default(),
-            reserved_counted: Counts::default(),
+            used_counted: ResourceCounts::default(),
+            reserved_counted: ResourceCounts::default(),
             jobs: BTreeMap::new(),
             ports: BTreeMap::new(),
-            resting: false,
-            named: false,
+            quarantined: false,
+            is_named: false,
             kubelet: None,
-            of_agent: None,
+            agent_spec: None,
             orphans: BTreeSet::new(),
             orphan_ports: BTreeSet::new(),
         }
     }
 
-    /// What its agent has registered.
-    pub fn offer(&self) -> &Arc<NodeSpec> {
-        self.of_agent.as_ref().unwrap_or(&self.spec)
+    /// Returns the spec that the agent registered.
+    pub fn registered_spec(&self) -> &Arc<NodeSpec> {
+        self.agent_spec.as_ref().unwrap_or(&self.spec)
     }
 
-    /// Its name, for people.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
-    /// True while Kubernetes has it cordoned.
+    /// True while the node is cordoned in Kubernetes.
     pub fn is_cordoned(&self) -> bool {
         self.kubelet
             .as_ref()
             .is_some_and(|kubelet| kubelet.is_cordoned)
     }
 
-    /// Why it is drained, by Berth or by Kubernetes.
+    /// Returns why the node is drained, by Berth or by Kubernetes.
     pub fn drain_reason(&self) -> Option<&str> {
-        let own = self.drain.as_ref().map(|drain| drain.reason.as_str());
-        own.or_else(|| self.is_cordoned().then_some("cordoned in Kubernetes"))
+        let reason = self.drain.as_ref().map(|drain| drain.reason.as_str());
+        reason.or_else(|| self.is_cordoned().then_some("cordoned in Kubernetes"))
     }
 
-    /// Whether it can be used.
     pub fn state(&self) -> NodeState {
         match (self.lost, self.drain_reason()) {
             (true, _) => NodeState::Lost,
@@ -209,29 +207,29 @@ impl Node {
 
     /// True if new tasks may be placed here.
     pub fn is_schedulable(&self) -> bool {
-        self.state() == NodeState::Ready && !self.resting
+        self.state() == NodeState::Ready && !self.quarantined
     }
 
-    /// How many of its GPUs the pods of other schedulers use.
+    /// Counts the GPUs that other schedulers' pods use.
     pub fn foreign_gpus(&self) -> usize {
         self.gpus.iter().filter(|gpu| gpu.foreign).count()
     }
 
-    /// The thousandths of CPUs and the memory that it offers once the pods of other schedulers have ended.
+    /// Returns the thousandths of CPUs and the bytes of memory that the node has without other schedulers' pods.
     pub fn host_capacity(&self) -> (u32, u64) {
-        let (spec, offer) = (&self.spec, self.offer());
+        let (spec, registered) = (&self.spec, self.registered_spec());
         let Some(kubelet) = &self.kubelet else {
             return (spec.millicpu, spec.mem_bytes);
         };
         let millicpu = kubelet.millicpu.saturating_add(kubelet.foreign.millicpu);
         let mem_bytes = kubelet.mem_bytes.saturating_add(kubelet.foreign.mem_bytes);
         (
-            millicpu.min(offer.millicpu).max(spec.millicpu),
-            mem_bytes.min(offer.mem_bytes).max(spec.mem_bytes),
+            millicpu.min(registered.millicpu).max(spec.millicpu),
+            mem_bytes.min(registered.mem_bytes).max(spec.mem_bytes),
         )
     }
 
-    /// True if other schedulers' pods have CPUs or memory that it would otherwise offer.
+    /// True if other schedulers' pods reduce the node's schedulable CPUs or memory.
     pub fn has_foreign_load(&self) -> bool {
         self.host_capacity() != (self.spec.millicpu, self.spec.mem_bytes)
     }
@@ -246,12 +244,12 @@ impl Node {
         self.jobs.is_empty() && self.orphans.is_empty()
     }
 
-    /// How many tasks hold resources here.
-    pub fn tasks(&self) -> usize {
+    /// Counts the tasks that hold resources on the node.
+    pub fn task_count(&self) -> usize {
         self.jobs.values().map(Vec::len).sum()
     }
 
-    /// GPUs that are not blocked, whatever the node itself is.
+    /// Counts the GPUs that are not blocked, regardless of the node's own state.
     pub fn usable_gpus(&self) -> usize {
         self.gpus.iter().filter(|gpu| !gpu.blocked).count()
     }

@@ -1,54 +1,58 @@
-//! Messages that wait to be sent, and who has asked for them. A new leader goes on with what is here.
+//! Subscriptions and unsent notifications. They are replicated, so that a new leader continues the delivery.
 
 use std::sync::Arc;
 
-use berth_types::notifications::{Message, Notify, Occasion, Subscription};
+use berth_types::notifications::{Notification, NotifySettings, NotifyTrigger, SubscriptionView};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State, persistent};
 
-/// Most messages that wait: of all users, and of one.
-pub const MAX_MESSAGES: (usize, u32) = (20_000, 1_000);
-/// Most users who have asked for any.
+/// The maximum number of queued notifications: in total, and per user.
+pub const MAX_NOTIFICATIONS: (usize, u32) = (20_000, 1_000);
 pub const MAX_SUBSCRIBERS: usize = 20_000;
 
-/// All of it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Outbox {
-    /// Everybody who has asked for a message, also for one job alone.
+pub struct NotificationOutbox {
+    /// Every user who has requested notifications, even for a single job.
     #[serde(with = "persistent::map")]
-    pub users: OrdMap<String, Subscription>,
-    /// By id.
+    pub users: OrdMap<String, SubscriptionView>,
+    /// Unsent notifications by id.
     #[serde(with = "persistent::map")]
-    pub waiting: OrdMap<u64, Arc<Message>>,
-    /// The newest id.
-    pub numbered: u64,
+    pub waiting: OrdMap<u64, Arc<Notification>>,
+    #[serde(rename = "numbered")]
+    pub last_id: u64,
 }
 
-impl Outbox {
-    /// What a user has asked for all their jobs.
-    pub fn wish_of(&self, user: &str) -> Option<&Arc<Notify>> {
+impl NotificationOutbox {
+    /// Returns the notification settings that a user has set for all their jobs.
+    pub fn settings_of(&self, user: &str) -> Option<&Arc<NotifySettings>> {
         self.users.get(user)?.notify.as_ref()
     }
 }
 
 impl State {
-    /// The wish by which a job's owner is told of this. Of an array or a service they hear as a whole, but for idle GPUs.
-    pub fn wish_for<'s>(&'s self, job: &'s Job, occasion: Occasion) -> Option<&'s Arc<Notify>> {
-        let wish = (job.spec.notify.as_ref()).or_else(|| self.outbox.wish_of(&job.spec.user))?;
-        let is_told = job.parent().is_none() || occasion == Occasion::Idle;
-        let is_wanted = wish.on.contains(&occasion);
-        (is_told && is_wanted).then_some(wish)
+    /// Returns the settings by which a job's owner is notified of an occasion, if they are. Array elements and replicas
+    /// notify only of idle GPUs, since their parent reports for them.
+    pub fn notify_settings<'s>(
+        &'s self,
+        job: &'s Job,
+        occasion: NotifyTrigger,
+    ) -> Option<&'s Arc<NotifySettings>> {
+        let settings =
+            (job.spec.notify.as_ref()).or_else(|| self.outbox.settings_of(&job.spec.user))?;
+        let applies = job.parent().is_none() || occasion == NotifyTrigger::Idle;
+        let is_subscribed = settings.on.contains(&occasion);
+        (applies && is_subscribed).then_some(settings)
     }
 
-    /// True if a job could run and has not, for as long as its owner finds long, and they have not heard of that.
-    pub fn is_long_wait(&self, job: &Job, now_ms: u64) -> bool {
+    /// True if an unblocked job has waited beyond its owner's threshold, and the owner has not been notified yet.
+    pub fn needs_wait_notification(&self, job: &Job, now_ms: u64) -> bool {
         let since_ms = job.submitted_ms.max(job.spec.starts.begin_ms);
-        (self.wish_for(job, Occasion::Wait)).is_some_and(|wish| {
-            let is_due = since_ms.saturating_add(wish.wait_ms) <= now_ms;
-            let waits = job.first_started_ms.is_none() && job.waits_for.is_empty();
-            is_due && waits && job.hold.is_none() && !job.wait_sent
+        (self.notify_settings(job, NotifyTrigger::Wait)).is_some_and(|settings| {
+            let is_due = since_ms.saturating_add(settings.wait_ms) <= now_ms;
+            let is_waiting = job.first_started_ms.is_none() && job.waits_for.is_empty();
+            is_due && is_waiting && job.hold.is_none() && !job.wait_sent
         })
     }
 }

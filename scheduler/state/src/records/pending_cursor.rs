@@ -1,8 +1,7 @@
-//! Pending jobs in the order of their turn, without looking at each of them.
+//! Iterates over pending jobs in queue order, without visiting each of them.
 //!
-//! Jobs that ask for the same stand in one [line](super::State::lines). The earliest of the heads of all lines is next, which
-//! is the order of the queue. Whoever finds that nobody of a line can start leaves it standing, and so passes over the rest
-//! of it.
+//! Jobs with equal requests form a [request group](super::State::request_groups). The cursor merges the groups by their
+//! heads. A caller that finds that a group cannot start does not advance it, and so skips the rest of its jobs.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,57 +11,57 @@ use imbl::OrdSet;
 use imbl::ordset::RangedIter;
 use imbl::shared_ptr::DefaultSharedPtr;
 
-use super::{Asked, PendingKey};
+use super::{PendingKey, RequestKey};
 
-/// Lines of pending jobs, one of whose heads is next.
+/// A k-way merge of request groups.
 #[derive(Default)]
-pub struct Turns<'s> {
-    lines: Vec<Line<'s>>,
+pub struct PendingCursor<'s> {
+    groups: Vec<GroupCursor<'s>>,
     heads: BinaryHeap<Reverse<(PendingKey, usize)>>,
 }
 
-struct Line<'s> {
-    asked: &'s Asked,
+struct GroupCursor<'s> {
+    request: &'s RequestKey,
     jobs: &'s OrdSet<PendingKey>,
     first: PendingKey,
-    /// Made when first needed, since most lines never move.
+    /// The jobs after `first`. Created lazily, since most groups never advance.
     rest: Option<Box<RangedIter<'s, PendingKey, DefaultSharedPtr>>>,
 }
 
-impl<'s> Turns<'s> {
-    /// Of these lines, from this job on if one is named.
-    pub fn of(
-        lines: impl Iterator<Item = (&'s Asked, &'s OrdSet<PendingKey>)>,
+impl<'s> PendingCursor<'s> {
+    /// Creates a cursor over these groups, starting at `from` if it is given.
+    pub fn new(
+        groups: impl Iterator<Item = (&'s RequestKey, &'s OrdSet<PendingKey>)>,
         from: Option<PendingKey>,
     ) -> Self {
-        let lines = Vec::from_iter(lines.filter_map(|(asked, jobs)| {
+        let groups = Vec::from_iter(groups.filter_map(|(request, jobs)| {
             let first = match (*jobs.get_min()?, from) {
                 (first, Some(from)) if first < from => *jobs.get_next(&from)?,
                 (first, _) => first,
             };
-            Some(Line {
-                asked,
+            Some(GroupCursor {
+                request,
                 jobs,
                 first,
                 rest: None,
             })
         }));
-        let heads = lines
+        let heads = groups
             .iter()
             .enumerate()
-            .map(|(index, line)| Reverse((line.first, index)));
+            .map(|(index, group)| Reverse((group.first, index)));
         Self {
             heads: heads.collect(),
-            lines,
+            groups,
         }
     }
 
-    /// Adds a line.
-    pub fn push(&mut self, (asked, jobs): (&'s Asked, &'s OrdSet<PendingKey>)) {
+    /// Adds a request group.
+    pub fn push(&mut self, (request, jobs): (&'s RequestKey, &'s OrdSet<PendingKey>)) {
         if let Some(&first) = jobs.get_min() {
-            self.heads.push(Reverse((first, self.lines.len())));
-            self.lines.push(Line {
-                asked,
+            self.heads.push(Reverse((first, self.groups.len())));
+            self.groups.push(GroupCursor {
+                request,
                 jobs,
                 first,
                 rest: None,
@@ -70,31 +69,31 @@ impl<'s> Turns<'s> {
         }
     }
 
-    /// The next job, which stays where it is.
+    /// Returns the next job without removing it.
     pub fn peek(&self) -> Option<PendingKey> {
         self.heads.peek().map(|Reverse((key, _))| *key)
     }
 
-    /// The next job, and the line whose head it was; that line stands still until it [moves up](Self::move_up).
+    /// Returns the next job and the index of its group. The group yields no more jobs until it is
+    /// [advanced](Self::advance).
     pub fn pop(&mut self) -> Option<(PendingKey, usize)> {
         self.heads.pop().map(|Reverse(head)| head)
     }
 
-    /// What the jobs of a line ask for.
-    pub fn asked(&self, line: usize) -> &'s Asked {
-        self.lines[line].asked
+    pub fn request_key(&self, group: usize) -> &'s RequestKey {
+        self.groups[group].request
     }
 
-    /// The next job of a line may have its turn.
-    pub fn move_up(&mut self, line: usize) {
-        let Line {
+    /// Makes a group's next job available.
+    pub fn advance(&mut self, group: usize) {
+        let GroupCursor {
             jobs, first, rest, ..
-        } = &mut self.lines[line];
+        } = &mut self.groups[group];
         let rest = rest.get_or_insert_with(|| {
             Box::new(jobs.range((Bound::Excluded(*first), Bound::Unbounded)))
         });
         if let Some(next) = rest.next() {
-            self.heads.push(Reverse((*next, line)));
+            self.heads.push(Reverse((*next, group)));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Persistent collections as bytes: like serde's own maps and sequences.
+//! Serialises persistent collections as ordinary serde maps and sequences.
 //!
-//! The collections' own implementation believes the length that it reads and allocates for it before it has seen one
-//! element, so a few bytes of damage would end the process.
+//! The collections' own implementation allocates for the encoded length before it has read any element, so a few
+//! corrupt bytes would abort the process.
 
-/// `OrdMap`.
+/// Serde functions for `OrdMap`.
 pub(crate) mod map {
     use std::fmt;
     use std::marker::PhantomData;
@@ -27,12 +27,12 @@ pub(crate) mod map {
         V: Deserialize<'de> + Clone,
         D: Deserializer<'de>,
     {
-        deserializer.deserialize_map(Entries(PhantomData))
+        deserializer.deserialize_map(MapVisitor(PhantomData))
     }
 
-    struct Entries<K, V>(PhantomData<(K, V)>);
+    struct MapVisitor<K, V>(PhantomData<(K, V)>);
 
-    impl<'de, K, V> Visitor<'de> for Entries<K, V>
+    impl<'de, K, V> Visitor<'de> for MapVisitor<K, V>
     where
         K: Deserialize<'de> + Ord + Clone,
         V: Deserialize<'de> + Clone,
@@ -53,7 +53,7 @@ pub(crate) mod map {
     }
 }
 
-/// `Vector`.
+/// Serde functions for `Vector`.
 pub(super) mod vector {
     use std::fmt;
     use std::marker::PhantomData;
@@ -75,12 +75,12 @@ pub(super) mod vector {
         T: Deserialize<'de> + Clone,
         D: Deserializer<'de>,
     {
-        deserializer.deserialize_seq(Elements(PhantomData))
+        deserializer.deserialize_seq(VectorVisitor(PhantomData))
     }
 
-    struct Elements<T>(PhantomData<T>);
+    struct VectorVisitor<T>(PhantomData<T>);
 
-    impl<'de, T: Deserialize<'de> + Clone> Visitor<'de> for Elements<T> {
+    impl<'de, T: Deserialize<'de> + Clone> Visitor<'de> for VectorVisitor<T> {
         type Value = Vector<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

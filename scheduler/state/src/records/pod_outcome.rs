@@ -18,17 +18,18 @@ impl Job {
         tasks.map(|task| matches!(task.phase, TaskPhase::Ended { code: 0, .. }))
     }
 
-    /// True if all its pods have ended, only some of them with 0, and their owner has yet to finish. It holds no resources meanwhile.
+    /// True if all pods have ended, only some of them with 0, and their owner has yet to finish. The job holds no
+    /// resources meanwhile.
     pub fn awaits_owner(&self) -> bool {
         let phase = self.attempt.as_ref().map(|attempt| &attempt.phase);
         self.owner_result() == Some(OwnerResult::Pending)
-            && self.tally.live() == 0
+            && self.task_counts.live() == 0
             && !matches!(phase, Some(AttemptPhase::Stopping(_)))
             && self.successes().any(|is_success| is_success)
             && !self.successes().all(|is_success| is_success)
     }
 
-    /// How an attempt ends whose pods are all gone; `None` if no bridge has reported on their owner.
+    /// Returns the result of an attempt whose pods have all ended; `None` if no bridge has reported on their owner.
     pub(crate) fn end_by_owner(&self) -> Option<AttemptEnd> {
         let result = self.owner_result()?;
         Some(

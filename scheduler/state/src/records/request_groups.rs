@@ -1,4 +1,4 @@
-//! Pending jobs by what they ask for, so that a planner can pass over all those that ask for what is not there.
+//! Groups pending jobs by their requests, so that a planner can skip a whole group that does not fit.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,97 +10,99 @@ use imbl::{OrdMap, OrdSet};
 use super::State;
 use super::job::{Job, PendingKey};
 
-/// So many of a line's latest jobs are searched for an equal spec, since a user's sweeps interleave.
+/// The number of a group's latest jobs that are searched for an equal spec, since a user's sweeps interleave.
 const RECENT_SPECS: usize = 8;
 
-/// What a pending job asks for. Equal for jobs of one user that fit the same places and go by the same rules.
+/// The key of a request group. It is equal for jobs of one user that fit the same placements and have the same limits.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct RequestKey {
     queue: Option<Arc<str>>,
     spec: Arc<JobSpec>,
     is_plain: bool,
 }
 
-/// Pending jobs by what they ask for; each line in the order of their turn.
-pub(crate) type Lines = OrdMap<Asked, OrdSet<PendingKey>>;
+/// Pending jobs by request, each group in queue order.
+pub(crate) type RequestGroups = OrdMap<RequestKey, OrdSet<PendingKey>>;
 
-impl Asked {
-    /// By this job, which goes by the rules of this queue.
-    pub fn by(job: &Job, queue: Option<Arc<str>>) -> Self {
+impl RequestKey {
+    /// Returns the key of a job to which the settings of `queue` apply.
+    pub fn for_job(job: &Job, queue: Option<Arc<str>>) -> Self {
         Self {
             queue,
             spec: Arc::clone(&job.spec),
-            is_plain: Self::is_plain_of(job),
+            is_plain: Self::is_plain_job(job),
         }
     }
 
     /// See [`is_plain`](Self::is_plain).
-    pub fn is_plain_of(job: &Job) -> bool {
+    pub fn is_plain_job(job: &Job) -> bool {
         job.not_before_ms == 0 && !job.spec.start_now
     }
 
-    /// True for jobs that simply wait if they do not fit: they were never made to back off, and are not for now only.
+    /// True for jobs that simply wait if they do not fit: they have neither an earliest start time nor `start_now`.
     pub fn is_plain(&self) -> bool {
         self.is_plain
     }
 
-    /// The queue whose rules hold for them; `None` if no queue has any.
+    /// Returns the queue whose settings apply; `None` if no queue is configured.
     pub fn queue(&self) -> Option<&str> {
         self.queue.as_deref()
     }
 
-    /// Their queue and team.
-    pub fn lane(&self) -> crate::teams::LaneKey<'_> {
+    pub fn team_queue(&self) -> crate::teams::TeamQueueKey<'_> {
         (
             self.queue().unwrap_or(berth_types::DEFAULT_QUEUE),
             self.spec.team(),
         )
     }
 
-    /// True if their sizes follow from the nodes that there are.
+    /// True if the jobs' sizes depend on the cluster's nodes.
     pub(crate) fn has_layout(&self) -> bool {
         has_layout(&self.spec)
     }
 
-    /// The spec of any job that has been in the line, so masters may differ in which.
+    /// Returns the spec of some job that has been in the group. Masters may differ in which.
     pub fn spec(&self) -> &Arc<JobSpec> {
         &self.spec
     }
 }
 
-/// What decides which node reservations are in a job's way beside its time limit, whether it can wait, and whether it is resized when
-/// nodes join.
-fn rules(spec: &JobSpec) -> (&str, [bool; 3]) {
+/// Returns the fields that decide which node reservations block a job (apart from its time limit), whether it can wait,
+/// and whether it is resized when nodes join.
+fn reservation_key(spec: &JobSpec) -> (&str, [bool; 3]) {
     let flags = [spec.service.is_some(), spec.start_now, has_layout(spec)];
-    (spec.booked(|own| &own.reservation), flags)
+    (
+        spec.accounting_field(|accounting| &accounting.reservation),
+        flags,
+    )
 }
 
-/// What decides which limits of teams and QOS hold for a job, and which queues can pause it.
-fn class(spec: &JobSpec) -> impl Ord {
-    let clearance = spec
-        .clearance
+/// Returns the fields that decide which team and QOS limits apply to a job, and which queues can pause it.
+fn limits_key(spec: &JobSpec) -> impl Ord {
+    let authorization = spec
+        .authorization
         .as_ref()
-        .map(|known| (known.team, known.lost_team, known.lost_qos));
+        .map(|auth| (auth.team, auth.lost_team, auth.lost_qos));
     let queues = (spec.groups.len() > 1)
-        .then(|| Vec::from_iter((0..spec.groups.len()).map(|group| spec.names_of(group).1)));
-    (clearance.unwrap_or_default(), spec.qos(), queues)
+        .then(|| Vec::from_iter((0..spec.groups.len()).map(|group| spec.name_and_queue(group).1)));
+    (authorization.unwrap_or_default(), spec.qos(), queues)
 }
 
 fn has_layout(spec: &JobSpec) -> bool {
     spec.requested.is_some() && spec.groups.iter().any(|group| group.layout.is_some())
 }
 
-/// For a job that names several queues: what decides which of them take it.
-fn choice(spec: &JobSpec) -> Option<impl Ord> {
-    let booking = spec
-        .booking
+/// Returns the fields that decide which queues accept a job, if it names several.
+fn queue_choice_key(spec: &JobSpec) -> Option<impl Ord> {
+    let accounting = spec
+        .accounting
         .as_ref()
         .filter(|_| spec.has_several_queues())?;
     let names = (
-        &booking.other_queues,
-        &booking.account,
-        &booking.qos,
-        &booking.reservation,
+        &accounting.other_queues,
+        &accounting.account,
+        &accounting.qos,
+        &accounting.reservation,
     );
     Some((
         spec.queues().next(),
@@ -110,15 +112,17 @@ fn choice(spec: &JobSpec) -> Option<impl Ord> {
     ))
 }
 
-impl Ord for Asked {
+impl Ord for RequestKey {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_request = || match Arc::ptr_eq(&self.spec, &other.spec) {
             true => Ordering::Equal,
             false => (self.spec.user.cmp(&other.spec.user))
-                .then_with(|| Request(&self.spec.groups).cmp(&Request(&other.spec.groups)))
-                .then_with(|| choice(&self.spec).cmp(&choice(&other.spec)))
-                .then_with(|| rules(&self.spec).cmp(&rules(&other.spec)))
-                .then_with(|| class(&self.spec).cmp(&class(&other.spec))),
+                .then_with(|| {
+                    PlacementKey(&self.spec.groups).cmp(&PlacementKey(&other.spec.groups))
+                })
+                .then_with(|| queue_choice_key(&self.spec).cmp(&queue_choice_key(&other.spec)))
+                .then_with(|| reservation_key(&self.spec).cmp(&reservation_key(&other.spec)))
+                .then_with(|| limits_key(&self.spec).cmp(&limits_key(&other.spec))),
         };
         (self.is_plain.cmp(&other.is_plain))
             .then_with(|| self.queue.cmp(&other.queue))
@@ -126,27 +130,29 @@ impl Ord for Asked {
     }
 }
 
-impl PartialOrd for Asked {
+impl PartialOrd for RequestKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Asked {
+impl PartialEq for RequestKey {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Asked {}
+impl Eq for RequestKey {}
 
-/// Sort key that makes equal requests equal: everything of the groups that bears on placement.
+/// A sort key over all fields of a job's groups that affect placement.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a>(pub &'a [GroupSpec]);
+pub struct PlacementKey<'a>(pub &'a [GroupSpec]);
 
-impl Request<'_> {
-    fn selects(group: &GroupSpec) -> (bool, &[String]) {
-        (group.layout.as_deref()).map_or((false, &[]), |own| (own.whole_nodes, &own.features))
+impl PlacementKey<'_> {
+    fn layout_key(group: &GroupSpec) -> (bool, &[String]) {
+        (group.layout.as_deref()).map_or((false, &[]), |layout| {
+            (layout.whole_nodes, &layout.features)
+        })
     }
 
     fn cmp_group(a: &GroupSpec, b: &GroupSpec) -> Ordering {
@@ -169,14 +175,14 @@ impl Request<'_> {
             .then_with(|| a.node_labels.cmp(&b.node_labels))
             .then_with(|| a.needs.cmp(&b.needs))
             .then_with(|| a.sizes.cmp(&b.sizes))
-            .then_with(|| Self::selects(a).cmp(&Self::selects(b)))
+            .then_with(|| Self::layout_key(a).cmp(&Self::layout_key(b)))
             .then_with(|| (a.within, a.leased_ports()).cmp(&(b.within, b.leased_ports())))
             .then_with(|| a.resources.per_node.cmp(&b.resources.per_node))
             .then_with(|| (&a.nodes, &a.exclude_nodes).cmp(&(&b.nodes, &b.exclude_nodes)))
     }
 }
 
-impl Ord for Request<'_> {
+impl Ord for PlacementKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.len().cmp(&other.0.len()).then_with(|| {
             (self.0.iter().zip(other.0))
@@ -187,19 +193,19 @@ impl Ord for Request<'_> {
     }
 }
 
-impl PartialOrd for Request<'_> {
+impl PartialOrd for PlacementKey<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Request<'_> {
+impl PartialEq for PlacementKey<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Request<'_> {}
+impl Eq for PlacementKey<'_> {}
 
 impl State {
     /// Lets a new job share an equal spec, or else the equal parts of the newest job's. Loops and sweeps submit much the same many
@@ -212,14 +218,15 @@ impl State {
         }
     }
 
-    /// Looks at the newest job, and at the latest ones in this job's line.
+    /// Searches the newest job, and the latest jobs in this job's request group, for an equal spec.
     fn equal_spec(&self, job: &Job) -> Option<Arc<JobSpec>> {
         let if_equal = |other: &Job| (other.spec == job.spec).then(|| Arc::clone(&other.spec));
         if_equal(&self.jobs.get_max()?.1).or_else(|| {
-            let line = self
-                .lines
-                .get(&Asked::by(job, self.queue_of(&job.spec).cloned()))?;
-            line.iter()
+            let group = self
+                .request_groups
+                .get(&RequestKey::for_job(job, self.queue_of(&job.spec).cloned()))?;
+            group
+                .iter()
                 .rev()
                 .take(RECENT_SPECS)
                 .find_map(|key| if_equal(self.jobs.get(&key.job)?))
@@ -228,10 +235,10 @@ impl State {
 
     /// Shares equal specs again after a snapshot, which has a copy for each job.
     pub(crate) fn share_specs(&mut self) {
-        let mut latest: BTreeMap<Asked, Vec<Arc<JobSpec>>> = BTreeMap::new();
+        let mut latest: BTreeMap<RequestKey, Vec<Arc<JobSpec>>> = BTreeMap::new();
         for id in Vec::from_iter(self.jobs.keys().copied()) {
             let job = Arc::make_mut(&mut self.jobs[&id]);
-            let recent = latest.entry(Asked::by(job, None)).or_default();
+            let recent = latest.entry(RequestKey::for_job(job, None)).or_default();
             if let Some(equal) = recent.iter().find(|spec| **spec == job.spec) {
                 job.spec = Arc::clone(equal);
                 continue;
@@ -258,32 +265,30 @@ fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
     let spec = Arc::make_mut(spec);
     share(&mut spec.origin, &other.origin);
     share(&mut spec.requested, &other.requested);
-    share(&mut spec.clearance, &other.clearance);
+    share(&mut spec.authorization, &other.authorization);
     share(&mut spec.launcher, &other.launcher);
     share(&mut spec.setup, &other.setup);
-    share(&mut spec.booking, &other.booking);
+    share(&mut spec.accounting, &other.accounting);
     for (group, other) in spec.groups.iter_mut().zip(&other.groups) {
         share(&mut group.layout, &other.layout);
     }
 }
 
-/// A job joins those that wait.
-pub(super) fn join(
+pub(super) fn insert_pending(
     pending: &mut OrdSet<PendingKey>,
-    lines: &mut Lines,
+    groups: &mut RequestGroups,
     job: &Job,
     queue: Option<Arc<str>>,
 ) {
     let key = job.pending_key();
     pending.insert(key);
-    let asked = Asked::by(job, queue);
-    lines.entry(asked).or_default().insert(key);
+    let request = RequestKey::for_job(job, queue);
+    groups.entry(request).or_default().insert(key);
 }
 
-/// A job waits no more.
-pub(super) fn leave(
+pub(super) fn remove_pending(
     pending: &mut OrdSet<PendingKey>,
-    lines: &mut Lines,
+    groups: &mut RequestGroups,
     job: &Job,
     queue: Option<Arc<str>>,
 ) {
@@ -291,12 +296,12 @@ pub(super) fn leave(
     if pending.remove(&key).is_none() {
         return;
     }
-    let asked = Asked::by(job, queue);
-    let is_empty = lines.get_mut(&asked).is_some_and(|line| {
-        line.remove(&key);
-        line.is_empty()
+    let request = RequestKey::for_job(job, queue);
+    let is_empty = groups.get_mut(&request).is_some_and(|group| {
+        group.remove(&key);
+        group.is_empty()
     });
     if is_empty {
-        lines.remove(&asked);
+        groups.remove(&request);
     }
 }

@@ -1,4 +1,4 @@
-//! What a cluster that was restored from a backup knows of the time after that backup.
+//! Restores the state from a backup, and tracks the jobs that started after the backup was taken.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,78 +11,72 @@ use berth_types::{
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, HoldCause, Job, State, persistent};
+use super::{HoldCause, Job, ResourceClaim, State, persistent};
 use crate::command::{CLUSTER_VERSION, Command, LogEntry, ProposalTag};
 
 /// Job ids that a restore skips by default.
-pub const DEFAULT_BUMP: u64 = 1_000_000;
-/// Most ids that are skipped at once.
-pub const MAX_BUMP: u64 = 1_000_000_000;
-/// Attempts of a restored cluster count from so much further on. No job restarts so often between backup and disaster.
-const EPOCH_LEAP: u32 = 1_000;
-/// Steps likewise, since scripts name files by them.
-const STEP_LEAP: u32 = 100_000;
+pub const DEFAULT_ID_BUMP: u64 = 1_000_000;
+/// The maximum number of job ids skipped at once.
+pub const MAX_ID_BUMP: u64 = 1_000_000_000;
+/// The epochs that a restore skips. No job restarts this often between a backup and a disaster.
+const EPOCH_BUMP: u32 = 1_000;
+/// The step numbers that a restore skips, since scripts name files by them.
+const STEP_BUMP: u32 = 100_000;
 
-/// Empty in a cluster that was never restored.
+/// The skipped job ids and the orphans of a restored cluster. Empty if it was never restored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoreRecord {
     /// The first job id after the last restore.
     pub first_job: u64,
     /// Ids that the lost cluster may have issued, and that no agent has reported: the start of each range, and the id after it.
     #[serde(with = "persistent::map")]
     pub skipped: OrdMap<u64, u64>,
-    /// By job.
     #[serde(with = "persistent::map")]
-    pub orphans: OrdMap<JobId, Arc<Orphan>>,
+    pub orphans: OrdMap<JobId, Arc<OrphanAttempt>>,
 }
 
 /// An attempt that the backup lacks, as far as agents have reported it. Its epoch is its job's newest.
 ///
-/// It is no [`Attempt`]: ranks may be missing, and nothing could launch them again. So no plan touches it.
+/// Unlike an [`Attempt`], it may lack ranks, and nothing could launch them again, so no plan touches it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Orphan {
-    /// By rank.
+pub struct OrphanAttempt {
     pub tasks: BTreeMap<Rank, OrphanTask>,
-    /// When its first task started.
+    /// The start time of the first task.
     pub started_ms: u64,
-    /// Its first failure, or why it is being stopped.
+    /// The first failure, or the reason for stopping.
     pub end: Option<AttemptEnd>,
-    /// Its tasks are being stopped.
+    /// True while the tasks are being stopped.
     pub stops: bool,
-    /// The end of rank 0 stops the other tasks.
+    /// True if the end of rank 0 stops the other tasks.
     pub allocation: bool,
 }
 
-/// A task of an [`Orphan`].
+/// A task of an [`OrphanAttempt`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OrphanTask {
-    /// Where it is, and how far.
     pub record: TaskRecord,
-    /// Its CPUs in thousandths.
     pub millicpu: u32,
-    /// Its memory.
     pub mem_bytes: u64,
-    /// Its failure does not stop the other tasks.
+    /// True if the task's failure does not stop the other tasks.
     pub independent: bool,
-    /// The ports that it leases.
+    /// The ports that the task leases.
     #[serde(default)]
     pub ports: Vec<u16>,
 }
 
 impl OrphanTask {
-    /// True until its end is recorded.
+    /// True until the task's end is recorded.
     pub fn is_live(&self) -> bool {
         !matches!(self.record.phase, TaskPhase::Ended { .. })
     }
 
-    /// Its node.
     pub fn node(&self) -> NodeId {
         self.record.placement.node
     }
 
-    pub(crate) fn claim(&self) -> Claim<'_> {
+    pub(crate) fn claim(&self) -> ResourceClaim<'_> {
         let placement = &self.record.placement;
-        Claim {
+        ResourceClaim {
             rank: placement.rank,
             node: placement.node,
             gpus: &placement.gpus,
@@ -98,11 +92,11 @@ impl Job {
         let batch = self.batch.get_or_insert_default();
         batch.next_step = batch
             .next_step
-            .saturating_add(STEP_LEAP)
+            .saturating_add(STEP_BUMP)
             .min(SCRIPT_STEP - 1);
     }
 
-    /// True while it has an [`Orphan`].
+    /// True while the job has an [`OrphanAttempt`].
     pub fn is_orphaned(&self) -> bool {
         self.hold
             .as_ref()
@@ -111,7 +105,8 @@ impl Job {
 }
 
 impl State {
-    /// Makes the first state of a new cluster out of a backup's. Every master comes to the same.
+    /// Turns a backup's state into the initial state of a new cluster, skipping `bump` job ids. Every master gets the
+    /// same result.
     pub fn restore(&mut self, bump: u64) {
         // All masters of the new cluster are made by this binary.
         let commands = vec![Command::SetClusterVersion {
@@ -126,7 +121,7 @@ impl State {
                 commands,
             },
         );
-        self.epoch_floor = self.epoch_floor.saturating_add(EPOCH_LEAP);
+        self.epoch_floor = self.epoch_floor.saturating_add(EPOCH_BUMP);
         self.skip_ids(self.next_job.saturating_add(bump));
         self.restored.first_job = self.next_job;
         self.restore_operations();
@@ -136,7 +131,7 @@ impl State {
                 job.skip_step_numbers();
             }
         }
-        self.await_nodes();
+        self.start_restore_grace();
         self.index_changes();
     }
 
@@ -152,10 +147,10 @@ impl State {
         (id.0 < *end).then_some((*first, *end))
     }
 
-    /// An agent has reported a job with this id. One beyond the skipped ids shows that too few were skipped.
+    /// Marks an id that an agent has reported as issued. An id beyond the skipped ones shows that too few were skipped.
     pub(crate) fn claim_id(&mut self, id: JobId) {
         if id.0 >= self.next_job {
-            self.skip_ids(id.0.saturating_add(DEFAULT_BUMP));
+            self.skip_ids(id.0.saturating_add(DEFAULT_ID_BUMP));
         }
         if let Some((first, end)) = self.skipped_range(id) {
             self.restored.skipped.remove(&first);
@@ -173,7 +168,7 @@ impl State {
 
     /// True if the lost cluster may have started this attempt after the backup, and it has not ended since.
     pub fn may_be_orphan(&self, id: JobId, epoch: Epoch) -> bool {
-        let is_of_backup = id.0 < self.restored.first_job;
+        let predates_restore = id.0 < self.restored.first_job;
         if self.restored.first_job == 0 || id.0 == 0 || epoch.0 == 0 {
             return false;
         }
@@ -182,10 +177,13 @@ impl State {
             Some(job) => {
                 let has_tasks =
                     job.array.is_none() && job.service.is_none() && job.spec.pods.is_none();
-                is_of_backup && has_tasks && job.epoch.0 <= self.epoch_floor && epoch > job.epoch
+                predates_restore
+                    && has_tasks
+                    && job.epoch.0 <= self.epoch_floor
+                    && epoch > job.epoch
             }
-            None if self.was_issued(id) => is_of_backup && self.is_to_come(id),
-            None => id.0 < self.next_job.saturating_add(MAX_BUMP),
+            None if self.was_issued(id) => predates_restore && self.is_uncreated_element(id),
+            None => id.0 < self.next_job.saturating_add(MAX_ID_BUMP),
         }
     }
 
@@ -228,12 +226,12 @@ impl State {
             placed_because: "it ran there when the cluster was restored".to_owned(),
             ports: Vec::new(),
             usage: None,
-            beside: None,
+            shared_with: None,
             generation: None,
         })
     }
 
-    /// What a task of an orphan holds counts as reserved, since the backup may still have another task in its place.
+    /// Counts an orphan task's resources as reserved, since the backup may still have another task on them.
     pub(crate) fn reserve_for_orphan(&mut self, key: TaskKey, task: &OrphanTask) {
         if let Some(node) = self.node_mut(task.node()) {
             node.reserve(task.claim());

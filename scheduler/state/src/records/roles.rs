@@ -1,11 +1,11 @@
-//! Which tasks of a job's roles wait, which are waited for, and which decide its end.
+//! Start order and completion of a job's roles: which tasks wait, which are awaited, and which end the job.
 
 use berth_types::{GroupSpec, Rank, TaskPhase, TaskRecord};
 
 use super::Job;
 
 impl Job {
-    /// The tasks of a group in the current attempt. Groups come one after the other.
+    /// Returns a group's tasks in the current attempt, which are contiguous.
     fn tasks_of(&self, group: u16) -> &[TaskRecord] {
         let tasks: &[TaskRecord] = self.attempt.as_ref().map_or(&[], |attempt| &attempt.tasks);
         let tasks = &tasks[tasks.partition_point(|task| task.placement.group < group)..];
@@ -31,8 +31,8 @@ impl Job {
             .filter(|head| head.placement.rank != rank)
     }
 
-    /// True if its role's checks apply to a task: a gang's first, or any independent one.
-    pub fn is_checked(&self, rank: Rank) -> bool {
+    /// True if a task gets its role's readiness check: a gang's first task does, and so does every independent one.
+    pub fn is_probed(&self, rank: Rank) -> bool {
         self.task_and_group(rank).is_some_and(|(task, group)| {
             group.ready().is_some()
                 && (!group.gang || self.tasks_of(task.placement.group).first() == Some(task))
@@ -45,7 +45,7 @@ impl Job {
     }
 
     /// The tasks that keep a group from being ready or, if it has no check, from having completed.
-    pub fn unready(&self, group: u16) -> impl Iterator<Item = &TaskRecord> {
+    pub fn unready_tasks(&self, group: u16) -> impl Iterator<Item = &TaskRecord> {
         let has_check = self
             .spec
             .groups
@@ -55,7 +55,7 @@ impl Job {
         self.tasks_of(group).iter().filter(move |task| {
             let rank = task.placement.rank;
             match has_check {
-                true => self.is_checked(rank) && !self.was_ready(rank),
+                true => self.is_probed(rank) && !self.was_ready(rank),
                 false => {
                     !matches!(task.phase, TaskPhase::Ended { code: 0, .. })
                         && self.head_of(rank).is_none()
@@ -69,7 +69,7 @@ impl Job {
         let groups = (0u16..).zip(&self.spec.groups);
         let timed =
             groups.filter(|(_, group)| group.ready().is_some() || self.spec.is_awaited(group));
-        timed.flat_map(|(index, group)| self.unready(index).map(move |task| (task, group)))
+        timed.flat_map(|(index, group)| self.unready_tasks(index).map(move |task| (task, group)))
     }
 
     /// A task for which a group still waits. Once there is none, there is none for the rest of the attempt.
@@ -77,21 +77,21 @@ impl Job {
         let mut earlier = (0u16..)
             .zip(&self.spec.groups)
             .filter(|(_, other)| group.after().contains(&other.name));
-        earlier.find_map(|(index, _)| self.unready(index).next())
+        earlier.find_map(|(index, _)| self.unready_tasks(index).next())
     }
 
-    /// What is known of one of the [`unready`](Self::unready) tasks, for people.
+    /// Describes why one of the [`unready_tasks`](Self::unready_tasks) is not ready.
     pub fn unready_text(&self, rank: Rank) -> String {
         match self.readiness.get(&rank) {
-            Some(Some(why)) => format!("task {rank}: {why}"),
-            _ if self.is_checked(rank) => {
+            Some(Some(reason)) => format!("task {rank}: {reason}"),
+            _ if self.is_probed(rank) => {
                 format!("task {rank} has not answered its readiness check")
             }
             _ => format!("it has no `ready`, and task {rank} has not completed"),
         }
     }
 
-    /// Which group waits for which, for people.
+    /// Describes which group waits for which.
     pub fn role_wait_text(&self) -> Option<String> {
         self.spec.groups.iter().find_map(|group| {
             let rank = self.awaited_by(group)?.placement.rank;
@@ -116,17 +116,18 @@ impl Job {
         }
     }
 
-    /// True if its attempt is over before all tasks are.
+    /// True if the attempt can complete before all its tasks have ended.
     pub(crate) fn ends_early(&self) -> bool {
         let groups = || self.spec.groups.iter();
-        // A download before a server is no work of its own.
-        let works = |group: &GroupSpec| !group.is_server() && !self.spec.is_awaited(group);
+        // A group that only prepares for a server, such as a download, does not count as work.
+        let does_work = |group: &GroupSpec| !group.is_server() && !self.spec.is_awaited(group);
         self.spec.ends_with.is_some()
-            || groups().any(|group| group.is_server() || group.has_head()) && groups().any(works)
+            || groups().any(|group| group.is_server() || group.has_head())
+                && groups().any(does_work)
     }
 
     /// True if an attempt that [ends early](Self::ends_early) waits for this task.
-    pub(crate) fn ends_with(&self, rank: Rank) -> bool {
+    pub(crate) fn ends_with_task(&self, rank: Rank) -> bool {
         self.task_and_group(rank)
             .is_some_and(|(_, group)| self.ends_with_group(group))
             && self.head_of(rank).is_none()

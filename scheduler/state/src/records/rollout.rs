@@ -1,41 +1,40 @@
-//! The rollout of the learned policy, as the log has it.
+//! The replicated rollout state of the learned policy.
 
 use std::sync::Arc;
 
-use berth_types::{PolicyArtifact, PolicyStage, PolicyTrial, SHIPPED};
+use berth_types::{PolicyArtifact, PolicyStage, PolicyTrial, SHIPPED_ARTIFACT};
 use serde::{Deserialize, Serialize};
 
-/// How much say the learned policy has, and by which artifact. Every master has the artifacts, so whoever leads next decides by
-/// the same one.
+/// The learned policy's mode and artifact. Every master has the artifacts, so a new leader decides with the same one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rollout {
-    /// What holds.
+#[serde(rename = "Rollout")]
+pub struct PolicyRollout {
+    /// The current stage.
     pub stage: PolicyStage,
-    /// Counts changes of it: what was found out about an earlier one says nothing of this one.
+    /// A counter of stage changes, so that findings about an earlier stage are not applied to this one.
     pub serial: u64,
-    /// When it was changed last.
+    /// The time of the last change.
     pub since_ms: u64,
-    /// Who did.
+    /// The user who made the last change.
     pub user: String,
-    /// Why.
+    /// The reason for the last change.
     pub reason: String,
-    /// What a rollback returns to, the newest last.
+    /// The stages that rollbacks return to, newest last.
     pub before: Vec<PolicyStage>,
-    /// In the order in which they were loaded.
+    /// The artifacts, in the order in which they were loaded.
     pub artifacts: Vec<Arc<PolicyArtifact>>,
     /// The candidate that is being tried.
     #[serde(default)]
     pub trial: Option<PolicyTrial>,
 }
 
-impl Rollout {
-    /// A loaded artifact.
+impl PolicyRollout {
     pub fn artifact(&self, version: &str) -> Option<&Arc<PolicyArtifact>> {
         self.artifacts.iter().find(|a| a.version == version)
     }
 
-    /// True if the learned policy can decide by this artifact.
-    pub fn has(&self, version: &str) -> bool {
-        version == SHIPPED || self.artifact(version).is_some()
+    /// True if the artifact is loaded, or is the shipped one.
+    pub fn has_artifact(&self, version: &str) -> bool {
+        version == SHIPPED_ARTIFACT || self.artifact(version).is_some()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::{
-    AttemptEnd, AttemptPhase, JobId, JobSpec, NodeId, Outcome, ServiceName, StartRules,
+    AttemptEnd, AttemptPhase, FinalOutcome, JobId, JobSpec, NodeId, ServiceName, StartRules,
     TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
@@ -12,31 +12,32 @@ use serde::{Deserialize, Serialize};
 use super::{Job, State};
 use crate::command::RELEASE_0_5;
 
-/// How far a service is.
+/// The status of one version of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceProgress {
-    /// Orders the services of one name: the last to begin takes over. `None` while it waits for something.
+pub struct ServiceStatus {
+    /// Orders the versions of a service: the last to begin takes over. `None` while the version is blocked.
     pub begun: Option<u64>,
-    /// Replicas that the load needs.
-    pub wanted: u32,
-    /// Those that are not over.
+    /// The number of replicas that the load needs.
+    #[serde(rename = "wanted")]
+    pub desired: u32,
+    /// The unfinished replicas.
     pub replicas: BTreeSet<JobId>,
-    /// The one that has failed last, or else the newest.
+    /// The replica that failed last, or else the newest.
     pub last_replica: Option<JobId>,
-    /// Starts that have failed since a replica got ready.
+    /// The number of failed starts since a replica last became ready.
     pub failures: u32,
-    /// How the last of them did.
+    /// The reason for the last failed start.
     pub failure: String,
     /// How long a replica takes to get ready; `None` until one has.
     pub start_ms: Option<u64>,
-    /// As its replicas list them.
+    /// The models that the replicas list.
     pub models: Vec<String>,
-    /// How it ends once its replicas have.
-    pub end: Option<(Outcome, String)>,
-    /// It takes over only once its first replica has answered real requests.
+    /// The outcome and reason with which the service ends once its replicas have.
+    pub end: Option<(FinalOutcome, String)>,
+    /// True while the version may not take over, because its first replica has yet to answer real requests.
     #[serde(default)]
     pub is_canary: bool,
-    /// A hash of its service-level settings as submitted, before any `berth scale`. `None` before cluster version 18.
+    /// A hash of the service-level settings as submitted, before any `berth scale`. `None` before cluster version 18.
     #[serde(default)]
     pub settings_hash: Option<u128>,
     /// Why a replica was last restarted.
@@ -44,38 +45,38 @@ pub struct ServiceProgress {
     pub last_restart_cause: String,
 }
 
-/// What makes a job a replica.
+/// The status of a job that is a replica of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaOf {
-    /// Its service.
+pub struct ReplicaStatus {
     pub service: JobId,
-    /// Its current attempt has passed its check at some time.
+    /// True once the current attempt has passed its readiness probe.
     pub was_ready: bool,
-    /// Why that fails now, if it does.
+    /// The reason why the readiness probe fails now, if it does.
     pub unready: Option<String>,
-    /// Somebody wants another in its place.
+    /// True if a replacement has been requested.
     pub is_outdated: bool,
-    /// The models that its current attempt lists.
+    /// The models that the current attempt lists.
     #[serde(default)]
     pub models: Vec<String>,
-    /// Its current attempt has failed its liveness probe, and has not been ready since.
+    /// True if the current attempt has failed its liveness probe, and has not been ready since.
     #[serde(default)]
     pub is_unresponsive: bool,
 }
 
-impl ServiceProgress {
+impl ServiceStatus {
     /// True once a replica has been ready.
-    pub fn is_proven(&self) -> bool {
+    pub fn has_been_ready(&self) -> bool {
         self.start_ms.is_some()
     }
 
-    /// True once it may replace an earlier version.
-    pub fn has_passed(&self) -> bool {
-        self.is_proven() && !self.is_canary
+    /// True once the version may replace an earlier one.
+    pub fn can_take_over(&self) -> bool {
+        self.has_been_ready() && !self.is_canary
     }
 }
 
-/// What a replica asks for: the same as its service, with a port and without what holds for the whole.
+/// Returns the spec of a service's replicas: the service's spec with a port, and without the fields that apply to the
+/// service as a whole.
 pub(crate) fn replica_spec(service: &JobSpec) -> Arc<JobSpec> {
     let mut spec = service.clone();
     spec.starts = StartRules::default();
@@ -89,37 +90,45 @@ pub(crate) fn replica_spec(service: &JobSpec) -> Arc<JobSpec> {
 }
 
 impl Job {
-    /// The array or the service that it is part of.
+    /// Returns the array or the service that the job belongs to.
     pub fn parent(&self) -> Option<JobId> {
-        let service = self.replica.as_ref().map(|of| of.service);
+        let service = self.replica.as_ref().map(|replica| replica.service);
         self.element.map(|element| element.array).or(service)
     }
 
-    /// True for a replica that is to get requests.
-    pub fn serves(&self) -> bool {
-        let runs = (self.attempt.as_ref()).is_some_and(|own| own.phase == AttemptPhase::Running);
-        let passes = (self.replica.as_ref()).is_some_and(|of| of.was_ready && of.unready.is_none());
-        runs && passes && self.fencing.is_none()
+    /// True for a replica that should receive requests.
+    pub fn is_serving(&self) -> bool {
+        let is_running =
+            (self.attempt.as_ref()).is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
+        let is_ready = (self.replica.as_ref())
+            .is_some_and(|replica| replica.was_ready && replica.unready.is_none());
+        is_running && is_ready && self.fencing.is_none()
     }
 
-    /// True for a replica that is being stopped though it could answer its open requests first.
-    pub fn drains(&self) -> bool {
-        let is_asked = matches!(
+    /// True for a stopping replica that can still answer its open requests.
+    pub fn is_draining(&self) -> bool {
+        let is_graceful = matches!(
             self.attempt.as_ref().map(|attempt| &attempt.phase),
             Some(AttemptPhase::Stopping(
                 AttemptEnd::Cancelled | AttemptEnd::Evicted { .. }
             ))
         );
-        is_asked && self.replica.as_ref().is_some_and(|of| of.was_ready)
+        is_graceful
+            && self
+                .replica
+                .as_ref()
+                .is_some_and(|replica| replica.was_ready)
     }
 
-    /// See [`ReplicaOf::is_unresponsive`].
+    /// See [`ReplicaStatus::is_unresponsive`].
     pub fn is_unresponsive(&self) -> bool {
-        self.replica.as_ref().is_some_and(|of| of.is_unresponsive)
+        self.replica
+            .as_ref()
+            .is_some_and(|replica| replica.is_unresponsive)
     }
 
     /// Node and port of a replica's first task.
-    pub fn door(&self) -> Option<(NodeId, u16)> {
+    pub fn endpoint(&self) -> Option<(NodeId, u16)> {
         let attempt = self.attempt.as_ref().filter(|_| self.replica.is_some())?;
         Some((
             attempt.tasks.first()?.placement.node,
@@ -127,54 +136,56 @@ impl Job {
         ))
     }
 
-    /// True while its attempt is stopped for good.
     pub fn is_being_cancelled(&self) -> bool {
         (self.attempt.as_ref())
-            .is_some_and(|own| own.phase == AttemptPhase::Stopping(AttemptEnd::Cancelled))
+            .is_some_and(|attempt| attempt.phase == AttemptPhase::Stopping(AttemptEnd::Cancelled))
     }
 }
 
 impl State {
-    /// The services of a name that have begun and are not ending, oldest first. The last one counts.
-    pub fn versions(&self, name: &ServiceName) -> Vec<(&Arc<Job>, &ServiceProgress)> {
-        let ids = self.served.get(name).into_iter().flatten();
-        let all = ids.filter_map(|id| {
+    /// Returns the versions of a service that have begun and are not ending, oldest first. The last is the current one.
+    pub fn service_versions(&self, name: &ServiceName) -> Vec<(&Arc<Job>, &ServiceStatus)> {
+        let ids = self.services.get(name).into_iter().flatten();
+        let versions = ids.filter_map(|id| {
             let job = self.jobs.get(id)?;
             Some((job, job.service.as_deref()?))
         });
-        let mut all =
-            Vec::from_iter(all.filter(|(_, own)| own.begun.is_some() && own.end.is_none()));
-        all.sort_by_key(|(_, own)| own.begun);
-        all
+        let mut versions = Vec::from_iter(
+            versions.filter(|(_, service)| service.begun.is_some() && service.end.is_none()),
+        );
+        versions.sort_by_key(|(_, service)| service.begun);
+        versions
     }
 
-    /// The version whose replica count follows the load: during an update, the old one until the new one has passed.
-    pub fn scaled_version(&self, name: &ServiceName) -> Option<(&Arc<Job>, &ServiceProgress)> {
-        let versions = self.versions(name);
-        let passed = versions.iter().rfind(|(_, service)| service.has_passed());
-        let passed = passed.filter(|_| self.cluster_version >= RELEASE_0_5);
-        passed.or(versions.last()).copied()
+    /// The version whose replica count follows the load: during an update, the old one until the new one can take over.
+    pub fn scaled_version(&self, name: &ServiceName) -> Option<(&Arc<Job>, &ServiceStatus)> {
+        let versions = self.service_versions(name);
+        let serving = versions
+            .iter()
+            .rfind(|(_, service)| service.can_take_over());
+        let serving = serving.filter(|_| self.cluster_version >= RELEASE_0_5);
+        serving.or(versions.last()).copied()
     }
 
-    /// Oldest first.
+    /// Returns a version's replicas, oldest first.
     pub fn replicas_of<'a>(
         &'a self,
-        service: &'a ServiceProgress,
+        service: &'a ServiceStatus,
     ) -> impl Iterator<Item = &'a Arc<Job>> {
         service.replicas.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// `host:port` of a replica that has a place.
+    /// Returns the `host:port` of a placed replica.
     pub fn address_of(&self, replica: &Job) -> Option<String> {
-        let (node, port) = replica.door()?;
+        let (node, port) = replica.endpoint()?;
         Some(berth_types::service::address(
             &self.nodes.get(&node)?.spec.address,
             port,
         ))
     }
 
-    /// Why a replica is to be replaced, if it is.
-    pub fn why_to_leave(&self, replica: &Job) -> Option<String> {
+    /// Returns why a replica must be replaced, if it must.
+    pub fn replacement_reason(&self, replica: &Job) -> Option<String> {
         if replica.replica.as_ref()?.is_outdated {
             return Some("it was asked to start anew".to_owned());
         }
@@ -186,27 +197,27 @@ impl State {
         }
         replica.attempt.as_ref()?.tasks.iter().find_map(|task| {
             let node = self.nodes.get(&task.placement.node)?;
-            let drains = node
+            let drain_reason = node
                 .drain
                 .as_ref()
                 .map(|_| format!("node {} drains", node.name()));
-            drains.or_else(|| self.must_leave(&task.placement))
+            drain_reason.or_else(|| self.evacuation_reason(&task.placement))
         })
     }
 
-    /// Why a task should not stay where it is.
-    pub(crate) fn must_leave(&self, placement: &TaskPlacement) -> Option<String> {
+    /// Returns why the health of its GPUs or node requires a task to move, if it does.
+    pub(crate) fn evacuation_reason(&self, placement: &TaskPlacement) -> Option<String> {
         let health = self.health.get(&placement.node)?;
         let name = self.nodes.get(&placement.node)?.name();
         let gpu = placement.gpus.iter().find_map(|share| {
             let record = health.gpus.get(&share.gpu)?;
-            (!record.stage.is_usable()).then(|| (share.gpu, record.why()))
+            (!record.stage.is_usable()).then(|| (share.gpu, record.reason()))
         });
-        if let Some((gpu, why)) = gpu {
-            return Some(format!("GPU {gpu} of node {name} is {why}"));
+        if let Some((gpu, reason)) = gpu {
+            return Some(format!("GPU {gpu} of node {name} is {reason}"));
         }
         let machine = &health.machine;
         let by_hand = !machine.stage.is_usable() && machine.until_ms == u64::MAX;
-        by_hand.then(|| format!("node {name} is {}", machine.why()))
+        by_hand.then(|| format!("node {name} is {}", machine.reason()))
     }
 }

@@ -1,28 +1,24 @@
-//! Shapes: what makes nodes equal in the eyes of a job, whatever runs on them.
+//! Node shapes, which group the nodes that are interchangeable for a job when empty.
 
 use std::collections::BTreeMap;
 
-use berth_types::Counts;
-use berth_types::{Admission, NodeSpec, Offer};
+use berth_types::ResourceCounts;
+use berth_types::{NodeAdmission, NodeAttributes, NodeSpec};
 
-/// What a node offers, without its identity. Nodes of one shape can run the same tasks when they are empty.
+/// A node's resources and labels, without its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeShape {
-    /// CPUs in thousandths.
     pub millicpu: u32,
     /// Host memory that tasks may use.
     pub mem_bytes: u64,
     /// Number of GPUs per model (lower case) and memory.
     pub gpus: BTreeMap<(String, u64), u32>,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// Counted resources.
-    pub counted: Counts,
+    pub counted: ResourceCounts,
 }
 
 impl NodeShape {
-    /// The shape of a node.
-    pub fn of(spec: &NodeSpec) -> Self {
+    pub fn from_spec(spec: &NodeSpec) -> Self {
         let mut gpus = BTreeMap::new();
         for gpu in &spec.gpus {
             *gpus
@@ -38,19 +34,18 @@ impl NodeShape {
         }
     }
 
-    /// All its GPUs.
     pub fn gpu_count(&self) -> u32 {
         self.gpus.values().sum()
     }
 }
 
-/// Without names and admission: nodes that take a job may yet come, so neither is a reason to refuse it.
-impl Offer for NodeShape {
+/// A shape has no name or admission rules. Nodes that admit a job may yet join, so neither is a reason to reject it.
+impl NodeAttributes for NodeShape {
     fn name(&self) -> Option<&str> {
         None
     }
 
-    fn admission(&self) -> Option<&Admission> {
+    fn admission(&self) -> Option<&NodeAdmission> {
         None
     }
 
@@ -62,7 +57,7 @@ impl Offer for NodeShape {
         Some(self.millicpu)
     }
 
-    fn counted(&self) -> Option<&Counts> {
+    fn counted(&self) -> Option<&ResourceCounts> {
         Some(&self.counted)
     }
 

@@ -1,30 +1,31 @@
-//! Which jobs may have the same whole GPUs at the same time, and which do. Each of a pair counts as holding them.
+//! Decides which pairs of jobs may share whole GPUs. The GPUs count as allocated to both jobs.
 
 use berth_types::unreleased::USAGE_SINCE;
-use berth_types::{AttemptEnd, AttemptPhase, JobSpec, MILLI, Sharing, TaskPhase};
+use berth_types::{AttemptEnd, AttemptPhase, GpuSharing, JobSpec, MILLI, TaskPhase};
 
 use super::{Job, State};
 
 impl State {
-    /// With whom a job shares its GPUs. Only an operator can let in other users, who could take all of a GPU's memory.
-    pub fn sharing(&self, job: &Job) -> Sharing {
+    /// Returns with whom a job may share its GPUs. Only an operator can admit other users, who could take all of a
+    /// GPU's memory.
+    pub fn sharing_mode(&self, job: &Job) -> GpuSharing {
         let spec = &job.spec;
-        let of_queue = self
-            .terms_of(spec)
-            .map_or(Sharing::Off, |(_, terms)| terms.share_gpus);
+        let queue_mode = self
+            .limits_for(spec)
+            .map_or(GpuSharing::Off, |(_, limits)| limits.share_gpus);
         let allowed = match spec.share_gpus {
-            Some(false) => Sharing::Off,
-            Some(true) => of_queue.max(Sharing::User),
-            // A neighbour can crash it, and a bad pair is parted by a restart.
+            Some(false) => GpuSharing::Off,
+            Some(true) => queue_mode.max(GpuSharing::User),
+            // A partner can crash the job, and a bad pair is separated by a restart.
             None if self.has_guarantees()
                 && (spec.runs_once() || spec.preemptible == Some(false)) =>
             {
-                Sharing::Off
+                GpuSharing::Off
             }
-            None => of_queue,
+            None => queue_mode,
         };
-        let has_failed_so = || {
-            let mut shared = job.past.iter().filter(|past| past.beside.is_some());
+        let has_failed_sharing = || {
+            let mut shared = job.past.iter().filter(|past| past.shared_with.is_some());
             shared.any(|past| {
                 matches!(
                     past.end,
@@ -32,27 +33,27 @@ impl State {
                 )
             })
         };
-        let may = allowed != Sharing::Off && self.cluster_version >= USAGE_SINCE;
-        match may && has_whole_gpus(spec) && !has_failed_so() {
+        let is_enabled = allowed != GpuSharing::Off && self.cluster_version >= USAGE_SINCE;
+        match is_enabled && has_whole_gpus(spec) && !has_failed_sharing() {
             true => allowed,
-            false => Sharing::Off,
+            false => GpuSharing::Off,
         }
     }
 
-    /// True if a job may start on the GPUs of one that runs, each task beside that of its rank.
-    pub fn may_start_beside(&self, guest: &Job, host: &Job) -> bool {
-        let is_allowed = match self.sharing(guest).min(self.sharing(host)) {
-            Sharing::Off => false,
-            Sharing::User => guest.spec.user == host.spec.user,
-            Sharing::All => true,
+    /// True if `guest` may start on the GPUs of the running job `host`, rank by rank.
+    pub fn may_share_gpus(&self, guest: &Job, host: &Job) -> bool {
+        let is_allowed = match self.sharing_mode(guest).min(self.sharing_mode(host)) {
+            GpuSharing::Off => false,
+            GpuSharing::User => guest.spec.user == host.spec.user,
+            GpuSharing::All => true,
         };
         let Some(attempt) = host.attempt.as_ref().filter(|_| is_allowed) else {
             return false;
         };
-        if attempt.generation.is_some() || host.is_asked_to_save() {
+        if attempt.generation.is_some() || host.is_checkpoint_requested() {
             return false;
         }
-        let each = |job: &Job| {
+        let size = |job: &Job| {
             (
                 job.spec.groups[0].min_workers,
                 job.spec.groups[0].resources.milligpu,
@@ -68,16 +69,16 @@ impl State {
             matches!(task.phase, TaskPhase::Running { .. })
                 && gpus.all(|gpu| gpu.is_some_and(|gpu| gpu.milligpu == MILLI && gpu.reserved == 0))
         });
-        each(guest) == each(host)
+        size(guest) == size(host)
             && attempt.phase == AttemptPhase::Running
             && host.fencing.is_none()
             && is_alone
     }
 
-    /// The job that has the same GPUs now.
-    pub fn neighbour(&self, job: &Job) -> Option<&Job> {
-        let other = self.jobs.get(&job.attempt.as_ref()?.beside?)?;
-        (other.attempt.as_ref()?.beside == Some(job.id)).then_some(other)
+    /// Returns the job that currently shares this job's GPUs.
+    pub fn sharing_partner(&self, job: &Job) -> Option<&Job> {
+        let other = self.jobs.get(&job.attempt.as_ref()?.shared_with?)?;
+        (other.attempt.as_ref()?.shared_with == Some(job.id)).then_some(other)
     }
 }
 

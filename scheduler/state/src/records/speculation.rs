@@ -1,5 +1,4 @@
-//! Second copies of tasks that take much longer than the others of their group (speculative execution), and those that take the
-//! place of lost ones.
+//! Speculative copies of tasks that take much longer than the rest of their group, and copies that replace lost tasks.
 //!
 //! A copy is the same task of the same attempt on another node, so it needs neither an epoch nor a rank of its own. A task has
 //! at most one at a time; its record stays until the attempt is over.
@@ -11,65 +10,68 @@ use serde::{Deserialize, Serialize};
 
 use super::{Job, State, milligpu_of};
 
-/// The copy of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Speculation {
-    /// The copy: where it sits and how far it is.
+#[serde(rename = "Speculation")]
+pub struct SpeculativeCopy {
+    /// The copy's placement and phase.
     pub task: TaskRecord,
-    /// When it was placed.
+    /// The time at which the copy was placed.
     pub since_ms: u64,
-    /// What its end means.
-    pub stake: Stake,
-    /// Ports of its own on its node.
+    #[serde(rename = "stake")]
+    pub role: CopyRole,
+    /// The ports that the copy leases on its node.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// Where earlier copies of the task were. Their agents would take another one for a repetition.
+    /// The nodes of earlier copies of the task. Their agents would mistake another copy for a repeated start.
     #[serde(default)]
     pub nodes_before: Vec<NodeId>,
 }
 
-/// What the end of a copy means. Written to snapshots: the list is append-only.
+/// The effect of a copy's exit on its task. Stored in snapshots, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stake {
-    /// The original runs, too: the first of both that exits 0 is the task's result.
+pub enum CopyRole {
+    /// The original runs too, and the first to exit 0 provides the task's result.
     Race,
     /// The original is gone without a result, so the copy decides.
     Alone,
-    /// Nothing: it is being stopped.
+    /// The copy is being stopped, and its exit is ignored.
     None,
 }
 
-impl Speculation {
-    /// True until its process is gone.
+impl SpeculativeCopy {
+    /// True until the copy's process has ended.
     pub fn is_live(&self) -> bool {
         !matches!(self.task.phase, TaskPhase::Ended { .. })
     }
 
-    /// True while its end means something.
-    pub fn is_wanted(&self) -> bool {
-        self.is_live() && self.stake != Stake::None
+    /// True while the copy runs and can still decide the task's result.
+    pub fn is_needed(&self) -> bool {
+        self.is_live() && self.role != CopyRole::None
     }
 
     /// True if the task's result is that of the copy.
     pub fn has_won(&self) -> bool {
         let is_done = matches!(self.task.phase, TaskPhase::Ended { code: 0, .. });
-        is_done && self.stake != Stake::None
+        is_done && self.role != CopyRole::None
     }
 
-    /// True if it is what there is of the task: the original is gone, or not needed any more.
-    pub fn is_the_task(&self) -> bool {
-        self.has_won() || self.stake == Stake::Alone
+    /// True if the copy stands for the task, because the original is gone or no longer needed.
+    pub fn replaces_original(&self) -> bool {
+        self.has_won() || self.role == CopyRole::Alone
     }
 }
 
 impl State {
     /// The copy that was made of a task in its job's current attempt.
-    pub fn speculation(&self, job: JobId, rank: Rank) -> Option<&Speculation> {
+    pub fn speculation(&self, job: JobId, rank: Rank) -> Option<&SpeculativeCopy> {
         self.speculations.get(&(job, rank)).map(AsRef::as_ref)
     }
 
-    /// All of a job, by rank.
-    pub fn speculations_of(&self, job: JobId) -> impl Iterator<Item = (Rank, &Arc<Speculation>)> {
+    /// Returns a job's speculative copies, by rank.
+    pub fn speculations_of(
+        &self,
+        job: JobId,
+    ) -> impl Iterator<Item = (Rank, &Arc<SpeculativeCopy>)> {
         let range = (job, Rank(0))..=(job, Rank(u32::MAX));
         (self.speculations.range(range)).map(|((_, rank), copy)| (*rank, copy))
     }
@@ -79,12 +81,12 @@ impl State {
         self.speculations_of(job).any(|(_, copy)| copy.is_live())
     }
 
-    /// True if an attempt only waits for copies that are being stopped: every task has ended, and what came of it stands.
+    /// True if every task has ended with a final result, so the attempt waits at most for stopping copies.
     pub fn has_result(&self, job: &Job) -> bool {
         let is_ended = |task: &TaskRecord| matches!(task.phase, TaskPhase::Ended { .. });
         let attempt = job.attempt.as_ref();
         attempt.is_some_and(|attempt| attempt.tasks.iter().all(is_ended))
-            && !(self.speculations_of(job.id)).any(|(_, copy)| copy.is_wanted())
+            && !(self.speculations_of(job.id)).any(|(_, copy)| copy.is_needed())
     }
 
     /// Thousandths of GPUs that copies of a job's tasks hold.
@@ -93,21 +95,21 @@ impl State {
         milligpu_of(live.map(|(_, copy)| &copy.task.placement))
     }
 
-    /// What is recorded of a task on this node: of the original or of its copy, whichever sits there.
+    /// Returns the record of a task's original or copy, whichever is on this node.
     pub fn task_on(&self, node: NodeId, key: TaskKey) -> Option<&TaskRecord> {
         let attempt = self.job(key.job)?.attempt.as_ref();
         let attempt = attempt.filter(|attempt| attempt.epoch == key.epoch)?;
         let original = attempt.tasks.get(usize::try_from(key.rank.0).ok()?);
         let copy = self.speculation(key.job, key.rank).map(|copy| &copy.task);
-        let mut both = original.into_iter().chain(copy);
-        both.find(|task| task.placement.node == node)
+        let mut tasks = original.into_iter().chain(copy);
+        tasks.find(|task| task.placement.node == node)
     }
 
-    /// The attempt with the copies in the places of their originals that are gone, or not needed any more.
-    pub fn with_results(&self, job: JobId, mut attempt: Attempt) -> Attempt {
+    /// Returns the attempt with each original that is gone or no longer needed replaced by its copy.
+    pub fn with_winning_copies(&self, job: JobId, mut attempt: Attempt) -> Attempt {
         for (rank, copy) in self
             .speculations_of(job)
-            .filter(|(_, copy)| copy.is_the_task())
+            .filter(|(_, copy)| copy.replaces_original())
         {
             let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
             if let Some(task) = attempt.tasks.get_mut(index) {

@@ -1,8 +1,8 @@
-//! What indexes and a leader's timers need to know of a job or a node.
+//! Compact summaries of jobs and nodes, for indexes and the leader's timers.
 
 use std::sync::Arc;
 
-use berth_types::notifications::Occasion;
+use berth_types::notifications::NotifyTrigger;
 use berth_types::{
     AttemptPhase, Epoch, HealthStage, JobSpec, JobState, MILLI, NodeSpec, NodeState,
 };
@@ -10,26 +10,26 @@ use berth_types::{
 use super::{Job, Node, Summarise};
 use crate::health::NodeHealth;
 
-/// Why a leader looks at a job periodically. A job that just waits or runs has none.
+/// A reason for the leader to inspect a job periodically. A job that simply waits or runs has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Concern {
-    /// It allows speculative copies, and some of its tasks have ended.
+pub enum JobConcern {
+    /// The job allows speculative copies, and some of its tasks have ended.
     Stragglers,
-    /// Some of its tasks went with their nodes.
+    /// Some tasks were lost with their nodes.
     LostTasks,
     /// A role with a start timeout is not ready.
     RoleStart,
-    /// It is a replica that runs and has not been ready yet.
+    /// The job is a running replica that has not been ready yet.
     ReplicaStart,
-    /// Its workers are changing in place.
+    /// The job's workers are changing in place.
     Regrouping,
-    /// It borrows GPUs, and has fewer workers than it could use.
+    /// The job borrows GPUs, and has fewer workers than it could use.
     MayGrow,
-    /// Its spec asks for a notification of a long wait, which may yet be sent.
+    /// The spec requests a notification of a long wait, which may yet be sent.
     LongWait,
 }
 
-impl Concern {
+impl JobConcern {
     pub(super) const ALL: [Self; 7] = [
         Self::Stragglers,
         Self::LostTasks,
@@ -53,38 +53,41 @@ impl Concern {
                     .spec
                     .notify
                     .as_ref()
-                    .is_some_and(|notify| notify.on.contains(&Occasion::Wait));
+                    .is_some_and(|notify| notify.on.contains(&NotifyTrigger::Wait));
         };
-        let runs = matches!(attempt.phase, AttemptPhase::Running);
+        let is_running = matches!(attempt.phase, AttemptPhase::Running);
         match self {
             Self::Stragglers => {
-                runs && job.spec.speculation == Some(true)
-                    && (job.tally.live() as usize) < attempt.tasks.len()
+                is_running
+                    && job.spec.speculation == Some(true)
+                    && (job.task_counts.live() as usize) < attempt.tasks.len()
             }
-            Self::LostTasks => runs && !job.lost.is_empty(),
+            Self::LostTasks => is_running && !job.lost.is_empty(),
             Self::RoleStart => {
                 job.spec.has_roles()
                     && !matches!(attempt.phase, AttemptPhase::Stopping(_))
                     && job.starting_roles().next().is_some()
             }
             Self::ReplicaStart => {
-                runs && job
-                    .replica
-                    .as_ref()
-                    .is_some_and(|replica| !replica.was_ready)
+                is_running
+                    && job
+                        .replica
+                        .as_ref()
+                        .is_some_and(|replica| !replica.was_ready)
             }
             Self::Regrouping => {
-                runs && job.generation().is_some_and(|generation| {
-                    generation.is_forming
-                        || !generation.joining.is_empty()
-                        || !generation.leaving.is_empty()
-                        || job.is_short()
-                })
+                is_running
+                    && job.generation().is_some_and(|generation| {
+                        generation.is_forming
+                            || !generation.joining.is_empty()
+                            || !generation.leaving.is_empty()
+                            || job.lacks_workers()
+                    })
             }
             Self::MayGrow => {
-                job.borrows()
+                job.is_borrowing()
                     && job
-                        .only_gang()
+                        .sole_gang()
                         .is_some_and(|group| attempt.size() < group.max_workers as usize)
             }
             Self::LongWait => false,
@@ -95,13 +98,12 @@ impl Concern {
 /// A job before or after an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSummary {
-    /// What it asks for.
     pub spec: Arc<JobSpec>,
-    /// Where it is in its life.
     pub state: JobState,
-    /// Its current attempt.
+    /// The epoch of the current attempt.
     pub attempt: Option<Epoch>,
-    /// When that reaches its time limit, unless it is stopping. For a waiting job, when it misses its deadline.
+    /// The time at which the attempt reaches its time limit, unless it is stopping, or at which a pending job misses
+    /// its deadline.
     pub deadline_ms: Option<u64>,
     /// Elements of an array that have yet to become jobs.
     pub elements_left: u32,
@@ -109,7 +111,7 @@ pub struct JobSummary {
 }
 
 impl JobSummary {
-    pub(super) fn has(&self, concern: Concern) -> bool {
+    pub(super) fn has_concern(&self, concern: JobConcern) -> bool {
         self.concerns & concern.bit() != 0
     }
 }
@@ -120,16 +122,16 @@ impl Summarise for Job {
     fn summary(&self) -> JobSummary {
         let attempt = self.attempt.as_deref();
         let live = attempt.filter(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)));
-        let concerns = Concern::ALL
+        let concerns = JobConcern::ALL
             .into_iter()
             .filter(|concern| concern.applies_to(self));
         JobSummary {
             spec: Arc::clone(&self.spec),
             state: self.state(),
             attempt: attempt.map(|attempt| attempt.epoch),
-            deadline_ms: live.map_or_else(|| self.too_late_ms(), |_| self.deadline_ms()),
+            deadline_ms: live.map_or_else(|| self.misses_deadline_at_ms(), |_| self.deadline_ms()),
             elements_left: self.array.as_ref().map_or(0, |array| array.left),
-            concerns: concerns.map(Concern::bit).sum(),
+            concerns: concerns.map(JobConcern::bit).sum(),
         }
     }
 }
@@ -137,17 +139,15 @@ impl Summarise for Job {
 /// A node before or after an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeSummary {
-    /// What it offers.
     pub spec: Arc<NodeSpec>,
-    /// Whether it can be used.
     pub state: NodeState,
-    /// Out of service for its health.
-    pub resting: bool,
-    /// Its drain evicts, and jobs are left.
+    /// True if the node is out of service because of its health.
+    pub quarantined: bool,
+    /// True if the node has an evicting drain, and jobs remain.
     pub is_evicting: bool,
-    /// Held by tasks, or by other schedulers' pods.
+    /// GPUs used by tasks, or by other schedulers' pods.
     pub used_milligpu: u64,
-    /// In service; 0 if it is lost.
+    /// GPUs in service; 0 if the node is lost.
     pub usable_milligpu: u64,
 }
 
@@ -163,7 +163,7 @@ impl Summarise for Node {
         NodeSummary {
             spec: Arc::clone(&self.spec),
             state: self.state(),
-            resting: self.resting,
+            quarantined: self.quarantined,
             is_evicting: self.drain.as_ref().is_some_and(|drain| drain.evict)
                 && !self.jobs.is_empty(),
             used_milligpu: self.gpus.iter().map(|gpu| u64::from(gpu.in_use())).sum(),

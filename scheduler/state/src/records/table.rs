@@ -16,31 +16,29 @@ thread_local! {
     static VISITS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// How many records of any [`Table`] this thread has visited, for tests of cost. Only builds with debug assertions count.
-pub fn visits() -> u64 {
+/// How many records of any [`TrackedMap`] this thread has visited, for tests of cost. Only builds with debug assertions count.
+pub fn visit_count() -> u64 {
     VISITS.get()
 }
 
 #[inline]
-fn visit() {
+fn count_visit() {
     if cfg!(debug_assertions) {
         VISITS.set(VISITS.get() + 1);
     }
 }
 
-/// A record of a [`Table`].
+/// A record of a [`TrackedMap`].
 pub trait Summarise {
-    /// What indexes need of it. Keeping the old record instead would make each write copy it.
+    /// The fields that indexes need. Keeping the old record instead would make each write copy it.
     type Summary: Clone;
 
-    /// Its present summary.
     fn summary(&self) -> Self::Summary;
 }
 
 /// A record that an entry has written to. The summaries may be equal.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Change<K, S> {
-    /// Its key.
+pub struct RecordChange<K, S> {
     pub id: K,
     /// `None` if the entry inserted it.
     pub before: Option<S>,
@@ -50,67 +48,66 @@ pub struct Change<K, S> {
 
 /// A persistent map of shared records that collects its changes while an entry is applied.
 #[derive(Clone)]
-pub struct Table<K, V: Summarise> {
+pub struct TrackedMap<K, V: Summarise> {
     records: OrdMap<K, Arc<V>>,
     /// `None` outside `apply`.
-    changes: Option<Vec<Change<K, V::Summary>>>,
+    changes: Option<Vec<RecordChange<K, V::Summary>>>,
 }
 
-impl<K: Ord + Copy, V: Summarise> Table<K, V> {
-    /// A record.
+impl<K: Ord + Copy, V: Summarise> TrackedMap<K, V> {
     pub fn get(&self, id: &K) -> Option<&Arc<V>> {
-        visit();
+        count_visit();
         self.records.get(id)
     }
 
-    /// True if there is such a record.
     pub fn contains_key(&self, id: &K) -> bool {
         self.get(id).is_some()
     }
 
-    /// All keys and records, in order.
-    pub fn iter(&self) -> Visiting<Iter<'_, K, Arc<V>, Ptr>> {
-        Visiting(self.records.iter())
+    pub fn iter(&self) -> CountingIter<Iter<'_, K, Arc<V>, Ptr>> {
+        CountingIter(self.records.iter())
     }
 
-    /// All keys, in order.
-    pub fn keys(&self) -> Visiting<Keys<'_, K, Arc<V>, Ptr>> {
-        Visiting(self.records.keys())
+    pub fn keys(&self) -> CountingIter<Keys<'_, K, Arc<V>, Ptr>> {
+        CountingIter(self.records.keys())
     }
 
-    /// All records, in order.
-    pub fn values(&self) -> Visiting<Values<'_, K, Arc<V>, Ptr>> {
-        Visiting(self.records.values())
+    pub fn values(&self) -> CountingIter<Values<'_, K, Arc<V>, Ptr>> {
+        CountingIter(self.records.values())
     }
 
-    /// The keys and records of a range, in order.
-    pub fn range(&self, range: impl RangeBounds<K>) -> Visiting<RangedIter<'_, K, Arc<V>, Ptr>> {
-        Visiting(self.records.range(range))
+    pub fn range(
+        &self,
+        range: impl RangeBounds<K>,
+    ) -> CountingIter<RangedIter<'_, K, Arc<V>, Ptr>> {
+        CountingIter(self.records.range(range))
     }
 
-    /// What differs in a later version. Shared subtrees are skipped.
-    pub fn diff<'a, 'b>(&'a self, later: &'b Self) -> Visiting<DiffIter<'a, 'b, K, Arc<V>, Ptr>> {
-        Visiting(self.records.diff(&later.records))
+    /// Returns the differences from a later version. Shared subtrees are skipped.
+    pub fn diff<'a, 'b>(
+        &'a self,
+        later: &'b Self,
+    ) -> CountingIter<DiffIter<'a, 'b, K, Arc<V>, Ptr>> {
+        CountingIter(self.records.diff(&later.records))
     }
 
-    /// A record, to change it.
+    /// Returns a record for modification, and counts it as changed.
     pub fn get_mut(&mut self, id: &K) -> Option<&mut Arc<V>> {
         let record = self.records.get_mut(id)?;
-        note(self.changes.as_mut(), *id, Some(&**record));
+        record_write(self.changes.as_mut(), *id, Some(&**record));
         Some(record)
     }
 
     /// Adds or replaces a record, and returns the old one.
     pub fn insert(&mut self, id: K, record: Arc<V>) -> Option<Arc<V>> {
         let old = self.records.insert(id, record);
-        note(self.changes.as_mut(), id, old.as_deref());
+        record_write(self.changes.as_mut(), id, old.as_deref());
         old
     }
 
-    /// Takes a record out.
     pub fn remove(&mut self, id: &K) -> Option<Arc<V>> {
         let old = self.records.remove(id)?;
-        note(self.changes.as_mut(), *id, Some(&*old));
+        record_write(self.changes.as_mut(), *id, Some(&*old));
         Some(old)
     }
 
@@ -118,7 +115,7 @@ impl<K: Ord + Copy, V: Summarise> Table<K, V> {
     where
         V: Default,
     {
-        note(
+        record_write(
             self.changes.as_mut(),
             id,
             self.records.get(&id).map(|old| &**old),
@@ -126,7 +123,7 @@ impl<K: Ord + Copy, V: Summarise> Table<K, V> {
         self.records.entry(id).or_default()
     }
 
-    pub(crate) fn change_each(&mut self, change: impl Fn(&mut Arc<V>)) {
+    pub(crate) fn update_each(&mut self, change: impl Fn(&mut Arc<V>)) {
         for id in self.keys().copied().collect::<Vec<K>>() {
             if let Some(record) = self.get_mut(&id) {
                 change(record);
@@ -135,8 +132,8 @@ impl<K: Ord + Copy, V: Summarise> Table<K, V> {
     }
 
     /// Each record as if it had just been inserted.
-    pub fn insertions(&self) -> impl Iterator<Item = Change<K, V::Summary>> {
-        self.iter().map(|(id, record)| Change {
+    pub fn insertions(&self) -> impl Iterator<Item = RecordChange<K, V::Summary>> {
+        self.iter().map(|(id, record)| RecordChange {
             id: *id,
             before: None,
             after: Some(record.summary()),
@@ -148,7 +145,7 @@ impl<K: Ord + Copy, V: Summarise> Table<K, V> {
     }
 
     /// One change for each record that was written to since [`track`](Self::track), by key.
-    pub(super) fn take_changes(&mut self) -> Vec<Change<K, V::Summary>> {
+    pub(super) fn take_changes(&mut self) -> Vec<RecordChange<K, V::Summary>> {
         let mut changes = self.changes.take().unwrap_or_default();
         // The sort is stable, so the first write's summary stays.
         changes.sort_by_key(|change| change.id);
@@ -160,16 +157,16 @@ impl<K: Ord + Copy, V: Summarise> Table<K, V> {
     }
 }
 
-fn note<K: Ord + Copy, V: Summarise>(
-    changes: Option<&mut Vec<Change<K, V::Summary>>>,
+fn record_write<K: Ord + Copy, V: Summarise>(
+    changes: Option<&mut Vec<RecordChange<K, V::Summary>>>,
     id: K,
     old: Option<&V>,
 ) {
-    visit();
+    count_visit();
     if let Some(changes) = changes
         && changes.last().is_none_or(|last| last.id != id)
     {
-        changes.push(Change {
+        changes.push(RecordChange {
             id,
             before: old.map(V::summary),
             after: None,
@@ -177,7 +174,7 @@ fn note<K: Ord + Copy, V: Summarise>(
     }
 }
 
-impl<K, V: Summarise> Deref for Table<K, V> {
+impl<K, V: Summarise> Deref for TrackedMap<K, V> {
     type Target = OrdMap<K, Arc<V>>;
 
     fn deref(&self) -> &Self::Target {
@@ -185,32 +182,32 @@ impl<K, V: Summarise> Deref for Table<K, V> {
     }
 }
 
-impl<K: Ord, V: Summarise> Index<&K> for Table<K, V> {
+impl<K: Ord, V: Summarise> Index<&K> for TrackedMap<K, V> {
     type Output = Arc<V>;
 
     fn index(&self, id: &K) -> &Arc<V> {
-        visit();
+        count_visit();
         &self.records[id]
     }
 }
 
-impl<K: Ord + Copy, V: Summarise> IndexMut<&K> for Table<K, V> {
+impl<K: Ord + Copy, V: Summarise> IndexMut<&K> for TrackedMap<K, V> {
     fn index_mut(&mut self, id: &K) -> &mut Arc<V> {
         self.get_mut(id)
             .expect("the caller indexes with a key that is there")
     }
 }
 
-impl<'a, K: Ord + Copy, V: Summarise> IntoIterator for &'a Table<K, V> {
+impl<'a, K: Ord + Copy, V: Summarise> IntoIterator for &'a TrackedMap<K, V> {
     type Item = (&'a K, &'a Arc<V>);
-    type IntoIter = Visiting<Iter<'a, K, Arc<V>, Ptr>>;
+    type IntoIter = CountingIter<Iter<'a, K, Arc<V>, Ptr>>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.iter()
     }
 }
 
-impl<K: Ord + Copy, V: Summarise> FromIterator<(K, Arc<V>)> for Table<K, V> {
+impl<K: Ord + Copy, V: Summarise> FromIterator<(K, Arc<V>)> for TrackedMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, Arc<V>)>>(records: I) -> Self {
         Self {
             records: records.into_iter().collect(),
@@ -219,7 +216,7 @@ impl<K: Ord + Copy, V: Summarise> FromIterator<(K, Arc<V>)> for Table<K, V> {
     }
 }
 
-impl<K, V: Summarise> Default for Table<K, V> {
+impl<K, V: Summarise> Default for TrackedMap<K, V> {
     fn default() -> Self {
         Self {
             records: OrdMap::new(),
@@ -228,26 +225,26 @@ impl<K, V: Summarise> Default for Table<K, V> {
     }
 }
 
-impl<K: Ord, V: Summarise + PartialEq> PartialEq for Table<K, V> {
+impl<K: Ord, V: Summarise + PartialEq> PartialEq for TrackedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.records == other.records
     }
 }
 
-impl<K: Ord + fmt::Debug, V: Summarise + fmt::Debug> fmt::Debug for Table<K, V> {
+impl<K: Ord + fmt::Debug, V: Summarise + fmt::Debug> fmt::Debug for TrackedMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.records.fmt(f)
     }
 }
 
-impl<K: Ord + Serialize, V: Summarise + Serialize> Serialize for Table<K, V> {
+impl<K: Ord + Serialize, V: Summarise + Serialize> Serialize for TrackedMap<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         persistent::map::serialize(&self.records, serializer)
     }
 }
 
 impl<'de, K: Ord + Copy + Deserialize<'de>, V: Summarise + Deserialize<'de>> Deserialize<'de>
-    for Table<K, V>
+    for TrackedMap<K, V>
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self {
@@ -257,15 +254,15 @@ impl<'de, K: Ord + Copy + Deserialize<'de>, V: Summarise + Deserialize<'de>> Des
     }
 }
 
-/// An iterator over a [`Table`] whose steps count as [`visits`].
+/// An iterator over a [`TrackedMap`] whose steps count as [`visit_count`].
 #[derive(Clone, Debug)]
-pub struct Visiting<I>(I);
+pub struct CountingIter<I>(I);
 
-impl<I: Iterator> Iterator for Visiting<I> {
+impl<I: Iterator> Iterator for CountingIter<I> {
     type Item = I::Item;
 
     fn next(&mut self) -> Option<I::Item> {
-        visit();
+        count_visit();
         self.0.next()
     }
 
@@ -274,11 +271,11 @@ impl<I: Iterator> Iterator for Visiting<I> {
     }
 }
 
-impl<I: DoubleEndedIterator> DoubleEndedIterator for Visiting<I> {
+impl<I: DoubleEndedIterator> DoubleEndedIterator for CountingIter<I> {
     fn next_back(&mut self) -> Option<I::Item> {
-        visit();
+        count_visit();
         self.0.next_back()
     }
 }
 
-impl<I: ExactSizeIterator> ExactSizeIterator for Visiting<I> {}
+impl<I: ExactSizeIterator> ExactSizeIterator for CountingIter<I> {}

@@ -1,27 +1,26 @@
-//! Moving everything that is measured in state time, when state time itself is corrected.
+//! Shifts timestamps when state time is corrected.
 //!
-//! Timers move along, so that time limits, back-offs and rests last as long as they would have.
+//! Timers shift, so that time limits, backoffs and cooldowns last as long as they would have.
 //!
-//! What was recorded of jobs stays, so their waiting and running times include the time in which no master ran. Only what would lie in
-//! the future after a step back moves. Before cluster version 9, all of it moved.
+//! The history of jobs stays, so their waiting and running times include any time in which no master ran. Only
+//! timestamps that would lie in the future after a step back are shifted. Before cluster version 9, all are.
 
 use std::sync::Arc;
 
 use berth_types::TaskPhase;
-use berth_types::unreleased::TERMS_SINCE;
+use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use imbl::OrdMap;
 
 use super::{Job, State};
 
 /// A correction of state time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shift {
+pub(crate) struct TimeShift {
     by_ms: i64,
     now_ms: u64,
 }
 
-impl Shift {
-    /// From one time to another.
+impl TimeShift {
     pub(crate) fn new(before_ms: u64, now_ms: u64) -> Self {
         Self {
             by_ms: now_ms.wrapping_sub(before_ms).cast_signed(),
@@ -29,14 +28,14 @@ impl Shift {
         }
     }
 
-    /// Moves a moment. 0 is never, and the largest number is no moment either.
+    /// Shifts a timestamp, except for the sentinels 0 and `u64::MAX`.
     pub(crate) fn apply(self, ms: &mut u64) {
         if *ms != 0 && *ms != u64::MAX {
             *ms = ms.saturating_add_signed(self.by_ms);
         }
     }
 
-    /// Moves the start of something whose length is limited, at most so far that it began earlier than it did.
+    /// Shifts the start of a time-limited period. After a step back, it moves only if it would lie in the future.
     fn apply_to_start(self, ms: &mut u64) {
         if self.by_ms > 0 || *ms > self.now_ms {
             self.apply(ms);
@@ -52,19 +51,18 @@ impl Shift {
     }
 }
 
-/// Every moment that is recorded of a job.
-fn moments(job: &mut Job) -> Vec<&mut u64> {
-    let mut all = vec![&mut job.submitted_ms, &mut job.unblocked_ms];
-    all.extend(&mut job.first_started_ms);
-    all.extend(
+fn job_timestamps(job: &mut Job) -> Vec<&mut u64> {
+    let mut times = vec![&mut job.submitted_ms, &mut job.unblocked_ms];
+    times.extend(&mut job.first_started_ms);
+    times.extend(
         job.past
             .iter_mut()
             .flat_map(|past| [&mut past.started_ms, &mut past.ended_ms]),
     );
-    all.extend(job.progress.iter_mut().map(|progress| &mut progress.at_ms));
+    times.extend(job.progress.iter_mut().map(|progress| &mut progress.at_ms));
     if let Some(attempt) = job.attempt.as_deref_mut() {
-        all.push(&mut attempt.started_ms);
-        all.extend(
+        times.push(&mut attempt.started_ms);
+        times.extend(
             attempt
                 .tasks
                 .iter_mut()
@@ -76,10 +74,10 @@ fn moments(job: &mut Job) -> Vec<&mut u64> {
                 }),
         );
     }
-    all
+    times
 }
 
-fn keep_records(job: &mut Job, shift: Shift) {
+fn shift_job_timers(job: &mut Job, shift: TimeShift) {
     let age_ms = |job: &Job, now_ms: u64| {
         job.attempt
             .as_ref()
@@ -87,50 +85,53 @@ fn keep_records(job: &mut Job, shift: Shift) {
     };
     let before_ms = shift.now_ms.saturating_sub_signed(shift.by_ms);
     let counted_ms = age_ms(job, before_ms).saturating_sub(job.uncounted_ms);
-    let (future, past): (Vec<_>, Vec<_>) = moments(job)
+    let (future, past): (Vec<_>, Vec<_>) = job_timestamps(job)
         .into_iter()
         .partition(|ms| shift.by_ms < 0 && **ms > shift.now_ms);
-    // They stay in their order.
+    // Shifted timestamps must not precede those that stay.
     let latest_ms = past.into_iter().map(|ms| *ms).max().unwrap_or(0);
     for ms in future {
         shift.apply(ms);
         *ms = (*ms).max(latest_ms);
     }
-    // A gap may as well be clocks that were set, so it brings no time limit nearer.
+    // A gap may just mean that clocks were set, so it brings no time limit nearer.
     if job.attempt.is_some() {
         job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
     }
-    job.delay.turn_ms.iter_mut().for_each(|ms| shift.apply(ms));
+    job.delay
+        .fifo_start_ms
+        .iter_mut()
+        .for_each(|ms| shift.apply(ms));
     if let Some(window) = &mut job.delay.window {
         shift.apply(&mut window.opened_ms);
     }
-    // `saving.saved_ms` stays: the job may have worked through the gap, so its checkpoint must not look fresh.
-    // Before the first attempt, that is the time which its owner has named.
+    // `checkpointing.saved_ms` stays: the job may have worked through the gap, so its checkpoint must not look fresh.
+    // Before the first attempt `not_before_ms` stays too, since it is the time that the owner chose.
     if job.epoch.0 > 0 {
         shift.apply(&mut job.not_before_ms);
     }
 }
 
 impl State {
-    /// Sets state time, and moves along what is measured in it. Events, the hours of the ledger and certificates stay: they
-    /// tell what the clocks said.
+    /// Sets state time, and shifts the timers. Events, the hourly ledger and certificates stay, since they record what
+    /// the clocks said.
     pub(crate) fn set_time(&mut self, now_ms: u64) {
-        let shift = Shift::new(self.time_ms, now_ms);
+        let shift = TimeShift::new(self.time_ms, now_ms);
         self.update_charges();
         self.teams.discharge_all(self.time_ms);
         self.time_ms = now_ms;
-        match self.cluster_version >= TERMS_SINCE {
+        match self.cluster_version >= QUEUE_LIMITS_SINCE {
             true => self
                 .jobs
-                .change_each(|job| keep_records(Arc::make_mut(job), shift)),
-            false => self.shift_records(shift),
+                .update_each(|job| shift_job_timers(Arc::make_mut(job), shift)),
+            false => self.shift_job_history(shift),
         }
         self.shift_timers(shift);
         self.shift_nodes(shift);
-        self.each_queue(|queue| shift.apply(&mut queue.had_until_ms));
+        self.for_each_queue(|queue| shift.apply(&mut queue.usage_until_ms));
         if self.has_guarantees() {
-            each(&mut self.shares, |share| {
-                shift.apply(&mut share.had_until_ms)
+            for_each_value(&mut self.user_usage, |record| {
+                shift.apply(&mut record.usage_until_ms)
             });
         }
         if !self.has_guarantees() || self.rollout.since_ms > now_ms {
@@ -140,12 +141,12 @@ impl State {
             shift.apply(&mut trial.since_ms);
         }
         self.key_marks.shift(shift);
-        // Clients draw keys by their own clocks: none of a moment that is still to come has been forgotten.
+        // Clients generate keys by their own clocks, and no key with a future time has been forgotten.
         self.keys_from_ms = self.keys_from_ms.min(now_ms);
     }
 
-    fn shift_records(&mut self, shift: Shift) {
-        self.jobs.change_each(|job| {
+    fn shift_job_history(&mut self, shift: TimeShift) {
+        self.jobs.update_each(|job| {
             let job = Arc::make_mut(job);
             shift.apply(&mut job.submitted_ms);
             shift.apply(&mut job.not_before_ms);
@@ -156,7 +157,7 @@ impl State {
                 shift.apply(&mut past.started_ms);
                 shift.apply(&mut past.ended_ms);
             }
-            if let Some(loan) = &mut job.loan {
+            if let Some(loan) = &mut job.borrowed {
                 shift.apply(&mut loan.since_ms);
             }
             if let Some(progress) = &mut job.progress {
@@ -164,9 +165,9 @@ impl State {
             }
             if let Some(attempt) = &mut job.attempt {
                 shift.apply_to_start(&mut attempt.started_ms);
-                if let Some(own) = &mut attempt.generation {
-                    shift.apply(&mut own.since_ms);
-                    shift.apply(&mut own.joining_ms);
+                if let Some(generation) = &mut attempt.generation {
+                    shift.apply(&mut generation.since_ms);
+                    shift.apply(&mut generation.joining_ms);
                 }
                 let tasks = attempt.tasks.iter_mut();
                 tasks.for_each(|task| shift.apply_to_phase(&mut task.phase));
@@ -174,43 +175,46 @@ impl State {
         });
     }
 
-    fn shift_timers(&mut self, shift: Shift) {
-        each(&mut self.reservations, |reservation| {
-            shift.apply(&mut Arc::make_mut(reservation).since_ms);
+    fn shift_timers(&mut self, shift: TimeShift) {
+        for_each_value(&mut self.nominations, |nomination| {
+            shift.apply(&mut Arc::make_mut(nomination).since_ms);
         });
-        each(&mut self.speculations, |copy| {
+        for_each_value(&mut self.speculations, |copy| {
             let copy = Arc::make_mut(copy);
             shift.apply(&mut copy.since_ms);
             shift.apply_to_phase(&mut copy.task.phase);
         });
-        each(&mut self.away.waits, |wait| {
+        for_each_value(&mut self.absences.waits, |wait| {
             shift.apply(&mut wait.since_ms);
             shift.apply(&mut wait.until_ms);
         });
-        each(&mut self.accounts, |account| {
+        for_each_value(&mut self.accounts, |account| {
             Arc::make_mut(account).shift(shift);
         });
     }
 
-    fn shift_nodes(&mut self, shift: Shift) {
-        let keeps_records = self.has_guarantees();
-        self.nodes.change_each(|node| {
-            // Timers run from it only while the node is lost, draining or awaited.
+    fn shift_nodes(&mut self, shift: TimeShift) {
+        let keeps_history = self.has_guarantees();
+        self.nodes.update_each(|node| {
+            // Timers run from `since_ms` only while the node is lost, draining or awaited after a restore.
             let is_timer = node.lost || node.drain.is_some() || !node.reason.is_empty();
-            if is_timer || !keeps_records || node.since_ms > shift.now_ms {
+            if is_timer || !keeps_history || node.since_ms > shift.now_ms {
                 shift.apply(&mut Arc::make_mut(node).since_ms);
             }
         });
-        self.health.change_each(|health| {
+        self.health.update_each(|health| {
             Arc::make_mut(health).shift(shift);
         });
-        each(&mut self.services, |service| {
-            service.since_ms.iter_mut().for_each(|ms| shift.apply(ms));
+        for_each_value(&mut self.node_reliability, |reliability| {
+            reliability
+                .since_ms
+                .iter_mut()
+                .for_each(|ms| shift.apply(ms));
         });
     }
 }
 
-fn each<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, change: impl Fn(&mut V)) {
+fn for_each_value<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, change: impl Fn(&mut V)) {
     let keys: Vec<K> = map.keys().cloned().collect();
     for key in keys {
         if let Some(value) = map.get_mut(&key) {

@@ -1,37 +1,31 @@
-//! Keeping the derived parts of the state exact, one change at a time. Only [`apply`](crate::apply) calls this;
+//! Updates the derived parts of the state incrementally. Only [`apply`](crate::apply) calls this;
 //! [`derive`](super::derive) builds the same from scratch.
 
 use std::sync::Arc;
 
-use berth_types::Counts;
+use berth_types::ResourceCounts;
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{GpuShare, JobId, NodeId, NodeSpec, Rank, Resources, TaskPlacement};
+use berth_types::{GpuShare, JobId, NodeId, NodeSpec, Rank, TaskPlacement, WorkerResources};
 
 use super::{GpuUse, Job, Node, NodeShape, State};
 
-/// What one placement takes from its node.
+/// The resources that one placement takes from its node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim<'a> {
-    /// The task.
+pub(crate) struct ResourceClaim<'a> {
     pub(crate) rank: Rank,
-    /// The node.
     pub(crate) node: NodeId,
-    /// GPU shares.
     pub(crate) gpus: &'a [GpuShare],
-    /// CPUs in thousandths.
     pub(crate) millicpu: u32,
-    /// Memory.
     pub(crate) mem_bytes: u64,
-    /// Counted resources.
-    pub(crate) counted: &'a Counts,
+    pub(crate) counted: &'a ResourceCounts,
 }
 
-impl<'a> Claim<'a> {
-    /// What `placement` of a job with this spec takes. A group that does not exist takes no CPU and no memory.
-    pub(crate) fn of(job: &'a Job, placement: &'a TaskPlacement) -> Self {
+impl<'a> ResourceClaim<'a> {
+    /// Returns the claim of one of a job's placements. An unknown group claims no CPU and no memory.
+    pub(crate) fn new(job: &'a Job, placement: &'a TaskPlacement) -> Self {
         let group = job.spec.groups.get(usize::from(placement.group));
         let (millicpu, mem_bytes) = group.map_or((0, 0), |g| {
-            let Resources {
+            let WorkerResources {
                 millicpu,
                 mem_bytes,
                 ..
@@ -50,28 +44,28 @@ impl<'a> Claim<'a> {
 }
 
 impl Node {
-    /// A task takes its resources.
-    pub(crate) fn take_task(&mut self, job: JobId, claim: Claim<'_>) {
+    /// Allocates a task's resources.
+    pub(crate) fn take_task(&mut self, job: JobId, claim: ResourceClaim<'_>) {
         self.take_host(claim);
         for share in claim.gpus {
             let gpu = self.gpu_mut(share.gpu);
             gpu.milligpu = gpu.milligpu.saturating_add(share.milligpu);
         }
         let ranks = self.jobs.entry(job).or_default();
-        let at = ranks.partition_point(|rank| *rank <= claim.rank);
-        ranks.insert(at, claim.rank);
+        let index = ranks.partition_point(|rank| *rank <= claim.rank);
+        ranks.insert(index, claim.rank);
     }
 
-    /// A task gives its resources back.
-    pub(crate) fn free_task(&mut self, job: JobId, claim: Claim<'_>) {
+    /// Releases a task's resources.
+    pub(crate) fn free_task(&mut self, job: JobId, claim: ResourceClaim<'_>) {
         self.free_host(claim);
         for share in claim.gpus {
             let gpu = self.gpu_mut(share.gpu);
             gpu.milligpu = gpu.milligpu.saturating_sub(share.milligpu);
         }
         if let Some(ranks) = self.jobs.get_mut(&job) {
-            if let Ok(at) = ranks.binary_search(&claim.rank) {
-                ranks.remove(at);
+            if let Ok(index) = ranks.binary_search(&claim.rank) {
+                ranks.remove(index);
             }
             if ranks.is_empty() {
                 self.jobs.remove(&job);
@@ -80,8 +74,8 @@ impl Node {
         self.trim_gpus();
     }
 
-    /// A reservation keeps these resources.
-    pub(crate) fn reserve(&mut self, claim: Claim<'_>) {
+    /// Sets resources aside for a nomination or an orphan.
+    pub(crate) fn reserve(&mut self, claim: ResourceClaim<'_>) {
         self.take_host(claim);
         self.reserved_millicpu = self.reserved_millicpu.saturating_add(claim.millicpu);
         self.reserved_mem_bytes = self.reserved_mem_bytes.saturating_add(claim.mem_bytes);
@@ -92,8 +86,8 @@ impl Node {
         }
     }
 
-    /// A reservation lets these resources go.
-    pub(crate) fn unreserve(&mut self, claim: Claim<'_>) {
+    /// Undoes `reserve`.
+    pub(crate) fn unreserve(&mut self, claim: ResourceClaim<'_>) {
         self.free_host(claim);
         self.reserved_millicpu = self.reserved_millicpu.saturating_sub(claim.millicpu);
         self.reserved_mem_bytes = self.reserved_mem_bytes.saturating_sub(claim.mem_bytes);
@@ -105,13 +99,13 @@ impl Node {
         self.trim_gpus();
     }
 
-    fn take_host(&mut self, claim: Claim<'_>) {
+    fn take_host(&mut self, claim: ResourceClaim<'_>) {
         self.used_millicpu = self.used_millicpu.saturating_add(claim.millicpu);
         self.used_mem_bytes = self.used_mem_bytes.saturating_add(claim.mem_bytes);
         self.used_counted.add(claim.counted, 1);
     }
 
-    fn free_host(&mut self, claim: Claim<'_>) {
+    fn free_host(&mut self, claim: ResourceClaim<'_>) {
         self.used_millicpu = self.used_millicpu.saturating_sub(claim.millicpu);
         self.used_mem_bytes = self.used_mem_bytes.saturating_sub(claim.mem_bytes);
         self.used_counted.remove(claim.counted);
@@ -138,30 +132,28 @@ impl Node {
 }
 
 impl State {
-    /// A node's record, to change it.
     pub(crate) fn node_mut(&mut self, node: NodeId) -> Option<&mut Node> {
         self.nodes.get_mut(&node).map(Arc::make_mut)
     }
 
-    /// A job's record, to change it.
     pub(crate) fn job_mut(&mut self, job: JobId) -> Option<&mut Job> {
         self.jobs.get_mut(&job).map(Arc::make_mut)
     }
 
-    /// Sets what a node's health says of its use.
+    /// Recomputes whether a node and its GPUs are blocked, from its health and its kubelet.
     pub(crate) fn refresh_health(&mut self, id: NodeId) {
         let health = self.health.get(&id).cloned().unwrap_or_default();
         let Some(node) = self.node_mut(id) else {
             return;
         };
-        node.resting = health.is_resting();
-        let offered = node.spec.gpus.len();
+        node.quarantined = health.is_quarantined();
+        let gpu_count = node.spec.gpus.len();
         for (gpu, used) in (0u16..).zip(&mut node.gpus) {
             let is_taken = node
                 .kubelet
                 .as_ref()
-                .is_some_and(|own| own.taken_gpus.contains(&gpu));
-            used.blocked = usize::from(gpu) < offered && (health.is_blocked(gpu) || is_taken);
+                .is_some_and(|kubelet| kubelet.taken_gpus.contains(&gpu));
+            used.blocked = usize::from(gpu) < gpu_count && (health.is_blocked(gpu) || is_taken);
             let is_foreign = node
                 .kubelet
                 .as_ref()
@@ -173,7 +165,7 @@ impl State {
 
     /// Counts one more node of this shape.
     pub(crate) fn add_shape(&mut self, spec: &NodeSpec) {
-        let shape = NodeShape::of(spec);
+        let shape = NodeShape::from_spec(spec);
         match self.shapes.get_mut(&shape) {
             Some(count) => *count = count.saturating_add(1),
             None => {
@@ -184,7 +176,7 @@ impl State {
 
     /// Counts one node less of this shape.
     pub(crate) fn remove_shape(&mut self, spec: &NodeSpec) {
-        let shape = NodeShape::of(spec);
+        let shape = NodeShape::from_spec(spec);
         let Some(count) = self.shapes.get_mut(&shape) else {
             return;
         };

@@ -1,19 +1,20 @@
-//! Layouts become workers: one on each node, with all that the job has there.
+//! Converts layouts into workers: one per node, with all the resources that the job has there.
 
 use std::collections::BTreeMap;
 
-use berth_types::{GroupSpec, JobSpec, Layout, MILLI, NodeShare};
+use berth_types::{GroupSpec, JobSpec, MILLI, NodeShare, SlurmLayout};
 
-use crate::query::fit::{shut_out, workers_on, workers_that_fit};
+use crate::query::fit::{exclusion_error, workers_on, workers_that_fit};
 use crate::{NodeShape, State};
 
-/// The job with workers for its layouts, on the fewest nodes that this cluster needs for them. `None` if it has no layout.
+/// Returns the spec with each layout sized for the fewest nodes on which it fits this cluster; `None` if it has no
+/// layout.
 pub fn with_layouts(state: &State, spec: &JobSpec) -> Option<JobSpec> {
     spec.groups.iter().find(|group| group.layout.is_some())?;
     let mut spec = spec.clone();
     for group in &mut spec.groups {
         if let Some(layout) = group.layout.clone() {
-            settle(state, group, &layout);
+            fit_group(state, group, &layout);
         }
     }
     // Tasks have their nodes from the start, and take no more later.
@@ -27,36 +28,36 @@ pub fn with_layouts(state: &State, spec: &JobSpec) -> Option<JobSpec> {
     Some(spec)
 }
 
-fn settle(state: &State, group: &mut GroupSpec, layout: &Layout) {
+fn fit_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout) {
     let counts = layout.node_counts();
-    let (least, most) = (*counts.start(), *counts.end());
-    let known = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
+    let (min_nodes, max_nodes) = (*counts.start(), *counts.end());
+    let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
     let mut fits = |nodes: &u32| {
-        size(state, group, layout, *nodes);
+        size_group(state, group, layout, *nodes);
         workers_that_fit(state, group, (*nodes).into()) >= u64::from(*nodes)
-            && shut_out(state, 0, group).is_none()
+            && exclusion_error(state, 0, group).is_none()
     };
-    if !(least..=most.min(known)).any(|nodes| fits(&nodes)) {
-        size(state, group, layout, least);
+    if !(min_nodes..=max_nodes.min(node_count)).any(|nodes| fits(&nodes)) {
+        size_group(state, group, layout, min_nodes);
     }
-    if layout.is_per_node() && most > least {
-        (group.max_workers, group.resources.per_node) = (most, 1);
+    if layout.is_per_node() && max_nodes > min_nodes {
+        (group.max_workers, group.resources.per_node) = (max_nodes, 1);
     }
 }
 
-fn size(state: &State, group: &mut GroupSpec, layout: &Layout, nodes: u32) {
+fn size_group(state: &State, group: &mut GroupSpec, layout: &SlurmLayout, nodes: u32) {
     (group.min_workers, group.max_workers) = (nodes, nodes);
     group.resources.per_node = u32::from(nodes > 1);
     group.resources.cpus_by_gpus = false;
-    give(group, layout.share(nodes));
+    set_resources(group, layout.node_share(nodes));
     if !(layout.whole_nodes || layout.all_memory) {
         return;
     }
-    let Some((millicpu, gpus, mem_bytes)) = usual_node(state, group) else {
+    let Some((millicpu, gpus, mem_bytes)) = typical_node(state, group) else {
         return;
     };
     if layout.whole_nodes {
-        give(group, layout.with_memory(millicpu.div_ceil(MILLI), gpus));
+        set_resources(group, layout.with_memory(millicpu.div_ceil(MILLI), gpus));
         group.resources.millicpu = millicpu;
         group.resources.mem_bytes = group.resources.mem_bytes.min(mem_bytes);
     }
@@ -65,30 +66,31 @@ fn size(state: &State, group: &mut GroupSpec, layout: &Layout, nodes: u32) {
     }
 }
 
-fn give(group: &mut GroupSpec, share: NodeShare) {
+fn set_resources(group: &mut GroupSpec, share: NodeShare) {
     group.resources.millicpu = share.cpus.saturating_mul(MILLI);
     group.resources.milligpu = share.gpus.saturating_mul(MILLI);
     group.resources.mem_bytes = share.mem_bytes;
 }
 
-/// CPUs, GPUs and least memory of the kind of node that most suitable ones are. Memory differs a little between equal machines.
-fn usual_node(state: &State, group: &GroupSpec) -> Option<(u32, u32, u64)> {
-    let mut open = group.clone();
-    if let Some(layout) = &mut open.layout {
+/// Returns the CPUs, GPUs and minimum memory of the most common kind of suitable node. Memory differs a little between
+/// equal machines.
+fn typical_node(state: &State, group: &GroupSpec) -> Option<(u32, u32, u64)> {
+    let mut relaxed = group.clone();
+    if let Some(layout) = &mut relaxed.layout {
         std::sync::Arc::make_mut(layout).whole_nodes = false;
     }
     let named = group.nodes.iter().filter_map(|name| state.node_named(name));
-    let named = Vec::from_iter(named.map(|node| NodeShape::of(&node.spec)));
-    let all = state.shapes.iter().filter(|_| group.nodes.is_empty());
-    let shapes = all
+    let named = Vec::from_iter(named.map(|node| NodeShape::from_spec(&node.spec)));
+    let cluster_shapes = state.shapes.iter().filter(|_| group.nodes.is_empty());
+    let shapes = cluster_shapes
         .map(|(shape, count)| (&**shape, *count))
         .chain(named.iter().map(|shape| (shape, 1)));
     let mut kinds = BTreeMap::<(u32, u32), (u32, u64)>::new();
-    for (shape, count) in shapes.filter(|(shape, _)| workers_on(shape, &open) > 0) {
-        let (all, least) = kinds
+    for (shape, count) in shapes.filter(|(shape, _)| workers_on(shape, &relaxed) > 0) {
+        let (total, min_bytes) = kinds
             .entry((shape.millicpu, shape.gpu_count()))
             .or_insert((0, u64::MAX));
-        (*all, *least) = (*all + count, shape.mem_bytes.min(*least));
+        (*total, *min_bytes) = (*total + count, shape.mem_bytes.min(*min_bytes));
     }
     let ((millicpu, gpus), (_, mem_bytes)) =
         kinds.into_iter().max_by_key(|(_, (count, _))| *count)?;

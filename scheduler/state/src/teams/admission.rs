@@ -1,45 +1,44 @@
-//! A job's team and QOS: which they are, and whether its user may use them.
+//! Assigns a job's team and QOS, and checks that its user may use them.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::slurm_env::USUAL_QOS;
+use berth_types::slurm_env::DEFAULT_QOS;
 use berth_types::team::EVERYBODY;
 use berth_types::units::exact_duration;
-use berth_types::{Budget, Fault, JobSpec, MILLI, TeamId};
+use berth_types::{GpuBudget, JobSpec, MILLI, TeamId, ValidationError};
 
-use super::{Allocated, TeamRoom};
+use super::{ResourceTotals, TeamCapacity};
 use crate::{Job, State};
 
-/// Most names in a hint.
-const MAX_NAMED: usize = 8;
+const MAX_HINT_NAMES: usize = 8;
 
-/// What the configuration makes of a job.
-pub(crate) struct Enrolment<'a> {
+/// The team and QOS that the configuration gives a job.
+pub(crate) struct TeamAssignment<'a> {
     team: TeamId,
-    /// What it gets if it names none, or names it in another case.
+    /// The QOS that the job gets if it names none, or names it in a different letter case.
     default_qos: Option<&'a str>,
     qos_priority: i32,
-    team_fault: Option<Fault>,
-    qos_fault: Option<Fault>,
-    /// It was admitted to its team once. A job from before there were teams runs without one instead.
+    team_error: Option<ValidationError>,
+    qos_error: Option<ValidationError>,
+    /// True if the job may no longer use its team. A job that predates teams runs without one instead.
     lost_team: bool,
 }
 
-fn listed<'n>(names: impl Iterator<Item = &'n str>) -> String {
-    Vec::from_iter(names.take(MAX_NAMED)).join(", ")
+fn join_names<'n>(names: impl Iterator<Item = &'n str>) -> String {
+    Vec::from_iter(names.take(MAX_HINT_NAMES)).join(", ")
 }
 
 /// Slurm takes names in any case, and keeps them in lower case.
-fn spelt(name: &str, exists: impl Fn(&str) -> bool) -> Cow<'_, str> {
+fn normalise_case(name: &str, exists: impl Fn(&str) -> bool) -> Cow<'_, str> {
     match name.chars().any(char::is_uppercase) && !exists(name) {
         true => name.to_lowercase().into(),
         false => name.into(),
     }
 }
 
-fn team_of(state: &State, spec: &JobSpec) -> Result<TeamId, Fault> {
+fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError> {
     let (tree, user) = (&state.teams.tree, &spec.user);
     if tree.ids.is_empty() {
         return Ok(TeamId::ROOT);
@@ -47,51 +46,61 @@ fn team_of(state: &State, spec: &JobSpec) -> Result<TeamId, Fault> {
     let by_group = spec
         .unix_groups()
         .iter()
-        .flat_map(|group| tree.by_group.of(group));
-    let own = tree.by_member.of(user).chain(by_group);
-    let open = || tree.by_member.of(EVERYBODY);
+        .flat_map(|group| tree.by_group.teams_of(group));
+    let member_of = tree.by_member.teams_of(user).chain(by_group);
+    let open_teams = || tree.by_member.teams_of(EVERYBODY);
     let usable = |name: &str| {
-        let is_it = |team: &TeamId| tree.name(*team) == name;
-        own.clone().find(is_it).or_else(|| open().find(is_it))
+        let has_name = |team: &TeamId| tree.name(*team) == name;
+        member_of
+            .clone()
+            .find(has_name)
+            .or_else(|| open_teams().find(has_name))
     };
-    let fault = |what: String| {
-        let teams = BTreeSet::from_iter(own.clone().chain(open()).map(|team| tree.name(team)));
+    let error = |message: String| {
+        let teams = BTreeSet::from_iter(
+            member_of
+                .clone()
+                .chain(open_teams())
+                .map(|team| tree.name(team)),
+        );
         let hint = match teams.is_empty() {
             true => "ask an admin for membership in one of `berth teams`".to_owned(),
-            false => format!("name one of {}", listed(teams.into_iter())),
+            false => format!("name one of {}", join_names(teams.into_iter())),
         };
-        Fault::new("account", what, hint)
+        ValidationError::new("account", message, hint)
     };
-    let named = spec.booked(|booking| &booking.account);
+    let named = spec.accounting_field(|accounting| &accounting.account);
     if !named.is_empty() {
-        return usable(&spelt(named, |name| tree.ids.contains_key(name))).ok_or_else(|| {
-            fault(match tree.ids.contains_key(named) {
-                true => format!("{user} is no member of team `{named}`"),
-                false => format!("there is no team `{}`", named.escape_debug()),
-            })
-        });
+        return usable(&normalise_case(named, |name| tree.ids.contains_key(name))).ok_or_else(
+            || {
+                error(match tree.ids.contains_key(named) {
+                    true => format!("{user} is no member of team `{named}`"),
+                    false => format!("there is no team `{}`", named.escape_debug()),
+                })
+            },
+        );
     }
     if let Some(team) = (state.teams.config.default_teams.get(user)).and_then(|name| usable(name)) {
         return Ok(team);
     }
-    match (own.clone().next(), open().next()) {
-        (Some(first), _) if own.clone().all(|team| team == first) => Ok(first),
-        (None, Some(first)) if open().all(|team| team == first) => Ok(first),
-        (None, None) => Err(fault(format!("{user} is in no team"))),
-        _ => Err(fault(format!(
+    match (member_of.clone().next(), open_teams().next()) {
+        (Some(first), _) if member_of.clone().all(|team| team == first) => Ok(first),
+        (None, Some(first)) if open_teams().all(|team| team == first) => Ok(first),
+        (None, None) => Err(error(format!("{user} is in no team"))),
+        _ => Err(error(format!(
             "{user} is in several teams, and has no default"
         ))),
     }
 }
 
-impl<'a> Enrolment<'a> {
-    pub(crate) fn of(state: &'a State, spec: &JobSpec) -> Self {
-        let (tree, found) = (&state.teams.tree, team_of(state, spec));
-        let was_admitted = (spec.clearance.as_ref())
-            .is_some_and(|known| known.team != TeamId::ROOT || known.lost_team);
+impl<'a> TeamAssignment<'a> {
+    pub(crate) fn for_spec(state: &'a State, spec: &JobSpec) -> Self {
+        let (tree, found) = (&state.teams.tree, choose_team(state, spec));
+        let was_admitted = (spec.authorization.as_ref())
+            .is_some_and(|auth| auth.team != TeamId::ROOT || auth.lost_team);
         let named = || {
             tree.ids
-                .get(spec.booked(|booking| &booking.account))
+                .get(spec.accounting_field(|accounting| &accounting.account))
                 .copied()
         };
         let team = (found.as_ref().ok().copied())
@@ -99,37 +108,40 @@ impl<'a> Enrolment<'a> {
             .unwrap_or_default();
         let member = tree.get(team).map(|team| team.member(&spec.user));
         let queues = member.map_or(&[][..], |member| &member.queues);
-        let is_elsewhere = !queues.is_empty()
-            && (0..spec.groups.len())
-                .any(|group| queues.iter().all(|name| name != spec.names_of(group).1));
-        let team_fault = found.err().or_else(|| {
-            is_elsewhere.then(|| {
-                let what = format!(
+        let is_wrong_queue = !queues.is_empty()
+            && (0..spec.groups.len()).any(|group| {
+                queues
+                    .iter()
+                    .all(|name| name != spec.name_and_queue(group).1)
+            });
+        let team_error = found.err().or_else(|| {
+            is_wrong_queue.then(|| {
+                let message = format!(
                     "{} may not use team `{}` in this queue",
                     spec.user,
                     tree.name(team)
                 );
                 let hint = format!(
                     "name one of the queues {}",
-                    listed(queues.iter().map(String::as_str))
+                    join_names(queues.iter().map(String::as_str))
                 );
-                Fault::new("account", what, hint)
+                ValidationError::new("account", message, hint)
             })
         });
-        let mut enrolment = Self {
+        let mut assignment = Self {
             team,
             default_qos: None,
             qos_priority: 0,
-            lost_team: team_fault.is_some() && (was_admitted || is_elsewhere),
-            team_fault,
-            qos_fault: None,
+            lost_team: team_error.is_some() && (was_admitted || is_wrong_queue),
+            team_error,
+            qos_error: None,
         };
         if !state.teams.config.qos.is_empty() {
             let (allowed, default) =
                 member.map_or((&[][..], ""), |member| (&member.qos, &member.default_qos));
-            enrolment.choose_qos(state, spec, allowed, default);
+            assignment.choose_qos(state, spec, allowed, default);
         }
-        enrolment
+        assignment
     }
 
     fn choose_qos(
@@ -139,157 +151,174 @@ impl<'a> Enrolment<'a> {
         allowed: &'a [String],
         default: &'a str,
     ) {
-        let all = &state.teams.config.qos;
+        let all_qos = &state.teams.config.qos;
         let is_usable = |name: &&str| {
             let is_open = |users: &[String]| users.is_empty() || users.contains(&spec.user);
-            (allowed.is_empty() || allowed.iter().any(|one| one == name))
-                && all
+            (allowed.is_empty() || allowed.iter().any(|entry| entry == name))
+                && all_qos
                     .get(*name)
-                    .map_or(*name == USUAL_QOS, |qos| is_open(&qos.users))
+                    .map_or(*name == DEFAULT_QOS, |qos| is_open(&qos.users))
         };
-        if spec.booked(|booking| &booking.qos).is_empty() {
+        if spec
+            .accounting_field(|accounting| &accounting.qos)
+            .is_empty()
+        {
             let only = allowed
                 .first()
                 .filter(|_| allowed.len() == 1)
                 .map(String::as_str);
-            self.default_qos = [default, USUAL_QOS].into_iter().chain(only).find(is_usable);
-        } else if let Cow::Owned(lower) = spelt(spec.qos(), |name| all.contains_key(name)) {
-            self.default_qos =
-                (all.keys().map(String::as_str).chain([USUAL_QOS])).find(|name| *name == lower);
+            self.default_qos = [default, DEFAULT_QOS]
+                .into_iter()
+                .chain(only)
+                .find(is_usable);
+        } else if let Cow::Owned(lower) =
+            normalise_case(spec.qos(), |name| all_qos.contains_key(name))
+        {
+            self.default_qos = (all_qos.keys().map(String::as_str).chain([DEFAULT_QOS]))
+                .find(|name| *name == lower);
         }
         let name = self.default_qos.unwrap_or(spec.qos());
         if is_usable(&name) {
-            self.qos_priority = all.get(name).map_or(0, |qos| qos.priority);
+            self.qos_priority = all_qos.get(name).map_or(0, |qos| qos.priority);
             return;
         }
-        let what = match all.contains_key(name) || name == USUAL_QOS {
+        let message = match all_qos.contains_key(name) || name == DEFAULT_QOS {
             true => format!("{} may not use QOS `{name}`", spec.user),
             false => format!("there is no QOS `{}`", name.escape_debug()),
         };
-        let names = BTreeSet::from_iter(all.keys().map(String::as_str).chain([USUAL_QOS]));
-        let hint = match listed(names.into_iter().filter(is_usable)).as_str() {
+        let names = BTreeSet::from_iter(all_qos.keys().map(String::as_str).chain([DEFAULT_QOS]));
+        let hint = match join_names(names.into_iter().filter(is_usable)).as_str() {
             "" => "ask an admin for access to one of `berth qos`".to_owned(),
             usable => format!("name one of {usable}"),
         };
-        self.qos_fault = Some(Fault::new("qos", what, hint));
+        self.qos_error = Some(ValidationError::new("qos", message, hint));
     }
 
-    fn matches_clearance(&self, spec: &JobSpec) -> bool {
-        let known = spec
-            .clearance
+    fn matches_authorization(&self, spec: &JobSpec) -> bool {
+        let recorded = spec
+            .authorization
             .as_ref()
-            .map(|known| (known.team, known.lost_team, known.lost_qos));
-        known.unwrap_or_default() == (self.team, self.lost_team, self.qos_fault.is_some())
+            .map(|auth| (auth.team, auth.lost_team, auth.lost_qos));
+        recorded.unwrap_or_default() == (self.team, self.lost_team, self.qos_error.is_some())
     }
 
-    /// True if a resolved spec says all this already.
+    /// True if a resolved spec already has this assignment.
     pub(crate) fn matches(&self, spec: &JobSpec) -> bool {
-        self.matches_clearance(spec)
+        self.matches_authorization(spec)
             && self.default_qos.is_none()
             && self.qos_priority == spec.qos_priority()
     }
 
-    /// Writes it into a spec as submitted. Returns the priority that its QOS has added, and why it is not admitted.
-    pub(crate) fn apply(self, state: &State, spec: &mut JobSpec) -> (i32, Vec<Fault>) {
-        if !self.matches_clearance(spec) {
-            let clearance = Arc::make_mut(spec.clearance.get_or_insert_default());
-            (clearance.team, clearance.lost_team, clearance.lost_qos) =
-                (self.team, self.lost_team, self.qos_fault.is_some());
+    /// Writes the assignment into a spec as submitted. Returns the priority that the QOS has added, and any admission
+    /// errors.
+    pub(crate) fn apply(self, state: &State, spec: &mut JobSpec) -> (i32, Vec<ValidationError>) {
+        if !self.matches_authorization(spec) {
+            let auth = Arc::make_mut(spec.authorization.get_or_insert_default());
+            (auth.team, auth.lost_team, auth.lost_qos) =
+                (self.team, self.lost_team, self.qos_error.is_some());
         }
         if let Some(team) = state
             .teams
             .tree
             .get(self.team)
-            .filter(|team| spec.booked(|booking| &booking.account) != team.name)
+            .filter(|team| spec.accounting_field(|accounting| &accounting.account) != team.name)
         {
-            (Arc::make_mut(spec.booking.get_or_insert_default()).account).clone_from(&team.name);
+            (Arc::make_mut(spec.accounting.get_or_insert_default()).account).clone_from(&team.name);
         }
         if let Some(qos) = self.default_qos {
-            qos.clone_into(&mut Arc::make_mut(spec.booking.get_or_insert_default()).qos);
+            qos.clone_into(&mut Arc::make_mut(spec.accounting.get_or_insert_default()).qos);
         }
         spec.priority = spec.priority.saturating_add(self.qos_priority);
         (
             self.qos_priority,
-            self.team_fault.or(self.qos_fault).into_iter().collect(),
+            self.team_error.or(self.qos_error).into_iter().collect(),
         )
     }
 }
 
-/// Why a job's QOS or team does not allow its time limit.
-pub(crate) fn time_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
-    let (source, most_ms) = state.longest_time(spec)?;
-    (!(1..=most_ms).contains(&spec.time_limit_ms)).then(|| {
-        let hint = format!("at most {}", exact_duration(most_ms));
-        Fault::new("time_limit", format!("longer than {source} allows"), hint)
+/// Reports a time limit that the job's QOS or team does not allow.
+pub(crate) fn time_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
+    let (source, max_ms) = state.max_time_limit(spec)?;
+    (!(1..=max_ms).contains(&spec.time_limit_ms)).then(|| {
+        let hint = format!("at most {}", exact_duration(max_ms));
+        ValidationError::new("time_limit", format!("longer than {source} allows"), hint)
     })
 }
 
-/// Why only an admin may give a job its priority. For Slurm's jobs that holds wherever no maximum says otherwise, as in sbatch(1).
-pub(crate) fn priority_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
-    let terms = state.terms_of(spec).map(|(_, terms)| terms);
+/// Reports a raised priority that only an admin may set. For Slurm jobs that applies wherever the queue sets no
+/// maximum, as in sbatch(1).
+pub(crate) fn priority_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
+    let limits = state.limits_for(spec).map(|(_, limits)| limits);
     let (is_raised, is_strict) = (
-        spec.own_priority() > 0,
-        terms.is_some_and(|terms| terms.admins_raise),
+        spec.base_priority() > 0,
+        limits.is_some_and(|limits| limits.admins_raise),
     );
-    let is_slurms = spec.batch.is_some() && terms.is_none_or(|terms| terms.max_priority.is_none());
-    (is_raised && (is_strict || is_slurms)).then(|| {
-        let what = format!("only admins raise it in queue `{}`", spec.queue);
-        Fault::new(
+    let is_slurm_default =
+        spec.batch.is_some() && limits.is_none_or(|limits| limits.max_priority.is_none());
+    (is_raised && (is_strict || is_slurm_default)).then(|| {
+        let message = format!("only admins raise it in queue `{}`", spec.queue);
+        ValidationError::new(
             "priority",
-            what,
+            message,
             "lower that of your other jobs, or ask an admin",
         )
     })
 }
 
-/// For a job that alone is larger than a limit.
-pub(crate) fn size_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
-    let mut wanted = state
+/// Reports a job that alone exceeds a limit or a strict budget.
+pub(crate) fn size_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
+    let mut requested = state
         .teams
         .is_active()
-        .then(|| Allocated::least(state, spec))?;
-    wanted.submitted = Allocated::submission(spec).submitted;
-    let gpu_ms = wanted.milligpu.saturating_mul(spec.time_limit_ms) / u64::from(MILLI);
-    let is_dearer =
-        |budget: Budget| budget.is_strict && spec.service.is_none() && gpu_ms > budget.gpu_ms;
+        .then(|| ResourceTotals::minimum(state, spec))?;
+    requested.submitted = ResourceTotals::submission(spec).submitted;
+    let gpu_ms = requested.milligpu.saturating_mul(spec.time_limit_ms) / u64::from(MILLI);
+    let is_exceeded =
+        |budget: GpuBudget| budget.is_strict && spec.service.is_none() && gpu_ms > budget.gpu_ms;
     if let Some(team) =
-        (state.teams.tree.lineage(spec.team())).find(|team| team.budget.is_some_and(is_dearer))
+        (state.teams.tree.lineage(spec.team())).find(|team| team.budget.is_some_and(is_exceeded))
     {
-        let what = format!(
+        let message = format!(
             "its GPUs for its time limit exceed the whole budget of team {} [AssocGrpGRESMinutes]",
             team.name
         );
-        return Some(Fault::new("limit", what, "give it a shorter time limit"));
+        return Some(ValidationError::new(
+            "limit",
+            message,
+            "give it a shorter time limit",
+        ));
     }
-    Some(state.lone_excess(spec, &wanted)?.fault(state))
+    Some(state.standalone_excess(spec, &requested)?.to_error(state))
 }
 
 impl State {
-    /// Why these new jobs are too many.
-    pub(crate) fn submission_fault<'s>(
+    /// Reports new jobs that would exceed a limit of unfinished jobs.
+    pub(crate) fn submission_error<'s>(
         &self,
         specs: impl IntoIterator<Item = &'s Arc<JobSpec>>,
-    ) -> Option<Fault> {
+    ) -> Option<ValidationError> {
         self.teams.tree.counts_submitted.then_some(())?;
-        let mut room = TeamRoom::new(self, self.time_ms);
+        let mut capacity = TeamCapacity::new(self, self.time_ms);
         specs.into_iter().find_map(|spec| {
-            let wanted = Allocated::submission(spec);
-            let excess = room.excess_of(spec, &wanted);
-            room.change(spec, wanted, true);
-            Some(excess?.fault(self))
+            let requested = ResourceTotals::submission(spec);
+            let excess = capacity.excess_if_added(spec, &requested);
+            capacity.adjust(spec, requested, true);
+            Some(excess?.to_error(self))
         })
     }
 
-    /// The same for a pending job that moves to another team, QOS or queue, with its pending elements.
-    pub(crate) fn move_fault(&self, job: &Job, moved: &JobSpec) -> Option<Fault> {
+    /// Reports a pending job whose move to another team, QOS or queue would exceed a limit of unfinished jobs. Its
+    /// pending elements count too.
+    pub(crate) fn move_error(&self, job: &Job, moved: &JobSpec) -> Option<ValidationError> {
         self.limits_submissions(moved).then_some(())?;
-        let (mut room, mut wanted) = (TeamRoom::new(self, self.time_ms), Allocated::NONE);
+        let (mut capacity, mut requested) =
+            (TeamCapacity::new(self, self.time_ms), ResourceTotals::NONE);
         for job in (self.with_children(job).into_iter())
             .filter_map(|id| self.job(id).filter(|job| job.attempt.is_none()))
         {
-            room.change_charge(job, false);
-            wanted.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
+            capacity.adjust_charge(job, false);
+            requested.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
         }
-        Some(room.excess_of(moved, &wanted)?.fault(self))
+        Some(capacity.excess_if_added(moved, &requested)?.to_error(self))
     }
 }

@@ -1,110 +1,118 @@
-//! What each job is charged with, and the sums of that.
+//! Charges jobs to their teams and QOS, and maintains the totals.
 //!
-//! A charge is worked out anew from a job's record whenever that has changed, and the sums move by the difference. Charges are stored,
+//! A charge is recomputed whenever its job's record changes, and the totals move by the difference. Charges are stored,
 //! so a job gives back exactly what it took, even if its node has other GPUs by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::job_rules::RELEASE_0_5;
-use berth_types::{JobId, JobState, Period, Resource, TaskPhase, TaskPlacement, TeamId};
+use berth_types::{
+    CalendarPeriod, JobId, JobState, TaskPhase, TaskPlacement, TeamId, TrackedResource,
+};
 use serde::{Deserialize, Serialize};
 
-use super::{Allocated, Scope, Teams};
-use crate::records::decayed;
-use crate::{Changes, Job, State};
+use super::{LimitScope, ResourceTotals, TeamAccounting};
+use crate::records::decayed_usage;
+use crate::{EntryChanges, Job, State};
 
-/// Of one job.
+/// The resources that one job is charged with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Charge {
-    /// Whose it is.
+pub struct JobCharge {
     pub team: TeamId,
-    /// Its user.
     pub user: String,
-    /// Those with limits, other than teams.
-    pub(crate) scopes: Vec<Scope>,
-    /// What counts against limits: its tasks, and what is reserved for it.
-    pub held: Allocated,
-    /// What counts against quotas: no loans, nothing that is being stopped, and nothing of a preemptible class.
-    pub firm: Allocated,
-    /// What counts against budgets: its tasks.
-    pub running: Allocated,
-    lent_milligpu: u64,
+    /// The job's scopes that have limits, other than teams.
+    pub(crate) scopes: Vec<LimitScope>,
+    /// The amount that counts against limits: the job's tasks and its nomination.
+    #[serde(rename = "held")]
+    pub allocated: ResourceTotals,
+    /// The amount that counts against quotas. It excludes borrowed GPUs, stopping tasks and jobs of a preemptible
+    /// class.
+    pub firm: ResourceTotals,
+    /// The amount that counts against budgets: the job's tasks.
+    pub running: ResourceTotals,
+    #[serde(rename = "lent_milligpu")]
+    borrowed_milligpu: u64,
     is_leaving: bool,
-    /// Time before this is in [`Teams::periods`].
+    /// Time before this is in [`TeamAccounting::periods`].
     pub(crate) since_ms: u64,
     /// The GPUs of `running` by the model that their node reports, for usage reports.
     #[serde(default)]
     pub(crate) milligpu_by_model: BTreeMap<String, u64>,
 }
 
-/// The sum of a team's charges, and what it has had. GPU time is in thousandths of GPUs times milliseconds.
+/// The sum of a team's charges, and its past usage. GPU time is in thousandths of GPUs times milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TeamRecord {
-    /// See [`Charge::held`].
-    pub held: Allocated,
-    /// See [`Charge::firm`].
-    pub firm: Allocated,
-    /// See [`Charge::running`].
-    pub running: Allocated,
-    /// The part of that which is on loan.
-    pub lent_milligpu: u64,
-    /// What of `running` is being stopped.
-    pub leaving: Allocated,
-    /// GPU time that decays as a queue's does: in all, and by model.
-    had: u64,
-    had_by_model: BTreeMap<String, u64>,
+    /// See [`JobCharge::allocated`].
+    #[serde(rename = "held")]
+    pub allocated: ResourceTotals,
+    /// See [`JobCharge::firm`].
+    pub firm: ResourceTotals,
+    /// See [`JobCharge::running`].
+    pub running: ResourceTotals,
+    /// The borrowed part of `running`.
+    #[serde(rename = "lent_milligpu")]
+    pub borrowed_milligpu: u64,
+    /// The part of `running` that is being stopped.
+    pub leaving: ResourceTotals,
+    /// GPU time that decays like a queue's usage.
+    #[serde(rename = "had")]
+    usage: u64,
+    #[serde(rename = "had_by_model")]
+    usage_by_model: BTreeMap<String, u64>,
     /// GPU time in the budget's period.
     spent: u64,
     /// All GPU times are as of this time.
     until_ms: u64,
-    /// GPU time in the current period of each length, for a later budget. Teams below it may have moved or gone by then.
+    /// GPU time in the current period of each length, for a budget that is set later. Descendants may have moved or
+    /// gone by then.
     #[serde(default)]
-    by_period: [u64; Period::ALL.len()],
+    by_period: [u64; CalendarPeriod::ALL.len()],
 }
 
-static UNUSED: TeamRecord = TeamRecord {
-    held: Allocated::NONE,
-    firm: Allocated::NONE,
-    running: Allocated::NONE,
-    lent_milligpu: 0,
-    leaving: Allocated::NONE,
-    had: 0,
-    had_by_model: BTreeMap::new(),
+static EMPTY_RECORD: TeamRecord = TeamRecord {
+    allocated: ResourceTotals::NONE,
+    firm: ResourceTotals::NONE,
+    running: ResourceTotals::NONE,
+    borrowed_milligpu: 0,
+    leaving: ResourceTotals::NONE,
+    usage: 0,
+    usage_by_model: BTreeMap::new(),
     spent: 0,
     until_ms: 0,
-    by_period: [0; Period::ALL.len()],
+    by_period: [0; CalendarPeriod::ALL.len()],
 };
 
 impl TeamRecord {
-    /// Its past usage for fair share, in the unit of [`Queue::had`](crate::Queue::had).
-    pub fn had_by(&self, model: Option<&str>, now_ms: u64) -> u64 {
-        let (had, rate) = match model {
+    /// Returns the decayed usage for fair share, in the unit of [`Queue::usage`](crate::Queue::usage).
+    pub fn usage_at(&self, model: Option<&str>, now_ms: u64) -> u64 {
+        let (usage, rate) = match model {
             None => (
-                self.had,
-                self.running.milligpu.saturating_sub(self.lent_milligpu),
+                self.usage,
+                self.running.milligpu.saturating_sub(self.borrowed_milligpu),
             ),
             Some(model) => (
-                self.had_by_model.get(model).copied().unwrap_or(0),
-                self.running.get(Resource::Model(model)),
+                self.usage_by_model.get(model).copied().unwrap_or(0),
+                self.running.get(TrackedResource::Model(model)),
             ),
         };
-        decayed(had, rate, self.until_ms, now_ms)
+        decayed_usage(usage, rate, self.until_ms, now_ms)
     }
 
-    /// Its GPU time in the current period of its budget.
-    pub fn spent_by(&self, period: Period, now_ms: u64) -> u64 {
-        self.carried(self.spent, period, now_ms)
+    /// Returns the GPU time spent in the current budget period.
+    pub fn spent_at(&self, period: CalendarPeriod, now_ms: u64) -> u64 {
+        self.period_total(self.spent, period, now_ms)
     }
 
-    /// Begins the count of a new budget. The teams that are below it now have used `of_tree` in this period.
-    pub(crate) fn begin_budget(&mut self, period: Period, of_tree: u64) {
-        self.spent = of_tree.max(self.by_period[period as usize]);
+    /// Starts counting for a new budget. The team's current descendants have used `subtree_spent` in this period.
+    pub(crate) fn begin_budget(&mut self, period: CalendarPeriod, subtree_spent: u64) {
+        self.spent = subtree_spent.max(self.by_period[period as usize]);
     }
 
     /// Brings the GPU time of a period up to now.
-    fn carried(&self, gpu_time: u64, period: Period, now_ms: u64) -> u64 {
-        let start_ms = period.around(now_ms).start;
+    fn period_total(&self, gpu_time: u64, period: CalendarPeriod, now_ms: u64) -> u64 {
+        let start_ms = period.containing(now_ms).start;
         let settled = if self.until_ms >= start_ms {
             gpu_time
         } else {
@@ -114,46 +122,48 @@ impl TeamRecord {
         settled.saturating_add(self.running.milligpu.saturating_mul(open_ms))
     }
 
-    fn settle(&mut self, period: Option<Period>, now_ms: u64) {
+    fn settle(&mut self, period: Option<CalendarPeriod>, now_ms: u64) {
         if now_ms == self.until_ms {
             return;
         }
-        let models = self.had_by_model.keys().chain(self.running.models.keys());
-        let had = models.map(|model| (model.clone(), self.had_by(Some(model), now_ms)));
-        self.had_by_model = had.filter(|(_, had)| *had > 0).collect();
-        self.had = self.had_by(None, now_ms);
-        self.spent = period.map_or(0, |period| self.spent_by(period, now_ms));
-        self.by_period = Period::ALL
-            .map(|(_, period)| self.carried(self.by_period[period as usize], period, now_ms));
+        let models = self.usage_by_model.keys().chain(self.running.models.keys());
+        let usage = models.map(|model| (model.clone(), self.usage_at(Some(model), now_ms)));
+        self.usage_by_model = usage.filter(|(_, usage)| *usage > 0).collect();
+        self.usage = self.usage_at(None, now_ms);
+        self.spent = period.map_or(0, |period| self.spent_at(period, now_ms));
+        self.by_period = CalendarPeriod::ALL
+            .map(|(_, period)| self.period_total(self.by_period[period as usize], period, now_ms));
         self.until_ms = now_ms;
     }
 }
 
-impl Teams {
-    /// That of a team, with the teams below it.
+impl TeamAccounting {
+    /// Returns a team's totals, including its descendants.
     pub fn record(&self, team: TeamId) -> &TeamRecord {
-        self.records.get(&team).map_or(&UNUSED, AsRef::as_ref)
+        self.records.get(&team).map_or(&EMPTY_RECORD, AsRef::as_ref)
     }
 
-    /// What the jobs of a scope hold.
-    pub fn held(&self, scope: &Scope) -> &Allocated {
+    /// Returns the total allocation of a scope's jobs.
+    pub fn allocated(&self, scope: &LimitScope) -> &ResourceTotals {
         match scope {
-            Scope::Team(team) => &self.record(*team).held,
-            other => self.sums.get(other).map_or(&UNUSED.held, AsRef::as_ref),
+            LimitScope::Team(team) => &self.record(*team).allocated,
+            other => self
+                .sums
+                .get(other)
+                .map_or(&EMPTY_RECORD.allocated, AsRef::as_ref),
         }
     }
 
-    /// A job holds something else now.
-    pub(crate) fn touch(&mut self, job: JobId) {
+    /// Marks a job's charge as out of date.
+    pub(crate) fn mark_dirty(&mut self, job: JobId) {
         if self.is_active() {
-            self.due.insert(job);
+            self.dirty.insert(job);
         }
     }
 
-    /// A job was submitted.
     pub(crate) fn on_submitted(&mut self, job: JobId) {
         if self.tree.counts_submitted {
-            self.due.insert(job);
+            self.dirty.insert(job);
         }
     }
 
@@ -167,24 +177,26 @@ impl Teams {
         record
     }
 
-    pub(crate) fn count(&mut self, charge: &Charge, is_added: bool, now_ms: u64) {
-        for team in Arc::clone(&self.tree).counted_in(charge.team) {
+    pub(crate) fn apply_charge(&mut self, charge: &JobCharge, is_added: bool, now_ms: u64) {
+        for team in Arc::clone(&self.tree).charged_teams(charge.team) {
             let record = self.settled_record(team, now_ms);
-            record.held.change(&charge.held, is_added);
-            record.firm.change(&charge.firm, is_added);
-            record.running.change(&charge.running, is_added);
+            record.allocated.adjust(&charge.allocated, is_added);
+            record.firm.adjust(&charge.firm, is_added);
+            record.running.adjust(&charge.running, is_added);
             if charge.is_leaving {
-                record.leaving.change(&charge.running, is_added);
+                record.leaving.adjust(&charge.running, is_added);
             }
-            record.lent_milligpu = match is_added {
-                true => record.lent_milligpu + charge.lent_milligpu,
-                false => record.lent_milligpu.saturating_sub(charge.lent_milligpu),
+            record.borrowed_milligpu = match is_added {
+                true => record.borrowed_milligpu + charge.borrowed_milligpu,
+                false => record
+                    .borrowed_milligpu
+                    .saturating_sub(charge.borrowed_milligpu),
             };
         }
         for scope in &charge.scopes {
             let sum = Arc::make_mut(self.sums.entry(scope.clone()).or_default());
-            sum.change(&charge.held, is_added);
-            if *sum == Allocated::NONE {
+            sum.adjust(&charge.allocated, is_added);
+            if *sum == ResourceTotals::NONE {
                 self.sums.remove(scope);
             }
         }
@@ -192,11 +204,11 @@ impl Teams {
 
     fn discharge(&mut self, job: JobId, now_ms: u64) {
         if let Some(charge) = self.charges.remove(&job) {
-            self.count(&charge, false, now_ms);
-            let whose = (self.tree.name(charge.team), charge.user.as_str());
+            self.apply_charge(&charge, false, now_ms);
+            let owner = (self.tree.name(charge.team), charge.user.as_str());
             let rates = [charge.running.milligpu, charge.running.millicpu];
-            self.periods.book(
-                whose,
+            self.periods.record(
+                owner,
                 rates,
                 &charge.milligpu_by_model,
                 charge.since_ms..now_ms,
@@ -204,12 +216,13 @@ impl Teams {
         }
     }
 
-    /// Books all usage up to now, before the tree or the time changes. The next [`State::update_charges`] charges the jobs anew.
+    /// Settles all usage up to now, before the tree or the time changes. The next [`State::update_charges`] charges the
+    /// jobs again.
     pub(crate) fn discharge_all(&mut self, now_ms: u64) {
         self.discharge_except(&BTreeSet::new(), now_ms);
     }
 
-    /// The same, but for the jobs of these teams.
+    /// Like `discharge_all`, but leaves the jobs of these teams charged.
     pub(crate) fn discharge_except(&mut self, teams: &BTreeSet<TeamId>, now_ms: u64) {
         let others = self
             .charges
@@ -217,19 +230,19 @@ impl Teams {
             .filter(|(_, charge)| !teams.contains(&charge.team));
         for job in Vec::from_iter(others.map(|(job, _)| *job)) {
             self.discharge(job, now_ms);
-            self.due.insert(job);
+            self.dirty.insert(job);
         }
     }
 }
 
 fn is_leaving(job: &Job) -> bool {
-    job.is_asked_to_save() || job.state() == JobState::Stopping
+    job.is_checkpoint_requested() || job.state() == JobState::Stopping
 }
 
 impl State {
-    pub(crate) fn charge_of(&self, job: &Job) -> Option<Charge> {
-        let (spec, reservation) = (&*job.spec, self.reservations.get(&job.id));
-        let is_placed = job.attempt.is_some() || reservation.is_some();
+    pub(crate) fn charge_of(&self, job: &Job) -> Option<JobCharge> {
+        let (spec, nomination) = (&*job.spec, self.nominations.get(&job.id));
+        let is_placed = job.attempt.is_some() || nomination.is_some();
         let submitted = match &job.array {
             _ if job.replica.is_some() || !self.limits_submissions(spec) => 0,
             Some(array) => array.left.into(),
@@ -244,32 +257,41 @@ impl State {
             .chain(copies)
             .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }));
         let live = Vec::from_iter(live.map(|task| &task.placement));
-        let reserved = || reservation.iter().flat_map(|kept| &kept.placements);
-        let running = Allocated::placed(self, spec, live.iter().copied());
+        let nominated = || {
+            nomination
+                .iter()
+                .flat_map(|nomination| &nomination.placements)
+        };
+        let running = ResourceTotals::placed(self, spec, live.iter().copied());
         let milligpu_by_model = self.milligpu_by_model(&live);
         let deadline_ms =
-            (job.deadline_ms()).or_else(|| super::limits::deadline_ms(spec, reservation?.since_ms));
-        let mut held = Allocated::placed(self, spec, live.iter().copied().chain(reserved()))
-            .until(deadline_ms);
-        (held.jobs, held.submitted) = (is_placed.into(), submitted);
-        let (lent_milligpu, is_leaving) = (job.lent_milligpu(), is_leaving(job));
-        let staying = match lent_milligpu {
+            (job.deadline_ms()).or_else(|| super::limits::deadline_ms(spec, nomination?.since_ms));
+        let mut allocated =
+            ResourceTotals::placed(self, spec, live.iter().copied().chain(nominated()))
+                .with_deadline(deadline_ms);
+        (allocated.jobs, allocated.submitted) = (is_placed.into(), submitted);
+        let (borrowed_milligpu, is_leaving) = (job.borrowed_milligpu(), is_leaving(job));
+        let staying = match borrowed_milligpu {
             _ if is_leaving => 0,
             0 => live.len(),
             _ => spec.min_workers() as usize,
         };
         let firm = match self.teams.tree.has_quotas && self.is_preemptible(spec) != Some(true) {
-            true => Allocated::placed(self, spec, live.into_iter().take(staying).chain(reserved())),
-            false => Allocated::NONE,
+            true => ResourceTotals::placed(
+                self,
+                spec,
+                live.into_iter().take(staying).chain(nominated()),
+            ),
+            false => ResourceTotals::NONE,
         };
-        Some(Charge {
+        Some(JobCharge {
             team: spec.team(),
             user: spec.user.clone(),
-            scopes: self.narrow_scopes(spec).map(|(scope, _)| scope).collect(),
-            held,
+            scopes: self.non_team_scopes(spec).map(|(scope, _)| scope).collect(),
+            allocated,
             firm,
             running,
-            lent_milligpu,
+            borrowed_milligpu,
             is_leaving,
             since_ms: self.time_ms,
             milligpu_by_model,
@@ -293,9 +315,9 @@ impl State {
         sums
     }
 
-    /// Brings the charges of all [touched](Teams::touch) jobs up to date.
+    /// Recomputes the charges of all [dirty](TeamAccounting::mark_dirty) jobs.
     pub(crate) fn update_charges(&mut self) {
-        while let Some(id) = self.teams.due.pop_first() {
+        while let Some(id) = self.teams.dirty.pop_first() {
             let mut new = self.job(id).and_then(|job| self.charge_of(job));
             if let Some((new, old)) = new.as_mut().zip(self.teams.charges.get(&id)) {
                 new.since_ms = old.since_ms;
@@ -306,16 +328,16 @@ impl State {
             }
             self.teams.discharge(id, self.time_ms);
             if let Some(charge) = new {
-                self.teams.count(&charge, true, self.time_ms);
+                self.teams.apply_charge(&charge, true, self.time_ms);
                 self.teams.charges.insert(id, Arc::new(charge));
             }
         }
     }
 
-    /// The same at the end of an entry, for all that it has changed.
-    pub(crate) fn charge_changes(&mut self, changes: &Changes) {
+    /// Recomputes the charges of the jobs that a log entry has changed.
+    pub(crate) fn charge_changes(&mut self, changes: &EntryChanges) {
         for change in changes.jobs.iter().filter(|_| self.teams.tree.is_active) {
-            let is_due = match self.teams.charges.get(&change.id) {
+            let is_dirty = match self.teams.charges.get(&change.id) {
                 Some(charge) => {
                     change.before != change.after
                         || self
@@ -324,7 +346,7 @@ impl State {
                 }
                 None => self.teams.tree.counts_submitted,
             };
-            self.teams.due.extend(is_due.then_some(change.id));
+            self.teams.dirty.extend(is_dirty.then_some(change.id));
         }
         self.update_charges();
     }

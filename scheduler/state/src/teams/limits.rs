@@ -1,70 +1,62 @@
-//! Whether a job may take more. The planner and `apply` both ask here.
+//! Checks requests against the limits of teams and QOS, for both the planner and `apply`.
 
 use std::collections::BTreeMap;
 
-use berth_types::{Amounts, Budget, JobSpec, MILLI, Qos, Resource, TeamId, UsageLimits};
+use berth_types::{
+    GpuBudget, JobSpec, MILLI, Qos, ResourceAmounts, TeamId, TrackedResource, UsageLimits,
+};
 use serde::{Deserialize, Serialize};
 
-use super::{Allocated, TeamNode};
+use super::{ResourceTotals, TeamNode};
 use crate::{Job, State};
 
-/// The jobs that a limit counts. Kept in snapshots: the list is append-only.
+/// The set of jobs that a limit counts. Stored in snapshots, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Scope {
-    /// Those of a team and of the teams below it.
+pub enum LimitScope {
+    /// The jobs of a team and its descendants.
     Team(TeamId),
-    /// Those of one user in a team.
+    /// One user's jobs in a team.
     Member(TeamId, String),
-    /// Those of a QOS.
+    /// The jobs of a QOS.
     Qos(String),
-    /// Those of one user in a QOS.
+    /// One user's jobs in a QOS, as (QOS, user).
     QosUser(String, String),
-    /// Those of one team in a QOS.
+    /// One team's jobs in a QOS.
     QosTeam(String, TeamId),
 }
 
-/// Who has set a limit for each job.
+/// The origin of a per-job limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source<'a> {
+pub enum LimitSource<'a> {
     Queue(&'a str),
     Qos(&'a str),
     Team(&'a str),
 }
 
-/// A limit that a job would pass.
+/// A limit that a job would exceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Excess<'a> {
-    /// One for each job.
+pub enum LimitExcess<'a> {
+    /// A per-job limit.
     Job {
-        /// Whose it is.
-        source: Source<'a>,
-        /// What is limited.
-        resource: Resource<'a>,
-        /// The limit.
+        source: LimitSource<'a>,
+        resource: TrackedResource<'a>,
         limit: u64,
-        /// What the job needs.
-        wanted: u64,
+        requested: u64,
     },
-    /// One that jobs share.
+    /// A limit on the total of a scope.
     Shared {
-        /// Which jobs.
-        scope: Scope,
-        /// What is limited.
-        resource: Resource<'a>,
-        /// The limit.
+        scope: LimitScope,
+        resource: TrackedResource<'a>,
         limit: u64,
-        /// What they hold.
-        held: u64,
-        /// What the job needs.
-        wanted: u64,
+        /// The scope's current total.
+        allocated: u64,
+        requested: u64,
     },
-    /// A budget.
+    /// A team's budget of GPU time.
     Budget {
-        /// Whose it is.
         team: &'a str,
-        /// The budget.
-        budget: Budget,
-        /// What is left of it, without what time limits have committed. `None` if it is spent.
+        budget: GpuBudget,
+        /// The remaining budget, less what time limits have committed; `None` if it is spent.
         left_gpu_ms: Option<u64>,
     },
 }
@@ -80,129 +72,147 @@ impl State {
         &self,
         spec: &JobSpec,
     ) -> impl Iterator<Item = (&String, &Qos)> + Clone + use<'_> {
-        let all = &self.teams.config.qos;
-        let both = (!all.is_empty()).then(|| {
-            let of_queue = self
-                .terms_of(spec)
-                .map_or("", |(_, terms)| &terms.limits_qos);
-            let own = all
+        let all_qos = &self.teams.config.qos;
+        let candidates = (!all_qos.is_empty()).then(|| {
+            let queue_qos = self
+                .limits_for(spec)
+                .map_or("", |(_, limits)| &limits.limits_qos);
+            let job_qos = all_qos
                 .get_key_value(spec.qos())
-                .filter(|_| spec.qos() != of_queue);
-            [all.get_key_value(of_queue), own]
+                .filter(|_| spec.qos() != queue_qos);
+            [all_qos.get_key_value(queue_qos), job_qos]
         });
-        both.unwrap_or_default().into_iter().flatten()
+        candidates.unwrap_or_default().into_iter().flatten()
     }
 
     /// A job's scopes that have limits, other than teams.
-    pub(super) fn narrow_scopes(
+    pub(super) fn non_team_scopes(
         &self,
         spec: &JobSpec,
-    ) -> impl Iterator<Item = (Scope, &Amounts)> + use<'_> {
+    ) -> impl Iterator<Item = (LimitScope, &ResourceAmounts)> + use<'_> {
         let mut scopes = Vec::new();
         let (team, user) = (spec.team(), || spec.user.clone());
         if let Some(node) = self.teams.tree.get(team) {
             let limits = &node.member(&spec.user).limits.per_user;
-            scopes.extend((!limits.is_empty()).then(|| (Scope::Member(team, user()), limits)));
+            scopes.extend((!limits.is_empty()).then(|| (LimitScope::Member(team, user()), limits)));
         }
         for (name, qos) in self.limiting_qos(spec) {
             let UsageLimits {
                 total, per_user, ..
             } = &qos.limits;
             scopes.extend(
-                (!per_user.is_empty()).then(|| (Scope::QosUser(name.clone(), user()), per_user)),
+                (!per_user.is_empty())
+                    .then(|| (LimitScope::QosUser(name.clone(), user()), per_user)),
             );
             scopes.extend(
                 (!qos.per_team.is_empty())
-                    .then(|| (Scope::QosTeam(name.clone(), team), &qos.per_team)),
+                    .then(|| (LimitScope::QosTeam(name.clone(), team), &qos.per_team)),
             );
-            scopes.extend((!total.is_empty()).then(|| (Scope::Qos(name.clone()), total)));
+            scopes.extend((!total.is_empty()).then(|| (LimitScope::Qos(name.clone()), total)));
         }
         scopes.into_iter()
     }
 
     /// All scopes of a job with their limits, the narrow ones first.
-    pub fn scopes(&self, spec: &JobSpec) -> impl Iterator<Item = (Scope, &Amounts)> + use<'_> {
+    pub fn limit_scopes(
+        &self,
+        spec: &JobSpec,
+    ) -> impl Iterator<Item = (LimitScope, &ResourceAmounts)> + use<'_> {
         let teams = self.teams.tree.lineage(spec.team());
-        (self.narrow_scopes(spec)).chain(teams.map(|team| (Scope::Team(team.id), &team.limit)))
+        (self.non_team_scopes(spec))
+            .chain(teams.map(|team| (LimitScope::Team(team.id), &team.limit)))
     }
 
     pub(super) fn limits_submissions(&self, spec: &JobSpec) -> bool {
-        self.teams.tree.counts_submitted && self.has_limit_of(spec, Resource::Submitted)
+        self.teams.tree.counts_submitted && self.has_limit_of(spec, TrackedResource::Submitted)
     }
 
-    pub(super) fn has_limit_of(&self, spec: &JobSpec, resource: Resource<'_>) -> bool {
+    pub(super) fn has_limit_of(&self, spec: &JobSpec, resource: TrackedResource<'_>) -> bool {
         let mut limits = self
-            .scopes(spec)
-            .flat_map(|(_, limits)| Resource::each(limits));
+            .limit_scopes(spec)
+            .flat_map(|(_, limits)| TrackedResource::entries(limits));
         limits.any(|(limited, _)| limited == resource)
     }
 
-    /// Who may set limits for each job. As in Slurm, the first that sets one decides, so a QOS can allow more than the team does.
+    /// Returns the sources of per-job limits. As in Slurm, the first that sets a limit decides, so a QOS can allow more
+    /// than the team does.
     fn job_limit_sources(
         &self,
         spec: &JobSpec,
-    ) -> impl Iterator<Item = (Source<'_>, &UsageLimits)> + Clone + use<'_> {
+    ) -> impl Iterator<Item = (LimitSource<'_>, &UsageLimits)> + Clone + use<'_> {
         let team = self.teams.tree.get(spec.team());
-        let team = team.map(|team| (Source::Team(&team.name), &team.member(&spec.user).limits));
+        let team = team.map(|team| {
+            (
+                LimitSource::Team(&team.name),
+                &team.member(&spec.user).limits,
+            )
+        });
         (self
             .limiting_qos(spec)
-            .map(|(name, qos)| (Source::Qos(name), &qos.limits)))
+            .map(|(name, qos)| (LimitSource::Qos(name), &qos.limits)))
         .chain(team)
     }
 
     /// The longest time limit that a job's QOS or team allows.
-    pub(crate) fn longest_time(&self, spec: &JobSpec) -> Option<(Source<'_>, u64)> {
+    pub(crate) fn max_time_limit(&self, spec: &JobSpec) -> Option<(LimitSource<'_>, u64)> {
         let mut sources = self.job_limit_sources(spec);
         let (source, limits) = sources.find(|(_, limits)| limits.time_limit_ms > 0)?;
         Some((source, limits.time_limit_ms))
     }
 
-    /// A limit that a job passes even if no other runs. A limit of no running jobs only pauses it.
-    pub fn lone_excess(&self, spec: &JobSpec, wanted: &Allocated) -> Option<Excess<'_>> {
-        self.job_excess(spec, |resource| wanted.get(resource))
+    /// Returns a limit that a job exceeds even if no other job runs. A limit of 0 running jobs is left out, since it
+    /// only pauses the job.
+    pub fn standalone_excess(
+        &self,
+        spec: &JobSpec,
+        requested: &ResourceTotals,
+    ) -> Option<LimitExcess<'_>> {
+        self.job_excess(spec, |resource| requested.get(resource))
             .or_else(|| {
-                self.scopes(spec).find_map(|(scope, limits)| {
-                    let (resource, limit) = Resource::each(limits).find(|(resource, limit)| {
-                        *resource != Resource::Jobs && wanted.get(*resource) > *limit
-                    })?;
-                    Some(Excess::Shared {
+                self.limit_scopes(spec).find_map(|(scope, limits)| {
+                    let (resource, limit) =
+                        TrackedResource::entries(limits).find(|(resource, limit)| {
+                            *resource != TrackedResource::Jobs && requested.get(*resource) > *limit
+                        })?;
+                    Some(LimitExcess::Shared {
                         scope,
                         resource,
                         limit,
-                        held: 0,
-                        wanted: wanted.get(resource),
+                        allocated: 0,
+                        requested: requested.get(resource),
                     })
                 })
             })
     }
 
-    /// The limit for each job that `wanted` passes, among the resources that count.
+    /// Returns the first per-job limit that `requested` exceeds.
     pub(super) fn job_excess(
         &self,
         spec: &JobSpec,
-        wanted: impl Fn(Resource<'_>) -> u64,
-    ) -> Option<Excess<'_>> {
+        requested: impl Fn(TrackedResource<'_>) -> u64,
+    ) -> Option<LimitExcess<'_>> {
         let check = |source, (resource, limit)| {
-            let wanted = wanted(resource);
-            (wanted > limit).then_some(Excess::Job {
+            let requested = requested(resource);
+            (requested > limit).then_some(LimitExcess::Job {
                 source,
                 resource,
                 limit,
-                wanted,
+                requested,
             })
         };
-        let of_queue = self.terms_of(spec).and_then(|(name, terms)| {
-            Resource::each(&terms.job_limit).find_map(|limit| check(Source::Queue(name), limit))
+        let queue_excess = self.limits_for(spec).and_then(|(name, limits)| {
+            TrackedResource::entries(&limits.job_limit)
+                .find_map(|limit| check(LimitSource::Queue(name), limit))
         });
         let sources = self.job_limit_sources(spec);
-        of_queue.or_else(|| {
+        queue_excess.or_else(|| {
             sources
                 .clone()
                 .enumerate()
-                .find_map(|(at, (source, limits))| {
+                .find_map(|(index, (source, limits))| {
                     limits.per_job.iter().find_map(|(name, limit)| {
-                        let mut earlier = sources.clone().take(at);
-                        check(source, (Resource::parse(name)?, *limit)).filter(|_| {
+                        let mut earlier = sources.clone().take(index);
+                        check(source, (TrackedResource::parse(name)?, *limit)).filter(|_| {
                             earlier.all(|(_, limits)| !limits.per_job.contains_key(name))
                         })
                     })
@@ -211,16 +221,15 @@ impl State {
     }
 }
 
-/// The state's sums, with what a plan takes and gives back.
+/// The totals of teams and QOS, overlaid with the changes of a plan.
 #[derive(Clone, Debug)]
-pub struct TeamRoom<'a> {
+pub struct TeamCapacity<'a> {
     state: &'a State,
     now_ms: u64,
-    changed: BTreeMap<Scope, Allocated>,
+    changed: BTreeMap<LimitScope, ResourceTotals>,
 }
 
-impl<'a> TeamRoom<'a> {
-    /// With nothing taken yet.
+impl<'a> TeamCapacity<'a> {
     pub fn new(state: &'a State, now_ms: u64) -> Self {
         Self {
             state,
@@ -229,99 +238,106 @@ impl<'a> TeamRoom<'a> {
         }
     }
 
-    /// What the jobs of a scope hold.
-    pub fn held(&self, scope: &Scope) -> &Allocated {
-        (self.changed.get(scope)).unwrap_or_else(|| self.state.teams.held(scope))
+    /// Returns a scope's allocation, including the plan's changes.
+    pub fn allocated(&self, scope: &LimitScope) -> &ResourceTotals {
+        (self.changed.get(scope)).unwrap_or_else(|| self.state.teams.allocated(scope))
     }
 
-    /// A job takes so much from now on, or gives it back.
-    pub fn change(&mut self, spec: &JobSpec, amount: Allocated, is_taken: bool) {
-        let amount = amount.until(deadline_ms(spec, self.now_ms));
-        self.change_exactly(spec, &amount, is_taken);
+    /// Adds an allocation that starts now to a job's scopes, or subtracts it.
+    pub fn adjust(&mut self, spec: &JobSpec, amount: ResourceTotals, is_taken: bool) {
+        let amount = amount.with_deadline(deadline_ms(spec, self.now_ms));
+        self.adjust_scopes(spec, &amount, is_taken);
     }
 
-    /// A job gives back all that it is charged with, or takes that again.
-    pub fn change_charge(&mut self, job: &Job, is_taken: bool) {
+    /// Subtracts a job's whole charge from its scopes, or adds it back.
+    pub fn adjust_charge(&mut self, job: &Job, is_taken: bool) {
         if let Some(charge) = self.state.teams.charges.get(&job.id) {
-            self.change_exactly(&job.spec, &charge.held, is_taken);
+            self.adjust_scopes(&job.spec, &charge.allocated, is_taken);
         }
     }
 
-    fn change_exactly(&mut self, spec: &JobSpec, amount: &Allocated, is_taken: bool) {
+    fn adjust_scopes(&mut self, spec: &JobSpec, amount: &ResourceTotals, is_taken: bool) {
         let teams = &self.state.teams;
-        let narrow = self.state.narrow_scopes(spec).map(|(scope, _)| scope);
-        for scope in narrow.chain(teams.tree.counted_in(spec.team()).map(Scope::Team)) {
+        let non_team = self.state.non_team_scopes(spec).map(|(scope, _)| scope);
+        for scope in non_team.chain(teams.tree.charged_teams(spec.team()).map(LimitScope::Team)) {
             let sum = self
                 .changed
                 .entry(scope)
-                .or_insert_with_key(|scope| teams.held(scope).clone());
-            sum.change(amount, is_taken);
+                .or_insert_with_key(|scope| teams.allocated(scope).clone());
+            sum.adjust(amount, is_taken);
         }
     }
 
-    /// The first limit that a job passes with this allocation. A running job may always move or shrink.
-    pub fn excess(&self, job: &Job, wanted: &Allocated) -> Option<Excess<'a>> {
+    /// Returns the first limit that a job exceeds with this allocation. A running job may always move or shrink.
+    pub fn excess(&self, job: &Job, requested: &ResourceTotals) -> Option<LimitExcess<'a>> {
         let charge = job
             .attempt
             .as_ref()
             .and_then(|_| self.state.teams.charges.get(&job.id));
-        self.excess_in(&job.spec, wanted, |resource| {
+        self.first_excess(&job.spec, requested, |resource| {
             charge.is_none_or(|charge| {
-                wanted.get(resource) > charge.running.get(resource)
-                    || resource == Resource::Nodes
-                        && wanted.nodes_shared_with(&charge.running) < wanted.hosts.len() as u64
+                requested.get(resource) > charge.running.get(resource)
+                    || resource == TrackedResource::Nodes
+                        && requested.nodes_shared_with(&charge.running)
+                            < requested.hosts.len() as u64
             })
         })
     }
 
-    /// The first limit that a job passes if it takes so much more.
-    pub fn excess_of(&self, spec: &JobSpec, more: &Allocated) -> Option<Excess<'a>> {
-        self.excess_in(spec, more, |_| true)
-    }
-
-    fn excess_in(
+    /// Returns the first limit that a job exceeds if it takes `extra` as well.
+    pub fn excess_if_added(
         &self,
         spec: &JobSpec,
-        more: &Allocated,
-        grows: impl Fn(Resource<'_>) -> bool,
-    ) -> Option<Excess<'a>> {
-        let wanted = |resource: Resource<'_>| {
+        extra: &ResourceTotals,
+    ) -> Option<LimitExcess<'a>> {
+        self.first_excess(spec, extra, |_| true)
+    }
+
+    fn first_excess(
+        &self,
+        spec: &JobSpec,
+        extra: &ResourceTotals,
+        grows: impl Fn(TrackedResource<'_>) -> bool,
+    ) -> Option<LimitExcess<'a>> {
+        let requested = |resource: TrackedResource<'_>| {
             if grows(resource) {
-                more.get(resource)
+                extra.get(resource)
             } else {
                 0
             }
         };
         let mut teams = self.state.teams.tree.lineage(spec.team());
-        (self.state.job_excess(spec, wanted))
+        (self.state.job_excess(spec, requested))
             .or_else(|| {
-                teams.find_map(|team| self.budget_excess(team, spec, wanted(Resource::Gpus)))
+                teams.find_map(|team| {
+                    self.budget_excess(team, spec, requested(TrackedResource::Gpus))
+                })
             })
-            .or_else(|| self.shared_excess(spec, more, &wanted))
+            .or_else(|| self.shared_excess(spec, extra, &requested))
     }
 
     fn shared_excess(
         &self,
         spec: &JobSpec,
-        more: &Allocated,
-        wanted: &impl Fn(Resource<'_>) -> u64,
-    ) -> Option<Excess<'a>> {
-        self.state.scopes(spec).find_map(|(scope, limits)| {
-            Resource::each(limits).find_map(|(resource, limit)| {
+        extra: &ResourceTotals,
+        requested: &impl Fn(TrackedResource<'_>) -> u64,
+    ) -> Option<LimitExcess<'a>> {
+        self.state.limit_scopes(spec).find_map(|(scope, limits)| {
+            TrackedResource::entries(limits).find_map(|(resource, limit)| {
                 let shared = match resource {
-                    Resource::Nodes => more.nodes_shared_with(self.held(&scope)),
+                    TrackedResource::Nodes => extra.nodes_shared_with(self.allocated(&scope)),
                     _ => 0,
                 };
-                let wanted = wanted(resource)
+                let requested = requested(resource)
                     .checked_sub(shared)
-                    .filter(|wanted| *wanted > 0)?;
-                let held = self.held(&scope).get(resource);
-                (held.saturating_add(wanted) > limit).then(|| Excess::Shared {
+                    .filter(|requested| *requested > 0)?;
+                let allocated = self.allocated(&scope).get(resource);
+                (allocated.saturating_add(requested) > limit).then(|| LimitExcess::Shared {
                     scope: scope.clone(),
                     resource,
                     limit,
-                    held,
-                    wanted,
+                    allocated,
+                    requested,
                 })
             })
         })
@@ -332,9 +348,9 @@ impl<'a> TeamRoom<'a> {
         team: &'a TeamNode,
         spec: &JobSpec,
         milligpu: u64,
-    ) -> Option<Excess<'a>> {
+    ) -> Option<LimitExcess<'a>> {
         let budget = team.budget.filter(|_| milligpu > 0)?;
-        let excess = |left_gpu_ms| Excess::Budget {
+        let excess = |left_gpu_ms| LimitExcess::Budget {
             team: &team.name,
             budget,
             left_gpu_ms,
@@ -343,7 +359,7 @@ impl<'a> TeamRoom<'a> {
             .state
             .teams
             .record(team.id)
-            .spent_by(budget.period, self.now_ms);
+            .spent_at(budget.period, self.now_ms);
         let left = (u128::from(budget.gpu_ms) * u128::from(MILLI)).saturating_sub(spent.into());
         if left == 0 {
             return Some(excess(None));
@@ -352,7 +368,10 @@ impl<'a> TeamRoom<'a> {
         if !budget.is_strict || spec.service.is_some() {
             return None;
         }
-        let left = left.saturating_sub(self.held(&Scope::Team(team.id)).committed(self.now_ms));
+        let left = left.saturating_sub(
+            self.allocated(&LimitScope::Team(team.id))
+                .committed(self.now_ms),
+        );
         let is_covered =
             (1..=left).contains(&(u128::from(milligpu) * u128::from(spec.time_limit_ms)));
         (!is_covered).then(|| excess(u64::try_from(left / u128::from(MILLI)).ok()))

@@ -1,14 +1,14 @@
-//! Limits in words, and by the names of Slurm's pending reasons.
+//! Describes exceeded limits in words, and with Slurm's pending reason codes.
 
 use std::fmt;
 
-use berth_types::{Fault, JobSpec, Period, QueueState, Resource};
+use berth_types::{CalendarPeriod, JobSpec, QueueState, TrackedResource, ValidationError};
 
-use super::limits::Source;
-use super::{Excess, Scope};
+use super::limits::LimitSource;
+use super::{LimitExcess, LimitScope};
 use crate::State;
 
-impl fmt::Display for Source<'_> {
+impl fmt::Display for LimitSource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Queue(name) => write!(f, "queue {name}"),
@@ -18,8 +18,8 @@ impl fmt::Display for Source<'_> {
     }
 }
 
-impl Scope {
-    /// Such as `ada in team vision`.
+impl LimitScope {
+    /// Returns a text such as `ada in team vision`.
     pub fn text(&self, state: &State) -> String {
         let name = |team: &_| state.teams.tree.name(*team);
         match self {
@@ -31,7 +31,8 @@ impl Scope {
         }
     }
 
-    /// For GPUs, CPUs, memory, nodes, running and unfinished jobs.
+    /// Returns Slurm's reason codes, separated by spaces, for GPUs, CPUs, memory, nodes, running jobs and unfinished
+    /// jobs.
     fn codes(&self) -> &'static str {
         match self {
             Self::Team(_) => {
@@ -54,11 +55,11 @@ impl Scope {
 }
 
 fn gpu_hours(gpu_ms: u64) -> String {
-    berth_types::units::counted((gpu_ms / 3_600) as f64 / 1_000.0, "GPU-hour")
+    berth_types::units::pluralise((gpu_ms / 3_600) as f64 / 1_000.0, "GPU-hour")
 }
 
-impl Excess<'_> {
-    /// Slurm's name for it.
+impl LimitExcess<'_> {
+    /// Returns Slurm's reason code.
     pub fn code(&self) -> &'static str {
         let (codes, resource) = match self {
             Self::Budget { .. } => return "AssocGrpGRESMinutes",
@@ -69,13 +70,13 @@ impl Excess<'_> {
                 source, resource, ..
             } => {
                 let codes = match source {
-                    Source::Queue(_) => {
+                    LimitSource::Queue(_) => {
                         "PartitionConfig PartitionConfig MaxMemPerLimit PartitionNodeLimit"
                     }
-                    Source::Qos(_) => {
+                    LimitSource::Qos(_) => {
                         "QOSMaxGRESPerJob QOSMaxCpuPerJobLimit QOSMaxMemoryPerJob QOSMaxNodePerJobLimit"
                     }
-                    Source::Team(_) => {
+                    LimitSource::Team(_) => {
                         "AssocMaxGRESPerJob AssocMaxCpuPerJobLimit AssocMaxMemPerJob AssocMaxNodePerJobLimit"
                     }
                 };
@@ -83,32 +84,33 @@ impl Excess<'_> {
             }
         };
         let column = match resource {
-            Resource::Gpus | Resource::Model(_) => 0,
-            Resource::Cpus => 1,
-            Resource::Memory => 2,
-            Resource::Nodes => 3,
-            Resource::Jobs => 4,
-            Resource::Submitted => 5,
+            TrackedResource::Gpus | TrackedResource::Model(_) => 0,
+            TrackedResource::Cpus => 1,
+            TrackedResource::Memory => 2,
+            TrackedResource::Nodes => 3,
+            TrackedResource::Jobs => 4,
+            TrackedResource::Submitted => 5,
         };
         codes.split(' ').nth(column).unwrap_or_default()
     }
 
-    /// Names the level whose limit it is.
+    /// Describes the limit, and names the queue, team or QOS that sets it.
     pub fn text(&self, state: &State) -> String {
         match self {
             Self::Job {
                 source,
                 resource,
                 limit,
-                wanted,
+                requested,
             } => {
-                let [limit, wanted] = [limit, wanted].map(|amount| resource.text(*amount));
-                format!("{source} gives one job at most {limit}, and it needs {wanted}")
+                let [limit, requested] =
+                    [limit, requested].map(|amount| resource.format_amount(*amount));
+                format!("{source} gives one job at most {limit}, and it needs {requested}")
             }
             Self::Shared {
                 scope,
                 limit: 0,
-                resource: Resource::Submitted,
+                resource: TrackedResource::Submitted,
                 ..
             } => {
                 format!("{} is closed to new jobs", scope.text(state))
@@ -117,17 +119,19 @@ impl Excess<'_> {
                 scope,
                 resource,
                 limit,
-                held,
-                wanted,
+                allocated,
+                requested,
             } => {
-                let (whose, can_fit) = (scope.text(state), wanted <= limit);
-                let [limit, held, wanted] =
-                    [limit, held, wanted].map(|amount| resource.text(*amount));
+                let (owner, can_fit) = (scope.text(state), requested <= limit);
+                let [limit, allocated, requested] =
+                    [limit, allocated, requested].map(|amount| resource.format_amount(*amount));
                 match can_fit {
                     true => format!(
-                        "{whose} has a limit of {limit}: it has {held}, and this adds {wanted}"
+                        "{owner} has a limit of {limit}: it has {allocated}, and this adds {requested}"
                     ),
-                    false => format!("{whose} has a limit of {limit}, and this alone is {wanted}"),
+                    false => {
+                        format!("{owner} has a limit of {limit}, and this alone is {requested}")
+                    }
                 }
             }
             Self::Budget {
@@ -135,29 +139,29 @@ impl Excess<'_> {
                 budget,
                 left_gpu_ms,
             } => {
-                let whole = match budget.period {
-                    Period::Total => gpu_hours(budget.gpu_ms),
+                let total = match budget.period {
+                    CalendarPeriod::Total => gpu_hours(budget.gpu_ms),
                     period => format!("{} a {}", gpu_hours(budget.gpu_ms), period.name()),
                 };
                 match left_gpu_ms.map(gpu_hours) {
-                    None => format!("team {team} has spent its budget of {whole}"),
+                    None => format!("team {team} has spent its budget of {total}"),
                     Some(left) => format!(
-                        "team {team} has {left} left of its budget of {whole} after its running jobs, and the job has no time limit within that"
+                        "team {team} has {left} left of its budget of {total} after its running jobs, and the job has no time limit within that"
                     ),
                 }
             }
         }
     }
 
-    /// What would let the job pass.
+    /// Describes what would let the job start.
     pub fn remedy(&self, state: &State) -> String {
         match self {
             Self::Shared {
                 scope,
                 limit,
-                wanted,
+                requested,
                 ..
-            } if wanted <= limit => {
+            } if requested <= limit => {
                 format!(
                     "the end of other jobs of {}, or a higher limit",
                     scope.text(state)
@@ -170,7 +174,7 @@ impl Excess<'_> {
                 ..
             } => "a shorter time limit, or a larger budget".to_owned(),
             Self::Budget { budget, .. } => match budget.period {
-                Period::Total => "a larger budget, or another team".to_owned(),
+                CalendarPeriod::Total => "a larger budget, or another team".to_owned(),
                 period => format!(
                     "the next {} (UTC), a larger budget, or another team",
                     period.name()
@@ -179,21 +183,27 @@ impl Excess<'_> {
         }
     }
 
-    pub(crate) fn fault(&self, state: &State) -> Fault {
-        let what = format!("{} [{}]", self.text(state), self.code());
-        Fault::new("limit", what, format!("it takes {}", self.remedy(state)))
+    pub(crate) fn to_error(&self, state: &State) -> ValidationError {
+        let message = format!("{} [{}]", self.text(state), self.code());
+        ValidationError::new("limit", message, format!("it takes {}", self.remedy(state)))
     }
 }
 
 impl State {
-    /// Why a pending job may not start although it was accepted: code, text and remedy.
-    pub fn suspension(&self, spec: &JobSpec) -> Option<(&'static str, String, &'static str)> {
+    /// Returns the code, text and remedy if a pending job may not start although it was accepted.
+    pub fn suspension_reason(
+        &self,
+        spec: &JobSpec,
+    ) -> Option<(&'static str, String, &'static str)> {
         if self.teams.revision == 0 {
             return None;
         }
-        let (user, account) = (&spec.user, spec.booked(|booking| &booking.account));
-        match spec.clearance.as_deref() {
-            Some(clearance) if clearance.lost_team => {
+        let (user, account) = (
+            &spec.user,
+            spec.accounting_field(|accounting| &accounting.account),
+        );
+        match spec.authorization.as_deref() {
+            Some(auth) if auth.lost_team => {
                 let text = format!("{user} may no longer use team {account} here");
                 return Some((
                     "InvalidAccount",
@@ -201,20 +211,20 @@ impl State {
                     "membership, or `berth update --team`",
                 ));
             }
-            Some(clearance) if clearance.lost_qos => {
+            Some(auth) if auth.lost_qos => {
                 let text = format!("{user} may no longer use QOS {}", spec.qos());
                 return Some(("InvalidQOS", text, "access to it, or `berth update --qos`"));
             }
             _ => {}
         }
-        let mut queues =
-            (0..spec.groups.len()).filter_map(|group| self.terms_in(spec.names_of(group).1));
-        let (name, terms, code) = queues.find_map(|(name, terms)| match terms.state {
+        let mut queues = (0..spec.groups.len())
+            .filter_map(|group| self.queue_limits(spec.name_and_queue(group).1));
+        let (name, limits, code) = queues.find_map(|(name, limits)| match limits.state {
             QueueState::Open | QueueState::Draining => None,
-            QueueState::Paused => Some((name, terms, "PartitionDown")),
-            QueueState::Closed => Some((name, terms, "PartitionInactive")),
+            QueueState::Paused => Some((name, limits, "PartitionDown")),
+            QueueState::Closed => Some((name, limits, "PartitionInactive")),
         })?;
-        let text = format!("queue {name} is {}", terms.state.name());
+        let text = format!("queue {name} is {}", limits.state.name());
         Some((
             code,
             text,

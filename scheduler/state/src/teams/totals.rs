@@ -1,23 +1,21 @@
-//! An amount of each resource that limits know.
+//! Amounts of the resources that teams and QOS can limit.
 
 use std::collections::BTreeMap;
 
-use berth_types::limits::names_model;
-use berth_types::{GroupSpec, JobSpec, NodeId, Resource, TaskPlacement};
+use berth_types::limits::matches_model;
+use berth_types::{GroupSpec, JobSpec, NodeId, TaskPlacement, TrackedResource};
 use serde::{Deserialize, Serialize};
 
 use crate::State;
 
-/// Held or wanted by one job, or a sum. The units are those of [`Resource`].
+/// The allocation or request of one job, or a sum of those. The units are those of [`TrackedResource`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Allocated {
-    /// Of all models.
+pub struct ResourceTotals {
+    /// GPUs of all models.
     pub milligpu: u64,
-    /// Of the models that some setting names. None is 0.
+    /// GPUs by model, for the models that some setting names. No entry is 0.
     pub models: BTreeMap<String, u64>,
-    /// CPUs.
     pub millicpu: u64,
-    /// Memory.
     pub mem_bytes: u64,
     /// Workers that count as a node each, since they are not in `hosts`.
     pub nodes: u64,
@@ -31,8 +29,7 @@ pub struct Allocated {
     pub hosts: BTreeMap<NodeId, u64>,
 }
 
-impl Allocated {
-    /// Nothing.
+impl ResourceTotals {
     pub const NONE: Self = Self {
         milligpu: 0,
         models: BTreeMap::new(),
@@ -45,7 +42,7 @@ impl Allocated {
         hosts: BTreeMap::new(),
     };
 
-    /// What a job needs wherever it is placed, with so many workers by group.
+    /// Returns a job's request wherever it is placed, given the number of workers of each group.
     pub fn requested(state: &State, spec: &JobSpec, workers: impl Iterator<Item = u32>) -> Self {
         let mut sum = Self {
             jobs: 1,
@@ -56,15 +53,15 @@ impl Allocated {
             let types = &group.resources.gpu_types;
             if !types.is_empty() {
                 sum.add_models(state, milligpu, |name| {
-                    types.iter().all(|model| names_model(name, model))
+                    types.iter().all(|model| matches_model(name, model))
                 });
             }
         }
         sum
     }
 
-    /// What a job needs at its smallest size.
-    pub fn least(state: &State, spec: &JobSpec) -> Self {
+    /// Returns a job's request at its minimum size.
+    pub fn minimum(state: &State, spec: &JobSpec) -> Self {
         Self::requested(
             state,
             spec,
@@ -72,7 +69,7 @@ impl Allocated {
         )
     }
 
-    /// What a job takes with these placements.
+    /// Returns a job's allocation with these placements.
     pub fn placed<'p>(
         state: &State,
         spec: &JobSpec,
@@ -81,7 +78,7 @@ impl Allocated {
         let mut sum = Self::NONE;
         let mut by_model: BTreeMap<&str, u64> = BTreeMap::new();
         let counts_nodes =
-            state.teams.tree.counts_nodes && state.has_limit_of(spec, Resource::Nodes);
+            state.teams.tree.counts_nodes && state.has_limit_of(spec, TrackedResource::Nodes);
         for placement in placements {
             sum.jobs = 1;
             if let Some(group) = spec.groups.get(usize::from(placement.group)) {
@@ -106,12 +103,12 @@ impl Allocated {
             }
         }
         for (model, milligpu) in by_model {
-            sum.add_models(state, milligpu, |name| names_model(name, model));
+            sum.add_models(state, milligpu, |name| matches_model(name, model));
         }
         sum
     }
 
-    /// A job with all elements of its array.
+    /// Returns the count of a submission: one job, or all elements of an array.
     pub(crate) fn submission(spec: &JobSpec) -> Self {
         let submitted = spec.array.as_ref().map_or(1, |array| array.len().into());
         Self {
@@ -120,28 +117,29 @@ impl Allocated {
         }
     }
 
-    /// Returns their GPUs.
+    /// Adds workers of a group, and returns their thousandths of GPUs.
     fn add_workers(&mut self, group: &GroupSpec, workers: u64) -> u64 {
-        let each = &group.resources;
-        let milligpu = workers * each.charged_milligpu();
+        let per_worker = &group.resources;
+        let milligpu = workers * per_worker.charged_milligpu();
         self.milligpu += milligpu;
-        self.millicpu += workers * u64::from(each.millicpu);
-        self.mem_bytes = (self.mem_bytes).saturating_add(workers.saturating_mul(each.mem_bytes));
+        self.millicpu += workers * u64::from(per_worker.millicpu);
+        self.mem_bytes =
+            (self.mem_bytes).saturating_add(workers.saturating_mul(per_worker.mem_bytes));
         self.nodes += workers;
         milligpu
     }
 
-    fn add_models(&mut self, state: &State, milligpu: u64, is_meant: impl Fn(&str) -> bool) {
+    fn add_models(&mut self, state: &State, milligpu: u64, matches: impl Fn(&str) -> bool) {
         for name in &state.teams.tree.models {
-            if milligpu > 0 && is_meant(name) {
+            if milligpu > 0 && matches(name) {
                 *self.models.entry(name.clone()).or_default() += milligpu;
             }
         }
     }
 
-    /// The same, held until a deadline at most.
+    /// Sets the time at which the allocation ends at the latest.
     #[must_use]
-    pub fn until(mut self, deadline_ms: Option<u64>) -> Self {
+    pub fn with_deadline(mut self, deadline_ms: Option<u64>) -> Self {
         self.timed = deadline_ms.map_or((0, 0), |ms| {
             (self.milligpu, u128::from(self.milligpu) * u128::from(ms))
         });
@@ -153,20 +151,19 @@ impl Allocated {
         (self.timed.1).saturating_sub(u128::from(self.timed.0) * u128::from(now_ms))
     }
 
-    /// One resource.
-    pub fn get(&self, resource: Resource<'_>) -> u64 {
+    pub fn get(&self, resource: TrackedResource<'_>) -> u64 {
         match resource {
-            Resource::Gpus => self.milligpu,
-            Resource::Model(model) => self.models.get(model).copied().unwrap_or(0),
-            Resource::Cpus => self.millicpu,
-            Resource::Memory => self.mem_bytes,
-            Resource::Nodes => self.nodes + self.hosts.len() as u64,
-            Resource::Jobs => self.jobs,
-            Resource::Submitted => self.submitted,
+            TrackedResource::Gpus => self.milligpu,
+            TrackedResource::Model(model) => self.models.get(model).copied().unwrap_or(0),
+            TrackedResource::Cpus => self.millicpu,
+            TrackedResource::Memory => self.mem_bytes,
+            TrackedResource::Nodes => self.nodes + self.hosts.len() as u64,
+            TrackedResource::Jobs => self.jobs,
+            TrackedResource::Submitted => self.submitted,
         }
     }
 
-    /// How many of its nodes `other` has too.
+    /// Counts the nodes that are also in `other`.
     pub(super) fn nodes_shared_with(&self, other: &Self) -> u64 {
         self.hosts
             .keys()
@@ -174,8 +171,8 @@ impl Allocated {
             .count() as u64
     }
 
-    /// Adds `part`, or takes it away.
-    pub fn change(&mut self, part: &Self, is_added: bool) {
+    /// Adds or subtracts `part`.
+    pub fn adjust(&mut self, part: &Self, is_added: bool) {
         let (apply, apply_wide): (fn(_, _) -> _, fn(_, _) -> _) = match is_added {
             true => (u64::saturating_add, u128::saturating_add),
             false => (u64::saturating_sub, u128::saturating_sub),
@@ -199,7 +196,7 @@ impl Allocated {
             };
         }
         for (model, part) in &part.models {
-            match apply(self.get(Resource::Model(model)), *part) {
+            match apply(self.get(TrackedResource::Model(model)), *part) {
                 0 => self.models.remove(model),
                 sum => self.models.insert(model.clone(), sum),
             };

@@ -1,4 +1,4 @@
-//! The GPU time that a job has had, which policies go by.
+//! Tests of attained service: the GPU time that a job has received, which policies rank by.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use berth_types::{Epoch, JobId, NodeId, Rank, TaskExit, TaskInventory, TaskKey};
 
 use crate::make;
 
-/// What a job of two GPUs has had after ten seconds on a node whose clock is so far behind.
-fn service_after_ten_seconds(cluster_version: u32, behind_ms: u64) -> u64 {
+/// Returns the attained GPU-milliseconds of a two-GPU job after ten seconds on a node whose clock lags by `lag_ms`.
+fn attained_after_ten_seconds(cluster_version: u32, lag_ms: u64) -> u64 {
     let mut state = State {
         cluster_version,
         ..State::new()
@@ -35,25 +35,25 @@ fn service_after_ten_seconds(cluster_version: u32, behind_ms: u64) -> u64 {
     };
     let exit = TaskExit {
         code: 1,
-        at_ms: 60_000 - behind_ms,
+        at_ms: 60_000 - lag_ms,
         reason: String::new(),
         node_fault: false,
         usage: None,
     };
     let tasks = vec![(key, TaskInventory::Ended(exit))];
     let node = NodeId(1);
-    let had = commit(60_000, Command::RecordTasks { node, tasks });
-    had.expect("it restarts")
+    let attained = commit(60_000, Command::RecordTasks { node, tasks });
+    attained.expect("it restarts")
 }
 
 #[test]
-fn service_counts_whatever_the_clock_of_a_node_says() {
-    for behind_ms in [0, 30_000] {
-        let had = service_after_ten_seconds(CLUSTER_VERSION, behind_ms);
-        assert_eq!(had, 20_000, "{behind_ms} ms behind");
+fn attained_service_ignores_node_clock_skew() {
+    for lag_ms in [0, 30_000] {
+        let attained = attained_after_ten_seconds(CLUSTER_VERSION, lag_ms);
+        assert_eq!(attained, 20_000, "{lag_ms} ms behind");
     }
     assert_eq!(
-        service_after_ten_seconds(4, 30_000),
+        attained_after_ten_seconds(4, 30_000),
         0,
         "as older masters count"
     );

@@ -1,93 +1,93 @@
-//! Scripts, their steps, signals and reservations.
+//! Tests batch scripts, steps, signals and node reservations.
 
 use std::sync::Arc;
 
-use berth_state::command::{CLUSTER_VERSION, JobOrder};
+use berth_state::command::{CLUSTER_VERSION, JobCommand};
 use berth_state::{Command, State};
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
-    Amendment, AttemptPhase, Batch, Epoch, HeldFor, JobChange, JobId, Recipients, SecretValue,
-    StepExit, StepRecord, Window,
+    AllocationKind, AttemptPhase, BatchSpec, Epoch, JobAmendment, JobChange, JobId,
+    NodeReservation, SecretValue, SignalTarget, StepExit, StepRecord,
 };
 
-use crate::environments::{NOW, after, run};
+use crate::environments::{NOW, build_state, commit};
 use crate::make;
 
 const JOB: JobId = JobId(1);
 
 pub(crate) fn commands() -> [(&'static str, Command); 9] {
-    let amendment = Amendment {
+    let amendment = JobAmendment {
         name: Some("other".into()),
         comment: None,
         priority: Some(-1),
     };
     [
-        ("SubmitJob.Batch", submit(HeldFor::Script)),
-        ("ChangeJob.BeginStep", begin("one", 1)),
-        ("ChangeJob.EndStep", end("one", 3)),
+        ("SubmitJob.Batch", submit(AllocationKind::Script)),
+        ("ChangeJob.BeginStep", begin_step("one", 1)),
+        ("ChangeJob.EndStep", end_step("one", 3)),
         (
             "ChangeJob.Finish",
-            order(JobChange::Finish(Epoch(1), StepExit::default())),
+            change_job(JobChange::Finish(Epoch(1), StepExit::default())),
         ),
         (
             "ChangeJob.Signal",
-            order(JobChange::Signal(10, Recipients::Step(2))),
+            change_job(JobChange::Signal(10, SignalTarget::Step(2))),
         ),
         (
             "ChangeJob.Amend",
-            order(JobChange::Amend(amendment.clone())),
+            change_job(JobChange::Amend(amendment.clone())),
         ),
         (
             "ChangeJob.Update",
-            order(JobChange::Update(Box::new(berth_types::JobUpdate {
+            change_job(JobChange::Update(Box::new(berth_types::JobUpdate {
                 amendment: Some(amendment),
                 time_limit_ms: Some(60_000),
                 array_limit: Some(3),
                 ..Default::default()
             }))),
         ),
-        ("SetWindow", window(NOW + 1)),
+        ("SetWindow", set_reservation(NOW + 1)),
         ("DeleteWindow", Command::DeleteWindow("course".into())),
     ]
 }
 
-fn submit(held_for: HeldFor) -> Command {
+fn submit(held_for: AllocationKind) -> Command {
     let mut spec = make::job("j", 1);
     spec.tasks.allocation = true;
-    spec.batch = Some(Arc::new(Batch {
+    spec.batch = Some(Arc::new(BatchSpec {
         held_for,
-        parcel: SecretValue(vec![7]),
-        ..Batch::default()
+        payload: SecretValue(vec![7]),
+        ..BatchSpec::default()
     }));
     Command::SubmitJob {
         key: make::key(NOW, 1),
-        // As it was stored, whatever fields specs have gained since.
+        // The hash is fixed, so that new spec fields do not change the golden bytes.
         hash: 211_105_585_299_205_573_118_727_540_601_614_352_392,
         spec: spec.into(),
     }
 }
 
-fn order(change: JobChange) -> Command {
-    Command::ChangeJob(JobOrder {
+fn change_job(change: JobChange) -> Command {
+    Command::ChangeJob(JobCommand {
         job: JOB,
         change,
         user: "ada".into(),
     })
 }
 
-fn begin(key: &str, epoch: u32) -> Command {
+fn begin_step(key: &str, epoch: u32) -> Command {
     let step = StepRecord {
         key: key.into(),
         epoch: Epoch(epoch),
         workers: vec![0],
         ..StepRecord::default()
     };
-    order(JobChange::BeginStep(Box::new(step)))
+    change_job(JobChange::BeginStep(Box::new(step)))
 }
 
-fn end(key: &str, code: u32) -> Command {
-    order(JobChange::EndStep(
+fn end_step(key: &str, code: u32) -> Command {
+    change_job(JobChange::EndStep(
         key.into(),
         StepExit {
             code,
@@ -96,17 +96,17 @@ fn end(key: &str, code: u32) -> Command {
     ))
 }
 
-fn window(until_ms: u64) -> Command {
-    Command::SetWindow(Arc::new(Window {
+fn set_reservation(until_ms: u64) -> Command {
+    Command::SetWindow(Arc::new(NodeReservation {
         name: "course".into(),
         from_ms: NOW,
         until_ms,
         maintenance: true,
-        ..Window::default()
+        ..NodeReservation::default()
     }))
 }
 
-fn node() -> Command {
+fn register_node() -> Command {
     let mut spec = make::node("n1", 4);
     spec.admission.abilities.scripts = true;
     Command::RegisterNode {
@@ -115,10 +115,10 @@ fn node() -> Command {
     }
 }
 
-fn started(held_for: HeldFor) -> State {
-    after(
+fn started(held_for: AllocationKind) -> State {
+    build_state(
         CLUSTER_VERSION,
-        [node(), submit(held_for), make::start(1, &[0])],
+        [register_node(), submit(held_for), make::start(1, &[0])],
     )
 }
 
@@ -137,7 +137,7 @@ fn is_stopping(state: &State) -> bool {
 }
 
 #[test]
-fn nothing_of_it_enters_a_log_that_older_masters_read() {
+fn batch_commands_require_their_cluster_version() {
     for (name, command) in commands() {
         let since = if name.ends_with("Update") {
             berth_types::job_rules::REQUESTS_SINCE
@@ -149,61 +149,70 @@ fn nothing_of_it_enters_a_log_that_older_masters_read() {
 }
 
 #[test]
-fn a_call_that_is_repeated_makes_one_step_and_the_first_end_counts() {
-    let mut state = started(HeldFor::Script);
+fn repeated_step_commands_are_idempotent() {
+    let mut state = started(AllocationKind::Script);
     for command in [
-        begin("one", 1),
-        begin("one", 1),
-        begin("two", 1),
-        end("one", 3),
-        end("one", 4),
+        begin_step("one", 1),
+        begin_step("one", 1),
+        begin_step("two", 1),
+        end_step("one", 3),
+        end_step("one", 4),
     ] {
-        assert!(run(&mut state, command));
+        assert!(commit(&mut state, command));
     }
-    assert!(!run(&mut state, begin("of another attempt", 2)));
+    assert!(!commit(&mut state, begin_step("of another attempt", 2)));
     assert_eq!(
         steps(&state),
         [(SCRIPT_STEP, None), (0, Some(3)), (1, None)]
     );
     assert!(!is_stopping(&state), "a step that fails ends no script");
-    assert!(!run(
+    assert!(!commit(
         &mut state,
-        order(JobChange::Finish(Epoch(1), StepExit::default()))
+        change_job(JobChange::Finish(Epoch(1), StepExit::default()))
     ));
 }
 
 #[test]
-fn the_job_of_a_step_ends_with_that_one_and_is_never_queued_again() {
-    let mut state = started(HeldFor::Step);
-    assert!(!run(&mut state, order(JobChange::Requeue { hold: false })));
-    for command in [begin("own", 1), begin("beside", 1), end("beside", 0)] {
-        assert!(run(&mut state, command));
+fn step_allocation_ends_with_its_step_and_is_never_requeued() {
+    let mut state = started(AllocationKind::Step);
+    assert!(!commit(
+        &mut state,
+        change_job(JobChange::Requeue { hold: false })
+    ));
+    for command in [
+        begin_step("own", 1),
+        begin_step("beside", 1),
+        end_step("beside", 0),
+    ] {
+        assert!(commit(&mut state, command));
     }
     assert!(!is_stopping(&state));
-    assert!(run(&mut state, end("own", 0)) && is_stopping(&state));
-    assert!(!run(&mut state, begin("late", 1)));
+    assert!(commit(&mut state, end_step("own", 0)) && is_stopping(&state));
+    assert!(!commit(&mut state, begin_step("late", 1)));
 }
 
 #[test]
-fn a_reservation_needs_an_end_after_its_start() {
-    let mut state = after(CLUSTER_VERSION, []);
-    assert!(!run(&mut state, window(NOW)) && run(&mut state, window(NOW + 1)));
+fn reservation_must_end_after_its_start() {
+    let mut state = build_state(CLUSTER_VERSION, []);
+    assert!(
+        !commit(&mut state, set_reservation(NOW)) && commit(&mut state, set_reservation(NOW + 1))
+    );
     let delete = || Command::DeleteWindow("course".into());
-    assert!(run(&mut state, delete()) && !run(&mut state, delete()));
+    assert!(commit(&mut state, delete()) && !commit(&mut state, delete()));
 }
 
 #[test]
-fn a_step_s_timeout_is_stored_only_once_all_masters_know_it() {
+fn step_timeout_requires_its_cluster_version() {
     let exit = StepExit {
         timed_out: true,
-        ..StepExit::of_signal(15)
+        ..StepExit::from_signal(15)
     };
-    let command = order(JobChange::EndStep("one".into(), exit));
+    let command = change_job(JobChange::EndStep("one".into(), exit));
     assert_eq!(command.since(), berth_types::job_rules::GUARANTEES_SINCE);
 }
 
 #[test]
-fn a_job_ends_by_its_deadline_or_does_not_start() {
+fn job_starts_only_if_it_can_meet_its_deadline() {
     // Time until the deadline, shortest time limit, and the limit that a job of ten minutes starts with.
     for (left_ms, min_time_ms, limit_ms) in [
         (900_000, 0, Some(600_000)),
@@ -211,7 +220,7 @@ fn a_job_ends_by_its_deadline_or_does_not_start() {
         (300_000, 0, None),
         (30_000, 60_000, None),
     ] {
-        let mut submission = submit(HeldFor::Script);
+        let mut submission = submit(AllocationKind::Script);
         if let Command::SubmitJob { spec, .. } = &mut submission {
             let spec = Arc::make_mut(spec);
             spec.time_limit_ms = 600_000;
@@ -219,13 +228,13 @@ fn a_job_ends_by_its_deadline_or_does_not_start() {
             (batch.deadline_ms, batch.min_time_ms) = (NOW + left_ms, min_time_ms);
         }
         assert_eq!(submission.since(), berth_types::job_rules::REQUESTS_SINCE);
-        let mut state = after(CLUSTER_VERSION, [node(), submission]);
+        let mut state = build_state(CLUSTER_VERSION, [register_node(), submission]);
         let expire = Command::ExpireAttempt {
             job: JOB,
             epoch: Epoch(0),
         };
-        assert_eq!(run(&mut state.clone(), expire), limit_ms.is_none());
-        run(&mut state, make::start(1, &[0]));
+        assert_eq!(commit(&mut state.clone(), expire), limit_ms.is_none());
+        commit(&mut state, make::start(1, &[0]));
         let job = &state.jobs[&JOB];
         assert_eq!(
             job.attempt.as_ref().map(|_| job.spec.time_limit_ms),

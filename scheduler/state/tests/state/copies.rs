@@ -1,16 +1,16 @@
-//! Who keeps a copy of a checkpoint, and who is asked for it.
+//! Tests which nodes store and serve copies of checkpoints.
 
 use std::collections::BTreeSet;
 
 use berth_state::State;
-use berth_state::checkpoint::copies::{choose_keeper, holders};
+use berth_state::checkpoint::copies::{choose_copy_node, nearest_holders};
 use berth_types::{CheckpointKey, Epoch, JobId, NodeId};
 
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-/// Three nodes in rack a, two in rack b; job 1 has saved on n1.
-fn cluster() -> Script {
-    let mut script = Script::new();
+/// Three nodes in rack a, two in rack b; job 1 has a checkpoint on n1.
+fn cluster() -> LifecycleScript {
+    let mut script = LifecycleScript::new();
     for (node, rack) in [
         ("n1", "a"),
         ("n2", "a"),
@@ -18,8 +18,8 @@ fn cluster() -> Script {
         ("n4", "b"),
         ("n5", "b"),
     ] {
-        script.line(&format!("node {node} rack={rack}"));
-        script.line(&format!("store {node} {node}:7601"));
+        script.run_line(&format!("node {node} rack={rack}"));
+        script.run_line(&format!("store {node} {node}:7601"));
     }
     for line in [
         "submit train",
@@ -27,12 +27,12 @@ fn cluster() -> Script {
         "checkpoint 1 100",
         "copy 1 100 n1 written",
     ] {
-        assert!(!script.line(line).contains("refused"), "{line}");
+        assert!(!script.run_line(line).contains("refused"), "{line}");
     }
     script
 }
 
-fn saved(job: u64) -> CheckpointKey {
+fn checkpoint_key(job: u64) -> CheckpointKey {
     CheckpointKey {
         job: JobId(job),
         epoch: Epoch(1),
@@ -40,26 +40,30 @@ fn saved(job: u64) -> CheckpointKey {
     }
 }
 
-fn keeper(state: &State) -> Option<String> {
-    let chosen = choose_keeper(state, saved(1), |_| true);
+fn copy_node(state: &State) -> Option<String> {
+    let chosen = choose_copy_node(state, checkpoint_key(1), |_| true);
     chosen.map(|node| state.nodes[&node].name().to_owned())
 }
 
 #[test]
-fn another_rack_keeps_the_copy_if_it_can() {
+fn copy_prefers_another_rack() {
     let mut script = cluster();
-    let first = keeper(&script.state).unwrap();
+    let first = copy_node(&script.state).unwrap();
     assert!(["n4", "n5"].contains(&first.as_str()), "{first}");
-    script.line(&format!("drain {first}"));
-    let second = keeper(&script.state).unwrap();
+    script.run_line(&format!("drain {first}"));
+    let second = copy_node(&script.state).unwrap();
     assert!(["n4", "n5"].contains(&second.as_str()) && first != second);
-    script.line(&format!("lost {second}"));
-    let third = keeper(&script.state).unwrap();
+    script.run_line(&format!("lost {second}"));
+    let third = copy_node(&script.state).unwrap();
     assert!(["n2", "n3"].contains(&third.as_str()), "{third}");
-    script.line("copy 1 100 n2 copied");
-    assert_eq!(keeper(&script.state).as_deref(), Some("n3"), "n2 has one");
-    script.line("store n3");
-    assert_eq!(keeper(&script.state), None, "n3 keeps none");
+    script.run_line("copy 1 100 n2 copied");
+    assert_eq!(
+        copy_node(&script.state).as_deref(),
+        Some("n3"),
+        "n2 has one"
+    );
+    script.run_line("store n3");
+    assert_eq!(copy_node(&script.state), None, "n3 keeps none");
 }
 
 #[test]
@@ -67,29 +71,39 @@ fn copies_of_many_jobs_are_spread() {
     let mut script = cluster();
     let mut chosen = BTreeSet::new();
     for job in 2..20 {
-        script.line("submit train gpus=0");
-        script.line(&format!("start {job} n1:"));
-        script.line(&format!("checkpoint {job} 100"));
-        script.line(&format!("copy {job} 100 n1 written"));
-        chosen.extend(choose_keeper(&script.state, saved(job), |_| true));
+        script.run_line("submit train gpus=0");
+        script.run_line(&format!("start {job} n1:"));
+        script.run_line(&format!("checkpoint {job} 100"));
+        script.run_line(&format!("copy {job} 100 n1 written"));
+        chosen.extend(choose_copy_node(&script.state, checkpoint_key(job), |_| {
+            true
+        }));
     }
     assert_eq!(chosen, [NodeId(4), NodeId(5)].into());
 }
 
 #[test]
-fn the_nearest_holder_is_asked_first() {
+fn holders_are_sorted_nearest_first() {
     let mut script = cluster();
-    script.line("copy 1 100 n3 copied");
-    script.line("copy 1 100 n5 copied");
-    let asked = |script: &Script, reader: u32| -> Vec<String> {
+    script.run_line("copy 1 100 n3 copied");
+    script.run_line("copy 1 100 n5 copied");
+    let sources = |script: &LifecycleScript, reader: u32| -> Vec<String> {
         let job = &script.state.jobs[&JobId(1)];
-        let all = holders(&script.state, job.id, &job.checkpoints, NodeId(reader));
-        assert!(all.iter().all(|h| h.address == format!("{}:7601", h.node)));
-        all.into_iter().map(|holder| holder.node).collect()
+        let nearest = nearest_holders(&script.state, job.id, &job.checkpoints, NodeId(reader));
+        assert!(
+            nearest
+                .iter()
+                .all(|h| h.address == format!("{}:7601", h.node))
+        );
+        nearest.into_iter().map(|holder| holder.node).collect()
     };
-    assert_eq!(asked(&script, 4), ["n5", "n1", "n3"]);
-    assert_eq!(asked(&script, 2), ["n1", "n3", "n5"]);
-    assert_eq!(asked(&script, 1), ["n3", "n5"], "nobody asks itself");
-    script.line("lost n1");
-    assert_eq!(asked(&script, 2), ["n3", "n5"], "its disk is out of reach");
+    assert_eq!(sources(&script, 4), ["n5", "n1", "n3"]);
+    assert_eq!(sources(&script, 2), ["n1", "n3", "n5"]);
+    assert_eq!(sources(&script, 1), ["n3", "n5"], "nobody asks itself");
+    script.run_line("lost n1");
+    assert_eq!(
+        sources(&script, 2),
+        ["n3", "n5"],
+        "its disk is out of reach"
+    );
 }

@@ -1,32 +1,32 @@
-//! Bytes: what was written once reads the same for ever, and nothing that is read can hurt.
+//! Tests that stored bytes decode the same for ever, and that corrupt input is harmless.
 //!
-//! `tests/golden` holds one entry per command in hexadecimal: `entries.txt` as 0.1.0 writes it, `growing.txt` as it is written since.
-//! Both only ever grow: a line that changes means that old logs can no longer be read. `UPDATE_GOLDEN=1` adds new lines and refuses
-//! to change old ones. A field that a record got later brings another line of the same name behind the old one: all of them are read, and
-//! the last one is how it is written.
+//! `tests/golden` holds one entry per command in hexadecimal: `entries.txt` in the format of 0.1.0, and `growing.txt`
+//! in the current one. Both are append-only, since a changed line means that old logs can no longer be read.
+//! `UPDATE_GOLDEN=1` adds lines and refuses to change old ones. A new field adds another line with the same name: all
+//! such lines must decode, and the last is the current encoding.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use berth_state::absence::Away;
+use berth_state::absence::NodeAbsences;
 use berth_state::apply::apply;
 use berth_state::codec::{
-    CodecError, Layout, MAX_COMMANDS, MAX_ENTRY_BYTES, decode_entry, decode_finished, decode_state,
-    encode_entry, encode_finished, encode_state,
+    CodecError, MAX_COMMANDS, MAX_ENTRY_BYTES, RecordLayout, decode_entry, decode_finished,
+    decode_state, encode_entry, encode_finished, encode_state,
 };
 use berth_state::command::ProposalTag;
-use berth_state::ledger::Hours;
+use berth_state::ledger::HourlyLedger;
 use berth_state::{Command, LogEntry, State};
-use berth_state::{FinishedJob, KeyMarks};
+use berth_state::{FinishedJob, SubmissionMarks};
 use berth_types::JobId;
 use berth_types::job_rules::RELEASE_0_3;
 use proptest::prelude::*;
 
 use crate::make;
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-use crate::samples::{commands, plan};
+use crate::samples::{apply_plan, commands};
 
 fn golden_entry(command: Command) -> LogEntry {
     LogEntry {
@@ -45,26 +45,26 @@ fn hex(bytes: &[u8]) -> String {
 
 fn unhex(digits: &str) -> Vec<u8> {
     let pairs = (0..digits.len()).step_by(2);
-    let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("digits");
+    let byte = |offset| u8::from_str_radix(&digits[offset..offset + 2], 16).expect("digits");
     pairs.map(byte).collect()
 }
 
-/// Each layout with its file, and where in an entry its first command's number stands.
-const GOLDEN: [(Layout, &str, usize); 2] = [
-    // Behind version, tag (3 + 1 bytes), stamp (6) and count (1).
-    (Layout::Fixed, "entries.txt", 12),
-    // Behind these and two lengths.
-    (Layout::Growing, "growing.txt", 14),
+/// Each layout with its golden file, and the offset of the first command's variant number in an entry.
+const GOLDEN: [(RecordLayout, &str, usize); 2] = [
+    // After the version, tag (3 + 1 bytes), stamp (6) and count (1).
+    (RecordLayout::Fixed, "entries.txt", 12),
+    // After the same header and two lengths.
+    (RecordLayout::Growing, "growing.txt", 14),
 ];
 
 #[test]
-fn golden_entries_read_and_write_the_same() {
+fn golden_entries_round_trip() {
     for golden in GOLDEN {
         check_golden(golden);
     }
 }
 
-fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
+fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(file);
@@ -74,32 +74,36 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
         .filter_map(|line| line.split_once(": "))
         .map(|(name, hex)| (name, hex.to_owned()))
         .collect();
-    // Of several, the last.
+    // The last line of each name wins.
     let mut golden: BTreeMap<&str, String> = lines.iter().cloned().collect();
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut numbers = Vec::new();
     for (name, command) in commands() {
-        // It is never written as 0.1.0 did, which would cut its jobs short.
+        // Newer commands are never written in the format of 0.1.0, which would drop fields.
         let has_new_field = crate::usage::commands().iter().any(|(new, _)| *new == name);
-        if layout == Layout::Fixed && (command.since() >= RELEASE_0_3 || has_new_field) {
+        if layout == RecordLayout::Fixed && (command.since() >= RELEASE_0_3 || has_new_field) {
             numbers.push(berth_codec::to_vec(layout, &command)[0]);
             continue;
         }
         let entry = golden_entry(command);
         let bytes = encode_entry(&entry, layout);
-        let is = hex(&bytes);
-        let may_grow = layout == Layout::Growing;
-        if update && golden.get(name).is_none_or(|last| may_grow && *last != is) {
-            golden.insert(name, is.clone());
-            lines.push((name, is.clone()));
+        let actual = hex(&bytes);
+        let may_grow = layout == RecordLayout::Growing;
+        if update
+            && golden
+                .get(name)
+                .is_none_or(|last| may_grow && *last != actual)
+        {
+            golden.insert(name, actual.clone());
+            lines.push((name, actual.clone()));
         }
-        for (_, before) in lines.iter().filter(|(of, _)| *of == name) {
-            assert_eq!(decode_entry(&unhex(before)).expect(name), entry, "{name}");
+        for (_, stored) in lines.iter().filter(|(line_name, _)| *line_name == name) {
+            assert_eq!(decode_entry(&unhex(stored)).expect(name), entry, "{name}");
         }
-        let should = golden.get(name);
-        assert_eq!(Some(&is), should, "{name} is written differently");
+        let expected = golden.get(name);
+        assert_eq!(Some(&actual), expected, "{name} is written differently");
         assert_eq!(decode_entry(&bytes).expect(name), entry, "{name}");
-        numbers.push(bytes[number_at]);
+        numbers.push(bytes[tag_offset]);
     }
     numbers.sort_unstable();
     numbers.dedup();
@@ -116,10 +120,10 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
 }
 
 #[test]
-fn what_a_newer_binary_wrote_is_named() {
-    for (layout, _, number_at) in GOLDEN {
-        let mut bytes = encode_entry(&golden_entry(plan()), layout).to_vec();
-        bytes[number_at] = 56;
+fn unknown_commands_and_formats_are_reported() {
+    for (layout, _, tag_offset) in GOLDEN {
+        let mut bytes = encode_entry(&golden_entry(apply_plan()), layout).to_vec();
+        bytes[tag_offset] = 56;
         assert!(matches!(
             decode_entry(&bytes),
             Err(CodecError::UnknownCommand(56))
@@ -137,8 +141,8 @@ fn what_a_newer_binary_wrote_is_named() {
 }
 
 #[test]
-fn damage_is_named() {
-    let bytes = encode_entry(&golden_entry(plan()), Layout::Growing).to_vec();
+fn corrupt_entries_get_specific_errors() {
+    let bytes = encode_entry(&golden_entry(apply_plan()), RecordLayout::Growing).to_vec();
     assert!(matches!(decode_entry(&[]), Err(CodecError::Empty(_))));
     let cut = &bytes[..bytes.len() - 1];
     assert!(matches!(decode_entry(cut), Err(CodecError::Damaged { .. })));
@@ -150,21 +154,21 @@ fn damage_is_named() {
     ));
     let long = vec![1; MAX_ENTRY_BYTES + 1];
     assert!(matches!(decode_entry(&long), Err(CodecError::TooLong(_))));
-    let many = golden_entry(plan());
+    let many = golden_entry(apply_plan());
     let many = LogEntry {
         commands: vec![Command::SetClusterVersion { version: 1 }; MAX_COMMANDS + 1],
         ..many
     };
-    let many = encode_entry(&many, Layout::Growing);
+    let many = encode_entry(&many, RecordLayout::Growing);
     assert!(matches!(
         decode_entry(&many),
         Err(CodecError::TooManyCommands(_))
     ));
 }
 
-/// A state with something of everything, and a job that has finished.
-fn busy() -> (Script, Vec<FinishedJob>) {
-    let mut script = Script::new();
+/// Returns a state with many kinds of records, and one finished job.
+fn busy_cluster() -> (LifecycleScript, Vec<FinishedJob>) {
+    let mut script = LifecycleScript::new();
     for line in [
         "node n1 gpus=4 label=disk:fast",
         "node n2 gpus=4",
@@ -179,7 +183,7 @@ fn busy() -> (Script, Vec<FinishedJob>) {
         "evict 2 room then start 3 n1:1",
         "lost n2",
     ] {
-        script.line(line);
+        script.run_line(line);
     }
     let cancel = Command::CancelJob {
         job: JobId(3),
@@ -191,25 +195,25 @@ fn busy() -> (Script, Vec<FinishedJob>) {
 }
 
 #[test]
-fn states_and_finished_jobs_survive_their_bytes() {
-    let (script, finished) = busy();
+fn states_and_finished_jobs_round_trip() {
+    let (script, finished) = busy_cluster();
     let bytes = encode_state(&script.state);
-    let read = decode_state(&bytes).expect("own bytes");
-    assert_eq!(read, script.state);
-    assert_eq!(read.digest(), script.state.digest());
+    let decoded = decode_state(&bytes).expect("own bytes");
+    assert_eq!(decoded, script.state);
+    assert_eq!(decoded.digest(), script.state.digest());
     let [job] = finished.as_slice() else {
         panic!("one job was cancelled: {finished:?}");
     };
     assert!(job.ledger.is_some());
-    // A job that ended before there was a ledger stands in the first format, which older masters read, too.
-    let before = FinishedJob {
+    // A job without a ledger is written in the first format, which older masters read too.
+    let without_ledger = FinishedJob {
         ledger: None,
         ..job.clone()
     };
     for (job, layout, format) in [
-        (job, Layout::Growing, 3),
-        (job, Layout::Fixed, 2),
-        (&before, Layout::Fixed, 1),
+        (job, RecordLayout::Growing, 3),
+        (job, RecordLayout::Fixed, 2),
+        (&without_ledger, RecordLayout::Fixed, 1),
     ] {
         let bytes = encode_finished(job, layout);
         assert_eq!(bytes[0], format);
@@ -217,39 +221,39 @@ fn states_and_finished_jobs_survive_their_bytes() {
     }
 }
 
-/// What the first formats do not have.
-fn forget_later_parts(state: &mut State) {
+/// Clears the fields that the first state formats lack.
+fn clear_newer_fields(state: &mut State) {
     state.cluster_version = 4;
-    state.away = Away::default();
-    state.health = berth_state::Table::default();
+    state.absences = NodeAbsences::default();
+    state.health = berth_state::TrackedMap::default();
     state.index.unhealthy.clear();
     state.accounts.clear();
-    state.hours = Hours::default();
+    state.hours = HourlyLedger::default();
     state.queues.clear();
     state.next_specs.clear();
-    state.services.clear();
-    state.key_marks = KeyMarks::default();
-    state.misses.clear();
-    state.misses_from = 0;
-    state.never_jobs = 0;
+    state.node_reliability.clear();
+    state.key_marks = SubmissionMarks::default();
+    state.unsuccessful.clear();
+    state.outcomes_known_from = 0;
+    state.cancelled_elements = 0;
     for id in Vec::from_iter(state.jobs.keys().copied()) {
-        std::sync::Arc::make_mut(&mut state.jobs[&id]).saving = None;
+        std::sync::Arc::make_mut(&mut state.jobs[&id]).checkpointing = None;
     }
 }
 
 #[test]
-fn older_states_are_read() {
-    let (mut script, _) = busy();
-    forget_later_parts(&mut script.state);
+fn older_state_formats_decode() {
+    let (mut script, _) = busy_cluster();
+    clear_newer_fields(&mut script.state);
     let mut bytes = encode_state(&script.state).to_vec();
-    // Behind everything else: no part, or, before parts had numbers, the health of no node.
+    // The last byte is an empty list of parts, or in format 3 an empty health map.
     assert_eq!(bytes.last(), Some(&0));
     bytes[0] = 3;
     assert_eq!(decode_state(&bytes).expect("an old state"), script.state);
     bytes.pop();
     bytes[0] = 2;
     assert_eq!(decode_state(&bytes).expect("an old state"), script.state);
-    // Before that: no number, three empty maps, never pruned.
+    // The certificates come before that: serial 0, three empty maps, and a pruning time of 0.
     assert_eq!(bytes[bytes.len() - 5..], [0; 5]);
     bytes.truncate(bytes.len() - 5);
     bytes[0] = 1;
@@ -259,38 +263,41 @@ fn older_states_are_read() {
 }
 
 #[test]
-fn a_part_of_a_newer_binary_is_named() {
-    let (mut script, _) = busy();
-    forget_later_parts(&mut script.state);
+fn unknown_state_part_is_reported() {
+    let (mut script, _) = busy_cluster();
+    clear_newer_fields(&mut script.state);
     let mut bytes = encode_state(&script.state).to_vec();
     // One part instead of none: number 99, no bytes.
     bytes.pop();
     bytes.extend([1, 99, 0]);
-    let read = decode_state(&bytes);
-    assert!(matches!(read, Err(CodecError::UnknownPart(99))), "{read:?}");
+    let decoded = decode_state(&bytes);
+    assert!(
+        matches!(decoded, Err(CodecError::UnknownPart(99))),
+        "{decoded:?}"
+    );
 }
 
 #[test]
-fn the_digest_sees_every_record() {
-    let (script, _) = busy();
+fn digest_changes_with_the_state() {
+    let (script, _) = busy_cluster();
     let mut other = script.state.clone();
     other.keys_from_ms += 1;
     assert_ne!(other.digest(), script.state.digest());
 }
 
 proptest! {
-    /// Any bytes are refused or read, and what is read is applied without a panic and leaves a sound state.
+    /// Arbitrary bytes either fail to decode, or apply without a panic and leave a valid state.
     #[test]
-    fn arbitrary_bytes_do_no_harm(mut bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_break_no_invariant(mut bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = decode_entry(&bytes);
         let _ = decode_state(&bytes);
         let _ = decode_finished(&bytes);
-        for wanted in 1..=5 {
+        for format in 1..=5 {
             if let Some(version) = bytes.first_mut() {
-                *version = wanted;
+                *version = format;
             }
             if let Ok(entry) = decode_entry(&bytes) {
-                let (mut script, _) = busy();
+                let (mut script, _) = busy_cluster();
                 apply(&mut script.state, 1, &entry);
                 prop_assert_eq!(script.state.check(), Ok(()));
             }
@@ -299,24 +306,24 @@ proptest! {
         }
     }
 
-    /// Entries with a few bytes changed: far more often read, and as harmless.
+    /// Entries with a few changed bytes decode far more often than arbitrary bytes, and must be as harmless.
     #[test]
-    fn changed_entries_do_no_harm(
-        which in 0usize..21,
+    fn mutated_entries_break_no_invariant(
+        sample in 0usize..21,
         changes in proptest::collection::vec((11usize..200, any::<u8>()), 0..4),
     ) {
-        let all = commands();
-        let (_, command) = all[which % all.len()].clone();
-        let layout = [Layout::Fixed, Layout::Growing][which % 2];
+        let samples = commands();
+        let (_, command) = samples[sample % samples.len()].clone();
+        let layout = [RecordLayout::Fixed, RecordLayout::Growing][sample % 2];
         let mut bytes = encode_entry(&golden_entry(command), layout).to_vec();
-        for (at, byte) in changes {
-            let at = at % bytes.len();
-            if at >= 11 {
-                bytes[at] = byte;
+        for (offset, byte) in changes {
+            let offset = offset % bytes.len();
+            if offset >= 11 {
+                bytes[offset] = byte;
             }
         }
         if let Ok(entry) = decode_entry(&bytes) {
-            let (mut script, _) = busy();
+            let (mut script, _) = busy_cluster();
             apply(&mut script.state, 1, &entry);
             prop_assert_eq!(script.state.check(), Ok(()));
         }

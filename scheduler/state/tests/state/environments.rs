@@ -1,12 +1,13 @@
-//! Secrets, jobs that wait for an image, and nodes that do not admit every job.
+//! Tests of secrets, image imports and node admission rules.
 
 use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, apply};
-use berth_state::codec::{Layout, decode_entry, decode_state, encode_entry, encode_state};
+use berth_state::codec::{RecordLayout, decode_entry, decode_state, encode_entry, encode_state};
 use berth_state::{Command, State};
 use berth_types::{
-    Abilities, Admission, Image, JobId, JobSpec, SecretChange, SecretValue, Setup, SupplyNote,
+    AgentCapabilities, ContainerImage, InputUpdate, JobEnvironment, JobId, JobSpec, NodeAdmission,
+    SecretChange, SecretValue,
 };
 
 use crate::make;
@@ -15,13 +16,13 @@ pub(crate) const NOW: u64 = 1_800_000_000_000;
 
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
-        ("ChangeSecret", secret("KEY", Some(2), Some(1))),
-        ("RecordSupply.Imported", imported(Ok("/image"))),
-        ("RecordSupply.Datasets", datasets()),
+        ("ChangeSecret", change_secret("KEY", Some(2), Some(1))),
+        ("RecordSupply.Imported", image_imported(Ok("/image"))),
+        ("RecordSupply.Datasets", report_datasets()),
     ]
 }
 
-fn secret(name: &str, sealed: Option<u8>, replaces: Option<u8>) -> Command {
+fn change_secret(name: &str, sealed: Option<u8>, replaces: Option<u8>) -> Command {
     let [sealed, replaces] =
         [sealed, replaces].map(|byte| byte.map(|byte| SecretValue(vec![byte])));
     Command::ChangeSecret(SecretChange {
@@ -32,33 +33,33 @@ fn secret(name: &str, sealed: Option<u8>, replaces: Option<u8>) -> Command {
     })
 }
 
-fn imported(result: Result<&str, &str>) -> Command {
+fn image_imported(result: Result<&str, &str>) -> Command {
     let result = result.map(str::to_owned).map_err(str::to_owned);
-    Command::RecordSupply(SupplyNote::Imported {
+    Command::RecordSupply(InputUpdate::Imported {
         job: JobId(1),
         result,
     })
 }
 
-fn datasets() -> Command {
-    Command::RecordSupply(SupplyNote::Datasets {
+fn report_datasets() -> Command {
+    Command::RecordSupply(InputUpdate::Datasets {
         node: "n1".into(),
         sources: vec!["/data".into()],
     })
 }
 
-fn node(users: &[&str], images: bool) -> Command {
+fn register_node(users: &[&str], images: bool) -> Command {
     let mut spec = make::node("n1", 4);
-    spec.admission = Admission {
+    spec.admission = NodeAdmission {
         users: users.iter().map(ToString::to_string).collect(),
-        abilities: Abilities {
+        abilities: AgentCapabilities {
             files: true,
             images,
             datasets: true,
             services: true,
             scripts: false,
         },
-        ..Admission::default()
+        ..NodeAdmission::default()
     };
     Command::RegisterNode {
         spec: spec.into(),
@@ -67,30 +68,31 @@ fn node(users: &[&str], images: bool) -> Command {
 }
 
 fn submit(user: &str, image: Option<&str>) -> Command {
-    let setup = image.map(|source| {
-        let image = Some(Image {
+    let environment = image.map(|source| {
+        let image = Some(ContainerImage {
             source: source.into(),
             pinned: String::new(),
             mounts: Vec::new(),
         });
-        Arc::new(Setup {
+        Arc::new(JobEnvironment {
             image,
-            ..Setup::default()
+            ..JobEnvironment::default()
         })
     });
     make::submit(
         make::key(NOW, 1),
         JobSpec {
             user: user.into(),
-            setup,
+            setup: environment,
             ..make::job("j", 1)
         },
     )
 }
 
-/// Whether the command is taken. It passes through the log, and the state through a snapshot.
-pub(crate) fn run(state: &mut State, command: Command) -> bool {
-    let bytes = encode_entry(&make::entry(NOW, vec![command]), Layout::Growing);
+/// Applies a command and returns whether it was accepted. Also round-trips the log entry and the state through their
+/// codecs.
+pub(crate) fn commit(state: &mut State, command: Command) -> bool {
+    let bytes = encode_entry(&make::entry(NOW, vec![command]), RecordLayout::Growing);
     let result = apply(state, 1, &decode_entry(&bytes).expect("own bytes"))
         .results
         .remove(0);
@@ -102,27 +104,27 @@ pub(crate) fn run(state: &mut State, command: Command) -> bool {
     !matches!(result, CommandResult::Rejected(_))
 }
 
-pub(crate) fn after(version: u32, commands: impl IntoIterator<Item = Command>) -> State {
+pub(crate) fn build_state(version: u32, commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = State::new();
     for command in [Command::SetClusterVersion { version }]
         .into_iter()
         .chain(commands)
     {
-        assert!(run(&mut state, command.clone()), "{command:?}");
+        assert!(commit(&mut state, command.clone()), "{command:?}");
     }
     state
 }
 
-fn starts(state: &mut State) -> bool {
-    run(state, make::start(1, &[0]));
+fn try_start(state: &mut State) -> bool {
+    commit(state, make::start(1, &[0]));
     !state.jobs[&JobId(1)].is_pending()
 }
 
 #[test]
-fn nothing_of_it_enters_a_log_that_older_masters_read() {
+fn environment_commands_require_cluster_version_7() {
     for command in [
-        secret("KEY", Some(1), None),
-        datasets(),
+        change_secret("KEY", Some(1), None),
+        report_datasets(),
         submit("ada", Some("docker://a")),
     ] {
         assert_eq!(command.since(), 7, "{command:?}");
@@ -130,14 +132,14 @@ fn nothing_of_it_enters_a_log_that_older_masters_read() {
 }
 
 #[test]
-fn sealing_again_undoes_no_change_that_came_between() {
-    for (between, left) in [(Some(1), Some(9)), (Some(2), Some(2)), (None, None)] {
-        let state = after(
+fn resealing_does_not_overwrite_concurrent_change() {
+    for (concurrent, expected) in [(Some(1), Some(9)), (Some(2), Some(2)), (None, None)] {
+        let state = build_state(
             7,
             [
-                secret("KEY", Some(1), None),
-                secret("KEY", between, None),
-                secret("KEY", Some(9), Some(1)),
+                change_secret("KEY", Some(1), None),
+                change_secret("KEY", concurrent, None),
+                change_secret("KEY", Some(9), Some(1)),
             ],
         );
         assert_eq!(
@@ -146,45 +148,48 @@ fn sealing_again_undoes_no_change_that_came_between() {
                 .values()
                 .next()
                 .map(|secret| secret.sealed.0[0]),
-            left
+            expected
         );
     }
 }
 
 #[test]
-fn a_user_at_the_limit_still_changes_secrets() {
-    let mut state = after(7, (0..100).map(|n| secret(&format!("K{n}"), Some(1), None)));
-    assert!(!run(&mut state, secret("MORE", Some(1), None)));
-    assert!(run(&mut state, secret("K0", Some(2), None)));
+fn user_at_secret_limit_can_update_existing_secrets() {
+    let mut state = build_state(
+        7,
+        (0..100).map(|n| change_secret(&format!("K{n}"), Some(1), None)),
+    );
+    assert!(!commit(&mut state, change_secret("MORE", Some(1), None)));
+    assert!(commit(&mut state, change_secret("K0", Some(2), None)));
 }
 
 #[test]
-fn the_first_import_decides() {
+fn first_image_import_result_wins() {
     for has_runtime in [true, false] {
-        let mut state = after(
+        let mut state = build_state(
             7,
             [
-                node(&[], has_runtime),
-                datasets(),
+                register_node(&[], has_runtime),
+                report_datasets(),
                 submit("ada", Some("docker://a")),
             ],
         );
         assert!(state.importing.contains(&JobId(1)));
         let mut failed = state.clone();
-        run(&mut failed, imported(Err("no such tag")));
+        commit(&mut failed, image_imported(Err("no such tag")));
         assert!(failed.jobs.is_empty() && failed.importing.is_empty());
-        run(&mut state, imported(Ok("/image")));
-        run(&mut state, imported(Err("no such tag")));
-        assert_eq!(starts(&mut state), has_runtime);
+        commit(&mut state, image_imported(Ok("/image")));
+        commit(&mut state, image_imported(Err("no such tag")));
+        assert_eq!(try_start(&mut state), has_runtime);
     }
 }
 
 #[test]
-fn a_node_of_one_user_takes_that_users_jobs_whichever_came_first() {
+fn single_user_node_admits_only_that_user_in_any_order() {
     for user in ["ada", "bob"] {
-        let (node, job) = (node(&["ada"], false), submit(user, None));
+        let (node, job) = (register_node(&["ada"], false), submit(user, None));
         for commands in [[node.clone(), job.clone()], [job, node]] {
-            assert_eq!(starts(&mut after(7, commands)), user == "ada");
+            assert_eq!(try_start(&mut build_state(7, commands)), user == "ada");
         }
     }
 }

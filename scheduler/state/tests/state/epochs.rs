@@ -1,4 +1,4 @@
-//! Epochs after a restore: what the old cluster started after the backup is never taken for what starts now.
+//! Tests the epoch floor, which keeps new attempts after a restore apart from those of the old cluster.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use berth_state::{Command, State};
 
 use crate::make;
 
-fn start_as(state: &mut State, epoch: u32) -> bool {
+fn try_start(state: &mut State, epoch: u32) -> bool {
     let command = make::start(epoch, &[0]);
     let results = apply(state, 2, &make::entry(1_001, vec![command])).results;
     matches!(&results[..], [CommandResult::Bundles(bundles)] if bundles[0].is_ok())
 }
 
-fn with_a_job(epoch_floor: u32) -> State {
+fn state_with_job(epoch_floor: u32) -> State {
     let mut state = State::new();
     state.epoch_floor = epoch_floor;
     let node = Command::RegisterNode {
@@ -27,9 +27,9 @@ fn with_a_job(epoch_floor: u32) -> State {
 
 #[test]
 fn attempts_start_above_the_floor() {
-    let mut state = with_a_job(1_000);
-    assert!(!start_as(&mut state, 1), "a number of the old cluster");
-    assert!(start_as(&mut state, 1_001));
+    let mut state = state_with_job(1_000);
+    assert!(!try_start(&mut state, 1), "a number of the old cluster");
+    assert!(try_start(&mut state, 1_001));
     assert_eq!(state.check(), Ok(()));
-    assert!(start_as(&mut with_a_job(0), 1));
+    assert!(try_start(&mut state_with_job(0), 1));
 }

@@ -1,33 +1,33 @@
-//! Tasks that their node stops or loses: their work is neither taken as done nor run twice at once.
+//! Tests that a task which its node stops or loses neither counts as done nor runs twice at once.
 
 use berth_state::command::RELEASE_0_5;
 use berth_types::{JobId, JobState};
 
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-/// Runs lines of which none may be refused.
-fn run(script: &mut Script, lines: &[&str]) {
+/// Runs script lines, and asserts that none is rejected.
+fn run(script: &mut LifecycleScript, lines: &[&str]) {
     for line in lines {
-        let output = script.line(line);
+        let output = script.run_line(line);
         assert!(!output.contains("refused"), "{line}: {output}");
     }
 }
 
-fn four_nodes() -> Script {
-    let mut script = Script::new();
+fn four_nodes() -> LifecycleScript {
+    let mut script = LifecycleScript::new();
     run(&mut script, &["node n1", "node n2", "node n3", "node n4"]);
     script
 }
 
 /// The state of job 1 and the restarts charged to it; `None` once it has finished.
-fn progress(script: &Script) -> Option<(JobState, u32)> {
+fn state_and_restarts(script: &LifecycleScript) -> Option<(JobState, u32)> {
     let job = script.state.job(JobId(1))?;
     Some((job.state(), job.restarts))
 }
 
-/// A program that saves on SIGTERM usually exits 0.
+/// A program that checkpoints on SIGTERM usually exits 0.
 #[test]
-fn a_task_that_its_node_stopped_runs_again_for_free_whatever_its_exit_code() {
+fn task_stopped_by_its_node_restarts_uncharged_with_any_exit_code() {
     for options in ["gang=yes", "gang=no", "rule=fence"] {
         for code in [0, 143] {
             let mut script = four_nodes();
@@ -35,7 +35,7 @@ fn a_task_that_its_node_stopped_runs_again_for_free_whatever_its_exit_code() {
             let exit = format!("exit 1 {code} node_fault=yes");
             run(&mut script, &[&submit, "start 1 n1:0", "running 1", &exit]);
             assert_eq!(
-                progress(&script),
+                state_and_restarts(&script),
                 Some((JobState::Pending, 0)),
                 "{options}, {exit}"
             );
@@ -44,11 +44,11 @@ fn a_task_that_its_node_stopped_runs_again_for_free_whatever_its_exit_code() {
 }
 
 #[test]
-fn a_job_does_not_complete_with_a_group_that_its_node_stopped() {
+fn group_stopped_by_its_node_does_not_complete_the_job() {
     for (version, node_fault, expected) in [
         (RELEASE_0_5, "yes", Some((JobState::Pending, 0))),
         (RELEASE_0_5, "no", None),
-        // Beside older masters, the entry must lead to the state that they reach.
+        // In a cluster with older masters, the entry must lead to the state that they reach.
         (RELEASE_0_5 - 1, "yes", None),
     ] {
         let mut script = four_nodes();
@@ -62,12 +62,16 @@ fn a_job_does_not_complete_with_a_group_that_its_node_stopped() {
             "exit 1 143 1",
         ];
         run(&mut script, &lines);
-        assert_eq!(progress(&script), expected, "{version}, {node_fault}");
+        assert_eq!(
+            state_and_restarts(&script),
+            expected,
+            "{version}, {node_fault}"
+        );
     }
 }
 
 /// Two independent tasks on n1 and n2.
-fn sweep() -> Script {
+fn sweep() -> LifecycleScript {
     let mut script = four_nodes();
     let lines = [
         "submit sweep workers=2 gang=no speculation=yes",
@@ -80,7 +84,7 @@ fn sweep() -> Script {
 }
 
 #[test]
-fn a_lost_task_is_replaced_only_once_its_stopping_copy_has_ended() {
+fn lost_task_is_replaced_only_after_its_stopping_copy_ends() {
     let mut script = sweep();
     let lines = [
         "speculate 1 1 n3:0",
@@ -89,13 +93,13 @@ fn a_lost_task_is_replaced_only_once_its_stopping_copy_has_ended() {
         "node n2 inc=2",
     ];
     run(&mut script, &lines);
-    let output = script.line("speculate 1 1 n4:0");
+    let output = script.run_line("speculate 1 1 n4:0");
     assert!(output.contains("it has had a copy"), "{output}");
     run(&mut script, &["exit 1 143 1 node=n3", "speculate 1 1 n4:0"]);
 }
 
 #[test]
-fn a_replacement_on_the_node_of_an_earlier_copy_is_refused() {
+fn replacement_on_the_node_of_an_earlier_copy_is_rejected() {
     let mut script = sweep();
     let lines = [
         "node n2 inc=2",
@@ -105,7 +109,7 @@ fn a_replacement_on_the_node_of_an_earlier_copy_is_refused() {
         "node n4 inc=2",
     ];
     run(&mut script, &lines);
-    let output = script.line("speculate 1 1 n3:0");
+    let output = script.run_line("speculate 1 1 n3:0");
     assert!(output.contains("has failed on that node"), "{output}");
     run(&mut script, &["speculate 1 1 n1:1"]);
 }

@@ -1,18 +1,21 @@
-//! Each invariant can fail: a sound state, one thing broken, the code that says so.
+//! Tests that the invariant checks can fail: each case corrupts a valid state and expects a violation code.
 
 use std::sync::Arc;
 
 use berth_state::State;
-use berth_state::{Fencing, Job, Node, PendingKey, Speculation, Stake, Submission};
+use berth_state::{
+    CopyRole, FencingWait, Job, Node, PendingKey, SpeculativeCopy, SubmissionRecord,
+};
 use berth_types::{
-    AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Outcome, PastAttempt, Rank, TaskPhase,
+    AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, NodeId, PastAttempt, Rank, TaskPhase,
 };
 
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-/// Jobs 1 (running), 2 (evicted for 3), 3 (its place is kept), 4 (pending), 5 (fencing on n3), one finished, 7 (with a copy of rank 1).
-fn sound() -> State {
-    let mut script = Script::new();
+/// Returns a state with jobs 1 (running), 2 (evicted for 3), 3 (nominated), 4 (pending), 5 (fencing on n3), 6
+/// (finished) and 7 (with a copy of rank 1).
+fn valid_state() -> State {
+    let mut script = LifecycleScript::new();
     for line in [
         "node n1 gpus=4",
         "node n2 gpus=4",
@@ -40,7 +43,7 @@ fn sound() -> State {
         "running 7",
         "speculate 7 1 n1:2",
     ] {
-        script.line(line);
+        script.run_line(line);
     }
     script.state
 }
@@ -57,15 +60,15 @@ fn phase(state: &mut State, id: u64) -> &mut AttemptPhase {
     &mut job(state, id).attempt.as_mut().expect("runs").phase
 }
 
-fn copy(state: &mut State) -> &mut Speculation {
+fn copy(state: &mut State) -> &mut SpeculativeCopy {
     let copy = state.speculations.get_mut(&(JobId(7), Rank(1)));
     Arc::make_mut(copy.expect("runs"))
 }
 
-/// What to break, and the invariants that then do not hold.
-type Case = (&'static str, fn(&mut State));
+/// The expected violation code, and the corruption that causes it.
+type CorruptionCase = (&'static str, fn(&mut State));
 
-const CASES: &[Case] = &[
+const CASES: &[CorruptionCase] = &[
     ("INDEXES", |s| s.index.by_user.clear()),
     ("INDEXES", |s| s.index.nodes.used_milligpu += 1),
     ("INDEXES", |s| {
@@ -81,7 +84,7 @@ const CASES: &[Case] = &[
     ("ACTIVE_INDEX", |s| {
         s.active.remove(&JobId(1));
     }),
-    ("TASK_COUNT", |s| job(s, 1).tally.running += 1),
+    ("TASK_COUNT", |s| job(s, 1).task_counts.running += 1),
     ("PENDING_AND_ACTIVE", |s| {
         s.active.insert(JobId(4));
     }),
@@ -137,7 +140,7 @@ const CASES: &[Case] = &[
             nodes: Vec::new(),
             resumed_step: None,
             usage: None,
-            beside: None,
+            shared_with: None,
             gpus: Vec::new(),
             workers: 0,
         };
@@ -147,7 +150,7 @@ const CASES: &[Case] = &[
     ("CHECKPOINTS", |s| job(s, 1).checkpoints.reverse()),
     ("CHECKPOINTS", |s| job(s, 1).checkpoints[0].epoch = Epoch(9)),
     ("FENCING_NODES", |s| {
-        job(s, 5).fencing = Some(Fencing {
+        job(s, 5).fencing = Some(FencingWait {
             nodes: Default::default(),
             operator_only: true,
         });
@@ -173,14 +176,14 @@ const CASES: &[Case] = &[
     ("RESERVATION_NODE", |s| node(s, 1).lost = true),
     ("KEY_JOB", |s| {
         let key = *s.submissions.keys().next().expect("some");
-        let submission = Submission {
+        let submission = SubmissionRecord {
             hash: 0,
             job: JobId(99),
         };
         s.submissions.insert(key, submission);
     }),
     ("KEY_KIND", |s| {
-        let submission = Submission {
+        let submission = SubmissionRecord {
             hash: 0,
             job: JobId(1),
         };
@@ -192,16 +195,16 @@ const CASES: &[Case] = &[
     ("NODE_ID", |s| node(s, 1).id = NodeId(2)),
     ("FENCED_IN_CONTACT", |s| node(s, 2).fenced = true),
     ("QUEUE_USE", |s| s.queues["vision"].used_milligpu += 1),
-    ("QUEUE_USE", |s| s.queues["default"].reserved_milligpu = 0),
+    ("QUEUE_USE", |s| s.queues["default"].nominated_milligpu = 0),
     ("QUEUE_LIMIT", |s| {
         let queue = &mut s.queues["default"];
-        queue.rules.limit_milligpu = 1;
-        queue.rules.quota_milligpu = 0;
+        queue.quota.limit_milligpu = 1;
+        queue.quota.quota_milligpu = 0;
     }),
     ("QUEUE_DEFAULT", |s| {
         s.queues.remove("default");
     }),
-    ("QUEUE_RULES", |s| s.queues["vision"].rules.weight = 0),
+    ("QUEUE_RULES", |s| s.queues["vision"].quota.weight = 0),
     ("EVENT_GAP", |s| s.next_event += 1),
     ("EVENT_GAP", |s| {
         s.events.remove(3);
@@ -211,7 +214,7 @@ const CASES: &[Case] = &[
         s.jobs.remove(&JobId(4));
     }),
     ("FINISHED_COUNTS", |s| {
-        s.finished_by_class[berth_state::outcome_class(Outcome::Completed)] += 1;
+        s.finished_by_class[berth_state::outcome_class(FinalOutcome::Completed)] += 1;
     }),
     ("COPY_OF_NO_TASK", |s| {
         let copy = copy(s).clone();
@@ -223,7 +226,7 @@ const CASES: &[Case] = &[
     ("COPY_FORBIDDEN", |s| {
         Arc::make_mut(&mut job(s, 7).spec).groups[0].gang = true;
     }),
-    ("COPY_STAKE", |s| copy(s).stake = Stake::Alone),
+    ("COPY_STAKE", |s| copy(s).role = CopyRole::Alone),
     ("LEDGER_HELD", |s| {
         copy(s).task.phase = TaskPhase::Ended { code: 0, at_ms: 0 };
     }),
@@ -231,10 +234,10 @@ const CASES: &[Case] = &[
 
 #[test]
 fn each_broken_invariant_is_found() {
-    sound().check().expect("the state to break is sound");
-    for (code, break_it) in CASES {
-        let mut state = sound();
-        break_it(&mut state);
+    valid_state().check().expect("the state to break is sound");
+    for (code, corrupt) in CASES {
+        let mut state = valid_state();
+        corrupt(&mut state);
         let violations = state.check().expect_err(code);
         let codes: Vec<&str> = violations.iter().map(|v| v.code).collect();
         assert!(

@@ -1,8 +1,8 @@
-//! Idempotency keys at the limit of what is remembered.
+//! Tests the format, expiry and payload hashes of idempotency keys.
 
 use berth_state::State;
 use berth_state::apply::{CommandResult, Rejection, apply, key_time_ms};
-use berth_state::{MAX_KEYS, Submission};
+use berth_state::{MAX_KEYS, SubmissionRecord};
 use berth_types::JobId;
 use proptest::prelude::*;
 
@@ -15,16 +15,16 @@ fn submit(state: &mut State, key: u128) -> CommandResult {
 }
 
 #[test]
-fn beyond_the_limit_the_oldest_go_and_are_refused_from_then_on() {
+fn oldest_keys_expire_beyond_the_limit() {
     let mut state = State::new();
     let hash = berth_state::codec::spec_hash(&make::job("j", 1));
-    let known = Submission {
+    let submission = SubmissionRecord {
         hash,
         job: JobId(1),
     };
-    // Three in each millisecond: when the first has to go, its twins go with it, because their time no longer tells.
+    // Three keys share each millisecond. They expire together, because their time cannot tell them apart.
     let key = |n: u64| make::key(900_000 + n / 3, n);
-    state.submissions = (0..MAX_KEYS as u64).map(|n| (key(n), known)).collect();
+    state.submissions = (0..MAX_KEYS as u64).map(|n| (key(n), submission)).collect();
     state.next_job = 2;
     let new = make::key(1_000_000, 1);
     let accepted = submit(&mut state, new);
@@ -39,18 +39,18 @@ fn beyond_the_limit_the_oldest_go_and_are_refused_from_then_on() {
     assert_eq!(state.keys_from_ms, 900_001);
 
     for n in 0..3 {
-        let gone = submit(&mut state, key(n));
-        assert_eq!(gone, CommandResult::Rejected(Rejection::KeyExpired(1)));
+        let result = submit(&mut state, key(n));
+        assert_eq!(result, CommandResult::Rejected(Rejection::KeyExpired(1)));
     }
-    // Drawn in the same millisecond, never seen: nobody can tell any more.
+    // An unused key from that millisecond is indistinguishable from the expired ones.
     let unseen = submit(&mut state, make::key(900_000, 77));
     assert_eq!(unseen, CommandResult::Rejected(Rejection::KeyExpired(1)));
     let next = submit(&mut state, key(3));
-    let known = CommandResult::Submitted {
+    let duplicate = CommandResult::Submitted {
         job: JobId(1),
         duplicate: true,
     };
-    assert_eq!(next, known);
+    assert_eq!(next, duplicate);
 }
 
 proptest! {
@@ -58,12 +58,12 @@ proptest! {
     fn only_version_7_keys_have_a_time(key in any::<u128>()) {
         let version_7 = (key >> 76) & 0xf == 7 && (key >> 62) & 3 == 2;
         prop_assert_eq!(key_time_ms(key).is_some(), version_7);
-        let drawn = make::key((key >> 80) as u64, key as u64);
-        prop_assert_eq!(key_time_ms(drawn), Some((key >> 80) as u64));
+        let generated = make::key((key >> 80) as u64, key as u64);
+        prop_assert_eq!(key_time_ms(generated), Some((key >> 80) as u64));
     }
 
     #[test]
-    fn other_keys_are_refused(key in any::<u128>()) {
+    fn malformed_keys_are_rejected(key in any::<u128>()) {
         prop_assume!(key_time_ms(key).is_none());
         let refused = submit(&mut State::new(), key);
         prop_assert_eq!(refused, CommandResult::Rejected(Rejection::KeyMalformed(key)));
@@ -71,7 +71,7 @@ proptest! {
 }
 
 #[test]
-fn specs_have_the_hashes_that_0_4_0_gave_them() {
+fn spec_hashes_match_release_0_4_0() {
     let mut spec = berth_types::JobSpec {
         groups: vec![berth_types::GroupSpec::default()],
         service: Some(Default::default()),

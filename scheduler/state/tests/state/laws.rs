@@ -1,43 +1,39 @@
-//! Laws over random commands: the state stays sound, refusals change nothing, the log decides alone, no job is lost or
-//! counted twice, no resource leaks.
+//! Property tests over random commands: invariants hold, rejections change nothing, replay is deterministic, no job is
+//! lost or counted twice, and no resource leaks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::apply::{Applied, CommandResult, apply};
+use berth_state::apply::{ApplyOutput, CommandResult, apply};
 use berth_state::codec::{decode_entry, decode_state, encode_entry, encode_state, layout};
 use berth_state::command::CLUSTER_VERSION;
-use berth_state::{Change, Command, LogEntry, State, Summarise, Table};
+use berth_state::{Command, LogEntry, RecordChange, State, Summarise, TrackedMap};
 use berth_types::{Epoch, JobId};
 use proptest::prelude::*;
 
 use crate::make;
-use crate::random::{Dice, KINDS, command, end_everything};
+use crate::random::{CommandSeed, KIND_COUNT, command, end_all_jobs};
 
-fn dice() -> impl Strategy<Value = Dice> {
-    (0..KINDS, any::<u16>(), any::<u16>(), any::<u16>()).prop_map(|(kind, a, b, c)| Dice {
-        kind,
-        a,
-        b,
-        c,
-    })
+fn command_seed() -> impl Strategy<Value = CommandSeed> {
+    (0..KIND_COUNT, any::<u16>(), any::<u16>(), any::<u16>())
+        .prop_map(|(kind, a, b, c)| CommandSeed { kind, a, b, c })
 }
 
-/// A cluster under random commands, and what it did.
-struct Run {
+/// A cluster under random commands, with its log and results.
+struct RandomRun {
     state: State,
     now_ms: u64,
     log: Vec<LogEntry>,
     finished: Vec<JobId>,
     epochs: BTreeMap<JobId, Epoch>,
     /// How often each kind of result was seen.
-    seen: BTreeMap<&'static str, u32>,
+    counts: BTreeMap<&'static str, u32>,
 }
 
-/// Every record that differs is among the changes, once, with its true summaries.
+/// Asserts that every record that differs is among the changes, once, with correct summaries.
 fn assert_changes<K: Ord + Copy, V: Summarise<Summary: PartialEq> + PartialEq>(
-    before: &Table<K, V>,
-    after: &Table<K, V>,
-    changes: &[Change<K, V::Summary>],
+    before: &TrackedMap<K, V>,
+    after: &TrackedMap<K, V>,
+    changes: &[RecordChange<K, V::Summary>],
 ) {
     assert!(changes.is_sorted_by(|a, b| a.id < b.id));
     for id in before.keys().chain(after.keys()) {
@@ -51,19 +47,19 @@ fn assert_changes<K: Ord + Copy, V: Summarise<Summary: PartialEq> + PartialEq>(
     }
 }
 
-impl Run {
+impl RandomRun {
     fn new() -> Self {
-        Self::from(1_000_000)
+        Self::starting_at(1_000_000)
     }
 
-    fn from(now_ms: u64) -> Self {
+    fn starting_at(now_ms: u64) -> Self {
         let mut run = Self {
             state: State::new(),
             now_ms,
             log: Vec::new(),
             finished: Vec::new(),
             epochs: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            counts: BTreeMap::new(),
         };
         run.apply(Command::SetClusterVersion {
             version: CLUSTER_VERSION,
@@ -77,13 +73,13 @@ impl Run {
         run
     }
 
-    fn roll(&mut self, dice: Dice) {
-        self.now_ms += u64::from(dice.c % 400);
-        let command = command(&self.state, self.now_ms, dice);
+    fn apply_random(&mut self, seed: CommandSeed) {
+        self.now_ms += u64::from(seed.c % 400);
+        let command = command(&self.state, self.now_ms, seed);
         self.apply(command);
     }
 
-    /// The masters' clocks are found to be elsewhere.
+    /// Corrects state time by `ahead_ms`.
     fn set_time(&mut self, ahead_ms: i64) {
         let now_ms = self.now_ms.saturating_add_signed(ahead_ms);
         self.apply(Command::SetTime { now_ms });
@@ -101,19 +97,19 @@ impl Run {
         assert_changes(&before.jobs, &self.state.jobs, &applied.changes.jobs);
         assert_changes(&before.nodes, &self.state.nodes, &applied.changes.nodes);
         before.time_ms = self.state.time_ms;
-        if self.note(&applied) {
+        if self.count_results(&applied) {
             assert_eq!(before, self.state, "a refusal changed the state: {entry:?}");
             assert_eq!(applied.events, []);
             assert!(applied.touched.is_empty());
         }
-        let announced: Vec<_> = self
+        let stored: Vec<_> = self
             .state
             .events
             .iter()
             .rev()
             .take(applied.events.len())
             .collect();
-        assert!(announced.into_iter().rev().eq(applied.events.iter()));
+        assert!(stored.into_iter().rev().eq(applied.events.iter()));
         self.log.push(entry);
         for job in &applied.finished {
             self.finished.push(job.job.id);
@@ -127,8 +123,8 @@ impl Run {
     }
 
     /// Counts results; true if everything was refused.
-    fn note(&mut self, applied: &Applied) -> bool {
-        let mut count = |what: &'static str| *self.seen.entry(what).or_insert(0) += 1;
+    fn count_results(&mut self, applied: &ApplyOutput) -> bool {
+        let mut count = |label: &'static str| *self.counts.entry(label).or_insert(0) += 1;
         let mut refused = true;
         for result in &applied.results {
             match result {
@@ -158,7 +154,7 @@ impl Run {
             }
         }
         for event in &applied.events {
-            let known = [
+            let kinds = [
                 "job.restarting",
                 "job.fencing",
                 "job.released",
@@ -179,7 +175,7 @@ impl Run {
                 "job.shares",
                 "policy.trial",
             ];
-            if let Some(kind) = known.into_iter().find(|k| *k == event.kind) {
+            if let Some(kind) = kinds.into_iter().find(|k| *k == event.kind) {
                 count(kind);
             }
         }
@@ -189,10 +185,10 @@ impl Run {
 
 proptest! {
     #[test]
-    fn random_commands_keep_every_law(dice in proptest::collection::vec(dice(), 1..250), cut in any::<u16>()) {
-        let mut run = Run::new();
-        for dice in dice {
-            run.roll(dice);
+    fn random_commands_preserve_all_properties(seeds in proptest::collection::vec(command_seed(), 1..250), snapshot_at in any::<u16>()) {
+        let mut run = RandomRun::new();
+        for seed in seeds {
+            run.apply_random(seed);
         }
 
         // Every accepted job is unfinished or finished, exactly once.
@@ -202,26 +198,26 @@ proptest! {
         let all: BTreeSet<JobId> = unfinished.union(&finished).copied().collect();
         prop_assert_eq!(all, (1..run.state.next_job).map(JobId).collect::<BTreeSet<_>>());
 
-        // The log alone decides, as bytes too; and a snapshot anywhere in it changes nothing.
+        // Replaying the encoded log gives the same state, with a snapshot at any point.
         let mut replayed = State::new();
-        let cut = usize::from(cut) % run.log.len();
+        let snapshot_at = usize::from(snapshot_at) % run.log.len();
         for (index, entry) in run.log.iter().enumerate() {
-            let read = decode_entry(&encode_entry(entry, layout(replayed.cluster_version))).expect("own bytes");
-            apply(&mut replayed, index as u64, &read);
-            if index == cut {
+            let decoded = decode_entry(&encode_entry(entry, layout(replayed.cluster_version))).expect("own bytes");
+            apply(&mut replayed, index as u64, &decoded);
+            if index == snapshot_at {
                 replayed = decode_state(&encode_state(&replayed)).expect("own bytes");
             }
         }
         prop_assert_eq!(replayed.digest(), run.state.digest());
         prop_assert_eq!(&replayed, &run.state);
 
-        // Once every job is over nothing is held any more.
-        for command in end_everything(&run.state, run.now_ms) {
+        // Nothing stays allocated once every job has finished.
+        for command in end_all_jobs(&run.state, run.now_ms) {
             run.apply(command);
         }
-        prop_assert!(run.state.jobs.is_empty() && run.state.reservations.is_empty());
+        prop_assert!(run.state.jobs.is_empty() && run.state.nominations.is_empty());
         for queue in run.state.queues.values() {
-            prop_assert_eq!(queue.held_milligpu(), 0);
+            prop_assert_eq!(queue.allocated_milligpu(), 0);
         }
         for node in run.state.nodes.values() {
             prop_assert!(node.jobs.is_empty() && node.ports.is_empty() && node.used_millicpu == 0);
@@ -229,44 +225,43 @@ proptest! {
         }
     }
 
-    /// Clocks that were wrong and are right again leave nothing behind but what they said meanwhile.
+    /// Setting the clock forward and back again leaves only events behind.
     #[test]
-    fn a_wrong_clock_leaves_no_trace(
-        dice in proptest::collection::vec(dice(), 1..120),
+    fn reverted_clock_change_leaves_no_trace(
+        seeds in proptest::collection::vec(command_seed(), 1..120),
         hours in prop_oneof![-30..=-1i64, 1..=30i64],
         cuts in (any::<u16>(), any::<u16>()),
     ) {
-        let mut run = Run::from(1_700_000_000_000);
-        let (one, other) = (usize::from(cuts.0) % dice.len(), usize::from(cuts.1) % dice.len());
-        for (number, dice) in dice.into_iter().enumerate() {
-            run.roll(dice);
-            if number == one {
+        let mut run = RandomRun::starting_at(1_700_000_000_000);
+        let (round_trip_at, shift_at) = (usize::from(cuts.0) % seeds.len(), usize::from(cuts.1) % seeds.len());
+        for (number, seed) in seeds.into_iter().enumerate() {
+            run.apply_random(seed);
+            if number == round_trip_at {
                 let mut before = run.state.clone();
-                // A step back that comes first moves what would lie in the future.
+                // Step forward first, since a step back would shift the timestamps that end up in the future.
                 run.set_time(hours.abs() * 3_600_000);
                 run.set_time(-hours.abs() * 3_600_000);
                 before.events.clone_from(&run.state.events);
                 before.next_event = run.state.next_event;
                 prop_assert_eq!(&before, &run.state);
             }
-            if number == other {
+            if number == shift_at {
                 run.set_time(hours * 3_600_000);
             }
         }
         run.set_time(-hours * 3_600_000);
-        for command in end_everything(&run.state, run.now_ms) {
+        for command in end_all_jobs(&run.state, run.now_ms) {
             run.apply(command);
         }
-        prop_assert!(run.state.jobs.is_empty() && run.state.reservations.is_empty());
+        prop_assert!(run.state.jobs.is_empty() && run.state.nominations.is_empty());
     }
 
-    /// Entries of several commands do what the commands do one by one.
     #[test]
-    fn how_commands_share_entries_does_not_matter(dice in proptest::collection::vec(dice(), 1..80)) {
-        let mut run = Run::new();
-        for mut dice in dice {
-            dice.c -= dice.c % 400;
-            run.roll(dice);
+    fn batching_commands_does_not_change_the_result(seeds in proptest::collection::vec(command_seed(), 1..80)) {
+        let mut run = RandomRun::new();
+        for mut seed in seeds {
+            seed.c -= seed.c % 400;
+            run.apply_random(seed);
         }
         let commands = run.log.iter().flat_map(|e| e.commands.clone()).collect();
         let mut state = State::new();
@@ -278,10 +273,10 @@ proptest! {
 mod full_size {
     use super::*;
 
-    /// The random commands reach what they are there to test.
+    /// Guards against a generator that no longer reaches the cases under test.
     #[test]
-    fn random_commands_reach_the_interesting_parts() {
-        let mut seen: BTreeMap<&'static str, u32> = BTreeMap::new();
+    fn random_commands_cover_all_outcomes() {
+        let mut counts: BTreeMap<&'static str, u32> = BTreeMap::new();
         let mut random = 0x2545_f491_4f6c_dd1d_u64;
         let mut next = || {
             random ^= random << 13;
@@ -290,17 +285,17 @@ mod full_size {
             (random >> 20) as u16
         };
         for _ in 0..250 {
-            let mut run = Run::new();
+            let mut run = RandomRun::new();
             for _ in 0..400 {
-                let kind = (next() % u16::from(KINDS)) as u8;
+                let kind = (next() % u16::from(KIND_COUNT)) as u8;
                 let (a, b, c) = (next(), next(), next());
-                run.roll(Dice { kind, a, b, c });
+                run.apply_random(CommandSeed { kind, a, b, c });
             }
-            for (what, count) in run.seen {
-                *seen.entry(what).or_insert(0) += count;
+            for (label, count) in run.counts {
+                *counts.entry(label).or_insert(0) += count;
             }
         }
-        for what in [
+        for label in [
             "done",
             "submitted",
             "duplicate",
@@ -328,7 +323,10 @@ mod full_size {
             "job.shares",
             "policy.trial",
         ] {
-            assert!(seen.get(what).is_some_and(|n| *n >= 5), "{what}: {seen:?}");
+            assert!(
+                counts.get(label).is_some_and(|n| *n >= 5),
+                "{label}: {counts:?}"
+            );
         }
     }
 }

@@ -1,19 +1,22 @@
-//! What `apply` refuses at each cluster version. Masters of different releases apply one log, so a row of this table never changes:
-//! a new rule or limit comes with a new version.
+//! Pins the limits that `apply` enforces at each cluster version. Masters of different releases apply one log, so these
+//! values never change: a new rule or limit needs a new version.
 
 use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State};
-use berth_types::{ArraySpec, Dependency, Indices, JobId, JobSpec, Launcher, Origin, Setup, When};
+use berth_types::{
+    ArraySpec, DependencyKind, IndexRanges, JobDependency, JobEnvironment, JobId, JobSpec,
+    LauncherSpec, SubmitContext,
+};
 
 use crate::make;
 
-/// A setting by its size, and the largest size that is accepted.
-type Limit = (fn(&mut JobSpec, usize), usize);
+/// A function that gives a setting a size, and the largest accepted size.
+type LimitCase = (fn(&mut JobSpec, usize), usize);
 
-const LIMITS: [Limit; 10] = [
+const LIMITS: [LimitCase; 10] = [
     (|s, n| s.name = "n".repeat(n), 128),
     (|s, n| s.groups[0].max_workers = n as u32, 16_384),
     (
@@ -27,9 +30,9 @@ const LIMITS: [Limit; 10] = [
     (
         |s, n| {
             s.starts.after = vec![
-                Dependency {
+                JobDependency {
                     job: JobId(1),
-                    when: When::Any
+                    when: DependencyKind::Any
                 };
                 n
             ]
@@ -39,7 +42,7 @@ const LIMITS: [Limit; 10] = [
     (
         |s, n| {
             s.array = Some(Box::new(ArraySpec {
-                indices: Indices::below(n as u32),
+                indices: IndexRanges::below(n as u32),
                 limit: 1,
                 axes: Vec::new(),
                 max_failures: 0,
@@ -50,9 +53,9 @@ const LIMITS: [Limit; 10] = [
     ),
     (
         |s, n| {
-            s.setup = Some(Arc::new(Setup {
+            s.setup = Some(Arc::new(JobEnvironment {
                 download: vec!["x".into(); n],
-                ..Setup::default()
+                ..JobEnvironment::default()
             }))
         },
         64,
@@ -72,36 +75,36 @@ fn accepts(version: u32, change: impl Fn(&mut JobSpec)) -> bool {
 }
 
 #[test]
-fn limits_are_those_of_the_releases() {
+fn spec_limits_match_released_values() {
     for version in 7..=CLUSTER_VERSION {
-        for (row, (set, most)) in LIMITS.into_iter().enumerate() {
-            assert!(accepts(version, |spec| set(spec, most)), "row {row}");
-            assert!(!accepts(version, |spec| set(spec, most + 1)), "row {row}");
+        for (row, (set, max)) in LIMITS.into_iter().enumerate() {
+            assert!(accepts(version, |spec| set(spec, max)), "row {row}");
+            assert!(!accepts(version, |spec| set(spec, max + 1)), "row {row}");
         }
     }
 }
 
 #[test]
-fn rules_of_version_8_begin_with_it() {
+fn version_8_rules_apply_from_version_8() {
     let placeholder: fn(&mut JobSpec) = |spec| spec.work_dir = "{DIR}/run".into();
     let serving: fn(&mut JobSpec) = |spec| {
         spec.groups[0].command.clear();
-        spec.launcher = Some(Arc::new(Launcher {
+        spec.launcher = Some(Arc::new(LauncherSpec {
             name: "l".into(),
             first: "serve".into(),
-            ..Launcher::default()
+            ..LauncherSpec::default()
         }));
     };
     for change in [placeholder, serving] {
         assert!(!accepts(7, change) && accepts(8, change));
         let mut spec = make::job("j", 1);
         change(&mut spec);
-        assert_eq!(spec.since(), 15, "no older master gets it");
+        assert_eq!(spec.min_cluster_version(), 15, "no older master gets it");
     }
     let umask = |umask| {
-        let origin = Origin {
+        let origin = SubmitContext {
             umask: Some(umask),
-            ..Origin::default()
+            ..SubmitContext::default()
         };
         accepts(8, |spec| spec.origin = Some(Arc::new(origin.clone())))
     };
@@ -115,7 +118,7 @@ macro_rules! released {
 }
 
 #[test]
-fn other_limits_are_those_of_the_releases() {
+fn constants_match_released_values() {
     use berth_state::apply::*;
     use berth_state::{KEY_WINDOW_MS, MAX_KEYS};
     use berth_types::{admission, identity, job_inputs, node, queue, rollout};
@@ -123,21 +126,21 @@ fn other_limits_are_those_of_the_releases() {
     let limits: &[(&str, u64, u64)] = &released![
         MAX_ARTIFACTS = 8,
         MAX_CERTIFICATES = 200_000,
-        MAX_HOLDERS = 16,
+        MAX_CHECKPOINT_HOLDERS = 16,
         MAX_LIFETIME_MS = 30 * 24 * 3_600_000,
         MAX_NODES = 100_000,
         MAX_NODE_FAULTS = 100,
         MAX_QUEUES = 1_000,
         MAX_REQUEUES = 1_000,
-        MAX_RESERVATIONS = 1_024,
+        MAX_NOMINATIONS = 1_024,
         MAX_REVOCATIONS = 100_000,
         MAX_SECRETS = 20_000,
         MAX_STAGES = 8,
         MAX_START_FAULTS = 20,
         MAX_TOKENS = 10_000,
         MAX_UNFINISHED = 1_000_000,
-        EARLIEST_MS = 315_532_800_000,
-        REVOKED_FOR_MS = 31 * 24 * 3_600_000,
+        MIN_VALID_TIME_MS = 315_532_800_000,
+        REVOCATION_TTL_MS = 31 * 24 * 3_600_000,
         KEY_WINDOW_MS = 600_000,
         MAX_KEYS = 1_000_000,
         admission::MAX_NODE_USERS = 16,
@@ -151,9 +154,9 @@ fn other_limits_are_those_of_the_releases() {
         job_inputs::MAX_SOURCE_BYTES = 400,
         job_inputs::MAX_STORED_DATASETS = 64,
     ];
-    for (name, now, released) in limits {
+    for (name, current, released) in limits {
         assert_eq!(
-            now, released,
+            current, released,
             "{name}: keep this value for the cluster versions that there are, and open another with a new version"
         );
     }

@@ -1,4 +1,4 @@
-//! Tests of the replicated state: scripts with golden output, laws over random commands, bytes, and invariants that fail.
+//! Tests of the replicated state: scripts with golden output, property tests, encoding and invariant checks.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // tests read golden files and UPDATE_GOLDEN
 
 mod attained_service;

@@ -1,13 +1,13 @@
-//! Small specs, nodes and entries.
+//! Builders for small specs, nodes and log entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_state::command::{Bundle, ProposalTag, Start};
+use berth_state::command::{JobStart, PlanBundle, ProposalTag};
 use berth_state::{Command, LogEntry};
 use berth_types::{
-    Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec, Rank, Resources,
-    TaskPlacement,
+    Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec, Rank, TaskPlacement,
+    WorkerResources,
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
@@ -19,11 +19,11 @@ pub(crate) fn group(name: &str, workers: u32) -> GroupSpec {
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 1000,
             millicpu: 1000,
             mem_bytes: GIB,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()
@@ -60,7 +60,7 @@ pub(crate) fn node(name: &str, gpus: u16) -> NodeSpec {
     }
 }
 
-/// Job 1 begins on node 1, its one task on these GPUs.
+/// Returns a plan that starts job 1 with one task on these GPUs of node 1.
 pub(crate) fn start(epoch: u32, gpus: &[u16]) -> Command {
     let share = |gpu: &u16| GpuShare {
         gpu: *gpu,
@@ -73,22 +73,22 @@ pub(crate) fn start(epoch: u32, gpus: &[u16]) -> Command {
         gpus: gpus.iter().map(share).collect(),
         slice_milligpu: 0,
     };
-    let start = Start {
+    let start = JobStart {
         job: JobId(1),
         epoch: Epoch(epoch),
         placements: vec![placement],
         master_port: 20_000,
-        because: String::new(),
-        beside: None,
+        reason: String::new(),
+        shared_with: None,
     };
-    let bundles = vec![Bundle {
+    let bundles = vec![PlanBundle {
         evictions: Vec::new(),
         starts: vec![start],
     }];
     Command::ApplyPlan { plan: 1, bundles }
 }
 
-/// A UUIDv7 drawn at this time.
+/// Returns a UUIDv7 with this timestamp.
 pub(crate) fn key(at_ms: u64, random: u64) -> u128 {
     let time = u128::from(at_ms & 0xffff_ffff_ffff) << 80;
     let random = u128::from(random & 0x3fff_ffff_ffff_ffff);

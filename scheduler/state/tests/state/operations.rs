@@ -1,9 +1,9 @@
-//! Records of operations in progress.
+//! Tests the records of multi-step operations.
 
 use berth_state::apply::apply;
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::command::{CLUSTER_VERSION, ProposalTag};
-use berth_state::operations::{BatchSplit, Instance, InstancePhase, OperationStep};
+use berth_state::operations::{BatchSplit, InstancePhase, OperationStep, PoolInstance};
 use berth_state::{Command, LogEntry, State};
 use berth_types::{Epoch, JobId, MasterId, MasterInfo};
 
@@ -37,7 +37,7 @@ fn remove(id: u64) -> Command {
 }
 
 fn terminate() -> Command {
-    let instance = Instance {
+    let instance = PoolInstance {
         pool: "burst".into(),
         phase: InstancePhase::Terminating,
     };
@@ -45,7 +45,7 @@ fn terminate() -> Command {
 }
 
 /// The snapshot of a cluster of three masters after these commands.
-fn after(commands: &[Command]) -> State {
+fn state_after(commands: &[Command]) -> State {
     let master = |id| {
         (
             MasterId(id),
@@ -75,8 +75,8 @@ fn after(commands: &[Command]) -> State {
 }
 
 #[test]
-fn a_replacement_follows_the_removal_of_either_master() {
-    for (then, successor) in [
+fn retirement_is_updated_when_either_master_is_removed() {
+    for (later, successor) in [
         (vec![], Some(2)),
         (
             vec![retire(9, None), retire(1, Some(9)), retire(1, Some(1))],
@@ -88,19 +88,19 @@ fn a_replacement_follows_the_removal_of_either_master() {
         (vec![retire(2, Some(1)), remove(2)], None),
         (vec![retire(1, None), remove(2), remove(3)], None),
     ] {
-        let state = after(&[vec![retire(1, Some(2))], then.clone()].concat());
+        let state = state_after(&[vec![retire(1, Some(2))], later.clone()].concat());
         let expected = successor.map(|new| (MasterId(1), Some(MasterId(new))));
         assert_eq!(
             Vec::from_iter(state.operations.retiring),
             Vec::from_iter(expected),
-            "{then:?}"
+            "{later:?}"
         );
     }
 }
 
 #[test]
-fn a_restore_removes_no_master_and_lets_an_instance_register() {
-    let mut state = after(&[retire(1, Some(2)), terminate()]);
+fn restore_cancels_retirements_and_terminations() {
+    let mut state = state_after(&[retire(1, Some(2)), terminate()]);
     state.restore(1_000);
     assert!(state.operations.retiring.is_empty());
     assert_eq!(

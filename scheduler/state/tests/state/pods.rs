@@ -1,4 +1,4 @@
-//! Pods hold their places until a bridge has seen them end, and kubelets narrow what nodes offer.
+//! Tests that pods keep their placements until a bridge reports their end, and that kubelets restrict node capacity.
 
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
@@ -6,7 +6,7 @@ use berth_types::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::*;
 use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId, Rank, TaskKey};
 
-use crate::environments::{NOW, after};
+use crate::environments::{NOW, build_state};
 use crate::make;
 
 const JOB: JobId = JobId(1);
@@ -17,10 +17,10 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
         ("SubmitJob.Pods", submit(1, |_| {})),
         (
             "RecordPods.Kubelet",
-            kubelet(|own| own.taken_gpus = vec![2]),
+            kubelet(|status| status.taken_gpus = vec![2]),
         ),
-        ("RecordPods.Stop", stop(StopKind::Evict, 1)),
-        ("RecordPods.News", news(PodStep::Exited(3))),
+        ("RecordPods.Stop", stop(PodStopKind::Evict, 1)),
+        ("RecordPods.News", pod_update(PodTransition::Exited(3))),
         ("RecordPods.Takeover", takeover("u", "v")),
         (
             "SubmitJob.Slices",
@@ -30,7 +30,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
             "RecordPods.Foreign",
             kubelet(|kubelet| kubelet.foreign.gpus = vec![2]),
         ),
-        ("RecordPods.Resume", stop(StopKind::Resume, 1)),
+        ("RecordPods.Resume", stop(PodStopKind::Resume, 1)),
         (
             "RecordPods.OwnerResult",
             report(|report| report.owner_results = [(JOB, OwnerResult::Unknown)].into()),
@@ -45,11 +45,11 @@ fn submit(key: u64, change: fn(&mut JobSpec)) -> Command {
         selector: 7,
         ..PodRef::default()
     }];
-    let pods = Pods {
+    let pods = JobPods {
         cluster: "c".into(),
         namespace: "vision".into(),
         members,
-        ..Pods::default()
+        ..JobPods::default()
     };
     let mut spec = JobSpec {
         name: "j".into(),
@@ -70,19 +70,19 @@ fn report(fill: impl FnOnce(&mut PodReport)) -> Command {
     Command::RecordPods(report)
 }
 
-fn kubelet(change: fn(&mut Kubelet)) -> Command {
-    let mut own = Kubelet {
+fn kubelet(change: fn(&mut KubeletStatus)) -> Command {
+    let mut status = KubeletStatus {
         cluster: "c".into(),
         millicpu: 15_000,
         mem_bytes: u64::MAX,
         selectors: vec![7],
-        ..Kubelet::default()
+        ..KubeletStatus::default()
     };
-    change(&mut own);
-    report(|report| report.kubelets.push(("n1".into(), Some(own))))
+    change(&mut status);
+    report(|report| report.kubelets.push(("n1".into(), Some(status))))
 }
 
-fn stop(kind: StopKind, epoch: u32) -> Command {
+fn stop(kind: PodStopKind, epoch: u32) -> Command {
     report(|report| {
         report.stops.push(PodStop {
             job: JOB,
@@ -93,14 +93,14 @@ fn stop(kind: StopKind, epoch: u32) -> Command {
     })
 }
 
-fn news(step: PodStep) -> Command {
+fn pod_update(step: PodTransition) -> Command {
     let key = TaskKey {
         job: JOB,
         epoch: Epoch(1),
         rank: Rank(0),
     };
     report(|report| {
-        report.tasks.push(PodNews {
+        report.tasks.push(PodUpdate {
             uid: String::new(),
             key,
             step,
@@ -117,16 +117,16 @@ fn register(incarnation: u64) -> Command {
     }
 }
 
-fn lose() -> Command {
+fn lose_node() -> Command {
     Command::MarkNodeLost {
         node: NODE,
         reason: String::new(),
     }
 }
 
-/// Whether or not they are refused, the state is sound and can be stored.
-fn then(commands: impl IntoIterator<Item = Command>) -> State {
-    let mut state = after(CLUSTER_VERSION, [register(1), kubelet(|_| {})]);
+/// Applies commands, which may be rejected, and checks the invariants and a snapshot round trip after each.
+fn state_after(commands: impl IntoIterator<Item = Command>) -> State {
+    let mut state = build_state(CLUSTER_VERSION, [register(1), kubelet(|_| {})]);
     for command in commands {
         berth_state::apply::apply(&mut state, 0, &make::entry(NOW, vec![command]));
         assert_eq!(state.check(), Ok(()));
@@ -138,8 +138,8 @@ fn then(commands: impl IntoIterator<Item = Command>) -> State {
     state
 }
 
-fn placed(commands: impl IntoIterator<Item = Command>) -> State {
-    then(
+fn placed_then(commands: impl IntoIterator<Item = Command>) -> State {
+    state_after(
         [submit(1, |_| {}), make::start(1, &[0])]
             .into_iter()
             .chain(commands),
@@ -147,7 +147,7 @@ fn placed(commands: impl IntoIterator<Item = Command>) -> State {
 }
 
 #[test]
-fn nothing_of_it_enters_a_log_that_older_masters_read() {
+fn pod_commands_require_their_cluster_version() {
     assert_eq!(
         commands().map(|(_, command)| command.since()),
         [
@@ -165,7 +165,7 @@ fn nothing_of_it_enters_a_log_that_older_masters_read() {
 }
 
 #[test]
-fn a_place_is_free_only_once_its_pod_has_ended() {
+fn placement_is_freed_only_when_its_pod_ends() {
     use JobState::{Fencing, Pending, Running, Starting, Stopping};
     let fence = |by_operator| Command::FenceNode {
         node: NODE,
@@ -177,30 +177,33 @@ fn a_place_is_free_only_once_its_pod_has_ended() {
     };
     for (commands, expected) in [
         (
-            vec![news(PodStep::Runs), lose(), register(2)],
+            vec![pod_update(PodTransition::Runs), lose_node(), register(2)],
             Some(Running),
         ),
-        (vec![lose(), fence(false), cancel()], Some(Fencing)),
-        (vec![cancel(), lose()], Some(Fencing)),
-        (vec![lose(), fence(true)], None),
-        (vec![lose(), news(PodStep::Left)], None),
+        (vec![lose_node(), fence(false), cancel()], Some(Fencing)),
+        (vec![cancel(), lose_node()], Some(Fencing)),
+        (vec![lose_node(), fence(true)], None),
+        (vec![lose_node(), pod_update(PodTransition::Left)], None),
         (
-            vec![stop(StopKind::Withdraw, 1), stop(StopKind::Evict, 0)],
+            vec![stop(PodStopKind::Withdraw, 1), stop(PodStopKind::Evict, 0)],
             Some(Starting),
         ),
-        (vec![stop(StopKind::Evict, 1)], Some(Stopping)),
-        (vec![stop(StopKind::Evict, 1), news(PodStep::Left)], None),
+        (vec![stop(PodStopKind::Evict, 1)], Some(Stopping)),
         (
-            vec![stop(StopKind::Retry, 1), news(PodStep::Left)],
+            vec![stop(PodStopKind::Evict, 1), pod_update(PodTransition::Left)],
+            None,
+        ),
+        (
+            vec![stop(PodStopKind::Retry, 1), pod_update(PodTransition::Left)],
             Some(Pending),
         ),
         (
-            vec![takeover("u", "v"), stop(StopKind::Retry, 1)],
+            vec![takeover("u", "v"), stop(PodStopKind::Retry, 1)],
             Some(Starting),
         ),
-        (vec![news(PodStep::Exited(75))], None),
+        (vec![pod_update(PodTransition::Exited(75))], None),
     ] {
-        let state = placed(commands.clone());
+        let state = placed_then(commands.clone());
         assert_eq!(
             state.job(JOB).map(|job| job.state()),
             expected,
@@ -210,80 +213,93 @@ fn a_place_is_free_only_once_its_pod_has_ended() {
 }
 
 #[test]
-fn a_pod_is_in_one_job_and_a_bridge_has_no_say_over_others() {
-    assert_eq!(placed([submit(2, |_| {})]).next_job, 2);
-    assert_eq!(placed([news(PodStep::Left), submit(2, |_| {})]).next_job, 3);
+fn pod_belongs_to_one_job_and_reports_affect_only_pod_jobs() {
+    assert_eq!(placed_then([submit(2, |_| {})]).next_job, 2);
+    assert_eq!(
+        placed_then([pod_update(PodTransition::Left), submit(2, |_| {})]).next_job,
+        3
+    );
     assert!(
-        then([submit(1, |job| job.user = "root".into())])
+        state_after([submit(1, |spec| spec.user = "root".into())])
             .jobs
             .is_empty()
     );
     let plain = [
-        submit(1, |job| job.pods = None),
+        submit(1, |spec| spec.pods = None),
         make::start(1, &[0]),
-        stop(StopKind::Evict, 1),
-        news(PodStep::Left),
+        stop(PodStopKind::Evict, 1),
+        pod_update(PodTransition::Left),
     ];
-    assert_eq!(then(plain).jobs[&JOB].state(), JobState::Starting);
+    assert_eq!(state_after(plain).jobs[&JOB].state(), JobState::Starting);
 }
 
 #[test]
-fn nothing_is_placed_against_a_kubelet() {
-    for (node, job, starts) in [
+fn placement_respects_the_kubelet() {
+    for (node, submission, starts) in [
         (
-            kubelet(|own| own.picks_gpus = true),
+            kubelet(|status| status.picks_gpus = true),
             submit(1, |_| {}),
             true,
         ),
         (
-            kubelet(|own| own.picks_gpus = true),
-            submit(1, |job| job.pods = None),
+            kubelet(|status| status.picks_gpus = true),
+            submit(1, |spec| spec.pods = None),
             false,
         ),
         (
-            kubelet(|own| own.selectors.clear()),
+            kubelet(|status| status.selectors.clear()),
             submit(1, |_| {}),
             false,
         ),
         (
-            kubelet(|own| own.taken_gpus = vec![0]),
-            submit(1, |job| job.pods = None),
+            kubelet(|status| status.taken_gpus = vec![0]),
+            submit(1, |spec| spec.pods = None),
             false,
         ),
-        (kubelet(|own| own.millicpu = 999), submit(1, |_| {}), false),
+        (
+            kubelet(|status| status.millicpu = 999),
+            submit(1, |_| {}),
+            false,
+        ),
     ] {
-        let state = then([node.clone(), job, make::start(1, &[0])]);
+        let state = state_after([node.clone(), submission, make::start(1, &[0])]);
         assert_eq!(state.jobs[&JOB].attempt.is_some(), starts, "{node:?}");
     }
 }
 
 #[test]
-fn an_offer_shrinks_as_tasks_end_and_comes_back_without_the_kubelet() {
+fn capacity_shrinks_as_tasks_end_and_returns_without_the_kubelet() {
     let steps = [
-        kubelet(|own| own.millicpu = 300),
+        kubelet(|status| status.millicpu = 300),
         register(1),
-        news(PodStep::Exited(0)),
-        report(|own| own.kubelets.push(("n1".into(), None))),
+        pod_update(PodTransition::Exited(0)),
+        report(|report| report.kubelets.push(("n1".into(), None))),
     ];
-    let offers =
-        [0, 1, 2, 3, 4].map(|count| placed(steps[..count].to_vec()).nodes[&NODE].spec.millicpu);
-    assert_eq!(offers, [15_000, 1_000, 1_000, 300, 16_000]);
+    let capacities = [0, 1, 2, 3, 4].map(|count| {
+        placed_then(steps[..count].to_vec()).nodes[&NODE]
+            .spec
+            .millicpu
+    });
+    assert_eq!(capacities, [15_000, 1_000, 1_000, 300, 16_000]);
 }
 
 #[test]
-fn a_bridge_is_told_what_has_changed() {
-    let before = placed([]);
+fn bridge_receives_only_changes() {
+    let before = placed_then([]);
     assert_eq!(query::pod_work(&before, None).jobs[0].tasks[0].gpus, [0]);
     assert_eq!(
         query::pod_work(&before, Some(&before)),
-        PodWork {
+        PodSync {
             knows_workloads: true,
             cluster_version: CLUSTER_VERSION,
             initial_version: CLUSTER_VERSION,
-            ..PodWork::default()
+            ..PodSync::default()
         }
     );
-    let work = query::pod_work(&placed([news(PodStep::Exited(0))]), Some(&before));
+    let work = query::pod_work(
+        &placed_then([pod_update(PodTransition::Exited(0))]),
+        Some(&before),
+    );
     assert_eq!(
         (work.ended, work.nodes[0].gpus[0].is_used),
         (vec![JOB], false)
@@ -312,52 +328,57 @@ fn takeover(before: &str, uid: &str) -> Command {
 }
 
 #[test]
-fn a_pod_that_takes_over_is_safe_from_stale_reports() {
+fn replacement_pod_ignores_stale_reports() {
     let end_of = |uid: &str| {
-        let Command::RecordPods(mut report) = news(PodStep::Exited(1)) else {
+        let Command::RecordPods(mut report) = pod_update(PodTransition::Exited(1)) else {
             panic!("it is a report")
         };
         report.tasks[0].uid = uid.into();
         Command::RecordPods(report)
     };
-    let state = placed([takeover("u", "v"), takeover("u", "w"), end_of("u")]);
+    let state = placed_then([takeover("u", "v"), takeover("u", "w"), end_of("u")]);
     let task = query::pod_work(&state, None).jobs[0].tasks[0].clone();
     assert_eq!(
         (&*task.pod.uid, task.pod.selector, task.has_ended),
         ("v", 7, false)
     );
-    assert!(placed([takeover("u", "v"), end_of("v")]).jobs.is_empty());
+    assert!(
+        placed_then([takeover("u", "v"), end_of("v")])
+            .jobs
+            .is_empty()
+    );
 }
 
 #[test]
-fn a_cordon_and_the_topology_last_across_a_registration_until_they_are_gone() {
+fn cordon_and_topology_survive_registration_until_removed() {
     let changed = || {
-        kubelet(|own| {
-            own.is_cordoned = true;
-            own.topology.insert("nvlink".into(), "x".into());
+        kubelet(|status| {
+            status.is_cordoned = true;
+            status.topology.insert("nvlink".into(), "x".into());
         })
     };
-    let state = then([changed(), register(2)]);
+    let state = state_after([changed(), register(2)]);
     let node = &state.nodes[&NODE];
     assert!(!node.is_schedulable() && node.spec.labels["nvlink"] == "x");
     assert_eq!(
         query::node_reason(&state, node, true),
         "cordoned in Kubernetes"
     );
-    let state = then([changed(), kubelet(|_| {})]);
+    let state = state_after([changed(), kubelet(|_| {})]);
     let node = &state.nodes[&NODE];
     assert!(node.is_schedulable() && !node.spec.labels.contains_key("nvlink"));
 }
 
 #[test]
-fn a_task_runs_only_while_its_pod_does() {
+fn task_runs_only_while_its_pod_does() {
     let steps = [
-        news(PodStep::Runs),
+        pod_update(PodTransition::Runs),
         takeover("u", "u"),
         takeover("u", "v"),
-        news(PodStep::Runs),
+        pod_update(PodTransition::Runs),
     ];
-    let runs = [1, 2, 3, 4]
-        .map(|count| query::pod_work(&placed(steps[..count].to_vec()), None).jobs[0].tasks[0].runs);
+    let runs = [1, 2, 3, 4].map(|count| {
+        query::pod_work(&placed_then(steps[..count].to_vec()), None).jobs[0].tasks[0].runs
+    });
     assert_eq!(runs, [true, false, false, true]);
 }

@@ -1,24 +1,24 @@
-//! What callers see: views, lists, counts, and whether a job can ever start.
+//! Tests views, lists, counts, and the check whether a job can ever start.
 
 use std::sync::Arc;
 
 use berth_state::FinishedJob;
 use berth_state::apply::apply;
-use berth_state::health::Telemetry;
+use berth_state::health::GpuTelemetry;
 use berth_state::query::{
     can_ever_fit, finished_view, job_view, jobs_by_state, list_jobs, matches_finished, node_view,
-    with_known_models,
+    resolve_gpu_models,
 };
 use berth_state::{Command, State};
-use berth_types::{Fault, JobFilter, JobId, JobSpec, JobState, NodeState};
+use berth_types::{JobFilter, JobId, JobSpec, JobState, NodeState, ValidationError};
 
 use crate::make::{self, GIB};
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-fn script(lines: &[&str]) -> Script {
-    let mut script = Script::new();
+fn run_script(lines: &[&str]) -> LifecycleScript {
+    let mut script = LifecycleScript::new();
     for line in lines {
-        script.line(line);
+        script.run_line(line);
     }
     script
 }
@@ -30,8 +30,8 @@ fn reason(state: &State, job: u64) -> (String, String) {
 }
 
 #[test]
-fn the_reason_is_what_is_known_for_certain_then_what_the_planner_says() {
-    let script = script(&[
+fn reason_from_the_state_overrides_the_planner() {
+    let script = run_script(&[
         "node n1 gpus=4",
         "node n2 gpus=4",
         "submit runs",
@@ -64,10 +64,10 @@ fn the_reason_is_what_is_known_for_certain_then_what_the_planner_says() {
     assert_eq!(job_view(state, job, None).reason, "None");
 }
 
-/// Where its output is: on the node of the original, until its copy has won.
+/// A task's output is on the original's node until its copy has won.
 #[test]
-fn a_task_is_shown_where_its_result_is() {
-    let mut script = script(&[
+fn task_is_shown_on_the_node_of_its_result() {
+    let mut script = run_script(&[
         "node n1 gpus=4",
         "node n2 gpus=4",
         "submit sweep workers=2 gang=no speculation=yes",
@@ -76,7 +76,7 @@ fn a_task_is_shown_where_its_result_is() {
         "speculate 1 1 n2:0",
     ]);
     for (line, shown) in [("running 1 1 node=n2", "n1"), ("exit 1 0 1 node=n2", "n2")] {
-        script.line(line);
+        script.run_line(line);
         let job = script.state.job(JobId(1)).expect("runs");
         let view = job_view(&script.state, job, None);
         let node = view.attempt.expect("runs").tasks[1].placement.node;
@@ -85,8 +85,8 @@ fn a_task_is_shown_where_its_result_is() {
 }
 
 #[test]
-fn a_view_names_the_nodes_of_its_attempts() {
-    let script = script(&[
+fn view_names_the_nodes_of_all_attempts() {
+    let script = run_script(&[
         "node n1 gpus=4",
         "node n2 gpus=4",
         "submit moves backoff=0",
@@ -104,14 +104,19 @@ fn a_view_names_the_nodes_of_its_attempts() {
     );
 }
 
-fn ids(state: &State, filter: &JobFilter, before: Option<u64>, limit: usize) -> (Vec<u64>, bool) {
+fn listed_ids(
+    state: &State,
+    filter: &JobFilter,
+    before: Option<u64>,
+    limit: usize,
+) -> (Vec<u64>, bool) {
     let (jobs, more) = list_jobs(state, filter, before.map(JobId), limit);
     (jobs.iter().map(|j| j.id.0).collect(), more)
 }
 
 #[test]
 fn lists_are_filtered_newest_first_in_pages() {
-    let script = script(&[
+    let script = run_script(&[
         "node n1 gpus=4",
         "submit alpha",
         "submit beta",
@@ -123,38 +128,38 @@ fn lists_are_filtered_newest_first_in_pages() {
     ]);
     let state = &script.state;
     let all = JobFilter::default();
-    assert_eq!(ids(state, &all, None, 10), (vec![4, 3, 2, 1], false));
-    assert_eq!(ids(state, &all, None, 3), (vec![4, 3, 2], true));
-    assert_eq!(ids(state, &all, Some(2), 3), (vec![1], false));
+    assert_eq!(listed_ids(state, &all, None, 10), (vec![4, 3, 2, 1], false));
+    assert_eq!(listed_ids(state, &all, None, 3), (vec![4, 3, 2], true));
+    assert_eq!(listed_ids(state, &all, Some(2), 3), (vec![1], false));
     let states = |states: &[JobState]| JobFilter {
         states: states.to_vec(),
         ..JobFilter::default()
     };
     let active = states(&[JobState::Starting, JobState::Running]);
-    assert_eq!(ids(state, &active, None, 10), (vec![4, 2], false));
-    assert_eq!(ids(state, &active, Some(4), 10), (vec![2], false));
+    assert_eq!(listed_ids(state, &active, None, 10), (vec![4, 2], false));
+    assert_eq!(listed_ids(state, &active, Some(4), 10), (vec![2], false));
     let pending = states(&[JobState::Pending]);
-    assert_eq!(ids(state, &pending, None, 1), (vec![3], true));
+    assert_eq!(listed_ids(state, &pending, None, 1), (vec![3], true));
     let named = JobFilter {
         name_prefix: Some("alpha".into()),
         ..JobFilter::default()
     };
-    assert_eq!(ids(state, &named, None, 10), (vec![3, 1], false));
+    assert_eq!(listed_ids(state, &named, None, 10), (vec![3, 1], false));
     let numbered = JobFilter {
         id_prefix: Some("3".into()),
         user: Some("ann".into()),
         queue: Some("default".into()),
         ..JobFilter::default()
     };
-    assert_eq!(ids(state, &numbered, None, 10), (vec![3], false));
+    assert_eq!(listed_ids(state, &numbered, None, 10), (vec![3], false));
     let others = JobFilter {
         user: Some("bob".into()),
         ..JobFilter::default()
     };
-    assert_eq!(ids(state, &others, None, 10), (vec![], false));
+    assert_eq!(listed_ids(state, &others, None, 10), (vec![], false));
 }
 
-fn cancelled(script: &mut Script, job: u64) -> FinishedJob {
+fn cancelled(script: &mut LifecycleScript, job: u64) -> FinishedJob {
     let command = Command::CancelJob {
         job: JobId(job),
         user: "bob".into(),
@@ -166,7 +171,7 @@ fn cancelled(script: &mut Script, job: u64) -> FinishedJob {
 
 #[test]
 fn finished_jobs_match_only_if_asked_for() {
-    let mut script = script(&["submit over"]);
+    let mut script = run_script(&["submit over"]);
     let finished = cancelled(&mut script, 1);
     let view = finished_view(&finished);
     assert_eq!(
@@ -189,7 +194,7 @@ fn finished_jobs_match_only_if_asked_for() {
 
 #[test]
 fn counts_cover_every_job_and_node() {
-    let mut script = script(&[
+    let mut script = run_script(&[
         "node n1 gpus=4",
         "node n2 gpus=4",
         "node n3 gpus=4",
@@ -215,7 +220,7 @@ fn counts_cover_every_job_and_node() {
     let nodes = script.state.index.nodes;
     assert_eq!((nodes.ready, nodes.draining, nodes.lost), (1, 1, 1));
     let node = script.state.node_named("n1").expect("known");
-    let view = node_view(&script.state, node, true, &Telemetry::new());
+    let view = node_view(&script.state, node, true, &GpuTelemetry::new());
     assert_eq!(
         (view.state, view.tasks, view.connected),
         (NodeState::Ready, 1, true)
@@ -223,18 +228,19 @@ fn counts_cover_every_job_and_node() {
     assert_eq!(view.used_milligpu, [1000, 0, 0, 0]);
     let lost = script.state.node_named("n2").expect("known");
     assert_eq!(
-        node_view(&script.state, lost, false, &Telemetry::new()).reason,
+        node_view(&script.state, lost, false, &GpuTelemetry::new()).reason,
         "no contact for 4 s"
     );
 }
 
-/// The fields at fault for a job on 2 nodes with 4 a100 of 40 GiB each (16 CPUs, 64 GiB) and one with 8 h100 of 80 GiB.
-fn unfit(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
-    faults(change).into_iter().map(|f| f.field).collect()
+/// Returns the rejected fields of a job on two nodes with 4 a100 of 40 GiB each (16 CPUs, 64 GiB) and one with 8 h100
+/// of 80 GiB.
+fn error_fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
+    fit_errors(change).into_iter().map(|f| f.field).collect()
 }
 
-fn faults(change: impl FnOnce(&mut JobSpec)) -> Vec<Fault> {
-    let script = script(&[
+fn fit_errors(change: impl FnOnce(&mut JobSpec)) -> Vec<ValidationError> {
+    let script = run_script(&[
         "node n1 gpus=4 label=disk:fast",
         "node n2 gpus=4",
         "node n3 gpus=8 model=h100 gpu_mem=80 cpu=4",
@@ -243,15 +249,15 @@ fn faults(change: impl FnOnce(&mut JobSpec)) -> Vec<Fault> {
     ]);
     let mut spec = make::job("j", 1);
     change(&mut spec);
-    let spec = with_known_models(&script.state, &spec).unwrap_or(spec);
+    let spec = resolve_gpu_models(&script.state, &spec).unwrap_or(spec);
     can_ever_fit(&script.state, &spec).err().unwrap_or_default()
 }
 
 #[test]
-fn excluded_nodes_give_no_room() {
+fn excluded_nodes_add_no_capacity() {
     let without = |excluded: &str, named: &str, workers: u32| {
         let names = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
-        unfit(|s| {
+        error_fields(|s| {
             s.groups[0].exclude_nodes = names(excluded);
             s.groups[0].nodes = names(named);
             s.groups[0].min_workers = workers;
@@ -266,21 +272,24 @@ fn excluded_nodes_give_no_room() {
 }
 
 #[test]
-fn what_fits_the_empty_cluster_is_let_in() {
+fn job_that_fits_the_empty_cluster_is_accepted() {
     // Lost and draining nodes count: they may come back.
-    assert_eq!(unfit(|_| {}), [""; 0]);
-    assert_eq!(unfit(|s| s.groups[0].min_workers = 8 + 4), [""; 0]);
+    assert_eq!(error_fields(|_| {}), [""; 0]);
+    assert_eq!(error_fields(|s| s.groups[0].min_workers = 8 + 4), [""; 0]);
     assert_eq!(
-        unfit(|s| s.groups[0].resources.gpu_types = vec!["A100".into()]),
-        [""; 0]
-    );
-    assert_eq!(unfit(|s| s.groups[0].resources.milligpu = 8000), [""; 0]);
-    assert_eq!(
-        unfit(|s| s.groups[0].resources.gpu_mem_bytes = 80 * GIB),
+        error_fields(|s| s.groups[0].resources.gpu_types = vec!["A100".into()]),
         [""; 0]
     );
     assert_eq!(
-        unfit(|s| {
+        error_fields(|s| s.groups[0].resources.milligpu = 8000),
+        [""; 0]
+    );
+    assert_eq!(
+        error_fields(|s| s.groups[0].resources.gpu_mem_bytes = 80 * GIB),
+        [""; 0]
+    );
+    assert_eq!(
+        error_fields(|s| {
             s.groups[0].node_labels.insert("disk".into(), "fast".into());
         }),
         [""; 0]
@@ -290,15 +299,15 @@ fn what_fits_the_empty_cluster_is_let_in() {
         s.groups[0].resources.millicpu = 0;
         s.groups[0].min_workers = 64;
     };
-    assert_eq!(unfit(fractions), [""; 0]);
+    assert_eq!(error_fields(fractions), [""; 0]);
 }
 
-/// A change that makes a job too large, and the field that says so.
-type Case = (&'static str, fn(&mut JobSpec));
+/// The field that the error must name, and a change that makes a job too large.
+type FieldCase = (&'static str, fn(&mut JobSpec));
 
 #[test]
-fn what_never_fits_names_its_field() {
-    let cases: &[Case] = &[
+fn fit_error_names_its_field() {
+    let cases: &[FieldCase] = &[
         ("groups[0].resources.gpus", |s| {
             s.groups[0].resources.milligpu = 9000
         }),
@@ -333,16 +342,15 @@ fn what_never_fits_names_its_field() {
         }),
     ];
     for (field, change) in cases {
-        assert_eq!(unfit(change), [*field]);
+        assert_eq!(error_fields(change), [*field]);
     }
 }
 
-type Change = fn(&mut JobSpec);
+type SpecChange = fn(&mut JobSpec);
 
-/// What is short is named, with an amount that would do.
 #[test]
-fn a_refusal_says_what_is_short() {
-    let cases: &[(Change, &str)] = &[
+fn fit_error_names_the_shortage_and_a_remedy() {
+    let cases: &[(SpecChange, &str)] = &[
         (
             |s| {
                 s.groups[0].min_workers = 16;
@@ -393,18 +401,18 @@ fn a_refusal_says_what_is_short() {
         ),
     ];
     for (change, expected) in cases {
-        let faults = faults(change);
-        let told = faults[0].to_string();
-        let (_, told) = told.split_once(": ").unwrap();
-        assert_eq!(told, *expected);
+        let errors = fit_errors(change);
+        let message = errors[0].to_string();
+        let (_, message) = message.split_once(": ").unwrap();
+        assert_eq!(message, *expected);
     }
 }
 
 #[test]
 fn gpu_models_are_known_by_all_their_names() {
-    let typed = |name: &str| {
+    let errors_for = |name: &str| {
         let name = name.to_owned();
-        unfit(|s| s.groups[0].resources.gpu_types = vec![name])
+        error_fields(|s| s.groups[0].resources.gpu_types = vec![name])
     };
     for name in [
         "NVIDIA A100-SXM4-40GB",
@@ -412,40 +420,40 @@ fn gpu_models_are_known_by_all_their_names() {
         "NVIDIA_H100_80GB_HBM3",
         "A100",
     ] {
-        assert_eq!(typed(name), [""; 0], "{name}");
+        assert_eq!(errors_for(name), [""; 0], "{name}");
     }
-    // It has 40 GiB here.
+    // The A100s of this cluster have 40 GiB.
     let memory = "groups[0].resources.gpu_memory";
-    assert_eq!(typed("NVIDIA A100-SXM4-80GB"), [memory]);
+    assert_eq!(errors_for("NVIDIA A100-SXM4-80GB"), [memory]);
     let types = "groups[0].resources.gpu_types";
-    assert_eq!(typed("NVIDIA L40S"), [types]);
+    assert_eq!(errors_for("NVIDIA L40S"), [types]);
 }
 
 #[test]
-fn a_job_is_kept_with_the_names_that_nodes_use() {
-    let script = script(&["node n1 gpus=4"]);
+fn gpu_models_resolve_to_the_names_that_nodes_use() {
+    let script = run_script(&["node n1 gpus=4"]);
     let mut spec = make::job("j", 1);
-    assert_eq!(with_known_models(&script.state, &spec), None);
+    assert_eq!(resolve_gpu_models(&script.state, &spec), None);
     spec.groups[0].resources.gpu_types = vec!["A100".into()];
-    assert_eq!(with_known_models(&script.state, &spec), None);
+    assert_eq!(resolve_gpu_models(&script.state, &spec), None);
     let long = ["NVIDIA A100-SXM4-40GB", "nvidia_l40s", "a100"];
     spec.groups[0].resources.gpu_types = long.map(str::to_owned).into();
-    let named = with_known_models(&script.state, &spec).unwrap();
-    let resources = &named.groups[0].resources;
+    let resolved = resolve_gpu_models(&script.state, &spec).unwrap();
+    let resources = &resolved.groups[0].resources;
     assert_eq!(resources.gpu_types, ["a100", "l40s"]);
-    // One of them tells no memory.
+    // Not every name implies a memory size.
     assert_eq!(resources.gpu_mem_bytes, 0);
 }
 
 #[test]
 fn nodes_may_spell_one_model_in_several_ways() {
-    let script = script(&[
+    let script = run_script(&[
         "node n1 gpus=2 model=a100",
         "node n2 gpus=2 model=NVIDIA_A100-SXM4-40GB",
         "node n3 gpus=2 model=h100-sxm",
         "node n4 gpus=2 model=h100-pcie",
     ]);
-    for (model, most) in [
+    for (model, capacity) in [
         ("A100", 4),
         ("NVIDIA_A100-SXM4-40GB", 4),
         ("h100", 4),
@@ -454,16 +462,16 @@ fn nodes_may_spell_one_model_in_several_ways() {
         let fits = |workers| {
             let mut spec = make::job("j", workers);
             spec.groups[0].resources.gpu_types = vec![model.into()];
-            let spec = with_known_models(&script.state, &spec).unwrap_or(spec);
+            let spec = resolve_gpu_models(&script.state, &spec).unwrap_or(spec);
             can_ever_fit(&script.state, &spec).is_ok()
         };
-        assert!(fits(most) && !fits(most + 1), "{model}");
+        assert!(fits(capacity) && !fits(capacity + 1), "{model}");
     }
 }
 
 #[test]
-fn an_empty_cluster_lets_everything_in() {
+fn cluster_without_nodes_accepts_any_size() {
     let spec = make::job("j", 1000);
     assert_eq!(can_ever_fit(&State::new(), &spec), Ok(()));
-    assert!(Arc::new(spec).faults().is_empty());
+    assert!(Arc::new(spec).validate().is_empty());
 }

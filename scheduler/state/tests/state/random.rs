@@ -1,85 +1,86 @@
-//! Random commands that fit the state they meet: mostly what a leader would propose, some of it stale or made up.
+//! Generates random commands for a given state. Most are what a leader would propose, and some are stale or invalid.
 
 use std::sync::Arc;
 
-use berth_state::command::NodeOrder;
+use berth_state::command::NodeCommand;
 use berth_state::{
-    Bundle, Command, CopyNote, Eviction, PolicyOrder, SpeculationChange, SpeculationOrder, Start,
-    Straggling,
+    CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, PolicyCommand,
+    SpeculationChange, SpeculationCommand, StragglerDelay,
 };
 use berth_state::{Job, Node, State};
 use berth_types::{
-    Canary, CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, GpuShare, Grant,
-    HealthOrder, Identity, JobId, JobSpec, JoinToken, LostNodeRule, NodeChange, NodeId, Outage,
-    PolicyArtifact, PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role, Sharing, Sign,
-    TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement, TaskRecord,
+    AccessRole, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord,
+    Epoch, GpuOutage, GpuShare, GpuSharing, HealthEvidence, HealthFinding, HealthOrder,
+    HealthSymptom, JobId, JobProgress, JobSpec, JoinToken, LostNodePolicy, NodeChange, NodeDrain,
+    NodeId, PolicyArtifact, PolicyChange, PolicyMode, QueueChange, Rank, TaskExit, TaskInventory,
+    TaskKey, TaskPhase, TaskPlacement, TaskRecord,
 };
 
 use crate::make::{self, GIB};
 
-/// A kind of command and three numbers to choose its details by.
+/// A kind of command, and three random numbers that choose its details.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Dice {
+pub(crate) struct CommandSeed {
     pub(crate) kind: u8,
     pub(crate) a: u16,
     pub(crate) b: u16,
     pub(crate) c: u16,
 }
 
-/// Kinds that [`command`] knows.
-pub(crate) const KINDS: u8 = 49;
+/// The number of kinds that [`command`] generates.
+pub(crate) const KIND_COUNT: u8 = 49;
 
-pub(crate) fn command(state: &State, now_ms: u64, dice: Dice) -> Command {
-    match dice.kind {
-        0..=3 => submit(dice),
-        4..=8 => plan(state, dice),
-        9..=12 => tasks(state, dice, TaskInventory::Running { since_ms: now_ms }),
-        13..=16 => tasks(state, dice, ended(0, now_ms, false)),
+pub(crate) fn command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
+    match seed.kind {
+        0..=3 => submit(seed),
+        4..=8 => plan(state, seed),
+        9..=12 => task_report(state, seed, TaskInventory::Running { since_ms: now_ms }),
+        13..=16 => task_report(state, seed, ended(0, now_ms, false)),
         17 | 18 => {
-            let code = [1, 75, 139, -1][usize::from(dice.c % 4)];
-            tasks(state, dice, ended(code, now_ms, code < 0))
+            let code = [1, 75, 139, -1][usize::from(seed.c % 4)];
+            task_report(state, seed, ended(code, now_ms, code < 0))
         }
-        19..=23 => node_command(state, dice),
-        32 | 33 => certificate_command(state, now_ms, dice),
-        34 | 35 => health_command(state, now_ms, dice),
-        36 => queue_command(dice),
-        47 | 48 => Command::OrderNode(pick_node(state, dice.a), node_order(dice)),
+        19..=23 => membership_command(state, seed),
+        32 | 33 => certificate_command(state, now_ms, seed),
+        34 | 35 => health_command(state, now_ms, seed),
+        36 => queue_command(seed),
+        47 | 48 => Command::OrderNode(pick_node(state, seed.a), lifecycle_command(seed)),
         37 => Command::ScaleJob {
-            job: pick_job(state, dice.a),
-            group: dice.b % 5 / 4,
-            min_workers: u32::from(dice.b % 4),
-            max_workers: u32::from(dice.b % 4 + dice.c % 3),
+            job: pick_job(state, seed.a),
+            group: seed.b % 5 / 4,
+            min_workers: u32::from(seed.b % 4),
+            max_workers: u32::from(seed.b % 4 + seed.c % 3),
             user: "bob".into(),
         },
         40 => {
-            let job = pick_job(state, dice.a);
-            let known = state.job(job);
-            let waited = Straggling {
-                epoch: known.map_or(Epoch(1), |job| job.epoch),
-                since_ms: now_ms.saturating_sub(u64::from(dice.b) * 10),
-                lost_ms: u64::from(dice.c) * 10,
+            let job = pick_job(state, seed.a);
+            let record = state.job(job);
+            let waited = StragglerDelay {
+                epoch: record.map_or(Epoch(1), |job| job.epoch),
+                since_ms: now_ms.saturating_sub(u64::from(seed.b) * 10),
+                lost_ms: u64::from(seed.c) * 10,
             };
             Command::RecordStraggling { job, waited }
         }
-        38 | 39 => copy_command(state, dice),
-        41 => policy_command(state, dice),
-        42 | 43 => speculate(state, dice),
-        44 | 45 => pair(state, dice),
+        38 | 39 => copy_command(state, seed),
+        41 => policy_command(state, seed),
+        42 | 43 => speculate(state, seed),
+        44 | 45 => sharing_plan(state, seed),
         46 => {
-            let job = pick_job(state, dice.a);
+            let job = pick_job(state, seed.a);
             let epoch = state.job(job).map_or(Epoch(1), |job| job.epoch);
-            crate::usage::used(job, epoch, u64::from(dice.b % 4) * 1_000)
+            crate::usage::usage_report(job, epoch, u64::from(seed.b % 4) * 1_000)
         }
-        _ => job_command(state, now_ms, dice),
+        _ => job_command(state, now_ms, seed),
     }
 }
 
-/// A job that waits starts on the GPUs of one that runs, if possible of one that would have it.
-fn pair(state: &State, dice: Dice) -> Command {
+/// Starts a pending job on the GPUs of a running one, usually one that may share them.
+fn sharing_plan(state: &State, seed: CommandSeed) -> Command {
     let guests = state.pending.iter().filter_map(|key| state.job(key.job));
-    let mut all = guests.flat_map(|guest| state.active_jobs().map(move |host| (guest, host)));
+    let mut pairs = guests.flat_map(|guest| state.active_jobs().map(move |host| (guest, host)));
     let found =
-        all.find(|(guest, host)| dice.a.is_multiple_of(5) || state.may_start_beside(guest, host));
+        pairs.find(|(guest, host)| seed.a.is_multiple_of(5) || state.may_share_gpus(guest, host));
     let bundle = found.map(|(guest, host)| {
         let tasks = host.attempt.iter().flat_map(|attempt| &attempt.tasks);
         let start = start(
@@ -87,10 +88,10 @@ fn pair(state: &State, dice: Dice) -> Command {
             guest,
             tasks.map(|task| task.placement.clone()).collect(),
         );
-        Bundle {
+        PlanBundle {
             evictions: Vec::new(),
-            starts: vec![Start {
-                beside: Some(host.id),
+            starts: vec![JobStart {
+                shared_with: Some(host.id),
                 ..start
             }],
         }
@@ -101,73 +102,73 @@ fn pair(state: &State, dice: Dice) -> Command {
     }
 }
 
-/// Mostly of a task that may have a copy, on a GPU that may be free.
-fn speculate(state: &State, dice: Dice) -> Command {
-    let Dice { a, b, c, .. } = dice;
-    let asks = |job: &&JobId| state.jobs[*job].spec.speculation == Some(true);
-    let jobs: Vec<JobId> = state.active.iter().filter(asks).copied().collect();
+/// Starts or stops a speculative copy, usually of an eligible task on a free GPU.
+fn speculate(state: &State, seed: CommandSeed) -> Command {
+    let CommandSeed { a, b, c, .. } = seed;
+    let allows_copies = |job: &&JobId| state.jobs[*job].spec.speculation == Some(true);
+    let jobs: Vec<JobId> = state.active.iter().filter(allows_copies).copied().collect();
     let job = pick(jobs.into_iter(), a).unwrap_or(pick_job(state, a));
-    let known = state.job(job);
-    let tasks = known.and_then(|job| job.attempt.as_ref());
+    let record = state.job(job);
+    let tasks = record.and_then(|job| job.attempt.as_ref());
     let tasks = tasks.map(|a| a.tasks.as_slice()).unwrap_or_default();
-    let order = match pick(tasks.iter(), b) {
+    let change = match pick(tasks.iter(), b) {
         Some(task) if !c.is_multiple_of(5) => {
             let node = pick_node(state, c);
             let nodes = state.nodes.get(&node);
             let free = nodes.and_then(|n| n.gpus.iter().position(|gpu| gpu.milligpu == 0));
-            let mut place = task.placement.clone();
-            place.node = node;
-            for (share, gpu) in place.gpus.iter_mut().zip(free.unwrap_or(0) as u16..) {
+            let mut placement = task.placement.clone();
+            placement.node = node;
+            for (share, gpu) in placement.gpus.iter_mut().zip(free.unwrap_or(0) as u16..) {
                 share.gpu = gpu;
             }
-            SpeculationChange::Start(place)
+            SpeculationChange::JobStart(placement)
         }
         _ => SpeculationChange::Stop(Rank(u32::from(b % 4))),
     };
-    Command::Speculate(SpeculationOrder {
+    Command::Speculate(SpeculationCommand {
         job,
-        epoch: known.map_or(Epoch(1), |job| job.epoch),
-        change: order,
-        because: "random".into(),
+        epoch: record.map_or(Epoch(1), |job| job.epoch),
+        change,
+        reason: "random".into(),
     })
 }
 
-/// Mostly of a checkpoint that there is.
-fn copy_command(state: &State, dice: Dice) -> Command {
-    let Dice { a, b, c, .. } = dice;
+/// Reports a checkpoint copy, usually of an existing checkpoint.
+fn copy_command(state: &State, seed: CommandSeed) -> Command {
+    let CommandSeed { a, b, c, .. } = seed;
     let node = pick_node(state, a);
     if c % 9 == 0 {
         let address = ["", "n:1", "n:2"][usize::from(b % 3)].to_owned();
-        let note = CopyNote::Served(address);
-        return Command::RecordCopy { node, note };
+        let update = CheckpointCopyUpdate::Served(address);
+        return Command::RecordCopy { node, note: update };
     }
-    let saved = state
+    let checkpointed = state
         .jobs
         .iter()
         .filter(|(_, job)| !job.checkpoints.is_empty());
-    let saved: Vec<_> = saved.collect();
-    let (job, checkpoints) = match saved.get(usize::from(b) % saved.len().max(1)) {
+    let checkpointed: Vec<_> = checkpointed.collect();
+    let (job, checkpoints) = match checkpointed.get(usize::from(b) % checkpointed.len().max(1)) {
         Some((id, job)) => (**id, job.checkpoints.as_slice()),
         None => (pick_job(state, b), [].as_slice()),
     };
-    let one = checkpoints.get(usize::from(c) % checkpoints.len().max(1));
-    let made_up = CheckpointKey {
+    let chosen = checkpoints.get(usize::from(c) % checkpoints.len().max(1));
+    let unknown = CheckpointKey {
         job,
         epoch: Epoch(1),
         step: u64::from(c),
     };
-    let checkpoint = one.map_or(made_up, |record| record.key(job));
-    let note = match c % 7 {
-        0..=2 => CopyNote::Written(checkpoint),
-        3..=5 => CopyNote::Copied(checkpoint),
-        _ => CopyNote::Lost(checkpoint),
+    let checkpoint = chosen.map_or(unknown, |record| record.key(job));
+    let update = match c % 7 {
+        0..=2 => CheckpointCopyUpdate::Written(checkpoint),
+        3..=5 => CheckpointCopyUpdate::Copied(checkpoint),
+        _ => CheckpointCopyUpdate::Lost(checkpoint),
     };
-    Command::RecordCopy { node, note }
+    Command::RecordCopy { node, note: update }
 }
 
-/// Few artifacts, so that some are loaded again, under the same version or not.
-fn policy_command(state: &State, dice: Dice) -> Command {
-    let Dice { a, b, c, .. } = dice;
+/// Uses few artifacts, so that some are loaded again, under the same version or another.
+fn policy_command(state: &State, seed: CommandSeed) -> Command {
+    let CommandSeed { a, b, c, .. } = seed;
     let version = ["", "shipped", "a", "b"][usize::from(b % 4)].to_owned();
     let change = match a % 12 {
         8 => PolicyChange::Try(version),
@@ -191,29 +192,29 @@ fn policy_command(state: &State, dice: Dice) -> Command {
             file: vec![1; usize::from(c % 3)],
             ..PolicyArtifact::default()
         }),
-        5 => PolicyChange::Mode(PolicyMode::Canary(Canary::Percent((b % 120) as u8))),
+        5 => PolicyChange::Mode(PolicyMode::Canary(CanaryScope::Percent((b % 120) as u8))),
         6 => PolicyChange::Mode(PolicyMode::Live),
         _ => PolicyChange::Mode(PolicyMode::Shadow),
     };
-    Command::ChangePolicy(PolicyOrder {
+    Command::ChangePolicy(PolicyCommand {
         change,
         reason: "a try".into(),
         user: "bob".into(),
     })
 }
 
-/// Few keys, so that some are repeated, with the same or another payload.
-fn submit(mut dice: Dice) -> Command {
-    dice.a %= 100;
-    if dice.kind == 3 {
-        dice.b = dice.a;
+/// Uses few keys, so that some are repeated, with the same or another payload.
+fn submit(mut seed: CommandSeed) -> Command {
+    seed.a %= 100;
+    if seed.kind == 3 {
+        seed.b = seed.a;
     }
-    let number = u64::from(dice.a);
-    make::submit(make::key(1_000_000 + number, number), spec(dice))
+    let number = u64::from(seed.a);
+    make::submit(make::key(1_000_000 + number, number), spec(seed))
 }
 
-fn spec(dice: Dice) -> JobSpec {
-    let Dice { a, b, .. } = dice;
+fn spec(seed: CommandSeed) -> JobSpec {
+    let CommandSeed { a, b, .. } = seed;
     let mut spec = make::job(&format!("j{}", a % 7), 1 + u32::from(b % 3));
     let group = &mut spec.groups[0];
     group.max_workers += u32::from(a % 2);
@@ -226,12 +227,12 @@ fn spec(dice: Dice) -> JobSpec {
     }
     spec.priority = i32::from(a % 3);
     spec.restart.on_lost_node = match a % 3 {
-        0 => LostNodeRule::Restart,
-        1 => LostNodeRule::Fence,
-        _ => LostNodeRule::Wait,
+        0 => LostNodePolicy::Restart,
+        1 => LostNodePolicy::Fence,
+        _ => LostNodePolicy::Wait,
     };
     if !spec.groups[0].gang && a % 4 != 1 {
-        spec.restart.on_lost_node = LostNodeRule::Restart;
+        spec.restart.on_lost_node = LostNodePolicy::Restart;
         spec.speculation = Some(true);
     }
     spec.restart.max_restarts = u32::from(b % 3);
@@ -248,8 +249,8 @@ fn spec(dice: Dice) -> JobSpec {
 
 const QUEUES: [&str; 4] = ["default", "nlp", "vision", "other"];
 
-fn queue_command(dice: Dice) -> Command {
-    let Dice { a, b, c, .. } = dice;
+fn queue_command(seed: CommandSeed) -> Command {
+    let CommandSeed { a, b, c, .. } = seed;
     let name = QUEUES[usize::from(a % 4)].to_owned();
     if b % 5 == 0 {
         return Command::DeleteQueue { name };
@@ -262,17 +263,17 @@ fn queue_command(dice: Dice) -> Command {
         max_priority: (b % 13 == 1).then(|| i32::from(c % 5)),
         users: None,
         idle_limit_ms: (b % 4 == 1).then(|| 2_000 * u64::from(c % 2)),
-        share_gpus: (b % 3 == 1).then_some(Sharing::All),
+        share_gpus: (b % 3 == 1).then_some(GpuSharing::All),
         ..Default::default()
     };
     Command::SetQueue { name, change }
 }
 
-fn health_command(state: &State, now_ms: u64, dice: Dice) -> Command {
-    let Dice { a, b, c, .. } = dice;
+fn health_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
+    let CommandSeed { a, b, c, .. } = seed;
     let node = pick_node(state, a);
     let gpu = (b % 7 != 0).then_some(b % 5);
-    let record = state.health.get(&node).and_then(|h| h.of(gpu));
+    let record = state.health.get(&node).and_then(|h| h.record(gpu));
     let evidence = match c % 12 {
         0 if b % 3 == 0 => {
             let order = HealthOrder::Quarantine {
@@ -285,96 +286,96 @@ fn health_command(state: &State, now_ms: u64, dice: Dice) -> Command {
             return Command::OrderHealth { node, gpu, order };
         }
         2 | 3 => return Command::ReviewHealth { node, gpu },
-        4 | 5 => Evidence::Xid {
+        4 | 5 => HealthEvidence::Xid {
             xid: [13, 31, 48, 74, 79, 94, 151, 999][usize::from(b % 8)],
             at_ms: now_ms,
         },
-        6 if b % 2 == 0 => Evidence::Out(Outage::Lost),
-        6 => Evidence::Occupied {
+        6 if b % 2 == 0 => HealthEvidence::Out(GpuOutage::Lost),
+        6 => HealthEvidence::Occupied {
             text: "has its memory held".into(),
         },
-        7 => Evidence::Back,
-        8 => Evidence::Sign {
-            sign: Sign::Hot,
+        7 => HealthEvidence::Back,
+        8 => HealthEvidence::Sign {
+            sign: HealthSymptom::Hot,
             points: u32::from(b) * 10,
             text: "hot".into(),
         },
-        9 => Evidence::Forecast {
+        9 => HealthEvidence::Forecast {
             per_mille: u32::from(b % 1000),
             text: "errors grow".into(),
         },
-        _ => Evidence::Checked {
+        _ => HealthEvidence::Checked {
             number: record.map_or(0, |record| record.tests),
             passed: b % 2 == 0,
             text: "looked at".into(),
         },
     };
-    let findings = vec![Finding { gpu, evidence }];
+    let findings = vec![HealthFinding { gpu, evidence }];
     Command::RecordHealth { node, findings }
 }
 
-fn pick<T>(mut items: impl ExactSizeIterator<Item = T>, at: u16) -> Option<T> {
+fn pick<T>(mut items: impl ExactSizeIterator<Item = T>, choice: u16) -> Option<T> {
     let count = items.len().max(1);
-    items.nth(usize::from(at) % count)
+    items.nth(usize::from(choice) % count)
 }
 
-fn pick_node(state: &State, at: u16) -> NodeId {
-    let known = pick(
+fn pick_node(state: &State, choice: u16) -> NodeId {
+    let existing = pick(
         state.nodes.keys().copied().collect::<Vec<_>>().into_iter(),
-        at,
+        choice,
     );
-    known
-        .filter(|_| !at.is_multiple_of(17))
-        .unwrap_or(NodeId(u32::from(at)))
+    existing
+        .filter(|_| !choice.is_multiple_of(17))
+        .unwrap_or(NodeId(u32::from(choice)))
 }
 
-fn pick_job(state: &State, at: u16) -> JobId {
-    let known = pick(
+fn pick_job(state: &State, choice: u16) -> JobId {
+    let existing = pick(
         state.jobs.keys().copied().collect::<Vec<_>>().into_iter(),
-        at,
+        choice,
     );
-    known
-        .filter(|_| !at.is_multiple_of(17))
-        .unwrap_or(JobId(u64::from(at)))
+    existing
+        .filter(|_| !choice.is_multiple_of(17))
+        .unwrap_or(JobId(u64::from(choice)))
 }
 
-fn pick_pending(state: &State, at: u16) -> Option<Arc<Job>> {
+fn pick_pending(state: &State, choice: u16) -> Option<Arc<Job>> {
     let ids: Vec<JobId> = state.pending.iter().map(|k| k.job).collect();
-    pick(ids.into_iter(), at).and_then(|id| state.job(id).cloned())
+    pick(ids.into_iter(), choice).and_then(|id| state.job(id).cloned())
 }
 
-fn pick_active(state: &State, at: u16) -> Option<Arc<Job>> {
+fn pick_active(state: &State, choice: u16) -> Option<Arc<Job>> {
     let ids: Vec<JobId> = state.active.iter().copied().collect();
-    pick(ids.into_iter(), at).and_then(|id| state.job(id).cloned())
+    pick(ids.into_iter(), choice).and_then(|id| state.job(id).cloned())
 }
 
-fn plan(state: &State, dice: Dice) -> Command {
+fn plan(state: &State, seed: CommandSeed) -> Command {
     let mut bundles = Vec::new();
-    // What is kept and vacated is started first, as the planner does.
-    for reservation in state
-        .reservations
+    // Vacated nominations start first, as in the planner.
+    for nomination in state
+        .nominations
         .values()
         .filter(|r| r.waits_for.is_empty())
     {
-        if let Some(job) = state.job(reservation.job) {
-            let start = start(state, job, reservation.placements.clone());
-            bundles.push(Bundle {
+        if let Some(job) = state.job(nomination.job) {
+            let start = start(state, job, nomination.placements.clone());
+            bundles.push(PlanBundle {
                 evictions: Vec::new(),
                 starts: vec![start],
             });
         }
     }
-    let pending = pick_pending(state, dice.a);
+    let pending = pick_pending(state, seed.a);
     if let Some(job) = pending {
-        bundles.push(if dice.kind == 8 {
-            evicting(state, &job, dice)
+        bundles.push(if seed.kind == 8 {
+            eviction_bundle(state, &job, seed)
         } else {
-            let placements = first_fit(state, &job, dice.b);
+            let placements = first_fit(state, &job, seed.b);
             let mut start = start(state, &job, placements);
-            if dice.kind == 7 {
-                spoil(&mut start, dice);
+            if seed.kind == 7 {
+                invalidate(&mut start, seed);
             }
-            Bundle {
+            PlanBundle {
                 evictions: Vec::new(),
                 starts: vec![start],
             }
@@ -383,21 +384,21 @@ fn plan(state: &State, dice: Dice) -> Command {
     Command::ApplyPlan { plan: 1, bundles }
 }
 
-fn start(state: &State, job: &Job, placements: Vec<TaskPlacement>) -> Start {
+fn start(state: &State, job: &Job, placements: Vec<TaskPlacement>) -> JobStart {
     let first = placements.first().and_then(|p| state.nodes.get(&p.node));
     let free = |node: &Node| (20_000..20_100).find(|p| !node.ports.contains_key(p));
-    Start {
+    JobStart {
         job: job.id,
         epoch: Epoch(job.epoch.0 + 1),
         master_port: first.and_then(|n| free(n)).unwrap_or(0),
         placements,
-        because: "random".into(),
-        beside: None,
+        reason: "random".into(),
+        shared_with: None,
     }
 }
 
-fn spoil(start: &mut Start, dice: Dice) {
-    match dice.c % 6 {
+fn invalidate(start: &mut JobStart, seed: CommandSeed) {
+    match seed.c % 6 {
         0 => start.epoch.0 += 1,
         1 => start.master_port = 1,
         2 => {
@@ -412,11 +413,11 @@ fn spoil(start: &mut Start, dice: Dice) {
     }
 }
 
-/// An attempt leaves; the pending job, if it is of the same size, gets its places.
-fn evicting(state: &State, job: &Job, dice: Dice) -> Bundle {
-    let Some(victim) = pick_active(state, dice.b) else {
+/// Evicts an attempt and gives its placements to the pending job, which is valid if their sizes match.
+fn eviction_bundle(state: &State, job: &Job, seed: CommandSeed) -> PlanBundle {
+    let Some(victim) = pick_active(state, seed.b) else {
         let starts = Vec::new();
-        return Bundle {
+        return PlanBundle {
             evictions: Vec::new(),
             starts,
         };
@@ -424,14 +425,14 @@ fn evicting(state: &State, job: &Job, dice: Dice) -> Bundle {
     let attempt = victim.attempt.as_deref();
     let tasks = attempt.map(|a| a.tasks.as_slice()).unwrap_or_default();
     // One in three moves the evicted job itself.
-    let gets = if dice.c.is_multiple_of(3) {
+    let beneficiary = if seed.c.is_multiple_of(3) {
         &victim
     } else {
         job
     };
     let placements = tasks.iter().map(|t| t.placement.clone()).collect();
-    let starts = vec![start(state, gets, placements)];
-    Bundle {
+    let starts = vec![start(state, beneficiary, placements)];
+    PlanBundle {
         evictions: vec![Eviction {
             at_checkpoint: false,
             job: victim.id,
@@ -443,7 +444,7 @@ fn evicting(state: &State, job: &Job, dice: Dice) -> Bundle {
     }
 }
 
-/// Each task on the first node from `from` on that has room, if there is one.
+/// Places each task on the first node with free capacity, starting at `from`. Tasks that fit nowhere are left out.
 fn first_fit(state: &State, job: &Job, from: u16) -> Vec<TaskPlacement> {
     let mut state = state.clone();
     let mut placements = Vec::new();
@@ -457,22 +458,22 @@ fn first_fit(state: &State, job: &Job, from: u16) -> Vec<TaskPlacement> {
         for id in rotated.take(ids.len()) {
             let node = Arc::make_mut(state.nodes.get_mut(id).expect("known"));
             let needs = &group.resources;
-            let each = needs.milligpu.min(1000);
+            let per_gpu = needs.milligpu.min(1000);
             let free = node
                 .gpus
                 .iter()
                 .zip(0u16..)
-                .filter(|(g, _)| g.milligpu + g.reserved + each <= 1000 && each > 0);
+                .filter(|(g, _)| g.milligpu + g.reserved + per_gpu <= 1000 && per_gpu > 0);
             let gpus: Vec<GpuShare> = free
                 .take(needs.devices() as usize)
                 .map(|(_, gpu)| GpuShare {
                     gpu,
-                    milligpu: each,
+                    milligpu: per_gpu,
                 })
                 .collect();
-            let host = node.used_millicpu + needs.millicpu <= node.spec.millicpu
+            let fits_host = node.used_millicpu + needs.millicpu <= node.spec.millicpu
                 && node.used_mem_bytes + needs.mem_bytes <= node.spec.mem_bytes;
-            if !node.is_schedulable() || !host || gpus.len() < needs.devices() as usize {
+            if !node.is_schedulable() || !fits_host || gpus.len() < needs.devices() as usize {
                 continue;
             }
             for share in &gpus {
@@ -503,125 +504,130 @@ fn ended(code: i32, at_ms: u64, node_fault: bool) -> TaskInventory {
     })
 }
 
-/// Those of its attempt, and their copies.
+/// Returns the tasks of a job's attempt, and their speculative copies.
 fn tasks_of(state: &State, job: &Job) -> Vec<TaskRecord> {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
     tasks.chain(copies).cloned().collect()
 }
 
-/// What one node says of a job: of all its tasks there, of one, or of those of an older epoch.
-fn tasks(state: &State, dice: Dice, inventory: TaskInventory) -> Command {
-    let nobody = Command::RecordTasks {
-        node: pick_node(state, dice.b),
+/// Returns one node's report on a job: on all its tasks there, on one, or on those of an older epoch.
+fn task_report(state: &State, seed: CommandSeed, inventory: TaskInventory) -> Command {
+    let empty = Command::RecordTasks {
+        node: pick_node(state, seed.b),
         tasks: Vec::new(),
     };
-    let Some(job) = pick_active(state, dice.a) else {
-        return nobody;
+    let Some(job) = pick_active(state, seed.a) else {
+        return empty;
     };
     let tasks = tasks_of(state, &job);
-    let Some(task) = pick(tasks.iter(), dice.b) else {
-        return nobody;
+    let Some(task) = pick(tasks.iter(), seed.b) else {
+        return empty;
     };
     let node = task.placement.node;
-    let stale = u32::from(dice.c.is_multiple_of(11));
-    let said = tasks.iter().filter(|t| {
+    let stale = u32::from(seed.c.is_multiple_of(11));
+    let reported = tasks.iter().filter(|t| {
         t.placement.node == node
-            && (!dice.c.is_multiple_of(3) || t.placement.rank == task.placement.rank)
+            && (!seed.c.is_multiple_of(3) || t.placement.rank == task.placement.rank)
     });
     let key = |rank| TaskKey {
         job: job.id,
         epoch: Epoch(job.epoch.0 - stale),
         rank,
     };
-    let tasks = said.map(|t| (key(t.placement.rank), inventory.clone()));
+    let tasks = reported.map(|t| (key(t.placement.rank), inventory.clone()));
     Command::RecordTasks {
         node,
         tasks: tasks.collect(),
     }
 }
 
-/// Few names and tokens, so that some are used up, taken or revoked.
-fn certificate_command(state: &State, now_ms: u64, dice: Dice) -> Command {
-    let roles = [Role::Node, Role::Submitter, Role::Admin, Role::Master];
-    let identity = Identity {
-        role: roles[usize::from(dice.a % 4)],
-        name: ["n1", "ada", "7", "no name"][usize::from(dice.b % 4)].into(),
+/// Uses few names and tokens, so that some are used up, taken or revoked.
+fn certificate_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
+    let roles = [
+        AccessRole::Node,
+        AccessRole::Submitter,
+        AccessRole::Admin,
+        AccessRole::Master,
+    ];
+    let identity = CertIdentity {
+        role: roles[usize::from(seed.a % 4)],
+        name: ["n1", "ada", "7", "no name"][usize::from(seed.b % 4)].into(),
     };
-    if dice.kind == 33 && dice.c.is_multiple_of(3) {
+    if seed.kind == 33 && seed.c.is_multiple_of(3) {
         return Command::RevokeCertificates { identity };
     }
-    let grant = match dice.kind {
-        32 => Grant::Token(JoinToken {
-            id: u64::from(dice.c % 5),
-            uses: u32::from(dice.c % 4),
-            expires_ms: now_ms + u64::from(dice.b % 3) * 60_000,
-            exact: dice.a.is_multiple_of(2),
+    let grant = match seed.kind {
+        32 => CertificateGrant::Token(JoinToken {
+            id: u64::from(seed.c % 5),
+            uses: u32::from(seed.c % 4),
+            expires_ms: now_ms + u64::from(seed.b % 3) * 60_000,
+            exact: seed.a.is_multiple_of(2),
         }),
-        _ => Grant::Renewal {
-            serial: u64::from(dice.c) % (state.certificates.issued + 1),
+        _ => CertificateGrant::Renewal {
+            serial: u64::from(seed.c) % (state.certificates.issued + 1),
         },
     };
     Command::IssueCertificate {
         identity,
-        lifetime_ms: u64::from(dice.a) * 1_000,
+        lifetime_ms: u64::from(seed.a) * 1_000,
         grant,
     }
 }
 
-fn node_order(dice: Dice) -> NodeOrder {
-    let (at_once, evict) = (u32::from(dice.c % 3), dice.c.is_multiple_of(2));
-    match dice.b % 8 {
-        0 => NodeOrder::Change(NodeChange::Reboot { at_once, evict }),
-        1 => NodeOrder::Change(NodeChange::CancelReboot),
-        2 => NodeOrder::DrainForReboot,
-        3 => NodeOrder::BeginReboot,
-        4 => NodeOrder::EndReboot,
-        5 => NodeOrder::Vacate,
-        _ => NodeOrder::Change(NodeChange::Remove),
+fn lifecycle_command(seed: CommandSeed) -> NodeCommand {
+    let (at_once, evict) = (u32::from(seed.c % 3), seed.c.is_multiple_of(2));
+    match seed.b % 8 {
+        0 => NodeCommand::Change(NodeChange::Reboot { at_once, evict }),
+        1 => NodeCommand::Change(NodeChange::CancelReboot),
+        2 => NodeCommand::DrainForReboot,
+        3 => NodeCommand::BeginReboot,
+        4 => NodeCommand::EndReboot,
+        5 => NodeCommand::Vacate,
+        _ => NodeCommand::Change(NodeChange::Remove),
     }
 }
 
-fn node_command(state: &State, dice: Dice) -> Command {
-    let node = pick_node(state, dice.a);
-    match dice.kind {
+fn membership_command(state: &State, seed: CommandSeed) -> Command {
+    let node = pick_node(state, seed.a);
+    match seed.kind {
         19 => Command::MarkNodeLost {
             node,
             reason: "silent".into(),
         },
         20 => Command::FenceNode {
             node,
-            by_operator: dice.b.is_multiple_of(2),
+            by_operator: seed.b.is_multiple_of(2),
         },
         21 => Command::SetDrain {
             node,
-            drain: dice.b.is_multiple_of(3).then(|| Drain {
+            drain: seed.b.is_multiple_of(3).then(|| NodeDrain {
                 reason: "maintenance".into(),
                 evict: false,
             }),
         },
         _ => {
-            let mut spec = make::node(&format!("n{}", dice.a % 5), 4 - dice.b % 3 / 2);
-            if dice.c.is_multiple_of(5) {
+            let mut spec = make::node(&format!("n{}", seed.a % 5), 4 - seed.b % 3 / 2);
+            if seed.c.is_multiple_of(5) {
                 spec.millicpu = 2_000;
             }
-            if dice.c.is_multiple_of(23) {
+            if seed.c.is_multiple_of(23) {
                 spec.name = "..".into();
             }
             Command::RegisterNode {
                 spec: Arc::new(spec),
-                incarnation: u64::from(dice.c % 8 / 7),
+                incarnation: u64::from(seed.c % 8 / 7),
             }
         }
     }
 }
 
-fn job_command(state: &State, now_ms: u64, dice: Dice) -> Command {
-    let job = pick_job(state, dice.a);
+fn job_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
+    let job = pick_job(state, seed.a);
     let newest = state.job(job).map_or(1, |j| j.epoch.0);
-    let epoch = Epoch(newest.saturating_sub(u32::from(dice.b.is_multiple_of(5))));
-    let step = u64::from(dice.c % 10);
-    match dice.kind {
+    let epoch = Epoch(newest.saturating_sub(u32::from(seed.b.is_multiple_of(5))));
+    let step = u64::from(seed.c % 10);
+    match seed.kind {
         24 => Command::CancelJob {
             job,
             user: "bob".into(),
@@ -641,10 +647,10 @@ fn job_command(state: &State, now_ms: u64, dice: Dice) -> Command {
             progress: vec![(
                 job,
                 epoch,
-                Progress {
+                JobProgress {
                     step,
                     at_ms: now_ms,
-                    ..Progress::default()
+                    ..JobProgress::default()
                 },
             )],
         },
@@ -663,8 +669,8 @@ fn job_command(state: &State, now_ms: u64, dice: Dice) -> Command {
     }
 }
 
-/// Commands that bring every job to its end: cancel all, then each node says that its tasks are gone.
-pub(crate) fn end_everything(state: &State, now_ms: u64) -> Vec<Command> {
+/// Returns commands that cancel every job, and then report all its tasks as ended.
+pub(crate) fn end_all_jobs(state: &State, now_ms: u64) -> Vec<Command> {
     let cancel = state.jobs.keys().map(|job| Command::CancelJob {
         job: *job,
         user: "bob".into(),

@@ -1,19 +1,19 @@
-//! Orphans after a restore, inherited checkpoints after a requeue, and resealed scripts.
+//! Tests orphans after a restore, inherited checkpoints after a requeue, and resealed scripts.
 
 use std::sync::Arc;
 
 use berth_state::command::{CLUSTER_VERSION, GUARANTEES_SINCE};
 use berth_state::{Command, State};
-use berth_types::inheritance::{Inheritance, Inherited};
+use berth_types::inheritance::{CheckpointInheritance, InheritedCheckpoint};
 use berth_types::orphan::TaskDescription;
 use berth_types::secret::SealedScript;
 use berth_types::{
-    ArraySpec, CheckpointRecord, Epoch, Indices, JobId, JobSpec, NodeId, Rank, SecretValue,
+    ArraySpec, CheckpointRecord, Epoch, IndexRanges, JobId, JobSpec, NodeId, Rank, SecretValue,
     TaskExit, TaskInventory, TaskKey,
 };
 use proptest::prelude::*;
 
-use crate::environments::{NOW, after, run};
+use crate::environments::{NOW, build_state, commit};
 use crate::make;
 
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
@@ -25,7 +25,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
         ("ResealScript", Command::ResealScript(script)),
         ("RecordOrphans", orphan(NodeId(1), TaskKey::default())),
-        ("SubmitJob.Inherits", heir(None)),
+        ("SubmitJob.Inherits", submit_inheriting(None)),
     ]
 }
 
@@ -58,7 +58,7 @@ fn ended(node: NodeId, key: TaskKey, code: i32) -> Command {
     }
 }
 
-fn record(epoch: Epoch, step: u64) -> CheckpointRecord {
+fn checkpoint_record(epoch: Epoch, step: u64) -> CheckpointRecord {
     CheckpointRecord {
         epoch,
         step,
@@ -69,18 +69,18 @@ fn record(epoch: Epoch, step: u64) -> CheckpointRecord {
     }
 }
 
-fn node(id: u32, incarnation: u64) -> Command {
+fn register_node(id: u32, incarnation: u64) -> Command {
     Command::RegisterNode {
         spec: make::node(&format!("n{id}"), 2).into(),
         incarnation,
     }
 }
 
-/// A job, or an array of which this element has inherited step 1000.
-fn heir(index: Option<u32>) -> Command {
+/// Submits a job that inherits step 1000, or an array whose element `index` does.
+fn submit_inheriting(index: Option<u32>) -> Command {
     let array = index.map(|_| {
         Box::new(ArraySpec {
-            indices: Indices::of_numbers(0..3),
+            indices: IndexRanges::from_sorted(0..3),
             limit: 2,
             ..ArraySpec::default()
         })
@@ -89,16 +89,16 @@ fn heir(index: Option<u32>) -> Command {
         array,
         ..make::job("again", 1)
     };
-    let one = Inherited {
+    let inherited = InheritedCheckpoint {
         job: JobId(9),
         index,
-        record: record(Epoch(0), 1_000),
+        record: checkpoint_record(Epoch(0), 1_000),
         node: Some(NodeId(1)),
         workers: 1,
     };
-    spec.checkpoint.inherits = Some(Arc::new(Inheritance {
-        from_jobs: vec![one.job],
-        checkpoints: vec![one],
+    spec.checkpoint.inherits = Some(Arc::new(CheckpointInheritance {
+        from_jobs: vec![inherited.job],
+        checkpoints: vec![inherited],
     }));
     spec.restart.max_restarts = 1;
     Command::SubmitJob {
@@ -109,11 +109,14 @@ fn heir(index: Option<u32>) -> Command {
 }
 
 #[test]
-fn neither_an_upgrade_nor_a_restore_gives_a_used_cluster_new_defaults() {
-    let mut old = after(GUARANTEES_SINCE, [node(1, 1), heir(None)]);
+fn used_cluster_keeps_its_defaults_after_upgrade_or_restore() {
+    let mut old = build_state(
+        GUARANTEES_SINCE,
+        [register_node(1, 1), submit_inheriting(None)],
+    );
     let (mut restored, mut new) = (old.clone(), State::new());
     for state in [&mut old, &mut new] {
-        run(
+        commit(
             state,
             Command::SetClusterVersion {
                 version: CLUSTER_VERSION,
@@ -129,16 +132,16 @@ fn neither_an_upgrade_nor_a_restore_gives_a_used_cluster_new_defaults() {
 }
 
 #[test]
-fn an_orphan_holds_a_gpu_that_returns_after_the_restore() {
-    let mut state = after(CLUSTER_VERSION, [node(1, 1)]);
+fn orphan_holds_a_gpu_that_returns_after_the_restore() {
+    let mut state = build_state(CLUSTER_VERSION, [register_node(1, 1)]);
     state.restore(10);
     let key = TaskKey {
         job: JobId(3),
         epoch: Epoch(1),
         rank: Rank(0),
     };
-    run(&mut state, orphan(NodeId(1), key));
-    run(
+    commit(&mut state, orphan(NodeId(1), key));
+    commit(
         &mut state,
         Command::RegisterNode {
             spec: make::node("n1", 10).into(),
@@ -146,12 +149,12 @@ fn an_orphan_holds_a_gpu_that_returns_after_the_restore() {
         },
     );
     assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 1_000);
-    run(&mut state, ended(NodeId(1), key, 0));
+    commit(&mut state, ended(NodeId(1), key, 0));
     assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 0);
 }
 
 #[test]
-fn older_masters_never_meet_these_commands() {
+fn recovery_commands_require_their_cluster_version() {
     assert_eq!(
         commands().map(|(_, command)| command.since()),
         [GUARANTEES_SINCE; 3]
@@ -159,15 +162,22 @@ fn older_masters_never_meet_these_commands() {
 }
 
 #[test]
-fn an_inherited_checkpoint_is_resumed_from_and_proves_nothing_of_the_new_job() {
+fn inherited_checkpoint_is_resumed_but_not_credited_to_the_job() {
     let (job, epoch) = (JobId(1), Epoch(1));
-    let mut state = after(
+    let mut state = build_state(
         CLUSTER_VERSION,
-        [node(1, 1), heir(None), make::start(1, &[0])],
+        [
+            register_node(1, 1),
+            submit_inheriting(None),
+            make::start(1, &[0]),
+        ],
     );
-    assert!(!state.jobs[&job].has_just_saved(NOW));
-    assert_eq!(state.places_of(job)[0].written_on, Some(NodeId(1)));
-    run(
+    assert!(!state.jobs[&job].has_fresh_checkpoint(NOW));
+    assert_eq!(
+        state.checkpoint_locations(job)[0].written_on,
+        Some(NodeId(1))
+    );
+    commit(
         &mut state,
         ended(
             NodeId(1),
@@ -179,17 +189,17 @@ fn an_inherited_checkpoint_is_resumed_from_and_proves_nothing_of_the_new_job() {
             1,
         ),
     );
-    run(&mut state, make::start(2, &[0]));
+    commit(&mut state, make::start(2, &[0]));
     let resumed = state.jobs[&job]
         .attempt
         .as_ref()
         .and_then(|attempt| attempt.resumed_step);
     assert_eq!((state.jobs[&job].restarts, resumed), (1, Some(1_000)));
-    run(
+    commit(
         &mut state,
         Command::RecordCheckpoint {
             job,
-            record: record(Epoch(2), 1_010),
+            record: checkpoint_record(Epoch(2), 1_010),
             trains_on: false,
         },
     );
@@ -197,14 +207,17 @@ fn an_inherited_checkpoint_is_resumed_from_and_proves_nothing_of_the_new_job() {
         state.jobs[&job]
             .checkpoints
             .iter()
-            .map(|one| one.step)
+            .map(|checkpoint| checkpoint.step)
             .eq([1_010, 1_000])
     );
 }
 
 #[test]
-fn each_element_inherits_only_its_own() {
-    let mut state = after(CLUSTER_VERSION, [node(1, 1), heir(Some(1))]);
+fn element_inherits_only_its_own_checkpoint() {
+    let mut state = build_state(
+        CLUSTER_VERSION,
+        [register_node(1, 1), submit_inheriting(Some(1))],
+    );
     assert!(
         state
             .jobs
@@ -212,24 +225,24 @@ fn each_element_inherits_only_its_own() {
             .map(|job| job.checkpoints.len())
             .eq([0, 0, 1])
     );
-    run(
+    commit(
         &mut state,
         Command::CancelJob {
             job: JobId(1),
             user: String::new(),
         },
     );
-    assert!(state.copies.is_empty());
+    assert!(state.checkpoint_copies.is_empty());
 }
 
-fn restored() -> State {
-    let mut state = after(
+fn restored_state() -> State {
+    let mut state = build_state(
         CLUSTER_VERSION,
         [
-            node(1, 1),
-            node(2, 1),
-            heir(None),
-            heir(Some(1)),
+            register_node(1, 1),
+            register_node(2, 1),
+            submit_inheriting(None),
+            submit_inheriting(Some(1)),
             make::start(1, &[0]),
         ],
     );
@@ -237,34 +250,34 @@ fn restored() -> State {
     state
 }
 
-fn after_a_restore() -> impl Strategy<Value = Command> {
+fn post_restore_command() -> impl Strategy<Value = Command> {
     (0..14, 1..3u32, 1..9u64, 1..3u32, 0..2u32, any::<bool>()).prop_map(
         |(kind, id, job, epoch, rank, flag)| {
-            let (at, job, epoch) = (NodeId(id), JobId(job), Epoch(epoch));
+            let (node_id, job, epoch) = (NodeId(id), JobId(job), Epoch(epoch));
             let key = TaskKey {
                 job,
                 epoch,
                 rank: Rank(rank),
             };
             match kind {
-                0..4 => orphan(at, key),
-                4..8 => ended(at, key, flag.into()),
+                0..4 => orphan(node_id, key),
+                4..8 => ended(node_id, key, flag.into()),
                 8 => Command::CancelJob {
                     job,
                     user: String::new(),
                 },
                 9 => Command::MarkNodeLost {
-                    node: at,
+                    node: node_id,
                     reason: String::new(),
                 },
                 10 => Command::FenceNode {
-                    node: at,
+                    node: node_id,
                     by_operator: flag,
                 },
-                11 => node(id, flag.into()),
+                11 => register_node(id, flag.into()),
                 12 => Command::RecordCheckpoint {
                     job,
-                    record: record(epoch, 5),
+                    record: checkpoint_record(epoch, 5),
                     trains_on: false,
                 },
                 _ => make::start(1_001, &[1]),
@@ -278,14 +291,14 @@ proptest! {
 
     /// `run` checks the invariants and a snapshot after each command.
     #[test]
-    fn orphans_break_no_invariant_and_end_with_their_nodes(commands in prop::collection::vec(after_a_restore(), 40)) {
-        let mut state = restored();
+    fn orphans_break_no_invariant_and_end_with_their_nodes(commands in prop::collection::vec(post_restore_command(), 40)) {
+        let mut state = restored_state();
         for command in commands {
-            run(&mut state, command);
+            commit(&mut state, command);
         }
         for node in [NodeId(1), NodeId(2)] {
-            run(&mut state, Command::MarkNodeLost { node, reason: String::new() });
-            run(&mut state, Command::FenceNode { node, by_operator: true });
+            commit(&mut state, Command::MarkNodeLost { node, reason: String::new() });
+            commit(&mut state, Command::FenceNode { node, by_operator: true });
         }
         prop_assert!(state.restored.orphans.is_empty());
         prop_assert!(state.nodes.values().all(|node| node.used_millicpu == 0));

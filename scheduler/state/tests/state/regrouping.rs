@@ -1,12 +1,12 @@
-//! The commands of attempts that regroup. What they do is tested with the planner, which makes their plans.
+//! Sample regrouping commands for the golden tests. Their effects are tested with the planner, which makes their plans.
 
 use berth_state::Command;
-use berth_state::command::{RegroupOrder, RegroupStep};
-use berth_types::{Compression, Epoch, JobId, JobSpec, Rank};
+use berth_state::command::{RegroupCommand, RegroupStep};
+use berth_types::{Epoch, GradientCompression, JobId, JobSpec, Rank};
 
 pub(crate) fn commands() -> [(&'static str, Command); 5] {
     let regroup = |step| {
-        Command::Regroup(RegroupOrder {
+        Command::Regroup(RegroupCommand {
             job: JobId(300),
             epoch: Epoch(2),
             generation: 3,
@@ -15,7 +15,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
     };
     let mut spec = JobSpec {
         borrow: Some(true),
-        gradient_compression: Some(Compression::PowerSgd),
+        gradient_compression: Some(GradientCompression::PowerSgd),
         ..crate::make::job("gang", 2)
     };
     spec.restart.standby = Some(false);

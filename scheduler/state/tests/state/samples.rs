@@ -1,73 +1,77 @@
-//! A command of each kind, for the tests of their bytes.
+//! Sample commands of every kind, for the golden encoding tests.
 
 use std::sync::Arc;
 
-use berth_state::command::JobOrder;
-use berth_state::command::NodeOrder;
+use berth_state::command::JobCommand;
+use berth_state::command::NodeCommand;
 use berth_state::{
-    Bundle, Command, CopyNote, Eviction, PaceNote, PolicyOrder, SpeculationChange,
-    SpeculationOrder, Start, Straggling,
+    CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, PolicyCommand,
+    SpeculationChange, SpeculationCommand, StragglerDelay, StragglerEvent,
 };
 use berth_types::{
-    Canary, CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, GpuShare, Grant,
-    HealthOrder, Identity, JobChange, JobId, JoinToken, MasterId, MasterInfo, NO_LIMIT, NodeChange,
-    NodeId, Outage, PolicyArtifact, PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role,
-    Sign, TaskExit, TaskInventory, TaskKey, TaskPlacement,
+    AccessRole, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord,
+    Epoch, GpuOutage, GpuShare, HealthEvidence, HealthFinding, HealthOrder, HealthSymptom,
+    JobChange, JobId, JobProgress, JoinToken, MasterId, MasterInfo, NO_LIMIT, NodeChange,
+    NodeDrain, NodeId, PolicyArtifact, PolicyChange, PolicyMode, QueueChange, Rank, TaskExit,
+    TaskInventory, TaskKey, TaskPlacement,
 };
 
 use crate::make;
 
 /// One command of each kind, with every field set.
 pub(crate) fn commands() -> Vec<(&'static str, Command)> {
-    let mut all = cluster_commands();
-    all.extend(job_commands());
-    all.extend(certificate_commands());
-    all.extend(health_commands());
-    all.extend(queue_commands());
-    all.push(("RecordPace", record_pace()));
-    all.push(("ScaleJob", scale_job()));
-    all.extend(orders());
-    all.push(("RecordStraggling", record_straggling()));
-    all.extend(copy_commands());
-    all.extend(policy_commands());
-    all.extend(speculate());
-    all.extend(crate::environments::commands());
-    all.push(crate::workflows::command());
-    all.extend(crate::usage::commands());
-    all.extend(crate::trials::commands());
-    all.extend(crate::batch::commands());
-    all.extend(crate::pods::commands());
-    all.extend(crate::recovery::commands());
-    all.extend(crate::revisions::commands());
-    all.extend(crate::services::commands());
-    all.extend(crate::services::commands_of_version_18());
-    all.extend(crate::regrouping::commands());
-    all.extend(crate::notifications::commands());
+    let mut samples = cluster_commands();
+    samples.extend(job_commands());
+    samples.extend(certificate_commands());
+    samples.extend(health_commands());
+    samples.extend(queue_commands());
+    samples.push(("RecordPace", record_pace()));
+    samples.push(("ScaleJob", scale_job()));
+    samples.extend(change_job_commands());
+    samples.push(("RecordStraggling", record_straggling()));
+    samples.extend(copy_commands());
+    samples.extend(policy_commands());
+    samples.extend(speculation_commands());
+    samples.extend(crate::environments::commands());
+    samples.push(crate::workflows::sample_command());
+    samples.extend(crate::usage::commands());
+    samples.extend(crate::trials::commands());
+    samples.extend(crate::batch::commands());
+    samples.extend(crate::pods::commands());
+    samples.extend(crate::recovery::commands());
+    samples.extend(crate::revisions::commands());
+    samples.extend(crate::services::commands());
+    samples.extend(crate::services::version_18_commands());
+    samples.extend(crate::regrouping::commands());
+    samples.extend(crate::notifications::commands());
     let now_ms = 1_700_000_000_000;
-    all.push(("SetTime", Command::SetTime { now_ms }));
+    samples.push(("SetTime", Command::SetTime { now_ms }));
     let (job, epoch) = (JobId(300), Epoch(2));
-    all.push(("RecordTurns", Command::RecordTurns(vec![job])));
-    all.push(("MoveJobs", Command::MoveJobs(vec![(job, "shared".into())])));
-    all.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
-    all.push(("ApplyConfig", Command::ApplyConfig(site().into(), Some(7))));
-    all.push(("RenewWindows", Command::RenewWindows));
-    all.extend(maintenance_commands());
-    all.extend(crate::operations::commands());
-    all.push((
+    samples.push(("RecordTurns", Command::RecordTurns(vec![job])));
+    samples.push(("MoveJobs", Command::MoveJobs(vec![(job, "shared".into())])));
+    samples.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
+    samples.push((
+        "ApplyConfig",
+        Command::ApplyConfig(site_config().into(), Some(7)),
+    ));
+    samples.push(("RenewWindows", Command::RenewWindows));
+    samples.extend(maintenance_commands());
+    samples.extend(crate::operations::commands());
+    samples.push((
         "OpenBackfillWindows",
         Command::OpenBackfillWindows(vec![(job, 540_000)]),
     ));
-    all
+    samples
 }
 
-fn site() -> berth_types::SiteConfig {
-    use berth_types::{Budget, Period, QueueState, SiteConfig};
-    let mut site = SiteConfig::default();
-    let team = site.teams.entry("vision".into()).or_default();
+fn site_config() -> berth_types::SiteConfig {
+    use berth_types::{CalendarPeriod, GpuBudget, QueueState, SiteConfig};
+    let mut site_config = SiteConfig::default();
+    let team = site_config.teams.entry("vision".into()).or_default();
     (team.members, team.quota) = (vec!["ada".into()], [("gpus:h100".into(), 8_000)].into());
-    team.budget = Some(Budget {
+    team.budget = Some(GpuBudget {
         gpu_ms: 300,
-        period: Period::Month,
+        period: CalendarPeriod::Month,
         is_strict: true,
     });
     team.overrides
@@ -75,21 +79,34 @@ fn site() -> berth_types::SiteConfig {
         .or_default()
         .limits
         .time_limit_ms = 9;
-    site.qos.entry("spot".into()).or_default().preemptible = Some(true);
-    site.queues.entry("lab".into()).or_default().terms.state = QueueState::Draining;
-    site.default_teams.insert("ada".into(), "vision".into());
-    site
+    site_config
+        .qos
+        .entry("spot".into())
+        .or_default()
+        .preemptible = Some(true);
+    site_config
+        .queues
+        .entry("lab".into())
+        .or_default()
+        .limits
+        .state = QueueState::Draining;
+    site_config
+        .default_teams
+        .insert("ada".into(), "vision".into());
+    site_config
 }
 
 fn maintenance_commands() -> Vec<(&'static str, Command)> {
     let node = NodeId(7);
-    let order = |order| Command::OrderNode(node, order);
-    let change = |change| order(NodeOrder::Change(change));
+    let command = |command| Command::OrderNode(node, command);
+    let change = |change| command(NodeCommand::Change(change));
     let (at_once, evict) = (2, true);
     let (text, gpu) = (String::from("seen"), Some(1));
-    let warning = Evidence::Warning { text: text.clone() };
-    let findings = [warning, Evidence::DriverError { text }];
-    let findings = findings.map(|evidence| Finding { gpu, evidence }).into();
+    let warning = HealthEvidence::Warning { text: text.clone() };
+    let findings = [warning, HealthEvidence::DriverError { text }];
+    let findings = findings
+        .map(|evidence| HealthFinding { gpu, evidence })
+        .into();
     vec![
         (
             "OrderNode reboot",
@@ -97,10 +114,10 @@ fn maintenance_commands() -> Vec<(&'static str, Command)> {
         ),
         ("OrderNode cancel", change(NodeChange::CancelReboot)),
         ("OrderNode remove", change(NodeChange::Remove)),
-        ("OrderNode vacate", order(NodeOrder::Vacate)),
-        ("OrderNode drain", order(NodeOrder::DrainForReboot)),
-        ("OrderNode begin", order(NodeOrder::BeginReboot)),
-        ("OrderNode end", order(NodeOrder::EndReboot)),
+        ("OrderNode vacate", command(NodeCommand::Vacate)),
+        ("OrderNode drain", command(NodeCommand::DrainForReboot)),
+        ("OrderNode begin", command(NodeCommand::BeginReboot)),
+        ("OrderNode end", command(NodeCommand::EndReboot)),
         (
             "RecordHealth warning",
             Command::RecordHealth { node, findings },
@@ -110,7 +127,7 @@ fn maintenance_commands() -> Vec<(&'static str, Command)> {
 
 fn policy_commands() -> Vec<(&'static str, Command)> {
     let change = |change| {
-        Command::ChangePolicy(PolicyOrder {
+        Command::ChangePolicy(PolicyCommand {
             change,
             reason: "a try".into(),
             user: "bob".into(),
@@ -120,7 +137,7 @@ fn policy_commands() -> Vec<(&'static str, Command)> {
         serial: 300,
         reason: "it does worse".into(),
     };
-    let percent = PolicyMode::Canary(Canary::Percent(10));
+    let percent = PolicyMode::Canary(CanaryScope::Percent(10));
     let artifact = PolicyArtifact {
         version: "sia-0-5".into(),
         sha256: "ab".repeat(32),
@@ -137,16 +154,16 @@ fn policy_commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-fn speculate() -> [(&'static str, Command); 2] {
-    let command = |order| {
-        Command::Speculate(SpeculationOrder {
+fn speculation_commands() -> [(&'static str, Command); 2] {
+    let command = |change| {
+        Command::Speculate(SpeculationCommand {
             job: JobId(300),
             epoch: Epoch(2),
-            change: order,
-            because: "it takes long".into(),
+            change,
+            reason: "it takes long".into(),
         })
     };
-    let place = TaskPlacement {
+    let placement = TaskPlacement {
         rank: Rank(3),
         group: 1,
         node: NodeId(300),
@@ -157,7 +174,7 @@ fn speculate() -> [(&'static str, Command); 2] {
         slice_milligpu: 0,
     };
     [
-        ("Speculate", command(SpeculationChange::Start(place))),
+        ("Speculate", command(SpeculationChange::JobStart(placement))),
         (
             "Speculate stop",
             command(SpeculationChange::Stop(Rank(300))),
@@ -178,11 +195,11 @@ fn queue_commands() -> Vec<(&'static str, Command)> {
         share_gpus: None,
         ..Default::default()
     };
-    let set = Command::SetQueue {
+    let set_quota = Command::SetQueue {
         name: name.clone(),
         change,
     };
-    let terms = Command::SetQueue {
+    let set_limits = Command::SetQueue {
         name: name.clone(),
         change: QueueChange {
             time_limit_ms: Some(3_600_000),
@@ -192,8 +209,8 @@ fn queue_commands() -> Vec<(&'static str, Command)> {
         },
     };
     vec![
-        ("SetQueue", set),
-        ("SetQueue terms", terms),
+        ("SetQueue", set_quota),
+        ("SetQueue terms", set_limits),
         ("DeleteQueue", Command::DeleteQueue { name }),
     ]
 }
@@ -202,20 +219,20 @@ fn record_pace() -> Command {
     Command::RecordPace {
         job: JobId(300),
         epoch: Epoch(2),
-        note: PaceNote::Hung,
+        note: StragglerEvent::Hung,
         text: "no step for 600.0 s".into(),
     }
 }
 
 fn record_straggling() -> Command {
-    let waited = Straggling {
+    let straggling = StragglerDelay {
         epoch: Epoch(2),
         since_ms: 1_000_000,
         lost_ms: 2_500,
     };
     Command::RecordStraggling {
         job: JobId(300),
-        waited,
+        waited: straggling,
     }
 }
 
@@ -229,9 +246,9 @@ fn scale_job() -> Command {
     }
 }
 
-fn orders() -> Vec<(&'static str, Command)> {
-    let order = |change| {
-        Command::ChangeJob(JobOrder {
+fn change_job_commands() -> Vec<(&'static str, Command)> {
+    let command = |change| {
+        Command::ChangeJob(JobCommand {
             job: JobId(300),
             change,
             user: "bob".into(),
@@ -239,16 +256,16 @@ fn orders() -> Vec<(&'static str, Command)> {
     };
     let elements = "3-9:2,12".parse().expect("indices");
     vec![
-        ("ChangeJob hold", order(JobChange::Hold)),
-        ("ChangeJob release", order(JobChange::Release)),
+        ("ChangeJob hold", command(JobChange::Hold)),
+        ("ChangeJob release", command(JobChange::Release)),
         (
             "ChangeJob requeue",
-            order(JobChange::Requeue { hold: true }),
+            command(JobChange::Requeue { hold: true }),
         ),
-        ("ChangeJob limit", order(JobChange::Limit(300))),
+        ("ChangeJob limit", command(JobChange::Limit(300))),
         (
             "ChangeJob time limit",
-            order(JobChange::TimeLimit {
+            command(JobChange::TimeLimit {
                 limit_ms: 60_000,
                 by_admin: true,
             }),
@@ -260,10 +277,10 @@ fn orders() -> Vec<(&'static str, Command)> {
                 epoch: Epoch(2),
             },
         ),
-        ("ChangeJob step", order(JobChange::Step("ends".into()))),
+        ("ChangeJob step", command(JobChange::Step("ends".into()))),
         (
             "ChangeJob cancel",
-            order(JobChange::CancelElements(elements)),
+            command(JobChange::CancelElements(elements)),
         ),
     ]
 }
@@ -277,39 +294,39 @@ fn copy_commands() -> [(&'static str, Command); 2] {
     };
     let record = |note| Command::RecordCopy { node, note };
     [
-        ("RecordCopy", record(CopyNote::Lost(checkpoint))),
+        ("RecordCopy", record(CheckpointCopyUpdate::Lost(checkpoint))),
         (
             "RecordCopy served",
-            record(CopyNote::Served("10.0.0.7:7601".into())),
+            record(CheckpointCopyUpdate::Served("10.0.0.7:7601".into())),
         ),
     ]
 }
 
-/// Every kind of evidence.
+/// Returns a health report with a finding for each of the original kinds of evidence.
 fn record_health(node: NodeId) -> Command {
     let evidence = [
-        Evidence::Xid {
+        HealthEvidence::Xid {
             xid: 79,
             at_ms: 5_000,
         },
-        Evidence::Out(Outage::Lost),
-        Evidence::Back,
-        Evidence::Sign {
-            sign: Sign::SlowToAnswer,
+        HealthEvidence::Out(GpuOutage::Lost),
+        HealthEvidence::Back,
+        HealthEvidence::Sign {
+            sign: HealthSymptom::SlowToAnswer,
             points: 100,
             text: "slow".into(),
         },
-        Evidence::Forecast {
+        HealthEvidence::Forecast {
             per_mille: 900,
             text: "errors grow".into(),
         },
-        Evidence::Checked {
+        HealthEvidence::Checked {
             number: 2,
             passed: true,
             text: "sound".into(),
         },
     ];
-    let findings = evidence.into_iter().map(|evidence| Finding {
+    let findings = evidence.into_iter().map(|evidence| HealthFinding {
         gpu: Some(1),
         evidence,
     });
@@ -319,28 +336,28 @@ fn record_health(node: NodeId) -> Command {
     }
 }
 
-/// Evidence that came later.
+/// Returns a health report of a GPU that a foreign process occupies.
 fn record_occupied(node: NodeId) -> Command {
-    let evidence = Evidence::Occupied {
+    let evidence = HealthEvidence::Occupied {
         text: "has its memory held by process 7, python".into(),
     };
     let gpu = Some(1);
     Command::RecordHealth {
         node,
-        findings: vec![Finding { gpu, evidence }],
+        findings: vec![HealthFinding { gpu, evidence }],
     }
 }
 
-/// Evidence from what drivers advise.
+/// Returns a health report with the recovery actions that a driver recommends.
 fn record_advice(node: NodeId) -> Command {
-    let drain = Evidence::Sign {
-        sign: Sign::DrainAdvised,
+    let drain = HealthEvidence::Sign {
+        sign: HealthSymptom::DrainAdvised,
         points: 1_000,
         text: "advised".into(),
     };
-    let evidence = [Evidence::Out(Outage::RestartRequired), drain];
+    let evidence = [HealthEvidence::Out(GpuOutage::RestartRequired), drain];
     let gpu = Some(1);
-    let findings = evidence.map(|evidence| Finding { gpu, evidence });
+    let findings = evidence.map(|evidence| HealthFinding { gpu, evidence });
     Command::RecordHealth {
         node,
         findings: findings.into(),
@@ -355,7 +372,7 @@ fn cluster_commands() -> Vec<(&'static str, Command)> {
     spec.labels.insert("disk".into(), "fast".into());
     spec.rack = "r1".into();
     spec.agent_version = "0.1.0".into();
-    let drain = Some(Drain {
+    let drain = Some(NodeDrain {
         reason: "maintenance".into(),
         evict: true,
     });
@@ -433,8 +450,8 @@ fn health_commands() -> Vec<(&'static str, Command)> {
 }
 
 fn certificate_commands() -> Vec<(&'static str, Command)> {
-    let identity = Identity {
-        role: Role::Node,
+    let identity = CertIdentity {
+        role: AccessRole::Node,
         name: "gpu-01".into(),
     };
     let issue = |grant| Command::IssueCertificate {
@@ -449,10 +466,13 @@ fn certificate_commands() -> Vec<(&'static str, Command)> {
         exact: true,
     };
     vec![
-        ("IssueCertificate token", issue(Grant::Token(token))),
+        (
+            "IssueCertificate token",
+            issue(CertificateGrant::Token(token)),
+        ),
         (
             "IssueCertificate renewal",
-            issue(Grant::Renewal { serial: 300 }),
+            issue(CertificateGrant::Renewal { serial: 300 }),
         ),
         (
             "RevokeCertificates",
@@ -463,7 +483,7 @@ fn certificate_commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-pub(crate) fn plan() -> Command {
+pub(crate) fn apply_plan() -> Command {
     let share = |gpu, milligpu| GpuShare { gpu, milligpu };
     let placement = TaskPlacement {
         rank: Rank(0),
@@ -474,7 +494,7 @@ pub(crate) fn plan() -> Command {
     };
     Command::ApplyPlan {
         plan: 5,
-        bundles: vec![Bundle {
+        bundles: vec![PlanBundle {
             evictions: vec![Eviction {
                 at_checkpoint: false,
                 job: JobId(300),
@@ -482,20 +502,20 @@ pub(crate) fn plan() -> Command {
                 reason: "room".into(),
                 keeps: Vec::new(),
             }],
-            starts: vec![Start {
+            starts: vec![JobStart {
                 job: JobId(301),
                 epoch: Epoch(1),
                 placements: vec![placement],
                 master_port: 20_001,
-                because: "fits".into(),
-                beside: None,
+                reason: "fits".into(),
+                shared_with: None,
             }],
         }],
     }
 }
 
-/// A node's word on a task in each state.
-fn reports(job: JobId, epoch: Epoch) -> Command {
+/// Returns a node's report with one task in each state.
+fn record_tasks(job: JobId, epoch: Epoch) -> Command {
     let key = |rank| TaskKey {
         job,
         epoch,
@@ -536,7 +556,7 @@ fn job_commands() -> Vec<(&'static str, Command)> {
         manifest_sha256: "ab".repeat(32),
         save_ms: 1500,
     };
-    let progress = Progress {
+    let progress = JobProgress {
         step: 5,
         samples: 640,
         loss_micros: Some(-3),
@@ -556,8 +576,8 @@ fn job_commands() -> Vec<(&'static str, Command)> {
                 user: "bob".into(),
             },
         ),
-        ("ApplyPlan", plan()),
-        ("RecordTasks", reports(job, epoch)),
+        ("ApplyPlan", apply_plan()),
+        ("RecordTasks", record_tasks(job, epoch)),
         (
             "RecordCheckpoint",
             Command::RecordCheckpoint {

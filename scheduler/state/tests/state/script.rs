@@ -1,4 +1,4 @@
-//! A small language for lifecycles: one command a line, with `key=value` options.
+//! The interpreter for lifecycle scripts. Each line is one command, with `key=value` options.
 //!
 //! ```text
 //! at MS | +MS                                   the leader's clock
@@ -7,61 +7,62 @@
 //!        array=0-9%2 after=JOB:ok,JOB:any unmet=hold single=yes begin=MS hold=yes ends_with=GROUP ports=N nodes=n1,n2
 //!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N watch=yes share=no
 //!        queue=NAME gang=no restarts=3 backoff=1000 rule=fence limit=0 keep=3 now=yes key=NUMBER key_at=MS also=GROUP:WORKERS
-//! start JOB[@EPOCH] NODE:GPU,GPU … beside=JOB   several with `then`; `evict JOB[@EPOCH] WHY` before makes a reservation
+//! start JOB[@EPOCH] NODE:GPU,GPU … beside=JOB   several with `then`; `evict JOB[@EPOCH] WHY` before nominates the placement
 //! running JOB[@EPOCH] [RANK …]                  all ranks if none is named
-//! exit JOB[@EPOCH] CODE [RANK …] [why=TEXT]     node_fault=yes for a start that the node could not do; node=NAME;
-//!                                               ago=MS if it ended so long before
+//! exit JOB[@EPOCH] CODE [RANK …] [why=TEXT]     node_fault=yes if the node failed to start it; node=NAME;
+//!                                               ago=MS backdates the exit
 //! lost NODE | fence NODE [operator=yes] | drain NODE [evict=yes] | undrain NODE
 //! reboot NODE at_once=1 evict=yes cancel=yes | vacate NODE | remove NODE | warn NODE GPU why=TEXT
 //! reboots unfit=NODE                            the steps that a leader would propose
 //! xid NODE GPU NUMBER | out NODE GPU lost | back NODE GPU | sign NODE GPU POINTS | forecast NODE GPU PER_MILLE
-//! occupied NODE GPU why=TEXT                    by something that is no task, until `back`
+//! occupied NODE GPU why=TEXT                    by a foreign process, until `back`
 //! quarantine NODE [GPU] why=TEXT | return NODE [GPU] | review NODE [GPU] | tested NODE [GPU] pass=yes
-//! queue NAME quota=0 weight=1 limit=N           what is named; `queue NAME deleted` drops its rules
+//! queue NAME quota=0 weight=1 limit=N           sets the given options; `queue NAME deleted` deletes the queue
 //!        time_limit=MS max_priority=N users=ann,bob idle=MS share=user|all
 //! order JOB hold|release|requeue|requeue-held|limit N|cancel INDICES|time MS [admin=yes]
-//! fresh JOB[@EPOCH]                             its program has not read its checkpoint
+//! fresh JOB[@EPOCH]                             the job did not load its checkpoint
 //! cancel JOB | expire JOB[@EPOCH] | reject JOB
 //! checkpoint JOB[@EPOCH] STEP save=MS bytes=N | damaged JOB@EPOCH STEP | progress JOB[@EPOCH] STEP step_us=N
-//! store NODE ADDRESS                            where others fetch checkpoints from it
+//! store NODE ADDRESS                            the address at which the node serves checkpoints
 //! copy JOB[@EPOCH] STEP NODE written|copied|lost
-//! speculate JOB[@EPOCH] RANK NODE:GPU|stop      `submit … speculation=yes` asks for it
-//! used JOB[@EPOCH] idle=MS                      ten seconds of readings, after which a GPU has been idle for so long
-//! ready JOB … | unready JOB | dead JOB          what checks say of replicas; `submit … replicas=1-3 update=in-place` makes a service
-//! want JOB N | routes                           the scaler's word; the replicas that get requests
-//! show                                          the state in short
-//! ledger JOB                                    what it held, in GPU-milliseconds
-//! repeat N LINE ; LINE …                        N times, and what the last time printed
+//! speculate JOB[@EPOCH] RANK NODE:GPU|stop      `submit … speculation=yes` enables speculation
+//! used JOB[@EPOCH] idle=MS                      ten seconds of readings, after which a GPU has been idle for MS
+//! ready JOB … | unready JOB | dead JOB          probe results of replicas; `submit … replicas=1-3 update=in-place` makes a service
+//! want JOB N | routes                           sets the desired replica count; prints the routed replicas
+//! show                                          prints a summary of the state
+//! ledger JOB                                    prints the job's allocated GPU-milliseconds
+//! repeat N LINE ; LINE …                        runs the lines N times and prints the last output
 //! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, apply};
-use berth_state::command::{CLUSTER_VERSION, JobOrder, NodeOrder};
+use berth_state::command::{CLUSTER_VERSION, JobCommand, NodeCommand};
 use berth_state::{
-    Bundle, Command, CopyNote, Eviction, PaceNote, SpeculationChange, SpeculationOrder, Start,
-    State,
+    CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, SpeculationChange,
+    SpeculationCommand, State, StragglerEvent,
 };
 use berth_types::{
-    ArraySpec, CheckpointKey, CheckpointRecord, Dependency, Drain, Epoch, Evidence, Finding,
-    GpuShare, HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule,
-    NodeChange, NodeId, Outage, Progress, QueueChange, Rank, Sharing, Sign, TaskExit,
-    TaskInventory, TaskKey, TaskPhase, TaskPlacement, Unmet, Watch, When, Within,
+    ArraySpec, CheckpointKey, CheckpointRecord, CheckpointWatch, DependencyKind, Epoch,
+    GoodputLedger, GpuOutage, GpuShare, GpuSharing, HealthEvidence, HealthFinding, HealthOrder,
+    HealthSymptom, JobChange, JobDependency, JobId, JobProgress, JobSpec, LostNodePolicy,
+    NodeChange, NodeDrain, NodeId, QueueChange, Rank, TaskExit, TaskInventory, TaskKey, TaskPhase,
+    TaskPlacement, TimeLimitSignal, TopologyScope, UnmetDependencyAction,
 };
 
 use crate::make::{self, GIB};
-use crate::script_args::Words;
+use crate::script_args::ScriptArgs;
 
-pub(crate) struct Script {
+pub(crate) struct LifecycleScript {
     pub(crate) state: State,
     now_ms: u64,
-    keys: u64,
-    /// Ledgers of jobs that are over.
-    ledgers: BTreeMap<JobId, Ledger>,
+    submission_count: u64,
+    /// Ledgers of finished jobs.
+    ledgers: BTreeMap<JobId, GoodputLedger>,
 }
 
-impl Script {
+impl LifecycleScript {
     pub(crate) fn new() -> Self {
         Self {
             state: State {
@@ -69,46 +70,46 @@ impl Script {
                 ..State::new()
             },
             now_ms: 1_000_000,
-            keys: 0,
+            submission_count: 0,
             ledgers: BTreeMap::new(),
         }
     }
 
-    /// Carries out one line and tells what it did.
-    pub(crate) fn line(&mut self, line: &str) -> String {
-        let words = Words::of(line);
-        let first = words.words[0];
-        match first {
+    /// Runs one script line and returns its output.
+    pub(crate) fn run_line(&mut self, line: &str) -> String {
+        let args = ScriptArgs::parse(line);
+        let verb = args.words[0];
+        match verb {
             "show" => return self.show(),
-            "ledger" => return self.ledger(JobId(words.words[1].parse().expect("a job"))),
-            "routes" => return crate::services::routes(&self.state),
-            "ready" if words.words.len() > 2 => {
-                return words.words[1..]
+            "ledger" => return self.show_ledger(JobId(args.words[1].parse().expect("a job"))),
+            "routes" => return crate::services::show_routes(&self.state),
+            "ready" if args.words.len() > 2 => {
+                return args.words[1..]
                     .iter()
-                    .map(|job| self.line(&format!("ready {job}")))
+                    .map(|job| self.run_line(&format!("ready {job}")))
                     .collect();
             }
             "repeat" => return self.repeat(line),
             "at" => {
-                self.now_ms = words.words[1].parse().expect("a time");
+                self.now_ms = args.words[1].parse().expect("a time");
                 return String::new();
             }
             _ => {}
         }
-        if let Some(ms) = first.strip_prefix('+') {
+        if let Some(ms) = verb.strip_prefix('+') {
             self.now_ms += ms.parse::<u64>().expect("milliseconds");
             return String::new();
         }
-        let commands = match first {
-            "reboots" => self.reboots(&words),
-            _ => vec![self.command(line, &words)],
+        let commands = match verb {
+            "reboots" => self.reboot_commands(&args),
+            _ => vec![self.parse_command(line, &args)],
         };
         self.apply(line, commands)
     }
 
-    fn reboots(&self, words: &Words<'_>) -> Vec<Command> {
-        let unfit = words.options.get("unfit").map(|name| self.node_id(name));
-        let steps = berth_state::reboot::due(&self.state, |node| Some(node) != unfit);
+    fn reboot_commands(&self, args: &ScriptArgs<'_>) -> Vec<Command> {
+        let unhealthy = args.options.get("unfit").map(|name| self.node_id(name));
+        let steps = berth_state::reboot::due_steps(&self.state, |node| Some(node) != unhealthy);
         let command = |(node, order)| Command::OrderNode(node, order);
         steps.into_iter().map(command).collect()
     }
@@ -127,10 +128,10 @@ impl Script {
                     out += &format!("job {job}, as before\n");
                 }
                 CommandResult::Submitted { .. } | CommandResult::CertificateIssued { .. } => {}
-                CommandResult::Rejected(why) => out += &format!("refused: {why}\n"),
+                CommandResult::Rejected(reason) => out += &format!("refused: {reason}\n"),
                 CommandResult::Bundles(bundles) => {
-                    for why in bundles.iter().filter_map(|b| b.as_ref().err()) {
-                        out += &format!("refused: {why}\n");
+                    for reason in bundles.iter().filter_map(|b| b.as_ref().err()) {
+                        out += &format!("refused: {reason}\n");
                     }
                 }
             }
@@ -138,9 +139,9 @@ impl Script {
         for event in &applied.events {
             out += &format!("{}: {}\n", event.kind, event.text);
         }
-        for over in &applied.finished {
-            let ledger = over.ledger.expect("this cluster keeps one");
-            self.ledgers.insert(over.job.id, ledger);
+        for finished in &applied.finished {
+            let ledger = finished.ledger.expect("this cluster keeps one");
+            self.ledgers.insert(finished.job.id, ledger);
         }
         if let Err(violations) = self.state.check() {
             panic!("after `{line}`: {violations:#?}");
@@ -152,74 +153,74 @@ impl Script {
         let mut parts = line.splitn(3, ' ').skip(1);
         let times: u32 = parts.next().and_then(|n| n.parse().ok()).expect("a number");
         let lines = parts.next().expect("lines");
-        let mut last = String::new();
+        let mut output = String::new();
         for _ in 0..times {
-            last = lines.split(" ; ").map(|line| self.line(line)).collect();
+            output = lines.split(" ; ").map(|line| self.run_line(line)).collect();
         }
-        last
+        output
     }
 
-    fn command(&mut self, line: &str, words: &Words<'_>) -> Command {
-        match words.words[0] {
-            "node" => self.node(words),
-            "submit" => self.submit(words),
+    fn parse_command(&mut self, line: &str, args: &ScriptArgs<'_>) -> Command {
+        match args.words[0] {
+            "node" => self.register_node_command(args),
+            "submit" => self.submit_command(args),
             "start" | "evict" => {
-                let mut bundle = Bundle {
+                let mut bundle = PlanBundle {
                     evictions: Vec::new(),
                     starts: Vec::new(),
                 };
                 for part in line.split(" then ") {
-                    let words = Words::of(part);
-                    match words.words[0] {
-                        "evict" => bundle.evictions.push(self.eviction(&words)),
-                        _ => bundle.starts.push(self.start(&words)),
+                    let args = ScriptArgs::parse(part);
+                    match args.words[0] {
+                        "evict" => bundle.evictions.push(self.parse_eviction(&args)),
+                        _ => bundle.starts.push(self.parse_start(&args)),
                     }
                 }
                 let bundles = vec![bundle];
                 Command::ApplyPlan { plan: 1, bundles }
             }
-            "queue" => queue(words),
+            "queue" => queue_command(args),
             "ready" | "unready" | "dead" | "want" => {
-                crate::services::order(self.job(words.words[1], 0), &words.words)
+                crate::services::service_command(self.parse_attempt(args.words[1], 0), &args.words)
             }
-            "running" | "exit" => self.tasks(words),
-            "copy" | "store" => self.copies(words),
-            "speculate" => self.speculate(words),
+            "running" | "exit" => self.task_report_command(args),
+            "copy" | "store" => self.copy_command(args),
+            "speculate" => self.speculation_command(args),
             "lost" | "fence" | "drain" | "undrain" | "reboot" | "vacate" | "remove" => {
-                self.node_command(words)
+                self.node_command(args)
             }
             "xid" | "out" | "back" | "sign" | "forecast" | "quarantine" | "return" | "review"
-            | "tested" | "occupied" | "warn" => self.health(words),
-            _ => self.job_command(words),
+            | "tested" | "occupied" | "warn" => self.health_command(args),
+            _ => self.job_command(args),
         }
     }
 
-    fn copies(&self, words: &Words<'_>) -> Command {
-        if words.words[0] == "store" {
-            let note = CopyNote::Served(words.rest(2));
-            let node = self.node_id(words.words[1]);
-            return Command::RecordCopy { node, note };
+    fn copy_command(&self, args: &ScriptArgs<'_>) -> Command {
+        if args.words[0] == "store" {
+            let update = CheckpointCopyUpdate::Served(args.join_from(2));
+            let node = self.node_id(args.words[1]);
+            return Command::RecordCopy { node, note: update };
         }
-        let (job, epoch) = self.job(words.words[1], 0);
-        let step = words.words[2].parse().expect("a step");
+        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let step = args.words[2].parse().expect("a step");
         let key = CheckpointKey { job, epoch, step };
-        let node = self.node_id(words.words[3]);
-        let note = match words.words[4] {
-            "written" => CopyNote::Written(key),
-            "copied" => CopyNote::Copied(key),
-            _ => CopyNote::Lost(key),
+        let node = self.node_id(args.words[3]);
+        let update = match args.words[4] {
+            "written" => CheckpointCopyUpdate::Written(key),
+            "copied" => CheckpointCopyUpdate::Copied(key),
+            _ => CheckpointCopyUpdate::Lost(key),
         };
-        Command::RecordCopy { node, note }
+        Command::RecordCopy { node, note: update }
     }
 
-    fn speculate(&self, words: &Words<'_>) -> Command {
-        let (job, epoch) = self.job(words.words[1], 0);
-        let rank = Rank(words.words[2].parse().expect("a rank"));
-        let order = match words.words[3].split_once(':') {
+    fn speculation_command(&self, args: &ScriptArgs<'_>) -> Command {
+        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let rank = Rank(args.words[2].parse().expect("a rank"));
+        let change = match args.words[3].split_once(':') {
             None => SpeculationChange::Stop(rank),
-            Some((node, gpu)) => SpeculationChange::Start(TaskPlacement {
+            Some((node, gpu)) => SpeculationChange::JobStart(TaskPlacement {
                 rank,
-                group: words.number("group", 0),
+                group: args.number("group", 0),
                 node: self.node_id(node),
                 gpus: vec![GpuShare {
                     gpu: gpu.parse().expect("a GPU"),
@@ -228,23 +229,23 @@ impl Script {
                 slice_milligpu: 0,
             }),
         };
-        let because = words.rest(4);
-        Command::Speculate(SpeculationOrder {
+        let reason = args.join_from(4);
+        Command::Speculate(SpeculationCommand {
             job,
             epoch,
-            change: order,
-            because,
+            change,
+            reason,
         })
     }
 
-    fn health(&self, words: &Words<'_>) -> Command {
-        let node = self.node_id(words.words[1]);
-        let gpu: Option<u16> = words.words.get(2).map(|gpu| gpu.parse().expect("a GPU"));
-        let number = || words.words[3].parse::<u32>().expect("a number");
-        let why = words.options.get("why").unwrap_or(&"").replace('_', " ");
-        let evidence = match words.words[0] {
+    fn health_command(&self, args: &ScriptArgs<'_>) -> Command {
+        let node = self.node_id(args.words[1]);
+        let gpu: Option<u16> = args.words.get(2).map(|gpu| gpu.parse().expect("a GPU"));
+        let number = || args.words[3].parse::<u32>().expect("a number");
+        let reason = args.options.get("why").unwrap_or(&"").replace('_', " ");
+        let evidence = match args.words[0] {
             "quarantine" => {
-                let order = HealthOrder::Quarantine { reason: why };
+                let order = HealthOrder::Quarantine { reason };
                 return Command::OrderHealth { node, gpu, order };
             }
             "return" => {
@@ -252,125 +253,125 @@ impl Script {
                 return Command::OrderHealth { node, gpu, order };
             }
             "review" => return Command::ReviewHealth { node, gpu },
-            "xid" => Evidence::Xid {
+            "xid" => HealthEvidence::Xid {
                 xid: number(),
-                at_ms: words.number("seen", self.now_ms),
+                at_ms: args.number("seen", self.now_ms),
             },
-            "out" => Evidence::Out(match words.words[3] {
-                "lost" => Outage::Lost,
-                "hangs" => Outage::Unresponsive,
-                _ => Outage::ResetRequired,
+            "out" => HealthEvidence::Out(match args.words[3] {
+                "lost" => GpuOutage::Lost,
+                "hangs" => GpuOutage::Unresponsive,
+                _ => GpuOutage::ResetRequired,
             }),
-            "back" => Evidence::Back,
-            "warn" => Evidence::Warning { text: why },
-            "occupied" => Evidence::Occupied { text: why },
-            "sign" => Evidence::Sign {
-                sign: Sign::PcieReplays,
+            "back" => HealthEvidence::Back,
+            "warn" => HealthEvidence::Warning { text: reason },
+            "occupied" => HealthEvidence::Occupied { text: reason },
+            "sign" => HealthEvidence::Sign {
+                sign: HealthSymptom::PcieReplays,
                 points: number(),
                 text: "packets sent again".into(),
             },
-            "forecast" => Evidence::Forecast {
+            "forecast" => HealthEvidence::Forecast {
                 per_mille: number(),
                 text: "errors grow".into(),
             },
-            _ => Evidence::Checked {
-                number: words.number("test", self.tests(node, gpu)),
-                passed: words.yes("pass"),
+            _ => HealthEvidence::Checked {
+                number: args.number("test", self.health_test_count(node, gpu)),
+                passed: args.flag("pass"),
                 text: "looked at".into(),
             },
         };
         Command::RecordHealth {
             node,
-            findings: vec![Finding { gpu, evidence }],
+            findings: vec![HealthFinding { gpu, evidence }],
         }
     }
 
-    fn tests(&self, node: NodeId, gpu: Option<u16>) -> u64 {
+    fn health_test_count(&self, node: NodeId, gpu: Option<u16>) -> u64 {
         let health = self.state.health.get(&node);
-        health.and_then(|h| h.of(gpu)).map_or(0, |h| h.tests)
+        health.and_then(|h| h.record(gpu)).map_or(0, |h| h.tests)
     }
 
-    fn node(&self, words: &Words<'_>) -> Command {
-        let mut spec = make::node(words.words[1], words.number("gpus", 4));
-        spec.millicpu = words.milli("cpu", 16.0);
-        spec.mem_bytes = words.number("mem", 64u64) * GIB;
-        spec.port_count = words.number("ports", 100);
-        spec.admission.abilities.services = words.yes("services");
-        spec.rack = words.options.get("rack").unwrap_or(&"").to_string();
+    fn register_node_command(&self, args: &ScriptArgs<'_>) -> Command {
+        let mut spec = make::node(args.words[1], args.number("gpus", 4));
+        spec.millicpu = args.milli("cpu", 16.0);
+        spec.mem_bytes = args.number("mem", 64u64) * GIB;
+        spec.port_count = args.number("ports", 100);
+        spec.admission.abilities.services = args.flag("services");
+        spec.rack = args.options.get("rack").unwrap_or(&"").to_string();
         for gpu in &mut spec.gpus {
-            gpu.model = words.options.get("model").unwrap_or(&"a100").to_string();
-            gpu.mem_bytes = words.number("gpu_mem", 40u64) * GIB;
+            gpu.model = args.options.get("model").unwrap_or(&"a100").to_string();
+            gpu.mem_bytes = args.number("gpu_mem", 40u64) * GIB;
         }
-        if let Some((k, v)) = words.options.get("label").and_then(|l| l.split_once(':')) {
+        if let Some((k, v)) = args.options.get("label").and_then(|l| l.split_once(':')) {
             spec.labels.insert(k.into(), v.into());
         }
         Command::RegisterNode {
             spec: Arc::new(spec),
-            incarnation: words.number("inc", 1),
+            incarnation: args.number("inc", 1),
         }
     }
 
-    fn submit(&mut self, words: &Words<'_>) -> Command {
-        let mut spec = make::job(words.words[1], 1);
+    fn submit_command(&mut self, args: &ScriptArgs<'_>) -> Command {
+        let mut spec = make::job(args.words[1], 1);
         let group = &mut spec.groups[0];
-        let workers = *words.options.get("workers").unwrap_or(&"1");
+        let workers = *args.options.get("workers").unwrap_or(&"1");
         let (min, max) = workers.split_once("..").unwrap_or((workers, workers));
         group.min_workers = min.parse().expect("workers");
         group.max_workers = max.parse().expect("workers");
-        group.gang = words.options.get("gang") != Some(&"no");
-        group.resources.milligpu = words.milli("gpus", 1.0);
-        group.resources.millicpu = words.milli("cpu", 1.0);
-        group.resources.mem_bytes = words.number("mem", 1u64) * GIB;
-        group.resources.gpu_mem_bytes = words.number("gpu_mem", 0u64) * GIB;
-        if let Some(types) = words.options.get("types") {
+        group.gang = args.options.get("gang") != Some(&"no");
+        group.resources.milligpu = args.milli("gpus", 1.0);
+        group.resources.millicpu = args.milli("cpu", 1.0);
+        group.resources.mem_bytes = args.number("mem", 1u64) * GIB;
+        group.resources.gpu_mem_bytes = args.number("gpu_mem", 0u64) * GIB;
+        if let Some(types) = args.options.get("types") {
             group.resources.gpu_types = types.split(',').map(String::from).collect();
         }
-        if let Some((k, v)) = words.options.get("label").and_then(|l| l.split_once(':')) {
+        if let Some((k, v)) = args.options.get("label").and_then(|l| l.split_once(':')) {
             group.node_labels.insert(k.into(), v.into());
         }
-        if let Some((name, n)) = words.options.get("also").and_then(|a| a.split_once(':')) {
+        if let Some((name, n)) = args.options.get("also").and_then(|a| a.split_once(':')) {
             spec.groups
                 .push(make::group(name, n.parse().expect("workers")));
         }
-        spec.queue = (*words.options.get("queue").unwrap_or(&"default")).to_owned();
-        spec.priority = words.number("prio", 0);
-        spec.user = (*words.options.get("user").unwrap_or(&"ann")).to_owned();
-        spec.restart.max_restarts = words.number("restarts", 3);
-        spec.restart.backoff_ms = words.number("backoff", 1000);
-        spec.restart.on_lost_node = match words.options.get("rule") {
-            Some(&"fence") => LostNodeRule::Fence,
-            Some(&"wait") => LostNodeRule::Wait,
-            _ => LostNodeRule::Restart,
+        spec.queue = (*args.options.get("queue").unwrap_or(&"default")).to_owned();
+        spec.priority = args.number("prio", 0);
+        spec.user = (*args.options.get("user").unwrap_or(&"ann")).to_owned();
+        spec.restart.max_restarts = args.number("restarts", 3);
+        spec.restart.backoff_ms = args.number("backoff", 1000);
+        spec.restart.on_lost_node = match args.options.get("rule") {
+            Some(&"fence") => LostNodePolicy::Fence,
+            Some(&"wait") => LostNodePolicy::Wait,
+            _ => LostNodePolicy::Restart,
         };
-        spec.time_limit_ms = words.number("limit", 0);
-        spec.checkpoint.keep = words.number("keep", 3);
-        spec.start_now = words.yes("now");
-        if words.yes("speculation") {
+        spec.time_limit_ms = args.number("limit", 0);
+        spec.checkpoint.keep = args.number("keep", 3);
+        spec.start_now = args.flag("now");
+        if args.flag("speculation") {
             spec.speculation = Some(true);
         }
-        spec.service = (words.options.get("replicas"))
-            .map(|range| crate::services::spec(range, words.options.contains_key("update")));
-        order(words, &mut spec);
-        self.keys += 1;
-        let number = words.number("key", self.keys);
-        make::submit(make::key(words.number("key_at", self.now_ms), number), spec)
+        spec.service = (args.options.get("replicas"))
+            .map(|range| crate::services::service_spec(range, args.options.contains_key("update")));
+        apply_scheduling_options(args, &mut spec);
+        self.submission_count += 1;
+        let number = args.number("key", self.submission_count);
+        make::submit(make::key(args.number("key_at", self.now_ms), number), spec)
     }
 
-    /// `JOB` or `JOB@EPOCH`; without an epoch the job's newest, plus `ahead`.
-    fn job(&self, text: &str, ahead: u32) -> (JobId, Epoch) {
+    /// Parses `JOB` or `JOB@EPOCH`. The epoch defaults to the job's latest plus `epoch_offset`.
+    fn parse_attempt(&self, text: &str, epoch_offset: u32) -> (JobId, Epoch) {
         let (job, epoch) = text.split_once('@').unwrap_or((text, ""));
         let job = JobId(job.parse().expect("a job"));
         let newest = self.state.job(job).map_or(0, |j| j.epoch.0);
-        (job, Epoch(epoch.parse().unwrap_or(newest + ahead)))
+        (job, Epoch(epoch.parse().unwrap_or(newest + epoch_offset)))
     }
 
     fn node_id(&self, name: &str) -> NodeId {
         self.state.node_ids.get(name).copied().unwrap_or(NodeId(99))
     }
 
-    fn eviction(&self, words: &Words<'_>) -> Eviction {
-        let (job, epoch) = self.job(words.words[1], 0);
-        let reason = words.rest(2);
+    fn parse_eviction(&self, args: &ScriptArgs<'_>) -> Eviction {
+        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let reason = args.join_from(2);
         Eviction {
             job,
             epoch,
@@ -380,15 +381,15 @@ impl Script {
         }
     }
 
-    fn start(&self, words: &Words<'_>) -> Start {
-        let (job, epoch) = self.job(words.words[1], 1);
+    fn parse_start(&self, args: &ScriptArgs<'_>) -> JobStart {
+        let (job, epoch) = self.parse_attempt(args.words[1], 1);
         let spec = self.state.job(job).map(|j| Arc::clone(&j.spec));
         let share = spec
             .as_ref()
             .map_or(1000, |s| s.groups[0].resources.milligpu.min(1000));
-        let first_group = words.number("first_group", u32::MAX);
-        let placements = words.words[2..].iter().zip(0u32..).map(|(place, rank)| {
-            let (node, gpus) = place.split_once(':').unwrap_or((place, ""));
+        let first_group = args.number("first_group", u32::MAX);
+        let placements = args.words[2..].iter().zip(0u32..).map(|(word, rank)| {
+            let (node, gpus) = word.split_once(':').unwrap_or((word, ""));
             let gpus = gpus.split(',').filter(|g| !g.is_empty());
             TaskPlacement {
                 rank: Rank(rank),
@@ -397,26 +398,26 @@ impl Script {
                 gpus: gpus
                     .map(|g| GpuShare {
                         gpu: g.parse().expect("a GPU"),
-                        milligpu: words.number("share", share),
+                        milligpu: args.number("share", share),
                     })
                     .collect(),
                 slice_milligpu: 0,
             }
         });
-        Start {
+        JobStart {
             job,
             epoch,
             placements: placements.collect(),
-            master_port: words.number("port", 20_000 + (job.0 % 1000) as u16),
-            because: String::new(),
-            beside: Some(JobId(words.number("beside", 0))).filter(|job| job.0 > 0),
+            master_port: args.number("port", 20_000 + (job.0 % 1000) as u16),
+            reason: String::new(),
+            shared_with: Some(JobId(args.number("beside", 0))).filter(|job| job.0 > 0),
         }
     }
 
-    fn tasks(&self, words: &Words<'_>) -> Command {
-        let (job, epoch) = self.job(words.words[1], 0);
-        let exits = words.words[0] == "exit";
-        let ranks: Vec<u32> = words.words[2 + usize::from(exits)..]
+    fn task_report_command(&self, args: &ScriptArgs<'_>) -> Command {
+        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let is_exit = args.words[0] == "exit";
+        let ranks: Vec<u32> = args.words[2 + usize::from(is_exit)..]
             .iter()
             .map(|r| r.parse().expect("a rank"))
             .collect();
@@ -431,22 +432,22 @@ impl Script {
         } else {
             ranks
         };
-        let inventory = if exits {
+        let inventory = if is_exit {
             TaskInventory::Ended(TaskExit {
-                code: words.words[2].parse().expect("a code"),
-                at_ms: self.now_ms - words.number("ago", 0),
-                reason: words.options.get("why").unwrap_or(&"").replace('_', " "),
-                node_fault: words.yes("node_fault"),
+                code: args.words[2].parse().expect("a code"),
+                at_ms: self.now_ms - args.number("ago", 0),
+                reason: args.options.get("why").unwrap_or(&"").replace('_', " "),
+                node_fault: args.flag("node_fault"),
                 usage: None,
             })
         } else {
             let since_ms = self.now_ms;
             TaskInventory::Running { since_ms }
         };
-        let named = words.options.get("node").map(|n| self.node_id(n));
-        // Sent per node in reality; here each rank is said by the node that has it, so only one node per line counts.
+        let explicit_node = args.options.get("node").map(|n| self.node_id(n));
+        // A report comes from a single node, by default that of the first rank, so each line affects only one node.
         let first = ranks.first().and_then(|r| tasks.get(*r as usize));
-        let node = named
+        let node = explicit_node
             .or(first.map(|t| t.placement.node))
             .unwrap_or(NodeId(1));
         let key = |rank| TaskKey {
@@ -461,55 +462,55 @@ impl Script {
         }
     }
 
-    fn node_command(&self, words: &Words<'_>) -> Command {
-        let node = self.node_id(words.words[1]);
-        let change = |change| Command::OrderNode(node, NodeOrder::Change(change));
-        match words.words[0] {
-            "reboot" if words.yes("cancel") => change(NodeChange::CancelReboot),
+    fn node_command(&self, args: &ScriptArgs<'_>) -> Command {
+        let node = self.node_id(args.words[1]);
+        let change = |change| Command::OrderNode(node, NodeCommand::Change(change));
+        match args.words[0] {
+            "reboot" if args.flag("cancel") => change(NodeChange::CancelReboot),
             "reboot" => change(NodeChange::Reboot {
-                at_once: words.number("at_once", 1),
-                evict: words.yes("evict"),
+                at_once: args.number("at_once", 1),
+                evict: args.flag("evict"),
             }),
             "remove" => change(NodeChange::Remove),
-            "vacate" => Command::OrderNode(node, NodeOrder::Vacate),
+            "vacate" => Command::OrderNode(node, NodeCommand::Vacate),
             "lost" => Command::MarkNodeLost {
                 node,
                 reason: "no contact for 4 s".into(),
             },
             "fence" => Command::FenceNode {
                 node,
-                by_operator: words.yes("operator"),
+                by_operator: args.flag("operator"),
             },
             "drain" => Command::SetDrain {
                 node,
-                drain: Some(Drain {
+                drain: Some(NodeDrain {
                     reason: "maintenance".into(),
-                    evict: words.yes("evict"),
+                    evict: args.flag("evict"),
                 }),
             },
             _ => Command::SetDrain { node, drain: None },
         }
     }
 
-    fn job_command(&self, words: &Words<'_>) -> Command {
-        let (job, epoch) = self.job(words.words[1], 0);
-        let step = || words.words[2].parse::<u64>().expect("a step");
-        match words.words[0] {
+    fn job_command(&self, args: &ScriptArgs<'_>) -> Command {
+        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let step = || args.words[2].parse::<u64>().expect("a step");
+        match args.words[0] {
             "cancel" => Command::CancelJob {
                 job,
                 user: "bob".into(),
             },
-            "used" => crate::usage::used(job, epoch, words.number("idle", 0)),
+            "used" => crate::usage::usage_report(job, epoch, args.number("idle", 0)),
             "fresh" => Command::RecordFreshStart { job, epoch },
             "expire" => Command::ExpireAttempt { job, epoch },
             "pace" => Command::RecordPace {
                 job,
                 epoch,
-                note: pace_note(words.words[2]),
-                text: words.rest(3),
+                note: parse_step_rate_event(args.words[2]),
+                text: args.join_from(3),
             },
             "scale" => {
-                let (min, max) = words.words[2].split_once('-').expect("a range");
+                let (min, max) = args.words[2].split_once('-').expect("a range");
                 Command::ScaleJob {
                     job,
                     group: 0,
@@ -519,8 +520,8 @@ impl Script {
                 }
             }
             "order" => {
-                let (change, user) = (job_change(words), "bob".into());
-                Command::ChangeJob(JobOrder { job, change, user })
+                let (change, user) = (parse_job_change(args), "bob".into());
+                Command::ChangeJob(JobCommand { job, change, user })
             }
             "reject" => Command::RejectJob {
                 job,
@@ -532,9 +533,9 @@ impl Script {
                     epoch,
                     step: step(),
                     path: format!("/ckpt/{job}/{epoch}/{}", step()),
-                    bytes: words.number("bytes", 1000),
+                    bytes: args.number("bytes", 1000),
                     manifest_sha256: "ab".repeat(32),
-                    save_ms: words.number("save", 5),
+                    save_ms: args.number("save", 5),
                 },
                 trains_on: false,
             },
@@ -545,14 +546,14 @@ impl Script {
                 reason: "sha256 differs".into(),
             },
             "progress" => {
-                let progress = Progress {
+                let progress = JobProgress {
                     step: step(),
-                    step_us: words
+                    step_us: args
                         .options
                         .get("step_us")
                         .map(|us| us.parse().expect("µs")),
                     at_ms: self.now_ms,
-                    ..Progress::default()
+                    ..JobProgress::default()
                 };
                 let progress = vec![(job, epoch, progress)];
                 Command::RecordProgress { progress }
@@ -561,15 +562,18 @@ impl Script {
         }
     }
 
-    fn ledger(&self, job: JobId) -> String {
+    fn show_ledger(&self, job: JobId) -> String {
         let account = self.state.accounts.get(&job).cloned().unwrap_or_default();
         let (ledger, unsaved) = match self.ledgers.get(&job) {
             Some(ledger) => (*ledger, 0),
-            None if account.held.is_none() => (account.so_far(self.now_ms).0, 0),
-            None => (account.so_far(self.now_ms).0, account.unsaved(self.now_ms)),
+            None if account.allocation.is_none() => (account.provisional(self.now_ms).0, 0),
+            None => (
+                account.provisional(self.now_ms).0,
+                account.unsaved(self.now_ms),
+            ),
         };
         let gpu_ms = |time: u64| time as f64 / 1000.0;
-        let mut out = format!("held {}:", gpu_ms(ledger.held()));
+        let mut out = format!("held {}:", gpu_ms(ledger.total()));
         for (class, time) in ledger.classes().filter(|(_, time)| *time > 0) {
             out += &format!(" {} {}", class.as_str(), gpu_ms(time));
         }
@@ -607,11 +611,11 @@ impl Script {
         }
         out.push('\n');
         for (key, copies) in self.state.copies_of(job.id) {
-            let on: Vec<&str> = copies
+            let holders: Vec<&str> = copies
                 .holders()
                 .map(|n| self.state.nodes[&n].name())
                 .collect();
-            out += &format!("  {}@{} on {}\n", key.step, key.epoch, on.join(" "));
+            out += &format!("  {}@{} on {}\n", key.step, key.epoch, holders.join(" "));
         }
         out
     }
@@ -636,7 +640,7 @@ impl Script {
                 .iter()
                 .map(|g| match g.reserved {
                     0 => g.milligpu.to_string(),
-                    kept => format!("{}+{kept}", g.milligpu),
+                    nominated => format!("{}+{nominated}", g.milligpu),
                 })
                 .collect();
             out += &format!(
@@ -646,14 +650,14 @@ impl Script {
                 gpus.join(","),
                 node.used_millicpu,
                 node.used_mem_bytes / GIB,
-                node.tasks(),
+                node.task_count(),
                 node.ports.keys().collect::<Vec<_>>(),
             );
         }
         for (name, queue) in &self.state.queues {
             out += &format!("queue {name} holds {}", queue.used_milligpu);
-            if queue.reserved_milligpu > 0 {
-                out += &format!("+{}", queue.reserved_milligpu);
+            if queue.nominated_milligpu > 0 {
+                out += &format!("+{}", queue.nominated_milligpu);
             }
             out += &format!(", had {} on average\n", queue.average_milligpu(self.now_ms));
         }
@@ -665,9 +669,9 @@ impl Script {
     }
 }
 
-fn job_change(words: &Words<'_>) -> JobChange {
-    let number = || words.words[3].parse::<u32>().expect("a number");
-    match words.words[2] {
+fn parse_job_change(args: &ScriptArgs<'_>) -> JobChange {
+    let number = || args.words[3].parse::<u32>().expect("a number");
+    match args.words[2] {
         "hold" => JobChange::Hold,
         "release" => JobChange::Release,
         "requeue" => JobChange::Requeue { hold: false },
@@ -675,105 +679,105 @@ fn job_change(words: &Words<'_>) -> JobChange {
         "limit" => JobChange::Limit(number()),
         "time" => JobChange::TimeLimit {
             limit_ms: number().into(),
-            by_admin: words.yes("admin"),
+            by_admin: args.flag("admin"),
         },
-        _ => JobChange::CancelElements(words.words[3].parse().expect("indices")),
+        _ => JobChange::CancelElements(args.words[3].parse().expect("indices")),
     }
 }
 
-fn pace_note(word: &str) -> PaceNote {
+fn parse_step_rate_event(word: &str) -> StragglerEvent {
     match word {
-        "slow" => PaceNote::Slow,
-        "recovered" => PaceNote::Recovered,
-        "cured" => PaceNote::Cured,
-        "hangs" => PaceNote::Hangs,
-        _ => PaceNote::Hung,
+        "slow" => StragglerEvent::Slow,
+        "recovered" => StragglerEvent::Recovered,
+        "cured" => StragglerEvent::Mitigated,
+        "hangs" => StragglerEvent::Hangs,
+        _ => StragglerEvent::Hung,
     }
 }
 
-/// When a job starts, where, and how it ends.
-fn order(words: &Words<'_>, spec: &mut JobSpec) {
-    let text = |name: &str| words.options.get(name).copied();
-    if let Some(array) = text("array") {
+/// Applies the `submit` options that control when and where a job starts, and how it ends.
+fn apply_scheduling_options(args: &ScriptArgs<'_>, spec: &mut JobSpec) {
+    let option = |name: &str| args.options.get(name).copied();
+    if let Some(array) = option("array") {
         let (indices, limit) = array.split_once('%').unwrap_or((array, "0"));
         spec.array = Some(Box::new(ArraySpec {
             indices: indices.parse().expect("indices"),
             limit: limit.parse().expect("a limit"),
             axes: Vec::new(),
-            max_failures: words.number("max_failures", 0),
+            max_failures: args.number("max_failures", 0),
             part_of: None,
         }));
     }
-    let after = text("after").into_iter().flat_map(|all| all.split(','));
+    let after = option("after").into_iter().flat_map(|list| list.split(','));
     spec.starts.after = after
-        .map(|one| {
-            let (job, when) = one.split_once(':').expect("a condition");
-            let known = When::ALL.into_iter().find(|(name, _)| *name == when);
-            Dependency {
+        .map(|dependency| {
+            let (job, when) = dependency.split_once(':').expect("a condition");
+            let condition = DependencyKind::ALL
+                .into_iter()
+                .find(|(name, _)| *name == when);
+            JobDependency {
                 job: JobId(job.parse().expect("a job")),
-                when: known.expect("a condition").1,
+                when: condition.expect("a condition").1,
             }
         })
         .collect();
-    if text("unmet") == Some("hold") {
-        spec.starts.unmet = Unmet::Hold;
+    if option("unmet") == Some("hold") {
+        spec.starts.unmet = UnmetDependencyAction::Hold;
     }
-    spec.starts.one_at_a_time = words.yes("single");
-    spec.starts.begin_ms = words.number("begin", 0);
-    spec.share_gpus = text("share").map(|answer| answer == "yes");
-    spec.starts.held = words.yes("hold");
-    spec.ends_with = text("ends_with").map(str::to_owned);
-    spec.restart.after_time_limit = words.yes("again").then_some(true);
-    spec.tasks.signal = text("signal").map(|_| LimitSignal {
+    spec.starts.one_at_a_time = args.flag("single");
+    spec.starts.begin_ms = args.number("begin", 0);
+    spec.share_gpus = option("share").map(|answer| answer == "yes");
+    spec.starts.held = args.flag("hold");
+    spec.ends_with = option("ends_with").map(str::to_owned);
+    spec.restart.after_time_limit = args.flag("again").then_some(true);
+    spec.tasks.signal = option("signal").map(|_| TimeLimitSignal {
         signal: 10,
-        before_ms: words.number("signal", 0),
+        before_ms: args.number("signal", 0),
     });
-    spec.checkpoint.watch = words.yes("watch").then(|| {
-        Arc::new(Watch {
+    spec.checkpoint.watch = args.flag("watch").then(|| {
+        Arc::new(CheckpointWatch {
             pattern: "out/*.pt".into(),
             complete: String::new(),
         })
     });
     let group = &mut spec.groups[0];
-    group.resources.per_node = words.number("per_node", 0);
-    group.resources.ports = words.number("ports", 0);
-    let nodes = text("nodes").into_iter().flat_map(|all| all.split(','));
+    group.resources.per_node = args.number("per_node", 0);
+    group.resources.ports = args.number("ports", 0);
+    let nodes = option("nodes").into_iter().flat_map(|list| list.split(','));
     group.nodes = nodes.map(str::to_owned).collect();
-    let within = text("within").map(|name| {
-        let known = Within::ALL.into_iter().find(|(known, _)| *known == name);
-        known.expect("a layer").1
+    let within = option("within").map(|name| {
+        let level = TopologyScope::ALL
+            .into_iter()
+            .find(|(level, _)| *level == name);
+        level.expect("a layer").1
     });
     group.within = within;
 }
 
-fn queue(words: &Words<'_>) -> Command {
-    let name = words.words[1].to_owned();
-    if words.words.get(2) == Some(&"deleted") {
+fn queue_command(args: &ScriptArgs<'_>) -> Command {
+    let name = args.words[1].to_owned();
+    if args.words.get(2) == Some(&"deleted") {
         return Command::DeleteQueue { name };
     }
     let milligpu = |key| {
-        words
-            .options
+        args.options
             .get(key)
-            .map(|_| u64::from(words.milli(key, 0.0)))
+            .map(|_| u64::from(args.milli(key, 0.0)))
     };
-    let text = |key| words.options.get(key);
+    let option = |key| args.options.get(key);
     let change = QueueChange {
         quota_milligpu: milligpu("quota"),
-        weight: words
-            .options
-            .get("weight")
-            .map(|_| words.number("weight", 1)),
+        weight: args.options.get("weight").map(|_| args.number("weight", 1)),
         limit_milligpu: milligpu("limit"),
-        time_limit_ms: text("time_limit").map(|ms| ms.parse().expect("milliseconds")),
-        max_priority: text("max_priority").map(|most| most.parse().expect("a priority")),
-        users: text("users").map(|all| all.split_terminator(',').map(str::to_owned).collect()),
-        idle_limit_ms: text("idle").map(|ms| ms.parse().expect("milliseconds")),
-        share_gpus: text("share").map(|whom| {
-            if *whom == "all" {
-                Sharing::All
+        time_limit_ms: option("time_limit").map(|ms| ms.parse().expect("milliseconds")),
+        max_priority: option("max_priority").map(|text| text.parse().expect("a priority")),
+        users: option("users").map(|list| list.split_terminator(',').map(str::to_owned).collect()),
+        idle_limit_ms: option("idle").map(|ms| ms.parse().expect("milliseconds")),
+        share_gpus: option("share").map(|scope| {
+            if *scope == "all" {
+                GpuSharing::All
             } else {
-                Sharing::User
+                GpuSharing::User
             }
         }),
         ..Default::default()

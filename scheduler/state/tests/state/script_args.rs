@@ -1,20 +1,20 @@
-//! One line of a [script](crate::script).
+//! The parser for one line of a [script](crate::script).
 
 use std::collections::BTreeMap;
 
-/// A line's words: positional ones and options.
-pub(crate) struct Words<'a> {
+/// A script line, split into positional words and `key=value` options.
+pub(crate) struct ScriptArgs<'a> {
     pub(crate) words: Vec<&'a str>,
     pub(crate) options: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Words<'a> {
-    pub(crate) fn of(line: &'a str) -> Self {
+impl<'a> ScriptArgs<'a> {
+    pub(crate) fn parse(line: &'a str) -> Self {
         let (options, words): (Vec<_>, Vec<_>) =
-            line.split_whitespace().partition(|w| w.contains('='));
+            line.split_whitespace().partition(|word| word.contains('='));
         let options = options
             .into_iter()
-            .map(|o| o.split_once('=').expect("partitioned"));
+            .map(|option| option.split_once('=').expect("partitioned"));
         Self {
             words,
             options: options.collect(),
@@ -32,11 +32,11 @@ impl<'a> Words<'a> {
         (self.number(name, default) * 1000.0) as u32
     }
 
-    pub(crate) fn yes(&self, name: &str) -> bool {
+    pub(crate) fn flag(&self, name: &str) -> bool {
         self.options.get(name) == Some(&"yes")
     }
 
-    pub(crate) fn rest(&self, from: usize) -> String {
-        self.words.get(from..).unwrap_or_default().join(" ")
+    pub(crate) fn join_from(&self, start: usize) -> String {
+        self.words.get(start..).unwrap_or_default().join(" ")
     }
 }

@@ -1,31 +1,31 @@
-//! Runs `tests/scripts/*.txt`: blocks of commands, `----`, and what they must print. `UPDATE_GOLDEN=1` rewrites them;
-//! read the difference before you commit it.
+//! Runs the golden scripts in `tests/scripts/*.txt`. Each block has commands, a `----` line and the expected output.
+//! `UPDATE_GOLDEN=1` rewrites the files; review the diff before committing it.
 
 use std::fs;
 use std::path::PathBuf;
 
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-/// Runs every block of a file and returns the file as it should be.
-fn run(text: &str) -> String {
-    let mut script = Script::new();
+/// Runs every block of a script and returns the file's text with the actual output filled in.
+fn run_script(text: &str) -> String {
+    let mut script = LifecycleScript::new();
     let mut out = String::new();
     for block in text.trim_end().split("\n\n") {
         let input = block.split("----").next().unwrap_or_default();
-        let mut printed = String::new();
-        let mut any = false;
+        let mut output = String::new();
+        let mut has_commands = false;
         for line in input.lines() {
             out += line;
             out.push('\n');
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            any = true;
-            printed += &script.line(line);
+            has_commands = true;
+            output += &script.run_line(line);
         }
-        if any {
+        if has_commands {
             out += "----\n";
-            out += &printed;
+            out += &output;
         }
         out.push('\n');
     }
@@ -33,7 +33,7 @@ fn run(text: &str) -> String {
 }
 
 #[test]
-fn scripts_print_what_they_should() {
+fn scripts_match_golden_output() {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut files: Vec<PathBuf> = fs::read_dir(&directory)
@@ -46,17 +46,23 @@ fn scripts_print_what_they_should() {
     for file in files {
         let text = fs::read_to_string(&file).expect("readable");
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let is = run(&text);
+        let actual = run_script(&text);
         if update {
-            fs::write(&file, is).expect("writable");
+            fs::write(&file, actual).expect("writable");
             continue;
         }
-        if let Some((n, (is, should))) = (1..)
-            .zip(is.lines().zip(text.lines()))
+        if let Some((line_number, (actual, expected))) = (1..)
+            .zip(actual.lines().zip(text.lines()))
             .find(|(_, (a, b))| a != b)
         {
-            panic!("{name}:{n}: expected\n  {should}\nbut got\n  {is}\n(UPDATE_GOLDEN=1 rewrites)");
+            panic!(
+                "{name}:{line_number}: expected\n  {expected}\nbut got\n  {actual}\n(UPDATE_GOLDEN=1 rewrites)"
+            );
         }
-        assert_eq!(is.lines().count(), text.lines().count(), "{name}: length");
+        assert_eq!(
+            actual.lines().count(),
+            text.lines().count(),
+            "{name}: length"
+        );
     }
 }

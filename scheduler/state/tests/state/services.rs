@@ -1,19 +1,19 @@
-//! Services under any order of updates, faults and loads. `services.txt` tells their life step by step.
+//! Property test of services under random updates, failures and load changes. `services.txt` scripts their lifecycle.
 
 mod updates;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_state::command::ServiceOrder;
+use berth_state::command::ServiceCommand;
 use berth_state::{Command, State, query};
 use berth_types::gateway::{KeyUpdate, KeyUsage, TokenCounts};
-use berth_types::{AccessKey, AttemptPhase, Epoch, JobId, Readiness, ServiceName, ServiceSpec};
+use berth_types::{AccessKey, AttemptPhase, Epoch, JobId, ProbeStatus, ServiceName, ServiceSpec};
 use proptest::prelude::*;
 
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-fn keys() -> (AccessKey, AccessKey, KeyUsage) {
+fn sample_keys() -> (AccessKey, AccessKey, KeyUsage) {
     let key = AccessKey {
         user: "ann".into(),
         name: "laptop".into(),
@@ -43,55 +43,58 @@ fn keys() -> (AccessKey, AccessKey, KeyUsage) {
 
 pub(crate) fn commands() -> [(&'static str, Command); 12] {
     let attempt = (JobId(300), Epoch(2));
-    let (key, restricted, usage) = keys();
+    let (key, restricted, usage) = sample_keys();
     let service = berth_types::JobSpec {
-        service: Some(spec("0-8", true)),
+        service: Some(service_spec("0-8", true)),
         ..crate::make::job("chat", 1)
     };
     [
-        ("Serve replicas", order(attempt, &["want", "", "7"])),
-        ("Serve readiness", order(attempt, &["ready"])),
+        (
+            "Serve replicas",
+            service_command(attempt, &["want", "", "7"]),
+        ),
+        ("Serve readiness", service_command(attempt, &["ready"])),
         (
             "Serve expire",
-            Command::Serve(ServiceOrder::Expire(attempt.0)),
+            Command::Serve(ServiceCommand::Expire(attempt.0)),
         ),
-        ("Serve key", Command::Serve(ServiceOrder::ChangeKey(key))),
+        ("Serve key", Command::Serve(ServiceCommand::ChangeKey(key))),
         (
             "Serve restricted key",
-            Command::Serve(ServiceOrder::ChangeKey(restricted)),
+            Command::Serve(ServiceCommand::ChangeKey(restricted)),
         ),
         (
             "Serve key usage",
-            Command::Serve(ServiceOrder::RecordKeyUsage(vec![usage])),
+            Command::Serve(ServiceCommand::RecordKeyUsage(vec![usage])),
         ),
         (
             "Serve release",
-            Command::Serve(ServiceOrder::Release {
+            Command::Serve(ServiceCommand::Release {
                 replica: attempt.0,
-                because: "idle".into(),
+                reason: "idle".into(),
             }),
         ),
         (
             "Serve canary",
-            Command::Serve(ServiceOrder::SetCanary(attempt.0, true)),
+            Command::Serve(ServiceCommand::SetCanary(attempt.0, true)),
         ),
         (
             "Serve roll back",
-            Command::Serve(ServiceOrder::RollBack(attempt.0, "500".into())),
+            Command::Serve(ServiceCommand::RollBack(attempt.0, "500".into())),
         ),
         (
             "Serve replace",
-            Command::Serve(ServiceOrder::Replace(attempt.0)),
+            Command::Serve(ServiceCommand::Replace(attempt.0)),
         ),
         (
             "Serve role readiness",
-            Command::Serve(ServiceOrder::RecordRoleReadiness(
+            Command::Serve(ServiceCommand::RecordRoleReadiness(
                 berth_types::TaskKey {
                     job: attempt.0,
                     epoch: attempt.1,
                     rank: berth_types::Rank(2),
                 },
-                Readiness::NotReady("503".into()),
+                ProbeStatus::NotReady("503".into()),
             )),
         ),
         (
@@ -105,8 +108,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 12] {
     ]
 }
 
-/// The commands that need cluster version 18.
-pub(crate) fn commands_of_version_18() -> [(&'static str, Command); 2] {
+pub(crate) fn version_18_commands() -> [(&'static str, Command); 2] {
     let update = KeyUpdate {
         user: "ann".into(),
         name: "laptop".into(),
@@ -116,16 +118,16 @@ pub(crate) fn commands_of_version_18() -> [(&'static str, Command); 2] {
     [
         (
             "Serve key update",
-            Command::Serve(ServiceOrder::UpdateKey(update)),
+            Command::Serve(ServiceCommand::UpdateKey(update)),
         ),
         (
             "Serve unresponsive",
-            Command::Serve(ServiceOrder::RecordUnresponsive(JobId(300), Epoch(2))),
+            Command::Serve(ServiceCommand::RecordUnresponsive(JobId(300), Epoch(2))),
         ),
     ]
 }
 
-pub(crate) fn spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
+pub(crate) fn service_spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
     let (min, max) = range.split_once('-').unwrap_or((range, range));
     let [min_replicas, max_replicas] = [min, max].map(|count| count.parse().expect("a number"));
     Arc::new(ServiceSpec {
@@ -136,28 +138,28 @@ pub(crate) fn spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
     })
 }
 
-pub(crate) fn order((job, epoch): (JobId, Epoch), words: &[&str]) -> Command {
+pub(crate) fn service_command((job, epoch): (JobId, Epoch), words: &[&str]) -> Command {
     let readiness = match words[0] {
-        "ready" => Readiness::Ready(vec!["org/model".into()]),
-        "unready" => Readiness::NotReady("GET /health: 503".into()),
-        "dead" => Readiness::Dead("GET /health: no answer".into()),
+        "ready" => ProbeStatus::Ready(vec!["org/model".into()]),
+        "unready" => ProbeStatus::NotReady("GET /health: 503".into()),
+        "dead" => ProbeStatus::Dead("GET /health: no answer".into()),
         _ => {
-            let (wanted, because) = (words[2].parse().expect("a number"), "its load".into());
-            return Command::Serve(ServiceOrder::SetReplicas {
+            let (desired, reason) = (words[2].parse().expect("a number"), "its load".into());
+            return Command::Serve(ServiceCommand::SetReplicas {
                 job,
-                wanted,
-                because,
+                desired,
+                reason,
             });
         }
     };
-    Command::Serve(ServiceOrder::RecordReadiness {
+    Command::Serve(ServiceCommand::RecordReadiness {
         job,
         epoch,
         readiness,
     })
 }
 
-fn routed(state: &State) -> BTreeSet<u64> {
+fn routed_replicas(state: &State) -> BTreeSet<u64> {
     let routes = query::routes(state).routes.into_iter();
     routes
         .flat_map(|route| route.endpoints)
@@ -165,17 +167,17 @@ fn routed(state: &State) -> BTreeSet<u64> {
         .collect()
 }
 
-pub(crate) fn routes(state: &State) -> String {
-    format!("requests go to {:?}\n", routed(state))
+pub(crate) fn show_routes(state: &State) -> String {
+    format!("requests go to {:?}\n", routed_replicas(state))
 }
 
-/// The next step in the life of some replica.
-fn step(state: &State, pick: usize, fails: bool) -> Option<String> {
+/// Returns the script line that advances one replica that is not serving, if there is one.
+fn next_replica_step(state: &State, pick: usize, fails: bool) -> Option<String> {
     let replicas = Vec::from_iter(
         state
             .jobs
             .values()
-            .filter(|job| job.replica.is_some() && !job.serves()),
+            .filter(|job| job.replica.is_some() && !job.is_serving()),
     );
     let job = replicas.get(pick % replicas.len().max(1))?;
     Some(match job.attempt.as_ref().map(|attempt| &attempt.phase) {
@@ -191,29 +193,29 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn no_ready_replica_goes_that_the_load_needs(steps in prop::collection::vec((0..40usize, 0..60usize), 1..150)) {
-        let mut script = Script::new();
+    fn ready_replicas_are_kept_while_load_needs_them(steps in prop::collection::vec((0..40usize, 0..60usize), 1..150)) {
+        let mut script = LifecycleScript::new();
         let submit = "submit chat gpus=0 cpu=0.1 backoff=0 restarts=1 replicas=0-6";
         for line in ["node n0 services=yes", "node n1 services=yes", submit] {
-            script.line(line);
+            script.run_line(line);
         }
-        let scaled = |state: &State| {
-            let (job, own) = state.scaled_version(state.served.keys().next()?)?;
-            Some((job.id, own.wanted as usize))
+        let scaling_target = |state: &State| {
+            let (job, service) = state.scaled_version(state.services.keys().next()?)?;
+            Some((job.id, service.desired as usize))
         };
         for (kind, pick) in steps {
-            let line = match (kind, scaled(&script.state)) {
+            let line = match (kind, scaling_target(&script.state)) {
                 (0 | 1, _) | (_, None) => Some(submit.to_owned()),
                 (2..=4, Some((job, _))) => Some(format!("want {job} {}", pick % 7)),
                 (5, Some((job, _))) => Some(format!("order {job} requeue")),
                 (6, _) => Some(["drain n0", "undrain n0"][pick % 2].to_owned()),
-                _ => step(&script.state, pick, kind < 11),
+                _ => next_replica_step(&script.state, pick, kind < 11),
             };
             let Some(line) = line else { continue };
-            let before = routed(&script.state).len();
-            script.line(&line);
-            let wanted = scaled(&script.state).map_or(0, |(_, wanted)| wanted);
-            prop_assert!(routed(&script.state).len() >= before.min(wanted), "`{line}` with {before} of {wanted}");
+            let before = routed_replicas(&script.state).len();
+            script.run_line(&line);
+            let desired = scaling_target(&script.state).map_or(0, |(_, desired)| desired);
+            prop_assert!(routed_replicas(&script.state).len() >= before.min(desired), "`{line}` with {before} of {desired}");
         }
     }
 }

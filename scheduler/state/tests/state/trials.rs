@@ -1,36 +1,43 @@
-//! A candidate's way through shadow and canary.
+//! Tests of a candidate policy's rollout through the shadow and canary stages.
 
 use berth_state::apply::{CommandResult, apply};
-use berth_state::{Command, PolicyOrder, State};
-use berth_types::{PolicyArtifact, PolicyChange, PolicyMode, SHIPPED};
+use berth_state::{Command, PolicyCommand, State};
+use berth_types::{PolicyArtifact, PolicyChange, PolicyMode, SHIPPED_ARTIFACT};
 
 use crate::make;
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
-        ("ChangePolicy try", change(PolicyChange::Try("a".into()))),
-        ("ChangePolicy drop", change(PolicyChange::Drop("a".into()))),
-        ("AdvanceTrial", advance(300)),
+        (
+            "ChangePolicy try",
+            change_policy(PolicyChange::Try("a".into())),
+        ),
+        (
+            "ChangePolicy drop",
+            change_policy(PolicyChange::Drop("a".into())),
+        ),
+        ("AdvanceTrial", advance_trial(300)),
     ]
 }
 
-fn change(change: PolicyChange) -> Command {
-    Command::ChangePolicy(PolicyOrder {
+fn change_policy(change: PolicyChange) -> Command {
+    Command::ChangePolicy(PolicyCommand {
         change,
         reason: "a try".into(),
         user: "bob".into(),
     })
 }
 
-fn advance(serial: u64) -> Command {
+fn advance_trial(serial: u64) -> Command {
     Command::AdvanceTrial {
         serial,
         reason: "it does well".into(),
     }
 }
 
-/// The kinds of its events; `None` if it is refused.
+/// Applies the command built from the current rollout serial. Returns the kinds of its events, or `None` if it is
+/// rejected.
 fn commit(state: &mut State, command: impl FnOnce(u64) -> Command) -> Option<Vec<String>> {
     let entry = make::entry(1_000_000, vec![command(state.rollout.serial)]);
     let applied = apply(state, 1, &entry);
@@ -44,52 +51,55 @@ fn commit(state: &mut State, command: impl FnOnce(u64) -> Command) -> Option<Vec
     })
 }
 
-/// The shipped weights are live, and `a` is in shadow.
-fn on_trial() -> State {
-    let mut state = Script::new().state;
+/// Returns a state in which the shipped weights are live and candidate `a` is in shadow mode.
+fn state_with_trial() -> State {
+    let mut state = LifecycleScript::new().state;
     let artifact = PolicyArtifact {
         version: "a".into(),
         file: vec![1],
         ..PolicyArtifact::default()
     };
-    for one in [
+    for change in [
         PolicyChange::Mode(PolicyMode::Live),
         PolicyChange::Load(artifact),
         PolicyChange::Try("a".into()),
     ] {
-        commit(&mut state, |_| change(one)).expect("it is taken");
+        commit(&mut state, |_| change_policy(change)).expect("it is taken");
     }
     state
 }
 
 #[test]
-fn a_candidate_goes_live_in_two_steps_and_can_be_rolled_back() {
-    let mut state = on_trial();
-    assert_eq!(commit(&mut state, |serial| advance(serial - 1)), None);
-    for (kind, decides) in [("policy.trial", SHIPPED), ("policy.changed", "a")] {
-        assert_eq!(commit(&mut state, advance), Some(vec![kind.to_owned()]));
+fn candidate_goes_live_in_two_steps_and_can_be_rolled_back() {
+    let mut state = state_with_trial();
+    assert_eq!(commit(&mut state, |serial| advance_trial(serial - 1)), None);
+    for (kind, live_version) in [("policy.trial", SHIPPED_ARTIFACT), ("policy.changed", "a")] {
+        assert_eq!(
+            commit(&mut state, advance_trial),
+            Some(vec![kind.to_owned()])
+        );
         assert_eq!(
             (&*state.rollout.stage.artifact, &state.rollout.stage.mode),
-            (decides, &PolicyMode::Live)
+            (live_version, &PolicyMode::Live)
         );
     }
-    assert_eq!(commit(&mut state, advance), None);
-    commit(&mut state, |_| change(PolicyChange::RollBack));
+    assert_eq!(commit(&mut state, advance_trial), None);
+    commit(&mut state, |_| change_policy(PolicyChange::RollBack));
     assert_eq!(
         (&*state.rollout.stage.artifact, &state.rollout.stage.mode),
-        (SHIPPED, &PolicyMode::Live)
+        (SHIPPED_ARTIFACT, &PolicyMode::Live)
     );
 }
 
 #[test]
-fn whatever_else_is_decided_ends_the_trial() {
-    for (one, mode) in [
+fn other_policy_changes_end_trial() {
+    for (change, mode) in [
         (PolicyChange::RollBack, PolicyMode::Live),
         (PolicyChange::Drop("a".into()), PolicyMode::Live),
         (PolicyChange::Mode(PolicyMode::Off), PolicyMode::Off),
     ] {
-        let mut state = on_trial();
-        let events = commit(&mut state, |_| change(one)).expect("it is taken");
+        let mut state = state_with_trial();
+        let events = commit(&mut state, |_| change_policy(change)).expect("it is taken");
         assert_eq!(events[0], "policy.dropped");
         assert_eq!(
             (&state.rollout.trial, &state.rollout.stage.mode),
@@ -99,15 +109,21 @@ fn whatever_else_is_decided_ends_the_trial() {
 }
 
 #[test]
-fn what_the_configuration_has_switched_on_is_not_rolled_back() {
-    let (mut state, live) = (Script::new().state, PolicyChange::Mode(PolicyMode::Live));
+fn mode_set_by_configuration_cannot_be_rolled_back() {
+    let (mut state, live) = (
+        LifecycleScript::new().state,
+        PolicyChange::Mode(PolicyMode::Live),
+    );
     commit(&mut state, |_| {
-        Command::ChangePolicy(PolicyOrder {
+        Command::ChangePolicy(PolicyCommand {
             change: live,
             reason: String::new(),
             user: String::new(),
         })
     });
-    assert_eq!(commit(&mut state, |_| change(PolicyChange::RollBack)), None);
+    assert_eq!(
+        commit(&mut state, |_| change_policy(PolicyChange::RollBack)),
+        None
+    );
     assert_eq!(state.rollout.stage.mode, PolicyMode::Live);
 }

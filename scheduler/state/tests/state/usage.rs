@@ -1,29 +1,29 @@
-//! What attempts have used. `sharing.txt` and `idle.txt` have what follows from it.
+//! Tests of recording the resource usage of attempts. `sharing.txt` and `idle.txt` cover the decisions based on it.
 
 use berth_state::apply::apply;
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::{Command, query};
 use berth_types::{
-    Epoch, HostUsage, JobId, NodeId, QueueChange, Rank, Sharing, TaskExit, TaskInventory, TaskKey,
-    Usage, UsageReport,
+    Epoch, GpuSharing, HostUsage, JobId, MeasuredUsage, NodeId, QueueChange, Rank, TaskExit,
+    TaskInventory, TaskKey, UsageReport,
 };
 
 use crate::make::{self, GIB};
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
 pub(crate) fn commands() -> [(&'static str, Command); 5] {
     let change = QueueChange {
         idle_limit_ms: Some(600_000),
-        share_gpus: Some(Sharing::All),
+        share_gpus: Some(GpuSharing::All),
         ..QueueChange::default()
     };
     let mut plan = make::start(1, &[0]);
     if let Command::ApplyPlan { bundles, .. } = &mut plan {
-        bundles[0].starts[0].beside = Some(JobId(300));
+        bundles[0].starts[0].shared_with = Some(JobId(300));
     }
     [
-        ("RecordUsage", used(JobId(300), Epoch(2), 5_000)),
-        ("RecordTasks usage", ended(0)),
+        ("RecordUsage", usage_report(JobId(300), Epoch(2), 5_000)),
+        ("RecordTasks usage", exit_report(0)),
         (
             "SetQueue sharing",
             Command::SetQueue {
@@ -39,8 +39,8 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
     ]
 }
 
-pub(crate) fn used(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
-    let usage = Usage {
+pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
+    let usage = MeasuredUsage {
         read_ms: 10_000,
         busy_ms: 3_000,
         peak_pct: 80,
@@ -50,12 +50,12 @@ pub(crate) fn used(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
         gpu_mem_peak_bytes: 2 * GIB,
         gpu_mem_total_bytes: 40 * GIB,
         energy_mj: 1_000_000,
-        ..Usage::default()
+        ..MeasuredUsage::default()
     };
     Command::RecordUsage(vec![(job, epoch, UsageReport { usage, idle_ms })])
 }
 
-pub(crate) fn ended(at_ms: u64) -> Command {
+pub(crate) fn exit_report(at_ms: u64) -> Command {
     let key = TaskKey {
         job: JobId(1),
         epoch: Epoch(1),
@@ -79,8 +79,8 @@ pub(crate) fn ended(at_ms: u64) -> Command {
 }
 
 #[test]
-fn use_stays_with_its_attempt_and_is_in_the_report() {
-    let mut script = Script::new();
+fn usage_is_stored_with_attempt_and_reported() {
+    let mut script = LifecycleScript::new();
     for line in [
         "node n1",
         "submit a",
@@ -91,13 +91,18 @@ fn use_stays_with_its_attempt_and_is_in_the_report() {
         "used 1@2",
         "used 1",
     ] {
-        script.line(line);
+        script.run_line(line);
     }
     let state = &mut script.state;
     let now_ms = state.time_ms;
-    let notes = Command::RecordNotes(vec![("pairs/1".into(), vec![7])]);
-    let over = apply(state, 1, &make::entry(now_ms, vec![notes, ended(now_ms)])).finished;
-    let job = &over[0].job;
+    let learned_state = Command::RecordNotes(vec![("pairs/1".into(), vec![7])]);
+    let finished = apply(
+        state,
+        1,
+        &make::entry(now_ms, vec![learned_state, exit_report(now_ms)]),
+    )
+    .finished;
+    let job = &finished[0].job;
     let usage = *job.past[0].usage.clone().expect("it was measured");
     assert_eq!(
         (
@@ -115,7 +120,10 @@ fn use_stays_with_its_attempt_and_is_in_the_report() {
         ),
         (Some(0.25), GIB, 2_000_000)
     );
-    assert_eq!(query::report(state, 3_600_000, now_ms).rows[0].usage, usage);
+    assert_eq!(
+        query::goodput_report(state, 3_600_000, now_ms).rows[0].usage,
+        usage
+    );
     assert_eq!(
         decode_state(&encode_state(state)).expect("own bytes"),
         *state

@@ -1,19 +1,22 @@
-//! Workflows: all of their jobs, or none.
+//! Tests of workflow submission, which accepts all jobs of a workflow or none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, Rejection, apply};
-use berth_state::command::WorkflowOrder;
+use berth_state::command::WorkflowSubmission;
 use berth_state::{Command, State, codec};
-use berth_types::{After, ArraySpec, Axis, Indices, JobId, When, Workflow, WorkflowJob};
+use berth_types::{
+    ArraySpec, DependencyKind, IndexRanges, JobId, NamedDependency, ParameterAxis, WorkflowJob,
+    WorkflowSpec,
+};
 
 use crate::make;
 
-fn job(key: &str, after: &[&str]) -> WorkflowJob {
-    let after = after.iter().map(|name| After {
+fn workflow_job(key: &str, after: &[&str]) -> WorkflowJob {
+    let after = after.iter().map(|name| NamedDependency {
         name: (*name).to_owned(),
-        when: When::Ok,
+        when: DependencyKind::Ok,
     });
     WorkflowJob {
         key: key.to_owned(),
@@ -22,26 +25,26 @@ fn job(key: &str, after: &[&str]) -> WorkflowJob {
     }
 }
 
-fn order(key: u64, jobs: Vec<WorkflowJob>, earlier: &[(&str, u64)]) -> Command {
+fn submit_workflow(key: u64, jobs: Vec<WorkflowJob>, existing: &[(&str, u64)]) -> Command {
     let name = "night".to_owned();
-    let workflow = Arc::new(Workflow { name, jobs });
-    let earlier = earlier
+    let workflow = Arc::new(WorkflowSpec { name, jobs });
+    let existing = existing
         .iter()
         .map(|(name, id)| ((*name).to_owned(), JobId(*id)));
-    Command::SubmitWorkflow(WorkflowOrder {
+    Command::SubmitWorkflow(WorkflowSubmission {
         key: make::key(1_000, key),
         hash: codec::workflow_hash(&workflow),
         workflow,
-        earlier: earlier.collect(),
+        earlier: existing.collect(),
     })
 }
 
-/// For the golden bytes.
-pub(crate) fn command() -> (&'static str, Command) {
-    let mut last = job("b", &["a", "old"]);
+/// Returns the sample for the golden encoding tests.
+pub(crate) fn sample_command() -> (&'static str, Command) {
+    let mut last = workflow_job("b", &["a", "old"]);
     let spec = Arc::make_mut(&mut last.spec);
     spec.dashboard = Some(1);
-    spec.launcher = Some(Arc::new(berth_types::Launcher {
+    spec.launcher = Some(Arc::new(berth_types::LauncherSpec {
         name: "l".into(),
         drops: vec!["d".into()],
         prepare: "p".into(),
@@ -51,28 +54,30 @@ pub(crate) fn command() -> (&'static str, Command) {
         command: "c".into(),
         ssh: true,
     }));
-    spec.origin = Some(Arc::new(berth_types::Origin {
+    spec.origin = Some(Arc::new(berth_types::SubmitContext {
         directory: "/d".into(),
         umask: Some(0o77),
         input: Some("i".into()),
-        terminal: Some(berth_types::Terminal {
+        terminal: Some(berth_types::TerminalSpec {
             step: "s".into(),
             rows: 24,
             columns: 80,
         }),
     }));
-    spec.checkpoint.watch = Some(Arc::new(berth_types::Watch {
+    spec.checkpoint.watch = Some(Arc::new(berth_types::CheckpointWatch {
         pattern: "*.pt".into(),
         complete: "done".into(),
     }));
-    let Command::SubmitWorkflow(order) = order(1, vec![job("a", &[]), last], &[("old", 3)]) else {
+    let Command::SubmitWorkflow(order) =
+        submit_workflow(1, vec![workflow_job("a", &[]), last], &[("old", 3)])
+    else {
         unreachable!("that is what it makes");
     };
-    let order = WorkflowOrder { hash: 7, ..order };
+    let order = WorkflowSubmission { hash: 7, ..order };
     ("SubmitWorkflow", Command::SubmitWorkflow(order))
 }
 
-fn run(state: &mut State, command: Command) -> CommandResult {
+fn commit(state: &mut State, command: Command) -> CommandResult {
     let result = apply(state, 1, &make::entry(1_000, vec![command]))
         .results
         .remove(0);
@@ -80,11 +85,10 @@ fn run(state: &mut State, command: Command) -> CommandResult {
     result
 }
 
-/// A cluster with job 1.
-fn cluster() -> State {
+fn state_with_one_job() -> State {
     let mut state = State::new();
-    run(&mut state, Command::SetClusterVersion { version: 8 });
-    run(
+    commit(&mut state, Command::SetClusterVersion { version: 8 });
+    commit(
         &mut state,
         make::submit(make::key(1_000, 99), make::job("old", 1)),
     );
@@ -97,25 +101,29 @@ fn submitted(job: u64, duplicate: bool) -> CommandResult {
 }
 
 #[test]
-fn jobs_get_their_ids_behind_those_that_they_wait_for() {
-    let mut sweep = job("1", &["the prepare", "old"]);
+fn job_ids_are_assigned_in_dependency_order() {
+    let mut sweep = workflow_job("1", &["the prepare", "old"]);
     Arc::make_mut(&mut sweep.spec).array = Some(Box::new(ArraySpec {
-        indices: Indices::below(2),
+        indices: IndexRanges::below(2),
         ..ArraySpec::default()
     }));
-    let jobs = vec![job("last", &["1"]), sweep, job("prepare", &[])];
-    let mut state = cluster();
+    let jobs = vec![
+        workflow_job("last", &["1"]),
+        sweep,
+        workflow_job("prepare", &[]),
+    ];
+    let mut state = state_with_one_job();
     assert_eq!(
-        run(&mut state, order(1, jobs.clone(), &[("old", 1)])),
+        commit(&mut state, submit_workflow(1, jobs.clone(), &[("old", 1)])),
         submitted(2, false)
     );
-    let waits = |job: &Arc<berth_state::Job>| {
+    let dependencies = |job: &Arc<berth_state::Job>| {
         let ids: Vec<u64> = job.waits_for.iter().map(|d| d.job.0).collect();
         (job.id.0, ids)
     };
-    let waits: Vec<_> = state.jobs.values().map(waits).collect();
+    let dependencies: Vec<_> = state.jobs.values().map(dependencies).collect();
     assert_eq!(
-        waits,
+        dependencies,
         [(1, vec![]), (2, vec![]), (3, vec![2, 1]), (6, vec![3])]
     );
     assert!(
@@ -125,12 +133,15 @@ fn jobs_get_their_ids_behind_those_that_they_wait_for() {
             .workflow
             .starts_with("night-")
     );
-    // Whatever its names mean by now, the same call is the same submission.
+    // A retry is a duplicate even if its names now resolve to other jobs.
     assert_eq!(
-        run(&mut state, order(1, jobs.clone(), &[])),
+        commit(&mut state, submit_workflow(1, jobs.clone(), &[])),
         submitted(2, true)
     );
-    let other = run(&mut state, order(1, jobs[1..].to_vec(), &[("old", 1)]));
+    let other = commit(
+        &mut state,
+        submit_workflow(1, jobs[1..].to_vec(), &[("old", 1)]),
+    );
     assert_eq!(
         other,
         CommandResult::Rejected(Rejection::KeyReused(JobId(2)))
@@ -139,55 +150,58 @@ fn jobs_get_their_ids_behind_those_that_they_wait_for() {
 }
 
 #[test]
-fn a_refused_workflow_changes_nothing() {
-    let mut unsound = job("b", &["a"]);
-    Arc::make_mut(&mut unsound.spec).checkpoint.keep = 0;
-    for (last, earlier, says) in [
-        (unsound, &[][..], "jobs.b.checkpoint.keep"),
-        (job("b", &["nobody"]), &[], "`nobody`"),
-        (job("b", &["next"]), &[("next", 2)], "job 2"),
-        (job("b", &["b"]), &[], "b waits for itself"),
-        (job("a", &[]), &[], "the key `a`, too"),
+fn rejected_workflow_changes_nothing() {
+    let mut invalid = workflow_job("b", &["a"]);
+    Arc::make_mut(&mut invalid.spec).checkpoint.keep = 0;
+    for (last, existing, expected) in [
+        (invalid, &[][..], "jobs.b.checkpoint.keep"),
+        (workflow_job("b", &["nobody"]), &[], "`nobody`"),
+        (workflow_job("b", &["next"]), &[("next", 2)], "job 2"),
+        (workflow_job("b", &["b"]), &[], "b waits for itself"),
+        (workflow_job("a", &[]), &[], "the key `a`, too"),
     ] {
-        let mut state = cluster();
+        let mut state = state_with_one_job();
         let before = state.clone();
-        let result = run(&mut state, order(1, vec![job("a", &[]), last], earlier));
-        let CommandResult::Rejected(why) = result else {
-            panic!("{says}: {result:?}");
+        let result = commit(
+            &mut state,
+            submit_workflow(1, vec![workflow_job("a", &[]), last], existing),
+        );
+        let CommandResult::Rejected(rejection) = result else {
+            panic!("{expected}: {result:?}");
         };
-        assert!(why.to_string().contains(says), "{why}");
+        assert!(rejection.to_string().contains(expected), "{rejection}");
         assert_eq!(state, before);
     }
 }
 
 #[test]
-fn the_largest_workflow_is_one_entry() {
-    let link = |n: usize| job(&n.to_string(), &[&(n + 1).to_string()]);
-    let most = berth_types::workflow::MAX_WORKFLOW_JOBS;
-    let mut jobs: Vec<_> = (0..most).map(link).collect();
-    let command = order(1, jobs.clone(), &[(&most.to_string(), 1)]);
+fn largest_workflow_fits_in_one_log_entry() {
+    let chained_job = |n: usize| workflow_job(&n.to_string(), &[&(n + 1).to_string()]);
+    let max_jobs = berth_types::workflow::MAX_WORKFLOW_JOBS;
+    let mut jobs: Vec<_> = (0..max_jobs).map(chained_job).collect();
+    let command = submit_workflow(1, jobs.clone(), &[(&max_jobs.to_string(), 1)]);
     let entry = make::entry(1_000, vec![command.clone()]);
-    let bytes = codec::encode_entry(&entry, codec::Layout::Growing);
+    let bytes = codec::encode_entry(&entry, codec::RecordLayout::Growing);
     assert_eq!(codec::decode_entry(&bytes).unwrap(), entry);
-    let mut state = cluster();
-    assert_eq!(run(&mut state, command), submitted(2, false));
-    assert_eq!(state.jobs.len(), most + 1);
-    jobs.push(job("more", &[]));
-    let more = run(&mut state, order(2, jobs, &[]));
+    let mut state = state_with_one_job();
+    assert_eq!(commit(&mut state, command), submitted(2, false));
+    assert_eq!(state.jobs.len(), max_jobs + 1);
+    jobs.push(workflow_job("more", &[]));
+    let result = commit(&mut state, submit_workflow(2, jobs, &[]));
     assert!(matches!(
-        more,
+        result,
         CommandResult::Rejected(Rejection::BadSpec(_))
     ));
 }
 
 #[test]
-fn elements_keep_their_values_from_version_8_on() {
-    for (version, kept) in [(7, None), (8, Some("0.2"))] {
+fn array_elements_store_parameters_from_version_8() {
+    for (version, expected) in [(7, None), (8, Some("0.2"))] {
         let mut spec = make::job("sweep", 1);
         spec.array = Some(Box::new(ArraySpec {
-            indices: Indices::below(2),
+            indices: IndexRanges::below(2),
             limit: 0,
-            axes: vec![Axis {
+            axes: vec![ParameterAxis {
                 names: vec!["LR".into()],
                 rows: vec![vec!["0.1".into()], vec!["0.2".into()]],
             }],
@@ -195,10 +209,13 @@ fn elements_keep_their_values_from_version_8_on() {
             part_of: None,
         }));
         let mut state = State::new();
-        run(&mut state, Command::SetClusterVersion { version });
-        run(&mut state, make::submit(make::key(1_000, 1), spec));
+        commit(&mut state, Command::SetClusterVersion { version });
+        commit(&mut state, make::submit(make::key(1_000, 1), spec));
         let element = &state.jobs[&JobId(3)];
-        assert_eq!(element.parameters.as_ref().map(|p| p["LR"].as_str()), kept);
+        assert_eq!(
+            element.parameters.as_ref().map(|p| p["LR"].as_str()),
+            expected
+        );
         let shown = berth_state::query::job_view(&state, element, None).parameters;
         assert_eq!(shown, BTreeMap::from([("LR".into(), "0.2".into())]));
     }

@@ -1,10 +1,10 @@
-//! An agent that runs nothing and says that everything ended well.
+//! A fake agent that runs nothing, and reports every task as successful.
 
 use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
 use berth_proto::v1;
-use berth_proto::v1::agent_message::Kind as Said;
+use berth_proto::v1::agent_message::Kind as AgentKind;
 use berth_proto::v1::agents_client::AgentsClient;
-use berth_proto::v1::master_message::Kind as Heard;
+use berth_proto::v1::master_message::Kind as MasterKind;
 use berth_types::{GpuInfo, NodeSpec, TaskExit, TaskInventory, TaskKey};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,9 +12,9 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 pub(crate) struct FakeAgent {
-    said: mpsc::Sender<v1::AgentMessage>,
-    heard: Streaming<v1::MasterMessage>,
-    /// What `ReadLog` is answered with.
+    sender: mpsc::Sender<v1::AgentMessage>,
+    incoming: Streaming<v1::MasterMessage>,
+    /// The reply to every `ReadLog`.
     pub(crate) output: Vec<u8>,
     pub(crate) launched: Vec<TaskKey>,
     pub(crate) forgotten: Vec<TaskKey>,
@@ -42,7 +42,7 @@ pub(crate) fn node(name: &str, gpus: u16) -> NodeSpec {
     }
 }
 
-fn message(kind: Said) -> v1::AgentMessage {
+fn message(kind: AgentKind) -> v1::AgentMessage {
     v1::AgentMessage { kind: Some(kind) }
 }
 
@@ -55,13 +55,13 @@ impl FakeAgent {
         Self::connect_as(channel, spec, true).await
     }
 
-    /// The same as an agent that reads groups of tasks, or as an older one.
+    /// Like `connect`, but acts as an older agent unless `reads_launch_groups` is set.
     pub(crate) async fn connect_as(
         channel: Channel,
         spec: &NodeSpec,
         reads_launch_groups: bool,
     ) -> Result<FakeAgent, tonic::Status> {
-        let (said, outgoing) = mpsc::channel(64);
+        let (sender, outgoing) = mpsc::channel(64);
         let inventory = AgentReport {
             full_inventory: true,
             events: vec![],
@@ -74,27 +74,27 @@ impl FakeAgent {
             reads_origin: reads_launch_groups,
             ..v1::Register::default()
         };
-        said.send(message(Said::Register(register)))
+        sender
+            .send(message(AgentKind::Register(register)))
             .await
             .expect("open");
         let client = AgentsClient::new(channel);
-        let mut client = client.max_decoding_message_size(berth_proto::MAX_ANSWER_BYTES);
-        let heard = client
+        let mut client = client.max_decoding_message_size(berth_proto::MAX_RESPONSE_BYTES);
+        let incoming = client
             .session(ReceiverStream::new(outgoing))
             .await?
             .into_inner();
         Ok(FakeAgent {
-            said,
-            heard,
+            sender,
+            incoming,
             output: vec![],
             launched: vec![],
             forgotten: vec![],
         })
     }
 
-    /// The next thing that the master says.
-    pub(crate) async fn hear(&mut self) -> Result<Option<Heard>, tonic::Status> {
-        Ok(self.heard.message().await?.and_then(|m| m.kind))
+    pub(crate) async fn receive(&mut self) -> Result<Option<MasterKind>, tonic::Status> {
+        Ok(self.incoming.message().await?.and_then(|m| m.kind))
     }
 
     pub(crate) async fn report(&self, events: Vec<TaskEvent>) {
@@ -103,28 +103,28 @@ impl FakeAgent {
             events,
         };
         let _ = self
-            .said
-            .send(message(Said::Report((&report).into())))
+            .sender
+            .send(message(AgentKind::Report((&report).into())))
             .await;
     }
 
-    /// Obeys until the stream ends: each launched task ends at once with 0, and each log is `output`.
-    pub(crate) async fn obey(mut self) {
-        let mut beat = tokio::time::interval(std::time::Duration::from_millis(500));
+    /// Follows directives until the stream ends. Each launched task exits at once with code 0.
+    pub(crate) async fn run(mut self) {
+        let mut heartbeat = tokio::time::interval(std::time::Duration::from_millis(500));
         loop {
             tokio::select! {
-                heard = self.hear() => match heard {
-                    Ok(Some(heard)) => self.on(heard).await,
+                received = self.receive() => match received {
+                    Ok(Some(kind)) => self.handle(kind).await,
                     _ => return,
                 },
-                _ = beat.tick() => self.report(vec![]).await,
+                _ = heartbeat.tick() => self.report(vec![]).await,
             }
         }
     }
 
-    pub(crate) async fn on(&mut self, heard: Heard) {
-        match heard {
-            Heard::Directive(directive) => {
+    pub(crate) async fn handle(&mut self, kind: MasterKind) {
+        match kind {
+            MasterKind::Directive(directive) => {
                 let directive = Directive::try_from(directive).expect("well formed");
                 let mut events = Vec::new();
                 for task in &directive.launch {
@@ -150,16 +150,16 @@ impl FakeAgent {
                     self.report(events).await;
                 }
             }
-            Heard::ReadLog(read) => self.send_log(&read).await,
-            // It has no programs that could be reached.
-            Heard::Redirect(_)
-            | Heard::LogCredit(_)
-            | Heard::CloseLog(_)
-            | Heard::OpenPipe(_)
-            | Heard::PipeData(_)
-            | Heard::PipeCredit(_)
-            | Heard::ImportImage(_)
-            | Heard::ClosePipe(_) => {}
+            MasterKind::ReadLog(read) => self.send_log(&read).await,
+            // The fake runs no processes, so these do not apply.
+            MasterKind::Redirect(_)
+            | MasterKind::LogCredit(_)
+            | MasterKind::CloseLog(_)
+            | MasterKind::OpenPipe(_)
+            | MasterKind::PipeData(_)
+            | MasterKind::PipeCredit(_)
+            | MasterKind::ImportImage(_)
+            | MasterKind::ClosePipe(_) => {}
         }
     }
 
@@ -176,6 +176,6 @@ impl FakeAgent {
             eof: true,
             error: String::new(),
         };
-        let _ = self.said.send(message(Said::Log(data))).await;
+        let _ = self.sender.send(message(AgentKind::Log(data))).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Masters within the test's process, reached over real gRPC.
+//! Helpers for starting in-process masters and calling them over gRPC.
 
 pub(crate) mod agent;
 pub(crate) mod tls;
@@ -10,24 +10,23 @@ use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::nodes_client::NodesClient;
 use berth_proto::{from_status, v1};
-use berth_scheduler::{Config, Master, RunError};
-use berth_types::{ApiError, GroupSpec, JobSpec, JobView, Resources};
+use berth_scheduler::{Master, MasterConfig, RunError};
+use berth_types::{ApiError, GroupSpec, JobSpec, JobView, WorkerResources};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
 pub(crate) use berth_testkit::wait::{DEADLINE, until};
 
-/// A master that runs until it is stopped.
-pub(crate) struct Running {
+pub(crate) struct RunningMaster {
     pub(crate) address: String,
     stop: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), RunError>>,
+    task: JoinHandle<Result<(), RunError>>,
 }
 
-impl Running {
-    pub(crate) async fn start(config: &Config) -> Running {
-        // `BERTH_LOG=info cargo nextest run --no-capture` shows what the masters say.
+impl RunningMaster {
+    pub(crate) async fn start(config: &MasterConfig) -> RunningMaster {
+        // `BERTH_LOG=info cargo nextest run --no-capture` shows the masters' logs.
         let filter = tracing_subscriber::EnvFilter::from_env("BERTH_LOG");
         let _ = tracing_subscriber::fmt()
             .with_env_filter(filter)
@@ -36,20 +35,20 @@ impl Running {
         let master = Master::start(config).await.expect("the master starts");
         let address = master.address().to_string();
         let (stop, stopped) = oneshot::channel();
-        let ended = tokio::spawn(master.run_until(async {
+        let task = tokio::spawn(master.run_until(async {
             let _ = stopped.await;
         }));
-        Running {
+        RunningMaster {
             address,
             stop,
-            ended,
+            task,
         }
     }
 
-    /// Stops it in good order.
+    /// Shuts the master down gracefully.
     pub(crate) async fn stop(self) {
         let _ = self.stop.send(());
-        self.ended.await.expect("no panic").expect("a clean end");
+        self.task.await.expect("no panic").expect("a clean end");
     }
 
     pub(crate) fn channel(&self) -> Channel {
@@ -76,17 +75,17 @@ pub(crate) fn free_ports(n: usize) -> Vec<u16> {
         .collect();
     listeners
         .iter()
-        .map(|l| l.local_addr().expect("bound").port())
+        .map(|listener| listener.local_addr().expect("bound").port())
         .collect()
 }
 
 /// Configurations of a new cluster, one per port.
-pub(crate) fn configs(dir: &Path, ports: &[u16]) -> Vec<Config> {
+pub(crate) fn configs(dir: &Path, ports: &[u16]) -> Vec<MasterConfig> {
     let masters: String = (1..)
         .zip(ports)
         .map(|(id, port)| format!("[[masters]]\nid = {id}\naddress = '127.0.0.1:{port}'\n"))
         .collect();
-    // A busy machine must lose no node and no leader.
+    // Long timeouts keep a busy test machine from losing nodes or the leader.
     let election = if ports.len() > 1 {
         "election = '2s'\n"
     } else {
@@ -98,12 +97,12 @@ pub(crate) fn configs(dir: &Path, ports: &[u16]) -> Vec<Config> {
             "id = {id}\ndata_dir = '{}'\nlisten = '127.0.0.1:{port}'\ncheck_every = 1\n[timeouts]\nnode = '2m'\n{election}{masters}",
             data_dir.display()
         );
-        Config::parse(&text, Path::new("test.toml")).expect("a sound configuration")
+        MasterConfig::parse(&text, Path::new("test.toml")).expect("a sound configuration")
     };
     (1..).zip(ports).map(config).collect()
 }
 
-/// One worker that needs some GPU.
+/// Returns a job with one worker.
 pub(crate) fn spec(name: &str, milligpu: u32) -> JobSpec {
     JobSpec {
         name: name.into(),
@@ -114,9 +113,9 @@ pub(crate) fn spec(name: &str, milligpu: u32) -> JobSpec {
             min_workers: 1,
             max_workers: 1,
             gang: true,
-            resources: Resources {
+            resources: WorkerResources {
                 milligpu,
-                ..Resources::default()
+                ..WorkerResources::default()
             },
             node_labels: Default::default(),
             ..GroupSpec::default()
@@ -125,8 +124,8 @@ pub(crate) fn spec(name: &str, milligpu: u32) -> JobSpec {
     }
 }
 
-/// A UUIDv7 of now, told apart by `n`.
-pub(crate) fn key(n: u64) -> u128 {
+/// Returns a UUIDv7 for the current time, made unique by `n`.
+pub(crate) fn submission_key(n: u64) -> u128 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .expect("after 1970");
@@ -134,11 +133,11 @@ pub(crate) fn key(n: u64) -> u128 {
 }
 
 pub(crate) fn submission(n: u64, spec: &JobSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest::new(key(n), spec)
+    v1::SubmitRequest::new(submission_key(n), spec)
 }
 
 /// The error of a call that must fail.
-pub(crate) fn error<T: std::fmt::Debug>(result: Result<T, tonic::Status>) -> ApiError {
+pub(crate) fn expect_error<T: std::fmt::Debug>(result: Result<T, tonic::Status>) -> ApiError {
     from_status(&result.expect_err("the call must fail"))
 }
 
@@ -149,24 +148,24 @@ pub(crate) async fn ok<T>(
     call.await.expect("the call succeeds").into_inner()
 }
 
-/// `work`, which must end in time.
-pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
+/// Awaits `work`, and panics if it exceeds the test deadline.
+pub(crate) async fn with_deadline<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, work)
         .await
         .expect("it must not take that long")
 }
 
-/// A cluster of one that leads.
-pub(crate) async fn one_master() -> (tempfile::TempDir, Running) {
+/// Starts a single master, and waits until it leads.
+pub(crate) async fn one_master() -> (tempfile::TempDir, RunningMaster) {
     let dir = tempfile::tempdir().expect("a directory");
     let config = configs(dir.path(), &free_ports(1)).remove(0);
-    let master = Running::start(&config).await;
-    // Answered once it leads; an agent that knocks before that is sent away.
+    let master = RunningMaster::start(&config).await;
+    // The call returns once the master leads. An agent that connected earlier would be turned away.
     ok(master.cluster().status(v1::StatusRequest {})).await;
     (dir, master)
 }
 
-/// Submits under key `n`; the job's id.
+/// Submits a job under key `n`, and returns its id.
 pub(crate) async fn submit(jobs: &mut JobsClient<Channel>, n: u64, spec: &JobSpec) -> u64 {
     ok(jobs.submit(submission(n, spec))).await.job
 }
@@ -176,13 +175,12 @@ pub(crate) async fn job(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
     JobView::try_from(job).expect("well formed")
 }
 
-/// Polls until the job is over.
-pub(crate) async fn finished(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
-    let look = async || match job(jobs, id).await {
+pub(crate) async fn wait_until_finished(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
+    let poll = async || match job(jobs, id).await {
         view if view.state.is_final() => Ok(view),
         view => Err(format!("{:?}", view.state)),
     };
-    until("the job ends", DEADLINE, look)
+    until("the job ends", DEADLINE, poll)
         .await
         .expect("in time")
         .0

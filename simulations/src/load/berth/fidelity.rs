@@ -4,48 +4,42 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use berth_world::workload_sim::Outcome;
+use berth_world::workload_sim::SimOutcome;
 
-use super::{history, job};
+use super::{read_history, to_trace_job};
 use crate::input::InputError;
 
-/// A replay whose mean completion time is off by more than this share says little of the cluster.
+/// A replay is unreliable if its mean completion time is off by more than this share.
 const MAX_ERROR: f64 = 0.25;
-/// The simulator leaves out what starting and reaping processes takes, which adds up in a queue of very short jobs. So it may also be
-/// off by so many seconds, or by so many if that is less than half.
+/// Absolute tolerances, because the simulator omits process start-up and reaping, which add up in a queue of very short
+/// jobs. The first always applies, and the second up to a relative error of 50 %.
 const SLACK_S: (f64, f64) = (2.0, 30.0);
 
 /// The recorded completion times, in milliseconds, by the jobs' keys in the trace.
 #[derive(Clone, Debug, Default)]
-pub struct Recorded(BTreeMap<String, u64>);
+pub struct RecordedCompletions(BTreeMap<String, u64>);
 
-/// Mean completion times of the same jobs.
+/// The recorded and the simulated mean completion time of the same jobs.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Fidelity {
-    /// How many jobs.
+pub struct ReplayFidelity {
     pub jobs: usize,
-    /// What happened.
     pub recorded_s: f64,
-    /// In the replay.
     pub simulated_s: f64,
 }
 
-impl Recorded {
-    /// Of a backup's finished jobs.
-    ///
-    /// # Errors
-    /// If the file is damaged or no backup.
+impl RecordedCompletions {
+    /// Reads the completion times of a backup's finished jobs.
     pub fn read(path: &Path) -> Result<Self, InputError> {
-        let (_, finished) = history(path)?;
+        let (_, finished) = read_history(path)?;
         let times = finished.iter().filter_map(|finished| {
-            let job = job(finished).ok()?;
+            let job = to_trace_job(finished).ok()?;
             Some((job.key, finished.ended_ms.saturating_sub(job.submit_ms)))
         });
         Ok(Self(times.collect()))
     }
 
-    /// Over the jobs of a replay that were submitted from this time on, and have ended.
-    pub fn beside(&self, outcome: &Outcome, from_ms: u64) -> Fidelity {
+    /// Compares the replayed jobs that were submitted at or after `from_ms` and have ended.
+    pub fn compare(&self, outcome: &SimOutcome, from_ms: u64) -> ReplayFidelity {
         let jobs = outcome.jobs.iter().filter(|job| job.submit_ms >= from_ms);
         let pairs = Vec::from_iter(
             jobs.filter_map(|job| Some([*self.0.get(&job.key)?, job.end_ms? - job.submit_ms])),
@@ -57,7 +51,7 @@ impl Recorded {
                 .sum::<f64>()
                 / pairs.len().max(1) as f64
         });
-        Fidelity {
+        ReplayFidelity {
             jobs: pairs.len(),
             recorded_s,
             simulated_s,
@@ -65,23 +59,23 @@ impl Recorded {
     }
 }
 
-impl Fidelity {
+impl ReplayFidelity {
     /// The share by which the replay is slower; negative if it is faster.
-    pub fn error(&self) -> f64 {
+    pub fn relative_error(&self) -> f64 {
         (self.simulated_s - self.recorded_s) / self.recorded_s.max(0.001)
     }
 
     /// True if conclusions may be drawn from the replay.
     pub fn is_close(&self) -> bool {
-        let (share, off_s) = (
-            self.error().abs(),
+        let (share, error_s) = (
+            self.relative_error().abs(),
             (self.simulated_s - self.recorded_s).abs(),
         );
-        share <= MAX_ERROR || off_s <= SLACK_S.0 || off_s <= SLACK_S.1 && share <= 0.5
+        share <= MAX_ERROR || error_s <= SLACK_S.0 || error_s <= SLACK_S.1 && share <= 0.5
     }
 }
 
-impl fmt::Display for Fidelity {
+impl fmt::Display for ReplayFidelity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             jobs,
@@ -91,7 +85,7 @@ impl fmt::Display for Fidelity {
         write!(
             f,
             "mean completion time of {jobs} jobs: {simulated_s:.1} s simulated, {recorded_s:.1} s recorded ({:+.0} %)",
-            100.0 * self.error()
+            100.0 * self.relative_error()
         )
     }
 }

@@ -1,10 +1,10 @@
-//! Which column of a history is what. Names are Slurm's, in any case, with or without spaces.
+//! Finds `sacct`'s columns by their Slurm names, ignoring case and spaces.
 
-use crate::input::{InputError, Place, clip};
+use crate::input::{InputError, InputLocation, truncate_text};
 
-/// Places of the columns that are read.
+/// Indices of the columns that the loader uses.
 #[derive(Debug)]
-pub(super) struct Columns {
+pub(super) struct SacctColumns {
     /// Names of all columns, as the file has them.
     pub(super) names: Vec<String>,
     pub(super) id: usize,
@@ -18,19 +18,19 @@ pub(super) struct Columns {
     pub(super) partition: Option<usize>,
     pub(super) limit: Option<usize>,
     pub(super) limit_minutes: Option<usize>,
-    /// Time that the job ran, without that in which it was suspended; the second in whole seconds.
+    /// `Elapsed`, `ElapsedRaw` (whole seconds): run time excluding suspension.
     pub(super) elapsed: [Option<usize>; 2],
     pub(super) suspended: Option<usize>,
     pub(super) nodes: Option<usize>,
     pub(super) cpus: Option<usize>,
     /// `AllocTRES`, `ReqTRES`.
     pub(super) tres: [Option<usize>; 2],
-    /// `AllocGRES`, `ReqGRES`: where histories of old versions, and of sites that do not count GPUs as TRES, tell them.
+    /// `AllocGRES`, `ReqGRES`: the GPUs in old Slurm versions, and at sites that do not track them as TRES.
     pub(super) gres: [Option<usize>; 2],
 }
 
-/// Names that tell a line of names. One of them alone may stand in any text.
-const KNOWN: [&str; 16] = [
+/// Names that identify a header. Several must occur, because any text may contain one.
+const COMMON_COLUMNS: [&str; 16] = [
     "jobid",
     "jobidraw",
     "jobname",
@@ -49,29 +49,30 @@ const KNOWN: [&str; 16] = [
     "nnodes",
 ];
 
-/// Longest list of names that is shown in full.
-const SHOWN: usize = 200;
+/// Longer lists of names are truncated in errors.
+const MAX_SHOWN_CHARS: usize = 200;
 
-/// Whether a word is one of Slurm's commonest names of columns.
-pub(super) fn is_known(word: &str) -> bool {
-    KNOWN.iter().any(|known| word.eq_ignore_ascii_case(known))
+pub(super) fn is_common_column(word: &str) -> bool {
+    COMMON_COLUMNS
+        .iter()
+        .any(|column| word.eq_ignore_ascii_case(column))
 }
 
-impl Columns {
-    /// Finds them by their names.
-    ///
-    /// # Errors
-    /// If some that are needed are missing; names them all.
-    pub(super) fn of(names: Vec<String>, place: &Place) -> Result<Self, InputError> {
-        let plain = |name: &String| name.to_ascii_lowercase().replace([' ', '_'], "");
-        let plain: Vec<String> = names.iter().map(plain).collect();
+impl SacctColumns {
+    /// Looks the columns up by name. The error lists all required columns that are missing.
+    pub(super) fn from_header(
+        names: Vec<String>,
+        location: &InputLocation,
+    ) -> Result<Self, InputError> {
+        let normalise = |name: &String| name.to_ascii_lowercase().replace([' ', '_'], "");
+        let normalised: Vec<String> = names.iter().map(normalise).collect();
         let find = |name: &str| {
-            let mut names = plain.iter();
-            names.position(|known| known.eq_ignore_ascii_case(name))
+            let mut names = normalised.iter();
+            names.position(|column| column.eq_ignore_ascii_case(name))
         };
         let tres = [find("AllocTRES"), find("ReqTRES")];
         let gres = [find("AllocGRES"), find("ReqGRES")];
-        let needed = [
+        let required = [
             ("JobIDRaw", find("JobIDRaw").or(find("JobID"))),
             ("Submit", find("Submit")),
             ("Start", find("Start")),
@@ -86,14 +87,17 @@ impl Columns {
             (_, Some(end)),
             (_, Some(state)),
             (_, Some(_)),
-        ] = needed
+        ] = required
         else {
-            let missing = needed.iter().filter(|(_, found)| found.is_none());
+            let missing = required.iter().filter(|(_, found)| found.is_none());
             let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
             let first = missing.first().copied().unwrap_or_default();
-            let (add, has) = (missing.join(","), clip(&names.join(", "), SHOWN));
-            let hint = format!("add {add} to -o of sacct; the file has: {has}");
-            return Err(place
+            let (add, present) = (
+                missing.join(","),
+                truncate_text(&names.join(", "), MAX_SHOWN_CHARS),
+            );
+            let hint = format!("add {add} to -o of sacct; the file has: {present}");
+            return Err(location
                 .clone()
                 .column(first)
                 .error("this column is missing", hint));
@@ -120,8 +124,8 @@ impl Columns {
         })
     }
 
-    /// Columns whose text may be anything, separators included: all that are not read.
-    pub(super) fn free(&self) -> impl Iterator<Item = usize> + '_ {
+    /// The columns that are not read. They may contain any text, including separators.
+    pub(super) fn unused(&self) -> impl Iterator<Item = usize> + '_ {
         let optional = [
             self.user,
             self.account,
@@ -133,13 +137,13 @@ impl Columns {
             self.nodes,
             self.cpus,
         ];
-        let mut read = vec![self.id, self.submit, self.start, self.end, self.state];
+        let mut used = vec![self.id, self.submit, self.start, self.end, self.state];
         let lists = optional
             .iter()
             .chain(&self.elapsed)
             .chain(&self.tres)
             .chain(&self.gres);
-        read.extend(lists.flatten());
-        (0..self.names.len()).filter(move |index| !read.contains(index))
+        used.extend(lists.flatten());
+        (0..self.names.len()).filter(move |index| !used.contains(index))
     }
 }

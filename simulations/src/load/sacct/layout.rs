@@ -1,184 +1,183 @@
-//! How the fields of a history are told apart: by any separator, as `--delimiter`, spreadsheets and other tools write
-//! them, or by the widths of the columns, as `sacct` prints them without `-P`.
+//! Splits `sacct` output into fields: at any separator, as `--delimiter`, spreadsheets and other tools write it, or by
+//! column width, as `sacct` prints it without `-P`.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::Fault;
-use super::columns::{Columns, is_known};
-use crate::input::{InputError, Place};
+use super::RowError;
+use super::columns::{SacctColumns, is_common_column};
+use crate::input::{InputError, InputLocation};
 
-/// Known names that make a line one of names.
-const ENOUGH: usize = 3;
+/// A line with this many known column names is a header.
+const MIN_HEADER_NAMES: usize = 3;
 
-/// What is between fields.
 #[derive(Debug, PartialEq)]
-enum Separator {
-    /// This text, with quotes around fields that hold it.
+enum FieldSeparator {
+    /// A literal separator. Fields that contain it are quoted.
     Text(String),
     /// Any number of spaces.
     Spaces,
-    /// Nothing: each field has its place in the line.
-    Places(Vec<Range<usize>>),
+    /// Each field has a fixed byte range.
+    FixedWidth(Vec<Range<usize>>),
 }
 
-/// The columns of a history and how they are separated.
+/// The columns of a table and their separator.
 #[derive(Debug)]
-pub(super) struct Layout {
-    pub(super) columns: Columns,
-    separator: Separator,
+pub(super) struct SacctLayout {
+    pub(super) columns: SacctColumns,
+    separator: FieldSeparator,
 }
 
-impl Layout {
-    /// That of the table whose names are in this line; `None` if it is no line of names.
-    ///
-    /// # Errors
-    /// If a column that is needed is missing.
-    pub(super) fn of(line: &str, place: &Place) -> Result<Option<Self>, InputError> {
+impl SacctLayout {
+    /// Returns `None` if the line is not a header, and an error if a required column is missing.
+    pub(super) fn from_header(
+        line: &str,
+        location: &InputLocation,
+    ) -> Result<Option<Self>, InputError> {
         let line = line.trim_start_matches('\u{feff}');
-        let Some(separator) = separator_of(line) else {
+        let Some(separator) = detect_separator(line) else {
             return Ok(None);
         };
         let names = split(line, &separator).into_iter().map(Cow::into_owned);
-        let columns = Columns::of(names.collect(), place)?;
+        let columns = SacctColumns::from_header(names.collect(), location)?;
         Ok(Some(Self { columns, separator }))
     }
 
     /// Takes the widths of the columns from a line of dashes, if there are no other separators.
-    pub(super) fn measure(&mut self, line: &str) {
-        if matches!(self.separator, Separator::Text(_)) || !line.trim().contains('-') {
+    pub(super) fn read_widths(&mut self, line: &str) {
+        if matches!(self.separator, FieldSeparator::Text(_)) || !line.trim().contains('-') {
             return;
         }
-        let places: Vec<Range<usize>> = words(line, |c| c == '-').collect();
-        if places.len() == self.columns.names.len() {
-            self.separator = Separator::Places(places);
+        let ranges: Vec<Range<usize>> = find_runs(line, |c| c == '-').collect();
+        if ranges.len() == self.columns.names.len() {
+            self.separator = FieldSeparator::FixedWidth(ranges);
         }
     }
 
-    /// Hands the fields of a line to `read`. Where a text holds the separator, it is the one that leaves the others
-    /// readable.
-    pub(super) fn read<T>(
+    /// Passes a line's fields to `parse`. If there are too many, tries each free-text column as the one that contains
+    /// the separator.
+    pub(super) fn parse_line<T>(
         &self,
         line: &str,
-        mut read: impl FnMut(&[Cow<'_, str>]) -> Result<T, Fault>,
-    ) -> Result<T, Fault> {
-        let wanted = self.columns.names.len();
+        mut parse: impl FnMut(&[Cow<'_, str>]) -> Result<T, RowError>,
+    ) -> Result<T, RowError> {
+        let expected = self.columns.names.len();
         let mut fields = split(line, &self.separator);
-        if fields.len() > wanted && fields[wanted..].iter().all(|field| field.is_empty()) {
-            fields.truncate(wanted);
+        if fields.len() > expected && fields[expected..].iter().all(|field| field.is_empty()) {
+            fields.truncate(expected);
         }
-        if fields.len() == wanted {
-            return read(&fields);
+        if fields.len() == expected {
+            return parse(&fields);
         }
-        let fault = self.wrong_number(fields.len());
-        let Separator::Text(separator) = &self.separator else {
+        let error = self.field_count_error(fields.len());
+        let FieldSeparator::Text(separator) = &self.separator else {
             // A state may be `CANCELLED by 1000`.
-            let joined = join(&fields, self.columns.state, wanted, " ");
-            return joined.map_or(Err(fault), |fields| read(&fields));
+            let joined = merge_surplus(&fields, self.columns.state, expected, " ");
+            return joined.map_or(Err(error), |fields| parse(&fields));
         };
-        let plain: Vec<Cow<'_, str>> = line
+        let unquoted: Vec<Cow<'_, str>> = line
             .split(separator.as_str())
-            .map(|f| f.trim().into())
+            .map(|field| field.trim().into())
             .collect();
-        let mut splits = vec![fields, plain];
+        let mut splits = vec![fields, unquoted];
         if separator.contains(',') {
-            splits.extend([lists(&splits[1])]);
+            splits.extend([rejoin_lists(&splits[1])]);
         }
         for fields in &splits {
-            if fields.len() == wanted
-                && let Ok(found) = read(fields)
+            if fields.len() == expected
+                && let Ok(parsed) = parse(fields)
             {
-                return Ok(found);
+                return Ok(parsed);
             }
             let candidates = self
                 .columns
-                .free()
-                .filter_map(|at| join(fields, at, wanted, separator));
+                .unused()
+                .filter_map(|index| merge_surplus(fields, index, expected, separator));
             for joined in candidates {
-                if let Ok(found) = read(&joined) {
-                    return Ok(found);
+                if let Ok(parsed) = parse(&joined) {
+                    return Ok(parsed);
                 }
             }
         }
-        Err(fault)
+        Err(error)
     }
 
-    /// Whether this is the row of a step, such as `123.batch`, however the rest is to be read.
+    /// True for the row of a step, such as `123.batch`, even if the rest is unreadable.
     pub(super) fn is_step(&self, line: &str) -> bool {
         let id = line.trim_start_matches([' ', '"']);
         let number = id.trim_start_matches(|c: char| c.is_ascii_digit() || "_+".contains(c));
         self.columns.id == 0 && number.len() < id.len() && number.starts_with('.')
     }
 
-    fn wrong_number(&self, found: usize) -> Fault {
+    fn field_count_error(&self, found: usize) -> RowError {
         let names = &self.columns.names;
         let hint = match names.get(found) {
             Some(missing) => format!("the row ends before column `{missing}`"),
             None => "some text holds the separator: leave JobName out of -o, or choose another --delimiter".to_owned(),
         };
-        Fault {
+        RowError {
             column: None,
-            what: format!("{found} fields where {} are expected", names.len()),
+            message: format!("{found} fields where {} are expected", names.len()),
             hint: hint.into(),
             is_short: found < names.len(),
         }
     }
 }
 
-/// Where the longest runs of such characters are.
-fn words(line: &str, is_part: impl Fn(char) -> bool) -> impl Iterator<Item = Range<usize>> {
+/// The byte ranges of the maximal runs of characters that satisfy `is_part`.
+fn find_runs(line: &str, is_part: impl Fn(char) -> bool) -> impl Iterator<Item = Range<usize>> {
     let mut start = None;
     let ends = line.char_indices().chain([(line.len(), '\n')]);
-    ends.filter_map(move |(at, c)| match (start, is_part(c)) {
+    ends.filter_map(move |(index, c)| match (start, is_part(c)) {
         (None, true) => {
-            start = Some(at);
+            start = Some(index);
             None
         }
         (Some(from), false) => {
             start = None;
-            Some(from..at)
+            Some(from..index)
         }
         _ => None,
     })
 }
 
-/// What separates the names in this line; `None` if it has too few that are known.
-fn separator_of(line: &str) -> Option<Separator> {
-    let mut known = 0;
+/// Finds a header's separator; `None` if the line has too few known names.
+fn detect_separator(line: &str) -> Option<FieldSeparator> {
+    let mut name_count = 0;
     let mut between = None;
-    let mut before: Option<usize> = None;
-    for word in words(line, |c| c.is_alphanumeric() || c == '_') {
-        let is_known = is_known(&line[word.clone()]);
+    let mut previous_end: Option<usize> = None;
+    for word in find_runs(line, |c| c.is_alphanumeric() || c == '_') {
+        let is_known = is_common_column(&line[word.clone()]);
         if is_known {
-            known += 1;
-            between = between.or(before.map(|end| &line[end..word.start]));
+            name_count += 1;
+            between = between.or(previous_end.map(|end| &line[end..word.start]));
         }
-        before = is_known.then_some(word.end);
+        previous_end = is_known.then_some(word.end);
     }
-    let between = between.filter(|_| known >= ENOUGH)?;
+    let between = between.filter(|_| name_count >= MIN_HEADER_NAMES)?;
     Some(match between.trim_matches([' ', '"']) {
-        "" => Separator::Spaces,
-        text => Separator::Text(text.to_owned()),
+        "" => FieldSeparator::Spaces,
+        text => FieldSeparator::Text(text.to_owned()),
     })
 }
 
-fn split<'l>(line: &'l str, separator: &Separator) -> Vec<Cow<'l, str>> {
+fn split<'l>(line: &'l str, separator: &FieldSeparator) -> Vec<Cow<'l, str>> {
     let text = match separator {
-        Separator::Text(text) => text.as_str(),
-        Separator::Spaces => return line.split_ascii_whitespace().map(Cow::from).collect(),
-        Separator::Places(places) => {
-            let field = |place: &Range<usize>| {
-                let end = place.end.min(line.len());
-                line.get(place.start.min(end)..end)
+        FieldSeparator::Text(text) => text.as_str(),
+        FieldSeparator::Spaces => return line.split_ascii_whitespace().map(Cow::from).collect(),
+        FieldSeparator::FixedWidth(ranges) => {
+            let field = |range: &Range<usize>| {
+                let end = range.end.min(line.len());
+                line.get(range.start.min(end)..end)
                     .map(|field| field.trim().into())
             };
-            return places.iter().map_while(field).collect();
+            return ranges.iter().map_while(field).collect();
         }
     };
     let mut fields = Vec::new();
     let mut rest = Some(line);
     while let Some(line) = rest {
-        let (field, next) = match quoted(line, text) {
+        let (field, next) = match split_quoted(line, text) {
             Some(found) => found,
             None => match line.split_once(text) {
                 Some((field, next)) => (field.trim().into(), Some(next)),
@@ -191,19 +190,19 @@ fn split<'l>(line: &'l str, separator: &Separator) -> Vec<Cow<'l, str>> {
     fields
 }
 
-/// A field in quotes at the beginning of a line, and what is behind the separator after it. `None` if it is in none, or
-/// if they are not closed before a separator: then they are part of the text.
-fn quoted<'l>(line: &'l str, separator: &str) -> Option<(Cow<'l, str>, Option<&'l str>)> {
+/// Splits off a leading quoted field, and returns it with the text after the next separator. Returns `None` if the
+/// field is unquoted, or its quotes do not close at a separator and so are part of the text.
+fn split_quoted<'l>(line: &'l str, separator: &str) -> Option<(Cow<'l, str>, Option<&'l str>)> {
     let inside = line.trim_start_matches(' ').strip_prefix('"')?;
     let mut from = 0;
     loop {
-        let at = from + inside[from..].find('"')?;
-        let after = &inside[at + 1..];
+        let index = from + inside[from..].find('"')?;
+        let after = &inside[index + 1..];
         if after.starts_with('"') {
-            from = at + 2;
+            from = index + 2;
             continue;
         }
-        let text = inside[..at].trim();
+        let text = inside[..index].trim();
         let text = match text.contains("\"\"") {
             true => text.replace("\"\"", "\"").into(),
             false => text.into(),
@@ -216,22 +215,25 @@ fn quoted<'l>(line: &'l str, separator: &str) -> Option<(Cow<'l, str>, Option<&'
     }
 }
 
-/// The fields, if the one at `at` takes all that are too many.
-fn join<'l>(
+/// Merges the surplus fields into the one at `index`.
+fn merge_surplus<'l>(
     fields: &[Cow<'l, str>],
-    at: usize,
-    wanted: usize,
+    index: usize,
+    expected: usize,
     separator: &str,
 ) -> Option<Vec<Cow<'l, str>>> {
-    let more = fields.len().checked_sub(wanted).filter(|more| *more > 0)?;
-    let text = fields.get(at..=at + more)?.join(separator);
-    let before = fields[..at].iter().cloned();
-    let after = fields[at + more + 1..].iter().cloned();
+    let surplus = fields
+        .len()
+        .checked_sub(expected)
+        .filter(|surplus| *surplus > 0)?;
+    let text = fields.get(index..=index + surplus)?.join(separator);
+    let before = fields[..index].iter().cloned();
+    let after = fields[index + surplus + 1..].iter().cloned();
     Some(before.chain([text.into()]).chain(after).collect())
 }
 
-/// The fields with lists such as `cpu=4,node=1` in one piece again. A list ends where a name comes again.
-fn lists<'l>(fields: &[Cow<'l, str>]) -> Vec<Cow<'l, str>> {
+/// Rejoins lists such as `cpu=4,node=1` that were split at commas. A repeated name starts a new list.
+fn rejoin_lists<'l>(fields: &[Cow<'l, str>]) -> Vec<Cow<'l, str>> {
     let mut joined: Vec<Cow<'l, str>> = Vec::new();
     let mut names: Vec<&str> = Vec::new();
     for field in fields {

@@ -6,10 +6,9 @@
 //!
 //! Columns are found by name, in any order, and more of them do no harm. Lines of steps (`123.batch`) belong to their
 //! job; jobs that never started or are not over yet have nothing to replay. GPUs, CPUs, memory and nodes are what was
-//! allocated, or asked for where the allocation is not told.
+//! allocated, or requested if the allocation is missing.
 //!
-//! People put months together, and other programs have saved the file since. So titles and further lines of names are
-//! passed over, any separator will do, and a row that cannot be read costs that row.
+//! Exports are often concatenated, or saved again by other programs. So titles and repeated headers are ignored, any separator is accepted, and unreadable rows are skipped.
 
 mod columns;
 mod layout;
@@ -20,138 +19,147 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use berth_world::workload_sim::{End, Rigid};
+use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
-use self::layout::Layout;
-use self::row::{Fault, Row, shown};
-use super::date::moment;
-use super::lines::Lines;
-use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};
-use crate::input::{InputError, Place, Source};
+use self::layout::SacctLayout;
+use self::row::{RowError, SacctRow, quote_value};
+use super::date::parse_timestamp;
+use super::lines::LineReader;
+use super::{ClusterLimits, LoadedTrace, LoggedTimes, RecordedJob, TimeOrigin, TraceBuilder};
+use crate::input::{InputError, InputLocation, InputSource};
 
-/// Lines above the names that are passed over.
-const MOST_TITLES: usize = 100;
-/// Lines that one row may have.
-const MOST_LINES: usize = 50;
-/// Why a row of a step is no job.
-const STEP: &str = "a step of a job";
+/// Maximum number of lines before the header.
+const MAX_TITLE_LINES: usize = 100;
+/// Maximum number of lines that one row may span.
+const MAX_ROW_LINES: usize = 50;
+const STEP_SKIP_REASON: &str = "a step of a job";
 
-/// Reads what `sacct` printed.
+/// Loads the output of `sacct`.
 ///
 /// # Errors
-/// If it has no line of names, lacks a column, or most of its rows cannot be read; and for a job that is larger than the
-/// cluster.
-pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
+/// Fails if the header or a column is missing, most rows are unreadable, or a job is larger than the cluster.
+pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
-    let mut lines = Lines::of(source);
-    let mut rows = Rows {
+    let mut lines = LineReader::new(source);
+    let mut rows = RowAssembler {
         file: lines.file().clone(),
-        layout: find_names(&mut lines)?,
-        reader: Reader::new(limits),
-        builder: Builder::new(limits)
+        layout: read_header(&mut lines)?,
+        parser: JobParser::new(limits),
+        builder: TraceBuilder::new(limits)
             .columns("JobIDRaw", "AllocTRES")
-            .forgiving(),
-        begun: None,
+            .lenient(),
+        partial: None,
     };
-    while let Some((number, line)) = lines.next()? {
-        rows.add(number, &line)?;
+    while let Some((number, line)) = lines.next_line()? {
+        rows.add_line(number, &line)?;
     }
-    rows.give_up()?;
-    // Hours of the day are those of the site.
-    let clock_s = rows.reader.ahead_s.unwrap_or(0);
-    let origin = Origin::FirstSubmission;
-    let mut loaded = rows
-        .builder
-        .finish_forgiving(&name, origin, Some(clock_s))?;
-    loaded.remarks = rows.reader.remarks();
+    rows.reject_partial()?;
+    // Report hours of the day in the site's time zone.
+    let clock_s = rows.parser.utc_offset_s.unwrap_or(0);
+    let origin = TimeOrigin::FirstSubmission;
+    let mut loaded = rows.builder.finish_lenient(&name, origin, Some(clock_s))?;
+    loaded.remarks = rows.parser.remarks();
     Ok(loaded)
 }
 
-/// The job of a row, or why it is none.
-type Found = Result<Recorded, &'static str>;
+type JobOrSkipReason = Result<RecordedJob, &'static str>;
 
-/// Rows on their way to jobs.
-struct Rows<'l> {
+/// Assembles lines into rows, and adds their jobs to the trace.
+struct RowAssembler<'l> {
     file: Arc<str>,
-    layout: Layout,
-    reader: Reader<'l>,
-    builder: Builder<'l>,
-    begun: Option<Begun>,
+    layout: SacctLayout,
+    parser: JobParser<'l>,
+    builder: TraceBuilder<'l>,
+    partial: Option<PartialRow>,
 }
 
-/// A row that ends too early, perhaps since a text in it has several lines.
-struct Begun {
-    place: Place,
+/// A row that ends too early, perhaps because a field contains a line break.
+struct PartialRow {
+    location: InputLocation,
     text: String,
     lines: usize,
-    fault: Fault,
+    error: RowError,
 }
 
-impl Rows<'_> {
-    fn add(&mut self, number: u64, line: &str) -> Result<(), InputError> {
+impl RowAssembler<'_> {
+    fn add_line(&mut self, number: u64, line: &str) -> Result<(), InputError> {
         if !line.contains(char::is_alphanumeric) {
-            self.layout.measure(line);
+            self.layout.read_widths(line);
             return Ok(());
         }
-        let place = Place::line(&self.file, number);
+        let location = InputLocation::line(&self.file, number);
         match self.read(line) {
-            Ok(found) => {
-                self.give_up()?;
-                self.push(place, found)
+            Ok(parsed) => {
+                self.reject_partial()?;
+                self.push(location, parsed)
             }
-            Err(_) if self.layout.is_step(line) => self.push(place, Err(STEP)),
-            Err(fault) => match Layout::of(line, &place)? {
+            Err(_) if self.layout.is_step(line) => self.push(location, Err(STEP_SKIP_REASON)),
+            Err(error) => match SacctLayout::from_header(line, &location)? {
                 Some(next) => {
-                    self.give_up()?;
+                    self.reject_partial()?;
                     self.layout = next;
                     Ok(())
                 }
-                None => self.add_part(place, line, fault),
+                None => self.add_fragment(location, line, error),
             },
         }
     }
 
-    /// Adds a line that is no row by itself to the one that was begun, or begins one with it.
-    fn add_part(&mut self, place: Place, line: &str, fault: Fault) -> Result<(), InputError> {
-        if let Some(mut begun) = self.begun.take_if(|begun| begun.lines < MOST_LINES) {
-            let before = begun.text.len();
-            begun.text.push(' ');
-            begun.text.push_str(line);
-            match self.read(&begun.text) {
-                Ok(found) => return self.push(begun.place, found),
-                Err(fault) if fault.is_short => {
-                    begun.lines += 1;
-                    self.begun = Some(begun);
+    /// Appends an incomplete line to the partial row, or starts a new partial row.
+    fn add_fragment(
+        &mut self,
+        location: InputLocation,
+        line: &str,
+        error: RowError,
+    ) -> Result<(), InputError> {
+        if let Some(mut partial) = self
+            .partial
+            .take_if(|partial| partial.lines < MAX_ROW_LINES)
+        {
+            let before = partial.text.len();
+            partial.text.push(' ');
+            partial.text.push_str(line);
+            match self.read(&partial.text) {
+                Ok(parsed) => return self.push(partial.location, parsed),
+                Err(error) if error.is_short => {
+                    partial.lines += 1;
+                    self.partial = Some(partial);
                     return Ok(());
                 }
-                Err(_) => begun.text.truncate(before),
+                Err(_) => partial.text.truncate(before),
             }
-            self.begun = Some(begun);
+            self.partial = Some(partial);
         }
-        self.give_up()?;
-        if !fault.is_short {
-            return self.builder.bad_row(fault.at(place, &self.layout));
+        self.reject_partial()?;
+        if !error.is_short {
+            return self
+                .builder
+                .record_bad_row(error.into_input_error(location, &self.layout));
         }
-        self.begun = Some(Begun {
-            place,
+        self.partial = Some(PartialRow {
+            location,
             text: line.to_owned(),
             lines: 1,
-            fault,
+            error,
         });
         Ok(())
     }
 
-    /// Counts what was begun as a row that cannot be read.
-    fn give_up(&mut self) -> Result<(), InputError> {
-        match self.begun.take() {
-            Some(begun) => (self.builder).bad_row(begun.fault.at(begun.place, &self.layout)),
+    /// Counts the partial row, if there is one, as unreadable.
+    fn reject_partial(&mut self) -> Result<(), InputError> {
+        match self.partial.take() {
+            Some(partial) => (self.builder).record_bad_row(
+                partial
+                    .error
+                    .into_input_error(partial.location, &self.layout),
+            ),
             None => Ok(()),
         }
     }
 
-    fn push(&mut self, place: Place, found: Found) -> Result<(), InputError> {
-        match found {
-            Ok(job) => self.builder.push_recorded(place, job),
+    fn push(&mut self, location: InputLocation, parsed: JobOrSkipReason) -> Result<(), InputError> {
+        match parsed {
+            Ok(job) => self.builder.push_recorded(location, job),
             Err(reason) => {
                 self.builder.skip(reason);
                 Ok(())
@@ -159,19 +167,21 @@ impl Rows<'_> {
         }
     }
 
-    fn read(&mut self, text: &str) -> Result<Found, Fault> {
-        let (layout, reader) = (&self.layout, &mut self.reader);
-        layout.read(text, |fields| reader.job(layout, fields))
+    fn read(&mut self, text: &str) -> Result<JobOrSkipReason, RowError> {
+        let (layout, parser) = (&self.layout, &mut self.parser);
+        layout.parse_line(text, |fields| parser.parse_job(layout, fields))
     }
 }
 
-/// Whether a text begins like one of these histories, also one without names or in JSON: the reader then says what is
-/// wrong with it.
-pub(super) fn is_like(text: &str) -> bool {
-    let place = Place::file(&"".into());
-    let mut lines = text.lines().take(MOST_TITLES);
+/// True if the text starts like `sacct` output. Headerless and JSON output match too, so that the loader can explain
+/// what is wrong.
+pub(super) fn looks_like_sacct(text: &str) -> bool {
+    let location = InputLocation::file(&"".into());
+    let mut lines = text.lines().take(MAX_TITLE_LINES);
     is_json(text)
-        || lines.any(|line| is_nameless(line) || !matches!(Layout::of(line, &place), Ok(None)))
+        || lines.any(|line| {
+            is_job_row(line) || !matches!(SacctLayout::from_header(line, &location), Ok(None))
+        })
 }
 
 fn is_json(text: &str) -> bool {
@@ -179,91 +189,101 @@ fn is_json(text: &str) -> bool {
         && (text.contains("\"job_id\"") || text.contains("\"slurm\""))
 }
 
-/// Whether this is the row of a job: one that has at least a submission and a start.
-fn is_nameless(line: &str) -> bool {
+/// True if the line starts with a digit and has at least two times: a submission and a start.
+fn is_job_row(line: &str) -> bool {
     let words = line.split(|c: char| !(c.is_ascii_alphanumeric() || "-:+".contains(c)));
     line.starts_with(|c: char| c.is_ascii_digit())
         && words
-            .filter(|word| word.contains('T') && moment(word).is_some())
+            .filter(|word| word.contains('T') && parse_timestamp(word).is_some())
             .count()
             >= 2
 }
 
-/// Goes on behind the line of names.
-fn find_names(lines: &mut Lines) -> Result<Layout, InputError> {
+/// Reads up to and including the header.
+fn read_header(lines: &mut LineReader) -> Result<SacctLayout, InputError> {
     let file = lines.file().clone();
     let mut first = None;
-    for _ in 0..MOST_TITLES {
-        let Some((number, line)) = lines.next()? else {
+    for _ in 0..MAX_TITLE_LINES {
+        let Some((number, line)) = lines.next_line()? else {
             break;
         };
-        let place = Place::line(&file, number);
-        if let Some(layout) = Layout::of(&line, &place)? {
+        let location = InputLocation::line(&file, number);
+        if let Some(layout) = SacctLayout::from_header(&line, &location)? {
             return Ok(layout);
         }
-        if is_nameless(&line) {
+        if is_job_row(&line) {
             let hint = "leave -n (--noheader) out, or write the names of -o above, between the same separators";
-            return Err(place.error(
+            return Err(location.error(
                 "this is a job where the names of the columns are expected",
                 hint,
             ));
         }
         if first.is_none() && !line.trim().is_empty() {
-            first = Some((place, line.into_owned()));
+            first = Some((location, line.into_owned()));
         }
     }
-    let Some((place, text)) = first else {
+    let Some((location, text)) = first else {
         let hint = "the first line names the columns; is this the right file?";
-        return Err(Place::line(&file, 1).error("the file is empty", hint));
+        return Err(InputLocation::line(&file, 1).error("the file is empty", hint));
     };
     let hint = "docs/reference/workloads.md has the command of sacct that writes them";
     Err(match text.starts_with(['{', '[']) {
-        true => place.error(
+        true => location.error(
             "this is JSON",
             "use -P instead of --json: sacct -a -P -o JobIDRaw,…",
         ),
-        false => place.error(format!("no line names the columns: {}", shown(&text)), hint),
+        false => location.error(
+            format!("no line names the columns: {}", quote_value(&text)),
+            hint,
+        ),
     })
 }
 
-/// Makes jobs of rows.
-struct Reader<'l> {
-    limits: &'l Limits,
-    /// What the cluster calls the GPUs that a site calls so.
+/// Converts rows to jobs.
+struct JobParser<'l> {
+    limits: &'l ClusterLimits,
+    /// Caches the cluster's name for each of the site's GPU models.
     models: HashMap<String, Option<String>>,
-    /// What the site's clock was ahead of UTC at first, if it is told.
-    ahead_s: Option<i64>,
+    /// The first UTC offset found in the log.
+    utc_offset_s: Option<i64>,
     jobs: u64,
     with_gpus: u64,
     with_shards: u64,
 }
 
-impl<'l> Reader<'l> {
-    fn new(limits: &'l Limits) -> Self {
+impl<'l> JobParser<'l> {
+    fn new(limits: &'l ClusterLimits) -> Self {
         Self {
             limits,
             models: HashMap::new(),
-            ahead_s: None,
+            utc_offset_s: None,
             jobs: 0,
             with_gpus: 0,
             with_shards: 0,
         }
     }
 
-    /// The job of this row, or why it is none.
-    fn job(&mut self, layout: &Layout, fields: &[Cow<'_, str>]) -> Result<Found, Fault> {
+    fn parse_job(
+        &mut self,
+        layout: &SacctLayout,
+        fields: &[Cow<'_, str>],
+    ) -> Result<JobOrSkipReason, RowError> {
         let columns = &layout.columns;
-        let row = Row { columns, fields };
+        let row = SacctRow { columns, fields };
         let id = row.text(columns.id);
         if !id.starts_with(|c: char| c.is_ascii_digit()) {
-            let what = format!("{} is not a job id", shown(id));
-            return Err(Fault::new(columns.id, what, "correct or drop the row"));
+            let message = format!("{} is not a job id", quote_value(id));
+            return Err(RowError::new(
+                columns.id,
+                message,
+                "correct or drop the row",
+            ));
         }
         if id.contains('.') {
-            return Ok(Err(STEP));
+            return Ok(Err(STEP_SKIP_REASON));
         }
         let Some(submit) = row.time(columns.submit)? else {
-            return Err(Fault::new(
+            return Err(RowError::new(
                 columns.submit,
                 "no time of submission",
                 "correct or drop the row",
@@ -277,15 +297,15 @@ impl<'l> Reader<'l> {
         };
         let run_ms = row.run_s(submit, start, end)? * 1_000;
         let state = row.text(columns.state);
-        let end = end_of(state);
-        if end == End::Cancelled
+        let end = end_from_state(state);
+        if end == RecordedEnd::Cancelled
             && run_ms == 0
-            && columns.tres[0].is_some_and(|at| row.text(at).is_empty())
+            && columns.tres[0].is_some_and(|column| row.text(column).is_empty())
         {
             return Ok(Err("it never started"));
         }
-        let held = row.held()?;
-        if held.cpus == 0 && !held.has_gpus() {
+        let allocation = row.resources()?;
+        if allocation.cpus == 0 && !allocation.has_gpus() {
             return Ok(Err("it held neither GPUs nor CPUs"));
         }
         let times = LoggedTimes {
@@ -294,9 +314,10 @@ impl<'l> Reader<'l> {
             wait_ms: u64::try_from((start.unix_s - submit.unix_s) * 1_000).ok(),
         };
         self.jobs += 1;
-        self.with_gpus += u64::from(held.gpus + held.slices > 0);
-        self.with_shards += u64::from(held.gpus + held.slices == 0 && held.shards > 0);
-        self.ahead_s = self.ahead_s.or(submit.ahead_s);
+        self.with_gpus += u64::from(allocation.gpus + allocation.slices > 0);
+        self.with_shards +=
+            u64::from(allocation.gpus + allocation.slices == 0 && allocation.shards > 0);
+        self.utc_offset_s = self.utc_offset_s.or(submit.utc_offset_s);
         let optional = |column: Option<usize>| column.map_or("", |column| row.text(column));
         let or_unknown = |text: &str| match text {
             "" => "unknown".to_owned(),
@@ -306,26 +327,26 @@ impl<'l> Reader<'l> {
             "" => optional(columns.account),
             partition => partition,
         };
-        Ok(Ok(Recorded {
+        Ok(Ok(RecordedJob {
             key: id.to_owned(),
             submit_ms: submit.unix_s.unsigned_abs() * 1_000,
             user: or_unknown(optional(columns.user)),
             queue: or_unknown(queue.split(',').next().unwrap_or_default()),
-            workers: held.workers(self.limits, self.models(&held.models)),
-            booking: booking([columns.account, columns.qos].map(optional)),
+            workers: allocation.workers(self.limits, self.resolve_models(&allocation.models)),
+            accounting: accounting([columns.account, columns.qos].map(optional)),
             virtual_cluster: false,
             family: String::new(),
             times,
-            truth: Rigid { run_ms, end },
+            truth: RecordedRun { run_ms, end },
         }))
     }
 
-    /// What the cluster calls these GPUs; nothing if it has none that are called so.
-    fn models(&mut self, names: &[String]) -> Vec<String> {
+    /// Translates the site's GPU model names, dropping those that the cluster does not have.
+    fn resolve_models(&mut self, names: &[String]) -> Vec<String> {
         let mut models = Vec::new();
         for name in names {
             if !self.models.contains_key(name) {
-                let model = self.limits.model_called(name);
+                let model = self.limits.find_model(name);
                 self.models.insert(name.clone(), model);
             }
             models.extend(self.models.get(name).cloned().flatten());
@@ -351,20 +372,20 @@ impl<'l> Reader<'l> {
     }
 }
 
-/// The end that a state of Slurm is.
-pub(super) fn end_of(state: &str) -> End {
+/// Maps a Slurm job state to an outcome.
+pub(super) fn end_from_state(state: &str) -> RecordedEnd {
     match state.split(' ').next().unwrap_or_default() {
-        "COMPLETED" => End::Completed,
-        state if state.starts_with("CANCELLED") => End::Cancelled,
-        _ => End::Failed,
+        "COMPLETED" => RecordedEnd::Completed,
+        state if state.starts_with("CANCELLED") => RecordedEnd::Cancelled,
+        _ => RecordedEnd::Failed,
     }
 }
 
-/// From a row's account and QOS.
-fn booking(names: [&str; 2]) -> Option<std::sync::Arc<berth_types::Booking>> {
+/// `names` holds the account and the QOS. Returns `None` if both are empty.
+fn accounting(names: [&str; 2]) -> Option<std::sync::Arc<berth_types::JobAccounting>> {
     let [account, qos] = names.map(|name| name.replace('/', "_"));
     (names != [""; 2]).then(|| {
-        berth_types::Booking {
+        berth_types::JobAccounting {
             account,
             qos,
             ..Default::default()

@@ -1,64 +1,64 @@
-//! What a job held, by Slurm's lists of trackable and of generic resources, and the workers that stand for it.
+//! Parses Slurm's lists of trackable (TRES) and generic (GRES) resources, and converts them to workers.
 
-use berth_types::{MILLI, Resources};
+use berth_types::{MILLI, WorkerResources};
 
-use crate::load::Limits;
+use crate::load::ClusterLimits;
 
 /// Slurm's number for the name `gpu`, which some versions write in its place.
-const GPU: &str = "7696487";
+const GPU_GRES_ID: &str = "7696487";
 
-/// What a job held or asked for.
+/// The resources that a job was allocated or requested.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Held {
+pub(super) struct SacctResources {
     /// Whole GPUs.
     pub(super) gpus: u64,
-    /// Partitions of GPUs.
+    /// Number of MIG instances.
     pub(super) slices: u64,
-    /// What all those partitions are together, in thousandths of a GPU.
+    /// Total size of the MIG instances.
     pub(super) slices_milligpu: u64,
-    /// What the site calls the GPUs.
+    /// The site's names for the GPU models.
     pub(super) models: Vec<String>,
-    /// Shares of GPUs, of which a site has as many to a GPU as it likes.
+    /// GPU shards. The number per GPU depends on the site.
     pub(super) shards: u64,
     pub(super) cpus: u64,
     pub(super) mem_bytes: u64,
     pub(super) nodes: u64,
 }
 
-impl Held {
-    /// Reads `cpu=8,mem=64G,node=1,gres/gpu:a100=4,gres/gpu=4`; `None` if it is no such list.
-    pub(super) fn of_tres(text: &str) -> Option<Self> {
-        let mut held = Self::default();
-        let mut all = 0;
+impl SacctResources {
+    /// Parses `cpu=8,mem=64G,node=1,gres/gpu:a100=4,gres/gpu=4`; `None` if it is malformed.
+    pub(super) fn from_tres(text: &str) -> Option<Self> {
+        let mut parsed = Self::default();
+        let mut total = 0;
         for part in text
             .split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
         {
             let (name, value) = part.split_once('=')?;
-            let amount = amount(value)?;
+            let amount = parse_amount(value)?;
             match name {
-                "cpu" => held.cpus = amount,
-                "mem" => held.mem_bytes = amount,
-                "node" => held.nodes = amount,
-                "gres/gpu" => all = amount,
-                "gres/shard" => held.shards = amount,
+                "cpu" => parsed.cpus = amount,
+                "mem" => parsed.mem_bytes = amount,
+                "node" => parsed.nodes = amount,
+                "gres/gpu" => total = amount,
+                "gres/shard" => parsed.shards = amount,
                 _ => match name.strip_prefix("gres/gpu:") {
-                    Some(model) => held.add(model, amount),
+                    Some(model) => parsed.add_gpus(model, amount),
                     None => continue,
                 },
             }
         }
-        held.gpus = held.gpus.max(all.saturating_sub(held.slices));
-        Some(held)
+        parsed.gpus = parsed.gpus.max(total.saturating_sub(parsed.slices));
+        Some(parsed)
     }
 
-    /// Reads `gpu:4` or `gpu:a100:2(S:0-1),license:1`, with each number so many `times`.
-    pub(super) fn of_gres(text: &str, times: u64) -> Self {
-        let mut held = Self::default();
+    /// Parses `gpu:4` or `gpu:a100:2(S:0-1),license:1`, and scales each count by `multiplier`.
+    pub(super) fn from_gres(text: &str, multiplier: u64) -> Self {
+        let mut parsed = Self::default();
         let mut depth = 0;
-        // What is in parentheses says which ones they were.
-        let plain: String = text
+        // Drop the text in parentheses, which only identifies the devices.
+        let stripped: String = text
             .chars()
             .filter(|c| {
                 depth += i32::from(*c == '(');
@@ -67,7 +67,7 @@ impl Held {
                 is_outside
             })
             .collect();
-        for part in plain.split(',') {
+        for part in stripped.split(',') {
             let part = part
                 .trim()
                 .trim_start_matches("gres:")
@@ -81,26 +81,26 @@ impl Held {
                     Err(_) => model = field,
                 }
             }
-            let count = u64::saturating_mul(count, times);
+            let count = u64::saturating_mul(count, multiplier);
             match name {
-                "gpu" | GPU => held.add(model, count),
-                "shard" => held.shards = held.shards.saturating_add(count),
+                "gpu" | GPU_GRES_ID => parsed.add_gpus(model, count),
+                "shard" => parsed.shards = parsed.shards.saturating_add(count),
                 _ => {}
             }
         }
-        held
+        parsed
     }
 
-    fn add(&mut self, model: &str, count: u64) {
-        let (name, share) = match slice(model) {
+    fn add_gpus(&mut self, model: &str, count: u64) {
+        let (name, share) = match parse_mig_profile(model) {
             Some((name, share)) => (name, Some(share)),
             None => (model, None),
         };
         match share {
             Some(milligpu) => {
                 self.slices = self.slices.saturating_add(count);
-                let all = count.saturating_mul(milligpu);
-                self.slices_milligpu = self.slices_milligpu.saturating_add(all);
+                let total = count.saturating_mul(milligpu);
+                self.slices_milligpu = self.slices_milligpu.saturating_add(total);
             }
             None => self.gpus = self.gpus.saturating_add(count),
         }
@@ -109,20 +109,20 @@ impl Held {
         }
     }
 
-    /// Whether it tells of GPUs or parts of them.
+    /// True for whole GPUs, MIG instances or shards.
     pub(super) fn has_gpus(&self) -> bool {
         self.gpus > 0 || self.slices > 0 || self.shards > 0
     }
 
-    /// Takes what it does not tell from another list of the same job.
-    pub(super) fn complete(&mut self, other: Self) {
-        for (known, also) in [
+    /// Fills in missing values from another resource list of the same job.
+    pub(super) fn fill_missing(&mut self, other: Self) {
+        for (value, fallback) in [
             (&mut self.cpus, other.cpus),
             (&mut self.mem_bytes, other.mem_bytes),
             (&mut self.nodes, other.nodes),
         ] {
-            if *known == 0 {
-                *known = also;
+            if *value == 0 {
+                *value = fallback;
             }
         }
         if !self.has_gpus() {
@@ -135,13 +135,17 @@ impl Held {
         }
     }
 
-    /// One worker to a node where that comes out even, and one to each partition of a GPU. `models` are what the
-    /// cluster calls the GPUs.
-    pub(super) fn workers(&self, limits: &Limits, models: Vec<String>) -> (u32, Resources) {
-        let narrow = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
-        let gpu = |milligpu: u64| Resources {
-            milligpu: narrow(milligpu),
-            ..Resources::default()
+    /// Creates one worker per node if the GPUs divide evenly, or one per MIG instance. `models` are the cluster's names
+    /// for the GPUs.
+    pub(super) fn workers(
+        &self,
+        limits: &ClusterLimits,
+        models: Vec<String>,
+    ) -> (u32, WorkerResources) {
+        let to_u32 = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
+        let gpu = |milligpu: u64| WorkerResources {
+            milligpu: to_u32(milligpu),
+            ..WorkerResources::default()
         };
         let whole = match self.gpus {
             0 => 0,
@@ -149,21 +153,21 @@ impl Held {
         };
         let (count, mut resources) = match (self.nodes, whole) {
             (_, 0) if self.slices > 0 => {
-                (narrow(self.slices), gpu(self.slices_milligpu / self.slices))
+                (to_u32(self.slices), gpu(self.slices_milligpu / self.slices))
             }
             (nodes @ 1.., gpus @ 1..) if gpus.is_multiple_of(nodes) => (
-                narrow(nodes),
+                to_u32(nodes),
                 gpu((gpus / nodes).saturating_mul(MILLI.into())),
             ),
-            (_, gpus @ 1..) => limits.workers(narrow(gpus)),
-            (nodes, _) => (narrow(nodes.max(1)), Resources::default()),
+            (_, gpus @ 1..) => limits.workers(to_u32(gpus)),
+            (nodes, _) => (to_u32(nodes.max(1)), WorkerResources::default()),
         };
-        let each = |amount: u64| amount.div_ceil(count.max(1).into());
+        let per_worker = |amount: u64| amount.div_ceil(count.max(1).into());
         if limits.has_cpus() {
-            resources.millicpu = narrow(each(self.cpus).saturating_mul(MILLI.into()));
+            resources.millicpu = to_u32(per_worker(self.cpus).saturating_mul(MILLI.into()));
         }
         if limits.has_memory() {
-            resources.mem_bytes = each(self.mem_bytes);
+            resources.mem_bytes = per_worker(self.mem_bytes);
         }
         if resources.milligpu > 0 {
             resources.gpu_types = models;
@@ -172,32 +176,32 @@ impl Held {
     }
 }
 
-/// The GPU's name and the thousandths of it, of a partition such as `a100_3g.20gb` or `1g.5gb`: NVIDIA names them by the
-/// sevenths that compute. The few GPUs with quarters have 6 or 24 GB in each.
-fn slice(model: &str) -> Option<(&str, u64)> {
-    let mut found = model.match_indices('g').filter_map(|(at, _)| {
-        let parts = model[..at].chars().next_back()?.to_digit(10)?;
-        let size = model[at + 1..].strip_prefix(['.', '_', '-'])?;
+/// Returns the GPU's name and the share in thousandths for a profile such as `a100_3g.20gb` or `1g.5gb`. NVIDIA names
+/// profiles by sevenths of the compute. The few GPUs that split into quarters have 6 or 24 GB in each.
+fn parse_mig_profile(model: &str) -> Option<(&str, u64)> {
+    let mut found = model.match_indices('g').filter_map(|(index, _)| {
+        let parts = model[..index].chars().next_back()?.to_digit(10)?;
+        let size = model[index + 1..].strip_prefix(['.', '_', '-'])?;
         let memory = size[..size.find("gb")?].parse::<u64>().ok()?;
         (1..=7)
             .contains(&parts)
-            .then_some((&model[..at - 1], u64::from(parts), memory))
+            .then_some((&model[..index - 1], u64::from(parts), memory))
     });
     let (name, parts, memory) = found.next()?;
     let is_quarter = memory == 6 * parts || (memory == 24 * parts && name.contains("rtx"));
-    let between = ['_', '-', '.'];
+    let separators = ['_', '-', '.'];
     let name = name
-        .trim_end_matches(between)
+        .trim_end_matches(separators)
         .trim_end_matches("mig")
-        .trim_end_matches(between);
+        .trim_end_matches(separators);
     Some((
         name,
         1_000 * parts / if is_quarter && parts <= 4 { 4 } else { 7 },
     ))
 }
 
-/// A number, perhaps with a unit of memory, which is bytes then; mebibytes are the unit where none is written.
-fn amount(text: &str) -> Option<u64> {
+/// Parses a number. With a suffix from `K` to `T`, the result is in bytes.
+fn parse_amount(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let factor: u64 = match &text[digits.len()..] {
         "" => 1,
@@ -208,8 +212,8 @@ fn amount(text: &str) -> Option<u64> {
         _ => return None,
     };
     let amount = digits.parse::<f64>().ok()? * factor as f64;
-    let sound = amount >= 0.0 && amount <= (1u64 << 60) as f64;
-    sound.then(|| amount.round() as u64)
+    let is_valid = amount >= 0.0 && amount <= (1u64 << 60) as f64;
+    is_valid.then(|| amount.round() as u64)
 }
 
 #[cfg(test)]
@@ -217,23 +221,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trackable_resources_as_slurm_writes_them() {
-        let found = Held::of_tres("billing=64,cpu=64,gres/gpu:a100=8,gres/gpu=8,mem=1.5T,node=2");
-        let wanted = Held {
+    fn tres_lists_are_parsed() {
+        let found = SacctResources::from_tres(
+            "billing=64,cpu=64,gres/gpu:a100=8,gres/gpu=8,mem=1.5T,node=2",
+        );
+        let expected = SacctResources {
             gpus: 8,
             models: vec!["a100".into()],
             cpus: 64,
             mem_bytes: 3 << 39,
             nodes: 2,
-            ..Held::default()
+            ..SacctResources::default()
         };
-        assert_eq!(found, Some(wanted));
-        assert_eq!(Held::of_tres("cpu"), None);
-        assert_eq!(Held::of_tres("cpu=many"), None);
+        assert_eq!(found, Some(expected));
+        assert_eq!(SacctResources::from_tres("cpu"), None);
+        assert_eq!(SacctResources::from_tres("cpu=many"), None);
     }
 
     #[test]
-    fn generic_resources_as_older_versions_write_them() {
+    fn gres_lists_of_older_versions_are_parsed() {
         let cases = [
             ("gpu:4", 1, 4, ""),
             ("gpu", 1, 1, ""),
@@ -244,8 +250,8 @@ mod tests {
             ("craynetwork:1", 1, 0, ""),
             ("", 1, 0, ""),
         ];
-        for (text, times, gpus, model) in cases {
-            let found = Held::of_gres(text, times);
+        for (text, multiplier, gpus, model) in cases {
+            let found = SacctResources::from_gres(text, multiplier);
             assert_eq!(
                 (found.gpus, found.models.concat().as_str()),
                 (gpus, model),
@@ -255,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_of_gpus_are_parts_of_them() {
+    fn mig_instances_become_gpu_fractions() {
         let cases = [
             ("a100_1g.5gb", Some(("a100", 142))),
             (
@@ -270,10 +276,11 @@ mod tests {
             ("h100", None),
             ("g.1gb", None),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(slice(text), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(parse_mig_profile(text), expected, "{text}");
         }
-        let found = Held::of_tres("cpu=2,gres/gpu:a100=1,gres/gpu:a100_1g.5gb=2,gres/gpu=3");
+        let found =
+            SacctResources::from_tres("cpu=2,gres/gpu:a100=1,gres/gpu:a100_1g.5gb=2,gres/gpu=3");
         let found = found.expect("it is a list");
         assert_eq!(
             (found.gpus, found.slices, found.slices_milligpu),

@@ -1,126 +1,133 @@
-//! What the fields of a row say.
+//! Parses the times, durations and resources in one row of `sacct` output.
 
 use std::borrow::Cow;
 
-use super::columns::Columns;
-use super::layout::Layout;
-use super::resources::Held;
-use crate::input::{InputError, Place, clip};
-use crate::load::date::{Moment, moment};
+use super::columns::SacctColumns;
+use super::layout::SacctLayout;
+use super::resources::SacctResources;
+use crate::input::{InputError, InputLocation, truncate_text};
+use crate::load::date::{TraceTimestamp, parse_timestamp};
 
-/// Latest time that is believed, in seconds.
+/// The latest plausible Unix time.
 const LATEST_S: i64 = 1 << 40;
-/// Earliest time that is believed where it is a bare number: a spreadsheet's days since 1900 are smaller.
+/// The smallest bare number accepted as a Unix time. A spreadsheet's days since 1900 are smaller.
 const EARLIEST_S: i64 = 100_000_000;
-/// What an hour that comes twice can hide.
+/// The shift at the end of daylight saving time.
 const HOUR_S: i64 = 3_600;
-/// Longest value that is shown in full.
-const SHOWN: usize = 60;
+/// Longer values are truncated in errors.
+const MAX_SHOWN_CHARS: usize = 60;
 
-/// What is wrong with a row.
 #[derive(Debug)]
-pub(super) struct Fault {
+pub(super) struct RowError {
     pub(super) column: Option<usize>,
-    pub(super) what: String,
+    pub(super) message: String,
     pub(super) hint: Cow<'static, str>,
     /// Whether the row ends before its last column.
     pub(super) is_short: bool,
 }
 
-impl Fault {
-    pub(super) fn new(column: usize, what: impl Into<String>, hint: &'static str) -> Self {
+impl RowError {
+    pub(super) fn new(column: usize, message: impl Into<String>, hint: &'static str) -> Self {
         Self {
             column: Some(column),
-            what: what.into(),
+            message: message.into(),
             hint: hint.into(),
             is_short: false,
         }
     }
 
-    pub(super) fn at(self, place: Place, layout: &Layout) -> InputError {
+    pub(super) fn into_input_error(
+        self,
+        location: InputLocation,
+        layout: &SacctLayout,
+    ) -> InputError {
         let names = &layout.columns.names;
-        let place = match self.column.and_then(|index| names.get(index)) {
-            Some(name) => place.column(name),
-            None => place,
+        let location = match self.column.and_then(|index| names.get(index)) {
+            Some(name) => location.column(name),
+            None => location,
         };
-        place.error(self.what, self.hint)
+        location.error(self.message, self.hint)
     }
 }
 
-/// A value, as it can be shown.
-pub(super) fn shown(text: &str) -> String {
-    let plain: String = text
+/// Escapes, truncates and quotes a value for an error message.
+pub(super) fn quote_value(text: &str) -> String {
+    let escaped: String = text
         .chars()
         .flat_map(|c| match c.is_control() {
             true => c.escape_default().collect::<Vec<_>>(),
             false => vec![c],
         })
         .collect();
-    format!("`{}`", clip(&plain, SHOWN))
+    format!("`{}`", truncate_text(&escaped, MAX_SHOWN_CHARS))
 }
 
-/// The fields of a row.
-pub(super) struct Row<'r> {
-    pub(super) columns: &'r Columns,
+pub(super) struct SacctRow<'r> {
+    pub(super) columns: &'r SacctColumns,
     pub(super) fields: &'r [Cow<'r, str>],
 }
 
-impl<'r> Row<'r> {
+impl<'r> SacctRow<'r> {
     pub(super) fn text(&self, column: usize) -> &'r str {
         self.fields.get(column).map_or("", |field| field)
     }
 
-    /// `None` if there is no such time.
-    pub(super) fn time(&self, column: usize) -> Result<Option<Moment>, Fault> {
+    /// Returns `None` if the time is not set.
+    pub(super) fn time(&self, column: usize) -> Result<Option<TraceTimestamp>, RowError> {
         let text = self.text(column);
         if matches!(text, "" | "Unknown" | "None" | "N/A") {
             return Ok(None);
         }
-        let found = match text.parse::<i64>() {
-            Ok(unix_s) => (unix_s >= EARLIEST_S).then_some(Moment {
+        let parsed = match text.parse::<i64>() {
+            Ok(unix_s) => (unix_s >= EARLIEST_S).then_some(TraceTimestamp {
                 unix_s,
-                ahead_s: None,
+                utc_offset_s: None,
             }),
-            Err(_) => moment(text),
+            Err(_) => parse_timestamp(text),
         };
-        match found.filter(|at| (0..LATEST_S).contains(&at.unix_s)) {
-            Some(moment) => Ok(Some(moment)),
+        match parsed.filter(|time| (0..LATEST_S).contains(&time.unix_s)) {
+            Some(timestamp) => Ok(Some(timestamp)),
             None => {
-                let what = format!("{} is not a date", shown(text));
-                Err(Fault::new(
+                let message = format!("{} is not a date", quote_value(text));
+                Err(RowError::new(
                     column,
-                    what,
+                    message,
                     "such as 2026-01-31T23:59:59, which sacct writes with SLURM_TIME_FORMAT=standard",
                 ))
             }
         }
     }
 
-    /// How long the job ran. What Slurm counted goes before the difference of two clocks, which knows neither of
-    /// suspensions nor of summer time.
-    pub(super) fn run_s(&self, submit: Moment, start: Moment, end: Moment) -> Result<u64, Fault> {
+    /// The job's run time. Prefers Slurm's elapsed time to end minus start, which ignores suspension and daylight
+    /// saving time.
+    pub(super) fn run_s(
+        &self,
+        submit: TraceTimestamp,
+        start: TraceTimestamp,
+        end: TraceTimestamp,
+    ) -> Result<u64, RowError> {
         let columns = self.columns;
         for (column, before, after) in [(columns.start, submit, start), (columns.end, start, end)] {
-            if after.unix_s < before.unix_s && !was_put_back(before, after) {
-                let what = format!("{} is out of order", shown(self.text(column)));
+            if after.unix_s < before.unix_s && !is_dst_fallback(before, after) {
+                let message = format!("{} is out of order", quote_value(self.text(column)));
                 let hint = "a job is submitted, starts and ends in this order; correct or drop it";
-                return Err(Fault::new(column, what, hint));
+                return Err(RowError::new(column, message, hint));
             }
         }
-        let mut counted = columns.elapsed.iter().flatten();
-        if let Some(seconds) = counted.find_map(|column| elapsed_s(self.text(*column))) {
+        let mut elapsed = columns.elapsed.iter().flatten();
+        if let Some(seconds) = elapsed.find_map(|column| parse_duration_s(self.text(*column))) {
             return Ok(seconds);
         }
-        let put_back_s = if end.unix_s < start.unix_s { HOUR_S } else { 0 };
-        let between = (end.unix_s - start.unix_s + put_back_s).unsigned_abs();
+        let dst_shift_s = if end.unix_s < start.unix_s { HOUR_S } else { 0 };
+        let wall_s = (end.unix_s - start.unix_s + dst_shift_s).unsigned_abs();
         let suspended = columns
             .suspended
-            .and_then(|column| elapsed_s(self.text(column)));
-        Ok(between.saturating_sub(suspended.unwrap_or(0)))
+            .and_then(|column| parse_duration_s(self.text(column)));
+        Ok(wall_s.saturating_sub(suspended.unwrap_or(0)))
     }
 
-    /// What the user said; 0 if that is not told.
-    pub(super) fn limit_s(&self) -> Result<u64, Fault> {
+    /// The job's time limit; 0 if there is none or it is unknown.
+    pub(super) fn limit_s(&self) -> Result<u64, RowError> {
         let Some(column) = self.columns.limit else {
             let minutes = self.columns.limit_minutes.map(|column| self.text(column));
             let minutes = minutes.and_then(|text| text.parse::<u32>().ok());
@@ -130,61 +137,64 @@ impl<'r> Row<'r> {
         if matches!(text, "" | "UNLIMITED" | "Partition_Limit" | "INVALID") || text.ends_with('+') {
             return Ok(0);
         }
-        elapsed_s(text).ok_or_else(|| {
-            let what = format!("{} is not a duration", shown(text));
-            Fault::new(
+        parse_duration_s(text).ok_or_else(|| {
+            let message = format!("{} is not a duration", quote_value(text));
+            RowError::new(
                 column,
-                what,
+                message,
                 "such as 2-12:00:00 (days-hours:minutes:seconds)",
             )
         })
     }
 
-    /// What was allocated, or asked for where that is not told.
-    pub(super) fn held(&self) -> Result<Held, Fault> {
+    /// The allocated resources, falling back to the requested ones.
+    pub(super) fn resources(&self) -> Result<SacctResources, RowError> {
         let columns = self.columns;
         let [allocated, requested] = columns.tres;
         let [gres, requested_gres] = columns.gres;
-        let mut held = self.tres(allocated)?;
+        let mut resources = self.tres(allocated)?;
         let count = |column: Option<usize>| {
             column.map_or(0, |column| self.text(column).parse().unwrap_or(0))
         };
-        held.complete(Held {
+        resources.fill_missing(SacctResources {
             cpus: count(columns.cpus),
             nodes: count(columns.nodes),
-            ..Held::default()
+            ..SacctResources::default()
         });
         if let Some(column) = gres {
-            held.complete(Held::of_gres(self.whole(column)?, 1));
+            resources.fill_missing(SacctResources::from_gres(self.untruncated(column)?, 1));
         }
-        held.complete(self.tres(requested)?);
+        resources.fill_missing(self.tres(requested)?);
         if let Some(column) = requested_gres {
-            // They are asked for by node.
-            held.complete(Held::of_gres(self.whole(column)?, held.nodes.max(1)));
+            // `ReqGRES` is per node.
+            resources.fill_missing(SacctResources::from_gres(
+                self.untruncated(column)?,
+                resources.nodes.max(1),
+            ));
         }
-        Ok(held)
+        Ok(resources)
     }
 
-    fn tres(&self, column: Option<usize>) -> Result<Held, Fault> {
+    fn tres(&self, column: Option<usize>) -> Result<SacctResources, RowError> {
         let Some(column) = column else {
-            return Ok(Held::default());
+            return Ok(SacctResources::default());
         };
-        let text = self.whole(column)?;
-        Held::of_tres(text).ok_or_else(|| {
-            let what = format!("{} is not a list of resources", shown(text));
-            Fault::new(column, what, "such as cpu=8,mem=64G,node=1,gres/gpu=4")
+        let text = self.untruncated(column)?;
+        SacctResources::from_tres(text).ok_or_else(|| {
+            let message = format!("{} is not a list of resources", quote_value(text));
+            RowError::new(column, message, "such as cpu=8,mem=64G,node=1,gres/gpu=4")
         })
     }
 
-    /// A text that is not cut off.
-    fn whole(&self, column: usize) -> Result<&'r str, Fault> {
+    /// Returns a field, or an error if `sacct` truncated it.
+    fn untruncated(&self, column: usize) -> Result<&'r str, RowError> {
         let text = self.text(column);
         match text.ends_with('+') {
             true => {
-                let what = format!("{} is cut off", shown(text));
-                Err(Fault::new(
+                let message = format!("{} is cut off", quote_value(text));
+                Err(RowError::new(
                     column,
-                    what,
+                    message,
                     "add -P to the command of sacct: without it columns are cut",
                 ))
             }
@@ -193,18 +203,18 @@ impl<'r> Row<'r> {
     }
 }
 
-/// Whether the later time only seems to be earlier, since clocks were put back an hour: on a Sunday night, in almost all
+/// True if `after` only seems earlier because daylight saving time ended, which is on a Sunday night in almost all
 /// countries.
-fn was_put_back(before: Moment, after: Moment) -> bool {
+fn is_dst_fallback(before: TraceTimestamp, after: TraceTimestamp) -> bool {
     const DAY_S: i64 = 24 * HOUR_S;
     // 1970 began on a Thursday.
     let is_sunday = (after.unix_s / DAY_S + 4) % 7 == 0;
     let is_night = after.unix_s % DAY_S < 4 * HOUR_S;
-    after.ahead_s.is_none() && is_sunday && is_night && before.unix_s - after.unix_s <= HOUR_S
+    after.utc_offset_s.is_none() && is_sunday && is_night && before.unix_s - after.unix_s <= HOUR_S
 }
 
-/// Seconds of `[days-]hours:minutes:seconds`, or of a bare number of them.
-fn elapsed_s(text: &str) -> Option<u64> {
+/// Parses `[days-]hours:minutes:seconds`, or a bare number of seconds.
+fn parse_duration_s(text: &str) -> Option<u64> {
     if let Ok(seconds) = text.parse::<u64>() {
         return Some(seconds).filter(|seconds| *seconds < LATEST_S.unsigned_abs());
     }
@@ -234,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_as_slurm_writes_them() {
+    fn slurm_durations_are_parsed() {
         let cases = [
             ("00:00:10", Some(10)),
             ("1-02:03:04", Some(93_784)),
@@ -244,8 +254,8 @@ mod tests {
             ("1:2:3:4", None),
             ("soon", None),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(elapsed_s(text), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(parse_duration_s(text), expected, "{text}");
         }
     }
 }

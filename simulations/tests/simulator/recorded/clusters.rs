@@ -1,4 +1,4 @@
-//! Clusters that come with the program and read a list of nodes.
+//! Tests the built-in clusters that read their node lists from the traces.
 
 use berth_sim::cluster;
 

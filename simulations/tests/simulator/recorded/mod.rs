@@ -1,5 +1,7 @@
-//! What holds of recorded workloads and of results that were published with them. They are not part of Berth: `BERTH_TRACES` names
-//! their folder, and docs/reference/workloads.md says where each is published. The whole tables are `berth-sim reproduce`.
+//! Tests against recorded traces and their published results. `berth-sim reproduce` prints the full tables.
+//!
+//! The traces are not part of Berth. `BERTH_TRACES` names their folder, and docs/reference/workloads.md lists their
+//! sources.
 
 mod clusters;
 mod loaders;

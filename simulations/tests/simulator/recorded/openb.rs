@@ -1,50 +1,55 @@
 //! FGD's published packing experiment.
 
-use berth_sim::reproduce::openb::{Cell, LOADS, POLICIES, Packing, Published, cells};
+use berth_sim::reproduce::openb::{
+    AllocationComparison, LOADS, POLICIES, PackingExperiment, PublishedAllocations, compare_runs,
+};
 
 use super::traces;
 
 #[test]
-fn orders_are_drawn_as_they_were_recorded() {
+fn generated_arrival_order_matches_recorded_one() {
     let traces = traces();
-    let recorded = Packing::read(&traces, "default", 42).expect("it is there");
-    let drawn = Packing::draw(&traces, "default", 42).expect("the list is there");
-    assert!(recorded.trace.jobs == drawn.trace.jobs);
-    assert!(recorded.cluster.nodes == drawn.cluster.nodes);
+    let recorded = PackingExperiment::read(&traces, "default", 42).expect("it is there");
+    let generated = PackingExperiment::generate(&traces, "default", 42).expect("the list is there");
+    assert!(recorded.trace.jobs == generated.trace.jobs);
+    assert!(recorded.cluster.nodes == generated.cluster.nodes);
 }
 
 mod published {
     use super::*;
 
-    /// Run by run, and at every load.
+    /// Compares individual runs, at every load.
     #[test]
-    fn the_published_figures_of_the_default_list_come_out() {
+    fn default_list_reproduces_published_allocations() {
         let traces = traces();
-        let published = Published::read(&traces).expect("the published figures are there");
-        let packing = Packing::read(&traces, "default", 43).expect("it is there");
-        for (policy, called, _) in POLICIES {
-            let ran = packing.run(policy, 0).expect("it runs");
-            let cells = cells(&published, "default", policy, &[(43, ran.clone())]);
+        let published =
+            PublishedAllocations::read(&traces).expect("the published figures are there");
+        let experiment = PackingExperiment::read(&traces, "default", 43).expect("it is there");
+        for (policy, published_name, _) in POLICIES {
+            let allocations = experiment.run(policy, 0).expect("it runs");
+            let cells = compare_runs(&published, "default", policy, &[(43, allocations.clone())]);
             assert_eq!(cells.len(), LOADS.len());
             if policy == "random" {
-                // One draw; the figures are compared by the mean of several.
-                let off = |cell: &Cell| (cell.measured - cell.published).abs();
-                assert!(cells.iter().all(|cell| off(cell) < 1.5), "{cells:?}");
+                // A loose bound for a single run. The full comparison averages several.
+                let deviation =
+                    |cell: &AllocationComparison| (cell.measured - cell.published).abs();
+                assert!(cells.iter().all(|cell| deviation(cell) < 1.5), "{cells:?}");
                 continue;
             }
-            // The published figures have two digits; two policies leave some of the last ones to chance.
-            let band = if ["fgd", "dot-product"].contains(&policy) {
+            // Published values have two decimals, and for two policies the last digits vary by chance.
+            let tolerance = if ["fgd", "dot-product"].contains(&policy) {
                 0.2
             } else {
                 0.011
             };
-            for (load, share) in ran {
-                let Some(there) = published.at("default", called, 43, load) else {
+            for (load, share) in allocations {
+                let Some(expected) = published.allocation_at("default", published_name, 43, load)
+                else {
                     continue;
                 };
                 assert!(
-                    (share - there).abs() < band,
-                    "{policy} at {load} %: {share}, published {there}"
+                    (share - expected).abs() < tolerance,
+                    "{policy} at {load} %: {share}, published {expected}"
                 );
             }
         }

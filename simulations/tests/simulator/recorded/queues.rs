@@ -1,40 +1,40 @@
 //! The published order of queueing policies holds on Philly; `berth-sim reproduce queues` measures Venus, too.
 #![allow(clippy::print_stdout)]
 
-use berth_sim::reproduce::queues::{self, CONTENDERS, Row};
+use berth_sim::reproduce::queues::{self, POLICIES, QueueingResult};
 
 use super::traces;
 
-/// How far above the better one a mean may lie where the published figures are closer than this themselves.
-const TIE: f64 = 0.01;
+/// Mean completion times within this fraction of each other count as a tie.
+const TIE_MARGIN: f64 = 0.01;
 
-fn print(rows: &[Row]) {
+fn print_results(rows: &[QueueingResult]) {
     println!("cluster policy    jobs  jct_s  published  queue_s  published evictions");
     for row in rows {
-        let told = |figure: Option<f64>| figure.map_or("-".to_owned(), |s| format!("{s:.0}"));
+        let cell = |value: Option<f64>| value.map_or("-".to_owned(), |s| format!("{s:.0}"));
         println!(
             "{:7} {:5} {:8} {:7.0} {:9} {:8.0} {:9} {:8}",
             row.cluster,
             row.policy,
             row.jobs,
             row.avg_jct_s,
-            told(row.published_jct_s),
+            cell(row.published_jct_s),
             row.avg_queue_s,
-            told(row.published_queue_s),
+            cell(row.published_queue_s),
             row.evictions,
         );
     }
 }
 
-/// The mean of a policy, by its published name.
-fn jct(rows: &[Row], policy: &str) -> f64 {
+/// `policy` is the name in the paper.
+fn mean_jct_s(rows: &[QueueingResult], policy: &str) -> f64 {
     let row = rows.iter().find(|row| row.policy == policy);
     row.expect("each policy has a row").avg_jct_s
 }
 
-fn is_ordered(rows: &[Row]) {
-    for pair in queues::ORDER.windows(2) {
-        let (better, worse) = (jct(rows, pair[0]), jct(rows, pair[1]));
+fn assert_published_order(rows: &[QueueingResult]) {
+    for pair in queues::PUBLISHED_ORDER.windows(2) {
+        let (better, worse) = (mean_jct_s(rows, pair[0]), mean_jct_s(rows, pair[1]));
         assert!(
             better <= worse,
             "{}: {pair:?} {better} {worse}",
@@ -47,24 +47,25 @@ mod published {
     use super::*;
 
     #[test]
-    fn philly_by_virtual_cluster() {
+    fn philly_ranking_holds_in_each_virtual_cluster() {
         let traces = traces();
         let rows = queues::philly(&traces, 1).expect("the lists are sound");
-        print(&rows);
-        let (all, single) = rows
+        print_results(&rows);
+        let (overall, per_cluster) = rows
             .split_last_chunk::<4>()
-            .map(|(rest, all)| (all, rest))
+            .map(|(rest, overall)| (overall, rest))
             .expect("rows");
-        is_ordered(all);
-        for rows in single.chunks(CONTENDERS.len()) {
+        assert_published_order(overall);
+        for rows in per_cluster.chunks(POLICIES.len()) {
             for better in rows {
                 for worse in rows {
                     let (a, b) = (better.published_jct_s, worse.published_jct_s);
-                    let is_published = a.zip(b).is_some_and(|(a, b)| a * (1.0 + TIE) < b);
-                    let holds = better.avg_jct_s <= worse.avg_jct_s * (1.0 + TIE);
+                    let is_published_better =
+                        a.zip(b).is_some_and(|(a, b)| a * (1.0 + TIE_MARGIN) < b);
+                    let holds = better.avg_jct_s <= worse.avg_jct_s * (1.0 + TIE_MARGIN);
                     let (cluster, better, worse) = (&better.cluster, better.policy, worse.policy);
                     assert!(
-                        !is_published || holds,
+                        !is_published_better || holds,
                         "{cluster}: {better} is worse than {worse}"
                     );
                 }

@@ -1,66 +1,68 @@
-//! Sia's published setting, against what its authors' simulator measured.
+//! Compares Sia's published experiments with the results of its authors' simulator.
 
-use berth_sim::reproduce::sia::{Case, cases, measure, per_job, setting};
+use berth_sim::reproduce::sia::{SiaCase, cases, compare_jobs, measure, setting};
 use berth_world::workload_sim;
 
 use super::traces;
 
-/// Holds every figure of a workload under a policy against what the authors' simulator measured.
-fn comes_out(workload: &str, policy: &str) {
+/// Asserts that every metric is within its tolerance of the reference.
+fn assert_reproduces(workload: &str, policy: &str) {
     let traces = traces();
     let mut cases = cases(&traces).expect("the reference is there").into_iter();
-    let is_wanted = |case: &Case| {
-        (&*case.setting, &*case.workload, &*case.policy) == ("het64", workload, policy)
+    let is_selected = |case: &SiaCase| {
+        (&*case.cluster, &*case.workload, &*case.policy) == ("het64", workload, policy)
     };
-    let (case, reference) = (cases.find(|(case, _)| is_wanted(case))).expect("it was measured");
-    let compared = measure(&case, reference, &traces).expect("it runs");
-    for (figure, ours, theirs, off, holds) in compared.rows() {
+    let (case, reference) = (cases.find(|(case, _)| is_selected(case))).expect("it was measured");
+    let comparison = measure(&case, reference, &traces).expect("it runs");
+    for (metric, actual, expected, deviation, passed) in comparison.rows() {
         assert!(
-            holds,
-            "{case:?}: {figure} {ours} where {theirs} was measured: {off}"
+            passed,
+            "{case:?}: {metric} {actual} where {expected} was measured: {deviation}"
         );
     }
     if policy == "gavel" {
-        // Nothing is left to chance there: job by job it is the same.
+        // Gavel is deterministic, so individual jobs must match too.
         assert!(
-            compared.job_error.is_some_and(|error| error < 1e-3),
+            comparison.job_error.is_some_and(|error| error < 1e-3),
             "{case:?}"
         );
     }
 }
 
 #[test]
-fn the_published_setting_comes_out_under_gavel() {
-    comes_out("philly/workload-3", "gavel");
-    comes_out("saturn/workload-1", "gavel");
+fn gavel_matches_reference() {
+    assert_reproduces("philly/workload-3", "gavel");
+    assert_reproduces("saturn/workload-1", "gavel");
 }
 
 #[test]
-fn the_published_setting_comes_out_under_sia() {
-    comes_out("philly/workload-3", "sia");
+fn sia_matches_reference() {
+    assert_reproduces("philly/workload-3", "sia");
 }
 
 #[test]
-fn nobody_is_faster_than_a_job_alone() {
+fn solo_run_time_is_lower_bound_for_reference_jobs() {
     let traces = traces();
     for (case, reference) in cases(&traces).expect("the reference is there") {
-        let is_wanted = ["sia", "pollux", "sia-oracle"].contains(&case.policy.as_str());
-        if (case.setting.as_str(), case.workload.as_str()) != ("het64", "philly/workload-1")
-            || !is_wanted
+        let is_selected = ["sia", "pollux", "sia-oracle"].contains(&case.policy.as_str());
+        if (case.cluster.as_str(), case.workload.as_str()) != ("het64", "philly/workload-1")
+            || !is_selected
         {
             continue;
         }
-        let outcome = workload_sim::alone(&setting(&case, &traces).expect("it can be read"));
-        let figures = outcome.figures("alone", &case.workload);
-        assert_eq!(figures.completed, 160);
+        let outcome = workload_sim::run_solo(&setting(&case, &traces).expect("it can be read"));
+        let metrics = outcome.metrics("alone", &case.workload);
+        assert_eq!(metrics.completed, 160);
         assert!(
-            figures.avg_jct_s / 3600.0 < 0.5 * reference.avg_jct_h,
+            metrics.avg_jct_s / 3600.0 < 0.5 * reference.avg_jct_h,
             "{case:?}"
         );
-        for (key, [ours, theirs, ..]) in per_job(&case, &outcome, &traces).expect("it is there") {
+        for (key, [actual, expected, ..]) in
+            compare_jobs(&case, &outcome, &traces).expect("it is there")
+        {
             assert!(
-                ours <= theirs,
-                "{case:?} {key}: {ours} s alone, {theirs} s measured"
+                actual <= expected,
+                "{case:?} {key}: {actual} s alone, {expected} s measured"
             );
         }
     }
@@ -70,7 +72,7 @@ mod published {
     use super::*;
 
     #[test]
-    fn the_published_setting_comes_out_under_pollux() {
-        comes_out("philly/workload-1", "pollux");
+    fn pollux_matches_reference() {
+        assert_reproduces("philly/workload-1", "pollux");
     }
 }

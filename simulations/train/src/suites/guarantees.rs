@@ -5,11 +5,11 @@ use std::io::Write;
 use anyhow::{Context, ensure};
 use berth_baselines::registry;
 use berth_planner::policy::Policy;
-use berth_policy::Priors;
-use berth_policy::learned::{Artifact, Learned};
-use berth_scaling::random::Random;
-use berth_sim::experiment::behaviour::Habits;
-use berth_world::workload_sim::{self, Guarantees, Outcome, Setting};
+use berth_policy::FamilyPriors;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact};
+use berth_scaling::random::ScalingRng;
+use berth_sim::experiment::behaviour::JobBehaviourMix;
+use berth_world::workload_sim::{self, GuaranteeMode, SimOutcome, SimSettings};
 
 use super::head;
 use crate::parallel::measured;
@@ -26,15 +26,18 @@ const WITH_SETTINGS: [&str; 3] = [
     "srtf:preempt=yes,durations=predicted",
 ];
 
-fn run(setting: &Setting, name: &str, artifact: &Artifact) -> anyhow::Result<Outcome> {
+fn run(setting: &SimSettings, name: &str, artifact: &ModelArtifact) -> anyhow::Result<SimOutcome> {
     let mut policy: Box<dyn Policy> = match name {
-        "learned" => Box::new(Learned::of(artifact, Priors::default())),
+        "learned" => Box::new(LearnedPolicy::from_artifact(
+            artifact,
+            FamilyPriors::default(),
+        )),
         "gavel" | "pollux" | "sia" | "flow" => {
             berth_baselines::by_name(&format!("{name}:interval=3600"))?
         }
         other => berth_baselines::by_name(other)?,
     };
-    let outcome = workload_sim::run(setting, &mut *policy, &mut workload_sim::unwatched)?;
+    let outcome = workload_sim::run(setting, &mut *policy, &mut workload_sim::ignore_progress)?;
     ensure!(
         outcome.unfinished == 0,
         "{name} left {} jobs waiting",
@@ -47,7 +50,7 @@ fn run(setting: &Setting, name: &str, artifact: &Artifact) -> anyhow::Result<Out
 ///
 /// # Errors
 /// If a file is missing or invalid, or a run breaks off.
-pub fn cost(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
     head(
         out,
         &[
@@ -64,14 +67,14 @@ pub fn cost(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow:
     for (origin, loads) in [(VENUS, [1.0, 1.6, 2.0]), (PHILLY, [1.0, 3.0, 6.0])] {
         let recorded = origin.read()?;
         // A job that is cancelled without the guarantees would count as quick, so all can be requeued.
-        let mixed = Habits {
+        let mixed = JobBehaviourMix {
             no_requeue: 0,
-            ..Habits::MIXED
+            ..JobBehaviourMix::MIXED
         };
         let kinds = [
-            ("save on request", true, Habits::default()),
+            ("save on request", true, JobBehaviourMix::default()),
             ("mixed", true, mixed),
-            ("never save", false, Habits::default()),
+            ("never save", false, JobBehaviourMix::default()),
         ];
         for ((jobs, saves, habits), load) in kinds
             .into_iter()
@@ -80,11 +83,11 @@ pub fn cost(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow:
             let mut setting = recorded.setting(recorded.days(&origin.unseen), load, saves);
             habits.apply(&mut setting);
             let runs = measured(threads, 2, &|turn| {
-                let setting = Setting {
-                    guarantees: [Guarantees::On, Guarantees::Off][turn],
+                let setting = SimSettings {
+                    guarantees: [GuaranteeMode::On, GuaranteeMode::Off][turn],
                     ..setting.clone()
                 };
-                Ok(run(&setting, "learned", artifact)?.figures("learned", ""))
+                Ok(run(&setting, "learned", artifact)?.metrics("learned", ""))
             })?;
             let (with, without) = (&runs[0], &runs[1]);
             writeln!(
@@ -103,23 +106,23 @@ pub fn cost(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow:
 }
 
 /// A sample of the jobs on one pool. The traces have no priorities, so a tenth gets a higher one; their virtual clusters stand for users.
-fn checked(recorded: &Recorded, days: &std::ops::Range<u64>, turn: usize) -> Setting {
-    let (jobs, mut random) = (recorded.days(days), Random::new(turn as u64, 11));
+fn checked(recorded: &Recorded, days: &std::ops::Range<u64>, turn: usize) -> SimSettings {
+    let (jobs, mut random) = (recorded.days(days), ScalingRng::new(turn as u64, 11));
     let share = CHECKED_JOBS / jobs.len() as f64;
     let mut jobs = thinned(jobs, share, &mut random);
     for job in &mut jobs {
         let spec = std::sync::Arc::make_mut(&mut job.spec);
         spec.user.clone_from(&spec.queue);
-        spec.priority = i32::from(random.share() < 0.1);
-        if let workload_sim::Truth::Rigid(rigid) = job.truth
-            && random.share() < 0.7
+        spec.priority = i32::from(random.uniform() < 0.1);
+        if let workload_sim::JobTruth::Rigid(rigid) = job.truth
+            && random.uniform() < 0.7
         {
             spec.time_limit_ms = 2 * rigid.run_ms + 600_000;
         }
     }
     let mut setting = recorded.pooled(jobs, 0.1 * (turn + 1) as f64, true);
-    Habits::MIXED.apply(&mut setting);
-    setting.guarantees = Guarantees::Checked;
+    JobBehaviourMix::MIXED.apply(&mut setting);
+    setting.guarantees = GuaranteeMode::Checked;
     setting
 }
 
@@ -127,7 +130,11 @@ fn checked(recorded: &Recorded, days: &std::ops::Range<u64>, turn: usize) -> Set
 ///
 /// # Errors
 /// At the first violation, or if a run leaves jobs waiting.
-pub fn violations(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn violations(
+    artifact: &ModelArtifact,
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     head(
         out,
         &[
@@ -148,7 +155,7 @@ pub fn violations(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> a
                     format!("{name} on {}, load {} of {LOADS}", origin.name, turn + 1)
                 })
             })?;
-            let sum = |count: fn(&Outcome) -> u64| runs.iter().map(count).sum::<u64>();
+            let sum = |count: fn(&SimOutcome) -> u64| runs.iter().map(count).sum::<u64>();
             writeln!(
                 out,
                 "| {} | {name} | {} | {} | {} |",

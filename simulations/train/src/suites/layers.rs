@@ -2,12 +2,12 @@
 
 use std::io::Write;
 
-use berth_planner::Notes;
+use berth_planner::LearnedState;
 use berth_planner::policy::Policy;
-use berth_policy::Priors;
-use berth_policy::learned::{Artifact, Learned};
-use berth_sim::experiment::workload::by_name;
-use berth_world::workload_sim::Setting;
+use berth_policy::FamilyPriors;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact};
+use berth_sim::experiment::workload::policy_by_name;
+use berth_world::workload_sim::SimSettings;
 
 use super::weeks::{self, Hardware};
 use super::{head, ratio};
@@ -24,17 +24,17 @@ const LAYERS: [&str; 4] = [
     "+ own history",
 ];
 
-fn learned(artifact: &Artifact) -> Learned {
-    Learned::of(artifact, Priors::default())
+fn learned(artifact: &ModelArtifact) -> LearnedPolicy {
+    LearnedPolicy::from_artifact(artifact, FamilyPriors::default())
 }
 
 /// What a cluster has learned of its jobs after a run. The condition of GPUs is left out, since the next run draws its faults anew.
-fn notes_after(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Notes> {
-    let (mut learned, mut notes) = (learned(artifact), Notes::default());
+fn notes_after(artifact: &ModelArtifact, setting: &SimSettings) -> anyhow::Result<LearnedState> {
+    let (mut learned, mut notes) = (learned(artifact), LearnedState::default());
     rollout(setting, &mut learned)?;
     loop {
         let mut news = Vec::new();
-        learned.note(&mut news);
+        learned.export_state(&mut news);
         if news.is_empty() {
             return Ok(notes);
         }
@@ -44,16 +44,20 @@ fn notes_after(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Notes> 
 }
 
 /// Of one week: the mean completion time with each of the [`LAYERS`] over that without it, then that of the weights for each artifact.
-fn gains(artifacts: &[Artifact], week: &Setting, before: &Setting) -> anyhow::Result<Vec<f64>> {
+fn gains(
+    artifacts: &[ModelArtifact],
+    week: &SimSettings,
+    before: &SimSettings,
+) -> anyhow::Result<Vec<f64>> {
     let mean_s = |policy: &mut dyn Policy| rollout(week, policy).map(|times| times.mean_s());
-    let rule = Artifact::untrained();
-    let fifo = mean_s(&mut *by_name("fifo")?)?;
+    let rule = ModelArtifact::untrained();
+    let fifo = mean_s(&mut *policy_by_name("fifo")?)?;
     let blind = mean_s(&mut Blind(Box::new(learned(&rule))))?;
     let read = mean_s(&mut learned(&rule))?;
     let trained = (artifacts.iter()).map(|artifact| Ok(mean_s(&mut learned(artifact))? / read));
     let trained = trained.collect::<anyhow::Result<Vec<f64>>>()?;
     let mut taught = learned(&artifacts[0]);
-    taught.recall(&notes_after(&artifacts[0], before)?);
+    taught.restore_state(&notes_after(&artifacts[0], before)?);
     let layers = [
         blind / fifo,
         read / blind,
@@ -71,7 +75,11 @@ fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifacts: &[ModelArtifact],
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     let (unseen, before) = (weeks::unseen()?, weeks::before_unseen()?);
     head(
         out,

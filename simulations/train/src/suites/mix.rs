@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
-use berth_policy::learned::Artifact;
-use berth_sim::load::sia::Reading;
+use berth_policy::learned::ModelArtifact;
+use berth_sim::load::sia::SiaOptions;
 
 use super::{cell, head};
 use crate::mix::setting;
@@ -39,15 +39,19 @@ const POLICIES: [(&str, bool); 10] = [
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifact: &ModelArtifact,
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     let (library, recorded) = (Library::open()?, PHILLY.read()?.days(&PHILLY.unseen));
     head(out, &["policy", "mean, s", "learned vs this policy"])?;
     let mut own = Vec::new();
     for (name, sizes) in POLICIES {
         let reading = if sizes {
-            Reading::default()
+            SiaOptions::default()
         } else {
-            Reading::as_asked()
+            SiaOptions::rigid()
         };
         let means = measured(threads, WORKLOADS.len(), &|turn| {
             let setting = setting(&library, WORKLOADS[turn], &reading, &recorded, turn as u64)?;

@@ -12,7 +12,7 @@ mod weeks;
 
 use std::io::Write;
 
-use berth_sim::compare::statistics::Mean;
+use berth_sim::compare::statistics::MeanEstimate;
 
 fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
     writeln!(
@@ -25,17 +25,21 @@ fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
 
 /// The mean with its 95 % interval.
 fn cell(values: impl IntoIterator<Item = f64>) -> String {
-    Mean::of(&Vec::from_iter(values)).map_or_else(String::new, |mean| mean.text(3))
+    MeanEstimate::from_samples(&Vec::from_iter(values))
+        .map_or_else(String::new, |mean| mean.format(3))
 }
 
 /// The geometric mean of ratios, with its 95 % interval.
 fn ratio(values: impl Iterator<Item = f64>) -> String {
-    Mean::of(&Vec::from_iter(values.map(f64::ln))).map_or_else(String::new, |logs| {
-        let mean = logs.mean.exp();
-        Mean {
-            mean,
-            plus_minus: logs.plus_minus.map(|off| mean * off),
-        }
-        .text(3)
-    })
+    MeanEstimate::from_samples(&Vec::from_iter(values.map(f64::ln))).map_or_else(
+        String::new,
+        |logs| {
+            let mean = logs.mean.exp();
+            MeanEstimate {
+                mean,
+                half_width: logs.half_width.map(|off| mean * off),
+            }
+            .format(3)
+        },
+    )
 }

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::sync::Arc;
 
 use berth_planner::policy::Policy;
-use berth_policy::Priors;
+use berth_policy::FamilyPriors;
 use berth_policy::learned::placement::features::{COUNT, NAMES};
-use berth_policy::learned::{Artifact, Learned, Network, Placement};
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, PlacementMode, ScoringNetwork};
 use berth_sim::load::outages::OutageTrace;
-use berth_world::workload_sim::{self, Cluster, Setting};
+use berth_world::workload_sim::{self, SimCluster, SimSettings};
 
 use super::weeks::{self, Hardware, WEEKS};
 use super::{head, ratio};
@@ -30,29 +30,29 @@ const GANGS: (usize, u32) = (4, 50);
 
 type PolicyMaker<'m> = dyn Fn() -> Box<dyn Policy> + Sync + 'm;
 
-fn learned(artifact: &Artifact, placement: Placement) -> Learned {
-    let mut learned = Learned::of(artifact, Priors::default());
-    learned.placement = placement;
+fn learned(artifact: &ModelArtifact, placement: PlacementMode) -> LearnedPolicy {
+    let mut learned = LearnedPolicy::from_artifact(artifact, FamilyPriors::default());
+    learned.placement_mode = placement;
     learned
 }
 
 /// The artifact with constant weights for these features of placement, and none for the others.
-fn with_weights(artifact: &Artifact, weights: &[(&str, f32)]) -> Artifact {
-    let mut placement = Network::zeros(COUNT);
+fn with_weights(artifact: &ModelArtifact, weights: &[(&str, f32)]) -> ModelArtifact {
+    let mut placement = ScoringNetwork::zeros(COUNT);
     for (weight, name) in placement.linear.iter_mut().zip(NAMES) {
         *weight = weights
             .iter()
             .find(|(own, _)| *own == name)
             .map_or(0.0, |(_, weight)| *weight);
     }
-    Artifact {
+    ModelArtifact {
         placement,
         ..artifact.clone()
     }
 }
 
 /// The rule with the best of a grid for its patience and for how much it values a tight fit, on the episodes of training.
-fn tuned(artifact: &Artifact, threads: usize) -> anyhow::Result<Artifact> {
+fn tuned(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<ModelArtifact> {
     let grid = [-2.0, 0.0, 0.3]
         .into_iter()
         .flat_map(|wait| [0.0, -0.5].map(|slack| [("wait", wait), ("slack", slack)]));
@@ -60,9 +60,11 @@ fn tuned(artifact: &Artifact, threads: usize) -> anyhow::Result<Artifact> {
     let costs = in_parallel(threads, TUNING as usize, &|episode| {
         let setting = mixed::episode(episode as u64)?;
         let cost = |rule| {
-            Ok(rollout(&setting, &mut learned(rule, Placement::Learned))?
-                .cost()
-                .ln())
+            Ok(
+                rollout(&setting, &mut learned(rule, PlacementMode::Learned))?
+                    .cost()
+                    .ln(),
+            )
         };
         grid.iter().map(cost).collect::<anyhow::Result<Vec<f64>>>()
     })?;
@@ -89,23 +91,23 @@ const HEADINGS: [&str; 7] = [
 
 /// The cells of [`HEADINGS`]. With several artifacts, a week counts with their geometric mean, and the last cell has their range.
 fn compare(
-    settings: &[Setting],
-    artifacts: &[Artifact],
-    tuned: &Artifact,
+    settings: &[SimSettings],
+    artifacts: &[ModelArtifact],
+    tuned: &ModelArtifact,
     threads: usize,
 ) -> anyhow::Result<String> {
     let rule = with_weights(&artifacts[0], &[]);
     let baselines = [
-        (&rule, Placement::Tightest),
-        (&rule, Placement::Fastest),
-        (&rule, Placement::Learned),
-        (tuned, Placement::Learned),
+        (&rule, PlacementMode::Tightest),
+        (&rule, PlacementMode::Fastest),
+        (&rule, PlacementMode::Learned),
+        (tuned, PlacementMode::Learned),
     ];
     let policies = Vec::from_iter(
         baselines.into_iter().chain(
             artifacts
                 .iter()
-                .map(|artifact| (artifact, Placement::Learned)),
+                .map(|artifact| (artifact, PlacementMode::Learned)),
         ),
     );
     let runs = measured(threads, settings.len() * policies.len(), &|turn| {
@@ -152,7 +154,7 @@ fn compare(
 /// # Errors
 /// If a run breaks off.
 pub fn on_built_in(
-    artifacts: &[Artifact],
+    artifacts: &[ModelArtifact],
     threads: usize,
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
@@ -181,7 +183,11 @@ pub fn on_built_in(
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifacts: &[ModelArtifact],
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     let (weeks, gavel) = (weeks::unseen()?, Hardware::gavel()?);
     let tuned = tuned(&artifacts[0], threads)?;
     writeln!(
@@ -206,10 +212,11 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
     writeln!(out)?;
     head(out, &["what", "ratio"])?;
     let artifact = &artifacts[0];
-    let against =
-        |settings: &[Setting], other: &PolicyMaker<'_>| against(artifact, settings, other, threads);
+    let against = |settings: &[SimSettings], other: &PolicyMaker<'_>| {
+        against(artifact, settings, other, threads)
+    };
     let uniform = against(&Hardware::uniform().settings(&weeks, LOADS[1])?, &|| {
-        Box::new(learned(artifact, Placement::Tightest))
+        Box::new(learned(artifact, PlacementMode::Tightest))
     })?;
     writeln!(
         out,
@@ -224,7 +231,7 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
                     .map(|week| mixed::with_ailing_gpus(week, percent)),
             );
             let nvml = against(&ailing, &|| {
-                Box::new(Blind(Box::new(learned(artifact, Placement::Learned))))
+                Box::new(Blind(Box::new(learned(artifact, PlacementMode::Learned))))
             })?;
             writeln!(
                 out,
@@ -241,26 +248,29 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
 
 /// The mean completion time under the artifact, relative to another policy.
 fn against(
-    artifact: &Artifact,
-    settings: &[Setting],
+    artifact: &ModelArtifact,
+    settings: &[SimSettings],
     other: &PolicyMaker<'_>,
     threads: usize,
 ) -> anyhow::Result<String> {
     let ratios = measured(threads, settings.len(), &|week| {
-        let own = rollout(&settings[week], &mut learned(artifact, Placement::Learned))?;
+        let own = rollout(
+            &settings[week],
+            &mut learned(artifact, PlacementMode::Learned),
+        )?;
         Ok(own.mean_s() / rollout(&settings[week], &mut *other())?.mean_s())
     })?;
     Ok(ratio(ratios.into_iter()))
 }
 
 /// Gangs of about a day keep half of the nodes busy. Each draw deals the trace's nodes out anew.
-fn interruptions(artifact: &Artifact, threads: usize) -> anyhow::Result<String> {
+fn interruptions(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<String> {
     let outages = OutageTrace::read(&traces()?.join("infinitehbd-2025/fault_trace.json.gz"))?
         .since(OUTAGE_DAYS.start * DAY_MS);
     let ratios = measured(threads, WEEKS as usize, &|draw| {
-        let cluster = Cluster {
+        let cluster = SimCluster {
             nodes: (0..400).map(|number| mixed::node(number, "h100")).collect(),
-            ..Cluster::default()
+            ..SimCluster::default()
         };
         let count = GANGS.0 * (OUTAGE_DAYS.end - OUTAGE_DAYS.start) as usize;
         let jobs = (0..count).map(|number| {
@@ -277,11 +287,11 @@ fn interruptions(artifact: &Artifact, threads: usize) -> anyhow::Result<String> 
             let outcome = workload_sim::run(
                 &setting,
                 &mut learned(artifact, placement),
-                &mut workload_sim::unwatched,
+                &mut workload_sim::ignore_progress,
             )?;
             Ok((outcome.starts - outcome.evictions) as f64 - count as f64)
         };
-        Ok(restarts(Placement::Learned)? / restarts(Placement::Tightest)?)
+        Ok(restarts(PlacementMode::Learned)? / restarts(PlacementMode::Tightest)?)
     })?;
     Ok(ratio(ratios.into_iter()))
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use berth_planner::policy::Policy;
-use berth_policy::Priors;
-use berth_policy::learned::{Artifact, Learned};
-use berth_scaling::random::Random;
-use berth_sim::experiment::behaviour::{Habits, TimeLimits};
-use berth_sim::experiment::waits::{WaitSummary, Waits};
-use berth_world::workload_sim::{self, Guarantees, Setting, TraceJob, Truth};
+use berth_policy::FamilyPriors;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact};
+use berth_scaling::random::ScalingRng;
+use berth_sim::experiment::behaviour::{JobBehaviourMix, TimeLimitMode};
+use berth_sim::experiment::waits::{WaitReport, WaitSummary};
+use berth_world::workload_sim::{self, GuaranteeMode, JobTruth, SimSettings, TraceJob};
 
 use super::head;
 use super::weeks::{self, Hardware};
@@ -20,12 +20,12 @@ use crate::parallel::measured;
 use crate::recorded::{KTH, PAI, PHILLY, VENUS, thinned};
 
 /// Berth's policies have every plan checked. The others run as published, and none of them starves a job.
-const POLICIES: [(&str, Guarantees); 5] = [
-    ("learned", Guarantees::Checked),
-    ("fifo", Guarantees::Checked),
-    ("easy", Guarantees::Off),
-    ("easy++", Guarantees::Off),
-    ("multifactor", Guarantees::Off),
+const POLICIES: [(&str, GuaranteeMode); 5] = [
+    ("learned", GuaranteeMode::Checked),
+    ("fifo", GuaranteeMode::Checked),
+    ("easy", GuaranteeMode::Off),
+    ("easy++", GuaranteeMode::Off),
+    ("multifactor", GuaranteeMode::Off),
 ];
 /// For the traces that have no users.
 const USERS: u32 = 60;
@@ -39,25 +39,25 @@ const POOLED_LOAD: f64 = 0.7;
 const KTH_MIXED_RATE: f64 = 0.6;
 
 /// Assumed, since no trace has them: only a fifth of the jobs checkpoint on request.
-fn habits(users: Option<u32>) -> Habits {
-    Habits {
+fn habits(users: Option<u32>) -> JobBehaviourMix {
+    JobBehaviourMix {
         no_checkpoints: 60,
         own_schedule: 20,
         users,
-        ..Habits::default()
+        ..JobBehaviourMix::default()
     }
 }
 
 /// Assumed likewise: two jobs in five have a generous time limit, one has a rough estimate, and two state nothing.
-fn state_runtimes(jobs: &mut [TraceJob], random: &mut Random) {
+fn state_runtimes(jobs: &mut [TraceJob], random: &mut ScalingRng) {
     for job in jobs {
-        let Truth::Rigid(rigid) = job.truth else {
+        let JobTruth::Rigid(rigid) = job.truth else {
             continue;
         };
         let (spec, run_ms) = (Arc::make_mut(&mut job.spec), rigid.run_ms as f64);
         match random.index(5) {
             0 | 1 => {
-                let hours = (run_ms * random.magnitude(1.2, 10.0) / 3_600_000.0).ceil() as u64;
+                let hours = (run_ms * random.log_uniform(1.2, 10.0) / 3_600_000.0).ceil() as u64;
                 spec.time_limit_ms = hours.next_power_of_two() * 3_600_000;
             }
             2 => spec.expected_ms = (run_ms * random.normal().exp()).max(1_000.0) as u64,
@@ -66,25 +66,25 @@ fn state_runtimes(jobs: &mut [TraceJob], random: &mut Random) {
     }
 }
 
-fn with(habits: Habits, mut setting: Setting) -> Setting {
+fn with(habits: JobBehaviourMix, mut setting: SimSettings) -> SimSettings {
     habits.apply(&mut setting);
     setting
 }
 
 /// Workloads in which no job can be preempted, each with its name.
-fn without_checkpoints() -> anyhow::Result<Vec<(String, Setting)>> {
-    let (kth, venus, usual) = (KTH.read()?, VENUS.read()?, Habits::default());
+fn without_checkpoints() -> anyhow::Result<Vec<(String, SimSettings)>> {
+    let (kth, venus, usual) = (KTH.read()?, VENUS.read()?, JobBehaviourMix::default());
     let mut workloads = Vec::new();
     for (stated, time_limits) in [
-        ("time limits", TimeLimits::Enforced),
-        ("only `expected`", TimeLimits::Expected),
-        ("nothing stated", TimeLimits::None),
+        ("time limits", TimeLimitMode::Enforced),
+        ("only `expected`", TimeLimitMode::Expected),
+        ("nothing stated", TimeLimitMode::None),
     ] {
         let setting = kth.setting(kth.days(&KTH.unseen), 1.0, false);
         workloads.push((
             format!("KTH, {stated}"),
             with(
-                Habits {
+                JobBehaviourMix {
                     time_limits,
                     ..usual
                 },
@@ -96,7 +96,7 @@ fn without_checkpoints() -> anyhow::Result<Vec<(String, Setting)>> {
         let setting = venus.setting(venus.days(&VENUS_MONTH), 1.6, false);
         workloads.push((
             format!("a month of Venus, {name}"),
-            with(Habits { users, ..usual }, setting),
+            with(JobBehaviourMix { users, ..usual }, setting),
         ));
     }
     let arrivals = mixed::arrivals(&venus.days(&VENUS_WEEKS));
@@ -111,7 +111,7 @@ fn without_checkpoints() -> anyhow::Result<Vec<(String, Setting)>> {
     workloads.push((
         "eight weeks of Venus, Gavel's speeds".to_owned(),
         with(
-            Habits {
+            JobBehaviourMix {
                 no_checkpoints: 100,
                 ..usual
             },
@@ -122,9 +122,9 @@ fn without_checkpoints() -> anyhow::Result<Vec<(String, Setting)>> {
 }
 
 /// Each trace on one GPU model and on three.
-fn with_mixed_habits() -> anyhow::Result<Vec<(String, Setting)>> {
+fn with_mixed_habits() -> anyhow::Result<Vec<(String, SimSettings)>> {
     let mut workloads = Vec::new();
-    let mut add = |trace: &str, hardware: Hardware, mut setting: Setting| {
+    let mut add = |trace: &str, hardware: Hardware, mut setting: SimSettings| {
         hardware.install(&mut setting)?;
         workloads.push((format!("{trace}, mixed habits, {}", hardware.name), setting));
         anyhow::Ok(())
@@ -141,7 +141,7 @@ fn with_mixed_habits() -> anyhow::Result<Vec<(String, Setting)>> {
         )?;
     }
     for origin in [VENUS, PHILLY, PAI] {
-        let (recorded, mut random) = (origin.read()?, Random::new(0, 16));
+        let (recorded, mut random) = (origin.read()?, ScalingRng::new(0, 16));
         let jobs = recorded.days(&(origin.trained.end..origin.trained.end + 42));
         let share = POOLED_JOBS / jobs.len() as f64;
         let mut jobs = thinned(jobs, share, &mut random);
@@ -163,23 +163,26 @@ struct Run {
 }
 
 fn run(
-    setting: &Setting,
-    (name, guarantees): (&'static str, Guarantees),
-    artifact: &Artifact,
+    setting: &SimSettings,
+    (name, guarantees): (&'static str, GuaranteeMode),
+    artifact: &ModelArtifact,
 ) -> anyhow::Result<Run> {
     let mut policy: Box<dyn Policy> = match name {
-        "learned" => Box::new(Learned::of(artifact, Priors::default())),
+        "learned" => Box::new(LearnedPolicy::from_artifact(
+            artifact,
+            FamilyPriors::default(),
+        )),
         other => berth_baselines::by_name(other)?,
     };
     let outcome = workload_sim::run(
-        &Setting {
+        &SimSettings {
             guarantees,
             ..setting.clone()
         },
         &mut *policy,
-        &mut workload_sim::unwatched,
+        &mut workload_sim::ignore_progress,
     )?;
-    let figures = outcome.figures(name, "");
+    let figures = outcome.metrics(name, "");
     ensure!(
         outcome.unfinished == 0,
         "{} jobs are left waiting",
@@ -187,12 +190,17 @@ fn run(
     );
     for (job, ran) in setting.trace.jobs.iter().zip(&outcome.jobs) {
         // A job that saves only on its own schedule is stopped just after a save, and repeats those seconds.
-        let stops = if job.spec.labels.contains_key(workload_sim::OWN_SCHEDULE) {
+        let stops = if job
+            .spec
+            .labels
+            .contains_key(workload_sim::OWN_SCHEDULE_LABEL)
+        {
             ran.restarts
         } else {
             0
         };
-        let allowed = u64::from(stops) * berth_planner::FRESH_MS * job.spec.min_milligpu();
+        let allowed =
+            u64::from(stops) * berth_planner::CHECKPOINT_FRESH_MS * job.spec.min_milligpu();
         ensure!(
             ran.ledger[berth_types::TimeClass::Rework] <= allowed,
             "job {} has lost work",
@@ -203,13 +211,13 @@ fn run(
         outcome
             .jobs
             .iter()
-            .all(|job| job.outcome != Some(berth_types::Outcome::TimedOut)),
+            .all(|job| job.outcome != Some(berth_types::FinalOutcome::TimedOut)),
         "a job has reached its time limit"
     );
     Ok(Run {
         policy: name,
         completion_s: figures.avg_jct_s,
-        waits: Waits::simulated(&setting.trace, &outcome).all,
+        waits: WaitReport::simulated(&setting.trace, &outcome).all,
     })
 }
 
@@ -217,7 +225,11 @@ fn run(
 ///
 /// # Errors
 /// If a trace is missing or invalid, a plan breaks a guarantee, or work is lost.
-pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifact: &ModelArtifact,
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     writeln!(
         out,
         "Each policy's mean wait in seconds, and then more on `learned`:\n"

@@ -3,16 +3,16 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use berth_policy::learned::Artifact;
+use berth_policy::learned::ModelArtifact;
 use berth_sim::load::interference;
-use berth_types::{DEFAULT_QUEUE, Sharing};
-use berth_world::workload_sim::Setting;
+use berth_types::{DEFAULT_QUEUE, GpuSharing};
+use berth_world::workload_sim::SimSettings;
 
 use super::{cell, head};
 use crate::parallel::measured;
 use crate::recorded::{PHILLY, Recorded, VENUS, thinned};
 use crate::site::under;
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Jobs of a run, about.
 const JOBS: f64 = 4_000.0;
@@ -25,23 +25,23 @@ pub(super) fn settings(
     first_day: u64,
     load: f64,
     seed: u64,
-) -> anyhow::Result<[Setting; 2]> {
+) -> anyhow::Result<[SimSettings; 2]> {
     let (jobs, mut random) = (
         recorded.days(&(first_day..first_day + DAYS)),
-        Random::new(seed, 4),
+        ScalingRng::new(seed, 4),
     );
     let share = JOBS / jobs.len() as f64;
     let mut setting = recorded.pooled(thinned(jobs, share, &mut random), load, true);
-    interference::apply(&interference::usual_file()?, &mut setting)?;
+    interference::apply(&interference::default_file()?, &mut setting)?;
     let kinds = Vec::from_iter(setting.gpu_needs.0.keys().cloned());
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let kind = kinds[random.index(kinds.len())].clone();
         Arc::make_mut(&mut job.spec).labels = [("family".to_owned(), kind)].into_iter().collect();
     }
-    let share_gpus = [(DEFAULT_QUEUE.to_owned(), Sharing::All)].into();
+    let share_gpus = [(DEFAULT_QUEUE.to_owned(), GpuSharing::All)].into();
     Ok([
         setting.clone(),
-        Setting {
+        SimSettings {
             share_gpus,
             ..setting
         },
@@ -52,7 +52,11 @@ pub(super) fn settings(
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifact: &ModelArtifact,
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     let traces = [
         (VENUS.read()?, VENUS.unseen.start),
         (PHILLY.read()?, PHILLY.unseen.start),

@@ -2,14 +2,14 @@
 
 use std::io::Write;
 
-use berth_policy::learned::Artifact;
+use berth_policy::learned::ModelArtifact;
 
 use super::{cell, head};
 use crate::parallel::in_parallel;
 use crate::recorded::{Origin, PAI, PHILLY, VENUS, shaken, thinned, with_jobs};
 use crate::search::SearchOptions;
 use crate::site::{Site, under};
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Jobs of a site, at most and about. The last third comes after the training.
 const JOBS: f64 = 4_500.0;
@@ -36,7 +36,11 @@ const SITES: [Case; 6] = [
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifact: &ModelArtifact,
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     head(
         out,
         &[
@@ -53,7 +57,11 @@ pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> any
         let mut jobs = recorded.days(&days);
         jobs.retain(|job| queue.is_none_or(|queue| job.spec.queue == queue));
         let share = JOBS / jobs.len() as f64;
-        let whole = recorded.pooled(thinned(jobs, share, &mut Random::new(seed, 5)), load, saves);
+        let whole = recorded.pooled(
+            thinned(jobs, share, &mut ScalingRng::new(seed, 5)),
+            load,
+            saves,
+        );
         let (past, later) = whole.trace.jobs.split_at(whole.trace.jobs.len() * 2 / 3);
         let site = Site {
             setting: with_jobs(&whole, past.to_vec()),

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use berth_planner::policy::{Policy, Proposal, View};
-use berth_policy::Priors;
-use berth_policy::learned::{Artifact, Learned};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
+use berth_policy::FamilyPriors;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact};
 use berth_types::{ExpectedStart, JobId};
 use rand_chacha::ChaCha8Rng;
 
@@ -13,11 +13,11 @@ use super::head;
 use crate::parallel::measured;
 use crate::recorded::{PHILLY, VENUS, thinned};
 use crate::rollout::rollout;
-use berth_scaling::random::Random;
+use berth_scaling::random::ScalingRng;
 
 /// Takes down the first that is said of each job, and when.
 struct Asker {
-    learned: Learned,
+    learned: LearnedPolicy,
     said: BTreeMap<JobId, (u64, ExpectedStart)>,
 }
 
@@ -26,9 +26,9 @@ impl Policy for Asker {
         self.learned.name()
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let proposal = self.learned.propose(view, rng);
-        for (job, standing) in self.learned.foresee(view).unwrap_or_default() {
+        for (job, standing) in self.learned.estimate_starts(view).unwrap_or_default() {
             if let Some(expected) = standing.expected {
                 self.said.entry(job).or_insert((view.now_ms, expected));
             }
@@ -41,7 +41,11 @@ impl Policy for Asker {
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+pub fn evaluate(
+    artifact: &ModelArtifact,
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
     head(
         out,
         &[
@@ -57,12 +61,16 @@ pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> any
         let (origin, saves) = (&[VENUS, PHILLY][turn / 2], turn % 2 == 0);
         let recorded = origin.read()?;
         let setting = recorded.pooled(
-            thinned(recorded.days(&origin.unseen), 0.3, &mut Random::new(0, 6)),
+            thinned(
+                recorded.days(&origin.unseen),
+                0.3,
+                &mut ScalingRng::new(0, 6),
+            ),
             1.2,
             saves,
         );
         let mut asker = Asker {
-            learned: Learned::of(artifact, Priors::default()),
+            learned: LearnedPolicy::from_artifact(artifact, FamilyPriors::default()),
             said: BTreeMap::new(),
         };
         let times = rollout(&setting, &mut asker)?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_sim::load::speeds::SpeedTable;
-use berth_world::workload_sim::{Setting, family};
+use berth_world::workload_sim::{SimSettings, job_family};
 
 use crate::mixed;
 use crate::recorded::{PHILLY, VENUS};
@@ -55,7 +55,7 @@ impl Hardware {
     }
 
     /// Gives each third of a cluster's nodes one of the models. Time limits grow so that they hold on the slowest.
-    pub(super) fn install(&self, setting: &mut Setting) -> anyhow::Result<()> {
+    pub(super) fn install(&self, setting: &mut SimSettings) -> anyhow::Result<()> {
         let Some(speeds) = &self.speeds else {
             return Ok(());
         };
@@ -69,7 +69,7 @@ impl Hardware {
         }
         speeds.apply(setting)?;
         for job in &mut Arc::make_mut(&mut setting.trace).jobs {
-            let slowest = setting.speeds.by_family[family(&job.spec)]
+            let slowest = setting.speeds.by_family[job_family(&job.spec)]
                 .values()
                 .copied()
                 .fold(1.0, f64::min);
@@ -81,7 +81,11 @@ impl Hardware {
     }
 
     /// Each week in another order of registration.
-    pub(super) fn settings(&self, weeks: &[Arrivals], load: f64) -> anyhow::Result<Vec<Setting>> {
+    pub(super) fn settings(
+        &self,
+        weeks: &[Arrivals],
+        load: f64,
+    ) -> anyhow::Result<Vec<SimSettings>> {
         let week = |(number, arrivals): (usize, &Arrivals)| {
             let cluster = mixed::cluster(&mixed::in_order(self.models, number));
             let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);

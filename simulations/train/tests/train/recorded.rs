@@ -2,15 +2,15 @@
 //! folder.
 
 use berth_baselines::Fgd;
-use berth_policy::Priors;
+use berth_policy::FamilyPriors;
 use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::packing::Weights;
-use berth_sim::reproduce::openb::Packing;
+use berth_policy::packing::PackingWeights;
+use berth_sim::reproduce::openb::PackingExperiment;
 use berth_train::filling::Filling;
 use berth_train::lessons::{Course, Lesson};
 use berth_train::rollout::{Times, rollout};
 use berth_train::workloads::{Library, traces};
-use berth_world::workload_sim::Faults;
+use berth_world::workload_sim::FaultConfig;
 
 /// Lessons that are looked at.
 const LESSONS: u64 = 12;
@@ -23,28 +23,28 @@ fn under_flow(lesson: &Lesson) -> Times {
 #[test]
 fn a_cluster_fills_up_as_in_the_twin() {
     let traces = traces().expect("BERTH_TRACES has openb-2023");
-    let packing = Packing::read(&traces, "gpuspec10", 44).expect("it is recorded");
+    let packing = PackingExperiment::read(&traces, "gpuspec10", 44).expect("it is recorded");
     let filling = Filling::new(&packing);
     let fgd = Fgd::with_workload(packing.workload.clone());
     let left = filling.unallocated(fgd, 0.995..1.005);
     let twin = packing.run("fgd", 0).expect("it runs");
     let difference = 100.0 * (1.0 - left) - twin[&100];
     assert!(difference.abs() < 1e-9, "{left} {}", twin[&100]);
-    let weights = Weights::shipped();
+    let weights = PackingWeights::shipped();
     assert!(filling.cost(&weights) < 0.95, "less is left than by fgd");
 }
 
 #[test]
 fn trouble_costs_time_and_is_the_same_each_time() {
     let library = Library::open().expect("BERTH_TRACES has sia-2023");
-    let course = Course::new(library, Priors::default()).expect("there are jobs");
+    let course = Course::new(library, FamilyPriors::default()).expect("there are jobs");
     let (mut troubled, mut perfect) = (0.0, 0.0);
     for number in 0..LESSONS {
         let mut lesson = course.lesson(number).expect("its jobs hold together");
         let times = under_flow(&lesson);
         assert_eq!(times, under_flow(&course.lesson(number).unwrap()));
         troubled += times.cost();
-        lesson.setting.faults = Faults::default();
+        lesson.setting.faults = FaultConfig::default();
         perfect += under_flow(&lesson).cost();
     }
     assert!(

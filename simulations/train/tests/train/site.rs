@@ -4,8 +4,8 @@ use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use berth_policy::learned::Artifact;
-use berth_types::Training;
+use berth_policy::learned::ModelArtifact;
+use berth_types::TrainingResult;
 
 const CLUSTER: &str = "name = \"ours\"\n[gpu_models.a100]\n[[pools]]\nname = \"all\"\ngpu = \"a100\"\nnodes = 1\ngpus_per_node = 4\n";
 
@@ -45,12 +45,12 @@ fn a_history_gives_a_candidate_and_the_same_one_each_time() {
         let output = train(folder.path(), 16, "fifo");
         assert!(output.status.success(), "{output:?}");
         let read = |name| std::fs::read(folder.path().join("out").join(name)).unwrap();
-        let training: Training = serde_json::from_slice(&read(Training::FILE)).unwrap();
+        let training: TrainingResult = serde_json::from_slice(&read(TrainingResult::FILE)).unwrap();
         assert!(
             training.summary.contains("the newest 80 jobs take 0."),
             "{training:?}"
         );
-        Artifact::read(&read(Training::CANDIDATE)).unwrap()
+        ModelArtifact::from_bytes(&read(TrainingResult::CANDIDATE)).unwrap()
     });
     assert_eq!(candidates[0], candidates[1]);
 }

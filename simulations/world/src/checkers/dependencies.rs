@@ -1,31 +1,30 @@
-//! A job starts when those before it have done what it waits for, and an array ends as its elements have.
+//! Checks that a job starts only once its dependencies are met, and that an array's outcome matches its elements'.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::{FinishedJob, State, outcome_class};
-use berth_types::{Dependency, JobId, Outcome, StartRules, When};
+use berth_types::{DependencyKind, FinalOutcome, JobDependency, JobId, StartRules};
 
-use super::Checked;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::report::ChaosViolation;
 
-const PROMISE: &str = "no job starts before those that it waits for";
+const INVARIANT: &str = "no job starts before those that it waits for";
 
-/// What was seen of jobs that others wait for.
 #[derive(Debug, Default)]
-pub(crate) struct Order {
-    /// Started jobs that were looked at.
-    seen: BTreeSet<JobId>,
+pub(crate) struct DependencyChecker {
+    /// Started jobs whose dependencies were already checked.
+    checked: BTreeSet<JobId>,
 }
 
-impl Order {
-    /// A state that is further than any before.
-    pub(crate) fn on_newest(&mut self, state: &State) -> Checked {
+impl DependencyChecker {
+    /// Checks a state that is more advanced than any seen before.
+    pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
         for job in state.active_jobs() {
-            if job.spec.starts.after.is_empty() || !self.seen.insert(job.id) {
+            if job.spec.starts.after.is_empty() || !self.checked.insert(job.id) {
                 continue;
             }
             let starts = &job.spec.starts;
-            Violation::unless(may_start(state, starts), PROMISE, || {
+            ChaosViolation::ensure(may_start(state, starts), INVARIANT, || {
                 format!(
                     "job {} has started, and {:?} is not met",
                     job.id, starts.after
@@ -47,39 +46,45 @@ fn may_start(state: &State, starts: &StartRules) -> bool {
     }
 }
 
-fn is_met(state: &State, dependency: Dependency) -> bool {
+fn is_met(state: &State, dependency: JobDependency) -> bool {
     let live = state.jobs.get(&dependency.job);
-    let miss = state.miss(dependency.job);
+    let bad_outcome = state.unsuccessful_outcome(dependency.job);
     match dependency.when {
-        When::Started => live.is_none_or(|job| job.first_started_ms.is_some()),
-        When::Any => live.is_none(),
-        When::Ok | When::Each => live.is_none() && miss.is_none(),
-        When::Failed => live.is_none() && miss.is_some_and(has_failed),
+        DependencyKind::Started => live.is_none_or(|job| job.first_started_ms.is_some()),
+        DependencyKind::Any => live.is_none(),
+        DependencyKind::Ok | DependencyKind::Each => live.is_none() && bad_outcome.is_none(),
+        DependencyKind::Failed => live.is_none() && bad_outcome.is_some_and(has_failed),
     }
 }
 
-fn has_failed(outcome: Outcome) -> bool {
+fn has_failed(outcome: FinalOutcome) -> bool {
     matches!(
         outcome,
-        Outcome::Failed { .. } | Outcome::NodeLost | Outcome::TimedOut
+        FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::TimedOut
     )
 }
 
-/// True if a job may end as cancelled although nobody asked: what it waited for can never be.
-pub(crate) fn is_given_up(done: &FinishedJob, by_job: &BTreeMap<JobId, FinishedJob>) -> bool {
-    let is_missed = |dependency: &Dependency| {
+/// Whether a job never ran because a dependency can no longer be met. Such a job is cancelled without a request.
+pub(crate) fn has_unsatisfiable_dependency(
+    record: &FinishedJob,
+    by_job: &BTreeMap<JobId, FinishedJob>,
+) -> bool {
+    let is_unsatisfiable = |dependency: &JobDependency| {
         let outcome = by_job.get(&dependency.job).map(|other| other.outcome);
         match dependency.when {
-            When::Any | When::Started => false,
-            When::Ok | When::Each => outcome != Some(Outcome::Completed),
-            When::Failed => outcome.is_some_and(|outcome| !has_failed(outcome)),
+            DependencyKind::Any | DependencyKind::Started => false,
+            DependencyKind::Ok | DependencyKind::Each => outcome != Some(FinalOutcome::Completed),
+            DependencyKind::Failed => outcome.is_some_and(|outcome| !has_failed(outcome)),
         }
     };
-    done.job.past.is_empty() && done.job.spec.starts.after.iter().any(is_missed)
+    record.job.past.is_empty() && record.job.spec.starts.after.iter().any(is_unsatisfiable)
 }
 
-/// True if an array's end is what its elements' ends make.
-pub(crate) fn is_sum(array: &FinishedJob, by_job: &BTreeMap<JobId, FinishedJob>) -> bool {
+/// Whether an array's outcome counts agree with its elements' records.
+pub(crate) fn array_matches_elements(
+    array: &FinishedJob,
+    by_job: &BTreeMap<JobId, FinishedJob>,
+) -> bool {
     let Some(progress) = &array.job.array else {
         return true;
     };
@@ -90,14 +95,19 @@ pub(crate) fn is_sum(array: &FinishedJob, by_job: &BTreeMap<JobId, FinishedJob>)
             *count += 1;
         }
     }
-    // Those that were cancelled before they became jobs have no record.
+    // Elements cancelled before they became jobs have no record.
     let [completed, failed, cancelled, timed_out] = ended;
-    let [own_completed, own_failed, own_cancelled, own_timed_out] = progress.ended;
+    let [
+        array_completed,
+        array_failed,
+        array_cancelled,
+        array_timed_out,
+    ] = progress.ended;
     let total: u32 = progress.ended.iter().sum();
-    let all = array.job.spec.array.as_ref().map_or(0, |spec| spec.len());
-    (completed, failed, timed_out) == (own_completed, own_failed, own_timed_out)
-        && cancelled <= own_cancelled
-        && total == all
+    let array_len = array.job.spec.array.as_ref().map_or(0, |spec| spec.len());
+    (completed, failed, timed_out) == (array_completed, array_failed, array_timed_out)
+        && cancelled <= array_cancelled
+        && total == array_len
 }
 
 #[cfg(test)]
@@ -119,9 +129,9 @@ mod tests {
             ([2, 2], true, false),
         ] {
             let after = jobs
-                .map(|job| Dependency {
+                .map(|job| JobDependency {
                     job: JobId(job),
-                    when: When::Any,
+                    when: DependencyKind::Any,
                 })
                 .into();
             let starts = StartRules {

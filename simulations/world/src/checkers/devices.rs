@@ -1,17 +1,17 @@
-//! No GPU is used for more than one whole unless two jobs may share it, and no rendezvous port by two gangs.
+//! Checks that no GPU is oversubscribed, unless two jobs may share it, and that no two gangs hold one rendezvous port.
 
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::LaunchTask;
 use berth_types::{MILLI, TaskKey};
 
-use super::Checked;
-use crate::machine::Machine;
-use crate::report::Violation;
-use crate::workload::shares;
+use super::CheckResult;
+use crate::machine::SimMachine;
+use crate::report::ChaosViolation;
+use crate::workload::shares_gpus;
 
-/// Looks at the machine on which `key` was just started.
-pub(crate) fn check(machines: &[Machine], number: usize, key: TaskKey) -> Checked {
+/// Checks the machine on which `key` was just started.
+pub(crate) fn check(machines: &[SimMachine], number: usize, key: TaskKey) -> CheckResult {
     let Some(machine) = machines.get(number) else {
         return Ok(());
     };
@@ -37,9 +37,9 @@ pub(crate) fn check(machines: &[Machine], number: usize, key: TaskKey) -> Checke
                     .command
                     .get(1)
                     .and_then(|number| number.parse().ok())
-                    .is_some_and(shares)
+                    .is_some_and(shares_gpus)
             });
-        Violation::unless(
+        ChaosViolation::ensure(
             exists && (milligpu <= MILLI || is_pair),
             "no GPU is used twice",
             || {
@@ -56,7 +56,7 @@ pub(crate) fn check(machines: &[Machine], number: usize, key: TaskKey) -> Checke
     let clash = processes.values().find(|other| {
         other.key.job != key.job && port.is_some() && leased_port(&other.launch) == port
     });
-    Violation::unless(clash.is_none(), "no port is leased twice", || {
+    ChaosViolation::ensure(clash.is_none(), "no port is leased twice", || {
         format!(
             "{key:?} has port {port:?} on machine {number}, and so has {:?}",
             clash.map(|p| p.key)

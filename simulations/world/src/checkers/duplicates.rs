@@ -1,69 +1,72 @@
-//! Copies: a task of an attempt starts once, and a late or lost one again elsewhere; two epochs of a job live at once only across isolation, and those of
-//! `fence` and `wait` jobs never.
+//! Checks for duplicate execution. Each task of an attempt starts once, except that a late or lost one may be copied to
+//! another node. Two epochs of a job may overlap only while a node is isolated, and never for `fence` and `wait` jobs.
 
 use std::collections::BTreeMap;
 
 use berth_state::State;
-use berth_types::{AttemptEnd, AttemptPhase, JobId, LostNodeRule, TaskKey};
+use berth_types::{AttemptEnd, AttemptPhase, JobId, LostNodePolicy, TaskKey};
 
-use super::Checked;
-use crate::machine::{COPY, Machine};
-use crate::report::Violation;
+use super::CheckResult;
+use crate::machine::{COPY_VARIABLE, SimMachine};
+use crate::report::ChaosViolation;
 
-/// After this long in contact with a serving leader, nothing stale lives on a node any more.
+/// Stale tasks must be gone once their node has been in contact with a serving leader for this long.
 pub(crate) const RECONCILE_MS: u64 = 5_000;
-/// The same while faults are still injected: commits may take several elections.
+/// The reconciliation bound while faults are still injected, when a commit may take several elections.
 pub(crate) const RECONCILE_UNDER_FAULTS_MS: u64 = 20_000;
 
-/// Machines' contact with the leader, as the world sees it.
+/// The ground truth about a machine's contact with the leader.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Contact {
-    /// Since when the machine is in contact with a serving leader, if it is.
+pub(crate) struct LeaderContact {
+    /// When contact with a serving leader began. `None` if there is no contact.
     pub(crate) since_ms: Option<u64>,
 }
 
-/// Looks at processes.
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
-    /// Since when live tasks have been stale.
-    stale: BTreeMap<TaskKey, u64>,
+pub(crate) struct DuplicateTaskChecker {
+    stale_since_ms: BTreeMap<TaskKey, u64>,
 }
 
-impl Copies {
-    /// A process was started on machine `number`.
-    pub(crate) fn on_spawn(&self, machines: &[Machine], number: usize, key: TaskKey) -> Checked {
+impl DuplicateTaskChecker {
+    /// Checks a process that has just started on machine `number`.
+    pub(crate) fn on_spawn(
+        &self,
+        machines: &[SimMachine],
+        number: usize,
+        key: TaskKey,
+    ) -> CheckResult {
         let launched = machines
             .get(number)
             .and_then(|m| m.keeper.processes.get(&key));
-        let is_copy = launched.is_some_and(|p| p.launch.env.contains_key(COPY));
-        let before = machines.iter().filter(|m| m.spawned.contains(&key));
-        let (here, elsewhere): (Vec<_>, Vec<_>) = before.partition(|m| m.number == number);
-        // A copy is lost with its node at times, and then there is another one.
-        let once = here.is_empty() && (is_copy || elsewhere.is_empty());
-        Violation::unless(
-            once,
+        let is_copy = launched.is_some_and(|p| p.launch.env.contains_key(COPY_VARIABLE));
+        let earlier_hosts = machines.iter().filter(|m| m.spawned.contains(&key));
+        let (here, elsewhere): (Vec<_>, Vec<_>) = earlier_hosts.partition(|m| m.number == number);
+        // A copy may itself be lost with its node, and then be copied again.
+        let is_allowed = here.is_empty() && (is_copy || elsewhere.is_empty());
+        ChaosViolation::ensure(
+            is_allowed,
             "a task of an attempt is started once, and copied to other nodes only",
             || format!("{key:?} is started again, on machine {number}"),
         )?;
         let others = machines.iter().flat_map(|m| {
-            let of_job = move |k: &&TaskKey| k.job == key.job && k.epoch != key.epoch;
+            let is_other_epoch = move |k: &&TaskKey| k.job == key.job && k.epoch != key.epoch;
             m.keeper
                 .processes
                 .keys()
-                .filter(of_job)
+                .filter(is_other_epoch)
                 .map(move |k| (m.number, *k))
         });
         let rule = machines
             .get(number)
             .and_then(|m| m.keeper.processes.get(&key))
-            .map_or(LostNodeRule::Restart, |p| p.launch.lost_node);
+            .map_or(LostNodePolicy::Restart, |p| p.launch.lost_node);
         for (machine, other) in others {
-            Violation::unless(
-                rule == LostNodeRule::Restart,
+            ChaosViolation::ensure(
+                rule == LostNodePolicy::Restart,
                 "fence and wait jobs never have two copies",
                 || format!("{key:?} starts on machine {number} while {other:?} lives on {machine}"),
             )?;
-            Violation::unless(
+            ChaosViolation::ensure(
                 machine != number,
                 "one epoch of a job lives on a node at a time",
                 || format!("{key:?} starts on machine {number} beside {other:?}"),
@@ -72,49 +75,53 @@ impl Copies {
         Ok(())
     }
 
-    /// Nothing stale lives for long on a node in contact. `bound_ms` is how long it may, beyond the job's grace and drain.
-    pub(crate) fn on_look(
+    /// Checks that no stale task survives on a connected node for longer than `bound_ms` plus its job's grace and drain
+    /// periods.
+    pub(crate) fn check_stale(
         &mut self,
-        machines: &[Machine],
-        contacts: &[Contact],
+        machines: &[SimMachine],
+        contacts: &[LeaderContact],
         state: &State,
         now_ms: u64,
         bound_ms: u64,
-    ) -> Checked {
+    ) -> CheckResult {
         let mut stale = BTreeMap::new();
         for (machine, contact) in machines.iter().zip(contacts) {
             for (key, process) in &machine.keeper.processes {
                 if is_current(state, *key) {
                     continue;
                 }
-                let since = self.stale.get(key).copied().unwrap_or(now_ms);
+                let since = self.stale_since_ms.get(key).copied().unwrap_or(now_ms);
                 stale.insert(*key, since);
-                let Some(contact) = contact.since_ms else {
+                let Some(contact_ms) = contact.since_ms else {
                     continue;
                 };
-                let age = now_ms - since.max(contact);
-                let drains = state
+                let age_ms = now_ms - since.max(contact_ms);
+                let draining_job = state
                     .job(key.job)
-                    .filter(|job| job.epoch == key.epoch && job.drains());
-                let drain_ms = drains
+                    .filter(|job| job.epoch == key.epoch && job.is_draining());
+                let drain_ms = draining_job
                     .and_then(|job| job.spec.service.as_ref())
                     .map_or(0, |spec| spec.drain_ms);
-                if age > bound_ms + drain_ms + process.launch.grace_ms {
+                if age_ms > bound_ms + drain_ms + process.launch.grace_ms {
                     let text = format!(
-                        "{key:?} lives on machine {} after {age} ms of contact; job is at {:?}",
+                        "{key:?} lives on machine {} after {age_ms} ms of contact; job is at {:?}",
                         machine.number,
                         state.job(key.job).map(|j| (j.epoch, j.state()))
                     );
-                    return Err(Violation::new("a stale copy ends soon after contact", text));
+                    return Err(ChaosViolation::new(
+                        "a stale copy ends soon after contact",
+                        text,
+                    ));
                 }
             }
         }
-        self.stale = stale;
+        self.stale_since_ms = stale;
         Ok(())
     }
 
-    /// Jobs with several live epochs, for the log.
-    pub(crate) fn doubled(machines: &[Machine]) -> usize {
+    /// Counts the jobs with several live epochs, for the log.
+    pub(crate) fn jobs_with_multiple_epochs(machines: &[SimMachine]) -> usize {
         let mut epochs: BTreeMap<JobId, Vec<u32>> = BTreeMap::new();
         for key in machines.iter().flat_map(|m| m.keeper.processes.keys()) {
             let seen = epochs.entry(key.job).or_default();
@@ -126,8 +133,9 @@ impl Copies {
     }
 }
 
-/// True if the state wants this task, or is still waiting for its end. An evicted one may go on until it has saved, for as
-/// long as its leaders give it; that evictions end is what a healed cluster's progress depends on.
+/// Whether the state wants this task to run, or is still waiting for it to end. An evicted task may run until it has
+/// checkpointed, for as long as the leaders allow. An eviction that never ends shows up as a healed cluster making no
+/// progress.
 fn is_current(state: &State, key: TaskKey) -> bool {
     if key.job.0 >= state.next_job || super::tombstones::is_running_orphan(state, key) {
         return true;

@@ -1,33 +1,33 @@
-//! Masters publish the same events under the same numbers.
+//! Checks that all masters publish the same events under the same sequence numbers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::Event;
+use berth_types::ClusterEvent;
 
-use super::Checked;
-use crate::digest::Digest;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::digest::StableHasher;
+use crate::report::ChaosViolation;
 
-/// Digest of each event, by sequence number.
+/// Remembers the digest of each event, by sequence number.
 #[derive(Debug, Default)]
-pub(crate) struct Events {
-    seen: BTreeMap<u64, u64>,
+pub(crate) struct EventChecker {
+    digests: BTreeMap<u64, u64>,
 }
 
-impl Events {
-    /// A master published these.
-    pub(crate) fn on_published(&mut self, events: &[Arc<Event>]) -> Checked {
+impl EventChecker {
+    /// Compares a master's events with those first published under the same numbers.
+    pub(crate) fn on_published(&mut self, events: &[Arc<ClusterEvent>]) -> CheckResult {
         for event in events {
-            let digest = Digest::of(&(
+            let digest = StableHasher::hash_value(&(
                 event.at_ms,
                 &event.kind,
                 event.job.map(|j| j.0),
                 event.node.map(|n| n.0),
                 &event.text,
             ));
-            let first = *self.seen.entry(event.seq).or_insert(digest);
-            Violation::unless(
+            let first = *self.digests.entry(event.seq).or_insert(digest);
+            ChaosViolation::ensure(
                 first == digest,
                 "masters publish the same events, once each",
                 || format!("event {} has two meanings, one is {event:?}", event.seq),

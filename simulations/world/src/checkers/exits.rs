@@ -1,25 +1,25 @@
-//! An exit is recorded once and truly, and its record is forgotten by the node only after that.
+//! Checks that each task's exit is recorded once and correctly, and that its node forgets it only afterwards.
 
 use std::collections::BTreeMap;
 
 use berth_state::State;
 use berth_types::{TaskKey, TaskPhase};
 
-use super::Checked;
-use crate::machine::Machine;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::machine::SimMachine;
+use crate::report::ChaosViolation;
 
-const PROMISE: &str = "an exit is recorded once and truly, and forgotten only then";
+const INVARIANT: &str = "an exit is recorded once and truly, and forgotten only then";
 
-/// Codes that the log has recorded.
+/// Remembers the exit codes in the replicated state.
 #[derive(Debug, Default)]
-pub(crate) struct Exits {
+pub(crate) struct ExitChecker {
     recorded: BTreeMap<TaskKey, i32>,
 }
 
-impl Exits {
-    /// A state that is further than any before.
-    pub(crate) fn on_newest(&mut self, state: &State) -> Checked {
+impl ExitChecker {
+    /// Checks a state that is more advanced than any seen before.
+    pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
         for id in &state.active {
             let job = state.job(*id).filter(|job| job.spec.pods.is_none());
             let Some(attempt) = job.and_then(|job| job.attempt.as_ref()) else {
@@ -36,13 +36,13 @@ impl Exits {
                         self.recorded.insert(key, code);
                     }
                     (TaskPhase::Ended { code, .. }, Some(first)) => {
-                        Violation::unless(code == *first, PROMISE, || {
+                        ChaosViolation::ensure(code == *first, INVARIANT, || {
                             format!("{key:?} ended with {first} and then with {code}")
                         })?;
                     }
                     (_, Some(first)) => {
                         let text = format!("{key:?} ended with {first} and is back");
-                        return Err(Violation::new(PROMISE, text));
+                        return Err(ChaosViolation::new(INVARIANT, text));
                     }
                     (_, None) => {}
                 }
@@ -51,31 +51,38 @@ impl Exits {
         Ok(())
     }
 
-    /// Codes recorded so far agree with what processes did, except for tasks that counted as lost.
-    pub(crate) fn check_truth(&self, machines: &[Machine]) -> Checked {
+    /// Checks that recorded codes match the processes' actual ones, except for tasks recorded as lost (-1).
+    pub(crate) fn check_against_machines(&self, machines: &[SimMachine]) -> CheckResult {
         for (key, code) in &self.recorded {
-            let true_codes: Vec<i32> = machines
+            let actual_codes: Vec<i32> = machines
                 .iter()
-                .filter_map(|m| m.ends.get(key).map(|end| end.code))
+                .filter_map(|m| m.exits.get(key).map(|end| end.code))
                 .collect();
-            Violation::unless(*code == -1 || true_codes.contains(code), PROMISE, || {
-                format!("{key:?} is recorded with {code}, but ended with {true_codes:?}")
-            })?;
+            ChaosViolation::ensure(
+                *code == -1 || actual_codes.contains(code),
+                INVARIANT,
+                || format!("{key:?} is recorded with {code}, but ended with {actual_codes:?}"),
+            )?;
         }
         Ok(())
     }
 
-    /// A machine is told to forget a record.
-    pub(crate) fn on_forget(&self, machine: &Machine, key: TaskKey, state: &State) -> Checked {
-        Violation::unless(
+    /// Checks that a task that a machine is told to forget has ended, and that its exit is recorded.
+    pub(crate) fn on_forget(
+        &self,
+        machine: &SimMachine,
+        key: TaskKey,
+        state: &State,
+    ) -> CheckResult {
+        ChaosViolation::ensure(
             !machine.keeper.processes.contains_key(&key),
-            PROMISE,
+            INVARIANT,
             || format!("{key:?} was forgotten while it ran"),
         )?;
         let node = state.node_ids.get(&machine.full_spec.name);
         let task = node.and_then(|node| state.task_on(*node, key));
-        let open = task.is_some_and(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-        Violation::unless(!open, PROMISE, || {
+        let is_unrecorded = task.is_some_and(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
+        ChaosViolation::ensure(!is_unrecorded, INVARIANT, || {
             format!("{key:?} was forgotten before its end was recorded")
         })
     }

@@ -1,13 +1,12 @@
-//! A gang is placed whole: every attempt has all its ranks, and each group a number of workers that it allows.
+//! Checks gang placement: every attempt has all its ranks, and each group has an allowed number of workers.
 
 use berth_state::State;
 
-use super::Checked;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::report::ChaosViolation;
 
-/// Looks at every attempt.
-pub(crate) fn check(state: &State) -> Checked {
-    const PROMISE: &str = "a gang is placed whole";
+pub(crate) fn check(state: &State) -> CheckResult {
+    const INVARIANT: &str = "a gang is placed whole";
     for id in &state.active {
         let Some(job) = state.job(*id) else { continue };
         let Some(attempt) = &job.attempt else {
@@ -18,25 +17,28 @@ pub(crate) fn check(state: &State) -> Checked {
             .iter()
             .enumerate()
             .all(|(n, task)| task.placement.rank.0 as usize == n);
-        Violation::unless(in_order, PROMISE, || {
+        ChaosViolation::ensure(in_order, INVARIANT, || {
             format!("the ranks of job {id} are {:?}", attempt.tasks)
         })?;
-        for (number, group) in job.spec.groups.iter().enumerate() {
+        for (index, group) in job.spec.groups.iter().enumerate() {
             let workers = attempt
                 .workers()
-                .filter(|task| usize::from(task.placement.group) == number)
+                .filter(|task| usize::from(task.placement.group) == index)
                 .count() as u32;
-            // Fewer only wait for a replacement.
-            let waits = job
+            // A group may be below its minimum while it waits for a replacement.
+            let may_be_short = job
                 .generation()
-                .is_some_and(|own| own.loss.is_some() || own.is_final);
-            // Or, once it is scaled up in place, for more. No plan lets too many go.
-            let waits = waits || job.generation().is_some_and(|own| own.leaving.is_empty());
-            let least = if waits { 1 } else { group.min_workers };
-            let allowed = (least..=group.max_workers).contains(&workers);
-            Violation::unless(allowed, PROMISE, || {
+                .is_some_and(|generation| generation.loss.is_some() || generation.is_final);
+            // It may also wait for workers after an in-place scale-up. But no plan may remove too many.
+            let may_be_short = may_be_short
+                || job
+                    .generation()
+                    .is_some_and(|generation| generation.leaving.is_empty());
+            let min_workers = if may_be_short { 1 } else { group.min_workers };
+            let allowed = (min_workers..=group.max_workers).contains(&workers);
+            ChaosViolation::ensure(allowed, INVARIANT, || {
                 format!(
-                    "group {number} of job {id} has {workers} workers, {} to {} allowed",
+                    "group {index} of job {id} has {workers} workers, {} to {} allowed",
                     group.min_workers, group.max_workers
                 )
             })?;

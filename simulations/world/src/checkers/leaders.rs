@@ -1,23 +1,22 @@
-//! One leader per term.
+//! Checks that each Raft term has at most one leader.
 
 use std::collections::BTreeMap;
 
 use berth_types::MasterId;
 
-use super::Checked;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::report::ChaosViolation;
 
-/// Who served which term.
 #[derive(Debug, Default)]
-pub(crate) struct Leaders {
-    served: BTreeMap<u64, MasterId>,
+pub(crate) struct LeaderChecker {
+    by_term: BTreeMap<u64, MasterId>,
 }
 
-impl Leaders {
-    /// A master says that it leads and serves.
-    pub(crate) fn on_serves(&mut self, id: MasterId, term: u64) -> Checked {
-        let first = *self.served.entry(term).or_insert(id);
-        Violation::unless(first == id, "one leader per term", || {
+impl LeaderChecker {
+    /// Records that master `id` serves as leader of `term`.
+    pub(crate) fn on_serving(&mut self, id: MasterId, term: u64) -> CheckResult {
+        let first = *self.by_term.entry(term).or_insert(id);
+        ChaosViolation::ensure(first == id, "one leader per term", || {
             format!("masters {first} and {id} both served term {term}")
         })
     }
@@ -27,14 +26,14 @@ impl Leaders {
 mod tests {
     use berth_types::MasterId;
 
-    use super::Leaders;
+    use super::LeaderChecker;
 
     #[test]
-    fn two_leaders_of_a_term_are_found() {
-        let mut leaders = Leaders::default();
-        assert!(leaders.on_serves(MasterId(1), 3).is_ok());
-        assert!(leaders.on_serves(MasterId(1), 3).is_ok());
-        assert!(leaders.on_serves(MasterId(2), 4).is_ok());
-        assert!(leaders.on_serves(MasterId(2), 3).is_err());
+    fn second_leader_in_a_term_is_a_violation() {
+        let mut leaders = LeaderChecker::default();
+        assert!(leaders.on_serving(MasterId(1), 3).is_ok());
+        assert!(leaders.on_serving(MasterId(1), 3).is_ok());
+        assert!(leaders.on_serving(MasterId(2), 4).is_ok());
+        assert!(leaders.on_serving(MasterId(2), 3).is_err());
     }
 }

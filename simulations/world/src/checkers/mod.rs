@@ -1,6 +1,6 @@
-//! Berth's promises, one per file. A checker sees facts that no single master could see, and says which was broken.
+//! The chaos simulation's invariant checkers, one per file. They see ground truth that no single master has.
 //!
-//! | file | promise |
+//! | file | invariant |
 //! | --- | --- |
 //! | [`submissions`] | an acknowledged job is never lost, a key never makes two jobs, reads never go back |
 //! | [`leaders`] | one leader per term |
@@ -8,17 +8,17 @@
 //! | [`events`] | masters publish the same events, once each |
 //! | [`invariants`] | the replicated state's own invariants hold |
 //! | [`epochs`] | epochs only grow, a finished job stays finished, a cancelled one never starts again |
-//! | [`exits`] | an exit is recorded once and truly, and forgotten only then |
+//! | [`exits`] | an exit is recorded once and correctly, and forgotten only then |
 //! | [`gangs`] | a gang is placed whole |
 //! | [`generations`] | two generations never both count |
 //! | [`duplicates`] | a task starts once; two copies only across isolation; `fence` and `wait` jobs never |
 //! | [`devices`] | no GPU and no port is used twice |
 //! | [`tombstones`] | only a committed decision, or the lease, stops a task |
-//! | [`finished`] | a job's end is what its processes did |
-//! | [`dependencies`] | a job starts after those that it waits for; an array ends as its elements |
+//! | [`finished`] | a job's outcome matches what its processes did |
+//! | [`dependencies`] | a job starts after its dependencies; an array's outcome matches its elements' |
 //! | [`workflows`] | a workflow is accepted whole or not at all |
 //! | [`steps`] | no outage ends a step; its start, input, signals, output and exit arrive once |
-//! | [`leaks`] | when all is over, nothing is held |
+//! | [`leaks`] | nothing stays allocated after the last job |
 
 pub(crate) mod dependencies;
 pub(crate) mod devices;
@@ -41,35 +41,34 @@ pub(crate) mod workflows;
 use berth_state::State;
 use berth_types::TaskKey;
 
-use crate::machine::Machine;
-use crate::report::Violation;
+use crate::machine::SimMachine;
+use crate::report::ChaosViolation;
 
-/// What a checker says.
-pub(crate) type Checked = Result<(), Violation>;
+pub(crate) type CheckResult = Result<(), ChaosViolation>;
 
-/// All of them.
+/// The checkers that keep state between checks.
 #[derive(Debug, Default)]
 pub(crate) struct Checkers {
-    pub(crate) submissions: submissions::Submissions,
-    pub(crate) leaders: leaders::Leaders,
-    pub(crate) prefix: replication::Prefix,
-    pub(crate) events: events::Events,
-    pub(crate) epochs: epochs::Epochs,
-    pub(crate) exits: exits::Exits,
-    pub(crate) generations: generations::Generations,
-    pub(crate) copies: duplicates::Copies,
-    pub(crate) tombstones: tombstones::Tombstones,
-    pub(crate) finished: finished::Finished,
-    pub(crate) order: dependencies::Order,
-    pub(crate) workflows: workflows::Workflows,
+    pub(crate) submissions: submissions::SubmissionChecker,
+    pub(crate) leaders: leaders::LeaderChecker,
+    pub(crate) replication: replication::ReplicationChecker,
+    pub(crate) events: events::EventChecker,
+    pub(crate) epochs: epochs::EpochChecker,
+    pub(crate) exits: exits::ExitChecker,
+    pub(crate) generations: generations::GenerationChecker,
+    pub(crate) duplicates: duplicates::DuplicateTaskChecker,
+    pub(crate) tombstones: tombstones::StopChecker,
+    pub(crate) finished: finished::FinishedJobChecker,
+    pub(crate) dependencies: dependencies::DependencyChecker,
+    pub(crate) workflows: workflows::WorkflowChecker,
 }
 
 impl Checkers {
-    /// A state that is further than any before.
-    pub(crate) fn on_newest(&mut self, state: &State) -> Checked {
-        self.epochs.on_newest(state)?;
-        self.exits.on_newest(state)?;
-        self.order.on_newest(state)?;
+    /// Checks a state that is more advanced than any seen before.
+    pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
+        self.epochs.on_new_state(state)?;
+        self.exits.on_new_state(state)?;
+        self.dependencies.on_new_state(state)?;
         self.finished.orphaned.extend(state.restored.orphans.keys());
         gangs::check(state)
     }
@@ -78,25 +77,25 @@ impl Checkers {
     pub(crate) fn rewind(&mut self, backup: &State) {
         self.submissions.rewind(backup);
         self.finished.rewind(backup.finished);
-        self.events = events::Events::default();
-        self.epochs = epochs::Epochs::default();
-        self.exits = exits::Exits::default();
-        self.generations = generations::Generations::default();
-        self.workflows = workflows::Workflows::default();
+        self.events = events::EventChecker::default();
+        self.epochs = epochs::EpochChecker::default();
+        self.exits = exits::ExitChecker::default();
+        self.generations = generations::GenerationChecker::default();
+        self.workflows = workflows::WorkflowChecker::default();
     }
 
-    /// A process was started on machine `number`.
+    /// Checks a process that has just started on machine `number`.
     pub(crate) fn on_spawn(
         &mut self,
-        machines: &[Machine],
+        machines: &[SimMachine],
         number: usize,
         key: TaskKey,
-    ) -> Checked {
-        self.copies.on_spawn(machines, number, key)?;
+    ) -> CheckResult {
+        self.duplicates.on_spawn(machines, number, key)?;
         devices::check(machines, number, key)
     }
 
-    /// Attempts beyond each job's first.
+    /// Total number of attempts after each job's first.
     pub(crate) fn restarts(&self) -> u64 {
         self.epochs.restarts()
     }

@@ -1,17 +1,18 @@
-//! Only the end of its tasks, its caller, its time limit or its attempt ends a step, and all that it carries arrives once.
+//! Checks that a step ends only with its tasks, caller, time limit or attempt, and that its input, output and signals
+//! are delivered once.
 
-use berth_step::engine::NotBegun;
+use berth_step::engine::StepStartError;
 use berth_types::StepExit;
 
-use super::Checked;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::report::ChaosViolation;
 
-const ONCE: &str = "what a step carries arrives once";
-const ENDS: &str = "no outage ends a step";
+const EXACTLY_ONCE: &str = "what a step carries arrives once";
+const SURVIVES_OUTAGES: &str = "no outage ends a step";
 
-/// What has really happened to one task of a step, and what its caller has seen of it.
+/// What actually happened to one task of a step, and what the caller saw of it.
 #[derive(Debug, Default)]
-pub(crate) struct Trace {
+pub(crate) struct StepTaskTrace {
     pub(crate) starts: u32,
     pub(crate) printed: Vec<u8>,
     pub(crate) delivered: Vec<u8>,
@@ -22,45 +23,49 @@ pub(crate) struct Trace {
     pub(crate) code: Option<i32>,
     pub(crate) was_stopped: bool,
     pub(crate) is_out_of_time: bool,
-    /// The job's task beside it, or the attempt, is over.
+    /// The hosting task, or its whole attempt, has ended.
     pub(crate) is_lost: bool,
 }
 
-/// At any time. `is_dismissed`: the caller is dead, or the masters have refused the step.
-pub(crate) fn check(tasks: &[&Trace], is_dismissed: bool) -> Checked {
-    let has_failed = |task: &Trace| !task.was_stopped && task.code.is_some_and(|code| code != 0);
+/// Checks what must hold at any time. `is_dismissed` means that the caller is dead, or that the masters refused the
+/// step.
+pub(crate) fn check(tasks: &[&StepTaskTrace], is_dismissed: bool) -> CheckResult {
+    let has_failed =
+        |task: &StepTaskTrace| !task.was_stopped && task.code.is_some_and(|code| code != 0);
     let may_stop = is_dismissed
         || tasks
             .iter()
             .any(|task| task.is_lost || task.is_out_of_time || has_failed(task));
     tasks.iter().try_for_each(|task| {
-        let is_once = task.starts <= 1
+        let has_no_duplicates = task.starts <= 1
             && task.printed.starts_with(&task.delivered)
             && task.typed.starts_with(&task.read)
             && task.signals_got <= task.signals_sent;
-        Violation::unless(is_once, ONCE, || format!("{task:?}"))?;
-        Violation::unless(may_stop || !task.was_stopped, ENDS, || format!("{tasks:?}"))
+        ChaosViolation::ensure(has_no_duplicates, EXACTLY_ONCE, || format!("{task:?}"))?;
+        ChaosViolation::ensure(may_stop || !task.was_stopped, SURVIVES_OUTAGES, || {
+            format!("{tasks:?}")
+        })
     })
 }
 
-/// When the caller exits. `recorded` is the exit in the log, if the log still has the step.
+/// Checks what must hold when the caller exits. `recorded` is the exit in the log, if the log still has the step.
 pub(crate) fn check_end(
-    tasks: &[&Trace],
-    outcome: &Result<StepExit, NotBegun>,
+    tasks: &[&StepTaskTrace],
+    outcome: &Result<StepExit, StepStartError>,
     recorded: Option<Option<StepExit>>,
-) -> Checked {
+) -> CheckResult {
     let detail = || format!("{outcome:?}, recorded as {recorded:?}: {tasks:?}");
     if tasks.iter().any(|task| task.is_lost) {
         return Ok(());
     }
     let Ok(exit) = outcome else {
-        return Err(Violation::new(ENDS, detail()));
+        return Err(ChaosViolation::new(SURVIVES_OUTAGES, detail()));
     };
-    let is_whole = tasks
+    let is_complete = tasks
         .iter()
         .all(|task| task.code.is_some() && task.delivered == task.printed);
-    let is_true = tasks.iter().filter_map(|task| task.code).max() == Some(exit.shell_code())
+    let is_correct = tasks.iter().filter_map(|task| task.code).max() == Some(exit.shell_code())
         && (!exit.timed_out || tasks.iter().any(|task| task.is_out_of_time))
         && recorded.is_none_or(|recorded| recorded == Some(*exit));
-    Violation::unless(is_whole && is_true, ONCE, detail)
+    ChaosViolation::ensure(is_complete && is_correct, EXACTLY_ONCE, detail)
 }

@@ -1,103 +1,107 @@
-//! An acknowledged job is never lost, a key never makes two jobs, and no read shows less than what was known before.
+//! Checks that an acknowledged job is never lost, that an idempotency key never creates two jobs, and that reads are
+//! monotonic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{Epoch, JobId, JobState, JobView};
 
-use super::Checked;
-use crate::client::Floor;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::client::ObservedProgress;
+use crate::report::ChaosViolation;
 
-/// One acknowledged job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Known {
-    /// Its key.
+pub(crate) struct AcknowledgedJob {
+    /// The submission's idempotency key.
     pub(crate) key: u128,
-    /// Its number in the workload.
+    /// The job's index in the workload.
     pub(crate) planned: usize,
-    /// How far it is known to have come.
-    pub(crate) floor: Floor,
+    pub(crate) observed: ObservedProgress,
 }
 
-/// What clients were told.
+/// Remembers the responses that clients have received.
 #[derive(Debug, Default)]
-pub(crate) struct Submissions {
+pub(crate) struct SubmissionChecker {
     by_key: BTreeMap<u128, JobId>,
-    /// Jobs that somebody has asked to cancel, whether that was acknowledged or not.
-    cancel_asked: BTreeSet<JobId>,
-    /// Acknowledged jobs.
-    pub(crate) jobs: BTreeMap<JobId, Known>,
+    /// Jobs whose cancellation was requested, whether or not it was acknowledged.
+    cancel_requests: BTreeSet<JobId>,
+    pub(crate) jobs: BTreeMap<JobId, AcknowledgedJob>,
 }
 
-impl Submissions {
-    /// A submission was acknowledged.
-    pub(crate) fn on_acknowledged(&mut self, key: u128, planned: usize, job: JobId) -> Checked {
-        const PROMISE: &str = "a key never makes two jobs";
+impl SubmissionChecker {
+    /// Checks that an acknowledged submission keeps keys and jobs one-to-one.
+    pub(crate) fn on_acknowledged(&mut self, key: u128, planned: usize, job: JobId) -> CheckResult {
+        const INVARIANT: &str = "a key never makes two jobs";
         let first = *self.by_key.entry(key).or_insert(job);
-        Violation::unless(first == job, PROMISE, || {
+        ChaosViolation::ensure(first == job, INVARIANT, || {
             format!("key {key:032x} was answered with job {first} and job {job}")
         })?;
-        let known = self.jobs.entry(job).or_insert(Known {
+        let acked = self.jobs.entry(job).or_insert(AcknowledgedJob {
             key,
             planned,
-            floor: Floor::default(),
+            observed: ObservedProgress::default(),
         });
-        Violation::unless(known.key == key, PROMISE, || {
+        ChaosViolation::ensure(acked.key == key, INVARIANT, || {
             format!(
                 "job {job} was the answer to keys {:032x} and {key:032x}",
-                known.key
+                acked.key
             )
         })
     }
 
-    /// Only the jobs of the backup must survive a restore, and they may have gone back.
+    /// Only the jobs in the backup must survive a restore, and their progress may be rolled back.
     pub(crate) fn rewind(&mut self, backup: &berth_state::State) {
         self.jobs.retain(|job, _| backup.was_issued(*job));
-        for known in self.jobs.values_mut() {
-            known.floor = Floor::default();
+        for acked in self.jobs.values_mut() {
+            acked.observed = ObservedProgress::default();
         }
     }
 
-    /// What is known of a job now; a read that begins now must show at least this.
-    pub(crate) fn floor(&self, job: JobId) -> Floor {
-        self.jobs.get(&job).map(|k| k.floor).unwrap_or_default()
+    /// The progress observed so far. A read that begins now must show at least this much.
+    pub(crate) fn observed(&self, job: JobId) -> ObservedProgress {
+        self.jobs
+            .get(&job)
+            .map(|acked| acked.observed)
+            .unwrap_or_default()
     }
 
-    /// Somebody asks to cancel a job.
-    pub(crate) fn on_cancel_asked(&mut self, job: JobId) {
-        self.cancel_asked.insert(job);
+    pub(crate) fn on_cancel_requested(&mut self, job: JobId) {
+        self.cancel_requests.insert(job);
     }
 
-    /// Whether somebody has asked to cancel a job.
-    pub(crate) fn cancel_asked(&self, job: JobId) -> bool {
-        self.cancel_asked.contains(&job)
+    pub(crate) fn was_cancel_requested(&self, job: JobId) -> bool {
+        self.cancel_requests.contains(&job)
     }
 
-    /// A cancellation was acknowledged.
+    /// Records an acknowledged cancellation.
     pub(crate) fn on_cancelled(&mut self, job: JobId) {
-        if let Some(known) = self.jobs.get_mut(&job) {
-            known.floor.cancelled = true;
+        if let Some(acked) = self.jobs.get_mut(&job) {
+            acked.observed.cancelled = true;
         }
     }
 
-    /// A job was read; when the read began, `floor` was known.
-    pub(crate) fn on_read(&mut self, job: JobId, floor: Floor, view: &JobView) -> Checked {
-        const PROMISE: &str = "a read shows what was known before";
+    /// Checks the result of a read against the progress `observed` when the read began.
+    pub(crate) fn on_read(
+        &mut self,
+        job: JobId,
+        observed: ObservedProgress,
+        view: &JobView,
+    ) -> CheckResult {
+        const INVARIANT: &str = "a read shows what was known before";
         let current = view.attempt.as_ref().map(|a| a.epoch);
         let past = view.past.last().map(|p| p.epoch);
         let epoch = current.max(past).unwrap_or(Epoch(0));
-        Violation::unless(view.id == job, PROMISE, || {
+        ChaosViolation::ensure(view.id == job, INVARIANT, || {
             format!("asked for job {job}, got job {}", view.id)
         })?;
-        Violation::unless(epoch >= floor.epoch, PROMISE, || {
+        ChaosViolation::ensure(epoch >= observed.epoch, INVARIANT, || {
             format!(
                 "job {job} was known to be at epoch {}, read at {epoch}",
-                floor.epoch
+                observed.epoch
             )
         })?;
-        if let Some((state, outcome)) = floor.ended {
+        if let Some((state, outcome)) = observed.ended {
             let same = view.state == state && view.outcome == Some(outcome);
-            Violation::unless(same, PROMISE, || {
+            ChaosViolation::ensure(same, INVARIANT, || {
                 format!(
                     "job {job} had ended as {outcome:?}, read as {:?} {:?}",
                     view.state, view.outcome
@@ -105,13 +109,13 @@ impl Submissions {
             })?;
         }
         let stopping = view.state.is_final() || view.state == JobState::Stopping;
-        Violation::unless(!floor.cancelled || stopping, PROMISE, || {
+        ChaosViolation::ensure(!observed.cancelled || stopping, INVARIANT, || {
             format!("job {job} was cancelled, read as {:?}", view.state)
         })?;
-        if let Some(known) = self.jobs.get_mut(&job) {
-            known.floor.epoch = known.floor.epoch.max(epoch);
+        if let Some(acked) = self.jobs.get_mut(&job) {
+            acked.observed.epoch = acked.observed.epoch.max(epoch);
             if let (true, Some(outcome)) = (view.state.is_final(), view.outcome) {
-                known.floor.ended = Some((view.state, outcome));
+                acked.observed.ended = Some((view.state, outcome));
             }
         }
         Ok(())
@@ -122,15 +126,15 @@ impl Submissions {
 mod tests {
     use berth_types::JobId;
 
-    use super::Submissions;
+    use super::SubmissionChecker;
 
     #[test]
-    fn a_key_with_two_jobs_and_a_job_with_two_keys_are_found() {
-        let mut known = Submissions::default();
-        assert!(known.on_acknowledged(1, 0, JobId(1)).is_ok());
-        assert!(known.on_acknowledged(1, 0, JobId(1)).is_ok());
-        assert!(known.on_acknowledged(2, 1, JobId(2)).is_ok());
-        assert!(known.on_acknowledged(1, 0, JobId(3)).is_err());
-        assert!(known.on_acknowledged(3, 2, JobId(2)).is_err());
+    fn keys_and_jobs_must_map_one_to_one() {
+        let mut checker = SubmissionChecker::default();
+        assert!(checker.on_acknowledged(1, 0, JobId(1)).is_ok());
+        assert!(checker.on_acknowledged(1, 0, JobId(1)).is_ok());
+        assert!(checker.on_acknowledged(2, 1, JobId(2)).is_ok());
+        assert!(checker.on_acknowledged(1, 0, JobId(3)).is_err());
+        assert!(checker.on_acknowledged(3, 2, JobId(2)).is_err());
     }
 }

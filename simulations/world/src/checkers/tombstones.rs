@@ -1,47 +1,46 @@
-//! Only a committed decision stops a task, the lease of a `fence` job, or a shutdown: never an empty, restored or
-//! foreign master.
+//! Checks that a task is stopped only by a committed decision, a `fence` job's lease or a shutdown, and never by an
+//! empty, restored or foreign master.
 
 use berth_state::State;
-use berth_types::{AttemptPhase, LostNodeRule, NodeId, TaskKey, TaskPhase};
+use berth_types::{AttemptPhase, LostNodePolicy, NodeId, TaskKey, TaskPhase};
 
-use super::Checked;
-use crate::machine::Machine;
-use crate::report::Violation;
-use crate::world::agents::JUST_HEARD_MS;
+use super::CheckResult;
+use crate::machine::SimMachine;
+use crate::report::ChaosViolation;
+use crate::world::agents::KEEPER_DELAY_BOUND_MS;
 
-/// The lease that masters name, and the part of it after which an agent may begin to stop.
+/// Half of the lease that masters grant. After this much silence an agent may begin to stop `fence` tasks.
 const LEASE_HALF_MS: u64 = 4_000;
 
-/// Looks at signals.
 #[derive(Debug, Default)]
-pub(crate) struct Tombstones;
+pub(crate) struct StopChecker;
 
-impl Tombstones {
-    /// A process is about to be signalled, by the agent or by the keeper's lease.
+impl StopChecker {
+    /// Checks a signal that the agent, or the keeper on lease expiry, is about to send.
     pub(crate) fn on_signal(
         &self,
-        machine: &Machine,
+        machine: &SimMachine,
         key: TaskKey,
         by_lease: bool,
         now_ms: u64,
         state: &State,
-    ) -> Checked {
+    ) -> CheckResult {
         let Some(process) = machine.keeper.processes.get(&key) else {
             return Ok(());
         };
-        let fence = process.launch.lost_node == LostNodeRule::Fence;
-        let heard = machine.heard_ms;
-        let just_heard = now_ms.saturating_sub(heard) < JUST_HEARD_MS;
-        let silence = now_ms.saturating_sub(heard);
-        // The lease is looked at before the directive that ends a silence.
-        let silent =
-            silence >= LEASE_HALF_MS || (just_heard && machine.silence_ms >= LEASE_HALF_MS);
-        if process.dying || machine.is_shutting_down || (fence && silent) {
+        let is_fenced = process.launch.lost_node == LostNodePolicy::Fence;
+        let last_contact_ms = machine.last_directive_ms;
+        let had_recent_contact = now_ms.saturating_sub(last_contact_ms) < KEEPER_DELAY_BOUND_MS;
+        let silence_ms = now_ms.saturating_sub(last_contact_ms);
+        // The agent checks the lease before it handles the directive that ends a silence.
+        let lease_lapsing = silence_ms >= LEASE_HALF_MS
+            || (had_recent_contact && machine.silence_ms >= LEASE_HALF_MS);
+        if process.dying || machine.is_shutting_down || (is_fenced && lease_lapsing) {
             return Ok(());
         }
         let node = state.node_ids.get(&machine.full_spec.name).copied();
-        let decided = !wants(state, node, key);
-        Violation::unless(decided, "only a committed decision stops a task", || {
+        let decided = !should_run(state, node, key);
+        ChaosViolation::ensure(decided, "only a committed decision stops a task", || {
             let job = state.job(key.job);
             format!(
                 "{key:?} on machine {} was signalled (by the node's lease: {by_lease}); its job is {:?} at epoch {:?}",
@@ -53,7 +52,7 @@ impl Tombstones {
     }
 }
 
-/// True for a task from after a backup, unless the restored cluster has decided to stop it.
+/// Whether the task was started after the restored backup, and the cluster has not decided to stop it.
 pub(super) fn is_running_orphan(state: &State, key: TaskKey) -> bool {
     state.may_be_orphan(key.job, key.epoch)
         && state
@@ -64,7 +63,7 @@ pub(super) fn is_running_orphan(state: &State, key: TaskKey) -> bool {
 }
 
 /// True if the state wants this task to run on this node, or does not know its job.
-fn wants(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
+fn should_run(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
     if key.job.0 >= state.next_job || is_running_orphan(state, key) {
         return true;
     }
@@ -77,7 +76,7 @@ fn wants(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
     };
     if let Some(copy) = state.speculation(key.job, key.rank) {
         if Some(copy.task.placement.node) == node {
-            return copy.is_wanted();
+            return copy.is_needed();
         }
         if copy.has_won() {
             return false;
@@ -85,8 +84,9 @@ fn wants(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
     }
     let task = attempt.tasks.get(key.rank.0 as usize);
     let ended = task.is_none_or(|t| matches!(t.phase, TaskPhase::Ended { .. }));
-    let goes = |own: &berth_types::Generation| own.position(key.rank).is_none();
+    let is_excluded =
+        |generation: &berth_types::Generation| generation.position(key.rank).is_none();
     !ended
-        && !job.generation().is_some_and(goes)
+        && !job.generation().is_some_and(is_excluded)
         && !matches!(attempt.phase, AttemptPhase::Stopping(_))
 }

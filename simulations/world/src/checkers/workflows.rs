@@ -1,22 +1,21 @@
-//! Of a workflow there are all jobs or none, whoever dies while it is submitted.
+//! Checks that workflows are submitted atomically, whichever process crashes meanwhile.
 
 use std::collections::BTreeMap;
 
 use berth_state::FinishedJob;
 
-use super::Checked;
-use crate::report::Violation;
+use super::CheckResult;
+use crate::report::ChaosViolation;
 
-const PROMISE: &str = "a workflow is accepted whole or not at all";
+const INVARIANT: &str = "a workflow is accepted whole or not at all";
 
-/// What clients have sent and were told.
 #[derive(Debug, Default)]
-pub(crate) struct Workflows {
-    /// By id: how many jobs it has, and whether it was accepted, if its client has lived to hear that.
+pub(crate) struct WorkflowChecker {
+    /// By workflow id: its number of jobs, and whether it was accepted (`None` if the client got no response).
     sent: BTreeMap<String, (usize, Option<bool>)>,
 }
 
-impl Workflows {
+impl WorkflowChecker {
     pub(crate) fn on_sent(&mut self, id: String, jobs: usize) {
         self.sent.insert(id, (jobs, None));
     }
@@ -27,22 +26,22 @@ impl Workflows {
         }
     }
 
-    /// When every job is over.
-    pub(crate) fn check<'a>(&self, finished: impl Iterator<Item = &'a FinishedJob>) -> Checked {
-        let own = finished.filter(|done| done.job.element.is_none());
-        self.check_counts(own.map(|done| done.job.spec.starts.workflow.as_str()))
+    /// Call this only after all jobs have ended.
+    pub(crate) fn check<'a>(&self, finished: impl Iterator<Item = &'a FinishedJob>) -> CheckResult {
+        let top_level = finished.filter(|record| record.job.element.is_none());
+        self.check_counts(top_level.map(|record| record.job.spec.starts.workflow.as_str()))
     }
 
-    fn check_counts<'a>(&self, workflow_of_each: impl Iterator<Item = &'a str>) -> Checked {
+    fn check_counts<'a>(&self, workflow_ids: impl Iterator<Item = &'a str>) -> CheckResult {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for id in workflow_of_each {
+        for id in workflow_ids {
             *counts.entry(id).or_default() += 1;
         }
         for (id, (jobs, answer)) in &self.sent {
             let count = counts.get(id.as_str()).copied().unwrap_or(0);
-            // An earlier try of a call that was refused may have come through.
-            let is_kept = count == *jobs || (count == 0 && *answer != Some(true));
-            Violation::unless(is_kept, PROMISE, || {
+            // Even if the call was refused, an earlier try may have succeeded.
+            let is_atomic = count == *jobs || (count == 0 && *answer != Some(true));
+            ChaosViolation::ensure(is_atomic, INVARIANT, || {
                 format!("{id} has {count} of {jobs} jobs; accepted: {answer:?}")
             })?;
         }
@@ -52,17 +51,17 @@ impl Workflows {
 
 #[cfg(test)]
 mod tests {
-    use super::Workflows;
+    use super::WorkflowChecker;
 
     #[test]
-    fn a_part_of_a_workflow_and_a_lost_one_are_found() {
-        let mut known = Workflows::default();
-        known.on_sent("w".into(), 2);
-        assert!(known.check_counts([].into_iter()).is_ok());
-        assert!(known.check_counts(["w", "", "w"].into_iter()).is_ok());
-        assert!(known.check_counts(["w"].into_iter()).is_err());
-        assert!(known.check_counts(["w"; 4].into_iter()).is_err());
-        known.on_answered("w", true);
-        assert!(known.check_counts([].into_iter()).is_err());
+    fn partial_or_lost_workflow_is_a_violation() {
+        let mut checker = WorkflowChecker::default();
+        checker.on_sent("w".into(), 2);
+        assert!(checker.check_counts([].into_iter()).is_ok());
+        assert!(checker.check_counts(["w", "", "w"].into_iter()).is_ok());
+        assert!(checker.check_counts(["w"].into_iter()).is_err());
+        assert!(checker.check_counts(["w"; 4].into_iter()).is_err());
+        checker.on_answered("w", true);
+        assert!(checker.check_counts([].into_iter()).is_err());
     }
 }

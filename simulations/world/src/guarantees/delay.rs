@@ -1,22 +1,22 @@
-//! When a job starts before an equal earlier one, the clock of the oldest job that wants those nodes runs. Under sustained overload,
-//! other users may pass a user who is above their share.
+//! Checks that when a job overtakes an equal earlier one, the oldest job that wants those nodes has a FIFO start time,
+//! so that its delay is counted. Under sustained overload, other users may overtake a user who is above their share.
 
-use berth_planner::{Plan, View};
+use berth_planner::{ClusterSnapshot, Plan};
 
 use super::fair_share::may_be_above_share;
-use super::{Checked, are_alike, left_waiting, same_lane, starts};
+use super::{GuaranteeResult, are_interchangeable, left_waiting, new_starts, same_team_queue};
 
-pub(super) fn check(view: &View, plan: &Plan) -> Checked {
-    for (job, _) in starts(view, plan) {
+pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
+    for (job, _) in new_starts(view, plan) {
         let earlier =
             left_waiting(view, plan).take_while(|other| other.pending_key() < job.pending_key());
-        for other in earlier
-            .filter(|other| other.spec.priority == job.spec.priority && same_lane(view, other, job))
-        {
-            if other.delay.turn_ms.is_some() || plan.turns.contains(&other.id) {
+        for other in earlier.filter(|other| {
+            other.spec.priority == job.spec.priority && same_team_queue(view, other, job)
+        }) {
+            if other.delay.fifo_start_ms.is_some() || plan.fifo_starts.contains(&other.id) {
                 break;
             }
-            if are_alike(view, job, other)
+            if are_interchangeable(view, job, other)
                 && (job.spec.user == other.spec.user || !may_be_above_share(view, other))
             {
                 return Err(format!(

@@ -1,41 +1,38 @@
-//! The keeper of a machine: the parent of its processes, which outlives the agent but not the machine.
+//! A machine's simulated keeper: the parent of its task processes, which outlives the agent but not the machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_agent_core::{KeptPhase, KeptTask, Prepared, StopSignal, TaskMemo};
+use berth_agent_core::{AdoptedPhase, AdoptedTask, PreparedTask, StopSignal, TaskMetadata};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{TaskExit, TaskKey};
 
-use super::process::Process;
-use crate::rng::Dice;
-use crate::workload::Workload;
+use super::process::SimProcess;
+use crate::rng::SimRng;
+use crate::workload::ChaosWorkload;
 
-/// What became of a request to start a task.
 #[derive(Debug)]
-pub(crate) enum Spawned {
-    /// It runs (it may have run before): its process id, and when it started.
-    Runs(u32, u64),
-    /// It has ended, now or before.
+pub(crate) enum SimSpawnResult {
+    /// The task is running, possibly from an earlier request. Holds its pid and start time.
+    Running(u32, u64),
+    /// The task failed to start, or had already ended.
     Ended(TaskExit),
 }
 
 /// Processes and the records of ended ones.
 #[derive(Debug, Default)]
-pub(crate) struct Keeper {
+pub(crate) struct SimKeeper {
     /// Drawn at each start of the machine.
     pub(crate) incarnation: u64,
-    /// What is known of each task.
-    pub(crate) records: BTreeMap<TaskKey, KeptTask>,
+    pub(crate) records: BTreeMap<TaskKey, AdoptedTask>,
     /// Live processes.
-    pub(crate) processes: BTreeMap<TaskKey, Process>,
-    /// When the lease ends by which it kills `fence` tasks by itself, in virtual time.
+    pub(crate) processes: BTreeMap<TaskKey, SimProcess>,
+    /// The virtual time at which the keeper kills `fence` tasks, unless the lease is renewed.
     pub(crate) lease_ends_ms: Option<u64>,
     next_pid: u32,
 }
 
-impl Keeper {
-    /// A keeper after a machine's start.
+impl SimKeeper {
     pub(crate) fn new(incarnation: u64) -> Self {
         Self {
             incarnation,
@@ -43,13 +40,17 @@ impl Keeper {
         }
     }
 
-    /// A keeper that finds this one's records on the disk: the processes are gone. Returns their keys.
-    pub(crate) fn after(before: Self, incarnation: u64, now: Now) -> (Self, Vec<TaskKey>) {
-        let gone: Vec<TaskKey> = before.processes.keys().copied().collect();
-        let mut records = before.records;
+    /// Starts a keeper from the records that `previous` left on disk. Also returns the tasks whose processes were lost.
+    pub(crate) fn restart_from(
+        previous: Self,
+        incarnation: u64,
+        now: MachineTime,
+    ) -> (Self, Vec<TaskKey>) {
+        let lost: Vec<TaskKey> = previous.processes.keys().copied().collect();
+        let mut records = previous.records;
         for record in records.values_mut() {
-            if matches!(record.phase, KeptPhase::Running { .. }) {
-                record.phase = KeptPhase::Ended(TaskExit {
+            if matches!(record.phase, AdoptedPhase::Running { .. }) {
+                record.phase = AdoptedPhase::Ended(TaskExit {
                     code: -1,
                     at_ms: now.local_ms,
                     reason: "lost with its keeper".into(),
@@ -61,38 +62,38 @@ impl Keeper {
         let keeper = Self {
             incarnation,
             records,
-            next_pid: before.next_pid,
+            next_pid: previous.next_pid,
             ..Self::default()
         };
-        (keeper, gone)
+        (keeper, lost)
     }
 
-    /// Everything it has, for an agent that connects.
-    pub(crate) fn state(&self) -> Vec<KeptTask> {
+    /// The records that a connecting agent receives.
+    pub(crate) fn all_records(&self) -> Vec<AdoptedTask> {
         self.records.values().cloned().collect()
     }
 
-    /// Starts a task unless it is known. True if a process was started.
+    /// Starts a task unless it already has a record. The flag tells whether a process was started.
     pub(crate) fn spawn(
         &mut self,
         launch: &Arc<LaunchTask>,
-        prepared: &Prepared,
-        memo: TaskMemo,
-        load: &Workload,
-        now: Now,
-    ) -> (Spawned, bool) {
+        prepared: &PreparedTask,
+        memo: TaskMetadata,
+        workload: &ChaosWorkload,
+        now: MachineTime,
+    ) -> (SimSpawnResult, bool) {
         let key = launch.key;
-        if let Some(known) = self.records.get(&key) {
-            let answer = match &known.phase {
-                KeptPhase::Running { pid, since_ms } => Spawned::Runs(*pid, *since_ms),
-                KeptPhase::Ended(exit) => Spawned::Ended(exit.clone()),
+        if let Some(record) = self.records.get(&key) {
+            let result = match &record.phase {
+                AdoptedPhase::Running { pid, since_ms } => SimSpawnResult::Running(*pid, *since_ms),
+                AdoptedPhase::Ended(exit) => SimSpawnResult::Ended(exit.clone()),
             };
-            return (answer, false);
+            return (result, false);
         }
         self.next_pid += 1;
         let pid = self.next_pid;
-        let process = load.behaviour(launch).and_then(|behaviour| {
-            Process::start(launch.clone(), prepared, *behaviour, now.virtual_ms)
+        let process = workload.behaviour(launch).and_then(|behaviour| {
+            SimProcess::start(launch.clone(), prepared, *behaviour, now.virtual_ms)
         });
         let Some(process) = process else {
             let exit = TaskExit {
@@ -102,34 +103,52 @@ impl Keeper {
                 node_fault: false,
                 usage: None,
             };
-            let phase = KeptPhase::Ended(exit.clone());
-            self.records.insert(key, KeptTask { key, memo, phase });
-            return (Spawned::Ended(exit), false);
+            let phase = AdoptedPhase::Ended(exit.clone());
+            self.records.insert(
+                key,
+                AdoptedTask {
+                    key,
+                    meta: memo,
+                    phase,
+                },
+            );
+            return (SimSpawnResult::Ended(exit), false);
         };
         let since_ms = now.local_ms;
-        let phase = KeptPhase::Running { pid, since_ms };
-        self.records.insert(key, KeptTask { key, memo, phase });
+        let phase = AdoptedPhase::Running { pid, since_ms };
+        self.records.insert(
+            key,
+            AdoptedTask {
+                key,
+                meta: memo,
+                phase,
+            },
+        );
         self.processes.insert(key, process);
-        (Spawned::Runs(pid, since_ms), true)
+        (SimSpawnResult::Running(pid, since_ms), true)
     }
 
-    /// Signals a process: its new version and end, if that changed.
+    /// Signals a process. If that changes its end, returns its new version and end time.
     pub(crate) fn signal(
         &mut self,
         key: TaskKey,
         signal: StopSignal,
-        now: Now,
-        dice: &mut Dice,
+        now: MachineTime,
+        rng: &mut SimRng,
     ) -> Option<(u64, u64)> {
         let process = self.processes.get_mut(&key)?;
-        if !process.signal(signal, now.virtual_ms, dice) {
+        if !process.signal(signal, now.virtual_ms, rng) {
             return None;
         }
         process.ends_ms.map(|ends| (process.version, ends))
     }
 
-    /// A process has ended: the durable record.
-    pub(crate) fn exited(&mut self, key: TaskKey, now: Now) -> Option<(Process, TaskExit)> {
+    /// Removes an exited process and durably records its exit.
+    pub(crate) fn record_exit(
+        &mut self,
+        key: TaskKey,
+        now: MachineTime,
+    ) -> Option<(SimProcess, TaskExit)> {
         let process = self.processes.remove(&key)?;
         let exit = TaskExit {
             code: process.code,
@@ -143,21 +162,28 @@ impl Keeper {
             usage: None,
         };
         let record = self.records.get_mut(&key)?;
-        record.phase = KeptPhase::Ended(exit.clone());
+        record.phase = AdoptedPhase::Ended(exit.clone());
         Some((process, exit))
     }
 
     /// Records the end of a task that has no process; the first record counts.
     pub(crate) fn persist_exit(&mut self, key: TaskKey, exit: TaskExit) -> Option<TaskExit> {
-        if let Some(known) = self.records.get(&key) {
-            return match &known.phase {
-                KeptPhase::Ended(first) => Some(first.clone()),
-                KeptPhase::Running { .. } => None,
+        if let Some(record) = self.records.get(&key) {
+            return match &record.phase {
+                AdoptedPhase::Ended(first) => Some(first.clone()),
+                AdoptedPhase::Running { .. } => None,
             };
         }
-        let memo = TaskMemo::default();
-        let phase = KeptPhase::Ended(exit.clone());
-        self.records.insert(key, KeptTask { key, memo, phase });
+        let memo = TaskMetadata::default();
+        let phase = AdoptedPhase::Ended(exit.clone());
+        self.records.insert(
+            key,
+            AdoptedTask {
+                key,
+                meta: memo,
+                phase,
+            },
+        );
         Some(exit)
     }
 
@@ -170,21 +196,19 @@ impl Keeper {
         true
     }
 
-    /// `fence` tasks that must be killed because no leader was heard for a lease.
-    pub(crate) fn overdue(&self, now_ms: u64) -> Vec<TaskKey> {
+    /// The `fence` tasks that must be killed because the lease has expired.
+    pub(crate) fn lease_expired_tasks(&self, now_ms: u64) -> Vec<TaskKey> {
         if self.lease_ends_ms.is_none_or(|ends| now_ms < ends) {
             return Vec::new();
         }
-        let fenced = |key: &&TaskKey| self.records.get(*key).is_some_and(|r| r.memo.fence);
+        let fenced = |key: &&TaskKey| self.records.get(*key).is_some_and(|r| r.meta.fence);
         self.processes.keys().filter(fenced).copied().collect()
     }
 }
 
-/// A moment, as the world and as the machine see it.
+/// One instant, in virtual time and on a machine's own clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Now {
-    /// Virtual time.
+pub(crate) struct MachineTime {
     pub(crate) virtual_ms: u64,
-    /// The machine's clock.
     pub(crate) local_ms: u64,
 }

@@ -1,6 +1,7 @@
-//! A machine: an agent (`berth-agent-core`), its keeper, its processes, and what survives what.
+//! A simulated machine: an agent (`berth-agent-core`), its keeper and their task processes.
 //!
-//! An agent's crash leaves keeper and processes; a machine's loss leaves only the fence file and the one beside it on its disk.
+//! The keeper and the processes survive an agent's crash. Only the fence file and the known-masters file survive a
+//! power loss.
 
 mod keeper;
 mod process;
@@ -8,23 +9,21 @@ mod process;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_agent_core::{AgentCore, Fence, KnownMasters, Route};
-use berth_types::{CheckpointKey, CopyStore, MasterInfo, NodeSpec, TaskKey};
+use berth_agent_core::{AgentCore, Fence, KnownMasters, MasterSelector};
+use berth_types::{CheckpointCopyStore, CheckpointKey, MasterInfo, NodeSpec, TaskKey};
 
-use crate::master_host::Host;
-pub(crate) use keeper::{Keeper, Now, Spawned};
-pub(crate) use process::{COPY, Process};
+use crate::master_host::MasterHost;
+pub(crate) use keeper::{MachineTime, SimKeeper, SimSpawnResult};
+pub(crate) use process::{COPY_VARIABLE, SimProcess};
 
-/// One machine.
-pub(crate) struct Machine {
-    /// Its number.
+pub(crate) struct SimMachine {
+    /// The machine's index in the simulation.
     pub(crate) number: usize,
-    /// What it offers now.
+    /// The resources that the machine currently offers.
     pub(crate) spec: Arc<NodeSpec>,
-    /// What it offers when nothing is broken.
+    /// The resources that the machine offers when nothing is broken.
     pub(crate) full_spec: Arc<NodeSpec>,
-    /// False while it has no power.
-    pub(crate) power: bool,
+    pub(crate) has_power: bool,
     pub(crate) is_shutting_down: bool,
     /// Counts machine starts.
     pub(crate) boot: u64,
@@ -32,44 +31,43 @@ pub(crate) struct Machine {
     pub(crate) agent: Option<AgentCore>,
     /// Counts agent starts.
     pub(crate) agent_boot: u64,
-    /// The keeper.
-    pub(crate) keeper: Keeper,
+    pub(crate) keeper: SimKeeper,
     /// The fence file.
     pub(crate) fence: Fence,
-    /// The file beside it: where leaders said that masters are.
+    /// The known-masters file, with the addresses learned from leaders.
     pub(crate) masters: KnownMasters,
     /// Copies of other machines' checkpoints.
     pub(crate) copies: BTreeSet<CheckpointKey>,
-    /// How far its clock is ahead.
+    /// How far the machine's clock is ahead of virtual time.
     pub(crate) skew_ms: u64,
     /// True while the agent looks for a master.
     pub(crate) dialing: bool,
     /// Number of the keeper's socket; a new keeper has a new one.
     pub(crate) socket: u64,
-    /// The socket that the agent uses: what it sends over an older one is lost.
+    /// The keeper socket that the agent is connected to. Requests on an outdated one are lost.
     pub(crate) agent_socket: u64,
-    /// When the newest order arrives at the keeper.
-    pub(crate) pipe_ms: u64,
+    /// When the agent's latest request reaches the keeper.
+    pub(crate) keeper_delivery_ms: u64,
     /// The stream that the agent uses or opens.
     pub(crate) session: Option<u64>,
-    /// Hosts that its configuration names. Nobody changes that when masters are replaced, unless it was out of contact for all
-    /// of it.
-    pub(crate) configured: Vec<usize>,
-    /// Whom its agent tries next.
-    pub(crate) route: Route,
-    /// Since when it has known no master that still is one, and been out of contact.
-    pub(crate) stranger_since_ms: Option<u64>,
-    /// When an accepted directive arrived last, in virtual time.
-    pub(crate) heard_ms: u64,
-    /// How long the silence before that was.
+    /// The master hosts in the agent's configuration. It is not updated when masters are replaced, unless the machine
+    /// was out of contact throughout.
+    pub(crate) configured_hosts: Vec<usize>,
+    /// Chooses the master that the agent tries next.
+    pub(crate) route: MasterSelector,
+    /// Since when the agent has been out of contact without knowing any current master.
+    pub(crate) stranded_since_ms: Option<u64>,
+    /// The virtual time at which the last accepted directive arrived.
+    pub(crate) last_directive_ms: u64,
+    /// Length of the silence that the last directive ended.
     pub(crate) silence_ms: u64,
-    /// Every task that was ever started here, with how often.
+    /// Every task that was ever started here.
     pub(crate) spawned: BTreeSet<TaskKey>,
-    /// Ends of processes that truly happened here.
-    pub(crate) ends: BTreeMap<TaskKey, TrueEnd>,
+    /// The ground truth about how this machine's processes ended.
+    pub(crate) exits: BTreeMap<TaskKey, ActualExit>,
 }
 
-impl Machine {
+impl SimMachine {
     /// A machine that has just started, with its agent not yet running.
     pub(crate) fn new(
         number: usize,
@@ -82,12 +80,12 @@ impl Machine {
             number,
             full_spec: Arc::new(spec.clone()),
             spec: Arc::new(spec),
-            power: true,
+            has_power: true,
             is_shutting_down: false,
             boot: 1,
             agent: None,
             agent_boot: 0,
-            keeper: Keeper::new(incarnation),
+            keeper: SimKeeper::new(incarnation),
             fence: Fence::default(),
             masters: KnownMasters::default(),
             copies: BTreeSet::new(),
@@ -95,77 +93,73 @@ impl Machine {
             dialing: false,
             socket: 0,
             agent_socket: 0,
-            pipe_ms: 0,
+            keeper_delivery_ms: 0,
             session: None,
-            configured: (0..hosts).collect(),
-            route: Route::new(Vec::new(), &KnownMasters::default(), 0),
-            stranger_since_ms: None,
-            heard_ms: 0,
+            configured_hosts: (0..hosts).collect(),
+            route: MasterSelector::new(Vec::new(), &KnownMasters::default(), 0),
+            stranded_since_ms: None,
+            last_directive_ms: 0,
             silence_ms: 0,
             spawned: BTreeSet::new(),
-            ends: BTreeMap::new(),
+            exits: BTreeMap::new(),
         }
     }
 
     /// Reads configuration and files, as an agent does when it starts.
-    pub(crate) fn look_up_masters(&mut self) {
+    pub(crate) fn load_masters(&mut self) {
         let configured = self
-            .configured
+            .configured_hosts
             .iter()
-            .map(|host| Host::address(*host).address);
-        let known = self.masters.clone().of_cluster(self.fence);
+            .map(|host| MasterHost::address(*host).address);
+        let learned = self.masters.clone().if_same_cluster(self.fence);
         let seed = self.number as u64 + self.agent_boot;
-        self.route = Route::new(configured.collect(), &known, seed);
+        self.route = MasterSelector::new(configured.collect(), &learned, seed);
     }
 
-    /// What its agent says that it keeps for others.
-    pub(crate) fn copy_store(&self) -> CopyStore {
-        CopyStore {
+    /// The checkpoint copies that the agent reports holding for other machines.
+    pub(crate) fn copy_store(&self) -> CheckpointCopyStore {
+        CheckpointCopyStore {
             address: format!("{}:7601", self.spec.address),
             copies: self.copies.iter().copied().collect(),
         }
     }
 
-    /// A leader said where the masters are: its agent writes it down, and looks there.
-    pub(crate) fn learn(&mut self, learned: KnownMasters) {
+    /// Stores the master addresses sent by a leader, and starts using them.
+    pub(crate) fn learn_masters(&mut self, learned: KnownMasters) {
         self.route.learn(&learned);
         self.masters = learned;
     }
 
-    /// The host to connect to next; `None` if the address is nobody's.
+    /// The host to connect to next. `None` if no host has the chosen address.
     pub(crate) fn next_host(&mut self) -> Option<usize> {
         let address = self.route.choose()?;
-        Host::at_address(&MasterInfo { address })
+        MasterHost::number_at(&MasterInfo { address })
     }
 
-    /// Its agent reached nobody there, or lost the stream.
-    pub(crate) fn left(&mut self, host: usize) {
-        self.route.failed(&Host::address(host).address);
+    /// Records that `host` was unreachable, or that the stream to it broke.
+    pub(crate) fn on_connection_lost(&mut self, host: usize) {
+        self.route.on_failure(&MasterHost::address(host).address);
     }
 
-    /// A master sent its agent on.
-    pub(crate) fn sent_on(&mut self, from: usize, leader: Option<usize>) {
-        let leader = leader.map(|host| Host::address(host).address);
-        let from = Host::address(from).address;
+    pub(crate) fn on_redirect(&mut self, from: usize, leader: Option<usize>) {
+        let leader = leader.map(|host| MasterHost::address(host).address);
+        let from = MasterHost::address(from).address;
         self.route
-            .redirected(&from, leader.as_deref().unwrap_or_default());
+            .on_redirect(&from, leader.as_deref().unwrap_or_default());
     }
 }
 
-/// One start of a machine's agent.
+/// Identifies one run of a machine's agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MachineBoot {
-    /// The machine.
+pub(crate) struct AgentInstance {
     pub(crate) machine: usize,
-    /// Which start of its agent.
     pub(crate) agent_boot: u64,
 }
 
-/// How a task truly ended.
+/// How a task's process really ended, whatever the masters recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TrueEnd {
-    /// Its exit code.
+pub(crate) struct ActualExit {
     pub(crate) code: i32,
-    /// No signal was needed.
-    pub(crate) by_itself: bool,
+    /// The process exited without being signalled.
+    pub(crate) is_voluntary: bool,
 }

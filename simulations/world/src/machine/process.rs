@@ -1,82 +1,76 @@
-//! A simulated process: it works for a while, obeys signals or does not, and exits.
+//! A simulated task process, which works for a while, may or may not obey SIGTERM, and exits.
 
 use std::sync::Arc;
 
-use berth_agent_core::{Prepared, ReportedCheckpoint, StopSignal};
+use berth_agent_core::{PreparedTask, ReportedCheckpoint, StopSignal};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{CheckpointFile, TaskKey};
 
-use crate::rng::Dice;
-use crate::workload::{Behaviour, Ending, STEP_MS};
-use crate::world::resizing::Part;
+use crate::rng::SimRng;
+use crate::workload::{ExitPattern, ProcessBehaviour, STEP_MS};
+use crate::world::resizing::GenerationState;
 
-/// Exit code after SIGTERM.
-const TERMINATED: i32 = 143;
-/// Only the copy of a late task has this variable.
-pub(crate) const COPY: &str = "BERTH_COPY";
-/// Exit code after SIGKILL.
-const KILLED: i32 = 137;
+const SIGTERM_EXIT_CODE: i32 = 143;
+/// Environment variable set only in the speculative copy of a late task.
+pub(crate) const COPY_VARIABLE: &str = "BERTH_COPY";
+const SIGKILL_EXIT_CODE: i32 = 137;
 
 /// A live process of one task.
 #[derive(Clone, Debug)]
-pub(crate) struct Process {
-    /// Which task.
+pub(crate) struct SimProcess {
     pub(crate) key: TaskKey,
-    /// What it was started with.
     pub(crate) launch: Arc<LaunchTask>,
-    /// Where its checkpoints go.
     pub(crate) checkpoint_dir: String,
-    /// When it started, in virtual time.
+    /// Start time, in virtual time.
     pub(crate) started_ms: u64,
-    /// Steps that were done before it started.
+    /// The training step that the process resumed from.
     pub(crate) first_step: u64,
-    /// Works so long.
+    /// When the process will exit, in virtual time. `None` if no exit is scheduled.
     pub(crate) ends_ms: Option<u64>,
-    /// Then exits with this.
+    /// The code that the process will exit with.
     pub(crate) code: i32,
-    /// How it behaves.
-    pub(crate) behaviour: Behaviour,
-    /// Counts changes of its end, so that an outdated one is ignored.
+    pub(crate) behaviour: ProcessBehaviour,
+    /// Incremented whenever `ends_ms` changes, so that outdated exit events are ignored.
     pub(crate) version: u64,
-    /// True once a signal has settled how it ends.
+    /// Whether a signal has determined the exit.
     pub(crate) dying: bool,
-    /// Its node stops it because the lease is over.
+    /// Whether the node is stopping the process because its lease expired.
     pub(crate) by_lease: bool,
-    /// Its generation.
-    pub(crate) part: Part,
+    /// The generation that the process belongs to.
+    pub(crate) membership: GenerationState,
 }
 
-impl Process {
+impl SimProcess {
     /// A process that starts now; `None` if there is no such program.
     pub(crate) fn start(
         launch: Arc<LaunchTask>,
-        prepared: &Prepared,
-        behaviour: Behaviour,
+        prepared: &PreparedTask,
+        behaviour: ProcessBehaviour,
         now_ms: u64,
     ) -> Option<Self> {
         let first_step = prepared.resume.as_ref().map_or(0, |c| c.step);
         let key = launch.key;
-        // Masters of 0.1.0 say only how many work together.
-        let tasks = launch.group.all.max(launch.world_size).max(1);
-        let is_late = key.rank.0 + 1 == tasks && !launch.env.contains_key(COPY);
-        let late_ms = if is_late { behaviour.late_ms } else { 0 };
-        let left_ms = behaviour.run_ms.saturating_sub(first_step * STEP_MS).max(1) + late_ms;
-        let unlucky = launch.rules.allocation || key.epoch.0 % tasks == key.rank.0;
-        let code_of = |code| if unlucky { code } else { 0 };
+        // Masters of version 0.1.0 send only the world size.
+        let tasks = launch.group.attempt_tasks.max(launch.world_size).max(1);
+        let is_late = key.rank.0 + 1 == tasks && !launch.env.contains_key(COPY_VARIABLE);
+        let late_ms = if is_late { behaviour.straggle_ms } else { 0 };
+        let remaining_ms = behaviour.run_ms.saturating_sub(first_step * STEP_MS).max(1) + late_ms;
+        let is_failing_rank = launch.rules.allocation || key.epoch.0 % tasks == key.rank.0;
+        let code_of = |code| if is_failing_rank { code } else { 0 };
         let (ends_ms, code) = match behaviour.ending {
-            Ending::NoProgram => return None,
+            ExitPattern::NoProgram => return None,
             _ if launch.joins => (None, 0),
-            Ending::Never => (None, 0),
-            Ending::Well => (Some(now_ms + left_ms), 0),
-            Ending::Always(code) => (Some(now_ms + left_ms), code_of(code)),
-            Ending::Until(epoch, code) if key.epoch.0 <= epoch => {
-                (Some(now_ms + left_ms), code_of(code))
+            ExitPattern::NeverExits => (None, 0),
+            ExitPattern::Succeeds => (Some(now_ms + remaining_ms), 0),
+            ExitPattern::AlwaysFails(code) => (Some(now_ms + remaining_ms), code_of(code)),
+            ExitPattern::FailsUntil(epoch, code) if key.epoch.0 <= epoch => {
+                (Some(now_ms + remaining_ms), code_of(code))
             }
-            Ending::Until(..) => (Some(now_ms + left_ms), 0),
+            ExitPattern::FailsUntil(..) => (Some(now_ms + remaining_ms), 0),
         };
-        let part = Part {
+        let membership = GenerationState {
             entered: u32::from(!launch.joins),
-            told: None,
+            announced: None,
         };
         Some(Self {
             key,
@@ -90,7 +84,7 @@ impl Process {
             version: 0,
             dying: false,
             by_lease: false,
-            part,
+            membership,
         })
     }
 
@@ -100,7 +94,7 @@ impl Process {
     }
 
     /// A checkpoint of the work done by now.
-    pub(crate) fn save(&self, now_ms: u64) -> ReportedCheckpoint {
+    pub(crate) fn checkpoint(&self, now_ms: u64) -> ReportedCheckpoint {
         let step = self.step(now_ms);
         ReportedCheckpoint {
             step,
@@ -117,15 +111,19 @@ impl Process {
         }
     }
 
-    /// A signal: true if its end has changed.
-    pub(crate) fn signal(&mut self, signal: StopSignal, now_ms: u64, dice: &mut Dice) -> bool {
+    /// Delivers a signal. Returns whether it brought the exit forward.
+    pub(crate) fn signal(&mut self, signal: StopSignal, now_ms: u64, rng: &mut SimRng) -> bool {
         let (end, code) = match signal {
-            StopSignal::Kill => (now_ms, KILLED),
+            StopSignal::Kill => (now_ms, SIGKILL_EXIT_CODE),
             StopSignal::Term if self.behaviour.ignores_stop || self.dying => return false,
             StopSignal::Term => {
-                let code = if dice.chance(200) { 0 } else { TERMINATED };
+                let code = if rng.chance(200) {
+                    0
+                } else {
+                    SIGTERM_EXIT_CODE
+                };
                 (
-                    now_ms + dice.between(0, self.behaviour.stops_within_ms),
+                    now_ms + rng.between(0, self.behaviour.stops_within_ms),
                     code,
                 )
             }

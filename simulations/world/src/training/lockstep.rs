@@ -1,107 +1,108 @@
-//! Even ranks with even noise, slowed down from one step to the next. Ranks cannot tell the exchange of gradients from
-//! waiting for others, as with NCCL.
+//! A training model with identical ranks, identical noise and abrupt slowdowns. As with NCCL, ranks cannot distinguish
+//! exchanging gradients from waiting for others.
 
-use berth_replica::stragglers::Cause;
+use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-use super::{Training, Trouble};
-use crate::math::{exp, exponential, normal, unit};
-use crate::rng::Dice;
+use super::{InjectedSlowdown, TrainingModel};
+use crate::math::{exp, exponential, normal, uniform};
+use crate::rng::SimRng;
 
-/// Samples of a rank in each step.
-const SAMPLES: f64 = 64.0;
+/// Samples that each rank processes per step.
+const SAMPLES_PER_STEP: f64 = 64.0;
 
-/// The gang.
 #[derive(Clone, Debug)]
-pub struct Lockstep {
-    dice: Dice,
-    trouble: Option<Trouble>,
+pub struct LockstepGang {
+    rng: SimRng,
+    slowdown: Option<InjectedSlowdown>,
     step: u64,
     compute_us: f64,
     input_us: f64,
     network_us: f64,
-    /// Deviation of the logarithm of a step's compute time.
+    /// Standard deviation of the logarithm of a step's compute time.
     noise: f64,
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
 
-impl Lockstep {
-    /// A gang of so many ranks; the seed draws its pace.
-    pub fn new(seed: u64, ranks: usize, trouble: Option<Trouble>) -> Self {
-        let mut dice = Dice::new(seed, 1);
-        let compute_us = 200_000.0 + 800_000.0 * unit(&mut dice);
+impl LockstepGang {
+    /// Creates a gang whose step times are drawn from `seed`.
+    pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
+        let mut rng = SimRng::new(seed, 1);
+        let compute_us = 200_000.0 + 800_000.0 * uniform(&mut rng);
         Self {
-            trouble,
+            slowdown,
             step: 0,
             compute_us,
-            input_us: compute_us * 0.1 * unit(&mut dice),
-            network_us: compute_us * (0.05 + 0.25 * unit(&mut dice)),
-            noise: 0.01 + 0.04 * unit(&mut dice),
+            input_us: compute_us * 0.1 * uniform(&mut rng),
+            network_us: compute_us * (0.05 + 0.25 * uniform(&mut rng)),
+            noise: 0.01 + 0.04 * uniform(&mut rng),
             shares: vec![1.0; ranks],
             times: vec![StepTimes::default(); ranks],
-            dice,
+            rng,
         }
     }
 }
 
-impl Training for Lockstep {
+impl TrainingModel for LockstepGang {
     fn step(&mut self) -> u64 {
-        let trouble = self.trouble.filter(|trouble| trouble.is_on(self.step));
-        let whole = self.compute_us + self.input_us + self.network_us;
+        let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(self.step));
+        let base_us = self.compute_us + self.input_us + self.network_us;
         let mut network_us = self.network_us;
-        let mut own = Vec::with_capacity(self.times.len());
+        let mut rank_costs = Vec::with_capacity(self.times.len());
         for (rank, share) in self.shares.iter().enumerate() {
-            let noise = exp(self.noise * normal(&mut self.dice));
+            let noise = exp(self.noise * normal(&mut self.rng));
             let mut compute = self.compute_us * noise;
-            // Reads wait in line.
-            let mut input = self.input_us * exponential(&mut self.dice);
-            let mut samples = SAMPLES;
-            if let Some(trouble) = trouble.filter(|t| t.rank.is_none_or(|of| of == rank)) {
-                let more = whole * (trouble.factor - 1.0);
-                match trouble.cause {
-                    Cause::Compute | Cause::Host => compute += more,
-                    Cause::Input => input += more,
-                    Cause::Network => network_us = self.network_us + more,
-                    Cause::Data => {
-                        samples *= 1.0 + more / compute;
-                        compute += more;
+            // Reads queue up, so input time is exponential.
+            let mut input = self.input_us * exponential(&mut self.rng);
+            let mut samples = SAMPLES_PER_STEP;
+            if let Some(slowdown) = slowdown.filter(|s| s.rank.is_none_or(|target| target == rank))
+            {
+                let extra_us = base_us * (slowdown.factor - 1.0);
+                match slowdown.cause {
+                    SlowdownCause::Compute | SlowdownCause::Host => compute += extra_us,
+                    SlowdownCause::Input => input += extra_us,
+                    SlowdownCause::Network => network_us = self.network_us + extra_us,
+                    SlowdownCause::Data => {
+                        samples *= 1.0 + extra_us / compute;
+                        compute += extra_us;
                     }
                 }
             }
-            own.push((compute * share, input * share, samples * share));
+            rank_costs.push((compute * share, input * share, samples * share));
         }
-        let last = own.iter().map(|(compute, input, _)| compute + input);
-        let took = last.fold(0.0, f64::max) + network_us;
-        for (times, (compute, input, samples)) in self.times.iter_mut().zip(own) {
-            times.total_us += took as u64;
+        let busy_us = rank_costs.iter().map(|(compute, input, _)| compute + input);
+        let duration_us = busy_us.fold(0.0, f64::max) + network_us;
+        for (times, (compute, input, samples)) in self.times.iter_mut().zip(rank_costs) {
+            times.total_us += duration_us as u64;
             times.compute_us += compute as u64;
             times.input_us += input as u64;
-            times.network_us += (took - compute - input) as u64;
+            times.network_us += (duration_us - compute - input) as u64;
             times.samples += samples as u64;
         }
         self.step += 1;
-        took as u64
+        duration_us as u64
     }
 
     fn times(&self) -> &[StepTimes] {
         &self.times
     }
 
-    fn host(&self, rank: usize) -> HostLoad {
-        let trouble = self.trouble.filter(|t| t.is_on(self.step));
-        let hit = trouble.is_some_and(|t| t.cause == Cause::Host && t.rank == Some(rank));
+    fn host_load(&self, rank: usize) -> HostLoad {
+        let slowdown = self.slowdown.filter(|s| s.affects(self.step));
+        let is_affected =
+            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
         HostLoad {
-            steal: if hit { 300 } else { 0 },
+            steal: if is_affected { 300 } else { 0 },
             ..HostLoad::default()
         }
     }
 
-    fn share(&mut self, shares: &[f64]) {
+    fn set_shares(&mut self, shares: &[f64]) {
         self.shares = shares.to_vec();
     }
 
     fn relocate(&mut self) {
-        self.trouble = self.trouble.filter(|t| t.cause == Cause::Data);
+        self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }

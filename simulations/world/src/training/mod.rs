@@ -1,14 +1,14 @@
-//! Gangs in training, some of them in trouble: what the rules of [`berth_replica::pace`] are set by, and judged by.
+//! Synthetic training gangs with injected slowdowns, for tuning and evaluating the straggler detection in
+//! [`berth_replica::pace`].
 //!
-//! There are several kinds, made differently on purpose. The thresholds were set on [`lockstep`] gangs
-//! ([`Trials::fitting`]); the figures come from the others, which the thresholds have not seen.
+//! The models differ on purpose. Thresholds were tuned on [`lockstep`] gangs ([`StragglerTrials::tuning`]), and
+//! reported results come from the others.
 //!
-//! - `lockstep`: even ranks with even noise, slowed down from one step to the next;
-//! - `ragged`: uneven ranks and batches, hiccups, pauses, busy hosts, trouble that comes and goes;
-//! - [`pipeline`]: the stages of a pipeline, sequences of uneven length, garbage collected;
-//! - [`moe`]: experts that are more or less popular, and long exchanges. Written when the rules were done, and not looked
-//!   at for them;
-//! - [`trial`]: one gang watched, and cured, from start to end.
+//! - `lockstep`: identical ranks and noise, with abrupt slowdowns;
+//! - `ragged`: uneven ranks and batches, hiccups, pauses, busy hosts and intermittent slowdowns;
+//! - [`pipeline`]: pipeline stages, uneven sequence lengths and garbage collection;
+//! - [`moe`]: experts of varying popularity and long all-to-all exchanges. Held out from the design of the rules;
+//! - [`trial`]: runs detection and mitigation on these models, and scores them.
 
 pub mod lockstep;
 pub mod moe;
@@ -16,47 +16,44 @@ pub mod pipeline;
 pub mod ragged;
 pub mod trial;
 
-use berth_replica::stragglers::Cause;
+use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-pub use trial::{Score, Trials, Worth};
+pub use trial::{DetectionScore, MitigationGain, StragglerTrials};
 
-/// What slows a gang down.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Trouble {
-    /// One rank; all of them if `None`.
+pub struct InjectedSlowdown {
+    /// The affected rank, or `None` for all ranks.
     pub rank: Option<usize>,
-    /// What it is.
-    pub cause: Cause,
-    /// The first step that it slows down.
-    pub from: u64,
-    /// The first step after it.
-    pub until: u64,
-    /// How many times as long a step takes for it.
+    pub cause: SlowdownCause,
+    /// The first affected step.
+    pub from_step: u64,
+    /// The first step that is no longer affected.
+    pub until_step: u64,
+    /// Multiplier on the step time.
     pub factor: f64,
 }
 
-impl Trouble {
-    /// True if it slows this step down.
-    pub fn is_on(&self, step: u64) -> bool {
-        (self.from..self.until).contains(&step)
+impl InjectedSlowdown {
+    pub fn affects(&self, step: u64) -> bool {
+        (self.from_step..self.until_step).contains(&step)
     }
 }
 
-/// A gang that trains in step.
-pub trait Training {
-    /// Trains one step, and tells how long it took, in microseconds.
+/// A model of a gang that trains synchronously.
+pub trait TrainingModel {
+    /// Runs one step and returns its duration in microseconds.
     fn step(&mut self) -> u64;
 
-    /// What the ranks' steps took so far.
+    /// Cumulative step times, by rank.
     fn times(&self) -> &[StepTimes];
 
-    /// What a rank's host takes from it.
-    fn host(&self, rank: usize) -> HostLoad;
+    /// The contention on a rank's host.
+    fn host_load(&self, rank: usize) -> HostLoad;
 
-    /// Ranks get these multiples of an equal part of each batch from now on.
-    fn share(&mut self, shares: &[f64]);
+    /// Sets each rank's share of future batches, where 1.0 is an equal share.
+    fn set_shares(&mut self, shares: &[f64]);
 
-    /// The ranks that are in trouble go on elsewhere: what is a node's fault is over.
+    /// Moves the slow ranks to other nodes, which ends any slowdown caused by a node.
     fn relocate(&mut self);
 }

@@ -1,135 +1,142 @@
-//! Mixtures of experts: a router sends each token to the ranks that hold its experts, so parts of a batch are uneven and what
-//! is popular drifts; the all-to-all exchanges take much of a step, and links have long tails. Batches grow as training goes on.
+//! A mixture-of-experts training model. A router sends each token to the ranks that hold its experts, so load is uneven
+//! and drifts. All-to-all exchanges take much of a step, link latency has a long tail, and batches grow during
+//! training.
 //!
-//! That experts' loads differ, stay like those of the steps before, and are evened out by an auxiliary loss, is from Fedus et
-//! al., "Switch Transformers", JMLR 23, 2022, and He et al., "FasterMoE", PPoPP 2022. How much of each is this file's choice.
+//! That expert loads differ, persist across steps and are evened out by an auxiliary loss is from Fedus et al., "Switch
+//! Transformers", JMLR 23, 2022, and He et al., "FasterMoE", PPoPP 2022. The magnitudes are assumptions.
 
-use berth_replica::stragglers::Cause;
+use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-use super::{Training, Trouble};
-use crate::math::{exp, exponential, normal, sqrt, unit};
-use crate::rng::Dice;
+use super::{InjectedSlowdown, TrainingModel};
+use crate::math::{exp, exponential, normal, sqrt, uniform};
+use crate::rng::SimRng;
 
-/// Deviation of how popular a rank's experts are.
-const POPULAR: f64 = 0.02;
-/// How much of that is still so a step later.
-const STAYS: f64 = 0.98;
-/// Steps until batches are half as large again.
-const GROWS: u64 = 5_000;
-/// A link is held up in so many of 1000 steps of a rank.
-const HELD_UP: u32 = 1;
+/// Standard deviation of the popularity of a rank's experts.
+const POPULARITY_SIGMA: f64 = 0.02;
+/// Correlation of popularity between consecutive steps.
+const AUTOCORRELATION: f64 = 0.98;
+/// Steps until batches have grown by 50 %.
+const BATCH_GROWTH_STEPS: u64 = 5_000;
+/// Probability that a rank's link stalls in a step.
+const LINK_STALL_PER_MILLE: u32 = 1;
 
-/// The gang.
 #[derive(Clone, Debug)]
-pub struct Routed {
-    dice: Dice,
-    trouble: Option<Trouble>,
+pub struct MoeGang {
+    rng: SimRng,
+    slowdown: Option<InjectedSlowdown>,
     step: u64,
-    /// What a rank computes in a step whatever is sent to it, what it computes for its part of the tokens, and what it sends.
+    /// Compute time per step that does not depend on routing.
     dense_us: f64,
+    /// Compute time per step for an even share of the tokens.
     experts_us: f64,
     input_us: f64,
     network_us: f64,
-    /// How popular each rank's experts are, as the logarithm of their part of the tokens.
-    popular: Vec<f64>,
+    /// The logarithm of each rank's relative share of the tokens.
+    popularity: Vec<f64>,
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
 
-impl Routed {
-    /// A gang of so many ranks; the seed draws what it is like.
-    pub fn new(seed: u64, ranks: usize, trouble: Option<Trouble>) -> Self {
-        let mut dice = Dice::new(seed, 5);
-        let step_us = 200_000.0 * (1.0 + 9.0 * unit(&mut dice));
-        let experts = 0.2 + 0.3 * unit(&mut dice);
+impl MoeGang {
+    /// Creates a gang whose characteristics are drawn from `seed`.
+    pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
+        let mut rng = SimRng::new(seed, 5);
+        let step_us = 200_000.0 * (1.0 + 9.0 * uniform(&mut rng));
+        let expert_fraction = 0.2 + 0.3 * uniform(&mut rng);
         Self {
-            trouble,
+            slowdown,
             step: 0,
-            dense_us: step_us * (1.0 - experts),
-            experts_us: step_us * experts,
+            dense_us: step_us * (1.0 - expert_fraction),
+            experts_us: step_us * expert_fraction,
             input_us: step_us * 0.02,
-            network_us: step_us * (0.2 + 0.3 * unit(&mut dice)),
-            popular: vec![0.0; ranks],
+            network_us: step_us * (0.2 + 0.3 * uniform(&mut rng)),
+            popularity: vec![0.0; ranks],
             shares: vec![1.0; ranks],
             times: vec![StepTimes::default(); ranks],
-            dice,
+            rng,
         }
     }
 
-    /// What a rank needs for this step: to compute, to read, to send; and its tokens.
-    fn need(&mut self, rank: usize, grown: f64) -> [f64; 4] {
-        let new = sqrt(1.0 - STAYS * STAYS) * POPULAR * normal(&mut self.dice);
-        self.popular[rank] = STAYS * self.popular[rank] + new;
-        let (share, part) = (self.shares[rank] * grown, exp(self.popular[rank]));
-        let noise = exp(0.005 * normal(&mut self.dice));
-        let compute = (self.dense_us + self.experts_us * part) * share * noise;
-        let held_up = match self.dice.chance(HELD_UP) {
-            true => self.network_us * exponential(&mut self.dice),
+    /// Draws a rank's compute, input and network time for this step, and its token count.
+    fn rank_cost(&mut self, rank: usize, batch_scale: f64) -> [f64; 4] {
+        let innovation = sqrt(1.0 - AUTOCORRELATION * AUTOCORRELATION)
+            * POPULARITY_SIGMA
+            * normal(&mut self.rng);
+        self.popularity[rank] = AUTOCORRELATION * self.popularity[rank] + innovation;
+        let (share, load) = (self.shares[rank] * batch_scale, exp(self.popularity[rank]));
+        let noise = exp(0.005 * normal(&mut self.rng));
+        let compute = (self.dense_us + self.experts_us * load) * share * noise;
+        let stall_us = match self.rng.chance(LINK_STALL_PER_MILLE) {
+            true => self.network_us * exponential(&mut self.rng),
             false => 0.0,
         };
-        let network = self.network_us * part * exp(0.05 * normal(&mut self.dice)) + held_up;
-        let input = self.input_us * exponential(&mut self.dice).min(5.0);
-        [compute, input, network, 1e5 * share * part]
+        let network = self.network_us * load * exp(0.05 * normal(&mut self.rng)) + stall_us;
+        let input = self.input_us * exponential(&mut self.rng).min(5.0);
+        [compute, input, network, 1e5 * share * load]
     }
 }
 
-impl Training for Routed {
+impl TrainingModel for MoeGang {
     fn step(&mut self) -> u64 {
-        let grown = 1.0 + 0.5 * (self.step as f64 / GROWS as f64).min(1.0);
-        let trouble = self.trouble.filter(|trouble| trouble.is_on(self.step));
-        let whole = self.dense_us + self.experts_us + self.input_us + self.network_us;
-        let mut took = 0.0_f64;
-        let mut needs = Vec::with_capacity(self.times.len());
+        let batch_scale = 1.0 + 0.5 * (self.step as f64 / BATCH_GROWTH_STEPS as f64).min(1.0);
+        let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(self.step));
+        let base_us = self.dense_us + self.experts_us + self.input_us + self.network_us;
+        let mut duration_us = 0.0_f64;
+        let mut rank_costs = Vec::with_capacity(self.times.len());
         for rank in 0..self.times.len() {
-            let mut need = self.need(rank, grown);
-            if let Some(trouble) = trouble.filter(|t| t.rank.is_none_or(|of| of == rank)) {
-                let more = whole * grown * (trouble.factor - 1.0);
-                match trouble.cause {
-                    Cause::Compute | Cause::Host => need[0] += more * self.shares[rank],
-                    Cause::Input => need[1] += more,
-                    Cause::Network => need[2] += more,
-                    Cause::Data => {
-                        need[0] += more * self.shares[rank];
-                        need[3] *= 1.0 + more / (self.dense_us + self.experts_us) / grown;
+            let mut cost = self.rank_cost(rank, batch_scale);
+            if let Some(slowdown) = slowdown.filter(|s| s.rank.is_none_or(|target| target == rank))
+            {
+                let extra_us = base_us * batch_scale * (slowdown.factor - 1.0);
+                match slowdown.cause {
+                    SlowdownCause::Compute | SlowdownCause::Host => {
+                        cost[0] += extra_us * self.shares[rank]
+                    }
+                    SlowdownCause::Input => cost[1] += extra_us,
+                    SlowdownCause::Network => cost[2] += extra_us,
+                    SlowdownCause::Data => {
+                        cost[0] += extra_us * self.shares[rank];
+                        cost[3] *= 1.0 + extra_us / (self.dense_us + self.experts_us) / batch_scale;
                     }
                 }
             }
-            took = took.max(need[0] + need[1] + need[2]);
-            needs.push(need);
+            duration_us = duration_us.max(cost[0] + cost[1] + cost[2]);
+            rank_costs.push(cost);
         }
-        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(needs) {
-            times.total_us += took as u64;
+        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(rank_costs) {
+            times.total_us += duration_us as u64;
             times.compute_us += compute as u64;
             times.input_us += input as u64;
             times.network_us += network as u64;
             times.samples += tokens as u64;
         }
         self.step += 1;
-        took as u64
+        duration_us as u64
     }
 
     fn times(&self) -> &[StepTimes] {
         &self.times
     }
 
-    fn host(&self, rank: usize) -> HostLoad {
-        let now = self.step.saturating_sub(1);
-        let trouble = self.trouble.filter(|trouble| trouble.is_on(now));
-        let hit = trouble.is_some_and(|t| t.cause == Cause::Host && t.rank == Some(rank));
+    fn host_load(&self, rank: usize) -> HostLoad {
+        let last_step = self.step.saturating_sub(1);
+        let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(last_step));
+        let is_affected =
+            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
         HostLoad {
-            // Other machines on the same hardware take the CPUs away.
-            steal: if hit { 200 } else { 3 },
-            cpu: if hit { 60 } else { 10 },
+            // Other virtual machines on the same hardware steal CPU time.
+            steal: if is_affected { 200 } else { 3 },
+            cpu: if is_affected { 60 } else { 10 },
             ..HostLoad::default()
         }
     }
 
-    fn share(&mut self, shares: &[f64]) {
+    fn set_shares(&mut self, shares: &[f64]) {
         self.shares = shares.to_vec();
     }
 
     fn relocate(&mut self) {
-        self.trouble = self.trouble.filter(|t| t.cause == Cause::Data);
+        self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }

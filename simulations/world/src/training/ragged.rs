@@ -1,88 +1,92 @@
-//! Uneven ranks and batches, hiccups, pauses, busy hosts, and trouble that comes and goes. Ranks know what moving their own
-//! data takes, and wait for others outside of it.
+//! A training model with uneven ranks and batches, hiccups, pauses, busy hosts and intermittent slowdowns. A rank's
+//! network time covers only its own transfers, not waiting for others.
 
-use berth_replica::stragglers::Cause;
+use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
 
-use super::{Training, Trouble};
-use crate::math::{exponential, normal, unit};
-use crate::rng::Dice;
+use super::{InjectedSlowdown, TrainingModel};
+use crate::math::{exponential, normal, uniform};
+use crate::rng::SimRng;
 
-/// Ranks on one node.
-const PER_NODE: usize = 8;
-/// Steps between two pauses, in which rank 0 saves.
-const SAVE_EVERY: u64 = 250;
+const RANKS_PER_NODE: usize = 8;
+/// Steps between the pauses in which rank 0 writes a checkpoint.
+const CHECKPOINT_STEPS: u64 = 250;
 
-/// The gang.
 #[derive(Clone, Debug)]
-pub struct Ragged {
-    dice: Dice,
-    trouble: Option<Trouble>,
+pub struct RaggedGang {
+    rng: SimRng,
+    slowdown: Option<InjectedSlowdown>,
     step: u64,
-    /// Time per token, and the mean number of them in a rank's part of a batch.
+    /// Compute time per token.
     token_us: f64,
+    /// Mean number of tokens per rank and step.
     tokens: f64,
     input_us: f64,
     network_us: f64,
-    /// How much parts of a batch differ, as a share of their mean.
+    /// Variation of the ranks' batch sizes, relative to their mean.
     spread: f64,
-    /// Chips differ for good.
-    chips: Vec<f64>,
-    /// What else runs on each node, as a share of the time: wanders.
-    nodes: Vec<f64>,
-    /// The trouble shows in so many of 1000 steps.
-    shows: u32,
-    hit: bool,
+    /// Each GPU's permanent multiplier on compute time.
+    gpu_factors: Vec<f64>,
+    /// Each node's background load, as a fraction of time. It drifts randomly.
+    node_load: Vec<f64>,
+    /// Probability that the slowdown affects a given step.
+    active_per_mille: u32,
+    is_slowed: bool,
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
 
-impl Ragged {
-    /// A gang of so many ranks; the seed draws what it is like.
-    pub fn new(seed: u64, ranks: usize, trouble: Option<Trouble>) -> Self {
-        let mut dice = Dice::new(seed, 2);
-        let chips = (0..ranks).map(|_| 1.0 + 0.03 * unit(&mut dice)).collect();
-        let step_us = 50_000.0 * (1.0 + 4.0 * exponential(&mut dice));
+impl RaggedGang {
+    /// Creates a gang whose characteristics are drawn from `seed`.
+    pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
+        let mut rng = SimRng::new(seed, 2);
+        let gpu_factors = (0..ranks).map(|_| 1.0 + 0.03 * uniform(&mut rng)).collect();
+        let step_us = 50_000.0 * (1.0 + 4.0 * exponential(&mut rng));
         Self {
-            trouble,
+            slowdown,
             step: 0,
             token_us: step_us / 4096.0,
             tokens: 4096.0,
-            input_us: step_us * 0.1 * unit(&mut dice),
-            network_us: step_us * 0.4 * unit(&mut dice),
-            spread: 0.06 * unit(&mut dice),
-            chips,
-            nodes: vec![0.0; ranks.div_ceil(PER_NODE)],
-            shows: 850 + 150 * u32::from(dice.chance(500)),
-            hit: false,
+            input_us: step_us * 0.1 * uniform(&mut rng),
+            network_us: step_us * 0.4 * uniform(&mut rng),
+            spread: 0.06 * uniform(&mut rng),
+            gpu_factors,
+            node_load: vec![0.0; ranks.div_ceil(RANKS_PER_NODE)],
+            active_per_mille: 850 + 150 * u32::from(rng.chance(500)),
+            is_slowed: false,
             shares: vec![1.0; ranks],
             times: vec![StepTimes::default(); ranks],
-            dice,
+            rng,
         }
     }
 
-    /// What a rank needs for this step: to compute, to read, to send; and its tokens.
-    fn need(&mut self, rank: usize, longer: f64, trouble: Option<Trouble>) -> [f64; 4] {
+    /// Draws a rank's compute, input and network time for this step, and its token count.
+    fn rank_cost(
+        &mut self,
+        rank: usize,
+        length_factor: f64,
+        slowdown: Option<InjectedSlowdown>,
+    ) -> [f64; 4] {
         let share = self.shares[rank];
-        let part = (1.0 + self.spread * (2.0 * unit(&mut self.dice) - 1.0)).max(0.1);
-        let mut tokens = self.tokens * longer * part * share;
-        let mut compute = tokens * self.token_us * self.chips[rank];
-        compute *= 1.0 + self.nodes[rank / PER_NODE];
-        let mut input = self.input_us * share * exponential(&mut self.dice).min(4.0);
-        let mut network = self.network_us * (1.0 + 0.1 * unit(&mut self.dice));
-        if self.dice.chance(2) {
-            // A collection of garbage, a page fault, an interrupt storm.
-            compute += self.token_us * self.tokens * exponential(&mut self.dice);
+        let imbalance = (1.0 + self.spread * (2.0 * uniform(&mut self.rng) - 1.0)).max(0.1);
+        let mut tokens = self.tokens * length_factor * imbalance * share;
+        let mut compute = tokens * self.token_us * self.gpu_factors[rank];
+        compute *= 1.0 + self.node_load[rank / RANKS_PER_NODE];
+        let mut input = self.input_us * share * exponential(&mut self.rng).min(4.0);
+        let mut network = self.network_us * (1.0 + 0.1 * uniform(&mut self.rng));
+        if self.rng.chance(2) {
+            // A hiccup: garbage collection, a page fault or an interrupt storm.
+            compute += self.token_us * self.tokens * exponential(&mut self.rng);
         }
-        if let Some(trouble) = trouble {
-            let more = self.token_us * self.tokens * (trouble.factor - 1.0) * longer;
-            match trouble.cause {
-                Cause::Compute | Cause::Host => compute += more * share,
-                Cause::Input => input += more * share,
-                Cause::Network => network += more,
-                Cause::Data => {
-                    tokens += self.tokens * (trouble.factor - 1.0) * longer * share;
-                    compute += more * share;
+        if let Some(slowdown) = slowdown {
+            let extra_us = self.token_us * self.tokens * (slowdown.factor - 1.0) * length_factor;
+            match slowdown.cause {
+                SlowdownCause::Compute | SlowdownCause::Host => compute += extra_us * share,
+                SlowdownCause::Input => input += extra_us * share,
+                SlowdownCause::Network => network += extra_us,
+                SlowdownCause::Data => {
+                    tokens += self.tokens * (slowdown.factor - 1.0) * length_factor * share;
+                    compute += extra_us * share;
                 }
             }
         }
@@ -90,59 +94,62 @@ impl Ragged {
     }
 }
 
-impl Training for Ragged {
+impl TrainingModel for RaggedGang {
     fn step(&mut self) -> u64 {
         // Sequences of like length are batched together, so steps differ for all ranks alike.
-        let longer = 0.8 + 0.4 * unit(&mut self.dice);
-        for busy in &mut self.nodes {
-            *busy = (0.9 * *busy + 0.004 * normal(&mut self.dice)).clamp(0.0, 0.1);
+        let length_factor = 0.8 + 0.4 * uniform(&mut self.rng);
+        for busy in &mut self.node_load {
+            *busy = (0.9 * *busy + 0.004 * normal(&mut self.rng)).clamp(0.0, 0.1);
         }
-        let trouble = self.trouble.filter(|trouble| trouble.is_on(self.step));
-        self.hit = trouble.is_some() && self.dice.chance(self.shows);
-        let needs: Vec<[f64; 4]> = (0..self.times.len())
+        let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(self.step));
+        self.is_slowed = slowdown.is_some() && self.rng.chance(self.active_per_mille);
+        let rank_costs: Vec<[f64; 4]> = (0..self.times.len())
             .map(|rank| {
-                let of = |t: &Trouble| self.hit && t.rank.is_none_or(|of| of == rank);
-                self.need(rank, longer, trouble.filter(of))
+                let affected = |s: &InjectedSlowdown| {
+                    self.is_slowed && s.rank.is_none_or(|affected| affected == rank)
+                };
+                self.rank_cost(rank, length_factor, slowdown.filter(affected))
             })
             .collect();
-        let slowest = needs.iter().map(|[c, i, n, _]| c + i + n);
-        let mut took = slowest.fold(0.0, f64::max);
-        if self.step % SAVE_EVERY == SAVE_EVERY - 1 {
-            took += 20.0 * self.token_us * self.tokens;
+        let busy_us = rank_costs.iter().map(|[c, i, n, _]| c + i + n);
+        let mut duration_us = busy_us.fold(0.0, f64::max);
+        if self.step % CHECKPOINT_STEPS == CHECKPOINT_STEPS - 1 {
+            duration_us += 20.0 * self.token_us * self.tokens;
         }
-        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(needs) {
-            times.total_us += took as u64;
+        for (times, [compute, input, network, tokens]) in self.times.iter_mut().zip(rank_costs) {
+            times.total_us += duration_us as u64;
             times.compute_us += compute as u64;
             times.input_us += input as u64;
             times.network_us += network as u64;
             times.samples += tokens as u64;
         }
         self.step += 1;
-        took as u64
+        duration_us as u64
     }
 
     fn times(&self) -> &[StepTimes] {
         &self.times
     }
 
-    fn host(&self, rank: usize) -> HostLoad {
-        let trouble = self.trouble.filter(|_| self.hit);
-        let hit = trouble.is_some_and(|t| t.cause == Cause::Host && t.rank == Some(rank));
-        let busy = (self.nodes[rank / PER_NODE] * 1000.0) as u16;
+    fn host_load(&self, rank: usize) -> HostLoad {
+        let slowdown = self.slowdown.filter(|_| self.is_slowed);
+        let is_affected =
+            slowdown.is_some_and(|s| s.cause == SlowdownCause::Host && s.rank == Some(rank));
+        let busy = (self.node_load[rank / RANKS_PER_NODE] * 1000.0) as u16;
         HostLoad {
             steal: 0,
             cpu: busy,
             // Swapping shows as waiting for memory, and for the disk behind it.
-            memory: if hit { 150 + busy } else { busy / 2 },
-            io: if hit { 200 } else { 20 },
+            memory: if is_affected { 150 + busy } else { busy / 2 },
+            io: if is_affected { 200 } else { 20 },
         }
     }
 
-    fn share(&mut self, shares: &[f64]) {
+    fn set_shares(&mut self, shares: &[f64]) {
         self.shares = shares.to_vec();
     }
 
     fn relocate(&mut self) {
-        self.trouble = self.trouble.filter(|t| t.cause == Cause::Data);
+        self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }

@@ -1,165 +1,184 @@
-//! One gang watched, and cured, from start to end; and the score of many.
+//! Runs straggler detection and mitigation on synthetic gangs, and scores the results.
 
 use std::ops::AddAssign;
 
-use berth_replica::stragglers::{Cause, Change, Cure, Gang, Offer, Thresholds};
+use berth_replica::stragglers::{
+    Mitigation, MitigationOption, SlowdownCause, SlowdownChange, SlowdownThresholds,
+    StragglerDetector,
+};
 
-use super::lockstep::Lockstep;
-use super::moe::Routed;
-use super::pipeline::Staged;
-use super::ragged::Ragged;
-use super::{Training, Trouble};
-use crate::math::{exponential, unit};
-use crate::rng::Dice;
+use super::lockstep::LockstepGang;
+use super::moe::MoeGang;
+use super::pipeline::PipelineGang;
+use super::ragged::RaggedGang;
+use super::{InjectedSlowdown, TrainingModel};
+use crate::math::{exponential, uniform};
+use crate::rng::SimRng;
 
 /// Ranks of each gang.
 pub const RANKS: usize = 64;
-/// An alarm that comes later than this after the trouble counts as missed.
-pub const IN_TIME_STEPS: u64 = 10;
-/// Steps of a gang that is watched for alarms; trouble begins in its middle third.
-const STEPS: u64 = 450;
-/// Steps between two checkpoints of a gang that may be cured.
+/// A slowdown counts as missed if its alarm comes later than this.
+pub const DETECTION_DEADLINE_STEPS: u64 = 10;
+/// Length of a detection trial. The slowdown begins in its middle third.
+const TRIAL_STEPS: u64 = 450;
+/// Checkpoint interval in mitigation trials.
 const CHECKPOINT_STEPS: u64 = 500;
-/// What a restart takes beside the steps that are done again.
+/// The cost of a restart, apart from the repeated steps.
 const RESTART_US: u64 = 60_000_000;
-/// What new shares cost: the steps until every rank has them are as slow as those before.
+/// Steps until new batch shares take effect on every rank.
 const REBALANCE_STEPS: u64 = 5;
 
-/// Gangs of one kind, by seed.
+/// A family of trials on one training model, one per seed.
 #[derive(Clone, Copy, Debug)]
-pub struct Trials {
-    make: fn(u64, Option<Trouble>) -> Box<dyn Training>,
-    /// Trouble of a rank, trouble of all.
-    causes: (&'static [Cause], &'static [Cause]),
-    /// Least factor, and the mean of what comes on top.
+pub struct StragglerTrials {
+    new_model: fn(u64, Option<InjectedSlowdown>) -> Box<dyn TrainingModel>,
+    /// The possible causes of single-rank slowdowns, and of whole-gang ones.
+    causes: (&'static [SlowdownCause], &'static [SlowdownCause]),
+    /// The minimum slowdown factor, and the mean of the exponential term added to it.
     factors: (f64, f64),
 }
 
-/// What came of many gangs.
+/// Detection results, summed over trials.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Score {
-    /// Gangs with trouble.
-    pub troubled: u32,
-    /// Troubles found within [`IN_TIME_STEPS`].
-    pub found: u32,
-    /// Steps that those took, all together.
-    pub steps: u64,
-    /// Of them with the right cause.
-    pub explained: u32,
-    /// Alarms about what was in no trouble.
+pub struct DetectionScore {
+    /// Slowdowns injected.
+    pub injected: u32,
+    /// Slowdowns detected within [`DETECTION_DEADLINE_STEPS`].
+    pub detected: u32,
+    /// Total steps from onset to alarm, over the detected slowdowns.
+    pub detection_steps: u64,
+    /// Detected slowdowns whose cause was identified correctly.
+    pub diagnosed: u32,
+    /// Alarms raised before the slowdown, or for the wrong rank.
     pub false_alarms: u32,
-    /// Alarms in all.
+    /// All alarms, true and false.
     pub alarms: u32,
 }
 
-/// What cures were worth, in seconds over many gangs.
+/// Mitigation results, summed over trials.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Worth {
-    /// What trouble cost gangs that were left alone.
+pub struct MitigationGain {
+    /// Time lost to slowdowns without mitigation.
     pub lost_s: f64,
-    /// What of that was won back, prices paid.
-    pub won_s: f64,
+    /// Time that mitigation recovered, net of its own cost.
+    pub recovered_s: f64,
 }
 
-impl AddAssign for Score {
-    fn add_assign(&mut self, more: Self) {
-        self.troubled += more.troubled;
-        self.found += more.found;
-        self.steps += more.steps;
-        self.explained += more.explained;
-        self.false_alarms += more.false_alarms;
-        self.alarms += more.alarms;
+impl AddAssign for DetectionScore {
+    fn add_assign(&mut self, other: Self) {
+        self.injected += other.injected;
+        self.detected += other.detected;
+        self.detection_steps += other.detection_steps;
+        self.diagnosed += other.diagnosed;
+        self.false_alarms += other.false_alarms;
+        self.alarms += other.alarms;
     }
 }
 
-impl AddAssign for Worth {
-    fn add_assign(&mut self, more: Self) {
-        self.lost_s += more.lost_s;
-        self.won_s += more.won_s;
+impl AddAssign for MitigationGain {
+    fn add_assign(&mut self, other: Self) {
+        self.lost_s += other.lost_s;
+        self.recovered_s += other.recovered_s;
     }
 }
 
-impl Trials {
-    /// The gangs that thresholds were set on.
-    pub fn fitting() -> Self {
+impl StragglerTrials {
+    /// The lockstep gangs that the thresholds were tuned on.
+    pub fn tuning() -> Self {
         Self {
-            make: |seed, trouble| Box::new(Lockstep::new(seed, RANKS, trouble)),
+            new_model: |seed, slowdown| Box::new(LockstepGang::new(seed, RANKS, slowdown)),
             causes: (
-                &[Cause::Compute, Cause::Input, Cause::Host, Cause::Data],
-                &[Cause::Network, Cause::Input],
+                &[
+                    SlowdownCause::Compute,
+                    SlowdownCause::Input,
+                    SlowdownCause::Host,
+                    SlowdownCause::Data,
+                ],
+                &[SlowdownCause::Network, SlowdownCause::Input],
             ),
             factors: (1.2, 0.5),
         }
     }
 
-    /// The gangs that figures come from.
-    pub fn scoring() -> Self {
+    /// The gangs that reported results come from.
+    pub fn ragged() -> Self {
         Self {
-            make: |seed, trouble| Box::new(Ragged::new(seed, RANKS, trouble)),
-            causes: (&Cause::ALL, &[Cause::Network, Cause::Input]),
+            new_model: |seed, slowdown| Box::new(RaggedGang::new(seed, RANKS, slowdown)),
+            causes: (
+                &SlowdownCause::ALL,
+                &[SlowdownCause::Network, SlowdownCause::Input],
+            ),
             factors: (1.25, 0.6),
         }
     }
 
-    /// Gangs with heavier stages, which thresholds were not made with; the rule for them was.
-    pub fn staged() -> Self {
+    /// Gangs with uneven pipeline stages. They informed the rule for such stages, but not the thresholds.
+    pub fn pipeline() -> Self {
         Self {
-            make: |seed, trouble| Box::new(Staged::new(seed, RANKS, trouble)),
-            ..Self::scoring()
+            new_model: |seed, slowdown| Box::new(PipelineGang::new(seed, RANKS, slowdown)),
+            ..Self::ragged()
         }
     }
 
-    /// Gangs that neither thresholds nor rules were made with.
-    pub fn routed() -> Self {
+    /// Held-out gangs, which informed neither thresholds nor rules.
+    pub fn moe() -> Self {
         Self {
-            make: |seed, trouble| Box::new(Routed::new(seed, RANKS, trouble)),
-            ..Self::scoring()
+            new_model: |seed, slowdown| Box::new(MoeGang::new(seed, RANKS, slowdown)),
+            ..Self::ragged()
         }
     }
 
-    /// Trouble in one of three gangs out of four that is a rank's, in the fourth that is the whole job's.
-    fn trouble(&self, dice: &mut Dice, from: u64, until: u64) -> Trouble {
-        let of_rank = dice.chance(750);
-        let causes = if of_rank {
+    /// Draws a slowdown of a single rank (75 %) or of the whole gang.
+    fn draw_slowdown(&self, rng: &mut SimRng, from: u64, until: u64) -> InjectedSlowdown {
+        let is_single_rank = rng.chance(750);
+        let causes = if is_single_rank {
             self.causes.0
         } else {
             self.causes.1
         };
-        Trouble {
-            rank: of_rank.then(|| dice.index(RANKS)),
-            cause: causes[dice.index(causes.len())],
-            from,
-            until,
-            factor: self.factors.0 + self.factors.1 * exponential(dice),
+        InjectedSlowdown {
+            rank: is_single_rank.then(|| rng.index(RANKS)),
+            cause: causes[rng.index(causes.len())],
+            from_step: from,
+            until_step: until,
+            factor: self.factors.0 + self.factors.1 * exponential(rng),
         }
     }
 
-    /// Watches one gang for each seed.
-    pub fn score(&self, seeds: std::ops::Range<u64>, thresholds: Thresholds) -> Score {
-        let mut score = Score::default();
+    /// Runs one detection trial per seed.
+    pub fn score_detection(
+        &self,
+        seeds: std::ops::Range<u64>,
+        thresholds: SlowdownThresholds,
+    ) -> DetectionScore {
+        let mut score = DetectionScore::default();
         for seed in seeds {
-            let mut dice = Dice::new(seed, 0);
-            let from = dice.between(STEPS / 3, STEPS * 2 / 3);
-            let trouble = self.trouble(&mut dice, from, STEPS);
-            let mut training = (self.make)(seed, Some(trouble));
-            let mut gang = Gang::new(RANKS, thresholds);
-            score.troubled += 1;
-            let mut found = false;
-            for step in 1..=STEPS {
-                training.step();
-                for change in watch(&mut gang, training.as_ref(), step) {
-                    let Change::Slow(slow) = change else { continue };
+            let mut rng = SimRng::new(seed, 0);
+            let from = rng.between(TRIAL_STEPS / 3, TRIAL_STEPS * 2 / 3);
+            let slowdown = self.draw_slowdown(&mut rng, from, TRIAL_STEPS);
+            let mut model = (self.new_model)(seed, Some(slowdown));
+            let mut detector = StragglerDetector::new(RANKS, thresholds);
+            score.injected += 1;
+            let mut detected = false;
+            for step in 1..=TRIAL_STEPS {
+                model.step();
+                for change in detect(&mut detector, model.as_ref(), step) {
+                    let SlowdownChange::Began(slow) = change else {
+                        continue;
+                    };
                     score.alarms += 1;
-                    let after = step.checked_sub(from).filter(|_| slow.rank == trouble.rank);
-                    let Some(after) = after else {
+                    let delay = step
+                        .checked_sub(from)
+                        .filter(|_| slow.rank == slowdown.rank);
+                    let Some(delay) = delay else {
                         score.false_alarms += 1;
                         continue;
                     };
-                    if after <= IN_TIME_STEPS && !found {
-                        found = true;
-                        score.found += 1;
-                        score.steps += after;
-                        score.explained += u32::from(slow.cause == trouble.cause);
+                    if delay <= DETECTION_DEADLINE_STEPS && !detected {
+                        detected = true;
+                        score.detected += 1;
+                        score.detection_steps += delay;
+                        score.diagnosed += u32::from(slow.cause == slowdown.cause);
                     }
                 }
             }
@@ -167,100 +186,127 @@ impl Trials {
         score
     }
 
-    /// Alarms of gangs without trouble, in so many hours of each.
-    pub fn clean(&self, seeds: std::ops::Range<u64>, hours: u64, thresholds: Thresholds) -> u32 {
+    /// Counts the alarms raised on healthy gangs that each train for `hours`.
+    pub fn count_false_alarms(
+        &self,
+        seeds: std::ops::Range<u64>,
+        hours: u64,
+        thresholds: SlowdownThresholds,
+    ) -> u32 {
         let mut alarms = 0;
         for seed in seeds {
-            let mut training = (self.make)(seed, None);
-            let mut gang = Gang::new(RANKS, thresholds);
-            let (mut us, mut step) = (0, 0);
-            while us < hours * 3_600_000_000 {
-                us += training.step();
+            let mut model = (self.new_model)(seed, None);
+            let mut detector = StragglerDetector::new(RANKS, thresholds);
+            let (mut elapsed_us, mut step) = (0, 0);
+            while elapsed_us < hours * 3_600_000_000 {
+                elapsed_us += model.step();
                 step += 1;
-                let changes = watch(&mut gang, training.as_ref(), step);
-                let slow = |change: &&Change| matches!(change, Change::Slow(_));
-                alarms += changes.iter().filter(slow).count() as u32;
+                let changes = detect(&mut detector, model.as_ref(), step);
+                let is_alarm =
+                    |change: &&SlowdownChange| matches!(change, SlowdownChange::Began(_));
+                alarms += changes.iter().filter(is_alarm).count() as u32;
             }
         }
         alarms
     }
 
-    /// Trains gangs for `steps` steps each, with trouble from early on: for good in three of four, for a while in the
-    /// fourth. Compares those that are left alone and those that are cured with those that have none.
-    pub fn cure(&self, seeds: std::ops::Range<u64>, steps: u64, thresholds: Thresholds) -> Worth {
-        let mut worth = Worth::default();
+    /// Trains each gang for `steps` steps with an early slowdown, permanent in 75 % of trials. Compares healthy,
+    /// unmitigated and mitigated runs.
+    pub fn score_mitigation(
+        &self,
+        seeds: std::ops::Range<u64>,
+        steps: u64,
+        thresholds: SlowdownThresholds,
+    ) -> MitigationGain {
+        let mut gain = MitigationGain::default();
         for seed in seeds {
-            let mut dice = Dice::new(seed, 3);
-            let from = dice.between(100, steps / 4);
-            let passes = dice.chance(250);
-            let lasts = (steps as f64 * 0.1 * unit(&mut dice)) as u64;
-            let until = if passes { from + lasts } else { steps };
-            let trouble = self.trouble(&mut dice, from, until);
-            let alone = |trouble| {
-                let mut training = (self.make)(seed, trouble);
-                (0..steps).map(|_| training.step()).sum::<u64>()
+            let mut rng = SimRng::new(seed, 3);
+            let from = rng.between(100, steps / 4);
+            let is_transient = rng.chance(250);
+            let duration = (steps as f64 * 0.1 * uniform(&mut rng)) as u64;
+            let until = if is_transient { from + duration } else { steps };
+            let slowdown = self.draw_slowdown(&mut rng, from, until);
+            let run_unmitigated = |slowdown| {
+                let mut model = (self.new_model)(seed, slowdown);
+                (0..steps).map(|_| model.step()).sum::<u64>()
             };
-            let (none, left) = (alone(None), alone(Some(trouble)));
-            let cured = train_with_cures((self.make)(seed, Some(trouble)), steps, thresholds);
-            let seconds = |us: u64, than: u64| (us as f64 - than as f64) / 1e6;
-            worth.lost_s += seconds(left, none);
-            worth.won_s += seconds(left, cured);
+            let (healthy, unmitigated) = (run_unmitigated(None), run_unmitigated(Some(slowdown)));
+            let mitigated =
+                train_with_mitigation((self.new_model)(seed, Some(slowdown)), steps, thresholds);
+            let excess_s = |us: u64, baseline_us: u64| (us as f64 - baseline_us as f64) / 1e6;
+            gain.lost_s += excess_s(unmitigated, healthy);
+            gain.recovered_s += excess_s(unmitigated, mitigated);
         }
-        worth
+        gain
     }
 }
 
-/// What the leader does once a look's reports are in.
-fn watch(gang: &mut Gang, training: &dyn Training, step: u64) -> Vec<Change> {
-    for (rank, times) in training.times().iter().enumerate() {
-        gang.report(rank, step, *times);
+/// Feeds every rank's report to the detector and evaluates it, as the leader does.
+fn detect(
+    detector: &mut StragglerDetector,
+    model: &dyn TrainingModel,
+    step: u64,
+) -> Vec<SlowdownChange> {
+    for (rank, times) in model.times().iter().enumerate() {
+        detector.report(rank, step, *times);
     }
-    gang.look(|rank| Some(training.host(rank)))
+    detector.observe(|rank| Some(model.host_load(rank)))
 }
 
-/// Time that the steps take, cures and their prices included.
-fn train_with_cures(mut training: Box<dyn Training>, steps: u64, thresholds: Thresholds) -> u64 {
-    let mut gang = Gang::new(RANKS, thresholds);
+/// Returns the total training time in microseconds, including the cost of mitigations.
+fn train_with_mitigation(
+    mut model: Box<dyn TrainingModel>,
+    steps: u64,
+    thresholds: SlowdownThresholds,
+) -> u64 {
+    let mut detector = StragglerDetector::new(RANKS, thresholds);
     let (mut total_us, mut since_checkpoint_us) = (0, 0);
-    let mut coming: Option<(u64, Vec<f64>)> = None;
+    let mut pending_shares: Option<(u64, Vec<f64>)> = None;
     for step in 1..=steps {
-        let took_us = training.step();
-        total_us += took_us;
-        since_checkpoint_us += took_us;
+        let step_us = model.step();
+        total_us += step_us;
+        since_checkpoint_us += step_us;
         if step % CHECKPOINT_STEPS == 0 {
             since_checkpoint_us = 0;
         }
-        if let Some((_, shares)) = coming.take_if(|(from, _)| *from <= step) {
-            training.share(&shares);
-            gang.set_shares(&shares);
+        if let Some((_, shares)) = pending_shares.take_if(|(from, _)| *from <= step) {
+            model.set_shares(&shares);
+            detector.set_shares(&shares);
         }
-        watch(&mut gang, training.as_ref(), step);
+        detect(&mut detector, model.as_ref(), step);
         let restart_ms = (since_checkpoint_us + RESTART_US) / 1000;
-        let rebalance = gang.better_shares().filter(|_| coming.is_none());
-        let offers = [
-            rebalance.is_some().then_some(Offer {
-                cure: Cure::Rebalance,
-                price_ms: took_us * REBALANCE_STEPS / 1000,
+        let rebalance = detector
+            .better_shares()
+            .filter(|_| pending_shares.is_none());
+        let options = [
+            rebalance.is_some().then_some(MitigationOption {
+                mitigation: Mitigation::Rebalance,
+                cost_ms: step_us * REBALANCE_STEPS / 1000,
             }),
-            Some(Offer {
-                cure: Cure::Move,
-                price_ms: restart_ms,
+            Some(MitigationOption {
+                mitigation: Mitigation::Move,
+                cost_ms: restart_ms,
             }),
-            Some(Offer {
-                cure: Cure::Restart,
-                price_ms: restart_ms,
+            Some(MitigationOption {
+                mitigation: Mitigation::Restart,
+                cost_ms: restart_ms,
             }),
         ];
-        let offers: Vec<Offer> = offers.into_iter().flatten().collect();
-        match gang.advise(&offers).map(|offer| offer.cure) {
-            Some(Cure::Rebalance) => coming = rebalance.map(|s| (step + REBALANCE_STEPS, s)),
-            Some(Cure::Move | Cure::Restart) => {
-                // The steps since the checkpoint are done again, at the pace that they had.
+        let options: Vec<MitigationOption> = options.into_iter().flatten().collect();
+        match detector
+            .due_mitigation(&options)
+            .map(|option| option.mitigation)
+        {
+            Some(Mitigation::Rebalance) => {
+                pending_shares = rebalance.map(|s| (step + REBALANCE_STEPS, s))
+            }
+            Some(Mitigation::Move | Mitigation::Restart) => {
+                // The steps since the checkpoint are repeated, at their original rate.
                 total_us += since_checkpoint_us + RESTART_US;
-                training.relocate();
-                gang = Gang::new(RANKS, thresholds);
-                training.share(&vec![1.0; RANKS]);
-                coming = None;
+                model.relocate();
+                detector = StragglerDetector::new(RANKS, thresholds);
+                model.set_shares(&vec![1.0; RANKS]);
+                pending_shares = None;
             }
             None => {}
         }
@@ -274,11 +320,11 @@ mod tests {
 
     /// Few gangs; `berth-sim stragglers` watches many.
     #[test]
-    fn slow_ranks_are_found_in_time_and_explained() {
-        for trials in [Trials::scoring(), Trials::staged()] {
-            let score = trials.score(1_000..1_030, Thresholds::default());
-            assert!(score.found * 10 >= score.troubled * 9, "{score:?}");
-            assert!(score.explained * 10 >= score.found * 9, "{score:?}");
+    fn stragglers_are_detected_in_time_and_diagnosed() {
+        for trials in [StragglerTrials::ragged(), StragglerTrials::pipeline()] {
+            let score = trials.score_detection(1_000..1_030, SlowdownThresholds::default());
+            assert!(score.detected * 10 >= score.injected * 9, "{score:?}");
+            assert!(score.diagnosed * 10 >= score.detected * 9, "{score:?}");
             assert!(score.false_alarms * 20 <= score.alarms, "{score:?}");
         }
     }

@@ -1,165 +1,163 @@
-//! The seam between the engine and what a job really does.
+//! The interface between the engine and the models of what jobs do.
 //!
-//! The scheduler sees a job's record; the engine holds the job's [`Behaviour`], and tells it what happens to the job:
+//! The scheduler sees only a job's record. The engine owns the job's [`JobBehaviour`] and drives it:
 //!
 //! ```text
-//!            on_start(held, t0)
-//!  waiting ---------------------> running --+-- advance(t) -> None: goes on; when it is due next, due_ms() says
-//!     ^                             |       '-- advance(t) -> Some(Ended { at_ms <= t })
+//!            on_start(allocation, t0)
+//!  waiting ---------------------> running --+-- advance(t) -> None: still running, next due at due_ms()
+//!     ^                             |       '-- advance(t) -> Some(SimJobExit { at_ms <= t })
 //!     |   on_stop(t, why) -> Ledger |                 |
 //!     '-----------------------------'<----------------'  (on_stop follows each end, too)
 //! ```
 //!
-//! - **Event-driven** ([`Rounds::OnEvent`](super::Rounds)): `advance` is called when the job is due, before every
-//!   `on_stop` and `on_speed`, and before rounds if the job publishes a record of what it trains. It ends at the very
+//! - **Event-driven** ([`RoundSchedule::OnEvent`](super::RoundSchedule)): `advance` is called when the job is due, before every
+//!   `on_stop` and `on_speed`, and before rounds if the job publishes a training record. It ends at the very
 //!   millisecond that `due_ms` named last.
-//! - **Fixed rounds** ([`Rounds::Every`](super::Rounds)): `advance` is called for every running job at the end of each
-//!   round, and in between only if its GPUs change speed or die, whatever `due_ms` says. A job that ends inside the round says when ([`Ended::at_ms`]),
+//! - **Fixed rounds** ([`RoundSchedule::Every`](super::RoundSchedule)): `advance` is called for every running job at the end of each
+//!   round, and in between only if its GPUs change speed or die, whatever `due_ms` says. A job that ends inside the round says when ([`SimJobExit::at_ms`]),
 //!   and its GPUs stay held until the round's end.
 //!
-//! Time is handed in and never read. All that a behaviour may draw at random, it draws from a seed that its
-//! [`Model`] was given. What the scheduler may know of the job, it publishes as an [`Insight`].
+//! Behaviours never read a clock. All their randomness comes from a seed that their
+//! [`JobModel`] was given. They tell the scheduler about the job only through a [`JobEstimate`].
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use berth_planner::estimate::Insight;
-use berth_types::{Ledger, NodeId};
+use berth_planner::estimate::JobEstimate;
+use berth_types::{GoodputLedger, NodeId};
 
-use super::isolated::Alone;
-use super::trace::{End, TraceJob};
+use super::isolated::SoloRun;
+use super::trace::{RecordedEnd, TraceJob};
 
-/// Makes behaviours: what a job is like, shared by all runs of it.
-pub trait Model: Debug + Send + Sync {
-    /// The behaviour of this job from its submission on.
-    fn begin(&self, job: &TraceJob) -> Box<dyn Behaviour>;
+/// An immutable description of a job, shared across runs.
+pub trait JobModel: Debug + Send + Sync {
+    /// Creates the job's behaviour for one run, at submission.
+    fn instantiate(&self, job: &TraceJob) -> Box<dyn JobBehaviour>;
 
-    /// The job alone on a cluster, if it could have any of these at any time and changes cost nothing; `None` if it
-    /// cannot change as it goes.
-    fn alone(&self, job: &TraceJob, choices: &[Held]) -> Option<Alone> {
+    /// The job's best run if it could switch among `choices` at any time and at no cost. `None` if it cannot be
+    /// reconfigured while it runs.
+    fn solo_run(&self, job: &TraceJob, choices: &[SimAllocation]) -> Option<SoloRun> {
         let _ = (job, choices);
         None
     }
 }
 
 /// What one job does, from its submission to its end, over all of its attempts.
-pub trait Behaviour: Debug + Send {
-    /// An attempt begins: the job holds this from `now_ms` on. Whether anything was lost or must be loaded again
-    /// (because this is the first start, or another GPU model, or another shape) is the behaviour's to say, by not
-    /// making progress for a while.
-    fn on_start(&mut self, held: &Held, now_ms: u64);
+pub trait JobBehaviour: Debug + Send {
+    /// Starts an attempt on `allocation`. The behaviour models any start-up or reload cost by making no progress for a
+    /// while.
+    fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64);
 
-    /// Right after `on_start`: the attempt follows on the one before at once, which may cost less than a start. Ignored by default.
-    fn on_succession(&mut self, succession: super::Succession, now_ms: u64) {
-        let _ = (succession, now_ms);
+    /// Called right after `on_start` if the attempt immediately follows the previous one, which may be cheaper than a
+    /// cold start.
+    fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
+        let _ = (handover, now_ms);
     }
 
-    /// Right after `on_start`: its nodes fetch datasets for so long first. Ignored by default.
+    /// Called right after `on_start`, with the time that the nodes need to fetch datasets.
     fn on_fetch(&mut self, fetch_ms: u64) {
         let _ = fetch_ms;
     }
 
-    /// When the running attempt must be advanced next: its end, or earlier if what it publishes changes. `None` if it
-    /// would run for ever like this. Asked after `on_start`, `advance` and `on_speed`.
+    /// When the attempt must next be advanced: at its end, or earlier if its estimate changes. `None` if it would run
+    /// for ever. Queried after `on_start`, `advance` and `on_speed`.
     fn due_ms(&self) -> Option<u64>;
 
-    /// Time passed. The end, if the job has ended by now.
-    fn advance(&mut self, now_ms: u64) -> Option<Ended>;
+    /// Simulates up to `now_ms`. Returns the exit if the job has ended by then.
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit>;
 
-    /// The attempt is over; `advance(now_ms)` came right before. How its time was spent, in milliseconds: the sum is
-    /// exactly the time since `on_start`.
-    fn on_stop(&mut self, now_ms: u64, why: Stop) -> Ledger;
+    /// Ends the attempt, right after `advance(now_ms)`. Returns its milliseconds by time class, which must sum exactly
+    /// to the time since `on_start`.
+    fn on_stop(&mut self, now_ms: u64, reason: SimStopReason) -> GoodputLedger;
 
-    /// From now on the GPUs run at this share of their speed (a degraded GPU, a neighbour on the same GPU, a slow
-    /// rank); 1 is undisturbed. `advance(now_ms)` came right before. Ignored by default.
-    fn on_speed(&mut self, share: f64, now_ms: u64) {
-        let _ = (share, now_ms);
+    /// Sets the fraction of full speed at which the GPUs run, right after `advance(now_ms)`. A degraded GPU, a
+    /// co-located job or a straggler lowers it below 1.
+    fn on_speed(&mut self, factor: f64, now_ms: u64) {
+        let _ = (factor, now_ms);
     }
 
-    /// When the running attempt has saved next, if it saves by itself. Asked at any time.
-    fn saves_ms(&self) -> Option<u64> {
+    /// When the attempt's next periodic checkpoint completes, if it has any. May be queried at any time.
+    fn next_checkpoint_ms(&self) -> Option<u64> {
         None
     }
 
-    /// What the scheduler learns of the job, if it changed since this was asked last. Asked at submission and after
+    /// The scheduler's estimate for the job, if it has changed since the last call. Queried at submission and after
     /// every other call.
-    fn insight(&mut self) -> Option<Arc<Insight>> {
+    fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
         None
     }
 
-    /// What its tasks have reported up to now, if they do: how far it is, and what it has saved. Asked when an attempt starts,
-    /// and before a round once there is more to tell.
-    fn told(&self, now_ms: u64) -> Option<Told> {
+    /// The progress that the job's tasks have reported by `now_ms`, if they report any. Queried when an attempt starts,
+    /// and before a round once the next report is due.
+    fn progress_report(&self, now_ms: u64) -> Option<SimProgressReport> {
         let _ = now_ms;
         None
     }
 
-    /// For a service: the requests until now. Asked once, when the job or the run is over.
-    fn served(&mut self, now_ms: u64) -> Option<Served> {
+    /// A service's request totals. Queried once, when the job or the run ends.
+    fn request_counts(&mut self, now_ms: u64) -> Option<SimRequestCounts> {
         let _ = now_ms;
         None
     }
 }
 
-/// Requests to a service.
+/// Totals of the requests to a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Served {
-    /// All that came in while it lived.
-    pub asked: f64,
-    /// Those that its workers could serve.
+pub struct SimRequestCounts {
+    /// Requests that arrived during the service's lifetime.
+    pub received: f64,
+    /// Requests that the workers had the capacity to serve.
     pub served: f64,
 }
 
-/// What a job reports of its work, which is counted in steps of one millisecond at speed 1.
+/// A job's reported progress. One step is one millisecond of work at speed 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct SimProgressReport {
     /// Steps done.
     pub step: u64,
-    /// What a step takes, in microseconds.
+    /// The current duration of a step.
     pub step_us: u64,
-    /// Steps that its newest checkpoint has; 0 without one.
-    pub saved_step: u64,
-    /// What saving takes.
+    /// The step of the newest checkpoint, or 0 if there is none.
+    pub checkpoint_step: u64,
+    /// Time needed to write a checkpoint.
     pub save_ms: u64,
-    /// When there is more to tell: at its next checkpoint.
+    /// When the next report is due, at the latest at the next checkpoint.
     pub next_ms: u64,
 }
 
-/// What an attempt holds.
+/// The resources allocated to an attempt.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Held {
+pub struct SimAllocation {
     /// Workers by group.
     pub workers: Vec<u32>,
-    /// By node, ascending; a node with GPUs of several models is there once for each that is held.
-    pub nodes: Vec<HeldNode>,
-    /// Thousandths of GPUs in all.
+    /// Sorted by node. A node appears once for each GPU model allocated on it.
+    pub nodes: Vec<AllocatedNode>,
+    /// Total thousandths of GPUs.
     pub milligpu: u64,
-    /// How many times as long its nodes take to exchange data as nodes below one switch, see
-    /// [`Cluster::detour`](super::Cluster::detour).
-    pub detour: f64,
+    /// Multiplier on communication time, relative to nodes under one switch. See
+    /// [`SimCluster::network_slowdown`](super::SimCluster::network_slowdown).
+    pub network_slowdown: f64,
 }
 
-/// What an attempt holds on one node.
+/// The part of an allocation that is on one node.
 #[derive(Clone, Debug, PartialEq)]
-pub struct HeldNode {
-    /// The node.
+pub struct AllocatedNode {
     pub node: NodeId,
     /// Model of the GPUs, as nodes report it; empty without GPUs.
     pub gpu_model: Arc<str>,
-    /// Speed of that model for rigid jobs, see [`GpuModel`](super::GpuModel).
+    /// Speed of that model for rigid jobs, see [`SimGpuModel`](super::SimGpuModel).
     pub speed: f64,
-    /// Workers here.
     pub workers: u32,
-    /// Distinct GPUs here.
+    /// Number of distinct GPUs.
     pub gpus: u32,
 }
 
-impl Held {
+impl SimAllocation {
     /// Speed of the slowest GPU, which a gang runs at; 1 without GPUs.
     pub fn speed(&self) -> f64 {
         let speeds = self.nodes.iter().filter(|node| node.gpus > 0);
-        let least = speeds.map(|node| node.speed).fold(f64::INFINITY, f64::min);
-        if least.is_finite() { least } else { 1.0 }
+        let slowest = speeds.map(|node| node.speed).fold(f64::INFINITY, f64::min);
+        if slowest.is_finite() { slowest } else { 1.0 }
     }
 
     /// GPUs by node, zeros left out.
@@ -171,26 +169,24 @@ impl Held {
     }
 }
 
-/// The end of a job, by itself.
+/// When and how a job ended of its own accord.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ended {
-    /// When; at most the time that was handed in.
+pub struct SimJobExit {
+    /// No later than the time passed to `advance`.
     pub at_ms: u64,
-    /// How.
-    pub end: End,
+    pub end: RecordedEnd,
 }
 
 /// Why an attempt is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
-    /// `advance` said so.
+pub enum SimStopReason {
+    /// `advance` returned an exit.
     Ended,
-    /// It ran into its time limit.
     TimedOut,
-    /// The scheduler evicted it; it had notice.
+    /// The scheduler evicted the job, with notice.
     Evicted,
-    /// A node died under it, without notice.
+    /// One of the job's nodes failed, without notice.
     NodeLost,
-    /// The run of the twin is over, and the job is not.
+    /// The simulation ended before the job did.
     Unfinished,
 }

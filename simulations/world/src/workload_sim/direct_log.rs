@@ -1,53 +1,55 @@
-//! The fast lane: commands go straight into the replicated state, one entry per instant and cause.
+//! The fast mode's substitute for Raft: commands are applied directly to the replicated state, one entry per instant
+//! and cause.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_state::State;
-use berth_state::apply::{Applied, CommandResult, apply};
+use berth_state::apply::{ApplyOutput, CommandResult, apply};
 use berth_state::command::{
-    Bundle, CLUSTER_VERSION, Command, GUARANTEES_SINCE, LogEntry, ProposalTag,
+    CLUSTER_VERSION, Command, GUARANTEES_SINCE, LogEntry, PlanBundle, ProposalTag,
 };
 use berth_types::{JobId, JobSpec, NodeId, NodeSpec, TaskExit, TaskInventory, TaskKey, TaskPhase};
 
 use super::run_digest::RunDigest;
-use super::{Guarantees, Setting, TwinError};
+use super::{GuaranteeMode, SimSettings, WorkloadSimError};
 
-/// Ports that a node leases if its description does not say: gangs need one.
-const PORTS: (u16, u16) = (20_000, 40_000);
+/// First port and port count for nodes that specify none. Every gang needs a port.
+const DEFAULT_PORTS: (u16, u16) = (20_000, 40_000);
 /// Exit code of a task that was asked to stop.
 pub(super) const EXIT_STOPPED: i32 = 143;
 
-/// State and log of the run.
+/// The replicated state, with a log that commits instantly.
 #[derive(Debug, Default)]
-pub(super) struct Lane {
+pub(super) struct DirectLog {
     pub(super) state: State,
     index: u64,
-    plan: u64,
+    plan_number: u64,
     run_digest: RunDigest,
 }
 
-impl Lane {
-    pub(super) fn new(setting: &Setting) -> Self {
+impl DirectLog {
+    pub(super) fn new(settings: &SimSettings) -> Self {
         Self {
             state: State {
-                cluster_version: match setting.guarantees {
-                    Guarantees::Off => GUARANTEES_SINCE - 1,
-                    Guarantees::On | Guarantees::Checked => CLUSTER_VERSION,
+                cluster_version: match settings.guarantees {
+                    GuaranteeMode::Off => GUARANTEES_SINCE - 1,
+                    GuaranteeMode::On | GuaranteeMode::Checked => CLUSTER_VERSION,
                 },
-                initial_version: setting.initial_version,
+                initial_version: settings.initial_version,
                 ..State::new()
             },
             ..Self::default()
         }
     }
 
-    /// Carries out commands. Each must be accepted: the engine only says what follows from the state.
+    /// Applies `commands` as one entry. Any rejection is an error, because the engine only issues commands that follow
+    /// from the state.
     pub(super) fn commit(
         &mut self,
         now_ms: u64,
         commands: Vec<Command>,
-    ) -> Result<Applied, TwinError> {
+    ) -> Result<ApplyOutput, WorkloadSimError> {
         let entry = LogEntry {
             tag: ProposalTag::default(),
             stamp_ms: now_ms,
@@ -67,17 +69,18 @@ impl Lane {
                 | CommandResult::CertificateIssued { .. } => None,
             };
             if let Some(rejection) = refused {
-                return Err(TwinError::Refused {
+                return Err(WorkloadSimError::Refused {
                     at_ms: now_ms,
-                    why: rejection.to_string(),
+                    reason: rejection.to_string(),
                 });
             }
         }
         Ok(applied)
     }
 
-    /// A recorded job fails wherever it runs, so its failure is no evidence against the nodes that it had here.
-    pub(super) fn clear_of_failure(&mut self, job: JobId, nodes: &BTreeSet<NodeId>) {
+    /// Removes a job's failure from its nodes' health records. A recorded failure would happen on any node, so it is no
+    /// evidence against them.
+    pub(super) fn forget_failure(&mut self, job: JobId, nodes: &BTreeSet<NodeId>) {
         for node in nodes {
             if let Some(health) = self.state.health.get_mut(node) {
                 let failures = &mut Arc::make_mut(health).failures;
@@ -86,25 +89,30 @@ impl Lane {
         }
     }
 
-    /// Hash of all that was done so far.
+    /// The run's digest so far.
     pub(super) fn hash(&mut self) -> u64 {
         self.run_digest.hash()
     }
 
-    pub(super) fn apply_plan(&mut self, bundles: Vec<Bundle>) -> Command {
-        self.plan += 1;
+    pub(super) fn plan_command(&mut self, bundles: Vec<PlanBundle>) -> Command {
+        self.plan_number += 1;
         Command::ApplyPlan {
-            plan: self.plan,
+            plan: self.plan_number,
             bundles,
         }
     }
 
-    /// What the nodes of a job's current attempt say of all its tasks that have not ended.
-    pub(super) fn report(&self, job: JobId, said: &TaskInventory, out: &mut Vec<Command>) {
+    /// Appends one report per node that gives `status` to all live tasks of the job's attempt.
+    pub(super) fn report_tasks(
+        &self,
+        job: JobId,
+        status: &TaskInventory,
+        commands: &mut Vec<Command>,
+    ) {
         let Some(attempt) = self.state.job(job).and_then(|job| job.attempt.as_ref()) else {
             return;
         };
-        let first = out.len();
+        let first = commands.len();
         for task in &attempt.tasks {
             if matches!(task.phase, TaskPhase::Ended { .. }) {
                 continue;
@@ -115,18 +123,18 @@ impl Lane {
                 epoch: attempt.epoch,
                 rank: task.placement.rank,
             };
-            let known = out[first..]
+            let existing = commands[first..]
                 .iter_mut()
                 .rev()
                 .find_map(|command| match command {
                     Command::RecordTasks { node: n, tasks } if *n == node => Some(tasks),
                     _ => None,
                 });
-            match known {
-                Some(tasks) => tasks.push((key, said.clone())),
-                None => out.push(Command::RecordTasks {
+            match existing {
+                Some(tasks) => tasks.push((key, status.clone())),
+                None => commands.push(Command::RecordTasks {
                     node,
-                    tasks: vec![(key, said.clone())],
+                    tasks: vec![(key, status.clone())],
                 }),
             }
         }
@@ -134,7 +142,7 @@ impl Lane {
 }
 
 /// A task's end, as its node reports it.
-pub(super) fn exit(code: i32, at_ms: u64) -> TaskInventory {
+pub(super) fn exit_report(code: i32, at_ms: u64) -> TaskInventory {
     TaskInventory::Ended(TaskExit {
         code,
         at_ms,
@@ -145,7 +153,8 @@ pub(super) fn exit(code: i32, at_ms: u64) -> TaskInventory {
 }
 
 /// The submission of the trace's `number`th job at `now_ms`.
-pub(super) fn submit(number: u64, spec: Arc<JobSpec>, now_ms: u64) -> Command {
+pub(super) fn submit_command(number: u64, spec: Arc<JobSpec>, now_ms: u64) -> Command {
+    // The idempotency key is laid out as a UUIDv7: timestamp, version, variant, then the job's number.
     let key = u128::from(now_ms) << 80 | 7 << 76 | 0b10 << 62 | u128::from(number);
     Command::SubmitJob {
         key,
@@ -154,24 +163,24 @@ pub(super) fn submit(number: u64, spec: Arc<JobSpec>, now_ms: u64) -> Command {
     }
 }
 
-/// What a node offers, with what a recorded cluster does not tell filled in.
-pub(crate) fn offer(spec: &NodeSpec) -> Arc<NodeSpec> {
+/// Fills in the address and ports that a recorded node lacks.
+pub(crate) fn with_defaults(spec: &NodeSpec) -> Arc<NodeSpec> {
     let mut spec = spec.clone();
     if spec.address.is_empty() {
         spec.address.clone_from(&spec.name);
     }
     if spec.port_count == 0 {
-        (spec.port_first, spec.port_count) = PORTS;
+        (spec.port_first, spec.port_count) = DEFAULT_PORTS;
     }
     Arc::new(spec)
 }
 
-/// Index in the trace of a job, which is submitted in the trace's order.
-pub(super) fn index_of(job: JobId) -> usize {
+/// A job's index in the trace. Ids count from 1, in trace order.
+pub(super) fn job_index(job: JobId) -> usize {
     usize::try_from(job.0).unwrap_or(usize::MAX).wrapping_sub(1)
 }
 
-/// Index in the cluster of a node, which is registered in the cluster's order.
+/// A node's position in registration order. Ids count from 1.
 pub(super) fn node_index(node: NodeId) -> usize {
     usize::try_from(node.0)
         .unwrap_or(usize::MAX)

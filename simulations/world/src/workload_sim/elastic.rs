@@ -1,106 +1,114 @@
-//! Elastic jobs: an amount of work that goes faster with more workers, as the time of a step by GPU model and shape says.
+//! Elastic jobs: a fixed amount of work that finishes sooner with more workers.
 //!
-//! The time of a step has the form that Pollux fits (Qiao et al., OSDI'21, section 3.2, equations 8 to 11): computing,
-//! and synchronising within a node or across nodes, which overlap in part. Each step does as much work as it has
-//! workers, so throughput is workers per step time.
+//! Step time has the form that Pollux fits (Qiao et al., OSDI'21, section 3.2, equations 8 to 11): computation partly
+//! overlapped with synchronisation within or across nodes. Each worker does one unit of work per step, so throughput is
+//! workers divided by step time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::estimate::{Configuration, Insight, Prediction, Speed};
-use berth_types::Ledger;
+use berth_planner::estimate::{JobEstimate, JobSpeed, RuntimeEstimate, WorkerConfiguration};
+use berth_types::GoodputLedger;
 
-use super::behaviour::{Behaviour, Ended, Held, Model, Stop};
-use super::settings::Overhead;
-use super::trace::{End, TraceJob};
-use super::work_progress::WorkProgress;
+use super::behaviour::{JobBehaviour, JobModel, SimAllocation, SimJobExit, SimStopReason};
+use super::settings::JobOverhead;
+use super::trace::{RecordedEnd, TraceJob};
+use super::work_progress::WorkTracker;
 
-/// Seconds of one step, by shape, on GPUs of one model.
+/// Step time as a function of worker and node counts, on one GPU model.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct StepTime {
-    /// Computing, per step.
+pub struct StepTimeModel {
+    /// Computation time per step.
     pub compute_s: f64,
-    /// Synchronising two workers of one node.
-    pub local_s: f64,
-    /// The same for each further worker.
-    pub local_each_s: f64,
-    /// Synchronising two workers of several nodes.
-    pub wide_s: f64,
-    /// The same for each further worker.
-    pub wide_each_s: f64,
+    /// Synchronisation time for two workers on one node.
+    pub intra_node_s: f64,
+    /// Added to `intra_node_s` for each worker beyond two.
+    pub intra_node_per_worker_s: f64,
+    /// Synchronisation time for two workers on different nodes.
+    pub inter_node_s: f64,
+    /// Added to `inter_node_s` for each worker beyond two.
+    pub inter_node_per_worker_s: f64,
     /// How much computing and synchronising overlap: 1 not at all, large values almost entirely.
     pub overlap: f64,
 }
 
-impl StepTime {
-    /// The same where data takes so many times as long between nodes.
-    fn detoured(self, times: f64) -> Self {
+impl StepTimeModel {
+    /// Multiplies the inter-node synchronisation time by `factor`.
+    fn with_network_slowdown(self, factor: f64) -> Self {
         Self {
-            wide_s: self.wide_s * times,
-            wide_each_s: self.wide_each_s * times,
+            inter_node_s: self.inter_node_s * factor,
+            inter_node_per_worker_s: self.inter_node_per_worker_s * factor,
             ..self
         }
     }
 
-    /// Of so many workers on so many nodes.
+    /// The duration of one step.
     pub fn seconds(&self, workers: u32, nodes: u32) -> f64 {
-        let further = f64::from(workers.saturating_sub(2));
+        let extra = f64::from(workers.saturating_sub(2));
         let sync_s = match (workers, nodes) {
             (0 | 1, _) => return self.compute_s,
-            (_, 0 | 1) => self.local_s + self.local_each_s * further,
-            _ => self.wide_s + self.wide_each_s * further,
+            (_, 0 | 1) => self.intra_node_s + self.intra_node_per_worker_s * extra,
+            _ => self.inter_node_s + self.inter_node_per_worker_s * extra,
         };
         let overlap = self.overlap.max(1.0);
         (self.compute_s.powf(overlap) + sync_s.powf(overlap)).powf(1.0 / overlap)
     }
 }
 
-/// A job whose throughput depends on what it gets. Its spec says how few and how many workers it takes.
+/// A job whose throughput depends on its allocation. Its spec gives the minimum and maximum number of workers.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Elastic {
+pub struct ElasticProfile {
     /// Work, in milliseconds of one worker on [`reference`](Self::reference).
     pub work_ms: u64,
-    /// How it ends once that is done.
-    pub end: End,
+    /// How the job ends once its work is done.
+    pub end: RecordedEnd,
     /// GPU model that the work is measured on; one of those in `steps`.
     pub reference: String,
-    /// Time of a step by GPU model. It cannot run on others: there it holds what it holds and makes no progress.
-    pub steps: BTreeMap<String, StepTime>,
+    /// Step times by GPU model. On any other model, the job keeps its allocation but makes no progress.
+    pub steps: BTreeMap<String, StepTimeModel>,
     /// What starts, restarts and checkpoints cost.
-    pub overhead: Overhead,
-    /// True if the scheduler knows how fast it is where, and how much work there is.
+    pub overhead: JobOverhead,
+    /// Whether the scheduler is told the job's speed model and amount of work.
     pub is_known: bool,
 }
 
-impl Elastic {
-    /// Work per time on such GPUs, as a multiple of one worker on the reference; `None` if it cannot run there.
+impl ElasticProfile {
+    /// Throughput relative to one worker on the reference model. `None` if the job cannot run on `gpu_model`.
     pub fn rate(&self, gpu_model: &str, workers: u32, nodes: u32) -> Option<f64> {
-        self.rate_over(1.0, gpu_model, workers, nodes)
+        self.rate_with_slowdown(1.0, gpu_model, workers, nodes)
     }
 
-    fn rate_over(&self, detour: f64, gpu_model: &str, workers: u32, nodes: u32) -> Option<f64> {
+    fn rate_with_slowdown(
+        &self,
+        slowdown: f64,
+        gpu_model: &str,
+        workers: u32,
+        nodes: u32,
+    ) -> Option<f64> {
         let reference_s = self.steps.get(&self.reference)?.seconds(1, 1);
-        let steps = self.steps.get(gpu_model)?.detoured(detour);
+        let steps = self.steps.get(gpu_model)?.with_network_slowdown(slowdown);
         let step_s = steps.seconds(workers, nodes);
         let rate = f64::from(workers) * reference_s / step_s;
         (rate.is_finite() && rate > 0.0).then_some(rate)
     }
 
-    /// The same for what an attempt holds; the slowest model counts for all.
-    fn rate_of(&self, held: &Held) -> f64 {
-        let workers = held.workers.iter().sum();
-        let mut nodes: Vec<_> = held.nodes.iter().map(|node| node.node).collect();
+    /// The relative throughput on an allocation, which its slowest GPU model determines.
+    fn allocation_rate(&self, allocation: &SimAllocation) -> f64 {
+        let workers = allocation.workers.iter().sum();
+        let mut nodes: Vec<_> = allocation.nodes.iter().map(|node| node.node).collect();
         nodes.dedup();
         let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-        let rate = |model: &str| self.rate_over(held.detour, model, workers, nodes);
-        let rates = (held.nodes.iter()).map(|node| rate(&node.gpu_model).unwrap_or(0.0));
+        let rate = |model: &str| {
+            self.rate_with_slowdown(allocation.network_slowdown, model, workers, nodes)
+        };
+        let rates = (allocation.nodes.iter()).map(|node| rate(&node.gpu_model).unwrap_or(0.0));
         rates.reduce(f64::min).unwrap_or(0.0)
     }
 }
 
-impl Speed for Elastic {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
-        let Configuration {
+impl JobSpeed for ElasticProfile {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
+        let WorkerConfiguration {
             gpu_model,
             nodes,
             workers,
@@ -108,90 +116,93 @@ impl Speed for Elastic {
         self.rate(gpu_model, workers, nodes)
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let steps = self.steps.get(configuration.gpu_model)?;
         Some(1.0 / steps.seconds(configuration.workers, configuration.nodes))
     }
 }
 
-/// An [`Elastic`] job that is shared by runs.
+/// The job model for an [`ElasticProfile`], shared across runs.
 #[derive(Clone, Debug)]
-pub struct ElasticModel(pub Arc<Elastic>);
+pub struct ElasticModel(pub Arc<ElasticProfile>);
 
-impl Model for ElasticModel {
-    fn begin(&self, job: &TraceJob) -> Box<dyn Behaviour> {
+impl JobModel for ElasticModel {
+    fn instantiate(&self, job: &TraceJob) -> Box<dyn JobBehaviour> {
         let elastic = &self.0;
-        let insight = elastic.is_known.then(|| {
-            let most: u32 = job.spec.groups.iter().map(|group| group.max_workers).sum();
-            let least: u32 = job.spec.groups.iter().map(|group| group.min_workers).sum();
-            let rate = elastic.rate(&elastic.reference, least, 1).unwrap_or(1.0);
-            Arc::new(Insight {
-                duration: Some(Prediction {
+        let estimate = elastic.is_known.then(|| {
+            let max_workers: u32 = job.spec.groups.iter().map(|group| group.max_workers).sum();
+            let min_workers: u32 = job.spec.groups.iter().map(|group| group.min_workers).sum();
+            let rate = elastic
+                .rate(&elastic.reference, min_workers, 1)
+                .unwrap_or(1.0);
+            Arc::new(JobEstimate {
+                duration: Some(RuntimeEstimate {
                     median_ms: (elastic.work_ms as f64 / rate) as u64,
                     log_sd: 0.0,
                 }),
-                speed: Some(Arc::<Elastic>::clone(elastic)),
+                speed: Some(Arc::<ElasticProfile>::clone(elastic)),
                 restart_ms: elastic.overhead.restart_ms,
-                saves: !elastic.overhead.eviction_loses,
-                resizes: true,
-                max_workers: most,
-                ..Insight::default()
+                checkpoints_on_stop: !elastic.overhead.eviction_loses_work,
+                is_resize_safe: true,
+                max_workers,
+                ..JobEstimate::default()
             })
         });
-        let insight = insight.or_else(|| {
-            Some(Arc::new(Insight {
-                saves: !elastic.overhead.eviction_loses,
-                resizes: true,
-                ..Insight::default()
+        let estimate = estimate.or_else(|| {
+            Some(Arc::new(JobEstimate {
+                checkpoints_on_stop: !elastic.overhead.eviction_loses_work,
+                is_resize_safe: true,
+                ..JobEstimate::default()
             }))
         });
         Box::new(ElasticJob {
-            work_progress: WorkProgress::new(elastic.work_ms, elastic.end, elastic.overhead),
+            work_progress: WorkTracker::new(elastic.work_ms, elastic.end, elastic.overhead),
             elastic: Arc::clone(elastic),
-            insight,
+            estimate,
         })
     }
 }
 
-/// An elastic job of a run.
+/// The state of an elastic job in one run.
 #[derive(Debug)]
 struct ElasticJob {
-    work_progress: WorkProgress,
-    elastic: Arc<Elastic>,
-    insight: Option<Arc<Insight>>,
+    work_progress: WorkTracker,
+    elastic: Arc<ElasticProfile>,
+    estimate: Option<Arc<JobEstimate>>,
 }
 
-impl Behaviour for ElasticJob {
-    fn on_start(&mut self, held: &Held, now_ms: u64) {
-        self.work_progress.start(self.elastic.rate_of(held), now_ms);
+impl JobBehaviour for ElasticJob {
+    fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
+        self.work_progress
+            .start(self.elastic.allocation_rate(allocation), now_ms);
     }
 
-    fn on_succession(&mut self, succession: super::Succession, now_ms: u64) {
-        self.work_progress.succeed(succession, now_ms);
+    fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
+        self.work_progress.apply_handover(handover, now_ms);
     }
 
     fn due_ms(&self) -> Option<u64> {
         self.work_progress.due_ms()
     }
 
-    fn advance(&mut self, now_ms: u64) -> Option<Ended> {
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
         self.work_progress.advance(now_ms)
     }
 
-    fn on_stop(&mut self, _now_ms: u64, why: Stop) -> Ledger {
-        self.work_progress.stop(why)
+    fn on_stop(&mut self, _now_ms: u64, reason: SimStopReason) -> GoodputLedger {
+        self.work_progress.stop(reason)
     }
 
-    fn on_speed(&mut self, share: f64, _now_ms: u64) {
-        self.work_progress.set_share(share);
+    fn on_speed(&mut self, factor: f64, _now_ms: u64) {
+        self.work_progress.set_speed_factor(factor);
     }
 
-    fn saves_ms(&self) -> Option<u64> {
-        self.work_progress.saves_ms()
+    fn next_checkpoint_ms(&self) -> Option<u64> {
+        self.work_progress.next_checkpoint_ms()
     }
 
-    fn insight(&mut self) -> Option<Arc<Insight>> {
-        self.insight.take()
+    fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
+        self.estimate.take()
     }
 }
 
@@ -200,23 +211,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_takes_longer_with_more_workers_and_longer_still_across_nodes() {
-        let steps = StepTime {
+    fn step_time_grows_with_workers_and_nodes() {
+        let steps = StepTimeModel {
             compute_s: 3.0,
-            local_s: 4.0,
-            local_each_s: 1.0,
-            wide_s: 12.0,
-            wide_each_s: 2.0,
+            intra_node_s: 4.0,
+            intra_node_per_worker_s: 1.0,
+            inter_node_s: 12.0,
+            inter_node_per_worker_s: 2.0,
             overlap: 2.0,
         };
         assert_eq!(steps.seconds(1, 1), 3.0);
         assert!((steps.seconds(2, 1) - 5.0).abs() < 1e-12, "3-4-5");
         assert!((steps.seconds(2, 2) - 153f64.sqrt()).abs() < 1e-12);
         assert!(steps.seconds(4, 1) > steps.seconds(2, 1));
-        let apart = StepTime {
+        let no_overlap = StepTimeModel {
             overlap: 1.0,
             ..steps
         };
-        assert_eq!(apart.seconds(3, 1), 8.0, "3 + 4 + 1");
+        assert_eq!(no_overlap.seconds(3, 1), 8.0, "3 + 4 + 1");
     }
 }

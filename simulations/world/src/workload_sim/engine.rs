@@ -1,8 +1,8 @@
-//! The event loop: virtual time jumps from one thing that happens to the next.
+//! The workload simulator's event loop. Virtual time jumps from one event to the next.
 //!
-//! At one instant, in this order: running jobs that are due end; jobs arrive; if a round is due, the planner asks the
-//! policy, its plan is applied, evicted tasks are gone, started ones run. What ends or is vacated thereby belongs to
-//! the same instant.
+//! Within an instant, due jobs end first, then new jobs arrive, and then a scheduling round runs if one is due: the
+//! plan is applied, evicted tasks exit and started ones run. Any exits and freed capacity that result belong to the
+//! same instant.
 
 mod checkpoints;
 mod datasets;
@@ -23,29 +23,29 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use berth_planner::Planner;
-use berth_planner::estimate::Insights;
+use berth_planner::estimate::JobEstimates;
 use berth_planner::policy::Policy;
-use berth_types::{JobId, Ledger, TimeClass};
+use berth_types::{GoodputLedger, JobId, TimeClass};
 use thiserror::Error;
 
-use super::behaviour::{Behaviour, Stop};
-use super::checks::{Belief, Checks};
-use super::direct_log::Lane;
-use super::outcome::{JobOutcome, Outcome, Packed, Span};
-use super::settings::{Rounds, Setting};
-use crate::event_queue::Calendar;
-use faults::{Mishap, Trouble};
-use gpu_health::Ailing;
-use meter::{Machines, Meter};
-use pools::Pools;
-use telemetry::Wards;
+use super::behaviour::{JobBehaviour, SimStopReason};
+use super::checks::{EngineSnapshot, InvariantCheckers};
+use super::direct_log::DirectLog;
+use super::outcome::{PackingSample, SimJobOutcome, SimOutcome, TimelineSpan};
+use super::settings::{RoundSchedule, SimSettings};
+use crate::event_queue::EventQueue;
+use faults::{FaultEvent, FaultState};
+use gpu_health::SimGpuHealth;
+use meter::{NodeDirectory, OccupancyMeter};
+use pools::SimPools;
+use telemetry::GpuSensors;
 
-/// Instants between two calls of the watcher.
-const WATCH_EVERY: u64 = 64;
+/// Instants between calls of the progress callback.
+const PROGRESS_INTERVAL: u64 = 64;
 
 /// How far a run has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct SimProgress {
     /// Virtual time.
     pub now_ms: u64,
     /// Jobs in the trace.
@@ -62,411 +62,415 @@ pub struct Progress {
 
 /// Why a run could not be carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum TwinError {
+pub enum WorkloadSimError {
     /// The cluster has a node that Berth would not accept.
-    #[error("node `{node}` cannot be registered: {why}")]
-    Node {
-        /// Its name.
-        node: String,
-        /// What is wrong with it.
-        why: String,
-    },
+    #[error("node `{node}` cannot be registered: {reason}")]
+    InvalidNode { node: String, reason: String },
     /// The trace has a job that Berth would not accept.
-    #[error("job `{key}` cannot be submitted: {why}")]
-    Job {
-        /// Its name in the trace.
+    #[error("job `{key}` cannot be submitted: {reason}")]
+    InvalidJob {
+        /// The job's name in the trace.
         key: String,
-        /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// The trace is not in the order of submission.
     #[error(
         "job `{key}` is submitted before the job in front of it in the trace; sort the trace by submission"
     )]
-    Order {
-        /// Its name in the trace.
+    UnsortedTrace {
+        /// The name of the first job that is out of order.
         key: String,
     },
-    /// Rounds of no length.
     #[error("rounds of 0 ms never end; give them a length")]
-    Round,
-    /// The state refused what the planner or the engine said: one of them is wrong.
-    #[error("at {at_ms} ms the state refused a command: {why}")]
+    ZeroRoundLength,
+    /// The state rejected a command, which indicates a bug in the planner or the engine.
+    #[error("at {at_ms} ms the state refused a command: {reason}")]
     Refused {
         /// Virtual time.
         at_ms: u64,
         /// The state's reason.
-        why: String,
+        reason: String,
     },
     /// A job's behaviour contradicts itself.
-    #[error("at {at_ms} ms the model of job `{key}` {what}")]
-    Behaviour {
+    #[error("at {at_ms} ms the model of job `{key}` {detail}")]
+    InconsistentModel {
         /// Virtual time.
         at_ms: u64,
         /// The job's name in the trace.
         key: String,
-        /// What it did.
-        what: String,
+        detail: String,
     },
-    /// The full lane cannot run this.
+    /// The settings use a feature that the simulator's full mode lacks.
     #[error(
         "the full lane runs rigid jobs on whole nodes, planned on events at once, without costs and faults; {0}"
     )]
-    FullLane(String),
-    /// An invariant is broken.
-    #[error("at {at_ms} ms {what}")]
-    Broken {
+    UnsupportedInFullMode(String),
+    #[error("at {at_ms} ms {detail}")]
+    InvariantViolated {
         /// Virtual time.
         at_ms: u64,
         /// Which invariant, and how.
-        what: String,
+        detail: String,
     },
 }
 
-/// Runs a workload to its end: until every job is over, or nothing can happen any more.
+/// Runs a workload until every job has ended or nothing more can happen.
 ///
-/// `watch` is told now and then how far it is, and may end the run there; what is unfinished then stays so in the
-/// outcome. The same setting and an equal policy give the same outcome.
+/// `on_progress` is called periodically and may stop the run, which leaves the remaining jobs unfinished in the
+/// outcome. The same settings and an equal policy give the same outcome.
 ///
 /// # Errors
-/// If the trace or the cluster is not acceptable, a model contradicts itself, or, with
-/// [`checks`](Setting::checks), an invariant is broken.
+/// If the trace or the cluster is invalid, a job model contradicts itself, or, with [`checks`](SimSettings::checks), an
+/// invariant is violated.
 pub fn run(
-    setting: &Setting,
+    settings: &SimSettings,
     policy: &mut dyn Policy,
-    watch: &mut dyn FnMut(Progress) -> ControlFlow<()>,
-) -> Result<Outcome, TwinError> {
-    let mut run = Run::new(setting)?;
-    while let Some(at_ms) = run.next_ms() {
-        run.instant(at_ms, policy)?;
-        run.instants += 1;
-        if run.instants.is_multiple_of(WATCH_EVERY) {
-            run.outcome.cut = watch(run.progress()).is_break();
-            if run.outcome.cut {
+    on_progress: &mut dyn FnMut(SimProgress) -> ControlFlow<()>,
+) -> Result<SimOutcome, WorkloadSimError> {
+    let mut engine = SimEngine::new(settings)?;
+    while let Some(at_ms) = engine.next_ms() {
+        engine.run_instant(at_ms, policy)?;
+        engine.instants += 1;
+        if engine.instants.is_multiple_of(PROGRESS_INTERVAL) {
+            engine.outcome.stopped_early = on_progress(engine.progress()).is_break();
+            if engine.outcome.stopped_early {
                 break;
             }
         }
     }
-    run.close()?;
-    // There is nothing left to end.
-    let _ = watch(run.progress());
-    Ok(run.into_outcome())
+    engine.finish()?;
+    // The run is over, so a request to stop is irrelevant.
+    let _ = on_progress(engine.progress());
+    Ok(engine.into_outcome())
 }
 
-/// For [`run`]: nobody watches.
-pub fn unwatched(_: Progress) -> ControlFlow<()> {
+/// A progress callback for [`run`] that does nothing.
+pub fn ignore_progress(_: SimProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-/// A job of the trace.
+/// The engine's state for one job of the trace.
 #[derive(Debug)]
-struct Entry {
-    /// From its submission to its end.
-    behaviour: Option<Box<dyn Behaviour>>,
-    attempt: Option<Running>,
-    /// Counts up with everything that makes an earlier due time void.
+struct SimJob {
+    /// `None` before submission and after the job's end.
+    behaviour: Option<Box<dyn JobBehaviour>>,
+    attempt: Option<RunningAttempt>,
+    /// Incremented to invalidate the job's scheduled `Due` events.
     version: u32,
     /// Attempts so far.
     starts: u32,
-    /// What its last attempt held, if that can matter to the next.
-    before: Option<Box<handover::Before>>,
-    outcome: JobOutcome,
+    /// The latest attempt, if the next one may take over from it without a cold start.
+    previous: Option<Box<handover::PreviousAttempt>>,
+    outcome: SimJobOutcome,
 }
 
-/// The attempt that a job has.
 #[derive(Clone, Copy, Debug)]
-struct Running {
+struct RunningAttempt {
     since_ms: u64,
     milligpu: u64,
-    /// Share of their speed that its GPUs run at.
-    share: f64,
+    /// Fraction of full speed at which the attempt's GPUs run.
+    speed_factor: f64,
 }
 
-/// Something that will happen.
+/// A scheduled event. One that carries `version` or `starts` is ignored if the job's counter has changed since.
 #[derive(Clone, Copy, Debug)]
-enum Event {
-    /// A job's behaviour is due, unless its version has moved on.
-    Due { job: usize, version: u32 },
-    /// The time limit of a job's attempt is over, unless that is not its newest one.
-    Expires { job: usize, starts: u32 },
-    /// Something happens to a machine.
-    Mishap(Mishap),
-    /// GPUs are read.
-    Reading,
-    /// A job has saved, and should move away.
-    Saves { job: usize, starts: u32 },
-    /// A job that ignores requests for a checkpoint saves on its own schedule.
-    SavesByItself { job: usize, starts: u32 },
-    /// The time to save on request is over.
-    MissesRequest { job: usize, starts: u32 },
+enum WorkloadEvent {
+    /// A job's behaviour must be advanced.
+    Due {
+        job: usize,
+        version: u32,
+    },
+    /// An attempt reaches its time limit.
+    Expires {
+        job: usize,
+        starts: u32,
+    },
+    Fault(FaultEvent),
+    ReadTelemetry,
+    /// A job on an unhealthy GPU completes a checkpoint, and can now be moved.
+    EvacuationCheckpoint {
+        job: usize,
+        starts: u32,
+    },
+    /// A job that ignores checkpoint requests checkpoints on its own schedule.
+    PeriodicCheckpoint {
+        job: usize,
+        starts: u32,
+    },
+    /// A checkpoint request times out.
+    CheckpointTimeout {
+        job: usize,
+        starts: u32,
+    },
 }
 
-/// A run under way.
-struct Run<'a> {
-    setting: &'a Setting,
-    machines: Machines,
-    trouble: Trouble,
-    pools: Pools,
-    ailing: Ailing,
-    wards: Wards,
-    stores: datasets::Stores,
-    lane: Lane,
-    insights: Insights,
+/// The state of one simulation run.
+struct SimEngine<'a> {
+    settings: &'a SimSettings,
+    nodes: NodeDirectory,
+    faults: FaultState,
+    pools: SimPools,
+    health: SimGpuHealth,
+    sensors: GpuSensors,
+    dataset_caches: datasets::DatasetCaches,
+    log: DirectLog,
+    estimates: JobEstimates,
     planner: Planner,
-    entries: Vec<Entry>,
-    calendar: Calendar<Event>,
-    /// Jobs submitted so far; the next one to arrive.
+    jobs: Vec<SimJob>,
+    events: EventQueue<WorkloadEvent>,
+    /// Number of jobs submitted so far, and so the index of the next to arrive.
     arrived: usize,
     finished: usize,
     /// Jobs with an attempt.
-    placed: BTreeSet<usize>,
-    /// Those of them that report their progress.
-    telling: BTreeMap<usize, u64>,
-    /// Those of them that report what they train.
-    reporting: BTreeSet<usize>,
-    /// Those of them whose GPUs are read.
-    gauges: BTreeMap<usize, usage::Gauge>,
-    /// Where families have speeds on all models, each job fits into the memory of all.
+    running: BTreeSet<usize>,
+    /// When each running job that reports progress will report next.
+    next_report_ms: BTreeMap<usize, u64>,
+    /// The running jobs that publish a training record.
+    training_jobs: BTreeSet<usize>,
+    /// The running jobs whose GPU usage is reported.
+    gauges: BTreeMap<usize, usage::UsageGauge>,
+    /// Set if families have per-model speeds. Memory needs then refer to the smallest GPU, so that every job fits on
+    /// every model.
     smallest_gpu_bytes: Option<u64>,
-    /// True once the outset, if there is one, is behind.
-    is_taken_up: bool,
+    has_warm_started: bool,
     /// When the next round is due.
     round_ms: Option<u64>,
-    /// When the policy wants to be asked again though nobody waits: to change what runs.
+    /// When the policy wants another round even if no job is pending, to adjust running jobs.
     wake_ms: Option<u64>,
     /// Rounds in a row that changed nothing, with nothing due.
-    fruitless: u32,
-    meter: Meter,
-    checks: Option<Checks>,
-    /// Of all attempts that are over.
-    ledger: Ledger,
+    idle_rounds: u32,
+    meter: OccupancyMeter,
+    checks: Option<InvariantCheckers>,
+    /// The summed ledgers of all ended attempts.
+    ledger: GoodputLedger,
     arrived_milligpu: u64,
     instants: u64,
-    outcome: Outcome,
+    outcome: SimOutcome,
 }
 
-impl<'a> Run<'a> {
-    fn new(setting: &'a Setting) -> Result<Self, TwinError> {
-        if setting.rounds == (Rounds::Every { ms: 0 }) {
-            return Err(TwinError::Round);
+impl<'a> SimEngine<'a> {
+    fn new(settings: &'a SimSettings) -> Result<Self, WorkloadSimError> {
+        if settings.rounds == (RoundSchedule::Every { ms: 0 }) {
+            return Err(WorkloadSimError::ZeroRoundLength);
         }
-        let jobs = &setting.trace.jobs;
-        let unsorted = jobs
+        let trace_jobs = &settings.trace.jobs;
+        let unsorted = trace_jobs
             .windows(2)
             .find(|pair| pair[1].submit_ms < pair[0].submit_ms);
         if let Some(pair) = unsorted {
             let key = pair[1].key.clone();
-            return Err(TwinError::Order { key });
+            return Err(WorkloadSimError::UnsortedTrace { key });
         }
-        let entries = jobs.iter().map(|job| Entry {
+        let jobs = trace_jobs.iter().map(|job| SimJob {
             behaviour: None,
             attempt: None,
             version: 0,
             starts: 0,
-            before: None,
-            outcome: JobOutcome {
+            previous: None,
+            outcome: SimJobOutcome {
                 key: job.key.clone(),
                 submit_ms: job.submit_ms,
-                ..JobOutcome::default()
+                ..SimJobOutcome::default()
             },
         });
-        let mut run = Self {
-            setting,
-            machines: Machines::new(&setting.cluster),
-            trouble: Trouble::default(),
-            pools: Pools::new(&setting.cluster, setting.seed),
-            ailing: Ailing::default(),
-            wards: Wards::default(),
-            stores: datasets::Stores::default(),
-            lane: Lane::new(setting),
-            insights: Insights::new(),
+        let mut engine = Self {
+            settings,
+            nodes: NodeDirectory::new(&settings.cluster),
+            faults: FaultState::default(),
+            pools: SimPools::new(&settings.cluster, settings.seed),
+            health: SimGpuHealth::default(),
+            sensors: GpuSensors::default(),
+            dataset_caches: datasets::DatasetCaches::default(),
+            log: DirectLog::new(settings),
+            estimates: JobEstimates::new(),
             planner: Planner::new()
-                .audited(setting.checks || setting.guarantees == super::Guarantees::Checked),
-            entries: entries.collect(),
-            calendar: Calendar::default(),
+                .audited(settings.checks || settings.guarantees == super::GuaranteeMode::Checked),
+            jobs: jobs.collect(),
+            events: EventQueue::default(),
             arrived: 0,
             finished: 0,
-            placed: BTreeSet::new(),
-            telling: BTreeMap::new(),
-            reporting: BTreeSet::new(),
+            running: BTreeSet::new(),
+            next_report_ms: BTreeMap::new(),
+            training_jobs: BTreeSet::new(),
             gauges: BTreeMap::new(),
-            smallest_gpu_bytes: (setting.cluster.all_nodes().flat_map(|node| &node.gpus))
+            smallest_gpu_bytes: (settings.cluster.all_nodes().flat_map(|node| &node.gpus))
                 .map(|gpu| gpu.mem_bytes)
                 .min()
-                .filter(|_| !setting.speeds.is_empty()),
-            is_taken_up: false,
+                .filter(|_| !settings.speeds.is_empty()),
+            has_warm_started: false,
             round_ms: None,
             wake_ms: None,
-            fruitless: 0,
-            meter: Meter::new(&setting.trace),
-            checks: setting.checks.then(Checks::default),
-            ledger: Ledger::default(),
+            idle_rounds: 0,
+            meter: OccupancyMeter::new(&settings.trace),
+            checks: settings.checks.then(InvariantCheckers::default),
+            ledger: GoodputLedger::default(),
             arrived_milligpu: 0,
             instants: 0,
-            outcome: Outcome::default(),
+            outcome: SimOutcome::default(),
         };
-        run.power_on()?;
-        Ok(run)
+        engine.power_on()?;
+        Ok(engine)
     }
 
-    fn progress(&self) -> Progress {
-        Progress {
-            now_ms: self.calendar.now_ms(),
-            jobs: self.entries.len(),
+    fn progress(&self) -> SimProgress {
+        SimProgress {
+            now_ms: self.events.now_ms(),
+            jobs: self.jobs.len(),
             submitted: self.arrived,
             finished: self.finished,
-            waiting: self.lane.state.pending.len(),
+            waiting: self.log.state.pending.len(),
             rounds: self.outcome.rounds,
         }
     }
 
-    /// When something happens next.
+    /// The time of the next instant. `None` if the run is over.
     fn next_ms(&self) -> Option<u64> {
-        let is_idle = self.trouble.has_been_all() && self.arrived == self.entries.len();
-        if self.finished == self.entries.len() || (is_idle && !self.will_change()) {
+        let is_idle = self.faults.is_stalled() && self.arrived == self.jobs.len();
+        if self.finished == self.jobs.len() || (is_idle && !self.has_due_job()) {
             return None;
         }
-        let arrival_ms = (self.setting.trace.jobs.get(self.arrived)).map(|job| job.submit_ms);
-        let outset_ms = self.outset().map(|outset| outset.at_ms);
+        let arrival_ms = (self.settings.trace.jobs.get(self.arrived)).map(|job| job.submit_ms);
+        let warm_start_ms = self.pending_warm_start().map(|start| start.at_ms);
         let times = [
             arrival_ms,
-            self.calendar.next_ms(),
+            self.events.next_ms(),
             self.round_ms,
-            outset_ms,
-            self.review_ms(),
+            warm_start_ms,
+            self.next_health_review_ms(),
         ];
         let next_ms = times.into_iter().flatten().min()?;
-        (next_ms <= self.setting.until_ms.unwrap_or(u64::MAX)).then_some(next_ms)
+        (next_ms <= self.settings.until_ms.unwrap_or(u64::MAX)).then_some(next_ms)
     }
 
     /// True if some job that runs will end, or change, by itself.
-    fn will_change(&self) -> bool {
+    fn has_due_job(&self) -> bool {
         let mut behaviours =
-            (self.placed.iter()).filter_map(|&job| self.entries[job].behaviour.as_ref());
+            (self.running.iter()).filter_map(|&job| self.jobs[job].behaviour.as_ref());
         behaviours.any(|b| b.due_ms().is_some())
     }
 
-    /// Ends what is still open, so that the ledger is complete.
-    fn close(&mut self) -> Result<(), TwinError> {
-        let now_ms = match self.setting.until_ms {
-            Some(until_ms) if self.finished < self.entries.len() && !self.outcome.cut => until_ms,
-            _ => self.calendar.now_ms(),
+    /// Stops the attempts that are still running, so that the ledger is complete.
+    fn finish(&mut self) -> Result<(), WorkloadSimError> {
+        let now_ms = match self.settings.until_ms {
+            Some(until_ms) if self.finished < self.jobs.len() && !self.outcome.stopped_early => {
+                until_ms
+            }
+            _ => self.events.now_ms(),
         };
-        let now_ms = now_ms.max(self.calendar.now_ms());
+        let now_ms = now_ms.max(self.events.now_ms());
         self.meter.on_time(now_ms);
-        for index in self.placed.clone() {
-            if let Some(behaviour) = &mut self.entries[index].behaviour {
+        for index in self.running.clone() {
+            if let Some(behaviour) = &mut self.jobs[index].behaviour {
                 let _ = behaviour.advance(now_ms);
             }
-            self.leave(index, now_ms, now_ms, Stop::Unfinished)?;
+            self.end_attempt(index, now_ms, now_ms, SimStopReason::Unfinished)?;
         }
-        for entry in &mut self.entries {
+        for entry in &mut self.jobs {
             if let Some(mut behaviour) = entry.behaviour.take() {
-                entry.outcome.served = behaviour.served(now_ms);
+                entry.outcome.requests = behaviour.request_counts(now_ms);
             }
         }
         self.outcome.end_ms = now_ms;
-        if self.finished < self.entries.len() {
+        if self.finished < self.jobs.len() {
             self.pools.on_time(now_ms);
-            self.outcome.nodes = self.pools.usage(&self.setting.cluster);
+            self.outcome.nodes = self.pools.usage(&self.settings.cluster);
         }
         Ok(())
     }
 
-    /// An attempt is over: its ledger, its part of the chart.
-    fn leave(
+    /// Ends a job's attempt, and adds it to the ledger and the timeline.
+    fn end_attempt(
         &mut self,
         index: usize,
         now_ms: u64,
         ended_ms: u64,
-        why: Stop,
-    ) -> Result<(), TwinError> {
-        self.tell_usage(&[index], now_ms)?;
+        reason: SimStopReason,
+    ) -> Result<(), WorkloadSimError> {
+        self.report_usage(&[index], now_ms)?;
         self.gauges.remove(&index);
-        let entry = &mut self.entries[index];
+        let entry = &mut self.jobs[index];
         let (Some(attempt), Some(behaviour)) = (entry.attempt.take(), &mut entry.behaviour) else {
             return Ok(());
         };
         entry.version += 1;
-        self.placed.remove(&index);
-        self.telling.remove(&index);
-        self.reporting.remove(&index);
-        self.trouble.idle_faults = 0;
-        let why = entry
-            .before
+        self.running.remove(&index);
+        self.next_report_ms.remove(&index);
+        self.training_jobs.remove(&index);
+        self.faults.idle_faults = 0;
+        let reason = entry
+            .previous
             .as_mut()
-            .map_or(why, |before| before.end(why, now_ms));
-        let spent = behaviour.on_stop(now_ms, why);
-        let held_ms = now_ms - attempt.since_ms;
-        if spent.held() != held_ms {
-            return Err(TwinError::Behaviour {
+            .map_or(reason, |previous| previous.end(reason, now_ms));
+        let spent = behaviour.on_stop(now_ms, reason);
+        let elapsed_ms = now_ms - attempt.since_ms;
+        if spent.total() != elapsed_ms {
+            return Err(WorkloadSimError::InconsistentModel {
                 at_ms: now_ms,
                 key: entry.outcome.key.clone(),
-                what: format!("accounts for {} ms of {held_ms} ms", spent.held()),
+                detail: format!("accounts for {} ms of {elapsed_ms} ms", spent.total()),
             });
         }
         let is_lossless = self
-            .lane
+            .log
             .state
             .job(job_id(index))
             .is_some_and(|job| job.was_stopped_at_checkpoint());
         if is_lossless
-            && self.setting.guarantees == super::Guarantees::Checked
-            && spent[TimeClass::Rework] > berth_state::FRESH_MS
+            && self.settings.guarantees == super::GuaranteeMode::Checked
+            && spent[TimeClass::Rework] > berth_state::CHECKPOINT_FRESH_MS
         {
-            let what = format!(
+            let detail = format!(
                 "LOST_WORK: job `{}` was stopped at a checkpoint, and has lost {} ms",
                 entry.outcome.key,
                 spent[TimeClass::Rework]
             );
-            return Err(TwinError::Broken {
+            return Err(WorkloadSimError::InvariantViolated {
                 at_ms: now_ms,
-                what,
+                detail,
             });
         }
-        let ledger = spent.times(attempt.milligpu);
+        let ledger = spent.scaled_by(attempt.milligpu);
         entry.outcome.ledger.add(&ledger);
         let was_free = entry.outcome.restarts > 0 && spent[TimeClass::Startup] == 0;
         entry.outcome.free_restarts += u32::from(was_free);
         self.ledger.add(&ledger);
         entry.outcome.placed_ms += ended_ms - attempt.since_ms;
-        if self.setting.timeline {
-            self.draw(index, attempt.since_ms, now_ms);
+        if self.settings.timeline {
+            self.add_to_timeline(index, attempt.since_ms, now_ms);
         }
         Ok(())
     }
 
-    /// Every invariant, if that is wished for.
-    fn check(&mut self, now_ms: u64) -> Result<(), TwinError> {
+    /// Does nothing unless checks are enabled.
+    fn check_invariants(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
         let Some(checks) = &mut self.checks else {
             return Ok(());
         };
-        let open = (self.placed.iter()).filter_map(|&index| self.entries[index].attempt);
-        let belief = Belief {
-            state: &self.lane.state,
+        let attempts = (self.running.iter()).filter_map(|&index| self.jobs[index].attempt);
+        let snapshot = EngineSnapshot {
+            state: &self.log.state,
             arrived: self.arrived,
             finished: self.finished,
             ledger: self.ledger,
-            open: open
+            running: attempts
                 .map(|running| (running.since_ms, running.milligpu))
                 .collect(),
         };
-        let verdict = checks.on_instant(&belief);
-        verdict.map_err(|what| TwinError::Broken {
+        let result = checks.on_instant(&snapshot);
+        result.map_err(|detail| WorkloadSimError::InvariantViolated {
             at_ms: now_ms,
-            what,
+            detail,
         })
     }
 
-    /// Adds what a job holds to the chart.
-    fn draw(&mut self, index: usize, start_ms: u64, end_ms: u64) {
-        let job = self.lane.state.job(job_id(index));
+    fn add_to_timeline(&mut self, index: usize, start_ms: u64, end_ms: u64) {
+        let job = self.log.state.job(job_id(index));
         let Some(attempt) = job.and_then(|job| job.attempt.as_ref()) else {
             return;
         };
         for task in &attempt.tasks {
-            let node = self.machines.index(task.placement.node);
-            let spans = task.placement.gpus.iter().map(|share| Span {
+            let node = self.nodes.index(task.placement.node);
+            let spans = task.placement.gpus.iter().map(|share| TimelineSpan {
                 job: index,
                 node,
                 gpu: share.gpu,
@@ -478,35 +482,31 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Takes over what a job publishes.
-    fn publish(&mut self, index: usize) {
-        let insight = (self.entries[index].behaviour.as_mut()).and_then(|b| b.insight());
-        if let Some(insight) = insight {
-            if insight.record.is_some() && self.placed.contains(&index) {
-                self.reporting.insert(index);
+    /// Passes a job's new estimate, if it has one, to the scheduler.
+    fn update_estimate(&mut self, index: usize) {
+        let estimate = (self.jobs[index].behaviour.as_mut()).and_then(|b| b.take_estimate());
+        if let Some(estimate) = estimate {
+            if estimate.history.is_some() && self.running.contains(&index) {
+                self.training_jobs.insert(index);
             }
-            self.insights.insert(job_id(index), insight);
+            self.estimates.insert(job_id(index), estimate);
         }
     }
 
-    fn into_outcome(mut self) -> Outcome {
-        self.outcome.jobs = self
-            .entries
-            .into_iter()
-            .map(|entry| entry.outcome)
-            .collect();
+    fn into_outcome(mut self) -> SimOutcome {
+        self.outcome.jobs = self.jobs.into_iter().map(|entry| entry.outcome).collect();
         self.outcome.unfinished = (self.outcome.jobs.iter())
             .filter(|job| job.outcome.is_none())
             .count() as u64;
-        self.outcome.hash = self.lane.hash();
+        self.outcome.hash = self.log.hash();
         self.outcome.fragmentation = self.meter.series.fragmentation();
         self.outcome.series = self.meter.series;
         self.outcome
     }
 
-    /// Notes how full the cluster is after a round in which jobs arrived that start now or never.
+    /// Samples the cluster's allocation after a round in which `start_now` jobs arrived.
     fn sample_packing(&mut self) {
-        self.outcome.packed.push(Packed {
+        self.outcome.packing.push(PackingSample {
             arrived_milligpu: self.arrived_milligpu,
             allocated_milligpu: self.meter.used_milligpu(),
         });

@@ -1,72 +1,71 @@
-//! What goes wrong, and how often: nodes that fail and return, GPUs that slow down, slow ranks, neighbours.
+//! The workload simulator's fault model: node failures and repairs, GPU slowdowns and failures, stragglers and
+//! interference.
 //!
-//! All of it is drawn from streams that belong to one node, or to one attempt of one job, so two policies meet the same
-//! faults at the same times, and one job more changes nothing for the others.
+//! Every node and every attempt has its own random streams. Two policies therefore meet the same faults at the same
+//! times, and adding a job does not affect the others' faults.
 
 use std::collections::BTreeMap;
 
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// Everything that goes wrong. The default is a perfect world.
+/// The faults to inject. The default has none.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Faults {
-    /// Of nodes that are not listed.
-    pub usual: NodeFaults,
-    /// By node name.
-    pub by_node: BTreeMap<String, NodeFaults>,
-    /// Attempts with a slow rank.
-    pub stragglers: Stragglers,
-    /// What jobs on the same GPU do to each other.
-    pub interference: Interference,
-    /// What GPUs show of their state.
-    pub readings: Readings,
-    /// Recorded outages by node name, each from and until a time. They take the place of the node's drawn failures, and may overlap.
+pub struct FaultConfig {
+    /// The rates for nodes that are not in `by_node`.
+    pub default: NodeFaultRates,
+    /// Rates by node name.
+    pub by_node: BTreeMap<String, NodeFaultRates>,
+    pub stragglers: StragglerConfig,
+    pub interference: GpuInterference,
+    pub telemetry: TelemetryMode,
+    /// Recorded outages by node name, as `(start, end)` in milliseconds. They replace the node's random failures, and
+    /// may overlap.
     pub outages: BTreeMap<String, Vec<(u64, u64)>>,
 }
 
-/// What GPUs show of their state, as far as the scheduler reads it.
+/// How much GPU telemetry is simulated, and how the scheduler uses it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Readings {
-    /// What slows them down, when it begins and when it ends.
+pub enum TelemetryMode {
+    /// Readings only when a slowdown begins or ends.
     #[default]
-    Sparse,
-    /// Everything, every half hour, with the signs that announce some failures; but nobody looks at trends.
-    Unheeded,
-    /// The same, and trends make forecasts as they do on masters.
-    Heeded,
-    /// The same, and every forecast and soft sign counts like hard evidence, as with `health.quarantine_on`.
+    SlowdownsOnly,
+    /// Full readings every half hour, including the precursors of some failures. Trends are ignored.
+    WithoutForecasts,
+    /// Full readings, whose trends produce forecasts as on real masters.
+    WithForecasts,
+    /// Full readings, and every forecast and soft symptom counts as hard evidence, as with `health.quarantine_on`.
     Enforced,
 }
 
-/// What goes wrong with one node. Times between events are exponential with these means; 0 switches an event off.
+/// One node's fault rates. Mean times are those of exponential distributions, and an interval of 0 disables the fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct NodeFaults {
-    /// In service until it dies with all that runs on it, in milliseconds.
+pub struct NodeFaultRates {
+    /// Mean time in service until the node fails, along with everything on it.
     pub fails_every_ms: u64,
-    /// From there until it can be started again.
+    /// Mean time from a failure until the node can boot again.
     pub repair_ms: u64,
-    /// From a GPU being as fast as it should to its next slow-down, for each of its GPUs.
+    /// Mean time until a healthy GPU's next slowdown.
     pub degrades_every_ms: u64,
-    /// How long a slow-down lasts.
+    /// Mean duration of a slowdown.
     pub degraded_ms: u64,
-    /// Share of its speed that is left then, in thousandths.
+    /// A GPU's speed during a slowdown, in thousandths of full speed.
     pub degraded_per_mille: u32,
-    /// From a GPU being in order to its next breakdown, which ends what runs on it with an XID; for each of its GPUs.
+    /// Mean time until a healthy GPU's next failure, which ends its tasks with an XID.
     pub gpu_fails_every_ms: u64,
-    /// From there until that GPU is mended.
+    /// Mean time to repair a failed GPU.
     pub gpu_repair_ms: u64,
-    /// True if it is not there at first: it is asked for at time 0.
+    /// If set, the node is absent at first and is requested at time 0.
     pub cold: bool,
-    /// From being asked for to being in service, exactly.
+    /// Fixed time from a granted request to being in service.
     pub boot_ms: u64,
-    /// In how many of 1000 cases it is denied when it is asked for (no quota, no capacity).
+    /// Probability that a request for the node is denied, for lack of quota or capacity.
     pub denied_per_mille: u32,
-    /// When it is asked for again then, exactly; at least 1.
+    /// Fixed back-off after a denial. At least 1.
     pub retry_ms: u64,
 }
 
-impl NodeFaults {
-    /// True if something ever goes wrong with it.
+impl NodeFaultRates {
+    /// Whether any failure or slowdown is enabled.
     pub fn has_any(&self) -> bool {
         self.fails_every_ms > 0 || self.gpu_fails_every_ms > 0 || self.degrades_every_ms > 0
     }
@@ -74,139 +73,137 @@ impl NodeFaults {
 
 /// Attempts with a slow rank, which slows its whole gang.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stragglers {
-    /// In how many of 1000 attempts.
+pub struct StragglerConfig {
+    /// Probability that an attempt has a straggler.
     pub per_mille: u32,
-    /// Share of its speed that is left then, in thousandths.
-    pub left_per_mille: u32,
+    /// The speed of such an attempt, in thousandths of full speed.
+    pub speed_per_mille: u32,
 }
 
-/// What jobs on the same GPU do to each other.
+/// How jobs on the same GPU slow each other down.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Interference {
-    /// By GPU model, as nodes report it.
-    pub by_gpu: BTreeMap<String, Neighbours>,
-    /// On all other GPUs.
-    pub elsewhere: Neighbours,
+pub struct GpuInterference {
+    /// Speed factors by GPU model, as nodes report it.
+    pub by_gpu: BTreeMap<String, ColocationSpeeds>,
+    /// Speed factors for all other GPU models.
+    pub other_gpus: ColocationSpeeds,
 }
 
-/// The same on one model of GPU.
+/// The speed factors of co-located jobs on one GPU model.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Neighbours {
-    /// Share of its speed that the first family has beside the second; with several neighbours, the product. A family is
-    /// the job's label `family`, or else its name.
-    pub beside: BTreeMap<(String, String), f64>,
-    /// The same for pairs that are not listed.
-    pub usual: f64,
+pub struct ColocationSpeeds {
+    /// The first family's speed factor beside the second. Factors for several neighbours multiply. A job's family is
+    /// its `family` label, or else its name.
+    pub by_pair: BTreeMap<(String, String), f64>,
+    /// The factor for pairs that are not listed.
+    pub default: f64,
 }
 
-impl Default for Neighbours {
+impl Default for ColocationSpeeds {
     fn default() -> Self {
         Self {
-            beside: BTreeMap::new(),
-            usual: 1.0,
+            by_pair: BTreeMap::new(),
+            default: 1.0,
         }
     }
 }
 
-impl Interference {
+impl GpuInterference {
     /// True if neighbours never matter.
     pub(super) fn is_off(&self) -> bool {
-        let mut all = self.by_gpu.values().chain([&self.elsewhere]);
-        all.all(|neighbours| neighbours.beside.is_empty() && neighbours.usual == 1.0)
+        let mut tables = self.by_gpu.values().chain([&self.other_gpus]);
+        tables.all(|speeds| speeds.by_pair.is_empty() && speeds.default == 1.0)
     }
 
-    /// What a neighbour leaves on such a GPU.
-    pub(super) fn share(&self, gpu_model: &str, family: &str, neighbour: &str) -> f64 {
-        let neighbours = self.by_gpu.get(gpu_model).unwrap_or(&self.elsewhere);
+    /// The fraction of its speed that `family` keeps beside `neighbour`.
+    pub(super) fn speed_factor(&self, gpu_model: &str, family: &str, neighbour: &str) -> f64 {
+        let speeds = self.by_gpu.get(gpu_model).unwrap_or(&self.other_gpus);
         let pair = (family.to_owned(), neighbour.to_owned());
-        *neighbours.beside.get(&pair).unwrap_or(&neighbours.usual)
+        *speeds.by_pair.get(&pair).unwrap_or(&speeds.default)
     }
 }
 
-impl Faults {
-    /// What goes wrong with this node.
-    pub(super) fn of(&self, node: &str) -> NodeFaults {
-        *self.by_node.get(node).unwrap_or(&self.usual)
+impl FaultConfig {
+    pub(super) fn for_node(&self, node: &str) -> NodeFaultRates {
+        *self.by_node.get(node).unwrap_or(&self.default)
     }
 
     /// True if the speed of jobs may change while they run, or differ between attempts.
-    pub(super) fn disturb(&self) -> bool {
-        let degrade = |node: &NodeFaults| node.degrades_every_ms > 0;
-        degrade(&self.usual)
+    pub(super) fn affects_speed(&self) -> bool {
+        let degrade = |node: &NodeFaultRates| node.degrades_every_ms > 0;
+        degrade(&self.default)
             || self.by_node.values().any(degrade)
             || self.stragglers.per_mille > 0
             || !self.interference.is_off()
     }
 
-    /// The speed share of one attempt of a job, as far as it is the attempt's own.
-    pub(super) fn straggle(&self, seed: u64, job: usize, attempt: u32) -> f64 {
+    /// An attempt's speed factor due to a straggler, or 1 if it has none.
+    pub(super) fn straggler_factor(&self, seed: u64, job: usize, attempt: u32) -> f64 {
         let stragglers = &self.stragglers;
         if stragglers.per_mille == 0 {
             return 1.0;
         }
-        let mut dice = Dice::new(
+        let mut rng = SimRng::new(
             seed ^ u64::from(attempt).rotate_left(32),
-            label(Kind::Rank, job),
+            stream_id(FaultStream::Straggler, job),
         );
-        if dice.chance(stragglers.per_mille) {
-            f64::from(stragglers.left_per_mille) / 1_000.0
+        if rng.chance(stragglers.per_mille) {
+            f64::from(stragglers.speed_per_mille) / 1_000.0
         } else {
             1.0
         }
     }
 }
 
-/// What a stream is for.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
-    Life,
-    Speed,
-    Rank,
+enum FaultStream {
+    Lifecycle,
+    Slowdown,
+    Straggler,
     Pool,
-    Breakdown,
+    GpuFailure,
 }
 
-/// The stream that the requests for nodes of a pool are granted by.
-pub(super) fn pool_dice(seed: u64, pool: usize) -> Dice {
-    Dice::new(seed, label(Kind::Pool, pool))
+/// The random stream that decides whether a pool's node requests are granted.
+pub(super) fn pool_rng(seed: u64, pool: usize) -> SimRng {
+    SimRng::new(seed, stream_id(FaultStream::Pool, pool))
 }
 
-fn label(kind: Kind, index: usize) -> u64 {
+fn stream_id(kind: FaultStream, index: usize) -> u64 {
     let kind: u64 = match kind {
-        Kind::Life => 0x10,
-        Kind::Speed => 0x11,
-        Kind::Rank => 0x12,
-        Kind::Pool => 0x13,
-        Kind::Breakdown => 0x14,
+        FaultStream::Lifecycle => 0x10,
+        FaultStream::Slowdown => 0x11,
+        FaultStream::Straggler => 0x12,
+        FaultStream::Pool => 0x13,
+        FaultStream::GpuFailure => 0x14,
     };
     kind << 40 | index as u64
 }
 
-/// The fate of one node.
+/// Draws the times of one node's faults.
 #[derive(Clone, Debug)]
-pub(super) struct NodeFate {
-    pub(super) faults: NodeFaults,
-    life: Dice,
-    speed: Dice,
-    breakdowns: Dice,
-    /// Recorded outages that have not begun, the last one first.
+pub(super) struct NodeFaultSchedule {
+    pub(super) faults: NodeFaultRates,
+    lifecycle_rng: SimRng,
+    slowdown_rng: SimRng,
+    gpu_failure_rng: SimRng,
+    /// Recorded outages that have not begun, latest first.
     recorded: Option<Vec<(u64, u64)>>,
 }
 
-impl NodeFate {
-    pub(super) fn new(faults: NodeFaults, seed: u64, node: usize) -> Self {
+impl NodeFaultSchedule {
+    pub(super) fn new(faults: NodeFaultRates, seed: u64, node: usize) -> Self {
         Self {
             faults,
-            life: Dice::new(seed, label(Kind::Life, node)),
-            speed: Dice::new(seed, label(Kind::Speed, node)),
-            breakdowns: Dice::new(seed, label(Kind::Breakdown, node)),
+            lifecycle_rng: SimRng::new(seed, stream_id(FaultStream::Lifecycle, node)),
+            slowdown_rng: SimRng::new(seed, stream_id(FaultStream::Slowdown, node)),
+            gpu_failure_rng: SimRng::new(seed, stream_id(FaultStream::GpuFailure, node)),
             recorded: None,
         }
     }
 
-    /// The same with these outages in the place of drawn failures.
-    pub(super) fn replaying(mut self, outages: Option<&Vec<(u64, u64)>>) -> Self {
+    /// Replays `outages`, if given, instead of drawing node failures.
+    pub(super) fn with_outages(mut self, outages: Option<&Vec<(u64, u64)>>) -> Self {
         self.recorded = outages.cloned();
         self.recorded
             .iter_mut()
@@ -214,7 +211,7 @@ impl NodeFate {
         self
     }
 
-    /// Time in service until it fails; `None` if it does not.
+    /// Time until the node's next failure. `None` if there is none.
     pub(super) fn fails_in_ms(&mut self, now_ms: u64) -> Option<u64> {
         if let Some(outages) = &mut self.recorded {
             while outages.pop_if(|(_, until_ms)| *until_ms < now_ms).is_some() {}
@@ -223,15 +220,15 @@ impl NodeFate {
                 .map(|(from_ms, _)| from_ms.saturating_sub(now_ms).max(1));
         }
         let mean_ms = self.faults.fails_every_ms;
-        (mean_ms > 0).then(|| exponential(&mut self.life, mean_ms).max(1))
+        (mean_ms > 0).then(|| exponential(&mut self.lifecycle_rng, mean_ms).max(1))
     }
 
-    /// Time from now until it is in service, if it is asked for after `pause_ms`.
+    /// Time until the node is in service, if it is requested after `pause_ms`.
     pub(super) fn boots_in_ms(&mut self, pause_ms: u64) -> u64 {
         let mut in_ms = pause_ms;
-        // Denied for ever would be a node that there is not.
+        // Cap the probability, so that the node is granted eventually.
         let denied = self.faults.denied_per_mille.min(999);
-        while self.life.chance(denied) {
+        while self.lifecycle_rng.chance(denied) {
             in_ms += self.faults.retry_ms.max(1);
         }
         in_ms + self.faults.boot_ms
@@ -246,55 +243,55 @@ impl NodeFate {
             }
             return back_ms - now_ms;
         }
-        exponential(&mut self.life, self.faults.repair_ms).max(1)
+        exponential(&mut self.lifecycle_rng, self.faults.repair_ms).max(1)
     }
 
-    /// In how long a GPU slows down, and for how long; `None` if that does not happen.
-    pub(super) fn degrades(&mut self) -> Option<(u64, u64)> {
+    /// The delay and duration of a GPU's next slowdown. `None` if slowdowns are disabled.
+    pub(super) fn next_slowdown(&mut self) -> Option<(u64, u64)> {
         let faults = &self.faults;
-        spell(
-            &mut self.speed,
+        draw_episode(
+            &mut self.slowdown_rng,
             faults.degrades_every_ms,
             faults.degraded_ms,
         )
     }
 
-    /// In how long a GPU breaks, and for how long; `None` if that does not happen.
-    pub(super) fn breaks(&mut self) -> Option<(u64, u64)> {
+    /// The delay and duration of a GPU's next failure. `None` if GPU failures are disabled.
+    pub(super) fn next_gpu_failure(&mut self) -> Option<(u64, u64)> {
         let faults = &self.faults;
-        let dice = &mut self.breakdowns;
-        spell(dice, faults.gpu_fails_every_ms, faults.gpu_repair_ms)
+        let rng = &mut self.gpu_failure_rng;
+        draw_episode(rng, faults.gpu_fails_every_ms, faults.gpu_repair_ms)
     }
 }
 
-/// Time until something begins, and how long it lasts, with these means; `None` if it never begins.
-fn spell(dice: &mut Dice, every_ms: u64, lasts_ms: u64) -> Option<(u64, u64)> {
+/// Draws a delay and a duration with these means. `None` if `every_ms` is 0.
+fn draw_episode(rng: &mut SimRng, every_ms: u64, duration_ms: u64) -> Option<(u64, u64)> {
     (every_ms > 0).then(|| {
-        let in_ms = exponential(dice, every_ms).max(1);
-        (in_ms, exponential(dice, lasts_ms).max(1))
+        let in_ms = exponential(rng, every_ms).max(1);
+        (in_ms, exponential(rng, duration_ms).max(1))
     })
 }
 
 /// An exponential time with this mean, by comparing uniform numbers alone, so that it is the same on every machine
 /// (von Neumann, "Various techniques used in connection with random digits", 1951).
-fn exponential(dice: &mut Dice, mean_ms: u64) -> u64 {
+fn exponential(rng: &mut SimRng, mean_ms: u64) -> u64 {
     let mut whole = 0u64;
     loop {
-        let first = dice.bits();
+        let first = rng.bits();
         let mut last = first;
-        let mut falls = 1;
+        let mut run_length = 1;
         loop {
-            let next = dice.bits();
+            let next = rng.bits();
             if next >= last {
                 break;
             }
             last = next;
-            falls += 1;
+            run_length += 1;
         }
-        if falls % 2 == 1 {
-            let part = (u128::from(first) * u128::from(mean_ms)) >> 64;
-            let part = u64::try_from(part).unwrap_or(u64::MAX);
-            return whole.saturating_mul(mean_ms).saturating_add(part);
+        if run_length % 2 == 1 {
+            let fraction = (u128::from(first) * u128::from(mean_ms)) >> 64;
+            let fraction = u64::try_from(fraction).unwrap_or(u64::MAX);
+            return whole.saturating_mul(mean_ms).saturating_add(fraction);
         }
         whole += 1;
     }
@@ -305,14 +302,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_the_mean_and_the_tail_of_an_exponential() {
-        let mut dice = Dice::new(5, 1);
-        let drawn: Vec<u64> = (0..20_000)
-            .map(|_| exponential(&mut dice, 10_000))
-            .collect();
-        let mean = drawn.iter().sum::<u64>() / drawn.len() as u64;
+    fn exponential_has_expected_mean_and_tail() {
+        let mut rng = SimRng::new(5, 1);
+        let samples: Vec<u64> = (0..20_000).map(|_| exponential(&mut rng, 10_000)).collect();
+        let mean = samples.iter().sum::<u64>() / samples.len() as u64;
         assert!((9_800..10_200).contains(&mean), "mean {mean}");
-        let beyond = drawn.iter().filter(|&&ms| ms > 30_000).count();
+        let beyond = samples.iter().filter(|&&ms| ms > 30_000).count();
         assert!(
             (900..1_100).contains(&beyond),
             "{beyond} of 20000 beyond 3 means, expected 996"
@@ -320,15 +315,15 @@ mod tests {
     }
 
     #[test]
-    fn a_denied_node_comes_later() {
-        let faults = NodeFaults {
+    fn denied_node_boots_after_retries() {
+        let faults = NodeFaultRates {
             boot_ms: 100,
             denied_per_mille: 500,
             retry_ms: 10,
-            ..NodeFaults::default()
+            ..NodeFaultRates::default()
         };
         let boots: Vec<u64> = (0..200)
-            .map(|node| NodeFate::new(faults, 3, node).boots_in_ms(7))
+            .map(|node| NodeFaultSchedule::new(faults, 3, node).boots_in_ms(7))
             .collect();
         assert!(boots.iter().all(|ms| *ms >= 107 && (ms - 107) % 10 == 0));
         let at_once = boots.iter().filter(|&&ms| ms == 107).count();

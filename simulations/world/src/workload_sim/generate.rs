@@ -1,278 +1,273 @@
-//! Made-up workloads that are like real ones: no trace is needed, and one seed gives the same jobs on every machine.
+//! Generates synthetic workloads that resemble published traces. A seed gives the same jobs on every machine.
 //!
-//! What they are like, and from where:
-//!
-//! - **Sizes, durations, ends**: per published trace, the mean and median duration, the mean number of GPUs (the median
-//!   is one), and the shares of completed, cancelled and failed jobs by count and by GPU time, from the five-trace
-//!   summary that came with Acme (Hu et al., NSDI 2024, `cluster_summary.csv`): [`Likeness`]. Durations are a mixture of
-//!   three log-normals, one per end, that meets both the mean and the median.
-//! - **Arrivals**: waves over the day and the week as in Helios' cluster Venus (Hu et al., SC 2021), and bursts: users
-//!   submit in sessions, a geometric number of like jobs within minutes, which is what makes the variance of hourly
-//!   counts many times their mean there.
-//! - **Users who repeat themselves**: few users are most of the load; each has families of jobs of the same size and
-//!   similar duration, and mostly goes on with the last one. Most of a duration's variance is between families, which is
-//!   what predictors by user and name live on (Helios' QSSF, SC 2021, section 4).
-//! - **Sizes that may change**, if they are asked for: some families take more GPUs than they need.
-//! - **What users say**: round numbers, mostly several times too long (Mu'alem and Feitelson, TPDS 2001).
+//! - **Sizes, durations and outcomes** match a trace's mean and median duration, mean GPU count (the median is one),
+//!   and shares of completed, cancelled and failed jobs by count and by GPU time ([`PublishedStats`]). The source is
+//!   Acme's five-trace summary (Hu et al., NSDI 2024, `cluster_summary.csv`). Durations are a mixture of three
+//!   log-normals, one per outcome.
+//! - **Arrivals** follow the daily and weekly cycles of Helios' Venus cluster (Hu et al., SC 2021). They are bursty:
+//!   users submit a geometric number of similar jobs within minutes, so that, as there, the variance of hourly counts
+//!   is many times their mean.
+//! - **Users** are skewed and repetitive: a few create most of the load. Each has families of jobs with equal size and
+//!   similar duration, and usually continues with the last one. Most duration variance lies between families, which
+//!   predictors by user and name rely on (Helios' QSSF, SC 2021, section 4).
+//! - **Elasticity** is optional: some families can use more GPUs than they need.
+//! - **Runtime estimates** by users are round numbers, usually several times too long (Mu'alem and Feitelson, TPDS
+//!   2001).
 
 mod calibration;
 
 use crate::math::{self, exponential, ln, normal};
-use crate::rng::Dice;
+use crate::rng::SimRng;
 use berth_types::MILLI;
-use calibration::Calibration;
-pub use calibration::{Likeness, Published};
+use calibration::CalibratedDistributions;
+pub use calibration::{PublishedStats, PublishedTrace};
 
-use super::trace::End;
+use super::trace::RecordedEnd;
 
-/// Arrivals by hour of the day, relative to the mean: Helios' Venus, all of its jobs from 2020-03-18 to 2020-08-31.
-const BY_HOUR: [u32; 24] = [
+/// Arrival rate by hour of the day, in percent of the mean. From all jobs on Helios' Venus, 2020-03-18 to 2020-08-31.
+const ARRIVALS_BY_HOUR: [u32; 24] = [
     92, 63, 58, 33, 26, 19, 17, 22, 38, 83, 137, 152, 115, 131, 155, 165, 173, 173, 124, 130, 133,
     134, 118, 110,
 ];
-/// Arrivals by day of the week from Monday, relative to the mean: the same.
-const BY_DAY: [u32; 7] = [103, 109, 120, 119, 98, 76, 76];
-/// Milliseconds in an hour.
+/// Arrival rate by weekday from Monday, in percent of the mean. From the same Venus jobs.
+const ARRIVALS_BY_DAY: [u32; 7] = [103, 109, 120, 119, 98, 76, 76];
 const HOUR_MS: u64 = 3_600_000;
-/// Hours in a week.
 const WEEK_HOURS: u64 = 168;
-/// Jobs of a session, in the mean.
+/// Mean number of jobs per session.
 const SESSION_JOBS: f64 = 5.0;
 /// Mean time between two jobs of a session.
 const SESSION_GAP_MS: f64 = 30_000.0;
-/// Jobs per user, in the mean.
+/// Mean number of jobs per user.
 const JOBS_PER_USER: u64 = 120;
-/// Jobs per family, in the mean.
+/// Mean number of jobs per family.
 const JOBS_PER_FAMILY: u64 = 25;
-/// In how many of 1000 sessions a user goes on with the family of the one before.
+/// Probability that a session continues with the user's previous family.
 const REPEATS_PER_MILLE: u32 = 700;
 /// Part of the variance of a duration's logarithm that lies between families.
-const BETWEEN_FAMILIES: f64 = 0.7;
-/// What users ask for, in minutes.
-const ROUND_MINUTES: [u64; 14] = [
+const FAMILY_VARIANCE_SHARE: f64 = 0.7;
+/// The round values that users give as runtime estimates.
+const ESTIMATE_MINUTES: [u64; 14] = [
     5, 10, 30, 60, 120, 240, 480, 720, 1_440, 2_880, 5_760, 10_080, 20_160, 43_200,
 ];
-/// Most GPUs of an elastic job, as a multiple of its fewest.
-const ELASTIC_TIMES: u32 = 4;
-/// In how many of 1000 jobs a user says nothing about the duration.
-const SILENT_PER_MILLE: u32 = 300;
+/// An elastic job's maximum size, as a multiple of its minimum.
+const ELASTIC_FACTOR: u32 = 4;
+/// Probability that a job has no runtime estimate.
+const NO_ESTIMATE_PER_MILLE: u32 = 300;
 
-/// Sessions between two calls of whoever watches.
-const WATCH_EVERY: u64 = 1_024;
+/// Sessions between calls of the progress callback.
+const PROGRESS_INTERVAL: u64 = 1_024;
 
-/// What to make.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Recipe {
-    /// How many jobs.
+pub struct GeneratorConfig {
     pub jobs: u64,
-    /// Where all randomness comes from.
     pub seed: u64,
-    /// Over how many days they arrive, more or less; more than 0.
+    /// The approximate period over which jobs arrive. Must be positive.
     pub days: f64,
-    /// Which published trace they are like.
-    pub like: Published,
+    /// The published trace to imitate.
+    pub like: PublishedTrace,
     /// Largest job, in thousandths of GPUs.
     pub max_milligpu: u32,
-    /// Longest run.
+    /// Upper limit on a job's duration.
     pub max_run_ms: u64,
-    /// In how many of 1000 families jobs are elastic; those on a part of a GPU never are.
+    /// Probability that a family is elastic. Fractional-GPU jobs never are.
     pub elastic_per_mille: u32,
 }
 
-/// A made-up job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GeneratedJob {
-    /// When it is submitted, from midnight before a Monday.
+    /// Submission time, counted from 00:00 on a Monday.
     pub submit_ms: u64,
-    /// Number of its user.
+    /// The user's index.
     pub user: u64,
-    /// Number of its family, unique over all users.
+    /// The family's id, unique across users.
     pub family: u64,
     /// GPUs, in thousandths.
     pub milligpu: u32,
-    /// Most GPUs that it can use; as many as `milligpu` if its size is fixed.
-    pub most_milligpu: u32,
-    /// How long it runs, on the fewest.
+    /// The most that the job can use. Equals `milligpu` unless the job is elastic.
+    pub max_milligpu: u32,
+    /// The duration at minimum size.
     pub run_ms: u64,
-    /// How it ends.
-    pub end: End,
-    /// What its user said; 0 if nothing.
+    pub end: RecordedEnd,
+    /// The user's runtime estimate, or 0 if there is none.
     pub expected_ms: u64,
 }
 
 /// Jobs that one user submits again and again.
 #[derive(Clone, Copy, Debug)]
-struct Family {
+struct GeneratedFamily {
     id: u64,
     milligpu: u32,
-    most_milligpu: u32,
-    /// Deviation of its durations from the typical one, in standard deviations.
-    tendency: f64,
+    max_milligpu: u32,
+    /// Offset of the family's log-durations from the typical one, in standard deviations.
+    duration_bias: f64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct User {
-    families: Vec<Family>,
-    last: usize,
+struct GeneratedUser {
+    families: Vec<GeneratedFamily>,
+    last_family: usize,
 }
 
-/// Makes jobs, in the order of their submission.
-pub fn generate(recipe: &Recipe) -> Vec<GeneratedJob> {
-    generate_watched(recipe, &mut |_| ())
+/// Generates jobs, sorted by submission time.
+pub fn generate(config: &GeneratorConfig) -> Vec<GeneratedJob> {
+    generate_with_progress(config, &mut |_| ())
 }
 
-/// The same, and tells now and then how many there are.
-pub fn generate_watched(recipe: &Recipe, watch: &mut dyn FnMut(u64)) -> Vec<GeneratedJob> {
-    let mut maker = Maker::new(recipe);
+/// Like `generate`, but periodically reports the number of jobs so far.
+pub fn generate_with_progress(
+    config: &GeneratorConfig,
+    on_progress: &mut dyn FnMut(u64),
+) -> Vec<GeneratedJob> {
+    let mut generator = JobGenerator::new(config);
     let mut jobs = Vec::new();
-    let sessions_per_ms = recipe.jobs as f64 / SESSION_JOBS / (recipe.days * 24.0 * HOUR_MS as f64);
-    let mut waves = Waves::default();
+    let sessions_per_ms = config.jobs as f64 / SESSION_JOBS / (config.days * 24.0 * HOUR_MS as f64);
+    let mut clock = ArrivalClock::default();
     let mut sessions = 0u64;
-    while (jobs.len() as u64) < recipe.jobs {
-        let wait_ms = exponential(&mut maker.arrivals) / sessions_per_ms.max(1e-12);
-        let at_ms = waves.after(wait_ms);
-        let left = recipe.jobs - jobs.len() as u64;
-        maker.session(at_ms, left, &mut jobs);
+    while (jobs.len() as u64) < config.jobs {
+        let wait_ms = exponential(&mut generator.arrival_rng) / sessions_per_ms.max(1e-12);
+        let at_ms = clock.advance(wait_ms);
+        let remaining = config.jobs - jobs.len() as u64;
+        generator.add_session(at_ms, remaining, &mut jobs);
         sessions += 1;
-        if sessions.is_multiple_of(WATCH_EVERY) {
-            watch(jobs.len() as u64);
+        if sessions.is_multiple_of(PROGRESS_INTERVAL) {
+            on_progress(jobs.len() as u64);
         }
     }
     jobs.sort_by_key(|job| job.submit_ms);
     jobs
 }
 
-/// Independent streams, so that a longer workload begins like a shorter one.
-struct Maker {
-    calibration: Calibration,
+/// Uses independent random streams, so that a longer workload begins like a shorter one.
+struct JobGenerator {
+    calibration: CalibratedDistributions,
     max_run_ms: u64,
     max_milligpu: u32,
     elastic_per_mille: u32,
-    arrivals: Dice,
-    people: Dice,
-    jobs: Dice,
-    elastic: Dice,
-    users: Vec<User>,
+    arrival_rng: SimRng,
+    user_rng: SimRng,
+    job_rng: SimRng,
+    elastic_rng: SimRng,
+    users: Vec<GeneratedUser>,
     next_family: u64,
 }
 
-impl Maker {
-    fn new(recipe: &Recipe) -> Self {
-        let users = (recipe.jobs / JOBS_PER_USER).max(1);
+impl JobGenerator {
+    fn new(config: &GeneratorConfig) -> Self {
+        let users = (config.jobs / JOBS_PER_USER).max(1);
         Self {
-            calibration: Calibration::of(recipe.like.likeness(), recipe.max_milligpu),
-            max_run_ms: recipe.max_run_ms,
-            max_milligpu: recipe.max_milligpu,
-            elastic_per_mille: recipe.elastic_per_mille,
-            arrivals: Dice::new(recipe.seed, 0x20),
-            people: Dice::new(recipe.seed, 0x21),
-            jobs: Dice::new(recipe.seed, 0x22),
-            elastic: Dice::new(recipe.seed, 0x23),
-            users: vec![User::default(); usize::try_from(users).unwrap_or(usize::MAX)],
+            calibration: CalibratedDistributions::fit(config.like.stats(), config.max_milligpu),
+            max_run_ms: config.max_run_ms,
+            max_milligpu: config.max_milligpu,
+            elastic_per_mille: config.elastic_per_mille,
+            arrival_rng: SimRng::new(config.seed, 0x20),
+            user_rng: SimRng::new(config.seed, 0x21),
+            job_rng: SimRng::new(config.seed, 0x22),
+            elastic_rng: SimRng::new(config.seed, 0x23),
+            users: vec![GeneratedUser::default(); usize::try_from(users).unwrap_or(usize::MAX)],
             next_family: 0,
         }
     }
 
-    /// One user submits some like jobs.
-    fn session(&mut self, mut at_ms: f64, most: u64, jobs: &mut Vec<GeneratedJob>) {
-        let user = self.user();
-        let family = self.family(user);
-        let on_per_mille = (1_000.0 - 1_000.0 / SESSION_JOBS) as u32;
-        for _ in 0..most {
-            let job = self.job(at_ms.round() as u64, user as u64, &family);
+    /// Appends a burst of similar jobs by one user.
+    fn add_session(&mut self, mut at_ms: f64, max_jobs: u64, jobs: &mut Vec<GeneratedJob>) {
+        let user = self.draw_user();
+        let family = self.draw_family(user);
+        let continue_per_mille = (1_000.0 - 1_000.0 / SESSION_JOBS) as u32;
+        for _ in 0..max_jobs {
+            let job = self.draw_job(at_ms.round() as u64, user as u64, &family);
             jobs.push(job);
-            at_ms += exponential(&mut self.arrivals) * SESSION_GAP_MS;
-            if !self.arrivals.chance(on_per_mille) {
+            at_ms += exponential(&mut self.arrival_rng) * SESSION_GAP_MS;
+            if !self.arrival_rng.chance(continue_per_mille) {
                 break;
             }
         }
     }
 
-    /// Few users are most of the load: the index is spread evenly on a logarithmic scale.
-    fn user(&mut self) -> usize {
+    /// Draws a log-uniform user index, so that a few users create most of the load.
+    fn draw_user(&mut self) -> usize {
         let count = self.users.len() as f64;
-        let index = math::exp(math::unit(&mut self.people) * ln(count + 1.0)) - 1.0;
+        let index = math::exp(math::uniform(&mut self.user_rng) * ln(count + 1.0)) - 1.0;
         (index as usize).min(self.users.len() - 1)
     }
 
-    fn family(&mut self, user: usize) -> Family {
-        let goes_on = self.people.chance(REPEATS_PER_MILLE);
-        // What is no repetition is a new family or an old one, so that there are JOBS_PER_FAMILY to one in the end.
+    fn draw_family(&mut self, user: usize) -> GeneratedFamily {
+        let repeats = self.user_rng.chance(REPEATS_PER_MILLE);
+        // A user who switches picks a new or an old family, at rates that yield `JOBS_PER_FAMILY` on average.
         let sessions_per_family = JOBS_PER_FAMILY as f64 / SESSION_JOBS;
-        let others = 1.0 - f64::from(REPEATS_PER_MILLE) / 1_000.0;
-        let fresh_per_mille = (1_000.0 / sessions_per_family / others).min(1_000.0) as u32;
-        let fresh = self.people.chance(fresh_per_mille);
-        let known = self.users[user].families.len();
-        let index = if known == 0 || (!goes_on && fresh) {
-            let milligpu = self.calibration.size(&mut self.people);
-            let family = Family {
+        let switch_rate = 1.0 - f64::from(REPEATS_PER_MILLE) / 1_000.0;
+        let fresh_per_mille = (1_000.0 / sessions_per_family / switch_rate).min(1_000.0) as u32;
+        let fresh = self.user_rng.chance(fresh_per_mille);
+        let family_count = self.users[user].families.len();
+        let index = if family_count == 0 || (!repeats && fresh) {
+            let milligpu = self.calibration.draw_size(&mut self.user_rng);
+            let family = GeneratedFamily {
                 id: self.next_family,
                 milligpu,
-                most_milligpu: self.most_milligpu(milligpu),
-                tendency: normal(&mut self.people),
+                max_milligpu: self.draw_max_milligpu(milligpu),
+                duration_bias: normal(&mut self.user_rng),
             };
             self.next_family += 1;
             self.users[user].families.push(family);
-            known
-        } else if goes_on {
-            self.users[user].last
+            family_count
+        } else if repeats {
+            self.users[user].last_family
         } else {
-            self.people.index(known)
+            self.user_rng.index(family_count)
         };
-        self.users[user].last = index;
+        self.users[user].last_family = index;
         self.users[user].families[index]
     }
 
-    fn most_milligpu(&mut self, milligpu: u32) -> u32 {
-        let is_elastic = self.elastic.chance(self.elastic_per_mille);
+    fn draw_max_milligpu(&mut self, milligpu: u32) -> u32 {
+        let is_elastic = self.elastic_rng.chance(self.elastic_per_mille);
         match is_elastic && milligpu >= MILLI {
             true => milligpu
-                .saturating_mul(ELASTIC_TIMES)
+                .saturating_mul(ELASTIC_FACTOR)
                 .min(self.max_milligpu),
             false => milligpu,
         }
     }
 
-    fn job(&mut self, submit_ms: u64, user: u64, family: &Family) -> GeneratedJob {
-        let end = self.calibration.end(&mut self.jobs);
-        let own = normal(&mut self.jobs);
-        let between = math::sqrt(BETWEEN_FAMILIES) * family.tendency;
-        let deviation = between + math::sqrt(1.0 - BETWEEN_FAMILIES) * own;
+    fn draw_job(&mut self, submit_ms: u64, user: u64, family: &GeneratedFamily) -> GeneratedJob {
+        let end = self.calibration.draw_end(&mut self.job_rng);
+        let within = normal(&mut self.job_rng);
+        let between = math::sqrt(FAMILY_VARIANCE_SHARE) * family.duration_bias;
+        let deviation = between + math::sqrt(1.0 - FAMILY_VARIANCE_SHARE) * within;
         let run_ms = self.calibration.run_ms(end, deviation);
-        let usual_ms = self.calibration.run_ms(end, between);
+        let typical_ms = self.calibration.run_ms(end, between);
         GeneratedJob {
             submit_ms,
             user,
             family: family.id,
             milligpu: family.milligpu,
-            most_milligpu: family.most_milligpu.max(family.milligpu),
+            max_milligpu: family.max_milligpu.max(family.milligpu),
             run_ms: (run_ms as u64).clamp(1_000, self.max_run_ms.max(1_000)),
             end,
-            expected_ms: said_ms(&mut self.jobs, usual_ms.max(run_ms)),
+            expected_ms: user_estimate_ms(&mut self.job_rng, typical_ms.max(run_ms)),
         }
     }
 }
 
-/// The next round number above some multiple of it, or nothing.
-fn said_ms(dice: &mut Dice, run_ms: f64) -> u64 {
-    let factor = math::exp(math::unit(dice) * ln(10.0));
-    if dice.chance(SILENT_PER_MILLE) {
+/// Draws a user's estimate: one to ten times `run_ms`, rounded up to a round value. 0 means no estimate.
+fn user_estimate_ms(rng: &mut SimRng, run_ms: f64) -> u64 {
+    let factor = math::exp(math::uniform(rng) * ln(10.0));
+    if rng.chance(NO_ESTIMATE_PER_MILLE) {
         return 0;
     }
     let minutes = run_ms * factor / 60_000.0;
-    let round = (ROUND_MINUTES.iter()).find(|round| **round as f64 >= minutes);
-    round.or(ROUND_MINUTES.last()).copied().unwrap_or(0) * 60_000
+    let round = (ESTIMATE_MINUTES.iter()).find(|round| **round as f64 >= minutes);
+    round.or(ESTIMATE_MINUTES.last()).copied().unwrap_or(0) * 60_000
 }
 
-/// Time that passes faster when more arrives.
+/// Rescales waiting times by the daily and weekly arrival cycles.
 #[derive(Debug, Default)]
-struct Waves {
+struct ArrivalClock {
     at_ms: f64,
 }
 
-impl Waves {
-    /// The moment at which the intensity has summed up to `wait_ms` of mean intensity since the last one.
-    fn after(&mut self, mut wait_ms: f64) -> f64 {
+impl ArrivalClock {
+    /// Advances by the equivalent of `wait_ms` at the mean arrival rate, and returns the new time.
+    fn advance(&mut self, mut wait_ms: f64) -> f64 {
         loop {
             let hour = (self.at_ms / HOUR_MS as f64) as u64;
             let left_ms = (hour + 1) as f64 * HOUR_MS as f64 - self.at_ms;
@@ -287,11 +282,11 @@ impl Waves {
     }
 }
 
-/// Arrivals in this hour since a Monday's midnight, relative to the mean.
+/// The arrival rate relative to the mean, `hour` hours after 00:00 on a Monday.
 fn intensity(hour: u64) -> f64 {
-    let of_week = hour % WEEK_HOURS;
-    let by_hour = BY_HOUR[usize::try_from(of_week % 24).unwrap_or(0)];
-    let by_day = BY_DAY[usize::try_from(of_week / 24).unwrap_or(0)];
+    let week_hour = hour % WEEK_HOURS;
+    let by_hour = ARRIVALS_BY_HOUR[usize::try_from(week_hour % 24).unwrap_or(0)];
+    let by_day = ARRIVALS_BY_DAY[usize::try_from(week_hour / 24).unwrap_or(0)];
     f64::from(by_hour * by_day) / 10_000.0
 }
 
@@ -299,8 +294,8 @@ fn intensity(hour: u64) -> f64 {
 mod tests {
     use super::*;
 
-    fn made(like: Published, seed: u64) -> Vec<GeneratedJob> {
-        generate(&Recipe {
+    fn large_workload(like: PublishedTrace, seed: u64) -> Vec<GeneratedJob> {
+        generate(&GeneratorConfig {
             jobs: 40_000,
             seed,
             days: 60.0,
@@ -312,13 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_makes_the_same_jobs_and_another_one_others() {
+    fn generation_is_determined_by_the_seed() {
         let short = |seed, elastic_per_mille| {
-            generate(&Recipe {
+            generate(&GeneratorConfig {
                 jobs: 500,
                 seed,
                 days: 3.0,
-                like: Published::Helios,
+                like: PublishedTrace::Helios,
                 max_milligpu: 64_000,
                 max_run_ms: 86_400_000,
                 elastic_per_mille,
@@ -330,20 +325,20 @@ mod tests {
         assert_eq!(jobs.len(), 500);
         assert!(jobs.is_sorted_by_key(|job| job.submit_ms));
         let mut elastic = short(7, 500);
-        let takes_more = |job: &&GeneratedJob| job.most_milligpu > job.milligpu;
-        let count = elastic.iter().filter(takes_more).count();
+        let is_elastic = |job: &&GeneratedJob| job.max_milligpu > job.milligpu;
+        let count = elastic.iter().filter(is_elastic).count();
         assert!((100..400).contains(&count), "{count} of 500");
         for job in &mut elastic {
-            job.most_milligpu = job.milligpu;
+            job.max_milligpu = job.milligpu;
         }
         assert_eq!(elastic, jobs, "nothing else changes");
     }
 
     #[test]
-    fn durations_sizes_and_ends_are_like_the_published_ones() {
-        for like in Published::ALL {
-            let jobs = made(like, 1);
-            let wanted = like.likeness();
+    fn generated_jobs_match_published_statistics() {
+        for like in PublishedTrace::ALL {
+            let jobs = large_workload(like, 1);
+            let expected = like.stats();
             let count = jobs.len() as f64;
             let mut runs: Vec<u64> = jobs.iter().map(|job| job.run_ms / 1_000).collect();
             runs.sort_unstable();
@@ -353,22 +348,25 @@ mod tests {
                 .map(|job| f64::from(job.milligpu) / 1_000.0)
                 .sum::<f64>()
                 / count;
-            let completed = jobs.iter().filter(|job| job.end == End::Completed).count() as f64;
-            let near = |found: f64, wanted: f64, factor: f64| {
+            let completed = jobs
+                .iter()
+                .filter(|job| job.end == RecordedEnd::Completed)
+                .count() as f64;
+            let near = |actual: f64, expected: f64, factor: f64| {
                 assert!(
-                    found < wanted * factor && wanted < found * factor,
-                    "{like:?}: {found} where {wanted} is published"
+                    actual < expected * factor && expected < actual * factor,
+                    "{like:?}: {actual} where {expected} is published"
                 );
             };
-            near(median, wanted.median_run_s, 1.5);
-            near(gpus, wanted.mean_gpus, 1.5);
-            near(completed / count, wanted.count_shares[0], 1.05);
+            near(median, expected.median_run_s, 1.5);
+            near(gpus, expected.mean_gpus, 1.5);
+            near(completed / count, expected.count_shares[0], 1.05);
         }
     }
 
     #[test]
-    fn arrivals_have_waves_and_bursts() {
-        let jobs = made(Published::Helios, 2);
+    fn arrivals_are_diurnal_and_bursty() {
+        let jobs = large_workload(PublishedTrace::Helios, 2);
         let mut by_hour = [0u64; 24];
         let mut hourly = vec![0f64; 24 * 60];
         for job in &jobs {
@@ -389,7 +387,7 @@ mod tests {
 
     #[test]
     fn users_repeat_themselves() {
-        let jobs = made(Published::Philly, 3);
+        let jobs = large_workload(PublishedTrace::Philly, 3);
         let families = 1 + jobs
             .iter()
             .map(|job| job.family)
@@ -401,10 +399,10 @@ mod tests {
             "{per_family} jobs per family"
         );
         let mut last: std::collections::BTreeMap<u64, u64> = Default::default();
-        let again = jobs
+        let repeats = jobs
             .iter()
             .filter(|job| last.insert(job.user, job.family) == Some(job.family));
-        let share = again.count() as f64 / jobs.len() as f64;
+        let share = repeats.count() as f64 / jobs.len() as f64;
         assert!(share > 0.8, "{share:.2} follow a job of their family");
     }
 }

@@ -1,62 +1,65 @@
-//! What jobs do to the GPUs that they hold.
+//! The GPU utilisation and memory usage of simulated jobs.
 
 use std::collections::BTreeMap;
 
 use berth_types::JobSpec;
 
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// Deciles of the utilisation of GPUs at work in Philly, in percent. Source: Hu et al., NSDI 2024, AcmeTrace, CC-BY-4.0.
-const DECILES: [f64; 11] = [
+/// Deciles of the utilisation of busy GPUs in Philly, in percent. Source: Hu et al., NSDI 2024, AcmeTrace, CC-BY-4.0.
+const UTILISATION_DECILES: [f64; 11] = [
     1.0, 20.0, 40.0, 54.0, 68.0, 82.0, 91.0, 96.0, 99.0, 100.0, 100.0,
 ];
 
-/// Of a job that has its GPUs to itself, each from 0 to 1.
+/// A job's usage of GPUs that it does not share, as fractions from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GpuNeed {
     /// The share of the time with a kernel running.
     pub utilisation: f64,
-    /// The share of their memory.
+    /// The fraction of GPU memory in use.
     pub memory: f64,
 }
 
-/// By family: the job's label `family`, or else its name.
+/// GPU usage by job family.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GpuNeeds(pub BTreeMap<String, GpuNeed>);
 
-/// What the twin takes for a job's family.
-pub fn family(spec: &JobSpec) -> &str {
+/// A job's family: its `family` label, or else its name.
+pub fn job_family(spec: &JobSpec) -> &str {
     spec.labels.get("family").unwrap_or(&spec.name)
 }
 
 impl GpuNeeds {
-    /// For a family that is not listed it is drawn, by its user and its letters. Memory is then made up: from 10 to 90 %.
-    pub fn of(&self, spec: &JobSpec) -> GpuNeed {
-        self.0.get(family(spec)).copied().unwrap_or_else(|| {
+    /// Looks up a job's usage. For an unlisted family it is drawn from a seed made of the user and the family's
+    /// letters, with an assumed memory usage of 10 to 90 %.
+    pub fn for_job(&self, spec: &JobSpec) -> GpuNeed {
+        self.0.get(job_family(spec)).copied().unwrap_or_else(|| {
             let letters = spec
                 .user
                 .bytes()
-                .chain(family(spec).bytes().filter(u8::is_ascii_alphabetic));
-            let mut dice = Dice::new(
+                .chain(job_family(spec).bytes().filter(u8::is_ascii_alphabetic));
+            let mut rng = SimRng::new(
                 letters.fold(0, |seed: u64, byte| {
                     seed.wrapping_mul(257) ^ u64::from(byte)
                 }),
                 0,
             );
-            let (decile, part) = (
-                dice.between(0, 9) as usize,
-                dice.between(0, 100) as f64 / 100.0,
+            let (decile, fraction) = (
+                rng.between(0, 9) as usize,
+                rng.between(0, 100) as f64 / 100.0,
             );
             GpuNeed {
-                utilisation: (DECILES[decile] * (1.0 - part) + DECILES[decile + 1] * part) / 100.0,
-                memory: dice.between(10, 90) as f64 / 100.0,
+                utilisation: (UTILISATION_DECILES[decile] * (1.0 - fraction)
+                    + UTILISATION_DECILES[decile + 1] * fraction)
+                    / 100.0,
+                memory: rng.between(10, 90) as f64 / 100.0,
             }
         })
     }
 }
 
 impl GpuNeed {
-    /// The share of its speed that it keeps beside another, if their kernels take turns.
+    /// The fraction of its speed that a job keeps when its kernels are time-sliced with `other`'s.
     pub(super) fn speed_beside(self, other: GpuNeed) -> f64 {
         1.0 / (self.utilisation + other.utilisation).max(1.0)
     }

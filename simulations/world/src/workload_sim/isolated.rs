@@ -1,74 +1,79 @@
-//! A bound that no scheduler can beat: each job as if no other were there, on whatever makes it end first.
+//! A lower bound on completion times: each job runs as if it had the cluster to itself, on its fastest allocation.
 //!
-//! A job gets the best of the shapes that schedulers hand out (1, 2, 4, .. workers up to a node, whole nodes, and the
-//! fewest and most that it asks for, on nodes of one kind), from its submission to its end. Jobs that can change their
-//! shape and their batch as they go do so for nothing ([`Model::alone`](super::Model::alone)); all pay one start. That the cluster cannot hold
-//! all jobs at once is left out, as are faults.
+//! The candidates are the shapes that schedulers hand out on nodes of one kind: powers of two up to a node, whole
+//! nodes, and the job's minimum and maximum size. Jobs that can change shape and batch size as they run do so at no
+//! cost ([`JobModel::solo_run`](super::JobModel::solo_run)), and every job pays for one start. Contention and faults
+//! are ignored.
 
 use std::sync::Arc;
 
-use berth_types::{JobSpec, Ledger, MILLI, NodeId, NodeSpec};
+use berth_types::{GoodputLedger, JobSpec, MILLI, NodeId, NodeSpec};
 
-use super::behaviour::{Held, HeldNode, Stop};
-use super::outcome::{JobOutcome, Outcome};
-use super::settings::Setting;
-use super::trace::{End, TraceJob, Truth};
+use super::behaviour::{AllocatedNode, SimAllocation, SimStopReason};
+use super::outcome::{SimJobOutcome, SimOutcome};
+use super::settings::SimSettings;
+use super::trace::{JobTruth, RecordedEnd, TraceJob};
 
-/// News of one job that are followed before it is taken to go on for ever.
-const MAX_NEWS: usize = 1_000_000;
+/// A job that has not ended after this many events is assumed to run for ever.
+const MAX_EVENTS: usize = 1_000_000;
 
-/// A job that ran alone.
+/// The result of running one job without contention.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Alone {
-    /// From its submission to its end, in milliseconds.
+pub struct SoloRun {
+    /// Time from submission to end.
     pub run_ms: u64,
-    /// How it ended.
-    pub end: End,
-    /// What it held.
-    pub ledger: Ledger,
-    /// On which GPU models, in the order of first use.
+    pub end: RecordedEnd,
+    /// The GPU time used, by class.
+    pub ledger: GoodputLedger,
+    /// The GPU models used, in order of first use.
     pub gpu_models: Vec<Arc<str>>,
 }
 
-/// Each job of the setting alone on its cluster. Jobs that never end, or fit nowhere, are unfinished.
-pub fn alone(setting: &Setting) -> Outcome {
-    let kinds = kinds(setting);
-    let jobs = setting.trace.jobs.iter();
-    let jobs: Vec<JobOutcome> = jobs.map(|job| one(job, setting, &kinds)).collect();
+/// Runs each job of the trace alone on the cluster. Jobs that never end, or fit nowhere, count as unfinished.
+pub fn run_solo(settings: &SimSettings) -> SimOutcome {
+    let kinds = node_kinds(settings);
+    let jobs = settings.trace.jobs.iter();
+    let jobs: Vec<SimJobOutcome> = jobs
+        .map(|job| solo_outcome(job, settings, &kinds))
+        .collect();
     let first_ms = jobs.iter().map(|job| job.submit_ms).min().unwrap_or(0);
     let last_ms = jobs.iter().filter_map(|job| job.end_ms).max().unwrap_or(0);
     let span_ms = last_ms.saturating_sub(first_ms);
-    Outcome {
+    SimOutcome {
         unfinished: jobs.iter().filter(|job| job.end_ms.is_none()).count() as u64,
         starts: jobs.len() as u64,
         end_ms: last_ms,
-        capacity: setting.cluster.milligpu().saturating_mul(span_ms),
+        capacity: settings.cluster.milligpu().saturating_mul(span_ms),
         jobs,
-        ..Outcome::default()
+        ..SimOutcome::default()
     }
 }
 
-fn one(job: &TraceJob, setting: &Setting, kinds: &[Kind<'_>]) -> JobOutcome {
-    let choices = choices(&job.spec, kinds);
-    let by_itself = match &job.truth {
-        Truth::Rigid(_) => None,
-        Truth::Model(model) => model.alone(job, &choices),
+fn solo_outcome(job: &TraceJob, settings: &SimSettings, kinds: &[NodeKind<'_>]) -> SimJobOutcome {
+    let choices = candidate_allocations(&job.spec, kinds);
+    let reconfiguring = match &job.truth {
+        JobTruth::Rigid(_) => None,
+        JobTruth::Model(model) => model.solo_run(job, &choices),
     };
-    let played = || choices.iter().filter_map(|held| play(job, setting, held));
-    let best = by_itself.or_else(|| played().min_by_key(|alone| alone.run_ms));
-    let mut outcome = JobOutcome {
+    let fixed_runs = || {
+        choices
+            .iter()
+            .filter_map(|allocation| run_on(job, settings, allocation))
+    };
+    let best = reconfiguring.or_else(|| fixed_runs().min_by_key(|run| run.run_ms));
+    let mut outcome = SimJobOutcome {
         key: job.key.clone(),
         submit_ms: job.submit_ms,
-        ..JobOutcome::default()
+        ..SimJobOutcome::default()
     };
     if let Some(best) = best {
         outcome.first_start_ms = Some(job.submit_ms);
         outcome.end_ms = Some(job.submit_ms.saturating_add(best.run_ms));
         outcome.placed_ms = best.run_ms;
         outcome.outcome = Some(match best.end {
-            End::Completed => berth_types::Outcome::Completed,
-            End::Failed => berth_types::Outcome::Failed { code: 1 },
-            End::Cancelled => berth_types::Outcome::Cancelled,
+            RecordedEnd::Completed => berth_types::FinalOutcome::Completed,
+            RecordedEnd::Failed => berth_types::FinalOutcome::Failed { code: 1 },
+            RecordedEnd::Cancelled => berth_types::FinalOutcome::Cancelled,
         });
         outcome.ledger = best.ledger;
         outcome.gpu_models = best.gpu_models;
@@ -76,99 +81,112 @@ fn one(job: &TraceJob, setting: &Setting, kinds: &[Kind<'_>]) -> JobOutcome {
     outcome
 }
 
-/// What the job does with this and nothing else.
-fn play(job: &TraceJob, setting: &Setting, held: &Held) -> Option<Alone> {
-    let mut behaviour = job.begin(setting);
-    behaviour.on_start(held, 0);
-    for _ in 0..MAX_NEWS {
+/// Runs a job to its end on one fixed allocation.
+fn run_on(job: &TraceJob, settings: &SimSettings, allocation: &SimAllocation) -> Option<SoloRun> {
+    let mut behaviour = job.instantiate(settings);
+    behaviour.on_start(allocation, 0);
+    for _ in 0..MAX_EVENTS {
         let due_ms = behaviour.due_ms()?;
         let Some(ended) = behaviour.advance(due_ms) else {
             continue;
         };
         let mut gpu_models: Vec<Arc<str>> = Vec::new();
-        for node in held.nodes.iter().filter(|node| node.gpus > 0) {
+        for node in allocation.nodes.iter().filter(|node| node.gpus > 0) {
             if !gpu_models.contains(&node.gpu_model) {
                 gpu_models.push(Arc::clone(&node.gpu_model));
             }
         }
-        return Some(Alone {
+        return Some(SoloRun {
             run_ms: ended.at_ms,
             end: ended.end,
-            ledger: behaviour.on_stop(due_ms, Stop::Ended).times(held.milligpu),
+            ledger: behaviour
+                .on_stop(due_ms, SimStopReason::Ended)
+                .scaled_by(allocation.milligpu),
             gpu_models,
         });
     }
     None
 }
 
-/// Nodes that are alike.
-struct Kind<'c> {
+/// The nodes with the same GPU model and count.
+struct NodeKind<'c> {
     gpu_model: Arc<str>,
     speed: f64,
     gpus_per_node: u32,
     nodes: Vec<(NodeId, &'c NodeSpec)>,
 }
 
-fn kinds(setting: &Setting) -> Vec<Kind<'_>> {
-    let mut kinds: Vec<Kind<'_>> = Vec::new();
-    for (id, node) in (1u32..).zip(&setting.cluster.nodes) {
+fn node_kinds(settings: &SimSettings) -> Vec<NodeKind<'_>> {
+    let mut kinds: Vec<NodeKind<'_>> = Vec::new();
+    for (id, node) in (1u32..).zip(&settings.cluster.nodes) {
         let model = node.gpus.first().map_or("", |gpu| gpu.model.as_str());
         let gpus = node.gpus.iter().filter(|gpu| gpu.model == model).count() as u32;
-        let alike = |kind: &Kind<'_>| &*kind.gpu_model == model && kind.gpus_per_node == gpus;
-        let at = kinds.iter().position(alike).unwrap_or_else(|| {
-            kinds.push(Kind {
+        let is_same_kind =
+            |kind: &NodeKind<'_>| &*kind.gpu_model == model && kind.gpus_per_node == gpus;
+        let index = kinds.iter().position(is_same_kind).unwrap_or_else(|| {
+            kinds.push(NodeKind {
                 gpu_model: model.into(),
-                speed: setting.cluster.speed(model),
+                speed: settings.cluster.speed(model),
                 gpus_per_node: gpus,
                 nodes: Vec::new(),
             });
             kinds.len() - 1
         });
-        kinds[at].nodes.push((NodeId(id), node));
+        kinds[index].nodes.push((NodeId(id), node));
     }
     kinds
 }
 
-/// What a job could have on nodes of one kind.
-fn choices(spec: &JobSpec, kinds: &[Kind<'_>]) -> Vec<Held> {
+/// The allocations that a job could get, each on nodes of a single kind.
+fn candidate_allocations(spec: &JobSpec, kinds: &[NodeKind<'_>]) -> Vec<SimAllocation> {
     let mut choices = Vec::new();
     for kind in kinds {
-        let suits = |node: &NodeSpec| {
+        let is_allowed = |node: &NodeSpec| {
             spec.groups
                 .iter()
-                .all(|group| group.constraints().allow(node))
+                .all(|group| group.constraints().accepts_node(node))
         };
-        let nodes = kind.nodes.iter().filter(|(_, node)| suits(node));
+        let nodes = kind.nodes.iter().filter(|(_, node)| is_allowed(node));
         let nodes: Vec<NodeId> = nodes.map(|(id, _)| *id).collect();
         if nodes.is_empty() {
             continue;
         }
-        choices.extend(sizes(spec, kind).filter_map(|size| packed(spec, kind, &nodes, size)));
+        choices.extend(
+            candidate_sizes(spec, kind)
+                .filter_map(|size| packed_allocation(spec, kind, &nodes, size)),
+        );
     }
     choices
 }
 
-/// Workers of a job of one group; of any other, its least size.
-fn sizes(spec: &JobSpec, kind: &Kind<'_>) -> impl Iterator<Item = Option<u32>> {
-    let (least, most, each) = match spec.groups.as_slice() {
+/// The worker counts to try for an elastic single-group job. Any other job yields only `None`, meaning its minimum
+/// size.
+fn candidate_sizes(spec: &JobSpec, kind: &NodeKind<'_>) -> impl Iterator<Item = Option<u32>> {
+    let (min, max, per_node) = match spec.groups.as_slice() {
         [group] if group.max_workers > group.min_workers => {
             let gpus = group.resources.milligpu / MILLI;
-            let each = kind.gpus_per_node.checked_div(gpus).unwrap_or(1).max(1);
-            (group.min_workers, group.max_workers, each)
+            let per_node = kind.gpus_per_node.checked_div(gpus).unwrap_or(1).max(1);
+            (group.min_workers, group.max_workers, per_node)
         }
         _ => (0, 0, 1),
     };
-    let within = (0..31)
+    let partial_node = (0..31)
         .map(|power| 1u32 << power)
-        .take_while(move |size| *size < each);
-    let whole = (1..=kind.nodes.len() as u32).map(move |nodes| nodes.saturating_mul(each));
-    let sizes = within.chain(whole).chain([least, most]);
-    let sizes = sizes.filter(move |size| *size > 0 && (least..=most).contains(size));
-    sizes.map(Some).chain((most == 0).then_some(None))
+        .take_while(move |size| *size < per_node);
+    let whole_nodes =
+        (1..=kind.nodes.len() as u32).map(move |nodes| nodes.saturating_mul(per_node));
+    let sizes = partial_node.chain(whole_nodes).chain([min, max]);
+    let sizes = sizes.filter(move |size| *size > 0 && (min..=max).contains(size));
+    sizes.map(Some).chain((max == 0).then_some(None))
 }
 
-/// So many workers on as few of these nodes as hold their GPUs; `None` if they do not.
-fn packed(spec: &JobSpec, kind: &Kind<'_>, nodes: &[NodeId], size: Option<u32>) -> Option<Held> {
+/// Packs the workers onto as few of `nodes` as possible. `None` if their GPUs do not fit.
+fn packed_allocation(
+    spec: &JobSpec,
+    kind: &NodeKind<'_>,
+    nodes: &[NodeId],
+    size: Option<u32>,
+) -> Option<SimAllocation> {
     let counts = spec
         .groups
         .iter()
@@ -182,30 +200,35 @@ fn packed(spec: &JobSpec, kind: &Kind<'_>, nodes: &[NodeId], size: Option<u32>) 
     let needed = milligpu.checked_div(per_node).unwrap_or(0);
     let needed = needed + u64::from(needed * per_node < milligpu);
     let needed = usize::try_from(needed.max(1)).ok()?;
-    let all: u32 = workers.iter().sum();
-    let (mut workers_left, mut gpus_left) = (all, milligpu.div_ceil(u64::from(MILLI)) as u32);
-    let held = nodes.get(..needed)?.iter().enumerate().map(|(at, node)| {
-        let gpus = gpus_left.min(kind.gpus_per_node);
-        gpus_left -= gpus;
-        let here = workers_left.div_ceil((needed - at) as u32);
-        workers_left -= here;
-        HeldNode {
-            node: *node,
-            gpu_model: if gpus > 0 {
-                Arc::clone(&kind.gpu_model)
-            } else {
-                "".into()
-            },
-            speed: kind.speed,
-            workers: here,
-            gpus,
-        }
-    });
-    let nodes = held.collect();
-    Some(Held {
+    let total_workers: u32 = workers.iter().sum();
+    let (mut workers_left, mut gpus_left) =
+        (total_workers, milligpu.div_ceil(u64::from(MILLI)) as u32);
+    let allocated = nodes
+        .get(..needed)?
+        .iter()
+        .enumerate()
+        .map(|(index, node)| {
+            let gpus = gpus_left.min(kind.gpus_per_node);
+            gpus_left -= gpus;
+            let node_workers = workers_left.div_ceil((needed - index) as u32);
+            workers_left -= node_workers;
+            AllocatedNode {
+                node: *node,
+                gpu_model: if gpus > 0 {
+                    Arc::clone(&kind.gpu_model)
+                } else {
+                    "".into()
+                },
+                speed: kind.speed,
+                workers: node_workers,
+                gpus,
+            }
+        });
+    let nodes = allocated.collect();
+    Some(SimAllocation {
         nodes,
         workers,
         milligpu,
-        detour: 1.0,
+        network_slowdown: 1.0,
     })
 }

@@ -1,48 +1,44 @@
-//! The figures that are reported of a run, under the names they have in its JSON.
+//! The summary metrics of a run, named as in its JSON report.
 
 use berth_types::TimeClass;
 
-use super::outcome::{JobOutcome, Outcome};
+use super::outcome::{SimJobOutcome, SimOutcome};
 
-/// Milliseconds per second.
-const SECOND: f64 = 1_000.0;
+const SECOND_MS: f64 = 1_000.0;
 /// Thousandths of a GPU times milliseconds in one GPU-hour.
 const GPU_HOUR: f64 = 1_000.0 * 3_600_000.0;
 
-/// Figures of one run. What takes real time (`decision_ms_p50`, `decision_ms_p99`, `wall_s`) is measured by whoever
-/// runs the twin.
+/// A run's metrics in virtual time. The caller measures those in real time (`decision_ms_p50`, `decision_ms_p99`,
+/// `wall_s`).
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Figures {
-    /// The policy.
+pub struct SimMetrics {
+    /// The policy's name.
     pub policy: String,
-    /// The workload.
+    /// The trace's name.
     pub trace: String,
     /// Jobs in the trace.
     pub jobs: u64,
-    /// Jobs that came to their own end, a recorded failure or cancellation included. Those rejected or unfinished are not.
+    /// Jobs that ran to their end, including recorded failures and cancellations, but not rejected or unfinished jobs.
     pub completed: u64,
-    /// Mean time from submission to end, over completed jobs.
+    /// Mean job completion time (JCT, from submission to end) of the completed jobs.
     pub avg_jct_s: f64,
-    /// Percentiles of the same: the value at `floor(p * n)` of the sorted ones.
+    /// Median JCT. Each percentile is the sorted value at index `floor(p * n)`.
     pub p50_jct_s: f64,
-    /// 90 %.
     pub p90_jct_s: f64,
-    /// 99 %.
     pub p99_jct_s: f64,
-    /// Mean time from submission to end without a place, over completed jobs: before the first attempt and between
-    /// attempts.
+    /// Mean time that completed jobs spent pending, both before and between attempts.
     pub avg_queue_s: f64,
-    /// From the first submission to the last end.
+    /// Time from the first submission to the last end.
     pub makespan_s: f64,
-    /// GPU time held by all jobs, in hours.
+    /// GPU time allocated to all jobs.
     pub gpu_hours: f64,
-    /// The same as a share of what was in service over the makespan.
+    /// `gpu_hours` as a fraction of the capacity in service during the makespan.
     pub gpu_utilisation: f64,
     /// Attempts beyond the first, per job of the trace.
     pub restarts_per_job: f64,
     /// GPU time whose work had to be done again, in hours.
     pub lost_gpu_hours: f64,
-    /// See [`Outcome::fragmentation`].
+    /// See [`SimOutcome::fragmentation`].
     pub fragmentation: f64,
     /// Rounds in which the policy was asked.
     pub decisions: u64,
@@ -50,13 +46,13 @@ pub struct Figures {
     pub rounds: u64,
 }
 
-/// True if the job came to its own end.
-pub(super) fn is_completed(job: &JobOutcome) -> bool {
-    job.end_ms.is_some() && job.outcome != Some(berth_types::Outcome::Rejected)
+/// Whether the job has ended other than by rejection.
+pub(super) fn is_completed(job: &SimJobOutcome) -> bool {
+    job.end_ms.is_some() && job.outcome != Some(berth_types::FinalOutcome::Rejected)
 }
 
-pub(super) fn of(outcome: &Outcome, policy: &str, trace: &str) -> Figures {
-    let completed: Vec<&JobOutcome> = (outcome.jobs.iter())
+pub(super) fn from_outcome(outcome: &SimOutcome, policy: &str, trace: &str) -> SimMetrics {
+    let completed: Vec<&SimJobOutcome> = (outcome.jobs.iter())
         .filter(|job| is_completed(job))
         .collect();
     let mut jct_ms: Vec<u64> = (completed.iter())
@@ -72,20 +68,20 @@ pub(super) fn of(outcome: &Outcome, policy: &str, trace: &str) -> Figures {
     let first_ms = (outcome.jobs.iter()).map(|job| job.submit_ms).min();
     let last_ms = completed.iter().filter_map(|job| job.end_ms).max();
     let makespan_ms = last_ms.unwrap_or(0).saturating_sub(first_ms.unwrap_or(0));
-    Figures {
+    SimMetrics {
         policy: policy.to_owned(),
         trace: trace.to_owned(),
         jobs: outcome.jobs.len() as u64,
         completed: completed.len() as u64,
-        avg_jct_s: mean(jct_ms.iter().copied()) / SECOND,
-        p50_jct_s: percentile(&jct_ms, 50) / SECOND,
-        p90_jct_s: percentile(&jct_ms, 90) / SECOND,
-        p99_jct_s: percentile(&jct_ms, 99) / SECOND,
-        avg_queue_s: mean(queued_ms) / SECOND,
-        makespan_s: makespan_ms as f64 / SECOND,
-        gpu_hours: ledger.held() as f64 / GPU_HOUR,
-        gpu_utilisation: share(ledger.held() as f64, outcome.capacity as f64),
-        restarts_per_job: share(restarts as f64, outcome.jobs.len() as f64),
+        avg_jct_s: mean(jct_ms.iter().copied()) / SECOND_MS,
+        p50_jct_s: percentile(&jct_ms, 50) / SECOND_MS,
+        p90_jct_s: percentile(&jct_ms, 90) / SECOND_MS,
+        p99_jct_s: percentile(&jct_ms, 99) / SECOND_MS,
+        avg_queue_s: mean(queued_ms) / SECOND_MS,
+        makespan_s: makespan_ms as f64 / SECOND_MS,
+        gpu_hours: ledger.total() as f64 / GPU_HOUR,
+        gpu_utilisation: ratio(ledger.total() as f64, outcome.capacity as f64),
+        restarts_per_job: ratio(restarts as f64, outcome.jobs.len() as f64),
         lost_gpu_hours: ledger[TimeClass::Rework] as f64 / GPU_HOUR,
         fragmentation: outcome.fragmentation,
         decisions: outcome.decisions,
@@ -97,7 +93,7 @@ fn mean(values: impl Iterator<Item = u64>) -> f64 {
     let (count, sum) = values.fold((0u64, 0u128), |(count, sum), value| {
         (count + 1, sum + u128::from(value))
     });
-    share(sum as f64, count as f64)
+    ratio(sum as f64, count as f64)
 }
 
 fn percentile(sorted: &[u64], percent: usize) -> f64 {
@@ -105,7 +101,7 @@ fn percentile(sorted: &[u64], percent: usize) -> f64 {
     sorted.get(index).map_or(0.0, |&value| value as f64)
 }
 
-fn share(part: f64, whole: f64) -> f64 {
+fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { part / whole } else { 0.0 }
 }
 
@@ -114,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_of_the_sorted_values_at_floor_pn() {
+    fn percentile_takes_value_at_floor_pn() {
         let sorted: Vec<u64> = (0..160).collect();
         assert_eq!(percentile(&sorted, 50), 80.0);
         assert_eq!(
@@ -126,23 +122,26 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_or_unfinished_job_counts_in_no_mean() {
-        let job = |end_ms, outcome| JobOutcome {
+    fn rejected_and_unfinished_jobs_are_excluded() {
+        let job = |end_ms, outcome| SimJobOutcome {
             end_ms,
             outcome,
-            ..JobOutcome::default()
+            ..SimJobOutcome::default()
         };
-        let outcome = Outcome {
+        let outcome = SimOutcome {
             jobs: vec![
-                job(Some(4_000), Some(berth_types::Outcome::Completed)),
-                job(Some(6_000), Some(berth_types::Outcome::Failed { code: 1 })),
-                job(Some(9_000), Some(berth_types::Outcome::Rejected)),
+                job(Some(4_000), Some(berth_types::FinalOutcome::Completed)),
+                job(
+                    Some(6_000),
+                    Some(berth_types::FinalOutcome::Failed { code: 1 }),
+                ),
+                job(Some(9_000), Some(berth_types::FinalOutcome::Rejected)),
                 job(None, None),
             ],
-            ..Outcome::default()
+            ..SimOutcome::default()
         };
-        let figures = outcome.figures("p", "t");
-        assert_eq!((figures.jobs, figures.completed), (4, 2));
-        assert_eq!((figures.avg_jct_s, figures.makespan_s), (5.0, 6.0));
+        let metrics = outcome.metrics("p", "t");
+        assert_eq!((metrics.jobs, metrics.completed), (4, 2));
+        assert_eq!((metrics.avg_jct_s, metrics.makespan_s), (5.0, 6.0));
     }
 }

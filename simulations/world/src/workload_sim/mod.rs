@@ -1,21 +1,21 @@
-//! The twin: a whole workload on a whole cluster through Berth's own state machine and planner, in virtual time.
+//! The workload simulator: replays a trace on a cluster through Berth's own state machine and planner, in virtual time.
 //!
-//! A [`Trace`] says which jobs arrive when and how they behave ([`Truth`]); a [`Cluster`] says on what; a [`Setting`]
-//! adds when the scheduler looks and what a restart costs. [`run`] puts them together and answers with an [`Outcome`].
-//! Everything here is data: files are read by the tool around it.
+//! A [`WorkloadTrace`] lists the jobs, their arrival times and their true behaviour ([`JobTruth`]). A [`SimCluster`]
+//! describes the nodes. [`SimSettings`] adds when rounds run and what restarts cost. [`run`] simulates them and returns
+//! a [`SimOutcome`]. This module does no I/O: the calling tool reads the files.
 //!
 //! ```text
-//! trace --SubmitJob-->  +--------------+ --View--> policy --Proposal--> planner --ApplyPlan--+
+//! trace --SubmitJob-->  +--------------+ --view--> policy --Proposal--> planner --ApplyPlan--+
 //! faults --MarkNode..-> | scheduler's |                                                     |
 //!  +-----RecordTasks--> | state, apply | <---------------------------------------------------+
 //!  |                    +--------------+ --starts, evictions-->  behaviours (one per job)
 //!  +------------------------------------ ends, at their own time ------+
 //! ```
 //!
-//! This is the fast lane: no Raft, no encoding, no latency. An evicted task is gone at once, and its reservation is
-//! redeemed at the same instant.
+//! This is the fast mode: no Raft, no encoding, no latency. An evicted task exits at once, and the nominated job is
+//! started at the same instant.
 //!
-//! Start reading at [`behaviour`] (the seam between the engine and what jobs do), then `engine`.
+//! Start reading at [`behaviour`] (the interface between the engine and job models), then `engine`.
 
 pub mod adaptive;
 pub mod behaviour;
@@ -45,23 +45,28 @@ mod trace;
 mod warnings;
 mod work_progress;
 
-pub use behaviour::{Behaviour, Ended, Held, HeldNode, Model, Served, Stop, Told};
-pub use cluster::{Cluster, GpuModel, PoolRules};
-pub use elastic::{Elastic, ElasticModel, StepTime};
-pub use engine::{Progress, TwinError, run, unwatched};
-pub use faults::{Faults, Interference, Neighbours, NodeFaults, Readings, Stragglers};
-pub use gpu_needs::{GpuNeed, GpuNeeds, family};
-pub use isolated::{Alone, alone};
-pub use metrics::Figures;
-pub use outcome::{JobOutcome, NodeUse, Outcome, Packed, Span};
-pub use restart_cost::{Mechanism, Succession, USUAL_STATE_BYTES};
-pub use scaling::Scaling;
-pub use series::{Point, Series};
-pub use service::{Service, ServiceModel};
-pub use settings::{
-    Datasets, Foresight, Guarantees, NO_CHECKPOINTS, OWN_SCHEDULE, Outset, Overhead, Overheads,
-    Rounds, Setting,
+pub use behaviour::{
+    AllocatedNode, JobBehaviour, JobModel, SimAllocation, SimJobExit, SimProgressReport,
+    SimRequestCounts, SimStopReason,
 };
-pub use speeds::Speeds;
-pub use trace::{End, Rigid, Trace, TraceJob, Truth};
-pub use warnings::{Score, Trouble, Warning, Warnings};
+pub use cluster::{SimCluster, SimGpuModel, SimPoolConfig};
+pub use elastic::{ElasticModel, ElasticProfile, StepTimeModel};
+pub use engine::{SimProgress, WorkloadSimError, ignore_progress, run};
+pub use faults::{
+    ColocationSpeeds, FaultConfig, GpuInterference, NodeFaultRates, StragglerConfig, TelemetryMode,
+};
+pub use gpu_needs::{GpuNeed, GpuNeeds, job_family};
+pub use isolated::{SoloRun, run_solo};
+pub use metrics::SimMetrics;
+pub use outcome::{PackingSample, PoolUsage, SimJobOutcome, SimOutcome, TimelineSpan};
+pub use restart_cost::{AttemptHandover, DEFAULT_STATE_BYTES, RestartMechanism};
+pub use scaling::ScalingModel;
+pub use series::{OccupancyPoint, OccupancySeries};
+pub use service::{ServiceModel, ServiceProfile};
+pub use settings::{
+    FamilyOverheads, GuaranteeMode, JobOverhead, NO_CHECKPOINTS_LABEL, OWN_SCHEDULE_LABEL,
+    RoundSchedule, RuntimeVisibility, SimDatasetCache, SimSettings, WarmStart,
+};
+pub use speeds::FamilySpeeds;
+pub use trace::{JobTruth, RecordedEnd, RecordedRun, TraceJob, WorkloadTrace};
+pub use warnings::{GpuIncident, GpuWarningLog, SimGpuWarning, WarningScore};

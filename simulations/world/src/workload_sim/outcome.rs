@@ -1,99 +1,91 @@
-//! What a run came to.
+//! The results of a workload simulation.
 
 use std::sync::Arc;
 
-use berth_types::{Ledger, PolicyTally};
+use berth_types::{GoodputLedger, PolicyStats};
 
-use super::behaviour::Served;
-use super::metrics::{self, Figures};
-use super::series::Series;
-use super::warnings::Warnings;
+use super::behaviour::SimRequestCounts;
+use super::metrics::{self, SimMetrics};
+use super::series::OccupancySeries;
+use super::warnings::GpuWarningLog;
 
-/// What became of one job.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct JobOutcome {
-    /// Its name in the source.
+pub struct SimJobOutcome {
+    /// The job's name in the source trace.
     pub key: String,
-    /// When it was submitted.
     pub submit_ms: u64,
-    /// When it was first placed, if ever.
+    /// `None` if the job never started.
     pub first_start_ms: Option<u64>,
-    /// When it ended by its own account: inside a fixed round, its GPUs are held a little longer. `None` if it has not
-    /// ended when the run did.
+    /// When the job's work ended. With fixed rounds, its GPUs stay allocated until the round's end. `None` if the job
+    /// is unfinished.
     pub end_ms: Option<u64>,
-    /// How it ended.
-    pub outcome: Option<berth_types::Outcome>,
-    /// What it held, and for what.
-    pub ledger: Ledger,
-    /// How long it had an attempt, in all, up to its end.
+    pub outcome: Option<berth_types::FinalOutcome>,
+    /// The job's allocated GPU time, by class.
+    pub ledger: GoodputLedger,
+    /// Total duration of the job's attempts, up to `end_ms`.
     pub placed_ms: u64,
     /// Attempts beyond the first.
     pub restarts: u32,
-    /// Those of them that cost nothing before work went on.
+    /// Restarts that incurred no start-up time.
     pub free_restarts: u32,
-    /// GPU models that it used, in the order of first use.
+    /// The GPU models used, in order of first use.
     pub gpu_models: Vec<Arc<str>>,
-    /// Its requests, if it is a service.
-    pub served: Option<Served>,
+    /// Request totals. `None` unless the job is a service.
+    pub requests: Option<SimRequestCounts>,
 }
 
-/// Who held a part of a node when.
+/// A period in which a job was allocated all or part of one GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct TimelineSpan {
     /// Index of the job in the trace.
     pub job: usize,
     /// Index of the node in the cluster.
     pub node: usize,
-    /// GPU of the node, and how many thousandths of it.
+    /// Index of the GPU on its node.
     pub gpu: u16,
-    /// See `gpu`.
     pub milligpu: u32,
-    /// From.
     pub start_ms: u64,
-    /// To.
     pub end_ms: u64,
 }
 
-/// How full the cluster was when so much had arrived, for packing: in thousandths of GPUs.
+/// A sample of allocation against offered load, for measuring packing efficiency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Packed {
-    /// Asked for by all jobs that had arrived.
+pub struct PackingSample {
+    /// Total requested by all jobs that had arrived.
     pub arrived_milligpu: u64,
-    /// Held after the round that followed.
+    /// Total allocated after the round that followed.
     pub allocated_milligpu: u64,
 }
 
-/// The nodes of a pool over a run.
+/// The node usage of one pool over a run.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct NodeUse {
+pub struct PoolUsage {
     /// The pool's name; empty for nodes of no pool.
     pub pool: String,
-    /// Held in all, in milliseconds: from the moment a node is granted until it is given back, boot and repair included.
-    pub held_ms: u64,
-    /// What that costs.
+    /// Total node time from grant to release, including boots and repairs.
+    pub node_ms: u64,
+    /// `node_ms` at the pool's price.
     pub cost: f64,
-    /// Most nodes at once.
-    pub most: u32,
+    pub peak_nodes: u32,
     /// Nodes that were asked for and granted.
     pub granted: u64,
     /// Requests for a node that were denied.
     pub denied: u64,
 }
 
-/// What a run came to.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outcome {
-    /// In the order of the trace.
-    pub jobs: Vec<JobOutcome>,
-    /// What was going on over time.
-    pub series: Series,
-    /// For jobs that start now or never: one after each instant at which some arrived.
-    pub packed: Vec<Packed>,
-    /// Who held what when, if it was asked for; in the order of the ends.
-    pub timeline: Vec<Span>,
+pub struct SimOutcome {
+    /// Per-job results, in trace order.
+    pub jobs: Vec<SimJobOutcome>,
+    /// Queue length and GPU occupancy over time.
+    pub series: OccupancySeries,
+    /// One sample after each instant at which `start_now` jobs arrived.
+    pub packing: Vec<PackingSample>,
+    /// GPU allocations, ordered by end time. Empty unless the settings enable the timeline.
+    pub timeline: Vec<TimelineSpan>,
     /// Virtual time when the run was over.
     pub end_ms: u64,
-    /// Planning rounds, those included that only redeem reservations.
+    /// Scheduling rounds, including those that only start nominated jobs.
     pub rounds: u64,
     /// Rounds in which the policy was asked.
     pub decisions: u64,
@@ -105,48 +97,48 @@ pub struct Outcome {
     pub evictions: u64,
     /// Jobs that neither ended nor were rejected.
     pub unfinished: u64,
-    /// In service over the run, in thousandths of GPUs times milliseconds from the first submission to the last end.
+    /// GPU capacity in service from the first submission to the last end, in thousandths of GPUs times milliseconds.
     pub capacity: u64,
     /// Fragmentation: the share of free GPU time that a random job of the trace could not have used, see
-    /// [`Point::stranded_milligpu`](super::Point); 0 if nothing was ever free.
+    /// [`OccupancyPoint::stranded_milligpu`](super::OccupancyPoint); 0 if nothing was ever free.
     pub fragmentation: f64,
-    /// Time in which nodes were held, by pool in the order of [`Cluster::pools`](super::Cluster::pools), up to the last
-    /// end; nodes of no pool come last.
-    pub nodes: Vec<NodeUse>,
-    /// GPUs that broke or got slow, and what their readings had given away.
-    pub warnings: Warnings,
-    /// What came of the learned policy, if it was asked.
-    pub learned: PolicyTally,
-    /// When it was demoted, and why.
+    /// Node usage up to the last job's end, in the order of [`SimCluster::pools`](super::SimCluster::pools). Unpooled
+    /// nodes come last.
+    pub nodes: Vec<PoolUsage>,
+    /// GPU failures and slowdowns, and the warnings raised from telemetry.
+    pub warnings: GpuWarningLog,
+    /// The guard's verdicts on the learned policy, if that was used.
+    pub learned: PolicyStats,
+    /// When and why the learned policy was demoted.
     pub demotion: Option<(u64, String)>,
-    /// True if whoever watched ended the run early.
-    pub cut: bool,
-    /// Hash of what was done: submissions, starts with their places, evictions, what became of tasks, each with its time.
+    /// Whether the progress callback stopped the run.
+    pub stopped_early: bool,
+    /// Digest of all submissions, placements, evictions and task state changes, with their times.
     pub hash: u64,
 }
 
-impl Outcome {
-    /// The figures that are reported of a run. `policy` and `trace` are names.
-    pub fn figures(&self, policy: &str, trace: &str) -> Figures {
-        metrics::of(self, policy, trace)
+impl SimOutcome {
+    /// Computes the summary metrics. `policy` and `trace` are names for the report.
+    pub fn metrics(&self, policy: &str, trace: &str) -> SimMetrics {
+        metrics::from_outcome(self, policy, trace)
     }
 
-    /// What all jobs held.
-    pub fn ledger(&self) -> Ledger {
-        let mut sum = Ledger::default();
+    /// The sum of all jobs' ledgers.
+    pub fn ledger(&self) -> GoodputLedger {
+        let mut sum = GoodputLedger::default();
         for job in &self.jobs {
             sum.add(&job.ledger);
         }
         sum
     }
 
-    /// The mean GPU allocation, in percent of `capacity_milligpu`, over all instants at which what had arrived was
-    /// `percent` of it, rounded to whole percents. `None` if it never was. FGD (ATC'23), evaluation.
+    /// The mean GPU allocation, in percent of `capacity_milligpu`, over the samples whose offered load rounds to
+    /// `percent` of it. `None` if there are none. This follows the evaluation of FGD (ATC'23).
     pub fn gpu_allocation_at(&self, percent: u64, capacity_milligpu: u64) -> Option<f64> {
         let share = |milligpu: u64| 100.0 * milligpu as f64 / capacity_milligpu as f64;
-        let here =
-            (self.packed.iter()).filter(|p| share(p.arrived_milligpu).round() == percent as f64);
-        let shares: Vec<f64> = here.map(|p| share(p.allocated_milligpu)).collect();
+        let matching =
+            (self.packing.iter()).filter(|p| share(p.arrived_milligpu).round() == percent as f64);
+        let shares: Vec<f64> = matching.map(|p| share(p.allocated_milligpu)).collect();
         (!shares.is_empty()).then(|| shares.iter().sum::<f64>() / shares.len() as f64)
     }
 }

@@ -2,88 +2,89 @@
 
 use std::sync::Arc;
 
-use berth_planner::estimate::{Insight, Prediction, Speed};
-use berth_types::Ledger;
+use berth_planner::estimate::{JobEstimate, JobSpeed, RuntimeEstimate};
+use berth_types::GoodputLedger;
 
-use super::behaviour::{Behaviour, Ended, Held, Stop, Told};
-use super::scaling::{Known, Scaling, gain_over};
-use super::settings::{Foresight, Setting};
-use super::trace::{Rigid, TraceJob};
-use super::work_progress::WorkProgress;
+use super::behaviour::{JobBehaviour, SimAllocation, SimJobExit, SimProgressReport, SimStopReason};
+use super::scaling::{RigidSpeedModel, ScalingModel, speedup_with_slowdown};
+use super::settings::{RuntimeVisibility, SimSettings};
+use super::trace::{RecordedRun, TraceJob};
+use super::work_progress::WorkTracker;
 
 /// A job with a recorded duration.
 #[derive(Debug)]
 pub(super) struct RigidJob {
-    work_progress: WorkProgress,
-    /// If more workers make it faster: by how much.
-    known: Option<Arc<Known>>,
-    /// What is to be told next, and what was told first.
-    insight: Option<Arc<Insight>>,
-    told: Option<Arc<Insight>>,
-    /// Its fewest workers, if it gains from more as [`Scaling::Doubling`] says.
-    least: Option<u32>,
+    work_progress: WorkTracker,
+    /// Set if the job scales as data-parallel training does.
+    speed_model: Option<Arc<RigidSpeedModel>>,
+    /// An estimate that the engine has not taken yet.
+    estimate: Option<Arc<JobEstimate>>,
+    initial_estimate: Option<Arc<JobEstimate>>,
+    /// Set if the job scales as [`ScalingModel::Doubling`] describes.
+    min_workers: Option<u32>,
 }
 
 impl RigidJob {
-    pub(super) fn new(rigid: Rigid, job: &TraceJob, setting: &Setting) -> Self {
-        let overhead = setting.overheads.of(&job.spec);
-        let duration = match setting.foresight {
-            Foresight::True if rigid.run_ms < u64::MAX => Some(Prediction {
+    pub(super) fn new(rigid: RecordedRun, job: &TraceJob, settings: &SimSettings) -> Self {
+        let overhead = settings.overheads.for_job(&job.spec);
+        let duration = match settings.runtime_visibility {
+            RuntimeVisibility::Oracle if rigid.run_ms < u64::MAX => Some(RuntimeEstimate {
                 median_ms: rigid.run_ms,
                 log_sd: 0.0,
             }),
-            Foresight::True | Foresight::Blind => None,
+            RuntimeVisibility::Oracle | RuntimeVisibility::Unknown => None,
         };
-        let known = (setting.scaling == Scaling::Usual).then(|| {
-            Arc::new(Known {
-                cluster: Arc::clone(&setting.cluster),
+        let speed_model = (settings.scaling == ScalingModel::DataParallel).then(|| {
+            Arc::new(RigidSpeedModel {
+                cluster: Arc::clone(&settings.cluster),
                 spec: Arc::clone(&job.spec),
             })
         });
-        let speed = known.clone().map(|known| known as Arc<dyn Speed>);
-        let is_told = duration.is_some()
+        let speed = speed_model.clone().map(|model| model as Arc<dyn JobSpeed>);
+        let has_estimate = duration.is_some()
             || overhead.restart_ms > 0
             || speed.is_some()
-            || setting.guarantees != super::Guarantees::Off && !overhead.eviction_loses;
-        let insight = is_told.then(|| {
-            Arc::new(Insight {
+            || settings.guarantees != super::GuaranteeMode::Off && !overhead.eviction_loses_work;
+        let estimate = has_estimate.then(|| {
+            Arc::new(JobEstimate {
                 duration,
                 speed,
                 restart_ms: overhead.restart_ms,
-                saves: !overhead.eviction_loses,
-                resizes: true,
-                ..Insight::default()
+                checkpoints_on_stop: !overhead.eviction_loses_work,
+                is_resize_safe: true,
+                ..JobEstimate::default()
             })
         });
         Self {
-            work_progress: WorkProgress::new(rigid.run_ms, rigid.end, overhead),
-            told: insight.clone(),
-            insight,
-            least: (setting.scaling == Scaling::Doubling).then(|| job.spec.min_workers()),
-            known,
+            work_progress: WorkTracker::new(rigid.run_ms, rigid.end, overhead),
+            initial_estimate: estimate.clone(),
+            estimate,
+            min_workers: (settings.scaling == ScalingModel::Doubling)
+                .then(|| job.spec.min_workers()),
+            speed_model,
         }
     }
 }
 
-impl Behaviour for RigidJob {
-    fn on_start(&mut self, held: &Held, now_ms: u64) {
-        let workers = held.workers.iter().sum();
-        let gain = self
-            .known
-            .as_ref()
-            .map_or(1.0, |known| gain_over(&known.spec, workers, held.detour));
-        let gain = self
-            .least
-            .map_or(gain, |least| super::scaling::doubling(least, workers));
-        self.work_progress.start(held.speed() * gain, now_ms);
+impl JobBehaviour for RigidJob {
+    fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
+        let workers = allocation.workers.iter().sum();
+        let speedup = self.speed_model.as_ref().map_or(1.0, |model| {
+            speedup_with_slowdown(&model.spec, workers, allocation.network_slowdown)
+        });
+        let speedup = self.min_workers.map_or(speedup, |min_workers| {
+            super::scaling::doubling_speedup(min_workers, workers)
+        });
+        self.work_progress
+            .start(allocation.speed() * speedup, now_ms);
     }
 
-    fn on_succession(&mut self, succession: super::Succession, now_ms: u64) {
-        let change = Some(self.work_progress.succeed(succession, now_ms));
-        self.insight = (self.told.as_deref()).map(|told| {
-            Arc::new(Insight {
-                change,
-                ..told.clone()
+    fn on_handover(&mut self, handover: super::AttemptHandover, now_ms: u64) {
+        let change = Some(self.work_progress.apply_handover(handover, now_ms));
+        self.estimate = (self.initial_estimate.as_deref()).map(|initial| {
+            Arc::new(JobEstimate {
+                last_resize: change,
+                ..initial.clone()
             })
         });
     }
@@ -96,27 +97,27 @@ impl Behaviour for RigidJob {
         self.work_progress.due_ms()
     }
 
-    fn advance(&mut self, now_ms: u64) -> Option<Ended> {
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
         self.work_progress.advance(now_ms)
     }
 
-    fn on_stop(&mut self, _now_ms: u64, why: Stop) -> Ledger {
-        self.work_progress.stop(why)
+    fn on_stop(&mut self, _now_ms: u64, reason: SimStopReason) -> GoodputLedger {
+        self.work_progress.stop(reason)
     }
 
-    fn on_speed(&mut self, share: f64, _now_ms: u64) {
-        self.work_progress.set_share(share);
+    fn on_speed(&mut self, factor: f64, _now_ms: u64) {
+        self.work_progress.set_speed_factor(factor);
     }
 
-    fn saves_ms(&self) -> Option<u64> {
-        self.work_progress.saves_ms()
+    fn next_checkpoint_ms(&self) -> Option<u64> {
+        self.work_progress.next_checkpoint_ms()
     }
 
-    fn told(&self, now_ms: u64) -> Option<Told> {
-        self.work_progress.told(now_ms)
+    fn progress_report(&self, now_ms: u64) -> Option<SimProgressReport> {
+        self.work_progress.progress_report(now_ms)
     }
 
-    fn insight(&mut self) -> Option<Arc<Insight>> {
-        self.insight.take()
+    fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
+        self.estimate.take()
     }
 }

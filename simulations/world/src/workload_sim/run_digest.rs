@@ -1,57 +1,56 @@
-//! What was done in a run, as one number: submissions, starts with their places, evictions, and what became of tasks, each
-//! with its virtual time. What happens within one millisecond has no order, and words do not count.
+//! A digest of a run's submissions, placements, evictions and task state changes, with their virtual times. It ignores
+//! message texts and the order within a millisecond.
 //!
-//! Both lanes keep such a record, and it must be the same where nothing takes time and nothing fails.
+//! The fast and full modes both compute it, and must agree when there are no latencies and no faults.
 
 use std::collections::BTreeSet;
 
-use berth_state::command::{Bundle, Command};
+use berth_state::command::{Command, PlanBundle};
 use berth_types::{Epoch, JobId, TaskInventory, TaskKey};
 
-use crate::Digest;
+use crate::StableHasher;
 
-/// The record.
 #[derive(Debug, Default)]
 pub(crate) struct RunDigest {
-    hash: Digest,
+    hasher: StableHasher,
     now_ms: u64,
-    /// Done at `now_ms`.
-    now: Vec<u64>,
-    /// Tasks that were said to run, and to have ended.
-    ran: BTreeSet<TaskKey>,
+    /// Hashes of the events at `now_ms`, which are sorted before they are added.
+    pending: Vec<u64>,
+    /// Tasks already reported as running.
+    started: BTreeSet<TaskKey>,
     ended: BTreeSet<TaskKey>,
     evicted: BTreeSet<(JobId, Epoch)>,
 }
 
 impl RunDigest {
-    /// A command at this time, which never goes back.
+    /// Adds a command. `now_ms` must never decrease.
     pub(crate) fn on_command(&mut self, now_ms: u64, command: &Command) {
         if now_ms != self.now_ms {
-            self.settle();
+            self.flush();
             self.now_ms = now_ms;
         }
-        self.note_command(command);
+        self.record_command(command);
     }
 
-    fn note_command(&mut self, command: &Command) {
+    fn record_command(&mut self, command: &Command) {
         match command {
             Command::SubmitJob { spec, .. } => {
-                self.note(&[1, Digest::of_bytes(spec.name.as_bytes())]);
+                self.record(&[1, StableHasher::hash_bytes(spec.name.as_bytes())]);
             }
             Command::ApplyPlan { bundles, .. } => {
                 bundles.iter().for_each(|bundle| self.on_bundle(bundle));
             }
             Command::RecordTasks { node, tasks } => {
-                (tasks.iter()).for_each(|(key, said)| self.on_task(node.0.into(), *key, said));
+                (tasks.iter()).for_each(|(key, status)| self.on_task(node.0.into(), *key, status));
             }
-            Command::RejectJob { job, .. } => self.note(&[5, job.0]),
-            Command::CancelJob { job, .. } => self.note(&[6, job.0]),
-            Command::ExpireAttempt { job, epoch } => self.note(&[7, job.0, u64::from(epoch.0)]),
-            Command::MarkNodeLost { node, .. } => self.note(&[8, u64::from(node.0)]),
-            Command::ScaleJob { job, .. } => self.note(&[9, job.0]),
-            Command::SubmitWorkflow(order) => self.note(&[11, order.workflow.jobs.len() as u64]),
-            Command::ChangeJob(order) => self.note(&[10, order.job.0]),
-            // How a cluster comes up, and what is learned on the way.
+            Command::RejectJob { job, .. } => self.record(&[5, job.0]),
+            Command::CancelJob { job, .. } => self.record(&[6, job.0]),
+            Command::ExpireAttempt { job, epoch } => self.record(&[7, job.0, u64::from(epoch.0)]),
+            Command::MarkNodeLost { node, .. } => self.record(&[8, u64::from(node.0)]),
+            Command::ScaleJob { job, .. } => self.record(&[9, job.0]),
+            Command::SubmitWorkflow(order) => self.record(&[11, order.workflow.jobs.len() as u64]),
+            Command::ChangeJob(order) => self.record(&[10, order.job.0]),
+            // Cluster set-up and bookkeeping are not part of the digest.
             Command::Bootstrap { .. }
             | Command::ChangeSecret(_)
             | Command::RecordSupply(_)
@@ -101,18 +100,18 @@ impl RunDigest {
         }
     }
 
-    /// The number.
+    /// The digest of all commands so far.
     pub(crate) fn hash(&mut self) -> u64 {
-        self.settle();
-        self.hash.value()
+        self.flush();
+        self.hasher.value()
     }
 
-    fn on_bundle(&mut self, bundle: &Bundle) {
+    fn on_bundle(&mut self, bundle: &PlanBundle) {
         for eviction in &bundle.evictions {
             self.evicted.insert((eviction.job, eviction.epoch));
-            self.note(&[2, eviction.job.0, u64::from(eviction.epoch.0)]);
+            self.record(&[2, eviction.job.0, u64::from(eviction.epoch.0)]);
         }
-        // With evictions the starts are reservations, which start later.
+        // In a bundle with evictions, starts are only nominations and happen later.
         for start in bundle.starts.iter().filter(|_| bundle.evictions.is_empty()) {
             let port = u64::from(start.master_port);
             let mut words = vec![3, start.job.0, u64::from(start.epoch.0), port];
@@ -121,39 +120,39 @@ impl RunDigest {
                 let shares = task.gpus.iter();
                 words.extend(shares.map(|s| u64::from(s.gpu) << 32 | u64::from(s.milligpu)));
             }
-            self.note(&words);
+            self.record(&words);
         }
     }
 
-    fn on_task(&mut self, node: u64, key: TaskKey, said: &TaskInventory) {
-        let what = match said {
+    fn on_task(&mut self, node: u64, key: TaskKey, status: &TaskInventory) {
+        let code = match status {
             TaskInventory::Preparing => return,
-            TaskInventory::Running { .. } if self.ran.insert(key) => 0,
+            TaskInventory::Running { .. } if self.started.insert(key) => 0,
             TaskInventory::Ended(exit) if self.ended.insert(key) => {
                 let evicted = self.evicted.contains(&(key.job, key.epoch));
                 1 + u64::from(!evicted && exit.code != 0)
             }
-            // Agents say things again.
+            // Agents repeat their reports.
             TaskInventory::Running { .. } | TaskInventory::Ended(_) => return,
         };
         let (epoch, rank) = (u64::from(key.epoch.0), u64::from(key.rank.0));
-        self.note(&[4, node, key.job.0, epoch, rank, what]);
+        self.record(&[4, node, key.job.0, epoch, rank, code]);
     }
 
-    fn note(&mut self, words: &[u64]) {
-        let mut digest = Digest::default();
-        words.iter().for_each(|word| digest.word(*word));
-        self.now.push(digest.value());
+    fn record(&mut self, words: &[u64]) {
+        let mut hasher = StableHasher::default();
+        words.iter().for_each(|word| hasher.add_word(*word));
+        self.pending.push(hasher.value());
     }
 
-    fn settle(&mut self) {
-        if self.now.is_empty() {
+    fn flush(&mut self) {
+        if self.pending.is_empty() {
             return;
         }
-        self.now.sort_unstable();
-        self.hash.word(self.now_ms);
-        for deed in self.now.drain(..) {
-            self.hash.word(deed);
+        self.pending.sort_unstable();
+        self.hasher.add_word(self.now_ms);
+        for event in self.pending.drain(..) {
+            self.hasher.add_word(event);
         }
     }
 }

@@ -1,80 +1,79 @@
-//! How fast a recorded job is elsewhere than where it was recorded: on other GPUs, and with more workers.
+//! Extrapolates a recorded job's speed to other GPU models and worker counts.
 
 use std::sync::Arc;
 
-use berth_planner::estimate::{Configuration, Speed};
+use berth_planner::estimate::{JobSpeed, WorkerConfiguration};
 use berth_types::JobSpec;
 
-use super::cluster::Cluster;
+use super::cluster::SimCluster;
 
-/// What a worker's step takes longer with a second one, as a share of a step alone.
-const SECOND: f64 = 0.03;
-/// The same for each further one.
-const FURTHER: f64 = 0.0285;
+/// Extra step time with two workers, as a fraction of a single worker's step.
+const SYNC_OVERHEAD: f64 = 0.03;
+/// Extra step time for each worker beyond two, in the same unit.
+const PER_WORKER_OVERHEAD: f64 = 0.0285;
 
-/// What more workers do for a recorded job.
+/// How a recorded job's speed changes with more workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Scaling {
-    /// Nothing, and policies are told nothing of speeds.
+pub enum ScalingModel {
+    /// No speed-up. Policies get no speed model.
     #[default]
     None,
-    /// As much as for data-parallel training usually ([`throughput`]). The recorded duration is that of the fewest workers
-    /// that the job asks for, and policies know its speed in every shape and on every GPU model, as masters learn it from
-    /// jobs that report.
-    Usual,
-    /// Twice the fewest workers are 1.6 times as fast, and policies are told nothing of it.
+    /// Typical data-parallel scaling ([`throughput`]), taking the recorded duration as that of the job's minimum size.
+    /// Policies know the speed of every shape and GPU model, as masters learn it from jobs that report progress.
+    DataParallel,
+    /// Each doubling of workers gives a 1.6-fold speed-up, which policies are not told.
     Doubling,
 }
 
-/// The speed of so many workers under [`Scaling::Doubling`].
-pub(super) fn doubling(least: u32, workers: u32) -> f64 {
-    1.6f64.powf((f64::from(workers.max(1)) / f64::from(least.max(1))).log2())
+/// The speed-up over `min_workers` under [`ScalingModel::Doubling`].
+pub(super) fn doubling_speedup(min_workers: u32, workers: u32) -> f64 {
+    1.6f64.powf((f64::from(workers.max(1)) / f64::from(min_workers.max(1))).log2())
 }
 
-/// Throughput of so many data-parallel workers with a fixed batch each, as a multiple of one: 1.94 for 2, 6.7 for 8, 11.2
-/// for 16. Within a tenth that is ResNet-50 on 1 to 16 A100s of one or two nodes, as measured for Sia (SOSP 2023;
-/// `scalability-dgx-ext.csv` of its artifact).
+/// The throughput of data-parallel workers with a fixed batch each, relative to one: 1.94 for 2, 6.7 for 8, 11.2 for
+/// 16. This is within 10 % of ResNet-50 on 1 to 16 A100s of one or two nodes, as measured for Sia (SOSP 2023;
+/// `scalability-dgx-ext.csv` in its artifact).
 pub fn throughput(workers: u32) -> f64 {
-    throughput_over(workers, 1.0)
+    throughput_with_slowdown(workers, 1.0)
 }
 
-/// The same where exchanging data takes so many times as long ([`Cluster::detour`]).
-fn throughput_over(workers: u32, detour: f64) -> f64 {
-    let longer = match workers {
+/// Like `throughput`, with communication time multiplied by `slowdown` ([`SimCluster::network_slowdown`]).
+fn throughput_with_slowdown(workers: u32, slowdown: f64) -> f64 {
+    let overhead = match workers {
         0 | 1 => 0.0,
-        _ => SECOND + FURTHER * f64::from(workers - 2),
+        _ => SYNC_OVERHEAD + PER_WORKER_OVERHEAD * f64::from(workers - 2),
     };
-    f64::from(workers) / (1.0 + detour * longer)
+    f64::from(workers) / (1.0 + slowdown * overhead)
 }
 
-/// Speed of so many workers, as a multiple of the fewest that the job asks for. Only jobs of one group change their size.
-pub fn gain(spec: &JobSpec, workers: u32) -> f64 {
-    gain_over(spec, workers, 1.0)
+/// The speed with `workers`, relative to the job's minimum size. Only single-group jobs can change size.
+pub fn speedup(spec: &JobSpec, workers: u32) -> f64 {
+    speedup_with_slowdown(spec, workers, 1.0)
 }
 
-pub(super) fn gain_over(spec: &JobSpec, workers: u32, detour: f64) -> f64 {
+pub(super) fn speedup_with_slowdown(spec: &JobSpec, workers: u32, slowdown: f64) -> f64 {
     match spec.groups.as_slice() {
         [group] if workers > 0 => {
-            throughput_over(workers, detour) / throughput(group.min_workers.max(1))
+            throughput_with_slowdown(workers, slowdown) / throughput(group.min_workers.max(1))
         }
         _ => 1.0,
     }
 }
 
-/// What policies know of such a job.
+/// The speed model that policies get for a recorded job with data-parallel scaling.
 #[derive(Debug)]
-pub(super) struct Known {
-    pub(super) cluster: Arc<Cluster>,
+pub(super) struct RigidSpeedModel {
+    pub(super) cluster: Arc<SimCluster>,
     pub(super) spec: Arc<JobSpec>,
 }
 
-impl Speed for Known {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
+impl JobSpeed for RigidSpeedModel {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let speed = self.cluster.speed(configuration.gpu_model);
-        Some(speed * gain(&self.spec, configuration.workers))
+        Some(speed * speedup(&self.spec, configuration.workers))
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let workers = f64::from(configuration.workers.max(1));
         self.goodput(configuration).map(|goodput| goodput / workers)
     }
@@ -85,10 +84,13 @@ mod tests {
     use super::throughput;
 
     #[test]
-    fn throughput_is_near_what_was_measured() {
+    fn throughput_matches_measurements() {
         for (workers, measured) in [(1, 1.0), (2, 1.94), (8, 6.75), (12, 9.51), (16, 11.18)] {
-            let found = throughput(workers);
-            assert!((found / measured - 1.0).abs() < 0.1, "{workers}: {found}");
+            let modelled = throughput(workers);
+            assert!(
+                (modelled / measured - 1.0).abs() < 0.1,
+                "{workers}: {modelled}"
+            );
         }
     }
 }

@@ -1,20 +1,19 @@
-//! What was going on over time, in a bounded number of equally wide steps: means over each step's time.
+//! Queue length and GPU occupancy over time, averaged into a bounded number of equal-width buckets.
 
-/// Most points kept. With one more, two neighbours each become one.
+/// Beyond this many buckets, adjacent pairs are merged.
 const MAX_POINTS: usize = 2_048;
-/// Width of a point at first.
-const FIRST_WIDTH_MS: u64 = 1_000;
+const INITIAL_WIDTH_MS: u64 = 1_000;
 
-/// Means over a step of time.
+/// Time-weighted means over one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Point {
-    /// Begin of the step.
+pub struct OccupancyPoint {
+    /// The start of the bucket.
     pub at_ms: u64,
     /// Jobs that waited.
     pub waiting: f64,
     /// Jobs with an attempt.
-    pub placed: f64,
-    /// Thousandths of GPUs held.
+    pub running: f64,
+    /// Thousandths of GPUs allocated.
     pub used_milligpu: f64,
     /// Thousandths of GPUs free on nodes in service.
     pub free_milligpu: f64,
@@ -22,26 +21,26 @@ pub struct Point {
     pub stranded_milligpu: f64,
 }
 
-/// What is going on at a moment.
+/// Queue length and GPU occupancy at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Level {
+pub(super) struct OccupancyLevel {
     pub(super) waiting: u64,
-    pub(super) placed: u64,
+    pub(super) running: u64,
     pub(super) used_milligpu: u64,
     pub(super) free_milligpu: u64,
-    /// Scaled by the number of jobs in the trace, so that it is an integer; see `fragmentation`.
+    /// Multiplied by the number of workers in the trace, to keep it an integer. See `fragmentation`.
     pub(super) stranded: u64,
 }
 
-/// Levels times milliseconds.
+/// The fields of a level, in order, integrated over milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Sums([u128; 5]);
+struct OccupancyIntegral([u128; 5]);
 
-impl Sums {
-    fn add(&mut self, level: &Level, time_ms: u64) {
+impl OccupancyIntegral {
+    fn add(&mut self, level: &OccupancyLevel, time_ms: u64) {
         let levels = [
             level.waiting,
-            level.placed,
+            level.running,
             level.used_milligpu,
             level.free_milligpu,
             level.stranded,
@@ -52,104 +51,103 @@ impl Sums {
     }
 }
 
-/// Levels over time.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Series {
+pub struct OccupancySeries {
     width_ms: u64,
     begin_ms: Option<u64>,
     now_ms: u64,
-    steps: Vec<Sums>,
-    all: Sums,
+    buckets: Vec<OccupancyIntegral>,
+    total: OccupancyIntegral,
     /// What `stranded` is scaled by.
     scale: u64,
 }
 
-impl Default for Series {
+impl Default for OccupancySeries {
     fn default() -> Self {
         Self::scaled_by(1)
     }
 }
 
-impl Series {
+impl OccupancySeries {
     pub(super) fn scaled_by(scale: u64) -> Self {
         Self {
-            width_ms: FIRST_WIDTH_MS,
+            width_ms: INITIAL_WIDTH_MS,
             begin_ms: None,
             now_ms: 0,
-            steps: Vec::new(),
-            all: Sums::default(),
+            buckets: Vec::new(),
+            total: OccupancyIntegral::default(),
             scale: scale.max(1),
         }
     }
 
-    /// The level was this since the last call. The first call says when it begins.
-    pub(super) fn on_time(&mut self, now_ms: u64, level: &Level) {
+    /// Records that `level` has held since the previous call. The first call sets the start time.
+    pub(super) fn on_time(&mut self, now_ms: u64, level: &OccupancyLevel) {
         let begin_ms = *self.begin_ms.get_or_insert_with(|| {
             self.now_ms = now_ms;
             now_ms
         });
-        self.all.add(level, now_ms.saturating_sub(self.now_ms));
+        self.total.add(level, now_ms.saturating_sub(self.now_ms));
         while self.now_ms < now_ms {
             let index = (self.now_ms - begin_ms) / self.width_ms;
             if index >= MAX_POINTS as u64 {
-                self.halve();
+                self.merge_pairs();
                 continue;
             }
-            let step_end_ms = begin_ms + (index + 1) * self.width_ms;
-            let until_ms = step_end_ms.min(now_ms);
+            let bucket_end_ms = begin_ms + (index + 1) * self.width_ms;
+            let until_ms = bucket_end_ms.min(now_ms);
             let index = usize::try_from(index).unwrap_or(usize::MAX);
-            if self.steps.len() <= index {
-                self.steps.resize(index + 1, Sums::default());
+            if self.buckets.len() <= index {
+                self.buckets.resize(index + 1, OccupancyIntegral::default());
             }
-            self.steps[index].add(level, until_ms - self.now_ms);
+            self.buckets[index].add(level, until_ms - self.now_ms);
             self.now_ms = until_ms;
         }
     }
 
-    fn halve(&mut self) {
+    fn merge_pairs(&mut self) {
         self.width_ms *= 2;
-        let halved = self.steps.chunks(2).map(|pair| {
-            let mut sum = Sums::default();
-            for step in pair {
-                for (sum, part) in sum.0.iter_mut().zip(step.0) {
+        let merged = self.buckets.chunks(2).map(|pair| {
+            let mut sum = OccupancyIntegral::default();
+            for bucket in pair {
+                for (sum, part) in sum.0.iter_mut().zip(bucket.0) {
                     *sum += part;
                 }
             }
             sum
         });
-        self.steps = halved.collect();
+        self.buckets = merged.collect();
     }
 
-    /// Thousandths of GPUs times milliseconds that were held or free.
+    /// Allocated plus free capacity, in thousandths of GPUs times milliseconds.
     pub(super) fn capacity(&self) -> u128 {
-        self.all.0[2] + self.all.0[3]
+        self.total.0[2] + self.total.0[3]
     }
 
     /// Share of the free GPU time that was stranded.
     pub(super) fn fragmentation(&self) -> f64 {
-        let free = self.all.0[3];
+        let free = self.total.0[3];
         if free == 0 {
             return 0.0;
         }
-        self.all.0[4] as f64 / self.scale as f64 / free as f64
+        self.total.0[4] as f64 / self.scale as f64 / free as f64
     }
 
-    /// Width of a step.
+    /// The width of a bucket.
     pub fn width_ms(&self) -> u64 {
         self.width_ms
     }
 
-    /// The steps, in order of time; the last one may be cut short by the run's end.
-    pub fn points(&self) -> Vec<Point> {
+    /// One point per bucket, in time order. The run's end may cut the last bucket short.
+    pub fn points(&self) -> Vec<OccupancyPoint> {
         let begin_ms = self.begin_ms.unwrap_or(0);
-        let points = (0u64..).zip(&self.steps).map(|(index, step)| {
+        let points = (0u64..).zip(&self.buckets).map(|(index, bucket)| {
             let at_ms = begin_ms + index * self.width_ms;
             let time_ms = self.width_ms.min(self.now_ms.saturating_sub(at_ms)).max(1) as f64;
-            let [waiting, placed, used, free, stranded] = step.0.map(|sum| sum as f64 / time_ms);
-            Point {
+            let [waiting, running, used, free, stranded] = bucket.0.map(|sum| sum as f64 / time_ms);
+            OccupancyPoint {
                 at_ms,
                 waiting,
-                placed,
+                running,
                 used_milligpu: used,
                 free_milligpu: free,
                 stranded_milligpu: stranded / self.scale as f64,
@@ -164,11 +162,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn means_survive_the_merging_of_steps() {
-        let mut series = Series::scaled_by(1);
-        let level = |waiting| Level {
+    fn merging_buckets_preserves_means() {
+        let mut series = OccupancySeries::scaled_by(1);
+        let level = |waiting| OccupancyLevel {
             waiting,
-            ..Level::default()
+            ..OccupancyLevel::default()
         };
         series.on_time(500, &level(9));
         series.on_time(500 + 1_000, &level(4));

@@ -1,55 +1,57 @@
-//! Services: they run for a while, whoever waits, and serve a load of requests that changes over time.
+//! Simulated services, which serve a time-varying request load.
 //!
-//! A service is over when its time is over, counted from its submission. What it asks of the scheduler is told as the
-//! number of workers that the load needs; what it could not serve is counted.
+//! A service ends a fixed time after its submission, whether or not it was running. It tells the scheduler how many
+//! workers the load needs, and counts the requests that it could not serve.
 
 use std::sync::Arc;
 
-use berth_planner::estimate::{Configuration, Insight, Speed};
-use berth_types::{Ledger, TimeClass};
+use berth_planner::estimate::{JobEstimate, JobSpeed, WorkerConfiguration};
+use berth_types::{GoodputLedger, TimeClass};
 
-use super::behaviour::{Behaviour, Ended, Held, Model, Served, Stop};
-use super::trace::{End, TraceJob};
+use super::behaviour::{
+    JobBehaviour, JobModel, SimAllocation, SimJobExit, SimRequestCounts, SimStopReason,
+};
+use super::trace::{RecordedEnd, TraceJob};
 
-/// A service.
+/// A service's lifetime, load and capacity.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Service {
-    /// How long it lives from its submission on.
-    pub life_ms: u64,
-    /// Requests per second from these times on, counted from the submission, ascending; 0 before the first.
+pub struct ServiceProfile {
+    /// Counted from submission.
+    pub lifetime_ms: u64,
+    /// `(time since submission, requests per second from then on)`, in time order. The load is 0 before the first
+    /// entry.
     pub load: Vec<(u64, f64)>,
     /// Requests per second that one worker serves on a GPU of speed 1.
-    pub each: f64,
-    /// From a start until it serves.
+    pub worker_rps: f64,
+    /// Time from an attempt's start until it serves requests.
     pub warm_up_ms: u64,
 }
 
-impl Service {
+impl ServiceProfile {
     /// Requests per second at a time after the submission.
     pub fn load_at(&self, since_submit_ms: u64) -> f64 {
-        let known = self
+        let next = self
             .load
             .partition_point(|&(from, _)| from <= since_submit_ms);
-        known.checked_sub(1).map_or(0.0, |index| self.load[index].1)
+        next.checked_sub(1).map_or(0.0, |index| self.load[index].1)
     }
 
     /// When the load changes next.
     fn next_change_ms(&self, since_submit_ms: u64) -> Option<u64> {
-        let known = self
+        let next = self
             .load
             .partition_point(|&(from, _)| from <= since_submit_ms);
-        self.load.get(known).map(|&(from, _)| from)
+        self.load.get(next).map(|&(from, _)| from)
     }
 
-    /// Requests within a span of time after the submission, of which at most `limit` per second are served: all of
-    /// them, and those served.
-    fn requests(&self, from_ms: u64, to_ms: u64, limit: f64) -> Served {
-        let mut sum = Served::default();
+    /// Counts the requests between two times since submission, if at most `limit` per second can be served.
+    fn requests(&self, from_ms: u64, to_ms: u64, limit: f64) -> SimRequestCounts {
+        let mut sum = SimRequestCounts::default();
         let mut at_ms = from_ms;
         while at_ms < to_ms {
             let until_ms = self.next_change_ms(at_ms).unwrap_or(to_ms).min(to_ms);
             let (seconds, load) = ((until_ms - at_ms) as f64 / 1_000.0, self.load_at(at_ms));
-            sum.asked += load * seconds;
+            sum.received += load * seconds;
             sum.served += load.min(limit) * seconds;
             at_ms = until_ms;
         }
@@ -57,119 +59,119 @@ impl Service {
     }
 }
 
-/// A [`Service`] that is shared by runs.
+/// The job model for a [`ServiceProfile`], shared across runs.
 #[derive(Clone, Debug)]
-pub struct ServiceModel(pub Arc<Service>);
+pub struct ServiceModel(pub Arc<ServiceProfile>);
 
-impl Model for ServiceModel {
-    fn begin(&self, job: &TraceJob) -> Box<dyn Behaviour> {
-        let mut running = ServiceJob {
+impl JobModel for ServiceModel {
+    fn instantiate(&self, job: &TraceJob) -> Box<dyn JobBehaviour> {
+        let mut behaviour = ServiceJob {
             service: Arc::clone(&self.0),
             submit_ms: job.submit_ms,
             at_ms: job.submit_ms,
-            since_ms: 0,
-            warm_ms: 0,
-            serves: 0.0,
-            share: 1.0,
-            spent: Ledger::default(),
-            served: Served::default(),
+            started_ms: 0,
+            ready_ms: 0,
+            capacity_rps: 0.0,
+            speed_factor: 1.0,
+            spent: GoodputLedger::default(),
+            counts: SimRequestCounts::default(),
             is_running: false,
-            insight: None,
+            estimate: None,
         };
-        running.publish();
-        Box::new(running)
+        behaviour.update_estimate();
+        Box::new(behaviour)
     }
 }
 
-/// A service of a run.
+/// The state of a service in one run.
 #[derive(Debug)]
 struct ServiceJob {
-    service: Arc<Service>,
+    service: Arc<ServiceProfile>,
     submit_ms: u64,
     /// Requests are counted up to here.
     at_ms: u64,
-    since_ms: u64,
-    /// When it begins to serve.
-    warm_ms: u64,
-    /// Requests per second that its workers serve undisturbed.
-    serves: f64,
-    share: f64,
-    spent: Ledger,
-    served: Served,
+    started_ms: u64,
+    /// When the current attempt has warmed up.
+    ready_ms: u64,
+    /// Requests per second that all workers together serve at full speed.
+    capacity_rps: f64,
+    speed_factor: f64,
+    spent: GoodputLedger,
+    counts: SimRequestCounts,
     is_running: bool,
-    insight: Option<Arc<Insight>>,
+    estimate: Option<Arc<JobEstimate>>,
 }
 
-/// What the scheduler sees: how much of the load so many workers serve.
+/// Tells the scheduler how much of the current load a number of workers can serve.
 #[derive(Debug)]
-struct Demand {
+struct ServiceSpeedModel {
     load: f64,
-    each: f64,
+    worker_rps: f64,
 }
 
-impl Speed for Demand {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
-        Some((self.each * f64::from(configuration.workers)).min(self.load))
+impl JobSpeed for ServiceSpeedModel {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
+        Some((self.worker_rps * f64::from(configuration.workers)).min(self.load))
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
-        Some(self.each * f64::from(configuration.workers))
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
+        Some(self.worker_rps * f64::from(configuration.workers))
     }
 }
 
 impl ServiceJob {
-    fn over_ms(&self) -> u64 {
-        self.submit_ms.saturating_add(self.service.life_ms)
+    fn end_ms(&self) -> u64 {
+        self.submit_ms.saturating_add(self.service.lifetime_ms)
     }
 
-    fn publish(&mut self) {
+    fn update_estimate(&mut self) {
         let load = self.service.load_at(self.at_ms - self.submit_ms);
-        let each = self.service.each;
-        let workers = (load / each).ceil().max(1.0);
-        self.insight = Some(Arc::new(Insight {
-            speed: Some(Arc::new(Demand { load, each })),
+        let worker_rps = self.service.worker_rps;
+        let workers = (load / worker_rps).ceil().max(1.0);
+        self.estimate = Some(Arc::new(JobEstimate {
+            speed: Some(Arc::new(ServiceSpeedModel { load, worker_rps })),
             restart_ms: self.service.warm_up_ms,
-            // It has no state to lose.
-            saves: true,
-            resizes: true,
+            // A service has no state to lose.
+            checkpoints_on_stop: true,
+            is_resize_safe: true,
             max_workers: workers.min(f64::from(u32::MAX)) as u32,
-            ..Insight::default()
+            ..JobEstimate::default()
         }));
     }
 
-    /// Counts requests up to `now_ms`, or to the end of its life.
-    fn count(&mut self, now_ms: u64) {
-        let now_ms = now_ms.min(self.over_ms()).max(self.at_ms);
+    /// Counts requests up to `now_ms`, or to the end of the service's lifetime.
+    fn count_requests(&mut self, now_ms: u64) {
+        let now_ms = now_ms.min(self.end_ms()).max(self.at_ms);
         let before = self.service.load_at(self.at_ms - self.submit_ms);
         let cold_until_ms = match self.is_running {
-            true => self.warm_ms.clamp(self.at_ms, now_ms),
+            true => self.ready_ms.clamp(self.at_ms, now_ms),
             false => now_ms,
         };
-        let limit = self.serves * self.share;
+        let limit = self.capacity_rps * self.speed_factor;
         for (from_ms, to_ms, limit) in [
             (self.at_ms, cold_until_ms, 0.0),
             (cold_until_ms, now_ms, limit),
         ] {
             let (from_ms, to_ms) = (from_ms - self.submit_ms, to_ms - self.submit_ms);
             let part = self.service.requests(from_ms, to_ms, limit);
-            self.served.asked += part.asked;
-            self.served.served += part.served;
+            self.counts.received += part.received;
+            self.counts.served += part.served;
         }
         self.at_ms = now_ms;
         if self.service.load_at(now_ms - self.submit_ms) != before {
-            self.publish();
+            self.update_estimate();
         }
     }
 }
 
-impl Behaviour for ServiceJob {
-    fn on_start(&mut self, held: &Held, now_ms: u64) {
-        self.count(now_ms);
-        let workers: u32 = held.workers.iter().sum();
-        self.serves = self.service.each * f64::from(workers) * held.speed();
-        self.share = 1.0;
-        self.since_ms = now_ms;
-        self.warm_ms = now_ms.saturating_add(self.service.warm_up_ms);
+impl JobBehaviour for ServiceJob {
+    fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
+        self.count_requests(now_ms);
+        let workers: u32 = allocation.workers.iter().sum();
+        self.capacity_rps = self.service.worker_rps * f64::from(workers) * allocation.speed();
+        self.speed_factor = 1.0;
+        self.started_ms = now_ms;
+        self.ready_ms = now_ms.saturating_add(self.service.warm_up_ms);
         self.is_running = true;
     }
 
@@ -177,40 +179,40 @@ impl Behaviour for ServiceJob {
         let since_submit_ms = self.at_ms - self.submit_ms;
         let change_ms = self.service.next_change_ms(since_submit_ms);
         let change_ms = change_ms.map_or(u64::MAX, |ms| self.submit_ms.saturating_add(ms));
-        Some(change_ms.min(self.over_ms()).max(self.since_ms))
+        Some(change_ms.min(self.end_ms()).max(self.started_ms))
     }
 
-    fn advance(&mut self, now_ms: u64) -> Option<Ended> {
-        self.count(now_ms);
-        let over_ms = self.over_ms().max(self.since_ms);
-        let until_ms = over_ms.min(now_ms);
-        let warm_ms = self.warm_ms.min(until_ms);
-        self.spent = Ledger::from([
-            (TimeClass::Startup, warm_ms - self.since_ms),
-            (TimeClass::Productive, until_ms - warm_ms),
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
+        self.count_requests(now_ms);
+        let end_ms = self.end_ms().max(self.started_ms);
+        let until_ms = end_ms.min(now_ms);
+        let ready_ms = self.ready_ms.min(until_ms);
+        self.spent = GoodputLedger::from([
+            (TimeClass::Startup, ready_ms - self.started_ms),
+            (TimeClass::Productive, until_ms - ready_ms),
             (TimeClass::Idle, now_ms - until_ms),
         ]);
-        (over_ms <= now_ms).then_some(Ended {
-            at_ms: over_ms,
-            end: End::Completed,
+        (end_ms <= now_ms).then_some(SimJobExit {
+            at_ms: end_ms,
+            end: RecordedEnd::Completed,
         })
     }
 
-    fn on_stop(&mut self, _now_ms: u64, _why: Stop) -> Ledger {
+    fn on_stop(&mut self, _now_ms: u64, _reason: SimStopReason) -> GoodputLedger {
         self.is_running = false;
         self.spent
     }
 
-    fn on_speed(&mut self, share: f64, _now_ms: u64) {
-        self.share = share;
+    fn on_speed(&mut self, speed_factor: f64, _now_ms: u64) {
+        self.speed_factor = speed_factor;
     }
 
-    fn insight(&mut self) -> Option<Arc<Insight>> {
-        self.insight.take()
+    fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
+        self.estimate.take()
     }
 
-    fn served(&mut self, now_ms: u64) -> Option<Served> {
-        self.count(now_ms);
-        Some(self.served)
+    fn request_counts(&mut self, now_ms: u64) -> Option<SimRequestCounts> {
+        self.count_requests(now_ms);
+        Some(self.counts)
     }
 }

@@ -1,217 +1,210 @@
-//! What a run consists of.
+//! The inputs of a workload simulation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::PlanLimits;
-use berth_types::{JobSpec, PolicyChange, QueueChange, Sharing, TaskPlacement};
+use berth_types::{GpuSharing, JobSpec, PolicyChange, QueueChange, TaskPlacement};
 
-use super::{Cluster, Faults, GpuNeeds, Scaling, Speeds, Trace};
+use super::{FamilySpeeds, FaultConfig, GpuNeeds, ScalingModel, SimCluster, WorkloadTrace};
 
-/// A run: a workload on a cluster, and the rules of the game. The policy is handed in beside it.
+/// Everything that defines a run except the policy, which is passed separately.
 #[derive(Clone, Debug)]
-pub struct Setting {
-    /// What there is.
-    pub cluster: Arc<Cluster>,
-    /// What arrives.
-    pub trace: Arc<Trace>,
-    /// When the scheduler looks.
-    pub rounds: Rounds,
-    /// Where all randomness comes from.
+pub struct SimSettings {
+    pub cluster: Arc<SimCluster>,
+    pub trace: Arc<WorkloadTrace>,
+    pub rounds: RoundSchedule,
     pub seed: u64,
-    /// Bounds of one planning round. Plans explain nothing unless it is asked for here.
+    /// Limits of one scheduling round. Plans include explanations only if enabled here.
     pub limits: PlanLimits,
-    /// What policies are told of rigid jobs.
-    pub foresight: Foresight,
+    pub runtime_visibility: RuntimeVisibility,
     /// What starts, restarts and checkpoints cost rigid jobs.
-    pub overheads: Overheads,
-    /// What more workers do for rigid jobs that take some.
-    pub scaling: Scaling,
-    /// How jobs get other GPUs.
-    pub mechanism: super::Mechanism,
-    /// What goes wrong.
-    pub faults: Faults,
-    /// Checks every invariant after every round; a broken one ends the run. For tests: it looks at everything.
+    pub overheads: FamilyOverheads,
+    /// How rigid jobs speed up if they accept extra workers.
+    pub scaling: ScalingModel,
+    pub mechanism: super::RestartMechanism,
+    pub faults: FaultConfig,
+    /// Checks all invariants after every round, and fails the run on a violation. Meant for tests, since it scans the
+    /// whole state.
     pub checks: bool,
-    /// Whether the scheduling guarantees hold.
-    pub guarantees: Guarantees,
+    pub guarantees: GuaranteeMode,
     /// The cluster version whose defaults apply.
     pub initial_version: u32,
-    /// Keeps who held which GPU when, for a Gantt chart.
+    /// Records every GPU allocation, for a Gantt chart.
     pub timeline: bool,
     /// Ends the run at this virtual time, if it has not ended by itself.
     pub until_ms: Option<u64>,
-    /// The cluster is at work already when planning begins.
-    pub outset: Option<Outset>,
-    /// What is said to the learned policy beforehand. Only a [guarded](berth_planner::policy::Verdict) policy heeds it.
+    /// Jobs that are already running when scheduling begins.
+    pub warm_start: Option<WarmStart>,
+    /// Changes to the learned policy's rollout, applied before the run. Only a
+    /// [guarded](berth_planner::policy::GuardVerdict) policy obeys them.
     pub rollout: Vec<PolicyChange>,
-    /// What nodes do about the datasets of rigid jobs; nothing if `None`.
-    pub datasets: Option<Datasets>,
-    /// What jobs do to their GPUs.
+    /// How nodes cache the datasets of rigid jobs. `None` disables fetching.
+    pub datasets: Option<SimDatasetCache>,
     pub gpu_needs: GpuNeeds,
-    /// With whom the jobs of each queue share GPUs; `default` stands for all that have no rules.
-    pub share_gpus: BTreeMap<String, Sharing>,
+    /// The GPU sharing mode by queue. `default` covers all queues without their own configuration.
+    pub share_gpus: BTreeMap<String, GpuSharing>,
     /// Further settings of queues, such as limits for each user and fair share.
     pub queue_settings: BTreeMap<String, QueueChange>,
     /// How fast each family is on each GPU model.
-    pub speeds: Speeds,
+    pub speeds: FamilySpeeds,
 }
 
 /// The scheduling guarantees in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Guarantees {
-    /// The cluster has the version before them, so a policy does what its paper says.
+pub enum GuaranteeMode {
+    /// Uses the last cluster version without guarantees, so that a policy behaves as in its paper.
     Off,
-    /// As on masters.
+    /// Enforces the guarantees, as real masters do.
     #[default]
     On,
-    /// And every plan is [checked](crate::guarantees) against them, as it also is with [`Setting::checks`].
+    /// Enforces the guarantees and [checks](crate::guarantees) every plan against them, as [`SimSettings::checks`] also
+    /// does.
     Checked,
 }
 
-/// The label of recorded jobs that ignore requests for a checkpoint, and save only on their own schedule.
-pub const OWN_SCHEDULE: &str = "saves-on-own-schedule";
-/// The label of recorded jobs that never save.
-pub const NO_CHECKPOINTS: &str = "no-checkpoints";
+/// Marks recorded jobs that ignore checkpoint requests and only checkpoint on their own schedule.
+pub const OWN_SCHEDULE_LABEL: &str = "saves-on-own-schedule";
+/// Marks recorded jobs that never checkpoint.
+pub const NO_CHECKPOINTS_LABEL: &str = "no-checkpoints";
 
-/// Stores of datasets that are all of one size.
+/// The nodes' dataset caches. All datasets have the same size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Datasets {
-    /// What a node takes to fetch one.
+pub struct SimDatasetCache {
+    /// Time for a node to fetch one dataset.
     pub fetch_ms: u64,
-    /// How many a node keeps.
-    pub kept: usize,
-    /// The scheduler is told where they are.
-    pub told: bool,
+    /// Number of datasets that a node keeps.
+    pub capacity: usize,
+    /// Whether the scheduler is told which nodes have which datasets.
+    pub is_reported: bool,
 }
 
-/// Where a run takes up a cluster that is already at work. Jobs may have been submitted before; nothing is planned until
-/// then.
+/// The initial state of a run that starts from a busy cluster. Jobs may be submitted earlier, but nothing is scheduled
+/// before `at_ms`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outset {
+pub struct WarmStart {
     /// When planning begins.
     pub at_ms: u64,
-    /// What runs: jobs by their index in the trace, and where each of their tasks sits. The trace tells what is left of
-    /// them from here on.
-    pub placed: Vec<(usize, Vec<TaskPlacement>)>,
-    /// Names of nodes that finish what they have and take nothing new.
+    /// The running jobs, by trace index, with their placements. The trace gives their remaining work.
+    pub running: Vec<(usize, Vec<TaskPlacement>)>,
+    /// Names of the nodes that are draining.
     pub drained: Vec<String>,
 }
 
-impl Setting {
-    /// A run with the defaults: rounds on events at once, no costs, no foresight, no faults, no checks.
-    pub fn new(cluster: Arc<Cluster>, trace: Arc<Trace>) -> Self {
+impl SimSettings {
+    /// The defaults: immediate event-driven rounds, unknown durations, and no overheads, faults or checks.
+    pub fn new(cluster: Arc<SimCluster>, trace: Arc<WorkloadTrace>) -> Self {
         Self {
             cluster,
             trace,
-            rounds: Rounds::default(),
+            rounds: RoundSchedule::default(),
             seed: 0,
             limits: PlanLimits {
                 explain: false,
-                lends: false,
+                lend_idle_gpus: false,
                 ..PlanLimits::default()
             },
-            foresight: Foresight::default(),
-            overheads: Overheads::default(),
-            scaling: Scaling::default(),
-            mechanism: super::Mechanism::default(),
-            faults: Faults::default(),
+            runtime_visibility: RuntimeVisibility::default(),
+            overheads: FamilyOverheads::default(),
+            scaling: ScalingModel::default(),
+            mechanism: super::RestartMechanism::default(),
+            faults: FaultConfig::default(),
             checks: false,
-            guarantees: Guarantees::default(),
+            guarantees: GuaranteeMode::default(),
             initial_version: berth_state::command::CLUSTER_VERSION,
             timeline: false,
             until_ms: None,
-            outset: None,
+            warm_start: None,
             rollout: Vec::new(),
             datasets: None,
             gpu_needs: GpuNeeds::default(),
             share_gpus: BTreeMap::new(),
             queue_settings: BTreeMap::new(),
-            speeds: Speeds::default(),
+            speeds: FamilySpeeds::default(),
         }
     }
 }
 
-/// When the scheduler looks.
+/// When scheduling rounds run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rounds {
-    /// Whenever something arrives, ends or changes, and jobs wait; and when the policy wanted to be asked again. If a round
-    /// evicted, another one follows at the same instant.
+pub enum RoundSchedule {
+    /// After any arrival, exit or other change while jobs are pending, and when the policy requests a round. A round
+    /// that evicts is followed by another at the same instant.
     OnEvent {
-        /// How long it waits for more events to share the round; 0 for the same millisecond only.
+        /// How long to collect further events for the same round. 0 covers only the same millisecond.
         coalesce_ms: u64,
     },
-    /// At each multiple of `ms` after time 0, while there are unfinished jobs, once. What ends in between is seen then,
-    /// and its GPUs are held until then.
+    /// Once at each positive multiple of `ms`, while jobs are unfinished. A job that ends in between keeps its GPUs
+    /// until the next round.
     Every {
         /// Length of a round; more than 0.
         ms: u64,
     },
 }
 
-impl Default for Rounds {
+impl Default for RoundSchedule {
     fn default() -> Self {
-        Rounds::OnEvent { coalesce_ms: 0 }
+        RoundSchedule::OnEvent { coalesce_ms: 0 }
     }
 }
 
-/// What policies are told of how long rigid jobs run, as [`Insight::duration`](berth_planner::estimate::Insight).
+/// What policies are told of how long rigid jobs run, as [`JobEstimate::duration`](berth_planner::estimate::JobEstimate).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Foresight {
+pub enum RuntimeVisibility {
     /// Nothing but what the spec says.
     #[default]
-    Blind,
+    Unknown,
     /// The recorded duration. For published policies that assume it.
-    True,
+    Oracle,
 }
 
-/// Costs by family of jobs.
+/// Overheads by job family.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Overheads {
-    /// Of families that are not listed.
-    pub usual: Overhead,
-    /// By family: the job's label `family`, or else its name.
-    pub by_family: BTreeMap<String, Overhead>,
+pub struct FamilyOverheads {
+    /// The overhead for families that are not listed.
+    pub default: JobOverhead,
+    /// Keyed by a job's `family` label, or else its name.
+    pub by_family: BTreeMap<String, JobOverhead>,
 }
 
-/// What starts, restarts and checkpoints cost a rigid job. The default costs nothing and loses nothing, since it saves
-/// all the time; [`NEVER_SAVES`](Self::NEVER_SAVES) begins anew after each eviction.
+/// What starts, restarts and checkpoints cost a rigid job. The default checkpoints continuously at no cost, and so
+/// never loses work. With [`NO_CHECKPOINTS`](Self::NO_CHECKPOINTS), every eviction loses all work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Overhead {
-    /// Before the first attempt makes progress.
+pub struct JobOverhead {
+    /// Start-up time of the first attempt.
     pub first_start_ms: u64,
-    /// Before any further attempt makes progress.
+    /// Start-up time of each later attempt.
     pub restart_ms: u64,
-    /// Work between two checkpoints; 0 if it saves all the time, for nothing.
+    /// Working time between checkpoints. 0 means continuous, free checkpointing.
     pub checkpoint_every_ms: u64,
-    /// What saving a checkpoint takes.
+    /// Time to write a checkpoint.
     pub save_ms: u64,
-    /// True if an eviction loses what was done since the last checkpoint; otherwise its notice suffices to save. A lost
-    /// node always loses it.
-    pub eviction_loses: bool,
+    /// Whether an eviction loses the work since the last checkpoint. If not, the notice suffices to checkpoint. A node
+    /// failure always loses that work.
+    pub eviction_loses_work: bool,
 }
 
-impl Overhead {
-    /// A job that knows no checkpoints.
-    pub const NEVER_SAVES: Overhead = Overhead {
+impl JobOverhead {
+    /// A job that never checkpoints.
+    pub const NO_CHECKPOINTS: JobOverhead = JobOverhead {
         first_start_ms: 0,
         restart_ms: 0,
         checkpoint_every_ms: u64::MAX,
         save_ms: 0,
-        eviction_loses: true,
+        eviction_loses_work: true,
     };
 }
 
-impl Overheads {
-    /// What a job of this spec pays.
-    pub fn of(&self, spec: &JobSpec) -> Overhead {
+impl FamilyOverheads {
+    /// The overhead of a job's family, adjusted for the job's checkpoint labels.
+    pub fn for_job(&self, spec: &JobSpec) -> JobOverhead {
         let mut overhead = *self
             .by_family
-            .get(super::family(spec))
-            .unwrap_or(&self.usual);
-        overhead.eviction_loses |= spec.labels.contains_key(OWN_SCHEDULE);
-        if spec.labels.contains_key(NO_CHECKPOINTS) {
-            (overhead.checkpoint_every_ms, overhead.eviction_loses) = (u64::MAX, true);
+            .get(super::job_family(spec))
+            .unwrap_or(&self.default);
+        overhead.eviction_loses_work |= spec.labels.contains_key(OWN_SCHEDULE_LABEL);
+        if spec.labels.contains_key(NO_CHECKPOINTS_LABEL) {
+            (overhead.checkpoint_every_ms, overhead.eviction_loses_work) = (u64::MAX, true);
         }
         overhead
     }

@@ -1,34 +1,35 @@
-//! Teams and QOS in a replay. Recorded jobs were admitted once, so only what decides when they start is kept.
+//! Adapts teams and QOS for a replay. Recorded jobs have already been admitted, so only the rules that decide when they
+//! start are kept.
 
 use std::sync::Arc;
 
-use berth_types::{Clearance, JobSpec, QueueTerms, SiteConfig, UsageLimits};
+use berth_types::{JobAuthorization, JobSpec, QueueLimits, SiteConfig, UsageLimits};
 
-use super::Trace;
+use super::WorkloadTrace;
 
-/// Without limits that would refuse a recorded job, or cut it short.
-fn relax(limits: &mut UsageLimits) {
+/// Removes the limits that would reject a recorded job or cut it short.
+fn remove_admission_limits(limits: &mut UsageLimits) {
     limits.total.remove("submitted");
     limits.per_user.remove("submitted");
     limits.time_limit_ms = 0;
 }
 
-/// A configuration under which each job of a trace counts for the team and the QOS that it names.
-pub(super) fn for_replay(site: &SiteConfig, trace: &Trace) -> SiteConfig {
+/// Adapts `site` so that each job of `trace` is charged to the team and QOS that it names.
+pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig {
     let mut site = site.clone();
     let has_time_limits = trace.jobs.iter().all(|job| job.spec.time_limit_ms > 0);
     for (name, team) in &mut site.teams {
-        // See `as_replayed`.
+        // `as_replayed` puts each job's user in a group named after its team.
         (team.groups, team.qos) = (vec![name.clone()], Vec::new());
-        relax(&mut team.limits);
+        remove_admission_limits(&mut team.limits);
         (team.budget.iter_mut()).for_each(|budget| budget.is_strict &= has_time_limits);
         for member in team.overrides.values_mut() {
-            relax(&mut member.limits);
+            remove_admission_limits(&mut member.limits);
             (member.qos, member.queues) = Default::default();
         }
     }
     for qos in site.qos.values_mut() {
-        relax(&mut qos.limits);
+        remove_admission_limits(&mut qos.limits);
         qos.per_team.remove("submitted");
         qos.users.clear();
     }
@@ -38,43 +39,44 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &Trace) -> SiteConfig {
         }
     }
     for queue in site.queues.values_mut() {
-        let terms = std::mem::take(&mut queue.terms);
-        queue.terms = QueueTerms {
-            share_gpus: terms.share_gpus,
-            user_limit_milligpu: terms.user_limit_milligpu,
-            user_limit_jobs: terms.user_limit_jobs,
-            fair_share: terms.fair_share,
-            min_run_ms: terms.min_run_ms,
-            max_delay_ms: terms.max_delay_ms,
-            strict_backfill: terms.strict_backfill,
-            strict_fair_share: terms.strict_fair_share,
-            limits_qos: terms.limits_qos,
-            tier: terms.tier,
-            preemptible: terms.preemptible,
-            ..QueueTerms::default()
+        let limits = std::mem::take(&mut queue.limits);
+        queue.limits = QueueLimits {
+            share_gpus: limits.share_gpus,
+            user_limit_milligpu: limits.user_limit_milligpu,
+            user_limit_jobs: limits.user_limit_jobs,
+            fair_share: limits.fair_share,
+            min_run_ms: limits.min_run_ms,
+            max_delay_ms: limits.max_delay_ms,
+            strict_backfill: limits.strict_backfill,
+            strict_fair_share: limits.strict_fair_share,
+            limits_qos: limits.limits_qos,
+            tier: limits.tier,
+            preemptible: limits.preemptible,
+            ..QueueLimits::default()
         };
     }
     site
 }
 
-/// A job with the nodes and defaults that its own cluster has filled in, and as a member of the team that it names.
+/// Adapts a job for replay: it keeps the nodes and defaults that its original cluster filled in, and becomes a member
+/// of the team that it names.
 pub(super) fn as_replayed(spec: &Arc<JobSpec>, has_site: bool) -> Arc<JobSpec> {
-    let account =
-        Some(spec.booked(|booking| &booking.account)).filter(|name| has_site && !name.is_empty());
-    if spec.requested.is_none() && spec.clearance.is_none() && account.is_none() {
+    let account = Some(spec.accounting_field(|accounting| &accounting.account))
+        .filter(|name| has_site && !name.is_empty());
+    if spec.requested.is_none() && spec.authorization.is_none() && account.is_none() {
         return Arc::clone(spec);
     }
     Arc::new(JobSpec {
         priority: if has_site {
-            spec.own_priority()
+            spec.base_priority()
         } else {
             spec.priority
         },
         requested: None,
-        clearance: account.map(|team| {
-            Arc::new(Clearance {
+        authorization: account.map(|team| {
+            Arc::new(JobAuthorization {
                 groups: vec![team.to_owned()],
-                ..Clearance::default()
+                ..JobAuthorization::default()
             })
         }),
         ..JobSpec::clone(spec)

@@ -4,45 +4,49 @@ use std::collections::BTreeMap;
 
 use berth_types::JobSpec;
 
-use super::behaviour::Held;
-use super::family;
+use super::behaviour::SimAllocation;
+use super::job_family;
 use crate::math::{exp, normal};
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// The truth, which policies can only measure. What is not listed has the speed of its [`GpuModel`](super::GpuModel).
+/// True speeds, which policies can only learn by measuring. Unlisted families run at the speed of the
+/// [`SimGpuModel`](super::SimGpuModel).
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Speeds {
-    /// By [`family`], then by model as nodes report it: a multiple of the speed at which the duration was recorded.
+pub struct FamilySpeeds {
+    /// Speeds by [`job_family`] and then by GPU model, relative to the speed at which the duration was recorded.
     pub by_family: BTreeMap<String, BTreeMap<String, f64>>,
     /// Standard deviation of the logarithm of a job's speed on a model, around that of its family.
     pub job_sd: f64,
 }
 
-impl Speeds {
-    /// True if all families are alike.
+impl FamilySpeeds {
+    /// Whether no family has its own speeds.
     pub fn is_empty(&self) -> bool {
         self.by_family.is_empty()
     }
 
-    /// What the job with this index holds, with its own speeds; `None` if those are the models'.
-    pub(super) fn applied(
+    /// Returns `allocation` with the speeds specific to job `index`. `None` if its family is not listed.
+    pub(super) fn adjust(
         &self,
-        held: &Held,
+        allocation: &SimAllocation,
         spec: &JobSpec,
         seed: u64,
         index: usize,
-    ) -> Option<Held> {
-        let by_model = self.by_family.get(family(spec))?;
-        let mut held = held.clone();
-        for node in &mut held.nodes {
+    ) -> Option<SimAllocation> {
+        let by_model = self.by_family.get(job_family(spec))?;
+        let mut allocation = allocation.clone();
+        for node in &mut allocation.nodes {
             let mut models = by_model.iter().zip(0u64..);
-            if let Some(((_, speed), number)) =
+            if let Some(((_, speed), model_index)) =
                 models.find(|((model, _), _)| ***model == *node.gpu_model)
             {
-                let mut dice = Dice::new(seed ^ number.rotate_left(48), 0x15 << 40 | index as u64);
-                node.speed = speed * exp(self.job_sd * normal(&mut dice));
+                let mut rng = SimRng::new(
+                    seed ^ model_index.rotate_left(48),
+                    0x15 << 40 | index as u64,
+                );
+                node.speed = speed * exp(self.job_sd * normal(&mut rng));
             }
         }
-        Some(held)
+        Some(allocation)
     }
 }

@@ -4,80 +4,76 @@ use std::sync::Arc;
 
 use berth_types::JobSpec;
 
-use super::behaviour::{Behaviour, Model};
+use super::behaviour::{JobBehaviour, JobModel};
 use super::rigid::RigidJob;
-use super::settings::Setting;
+use super::settings::SimSettings;
 
 /// Jobs in the order of their arrival.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Trace {
-    /// Its name, for reports.
+pub struct WorkloadTrace {
+    /// The name shown in reports.
     pub name: String,
-    /// By `submit_ms`, ties in the source's order.
+    /// Sorted by `submit_ms`, with ties in the source's order.
     pub jobs: Vec<TraceJob>,
 }
 
 /// One job of a workload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceJob {
-    /// Its name in the source.
+    /// The job's name in the source trace.
     pub key: String,
-    /// When it is submitted, in milliseconds from the trace's start.
+    /// Submission time, counted from the trace's start.
     pub submit_ms: u64,
-    /// What is submitted. User, queue and name are the source's; `expected_ms` is what a user would have said (0 if the
-    /// source does not tell), never the truth by itself.
+    /// The submitted spec, with the source's user, queue and name. `expected_ms` is the user's estimate (0 if the
+    /// source has none), never the true duration.
     pub spec: Arc<JobSpec>,
-    /// How it behaves.
-    pub truth: Truth,
+    pub truth: JobTruth,
 }
 
 /// How a job behaves, which the scheduler does not know.
 #[derive(Clone, Debug)]
-pub enum Truth {
+pub enum JobTruth {
     /// Runs for a recorded time at the size it asks for.
-    Rigid(Rigid),
-    /// Anything else.
-    Model(Arc<dyn Model>),
+    Rigid(RecordedRun),
+    /// Behaves as a custom model dictates.
+    Model(Arc<dyn JobModel>),
 }
 
-impl PartialEq for Truth {
-    /// Models are equal if they are the same one.
+impl PartialEq for JobTruth {
+    /// Compares models by identity.
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Truth::Rigid(a), Truth::Rigid(b)) => a == b,
-            (Truth::Model(a), Truth::Model(b)) => Arc::ptr_eq(a, b),
+            (JobTruth::Rigid(a), JobTruth::Rigid(b)) => a == b,
+            (JobTruth::Model(a), JobTruth::Model(b)) => Arc::ptr_eq(a, b),
             _ => false,
         }
     }
 }
 
 impl TraceJob {
-    /// The job as the engine holds it, from its submission on.
-    pub(super) fn begin(&self, setting: &Setting) -> Box<dyn Behaviour> {
+    /// Creates the job's behaviour for one run, at submission.
+    pub(super) fn instantiate(&self, settings: &SimSettings) -> Box<dyn JobBehaviour> {
         match &self.truth {
-            Truth::Rigid(rigid) => Box::new(RigidJob::new(*rigid, self, setting)),
-            Truth::Model(model) => model.begin(self),
+            JobTruth::Rigid(rigid) => Box::new(RigidJob::new(*rigid, self, settings)),
+            JobTruth::Model(model) => model.instantiate(self),
         }
     }
 }
 
-/// A recorded duration.
+/// A job's recorded duration and outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rigid {
-    /// How long it runs on GPUs of speed 1, in milliseconds; `u64::MAX` if it never ends.
+pub struct RecordedRun {
+    /// The duration on GPUs of speed 1, or `u64::MAX` if the job never ends.
     pub run_ms: u64,
-    /// How it ends then.
-    pub end: End,
+    pub end: RecordedEnd,
 }
 
 /// How a recorded job ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// By itself, well.
+pub enum RecordedEnd {
     Completed,
-    /// By itself, with a failure. A recorded duration covers all tries, so such a job is submitted without restarts
-    /// (`spec.restart.max_restarts` 0), or it fails again as soon as it is restarted.
+    /// The recorded duration covers all tries, so submit such a job with `spec.restart.max_restarts` set to 0.
+    /// Otherwise it fails again as soon as it restarts.
     Failed,
-    /// Its user cancelled it.
     Cancelled,
 }

@@ -1,117 +1,134 @@
-//! Warnings of GPUs, and whether they were right.
+//! Scores the GPU health warnings of a run against the faults that were injected.
 
-/// Milliseconds in an hour, and in a year.
 const HOUR_MS: u64 = 3_600_000;
 const YEAR_MS: f64 = 365.25 * 24.0 * HOUR_MS as f64;
-/// A warning is right if the GPU breaks within two weeks.
-const RIGHT_MS: u64 = 14 * 24 * HOUR_MS;
+/// A failure warning is correct if the GPU fails within this time.
+const MAX_LEAD_MS: u64 = 14 * 24 * HOUR_MS;
 
-/// What went wrong with GPUs over a run, and what was said before.
+/// A run's GPU faults, and the warnings raised about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Warnings {
-    /// What was said of GPUs by their trend, in order of time.
-    pub given: Vec<Warning>,
-    /// GPUs that broke, in order of time.
-    pub broken: Vec<Trouble>,
-    /// GPUs that were slow for a while, in order of the beginning.
-    pub slow: Vec<Trouble>,
+pub struct GpuWarningLog {
+    /// Warnings derived from telemetry trends, in time order.
+    pub raised: Vec<SimGpuWarning>,
+    /// GPU failures, in time order.
+    pub failures: Vec<GpuIncident>,
+    /// GPU slowdowns, ordered by start time.
+    pub slowdowns: Vec<GpuIncident>,
 }
 
-/// Something that was said of a GPU.
+/// A warning that a GPU is slow or about to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Warning {
+pub struct SimGpuWarning {
     /// Index of the node in the cluster.
     pub node: usize,
-    /// GPU of the node.
+    /// Index of the GPU on its node.
     pub gpu: u16,
-    /// When.
     pub at_ms: u64,
-    /// That it is slower than its peers, and not that it will fail.
+    /// True if the GPU is slower than its peers; false for a failure forecast.
     pub is_slow: bool,
 }
 
-/// Something that was wrong with a GPU.
+/// A period in which a GPU was broken or slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct GpuIncident {
     /// Index of the node in the cluster.
     pub node: usize,
-    /// GPU of the node.
+    /// Index of the GPU on its node.
     pub gpu: u16,
-    /// When it broke, or got slow.
     pub from_ms: u64,
-    /// When it was as it should be again.
+    /// When the GPU was healthy again.
     pub until_ms: u64,
 }
 
-/// How good warnings were.
+/// The precision, recall and timeliness of one kind of warning.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Score {
-    /// Warnings.
-    pub given: usize,
-    /// Of them right.
-    pub right: usize,
-    /// Troubles that there were.
-    pub troubles: usize,
-    /// Of them warned of.
-    pub foreseen: usize,
-    /// For each of those the time from the first warning, ascending: to the failure, or since it got slow.
+pub struct WarningScore {
+    /// Number of warnings.
+    pub raised: usize,
+    /// Warnings that match an incident.
+    pub correct: usize,
+    /// Number of incidents.
+    pub incidents: usize,
+    /// Incidents with a matching warning.
+    pub detected: usize,
+    /// For each detected incident, ascending: the time from the first warning to the failure, or from the slowdown's
+    /// onset to the first warning.
     pub lead_ms: Vec<u64>,
-    /// Wrong warnings for each GPU and year.
+    /// False warnings per GPU-year.
     pub false_per_gpu_year: f64,
 }
 
-impl Warnings {
-    /// How good warnings of failures were, on so many GPUs over this time.
-    pub fn of_failures(&self, gpus: usize, run_ms: u64) -> Score {
-        let is_of = |warning: &Warning, trouble: &Trouble| {
-            let since_ms = trouble.from_ms.saturating_sub(RIGHT_MS);
-            (since_ms..trouble.from_ms).contains(&warning.at_ms)
+impl GpuWarningLog {
+    /// Scores the failure forecasts of a run of `run_ms` on `gpus` GPUs.
+    pub fn score_failures(&self, gpus: usize, run_ms: u64) -> WarningScore {
+        let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
+            let since_ms = incident.from_ms.saturating_sub(MAX_LEAD_MS);
+            (since_ms..incident.from_ms).contains(&warning.at_ms)
         };
-        let lead = |warning: &Warning, trouble: &Trouble| trouble.from_ms - warning.at_ms;
-        score(&self.about(false), &self.broken, is_of, lead, gpus, run_ms)
+        let lead =
+            |warning: &SimGpuWarning, incident: &GpuIncident| incident.from_ms - warning.at_ms;
+        score(
+            &self.of_kind(false),
+            &self.failures,
+            is_match,
+            lead,
+            gpus,
+            run_ms,
+        )
     }
 
-    /// How good warnings of slow GPUs were.
-    pub fn of_slow(&self, gpus: usize, run_ms: u64) -> Score {
-        let is_of = |warning: &Warning, trouble: &Trouble| {
-            // Means run after what they are means of.
-            (trouble.from_ms..trouble.until_ms + HOUR_MS).contains(&warning.at_ms)
+    /// Scores the slowdown warnings of a run of `run_ms` on `gpus` GPUs.
+    pub fn score_slowdowns(&self, gpus: usize, run_ms: u64) -> WarningScore {
+        let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
+            // Moving averages lag, so allow an hour after the slowdown ends.
+            (incident.from_ms..incident.until_ms + HOUR_MS).contains(&warning.at_ms)
         };
-        let lead = |warning: &Warning, trouble: &Trouble| warning.at_ms - trouble.from_ms;
-        score(&self.about(true), &self.slow, is_of, lead, gpus, run_ms)
+        let lead =
+            |warning: &SimGpuWarning, incident: &GpuIncident| warning.at_ms - incident.from_ms;
+        score(
+            &self.of_kind(true),
+            &self.slowdowns,
+            is_match,
+            lead,
+            gpus,
+            run_ms,
+        )
     }
 
-    fn about(&self, slow: bool) -> Vec<Warning> {
-        let about = self.given.iter().filter(|warning| warning.is_slow == slow);
-        about.copied().collect()
+    fn of_kind(&self, is_slow: bool) -> Vec<SimGpuWarning> {
+        let matching = self
+            .raised
+            .iter()
+            .filter(|warning| warning.is_slow == is_slow);
+        matching.copied().collect()
     }
 }
 
 fn score(
-    given: &[Warning],
-    troubles: &[Trouble],
-    is_of: impl Fn(&Warning, &Trouble) -> bool,
-    lead: impl Fn(&Warning, &Trouble) -> u64,
+    raised: &[SimGpuWarning],
+    incidents: &[GpuIncident],
+    is_match: impl Fn(&SimGpuWarning, &GpuIncident) -> bool,
+    lead: impl Fn(&SimGpuWarning, &GpuIncident) -> u64,
     gpus: usize,
     run_ms: u64,
-) -> Score {
-    let is_of = |warning: &Warning, trouble: &Trouble| {
-        (warning.node, warning.gpu) == (trouble.node, trouble.gpu) && is_of(warning, trouble)
+) -> WarningScore {
+    let is_match = |warning: &SimGpuWarning, incident: &GpuIncident| {
+        (warning.node, warning.gpu) == (incident.node, incident.gpu) && is_match(warning, incident)
     };
-    let right = (given.iter()).filter(|warning| troubles.iter().any(|t| is_of(warning, t)));
-    let right = right.count();
-    let first = |trouble: &Trouble| given.iter().find(|warning| is_of(warning, trouble));
-    let mut lead_ms: Vec<u64> = (troubles.iter())
-        .filter_map(|trouble| Some(lead(first(trouble)?, trouble)))
+    let correct = (raised.iter()).filter(|warning| incidents.iter().any(|i| is_match(warning, i)));
+    let correct = correct.count();
+    let first = |incident: &GpuIncident| raised.iter().find(|warning| is_match(warning, incident));
+    let mut lead_ms: Vec<u64> = (incidents.iter())
+        .filter_map(|incident| Some(lead(first(incident)?, incident)))
         .collect();
     lead_ms.sort_unstable();
     let gpu_years = gpus as f64 * run_ms as f64 / YEAR_MS;
-    Score {
-        given: given.len(),
-        right,
-        troubles: troubles.len(),
-        foreseen: lead_ms.len(),
+    WarningScore {
+        raised: raised.len(),
+        correct,
+        incidents: incidents.len(),
+        detected: lead_ms.len(),
         lead_ms,
-        false_per_gpu_year: (given.len() - right) as f64 / gpu_years.max(f64::MIN_POSITIVE),
+        false_per_gpu_year: (raised.len() - correct) as f64 / gpu_years.max(f64::MIN_POSITIVE),
     }
 }

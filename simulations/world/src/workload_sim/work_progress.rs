@@ -1,97 +1,96 @@
-//! Work that is done at some speed: start-up costs, checkpoints, and what a stop takes away. Shared by the models of jobs
-//! whose work is an amount.
+//! Tracks progress through a fixed amount of work, with start-up costs, checkpoints and lost work. Rigid and elastic
+//! jobs share it.
 //!
-//! Work is counted in milliseconds at speed 1. An attempt first loads for a while, then works; after every
-//! [`checkpoint_every_ms`](Overhead::checkpoint_every_ms) of work it saves, except right at the end. What it has to do
-//! again after a stop is the work since the last complete save.
+//! Work is measured in milliseconds at speed 1. An attempt starts up and then works, with a checkpoint after every
+//! [`checkpoint_every_ms`](JobOverhead::checkpoint_every_ms) except at the very end. A stop can lose the work since the
+//! last complete checkpoint.
 
-use berth_planner::estimate::Change;
-use berth_types::{Ledger, TimeClass};
+use berth_planner::estimate::ResizeCost;
+use berth_types::{GoodputLedger, TimeClass};
 
-use super::behaviour::{Ended, Stop, Told};
-use super::settings::Overhead;
-use super::trace::End;
+use super::behaviour::{SimJobExit, SimProgressReport, SimStopReason};
+use super::settings::JobOverhead;
+use super::trace::RecordedEnd;
 
 /// Time between the first progress reports of an attempt.
-const FIRST_REPORTS_MS: u64 = 30_000;
+const MIN_REPORT_INTERVAL_MS: u64 = 30_000;
 
-/// An amount of work, and how far it is.
+/// A job's progress across all its attempts.
 #[derive(Clone, Debug)]
-pub(super) struct WorkProgress {
-    /// `u64::MAX` if it never ends.
+pub(super) struct WorkTracker {
+    /// The total work, or `u64::MAX` if the job never ends.
     work_ms: u64,
-    end: End,
-    overhead: Overhead,
+    end: RecordedEnd,
+    overhead: JobOverhead,
     started_before: bool,
-    /// Work that no stop can take away.
-    saved_ms: u64,
-    attempt: Attempt,
+    /// Work that is safe from any stop.
+    checkpointed_ms: u64,
+    attempt: AttemptWork,
 }
 
 /// The running attempt.
 #[derive(Clone, Copy, Debug, Default)]
-struct Attempt {
-    /// It is accounted for up to here.
+struct AttemptWork {
+    /// The time up to which the attempt has been simulated.
     at_ms: u64,
-    start_left_ms: u64,
+    startup_left_ms: u64,
     save_left_ms: u64,
-    /// Time worked since the last complete save, at whatever speed.
+    /// Time worked since the last complete checkpoint, at any speed.
     since_save_ms: u64,
-    /// Work done when the speed changed last.
-    leg_base_ms: u64,
-    /// Time worked since then.
-    leg_ms: u64,
-    /// Speed of the GPUs held, undisturbed.
+    /// The work done before the last change of speed.
+    segment_base_ms: u64,
+    /// Time worked since the last change of speed.
+    segment_ms: u64,
+    /// The allocation's speed without any slowdown.
     full_speed: f64,
-    /// Speed now.
     speed: f64,
-    spent: Ledger,
+    spent: GoodputLedger,
     ended_ms: Option<u64>,
 }
 
-impl WorkProgress {
-    pub(super) fn new(work_ms: u64, end: End, overhead: Overhead) -> Self {
+impl WorkTracker {
+    pub(super) fn new(work_ms: u64, end: RecordedEnd, overhead: JobOverhead) -> Self {
         Self {
             work_ms,
             end,
             overhead,
             started_before: false,
-            saved_ms: 0,
-            attempt: Attempt::default(),
+            checkpointed_ms: 0,
+            attempt: AttemptWork::default(),
         }
     }
 
     /// Work done.
     fn done_ms(&self) -> u64 {
-        let leg = &self.attempt;
-        let done = leg
-            .leg_base_ms
-            .saturating_add(scaled(leg.leg_ms, leg.speed));
+        let attempt = &self.attempt;
+        let done = attempt
+            .segment_base_ms
+            .saturating_add(work_done_ms(attempt.segment_ms, attempt.speed));
         done.min(self.work_ms)
     }
 
-    /// Time until the work is done, without saves; `None` if it never is.
-    fn left_ms(&self) -> Option<u64> {
-        let leg = &self.attempt;
-        if self.work_ms == u64::MAX || leg.speed <= 0.0 {
+    /// Time until the work is done, excluding checkpoints. `None` if it never is.
+    fn remaining_ms(&self) -> Option<u64> {
+        let attempt = &self.attempt;
+        if self.work_ms == u64::MAX || attempt.speed <= 0.0 {
             return None;
         }
-        let work_ms = self.work_ms.saturating_sub(leg.leg_base_ms);
-        let leg_total_ms = if leg.speed == 1.0 {
+        let work_ms = self.work_ms.saturating_sub(attempt.segment_base_ms);
+        let total_ms = if attempt.speed == 1.0 {
             work_ms
         } else {
-            (work_ms as f64 / leg.speed).ceil() as u64
+            (work_ms as f64 / attempt.speed).ceil() as u64
         };
-        Some(leg_total_ms.saturating_sub(leg.leg_ms))
+        Some(total_ms.saturating_sub(attempt.segment_ms))
     }
 
-    /// Works for `time_ms`, which is not beyond the end, with saves in between.
+    /// Spends `time_ms` on work and checkpoints. That must not extend past the job's end.
     fn work(&mut self, mut time_ms: u64) {
         let every_ms = self.overhead.checkpoint_every_ms;
         if every_ms == 0 {
-            self.attempt.leg_ms += time_ms;
+            self.attempt.segment_ms += time_ms;
             self.attempt.spent[TimeClass::Productive] += time_ms;
-            self.saved_ms = self.done_ms();
+            self.checkpointed_ms = self.done_ms();
             return;
         }
         while time_ms > 0 {
@@ -101,7 +100,7 @@ impl WorkProgress {
                 self.attempt.spent[TimeClass::Checkpoint] += saving_ms;
                 time_ms -= saving_ms;
                 if self.attempt.save_left_ms == 0 {
-                    self.on_saved();
+                    self.on_checkpoint();
                 }
                 continue;
             }
@@ -110,100 +109,107 @@ impl WorkProgress {
                 _ => 0,
             };
             if cycles > 1 {
-                // All but the last one, which may be the job's end and then needs no save.
+                // Skip whole cycles at once, except the last, which may end the job and then needs no checkpoint.
                 let cycles = cycles - 1;
-                self.attempt.leg_ms += cycles * every_ms;
+                self.attempt.segment_ms += cycles * every_ms;
                 self.attempt.spent[TimeClass::Productive] += cycles * every_ms;
                 self.attempt.spent[TimeClass::Checkpoint] += cycles * self.overhead.save_ms;
                 time_ms -= cycles * (every_ms + self.overhead.save_ms);
-                self.on_saved();
+                self.on_checkpoint();
                 continue;
             }
             let working_ms = (every_ms - self.attempt.since_save_ms).min(time_ms);
-            self.attempt.leg_ms += working_ms;
+            self.attempt.segment_ms += working_ms;
             self.attempt.since_save_ms += working_ms;
             self.attempt.spent[TimeClass::Productive] += working_ms;
             time_ms -= working_ms;
-            if self.attempt.since_save_ms == every_ms && self.left_ms() != Some(0) {
+            if self.attempt.since_save_ms == every_ms && self.remaining_ms() != Some(0) {
                 self.attempt.save_left_ms = self.overhead.save_ms;
                 if self.overhead.save_ms == 0 {
-                    self.on_saved();
+                    self.on_checkpoint();
                 }
             }
         }
     }
 
-    fn on_saved(&mut self) {
+    fn on_checkpoint(&mut self) {
         self.attempt.since_save_ms = 0;
-        self.saved_ms = self.done_ms();
+        self.checkpointed_ms = self.done_ms();
     }
-    /// An attempt begins on GPUs of this speed.
+    /// Starts an attempt on GPUs of this speed.
     pub(super) fn start(&mut self, speed: f64, now_ms: u64) {
-        let start_left_ms = if self.started_before {
+        let startup_left_ms = if self.started_before {
             self.overhead.restart_ms
         } else {
             self.overhead.first_start_ms
         };
         self.started_before = true;
-        self.attempt = Attempt {
+        self.attempt = AttemptWork {
             at_ms: now_ms,
-            start_left_ms,
-            leg_base_ms: self.saved_ms,
+            startup_left_ms,
+            segment_base_ms: self.checkpointed_ms,
             full_speed: speed,
             speed,
-            ..Attempt::default()
+            ..AttemptWork::default()
         };
     }
 
-    /// The attempt that has just started follows on the last one.
-    pub(super) fn succeed(&mut self, succession: super::Succession, now_ms: u64) -> Change {
-        let change =
-            succession.change(self.attempt.start_left_ms, super::USUAL_STATE_BYTES, now_ms);
-        self.attempt.start_left_ms = change.ms;
+    /// Replaces the new attempt's start-up time by the cost of `handover`.
+    pub(super) fn apply_handover(
+        &mut self,
+        handover: super::AttemptHandover,
+        now_ms: u64,
+    ) -> ResizeCost {
+        let change = handover.cost(
+            self.attempt.startup_left_ms,
+            super::DEFAULT_STATE_BYTES,
+            now_ms,
+        );
+        self.attempt.startup_left_ms = change.cost_ms;
         change
     }
 
-    /// The attempt that has just started begins its work so much later.
+    /// Extends the new attempt's start-up time.
     pub(super) fn delay(&mut self, ms: u64) {
-        self.attempt.start_left_ms += ms;
+        self.attempt.startup_left_ms += ms;
     }
 
-    /// When it ends; `None` if never.
+    /// When the job ends at its current speed. `None` if it never does.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let left_ms = self.left_ms()?;
+        let remaining_ms = self.remaining_ms()?;
         let attempt = &self.attempt;
         let every_ms = self.overhead.checkpoint_every_ms;
-        let saves = match every_ms {
+        let checkpoints = match every_ms {
             0 => 0,
-            _ if attempt.save_left_ms > 0 => left_ms.saturating_sub(1) / every_ms,
-            _ => (attempt.since_save_ms + left_ms).saturating_sub(1) / every_ms,
+            _ if attempt.save_left_ms > 0 => remaining_ms.saturating_sub(1) / every_ms,
+            _ => (attempt.since_save_ms + remaining_ms).saturating_sub(1) / every_ms,
         };
-        let saving_ms = attempt.save_left_ms + saves * self.overhead.save_ms;
+        let saving_ms = attempt.save_left_ms + checkpoints * self.overhead.save_ms;
         Some(
             (attempt.at_ms)
-                .saturating_add(attempt.start_left_ms)
-                .saturating_add(left_ms)
+                .saturating_add(attempt.startup_left_ms)
+                .saturating_add(remaining_ms)
                 .saturating_add(saving_ms),
         )
     }
 
-    /// When it has saved next; `None` if it never does.
-    pub(super) fn saves_ms(&self) -> Option<u64> {
+    /// When the next checkpoint completes. `None` if the job never checkpoints.
+    pub(super) fn next_checkpoint_ms(&self) -> Option<u64> {
         let attempt = &self.attempt;
         let every_ms = self.overhead.checkpoint_every_ms;
-        let left_ms = match (every_ms, attempt.save_left_ms) {
+        let remaining_ms = match (every_ms, attempt.save_left_ms) {
             (0, _) => return Some(attempt.at_ms),
             (u64::MAX, _) => return None,
             (_, 0) => every_ms - attempt.since_save_ms + self.overhead.save_ms,
             (_, saving_ms) => saving_ms,
         };
-        let from_ms = attempt.at_ms.saturating_add(attempt.start_left_ms);
-        Some(from_ms.saturating_add(left_ms))
+        let from_ms = attempt.at_ms.saturating_add(attempt.startup_left_ms);
+        Some(from_ms.saturating_add(remaining_ms))
     }
 
-    /// Time passes.
-    pub(super) fn advance(&mut self, now_ms: u64) -> Option<Ended> {
-        let ended = |at_ms, end| Some(Ended { at_ms, end });
+    /// Simulates up to `now_ms`. Returns the exit if the job has ended by then.
+    pub(super) fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
+        let ended = |at_ms, end| Some(SimJobExit { at_ms, end });
         if let Some(at_ms) = self.attempt.ended_ms {
             self.attempt.spent[TimeClass::Idle] += now_ms - self.attempt.at_ms;
             self.attempt.at_ms = now_ms;
@@ -212,8 +218,8 @@ impl WorkProgress {
         let due_ms = self.due_ms();
         let until_ms = due_ms.unwrap_or(u64::MAX).min(now_ms);
         let time_ms = until_ms.saturating_sub(self.attempt.at_ms);
-        let starting_ms = time_ms.min(self.attempt.start_left_ms);
-        self.attempt.start_left_ms -= starting_ms;
+        let starting_ms = time_ms.min(self.attempt.startup_left_ms);
+        self.attempt.startup_left_ms -= starting_ms;
         self.attempt.spent[TimeClass::Startup] += starting_ms;
         self.work(time_ms - starting_ms);
         self.attempt.at_ms = now_ms;
@@ -223,58 +229,61 @@ impl WorkProgress {
         ended(at_ms, self.end)
     }
 
-    /// What its tasks have reported by now. The idealised job that saves all the time reports nothing.
-    pub(super) fn told(&self, now_ms: u64) -> Option<Told> {
+    /// The progress reported by `now_ms`. An idealised job that checkpoints continuously reports none.
+    pub(super) fn progress_report(&self, now_ms: u64) -> Option<SimProgressReport> {
         if self.overhead.checkpoint_every_ms == 0 {
             return None;
         }
-        let mut then = self.clone();
-        then.advance(now_ms);
+        let mut advanced = self.clone();
+        advanced.advance(now_ms);
         // Live jobs report every few seconds. The first reports give the step rate, so later ones can be rare.
-        let pause_ms = FIRST_REPORTS_MS.max(then.attempt.leg_ms.saturating_mul(3));
-        Some(Told {
-            step: then.done_ms(),
-            step_us: (1_000.0 / then.attempt.speed) as u64,
-            saved_step: then.saved_ms,
+        let interval_ms = MIN_REPORT_INTERVAL_MS.max(advanced.attempt.segment_ms.saturating_mul(3));
+        Some(SimProgressReport {
+            step: advanced.done_ms(),
+            step_us: (1_000.0 / advanced.attempt.speed) as u64,
+            checkpoint_step: advanced.checkpointed_ms,
             save_ms: self.overhead.save_ms,
-            next_ms: then
-                .saves_ms()
+            next_ms: advanced
+                .next_checkpoint_ms()
                 .unwrap_or(u64::MAX)
-                .min(now_ms.saturating_add(pause_ms)),
+                .min(now_ms.saturating_add(interval_ms)),
         })
     }
 
-    /// The attempt is over, at the time it was advanced to.
-    pub(super) fn stop(&mut self, why: Stop) -> Ledger {
-        let lost_as = match why {
-            Stop::Ended => (self.end == End::Failed).then_some(TimeClass::Failed),
-            Stop::TimedOut => Some(TimeClass::Failed),
-            Stop::Unfinished => None,
-            Stop::Evicted => self.overhead.eviction_loses.then_some(TimeClass::Rework),
-            Stop::NodeLost => Some(TimeClass::Rework),
+    /// Ends the attempt at the time that it was advanced to, and returns how its time was spent.
+    pub(super) fn stop(&mut self, reason: SimStopReason) -> GoodputLedger {
+        let lost_as = match reason {
+            SimStopReason::Ended => (self.end == RecordedEnd::Failed).then_some(TimeClass::Failed),
+            SimStopReason::TimedOut => Some(TimeClass::Failed),
+            SimStopReason::Unfinished => None,
+            SimStopReason::Evicted => self
+                .overhead
+                .eviction_loses_work
+                .then_some(TimeClass::Rework),
+            SimStopReason::NodeLost => Some(TimeClass::Rework),
         };
         let mut spent = self.attempt.spent;
         match lost_as {
             Some(class) => {
                 spent.move_time(TimeClass::Productive, class, self.attempt.since_save_ms);
             }
-            None => self.saved_ms = self.done_ms(),
+            None => self.checkpointed_ms = self.done_ms(),
         }
-        self.attempt = Attempt::default();
+        self.attempt = AttemptWork::default();
         spent
     }
 
-    /// From now on it has this share of its GPUs' speed.
-    pub(super) fn set_share(&mut self, share: f64) {
+    /// Runs at this fraction of full speed from now on.
+    pub(super) fn set_speed_factor(&mut self, factor: f64) {
         let done_ms = self.done_ms();
-        self.attempt.leg_base_ms = done_ms;
-        self.attempt.leg_ms = 0;
-        self.attempt.speed = self.attempt.full_speed * share;
+        self.attempt.segment_base_ms = done_ms;
+        self.attempt.segment_ms = 0;
+        self.attempt.speed = self.attempt.full_speed * factor;
     }
 }
 
-/// Work in so much time. Exact at speed 1.
-fn scaled(time_ms: u64, speed: f64) -> u64 {
+/// The work done in `time_ms`. Exact at speed 1.
+fn work_done_ms(time_ms: u64, speed: f64) -> u64 {
     if speed == 1.0 {
         time_ms
     } else {
@@ -285,31 +294,31 @@ fn scaled(time_ms: u64, speed: f64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rng::Dice;
+    use crate::rng::SimRng;
 
-    fn begin(work_ms: u64, overhead: Overhead) -> WorkProgress {
-        WorkProgress::new(work_ms, End::Completed, overhead)
+    fn tracker(work_ms: u64, overhead: JobOverhead) -> WorkTracker {
+        WorkTracker::new(work_ms, RecordedEnd::Completed, overhead)
     }
 
     #[test]
-    fn saves_and_loads_stretch_a_run_and_the_last_save_is_left_out() {
-        let mut job = begin(
+    fn overheads_extend_run_without_a_final_checkpoint() {
+        let mut job = tracker(
             300,
-            Overhead {
+            JobOverhead {
                 first_start_ms: 7,
                 restart_ms: 50,
                 checkpoint_every_ms: 100,
                 save_ms: 5,
-                eviction_loses: true,
+                eviction_loses_work: true,
             },
         );
         job.start(1.0, 1_000);
         assert_eq!(job.due_ms(), Some(1_000 + 7 + 300 + 2 * 5));
         assert_eq!(job.advance(1_000 + 7 + 100 + 5 + 60), None);
-        let spent = job.stop(Stop::Evicted);
+        let spent = job.stop(SimStopReason::Evicted);
         assert_eq!(
             spent,
-            Ledger::from([
+            GoodputLedger::from([
                 (TimeClass::Productive, 100),
                 (TimeClass::Startup, 7),
                 (TimeClass::Rework, 60),
@@ -323,43 +332,46 @@ mod tests {
             "200 left at twice the speed, and no save in between"
         );
         assert_eq!(job.advance(2_060), None);
-        job.set_share(0.25);
+        job.set_speed_factor(0.25);
         assert_eq!(job.due_ms(), Some(2_060 + 360 + 3 * 5));
     }
 
     #[test]
-    fn in_how_many_pieces_time_comes_makes_no_difference() {
-        let mut dice = Dice::new(11, 1);
+    fn result_is_independent_of_step_size() {
+        let mut rng = SimRng::new(11, 1);
         for _ in 0..500 {
-            let overhead = Overhead {
-                first_start_ms: dice.between(0, 20),
-                restart_ms: dice.between(0, 20),
-                checkpoint_every_ms: dice.between(0, 9) * dice.between(0, 9),
-                save_ms: dice.between(0, 4),
-                eviction_loses: dice.chance(500),
+            let overhead = JobOverhead {
+                first_start_ms: rng.between(0, 20),
+                restart_ms: rng.between(0, 20),
+                checkpoint_every_ms: rng.between(0, 9) * rng.between(0, 9),
+                save_ms: rng.between(0, 4),
+                eviction_loses_work: rng.chance(500),
             };
-            let work_ms = dice.between(0, 400);
-            let speed = dice.pick(&[1.0, 0.3, 2.7]).unwrap_or(1.0);
-            let (mut whole, mut pieces) = (begin(work_ms, overhead), begin(work_ms, overhead));
-            whole.start(speed, 0);
-            pieces.start(speed, 0);
-            let due_ms = whole.due_ms();
-            let stop_ms = dice.between(0, 600);
-            let ended = whole.advance(stop_ms);
+            let work_ms = rng.between(0, 400);
+            let speed = rng.pick(&[1.0, 0.3, 2.7]).unwrap_or(1.0);
+            let (mut at_once, mut stepwise) =
+                (tracker(work_ms, overhead), tracker(work_ms, overhead));
+            at_once.start(speed, 0);
+            stepwise.start(speed, 0);
+            let due_ms = at_once.due_ms();
+            let stop_ms = rng.between(0, 600);
+            let ended = at_once.advance(stop_ms);
             let mut now_ms = 0;
             while now_ms < stop_ms {
-                assert!(pieces.due_ms() == due_ms || due_ms.is_some_and(|due_ms| due_ms <= now_ms));
-                now_ms = (now_ms + dice.between(1, 90)).min(stop_ms);
-                pieces.advance(now_ms);
+                assert!(
+                    stepwise.due_ms() == due_ms || due_ms.is_some_and(|due_ms| due_ms <= now_ms)
+                );
+                now_ms = (now_ms + rng.between(1, 90)).min(stop_ms);
+                stepwise.advance(now_ms);
             }
-            assert_eq!(pieces.advance(stop_ms), ended);
+            assert_eq!(stepwise.advance(stop_ms), ended);
             assert_eq!(
                 ended.map(|ended| ended.at_ms),
-                due_ms.filter(|&at| at <= stop_ms)
+                due_ms.filter(|&at_ms| at_ms <= stop_ms)
             );
-            let spent = whole.stop(Stop::NodeLost);
-            assert_eq!(spent, pieces.stop(Stop::NodeLost));
-            assert_eq!(spent.held(), stop_ms);
+            let spent = at_once.stop(SimStopReason::NodeLost);
+            assert_eq!(spent, stepwise.stop(SimStopReason::NodeLost));
+            assert_eq!(spent.total(), stop_ms);
         }
     }
 }

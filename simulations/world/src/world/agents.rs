@@ -1,244 +1,260 @@
-//! Agents: starts and crashes of agents and machines, steps of agent cores, and what a shell owes them.
+//! Simulated agents: starts and crashes of agents and machines, and execution of the agent core's effects.
 
 use berth_agent_core::{
-    AgentConfig, AgentCore, DamagedCheckpoint, Effect, Input, PrepareFault, Prepared,
+    AgentConfig, AgentCore, AgentEffect, AgentInput, DamagedCheckpoint, PrepareError, PreparedTask,
 };
 use berth_agent_protocol::LaunchTask;
-use berth_types::{CheckpointKey, CheckpointRecord, CopyOrder, HealthCheck, JobId, Rank};
+use berth_types::{CheckpointCopyOrder, CheckpointKey, CheckpointRecord, HealthCheck, JobId, Rank};
 
-use super::{EPOCH_MS, Event, PowerOn, World};
-use crate::client::{Operation, Purpose};
-use crate::digest::Digest;
+use super::{ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle};
+use crate::client::{AdminOperation, CallPurpose};
+use crate::digest::StableHasher;
 use crate::event_log::Actor;
-use crate::machine::{Keeper, Machine, MachineBoot};
-use crate::report::Violation;
-use crate::stream::Frame;
+use crate::machine::{AgentInstance, SimKeeper, SimMachine};
+use crate::report::ChaosViolation;
+use crate::stream::StreamFrame;
 
-/// How often an agent's tick is due.
 const AGENT_TICK_MS: u64 = 100;
 
-/// Orders to the keeper are carried out well within this time.
-pub(crate) const JUST_HEARD_MS: u64 = 100;
+/// The keeper executes a request well within this time.
+pub(crate) const KEEPER_DELAY_BOUND_MS: u64 = 100;
 
-impl World<'_> {
-    /// True while the operator's word that a machine is dead is on its way.
-    pub(super) fn is_being_fenced(&self, number: usize) -> bool {
+impl ChaosSim<'_> {
+    /// True while the operator's request to fence the machine is queued or in flight.
+    pub(super) fn is_being_fenced(&self, index: usize) -> bool {
         let operator = &self.clients[self.operator()];
         let sent = operator.call.iter().filter_map(|call| match &call.purpose {
-            Purpose::Operate(operation) => Some(operation),
+            CallPurpose::Operate(operation) => Some(operation),
             _ => None,
         });
         sent.chain(&operator.operations)
-            .any(|own| matches!(own, Operation::Fence { machine, .. } if *machine == number))
+            .any(|operation| matches!(operation, AdminOperation::Fence { machine, .. } if *machine == index))
     }
 
-    pub(crate) fn on_machine_starts(&mut self, number: usize) {
-        if !self.can_boot(number) {
+    pub(crate) fn on_machine_starts(&mut self, index: usize) {
+        if !self.can_boot(index) {
             return;
         }
-        // Whoever vouches for that keeps it off.
-        if !self.machines[number].power && self.is_being_fenced(number) {
-            return self.calendar.after(500, Event::MachineStarts(number));
+        // An operator who declares a machine dead keeps it off.
+        if !self.machines[index].has_power && self.is_being_fenced(index) {
+            return self
+                .calendar
+                .schedule_in(500, ChaosEvent::MachineStarts(index));
         }
-        let machine = &mut self.machines[number];
-        if machine.power {
+        let machine = &mut self.machines[index];
+        if machine.has_power {
             return;
         }
-        machine.power = true;
+        machine.has_power = true;
         machine.boot += 1;
-        machine.keeper.incarnation = self.fates.machine.bits() | 1;
+        machine.keeper.incarnation = self.rng.machine.bits() | 1;
         let boot = machine.boot;
-        self.note(
-            Actor::Machine(number),
+        self.log_event(
+            Actor::Machine(index),
             "gets power for the {}. time",
             [boot, 0, 0, 0],
         );
-        self.calendar.after(100, Event::AgentStarts(number));
-        let keeper = PowerOn {
-            machine: number,
+        self.calendar
+            .schedule_in(100, ChaosEvent::AgentStarts(index));
+        let keeper = PowerCycle {
+            machine: index,
             boot,
         };
-        self.calendar.after(100, Event::KeeperLease(keeper));
+        self.calendar
+            .schedule_in(100, ChaosEvent::KeeperLease(keeper));
     }
 
-    /// The machine goes off once its agent has emptied it.
-    pub(crate) fn shut_down(&mut self, number: usize) -> bool {
-        let machine = &mut self.machines[number];
-        machine.is_shutting_down = machine.power;
-        machine.power
+    /// Starts a graceful shutdown: the machine powers off once its agent has vacated it.
+    pub(crate) fn shut_down(&mut self, index: usize) -> bool {
+        let machine = &mut self.machines[index];
+        machine.is_shutting_down = machine.has_power;
+        machine.has_power
     }
 
-    /// A shutdown that is still under way when the cluster heals is called off.
-    fn watch_shutdown(&mut self, number: usize) {
-        if !self.machines[number].is_shutting_down {
+    /// Advances a shutdown, or cancels it if the cluster has healed in the meantime.
+    fn poll_shutdown(&mut self, index: usize) {
+        if !self.machines[index].is_shutting_down {
             return;
         }
-        let goes_on = self.healing.is_none();
-        self.machines[number].is_shutting_down = goes_on;
-        self.step_agent(number, Input::Shutdown(goes_on));
-        if (self.machines[number].agent.as_ref()).is_some_and(AgentCore::is_vacated) {
-            self.switch_off(number);
+        let continues = self.healing.is_none();
+        self.machines[index].is_shutting_down = continues;
+        self.step_agent(index, AgentInput::Shutdown(continues));
+        if (self.machines[index].agent.as_ref()).is_some_and(AgentCore::is_vacated) {
+            self.switch_off(index);
         }
     }
 
-    /// The machine is off for a while.
-    pub(crate) fn switch_off(&mut self, number: usize) {
-        self.lose_machine(number);
-        let pause = self.fates.fault.between(1_000, 30_000);
-        self.calendar.after(pause, Event::MachineStarts(number));
+    /// Powers the machine off and schedules its restart.
+    pub(crate) fn switch_off(&mut self, index: usize) {
+        self.lose_machine(index);
+        let pause = self.rng.fault.between(1_000, 30_000);
+        self.calendar
+            .schedule_in(pause, ChaosEvent::MachineStarts(index));
     }
 
-    /// Power is gone: agent, keeper and processes with it.
-    pub(crate) fn lose_machine(&mut self, number: usize) {
-        let machine = &mut self.machines[number];
-        if !machine.power {
+    /// Cuts the power, which kills the agent, the keeper and all processes.
+    pub(crate) fn lose_machine(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        if !machine.has_power {
             return;
         }
-        machine.power = false;
+        machine.has_power = false;
         machine.is_shutting_down = false;
         machine.agent = None;
         let session = machine.session.take();
-        self.note(Actor::Machine(number), "loses power", [0; 4]);
-        self.renew_keeper(number);
-        if self.fates.machine.chance(500) {
+        self.log_event(Actor::Machine(index), "loses power", [0; 4]);
+        self.replace_keeper(index);
+        if self.rng.machine.chance(500) {
             // The disk is gone, too.
-            self.machines[number].keeper = Keeper::default();
-            self.machines[number].copies.clear();
+            self.machines[index].keeper = SimKeeper::default();
+            self.machines[index].copies.clear();
         }
         if let Some(session) = session {
             self.agent_end_lost(session, true);
         }
     }
 
-    pub(crate) fn on_agent_starts(&mut self, number: usize) {
+    pub(crate) fn on_agent_starts(&mut self, index: usize) {
         let now = self.now();
-        let machine = &mut self.machines[number];
-        if !machine.power || machine.agent.is_some() {
+        let machine = &mut self.machines[index];
+        if !machine.has_power || machine.agent.is_some() {
             return;
         }
         machine.agent_boot += 1;
         machine.agent_socket = machine.socket;
-        machine.skew_ms = self.fates.machine.between(0, self.options.skew_ms);
+        machine.skew_ms = self.rng.machine.between(0, self.options.skew_ms);
         machine.dialing = false;
         machine.session = None;
         let clock = EPOCH_MS + now + machine.skew_ms;
         let config = AgentConfig::default();
         let agent = AgentCore::new(config, machine.fence, clock);
-        machine.agent = Some(agent.knowing(machine.masters.clone()));
-        machine.look_up_masters();
-        let state = Input::KeeperState {
+        machine.agent = Some(agent.with_known_masters(machine.masters.clone()));
+        machine.load_masters();
+        let state = AgentInput::KeeperState {
             incarnation: machine.keeper.incarnation,
-            tasks: machine.keeper.state(),
+            tasks: machine.keeper.all_records(),
         };
         let boot = machine.agent_boot;
-        self.note(
-            Actor::Machine(number),
+        self.log_event(
+            Actor::Machine(index),
             "starts its agent for the {}. time",
             [boot, 0, 0, 0],
         );
-        let at = self.agent_of(number);
-        self.calendar.after(AGENT_TICK_MS, Event::AgentTick(at));
-        self.step_agent(number, state);
-        let copies = self.machines[number].copy_store();
-        self.step_agent(number, Input::CopyStore(copies));
+        let agent_id = self.current_agent(index);
+        self.calendar
+            .schedule_in(AGENT_TICK_MS, ChaosEvent::AgentTick(agent_id));
+        self.step_agent(index, state);
+        let copies = self.machines[index].copy_store();
+        self.step_agent(index, AgentInput::CopyStore(copies));
     }
 
-    /// The agent's process ends without warning; keeper and tasks live on.
-    pub(crate) fn crash_agent(&mut self, number: usize) {
-        let machine = &mut self.machines[number];
+    /// Kills the agent's process. The keeper and the tasks survive.
+    pub(crate) fn crash_agent(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
         if machine.agent.take().is_none() {
             return;
         }
         let session = machine.session.take();
-        self.note(Actor::Machine(number), "loses its agent", [0; 4]);
+        self.log_event(Actor::Machine(index), "loses its agent", [0; 4]);
         if let Some(session) = session {
             self.agent_end_lost(session, false);
         }
     }
 
-    pub(crate) fn on_agent_tick(&mut self, at: MachineBoot) {
-        if self.agent_runs(at) {
-            self.calendar.after(AGENT_TICK_MS, Event::AgentTick(at));
-            self.step_agent(at.machine, Input::Tick);
-            self.watch_shutdown(at.machine);
+    pub(crate) fn on_agent_tick(&mut self, agent: AgentInstance) {
+        if self.is_agent_running(agent) {
+            self.calendar
+                .schedule_in(AGENT_TICK_MS, ChaosEvent::AgentTick(agent));
+            self.step_agent(agent.machine, AgentInput::Tick);
+            self.poll_shutdown(agent.machine);
         }
     }
 
-    pub(crate) fn on_agent_hears(&mut self, at: MachineBoot, input: Input) {
-        if self.agent_runs(at) {
-            self.step_agent(at.machine, input);
+    pub(crate) fn on_agent_input(&mut self, agent: AgentInstance, input: AgentInput) {
+        if self.is_agent_running(agent) {
+            self.step_agent(agent.machine, input);
         }
     }
 
-    /// One input for a running agent.
-    pub(crate) fn step_agent(&mut self, number: usize, input: Input) {
+    /// Feeds one input to the agent, if it is running, and executes the effects.
+    pub(crate) fn step_agent(&mut self, index: usize, input: AgentInput) {
         let now = self.now();
-        let machine = &mut self.machines[number];
+        let machine = &mut self.machines[index];
         let clock = EPOCH_MS + now + machine.skew_ms;
         let Some(agent) = machine.agent.as_mut() else {
             return;
         };
-        let spoke = matches!(input, Input::Directive { .. });
+        let is_directive = matches!(input, AgentInput::Directive { .. });
         let mut effects = Vec::new();
         agent.step(clock, input, &mut effects);
-        let refused = effects.iter().any(|e| matches!(e, Effect::Refused { .. }));
-        if spoke && !refused {
-            let silence_ms = now - machine.heard_ms;
-            // What a silence has led to may still be on its way when the next word comes right after the first.
-            let at_once = silence_ms < JUST_HEARD_MS;
-            machine.silence_ms = silence_ms.max(if at_once { machine.silence_ms } else { 0 });
-            machine.heard_ms = now;
+        let refused = effects
+            .iter()
+            .any(|effect| matches!(effect, AgentEffect::Rejected { .. }));
+        if is_directive && !refused {
+            let silence_ms = now - machine.last_directive_ms;
+            // The effects of a long silence may still be in flight when two directives arrive back to back.
+            let is_back_to_back = silence_ms < KEEPER_DELAY_BOUND_MS;
+            machine.silence_ms = silence_ms.max(if is_back_to_back {
+                machine.silence_ms
+            } else {
+                0
+            });
+            machine.last_directive_ms = now;
         }
-        let held = agent.held() as u64;
+        let held = agent.task_count() as u64;
         let dial = agent.wants_connection() && !machine.dialing;
         machine.dialing |= dial;
-        let at = self.agent_of(number);
-        self.log.mark(
+        let agent_id = self.current_agent(index);
+        self.log.record_hash_only(
             now,
-            Actor::Machine(number),
+            Actor::Machine(index),
             effects.len() as u64,
-            (held << 1) | u64::from(spoke),
+            (held << 1) | u64::from(is_directive),
         );
         if dial {
-            let pause = self.fates.machine.between(0, 100);
-            self.calendar.after(pause, Event::Dial(at));
+            let pause = self.rng.machine.between(0, 100);
+            self.calendar.schedule_in(pause, ChaosEvent::Dial(agent_id));
         }
         for effect in effects {
-            self.on_agent_effect(at, effect);
+            self.on_agent_effect(agent_id, effect);
         }
     }
 
-    fn on_agent_effect(&mut self, at: MachineBoot, effect: Effect) {
+    fn on_agent_effect(&mut self, agent: AgentInstance, effect: AgentEffect) {
         match effect {
-            Effect::Register {
+            AgentEffect::Register {
                 session,
                 incarnation,
                 fence,
                 inventory,
             } => {
-                let frame = Frame::Register {
+                let frame = StreamFrame::Register {
                     incarnation,
                     cluster_id: fence.cluster_id,
                     inventory,
                 };
-                self.send_up(session, frame);
+                self.send_to_master(session, frame);
             }
-            Effect::Report { session, report } => self.send_up(session, Frame::Report(report)),
-            Effect::SaveFence(fence) => self.machines[at.machine].fence = fence,
-            Effect::SaveMasters(learned) => self.machines[at.machine].learn(learned),
-            Effect::Prepare { launch } => {
+            AgentEffect::Report { session, report } => {
+                self.send_to_master(session, StreamFrame::Report(report))
+            }
+            AgentEffect::SaveFence(fence) => self.machines[agent.machine].fence = fence,
+            AgentEffect::SaveMasters(learned) => {
+                self.machines[agent.machine].learn_masters(learned)
+            }
+            AgentEffect::Prepare { launch } => {
                 let result = self.prepare(&launch);
-                let (least, most) = self.options.local.prepare_ms;
-                let delay = self.fates.machine.between(least, most);
+                let (min_ms, max_ms) = self.options.local.prepare_ms;
+                let delay = self.rng.machine.between(min_ms, max_ms);
                 let key = launch.key;
-                self.agent_later(at, delay, Input::Prepared { key, result });
+                self.schedule_agent_input(agent, delay, AgentInput::Prepared { key, result });
             }
-            Effect::Spawn { .. }
-            | Effect::Signal { .. }
-            | Effect::PersistExit { .. }
-            | Effect::Forget { .. }
-            | Effect::RenewLease { .. } => self.order_keeper(at, effect),
-            Effect::VerifyCheckpoint {
+            AgentEffect::Spawn { .. }
+            | AgentEffect::Signal { .. }
+            | AgentEffect::PersistExit { .. }
+            | AgentEffect::Forget { .. }
+            | AgentEffect::RenewLease { .. } => self.send_to_keeper(agent, effect),
+            AgentEffect::VerifyCheckpoint {
                 job,
                 epoch,
                 step,
@@ -254,23 +270,34 @@ impl World<'_> {
                     manifest_sha256: format!("{job}-{epoch}-{step}"),
                     save_ms,
                 };
-                self.verified(at, job, record);
+                self.verify_checkpoint(agent, job, record);
             }
-            Effect::TellTask { key, message } => self.tell_task(at.machine, key, &message),
-            // Simulated tasks save in one piece.
-            Effect::PruneCheckpoints { .. } | Effect::JoinCheckpoint { .. } => {}
-            Effect::CopyCheckpoint(order) => self.copy_checkpoint(at, order),
-            Effect::DropCopies(keys) => self.drop_copies(at, &keys),
-            Effect::LookAtGpus { .. } | Effect::EndProcess { .. } | Effect::RunHook(_) => {} // No GPUs of a driver, no hooks.
-            Effect::CheckDriver { .. } | Effect::Reboot => {} // Its agents do not say that they can reboot.
-            Effect::ShowStacks { .. } | Effect::Warn { .. } | Effect::Revoke(_) => {}
-            Effect::StartStandby { key, .. } => self.start_standby(at, key),
-            Effect::EndStandby { .. } | Effect::Deliver { .. } | Effect::TellStop { .. } => {}
-            Effect::Probe(probe) => self.probe(at, &probe),
-            Effect::RunCheck { check } => self.run_check(check, at),
-            Effect::Disconnect { session } => self.on_disconnect(at.machine, session),
-            Effect::Refused { session, refusal } => self.say(
-                Actor::Machine(at.machine),
+            AgentEffect::SendToTask { key, message } => {
+                self.send_to_task(agent.machine, key, &message)
+            }
+            // Simulated checkpoints are not sharded.
+            AgentEffect::PruneCheckpoints { .. } | AgentEffect::JoinCheckpoint { .. } => {}
+            AgentEffect::CopyCheckpoint(order) => self.copy_checkpoint(agent, order),
+            AgentEffect::DropCopies(keys) => self.drop_copies(agent, &keys),
+            AgentEffect::PollGpus { .. }
+            | AgentEffect::KillProcess { .. }
+            | AgentEffect::RunHook(_) => {} // No GPU driver and no hooks.
+            AgentEffect::CheckDriver { .. } | AgentEffect::Reboot => {} // Simulated agents do not offer reboots.
+            AgentEffect::ShowStacks { .. }
+            | AgentEffect::SendLimitSignal { .. }
+            | AgentEffect::Revoke(_) => {}
+            AgentEffect::StartStandby { key, .. } => self.start_standby(agent, key),
+            AgentEffect::EndStandby { .. }
+            | AgentEffect::DeliverSignal { .. }
+            | AgentEffect::LogStopCause { .. } => {}
+            AgentEffect::Probe(probe) => self.run_probe(agent, &probe),
+            AgentEffect::RunCheck { check } => self.run_check(check, agent),
+            AgentEffect::Disconnect { session } => self.on_disconnect(agent.machine, session),
+            AgentEffect::Rejected {
+                session,
+                rejection: refusal,
+            } => self.log_text(
+                Actor::Machine(agent.machine),
                 "refuses a directive of session {}",
                 [session, 0, 0, 0],
                 &refusal.to_string(),
@@ -278,113 +305,119 @@ impl World<'_> {
         }
     }
 
-    fn on_disconnect(&mut self, number: usize, session: u64) {
-        let machine = &mut self.machines[number];
+    fn on_disconnect(&mut self, index: usize, session: u64) {
+        let machine = &mut self.machines[index];
         if machine.session == Some(session) {
             machine.session = None;
         }
-        self.agent_gives_up(number, session);
+        self.close_from_agent(index, session);
     }
 
-    /// Whoever has a checkpoint gives it, unless its machine is off.
-    fn copy_checkpoint(&mut self, at: MachineBoot, order: CopyOrder) {
+    /// Copies a checkpoint, which succeeds if any of its holders has power.
+    fn copy_checkpoint(&mut self, agent: AgentInstance, order: CheckpointCopyOrder) {
         let checkpoint = order.key();
-        let delay = self.fates.machine.between(10, 500);
-        let gives = |machine: &Machine| {
+        let delay = self.rng.machine.between(10, 500);
+        let can_serve = |machine: &SimMachine| {
             let mut holders = order.holders.iter();
-            machine.power && holders.any(|holder| holder.node == machine.spec.name)
+            machine.has_power && holders.any(|holder| holder.node == machine.spec.name)
         };
-        if !self.machines.iter().any(gives) {
+        if !self.machines.iter().any(can_serve) {
             let reason = "nobody is there".to_owned();
-            self.agent_later(at, delay, Input::CopyFailed { checkpoint, reason });
+            self.schedule_agent_input(agent, delay, AgentInput::CopyFailed { checkpoint, reason });
             return;
         }
-        let machine = &mut self.machines[at.machine];
+        let machine = &mut self.machines[agent.machine];
         machine.copies.insert(checkpoint);
         let copies = machine.copy_store();
-        self.agent_later(at, delay, Input::CopyStore(copies));
+        self.schedule_agent_input(agent, delay, AgentInput::CopyStore(copies));
     }
 
-    fn drop_copies(&mut self, at: MachineBoot, keys: &[CheckpointKey]) {
-        let machine = &mut self.machines[at.machine];
+    fn drop_copies(&mut self, agent: AgentInstance, keys: &[CheckpointKey]) {
+        let machine = &mut self.machines[agent.machine];
         machine.copies.retain(|copy| !keys.contains(copy));
-        let left = machine.copy_store();
-        self.agent_later(at, 1, Input::CopyStore(left));
+        let remaining = machine.copy_store();
+        self.schedule_agent_input(agent, 1, AgentInput::CopyStore(remaining));
     }
 
-    /// The agent itself ends a stream, and tries somebody else first.
-    fn agent_gives_up(&mut self, machine: usize, session: u64) {
+    /// Closes the stream from the agent's side. The agent tries another master first.
+    fn close_from_agent(&mut self, machine: usize, session: u64) {
         if let Some(stream) = self.streams.open.get(&session) {
-            self.machines[machine].left(stream.host);
+            self.machines[machine].on_connection_lost(stream.host);
         }
         self.agent_end_lost(session, false);
     }
 
-    /// Machines of this world are sound whenever they answer.
-    fn run_check(&mut self, check: HealthCheck, machine: MachineBoot) {
-        let input = Box::new(Input::Checked {
+    /// Health checks always pass on simulated machines.
+    fn run_check(&mut self, check: HealthCheck, machine: AgentInstance) {
+        let input = Box::new(AgentInput::Checked {
             check,
             passed: true,
             text: "sound".to_owned(),
         });
-        self.calendar.after(1, Event::AgentHears { machine, input });
+        self.calendar
+            .schedule_in(1, ChaosEvent::AgentReceives { machine, input });
     }
 
-    /// Files never go bad here: every checkpoint that is looked at is good.
-    fn verified(&mut self, at: MachineBoot, job: JobId, record: CheckpointRecord) {
+    /// Verification always succeeds, because no file corruption is simulated here.
+    fn verify_checkpoint(&mut self, agent: AgentInstance, job: JobId, record: CheckpointRecord) {
         let (epoch, step) = (record.epoch, record.step);
-        let delay = self.fates.machine.between(5, 50);
-        let input = Input::CheckpointVerified {
+        let delay = self.rng.machine.between(5, 50);
+        let input = AgentInput::CheckpointVerified {
             job,
             epoch,
             step,
             result: Ok(record),
         };
-        self.agent_later(at, delay, input);
+        self.schedule_agent_input(agent, delay, input);
     }
 
-    /// An order to the keeper, through a pipe that keeps the order.
-    fn order_keeper(&mut self, at: MachineBoot, effect: Effect) {
-        let socket = self.machines[at.machine].agent_socket;
-        let pipe = &mut self.machines[at.machine].pipe_ms;
-        let arrives =
-            self.calendar.now_ms() + self.fates.machine.between(0, self.options.local.order_ms);
-        *pipe = arrives.max(*pipe);
-        let event = Event::KeeperActs {
-            machine: at,
+    /// Sends a request to the keeper with a random delay, preserving order.
+    fn send_to_keeper(&mut self, agent: AgentInstance, effect: AgentEffect) {
+        let socket = self.machines[agent.machine].agent_socket;
+        let pipe = &mut self.machines[agent.machine].keeper_delivery_ms;
+        let arrival_ms =
+            self.calendar.now_ms() + self.rng.machine.between(0, self.options.local.order_ms);
+        *pipe = arrival_ms.max(*pipe);
+        let event = ChaosEvent::KeeperReceives {
+            machine: agent,
             socket,
             order: Box::new(effect),
         };
-        self.calendar.at(*pipe, event);
+        self.calendar.schedule_at(*pipe, event);
     }
 
-    /// A fact for this agent, if it still runs then.
-    pub(crate) fn agent_later(&mut self, machine: MachineBoot, delay_ms: u64, input: Input) {
+    /// Delivers `input` after the delay, unless the agent has stopped or restarted.
+    pub(crate) fn schedule_agent_input(
+        &mut self,
+        machine: AgentInstance,
+        delay_ms: u64,
+        input: AgentInput,
+    ) {
         let input = Box::new(input);
         self.calendar
-            .after(delay_ms, Event::AgentHears { machine, input });
+            .schedule_in(delay_ms, ChaosEvent::AgentReceives { machine, input });
     }
 
-    fn prepare(&mut self, launch: &LaunchTask) -> Result<Prepared, PrepareFault> {
-        let faulty = self.healing.is_none();
-        if faulty && launch.key.rank == Rank(0) {
+    fn prepare(&mut self, launch: &LaunchTask) -> Result<PreparedTask, PrepareError> {
+        let injects_faults = self.healing.is_none();
+        if injects_faults && launch.key.rank == Rank(0) {
             let rate = self.options.spawn_fault_per_mille;
-            if self.fates.machine.chance(rate) {
+            if self.rng.machine.chance(rate) {
                 let port = launch.master_port;
-                return Err(PrepareFault::PortInUse { port });
+                return Err(PrepareError::PortInUse { port });
             }
         }
         let rate = self
-            .load
+            .workload
             .behaviour(launch)
-            .map_or(0, |b| b.damaged_per_mille);
-        let mut prepared = Prepared {
+            .map_or(0, |behaviour| behaviour.damaged_per_mille);
+        let mut prepared = PreparedTask {
             checkpoint_dir: format!("/checkpoints/{}/{}", launch.key.job, launch.key.epoch),
-            ..Prepared::default()
+            ..PreparedTask::default()
         };
         for record in launch.resume_from.iter() {
-            let sum = Digest::of_bytes(record.manifest_sha256.as_bytes());
-            if sum % 1_000 >= u64::from(rate) {
+            let digest = StableHasher::hash_bytes(record.manifest_sha256.as_bytes());
+            if digest % 1_000 >= u64::from(rate) {
                 prepared.resume = Some(record.clone());
                 break;
             }
@@ -397,12 +430,12 @@ impl World<'_> {
         let ordered = launch
             .resume_from
             .windows(2)
-            .all(|w| (w[0].epoch, w[0].step) > (w[1].epoch, w[1].step));
+            .all(|pair| (pair[0].epoch, pair[0].step) > (pair[1].epoch, pair[1].step));
         let older = launch
             .resume_from
             .iter()
-            .all(|c| c.epoch < launch.key.epoch);
-        self.judge(Violation::unless(
+            .all(|record| record.epoch < launch.key.epoch);
+        self.record_verdict(ChaosViolation::ensure(
             ordered && older,
             "a job resumes from its newest checkpoint",
             || format!("{:?} was handed {:?}", launch.key, launch.resume_from),

@@ -1,44 +1,45 @@
-//! Jobs of Slurm's kind: scripts on nodes that the leader lays out, with steps, signals, and reservations that come and go.
+//! Slurm-style batch jobs: scripts whose layout the leader chooses, with steps, signals and short-lived node
+//! reservations.
 
 use std::sync::Arc;
 
 use berth_api::Request;
 use berth_types::{
-    Amendment, Batch, Booking, Conditions, Dependency, Epoch, GroupSpec, JobChange, JobSpec,
-    JobUpdate, Layout, NodeSpec, Recipients, Revision, SecretValue, StepExit, StepRecord, When,
-    Window,
+    BatchSpec, DependencyKind, DependencyUpdate, Epoch, GroupSpec, JobAccounting, JobAmendment,
+    JobChange, JobDependency, JobSpec, JobUpdate, NodeReservation, NodeSpec, PendingJobUpdate,
+    SecretValue, SignalTarget, SlurmLayout, StepExit, StepRecord,
 };
 
-use super::World;
-use crate::rng::Dice;
-use crate::workload::{Behaviour, QUEUES, Workload};
+use super::ChaosSim;
+use crate::rng::SimRng;
+use crate::workload::{ChaosWorkload, ProcessBehaviour, QUEUES};
 
-/// Some jobs of a fifth of the seeds become scripts, and others name several queues.
-pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
+/// For a fifth of the seeds, turns some jobs into batch scripts and gives others several queues.
+pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec], seed: u64) {
     if seed % 5 != 2 || nodes.len() < 2 {
         return;
     }
-    let mut dice = Dice::new(seed, 33);
+    let mut rng = SimRng::new(seed, 33);
     nodes
         .iter_mut()
         .for_each(|node| node.admission.abilities.scripts = true);
-    for job in load.jobs.iter_mut().step_by(2) {
+    for job in workload.jobs.iter_mut().step_by(2) {
         let other_queues = QUEUES[1..3].iter().map(ToString::to_string).collect();
-        Arc::make_mut(&mut job.spec).booking = Some(Arc::new(Booking {
+        Arc::make_mut(&mut job.spec).accounting = Some(Arc::new(JobAccounting {
             other_queues,
-            ..Booking::default()
+            ..JobAccounting::default()
         }));
     }
-    for (number, job) in load
+    for (number, job) in workload
         .jobs
         .iter_mut()
         .enumerate()
         .filter(|(number, _)| number % 4 == 3)
     {
-        let layout = Layout {
-            nodes: dice.pick(&[0, 1, 2]).unwrap_or(0),
-            tasks: dice.pick(&[2, 3]).unwrap_or(2),
-            ..Layout::default()
+        let layout = SlurmLayout {
+            nodes: rng.pick(&[0, 1, 2]).unwrap_or(0),
+            tasks: rng.pick(&[2, 3]).unwrap_or(2),
+            ..SlurmLayout::default()
         };
         let group = GroupSpec {
             command: vec!["simulated".into(), number.to_string()],
@@ -51,19 +52,19 @@ pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
             groups: vec![group],
             restart: job.spec.restart.clone(),
             grace_ms: job.spec.grace_ms,
-            batch: Some(Arc::new(Batch {
-                parcel: berth_state::script_payload::join(
+            batch: Some(Arc::new(BatchSpec {
+                payload: berth_state::script_payload::join(
                     [3, number % 3]
                         .map(|piece| SecretValue(format!("\0piece {piece}").into()))
                         .into(),
                 ),
-                ..Batch::default()
+                ..BatchSpec::default()
             })),
             ..JobSpec::default()
         };
         spec.tasks.allocation = true;
         job.spec = Arc::new(spec);
-        job.behaviour = Behaviour {
+        job.behaviour = ProcessBehaviour {
             has_imports: false,
             regroups: None,
             ..job.behaviour
@@ -72,40 +73,41 @@ pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
     }
 }
 
-fn maintenance(name: String, now_ms: u64, dice: &mut Dice) -> Request {
-    let from_ms = now_ms + dice.between(0, 2_000);
-    let nodes = vec![format!("node-{}", dice.between(0, 1))];
-    Request::SetWindow(Arc::new(Window {
+fn draw_maintenance(name: String, now_ms: u64, rng: &mut SimRng) -> Request {
+    let from_ms = now_ms + rng.between(0, 2_000);
+    let nodes = vec![format!("node-{}", rng.between(0, 1))];
+    Request::SetWindow(Arc::new(NodeReservation {
         name,
         from_ms,
         until_ms: from_ms + 2_000,
         nodes,
         maintenance: true,
-        ..Window::default()
+        ..NodeReservation::default()
     }))
 }
 
-impl World<'_> {
-    /// What Slurm's commands ask about one of a client's scripts. It may be over, or in another attempt.
-    pub(super) fn about_scripts(&mut self, client: usize) -> Option<Request> {
+impl ChaosSim<'_> {
+    /// Draws a request that a Slurm command would make about the client's latest script, which may have ended or
+    /// restarted.
+    pub(super) fn draw_batch_request(&mut self, client: usize) -> Option<Request> {
         let is_script = |job: &_| {
             self.checkers
                 .submissions
                 .jobs
                 .get(job)
-                .is_some_and(|known| self.load.jobs[known.planned].spec.batch.is_some())
+                .is_some_and(|submitted| self.workload.jobs[submitted.planned].spec.batch.is_some())
         };
         let scripts = Vec::from_iter(self.clients[client].jobs.iter().copied().filter(is_script));
         let job = *scripts.last()?;
         let now_ms = super::EPOCH_MS + self.now();
-        let dice = &mut self.fates.client;
+        let rng = &mut self.rng.client;
         let (key, name) = (
-            format!("step{}", dice.between(0, 3)),
-            format!("window{}", dice.between(0, 1)),
+            format!("step{}", rng.between(0, 3)),
+            format!("window{}", rng.between(0, 1)),
         );
-        let change = match dice.between(0, 11) {
+        let change = match rng.between(0, 11) {
             0..=2 => {
-                let epoch = Epoch(dice.pick(&[1, 1, 2])?);
+                let epoch = Epoch(rng.pick(&[1, 1, 2])?);
                 JobChange::BeginStep(Box::new(StepRecord {
                     key,
                     epoch,
@@ -114,35 +116,35 @@ impl World<'_> {
                 }))
             }
             3 => JobChange::EndStep(key, StepExit::default()),
-            4 | 5 => JobChange::Signal(10, dice.pick(&[Recipients::Steps, Recipients::Script])?),
-            6 => JobChange::Update(Box::new(JobUpdate::of(
-                Amendment {
+            4 | 5 => JobChange::Signal(10, rng.pick(&[SignalTarget::Steps, SignalTarget::Script])?),
+            6 => JobChange::Update(Box::new(JobUpdate::new(
+                JobAmendment {
                     comment: Some(key),
-                    ..Amendment::default()
+                    ..JobAmendment::default()
                 },
-                Revision {
-                    queue: dice.pick(&[None, Some(QUEUES[1])])?.map(str::to_owned),
-                    ..Revision::default()
+                PendingJobUpdate {
+                    queue: rng.pick(&[None, Some(QUEUES[1])])?.map(str::to_owned),
+                    ..PendingJobUpdate::default()
                 },
             ))),
-            10 | 11 => JobChange::Revise(Box::new(Revision {
-                after: Some(Conditions {
+            10 | 11 => JobChange::Revise(Box::new(PendingJobUpdate {
+                after: Some(DependencyUpdate {
                     jobs: Vec::from_iter(scripts.iter().rev().skip(1).take(2).map(|job| {
-                        Dependency {
+                        JobDependency {
                             job: *job,
-                            when: When::Any,
+                            when: DependencyKind::Any,
                         }
                     })),
-                    one_of: dice.pick(&[false, true])?,
+                    one_of: rng.pick(&[false, true])?,
                     delay_ms: 0,
                 }),
-                begin_ms: dice.pick(&[0, now_ms + 1_000]),
-                account: dice.pick(&[None, Some("vision")])?.map(str::to_owned),
-                ..Revision::default()
+                begin_ms: rng.pick(&[0, now_ms + 1_000]),
+                account: rng.pick(&[None, Some("vision")])?.map(str::to_owned),
+                ..PendingJobUpdate::default()
             })),
             7 => return Some(Request::DeleteWindow(name)),
             _ => {
-                return Some(maintenance(name, now_ms, dice));
+                return Some(draw_maintenance(name, now_ms, rng));
             }
         };
         Some(Request::ChangeJob {

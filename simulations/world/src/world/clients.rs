@@ -1,140 +1,148 @@
-//! Clients: calls to any master, repeated with the same key until the answer is known, and an oracle that compares.
+//! Simulated clients. Each calls a random master and retries with the same idempotency key until it gets a response,
+//! which is then checked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_types::{Dependency, Drain, ErrorKind, HealthOrder, JobFilter, JobId, JobSpec};
+use berth_types::{ErrorKind, HealthOrder, JobDependency, JobFilter, JobId, JobSpec, NodeDrain};
 
-use super::{EPOCH_MS, Event, World};
-use crate::client::{Call, Operation, Purpose};
+use super::{ChaosEvent, ChaosSim, EPOCH_MS};
+use crate::client::{AdminOperation, CallPurpose, SimClientCall};
 use crate::event_log::Actor;
-use crate::master_host::{Caller, Realm};
-use crate::network::Place;
-use crate::report::Violation;
-use crate::workload::condition;
+use crate::master_host::{ClusterKind, WaitingClient};
+use crate::network::NetworkEndpoint;
+use crate::report::ChaosViolation;
+use crate::workload::dependency_condition;
 
-pub(super) const DESERVED: &str = "calls get the answer that they deserve";
+pub(super) const CORRECT_RESPONSES: &str = "calls get the answer that they deserve";
 
-/// A client waits so long before it asks another master.
+/// Time after which a client retries on another master.
 const CALL_TIMEOUT_MS: u64 = 2_500;
 /// An id that no run reaches.
-const NO_JOB: JobId = JobId(1_000_000);
+const UNKNOWN_JOB: JobId = JobId(1_000_000);
 
-impl World<'_> {
-    pub(crate) fn on_client_acts(&mut self, number: usize) {
-        if self.clients[number].call.is_some() {
+impl ChaosSim<'_> {
+    pub(crate) fn on_client_acts(&mut self, client: usize) {
+        if self.clients[client].call.is_some() {
             return;
         }
-        match self.choose(number) {
-            Some((purpose, request)) => self.call(number, purpose, request),
-            None => self.think(number),
+        match self.next_call(client) {
+            Some((purpose, request)) => self.start_call(client, purpose, request),
+            None => self.schedule_next_action(client),
         }
     }
 
-    /// The client does the next thing after a while.
-    fn think(&mut self, number: usize) {
-        if self.clients[number].prompt {
+    /// Schedules the client's next action after a random think time.
+    fn schedule_next_action(&mut self, client: usize) {
+        if self.clients[client].submits_only {
             return;
         }
-        let mut most = self.clients[number].think_ms;
+        let mut mean_ms = self.clients[client].think_ms;
         if self.healing.is_some() {
-            most = most.min(200);
+            mean_ms = mean_ms.min(200);
         }
-        let pause = self.fates.client.between(1, 2 * most);
-        self.calendar.after(pause, Event::ClientActs(number));
+        let pause = self.rng.client.between(1, 2 * mean_ms);
+        self.calendar
+            .schedule_in(pause, ChaosEvent::ClientActs(client));
     }
 
-    fn choose(&mut self, number: usize) -> Option<(Purpose, Request)> {
-        if self.clients[number].operator {
-            let operation = self.clients[number].operations.pop_front()?;
-            let request = request_of(&operation);
-            return Some((Purpose::Operate(operation), request));
+    fn next_call(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
+        if self.clients[client].is_operator {
+            let operation = self.clients[client].operations.pop_front()?;
+            let request = operation_request(&operation);
+            return Some((CallPurpose::Operate(operation), request));
         }
-        if let Some(call) = self.about_pods(number).or_else(|| self.about_steps(number)) {
+        if let Some(call) = self
+            .next_bridge_call(client)
+            .or_else(|| self.next_step_call(client))
+        {
             return call;
         }
-        if let Some(call) = (self.about_messages(number)).or_else(|| self.about_services(number)) {
+        if let Some(call) =
+            (self.next_sender_call(client)).or_else(|| self.next_service_call(client))
+        {
             return call;
         }
-        if self.clients[number].prompt {
-            let planned = self.clients[number].queue.pop_front()?;
-            return Some(self.submission(number, planned));
+        if self.clients[client].submits_only {
+            let planned = self.clients[client].unsubmitted.pop_front()?;
+            return Some(self.submission(client, planned));
         }
         let healed = self.healing.is_some();
-        let submit = healed || self.fates.client.chance(500);
-        if submit && let Some(workflow) = self.workflow(number) {
+        let submit = healed || self.rng.client.chance(500);
+        if submit && let Some(workflow) = self.next_workflow(client) {
             return Some(workflow);
         }
-        if submit && let Some(planned) = self.clients[number].queue.pop_front() {
-            return Some(self.submission(number, planned));
+        if submit && let Some(planned) = self.clients[client].unsubmitted.pop_front() {
+            return Some(self.submission(client, planned));
         }
         if healed {
             return None;
         }
-        Some(self.idle_call(number))
+        Some(self.draw_other_call(client))
     }
 
-    fn submission(&mut self, number: usize, planned: usize) -> (Purpose, Request) {
+    fn submission(&mut self, client: usize, planned: usize) -> (CallPurpose, Request) {
         let key = self.draw_key();
-        let mut spec = self.load.jobs[planned].spec.clone();
-        if let Some(when) = condition(planned)
-            && let Some(job) = self.clients[number].jobs.last().copied()
+        let mut spec = self.workload.jobs[planned].spec.clone();
+        if let Some(when) = dependency_condition(planned)
+            && let Some(job) = self.clients[client].jobs.last().copied()
             && !spec.start_now
         {
             let after = &mut Arc::make_mut(&mut spec).starts.after;
-            after.push(Dependency { job, when });
+            after.push(JobDependency { job, when });
         }
-        self.clients[number].last_key = Some((key, spec.clone()));
+        self.clients[client].last_submission = Some((key, spec.clone()));
         (
-            Purpose::Submit { planned, key },
+            CallPurpose::Submit { planned, key },
             Request::Submit { key, spec },
         )
     }
 
-    /// A UUIDv7 of now.
+    /// Draws a UUIDv7 with the current time.
     pub(super) fn draw_key(&mut self) -> u128 {
         let at_ms = u128::from(EPOCH_MS + self.now());
-        let high = u128::from(self.fates.client.bits() & 0xfff);
-        let low = u128::from(self.fates.client.bits() >> 2);
+        let high = u128::from(self.rng.client.bits() & 0xfff);
+        let low = u128::from(self.rng.client.bits() >> 2);
         (at_ms << 80) | (7 << 76) | (high << 64) | (0b10 << 62) | low
     }
 
-    fn idle_call(&mut self, number: usize) -> (Purpose, Request) {
-        let dice = &mut self.fates.client;
-        let job = dice.pick(&self.clients[number].jobs);
-        let roll = dice.between(0, 99);
+    fn draw_other_call(&mut self, client: usize) -> (CallPurpose, Request) {
+        let rng = &mut self.rng.client;
+        let job = rng.pick(&self.clients[client].jobs);
+        let roll = rng.between(0, 99);
         match (roll, job) {
             (0..=49, Some(job)) => {
-                let floor = self.checkers.submissions.floor(job);
-                (Purpose::Read(job, floor), Request::GetJob { job })
+                let floor = self.checkers.submissions.observed(job);
+                (CallPurpose::Read(job, floor), Request::GetJob { job })
             }
             (50..=56, Some(job)) => {
-                self.checkers.submissions.on_cancel_asked(job);
+                self.checkers.submissions.on_cancel_requested(job);
                 let user = "tester".to_owned();
-                (Purpose::Cancel(job), Request::Cancel { job, user })
+                (CallPurpose::Cancel(job), Request::Cancel { job, user })
             }
-            (57..=62, Some(job)) => (Purpose::Look, Request::Why { job }),
-            (63..=66, _) => self.reused_key(number),
+            (57..=62, Some(job)) => (CallPurpose::Look, Request::Why { job }),
+            (63..=66, _) => self.submission_with_reused_key(client),
             (67..=69, _) => {
                 let key = self.draw_key();
                 let spec = Arc::new(JobSpec::default());
-                (Purpose::Nonsense, Request::Submit { key, spec })
+                (CallPurpose::Nonsense, Request::Submit { key, spec })
             }
-            (70..=72, _) => (Purpose::Missing, Request::GetJob { job: NO_JOB }),
+            (70..=72, _) => (CallPurpose::Missing, Request::GetJob { job: UNKNOWN_JOB }),
             (73..=80, _) => (
-                Purpose::Look,
-                self.scaling(number).unwrap_or(Request::Status),
+                CallPurpose::Look,
+                self.draw_scale_request(client).unwrap_or(Request::Status),
             ),
             (81..=86, _) => (
-                Purpose::Look,
-                self.about_scripts(number).unwrap_or(Request::ListNodes),
+                CallPurpose::Look,
+                self.draw_batch_request(client)
+                    .unwrap_or(Request::ListNodes),
             ),
             (87..=90, _) => {
                 let (since_seq, limit) = (0, 100);
-                (Purpose::Look, Request::Events { since_seq, limit })
+                (CallPurpose::Look, Request::Events { since_seq, limit })
             }
-            (91..=92, _) => (Purpose::Look, Request::Snapshot),
+            (91..=92, _) => (CallPurpose::Look, Request::Snapshot),
             _ => {
                 let finished = roll.is_multiple_of(2);
                 let filter = JobFilter {
@@ -142,71 +150,74 @@ impl World<'_> {
                     limit: 5,
                     ..JobFilter::default()
                 };
-                (Purpose::List, Request::ListJobs(filter))
+                (CallPurpose::List, Request::ListJobs(filter))
             }
         }
     }
 
-    fn reused_key(&mut self, number: usize) -> (Purpose, Request) {
+    fn submission_with_reused_key(&mut self, client: usize) -> (CallPurpose, Request) {
         let acknowledged = |key: &u128| {
-            let mut known = self.checkers.submissions.jobs.values();
-            known.any(|k| k.key == *key)
+            let mut jobs = self.checkers.submissions.jobs.values();
+            jobs.any(|job| job.key == *key)
         };
-        let last = self.clients[number].last_key.clone();
+        let last = self.clients[client].last_submission.clone();
         let Some((key, spec)) = last.filter(|(key, _)| acknowledged(key)) else {
-            return (Purpose::Look, Request::Status);
+            return (CallPurpose::Look, Request::Status);
         };
         let mut other = (*spec).clone();
         other.name.push_str("-again");
         let spec = Arc::new(other);
-        (Purpose::ReuseKey, Request::Submit { key, spec })
+        (CallPurpose::ReuseKey, Request::Submit { key, spec })
     }
 
-    pub(super) fn call(&mut self, number: usize, purpose: Purpose, request: Request) {
-        let dies = matches!(purpose, Purpose::SubmitWorkflow(ref sent) if sent.dies);
-        self.clients[number].call = Some(Call {
+    pub(super) fn start_call(&mut self, client: usize, purpose: CallPurpose, request: Request) {
+        let dies = matches!(purpose, CallPurpose::SubmitWorkflow(ref sent) if sent.dies);
+        self.clients[client].call = Some(SimClientCall {
             number: 0,
             purpose,
             request,
             host: 0,
         });
-        self.send_call(number);
+        self.send_call(client);
         if dies {
-            self.clients[number].call = None;
-            // Another one takes its place, once the call has had its time.
-            (self.calendar).after(CALL_TIMEOUT_MS, Event::ClientActs(number));
+            self.clients[client].call = None;
+            // A new client replaces the dead one after the call's timeout.
+            (self.calendar).schedule_in(CALL_TIMEOUT_MS, ChaosEvent::ClientActs(client));
         }
     }
 
-    /// Sends the call under way, for the first time or again, to a master of chance.
-    fn send_call(&mut self, number: usize) {
+    /// Sends or resends the client's current call to a random master.
+    fn send_call(&mut self, client: usize) {
         let hosts: Vec<usize> = self
             .hosts
             .iter()
-            .filter(|h| h.realm == Realm::Real && !h.removed)
-            .map(|h| h.number)
+            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
+            .map(|host| host.number)
             .collect();
-        let host = self.fates.client.pick(&hosts).unwrap_or(0);
+        let host = self.rng.client.pick(&hosts).unwrap_or(0);
         self.counts.calls += 1;
         let call_number = self.counts.calls;
-        let Some(call) = self.clients[number].call.as_mut() else {
+        let Some(call) = self.clients[client].call.as_mut() else {
             return;
         };
         call.number = call_number;
         call.host = host;
         let request = Box::new(call.request.clone());
-        let caller = Caller {
-            client: number,
+        let caller = WaitingClient {
+            client,
             call: call_number,
         };
-        let ways = (Place::Client(number), Place::Master(host));
-        let arrivals = self.network.send(ways.0, ways.1, &mut self.fates.network);
+        let link = (
+            NetworkEndpoint::Client(client),
+            NetworkEndpoint::Master(host),
+        );
+        let arrivals = self.network.send(link.0, link.1, &mut self.rng.network);
         self.calendar
-            .after(CALL_TIMEOUT_MS, Event::CallTimesOut(caller));
+            .schedule_in(CALL_TIMEOUT_MS, ChaosEvent::CallTimesOut(caller));
         if let Some(delay) = arrivals[0] {
-            self.calendar.after(
+            self.calendar.schedule_in(
                 delay,
-                Event::CallArrives {
+                ChaosEvent::CallArrives {
                     host,
                     caller,
                     request,
@@ -215,160 +226,185 @@ impl World<'_> {
         }
     }
 
-    pub(crate) fn on_call_arrives(&mut self, number: usize, caller: Caller, request: Request) {
-        let host = &mut self.hosts[number];
+    pub(crate) fn on_call_arrives(
+        &mut self,
+        index: usize,
+        caller: WaitingClient,
+        request: Request,
+    ) {
+        let host = &mut self.hosts[index];
         if !host.is_up() {
             return;
         }
         host.next_request += 1;
         let id = host.next_request;
         host.calls.insert(id, caller);
-        self.step_master(number, berth_replica::Input::Request { id, request });
+        self.step_master(index, berth_replica::Input::Request { id, request });
     }
 
-    /// A replica answers a call.
-    pub(crate) fn reply(&mut self, number: usize, id: u64, response: Response) {
-        let caller = self.hosts[number].calls.remove(&id);
-        let verdict = Violation::unless(caller.is_some(), "a call is answered once", || {
-            format!("host {number} answered request {id} again: {response:?}")
+    /// Sends a replica's response back to the caller.
+    pub(crate) fn reply(&mut self, index: usize, id: u64, response: Response) {
+        let caller = self.hosts[index].calls.remove(&id);
+        let verdict = ChaosViolation::ensure(caller.is_some(), "a call is answered once", || {
+            format!("host {index} answered request {id} again: {response:?}")
         });
-        self.judge(verdict);
+        self.record_verdict(verdict);
         let Some(caller) = caller else { return };
-        let ways = (Place::Master(number), Place::Client(caller.client));
-        let arrivals = self.network.send(ways.0, ways.1, &mut self.fates.network);
+        let link = (
+            NetworkEndpoint::Master(index),
+            NetworkEndpoint::Client(caller.client),
+        );
+        let arrivals = self.network.send(link.0, link.1, &mut self.rng.network);
         if let Some(delay) = arrivals[0] {
             let response = Box::new(response);
             self.calendar
-                .after(delay, Event::ReplyArrives { caller, response });
+                .schedule_in(delay, ChaosEvent::ReplyArrives { caller, response });
         }
     }
 
-    pub(crate) fn on_call_times_out(&mut self, caller: Caller) {
+    pub(crate) fn on_call_times_out(&mut self, caller: WaitingClient) {
         if self.is_waiting(caller) {
             self.send_call(caller.client);
         }
     }
 
-    fn is_waiting(&self, caller: Caller) -> bool {
+    fn is_waiting(&self, caller: WaitingClient) -> bool {
         let call = self.clients[caller.client].call.as_ref();
         call.is_some_and(|call| call.number == caller.call)
     }
 
-    pub(crate) fn on_reply_arrives(&mut self, caller: Caller, response: Response) {
+    pub(crate) fn on_reply_arrives(&mut self, caller: WaitingClient, response: Response) {
         if !self.is_waiting(caller) {
             return;
         }
-        let again = match &response {
+        let should_retry = match &response {
             Response::Error(error) => match error.kind {
                 ErrorKind::Unavailable | ErrorKind::ResourceExhausted => true,
-                // Not every node has registered yet, perhaps.
+                // Some nodes may not have registered yet.
                 _ => error.reason == "JOB_NEVER_FITS" && self.should_fit(caller.client),
             },
             _ => false,
         };
-        if again {
+        if should_retry {
             let call = self.counts.calls + 1;
             self.counts.calls = call;
             let client = caller.client;
-            if let Some(open) = self.clients[client].call.as_mut() {
-                open.number = call;
+            if let Some(pending) = self.clients[client].call.as_mut() {
+                pending.number = call;
             }
-            let pause = self.fates.client.between(50, 500);
-            self.calendar
-                .after(pause, Event::CallTimesOut(Caller { client, call }));
+            let pause = self.rng.client.between(50, 500);
+            self.calendar.schedule_in(
+                pause,
+                ChaosEvent::CallTimesOut(WaitingClient { client, call }),
+            );
             return;
         }
         let Some(call) = self.clients[caller.client].call.take() else {
             return;
         };
-        let verdict = self.on_answer(caller.client, call, response);
-        self.judge(verdict);
-        self.think(caller.client);
+        let verdict = self.check_response(caller.client, call, response);
+        self.record_verdict(verdict);
+        self.schedule_next_action(caller.client);
     }
 
     fn should_fit(&self, client: usize) -> bool {
-        match self.clients[client].call.as_ref().map(|c| &c.purpose) {
-            Some(Purpose::Submit { planned, .. }) => self.load.jobs[*planned].fits,
-            Some(Purpose::SubmitWorkflow(sent)) => {
-                sent.planned.iter().all(|job| self.load.jobs[*job].fits)
+        match self.clients[client].call.as_ref().map(|call| &call.purpose) {
+            Some(CallPurpose::Submit { planned, .. }) => self.workload.jobs[*planned].fits,
+            Some(CallPurpose::SubmitWorkflow(sent)) => {
+                sent.planned.iter().all(|job| self.workload.jobs[*job].fits)
             }
             _ => false,
         }
     }
 
-    fn on_answer(&mut self, client: usize, call: Call, answer: Response) -> Result<(), Violation> {
-        let wrong = |text: &str, answer: &Response| {
-            let detail = format!("{:?} was answered {text}: {answer:?}", call.purpose);
-            Err(Violation::new(DESERVED, detail))
+    fn check_response(
+        &mut self,
+        client: usize,
+        call: SimClientCall,
+        response: Response,
+    ) -> Result<(), ChaosViolation> {
+        let violation = |text: &str, response: &Response| {
+            let detail = format!("{:?} was answered {text}: {response:?}", call.purpose);
+            Err(ChaosViolation::new(CORRECT_RESPONSES, detail))
         };
-        match (&call.purpose, &answer) {
-            (Purpose::Submit { planned, key }, Response::Submitted { job, duplicate }) => {
+        match (&call.purpose, &response) {
+            (CallPurpose::Submit { planned, key }, Response::Submitted { job, duplicate }) => {
                 self.on_acknowledged(client, *planned, *key, *job, *duplicate)
             }
-            (Purpose::SubmitWorkflow(sent), _) => self.on_workflow_answered(client, sent, &answer),
-            // Not every master has said yet what it knows: some may be off. The client comes again.
-            (Purpose::Submit { planned, .. }, Response::Error(error))
+            (CallPurpose::SubmitWorkflow(sent), _) => {
+                self.on_workflow_response(client, sent, &response)
+            }
+            // Some masters may be down and have not reported their version yet, so retry later.
+            (CallPurpose::Submit { planned, .. }, Response::Error(error))
                 if error.reason == "CLUSTER_NOT_UPGRADED" =>
             {
-                self.clients[client].queue.push_back(*planned);
+                self.clients[client].unsubmitted.push_back(*planned);
                 Ok(())
             }
-            (Purpose::Submit { planned, .. }, Response::Error(error)) => {
-                let misfit = !self.load.jobs[*planned].fits && error.reason == "JOB_NEVER_FITS";
-                // The job that comes first had ended before every master could write down how.
+            (CallPurpose::Submit { planned, .. }, Response::Error(error)) => {
+                let misfit = !self.workload.jobs[*planned].fits && error.reason == "JOB_NEVER_FITS";
+                // The dependency ended before all masters were able to record outcomes.
                 let is_forgotten = error.reason == "OUTCOME_FORGOTTEN";
                 if misfit || is_forgotten {
                     self.counts.refused += 1;
                     return Ok(());
                 }
-                wrong("with an error", &answer)
+                violation("with an error", &response)
             }
-            (Purpose::ReuseKey | Purpose::Nonsense | Purpose::Missing, Response::Error(error)) => {
-                match error.kind {
-                    ErrorKind::Internal => wrong("as an internal error", &answer),
-                    _ => Ok(()),
-                }
+            (
+                CallPurpose::ReuseKey | CallPurpose::Nonsense | CallPurpose::Missing,
+                Response::Error(error),
+            ) => match error.kind {
+                ErrorKind::Internal => violation("as an internal error", &response),
+                _ => Ok(()),
+            },
+            (CallPurpose::ReuseKey | CallPurpose::Nonsense | CallPurpose::Missing, _) => {
+                violation("as if it were right", &response)
             }
-            (Purpose::ReuseKey | Purpose::Nonsense | Purpose::Missing, _) => {
-                wrong("as if it were right", &answer)
-            }
-            (Purpose::Cancel(job), Response::Done(text)) => {
+            (CallPurpose::Cancel(job), Response::Done(text)) => {
                 if !text.contains("had ended already") {
                     self.on_cancelled(client, *job);
                 }
                 Ok(())
             }
-            (Purpose::Read(job, floor), Response::Job(view)) => {
+            (CallPurpose::Read(job, floor), Response::Job(view)) => {
                 self.checkers.submissions.on_read(*job, *floor, view)
             }
-            (Purpose::List, Response::Jobs { jobs, .. }) => {
+            (CallPurpose::List, Response::Jobs { jobs, .. }) => {
                 let ids: BTreeSet<JobId> = jobs.iter().map(|view| view.id).collect();
                 match ids.len() == jobs.len() {
                     true => Ok(()),
-                    false => wrong("with a job twice", &answer),
+                    false => violation("with a job twice", &response),
                 }
             }
-            (Purpose::Send, _) => self.on_messages(answer),
-            (Purpose::Step, _) => self.on_step_answered(client, &call.request, &answer),
-            (Purpose::Bridge(own), _) => self.on_bridge_answered(*own, &call.request, answer),
-            (Purpose::Route, _) => self.on_routes(answer),
-            (Purpose::Operate(operation), _) => self.on_operated(operation.clone(), &answer),
-            (Purpose::Look, Response::Error(error)) if error.kind == ErrorKind::Internal => {
-                wrong("as an internal error", &answer)
+            (CallPurpose::Send, _) => self.on_sender_response(response),
+            (CallPurpose::Step, _) => self.on_step_response(client, &call.request, &response),
+            (CallPurpose::Bridge(bridge), _) => {
+                self.on_bridge_response(*bridge, &call.request, response)
             }
-            (Purpose::Look, _) => Ok(()),
-            (Purpose::Cancel(_) | Purpose::Read(..), Response::Error(error))
+            (CallPurpose::Route, _) => self.on_routes(response),
+            (CallPurpose::Operate(operation), _) => {
+                self.check_operation_response(operation.clone(), &response)
+            }
+            (CallPurpose::Look, Response::Error(error)) if error.kind == ErrorKind::Internal => {
+                violation("as an internal error", &response)
+            }
+            (CallPurpose::Look, _) => Ok(()),
+            (CallPurpose::Cancel(_) | CallPurpose::Read(..), Response::Error(error))
                 if error.kind == ErrorKind::NotFound =>
             {
-                let detail = format!("{:?} was answered {answer:?}", call.purpose);
-                Err(Violation::new("an acknowledged job is never lost", detail))
+                let detail = format!("{:?} was answered {response:?}", call.purpose);
+                Err(ChaosViolation::new(
+                    "an acknowledged job is never lost",
+                    detail,
+                ))
             }
-            (_, _) => wrong("wrongly", &answer),
+            (_, _) => violation("wrongly", &response),
         }
     }
 
     fn on_cancelled(&mut self, client: usize, job: JobId) {
-        self.note(
+        self.log_event(
             Actor::Client(client),
             "knows that job {} is cancelled",
             [job.0, 0, 0, 0],
@@ -384,8 +420,8 @@ impl World<'_> {
         key: u128,
         job: JobId,
         duplicate: bool,
-    ) -> Result<(), Violation> {
-        self.note(
+    ) -> Result<(), ChaosViolation> {
+        self.log_event(
             Actor::Client(client),
             "knows that its job {} is job {}, duplicate {}",
             [planned as u64, job.0, u64::from(duplicate), 0],
@@ -395,44 +431,45 @@ impl World<'_> {
         self.checkers
             .submissions
             .on_acknowledged(key, planned, job)?;
-        let known = self.newest.1.next_job > job.0;
-        Violation::unless(known, "a job is acknowledged when it is committed", || {
-            format!("job {job} is acknowledged, but no master has applied it")
-        })
+        let is_applied = self.latest.1.next_job > job.0;
+        ChaosViolation::ensure(
+            is_applied,
+            "a job is acknowledged when it is committed",
+            || format!("job {job} is acknowledged, but no master has applied it"),
+        )
     }
 }
 
-/// The call that makes an operator's change.
-fn request_of(operation: &Operation) -> Request {
+fn operation_request(operation: &AdminOperation) -> Request {
     match operation.clone() {
-        Operation::Drain { name, drain, evict } => {
+        AdminOperation::Drain { name, drain, evict } => {
             let reason = "a test".to_owned();
-            let drain = drain.then_some(Drain { reason, evict });
+            let drain = drain.then_some(NodeDrain { reason, evict });
             Request::SetDrain { name, drain }
         }
-        Operation::Return { name, gpu } => Request::SetHealth {
+        AdminOperation::Return { name, gpu } => Request::SetHealth {
             name,
             gpu: gpu.map(|gpu| gpu.to_string()),
             order: HealthOrder::Return,
         },
-        Operation::Fence { name, .. } => Request::FenceNode { name },
-        Operation::Add { id, info, replaces } => Request::AddMaster { id, info, replaces },
-        Operation::Remove { id } => Request::RemoveMaster { id },
-        Operation::Cancel { job } => Request::Cancel {
+        AdminOperation::Fence { name, .. } => Request::FenceNode { name },
+        AdminOperation::Add { id, info, replaces } => Request::AddMaster { id, info, replaces },
+        AdminOperation::Remove { id } => Request::RemoveMaster { id },
+        AdminOperation::Cancel { job } => Request::Cancel {
             job,
             user: "operator".into(),
         },
-        Operation::SetQueue { name, change } => match change {
+        AdminOperation::SetQueue { name, change } => match change {
             Some(change) => Request::SetQueue {
                 name,
                 change: *change,
             },
             None => Request::DeleteQueue { name },
         },
-        Operation::ApplyConfig(config) => Request::ApplyConfig {
+        AdminOperation::ApplyConfig(config) => Request::ApplyConfig {
             config,
             revision: None,
         },
-        Operation::Why { job } => Request::Why { job },
+        AdminOperation::Why { job } => Request::Why { job },
     }
 }

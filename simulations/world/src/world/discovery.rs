@@ -1,29 +1,29 @@
-//! Whether agents know a master that still is one. Those in contact must: leaders tell them. One that was out of contact while
-//! all masters that it knew were replaced can know none, and an operator has to change its configuration.
+//! Checks that each agent knows a current master. Connected agents must, because the leader sends them the list. An
+//! agent that was disconnected while all its masters were replaced needs an operator to change its configuration.
 
-use super::{Event, World};
+use super::{ChaosEvent, ChaosSim};
 use crate::event_log::Actor;
-use crate::master_host::{Host, Realm};
-use crate::report::Violation;
+use crate::master_host::{ClusterKind, MasterHost};
+use crate::report::ChaosViolation;
 
-/// In contact for so long, an agent has long been told of the masters.
-const TOLD_WITHIN_MS: u64 = 5_000;
-/// An operator notices a node that is away after this.
-const NOTICED_AFTER_MS: u64 = 5_000;
+/// An agent that has been connected this long must have received the list of masters.
+const MASTER_LIST_WITHIN_MS: u64 = 5_000;
+/// Time until the operator notices a missing node.
+const OPERATOR_DELAY_MS: u64 = 5_000;
 
-impl World<'_> {
-    /// Demands that leaders tell agents where the masters are, and helps those to whom no leader could.
-    pub(crate) fn look_at_strangers(&mut self) {
+impl ChaosSim<'_> {
+    /// Checks that connected agents know a master, and reconfigures disconnected agents that know none.
+    pub(crate) fn check_master_discovery(&mut self) {
         let now = self.now();
         for machine in 0..self.machines.len() {
             if self.machines[machine].agent.is_none() || self.knows_a_master(machine) {
-                self.machines[machine].stranger_since_ms = None;
+                self.machines[machine].stranded_since_ms = None;
                 continue;
             }
             let contact = self.contact_since(machine);
-            let told = contact.is_none_or(|since| now < since + TOLD_WITHIN_MS);
-            self.judge(Violation::unless(
-                told,
+            let is_in_time = contact.is_none_or(|since| now < since + MASTER_LIST_WITHIN_MS);
+            self.record_verdict(ChaosViolation::ensure(
+                is_in_time,
                 "an agent in contact knows where the masters are",
                 || {
                     format!(
@@ -33,48 +33,51 @@ impl World<'_> {
                 },
             ));
             if contact.is_some() {
-                self.machines[machine].stranger_since_ms = None;
+                self.machines[machine].stranded_since_ms = None;
                 continue;
             }
-            let since = &mut self.machines[machine].stranger_since_ms;
-            if *since.get_or_insert(now) + NOTICED_AFTER_MS <= now {
-                self.configure_anew(machine);
+            let since = &mut self.machines[machine].stranded_since_ms;
+            if *since.get_or_insert(now) + OPERATOR_DELAY_MS <= now {
+                self.reconfigure_agent(machine);
             }
         }
     }
 
     fn knows_a_master(&self, machine: usize) -> bool {
         let machine = &self.machines[machine];
-        let masters = &self.newest.1.masters;
-        // One whose disk is gone stays a member until its successor votes.
-        let is_there = |info: &&_| Host::at_address(info).is_some_and(|at| !self.hosts[at].removed);
-        let there = || masters.values().filter(is_there);
-        let is_one = |address: &String| there().any(|info| info.address == *address);
-        let named = |host: &usize| is_one(&Host::address(*host).address);
+        let masters = &self.latest.1.masters;
+        // A master that lost its disk stays a member until its successor is a voter.
+        let exists =
+            |info: &&_| MasterHost::number_at(info).is_some_and(|host| !self.hosts[host].removed);
+        let existing = || masters.values().filter(exists);
+        let is_master = |address: &String| existing().any(|info| info.address == *address);
+        let hosts_master = |host: &usize| is_master(&MasterHost::address(*host).address);
         masters.is_empty()
-            || machine.masters.addresses.iter().any(is_one)
-            || machine.configured.iter().any(named)
+            || machine.masters.addresses.iter().any(is_master)
+            || machine.configured_hosts.iter().any(hosts_master)
     }
 
-    /// Since when its agent has been heard by a leader of the cluster.
+    /// The time since which the machine's agent has been in contact with a leader of the real cluster.
     fn contact_since(&self, machine: usize) -> Option<u64> {
         let session = self.machines[machine].session?;
         let stream = self.streams.open.get(&session)?;
-        let real = self.hosts[stream.host].realm == Realm::Real;
-        stream.good_since_ms.filter(|_| real)
+        let is_real = self.hosts[stream.host].cluster == ClusterKind::Real;
+        stream.registered_since_ms.filter(|_| is_real)
     }
 
-    /// The operator writes the masters of today into its file and starts the agent again.
-    fn configure_anew(&mut self, machine: usize) {
-        let masters = self.newest.1.masters.values();
-        self.machines[machine].configured = masters.filter_map(Host::at_address).collect();
-        self.machines[machine].stranger_since_ms = None;
-        self.note(
+    /// Acts as the operator: configures the current masters and restarts the agent.
+    fn reconfigure_agent(&mut self, machine: usize) {
+        let masters = self.latest.1.masters.values();
+        self.machines[machine].configured_hosts =
+            masters.filter_map(MasterHost::number_at).collect();
+        self.machines[machine].stranded_since_ms = None;
+        self.log_event(
             Actor::Machine(machine),
             "is told by the operator where the masters are",
             [0; 4],
         );
         self.crash_agent(machine);
-        self.calendar.after(100, Event::AgentStarts(machine));
+        self.calendar
+            .schedule_in(100, ChaosEvent::AgentStarts(machine));
     }
 }

@@ -1,6 +1,6 @@
-//! Everything that can happen in a world.
+//! The events of the chaos simulation.
 
-use berth_agent_core::Input as AgentInput;
+use berth_agent_core::AgentInput;
 use berth_api::{Request, Response};
 use berth_planner::Plan;
 use berth_replica::PeerMessage;
@@ -8,238 +8,182 @@ use berth_state::FinishedJob;
 use berth_types::{MasterId, TaskKey};
 use bytes::Bytes;
 
-use crate::machine::MachineBoot;
-use crate::master_host::Caller;
+use crate::machine::AgentInstance;
+use crate::master_host::WaitingClient;
 use crate::options::FaultKind;
-use crate::stream::Frame;
+use crate::stream::StreamFrame;
 
-/// A master's process: the host, and which of its starts.
+/// Identifies one run of a master's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HostBoot {
-    /// The host.
     pub(crate) host: usize,
-    /// Which start.
+    /// Number of times that the process has started.
     pub(crate) boot: u64,
 }
 
-/// A machine's start, so that what was meant for an earlier one is void.
+/// Identifies one boot of a machine, so that events for an earlier boot can be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PowerOn {
-    /// The machine.
+pub(crate) struct PowerCycle {
     pub(crate) machine: usize,
-    /// Which start.
+    /// Number of times that the machine has booted.
     pub(crate) boot: u64,
 }
 
-/// Something that is going to happen.
+/// An event scheduled in virtual time. A `usize` is the index of a host, machine or client.
 #[derive(Debug)]
-pub(crate) enum Event {
-    /// A master's tick is due.
-    Tick(HostBoot),
+pub(crate) enum ChaosEvent {
+    MasterTick(HostBoot),
     /// A message between masters arrives.
     PeerArrives {
-        /// Where.
+        /// The receiving host.
         host: usize,
-        /// From whom.
         from: MasterId,
-        /// Whose process sent it, if it wants to know that a snapshot arrived.
+        /// The sending process, if it needs to know whether a snapshot arrived.
         report_to: Option<HostBoot>,
-        /// What.
         message: Box<PeerMessage>,
     },
-    /// A message with a snapshot was delivered or not.
-    SnapshotFate {
-        /// The sender.
+    /// The sender of a snapshot learns whether it was delivered.
+    SnapshotSent {
         sender: HostBoot,
-        /// The receiver.
         to: MasterId,
-        /// Delivered.
         ok: bool,
     },
     /// A message could not be delivered.
     PeerUnreachable {
-        /// The sender.
         sender: HostBoot,
-        /// The receiver.
         to: MasterId,
     },
-    /// A flush is done.
-    DiskDone(HostBoot),
-    /// The policy has answered, or not.
+    DiskFlushed(HostBoot),
+    /// A scheduling round ends.
     PolicyAnswers {
-        /// Whose.
         host: HostBoot,
-        /// Which round.
         round: u64,
-        /// What.
+        /// `None` if the policy timed out.
         plan: Option<Box<Plan>>,
     },
-    /// A state is encoded.
+    /// A master has finished encoding its state.
     SnapshotTaken {
-        /// Whose.
         host: HostBoot,
-        /// Its index.
+        /// The last log index that the snapshot covers.
         index: u64,
-        /// The bytes.
         data: Bytes,
     },
-    /// The history was read.
+    /// A job history lookup completes.
     HistoryAnswers {
-        /// Whose.
         host: HostBoot,
-        /// The question.
-        read: Box<berth_replica::Read>,
-        /// What was found.
+        read: Box<berth_replica::PreparedRead>,
         jobs: Vec<FinishedJob>,
     },
     /// A master fetches history that it lacks.
     HistoryFetch(HostBoot),
-    /// A master's process dies.
     MasterDies {
-        /// Which.
         host: HostBoot,
-        /// How long it stays dead.
+        /// Downtime before the restart.
         pause_ms: u64,
     },
-    /// A master's process starts.
     MasterStarts(usize),
     /// An agent tries to connect.
-    Dial(MachineBoot),
-    /// It could, to this start of a host, or could not.
+    Dial(AgentInstance),
+    /// An agent's connection attempt succeeds or fails.
     Dialed {
-        /// The agent.
-        machine: MachineBoot,
-        /// The host.
+        machine: AgentInstance,
         host: HostBoot,
-        /// Connected.
         ok: bool,
     },
-    /// Something arrives on a stream.
+    /// A frame arrives on an agent's stream.
     FrameArrives {
-        /// Which stream.
         session: u64,
-        /// Agent to master.
+        /// True if the frame goes from the agent to the master.
         up: bool,
-        /// What.
-        frame: Box<Frame>,
+        frame: Box<StreamFrame>,
     },
-    /// One end of a stream notices that it is gone.
-    EndNotices {
-        /// Which stream.
+    /// One end of a stream notices that the stream is broken.
+    StreamBroken {
         session: u64,
-        /// The agent's end, else the master's.
+        /// True for the agent's end, false for the master's.
         agent: bool,
     },
-    /// An agent's tick is due.
-    AgentTick(MachineBoot),
-    /// An agent's process starts.
+    AgentTick(AgentInstance),
     AgentStarts(usize),
-    /// A fact for an agent.
-    AgentHears {
-        /// Which agent.
-        machine: MachineBoot,
-        /// What.
+    AgentReceives {
+        machine: AgentInstance,
         input: Box<AgentInput>,
     },
-    /// An agent's order reaches the keeper.
-    KeeperActs {
-        /// Which agent.
-        machine: MachineBoot,
-        /// Over which socket.
+    /// An agent's request reaches the keeper.
+    KeeperReceives {
+        machine: AgentInstance,
         socket: u64,
-        /// What.
-        order: Box<berth_agent_core::Effect>,
+        order: Box<berth_agent_core::AgentEffect>,
     },
-    /// An agent has connected to a new keeper and hears what it has.
-    KeeperAnswers {
-        /// Which agent.
-        machine: MachineBoot,
-        /// Over which socket.
+    /// An agent has connected to a new keeper and receives its state.
+    KeeperConnected {
+        machine: AgentInstance,
         socket: u64,
     },
     /// A machine gets its power back.
     MachineStarts(usize),
-    /// A process ends.
     ProcessEnds {
-        /// Where.
-        machine: PowerOn,
-        /// Which.
+        machine: PowerCycle,
         key: TaskKey,
-        /// Only if this still is its end.
+        /// The event is ignored unless the process still has this version.
         version: u64,
     },
-    /// A process of a job that borrows GPUs looks at what it was told.
-    ProcessLooks {
-        /// Where.
-        machine: PowerOn,
-        /// Which.
+    /// A process of an elastic job polls for a new generation.
+    ProcessPolls {
+        machine: PowerCycle,
         key: TaskKey,
     },
-    /// A process tells its agent something.
-    ProcessSpeaks {
-        /// Where.
-        machine: PowerOn,
-        /// Which.
+    ProcessReports {
+        machine: PowerCycle,
         key: TaskKey,
-        /// A checkpoint, else progress.
+        /// True for a checkpoint, false for a progress report.
         checkpoint: bool,
     },
-    /// A keeper looks at its lease.
-    KeeperLease(PowerOn),
-    /// A client does something.
+    /// A keeper checks whether its lease has expired.
+    KeeperLease(PowerCycle),
+    /// A client chooses its next call.
     ClientActs(usize),
-    /// A client's call arrives.
+    /// A client's call reaches a master.
     CallArrives {
-        /// Where.
         host: usize,
-        /// Whose.
-        caller: Caller,
-        /// What.
+        caller: WaitingClient,
         request: Box<Request>,
     },
-    /// An answer arrives.
+    /// A master's response reaches the client.
     ReplyArrives {
-        /// Whose.
-        caller: Caller,
-        /// What.
+        caller: WaitingClient,
         response: Box<Response>,
     },
-    /// A client waits no longer.
-    CallTimesOut(Caller),
-    /// A fault strikes.
-    Strike {
-        /// Which kind.
+    CallTimesOut(WaitingClient),
+    InjectFault {
         kind: FaultKind,
-        /// Mean time to the next.
-        pace_ms: u64,
+        /// Mean time to the next fault of this kind.
+        interval_ms: u64,
     },
-    /// A fault that lasts is over.
-    Relief(Relief),
-    /// The leader loses its office in the middle of an operation.
+    FaultEnds(FaultRecovery),
+    /// The leader crashes or steps down in the middle of a multi-step operation.
     LeaderInterrupted,
-    /// Steps, their callers and their connections move on.
-    Steps,
-    /// Checks and sweeps.
-    Look,
+    /// Advances job steps, their callers and their connections.
+    StepTick,
+    /// Runs the periodic invariant checks and clean-up.
+    Check,
 }
 
-/// The end of a fault that lasts.
+/// The end of a lasting fault.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Relief {
-    /// Links of a master work again.
-    MendMaster(usize),
-    /// Links of a machine work again.
-    MendMachine(usize),
-    /// The storm is over.
-    Calm,
+pub(crate) enum FaultRecovery {
+    ReconnectMaster(usize),
+    ReconnectMachine(usize),
+    /// A period of heavy packet loss ends.
+    StormEnds,
     /// A disk is fast again.
     DiskRecovers(usize),
     /// A machine has all its GPUs again.
     GpusReturn(usize),
     /// A node is put back into service.
     Undrain(usize),
-    /// An impostor goes away.
+    /// A master of a foreign cluster goes away.
     ImpostorLeaves(usize),
-    /// The clock of a master's machine is set right.
-    ClockRight(usize),
+    /// A master's wall clock is corrected.
+    ResetClock(usize),
 }

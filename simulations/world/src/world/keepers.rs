@@ -1,123 +1,142 @@
-//! Keepers and processes: orders from agents, ends, progress, checkpoints, and the lease of a node without an agent.
+//! Simulated keepers and task processes: agents' requests, exits, progress, checkpoints, and the lease of a node
+//! without an agent.
 
-use berth_agent_core::{Effect, Input, StopSignal, TaskMessage};
+use berth_agent_core::{AgentEffect, AgentInput, StopSignal, TaskMessage};
 use berth_types::{TaskKey, TaskProgress};
 
-use super::{EPOCH_MS, Event, PowerOn, World};
+use super::{ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle};
 use crate::event_log::Actor;
-use crate::machine::{Keeper, MachineBoot, Now, Process, Spawned, TrueEnd};
+use crate::machine::{
+    ActualExit, AgentInstance, MachineTime, SimKeeper, SimProcess, SimSpawnResult,
+};
 use crate::workload::STEP_MS;
 
-/// How often a keeper looks at its lease.
-const LEASE_LOOK_MS: u64 = 250;
+const LEASE_CHECK_MS: u64 = 250;
 
-impl World<'_> {
-    fn clock(&self, machine: usize) -> Now {
-        let skew = self.machines.get(machine).map_or(0, |m| m.skew_ms);
+impl ChaosSim<'_> {
+    fn clock(&self, machine: usize) -> MachineTime {
+        let skew = self
+            .machines
+            .get(machine)
+            .map_or(0, |machine| machine.skew_ms);
         let virtual_ms = self.now();
-        Now {
+        MachineTime {
             virtual_ms,
             local_ms: EPOCH_MS + virtual_ms + skew,
         }
     }
 
-    /// True if this start of a machine still runs.
-    pub(super) fn has_power(&self, at: PowerOn) -> bool {
+    /// True if the machine is on and has not rebooted since `boot`.
+    pub(super) fn has_power(&self, boot: PowerCycle) -> bool {
         self.machines
-            .get(at.machine)
-            .is_some_and(|m| m.power && m.boot == at.boot)
+            .get(boot.machine)
+            .is_some_and(|machine| machine.has_power && machine.boot == boot.boot)
     }
 
-    pub(crate) fn on_keeper_acts(&mut self, at: MachineBoot, socket: u64, order: Effect) {
-        // What a dead agent left in the pipe still arrives; a newer agent speaks after that.
-        let machine = &self.machines[at.machine];
-        if machine.socket != socket || !machine.power || machine.agent_boot != at.agent_boot {
+    pub(crate) fn on_keeper_request(
+        &mut self,
+        agent: AgentInstance,
+        socket: u64,
+        request: AgentEffect,
+    ) {
+        // Requests that a dead agent left in the pipe still arrive, but only until a new agent starts.
+        let machine = &self.machines[agent.machine];
+        if machine.socket != socket || !machine.has_power || machine.agent_boot != agent.agent_boot
+        {
             return;
         }
-        let now = self.clock(at.machine);
-        match order {
-            Effect::Spawn {
+        let now = self.clock(agent.machine);
+        match request {
+            AgentEffect::Spawn {
                 launch,
                 prepared,
-                memo,
+                meta: memo,
             } => {
                 let key = launch.key;
-                let machine = &mut self.machines[at.machine];
-                let (answer, started) = machine
-                    .keeper
-                    .spawn(&launch, &prepared, memo, &self.load, now);
+                let machine = &mut self.machines[agent.machine];
+                let (answer, started) =
+                    machine
+                        .keeper
+                        .spawn(&launch, &prepared, memo, &self.workload, now);
                 if started {
-                    self.on_spawned(at.machine, key);
+                    self.on_spawned(agent.machine, key);
                 }
                 let input = match answer {
-                    Spawned::Runs(pid, at_ms) => Input::Spawned { key, pid, at_ms },
-                    Spawned::Ended(exit) => {
-                        let machine = &mut self.machines[at.machine];
-                        machine.ends.entry(key).or_insert(never_ran(exit.code));
-                        Input::TaskExited { key, exit }
+                    SimSpawnResult::Running(pid, at_ms) => AgentInput::Spawned { key, pid, at_ms },
+                    SimSpawnResult::Ended(exit) => {
+                        let machine = &mut self.machines[agent.machine];
+                        machine
+                            .exits
+                            .entry(key)
+                            .or_insert(exit_without_process(exit.code));
+                        AgentInput::TaskExited { key, exit }
                     }
                 };
-                self.tell_agent(at.machine, input);
+                self.send_to_agent(agent.machine, input);
             }
-            Effect::Signal {
+            AgentEffect::Signal {
                 key,
                 signal,
                 by_node,
-            } => self.signal(at.machine, key, signal, by_node),
-            Effect::PersistExit { key, exit } => {
-                let machine = &mut self.machines[at.machine];
+            } => self.signal(agent.machine, key, signal, by_node),
+            AgentEffect::PersistExit { key, exit } => {
+                let machine = &mut self.machines[agent.machine];
                 if let Some(exit) = machine.keeper.persist_exit(key, exit) {
-                    machine.ends.entry(key).or_insert(never_ran(exit.code));
-                    self.tell_agent(at.machine, Input::TaskExited { key, exit });
+                    machine
+                        .exits
+                        .entry(key)
+                        .or_insert(exit_without_process(exit.code));
+                    self.send_to_agent(agent.machine, AgentInput::TaskExited { key, exit });
                 }
             }
-            Effect::Forget { key } => {
-                let verdict =
-                    self.checkers
-                        .exits
-                        .on_forget(&self.machines[at.machine], key, &self.newest.1);
-                self.judge(verdict);
-                self.machines[at.machine].keeper.forget(key);
+            AgentEffect::Forget { key } => {
+                let verdict = self.checkers.exits.on_forget(
+                    &self.machines[agent.machine],
+                    key,
+                    &self.latest.1,
+                );
+                self.record_verdict(verdict);
+                self.machines[agent.machine].keeper.forget(key);
             }
-            Effect::RenewLease { lease_ms } => {
-                self.machines[at.machine].keeper.lease_ends_ms = Some(now.virtual_ms + lease_ms);
+            AgentEffect::RenewLease { lease_ms } => {
+                self.machines[agent.machine].keeper.lease_ends_ms = Some(now.virtual_ms + lease_ms);
             }
             _ => {}
         }
     }
 
-    pub(super) fn tell_agent(&mut self, machine: usize, input: Input) {
-        let at = self.agent_of(machine);
-        let delay = (self.fates.machine).between(0, self.options.local.answer_ms);
-        self.agent_later(at, delay, input);
+    pub(super) fn send_to_agent(&mut self, machine: usize, input: AgentInput) {
+        let agent = self.current_agent(machine);
+        let delay = (self.rng.machine).between(0, self.options.local.answer_ms);
+        self.schedule_agent_input(agent, delay, input);
     }
 
-    fn on_spawned(&mut self, number: usize, key: TaskKey) {
+    fn on_spawned(&mut self, index: usize, key: TaskKey) {
         self.counts.spawned += 1;
-        self.note(
-            Actor::Machine(number),
+        self.log_event(
+            Actor::Machine(index),
             "starts task {}.{}.{}",
             [key.job.0, key.epoch.0.into(), key.rank.0.into(), 0],
         );
-        let verdict = self.checkers.on_spawn(&self.machines, number, key);
-        self.judge(self.check_role_order(number, key));
-        self.judge(verdict);
-        let machine = &mut self.machines[number];
+        let verdict = self.checkers.on_spawn(&self.machines, index, key);
+        self.record_verdict(self.check_role_order(index, key));
+        self.record_verdict(verdict);
+        let machine = &mut self.machines[index];
         machine.spawned.insert(key);
-        let at = PowerOn {
-            machine: number,
+        let boot = PowerCycle {
+            machine: index,
             boot: machine.boot,
         };
         let Some(process) = machine.keeper.processes.get(&key) else {
             return;
         };
         let behaviour = process.behaviour;
-        if let Some(ends) = process.ends_ms {
-            let machine = at;
+        if let Some(ends_ms) = process.ends_ms {
+            let machine = boot;
             let version = process.version;
-            self.calendar.at(
-                ends,
-                Event::ProcessEnds {
+            self.calendar.schedule_at(
+                ends_ms,
+                ChaosEvent::ProcessEnds {
                     machine,
                     key,
                     version,
@@ -125,63 +144,63 @@ impl World<'_> {
             );
         }
         if behaviour.has_imports {
-            self.calendar.after(
-                super::resizing::LOOK_MS,
-                Event::ProcessLooks { machine: at, key },
+            self.calendar.schedule_in(
+                super::resizing::POLL_INTERVAL_MS,
+                ChaosEvent::ProcessPolls { machine: boot, key },
             );
         }
-        let speaks = [
+        let reports = [
             (behaviour.checkpoint_ms, true),
             (behaviour.progress_ms, false),
         ];
-        for (period, checkpoint) in speaks {
+        for (period, checkpoint) in reports {
             if let (0, Some(period)) = (key.rank.0, period) {
-                let event = Event::ProcessSpeaks {
-                    machine: at,
+                let event = ChaosEvent::ProcessReports {
+                    machine: boot,
                     key,
                     checkpoint,
                 };
-                self.calendar.after(period, event);
+                self.calendar.schedule_in(period, event);
             }
         }
     }
 
-    fn signal(&mut self, number: usize, key: TaskKey, signal: StopSignal, by_lease: bool) {
-        let now = self.clock(number);
-        let machine = &mut self.machines[number];
+    fn signal(&mut self, index: usize, key: TaskKey, signal: StopSignal, by_lease: bool) {
+        let now = self.clock(index);
+        let machine = &mut self.machines[index];
         let Some(process) = machine.keeper.processes.get_mut(&key) else {
             return;
         };
         process.by_lease |= by_lease;
         let changed = machine
             .keeper
-            .signal(key, signal, now, &mut self.fates.machine);
+            .signal(key, signal, now, &mut self.rng.machine);
         let kill = u64::from(signal == StopSignal::Kill);
-        self.note(
-            Actor::Machine(number),
+        self.log_event(
+            Actor::Machine(index),
             "signals task {}.{}.{}, kill {}",
             [key.job.0, key.epoch.0.into(), key.rank.0.into(), kill],
         );
-        let machine = &self.machines[number];
+        let machine = &self.machines[index];
         let verdict = self.checkers.tombstones.on_signal(
             machine,
             key,
             by_lease,
             now.virtual_ms,
-            &self.newest.1,
+            &self.latest.1,
         );
-        self.judge(verdict);
+        self.record_verdict(verdict);
         if !by_lease {
-            self.judge(self.is_drained(key));
+            self.record_verdict(self.check_drained(key));
         }
-        if let Some((version, ends)) = changed {
-            let machine = PowerOn {
-                machine: number,
-                boot: self.machines[number].boot,
+        if let Some((version, ends_ms)) = changed {
+            let machine = PowerCycle {
+                machine: index,
+                boot: self.machines[index].boot,
             };
-            self.calendar.at(
-                ends,
-                Event::ProcessEnds {
+            self.calendar.schedule_at(
+                ends_ms,
+                ChaosEvent::ProcessEnds {
                     machine,
                     key,
                     version,
@@ -190,39 +209,39 @@ impl World<'_> {
         }
     }
 
-    pub(crate) fn on_process_ends(&mut self, at: PowerOn, key: TaskKey, version: u64) {
-        let now = self.clock(at.machine);
-        if !self.has_power(at) {
+    pub(crate) fn on_process_ends(&mut self, boot: PowerCycle, key: TaskKey, version: u64) {
+        let now = self.clock(boot.machine);
+        if !self.has_power(boot) {
             return;
         }
-        let machine = &mut self.machines[at.machine];
+        let machine = &mut self.machines[boot.machine];
         let current = machine.keeper.processes.get(&key);
         if current.is_none_or(|process| process.version != version) {
             return;
         }
-        let Some((process, exit)) = machine.keeper.exited(key, now) else {
+        let Some((process, exit)) = machine.keeper.record_exit(key, now) else {
             return;
         };
-        let end = TrueEnd {
+        let end = ActualExit {
             code: exit.code,
-            by_itself: !process.dying,
+            is_voluntary: !process.dying,
         };
-        machine.ends.insert(key, end);
+        machine.exits.insert(key, end);
         let code = u64::try_from(exit.code).unwrap_or(u64::MAX);
-        self.note(
-            Actor::Machine(at.machine),
+        self.log_event(
+            Actor::Machine(boot.machine),
             "ends task {}.{}.{} with code {}",
             [key.job.0, key.epoch.0.into(), key.rank.0.into(), code],
         );
-        self.tell_agent(at.machine, Input::TaskExited { key, exit });
+        self.send_to_agent(boot.machine, AgentInput::TaskExited { key, exit });
     }
 
-    pub(crate) fn on_process_speaks(&mut self, at: PowerOn, key: TaskKey, checkpoint: bool) {
+    pub(crate) fn on_process_report(&mut self, boot: PowerCycle, key: TaskKey, checkpoint: bool) {
         let now = self.now();
-        if !self.has_power(at) {
+        if !self.has_power(boot) {
             return;
         }
-        let Some(process) = self.machines[at.machine].keeper.processes.get(&key) else {
+        let Some(process) = self.machines[boot.machine].keeper.processes.get(&key) else {
             return;
         };
         let step = process.step(now);
@@ -233,8 +252,8 @@ impl World<'_> {
             behaviour.progress_ms
         };
         let input = if checkpoint {
-            let checkpoint = process.save(now);
-            Input::CheckpointReported { key, checkpoint }
+            let checkpoint = process.checkpoint(now);
+            AgentInput::CheckpointReported { key, checkpoint }
         } else {
             let progress = TaskProgress {
                 step,
@@ -242,15 +261,15 @@ impl World<'_> {
                 step_us: Some(STEP_MS * 1_000),
                 ..TaskProgress::default()
             };
-            self.report_figures(at.machine, key, step);
-            Input::Progress { key, progress }
+            self.report_metrics(boot.machine, key, step);
+            AgentInput::Progress { key, progress }
         };
-        self.tell_agent(at.machine, input);
+        self.send_to_agent(boot.machine, input);
         if let Some(period) = period {
-            let machine = at;
-            self.calendar.after(
+            let machine = boot;
+            self.calendar.schedule_in(
                 period,
-                Event::ProcessSpeaks {
+                ChaosEvent::ProcessReports {
                     machine,
                     key,
                     checkpoint,
@@ -259,83 +278,84 @@ impl World<'_> {
         }
     }
 
-    /// A task is told something. It answers only if it is asked for a checkpoint and saves any.
-    pub(crate) fn tell_task(&mut self, number: usize, key: TaskKey, message: &TaskMessage) {
-        if let TaskMessage::Generation { order, .. } = message
-            && let Some(process) = self.machines[number].keeper.processes.get_mut(&key)
+    /// Delivers a message to a task. The task responds only to a checkpoint request, if it supports them.
+    pub(crate) fn send_to_task(&mut self, index: usize, key: TaskKey, message: &TaskMessage) {
+        if let TaskMessage::Generation { order: request, .. } = message
+            && let Some(process) = self.machines[index].keeper.processes.get_mut(&key)
         {
-            process.part.told = Some(std::sync::Arc::clone(order));
+            process.membership.announced = Some(std::sync::Arc::clone(request));
         }
         if !matches!(message, TaskMessage::SaveCheckpoint { .. }) {
             return;
         }
-        let process = self.machines[number].keeper.processes.get(&key);
-        let saves = |p: &&Process| key.rank.0 == 0 && p.behaviour.saves_on_request();
-        if let Some(process) = process.filter(saves) {
-            let checkpoint = process.save(self.now());
-            self.tell_agent(number, Input::CheckpointReported { key, checkpoint });
+        let process = self.machines[index].keeper.processes.get(&key);
+        let can_checkpoint =
+            |process: &&SimProcess| key.rank.0 == 0 && process.behaviour.saves_on_request();
+        if let Some(process) = process.filter(can_checkpoint) {
+            let checkpoint = process.checkpoint(self.now());
+            self.send_to_agent(index, AgentInput::CheckpointReported { key, checkpoint });
         }
     }
 
-    /// The keeper dies and its tasks with it; a new one finds its records. The agent connects to it anew.
-    pub(crate) fn lose_keeper(&mut self, number: usize) -> bool {
-        if !self.machines[number].power {
+    /// Kills the keeper and its tasks. A new keeper recovers the records, and the agent reconnects to it.
+    pub(crate) fn lose_keeper(&mut self, index: usize) -> bool {
+        if !self.machines[index].has_power {
             return false;
         }
-        self.note(Actor::Machine(number), "loses its keeper", [0; 4]);
-        self.renew_keeper(number);
-        let machine = self.agent_of(number);
-        let socket = self.machines[number].socket;
-        let delay = self.fates.machine.between(4, 50);
+        self.log_event(Actor::Machine(index), "loses its keeper", [0; 4]);
+        self.replace_keeper(index);
+        let machine = self.current_agent(index);
+        let socket = self.machines[index].socket;
+        let delay = self.rng.machine.between(4, 50);
         self.calendar
-            .after(delay, Event::KeeperAnswers { machine, socket });
+            .schedule_in(delay, ChaosEvent::KeeperConnected { machine, socket });
         true
     }
 
-    /// The agent has noticed that its keeper is another one, and hears what that has.
-    pub(crate) fn on_keeper_answers(&mut self, at: MachineBoot, socket: u64) {
-        if !self.agent_runs(at) || self.machines[at.machine].socket != socket {
+    /// Sends the new keeper's state to the agent that has reconnected.
+    pub(crate) fn on_keeper_connected(&mut self, agent: AgentInstance, socket: u64) {
+        if !self.is_agent_running(agent) || self.machines[agent.machine].socket != socket {
             return;
         }
-        let machine = &mut self.machines[at.machine];
+        let machine = &mut self.machines[agent.machine];
         machine.agent_socket = socket;
-        let state = Input::KeeperState {
+        let state = AgentInput::KeeperState {
             incarnation: machine.keeper.incarnation,
-            tasks: machine.keeper.state(),
+            tasks: machine.keeper.all_records(),
         };
-        self.step_agent(at.machine, state);
+        self.step_agent(agent.machine, state);
     }
 
-    /// Puts a new keeper, with the records of the old one, in the old one's place.
-    pub(crate) fn renew_keeper(&mut self, number: usize) {
-        let now = self.clock(number);
-        let incarnation = self.fates.machine.bits() | 1;
-        let machine = &mut self.machines[number];
-        let before = std::mem::take(&mut machine.keeper);
-        let (keeper, gone) = Keeper::after(before, incarnation, now);
+    /// Starts a new keeper from the old keeper's records.
+    pub(crate) fn replace_keeper(&mut self, index: usize) {
+        let now = self.clock(index);
+        let incarnation = self.rng.machine.bits() | 1;
+        let machine = &mut self.machines[index];
+        let old_keeper = std::mem::take(&mut machine.keeper);
+        let (keeper, lost_tasks) = SimKeeper::restart_from(old_keeper, incarnation, now);
         machine.keeper = keeper;
         machine.socket += 1;
-        for key in gone {
-            machine.ends.insert(key, never_ran(-1));
+        for key in lost_tasks {
+            machine.exits.insert(key, exit_without_process(-1));
         }
     }
 
-    pub(crate) fn on_keeper_lease(&mut self, at: PowerOn) {
-        if !self.has_power(at) {
+    pub(crate) fn on_keeper_lease(&mut self, boot: PowerCycle) {
+        if !self.has_power(boot) {
             return;
         }
-        self.calendar.after(LEASE_LOOK_MS, Event::KeeperLease(at));
+        self.calendar
+            .schedule_in(LEASE_CHECK_MS, ChaosEvent::KeeperLease(boot));
         let now = self.now();
-        for key in self.machines[at.machine].keeper.overdue(now) {
-            self.signal(at.machine, key, StopSignal::Kill, true);
+        for key in self.machines[boot.machine].keeper.lease_expired_tasks(now) {
+            self.signal(boot.machine, key, StopSignal::Kill, true);
         }
     }
 }
 
-/// The end of a task without a process.
-fn never_ran(code: i32) -> TrueEnd {
-    TrueEnd {
+fn exit_without_process(code: i32) -> ActualExit {
+    ActualExit {
         code,
-        by_itself: false,
+        is_voluntary: false,
     }
 }

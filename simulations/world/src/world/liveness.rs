@@ -1,254 +1,277 @@
-//! Phase 2: everything is mended, and from then on progress is demanded.
+//! The liveness phase: all faults are healed, and the cluster must then make progress.
 //!
-//! A run is over when every client knows its answers, every job has ended as it should, all masters are in the same
-//! state at the same index, and nothing is held any more.
+//! A run ends when every client has its responses, every job has ended as expected, all masters have the same state at
+//! the same index, and no resource is allocated.
 
 use berth_state::codec::encode_state;
 use berth_types::{JobId, JobState};
 
-use super::{Event, LOOK_MS, World, pool};
-use crate::checkers::duplicates::{Contact, Copies, RECONCILE_MS, RECONCILE_UNDER_FAULTS_MS};
+use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, pool};
+use crate::checkers::duplicates::{
+    DuplicateTaskChecker, LeaderContact, RECONCILE_MS, RECONCILE_UNDER_FAULTS_MS,
+};
 use crate::checkers::{invariants, leaks};
-use crate::client::Operation;
-use crate::digest::Digest;
+use crate::client::AdminOperation;
+use crate::digest::StableHasher;
 use crate::event_log::Actor;
-use crate::master_host::Realm;
-use crate::report::Violation;
-use crate::workload::Ending;
+use crate::master_host::ClusterKind;
+use crate::report::ChaosViolation;
+use crate::workload::ExitPattern;
 
-/// A leader serves by then.
+/// Maximum time without a leader.
 const LEADER_WITHIN_MS: u64 = 8_000;
-/// Every agent is in contact with it by then.
+/// Time after healing by which every agent must be connected to the leader.
 const AGENTS_WITHIN_MS: u64 = 20_000;
-/// And with the next leader.
+/// Time that agents may take to reconnect after a later leader change.
 const REDIRECTED_WITHIN_MS: u64 = 5_000;
-/// Something happens at least this often until all is over: the longest task, back-off, lease and fence together.
-const STALL_MS: u64 = 60_000;
-/// Jobs that would run for ever are cancelled then.
+/// Maximum time without progress: the longest task, back-off, lease and fence combined.
+const MAX_STALL_MS: u64 = 60_000;
+/// Time after healing at which endless jobs are cancelled.
 const CANCEL_AFTER_MS: u64 = 10_000;
-/// Whatever happens, a run is over by then.
+/// Time after healing by which the run must end.
 const END_WITHIN_MS: u64 = 900_000;
-/// How often states are compared.
-const COMPARE_MS: u64 = 3_000;
+/// Interval between comparisons of the masters' states.
+const COMPARE_EVERY_MS: u64 = 3_000;
 
-/// How far phase 2 has come.
 #[derive(Clone, Debug)]
-pub(crate) struct Healing {
-    /// When everything was mended.
+pub(crate) struct LivenessPhase {
+    /// When the faults were healed.
     pub(crate) since_ms: u64,
-    /// What progress is measured by, and when it last changed.
-    mark: (u64, u64, u64, u64, usize),
-    moved_ms: u64,
+    /// Counters whose change counts as progress.
+    progress: (u64, u64, u64, u64, usize),
+    progressed_ms: u64,
     /// When a leader was last seen to serve.
-    led_ms: u64,
-    /// When all agents were in contact last.
-    met_ms: u64,
-    asked: Vec<JobId>,
+    leader_seen_ms: u64,
+    /// When all agents were last connected.
+    connected_ms: u64,
+    cancelled: Vec<JobId>,
 }
 
-impl World<'_> {
-    pub(crate) fn on_look(&mut self) {
+impl ChaosSim<'_> {
+    pub(crate) fn on_periodic_check(&mut self) {
         let now = self.now();
-        self.calendar.after(LOOK_MS, Event::Look);
-        self.look_at_streams();
-        self.look_at_copies();
-        self.watch_member_change();
-        self.watch_pool();
-        self.watch_restore();
-        self.look_at_strangers();
-        let verdict = self.look_at_pods();
-        self.judge(verdict);
-        if now % COMPARE_MS < LOOK_MS {
+        self.calendar
+            .schedule_in(CHECK_INTERVAL_MS, ChaosEvent::Check);
+        self.poll_streams();
+        self.check_duplicate_tasks();
+        self.poll_member_change();
+        self.poll_pool();
+        self.restore_if_due();
+        self.check_master_discovery();
+        let verdict = self.advance_pods();
+        self.record_verdict(verdict);
+        if now % COMPARE_EVERY_MS < CHECK_INTERVAL_MS {
             self.compare_states();
         }
         if let Some(replay) = &self.replay {
-            self.done = replay.is_over(now, &self.newest.1);
+            self.done = replay.is_over(now, &self.latest.1);
             return;
         }
         if self.healing.is_none() && now >= self.options.safety_ms {
             self.heal();
         }
         if self.healing.is_some() {
-            self.demand_progress();
+            self.check_liveness();
         }
     }
 
-    fn look_at_copies(&mut self) {
+    fn check_duplicate_tasks(&mut self) {
         let contact = |session: Option<u64>| {
-            let stream = session.and_then(|s| self.streams.open.get(&s));
-            Contact {
-                since_ms: stream.and_then(|s| s.good_since_ms),
+            let stream = session.and_then(|id| self.streams.open.get(&id));
+            LeaderContact {
+                since_ms: stream.and_then(|stream| stream.registered_since_ms),
             }
         };
-        let contacts: Vec<Contact> = self.machines.iter().map(|m| contact(m.session)).collect();
-        let healed = self.healing.as_ref().map(|h| h.since_ms);
+        let contacts: Vec<LeaderContact> = self
+            .machines
+            .iter()
+            .map(|machine| contact(machine.session))
+            .collect();
+        let healed = self.healing.as_ref().map(|healing| healing.since_ms);
         let now = self.now();
         let bound = match healed {
             Some(since) if now > since + LEADER_WITHIN_MS => RECONCILE_MS,
             _ => RECONCILE_UNDER_FAULTS_MS,
         };
-        let state = &self.newest.1;
-        let verdict = self
-            .checkers
-            .copies
-            .on_look(&self.machines, &contacts, state, now, bound);
-        let doubled = Copies::doubled(&self.machines) as u64;
-        self.log.mark(now, Actor::World, 1, doubled);
-        self.judge(verdict);
+        let state = &self.latest.1;
+        let verdict =
+            self.checkers
+                .duplicates
+                .check_stale(&self.machines, &contacts, state, now, bound);
+        let duplicates = DuplicateTaskChecker::jobs_with_multiple_epochs(&self.machines) as u64;
+        self.log.record_hash_only(now, Actor::World, 1, duplicates);
+        self.record_verdict(verdict);
     }
 
-    /// Samples every master's state: its invariants, and its digest at its index.
+    /// Checks each master's invariants, and compares the digests of states at the same index.
     fn compare_states(&mut self) {
-        for number in 0..self.hosts.len() {
-            let host = &self.hosts[number];
+        for index in 0..self.hosts.len() {
+            let host = &self.hosts[index];
             let Some(replica) = host.replica.as_ref() else {
                 continue;
             };
-            if host.realm == Realm::Impostor {
+            if host.cluster == ClusterKind::Impostor {
                 continue;
             }
             let (id, applied) = (host.id, replica.applied());
             let state = replica.state();
-            let digest = Digest::of_bytes(&encode_state(state));
+            let digest = StableHasher::hash_bytes(&encode_state(state));
             let verdict = invariants::check(id, applied, state)
-                .and_then(|()| self.checkers.prefix.on_state(id, applied, digest));
+                .and_then(|()| self.checkers.replication.on_state(id, applied, digest));
             let now = self.now();
-            self.log.mark(now, Actor::Master(number), applied, digest);
-            self.judge(verdict);
+            self.log
+                .record_hash_only(now, Actor::Master(index), applied, digest);
+            self.record_verdict(verdict);
         }
     }
 
-    /// Mends everything.
+    /// Ends all faults and begins the liveness phase.
     fn heal(&mut self) {
         let now = self.now();
-        self.note(Actor::World, "HEALS", [0; 4]);
+        self.log_event(Actor::World, "HEALS", [0; 4]);
         self.change_teams(false);
-        self.network.mend_all();
+        self.network.heal_all();
         self.network.rates.loss_per_mille = 0;
         self.network.rates.duplicate_per_mille = 0;
         self.network.rates.late_per_mille = 0;
-        for number in 0..self.hosts.len() {
-            let host = &mut self.hosts[number];
-            host.disk.crawling = false;
-            host.doom = None;
+        for index in 0..self.hosts.len() {
+            let host = &mut self.hosts[index];
+            host.disk.is_slow = false;
+            host.pending_crash = None;
             host.disk.speed.slow_per_mille = 0;
-            self.set_clock(number, 0);
-            // A disk that hangs goes on.
-            self.hosts[number].disk.hangs_ms = 0;
-            self.on_disk_done(self.boot_of(number));
-            let host = &self.hosts[number];
-            if host.realm == Realm::Impostor && !host.removed {
-                self.on_relief(super::Relief::ImpostorLeaves(number));
+            self.set_clock(index, 0);
+            // Unblock a hanging disk.
+            self.hosts[index].disk.stall_ms = 0;
+            self.on_disk_flushed(self.current_boot(index));
+            let host = &self.hosts[index];
+            if host.cluster == ClusterKind::Impostor && !host.removed {
+                self.recover(super::FaultRecovery::ImpostorLeaves(index));
             } else {
-                self.calendar.after(10, Event::MasterStarts(number));
+                self.calendar
+                    .schedule_in(10, ChaosEvent::MasterStarts(index));
             }
         }
-        for number in 0..self.machines.len() {
-            self.calendar.after(10, Event::MachineStarts(number));
-            self.calendar.after(20, Event::AgentStarts(number));
-            self.on_relief(super::Relief::Undrain(number));
-            if self.machines[number].spec != self.machines[number].full_spec {
-                self.change_gpus(number, 0);
+        for index in 0..self.machines.len() {
+            self.calendar
+                .schedule_in(10, ChaosEvent::MachineStarts(index));
+            self.calendar
+                .schedule_in(20, ChaosEvent::AgentStarts(index));
+            self.recover(super::FaultRecovery::Undrain(index));
+            if self.machines[index].spec != self.machines[index].full_spec {
+                self.change_gpus(index, 0);
             }
         }
-        self.healing = Some(Healing {
+        self.healing = Some(LivenessPhase {
             since_ms: now,
-            mark: (0, 0, 0, 0, 0),
-            moved_ms: now,
-            led_ms: now,
-            met_ms: now,
-            asked: Vec::new(),
+            progress: (0, 0, 0, 0, 0),
+            progressed_ms: now,
+            leader_seen_ms: now,
+            connected_ms: now,
+            cancelled: Vec::new(),
         });
     }
 
-    fn demand_progress(&mut self) {
+    fn check_liveness(&mut self) {
         let now = self.now();
         let Some(healing) = self.healing.clone() else {
             return;
         };
-        let age = now - healing.since_ms;
-        let leader = self
+        let elapsed_ms = now - healing.since_ms;
+        let has_leader = self
             .hosts
             .iter()
-            .any(|h| h.realm == Realm::Real && h.leads.is_some());
-        if let (true, Some(healing)) = (leader, self.healing.as_mut()) {
-            healing.led_ms = now;
+            .any(|host| host.cluster == ClusterKind::Real && host.leader_term.is_some());
+        if let (true, Some(healing)) = (has_leader, self.healing.as_mut()) {
+            healing.leader_seen_ms = now;
         }
         // Leaders may still hand over, when they are being replaced.
-        let leaderless = if leader { 0 } else { now - healing.led_ms };
-        self.judge(Violation::unless(
+        let leaderless = if has_leader {
+            0
+        } else {
+            now - healing.leader_seen_ms
+        };
+        self.record_verdict(ChaosViolation::ensure(
             leaderless < LEADER_WITHIN_MS,
             "a healed cluster has a leader soon",
-            || format!("none for {leaderless} ms: {}", self.what_is_left()),
+            || format!("none for {leaderless} ms: {}", self.describe_unfinished()),
         ));
-        self.demand_agents(age);
+        self.check_agents_connected(elapsed_ms);
         self.repeat_undrains();
-        self.return_rested();
-        self.demand_movement();
-        self.end_the_endless(age);
-        let quiet = self.clients.iter().all(|c| c.is_idle()) && self.newest.1.jobs.is_empty();
-        if quiet
+        self.lift_quarantines();
+        self.check_progress();
+        self.cancel_endless_jobs(elapsed_ms);
+        let is_idle =
+            self.clients.iter().all(|client| client.is_idle()) && self.latest.1.jobs.is_empty();
+        if is_idle
             && self.pods.are_done()
             && self.steps.are_done()
             && self.member_change.is_none()
             && self.is_pool_settled()
-            && self.all_agree()
-            && self.all_forgotten()
+            && self.masters_agree()
+            && self.keepers_are_empty()
         {
             self.finish();
         }
     }
 
-    fn demand_agents(&mut self, age: u64) {
+    fn check_agents_connected(&mut self, elapsed_ms: u64) {
         let contact = |session: Option<u64>| {
-            let stream = session.and_then(|s| self.streams.open.get(&s));
-            stream.is_some_and(|s| s.good_since_ms.is_some())
+            let stream = session.and_then(|id| self.streams.open.get(&id));
+            stream.is_some_and(|stream| stream.registered_since_ms.is_some())
         };
         let away: Vec<usize> = self
             .machines
             .iter()
-            .filter(|m| !contact(m.session) && !pool::is_member(&m.spec.name))
-            .map(|m| m.number)
+            .filter(|machine| !contact(machine.session) && !pool::is_member(&machine.spec.name))
+            .map(|machine| machine.number)
             .collect();
         let lost: Vec<String> = self
-            .newest
+            .latest
             .1
             .nodes
             .values()
-            .filter(|n| n.lost && !pool::is_member(n.name()))
-            .map(|n| n.spec.name.clone())
+            .filter(|node| node.lost && !pool::is_member(node.name()))
+            .map(|node| node.spec.name.clone())
             .collect();
         let is_kept_off =
-            |number: &usize| !self.machines[*number].power && self.is_being_fenced(*number);
-        let quiet = away.is_empty() && lost.is_empty() || away.iter().any(is_kept_off);
+            |index: &usize| !self.machines[*index].has_power && self.is_being_fenced(*index);
+        let is_connected = away.is_empty() && lost.is_empty() || away.iter().any(is_kept_off);
         let now = self.now();
         let Some(healing) = self.healing.as_mut() else {
             return;
         };
-        if quiet {
-            healing.met_ms = now;
+        if is_connected {
+            healing.connected_ms = now;
         }
-        // A leader that is replaced later on sends them to the next one.
-        let apart = now - healing.met_ms;
-        self.judge(Violation::unless(
-            age < AGENTS_WITHIN_MS || apart < REDIRECTED_WITHIN_MS,
+        // Agents disconnect briefly if the leader is replaced later.
+        let disconnected_ms = now - healing.connected_ms;
+        self.record_verdict(ChaosViolation::ensure(
+            elapsed_ms < AGENTS_WITHIN_MS || disconnected_ms < REDIRECTED_WITHIN_MS,
             "healed nodes are soon in service",
-            || format!("after {age} ms machines {away:?} are away and {lost:?} count as lost"),
+            || {
+                format!(
+                    "after {elapsed_ms} ms machines {away:?} are away and {lost:?} count as lost"
+                )
+            },
         ));
     }
 
-    fn demand_movement(&mut self) {
+    fn check_progress(&mut self) {
         let now = self.now();
-        let state = &self.newest.1;
-        let idle = self.clients.iter().filter(|c| c.is_idle()).count();
-        let mark = (
+        let state = &self.latest.1;
+        let idle = self
+            .clients
+            .iter()
+            .filter(|client| client.is_idle())
+            .count();
+        let progress = (
             state.finished,
             state.next_job,
             self.counts.spawned,
             self.counts.acknowledged + self.counts.refused,
             idle,
         );
-        // The bridge avoids a node for minutes after its kubelet has not started a pod.
+        // The bridge avoids a node for minutes after its kubelet failed to start a pod.
         let mut kubelets = state.nodes.values().flat_map(|node| &node.kubelet);
         let is_backing_off =
             !state.pods.is_empty() && kubelets.any(|kubelet| !kubelet.rejection.is_empty());
@@ -257,35 +280,36 @@ impl World<'_> {
         let Some(healing) = self.healing.as_mut() else {
             return;
         };
-        if mark != healing.mark || is_backing_off || awaits_pool {
-            healing.mark = mark;
-            healing.moved_ms = now;
+        if progress != healing.progress || is_backing_off || awaits_pool {
+            healing.progress = progress;
+            healing.progressed_ms = now;
         }
-        let (still, age) = (now - healing.moved_ms, now - healing.since_ms);
-        let kept = still < STALL_MS && age < END_WITHIN_MS;
-        if !kept {
-            let text = self.what_is_left();
-            self.judge(Err(Violation::new(
+        let (stalled_ms, elapsed_ms) = (now - healing.progressed_ms, now - healing.since_ms);
+        let is_in_time = stalled_ms < MAX_STALL_MS && elapsed_ms < END_WITHIN_MS;
+        if !is_in_time {
+            let text = self.describe_unfinished();
+            self.record_verdict(Err(ChaosViolation::new(
                 "a healed cluster makes progress",
-                format!("nothing moved for {still} ms, {age} ms after healing: {text}"),
+                format!("nothing moved for {stalled_ms} ms, {elapsed_ms} ms after healing: {text}"),
             )));
         }
     }
 
-    /// A drain that a client gave up on can still be carried out after the order that undid it: both are told again.
+    /// Undrains nodes again, because a drain request that timed out can still be applied after the request that undid
+    /// it.
     fn repeat_undrains(&mut self) {
         let operator = self.operator();
         if !self.clients[operator].is_idle() {
             return;
         }
         let draining = self
-            .newest
+            .latest
             .1
             .nodes
             .values()
-            .find(|n| n.drain.is_some() && !pool::is_member(n.name()));
+            .find(|node| node.drain.is_some() && !pool::is_member(node.name()));
         if let Some(name) = draining.map(|node| node.spec.name.clone()) {
-            self.operate(Operation::Drain {
+            self.enqueue_operation(AdminOperation::Drain {
                 name,
                 drain: false,
                 evict: false,
@@ -293,14 +317,14 @@ impl World<'_> {
         }
     }
 
-    /// Nodes that jobs failed on rest for longer than anybody here waits: the operator puts them back.
-    fn return_rested(&mut self) {
+    /// Has the operator return quarantined nodes and GPUs, because the cool-down after job failures outlasts a run.
+    fn lift_quarantines(&mut self) {
         let operator = self.operator();
         if !self.clients[operator].is_idle() {
             return;
         }
-        let state = &self.newest.1;
-        let out = state.health.iter().find_map(|(node, health)| {
+        let state = &self.latest.1;
+        let quarantined = state.health.iter().find_map(|(node, health)| {
             let gpus = health.gpus.iter().map(|(gpu, record)| (Some(*gpu), record));
             let mut records = std::iter::once((None, &health.machine)).chain(gpus);
             let (gpu, _) = records.find(|(_, record)| !record.stage.is_usable())?;
@@ -310,8 +334,8 @@ impl World<'_> {
                 .filter(|node| !(node.lost && pool::is_member(node.name())))?;
             Some((node.spec.name.clone(), gpu))
         });
-        if let Some((name, gpu)) = out {
-            self.operate(Operation::Return { name, gpu });
+        if let Some((name, gpu)) = quarantined {
+            self.enqueue_operation(AdminOperation::Return { name, gpu });
         } else if state
             .teams
             .config
@@ -324,37 +348,40 @@ impl World<'_> {
         }
     }
 
-    /// Everything that keeps the run from being over.
-    fn what_is_left(&self) -> String {
-        let state = &self.newest.1;
-        let mut left: Vec<String> = state
+    /// Describes everything that keeps the run from ending.
+    fn describe_unfinished(&self) -> String {
+        let state = &self.latest.1;
+        let mut lines: Vec<String> = state
             .jobs
             .values()
             .map(|job| {
-                let phase = job.attempt.as_ref().map(|a| (a.epoch, &a.phase));
+                let phase = job
+                    .attempt
+                    .as_ref()
+                    .map(|attempt| (attempt.epoch, &attempt.phase));
                 let nodes: Vec<_> = job
                     .attempt
                     .iter()
-                    .flat_map(|a| &a.tasks)
-                    .map(|t| (t.placement.rank.0, t.placement.node.0, t.phase))
+                    .flat_map(|attempt| &attempt.tasks)
+                    .map(|task| (task.placement.rank.0, task.placement.node.0, task.phase))
                     .collect();
-                let why = berth_planner::why(state, job, None, state.time_ms);
+                let reason = berth_planner::explain_job(state, job, None, state.time_ms);
                 format!(
                     "job {} ({}) is {:?} {phase:?} {nodes:?}, fencing {:?}, because {:?}",
                     job.id,
                     job.spec.name,
                     job.state(),
                     job.fencing,
-                    why
+                    reason
                 )
             })
             .collect();
-        for (number, client) in self.clients.iter().enumerate() {
+        for (index, client) in self.clients.iter().enumerate() {
             if !client.is_idle() {
-                let purpose = client.call.as_ref().map(|c| &c.purpose);
-                left.push(format!(
-                    "client {number} waits for {purpose:?}, then {} and {:?}",
-                    client.queue.len(),
+                let purpose = client.call.as_ref().map(|call| &call.purpose);
+                lines.push(format!(
+                    "client {index} waits for {purpose:?}, then {} and {:?}",
+                    client.unsubmitted.len(),
                     client.operations
                 ));
             }
@@ -362,43 +389,43 @@ impl World<'_> {
         for host in self
             .hosts
             .iter()
-            .filter(|h| h.realm == Realm::Real && !h.removed)
+            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
         {
-            let status = host.replica.as_ref().map(|r| r.status());
-            left.push(format!(
+            let status = host.replica.as_ref().map(|replica| replica.status());
+            lines.push(format!(
                 "master {} applied {} leads {:?} gap {:?} {status:?}",
-                host.id, host.applied, host.leads, host.history_gap
+                host.id, host.applied, host.leader_term, host.history_gap
             ));
         }
         for machine in &self.machines {
             if !machine.keeper.records.is_empty() {
                 let keys: Vec<_> = machine.keeper.records.keys().collect();
-                left.push(format!("machine {} keeps {keys:?}", machine.number));
+                lines.push(format!("machine {} keeps {keys:?}", machine.number));
             }
         }
-        left.extend(self.pods.left());
-        left.push(format!("changing {:?}", self.member_change));
-        left.join("; ")
+        lines.extend(self.pods.describe_unfinished());
+        lines.push(format!("changing {:?}", self.member_change));
+        lines.join("; ")
     }
 
-    /// Jobs that would never end by themselves are cancelled, once they had their chance.
-    fn end_the_endless(&mut self, age: u64) {
-        if age < CANCEL_AFTER_MS {
+    /// Cancels jobs that would never end by themselves, after giving them time to run.
+    fn cancel_endless_jobs(&mut self, elapsed_ms: u64) {
+        if elapsed_ms < CANCEL_AFTER_MS {
             return;
         }
         let endless: Vec<(JobId, JobState)> = self
-            .newest
+            .latest
             .1
             .jobs
             .values()
             .filter(|job| {
-                let plan = self.planned(&job.spec.name);
+                let plan = self.planned_job(&job.spec.name);
                 job.service.is_some()
                     || job.is_orphaned()
-                    || plan.is_some_and(|p| {
-                        let forever =
-                            p.behaviour.ending == Ending::Never && p.spec.time_limit_ms == 0;
-                        forever || (!p.fits && job.is_pending())
+                    || plan.is_some_and(|plan| {
+                        let forever = plan.behaviour.ending == ExitPattern::NeverExits
+                            && plan.spec.time_limit_ms == 0;
+                        forever || (!plan.fits && job.is_pending())
                     })
             })
             .map(|job| (job.id, job.state()))
@@ -407,80 +434,81 @@ impl World<'_> {
             let Some(healing) = self.healing.as_mut() else {
                 return;
             };
-            if healing.asked.contains(&job) {
+            if healing.cancelled.contains(&job) {
                 continue;
             }
-            healing.asked.push(job);
+            healing.cancelled.push(job);
             if state == JobState::Pending {
-                self.operate(Operation::Why { job });
+                self.enqueue_operation(AdminOperation::Why { job });
             }
-            self.checkers.submissions.on_cancel_asked(job);
-            self.operate(Operation::Cancel { job });
+            self.checkers.submissions.on_cancel_requested(job);
+            self.enqueue_operation(AdminOperation::Cancel { job });
         }
     }
 
-    pub(crate) fn planned(&self, name: &str) -> Option<&crate::workload::PlannedJob> {
-        let number = name.strip_prefix("job-")?.parse::<usize>().ok()?;
-        self.load.jobs.get(number)
+    pub(crate) fn planned_job(&self, name: &str) -> Option<&crate::workload::PlannedJob> {
+        let index = name.strip_prefix("job-")?.parse::<usize>().ok()?;
+        self.workload.jobs.get(index)
     }
 
-    /// All members run and have applied the same, with their whole history.
-    fn all_agree(&self) -> bool {
-        let newest = self.newest.0;
+    /// True if all masters are up, have applied the same index and have the full history.
+    fn masters_agree(&self) -> bool {
+        let newest = self.latest.0;
         self.hosts
             .iter()
-            .filter(|h| h.realm == Realm::Real && !h.removed)
-            .all(|h| h.is_up() && h.applied == newest && h.history_gap.is_none())
+            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
+            .all(|host| host.is_up() && host.applied == newest && host.history_gap.is_none())
     }
 
-    fn all_forgotten(&self) -> bool {
+    fn keepers_are_empty(&self) -> bool {
         self.machines
             .iter()
-            .all(|m| m.keeper.records.is_empty() && m.keeper.processes.is_empty())
+            .all(|machine| machine.keeper.records.is_empty() && machine.keeper.processes.is_empty())
     }
 
-    /// The last word of every checker.
+    /// Runs the final checks and ends the run.
     fn finish(&mut self) {
         self.compare_states();
-        let verdict = self.last_verdicts();
-        self.judge(verdict);
-        self.note(Actor::World, "is content", [0; 4]);
+        let verdict = self.final_checks();
+        self.record_verdict(verdict);
+        self.log_event(Actor::World, "is content", [0; 4]);
         self.done = true;
     }
 
-    fn last_verdicts(&self) -> Result<(), Violation> {
-        leaks::check(&self.newest.1, &self.machines)?;
-        self.checkers.exits.check_truth(&self.machines)?;
-        self.check_messages()?;
+    fn final_checks(&self) -> Result<(), ChaosViolation> {
+        leaks::check(&self.latest.1, &self.machines)?;
+        self.checkers.exits.check_against_machines(&self.machines)?;
+        self.check_notifications()?;
         (self.checkers.workflows).check(self.checkers.finished.all())?;
         let submissions = &self.checkers.submissions;
-        for (job, known) in &submissions.jobs {
+        for (job, submitted) in &submissions.jobs {
             let done = self.checkers.finished.get(*job);
-            Violation::unless(done.is_some(), "an acknowledged job is never lost", || {
-                format!("job {job} (key {:032x}) is nowhere", known.key)
+            ChaosViolation::ensure(done.is_some(), "an acknowledged job is never lost", || {
+                format!("job {job} (key {:032x}) is nowhere", submitted.key)
             })?;
-            let name = &self.load.jobs[known.planned].spec.name;
-            let same = done.is_some_and(|d| d.job.spec.name == *name);
-            Violation::unless(same, "a key never makes two jobs", || {
+            let name = &self.workload.jobs[submitted.planned].spec.name;
+            let is_same_job = done.is_some_and(|done| done.job.spec.name == *name);
+            ChaosViolation::ensure(is_same_job, "a key never makes two jobs", || {
                 format!("job {job} should be {name}")
             })?;
         }
         for host in self
             .hosts
             .iter()
-            .filter(|h| h.realm == Realm::Real && !h.removed)
+            .filter(|host| host.cluster == ClusterKind::Real && !host.removed)
         {
-            let held = host.disk.history().len() as u64;
-            let all = self.newest.1.finished;
-            Violation::unless(held == all, "an acknowledged job is never lost", || {
+            let stored = host.disk.history().len() as u64;
+            let total = self.latest.1.finished;
+            ChaosViolation::ensure(stored == total, "an acknowledged job is never lost", || {
                 format!(
-                    "master {} has {held} of {all} finished jobs in its history",
+                    "master {} has {stored} of {total} finished jobs in its history",
                     host.id
                 )
             })?;
         }
-        let cancel_asked = |job| submissions.cancel_asked(job);
-        let plan_of = |done: &berth_state::FinishedJob| self.planned(&done.job.spec.name).cloned();
-        self.checkers.finished.check_ends(plan_of, cancel_asked)
+        let cancel_asked = |job| submissions.was_cancel_requested(job);
+        let plan_of =
+            |done: &berth_state::FinishedJob| self.planned_job(&done.job.spec.name).cloned();
+        self.checkers.finished.check_outcomes(plan_of, cancel_asked)
     }
 }

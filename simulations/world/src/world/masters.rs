@@ -1,100 +1,106 @@
-//! Masters: starts and crashes, steps of replicas, and what a shell owes them.
+//! Simulated masters: starts, crashes, and execution of the replica's effects.
 
-use berth_planner::policy::View;
-use berth_replica::{Effect, HistoryLookup, Input, Read, Replica};
+use berth_planner::policy::ClusterSnapshot;
+use berth_replica::{Effect, HistoryLookup, Input, PreparedRead, Replica};
 use berth_state::FinishedJob;
 use berth_state::codec::encode_state;
 use berth_types::{MasterId, MasterInfo};
 use bytes::Bytes;
 
-use super::{EPOCH_MS, Event, HostBoot, World};
-use crate::digest::Digest;
+use super::{ChaosEvent, ChaosSim, EPOCH_MS, HostBoot};
+use crate::digest::StableHasher;
 use crate::event_log::Actor;
-use crate::garbage_policy::Garbage;
-use crate::master_host::{Doom, Host, Realm};
-use crate::pairing::Pairing;
-use crate::report::Violation;
-use crate::stream::{Frame, Stream};
+use crate::garbage_policy::GarbagePolicy;
+use crate::master_host::{ClusterKind, CrashPoint, MasterHost};
+use crate::pairing::PairingPolicy;
+use crate::report::ChaosViolation;
+use crate::stream::{AgentStream, StreamFrame};
 
-impl World<'_> {
-    /// The running process of a host.
-    pub(crate) fn boot_of(&self, host: usize) -> HostBoot {
-        let boot = self.hosts.get(host).map_or(0, |h| h.boot);
+impl ChaosSim<'_> {
+    pub(crate) fn current_boot(&self, host: usize) -> HostBoot {
+        let boot = self.hosts.get(host).map_or(0, |host| host.boot);
         HostBoot { host, boot }
     }
 
-    /// True if that process still runs.
-    pub(crate) fn runs(&self, at: HostBoot) -> bool {
+    /// True if the master is up and has not restarted since this boot.
+    pub(crate) fn is_master_running(&self, master: HostBoot) -> bool {
         self.hosts
-            .get(at.host)
-            .is_some_and(|h| h.boot == at.boot && h.is_up())
+            .get(master.host)
+            .is_some_and(|host| host.boot == master.boot && host.is_up())
     }
 
-    pub(crate) fn on_master_starts(&mut self, number: usize) {
+    pub(crate) fn on_master_starts(&mut self, index: usize) {
         let now = self.now();
-        let (seed, proposer) = (self.fates.master.bits(), self.fates.master.bits());
-        let host = &mut self.hosts[number];
+        let (seed, proposer) = (self.rng.master.bits(), self.rng.master.bits());
+        let host = &mut self.hosts[index];
         if host.is_up() || host.removed {
             return;
         }
         host.boot += 1;
-        host.doom = None;
-        host.skew_ms = self.fates.master.between(0, self.options.skew_ms);
-        host.started_wrong_ms = host.wrong_ms;
+        host.pending_crash = None;
+        host.skew_ms = self.rng.master.between(0, self.options.skew_ms);
+        host.boot_clock_error_ms = host.clock_error_ms;
         let recovered = host.disk.recovered();
-        host.log = recovered
+        host.log_digests = recovered
             .entries
             .iter()
-            .map(|e| (e.index, entry_digest(e)))
+            .map(|entry| (entry.index, entry_digest(entry)))
             .collect();
-        host.leads = None;
-        host.heard.clear();
+        host.leader_term = None;
+        host.announced_peers.clear();
         let config = host.config(&self.replica_config, seed, proposer);
         let boot = host.boot;
-        let last = recovered.last_index();
-        self.note(
-            Actor::Master(number),
+        let last_index = recovered.last_index();
+        self.log_event(
+            Actor::Master(index),
             "starts for the {}. time, log ends at {}",
-            [boot, last, 0, 0],
+            [boot, last_index, 0, 0],
         );
         match Replica::new(config, recovered) {
             Ok((replica, effects)) => {
-                let host = &mut self.hosts[number];
+                let host = &mut self.hosts[index];
                 host.applied = 0;
                 host.history_gap = missing_history(host, replica.state().finished);
-                let gap = host.history_gap.is_some();
+                let has_gap = host.history_gap.is_some();
                 host.replica = Some(replica);
-                let at = HostBoot { host: number, boot };
-                self.calendar.at(now, Event::Tick(at));
-                if gap {
-                    self.calendar.at(now + 100, Event::HistoryFetch(at));
+                let master = HostBoot { host: index, boot };
+                self.calendar
+                    .schedule_at(now, ChaosEvent::MasterTick(master));
+                if has_gap {
+                    self.calendar
+                        .schedule_at(now + 100, ChaosEvent::HistoryFetch(master));
                 }
-                self.after_step(number);
-                self.carry_out(number, effects);
+                self.check_applied(index);
+                self.execute_effects(index, effects);
             }
             Err(error) => {
-                let verdict = Violation::new("a master starts from its own disk", error);
-                self.judge(Err(verdict));
+                let verdict = ChaosViolation::new("a master starts from its own disk", error);
+                self.record_verdict(Err(verdict));
             }
         }
     }
 
-    /// A host's process ends without warning.
-    pub(crate) fn crash_master(&mut self, number: usize) {
-        let host = &mut self.hosts[number];
+    /// Kills the master's process. Unflushed writes may be lost.
+    pub(crate) fn crash_master(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
         if host.replica.take().is_none() {
             return;
         }
-        let lost = host.disk.crash(&mut self.fates.disk);
-        host.leads = None;
+        let lost = host.disk.crash(&mut self.rng.disk);
+        host.leader_term = None;
         host.calls.clear();
         self.counts.lost_writes += lost as u64;
         host.sessions.clear();
-        let of_host =
-            |(session, stream): (&u64, &Stream)| (stream.host == number).then_some(*session);
-        let sessions: Vec<u64> = self.streams.open.iter().filter_map(of_host).collect();
-        self.note(
-            Actor::Master(number),
+        let session_on_host =
+            |(session, stream): (&u64, &AgentStream)| (stream.host == index).then_some(*session);
+        let sessions: Vec<u64> = self
+            .streams
+            .open
+            .iter()
+            .filter_map(session_on_host)
+            .collect();
+        self.log_event(
+            Actor::Master(index),
             "crashes, {} writes lost",
             [lost as u64, 0, 0, 0],
         );
@@ -103,28 +109,29 @@ impl World<'_> {
         }
     }
 
-    pub(crate) fn on_master_tick(&mut self, at: HostBoot) {
-        if !self.runs(at) {
+    pub(crate) fn on_master_tick(&mut self, master: HostBoot) {
+        if !self.is_master_running(master) {
             return;
         }
-        self.calendar.after(self.options.tick_ms, Event::Tick(at));
-        self.step_master(at.host, Input::Tick);
+        self.calendar
+            .schedule_in(self.options.tick_ms, ChaosEvent::MasterTick(master));
+        self.step_master(master.host, Input::Tick);
     }
 
-    /// Somebody sets a machine's clock, right with 0.
-    pub(crate) fn set_clock(&mut self, number: usize, wrong_ms: i64) {
+    /// Sets the host's wall clock off by `offset_ms`; 0 corrects it.
+    pub(crate) fn set_clock(&mut self, index: usize, offset_ms: i64) {
         let now = self.now();
-        let host = &mut self.hosts[number];
-        host.wrong_ms = wrong_ms;
+        let host = &mut self.hosts[index];
+        host.clock_error_ms = offset_ms;
         let now_ms = host.wall_ms(EPOCH_MS + now);
-        self.step_master(number, Input::WallClock { now_ms });
+        self.step_master(index, Input::WallClock { now_ms });
     }
 
-    /// One input for a running replica.
-    pub(crate) fn step_master(&mut self, number: usize, input: Input) {
+    /// Feeds one input to the replica, if it is running, and executes the effects.
+    pub(crate) fn step_master(&mut self, index: usize, input: Input) {
         let now = self.now();
-        let host = &mut self.hosts[number];
-        let clock = (EPOCH_MS + now + host.skew_ms).saturating_add_signed(host.started_wrong_ms);
+        let host = &mut self.hosts[index];
+        let clock = (EPOCH_MS + now + host.skew_ms).saturating_add_signed(host.boot_clock_error_ms);
         let Some(replica) = host.replica.as_mut() else {
             return;
         };
@@ -133,222 +140,227 @@ impl World<'_> {
         self.counts.inputs += 1;
         let applied = replica.applied();
         self.log
-            .mark(now, Actor::Master(number), effects.len() as u64, applied);
-        // A batch is in the log before anything of it can be applied, so it is looked at first.
+            .record_hash_only(now, Actor::Master(index), effects.len() as u64, applied);
+        // Record new entries first, because they are in the log before they can be applied.
         for effect in &effects {
             if let Effect::Persist(batch) = effect {
-                let host = &mut self.hosts[number];
+                let host = &mut self.hosts[index];
                 if batch.reset_log {
-                    host.log.clear();
+                    host.log_digests.clear();
                 }
                 for entry in &batch.entries {
-                    host.log.insert(entry.index, entry_digest(entry));
+                    host.log_digests.insert(entry.index, entry_digest(entry));
                 }
-                if let Some(replay) = self.replay.as_mut().filter(|_| number == 0) {
+                if let Some(replay) = self.replay.as_mut().filter(|_| index == 0) {
                     replay.on_entries(&batch.entries);
                 }
             }
         }
-        self.after_step(number);
-        self.carry_out(number, effects);
+        self.check_applied(index);
+        self.execute_effects(index, effects);
     }
 
-    /// Looks at what a step has applied.
-    fn after_step(&mut self, number: usize) {
-        let host = &mut self.hosts[number];
+    /// Runs the checkers on the entries that the last step applied.
+    fn check_applied(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
         let Some(replica) = host.replica.as_ref() else {
             return;
         };
         let applied = replica.applied();
-        if host.realm == Realm::Impostor || applied == host.applied {
+        if host.cluster == ClusterKind::Impostor || applied == host.applied {
             return;
         }
         let before = std::mem::replace(&mut host.applied, applied);
-        let verdict = self.checkers.prefix.on_applied(host, before, applied);
-        let newest = applied > self.newest.0;
-        if newest {
+        let verdict = self.checkers.replication.on_applied(host, before, applied);
+        let is_latest = applied > self.latest.0;
+        if is_latest {
             let (_, before) =
-                std::mem::replace(&mut self.newest, (applied, replica.state().clone()));
-            self.watch_operations(&before);
+                std::mem::replace(&mut self.latest, (applied, replica.state().clone()));
+            self.maybe_interrupt_operation(&before);
         }
-        self.judge(verdict);
-        if newest {
-            let verdict = self.checkers.on_newest(&self.newest.1);
-            self.judge(verdict);
+        self.record_verdict(verdict);
+        if is_latest {
+            let verdict = self.checkers.on_new_state(&self.latest.1);
+            self.record_verdict(verdict);
         }
     }
 
-    /// Executes effects, those of different kinds in an order of chance.
-    pub(crate) fn carry_out(&mut self, number: usize, mut effects: Vec<Effect>) {
+    /// Executes effects. Their order is random between classes and preserved within a class.
+    pub(crate) fn execute_effects(&mut self, index: usize, mut effects: Vec<Effect>) {
         if effects.len() > 1 {
-            let turn = self.fates.master.bits();
-            effects.sort_by_key(|effect| (kind_of(effect) ^ turn) & 0x0f);
+            let salt = self.rng.master.bits();
+            effects.sort_by_key(|effect| (effect_class(effect) ^ salt) & 0x0f);
         }
-        let doom = self.hosts[number].doom;
-        let mut left = match doom {
-            Some((Doom::MidStep, _)) if effects.len() > 1 => {
-                1 + self.fates.master.index(effects.len() - 1)
+        let crash_point = self.hosts[index].pending_crash;
+        let mut until_crash = match crash_point {
+            Some((CrashPoint::MidStep, _)) if effects.len() > 1 => {
+                1 + self.rng.master.index(effects.len() - 1)
             }
             _ => usize::MAX,
         };
         for effect in effects {
-            if left == 0 {
-                let pause_ms = doom.map_or(0, |(_, pause_ms)| pause_ms);
-                self.on_master_dies(self.boot_of(number), pause_ms);
+            if until_crash == 0 {
+                let pause_ms = crash_point.map_or(0, |(_, pause_ms)| pause_ms);
+                self.on_master_dies(self.current_boot(index), pause_ms);
             }
-            left = left.saturating_sub(1);
-            if self.hosts[number].is_up() {
-                self.on_master_effect(number, effect);
+            until_crash = until_crash.saturating_sub(1);
+            if self.hosts[index].is_up() {
+                self.on_master_effect(index, effect);
             }
         }
     }
 
-    pub(crate) fn on_master_dies(&mut self, at: HostBoot, pause_ms: u64) {
-        if self.runs(at) {
-            self.crash_master(at.host);
+    pub(crate) fn on_master_dies(&mut self, master: HostBoot, pause_ms: u64) {
+        if self.is_master_running(master) {
+            self.crash_master(master.host);
             let pause_ms = if self.healing.is_some() { 50 } else { pause_ms };
-            self.calendar.after(pause_ms, Event::MasterStarts(at.host));
+            self.calendar
+                .schedule_in(pause_ms, ChaosEvent::MasterStarts(master.host));
         }
     }
 
-    fn on_master_effect(&mut self, number: usize, effect: Effect) {
-        let at = self.boot_of(number);
+    fn on_master_effect(&mut self, host_index: usize, effect: Effect) {
+        let master = self.current_boot(host_index);
         match effect {
             Effect::Persist(batch) => {
-                let host = &mut self.hosts[number];
-                let flush = host.disk.persist(batch, &mut self.fates.disk);
-                if let (Some(flush), Some((Doom::MidFlush, pause_ms))) = (flush, host.doom) {
-                    let host = at;
-                    let delay = self.fates.disk.between(0, flush);
+                let host = &mut self.hosts[host_index];
+                let flush = host.disk.persist(batch, &mut self.rng.disk);
+                if let (Some(flush), Some((CrashPoint::MidFlush, pause_ms))) =
+                    (flush, host.pending_crash)
+                {
+                    let host = master;
+                    let delay = self.rng.disk.between(0, flush);
                     self.calendar
-                        .after(delay, Event::MasterDies { host, pause_ms });
+                        .schedule_in(delay, ChaosEvent::MasterDies { host, pause_ms });
                 }
-                self.schedule_flush(at, flush);
+                self.schedule_flush(master, flush);
             }
-            Effect::SendPeer { to, message } => self.send_peer(number, to, message),
+            Effect::SendPeer { to, message } => self.send_peer(host_index, to, message),
             Effect::SendAgent { session, directive } => {
-                self.send_down(session, Frame::Directive(Box::new(directive)));
+                self.send_from_master(session, StreamFrame::Directive(Box::new(directive)));
             }
             Effect::CloseAgent {
                 session,
                 reason,
                 leader,
             } => self.close_agent(session, &reason, leader),
-            Effect::AskPolicy { round, view } => self.ask_policy(at, round, &view),
-            Effect::Reply { id, response } => self.reply(number, id, response),
-            Effect::AppendHistory(jobs, _) => self.append_history(at, jobs),
-            Effect::Read(read) => self.read(at, read),
+            Effect::AskPolicy { round, view } => self.run_policy(master, round, &view),
+            Effect::Reply { id, response } => self.reply(host_index, id, response),
+            Effect::AppendHistory(jobs, _) => self.append_history(master, jobs),
+            Effect::Read(read) => self.serve_read(master, read),
             Effect::HistoryGap { through } => {
-                let host = &mut self.hosts[number];
+                let host = &mut self.hosts[host_index];
                 host.history_gap = missing_history(host, through);
-                self.calendar.after(20, Event::HistoryFetch(at));
+                self.calendar
+                    .schedule_in(20, ChaosEvent::HistoryFetch(master));
             }
-            Effect::Provide { node, wanted, .. } => self.call_provider(at, node, wanted),
-            Effect::Publish(_) if self.hosts[number].realm == Realm::Impostor => {}
+            Effect::Provide { node, request, .. } => self.call_provider(master, node, request),
+            Effect::Publish(_) if self.hosts[host_index].cluster == ClusterKind::Impostor => {}
             Effect::Publish(events) => {
                 let verdict = self.checkers.events.on_published(&events);
-                self.judge(verdict);
+                self.record_verdict(verdict);
             }
             Effect::LeaderChanged {
                 leader,
                 term,
                 is_self,
-            } => self.on_leader_changed(number, leader, term, is_self),
+            } => self.on_leader_changed(host_index, leader, term, is_self),
             Effect::MastersChanged(masters) => {
-                self.hosts[number].peers = masters.into_iter().collect();
+                self.hosts[host_index].peers = masters.into_iter().collect();
             }
             Effect::TakeSnapshot { index, state } => {
                 self.counts.snapshots += 1;
                 let data = encode_state(&state);
-                let delay = self.fates.master.between(1, 40);
-                let host = at;
+                let delay = self.rng.master.between(1, 40);
+                let host = master;
                 self.calendar
-                    .after(delay, Event::SnapshotTaken { host, index, data });
+                    .schedule_in(delay, ChaosEvent::SnapshotTaken { host, index, data });
             }
-            // The checkers look at the invariants far more often.
+            // The checkers test the invariants far more often.
             Effect::CheckState(_) => {}
-            Effect::Stopped(reason) => self.on_stopped(number, &reason),
+            Effect::Stopped(reason) => self.on_stopped(host_index, &reason),
         }
     }
 
     fn on_leader_changed(
         &mut self,
-        number: usize,
+        index: usize,
         leader: Option<(MasterId, MasterInfo)>,
         term: u64,
         is_self: bool,
     ) {
-        let host = &mut self.hosts[number];
-        host.leads = is_self.then_some(term);
+        let host = &mut self.hosts[index];
+        host.leader_term = is_self.then_some(term);
         let id = host.id;
-        let real = host.realm == Realm::Real;
-        let known = leader.map_or(0, |(id, _)| id.0);
-        self.note(
-            Actor::Master(number),
+        let is_real = host.cluster == ClusterKind::Real;
+        let leader_id = leader.map_or(0, |(id, _)| id.0);
+        self.log_event(
+            Actor::Master(index),
             "sees leader {} in term {}",
-            [known, term, 0, 0],
+            [leader_id, term, 0, 0],
         );
         if is_self {
-            self.note(Actor::Master(number), "serves term {}", [term, 0, 0, 0]);
+            self.log_event(Actor::Master(index), "serves term {}", [term, 0, 0, 0]);
         }
-        if is_self && real {
+        if is_self && is_real {
             self.counts.elections += 1;
-            let verdict = self.checkers.leaders.on_serves(id, term);
-            self.judge(verdict);
+            let verdict = self.checkers.leaders.on_serving(id, term);
+            self.record_verdict(verdict);
         }
     }
 
-    fn on_stopped(&mut self, number: usize, reason: &str) {
-        self.say(Actor::Master(number), "stopped for good", [0; 4], reason);
-        let expected = reason.contains("injected") || self.hosts[number].removed;
-        self.judge(Violation::unless(
+    fn on_stopped(&mut self, index: usize, reason: &str) {
+        self.log_text(Actor::Master(index), "stopped for good", [0; 4], reason);
+        let expected = reason.contains("injected") || self.hosts[index].removed;
+        self.record_verdict(ChaosViolation::ensure(
             expected,
             "a master stops only when its disk fails",
-            || format!("master on host {number} stopped: {reason}"),
+            || format!("master on host {index} stopped: {reason}"),
         ));
-        self.crash_master(number);
-        let pause = self.fates.master.between(500, 3_000);
-        self.calendar.after(pause, Event::MasterStarts(number));
+        self.crash_master(index);
+        let pause = self.rng.master.between(500, 3_000);
+        self.calendar
+            .schedule_in(pause, ChaosEvent::MasterStarts(index));
     }
 
-    fn ask_policy(&mut self, host: HostBoot, round: u64, view: &View) {
+    fn run_policy(&mut self, host: HostBoot, round: u64, view: &ClusterSnapshot) {
         let rates = self.options.policy;
-        let calm = self.healing.is_some();
+        let is_healed = self.healing.is_some();
         let limits = self.replica_config.plan_limits.clone();
-        let dice = &mut self.fates.master;
-        if !calm && dice.chance(rates.late_per_mille) {
-            let event = Event::PolicyAnswers {
+        let rng = &mut self.rng.master;
+        if !is_healed && rng.chance(rates.late_per_mille) {
+            let event = ChaosEvent::PolicyAnswers {
                 host,
                 round,
                 plan: None,
             };
-            self.calendar.after(rates.latency_max_ms + 100, event);
+            self.calendar.schedule_in(rates.latency_max_ms + 100, event);
             return;
         }
-        let mut plan = if !calm && dice.chance(rates.garbage_per_mille) {
-            berth_planner::decide(&mut Garbage, view, &limits)
+        let mut plan = if !is_healed && rng.chance(rates.garbage_per_mille) {
+            berth_planner::decide(&mut GarbagePolicy, view, &limits)
         } else {
             let host = &mut self.hosts[host.host];
             let plan = host
                 .planner
-                .decide(&mut Pairing(host.policy.as_mut()), view, &limits);
+                .decide(&mut PairingPolicy(host.policy.as_mut()), view, &limits);
             if round.is_multiple_of(3)
-                && let Some(request) = host.planner.review_request(view)
+                && let Some(request) = host.planner.background_request(view)
             {
-                host.planner.heed(host.reviewer.review(request, &limits));
+                host.planner
+                    .accept_background_result(host.background_planner.run_pass(request, &limits));
             }
             plan
         };
         let verdict = crate::guarantees::check(view, &plan);
-        self.judge(
-            verdict
-                .map_err(|what| Violation::new("every plan keeps the scheduling guarantees", what)),
-        );
-        let delay = self.fates.master.between(0, rates.latency_max_ms);
+        self.record_verdict(verdict.map_err(|detail| {
+            ChaosViolation::new("every plan keeps the scheduling guarantees", detail)
+        }));
+        let delay = self.rng.master.between(0, rates.latency_max_ms);
         self.set_pool_target(&mut plan);
         let plan = Some(Box::new(plan));
         self.calendar
-            .after(delay, Event::PolicyAnswers { host, round, plan });
+            .schedule_in(delay, ChaosEvent::PolicyAnswers { host, round, plan });
     }
 
     pub(crate) fn on_policy_answers(
@@ -357,79 +369,81 @@ impl World<'_> {
         round: u64,
         plan: Option<Box<berth_planner::Plan>>,
     ) {
-        if self.runs(host) {
+        if self.is_master_running(host) {
             self.step_master(host.host, Input::PolicyAnswer { round, plan });
         }
     }
 
     pub(crate) fn on_snapshot_taken(&mut self, host: HostBoot, index: u64, data: Bytes) {
-        if self.runs(host) {
+        if self.is_master_running(host) {
             self.step_master(host.host, Input::SnapshotTaken { index, data });
         }
     }
 
-    fn append_history(&mut self, at: HostBoot, jobs: Vec<FinishedJob>) {
-        let real = self.hosts[at.host].realm == Realm::Real;
-        if let Some(replay) = self.replay.as_mut().filter(|_| at.host == 0) {
+    fn append_history(&mut self, master: HostBoot, jobs: Vec<FinishedJob>) {
+        let is_real = self.hosts[master.host].cluster == ClusterKind::Real;
+        if let Some(replay) = self.replay.as_mut().filter(|_| master.host == 0) {
             replay.on_finished(&jobs);
         }
-        if real {
+        if is_real {
             for job in &jobs {
                 let verdict = self.checkers.finished.on_finished(job, &self.machines);
-                self.judge(verdict);
+                self.record_verdict(verdict);
             }
         }
-        let flush = self.hosts[at.host]
+        let flush = self.hosts[master.host]
             .disk
-            .append_history(jobs, &mut self.fates.disk);
-        self.schedule_flush(at, flush);
+            .append_history(jobs, &mut self.rng.disk);
+        self.schedule_flush(master, flush);
     }
 
-    pub(crate) fn schedule_flush(&mut self, at: HostBoot, flush: Option<u64>) {
+    pub(crate) fn schedule_flush(&mut self, master: HostBoot, flush: Option<u64>) {
         if let Some(delay) = flush {
-            self.calendar.after(delay, Event::DiskDone(at));
+            self.calendar
+                .schedule_in(delay, ChaosEvent::DiskFlushed(master));
         }
     }
 
-    pub(crate) fn on_disk_done(&mut self, at: HostBoot) {
-        if !self.runs(at) {
+    pub(crate) fn on_disk_flushed(&mut self, master: HostBoot) {
+        if !self.is_master_running(master) {
             return;
         }
-        let (newest, next) = self.hosts[at.host].disk.flushed(&mut self.fates.disk);
-        self.schedule_flush(at, next);
-        if let Some(number) = newest {
-            self.step_master(at.host, Input::Persisted(number));
+        let (newest, next) = self.hosts[master.host]
+            .disk
+            .finish_flush(&mut self.rng.disk);
+        self.schedule_flush(master, next);
+        if let Some(batch) = newest {
+            self.step_master(master.host, Input::Persisted(batch));
         }
     }
 
-    fn read(&mut self, host: HostBoot, read: Box<Read>) {
+    fn serve_read(&mut self, host: HostBoot, read: Box<PreparedRead>) {
         let jobs = match read.answer() {
             Ok(response) => return self.on_master_effect(host.host, read.origin.reply(response)),
-            Err(lookup) => history_of(&self.hosts[host.host], &lookup),
+            Err(lookup) => query_history(&self.hosts[host.host], &lookup),
         };
-        let delay = self.fates.disk.between(0, 5);
+        let delay = self.rng.disk.between(0, 5);
         self.calendar
-            .after(delay, Event::HistoryAnswers { host, read, jobs });
+            .schedule_in(delay, ChaosEvent::HistoryAnswers { host, read, jobs });
     }
 }
 
-/// Digest of one log entry.
-fn entry_digest(entry: &berth_raft::Entry) -> u64 {
-    let mut digest = Digest::default();
-    digest.word(entry.term);
-    digest.word(Digest::of_bytes(&entry.data));
-    digest.word(Digest::of_bytes(&entry.change));
+fn entry_digest(entry: &berth_raft::RaftEntry) -> u64 {
+    let mut digest = StableHasher::default();
+    digest.add_word(entry.term);
+    digest.add_word(StableHasher::hash_bytes(&entry.data));
+    digest.add_word(StableHasher::hash_bytes(&entry.change));
     digest.value()
 }
 
-/// The highest sequence number that a host should have, if it lacks any up to there.
-pub(crate) fn missing_history(host: &Host, through: u64) -> Option<u64> {
+/// Returns `through` if the host's history lacks any sequence number up to it.
+pub(crate) fn missing_history(host: &MasterHost, through: u64) -> Option<u64> {
     let history = host.disk.history();
-    let held = history.range(..=through).count() as u64;
-    (held < through).then_some(through)
+    let stored = history.range(..=through).count() as u64;
+    (stored < through).then_some(through)
 }
 
-fn history_of(host: &Host, lookup: &HistoryLookup) -> Vec<FinishedJob> {
+fn query_history(host: &MasterHost, lookup: &HistoryLookup) -> Vec<FinishedJob> {
     let history = host.disk.history();
     match lookup {
         HistoryLookup::Job(id) => history
@@ -455,17 +469,17 @@ fn history_of(host: &Host, lookup: &HistoryLookup) -> Vec<FinishedJob> {
     }
 }
 
-/// A number per kind of effect, for the order in which they are carried out.
-fn kind_of(effect: &Effect) -> u64 {
+/// Groups the effects whose relative order must be preserved.
+fn effect_class(effect: &Effect) -> u64 {
     match effect {
         Effect::Persist(_) => 0,
         Effect::SendPeer { .. } => 1,
-        // Directives before a close of the same stream.
+        // Directives must precede the close of their stream.
         Effect::SendAgent { .. } | Effect::CloseAgent { .. } => 2,
         Effect::AskPolicy { .. } => 3,
         Effect::Reply { .. } => 4,
         Effect::Provide { .. } => 6,
-        // One store: a look-up sees what was appended before it.
+        // These share a store, so a lookup must see earlier appends.
         Effect::AppendHistory(..) | Effect::Read(_) | Effect::HistoryGap { .. } => 5,
         Effect::Publish(_) => 8,
         Effect::LeaderChanged { .. } => 9,

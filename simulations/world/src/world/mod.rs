@@ -1,4 +1,4 @@
-//! The world: one calendar, and everything that lives in it.
+//! The chaos simulation's state and event loop. Each event is dispatched to one of these modules:
 //!
 //! ```text
 //! calendar --event--> masters.rs (replica steps, effects)   peers.rs (messages between masters, history)
@@ -43,42 +43,42 @@ use berth_replica::ReplicaConfig;
 use berth_state::State;
 use berth_types::MasterId;
 
-use crate::PolicyMaker;
+use crate::ChaosPolicyFactory;
 use crate::checkers::Checkers;
-use crate::client::Client;
-use crate::event_log::{Actor, Chronicle};
-use crate::event_queue::Calendar;
-use crate::machine::Machine;
-use crate::master_host::{Host, Realm};
-use crate::network::Network;
-use crate::options::{FaultKind, Options};
-use crate::report::{SeedReport, Violation};
-use crate::rng::Dice;
-use crate::stream::Streams;
-use crate::workload::Workload;
+use crate::client::SimClient;
+use crate::event_log::{Actor, SimEventLog};
+use crate::event_queue::EventQueue;
+use crate::machine::SimMachine;
+use crate::master_host::{ClusterKind, MasterHost};
+use crate::network::SimNetwork;
+use crate::options::{FaultKind, SeedOptions};
+use crate::report::{ChaosViolation, SeedReport};
+use crate::rng::SimRng;
+use crate::stream::AgentStreams;
+use crate::workload::ChaosWorkload;
 
-pub(crate) use event::{Event, HostBoot, PowerOn, Relief};
-use liveness::Healing;
-pub use replay::{FullLane, Latency, full_lane};
+pub(crate) use event::{ChaosEvent, FaultRecovery, HostBoot, PowerCycle};
+use liveness::LivenessPhase;
+pub use replay::{FullModeResult, MaxLatencies, run_full_mode};
 
-/// Virtual time 0 as a date: all clocks of the world count from here.
+/// The Unix time of virtual time 0, from which all simulated clocks count.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
-/// How often the world checks and sweeps.
-pub(crate) const LOOK_MS: u64 = 250;
+/// Interval of the periodic invariant checks and clean-up.
+pub(crate) const CHECK_INTERVAL_MS: u64 = 250;
 
 /// Independent sources of randomness.
-pub(crate) struct Fates {
-    pub(crate) network: Dice,
-    pub(crate) disk: Dice,
-    pub(crate) machine: Dice,
-    pub(crate) client: Dice,
-    pub(crate) fault: Dice,
-    pub(crate) master: Dice,
+pub(crate) struct RngStreams {
+    pub(crate) network: SimRng,
+    pub(crate) disk: SimRng,
+    pub(crate) machine: SimRng,
+    pub(crate) client: SimRng,
+    pub(crate) fault: SimRng,
+    pub(crate) master: SimRng,
 }
 
 /// Counters for the report.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct RunCounters {
     pub(crate) inputs: u64,
     pub(crate) elections: u64,
     pub(crate) snapshots: u64,
@@ -91,76 +91,80 @@ pub(crate) struct Counts {
     pub(crate) regroups: u64,
 }
 
-/// Everything.
-pub(crate) struct World<'p> {
-    pub(crate) options: Options,
-    pub(crate) calendar: Calendar<Event>,
-    pub(crate) log: Chronicle,
-    pub(crate) fates: Fates,
-    pub(crate) network: Network,
-    pub(crate) hosts: Vec<Host>,
-    pub(crate) host_of: BTreeMap<(Realm, MasterId), usize>,
-    pub(crate) machines: Vec<Machine>,
-    pub(crate) streams: Streams,
-    pub(crate) clients: Vec<Client>,
-    pub(crate) load: Workload,
+/// A whole cluster in virtual time, with its clients, network and invariant checkers.
+pub(crate) struct ChaosSim<'p> {
+    pub(crate) options: SeedOptions,
+    pub(crate) calendar: EventQueue<ChaosEvent>,
+    pub(crate) log: SimEventLog,
+    pub(crate) rng: RngStreams,
+    pub(crate) network: SimNetwork,
+    pub(crate) hosts: Vec<MasterHost>,
+    pub(crate) host_by_id: BTreeMap<(ClusterKind, MasterId), usize>,
+    pub(crate) machines: Vec<SimMachine>,
+    pub(crate) streams: AgentStreams,
+    pub(crate) clients: Vec<SimClient>,
+    pub(crate) workload: ChaosWorkload,
     pub(crate) replica_config: ReplicaConfig,
-    pub(crate) policies: PolicyMaker<'p>,
+    pub(crate) policies: ChaosPolicyFactory<'p>,
     pub(crate) checkers: Checkers,
-    pub(crate) counts: Counts,
-    pub(crate) faults: BTreeMap<FaultKind, u64>,
-    /// The furthest state that any master of the real cluster has applied, and its index.
-    pub(crate) newest: (u64, State),
+    pub(crate) counts: RunCounters,
+    pub(crate) fault_counts: BTreeMap<FaultKind, u64>,
+    /// The highest log index that any master of the real cluster has applied, and the state there.
+    pub(crate) latest: (u64, State),
     /// Attempts of which a task has passed a readiness probe.
     passed_probes: std::collections::BTreeSet<(berth_types::JobId, berth_types::Epoch)>,
-    /// Nodes that faults have drained.
+    /// Nodes that injected faults have drained.
     pub(crate) drained: BTreeSet<String>,
     /// The change of masters that is in progress.
     member_change: Option<operations::MemberChange>,
-    /// One of the next steps of an operation costs the leader its office.
-    interrupts: bool,
-    pool: pool::Pool,
+    /// The leader will be interrupted at one of the next steps of an operation.
+    interruption_armed: bool,
+    pool: pool::PoolModel,
     restore: restore::RestoreProgress,
-    /// Index by which the newest change of members was applied.
-    pub(crate) members_changed: u64,
-    /// Phase 2, once it has begun.
-    pub(crate) healing: Option<Healing>,
-    /// A recorded workload is run, and nothing else.
-    pub(crate) replay: Option<replay::Replay>,
-    /// In front of the services, if there are any.
-    pub(crate) gateway: services::Gateway,
-    pub(crate) sender: notifications::Sender,
-    pub(crate) pods: pods::Pods,
-    pub(crate) steps: steps::Steps,
-    /// The first broken promise.
-    pub(crate) violation: Option<Violation>,
-    /// The run is over.
+    /// Log index by which the latest membership change was applied.
+    pub(crate) member_change_index: u64,
+    /// `None` while faults are still being injected.
+    pub(crate) healing: Option<LivenessPhase>,
+    /// Set if the run only replays a recorded workload.
+    pub(crate) replay: Option<replay::ReplayRecorder>,
+    pub(crate) gateway: services::GatewayModel,
+    pub(crate) sender: notifications::NotificationSender,
+    pub(crate) pods: pods::PodModel,
+    pub(crate) steps: steps::StepModel,
+    /// The first invariant violation.
+    pub(crate) violation: Option<ChaosViolation>,
     pub(crate) done: bool,
 }
 
-impl World<'_> {
+impl ChaosSim<'_> {
     /// Virtual time.
     pub(crate) fn now(&self) -> u64 {
         self.calendar.now_ms()
     }
 
     /// Adds a line to the log.
-    pub(crate) fn note(&mut self, actor: Actor, what: &'static str, numbers: [u64; 4]) {
+    pub(crate) fn log_event(&mut self, actor: Actor, template: &'static str, numbers: [u64; 4]) {
         let now = self.now();
-        self.log.note(now, actor, what, numbers);
+        self.log.record(now, actor, template, numbers);
     }
 
-    /// Adds a line with words to the log.
-    pub(crate) fn say(&mut self, actor: Actor, what: &'static str, numbers: [u64; 4], text: &str) {
+    /// Adds a line with free text to the log.
+    pub(crate) fn log_text(
+        &mut self,
+        actor: Actor,
+        template: &'static str,
+        numbers: [u64; 4],
+        text: &str,
+    ) {
         let now = self.now();
-        self.log.say(now, actor, what, numbers, text);
+        self.log.record_text(now, actor, template, numbers, text);
     }
 
-    /// Records a broken promise; the first one ends the run.
-    pub(crate) fn judge(&mut self, verdict: Result<(), Violation>) {
+    /// Records an invariant violation, if there is one. The first violation ends the run.
+    pub(crate) fn record_verdict(&mut self, verdict: Result<(), ChaosViolation>) {
         if let (Err(violation), None) = (verdict, &self.violation) {
             let text = violation.to_string();
-            self.say(Actor::World, "PROMISE BROKEN", [0; 4], &text);
+            self.log_text(Actor::World, "PROMISE BROKEN", [0; 4], &text);
             self.violation = Some(violation);
         }
     }
@@ -176,80 +180,86 @@ impl World<'_> {
         self.into_report()
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: ChaosEvent) {
         match event {
-            Event::Tick(host) => self.on_master_tick(host),
-            Event::PeerArrives {
+            ChaosEvent::MasterTick(host) => self.on_master_tick(host),
+            ChaosEvent::PeerArrives {
                 host,
                 from,
                 report_to,
                 message,
             } => self.on_peer_arrives(host, from, report_to, *message),
-            Event::SnapshotFate { sender, to, ok } => self.on_snapshot_fate(sender, to, ok),
-            Event::PeerUnreachable { sender, to } => self.on_peer_unreachable(sender, to),
-            Event::DiskDone(host) => self.on_disk_done(host),
-            Event::PolicyAnswers { host, round, plan } => self.on_policy_answers(host, round, plan),
-            Event::SnapshotTaken { host, index, data } => {
+            ChaosEvent::SnapshotSent { sender, to, ok } => self.on_snapshot_sent(sender, to, ok),
+            ChaosEvent::PeerUnreachable { sender, to } => self.on_peer_unreachable(sender, to),
+            ChaosEvent::DiskFlushed(host) => self.on_disk_flushed(host),
+            ChaosEvent::PolicyAnswers { host, round, plan } => {
+                self.on_policy_answers(host, round, plan)
+            }
+            ChaosEvent::SnapshotTaken { host, index, data } => {
                 self.on_snapshot_taken(host, index, data);
             }
-            Event::HistoryAnswers { host, read, jobs } => {
+            ChaosEvent::HistoryAnswers { host, read, jobs } => {
                 self.on_history_answers(host, &read, &jobs);
             }
-            Event::HistoryFetch(host) => self.on_history_fetch(host),
-            Event::MasterDies { host, pause_ms } => self.on_master_dies(host, pause_ms),
-            Event::MasterStarts(host) => self.on_master_starts(host),
-            Event::Dial(machine) => self.on_dial(machine),
-            Event::Dialed { machine, host, ok } => self.on_dialed(machine, host, ok),
-            Event::FrameArrives { session, up, frame } => {
+            ChaosEvent::HistoryFetch(host) => self.on_history_fetch(host),
+            ChaosEvent::MasterDies { host, pause_ms } => self.on_master_dies(host, pause_ms),
+            ChaosEvent::MasterStarts(host) => self.on_master_starts(host),
+            ChaosEvent::Dial(machine) => self.on_dial(machine),
+            ChaosEvent::Dialed { machine, host, ok } => self.on_dialed(machine, host, ok),
+            ChaosEvent::FrameArrives { session, up, frame } => {
                 self.on_frame_arrives(session, up, *frame);
             }
-            Event::EndNotices {
+            ChaosEvent::StreamBroken {
                 session,
                 agent: true,
-            } => self.on_stream_breaks(session),
-            Event::EndNotices { session, .. } => self.on_end_notices(session, false),
-            Event::AgentTick(machine) => self.on_agent_tick(machine),
-            Event::AgentStarts(machine) => self.on_agent_starts(machine),
-            Event::AgentHears { machine, input } => self.on_agent_hears(machine, *input),
-            Event::KeeperActs {
+            } => self.on_agent_stream_broken(session),
+            ChaosEvent::StreamBroken { session, .. } => self.on_stream_broken(session, false),
+            ChaosEvent::AgentTick(machine) => self.on_agent_tick(machine),
+            ChaosEvent::AgentStarts(machine) => self.on_agent_starts(machine),
+            ChaosEvent::AgentReceives { machine, input } => self.on_agent_input(machine, *input),
+            ChaosEvent::KeeperReceives {
                 machine,
                 socket,
                 order,
-            } => self.on_keeper_acts(machine, socket, *order),
-            Event::KeeperAnswers { machine, socket } => self.on_keeper_answers(machine, socket),
-            Event::MachineStarts(machine) => self.on_machine_starts(machine),
-            Event::ProcessEnds {
+            } => self.on_keeper_request(machine, socket, *order),
+            ChaosEvent::KeeperConnected { machine, socket } => {
+                self.on_keeper_connected(machine, socket)
+            }
+            ChaosEvent::MachineStarts(machine) => self.on_machine_starts(machine),
+            ChaosEvent::ProcessEnds {
                 machine,
                 key,
                 version,
             } => self.on_process_ends(machine, key, version),
-            Event::ProcessSpeaks {
+            ChaosEvent::ProcessReports {
                 machine,
                 key,
                 checkpoint,
-            } => self.on_process_speaks(machine, key, checkpoint),
-            Event::ProcessLooks { machine, key } => self.on_process_looks(machine, key),
-            Event::KeeperLease(machine) => self.on_keeper_lease(machine),
-            Event::ClientActs(client) => self.on_client_acts(client),
-            Event::CallArrives {
+            } => self.on_process_report(machine, key, checkpoint),
+            ChaosEvent::ProcessPolls { machine, key } => self.on_process_poll(machine, key),
+            ChaosEvent::KeeperLease(machine) => self.on_keeper_lease(machine),
+            ChaosEvent::ClientActs(client) => self.on_client_acts(client),
+            ChaosEvent::CallArrives {
                 host,
                 caller,
                 request,
             } => self.on_call_arrives(host, caller, *request),
-            Event::ReplyArrives { caller, response } => self.on_reply_arrives(caller, *response),
-            Event::CallTimesOut(caller) => self.on_call_times_out(caller),
-            Event::Strike { kind, pace_ms } => self.on_strike(kind, pace_ms),
-            Event::Relief(relief) => self.on_relief(relief),
-            Event::LeaderInterrupted => self.interrupt_leader(),
-            Event::Steps => self.on_steps(),
-            Event::Look => self.on_look(),
+            ChaosEvent::ReplyArrives { caller, response } => {
+                self.on_reply_arrives(caller, *response)
+            }
+            ChaosEvent::CallTimesOut(caller) => self.on_call_times_out(caller),
+            ChaosEvent::InjectFault { kind, interval_ms } => self.on_fault_due(kind, interval_ms),
+            ChaosEvent::FaultEnds(recovery) => self.recover(recovery),
+            ChaosEvent::LeaderInterrupted => self.interrupt_leader(),
+            ChaosEvent::StepTick => self.on_step_tick(),
+            ChaosEvent::Check => self.on_periodic_check(),
         }
     }
 
     fn into_report(self) -> SeedReport {
-        let state = &self.newest.1;
-        let jobs = crate::report::JobCounts {
-            planned: self.load.jobs.len() as u64,
+        let state = &self.latest.1;
+        let jobs = crate::report::ChaosJobCounts {
+            planned: self.workload.jobs.len() as u64,
             acknowledged: self.counts.acknowledged,
             completed: state.finished_by_class[0],
             failed: state.finished_by_class[1],
@@ -263,15 +273,15 @@ impl World<'_> {
         SeedReport {
             seed: self.options.seed,
             hash: self.log.hash(),
-            events: self.log.events(),
+            events: self.log.event_count(),
             virtual_ms: self.calendar.now_ms(),
-            healed_ms: self.healing.as_ref().map(|h| h.since_ms),
+            healed_ms: self.healing.as_ref().map(|healing| healing.since_ms),
             inputs: self.counts.inputs,
             elections: self.counts.elections,
             snapshots: self.counts.snapshots,
             lost_writes: self.counts.lost_writes,
-            applied: self.newest.0,
-            faults: self.faults,
+            applied: self.latest.0,
+            faults: self.fault_counts,
             network: self.network.counts,
             jobs,
             violation: self.violation,

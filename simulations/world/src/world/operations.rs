@@ -1,21 +1,22 @@
-//! Operations of several steps: the operator changes the masters, leaders change in the middle, and each operation must finish.
+//! Multi-step operations: the operator adds and removes masters, the leader changes midway, and each operation must
+//! still finish.
 
 use berth_state::State;
 use berth_state::command::RELEASE_0_5;
 
 use super::setup::master_id;
-use super::{Event, World};
-use crate::client::Operation;
+use super::{ChaosEvent, ChaosSim};
+use crate::client::AdminOperation;
 use crate::event_log::Actor;
-use crate::master_host::{Host, Realm};
+use crate::master_host::{ClusterKind, MasterHost};
 use crate::options::FaultKind;
-use crate::report::Violation;
+use crate::report::ChaosViolation;
 
-pub(super) const FINISHES: &str = "any leader finishes an operation that another began";
-/// From healing. The call may still wait behind the operator's others.
+pub(super) const OPERATIONS_FINISH: &str = "any leader finishes an operation that another began";
+/// Counted from healing. Allows for the call being queued behind the operator's other calls.
 const FINISHED_WITHIN_MS: u64 = 55_000;
 
-/// Hosts that leave and join.
+/// The leaving and the joining host of a membership change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemberChange {
     old: Option<usize>,
@@ -24,23 +25,23 @@ pub(super) struct MemberChange {
     needs_operator: bool,
 }
 
-impl World<'_> {
+impl ChaosSim<'_> {
     /// The host that serves in the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let leaders = self
-            .members()
+            .member_hosts()
             .into_iter()
-            .filter(|host| self.hosts[*host].leads.is_some());
-        leaders.max_by_key(|host| self.hosts[*host].leads)
+            .filter(|host| self.hosts[*host].leader_term.is_some());
+        leaders.max_by_key(|host| self.hosts[*host].leader_term)
     }
 
     pub(super) fn replace_master(&mut self, old: usize) -> bool {
-        if self.member_change.is_some() || !self.newest.1.masters.contains_key(&self.hosts[old].id)
+        if self.member_change.is_some() || !self.latest.1.masters.contains_key(&self.hosts[old].id)
         {
             return false;
         }
-        if self.fates.fault.chance(400) && self.can_lose(old) {
-            // Its disk is gone for good: that is why it is replaced.
+        if self.rng.fault.chance(400) && self.can_lose(old) {
+            // The master is being replaced because it lost its disk.
             self.destroy_master(old);
         }
         self.join_master(Some(old));
@@ -51,13 +52,13 @@ impl World<'_> {
         let Some(leader) = self.leader().filter(|_| self.member_change.is_none()) else {
             return false;
         };
-        if self.members().len() > self.options.masters {
+        if self.member_hosts().len() > self.options.masters {
             self.member_change = Some(MemberChange {
                 old: Some(leader),
                 new: None,
                 needs_operator: false,
             });
-            self.operate(Operation::Remove {
+            self.enqueue_operation(AdminOperation::Remove {
                 id: master_id(leader),
             });
         } else {
@@ -67,24 +68,25 @@ impl World<'_> {
     }
 
     fn join_master(&mut self, old: Option<usize>) {
-        let new = self.add_host(Realm::Real, None);
-        self.hosts[new].peers = self.newest.1.masters.clone().into_iter().collect();
+        let new = self.add_host(ClusterKind::Real, None);
+        self.hosts[new].peers = self.latest.1.masters.clone().into_iter().collect();
         let change = MemberChange {
             old,
             new: Some(new),
-            needs_operator: self.newest.1.cluster_version < RELEASE_0_5,
+            needs_operator: self.latest.1.cluster_version < RELEASE_0_5,
         };
-        self.say(
+        self.log_text(
             Actor::World,
             "changes hosts",
             [0; 4],
             &format!("{change:?}"),
         );
         self.member_change = Some(change);
-        self.calendar.after(100, Event::MasterStarts(new));
-        self.operate(Operation::Add {
+        self.calendar
+            .schedule_in(100, ChaosEvent::MasterStarts(new));
+        self.enqueue_operation(AdminOperation::Add {
             id: master_id(new),
-            info: Host::address(new),
+            info: MasterHost::address(new),
             replaces: old.map(master_id),
         });
     }
@@ -94,23 +96,25 @@ impl World<'_> {
         self.hosts[host].removed = true;
     }
 
-    /// True if every master but `old` knows from its own disk that the newest change of members is committed: before
-    /// that, whoever destroys one for good may take the majority away.
+    /// True if every master but `old` has durably recorded that the latest membership change is committed. Until then,
+    /// destroying a master could lose the quorum.
     fn can_lose(&self, old: usize) -> bool {
-        let mut others = self.members().into_iter().filter(|host| *host != old);
-        others.all(|host| self.hosts[host].disk.durable_commit() >= self.members_changed)
+        let mut others = self.member_hosts().into_iter().filter(|host| *host != old);
+        others.all(|host| self.hosts[host].disk.durable_commit() >= self.member_change_index)
     }
 
     /// Retires the old host once the change is complete, which a healed cluster must achieve by itself.
-    pub(super) fn watch_member_change(&mut self) {
+    pub(super) fn poll_member_change(&mut self) {
         let Some(change) = self.member_change else {
             return;
         };
         let is_in_time = (self.healing.as_ref())
             .is_none_or(|healing| self.now() < healing.since_ms + FINISHED_WITHIN_MS);
-        self.judge(Violation::unless(is_in_time, FINISHES, || {
-            format!("{change:?}")
-        }));
+        self.record_verdict(ChaosViolation::ensure(
+            is_in_time,
+            OPERATIONS_FINISH,
+            || format!("{change:?}"),
+        ));
         let Some(leader) = self
             .leader()
             .and_then(|host| self.hosts[host].replica.as_ref())
@@ -130,7 +134,7 @@ impl World<'_> {
             .filter(|id| members.contains(id.0))
         {
             Some(id) if change.needs_operator => {
-                self.operate(Operation::Remove { id });
+                self.enqueue_operation(AdminOperation::Remove { id });
                 self.member_change = Some(MemberChange {
                     needs_operator: false,
                     ..change
@@ -142,29 +146,31 @@ impl World<'_> {
                     self.destroy_master(old);
                 }
                 self.member_change = None;
-                self.members_changed = self.newest.0;
+                self.member_change_index = self.latest.0;
             }
         }
     }
 
-    /// Returns false, because the fault counts when it strikes.
+    /// Returns false, because the fault is counted only when the interruption happens.
     pub(super) fn arm_interruption(&mut self) -> bool {
-        self.interrupts = true;
+        self.interruption_armed = true;
         false
     }
 
     /// May schedule an interruption if an operation has taken a step since `before`.
-    pub(super) fn watch_operations(&mut self, before: &State) {
-        let after = &self.newest.1;
+    pub(super) fn maybe_interrupt_operation(&mut self, before: &State) {
+        let after = &self.latest.1;
         let has_stepped = || {
             before.operations != after.operations
                 || before.masters != after.masters
-                || before.reservations.len() < after.reservations.len()
+                || before.nominations.len() < after.nominations.len()
         };
-        if self.interrupts && has_stepped() && self.fates.fault.chance(500) {
-            self.interrupts = false;
-            self.calendar
-                .after(self.fates.fault.between(0, 500), Event::LeaderInterrupted);
+        if self.interruption_armed && has_stepped() && self.rng.fault.chance(500) {
+            self.interruption_armed = false;
+            self.calendar.schedule_in(
+                self.rng.fault.between(0, 500),
+                ChaosEvent::LeaderInterrupted,
+            );
         }
     }
 
@@ -173,11 +179,11 @@ impl World<'_> {
             return;
         };
         *self
-            .faults
+            .fault_counts
             .entry(FaultKind::OperationInterrupted)
             .or_default() += 1;
-        if self.fates.fault.chance(500) {
-            self.on_master_dies(self.boot_of(leader), 2_000);
+        if self.rng.fault.chance(500) {
+            self.on_master_dies(self.current_boot(leader), 2_000);
         } else {
             self.upgrade_master(leader);
         }

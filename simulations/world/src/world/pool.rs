@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::Plan;
-use berth_planner::policy::is_name_of_pool;
-use berth_replica::{GIVEN_BACK, Input, PoolConfig, ProviderRequest};
+use berth_planner::policy::is_pool_node_name;
+use berth_replica::{Input, PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
 
-use super::operations::FINISHES;
-use super::{Event, HostBoot, World};
+use super::operations::OPERATIONS_FINISH;
+use super::{ChaosEvent, ChaosSim, HostBoot};
 use crate::event_log::Actor;
-use crate::machine::{Keeper, Machine};
-use crate::master_host::Realm;
+use crate::machine::{SimKeeper, SimMachine};
+use crate::master_host::ClusterKind;
 use crate::options::FaultKind;
-use crate::report::Violation;
+use crate::report::ChaosViolation;
 
-const NAME: &str = "burst";
+const POOL_NAME: &str = "burst";
 const MAX_NODES: u32 = 3;
 const BOOT_MS: u64 = 2_000;
-/// From healing: a boot timeout, a new leader's wait and the back-off after failed calls.
+/// Counted from healing. Covers a boot timeout, a new leader's wait and the back-off after failed calls.
 const SETTLED_WITHIN_MS: u64 = 300_000;
 
 #[derive(Default)]
-pub(super) struct Pool {
+pub(super) struct PoolModel {
     target: u32,
     /// The instances that exist, by machine, and whether they can boot.
     instances: BTreeMap<usize, bool>,
@@ -31,11 +31,11 @@ pub(super) struct Pool {
 }
 
 pub(super) fn is_member(node: &str) -> bool {
-    is_name_of_pool(NAME, node)
+    is_pool_node_name(POOL_NAME, node)
 }
 
-impl World<'_> {
-    /// Its machines are like the first one, and off until they are launched.
+impl ChaosSim<'_> {
+    /// Adds the pool's machines, which are copies of the first machine and stay off until launched.
     pub(super) fn add_pool(&mut self) {
         if !self
             .options
@@ -48,16 +48,16 @@ impl World<'_> {
         let node = Arc::clone(&self.machines[0].full_spec);
         for index in 0..MAX_NODES {
             let (number, mut spec) = (self.machines.len(), (*node).clone());
-            (spec.name, spec.address) = (format!("{NAME}-{index}"), format!("10.0.1.{index}"));
+            (spec.name, spec.address) = (format!("{POOL_NAME}-{index}"), format!("10.0.1.{index}"));
             for gpu in &mut spec.gpus {
                 gpu.uuid.push_str(&spec.name);
             }
-            let mut machine = Machine::new(number, spec, self.options.masters, 0, 1);
-            machine.power = false;
+            let mut machine = SimMachine::new(number, spec, self.options.masters, 0, 1);
+            machine.has_power = false;
             self.machines.push(machine);
         }
         self.replica_config.pools.push(PoolConfig {
-            name: NAME.to_owned(),
+            name: POOL_NAME.to_owned(),
             node,
             min_nodes: 0,
             max_nodes: MAX_NODES,
@@ -67,7 +67,7 @@ impl World<'_> {
     }
 
     pub(super) fn resize_pool(&mut self) -> bool {
-        self.pool.target = self.fates.fault.pick(&[0, 0, 1, MAX_NODES]).unwrap_or(0);
+        self.pool.target = self.rng.fault.pick(&[0, 0, 1, MAX_NODES]).unwrap_or(0);
         true
     }
 
@@ -93,22 +93,23 @@ impl World<'_> {
         &mut self,
         caller: HostBoot,
         node: String,
-        wanted: ProviderRequest,
+        request: ProviderRequest,
     ) {
-        if self.hosts[caller.host].realm == Realm::Impostor {
+        if self.hosts[caller.host].cluster == ClusterKind::Impostor {
             return;
         }
         let is_healed = self.healing.is_some();
-        let mut ok = is_healed || self.fates.fault.chance(850);
+        let mut ok = is_healed || self.rng.fault.chance(850);
         let machine = self
             .machines
             .iter()
             .position(|machine| machine.spec.name == node);
-        match (wanted, machine) {
+        match (request, machine) {
             (ProviderRequest::Bring, Some(machine)) => {
-                let boots = is_healed || self.fates.fault.chance(800);
+                let boots = is_healed || self.rng.fault.chance(800);
                 self.pool.instances.entry(machine).or_insert(boots);
-                self.calendar.after(BOOT_MS, Event::MachineStarts(machine));
+                self.calendar
+                    .schedule_in(BOOT_MS, ChaosEvent::MachineStarts(machine));
             }
             (ProviderRequest::Bring, None) => ok = false,
             (ProviderRequest::TakeAway, Some(machine)) if ok => {
@@ -116,38 +117,38 @@ impl World<'_> {
             }
             (ProviderRequest::TakeAway, _) => {}
         }
-        self.say(
+        self.log_text(
             Actor::Master(caller.host),
             "calls the provider",
             [0; 4],
-            &format!("{wanted:?} {node}: {ok}"),
+            &format!("{request:?} {node}: {ok}"),
         );
-        let ends_ms = self.now() + self.fates.fault.between(0, 1_500);
+        let ends_ms = self.now() + self.rng.fault.between(0, 1_500);
         self.pool
             .results
-            .push((ends_ms, caller, Input::Provided { node, wanted, ok }));
+            .push((ends_ms, caller, Input::Provided { node, request, ok }));
     }
 
     fn delete_instance(&mut self, machine: usize, name: &str) {
         let is_idle = self
-            .newest
+            .latest
             .1
             .node_named(name)
             .is_none_or(|node| node.is_idle());
-        self.judge(Violation::unless(
+        self.record_verdict(ChaosViolation::ensure(
             is_idle,
             "only an idle instance is deleted",
             || name.to_owned(),
         ));
         self.pool.instances.remove(&machine);
         self.lose_machine(machine);
-        self.machines[machine].keeper = Keeper::default();
+        self.machines[machine].keeper = SimKeeper::default();
         self.machines[machine].copies.clear();
     }
 
     /// True if no operation is recorded, and every instance is a live node that its pool keeps.
     pub(super) fn is_pool_settled(&self) -> bool {
-        let state = &self.newest.1;
+        let state = &self.latest.1;
         let is_kept = |machine: &usize| {
             let node = state.node_named(&self.machines[*machine].spec.name);
             node.is_some_and(|node| {
@@ -155,32 +156,36 @@ impl World<'_> {
                     && node
                         .drain
                         .as_ref()
-                        .is_none_or(|drain| drain.reason != GIVEN_BACK)
+                        .is_none_or(|drain| drain.reason != SCALE_DOWN_REASON)
             })
         };
         state.operations.instances.is_empty() && self.pool.instances.keys().all(is_kept)
     }
 
-    pub(super) fn watch_pool(&mut self) {
+    pub(super) fn poll_pool(&mut self) {
         let now = self.now();
         let ended = self
             .pool
             .results
             .extract_if(.., |(ends_ms, ..)| *ends_ms <= now);
         for (_, caller, result) in Vec::from_iter(ended) {
-            if self.runs(caller) {
+            if self.is_master_running(caller) {
                 self.step_master(caller.host, result);
             }
         }
         if (self.healing.as_ref()).is_some_and(|healing| now > healing.since_ms + SETTLED_WITHIN_MS)
-            && self.newest.1.jobs.is_empty()
+            && self.latest.1.jobs.is_empty()
         {
-            self.judge(Violation::unless(self.is_pool_settled(), FINISHES, || {
-                format!(
-                    "machines {:?} exist, and the log has {:?}",
-                    self.pool.instances, self.newest.1.operations
-                )
-            }));
+            self.record_verdict(ChaosViolation::ensure(
+                self.is_pool_settled(),
+                OPERATIONS_FINISH,
+                || {
+                    format!(
+                        "machines {:?} exist, and the log has {:?}",
+                        self.pool.instances, self.latest.1.operations
+                    )
+                },
+            ));
         }
     }
 }

@@ -4,33 +4,33 @@
 use std::sync::Arc;
 
 use berth_api::Request;
-use berth_planner::policy::{Action, Policy, Proposal, ProposedBundle, View};
+use berth_planner::policy::{ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle};
 use berth_replica::ReplicaConfig;
-use berth_types::{JobId, JobState, LostNodeRule, QueueChange};
+use berth_types::{JobId, JobState, LostNodePolicy, QueueChange};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Event, LOOK_MS, World};
-use crate::client::{Client, Purpose};
-use crate::network::Place;
-use crate::rng::Dice;
-use crate::workload::{Ending, PlannedJob, Workload, large_job, machine};
-use crate::{FaultKind, Latency, Options};
+use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim};
+use crate::client::{CallPurpose, SimClient};
+use crate::network::NetworkEndpoint;
+use crate::rng::SimRng;
+use crate::workload::{ChaosWorkload, ExitPattern, PlannedJob, gang_job, node_spec};
+use crate::{FaultKind, MaxLatencies, SeedOptions};
 
-/// From a failure of the leader to the next accepted write.
-const NEXT_WRITE_MS: u64 = 2_000;
-/// From a fault or its end to the right state.
-const HEAL_MS: u64 = 5_000;
+/// Maximum time from a leader failure to the next accepted write.
+const FAILOVER_BOUND_MS: u64 = 2_000;
+/// Maximum time from a fault, or its end, to the expected state.
+const RECOVERY_BOUND_MS: u64 = 5_000;
 
-struct InOrder;
+struct FifoPolicy;
 
-impl Policy for InOrder {
+impl Policy for FifoPolicy {
     fn name(&self) -> &str {
         "in order"
     }
 
-    fn propose(&mut self, view: &View, _: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _: &mut ChaCha8Rng) -> Proposal {
         let bundles = view.state.pending.iter().map(|key| ProposedBundle {
-            actions: vec![Action::Start {
+            actions: vec![PolicyAction::Start {
                 job: key.job,
                 workers: None,
                 slots: None,
@@ -45,34 +45,40 @@ impl Policy for InOrder {
     }
 }
 
-fn in_order(_: u64) -> Box<dyn Policy> {
-    Box::new(InOrder)
+fn fifo_policy(_: u64) -> Box<dyn Policy> {
+    Box::new(FifoPolicy)
 }
 
 /// Idle clusters of three masters and two nodes with two GPUs each.
-fn clusters() -> impl Iterator<Item = World<'static>> {
+fn clusters() -> impl Iterator<Item = ChaosSim<'static>> {
     (1..=4).map(|seed| {
-        let mut options = super::replay::options(seed, 3, &Latency::default());
+        let mut options = super::replay::fault_free_options(seed, 3, &MaxLatencies::default());
         options.tick_ms = ReplicaConfig::default().tick_ms;
         (options.network.delay_max_ms, options.disk.flush_max_ms) = (2, 5);
-        let mut world = World::empty(options, Workload { jobs: Vec::new() }, &in_order, false);
-        world.replica_config = ReplicaConfig::default();
-        world.add_masters();
-        let nodes = (0..2).map(|number| machine(number, 2, "a100", 20));
-        world.add_machines(nodes.collect(), &mut Dice::new(seed, 2));
-        world.clients.push(Client {
-            prompt: true,
-            ..Client::default()
+        let mut sim = ChaosSim::empty(
+            options,
+            ChaosWorkload { jobs: Vec::new() },
+            &fifo_policy,
+            false,
+        );
+        sim.replica_config = ReplicaConfig::default();
+        sim.add_masters();
+        let nodes = (0..2).map(|number| node_spec(number, 2, "a100", 20));
+        sim.add_machines(nodes.collect(), &mut SimRng::new(seed, 2));
+        sim.clients.push(SimClient {
+            submits_only: true,
+            ..SimClient::default()
         });
-        world.calendar.at(LOOK_MS, Event::Look);
-        world.pass(5_000);
-        world
+        sim.calendar
+            .schedule_at(CHECK_INTERVAL_MS, ChaosEvent::Check);
+        sim.run_for(5_000);
+        sim
     })
 }
 
-impl World<'_> {
+impl ChaosSim<'_> {
     #[track_caller]
-    fn within(&mut self, bound_ms: u64, is_done: impl Fn(&Self) -> bool) {
+    fn expect_within(&mut self, bound_ms: u64, is_done: impl Fn(&Self) -> bool) {
         assert!(!is_done(self), "there is nothing to wait for");
         let deadline_ms = self.now() + bound_ms;
         while !is_done(self) {
@@ -84,29 +90,29 @@ impl World<'_> {
         }
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn run_for(&mut self, ms: u64) {
         let until_ms = self.now() + ms;
-        self.within(ms + LOOK_MS, |world| world.now() >= until_ms);
+        self.expect_within(ms + CHECK_INTERVAL_MS, |sim| sim.now() >= until_ms);
     }
 
-    /// By default an endless job of one GPU.
+    /// Submits a job, by default an endless one with one GPU.
     #[track_caller]
-    fn submit(&mut self, change: impl FnOnce(&mut PlannedJob)) -> JobId {
-        let number = self.load.jobs.len();
-        let mut job = large_job(number, 1, 1_000);
-        job.behaviour.ending = Ending::Never;
-        change(&mut job);
-        self.load.jobs.push(job);
-        self.clients[0].queue.push_back(number);
+    fn submit(&mut self, customise: impl FnOnce(&mut PlannedJob)) -> JobId {
+        let number = self.workload.jobs.len();
+        let mut job = gang_job(number, 1, 1_000);
+        job.behaviour.ending = ExitPattern::NeverExits;
+        customise(&mut job);
+        self.workload.jobs.push(job);
+        self.clients[0].unsubmitted.push_back(number);
         self.on_client_acts(0);
-        self.within(NEXT_WRITE_MS, |world| world.clients[0].is_idle());
+        self.expect_within(FAILOVER_BOUND_MS, |sim| sim.clients[0].is_idle());
         self.clients[0].jobs[number]
     }
 
     /// Returns the running job and its machine.
-    fn start(&mut self, change: impl FnOnce(&mut PlannedJob)) -> (JobId, usize) {
-        let job = self.submit(change);
-        self.within(HEAL_MS, |world| world.is_running(job, 1));
+    fn start(&mut self, customise: impl FnOnce(&mut PlannedJob)) -> (JobId, usize) {
+        let job = self.submit(customise);
+        self.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_running(job, 1));
         let has_task = |machine: &usize| {
             self.machines[*machine]
                 .spawned
@@ -117,117 +123,122 @@ impl World<'_> {
     }
 
     fn is_running(&self, job: JobId, epoch: u32) -> bool {
-        (self.newest.1.job(job))
+        (self.latest.1.job(job))
             .is_some_and(|job| job.state() == JobState::Running && job.epoch.0 == epoch)
     }
 
     fn is_lost(&self, machine: usize) -> bool {
-        (self.newest.1.node_named(&self.machines[machine].spec.name)).is_some_and(|node| node.lost)
+        (self.latest.1.node_named(&self.machines[machine].spec.name)).is_some_and(|node| node.lost)
     }
 
     fn has_completed(&self) -> bool {
-        self.newest.1.finished_by_class[0] == 1
-            && self.newest.1.nodes.values().all(|node| node.is_idle())
+        self.latest.1.finished_by_class[0] == 1
+            && self.latest.1.nodes.values().all(|node| node.is_idle())
     }
 
-    fn cut_off(&mut self, machine: usize) {
-        for host in self.members() {
-            self.cut_both(Place::Machine(machine), Place::Master(host));
+    fn isolate_machine(&mut self, machine: usize) {
+        for host in self.member_hosts() {
+            self.cut_both(
+                NetworkEndpoint::Machine(machine),
+                NetworkEndpoint::Master(host),
+            );
         }
-        self.within(HEAL_MS, |world| world.is_lost(machine));
+        self.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_lost(machine));
     }
 }
 
-fn short(job: &mut PlannedJob) {
-    (job.behaviour.ending, job.behaviour.run_ms) = (Ending::Well, 1_000);
-    Arc::make_mut(&mut job.spec).restart.on_lost_node = LostNodeRule::Wait;
+fn make_short(job: &mut PlannedJob) {
+    (job.behaviour.ending, job.behaviour.run_ms) = (ExitPattern::Succeeds, 1_000);
+    Arc::make_mut(&mut job.spec).restart.on_lost_node = LostNodePolicy::Wait;
 }
 
-/// The daemon holds back writes to a full disk, so the replica sees the same in both.
+/// The daemon holds back writes to a full disk, so the replica cannot tell it from a hanging disk.
 #[test]
 fn disk_hangs_and_disk_full() {
-    for mut world in clusters() {
-        let old = world.leader().expect("a leader");
-        world.hosts[old].disk.hangs_ms = 60_000;
-        world.submit(|_| ());
-        assert_ne!(world.leader(), Some(old));
+    for mut sim in clusters() {
+        let old = sim.leader().expect("a leader");
+        sim.hosts[old].disk.stall_ms = 60_000;
+        sim.submit(|_| ());
+        assert_ne!(sim.leader(), Some(old));
     }
 }
 
 #[test]
 fn cut_leader() {
-    for mut world in clusters() {
-        let old = world.leader().expect("a leader");
-        world.isolate_master(old);
-        world.within(NEXT_WRITE_MS, |world| {
-            world.leader().is_some_and(|new| new != old)
+    for mut sim in clusters() {
+        let old = sim.leader().expect("a leader");
+        sim.isolate_master(old);
+        sim.expect_within(FAILOVER_BOUND_MS, |sim| {
+            sim.leader().is_some_and(|new| new != old)
         });
-        world.network.mend_all();
-        world.within(HEAL_MS, |world| world.hosts[old].applied == world.newest.0);
+        sim.network.heal_all();
+        sim.expect_within(RECOVERY_BOUND_MS, |sim| {
+            sim.hosts[old].applied == sim.latest.0
+        });
     }
 }
 
 #[test]
 fn around_failover() {
-    for mut world in clusters() {
-        world.start(short);
-        world.pass(900);
-        world.crash_master(world.leader().expect("a leader"));
-        world.within(HEAL_MS, World::has_completed);
+    for mut sim in clusters() {
+        sim.start(make_short);
+        sim.run_for(900);
+        sim.crash_master(sim.leader().expect("a leader"));
+        sim.expect_within(RECOVERY_BOUND_MS, ChaosSim::has_completed);
     }
 }
 
 #[test]
 fn away_and_back() {
-    for mut world in clusters() {
-        let (job, machine) = world.start(|_| ());
-        world.cut_off(machine);
-        world.within(60_000, |world| world.is_running(job, 2));
-        world.network.mend_all();
-        world.within(HEAL_MS, |world| {
-            !world.is_lost(machine) && world.machines[machine].keeper.processes.is_empty()
+    for mut sim in clusters() {
+        let (job, machine) = sim.start(|_| ());
+        sim.isolate_machine(machine);
+        sim.expect_within(60_000, |sim| sim.is_running(job, 2));
+        sim.network.heal_all();
+        sim.expect_within(RECOVERY_BOUND_MS, |sim| {
+            !sim.is_lost(machine) && sim.machines[machine].keeper.processes.is_empty()
         });
     }
 }
 
 #[test]
 fn ends_alone() {
-    for mut world in clusters() {
-        let (_, machine) = world.start(short);
-        world.cut_off(machine);
-        world.network.mend_all();
-        world.within(HEAL_MS, World::has_completed);
+    for mut sim in clusters() {
+        let (_, machine) = sim.start(make_short);
+        sim.isolate_machine(machine);
+        sim.network.heal_all();
+        sim.expect_within(RECOVERY_BOUND_MS, ChaosSim::has_completed);
     }
 }
 
 #[test]
 fn adopted() {
-    for mut world in clusters() {
-        let (_, machine) = world.start(short);
-        world.crash_agent(machine);
-        world.pass(2_000);
-        world.on_agent_starts(machine);
-        world.within(HEAL_MS, World::has_completed);
+    for mut sim in clusters() {
+        let (_, machine) = sim.start(make_short);
+        sim.crash_agent(machine);
+        sim.run_for(2_000);
+        sim.on_agent_starts(machine);
+        sim.expect_within(RECOVERY_BOUND_MS, ChaosSim::has_completed);
     }
 }
 
 #[test]
 fn power_cut() {
-    for mut world in clusters() {
-        let (job, _) = world.start(|_| ());
-        (0..3).for_each(|host| world.crash_master(host));
-        (0..2).for_each(|machine| world.lose_machine(machine));
-        world.pass(1_000);
-        (0..3).for_each(|host| world.on_master_starts(host));
-        (0..2).for_each(|machine| world.on_machine_starts(machine));
-        world.within(HEAL_MS, |world| world.is_running(job, 2));
+    for mut sim in clusters() {
+        let (job, _) = sim.start(|_| ());
+        (0..3).for_each(|host| sim.crash_master(host));
+        (0..2).for_each(|machine| sim.lose_machine(machine));
+        sim.run_for(1_000);
+        (0..3).for_each(|host| sim.on_master_starts(host));
+        (0..2).for_each(|machine| sim.on_machine_starts(machine));
+        sim.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_running(job, 2));
     }
 }
 
 #[test]
 fn elastic() {
-    for mut world in clusters() {
-        let (job, _) = world.start(|_| ());
+    for mut sim in clusters() {
+        let (job, _) = sim.start(|_| ());
         for (epoch, workers) in [(2, 4), (3, 2)] {
             let scale = Request::Scale {
                 job,
@@ -236,8 +247,8 @@ fn elastic() {
                 max_workers: workers,
                 user: "user-0".into(),
             };
-            world.call(0, Purpose::Look, scale);
-            world.within(HEAL_MS, |world| world.is_running(job, epoch));
+            sim.start_call(0, CallPurpose::Look, scale);
+            sim.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_running(job, epoch));
         }
     }
 }
@@ -250,19 +261,19 @@ fn quota() {
             (spec.queue, spec.groups[0].resources.milligpu) = (queue.into(), 2_000);
         }
     };
-    for mut world in clusters() {
+    for mut sim in clusters() {
         for name in ["owner", "guest"].map(String::from) {
             let change = QueueChange {
                 quota_milligpu: Some(2_000),
                 ..QueueChange::default()
             };
-            world.call(0, Purpose::Look, Request::SetQueue { name, change });
-            world.pass(200);
+            sim.start_call(0, CallPurpose::Look, Request::SetQueue { name, change });
+            sim.run_for(200);
         }
-        world.start(in_queue("guest"));
-        world.start(in_queue("guest"));
-        let owner = world.submit(in_queue("owner"));
-        world.within(4_000, |world| world.is_running(owner, 1));
+        sim.start(in_queue("guest"));
+        sim.start(in_queue("guest"));
+        let owner = sim.submit(in_queue("owner"));
+        sim.expect_within(4_000, |sim| sim.is_running(owner, 1));
     }
 }
 
@@ -275,16 +286,16 @@ fn operations_finish_although_leaders_change_between_their_steps() {
         let reports = [1, 9].map(|seed| {
             let faults = vec![(kind, 5_000), (OperationInterrupted, 1_000)];
             crate::run_options(
-                Options {
+                SeedOptions {
                     masters: 3,
                     machines: 2,
                     jobs: 6,
                     safety_ms: 30_000,
                     tick_ms: 50,
                     faults,
-                    ..Options::draw(seed)
+                    ..SeedOptions::from_seed(seed)
                 },
-                &in_order,
+                &fifo_policy,
                 false,
             )
         });
@@ -297,13 +308,13 @@ fn operations_finish_although_leaders_change_between_their_steps() {
                 report.lines.join("\n")
             );
         }
-        let has_struck = |kind| {
+        let was_injected = |kind| {
             reports
                 .iter()
                 .any(|report| report.faults.contains_key(&kind))
         };
         assert!(
-            has_struck(kind) && (kind == BackupRestored || has_struck(OperationInterrupted)),
+            was_injected(kind) && (kind == BackupRestored || was_injected(OperationInterrupted)),
             "{kind}"
         );
     }

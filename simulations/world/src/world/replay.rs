@@ -1,64 +1,65 @@
-//! The full lane: a recorded workload through real replicas, real agents, logs and disks, without faults.
+//! The simulator's full mode: replays a trace through real replicas and agents, with logs and disks but without faults.
 //!
-//! The masters come up, the nodes register in the cluster's order, and then the trace begins: each job is submitted by a
-//! client of its own at its time. What was done is recorded from the first master's log.
+//! The masters start, the nodes register in order, and then each job is submitted at its time by a separate client.
+//! Decisions are recorded from the first master's log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use berth_raft::Entry;
+use berth_raft::RaftEntry;
 use berth_state::codec::decode_entry;
 use berth_state::{FinishedJob, State};
 use berth_types::{JobId, NodeSpec};
 
-use super::{EPOCH_MS, Event, LOOK_MS, PowerOn, World};
-use crate::PolicyMaker;
-use crate::client::Client;
+use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, EPOCH_MS, PowerCycle};
+use crate::ChaosPolicyFactory;
+use crate::client::SimClient;
 use crate::disk::DiskSpeed;
-use crate::machine::Machine;
+use crate::machine::SimMachine;
 use crate::network::NetworkRates;
-use crate::options::{LocalDelays, Options, PolicyRates};
-use crate::workload::{Behaviour, Ending, PlannedJob, Workload};
+use crate::options::{LocalDelays, PolicyRates, SeedOptions};
+use crate::workload::{ChaosWorkload, ExitPattern, PlannedJob, ProcessBehaviour};
 use crate::workload_sim::direct_log;
 use crate::workload_sim::run_digest::RunDigest;
 use crate::workload_sim::{
-    End, Faults, Overhead, Rounds, Scaling, Setting, TraceJob, Truth, TwinError,
+    FaultConfig, JobOverhead, JobTruth, RecordedEnd, RoundSchedule, ScalingModel, SimSettings,
+    TraceJob, WorkloadSimError,
 };
 
 /// Time for masters to elect a leader.
 const FIRST_AGENT_MS: u64 = 5_000;
-/// Time between two agents that start, so that nodes register in order.
+/// Interval between agent starts, so that nodes register in order.
 const BETWEEN_AGENTS_MS: u64 = 200;
-/// From the last agent's start to the trace's beginning.
+/// Time from the last agent's start to the beginning of the trace.
 const BEFORE_TRACE_MS: u64 = 2_000;
-/// A run that lasts so many times as long as all jobs one after the other hangs.
-const PATIENCE: u64 = 4;
+/// A run counts as hung after this multiple of the time that its jobs would take in sequence.
+const TIMEOUT_FACTOR: u64 = 4;
 
-/// How long things take in the full lane; longest times, in milliseconds.
+/// Upper bounds of the random delays in full mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Latency {
-    /// A message over the network, each way.
+pub struct MaxLatencies {
+    /// One-way network delay.
     pub network_ms: u64,
-    /// A flush of a master's disk.
+    /// Time to flush a master's disk.
     pub flush_ms: u64,
-    /// The policy's answer.
+    /// Time for the policy to plan a round.
     pub policy_ms: u64,
-    /// Preparing a task on its machine.
+    /// Time to prepare a task on its machine.
     pub prepare_ms: u64,
-    /// A task that was asked to stop.
+    /// Time for a task to exit after a stop request.
     pub stop_ms: u64,
 }
 
-/// What became of a workload in the full lane.
 #[derive(Clone, Debug, PartialEq)]
-pub struct FullLane {
-    /// Submission, first start and end of each job by the masters' account, from the trace's begin, in its order.
+pub struct FullModeResult {
+    /// Submission, first start and end of each job as the masters recorded them. Jobs are in trace order, and times
+    /// count from the trace's beginning.
     pub jobs: Vec<(u64, u64, u64)>,
-    /// Hash of what was done; see [`Outcome::hash`](crate::workload_sim::Outcome::hash).
+    /// Hash of the scheduling decisions; see [`SimOutcome::hash`](crate::workload_sim::SimOutcome::hash).
     pub hash: u64,
 }
 
-impl FullLane {
+impl FullModeResult {
     /// Mean time from a job's submission in the trace to its end, in seconds.
     pub fn avg_jct_s(&self) -> f64 {
         let sum: u64 = self.jobs.iter().map(|(submit, _, end)| end - submit).sum();
@@ -66,19 +67,18 @@ impl FullLane {
     }
 }
 
-/// The recorder.
 #[derive(Debug)]
-pub(crate) struct Replay {
+pub(crate) struct ReplayRecorder {
     begin_ms: u64,
     until_ms: u64,
     jobs: usize,
-    deeds: RunDigest,
+    digest: RunDigest,
     finished: BTreeMap<JobId, (u64, u64)>,
 }
 
-impl Replay {
-    /// Entries that the first master wrote.
-    pub(crate) fn on_entries(&mut self, entries: &[Entry]) {
+impl ReplayRecorder {
+    /// Records the entries that the first master persisted.
+    pub(crate) fn on_entries(&mut self, entries: &[RaftEntry]) {
         for entry in entries.iter().filter(|entry| !entry.data.is_empty()) {
             let Ok(entry) = decode_entry(&entry.data) else {
                 continue;
@@ -87,12 +87,12 @@ impl Replay {
                 continue;
             };
             for command in &entry.commands {
-                self.deeds.on_command(now_ms, command);
+                self.digest.on_command(now_ms, command);
             }
         }
     }
 
-    /// Jobs that are over by the first master's account.
+    /// Records the jobs that the first master added to its history.
     pub(crate) fn on_finished(&mut self, jobs: &[FinishedJob]) {
         let begin_ms = EPOCH_MS + self.begin_ms;
         for finished in jobs {
@@ -102,107 +102,119 @@ impl Replay {
         }
     }
 
-    /// True if every job is over, or none will be.
+    /// True if every job has ended, or the run has timed out.
     pub(crate) fn is_over(&self, now_ms: u64, state: &State) -> bool {
         state.finished >= self.jobs as u64 || now_ms > self.until_ms
     }
 }
 
-/// Runs a workload in the full lane with so many masters. The setting's trace must be of rigid jobs that end by
-/// themselves, and its rounds on events; costs, foresight and faults are not part of it. Its processes save nothing, so
-/// under a policy that evicts, the fast lane does the same with [`Overhead::NEVER_SAVES`].
+/// Runs a workload in full mode. The trace must consist of rigid jobs that end by themselves, and rounds must be
+/// event-driven. Overheads, foresight and faults are not modelled. Processes never checkpoint, so under a preempting
+/// policy the equivalent in fast mode is [`JobOverhead::NO_CHECKPOINTS`].
 ///
 /// # Errors
-/// If the setting asks for what the full lane does not do, or a promise is broken.
-pub fn full_lane(
-    setting: &Setting,
+/// Fails if full mode does not support `config`, or an invariant is violated.
+pub fn run_full_mode(
+    config: &SimSettings,
     masters: usize,
-    latency: &Latency,
-    policies: PolicyMaker<'_>,
-) -> Result<FullLane, TwinError> {
-    if setting.rounds != (Rounds::OnEvent { coalesce_ms: 0 }) {
-        return Err(TwinError::FullLane("its rounds are others".to_owned()));
+    latency: &MaxLatencies,
+    policies: ChaosPolicyFactory<'_>,
+) -> Result<FullModeResult, WorkloadSimError> {
+    if config.rounds != (RoundSchedule::OnEvent { coalesce_ms: 0 }) {
+        return Err(WorkloadSimError::UnsupportedInFullMode(
+            "its rounds are others".to_owned(),
+        ));
     }
-    let overheads = &setting.overheads;
-    let is_free = [Overhead::default(), Overhead::NEVER_SAVES].contains(&overheads.usual);
+    let overheads = &config.overheads;
+    let is_free =
+        [JobOverhead::default(), JobOverhead::NO_CHECKPOINTS].contains(&overheads.default);
     if !is_free
         || !overheads.by_family.is_empty()
-        || setting.faults != Faults::default()
-        || !setting.speeds.is_empty()
-        || !setting.queue_settings.is_empty()
-        || setting.outset.is_some()
-        || setting.scaling != Scaling::None
+        || config.faults != FaultConfig::default()
+        || !config.speeds.is_empty()
+        || !config.queue_settings.is_empty()
+        || config.warm_start.is_some()
+        || config.scaling != ScalingModel::None
     {
-        let what =
+        let reason =
             "it has costs, faults, speeds, queue settings, an outset or jobs that scale".to_owned();
-        return Err(TwinError::FullLane(what));
+        return Err(WorkloadSimError::UnsupportedInFullMode(reason));
     }
-    let planned = (setting.trace.jobs.iter().enumerate())
-        .map(|(number, job)| planned(number, job, latency.stop_ms));
-    let load = Workload {
+    let planned = (config.trace.jobs.iter().enumerate())
+        .map(|(index, job)| plan_job(index, job, latency.stop_ms));
+    let workload = ChaosWorkload {
         jobs: planned.collect::<Result<_, _>>()?,
     };
-    let mut world = World::empty(
-        options(setting.seed, masters, latency),
-        load,
+    let mut sim = ChaosSim::empty(
+        fault_free_options(config.seed, masters, latency),
+        workload,
         policies,
         false,
     );
-    world.replica_config.plan_limits = setting.limits.clone();
-    // Planned on events alone, as in the fast lane: not every half a second besides.
-    world.replica_config.round_tick_ms = u64::MAX / 2;
-    let begin_ms = world.add_replay(setting);
-    let (mut replay, violation) = world.run_replay()?;
+    sim.replica_config.plan_limits = config.limits.clone();
+    // Disable periodic rounds, so that only events trigger planning, as in fast mode.
+    sim.replica_config.round_tick_ms = u64::MAX / 2;
+    let begin_ms = sim.add_replay(config);
+    let (mut replay, violation) = sim.run_replay()?;
     if let Some(violation) = violation {
-        return Err(TwinError::Broken {
+        return Err(WorkloadSimError::InvariantViolated {
             at_ms: 0,
-            what: violation,
+            detail: violation,
         });
     }
-    let jobs = (setting.trace.jobs.iter().enumerate()).map(|(index, job)| {
+    let jobs = (config.trace.jobs.iter().enumerate()).map(|(index, job)| {
         let id = JobId(index as u64 + 1);
         let times = replay.finished.get(&id).copied();
-        let (start_ms, end_ms) = times.ok_or_else(|| TwinError::Behaviour {
+        let (start_ms, end_ms) = times.ok_or_else(|| WorkloadSimError::InconsistentModel {
             at_ms: replay.until_ms - begin_ms,
             key: job.key.clone(),
-            what: "has not ended".to_owned(),
+            detail: "has not ended".to_owned(),
         })?;
         Ok((job.submit_ms, start_ms, end_ms))
     });
-    let jobs = jobs.collect::<Result<_, TwinError>>()?;
-    Ok(FullLane {
+    let jobs = jobs.collect::<Result<_, WorkloadSimError>>()?;
+    Ok(FullModeResult {
         jobs,
-        hash: replay.deeds.hash(),
+        hash: replay.digest.hash(),
     })
 }
 
-/// What the world runs for a job of the trace: its command names it.
-fn planned(number: usize, job: &TraceJob, stops_within_ms: u64) -> Result<PlannedJob, TwinError> {
-    let refused = |what: &str| Err(TwinError::FullLane(format!("job `{}` {what}", job.key)));
-    let Truth::Rigid(rigid) = &job.truth else {
-        return refused("is not rigid");
+/// Converts a trace job to a simulated job, whose command carries `index`.
+fn plan_job(
+    index: usize,
+    job: &TraceJob,
+    stops_within_ms: u64,
+) -> Result<PlannedJob, WorkloadSimError> {
+    let unsupported = |reason: &str| {
+        Err(WorkloadSimError::UnsupportedInFullMode(format!(
+            "job `{}` {reason}",
+            job.key
+        )))
     };
-    if rigid.run_ms == 0 || rigid.run_ms == u64::MAX || rigid.end == End::Cancelled {
-        return refused("does not run for a while and end by itself");
+    let JobTruth::Rigid(rigid) = &job.truth else {
+        return unsupported("is not rigid");
+    };
+    if rigid.run_ms == 0 || rigid.run_ms == u64::MAX || rigid.end == RecordedEnd::Cancelled {
+        return unsupported("does not run for a while and end by itself");
     }
     let mut spec = (*job.spec).clone();
     for group in &mut spec.groups {
-        group.command = vec!["simulated".to_owned(), number.to_string()];
+        group.command = vec!["simulated".to_owned(), index.to_string()];
     }
     Ok(PlannedJob {
         spec: Arc::new(spec),
-        behaviour: Behaviour {
+        behaviour: ProcessBehaviour {
             run_ms: rigid.run_ms,
             ending: match rigid.end {
-                End::Completed | End::Cancelled => Ending::Well,
-                End::Failed => Ending::Always(1),
+                RecordedEnd::Completed | RecordedEnd::Cancelled => ExitPattern::Succeeds,
+                RecordedEnd::Failed => ExitPattern::AlwaysFails(1),
             },
             ignores_stop: false,
             stops_within_ms,
             checkpoint_ms: None,
             progress_ms: None,
             damaged_per_mille: 0,
-            late_ms: 0,
+            straggle_ms: 0,
             has_imports: false,
             regroups: None,
         },
@@ -210,8 +222,8 @@ fn planned(number: usize, job: &TraceJob, stops_within_ms: u64) -> Result<Planne
     })
 }
 
-pub(super) fn options(seed: u64, masters: usize, latency: &Latency) -> Options {
-    Options {
+pub(super) fn fault_free_options(seed: u64, masters: usize, latency: &MaxLatencies) -> SeedOptions {
+    SeedOptions {
         seed,
         masters,
         machines: 0,
@@ -254,60 +266,65 @@ pub(super) fn options(seed: u64, masters: usize, latency: &Latency) -> Options {
     }
 }
 
-impl World<'_> {
-    /// Masters, the cluster's machines, and a client for each job. When the trace begins.
-    fn add_replay(&mut self, setting: &Setting) -> u64 {
+impl ChaosSim<'_> {
+    /// Adds the masters, the machines and one client per job. Returns the time at which the trace begins.
+    fn add_replay(&mut self, config: &SimSettings) -> u64 {
         self.add_masters();
-        for (number, node) in setting.cluster.nodes.iter().enumerate() {
-            self.add_machine(number, node);
+        for (index, node) in config.cluster.nodes.iter().enumerate() {
+            self.add_machine(index, node);
         }
-        let agents = setting.cluster.nodes.len() as u64;
+        let agents = config.cluster.nodes.len() as u64;
         let begin_ms = FIRST_AGENT_MS + agents * BETWEEN_AGENTS_MS + BEFORE_TRACE_MS;
-        let jobs = &setting.trace.jobs;
-        for (number, job) in jobs.iter().enumerate() {
-            self.clients.push(Client {
-                queue: VecDeque::from([number]),
-                prompt: true,
-                ..Client::default()
+        let jobs = &config.trace.jobs;
+        for (index, job) in jobs.iter().enumerate() {
+            self.clients.push(SimClient {
+                unsubmitted: VecDeque::from([index]),
+                submits_only: true,
+                ..SimClient::default()
             });
             self.calendar
-                .at(begin_ms + job.submit_ms, Event::ClientActs(number));
+                .schedule_at(begin_ms + job.submit_ms, ChaosEvent::ClientActs(index));
         }
         let work_ms = jobs.iter().fold(0u64, |sum, job| match &job.truth {
-            Truth::Rigid(rigid) => sum.saturating_add(rigid.run_ms),
-            Truth::Model(_) => sum,
+            JobTruth::Rigid(rigid) => sum.saturating_add(rigid.run_ms),
+            JobTruth::Model(_) => sum,
         });
         let last_ms = jobs.last().map_or(0, |job| job.submit_ms);
-        let longest_ms = last_ms.saturating_add(work_ms).saturating_mul(PATIENCE);
-        let until_ms = setting.until_ms.unwrap_or(longest_ms);
-        self.replay = Some(Replay {
+        let longest_ms = last_ms
+            .saturating_add(work_ms)
+            .saturating_mul(TIMEOUT_FACTOR);
+        let until_ms = config.until_ms.unwrap_or(longest_ms);
+        self.replay = Some(ReplayRecorder {
             begin_ms,
             until_ms: begin_ms.saturating_add(until_ms),
             jobs: jobs.len(),
-            deeds: RunDigest::default(),
+            digest: RunDigest::default(),
             finished: BTreeMap::new(),
         });
-        self.calendar.at(LOOK_MS, Event::Look);
+        self.calendar
+            .schedule_at(CHECK_INTERVAL_MS, ChaosEvent::Check);
         begin_ms
     }
 
-    fn add_machine(&mut self, number: usize, spec: &NodeSpec) {
-        let spec = (*direct_log::offer(spec)).clone();
-        let incarnation = self.fates.machine.bits() | 1;
-        let machine = Machine::new(number, spec, self.options.masters, 0, incarnation);
+    fn add_machine(&mut self, index: usize, spec: &NodeSpec) {
+        let spec = (*direct_log::with_defaults(spec)).clone();
+        let incarnation = self.rng.machine.bits() | 1;
+        let machine = SimMachine::new(index, spec, self.options.masters, 0, incarnation);
         let boot = machine.boot;
         self.machines.push(machine);
-        let start_ms = FIRST_AGENT_MS + number as u64 * BETWEEN_AGENTS_MS;
-        self.calendar.at(start_ms, Event::AgentStarts(number));
-        let keeper = PowerOn {
-            machine: number,
+        let start_ms = FIRST_AGENT_MS + index as u64 * BETWEEN_AGENTS_MS;
+        self.calendar
+            .schedule_at(start_ms, ChaosEvent::AgentStarts(index));
+        let keeper = PowerCycle {
+            machine: index,
             boot,
         };
-        self.calendar.at(100, Event::KeeperLease(keeper));
+        self.calendar
+            .schedule_at(100, ChaosEvent::KeeperLease(keeper));
     }
 
-    /// Runs until every job is over. The record, and the first broken promise.
-    fn run_replay(mut self) -> Result<(Replay, Option<String>), TwinError> {
+    /// Runs until every job has ended. Returns the recording and the first invariant violation.
+    fn run_replay(mut self) -> Result<(ReplayRecorder, Option<String>), WorkloadSimError> {
         while self.violation.is_none() && !self.done {
             match self.calendar.pop(u64::MAX) {
                 Some(event) => self.on_event(event),
@@ -315,7 +332,7 @@ impl World<'_> {
             }
         }
         let violation = self.violation.take().map(|violation| violation.to_string());
-        let missing = || TwinError::FullLane("nothing was recorded".to_owned());
+        let missing = || WorkloadSimError::UnsupportedInFullMode("nothing was recorded".to_owned());
         Ok((self.replay.take().ok_or_else(missing)?, violation))
     }
 }

@@ -3,20 +3,20 @@
 //! Clients and checkers forget what the backup lacks. The models of gateways, bridges, steps, notifications and the pool cannot,
 //! so seeds that have one restore nothing.
 
-use berth_raft::{Membership, Recovered, Snapshot, SnapshotMeta};
+use berth_raft::{Membership, RaftSnapshot, RecoveredLog, SnapshotMeta};
 use berth_state::codec::encode_state;
-use berth_state::{DEFAULT_BUMP, State};
+use berth_state::{DEFAULT_ID_BUMP, State};
 
 use super::setup::master_id;
-use super::{Event, World};
-use crate::disk::Disk;
+use super::{ChaosEvent, ChaosSim};
+use crate::disk::SimDisk;
 use crate::event_log::Actor;
-use crate::master_host::{Host, Realm};
+use crate::master_host::{ClusterKind, MasterHost};
 
-/// Nothing that the old masters sent is in flight after this.
+/// Long enough for all messages of the old masters to have left the network.
 const OUTAGE_MS: u64 = 3_500;
-/// Above all terms of the old cluster, as `berth restore` makes it.
-const TERM: u64 = 1_000;
+/// Higher than every term of the old cluster, as with `berth restore`.
+const RESTORED_TERM: u64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct RestoreProgress {
@@ -25,8 +25,8 @@ pub(super) struct RestoreProgress {
     due_ms: Option<u64>,
 }
 
-impl World<'_> {
-    /// The first strike takes a backup, and the second one destroys the masters.
+impl ChaosSim<'_> {
+    /// Takes a backup on the first call, and destroys the masters on the second.
     pub(super) fn back_up_or_lose_masters(&mut self) -> bool {
         let has_other_models =
             self.clients.len() > self.operator() + 1 || !self.replica_config.pools.is_empty();
@@ -36,18 +36,18 @@ impl World<'_> {
         }
         if self.restore.backup.is_none() {
             // A restored cluster waits only for the nodes that are in service in its backup.
-            let state = &self.newest.1;
+            let state = &self.latest.1;
             let awaited = state
                 .nodes
                 .values()
                 .filter(|node| !node.lost && node.drain.is_none());
             if awaited.count() == self.machines.len() {
                 self.restore.backup = Some(state.clone());
-                self.note(Actor::World, "takes a backup", [0; 4]);
+                self.log_event(Actor::World, "takes a backup", [0; 4]);
             }
             return false;
         }
-        for host in self.members() {
+        for host in self.member_hosts() {
             self.destroy_master(host);
         }
         self.member_change = None;
@@ -55,7 +55,7 @@ impl World<'_> {
         true
     }
 
-    pub(super) fn watch_restore(&mut self) {
+    pub(super) fn restore_if_due(&mut self) {
         let is_due = self
             .restore
             .due_ms
@@ -63,47 +63,49 @@ impl World<'_> {
         let Some(mut state) = self.restore.backup.take_if(|_| is_due) else {
             return;
         };
-        self.note(Actor::World, "restores the backup", [0; 4]);
+        self.log_event(Actor::World, "restores the backup", [0; 4]);
         self.rewind(&state);
-        let hosts =
-            Vec::from_iter((0..self.options.masters).map(|_| self.add_host(Realm::Real, None)));
+        let hosts = Vec::from_iter(
+            (0..self.options.masters).map(|_| self.add_host(ClusterKind::Real, None)),
+        );
         state.masters = hosts
             .iter()
-            .map(|host| (master_id(*host), Host::address(*host)))
+            .map(|host| (master_id(*host), MasterHost::address(*host)))
             .collect();
-        state.restore(DEFAULT_BUMP);
-        let index = self.newest.0 + 1;
-        let membership = Membership::of_voters(state.masters.keys().map(|id| id.0));
+        state.restore(DEFAULT_ID_BUMP);
+        let index = self.latest.0 + 1;
+        let membership = Membership::from_voters(state.masters.keys().map(|id| id.0));
         let meta = SnapshotMeta {
             index,
-            term: TERM,
+            term: RESTORED_TERM,
             membership: membership.clone(),
         };
-        let snapshot = Some(Snapshot {
+        let snapshot = Some(RaftSnapshot {
             meta,
             data: encode_state(&state),
         });
-        let mut recovered = Recovered {
+        let mut recovered = RecoveredLog {
             snapshot,
             membership,
-            ..Recovered::default()
+            ..RecoveredLog::default()
         };
-        (recovered.hard_state.term, recovered.hard_state.commit) = (TERM, index);
+        (recovered.hard_state.term, recovered.hard_state.commit) = (RESTORED_TERM, index);
         for host in &hosts {
-            let mut disk = Disk::new(recovered.clone(), self.options.disk);
+            let mut disk = SimDisk::new(recovered.clone(), self.options.disk);
             disk.append_history(
                 self.checkers.finished.all().cloned().collect(),
-                &mut self.fates.disk,
+                &mut self.rng.disk,
             );
-            disk.flushed(&mut self.fates.disk);
+            disk.finish_flush(&mut self.rng.disk);
             self.hosts[*host].disk = disk;
-            self.calendar.after(10, Event::MasterStarts(*host));
+            self.calendar
+                .schedule_in(10, ChaosEvent::MasterStarts(*host));
         }
         for machine in &mut self.machines {
-            machine.configured.clone_from(&hosts);
-            machine.look_up_masters();
+            machine.configured_hosts.clone_from(&hosts);
+            machine.load_masters();
         }
-        self.newest = (index, state);
+        self.latest = (index, state);
     }
 
     fn rewind(&mut self, backup: &State) {
@@ -112,7 +114,7 @@ impl World<'_> {
             client.jobs.retain(|job| backup.was_issued(*job));
             client.operations.clear();
             if client.call.take().is_some() {
-                self.calendar.after(1, Event::ClientActs(number));
+                self.calendar.schedule_in(1, ChaosEvent::ClientActs(number));
             }
         }
         // A task that ended after the backup may run again.

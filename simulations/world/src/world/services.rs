@@ -1,93 +1,95 @@
-//! Services that are updated, scaled and rolled back while faults strike, and a gateway with streams open at their replicas.
+//! Services that are updated, scaled and rolled back under faults, and a gateway with open streams to their replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_agent_core::{Answer, Input, Probe};
-use berth_api::gateway::{Answered, Counts};
+use berth_agent_core::{AgentInput, ProbeResult, ReplicaProbe};
+use berth_api::gateway::{BucketStats, RequestCounts};
 use berth_api::{GatewayReport, Request, Response};
-use berth_types::gateway::{Endpoint, KeyUsage, TokenCounts};
+use berth_types::gateway::{KeyUsage, ReplicaEndpoint, TokenCounts};
 use berth_types::{
-    Check, Epoch, GroupSpec, JobChange, JobId, JobSpec, MILLI, Resources, Routes, ServiceSpec,
-    TaskKey,
+    Epoch, GatewayRoutes, GroupSpec, JobChange, JobId, JobSpec, MILLI, ServiceProbe, ServiceSpec,
+    TaskKey, WorkerResources,
 };
 
-use super::{Event, World};
-use crate::checkers::Checked;
-use crate::client::{Client, Purpose};
-use crate::machine::MachineBoot;
-use crate::report::Violation;
-use crate::rng::Dice;
-use crate::workload::{Behaviour, Ending, PlannedJob, QUEUES};
+use super::{ChaosEvent, ChaosSim};
+use crate::checkers::CheckResult;
+use crate::client::{CallPurpose, SimClient};
+use crate::machine::AgentInstance;
+use crate::report::ChaosViolation;
+use crate::rng::SimRng;
+use crate::workload::{ExitPattern, PlannedJob, ProcessBehaviour, QUEUES};
 
-/// Versions that are submitted, of two names.
+/// Number of versions submitted, spread over two service names.
 const VERSIONS: usize = 5;
-/// A gateway whose reports are answered so often is in contact. Leaders wait longer than this for one.
-const CONTACT_MS: u64 = 4_000;
-const LONGEST_STREAM_MS: u64 = 6_000;
+/// A gateway is in contact while its reports are answered within this time. Leaders wait longer than this for a
+/// gateway.
+const CONTACT_TIMEOUT_MS: u64 = 4_000;
+const MAX_STREAM_MS: u64 = 6_000;
 const READY_AFTER_MS: u64 = 600;
-/// The check that never passes.
-const NEVER: &str = "/never";
+/// Path of a readiness check that never passes.
+const FAILING_PATH: &str = "/never";
 
-/// One gateway.
 #[derive(Debug, Default)]
-pub(crate) struct Gateway {
-    /// Its number among clients; the owner of the services has the one before.
+pub(crate) struct GatewayModel {
+    /// The gateway's client index. The services' owner is the preceding client.
     client: Option<usize>,
     serial: u64,
-    routes: Routes,
-    /// When the report was made that is under way, and the last one that was answered.
-    asked_ms: u64,
-    heard_ms: u64,
-    /// Requests, each with its end. Only those count that began in contact, and have seen no gap since.
-    open: Vec<((JobId, Epoch), u64)>,
+    routes: GatewayRoutes,
+    /// When the report in flight was sent.
+    sent_ms: u64,
+    /// When the last answered report was sent.
+    answered_ms: u64,
+    /// Requests in flight, with their end times. Includes only those during which the gateway has always been in
+    /// contact.
+    open_requests: Vec<((JobId, Epoch), u64)>,
 }
 
-fn draw_version(number: usize, dice: &mut Dice) -> PlannedJob {
-    let (ending, run_ms, path) = match dice.between(0, 9) {
-        0 => (Ending::Always(1), READY_AFTER_MS / 2, "/"),
-        1 => (Ending::Never, 0, NEVER),
-        2 => (Ending::Well, 8_000, "/"),
-        _ => (Ending::Never, 0, "/"),
+fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
+    let (ending, run_ms, path) = match rng.between(0, 9) {
+        0 => (ExitPattern::AlwaysFails(1), READY_AFTER_MS / 2, "/"),
+        1 => (ExitPattern::NeverExits, 0, FAILING_PATH),
+        2 => (ExitPattern::Succeeds, 8_000, "/"),
+        _ => (ExitPattern::NeverExits, 0, "/"),
     };
-    let (workers, min_replicas) = (1 + u32::from(dice.chance(200)), dice.between(0, 2) as u32);
+    let (workers, min_replicas) = (1 + u32::from(rng.chance(200)), rng.between(0, 2) as u32);
     let spec = JobSpec {
-        name: format!("service-{}", dice.between(0, 3) / 3),
+        name: format!("service-{}", rng.between(0, 3) / 3),
         user: "user-1".to_owned(),
         queue: QUEUES[number % QUEUES.len()].to_owned(),
-        priority: dice.pick(&[0, -5, 5]).unwrap_or(0),
+        priority: rng.pick(&[0, -5, 5]).unwrap_or(0),
         grace_ms: 300,
         groups: vec![GroupSpec {
             command: vec!["simulated".into(), number.to_string()],
             min_workers: workers,
             max_workers: workers,
-            resources: Resources {
-                milligpu: if dice.chance(500) { MILLI } else { 0 },
-                ..Resources::default()
+            resources: WorkerResources {
+                milligpu: if rng.chance(500) { MILLI } else { 0 },
+                ..WorkerResources::default()
             },
             ..GroupSpec::default()
         }],
         service: Some(Arc::new(ServiceSpec {
             min_replicas,
-            max_replicas: min_replicas + dice.between(1, 3) as u32,
-            ready: Check::Http(path.to_owned()),
+            max_replicas: min_replicas + rng.between(1, 3) as u32,
+            ready: ServiceProbe::Http(path.to_owned()),
             start_timeout_ms: 5_000,
-            drain_ms: 2 * (CONTACT_MS + LONGEST_STREAM_MS),
-            in_place: dice.chance(200),
+            drain_ms: 2 * (CONTACT_TIMEOUT_MS + MAX_STREAM_MS),
+            in_place: rng.chance(200),
             files_digest: Some(0),
             ..ServiceSpec::default()
         })),
         ..JobSpec::default()
     };
-    let behaviour = Behaviour {
+    let behaviour = ProcessBehaviour {
         run_ms,
         ending,
-        ignores_stop: dice.chance(200),
+        ignores_stop: rng.chance(200),
         stops_within_ms: 100,
         checkpoint_ms: None,
         progress_ms: None,
         damaged_per_mille: 0,
-        late_ms: 0,
+        straggle_ms: 0,
         has_imports: false,
         regroups: None,
     };
@@ -99,9 +101,9 @@ fn draw_version(number: usize, dice: &mut Dice) -> PlannedJob {
 }
 
 /// Every fifth replica passes its checks and fails its requests.
-fn outcomes(job: JobId, now_ms: u64) -> Endpoint {
+fn endpoint_stats(job: JobId, now_ms: u64) -> ReplicaEndpoint {
     let fails = job.0.is_multiple_of(5);
-    Endpoint {
+    ReplicaEndpoint {
         succeeded: u32::from(!fails),
         failed: u32::from(fails),
         ejections: if fails {
@@ -109,11 +111,11 @@ fn outcomes(job: JobId, now_ms: u64) -> Endpoint {
         } else {
             0
         },
-        ..Endpoint::default()
+        ..ReplicaEndpoint::default()
     }
 }
 
-fn usage(counts: &Counts) -> KeyUsage {
+fn usage(counts: &RequestCounts) -> KeyUsage {
     KeyUsage {
         service: counts.service.clone(),
         key: String::new(),
@@ -124,70 +126,76 @@ fn usage(counts: &Counts) -> KeyUsage {
     }
 }
 
-impl World<'_> {
-    /// In the worlds of even seeds.
+impl ChaosSim<'_> {
+    /// Adds services, their owner and a gateway for even seeds.
     pub(super) fn add_services(&mut self) {
         if self.options.seed % 2 == 1 {
             return;
         }
-        let (mut dice, first) = (Dice::new(self.options.seed, 9), self.load.jobs.len());
-        (self.load.jobs)
-            .extend((first..first + VERSIONS).map(|number| draw_version(number, &mut dice)));
+        let (mut rng, first) = (SimRng::new(self.options.seed, 9), self.workload.jobs.len());
+        (self.workload.jobs)
+            .extend((first..first + VERSIONS).map(|number| draw_version(number, &mut rng)));
         // The third submission only widens the range of the second, and so adopts its replicas.
-        let mut edit = self.load.jobs[first + 1].clone();
-        if let Some(service) = &mut Arc::make_mut(&mut edit.spec).service {
+        let mut widened = self.workload.jobs[first + 1].clone();
+        if let Some(service) = &mut Arc::make_mut(&mut widened.spec).service {
             Arc::make_mut(service).max_replicas += 1;
         }
-        self.load.jobs[first + 2] = edit;
-        let owner = Client {
-            queue: (first..first + VERSIONS).collect(),
+        self.workload.jobs[first + 2] = widened;
+        let owner = SimClient {
+            unsubmitted: (first..first + VERSIONS).collect(),
             think_ms: (self.options.safety_ms / (3 * VERSIONS as u64)).max(100),
-            ..Client::default()
+            ..SimClient::default()
         };
-        let gateway = Client {
+        let gateway = SimClient {
             think_ms: 400,
-            ..Client::default()
+            ..SimClient::default()
         };
         for client in [owner, gateway] {
             self.calendar
-                .at(2_000, Event::ClientActs(self.clients.len()));
+                .schedule_at(2_000, ChaosEvent::ClientActs(self.clients.len()));
             self.clients.push(client);
         }
         self.gateway.client = Some(self.clients.len() - 1);
     }
 
-    /// What the owner or the gateway does next; `None` for any other client.
-    pub(super) fn about_services(&mut self, number: usize) -> Option<Option<(Purpose, Request)>> {
+    /// The next call of the owner or the gateway, if any. The outer `None` means that the client is neither.
+    pub(super) fn next_service_call(
+        &mut self,
+        client: usize,
+    ) -> Option<Option<(CallPurpose, Request)>> {
         let gateway = self.gateway.client?;
-        let is_over = self.healing.is_some() && self.newest.1.served.is_empty();
-        match gateway.checked_sub(number)? {
+        let is_over = self.healing.is_some() && self.latest.1.services.is_empty();
+        match gateway.checked_sub(client)? {
             0 => Some((!is_over).then(|| {
                 (
-                    Purpose::Route,
+                    CallPurpose::Route,
                     Request::Route(Box::new(self.gateway_report())),
                 )
             })),
-            1 => Some(self.as_owner(number)),
+            1 => Some(self.next_owner_call(client)),
             _ => None,
         }
     }
 
-    fn as_owner(&mut self, number: usize) -> Option<(Purpose, Request)> {
-        let (roll, user) = (self.fates.client.between(0, 9), "user-1".to_owned());
-        let Some(job) = self.clients[number]
+    fn next_owner_call(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
+        let (roll, user) = (self.rng.client.between(0, 9), "user-1".to_owned());
+        let Some(job) = self.clients[client]
             .jobs
             .last()
             .copied()
             .filter(|_| roll < 6 && self.healing.is_none())
         else {
-            let planned = self.clients[number].queue.pop_front()?;
-            let (key, spec) = (self.draw_key(), Arc::clone(&self.load.jobs[planned].spec));
+            let planned = self.clients[client].unsubmitted.pop_front()?;
+            let (key, spec) = (
+                self.draw_key(),
+                Arc::clone(&self.workload.jobs[planned].spec),
+            );
             return Some((
-                Purpose::Submit { planned, key },
+                CallPurpose::Submit { planned, key },
                 Request::Submit { key, spec },
             ));
         };
-        let least = self.fates.client.between(0, 3) as u32;
+        let min_replicas = self.rng.client.between(0, 3) as u32;
         let request = match roll {
             0 => Request::ChangeJob {
                 job,
@@ -199,36 +207,36 @@ impl World<'_> {
             _ => Request::Scale {
                 job,
                 group: None,
-                min_workers: least,
-                max_workers: least + roll as u32 % 2,
+                min_workers: min_replicas,
+                max_workers: min_replicas + roll as u32 % 2,
                 user,
             },
         };
-        Some((Purpose::Look, request))
+        Some((CallPurpose::Look, request))
     }
 
     fn gateway_report(&mut self) -> GatewayReport {
-        let (now, gateway, dice) = (self.now(), &mut self.gateway, &mut self.fates.client);
-        let in_contact = now < gateway.heard_ms + CONTACT_MS;
+        let (now, gateway, rng) = (self.now(), &mut self.gateway, &mut self.rng.client);
+        let in_contact = now < gateway.answered_ms + CONTACT_TIMEOUT_MS;
         gateway
-            .open
+            .open_requests
             .retain(|(_, end_ms)| now < *end_ms && in_contact);
         let mut counts = Vec::new();
         for route in gateway.routes.routes.iter().filter(|_| in_contact) {
-            let (requests, chosen) = (dice.between(0, 2) as u32, dice.pick(&route.endpoints));
+            let (requests, chosen) = (rng.between(0, 2) as u32, rng.pick(&route.endpoints));
             let opened = chosen.iter().filter(|_| requests > 0);
-            (gateway.open).extend(opened.map(|one| {
+            (gateway.open_requests).extend(opened.map(|endpoint| {
                 (
-                    (one.job, one.epoch),
-                    now + dice.between(1, LONGEST_STREAM_MS),
+                    (endpoint.job, endpoint.epoch),
+                    now + rng.between(1, MAX_STREAM_MS),
                 )
             }));
-            counts.push(Counts {
+            counts.push(RequestCounts {
                 service: route.service.clone(),
                 requests,
                 missed: 0,
                 held: if chosen.is_some() { 0 } else { requests },
-                answered: vec![Answered {
+                answered: vec![BucketStats {
                     requests,
                     late: 0,
                     busy_us: u64::from(requests) * 1_000_000,
@@ -237,23 +245,27 @@ impl World<'_> {
                 waited_ms: 0,
             });
         }
-        let known = gateway
+        let endpoints = gateway
             .routes
             .routes
             .iter()
             .flat_map(|route| &route.endpoints);
-        let mut holds = BTreeMap::from_iter(known.map(|one| ((one.job, one.epoch), 0)));
-        (gateway.open.iter()).for_each(|(attempt, _)| *holds.entry(*attempt).or_default() += 1);
-        (gateway.serial, gateway.asked_ms) = (gateway.serial + 1, now);
+        let mut holds =
+            BTreeMap::from_iter(endpoints.map(|endpoint| ((endpoint.job, endpoint.epoch), 0)));
+        (gateway.open_requests.iter())
+            .for_each(|(attempt, _)| *holds.entry(*attempt).or_default() += 1);
+        (gateway.serial, gateway.sent_ms) = (gateway.serial + 1, now);
         GatewayReport {
             gateway: 1,
             serial: gateway.serial,
-            holds: (holds.into_iter().map(|((job, epoch), open)| Endpoint {
-                job,
-                epoch,
-                open,
-                ..outcomes(job, now)
-            }))
+            holds: (holds
+                .into_iter()
+                .map(|((job, epoch), open)| ReplicaEndpoint {
+                    job,
+                    epoch,
+                    open,
+                    ..endpoint_stats(job, now)
+                }))
             .collect(),
             usage: counts.iter().map(usage).collect(),
             usage_serial: gateway.serial,
@@ -262,57 +274,64 @@ impl World<'_> {
         }
     }
 
-    pub(super) fn on_routes(&mut self, answer: Response) -> Checked {
+    pub(super) fn on_routes(&mut self, response: Response) -> CheckResult {
         let now = self.now();
         let gateway = &mut self.gateway;
-        match answer {
+        match response {
             Response::Routes(routes) => {
-                gateway.open.retain(|_| now < gateway.heard_ms + CONTACT_MS);
-                (gateway.routes, gateway.heard_ms) = (routes, gateway.asked_ms);
+                gateway
+                    .open_requests
+                    .retain(|_| now < gateway.answered_ms + CONTACT_TIMEOUT_MS);
+                (gateway.routes, gateway.answered_ms) = (routes, gateway.sent_ms);
                 Ok(())
             }
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => Ok(()),
-            other => Err(Violation::new(
-                super::clients::DESERVED,
+            other => Err(ChaosViolation::new(
+                super::clients::CORRECT_RESPONSES,
                 format!("a gateway was answered {other:?}"),
             )),
         }
     }
 
-    /// A task gets a signal.
-    pub(super) fn is_drained(&self, key: TaskKey) -> Checked {
+    /// Checks that a draining replica has no open requests when its task is signalled.
+    pub(super) fn check_drained(&self, key: TaskKey) -> CheckResult {
         let (now, gateway) = (self.now(), &self.gateway);
         let is_open = gateway
-            .open
+            .open_requests
             .iter()
             .any(|(attempt, end_ms)| *attempt == (key.job, key.epoch) && now < *end_ms);
-        let drains = (self.newest.1.job(key.job)).is_some_and(|job| {
-            job.epoch == key.epoch && job.drains() && job.tally.live() == job.spec.min_workers()
+        let drains = (self.latest.1.job(key.job)).is_some_and(|job| {
+            job.epoch == key.epoch
+                && job.is_draining()
+                && job.task_counts.live() == job.spec.min_workers()
         });
-        let is_cut = is_open && drains && now < gateway.heard_ms + CONTACT_MS;
-        Violation::unless(
+        let is_cut = is_open && drains && now < gateway.answered_ms + CONTACT_TIMEOUT_MS;
+        ChaosViolation::ensure(
             !is_cut,
             "a replica is stopped only once its requests are answered",
-            || format!("{key:?} has {:?} at {now}", gateway.open),
+            || format!("{key:?} has {:?} at {now}", gateway.open_requests),
         )
     }
 
-    pub(super) fn probe(&mut self, at: MachineBoot, probe: &Probe) {
-        let process = self.machines[at.machine].keeper.processes.get(&probe.key);
+    pub(super) fn run_probe(&mut self, agent: AgentInstance, probe: &ReplicaProbe) {
+        let process = self.machines[agent.machine]
+            .keeper
+            .processes
+            .get(&probe.key);
         let listens =
             process.is_some_and(|process| self.now() >= process.started_ms + READY_AFTER_MS);
-        let ready = match listens && probe.ready != Check::Http(NEVER.to_owned()) {
-            true => Answer::Passed(vec!["model".to_owned()]),
-            false => Answer::Failed("it listens on no port yet".to_owned()),
+        let ready = match listens && probe.ready != ServiceProbe::Http(FAILING_PATH.to_owned()) {
+            true => ProbeResult::Passed(vec!["model".to_owned()]),
+            false => ProbeResult::Failed("it listens on no port yet".to_owned()),
         };
-        let (key, delay) = (probe.key, self.fates.machine.between(1, 50));
-        if matches!(ready, Answer::Passed(_)) {
+        let (key, delay) = (probe.key, self.rng.machine.between(1, 50));
+        if matches!(ready, ProbeResult::Passed(_)) {
             self.passed_probes.insert((key.job, key.epoch));
         }
-        self.agent_later(
-            at,
+        self.schedule_agent_input(
+            agent,
             delay,
-            Input::Probed {
+            AgentInput::Probed {
                 key,
                 ready,
                 live: None,

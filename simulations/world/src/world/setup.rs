@@ -1,102 +1,106 @@
-//! A new world from what a seed drew.
+//! Builds a chaos simulation from the options that its seed drew.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use berth_raft::Recovered;
+use berth_raft::RecoveredLog;
 use berth_replica::{Bootstrap, ReplicaConfig};
 use berth_state::State;
 use berth_types::{MasterId, NodeSpec};
 
-use super::{Counts, Event, Fates, LOOK_MS, PowerOn, World};
-use crate::PolicyMaker;
+use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim, PowerCycle, RngStreams, RunCounters};
+use crate::ChaosPolicyFactory;
 use crate::checkers::Checkers;
-use crate::client::Client;
-use crate::disk::Disk;
-use crate::event_log::Chronicle;
-use crate::event_queue::Calendar;
-use crate::machine::Machine;
-use crate::master_host::{Host, Realm};
-use crate::network::Network;
-use crate::options::Options;
-use crate::rng::Dice;
-use crate::stream::Streams;
-use crate::workload::{self, Workload};
+use crate::client::SimClient;
+use crate::disk::SimDisk;
+use crate::event_log::SimEventLog;
+use crate::event_queue::EventQueue;
+use crate::machine::SimMachine;
+use crate::master_host::{ClusterKind, MasterHost};
+use crate::network::SimNetwork;
+use crate::options::SeedOptions;
+use crate::rng::SimRng;
+use crate::stream::AgentStreams;
+use crate::workload::{self, ChaosWorkload};
 
-impl<'p> World<'p> {
-    /// A world at time 0: everything is about to start.
-    pub(crate) fn new(options: Options, policies: PolicyMaker<'p>, verbose: bool) -> Self {
+impl<'p> ChaosSim<'p> {
+    /// Creates a simulation at time 0, with all starts and first faults scheduled.
+    pub(crate) fn new(
+        options: SeedOptions,
+        policies: ChaosPolicyFactory<'p>,
+        verbose: bool,
+    ) -> Self {
         let seed = options.seed;
-        let mut plan = Dice::new(seed, 2);
+        let mut rng = SimRng::new(seed, 2);
         let mut nodes: Vec<NodeSpec> = (0..options.machines)
-            .map(|number| workload::draw_node(number, &mut plan))
+            .map(|index| workload::draw_node(index, &mut rng))
             .collect();
-        let mut load = Workload::draw(options.jobs, &nodes, &mut plan);
-        super::resizing::vary(&mut load, &nodes, seed);
-        super::batch::vary(&mut load, &mut nodes, seed);
-        super::roles::vary(&mut load, &mut nodes, seed);
+        let mut workload = ChaosWorkload::draw(options.jobs, &nodes, &mut rng);
+        super::resizing::add_elastic_jobs(&mut workload, &nodes, seed);
+        super::batch::add_batch_jobs(&mut workload, &mut nodes, seed);
+        super::roles::add_server_roles(&mut workload, &mut nodes, seed);
         if options.gang > 0 {
-            load.add_gang(options.gang, &mut nodes);
+            workload.add_gang(options.gang, &mut nodes);
         }
         for node in &mut nodes {
             node.admission.abilities.services = true;
         }
-        let mut world = World::empty(options, load, policies, verbose);
-        world.add_masters();
-        world.add_machines(nodes, &mut plan);
-        world.add_clients();
-        world.add_services();
-        world.add_sender();
-        world.add_pods();
-        world.add_steps();
-        world.add_pool();
-        world.change_teams(true);
-        for (kind, pace_ms) in world.options.faults.clone() {
-            let first = world.fates.fault.between(1_000, 2 * pace_ms);
-            world
-                .calendar
-                .at(first + 3_000, Event::Strike { kind, pace_ms });
+        let mut sim = ChaosSim::empty(options, workload, policies, verbose);
+        sim.add_masters();
+        sim.add_machines(nodes, &mut rng);
+        sim.add_clients();
+        sim.add_services();
+        sim.add_notification_sender();
+        sim.add_pods();
+        sim.add_steps();
+        sim.add_pool();
+        sim.change_teams(true);
+        for (kind, interval_ms) in sim.options.faults.clone() {
+            let first = sim.rng.fault.between(1_000, 2 * interval_ms);
+            sim.calendar
+                .schedule_at(first + 3_000, ChaosEvent::InjectFault { kind, interval_ms });
         }
-        world.calendar.at(LOOK_MS, Event::Look);
-        world
+        sim.calendar
+            .schedule_at(CHECK_INTERVAL_MS, ChaosEvent::Check);
+        sim
     }
 
-    /// A world with nobody in it.
+    /// Creates a simulation without masters, machines or clients.
     pub(super) fn empty(
-        options: Options,
-        load: Workload,
-        policies: PolicyMaker<'p>,
+        options: SeedOptions,
+        workload: ChaosWorkload,
+        policies: ChaosPolicyFactory<'p>,
         verbose: bool,
     ) -> Self {
         let seed = options.seed;
-        World {
-            calendar: Calendar::default(),
-            log: Chronicle::new(verbose),
-            fates: Fates {
-                network: Dice::new(seed, 3),
-                disk: Dice::new(seed, 4),
-                machine: Dice::new(seed, 5),
-                client: Dice::new(seed, 6),
-                fault: Dice::new(seed, 7),
-                master: Dice::new(seed, 8),
+        ChaosSim {
+            calendar: EventQueue::default(),
+            log: SimEventLog::new(verbose),
+            rng: RngStreams {
+                network: SimRng::new(seed, 3),
+                disk: SimRng::new(seed, 4),
+                machine: SimRng::new(seed, 5),
+                client: SimRng::new(seed, 6),
+                fault: SimRng::new(seed, 7),
+                master: SimRng::new(seed, 8),
             },
-            network: Network::new(options.network),
+            network: SimNetwork::new(options.network),
             hosts: Vec::new(),
-            host_of: BTreeMap::new(),
+            host_by_id: BTreeMap::new(),
             machines: Vec::new(),
-            streams: Streams::default(),
+            streams: AgentStreams::default(),
             clients: Vec::new(),
             replica_config: replica_config(&options),
             checkers: Checkers::default(),
-            counts: Counts::default(),
-            faults: BTreeMap::new(),
+            counts: RunCounters::default(),
+            fault_counts: BTreeMap::new(),
             passed_probes: Default::default(),
-            newest: (0, State::new()),
+            latest: (0, State::new()),
             drained: BTreeSet::new(),
             member_change: None,
-            interrupts: false,
+            interruption_armed: false,
             pool: Default::default(),
             restore: Default::default(),
-            members_changed: 0,
+            member_change_index: 0,
             healing: None,
             replay: None,
             gateway: Default::default(),
@@ -105,7 +109,7 @@ impl<'p> World<'p> {
             steps: Default::default(),
             violation: None,
             done: false,
-            load,
+            workload,
             policies,
             options,
         }
@@ -114,105 +118,109 @@ impl<'p> World<'p> {
     pub(super) fn add_masters(&mut self) {
         let count = self.options.masters;
         let masters: Vec<_> = (0..count)
-            .map(|n| (master_id(n), Host::address(n)))
+            .map(|host| (master_id(host), MasterHost::address(host)))
             .collect();
         let bootstrap = Bootstrap {
             cluster_id: self.options.seed | 1,
             masters,
         };
         for _ in 0..count {
-            let number = self.add_host(Realm::Real, Some(bootstrap.clone()));
-            let late = self.fates.master.between(0, 300);
-            self.calendar.at(late, Event::MasterStarts(number));
+            let index = self.add_host(ClusterKind::Real, Some(bootstrap.clone()));
+            let start_ms = self.rng.master.between(0, 300);
+            self.calendar
+                .schedule_at(start_ms, ChaosEvent::MasterStarts(index));
         }
     }
 
-    /// A new host with an empty disk; its process is not started.
-    pub(crate) fn add_host(&mut self, realm: Realm, bootstrap: Option<Bootstrap>) -> usize {
-        let number = self.hosts.len();
-        let id = master_id(number);
+    /// Adds a host with an empty disk, without starting its process.
+    pub(crate) fn add_host(&mut self, realm: ClusterKind, bootstrap: Option<Bootstrap>) -> usize {
+        let index = self.hosts.len();
+        let id = master_id(index);
         let choice = self.options.policy_choice;
-        let host = Host {
-            number,
+        let host = MasterHost {
+            number: index,
             id,
-            realm,
-            disk: Disk::new(Recovered::default(), self.options.disk),
+            cluster: realm,
+            disk: SimDisk::new(RecoveredLog::default(), self.options.disk),
             replica: None,
             boot: 0,
-            doom: None,
-            skew_ms: self.fates.master.between(0, self.options.skew_ms),
-            wrong_ms: 0,
-            started_wrong_ms: 0,
+            pending_crash: None,
+            skew_ms: self.rng.master.between(0, self.options.skew_ms),
+            clock_error_ms: 0,
+            boot_clock_error_ms: 0,
             policy: (self.policies)(choice),
-            // Low thresholds, so that leaders work with reviews, without, and change between the two.
-            planner: berth_planner::Planner::with_reviews([usize::MAX, 12, 0][number % 3])
+            // Low thresholds, so that leaders plan with background passes, without them, and switch between the two.
+            planner: berth_planner::Planner::with_background_passes([usize::MAX, 12, 0][index % 3])
                 .audited(true),
-            reviewer: berth_planner::Reviewer::new((self.policies)(choice)),
+            background_planner: berth_planner::BackgroundPlanner::new((self.policies)(choice)),
             bootstrap,
             peers: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            announced_peers: BTreeMap::new(),
             sessions: BTreeSet::new(),
             calls: BTreeMap::new(),
             next_request: 0,
-            leads: None,
+            leader_term: None,
             removed: false,
-            log: BTreeMap::new(),
+            log_digests: BTreeMap::new(),
             applied: 0,
             history_gap: None,
         };
-        self.host_of.insert((realm, id), number);
+        self.host_by_id.insert((realm, id), index);
         self.hosts.push(host);
-        number
+        index
     }
 
-    pub(super) fn add_machines(&mut self, nodes: Vec<NodeSpec>, plan: &mut Dice) {
-        for (number, spec) in nodes.into_iter().enumerate() {
-            let skew = plan.between(0, self.options.skew_ms);
-            let incarnation = self.fates.machine.bits() | 1;
-            let machine = Machine::new(number, spec, self.options.masters, skew, incarnation);
+    pub(super) fn add_machines(&mut self, nodes: Vec<NodeSpec>, rng: &mut SimRng) {
+        for (index, spec) in nodes.into_iter().enumerate() {
+            let skew = rng.between(0, self.options.skew_ms);
+            let incarnation = self.rng.machine.bits() | 1;
+            let machine = SimMachine::new(index, spec, self.options.masters, skew, incarnation);
             let boot = machine.boot;
             self.machines.push(machine);
-            let late = self.fates.machine.between(0, 2_000);
-            self.calendar.at(late, Event::AgentStarts(number));
-            let keeper = PowerOn {
-                machine: number,
+            let start_ms = self.rng.machine.between(0, 2_000);
+            self.calendar
+                .schedule_at(start_ms, ChaosEvent::AgentStarts(index));
+            let keeper = PowerCycle {
+                machine: index,
                 boot,
             };
-            self.calendar.at(100, Event::KeeperLease(keeper));
+            self.calendar
+                .schedule_at(100, ChaosEvent::KeeperLease(keeper));
         }
     }
 
     fn add_clients(&mut self) {
         let count = self.options.clients;
         let mut queues = vec![VecDeque::new(); count];
-        for job in 0..self.load.jobs.len() {
+        for job in 0..self.workload.jobs.len() {
             if let Some(queue) = queues.get_mut(job % count) {
                 queue.push_back(job);
             }
         }
-        let per_client = self.load.jobs.len() as u64 / count as u64 + 1;
-        let pace = self.options.safety_ms / (2 * per_client);
+        let per_client = self.workload.jobs.len() as u64 / count as u64 + 1;
+        let think_ms = self.options.safety_ms / (2 * per_client);
         for queue in queues {
-            let client = Client {
-                queue,
-                think_ms: pace.clamp(20, 2_000),
-                ..Client::default()
+            let client = SimClient {
+                unsubmitted: queue,
+                think_ms: think_ms.clamp(20, 2_000),
+                ..SimClient::default()
             };
             self.clients.push(client);
         }
-        let operator = Client {
-            operator: true,
+        let operator = SimClient {
+            is_operator: true,
             think_ms: 200,
-            ..Client::default()
+            ..SimClient::default()
         };
         self.clients.push(operator);
-        for number in 0..self.clients.len() {
-            let start = self.fates.client.between(0, 3_000);
-            self.calendar.at(start, Event::ClientActs(number));
+        for index in 0..self.clients.len() {
+            let start = self.rng.client.between(0, 3_000);
+            self.calendar
+                .schedule_at(start, ChaosEvent::ClientActs(index));
         }
     }
 
-    /// The operator's number among clients.
+    /// The operator's client index.
     pub(crate) fn operator(&self) -> usize {
         self.options.clients
     }
@@ -223,7 +231,7 @@ pub(crate) fn master_id(host: usize) -> MasterId {
     MasterId(host as u64 + 1)
 }
 
-fn replica_config(options: &Options) -> ReplicaConfig {
+fn replica_config(options: &SeedOptions) -> ReplicaConfig {
     let (election_ticks, heartbeat_ticks) = if options.tick_ms < 50 {
         (14, 3)
     } else {

@@ -6,39 +6,39 @@ mod connection;
 use std::collections::BTreeMap;
 
 use berth_api::{Request, Response};
-use berth_step::engine::{Effect, Input, OnFailure, Spec, Step};
+use berth_step::engine::{EngineConfig, EngineEffect, EngineInput, OnFailure, StepEngine};
 use berth_step::link;
 use berth_types::job_rules::GUARANTEES_SINCE;
 use berth_types::{AttemptPhase, JobChange, StepExit, StepRecord, TaskKey};
 
-use super::{Event, World};
-use crate::checkers::{Checked, steps};
-use crate::client::{Client, Purpose};
-use crate::master_host::Realm;
-use crate::network::Place;
-use crate::report::Violation;
-use crate::rng::Dice;
-use connection::{NUDGE, Route, Wire};
+use super::{ChaosEvent, ChaosSim};
+use crate::checkers::{CheckResult, steps};
+use crate::client::{CallPurpose, SimClient};
+use crate::master_host::ClusterKind;
+use crate::network::NetworkEndpoint;
+use crate::report::ChaosViolation;
+use crate::rng::SimRng;
+use connection::{NodeRoute, SIGUSR1, TaskConnection};
 
 const CALLERS: usize = 3;
 const TICK_MS: u64 = 50;
-/// A step whose nodes can all be reached, and that waits for no call, is over within this time.
+/// A step must end within this time, counted while all its nodes are reachable and no call is pending.
 const ENDS_WITHIN_MS: u64 = 15_000;
 
 #[derive(Default)]
-pub(crate) struct Steps {
-    dice: Option<Dice>,
-    /// By their numbers among clients.
-    callers: BTreeMap<usize, Option<Caller>>,
+pub(crate) struct StepModel {
+    rng: Option<SimRng>,
+    /// Callers by client index; `None` between steps.
+    callers: BTreeMap<usize, Option<StepCaller>>,
     pub(super) resumed: u64,
 }
 
-struct Caller {
-    step: Step,
+struct StepCaller {
+    step: StepEngine,
     key: String,
-    wires: Vec<Wire>,
-    inputs: Vec<Input>,
-    /// The call that its client is to make.
+    connections: Vec<TaskConnection>,
+    inputs: Vec<EngineInput>,
+    /// The change that the caller's client submits next.
     change: Option<JobChange>,
     has_begun: bool,
     is_refused: bool,
@@ -47,62 +47,66 @@ struct Caller {
     undisturbed_ms: u64,
 }
 
-impl Steps {
+impl StepModel {
     pub(super) fn are_done(&self) -> bool {
         self.callers.values().all(Option::is_none)
     }
 }
 
-impl Caller {
-    fn traces(&self) -> Vec<&steps::Trace> {
-        self.wires.iter().map(|wire| &wire.trace).collect()
+impl StepCaller {
+    fn traces(&self) -> Vec<&steps::StepTaskTrace> {
+        self.connections.iter().map(|conn| &conn.trace).collect()
     }
 
-    /// While its tasks run, it types, sends one signal, and may be killed.
-    fn act(&mut self, now_ms: u64, dice: &mut Dice) {
-        if !self.has_begun || self.is_dead || self.wires.iter().all(|wire| wire.is_closed) {
+    /// While the tasks run, writes to their standard input, sends one signal, and may kill the caller.
+    fn simulate_user(&mut self, now_ms: u64, rng: &mut SimRng) {
+        if !self.has_begun || self.is_dead || self.connections.iter().all(|conn| conn.is_closed) {
             return;
         }
-        self.wires.iter_mut().for_each(|wire| wire.type_in(dice));
-        if self.wires[0].trace.signals_sent == 0 && dice.chance(300) {
-            self.inputs.push(Input::Signal(NUDGE, None));
+        self.connections
+            .iter_mut()
+            .for_each(|conn| conn.write_stdin(rng));
+        if self.connections[0].trace.signals_sent == 0 && rng.chance(300) {
+            self.inputs.push(EngineInput::Signal(SIGUSR1, None));
         }
-        if dice.chance(3) {
+        if rng.chance(3) {
             self.is_dead = true;
-            self.wires.iter_mut().for_each(|wire| wire.abandon(now_ms));
+            self.connections
+                .iter_mut()
+                .for_each(|conn| conn.abandon(now_ms));
         }
     }
 }
 
-impl World<'_> {
-    /// In one world of eight.
+impl ChaosSim<'_> {
+    /// Adds step callers for one seed in eight.
     pub(super) fn add_steps(&mut self) {
         if self.options.seed % 8 != 6 {
             return;
         }
-        self.steps.dice = Some(Dice::new(self.options.seed, 46));
-        self.calendar.at(1_000, Event::Steps);
+        self.steps.rng = Some(SimRng::new(self.options.seed, 46));
+        self.calendar.schedule_at(1_000, ChaosEvent::StepTick);
         for _ in 0..CALLERS {
             self.steps.callers.insert(self.clients.len(), None);
-            self.clients.push(Client {
-                prompt: true,
-                ..Client::default()
+            self.clients.push(SimClient {
+                submits_only: true,
+                ..SimClient::default()
             });
         }
     }
 
-    pub(super) fn on_steps(&mut self) {
-        let Some(mut dice) = self.steps.dice.take() else {
+    pub(super) fn on_step_tick(&mut self) {
+        let Some(mut rng) = self.steps.rng.take() else {
             return;
         };
         for (client, mut caller) in std::mem::take(&mut self.steps.callers) {
             match &mut caller {
                 Some(caller) => {
-                    let verdict = self.advance(client, caller, &mut dice);
-                    self.judge(verdict);
+                    let verdict = self.advance_step(client, caller, &mut rng);
+                    self.record_verdict(verdict);
                 }
-                None if self.healing.is_none() && dice.chance(200) => {
-                    caller = self.draw_step(&mut dice)
+                None if self.healing.is_none() && rng.chance(200) => {
+                    caller = self.draw_step(&mut rng)
                 }
                 None => {}
             }
@@ -110,15 +114,15 @@ impl World<'_> {
                 .callers
                 .insert(client, caller.filter(|caller| !caller.is_over));
         }
-        self.steps.dice = Some(dice);
+        self.steps.rng = Some(rng);
         if self.healing.is_none() || !self.steps.are_done() {
-            self.calendar.after(TICK_MS, Event::Steps);
+            self.calendar.schedule_in(TICK_MS, ChaosEvent::StepTick);
         }
     }
 
-    fn draw_step(&self, dice: &mut Dice) -> Option<Caller> {
+    fn draw_step(&self, rng: &mut SimRng) -> Option<StepCaller> {
         let state =
-            Some(&self.newest.1).filter(|state| state.cluster_version >= GUARANTEES_SINCE)?;
+            Some(&self.latest.1).filter(|state| state.cluster_version >= GUARANTEES_SINCE)?;
         let processes = self.machines.iter().flat_map(|machine| {
             machine
                 .keeper
@@ -127,39 +131,39 @@ impl World<'_> {
                 .map(|key| (*key, machine.number))
         });
         let processes = Vec::from_iter(BTreeMap::from_iter(processes));
-        let (TaskKey { job, epoch, .. }, _) = dice.pick(&processes)?;
+        let (TaskKey { job, epoch, .. }, _) = rng.pick(&processes)?;
         state
             .job(job)?
             .attempt
             .as_ref()
             .filter(|attempt| attempt.epoch == epoch && attempt.phase == AttemptPhase::Running)?;
-        let time_limit_ms = dice.pick(&[0, 0, 0, 700])?;
-        let mut wires = Vec::new();
+        let time_limit_ms = rng.pick(&[0, 0, 0, 700])?;
+        let mut connections = Vec::new();
         for (key, machine) in processes
             .into_iter()
             .filter(|(key, _)| (key.job, key.epoch) == (job, epoch))
             .take(3)
         {
-            let mut wire = Wire::default();
-            (wire.number, wire.key, wire.machine) = (wires.len(), key, machine);
-            (wire.run_ms, wire.code, wire.limit_ms) = (
-                dice.pick(&[100, 1_000, 5_000])?,
-                dice.pick(&[0, 0, 0, 3])?,
+            let mut conn = TaskConnection::default();
+            (conn.index, conn.key, conn.machine) = (connections.len(), key, machine);
+            (conn.run_ms, conn.code, conn.limit_ms) = (
+                rng.pick(&[100, 1_000, 5_000])?,
+                rng.pick(&[0, 0, 0, 3])?,
                 time_limit_ms,
             );
-            wires.push(wire);
+            connections.push(conn);
         }
-        let spec = Spec {
-            hosts_by_rank: (0..wires.len()).collect(),
-            on_failure: dice.pick(&[OnFailure::Continue, OnFailure::Stop])?,
+        let spec = EngineConfig {
+            hosts_by_rank: (0..connections.len()).collect(),
+            on_failure: rng.pick(&[OnFailure::Continue, OnFailure::Stop])?,
             time_limit_ms,
-            ..Spec::default()
+            ..EngineConfig::default()
         };
-        let workers = Vec::from_iter(wires.iter().map(|wire| wire.key.rank.0));
-        Some(Caller {
-            step: Step::new(self.now(), spec, Box::new(move |_| Some(workers.clone()))),
-            key: format!("{:x}", dice.bits()),
-            wires,
+        let workers = Vec::from_iter(connections.iter().map(|conn| conn.key.rank.0));
+        Some(StepCaller {
+            step: StepEngine::new(self.now(), spec, Box::new(move |_| Some(workers.clone()))),
+            key: format!("{:x}", rng.bits()),
+            connections,
             inputs: Vec::new(),
             change: None,
             has_begun: false,
@@ -170,65 +174,73 @@ impl World<'_> {
         })
     }
 
-    /// The way to a task's node, and whether that node has a leader.
-    fn route_to(&self, client: usize, wire: &Wire) -> (Route, bool) {
-        let leads =
-            |host: usize| self.hosts[host].realm == Realm::Real && self.hosts[host].leads.is_some();
-        let answers = |host: usize| {
-            leads(host)
-                && self
-                    .network
-                    .talks(Place::Client(client), Place::Master(host))
+    /// Returns the route to a task's node, and whether that node is connected to a leader.
+    fn route_to(&self, client: usize, conn: &TaskConnection) -> (NodeRoute, bool) {
+        let is_leader = |host: usize| {
+            self.hosts[host].cluster == ClusterKind::Real && self.hosts[host].leader_term.is_some()
         };
-        let stream = self.machines[wire.machine]
+        let is_reachable = |host: usize| {
+            is_leader(host)
+                && self.network.are_connected(
+                    NetworkEndpoint::Client(client),
+                    NetworkEndpoint::Master(host),
+                )
+        };
+        let stream = self.machines[conn.machine]
             .session
             .and_then(|session| self.streams.open.get_key_value(&session));
         let stream = stream.filter(|(_, stream)| {
-            stream.good_since_ms.is_some()
-                && leads(stream.host)
-                && self
-                    .network
-                    .talks(Place::Machine(wire.machine), Place::Master(stream.host))
+            stream.registered_since_ms.is_some()
+                && is_leader(stream.host)
+                && self.network.are_connected(
+                    NetworkEndpoint::Machine(conn.machine),
+                    NetworkEndpoint::Master(stream.host),
+                )
         });
         let attempt = self
-            .newest
+            .latest
             .1
-            .job(wire.key.job)
+            .job(conn.key.job)
             .and_then(|job| job.attempt.as_ref());
-        let is_over = attempt.is_none_or(|attempt| attempt.epoch != wire.key.epoch);
+        let is_over = attempt.is_none_or(|attempt| attempt.epoch != conn.key.epoch);
         let route = match stream {
-            _ if is_over && (0..self.hosts.len()).any(answers) => Route::Over,
-            Some((session, stream)) if answers(stream.host) => Route::Up(*session),
-            _ => Route::Down,
+            _ if is_over && (0..self.hosts.len()).any(is_reachable) => NodeRoute::AttemptEnded,
+            Some((session, stream)) if is_reachable(stream.host) => NodeRoute::Up(*session),
+            _ => NodeRoute::Down,
         };
         (route, stream.is_some())
     }
 
-    fn advance(&mut self, client: usize, caller: &mut Caller, dice: &mut Dice) -> Checked {
+    fn advance_step(
+        &mut self,
+        client: usize,
+        caller: &mut StepCaller,
+        rng: &mut SimRng,
+    ) -> CheckResult {
         let now_ms = self.now();
         if caller.step.due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
-            caller.inputs.push(Input::Tick);
+            caller.inputs.push(EngineInput::Tick);
         }
-        caller.act(now_ms, dice);
+        caller.simulate_user(now_ms, rng);
         let mut is_undisturbed = self.clients[client].is_idle();
-        for wire in &mut caller.wires {
-            let (mut route, has_leader) = self.route_to(client, wire);
-            if route == Route::Over
-                || !self.machines[wire.machine]
+        for conn in &mut caller.connections {
+            let (mut route, has_leader) = self.route_to(client, conn);
+            if route == NodeRoute::AttemptEnded
+                || !self.machines[conn.machine]
                     .keeper
                     .processes
-                    .contains_key(&wire.key)
+                    .contains_key(&conn.key)
             {
-                (wire.host, wire.trace.is_lost) = (None, true);
+                (conn.host, conn.trace.is_lost) = (None, true);
             }
-            // A follower that passes the connection on may break it, too.
-            if self.healing.is_none() && dice.chance(30) {
-                route = Route::Down;
+            // A follower that proxies the connection may break it, too.
+            if self.healing.is_none() && rng.chance(30) {
+                route = NodeRoute::Down;
             }
-            is_undisturbed &= route != Route::Down;
-            wire.work(now_ms, has_leader, dice);
-            wire.carry(now_ms, route, dice);
-            caller.inputs.append(&mut wire.news);
+            is_undisturbed &= route != NodeRoute::Down;
+            conn.advance_task(now_ms, has_leader, rng);
+            conn.deliver_messages(now_ms, route, rng);
+            caller.inputs.append(&mut conn.engine_inputs);
         }
         caller.undisturbed_ms += if is_undisturbed { TICK_MS } else { 0 };
         for input in std::mem::take(&mut caller.inputs) {
@@ -242,15 +254,15 @@ impl World<'_> {
             }
         }
         if caller.change.is_some() {
-            self.calendar.after(0, Event::ClientActs(client));
+            self.calendar.schedule_in(0, ChaosEvent::ClientActs(client));
         }
         caller.is_over |= caller.is_dead
             && caller
-                .wires
+                .connections
                 .iter()
-                .all(|wire| wire.is_closed && (wire.host.is_none() || wire.trace.code.is_some()));
+                .all(|conn| conn.is_closed && (conn.host.is_none() || conn.trace.code.is_some()));
         let traces = caller.traces();
-        Violation::unless(
+        ChaosViolation::ensure(
             caller.undisturbed_ms < ENDS_WITHIN_MS,
             "a step comes to its end",
             || format!("{traces:?}"),
@@ -258,61 +270,68 @@ impl World<'_> {
         steps::check(&traces, caller.is_dead || caller.is_refused)
     }
 
-    fn record_of(&self, caller: &Caller) -> Option<&StepRecord> {
-        self.newest
+    fn step_record(&self, caller: &StepCaller) -> Option<&StepRecord> {
+        self.latest
             .1
-            .job(caller.wires[0].key.job)?
+            .job(caller.connections[0].key.job)?
             .steps()
             .find(|step| step.key == caller.key)
     }
 
-    fn on_step_effect(&mut self, caller: &mut Caller, effect: Effect) -> Checked {
+    fn on_step_effect(&mut self, caller: &mut StepCaller, effect: EngineEffect) -> CheckResult {
         match effect {
-            Effect::Open(_) | Effect::Fenced(_) | Effect::Tell(_) => {}
-            Effect::Cancel => caller
-                .wires
+            EngineEffect::Open(_) | EngineEffect::ReleaseFence(_) | EngineEffect::Notify(_) => {}
+            EngineEffect::Cancel => caller
+                .connections
                 .iter_mut()
-                .for_each(|wire| wire.request(link::Request::Cancel)),
-            Effect::Begin(_) => {
+                .for_each(|conn| conn.request(link::LinkRequest::Cancel)),
+            EngineEffect::Begin(_) => {
                 caller.has_begun = true;
-                for wire in &mut caller.wires {
-                    wire.request(link::Request::Begin(Box::new(()), wire.limit_ms));
+                for conn in &mut caller.connections {
+                    conn.request(link::LinkRequest::Begin(Box::new(()), conn.limit_ms));
                 }
             }
-            Effect::Signal(number) => {
-                for wire in &mut caller.wires {
-                    wire.trace.signals_sent += u32::from(number == NUDGE);
-                    wire.request(link::Request::Signal(number));
+            EngineEffect::Signal(signal) => {
+                for conn in &mut caller.connections {
+                    conn.trace.signals_sent += u32::from(signal == SIGUSR1);
+                    conn.request(link::LinkRequest::Signal(signal));
                 }
             }
-            Effect::RecordBegin => {
+            EngineEffect::RecordBegin => {
                 caller.change = Some(JobChange::BeginStep(Box::new(StepRecord {
                     key: caller.key.clone(),
-                    epoch: caller.wires[0].key.epoch,
-                    workers: caller.wires.iter().map(|wire| wire.key.rank.0).collect(),
+                    epoch: caller.connections[0].key.epoch,
+                    workers: caller
+                        .connections
+                        .iter()
+                        .map(|conn| conn.key.rank.0)
+                        .collect(),
                     ..StepRecord::default()
                 })))
             }
-            Effect::RecordEnd(exit) => {
+            EngineEffect::RecordEnd(exit) => {
                 caller.change = Some(JobChange::EndStep(caller.key.clone(), exit))
             }
-            Effect::Finish(_) if caller.is_refused => caller.is_over = true,
-            Effect::Finish(outcome) => {
+            EngineEffect::Finish(_) if caller.is_refused => caller.is_over = true,
+            EngineEffect::Finish(outcome) => {
                 caller.is_over = true;
-                let has_resumed = caller.wires.iter().any(|wire| wire.has_resumed);
+                let has_resumed = caller.connections.iter().any(|conn| conn.has_resumed);
                 self.steps.resumed += u64::from(has_resumed && outcome == Ok(StepExit::default()));
                 return steps::check_end(
                     &caller.traces(),
                     &outcome,
-                    self.record_of(caller).map(|record| record.exit),
+                    self.step_record(caller).map(|record| record.exit),
                 );
             }
         }
         Ok(())
     }
 
-    /// The next call of a step's caller; `None` for any other client.
-    pub(super) fn about_steps(&mut self, client: usize) -> Option<Option<(Purpose, Request)>> {
+    /// A step caller's next call, if any. The outer `None` means that the client is not a step caller.
+    pub(super) fn next_step_call(
+        &mut self,
+        client: usize,
+    ) -> Option<Option<(CallPurpose, Request)>> {
         Some(
             self.steps
                 .callers
@@ -320,45 +339,49 @@ impl World<'_> {
                 .as_mut()
                 .and_then(|caller| {
                     let (job, change, user) = (
-                        caller.wires[0].key.job,
+                        caller.connections[0].key.job,
                         caller.change.take()?,
                         "tester".to_owned(),
                     );
-                    Some((Purpose::Step, Request::ChangeJob { job, change, user }))
+                    Some((CallPurpose::Step, Request::ChangeJob { job, change, user }))
                 }),
         )
     }
 
-    pub(super) fn on_step_answered(
+    pub(super) fn on_step_response(
         &mut self,
         client: usize,
         request: &Request,
-        answer: &Response,
-    ) -> Checked {
+        response: &Response,
+    ) -> CheckResult {
         let (Some(Some(caller)), Request::ChangeJob { job, change, .. }) =
             (self.steps.callers.get_mut(&client), request)
         else {
             return Ok(());
         };
-        let job = self.newest.1.job(*job);
+        let job = self.latest.1.job(*job);
         let records = Vec::from_iter(
             job.iter()
                 .flat_map(|job| job.steps())
                 .filter(|step| step.key == caller.key),
         );
-        caller.inputs.push(match (change, answer, records.first()) {
-            (JobChange::EndStep(..), ..) => Input::EndRecorded,
-            (_, Response::Done(_), Some(record)) => Input::BeginRecorded(Ok(record.number)),
-            _ => {
-                caller.is_refused = true;
-                Input::BeginRecorded(Err(format!("{answer:?}")))
-            }
-        });
-        let is_due = job.is_some() && matches!(answer, Response::Done(_));
-        Violation::unless(
-            (usize::from(is_due)..=1).contains(&records.len()),
+        caller
+            .inputs
+            .push(match (change, response, records.first()) {
+                (JobChange::EndStep(..), ..) => EngineInput::EndRecorded,
+                (_, Response::Done(_), Some(record)) => {
+                    EngineInput::BeginRecorded(Ok(record.number))
+                }
+                _ => {
+                    caller.is_refused = true;
+                    EngineInput::BeginRecorded(Err(format!("{response:?}")))
+                }
+            });
+        let must_exist = job.is_some() && matches!(response, Response::Done(_));
+        ChaosViolation::ensure(
+            (usize::from(must_exist)..=1).contains(&records.len()),
             "a step has one record",
-            || format!("{records:?} after {answer:?}"),
+            || format!("{records:?} after {response:?}"),
         )
     }
 }

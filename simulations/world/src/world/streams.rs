@@ -1,122 +1,126 @@
-//! Agents' connections: dialling, frames in order, stalls, and breaks that each end notices for itself.
+//! Agents' streams to masters: dialling, ordered delivery, stalls, and breaks that each end notices separately.
 
-use berth_agent_core::Input as AgentInput;
+use berth_agent_core::AgentInput;
 use berth_agent_protocol::MAX_TASKS;
 use berth_replica::Input;
 use berth_types::MasterInfo;
 
-use super::{Event, HostBoot, World};
+use super::{ChaosEvent, ChaosSim, HostBoot};
 use crate::event_log::Actor;
-use crate::machine::MachineBoot;
-use crate::master_host::Host;
-use crate::network::Place;
-use crate::stream::{Frame, Stream};
+use crate::machine::AgentInstance;
+use crate::master_host::MasterHost;
+use crate::network::NetworkEndpoint;
+use crate::stream::{AgentStream, StreamFrame};
 
-/// A stream on which something waits for so long is given up by both ends (HTTP/2 keepalive).
+/// Both ends drop a stream that has stalled for this long (HTTP/2 keepalive).
 const KEEPALIVE_MS: u64 = 3_000;
-/// A connection that nobody answers.
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
-/// A lost segment is sent again after this.
+/// Extra delay of a frame whose TCP segment was lost.
 const RETRANSMIT_MS: u64 = 200;
 
-impl World<'_> {
-    /// The running agent of a machine.
-    pub(crate) fn agent_of(&self, machine: usize) -> MachineBoot {
-        let agent_boot = self.machines.get(machine).map_or(0, |m| m.agent_boot);
-        MachineBoot {
+impl ChaosSim<'_> {
+    pub(crate) fn current_agent(&self, machine: usize) -> AgentInstance {
+        let agent_boot = self
+            .machines
+            .get(machine)
+            .map_or(0, |machine| machine.agent_boot);
+        AgentInstance {
             machine,
             agent_boot,
         }
     }
 
-    /// True if that agent still runs.
-    pub(crate) fn agent_runs(&self, at: MachineBoot) -> bool {
-        self.machines
-            .get(at.machine)
-            .is_some_and(|m| m.agent_boot == at.agent_boot && m.agent.is_some())
+    /// True if the agent is up and has not restarted since this boot.
+    pub(crate) fn is_agent_running(&self, agent: AgentInstance) -> bool {
+        self.machines.get(agent.machine).is_some_and(|machine| {
+            machine.agent_boot == agent.agent_boot && machine.agent.is_some()
+        })
     }
 
-    pub(crate) fn on_dial(&mut self, at: MachineBoot) {
-        if !self.agent_runs(at) {
+    pub(crate) fn on_dial(&mut self, agent: AgentInstance) {
+        if !self.is_agent_running(agent) {
             return;
         }
-        let machine = &mut self.machines[at.machine];
-        let wanted = machine.agent.as_ref().is_some_and(|a| a.wants_connection());
+        let machine = &mut self.machines[agent.machine];
+        let wants_connection = machine
+            .agent
+            .as_ref()
+            .is_some_and(|core| core.wants_connection());
         let target = machine.next_host();
-        let Some(target) = target.filter(|_| wanted) else {
+        let Some(target) = target.filter(|_| wants_connection) else {
             machine.dialing = false;
             return;
         };
-        let there = Place::Master(target);
-        let host = self.boot_of(target);
-        let reachable = self.network.talks(Place::Machine(at.machine), there);
-        let delay = self.network.delay(&mut self.fates.network);
-        let (wait, ok) = match (reachable, self.runs(host)) {
+        let endpoint = NetworkEndpoint::Master(target);
+        let host = self.current_boot(target);
+        let reachable = self
+            .network
+            .are_connected(NetworkEndpoint::Machine(agent.machine), endpoint);
+        let delay = self.network.delay(&mut self.rng.network);
+        let (wait, ok) = match (reachable, self.is_master_running(host)) {
             (true, true) => (2 * delay, true),
             (true, false) => (2 * delay, false),
             (false, _) => (CONNECT_TIMEOUT_MS, false),
         };
-        let machine = at;
+        let machine = agent;
         self.calendar
-            .after(wait, Event::Dialed { machine, host, ok });
+            .schedule_in(wait, ChaosEvent::Dialed { machine, host, ok });
     }
 
-    pub(crate) fn on_dialed(&mut self, at: MachineBoot, host: HostBoot, ok: bool) {
-        if !self.agent_runs(at) {
+    pub(crate) fn on_dialed(&mut self, agent: AgentInstance, host: HostBoot, ok: bool) {
+        if !self.is_agent_running(agent) {
             return;
         }
-        if !ok || !self.runs(host) {
-            self.machines[at.machine].left(host.host);
-            let pause = self.fates.machine.between(100, 500);
-            self.calendar.after(pause, Event::Dial(at));
+        if !ok || !self.is_master_running(host) {
+            self.machines[agent.machine].on_connection_lost(host.host);
+            let pause = self.rng.machine.between(100, 500);
+            self.calendar.schedule_in(pause, ChaosEvent::Dial(agent));
             return;
         }
-        let session = self.streams.add(at, host.host, host.boot);
-        let machine = &mut self.machines[at.machine];
+        let session = self.streams.add(agent, host.host, host.boot);
+        let machine = &mut self.machines[agent.machine];
         machine.dialing = false;
         machine.session = Some(session);
-        self.note(
-            Actor::Machine(at.machine),
+        self.log_event(
+            Actor::Machine(agent.machine),
             "connects to host {} as session {}",
             [host.host as u64, session, 0, 0],
         );
-        self.step_agent(at.machine, AgentInput::Connected { session });
+        self.step_agent(agent.machine, AgentInput::Connected { session });
     }
 
-    /// Agent to master.
-    pub(crate) fn send_up(&mut self, session: u64, frame: Frame) {
+    pub(crate) fn send_to_master(&mut self, session: u64, frame: StreamFrame) {
         self.send_frame(session, true, frame);
     }
 
-    /// Master to agent.
-    pub(crate) fn send_down(&mut self, session: u64, frame: Frame) {
+    pub(crate) fn send_from_master(&mut self, session: u64, frame: StreamFrame) {
         self.send_frame(session, false, frame);
     }
 
-    fn send_frame(&mut self, session: u64, up: bool, frame: Frame) {
+    fn send_frame(&mut self, session: u64, up: bool, frame: StreamFrame) {
         let now = self.calendar.now_ms();
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
-        let passes = way_is_open(&self.network, stream, up);
-        let lane = if up { &mut stream.up } else { &mut stream.down };
-        if !passes || !lane.held.is_empty() {
-            lane.held.push_back(frame);
-            lane.stalled_ms.get_or_insert(now);
+        let is_open = is_link_open(&self.network, stream, up);
+        let channel = if up { &mut stream.up } else { &mut stream.down };
+        if !is_open || !channel.stalled.is_empty() {
+            channel.stalled.push_back(frame);
+            channel.stalled_since_ms.get_or_insert(now);
             return;
         }
-        let mut delay = self.network.delay(&mut self.fates.network);
+        let mut delay = self.network.delay(&mut self.rng.network);
         let loss = self.network.rates.loss_per_mille + self.network.storm_per_mille;
-        if self.fates.network.chance(loss) {
+        if self.rng.network.chance(loss) {
             delay += RETRANSMIT_MS;
         }
-        lane.arrives_ms = lane.arrives_ms.max(now + delay);
-        let (at, frame) = (lane.arrives_ms, Box::new(frame));
+        channel.last_arrival_ms = channel.last_arrival_ms.max(now + delay);
+        let (arrival_ms, frame) = (channel.last_arrival_ms, Box::new(frame));
         self.calendar
-            .at(at, Event::FrameArrives { session, up, frame });
+            .schedule_at(arrival_ms, ChaosEvent::FrameArrives { session, up, frame });
     }
 
-    pub(crate) fn on_frame_arrives(&mut self, session: u64, up: bool, frame: Frame) {
+    pub(crate) fn on_frame_arrives(&mut self, session: u64, up: bool, frame: StreamFrame) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
@@ -126,33 +130,33 @@ impl World<'_> {
             boot: stream.host_boot,
         };
         if up {
-            if matches!(frame, Frame::Register { .. }) && stream.agent_open {
+            if matches!(frame, StreamFrame::Register { .. }) && stream.agent_open {
                 stream.master_open = true;
             }
-            if stream.master_open && self.runs(host_boot) {
-                self.host_hears(host, session, machine.machine, frame);
+            if stream.master_open && self.is_master_running(host_boot) {
+                self.deliver_to_master(host, session, machine.machine, frame);
             }
             return;
         }
-        if !stream.agent_open || !self.agent_runs(machine) {
+        if !stream.agent_open || !self.is_agent_running(machine) {
             return;
         }
         match frame {
-            Frame::Directive(directive) => {
+            StreamFrame::Directive(directive) => {
                 let input = AgentInput::Directive { session, directive };
                 self.step_agent(machine.machine, input);
             }
-            Frame::Close(hint) => {
-                self.on_end_notices(session, true);
-                self.machines[machine.machine].sent_on(host, hint);
+            StreamFrame::Close(hint) => {
+                self.on_stream_broken(session, true);
+                self.machines[machine.machine].on_redirect(host, hint);
             }
-            Frame::Register { .. } | Frame::Report(_) => {}
+            StreamFrame::Register { .. } | StreamFrame::Report(_) => {}
         }
     }
 
-    fn host_hears(&mut self, host: usize, session: u64, machine: usize, frame: Frame) {
+    fn deliver_to_master(&mut self, host: usize, session: u64, machine: usize, frame: StreamFrame) {
         let input = match frame {
-            Frame::Register {
+            StreamFrame::Register {
                 incarnation,
                 cluster_id,
                 inventory,
@@ -164,27 +168,27 @@ impl World<'_> {
                     incarnation,
                     cluster_id,
                     inventory,
-                    most_tasks: MAX_TASKS,
+                    max_tasks: MAX_TASKS,
                     machine: 0,
                 }
             }
-            Frame::Report(report) => Input::AgentReport { session, report },
-            Frame::Directive(_) | Frame::Close(_) => return,
+            StreamFrame::Report(report) => Input::AgentReport { session, report },
+            StreamFrame::Directive(_) | StreamFrame::Close(_) => return,
         };
         self.step_master(host, input);
     }
 
-    /// A master ends a stream.
+    /// Closes a stream from the master's side, naming the leader if it is known.
     pub(crate) fn close_agent(&mut self, session: u64, reason: &str, leader: Option<MasterInfo>) {
-        let hint = leader.as_ref().and_then(Host::at_address);
-        self.send_down(session, Frame::Close(hint));
+        let hint = leader.as_ref().and_then(MasterHost::number_at);
+        self.send_from_master(session, StreamFrame::Close(hint));
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
         stream.master_open = false;
         let (host, machine) = (stream.host, stream.machine.machine as u64);
         self.hosts[host].sessions.remove(&session);
-        self.say(
+        self.log_text(
             Actor::Master(host),
             "closes session {} of machine {}",
             [session, machine, 0, 0],
@@ -192,58 +196,63 @@ impl World<'_> {
         );
     }
 
-    /// The master's end is gone with its process: the agent hears of it soon, if the way is open.
+    /// Closes the end of a crashed master. The agent notices soon if the link works, and otherwise by keepalive.
     pub(crate) fn host_end_lost(&mut self, session: u64) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
         stream.master_open = false;
-        let delay = if way_is_open(&self.network, stream, false) {
-            self.network.delay(&mut self.fates.network)
+        let delay = if is_link_open(&self.network, stream, false) {
+            self.network.delay(&mut self.rng.network)
         } else {
             KEEPALIVE_MS
         };
-        self.calendar.after(
+        self.calendar.schedule_in(
             delay,
-            Event::EndNotices {
+            ChaosEvent::StreamBroken {
                 session,
                 agent: true,
             },
         );
     }
 
-    /// The agent's end is gone. `silent`: the machine is, so nobody says so.
+    /// Closes the agent's end. With `silent`, the machine itself is gone, so the master notices only by keepalive.
     pub(crate) fn agent_end_lost(&mut self, session: u64, silent: bool) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
         stream.agent_open = false;
-        let delay = if !silent && way_is_open(&self.network, stream, true) {
-            self.network.delay(&mut self.fates.network)
+        let delay = if !silent && is_link_open(&self.network, stream, true) {
+            self.network.delay(&mut self.rng.network)
         } else {
             KEEPALIVE_MS
         };
-        self.calendar.after(
+        self.calendar.schedule_in(
             delay,
-            Event::EndNotices {
+            ChaosEvent::StreamBroken {
                 session,
                 agent: false,
             },
         );
     }
 
-    /// The agent's end finds the stream broken: nobody has sent it on, so somebody else is to be tried first.
-    pub(crate) fn on_stream_breaks(&mut self, session: u64) {
-        if let Some(stream) = self.streams.open.get(&session).filter(|s| s.agent_open) {
+    /// Handles a break that the agent notices. It has no redirect, so it tries another master first.
+    pub(crate) fn on_agent_stream_broken(&mut self, session: u64) {
+        if let Some(stream) = self
+            .streams
+            .open
+            .get(&session)
+            .filter(|stream| stream.agent_open)
+        {
             let (machine, host) = (stream.machine, stream.host);
-            if self.agent_runs(machine) {
-                self.machines[machine.machine].left(host);
+            if self.is_agent_running(machine) {
+                self.machines[machine.machine].on_connection_lost(host);
             }
         }
-        self.on_end_notices(session, true);
+        self.on_stream_broken(session, true);
     }
 
-    pub(crate) fn on_end_notices(&mut self, session: u64, agent: bool) {
+    pub(crate) fn on_stream_broken(&mut self, session: u64, at_agent: bool) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
@@ -252,72 +261,78 @@ impl World<'_> {
             boot: stream.host_boot,
         };
         let machine = stream.machine;
-        if agent && std::mem::take(&mut stream.agent_open) {
-            if self.agent_runs(machine) {
+        if at_agent && std::mem::take(&mut stream.agent_open) {
+            if self.is_agent_running(machine) {
                 self.machines[machine.machine].session = None;
-                self.note(
+                self.log_event(
                     Actor::Machine(machine.machine),
                     "loses session {}",
                     [session, 0, 0, 0],
                 );
                 self.step_agent(machine.machine, AgentInput::Disconnected { session });
             }
-        } else if !agent && std::mem::take(&mut stream.master_open) && self.runs(host) {
+        } else if !at_agent
+            && std::mem::take(&mut stream.master_open)
+            && self.is_master_running(host)
+        {
             self.hosts[host.host].sessions.remove(&session);
             self.step_master(host.host, Input::AgentGone { session });
         }
     }
 
-    /// Sends what had to wait, breaks what waited for too long, and notes which streams are good.
-    pub(crate) fn look_at_streams(&mut self) {
+    /// Sends held frames, breaks streams that have stalled too long, and records which streams are healthy.
+    pub(crate) fn poll_streams(&mut self) {
         let now = self.now();
         let sessions: Vec<u64> = self.streams.open.keys().copied().collect();
         for session in sessions {
-            self.flush_lane(session, true);
-            self.flush_lane(session, false);
+            self.flush_held_frames(session, true);
+            self.flush_held_frames(session, false);
             let Some(stream) = self.streams.open.get_mut(&session) else {
                 continue;
             };
-            let stalled = |since: Option<u64>| since.is_some_and(|s| s + KEEPALIVE_MS <= now);
-            let broken = stalled(stream.up.stalled_ms) || stalled(stream.down.stalled_ms);
-            let quiet = stream.up.stalled_ms.is_none() && stream.down.stalled_ms.is_none();
-            let open = stream.agent_open && stream.master_open && quiet;
+            let stalled =
+                |since: Option<u64>| since.is_some_and(|since_ms| since_ms + KEEPALIVE_MS <= now);
+            let broken =
+                stalled(stream.up.stalled_since_ms) || stalled(stream.down.stalled_since_ms);
+            let is_flowing =
+                stream.up.stalled_since_ms.is_none() && stream.down.stalled_since_ms.is_none();
+            let open = stream.agent_open && stream.master_open && is_flowing;
             let host = &self.hosts[stream.host];
-            if open && host.leads.is_some() && host.boot == stream.host_boot {
-                stream.good_since_ms.get_or_insert(now);
+            if open && host.leader_term.is_some() && host.boot == stream.host_boot {
+                stream.registered_since_ms.get_or_insert(now);
             } else {
-                stream.good_since_ms = None;
+                stream.registered_since_ms = None;
             }
             if broken {
-                self.on_stream_breaks(session);
-                self.on_end_notices(session, false);
+                self.on_agent_stream_broken(session);
+                self.on_stream_broken(session, false);
             }
         }
-        self.streams.sweep();
+        self.streams.remove_closed();
     }
 
-    fn flush_lane(&mut self, session: u64, up: bool) {
+    fn flush_held_frames(&mut self, session: u64, up: bool) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
-        if !way_is_open(&self.network, stream, up) {
+        if !is_link_open(&self.network, stream, up) {
             return;
         }
-        let lane = if up { &mut stream.up } else { &mut stream.down };
-        lane.stalled_ms = None;
-        for frame in std::mem::take(&mut lane.held) {
+        let channel = if up { &mut stream.up } else { &mut stream.down };
+        channel.stalled_since_ms = None;
+        for frame in std::mem::take(&mut channel.stalled) {
             self.send_frame(session, up, frame);
         }
     }
 }
 
-/// True if frames pass in that direction.
-fn way_is_open(network: &crate::network::Network, stream: &Stream, up: bool) -> bool {
-    let machine = Place::Machine(stream.machine.machine);
-    let host = Place::Master(stream.host);
+/// True if the network passes frames to the master (`up`) or from it.
+fn is_link_open(network: &crate::network::SimNetwork, stream: &AgentStream, up: bool) -> bool {
+    let machine = NetworkEndpoint::Machine(stream.machine.machine);
+    let host = NetworkEndpoint::Master(stream.host);
     if up {
-        network.passes(machine, host)
+        network.can_reach(machine, host)
     } else {
-        network.passes(host, machine)
+        network.can_reach(host, machine)
     }
 }

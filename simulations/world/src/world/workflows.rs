@@ -1,50 +1,53 @@
-//! Clients submit some of their jobs together, and may die before they hear the answer.
+//! Workflows: clients submit some jobs together, and may die before they get the response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_types::{After, When, Workflow, WorkflowJob};
+use berth_types::{DependencyKind, NamedDependency, WorkflowJob, WorkflowSpec};
 
-use super::World;
-use crate::client::{Purpose, SentWorkflow};
-use crate::report::Violation;
+use super::ChaosSim;
+use crate::client::{CallPurpose, SentWorkflow};
+use crate::report::ChaosViolation;
 
-/// Jobs of a workflow.
-const JOBS: usize = 3;
-/// Clients that die while they wait for the answer, in thousandths.
-const DIES_PER_MILLE: u32 = 300;
+const WORKFLOW_JOBS: usize = 3;
+/// Probability that a client dies while it waits for the response.
+const CLIENT_DIES_PER_MILLE: u32 = 300;
 
-impl World<'_> {
-    /// The client's next jobs as a workflow, if it is their turn to be one.
-    pub(super) fn workflow(&mut self, number: usize) -> Option<(Purpose, Request)> {
-        let queue = &mut self.clients[number].queue;
-        if queue.len() < JOBS || queue[0] % 7 != 1 {
+impl ChaosSim<'_> {
+    /// Submits the client's next jobs as a workflow, for one in seven job numbers.
+    pub(super) fn next_workflow(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
+        let queue = &mut self.clients[client].unsubmitted;
+        if queue.len() < WORKFLOW_JOBS || queue[0] % 7 != 1 {
             return None;
         }
-        let planned: Vec<usize> = queue.drain(..JOBS).collect();
-        let job = |(at, planned): (usize, &usize)| {
-            let spec = Arc::clone(&self.load.jobs[*planned].spec);
-            // Each names the one behind it, so that ids are not in the order of the request.
-            let after = After {
-                name: (at + 1).to_string(),
-                when: [When::Any, When::Ok, When::Started][planned % 3],
+        let planned: Vec<usize> = queue.drain(..WORKFLOW_JOBS).collect();
+        let job = |(index, planned): (usize, &usize)| {
+            let spec = Arc::clone(&self.workload.jobs[*planned].spec);
+            // Each job depends on the next one, so that ids are not in request order.
+            let after = NamedDependency {
+                name: (index + 1).to_string(),
+                when: [
+                    DependencyKind::Any,
+                    DependencyKind::Ok,
+                    DependencyKind::Started,
+                ][planned % 3],
             };
-            let waits = at + 1 < JOBS && !spec.start_now;
+            let waits = index + 1 < WORKFLOW_JOBS && !spec.start_now;
             WorkflowJob {
-                key: at.to_string(),
+                key: index.to_string(),
                 after: Vec::from_iter(waits.then_some(after)),
                 spec,
             }
         };
-        let workflow = Arc::new(Workflow {
+        let workflow = Arc::new(WorkflowSpec {
             name: "flow".to_owned(),
             jobs: planned.iter().enumerate().map(job).collect(),
         });
         let key = self.draw_key();
         let id = workflow.id(key);
-        self.checkers.workflows.on_sent(id.clone(), JOBS);
-        let dies = self.healing.is_none() && self.fates.client.chance(DIES_PER_MILLE);
+        self.checkers.workflows.on_sent(id.clone(), WORKFLOW_JOBS);
+        let dies = self.healing.is_none() && self.rng.client.chance(CLIENT_DIES_PER_MILLE);
         let request = Request::SubmitWorkflow {
             key,
             workflow,
@@ -56,40 +59,40 @@ impl World<'_> {
             id,
             dies,
         };
-        Some((Purpose::SubmitWorkflow(sent), request))
+        Some((CallPurpose::SubmitWorkflow(sent), request))
     }
 
-    pub(super) fn on_workflow_answered(
+    pub(super) fn on_workflow_response(
         &mut self,
         client: usize,
         SentWorkflow {
             planned, key, id, ..
         }: &SentWorkflow,
-        answer: &Response,
-    ) -> Result<(), Violation> {
-        let may_misfit = planned.iter().any(|job| !self.load.jobs[*job].fits);
-        match answer {
+        response: &Response,
+    ) -> Result<(), ChaosViolation> {
+        let may_not_fit = planned.iter().any(|job| !self.workload.jobs[*job].fits);
+        match response {
             Response::WorkflowSubmitted(accepted) if accepted.jobs.len() == planned.len() => {
                 self.checkers.workflows.on_answered(id, true);
-                // The checker of keys knows one job for each.
-                let keys = (0u128..).map(|at| key ^ at);
+                // The submission checker expects a distinct key for each job.
+                let keys = (0u128..).map(|index| key ^ index);
                 for ((planned, job), key) in planned.iter().zip(&accepted.jobs).zip(keys) {
                     self.on_acknowledged(client, *planned, key, *job, accepted.duplicate)?;
                 }
                 Ok(())
             }
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => {
-                self.clients[client].queue.extend(planned);
+                self.clients[client].unsubmitted.extend(planned);
                 Ok(())
             }
-            Response::Error(error) if may_misfit && error.reason == "JOB_NEVER_FITS" => {
+            Response::Error(error) if may_not_fit && error.reason == "JOB_NEVER_FITS" => {
                 self.checkers.workflows.on_answered(id, false);
                 self.counts.refused += 1;
                 Ok(())
             }
-            _ => Err(Violation::new(
-                super::clients::DESERVED,
-                format!("workflow {id} was answered {answer:?}"),
+            _ => Err(ChaosViolation::new(
+                super::clients::CORRECT_RESPONSES,
+                format!("workflow {id} was answered {response:?}"),
             )),
         }
     }

@@ -1,4 +1,4 @@
-//! Simulated clusters: chaos from seeds, and the twin.
+//! Tests of the chaos simulation and the workload simulator.
 
 mod seeds;
 mod workload_sim;

@@ -1,19 +1,21 @@
-//! Whole runs with a plain policy: determinism, and that a run comes to its end.
+//! Complete chaos runs under a FIFO policy: determinism, invariants and termination.
 
-use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, View};
-use berth_world::{FaultKind, Options, run_options, run_seed};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,
+};
+use berth_world::{FaultKind, SeedOptions, run_options, run_seed};
 use rand_chacha::ChaCha8Rng;
 
-/// Starts whatever waits, in the order of the queue.
-struct Plain;
+/// Starts pending jobs in queue order.
+struct FifoPolicy;
 
-impl Policy for Plain {
+impl Policy for FifoPolicy {
     fn name(&self) -> &str {
         "plain"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
-        let start = |job| Action::Start {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
+        let start = |job| PolicyAction::Start {
             job,
             workers: None,
             slots: None,
@@ -25,41 +27,44 @@ impl Policy for Plain {
         });
         Proposal {
             bundles: bundles.collect(),
-            backfill: Backfill::default(),
+            backfill: BackfillMode::default(),
             ..Proposal::default()
         }
     }
 }
 
-fn plain(_: u64) -> Box<dyn Policy> {
-    Box::new(Plain)
+fn fifo_policy(_: u64) -> Box<dyn Policy> {
+    Box::new(FifoPolicy)
 }
 
 #[test]
-fn the_same_seed_gives_the_same_events() {
+fn same_seed_gives_same_events() {
     for seed in [1, 2, 3] {
-        let (one, two) = (run_seed(seed, &plain, false), run_seed(seed, &plain, true));
-        assert_eq!(one.hash, two.hash, "seed {seed}");
-        assert_eq!(one.lines.last(), two.lines.last());
+        let (quiet, verbose) = (
+            run_seed(seed, &fifo_policy, false),
+            run_seed(seed, &fifo_policy, true),
+        );
+        assert_eq!(quiet.hash, verbose.hash, "seed {seed}");
+        assert_eq!(quiet.lines.last(), verbose.lines.last());
     }
     assert_ne!(
-        run_seed(1, &plain, false).hash,
-        run_seed(2, &plain, false).hash
+        run_seed(1, &fifo_policy, false).hash,
+        run_seed(2, &fifo_policy, false).hash
     );
 }
 
-/// Clocks a day or an hour off, one master's or all, again and again, with leaders that die in between: no job is ended by its
-/// limit, no back-off is frozen and no submission is refused for it.
+/// The clocks of one or all masters are repeatedly off by an hour or a day, while leaders crash. This must not time out
+/// a job, freeze a back-off or reject a submission.
 #[test]
-fn wrong_clocks_break_no_promise() {
-    for seed in 1..=berth_testkit::seeds(8, 24) {
-        let mut options = Options::draw(seed);
+fn wrong_clocks_violate_no_invariant() {
+    for seed in 1..=berth_testkit::seed_count(8, 24) {
+        let mut options = SeedOptions::from_seed(seed);
         options.masters = [1, 3, 3, 5][seed as usize % 4];
         options.faults = vec![
             (FaultKind::WrongClock, 3_000),
             (FaultKind::LeaderCrash, 15_000),
         ];
-        let report = run_options(options, &plain, false);
+        let report = run_options(options, &fifo_policy, false);
         if let Some(violation) = report.violation {
             let lines = report.lines.join("\n");
             panic!("seed {seed}: {violation}\n{lines}");
@@ -69,8 +74,8 @@ fn wrong_clocks_break_no_promise() {
 }
 
 #[test]
-fn steps_run_to_their_end_through_broken_connections() {
-    let reports = [22, 30, 38].map(|seed| run_seed(seed, &plain, false));
+fn steps_complete_despite_broken_connections() {
+    let reports = [22, 30, 38].map(|seed| run_seed(seed, &fifo_policy, false));
     for report in &reports {
         assert_eq!(report.violation, None, "seed {}", report.seed);
     }
@@ -80,15 +85,15 @@ fn steps_run_to_their_end_through_broken_connections() {
 mod full_size {
     use super::*;
 
-    /// One gang has a machine for each eight of its workers, the other one has one machine for all of them.
+    /// One gang has eight workers per machine. The other has all its workers on one machine.
     #[test]
-    fn a_thousand_tasks_keep_every_promise() {
-        let options = Options {
+    fn thousand_task_gangs_keep_all_invariants() {
+        let options = SeedOptions {
             gang: 1_000,
             jobs: 5,
-            ..Options::draw(4)
+            ..SeedOptions::from_seed(4)
         };
-        let report = run_options(options, &plain, false);
+        let report = run_options(options, &fifo_policy, false);
         if let Some(violation) = report.violation {
             panic!("{violation}\n{}", report.lines.join("\n"));
         }
@@ -97,9 +102,9 @@ mod full_size {
     }
 
     #[test]
-    fn twenty_seeds_keep_every_promise() {
+    fn twenty_seeds_keep_all_invariants() {
         for seed in 1..=20 {
-            let report = run_seed(seed, &plain, false);
+            let report = run_seed(seed, &fifo_policy, false);
             if let Some(violation) = report.violation {
                 let lines = report.lines.join("\n");
                 panic!("seed {seed}: {violation}\n{lines}");

@@ -1,4 +1,4 @@
-//! The accounts of a dump as teams, and the associations of its users as their members.
+//! Imports the accounts of a `sacctmgr dump` as teams, and user associations as team members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,29 +6,29 @@ use berth_types::queue::MAX_WEIGHT;
 use berth_types::team::EVERYBODY;
 use berth_types::{MemberOverride, Team, UsageLimits};
 
-use super::Importer;
-use super::ledger::{Outcome, Pair, Pairs, is_any};
-use super::limits::{Subject, close, tighten};
-use super::parser::{Files, NUMBER};
-use crate::Refusal;
+use super::SiteImporter;
+use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
+use super::limits::{AccountingEntity, deny_all_jobs, tighten};
+use super::parser::{NUMBER, ParsedFiles};
+use crate::SlurmError;
 
 /// The top of Slurm's tree, which has the limits of the Cluster line.
-const ROOT: &str = "root";
+const ROOT_ACCOUNT: &str = "root";
 
-/// What holds for an account or a user, with all that is inherited.
+/// The effective settings of an account or a user, including inherited ones.
 #[derive(Clone, Default)]
 struct Association {
-    /// Without totals.
+    /// Per-user and per-job limits only; totals are not inherited.
     limits: UsageLimits,
     qos: BTreeSet<String>,
     default_qos: String,
-    /// Any if empty.
+    /// The allowed partitions. Empty means all.
     partitions: Vec<String>,
 }
 
 impl Association {
-    /// Joins a user's associations for different partitions, so that the restrictions of both hold.
-    fn join(&mut self, other: Self) {
+    /// Merges a user's associations for different partitions, so that the restrictions of both hold.
+    fn merge(&mut self, other: Self) {
         tighten(&mut self.limits.per_user, other.limits.per_user);
         tighten(&mut self.limits.per_job, other.limits.per_job);
         let times = [self.limits.time_limit_ms, other.limits.time_limit_ms];
@@ -42,8 +42,8 @@ impl Association {
         }
     }
 
-    /// Its settings without those that Berth takes from the parent.
-    fn beyond(mut self, parent: &Self) -> MemberOverride {
+    /// Returns only the settings that differ from `parent`, since Berth inherits the rest.
+    fn overrides_against(mut self, parent: &Self) -> MemberOverride {
         let (limits, inherited) = (&mut self.limits, &parent.limits);
         limits
             .per_user
@@ -54,7 +54,9 @@ impl Association {
         if limits.time_limit_ms == inherited.time_limit_ms {
             limits.time_limit_ms = 0;
         }
-        if self.usable_default() == parent.usable_default() || self.usable_default().is_empty() {
+        if self.effective_default_qos() == parent.effective_default_qos()
+            || self.effective_default_qos().is_empty()
+        {
             self.default_qos.clear();
         }
         if self.qos == parent.qos {
@@ -68,7 +70,7 @@ impl Association {
         }
     }
 
-    fn usable_default(&self) -> &str {
+    fn effective_default_qos(&self) -> &str {
         if self.qos.is_empty() || self.qos.contains(&self.default_qos) {
             &self.default_qos
         } else {
@@ -77,10 +79,10 @@ impl Association {
     }
 }
 
-fn weight(pair: &Pair) -> Result<u32, Refusal> {
-    if is_any(pair.import(), "parent|2147483647") {
+fn parse_weight(pair: &ConfigPair) -> Result<u32, SlurmError> {
+    if matches_any(pair.import_value(), "parent|2147483647") {
         pair.mark(
-            Outcome::NoEquivalent,
+            ImportOutcome::NoEquivalent,
             "a team cannot use its parent's share, so its weight is 1",
         );
         return Ok(1);
@@ -88,25 +90,25 @@ fn weight(pair: &Pair) -> Result<u32, Refusal> {
     let shares = pair.parse(NUMBER)?;
     if !(1..=MAX_WEIGHT).contains(&shares) {
         pair.mark(
-            Outcome::Imported,
+            ImportOutcome::Imported,
             &format!("as the nearest weight from 1 to {MAX_WEIGHT}"),
         );
     }
     Ok(shares.clamp(1, MAX_WEIGHT))
 }
 
-impl Importer<'_> {
-    pub(super) fn add_accounts(&mut self, files: &mut Files) -> Result<(), Refusal> {
+impl SiteImporter<'_> {
+    pub(super) fn add_accounts(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
         let mut accounts = BTreeMap::<String, Association>::new();
         let mut members = BTreeMap::<(String, String), Association>::new();
         let (mut parent, mut defaults) = (String::new(), Vec::new());
         for (head, mut pairs) in files.take("Cluster|Parent|Account|User") {
-            let name = head.import().to_lowercase();
-            if head.is("Parent") {
+            let name = head.import_value().to_lowercase();
+            if head.has_key("Parent") {
                 parent.clone_from(&name);
             }
             let inherited = match accounts.get(&parent) {
-                None if head.is("Cluster") => Association::default(),
+                None if head.has_key("Cluster") => Association::default(),
                 None => {
                     return Err(head.error(
                         "the lines of its Cluster and of its parent Account must come first",
@@ -114,19 +116,22 @@ impl Importer<'_> {
                 }
                 Some(account) => account.clone(),
             };
-            if head.is("User") {
+            if head.has_key("User") {
                 defaults.extend(
                     pairs
                         .take("DefaultAccount")
                         .map(|pair| (head.value.clone(), pair)),
                 );
                 let key = (parent.clone(), head.value.clone());
-                let member =
-                    self.member((&head, pairs), (&parent, &inherited), members.remove(&key))?;
+                let member = self.import_member(
+                    (&head, pairs),
+                    (&parent, &inherited),
+                    members.remove(&key),
+                )?;
                 members.insert(key, member);
-            } else if !head.is("Parent") {
-                let name = if head.is("Cluster") {
-                    ROOT.to_owned()
+            } else if !head.has_key("Parent") {
+                let name = if head.has_key("Cluster") {
+                    ROOT_ACCOUNT.to_owned()
                 } else {
                     name
                 };
@@ -135,22 +140,22 @@ impl Importer<'_> {
                     return Err(head.error("an earlier line has it, too"));
                 }
                 if parent.is_empty() {
-                    ROOT.clone_into(&mut parent);
+                    ROOT_ACCOUNT.clone_into(&mut parent);
                 }
             }
         }
         for (user, pair) in defaults {
-            let name = pair.import().to_lowercase();
+            let name = pair.import_value().to_lowercase();
             match members.contains_key(&(name.clone(), user.clone())) {
                 true => _ = self.config.default_teams.insert(user, name),
                 false => pair.mark(
-                    Outcome::NoEquivalent,
+                    ImportOutcome::NoEquivalent,
                     "the user is no member of this account",
                 ),
             }
         }
         for ((name, user), member) in members {
-            let member = member.beyond(&accounts[&name]);
+            let member = member.overrides_against(&accounts[&name]);
             let team = self.config.teams.entry(name).or_default();
             team.overrides
                 .extend((member != MemberOverride::default()).then(|| (user.clone(), member)));
@@ -177,35 +182,35 @@ impl Importer<'_> {
         if let Some(root) = self
             .config
             .teams
-            .get_mut(ROOT)
+            .get_mut(ROOT_ACCOUNT)
             .filter(|_| !self.rules.enforces_members)
         {
             root.members.push(EVERYBODY.to_owned());
         }
     }
 
-    /// Takes the limits and QOS of a line. Its own totals are returned apart, since nobody inherits them.
-    fn association(
+    /// Consumes the limits and QOS of a line. The totals are returned separately, since they are not inherited.
+    fn take_association(
         &mut self,
-        subject: &mut Subject,
+        entity: &mut AccountingEntity,
         parent: &Association,
-    ) -> Result<(Association, berth_types::Amounts), Refusal> {
-        let (mut association, limits) = (parent.clone(), self.limits(subject)?);
+    ) -> Result<(Association, berth_types::ResourceAmounts), SlurmError> {
+        let (mut association, limits) = (parent.clone(), self.take_limits(entity)?);
         association.limits.per_user.extend(limits.per_user);
         association.limits.per_job.extend(limits.per_job);
         if limits.time_limit_ms > 0 {
             association.limits.time_limit_ms = limits.time_limit_ms;
         }
-        let list = subject.pairs.take("QOS|QosLevel");
-        let edits = subject
+        let list = entity.pairs.take("QOS|QosLevel");
+        let edits = entity
             .pairs
             .0
-            .extract_if(.., |pair| pair.is(super::parser::QOS_EDITS));
+            .extract_if(.., |pair| pair.has_key(super::parser::QOS_EDITS));
         for pair in list.into_iter().chain(edits) {
-            let words = pair.words();
-            let is_whole =
+            let words = pair.list_items();
+            let replaces_list =
                 words.is_empty() || words.iter().any(|word| !word.starts_with(['+', '-']));
-            if is_whole && !pair.key.ends_with(['+', '-']) {
+            if replaces_list && !pair.key.ends_with(['+', '-']) {
                 association.qos.clear();
             }
             for name in words.iter().map(|word| word.trim_start_matches('+')) {
@@ -217,17 +222,17 @@ impl Importer<'_> {
                 }
             }
             match self.rules.enforces_qos {
-                true => pair.mark(Outcome::Imported, ""),
+                true => pair.mark(ImportOutcome::Imported, ""),
                 false => pair.mark(
-                    Outcome::NotNeeded,
+                    ImportOutcome::NotNeeded,
                     "AccountingStorageEnforce does not enforce QOS",
                 ),
             }
         }
-        if let Some(pair) = subject
+        if let Some(pair) = entity
             .pairs
             .take("DefaultQOS")
-            .filter(|pair| !pair.import().is_empty())
+            .filter(|pair| !pair.import_value().is_empty())
         {
             association.default_qos = pair.value.to_lowercase();
             self.require_qos(&association.default_qos, &pair);
@@ -237,29 +242,29 @@ impl Importer<'_> {
 
     fn add_team(
         &mut self,
-        (name, pairs): (&str, Pairs),
+        (name, pairs): (&str, PairList),
         (parent, inherited): (&str, &Association),
-    ) -> Result<Association, Refusal> {
-        let mut subject = Subject::new(format!("team {name}"), pairs);
-        let weight = subject
+    ) -> Result<Association, SlurmError> {
+        let mut entity = AccountingEntity::new(format!("team {name}"), pairs);
+        let weight = entity
             .pairs
             .take("Fairshare|Share")
-            .map_or(Ok(1), |pair| weight(&pair))?;
-        let budget = self.budget(&mut subject)?;
-        let (account, mut total) = self.association(&mut subject, inherited)?;
+            .map_or(Ok(1), |pair| parse_weight(&pair))?;
+        let budget = self.take_budget(&mut entity)?;
+        let (account, mut total) = self.take_association(&mut entity, inherited)?;
         if self
             .ledger
-            .rest_closes(subject.pairs, "account", &subject.name)
-            || subject.is_closed
+            .must_close_for_rest(entity.pairs, "account", &entity.name)
+            || entity.is_closed
         {
-            close(&mut total);
+            deny_all_jobs(&mut total);
         }
         let MemberOverride {
             limits,
             qos,
             default_qos,
             ..
-        } = account.clone().beyond(inherited);
+        } = account.clone().overrides_against(inherited);
         let team = Team {
             parent: parent.to_owned(),
             weight,
@@ -273,45 +278,45 @@ impl Importer<'_> {
         Ok(account)
     }
 
-    fn member(
+    fn import_member(
         &mut self,
-        (head, pairs): (&Pair, Pairs),
+        (head, pairs): (&ConfigPair, PairList),
         (team, inherited): (&str, &Association),
         earlier: Option<Association>,
-    ) -> Result<Association, Refusal> {
+    ) -> Result<Association, SlurmError> {
         if head.value == EVERYBODY {
             return Err(head.error("expected the name of a user"));
         }
-        let mut subject = Subject::new(format!("member {} of {team}", head.value), pairs);
-        let (mut member, total) = self.association(&mut subject, inherited)?;
+        let mut entity = AccountingEntity::new(format!("member {} of {team}", head.value), pairs);
+        let (mut member, total) = self.take_association(&mut entity, inherited)?;
         tighten(&mut member.limits.per_user, total);
-        let partition = subject
+        let partition = entity
             .pairs
             .take("Partition")
-            .map(|pair| pair.import().to_owned());
+            .map(|pair| pair.import_value().to_owned());
         member
             .partitions
             .extend(partition.filter(|name| !name.is_empty()));
         if let Some(earlier) = earlier {
-            member.join(earlier);
+            member.merge(earlier);
             head.mark(
-                Outcome::Imported,
+                ImportOutcome::Imported,
                 "the limits of all of a user's associations with one account hold together",
             );
         }
         if member.qos.is_empty() && self.rules.enforces_qos {
-            self.lose(
+            self.record_unenforceable(
                 head,
-                &mut subject,
+                &mut entity,
                 "there is no QOS that all of the user's associations with this account allow",
             );
         }
         if self
             .ledger
-            .rest_closes(subject.pairs, "user", &subject.name)
-            || subject.is_closed
+            .must_close_for_rest(entity.pairs, "user", &entity.name)
+            || entity.is_closed
         {
-            close(&mut member.limits.per_user);
+            deny_all_jobs(&mut member.limits.per_user);
         }
         Ok(member)
     }

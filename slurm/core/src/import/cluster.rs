@@ -1,11 +1,11 @@
-//! The keys of `slurm.conf` that decide what accounts, QOS and partitions mean.
+//! Imports the cluster-wide keys of `slurm.conf`, which decide how accounts, QOS and partitions are interpreted.
 
-use berth_types::Period;
+use berth_types::CalendarPeriod;
 
-use super::Importer;
-use super::ledger::{Outcome, Pair, Pairs, is_any};
-use super::parser::{Files, NUMBER, TIME};
-use crate::Refusal;
+use super::SiteImporter;
+use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
+use super::parser::{NUMBER, ParsedFiles, TIME};
+use crate::SlurmError;
 
 pub(super) const ALL_PARTITIONS: &str = "all partitions";
 pub(super) const NEEDS_ACCOUNTS: &str =
@@ -14,7 +14,7 @@ pub(super) const NEEDS_QOS: &str =
     "the limits of a QOS are unknown: add --qos with the whole output of `sacctmgr -P show qos`";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Preemption {
+pub(super) enum PreemptType {
     #[default]
     Off,
     ByPartition,
@@ -22,57 +22,62 @@ pub(super) enum Preemption {
 }
 
 #[derive(Default)]
-pub(super) struct Rules {
+pub(super) struct ClusterRules {
     pub(super) closes_all: bool,
     pub(super) enforces_members: bool,
     pub(super) enforces_limits: bool,
     pub(super) enforces_qos: bool,
     pub(super) has_strict_budgets: bool,
-    pub(super) budget_period: Period,
+    pub(super) budget_period: CalendarPeriod,
     pub(super) fair_share: Option<bool>,
-    pub(super) counts_qos_priority: bool,
-    pub(super) preemption: Preemption,
-    /// For partitions and QOS without a `PreemptMode`.
+    pub(super) uses_qos_priority: bool,
+    pub(super) preemption: PreemptType,
+    /// The default for partitions and QOS without a `PreemptMode`.
     pub(super) is_preemptible: bool,
     pub(super) min_run_ms: u64,
 }
 
-impl Rules {
-    /// Takes the `PreemptMode` of a partition or a QOS, and tells whether its jobs can be preempted.
-    pub(super) fn preemptible(
+impl ClusterRules {
+    /// Consumes the `PreemptMode` of a partition or QOS, and returns whether its jobs are preemptible. `None` if
+    /// preemption is off or not of `required_type`.
+    pub(super) fn take_preempt_mode(
         &self,
-        pairs: &mut Pairs,
-        by: Preemption,
-    ) -> Result<Option<bool>, Refusal> {
-        let applies = self.preemption == by && by != Preemption::Off;
+        pairs: &mut PairList,
+        required_type: PreemptType,
+    ) -> Result<Option<bool>, SlurmError> {
+        let applies = self.preemption == required_type && required_type != PreemptType::Off;
         let inherited = applies.then_some(self.is_preemptible);
         let Some(pair) = pairs.take("PreemptMode") else {
             return Ok(inherited);
         };
-        let words = pair.words();
+        let words = pair.list_items();
         if !words.iter().all(|word| {
-            is_any(
+            matches_any(
                 word,
                 "off|cluster|cancel|requeue|suspend|on|checkpoint|gang|within|priority",
             )
         }) {
             return Err(pair.error("expected OFF, CANCEL, REQUEUE or SUSPEND"));
         }
-        let has = |modes: &str| words.iter().any(|word| is_any(word, modes));
-        match (applies, is_any(&pair.value, "off|cluster|requeue")) {
-            (false, _) => pair.mark(Outcome::NotNeeded, "it has no effect with this PreemptType"),
-            (true, true) => pair.mark(Outcome::Imported, ""),
-            (true, false) => pair.mark(Outcome::Imported, "preempted jobs are requeued"),
+        let has_mode = |modes: &str| words.iter().any(|word| matches_any(word, modes));
+        match (applies, matches_any(&pair.value, "off|cluster|requeue")) {
+            (false, _) => pair.mark(
+                ImportOutcome::NotNeeded,
+                "it has no effect with this PreemptType",
+            ),
+            (true, true) => pair.mark(ImportOutcome::Imported, ""),
+            (true, false) => pair.mark(ImportOutcome::Imported, "preempted jobs are requeued"),
         }
         Ok(inherited.map(|inherited| {
-            has("cancel|requeue|suspend|on|checkpoint") || inherited && has("cluster|within")
+            has_mode("cancel|requeue|suspend|on|checkpoint")
+                || inherited && has_mode("cluster|within")
         }))
     }
 
-    fn read_priorities(&mut self, pairs: &mut Pairs) -> Result<(), Refusal> {
+    fn read_priorities(&mut self, pairs: &mut PairList) -> Result<(), SlurmError> {
         let is_basic = pairs
             .take("PriorityType")
-            .is_some_and(|pair| pair.import().ends_with("basic"));
+            .is_some_and(|pair| pair.import_value().ends_with("basic"));
         let fair_share = pairs.import("PriorityWeightFairshare", NUMBER)?;
         self.fair_share = if is_basic {
             Some(false)
@@ -82,25 +87,25 @@ impl Rules {
         if let Some(pair) = pairs.take("PriorityWeightQOS") {
             let weight = pair.parse(NUMBER)?;
             let (outcome, note) = if is_basic || weight == 0 {
-                (Outcome::NotNeeded, "this value has no effect")
+                (ImportOutcome::NotNeeded, "this value has no effect")
             } else if weight < fair_share.unwrap_or(0) {
                 (
-                    Outcome::NoEquivalent,
+                    ImportOutcome::NoEquivalent,
                     "QOS priorities are left out, since they would outweigh fair share",
                 )
-            } else if self.preemption == Preemption::ByPartition {
+            } else if self.preemption == PreemptType::ByPartition {
                 (
-                    Outcome::NoEquivalent,
+                    ImportOutcome::NoEquivalent,
                     "QOS priorities are left out, since they would preempt jobs of the same tier",
                 )
             } else {
                 (
-                    Outcome::Imported,
+                    ImportOutcome::Imported,
                     "a higher QOS priority always goes before fair share",
                 )
             };
             pair.mark(outcome, note);
-            self.counts_qos_priority = outcome == Outcome::Imported;
+            self.uses_qos_priority = outcome == ImportOutcome::Imported;
         }
         let period = |text: &str| {
             let names = [
@@ -111,7 +116,7 @@ impl Rules {
                 "quarterly",
                 "yearly",
             ];
-            Some(Period::ALL[names.iter().position(|names| is_any(text, names))?].1)
+            Some(CalendarPeriod::ALL[names.iter().position(|names| matches_any(text, names))?].1)
         };
         let expected = "NONE, DAILY, WEEKLY, MONTHLY, QUARTERLY or YEARLY";
         self.budget_period = pairs
@@ -121,55 +126,63 @@ impl Rules {
     }
 }
 
-impl Importer<'_> {
-    pub(super) fn read_rules(&mut self, files: &mut Files) -> Result<(), Refusal> {
+impl SiteImporter<'_> {
+    pub(super) fn read_rules(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
         if let Some(pair) = files.cluster.take("AccountingStorageEnforce") {
             self.read_enforcement(&pair, files);
         }
         let has_qos = files.has("QOS");
         let (rules, pairs) = (&mut self.rules, &mut files.cluster);
         if let Some(pair) = pairs.take("PreemptType") {
-            match pair.import().to_lowercase().trim_start_matches("preempt/") {
+            match pair
+                .import_value()
+                .to_lowercase()
+                .trim_start_matches("preempt/")
+            {
                 "none" => {}
-                "partition_prio" => rules.preemption = Preemption::ByPartition,
-                "qos" if has_qos => rules.preemption = Preemption::ByQos,
+                "partition_prio" => rules.preemption = PreemptType::ByPartition,
+                "qos" if has_qos => rules.preemption = PreemptType::ByQos,
                 _ => {
-                    let why = "it is unknown which jobs can be preempted: for preempt/qos, add --qos with the output of `sacctmgr -P show qos`";
-                    rules.closes_all |= self.ledger.closes(&pair, ALL_PARTITIONS, why);
+                    let reason = "it is unknown which jobs can be preempted: for preempt/qos, add --qos with the output of `sacctmgr -P show qos`";
+                    rules.closes_all |= self.ledger.must_close(&pair, ALL_PARTITIONS, reason);
                 }
             }
         }
-        rules.is_preemptible = rules.preemptible(pairs, rules.preemption)? == Some(true);
+        rules.is_preemptible = rules.take_preempt_mode(pairs, rules.preemption)? == Some(true);
         rules.min_run_ms = pairs.import("PreemptExemptTime", TIME)?.unwrap_or(0);
         rules.read_priorities(pairs)
     }
 
-    fn read_enforcement(&mut self, pair: &Pair, files: &Files) {
+    fn read_enforcement(&mut self, pair: &ConfigPair, files: &ParsedFiles) {
         let (rules, ledger) = (&mut self.rules, &self.ledger);
-        pair.import();
+        pair.import_value();
         for word in pair
-            .words()
+            .list_items()
             .iter()
-            .filter(|word| !is_any(word, "0|none|nojobs|nosteps"))
+            .filter(|word| !matches_any(word, "0|none|nojobs|nosteps"))
         {
             rules.enforces_members = true;
-            rules.enforces_limits |= is_any(word, "2|limits|safe|all");
-            rules.enforces_qos |= is_any(word, "qos|all");
-            rules.has_strict_budgets |= is_any(word, "safe|all");
-            if is_any(word, "wckeys|all") {
-                rules.closes_all |=
-                    ledger.word_closes(pair, "wckeys", ALL_PARTITIONS, "jobs can name any WCKey");
-            } else if !is_any(word, "1|associations|2|limits|safe|qos") {
-                let why =
+            rules.enforces_limits |= matches_any(word, "2|limits|safe|all");
+            rules.enforces_qos |= matches_any(word, "qos|all");
+            rules.has_strict_budgets |= matches_any(word, "safe|all");
+            if matches_any(word, "wckeys|all") {
+                rules.closes_all |= ledger.must_close_for_word(
+                    pair,
+                    "wckeys",
+                    ALL_PARTITIONS,
+                    "jobs can name any WCKey",
+                );
+            } else if !matches_any(word, "1|associations|2|limits|safe|qos") {
+                let reason =
                     format!("`{word}` is none of associations, limits, qos, safe, wckeys and all");
-                rules.closes_all |= ledger.word_closes(pair, word, ALL_PARTITIONS, &why);
+                rules.closes_all |= ledger.must_close_for_word(pair, word, ALL_PARTITIONS, &reason);
             }
         }
         let missing = [
             (rules.enforces_members && !files.has("Cluster")).then_some(NEEDS_ACCOUNTS),
             (rules.enforces_limits && !files.has("QOS")).then_some(NEEDS_QOS),
         ];
-        let why = Vec::from_iter(missing.into_iter().flatten()).join("; ");
-        rules.closes_all |= !why.is_empty() && ledger.closes(pair, ALL_PARTITIONS, &why);
+        let reason = Vec::from_iter(missing.into_iter().flatten()).join("; ");
+        rules.closes_all |= !reason.is_empty() && ledger.must_close(pair, ALL_PARTITIONS, &reason);
     }
 }

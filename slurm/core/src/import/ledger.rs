@@ -1,28 +1,29 @@
-//! The record of what becomes of each key.
+//! Tracks the outcome of every `Key=Value` during an import.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use crate::Refusal;
+use crate::SlurmError;
 
-/// What becomes of a setting. If it holds for several partitions or nodes, the last in this order is reported.
+/// The result of importing a setting. If the setting applies to several partitions or nodes, the greatest variant is
+/// reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Outcome {
-    /// It has no effect, or concerns only Slurm's daemons.
+pub enum ImportOutcome {
+    /// The setting has no effect, or concerns only Slurm's daemons.
     NotNeeded,
-    /// It holds in Berth; the note has any difference.
+    /// The setting applies in Berth; the note describes any difference.
     Imported,
-    /// It is lost, which gives nobody more access.
+    /// The setting is lost, but nobody gains access as a result.
     NoEquivalent,
-    /// A restriction that the admin has given up.
+    /// A restriction that the admin has waived.
     LossAccepted,
     /// A restriction that Berth cannot enforce.
     KeptClosed,
 }
 
-impl Outcome {
-    /// With their names.
+impl ImportOutcome {
+    /// Every outcome, with its name in reports and in `keys.txt`.
     pub const ALL: [(&'static str, Self); 5] = [
         ("not_needed", Self::NotNeeded),
         ("imported", Self::Imported),
@@ -34,146 +35,145 @@ impl Outcome {
 
 /// One `Key=Value` of a site's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setting {
+pub struct SettingReport {
     /// `FILE:LINE`.
-    pub place: String,
-    /// As written.
+    pub location: String,
+    /// The key as spelt in the file.
     pub key: String,
-    /// Without quotes.
+    /// The value, without quotes.
     pub value: String,
-    /// What becomes of it.
-    pub outcome: Outcome,
-    /// Why, and what to do.
+    pub outcome: ImportOutcome,
+    /// The reason for the outcome, and any advice.
     pub note: String,
-    /// What it keeps closed, such as `partition gpu`.
+    /// The entities that this setting keeps closed, such as `partition gpu`.
     pub closes: BTreeSet<String>,
 }
 
 /// A setting during the import. Lines share the pairs that they inherit.
 #[derive(Debug, Default)]
-pub(super) struct Pair {
-    pub(super) place: String,
+pub(super) struct ConfigPair {
+    pub(super) location: String,
     pub(super) key: String,
     pub(super) value: String,
-    /// The place where its line ends, which is later if the line is continued.
-    pub(super) end: OnceCell<String>,
-    notes: RefCell<BTreeSet<(Outcome, String)>>,
+    /// The location of the end of the logical line, which is later if the line is continued.
+    pub(super) end_location: OnceCell<String>,
+    notes: RefCell<BTreeSet<(ImportOutcome, String)>>,
     closes: RefCell<BTreeSet<String>>,
 }
 
-/// True if `word` is one of those between `|`, in any case.
-pub(super) fn is_any(word: &str, alternatives: &str) -> bool {
+/// True if `word` equals one of the `|`-separated alternatives, ignoring case.
+pub(super) fn matches_any(word: &str, alternatives: &str) -> bool {
     (alternatives.split('|')).any(|other| other.eq_ignore_ascii_case(word))
 }
 
-impl Pair {
-    pub(super) fn is(&self, keys: &str) -> bool {
-        is_any(&self.key, keys)
+impl ConfigPair {
+    pub(super) fn has_key(&self, keys: &str) -> bool {
+        matches_any(&self.key, keys)
     }
 
-    pub(super) fn mark(&self, outcome: Outcome, note: &str) {
+    pub(super) fn mark(&self, outcome: ImportOutcome, note: &str) {
         self.notes.borrow_mut().insert((outcome, note.to_owned()));
     }
 
-    pub(super) fn outcome(&self) -> Outcome {
-        (self.notes.borrow().last()).map_or(Outcome::NoEquivalent, |(outcome, _)| *outcome)
+    pub(super) fn outcome(&self) -> ImportOutcome {
+        (self.notes.borrow().last()).map_or(ImportOutcome::NoEquivalent, |(outcome, _)| *outcome)
     }
 
     pub(super) fn end_of_line(&self) -> &str {
-        self.end.get().unwrap_or(&self.place)
+        self.end_location.get().unwrap_or(&self.location)
     }
 
-    /// Its value, unless that is a password.
-    pub(super) fn shown_value(&self) -> &str {
+    /// Returns the value, or a placeholder if it is a password.
+    pub(super) fn redacted_value(&self) -> &str {
         match self.key.to_lowercase().ends_with("pass") {
             true => "(hidden)",
             false => &self.value,
         }
     }
 
-    /// Marks it as imported, and returns its value.
-    pub(super) fn import(&self) -> &str {
-        self.mark(Outcome::Imported, "");
+    /// Marks the pair as imported, and returns its value.
+    pub(super) fn import_value(&self) -> &str {
+        self.mark(ImportOutcome::Imported, "");
         &self.value
     }
 
-    /// The items of its value, in lower case.
-    pub(super) fn words(&self) -> Vec<String> {
+    /// Returns the comma-separated items of the value, in lower case.
+    pub(super) fn list_items(&self) -> Vec<String> {
         let words = self.value.split(',').map(|word| word.trim().to_lowercase());
         words.filter(|word| !word.is_empty()).collect()
     }
 
-    pub(super) fn error(&self, what: &str) -> Refusal {
-        Refusal::new(format!(
-            "{}: {}={:.80}: {what}",
-            self.place, self.key, self.value
+    pub(super) fn error(&self, message: &str) -> SlurmError {
+        SlurmError::new(format!(
+            "{}: {}={:.80}: {message}",
+            self.location, self.key, self.value
         ))
     }
 
-    pub(super) fn parse<T>(&self, (read, expected): Syntax<T>) -> Result<T, Refusal> {
-        read(&self.value).ok_or_else(|| self.error(&format!("expected {expected}")))
+    pub(super) fn parse<T>(&self, (parse, expected): ValueSyntax<T>) -> Result<T, SlurmError> {
+        parse(&self.value).ok_or_else(|| self.error(&format!("expected {expected}")))
     }
 }
 
-/// A reader of values, and what it expects.
-pub(super) type Syntax<T> = (fn(&str) -> Option<T>, &'static str);
+/// A value parser, and a description of the expected input for error messages.
+pub(super) type ValueSyntax<T> = (fn(&str) -> Option<T>, &'static str);
 
-/// The pairs that have not been dealt with yet.
+/// The pairs that have not been consumed yet.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pairs(pub(super) Vec<Rc<Pair>>);
+pub(super) struct PairList(pub(super) Vec<Rc<ConfigPair>>);
 
-/// A line about one thing, which its first pair names.
-pub(super) type Record = (Rc<Pair>, Pairs);
+/// A line that describes one entity, such as a partition: the pair that names it, and the remaining pairs.
+pub(super) type ConfigRecord = (Rc<ConfigPair>, PairList);
 
-impl Pairs {
+impl PairList {
     /// Removes the pairs with one of these keys, and returns the last.
-    pub(super) fn take(&mut self, keys: &str) -> Option<Rc<Pair>> {
+    pub(super) fn take(&mut self, keys: &str) -> Option<Rc<ConfigPair>> {
         self.0
-            .extract_if(.., |pair| pair.is(keys))
+            .extract_if(.., |pair| pair.has_key(keys))
             .reduce(|earlier, later| {
-                earlier.mark(Outcome::NotNeeded, "a later value replaces it");
+                earlier.mark(ImportOutcome::NotNeeded, "a later value replaces it");
                 later
             })
     }
 
-    /// Takes a pair, and marks it as imported.
+    /// Removes a pair, marks it as imported, and parses its value.
     pub(super) fn import<T>(
         &mut self,
         keys: &str,
-        syntax: Syntax<T>,
-    ) -> Result<Option<T>, Refusal> {
-        let pair = self.take(keys).inspect(|pair| _ = pair.import());
+        syntax: ValueSyntax<T>,
+    ) -> Result<Option<T>, SlurmError> {
+        let pair = self.take(keys).inspect(|pair| _ = pair.import_value());
         pair.map(|pair| pair.parse(syntax)).transpose()
     }
 }
 
-/// A key of `keys.txt`.
-struct Listed {
+/// An entry of `keys.txt`.
+struct KeyRule {
     scopes: &'static str,
     key: &'static str,
     values: Option<&'static str>,
-    outcome: Outcome,
+    outcome: ImportOutcome,
     note: &'static str,
 }
 
-pub(super) struct Ledger<'a> {
-    pairs: Vec<Rc<Pair>>,
-    listed: Vec<Listed>,
+pub(super) struct ImportLedger<'a> {
+    pairs: Vec<Rc<ConfigPair>>,
+    key_rules: Vec<KeyRule>,
     accepted_losses: &'a [String],
 }
 
-impl<'a> Ledger<'a> {
+impl<'a> ImportLedger<'a> {
     pub(super) fn new(accepted_losses: &'a [String]) -> Self {
-        let group = |text: &'static str| {
+        let parse_group = |text: &'static str| {
             let (head, keys) = text.split_once('\n')?;
             let (head, note) = head.split_once(": ")?;
             let (scopes, outcome) = head.split_once(' ')?;
-            let (_, outcome) = Outcome::ALL
+            let (_, outcome) = ImportOutcome::ALL
                 .into_iter()
                 .find(|(name, _)| *name == outcome)?;
             Some(keys.split_whitespace().map(move |word| {
                 let (key, values) = word.split_once('=').unzip();
-                Listed {
+                KeyRule {
                     scopes,
                     key: key.unwrap_or(word),
                     values,
@@ -182,54 +182,67 @@ impl<'a> Ledger<'a> {
                 }
             }))
         };
-        let groups = include_str!("keys.txt").split("\n\n").filter_map(group);
+        let groups = include_str!("keys.txt")
+            .split("\n\n")
+            .filter_map(parse_group);
         Self {
             pairs: Vec::new(),
-            listed: groups.flatten().collect(),
+            key_rules: groups.flatten().collect(),
             accepted_losses,
         }
     }
 
-    pub(super) fn add(&mut self, place: &str, key: &str, value: &str) -> Rc<Pair> {
-        let [place, key, value] = [place, key, value].map(str::to_owned);
-        let pair = Rc::new(Pair {
-            place,
+    pub(super) fn add(&mut self, location: &str, key: &str, value: &str) -> Rc<ConfigPair> {
+        let [location, key, value] = [location, key, value].map(str::to_owned);
+        let pair = Rc::new(ConfigPair {
+            location,
             key,
             value,
-            ..Pair::default()
+            ..ConfigPair::default()
         });
         self.pairs.push(Rc::clone(&pair));
         pair
     }
 
-    /// Records a restriction that Berth cannot enforce. True if `subject` has to be closed.
+    /// Records a restriction that Berth cannot enforce. True if `entity` has to be closed.
     #[must_use]
-    pub(super) fn closes(&self, pair: &Pair, subject: &str, why: &str) -> bool {
-        self.word_closes(pair, &pair.key, subject, why)
+    pub(super) fn must_close(&self, pair: &ConfigPair, entity: &str, reason: &str) -> bool {
+        self.must_close_for_word(pair, &pair.key, entity, reason)
     }
 
-    /// Like [`Self::closes`], for a restriction that `--accept-loss` knows by a word of the value.
+    /// Like [`Self::must_close`], for a restriction that `--accept-loss` identifies by a word of the value.
     #[must_use]
-    pub(super) fn word_closes(&self, pair: &Pair, word: &str, subject: &str, why: &str) -> bool {
+    pub(super) fn must_close_for_word(
+        &self,
+        pair: &ConfigPair,
+        word: &str,
+        entity: &str,
+        reason: &str,
+    ) -> bool {
         let is_accepted = self
             .accepted_losses
             .iter()
             .any(|loss| loss.eq_ignore_ascii_case(word));
         if is_accepted {
-            pair.mark(Outcome::LossAccepted, why);
+            pair.mark(ImportOutcome::LossAccepted, reason);
         } else {
             pair.mark(
-                Outcome::KeptClosed,
-                &format!("{why}. To open without it: --accept-loss {word}"),
+                ImportOutcome::KeptClosed,
+                &format!("{reason}. To open without it: --accept-loss {word}"),
             );
-            pair.closes.borrow_mut().insert(subject.to_owned());
+            pair.closes.borrow_mut().insert(entity.to_owned());
         }
         !is_accepted
     }
 
-    /// Looks up the remaining pairs in `keys.txt`. True if `subject` has to be closed.
+    /// Looks up the remaining pairs in `keys.txt`. True if `entity` has to be closed.
     #[must_use]
-    pub(super) fn rest_closes(&self, mut pairs: Pairs, scope: &str, subject: &str) -> bool {
+    pub(super) fn must_close_for_rest(
+        &self,
+        mut pairs: PairList,
+        scope: &str,
+        entity: &str,
+    ) -> bool {
         let mut is_closed = false;
         while let Some(pair) = pairs
             .0
@@ -237,47 +250,48 @@ impl<'a> Ledger<'a> {
             .cloned()
             .and_then(|first| pairs.take(&first.key))
         {
-            let listed = self.listed.iter().find(|listed| {
-                pair.key.eq_ignore_ascii_case(listed.key)
-                    && is_any(scope, listed.scopes)
-                    && listed
+            let rule = self.key_rules.iter().find(|rule| {
+                pair.key.eq_ignore_ascii_case(rule.key)
+                    && matches_any(scope, rule.scopes)
+                    && rule
                         .values
-                        .is_none_or(|values| is_any(&pair.value, values))
+                        .is_none_or(|values| matches_any(&pair.value, values))
             });
             let unknown = (
-                Outcome::KeptClosed,
+                ImportOutcome::KeptClosed,
                 "Berth does not know this key, which may restrict access",
             );
-            match listed.map_or(unknown, |listed| (listed.outcome, listed.note)) {
-                (Outcome::KeptClosed, why) => is_closed |= self.closes(&pair, subject, why),
+            match rule.map_or(unknown, |rule| (rule.outcome, rule.note)) {
+                (ImportOutcome::KeptClosed, reason) => {
+                    is_closed |= self.must_close(&pair, entity, reason)
+                }
                 (outcome, note) => pair.mark(outcome, note),
             }
         }
         is_closed
     }
 
-    pub(super) fn finish(self) -> Result<Vec<Setting>, Refusal> {
+    pub(super) fn finish(self) -> Result<Vec<SettingReport>, SlurmError> {
         let occurs = |loss: &str| {
-            is_any(loss, "wckeys")
-                || self
-                    .pairs
-                    .iter()
-                    .any(|pair| pair.is(loss) || pair.words().contains(&loss.to_lowercase()))
+            matches_any(loss, "wckeys")
+                || self.pairs.iter().any(|pair| {
+                    pair.has_key(loss) || pair.list_items().contains(&loss.to_lowercase())
+                })
         };
         if let Some(loss) = self.accepted_losses.iter().find(|loss| !occurs(loss)) {
-            return Err(Refusal::new(format!(
+            return Err(SlurmError::new(format!(
                 "--accept-loss {loss}: the files have no such key; a run without it names the keys"
             )));
         }
-        let setting = |pair: &Rc<Pair>| {
+        let setting = |pair: &Rc<ConfigPair>| {
             let (outcome, notes) = (pair.outcome(), pair.notes.take());
             let notes = notes
                 .into_iter()
                 .filter(|note| note.0 == outcome && !note.1.is_empty());
-            Setting {
-                place: pair.place.clone(),
+            SettingReport {
+                location: pair.location.clone(),
                 key: pair.key.clone(),
-                value: pair.shown_value().to_owned(),
+                value: pair.redacted_value().to_owned(),
                 outcome,
                 note: Vec::from_iter(notes.map(|(_, note)| note)).join("; "),
                 closes: pair.closes.take(),

@@ -1,52 +1,53 @@
-//! The limits of associations and QOS.
+//! Imports the limits of associations and QOS.
 
-use berth_types::{Amounts, Budget, MILLI, UsageLimits};
+use berth_types::{GpuBudget, MILLI, ResourceAmounts, UsageLimits};
 
-use super::Importer;
-use super::ledger::{Outcome, Pair, Pairs, is_any};
+use super::SiteImporter;
+use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
 use super::parser::TIME;
-use crate::Refusal;
+use crate::SlurmError;
 use crate::partition::is_unlimited;
 
 /// GPU types that can mean only the model of the same name.
-const PLAIN_MODELS: &str = "k80|p100|v100|t4|a30|a40|a100|l4|l40s|h100|h200|gh200|b200";
-/// Limits that Berth does not have.
-const UNSUPPORTED: &str = "GrpTRESMins GrpTRESRunMins GrpWall MaxTRESMins|MaxTRESMinsPerJob MaxTRESRunMins MaxTRESPerNode MinTRES|MinTRESPerJob LimitFactor
+const UNAMBIGUOUS_MODELS: &str = "k80|p100|v100|t4|a30|a40|a100|l4|l40s|h100|h200|gh200|b200";
+const UNSUPPORTED_LIMITS: &str = "GrpTRESMins GrpTRESRunMins GrpWall MaxTRESMins|MaxTRESMinsPerJob MaxTRESRunMins MaxTRESPerNode MinTRES|MinTRESPerJob LimitFactor
     MaxTRESRunMinsPA|MaxTRESRunMinsPerAccount MaxTRESRunMinsPU|MaxTRESRunMinsPerUser UsageThres|UsageThreshold";
 
 /// The keys that limit TRES, running jobs and submitted jobs.
-type Keys = [&'static str; 3];
-const TOTAL: Keys = ["GrpTRES", "GrpJobs", "GrpSubmit|GrpSubmitJobs"];
-const PER_USER: Keys = [
+type LimitKeys = [&'static str; 3];
+const TOTAL: LimitKeys = ["GrpTRES", "GrpJobs", "GrpSubmit|GrpSubmitJobs"];
+const PER_USER: LimitKeys = [
     "MaxTRESPU|MaxTRESPerUser",
     "MaxJobs|MaxJobsPU|MaxJobsPerUser",
     "MaxSubmitJobs|MaxSubmitPU|MaxSubmitJobsPU|MaxSubmitJobsPerUser",
 ];
-pub(super) const PER_TEAM: Keys = [
+pub(super) const PER_TEAM: LimitKeys = [
     "MaxTRESPA|MaxTRESPerAccount",
     "MaxJobsPA|MaxJobsPerAccount",
     "MaxSubmitPA|MaxSubmitJobsPA|MaxSubmitJobsPerAccount",
 ];
 
-/// Refuses all jobs.
-pub(super) fn close(amounts: &mut Amounts) {
+pub(super) fn deny_all_jobs(amounts: &mut ResourceAmounts) {
     amounts.insert("submitted".to_owned(), 0);
 }
 
-/// Makes both limits hold.
-pub(super) fn tighten(amounts: &mut Amounts, others: impl IntoIterator<Item = (String, u64)>) {
+/// Merges `others` into `amounts`, keeping the lower limit for each resource.
+pub(super) fn tighten(
+    amounts: &mut ResourceAmounts,
+    others: impl IntoIterator<Item = (String, u64)>,
+) {
     for (name, other) in others {
         let amount = amounts.entry(name).or_insert(other);
         *amount = other.min(*amount);
     }
 }
 
-/// The finite amounts of `cpu=8,mem=62.50G`, with memory in bytes.
-fn tres(pair: &Pair) -> Result<Vec<(String, u64)>, Refusal> {
-    let item = |word: &String| {
+/// Parses a list such as `cpu=8,mem=62.50G`. Memory is returned in bytes, and unlimited amounts are skipped.
+fn parse_tres(pair: &ConfigPair) -> Result<Vec<(String, u64)>, SlurmError> {
+    let parse_item = |word: &String| {
         let (name, text) = word.split_once('=')?;
         let (digits, power) = match "kmgtp".find(text.chars().last()?) {
-            Some(at) => (&text[..text.len() - 1], at + 1),
+            Some(index) => (&text[..text.len() - 1], index + 1),
             None => (text, if name == "mem" { 2 } else { 0 }),
         };
         let amount = digits
@@ -63,20 +64,25 @@ fn tres(pair: &Pair) -> Result<Vec<(String, u64)>, Refusal> {
             .split_once('=')
             .is_some_and(|(_, text)| is_unlimited(text))
     };
-    let items: Option<_> = pair.words().iter().filter(is_finite).map(item).collect();
+    let items: Option<_> = pair
+        .list_items()
+        .iter()
+        .filter(is_finite)
+        .map(parse_item)
+        .collect();
     items.ok_or_else(|| pair.error("expected TRES, such as cpu=8,gres/gpu=2"))
 }
 
-/// The line of an account, a user or a QOS while it is read.
-pub(super) struct Subject {
-    /// Such as `team vision`.
+/// An account, user or QOS whose line is being imported.
+pub(super) struct AccountingEntity {
+    /// The name used in reports, such as `team vision`.
     pub(super) name: String,
-    pub(super) pairs: Pairs,
+    pub(super) pairs: PairList,
     pub(super) is_closed: bool,
 }
 
-impl Subject {
-    pub(super) fn new(name: String, pairs: Pairs) -> Self {
+impl AccountingEntity {
+    pub(super) fn new(name: String, pairs: PairList) -> Self {
         Self {
             name,
             pairs,
@@ -85,26 +91,38 @@ impl Subject {
     }
 }
 
-impl Importer<'_> {
-    pub(super) fn lose(&self, pair: &Pair, subject: &mut Subject, why: &str) {
-        subject.is_closed |= self.ledger.closes(pair, &subject.name, why);
+impl SiteImporter<'_> {
+    pub(super) fn record_unenforceable(
+        &self,
+        pair: &ConfigPair,
+        entity: &mut AccountingEntity,
+        reason: &str,
+    ) {
+        entity.is_closed |= self.ledger.must_close(pair, &entity.name, reason);
     }
 
     /// Takes a limit, and returns it if Slurm enforces it.
-    fn limit(&self, subject: &mut Subject, keys: &str) -> Option<std::rc::Rc<Pair>> {
-        let pair = subject.pairs.take(keys)?;
+    fn take_limit(
+        &self,
+        entity: &mut AccountingEntity,
+        keys: &str,
+    ) -> Option<std::rc::Rc<ConfigPair>> {
+        let pair = entity.pairs.take(keys)?;
         let is_neutral = pair.value.is_empty()
             || is_unlimited(&pair.value)
-            || pair.is("MinTRES|MinTRESPerJob")
-                && pair.words().iter().all(|word| is_any(word, "cpu=1|node=1"));
+            || pair.has_key("MinTRES|MinTRESPerJob")
+                && pair
+                    .list_items()
+                    .iter()
+                    .all(|word| matches_any(word, "cpu=1|node=1"));
         if is_neutral {
-            pair.mark(Outcome::NotNeeded, "this value has no effect");
+            pair.mark(ImportOutcome::NotNeeded, "this value has no effect");
         } else if self.rules.enforces_limits {
-            pair.import();
+            pair.import_value();
             return Some(pair);
         } else {
             pair.mark(
-                Outcome::NotNeeded,
+                ImportOutcome::NotNeeded,
                 "AccountingStorageEnforce does not enforce limits",
             );
         }
@@ -112,7 +130,7 @@ impl Importer<'_> {
     }
 
     /// Berth's name and unit for a TRES, or why it has none.
-    fn resource(&self, tres: &str) -> Result<(String, u32), String> {
+    fn map_tres(&self, tres: &str) -> Result<(String, u32), String> {
         let (name, unit) = match (tres, tres.strip_prefix("gres/gpu:")) {
             ("cpu", _) => ("cpus", MILLI),
             ("gres/gpu", _) => ("gpus", MILLI),
@@ -120,13 +138,13 @@ impl Importer<'_> {
             ("node", _) => ("nodes", 1),
             (_, None) => return Err(format!("Berth does not count {tres}")),
             (_, Some(name)) => {
-                let given = self
+                let mapping = self
                     .request
                     .gpu_types
                     .iter()
-                    .rfind(|(given, _)| given.eq_ignore_ascii_case(name));
-                let is_model = is_any(name, PLAIN_MODELS) || name.starts_with("nvidia_");
-                return match given
+                    .rfind(|(gpu_type, _)| gpu_type.eq_ignore_ascii_case(name));
+                let is_model = matches_any(name, UNAMBIGUOUS_MODELS) || name.starts_with("nvidia_");
+                return match mapping
                     .map(|(_, model)| model.as_str())
                     .or(is_model.then_some(name))
                 {
@@ -140,29 +158,33 @@ impl Importer<'_> {
         Ok((name.to_owned(), unit))
     }
 
-    fn resources(&self, subject: &mut Subject, keys: &str) -> Result<Amounts, Refusal> {
-        let mut amounts = Amounts::new();
-        if let Some(pair) = self.limit(subject, keys) {
-            for (name, amount) in tres(&pair)? {
-                match self.resource(&name) {
+    fn take_tres_limit(
+        &self,
+        entity: &mut AccountingEntity,
+        keys: &str,
+    ) -> Result<ResourceAmounts, SlurmError> {
+        let mut amounts = ResourceAmounts::new();
+        if let Some(pair) = self.take_limit(entity, keys) {
+            for (name, amount) in parse_tres(&pair)? {
+                match self.map_tres(&name) {
                     Ok((name, unit)) => {
                         tighten(&mut amounts, [(name, amount.saturating_mul(unit.into()))])
                     }
-                    Err(why) => self.lose(&pair, subject, &why),
+                    Err(reason) => self.record_unenforceable(&pair, entity, &reason),
                 }
             }
         }
         Ok(amounts)
     }
 
-    pub(super) fn amounts(
+    pub(super) fn take_amounts(
         &self,
-        subject: &mut Subject,
-        [tres, jobs, submitted]: Keys,
-    ) -> Result<Amounts, Refusal> {
-        let mut amounts = self.resources(subject, tres)?;
+        entity: &mut AccountingEntity,
+        [tres, jobs, submitted]: LimitKeys,
+    ) -> Result<ResourceAmounts, SlurmError> {
+        let mut amounts = self.take_tres_limit(entity, tres)?;
         for (name, keys) in [("jobs", jobs), ("submitted", submitted)] {
-            if let Some(pair) = self.limit(subject, keys) {
+            if let Some(pair) = self.take_limit(entity, keys) {
                 amounts.insert(
                     name.to_owned(),
                     pair.parse((|text| text.parse().ok(), "a number"))?,
@@ -172,49 +194,55 @@ impl Importer<'_> {
         Ok(amounts)
     }
 
-    /// An account's budget has to be taken first.
-    pub(super) fn limits(&self, subject: &mut Subject) -> Result<UsageLimits, Refusal> {
+    /// Consumes all limits. For an account, call `take_budget` first, or its `GrpTRESMins` counts as unsupported.
+    pub(super) fn take_limits(
+        &self,
+        entity: &mut AccountingEntity,
+    ) -> Result<UsageLimits, SlurmError> {
         let mut time_limit_ms = 0;
-        if let Some(pair) = self.limit(subject, "MaxWall|MaxWallDurationPerJob") {
+        if let Some(pair) = self.take_limit(entity, "MaxWall|MaxWallDurationPerJob") {
             time_limit_ms = pair.parse(TIME)?;
             if time_limit_ms == 0 {
-                self.lose(&pair, subject, "it allows no time");
+                self.record_unenforceable(&pair, entity, "it allows no time");
             }
         }
-        for keys in UNSUPPORTED.split_whitespace() {
-            if let Some(pair) = self.limit(subject, keys) {
-                let why = if pair.is("GrpTRESMins") {
+        for keys in UNSUPPORTED_LIMITS.split_whitespace() {
+            if let Some(pair) = self.take_limit(entity, keys) {
+                let reason = if pair.has_key("GrpTRESMins") {
                     "only teams have budgets"
                 } else {
                     "Berth has no such limit"
                 };
-                self.lose(&pair, subject, why);
+                self.record_unenforceable(&pair, entity, reason);
             }
         }
         Ok(UsageLimits {
-            total: self.amounts(subject, TOTAL)?,
-            per_user: self.amounts(subject, PER_USER)?,
-            per_job: self.resources(subject, "MaxTRES|MaxTRESPerJob")?,
+            total: self.take_amounts(entity, TOTAL)?,
+            per_user: self.take_amounts(entity, PER_USER)?,
+            per_job: self.take_tres_limit(entity, "MaxTRES|MaxTRESPerJob")?,
             time_limit_ms,
         })
     }
 
-    pub(super) fn budget(&self, subject: &mut Subject) -> Result<Option<Budget>, Refusal> {
+    pub(super) fn take_budget(
+        &self,
+        entity: &mut AccountingEntity,
+    ) -> Result<Option<GpuBudget>, SlurmError> {
         let mut budget = None;
-        if let Some(pair) = self.limit(subject, "GrpTRESMins") {
+        if let Some(pair) = self.take_limit(entity, "GrpTRESMins") {
             pair.mark(
-                Outcome::Imported,
+                ImportOutcome::Imported,
                 "the budget starts unspent: lower it by what Slurm has counted",
             );
-            for (name, minutes) in tres(&pair)? {
+            for (name, minutes) in parse_tres(&pair)? {
                 if name == "gres/gpu" {
-                    budget = Some(Budget {
+                    budget = Some(GpuBudget {
                         gpu_ms: minutes.saturating_mul(60_000),
                         period: self.rules.budget_period,
                         is_strict: self.rules.has_strict_budgets,
                     });
                 } else {
-                    self.lose(&pair, subject, "budgets count only gres/gpu");
+                    self.record_unenforceable(&pair, entity, "budgets count only gres/gpu");
                 }
             }
         }

@@ -1,26 +1,26 @@
-//! Nodes: their features, GPU types, switches and hooks.
+//! Imports nodes with their features, GPU types, switches and hooks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::layout::FEATURES_LABEL;
 
 use super::cluster::ALL_PARTITIONS;
-use super::ledger::{Outcome, Pair, Pairs, is_any};
-use super::parser::{Files, NODES};
-use super::{GPU_TYPE_LABEL, Importer, Node};
-use crate::Refusal;
+use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
+use super::parser::{NODES, ParsedFiles};
+use super::{GPU_TYPE_LABEL, ImportedNode, SiteImporter};
+use crate::SlurmError;
 
-fn hooks(cluster: &mut Pairs) -> BTreeMap<String, String> {
+fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
     let mut hooks = BTreeMap::new();
     for (key, hook) in [
         ("Prolog", "prolog"),
         ("Epilog", "epilog"),
         ("RebootProgram", "reboot"),
     ] {
-        let pairs = Vec::from_iter(cluster.0.extract_if(.., |pair| pair.is(key)));
+        let pairs = Vec::from_iter(cluster.0.extract_if(.., |pair| pair.has_key(key)));
         match &pairs[..] {
             [pair] if pair.value.starts_with('/') && !pair.value.contains([' ', '*', '?', '[']) => {
-                hooks.insert(hook.to_owned(), pair.import().to_owned());
+                hooks.insert(hook.to_owned(), pair.import_value().to_owned());
                 hooks.extend((hook != "reboot").then(|| ("run_as".to_owned(), "agent".to_owned())));
             }
             _ => {
@@ -29,7 +29,7 @@ fn hooks(cluster: &mut Pairs) -> BTreeMap<String, String> {
                 );
                 pairs
                     .iter()
-                    .for_each(|pair| pair.mark(Outcome::NoEquivalent, &note));
+                    .for_each(|pair| pair.mark(ImportOutcome::NoEquivalent, &note));
             }
         }
     }
@@ -37,52 +37,52 @@ fn hooks(cluster: &mut Pairs) -> BTreeMap<String, String> {
 }
 
 /// The type in a node's `Gres=gpu:TYPE:4`.
-fn gpu_type(pair: &Pair) -> Option<String> {
+fn parse_gpu_type(pair: &ConfigPair) -> Option<String> {
     let mut types = BTreeSet::new();
     pair.mark(
-        Outcome::NotNeeded,
+        ImportOutcome::NotNeeded,
         "agents offer all GPUs that the driver has",
     );
-    for word in pair.words() {
+    for word in pair.list_items() {
         match Vec::from_iter(word.split(':').filter(|part| *part != "no_consume"))[..] {
             ["gpu", name, _, ..] => _ = types.insert(name.to_owned()),
             ["gpu", ..] => {}
             _ => pair.mark(
-                Outcome::NoEquivalent,
+                ImportOutcome::NoEquivalent,
                 "only GPUs are imported: see [custom_resources] of the agents",
             ),
         }
     }
     match types.len() {
         0 => {}
-        1 => pair.mark(Outcome::Imported, ""),
+        1 => pair.mark(ImportOutcome::Imported, ""),
         _ => pair.mark(
-            Outcome::NoEquivalent,
+            ImportOutcome::NoEquivalent,
             "on a node with several GPU types, jobs name the models of `berth nodes`",
         ),
     }
     types.pop_first().filter(|_| types.is_empty())
 }
 
-impl Importer<'_> {
-    pub(super) fn add_nodes(&mut self, files: &mut Files) -> Result<(), Refusal> {
-        let hooks = hooks(&mut files.cluster);
+impl SiteImporter<'_> {
+    pub(super) fn add_nodes(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
+        let hooks = take_hooks(&mut files.cluster);
         for (head, mut pairs) in files.take("NodeName") {
             let features = pairs
                 .take("Feature|Features")
-                .map(|pair| pair.import().to_owned());
-            let gpu_type = pairs.take("Gres").and_then(|pair| gpu_type(&pair));
+                .map(|pair| pair.import_value().to_owned());
+            let gpu_type = pairs.take("Gres").and_then(|pair| parse_gpu_type(&pair));
             let labels = [(FEATURES_LABEL, features), (GPU_TYPE_LABEL, gpu_type)].into_iter();
-            let node = Node {
+            let node = ImportedNode {
                 rack: String::new(),
                 labels: labels
                     .filter_map(|(label, value)| Some((label.to_owned(), value?)))
                     .collect(),
                 hooks: hooks.clone(),
             };
-            let is_closed = self
-                .ledger
-                .rest_closes(pairs, "node", &format!("node {}", head.value));
+            let is_closed =
+                self.ledger
+                    .must_close_for_rest(pairs, "node", &format!("node {}", head.value));
             for name in head.parse(NODES)? {
                 if self.nodes.insert(name.clone(), node.clone()).is_some() {
                     return Err(head.error(&format!("an earlier line has {name}, too")));
@@ -94,11 +94,11 @@ impl Importer<'_> {
             pairs
                 .0
                 .iter()
-                .for_each(|pair| pair.mark(Outcome::NotNeeded, "it belongs to DownNodes"));
-            let why = "Slurm starts no jobs there, so the queues leave these nodes out";
+                .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "it belongs to DownNodes"));
+            let reason = "Slurm starts no jobs there, so the queues leave these nodes out";
             if self
                 .ledger
-                .closes(&head, &format!("node {}", head.value), why)
+                .must_close(&head, &format!("node {}", head.value), reason)
             {
                 self.closed_nodes.extend(head.parse(NODES)?);
             }
@@ -110,23 +110,25 @@ impl Importer<'_> {
             ("cgroup", &mut files.cgroup),
         ] {
             for pairs in lines.drain(..) {
-                self.rules.closes_all |= self.ledger.rest_closes(pairs, scope, ALL_PARTITIONS);
+                self.rules.closes_all |=
+                    self.ledger
+                        .must_close_for_rest(pairs, scope, ALL_PARTITIONS);
             }
         }
         Ok(())
     }
 
-    /// The lowest switches are racks, and the next two layers pods and spines.
-    fn add_switches(&mut self, lines: &mut [Pairs]) -> Result<(), Refusal> {
-        let (mut above, mut racks) = (BTreeMap::new(), BTreeMap::new());
+    /// Maps leaf switches to racks, and the next two layers to pods and spines.
+    fn add_switches(&mut self, lines: &mut [PairList]) -> Result<(), SlurmError> {
+        let (mut uplinks, mut racks) = (BTreeMap::new(), BTreeMap::new());
         for pairs in lines {
             let Some(switch) = pairs
                 .take("SwitchName|BlockName")
-                .map(|pair| pair.import().to_owned())
+                .map(|pair| pair.import_value().to_owned())
             else {
                 continue;
             };
-            for (key, parents) in [("Switches", &mut above), ("Nodes", &mut racks)] {
+            for (key, parents) in [("Switches", &mut uplinks), ("Nodes", &mut racks)] {
                 for name in pairs.import(key, NODES)?.unwrap_or_default() {
                     parents.entry(name).or_insert_with(|| switch.clone());
                 }
@@ -134,7 +136,7 @@ impl Importer<'_> {
         }
         for (name, node) in &mut self.nodes {
             let mut chain =
-                std::iter::successors(racks.get(name), |switch| above.get(*switch)).cloned();
+                std::iter::successors(racks.get(name), |switch| uplinks.get(*switch)).cloned();
             node.rack = chain.next().unwrap_or_default();
             node.labels
                 .extend(["pod", "spine"].map(str::to_owned).into_iter().zip(chain));
@@ -143,46 +145,46 @@ impl Importer<'_> {
     }
 
     /// Takes `Nodes`, which may name `ALL` and node sets.
-    pub(super) fn members(
+    pub(super) fn take_members(
         &self,
-        pairs: &mut Pairs,
+        pairs: &mut PairList,
         sets: &NodeSets,
-    ) -> Result<BTreeSet<String>, Refusal> {
+    ) -> Result<BTreeSet<String>, SlurmError> {
         let mut members = BTreeSet::new();
         for name in pairs.import("Nodes", NODES)?.unwrap_or_default() {
             match sets.get(&name) {
                 Some(set) => members.extend(set.iter().cloned()),
-                None if is_any(&name, "ALL") => members.extend(self.nodes.keys().cloned()),
+                None if matches_any(&name, "ALL") => members.extend(self.nodes.keys().cloned()),
                 None => _ = members.insert(name),
             }
         }
         Ok(members)
     }
 
-    pub(super) fn node_sets(&self, files: &mut Files) -> Result<NodeSets, Refusal> {
+    pub(super) fn take_node_sets(&self, files: &mut ParsedFiles) -> Result<NodeSets, SlurmError> {
         let mut sets = NodeSets::new();
         for (head, mut pairs) in files.take("NodeSet") {
-            let mut members = self.members(&mut pairs, &sets)?;
+            let mut members = self.take_members(&mut pairs, &sets)?;
             if let Some(pair) = pairs.take("Feature") {
-                let feature = pair.import();
-                let has = |node: &Node| {
+                let feature = pair.import_value();
+                let has_feature = |node: &ImportedNode| {
                     (node.labels.get(FEATURES_LABEL))
-                        .is_some_and(|all| all.split(',').any(|name| name == feature))
+                        .is_some_and(|features| features.split(',').any(|name| name == feature))
                 };
                 members.extend(
                     self.nodes
                         .iter()
-                        .filter(|(_, node)| has(node))
+                        .filter(|(_, node)| has_feature(node))
                         .map(|(name, _)| name.clone()),
                 );
             }
             if self
                 .ledger
-                .rest_closes(pairs, "set", &format!("node set {}", head.value))
+                .must_close_for_rest(pairs, "set", &format!("node set {}", head.value))
             {
                 members.clear();
             }
-            sets.insert(head.import().to_owned(), members);
+            sets.insert(head.import_value().to_owned(), members);
         }
         Ok(sets)
     }

@@ -1,73 +1,80 @@
-//! The syntax of Slurm's configuration files, of `sacctmgr dump`, and of `sacctmgr -P show qos`.
+//! Parses Slurm's configuration files and the output of `sacctmgr dump` and `sacctmgr -P show qos`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
-use super::ledger::{Ledger, Outcome, Pair, Pairs, Record, Syntax, is_any};
-use super::{Reader, Request};
-use crate::{Refusal, values};
+use super::ledger::{
+    ConfigPair, ConfigRecord, ImportLedger, ImportOutcome, PairList, ValueSyntax, matches_any,
+};
+use super::{FileReader, ImportRequest};
+use crate::{SlurmError, values};
 
-/// Most levels of `Include`.
-const MAX_DEPTH: usize = 16;
-/// The keys of `slurm.conf` that the rest of their line belongs to.
-const RECORDS: &str = "NodeName|PartitionName|NodeSet|DownNodes";
+const MAX_INCLUDE_DEPTH: usize = 16;
+/// The keys of `slurm.conf` that start a record, which extends to the end of the line.
+const RECORD_KEYS: &str = "NodeName|PartitionName|NodeSet|DownNodes";
 /// Files beside `slurm.conf` that are only reported.
-const OTHER_FILES: &str = "acct_gather.conf burst_buffer.conf cli_filter.lua helpers.conf job_container.conf job_submit.lua mpi.conf oci.conf plugstack.conf topology.yaml";
+const UNSUPPORTED_FILES: &str = "acct_gather.conf burst_buffer.conf cli_filter.lua helpers.conf job_container.conf job_submit.lua mpi.conf oci.conf plugstack.conf topology.yaml";
 /// A table of QOS without one of these columns would hide a restriction.
-const QOS_COLUMNS: &str = "Preempt PreemptMode Flags UsageThres UsageFactor GrpTRES GrpTRESMins GrpTRESRunMins GrpJobs GrpSubmit GrpWall MaxTRES MaxTRESPerNode
+const REQUIRED_QOS_COLUMNS: &str = "Preempt PreemptMode Flags UsageThres UsageFactor GrpTRES GrpTRESMins GrpTRESRunMins GrpJobs GrpSubmit GrpWall MaxTRES MaxTRESPerNode
     MaxTRESMins MaxWall MaxTRESPU MaxJobsPU MaxSubmitPU MaxTRESPA MaxJobsPA MaxSubmitPA MinTRES";
 
 /// The keys of `QOS+=a,b` and `QOS-=a,b`, which `sacctmgr load` takes and ColdFront writes.
 pub(super) const QOS_EDITS: &str = "QOS+|QOS-|QosLevel+|QosLevel-";
-pub(super) const NODES: Syntax<Vec<String>> = (values::nodes, "nodes, such as n[1-4]");
-pub(super) const NUMBER: Syntax<u32> = (crate::partition::number, "a number");
-pub(super) const TIME: Syntax<u64> = (crate::partition::time, "a time, such as 90 or 1-12:00:00");
+pub(super) const NODES: ValueSyntax<Vec<String>> = (values::nodes, "nodes, such as n[1-4]");
+pub(super) const NUMBER: ValueSyntax<u32> = (crate::partition::parse_number, "a number");
+pub(super) const TIME: ValueSyntax<u64> = (
+    crate::partition::parse_time_ms,
+    "a time, such as 90 or 1-12:00:00",
+);
 
-/// The lines of all files. Nodes and partitions have what `DEFAULT` lines gave them.
+/// The lines of all files. Node and partition records include the values of earlier `DEFAULT` lines.
 #[derive(Default)]
-pub(super) struct Files {
+pub(super) struct ParsedFiles {
     /// The keys of `slurm.conf` that hold for the whole cluster.
-    pub(super) cluster: Pairs,
-    pub(super) records: Vec<Record>,
-    pub(super) topology: Vec<Pairs>,
-    pub(super) gres: Vec<Pairs>,
-    pub(super) cgroup: Vec<Pairs>,
+    pub(super) cluster: PairList,
+    pub(super) records: Vec<ConfigRecord>,
+    pub(super) topology: Vec<PairList>,
+    pub(super) gres: Vec<PairList>,
+    pub(super) cgroup: Vec<PairList>,
 }
 
-impl Files {
+impl ParsedFiles {
     pub(super) fn has(&self, kind: &str) -> bool {
-        self.records.iter().any(|(head, _)| head.is(kind))
+        self.records.iter().any(|(head, _)| head.has_key(kind))
     }
 
-    pub(super) fn take(&mut self, kinds: &str) -> Vec<Record> {
+    pub(super) fn take(&mut self, kinds: &str) -> Vec<ConfigRecord> {
         self.records
-            .extract_if(.., |(head, _)| head.is(kinds))
+            .extract_if(.., |(head, _)| head.has_key(kinds))
             .collect()
     }
 }
 
-struct Parser<'a, 'l> {
-    read: Reader<'a>,
-    ledger: &'a mut Ledger<'l>,
+struct ConfigParser<'a, 'l> {
+    read: FileReader<'a>,
+    ledger: &'a mut ImportLedger<'l>,
     main_file: &'a Path,
     cluster_name: Option<String>,
 }
 
-pub(super) fn read(
-    request: &Request,
-    read: Reader<'_>,
-    ledger: &mut Ledger<'_>,
-) -> Result<Files, Refusal> {
-    let mut parser = Parser {
+pub(super) fn parse_files(
+    request: &ImportRequest,
+    read: FileReader<'_>,
+    ledger: &mut ImportLedger<'_>,
+) -> Result<ParsedFiles, SlurmError> {
+    let mut parser = ConfigParser {
         read,
         ledger,
         main_file: Path::new(&request.file),
         cluster_name: None,
     };
-    let (mut files, mut defaults) = (Files::default(), BTreeMap::<String, Vec<Rc<Pair>>>::new());
-    for Pairs(mut pairs) in parser.lines(&request.file, 0)? {
-        let start = pairs.iter().position(|pair| pair.is(RECORDS));
+    let (mut files, mut defaults) = (
+        ParsedFiles::default(),
+        BTreeMap::<String, Vec<Rc<ConfigPair>>>::new(),
+    );
+    for PairList(mut pairs) in parser.parse_conf(&request.file, 0)? {
+        let start = pairs.iter().position(|pair| pair.has_key(RECORD_KEYS));
         files
             .cluster
             .0
@@ -76,18 +83,18 @@ pub(super) fn read(
             continue;
         };
         let inherited = defaults.entry(head.key.to_lowercase()).or_default();
-        if head.is("NodeName|PartitionName") && is_any(head.import(), "DEFAULT") {
+        if head.has_key("NodeName|PartitionName") && matches_any(head.import_value(), "DEFAULT") {
             rest.iter()
-                .for_each(|pair| pair.mark(Outcome::NotNeeded, "a default for later lines"));
+                .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "a default for later lines"));
             inherited.extend_from_slice(rest);
         } else {
             files
                 .records
-                .push((Rc::clone(head), Pairs([inherited, rest].concat())));
+                .push((Rc::clone(head), PairList([inherited, rest].concat())));
         }
     }
     if !files.has("NodeName|PartitionName") {
-        return Err(Refusal::new(format!(
+        return Err(SlurmError::new(format!(
             "{} has neither NodeName nor PartitionName",
             request.file
         )));
@@ -97,28 +104,31 @@ pub(super) fn read(
         ("gres.conf", &mut files.gres),
         ("cgroup.conf", &mut files.cgroup),
     ] {
-        let file = parser.beside(name);
+        let file = parser.sibling_path(name);
         if read(&file) != Ok(None) {
-            *lines = parser.lines(&file, 0)?;
+            *lines = parser.parse_conf(&file, 0)?;
         }
     }
-    for name in OTHER_FILES.split(' ') {
-        let file = parser.beside(name);
+    for name in UNSUPPORTED_FILES.split(' ') {
+        let file = parser.sibling_path(name);
         if read(&file) != Ok(None) {
             let pair = parser.ledger.add(&file, "File", name);
-            pair.mark(Outcome::NoEquivalent, "nothing in this file is imported");
+            pair.mark(
+                ImportOutcome::NoEquivalent,
+                "nothing in this file is imported",
+            );
         }
     }
     if let Some(file) = &request.accounts {
-        files.records.extend(parser.dump(file)?);
+        files.records.extend(parser.parse_dump(file)?);
     }
     if let Some(file) = &request.qos {
         if files.has("QOS") {
-            return Err(Refusal::new(format!(
+            return Err(SlurmError::new(format!(
                 "{file}: the dump has the QOS already; leave out --qos"
             )));
         }
-        files.records.extend(parser.qos_table(file)?);
+        files.records.extend(parser.parse_qos_table(file)?);
     }
     Ok(files)
 }
@@ -130,9 +140,9 @@ fn is_key(word: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || "_.".contains(c))
 }
 
-fn syntax_error(place: &str, text: &str, expected: &str) -> Refusal {
-    Refusal::new(format!(
-        "{place}: expected {expected}, found `{:.60}`",
+fn syntax_error(location: &str, text: &str, expected: &str) -> SlurmError {
+    SlurmError::new(format!(
+        "{location}: expected {expected}, found `{:.60}`",
         text.escape_debug().to_string()
     ))
 }
@@ -155,8 +165,8 @@ fn unescape(line: &str, out: &mut String) -> bool {
     false
 }
 
-/// The first key and value of a configuration line, and the rest.
-fn first_pair(text: &str) -> Option<(&str, &str, &str)> {
+/// Splits a configuration line into its first key, that key's value, and the rest.
+fn split_first_pair(text: &str) -> Option<(&str, &str, &str)> {
     let (key, rest) = text.split_once('=')?;
     let (key, rest) = (key.trim(), rest.trim_start());
     let (value, rest) = match rest.strip_prefix('"') {
@@ -166,129 +176,138 @@ fn first_pair(text: &str) -> Option<(&str, &str, &str)> {
     is_key(key).then_some((key, value, rest.trim_start()))
 }
 
-/// The first value of a dump's line, and the rest. Nothing is escaped there: neither apostrophes nor the colon of `gres/gpu:a100=4`.
-fn first_value<'t>(key: &str, text: &'t str) -> Option<(&'t str, &'t str)> {
+/// Splits the first value off a dump line. Dumps escape nothing: neither apostrophes nor the colon of
+/// `gres/gpu:a100=4`.
+fn split_first_value<'t>(key: &str, text: &'t str) -> Option<(&'t str, &'t str)> {
     if let Some(quote) = text.chars().next().filter(|c| "'\"".contains(*c)) {
         let last = || Some((text[1..].strip_suffix(quote)?, ""));
         return text[1..].split_once(&format!("{quote}:")).or_else(last);
     }
-    let is_in_type = |at: usize| {
-        let item = text[..at].rsplit(',').next().unwrap_or_default();
+    let is_in_gres_type = |index: usize| {
+        let item = text[..index].rsplit(',').next().unwrap_or_default();
         key.to_lowercase().contains("tres") && item.contains('/') && !item.contains('=')
     };
     let end = text
         .match_indices(':')
-        .map(|(at, _)| at)
-        .find(|at| !is_in_type(*at));
-    Some(end.map_or((text, ""), |at| (&text[..at], &text[at + 1..])))
+        .map(|(index, _)| index)
+        .find(|index| !is_in_gres_type(*index));
+    Some(end.map_or((text, ""), |index| (&text[..index], &text[index + 1..])))
 }
 
-/// The lines that are neither empty nor comments, with their places.
-fn placed<'t>(file: &'t str, text: &'t str) -> impl Iterator<Item = (String, &'t str)> {
+/// Yields each line that is neither empty nor a comment, with its `FILE:LINE`.
+fn located_lines<'t>(file: &'t str, text: &'t str) -> impl Iterator<Item = (String, &'t str)> {
     let lines = (1..).zip(text.lines().map(str::trim));
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     lines.map(move |(number, line): (u32, _)| (format!("{file}:{number}"), line))
 }
 
-impl Parser<'_, '_> {
-    fn beside(&self, name: &str) -> String {
+impl ConfigParser<'_, '_> {
+    fn sibling_path(&self, name: &str) -> String {
         let directory = self.main_file.parent().unwrap_or(Path::new(""));
         directory.join(name).display().to_string()
     }
 
-    /// Comments may be in any encoding.
-    fn text(&self, file: &str) -> Result<String, Refusal> {
+    /// Reads a file, lossily if necessary, because its comments may be in any encoding.
+    fn read_text(&self, file: &str) -> Result<String, SlurmError> {
         let bytes =
             (self.read)(file).and_then(|bytes| bytes.ok_or_else(|| "no such file".to_owned()));
-        let bytes = bytes.map_err(|why| Refusal::new(format!("{file}: {why}")))?;
+        let bytes = bytes.map_err(|error| SlurmError::new(format!("{file}: {error}")))?;
         Ok(berth_job::jobfile::decode(&bytes)
             .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    fn lines(&mut self, file: &str, depth: usize) -> Result<Vec<Pairs>, Refusal> {
-        let (mut all, mut joined, mut starts) = (Vec::new(), String::new(), Vec::new());
-        for (index, line) in self.text(file)?.lines().chain([""]).enumerate() {
+    fn parse_conf(&mut self, file: &str, depth: usize) -> Result<Vec<PairList>, SlurmError> {
+        let (mut lines, mut joined, mut starts) = (Vec::new(), String::new(), Vec::new());
+        for (index, line) in self.read_text(file)?.lines().chain([""]).enumerate() {
             starts.push(joined.len());
             if unescape(line, &mut joined) {
                 continue;
             }
-            let (mut rest, mut pairs) = (joined.trim_start(), Pairs::default());
+            let (mut rest, mut pairs) = (joined.trim_start(), PairList::default());
             while !rest.is_empty() {
                 let later_lines = starts.len()
                     - starts.partition_point(|start| *start <= joined.len() - rest.len());
-                let place = format!("{file}:{}", index + 1 - later_lines);
+                let location = format!("{file}:{}", index + 1 - later_lines);
                 let words = rest.split_once(char::is_whitespace);
                 if let Some((key, name)) =
-                    words.filter(|(key, _)| pairs.0.is_empty() && is_any(key, "Include"))
+                    words.filter(|(key, _)| pairs.0.is_empty() && matches_any(key, "Include"))
                 {
-                    let pair = self.ledger.add(&place, key, name.trim().trim_matches('"'));
-                    all.extend(self.include(&pair, depth)?);
+                    let pair = self
+                        .ledger
+                        .add(&location, key, name.trim().trim_matches('"'));
+                    lines.extend(self.parse_include(&pair, depth)?);
                     break;
                 }
-                let (key, value, behind) = first_pair(rest)
-                    .ok_or_else(|| syntax_error(&place, rest, "Key=Value or Key=\"Value\""))?;
-                if is_any(key, "ClusterName") {
+                let (key, value, remainder) = split_first_pair(rest)
+                    .ok_or_else(|| syntax_error(&location, rest, "Key=Value or Key=\"Value\""))?;
+                if matches_any(key, "ClusterName") {
                     self.cluster_name = Some(value.to_lowercase());
                 }
-                let pair = self.ledger.add(&place, key, value);
-                pair.end.get_or_init(|| format!("{file}:{}", index + 1));
+                let pair = self.ledger.add(&location, key, value);
+                pair.end_location
+                    .get_or_init(|| format!("{file}:{}", index + 1));
                 pairs.0.push(pair);
-                rest = behind;
+                rest = remainder;
             }
-            all.extend(Some(pairs).filter(|pairs| !pairs.0.is_empty()));
+            lines.extend(Some(pairs).filter(|pairs| !pairs.0.is_empty()));
             joined.clear();
             starts.clear();
         }
-        Ok(all)
+        Ok(lines)
     }
 
-    fn include(&mut self, pair: &Pair, depth: usize) -> Result<Vec<Pairs>, Refusal> {
-        let file = self.beside(
+    fn parse_include(
+        &mut self,
+        pair: &ConfigPair,
+        depth: usize,
+    ) -> Result<Vec<PairList>, SlurmError> {
+        let file = self.sibling_path(
             &pair
-                .import()
+                .import_value()
                 .replace("%c", self.cluster_name.as_deref().unwrap_or("%c")),
         );
-        if depth >= MAX_DEPTH {
+        if depth >= MAX_INCLUDE_DEPTH {
             return Err(pair.error("files include each other"));
         }
-        self.text(&file)
-            .map_err(|refusal| pair.error(&refusal.text))?;
-        self.lines(&file, depth + 1)
+        self.read_text(&file)
+            .map_err(|error| pair.error(&error.text))?;
+        self.parse_conf(&file, depth + 1)
     }
 
-    fn dump(&mut self, file: &str) -> Result<Vec<Record>, Refusal> {
-        let mut records = Vec::<Record>::new();
-        for (place, line) in placed(file, &self.text(file)?) {
-            let wrong = |text| {
+    fn parse_dump(&mut self, file: &str) -> Result<Vec<ConfigRecord>, SlurmError> {
+        let mut records = Vec::<ConfigRecord>::new();
+        for (location, line) in located_lines(file, &self.read_text(file)?) {
+            let malformed = |text| {
                 syntax_error(
-                    &place,
+                    &location,
                     text,
                     "a line of `sacctmgr dump`, such as User - 'ada':MaxJobs=2",
                 )
             };
             let head = line
                 .split_once(" - ")
-                .filter(|(kind, _)| is_any(kind, "Cluster|Parent|Account|User|QOS"));
-            let (kind, rest) = head.ok_or_else(|| wrong(line))?;
-            let (name, mut rest) = first_value(kind, rest.trim()).ok_or_else(|| wrong(rest))?;
-            let (head, mut pairs) = (self.ledger.add(&place, kind, name), Pairs::default());
+                .filter(|(kind, _)| matches_any(kind, "Cluster|Parent|Account|User|QOS"));
+            let (kind, rest) = head.ok_or_else(|| malformed(line))?;
+            let (name, mut rest) =
+                split_first_value(kind, rest.trim()).ok_or_else(|| malformed(rest))?;
+            let (head, mut pairs) = (self.ledger.add(&location, kind, name), PairList::default());
             while !rest.is_empty() {
                 let pair = rest.split_once('=').filter(|(key, _)| {
-                    (is_key(key) || is_any(key, QOS_EDITS)) && !head.is("Parent")
+                    (is_key(key) || matches_any(key, QOS_EDITS)) && !head.has_key("Parent")
                 });
-                let pair = pair.and_then(|(key, text)| Some((key, first_value(key, text)?)));
-                let (key, (value, behind)) = pair.ok_or_else(|| wrong(rest))?;
-                pairs.0.push(self.ledger.add(&place, key, value));
-                rest = behind;
+                let pair = pair.and_then(|(key, text)| Some((key, split_first_value(key, text)?)));
+                let (key, (value, remainder)) = pair.ok_or_else(|| malformed(rest))?;
+                pairs.0.push(self.ledger.add(&location, key, value));
+                rest = remainder;
             }
             records.push((head, pairs));
         }
         let mut clusters = records
             .iter()
             .map(|(head, _)| head)
-            .filter(|head| head.is("Cluster"));
+            .filter(|head| head.has_key("Cluster"));
         match (clusters.next(), &self.cluster_name) {
-            (None, _) => Err(Refusal::new(format!(
+            (None, _) => Err(SlurmError::new(format!(
                 "{file} has no Cluster line: write it with `sacctmgr dump CLUSTER File=FILE`"
             ))),
             (Some(head), Some(name)) if !head.value.eq_ignore_ascii_case(name) => Err(head.error(
@@ -298,43 +317,43 @@ impl Parser<'_, '_> {
         }
     }
 
-    fn qos_table(&mut self, file: &str) -> Result<Vec<Record>, Refusal> {
-        let text = self.text(file)?;
-        let mut rows =
-            placed(file, &text).map(|(place, line)| (place, Vec::from_iter(line.split('|'))));
-        let (_, titles) = rows.next().unwrap_or_default();
-        let wrong = |place: &str, what: String| {
-            Refusal::new(format!(
-                "{place}: {what}: write it with `sacctmgr -P show qos`"
+    fn parse_qos_table(&mut self, file: &str) -> Result<Vec<ConfigRecord>, SlurmError> {
+        let text = self.read_text(file)?;
+        let mut rows = located_lines(file, &text)
+            .map(|(location, line)| (location, Vec::from_iter(line.split('|'))));
+        let (_, headers) = rows.next().unwrap_or_default();
+        let malformed = |location: &str, problem: String| {
+            SlurmError::new(format!(
+                "{location}: {problem}: write it with `sacctmgr -P show qos`"
             ))
         };
-        if titles.first() != Some(&"Name") {
-            return Err(wrong(file, "it does not begin with `Name|`".to_owned()));
+        if headers.first() != Some(&"Name") {
+            return Err(malformed(file, "it does not begin with `Name|`".to_owned()));
         }
-        if let Some(title) = QOS_COLUMNS
+        if let Some(header) = REQUIRED_QOS_COLUMNS
             .split_whitespace()
-            .find(|title| !titles.contains(title))
+            .find(|header| !headers.contains(header))
         {
-            return Err(wrong(file, format!("it has no column {title}")));
+            return Err(malformed(file, format!("it has no column {header}")));
         }
-        let record = |(place, cells): (String, Vec<&str>)| {
-            if cells.len() != titles.len() {
-                return Err(wrong(
-                    &place,
-                    format!("{} columns instead of {}", cells.len(), titles.len()),
+        let record = |(location, cells): (String, Vec<&str>)| {
+            if cells.len() != headers.len() {
+                return Err(malformed(
+                    &location,
+                    format!("{} columns instead of {}", cells.len(), headers.len()),
                 ));
             }
-            let head = self.ledger.add(&place, "QOS", cells[0]);
-            let filled = titles
+            let head = self.ledger.add(&location, "QOS", cells[0]);
+            let filled = headers
                 .iter()
                 .zip(cells)
                 .skip(1)
                 .filter(|(_, cell)| !cell.is_empty());
             Ok((
                 head,
-                Pairs(
+                PairList(
                     filled
-                        .map(|(title, cell)| self.ledger.add(&place, title, cell))
+                        .map(|(header, cell)| self.ledger.add(&location, header, cell))
                         .collect(),
                 ),
             ))

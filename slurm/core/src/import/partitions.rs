@@ -1,48 +1,56 @@
-//! Partitions as queues.
+//! Imports partitions as queues.
 
 use std::collections::BTreeSet;
 
 use berth_types::queue::MAX_QUEUE_NODES;
-use berth_types::{DEFAULT_QUEUE, QueueConfig, QueueState, QueueTerms};
+use berth_types::{DEFAULT_QUEUE, QueueConfig, QueueLimits, QueueState};
 
-use super::Importer;
-use super::cluster::{ALL_PARTITIONS, NEEDS_ACCOUNTS, NEEDS_QOS, Preemption};
-use super::ledger::{Outcome, Pairs};
+use super::SiteImporter;
+use super::cluster::{ALL_PARTITIONS, NEEDS_ACCOUNTS, NEEDS_QOS, PreemptType};
+use super::ledger::{ImportOutcome, PairList};
 use super::nodes::NodeSets;
-use super::parser::Files;
-use crate::{Refusal, partition};
+use super::parser::ParsedFiles;
+use crate::{SlurmError, partition};
 
-/// The cluster's keys that hold for partitions without their own.
-const INHERITED: &str = "DefMemPerCPU|DefMemPerGPU|DefCpuPerGPU|MaxMemPerCPU|MaxMemPerNode";
+/// Cluster-wide keys that serve as defaults for partitions.
+const INHERITED_KEYS: &str = "DefMemPerCPU|DefMemPerGPU|DefCpuPerGPU|MaxMemPerCPU|MaxMemPerNode";
 
-impl Importer<'_> {
-    /// The last step: it also deals with the remaining keys of the cluster.
-    pub(super) fn add_partitions(&mut self, mut files: Files) -> Result<(), Refusal> {
-        let (sets, partitions) = (self.node_sets(&mut files)?, files.take("PartitionName"));
-        let inherited = Vec::from_iter(files.cluster.0.extract_if(.., |pair| pair.is(INHERITED)));
+impl SiteImporter<'_> {
+    /// Adds all partitions. This must run last, because it also consumes the remaining cluster-wide keys.
+    pub(super) fn add_partitions(&mut self, mut files: ParsedFiles) -> Result<(), SlurmError> {
+        let (sets, partitions) = (
+            self.take_node_sets(&mut files)?,
+            files.take("PartitionName"),
+        );
+        let inherited = Vec::from_iter(
+            files
+                .cluster
+                .0
+                .extract_if(.., |pair| pair.has_key(INHERITED_KEYS)),
+        );
         inherited
             .iter()
-            .for_each(|pair| pair.mark(Outcome::NotNeeded, "a default for partitions"));
-        self.rules.closes_all |= self
-            .ledger
-            .rest_closes(files.cluster, "cluster", ALL_PARTITIONS);
+            .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "a default for partitions"));
+        self.rules.closes_all |=
+            self.ledger
+                .must_close_for_rest(files.cluster, "cluster", ALL_PARTITIONS);
         let mut default = None;
         for (head, mut pairs) in partitions {
             pairs.0.splice(..0, inherited.iter().cloned());
-            let terms = self.terms(&head.value, pairs, &sets)?;
+            let limits = self.queue_limits(&head.value, pairs, &sets)?;
             let queues = &mut self.config.queues;
-            if let Some(earlier) = terms
+            if let Some(earlier) = limits
                 .is_default
                 .then(|| default.replace(head.value.clone()))
                 .flatten()
             {
-                queues.entry(earlier).or_default().terms.is_default = false;
+                queues.entry(earlier).or_default().limits.is_default = false;
             }
             if queues
                 .insert(
                     head.value.clone(),
                     QueueConfig {
-                        terms,
+                        limits,
                         ..QueueConfig::default()
                     },
                 )
@@ -56,7 +64,7 @@ impl Importer<'_> {
                 .queues
                 .entry(DEFAULT_QUEUE.to_owned())
                 .or_default()
-                .terms
+                .limits
                 .state = QueueState::Closed;
         }
         // Associations have their partitions in lower case.
@@ -78,21 +86,21 @@ impl Importer<'_> {
         Ok(())
     }
 
-    fn terms(
+    fn queue_limits(
         &mut self,
         name: &str,
-        mut pairs: Pairs,
+        mut pairs: PairList,
         sets: &NodeSets,
-    ) -> Result<QueueTerms, Refusal> {
-        let (subject, mut is_closed) = (format!("partition {name}"), self.rules.closes_all);
-        let mut terms = QueueTerms {
+    ) -> Result<QueueLimits, SlurmError> {
+        let (entity, mut is_closed) = (format!("partition {name}"), self.rules.closes_all);
+        let mut limits = QueueLimits {
             admins_raise: true,
             fair_share: self.rules.fair_share.unwrap_or(true),
             min_run_ms: self.rules.min_run_ms,
             preemptible: self
                 .rules
-                .preemptible(&mut pairs, Preemption::ByPartition)?,
-            ..QueueTerms::default()
+                .take_preempt_mode(&mut pairs, PreemptType::ByPartition)?,
+            ..QueueLimits::default()
         };
         for (key, _, expected, set) in partition::KEYS {
             let Some(pair) = pairs.take(if key == "PriorityTier" {
@@ -102,49 +110,51 @@ impl Importer<'_> {
             }) else {
                 continue;
             };
-            set(&mut terms, pair.import())
+            set(&mut limits, pair.import_value())
                 .ok_or_else(|| pair.error(&format!("expected {expected}")))?;
-            if key == "MaxTime" && terms.time_limit_ms == 0 && !partition::is_unlimited(&pair.value)
+            if key == "MaxTime"
+                && limits.time_limit_ms == 0
+                && !partition::is_unlimited(&pair.value)
             {
-                is_closed |= self.ledger.closes(&pair, &subject, "it allows no time");
-            } else if (1..terms.default_time_ms).contains(&terms.time_limit_ms) {
-                terms.default_time_ms = terms.time_limit_ms;
+                is_closed |= self.ledger.must_close(&pair, &entity, "it allows no time");
+            } else if (1..limits.default_time_ms).contains(&limits.time_limit_ms) {
+                limits.default_time_ms = limits.time_limit_ms;
                 pair.mark(
-                    Outcome::Imported,
+                    ImportOutcome::Imported,
                     &format!("lowered to the MaxTime of {name}"),
                 );
             }
         }
-        let nodes = self.usable_nodes(name, terms.state, self.members(&mut pairs, sets)?);
+        let nodes = self.usable_nodes(name, limits.state, self.take_members(&mut pairs, sets)?);
         if let Some(pair) = pairs.take("MaxMemPerNode") {
-            pair.import();
-            match pair.parse((partition::memory, "MiB, such as 4000"))? {
+            pair.import_value();
+            match pair.parse((partition::parse_memory_bytes, "MiB, such as 4000"))? {
                 0 => {}
-                bytes if nodes.len() == 1 || terms.job_limit.get("nodes") == Some(&1) => {
-                    terms.job_limit.insert("memory".to_owned(), bytes);
+                bytes if nodes.len() == 1 || limits.job_limit.get("nodes") == Some(&1) => {
+                    limits.job_limit.insert("memory".to_owned(), bytes);
                 }
                 _ => {
-                    is_closed |= self.ledger.closes(
+                    is_closed |= self.ledger.must_close(
                         &pair,
-                        &subject,
+                        &entity,
                         "queues limit the memory of a whole job, not that on each node",
                     )
                 }
             }
         }
-        is_closed |= self.access_closes(&mut pairs, &mut terms, &subject);
+        is_closed |= self.must_close_for_access(&mut pairs, &mut limits, &entity);
         // Shared is the old name, so either replaces the other.
         let sharing = pairs.take("OverSubscribe|Shared");
         pairs.0.extend(sharing);
-        is_closed |= self.ledger.rest_closes(pairs, "partition", &subject);
+        is_closed |= self.ledger.must_close_for_rest(pairs, "partition", &entity);
         if is_closed || nodes.is_empty() {
-            terms.state = QueueState::Closed;
+            limits.state = QueueState::Closed;
         }
-        self.set_nodes(name, nodes, &mut terms);
-        Ok(terms)
+        self.set_nodes(name, nodes, &mut limits);
+        Ok(limits)
     }
 
-    /// Also records a partition that Slurm itself does not use.
+    /// Returns the members that are not closed, and records the partition as idle if Slurm itself does not use it.
     fn usable_nodes(
         &mut self,
         name: &str,
@@ -157,16 +167,17 @@ impl Importer<'_> {
         &members - &self.closed_nodes
     }
 
-    /// An empty list would mean all nodes, so a partition without nodes gets a label, like a large one.
-    fn set_nodes(&mut self, name: &str, nodes: BTreeSet<String>, terms: &mut QueueTerms) {
+    /// Restricts a queue to `nodes`. A partition selects by label if it is too large to list its nodes, or has none: an
+    /// empty list would mean all nodes.
+    fn set_nodes(&mut self, name: &str, nodes: BTreeSet<String>, limits: &mut QueueLimits) {
         if !nodes.is_empty() && nodes.iter().eq(self.nodes.keys()) {
             return;
         }
         if (1..=MAX_QUEUE_NODES).contains(&nodes.len()) {
-            terms.nodes = nodes.into_iter().collect();
+            limits.nodes = nodes.into_iter().collect();
             return;
         }
-        terms
+        limits
             .node_labels
             .insert(format!("partition-{name}"), "yes".to_owned());
         for node in nodes {
@@ -174,22 +185,27 @@ impl Importer<'_> {
                 .entry(node)
                 .or_default()
                 .labels
-                .extend(terms.node_labels.clone());
+                .extend(limits.node_labels.clone());
         }
     }
 
     /// Takes the keys about accounts and QOS. True if one of them cannot be checked.
-    fn access_closes(&self, pairs: &mut Pairs, terms: &mut QueueTerms, subject: &str) -> bool {
+    fn must_close_for_access(
+        &self,
+        pairs: &mut PairList,
+        limits: &mut QueueLimits,
+        entity: &str,
+    ) -> bool {
         let (config, mut is_closed) = (&self.config, false);
-        let mut list = |key: &str, is_void: bool, lack: Option<&str>| {
+        let mut take_list = |key: &str, is_overridden: bool, missing_input: Option<&str>| {
             let Some(pair) = pairs.take(key) else {
                 return Vec::new();
             };
-            let names = pair.words();
-            if is_void || names.is_empty() || key.starts_with("Allow") && names == ["all"] {
+            let names = pair.list_items();
+            if is_overridden || names.is_empty() || key.starts_with("Allow") && names == ["all"] {
                 pair.mark(
-                    Outcome::NotNeeded,
-                    if is_void {
+                    ImportOutcome::NotNeeded,
+                    if is_overridden {
                         "the Allow list replaces it"
                     } else {
                         "this value has no effect"
@@ -197,36 +213,38 @@ impl Importer<'_> {
                 );
                 return Vec::new();
             }
-            pair.import();
-            is_closed |= lack.is_some_and(|why| self.ledger.closes(&pair, subject, why));
+            pair.import_value();
+            is_closed |=
+                missing_input.is_some_and(|reason| self.ledger.must_close(&pair, entity, reason));
             names
         };
         let no_accounts = config.teams.is_empty().then_some(NEEDS_ACCOUNTS);
-        terms.accounts = list("AllowAccounts", false, no_accounts);
-        terms.denied_accounts = list("DenyAccounts", !terms.accounts.is_empty(), no_accounts);
-        terms.qos = list(
+        limits.accounts = take_list("AllowAccounts", false, no_accounts);
+        limits.denied_accounts =
+            take_list("DenyAccounts", !limits.accounts.is_empty(), no_accounts);
+        limits.qos = take_list(
             "AllowQos",
             false,
             no_accounts.filter(|_| self.rules.enforces_qos),
         );
-        terms.denied_qos = list(
+        limits.denied_qos = take_list(
             "DenyQos",
-            !terms.qos.is_empty(),
+            !limits.qos.is_empty(),
             config.qos.is_empty().then_some(NEEDS_QOS),
         );
-        // No job can name what does not exist.
-        terms
+        // Unknown accounts and QOS need no denial, since no job can name them.
+        limits
             .denied_accounts
             .retain(|name| config.teams.contains_key(name));
-        terms
+        limits
             .denied_qos
             .retain(|name| config.qos.contains_key(name));
         if let Some(pair) = pairs.take("QOS") {
-            match pair.import().to_lowercase() {
+            match pair.import_value().to_lowercase() {
                 name if name.is_empty() || config.qos.contains_key(&name) => {
-                    terms.limits_qos = name
+                    limits.limits_qos = name
                 }
-                _ => is_closed |= self.ledger.closes(&pair, subject, NEEDS_QOS),
+                _ => is_closed |= self.ledger.must_close(&pair, entity, NEEDS_QOS),
             }
         }
         is_closed

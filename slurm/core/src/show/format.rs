@@ -1,15 +1,16 @@
-//! The three ways in which Slurm's commands are told their columns, and how each is laid out.
+//! Parses and renders Slurm's three column syntaxes: `%.10i` (`--format`), `JobId:10` (`--Format`), and `JobID%10`
+//! (accounting commands).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use crate::Refusal;
-use crate::options::Options;
+use crate::SlurmError;
+use crate::options::SlurmOptions;
 
-/// A table of fields has a line for each: `name[|alias] letter TITLE [value]`, with `-` for no letter. A field without a value is
-/// looked up by its first name.
+/// One line of a field table: `name[|alias] letter TITLE [value]`, with `-` for no letter. A field without a fixed
+/// value is looked up by its first name.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Field {
+pub(super) struct FieldSpec {
     pub(super) name: &'static str,
     names: &'static str,
     letter: &'static str,
@@ -17,11 +18,11 @@ pub(super) struct Field {
     pub(super) fixed: Option<&'static str>,
 }
 
-pub(super) fn fields(table: &'static str) -> impl Iterator<Item = Field> {
+pub(super) fn fields(table: &'static str) -> impl Iterator<Item = FieldSpec> {
     table.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let names = words.next()?;
-        Some(Field {
+        Some(FieldSpec {
             name: names.split('|').next()?,
             names,
             letter: words.next()?,
@@ -31,33 +32,32 @@ pub(super) fn fields(table: &'static str) -> impl Iterator<Item = Field> {
     })
 }
 
-/// For `--helpformat`.
-pub fn names(table: &'static str) -> String {
-    let all = Vec::from_iter(fields(table).map(|field| format!("{:<20}", field.name)));
-    all.chunks(4).map(|line| line.concat() + "\n").collect()
+/// Returns the text of `--helpformat`.
+pub fn field_names(table: &'static str) -> String {
+    let names = Vec::from_iter(fields(table).map(|field| format!("{:<20}", field.name)));
+    names.chunks(4).map(|line| line.concat() + "\n").collect()
 }
 
-/// One of `-o` or `-O`.
+/// A column of `-o` or `-O`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Column {
-    /// None for the text before the first.
-    pub(super) field: Option<Field>,
-    /// As long as its text if 0.
+pub(super) struct FormatColumn {
+    /// `None` for the literal text before the first field.
+    pub(super) field: Option<FieldSpec>,
+    /// 0 means neither padded nor truncated.
     pub(super) width: usize,
-    /// As wide as its longest text.
-    pub(super) fits: bool,
-    is_right: bool,
-    behind: String,
+    /// True if the column is as wide as its longest cell.
+    pub(super) auto_width: bool,
+    is_right_aligned: bool,
+    suffix: String,
 }
 
-/// The widest column.
 const MAX_WIDTH: usize = 1 << 16;
 
-impl Column {
-    /// Reads `.10` at the start of a text, and returns the rest.
-    fn sized<'t>(&mut self, text: &'t str) -> &'t str {
+impl FormatColumn {
+    /// Parses a leading width such as `.10`, and returns the rest.
+    fn parse_width<'t>(&mut self, text: &'t str) -> &'t str {
         let text = text.trim_start_matches('-');
-        self.is_right = text.starts_with('.');
+        self.is_right_aligned = text.starts_with('.');
         let text = text.trim_start_matches('.');
         let rest = text.trim_start_matches(|c: char| c.is_ascii_digit());
         self.width = text[..text.len() - rest.len()]
@@ -73,24 +73,24 @@ impl Column {
         } else {
             text.chars().count()
         };
-        // Slurm cuts no span of time, which would then be another.
-        let is_span = || {
+        // Slurm never truncates a duration, since that would change its value.
+        let is_duration = || {
             text.starts_with(|c: char| c.is_ascii_digit())
                 && self.field.is_some_and(|field| {
                     ["TimeLimit", "TimeLeft", "TimeUsed"].contains(&field.name)
                 })
         };
         let spaces = self.width.saturating_sub(length);
-        if length > self.width && self.width > 0 && !is_span() {
+        if length > self.width && self.width > 0 && !is_duration() {
             out.extend(text.chars().take(self.width));
-        } else if self.is_right {
+        } else if self.is_right_aligned {
             pad(out, spaces);
             out.push_str(text);
         } else {
             out.push_str(text);
             pad(out, spaces);
         }
-        out.push_str(&self.behind);
+        out.push_str(&self.suffix);
     }
 }
 
@@ -103,19 +103,20 @@ fn pad(out: &mut String, mut spaces: usize) {
     }
 }
 
-/// Those that `--format` or `--Format` name, or else `usual`. `what` is a row, for errors.
-pub(super) fn columns(
+/// Parses the columns of `--format` or `--Format`, or else of `default`. `row_kind` is used in error messages.
+pub(super) fn parse_columns(
     table: &'static str,
-    options: &Options,
-    usual: &str,
-    what: &str,
-) -> Result<Vec<Column>, Refusal> {
-    let wrong = |name: &str| Refusal::new(format!("Invalid {what} format specification: {name}"));
+    options: &SlurmOptions,
+    default: &str,
+    row_kind: &str,
+) -> Result<Vec<FormatColumn>, SlurmError> {
+    let invalid =
+        |name: &str| SlurmError::new(format!("Invalid {row_kind} format specification: {name}"));
     match options.last_of(&["format", "Format"]) {
         Some(("Format", list)) => list
             .split(',')
             .filter(|item| !item.is_empty())
-            .map(|item| by_name(table, item).ok_or_else(|| wrong(item)))
+            .map(|item| parse_named_column(table, item).ok_or_else(|| invalid(item)))
             .collect(),
         Some((_, "%all")) => {
             let mut letters = Vec::from_iter(
@@ -124,38 +125,40 @@ pub(super) fn columns(
                     .filter(|letter| *letter != "-"),
             );
             letters.sort_by_key(|letter| (letter.starts_with(char::is_uppercase), *letter));
-            by_letters(table, &format!("%{}", letters.join("|%"))).map_err(|name| wrong(&name))
+            parse_percent_format(table, &format!("%{}", letters.join("|%")))
+                .map_err(|name| invalid(&name))
         }
-        own => by_letters(table, own.map_or(usual, |(_, text)| text)).map_err(|name| wrong(&name)),
+        format => parse_percent_format(table, format.map_or(default, |(_, text)| text))
+            .map_err(|name| invalid(&name)),
     }
 }
 
-fn by_name(table: &'static str, item: &str) -> Option<Column> {
+fn parse_named_column(table: &'static str, item: &str) -> Option<FormatColumn> {
     let (name, size) = item.split_once(':').unwrap_or((item, "20"));
     let field = fields(table).find(|field| {
         field
             .names
             .split('|')
-            .any(|own| own.eq_ignore_ascii_case(name.trim()))
+            .any(|alias| alias.eq_ignore_ascii_case(name.trim()))
     })?;
-    let mut column = Column {
+    let mut column = FormatColumn {
         field: Some(field),
-        ..Column::default()
+        ..FormatColumn::default()
     };
-    column.behind = column.sized(size).to_owned();
+    column.suffix = column.parse_width(size).to_owned();
     Some(column)
 }
 
-fn by_letters(table: &'static str, text: &str) -> Result<Vec<Column>, String> {
+fn parse_percent_format(table: &'static str, text: &str) -> Result<Vec<FormatColumn>, String> {
     let mut parts = text.split('%');
-    let mut all = vec![Column {
-        behind: parts.next().unwrap_or_default().to_owned(),
-        ..Column::default()
+    let mut columns = vec![FormatColumn {
+        suffix: parts.next().unwrap_or_default().to_owned(),
+        ..FormatColumn::default()
     }];
     for part in parts.filter(|part| !part.is_empty()) {
-        let mut column = Column::default();
-        let rest = column.sized(part);
-        column.fits = rest.starts_with('#');
+        let mut column = FormatColumn::default();
+        let rest = column.parse_width(part);
+        column.auto_width = rest.starts_with('#');
         let mut rest = rest.trim_start_matches('#').chars();
         let letter = String::from_iter(rest.next());
         column.field = Some(
@@ -163,25 +166,25 @@ fn by_letters(table: &'static str, text: &str) -> Result<Vec<Column>, String> {
                 .find(|field| field.letter == letter && letter != "-")
                 .ok_or(letter)?,
         );
-        rest.as_str().clone_into(&mut column.behind);
-        all.push(column);
+        rest.as_str().clone_into(&mut column.suffix);
+        columns.push(column);
     }
-    Ok(all)
+    Ok(columns)
 }
 
-/// The lines of a table. `value` gives what a row has under the name of a field.
-pub(super) fn lay_out<R>(
-    mut columns: Vec<Column>,
+/// Renders a table. `value` returns a row's value for a field name.
+pub(super) fn render_table<R>(
+    mut columns: Vec<FormatColumn>,
     rows: &[R],
-    has_head: bool,
+    has_header: bool,
     value: impl Fn(&R, &str) -> String,
 ) -> String {
-    let cell = |row: &R, field: Field| {
+    let cell = |row: &R, field: FieldSpec| {
         field
             .fixed
-            .map_or_else(|| super::plain(value(row, field.name)), str::to_owned)
+            .map_or_else(|| super::sanitize(value(row, field.name)), str::to_owned)
     };
-    for column in columns.iter_mut().filter(|column| column.fits) {
+    for column in columns.iter_mut().filter(|column| column.auto_width) {
         let texts = column.field.iter().flat_map(|field| {
             rows.iter()
                 .map(|row| cell(row, *field))
@@ -190,7 +193,7 @@ pub(super) fn lay_out<R>(
         column.width = texts.map(|text| text.chars().count()).max().unwrap_or(0);
     }
     let mut out = String::new();
-    if has_head {
+    if has_header {
         columns.iter().for_each(|column| {
             column.print(column.field.map_or("", |field| field.title), &mut out)
         });
@@ -211,7 +214,7 @@ pub(super) fn lay_out<R>(
     out
 }
 
-/// The fields that `--sort` names, and whether each falls.
+/// Returns the fields that `--sort` names, and whether each is descending.
 pub(super) fn sort_keys(table: &'static str, order: &str) -> Vec<(&'static str, bool)> {
     let key = |item: &str| {
         let name = item.trim_start_matches(['+', '-', '#']);
@@ -223,7 +226,7 @@ pub(super) fn sort_keys(table: &'static str, order: &str) -> Vec<(&'static str, 
     items.filter_map(key).collect()
 }
 
-/// Sorts by the letters of `--sort`, keeping the order among equals. Digits count as numbers.
+/// Stably sorts rows by the fields of `--sort`, in natural order.
 pub(super) fn sort<R>(
     rows: &mut Vec<R>,
     table: &'static str,
@@ -234,29 +237,29 @@ pub(super) fn sort<R>(
     let keys = sort_keys(table, order);
     let mut rows_by_value = vec![BTreeMap::<String, Vec<usize>>::new(); keys.len()];
     for (index, row) in rows.iter().enumerate() {
-        for ((name, _), alike) in keys.iter().zip(&mut rows_by_value) {
-            alike.entry(value(row, name)).or_default().push(index);
+        for ((name, _), buckets) in keys.iter().zip(&mut rows_by_value) {
+            buckets.entry(value(row, name)).or_default().push(index);
         }
     }
     let mut sorted = Vec::from_iter(0..rows.len());
     let mut ranks = vec![0; rows.len()];
     // A radix sort, the last key first.
-    for ((_, falls), alike) in keys.into_iter().zip(rows_by_value).rev() {
-        let mut alike = Vec::from_iter(alike);
-        alike.sort_by(|(a, _), (b, _)| {
-            if falls {
-                naturally(b, a)
+    for ((_, is_descending), buckets) in keys.into_iter().zip(rows_by_value).rev() {
+        let mut buckets = Vec::from_iter(buckets);
+        buckets.sort_by(|(a, _), (b, _)| {
+            if is_descending {
+                natural_cmp(b, a)
             } else {
-                naturally(a, b)
+                natural_cmp(a, b)
             }
         });
-        for (rank, (_, indices)) in alike.iter_mut().enumerate() {
+        for (rank, (_, indices)) in buckets.iter_mut().enumerate() {
             indices.drain(..).for_each(|index| ranks[index] = rank);
         }
         sorted
             .drain(..)
-            .for_each(|index| alike[ranks[index]].1.push(index));
-        sorted.extend(alike.into_iter().flat_map(|(_, indices)| indices));
+            .for_each(|index| buckets[ranks[index]].1.push(index));
+        sorted.extend(buckets.into_iter().flat_map(|(_, indices)| indices));
     }
     let mut unsorted = Vec::from_iter(rows.drain(..).map(Some));
     rows.extend(
@@ -266,8 +269,8 @@ pub(super) fn sort<R>(
     );
 }
 
-/// `n2` before `n10`.
-pub(super) fn naturally(a: &str, b: &str) -> Ordering {
+/// Compares runs of digits as numbers, so that `n2` sorts before `n10`.
+pub(super) fn natural_cmp(a: &str, b: &str) -> Ordering {
     fn pieces(text: &str) -> impl Iterator<Item = (usize, &[u8])> {
         let runs = text
             .as_bytes()
@@ -283,14 +286,18 @@ pub(super) fn naturally(a: &str, b: &str) -> Ordering {
     pieces(a).cmp(pieces(b))
 }
 
-/// A column of the accounting commands, whose tables have a width for the letter. A negative one is flush left.
+/// A field and its width; a negative width aligns left. The field tables of accounting commands have a default width in
+/// place of the letter.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sized(pub(super) Field, i32);
+pub(super) struct AccountingColumn(pub(super) FieldSpec, i32);
 
-/// Reads `JobID%20,State`. Any beginning of a name will do.
-pub(super) fn sized_columns(table: &'static str, list: &str) -> Result<Vec<Sized>, Refusal> {
-    let of = |field: Field, width: Option<i32>| {
-        Sized(
+/// Parses a list such as `JobID%20,State`. Any prefix of a field name is accepted.
+pub(super) fn accounting_columns(
+    table: &'static str,
+    list: &str,
+) -> Result<Vec<AccountingColumn>, SlurmError> {
+    let column = |field: FieldSpec, width: Option<i32>| {
+        AccountingColumn(
             field,
             width
                 .or(field.letter.parse().ok())
@@ -298,76 +305,78 @@ pub(super) fn sized_columns(table: &'static str, list: &str) -> Result<Vec<Sized
                 .clamp(-65_535, 65_535),
         )
     };
-    let mut all = Vec::new();
+    let mut columns = Vec::new();
     for item in list.split([',', ' ']).filter(|item| !item.is_empty()) {
         let (name, width) = item
             .split_once('%')
             .map_or((item, None), |(name, width)| (name, width.parse().ok()));
         let name = name.to_lowercase();
         if name == "all" {
-            all.extend(fields(table).map(|field| of(field, width)));
+            columns.extend(fields(table).map(|field| column(field, width)));
             continue;
         }
-        let having = |fits: &dyn Fn(&str) -> bool| {
-            fields(table).find(|field| field.names.to_lowercase().split('|').any(fits))
+        let find_field = |is_match: &dyn Fn(&str) -> bool| {
+            fields(table).find(|field| field.names.to_lowercase().split('|').any(is_match))
         };
-        let field = having(&|own| own == name).or_else(|| having(&|own| own.starts_with(&name)));
-        all.push(of(
-            field.ok_or_else(|| Refusal::new(format!("Invalid field requested: \"{item}\"")))?,
+        let field = find_field(&|alias| alias == name)
+            .or_else(|| find_field(&|alias| alias.starts_with(&name)));
+        columns.push(column(
+            field.ok_or_else(|| SlurmError::new(format!("Invalid field requested: \"{item}\"")))?,
             width,
         ));
     }
-    Ok(all)
+    Ok(columns)
 }
 
-/// The lines of such a table, as `--parsable`, `--parsable2`, `--delimiter` and `--noheader` want them.
-pub(super) fn lay_out_sized<R>(
-    columns: &[Sized],
+/// Renders a table, honouring `--parsable`, `--parsable2`, `--delimiter` and `--noheader`.
+pub(super) fn render_accounting_table<R>(
+    columns: &[AccountingColumn],
     rows: &[R],
-    options: &Options,
+    options: &SlurmOptions,
     value: impl Fn(&R, &str) -> String,
 ) -> String {
-    let (parsable, between) = (
+    let (parsable, delimiter) = (
         options.last_of(&["parsable", "parsable2"]),
         options.get("delimiter").unwrap_or("|"),
     );
-    let line = |text: &dyn Fn(Sized) -> String, more: &str| {
-        let padded = |own: &Sized| {
-            let (text, width) = (text(*own), own.1.unsigned_abs() as usize);
+    let line = |text: &dyn Fn(AccountingColumn) -> String, cut_marker: &str| {
+        let padded = |column: &AccountingColumn| {
+            let (text, width) = (text(*column), column.1.unsigned_abs() as usize);
             let text = match text.chars().count() > width && width > 0 {
                 true => text
                     .chars()
-                    .take(width - more.len())
-                    .chain(more.chars())
+                    .take(width - cut_marker.len())
+                    .chain(cut_marker.chars())
                     .collect(),
                 false => text,
             };
-            if own.1 < 0 {
+            if column.1 < 0 {
                 format!("{text:<width$} ")
             } else {
                 format!("{text:>width$} ")
             }
         };
-        let cells = || Vec::from_iter(columns.iter().map(|own| text(*own))).join(between);
+        let cells = || Vec::from_iter(columns.iter().map(|column| text(*column))).join(delimiter);
         match parsable {
-            Some(("parsable", _)) => cells() + between + "\n",
+            Some(("parsable", _)) => cells() + delimiter + "\n",
             Some(_) => cells() + "\n",
             None => columns.iter().map(padded).collect::<String>() + "\n",
         }
     };
     let mut out = String::new();
     if !options.has("noheader") {
-        out += &line(&|own| own.0.title.replace('_', " "), "");
+        out += &line(&|column| column.0.title.replace('_', " "), "");
         if parsable.is_none() {
-            out += &line(&|own| "-".repeat(own.1.unsigned_abs() as usize), "");
+            out += &line(&|column| "-".repeat(column.1.unsigned_abs() as usize), "");
         }
     }
     for row in rows {
         out += &line(
-            &|own| {
-                own.0
+            &|column| {
+                column
+                    .0
                     .fixed
-                    .map_or_else(|| super::plain(value(row, own.0.name)), str::to_owned)
+                    .map_or_else(|| super::sanitize(value(row, column.0.name)), str::to_owned)
             },
             "+",
         );
@@ -375,18 +384,23 @@ pub(super) fn lay_out_sized<R>(
     out
 }
 
-/// A text of `scontrol show` with each `{name}` filled in. A line with a `?` in front is left out if all of its values are empty.
-pub(super) fn record(template: &str, is_one_line: bool, value: impl Fn(&str) -> String) -> String {
+/// Renders a `scontrol show` template by filling in each `{name}`. A line that starts with `?` is omitted if all of its
+/// values are empty.
+pub(super) fn render_record(
+    template: &str,
+    is_one_line: bool,
+    value: impl Fn(&str) -> String,
+) -> String {
     let line = |text: &str| {
         let (mut parts, mut has_value) = (
             text.trim_start_matches('?').split('{'),
             !text.starts_with('?'),
         );
         let mut out = parts.next()?.to_owned();
-        for (name, behind) in parts.filter_map(|part| part.split_once('}')) {
-            let value = super::plain(value(name));
+        for (name, suffix) in parts.filter_map(|part| part.split_once('}')) {
+            let value = super::sanitize(value(name));
             has_value |= !value.is_empty();
-            out += &(value + behind);
+            out += &(value + suffix);
         }
         has_value.then_some(out)
     };

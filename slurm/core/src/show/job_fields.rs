@@ -1,20 +1,20 @@
-//! What there is to say of a row, under the names that `squeue --Format` has for it.
+//! The field values of a job row, under the names that `squeue --Format` uses.
 
-use berth_types::output_pattern::{NO_INDEX, Placeholders};
-use berth_types::slurm_env::{self, CLUSTER_NAME, USUAL_QOS};
-use berth_types::{HeldFor, Layout, MILLI, NodeShare, When, hostlist};
+use berth_types::output_pattern::{NO_INDEX, OutputPlaceholders};
+use berth_types::slurm_env::{self, CLUSTER_NAME, DEFAULT_QOS};
+use berth_types::{AllocationKind, DependencyKind, MILLI, NodeShare, SlurmLayout, hostlist};
 
-use super::Site;
-use super::rows::{Row, STATES};
-use super::units::{or, short_span, size};
-use crate::job::absolute;
+use super::DisplayContext;
+use super::rows::{STATES, SlurmRow};
+use super::units::{format_size, non_empty_or, short_duration};
+use crate::job::absolute_path;
 use crate::values::signal_text;
 
 pub(super) const NULL: &str = "(null)";
-pub(super) const NONE: &str = "N/A";
+pub(super) const NOT_AVAILABLE: &str = "N/A";
 
-impl Row<'_> {
-    pub(super) fn layout(&self) -> Layout {
+impl SlurmRow<'_> {
+    pub(super) fn layout(&self) -> SlurmLayout {
         let first = self
             .groups()
             .next()
@@ -22,8 +22,8 @@ impl Row<'_> {
         first.cloned().unwrap_or_default()
     }
 
-    /// What it has or needs on all nodes.
-    pub(super) fn total(&self) -> NodeShare {
+    /// Sums the allocated or requested resources over all nodes.
+    pub(super) fn total_resources(&self) -> NodeShare {
         self.groups()
             .fold(NodeShare::default(), |sum, (group, workers)| NodeShare {
                 cpus: sum.cpus.saturating_add(
@@ -35,7 +35,7 @@ impl Row<'_> {
                 ),
                 gpus: sum
                     .gpus
-                    .saturating_add(self.job.spec.gpus_of(group, workers)),
+                    .saturating_add(self.job.spec.total_gpus(group, workers)),
                 mem_bytes: sum
                     .mem_bytes
                     .saturating_add(group.resources.mem_bytes.saturating_mul(workers.into())),
@@ -43,16 +43,16 @@ impl Row<'_> {
     }
 
     pub(super) fn node_count(&self) -> u32 {
-        let needs = |(group, workers): (&berth_types::GroupSpec, u32)| {
+        let nodes_needed = |(group, workers): (&berth_types::GroupSpec, u32)| {
             workers.div_ceil(
                 Some(group.resources.per_node)
-                    .filter(|most| *most > 0)
+                    .filter(|max| *max > 0)
                     .unwrap_or(workers.max(1)),
             )
         };
         match self.nodes().len() {
-            0 => self.groups().map(needs).sum(),
-            has => u32::try_from(has).unwrap_or(u32::MAX),
+            0 => self.groups().map(nodes_needed).sum(),
+            count => u32::try_from(count).unwrap_or(u32::MAX),
         }
     }
 
@@ -61,35 +61,35 @@ impl Row<'_> {
             group
                 .layout
                 .as_ref()
-                .and_then(|own| own.tasks_on(workers))
+                .and_then(|layout| layout.tasks_on(workers))
                 .unwrap_or(workers)
         };
         self.groups().map(tasks).sum()
     }
 
-    pub(super) fn elapsed_s(&self, site: &Site) -> u64 {
-        self.run().map_or(0, |run| {
-            (run.ended_ms.unwrap_or(site.now_ms) / 1_000).saturating_sub(run.started_ms / 1_000)
+    pub(super) fn elapsed_s(&self, context: &DisplayContext) -> u64 {
+        self.attempt().map_or(0, |run| {
+            (run.ended_ms.unwrap_or(context.now_ms) / 1_000).saturating_sub(run.started_ms / 1_000)
         })
     }
 
-    /// When it began, or is expected to.
+    /// Returns the actual or expected start time.
     pub(super) fn start_ms(&self) -> Option<u64> {
         let begin_ms = Some(self.job.spec.starts.begin_ms).filter(|ms| *ms > 0);
         let expected = self
             .job
             .expected
-            .map(|own| own.at_ms)
+            .map(|estimate| estimate.at_ms)
             .or(begin_ms)
-            .filter(|_| !self.is_over());
-        self.run().map(|run| run.started_ms).or(expected)
+            .filter(|_| !self.has_ended());
+        self.attempt().map(|run| run.started_ms).or(expected)
     }
 
-    /// When it ended, or will at the latest.
+    /// Returns the actual end time, or else when the time limit expires.
     pub(super) fn end_ms(&self) -> Option<u64> {
         let limit_ms = Some(self.job.spec.time_limit_ms).filter(|ms| *ms > 0);
         let ended_ms = self
-            .run()
+            .attempt()
             .and_then(|run| run.ended_ms)
             .or(self.job.ended_ms);
         ended_ms.or_else(|| Some(self.start_ms()? + limit_ms?))
@@ -109,7 +109,7 @@ impl Row<'_> {
         (!is_blocked).then_some(ms)
     }
 
-    /// Slurm's begin at 1, and 0 means held.
+    /// Slurm's priorities start at 1, and 0 means held.
     pub(super) fn priority(&self) -> u32 {
         if self.is_held() {
             0
@@ -119,7 +119,7 @@ impl Row<'_> {
     }
 
     pub(super) fn reason(&self) -> String {
-        match (self.job.reason.as_str(), self.exit()) {
+        match (self.job.reason.as_str(), self.exit_status()) {
             ("NonZeroExitCode", (_, signal @ 1..)) => {
                 format!("RaisedSignal:{signal}({})", signal_text(signal))
             }
@@ -134,17 +134,19 @@ impl Row<'_> {
     }
 
     fn dependency(&self) -> String {
-        let told = |own: &berth_types::Dependency| {
+        let describe = |dependency: &berth_types::JobDependency| {
             let delay = match self.job.spec.starts.delay_ms.div_ceil(60_000) {
-                minutes @ 1.. if own.when == When::Started => format!("+{minutes}"),
+                minutes @ 1.. if dependency.when == DependencyKind::Started => {
+                    format!("+{minutes}")
+                }
                 _ => String::new(),
             };
-            let is_lost = self.job.reason == "DependencyNeverSatisfied";
+            let has_failed = self.job.reason == "DependencyNeverSatisfied";
             format!(
                 "{}:{}{delay}({})",
-                crate::dependency::kind(own.when),
-                own.job,
-                if is_lost { "failed" } else { "unfulfilled" }
+                crate::dependency::type_name(dependency.when),
+                dependency.job,
+                if has_failed { "failed" } else { "unfulfilled" }
             )
         };
         match self.job.spec.starts.one_at_a_time
@@ -152,7 +154,7 @@ impl Row<'_> {
             && !self.job.waits_for.is_empty()
         {
             true => "singleton(unfulfilled)".to_owned(),
-            false => Vec::from_iter(self.job.waits_for.iter().map(told)).join(
+            false => Vec::from_iter(self.job.waits_for.iter().map(describe)).join(
                 if self.job.spec.starts.one_of {
                     "?"
                 } else {
@@ -166,54 +168,58 @@ impl Row<'_> {
         let spec = &self.job.spec;
         Some(&spec.work_dir)
             .filter(|dir| !dir.is_empty())
-            .or(spec.origin.as_ref().map(|own| &own.directory))
+            .or(spec.origin.as_ref().map(|origin| &origin.directory))
             .map_or("", String::as_str)
     }
 
-    /// The pattern of its standard output, or of its errors if they have one.
-    pub(super) fn output(&self, errors: bool) -> String {
-        let own = self
-            .job
-            .spec
-            .setup
-            .as_ref()
-            .map(|own| if errors { &own.error } else { &own.output });
-        own.filter(|own| !own.is_empty())
-            .map(|own| absolute(own, self.work_dir()))
+    /// Returns the file name pattern of stdout or stderr, or an empty string if there is none.
+    pub(super) fn output_pattern(&self, is_stderr: bool) -> String {
+        let pattern = self.job.spec.setup.as_ref().map(|environment| {
+            if is_stderr {
+                &environment.error
+            } else {
+                &environment.output
+            }
+        });
+        pattern
+            .filter(|pattern| !pattern.is_empty())
+            .map(|pattern| absolute_path(pattern, self.work_dir()))
             .unwrap_or_default()
     }
 
-    pub(super) fn filled(&self, pattern: &str) -> String {
+    pub(super) fn expand_pattern(&self, pattern: &str) -> String {
         let (job, nodes) = (self.job, self.nodes());
-        let names = Placeholders {
+        let placeholders = OutputPlaceholders {
             job: job.id.0,
             name: &job.spec.name,
             user: &job.spec.user,
             array: self.array_id().unwrap_or(job.id).0,
             index: self.index().unwrap_or(NO_INDEX),
             node: nodes.first().copied().unwrap_or("%N"),
-            ..Placeholders::default()
+            ..OutputPlaceholders::default()
         };
-        names.fill(pattern).unwrap_or_else(|_| pattern.to_owned())
+        placeholders
+            .fill(pattern)
+            .unwrap_or_else(|_| pattern.to_owned())
     }
 
-    /// `gres/gpu:a100:2`; empty for 0.
-    fn gres(&self, count: u32, between: char) -> String {
+    /// Formats a GPU count like `gres/gpu:a100:2`. Empty for 0.
+    fn gres(&self, count: u32, separator: char) -> String {
         let model = self
             .groups()
             .next()
             .and_then(|(group, _)| group.resources.gpu_types.first());
         match (count, model) {
             (0, _) => String::new(),
-            (_, Some(model)) => format!("gres/gpu:{model}{between}{count}"),
-            (_, None) => format!("gres/gpu{between}{count}"),
+            (_, Some(model)) => format!("gres/gpu:{model}{separator}{count}"),
+            (_, None) => format!("gres/gpu{separator}{count}"),
         }
     }
 
-    pub(super) fn tres(&self, site: &Site) -> String {
-        let total = self.total();
+    pub(super) fn tres(&self, context: &DisplayContext) -> String {
+        let total = self.total_resources();
         let memory = if total.mem_bytes > 0 {
-            format!(",mem={}", size(total.mem_bytes, site.keeps_units))
+            format!(",mem={}", format_size(total.mem_bytes, context.keeps_units))
         } else {
             String::new()
         };
@@ -229,11 +235,11 @@ impl Row<'_> {
         )
     }
 
-    /// All that a pending job may start in.
+    /// Returns the job's partition or, while it is pending, all those that it may start in.
     fn partition(&self) -> String {
         let spec = &self.job.spec;
         match self.component {
-            Some(at) => spec.names_of(at).1.to_owned(),
+            Some(index) => spec.name_and_queue(index).1.to_owned(),
             None if spec.has_several_queues() && self.state() == "PENDING" => {
                 Vec::from_iter(spec.queues()).join(",")
             }
@@ -246,8 +252,8 @@ impl Row<'_> {
         Some(&groups.get(self.component.unwrap_or(0))?.nodes)
     }
 
-    /// What it has for a name, and empty for what it has not.
-    pub(super) fn bare(&self, site: &Site, name: &str) -> String {
+    /// Returns the value of a field, or an empty string if the row has none.
+    pub(super) fn raw_field(&self, context: &DisplayContext, name: &str) -> String {
         let (job, spec) = (self.job, &*self.job.spec);
         let group = || self.groups().next().map(|(group, _)| group);
         let folded = |names: Option<&Vec<String>>| {
@@ -257,27 +263,39 @@ impl Row<'_> {
             "JobArrayId" => self.id(),
             "JobId" => job.id.to_string(),
             "ArrayJobId" => self.array_id().unwrap_or(job.id).to_string(),
-            "ArrayTaskId" => self.tasks().unwrap_or_default(),
+            "ArrayTaskId" => self.array_task_id().unwrap_or_default(),
             "HetJobId" | "HetJobIdSet" => self
                 .component
                 .map(|_| job.id.to_string())
                 .unwrap_or_default(),
-            "HetJobOffset" => self.component.map(|at| at.to_string()).unwrap_or_default(),
+            "HetJobOffset" => self
+                .component
+                .map(|index| index.to_string())
+                .unwrap_or_default(),
             "Name" => self
                 .component
-                .map_or(&*spec.name, |at| spec.names_of(at).0)
+                .map_or(&*spec.name, |index| spec.name_and_queue(index).0)
                 .to_owned(),
             "Partition" => self.partition(),
             "Cluster" => CLUSTER_NAME.to_owned(),
             "UserName" => spec.user.clone(),
-            "UserId" => site.account_field(&spec.user, |ids| ids.uid.to_string()),
-            "GroupId" => site.account_field(&spec.user, |ids| ids.gid.to_string()),
-            "GroupName" => site.account_field(&spec.user, |ids| ids.group.clone()),
+            "UserId" => context.account_field(&spec.user, |ids| ids.uid.to_string()),
+            "GroupId" => context.account_field(&spec.user, |ids| ids.gid.to_string()),
+            "GroupName" => context.account_field(&spec.user, |ids| ids.group.clone()),
             "Account" => slurm_env::account(spec).to_owned(),
-            "QOS" => or(spec.booked(|own| &own.qos), USUAL_QOS),
-            "Comment" => spec.booked(|own| &own.comment).to_owned(),
-            "WCKey" => spec.booked(|own| &own.wckey).to_owned(),
-            "Reservation" => spec.booked(|own| &own.reservation).to_owned(),
+            "QOS" => non_empty_or(
+                spec.accounting_field(|accounting| &accounting.qos),
+                DEFAULT_QOS,
+            ),
+            "Comment" => spec
+                .accounting_field(|accounting| &accounting.comment)
+                .to_owned(),
+            "WCKey" => spec
+                .accounting_field(|accounting| &accounting.wckey)
+                .to_owned(),
+            "Reservation" => spec
+                .accounting_field(|accounting| &accounting.reservation)
+                .to_owned(),
             "State" => self.state().to_owned(),
             "StateCompact" => STATES
                 .iter()
@@ -296,32 +314,32 @@ impl Row<'_> {
             "AllocNodes" => spec
                 .batch
                 .as_ref()
-                .map(|own| own.submit_host.clone())
+                .map(|batch| batch.submit_host.clone())
                 .unwrap_or_default(),
             "ReqNodes" => folded(self.requested_nodes().or(group().map(|group| &group.nodes))),
-            "ExcNodes" => folded(group().map(|own| &own.exclude_nodes)),
+            "ExcNodes" => folded(group().map(|group| &group.exclude_nodes)),
             "Dependency" => self.dependency(),
             _ => self
-                .of_script(name)
-                .or_else(|| self.of_options(site, name))
-                .or_else(|| self.amount(site, name))
-                .unwrap_or_else(|| self.time(site, name)),
+                .script_field(name)
+                .or_else(|| self.option_field(context, name))
+                .or_else(|| self.resource_field(context, name))
+                .unwrap_or_else(|| self.time_field(context, name)),
         }
     }
 
-    fn of_script(&self, name: &str) -> Option<String> {
+    fn script_field(&self, name: &str) -> Option<String> {
         let (job, spec) = (self.job, &*self.job.spec);
         let group = || self.groups().next().map(|(group, _)| group);
         Some(match name {
             "BatchFlag" => u8::from(
                 spec.batch
                     .as_ref()
-                    .is_none_or(|own| own.held_for == HeldFor::Script),
+                    .is_none_or(|batch| batch.held_for == AllocationKind::Script),
             )
             .to_string(),
             "Requeue" => u8::from(spec.restart.requeue != Some(false)).to_string(),
             "RestartCnt" => self
-                .earlier
+                .past_attempt
                 .unwrap_or(
                     job.past
                         .len()
@@ -330,32 +348,32 @@ impl Row<'_> {
                 .to_string(),
             "Priority" => format!("{:.14}", f64::from(self.priority()) / f64::from(u32::MAX)),
             "PriorityLong" => self.priority().to_string(),
-            "Nice" => spec.own_priority().min(0).unsigned_abs().to_string(),
+            "Nice" => spec.base_priority().min(0).unsigned_abs().to_string(),
             "OfQos" => spec.qos_priority().to_string(),
-            "exit_code" => format!("{}:{}", self.exit().0, self.exit().1),
+            "exit_code" => format!("{}:{}", self.exit_status().0, self.exit_status().1),
             "DerivedEC" => format!("{}:{}", self.derived_exit().0, self.derived_exit().1),
             "Command" => group()
-                .and_then(|own| own.command.first())
-                .filter(|own| !["wrap", "sbatch"].contains(&own.as_str()))
-                // Scripts find their own directory by it.
-                .map(|own| match &spec.origin {
-                    Some(origin) if spec.is_held_for(HeldFor::Script) => {
-                        absolute(own, &origin.directory)
+                .and_then(|group| group.command.first())
+                .filter(|program| !["wrap", "sbatch"].contains(&program.as_str()))
+                // The path is absolute, because scripts use it to find their own directory.
+                .map(|program| match &spec.origin {
+                    Some(origin) if spec.is_held_for(AllocationKind::Script) => {
+                        absolute_path(program, &origin.directory)
                     }
-                    _ => own.clone(),
+                    _ => program.clone(),
                 })
                 .unwrap_or_default(),
             "WorkDir" => self.work_dir().to_owned(),
-            "StdOut" => self.output(false),
-            "StdErr" => self.output(true),
+            "StdOut" => self.output_pattern(false),
+            "StdErr" => self.output_pattern(true),
             _ => return None,
         })
     }
 
-    /// An option that is only recorded.
-    fn recorded(&self, name: &str) -> Option<&str> {
-        let mut all = self.job.spec.batch.as_ref()?.options.iter();
-        let found = all.find(|option| {
+    /// Returns the value of an option that is recorded only for display.
+    fn recorded_option(&self, name: &str) -> Option<&str> {
+        let mut options = self.job.spec.batch.as_ref()?.options.iter();
+        let found = options.find(|option| {
             option.name == name && option.component as usize == self.component.unwrap_or(0)
         });
         Some(&found?.value)
@@ -378,35 +396,37 @@ impl Row<'_> {
         })
     }
 
-    /// The pattern of its standard input.
-    pub(super) fn input(&self) -> String {
+    pub(super) fn input_pattern(&self) -> String {
         let file = self
             .job
             .spec
             .batch
             .as_ref()
             .map_or("", |batch| &batch.input);
-        absolute(&or(file, "/dev/null"), self.work_dir())
+        absolute_path(&non_empty_or(file, "/dev/null"), self.work_dir())
     }
 
-    fn of_options(&self, site: &Site, name: &str) -> Option<String> {
-        let behind = |start: &str, option: &str| Some(format!("{start}{}", self.recorded(option)?));
+    fn option_field(&self, context: &DisplayContext, name: &str) -> Option<String> {
+        let prefixed =
+            |prefix: &str, option: &str| Some(format!("{prefix}{}", self.recorded_option(option)?));
         match name {
-            "Deadline" => Some(site.time_or(self.deadline_ms(), NONE)),
-            "MinTime" => Some(short_span(self.min_time_s().unwrap_or(0))),
-            "MinTmpDisk" => Some(size(self.scratch_bytes(), site.keeps_units)),
-            "StdIn" => Some(self.input()),
-            "Contiguous" => Some(u8::from(self.recorded("contiguous").is_some()).to_string()),
-            "OverSubscribe" if !self.layout().whole_nodes => behind("YES", "oversubscribe"),
-            "Extra" | "Network" | "Prefer" => behind("", &name.to_lowercase()),
-            "tres-bind" => behind("", "tres-bind").or_else(|| behind("gres/gpu:", "gpu-bind")),
-            "tres-freq" => behind("gpu:", "gpu-freq"),
-            "tres-per-socket" => behind("gres/gpu:", "gpus-per-socket"),
+            "Deadline" => Some(context.time_or(self.deadline_ms(), NOT_AVAILABLE)),
+            "MinTime" => Some(short_duration(self.min_time_s().unwrap_or(0))),
+            "MinTmpDisk" => Some(format_size(self.scratch_bytes(), context.keeps_units)),
+            "StdIn" => Some(self.input_pattern()),
+            "Contiguous" => {
+                Some(u8::from(self.recorded_option("contiguous").is_some()).to_string())
+            }
+            "OverSubscribe" if !self.layout().whole_nodes => prefixed("YES", "oversubscribe"),
+            "Extra" | "Network" | "Prefer" => prefixed("", &name.to_lowercase()),
+            "tres-bind" => prefixed("", "tres-bind").or_else(|| prefixed("gres/gpu:", "gpu-bind")),
+            "tres-freq" => prefixed("gpu:", "gpu-freq"),
+            "tres-per-socket" => prefixed("gres/gpu:", "gpus-per-socket"),
             _ => None,
         }
     }
 
-    fn amount(&self, site: &Site, name: &str) -> Option<String> {
+    fn resource_field(&self, context: &DisplayContext, name: &str) -> Option<String> {
         if !(name.contains("CPU")
             || name.starts_with(['N', 'M', 'O', 'F'])
             || name.contains("tres"))
@@ -415,27 +435,30 @@ impl Row<'_> {
         }
         let (layout, resources) = (self.layout(), &self.groups().next()?.0.resources);
         Some(match name {
-            "NumCPUs" | "MaxCPUs" => self.total().cpus.to_string(),
+            "NumCPUs" | "MaxCPUs" => self.total_resources().cpus.to_string(),
             "NumTasks" => self.task_count().to_string(),
             "CPUsPerTask" => layout.cpus_per_task.max(1).to_string(),
             "MinCPUs" => (layout.cpus_per_task.max(1) * layout.tasks_per_node.max(1))
                 .max(layout.cpus_per_node)
                 .to_string(),
             "NTPerNode" => layout.tasks_per_node.to_string(),
-            "MinMemory" => size(
+            "MinMemory" => format_size(
                 [layout.mem_per_cpu_bytes, layout.mem_per_gpu_bytes]
                     .into_iter()
-                    .find(|own| *own > 0)
+                    .find(|bytes| *bytes > 0)
                     .unwrap_or(resources.mem_bytes),
-                site.keeps_units,
+                context.keeps_units,
             ),
             "OverSubscribe" => if layout.whole_nodes { "NO" } else { "OK" }.to_owned(),
             "Feature" => layout.features.join("|"),
-            "tres-alloc" => self.tres(site),
+            "tres-alloc" => self.tres(context),
             "tres-per-job" => self.gres(layout.gpus, ':'),
-            "tres-per-node" if self.job.spec.batch.is_none() => {
-                self.gres(self.total().gpus.div_ceil(self.node_count().max(1)), ':')
-            }
+            "tres-per-node" if self.job.spec.batch.is_none() => self.gres(
+                self.total_resources()
+                    .gpus
+                    .div_ceil(self.node_count().max(1)),
+                ':',
+            ),
             "tres-per-node" => self.gres(layout.gpus_per_node, ':'),
             "tres-per-task" => {
                 let cpus =
@@ -455,14 +478,14 @@ impl Row<'_> {
         })
     }
 
-    fn time(&self, site: &Site, name: &str) -> String {
+    fn time_field(&self, context: &DisplayContext, name: &str) -> String {
         let limit_s = self.job.spec.time_limit_ms / 1_000;
         match name {
-            "SubmitTime" => site.time(self.job.submitted_ms),
-            "EligibleTime" | "AccrueTime" => site.time_or(self.eligible_ms(), ""),
-            // One that never ran began when it ended.
-            "StartTime" => site.time_or(self.start_ms().or(self.job.ended_ms), ""),
-            "EndTime" => site.time_or(
+            "SubmitTime" => context.format_time(self.job.submitted_ms),
+            "EligibleTime" | "AccrueTime" => context.time_or(self.eligible_ms(), ""),
+            // A job that never ran shows its end as its start.
+            "StartTime" => context.time_or(self.start_ms().or(self.job.ended_ms), ""),
+            "EndTime" => context.time_or(
                 self.end_ms(),
                 if self.start_ms().is_some() {
                     "NONE"
@@ -470,13 +493,13 @@ impl Row<'_> {
                     ""
                 },
             ),
-            "TimeUsed" => short_span(self.elapsed_s(site)),
+            "TimeUsed" => short_duration(self.elapsed_s(context)),
             "TimeLimit" | "TimeLeft" if limit_s == 0 => "UNLIMITED".to_owned(),
-            "TimeLimit" => short_span(limit_s),
-            "TimeLeft" => short_span(limit_s.saturating_sub(self.elapsed_s(site))),
+            "TimeLimit" => short_duration(limit_s),
+            "TimeLeft" => short_duration(limit_s.saturating_sub(self.elapsed_s(context))),
             "PendingTime" => (self
-                .run()
-                .map_or(site.now_ms, |run| run.started_ms)
+                .attempt()
+                .map_or(context.now_ms, |run| run.started_ms)
                 .saturating_sub(self.job.submitted_ms)
                 / 1_000)
                 .to_string(),
@@ -484,13 +507,13 @@ impl Row<'_> {
         }
     }
 
-    /// With the word that `squeue` has for none.
-    pub(super) fn fact(&self, site: &Site, name: &str) -> String {
-        let bare = self.bare(site, name);
-        if !bare.is_empty() {
-            return bare;
+    /// Returns the value of a field, or `squeue`'s placeholder for a missing one.
+    pub(super) fn field(&self, context: &DisplayContext, name: &str) -> String {
+        let value = self.raw_field(context, name);
+        if !value.is_empty() {
+            return value;
         }
-        let none = match name {
+        let placeholder = match name {
             "NodeList" | "ReasonList" | "ReqNodes" | "ExcNodes" => "",
             "BatchHost" => "n/a",
             _ if name.ends_with("Time")
@@ -498,10 +521,10 @@ impl Row<'_> {
                 || name.starts_with("Het")
                 || name == "ArrayTaskId" =>
             {
-                NONE
+                NOT_AVAILABLE
             }
             _ => NULL,
         };
-        none.to_owned()
+        placeholder.to_owned()
     }
 }

@@ -1,44 +1,44 @@
-//! `--json`, in the shapes of Slurm's `data_parser/v0.0.42`.
+//! `--json` output, in the schema of Slurm's `data_parser/v0.0.42`.
 
 use std::collections::BTreeSet;
 
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::{Indices, StepRecord, TaskPlacement, hostlist};
+use berth_types::{IndexRanges, StepRecord, TaskPlacement, hostlist};
 use serde_json::{Map, Value, json};
 
-use super::Site;
-use super::json_defaults::filled;
-use super::nodes::{Cluster, Node, Partition};
-use super::rows::{Row, step_state};
-use super::sacct::Entry;
-use super::scontrol::named;
-use super::units::or;
-use crate::options::Options;
-use crate::{Refusal, VERSION};
+use super::DisplayContext;
+use super::json_defaults::with_defaults;
+use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
+use super::rows::{SlurmRow, step_state};
+use super::sacct::SacctEntry;
+use super::scontrol::select_by_name;
+use super::units::non_empty_or;
+use crate::options::SlurmOptions;
+use crate::{SlurmError, VERSION};
 
-/// Texts of a job: the key, and the field.
-const TEXTS: &str = "account:Account allocating_node:AllocNodes batch_host:BatchHost cluster:Cluster command:Command comment:Comment dependency:Dependency
+/// A job's string values, as `json_key:squeue_field`.
+const STRING_FIELDS: &str = "account:Account allocating_node:AllocNodes batch_host:BatchHost cluster:Cluster command:Command comment:Comment dependency:Dependency
     excluded_nodes:ExcNodes features:Feature group_name:GroupName name:Name nodes:NodeList partition:Partition qos:QOS required_nodes:ReqNodes
     resv_name:Reservation state_reason:Reason tres_per_job:tres-per-job tres_per_node:tres-per-node tres_per_task:tres-per-task tres_req_str:tres-alloc
     cpus_per_tres:cpus-per-tres memory_per_tres:mem-per-tres user_name:UserName wckey:WCKey current_working_directory:WorkDir
     extra:Extra network:Network prefer:Prefer tres_bind:tres-bind tres_freq:tres-freq tres_per_socket:tres-per-socket";
 
-/// The whole answer, with a list under this key.
-pub fn answer(key: &str, list: Vec<Value>, site: &Site) -> String {
+/// Renders a complete response, with `list` under `key`.
+pub fn response(key: &str, list: Vec<Value>, context: &DisplayContext) -> String {
     let version = Vec::from_iter(VERSION.split('.'));
-    let all = json!({
+    let response = json!({
         key: list,
-        "last_update": seconds(Some(site.now_ms)),
+        "last_update": seconds(Some(context.now_ms)),
         "last_backfill": number(None::<u64>),
         "meta": {
             "plugin": {"data_parser": "data_parser/v0.0.42", "accounting_storage": "accounting_storage/slurmdbd"},
-            "client": {"user": site.user},
+            "client": {"user": context.user},
             "slurm": {"version": {"major": version[0], "minor": version[1], "micro": version[2]}, "release": VERSION, "cluster": CLUSTER_NAME},
         },
         "errors": [],
         "warnings": [],
     });
-    format!("{all:#}\n")
+    format!("{response:#}\n")
 }
 
 fn number(value: Option<impl Into<u64>>) -> Value {
@@ -49,8 +49,8 @@ fn seconds(ms: Option<u64>) -> Value {
     number(Some(ms.unwrap_or(0) / 1_000))
 }
 
-/// In minutes.
-fn limit(ms: u64) -> Value {
+/// Encodes a time limit in minutes; 0 means infinite.
+fn time_limit(ms: u64) -> Value {
     json!({"set": ms > 0, "infinite": ms == 0, "number": ms.div_ceil(60_000)})
 }
 
@@ -58,7 +58,7 @@ fn mib(bytes: u64) -> Value {
     number(Some(bytes >> 20).filter(|mib| *mib > 0))
 }
 
-fn exit((code, signal): (u32, u32)) -> Value {
+fn exit_status((code, signal): (u32, u32)) -> Value {
     let status = match (code, signal) {
         (0, 0) => "SUCCESS",
         (_, 0) => "ERROR",
@@ -68,40 +68,40 @@ fn exit((code, signal): (u32, u32)) -> Value {
     json!({"status": [status], "return_code": number(Some(code).filter(|_| id.is_none())), "signal": {"id": number(id), "name": ""}})
 }
 
-/// For `squeue` and `scontrol show job`.
-pub fn job(row: &Row<'_>, site: &Site) -> Value {
+/// Returns a job's record for `squeue` and `scontrol show job`.
+pub fn job(row: &SlurmRow<'_>, context: &DisplayContext) -> Value {
     let (job, layout, ids, has_run) = (
         row.job,
         row.layout(),
-        site.accounts.get(&row.job.spec.user),
-        row.run().is_some(),
+        context.accounts.get(&row.job.spec.user),
+        row.attempt().is_some(),
     );
-    let Value::Object(mut all) = json!({
+    let Value::Object(mut object) = json!({
         "job_id": job.id.0,
         "job_state": [row.state()],
         "state_description": job.reason_text,
         "array_job_id": number(Some(row.array_id().unwrap_or_default().0)),
         "array_task_id": number(row.index()),
         "array_max_tasks": number(Some(row.throttle)),
-        "array_task_string": row.tasks().filter(|_| row.index().is_none()).unwrap_or_default(),
+        "array_task_string": row.array_task_id().filter(|_| row.index().is_none()).unwrap_or_default(),
         "het_job_id": number(Some(row.component.map_or(0, |_| job.id.0))),
         "het_job_offset": number(Some(row.component.unwrap_or(0) as u64)),
-        "batch_flag": row.bare(site, "BatchFlag") == "1",
+        "batch_flag": row.raw_field(context, "BatchFlag") == "1",
         "requeue": job.spec.restart.requeue != Some(false),
         "hold": row.is_held(),
         "user_id": ids.map(|ids| ids.uid),
         "group_id": ids.map(|ids| ids.gid),
         "priority": number(Some(row.priority())),
-        "restart_cnt": row.bare(site, "RestartCnt").parse::<u32>().unwrap_or(0),
-        "exit_code": exit(row.exit()),
-        "derived_exit_code": exit(row.derived_exit()),
-        "time_limit": limit(job.spec.time_limit_ms),
+        "restart_cnt": row.raw_field(context, "RestartCnt").parse::<u32>().unwrap_or(0),
+        "exit_code": exit_status(row.exit_status()),
+        "derived_exit_code": exit_status(row.derived_exit()),
+        "time_limit": time_limit(job.spec.time_limit_ms),
         "memory_per_node": mib(layout.mem_per_node_bytes),
         "memory_per_cpu": mib(layout.mem_per_cpu_bytes),
-        "tres_alloc_str": if has_run { row.tres(site) } else { String::new() },
-        "standard_input": row.filled(&row.input()),
-        "standard_output": row.filled(&row.output(false)),
-        "standard_error": row.filled(&or(row.output(true), &row.output(false))),
+        "tres_alloc_str": if has_run { row.tres(context) } else { String::new() },
+        "standard_input": row.expand_pattern(&row.input_pattern()),
+        "standard_output": row.expand_pattern(&row.output_pattern(false)),
+        "standard_error": row.expand_pattern(&non_empty_or(row.output_pattern(true), &row.output_pattern(false))),
         "job_resources": has_run.then(|| resources(row)),
         "gres_detail": gres_detail(row),
         "nice": job.spec.priority.min(0).unsigned_abs(),
@@ -115,46 +115,46 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
         ("start", row.start_ms()),
         ("end", row.end_ms()),
     ];
-    all.extend(times.map(|(name, ms)| (format!("{name}_time"), seconds(ms))));
+    object.extend(times.map(|(name, ms)| (format!("{name}_time"), seconds(ms))));
     let counts = [
-        ("cpus", row.total().cpus),
+        ("cpus", row.total_resources().cpus),
         ("node_count", row.node_count()),
         ("tasks", row.task_count()),
         ("cpus_per_task", layout.cpus_per_task.max(1)),
         ("tasks_per_node", layout.tasks_per_node),
-        ("billable_tres", row.total().cpus),
+        ("billable_tres", row.total_resources().cpus),
         ("max_nodes", layout.max_nodes),
         (
             "minimum_cpus_per_node",
-            row.bare(site, "MinCPUs").parse().unwrap_or(1),
+            row.raw_field(context, "MinCPUs").parse().unwrap_or(1),
         ),
     ];
-    all.extend(counts.map(|(name, count)| (name.to_owned(), number(Some(count)))));
-    all.extend(
-        TEXTS
+    object.extend(counts.map(|(name, count)| (name.to_owned(), number(Some(count)))));
+    object.extend(
+        STRING_FIELDS
             .split_whitespace()
             .filter_map(|pair| pair.split_once(':'))
-            .map(|(key, field)| (key.to_owned(), row.bare(site, field).into())),
+            .map(|(key, field)| (key.to_owned(), row.raw_field(context, field).into())),
     );
-    filled("job", with_requirements(row, site, all.into()))
+    with_defaults("job", with_requirements(row, context, object.into()))
 }
 
-fn with_requirements(row: &Row<'_>, site: &Site, mut job: Value) -> Value {
+fn with_requirements(row: &SlurmRow<'_>, context: &DisplayContext, mut job: Value) -> Value {
     job["deadline"] = number(row.deadline_ms().map(|ms| ms / 1_000));
     job["time_minimum"] = number(row.min_time_s().map(|seconds| seconds / 60));
     job["minimum_tmp_disk_per_node"] = mib(row.scratch_bytes());
-    job["contiguous"] = (row.bare(site, "Contiguous") == "1").into();
+    job["contiguous"] = (row.raw_field(context, "Contiguous") == "1").into();
     job
 }
 
-/// The answer of `squeue --steps` and `scontrol show step`.
+/// Renders the response of `squeue --steps` and `scontrol show step`.
 pub fn running_steps(
-    rows: &[Row<'_>],
-    selection: &super::select::Selection,
-    site: &Site,
+    rows: &[SlurmRow<'_>],
+    selection: &super::select::JobSelection,
+    context: &DisplayContext,
 ) -> String {
-    let record = |(row, step): (&Row<'_>, &StepRecord)| {
-        let text = |name| super::squeue::step_fact(row, step, site, name);
+    let record = |(row, step): (&SlurmRow<'_>, &StepRecord)| {
+        let text = |name| super::squeue::step_field(row, step, context, name);
         json!({
             "id": text("StepId"),
             "name": step.name,
@@ -165,49 +165,46 @@ pub fn running_steps(
             "number_cpus": step.cpus,
             "number_tasks": step.tasks,
             "start_time": seconds(Some(step.started_ms)),
-            "time_limit": limit(step.time_limit_ms),
+            "time_limit": time_limit(step.time_limit_ms),
         })
     };
     let steps = super::squeue::running_steps(rows, selection);
-    answer("steps", steps.into_iter().map(record).collect(), site)
+    response("steps", steps.into_iter().map(record).collect(), context)
 }
 
-/// For `scontrol show reservation`.
-///
-/// # Errors
-/// If one is not known.
-pub fn reservations(cluster: &Cluster, names: &[String]) -> Result<Vec<Value>, Refusal> {
-    let record = |window: &berth_types::Window| {
+/// Returns the records of `scontrol show reservation`. Fails on an unknown name.
+pub fn reservations(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
+    let record = |reservation: &berth_types::NodeReservation| {
         let nodes = Vec::from_iter(
             cluster
                 .nodes()
                 .into_iter()
-                .filter(|node| window.covers(node.name())),
+                .filter(|node| reservation.covers(node.name())),
         );
         json!({
-            "name": window.name,
-            "start_time": seconds(Some(window.from_ms)),
-            "end_time": seconds(Some(window.until_ms)),
-            "node_list": hostlist::fold(nodes.iter().map(Node::name)),
+            "name": reservation.name,
+            "start_time": seconds(Some(reservation.from_ms)),
+            "end_time": seconds(Some(reservation.until_ms)),
+            "node_list": hostlist::fold(nodes.iter().map(SlurmNode::name)),
             "node_count": nodes.len(),
-            "core_count": nodes.iter().map(Node::cpus).sum::<u32>(),
-            "users": window.users.join(","),
-            "accounts": window.accounts.join(","),
-            "flags": Vec::from_iter(window.maintenance.then_some("MAINT")),
+            "core_count": nodes.iter().map(SlurmNode::cpus).sum::<u32>(),
+            "users": reservation.users.join(","),
+            "accounts": reservation.accounts.join(","),
+            "flags": Vec::from_iter(reservation.maintenance.then_some("MAINT")),
         })
     };
-    let all = named(
-        cluster.windows.iter().collect(),
+    let selected = select_by_name(
+        cluster.reservations.iter().collect(),
         names,
         "Reservation",
-        |window| &window.name,
+        |reservation| &reservation.name,
     )?;
-    Ok(all.into_iter().map(record).collect())
+    Ok(selected.into_iter().map(record).collect())
 }
 
-/// Slurm's `used` counts what steps hold, and is 0 in its answers, too.
-fn resources(row: &Row<'_>) -> Value {
-    let (names, total) = (row.nodes(), row.total());
+/// Returns `job_resources`. `used` counts what steps hold, and is 0 in Slurm's responses too.
+fn resources(row: &SlurmRow<'_>) -> Value {
+    let (names, total) = (row.nodes(), row.total_resources());
     let count = names.len().max(1) as u64;
     let node = |(index, name)| {
         json!({
@@ -233,65 +230,72 @@ fn resources(row: &Row<'_>) -> Value {
 }
 
 /// `gpu:2(IDX:0-1)` for each worker with GPUs.
-fn gres_detail(row: &Row<'_>) -> Vec<String> {
-    let tasks = row.job.attempt.iter().flat_map(|own| own.workers());
-    let places = tasks.map(|task| &task.placement);
-    let own = places.filter(|place| {
-        !place.gpus.is_empty()
+fn gres_detail(row: &SlurmRow<'_>) -> Vec<String> {
+    let tasks = row.job.attempt.iter().flat_map(|attempt| attempt.workers());
+    let placements = tasks.map(|task| &task.placement);
+    let with_gpus = placements.filter(|placement| {
+        !placement.gpus.is_empty()
             && row
                 .component
-                .is_none_or(|at| at == usize::from(place.group))
+                .is_none_or(|index| index == usize::from(placement.group))
     });
-    let told = |place: &TaskPlacement| {
-        let numbers = BTreeSet::from_iter(place.gpus.iter().map(|share| u32::from(share.gpu)));
+    let describe = |placement: &TaskPlacement| {
+        let numbers = BTreeSet::from_iter(placement.gpus.iter().map(|share| u32::from(share.gpu)));
         format!(
             "gpu:{}(IDX:{})",
             numbers.len(),
-            Indices::of_numbers(numbers)
+            IndexRanges::from_sorted(numbers)
         )
     };
-    own.map(told).collect()
+    with_gpus.map(describe).collect()
 }
 
 fn tres(cpus: u32, gpus: u32, mem_bytes: u64, nodes: usize) -> Vec<Value> {
-    let all = [
+    let entries = [
         ("cpu", "", 1, cpus.into()),
         ("mem", "", 2, mem_bytes >> 20),
         ("node", "", 4, nodes as u64),
         ("gres", "gpu", 1_001, gpus.into()),
     ];
-    all.into_iter()
-        .filter(|own| own.3 > 0)
+    entries
+        .into_iter()
+        .filter(|entry| entry.3 > 0)
         .map(
             |(kind, name, id, count)| json!({"type": kind, "name": name, "id": id, "count": count}),
         )
         .collect()
 }
 
-fn total(entry: &Entry<'_>) -> Value {
+fn total_cpu_time(entry: &SacctEntry<'_>) -> Value {
     let ms = entry.usage().map_or(0, |usage| usage.cpu_ms);
     json!({"seconds": ms / 1_000, "microseconds": ms % 1_000 * 1_000})
 }
 
-/// For `sacct`.
-pub fn record(row: &Row<'_>, options: &Options, site: &Site) -> Value {
-    let (job, entry, all) = (
+pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayContext) -> Value {
+    let (job, entry, amounts) = (
         row.job,
-        Entry {
+        SacctEntry {
             row,
             step: None,
-            site,
+            context,
             options,
         },
-        row.total(),
+        row.total_resources(),
     );
-    let ((from_ms, until_ms), text) = (entry.span_ms(), |name: &str| row.bare(site, name));
-    let asked = tres(all.cpus, all.gpus, all.mem_bytes, row.node_count() as usize);
+    let ((from_ms, until_ms), text) = (entry.interval_ms(), |name: &str| {
+        row.raw_field(context, name)
+    });
+    let requested = tres(
+        amounts.cpus,
+        amounts.gpus,
+        amounts.mem_bytes,
+        row.node_count() as usize,
+    );
     let steps = row
         .steps()
         .filter(|_| !options.has("allocations"))
-        .map(|own| step(row, own, options, site));
-    let mut texts = Map::from_iter(
+        .map(|step_record| sacct_step(row, step_record, options, context));
+    let mut object = Map::from_iter(
         [
             ("account", "Account"),
             ("cluster", "Cluster"),
@@ -308,14 +312,14 @@ pub fn record(row: &Row<'_>, options: &Options, site: &Site) -> Value {
         .map(|(key, field)| (key.to_owned(), text(field).into())),
     );
     let rest = json!({
-        "job_id": row.recorded_id().0,
-        "array": {"job_id": row.array_id().unwrap_or_default().0, "task_id": number(row.index()), "task": row.tasks().filter(|_| row.index().is_none()).unwrap_or_default()},
-        "state": {"current": [row.account_state()], "reason": entry.value("Reason")},
+        "job_id": row.raw_id().0,
+        "array": {"job_id": row.array_id().unwrap_or_default().0, "task_id": number(row.index()), "task": row.array_task_id().filter(|_| row.index().is_none()).unwrap_or_default()},
+        "state": {"current": [row.sacct_state()], "reason": entry.value("Reason")},
         "comment": {"job": text("Comment")},
         "nodes": entry.value("NodeList"),
         "allocation_nodes": row.node_count(),
-        "exit_code": exit(row.exit()),
-        "derived_exit_code": exit(row.derived_exit()),
+        "exit_code": exit_status(row.exit_status()),
+        "derived_exit_code": exit_status(row.derived_exit()),
         "time": {
             "submission": job.submitted_ms / 1_000,
             "eligible": row.eligible_ms().unwrap_or(0) / 1_000,
@@ -323,43 +327,50 @@ pub fn record(row: &Row<'_>, options: &Options, site: &Site) -> Value {
             "end": until_ms.unwrap_or(0) / 1_000,
             "elapsed": entry.elapsed_s(),
             "suspended": 0,
-            "limit": limit(job.spec.time_limit_ms),
-            "total": total(&entry),
+            "limit": time_limit(job.spec.time_limit_ms),
+            "total": total_cpu_time(&entry),
         },
-        "required": {"CPUs": all.cpus, "memory_per_cpu": mib(row.layout().mem_per_cpu_bytes), "memory_per_node": mib(row.layout().mem_per_node_bytes)},
-        "tres": {"allocated": if from_ms.is_some() { asked.clone() } else { Vec::new() }, "requested": asked},
+        "required": {"CPUs": amounts.cpus, "memory_per_cpu": mib(row.layout().mem_per_cpu_bytes), "memory_per_node": mib(row.layout().mem_per_node_bytes)},
+        "tres": {"allocated": if from_ms.is_some() { requested.clone() } else { Vec::new() }, "requested": requested},
         "priority": number(Some(row.priority())),
         "restart_cnt": text("RestartCnt").parse::<u32>().unwrap_or(0),
         "kill_request_user": job.cancelled_by,
         "submit_line": entry.value("SubmitLine"),
-        "stdout_expanded": row.filled(&row.output(false)),
-        "stderr_expanded": row.filled(&row.output(true)),
+        "stdout_expanded": row.expand_pattern(&row.output_pattern(false)),
+        "stderr_expanded": row.expand_pattern(&row.output_pattern(true)),
         "steps": Vec::from_iter(steps),
     });
-    texts.extend(rest.as_object().cloned().unwrap_or_default());
-    filled("record", belonging(row, site, texts.into()))
+    object.extend(rest.as_object().cloned().unwrap_or_default());
+    with_defaults("record", with_accounting(row, context, object.into()))
 }
 
-/// A record with the names that its job is booked under.
-fn belonging(row: &Row<'_>, site: &Site, mut record: Value) -> Value {
-    let text = |name: &str| row.bare(site, name);
+/// Adds the job's association, reservation, WCKey and remaining settings to a record.
+fn with_accounting(row: &SlurmRow<'_>, context: &DisplayContext, mut record: Value) -> Value {
+    let text = |name: &str| row.raw_field(context, name);
     record["association"] =
         json!({"account": text("Account"), "cluster": CLUSTER_NAME, "user": text("UserName")});
-    record["het"] = json!({"job_id": row.component.map_or(0, |_| row.job.id.0), "job_offset": number(row.component.map(|at| at as u64))});
+    record["het"] = json!({"job_id": row.component.map_or(0, |_| row.job.id.0), "job_offset": number(row.component.map(|index| index as u64))});
     record["array"]["limits"]["max"]["running"]["tasks"] = row.throttle.into();
     record["reservation"]["name"] = text("Reservation").into();
     record["wckey"]["wckey"] = text("WCKey").into();
     record["hold"] = row.is_held().into();
-    (record["stdin"], record["stdin_expanded"]) =
-        (row.input().into(), row.filled(&row.input()).into());
+    (record["stdin"], record["stdin_expanded"]) = (
+        row.input_pattern().into(),
+        row.expand_pattern(&row.input_pattern()).into(),
+    );
     record
 }
 
-fn step(row: &Row<'_>, step: &StepRecord, options: &Options, site: &Site) -> Value {
-    let entry = Entry {
+fn sacct_step(
+    row: &SlurmRow<'_>,
+    sacct_step: &StepRecord,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Value {
+    let entry = SacctEntry {
         row,
-        step: Some(step),
-        site,
+        step: Some(sacct_step),
+        context,
         options,
     };
     let (nodes, peak) = (
@@ -369,31 +380,28 @@ fn step(row: &Row<'_>, step: &StepRecord, options: &Options, site: &Site) -> Val
         ),
     );
     let record = json!({
-        "step": {"id": entry.value("JobIDRaw"), "name": step.name},
-        "state": [step_state(step)],
-        "exit_code": exit(entry.exit()),
-        "time": {"start": seconds(Some(step.started_ms)), "end": seconds(step.ended_ms), "elapsed": entry.elapsed_s(), "total": total(&entry)},
+        "step": {"id": entry.value("JobIDRaw"), "name": sacct_step.name},
+        "state": [step_state(sacct_step)],
+        "exit_code": exit_status(entry.exit_status()),
+        "time": {"start": seconds(Some(sacct_step.started_ms)), "end": seconds(sacct_step.ended_ms), "elapsed": entry.elapsed_s(), "total": total_cpu_time(&entry)},
         "nodes": {"count": nodes.len(), "range": hostlist::fold_in_order(&nodes), "list": nodes},
-        "tasks": {"count": step.tasks},
-        "tres": {"allocated": tres(step.cpus, step.gpus, 0, nodes.len()), "requested": {"max": Vec::from_iter(peak)}},
+        "tasks": {"count": sacct_step.tasks},
+        "tres": {"allocated": tres(sacct_step.cpus, sacct_step.gpus, 0, nodes.len()), "requested": {"max": Vec::from_iter(peak)}},
     });
-    filled("step", record)
+    with_defaults("step", record)
 }
 
-/// For `scontrol show node`.
-///
-/// # Errors
-/// If one is not known.
-pub fn nodes(cluster: &Cluster, names: &[String]) -> Result<Vec<Value>, Refusal> {
+/// Returns the records of `scontrol show node`. Fails on an unknown name.
+pub fn nodes(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
     let partitions = cluster.partitions();
-    let node = |node: &Node<'_>| {
+    let node = |node: &SlurmNode<'_>| {
         json!({
             "name": node.name(),
             "hostname": node.name(),
             "address": node.view.spec.address,
             "state": node.states(),
             "reason": node.view.reason,
-            "partitions": Vec::from_iter(partitions.iter().filter(|own| own.has(node)).map(|own| &own.queue.name)),
+            "partitions": Vec::from_iter(partitions.iter().filter(|partition| partition.contains(node)).map(|partition| &partition.queue.name)),
             "features": node.features(),
             "active_features": node.features(),
             "gres": node.gres(),
@@ -409,55 +417,57 @@ pub fn nodes(cluster: &Cluster, names: &[String]) -> Result<Vec<Value>, Refusal>
             "alloc_memory": node.view.used_mem_bytes >> 20,
             "tres": node.tres(),
             "tres_used": node.tres_used(),
-            "reservation": node.window.map_or("", |own| &own.name),
+            "reservation": node.reservation.map_or("", |reservation| &reservation.name),
             "version": VERSION,
             "boards": 1,
             "weight": 1,
         })
     };
-    Ok(named(cluster.nodes(), names, "Node", |node| node.name())?
-        .iter()
-        .map(|own| filled("node", node(own)))
-        .collect())
+    Ok(
+        select_by_name(cluster.nodes(), names, "Node", |node| node.name())?
+            .iter()
+            .map(|row| with_defaults("node", node(row)))
+            .collect(),
+    )
 }
 
-fn partition(own: &Partition<'_>) -> Value {
-    let terms = &own.queue.terms;
+fn partition_record(partition: &SlurmPartition<'_>) -> Value {
+    let limits = &partition.queue.limits;
     let record = json!({
-        "name": own.queue.name,
-        "nodes": {"configured": own.node_list(), "total": own.nodes.len()},
-        "cpus": {"total": own.cpus()},
-        "accounts": {"allowed": terms.accounts.join(","), "deny": terms.denied_accounts.join(",")},
-        "groups": {"allowed": terms.groups.join(",")},
-        "qos": {"allowed": terms.qos.join(","), "deny": terms.denied_qos.join(","), "assigned": terms.limits_qos},
-        "tres": {"configured": own.tres()},
-        "defaults": {"job": crate::partition::job_defaults(terms), "time": number(Some(terms.default_time_ms / 60_000).filter(|own| *own > 0)), "partition_memory_per_cpu": mib(terms.mem_per_cpu_bytes)},
-        "maximums": {"time": limit(terms.time_limit_ms), "nodes": terms.job_limit.get("nodes").map_or_else(|| limit(0), |most| number(Some(*most)))},
-        "partition": {"state": [crate::partition::state(terms)]},
-        "priority": {"job_factor": 1, "tier": crate::partition::tier(terms)},
+        "name": partition.queue.name,
+        "nodes": {"configured": partition.node_list(), "total": partition.nodes.len()},
+        "cpus": {"total": partition.cpus()},
+        "accounts": {"allowed": limits.accounts.join(","), "deny": limits.denied_accounts.join(",")},
+        "groups": {"allowed": limits.groups.join(",")},
+        "qos": {"allowed": limits.qos.join(","), "deny": limits.denied_qos.join(","), "assigned": limits.limits_qos},
+        "tres": {"configured": partition.tres()},
+        "defaults": {"job": crate::partition::job_defaults(limits), "time": number(Some(limits.default_time_ms / 60_000).filter(|minutes| *minutes > 0)), "partition_memory_per_cpu": mib(limits.mem_per_cpu_bytes)},
+        "maximums": {"time": time_limit(limits.time_limit_ms), "nodes": limits.job_limit.get("nodes").map_or_else(|| time_limit(0), |max| number(Some(*max)))},
+        "partition": {"state": [crate::partition::state_name(limits)]},
+        "priority": {"job_factor": 1, "tier": crate::partition::tier(limits)},
     });
-    filled("partition", record)
+    with_defaults("partition", record)
 }
 
-/// For `scontrol show partition`.
-///
-/// # Errors
-/// If one is not known.
-pub fn partitions(cluster: &Cluster, names: &[String]) -> Result<Vec<Value>, Refusal> {
-    Ok(named(cluster.partitions(), names, "Partition", |own| {
-        &own.queue.name
-    })?
-    .iter()
-    .map(partition)
-    .collect())
+/// Returns the records of `scontrol show partition`. Fails on an unknown name.
+pub fn partitions(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
+    Ok(
+        select_by_name(cluster.partitions(), names, "Partition", |partition| {
+            &partition.queue.name
+        })?
+        .iter()
+        .map(partition_record)
+        .collect(),
+    )
 }
 
-/// For `sinfo`.
-///
-/// # Errors
-/// For a list of nodes that is none.
-pub fn summary(cluster: &Cluster, options: &Options, site: &Site) -> Result<Vec<Value>, Refusal> {
-    let alike = [
+/// Returns one record for each group of similar nodes. Fails on an invalid `--nodes` list.
+pub fn sinfo_records(
+    cluster: &SlurmCluster,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<Vec<Value>, SlurmError> {
+    let group_by = [
         "Partition",
         "StateComplete",
         "CPUs",
@@ -467,26 +477,29 @@ pub fn summary(cluster: &Cluster, options: &Options, site: &Site) -> Result<Vec<
         "Features",
         "Reason",
     ];
-    let line = |line: &super::sinfo::Line<'_>| {
+    let line = |line: &super::sinfo::SinfoLine<'_>| {
         let first = line.nodes.first()?;
-        let sum = |of: fn(&Node<'_>) -> [u32; 3], at: usize| {
-            line.nodes.iter().map(|node| of(node)[at]).sum::<u32>()
+        let sum = |counts: fn(&SlurmNode<'_>) -> [u32; 3], index: usize| {
+            line.nodes
+                .iter()
+                .map(|node| counts(node)[index])
+                .sum::<u32>()
         };
-        let parts = |of| json!({"allocated": sum(of, 0), "idle": sum(of, 1), "other": sum(of, 2), "total": sum(of, 0) + sum(of, 1) + sum(of, 2)});
+        let parts = |counts| json!({"allocated": sum(counts, 0), "idle": sum(counts, 1), "other": sum(counts, 2), "total": sum(counts, 0) + sum(counts, 1) + sum(counts, 2)});
         let (mut nodes, mut cpus, memory) = (
-            parts(|node| node.counts()),
+            parts(|node| node.state_counts()),
             parts(|node| node.cpu_counts()),
             first.view.spec.mem_bytes >> 20,
         );
-        nodes["nodes"] = line.nodes.iter().map(Node::name).collect();
+        nodes["nodes"] = line.nodes.iter().map(SlurmNode::name).collect();
         (cpus["minimum"], cpus["maximum"]) = (first.cpus().into(), first.cpus().into());
-        let each = |count: u32| json!({"minimum": count, "maximum": count});
+        let exactly = |count: u32| json!({"minimum": count, "maximum": count});
         let record = json!({
-            "sockets": each(first.cpus()),
-            "cores": each(1),
-            "threads": each(1),
-            "weight": each(1),
-            "partition": partition(&line.partition),
+            "sockets": exactly(first.cpus()),
+            "cores": exactly(1),
+            "threads": exactly(1),
+            "weight": exactly(1),
+            "partition": partition_record(&line.partition),
             "node": {"state": first.states()},
             "nodes": nodes,
             "cpus": cpus,
@@ -495,12 +508,15 @@ pub fn summary(cluster: &Cluster, options: &Options, site: &Site) -> Result<Vec<
             "gres": {"total": first.gres(), "used": first.gres_used()},
             "reason": {"description": first.view.reason},
         });
-        Some(filled("summary", record))
+        Some(with_defaults("summary", record))
     };
-    Ok(
-        super::sinfo::lines(cluster, &alike, &options.clone().with("exact", ""), site)?
-            .iter()
-            .filter_map(line)
-            .collect(),
-    )
+    Ok(super::sinfo::group_nodes(
+        cluster,
+        &group_by,
+        &options.clone().with("exact", ""),
+        context,
+    )?
+    .iter()
+    .filter_map(line)
+    .collect())
 }

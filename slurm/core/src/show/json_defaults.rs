@@ -1,12 +1,13 @@
-//! Slurm's JSON has every key in every answer, and readers count on that. Those for what Berth has not get an empty value.
+//! Empty values for the JSON keys that Berth has no data for. Slurm emits every key in every response, and its clients
+//! rely on that.
 
 use serde_json::{Value, json};
 
 /// Each line has a kind of record, a kind of value, and keys. A number that is not measured is `null`.
 const BLANKS: &str = include_str!("fields/blank.txt");
 
-/// A record of this kind, with the keys that it lacks.
-pub(super) fn filled(kind: &str, mut record: Value) -> Value {
+/// Adds the keys that a record of this kind lacks.
+pub(super) fn with_defaults(kind: &str, mut record: Value) -> Value {
     for line in BLANKS.lines() {
         let mut words = line.split(' ');
         if words.next() != Some(kind) {
@@ -22,11 +23,11 @@ pub(super) fn filled(kind: &str, mut record: Value) -> Value {
             _ => Value::Null,
         };
         for path in words {
-            let place = path
+            let slot = path
                 .split('.')
                 .fold(&mut record, |table, key| &mut table[key]);
-            if place.is_null() {
-                *place = blank.clone();
+            if slot.is_null() {
+                *slot = blank.clone();
             }
         }
     }

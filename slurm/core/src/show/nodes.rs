@@ -1,95 +1,91 @@
-//! Nodes and queues as Slurm's nodes and partitions.
+//! Presents nodes and queues as Slurm's nodes and partitions.
 
 use std::collections::BTreeMap;
 
 use berth_types::layout::FEATURES_LABEL;
 use berth_types::{
-    DEFAULT_QUEUE, MILLI, NodeState, NodeView, QueueState, QueueView, Window, gpu_model,
+    DEFAULT_QUEUE, MILLI, NodeReservation, NodeState, NodeView, QueueState, QueueView, gpu_model,
 };
 
-use super::format::naturally;
-use super::units::size;
+use super::format::natural_cmp;
+use super::units::format_size;
 
-/// What masters say of a cluster.
+/// The cluster's state, as reported by the masters.
 #[derive(Clone, Debug, Default)]
-pub struct Cluster {
-    /// Its nodes.
+pub struct SlurmCluster {
     pub nodes: Vec<NodeView>,
-    /// Its queues.
     pub queues: Vec<QueueView>,
-    /// Its reservations.
-    pub windows: Vec<Window>,
-    /// The time.
+    pub reservations: Vec<NodeReservation>,
     pub now_ms: u64,
 }
 
-/// A node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Node<'a> {
+pub(super) struct SlurmNode<'a> {
     pub(super) view: &'a NodeView,
-    /// The reservation that it is in now.
-    pub(super) window: Option<&'a Window>,
+    /// The active reservation that covers the node.
+    pub(super) reservation: Option<&'a NodeReservation>,
 }
 
 /// A queue with its nodes.
 #[derive(Clone, Debug)]
-pub(super) struct Partition<'a> {
+pub(super) struct SlurmPartition<'a> {
     pub(super) queue: &'a QueueView,
     pub(super) is_default: bool,
-    pub(super) nodes: Vec<Node<'a>>,
+    pub(super) nodes: Vec<SlurmNode<'a>>,
 }
 
-impl Cluster {
-    pub(super) fn nodes(&self) -> Vec<Node<'_>> {
-        let window = |name: &str| {
-            self.windows
+impl SlurmCluster {
+    pub(super) fn nodes(&self) -> Vec<SlurmNode<'_>> {
+        let reservation = |name: &str| {
+            self.reservations
                 .iter()
-                .find(|own| own.is_open(self.now_ms) && own.covers(name))
+                .find(|reservation| reservation.is_active(self.now_ms) && reservation.covers(name))
         };
-        let mut all = Vec::from_iter(self.nodes.iter().map(|view| Node {
+        let mut nodes = Vec::from_iter(self.nodes.iter().map(|view| SlurmNode {
             view,
-            window: window(&view.spec.name),
+            reservation: reservation(&view.spec.name),
         }));
-        all.sort_by(|a, b| naturally(a.name(), b.name()));
-        all
+        nodes.sort_by(|a, b| natural_cmp(a.name(), b.name()));
+        nodes
     }
 
-    /// Without `default` where another queue takes the jobs that name none, or where they are refused.
-    pub(super) fn partitions<'a>(&'a self) -> Vec<Partition<'a>> {
-        let usual = self
+    /// Returns the queues as partitions. Hides `default` if another queue is the default, or if it is closed and not
+    /// the only one.
+    pub(super) fn partitions<'a>(&'a self) -> Vec<SlurmPartition<'a>> {
+        let default = self
             .queues
             .iter()
-            .find(|queue| queue.terms.is_default)
+            .find(|queue| queue.limits.is_default)
             .map_or(DEFAULT_QUEUE, |queue| &queue.name);
         let (nodes, queues) = (self.nodes(), self.queues.iter());
         let partition = |queue: &'a QueueView| {
-            let QueueView { name, terms, .. } = queue;
-            let has = |node: &&Node<'_>| {
+            let QueueView { name, limits, .. } = queue;
+            let is_member = |node: &&SlurmNode<'_>| {
                 let spec = &node.view.spec;
-                (terms.nodes.is_empty() || terms.nodes.contains(&spec.name))
-                    && terms
+                (limits.nodes.is_empty() || limits.nodes.contains(&spec.name))
+                    && limits
                         .node_labels
                         .iter()
                         .all(|(label, value)| spec.labels.get(label) == Some(value))
             };
-            Partition {
+            SlurmPartition {
                 queue,
-                is_default: name == usual,
-                nodes: nodes.iter().filter(has).copied().collect(),
+                is_default: name == default,
+                nodes: nodes.iter().filter(is_member).copied().collect(),
             }
         };
         queues
             .filter(|queue| {
                 queue.name != DEFAULT_QUEUE
-                    || usual == DEFAULT_QUEUE
-                        && (queue.terms.state != QueueState::Closed || self.queues.len() == 1)
+                    || default == DEFAULT_QUEUE
+                        && (queue.limits.state != QueueState::Closed || self.queues.len() == 1)
             })
             .map(partition)
             .collect()
     }
 }
 
-impl<'a> Node<'a> {
+impl<'a> SlurmNode<'a> {
     pub(super) fn name(&self) -> &'a str {
         &self.view.spec.name
     }
@@ -110,7 +106,7 @@ impl<'a> Node<'a> {
             .count()
     }
 
-    /// Slurm's state, and its flags.
+    /// Returns Slurm's base state, followed by its flags.
     pub(super) fn states(&self) -> Vec<&'static str> {
         let base = match self.view.state {
             NodeState::Lost => "DOWN",
@@ -121,10 +117,11 @@ impl<'a> Node<'a> {
         let flags = [
             (self.view.state == NodeState::Draining, "DRAIN"),
             (
-                self.window.is_some_and(|own| own.maintenance),
+                self.reservation
+                    .is_some_and(|reservation| reservation.maintenance),
                 "MAINTENANCE",
             ),
-            (self.window.is_some(), "RESERVED"),
+            (self.reservation.is_some(), "RESERVED"),
             (!self.view.connected, "NOT_RESPONDING"),
         ];
         [base]
@@ -132,13 +129,13 @@ impl<'a> Node<'a> {
             .chain(
                 flags
                     .into_iter()
-                    .filter_map(|(is_so, flag)| is_so.then_some(flag)),
+                    .filter_map(|(is_set, flag)| is_set.then_some(flag)),
             )
             .collect()
     }
 
-    /// As `sinfo` has it: short, and long.
-    pub(super) fn state(&self) -> [String; 2] {
+    /// Returns the short and long state names that `sinfo` prints.
+    pub(super) fn sinfo_state(&self) -> [String; 2] {
         let words = match self.states()[..] {
             ["DOWN", ..] => ["down", "down"],
             ["IDLE", "DRAIN", ..] => ["drain", "drained"],
@@ -152,8 +149,8 @@ impl<'a> Node<'a> {
         words.map(|word| format!("{word}{}", if self.view.connected { "" } else { "*" }))
     }
 
-    /// 1 under allocated, idle or other.
-    pub(super) fn counts(&self) -> [u32; 3] {
+    /// Returns `[allocated, idle, other]`, with a 1 for this node's category.
+    pub(super) fn state_counts(&self) -> [u32; 3] {
         match (self.view.state, self.view.tasks) {
             (NodeState::Ready | NodeState::Draining, 1..) => [1, 0, 0],
             (NodeState::Ready, 0) => [0, 1, 0],
@@ -161,7 +158,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Its CPUs that are allocated, idle and otherwise.
+    /// Returns the CPU counts as `[allocated, idle, other]`.
     pub(super) fn cpu_counts(&self) -> [u32; 3] {
         let (used, free) = (self.used_cpus(), self.cpus() - self.used_cpus());
         if self.view.state == NodeState::Ready {
@@ -171,7 +168,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Those of its label, and the models of its GPUs.
+    /// Returns the items of the features label, and the node's GPU models.
     pub(super) fn features(&self) -> Vec<String> {
         let listed = self
             .view
@@ -179,49 +176,50 @@ impl<'a> Node<'a> {
             .labels
             .get(FEATURES_LABEL)
             .into_iter()
-            .flat_map(|all| all.split(','));
-        let mut all = Vec::from_iter(listed.map(|own| own.trim().to_owned()));
+            .flat_map(|list| list.split(','));
+        let mut features = Vec::from_iter(listed.map(|feature| feature.trim().to_owned()));
         for model in std::collections::BTreeSet::from_iter(
             self.view
                 .spec
                 .gpus
                 .iter()
-                .map(|gpu| gpu_model::short(&gpu.model)),
+                .map(|gpu| gpu_model::short_name(&gpu.model)),
         ) {
-            all.extend(Some(model).filter(|model| !all.contains(model)));
+            features.extend(Some(model).filter(|model| !features.contains(model)));
         }
-        all
+        features
     }
 
-    fn models(&self) -> BTreeMap<String, Vec<usize>> {
-        let mut all = BTreeMap::<String, Vec<usize>>::new();
+    fn gpus_by_model(&self) -> BTreeMap<String, Vec<usize>> {
+        let mut by_model = BTreeMap::<String, Vec<usize>>::new();
         let site_type = self.view.spec.labels.get(crate::import::GPU_TYPE_LABEL);
         for (index, gpu) in self.view.spec.gpus.iter().enumerate() {
-            all.entry(
-                site_type
-                    .cloned()
-                    .unwrap_or_else(|| gpu_model::short(&gpu.model)),
-            )
-            .or_default()
-            .push(index);
+            by_model
+                .entry(
+                    site_type
+                        .cloned()
+                        .unwrap_or_else(|| gpu_model::short_name(&gpu.model)),
+                )
+                .or_default()
+                .push(index);
         }
-        all
+        by_model
     }
 
-    /// `gpu:a100:4`.
+    /// Formats the node's GPUs like `gpu:a100:4`.
     pub(super) fn gres(&self) -> String {
         Vec::from_iter(
-            self.models()
+            self.gpus_by_model()
                 .iter()
-                .map(|(model, own)| format!("gpu:{model}:{}", own.len())),
+                .map(|(model, indices)| format!("gpu:{model}:{}", indices.len())),
         )
         .join(",")
     }
 
-    /// `gpu:a100:2(IDX:0-1)`.
+    /// Formats the allocated GPUs like `gpu:a100:2(IDX:0-1)`.
     pub(super) fn gres_used(&self) -> String {
-        let told = |(model, own): (&String, &Vec<usize>)| {
-            let used = own.iter().filter(|index| {
+        let describe = |(model, indices): (&String, &Vec<usize>)| {
+            let used = indices.iter().filter(|index| {
                 self.view
                     .used_milligpu
                     .get(**index)
@@ -239,10 +237,10 @@ impl<'a> Node<'a> {
             format!(
                 "gpu:{model}:{}(IDX:{})",
                 used.len(),
-                super::units::or(runs, "N/A")
+                super::units::non_empty_or(runs, "N/A")
             )
         };
-        Vec::from_iter(self.models().iter().map(told)).join(",")
+        Vec::from_iter(self.gpus_by_model().iter().map(describe)).join(",")
     }
 
     pub(super) fn tres(&self) -> String {
@@ -263,20 +261,20 @@ impl<'a> Node<'a> {
         let parts = [
             (self.used_cpus() > 0).then(|| format!("cpu={}", self.used_cpus())),
             (self.view.used_mem_bytes > 0)
-                .then(|| format!("mem={}", size(self.view.used_mem_bytes, false))),
+                .then(|| format!("mem={}", format_size(self.view.used_mem_bytes, false))),
             (self.used_gpus() > 0).then(|| format!("gres/gpu={}", self.used_gpus())),
         ];
         Vec::from_iter(parts.into_iter().flatten()).join(",")
     }
 }
 
-impl Partition<'_> {
+impl SlurmPartition<'_> {
     pub(super) fn node_list(&self) -> String {
-        berth_types::hostlist::fold(self.nodes.iter().map(Node::name))
+        berth_types::hostlist::fold(self.nodes.iter().map(SlurmNode::name))
     }
 
     pub(super) fn cpus(&self) -> u32 {
-        self.nodes.iter().map(Node::cpus).sum()
+        self.nodes.iter().map(SlurmNode::cpus).sum()
     }
 
     pub(super) fn tres(&self) -> String {
@@ -293,12 +291,14 @@ impl Partition<'_> {
         format!(
             "cpu={0},mem={1},node={2},billing={0}{gpus}",
             self.cpus(),
-            size(memory, false),
+            format_size(memory, false),
             self.nodes.len()
         )
     }
 
-    pub(super) fn has(&self, node: &Node<'_>) -> bool {
-        self.nodes.iter().any(|own| own.view.id == node.view.id)
+    pub(super) fn contains(&self, node: &SlurmNode<'_>) -> bool {
+        self.nodes
+            .iter()
+            .any(|member| member.view.id == node.view.id)
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use berth_types::slurm_job::{DEADLINE_REASON, EPILOG_REASON, SCRIPT_STEP};
 use berth_types::{
-    AttemptEnd, AttemptPhase, GroupSpec, Indices, JobId, JobState, JobView, NodeId, Outcome,
-    StepExit, StepRecord, hostlist,
+    AttemptEnd, AttemptPhase, FinalOutcome, GroupSpec, IndexRanges, JobId, JobState, JobView,
+    NodeId, StepExit, StepRecord, hostlist,
 };
 
-/// Slurm's states, and their short names. Lists have them in this order.
+/// Slurm's job states with their short names, in listing order.
 pub const STATES: [(&str, &str); 24] = [
     ("PENDING", "PD"),
     ("RUNNING", "R"),
@@ -36,109 +36,119 @@ pub const STATES: [(&str, &str); 24] = [
     ("STOPPED", "ST"),
 ];
 
-/// A line of a list.
+/// One line of a job listing.
 #[derive(Clone, Debug)]
-pub struct Row<'a> {
+pub struct SlurmRow<'a> {
     /// The job, or the array.
     pub job: &'a JobView,
-    /// Elements that have not started.
-    pub rest: Option<Indices>,
-    /// Those never will.
-    pub is_given_up: bool,
-    /// The array's limit.
+    /// The array elements that have not started, if this row stands for them.
+    pub unstarted: Option<IndexRanges>,
+    /// True if the `unstarted` elements were cancelled, and so never will start.
+    pub is_cancelled: bool,
+    /// The array's limit on running elements; 0 for none.
     pub throttle: u32,
-    /// Which group, if a batch job has several.
+    /// The group's index, if a batch job has several groups.
     pub component: Option<usize>,
-    /// An attempt before its last, by its place in [`JobView::past`].
-    pub earlier: Option<usize>,
-    /// It is the last element of an array that was asked about.
-    pub is_last: bool,
+    /// The index in [`JobView::past`], if the row shows an attempt before the latest.
+    pub past_attempt: Option<usize>,
+    /// True for the last element of an array that is itself in the listing.
+    pub is_last_element: bool,
 }
 
-/// One attempt.
+/// The current or past attempt that a row describes.
 #[derive(Clone, Debug)]
-pub(super) struct Run<'a> {
+pub(super) struct RowAttempt<'a> {
     pub(super) epoch: berth_types::Epoch,
     pub(super) started_ms: u64,
     pub(super) ended_ms: Option<u64>,
     pub(super) end: Option<&'a AttemptEnd>,
     pub(super) nodes: Vec<NodeId>,
-    pub(super) usage: Option<&'a berth_types::Usage>,
+    pub(super) usage: Option<&'a berth_types::MeasuredUsage>,
 }
 
-/// The rows of these jobs, which have the elements of their arrays among them. With `singly`, each element has its own.
-pub fn rows(jobs: &[JobView], singly: bool) -> Vec<Row<'_>> {
+/// Builds the rows for `jobs`, which includes the elements of its arrays. With `expand_arrays`, every element gets a
+/// row.
+pub fn job_rows(jobs: &[JobView], expand_arrays: bool) -> Vec<SlurmRow<'_>> {
     let mut elements = BTreeMap::<JobId, BTreeMap<u32, &JobView>>::new();
-    for (job, of) in jobs.iter().filter_map(|job| Some((job, job.element?))) {
-        elements.entry(of.array).or_default().insert(of.index, job);
+    for (job, element) in jobs.iter().filter_map(|job| Some((job, job.element?))) {
+        elements
+            .entry(element.array)
+            .or_default()
+            .insert(element.index, job);
     }
-    let (mut all, none) = (Vec::new(), BTreeMap::new());
+    let (mut rows, empty) = (Vec::new(), BTreeMap::new());
     for job in jobs.iter().filter(|job| job.array.is_some()) {
-        all.extend(of_array(
+        rows.extend(array_rows(
             job,
-            &elements.remove(&job.id).unwrap_or_else(|| none.clone()),
-            singly,
+            &elements.remove(&job.id).unwrap_or_else(|| empty.clone()),
+            expand_arrays,
         ));
     }
-    let alone = jobs
+    let standalone = jobs
         .iter()
         .filter(|job| job.array.is_none() && job.element.is_none() && job.service.is_none());
-    for job in alone.chain(elements.values().flat_map(|own| own.values().copied())) {
+    for job in standalone.chain(
+        elements
+            .values()
+            .flat_map(|by_index| by_index.values().copied()),
+    ) {
         match job.spec.groups.len() {
-            several @ 2.. if job.spec.batch.is_some() => all.extend((0..several).map(|at| Row {
-                component: Some(at),
-                ..Row::of(job)
-            })),
-            _ => all.push(Row::of(job)),
+            count @ 2.. if job.spec.batch.is_some() => {
+                rows.extend((0..count).map(|index| SlurmRow {
+                    component: Some(index),
+                    ..SlurmRow::new(job)
+                }))
+            }
+            _ => rows.push(SlurmRow::new(job)),
         }
     }
-    all.sort_by_key(|row| {
+    rows.sort_by_key(|row| {
         (
             row.array_id().unwrap_or(row.job.id),
-            row.rest.is_some(),
+            row.unstarted.is_some(),
             row.index(),
             row.component,
         )
     });
-    all
+    rows
 }
 
-/// An element with other settings than its array has a row of its own.
-fn settings(job: &JobView) -> impl PartialEq {
+/// Returns the settings that a pending element must share with its array to be folded into one row.
+fn grouping_key(job: &JobView) -> impl PartialEq {
     let spec = &job.spec;
     (
         &spec.name,
         &spec.queue,
         spec.priority,
         spec.time_limit_ms,
-        &spec.booking,
+        &spec.accounting,
     )
 }
 
-fn of_array<'a>(
+fn array_rows<'a>(
     job: &'a JobView,
     elements: &BTreeMap<u32, &'a JobView>,
-    singly: bool,
-) -> Vec<Row<'a>> {
+    expand_arrays: bool,
+) -> Vec<SlurmRow<'a>> {
     let (Some(spec), Some(array)) = (&job.spec.array, &job.array) else {
         return Vec::new();
     };
-    let (mut all, mut waiting, mut missing) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut rows, mut waiting, mut missing) = (Vec::new(), Vec::new(), Vec::new());
     for (position, index) in (0u32..).zip(spec.indices.iter()) {
         match elements.get(&index) {
-            Some(own)
-                if own.state == JobState::Pending
-                    && own.past.is_empty()
-                    && settings(own) == settings(job)
-                    && (job.reason == own.reason
-                        || !(Row::of(own).is_held() || Row::of(job).is_held())) =>
+            Some(element)
+                if element.state == JobState::Pending
+                    && element.past.is_empty()
+                    && grouping_key(element) == grouping_key(job)
+                    && (job.reason == element.reason
+                        || !(SlurmRow::new(element).is_held() || SlurmRow::new(job).is_held())) =>
             {
                 waiting.push(index)
             }
-            Some(own) => all.push(Row {
+            Some(element) => rows.push(SlurmRow {
                 throttle: array.limit,
-                is_last: position + 1 == spec.len(),
-                ..Row::of(own)
+                is_last_element: position + 1 == spec.len(),
+                ..SlurmRow::new(element)
             }),
             None if position >= array.jobs
                 && array.skipped.position(position).is_none()
@@ -149,75 +159,80 @@ fn of_array<'a>(
             None => missing.push(index),
         }
     }
-    // Otherwise some of them have run, and are not in this list.
+    // Missing elements are shown as cancelled only if the counts agree. Otherwise some have run, and are merely absent
+    // from this list.
     let listed = elements
         .values()
-        .filter(|own| own.state == JobState::Cancelled)
+        .filter(|element| element.state == JobState::Cancelled)
         .count();
     if missing.len() + listed != array.cancelled as usize {
         missing.clear();
     }
-    for (indices, is_given_up) in [(waiting, false), (missing, true)] {
-        let parts = indices.chunks(if singly { 1 } else { usize::MAX });
-        all.extend(parts.map(|part| Row {
-            rest: Some(Indices::of_numbers(part.iter().copied())),
-            is_given_up,
+    for (indices, is_cancelled) in [(waiting, false), (missing, true)] {
+        let parts = indices.chunks(if expand_arrays { 1 } else { usize::MAX });
+        rows.extend(parts.map(|part| SlurmRow {
+            unstarted: Some(IndexRanges::from_sorted(part.iter().copied())),
+            is_cancelled,
             throttle: array.limit,
-            ..Row::of(job)
+            ..SlurmRow::new(job)
         }));
     }
-    all
+    rows
 }
 
-impl<'a> Row<'a> {
-    /// Of a job as a whole.
-    pub fn of(job: &'a JobView) -> Self {
+impl<'a> SlurmRow<'a> {
+    /// Creates the row for a whole job.
+    pub fn new(job: &'a JobView) -> Self {
         Self {
             job,
-            rest: None,
-            is_given_up: false,
+            unstarted: None,
+            is_cancelled: false,
             throttle: 0,
             component: None,
-            earlier: None,
-            is_last: false,
+            past_attempt: None,
+            is_last_element: false,
         }
     }
 
-    /// The array that it belongs to.
     pub fn array_id(&self) -> Option<JobId> {
         self.job
             .element
-            .map(|of| of.array)
-            .or(self.rest.as_ref().map(|_| self.job.id))
+            .map(|element| element.array)
+            .or(self.unstarted.as_ref().map(|_| self.job.id))
     }
 
     /// The id in `sacct` and `scontrol show job`. Slurm's last element has that of its array, and clients look for it there.
-    pub(super) fn recorded_id(&self) -> JobId {
+    pub(super) fn raw_id(&self) -> JobId {
         self.array_id()
-            .filter(|_| self.is_last)
+            .filter(|_| self.is_last_element)
             .unwrap_or(self.job.id)
     }
 
-    /// Which element it is, if it is one.
+    /// Returns the array index, if the row stands for exactly one element.
     pub fn index(&self) -> Option<u32> {
-        self.job
-            .element
-            .map(|of| of.index)
-            .or_else(|| self.rest.as_ref().filter(|rest| rest.len() == 1)?.at(0))
+        self.job.element.map(|element| element.index).or_else(|| {
+            self.unstarted
+                .as_ref()
+                .filter(|unstarted| unstarted.len() == 1)?
+                .index_at(0)
+        })
     }
 
-    /// `3`, or `2-5%2`.
-    pub(super) fn tasks(&self) -> Option<String> {
+    /// Formats the array indices like `3` or `2-5%2`.
+    pub(super) fn array_task_id(&self) -> Option<String> {
         match (self.index(), self.throttle) {
             (Some(index), _) => Some(index.to_string()),
-            (None, 0) => self.rest.as_ref().map(Indices::to_string),
-            (None, most) => self.rest.as_ref().map(|rest| format!("{rest}%{most}")),
+            (None, 0) => self.unstarted.as_ref().map(IndexRanges::to_string),
+            (None, limit) => self
+                .unstarted
+                .as_ref()
+                .map(|unstarted| format!("{unstarted}%{limit}")),
         }
     }
 
-    /// `7`, `7_3`, `7_[2-5%2]` or `7+1`.
+    /// Formats the id like `7`, `7_3`, `7_[2-5%2]` or `7+1`.
     pub fn id(&self) -> String {
-        match (self.array_id().zip(self.tasks()), self.component) {
+        match (self.array_id().zip(self.array_task_id()), self.component) {
             (Some((array, tasks)), _) if self.index().is_some() => format!("{array}_{tasks}"),
             (Some((array, tasks)), _) => format!("{array}_[{tasks}]"),
             (None, Some(component)) => format!("{}+{component}", self.job.id),
@@ -225,28 +240,28 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// The attempt that it is about; none for a job that waits.
-    pub(super) fn run(&self) -> Option<Run<'a>> {
+    /// Returns the attempt that the row describes, or `None` for a pending job.
+    pub(super) fn attempt(&self) -> Option<RowAttempt<'a>> {
         let job = self.job;
-        if let Some(own) = job.attempt.as_ref().filter(|_| self.earlier.is_none()) {
-            return Some(Run {
-                epoch: own.epoch,
-                started_ms: own.started_ms,
+        if let Some(current) = job.attempt.as_ref().filter(|_| self.past_attempt.is_none()) {
+            return Some(RowAttempt {
+                epoch: current.epoch,
+                started_ms: current.started_ms,
                 ended_ms: None,
-                end: match &own.phase {
+                end: match &current.phase {
                     AttemptPhase::Stopping(end) => Some(end),
                     _ => None,
                 },
-                nodes: own.workers().map(|task| task.placement.node).collect(),
-                usage: own.usage.as_deref(),
+                nodes: current.workers().map(|task| task.placement.node).collect(),
+                usage: current.usage.as_deref(),
             });
         }
         let past = self
-            .earlier
-            .map_or(job.past.last().filter(|_| job.state.is_final()), |at| {
-                job.past.get(at)
+            .past_attempt
+            .map_or(job.past.last().filter(|_| job.state.is_final()), |index| {
+                job.past.get(index)
             })?;
-        Some(Run {
+        Some(RowAttempt {
             epoch: past.epoch,
             started_ms: past.started_ms,
             ended_ms: Some(past.ended_ms),
@@ -256,73 +271,72 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// As `squeue` has it.
+    /// Returns the state that `squeue` shows.
     pub fn state(&self) -> &'static str {
         match self.job.state {
-            _ if self.is_given_up => "CANCELLED",
-            _ if self.rest.is_some() => "PENDING",
-            _ if self.earlier.is_some() => "REQUEUED",
+            _ if self.is_cancelled => "CANCELLED",
+            _ if self.unstarted.is_some() => "PENDING",
+            _ if self.past_attempt.is_some() => "REQUEUED",
             JobState::Pending => "PENDING",
             JobState::Stopping => "COMPLETING",
             _ if self.job.reason == EPILOG_REASON => "COMPLETING",
             _ if self.job.reason == DEADLINE_REASON => "DEADLINE",
             JobState::Starting | JobState::Running | JobState::Fencing => "RUNNING",
             _ => match (self.job.outcome, self.job.past.last().map(|past| &past.end)) {
-                (Some(Outcome::Cancelled), Some(AttemptEnd::Evicted { .. }))
+                (Some(FinalOutcome::Cancelled), Some(AttemptEnd::Evicted { .. }))
                     if self.job.spec.runs_once() && self.job.cancelled_by.is_empty() =>
                 {
                     "PREEMPTED"
                 }
-                (Some(Outcome::Cancelled), _) => "CANCELLED",
-                (_, Some(end)) => state_of(end),
-                (Some(Outcome::Completed), None) => "COMPLETED",
+                (Some(FinalOutcome::Cancelled), _) => "CANCELLED",
+                (_, Some(end)) => end_state(end),
+                (Some(FinalOutcome::Completed), None) => "COMPLETED",
                 _ => "FAILED",
             },
         }
     }
 
-    /// As `sacct` has it, which knows how an attempt ends once it is being stopped.
-    pub fn account_state(&self) -> &'static str {
-        match (self.state(), self.run().and_then(|run| run.end)) {
+    /// Returns the state that `sacct` shows, which is already the final one while an attempt is stopping.
+    pub fn sacct_state(&self) -> &'static str {
+        match (self.state(), self.attempt().and_then(|attempt| attempt.end)) {
             (
                 "COMPLETING",
                 Some(end @ (AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut)),
-            ) => state_of(end),
+            ) => end_state(end),
             ("COMPLETING", Some(end @ AttemptEnd::Failed { .. }))
                 if self.job.spec.restart.max_restarts == 0 =>
             {
-                state_of(end)
+                end_state(end)
             }
             ("COMPLETING", _) => "RUNNING",
             (state, _) => state,
         }
     }
 
-    /// True if it is over.
-    pub fn is_over(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         !["PENDING", "RUNNING", "COMPLETING"].contains(&self.state())
     }
 
-    /// Its groups, each with how many workers it has or needs.
+    /// Yields the row's groups, each with its allocated or required number of workers.
     pub(super) fn groups(&self) -> impl Iterator<Item = (&'a GroupSpec, u32)> {
         let job = self.job;
         let workers = self
-            .run()
-            .map(|run| run.nodes.len())
+            .attempt()
+            .map(|attempt| attempt.nodes.len())
             .filter(|_| job.spec.groups.len() == 1);
         let size = move |group: &GroupSpec| {
             workers
-                .and_then(|all| u32::try_from(all).ok())
+                .and_then(|count| u32::try_from(count).ok())
                 .unwrap_or(group.min_workers)
         };
-        let all = job.spec.groups.iter().skip(self.component.unwrap_or(0));
-        all.take(self.component.map_or(usize::MAX, |_| 1))
+        let groups = job.spec.groups.iter().skip(self.component.unwrap_or(0));
+        groups
+            .take(self.component.map_or(usize::MAX, |_| 1))
             .map(move |group| (group, size(group)))
     }
 
-    /// The ranks of its workers.
     fn ranks(&self) -> std::ops::Range<u32> {
-        let before = self
+        let first_rank = self
             .job
             .spec
             .groups
@@ -330,37 +344,37 @@ impl<'a> Row<'a> {
             .take(self.component.unwrap_or(0))
             .map(|group| group.min_workers)
             .sum::<u32>();
-        before..self.component.map_or(u32::MAX, |_| {
-            before + self.groups().map(|(_, size)| size).sum::<u32>()
+        first_rank..self.component.map_or(u32::MAX, |_| {
+            first_rank + self.groups().map(|(_, size)| size).sum::<u32>()
         })
     }
 
-    /// Names of the nodes of these workers, each once.
-    pub(super) fn names(&self, ranks: impl Iterator<Item = u32>) -> Vec<&'a str> {
-        let Some(Run { nodes, .. }) = self.run() else {
+    /// Returns the distinct node names of the workers with these ranks.
+    pub(super) fn node_names_of(&self, ranks: impl Iterator<Item = u32>) -> Vec<&'a str> {
+        let Some(RowAttempt { nodes, .. }) = self.attempt() else {
             return Vec::new();
         };
         let mut seen = std::collections::BTreeSet::new();
-        let own = ranks
+        let distinct = ranks
             .map_while(|rank| nodes.get(rank as usize))
             .filter(|node| seen.insert(**node));
-        own.filter_map(|node| self.job.node_names.get(node))
+        distinct
+            .filter_map(|node| self.job.node_names.get(node))
             .map(String::as_str)
             .collect()
     }
 
-    /// Names of its nodes.
     pub fn nodes(&self) -> Vec<&'a str> {
-        self.names(self.ranks())
+        self.node_names_of(self.ranks())
     }
 
     pub(super) fn node_list(&self) -> String {
         hostlist::fold_in_order(&self.nodes())
     }
 
-    /// The steps of its attempt.
+    /// Yields the steps of the row's attempt and component.
     pub fn steps(&self) -> impl Iterator<Item = &'a StepRecord> {
-        let (epoch, ranks) = (self.run().map(|run| run.epoch), self.ranks());
+        let (epoch, ranks) = (self.attempt().map(|attempt| attempt.epoch), self.ranks());
         self.job.steps.iter().filter(move |step| {
             Some(step.epoch) == epoch
                 && step
@@ -370,19 +384,24 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// Its exit code, and the signal that has ended it.
-    pub fn exit(&self) -> (u32, u32) {
-        let Some(AttemptEnd::Failed { code, reason, .. }) = self.run().and_then(|run| run.end)
+    /// Returns the exit code and the terminating signal.
+    pub fn exit_status(&self) -> (u32, u32) {
+        let Some(AttemptEnd::Failed { code, reason, .. }) =
+            self.attempt().and_then(|attempt| attempt.end)
         else {
             return (u32::from(matches!(self.state(), "FAILED" | "DEADLINE")), 0);
         };
         let mut steps = self.job.steps.iter().rev();
-        let of_step = steps
+        let step_exit = steps
             .find_map(|step| step.exit.filter(|exit| exit.shell_code() == *code))
             .filter(|_| {
-                reason.is_empty() && !self.job.spec.is_held_for(berth_types::HeldFor::Script)
+                reason.is_empty()
+                    && !self
+                        .job
+                        .spec
+                        .is_held_for(berth_types::AllocationKind::Script)
             });
-        match (u32::try_from(*code).unwrap_or(1), of_step) {
+        match (u32::try_from(*code).unwrap_or(1), step_exit) {
             (_, Some(exit)) => (exit.code, exit.signal),
             (code @ 129..=192, _)
                 if reason.contains("signal") || reason.contains(OUT_OF_MEMORY) =>
@@ -393,7 +412,7 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// The worst of its steps.
+    /// Returns the highest exit status of any step but the batch script.
     pub(super) fn derived_exit(&self) -> (u32, u32) {
         let exits = self
             .steps()
@@ -404,7 +423,7 @@ impl<'a> Row<'a> {
             .map_or((0, 0), |exit| (exit.code, exit.signal))
     }
 
-    /// `7.0` or `7.batch`, behind this id of its job.
+    /// Formats a step's id like `7.0` or `7.batch`, given the job's `id`.
     pub(super) fn step_id(id: &str, step: &StepRecord) -> String {
         match step.number {
             SCRIPT_STEP => format!("{id}.batch"),
@@ -413,10 +432,10 @@ impl<'a> Row<'a> {
     }
 }
 
-/// What a node says of a task that the kernel has killed.
+/// Part of the reason that an agent reports for an OOM-killed task.
 const OUT_OF_MEMORY: &str = "out of memory: it used up";
 
-fn state_of(end: &AttemptEnd) -> &'static str {
+fn end_state(end: &AttemptEnd) -> &'static str {
     match end {
         AttemptEnd::Completed => "COMPLETED",
         AttemptEnd::Cancelled => "CANCELLED",

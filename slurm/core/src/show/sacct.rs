@@ -1,18 +1,18 @@
-//! `sacct` and `sstat`.
+//! Row selection and output of `sacct` and `sstat`.
 
-use berth_job::timestamp::Nearest;
+use berth_job::timestamp::TimeOccurrence;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{AttemptEnd, HostUsage, StepRecord, hostlist};
 
-use super::rows::{Row, step_state};
-use super::select::Selection;
-use super::units::{cpu_time, or, size, size_in, span};
-use super::{Site, format};
-use crate::options::Options;
-use crate::{Refusal, values};
+use super::rows::{SlurmRow, step_state};
+use super::select::JobSelection;
+use super::units::{cpu_time, format_size, format_size_in, long_duration, non_empty_or};
+use super::{DisplayContext, format};
+use crate::options::SlurmOptions;
+use crate::{SlurmError, values};
 
 /// Fields that `squeue` has under another name.
-const SAME: [(&str, &str); 9] = [
+const SQUEUE_ALIASES: [(&str, &str); 9] = [
     ("JobName", "Name"),
     ("User", "UserName"),
     ("UID", "UserId"),
@@ -24,25 +24,22 @@ const SAME: [(&str, &str); 9] = [
     ("Restarts", "RestartCnt"),
 ];
 
-/// Its fields.
 pub const FIELDS: &str = include_str!("fields/account.txt");
-const USUAL: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
-const USE: &str = "MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,MaxRSSTask,AveRSS,MaxPages,MaxPagesNode,MaxPagesTask,AvePages,MinCPU,\
+const DEFAULT_COLUMNS: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
+const USAGE_COLUMNS: &str = "MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,MaxRSSTask,AveRSS,MaxPages,MaxPagesNode,MaxPagesTask,AvePages,MinCPU,\
     MinCPUNode,MinCPUTask,AveCPU,NTasks";
-const DISKS: &str = "ConsumedEnergy,MaxDiskRead,MaxDiskReadNode,MaxDiskReadTask,AveDiskRead,MaxDiskWrite,MaxDiskWriteNode,MaxDiskWriteTask,AveDiskWrite";
-const TAKEN: &str = "TRESUsageInAve,TRESUsageInMax,TRESUsageInMaxNode,TRESUsageInMaxTask,TRESUsageInMin,TRESUsageInMinNode,TRESUsageInMinTask,TRESUsageInTot";
-const CLOCKS: &str = "AveCPUFreq,ReqCPUFreqMin,ReqCPUFreqMax,ReqCPUFreqGov";
+const DISK_COLUMNS: &str = "ConsumedEnergy,MaxDiskRead,MaxDiskReadNode,MaxDiskReadTask,AveDiskRead,MaxDiskWrite,MaxDiskWriteNode,MaxDiskWriteTask,AveDiskWrite";
+const TRES_IN_COLUMNS: &str = "TRESUsageInAve,TRESUsageInMax,TRESUsageInMaxNode,TRESUsageInMaxTask,TRESUsageInMin,TRESUsageInMinNode,TRESUsageInMinTask,TRESUsageInTot";
+const CPU_FREQ_COLUMNS: &str = "AveCPUFreq,ReqCPUFreqMin,ReqCPUFreqMax,ReqCPUFreqGov";
 
-/// The time that is asked about, in milliseconds since the epoch: from midnight on, unless jobs or states are named.
-///
-/// # Errors
-/// For a time that is none.
-pub fn window(
-    selection: &Selection,
-    options: &Options,
-    site: &Site,
-) -> Result<(u64, u64), Refusal> {
-    let read = |text: &str| {
+/// Returns the queried interval in Unix milliseconds. By default it starts at midnight, unless jobs or states are
+/// given.
+pub fn time_window(
+    selection: &JobSelection,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<(u64, u64), SlurmError> {
+    let parse = |text: &str| {
         let text = if text.eq_ignore_ascii_case("today") {
             "00:00"
         } else {
@@ -52,27 +49,32 @@ pub fn window(
         let found = if is_epoch {
             Some(0)
         } else {
-            values::moment(text, site.now_ms, &site.zone, Nearest::Previous)
+            values::timestamp(
+                text,
+                context.now_ms,
+                &context.zone,
+                TimeOccurrence::Previous,
+            )
         };
-        found.ok_or_else(|| Refusal::bare(format!("Invalid time specification (pos=0): {text}")))
+        found.ok_or_else(|| SlurmError::bare(format!("Invalid time specification (pos=0): {text}")))
     };
     let from_ms = match options.get("starttime") {
-        Some(text) => read(text)?,
-        None if !selection.named.is_empty() => 0,
-        None if !selection.states.is_empty() => site.now_ms,
-        None => read("00:00")?,
+        Some(text) => parse(text)?,
+        None if !selection.ids.is_empty() => 0,
+        None if !selection.states.is_empty() => context.now_ms,
+        None => parse("00:00")?,
     };
     // The masters' clocks may be ahead.
     let until_ms = options
         .get("endtime")
         .filter(|text| !text.eq_ignore_ascii_case("now"))
-        .map(read)
+        .map(parse)
         .transpose()?;
     if let Some(until_ms) = until_ms.filter(|ms| options.has("starttime") && ms + 999 < from_ms) {
-        return Err(Refusal::new(format!(
+        return Err(SlurmError::new(format!(
             "Start time ({}) requested is after end time ({}).",
-            site.time(from_ms),
-            site.time(until_ms)
+            context.format_time(from_ms),
+            context.format_time(until_ms)
         )));
     }
     Ok((
@@ -81,47 +83,49 @@ pub fn window(
     ))
 }
 
-/// The rows that `sacct` shows.
-///
-/// # Errors
-/// For a value that cannot be read.
-pub fn selected<'a>(
-    rows: Vec<Row<'a>>,
-    selection: &Selection,
-    options: &Options,
-    site: &Site,
-) -> Result<Vec<Row<'a>>, Refusal> {
-    let (from_ms, until_ms) = window(selection, options, site)?;
-    let [cpus, nodes] = ["ncpus", "nnodes"].map(|name| options.read(name, values::range));
+/// Returns the rows that `sacct` shows. Fails on an invalid option value.
+pub fn select_rows<'a>(
+    rows: Vec<SlurmRow<'a>>,
+    selection: &JobSelection,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<Vec<SlurmRow<'a>>, SlurmError> {
+    let (from_ms, until_ms) = time_window(selection, options, context)?;
+    let [cpus, nodes] = ["ncpus", "nnodes"].map(|name| options.parse_with(name, values::range));
     let (cpus, nodes) = (cpus?, nodes?);
-    let (least_ms, most_ms) = (
-        options.read("timelimit-min", values::time_limit)?,
-        options.read("timelimit-max", values::time_limit)?,
+    let (min_ms, max_ms) = (
+        options.parse_with("timelimit-min", values::time_limit)?,
+        options.parse_with("timelimit-max", values::time_limit)?,
     );
     let is_within = |number: u32, range: Option<(u32, u32)>| {
-        range.is_none_or(|(least, most)| (least..=most).contains(&number))
+        range.is_none_or(|(min, max)| (min..=max).contains(&number))
     };
-    let passes = |row: &Row<'_>| {
+    let is_match = |row: &SlurmRow<'_>| {
         row.job.submitted_ms <= until_ms
             && row.job.ended_ms.is_none_or(|ms| ms >= from_ms)
-            && is_within(row.total().cpus, cpus)
+            && is_within(row.total_resources().cpus, cpus)
             && is_within(row.node_count(), nodes)
-            && (least_ms.unwrap_or(0)..=most_ms.or(least_ms).unwrap_or(u64::MAX))
+            && (min_ms.unwrap_or(0)..=max_ms.or(min_ms).unwrap_or(u64::MAX))
                 .contains(&row.job.spec.time_limit_ms)
     };
-    let attempts = |row: Row<'a>| {
-        let before = row
+    let attempts = |row: SlurmRow<'a>| {
+        let past_count = row
             .job
             .past
             .len()
             .saturating_sub(usize::from(row.job.state.is_final()))
             * usize::from(options.has("duplicates"));
-        Vec::from_iter((0..before).map(Some).chain([None]).map(|earlier| Row {
-            earlier,
-            ..row.clone()
-        }))
+        Vec::from_iter(
+            (0..past_count)
+                .map(Some)
+                .chain([None])
+                .map(|past_attempt| SlurmRow {
+                    past_attempt,
+                    ..row.clone()
+                }),
+        )
     };
-    let narrowed = |row: Row<'a>| {
+    let filter_row = |row: SlurmRow<'a>| {
         let state = match options
             .last_of(&["starttime", "endtime"])
             .filter(|_| !selection.states.is_empty())
@@ -129,36 +133,39 @@ pub fn selected<'a>(
             Some(_) => selection
                 .states
                 .iter()
-                .find(|state| was_in(&row, state, (from_ms, until_ms)))?,
-            None => row.account_state(),
+                .find(|state| was_in_state(&row, state, (from_ms, until_ms)))?,
+            None => row.sacct_state(),
         };
-        selection.narrowed(row, state, site)
+        selection.apply(row, state, context)
     };
     Ok(rows
         .into_iter()
-        .filter(passes)
+        .filter(is_match)
         .flat_map(attempts)
-        .filter_map(narrowed)
+        .filter_map(filter_row)
         .collect())
 }
 
-/// True if a job was in a state at some time of a period, or has ended so in it.
-fn was_in(row: &Row<'_>, state: &str, (from_ms, until_ms): (u64, u64)) -> bool {
-    let started_ms = row.run().map(|run| run.started_ms);
-    let ended_ms = row.run().and_then(|run| run.ended_ms).or(row.job.ended_ms);
+/// True if a job was in `state` at some point of the interval, or ended in that state during it.
+fn was_in_state(row: &SlurmRow<'_>, state: &str, (from_ms, until_ms): (u64, u64)) -> bool {
+    let started_ms = row.attempt().map(|attempt| attempt.started_ms);
+    let ended_ms = row
+        .attempt()
+        .and_then(|attempt| attempt.ended_ms)
+        .or(row.job.ended_ms);
     match state {
         "PENDING" => started_ms.or(ended_ms).is_none_or(|ms| ms >= from_ms),
         "RUNNING" => {
             started_ms.is_some_and(|ms| ms <= until_ms) && ended_ms.is_none_or(|ms| ms >= from_ms)
         }
-        _ => state == row.account_state() && ended_ms.is_none_or(|ms| ms <= until_ms),
+        _ => state == row.sacct_state() && ended_ms.is_none_or(|ms| ms <= until_ms),
     }
 }
 
 /// True if nothing but resources kept a job from starting at this time.
-fn is_eligible_by(row: &Row<'_>, until_ms: u64) -> bool {
+fn is_eligible_by(row: &SlurmRow<'_>, until_ms: u64) -> bool {
     let job = row.job;
-    let has_started = row.rest.is_none() && job.started_ms.is_some_and(|ms| ms <= until_ms);
+    let has_started = row.unstarted.is_none() && job.started_ms.is_some_and(|ms| ms <= until_ms);
     // An open window ends now, by the masters' clock.
     let is_early = until_ms == u64::MAX && job.reason == "BeginTime";
     has_started || !is_early && row.eligible_ms().is_some_and(|ms| ms <= until_ms)
@@ -166,18 +173,18 @@ fn is_eligible_by(row: &Row<'_>, until_ms: u64) -> bool {
 
 /// A warning where Slurm could select other rows than these. Scripts rely on Berth's choice, which the manual states.
 pub fn window_warning(
-    rows: &[Row<'_>],
-    selection: &Selection,
-    options: &Options,
+    rows: &[SlurmRow<'_>],
+    selection: &JobSelection,
+    options: &SlurmOptions,
     until_ms: u64,
 ) -> Option<String> {
     let is_open = !selection.states.is_empty() && !options.has("endtime");
     let has = |state| selection.states.contains(&state);
     let text = if is_open && options.has("starttime") {
         "--endtime defaults to now; with --state, Slurm's defaults to --starttime"
-    } else if is_open && !selection.named.is_empty() && (has("PENDING") || has("RUNNING")) {
+    } else if is_open && !selection.ids.is_empty() && (has("PENDING") || has("RUNNING")) {
         "--state selects by the present state; with --jobs, Slurm's selects by any past state"
-    } else if (selection.named.is_empty() || has("PENDING"))
+    } else if (selection.ids.is_empty() || has("PENDING"))
         && rows.iter().any(|row| !is_eligible_by(row, until_ms))
     {
         "jobs that are held or wait for a dependency or --begin are listed; Slurm's omits them"
@@ -187,46 +194,43 @@ pub fn window_warning(
     Some(text.to_owned())
 }
 
-/// Its text.
-///
-/// # Errors
-/// For a field that is none.
-pub fn text(
-    rows: &[Row<'_>],
-    selection: &Selection,
-    options: &Options,
-    site: &Site,
-) -> Result<String, Refusal> {
+/// Renders the `sacct` table. Fails on an unknown field.
+pub fn render(
+    rows: &[SlurmRow<'_>],
+    selection: &JobSelection,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<String, SlurmError> {
     let mut list = match options.last_of(&["brief", "long"]) {
         Some(("brief", _)) => "JobID,State,ExitCode,".to_owned(),
         Some(_) => format!(
-            "JobID,JobIDRaw,JobName,Partition,{USE},AllocCPUS,Elapsed,State,ExitCode,{CLOCKS},ReqMem,{DISKS},ReqTRES,AllocTRES,{TAKEN},\
+            "JobID,JobIDRaw,JobName,Partition,{USAGE_COLUMNS},AllocCPUS,Elapsed,State,ExitCode,{CPU_FREQ_COLUMNS},ReqMem,{DISK_COLUMNS},ReqTRES,AllocTRES,{TRES_IN_COLUMNS},\
              TRESUsageOutMax,TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutAve,TRESUsageOutTot,"
         ),
         None => String::new(),
     };
     list += &options.list("format").join(",");
-    let columns = format::sized_columns(FIELDS, &or(list, USUAL))?;
+    let columns = format::accounting_columns(FIELDS, &non_empty_or(list, DEFAULT_COLUMNS))?;
     let mut lines = Vec::new();
     for row in rows {
-        // Who names a step is shown no more than that.
-        if selection.means_all_of(row) {
+        // If only steps were requested, the job's line is omitted.
+        if selection.selects_whole_job(row) {
             lines.push((row, None));
         }
         let steps = row
             .steps()
-            .filter(|step| !options.has("allocations") && selection.has_step(row, step));
+            .filter(|step| !options.has("allocations") && selection.selects_step(row, step));
         lines.extend(steps.map(|step| (row, Some(step))));
     }
-    Ok(format::lay_out_sized(
+    Ok(format::render_accounting_table(
         &columns,
         &lines,
         options,
         |(row, step), name| {
-            Entry {
+            SacctEntry {
                 row,
                 step: *step,
-                site,
+                context,
                 options,
             }
             .value(name)
@@ -235,12 +239,12 @@ pub fn text(
 }
 
 /// A warning if `sstat` is asked for usage.
-pub fn usage_warning(options: &Options) -> Option<String> {
+pub fn usage_warning(options: &SlurmOptions) -> Option<String> {
     let fields = options.list("format");
     let is_usage = |field: &&str| {
         ["ave", "max", "min", "tresusage", "consumed"]
             .iter()
-            .any(|start| field.to_lowercase().starts_with(start))
+            .any(|prefix| field.to_lowercase().starts_with(prefix))
     };
     (fields.is_empty() || fields.iter().any(is_usage)).then(|| {
         "a running step's usage is not measured: see `berth job ID`, or `sacct` after its end"
@@ -248,81 +252,87 @@ pub fn usage_warning(options: &Options) -> Option<String> {
     })
 }
 
-/// The text of `sstat`: the lowest step of each job, unless all or some are named.
-///
-/// # Errors
-/// For a field that is none.
-pub fn running(
-    rows: &[Row<'_>],
-    selection: &Selection,
-    options: &Options,
-    site: &Site,
-) -> Result<String, Refusal> {
-    let usual = format!(
-        "JobID,{USE},{CLOCKS},{DISKS},{TAKEN},TRESUsageOutAve,TRESUsageOutMax,TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutMin,\
+/// Renders the `sstat` table, which by default shows each job's lowest-numbered running step. Fails on an unknown
+/// field.
+pub fn render_sstat(
+    rows: &[SlurmRow<'_>],
+    selection: &JobSelection,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<String, SlurmError> {
+    let default = format!(
+        "JobID,{USAGE_COLUMNS},{CPU_FREQ_COLUMNS},{DISK_COLUMNS},{TRES_IN_COLUMNS},TRESUsageOutAve,TRESUsageOutMax,TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutMin,\
          TRESUsageOutMinNode,TRESUsageOutMinTask,TRESUsageOutTot"
     );
-    let columns = format::sized_columns(FIELDS, &or(options.list("format").join(","), &usual))?;
+    let columns = format::accounting_columns(
+        FIELDS,
+        &non_empty_or(options.list("format").join(","), &default),
+    )?;
     let mut steps = super::squeue::running_steps(rows, selection);
-    if !options.has("allsteps") && selection.named.iter().all(|own| own.step.is_none()) {
+    if !options.has("allsteps") && selection.ids.iter().all(|id| id.step.is_none()) {
         steps.dedup_by_key(|(row, _)| row.job.id);
     }
-    let value = |(row, step): &(&Row<'_>, &StepRecord), name: &str| {
-        Entry {
+    let value = |(row, step): &(&SlurmRow<'_>, &StepRecord), name: &str| {
+        SacctEntry {
             row,
             step: Some(step),
-            site,
+            context,
             options,
         }
         .value(if name == "JobID" { "JobIDRaw" } else { name })
     };
-    Ok(format::lay_out_sized(&columns, &steps, options, value))
+    Ok(format::render_accounting_table(
+        &columns, &steps, options, value,
+    ))
 }
 
 /// A job or one of its steps.
-pub(super) struct Entry<'e> {
-    pub(super) row: &'e Row<'e>,
+pub(super) struct SacctEntry<'e> {
+    pub(super) row: &'e SlurmRow<'e>,
     pub(super) step: Option<&'e StepRecord>,
-    pub(super) site: &'e Site,
-    pub(super) options: &'e Options,
+    pub(super) context: &'e DisplayContext,
+    pub(super) options: &'e SlurmOptions,
 }
 
-impl Entry<'_> {
-    pub(super) fn span_ms(&self) -> (Option<u64>, Option<u64>) {
-        let run = self.row.run();
+impl SacctEntry<'_> {
+    pub(super) fn interval_ms(&self) -> (Option<u64>, Option<u64>) {
+        let attempt = self.row.attempt();
         let (from_ms, until_ms) = match self.step {
             Some(step) => (Some(step.started_ms), step.ended_ms),
-            None if self.row.state() == "COMPLETING" && self.row.account_state() != "RUNNING" => {
-                (run.map(|run| run.started_ms), Some(self.site.now_ms))
-            }
+            None if self.row.state() == "COMPLETING" && self.row.sacct_state() != "RUNNING" => (
+                attempt.map(|attempt| attempt.started_ms),
+                Some(self.context.now_ms),
+            ),
             None => (
-                run.as_ref().map(|run| run.started_ms),
-                run.and_then(|run| run.ended_ms).or(self.row.job.ended_ms),
+                attempt.as_ref().map(|attempt| attempt.started_ms),
+                attempt
+                    .and_then(|attempt| attempt.ended_ms)
+                    .or(self.row.job.ended_ms),
             ),
         };
         let window = self
             .options
             .has("truncate")
-            .then(|| window(&Selection::default(), self.options, self.site).ok());
-        let (least_ms, most_ms) = window.flatten().unwrap_or((0, u64::MAX));
+            .then(|| time_window(&JobSelection::default(), self.options, self.context).ok());
+        let (min_ms, max_ms) = window.flatten().unwrap_or((0, u64::MAX));
         (
-            from_ms.map(|ms| ms.max(least_ms)),
+            from_ms.map(|ms| ms.max(min_ms)),
             until_ms
-                .or(Some(most_ms).filter(|ms| *ms < self.site.now_ms))
-                .map(|ms| ms.min(most_ms)),
+                .or(Some(max_ms).filter(|ms| *ms < self.context.now_ms))
+                .map(|ms| ms.min(max_ms)),
         )
     }
 
     pub(super) fn elapsed_s(&self) -> u64 {
-        let (from_ms, until_ms) = self.span_ms();
+        let (from_ms, until_ms) = self.interval_ms();
         from_ms.map_or(0, |ms| {
-            (until_ms.unwrap_or(self.site.now_ms) / 1_000).saturating_sub(ms / 1_000)
+            (until_ms.unwrap_or(self.context.now_ms) / 1_000).saturating_sub(ms / 1_000)
         })
     }
 
     pub(super) fn usage(&self) -> Option<HostUsage> {
         let Some(step) = self.step else {
-            let of_steps = self
+            let steps_cpu_ms = self
                 .row
                 .steps()
                 // The script's usage includes the steps on its node.
@@ -332,10 +342,10 @@ impl Entry<'_> {
                 .sum();
             let cpu_ms = self
                 .row
-                .run()
-                .and_then(|run| run.usage)
+                .attempt()
+                .and_then(|attempt| attempt.usage)
                 .map_or(0, |usage| usage.cpu_ms)
-                .max(of_steps);
+                .max(steps_cpu_ms);
             return Some(HostUsage {
                 cpu_ms,
                 mem_peak_bytes: 0,
@@ -344,26 +354,26 @@ impl Entry<'_> {
         step.exit?.usage
     }
 
-    fn memory(&self, bytes: u64) -> String {
+    fn format_memory(&self, bytes: u64) -> String {
         self.options
             .get("units")
             .and_then(|unit| unit.chars().next())
             .map_or_else(
-                || size(bytes, self.site.keeps_units),
-                |unit| size_in(bytes, unit),
+                || format_size(bytes, self.context.keeps_units),
+                |unit| format_size_in(bytes, unit),
             )
     }
 
     pub(super) fn nodes(&self) -> Vec<&str> {
         self.step.map_or_else(
             || self.row.nodes(),
-            |step| self.row.names(step.workers.iter().copied()),
+            |step| self.row.node_names_of(step.workers.iter().copied()),
         )
     }
 
     fn tres(&self) -> String {
-        let (total, nodes) = (self.row.total(), self.row.node_count().max(1));
-        let own = self.step.map_or(nodes as usize, |_| self.nodes().len());
+        let (total, nodes) = (self.row.total_resources(), self.row.node_count().max(1));
+        let node_count = self.step.map_or(nodes as usize, |_| self.nodes().len());
         let (cpus, gpus) = self
             .step
             .map_or((total.cpus, total.gpus), |step| (step.cpus, step.gpus));
@@ -378,33 +388,38 @@ impl Entry<'_> {
             (total.mem_bytes > 0).then(|| {
                 format!(
                     "mem={}",
-                    self.memory(
-                        requested.unwrap_or(total.mem_bytes / u64::from(nodes) * own as u64)
+                    self.format_memory(
+                        requested.unwrap_or(total.mem_bytes / u64::from(nodes) * node_count as u64)
                     )
                 )
             }),
-            Some(format!("node={own}")),
+            Some(format!("node={node_count}")),
         ];
         Vec::from_iter(parts.into_iter().flatten()).join(",")
     }
 
-    pub(super) fn exit(&self) -> (u32, u32) {
+    pub(super) fn exit_status(&self) -> (u32, u32) {
         self.step.map_or_else(
-            || self.row.exit(),
+            || self.row.exit_status(),
             |step| step.exit.map_or((0, 0), |exit| (exit.code, exit.signal)),
         )
     }
 
     pub(super) fn value(&self, name: &str) -> String {
-        let (row, site, has_run) = (self.row, self.site, self.row.run().is_some());
-        let cpus = self.step.map_or(row.total().cpus, |step| step.cpus);
-        let with_step = |id: String| self.step.map_or(id.clone(), |step| Row::step_id(&id, step));
-        let (usage, (from_ms, until_ms)) = (self.usage(), self.span_ms());
+        let (row, context, has_run) = (self.row, self.context, self.row.attempt().is_some());
+        let cpus = self
+            .step
+            .map_or(row.total_resources().cpus, |step| step.cpus);
+        let with_step = |id: String| {
+            self.step
+                .map_or(id.clone(), |step| SlurmRow::step_id(&id, step))
+        };
+        let (usage, (from_ms, until_ms)) = (self.usage(), self.interval_ms());
         let peak = usage
-            .map(|own| own.mem_peak_bytes >> 10)
+            .map(|usage| usage.mem_peak_bytes >> 10)
             .filter(|kib| *kib > 0);
         let peak = peak.map(|kib| {
-            size_in(
+            format_size_in(
                 kib << 10,
                 self.options
                     .get("units")
@@ -414,83 +429,89 @@ impl Entry<'_> {
         });
         match (name, self.step) {
             ("JobID", _) => with_step(row.id()),
-            ("JobIDRaw", _) => with_step(row.recorded_id().to_string()),
+            ("JobIDRaw", _) => with_step(row.raw_id().to_string()),
             ("JobName", Some(step)) => step.name.clone(),
             ("State", Some(step)) => step_state(step).to_owned(),
             ("NTasks", Some(step)) => step.tasks.to_string(),
-            ("Submit" | "Eligible", Some(step)) => site.time(step.started_ms),
+            ("Submit" | "Eligible", Some(step)) => context.format_time(step.started_ms),
             ("MaxRSS", Some(_)) => peak.unwrap_or_default(),
             ("TRESUsageInMax", Some(_)) => {
                 peak.map(|peak| format!("mem={peak}")).unwrap_or_default()
             }
             ("TRESUsageInTot", Some(_)) => usage
-                .map(|own| format!("cpu={}", span(own.cpu_ms / 1_000)))
+                .map(|usage| format!("cpu={}", long_duration(usage.cpu_ms / 1_000)))
                 .unwrap_or_default(),
             ("AveCPU", Some(step)) => usage
-                .map(|own| span(own.cpu_ms / 1_000 / u64::from(step.tasks.max(1))))
+                .map(|usage| long_duration(usage.cpu_ms / 1_000 / u64::from(step.tasks.max(1))))
                 .unwrap_or_default(),
-            ("Account" | "Cluster", _) => row.bare(site, name),
+            ("Account" | "Cluster", _) => row.raw_field(context, name),
             ("AllocCPUS" | "NCPUS", _) => (cpus * u32::from(has_run)).to_string(),
             ("ReqCPUS", _) => cpus.to_string(),
             ("NNodes" | "ReqNodes", None) => row.node_count().to_string(),
             ("AllocNodes" | "NNodes" | "ReqNodes", _) => self.nodes().len().to_string(),
-            ("NodeList", _) => or(hostlist::fold_in_order(&self.nodes()), "None assigned"),
+            ("NodeList", _) => {
+                non_empty_or(hostlist::fold_in_order(&self.nodes()), "None assigned")
+            }
             ("AllocTRES", _) if has_run => self.tres(),
-            ("Start", _) => site.time_or(from_ms, if row.is_over() { "None" } else { "Unknown" }),
-            ("End", _) => site.time_or(until_ms, "Unknown"),
-            ("Elapsed", _) => span(self.elapsed_s()),
+            ("Start", _) => {
+                context.time_or(from_ms, if row.has_ended() { "None" } else { "Unknown" })
+            }
+            ("End", _) => context.time_or(until_ms, "Unknown"),
+            ("Elapsed", _) => long_duration(self.elapsed_s()),
             ("ElapsedRaw", _) => self.elapsed_s().to_string(),
-            ("CPUTime", _) => span(self.elapsed_s() * u64::from(cpus)),
+            ("CPUTime", _) => long_duration(self.elapsed_s() * u64::from(cpus)),
             ("CPUTimeRAW", _) => (self.elapsed_s() * u64::from(cpus)).to_string(),
-            ("TotalCPU", _) => cpu_time(usage.map_or(0, |own| own.cpu_ms)),
-            ("ExitCode", _) => format!("{}:{}", self.exit().0, self.exit().1),
+            ("TotalCPU", _) => cpu_time(usage.map_or(0, |usage| usage.cpu_ms)),
+            ("ExitCode", _) => format!("{}:{}", self.exit_status().0, self.exit_status().1),
             ("SubmitLine", Some(step)) if step.number == SCRIPT_STEP => String::new(),
             (_, Some(_)) => String::new(),
-            (_, None) => self.of_job(name),
+            (_, None) => self.job_value(name),
         }
     }
 
-    fn of_job(&self, name: &str) -> String {
-        let (row, site, job) = (self.row, self.site, self.row.job);
+    fn job_value(&self, name: &str) -> String {
+        let (row, context, job) = (self.row, self.context, self.row.job);
         let waited_s = row
-            .run()
-            .map_or(job.ended_ms.unwrap_or(site.now_ms), |run| run.started_ms)
+            .attempt()
+            .map_or(job.ended_ms.unwrap_or(context.now_ms), |attempt| {
+                attempt.started_ms
+            })
             .saturating_sub(row.eligible_ms().unwrap_or(u64::MAX))
             / 1_000;
         let joules = row
-            .run()
-            .and_then(|run| run.usage)
+            .attempt()
+            .and_then(|attempt| attempt.usage)
             .map_or(0, |usage| usage.energy_mj / 1_000);
         let file = |pattern: String| {
             if self.options.has("expand-patterns") {
-                row.filled(&pattern)
+                row.expand_pattern(&pattern)
             } else {
                 pattern
             }
         };
         match name {
-            "State" if row.account_state() == "CANCELLED" && !job.cancelled_by.is_empty() => {
-                let uid = site
+            "State" if row.sacct_state() == "CANCELLED" && !job.cancelled_by.is_empty() => {
+                let uid = context
                     .accounts
                     .get(&job.cancelled_by)
                     .map(|ids| ids.uid.to_string());
                 format!("CANCELLED by {}", uid.as_ref().unwrap_or(&job.cancelled_by))
             }
-            "State" => row.account_state().to_owned(),
-            "Submit" => site.time(job.submitted_ms),
-            "Eligible" => site.time_or(row.eligible_ms(), "Unknown"),
-            "Planned" => span(waited_s),
-            "PlannedCPU" => span(waited_s * u64::from(row.total().cpus)),
-            "PlannedCPURAW" => (waited_s * u64::from(row.total().cpus)).to_string(),
+            "State" => row.sacct_state().to_owned(),
+            "Submit" => context.format_time(job.submitted_ms),
+            "Eligible" => context.time_or(row.eligible_ms(), "Unknown"),
+            "Planned" => long_duration(waited_s),
+            "PlannedCPU" => long_duration(waited_s * u64::from(row.total_resources().cpus)),
+            "PlannedCPURAW" => (waited_s * u64::from(row.total_resources().cpus)).to_string(),
             "Timelimit" | "TimelimitRaw" if job.spec.time_limit_ms == 0 => "UNLIMITED".to_owned(),
-            "Timelimit" => span(job.spec.time_limit_ms / 1_000),
+            "Timelimit" => long_duration(job.spec.time_limit_ms / 1_000),
             "TimelimitRaw" => job.spec.time_limit_ms.div_ceil(60_000).to_string(),
-            "ReqMem" => self.memory(row.total().mem_bytes),
+            "ReqMem" => self.format_memory(row.total_resources().mem_bytes),
             "ReqTRES" => self.tres(),
             "Reason" if row.state() == "PENDING" => row.reason(),
             "Reason" => "None".to_owned(),
             "ConsumedEnergy" | "ConsumedEnergyRaw" => joules.to_string(),
-            "FailedNode" => match row.run().and_then(|run| run.end) {
+            "FailedNode" => match row.attempt().and_then(|attempt| attempt.end) {
                 Some(AttemptEnd::NodeLost { node } | AttemptEnd::GpuFault { node, .. }) => {
                     job.node_names.get(node).cloned().unwrap_or_default()
                 }
@@ -500,17 +521,20 @@ impl Entry<'_> {
                 .spec
                 .batch
                 .as_ref()
-                .map(|own| own.submit_line.clone())
+                .map(|batch| batch.submit_line.clone())
                 .unwrap_or_default(),
-            "QOSREQ" => job.spec.booked(|own| &own.qos).to_owned(),
-            "StdIn" | "StdOut" | "StdErr" => file(row.bare(site, name)),
+            "QOSREQ" => job
+                .spec
+                .accounting_field(|accounting| &accounting.qos)
+                .to_owned(),
+            "StdIn" | "StdOut" | "StdErr" => file(row.raw_field(context, name)),
             "Extra" | "Partition" | "QOS" | "Comment" | "Reservation" | "WCKey" | "WorkDir" => {
-                row.bare(site, name)
+                row.raw_field(context, name)
             }
-            _ => SAME
+            _ => SQUEUE_ALIASES
                 .iter()
-                .find(|(own, _)| *own == name)
-                .map(|(_, other)| row.bare(site, other))
+                .find(|(field, _)| *field == name)
+                .map(|(_, alias)| row.raw_field(context, alias))
                 .unwrap_or_default(),
         }
     }

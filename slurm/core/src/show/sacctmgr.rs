@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::slurm_env::{CLUSTER_NAME, USUAL_QOS};
+use berth_types::slurm_env::{CLUSTER_NAME, DEFAULT_QOS};
 use berth_types::team::EVERYBODY;
-use berth_types::{Amounts, MILLI, Qos, Resource, SiteConfig, UsageLimits};
+use berth_types::{MILLI, Qos, ResourceAmounts, SiteConfig, TrackedResource, UsageLimits};
 
 use super::format;
-use super::teams::{Association, associations, default_teams, passes};
-use super::units::{or, size, span};
-use crate::Refusal;
-use crate::options::Options;
+use super::teams::{AssociationRow, associations, default_teams, matches_filter};
+use super::units::{format_size, long_duration, non_empty_or};
+use crate::SlurmError;
+use crate::options::SlurmOptions;
 use crate::settings::abbreviates;
 
 const FIELDS: &str = "Account 10 Account\nAdminLevel 9 Admin\nCluster 10 Cluster\nControlHost 15 ControlHost\nControlPort 12 ControlPort\nRPC 5 RPC
@@ -24,7 +24,7 @@ const FIELDS: &str = "Account 10 Account\nAdminLevel 9 Admin\nCluster 10 Cluster
     PreemptExemptTime 19 PreemptExemptTime\nPreemptMode 11 PreemptMode\nPriority 10 Priority\nQOS|QOSLevel 20 QOS\nShare|Fairshare 9 Share
     UsageFactor 11 UsageFactor 1.000000\nUsageThreshold 10 UsageThres\nUser 10 User\nParentName 10 ParentName\nGrpCPUs 8 GrpCPUs\nGrpNodes 8 GrpNodes
     GrpMemory 7 GrpMem\nGrpCPUMins 11 GrpCPUMins";
-/// What is listed, by the beginning of its name, and its usual fields.
+/// The entities that can be listed, with their default fields. Any prefix of a name selects it.
 const ENTITIES: [(&str, &str); 5] = [
     ("accounts", "Account,Description,Organization"),
     (
@@ -44,11 +44,11 @@ const ENTITIES: [(&str, &str); 5] = [
     ),
     ("users", "User,DefaultAccount,AdminLevel"),
 ];
-/// The further columns of users and accounts with their associations.
-const OF_USERS: &str = "Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
-const OF_ACCOUNTS: &str = "Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,GrpMem,GrpSubmit,GrpWall,GrpCPUMins,MaxJobs,MaxNodes,MaxCPUs,\
+/// The extra columns shown with `WithAssoc`.
+const USER_ASSOC_COLUMNS: &str = "Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+const ACCOUNT_ASSOC_COLUMNS: &str = "Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,GrpMem,GrpSubmit,GrpWall,GrpCPUMins,MaxJobs,MaxNodes,MaxCPUs,\
     MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
-/// What can stand before `=`.
+/// The keys of `key=value` arguments.
 const CONDITIONS: [&str; 8] = [
     "accounts",
     "users",
@@ -60,69 +60,73 @@ const CONDITIONS: [&str; 8] = [
     "format",
 ];
 
-/// The words of `sacctmgr show`.
+/// The parsed arguments of `sacctmgr show`.
 #[derive(Debug)]
-pub struct Query<'a> {
+pub struct SacctmgrQuery<'a> {
     entity: &'static str,
-    usual_columns: &'static str,
+    default_columns: &'static str,
     conditions: Vec<(&'static str, &'a str)>,
     has_associations: bool,
     has_subaccounts: bool,
     is_tree: bool,
 }
 
-impl<'a> Query<'a> {
-    /// Reads a command line.
+impl<'a> SacctmgrQuery<'a> {
+    /// Parses a command line.
     ///
     /// # Errors
-    /// For any other command, and for a condition that Berth cannot check.
-    pub fn of(words: &'a [String], options: &Options) -> Result<Self, Refusal> {
-        let is = |at: usize, keyword: &str| {
+    /// Fails on any subcommand but `show` and `list`, and on an unsupported condition.
+    pub fn parse(words: &'a [String], options: &SlurmOptions) -> Result<Self, SlurmError> {
+        let word_is = |index: usize, keyword: &str| {
             words
-                .get(at)
+                .get(index)
                 .is_some_and(|word| abbreviates(word, keyword, 1))
         };
-        if !is(0, "show") && !is(0, "list") {
-            return Err(Refusal::new(
+        if !word_is(0, "show") && !word_is(0, "list") {
+            return Err(SlurmError::new(
                 "Berth's sacctmgr only shows and lists: change accounts and users with `berth team`, QOS with `berth qos`, or all at once with `berth config`",
             ));
         }
-        let found = ENTITIES.into_iter().find(|(name, _)| is(1, name));
-        let (entity, usual_columns) = found.ok_or_else(|| {
-            Refusal::new("Berth lists accounts, associations, clusters, qos and users")
+        let found = ENTITIES.into_iter().find(|(name, _)| word_is(1, name));
+        let (entity, default_columns) = found.ok_or_else(|| {
+            SlurmError::new("Berth lists accounts, associations, clusters, qos and users")
         })?;
         let has_associations = options.has("associations") || entity == "associations";
         let mut query = Self {
             entity,
-            usual_columns,
+            default_columns,
             conditions: Vec::new(),
             has_associations,
             has_subaccounts: false,
             is_tree: false,
         };
         for word in &words[2..] {
-            let is = |keyword: &str| abbreviates(word, keyword, keyword.len().min(5));
+            let is_keyword = |keyword: &str| abbreviates(word, keyword, keyword.len().min(5));
             match word.split_once('=').unwrap_or(("name", word)) {
-                _ if is("withassociations") => query.has_associations = true,
-                _ if is("withsubaccounts") => query.has_subaccounts = true,
-                _ if is("tree") => query.is_tree = true,
-                _ if is("where") || is("withcoordinators") || is("withdeleted") => {}
+                _ if is_keyword("withassociations") => query.has_associations = true,
+                _ if is_keyword("withsubaccounts") => query.has_subaccounts = true,
+                _ if is_keyword("tree") => query.is_tree = true,
+                _ if is_keyword("where")
+                    || is_keyword("withcoordinators")
+                    || is_keyword("withdeleted") => {}
                 (key, value) => {
                     let key = if abbreviates(key, "names", 1) {
                         entity
                     } else {
                         key
                     };
-                    let known = CONDITIONS
+                    let condition = CONDITIONS
                         .into_iter()
                         .find(|name| abbreviates(key, name, 1));
                     let unknown = || {
-                        Refusal::new(format!(
+                        SlurmError::new(format!(
                             "Unknown condition: {word}; Berth has {}",
                             CONDITIONS.join(", ")
                         ))
                     };
-                    query.conditions.push((known.ok_or_else(unknown)?, value));
+                    query
+                        .conditions
+                        .push((condition.ok_or_else(unknown)?, value));
                 }
             }
         }
@@ -134,39 +138,36 @@ impl<'a> Query<'a> {
         lists.flat_map(|(_, list)| list.split(',')).collect()
     }
 
-    fn columns(&self) -> Result<Vec<format::Sized>, Refusal> {
-        let more = match (self.entity, self.has_associations) {
-            ("users", true) => OF_USERS,
-            ("accounts", true) => OF_ACCOUNTS,
+    fn columns(&self) -> Result<Vec<format::AccountingColumn>, SlurmError> {
+        let extra = match (self.entity, self.has_associations) {
+            ("users", true) => USER_ASSOC_COLUMNS,
+            ("accounts", true) => ACCOUNT_ASSOC_COLUMNS,
             _ => "",
         };
-        let list = or(
+        let list = non_empty_or(
             self.values("format").join(","),
-            &format!("{},{more}", self.usual_columns),
+            &format!("{},{extra}", self.default_columns),
         );
-        let sized = |name| {
+        let with_width = |name| {
             if self.is_tree && abbreviates(name, "account", 2) {
                 "Account%-20"
             } else {
                 name
             }
         };
-        format::sized_columns(
+        format::accounting_columns(
             FIELDS,
-            &Vec::from_iter(list.split(',').map(sized)).join(","),
+            &Vec::from_iter(list.split(',').map(with_width)).join(","),
         )
     }
 
-    /// Its text, for the user `caller`.
-    ///
-    /// # Errors
-    /// For an unknown field.
-    pub fn text(
+    /// Renders the table for the user `caller`. Fails on an unknown field.
+    pub fn render(
         &self,
         config: &SiteConfig,
-        options: &Options,
+        options: &SlurmOptions,
         caller: &str,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, SlurmError> {
         let (columns, defaults) = (self.columns()?, default_teams(config));
         let [
             accounts,
@@ -186,10 +187,10 @@ impl<'a> Query<'a> {
             config
                 .lineage(team)
                 .take(levels)
-                .any(|(name, _)| passes(&accounts, name))
+                .any(|(name, _)| matches_filter(&accounts, name))
         };
-        let value = |row: &Association<'_>, field: &str| match field {
-            "Account" => row.indented(config, |team| self.is_tree && is_shown(team)),
+        let value = |row: &AssociationRow<'_>, field: &str| match field {
+            "Account" => row.indented_account(config, |team| self.is_tree && is_shown(team)),
             "DefaultAccount" if !row.user.is_empty() => defaults
                 .get(row.user)
                 .or(defaults.get(EVERYBODY))
@@ -213,26 +214,28 @@ impl<'a> Query<'a> {
                 (&default_accounts, "DefaultAccount"),
                 (&qos, "QOS"),
             ];
-            let holds = |(filter, field): (&Vec<&str>, &str)| {
+            let is_match = |(filter, field): (&Vec<&str>, &str)| {
                 filter.is_empty()
                     || value(row, field)
                         .split(',')
-                        .any(|name| passes(filter, name))
+                        .any(|name| matches_filter(filter, name))
             };
             is_shown(row.account)
-                && filters.into_iter().all(holds)
+                && filters.into_iter().all(is_match)
                 && !(self.entity == "users" && row.user.is_empty())
         });
-        self.arrange(&mut rows);
-        Ok(format::lay_out_sized(&columns, &rows, options, value))
+        self.sort_and_dedup(&mut rows);
+        Ok(format::render_accounting_table(
+            &columns, &rows, options, value,
+        ))
     }
 
-    /// Sorts associations by the entity, and keeps one of each unless all are asked for.
-    fn arrange(&self, rows: &mut Vec<Association<'_>>) {
+    /// Sorts associations by the listed entity, and keeps one per entity unless associations were requested.
+    fn sort_and_dedup(&self, rows: &mut Vec<AssociationRow<'_>>) {
         match self.entity {
             "users" => rows.sort_by_key(|row| row.user),
             "accounts" => rows.sort_by_key(|row| row.account),
-            "clusters" => *rows = vec![Association::default()],
+            "clusters" => *rows = vec![AssociationRow::default()],
             _ => {}
         }
         if !self.has_associations {
@@ -252,14 +255,14 @@ impl<'a> Query<'a> {
 
 fn qos_table(
     config: &SiteConfig,
-    wanted: &[&str],
-    columns: &[format::Sized],
-    options: &Options,
+    filter: &[&str],
+    columns: &[format::AccountingColumn],
+    options: &SlurmOptions,
 ) -> String {
     let mut names = Vec::from_iter(qos_names(config));
-    names.retain(|name| passes(wanted, name));
-    names.sort_by_key(|name| *name != USUAL_QOS);
-    format::lay_out_sized(columns, &names, options, |name, field| {
+    names.retain(|name| matches_filter(filter, name));
+    names.sort_by_key(|name| *name != DEFAULT_QOS);
+    format::render_accounting_table(columns, &names, options, |name, field| {
         qos_value(config, name, field)
     })
 }
@@ -269,25 +272,25 @@ fn qos_names(config: &SiteConfig) -> BTreeSet<&str> {
         .qos
         .keys()
         .map(String::as_str)
-        .chain([USUAL_QOS])
+        .chain([DEFAULT_QOS])
         .collect()
 }
 
-/// A TRES list, or the amount of one resource, by the end of a field's name.
-fn amount(amounts: &Amounts, field: &str) -> String {
-    let all = Resource::each(amounts).map(|(resource, amount)| {
+/// Formats a TRES list or one resource's amount. `field` is the field's name without `Grp` or `Max`.
+fn format_amounts(amounts: &ResourceAmounts, field: &str) -> String {
+    let entries = TrackedResource::entries(amounts).map(|(resource, amount)| {
         let whole = (amount as f64 / f64::from(MILLI)).to_string();
         match resource {
-            Resource::Cpus => ("CPUs", "cpu".to_owned(), whole),
-            Resource::Gpus => ("GPUs", "gres/gpu".to_owned(), whole),
-            Resource::Model(model) => ("GPUs", format!("gres/gpu:{model}"), whole),
-            Resource::Memory => ("Memory", "mem".to_owned(), size(amount, false)),
-            Resource::Nodes => ("Nodes", "node".to_owned(), amount.to_string()),
-            Resource::Jobs => ("Jobs", String::new(), amount.to_string()),
-            Resource::Submitted => ("SubmitJobs", String::new(), amount.to_string()),
+            TrackedResource::Cpus => ("CPUs", "cpu".to_owned(), whole),
+            TrackedResource::Gpus => ("GPUs", "gres/gpu".to_owned(), whole),
+            TrackedResource::Model(model) => ("GPUs", format!("gres/gpu:{model}"), whole),
+            TrackedResource::Memory => ("Memory", "mem".to_owned(), format_size(amount, false)),
+            TrackedResource::Nodes => ("Nodes", "node".to_owned(), amount.to_string()),
+            TrackedResource::Jobs => ("Jobs", String::new(), amount.to_string()),
+            TrackedResource::Submitted => ("SubmitJobs", String::new(), amount.to_string()),
         }
     });
-    let shown = all.filter_map(|(name, tres, amount)| match field {
+    let shown = entries.filter_map(|(name, tres, amount)| match field {
         "TRES" => (!tres.is_empty()).then(|| format!("{tres}={amount}")),
         _ => (name == field).then_some(amount),
     });
@@ -296,12 +299,14 @@ fn amount(amounts: &Amounts, field: &str) -> String {
 
 fn limit_value(limits: &UsageLimits, field: &str) -> String {
     match field.split_at_checked(3) {
-        Some(("Grp", rest)) => amount(&limits.total, rest),
-        Some(("Max", "Wall")) if limits.time_limit_ms > 0 => span(limits.time_limit_ms / 1_000),
-        Some(("Max", rest)) if rest.ends_with("Jobs") || rest.ends_with("PerUser") => {
-            amount(&limits.per_user, rest.trim_end_matches("PerUser"))
+        Some(("Grp", rest)) => format_amounts(&limits.total, rest),
+        Some(("Max", "Wall")) if limits.time_limit_ms > 0 => {
+            long_duration(limits.time_limit_ms / 1_000)
         }
-        Some(("Max", rest)) => amount(&limits.per_job, rest),
+        Some(("Max", rest)) if rest.ends_with("Jobs") || rest.ends_with("PerUser") => {
+            format_amounts(&limits.per_user, rest.trim_end_matches("PerUser"))
+        }
+        Some(("Max", rest)) => format_amounts(&limits.per_job, rest),
         _ => String::new(),
     }
 }
@@ -310,10 +315,10 @@ fn qos_value(config: &SiteConfig, name: &str, field: &str) -> String {
     let unset = Qos::default();
     let qos = config.qos.get(name).unwrap_or(&unset);
     let preempts = |(_, other): &(&String, &Qos)| {
-        let by = &other.preempted_by;
+        let preemptors = &other.preempted_by;
         other.preemptible == Some(true)
             && other.priority < qos.priority
-            && (by.is_empty() || by.iter().any(|one| one == name))
+            && (preemptors.is_empty() || preemptors.iter().any(|qos| qos == name))
     };
     match (field, qos.preemptible) {
         ("Name", _) => name.to_owned(),
@@ -331,27 +336,28 @@ fn qos_value(config: &SiteConfig, name: &str, field: &str) -> String {
         ("PreemptMode", None) => "cluster".to_owned(),
         ("PreemptMode", Some(is_on)) => if is_on { "requeue" } else { "off" }.to_owned(),
         _ => match field.strip_suffix("PerAccount") {
-            Some(field) => amount(&qos.per_team, field.trim_start_matches("Max")),
+            Some(field) => format_amounts(&qos.per_team, field.trim_start_matches("Max")),
             None => limit_value(&qos.limits, field),
         },
     }
 }
 
-/// With what it inherits. A member's limits on resources are its `Grp` limits, as in Slurm.
-fn association_value(config: &SiteConfig, row: &Association<'_>, field: &str) -> String {
+/// Returns a field of an association, including inherited values. As in Slurm, a member's resource limits are shown as
+/// `Grp` limits.
+fn association_value(config: &SiteConfig, row: &AssociationRow<'_>, field: &str) -> String {
     let team = config.teams.get(row.account);
     let member = team.and_then(|team| team.overrides.get(row.user));
-    let above = config
+    let ancestors = config
         .lineage(row.account)
         .map(|(_, team)| (&team.limits, &team.qos, &team.default_qos));
     let levels = member
         .map(|member| (&member.limits, &member.qos, &member.default_qos))
         .into_iter()
-        .chain(above);
+        .chain(ancestors);
     match (field, team.filter(|_| row.user.is_empty())) {
         ("Cluster", _) => CLUSTER_NAME.to_owned(),
         ("User", _) => row.user.to_owned(),
-        ("Name", _) => or(row.user, row.account),
+        ("Name", _) => non_empty_or(row.user, row.account),
         ("Partition", _) => row.partition.to_owned(),
         _ if team.is_none() => String::new(),
         ("ParentName", Some(team)) => team.parent.clone(),

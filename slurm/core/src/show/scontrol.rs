@@ -1,21 +1,21 @@
-//! `scontrol show`.
+//! The text output of `scontrol show`.
 
 use berth_types::array::MAX_ELEMENTS;
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::{Isolation, IsolationKind, MILLI, NodeState, SiteConfig, hostlist};
+use berth_types::{IsolationKind, MILLI, NodeState, SiteConfig, TaskIsolation, hostlist};
 
-use super::Site;
-use super::format::record;
+use super::DisplayContext;
+use super::format::render_record;
 use super::job_fields::NULL;
-use super::nodes::{Cluster, Node, Partition};
-use super::rows::Row;
-use super::select::Selection;
-use super::squeue::{MIN_JOB_AGE_MS, running_steps, step_fact};
-use super::units::{or, span};
-use crate::options::Options;
-use crate::{Refusal, VERSION, partition};
+use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
+use super::rows::SlurmRow;
+use super::select::JobSelection;
+use super::squeue::{MIN_JOB_AGE_MS, running_steps, step_field};
+use super::units::{long_duration, non_empty_or};
+use crate::options::SlurmOptions;
+use crate::{SlurmError, VERSION, partition};
 
-const JOB: &str = "JobId={JobId} {Belongs}JobName={Name}
+const JOB_TEMPLATE: &str = "JobId={JobId} {Belongs}JobName={Name}
 ?HetJobIdSet={?HetJobIdSet}
 UserId={UserName}({UserId}) GroupId={GroupName}({GroupId}) MCS_label=N/A
 Priority={PriorityLong} Nice={Nice} Account={Account} QOS={QOS}{Key}
@@ -58,14 +58,15 @@ WorkDir={WorkDir}
 ?TresPerTask={?tres-per-task}
 
 ";
-const STEP: &str = "StepId={StepId} UserId={UserId} StartTime={StartTime} TimeLimit={TimeLimit}
+const STEP_TEMPLATE: &str =
+    "StepId={StepId} UserId={UserId} StartTime={StartTime} TimeLimit={TimeLimit}
 State={StepState} Partition={Partition} NodeList={Nodes}
 Nodes={NumNodes} CPUs={NumCPUs} Tasks={NumTasks} Name={StepName} Network=(null)
 TRES={Tres}
 ResvPorts=(null)
 CPUFreqReq=Default
 SrunHost:Pid=(null):0";
-const NODE: &str = "NodeName={NodeHost} CoresPerSocket=1\x20
+const NODE_TEMPLATE: &str = "NodeName={NodeHost} CoresPerSocket=1\x20
 CPUAlloc={UsedCpus} CPUEfctv={CPUs} CPUTot={CPUs} CPULoad=N/A
 AvailableFeatures={Features}
 ActiveFeatures={Features}
@@ -81,7 +82,7 @@ AllocTRES={TresUsed}
 ?ReservationName={Reservation}
 
 ";
-const PARTITION: &str = "PartitionName={Name}
+const PARTITION_TEMPLATE: &str = "PartitionName={Name}
 AllowGroups={Groups} {Accounts} {Qos}
 AllocNodes=ALL Default={Default} QoS={LimitsQos}
 DefaultTime={DefaultTime} DisableRootJobs=NO ExclusiveUser=NO ExclusiveTopo=NO GraceTime=0 Hidden=NO
@@ -93,18 +94,21 @@ State={State} TotalCPUs={Cpus} TotalNodes={Count} SelectTypeParameters=NONE
 JobDefaults={JobDefaults}
 {Memory} MaxMemPerNode={MaxMemory}
 TRES={Tres}";
-const RESERVATION: &str = "ReservationName={Name} StartTime={Start} EndTime={End} Duration={Lasts}
+const RESERVATION_TEMPLATE: &str =
+    "ReservationName={Name} StartTime={Start} EndTime={End} Duration={Lasts}
 Nodes={Nodes} NodeCnt={Count} CoreCnt={Cpus} Features=(null) PartitionName=(null) Flags={Flags}
 TRES=cpu={Cpus}
 Users={Users} Groups=(null) Accounts={Accounts} Licenses=(null) State={State} BurstBuffer=(null)
 MaxStartDelay=(null)";
 
-/// Jobs.
-pub fn jobs(rows: &[Row<'_>], options: &Options, site: &Site) -> String {
+/// Renders `scontrol show job`.
+pub fn jobs(rows: &[SlurmRow<'_>], options: &SlurmOptions, context: &DisplayContext) -> String {
     let (is_one_line, details) = (options.has("oneliner"), options.has("details"));
-    let job = |row: &Row<'_>| {
-        let text = record(JOB, is_one_line, |name| job_value(row, name, details, site));
-        let between = if is_one_line { " " } else { "\n   " };
+    let job = |row: &SlurmRow<'_>| {
+        let text = render_record(JOB_TEMPLATE, is_one_line, |name| {
+            job_value(row, name, details, context)
+        });
+        let separator = if is_one_line { " " } else { "\n   " };
         let nodes = if details {
             node_details(row)
         } else {
@@ -114,65 +118,77 @@ pub fn jobs(rows: &[Row<'_>], options: &Options, site: &Site) -> String {
             "MinCPUsNode=",
             &(nodes
                 .iter()
-                .map(|own| format!("  {own}{between}"))
+                .map(|line| format!("  {line}{separator}"))
                 .collect::<String>()
                 + "MinCPUsNode="),
             1,
         )
     };
-    or(
+    non_empty_or(
         rows.iter().map(job).collect::<String>(),
         "No jobs in the system\n",
     )
 }
 
-fn job_value(row: &Row<'_>, name: &str, details: bool, site: &Site) -> String {
+fn job_value(row: &SlurmRow<'_>, name: &str, details: bool, context: &DisplayContext) -> String {
     let (layout, limit_s) = (row.layout(), row.job.spec.time_limit_ms / 1_000);
     match name {
-        "Belongs" => match (row.array_id().zip(row.tasks()), row.throttle, row.component) {
+        "Belongs" => match (
+            row.array_id().zip(row.array_task_id()),
+            row.throttle,
+            row.component,
+        ) {
             (Some((array, tasks)), 0, _) => format!("ArrayJobId={array} ArrayTaskId={tasks} "),
-            (Some((array, tasks)), most, _) => {
-                format!("ArrayJobId={array} ArrayTaskId={tasks} ArrayTaskThrottle={most} ")
+            (Some((array, tasks)), throttle, _) => {
+                format!("ArrayJobId={array} ArrayTaskId={tasks} ArrayTaskThrottle={throttle} ")
             }
-            (None, _, Some(at)) => format!("HetJobId={} HetJobOffset={at} ", row.job.id),
+            (None, _, Some(index)) => format!("HetJobId={} HetJobOffset={index} ", row.job.id),
             _ => String::new(),
         },
-        "JobId" => row.recorded_id().to_string(),
-        "Key" => Some(row.bare(site, "WCKey"))
+        "JobId" => row.raw_id().to_string(),
+        "Key" => Some(row.raw_field(context, "WCKey"))
             .filter(|key| !key.is_empty())
             .map(|key| format!(" WCKey={key}"))
             .unwrap_or_default(),
-        "Derived" if details => row.bare(site, "DerivedEC"),
-        "Gres" if details && row.run().is_some() => Some(row.total().gpus)
+        "Derived" if details => row.raw_field(context, "DerivedEC"),
+        "Gres" if details && row.attempt().is_some() => Some(row.total_resources().gpus)
             .filter(|gpus| *gpus > 0)
             .map_or(NULL.to_owned(), |gpus| format!("gpu:{gpus}")),
         "Derived" | "Gres" | "Details" => String::new(),
-        "RunTime" => span(row.elapsed_s(site)),
+        "RunTime" => long_duration(row.elapsed_s(context)),
         "Limit" if limit_s == 0 => "UNLIMITED".to_owned(),
-        "Limit" => span(limit_s),
-        "Has" if row.run().is_some() => row.tres(site),
+        "Limit" => long_duration(limit_s),
+        "Has" if row.attempt().is_some() => row.tres(context),
         "Per" if layout.mem_per_cpu_bytes > 0 => "CPU".to_owned(),
         "Per" if layout.mem_per_gpu_bytes > 0 => "TRES".to_owned(),
         "Per" => "Node".to_owned(),
-        "Output" => row.filled(&row.output(false)),
-        "Errors" => row.filled(&or(row.output(true), &row.output(false))),
-        "Input" if row.output(false).is_empty() => String::new(),
-        "Input" => row.filled(&row.input()),
-        "TimeMin" => row.min_time_s().map_or("N/A".to_owned(), span),
-        "EndTime" => site.time_or(row.end_ms(), "Unknown"),
-        _ if name.ends_with("Time") => or(row.bare(site, name), "Unknown"),
+        "Output" => row.expand_pattern(&row.output_pattern(false)),
+        "Errors" => row.expand_pattern(&non_empty_or(
+            row.output_pattern(true),
+            &row.output_pattern(false),
+        )),
+        "Input" if row.output_pattern(false).is_empty() => String::new(),
+        "Input" => row.expand_pattern(&row.input_pattern()),
+        "TimeMin" => row.min_time_s().map_or("N/A".to_owned(), long_duration),
+        "EndTime" => context.time_or(row.end_ms(), "Unknown"),
+        _ if name.ends_with("Time") => non_empty_or(row.raw_field(context, name), "Unknown"),
         _ => name.strip_prefix('?').map_or_else(
-            || or(row.bare(site, name), NULL),
-            |name| row.bare(site, name),
+            || non_empty_or(row.raw_field(context, name), NULL),
+            |name| row.raw_field(context, name),
         ),
     }
 }
 
-fn node_details(row: &Row<'_>) -> Vec<String> {
+fn node_details(row: &SlurmRow<'_>) -> Vec<String> {
     let line = |task: &berth_types::TaskRecord| {
-        let place = &task.placement;
-        let resources = &row.job.spec.groups.get(usize::from(place.group))?.resources;
-        let gpus = Vec::from_iter(place.gpus.iter().map(|share| share.gpu.to_string()));
+        let placement = &task.placement;
+        let resources = &row
+            .job
+            .spec
+            .groups
+            .get(usize::from(placement.group))?
+            .resources;
+        let gpus = Vec::from_iter(placement.gpus.iter().map(|share| share.gpu.to_string()));
         let gres = if gpus.is_empty() {
             String::new()
         } else {
@@ -180,7 +196,7 @@ fn node_details(row: &Row<'_>) -> Vec<String> {
         };
         Some(format!(
             "Nodes={} CPUs={} Mem={} GRES={gres}",
-            row.job.node_names.get(&place.node)?,
+            row.job.node_names.get(&placement.node)?,
             resources.millicpu.div_ceil(MILLI),
             resources.mem_bytes >> 20
         ))
@@ -189,28 +205,33 @@ fn node_details(row: &Row<'_>) -> Vec<String> {
     tasks
         .filter(|task| {
             row.component
-                .is_none_or(|own| own == usize::from(task.placement.group))
+                .is_none_or(|index| index == usize::from(task.placement.group))
         })
         .filter_map(line)
         .collect()
 }
 
-/// Steps that run.
-pub fn steps(rows: &[Row<'_>], selection: &Selection, options: &Options, site: &Site) -> String {
-    let step = |(row, step): (&Row<'_>, &berth_types::StepRecord)| {
-        record(STEP, options.has("oneliner"), |name| match name {
-            "Tres" => super::sacct::Entry {
+/// Renders `scontrol show step`, which lists running steps.
+pub fn steps(
+    rows: &[SlurmRow<'_>],
+    selection: &JobSelection,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> String {
+    let step = |(row, step): (&SlurmRow<'_>, &berth_types::StepRecord)| {
+        render_record(STEP_TEMPLATE, options.has("oneliner"), |name| match name {
+            "Tres" => super::sacct::SacctEntry {
                 row,
                 step: Some(step),
-                site,
+                context,
                 options,
             }
             .value("AllocTRES"),
-            "TimeLimit" if step.time_limit_ms > 0 => span(step.time_limit_ms / 1_000),
-            _ => step_fact(row, step, site, name),
+            "TimeLimit" if step.time_limit_ms > 0 => long_duration(step.time_limit_ms / 1_000),
+            _ => step_field(row, step, context, name),
         })
     };
-    or(
+    non_empty_or(
         running_steps(rows, selection)
             .into_iter()
             .map(step)
@@ -219,35 +240,32 @@ pub fn steps(rows: &[Row<'_>], selection: &Selection, options: &Options, site: &
     )
 }
 
-/// Those of `all` that are named, or all of them.
-pub(super) fn named<T>(
-    mut all: Vec<T>,
+/// Keeps the items in `names`, or all if it is empty. Fails on an unknown name.
+pub(super) fn select_by_name<T>(
+    mut items: Vec<T>,
     names: &[String],
-    what: &str,
-    name: fn(&T) -> &str,
-) -> Result<Vec<T>, Refusal> {
+    kind: &str,
+    name_of: fn(&T) -> &str,
+) -> Result<Vec<T>, SlurmError> {
     if let Some(unknown) = names
         .iter()
-        .find(|own| !all.iter().any(|item| name(item) == *own))
+        .find(|name| !items.iter().any(|item| name_of(item) == *name))
     {
-        return Err(Refusal::bare(format!("{what} {unknown} not found")));
+        return Err(SlurmError::bare(format!("{kind} {unknown} not found")));
     }
-    all.retain(|item| names.is_empty() || names.iter().any(|own| own == name(item)));
-    Ok(all)
+    items.retain(|item| names.is_empty() || names.iter().any(|name| name == name_of(item)));
+    Ok(items)
 }
 
-/// Nodes.
-///
-/// # Errors
-/// If one is not known.
+/// Renders `scontrol show node`. Fails on an unknown name.
 pub fn nodes(
-    cluster: &Cluster,
+    cluster: &SlurmCluster,
     names: &[String],
-    options: &Options,
-    site: &Site,
-) -> Result<String, Refusal> {
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<String, SlurmError> {
     let partitions = cluster.partitions();
-    let value = |node: &Node<'_>, name: &str| match name {
+    let value = |node: &SlurmNode<'_>, name: &str| match name {
         "UsedCpus" => node.used_cpus().to_string(),
         "Used" => {
             if options.has("details") {
@@ -260,170 +278,189 @@ pub fn nodes(
         "Partitions" => Vec::from_iter(
             partitions
                 .iter()
-                .filter(|own| own.has(node))
-                .map(|own| own.queue.name.as_str()),
+                .filter(|partition| partition.contains(node))
+                .map(|partition| partition.queue.name.as_str()),
         )
         .join(","),
         "Tres" => node.tres(),
         "TresUsed" => node.tres_used(),
         "Why" if node.view.state == NodeState::Ready => String::new(),
-        "Why" => format!("{} [{}]", node.view.reason, site.time(node.view.since_ms)),
+        "Why" => format!(
+            "{} [{}]",
+            node.view.reason,
+            context.format_time(node.view.since_ms)
+        ),
         _ => partitions
             .first()
-            .map(|any| super::sinfo::value(any, &[*node], site, name))
+            .map(|partition| super::sinfo::field_value(partition, &[*node], context, name))
             .unwrap_or_default(),
     };
-    let all = named(cluster.nodes(), names, "Node", |node| node.name())?;
-    Ok(all
+    let selected = select_by_name(cluster.nodes(), names, "Node", |node| node.name())?;
+    Ok(selected
         .iter()
-        .map(|node| record(NODE, options.has("oneliner"), |name| value(node, name)))
+        .map(|node| {
+            render_record(NODE_TEMPLATE, options.has("oneliner"), |name| {
+                value(node, name)
+            })
+        })
         .collect())
 }
 
 fn access_lists(kind: &str, allowed: &[String], denied: &[String]) -> String {
     match (allowed.join(","), denied.join(",")) {
-        (allowed, denied) if denied.is_empty() => format!("Allow{kind}={}", or(allowed, "ALL")),
+        (allowed, denied) if denied.is_empty() => {
+            format!("Allow{kind}={}", non_empty_or(allowed, "ALL"))
+        }
         (allowed, denied) if allowed.is_empty() => format!("Deny{kind}={denied}"),
         (allowed, denied) => format!("Allow{kind}={allowed} Deny{kind}={denied}"),
     }
 }
 
-/// Partitions.
-///
-/// # Errors
-/// If one is not known.
+/// Renders `scontrol show partition`. Fails on an unknown name.
 pub fn partitions(
-    cluster: &Cluster,
+    cluster: &SlurmCluster,
     names: &[String],
-    options: &Options,
-) -> Result<String, Refusal> {
-    let value = |own: &Partition<'_>, name: &str| {
-        let terms = &own.queue.terms;
-        let most = |resource: &str, unit: u64| {
-            (terms.job_limit.get(resource))
-                .map_or("UNLIMITED".to_owned(), |most| (most / unit).to_string())
+    options: &SlurmOptions,
+) -> Result<String, SlurmError> {
+    let value = |partition: &SlurmPartition<'_>, name: &str| {
+        let limits = &partition.queue.limits;
+        let job_limit = |resource: &str, unit: u64| {
+            (limits.job_limit.get(resource))
+                .map_or("UNLIMITED".to_owned(), |max| (max / unit).to_string())
         };
-        let time = |ms: u64, none: &str| {
+        let time = |ms: u64, if_zero: &str| {
             if ms == 0 {
-                none.to_owned()
+                if_zero.to_owned()
             } else {
-                span(ms / 1_000)
+                long_duration(ms / 1_000)
             }
         };
         match name {
-            "Name" => own.queue.name.clone(),
-            "Groups" => or(terms.groups.join(","), "ALL"),
-            "Accounts" => access_lists(name, &terms.accounts, &terms.denied_accounts),
-            "Qos" => access_lists(name, &terms.qos, &terms.denied_qos),
-            "LimitsQos" => or(terms.limits_qos.as_str(), "N/A"),
-            "MaxNodes" => most("nodes", 1),
-            "MaxMemory" => most("memory", 1 << 20),
-            "Tier" => partition::tier(terms).to_string(),
-            "PreemptMode" => partition::preempt_mode(terms).to_owned(),
-            "State" => partition::state(terms).to_owned(),
-            "JobDefaults" => or(partition::job_defaults(terms), NULL),
-            "Default" => if own.is_default { "YES" } else { "NO" }.to_owned(),
-            "DefaultTime" => time(terms.default_time_ms, "NONE"),
-            "MaxTime" => time(terms.time_limit_ms, "UNLIMITED"),
-            "Nodes" => or(own.node_list(), NULL),
-            "Cpus" => own.cpus().to_string(),
-            "Count" => own.nodes.len().to_string(),
-            "Memory" if terms.mem_per_cpu_bytes > 0 => {
-                format!("DefMemPerCPU={}", terms.mem_per_cpu_bytes >> 20)
+            "Name" => partition.queue.name.clone(),
+            "Groups" => non_empty_or(limits.groups.join(","), "ALL"),
+            "Accounts" => access_lists(name, &limits.accounts, &limits.denied_accounts),
+            "Qos" => access_lists(name, &limits.qos, &limits.denied_qos),
+            "LimitsQos" => non_empty_or(limits.limits_qos.as_str(), "N/A"),
+            "MaxNodes" => job_limit("nodes", 1),
+            "MaxMemory" => job_limit("memory", 1 << 20),
+            "Tier" => partition::tier(limits).to_string(),
+            "PreemptMode" => partition::preempt_mode(limits).to_owned(),
+            "State" => partition::state_name(limits).to_owned(),
+            "JobDefaults" => non_empty_or(partition::job_defaults(limits), NULL),
+            "Default" => if partition.is_default { "YES" } else { "NO" }.to_owned(),
+            "DefaultTime" => time(limits.default_time_ms, "NONE"),
+            "MaxTime" => time(limits.time_limit_ms, "UNLIMITED"),
+            "Nodes" => non_empty_or(partition.node_list(), NULL),
+            "Cpus" => partition.cpus().to_string(),
+            "Count" => partition.nodes.len().to_string(),
+            "Memory" if limits.mem_per_cpu_bytes > 0 => {
+                format!("DefMemPerCPU={}", limits.mem_per_cpu_bytes >> 20)
             }
             "Memory" => "DefMemPerNode=UNLIMITED".to_owned(),
-            _ => own.tres(),
+            _ => partition.tres(),
         }
     };
-    let all = named(cluster.partitions(), names, "Partition", |own| {
-        &own.queue.name
+    let selected = select_by_name(cluster.partitions(), names, "Partition", |partition| {
+        &partition.queue.name
     })?;
-    Ok(all
+    Ok(selected
         .iter()
-        .map(|own| record(PARTITION, options.has("oneliner"), |name| value(own, name)))
+        .map(|partition| {
+            render_record(PARTITION_TEMPLATE, options.has("oneliner"), |name| {
+                value(partition, name)
+            })
+        })
         .collect())
 }
 
-/// Reservations.
-///
-/// # Errors
-/// If one is not known.
+/// Renders `scontrol show reservation`. Fails on an unknown name.
 pub fn reservations(
-    cluster: &Cluster,
+    cluster: &SlurmCluster,
     names: &[String],
-    options: &Options,
-    site: &Site,
-) -> Result<String, Refusal> {
-    let text = |own: &&berth_types::Window| {
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<String, SlurmError> {
+    let text = |reservation: &&berth_types::NodeReservation| {
         let nodes = Vec::from_iter(
             cluster
                 .nodes()
                 .into_iter()
-                .filter(|node| own.covers(node.name())),
+                .filter(|node| reservation.covers(node.name())),
         );
-        record(RESERVATION, options.has("oneliner"), |name| match name {
-            "Name" => own.name.clone(),
-            "Start" => site.time(own.from_ms),
-            "End" => site.time(own.until_ms),
-            "Lasts" => span((own.until_ms - own.from_ms) / 1_000),
-            "Nodes" => hostlist::fold(nodes.iter().map(Node::name)),
-            "Count" => nodes.len().to_string(),
-            "Cpus" => nodes.iter().map(Node::cpus).sum::<u32>().to_string(),
-            "Flags" => format!(
-                "{}{}SPEC_NODES{}",
-                if own.maintenance { "MAINT," } else { "" },
-                (crate::settings::REPEATS
-                    .iter()
-                    .find(|(_, ms)| *ms == own.repeat_ms))
-                .map_or_else(String::new, |(flag, _)| format!("{flag},")),
-                if own.nodes.is_empty() {
-                    ",ALL_NODES"
+        render_record(
+            RESERVATION_TEMPLATE,
+            options.has("oneliner"),
+            |name| match name {
+                "Name" => reservation.name.clone(),
+                "Start" => context.format_time(reservation.from_ms),
+                "End" => context.format_time(reservation.until_ms),
+                "Lasts" => long_duration((reservation.until_ms - reservation.from_ms) / 1_000),
+                "Nodes" => hostlist::fold(nodes.iter().map(SlurmNode::name)),
+                "Count" => nodes.len().to_string(),
+                "Cpus" => nodes.iter().map(SlurmNode::cpus).sum::<u32>().to_string(),
+                "Flags" => format!(
+                    "{}{}SPEC_NODES{}",
+                    if reservation.maintenance {
+                        "MAINT,"
+                    } else {
+                        ""
+                    },
+                    (crate::settings::REPEAT_FLAGS
+                        .iter()
+                        .find(|(_, ms)| *ms == reservation.repeat_ms))
+                    .map_or_else(String::new, |(flag, _)| format!("{flag},")),
+                    if reservation.nodes.is_empty() {
+                        ",ALL_NODES"
+                    } else {
+                        ""
+                    }
+                ),
+                "Users" => non_empty_or(reservation.users.join(","), NULL),
+                "Accounts" => non_empty_or(reservation.accounts.join(","), NULL),
+                _ => if reservation.is_active(context.now_ms) {
+                    "ACTIVE"
                 } else {
-                    ""
+                    "INACTIVE"
                 }
-            ),
-            "Users" => or(own.users.join(","), NULL),
-            "Accounts" => or(own.accounts.join(","), NULL),
-            _ => if own.is_open(site.now_ms) {
-                "ACTIVE"
-            } else {
-                "INACTIVE"
-            }
-            .to_owned(),
-        })
+                .to_owned(),
+            },
+        )
     };
-    let all = named(
-        cluster.windows.iter().collect(),
+    let selected = select_by_name(
+        cluster.reservations.iter().collect(),
         names,
         "Reservation",
-        |own| &own.name,
+        |reservation| &reservation.name,
     )?;
-    Ok(or(
-        all.iter().map(text).collect::<String>(),
+    Ok(non_empty_or(
+        selected.iter().map(text).collect::<String>(),
         "No reservations in the system\n",
     ))
 }
 
-/// The answer about an entity of which Berth has none, or which it shows in its own way.
-pub fn of_nothing(entity: &str) -> Option<Result<&'static str, Refusal>> {
-    let is = |keyword: &str| crate::settings::abbreviates(entity, keyword, 3);
-    let instead = |what: &str| {
-        Some(Err(Refusal::new(format!(
-            "Berth has no `scontrol show {entity}`: see {what}"
+/// Returns the response for an entity that Berth lacks, or shows through a `berth` command. `None` for any other
+/// entity.
+pub fn unsupported_entity(entity: &str) -> Option<Result<&'static str, SlurmError>> {
+    let is_entity = |keyword: &str| crate::settings::abbreviates(entity, keyword, 3);
+    let refer_to = |command: &str| {
+        Some(Err(SlurmError::new(format!(
+            "Berth has no `scontrol show {entity}`: see {command}"
         ))))
     };
     match () {
-        () if is("licenses") => Some(Ok("No licenses configured in Slurm.\n")),
-        () if is("federation") || is("burstbuffer") || is("frontend") => Some(Ok("")),
-        () if is("topology") || is("aliases") => instead("`berth nodes -o json`"),
-        () if is("assoc_mgr") || is("cache") => instead("`berth teams`"),
-        () if is("daemons") || is("slurmd") => instead("`berth status`"),
+        () if is_entity("licenses") => Some(Ok("No licenses configured in Slurm.\n")),
+        () if is_entity("federation") || is_entity("burstbuffer") || is_entity("frontend") => {
+            Some(Ok(""))
+        }
+        () if is_entity("topology") || is_entity("aliases") => refer_to("`berth nodes -o json`"),
+        () if is_entity("assoc_mgr") || is_entity("cache") => refer_to("`berth teams`"),
+        () if is_entity("daemons") || is_entity("slurmd") => refer_to("`berth status`"),
         _ => None,
     }
 }
 
-/// What masters check, in the words of `AccountingStorageEnforce`.
-fn enforced(config: &SiteConfig) -> String {
+/// Describes what the masters enforce, as a value of `AccountingStorageEnforce`.
+fn storage_enforce(config: &SiteConfig) -> String {
     let (has_teams, has_qos) = (!config.teams.is_empty(), !config.qos.is_empty());
     let budgets = config.teams.values().filter_map(|team| team.budget);
     let are_strict = budgets.map(|budget| budget.is_strict).min() == Some(true);
@@ -434,12 +471,12 @@ fn enforced(config: &SiteConfig) -> String {
         are_strict.then_some("safe"),
     ];
     let words = Vec::from_iter(words.into_iter().flatten());
-    or(words.join(","), "none")
+    non_empty_or(words.join(","), "none")
 }
 
 /// `JobAcctGatherType`, `ProctrackType` and `TaskPlugin`. Each is empty unless all nodes that have reported agree.
-fn plugins(nodes: &[Isolation]) -> [&'static str; 3] {
-    let of_node = |node: &Isolation| {
+fn plugins(nodes: &[TaskIsolation]) -> [&'static str; 3] {
+    let node_plugins = |node: &TaskIsolation| {
         let task = if node.enforced.is_empty() {
             NULL
         } else {
@@ -453,19 +490,29 @@ fn plugins(nodes: &[Isolation]) -> [&'static str; 3] {
     };
     nodes
         .iter()
-        .filter_map(of_node)
-        .reduce(|all, node| {
-            std::array::from_fn(|at| if all[at] == node[at] { all[at] } else { "" })
+        .filter_map(node_plugins)
+        .reduce(|common, node| {
+            std::array::from_fn(|index| {
+                if common[index] == node[index] {
+                    common[index]
+                } else {
+                    ""
+                }
+            })
         })
         .unwrap_or_default()
 }
 
-/// The settings that clients look at, as Slurm would have them to behave as Berth does. What differs by node is left out, and so
-/// is what depends on an unknown `config`.
-pub fn config(site: &Site, config: Option<&SiteConfig>, nodes: &[Isolation]) -> String {
+/// Renders `scontrol show config`: the settings that clients read, with the values under which Slurm would behave like
+/// Berth. Omits those that differ by node or depend on a missing `config`.
+pub fn config(
+    context: &DisplayContext,
+    config: Option<&SiteConfig>,
+    nodes: &[TaskIsolation],
+) -> String {
     let [gather, proctrack, task] = plugins(nodes);
-    let enforced = config.map(enforced).unwrap_or_default();
-    let (age, most) = (
+    let enforced = config.map(storage_enforce).unwrap_or_default();
+    let (age, max_array_size) = (
         format!("{} sec", MIN_JOB_AGE_MS / 1_000),
         (MAX_ELEMENTS + 1).to_string(),
     );
@@ -478,7 +525,7 @@ pub fn config(site: &Site, config: Option<&SiteConfig>, nodes: &[Isolation]) -> 
         ("JobAcctGatherType", gather),
         ("JobRequeue", "1"),
         ("KillWait", "30 sec"),
-        ("MaxArraySize", &most),
+        ("MaxArraySize", &max_array_size),
         ("MaxJobCount", "1000000"),
         ("MinJobAge", &age),
         ("MpiDefault", "(null)"),
@@ -494,7 +541,7 @@ pub fn config(site: &Site, config: Option<&SiteConfig>, nodes: &[Isolation]) -> 
     ];
     format!(
         "Configuration data as of {}\n{}",
-        site.time(site.now_ms),
+        context.format_time(context.now_ms),
         settings
             .iter()
             .filter(|(_, value)| !value.is_empty())

@@ -1,15 +1,15 @@
-//! Which rows the options of `squeue`, `sacct`, `scancel` and `sprio` mean.
+//! Filters job rows by the options of `squeue`, `sacct`, `scancel` and `sprio`.
 
-use berth_types::{Indices, StepRecord};
+use berth_types::{IndexRanges, StepRecord};
 
-use super::Site;
-use super::rows::{Row, STATES};
-use crate::Refusal;
-use crate::options::Options;
-use crate::values::{self, Named};
+use super::DisplayContext;
+use super::rows::{STATES, SlurmRow};
+use crate::SlurmError;
+use crate::options::SlurmOptions;
+use crate::values::{self, SlurmJobRef};
 
-/// Options under any of their names, and the field that each looks at.
-const BY_FIELD: [(&str, &str); 8] = [
+/// Each filter option, under any of its names, with the field that it filters on.
+const FILTER_OPTIONS: [(&str, &str); 8] = [
     ("account", "Account"),
     ("accounts", "Account"),
     ("partition", "Partition"),
@@ -20,56 +20,60 @@ const BY_FIELD: [(&str, &str); 8] = [
     ("wckeys", "WCKey"),
 ];
 
-/// What is asked for. An empty list allows anything.
+/// The filters of a command. An empty list matches everything.
 #[derive(Clone, Debug, Default)]
-pub struct Selection {
-    /// Jobs, elements and steps.
-    pub named: Vec<Named>,
-    /// Names or numbers.
+pub struct JobSelection {
+    /// The ids of jobs, array elements and steps.
+    pub ids: Vec<SlurmJobRef>,
+    /// User names or UIDs.
     pub users: Vec<String>,
-    /// In Slurm's long words.
+    /// Slurm's long state names.
     pub states: Vec<&'static str>,
     nodes: Vec<String>,
     fields: Vec<(&'static str, Vec<String>)>,
 }
 
-impl Selection {
-    /// `named` are ids with commas or spaces between them.
-    ///
-    /// # Errors
-    /// For an id or a state that is none.
-    pub fn of(options: &Options, named: &str, site: &Site) -> Result<Self, Refusal> {
+impl JobSelection {
+    /// Builds a filter. `ids` is separated by commas or spaces. Fails on an invalid id or state.
+    pub fn from_options(
+        options: &SlurmOptions,
+        ids: &str,
+        context: &DisplayContext,
+    ) -> Result<Self, SlurmError> {
         let owned = |name: &str| Vec::from_iter(options.list(name).into_iter().map(str::to_owned));
         let mut states = Vec::new();
         for text in [options.list("states"), options.list("state")].concat() {
-            let is_it = |(long, short): &&(&str, &str)| {
+            let is_match = |(long, short): &&(&str, &str)| {
                 ["all", long, short]
                     .iter()
-                    .any(|own| own.eq_ignore_ascii_case(text))
+                    .any(|name| name.eq_ignore_ascii_case(text))
             };
             let before = states.len();
-            states.extend(STATES.iter().filter(is_it).map(|(long, _)| *long));
+            states.extend(STATES.iter().filter(is_match).map(|(long, _)| *long));
             if states.len() == before {
-                return Err(Refusal::new(format!(
+                return Err(SlurmError::new(format!(
                     "Invalid job state specified: {text}\nValid job states include: {}",
                     state_names()
                 )));
             }
         }
-        let fields = BY_FIELD.into_iter().chain([
+        let fields = FILTER_OPTIONS.into_iter().chain([
             ("wckey", "WCKey"),
             ("constraints", "Feature"),
             ("licenses", "Licenses"),
         ]);
         Ok(Self {
-            named: Named::all(named).map_err(|id| Refusal::new(format!("Invalid job id {id}")))?,
+            ids: SlurmJobRef::parse_list(ids)
+                .map_err(|id| SlurmError::new(format!("Invalid job id {id}")))?,
             users: if options.has("me") {
-                vec![site.user.clone()]
+                vec![context.user.clone()]
             } else {
                 owned("user")
             },
             states,
-            nodes: options.read("nodelist", values::nodes)?.unwrap_or_default(),
+            nodes: options
+                .parse_with("nodelist", values::nodes)?
+                .unwrap_or_default(),
             fields: fields
                 .map(|(option, field)| (field, owned(option)))
                 .filter(|(_, values)| !values.is_empty())
@@ -77,26 +81,26 @@ impl Selection {
         })
     }
 
-    /// True if it says nothing.
+    /// True if no filter is set.
     pub fn is_empty(&self) -> bool {
-        self.named.is_empty()
+        self.ids.is_empty()
             && self.users.is_empty()
             && self.states.is_empty()
             && self.nodes.is_empty()
             && self.fields.is_empty()
     }
 
-    /// The fields that it looks at.
+    /// Yields the names of the fields that are filtered on.
     pub(super) fn fields(&self) -> impl Iterator<Item = &'static str> {
         self.fields.iter().map(|(name, _)| *name)
     }
 
-    /// The only value that it allows a field, so that masters can leave out the rest.
-    pub fn only(&self, field: &str) -> Option<String> {
+    /// Returns the value if the filter allows exactly one for `field`, so that the masters can do the filtering.
+    pub fn single_value(&self, field: &str) -> Option<String> {
         let values = if field == "UserName" {
             &self.users
         } else {
-            &self.fields.iter().find(|(own, _)| *own == field)?.1
+            &self.fields.iter().find(|(name, _)| *name == field)?.1
         };
         values
             .first()
@@ -106,83 +110,89 @@ impl Selection {
             .cloned()
     }
 
-    /// The row, or those of its elements that are meant. `state` is the one that the command gives it.
-    pub fn narrowed<'a>(&self, mut row: Row<'a>, state: &str, site: &Site) -> Option<Row<'a>> {
+    /// Returns the row if it matches, narrowed to the selected array elements. `state` is the state that the command
+    /// shows for it.
+    pub fn apply<'a>(
+        &self,
+        mut row: SlurmRow<'a>,
+        state: &str,
+        context: &DisplayContext,
+    ) -> Option<SlurmRow<'a>> {
         let is_user = |user: &String| {
             *user == row.job.spec.user
-                || site
+                || context
                     .accounts
                     .get(&row.job.spec.user)
                     .is_some_and(|ids| ids.uid.to_string() == *user)
         };
-        let has = |(field, values): &(&str, Vec<String>)| {
-            let value = row.bare(site, field);
+        let has_value = |(field, values): &(&str, Vec<String>)| {
+            let value = row.raw_field(context, field);
             values.contains(&value)
                 || *field == "Partition"
                     && value
                         .split(',')
-                        .any(|queue| values.iter().any(|wanted| wanted == queue))
+                        .any(|queue| values.iter().any(|name| name == queue))
         };
         let passes = (self.states.is_empty() || self.states.contains(&state))
             && (self.users.is_empty() || self.users.iter().any(is_user))
-            && self.fields.iter().all(has)
+            && self.fields.iter().all(has_value)
             && (self.nodes.is_empty()
                 || row
                     .nodes()
                     .iter()
-                    .any(|node| self.nodes.iter().any(|own| own == node)));
-        if !passes || self.named.is_empty() {
+                    .any(|node| self.nodes.iter().any(|name| name == node)));
+        if !passes || self.ids.is_empty() {
             return passes.then_some(row);
         }
-        let Some(rest) = &row.rest else {
+        let Some(rest) = &row.unstarted else {
             return self
-                .named
+                .ids
                 .iter()
-                .any(|own| means(own, &row, row.index()))
+                .any(|id| id_matches(id, &row, row.index()))
                 .then_some(row);
         };
-        let left = Indices::of_numbers(
+        let selected = IndexRanges::from_sorted(
             rest.iter()
-                .filter(|index| self.named.iter().any(|own| means(own, &row, Some(*index)))),
+                .filter(|index| self.ids.iter().any(|id| id_matches(id, &row, Some(*index)))),
         );
-        row.rest = Some(Some(left).filter(|left| !left.is_empty())?);
+        row.unstarted = Some(Some(selected).filter(|selected| !selected.is_empty())?);
         Some(row)
     }
 
-    /// False if only steps of a row that passes are meant.
-    pub fn means_all_of(&self, row: &Row<'_>) -> bool {
-        let mut steps = self.named.iter().filter(|own| own.step.is_some());
-        let mut whole = self.named.iter().filter(|own| own.step.is_none());
-        let is_it = |own: &Named| means(own, row, row.index());
-        !steps.any(is_it) || whole.any(is_it)
+    /// False if only steps of a matching row were requested.
+    pub fn selects_whole_job(&self, row: &SlurmRow<'_>) -> bool {
+        let mut steps = self.ids.iter().filter(|id| id.step.is_some());
+        let mut whole = self.ids.iter().filter(|id| id.step.is_none());
+        let is_match = |id: &SlurmJobRef| id_matches(id, row, row.index());
+        !steps.any(is_match) || whole.any(is_match)
     }
 
-    /// True if a step of a row that passes is meant.
-    pub fn has_step(&self, row: &Row<'_>, step: &StepRecord) -> bool {
-        let is_it = |own: &Named| {
-            means(own, row, row.index()) && own.step.is_none_or(|number| number == step.number)
+    /// True if this step of a matching row was requested.
+    pub fn selects_step(&self, row: &SlurmRow<'_>, step: &StepRecord) -> bool {
+        let is_match = |id: &SlurmJobRef| {
+            id_matches(id, row, row.index()) && id.step.is_none_or(|number| number == step.number)
         };
-        self.named.is_empty() || self.named.iter().any(is_it)
+        self.ids.is_empty() || self.ids.iter().any(is_match)
     }
 }
 
-fn means(named: &Named, row: &Row<'_>, index: Option<u32>) -> bool {
-    match &named.elements {
-        None if named
+fn id_matches(id: &SlurmJobRef, row: &SlurmRow<'_>, index: Option<u32>) -> bool {
+    match &id.elements {
+        None if id
             .component
-            .is_some_and(|at| at != row.component.unwrap_or(0)) =>
+            .is_some_and(|offset| offset != row.component.unwrap_or(0)) =>
         {
             false
         }
-        None => named.job == row.job.id || Some(named.job) == row.array_id(),
-        Some(some) => {
-            Some(named.job) == row.array_id()
-                && index.is_some_and(|index| some.position(index).is_some())
+        None => id.job == row.job.id || Some(id.job) == row.array_id(),
+        Some(elements) => {
+            Some(id.job) == row.array_id()
+                && index.is_some_and(|index| elements.position(index).is_some())
         }
     }
 }
 
-/// All states, for people.
+/// Lists all states, for messages.
 pub fn state_names() -> String {
     STATES.map(|(long, _)| long.to_lowercase()).join(",")
 }

@@ -1,22 +1,21 @@
-//! `sinfo`: a line for the nodes that are alike in all that is shown.
+//! `sinfo` output: one line for each group of nodes that agree in all displayed fields.
 
 use std::collections::BTreeMap;
 
 use berth_types::{NodeState, hostlist};
 
 use super::job_fields::NULL;
-use super::nodes::{Cluster, Node, Partition};
-use super::units::{or, short_span, span};
-use super::{Site, format};
-use crate::options::Options;
-use crate::{Refusal, partition, values};
+use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
+use super::units::{long_duration, non_empty_or, short_duration};
+use super::{DisplayContext, format};
+use crate::options::SlurmOptions;
+use crate::{SlurmError, partition, values};
 
-/// Its fields.
 pub const FIELDS: &str = include_str!("fields/node.txt");
-/// Those that add up over the nodes of a line.
-const SUMS: [&str; 5] = ["NodeList", "Nodes", "NodeAI", "NodeAIOT", "CPUsState"];
-/// Those that a line has the least of, with `+`, unless `--exact` is given.
-const LEAST: [&str; 6] = [
+/// Fields that are aggregated over the nodes of a line.
+const SUMMED_FIELDS: [&str; 5] = ["NodeList", "Nodes", "NodeAI", "NodeAIOT", "CPUsState"];
+/// Fields that show the minimum over a line's nodes, with `+` if they differ, unless `--exact` is given.
+const MINIMUM_FIELDS: [&str; 6] = [
     "CPUs",
     "Disk",
     "Memory",
@@ -25,27 +24,27 @@ const LEAST: [&str; 6] = [
     "AllocMem",
 ];
 
-/// Nodes, and the first partition that they were found in.
-pub(super) struct Line<'a> {
-    pub(super) partition: Partition<'a>,
-    pub(super) nodes: Vec<Node<'a>>,
+/// A group of similar nodes, and the first partition in which they were found.
+pub(super) struct SinfoLine<'a> {
+    pub(super) partition: SlurmPartition<'a>,
+    pub(super) nodes: Vec<SlurmNode<'a>>,
 }
 
-fn is_meant(node: &Node<'_>, named: Option<&[String]>, options: &Options) -> bool {
+fn is_selected(node: &SlurmNode<'_>, names: Option<&[String]>, options: &SlurmOptions) -> bool {
     let states = options.list("states");
-    let has = |state: &str| {
+    let has_state = |state: &str| {
         let state = state.to_lowercase().replace("no_respond", "not_respond");
-        let own = node
+        let node_states = node
             .states()
             .into_iter()
             .map(str::to_lowercase)
-            .chain(node.state());
-        let is_partly =
+            .chain(node.sinfo_state());
+        let is_mixed =
             state.len() > 3 && "allocated".starts_with(&state) && node.states()[0] == "MIXED";
-        state == "all" || is_partly || own.into_iter().any(|own| own.starts_with(&state))
+        state == "all" || is_mixed || node_states.into_iter().any(|name| name.starts_with(&state))
     };
-    named.is_none_or(|named| named.iter().any(|name| name == node.name()))
-        && (states.is_empty() || states.iter().any(|all| all.split('&').all(has)))
+    names.is_none_or(|names| names.iter().any(|name| name == node.name()))
+        && (states.is_empty() || states.iter().any(|terms| terms.split('&').all(has_state)))
         && !(options.has("list-reasons") && node.view.state == NodeState::Ready)
         && !options.has(if node.view.connected {
             "dead"
@@ -54,29 +53,25 @@ fn is_meant(node: &Node<'_>, named: Option<&[String]>, options: &Options) -> boo
         })
 }
 
-/// The lines for these fields.
-pub(super) fn lines<'a>(
-    cluster: &'a Cluster,
+/// Groups the selected nodes by the `shown` fields.
+pub(super) fn group_nodes<'a>(
+    cluster: &'a SlurmCluster,
     shown: &[&str],
-    options: &Options,
-    site: &Site,
-) -> Result<Vec<Line<'a>>, Refusal> {
-    let named = options.read("nodes", values::nodes)?;
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<Vec<SinfoLine<'a>>, SlurmError> {
+    let names = options.parse_with("nodes", values::nodes)?;
     let partitions = options.list("partition");
-    let is_meant = |node: &Node<'_>| is_meant(node, named.as_deref(), options);
+    let is_selected = |node: &SlurmNode<'_>| is_selected(node, names.as_deref(), options);
     let is_exact = options.has("exact") || options.has("Node");
-    let telling = Vec::from_iter(
-        shown
-            .iter()
-            .filter(|name| !SUMS.contains(name) && (is_exact || !LEAST.contains(name))),
-    );
-    let (mut all, mut places) = (Vec::<Line<'a>>::new(), BTreeMap::new());
-    for partition in cluster
-        .partitions()
-        .iter()
-        .filter(|own| partitions.is_empty() || partitions.contains(&own.queue.name.as_str()))
-    {
-        let mut nodes = Vec::from_iter(partition.nodes.iter().copied().filter(is_meant));
+    let key_fields = Vec::from_iter(shown.iter().filter(|name| {
+        !SUMMED_FIELDS.contains(name) && (is_exact || !MINIMUM_FIELDS.contains(name))
+    }));
+    let (mut lines, mut index_by_key) = (Vec::<SinfoLine<'a>>::new(), BTreeMap::new());
+    for partition in cluster.partitions().iter().filter(|partition| {
+        partitions.is_empty() || partitions.contains(&partition.queue.name.as_str())
+    }) {
+        let mut nodes = Vec::from_iter(partition.nodes.iter().copied().filter(is_selected));
         nodes.sort_by_key(|node| {
             (
                 node.view.state == NodeState::Ready,
@@ -88,49 +83,50 @@ pub(super) fn lines<'a>(
             && shown.iter().any(|name| name.starts_with("Partition"))
             && !options.has("Node")
         {
-            all.push(Line {
+            lines.push(SinfoLine {
                 partition: partition.clone(),
                 nodes: Vec::new(),
             });
         }
         for node in nodes {
             let mut key = Vec::from_iter(
-                telling
+                key_fields
                     .iter()
-                    .map(|name| value(partition, &[node], site, name)),
+                    .map(|name| field_value(partition, &[node], context, name)),
             );
             key.extend(
                 options
                     .has("Node")
                     .then(|| format!("{} {}", node.name(), partition.queue.name)),
             );
-            let at = *places.entry(key).or_insert(all.len());
-            if at == all.len() {
-                all.push(Line {
+            let index = *index_by_key.entry(key).or_insert(lines.len());
+            if index == lines.len() {
+                lines.push(SinfoLine {
                     partition: partition.clone(),
                     nodes: Vec::new(),
                 });
             }
-            all[at].nodes.push(node);
+            lines[index].nodes.push(node);
         }
     }
-    for line in &mut all {
+    for line in &mut lines {
         line.nodes
-            .sort_by(|a, b| format::naturally(a.name(), b.name()));
+            .sort_by(|a, b| format::natural_cmp(a.name(), b.name()));
         line.nodes.dedup_by_key(|node| node.view.id);
     }
-    Ok(all)
+    Ok(lines)
 }
 
-/// Its text.
-///
-/// # Errors
-/// For a field that is none.
-pub fn text(cluster: &Cluster, options: &Options, site: &Site) -> Result<String, Refusal> {
+/// Renders the table. Fails on an unknown field.
+pub fn render(
+    cluster: &SlurmCluster,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> Result<String, SlurmError> {
     if options.has("reservation") {
-        return Ok(reservations(cluster, options, site));
+        return Ok(reservations(cluster, options, context));
     }
-    let usual = match (
+    let default = match (
         options
             .last_of(&["summarize", "Node", "list-reasons"])
             .map(|(name, _)| name),
@@ -144,7 +140,7 @@ pub fn text(cluster: &Cluster, options: &Options, site: &Site) -> Result<String,
         (None, true) => "%#P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %.11i %N",
         (None, false) => "%#P %.5a %.10l %.6D %.6t %N",
     };
-    let mut columns = format::columns(FIELDS, options, usual, "node")?;
+    let mut columns = format::parse_columns(FIELDS, options, default, "node")?;
     let shown = Vec::from_iter(
         columns
             .iter()
@@ -152,26 +148,26 @@ pub fn text(cluster: &Cluster, options: &Options, site: &Site) -> Result<String,
             .filter(|field| field.fixed.is_none())
             .map(|field| field.name),
     );
-    let mut lines = lines(cluster, &shown, options, site)?;
-    let of = |line: &Line<'_>, name: &str| value(&line.partition, &line.nodes, site, name);
+    let mut lines = group_nodes(cluster, &shown, options, context)?;
+    let cell =
+        |line: &SinfoLine<'_>, name: &str| field_value(&line.partition, &line.nodes, context, name);
     format::sort(
         &mut lines,
         FIELDS,
         options
             .get("sort")
             .unwrap_or(if options.has("Node") { "N" } else { "" }),
-        of,
+        cell,
     );
     if options.last_of(&["format", "Format"]).is_none() {
-        // Slurm's names of nodes have a space more than they need.
-        for column in columns
-            .iter_mut()
-            .filter(|own| own.fits && own.field.is_some_and(|field| field.name == "NodeList"))
-        {
-            (column.width, column.fits) = (
+        // Slurm pads node names with one extra space.
+        for column in columns.iter_mut().filter(|column| {
+            column.auto_width && column.field.is_some_and(|field| field.name == "NodeList")
+        }) {
+            (column.width, column.auto_width) = (
                 lines
                     .iter()
-                    .map(|line| of(line, "NodeList").len())
+                    .map(|line| cell(line, "NodeList").len())
                     .max()
                     .unwrap_or(0)
                     .max(9),
@@ -179,112 +175,117 @@ pub fn text(cluster: &Cluster, options: &Options, site: &Site) -> Result<String,
             );
         }
     }
-    Ok(format::lay_out(
+    Ok(format::render_table(
         columns,
         &lines,
         !options.has("noheader"),
-        of,
+        cell,
     ))
 }
 
-pub(super) fn value(
-    partition: &Partition<'_>,
-    nodes: &[Node<'_>],
-    site: &Site,
+pub(super) fn field_value(
+    partition: &SlurmPartition<'_>,
+    nodes: &[SlurmNode<'_>],
+    context: &DisplayContext,
     name: &str,
 ) -> String {
-    let sum = |of: fn(&Node<'_>) -> [u32; 3]| {
-        nodes
-            .iter()
-            .map(of)
-            .fold([0; 3], |sum, own| [0, 1, 2].map(|at| sum[at] + own[at]))
+    let sum = |counts: fn(&SlurmNode<'_>) -> [u32; 3]| {
+        nodes.iter().map(counts).fold([0; 3], |sum, node| {
+            [0, 1, 2].map(|index| sum[index] + node[index])
+        })
     };
     let parts =
         |[used, idle, other]: [u32; 3]| format!("{used}/{idle}/{other}/{}", used + idle + other);
-    let least = |of: fn(&Node<'_>) -> u64| {
-        let (least, most) = (
-            nodes.iter().map(of).min().unwrap_or(0),
-            nodes.iter().map(of).max().unwrap_or(0),
+    let minimum = |amount: fn(&SlurmNode<'_>) -> u64| {
+        let (min, max) = (
+            nodes.iter().map(amount).min().unwrap_or(0),
+            nodes.iter().map(amount).max().unwrap_or(0),
         );
-        format!("{least}{}", if most > least { "+" } else { "" })
+        format!("{min}{}", if max > min { "+" } else { "" })
     };
     match (name, nodes.first()) {
-        ("NodeList", _) => hostlist::fold(nodes.iter().map(Node::name)),
+        ("NodeList", _) => hostlist::fold(nodes.iter().map(SlurmNode::name)),
         ("Nodes", _) => nodes.len().to_string(),
         ("NodeAI", _) => format!(
             "{}/{}",
-            sum(|node| node.counts())[0],
-            sum(|node| node.counts())[1]
+            sum(|node| node.state_counts())[0],
+            sum(|node| node.state_counts())[1]
         ),
-        ("NodeAIOT", _) => parts(sum(|node| node.counts())),
+        ("NodeAIOT", _) => parts(sum(|node| node.state_counts())),
         ("CPUsState", _) => parts(sum(|node| node.cpu_counts())),
-        ("CPUs" | "Sockets", _) => least(|node| node.cpus().into()),
-        ("SocketCoreThread", _) => least(|node| node.cpus().into()) + ":1:1",
-        ("Memory", _) => least(|node| node.view.spec.mem_bytes >> 20),
-        ("Disk", _) => least(|node| {
+        ("CPUs" | "Sockets", _) => minimum(|node| node.cpus().into()),
+        ("SocketCoreThread", _) => minimum(|node| node.cpus().into()) + ":1:1",
+        ("Memory", _) => minimum(|node| node.view.spec.mem_bytes >> 20),
+        ("Disk", _) => minimum(|node| {
             node.view
                 .spec
                 .counted
                 .get(berth_types::custom_resources::SCRATCH)
                 >> 20
         }),
-        ("AllocMem", _) => least(|node| node.view.used_mem_bytes >> 20),
+        ("AllocMem", _) => minimum(|node| node.view.used_mem_bytes >> 20),
         ("Version", _) => crate::VERSION.to_owned(),
         ("NodeHost", Some(node)) => node.name().to_owned(),
         ("NodeAddr", Some(node)) => node.view.spec.address.clone(),
-        ("Features" | "features_act", Some(node)) => or(node.features().join(","), NULL),
-        ("Gres", Some(node)) => or(node.gres(), NULL),
-        ("GresUsed", Some(node)) => or(node.gres_used(), NULL),
-        ("StateCompact", Some(node)) => node.state()[0].clone(),
-        ("StateLong", Some(node)) => node.state()[1].clone(),
+        ("Features" | "features_act", Some(node)) => non_empty_or(node.features().join(","), NULL),
+        ("Gres", Some(node)) => non_empty_or(node.gres(), NULL),
+        ("GresUsed", Some(node)) => non_empty_or(node.gres_used(), NULL),
+        ("StateCompact", Some(node)) => node.sinfo_state()[0].clone(),
+        ("StateLong", Some(node)) => node.sinfo_state()[1].clone(),
         ("StateComplete", Some(node)) => node.states().join("+").to_lowercase(),
-        ("Reason", Some(node)) => or(node.view.reason.as_str(), "none"),
-        ("TimeStamp", Some(node)) => site.time_or(
+        ("Reason", Some(node)) => non_empty_or(node.view.reason.as_str(), "none"),
+        ("TimeStamp", Some(node)) => context.time_or(
             Some(node.view.since_ms).filter(|_| node.view.state != NodeState::Ready),
             "Unknown",
         ),
         ("Reservation", node) => node
-            .and_then(|node| node.window)
-            .map(|own| own.name.clone())
+            .and_then(|node| node.reservation)
+            .map(|reservation| reservation.name.clone())
             .unwrap_or_default(),
         _ => partition_value(partition, name),
     }
 }
 
-fn partition_value(partition: &Partition<'_>, name: &str) -> String {
-    let terms = &partition.queue.terms;
+fn partition_value(partition: &SlurmPartition<'_>, name: &str) -> String {
+    let limits = &partition.queue.limits;
     match name {
         "Partition" if partition.is_default => format!("{}*", partition.queue.name),
         "Partition" | "PartitionName" => partition.queue.name.clone(),
-        "Time" if terms.time_limit_ms == 0 => "infinite".to_owned(),
-        "Time" => short_span(terms.time_limit_ms / 1_000),
-        "DefaultTime" if terms.default_time_ms > 0 => short_span(terms.default_time_ms / 1_000),
-        "Available" => partition::state(terms).to_lowercase(),
-        "Groups" => or(terms.groups.join(","), "all"),
-        "PreemptMode" => partition::preempt_mode(terms).to_owned(),
-        "PriorityTier" => partition::tier(terms).to_string(),
-        "Size" => match terms.job_limit.get("nodes") {
+        "Time" if limits.time_limit_ms == 0 => "infinite".to_owned(),
+        "Time" => short_duration(limits.time_limit_ms / 1_000),
+        "DefaultTime" if limits.default_time_ms > 0 => {
+            short_duration(limits.default_time_ms / 1_000)
+        }
+        "Available" => partition::state_name(limits).to_lowercase(),
+        "Groups" => non_empty_or(limits.groups.join(","), "all"),
+        "PreemptMode" => partition::preempt_mode(limits).to_owned(),
+        "PriorityTier" => partition::tier(limits).to_string(),
+        "Size" => match limits.job_limit.get("nodes") {
             None => "1-infinite".to_owned(),
-            Some(most @ 0..=1) => most.to_string(),
-            Some(most) => format!("1-{most}"),
+            Some(max @ 0..=1) => max.to_string(),
+            Some(max) => format!("1-{max}"),
         },
         _ => "n/a".to_owned(),
     }
 }
 
-fn reservations(cluster: &Cluster, options: &Options, site: &Site) -> String {
+fn reservations(
+    cluster: &SlurmCluster,
+    options: &SlurmOptions,
+    context: &DisplayContext,
+) -> String {
     let width = cluster
-        .windows
+        .reservations
         .iter()
-        .map(|own| own.name.len())
+        .map(|reservation| reservation.name.len())
         .max()
         .unwrap_or(0)
         .max(9);
-    let line = |[name, state, start, end, lasts, nodes]: [&str; 6]| {
-        format!("{name:width$}  {state:>8}  {start:>19}  {end:>19}  {lasts:>11}  {nodes}\n")
+    let line = |[name, state, start, end, duration, nodes]: [&str; 6]| {
+        format!("{name:width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}\n")
     };
     let mut out = String::new();
-    if !options.has("noheader") && !cluster.windows.is_empty() {
+    if !options.has("noheader") && !cluster.reservations.is_empty() {
         out += &line([
             "RESV_NAME",
             "STATE",
@@ -294,8 +295,8 @@ fn reservations(cluster: &Cluster, options: &Options, site: &Site) -> String {
             "NODELIST",
         ]);
     }
-    for own in &cluster.windows {
-        let state = if own.is_open(site.now_ms) {
+    for reservation in &cluster.reservations {
+        let state = if reservation.is_active(context.now_ms) {
             "ACTIVE"
         } else {
             "INACTIVE"
@@ -304,15 +305,15 @@ fn reservations(cluster: &Cluster, options: &Options, site: &Site) -> String {
             cluster
                 .nodes()
                 .iter()
-                .map(Node::name)
-                .filter(|name| own.covers(name)),
+                .map(SlurmNode::name)
+                .filter(|name| reservation.covers(name)),
         );
         out += &line([
-            &own.name,
+            &reservation.name,
             state,
-            &site.time(own.from_ms),
-            &site.time(own.until_ms),
-            &span((own.until_ms - own.from_ms) / 1_000),
+            &context.format_time(reservation.from_ms),
+            &context.format_time(reservation.until_ms),
+            &long_duration((reservation.until_ms - reservation.from_ms) / 1_000),
             &nodes,
         ]);
     }

@@ -7,16 +7,16 @@ use berth_types::{SiteConfig, Team};
 
 /// A team, or one of its members.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Association<'a> {
+pub(super) struct AssociationRow<'a> {
     pub(super) account: &'a str,
     /// Empty for the team itself.
     pub(super) user: &'a str,
-    /// Empty for all.
+    /// Empty if the association applies to all partitions.
     pub(super) partition: &'a str,
 }
 
-/// Each team before those below it, and siblings by name.
-pub(super) fn tree(config: &SiteConfig) -> Vec<(&String, &Team)> {
+/// Returns each team before its descendants, with siblings sorted by name.
+pub(super) fn teams_in_preorder(config: &SiteConfig) -> Vec<(&String, &Team)> {
     let mut teams = Vec::from_iter(&config.teams);
     teams.sort_by_cached_key(|(name, _)| {
         let mut path = Vec::from_iter(config.lineage(name).map(|(name, _)| name));
@@ -26,16 +26,16 @@ pub(super) fn tree(config: &SiteConfig) -> Vec<(&String, &Team)> {
     teams
 }
 
-/// Each team, followed by its members. A team for everybody lists `anybody`.
+/// Returns each team, followed by its members. A team that is open to everybody lists `wildcard_users`.
 pub(super) fn associations<'a>(
     config: &'a SiteConfig,
-    anybody: &[&'a str],
-) -> Vec<Association<'a>> {
-    let mut all = Vec::new();
-    for (account, team) in tree(config) {
+    wildcard_users: &[&'a str],
+) -> Vec<AssociationRow<'a>> {
+    let mut rows = Vec::new();
+    for (account, team) in teams_in_preorder(config) {
         let mut users = BTreeSet::from_iter(team.members.iter().map(String::as_str).chain([""]));
         if users.remove(EVERYBODY) {
-            users.extend(anybody);
+            users.extend(wildcard_users);
         }
         for user in users {
             let queues = team
@@ -46,50 +46,51 @@ pub(super) fn associations<'a>(
                 .iter()
                 .map(String::as_str)
                 .chain(queues.is_empty().then_some(""));
-            all.extend(partitions.map(|partition| Association {
+            rows.extend(partitions.map(|partition| AssociationRow {
                 account,
                 user,
                 partition,
             }));
         }
     }
-    all
+    rows
 }
 
-/// The team of each member's jobs that name none; empty if they have to name one.
+/// Maps each member to their default team, or to an empty string if their jobs must name one.
 pub(super) fn default_teams(config: &SiteConfig) -> BTreeMap<&str, &str> {
-    let mut all = BTreeMap::new();
+    let mut defaults = BTreeMap::new();
     for (name, team) in &config.teams {
         for user in &team.members {
-            let only = all.entry(user.as_str()).or_insert(name.as_str());
-            if only != name {
-                *only = "";
+            let default = defaults.entry(user.as_str()).or_insert(name.as_str());
+            if default != name {
+                *default = "";
             }
         }
     }
-    all.extend(
+    defaults.extend(
         config
             .default_teams
             .iter()
             .map(|(user, team)| (user.as_str(), team.as_str())),
     );
-    all
+    defaults
 }
 
-impl Association<'_> {
-    /// Its account, after a space for each row above it that is shown.
-    pub(super) fn indented(&self, config: &SiteConfig, is_shown: impl Fn(&str) -> bool) -> String {
-        let above = config
+impl AssociationRow<'_> {
+    /// Returns the account's name, indented by one space for each ancestor row that is shown.
+    pub(super) fn indented_account(
+        &self,
+        config: &SiteConfig,
+        is_shown: impl Fn(&str) -> bool,
+    ) -> String {
+        let ancestors = config
             .lineage(self.account)
             .skip(usize::from(self.user.is_empty()));
-        " ".repeat(above.take_while(|(name, _)| is_shown(name)).count()) + self.account
+        " ".repeat(ancestors.take_while(|(name, _)| is_shown(name)).count()) + self.account
     }
 }
 
 /// True if a filter is empty, or has this name.
-pub(super) fn passes(filter: &[&str], name: &str) -> bool {
-    filter.is_empty()
-        || filter
-            .iter()
-            .any(|wanted| wanted.eq_ignore_ascii_case(name))
+pub(super) fn matches_filter(filter: &[&str], name: &str) -> bool {
+    filter.is_empty() || filter.iter().any(|item| item.eq_ignore_ascii_case(name))
 }

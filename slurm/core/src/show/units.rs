@@ -1,17 +1,17 @@
-//! Spans and sizes as Slurm prints them.
+//! Formats durations and sizes as Slurm does.
 
-/// `1-02:03:04`, `2:03:04` or `3:04`.
-pub(super) fn short_span(seconds: u64) -> String {
+/// Formats like `1-02:03:04`, `2:03:04` or `3:04`.
+pub(super) fn short_duration(seconds: u64) -> String {
     let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
     match hours {
         0 => format!("{minutes}:{:02}", seconds % 60),
         1..24 => format!("{hours}:{minutes:02}:{:02}", seconds % 60),
-        _ => span(seconds),
+        _ => long_duration(seconds),
     }
 }
 
-/// `1-02:03:04` or `00:03:04`.
-pub(crate) fn span(seconds: u64) -> String {
+/// Formats like `1-02:03:04` or `00:03:04`.
+pub(crate) fn long_duration(seconds: u64) -> String {
     let clock = format!(
         "{:02}:{:02}:{:02}",
         seconds / 3_600 % 24,
@@ -24,7 +24,7 @@ pub(crate) fn span(seconds: u64) -> String {
     }
 }
 
-/// `03:04.567` below an hour.
+/// Formats like `03:04.567` below an hour, and otherwise like `long_duration`.
 pub(super) fn cpu_time(ms: u64) -> String {
     match ms {
         1..3_600_000 => format!(
@@ -33,14 +33,14 @@ pub(super) fn cpu_time(ms: u64) -> String {
             ms / 1_000 % 60,
             ms % 1_000
         ),
-        _ => span(ms / 1_000),
+        _ => long_duration(ms / 1_000),
     }
 }
 
-/// In the largest unit of which it is a whole or half number; in MiB if it `keeps` that.
-pub(crate) fn size(bytes: u64, keeps: bool) -> String {
+/// Formats a size in the largest unit that gives a whole or half number, or in MiB if `keeps_mib` is set.
+pub(crate) fn format_size(bytes: u64, keeps_mib: bool) -> String {
     let (mut mib, mut units) = (bytes >> 20, "MGTP");
-    while !keeps && mib >= 1_024 && mib % 512 == 0 && units.len() > 1 {
+    while !keeps_mib && mib >= 1_024 && mib % 512 == 0 && units.len() > 1 {
         units = &units[1..];
         if mib % 1_024 != 0 {
             return format!("{}.50{}", mib / 1_024, &units[..1]);
@@ -53,11 +53,11 @@ pub(crate) fn size(bytes: u64, keeps: bool) -> String {
     }
 }
 
-/// In the unit that `--units` names.
-pub(super) fn size_in(bytes: u64, unit: char) -> String {
+/// Formats a size in the unit that `--units` names.
+pub(super) fn format_size_in(bytes: u64, unit: char) -> String {
     let shift = "KMGTP"
         .find(unit.to_ascii_uppercase())
-        .map_or(10, |at| 10 * (at + 1));
+        .map_or(10, |index| 10 * (index + 1));
     let unit = unit.to_ascii_uppercase();
     match bytes % (1 << shift) {
         0 => format!("{}{unit}", bytes >> shift),
@@ -65,9 +65,8 @@ pub(super) fn size_in(bytes: u64, unit: char) -> String {
     }
 }
 
-/// A text, or Slurm's word for none.
-pub(super) fn or(text: impl Into<String>, none: &str) -> String {
+pub(super) fn non_empty_or(text: impl Into<String>, placeholder: &str) -> String {
     Some(text.into())
         .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| none.to_owned())
+        .unwrap_or_else(|| placeholder.to_owned())
 }

@@ -1,79 +1,78 @@
-//! What each task of a step runs, sees and is told, once the step has its nodes.
+//! Computes each task's command, environment, GPU binding and streams, once a step has its nodes.
 
-use berth_types::output_pattern::Placeholders;
-use berth_types::slurm_env::runs;
-use berth_types::{Indices, hostlist};
+use berth_types::output_pattern::OutputPlaceholders;
+use berth_types::slurm_env::run_length_encode;
+use berth_types::{IndexRanges, hostlist};
 
-use super::{Part, count};
-use crate::environment::Env;
-use crate::options::Options;
-use crate::{Refusal, job};
+use super::{StepPart, saturating_u32};
+use crate::environment::EnvMap;
+use crate::options::SlurmOptions;
+use crate::{SlurmError, job};
 
-/// One task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Task {
-    /// Its node, counted over all parts.
+pub struct StepTask {
+    /// The index of the task's node, counted over all parts.
     pub node: usize,
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// Its own variables.
-    pub env: Env,
-    /// Which of the step's GPUs on its node it sees; all if empty.
+    /// The variables that are specific to this task.
+    pub env: EnvMap,
+    /// The visible GPUs, as indices into the step's GPUs on the node. Empty means all.
     pub gpus: Vec<u32>,
     /// Standard input, output and error.
-    pub streams: [Output; 3],
+    pub streams: [StreamTarget; 3],
 }
 
 /// The other end of a task's stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Output {
-    /// That of `srun`.
+pub enum StreamTarget {
+    /// The corresponding stream of `srun`.
     #[default]
-    Caller,
+    Srun,
     /// A file that `srun` opens for all tasks.
-    Shared(String),
+    SharedFile(String),
     /// A file on the task's node.
-    Own(String),
+    TaskFile(String),
 }
 
-/// What a step has got.
+/// The nodes and identity that a step has been given.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
-    /// For the names of files, with the step's number.
-    pub job: Placeholders<'a>,
-    /// Its workers, over all parts.
+pub struct StepPlacement<'a> {
+    /// The values for file name patterns, including the step's number.
+    pub placeholders: OutputPlaceholders<'a>,
+    /// The ranks of the chosen workers, over all parts.
     pub workers: &'a [u32],
-    /// Their nodes.
+    /// The host of each worker.
     pub hosts: &'a [String],
-    /// Their names, where `hosts` has addresses.
+    /// The node name of each worker, which differs where `hosts` has addresses.
     pub names: &'a [String],
-    /// Where its tasks start.
+    /// The tasks' working directory.
     pub directory: &'a str,
 }
 
-/// What all tasks are told.
-pub fn variables(parts: &[Part], facts: &Facts<'_>) -> Env {
-    let seats = || parts.iter().flat_map(|part| &part.seats);
+/// Returns the environment variables that all tasks share.
+pub fn step_env(parts: &[StepPart], placement: &StepPlacement<'_>) -> EnvMap {
+    let slots = || parts.iter().flat_map(|part| &part.slots);
     let (tasks, nodes) = (
-        seats().map(|seat| seat.tasks).sum::<u32>().to_string(),
-        facts.hosts.len().to_string(),
+        slots().map(|slot| slot.tasks).sum::<u32>().to_string(),
+        placement.hosts.len().to_string(),
     );
-    let by_node = runs(seats().map(|seat| seat.tasks));
-    let mut env = Env::new();
-    let mut all = |names: &str, value: &str| {
+    let by_node = run_length_encode(slots().map(|slot| slot.tasks));
+    let mut env = EnvMap::new();
+    let mut set = |names: &str, value: &str| {
         env.extend(
             names
                 .split(' ')
                 .map(|name| (name.to_owned(), value.to_owned())),
         )
     };
-    all(
+    set(
         "SLURM_STEP_ID SLURM_STEPID",
-        &facts.job.step.unwrap_or(0).to_string(),
+        &placement.placeholders.step.unwrap_or(0).to_string(),
     );
-    all(
+    set(
         "SLURM_STEP_NODELIST",
-        &hostlist::fold_in_order(&Vec::from_iter(facts.hosts.iter().map(String::as_str))),
+        &hostlist::fold_in_order(&Vec::from_iter(placement.hosts.iter().map(String::as_str))),
     );
     // A step within this one would lack the list of an arbitrary distribution.
     let options = parts
@@ -86,76 +85,76 @@ pub fn variables(parts: &[Part], facts: &Facts<'_>) -> Env {
         let (kind, size) = text
             .split_once('=')
             .map_or((&*text, None), |(kind, size)| (kind, Some(size)));
-        all("SLURM_DISTRIBUTION", kind);
-        size.inspect(|size| all("SLURM_DIST_PLANESIZE", size));
+        set("SLURM_DISTRIBUTION", kind);
+        size.inspect(|size| set("SLURM_DIST_PLANESIZE", size));
     }
-    all("SLURM_PRIO_PROCESS", "0");
-    all("SLURM_TOPOLOGY_ADDR_PATTERN", "node");
-    all("SLURM_STEP_NUM_NODES", &nodes);
-    all("SLURM_STEP_NUM_TASKS", &tasks);
-    all("SLURM_STEP_TASKS_PER_NODE", &by_node);
+    set("SLURM_PRIO_PROCESS", "0");
+    set("SLURM_TOPOLOGY_ADDR_PATTERN", "node");
+    set("SLURM_STEP_NUM_NODES", &nodes);
+    set("SLURM_STEP_NUM_TASKS", &tasks);
+    set("SLURM_STEP_TASKS_PER_NODE", &by_node);
     if parts
         .first()
         .is_some_and(|part| !part.options.has("preserve-env") && !part.options.has("interactive"))
     {
-        all("SLURM_NTASKS SLURM_NPROCS", &tasks);
-        all("SLURM_NNODES", &nodes);
-        all("SLURM_TASKS_PER_NODE", &by_node);
+        set("SLURM_NTASKS SLURM_NPROCS", &tasks);
+        set("SLURM_NNODES", &nodes);
+        set("SLURM_TASKS_PER_NODE", &by_node);
     }
     env
 }
 
-/// The tasks by rank.
-///
-/// # Errors
-/// If a binding or the name of a file cannot be read.
-pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
-    let (mut all, mut first_node) = (Vec::new(), 0);
-    let seats = Vec::from_iter(super::seats_on(parts, facts.workers));
+/// Returns the tasks in rank order. Fails on an invalid GPU binding or file name pattern.
+pub fn build_tasks(
+    parts: &[StepPart],
+    placement: &StepPlacement<'_>,
+) -> Result<Vec<StepTask>, SlurmError> {
+    let (mut tasks, mut first_node) = (Vec::new(), 0);
+    let slots = Vec::from_iter(super::slots_on(parts, placement.workers));
     for part in parts {
-        let mut ranks = vec![Vec::new(); part.seats.len()];
-        for (rank, seat) in (all.len()..).zip(&part.order) {
-            ranks[*seat].push(rank.to_string());
+        let mut ranks = vec![Vec::new(); part.slots.len()];
+        for (rank, slot) in (tasks.len()..).zip(&part.task_slots) {
+            ranks[*slot].push(rank.to_string());
         }
-        let ranks = Vec::from_iter(ranks.iter().map(|own| own.join(",")));
-        let mut next = vec![0; part.seats.len()];
-        for &index in &part.order {
-            let (rank, node, seat, local) = (
-                count(all.len()),
+        let ranks = Vec::from_iter(ranks.iter().map(|on_node| on_node.join(",")));
+        let mut next = vec![0; part.slots.len()];
+        for &index in &part.task_slots {
+            let (rank, node, slot, local_id) = (
+                saturating_u32(tasks.len()),
                 first_node + index,
-                seats[first_node + index],
+                slots[first_node + index],
                 next[index],
             );
             next[index] += 1;
-            let name = &facts.names[node];
+            let name = &placement.names[node];
             let mut env = vec![
                 ("SLURM_PROCID", rank.to_string()),
-                ("SLURM_LOCALID", local.to_string()),
+                ("SLURM_LOCALID", local_id.to_string()),
                 ("SLURM_NODEID", node.to_string()),
                 ("SLURM_GTIDS", ranks[index].clone()),
-                ("SLURM_CPUS_ON_NODE", seat.cpus.to_string()),
-                // Scripts and the daemons of `mpirun` look for it in the node list.
-                ("SLURMD_NODENAME", facts.hosts[node].clone()),
+                ("SLURM_CPUS_ON_NODE", slot.cpus.to_string()),
+                // Scripts and the daemons of `mpirun` look this value up in the node list.
+                ("SLURMD_NODENAME", placement.hosts[node].clone()),
                 ("SLURM_TOPOLOGY_ADDR", name.clone()),
             ];
-            env.extend((seat.gpus > 0).then(|| ("SLURM_GPUS_ON_NODE", seat.gpus.to_string())));
-            env.extend(of_options(&part.options));
-            let place = Placeholders {
+            env.extend((slot.gpus > 0).then(|| ("SLURM_GPUS_ON_NODE", slot.gpus.to_string())));
+            env.extend(option_env(&part.options));
+            let values = OutputPlaceholders {
                 rank,
-                node_rank: count(node),
+                node_rank: saturating_u32(node),
                 node: name,
-                ..facts.job
+                ..placement.placeholders
             };
-            let stream = |pattern| stream(pattern, place, facts.directory);
+            let stream = |pattern| stream_target(pattern, values, placement.directory);
             let (output, error) = (part.options.get("output"), part.options.get("error"));
-            all.push(Task {
+            tasks.push(StepTask {
                 node,
                 command: part.command.clone(),
                 env: env
                     .into_iter()
                     .map(|(name, value)| (name.to_owned(), value))
                     .collect(),
-                gpus: binding(&part.options, local, seat.gpus)?,
+                gpus: gpu_binding(&part.options, local_id, slot.gpus)?,
                 streams: [
                     stream(part.options.get("input"))?,
                     stream(output)?,
@@ -163,13 +162,13 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
                 ],
             });
         }
-        first_node += part.seats.len();
+        first_node += part.slots.len();
     }
-    Ok(all)
+    Ok(tasks)
 }
 
 /// The variables that repeat a step's options.
-fn of_options(options: &Options) -> impl Iterator<Item = (&'static str, String)> {
+fn option_env(options: &SlurmOptions) -> impl Iterator<Item = (&'static str, String)> {
     let names = [
         ("cpus-per-task", "SLURM_CPUS_PER_TASK"),
         ("ntasks-per-node", "SLURM_NTASKS_PER_NODE"),
@@ -181,15 +180,16 @@ fn of_options(options: &Options) -> impl Iterator<Item = (&'static str, String)>
 }
 
 /// A warning if a map or a mask leaves a task none of the step's GPUs.
-pub(super) fn unbound(part: &Part) -> Option<String> {
+pub(super) fn unbound_warning(part: &StepPart) -> Option<String> {
     let (name, text) = part
         .options
         .last_of(&["gpu-bind", "tres-bind"])
         .filter(|(_, text)| text.contains("_gpu:"))?;
-    let mut seats = part.seats.iter().filter(|seat| seat.gpus > 0);
-    seats
-        .any(|seat| {
-            (0..seat.tasks).any(|local| binding(&part.options, local, seat.gpus) == Ok(Vec::new()))
+    let mut slots = part.slots.iter().filter(|slot| slot.gpus > 0);
+    slots
+        .any(|slot| {
+            (0..slot.tasks)
+                .any(|local_id| gpu_binding(&part.options, local_id, slot.gpus) == Ok(Vec::new()))
         })
         .then(|| {
             format!(
@@ -198,130 +198,134 @@ pub(super) fn unbound(part: &Part) -> Option<String> {
         })
 }
 
-fn stream(
+fn stream_target(
     pattern: Option<&str>,
-    place: Placeholders<'_>,
+    values: OutputPlaceholders<'_>,
     directory: &str,
-) -> Result<Output, Refusal> {
-    let nothing = Output::Own("/dev/null".to_owned());
+) -> Result<StreamTarget, SlurmError> {
+    let dev_null = StreamTarget::TaskFile("/dev/null".to_owned());
     let pattern = match pattern.unwrap_or("all") {
-        "all" | "ALL" | "-" => return Ok(Output::Caller),
-        "none" | "NONE" => return Ok(nothing),
-        own if let Ok(rank) = own.parse::<u32>() => {
-            return Ok(if rank == place.rank {
-                Output::Caller
+        "all" | "ALL" | "-" => return Ok(StreamTarget::Srun),
+        "none" | "NONE" => return Ok(dev_null),
+        text if let Ok(rank) = text.parse::<u32>() => {
+            return Ok(if rank == values.rank {
+                StreamTarget::Srun
             } else {
-                nothing
+                dev_null
             });
         }
         pattern => pattern,
     };
-    let name = place.fill(pattern).map_err(|what| {
-        Refusal::new(format!(
-            "the name `{pattern}` has {what}, which stands for nothing"
+    let name = values.fill(pattern).map_err(|unknown| {
+        SlurmError::new(format!(
+            "the name `{pattern}` has {unknown}, which stands for nothing"
         ))
     })?;
-    let other = Placeholders {
+    let other = OutputPlaceholders {
         rank: u32::MAX,
         node_rank: u32::MAX,
         node: "",
-        ..place
+        ..values
     };
-    let file = job::absolute(&name, directory);
+    let file = job::absolute_path(&name, directory);
     Ok(if other.fill(pattern) == Ok(name) {
-        Output::Shared(file)
+        StreamTarget::SharedFile(file)
     } else {
-        Output::Own(file)
+        StreamTarget::TaskFile(file)
     })
 }
 
-/// Which of so many GPUs the task with this number on its node sees.
-pub(super) fn binding(options: &Options, local: u32, gpus: u32) -> Result<Vec<u32>, Refusal> {
-    let (asked, _) = job::layout(options)?;
-    let said = options
+/// Returns which of the node's `gpus` the task with this `local_id` sees. Empty means all.
+pub(super) fn gpu_binding(
+    options: &SlurmOptions,
+    local_id: u32,
+    gpus: u32,
+) -> Result<Vec<u32>, SlurmError> {
+    let (layout, _) = job::parse_layout(options)?;
+    let binding = options
         .last_of(&["gpu-bind", "tres-bind"])
         .map(|(_, text)| text.trim_start_matches("gres/gpu:"));
-    let said = said.map(|text| text.trim_start_matches("verbose").trim_start_matches(','));
-    let wrong = || {
-        Refusal::new(format!(
+    let binding = binding.map(|text| text.trim_start_matches("verbose").trim_start_matches(','));
+    let invalid = || {
+        SlurmError::new(format!(
             "Invalid --gpu-bind argument: {}",
-            said.unwrap_or_default()
+            binding.unwrap_or_default()
         ))
     };
     let number = |text: &str| {
         text.parse::<u32>()
             .ok()
             .filter(|number| *number > 0)
-            .ok_or_else(wrong)
+            .ok_or_else(invalid)
     };
-    let listed = |list: &str, radix: u32| {
-        let mut all = Vec::new();
+    let pick = |list: &str, radix: u32| {
+        let mut values = Vec::new();
         for item in list.split(',') {
             let (value, times) = item.split_once('*').unwrap_or((item, "1"));
             let value = value.strip_prefix("0x").map_or_else(
                 || u64::from_str_radix(value, radix),
                 |hex| u64::from_str_radix(hex, 16),
             );
-            all.extend(std::iter::repeat_n(
-                value.map_err(|_| wrong())?,
-                number(times)?.min(local + 1) as usize,
+            values.extend(std::iter::repeat_n(
+                value.map_err(|_| invalid())?,
+                number(times)?.min(local_id + 1) as usize,
             ));
         }
-        Ok::<_, Refusal>(all[local as usize % all.len()])
+        Ok::<_, SlurmError>(values[local_id as usize % values.len()])
     };
-    let each = |count: u32| {
-        Vec::from_iter((0..count.min(gpus)).map(|gpu| (local.wrapping_mul(count) + gpu) % gpus))
+    let per_task = |count: u32| {
+        Vec::from_iter((0..count.min(gpus)).map(|gpu| (local_id.wrapping_mul(count) + gpu) % gpus))
     };
-    let shared = |tasks: u32| Vec::from_iter((local / tasks).checked_rem(gpus));
+    let shared = |tasks: u32| Vec::from_iter((local_id / tasks).checked_rem(gpus));
     Ok(
-        match said
+        match binding
             .filter(|text| !text.is_empty())
             .map(|text| text.split_once(':').unwrap_or((text, "")))
         {
-            None if asked.gpus_per_task > 0 => each(asked.gpus_per_task),
-            None if asked.tasks_per_gpu > 0 => shared(asked.tasks_per_gpu),
+            None if layout.gpus_per_task > 0 => per_task(layout.gpus_per_task),
+            None if layout.tasks_per_gpu > 0 => shared(layout.tasks_per_gpu),
             None | Some(("none" | "closest", _)) => Vec::new(),
-            Some(("per_task", count)) => each(number(count)?),
+            Some(("per_task", count)) => per_task(number(count)?),
             Some(("single", tasks)) => shared(number(tasks)?),
             Some(("map_gpu", list)) => Vec::from_iter(
-                u32::try_from(listed(list, 10)?)
+                u32::try_from(pick(list, 10)?)
                     .ok()
                     .filter(|gpu| *gpu < gpus),
             ),
             Some(("mask_gpu", list)) => {
-                let mask = listed(list, 16)?;
+                let mask = pick(list, 16)?;
                 (0..gpus.min(64))
                     .filter(|gpu| mask >> gpu & 1 == 1)
                     .collect()
             }
-            Some(_) => return Err(wrong()),
+            Some(_) => return Err(invalid()),
         },
     )
 }
 
-/// Gives each task the program that the file of `--multi-prog` has for it, before the arguments that it has.
+/// Replaces each task's program with its entry in a `--multi-prog` file, keeping its arguments.
 ///
 /// # Errors
-/// If a line cannot be read, or a task has none.
-pub fn multi_prog(text: &str, tasks: &mut [Task]) -> Result<(), Refusal> {
+/// Fails if a line is invalid, or a task has no entry.
+pub fn apply_multi_prog(text: &str, tasks: &mut [StepTask]) -> Result<(), SlurmError> {
     let mut lines = Vec::new();
     for line in text
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        let wrong = || {
-            Refusal::new(format!(
+        let invalid = || {
+            SlurmError::new(format!(
                 "Line `{line}` of the configuration file is invalid"
             ))
         };
         let words = shlex::split(line)
             .filter(|words| words.len() > 1)
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid)?;
         let ranks = if words[0] == "*" {
             None
         } else {
-            Some(words[0].parse::<Indices>().map_err(|_| wrong())?)
+            Some(words[0].parse::<IndexRanges>().map_err(|_| invalid())?)
         };
         lines.push((ranks, words));
     }
@@ -329,22 +333,22 @@ pub fn multi_prog(text: &str, tasks: &mut [Task]) -> Result<(), Refusal> {
         let found = lines.iter().find(|(ranks, ..)| {
             ranks
                 .as_ref()
-                .is_none_or(|own| own.position(rank).is_some())
+                .is_none_or(|ranks| ranks.position(rank).is_some())
         });
         let (ranks, words) = found.ok_or_else(|| {
-            Refusal::new(format!(
+            SlurmError::new(format!(
                 "Configuration file invalid, no record for task id {rank}"
             ))
         })?;
         let offset = ranks
             .as_ref()
-            .and_then(|own| own.position(rank))
+            .and_then(|ranks| ranks.position(rank))
             .unwrap_or(rank);
-        let filled = words[1..].iter().map(|word| {
+        let expanded = words[1..].iter().map(|word| {
             word.replace("%t", &rank.to_string())
                 .replace("%o", &offset.to_string())
         });
-        task.command.splice(..1, filled);
+        task.command.splice(..1, expanded);
     }
     Ok(())
 }

@@ -1,35 +1,35 @@
-//! A site's files: how they are read, what they become, and what they keep closed.
+//! Tests of the site import: parsing, the resulting configuration, and failing closed.
 
-use berth_slurm::import::{self, Imported, Outcome, Request};
-use berth_types::{Amounts, Period, QueueState, SiteConfig};
+use berth_slurm::import::{self, ImportOutcome, ImportRequest, ImportedSite};
+use berth_types::{CalendarPeriod, QueueState, ResourceAmounts, SiteConfig};
 
 const NODES: &str =
     "NodeName=n[1-2]\nPartitionName=a Nodes=ALL Default=YES\nPartitionName=b Nodes=ALL ";
 const ENFORCED: &str = "\nAccountingStorageEnforce=safe,qos";
 const DUMP: &str = "QOS - 'normal'\nQOS - 'low'\nCluster - 'c':QOS='normal'\nParent - 'root'\nAccount - 'lab':MaxJobs=2\nParent - 'lab'\n";
 
-/// The files are in `/etc`.
-fn read(files: &[(&str, &[u8])], losses: &str) -> Result<Imported, String> {
+/// Imports in-memory files as if they were in `/etc`.
+fn import_files(files: &[(&str, &[u8])], losses: &str) -> Result<ImportedSite, String> {
     let find = |path: &str| {
         files
             .iter()
             .find(|(name, _)| path == format!("/etc/{name}"))
     };
-    let given = |path: &str| find(path).map(|_| path.to_owned());
-    let request = Request {
+    let if_present = |path: &str| find(path).map(|_| path.to_owned());
+    let request = ImportRequest {
         file: "/etc/slurm.conf".into(),
-        accounts: given("/etc/dump"),
-        qos: given("/etc/qos"),
+        accounts: if_present("/etc/dump"),
+        qos: if_present("/etc/qos"),
         accepted_losses: super::words(losses),
         gpu_types: vec![("rtx4080s".into(), "rtx4080super".into())],
     };
     let imported = import::import(&request, &|path| {
         Ok(find(path).map(|(_, bytes)| bytes.to_vec()))
     })
-    .map_err(|refusal| refusal.text)?;
+    .map_err(|error| error.text)?;
     for setting in &imported.settings {
         assert!(
-            setting.outcome == Outcome::Imported || !setting.note.is_empty(),
+            setting.outcome == ImportOutcome::Imported || !setting.note.is_empty(),
             "{setting:?}"
         );
     }
@@ -37,19 +37,22 @@ fn read(files: &[(&str, &[u8])], losses: &str) -> Result<Imported, String> {
 }
 
 /// `conf` continues the line of partition `b`, and `dump` follows the account `lab`.
-fn site(conf: &str, dump: &str, losses: &str) -> Result<Imported, String> {
-    let (conf, whole) = (format!("{NODES}{conf}"), format!("{DUMP}{dump}"));
-    let files = [("slurm.conf", conf.as_bytes()), ("dump", whole.as_bytes())];
-    read(&files[..if dump.is_empty() { 1 } else { 2 }], losses)
+fn import_site(conf: &str, dump: &str, losses: &str) -> Result<ImportedSite, String> {
+    let (conf, full_dump) = (format!("{NODES}{conf}"), format!("{DUMP}{dump}"));
+    let files = [
+        ("slurm.conf", conf.as_bytes()),
+        ("dump", full_dump.as_bytes()),
+    ];
+    import_files(&files[..if dump.is_empty() { 1 } else { 2 }], losses)
 }
 
-fn closed(config: &SiteConfig) -> String {
-    let is_zero = |amounts: &Amounts| amounts.get("submitted") == Some(&0);
+fn closed_entities(config: &SiteConfig) -> String {
+    let is_zero = |amounts: &ResourceAmounts| amounts.get("submitted") == Some(&0);
     let members = config.teams.values().flat_map(|team| &team.overrides);
-    let all = (config
+    let entities = (config
         .queues
         .iter()
-        .map(|(name, queue)| (name, queue.terms.state == QueueState::Closed)))
+        .map(|(name, queue)| (name, queue.limits.state == QueueState::Closed)))
     .chain(
         config
             .teams
@@ -63,11 +66,12 @@ fn closed(config: &SiteConfig) -> String {
             .map(|(name, qos)| (name, is_zero(&qos.limits.total))),
     )
     .chain(members.map(|(name, member)| (name, is_zero(&member.limits.per_user))));
-    Vec::from_iter(all.filter_map(|(name, is_closed)| is_closed.then_some(name.as_str()))).join(" ")
+    Vec::from_iter(entities.filter_map(|(name, is_closed)| is_closed.then_some(name.as_str())))
+        .join(" ")
 }
 
 #[test]
-fn files_are_found_and_read_as_slurm_does() {
+fn files_are_found_and_parsed_as_in_slurm() {
     let conf = "\u{feff}ClusterName=Lab Licenses=matlab:4 # paid\r\ninclude %c/nodes.conf\r\nDefCpuPerGPU = 010\r\nNodeSet=fast Feature=ib\r\n\
         PartitionName=DEFAULT MaxTime=1-0 DefaultTime=2-0\r\npartitionname=gpu Nodes=fast \\ \r\n Default=YES Priority=3 Hidden=yes\r\n\
         Epilog=\"/etc/e\\#1\"\r\nAccountingStoragePass=secret\r\nPartitionName=all Nodes=ALL Default=1 State=drain \\";
@@ -79,13 +83,13 @@ fn files_are_found_and_read_as_slurm_does() {
             ("more.conf", b"NodeName=g[01-02] Feature=nvme,ib\nNodeName=g03"),
             ("topology.conf", b"SwitchName=leaf Nodes=g[01-09]\nSwitchName=top Switches=leaf"),
         ];
-        let Imported {
+        let ImportedSite {
             config,
             nodes,
             settings,
             ..
-        } = read(&files, "").unwrap();
-        let [gpu, all] = ["gpu", "all"].map(|name| &config.queues[name].terms);
+        } = import_files(&files, "").unwrap();
+        let [gpu, all] = ["gpu", "all"].map(|name| &config.queues[name].limits);
         assert_eq!(
             [&gpu.nodes, &all.nodes].map(|nodes| nodes.join(" ")),
             ["g01 g02", "g01 g02 g03"]
@@ -111,9 +115,10 @@ fn files_are_found_and_read_as_slurm_does() {
         );
         let lost = settings
             .iter()
-            .filter(|setting| setting.outcome == Outcome::NoEquivalent);
-        let lost =
-            Vec::from_iter(lost.map(|setting| format!("{} {}", &setting.place[5..], setting.key)));
+            .filter(|setting| setting.outcome == ImportOutcome::NoEquivalent);
+        let lost = Vec::from_iter(
+            lost.map(|setting| format!("{} {}", &setting.location[5..], setting.key)),
+        );
         assert_eq!(
             lost,
             [
@@ -126,7 +131,8 @@ fn files_are_found_and_read_as_slurm_does() {
     }
 }
 
-/// The arguments of [`site`], what they close, and the loss that opens it.
+/// Each case has `conf` and `dump` for [`import_site`], the entities that they close, and the `--accept-loss` key that
+/// opens them.
 const RESTRICTIONS: [(&str, &str, &str, &str); 23] = [
     (ENFORCED, "", "a b", "AccountingStorageEnforce"),
     ("\nAccountingStorageEnforce=all", "#", "a b", "wckeys"),
@@ -189,10 +195,10 @@ const RESTRICTIONS: [(&str, &str, &str, &str); 23] = [
 ];
 
 #[test]
-fn a_restriction_that_is_lost_closes_its_subject_until_the_loss_is_accepted() {
-    for (conf, dump, subject, loss) in RESTRICTIONS {
-        let imported = site(conf, dump, "").unwrap();
-        assert_eq!(closed(&imported.config), subject, "{conf} {dump}");
+fn lost_restriction_closes_its_entity_until_the_loss_is_accepted() {
+    for (conf, dump, entities, loss) in RESTRICTIONS {
+        let imported = import_site(conf, dump, "").unwrap();
+        assert_eq!(closed_entities(&imported.config), entities, "{conf} {dump}");
         let hint = format!("--accept-loss {loss}");
         assert!(
             imported
@@ -202,19 +208,22 @@ fn a_restriction_that_is_lost_closes_its_subject_until_the_loss_is_accepted() {
             "{hint}"
         );
         assert_eq!(
-            closed(&site(conf, dump, loss).unwrap().config),
+            closed_entities(&import_site(conf, dump, loss).unwrap().config),
             "",
             "{loss}"
         );
     }
-    assert_eq!(closed(&site("Nodes=\"\"", "", "").unwrap().config), "b");
+    assert_eq!(
+        closed_entities(&import_site("Nodes=\"\"", "", "").unwrap().config),
+        "b"
+    );
 }
 
 #[test]
 fn associations_become_teams_and_overrides() {
     let dump = "Account - 'x':Description='it's: ours':GrpTRESMins=gres/gpu=60:GrpTRES=gres/gpu:rtx4080s=4,mem=1.50G:Fairshare=7:QOS='+low'\n\
         Parent - 'x'\nUser - 'ada':Partition='a':DefaultAccount='x':GrpJobs=5:GrpTRES=cpu=8\nUser - 'ada':Partition='b':GrpTRES=cpu=4:QOS='-normal'";
-    let config = site(
+    let config = import_site(
         &format!("{ENFORCED} PriorityUsageResetPeriod=MONTHLY"),
         dump,
         "",
@@ -242,13 +251,13 @@ fn associations_become_teams_and_overrides() {
     assert_eq!(
         team.budget
             .map(|budget| (budget.gpu_ms, budget.period, budget.is_strict)),
-        Some((3_600_000, Period::Month, true))
+        Some((3_600_000, CalendarPeriod::Month, true))
     );
     // GrpJobs=5 must not replace the inherited MaxJobs=2.
     assert_eq!(ada.limits.per_user, [("cpus".into(), 4_000)].into());
     assert_eq!([ada.qos.join(" "), ada.queues.join(" ")], ["low", "a b"]);
 
-    let teams = site("", dump, "").unwrap().config.teams;
+    let teams = import_site("", dump, "").unwrap().config.teams;
     assert_eq!(teams["root"].members, ["*"]);
     assert!(
         teams["x"].budget.is_none()
@@ -266,12 +275,13 @@ fn preemption_follows_the_preempt_type() {
         )
     };
     let [by_qos, by_tier] =
-        ["qos", "partition_prio"].map(|kind| site(&conf(kind), dump, "").unwrap().config);
+        ["qos", "partition_prio"].map(|kind| import_site(&conf(kind), dump, "").unwrap().config);
     let qos = |config: &SiteConfig| {
         ["normal", "low", "high", "top"]
             .map(|name| (config.qos[name].priority, config.qos[name].preemptible))
     };
-    let queues = |config: &SiteConfig| ["a", "b"].map(|name| config.queues[name].terms.preemptible);
+    let queues =
+        |config: &SiteConfig| ["a", "b"].map(|name| config.queues[name].limits.preemptible);
     assert_eq!(
         qos(&by_qos),
         [
@@ -289,12 +299,12 @@ fn preemption_follows_the_preempt_type() {
         (qos(&by_tier), queues(&by_tier)),
         ([(0, None); 4], [Some(true), Some(false)])
     );
-    let cycle = site(
+    let cycle = import_site(
         &conf("qos"),
         "QOS - 'p':Preempt='q'\nQOS - 'q':Preempt='p'",
         "",
     );
-    assert_eq!(closed(&cycle.unwrap().config), "q");
+    assert_eq!(closed_entities(&cycle.unwrap().config), "q");
 }
 
 #[test]
@@ -344,10 +354,10 @@ fn errors_name_the_line_and_the_fix() {
         ),
         ("RootOnly=YES", "", "RotOnly", "--accept-loss RotOnly"),
     ] {
-        let text = site(conf, dump, loss).unwrap_err();
+        let text = import_site(conf, dump, loss).unwrap_err();
         assert!(text.contains(error), "{text}");
     }
-    let text = read(
+    let text = import_files(
         &[
             ("slurm.conf", NODES.as_bytes()),
             ("qos", b"Name|Priority\nhigh|5"),
@@ -374,19 +384,24 @@ fn each_command_has_the_restrictions_of_its_queue() {
         ("AllowGroups=*", "--state closed"),
         (ENFORCED, "--state closed"),
     ] {
-        let commands = site(conf, "", "").unwrap().commands().unwrap();
+        let commands = import_site(conf, "", "").unwrap().commands().unwrap();
         assert!(commands[1].contains(flags), "{commands:?}");
     }
-    assert_eq!(site(ENFORCED, "User - 'ada'", "").unwrap().commands(), None);
+    assert_eq!(
+        import_site(ENFORCED, "User - 'ada'", "")
+            .unwrap()
+            .commands(),
+        None
+    );
 }
 
 #[test]
-fn settings_of_daemons_are_left_only_if_they_restrict() {
-    let left = site(&format!("{ENFORCED}\nClusterName=c"), "", "")
+fn daemon_settings_are_reported_only_if_they_restrict() {
+    let losses = import_site(&format!("{ENFORCED}\nClusterName=c"), "", "")
         .unwrap()
-        .left;
+        .losses;
     assert_eq!(
-        left,
+        losses,
         ["/etc/slurm.conf:4: accountingstorageenforce=safe,qos"]
     );
 }
@@ -399,7 +414,7 @@ fn qos_lists_are_edited_as_in_coldfront_dumps() {
         ("QOS-=normal:qos+=low", "low"),
         ("QOS+=low:QOS=high", "high low"),
     ] {
-        let config = site(
+        let config = import_site(
             ENFORCED,
             &format!("QOS - 'high'\nAccount - 'x':{specs}"),
             "",

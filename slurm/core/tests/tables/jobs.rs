@@ -1,27 +1,27 @@
-//! Accepted jobs: their GPUs, steps, signals and records.
+//! Tests of accepted jobs: their GPUs, steps, signals and accounting records.
 
 use std::collections::BTreeSet;
 
 use berth_slurm::commands::{SACCT, SRUN};
-use berth_slurm::options::Options;
-use berth_slurm::show::rows::rows;
-use berth_slurm::show::select::Selection;
-use berth_slurm::show::{Site, sacct, scontrol};
+use berth_slurm::options::SlurmOptions;
+use berth_slurm::show::rows::job_rows;
+use berth_slurm::show::select::JobSelection;
+use berth_slurm::show::{DisplayContext, sacct, scontrol};
 use berth_slurm::{signal, step, warnings};
-use berth_types::slurm_env::Component;
+use berth_types::slurm_env::AllocationComponent;
 use berth_types::{
-    ArrayView, Attempt, AttemptPhase, Element, Epoch, JobId, JobSpec, JobState, JobView, MILLI,
-    StepRecord,
+    ArrayElement, ArrayView, Attempt, AttemptPhase, Epoch, JobId, JobSpec, JobState, JobView,
+    MILLI, StepRecord,
 };
 
-use super::{asked, job_of, words};
+use super::{parse_draft, parse_spec, words};
 
-/// 08:00.
+/// 08:00 UTC.
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
-fn site() -> Site {
-    Site {
+fn context() -> DisplayContext {
+    DisplayContext {
         now_ms: NOW_MS,
         zone: jiff::tz::TimeZone::UTC,
         time_format: String::new(),
@@ -32,9 +32,9 @@ fn site() -> Site {
 }
 
 fn on_two_nodes(line: &str) -> JobSpec {
-    let mut spec = job_of(&format!("-N2 {line}")).unwrap();
+    let mut spec = parse_spec(&format!("-N2 {line}")).unwrap();
     let group = &mut spec.groups[0];
-    let share = group.layout.as_ref().unwrap().share(2);
+    let share = group.layout.as_ref().unwrap().node_share(2);
     (group.min_workers, group.max_workers) = (2, 2);
     group.resources.milligpu = share.gpus * MILLI;
     group.resources.millicpu = share.cpus * MILLI;
@@ -42,7 +42,7 @@ fn on_two_nodes(line: &str) -> JobSpec {
 }
 
 fn pending(lines: &str) -> JobView {
-    JobView::new(JobId(7), job_of(lines).unwrap().into())
+    JobView::new(JobId(7), parse_spec(lines).unwrap().into())
 }
 
 fn running(started_ms: u64) -> JobView {
@@ -56,7 +56,7 @@ fn running(started_ms: u64) -> JobView {
         placed_because: String::new(),
         ports: Vec::new(),
         usage: None,
-        beside: None,
+        shared_with: None,
         generation: None,
     };
     JobView {
@@ -68,7 +68,7 @@ fn running(started_ms: u64) -> JobView {
 }
 
 #[test]
-fn a_job_holds_the_gpus_that_it_asks_for_or_gets_a_warning() {
+fn job_gets_the_requested_gpus_or_a_warning() {
     for (line, gpus, warnings) in [
         ("-G5", 5, 0),
         ("-n3 --gpus-per-task=2", 6, 0),
@@ -80,15 +80,16 @@ fn a_job_holds_the_gpus_that_it_asks_for_or_gets_a_warning() {
         ("-G1", 2, 1),
     ] {
         let spec = on_two_nodes(line);
-        assert_eq!(spec.gpus_of(&spec.groups[0], 2), gpus, "{line}");
-        assert_eq!(warnings::of_gpus(&spec).len(), warnings, "{line}");
+        assert_eq!(spec.total_gpus(&spec.groups[0], 2), gpus, "{line}");
+        assert_eq!(warnings::for_rounded_gpus(&spec).len(), warnings, "{line}");
     }
 }
 
 #[test]
-fn a_step_takes_no_more_gpus_than_its_node_holds() {
+fn step_takes_no_more_gpus_than_its_node_has() {
     let names = words("n1 n2");
-    let components = Component::all(&on_two_nodes("-G5 -n6"), &[2], names.iter().cloned());
+    let components =
+        AllocationComponent::for_job(&on_two_nodes("-G5 -n6"), &[2], names.iter().cloned());
     for (line, busy, expected) in [
         ("", None, "[3, 2]"),
         ("-G5 -n5 --gpus-per-task=1", None, "[3, 2]"),
@@ -98,20 +99,20 @@ fn a_step_takes_no_more_gpus_than_its_node_holds() {
         ("-w n2 -G3", None, "refused"),
         ("--gpus-per-node=3", None, "refused"),
     ] {
-        let wish = step::Wish {
+        let request = step::StepRequest {
             job: JobId(7),
             component: &components[0],
             names: &names,
-            said: &SRUN.read(&words(line)).unwrap().0,
-            inherited: &Options::default(),
+            explicit: &SRUN.parse(&words(line)).unwrap().0,
+            inherited: &SlurmOptions::default(),
         };
-        let gpus = |part: step::Part| {
-            let workers = part.choose(&BTreeSet::from_iter(busy))?;
+        let gpus = |part: step::StepPart| {
+            let workers = part.choose_workers(&BTreeSet::from_iter(busy))?;
             Some(Vec::from_iter(
-                step::seats_on(&[part], &workers).map(|seat| seat.gpus),
+                step::slots_on(&[part], &workers).map(|slot| slot.gpus),
             ))
         };
-        let found = match wish.part(words("true")).map(gpus) {
+        let found = match request.lay_out(words("true")).map(gpus) {
             Ok(Some(gpus)) => format!("{gpus:?}"),
             Ok(None) => "waits".to_owned(),
             Err(_) => "refused".to_owned(),
@@ -137,13 +138,13 @@ fn sacct_warns_where_slurm_selects_other_jobs() {
         ("-s R -S 05:00", 1, true),
         ("-s R -S 05:00 -E now", 1, false),
     ] {
-        let (options, _) = SACCT.read(&words(line)).unwrap();
-        let named = options.get("jobs").unwrap_or_default();
-        let selection = Selection::of(&options, named, &site()).unwrap();
-        let found = sacct::selected(rows(&jobs, false), &selection, &options, &site());
+        let (options, _) = SACCT.parse(&words(line)).unwrap();
+        let ids = options.get("jobs").unwrap_or_default();
+        let selection = JobSelection::from_options(&options, ids, &context()).unwrap();
+        let found = sacct::select_rows(job_rows(&jobs, false), &selection, &options, &context());
         let (found, (_, until_ms)) = (
             found.unwrap(),
-            sacct::window(&selection, &options, &site()).unwrap(),
+            sacct::time_window(&selection, &options, &context()).unwrap(),
         );
         let warning = sacct::window_warning(&found, &selection, &options, until_ms);
         assert_eq!((found.len(), warning.is_some()), (count, warns), "{line}");
@@ -152,12 +153,12 @@ fn sacct_warns_where_slurm_selects_other_jobs() {
 
 #[test]
 fn sstat_warns_only_about_usage() {
-    let warning = |fields| sacct::usage_warning(&Options::default().with("format", fields));
+    let warning = |fields| sacct::usage_warning(&SlurmOptions::default().with("format", fields));
     assert!(warning("JobID,MaxRSS").is_some() && warning("JobID,NTasks").is_none());
 }
 
 #[test]
-fn a_signal_waits_for_the_first_step_of_a_new_job() {
+fn signal_waits_for_the_first_step_of_a_new_job() {
     let mut job = running(NOW_MS);
     assert_eq!(signal::delay_ms(&job, NOW_MS + 2_000), Some(3_000));
     assert_eq!(signal::delay_ms(&job, NOW_MS - HOUR_MS), Some(5_000));
@@ -173,15 +174,19 @@ fn a_signal_waits_for_the_first_step_of_a_new_job() {
 }
 
 #[test]
-fn the_last_element_has_the_id_of_its_array() {
+fn last_element_has_the_id_of_its_array() {
     let (mut array, mut last) = (pending("-a 3"), running(NOW_MS));
     array.array = Some(ArrayView::default());
     last.id = JobId(8);
-    last.element = Some(Element {
+    last.element = Some(ArrayElement {
         array: array.id,
         index: 3,
     });
-    let text = scontrol::jobs(&rows(&[array, last], false), &Options::default(), &site());
+    let text = scontrol::jobs(
+        &job_rows(&[array, last], false),
+        &SlurmOptions::default(),
+        &context(),
+    );
     assert!(
         text.starts_with("JobId=7 ArrayJobId=7 ArrayTaskId=3 "),
         "{text}"
@@ -189,20 +194,20 @@ fn the_last_element_has_the_id_of_its_array() {
 }
 
 #[test]
-fn heterogeneous_jobs_say_that_they_have_one_id() {
+fn heterogeneous_job_warns_about_its_shared_id() {
     let lines = "-n1\nhetjob\n-n2";
-    assert!(asked(lines).unwrap().caveats[0].contains("share one job id"));
-    assert!(asked(&format!("-a 0-1 {lines}")).unwrap().caveats[0].contains("array"));
+    assert!(parse_draft(lines).unwrap().caveats[0].contains("share one job id"));
+    assert!(parse_draft(&format!("-a 0-1 {lines}")).unwrap().caveats[0].contains("array"));
     let text = scontrol::jobs(
-        &rows(&[pending(lines)], false),
-        &Options::default(),
-        &site(),
+        &job_rows(&[pending(lines)], false),
+        &SlurmOptions::default(),
+        &context(),
     );
     assert_eq!(text.matches("HetJobIdSet=7\n").count(), 2);
 }
 
 #[test]
-fn gpus_by_socket_say_which_sockets_count() {
-    let job = asked("--gpus-per-socket=1 --sockets-per-node=1 -c16").unwrap();
+fn gpus_per_socket_warns_which_sockets_count() {
+    let job = parse_draft("--gpus-per-socket=1 --sockets-per-node=1 -c16").unwrap();
     assert!(job.caveats[0].starts_with("--gpus-per-socket counts"));
 }

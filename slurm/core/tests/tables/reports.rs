@@ -1,15 +1,15 @@
-//! `sreport`, `sshare`, `sprio` and `scontrol show config` on known usage and settings.
+//! Tests of `sreport`, `sshare`, `sprio` and `scontrol show config` against fixed usage and settings.
 
 use berth_slurm::commands::{SPRIO, SREPORT, SSHARE};
-use berth_slurm::show::sreport::Report;
-use berth_slurm::show::{Site, rows, scontrol, squeue, sshare};
+use berth_slurm::show::sreport::SreportQuery;
+use berth_slurm::show::{DisplayContext, rows, scontrol, squeue, sshare};
 use berth_types::{
-    Isolation, IsolationKind, JobId, JobView, QueueView, SiteConfig, TeamUsage, TeamUsageRow,
+    IsolationKind, JobId, JobView, QueueView, SiteConfig, TaskIsolation, TeamUsage, TeamUsageRow,
     TeamView,
 };
 
-fn site() -> Site {
-    Site {
+fn context() -> DisplayContext {
+    DisplayContext {
         now_ms: 1_800_000_000_000,
         zone: jiff::tz::TimeZone::UTC,
         time_format: String::new(),
@@ -19,8 +19,8 @@ fn site() -> Site {
     }
 }
 
-fn sreport(line: &str) -> Result<String, berth_slurm::Refusal> {
-    let site = site();
+fn sreport(line: &str) -> Result<String, berth_slurm::SlurmError> {
+    let context = context();
     let mut config = SiteConfig::default();
     for (name, parent) in [("lab", ""), ("audio", "lab"), ("vision", "lab")] {
         config.teams.entry(name.into()).or_default().parent = parent.into();
@@ -38,14 +38,14 @@ fn sreport(line: &str) -> Result<String, berth_slurm::Refusal> {
         cpu_ms: hours * 36_000_000,
         ..TeamUsageRow::default()
     });
-    let (options, words) = SREPORT.read(&super::words(line))?;
-    let report = Report::of(&words, &options, &site)?;
+    let (options, words) = SREPORT.parse(&super::words(line))?;
+    let report = SreportQuery::parse(&words, &options, &context)?;
     let usage = TeamUsage {
         from_ms: report.from_ms,
         to_ms: report.to_ms,
         rows: rows.into(),
     };
-    report.text((&config, &usage), &options, &site, &str::to_uppercase)
+    report.render((&config, &usage), &options, &context, &str::to_uppercase)
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn usage_adds_up_along_the_tree() {
 }
 
 #[test]
-fn the_default_is_yesterday_in_cpu_minutes() {
+fn sreport_defaults_to_yesterday_in_cpu_minutes() {
     let text = sreport("user top").unwrap();
     let lines = Vec::from_iter(text.lines());
     assert_eq!(
@@ -85,7 +85,7 @@ fn the_default_is_yesterday_in_cpu_minutes() {
         lines[6],
         "    berth       bob             BOB          vision     2400          "
     );
-    for wrong in [
+    for invalid in [
         "",
         "job sizes",
         "cluster utilization",
@@ -94,7 +94,7 @@ fn the_default_is_yesterday_in_cpu_minutes() {
         "user top start=then",
         "user top wckeys=a",
     ] {
-        assert!(sreport(wrong).is_err(), "{wrong}");
+        assert!(sreport(invalid).is_err(), "{invalid}");
     }
 }
 
@@ -116,8 +116,8 @@ fn fair_share_is_the_rank_in_the_tree() {
         });
     }
     let shares = |line: &str, views: &[TeamView]| {
-        let (options, _) = SSHARE.read(&super::words(line)).unwrap();
-        sshare::text(&config, views, &options, &site())
+        let (options, _) = SSHARE.parse(&super::words(line)).unwrap();
+        sshare::render_teams(&config, views, &options, &context())
             .unwrap()
             .replace('\n', ";")
     };
@@ -133,32 +133,33 @@ fn fair_share_is_the_rank_in_the_tree() {
 }
 
 #[test]
-fn the_factors_of_a_priority_add_up() {
+fn priority_factors_add_up() {
     let jobs = [(1, "--nice=-7"), (2, "--nice=3")]
-        .map(|(id, line)| JobView::new(JobId(id), super::job_of(line).unwrap().into()));
+        .map(|(id, line)| JobView::new(JobId(id), super::parse_spec(line).unwrap().into()));
     for (line, expected) in [
         ("-h -o %i|%Y|%S|%Q|%N|%F", "1|7|7|0|0|N/A 2|1|0|0|3|N/A"),
         ("-h -S S -o %i", "2 1"),
         ("-w", "JOBID PARTITION PRIORITY SITE QOS Weights 1 1"),
         ("-hn", "1 default 0.00000000 2 default 0.00000000"),
     ] {
-        let (options, _) = SPRIO.read(&super::words(line)).unwrap();
-        let text = squeue::priorities(&rows::rows(&jobs, false), &options, &site()).unwrap();
+        let (options, _) = SPRIO.parse(&super::words(line)).unwrap();
+        let text =
+            squeue::render_sprio(&rows::job_rows(&jobs, false), &options, &context()).unwrap();
         assert_eq!(super::words(&text).join(" "), expected);
     }
 }
 
 #[test]
-fn the_configuration_has_only_what_is_known() {
+fn show_config_omits_unknown_settings() {
     let value = |config: Option<&SiteConfig>, key: &str| {
-        let text = scontrol::config(&site(), config, &[]);
+        let text = scontrol::config(&context(), config, &[]);
         let line = text.lines().find(|line| line.starts_with(key))?;
         Some(line.split_once(" = ")?.1.to_owned())
     };
     for key in ["AccountingStorageEnforce", "ProctrackType"] {
         assert_eq!(value(None, key), None);
     }
-    let grace_ms = super::job_of("-n1").unwrap().grace_ms;
+    let grace_ms = super::parse_spec("-n1").unwrap().grace_ms;
     assert_eq!(
         value(None, "KillWait"),
         Some(format!("{} sec", grace_ms / 1_000))
@@ -181,7 +182,7 @@ fn the_configuration_has_only_what_is_known() {
 }
 
 #[test]
-fn plugins_are_those_that_all_nodes_have() {
+fn show_config_lists_plugins_common_to_all_nodes() {
     use IsolationKind::{Cgroup, ProcessGroup, Unknown};
     for (kinds, expected) in [
         (
@@ -194,12 +195,12 @@ fn plugins_are_those_that_all_nodes_have() {
         ),
         ([Cgroup, ProcessGroup], "/tmp"),
     ] {
-        let nodes = kinds.map(|kind| Isolation {
+        let nodes = kinds.map(|kind| TaskIsolation {
             kind,
             enforced: vec!["devices".into()],
             note: String::new(),
         });
-        let text = scontrol::config(&site(), None, &nodes);
+        let text = scontrol::config(&context(), None, &nodes);
         let keys = ["JobAcctGatherType", "ProctrackType", "TaskPlugin", "TmpFS"];
         let pairs = text.lines().filter_map(|line| line.split_once(" = "));
         let values = pairs.filter_map(|(key, value)| keys.contains(&key.trim()).then_some(value));
@@ -208,12 +209,12 @@ fn plugins_are_those_that_all_nodes_have() {
 }
 
 #[test]
-fn without_teams_shares_are_those_of_queues_and_no_memberships() {
+fn sshare_without_teams_shows_queues_and_no_memberships() {
     let mut queues = ["fair", "plain"].map(|name| QueueView {
         name: name.into(),
         ..QueueView::default()
     });
-    (queues[0].terms.fair_share, queues[0].served_per_mille) = (true, 1_000);
+    (queues[0].limits.fair_share, queues[0].served_per_mille) = (true, 1_000);
     queues[0].averages = [("ada".into(), 100), ("bob".into(), 300)].into();
     for (line, expected) in [
         (
@@ -223,12 +224,12 @@ fn without_teams_shares_are_those_of_queues_and_no_memberships() {
         ("-nPUa -o user,rawusage", "ada|100;bob|300;"),
         ("-nU -o Account%256", ""),
     ] {
-        let (options, _) = SSHARE.read(&super::words(line)).unwrap();
-        let text = sshare::of_queues(&queues, &options, &site()).unwrap();
+        let (options, _) = SSHARE.parse(&super::words(line)).unwrap();
+        let text = sshare::render_queues(&queues, &options, &context()).unwrap();
         assert_eq!(text.replace('\n', ";"), expected);
     }
     (queues[0].averages, queues[1].served_per_mille) = ([("ada".into(), 0)].into(), 1_000);
-    let (options, _) = SSHARE.read(&super::words("-nP -o effectv")).unwrap();
-    let text = sshare::of_queues(&queues, &options, &site()).unwrap();
+    let (options, _) = SSHARE.parse(&super::words("-nP -o effectv")).unwrap();
+    let text = sshare::render_queues(&queues, &options, &context()).unwrap();
     assert_eq!(text, "0.000000\n".repeat(3));
 }

@@ -1,22 +1,23 @@
-//! Scenarios from what real machines have reported: `nvidia-smi -q -x`, `nvidia-smi -q`, or `berth doctor --report`.
+//! Builds scenarios from output captured on real machines: `nvidia-smi -q -x`, `nvidia-smi -q` or `berth doctor
+//! --report`.
 //!
-//! A capture is one moment, so its readings stay as they are. What it gives as `N/A` is not supported.
+//! A capture is a snapshot, so its readings are constant. `N/A` values become unsupported readings.
 
 mod nvidia_smi;
 mod report;
 mod tree;
 
-use crate::scenario::Scenario;
+use crate::scenario::NvmlScenario;
 
-/// The scenario of a capture; `None` if the text is of no such kind.
-pub fn read(text: &str) -> Option<Result<Scenario, String>> {
+/// Parses a capture. Returns `None` if the text is in none of the capture formats.
+pub fn parse(text: &str) -> Option<Result<NvmlScenario, String>> {
     let text = text.trim_start_matches('\u{feff}').trim_start();
     if text.starts_with('{') {
-        Some(report::scenario(text))
+        Some(report::parse_scenario(text))
     } else if text.starts_with('<') {
-        Some(tree::of_xml(text).and_then(|log| nvidia_smi::scenario(&log, "")))
+        Some(tree::parse_xml(text).and_then(|log| nvidia_smi::parse_scenario(&log, "")))
     } else {
         let (_, log) = text.split_once("==NVSMI LOG==")?;
-        Some(nvidia_smi::scenario(&tree::of_text(log), text))
+        Some(nvidia_smi::parse_scenario(&tree::parse_text(log), text))
     }
 }

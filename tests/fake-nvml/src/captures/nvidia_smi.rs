@@ -1,13 +1,13 @@
-//! What `nvidia-smi -q` says, as NVML's values. Each path is given for the XML and for the text.
+//! Converts `nvidia-smi -q` output to NVML readings. Each path has alternatives for the XML and text formats.
 
-use super::tree::Entry;
-use crate::scenario::{Curve, Gpu, Mig, Process, Scenario};
+use super::tree::SmiEntry;
+use crate::scenario::{FakeGpu, FakeMigDevice, FakeProcess, NvmlScenario, ValueCurve};
 
 const MIB: f64 = 1_048_576.0;
 
-/// A reading, its factor to NVML's unit, and its paths.
+/// Reading name, conversion factor to NVML's unit, and paths.
 #[rustfmt::skip]
-const NUMBERS: &[(&str, f64, &str)] = &[
+const NUMERIC_READINGS: &[(&str, f64, &str)] = &[
     ("gpu_util", 1.0, "utilization/gpu_util|Utilization/GPU|Utilization/Gpu"),
     ("mem_util", 1.0, "utilization/memory_util|Utilization/Memory"),
     ("encoder_util", 1.0, "utilization/encoder_util|Utilization/Encoder"),
@@ -36,9 +36,9 @@ const NUMBERS: &[(&str, f64, &str)] = &[
     ("pcie_replays", 1.0, "pci/replay_counter|PCI/Replays Since Reset"),
 ];
 
-/// A reading, its words in the order of NVML's numbers, and its paths.
+/// Reading name, labels in the order of NVML's enum values, and paths.
 #[rustfmt::skip]
-const WORDS: &[(&str, &[&str], &str)] = &[
+const ENUM_READINGS: &[(&str, &[&str], &str)] = &[
     ("rows_pending", &["No", "Yes"], "remapped_rows/remapped_row_pending|Remapped Rows/Pending"),
     ("rows_failed", &["No", "Yes"], "remapped_rows/remapped_row_failure|Remapped Rows/Remapping Failure Occurred"),
     ("mig_mode", &["Disabled", "Enabled"], "mig_mode/current_mig|MIG Mode/Current"),
@@ -47,8 +47,8 @@ const WORDS: &[(&str, &[&str], &str)] = &[
     ("recovery_action", &["None", "Reset", "Reboot", "Drain P2P", "Drain and Reset"], "gpu_recovery_action|GPU Recovery Action"),
 ];
 
-/// How the names of reasons for lower clocks end, in the order of NVML's bits.
-const THROTTLE: [&str; 8] = [
+/// Name suffixes of the clock throttle reasons, in the order of NVML's bits.
+const THROTTLE_REASONS: [&str; 8] = [
     "idle",
     "applications_clocks_setting",
     "sw_power_cap",
@@ -59,94 +59,101 @@ const THROTTLE: [&str; 8] = [
     "hw_power_brake_slowdown",
 ];
 
-/// `around` may hold the output of `nvidia-smi -L`, which alone names the profiles of MIG instances.
-pub(super) fn scenario(log: &Entry, around: &str) -> Result<Scenario, String> {
-    if log.all("gpu").is_empty() {
+/// `full_text` may include the output of `nvidia-smi -L`, the only source of MIG profile names.
+pub(super) fn parse_scenario(log: &SmiEntry, full_text: &str) -> Result<NvmlScenario, String> {
+    if log.find_all("gpu").is_empty() {
         return Err("the capture lists no GPU".into());
     }
     let version = log
         .text("driver_version|Driver Version")
         .unwrap_or_default();
-    let listed = around.lines().filter(|line| line.contains("(UUID: MIG-"));
-    let mut profiles = listed.filter_map(|line| line.split_whitespace().nth(1));
-    let gpus = log.all("gpu").into_iter();
-    Ok(Scenario {
+    let mig_lines = full_text
+        .lines()
+        .filter(|line| line.contains("(UUID: MIG-"));
+    let mut profiles = mig_lines.filter_map(|line| line.split_whitespace().nth(1));
+    let gpus = log.find_all("gpu").into_iter();
+    Ok(NvmlScenario {
         driver_version: version.into(),
-        gpu: gpus.map(|entry| gpu(entry, &mut profiles)).collect(),
-        ..Scenario::bare(0)
+        gpu: gpus.map(|entry| parse_gpu(entry, &mut profiles)).collect(),
+        ..NvmlScenario::bare(0)
     })
 }
 
-fn gpu<'a>(entry: &Entry, profiles: &mut impl Iterator<Item = &'a str>) -> Gpu {
-    let numbers = NUMBERS.iter().map(|(name, factor, paths)| {
+fn parse_gpu<'a>(entry: &SmiEntry, profiles: &mut impl Iterator<Item = &'a str>) -> FakeGpu {
+    let numbers = NUMERIC_READINGS.iter().map(|(name, factor, paths)| {
         let number = entry.number(paths).map(|number| number * factor);
         (*name, number)
     });
-    let words = WORDS.iter().map(|(name, words, paths)| {
-        let said = entry.text(paths);
-        let number = words.iter().position(|word| Some(*word) == said);
+    let words = ENUM_READINGS.iter().map(|(name, words, paths)| {
+        let text = entry.text(paths);
+        let number = words.iter().position(|word| Some(*word) == text);
         (*name, number.map(|number| number as f64))
     });
-    // Such a GPU shares an address space with its host, and its memory is a NUMA node.
+    // With ATS, a GPU shares the host's address space, and its memory is a NUMA node.
     let is_coherent = entry.text("addressing_mode|Addressing Mode") == Some("ATS");
     let total = entry.number("fb_memory_usage/total|FB Memory Usage/Total");
     let cluster = entry.text("fabric/clusterUuid|Fabric/ClusterUUID");
-    let joins_nodes = cluster.is_some_and(|uuid| uuid.contains(|c| c != '0' && c != '-'));
+    let is_multi_node = cluster.is_some_and(|uuid| uuid.contains(|c| c != '0' && c != '-'));
     let clique = entry.number("fabric/cliqueId|Fabric/CliqueId");
     let others = [
-        ("fabric_clique", clique.filter(|_| joins_nodes)),
-        ("throttle", throttle(entry)),
+        ("fabric_clique", clique.filter(|_| is_multi_node)),
+        ("throttle", throttle_mask(entry)),
         ("numa_node_id", is_coherent.then_some(2.0)),
     ];
-    let values = numbers.chain(words).chain(ecc(entry)).chain(others);
-    let instances = entry.all("mig_devices/mig_device|MIG Device").into_iter();
-    let instances = instances.filter_map(|instance| mig(instance, profiles));
+    let values = numbers.chain(words).chain(ecc_totals(entry)).chain(others);
+    let instances = entry
+        .find_all("mig_devices/mig_device|MIG Device")
+        .into_iter();
+    let instances = instances.filter_map(|instance| parse_mig(instance, profiles));
     let name = entry.text("product_name|Product Name");
     let modes = [
         "mig_mode/current_mig|MIG Mode/Current",
         "mig_mode/pending_mig|MIG Mode/Pending",
     ];
-    Gpu {
+    FakeGpu {
         name: name.unwrap_or_default().into(),
         memory: (total.unwrap_or(0.0) * MIB) as u64,
         values: values
-            .filter_map(|(name, value)| Some((name.into(), Curve::Constant(value?))))
+            .filter_map(|(name, value)| Some((name.into(), ValueCurve::Constant(value?))))
             .collect(),
-        process: processes(entry),
+        process: parse_processes(entry),
         mig: instances.collect(),
         mig_changes: entry.text(modes[0]) != entry.text(modes[1]),
-        ..Gpu::default()
+        ..FakeGpu::default()
     }
 }
 
-fn snake_case(entry: &Entry) -> String {
+fn snake_case(entry: &SmiEntry) -> String {
     entry.name.to_ascii_lowercase().replace(' ', "_")
 }
 
-fn throttle(gpu: &Entry) -> Option<f64> {
+fn throttle_mask(gpu: &SmiEntry) -> Option<f64> {
     let paths =
         "clocks_event_reasons|clocks_throttle_reasons|Clocks Event Reasons|Clocks Throttle Reasons";
-    let reasons = &gpu.all(paths).into_iter().next()?.children;
+    let reasons = &gpu.find_all(paths).into_iter().next()?.children;
     let nested = reasons.iter().flat_map(|reason| &reason.children);
     let active = reasons
         .iter()
         .chain(nested)
         .filter(|reason| reason.value == "Active");
-    let bit = |reason: &Entry| {
-        let bit = THROTTLE
+    let bit = |reason: &SmiEntry| {
+        let bit = THROTTLE_REASONS
             .iter()
-            .position(|end| snake_case(reason).ends_with(end))?;
+            .position(|suffix| snake_case(reason).ends_with(suffix))?;
         Some(f64::from(1u32 << bit))
     };
     Some(active.filter_map(bit).sum())
 }
 
-/// Totals over the places where errors are counted. Before Turing the two kinds were called single bit and double bit.
-fn ecc(gpu: &Entry) -> [(&'static str, Option<f64>); 4] {
+/// Sums ECC errors over all memory locations. Before Turing, the two kinds were called single bit and double bit.
+fn ecc_totals(gpu: &SmiEntry) -> [(&'static str, Option<f64>); 4] {
     let total = |paths, (new, old): (&str, &str)| {
-        let counters = gpu.all(paths).into_iter().flat_map(|entry| &entry.children);
-        let count = |counter: &Entry| match snake_case(counter) {
-            name if name.contains(new) => counter.own_number(),
+        let counters = gpu
+            .find_all(paths)
+            .into_iter()
+            .flat_map(|entry| &entry.children);
+        let count = |counter: &SmiEntry| match snake_case(counter) {
+            name if name.contains(new) => counter.numeric_value(),
             name if name == old => counter.number("total|Total"),
             _ => None,
         };
@@ -166,18 +173,18 @@ fn ecc(gpu: &Entry) -> [(&'static str, Option<f64>); 4] {
     ]
 }
 
-fn processes(gpu: &Entry) -> Vec<Process> {
-    let process = |(entry, list): (&Entry, &str)| {
+fn parse_processes(gpu: &SmiEntry) -> Vec<FakeProcess> {
+    let process = |(entry, list): (&SmiEntry, &str)| {
         let memory = entry.number("used_memory|Used GPU Memory");
-        Some(Process {
-            pid: entry.number("pid").or_else(|| entry.own_number())? as u32,
+        Some(FakeProcess {
+            pid: entry.number("pid").or_else(|| entry.numeric_value())? as u32,
             memory: memory.map(|mib| (mib * MIB) as u64),
-            only_draws: list == "G",
+            is_graphics: list == "G",
             is_recorded: true,
-            ..Process::default()
+            ..FakeProcess::default()
         })
     };
-    let entries = gpu.all("processes/process_info|Processes/Process ID");
+    let entries = gpu.find_all("processes/process_info|Processes/Process ID");
     // `C+G` is in both of NVML's lists.
     let listed = entries.into_iter().flat_map(|entry| {
         let lists = entry.text("type|Type").unwrap_or("C").split('+');
@@ -186,21 +193,24 @@ fn processes(gpu: &Entry) -> Vec<Process> {
     listed.filter_map(process).collect()
 }
 
-fn mig<'a>(entry: &Entry, profiles: &mut impl Iterator<Item = &'a str>) -> Option<Mig> {
+fn parse_mig<'a>(
+    entry: &SmiEntry,
+    profiles: &mut impl Iterator<Item = &'a str>,
+) -> Option<FakeMigDevice> {
     let total = "fb_memory_usage/total|FB Memory Usage/Total|Shared FB Memory Usage/Total";
     let memory_mib = entry.number(total)? as u64;
     let profile = profiles.next();
-    // Without the profile: an instance has a copy engine for each slice.
+    // Fallback if the profile is unknown: an instance has one copy engine per slice.
     let engines =
         "device_attributes/shared/copy_engine_count|Device Attributes/Shared/Copy Engine count";
-    let named = |unit| {
+    let profile_slices = |unit| {
         let mut parts = profile?.split('.');
         parts.find_map(|part| part.strip_suffix(unit)?.parse().ok())
     };
-    let slices = named('g').or_else(|| Some(entry.number(engines)? as u32))?;
-    Some(Mig {
+    let slices = profile_slices('g').or_else(|| Some(entry.number(engines)? as u32))?;
+    Some(FakeMigDevice {
         gpu_instance: slices,
-        compute_instance: named('c').unwrap_or(slices),
+        compute_instance: profile_slices('c').unwrap_or(slices),
         memory_mib,
         profile: profile.map(String::from),
     })

@@ -1,10 +1,10 @@
-//! The hardware report of `berth doctor --report`.
+//! Converts the hardware report of `berth doctor --report` to a scenario.
 
 use serde_json::Value;
 
-use crate::scenario::{Curve, Gpu, Mig, Nvlink, Scenario};
+use crate::scenario::{FakeGpu, FakeMigDevice, FakeNvlink, NvmlScenario, ValueCurve};
 
-/// A reading, and where an entry of `gpus` has it.
+/// Reading name, and its JSON pointer within an element of `gpus`.
 const READINGS: &[(&str, &str)] = &[
     ("gpu_util", "/reading/gpu_util_pct"),
     ("mem_util", "/reading/mem_util_pct"),
@@ -58,22 +58,22 @@ const READINGS: &[(&str, &str)] = &[
     ("mig_mode", "/reading/mig/enabled"),
 ];
 
-pub(super) fn scenario(text: &str) -> Result<Scenario, String> {
+pub(super) fn parse_scenario(text: &str) -> Result<NvmlScenario, String> {
     let report: Value = serde_json::from_str(text).map_err(|e| e.to_string())?;
     if report["berth_hardware_report"] != 1 {
         return Err("this is no hardware report of version 1".into());
     }
     let gpus = report["gpus"].as_array().into_iter().flatten();
     let version = report["driver"]["version"].as_str();
-    Ok(Scenario {
+    Ok(NvmlScenario {
         driver_version: version.unwrap_or_default().into(),
         driver_loaded: report["failure"].is_null(),
-        gpu: gpus.map(gpu).collect(),
-        ..Scenario::bare(0)
+        gpu: gpus.map(parse_gpu).collect(),
+        ..NvmlScenario::bare(0)
     })
 }
 
-fn gpu(entry: &Value) -> Gpu {
+fn parse_gpu(entry: &Value) -> FakeGpu {
     let (identity, reading) = (&entry["identity"], &entry["reading"]);
     let number = |pointer| match entry.pointer(pointer)? {
         Value::Bool(is_set) => Some(f64::from(*is_set)),
@@ -86,39 +86,41 @@ fn gpu(entry: &Value) -> Gpu {
         ("compute_mode", flag(&reading["is_prohibited"], 2.0, 0.0)),
         ("numa_node_id", flag(&identity["shares_memory"], 2.0, -1.0)),
     ];
-    let values = READINGS.iter().map(|(name, at)| (*name, number(at)));
-    let small = |value: &Value| value.as_u64().map(|number| number as u32);
-    let nvlink = small(&reading["nvlink"]["links"]).map(|links| Nvlink {
+    let values = READINGS
+        .iter()
+        .map(|(name, pointer)| (*name, number(pointer)));
+    let as_u32 = |value: &Value| value.as_u64().map(|number| number as u32);
+    let nvlink = as_u32(&reading["nvlink"]["links"]).map(|links| FakeNvlink {
         links,
-        down: links.saturating_sub(small(&reading["nvlink"]["up"]).unwrap_or(0)),
+        down: links.saturating_sub(as_u32(&reading["nvlink"]["up"]).unwrap_or(0)),
         switch: true,
         peers: Vec::new(),
     });
-    let instance = |instance: &Value| Mig {
-        gpu_instance: small(&instance["gpu_slices"]).unwrap_or(1),
-        compute_instance: small(&instance["compute_slices"]).unwrap_or(1),
+    let instance = |instance: &Value| FakeMigDevice {
+        gpu_instance: as_u32(&instance["gpu_slices"]).unwrap_or(1),
+        compute_instance: as_u32(&instance["compute_slices"]).unwrap_or(1),
         memory_mib: instance["mem_bytes"].as_u64().unwrap_or(0) >> 20,
         profile: instance["profile"].as_str().map(String::from),
     };
     let instances = reading["mig"]["devices"].as_array().into_iter().flatten();
-    let is_listed = !reading["processes"].is_null();
+    let lists_processes = !reading["processes"].is_null();
     let since_start = |condition| (reading["condition"] == condition).then_some(0.0);
-    Gpu {
+    FakeGpu {
         name: identity["name"].as_str().unwrap_or_default().into(),
         memory: identity["mem_bytes"].as_u64().unwrap_or(0),
-        numa: small(&identity["numa"]),
+        numa: as_u32(&identity["numa"]),
         values: values
             .chain(others)
-            .filter_map(|(name, value)| Some((name.into(), Curve::Constant(value?))))
+            .filter_map(|(name, value)| Some((name.into(), ValueCurve::Constant(value?))))
             .collect(),
         nvlink,
         unsupported: Vec::from_iter(
-            (!is_listed).then(|| "nvmlDeviceGetComputeRunningProcesses_v3".into()),
+            (!lists_processes).then(|| "nvmlDeviceGetComputeRunningProcesses_v3".into()),
         ),
         lost_from: since_start("lost"),
         reset_from: since_start("reset_required"),
         mig: instances.map(instance).collect(),
         mig_changes: reading["mig"]["enabled"] != reading["mig"]["pending"],
-        ..Gpu::default()
+        ..FakeGpu::default()
     }
 }

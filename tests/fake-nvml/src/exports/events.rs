@@ -1,4 +1,4 @@
-//! Event sets.
+//! NVML event sets, which deliver the scenario's XID errors.
 
 use std::collections::BTreeSet;
 use std::ffi::c_uint;
@@ -7,60 +7,63 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, OK, ask, handle, put};
-use crate::playback::{self, Scene};
+use super::{INVALID, OK, gpu_handle, put, query_gpu};
+use crate::playback::{self, ActiveScenario};
 
-/// How often a waiting call looks whether an event is due.
-const LOOK: Duration = Duration::from_millis(50);
+/// How often a waiting call checks for a due event.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Behind an `nvmlEventSet_t`.
-struct Set(Mutex<Inner>);
+/// The object behind an `nvmlEventSet_t`.
+struct EventSet(Mutex<EventSetState>);
 
-struct Inner {
+struct EventSetState {
     gpus: BTreeSet<u32>,
-    /// Which run of the scenario has been seen, from which second on, and the events handed out of it.
-    run: Option<SystemTime>,
-    from: f64,
-    told: BTreeSet<usize>,
+    /// Start time of the scenario that `since_s` and `delivered` refer to.
+    scenario_start: Option<SystemTime>,
+    since_s: f64,
+    /// Indices of the events already returned.
+    delivered: BTreeSet<usize>,
 }
 
-impl Inner {
-    /// The next event that is due, and remembers that it was told.
-    fn next(&mut self, scene: &Scene) -> Option<(u32, u64)> {
-        if self.run != Some(scene.start) {
-            // Events of a scenario that starts while somebody listens are all heard.
-            self.from = self.run.map_or_else(|| scene.seconds(), |_| 0.0);
-            self.run = Some(scene.start);
-            self.told.clear();
+impl EventSetState {
+    /// Returns the GPU and XID of the earliest due event, and marks it as delivered.
+    fn take_due_event(&mut self, active: &ActiveScenario) -> Option<(u32, u64)> {
+        if self.scenario_start != Some(active.start) {
+            // Deliver all events of a scenario that starts while this set exists.
+            self.since_s = self
+                .scenario_start
+                .map_or_else(|| active.elapsed_s(), |_| 0.0);
+            self.scenario_start = Some(active.start);
+            self.delivered.clear();
         }
-        let now = scene.seconds();
-        let events = scene.scenario.event.iter().enumerate();
-        let (at, event) = events
-            .filter(|(at, e)| {
-                e.at >= self.from
+        let now = active.elapsed_s();
+        let events = active.scenario.event.iter().enumerate();
+        let (index, event) = events
+            .filter(|(index, e)| {
+                e.at >= self.since_s
                     && e.at <= now
                     && self.gpus.contains(&e.gpu)
-                    && !self.told.contains(at)
+                    && !self.delivered.contains(index)
             })
             .min_by(|a, b| a.1.at.total_cmp(&b.1.at))?;
-        self.told.insert(at);
+        self.delivered.insert(index);
         Some((event.gpu, event.xid))
     }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlEventSetCreate(out: *mut c::nvmlEventSet_t) -> c::nvmlReturn_t {
-    let answer = playback::enter("nvmlEventSetCreate").map(|scene| {
-        let inner = Inner {
+    let result = playback::begin_call("nvmlEventSetCreate").map(|active| {
+        let state = EventSetState {
             gpus: BTreeSet::new(),
-            run: Some(scene.start),
-            from: scene.seconds(),
-            told: BTreeSet::new(),
+            scenario_start: Some(active.start),
+            since_s: active.elapsed_s(),
+            delivered: BTreeSet::new(),
         };
-        Box::into_raw(Box::new(Set(Mutex::new(inner)))) as c::nvmlEventSet_t
+        Box::into_raw(Box::new(EventSet(Mutex::new(state)))) as c::nvmlEventSet_t
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -69,7 +72,7 @@ pub unsafe extern "C" fn nvmlEventSetFree(set: c::nvmlEventSet_t) -> c::nvmlRetu
         return INVALID;
     }
     // SAFETY: a set comes from `nvmlEventSetCreate`, and NVML forbids its use after this call.
-    drop(unsafe { Box::from_raw(set.cast::<Set>()) });
+    drop(unsafe { Box::from_raw(set.cast::<EventSet>()) });
     OK
 }
 
@@ -78,11 +81,11 @@ pub unsafe extern "C" fn nvmlDeviceGetSupportedEventTypes(
     device: c::nvmlDevice_t,
     out: *mut u64,
 ) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetSupportedEventTypes", device, |_, _, _| {
+    let result = query_gpu("nvmlDeviceGetSupportedEventTypes", device, |_, _, _| {
         Ok(u64::from(c::nvmlEventTypeXidCriticalError))
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -92,14 +95,14 @@ pub unsafe extern "C" fn nvmlDeviceRegisterEvents(
     set: c::nvmlEventSet_t,
 ) -> c::nvmlReturn_t {
     // SAFETY: a set comes from `nvmlEventSetCreate` and is not freed yet.
-    let Some(set) = (unsafe { set.cast::<Set>().as_ref() }) else {
+    let Some(set) = (unsafe { set.cast::<EventSet>().as_ref() }) else {
         return INVALID;
     };
-    let answer = ask("nvmlDeviceRegisterEvents", device, |_, index, _| {
+    let result = query_gpu("nvmlDeviceRegisterEvents", device, |_, index, _| {
         set.0.lock().map_err(|_| INVALID)?.gpus.insert(index);
         Ok(())
     });
-    answer.map_or_else(|code| code, |()| OK)
+    result.map_or_else(|code| code, |()| OK)
 }
 
 #[unsafe(no_mangle)]
@@ -109,21 +112,21 @@ pub unsafe extern "C" fn nvmlEventSetWait_v2(
     timeout_ms: c_uint,
 ) -> c::nvmlReturn_t {
     // SAFETY: a set comes from `nvmlEventSetCreate` and is not freed yet.
-    let Some(set) = (unsafe { set.cast::<Set>().as_ref() }) else {
+    let Some(set) = (unsafe { set.cast::<EventSet>().as_ref() }) else {
         return INVALID;
     };
-    let end = Instant::now() + Duration::from_millis(timeout_ms.into());
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
     loop {
-        let scene = match playback::enter("nvmlEventSetWait_v2") {
-            Ok(scene) => scene,
+        let active = match playback::begin_call("nvmlEventSetWait_v2") {
+            Ok(active) => active,
             Err(code) => return code,
         };
-        let Ok(mut inner) = set.0.lock() else {
+        let Ok(mut state) = set.0.lock() else {
             return INVALID;
         };
-        if let Some((gpu, xid)) = inner.next(&scene) {
+        if let Some((gpu, xid)) = state.take_due_event(&active) {
             let event = c::nvmlEventData_t {
-                device: handle(gpu),
+                device: gpu_handle(gpu),
                 eventType: u64::from(c::nvmlEventTypeXidCriticalError),
                 eventData: xid,
                 gpuInstanceId: c_uint::MAX,
@@ -132,11 +135,11 @@ pub unsafe extern "C" fn nvmlEventSetWait_v2(
             // SAFETY: passes on the caller's pointer.
             return unsafe { put(data, Ok(event)) };
         }
-        drop(inner);
-        let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        drop(state);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return c::nvmlReturn_enum_NVML_ERROR_TIMEOUT;
         }
-        std::thread::sleep(left.min(LOOK));
+        std::thread::sleep(remaining.min(POLL_INTERVAL));
     }
 }

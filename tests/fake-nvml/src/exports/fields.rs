@@ -1,11 +1,11 @@
-//! Readings by number.
+//! Readings that NVML addresses by field id.
 
 use std::ffi::c_int;
 
 use nvml_wrapper_sys::bindings as c;
 use nvml_wrapper_sys::bindings::field_id;
 
-use super::{INVALID, NOT_SUPPORTED, OK, ask, value};
+use super::{INVALID, NOT_SUPPORTED, OK, current_value, query_gpu};
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
@@ -19,12 +19,12 @@ pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
     if values.is_null() {
         return INVALID;
     }
-    let answer = ask("nvmlDeviceGetFieldValues", device, |scene, _, gpu| {
-        for at in 0..count {
-            // SAFETY: the caller hands `count` values and filled in which fields it wants.
-            let field = unsafe { &mut *values.add(at) };
-            let found = name(field.fieldId).ok_or(NOT_SUPPORTED);
-            match found.and_then(|name| value(scene, gpu, name)) {
+    let result = query_gpu("nvmlDeviceGetFieldValues", device, |active, _, gpu| {
+        for index in 0..count {
+            // SAFETY: the caller passes `count` values whose field ids are initialised.
+            let field = unsafe { &mut *values.add(index) };
+            let reading = reading_name(field.fieldId).ok_or(NOT_SUPPORTED);
+            match reading.and_then(|name| current_value(active, gpu, name)) {
                 Ok(value) => {
                     field.nvmlReturn = OK;
                     field.valueType = c::nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_LONG_LONG;
@@ -37,10 +37,10 @@ pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
         }
         Ok(())
     });
-    answer.map_or_else(|code| code, |()| OK)
+    result.map_or_else(|code| code, |()| OK)
 }
 
-fn name(field: u32) -> Option<&'static str> {
+fn reading_name(field: u32) -> Option<&'static str> {
     Some(match field {
         field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION => "recovery_action",
         field_id::NVML_FI_DEV_MEMORY_TEMP => "mem_temp_c",

@@ -1,24 +1,24 @@
-//! MIG mode and its instances.
+//! MIG mode and instance queries.
 
 use std::ffi::c_uint;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, NOT_FOUND, OK, ask, handle, put};
+use super::{INVALID, NOT_FOUND, OK, gpu_handle, put, query_gpu};
 
-/// First handle of MIG devices; those of GPUs are small numbers.
-const MIG_HANDLES: usize = 0x1_0000;
+/// MIG handles start here, with 64 per GPU. GPU handles are small numbers.
+const FIRST_MIG_HANDLE: usize = 0x1_0000;
 
-/// The GPU of a MIG device's handle, and the device's number.
-pub(super) fn instance(device: c::nvmlDevice_t) -> Option<(c::nvmlDevice_t, usize)> {
-    let number = (device as usize).checked_sub(MIG_HANDLES)?;
+/// Returns the parent GPU and instance number of a MIG handle, or `None` for a GPU handle.
+pub(super) fn decode_handle(device: c::nvmlDevice_t) -> Option<(c::nvmlDevice_t, usize)> {
+    let number = (device as usize).checked_sub(FIRST_MIG_HANDLE)?;
     let index = u32::try_from(number / 64).ok()?;
-    Some((handle(index), number % 64))
+    Some((gpu_handle(index), number % 64))
 }
 
-/// As [`instance`], for calls that a whole GPU answers too.
-pub(super) fn parent(device: c::nvmlDevice_t) -> (c::nvmlDevice_t, Option<usize>) {
-    instance(device).map_or((device, None), |(gpu, number)| (gpu, Some(number)))
+/// Like [`decode_handle`], for calls that also accept a whole GPU.
+pub(super) fn resolve_parent(device: c::nvmlDevice_t) -> (c::nvmlDevice_t, Option<usize>) {
+    decode_handle(device).map_or((device, None), |(gpu, number)| (gpu, Some(number)))
 }
 
 #[unsafe(no_mangle)]
@@ -27,15 +27,15 @@ pub unsafe extern "C" fn nvmlDeviceGetMigMode(
     current: *mut c_uint,
     pending: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetMigMode", device, |scene, _, gpu| {
-        let mode = super::value(scene, gpu, "mig_mode")? as c_uint;
+    let result = query_gpu("nvmlDeviceGetMigMode", device, |active, _, gpu| {
+        let mode = super::current_value(active, gpu, "mig_mode")? as c_uint;
         let next = if gpu.mig_changes { 1 - mode } else { mode };
         Ok((mode, next))
     });
     // SAFETY: passes on the caller's pointers.
     unsafe {
-        match put(current, answer.map(|(mode, _)| mode)) {
-            OK => put(pending, answer.map(|(_, next)| next)),
+        match put(current, result.map(|(mode, _)| mode)) {
+            OK => put(pending, result.map(|(_, next)| next)),
             code => code,
         }
     }
@@ -46,7 +46,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMaxMigDeviceCount(
     device: c::nvmlDevice_t,
     count: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetMaxMigDeviceCount", device, |_, _, gpu| {
+    let result = query_gpu("nvmlDeviceGetMaxMigDeviceCount", device, |_, _, gpu| {
         Ok(if gpu.values.contains_key("mig_mode") {
             7
         } else {
@@ -54,7 +54,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMaxMigDeviceCount(
         })
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(count, answer) }
+    unsafe { put(count, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -63,17 +63,17 @@ pub unsafe extern "C" fn nvmlDeviceGetMigDeviceHandleByIndex(
     number: c_uint,
     out: *mut c::nvmlDevice_t,
 ) -> c::nvmlReturn_t {
-    let answer = ask(
+    let result = query_gpu(
         "nvmlDeviceGetMigDeviceHandleByIndex",
         device,
         |_, index, gpu| {
-            let there = gpu.mig.len() > number as usize;
-            let handle = MIG_HANDLES + index as usize * 64 + number as usize;
-            there.then_some(handle as c::nvmlDevice_t).ok_or(NOT_FOUND)
+            let exists = gpu.mig.len() > number as usize;
+            let handle = FIRST_MIG_HANDLE + index as usize * 64 + number as usize;
+            exists.then_some(handle as c::nvmlDevice_t).ok_or(NOT_FOUND)
         },
     );
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -81,10 +81,10 @@ pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
     device: c::nvmlDevice_t,
     attributes: *mut c::nvmlDeviceAttributes_t,
 ) -> c::nvmlReturn_t {
-    let answer = instance(device)
+    let result = decode_handle(device)
         .ok_or(INVALID)
         .and_then(|(parent, number)| {
-            ask("nvmlDeviceGetAttributes_v2", parent, |_, _, gpu| {
+            query_gpu("nvmlDeviceGetAttributes_v2", parent, |_, _, gpu| {
                 let mig = gpu.mig.get(number).ok_or(NOT_FOUND)?;
                 Ok(c::nvmlDeviceAttributes_t {
                     multiprocessorCount: 16,
@@ -100,7 +100,7 @@ pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
             })
         });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(attributes, answer) }
+    unsafe { put(attributes, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -108,9 +108,9 @@ pub unsafe extern "C" fn nvmlDeviceGetGpuInstanceId(
     device: c::nvmlDevice_t,
     id: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = instance(device).map(|(_, number)| number as c_uint + 1);
+    let result = decode_handle(device).map(|(_, number)| number as c_uint + 1);
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(id, answer.ok_or(INVALID)) }
+    unsafe { put(id, result.ok_or(INVALID)) }
 }
 
 #[unsafe(no_mangle)]
@@ -119,5 +119,5 @@ pub unsafe extern "C" fn nvmlDeviceGetComputeInstanceId(
     id: *mut c_uint,
 ) -> c::nvmlReturn_t {
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(id, instance(device).map(|_| 0).ok_or(INVALID)) }
+    unsafe { put(id, decode_handle(device).map(|_| 0).ok_or(INVALID)) }
 }

@@ -1,11 +1,11 @@
-//! The exported functions, one file per kind.
+//! The exported NVML functions, grouped by topic.
 //!
-//! All of them are `unsafe`, because C hands them pointers. What each relies on is what NVML's own documentation asks of
-//! a caller: an out-pointer is null or points to a writable value of its type, a buffer has the length that is given with
-//! it, and a device handle came from this library (handles are numbers here and are never followed).
+//! All are `unsafe` because they take raw pointers. They rely on NVML's documented contract: an out-pointer is null or
+//! points to a writable value of its type, a buffer has the stated length, and a device handle came from this library.
+//! Device handles are plain numbers here and are never dereferenced.
 #![allow(unsafe_code)]
-// The contract is NVML's own and the same for each of them: see above.
-#![allow(clippy::missing_safety_doc, non_snake_case, missing_docs)]
+// All functions share the safety contract above.
+#![allow(clippy::missing_safety_doc, non_snake_case)]
 
 pub mod events;
 pub mod fields;
@@ -19,22 +19,22 @@ use std::ffi::{c_char, c_uint};
 
 use nvml_wrapper_sys::bindings as c;
 
-use crate::playback::{self, Scene};
-use crate::scenario::Gpu;
+use crate::playback::{self, ActiveScenario};
+use crate::scenario::FakeGpu;
 
-type Answer<T> = Result<T, c::nvmlReturn_t>;
+type NvmlResult<T> = Result<T, c::nvmlReturn_t>;
 
 const OK: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_SUCCESS;
 const NOT_SUPPORTED: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED;
 const INVALID: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT;
 const NOT_FOUND: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
 
-/// Writes a value through C's pointer.
-unsafe fn put<T>(out: *mut T, answer: Answer<T>) -> c::nvmlReturn_t {
-    match answer {
+/// Writes a successful result to an out-pointer, and returns the NVML status.
+unsafe fn put<T>(out: *mut T, result: NvmlResult<T>) -> c::nvmlReturn_t {
+    match result {
         Ok(_) if out.is_null() => INVALID,
         Ok(value) => {
-            // SAFETY: not null, and the caller of an NVML function hands a writable value of this type.
+            // SAFETY: `out` is not null, and NVML callers pass a writable value of this type.
             unsafe { out.write(value) };
             OK
         }
@@ -42,16 +42,20 @@ unsafe fn put<T>(out: *mut T, answer: Answer<T>) -> c::nvmlReturn_t {
     }
 }
 
-/// Writes a text with its closing zero into C's buffer.
-unsafe fn put_text(out: *mut c_char, length: c_uint, answer: Answer<String>) -> c::nvmlReturn_t {
-    let text = match answer {
+/// Writes a NUL-terminated string to the caller's buffer, and returns the NVML status.
+unsafe fn put_c_string(
+    out: *mut c_char,
+    length: c_uint,
+    result: NvmlResult<String>,
+) -> c::nvmlReturn_t {
+    let text = match result {
         Ok(text) => text,
         Err(code) => return code,
     };
     if out.is_null() || text.len() >= length as usize {
         return c::nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE;
     }
-    // SAFETY: the caller says that the buffer has `length` bytes, and the text with its zero has no more.
+    // SAFETY: the caller guarantees `length` bytes, and the text and its NUL fit.
     unsafe {
         std::ptr::copy_nonoverlapping(text.as_ptr().cast(), out, text.len());
         out.add(text.len()).write(0);
@@ -59,41 +63,41 @@ unsafe fn put_text(out: *mut c_char, length: c_uint, answer: Answer<String>) -> 
     OK
 }
 
-/// Enters a call on a GPU and asks it something.
-fn ask<T>(
+/// Applies the scenario's faults for `call`, then runs `query` on the GPU.
+fn query_gpu<T>(
     call: &str,
     device: c::nvmlDevice_t,
-    question: impl FnOnce(&Scene, u32, &Gpu) -> Answer<T>,
-) -> Answer<T> {
-    let (scene, index) = playback::enter_on(call, device)?;
-    let gpu = scene.scenario.gpu.get(index as usize).ok_or(INVALID)?;
-    question(&scene, index, gpu)
+    query: impl FnOnce(&ActiveScenario, u32, &FakeGpu) -> NvmlResult<T>,
+) -> NvmlResult<T> {
+    let (active, index) = playback::begin_gpu_call(call, device)?;
+    let gpu = active.scenario.gpu.get(index as usize).ok_or(INVALID)?;
+    query(&active, index, gpu)
 }
 
-/// A reading by its name.
-fn reading(call: &str, device: c::nvmlDevice_t, name: &str) -> Answer<f64> {
-    ask(call, device, |scene, _, gpu| value(scene, gpu, name))
+/// Returns the current value of a GPU's named reading.
+fn reading(call: &str, device: c::nvmlDevice_t, name: &str) -> NvmlResult<f64> {
+    query_gpu(call, device, |active, _, gpu| {
+        current_value(active, gpu, name)
+    })
 }
 
-fn value(scene: &Scene, gpu: &Gpu, name: &str) -> Answer<f64> {
+fn current_value(active: &ActiveScenario, gpu: &FakeGpu, name: &str) -> NvmlResult<f64> {
     let curve = gpu.values.get(name).ok_or(NOT_SUPPORTED)?;
-    Ok(curve.at(scene.seconds()))
+    Ok(curve.value_at(active.elapsed_s()))
 }
 
-/// The handle of a GPU.
-fn handle(index: u32) -> c::nvmlDevice_t {
+fn gpu_handle(index: u32) -> c::nvmlDevice_t {
     (index as usize + 1) as c::nvmlDevice_t
 }
 
-/// Where a GPU sits on the bus.
-fn pci(index: u32) -> c::nvmlPciInfo_t {
+fn gpu_pci_info(index: u32) -> c::nvmlPciInfo_t {
     let bus = 0x0a + index * 0x10;
-    pci_at(0, bus)
+    pci_info(0, bus)
 }
 
-fn pci_at(domain: u32, bus: u32) -> c::nvmlPciInfo_t {
-    let long = format!("{domain:08X}:{bus:02X}:00.0");
-    let short = format!("{domain:04X}:{bus:02X}:00.0");
+fn pci_info(domain: u32, bus: u32) -> c::nvmlPciInfo_t {
+    let bus_id = format!("{domain:08X}:{bus:02X}:00.0");
+    let legacy_bus_id = format!("{domain:04X}:{bus:02X}:00.0");
     let mut info = c::nvmlPciInfo_t {
         busIdLegacy: [0; 16],
         domain,
@@ -103,10 +107,10 @@ fn pci_at(domain: u32, bus: u32) -> c::nvmlPciInfo_t {
         pciSubSystemId: 0x16c1_10de,
         busId: [0; 32],
     };
-    for (to, from) in info.busId.iter_mut().zip(long.bytes()) {
+    for (to, from) in info.busId.iter_mut().zip(bus_id.bytes()) {
         *to = from as c_char;
     }
-    for (to, from) in info.busIdLegacy.iter_mut().zip(short.bytes()) {
+    for (to, from) in info.busIdLegacy.iter_mut().zip(legacy_bus_id.bytes()) {
         *to = from as c_char;
     }
     info

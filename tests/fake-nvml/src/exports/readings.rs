@@ -1,12 +1,12 @@
-//! Readings of one GPU.
+//! Per-GPU readings: utilisation, memory, temperature, clocks, power, ECC and PCIe.
 
 use std::ffi::c_uint;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, NOT_SUPPORTED, OK, ask, mig, put, reading, value};
+use super::{INVALID, NOT_SUPPORTED, OK, current_value, mig, put, query_gpu, reading};
 
-/// Functions that hand out one number under one name.
+/// Defines NVML functions that each return one named reading.
 macro_rules! numbers {
     ($($function:ident: $type:ty = $name:literal;)*) => {$(
         #[unsafe(no_mangle)]
@@ -41,27 +41,27 @@ pub unsafe extern "C" fn nvmlDeviceGetUtilizationRates(
     device: c::nvmlDevice_t,
     out: *mut c::nvmlUtilization_t,
 ) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetUtilizationRates", device, |scene, _, gpu| {
+    let result = query_gpu("nvmlDeviceGetUtilizationRates", device, |active, _, gpu| {
         Ok(c::nvmlUtilization_t {
-            gpu: value(scene, gpu, "gpu_util")? as c_uint,
-            memory: value(scene, gpu, "mem_util")? as c_uint,
+            gpu: current_value(active, gpu, "gpu_util")? as c_uint,
+            memory: current_value(active, gpu, "mem_util")? as c_uint,
         })
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }
 
-unsafe fn sampled(
+unsafe fn put_utilization(
     call: &str,
     device: c::nvmlDevice_t,
     name: &str,
     utilization: *mut c_uint,
     period_us: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = reading(call, device, name).map(|v| v as c_uint);
+    let result = reading(call, device, name).map(|v| v as c_uint);
     // SAFETY: passes on the caller's pointers.
     unsafe {
-        match put(utilization, answer) {
+        match put(utilization, result) {
             OK => put(period_us, Ok(167_000)),
             code => code,
         }
@@ -76,7 +76,7 @@ pub unsafe extern "C" fn nvmlDeviceGetEncoderUtilization(
 ) -> c::nvmlReturn_t {
     let call = "nvmlDeviceGetEncoderUtilization";
     // SAFETY: passes on the caller's pointers.
-    unsafe { sampled(call, device, "encoder_util", utilization, period_us) }
+    unsafe { put_utilization(call, device, "encoder_util", utilization, period_us) }
 }
 
 #[unsafe(no_mangle)]
@@ -87,7 +87,7 @@ pub unsafe extern "C" fn nvmlDeviceGetDecoderUtilization(
 ) -> c::nvmlReturn_t {
     let call = "nvmlDeviceGetDecoderUtilization";
     // SAFETY: passes on the caller's pointers.
-    unsafe { sampled(call, device, "decoder_util", utilization, period_us) }
+    unsafe { put_utilization(call, device, "decoder_util", utilization, period_us) }
 }
 
 #[unsafe(no_mangle)]
@@ -100,8 +100,8 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     if out.is_null() || unsafe { (*out).version } != version {
         return INVALID;
     }
-    let (device, instance) = mig::parent(device);
-    let answer = ask("nvmlDeviceGetMemoryInfo_v2", device, |scene, _, gpu| {
+    let (device, instance) = mig::resolve_parent(device);
+    let result = query_gpu("nvmlDeviceGetMemoryInfo_v2", device, |active, _, gpu| {
         if let Some(number) = instance {
             let total = gpu.mig.get(number).ok_or(INVALID)?.memory_mib << 20;
             return Ok(c::nvmlMemory_v2_t {
@@ -112,8 +112,8 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
                 used: 0,
             });
         }
-        let used = value(scene, gpu, "mem_used")? as u64;
-        let reserved = value(scene, gpu, "mem_reserved").unwrap_or(0.0) as u64;
+        let used = current_value(active, gpu, "mem_used")? as u64;
+        let reserved = current_value(active, gpu, "mem_reserved").unwrap_or(0.0) as u64;
         Ok(c::nvmlMemory_v2_t {
             version,
             total: gpu.memory,
@@ -123,17 +123,17 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
         })
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }
 
-/// What drivers before 510 have: without a part for what they reserve.
+/// The variant for drivers before 510, which does not report reserved memory.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo(
     device: c::nvmlDevice_t,
     out: *mut c::nvmlMemory_t,
 ) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetMemoryInfo", device, |scene, _, gpu| {
-        let used = value(scene, gpu, "mem_used")? as u64;
+    let result = query_gpu("nvmlDeviceGetMemoryInfo", device, |active, _, gpu| {
+        let used = current_value(active, gpu, "mem_used")? as u64;
         Ok(c::nvmlMemory_t {
             total: gpu.memory,
             free: gpu.memory.saturating_sub(used),
@@ -141,7 +141,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo(
         })
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -150,9 +150,9 @@ pub unsafe extern "C" fn nvmlDeviceGetTemperature(
     _sensor: c::nvmlTemperatureSensors_t,
     out: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = reading("nvmlDeviceGetTemperature", device, "temp_c");
+    let result = reading("nvmlDeviceGetTemperature", device, "temp_c");
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer.map(|v| v as c_uint)) }
+    unsafe { put(out, result.map(|v| v as c_uint)) }
 }
 
 #[unsafe(no_mangle)]
@@ -166,9 +166,9 @@ pub unsafe extern "C" fn nvmlDeviceGetTemperatureThreshold(
         c::nvmlTemperatureThresholds_enum_NVML_TEMPERATURE_THRESHOLD_SLOWDOWN => "slowdown_temp_c",
         _ => return NOT_SUPPORTED,
     };
-    let answer = reading("nvmlDeviceGetTemperatureThreshold", device, name);
+    let result = reading("nvmlDeviceGetTemperatureThreshold", device, name);
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer.map(|v| v as c_uint)) }
+    unsafe { put(out, result.map(|v| v as c_uint)) }
 }
 
 #[unsafe(no_mangle)]
@@ -183,9 +183,9 @@ pub unsafe extern "C" fn nvmlDeviceGetClockInfo(
         c::nvmlClockType_enum_NVML_CLOCK_MEM => "mem_mhz",
         _ => return NOT_SUPPORTED,
     };
-    let answer = reading("nvmlDeviceGetClockInfo", device, name);
+    let result = reading("nvmlDeviceGetClockInfo", device, name);
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer.map(|v| v as c_uint)) }
+    unsafe { put(out, result.map(|v| v as c_uint)) }
 }
 
 #[unsafe(no_mangle)]
@@ -197,9 +197,9 @@ pub unsafe extern "C" fn nvmlDeviceGetMaxClockInfo(
     if clock != c::nvmlClockType_enum_NVML_CLOCK_SM {
         return NOT_SUPPORTED;
     }
-    let answer = reading("nvmlDeviceGetMaxClockInfo", device, "max_sm_mhz");
+    let result = reading("nvmlDeviceGetMaxClockInfo", device, "max_sm_mhz");
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer.map(|v| v as c_uint)) }
+    unsafe { put(out, result.map(|v| v as c_uint)) }
 }
 
 #[unsafe(no_mangle)]
@@ -217,9 +217,9 @@ pub unsafe extern "C" fn nvmlDeviceGetTotalEccErrors(
         (false, true) => "ecc_uncorrected_volatile",
         (false, false) => "ecc_uncorrected_aggregate",
     };
-    let answer = reading("nvmlDeviceGetTotalEccErrors", device, name);
+    let result = reading("nvmlDeviceGetTotalEccErrors", device, name);
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer.map(|v| v as u64)) }
+    unsafe { put(out, result.map(|v| v as u64)) }
 }
 
 #[unsafe(no_mangle)]
@@ -232,9 +232,9 @@ pub unsafe extern "C" fn nvmlDeviceGetPcieThroughput(
         c::nvmlPcieUtilCounter_enum_NVML_PCIE_UTIL_TX_BYTES => "pcie_tx_kbs",
         _ => "pcie_rx_kbs",
     };
-    let answer = reading("nvmlDeviceGetPcieThroughput", device, name);
+    let result = reading("nvmlDeviceGetPcieThroughput", device, name);
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer.map(|v| v as c_uint)) }
+    unsafe { put(out, result.map(|v| v as c_uint)) }
 }
 
 #[unsafe(no_mangle)]
@@ -248,12 +248,12 @@ pub unsafe extern "C" fn nvmlDeviceGetViolationStatus(
         c::nvmlPerfPolicyType_enum_NVML_PERF_POLICY_THERMAL => "thermal_violation_ns",
         _ => return NOT_SUPPORTED,
     };
-    let answer = ask("nvmlDeviceGetViolationStatus", device, |scene, _, gpu| {
+    let result = query_gpu("nvmlDeviceGetViolationStatus", device, |active, _, gpu| {
         Ok(c::nvmlViolationTime_t {
-            referenceTime: (scene.seconds() * 1e6) as u64,
-            violationTime: value(scene, gpu, name)? as u64,
+            referenceTime: (active.elapsed_s() * 1e6) as u64,
+            violationTime: current_value(active, gpu, name)? as u64,
         })
     });
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
+    unsafe { put(out, result) }
 }

@@ -1,7 +1,7 @@
-//! The main job on real data, while a leader and a node die: `make demo`.
+//! `make demo`: trains a model on real data while the leader and a node are killed.
 //!
-//! [`sequence`] is the play, [`Training`] the job on stage, [`Timeline`] what the audience reads.
-#![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
+//! [`sequence`] runs the steps, [`TrainingRun`] tracks the job, and [`DemoTimeline`] prints progress and results.
+#![allow(clippy::print_stdout, clippy::print_stderr)] // command-line tool
 
 mod sequence;
 mod timeline;
@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use berth_tests::process::asked_to_end;
+use berth_tests::process::shutdown_signal;
 use clap::Parser;
 
-use timeline::Timeline;
-use training::Training;
+use timeline::DemoTimeline;
+use training::TrainingRun;
 
 /// Trains on handwritten digits with 4 ranks, kills the leader and a node in the middle, and compares the weights with
 /// those of an uninterrupted run, to the bit.
@@ -56,10 +56,10 @@ fn run(args: &Args) -> anyhow::Result<()> {
         .build()?;
     runtime.block_on(async {
         tokio::select! {
-            outcome = sequence::show(args) => outcome,
-            // Leaving the future drops the cluster, which ends its processes.
-            asked = asked_to_end() => {
-                asked?;
+            outcome = sequence::run_demo(args) => outcome,
+            // Cancelling the other future drops the cluster, which kills its processes.
+            signal = shutdown_signal() => {
+                signal?;
                 bail!("interrupted")
             }
         }

@@ -1,4 +1,5 @@
-//! The play: an uninterrupted run, then the same run with two deaths, then the comparison.
+//! The demo's steps: train without interruption, train again while the leader and a node are killed, then compare the
+//! weights.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -7,55 +8,56 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use berth_proto::v1::{JobState, NodeState};
 use berth_tests::{
-    Client, Cluster, Plan, Settings, learned_order, procfs, recovery, spec, throttling, wait,
+    ClusterOptions, MasterSettings, TestClient, TestCluster, learned_order, procfs, recovery, spec,
+    throttling, wait,
 };
 
-use crate::training::Outcome;
-use crate::{Args, Timeline, Training};
+use crate::training::TrainingResult;
+use crate::{Args, DemoTimeline, TrainingRun};
 
-/// The least accuracy on images that were never trained on.
-const ACCURACY: f64 = 0.95;
-/// Once a node is dead.
-const GPUS_LEFT: u32 = 4;
-/// For what is measured and not bounded here.
-const SOON: Duration = Duration::from_secs(60);
+/// Required accuracy on held-out images.
+const MIN_ACCURACY: f64 = 0.95;
+/// GPUs that remain after a node is killed.
+const SURVIVING_GPUS: u32 = 4;
+/// Generous limit for waits that the demo measures but does not bound.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) async fn show(args: &Args) -> anyhow::Result<()> {
+pub(crate) async fn run_demo(args: &Args) -> anyhow::Result<()> {
     ensure!(
         args.job.is_file(),
         "{} is missing. hint: run this in the repository, or name the file with --job",
         args.job.display()
     );
-    needs_numpy()?;
-    let mut timeline = Timeline::new();
-    let mut cluster = Cluster::start(Plan {
+    check_python_packages()?;
+    let mut timeline = DemoTimeline::new();
+    let mut cluster = TestCluster::start(ClusterOptions {
         dir: args.dir.clone(),
-        settings: Settings {
+        settings: MasterSettings {
             policy: Some("learned"),
-            ..Settings::default()
+            ..MasterSettings::default()
         },
         short_detectors: true,
-        ..Plan::default()
+        ..ClusterOptions::default()
     })
     .await?;
-    timeline.say(&format!(
+    timeline.log(&format!(
         "3 masters and 3 agents with 2 simulated GPUs each are up in {}",
         cluster.dir().display()
     ));
     if args.keep {
-        cluster.keep();
+        cluster.keep_files();
     }
-    let outcome = play(&mut cluster, args, &mut timeline).await;
-    cluster.explain(outcome)?;
+    let outcome = train_with_failures(&mut cluster, args, &mut timeline).await;
+    cluster.keep_on_error(outcome)?;
     drop(cluster);
-    timeline.say(
+    timeline.log(
         "a second cluster: 3 masters, and a node whose 2 GPUs are read through a stand-in for NVML",
     );
-    let mut cluster = Cluster::start(throttling::plan(args.dir.clone())).await?;
-    let outcome = throttling::play(&mut cluster, &|text| timeline.say(text)).await;
-    cluster.explain(outcome)?;
+    let mut cluster = TestCluster::start(throttling::cluster_options(args.dir.clone())).await?;
+    let outcome = throttling::run(&mut cluster, &|text| timeline.log(text)).await;
+    cluster.keep_on_error(outcome)?;
     drop(cluster);
-    timeline.time("total", timeline.elapsed());
+    timeline.record_duration("total", timeline.elapsed());
     println!(
         "\n{}\n\nPASS: the same weights, to the bit",
         timeline.table()
@@ -63,7 +65,7 @@ pub(crate) async fn show(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn needs_numpy() -> anyhow::Result<()> {
+fn check_python_packages() -> anyhow::Result<()> {
     let check = Command::new("python3")
         .args(["-c", "import numpy, sklearn"])
         .stderr(std::process::Stdio::null())
@@ -76,45 +78,52 @@ fn needs_numpy() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn play(cluster: &mut Cluster, args: &Args, timeline: &mut Timeline) -> anyhow::Result<()> {
+async fn train_with_failures(
+    cluster: &mut TestCluster,
+    args: &Args,
+    timeline: &mut DemoTimeline,
+) -> anyhow::Result<()> {
     let client = cluster.client()?;
-    let reference = reference(cluster, &client, args, timeline).await?;
-    let training = Training::submit(cluster, &args.job, "digits", args.steps).await?;
-    timeline.say(&format!(
+    let reference = run_reference(cluster, &client, args, timeline).await?;
+    let training = TrainingRun::submit(cluster, &args.job, "digits", args.steps).await?;
+    timeline.log(&format!(
         "job {} submitted: the same file again",
         training.job
     ));
     let submitted = Instant::now();
-    let step = training.reaches(cluster, &client, 0.3).await?;
-    timeline.say(&format!("step {step} of {}", args.steps));
+    let step = training.wait_for_progress(cluster, &client, 0.3).await?;
+    timeline.log(&format!("step {step} of {}", args.steps));
 
-    leader_dies(cluster, &training, timeline).await?;
-    let client = survivors(cluster)?;
-    training.reaches(cluster, &client, 0.6).await?;
-    node_dies(cluster, &client, &training, timeline).await?;
+    kill_leader(cluster, &training, timeline).await?;
+    let client = live_masters_client(cluster)?;
+    training.wait_for_progress(cluster, &client, 0.6).await?;
+    kill_node(cluster, &client, &training, timeline).await?;
 
-    let (view, outcome) = training.finishes(&client).await?;
-    timeline.say(&format!(
+    let (status, outcome) = training.wait_for_completion(&client).await?;
+    timeline.log(&format!(
         "job {} is done after {} attempts: accuracy {:.4}",
         training.job,
-        view.past.len(),
+        status.past.len(),
         outcome.accuracy
     ));
-    timeline.time("uninterrupted run", reference.took);
-    timeline.time("run with two deaths", submitted.elapsed());
-    timeline.figure(
+    timeline.record_duration("uninterrupted run", reference.elapsed);
+    timeline.record_duration("run with two deaths", submitted.elapsed());
+    timeline.record(
         "accuracy on unseen images",
         format!("{:.4}", outcome.accuracy),
     );
     let id = training.job.to_string();
-    let shown = cluster.berth(&["job", &id]).await?.ok()?;
-    println!("\n$ berth job {id}\n{shown}");
-    learn(cluster, timeline).await?;
-    compare(&reference.outcome, &outcome, timeline)
+    let output = cluster.berth(&["job", &id]).await?.ok()?;
+    println!("\n$ berth job {id}\n{output}");
+    show_learned_order(cluster, timeline).await?;
+    compare_results(&reference.outcome, &outcome, timeline)
 }
 
-/// What one leader has learned of jobs, the next one knows.
-async fn learn(cluster: &mut Cluster, timeline: &Timeline) -> anyhow::Result<()> {
+/// Shows that what the policy has learned about jobs survives a failover.
+async fn show_learned_order(
+    cluster: &mut TestCluster,
+    timeline: &DemoTimeline,
+) -> anyhow::Result<()> {
     let dead = cluster
         .masters
         .values()
@@ -123,106 +132,109 @@ async fn learn(cluster: &mut Cluster, timeline: &Timeline) -> anyhow::Result<()>
         cluster.start_master(id)?;
     }
     let client = cluster.client()?;
-    learned_order::give(&client, 20).await?;
+    learned_order::run_sample_jobs(&client, 20).await?;
     timeline
-        .say("4 jobs `pretrain` and 16 jobs `evaluate` have run; nobody said how long they take");
-    learned_order::noted().await;
+        .log("4 jobs `pretrain` and 16 jobs `evaluate` have run; nobody said how long they take");
+    learned_order::wait_for_state_export().await;
     let leader = client.leader().await?;
     cluster.kill_master(leader);
-    timeline.say(&format!("kill -9 of master {leader}, which has seen them"));
-    let why = learned_order::examine(cluster, &client, GPUS_LEFT).await?;
-    timeline.say(
+    timeline.log(&format!("kill -9 of master {leader}, which has seen them"));
+    let explanation =
+        learned_order::verify_short_job_first(cluster, &client, SURVIVING_GPUS).await?;
+    timeline.log(
         "under the next leader, a new `evaluate` passes an earlier `pretrain`, which is told why",
     );
-    println!("$ berth why\n{why}");
+    println!("$ berth why\n{explanation}");
     Ok(())
 }
 
-struct Reference {
-    outcome: Outcome,
-    took: Duration,
+struct ReferenceRun {
+    outcome: TrainingResult,
+    elapsed: Duration,
 }
 
-async fn reference(
-    cluster: &Cluster,
-    client: &Client,
+async fn run_reference(
+    cluster: &TestCluster,
+    client: &TestClient,
     args: &Args,
-    timeline: &Timeline,
-) -> anyhow::Result<Reference> {
+    timeline: &DemoTimeline,
+) -> anyhow::Result<ReferenceRun> {
     if let Some(path) = &args.reference {
-        let outcome = Outcome::read(path)?;
-        timeline.say(&format!("uninterrupted run taken from {}", path.display()));
-        return Ok(Reference {
+        let outcome = TrainingResult::read(path)?;
+        timeline.log(&format!("uninterrupted run taken from {}", path.display()));
+        return Ok(ReferenceRun {
             outcome,
-            took: Duration::ZERO,
+            elapsed: Duration::ZERO,
         });
     }
     let started = Instant::now();
-    let training = Training::submit(cluster, &args.job, "reference", args.steps).await?;
-    timeline.say(&format!(
+    let training = TrainingRun::submit(cluster, &args.job, "reference", args.steps).await?;
+    timeline.log(&format!(
         "job {} submitted: {} steps on 4 ranks, uninterrupted, to compare with",
         training.job, args.steps
     ));
-    let (view, outcome) = training.finishes(client).await?;
+    let (status, outcome) = training.wait_for_completion(client).await?;
     ensure!(
-        view.past.len() == 1,
+        status.past.len() == 1,
         "the reference was interrupted: {} attempts",
-        view.past.len()
+        status.past.len()
     );
-    timeline.say(&format!(
+    timeline.log(&format!(
         "uninterrupted run is done: accuracy {:.4}",
         outcome.accuracy
     ));
-    Ok(Reference {
+    Ok(ReferenceRun {
         outcome,
-        took: started.elapsed(),
+        elapsed: started.elapsed(),
     })
 }
 
-async fn leader_dies(
-    cluster: &mut Cluster,
-    training: &Training,
-    timeline: &mut Timeline,
+async fn kill_leader(
+    cluster: &mut TestCluster,
+    training: &TrainingRun,
+    timeline: &mut DemoTimeline,
 ) -> anyhow::Result<()> {
     let leader = cluster.client()?.leader().await?;
-    let before: Vec<i32> = cluster
+    let pids: Vec<i32> = cluster
         .tasks_of(training.job)
         .iter()
         .map(|t| t.pid)
         .collect();
-    ensure!(before.len() == 4, "{} ranks run instead of 4", before.len());
-    timeline.say(&format!("kill -9 of master {leader}, the leader"));
+    ensure!(pids.len() == 4, "{} ranks run instead of 4", pids.len());
+    timeline.log(&format!("kill -9 of master {leader}, the leader"));
     let write = spec::shell("write", "true");
     let kill = recovery::kill_leader(cluster, leader, &write).await?;
     let (leaderless, writes) = (kill.next_write, kill.jobs);
-    timeline.say(&format!(
+    timeline.log(&format!(
         "the next write is accepted after {:.2} s; {} writes around it, all by clients that never stopped",
         leaderless.as_secs_f64(),
         writes.len()
     ));
-    timeline.time("without a leader, as a writing client sees it", leaderless);
-    let client = survivors(cluster)?;
+    timeline.record_duration("without a leader, as a writing client sees it", leaderless);
+    let client = live_masters_client(cluster)?;
     for job in &writes {
-        client.wait_state(*job, JobState::Completed, SOON).await?;
+        client
+            .wait_state(*job, JobState::Completed, TIMEOUT)
+            .await?;
     }
     ensure!(
-        before.iter().all(|pid| procfs::alive(*pid)),
+        pids.iter().all(|pid| procfs::is_alive(*pid)),
         "a rank died with the leader"
     );
-    timeline.say("all 4 ranks train on, as the same processes");
+    timeline.log("all 4 ranks train on, as the same processes");
     Ok(())
 }
 
-async fn node_dies(
-    cluster: &mut Cluster,
-    client: &Client,
-    training: &Training,
-    timeline: &mut Timeline,
+async fn kill_node(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+    training: &TrainingRun,
+    timeline: &mut DemoTimeline,
 ) -> anyhow::Result<()> {
-    let view = client.job(training.job).await?;
-    let epoch = view.attempt.context("it runs")?.epoch;
+    let status = client.job(training.job).await?;
+    let epoch = status.attempt.context("it runs")?.epoch;
     let tasks = cluster.tasks_of(training.job);
-    // The worst one: rank 0 writes the checkpoints, and everybody is connected to it.
+    // Rank 0's node is the worst case: it writes the checkpoints, and all ranks connect to it.
     let victim = tasks
         .iter()
         .find(|task| task.rank == 0)
@@ -238,16 +250,16 @@ async fn node_dies(
     cluster.kill_node(victim);
     let reached = training.last_step(cluster, epoch);
     let ranks: Vec<u32> = ranks.into_keys().collect();
-    timeline.say(&format!(
+    timeline.log(&format!(
         "kill -9 of agent {name} with its keeper and its tasks (ranks {ranks:?}), at step {reached}"
     ));
     client
-        .wait_node(&name, NodeState::Lost, false, SOON)
+        .wait_node(&name, NodeState::Lost, false, TIMEOUT)
         .await?;
     let detected = killed.elapsed();
-    timeline.say(&format!("{name} is known as lost"));
+    timeline.log(&format!("{name} is known as lost"));
     let new_step = || training.last_step(cluster, epoch + 1);
-    wait::until("the job trains again", SOON, async || {
+    wait::until("the job trains again", TIMEOUT, async || {
         if new_step() > 0 {
             Ok(())
         } else {
@@ -255,20 +267,20 @@ async fn node_dies(
         }
     })
     .await?;
-    let again = killed.elapsed();
-    let view = client.job(training.job).await?;
-    let resumed = view
+    let recovery_time = killed.elapsed();
+    let status = client.job(training.job).await?;
+    let resumed = status
         .attempt
         .context("it runs again")?
         .resumed_step
         .unwrap_or(0);
-    let nodes = nodes_of(cluster, training.job);
-    timeline.say(&format!(
+    let nodes = node_names(cluster, training.job);
+    timeline.log(&format!(
         "it trains again on {nodes}, from the checkpoint of step {resumed}"
     ));
-    timeline.time("death of a node until it is known as lost", detected);
-    timeline.time("death of a node until the first new step", again);
-    timeline.figure(
+    timeline.record_duration("death of a node until it is known as lost", detected);
+    timeline.record_duration("death of a node until the first new step", recovery_time);
+    timeline.record(
         "steps done again",
         format!(
             "{} ({reached} reached, {resumed} saved)",
@@ -278,7 +290,7 @@ async fn node_dies(
     Ok(())
 }
 
-fn nodes_of(cluster: &Cluster, job: u64) -> String {
+fn node_names(cluster: &TestCluster, job: u64) -> String {
     let mut names: Vec<&str> = cluster
         .tasks_of(job)
         .iter()
@@ -289,32 +301,35 @@ fn nodes_of(cluster: &Cluster, job: u64) -> String {
     names.join(" and ")
 }
 
-fn compare(reference: &Outcome, outcome: &Outcome, timeline: &mut Timeline) -> anyhow::Result<()> {
+fn compare_results(
+    reference: &TrainingResult,
+    outcome: &TrainingResult,
+    timeline: &mut DemoTimeline,
+) -> anyhow::Result<()> {
     let short = |hash: &str| hash.chars().take(16).collect::<String>();
-    timeline.figure(
+    timeline.record(
         "weights of the uninterrupted run",
         short(&reference.weights_sha256),
     );
-    timeline.figure("weights after two deaths", short(&outcome.weights_sha256));
+    timeline.record("weights after two deaths", short(&outcome.weights_sha256));
     if reference.weights_sha256 != outcome.weights_sha256 {
         println!("{}", timeline.table());
         bail!("the weights differ from those of the uninterrupted run");
     }
     ensure!(
-        outcome.accuracy >= ACCURACY,
-        "accuracy {} is below {ACCURACY}",
+        outcome.accuracy >= MIN_ACCURACY,
+        "accuracy {} is below {MIN_ACCURACY}",
         outcome.accuracy
     );
     Ok(())
 }
 
-/// A client of the masters that run.
-fn survivors(cluster: &Cluster) -> anyhow::Result<Client> {
+fn live_masters_client(cluster: &TestCluster) -> anyhow::Result<TestClient> {
     let running = cluster
         .masters
         .values()
         .filter(|master| master.daemon.is_some());
-    Client::new(
+    TestClient::new(
         &running
             .map(|master| master.address.clone())
             .collect::<Vec<_>>(),

@@ -1,46 +1,46 @@
-//! What the audience reads: a line when something happens, and the measured figures at the end.
+//! The demo's output: timestamped progress lines, and a final table of measurements.
 
 use std::time::{Duration, Instant};
 
 use berth_tests::stats;
 
-/// The play's clock and notebook.
 #[derive(Debug)]
-pub(crate) struct Timeline {
+pub(crate) struct DemoTimeline {
     started: Instant,
-    figures: Vec<Vec<String>>,
+    rows: Vec<Vec<String>>,
 }
 
-impl Timeline {
+impl DemoTimeline {
     pub(crate) fn new() -> Self {
         Self {
             started: Instant::now(),
-            figures: Vec::new(),
+            rows: Vec::new(),
         }
     }
 
-    /// Something happens.
-    pub(crate) fn say(&self, what: &str) {
-        println!("[{:>6.1} s] {what}", self.started.elapsed().as_secs_f64());
+    /// Prints a message with the time since the demo started.
+    pub(crate) fn log(&self, message: &str) {
+        println!(
+            "[{:>6.1} s] {message}",
+            self.started.elapsed().as_secs_f64()
+        );
     }
 
-    /// A figure for the end.
-    pub(crate) fn figure(&mut self, what: &str, value: impl ToString) {
-        self.figures.push(vec![what.to_owned(), value.to_string()]);
+    /// Adds a row to the final table.
+    pub(crate) fn record(&mut self, label: &str, value: impl ToString) {
+        self.rows.push(vec![label.to_owned(), value.to_string()]);
     }
 
-    /// A time for the end.
-    pub(crate) fn time(&mut self, what: &str, time: Duration) {
-        self.figure(what, stats::seconds(time));
+    pub(crate) fn record_duration(&mut self, label: &str, time: Duration) {
+        self.record(label, stats::format_seconds(time));
     }
 
-    /// Since the curtain rose.
     pub(crate) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Every figure so far.
+    /// Renders the measurements recorded so far.
     pub(crate) fn table(&self) -> String {
-        stats::table(&["measured", "value"], &self.figures)
+        stats::format_table(&["measured", "value"], &self.rows)
     }
 }

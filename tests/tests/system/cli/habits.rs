@@ -1,25 +1,26 @@
-//! What people do with other schedulers, typed into a shell.
+//! Shell workflows that users bring from other schedulers.
 
-use berth_tests::Cluster;
+use berth_tests::TestCluster;
 use tokio::process::Command;
 
-use super::{SOON, small};
+use super::{TIMEOUT, small_cluster};
 
-/// `job FILE LINE…` writes a small job that is not started again; `till TEST` waits; `is ID STATE` looks.
+/// Shell helpers: `job FILE LINE…` writes a small job without restarts, `till TEST` polls, and `is ID STATE` tests a
+/// job's state.
 const PRELUDE: &str = r#"set -e; exec 2>&1
 job() { file=$1; shift; printf '%s\n' 'cpus = 0.1' 'restart.max_restarts = 0' "$@" > $file; }
 till() { until eval "$1"; do sleep 0.05; done; }
 is() { berth job $1 -o json | grep -q "^  \"state\": \"$2\""; }
 "#;
 
-/// Runs a script of bash to its end, which must print these parts in this order. Returns all that it printed.
-async fn prints(cluster: &Cluster, script: &str, parts: &[&str]) -> String {
+/// Runs a bash script, asserts that it succeeds and prints `expected` in order, and returns its output.
+async fn assert_prints(cluster: &TestCluster, script: &str, expected: &[&str]) -> String {
     let mut bash = cluster.bash(&format!("{PRELUDE}{script}"));
-    let done = tokio::time::timeout(2 * SOON, bash.output()).await;
-    let done = done.expect(script).unwrap();
-    let text = String::from_utf8_lossy(&done.stdout).into_owned();
-    assert!(done.status.success(), "{script}\n{text}");
-    parts.iter().fold(text.as_str(), |rest, part| {
+    let output = tokio::time::timeout(2 * TIMEOUT, bash.output()).await;
+    let output = output.expect(script).unwrap();
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{script}\n{text}");
+    expected.iter().fold(text.as_str(), |rest, part| {
         let found = rest.split_once(part);
         found.unwrap_or_else(|| panic!("no `{part}` in\n{text}")).1
     });
@@ -27,21 +28,21 @@ async fn prints(cluster: &Cluster, script: &str, parts: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_and_their_files_are_as_at_the_prompt() {
-    let cluster = small().await;
+async fn commands_and_paths_behave_as_in_a_shell() {
+    let cluster = small_cluster().await;
     let script = r#"echo 'SIZE=large' > settings
         job bash.toml 'command = "source ./settings; [[ $SIZE == l* ]] && echo size=$SIZE"'; berth submit bash.toml --logs
         job out.toml 'command = "echo deep"' 'array = "3-4"' 'output = "runs/%a/out"'; berth submit out.toml --wait; cat runs/4/out
         mkdir -p env/bin; printf '#!/bin/sh\necho of the environment' > env/bin/tool; chmod +x env/bin/tool
         job tool.toml 'command = "tool"'; VIRTUAL_ENV=$PWD/env berth submit tool.toml --logs
         berth run -t 2M true || echo "exit $?""#;
-    let parts = ["size=large", "deep", "of the environment", "2M", "exit 2"];
-    prints(&cluster, script, &parts).await;
+    let expected = ["size=large", "deep", "of the environment", "2M", "exit 2"];
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn results_from_before_a_move_are_fetched_too() {
-    let cluster = small().await;
+async fn fetch_includes_results_of_earlier_attempts() {
+    let cluster = small_cluster().await;
     let script = r#"mkdir code; cd code
         mkdir out; echo old > out/part-1; touch -d yesterday out/part-1
         echo 'sleep 1; echo $BERTH_ATTEMPT | tee out/part-$BERTH_ATTEMPT > out/log; echo $BERTH_NODE_NAME
@@ -49,16 +50,16 @@ async fn results_from_before_a_move_are_fetched_too() {
         job job.toml 'command = "sh work"' 'upload = "."' 'download = ["out/**"]'; berth submit job.toml
         till 'berth logs 1 2> /dev/null | grep -q ^n'; berth drain $(berth logs 1) --evict --yes; till 'is 1 completed'
         berth fetch 1 --to ../got; cd ../got; grep -r . | sort"#;
-    let parts = [
+    let expected = [
         "attempt-1 has",
         "attempt-1/out/log:1\nout/log:2\nout/part-1:1\nout/part-2:2\n",
     ];
-    prints(&cluster, script, &parts).await;
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_worker_that_failed_first_is_shown() {
-    let cluster = small().await;
+async fn first_failed_worker_is_shown() {
+    let cluster = small_cluster().await;
     let script = r#"echo 'echo here is $RANK; touch $RANK; until [ -f 0 -a -f 1 -a -f 2 ]; do sleep 0.05; done
         [ $RANK != 2 ] || { echo no memory left >&2; exit 9; }; exec sleep 600' > work
         berth run -n 3 -c 0.1 sh work || echo "exit $?"
@@ -66,20 +67,20 @@ async fn the_worker_that_failed_first_is_shown() {
     let cause = "no memory left";
     let views = ["logs\n", cause, "why\n", cause, "job\n", cause, "all\n"];
     let all = ["0: here is 0", "1: here is 1", "2: here is 2"];
-    let parts = [&["2: no memory left", "exit 9"], &views[..], &all].concat();
-    prints(&cluster, script, &parts).await;
+    let expected = [&["2: no memory left", "exit 9"], &views[..], &all].concat();
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn elements_are_limited_stopped_and_run_again() {
-    let cluster = small().await;
+async fn array_elements_are_throttled_cancelled_and_requeued() {
+    let cluster = small_cluster().await;
     let script = r#"job a.toml 'command = "echo of $BERTH_ARRAY_COUNT in $BERTH_ARRAY_ID; cat in-$BERTH_ARRAY_INDEX"' 'array = "0-8%1"' 'max_failures = 2'
         touch in-0; berth submit a.toml --wait || true; berth job 1
         echo mended > in-1; berth requeue 1_1; till 'berth logs 11_1 2>&1 | grep -B1 mended'
         till 'is 11 completed'; berth why 1_8 || true; touch in-{2..8}; berth requeue 1; till 'is 13 completed'; berth requeue 1 || true
         job b.toml 'command = "sleep 600"' 'array = "0-3%1"'; id=$(berth submit b.toml --parsable)
         till "is ${id}_0 running"; berth why ${id}_2"#;
-    let parts = [
+    let expected = [
         "failed: 1-2",
         "of 9 in 1\nmended",
         "element 8 of array 1 was cancelled",
@@ -87,59 +88,59 @@ async fn elements_are_limited_stopped_and_run_again() {
         "all elements of array 1 have completed",
         "at a time",
     ];
-    prints(&cluster, script, &parts).await;
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_array_and_its_reruns_are_one() {
-    let cluster = small().await;
+async fn array_and_its_reruns_act_as_one_job() {
+    let cluster = small_cluster().await;
     let script = r#"mkdir code; cd code; job sum.toml 'command = "true"' 'after = "map"'
         job map.toml "command = 'echo half > r; [ -f $PWD/ok-\$BERTH_ARRAY_INDEX ] && echo whole > r'" 'array = "0-2"' 'upload = "."' 'download = "r"'
         touch ok-0; berth submit map.toml --set hold=true; berth submit sum.toml; berth release 1; till 'is 5 cancelled'
         touch ok-1 ok-2; berth requeue 1_1; till 'is 6 completed'; berth submit sum.toml || true
         berth requeue 1; berth requeue 5; till 'is 10 completed'; berth fetch 1 --to ../got; cd ../got; grep -r . | sort"#;
-    let parts = [
+    let expected = [
         "only a part of array 1",
         "1_0/r:whole\n1_1/r:whole\n1_2/r:whole\n",
     ];
-    prints(&cluster, script, &parts).await;
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_signal_comes_once_and_ends_no_shell() {
-    let cluster = small().await;
+async fn time_limit_signal_is_sent_once_and_spares_the_shell() {
+    let cluster = small_cluster().await;
     let script = r#"echo 'n=0; trap "n=\$((n + 1))" USR1; until [ $n != 0 ]; do sleep 0.05; done; sleep 1; sleep 0.1; echo heard $n' > save
         job s.toml 'command = "trap \"echo cleaned\" EXIT; berth run sh save; echo done"' 'allocation = true' 'time_limit = "1h"' 'signal = "USR1@3594s"'
         berth submit s.toml --logs"#;
-    prints(&cluster, script, &["heard 1\ndone\ncleaned"]).await;
+    assert_prints(&cluster, script, &["heard 1\ndone\ncleaned"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_that_run_again_keep_their_order() {
-    let cluster = small().await;
+async fn requeued_jobs_keep_their_dependencies() {
+    let cluster = small_cluster().await;
     let script = r#"job prepare.toml 'command = "[ -f mended ] && sleep 1 && echo new > data"'; job train.toml 'command = "cat data"'
         echo old > data; berth submit prepare.toml --set hold=true; berth submit train.toml --set after=1; berth release 1
         till 'is 2 cancelled'; touch mended; berth requeue 1 2; till 'is 4 completed'; echo "trained on $(berth logs 4)""#;
-    prints(&cluster, script, &["trained on new"]).await;
+    assert_prints(&cluster, script, &["trained on new"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_queue_shows_what_starts_next() {
-    let cluster = small().await;
+async fn truncated_job_list_shows_head_of_queue() {
+    let cluster = small_cluster().await;
     let script = r#"job all.toml 'command = "sleep 600"' 'workers = 2' 'workers_per_node = 1' 'gpus = 2'
         for n in $(seq 105); do berth submit all.toml --set name=j$n > /dev/null; done; berth jobs"#;
-    let table = prints(&cluster, script, &[" j1 ", " j2 ", " j3 "]).await;
+    let table = assert_prints(&cluster, script, &[" j1 ", " j2 ", " j3 "]).await;
     assert!(!table.contains(" j105 "), "{table}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steps_start_at_once_and_side_by_side() {
-    let cluster = small().await;
+async fn steps_start_immediately_and_run_concurrently() {
+    let cluster = small_cluster().await;
     let script = r#"job a.toml 'allocation = true' 'array = "1-30"' 'command = "berth run true"'; berth submit a.toml --wait
         echo 'echo $BERTH_CPUS CPU $OMP_NUM_THREADS; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
         job b.toml 'allocation = true' 'gpus = 2' 'command = "for n in 1 2; do berth run -n 1 -g 1 sh meet & done; wait; echo met"'
         berth submit b.toml --set cpus=2 --logs"#;
-    prints(
+    assert_prints(
         &cluster,
         script,
         &["Job 1: completed", "1 CPU 1\n1 CPU 1\nmet"],
@@ -148,8 +149,8 @@ async fn steps_start_at_once_and_side_by_side() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_resumes_only_from_what_there_is_and_berth_tells_if_it_does_not() {
-    let cluster = small().await;
+async fn resume_arguments_need_a_checkpoint_and_unread_one_is_reported() {
+    let cluster = small_cluster().await;
     let script = r#"echo 'echo "got <$*>"; [ $BERTH_ATTEMPT = 2 ] && exec cat "$2"; mkdir -p out; echo weights > out/$NAME; exec sleep 600' > train
         job r.toml 'command = "sh train {resume}"' 'checkpoint = { watch = "out/a b", resume = "--from {path}" }' 'env.NAME = "a b"'
         sed -i 's/out\/\$NAME/"&"/' train; berth submit r.toml; till 'berth job 1 | grep -q ^checkpoints'
@@ -157,45 +158,45 @@ async fn a_command_resumes_only_from_what_there_is_and_berth_tells_if_it_does_no
         job f.toml 'command = "echo $BERTH_ATTEMPT > state; exec sleep 600"' 'checkpoint.watch = "state"'
         berth submit f.toml; till 'berth job 2 | grep -q ^checkpoints'; berth requeue 2
         till 'berth events --since 1h | grep "did not read"'"#;
-    let parts = ["got <>", "got <--from ", "out/a b>", "weights", "job 2"];
-    prints(&cluster, script, &parts).await;
+    let expected = ["got <>", "got <--from ", "out/a b>", "weights", "job 2"];
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_that_has_ended_shows_its_last_step() {
-    let cluster = small().await;
+async fn finished_job_shows_its_last_step() {
+    let cluster = small_cluster().await;
     let script = r#"printf 'import berth\ntask = berth.init()\nfor step in range(1, 102): task.progress(step)\n' > count.py
         berth run --set env.PYTHONPATH=$SDK python3 -B count.py; berth job 1"#;
     let script = format!(
         "SDK='{}/../sdk/python'\n{script}",
         env!("CARGO_MANIFEST_DIR")
     );
-    prints(&cluster, &script, &["step 101"]).await;
+    assert_prints(&cluster, &script, &["step 101"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_doctor_names_a_node_that_is_gone() {
-    let mut cluster = super::losing_nodes().await;
+async fn doctor_reports_lost_node() {
+    let mut cluster = super::cluster_with_short_detectors().await;
     cluster.kill_agent(1);
     let script = r#"till 'berth node n2 | grep -qi lost'; berth doctor || echo "exit $?""#;
-    let parts = ["n1: driver", "simulated", "error", "n2", "fix:", "exit 1"];
-    prints(&cluster, script, &parts).await;
+    let expected = ["n1: driver", "simulated", "error", "n2", "fix:", "exit 1"];
+    assert_prints(&cluster, script, &expected).await;
 }
 
-/// Saves 100 steps further than it was told, and fails.
-const SAVES_AND_FAILS: &str = r#"echo 'out=out$BERTH_ARRAY_INDEX; [ -z "$1" ] || cat $out/step-$1/done; step=$((${1:-0} + 100))
+/// Sets up a job that checkpoints 100 steps past its resume step, then fails.
+const CHECKPOINT_THEN_FAIL: &str = r#"echo 'out=out$BERTH_ARRAY_INDEX; [ -z "$1" ] || cat $out/step-$1/done; step=$((${1:-0} + 100))
     echo "from ${1:-nothing}, restart $SLURM_RESTART_COUNT"; mkdir -p $out/step-$step; echo saved $step > $out/step-$step/done; exit 1' > work
     keys=('command = "sh work {resume}"' 'checkpoint.complete = "done"' 'checkpoint.resume = "{step}"')
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_requeued_job_goes_on_from_its_checkpoint_on_another_node() {
+async fn requeued_job_resumes_from_checkpoint_on_another_node() {
     let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out/*"'; berth drain n2; berth submit a.toml --logs || true
         berth undrain n2; berth drain n1; rm -r out; berth requeue 1; till 'is 2 failed'; berth logs 2
         berth requeue 1 --hold; berth requeue 1 || berth requeue 3 --fresh || berth release 3; till 'is 3 failed'; berth logs 3
         berth requeue 3 --fresh; till 'is 4 failed'; berth logs 4
         sed -i s/{step}/{setp}/ a.toml; berth validate a.toml || true"#;
-    let parts = [
+    let expected = [
         "from nothing, restart 0",
         "checkpoint of step 100 as job 2",
         "saved 100\nfrom 100, restart 1",
@@ -206,32 +207,32 @@ async fn a_requeued_job_goes_on_from_its_checkpoint_on_another_node() {
         "from nothing",
         "`{setp}` stands for nothing",
     ];
-    prints(
-        &small().await,
-        &format!("{SAVES_AND_FAILS}{script}"),
-        &parts,
+    assert_prints(
+        &small_cluster().await,
+        &format!("{CHECKPOINT_THEN_FAIL}{script}"),
+        &expected,
     )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_requeued_element_goes_on_from_its_latest_run() {
+async fn requeued_elements_resume_from_their_latest_run() {
     let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out$BERTH_ARRAY_INDEX/*"' 'array = "0-1"'; berth submit a.toml --wait || true
         berth requeue 1_1; till 'is 4 failed'; berth requeue 1; till 'is 6 failed'; berth logs 6_0; berth logs 6_1"#;
-    let parts = ["of 2 of its elements", "from 100", "from 200"];
-    prints(
-        &small().await,
-        &format!("{SAVES_AND_FAILS}{script}"),
-        &parts,
+    let expected = ["of 2 of its elements", "from 100", "from 200"];
+    assert_prints(
+        &small_cluster().await,
+        &format!("{CHECKPOINT_THEN_FAIL}{script}"),
+        &expected,
     )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_wait_through_a_rotation_of_the_key() {
+async fn pending_batch_scripts_survive_key_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let keys = dir.path().join("keys");
-    let mut new_key = Command::new(berth_tests::binaries::Programs::find().unwrap().berth);
+    let mut new_key = Command::new(berth_tests::binaries::TestBinaries::find().unwrap().berth);
     assert!(
         new_key
             .args(["secret", "new-key"])
@@ -242,32 +243,32 @@ async fn scripts_wait_through_a_rotation_of_the_key() {
             .status
             .success()
     );
-    let mut plan = berth_tests::Plan {
+    let mut options = berth_tests::ClusterOptions {
         masters: 1,
         agents: 1,
         ..Default::default()
     };
-    plan.settings.tables = format!("secret_keys = {keys:?}\n");
+    options.settings.extra_toml = format!("secret_keys = {keys:?}\n");
     let script = r#"berth slurm install slurm; PATH=$PWD/slurm:$PATH
         sbatch --hold --wrap 'echo plain'; sbatch --hold --array 4 --wrap 'echo element'
         berth secret new-key $keys; cp $keys both; sed -i 2d $keys; berth secret reseal || cp both $keys
         berth secret reseal; sed -i 2d $keys; berth release 1 2; berth wait 1 2; cat slurm-1.out slurm-2_4.out"#;
-    let parts = [
+    let expected = [
         "decrypts the script of job 1",
         "batch scripts (2)",
         "plain\nelement",
     ];
-    prints(
-        &Cluster::start(plan).await.unwrap(),
+    assert_prints(
+        &TestCluster::start(options).await.unwrap(),
         &format!("keys={keys:?}; {script}"),
-        &parts,
+        &expected,
     )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
-    let cluster = small().await;
+    let cluster = small_cluster().await;
     let (client, mut spec) = (
         cluster.client().unwrap(),
         berth_tests::spec::shell("first", "sleep 600"),
@@ -275,20 +276,20 @@ async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
     spec.user = "ada".into();
     let first = client.submit(&spec).await.unwrap();
     spec.checkpoint.get_or_insert_default().from_jobs = vec![first];
-    for (user, why) in [("ada", "has not ended"), ("bob", "is another user")] {
+    for (user, reason) in [("ada", "has not ended"), ("bob", "is another user")] {
         spec.user = user.into();
-        let refusal = format!("{:?}", client.submit(&spec).await.unwrap_err());
-        assert!(refusal.contains(why), "{refusal}");
+        let error = format!("{:?}", client.submit(&spec).await.unwrap_err());
+        assert!(error.contains(reason), "{error}");
     }
 }
 
 #[test]
-fn a_metrics_token_goes_into_the_named_tls_dir() {
-    let (programs, dir) = (
-        berth_tests::binaries::Programs::find().unwrap(),
+fn metrics_token_is_written_to_given_tls_dir() {
+    let (binaries, dir) = (
+        berth_tests::binaries::TestBinaries::find().unwrap(),
         tempfile::tempdir().unwrap(),
     );
-    let mut berth = std::process::Command::new(programs.berth);
+    let mut berth = std::process::Command::new(binaries.berth);
     berth
         .args(["token", "metrics", "prometheus", "--tls-dir"])
         .arg(dir.path());
@@ -298,7 +299,7 @@ fn a_metrics_token_goes_into_the_named_tls_dir() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peak_memory_covers_steps_their_children_and_daemons() {
-    let cluster = small().await;
+    let cluster = small_cluster().await;
     let script = r#"berth slurm install bin; PATH=$PWD/bin:$PATH
         printf 'import os, time\nheld = b"x" * (50 << 20)\nwhile not os.path.exists("seen"): time.sleep(0.1)' > hold.py
         echo '(setsid python3 hold.py &); python3 hold.py & python3 hold.py; wait' > three
@@ -308,12 +309,12 @@ async fn peak_memory_covers_steps_their_children_and_daemons() {
         for id in 1 2; do until [ $(peak $id) -ge 150 ]; do sleep 1; done; done
         touch seen; berth wait 1 2
         echo "holders: $(($(peak 1) / 50)) $(($(peak 2) / 50)) $(($(sacct -nP -j 1.0 -o MaxRSS | tail -1 | tr -d K) / 51200))""#;
-    prints(&cluster, script, &["holders: 3 3 3"]).await;
+    assert_prints(&cluster, script, &["holders: 3 3 3"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_submission_warns_of_variables_that_stay_behind() {
-    let cluster = small().await;
+async fn submissions_warn_about_unforwarded_variables() {
+    let cluster = small_cluster().await;
     let script = r#"export FOLD=3; echo 'echo "fold <$FOLD>"' > go.sh; job a.toml 'command = "sh go.sh"'
         berth validate a.toml; berth submit a.toml --dry-run; berth submit a.toml --parsable --set array=0-1; berth run sh go.sh
         python3 -Bc 'import berth; berth.Client().submit("a.toml")'
@@ -322,13 +323,13 @@ async fn every_submission_warns_of_variables_that_stay_behind() {
         "export PYTHONPATH='{}/../sdk/python'\n{script}",
         env!("CARGO_MANIFEST_DIR")
     );
-    let text = prints(&cluster, &script, &["fold <>", "fold <3>"]).await;
+    let text = assert_prints(&cluster, &script, &["fold <>", "fold <3>"]).await;
     assert_eq!(text.matches("\"FOLD\"").count(), 5, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_time_limit_that_would_end_elements_or_a_service_needs_consent() {
-    let cluster = small().await;
+async fn time_limit_that_would_end_elements_or_service_needs_confirmation() {
+    let cluster = small_cluster().await;
     let script = r#"job a.toml 'command = "sleep 600"' 'array = "0-5%2"' 'time_limit = "1h"'; berth submit a.toml
         till 'is 1_0 running && is 1_1 running'
         berth time-limit 1 1ms || berth update 1 --time 1ms || berth time-limit 1_1 1ms || berth time-limit 1 30m
@@ -336,7 +337,7 @@ async fn a_time_limit_that_would_end_elements_or_a_service_needs_consent() {
         job s.toml 'command = "python3 -m http.server -b $SLURMD_NODENAME $BERTH_PORT"' 'kind = "service"' 'replicas = 1'; berth submit s.toml --wait
         berth time-limit 8 1ms || berth cancel 8"#;
     let elements = "2 elements of array 1 have already";
-    prints(
+    assert_prints(
         &cluster,
         script,
         &[
@@ -351,8 +352,8 @@ async fn a_time_limit_that_would_end_elements_or_a_service_needs_consent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reservations_take_nodes_that_will_be_free_or_name_the_jobs_there() {
-    let cluster = small().await;
+async fn reservations_prefer_free_nodes_and_report_overlapping_jobs() {
+    let cluster = small_cluster().await;
     let script = r#"berth slurm install bin; PATH=$PWD/bin:$PATH
         job a.toml 'command = "sleep 600"'; berth submit a.toml --set nodes=n1 --set array=7-7
         for _ in 1 2; do berth submit a.toml --set nodes=n2 --set time_limit=30m; done
@@ -361,14 +362,14 @@ async fn reservations_take_nodes_that_will_be_free_or_name_the_jobs_there() {
         scontrol create ReservationName=b StartTime=now+5hours Duration=60 NodeCnt=1 Users=bob; scontrol show reservation b
         scontrol update ReservationName=b Nodes=n1
         berth reservation set c --start now --duration 1h --count 1 --users bob"#;
-    let parts = [
+    let expected = [
         "Nodes=n2",
         "Nodes=n2",
         "job 1_7",
         "on n1: it has no time limit",
         "on n2: it may run until",
     ];
-    let text = prints(&cluster, script, &parts).await;
+    let text = assert_prints(&cluster, script, &expected).await;
     assert_eq!(text.matches("overlaps").count(), 3, "{text}");
 }
 
@@ -376,19 +377,19 @@ mod smoke {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn uploads_are_what_git_has() {
-        let cluster = small().await;
+    async fn uploads_follow_git_ignore_rules() {
+        let cluster = small_cluster().await;
         let script = r#"mkdir -p code/cache; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
         echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
         export XDG_CONFIG_HOME=$PWD/../config; mkdir -p ../config/git; echo token > ../config/git/ignore; touch token
         job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs"#;
-        let parts = ["has cache/vocab job.toml kept.cfg\n"];
-        prints(&cluster, script, &parts).await;
+        let expected = ["has cache/vocab job.toml kept.cfg\n"];
+        assert_prints(&cluster, script, &expected).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn time_limits_are_changed_and_a_signal_is_no_end() {
-        let cluster = small().await;
+    async fn time_limits_can_change_and_signalled_job_restarts() {
+        let cluster = small_cluster().await;
         let script = r#"berth queue set brief --time-limit 1h --max-priority 3
         job q.toml 'command = "sleep 600"' 'queue = "brief"'
         berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true
@@ -398,7 +399,7 @@ mod smoke {
         job s.toml 'command = ["sh", "train"]' 'time_limit = "1h"' 'signal = "USR1@3597s"' 'restart.after_time_limit = true' \
             'checkpoint.watch = "saved"'
         berth submit s.toml --logs"#;
-        let parts = [
+        let expected = [
             "at most 1h",
             "at most 3",
             "61m",
@@ -406,6 +407,6 @@ mod smoke {
             "time limit was reached",
             "second part",
         ];
-        prints(&cluster, script, &parts).await;
+        assert_prints(&cluster, script, &expected).await;
     }
 }

@@ -1,4 +1,4 @@
-//! `examples/grpc`: a client that has nothing of Berth's but its protos gets launchers, watched checkpoints and workflows.
+//! Runs `examples/grpc`: a client built only from the proto files can use launchers, watched checkpoints and workflows.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,72 +7,79 @@ use std::time::Duration;
 use berth_proto::v1::{Job, JobState};
 use berth_tests::examples;
 
-const SOON: Duration = Duration::from_secs(200);
+const TIMEOUT: Duration = Duration::from_secs(200);
 
 fn epoch(job: &Job) -> u32 {
     job.attempt.as_ref().map_or(0, |attempt| attempt.epoch)
 }
 
-/// The node that wrote a checkpoint of the current attempt which another one has too.
-fn writer(job: &Job) -> Option<&String> {
-    let is_safe = |at: &&berth_proto::v1::CheckpointPlaces| {
-        at.epoch == epoch(job) && !at.copied_to.is_empty()
+/// Returns the node that wrote a replicated checkpoint of the current attempt.
+fn checkpoint_writer(job: &Job) -> Option<&String> {
+    let is_copied = |location: &&berth_proto::v1::CheckpointPlaces| {
+        location.epoch == epoch(job) && !location.copied_to.is_empty()
     };
     job.node_names
-        .get(&job.places.iter().find(is_safe)?.written_on?)
+        .get(&job.places.iter().find(is_copied)?.written_on?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_workflow_with_torchrun_is_scaled_and_loses_a_node() {
+async fn torchrun_workflow_survives_scaling_and_node_loss() {
     let environment = examples::isolated_environment("training").unwrap();
-    let mut cluster = examples::cluster_that_loses_nodes().await.unwrap();
+    let mut cluster = examples::start_cluster_with_short_detectors()
+        .await
+        .unwrap();
     let client = cluster.client().unwrap();
-    let (sources, folder) = (
+    let (repo, dir) = (
         Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
         cluster.dir().join("grpc"),
     );
-    std::fs::create_dir(&folder).unwrap();
+    std::fs::create_dir(&dir).unwrap();
     for file in ["client.py", "prepare.py", "train.py", "evaluate.py"] {
-        std::fs::copy(sources.join("examples/grpc").join(file), folder.join(file)).unwrap();
+        std::fs::copy(repo.join("examples/grpc").join(file), dir.join(file)).unwrap();
     }
     let address = cluster.addresses().join(",");
     let python = |args: &[&str]| {
-        let done = Command::new(environment.join("bin/python"))
-            .arg(folder.join("client.py"))
+        let output = Command::new(environment.join("bin/python"))
+            .arg(dir.join("client.py"))
             .args(args)
             .envs([("BERTH_ADDR", address.as_str()), ("PAUSE", "0.15")])
-            .envs([("BERTH_SOURCES", &sources), ("CONDA_PREFIX", &environment)])
+            .envs([("BERTH_SOURCES", &repo), ("CONDA_PREFIX", &environment)])
             .output()
             .unwrap();
-        assert!(done.status.success(), "{args:?}: {done:?}");
-        String::from_utf8(done.stdout).unwrap()
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(python(&["submit"]), "1 2 3\n");
-    let has_saved = |job: &Job| writer(job).is_some();
-    let (four, _) = client.wait(2, "has saved", SOON, has_saved).await.unwrap();
+    let has_saved = |job: &Job| checkpoint_writer(job).is_some();
+    let (initial, _) = client
+        .wait(2, "has saved", TIMEOUT, has_saved)
+        .await
+        .unwrap();
     python(&["scale", "2", "2"]);
-    let has_saved_again = |job: &Job| epoch(job) > epoch(&four) && has_saved(job);
-    let (two, _) = client
-        .wait(2, "has saved on two workers", SOON, has_saved_again)
+    let has_saved_again = |job: &Job| epoch(job) > epoch(&initial) && has_saved(job);
+    let (scaled, _) = client
+        .wait(2, "has saved on two workers", TIMEOUT, has_saved_again)
         .await
         .unwrap();
 
-    let agent = cluster.agent_named(writer(&two).unwrap()).unwrap();
+    let agent = cluster
+        .agent_index(checkpoint_writer(&scaled).unwrap())
+        .unwrap();
     cluster.kill_node(agent);
-    // All nodes are on this machine, and could read the lost one's files.
+    // All nodes share this machine, so the others could otherwise read the lost node's files.
     std::fs::remove_dir_all(&cluster.agents[agent].data_dir).unwrap();
-    std::fs::remove_file(folder.join("out/checkpoint.pt")).unwrap();
-    let (done, _) = client
-        .wait_state(2, JobState::Completed, SOON)
+    std::fs::remove_file(dir.join("out/checkpoint.pt")).unwrap();
+    let (finished, _) = client
+        .wait_state(2, JobState::Completed, TIMEOUT)
         .await
         .unwrap();
-    let sizes: Vec<usize> = done.past.iter().map(|past| past.nodes.len()).collect();
+    let sizes: Vec<usize> = finished.past.iter().map(|past| past.nodes.len()).collect();
     assert!(
         sizes[0] == 4 && sizes.len() > 2 && sizes[1..].iter().all(|size| *size == 2),
         "{sizes:?}"
     );
-    assert_eq!(done.spec.unwrap().groups[0].command, ["train.py"]);
-    let resumed = done.past.last().unwrap().resumed_step.unwrap();
+    assert_eq!(finished.spec.unwrap().groups[0].command, ["train.py"]);
+    let resumed = finished.past.last().unwrap().resumed_step.unwrap();
     let log = python(&["wait", "2"]);
     assert!(
         resumed >= 40 && log.contains(&format!("rank 0 of 2 starts at step {resumed}\n")),
@@ -80,8 +87,8 @@ async fn a_workflow_with_torchrun_is_scaled_and_loses_a_node() {
     );
 
     let result = python(&["wait", "3"]);
-    let right = result
+    let correct = result
         .strip_prefix("step 400: ")
         .and_then(|rest| rest.split(' ').next()?.parse::<u32>().ok());
-    assert!(right > Some(93), "{result}");
+    assert!(correct > Some(93), "{result}");
 }

@@ -1,51 +1,54 @@
-//! Real frameworks start by their launchers. `make frameworks` runs all of them.
+//! Starts real frameworks through their launchers. `make frameworks` runs the full set.
 
-use berth_tests::examples::{self, Example};
+use berth_tests::examples::{self, FrameworkExample};
 
-async fn run(name: &str) {
-    Example::isolate(&[Example::named(name).unwrap()]).unwrap();
-    crate::launchers::run(name).await;
+async fn run_example(name: &str) {
+    FrameworkExample::isolate(&[FrameworkExample::by_name(name).unwrap()]).unwrap();
+    crate::launchers::run_example(name).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dask() {
-    run("dask").await;
+    run_example("dask").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mpi() {
-    run("mpi").await;
+    run_example("mpi").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pmix() {
-    run("pmix").await;
+    run_example("pmix").await;
 }
 
-/// Its other ranks wait in `MPI_Finalize` or at a barrier, and would do so for ever.
+/// The other ranks would otherwise wait for ever in `MPI_Finalize` or at a barrier.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rank_that_leaves_ends_its_job_under_pmix() {
+async fn early_rank_exit_ends_pmix_job() {
     let environment = examples::isolated_environment("mpi").unwrap();
-    let active = format!("env.VIRTUAL_ENV={}", environment.display());
-    let cluster = examples::cluster().await.unwrap();
-    for (leaves, code) in [
+    let venv_setting = format!("env.VIRTUAL_ENV={}", environment.display());
+    let cluster = examples::start_cluster().await.unwrap();
+    for (exit_call, code) in [
         ("world.Abort(7)", 7),
         ("os._exit(0)", 1),
         ("os.abort()", 134),
     ] {
         let program = format!(
-            "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {leaves}"
+            "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {exit_call}"
         );
         let job = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0 --set";
-        let args = Vec::from_iter(job.split(' ').chain([&*active, "python", "-c", &program]));
-        let ran = cluster.berth(&args).await.unwrap();
-        assert_eq!(ran.code, Some(code), "{leaves}: {ran:?}");
+        let args = Vec::from_iter(
+            job.split(' ')
+                .chain([&*venv_setting, "python", "-c", &program]),
+        );
+        let result = cluster.berth(&args).await.unwrap();
+        assert_eq!(result.code, Some(code), "{exit_call}: {result:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn torchrun() {
-    run("torchrun").await;
+    run_example("torchrun").await;
 }
 
 mod long {
@@ -53,28 +56,27 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn edge() {
-        run("edge").await;
+        run_example("edge").await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn flower() {
-        run("flower").await;
+        run_example("flower").await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn jax() {
-        run("jax").await;
+        run_example("jax").await;
     }
 
-    /// Each runs to its end, and then resumes after the loss of a node.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn roles() {
-        let examples = ["grpo", "pipeline"].map(|name| Example::named(name).unwrap());
-        Example::isolate(&examples).unwrap();
+    async fn multi_role_examples_complete_and_survive_node_loss() {
+        let examples = ["grpo", "pipeline"].map(|name| FrameworkExample::by_name(name).unwrap());
+        FrameworkExample::isolate(&examples).unwrap();
         for example in examples {
-            let mut cluster = example.cluster().await.unwrap();
-            let ran = example.run(&mut cluster).await;
-            cluster.explain(ran).unwrap();
+            let mut cluster = example.start_cluster().await.unwrap();
+            let result = example.run(&mut cluster).await;
+            cluster.keep_on_error(result).unwrap();
         }
     }
 }

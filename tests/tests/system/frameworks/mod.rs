@@ -1,4 +1,4 @@
-//! Real frameworks. Each test moves into a network namespace of its own once they are installed.
+//! Tests with real frameworks. After installing them, each test moves into its own network namespace.
 
 mod detection;
 mod grpc;
@@ -11,8 +11,8 @@ use berth_tests::examples::isolated_environment;
 
 use crate::script::{command, passes};
 
-/// Runs Python tests of a directory below `tests` in a framework's environment.
-fn unittest(dir: &str, environment: &str, name: &str) {
+/// Runs Python tests from a subdirectory of `tests`, in a framework's environment.
+fn run_unittest(dir: &str, environment: &str, name: &str) {
     let python = isolated_environment(environment)
         .unwrap()
         .join("bin/python");

@@ -1,37 +1,37 @@
-//! Slurm's real clients, and steps in images.
+//! Third-party Slurm clients, and steps in container images.
 
-use berth_tests::examples::environment;
+use berth_tests::examples::install_environment;
 
 use crate::script::passes;
 use crate::slurm::python;
 
-fn client(name: &str, test: &str) {
-    super::unittest("slurm", name, &format!("test_clients.{test}"));
+fn test_client(environment_name: &str, test: &str) {
+    super::run_unittest("slurm", environment_name, &format!("test_clients.{test}"));
 }
 
 #[test]
 fn submitit() {
-    client("slurm", "Clients.test_submitit");
+    test_client("slurm", "Clients.test_submitit");
 }
 
 #[test]
 fn hydra() {
-    client("slurm", "Clients.test_hydra");
+    test_client("slurm", "Clients.test_hydra");
 }
 
 #[test]
 fn dask_jobqueue() {
-    client("slurm", "Clients.test_dask");
+    test_client("slurm", "Clients.test_dask");
 }
 
 #[test]
 fn open_mpi() {
-    client("mpi", "OpenMpi");
+    test_client("mpi", "OpenMpi");
 }
 
 #[test]
 fn mpich() {
-    client("mpich", "Mpich");
+    test_client("mpich", "Mpich");
 }
 
 mod long {
@@ -39,12 +39,12 @@ mod long {
 
     #[test]
     fn snakemake() {
-        client("slurm", "Clients.test_snakemake");
+        test_client("slurm", "Clients.test_snakemake");
     }
 
     #[test]
     fn lightning() {
-        client("torch", "Lightning");
+        test_client("torch", "Lightning");
     }
 
     #[test]
@@ -57,8 +57,10 @@ mod namespaces {
     use super::*;
 
     #[test]
-    fn steps_have_images() {
-        let apptainer = environment("apptainer").unwrap().join("bin/apptainer");
+    fn steps_run_in_images() {
+        let apptainer = install_environment("apptainer")
+            .unwrap()
+            .join("bin/apptainer");
         passes(python(&["-m", "unittest", "test_product.Images"]).env("APPTAINER", apptainer));
     }
 }

@@ -1,6 +1,6 @@
-//! The manual does what it says: its first pages run as they are written, its job files are valid, and its links arrive.
+//! Tests the manual: its tutorials run as written, its job files are valid, and its links resolve.
 //!
-//! CONTRIBUTING.md says how the blocks of a page are written.
+//! CONTRIBUTING.md describes the conventions for code blocks.
 
 mod page;
 mod reference;
@@ -11,57 +11,57 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::binaries::Programs;
+use berth_tests::binaries::TestBinaries;
 
-use page::{Block, Page};
-use shell::Shell;
+use page::{FencedBlock, ManualPage};
+use shell::BashSession;
 
-/// The pages that are run, with a test for each.
+/// Defines a test for each executable page, and lists the pages in `RUN`.
 macro_rules! pages_that_run {
     ($($test:ident: $path:literal,)*) => {
         const RUN: &[&str] = &["README.md", $($path),*];
         $(#[test]
         fn $test() {
-            follow(&Page::read($path));
+            follow(&ManualPage::read($path));
         })*
     };
 }
 
 pages_that_run! {
-    the_page_on_installing_runs: "docs/start/install.md",
-    the_first_jobs_run: "docs/start/first-jobs.md",
-    the_first_cluster_runs: "docs/start/first-cluster.md",
+    install_page_runs: "docs/start/install.md",
+    first_jobs_page_runs: "docs/start/first-jobs.md",
+    first_cluster_page_runs: "docs/start/first-cluster.md",
 }
 
-/// Does what a reader does, in one shell and an empty home.
-fn follow(page: &Page) {
-    // A page names its ports, so two checkouts take turns.
-    let _turn = page.text.contains("127.0.0.1:").then(|| {
+/// Follows a page's instructions in one shell, with an empty home directory.
+fn follow(page: &ManualPage) {
+    // Pages use fixed ports, so a lock keeps out test runs from other checkouts.
+    let _lock = page.text.contains("127.0.0.1:").then(|| {
         let lock = File::open(std::env::temp_dir()).unwrap();
         lock.lock().unwrap();
         lock
     });
-    let mut shell = Shell::start();
+    let mut shell = BashSession::start();
     for block in &page.blocks {
-        let place = format!("{}:{}", page.path.display(), block.line);
+        let location = format!("{}:{}", page.path.display(), block.line);
         if let Some(claim) = block.comment.strip_prefix("tested by `") {
-            assert!(is_tested(claim), "{place}: there is no `{claim}");
+            assert!(claim_holds(claim), "{location}: there is no `{claim}");
         } else if block.language == "console" {
             transcript::replay(&block.text, &mut shell)
-                .unwrap_or_else(|fault| panic!("{place}: {fault}"));
+                .unwrap_or_else(|error| panic!("{location}: {error}"));
         } else if let Some(name) = block.file_name() {
-            shell.save(name, &block.text);
+            shell.write_file(name, &block.text);
         } else {
             panic!(
-                "{place}: nothing checks this block. Make it a `console` block, begin it with `# FILE`, or put \
+                "{location}: nothing checks this block. Make it a `console` block, begin it with `# FILE`, or put \
                  <!-- tested by `TEXT` in PATH --> before it"
             );
         }
     }
 }
 
-/// Whether the file or directory of a claim "TEXT` in PATH" has that text.
-fn is_tested(claim: &str) -> bool {
+/// Checks a `tested by` comment: whether the file or directory that it names contains the quoted text.
+fn claim_holds(claim: &str) -> bool {
     let (text, path) = claim.split_once("` in ").expect("`TEXT` in PATH");
     let files = page::files_below(Path::new(path));
     let mut sources = files.iter().flat_map(std::fs::read_to_string);
@@ -70,14 +70,14 @@ fn is_tested(claim: &str) -> bool {
 
 #[test]
 fn every_start_page_with_a_block_is_run() {
-    for page in page::all() {
+    for page in page::all_pages() {
         let is_run = RUN.iter().any(|path| page.path == Path::new(path));
         let must_run = page.path.starts_with("docs/start") && !page.blocks.is_empty();
         assert!(is_run || !must_run, "no test runs {}", page.path.display());
     }
 }
 
-fn is_job_file(block: &Block) -> bool {
+fn is_job_file(block: &FencedBlock) -> bool {
     let is_configuration = matches!(block.file_name(), Some("agent.toml" | "scheduler.toml"));
     match block.language.as_str() {
         "toml" | "yaml" => !is_configuration && block.comment != "not a job file",
@@ -88,14 +88,14 @@ fn is_job_file(block: &Block) -> bool {
 
 #[test]
 fn every_job_file_is_valid() {
-    let berth = Programs::find().unwrap().berth;
+    let berth = TestBinaries::find().unwrap().berth;
     let mut checked = 0;
-    for page in page::all() {
+    for page in page::all_pages() {
         let home = tempfile::tempdir().unwrap();
         for block in &page.blocks {
             let unnamed = format!("job.{}", block.language);
             let name = block.file_name().unwrap_or(&unnamed);
-            // Later blocks may name this one, as a job names its launcher.
+            // Later blocks may refer to this file, as a job does to its launcher.
             std::fs::write(home.path().join(name), &block.text).unwrap();
             if !is_job_file(block) {
                 continue;
@@ -116,22 +116,22 @@ fn every_job_file_is_valid() {
 }
 
 #[test]
-fn every_piece_of_configuration_is_valid() {
-    const AGENT: &str = "masters = ['127.0.0.1:7600']\ndata_dir = '/var/lib/berth-agent'\n";
-    const MASTER: &str = "id = 1\nlisten = '127.0.0.1:7600'\ndata_dir = '/var/lib/berth-scheduler'\n\
+fn configuration_snippets_are_valid() {
+    const AGENT_BASE: &str = "masters = ['127.0.0.1:7600']\ndata_dir = '/var/lib/berth-agent'\n";
+    const MASTER_BASE: &str = "id = 1\nlisten = '127.0.0.1:7600'\ndata_dir = '/var/lib/berth-scheduler'\n\
                           masters = [{ id = 1, address = '127.0.0.1:7600' }]\n";
-    let programs = Programs::find().unwrap();
+    let binaries = TestBinaries::find().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut checked = 0;
-    for page in page::all() {
+    for page in page::all_pages() {
         for block in &page.blocks {
-            let (program, required) = match block.file_name() {
-                Some("agent.toml") => (&programs.agent, AGENT),
-                Some("scheduler.toml") => (&programs.scheduler, MASTER),
+            let (binary, required) = match block.file_name() {
+                Some("agent.toml") => (&binaries.agent, AGENT_BASE),
+                Some("scheduler.toml") => (&binaries.scheduler, MASTER_BASE),
                 _ => continue,
             };
             std::fs::write(&file, format!("{required}{}", block.text)).unwrap();
-            let mut check = Command::new(program);
+            let mut check = Command::new(binary);
             check.args(["--check", "--config"]).arg(file.path());
             assert_accepts(&mut check, &page, block);
             checked += 1;
@@ -140,24 +140,24 @@ fn every_piece_of_configuration_is_valid() {
     assert!(checked > 0, "no configuration was found");
 }
 
-fn assert_accepts(check: &mut Command, page: &Page, block: &Block) {
+fn assert_accepts(check: &mut Command, page: &ManualPage, block: &FencedBlock) {
     let output = check.output().unwrap();
-    let (path, said) = (page.path.display(), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{path}:{}: {said}", block.line);
+    let (path, stderr) = (page.path.display(), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{path}:{}: {stderr}", block.line);
 }
 
 mod smoke {
     use super::*;
 
     #[test]
-    fn the_readme_runs() {
-        follow(&Page::read("README.md"));
+    fn readme_runs() {
+        follow(&ManualPage::read("README.md"));
     }
 
     #[test]
-    fn every_link_to_a_heading_arrives() {
+    fn heading_links_resolve() {
         let mut dead = Vec::new();
-        for page in page::all() {
+        for page in page::all_pages() {
             for link in page.links.iter().filter(|link| !link.contains("://")) {
                 let Some((file, heading)) = link.split_once('#') else {
                     continue;
@@ -166,7 +166,11 @@ mod smoke {
                     "" => page.path.clone(),
                     file => page.path.with_file_name(file),
                 };
-                if !Page::read(target).anchors.iter().any(|a| a == heading) {
+                if !ManualPage::read(target)
+                    .anchors
+                    .iter()
+                    .any(|a| a == heading)
+                {
                     dead.push(format!("{}: {link}", page.path.display()));
                 }
             }
@@ -175,12 +179,15 @@ mod smoke {
     }
 
     #[test]
-    fn the_index_names_every_page() {
-        let index = Page::read("docs/README.md");
-        for page in page::all().iter().filter(|page| page.path != index.path) {
+    fn index_links_to_every_page() {
+        let index = ManualPage::read("docs/README.md");
+        for page in page::all_pages()
+            .iter()
+            .filter(|page| page.path != index.path)
+        {
             if let Ok(path) = page.path.strip_prefix("docs") {
-                let is_named = index.links.iter().any(|link| Path::new(link) == path);
-                assert!(is_named, "docs/README.md lacks {}", path.display());
+                let is_linked = index.links.iter().any(|link| Path::new(link) == path);
+                assert!(is_linked, "docs/README.md lacks {}", path.display());
             }
         }
     }

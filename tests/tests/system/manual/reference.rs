@@ -1,20 +1,20 @@
-//! The generated tables of the reference pages. `BERTH_UPDATE_GOLDEN=1` rewrites them.
+//! Checks the generated tables of the reference pages. `BERTH_UPDATE_GOLDEN=1` rewrites them.
 
-use berth_job::jobfile::keys::{self, Key, Kind};
-use berth_scheduler::metrics::table::{Metric, OF_LEADER, OF_MASTER};
+use berth_job::jobfile::keys::{self, KeySpec, ValueKind};
+use berth_scheduler::metrics::table::{LEADER_METRICS, MASTER_METRICS, MetricDefinition};
 
-use super::page::root;
+use super::page::repo_root;
 
 /// Top-level keys under "Environment and files".
-const FILES: &str = "env env_from_submitter slurm_env gpu_binding work_dir output error append upload download datasets secrets \
+const FILE_KEYS: &str = "env env_from_submitter slurm_env gpu_binding work_dir output error append upload download datasets secrets \
                      secret_files image mounts";
 /// Top-level keys under "Start and end".
-const START: &str = "time_limit expected signal grace begin start_now hold one_at_a_time after after_one_of after_delay if_unmet array \
+const START_KEYS: &str = "time_limit expected signal grace begin start_now hold one_at_a_time after after_one_of after_delay if_unmet array \
                      max_failures parameters jobs";
 
-/// Compares the table after each `<!-- generated: NAME -->` of a page with the one of that name.
-fn check(page: &str, tables: &[(&str, String)]) {
-    let path = root().join("docs/reference").join(page);
+/// Compares the table after each `<!-- generated: NAME -->` marker with the entry of that name in `tables`.
+fn check_tables(page: &str, tables: &[(&str, String)]) {
+    let path = repo_root().join("docs/reference").join(page);
     let published = std::fs::read_to_string(&path).unwrap();
     let mut expected = published.clone();
     for (name, table) in tables {
@@ -36,7 +36,7 @@ fn check(page: &str, tables: &[(&str, String)]) {
     );
 }
 
-fn key_table<'a>(keys: impl IntoIterator<Item = &'a Key>) -> String {
+fn key_table<'a>(keys: impl IntoIterator<Item = &'a KeySpec>) -> String {
     let mut table = "| key | default | meaning |\n| --- | --- | --- |\n".to_owned();
     for key in keys {
         let default = match key.default {
@@ -49,28 +49,34 @@ fn key_table<'a>(keys: impl IntoIterator<Item = &'a Key>) -> String {
 }
 
 #[test]
-fn the_job_file_page_matches_the_keys() {
-    let top = |name: &str| keys::JOB.iter().find(|key| key.name == name).unwrap();
-    let elsewhere = keys::SHORT.iter().chain(&keys::SERVICE).map(|key| key.name);
-    let elsewhere = Vec::from_iter(elsewhere.chain(FILES.split(' ')).chain(START.split(' ')));
-    let general = keys::JOB
+fn job_file_page_matches_keys() {
+    let job_key = |name: &str| keys::JOB.iter().find(|key| key.name == name).unwrap();
+    let grouped = keys::SHORT_FORM
         .iter()
-        .filter(|key| !elsewhere.contains(&key.name));
+        .chain(&keys::SERVICE)
+        .map(|key| key.name);
+    let grouped = Vec::from_iter(
+        grouped
+            .chain(FILE_KEYS.split(' '))
+            .chain(START_KEYS.split(' ')),
+    );
+    let general = keys::JOB.iter().filter(|key| !grouped.contains(&key.name));
     let mut tables = vec![
         ("job", key_table(general)),
-        ("files", key_table(FILES.split(' ').map(top))),
-        ("start", key_table(START.split(' ').map(top))),
+        ("files", key_table(FILE_KEYS.split(' ').map(job_key))),
+        ("start", key_table(START_KEYS.split(' ').map(job_key))),
         ("service", key_table(&keys::SERVICE)),
     ];
     for key in keys::JOB.iter().chain(keys::GROUP) {
-        // These two have the keys of `accounting` and `ready`.
+        // Skip `booking` and `live`, which have the same keys as `accounting` and `ready`.
         if !matches!(key.name, "booking" | "live")
-            && let Kind::Table(keys) | Kind::Tables(keys) | Kind::Check(keys) = key.kind
+            && let ValueKind::Table(keys) | ValueKind::TableList(keys) | ValueKind::Probe(keys) =
+                key.kind
         {
             tables.push((key.name, key_table(keys)));
         }
     }
-    check("job-file.md", &tables);
+    check_tables("job-file.md", &tables);
 }
 
 fn metric_table(metrics: impl IntoIterator<Item = (String, &'static str)>) -> String {
@@ -91,8 +97,9 @@ fn labelled(name: &str, labels: &[&str]) -> String {
 }
 
 #[test]
-fn the_metrics_page_matches_the_daemons() {
-    let of_masters = |metric: &Metric| (labelled(metric.name, metric.labels), metric.help);
+fn metrics_page_matches_daemons() {
+    let master_row =
+        |metric: &MetricDefinition| (labelled(metric.name, metric.labels), metric.help);
     let (dcgm, agents): (Vec<_>, Vec<_>) = berth_agent::metrics::table::METRICS
         .iter()
         .map(|metric| {
@@ -105,16 +112,22 @@ fn the_metrics_page_matches_the_daemons() {
     let tables = [
         ("agents", metric_table(agents)),
         ("dcgm", metric_table(dcgm)),
-        ("masters", metric_table(OF_MASTER.iter().map(of_masters))),
-        ("leader", metric_table(OF_LEADER.iter().map(of_masters))),
+        (
+            "masters",
+            metric_table(MASTER_METRICS.iter().map(master_row)),
+        ),
+        (
+            "leader",
+            metric_table(LEADER_METRICS.iter().map(master_row)),
+        ),
         ("gateways", metric_table(berth_gateway::metric_reference())),
     ];
-    check("metrics.md", &tables);
+    check_tables("metrics.md", &tables);
 }
 
 /// A row for each `key = value # meaning` and `[table] # meaning` of a packaged file, commented out or not.
 fn configuration_table(file: &str) -> String {
-    let text = std::fs::read_to_string(root().join("deploy/debian").join(file)).unwrap();
+    let text = std::fs::read_to_string(repo_root().join("deploy/debian").join(file)).unwrap();
     let mut table = "| key | value | meaning |\n| --- | --- | --- |\n".to_owned();
     let mut prefix = String::new();
     let lines = text.lines().map(|line| line.trim_start_matches('#'));
@@ -135,7 +148,7 @@ fn configuration_table(file: &str) -> String {
 }
 
 #[test]
-fn the_configuration_page_matches_the_packaged_files() {
+fn configuration_page_matches_packaged_files() {
     let tables = ["scheduler.toml", "agent.toml"].map(|file| (file, configuration_table(file)));
-    check("configuration.md", &tables);
+    check_tables("configuration.md", &tables);
 }

@@ -1,39 +1,39 @@
-//! A reader's shell: one `bash` that keeps its variables, its directory and its background jobs from command to command.
+//! A persistent `bash` session, which keeps its variables, directory and background jobs between commands.
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-use berth_tests::binaries::Programs;
-use berth_tests::scratch::Scratch;
+use berth_tests::binaries::TestBinaries;
+use berth_tests::scratch::ScratchDir;
 use berth_tests::wait;
 
-pub(super) struct Shell {
+pub(super) struct BashSession {
     bash: Child,
-    scratch: Scratch,
-    commands: u32,
+    scratch: ScratchDir,
+    command_count: u32,
 }
 
-pub(super) struct Ran {
+pub(super) struct ShellOutput {
     pub(super) succeeded: bool,
-    /// Standard output and standard error, as a terminal mixes them.
+    /// Standard output and standard error, interleaved.
     pub(super) output: String,
 }
 
-impl Shell {
-    /// In an empty home, with the programs that were built first in `PATH`.
+impl BashSession {
+    /// Starts bash in an empty home directory, with the built binaries first in `PATH`.
     pub(super) fn start() -> Self {
-        let scratch = Scratch::new(None).unwrap();
+        let scratch = ScratchDir::new(None).unwrap();
         let home = scratch.path().join("home");
         std::fs::create_dir(&home).unwrap();
-        let berth = Programs::find().unwrap().berth;
-        let (built, others) = (berth.parent().unwrap(), std::env::var("PATH").unwrap());
+        let berth = TestBinaries::find().unwrap().berth;
+        let (bin_dir, system_path) = (berth.parent().unwrap(), std::env::var("PATH").unwrap());
         let bash = Command::new("bash")
             .env_clear()
-            .env("PATH", format!("{}:{others}", built.display()))
+            .env("PATH", format!("{}:{system_path}", bin_dir.display()))
             .env("HOME", &home)
             .env("USER", "reader")
-            // By this, `Scratch` finds and ends whatever a page leaves running.
+            // Lets `ScratchDir` find and kill any process that a page leaves running.
             .env("BERTH_SCRATCH", scratch.path())
             .current_dir(&home)
             .stdin(Stdio::piped())
@@ -43,14 +43,15 @@ impl Shell {
         Self {
             bash,
             scratch,
-            commands: 0,
+            command_count: 0,
         }
     }
 
-    pub(super) fn run(&mut self, command: &str) -> Result<Ran, String> {
-        self.commands += 1;
-        let [output, status] = ["output", "status"].map(|name| format!("{name}-{}", self.commands));
-        // The last part leaves `$?` as the command left it.
+    pub(super) fn run(&mut self, command: &str) -> Result<ShellOutput, String> {
+        self.command_count += 1;
+        let [output, status] =
+            ["output", "status"].map(|name| format!("{name}-{}", self.command_count));
+        // The final subshell restores `$?` for the next command.
         writeln!(
             self.bash.stdin.as_mut().unwrap(),
             "{{ {command}\n}} < /dev/null > \"$BERTH_SCRATCH/{output}\" 2>&1\n\
@@ -58,7 +59,7 @@ impl Shell {
         )
         .unwrap();
         let read = |name| std::fs::read_to_string(self.scratch.path().join(name));
-        let status = wait::blocking(command, || match read(&status) {
+        let status = wait::until_blocking(command, || match read(&status) {
             Ok(status) if status.ends_with('\n') => Some(Some(status)),
             _ => self.bash.try_wait().unwrap().map(|_| None),
         });
@@ -67,17 +68,17 @@ impl Shell {
             return Err(format!("`{command}` does not end. It printed:\n{output}"));
         };
         let succeeded = status == "0\n";
-        Ok(Ran { succeeded, output })
+        Ok(ShellOutput { succeeded, output })
     }
 
     /// Writes a file into the shell's current directory.
-    pub(super) fn save(&mut self, name: &str, text: &str) {
+    pub(super) fn write_file(&mut self, name: &str, text: &str) {
         let directory = self.run("pwd").unwrap().output;
         std::fs::write(format!("{}/{name}", directory.trim_end()), text).unwrap();
     }
 }
 
-impl Drop for Shell {
+impl Drop for BashSession {
     fn drop(&mut self) {
         let _ = self.bash.kill();
         let _ = self.bash.wait();

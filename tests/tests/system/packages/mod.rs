@@ -1,4 +1,4 @@
-//! Packages, installs, real accounts and a real systemd.
+//! Tests of packaging and installation, with real Unix accounts and systemd.
 
 mod debian;
 mod installed;

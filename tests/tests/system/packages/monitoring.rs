@@ -1,24 +1,24 @@
-//! `deploy/monitoring` with the real programs: Prometheus finds and reads a cluster over TLS, and every expression of the board and the
-//! rules has something to show.
+//! Tests `deploy/monitoring` with a real Prometheus: it discovers and scrapes a cluster over TLS, every dashboard query
+//! returns data, and every rule evaluates.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use berth_tests::ports::{Ports, loopback};
-use berth_tests::process::Daemon;
-use berth_tests::{Cluster, Plan, configure, wait};
+use berth_tests::ports::{PortAllocator, loopback};
+use berth_tests::process::DaemonProcess;
+use berth_tests::{ClusterOptions, TestCluster, configure, wait};
 use serde_json::Value;
 
-use super::pack::repository;
+use super::pack::repo_root;
 
-fn files() -> PathBuf {
+fn monitoring_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/monitoring")
 }
 
-fn program(name: &str) -> Command {
-    let path = repository().join(".deps/prometheus/usr/bin").join(name);
+fn prometheus_tool(name: &str) -> Command {
+    let path = repo_root().join(".deps/prometheus/usr/bin").join(name);
     assert!(
         path.is_file(),
         "{name} is missing. hint: `make prometheus` fetches it"
@@ -26,132 +26,136 @@ fn program(name: &str) -> Command {
     Command::new(path)
 }
 
-fn succeeds(command: &mut Command) -> String {
+fn run_ok(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {told}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A master and two agents with GPUs, each with certificates.
-async fn with_certificates() -> Cluster {
-    let plan = Plan {
+/// Starts a master and two agents with GPUs, all with certificates.
+async fn start_tls_cluster() -> TestCluster {
+    let options = ClusterOptions {
         masters: 1,
         agents: 2,
-        driver_gpus: Some(2),
-        ..Plan::default()
+        nvml_gpus: Some(2),
+        ..ClusterOptions::default()
     };
-    let mut cluster = Cluster::lay_out(plan).await.unwrap();
-    succeeds(&mut admin(&cluster, &["init", "tls"]));
+    let mut cluster = TestCluster::prepare(options).await.unwrap();
+    run_ok(&mut admin_command(&cluster, &["init", "tls"]));
     let tls = cluster.dir().join("tls");
     configure(&cluster.masters[&1].config, &format!("tls_dir = {tls:?}")).unwrap();
     cluster.start_master(1).unwrap();
-    wait::holds("a leader", || {
-        admin(&cluster, &["status"])
+    wait::until_true("a leader", || {
+        admin_command(&cluster, &["status"])
             .output()
             .unwrap()
             .status
             .success()
     })
     .await;
-    for number in 0..2 {
-        let metrics = loopback(cluster.ports.one().unwrap());
-        let agent = &cluster.agents[number];
-        let tls = join(&cluster, "node", &agent.name);
+    for index in 0..2 {
+        let metrics = loopback(cluster.ports.allocate().unwrap());
+        let agent = &cluster.agents[index];
+        let tls = issue_certificate(&cluster, "node", &agent.name);
         configure(
             &agent.config,
             &format!("tls_dir = {tls:?}\nmetrics = {metrics:?}"),
         )
         .unwrap();
-        cluster.start_agent(number).unwrap();
+        cluster.start_agent(index).unwrap();
     }
     cluster
 }
 
-/// `berth`, as the admin.
-fn admin(cluster: &Cluster, arguments: &[&str]) -> Command {
+fn admin_command(cluster: &TestCluster, arguments: &[&str]) -> Command {
     let mut command = cluster.berth_command(&cluster.masters[&1].address, arguments);
     command.env("BERTH_TLS_DIR", cluster.dir().join("tls/admin"));
     command
 }
 
-/// Where a new certificate lies.
-fn join(cluster: &Cluster, role: &str, name: &str) -> PathBuf {
+/// Joins with a new token, and returns the certificate's directory.
+fn issue_certificate(cluster: &TestCluster, role: &str, name: &str) -> PathBuf {
     let create = [
         "token", "create", "--role", role, "--name", name, "-o", "name",
     ];
-    let token = succeeds(&mut admin(cluster, &create));
+    let token = run_ok(&mut admin_command(cluster, &create));
     let tls = cluster.dir().join(format!("tls-{name}"));
-    succeeds(admin(cluster, &["join", "--token", token.trim(), "--tls-dir"]).arg(&tls));
+    run_ok(admin_command(cluster, &["join", "--token", token.trim(), "--tls-dir"]).arg(&tls));
     tls
 }
 
-/// A running Prometheus.
-struct Prometheus {
+struct PrometheusServer {
     address: String,
-    _daemon: Daemon,
+    _daemon: DaemonProcess,
 }
 
-impl Prometheus {
-    fn start(dir: &Path, config: &str, ports: &mut Ports) -> Self {
-        let (file, address) = (dir.join("prometheus.yml"), loopback(ports.one().unwrap()));
+impl PrometheusServer {
+    fn start(dir: &Path, config: &str, ports: &mut PortAllocator) -> Self {
+        let (file, address) = (
+            dir.join("prometheus.yml"),
+            loopback(ports.allocate().unwrap()),
+        );
         std::fs::write(&file, config).unwrap();
-        let mut command = program("prometheus");
+        let mut command = prometheus_tool("prometheus");
         command.arg(format!("--config.file={}", file.display()));
         command.arg(format!(
             "--storage.tsdb.path={}",
             dir.join("series").display()
         ));
         command.arg(format!("--web.listen-address={address}"));
-        let _daemon = Daemon::start(&mut command, &dir.join("prometheus.log")).unwrap();
+        let _daemon = DaemonProcess::start(&mut command, &dir.join("prometheus.log")).unwrap();
         Self { address, _daemon }
     }
 
-    /// What its API answers; `None` while it does not.
-    fn get(&self, path: &str) -> Option<Value> {
+    /// Returns the `data` of an API response, or `None` if the request fails.
+    fn api_get(&self, path: &str) -> Option<Value> {
         let mut stream = TcpStream::connect(&self.address).ok()?;
         write!(stream, "GET /api/v1/{path} HTTP/1.0\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let (_, body) = answer.split_once("\r\n\r\n")?;
-        let answer: Value = serde_json::from_str(body).ok()?;
-        (answer["status"] == "success").then(|| answer["data"].clone())
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        let (_, body) = response.split_once("\r\n\r\n")?;
+        let response: Value = serde_json::from_str(body).ok()?;
+        (response["status"] == "success").then(|| response["data"].clone())
     }
 
-    /// The series that an expression finds now.
+    /// Runs an instant query, and returns its series.
     fn query(&self, expression: &str) -> Vec<Value> {
         let encoded: String = expression.bytes().map(|b| format!("%{b:02x}")).collect();
-        let found = self.get(&format!("query?query={encoded}"));
-        let series = found.and_then(|found| found["result"].as_array().cloned());
+        let data = self.api_get(&format!("query?query={encoded}"));
+        let series = data.and_then(|data| data["result"].as_array().cloned());
         series.unwrap_or_default()
     }
 }
 
-/// Series that are there twice would match twice.
-const ONLY_ONE: &str =
+/// The second scrape job keeps only one metric, because duplicate series would match twice.
+const KEEP_AGENT_INFO: &str =
     "metric_relabel_configs: [{source_labels: [__name__], regex: berth_agent_info, action: keep}]";
 
-/// The example as a site would fill it in, and the same again with a token over HTTP/1.1.
-fn config(cluster: &Cluster) -> String {
-    let tls = join(cluster, "viewer", "prometheus");
-    let mut make = admin(
+/// Fills in the example configuration as a site would, and adds a job that scrapes with a token over HTTP/1.1.
+fn prometheus_config(cluster: &TestCluster) -> String {
+    let tls = issue_certificate(cluster, "viewer", "prometheus");
+    let mut create_token = admin_command(
         cluster,
         &["token", "metrics", "prometheus", "-o", "name", "--into"],
     );
-    let token = succeeds(make.arg(cluster.dir().join("tls")));
+    let token = run_ok(create_token.arg(cluster.dir().join("tls")));
     std::fs::write(tls.join("token"), token.trim()).unwrap();
     for node in ["tls-n1", "tls-n2"] {
         let from = cluster.dir().join("tls/metrics-tokens");
         std::fs::copy(from, cluster.dir().join(node).join("metrics-tokens")).unwrap();
     }
-    let example = std::fs::read_to_string(files().join("prometheus.yml")).unwrap();
+    let example = std::fs::read_to_string(monitoring_dir().join("prometheus.yml")).unwrap();
     let tls = tls.display().to_string();
     let example = example
         .replace("10.0.0.1:7600", &cluster.masters[&1].address)
         .replace("/etc/prometheus/berth", &tls)
         .replace(
             "berth-alerts.yml",
-            &files().join("berth-alerts.yml").display().to_string(),
+            &monitoring_dir()
+                .join("berth-alerts.yml")
+                .display()
+                .to_string(),
         );
     let by_token = |name: &str| {
         format!(
@@ -159,19 +163,19 @@ fn config(cluster: &Cluster) -> String {
         )
     };
     format!(
-        "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{example}\n  - {{job_name: by-token, enable_http2: false, {ONLY_ONE}, {}, http_sd_configs: [{{url: 'https://{}/targets?role=node', {}}}]}}\n",
+        "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{example}\n  - {{job_name: by-token, enable_http2: false, {KEEP_AGENT_INFO}, {}, http_sd_configs: [{{url: 'https://{}/targets?role=node', {}}}]}}\n",
         by_token("node"),
         cluster.masters[&1].address,
         by_token("master"),
     )
 }
 
-/// Every expression of the board, with its panel.
-fn expressions() -> Vec<(String, String)> {
-    let text = std::fs::read_to_string(files().join("berth-dashboard.json")).unwrap();
-    let board: Value = serde_json::from_str(&text).unwrap();
-    let panels = board["panels"].as_array().unwrap().iter();
-    let all = panels.flat_map(|panel| {
+/// Returns each query of the dashboard, with its panel's title.
+fn dashboard_queries() -> Vec<(String, String)> {
+    let text = std::fs::read_to_string(monitoring_dir().join("berth-dashboard.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(&text).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap().iter();
+    let queries = panels.flat_map(|panel| {
         let targets = panel["targets"].as_array().cloned().unwrap_or_default();
         let title = panel["title"].as_str().unwrap().to_owned();
         targets.into_iter().map(move |target| {
@@ -179,42 +183,42 @@ fn expressions() -> Vec<(String, String)> {
             (title.clone(), expression.replace("$node", ".*"))
         })
     });
-    all.collect()
+    queries.collect()
 }
 
 #[tokio::test]
-async fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
-    let mut cluster = with_certificates().await;
-    wait::blocking("all GPUs", || {
-        let nodes = succeeds(&mut admin(&cluster, &["nodes", "-o", "json"]));
+async fn prometheus_scrapes_cluster_and_dashboard_has_data() {
+    let mut cluster = start_tls_cluster().await;
+    wait::until_blocking("all GPUs", || {
+        let nodes = run_ok(&mut admin_command(&cluster, &["nodes", "-o", "json"]));
         (nodes.matches("\"ready\"").count() == 2).then_some(())
     })
     .unwrap();
     let team = "team set vision --members * --quota 2 --budget 100/total";
-    succeeds(admin(&cluster, &[]).args(team.split(' ')));
-    // Two run and one waits.
+    run_ok(admin_command(&cluster, &[]).args(team.split(' ')));
+    // Two jobs run and one stays pending.
     let job = "name = 'bert'\n[[groups]]\nname = 'w'\ncommand = ['sleep', '600']\n[groups.resources]\ngpus = 2\n";
     std::fs::write(cluster.dir().join("job.toml"), job).unwrap();
     for _ in 0..3 {
-        succeeds(&mut admin(&cluster, &["submit", "job.toml"]));
+        run_ok(&mut admin_command(&cluster, &["submit", "job.toml"]));
     }
     let dir = cluster.dir().to_owned();
-    let config = config(&cluster);
-    let prometheus = Prometheus::start(&dir, &config, &mut cluster.ports);
-    // The master, and each node in two ways.
-    wait::blocking("five targets that answer", || {
+    let config = prometheus_config(&cluster);
+    let prometheus = PrometheusServer::start(&dir, &config, &mut cluster.ports);
+    // The targets are the master, and each node by certificate and by token.
+    wait::until_blocking("five targets that answer", || {
         (prometheus.query("up == 1").len() == 5).then_some(())
     })
     .unwrap();
     assert_eq!(prometheus.query("up == 0"), [] as [Value; 0]);
-    for (panel, expression) in expressions() {
-        wait::blocking(&format!("{panel}: {expression}"), || {
+    for (panel, expression) in dashboard_queries() {
+        wait::until_blocking(&format!("{panel}: {expression}"), || {
             (!prometheus.query(&expression).is_empty()).then_some(())
         })
         .unwrap();
     }
-    wait::blocking("all rules", || {
-        let rules = prometheus.get("rules")?;
+    wait::until_blocking("all rules", || {
+        let rules = prometheus.api_get("rules")?;
         let groups = rules["groups"].as_array()?;
         let rules = groups.iter().flat_map(|group| group["rules"].as_array());
         let mut rules = rules.flatten().peekable();
@@ -227,7 +231,11 @@ async fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
 }
 
 #[test]
-fn alerts_come_with_their_causes() {
-    let rules = files().join("berth-alerts.test.yml");
-    succeeds(program("promtool").args(["test", "rules"]).arg(rules));
+fn alert_rules_pass_promtool_tests() {
+    let rules = monitoring_dir().join("berth-alerts.test.yml");
+    run_ok(
+        prometheus_tool("promtool")
+            .args(["test", "rules"])
+            .arg(rules),
+    );
 }

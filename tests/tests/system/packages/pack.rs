@@ -1,90 +1,93 @@
-//! What tests of packages share: making them of what was built, and unpacking them.
+//! Helpers that package the built binaries and unpack the packages.
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-/// Where the programs lie that were built with this test.
-pub(crate) fn built() -> PathBuf {
-    let own = std::env::current_exe().unwrap();
+/// Directory of the binaries that were built with this test.
+pub(crate) fn build_dir() -> PathBuf {
+    let exe = std::env::current_exe().unwrap();
     // TARGET/PROFILE/deps/THIS
-    own.parent().and_then(Path::parent).unwrap().to_owned()
+    exe.parent().and_then(Path::parent).unwrap().to_owned()
 }
 
-pub(crate) fn repository() -> PathBuf {
+pub(crate) fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .canonicalize()
         .unwrap()
 }
 
-pub(crate) fn run(command: &mut Command) -> Output {
+pub(crate) fn run_ok(command: &mut Command) -> Output {
     let output = command.stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|e| panic!("{command:?} does not start: {e}"));
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {told}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}");
     output
 }
 
-/// Puts a crate's package into `out`. It is made once for a run, and by one test at a time: cargo-deb strips in one fixed folder.
-pub(crate) fn package(krate: &str, out: &Path) -> PathBuf {
-    let made = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{krate}.deb"));
-    let stamp = made.with_extension("run");
-    let lock = File::create(made.with_extension("lock")).unwrap();
+/// Copies a crate's package into `out`. Each is built once per test run, under a lock, because cargo-deb strips in a
+/// fixed directory.
+pub(crate) fn build_package(krate: &str, out: &Path) -> PathBuf {
+    let cached = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{krate}.deb"));
+    let stamp = cached.with_extension("run");
+    let lock = File::create(cached.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     let this_run = std::env::var("NEXTEST_RUN_ID").unwrap_or(std::process::id().to_string());
     if !std::fs::read_to_string(&stamp).is_ok_and(|run| run == this_run) {
-        make(krate, &made);
+        run_cargo_deb(krate, &cached);
         std::fs::write(stamp, this_run).unwrap();
     }
-    let file = out.join(made.file_name().unwrap());
-    std::fs::copy(made, &file).unwrap();
+    let file = out.join(cached.file_name().unwrap());
+    std::fs::copy(cached, &file).unwrap();
     file
 }
 
-/// Of the programs that lie beside this test's directory.
-fn make(krate: &str, file: &Path) {
-    let profile_dir = built();
+/// Packages the binaries in `build_dir`, without rebuilding them.
+fn run_cargo_deb(krate: &str, file: &Path) {
+    let profile_dir = build_dir();
     let profile = match profile_dir.file_name().unwrap().to_str().unwrap() {
         "debug" => "dev",
         other => other,
     };
-    let tools = repository().join(".deps/tools/bin");
+    let tools = repo_root().join(".deps/tools/bin");
     let mut path = OsString::from(tools);
     path.push(":");
     path.push(std::env::var_os("PATH").unwrap_or_default());
-    let found = Command::new("cargo")
+    let version = Command::new("cargo")
         .env("PATH", &path)
         .args(["deb", "--version"])
         .output();
-    let there = found.is_ok_and(|output| output.status.success());
+    let is_installed = version.is_ok_and(|output| output.status.success());
     assert!(
-        there,
+        is_installed,
         "cargo-deb is missing. hint: `cargo xtask tools` installs it"
     );
-    run(Command::new("cargo")
-        .current_dir(repository())
-        .env("PATH", &path)
-        .env("CARGO_TARGET_DIR", profile_dir.parent().unwrap())
-        .args([
-            "deb",
-            "--no-build",
-            "--fast",
-            "--locked",
-            "--offline",
-            "--profile",
-            profile,
-        ])
-        .args(match krate {
-            "berth-slurm" => vec!["-p", "berth-cli", "--variant", "slurm"],
-            _ => vec!["-p", krate],
-        })
-        .arg("--output")
-        .arg(file));
+    run_ok(
+        Command::new("cargo")
+            .current_dir(repo_root())
+            .env("PATH", &path)
+            .env("CARGO_TARGET_DIR", profile_dir.parent().unwrap())
+            .args([
+                "deb",
+                "--no-build",
+                "--fast",
+                "--locked",
+                "--offline",
+                "--profile",
+                profile,
+            ])
+            .args(match krate {
+                "berth-slurm" => vec!["-p", "berth-cli", "--variant", "slurm"],
+                _ => vec!["-p", krate],
+            })
+            .arg("--output")
+            .arg(file),
+    );
 }
 
 /// Unpacks a package as an installation would.
-pub(crate) fn install(deb: &Path, root: &Path) {
-    run(Command::new("dpkg-deb").arg("--extract").arg(deb).arg(root));
+pub(crate) fn unpack(deb: &Path, root: &Path) {
+    run_ok(Command::new("dpkg-deb").arg("--extract").arg(deb).arg(root));
 }

@@ -1,19 +1,18 @@
-//! Two hosts with addresses of their own: a master on one, an agent and people on the other, and certificates between them.
+//! A TLS cluster across two hosts: the master on one, and an agent and users on the other.
 //!
 //! The hosts are network namespaces.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use berth_tests::binaries::Programs;
-use berth_tests::process::Daemon;
-use berth_tests::scratch::Scratch;
+use berth_tests::binaries::TestBinaries;
+use berth_tests::process::DaemonProcess;
+use berth_tests::scratch::ScratchDir;
 use berth_tests::wait;
 
 const PORT: u16 = 7600;
 
-/// Where the two hosts are.
-struct Hosts {
+struct HostPair {
     namespaces: [String; 2],
     addresses: [&'static str; 2],
 }
@@ -30,8 +29,8 @@ fn ip(arguments: &str) -> Result<(), String> {
     }
 }
 
-impl Hosts {
-    /// Two namespaces with a cable between them, all of it inside.
+impl HostPair {
+    /// Creates two namespaces joined by a veth pair, with no link to the outside.
     fn new() -> Self {
         let pid = std::process::id();
         let names = [format!("berth-{pid}-a"), format!("berth-{pid}-b")];
@@ -58,17 +57,17 @@ impl Hosts {
         Ok(())
     }
 
-    /// A program on one of them.
-    fn on(&self, host: usize, program: &Path) -> Command {
+    /// Builds a command that runs on host 0 or 1.
+    fn command(&self, host: usize, binary: &Path) -> Command {
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &self.namespaces[host]])
-            .arg(program);
+            .arg(binary);
         command
     }
 }
 
-impl Drop for Hosts {
+impl Drop for HostPair {
     fn drop(&mut self) {
         for name in &self.namespaces {
             let _ = ip(&format!("netns delete {name}"));
@@ -76,27 +75,26 @@ impl Drop for Hosts {
     }
 }
 
-/// The test's cast.
-struct Cluster {
-    hosts: Hosts,
-    programs: Programs,
-    scratch: Scratch,
+struct TwoHostCluster {
+    hosts: HostPair,
+    binaries: TestBinaries,
+    scratch: ScratchDir,
 }
 
-impl Cluster {
-    fn place(&self, name: &str) -> PathBuf {
+impl TwoHostCluster {
+    fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)
     }
 
-    fn master(&self) -> String {
+    fn master_address(&self) -> String {
         format!("{}:{PORT}", self.hosts.addresses[0])
     }
 
-    /// `berth` on a host, as who has a home of this name.
+    /// Builds a `berth` command on `host`, for the user whose home directory is named `home`.
     fn berth(&self, host: usize, home: &str) -> Command {
-        let home = self.place(home);
+        let home = self.path(home);
         std::fs::create_dir_all(&home).unwrap();
-        let mut command = self.hosts.on(host, &self.programs.berth);
+        let mut command = self.hosts.command(host, &self.binaries.berth);
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("BERTH_") {
                 command.env_remove(name);
@@ -109,46 +107,46 @@ impl Cluster {
 
     fn as_admin(&self) -> Command {
         let mut command = self.berth(0, "root");
-        command.env("BERTH_ADDR", self.master());
-        command.env("BERTH_TLS_DIR", self.place("tls/admin"));
+        command.env("BERTH_ADDR", self.master_address());
+        command.env("BERTH_TLS_DIR", self.path("tls/admin"));
         command
     }
 
-    /// What the admin gets.
+    /// Runs `berth` as the admin, and returns its standard output.
     fn admin(&self, arguments: &[&str]) -> String {
-        succeeds(self.as_admin().args(arguments))
+        run_ok(self.as_admin().args(arguments))
     }
 
-    /// Lets somebody in on the second host.
+    /// Joins a user or node from the second host, and returns its home directory.
     fn join(&self, role: &str, name: &str) -> PathBuf {
         let create = [
             "token", "create", "--role", role, "--name", name, "-o", "name",
         ];
         let token = self.admin(&create);
         let mut command = self.berth(1, name);
-        command.args(["join", "--addr", &self.master()]);
+        command.args(["join", "--addr", &self.master_address()]);
         command.env("BERTH_TOKEN", token.trim());
         if role == "node" {
-            command.arg("--tls-dir").arg(self.place(name).join("tls"));
+            command.arg("--tls-dir").arg(self.path(name).join("tls"));
         }
-        succeeds(&mut command);
-        self.place(name)
+        run_ok(&mut command);
+        self.path(name)
     }
 }
 
-fn output(command: &mut Command) -> (Output, String) {
+fn run(command: &mut Command) -> (Output, String) {
     let output = command.output().expect("a program that starts");
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output, told)
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output, stderr)
 }
 
-fn succeeds(command: &mut Command) -> String {
-    let (output, told) = output(command);
-    assert!(output.status.success(), "{command:?}: {told}");
+fn run_ok(command: &mut Command) -> String {
+    let (output, stderr) = run(command);
+    assert!(output.status.success(), "{command:?}: {stderr}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn state_of(cluster: &Cluster, node: &str) -> String {
+fn node_state(cluster: &TwoHostCluster, node: &str) -> String {
     let nodes = cluster.admin(&["nodes", "-o", "json"]);
     let nodes: serde_json::Value = serde_json::from_str(&nodes).expect("JSON");
     let all = nodes["nodes"].as_array().cloned().unwrap_or_default();
@@ -158,153 +156,150 @@ fn state_of(cluster: &Cluster, node: &str) -> String {
     })
 }
 
-/// What a daemon says of a file without certificates.
-fn refusal(program: &Path, file: &Path) -> String {
-    let mut check = Command::new(program);
-    let (output, told) = output(check.arg("--check").arg("--config").arg(file));
-    assert_eq!(output.status.code(), Some(2), "{told}");
-    told
+/// Returns the error with which a daemon rejects a configuration file.
+fn config_error(binary: &Path, file: &Path) -> String {
+    let mut check = Command::new(binary);
+    let (output, stderr) = run(check.arg("--check").arg("--config").arg(file));
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    stderr
 }
 
-fn write_files(cluster: &Cluster, tls: bool) -> (PathBuf, PathBuf) {
-    let (master, agent) = (cluster.place("master.toml"), cluster.place("agent.toml"));
-    let address = cluster.master();
-    let line = |dir: PathBuf| match tls {
+fn write_configs(cluster: &TwoHostCluster, tls: bool) -> (PathBuf, PathBuf) {
+    let (master, agent) = (cluster.path("master.toml"), cluster.path("agent.toml"));
+    let address = cluster.master_address();
+    let tls_line = |dir: PathBuf| match tls {
         true => format!("tls_dir = '{}'\n", dir.display()),
         false => String::new(),
     };
     let text = format!(
         "id = 1\ndata_dir = '{}'\nlisten = '{address}'\n{}[[masters]]\nid = 1\naddress = '{address}'\n",
-        cluster.place("m1").display(),
-        line(cluster.place("tls")),
+        cluster.path("m1").display(),
+        tls_line(cluster.path("tls")),
     );
     std::fs::write(&master, text).unwrap();
     let text = format!(
         "accounts = 'agent'\nname = 'gpu-02'\nmasters = ['{address}']\naddress = '{}'\ndata_dir = '{}'\nmetrics = 'off'\n{}",
         cluster.hosts.addresses[1],
-        cluster.place("a").display(),
-        line(cluster.place("gpu-02/tls")),
+        cluster.path("a").display(),
+        tls_line(cluster.path("gpu-02/tls")),
     );
     std::fs::write(&agent, text).unwrap();
     (master, agent)
 }
 
-fn nothing_leaves_without_certificates(cluster: &Cluster) -> (PathBuf, PathBuf) {
-    let programs = &cluster.programs;
-    let (master_file, agent_file) = write_files(cluster, false);
-    for (program, file) in [
-        (&programs.scheduler, &master_file),
-        (&programs.agent, &agent_file),
+fn assert_tls_required(cluster: &TwoHostCluster) -> (PathBuf, PathBuf) {
+    let binaries = &cluster.binaries;
+    let (master_file, agent_file) = write_configs(cluster, false);
+    for (binary, file) in [
+        (&binaries.scheduler, &master_file),
+        (&binaries.agent, &agent_file),
     ] {
-        let told = refusal(program, file);
+        let stderr = config_error(binary, file);
         assert!(
-            told.contains("not a loopback address") && told.contains("berth init"),
-            "{told}"
+            stderr.contains("not a loopback address") && stderr.contains("berth init"),
+            "{stderr}"
         );
     }
     (master_file, agent_file)
 }
 
-/// Each has what is theirs, and no more.
-fn people_work(cluster: &Cluster) {
+/// Checks that users can manage their own jobs, but neither other users' jobs nor nodes.
+fn check_user_permissions(cluster: &TwoHostCluster) {
     cluster.join("submitter", "ada");
     cluster.join("submitter", "bob");
-    // `berth join` has written where the masters are and which certificate to show them.
-    let said =
-        succeeds(
+    // `berth join` has stored the masters' address and the client certificate.
+    let stdout =
+        run_ok(
             cluster
                 .berth(1, "ada")
                 .args(["run", "sh", "-c", "echo from the second host"]),
         );
-    assert_eq!(said, "from the second host\n");
-    // From the first host to the program on the second one.
-    let typed = cluster.place("typed");
-    std::fs::write(&typed, "from the first host\n").unwrap();
+    assert_eq!(stdout, "from the second host\n");
+    // Standard input travels from the first host to the task on the second.
+    let input = cluster.path("typed");
+    std::fs::write(&input, "from the first host\n").unwrap();
     let mut admin = cluster.as_admin();
-    admin.stdin(std::fs::File::open(&typed).unwrap());
-    assert_eq!(
-        succeeds(admin.args(["run", "cat"])),
-        "from the first host\n"
-    );
-    let job = cluster.place("job.toml");
+    admin.stdin(std::fs::File::open(&input).unwrap());
+    assert_eq!(run_ok(admin.args(["run", "cat"])), "from the first host\n");
+    let job = cluster.path("job.toml");
     std::fs::write(
         &job,
         "name = 'long'\n[[groups]]\nname = 'w'\ncommand = ['sleep', '600']\n",
     )
     .unwrap();
-    let id = succeeds(
+    let id = run_ok(
         cluster
             .berth(1, "ada")
             .args(["submit", "--parsable"])
             .arg(&job),
     );
     let id = id.trim();
-    let (refused, told) = output(cluster.berth(1, "bob").args(["cancel", id]));
-    assert_eq!(refused.status.code(), Some(77), "{told}");
+    let (refused, stderr) = run(cluster.berth(1, "bob").args(["cancel", id]));
+    assert_eq!(refused.status.code(), Some(77), "{stderr}");
     assert!(
-        told.contains(&format!("job {id} is ada's: bob may not cancel it")),
-        "{told}"
+        stderr.contains(&format!("job {id} is ada's: bob may not cancel it")),
+        "{stderr}"
     );
-    assert!(told.contains("ask ada or an admin"), "{told}");
-    succeeds(cluster.berth(1, "ada").args(["cancel", id]));
-    let (refused, told) = output(cluster.berth(1, "ada").args(["drain", "gpu-02"]));
-    assert_eq!(refused.status.code(), Some(77), "{told}");
+    assert!(stderr.contains("ask ada or an admin"), "{stderr}");
+    run_ok(cluster.berth(1, "ada").args(["cancel", id]));
+    let (refused, stderr) = run(cluster.berth(1, "ada").args(["drain", "gpu-02"]));
+    assert_eq!(refused.status.code(), Some(77), "{stderr}");
 }
 
-fn people_are_shut_out(cluster: &Cluster) {
-    let slip = ["cert", "revoke", "submitter", "adda"];
-    let (refused, told) = output(cluster.as_admin().args(slip));
-    assert_eq!(refused.status.code(), Some(3), "{told}");
-    assert!(told.contains("nothing was revoked"), "{told}");
+fn check_revocation(cluster: &TwoHostCluster) {
+    let typo = ["cert", "revoke", "submitter", "adda"];
+    let (refused, stderr) = run(cluster.as_admin().args(typo));
+    assert_eq!(refused.status.code(), Some(3), "{stderr}");
+    assert!(stderr.contains("nothing was revoked"), "{stderr}");
     cluster.admin(&["cert", "revoke", "submitter", "beside", "--unlisted"]);
     cluster.admin(&["cert", "revoke", "submitter", "ada"]);
-    let (refused, told) = output(cluster.berth(1, "ada").arg("jobs"));
-    assert_eq!(refused.status.code(), Some(77), "{told}");
-    assert!(told.contains("revoked"), "{told}");
+    let (refused, stderr) = run(cluster.berth(1, "ada").arg("jobs"));
+    assert_eq!(refused.status.code(), Some(77), "{stderr}");
+    assert!(stderr.contains("revoked"), "{stderr}");
 }
 
 mod namespaces {
     use super::*;
 
     #[test]
-    fn a_second_host_joins_works_and_is_shut_out() {
-        let cluster = Cluster {
-            hosts: Hosts::new(),
-            programs: Programs::find().unwrap(),
-            scratch: Scratch::new(None).unwrap(),
+    fn second_host_joins_runs_jobs_and_is_revoked() {
+        let cluster = TwoHostCluster {
+            hosts: HostPair::new(),
+            binaries: TestBinaries::find().unwrap(),
+            scratch: ScratchDir::new(None).unwrap(),
         };
-        let programs = cluster.programs.clone();
-        let (master_file, agent_file) = nothing_leaves_without_certificates(&cluster);
-        write_files(&cluster, true);
+        let binaries = cluster.binaries.clone();
+        let (master_file, agent_file) = assert_tls_required(&cluster);
+        write_configs(&cluster, true);
         let mut init = cluster.berth(0, "root");
         init.current_dir(cluster.scratch.path());
-        let own = succeeds(init.args(["init", "tls", "-o", "name"]));
-        assert_eq!(Path::new(own.trim()), cluster.place("tls/admin"));
-        let mut master = cluster.hosts.on(0, &programs.scheduler);
-        let mut master = Daemon::start(
+        let admin_dir = run_ok(init.args(["init", "tls", "-o", "name"]));
+        assert_eq!(Path::new(admin_dir.trim()), cluster.path("tls/admin"));
+        let mut master = cluster.hosts.command(0, &binaries.scheduler);
+        let mut master = DaemonProcess::start(
             master.arg("--config").arg(&master_file),
-            &cluster.place("master.log"),
+            &cluster.path("master.log"),
         )
         .unwrap();
-        wait::blocking("a leader", || {
+        wait::until_blocking("a leader", || {
             (cluster.admin(&["status", "-o", "name"]).len() > 1).then_some(())
         })
         .unwrap();
         cluster.join("node", "gpu-02");
-        let mut agent = cluster.hosts.on(1, &programs.agent);
-        let mut agent = Daemon::start(
+        let mut agent = cluster.hosts.command(1, &binaries.agent);
+        let mut agent = DaemonProcess::start(
             agent.arg("--config").arg(&agent_file),
-            &cluster.place("agent.log"),
+            &cluster.path("agent.log"),
         )
         .unwrap();
-        wait::blocking("the second host", || {
-            (state_of(&cluster, "gpu-02") == "ready").then_some(())
+        wait::until_blocking("the second host", || {
+            (node_state(&cluster, "gpu-02") == "ready").then_some(())
         })
         .unwrap();
 
-        people_work(&cluster);
-        // Measurements speak with the caller's certificate, too; the master asks for one.
-        let measured = cluster.admin(&[
+        check_user_permissions(&cluster);
+        // `berth bench` must also present the caller's certificate, which the master requires.
+        let report = cluster.admin(&[
             "bench",
             "submit",
             "--held",
@@ -313,20 +308,20 @@ mod namespaces {
             "--clients",
             "2",
         ]);
-        assert!(measured.contains("a second"), "{measured}");
-        people_are_shut_out(&cluster);
+        assert!(report.contains("a second"), "{report}");
+        check_revocation(&cluster);
         cluster.admin(&["cert", "revoke", "node", "gpu-02"]);
-        wait::blocking("the loss of the second host", || {
-            (state_of(&cluster, "gpu-02") == "lost").then_some(())
+        wait::until_blocking("the loss of the second host", || {
+            (node_state(&cluster, "gpu-02") == "lost").then_some(())
         })
         .unwrap();
 
-        agent.kill_9();
-        let mut stop = Command::new(&programs.agent);
-        succeeds(
+        agent.kill();
+        let mut stop = Command::new(&binaries.agent);
+        run_ok(
             stop.args(["keeper-stop", "--grace", "0s", "--dir"])
-                .arg(cluster.place("a")),
+                .arg(cluster.path("a")),
         );
-        master.kill_9();
+        master.kill();
     }
 }

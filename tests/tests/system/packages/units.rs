@@ -1,109 +1,119 @@
-//! What systemd's own tools say of the units, and make of them.
+//! Checks the packaged units with systemd's own tools.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::binaries::Programs;
+use berth_tests::binaries::TestBinaries;
 
-use super::pack::{package, repository, run};
-use crate::service::unit;
+use super::pack::{build_package, repo_root, run_ok};
+use crate::service::unit_path;
 
 const NO_SYSTEMD: &str = "systemd's tools are missing. hint: apt-get install systemd";
 
 #[test]
-fn systemd_finds_no_fault_in_the_units() {
-    let programs = Programs::find().unwrap();
+fn units_pass_systemd_verify() {
+    let binaries = TestBinaries::find().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    for (name, program) in [
-        ("berth-agent", &programs.agent),
-        ("berth-scheduler", &programs.scheduler),
-        ("berth-agent-shutdown", &programs.agent),
-        ("berth-gateway", &programs.berth),
-        ("berth-ui", &programs.berth),
+    for (name, binary) in [
+        ("berth-agent", &binaries.agent),
+        ("berth-scheduler", &binaries.scheduler),
+        ("berth-agent-shutdown", &binaries.agent),
+        ("berth-gateway", &binaries.berth),
+        ("berth-ui", &binaries.berth),
     ] {
         let file = format!("{name}.service");
-        let text = std::fs::read_to_string(unit(&file)).unwrap();
-        let installed = format!("/usr/bin/{}", program.file_name().unwrap().display());
+        let text = std::fs::read_to_string(unit_path(&file)).unwrap();
+        let installed = format!("/usr/bin/{}", binary.file_name().unwrap().display());
         assert!(text.contains(&installed));
-        // The program is looked for, so it has to be one that is there.
-        let here = dir.path().join(&file);
+        // `systemd-analyze` checks that the binary exists.
+        let copy = dir.path().join(&file);
         std::fs::write(
-            &here,
-            text.replace(&installed, &program.display().to_string()),
+            &copy,
+            text.replace(&installed, &binary.display().to_string()),
         )
         .unwrap();
         let verify = Command::new("systemd-analyze")
             .arg("verify")
-            .arg(&here)
+            .arg(&copy)
             .output()
             .expect(NO_SYSTEMD);
-        let told = String::from_utf8_lossy(&verify.stderr);
-        assert!(verify.status.success() && !told.contains(&file), "{told}");
+        let stderr = String::from_utf8_lossy(&verify.stderr);
+        assert!(
+            verify.status.success() && !stderr.contains(&file),
+            "{stderr}"
+        );
     }
 }
 
 #[test]
-fn the_units_are_as_hardened_as_they_can_be() {
-    // In tenths of systemd's measure. What the agent's unit forbids, every job would be forbidden.
-    for (file, most) in [
-        // One tenth is for `setpriority`, by which reads, reviews and training yield to Raft.
+fn units_meet_hardening_thresholds() {
+    // Exposure scores, in tenths. The agent's is high because every job would inherit its restrictions.
+    for (file, max_exposure) in [
+        // One tenth is for `setpriority`, by which reads, background passes and training yield to Raft.
         ("berth-scheduler.service", 16),
         ("berth-gateway.service", 20),
         ("berth-ui.service", 20),
         ("berth-agent.service", 95),
     ] {
-        let checked = Command::new("systemd-analyze")
+        let output = Command::new("systemd-analyze")
             .args(["security", "--offline=yes", "--no-pager"])
-            .arg(format!("--threshold={most}"))
-            .arg(unit(file))
+            .arg(format!("--threshold={max_exposure}"))
+            .arg(unit_path(file))
             .output()
             .expect(NO_SYSTEMD);
-        let told = String::from_utf8_lossy(&checked.stdout);
-        assert!(checked.status.success(), "{file}\n{told}");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{file}\n{report}");
     }
 }
 
-/// As before a packaged master starts: root has made the authority, and the master is somebody else.
+/// In a packaged installation, root creates the certificate authority but the master runs as another user.
 #[test]
-fn a_master_may_read_the_key_that_was_made_as_root() {
-    const BERTH: u32 = 4_242;
+fn master_can_read_ca_key_created_by_root() {
+    const BERTH_UID: u32 = 4_242;
     assert!(
         rustix::process::geteuid().is_root(),
         "only root can hand a key over"
     );
-    let programs = Programs::find().unwrap();
+    let binaries = TestBinaries::find().unwrap();
     let root = tempfile::tempdir().unwrap();
     let etc = root.path().join("etc");
     let tls = etc.join("berth/tls");
-    let init = Command::new(&programs.berth).arg("init").arg(&tls).output();
+    let init = Command::new(&binaries.berth).arg("init").arg(&tls).output();
     assert!(init.unwrap().status.success());
-    // As a careful root copies it.
+    // Simulate a copy made with restrictive permissions.
     let private = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(tls.join("ca.pem"), private).unwrap();
     std::fs::write(
         etc.join("passwd"),
-        format!("berth:x:{BERTH}:{BERTH}::/:/x\n"),
+        format!("berth:x:{BERTH_UID}:{BERTH_UID}::/:/x\n"),
     )
     .unwrap();
-    std::fs::write(etc.join("group"), format!("root:x:0:\nberth:x:{BERTH}:\n")).unwrap();
-    let hand_over = Command::new("systemd-tmpfiles")
+    std::fs::write(
+        etc.join("group"),
+        format!("root:x:0:\nberth:x:{BERTH_UID}:\n"),
+    )
+    .unwrap();
+    let tmpfiles = Command::new("systemd-tmpfiles")
         .arg("--create")
         .arg(format!("--root={}", root.path().display()))
-        .arg(unit("../debian/berth-scheduler/tmpfiles.conf"))
+        .arg(unit_path("../debian/berth-scheduler/tmpfiles.conf"))
         .output()
         .expect(NO_SYSTEMD);
-    let told = String::from_utf8_lossy(&hand_over.stderr);
-    assert!(hand_over.status.success(), "{told}");
-    let found = |path: &Path| {
+    let stderr = String::from_utf8_lossy(&tmpfiles.stderr);
+    assert!(tmpfiles.status.success(), "{stderr}");
+    let ownership = |path: &Path| {
         let meta = std::fs::metadata(path).unwrap();
         (meta.uid(), meta.gid(), meta.mode() & 0o777)
     };
-    assert_eq!(found(&etc.join("berth")).2 & 0o055, 0o055, "{told}");
-    assert_eq!(found(&tls), (0, BERTH, 0o710));
-    assert_eq!(found(&tls.join("ca-key.pem")), (BERTH, BERTH, 0o600));
-    assert_eq!(found(&tls.join("ca.pem")).2, 0o644);
-    assert_eq!(found(&tls.join("admin")), (0, 0, 0o700));
+    assert_eq!(ownership(&etc.join("berth")).2 & 0o055, 0o055, "{stderr}");
+    assert_eq!(ownership(&tls), (0, BERTH_UID, 0o710));
+    assert_eq!(
+        ownership(&tls.join("ca-key.pem")),
+        (BERTH_UID, BERTH_UID, 0o600)
+    );
+    assert_eq!(ownership(&tls.join("ca.pem")).2, 0o644);
+    assert_eq!(ownership(&tls.join("admin")), (0, 0, 0o700));
 }
 
 mod cgroup_v2 {
@@ -113,19 +123,20 @@ mod cgroup_v2 {
     fn work_survives_gateway_restarts_and_ten_reboots() {
         let files = tempfile::tempdir().unwrap();
         for krate in ["berth-agent", "berth-scheduler", "berth-cli"] {
-            package(krate, files.path());
+            build_package(krate, files.path());
         }
         let python = files.path().join("python");
         std::fs::create_dir(&python).unwrap();
-        let sdk = repository().join("sdk/python/berth");
-        run(Command::new("cp").arg("-r").arg(sdk).arg(python));
-        let scripts = repository().join("tests/systemd");
-        for (script, verdict) in [("gateway", "no call failed"), ("reboots", "none twice")] {
+        let sdk = repo_root().join("sdk/python/berth");
+        run_ok(Command::new("cp").arg("-r").arg(sdk).arg(python));
+        let scripts = repo_root().join("tests/systemd");
+        for (script, expected) in [("gateway", "no call failed"), ("reboots", "none twice")] {
             let mut machine = Command::new(scripts.join("machine"));
-            let said = machine.arg(files.path()).arg(scripts.join(script));
-            let said = said.output().unwrap();
-            let told = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
-            assert!(said.status.success() && told.contains(verdict), "{told}");
+            let command = machine.arg(files.path()).arg(scripts.join(script));
+            let output = command.output().unwrap();
+            let text =
+                String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            assert!(output.status.success() && text.contains(expected), "{text}");
         }
     }
 }

@@ -1,27 +1,27 @@
-//! The site file's reader and writer.
+//! Tests the site file's parser and writer.
 
-use berth_job::site::{self, Entry};
+use berth_job::site::{self, SiteEntry};
 use berth_types::{
-    Amounts, Budget, MemberOverride, Period, Qos, QueueConfig, QueueRules, QueueState, QueueTerms,
-    Sharing, SiteConfig, Team, UsageLimits,
+    CalendarPeriod, GpuBudget, GpuSharing, MemberOverride, Qos, QueueConfig, QueueLimits,
+    QueueQuota, QueueState, ResourceAmounts, SiteConfig, Team, UsageLimits,
 };
 use proptest::prelude::*;
 
 /// Every field is listed, so that a new one does not compile until it is tested.
-fn queue(name: &str, [a, b, c]: [u64; 3], job_limit: Amounts) -> QueueConfig {
+fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> QueueConfig {
     let (names, flag) = (|| vec![name.to_owned()], c % 2 == 0);
     QueueConfig {
-        rules: QueueRules {
+        quota: QueueQuota {
             quota_milligpu: a.min(b),
             weight: 1 + c as u32 % 9,
             limit_milligpu: a.max(b),
         },
-        terms: QueueTerms {
+        limits: QueueLimits {
             time_limit_ms: a.max(c),
             max_priority: Some(a as i32),
             users: names(),
             idle_limit_ms: b.max(3_600_000),
-            share_gpus: Sharing::ALL[a as usize % 3].1,
+            share_gpus: GpuSharing::ALL[a as usize % 3].1,
             nodes: names(),
             node_labels: [(name.into(), name.into())].into(),
             is_default: flag,
@@ -52,7 +52,7 @@ fn queue(name: &str, [a, b, c]: [u64; 3], job_limit: Amounts) -> QueueConfig {
     }
 }
 
-fn config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
+fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
     let (names, model) = (|| vec![name.to_owned()], format!("gpus:{name}"));
     let limits = UsageLimits {
         total: [("cpus".into(), a), ("submitted".into(), b)].into(),
@@ -62,7 +62,7 @@ fn config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
     };
     let member = MemberOverride {
         limits: UsageLimits {
-            total: Amounts::new(),
+            total: ResourceAmounts::new(),
             ..limits.clone()
         },
         qos: names(),
@@ -77,16 +77,16 @@ fn config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
         model_weights: [(model.clone(), 1 + b % 9)].into(),
         quota: [(model, c)].into(),
         limits: limits.clone(),
-        budget: Some(Budget {
+        budget: Some(GpuBudget {
             gpu_ms: a,
-            period: Period::ALL[b as usize % 6].1,
+            period: CalendarPeriod::ALL[b as usize % 6].1,
             is_strict: c % 2 == 0,
         }),
         qos: names(),
         default_qos: name.into(),
         overrides: [(name.into(), member)].into(),
     };
-    let queue = queue(name, [a, b, c], limits.per_job.clone());
+    let queue = sample_queue(name, [a, b, c], limits.per_job.clone());
     let default_teams = users
         .iter()
         .map(|user| (user.clone(), name.into()))
@@ -107,20 +107,21 @@ fn config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
     }
 }
 
-const NAME: &str = r#"none|gpus|default|\*|1|[a-b ,=#'"\\\[\]{}é漢🙂\u{feff}\u{2028}]{1,6}(\.a)?"#;
+const NAME_PATTERN: &str =
+    r#"none|gpus|default|\*|1|[a-b ,=#'"\\\[\]{}é漢🙂\u{feff}\u{2028}]{1,6}(\.a)?"#;
 
 proptest! {
     #[test]
-    fn an_exported_file_is_read_back_exactly(
-        name in NAME,
-        users in prop::collection::btree_set(NAME, 0..30).prop_map(Vec::from_iter).prop_shuffle(),
+    fn exported_file_round_trips(
+        name in NAME_PATTERN,
+        users in prop::collection::btree_set(NAME_PATTERN, 0..30).prop_map(Vec::from_iter).prop_shuffle(),
         numbers in prop::array::uniform3(prop_oneof![
             (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift),
             (0..99u64, 0..44).prop_map(|(number, shift)| (number * 1_000) << shift),
             Just(u64::MAX),
         ]),
     ) {
-        let config = config(&name, users, numbers);
+        let config = sample_config(&name, users, numbers);
         prop_assert_eq!(site::parse(&site::write(&config)), Ok(config));
     }
 }
@@ -149,7 +150,7 @@ fn all_errors_are_reported_with_their_lines() {
         let found = errors.0.iter().find(|error| error.line == line);
         assert!(
             found.map_or(expected.is_empty(), |error| error
-                .fault
+                .error
                 .to_string()
                 .contains(expected)),
             "{line}: {errors}"
@@ -158,10 +159,10 @@ fn all_errors_are_reported_with_their_lines() {
 }
 
 #[test]
-fn a_flag_changes_only_the_resources_that_it_names() {
+fn flag_changes_only_named_resources() {
     let read = |keys: &str| site::parse(&format!("[teams.a]\n{keys}")).unwrap().teams["a"].clone();
     let mut team = read("limit = { cpus = 4, jobs = 2 }\nbudget = '10/week,strict=true'");
-    team.set(&[("limit", "8,jobs=none"), ("budget", "0.5")])
+    team.apply_flags(&[("limit", "8,jobs=none"), ("budget", "0.5")])
         .unwrap();
     assert_eq!(
         team,

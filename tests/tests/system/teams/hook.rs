@@ -1,19 +1,19 @@
-//! The submit hook.
+//! Tests how the submit hook rejects and amends jobs.
 
 use berth_tests::wait::{self, DEADLINE};
 use berth_tests::{client, procfs};
 
-use super::Site;
+use super::TestSite;
 
-const FLOW: &str = "command = 'true'\nhold = true\n[jobs.a]\n[jobs.b]\ngpus = 2";
+const WORKFLOW: &str = "command = 'true'\nhold = true\n[jobs.a]\n[jobs.b]\ngpus = 2";
 const AT_MOST_ONE_GPU: &str =
     r#"case $job in *'"gpus":2.0'*) echo '{"refuse": "one GPU each"}';; esac"#;
 
 #[tokio::test]
-async fn every_kind_of_work_can_be_refused_and_no_variable_is_shown() {
-    let site = Site::start(true, Some("5s")).await;
-    site.hook(AT_MOST_ONE_GPU);
-    site.write("flow.toml", FLOW);
+async fn hook_can_reject_every_job_kind_and_sees_no_variables() {
+    let site = TestSite::start(true, Some("5s")).await;
+    site.set_hook(AT_MOST_ONE_GPU);
+    site.write("flow.toml", WORKFLOW);
     for command in [
         "submit job.toml --set gpus=2 --set env.TOKEN=hunter2",
         "submit job.toml --set gpus=2 --set array=1-3",
@@ -22,38 +22,39 @@ async fn every_kind_of_work_can_be_refused_and_no_variable_is_shown() {
         "run -g 2 --set allocation=true true",
         "sbatch --gres=gpu:2 --export=ALL,TOKEN=hunter2 --wrap true",
     ] {
-        site.fails(&format!("ada {command}"), "one GPU each").await;
+        site.assert_fails(&format!("ada {command}"), "one GPU each")
+            .await;
     }
-    assert_eq!(site.ok("berth jobs --all -o name").await, "");
-    let seen = site.ok("cat seen").await;
+    assert_eq!(site.run_ok("berth jobs --all -o name").await, "");
+    let hook_input = site.run_ok("cat seen").await;
     assert!(
-        !seen.contains("hunter2") && seen.contains(r#""admin":false"#),
-        "{seen}"
+        !hook_input.contains("hunter2") && hook_input.contains(r#""admin":false"#),
+        "{hook_input}"
     );
-    site.ok("ada submit job.toml --set gpus=1").await;
-    site.fails("ada scale 1 2", "one GPU each").await;
-    site.ok("berth scale 1 2").await;
-    site.fails("ada update 1 --name other", "one GPU each")
+    site.run_ok("ada submit job.toml --set gpus=1").await;
+    site.assert_fails("ada scale 1 2", "one GPU each").await;
+    site.run_ok("berth scale 1 2").await;
+    site.assert_fails("ada update 1 --name other", "one GPU each")
         .await;
 }
 
 #[tokio::test]
 async fn amendments_are_checked_and_an_update_cannot_undo_them() {
-    let site = Site::start(true, Some("5s")).await;
-    site.ok("berth queue set short --time-limit 2h; berth queue set long --weight 1")
+    let site = TestSite::start(true, Some("5s")).await;
+    site.run_ok("berth queue set short --time-limit 2h; berth queue set long --weight 1")
         .await;
-    site.hook(r#"echo '{"queue": "short", "time_limit": "1h", "hold": true}'"#);
-    site.ok("ada submit job.toml --set hold=false; ada update 1 --queue long --name other; ada time-limit 1 2h").await;
-    let job = site.json("ada job 1").await;
+    site.set_hook(r#"echo '{"queue": "short", "time_limit": "1h", "hold": true}'"#);
+    site.run_ok("ada submit job.toml --set hold=false; ada update 1 --queue long --name other; ada time-limit 1 2h").await;
+    let job = site.run_json("ada job 1").await;
     assert_eq!(
         [&job["queue"], &job["name"], &job["state"]],
         ["short", "other", "pending"]
     );
     assert_eq!(job["spec"]["time_limit_seconds"], 3600.0);
-    site.hook(r#"echo '{"node_labels": {"pool": "a"}}'"#);
-    site.fails("ada update 1 --name third", "submit a new job")
+    site.set_hook(r#"echo '{"node_labels": {"pool": "a"}}'"#);
+    site.assert_fails("ada update 1 --name third", "submit a new job")
         .await;
-    for (script, says) in [
+    for (script, expected) in [
         (
             r#"echo '{"queue": "short", "time_limit": "3h"}'"#,
             "longer than queue",
@@ -67,50 +68,51 @@ async fn amendments_are_checked_and_an_update_cannot_undo_them() {
         ("yes", "printed more than"),
         ("exit 1", "exit status: 1"),
     ] {
-        site.hook(script);
-        site.fails("ada submit job.toml", says).await;
+        site.set_hook(script);
+        site.assert_fails("ada submit job.toml", expected).await;
     }
 }
 
 #[tokio::test]
-async fn a_hook_that_hangs_is_killed_with_its_children() {
-    let site = Site::start(false, Some("2s")).await;
-    site.hook("sleep 600 & echo $! > child; wait");
-    site.fails("berth submit job.toml", "longer than 2s").await;
-    let child = site.ok("cat child").await.parse().unwrap();
-    let ended = async || {
-        (!procfs::alive(child))
+async fn hanging_hook_is_killed_with_its_children() {
+    let site = TestSite::start(false, Some("2s")).await;
+    site.set_hook("sleep 600 & echo $! > child; wait");
+    site.assert_fails("berth submit job.toml", "longer than 2s")
+        .await;
+    let child = site.run_ok("cat child").await.parse().unwrap();
+    let has_exited = async || {
+        (!procfs::is_alive(child))
             .then_some(())
             .ok_or("it runs".to_owned())
     };
-    wait::until("the child ends", DEADLINE, ended)
+    wait::until("the child ends", DEADLINE, has_exited)
         .await
         .unwrap();
 }
 
 #[tokio::test]
-async fn a_retry_gets_the_first_job_whatever_the_hook_says_then() {
-    let site = Site::start(false, Some("5s")).await;
-    site.write("flow.toml", FLOW);
+async fn retry_returns_original_job_regardless_of_hook() {
+    let site = TestSite::start(false, Some("5s")).await;
+    site.write("flow.toml", WORKFLOW);
     for file in ["job.toml", "flow.toml"] {
-        let submit = format!("berth submit {file} --parsable --key {}", client::key());
-        site.hook(r#"sleep 600 & echo "{\"comment\": \"$$\"}""#);
-        let first = site.ok(&submit).await;
-        assert_eq!(site.ok(&submit).await, first);
-        site.fails(&format!("{submit} --set env.A=b"), "new key")
+        let submit = format!("berth submit {file} --parsable --key {}", client::new_key());
+        site.set_hook(r#"sleep 600 & echo "{\"comment\": \"$$\"}""#);
+        let first = site.run_ok(&submit).await;
+        assert_eq!(site.run_ok(&submit).await, first);
+        site.assert_fails(&format!("{submit} --set env.A=b"), "new key")
             .await;
-        site.hook(r#"echo '{"refuse": "no more"}'"#);
-        assert_eq!(site.ok(&submit).await, first);
+        site.set_hook(r#"echo '{"refuse": "no more"}'"#);
+        assert_eq!(site.run_ok(&submit).await, first);
     }
-    assert_eq!(site.ok("berth jobs -o name").await.lines().count(), 3);
+    assert_eq!(site.run_ok("berth jobs -o name").await.lines().count(), 3);
 }
 
 #[tokio::test]
-async fn a_burst_wastes_no_run_of_a_slow_hook() {
-    let site = Site::start(false, Some("5s")).await;
-    // Two runs in a row take longer than a client waits for one answer.
-    site.hook("sleep 3.1");
-    site.ok("seq 17 | xargs -P17 -I@ berth submit job.toml --timeout 100s")
+async fn slow_hook_runs_once_per_submission_in_a_burst() {
+    let site = TestSite::start(false, Some("5s")).await;
+    // Two consecutive runs of the hook exceed the client's request timeout.
+    site.set_hook("sleep 3.1");
+    site.run_ok("seq 17 | xargs -P17 -I@ berth submit job.toml --timeout 100s")
         .await;
-    assert_eq!(site.ok("wc -l < seen").await, "17");
+    assert_eq!(site.run_ok("wc -l < seen").await, "17");
 }

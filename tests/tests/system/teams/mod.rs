@@ -7,22 +7,22 @@ use std::os::unix::fs::PermissionsExt;
 
 use berth_proto::v1::{self, pods_client::PodsClient};
 use berth_tests::wait::{self, DEADLINE};
-use berth_tests::{Cluster, Plan, client, configure};
+use berth_tests::{ClusterOptions, TestCluster, client, configure};
 use berth_types::GroupSpec;
-use berth_types::pods::{Kubelet, PodRef, PodReport, Pods};
+use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport};
 use serde_json::Value;
 
-/// A master and a node. With certificates, commands run as an admin, and `ada` is `berth` for a submitter.
-struct Site(Cluster);
+/// One master and one node. With TLS, `berth` runs as an admin, and the shell function `ada` runs it as a submitter.
+struct TestSite(TestCluster);
 
-impl Site {
+impl TestSite {
     async fn start(has_tls: bool, hook_timeout: Option<&str>) -> Self {
-        let plan = Plan {
+        let options = ClusterOptions {
             masters: 1,
             agents: 1,
-            ..Plan::default()
+            ..ClusterOptions::default()
         };
-        let mut site = Self(Cluster::lay_out(plan).await.unwrap());
+        let mut site = Self(TestCluster::prepare(options).await.unwrap());
         let (dir, master) = (site.0.dir().display(), &site.0.master(1).unwrap().config);
         if let Some(timeout) = hook_timeout {
             configure(
@@ -32,9 +32,9 @@ impl Site {
             .unwrap();
         }
         if has_tls {
-            site.ok("berth init tls").await;
+            site.run_ok("berth init tls").await;
             for (role, name) in [("node", "n1"), ("submitter", "ada")] {
-                site.ok(&format!("berth cert issue --authority tls --role {role} --name {name} --tls-dir tls-{name}")).await;
+                site.run_ok(&format!("berth cert issue --authority tls --role {role} --name {name} --tls-dir tls-{name}")).await;
             }
             configure(
                 master,
@@ -50,7 +50,7 @@ impl Site {
         site.0.start_master(1).unwrap();
         site.0.start_agent(0).unwrap();
         site.write("job.toml", "command = 'sleep 600'\nhold = true");
-        site.until("berth node n1 && berth teams").await;
+        site.wait_until("berth node n1 && berth teams").await;
         site
     }
 
@@ -58,17 +58,17 @@ impl Site {
         std::fs::write(self.0.dir().join(name), text).unwrap();
     }
 
-    /// The hook appends its input to the file `seen`.
-    fn hook(&self, script: &str) {
+    /// Installs a submit hook that appends its input to the file `seen`, then runs `script`.
+    fn set_hook(&self, script: &str) {
         self.write("hook", &format!("#!/bin/sh\ncd \"${{0%/*}}\"\nread -r job\nprintf '%s\\n' \"$job\" >> seen\n{script}\n"));
         std::fs::set_permissions(self.0.dir().join("hook"), PermissionsExt::from_mode(0o755))
             .unwrap();
     }
 
-    /// Standard output, or all output of a script that fails.
+    /// Runs a bash script. Returns its standard output or, if it fails, its status and all output.
     async fn run(&self, script: &str) -> Result<String, String> {
-        let start = "set -e; [ -d tls ] && export BERTH_TLS_DIR=tls/admin; ada() { BERTH_TLS_DIR=tls-ada berth \"$@\"; }";
-        let output = self.0.bash(&format!("{start}\n{script}")).output();
+        let prelude = "set -e; [ -d tls ] && export BERTH_TLS_DIR=tls/admin; ada() { BERTH_TLS_DIR=tls-ada berth \"$@\"; }";
+        let output = self.0.bash(&format!("{prelude}\n{script}")).output();
         let output = tokio::time::timeout(DEADLINE, output)
             .await
             .unwrap()
@@ -81,30 +81,30 @@ impl Site {
         }
     }
 
-    async fn ok(&self, script: &str) -> String {
+    async fn run_ok(&self, script: &str) -> String {
         self.run(script).await.expect(script)
     }
 
-    async fn until(&self, script: &str) {
+    async fn wait_until(&self, script: &str) {
         wait::until(script, DEADLINE, async || self.run(script).await)
             .await
             .unwrap();
     }
 
-    async fn json(&self, command: &str) -> Value {
-        self.ok(&format!("{command} -o json"))
+    async fn run_json(&self, command: &str) -> Value {
+        self.run_ok(&format!("{command} -o json"))
             .await
             .parse()
             .unwrap()
     }
 
-    async fn fails(&self, script: &str, says: &str) {
-        let said = self.run(script).await.expect_err(script);
-        assert!(said.contains(says), "{script}: {said}");
+    async fn assert_fails(&self, script: &str, expected: &str) {
+        let output = self.run(script).await.expect_err(script);
+        assert!(output.contains(expected), "{script}: {output}");
     }
 }
 
-const SITE: &str = "
+const SITE_FILE: &str = "
 queues.gpu = { default = true, cpus_per_gpu = 2, fair_share = false, max_delay = '2h' }
 qos.high.priority = 10
 teams.research.budget = '100/total'
@@ -112,51 +112,52 @@ teams.'a.b c' = { parent = 'research', members = ['*'], overrides.ada.user_limit
 default_teams.ada = 'a.b c'";
 
 #[tokio::test]
-async fn holds_and_priorities_of_admins_are_not_for_owners() {
-    let site = Site::start(true, None).await;
-    site.ok("berth queue set default --admins-raise --state paused")
+async fn owners_cannot_override_admin_holds_and_priorities() {
+    let site = TestSite::start(true, None).await;
+    site.run_ok("berth queue set default --admins-raise --state paused")
         .await;
     site.write(
         "flow.toml",
         "command = 'true'\n[jobs.a]\n[jobs.b]\npriority = 1",
     );
     for command in ["job.toml --set priority=1", "flow.toml"] {
-        site.fails(&format!("ada submit {command}"), "priority")
+        site.assert_fails(&format!("ada submit {command}"), "priority")
             .await;
     }
-    site.ok("ada submit job.toml; berth hold 1; berth submit flow.toml")
+    site.run_ok("ada submit job.toml; berth hold 1; berth submit flow.toml")
         .await;
-    site.fails("ada release 1", "admin").await;
-    site.fails("ada update 1 --priority 5", "admin").await;
-    site.ok("berth update 1 --priority 5; berth hold --for-owner 1; ada release 1; berth hold 1; berth release 1").await;
+    site.assert_fails("ada release 1", "admin").await;
+    site.assert_fails("ada update 1 --priority 5", "admin")
+        .await;
+    site.run_ok("berth update 1 --priority 5; berth hold --for-owner 1; ada release 1; berth hold 1; berth release 1").await;
 }
 
 #[tokio::test]
-async fn a_job_that_an_admin_requeues_keeps_its_owner_and_team() {
+async fn job_requeued_by_admin_keeps_owner_and_team() {
     for has_tls in [false, true] {
-        let site = Site::start(has_tls, None).await;
-        site.ok("berth team set audio --members bob; berth team set vision --members bob")
+        let site = TestSite::start(has_tls, None).await;
+        site.run_ok("berth team set audio --members bob; berth team set vision --members bob")
             .await;
-        let bob = match has_tls {
+        let as_bob = match has_tls {
             true => {
                 "token=$(berth token create --role submitter --name bob -o name); export BERTH_TLS_DIR=bob; berth join --token $token --tls-dir bob;"
             }
             false => "USER=bob",
         };
-        site.ok(&format!(
-            "({bob} berth submit job.toml --team vision); berth cancel 1; berth requeue --hold 1"
+        site.run_ok(&format!(
+            "({as_bob} berth submit job.toml --team vision); berth cancel 1; berth requeue --hold 1"
         ))
         .await;
-        let job = site.json("berth job 2").await;
+        let job = site.run_json("berth job 2").await;
         assert_eq!(
             [&job["user"], &job["spec"]["booking"]["account"]],
             ["bob", "vision"]
         );
         if has_tls {
-            site.until(r#"grep Jobs/Submit audit | grep '"who":"bob"' | grep '"via":"'"#)
+            site.wait_until(r#"grep Jobs/Submit audit | grep '"who":"bob"' | grep '"via":"'"#)
                 .await;
-            site.fails("ada requeue 1", "status: 77").await;
-            site.fails(
+            site.assert_fails("ada requeue 1", "status: 77").await;
+            site.assert_fails(
                 "berth cert revoke submitter bob; berth requeue 1",
                 "cannot be resubmitted as its owner bob",
             )
@@ -166,78 +167,79 @@ async fn a_job_that_an_admin_requeues_keeps_its_owner_and_team() {
 }
 
 #[tokio::test]
-async fn the_jobs_of_a_team_include_those_of_the_teams_below() {
-    let site = Site::start(false, None).await;
-    site.ok(
+async fn team_filter_includes_subteams() {
+    let site = TestSite::start(false, None).await;
+    site.run_ok(
         "for team in lab ads 'vision --parent lab'; do berth team set $team --members '*'; done",
     )
     .await;
-    site.ok("for team in lab vision ads vision ads vision ads; do berth submit job.toml --team $team; done; berth cancel 2").await;
+    site.run_ok("for team in lab vision ads vision ads vision ads; do berth submit job.toml --team $team; done; berth cancel 2").await;
     for (flags, ids) in [
         ("lab", "6 4 1"),
         ("vision --all", "6 4 2"),
         ("lab --limit 2", "6 4"),
     ] {
         assert_eq!(
-            site.ok(&format!("berth jobs -o name --team {flags} | xargs"))
+            site.run_ok(&format!("berth jobs -o name --team {flags} | xargs"))
                 .await,
             ids
         );
     }
-    let token = site.json("berth jobs --team lab --limit 1").await["next_page_token"].take();
+    let token = site.run_json("berth jobs --team lab --limit 1").await["next_page_token"].take();
     assert_eq!(
-        site.ok(&format!(
+        site.run_ok(&format!(
             "berth jobs -o name --team lab --page-token {token}"
         ))
         .await,
         "4\n1"
     );
-    site.ok("berth jobs --team lab --limit 1 2>&1 | grep '^2 jobs are left out'")
+    site.run_ok("berth jobs --team lab --limit 1 2>&1 | grep '^2 jobs are left out'")
         .await;
-    site.fails("berth jobs --team none", "there is no team `none`")
+    site.assert_fails("berth jobs --team none", "there is no team `none`")
         .await;
 }
 
 #[tokio::test]
-async fn a_unix_group_makes_its_users_members() {
-    let site = Site::start(false, None).await;
-    site.ok("berth team set first --members root; berth submit job.toml --set user=root")
+async fn unix_group_grants_team_membership() {
+    let site = TestSite::start(false, None).await;
+    site.run_ok("berth team set first --members root; berth submit job.toml --set user=root")
         .await;
-    site.ok(
+    site.run_ok(
         "berth team set wheel --groups $(id -gn root); berth team set other --groups no-such-group",
     )
     .await;
-    site.ok("berth submit job.toml --set user=root --team wheel; berth update 1 --team wheel")
+    site.run_ok("berth submit job.toml --set user=root --team wheel; berth update 1 --team wheel")
         .await;
-    site.ok("berth job 1 | grep 'team: *wheel'").await;
-    site.fails("berth update 1 --team other", "account").await;
+    site.run_ok("berth job 1 | grep 'team: *wheel'").await;
+    site.assert_fails("berth update 1 --team other", "account")
+        .await;
     for user in ["nobody", "has-no-account"] {
-        site.fails(
+        site.assert_fails(
             &format!("berth submit job.toml --set user={user} --team wheel"),
             "member",
         )
         .await;
     }
     assert_eq!(
-        site.ok("berth teams --user root -o name").await,
+        site.run_ok("berth teams --user root -o name").await,
         "first\nwheel"
     );
 }
 
 #[tokio::test]
 async fn teams_and_usage_survive_a_restart_and_a_restore() {
-    let mut site = Site::start(false, None).await;
-    site.write("site.toml", SITE);
-    site.ok("berth config apply site.toml; berth run -g 1 --qos high sleep 1")
+    let mut site = TestSite::start(false, None).await;
+    site.write("site.toml", SITE_FILE);
+    site.run_ok("berth config apply site.toml; berth run -g 1 --qos high sleep 1")
         .await;
-    site.ok("berth team set wheel --groups $(id -gn root); berth backup backup")
+    site.run_ok("berth team set wheel --groups $(id -gn root); berth backup backup")
         .await;
-    let look = async |site: &Site| {
-        let usage = site.json("berth report --by team").await["rows"].take();
-        let budget = site.json("berth teams").await["teams"][0]["budget"].take();
-        (usage, budget, site.ok("berth config export").await)
+    let snapshot = async |site: &TestSite| {
+        let usage = site.run_json("berth report --by team").await["rows"].take();
+        let budget = site.run_json("berth teams").await["teams"][0]["budget"].take();
+        (usage, budget, site.run_ok("berth config export").await)
     };
-    let before = look(&site).await;
+    let before = snapshot(&site).await;
     assert!(
         before.0[0]["gpu_hours"].as_f64().unwrap() >= 1.0 / 3600.0,
         "{before:?}"
@@ -248,17 +250,17 @@ async fn teams_and_usage_survive_a_restart_and_a_restore() {
         if restores {
             let master = site.0.master(1).unwrap();
             std::fs::remove_dir_all(&master.data_dir).unwrap();
-            site.ok(&format!(
+            site.run_ok(&format!(
                 "berth restore backup --id 1 --data-dir {:?} --address {}",
                 master.data_dir, master.address
             ))
             .await;
         }
         site.0.start_master(1).unwrap();
-        site.until("berth status").await;
-        site.ok("berth submit job.toml --set user=root --team wheel")
+        site.wait_until("berth status").await;
+        site.run_ok("berth submit job.toml --set user=root --team wheel")
             .await;
-        assert_eq!(look(&site).await, before);
+        assert_eq!(snapshot(&site).await, before);
     }
 }
 
@@ -266,37 +268,38 @@ mod smoke {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_is_applied_whole_or_not_at_all_and_deletes_only_with_prune() {
-        let site = Site::start(true, None).await;
-        site.write("site.toml", SITE);
-        site.fails(
+    async fn site_file_applies_atomically_and_deletes_only_with_prune() {
+        let site = TestSite::start(true, None).await;
+        site.write("site.toml", SITE_FILE);
+        site.assert_fails(
             "berth config diff site.toml",
             "status: 1\n+ default_teams.ada",
         )
         .await;
-        site.fails("ada config apply site.toml", "status: 77").await;
-        site.ok("berth config apply site.toml; berth config diff site.toml --prune")
+        site.assert_fails("ada config apply site.toml", "status: 77")
             .await;
-        let exported = site.ok("ada config export").await;
+        site.run_ok("berth config apply site.toml; berth config diff site.toml --prune")
+            .await;
+        let exported = site.run_ok("ada config export").await;
         for script in [
             "berth config export | berth config apply --prune -",
             "berth config apply /dev/null",
         ] {
-            assert_eq!(site.ok(script).await, "no changes");
+            assert_eq!(site.run_ok(script).await, "no changes");
         }
-        site.fails("berth config apply /dev/null --prune", "the file is empty")
+        site.assert_fails("berth config apply /dev/null --prune", "the file is empty")
             .await;
-        site.ok("ada submit job.toml").await;
+        site.run_ok("ada submit job.toml").await;
         site.write("other.toml", "[queues.new]\n[teams.new]");
-        site.fails("berth config apply other.toml --prune", "a.b c")
+        site.assert_fails("berth config apply other.toml --prune", "a.b c")
             .await;
-        site.fails("berth team delete research", "still named by")
+        site.assert_fails("berth team delete research", "still named by")
             .await;
-        assert_eq!(site.ok("berth config export").await, exported);
+        assert_eq!(site.run_ok("berth config export").await, exported);
 
-        site.ok("seq 8 | xargs -P8 -n1 berth team set research --add-members")
+        site.run_ok("seq 8 | xargs -P8 -n1 berth team set research --add-members")
             .await;
-        let teams = site.json("berth teams").await;
+        let teams = site.run_json("berth teams").await;
         assert_eq!(
             teams["teams"][0]["settings"]["members"]
                 .as_array()
@@ -304,24 +307,29 @@ mod smoke {
                 .len(),
             8
         );
-        let said = site.ok("berth qos set high --limit gpus:x9=1 2>&1").await;
-        assert!(said.contains("no node has the GPU model `x9`"), "{said}");
+        let output = site
+            .run_ok("berth qos set high --limit gpus:x9=1 2>&1")
+            .await;
+        assert!(
+            output.contains("no node has the GPU model `x9`"),
+            "{output}"
+        );
     }
 
     #[tokio::test]
     async fn pods_need_a_team_for_their_namespace_and_pass_the_hook() {
-        let site = Site::start(false, Some("5s")).await;
+        let site = TestSite::start(false, Some("5s")).await;
         let pod = PodRef {
             name: "p".into(),
             uid: "u".into(),
             selector: 1,
             ..PodRef::default()
         };
-        let mut spec = Pods {
+        let mut spec = JobPods {
             cluster: "k".into(),
             namespace: "ml".into(),
             members: vec![pod],
-            ..Pods::default()
+            ..JobPods::default()
         }
         .into_job();
         spec.name = "p".into();
@@ -330,12 +338,12 @@ mod smoke {
             ..GroupSpec::default()
         });
         let mut pods = PodsClient::new(site.0.client().unwrap().channel(0));
-        let kubelet = Kubelet {
+        let kubelet = KubeletStatus {
             cluster: "k".into(),
             millicpu: 4_000,
             mem_bytes: 1 << 30,
             selectors: vec![1],
-            ..Kubelet::default()
+            ..KubeletStatus::default()
         };
         let report = PodReport {
             kubelets: vec![("n1".into(), Some(kubelet))],
@@ -344,26 +352,28 @@ mod smoke {
         pods.report(v1::PodReport::from(&report)).await.unwrap();
         let mut submit = async || {
             pods.submit(v1::SubmitRequest {
-                key: client::key(),
+                key: client::new_key(),
                 ..v1::SubmitRequest::new(0, &spec)
             })
             .await
         };
-        site.hook(r#"echo '{"comment": "seen"}'"#);
-        site.ok("berth team set vision --members ada").await;
-        let refusal = submit().await.unwrap_err();
+        site.set_hook(r#"echo '{"comment": "seen"}'"#);
+        site.run_ok("berth team set vision --members ada").await;
+        let error = submit().await.unwrap_err();
         assert!(
             ["kube:ml", "team"]
                 .iter()
-                .all(|word| refusal.message().contains(word)),
-            "{refusal}"
+                .all(|word| error.message().contains(word)),
+            "{error}"
         );
-        site.ok("berth team set vision --add-members kube:ml").await;
+        site.run_ok("berth team set vision --add-members kube:ml")
+            .await;
         submit().await.unwrap();
-        site.until("berth job 1 | grep 'state: *starting'").await;
-        let booking = site.json("berth job 1").await["spec"]["booking"].take();
+        site.wait_until("berth job 1 | grep 'state: *starting'")
+            .await;
+        let accounting = site.run_json("berth job 1").await["spec"]["booking"].take();
         assert_eq!(
-            [&booking["account"], &booking["comment"]],
+            [&accounting["account"], &accounting["comment"]],
             ["vision", "seen"]
         );
     }

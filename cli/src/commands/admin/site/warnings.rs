@@ -1,20 +1,20 @@
-//! Settings that are valid, but may not do what the admin expects.
+//! Warnings about settings that are valid but may not do what the admin expects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_client::Client;
-use berth_types::limits::names_model;
-use berth_types::{Resource, SiteConfig};
+use berth_types::limits::matches_model;
+use berth_types::{SiteConfig, TrackedResource};
 
-use super::some_of;
+use super::abbreviate;
 use crate::console::note;
 
 fn warn(text: &str) {
     note(&format!("warning: {text}"));
 }
 
-/// After the accounts of a queue or reservation were set.
-pub(crate) async fn about_accounts(client: &Client, owner: &str, accounts: &[String]) {
+/// Warns if the accounts of a queue or reservation are not teams.
+pub(crate) async fn warn_about_accounts(client: &Client, owner: &str, accounts: &[String]) {
     // Older masters have no such call, and no teams to recommend.
     if !accounts.is_empty()
         && let Ok((config, _)) = client.config().await
@@ -37,12 +37,12 @@ fn check_accounts(config: &SiteConfig, owner: &str, accounts: &[String]) {
         )),
         _ => warn(&format!(
             "{owner} names accounts that are not teams: {}",
-            some_of(&unknown)
+            abbreviate(&unknown)
         )),
     }
 }
 
-fn changed<'c, T: PartialEq>(
+fn changed_entries<'c, T: PartialEq>(
     before: &'c BTreeMap<String, T>,
     after: &'c BTreeMap<String, T>,
 ) -> impl Iterator<Item = (&'c String, &'c T)> {
@@ -63,13 +63,13 @@ pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &S
     }
     let (mut amounts, mut limits, mut users, mut nodes) =
         (Vec::new(), Vec::new(), Vec::new(), BTreeSet::new());
-    for (name, queue) in changed(&before.queues, &after.queues) {
-        check_accounts(after, &format!("queue `{name}`"), &queue.terms.accounts);
-        amounts.push(&queue.terms.job_limit);
-        users.push((name, &queue.terms.users));
-        nodes.extend(queue.terms.nodes.iter().cloned());
+    for (name, queue) in changed_entries(&before.queues, &after.queues) {
+        check_accounts(after, &format!("queue `{name}`"), &queue.limits.accounts);
+        amounts.push(&queue.limits.job_limit);
+        users.push((name, &queue.limits.users));
+        nodes.extend(queue.limits.nodes.iter().cloned());
     }
-    for (_, team) in changed(&before.teams, &after.teams) {
+    for (_, team) in changed_entries(&before.teams, &after.teams) {
         amounts.extend([&team.quota, &team.model_weights]);
         limits.extend(
             team.overrides
@@ -78,7 +78,7 @@ pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &S
                 .chain([&team.limits]),
         );
     }
-    for (name, qos) in changed(&before.qos, &after.qos) {
+    for (name, qos) in changed_entries(&before.qos, &after.qos) {
         amounts.push(&qos.per_team);
         limits.push(&qos.limits);
         users.push((name, &qos.users));
@@ -98,9 +98,9 @@ pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &S
     );
     let models = amounts
         .into_iter()
-        .flat_map(Resource::each)
+        .flat_map(TrackedResource::entries)
         .filter_map(|(resource, _)| match resource {
-            Resource::Model(model) => Some(model),
+            TrackedResource::Model(model) => Some(model),
             _ => None,
         });
     check_hardware(client, models.collect(), nodes).await;
@@ -110,36 +110,36 @@ async fn check_hardware(client: &Client, models: BTreeSet<&str>, mut nodes: BTre
     if models.is_empty() && nodes.is_empty() {
         return;
     }
-    let Ok(known) = client.nodes().await else {
+    let Ok(cluster_nodes) = client.nodes().await else {
         return;
     };
-    let present = BTreeSet::from_iter(
-        known
+    let available = BTreeSet::from_iter(
+        cluster_nodes
             .iter()
             .flat_map(|node| &node.spec.gpus)
             .map(|gpu| gpu.model.clone()),
     );
-    let present = Vec::from_iter(present);
+    let available = Vec::from_iter(available);
     for name in models
         .iter()
-        .filter(|name| !present.iter().any(|model| names_model(name, model)))
+        .filter(|name| !available.iter().any(|model| matches_model(name, model)))
     {
-        let others = if present.is_empty() {
+        let others = if available.is_empty() {
             "no GPUs".to_owned()
         } else {
-            some_of(&present)
+            abbreviate(&available)
         };
         warn(&format!(
             "no node has the GPU model `{name}`, so its settings have no effect; the cluster has {others}"
         ));
     }
-    known
+    cluster_nodes
         .iter()
         .for_each(|node| _ = nodes.remove(&node.spec.name));
     if !nodes.is_empty() {
         warn(&format!(
             "queues name nodes that the cluster does not have: {}",
-            some_of(&Vec::from_iter(nodes))
+            abbreviate(&Vec::from_iter(nodes))
         ));
     }
 }

@@ -1,6 +1,6 @@
 //! `berth pmix`: starts the ranks of Open MPI on one worker, and is their PMIx server, as `slurmstepd` is under `srun --mpi=pmix`.
 //!
-//! The library speaks to the ranks. What is left for this program: say where each rank runs, and carry the ranks' addresses between
+//! The library talks to the ranks. This command only registers where each rank runs, and exchanges the ranks' addresses between
 //! the workers whenever all of them wait at a fence.
 
 mod workers;
@@ -14,86 +14,90 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use berth_frontend::pmix::library::{self, Event, Server};
-use berth_frontend::pmix::{description, settings};
+use berth_frontend::pmix::library::{self, PmixEvent, PmixServer};
+use berth_frontend::pmix::{job_attributes, server_attributes};
 
-use super::pmi::variable;
-use crate::args::Pmix;
+use super::pmi::required_env;
+use crate::args::PmixArgs;
 use crate::console::note;
-use crate::failure::{Failure, Outcome, exit};
-use workers::Workers;
+use crate::failure::{CliError, CliResult, exit};
+use workers::WorkerLinks;
 
 /// Runs until the ranks of this worker have ended, or one of them has failed.
-pub(crate) fn run(args: &Pmix) -> Outcome {
-    let (worker, dir): (u32, String) = (variable("RANK")?, variable("BERTH_TASK_DIR")?);
-    let job = format!("berth.{}", variable::<u64>("BERTH_JOB_ID")?);
-    let failed = |why: String| {
+pub(crate) fn run(args: &PmixArgs) -> CliResult {
+    let (worker, dir): (u32, String) = (required_env("RANK")?, required_env("BERTH_TASK_DIR")?);
+    let job = format!("berth.{}", required_env::<u64>("BERTH_JOB_ID")?);
+    let start_error = |reason: String| {
         let hint =
             "the job needs an MPI with PMIx 4 or newer; `env.PMIX_LIBRARY` names its libpmix.so";
-        Failure::local(format!("cannot start the PMIx server: {why}"), hint)
+        CliError::local(format!("cannot start the PMIx server: {reason}"), hint)
     };
-    let (events, happened) = channel();
-    let server = Server::start(
+    let (events, event_rx) = channel();
+    let server = PmixServer::start(
         &args.library,
         &job,
-        &settings(worker as usize, &dir),
+        &server_attributes(worker as usize, &dir),
         events.clone(),
     )
-    .map_err(failed)?;
-    let workers = meet(worker)?;
-    let counts = workers.gather(args.processes.to_be_bytes().into());
-    let ranks = ranks_of(&counts.map_err(lost)?);
-    let (own, size) = (ranks[worker as usize].clone(), size_of(&ranks));
-    let listed = Vec::from_iter(ranks.iter().cloned().map(Vec::from_iter));
+    .map_err(start_error)?;
+    let workers = rendezvous(worker)?;
+    let counts = workers.all_gather(args.processes.to_be_bytes().into());
+    let ranks = rank_ranges(&counts.map_err(peer_lost_error)?);
+    let (local_ranks, size) = (ranks[worker as usize].clone(), world_size(&ranks));
+    let rank_lists = Vec::from_iter(ranks.iter().cloned().map(Vec::from_iter));
     server
-        .register_job(args.processes, &description(&job, &dir, &listed))
-        .map_err(failed)?;
-    for rank in own.clone() {
+        .register_job(args.processes, &job_attributes(&job, &dir, &rank_lists))
+        .map_err(start_error)?;
+    for rank in local_ranks.clone() {
         let mut command = Command::new(&args.command[0]);
         command.args(&args.command[1..]);
-        command.envs(server.register_rank(rank).map_err(failed)?);
-        command.envs(place(rank, &own, size).map(|(name, value)| (name, value.to_string())));
-        if rank != own.start {
+        command.envs(server.register_rank(rank).map_err(start_error)?);
+        command.envs(
+            rank_env(rank, &local_ranks, size).map(|(name, value)| (name, value.to_string())),
+        );
+        if rank != local_ranks.start {
             command.stdin(Stdio::null());
         }
-        if let Err(error) = start(&mut command, rank, events.clone()) {
+        if let Err(error) = spawn_rank(&mut command, rank, events.clone()) {
             note(&format!(
                 "cannot run {}: {error}",
                 args.command[0].display()
             ));
-            // As a shell.
+            // Exit as a shell does: 126, or 127 if the program was not found.
             return Ok(exit::NOT_STARTED + u8::from(error.kind() == ErrorKind::NotFound));
         }
     }
-    // The agent asks the ranks itself, and they need their server while they save.
+    // The agent signals the ranks directly, and they need their server while they checkpoint.
     library::ignore_sigterm();
-    serve(&happened, &workers, own.len())
+    serve(&event_rx, &workers, local_ranks.len())
 }
 
-fn meet(worker: u32) -> Result<Workers, Failure> {
-    let (host, port): (String, u16) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
-    let (count, key): (u32, String) = (variable("WORLD_SIZE")?, variable("BERTH_PMIX_KEY")?);
-    let met = match worker {
-        0 => TcpListener::bind((&*host, port)).and_then(|port| Workers::meet(port, count, &key)),
-        _ => Workers::join((&host, port), worker, &key),
+fn rendezvous(worker: u32) -> Result<WorkerLinks, CliError> {
+    let (host, port): (String, u16) = (required_env("MASTER_ADDR")?, required_env("MASTER_PORT")?);
+    let (count, key): (u32, String) =
+        (required_env("WORLD_SIZE")?, required_env("BERTH_PMIX_KEY")?);
+    let workers = match worker {
+        0 => TcpListener::bind((&*host, port))
+            .and_then(|listener| WorkerLinks::accept(listener, count, &key)),
+        _ => WorkerLinks::join((&host, port), worker, &key),
     };
-    met.map_err(|e| {
-        Failure::local(
+    workers.map_err(|e| {
+        CliError::local(
             format!("the workers' rendezvous failed at {host}:{port}: {e}"),
             "",
         )
     })
 }
 
-fn lost(error: std::io::Error) -> Failure {
-    // The job's exit code is that of the first task to fail.
+fn peer_lost_error(error: std::io::Error) -> CliError {
+    // Let the failed worker be reported first: the job takes the exit code of the first task to fail.
     std::thread::sleep(Duration::from_secs(1));
-    let what = format!("another worker has ended while the ranks here wait for it: {error}");
-    Failure::local(what, "`berth logs --rank` shows its output")
+    let message = format!("another worker has ended while the ranks here wait for it: {error}");
+    CliError::local(message, "`berth logs --rank` shows its output")
 }
 
-/// The ranks of each worker, from how many each has.
-fn ranks_of(counts: &[u8]) -> Vec<Range<u32>> {
+/// Converts the workers' rank counts (big-endian `u16`) into consecutive rank ranges.
+fn rank_ranges(counts: &[u8]) -> Vec<Range<u32>> {
     let mut next = 0;
     let range = |count: &[u8; 2]| {
         let start = next;
@@ -103,13 +107,16 @@ fn ranks_of(counts: &[u8]) -> Vec<Range<u32>> {
     counts.as_chunks().0.iter().map(range).collect()
 }
 
-fn size_of(ranks: &[Range<u32>]) -> u32 {
+fn world_size(ranks: &[Range<u32>]) -> u32 {
     ranks.last().map_or(0, |last| last.end)
 }
 
-/// What PyTorch reads, and what programs are used to from `mpirun`.
-fn place(rank: u32, own: &Range<u32>, size: u32) -> [(&'static str, u32); 8] {
-    let (local, local_size) = (rank - own.start, own.end - own.start);
+/// Returns the rank variables that PyTorch reads, and those that `mpirun` would set.
+fn rank_env(rank: u32, local_ranks: &Range<u32>, size: u32) -> [(&'static str, u32); 8] {
+    let (local, local_size) = (
+        rank - local_ranks.start,
+        local_ranks.end - local_ranks.start,
+    );
     [
         ("RANK", rank),
         ("WORLD_SIZE", size),
@@ -122,12 +129,12 @@ fn place(rank: u32, own: &Range<u32>, size: u32) -> [(&'static str, u32); 8] {
     ]
 }
 
-fn start(command: &mut Command, rank: u32, events: Sender<Event>) -> std::io::Result<()> {
+fn spawn_rank(command: &mut Command, rank: u32, events: Sender<PmixEvent>) -> std::io::Result<()> {
     let mut child = command.spawn()?;
     std::thread::spawn(move || {
         let status = child.wait().ok();
         let code = status.and_then(|status| status.code().or(status.signal().map(|n| 128 + n)));
-        events.send(Event::Exited(
+        events.send(PmixEvent::Exited(
             rank,
             code.map_or(exit::FAILED, |code| code as u8),
         ))
@@ -135,24 +142,26 @@ fn start(command: &mut Command, rank: u32, events: Sender<Event>) -> std::io::Re
     Ok(())
 }
 
-/// The agent ends the ranks that are left when this returns.
-fn serve(happened: &Receiver<Event>, workers: &Workers, mut running: usize) -> Outcome {
+/// Handles PMIx events until all ranks have exited or one fails. The agent then stops any that remain.
+fn serve(event_rx: &Receiver<PmixEvent>, workers: &WorkerLinks, mut running: usize) -> CliResult {
     let (mut connected, mut was_used) = (BTreeSet::new(), false);
     while running > 0
-        && let Ok(event) = happened.recv()
+        && let Ok(event) = event_rx.recv()
     {
         match event {
-            Event::Connected(rank) => was_used |= connected.insert(rank),
-            Event::Finalized(rank) => _ = connected.remove(&rank),
-            Event::Fenced(data, fence) => fence.release(workers.gather(data).map_err(lost)?),
-            Event::Aborted(code) => return Ok((code as u8).max(exit::FAILED)),
-            // The others would wait for it for ever.
-            Event::Exited(rank, 0) if connected.contains(&rank) => {
-                let what = format!("rank {rank} has ended without MPI_Finalize");
-                return Err(Failure::local(what, ""));
+            PmixEvent::Connected(rank) => was_used |= connected.insert(rank),
+            PmixEvent::Finalized(rank) => _ = connected.remove(&rank),
+            PmixEvent::FenceEntered(data, fence) => {
+                fence.release(workers.all_gather(data).map_err(peer_lost_error)?)
             }
-            Event::Exited(_, 0) => running -= 1,
-            Event::Exited(_, code) => return Ok(code),
+            PmixEvent::Aborted(code) => return Ok((code as u8).max(exit::FAILED)),
+            // The other ranks would wait for ever for a rank that has not finalised.
+            PmixEvent::Exited(rank, 0) if connected.contains(&rank) => {
+                let message = format!("rank {rank} has ended without MPI_Finalize");
+                return Err(CliError::local(message, ""));
+            }
+            PmixEvent::Exited(_, 0) => running -= 1,
+            PmixEvent::Exited(_, code) => return Ok(code),
         }
     }
     if !was_used {

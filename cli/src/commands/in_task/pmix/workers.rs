@@ -1,73 +1,75 @@
-//! The connections between the workers of a job: each has one to the first, which gathers what all have and passes it on.
+//! All-gather between a job's workers. Each connects to worker 0, the root, which collects and broadcasts the data.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-const PAUSE: Duration = Duration::from_millis(50);
-/// A caller that says nothing must not hold the workers up.
-const HELLO: Duration = Duration::from_secs(5);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Keeps a silent connection from stalling the rendezvous.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) enum Workers {
-    /// The others, by their numbers.
-    First(Vec<TcpStream>),
-    Other(TcpStream),
+pub(super) enum WorkerLinks {
+    /// The connections to the other workers, in index order.
+    Root(Vec<TcpStream>),
+    Leaf(TcpStream),
 }
 
-impl Workers {
-    /// Waits for all others. Only those who know the `key` count. The port is free again afterwards.
-    pub(super) fn meet(listener: TcpListener, count: u32, key: &str) -> io::Result<Self> {
+impl WorkerLinks {
+    /// Accepts connections until all other workers have presented `key`, then releases the port.
+    pub(super) fn accept(listener: TcpListener, count: u32, key: &str) -> io::Result<Self> {
         let mut others = std::collections::BTreeMap::new();
         while others.len() + 1 < count as usize {
             let (stream, _) = listener.accept()?;
-            if let Ok(number) = hello(&stream, key)
-                && (1..count).contains(&number)
+            if let Ok(index) = read_handshake(&stream, key)
+                && (1..count).contains(&index)
             {
-                others.insert(number, stream);
+                others.insert(index, stream);
             }
         }
-        Ok(Self::First(others.into_values().collect()))
+        Ok(Self::Root(others.into_values().collect()))
     }
 
-    /// Calls the first worker until it listens.
-    pub(super) fn join(first: (&str, u16), number: u32, key: &str) -> io::Result<Self> {
+    /// Connects to the root, retrying until it listens.
+    pub(super) fn join(root: (&str, u16), index: u32, key: &str) -> io::Result<Self> {
         loop {
-            match TcpStream::connect(first) {
+            match TcpStream::connect(root) {
                 Ok(mut stream) => {
                     stream.set_nodelay(true)?;
-                    stream.write_all(&[key.as_bytes(), &number.to_be_bytes()].concat())?;
-                    return Ok(Self::Other(stream));
+                    stream.write_all(&[key.as_bytes(), &index.to_be_bytes()].concat())?;
+                    return Ok(Self::Leaf(stream));
                 }
-                Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => std::thread::sleep(PAUSE),
+                Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => {
+                    std::thread::sleep(CONNECT_RETRY_DELAY)
+                }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// What all workers have, one after the other. Waits until each has called this.
-    pub(super) fn gather(&self, mut own: Vec<u8>) -> io::Result<Vec<u8>> {
+    /// Returns all workers' data, concatenated in index order. Blocks until every worker has called this.
+    pub(super) fn all_gather(&self, mut data: Vec<u8>) -> io::Result<Vec<u8>> {
         match self {
-            Self::Other(first) => send(first, &own).and_then(|()| receive(first)),
-            Self::First(others) => {
+            Self::Leaf(root) => send(root, &data).and_then(|()| receive(root)),
+            Self::Root(others) => {
                 for other in others {
-                    own.extend(receive(other)?);
+                    data.extend(receive(other)?);
                 }
-                others.iter().try_for_each(|other| send(other, &own))?;
-                Ok(own)
+                others.iter().try_for_each(|other| send(other, &data))?;
+                Ok(data)
             }
         }
     }
 }
 
-fn hello(mut stream: &TcpStream, key: &str) -> io::Result<u32> {
-    let (mut shown, mut number) = (vec![0; key.len()], [0; 4]);
-    stream.set_read_timeout(Some(HELLO))?;
-    stream.read_exact(&mut shown)?;
-    stream.read_exact(&mut number)?;
+fn read_handshake(mut stream: &TcpStream, key: &str) -> io::Result<u32> {
+    let (mut presented_key, mut index) = (vec![0; key.len()], [0; 4]);
+    stream.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    stream.read_exact(&mut presented_key)?;
+    stream.read_exact(&mut index)?;
     stream.set_read_timeout(None)?;
     stream.set_nodelay(true)?;
-    match shown == key.as_bytes() {
-        true => Ok(u32::from_be_bytes(number)),
+    match presented_key == key.as_bytes() {
+        true => Ok(u32::from_be_bytes(index)),
         false => Err(io::ErrorKind::PermissionDenied.into()),
     }
 }
@@ -92,20 +94,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn workers_with_the_key_get_what_all_have_until_one_is_gone() {
+    fn all_gather_ignores_strangers_and_fails_once_a_worker_leaves() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = ("127.0.0.1", listener.local_addr().unwrap().port());
         let [third, second, stranger] = [(2, "key"), (1, "key"), (1, "yek")]
-            .map(|(number, key)| Workers::join(address, number, key).unwrap());
+            .map(|(index, key)| WorkerLinks::join(address, index, key).unwrap());
         drop(stranger);
-        let late = Workers::join(address, 3, "key").unwrap();
-        let first = Workers::meet(listener, 4, "key").unwrap();
+        let late = WorkerLinks::join(address, 3, "key").unwrap();
+        let first = WorkerLinks::accept(listener, 4, "key").unwrap();
         std::thread::scope(|scope| {
-            for (worker, own) in [(&first, "a"), (&second, ""), (&third, "cc"), (&late, "d")] {
-                scope.spawn(move || assert_eq!(worker.gather(own.into()).unwrap(), b"accd"));
+            for (worker, data) in [(&first, "a"), (&second, ""), (&third, "cc"), (&late, "d")] {
+                scope.spawn(move || assert_eq!(worker.all_gather(data.into()).unwrap(), b"accd"));
             }
         });
         drop(second);
-        assert!(first.gather(Vec::new()).is_err());
+        assert!(first.all_gather(Vec::new()).is_err());
     }
 }

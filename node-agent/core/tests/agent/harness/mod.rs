@@ -1,10 +1,10 @@
-//! A core on a workbench: connected to a leader that speaks with ever newer marks.
+//! A test harness: an agent core connected to a scripted leader.
 
-use berth_agent_core::{AgentConfig, AgentCore, Effect, Fence, Input, Prepared};
+use berth_agent_core::{AgentConfig, AgentCore, AgentEffect, AgentInput, Fence, PreparedTask};
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent};
-use berth_types::{Epoch, JobId, LostNodeRule, Rank, TaskExit, TaskInventory, TaskKey};
+use berth_types::{Epoch, JobId, LostNodePolicy, Rank, TaskExit, TaskInventory, TaskKey};
 
-pub(crate) struct Bench {
+pub(crate) struct TestAgent {
     pub(crate) core: AgentCore,
     pub(crate) now_ms: u64,
     pub(crate) session: u64,
@@ -42,21 +42,21 @@ pub(crate) fn launch(key: TaskKey) -> LaunchTask {
         resume_from: Default::default(),
         holders: Default::default(),
         restart_count: 0,
-        lost_node: LostNodeRule::Restart,
+        lost_node: LostNodePolicy::Restart,
         grace_ms: 500,
         ..LaunchTask::default()
     }
 }
 
-pub(crate) fn spawned(key: TaskKey) -> Input {
-    Input::Spawned {
+pub(crate) fn spawned(key: TaskKey) -> AgentInput {
+    AgentInput::Spawned {
         key,
         pid: 99,
         at_ms: 7,
     }
 }
 
-pub(crate) fn exit(key: TaskKey, code: i32) -> Input {
+pub(crate) fn exit(key: TaskKey, code: i32) -> AgentInput {
     let exit = TaskExit {
         code,
         at_ms: 8,
@@ -64,18 +64,18 @@ pub(crate) fn exit(key: TaskKey, code: i32) -> Input {
         node_fault: false,
         usage: None,
     };
-    Input::TaskExited { key, exit }
+    AgentInput::TaskExited { key, exit }
 }
 
-/// Everything that was reported.
-pub(crate) fn events(effects: &[Effect]) -> impl Iterator<Item = &TaskEvent> {
+/// The events of all reports among `effects`.
+pub(crate) fn events(effects: &[AgentEffect]) -> impl Iterator<Item = &TaskEvent> {
     effects.iter().flat_map(|effect| match effect {
-        Effect::Report { report, .. } => report.events.as_slice(),
+        AgentEffect::Report { report, .. } => report.events.as_slice(),
         _ => &[],
     })
 }
 
-pub(crate) fn states(effects: &[Effect]) -> Vec<(TaskKey, TaskInventory)> {
+pub(crate) fn states(effects: &[AgentEffect]) -> Vec<(TaskKey, TaskInventory)> {
     let state = |event: &TaskEvent| match event {
         TaskEvent::State(key, state) => Some((*key, state.clone())),
         _ => None,
@@ -83,46 +83,49 @@ pub(crate) fn states(effects: &[Effect]) -> Vec<(TaskKey, TaskInventory)> {
     events(effects).filter_map(state).collect()
 }
 
-impl Bench {
+impl TestAgent {
     pub(crate) fn connected() -> Self {
-        Self::with(AgentConfig::default())
+        Self::with_config(AgentConfig::default())
     }
 
-    pub(crate) fn with(config: AgentConfig) -> Self {
-        let mut bench = Self {
+    pub(crate) fn with_config(config: AgentConfig) -> Self {
+        let mut agent = Self {
             core: AgentCore::new(config, Fence::default(), 10_000),
             now_ms: 10_000,
             session: 1,
             applied: 10,
         };
-        bench.step(Input::KeeperState {
+        agent.step(AgentInput::KeeperState {
             incarnation: 1,
             tasks: Vec::new(),
         });
-        let effects = bench.step(Input::Connected { session: 1 });
-        assert!(matches!(&effects[..], [Effect::Register { .. }]));
-        bench
+        let effects = agent.step(AgentInput::Connected { session: 1 });
+        assert!(matches!(&effects[..], [AgentEffect::Register { .. }]));
+        agent
     }
 
-    pub(crate) fn step(&mut self, input: Input) -> Vec<Effect> {
+    pub(crate) fn step(&mut self, input: AgentInput) -> Vec<AgentEffect> {
         let mut effects = Vec::new();
         self.core.step(self.now_ms, input, &mut effects);
         effects
     }
 
-    pub(crate) fn tick(&mut self, passed_ms: u64) -> Vec<Effect> {
-        self.now_ms += passed_ms;
-        self.step(Input::Tick)
+    pub(crate) fn tick(&mut self, elapsed_ms: u64) -> Vec<AgentEffect> {
+        self.now_ms += elapsed_ms;
+        self.step(AgentInput::Tick)
     }
 
-    /// A directive with newer marks.
-    pub(crate) fn direct(&mut self, fill: impl FnOnce(&mut Directive)) -> Vec<Effect> {
+    /// Delivers a directive with the next applied index.
+    pub(crate) fn send(&mut self, fill: impl FnOnce(&mut Directive)) -> Vec<AgentEffect> {
         self.applied += 1;
-        self.again(fill)
+        self.send_same_index(fill)
     }
 
-    /// A directive with the marks of the one before.
-    pub(crate) fn again(&mut self, fill: impl FnOnce(&mut Directive)) -> Vec<Effect> {
+    /// Delivers a directive that does not advance the fence.
+    pub(crate) fn send_same_index(
+        &mut self,
+        fill: impl FnOnce(&mut Directive),
+    ) -> Vec<AgentEffect> {
         let mut directive = Directive {
             cluster_id: 5,
             term: 1,
@@ -132,15 +135,15 @@ impl Bench {
         };
         fill(&mut directive);
         let session = self.session;
-        self.step(Input::Directive {
+        self.step(AgentInput::Directive {
             session,
             directive: directive.into(),
         })
     }
 
-    pub(crate) fn prepared(&mut self, key: TaskKey) -> Vec<Effect> {
-        let result = Ok(Prepared::default());
-        self.step(Input::Prepared { key, result })
+    pub(crate) fn prepared(&mut self, key: TaskKey) -> Vec<AgentEffect> {
+        let result = Ok(PreparedTask::default());
+        self.step(AgentInput::Prepared { key, result })
     }
 
     pub(crate) fn run(&mut self, key: TaskKey) {
@@ -149,9 +152,9 @@ impl Bench {
 
     pub(crate) fn run_task(&mut self, launch: LaunchTask) {
         let key = launch.key;
-        self.direct(|d| d.launch.push(launch));
+        self.send(|d| d.launch.push(launch));
         self.prepared(key);
         self.step(spawned(key));
-        assert!(self.core.live().any(|live| live == key));
+        assert!(self.core.live_tasks().any(|live| live == key));
     }
 }

@@ -1,42 +1,43 @@
-//! A leader that keeps its word, a keeper, and the wires between them and the agent.
+//! A model of the core's surroundings: a well-behaved leader, a keeper, and the message queues between them and the
+//! agent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use berth_agent_core::{
-    AgentConfig, AgentCore, Effect, Fence, HookRun, Hooks, Input, KeptPhase, KeptTask,
-    PrepareFault, Prepared, StopSignal, TaskMemo,
+    AdoptedPhase, AdoptedTask, AgentConfig, AgentCore, AgentEffect, AgentInput, EnabledHooks,
+    Fence, HookRun, PrepareError, PreparedTask, StopSignal, TaskMetadata,
 };
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
-use berth_types::{Epoch, Hook, JobId, LostNodeRule, Rank, TaskExit, TaskKey};
+use berth_types::{Epoch, JobId, LostNodePolicy, NodeHook, Rank, TaskExit, TaskKey};
 use proptest::sample::Index;
 
-/// Something that may happen.
+/// One randomly chosen event.
 #[derive(Clone, Debug)]
-pub(crate) enum Move {
+pub(crate) enum ModelAction {
     Launch { job: u64, rank: u32, newer: bool },
     Tombstone(u64),
     ForgetSome,
     Replay(Index),
     Reconnect,
     Disconnect,
-    KeeperTakes,
-    AgentHears,
+    DeliverToKeeper,
+    DeliverToAgent,
     Prepared(bool),
     HookEnds(bool),
     ProcessEnds(Index),
-    Time(u64),
+    AdvanceTime(u64),
     AgentRestarts(bool),
     KeeperRestarts,
 }
 
 #[derive(Clone, Debug)]
-enum Process {
-    Runs { pid: u32, stubborn: bool },
+enum ModelProcess {
+    Running { pid: u32, ignores_term: bool },
     Ended(TaskExit),
 }
 
-pub(crate) struct World {
+pub(crate) struct NodeModel {
     core: AgentCore,
     now_ms: u64,
     // The leader.
@@ -51,27 +52,27 @@ pub(crate) struct World {
     // The agent's disk.
     fence: Fence,
     preparing: VecDeque<TaskKey>,
-    hooks: Hooks,
+    hooks: EnabledHooks,
     running_hooks: VecDeque<HookRun>,
-    /// Attempts whose prolog has ended well, and whose epilog has not begun since.
+    /// Attempts whose prolog has succeeded, and whose epilog has not begun since.
     entered: BTreeSet<(JobId, Epoch)>,
-    // The keeper and the wires to and from it.
-    requests: VecDeque<Effect>,
-    replies: VecDeque<Input>,
-    processes: BTreeMap<TaskKey, (TaskMemo, Process)>,
+    // The keeper and its message queues.
+    requests: VecDeque<AgentEffect>,
+    replies: VecDeque<AgentInput>,
+    processes: BTreeMap<TaskKey, (TaskMetadata, ModelProcess)>,
     incarnation: u64,
     next_pid: u32,
-    /// Spawned, so that nothing starts twice.
+    /// Every task ever spawned, to detect a second start.
     started: BTreeSet<TaskKey>,
 }
 
-impl World {
-    pub(crate) fn new(hooks: Hooks) -> Self {
+impl NodeModel {
+    pub(crate) fn new(hooks: EnabledHooks) -> Self {
         let config = AgentConfig {
             hooks,
             ..AgentConfig::default()
         };
-        let mut world = Self {
+        let mut model = Self {
             hooks,
             running_hooks: VecDeque::new(),
             entered: BTreeSet::new(),
@@ -94,73 +95,75 @@ impl World {
             next_pid: 100,
             started: BTreeSet::new(),
         };
-        world.tell_keeper_state();
-        world
+        model.send_keeper_state();
+        model
     }
 
-    pub(crate) fn play(&mut self, step: Move) {
-        match step {
-            Move::Launch { job, rank, newer } => self.launch(JobId(job + 1), Rank(rank), newer),
-            Move::Tombstone(job) => self.tombstone(JobId(job + 1)),
-            Move::ForgetSome => {
+    pub(crate) fn apply(&mut self, action: ModelAction) {
+        match action {
+            ModelAction::Launch { job, rank, newer } => {
+                self.launch(JobId(job + 1), Rank(rank), newer)
+            }
+            ModelAction::Tombstone(job) => self.tombstone(JobId(job + 1)),
+            ModelAction::ForgetSome => {
                 let ended: Vec<TaskKey> = self.recorded().into_iter().take(2).collect();
                 self.forget(ended);
             }
-            Move::Replay(index) => {
+            ModelAction::Replay(index) => {
                 if !self.sent.is_empty() {
                     let directive = index.get(&self.sent).clone();
                     let session = self.session;
-                    self.step(Input::Directive {
+                    self.step(AgentInput::Directive {
                         session,
                         directive: directive.into(),
                     });
                 }
             }
-            Move::Reconnect => {
+            ModelAction::Reconnect => {
                 self.session += 1;
                 let session = self.session;
-                self.step(Input::Connected { session });
+                self.step(AgentInput::Connected { session });
             }
-            Move::Disconnect => {
+            ModelAction::Disconnect => {
                 let session = self.session;
-                self.step(Input::Disconnected { session });
+                self.step(AgentInput::Disconnected { session });
             }
-            Move::KeeperTakes => self.keeper_takes(),
-            Move::AgentHears => {
+            ModelAction::DeliverToKeeper => self.deliver_to_keeper(),
+            ModelAction::DeliverToAgent => {
                 if let Some(reply) = self.replies.pop_front() {
                     self.step(reply);
                 }
             }
-            Move::Prepared(well) => self.prepared(well),
-            Move::HookEnds(well) => self.end_hook(well),
-            Move::ProcessEnds(index) => {
+            ModelAction::Prepared(succeeds) => self.prepared(succeeds),
+            ModelAction::HookEnds(succeeds) => self.end_hook(succeeds),
+            ModelAction::ProcessEnds(index) => {
                 let running = self.running();
                 if !running.is_empty() {
                     let key = *index.get(&running);
                     self.end(key, 0);
                 }
             }
-            Move::Time(passed) => {
-                self.now_ms += passed;
-                self.step(Input::Tick);
+            ModelAction::AdvanceTime(elapsed_ms) => {
+                self.now_ms += elapsed_ms;
+                self.step(AgentInput::Tick);
             }
-            Move::AgentRestarts(requests_arrive) => self.restart_agent(requests_arrive),
-            Move::KeeperRestarts => self.restart_keeper(),
+            ModelAction::AgentRestarts(requests_arrive) => self.restart_agent(requests_arrive),
+            ModelAction::KeeperRestarts => self.restart_keeper(),
         }
     }
 
-    /// Everything in flight arrives, and the leader stops every job.
-    pub(crate) fn heal(&mut self) {
-        self.play(Move::Reconnect);
+    /// Stops every job and delivers everything in flight.
+    pub(crate) fn stop_all_and_settle(&mut self) {
+        self.apply(ModelAction::Reconnect);
         for job in self.epochs.keys().copied().collect::<Vec<_>>() {
             self.tombstone(job);
         }
         for _ in 0..60 {
             self.drain();
-            self.play(Move::Time(3_000));
+            self.apply(ModelAction::AdvanceTime(3_000));
         }
-        // Tasks that wait for nothing any more are told too.
-        self.play(Move::Reconnect);
+        // Reconnect to obtain a final inventory.
+        self.apply(ModelAction::Reconnect);
     }
 
     pub(crate) fn forget_all(&mut self) {
@@ -169,11 +172,12 @@ impl World {
     }
 
     pub(crate) fn running(&self) -> Vec<TaskKey> {
-        let runs = |(key, (_, process)): (&TaskKey, &(TaskMemo, Process))| match process {
-            Process::Runs { .. } => Some(*key),
-            Process::Ended(_) => None,
-        };
-        self.processes.iter().filter_map(runs).collect()
+        let running_key =
+            |(key, (_, process)): (&TaskKey, &(TaskMetadata, ModelProcess))| match process {
+                ModelProcess::Running { .. } => Some(*key),
+                ModelProcess::Ended(_) => None,
+            };
+        self.processes.iter().filter_map(running_key).collect()
     }
 
     pub(crate) fn recorded(&self) -> Vec<TaskKey> {
@@ -189,8 +193,8 @@ impl World {
         self.last_inventory.clone()
     }
 
-    pub(crate) fn held(&self) -> usize {
-        self.core.held()
+    pub(crate) fn task_count(&self) -> usize {
+        self.core.task_count()
     }
 
     fn drain(&mut self) {
@@ -199,22 +203,24 @@ impl World {
             || !self.preparing.is_empty()
             || !self.running_hooks.is_empty()
         {
-            self.play(Move::KeeperTakes);
-            self.play(Move::AgentHears);
-            self.play(Move::Prepared(true));
-            self.play(Move::HookEnds(true));
+            self.apply(ModelAction::DeliverToKeeper);
+            self.apply(ModelAction::DeliverToAgent);
+            self.apply(ModelAction::Prepared(true));
+            self.apply(ModelAction::HookEnds(true));
         }
     }
 
-    fn end_hook(&mut self, well: bool) {
+    fn end_hook(&mut self, succeeds: bool) {
         let Some(run) = self.running_hooks.pop_front() else {
             return;
         };
-        if well && run.hook == Hook::Prolog {
+        if succeeds && run.hook == NodeHook::Prolog {
             self.entered.insert((run.job, run.epoch));
         }
-        let result = well.then_some(()).ok_or_else(|| "exit code 1".to_owned());
-        self.step(Input::HookEnded { run, result });
+        let result = succeeds
+            .then_some(())
+            .ok_or_else(|| "exit code 1".to_owned());
+        self.step(AgentInput::HookEnded { run, result });
     }
 
     fn start_hook(&mut self, run: HookRun) {
@@ -223,15 +229,18 @@ impl World {
             !self.running_hooks.iter().any(same),
             "{run:?} runs beside another"
         );
-        if run.hook == Hook::Epilog {
+        if run.hook == NodeHook::Epilog {
             self.entered.remove(&(run.job, run.epoch));
-            let runs = |key: &TaskKey| (key.job, key.epoch) == (run.job, run.epoch);
-            assert!(!self.running().iter().any(runs), "{run:?} before the end");
+            let in_attempt = |key: &TaskKey| (key.job, key.epoch) == (run.job, run.epoch);
+            assert!(
+                !self.running().iter().any(in_attempt),
+                "{run:?} before the end"
+            );
         }
         self.running_hooks.push_back(run);
     }
 
-    fn direct(&mut self, fill: impl FnOnce(&mut Directive)) {
+    fn send_directive(&mut self, fill: impl FnOnce(&mut Directive)) {
         self.applied += 1;
         let mut directive = Directive {
             cluster_id: 5,
@@ -243,7 +252,7 @@ impl World {
         fill(&mut directive);
         self.sent.push(directive.clone());
         let session = self.session;
-        self.step(Input::Directive {
+        self.step(AgentInput::Directive {
             session,
             directive: directive.into(),
         });
@@ -258,9 +267,9 @@ impl World {
             epoch: Epoch(*epoch),
             rank,
         };
-        // A leader launches a task only until it has its end.
+        // A leader stops launching a task once it has recorded the exit.
         if !self.may_forget.contains(&key) {
-            self.direct(|d| d.launch.push(launch_task(key)));
+            self.send_directive(|d| d.launch.push(launch_task(key)));
         }
     }
 
@@ -270,45 +279,45 @@ impl World {
         };
         let through = Epoch(*epoch);
         self.tombstones.insert(job, through);
-        self.direct(|d| d.stop.push(Tombstone { job, through }));
+        self.send_directive(|d| d.stop.push(Tombstone { job, through }));
     }
 
     fn forget(&mut self, keys: Vec<TaskKey>) {
         self.may_forget.extend(&keys);
-        self.direct(|d| d.forget = keys);
+        self.send_directive(|d| d.forget = keys);
     }
 
-    fn step(&mut self, input: Input) {
+    fn step(&mut self, input: AgentInput) {
         let mut effects = Vec::new();
         let directive = match &input {
-            Input::Directive { directive, .. } => Some((**directive).clone()),
+            AgentInput::Directive { directive, .. } => Some((**directive).clone()),
             _ => None,
         };
         self.core.step(self.now_ms, input, &mut effects);
-        let refused = |e: &Effect| matches!(e, Effect::Refused { .. });
-        // Accepted ones, as far as can be seen from outside: the fence stands where they put it.
+        let refused = |e: &AgentEffect| matches!(e, AgentEffect::Rejected { .. });
+        // A directive counts as accepted if the fence now matches it.
         self.accepted
             .extend(directive.filter(|d| {
                 self.core.fence().applied == d.applied && !effects.iter().any(refused)
             }));
         for effect in effects {
-            self.carry_out(effect);
+            self.perform(effect);
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn perform(&mut self, effect: AgentEffect) {
         match effect {
-            Effect::Register { inventory, .. } => self.last_inventory = inventory.events,
-            Effect::SaveFence(fence) => {
+            AgentEffect::Register { inventory, .. } => self.last_inventory = inventory.events,
+            AgentEffect::SaveFence(fence) => {
                 let newer = (fence.term, fence.applied) >= (self.fence.term, self.fence.applied);
                 assert!(newer, "the fence never goes back");
                 self.fence = fence;
             }
-            Effect::Prepare { launch } => self.preparing.push_back(launch.key),
-            Effect::Spawn { ref launch, .. } => {
+            AgentEffect::Prepare { launch } => self.preparing.push_back(launch.key),
+            AgentEffect::Spawn { ref launch, .. } => {
                 let key = launch.key;
                 assert!(
-                    !self.heard_stop(key),
+                    !self.is_tombstoned(key),
                     "{key:?} starts though a tombstone has named it"
                 );
                 assert!(
@@ -317,56 +326,58 @@ impl World {
                 );
                 self.requests.push_back(effect);
             }
-            Effect::RunHook(run) => self.start_hook(run),
-            Effect::Signal { .. } | Effect::PersistExit { .. } | Effect::Forget { .. } => {
+            AgentEffect::RunHook(run) => self.start_hook(run),
+            AgentEffect::Signal { .. }
+            | AgentEffect::PersistExit { .. }
+            | AgentEffect::Forget { .. } => {
                 self.requests.push_back(effect);
             }
-            Effect::Disconnect { .. }
-            | Effect::Warn { .. }
-            | Effect::Deliver { .. }
-            | Effect::TellStop { .. }
-            | Effect::JoinCheckpoint { .. }
-            | Effect::Report { .. }
-            | Effect::RenewLease { .. }
-            | Effect::VerifyCheckpoint { .. }
-            | Effect::PruneCheckpoints { .. }
-            | Effect::CopyCheckpoint(_)
-            | Effect::DropCopies(_)
-            | Effect::Revoke(_)
-            | Effect::TellTask { .. }
-            | Effect::LookAtGpus { .. }
-            | Effect::RunCheck { .. }
-            | Effect::CheckDriver { .. }
-            | Effect::Reboot
-            | Effect::StartStandby { .. }
-            | Effect::EndStandby { .. }
-            | Effect::Probe { .. }
-            | Effect::ShowStacks { .. }
-            | Effect::EndProcess { .. }
-            | Effect::SaveMasters(_)
-            | Effect::Refused { .. } => {}
+            AgentEffect::Disconnect { .. }
+            | AgentEffect::SendLimitSignal { .. }
+            | AgentEffect::DeliverSignal { .. }
+            | AgentEffect::LogStopCause { .. }
+            | AgentEffect::JoinCheckpoint { .. }
+            | AgentEffect::Report { .. }
+            | AgentEffect::RenewLease { .. }
+            | AgentEffect::VerifyCheckpoint { .. }
+            | AgentEffect::PruneCheckpoints { .. }
+            | AgentEffect::CopyCheckpoint(_)
+            | AgentEffect::DropCopies(_)
+            | AgentEffect::Revoke(_)
+            | AgentEffect::SendToTask { .. }
+            | AgentEffect::PollGpus { .. }
+            | AgentEffect::RunCheck { .. }
+            | AgentEffect::CheckDriver { .. }
+            | AgentEffect::Reboot
+            | AgentEffect::StartStandby { .. }
+            | AgentEffect::EndStandby { .. }
+            | AgentEffect::Probe { .. }
+            | AgentEffect::ShowStacks { .. }
+            | AgentEffect::KillProcess { .. }
+            | AgentEffect::SaveMasters(_)
+            | AgentEffect::Rejected { .. } => {}
         }
     }
 
     /// True if a tombstone of this task is among the directives that the agent has accepted.
-    fn heard_stop(&self, key: TaskKey) -> bool {
-        let names = |d: &Directive| {
+    fn is_tombstoned(&self, key: TaskKey) -> bool {
+        let covers = |d: &Directive| {
             d.stop
                 .iter()
                 .any(|t| t.job == key.job && key.epoch <= t.through)
         };
-        self.accepted.iter().any(names)
+        self.accepted.iter().any(covers)
     }
 
-    fn keeper_takes(&mut self) {
+    fn deliver_to_keeper(&mut self) {
         let Some(request) = self.requests.pop_front() else {
             return;
         };
         match request {
-            Effect::Spawn { launch, memo, .. } => self.spawn(launch, memo),
-            Effect::Signal { key, signal, .. } => self.signal(key, signal),
-            Effect::PersistExit { key, exit } => self.record(key, exit),
-            Effect::Forget { key } => {
+            AgentEffect::Spawn { launch, meta, .. } => self.spawn(launch, meta),
+            AgentEffect::Signal { key, signal, .. } => self.signal(key, signal),
+            AgentEffect::PersistExit { key, exit } => self.record(key, exit),
+            AgentEffect::Forget { key } => {
                 assert!(
                     self.may_forget.contains(&key),
                     "{key:?} is forgotten unasked"
@@ -379,16 +390,16 @@ impl World {
         }
     }
 
-    fn spawn(&mut self, launch: Arc<LaunchTask>, memo: TaskMemo) {
+    fn spawn(&mut self, launch: Arc<LaunchTask>, meta: TaskMetadata) {
         let key = launch.key;
         let at_ms = self.now_ms;
         let reply = match self.processes.get(&key) {
-            Some((_, Process::Runs { pid, .. })) => Input::Spawned {
+            Some((_, ModelProcess::Running { pid, .. })) => AgentInput::Spawned {
                 key,
                 pid: *pid,
                 at_ms,
             },
-            Some((_, Process::Ended(exit))) => Input::TaskExited {
+            Some((_, ModelProcess::Ended(exit))) => AgentInput::TaskExited {
                 key,
                 exit: exit.clone(),
             },
@@ -401,18 +412,18 @@ impl World {
                 assert!(others.is_empty(), "{key:?} starts beside {others:?}");
                 assert!(self.started.insert(key), "{key:?} starts twice");
                 self.next_pid += 1;
-                let (pid, stubborn) = (self.next_pid, self.next_pid.is_multiple_of(3));
+                let (pid, ignores_term) = (self.next_pid, self.next_pid.is_multiple_of(3));
                 self.processes
-                    .insert(key, (memo, Process::Runs { pid, stubborn }));
-                Input::Spawned { key, pid, at_ms }
+                    .insert(key, (meta, ModelProcess::Running { pid, ignores_term }));
+                AgentInput::Spawned { key, pid, at_ms }
             }
         };
         self.replies.push_back(reply);
     }
 
     fn signal(&mut self, key: TaskKey, signal: StopSignal) {
-        if let Some((_, Process::Runs { stubborn, .. })) = self.processes.get(&key)
-            && (signal == StopSignal::Kill || !stubborn)
+        if let Some((_, ModelProcess::Running { ignores_term, .. })) = self.processes.get(&key)
+            && (signal == StopSignal::Kill || !ignores_term)
         {
             self.end(key, 143);
         }
@@ -421,42 +432,44 @@ impl World {
     fn record(&mut self, key: TaskKey, exit: TaskExit) {
         match self.processes.get(&key) {
             None => {
-                self.processes
-                    .insert(key, (TaskMemo::default(), Process::Ended(exit.clone())));
-                self.replies.push_back(Input::TaskExited { key, exit });
+                self.processes.insert(
+                    key,
+                    (TaskMetadata::default(), ModelProcess::Ended(exit.clone())),
+                );
+                self.replies.push_back(AgentInput::TaskExited { key, exit });
             }
-            Some((_, Process::Ended(exit))) => {
-                self.replies.push_back(Input::TaskExited {
+            Some((_, ModelProcess::Ended(exit))) => {
+                self.replies.push_back(AgentInput::TaskExited {
                     key,
                     exit: exit.clone(),
                 });
             }
-            Some((_, Process::Runs { .. })) => {}
+            Some((_, ModelProcess::Running { .. })) => {}
         }
     }
 
     fn end(&mut self, key: TaskKey, code: i32) {
         let exit = exit(code, self.now_ms);
         if let Some((_, process)) = self.processes.get_mut(&key) {
-            *process = Process::Ended(exit.clone());
+            *process = ModelProcess::Ended(exit.clone());
         }
-        self.replies.push_back(Input::TaskExited { key, exit });
+        self.replies.push_back(AgentInput::TaskExited { key, exit });
     }
 
-    fn prepared(&mut self, well: bool) {
+    fn prepared(&mut self, succeeds: bool) {
         if let Some(key) = self.preparing.pop_front() {
-            let result = match well {
-                true => Ok(Prepared::default()),
-                false => Err(PrepareFault::PortInUse { port: 1 }),
+            let result = match succeeds {
+                true => Ok(PreparedTask::default()),
+                false => Err(PrepareError::PortInUse { port: 1 }),
             };
-            self.step(Input::Prepared { key, result });
+            self.step(AgentInput::Prepared { key, result });
         }
     }
 
-    /// The agent dies with all that it had in mind; what it has sent to the keeper may still arrive.
+    /// Crashes the agent, losing its in-memory state. Requests already sent to the keeper may still arrive.
     fn restart_agent(&mut self, requests_arrive: bool) {
         while requests_arrive && !self.requests.is_empty() {
-            self.keeper_takes();
+            self.deliver_to_keeper();
         }
         self.requests.clear();
         self.replies.clear();
@@ -467,40 +480,40 @@ impl World {
             ..AgentConfig::default()
         };
         self.core = AgentCore::new(config, self.fence, self.now_ms);
-        self.tell_keeper_state();
+        self.send_keeper_state();
     }
 
-    /// The keeper dies with its tasks; what was on the wires is lost.
+    /// Crashes the keeper, losing its processes and all queued messages.
     fn restart_keeper(&mut self) {
         self.requests.clear();
         self.replies.clear();
         for key in self.running() {
             let lost = exit(-1, self.now_ms);
             self.processes
-                .insert(key, (TaskMemo::default(), Process::Ended(lost)));
+                .insert(key, (TaskMetadata::default(), ModelProcess::Ended(lost)));
         }
         self.incarnation += 1;
-        self.tell_keeper_state();
+        self.send_keeper_state();
     }
 
-    fn tell_keeper_state(&mut self) {
+    fn send_keeper_state(&mut self) {
         let tasks = self
             .processes
             .iter()
-            .map(|(key, (memo, process))| KeptTask {
+            .map(|(key, (meta, process))| AdoptedTask {
                 key: *key,
-                memo: memo.clone(),
+                meta: meta.clone(),
                 phase: match process {
-                    Process::Runs { pid, .. } => KeptPhase::Running {
+                    ModelProcess::Running { pid, .. } => AdoptedPhase::Running {
                         pid: *pid,
                         since_ms: 1,
                     },
-                    Process::Ended(exit) => KeptPhase::Ended(exit.clone()),
+                    ModelProcess::Ended(exit) => AdoptedPhase::Ended(exit.clone()),
                 },
             })
             .collect();
         let incarnation = self.incarnation;
-        self.step(Input::KeeperState { incarnation, tasks });
+        self.step(AgentInput::KeeperState { incarnation, tasks });
     }
 }
 
@@ -538,8 +551,8 @@ fn launch_task(key: TaskKey) -> LaunchTask {
         holders: Default::default(),
         restart_count: 0,
         lost_node: match key.job.0 {
-            1 => LostNodeRule::Fence,
-            _ => LostNodeRule::Restart,
+            1 => LostNodePolicy::Fence,
+            _ => LostNodePolicy::Restart,
         },
         grace_ms: 500,
         ..LaunchTask::default()

@@ -1,30 +1,33 @@
-//! Brings a batch split to every rank through the log, so that no leader change or broken connection leaves ranks disagreeing.
+//! Distributes a batch split to every rank through the log, so that no leader change or broken connection leaves ranks disagreeing.
 
 use std::collections::BTreeSet;
 
 use berth_state::Job;
 use berth_state::command::Command;
 use berth_state::operations::{BatchSplit, OperationStep};
-use berth_types::Shares;
+use berth_types::BatchShares;
 
-use super::Pace;
-use super::mitigation::Coming;
+use super::AttemptMonitor;
+use super::mitigation::PendingSplit;
 use crate::leader::Leader;
 
-/// How far an attempt's newest split has come.
+/// The distribution state of an attempt's newest batch split.
 #[derive(Default)]
 pub(super) struct BatchSplitProgress {
     pub(super) unproposed: Option<BatchSplit>,
-    /// Identifies the split that `sessions` have.
+    /// Identifies the split that `sessions` have been sent.
     from_step: u64,
     sessions: BTreeSet<u64>,
 }
 
 impl Leader<'_> {
-    pub(super) fn advance_split(&mut self, job: &Job, pace: &mut Pace) {
-        if let Some(split) = pace.splits.unproposed.take() {
+    pub(super) fn advance_split(&mut self, job: &Job, monitor: &mut AttemptMonitor) {
+        if let Some(split) = monitor.splits.unproposed.take() {
             let step = OperationStep::SplitBatch(job.id, split.clone());
-            if !self.proposals.offer(Command::RecordOperation(step), None) {
+            if !self
+                .proposals
+                .try_push(Command::RecordOperation(step), None)
+            {
                 // The cluster version is too low to log it.
                 self.send_splits(job, &[&split], &mut BTreeSet::new());
             }
@@ -36,16 +39,16 @@ impl Leader<'_> {
             .get(&job.id)
             .into_iter()
             .flatten();
-        let mut splits = Vec::from_iter(
-            logged.filter(|split| (split.epoch, split.generation) == (pace.epoch, pace.generation)),
-        );
+        let mut splits = Vec::from_iter(logged.filter(|split| {
+            (split.epoch, split.generation) == (monitor.epoch, monitor.generation)
+        }));
         let Some(&newest) = splits.last() else {
             return;
         };
-        if pace.splits.from_step != newest.from_step {
-            pace.splits.from_step = newest.from_step;
-            pace.splits.sessions.clear();
-            pace.coming.get_or_insert_with(|| Coming {
+        if monitor.splits.from_step != newest.from_step {
+            monitor.splits.from_step = newest.from_step;
+            monitor.splits.sessions.clear();
+            monitor.pending_split.get_or_insert_with(|| PendingSplit {
                 from_step: newest.from_step,
                 parts: newest
                     .parts
@@ -55,24 +58,27 @@ impl Leader<'_> {
             });
         }
         // A task keeps its last two messages, so repeating only the newest would displace the split that is still in force.
-        if pace.beat.step() >= newest.from_step {
+        if monitor.hang_detector.step() >= newest.from_step {
             splits = vec![newest];
         }
-        self.send_splits(job, &splits, &mut pace.splits.sessions);
+        self.send_splits(job, &splits, &mut monitor.splits.sessions);
     }
 
     fn send_splits(&mut self, job: &Job, splits: &[&BatchSplit], sent: &mut BTreeSet<u64>) {
         for task in job.attempt.iter().flat_map(|attempt| &attempt.tasks) {
-            if let Some((id, session)) = self.agents.of_node(task.placement.node)
+            if let Some((id, session)) = self.agents.session_of(task.placement.node)
                 && sent.insert(id)
             {
-                session.out.shares.extend(splits.iter().map(|split| Shares {
-                    job: job.id,
-                    epoch: split.epoch,
-                    from_step: split.from_step,
-                    parts: split.parts.clone(),
-                }));
-                self.agents.dirty.insert(id);
+                session
+                    .outbox
+                    .shares
+                    .extend(splits.iter().map(|split| BatchShares {
+                        job: job.id,
+                        epoch: split.epoch,
+                        from_step: split.from_step,
+                        parts: split.parts.clone(),
+                    }));
+                self.agents.dirty_sessions.insert(id);
             }
         }
     }

@@ -1,46 +1,50 @@
-//! What is told of an attempt's pace, behind the job's name.
+//! The texts of straggler and hang events. Each follows the job's name.
 
-use super::{Note, node_of};
-use crate::stragglers::{Beat, Cause, Change, Need, Slow};
-use berth_state::command::PaceNote;
-use berth_state::health::Telemetry;
+use super::{StepRateEvent, node_of};
+use crate::stragglers::{DetectedSlowdown, HangDetector, SlowdownCause, SlowdownChange, StepCost};
+use berth_state::command::StragglerEvent;
+use berth_state::health::GpuTelemetry;
 use berth_state::{Job, State};
 
-/// Why a GPU holds its clocks down: NVML's bits (`nvmlClocksEventReason…`), the weightiest first.
-const HELD_DOWN: [(u64, &str); 3] = [
+/// NVML's throttle bits (`nvmlClocksEventReason…`), the most severe first.
+const THROTTLE_REASONS: [(u64, &str); 3] = [
     (0x20 | 0x40, "by heat"),
     (0x8 | 0x80, "by its hardware"),
     (0x4, "by its power limit"),
 ];
 
-/// Who or what has become slow, or no longer is.
-pub(super) fn change(state: &State, telemetry: &Telemetry, job: &Job, change: &Change) -> Note {
+pub(super) fn slowdown_event(
+    state: &State,
+    telemetry: &GpuTelemetry,
+    job: &Job,
+    change: &SlowdownChange,
+) -> StepRateEvent {
     match change {
-        Change::Slow(slow) => {
-            let ms = |need: &Need| need.total() / 1000.0;
-            let than = match slow.rank {
+        SlowdownChange::Began(slow) => {
+            let ms = |cost: &StepCost| cost.total() / 1000.0;
+            let comparison = match slow.rank {
                 Some(_) => "the others need",
                 None => "before that it was",
             };
             let text = format!(
-                "is slowed down by {}, cause {}: it needs {:.0} ms for a step, {than} {:.0} ms{}",
-                who(state, job, slow),
+                "is slowed down by {}, cause {}: it needs {:.0} ms for a step, {comparison} {:.0} ms{}",
+                culprit(state, job, slow),
                 slow.cause,
-                ms(&slow.need),
-                ms(&slow.usual),
-                held_down(telemetry, job, slow).unwrap_or_default(),
+                ms(&slow.cost),
+                ms(&slow.baseline),
+                throttle_text(telemetry, job, slow).unwrap_or_default(),
             );
-            (PaceNote::Slow, text)
+            (StragglerEvent::Slow, text)
         }
-        Change::Over(slow) => {
-            let text = format!("is no longer slowed down by {}", who(state, job, slow));
-            (PaceNote::Recovered, text)
+        SlowdownChange::Ended(slow) => {
+            let text = format!("is no longer slowed down by {}", culprit(state, job, slow));
+            (StragglerEvent::Recovered, text)
         }
     }
 }
 
-/// Such as `rank 3 on node n7`.
-pub(super) fn who(state: &State, job: &Job, slow: &Slow) -> String {
+/// Names the slow part of a job, such as `rank 3 on node n7`.
+pub(super) fn culprit(state: &State, job: &Job, slow: &DetectedSlowdown) -> String {
     let Some(rank) = slow.rank else {
         return "all its ranks".to_owned();
     };
@@ -50,34 +54,35 @@ pub(super) fn who(state: &State, job: &Job, slow: &Slow) -> String {
     }
 }
 
-/// What a slow rank's GPU says of it, if it computes slowly.
-fn held_down(telemetry: &Telemetry, job: &Job, slow: &Slow) -> Option<String> {
-    let rank = slow.rank.filter(|_| slow.cause == Cause::Compute)?;
-    let place = &job.attempt.as_ref()?.workers().nth(rank)?.placement;
-    let digests = telemetry.get(&place.node)?;
-    let mut its = digests
+/// Describes the throttling of a straggler's GPU, if the cause is compute.
+fn throttle_text(telemetry: &GpuTelemetry, job: &Job, slow: &DetectedSlowdown) -> Option<String> {
+    let rank = slow.rank.filter(|_| slow.cause == SlowdownCause::Compute)?;
+    let placement = &job.attempt.as_ref()?.workers().nth(rank)?.placement;
+    let digests = telemetry.get(&placement.node)?;
+    let mut rank_digests = digests
         .iter()
-        .filter(|digest| place.gpus.iter().any(|share| share.gpu == digest.gpu));
-    its.find_map(|digest| {
+        .filter(|digest| placement.gpus.iter().any(|share| share.gpu == digest.gpu));
+    rank_digests.find_map(|digest| {
         let bits = digest.throttle?;
-        let (_, by) = HELD_DOWN.iter().find(|(mask, _)| bits & mask != 0)?;
+        let (_, reason) = THROTTLE_REASONS.iter().find(|(mask, _)| bits & mask != 0)?;
         let clock = match (digest.sm_mhz, digest.max_sm_mhz) {
-            (Some(now), Some(most)) => format!(" at {now} of {most} MHz"),
+            (Some(mhz), Some(max_mhz)) => format!(" at {mhz} of {max_mhz} MHz"),
             _ => String::new(),
         };
-        let heat = match digest.temp_c {
+        let temperature = match digest.temp_c {
             Some(celsius) => format!(", {celsius} °C"),
             None => String::new(),
         };
         let gpu = digest.gpu;
-        Some(format!("; its GPU {gpu} is throttled{clock} {by}{heat}"))
+        Some(format!(
+            "; its GPU {gpu} is throttled{clock} {reason}{temperature}"
+        ))
     })
 }
 
-/// How long there has been no step.
-pub(super) fn silence(beat: &Beat, silent_ms: u64) -> String {
+pub(super) fn hang_text(detector: &HangDetector, silent_ms: u64) -> String {
     let seconds = |ms: u64| ms as f64 / 1000.0;
-    let (silent, usual) = (seconds(silent_ms), seconds(beat.step_ms()));
-    let step = beat.step();
-    format!("no step for {silent:.1} s after step {step}, where one takes {usual:.1} s")
+    let (silent, typical) = (seconds(silent_ms), seconds(detector.step_ms()));
+    let step = detector.step();
+    format!("no step for {silent:.1} s after step {step}, where one takes {typical:.1} s")
 }

@@ -1,127 +1,136 @@
-//! What is done about a job that is slowed down, and what that costs it.
+//! Prices and applies the mitigations for a slowed-down job.
 
 use std::collections::BTreeSet;
 
 use berth_types::NodeId;
 
-use super::{Care, Note, Pace, event_text, node_of};
-use crate::stragglers::{Cure, Offer, Slow};
+use super::{AttemptMonitor, MitigationHistory, StepRateEvent, event_text, node_of};
+use crate::stragglers::{DetectedSlowdown, Mitigation, MitigationOption};
 use berth_planner::relocate;
-use berth_state::command::{Bundle, PaceNote};
+use berth_state::command::{PlanBundle, StragglerEvent};
 use berth_state::operations::BatchSplit;
 use berth_state::{Job, State};
 
-/// Every rank has heard of new shares after this.
-const SHARES_MS: u64 = 2_000;
-/// An attempt takes at least so long to start again.
-const LEAST_RESTART_MS: u64 = 5_000;
-/// Each move of a job doubles the price of the next one, up to this many times: it may be the job itself.
+/// The time for a new batch split to reach every rank.
+const SPLIT_PROPAGATION_MS: u64 = 2_000;
+const MIN_RESTART_MS: u64 = 5_000;
+/// Each move doubles the price of the job's next one, up to this many times, since the job itself may be the cause.
 const MAX_DOUBLINGS: u32 = 6;
 
-/// Parts of a batch that are in force from a step on.
-pub(super) struct Coming {
+/// Each rank's share of a batch, effective from `from_step`.
+pub(super) struct PendingSplit {
     pub(super) from_step: u64,
     pub(super) parts: Vec<f64>,
 }
 
-impl Pace {
-    /// Buys a cure if it is time for one: new shares are on their way then, or there is a bundle to propose.
-    pub(super) fn cure(
+impl AttemptMonitor {
+    /// Applies a mitigation if one is due. Schedules a new batch split, or returns the bundle that moves the job.
+    pub(super) fn mitigate(
         &mut self,
         now_ms: u64,
         state: &State,
         job: &Job,
-        care: &mut Care,
-    ) -> Option<(Option<Bundle>, Note)> {
-        if let Some(coming) = self.coming.take_if(|c| c.from_step <= self.beat.step()) {
-            self.gang.set_shares(&coming.parts);
+        history: &mut MitigationHistory,
+    ) -> Option<(Option<PlanBundle>, StepRateEvent)> {
+        if let Some(split) = self
+            .pending_split
+            .take_if(|split| split.from_step <= self.hang_detector.step())
+        {
+            self.stragglers.set_shares(&split.parts);
         }
         if job.spec.restart.cure_slow == Some(false) {
             return None;
         }
         let shares = self.new_shares();
-        if self.gang.slow().next().is_none() {
-            // Nobody is slow any more: equal parts cost nothing.
+        if self.stragglers.slowdowns().next().is_none() {
+            // No rank is slow any more, and going back to equal shares is free.
             let parts = shares?;
-            self.share(parts);
+            self.schedule_split(parts);
             let text = "gives every rank an equal part of each batch again".to_owned();
-            return Some((None, (PaceNote::Cured, text)));
+            return Some((None, (StragglerEvent::Mitigated, text)));
         }
-        let doubled = 1 << care.moves.min(MAX_DOUBLINGS);
-        let restart_ms = self.restart_ms(now_ms, job).saturating_mul(doubled);
-        let price = |cure, price_ms| Offer { cure, price_ms };
-        let mut offers = vec![
-            price(Cure::Move, restart_ms),
-            price(Cure::Restart, restart_ms),
+        let backoff = 1 << history.moves.min(MAX_DOUBLINGS);
+        let restart_ms = self.restart_ms(now_ms, job).saturating_mul(backoff);
+        let option = |mitigation, cost_ms| MitigationOption {
+            mitigation,
+            cost_ms,
+        };
+        let mut options = vec![
+            option(Mitigation::Move, restart_ms),
+            option(Mitigation::Restart, restart_ms),
         ];
         if shares.is_some() {
-            offers.push(price(Cure::Rebalance, SHARES_MS));
+            options.push(option(Mitigation::Rebalance, SPLIT_PROPAGATION_MS));
         }
-        let lost_ms = self.gang.lost_ms();
-        let offer = self.gang.advise(&offers)?;
-        let slow: Vec<Slow> = self.gang.slow().copied().collect();
-        let who: Vec<String> = slow
+        let lost_ms = self.stragglers.lost_ms();
+        let chosen = self.stragglers.due_mitigation(&options)?;
+        let slow: Vec<DetectedSlowdown> = self.stragglers.slowdowns().copied().collect();
+        let culprits: Vec<String> = slow
             .iter()
-            .map(|s| event_text::who(state, job, s))
+            .map(|slow| event_text::culprit(state, job, slow))
             .collect();
-        let why = format!(
+        let reason = format!(
             "{} cost it {:.1} s so far, and the mitigation costs {:.1} s",
-            who.join(", "),
+            culprits.join(", "),
             lost_ms as f64 / 1000.0,
-            offer.price_ms as f64 / 1000.0
+            chosen.cost_ms as f64 / 1000.0
         );
-        if offer.cure == Cure::Rebalance {
-            care.buy(self, false);
-            self.share(shares?);
-            let text = format!("gives stragglers less of each batch: {why}");
-            return Some((None, (PaceNote::Cured, text)));
+        if chosen.mitigation == Mitigation::Rebalance {
+            history.record(self, false);
+            self.schedule_split(shares?);
+            let text = format!("gives stragglers less of each batch: {reason}");
+            return Some((None, (StragglerEvent::Mitigated, text)));
         }
-        let away: BTreeSet<NodeId> = match offer.cure {
-            Cure::Restart => job
+        let avoid: BTreeSet<NodeId> = match chosen.mitigation {
+            Mitigation::Restart => job
                 .attempt
                 .iter()
-                .flat_map(|a| a.workers())
-                .map(|t| t.placement.node)
+                .flat_map(|attempt| attempt.workers())
+                .map(|task| task.placement.node)
                 .collect(),
             _ => slow
                 .iter()
                 .filter_map(|slow| node_of(job, slow.rank?))
                 .collect(),
         };
-        let away: Vec<NodeId> = away.into_iter().collect();
-        // Without room elsewhere it stays, and rent is paid anew.
-        let bundle = relocate(state, job, &away, &why, now_ms)?;
-        care.buy(self, true);
-        let text = format!("moves away from the slow nodes: {why}");
-        Some((Some(bundle), (PaceNote::Cured, text)))
+        let avoid: Vec<NodeId> = avoid.into_iter().collect();
+        // Without free capacity the job stays, and lost time accumulates from zero again.
+        let bundle = relocate(state, job, &avoid, &reason, now_ms)?;
+        history.record(self, true);
+        let text = format!("moves away from the slow nodes: {reason}");
+        Some((Some(bundle), (StragglerEvent::Mitigated, text)))
     }
 
-    /// Better parts of each batch, if every rank takes any, and none are on their way.
+    /// Better batch shares, if every rank supports them and no split is pending.
     fn new_shares(&self) -> Option<Vec<f64>> {
-        let all = self.gang.ranks() > 1 && self.balancing.len() == self.gang.ranks();
-        let shares = self.gang.better_shares()?;
-        (all && self.coming.is_none()).then_some(shares)
+        let can_balance =
+            self.stragglers.ranks() > 1 && self.balancing_ranks.len() == self.stragglers.ranks();
+        let shares = self.stragglers.better_shares()?;
+        (can_balance && self.pending_split.is_none()).then_some(shares)
     }
 
-    /// Time that a new attempt takes to be where this one is: to start, and to do the steps since the checkpoint again.
+    /// The time for a new attempt to catch up: its start-up, plus the steps since the last checkpoint.
     fn restart_ms(&self, now_ms: u64, job: &Job) -> u64 {
-        let started_ms = job.attempt.as_ref().map_or(now_ms, |a| a.started_ms);
-        let start_ms = self.first_ms.saturating_sub(started_ms);
-        let saved = job.checkpoints.first().map_or(0, |c| c.step);
-        let steps = self.beat.step().saturating_sub(saved);
-        let again_ms = steps.saturating_mul(self.beat.step_ms());
-        start_ms.max(LEAST_RESTART_MS).saturating_add(again_ms)
+        let started_ms = job
+            .attempt
+            .as_ref()
+            .map_or(now_ms, |attempt| attempt.started_ms);
+        let start_ms = self.first_report_ms.saturating_sub(started_ms);
+        let checkpoint_step = job.checkpoints.first().map_or(0, |record| record.step);
+        let steps = self.hang_detector.step().saturating_sub(checkpoint_step);
+        let redo_ms = steps.saturating_mul(self.hang_detector.step_ms());
+        start_ms.max(MIN_RESTART_MS).saturating_add(redo_ms)
     }
 
-    fn share(&mut self, parts: Vec<f64>) {
-        let steps = SHARES_MS / self.beat.step_ms().max(1) + 2;
-        let from_step = self.beat.step().saturating_add(steps);
+    fn schedule_split(&mut self, parts: Vec<f64>) {
+        let steps = SPLIT_PROPAGATION_MS / self.hang_detector.step_ms().max(1) + 2;
+        let from_step = self.hang_detector.step().saturating_add(steps);
         self.splits.unproposed = Some(BatchSplit {
             epoch: self.epoch,
             generation: self.generation,
             from_step,
             parts: parts.iter().map(|part| (part * 1000.0) as u32).collect(),
         });
-        self.coming = Some(Coming { from_step, parts });
+        self.pending_split = Some(PendingSplit { from_step, parts });
     }
 }

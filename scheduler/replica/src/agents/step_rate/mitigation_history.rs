@@ -1,86 +1,83 @@
-//! What cures have gained a job: the time that its steps took before and after.
+//! Measures a mitigation's gain by comparing step times before and after it.
 
 use berth_types::Epoch;
 
-use super::{Note, Pace};
-use berth_state::command::PaceNote;
+use super::{AttemptMonitor, StepRateEvent};
+use berth_state::command::StragglerEvent;
 
-/// Steps that tell what a cure has gained.
-const STEPS: u64 = 20;
+/// The number of steps over which the gain is measured.
+const MEASURED_STEPS: u64 = 20;
 
-/// What was done for a job's pace, over all of its attempts.
+/// A job's mitigations, across all its attempts.
 #[derive(Default)]
-pub(super) struct Care {
-    /// How often it was moved.
+pub(super) struct MitigationHistory {
     pub(super) moves: u32,
-    /// The newest cure, until it is known what that has gained.
-    bought: Option<Bought>,
+    /// The latest mitigation, until its gain has been measured.
+    latest: Option<AppliedMitigation>,
 }
 
-/// A cure that was paid for.
-struct Bought {
+struct AppliedMitigation {
     epoch: Epoch,
-    /// True if it takes a new attempt.
-    moves: bool,
-    /// What a step took until then, in milliseconds.
+    /// Whether the mitigation starts a new attempt.
+    is_move: bool,
+    /// The mean step time before the mitigation.
     before_ms: f64,
-    /// The attempt in which it holds, its first step then, and when that was heard of.
-    from: Option<(Epoch, (u64, u64))>,
+    /// The attempt and `(step, time)` at which the mitigation took effect.
+    measured_from: Option<(Epoch, (u64, u64))>,
 }
 
-impl Care {
+impl MitigationHistory {
     /// True until it is known what the newest mitigation has gained.
     pub(super) fn is_measuring(&self) -> bool {
-        self.bought.is_some()
+        self.latest.is_some()
     }
 
-    /// A cure is bought for an attempt that is slowed down.
-    pub(super) fn buy(&mut self, pace: &Pace, moves: bool) {
-        self.moves += u32::from(moves);
-        let before_ms = since(pace.slow_from, pace.beat.last());
-        self.bought = before_ms.map(|before_ms| Bought {
-            epoch: pace.epoch,
-            moves,
+    pub(super) fn record(&mut self, monitor: &AttemptMonitor, is_move: bool) {
+        self.moves += u32::from(is_move);
+        let before_ms = mean_step_ms(monitor.slow_since, monitor.hang_detector.last_step());
+        self.latest = before_ms.map(|before_ms| AppliedMitigation {
+            epoch: monitor.epoch,
+            is_move,
             before_ms,
-            from: None,
+            measured_from: None,
         });
     }
 
-    /// What the newest cure has gained, once there were steps enough.
-    pub(super) fn gained(&mut self, pace: &Pace) -> Option<Note> {
-        let bought = self.bought.as_mut()?;
-        let is_over = match bought.from {
-            Some((epoch, _)) => epoch != pace.epoch,
-            None => !bought.moves && pace.epoch != bought.epoch,
+    /// Returns an event with the latest mitigation's gain, once enough steps have passed.
+    pub(super) fn measure_gain(&mut self, monitor: &AttemptMonitor) -> Option<StepRateEvent> {
+        let latest = self.latest.as_mut()?;
+        let is_stale = match latest.measured_from {
+            Some((epoch, _)) => epoch != monitor.epoch,
+            None => !latest.is_move && monitor.epoch != latest.epoch,
         };
-        if is_over {
-            // What another attempt takes is not the cure's doing.
-            self.bought = None;
+        if is_stale {
+            // Another attempt's step time cannot be attributed to the mitigation.
+            self.latest = None;
             return None;
         }
-        let is_in_force = match bought.moves {
-            true => pace.epoch > bought.epoch && pace.beat.step() > 0,
-            false => pace.coming.is_none(),
+        let is_in_force = match latest.is_move {
+            true => monitor.epoch > latest.epoch && monitor.hang_detector.step() > 0,
+            false => monitor.pending_split.is_none(),
         };
         if !is_in_force {
             return None;
         }
-        let last = pace.beat.last();
-        let (_, from) = *bought.from.get_or_insert((pace.epoch, last));
-        if last.0 < from.0.saturating_add(STEPS) {
+        let last = monitor.hang_detector.last_step();
+        let (_, from) = *latest.measured_from.get_or_insert((monitor.epoch, last));
+        if last.0 < from.0.saturating_add(MEASURED_STEPS) {
             return None;
         }
-        let (now_ms, before_ms) = (since(from, last)?, bought.before_ms);
-        self.bought = None;
+        let (after_ms, before_ms) = (mean_step_ms(from, last)?, latest.before_ms);
+        self.latest = None;
         let text = format!(
-            "needs {now_ms:.0} ms for a step since the mitigation, {before_ms:.0} ms before"
+            "needs {after_ms:.0} ms for a step since the mitigation, {before_ms:.0} ms before"
         );
-        Some((PaceNote::Recovered, text))
+        Some((StragglerEvent::Recovered, text))
     }
 }
 
-/// What a step took between two of them, in milliseconds.
-fn since(from: (u64, u64), to: (u64, u64)) -> Option<f64> {
+/// The mean step time between two `(step, time)` points.
+fn mean_step_ms(from: (u64, u64), to: (u64, u64)) -> Option<f64> {
     let steps = to.0.checked_sub(from.0).filter(|steps| *steps > 0)?;
     Some(to.1.saturating_sub(from.1) as f64 / steps as f64)
 }

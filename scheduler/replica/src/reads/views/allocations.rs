@@ -1,7 +1,7 @@
-//! The GPUs that a job's attempts have held.
+//! The GPUs allocated to each attempt of a job.
 
-use berth_api::views::{Holding, JobName};
-use berth_state::{Job, MAX_PAST};
+use berth_api::views::{AttemptAllocation, JobName};
+use berth_state::{Job, MAX_PAST_ATTEMPTS};
 
 pub(super) fn name_of(job: &Job) -> JobName {
     let label = job.element.map(|element| format!("[{}]", element.index));
@@ -12,9 +12,9 @@ pub(super) fn name_of(job: &Job) -> JobName {
     }
 }
 
-/// Oldest first; at most [`MAX_PAST`] and the current one.
-pub(super) fn holdings(job: &Job) -> impl Iterator<Item = Holding> {
-    let past = (job.past.iter().take(MAX_PAST)).map(|past| {
+/// The allocations of up to [`MAX_PAST_ATTEMPTS`] past attempts and of the current one, oldest first.
+pub(super) fn allocations(job: &Job) -> impl Iterator<Item = AttemptAllocation> {
+    let past = (job.past.iter().take(MAX_PAST_ATTEMPTS)).map(|past| {
         (
             past.epoch,
             past.started_ms,
@@ -22,9 +22,10 @@ pub(super) fn holdings(job: &Job) -> impl Iterator<Item = Holding> {
             past.gpus.clone(),
         )
     });
-    let current = (job.attempt.iter()).map(|own| (own.epoch, own.started_ms, None, own.gpus()));
+    let current = (job.attempt.iter())
+        .map(|attempt| (attempt.epoch, attempt.started_ms, None, attempt.gpus()));
     past.chain(current)
-        .map(|(epoch, started_ms, ended_ms, gpus)| Holding {
+        .map(|(epoch, started_ms, ended_ms, gpus)| AttemptAllocation {
             job: job.id,
             epoch,
             name: name_of(job),

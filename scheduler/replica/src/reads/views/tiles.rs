@@ -1,4 +1,4 @@
-//! A node in short: for each GPU who holds it, and how it does.
+//! A node's tiles in the overview: the jobs, readings and health of each GPU.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,16 @@ use berth_types::{GpuDigest, HealthStage, JobId, MILLI, NodeState};
 
 use super::allocations::name_of;
 
-fn read(tile: &mut GpuTile, digest: &GpuDigest) {
-    let small = |value: u64| u32::try_from(value).ok();
+fn apply_reading(tile: &mut GpuTile, digest: &GpuDigest) {
+    let to_u32 = |value: u64| u32::try_from(value).ok();
     let memory = digest.mem_used_bytes.zip(digest.mem_total_bytes);
-    tile.util_pct = digest.util_pct.and_then(small);
-    tile.temp_c = digest.temp_c.and_then(small);
-    tile.mem_pct = memory.and_then(|(used, all)| small(used.saturating_mul(100).checked_div(all)?));
+    tile.util_pct = digest.util_pct.and_then(to_u32);
+    tile.temp_c = digest.temp_c.and_then(to_u32);
+    tile.mem_pct =
+        memory.and_then(|(used, total)| to_u32(used.saturating_mul(100).checked_div(total)?));
 }
 
-/// Adds the jobs that it names to `names`.
+/// Builds a node's tiles, and adds the jobs on them to `names`.
 pub(super) fn node_tiles(
     state: &State,
     node: &Node,
@@ -41,19 +42,20 @@ pub(super) fn node_tiles(
         }
     }
     for digest in readings {
-        (gpus.get_mut(usize::from(digest.gpu)).into_iter()).for_each(|tile| read(tile, digest));
+        (gpus.get_mut(usize::from(digest.gpu)).into_iter())
+            .for_each(|tile| apply_reading(tile, digest));
     }
     let health = berth_state::health::views(state, node.id, state.time_ms);
-    for unwell in health
+    for unhealthy in health
         .iter()
-        .filter(|one| one.stage != HealthStage::Healthy)
+        .filter(|view| view.stage != HealthStage::Healthy)
     {
-        if let Some(tile) = unwell.gpu.and_then(|gpu| gpus.get_mut(usize::from(gpu))) {
-            tile.fault = unwell.stage.as_str().to_owned();
+        if let Some(tile) = unhealthy.gpu.and_then(|gpu| gpus.get_mut(usize::from(gpu))) {
+            tile.fault = unhealthy.stage.as_str().to_owned();
         }
     }
-    let word = match node.state() {
-        NodeState::Ready if node.resting => "quarantined",
+    let label = match node.state() {
+        NodeState::Ready if node.quarantined => "quarantined",
         NodeState::Ready => "ready",
         NodeState::Draining => "draining",
         NodeState::Lost => "lost",
@@ -63,7 +65,7 @@ pub(super) fn node_tiles(
         name: node.spec.name.clone(),
         model: (node.spec.gpus.first()).map_or_else(String::new, |gpu| gpu.model.clone()),
         simulated: node.spec.simulated_gpus,
-        state: word.to_owned(),
+        state: label.to_owned(),
         reason: berth_state::query::node_reason(state, node, true),
         gpus,
     }

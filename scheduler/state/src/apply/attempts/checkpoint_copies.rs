@@ -1,4 +1,4 @@
-//! Which nodes have a registered checkpoint on their own disks, and where others fetch it from them.
+//! Tracks which nodes have each registered checkpoint on local disk, and the addresses at which they serve it.
 
 use std::sync::Arc;
 
@@ -6,31 +6,31 @@ use berth_types::{CheckpointKey, JobId, NodeId};
 
 use crate::State;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::CopyNote;
+use crate::command::CheckpointCopyUpdate;
 
-/// Most nodes that are remembered for one checkpoint: every node of a large gang fetches it, and a few are enough to go on
-/// from.
-pub const MAX_HOLDERS: usize = 16;
+/// Maximum number of copies recorded per checkpoint. Every node of a large gang fetches it, but a few are enough to
+/// resume from.
+pub const MAX_CHECKPOINT_HOLDERS: usize = 16;
 /// Longest `host:port`.
 const MAX_ADDRESS_BYTES: usize = 300;
 
 impl Transition<'_> {
-    pub(in crate::apply) fn record_copy(
+    pub(in crate::apply) fn record_checkpoint_copy(
         &mut self,
         node: NodeId,
-        note: &CopyNote,
+        update: &CheckpointCopyUpdate,
     ) -> Result<(), Rejection> {
         if !self.state.nodes.contains_key(&node) {
             return Err(Rejection::NoSuchNode(node));
         }
-        match note {
-            CopyNote::Served(address) => {
+        match update {
+            CheckpointCopyUpdate::Served(address) => {
                 self.set_copy_store(node, address);
                 Ok(())
             }
-            CopyNote::Written(key) | CopyNote::Copied(key) | CopyNote::Lost(key) => {
-                self.place_copy(node, *key, note)
-            }
+            CheckpointCopyUpdate::Written(key)
+            | CheckpointCopyUpdate::Copied(key)
+            | CheckpointCopyUpdate::Lost(key) => self.update_holders(node, *key, update),
         }
     }
 
@@ -42,53 +42,53 @@ impl Transition<'_> {
         }
     }
 
-    fn place_copy(
+    fn update_holders(
         &mut self,
         node: NodeId,
         checkpoint: CheckpointKey,
-        note: &CopyNote,
+        update: &CheckpointCopyUpdate,
     ) -> Result<(), Rejection> {
         let CheckpointKey { job, epoch, step } = checkpoint;
-        let known = self.known_job(job)?;
-        if !known.checkpoints.iter().any(|c| c.key(job) == checkpoint) {
+        let record = self.require_job(job)?;
+        if !record.checkpoints.iter().any(|c| c.key(job) == checkpoint) {
             return Err(Rejection::NoSuchCheckpoint { job, epoch, step });
         }
         let mut copies = self
             .state
-            .copies
+            .checkpoint_copies
             .get(&checkpoint)
             .cloned()
             .unwrap_or_default();
         let mut is_new = false;
-        match note {
-            CopyNote::Written(_) => {
+        match update {
+            CheckpointCopyUpdate::Written(_) => {
                 copies.origin = Some(node);
                 copies.nodes.remove(&node);
             }
-            CopyNote::Copied(_) if copies.origin == Some(node) => {}
-            CopyNote::Copied(_) if copies.nodes.len() >= MAX_HOLDERS => {}
-            CopyNote::Copied(_) => is_new = copies.nodes.insert(node),
-            CopyNote::Lost(_) => {
+            CheckpointCopyUpdate::Copied(_) if copies.origin == Some(node) => {}
+            CheckpointCopyUpdate::Copied(_) if copies.nodes.len() >= MAX_CHECKPOINT_HOLDERS => {}
+            CheckpointCopyUpdate::Copied(_) => is_new = copies.nodes.insert(node),
+            CheckpointCopyUpdate::Lost(_) => {
                 copies.origin = copies.origin.filter(|origin| *origin != node);
                 copies.nodes.remove(&node);
             }
-            CopyNote::Served(_) => {}
+            CheckpointCopyUpdate::Served(_) => {}
         }
         if copies.holders().next().is_some() {
-            self.state.copies.insert(checkpoint, copies);
+            self.state.checkpoint_copies.insert(checkpoint, copies);
         } else {
-            self.state.copies.remove(&checkpoint);
+            self.state.checkpoint_copies.remove(&checkpoint);
         }
         if is_new {
-            let on = self.node_name(node);
-            let text = format!("has a copy of its checkpoint at step {step} on node {on}");
+            let name = self.node_name(node);
+            let text = format!("has a copy of its checkpoint at step {step} on node {name}");
             self.job_event("job.checkpoint_copied", job, &text);
         }
         Ok(())
     }
 
-    /// Forgets where checkpoints lie that the job has no more.
-    pub(in crate::apply) fn forget_copies(&mut self, job: JobId) {
+    /// Drops the locations of checkpoints that the job no longer has.
+    pub(in crate::apply) fn prune_checkpoint_copies(&mut self, job: JobId) {
         let is_gone = |state: &State, key: &CheckpointKey| {
             let job = state.jobs.get(&key.job);
             !job.is_some_and(|job| job.checkpoints.iter().any(|c| c.key(key.job) == *key))
@@ -99,7 +99,7 @@ impl Transition<'_> {
             .filter(|key| is_gone(state, key))
             .collect();
         for key in gone {
-            self.state.copies.remove(&key);
+            self.state.checkpoint_copies.remove(&key);
         }
     }
 }

@@ -1,83 +1,84 @@
-//! An attempt is over: what its job does next.
+//! Completes an attempt, and decides whether its job finishes, restarts or is held.
 //!
 //! | the attempt ended | the job |
 //! | --- | --- |
 //! | completed, cancelled, timed out | is finished |
 //! | failed with [`EXIT_REQUEUE`] | is queued again after its back-off, not charged, at most [`MAX_REQUEUES`] times |
 //! | failed after it has shared its GPUs | is queued again at once, not charged, and shares no more |
-//! | failed or hung after a restart that Berth chose, before it has saved again | is queued again at once, not charged, and is left alone from then on |
+//! | failed or hung after a restart that Berth chose, before its next checkpoint | is queued again at once, not charged, and is left alone from then on |
 //! | failed or hung after a start from a standby | is queued again at once, not charged, and starts cold from then on |
 //! | failed otherwise, or hung | restarts, the first time at once, then after a doubling back-off, charged to `max_restarts`, or has failed |
 //! | a node could not start it | is queued again after a short growing pause, not charged, at most [`MAX_START_FAULTS`] times in a row unless it has checkpoints |
 //! | a node was lost, or a GPU failed | is queued again at once, not charged, all together at most [`MAX_NODE_FAULTS`] times |
 //! | evicted | is queued again at once, not charged |
 //!
-//! A job that [runs once](JobSpec::runs_once) is finished in the last two cases. A script of Slurm's kind asks for nothing by its exit code.
+//! A job that [runs once](JobSpec::runs_once) is finished in the last two cases. A Slurm script cannot request a requeue by exit code unless it allows restarts.
 //!
-//! An attempt with tasks on a lost node is over only when the job's rule says so, see `fencing`.
+//! An attempt with tasks on a lost node is over only when the job's `on_lost_node` allows it; see `fencing`.
 
 use crate::JobKind;
 use std::sync::Arc;
 
-use berth_types::unreleased::TERMS_SINCE;
+use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, JobId, JobSpec, MILLI, NodeId, Outcome, PastAttempt, Rank,
-    TaskPhase,
+    Attempt, AttemptEnd, AttemptPhase, FinalOutcome, JobId, JobSpec, MILLI, NodeId, PastAttempt,
+    Rank, TaskPhase,
 };
 
 use super::tasks::end_of_group;
 use crate::apply::services;
 use crate::apply::transition::Transition;
-use crate::{FinishedJob, HoldCause, Job, MAX_PAST, State, Tally, outcome_class, ports_of};
+use crate::{
+    FinishedJob, HoldCause, Job, MAX_PAST_ATTEMPTS, State, TaskCounts, outcome_class, ports_of,
+};
 
 /// Exit code by which a task asks for its job to be queued again (`EX_TEMPFAIL`).
 pub const EXIT_REQUEUE: i32 = 75;
-/// Requeues by exit code before they count as failure: a job that can only ever ask for more is not served for ever.
+/// Requeues by exit code before they count as failures, so that a job cannot requeue itself for ever.
 pub const MAX_REQUEUES: u32 = 1_000;
-/// Attempts in a row that nodes could not start before the job fails: by then it is not the nodes.
+/// Consecutive failed starts after which the job fails, since the nodes are then unlikely to be the cause.
 pub const MAX_START_FAULTS: u32 = 20;
-/// Attempts in all that ended through a node's fault before the job fails: by then it may be what kills them.
+/// Total node faults after which the job fails, since it may be causing them.
 pub const MAX_NODE_FAULTS: u32 = 100;
 
-/// First pause after a start that a node could not do.
+/// The initial back-off after a node has failed to start an attempt.
 const START_FAULT_PAUSE_MS: u64 = 500;
 /// Pauses double up to 2^5 = 32 times the first.
 const MAX_DOUBLINGS: u32 = 5;
 
-/// A first failure has no pause from this version of the cluster on.
-const AT_ONCE_SINCE: u32 = 3;
-/// From this version on, a job has had at least the service that the ledger counts in state time. Tasks end by their nodes'
-/// clocks: on one that is behind, short attempts would count for nothing.
+/// From this cluster version on, the first restart has no back-off.
+const IMMEDIATE_RESTART_SINCE: u32 = 3;
+/// From this cluster version on, a job's attained GPU time is at least what the ledger counts in state time. Exit times
+/// come from nodes' clocks, so short attempts on a node that is behind would otherwise count for nothing.
 const LEDGER_COUNTS_SINCE: u32 = 5;
 
-/// From this version on, a job that only ever asks to be queued again is held.
-const HELD_SINCE: u32 = 6;
-/// An attempt that is over by then has not got to its work.
+/// From this cluster version on, a job in a requeue loop is held.
+const REQUEUE_HOLD_SINCE: u32 = 6;
+/// An attempt shorter than this is assumed to have done no work.
 const SHORT_RUN_MS: u64 = 10_000;
-/// So many such attempts in a row that asked to be queued again are enough.
+/// A job is held after this many consecutive short attempts that requested a requeue.
 const MAX_SHORT_RUNS: u32 = 10;
 
-/// Said of a job that may have taken its signal for the order to stop.
-const AFTER_SIGNAL: &str = "after the signal before its time limit; a program that is not done by then exits with 75 to go on";
+/// Appended to the reason of a job that may have mistaken its time-limit signal for an order to stop.
+const AFTER_SIGNAL_HINT: &str = "after the signal before its time limit; a program that is not done by then exits with 75 to go on";
 
-/// How a job goes on.
-enum Next {
-    Finish(Outcome, String),
-    Queue { not_before_ms: u64, why: String },
+/// The fate of a job after an attempt.
+enum NextAction {
+    Finish(FinalOutcome, String),
+    Queue { not_before_ms: u64, reason: String },
     Hold(String),
 }
 
-/// How long a job that has failed waits.
-fn restart_pause(restarts: u32, backoff_ms: u64, at_once: bool) -> u64 {
+fn restart_backoff_ms(restarts: u32, backoff_ms: u64, first_is_free: bool) -> u64 {
     match restarts {
-        0 if at_once => 0,
-        n if at_once => doubled(backoff_ms, n - 1),
-        n => doubled(backoff_ms, n),
+        0 if first_is_free => 0,
+        n if first_is_free => exponential_ms(backoff_ms, n - 1),
+        n => exponential_ms(backoff_ms, n),
     }
 }
 
-/// Attempts in a row that asked to be queued again within their first seconds.
-fn short_runs(job: &mut Job) -> u32 {
+/// Updates and returns the number of consecutive short attempts that requested a requeue.
+fn count_short_runs(job: &mut Job) -> u32 {
     let was_short = job
         .past
         .last()
@@ -86,15 +87,15 @@ fn short_runs(job: &mut Job) -> u32 {
     job.short_runs
 }
 
-/// How an attempt ends that nobody has stopped, unless it has simply completed.
-fn end_by_tasks(state: &State, job: &Job) -> Option<AttemptEnd> {
+/// The end of an attempt that was not stopped; `None` means that it completed.
+fn natural_end(state: &State, job: &Job) -> Option<AttemptEnd> {
     job.end_by_owner()
         .or_else(|| end_of_group(state, job))
         .or(job.failure())
 }
 
-/// The ports that an attempt had on its nodes.
-fn free_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
+/// Releases an attempt's leased ports.
+fn release_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
     let first = attempt.tasks.first().map(|t| t.placement.node);
     if let Some(node) = first.and_then(|n| state.nodes.get_mut(&n))
         && attempt.master_port != 0
@@ -108,19 +109,19 @@ fn free_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
     }
 }
 
-/// Adds an ended attempt to what its job and its user have had.
-fn count_usage(state: &mut State, id: JobId, attempt: &Attempt) {
+/// Adds an ended attempt's GPU time to the usage of its job and user.
+fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
     let account = state
         .accounts
         .get(&id)
         .filter(|_| state.cluster_version >= LEDGER_COUNTS_SINCE);
-    let least_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
+    let min_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
     let (now_ms, has_guarantees) = (state.time_ms, state.has_guarantees());
     let Some(job) = state.job_mut(id) else {
         return;
     };
     let (before, mut gpu_ms) = (job.attained_gpu_ms, attained_gpu_ms(attempt));
-    job.attained_gpu_ms = before.saturating_add(gpu_ms).max(least_gpu_ms);
+    job.attained_gpu_ms = before.saturating_add(gpu_ms).max(min_gpu_ms);
     if has_guarantees {
         gpu_ms = job.attained_gpu_ms - before;
         job.delay.ran_ms = job
@@ -135,11 +136,11 @@ fn count_usage(state: &mut State, id: JobId, attempt: &Attempt) {
 
 impl Transition<'_> {
     /// Ends an attempt whose tasks are all gone.
-    pub(in crate::apply) fn settle(&mut self, id: JobId) {
+    pub(in crate::apply) fn complete_attempt(&mut self, id: JobId) {
         let now = self.now();
         let state = &mut *self.state;
-        let known = state.job(id);
-        let end = known.and_then(|job| end_by_tasks(state, job));
+        let record = state.job(id);
+        let end = record.and_then(|job| natural_end(state, job));
         let Some(job) = state.job_mut(id) else {
             return;
         };
@@ -147,118 +148,134 @@ impl Transition<'_> {
             return;
         };
         let job_spec = Arc::clone(&job.spec);
-        job.tally = Tally::default();
+        job.task_counts = TaskCounts::default();
         state.active.remove(&id);
-        state.review_loan(id);
-        free_ports(state, &job_spec, &attempt);
-        let attempt = state.with_results(id, *attempt);
+        state.update_borrowed(id);
+        release_ports(state, &job_spec, &attempt);
+        let attempt = state.with_winning_copies(id, *attempt);
         let copies: Vec<Rank> = state.speculations_of(id).map(|(rank, _)| rank).collect();
         for rank in copies {
             state.speculations.remove(&(id, rank));
         }
 
-        let keeps_gpus = state.cluster_version >= berth_types::unreleased::CURVES_SINCE;
-        let heeds_signals = state.cluster_version >= TERMS_SINCE;
-        count_usage(state, id, &attempt);
+        let keeps_gpus = state.cluster_version >= berth_types::unreleased::METRICS_SINCE;
+        let heeds_signals = state.cluster_version >= QUEUE_LIMITS_SINCE;
+        charge_usage(state, id, &attempt);
         let Some(job) = state.job_mut(id) else {
             return;
         };
         job.failure = None;
         job.lost.clear();
         job.readiness.clear();
-        job.idle_told_ms = None;
-        job.saving.iter_mut().for_each(|saving| saving.close());
-        if let Some(own) = &mut job.batch {
-            own.close(now);
+        job.idle_warned_ms = None;
+        job.checkpointing
+            .iter_mut()
+            .for_each(|status| status.reset_request());
+        if let Some(batch) = &mut job.batch {
+            batch.end_steps(now);
         }
         let end = match &attempt.phase {
             AttemptPhase::Stopping(end) => end.clone(),
             AttemptPhase::Starting | AttemptPhase::Running => end.unwrap_or(AttemptEnd::Completed),
         };
-        // Most handlers of the signal save and exit with 0. A program that was done all the same ends at once in its next attempt.
-        let is_warned =
+        // Most signal handlers write a checkpoint and exit 0. If the program was in fact done, its next attempt ends at
+        // once.
+        let was_signalled =
             heeds_signals && end == AttemptEnd::Completed && ended_after_signal(job, &attempt);
-        let end = match is_warned && goes_on(job) {
+        let end = match was_signalled && resumes_after_limit(job) {
             true => AttemptEnd::TimedOut,
             false => end,
         };
-        let has_served = job.replica.as_ref().is_some_and(|of| of.was_ready);
+        let has_served = job
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.was_ready);
         let epoch = attempt.epoch;
-        remember(job, &attempt, end.clone(), (now, keeps_gpus));
+        push_past_attempt(job, &attempt, end.clone(), (now, keeps_gpus));
 
-        self.of_array(id, |progress| {
+        self.update_parent_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
         });
-        let counts = has_served || matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
-        self.account(id, |account, _| account.end(counts));
-        self.keep_usage(id, attempt.usage.as_deref());
-        self.vacated(id, epoch);
+        let is_productive =
+            has_served || matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
+        self.update_account(id, |account, _| account.end(is_productive));
+        self.retain_ended_usage(id, attempt.usage.as_deref());
+        self.on_vacated(id, epoch);
         if end == AttemptEnd::Completed {
             let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
-            self.clear_failures(&nodes);
-            self.vouch(id, &nodes, false);
+            self.clear_node_failures(&nodes);
+            self.exonerate_job(id, &nodes, false);
         }
-        self.go_on(id, &end, is_warned);
+        self.requeue_or_finish(id, &end, was_signalled);
     }
 
-    pub(super) fn go_on(&mut self, id: JobId, end: &AttemptEnd, is_warned: bool) {
-        match self.next(id, end) {
-            Some(Next::Finish(outcome, reason)) if is_warned => {
-                self.finish(id, outcome, format!("{reason}, {AFTER_SIGNAL}"));
+    pub(super) fn requeue_or_finish(&mut self, id: JobId, end: &AttemptEnd, was_signalled: bool) {
+        match self.next_action(id, end) {
+            Some(NextAction::Finish(outcome, reason)) if was_signalled => {
+                self.finish_job(id, outcome, format!("{reason}, {AFTER_SIGNAL_HINT}"));
             }
-            Some(Next::Finish(outcome, reason)) => self.finish(id, outcome, reason),
-            Some(Next::Queue { not_before_ms, why }) => {
-                self.leave_bad_checkpoint(id, end);
-                self.queue_again(id, not_before_ms, &why);
+            Some(NextAction::Finish(outcome, reason)) => self.finish_job(id, outcome, reason),
+            Some(NextAction::Queue {
+                not_before_ms,
+                reason,
+            }) => {
+                self.discard_bad_checkpoint(id, end);
+                self.return_to_queue(id, not_before_ms, &reason);
             }
-            Some(Next::Hold(why)) => self.hold(id, HoldCause::Loop, &why),
+            Some(NextAction::Hold(reason)) => self.hold_and_notify(id, HoldCause::Loop, &reason),
             None => {}
         }
     }
 
-    fn next(&mut self, id: JobId, end: &AttemptEnd) -> Option<Next> {
+    fn next_action(&mut self, id: JobId, end: &AttemptEnd) -> Option<NextAction> {
         let now = self.now();
-        let why = self.why_ended(id, end);
-        let restarts_at_once = self.state.cluster_version >= AT_ONCE_SINCE;
-        let grows = self.state.cluster_version >= HELD_SINCE;
-        self.replica_stopped(id, end, &why);
+        let reason = self.end_reason(id, end);
+        let restarts_at_once = self.state.cluster_version >= IMMEDIATE_RESTART_SINCE;
+        let detects_loops = self.state.cluster_version >= REQUEUE_HOLD_SINCE;
+        self.on_replica_stopped(id, end, &reason);
         let job = self.state.job_mut(id)?;
         let restart = job.spec.restart.clone();
-        let queue = |pause_ms: u64, why: String| Next::Queue {
+        let retry = |pause_ms: u64, reason: String| NextAction::Queue {
             not_before_ms: now.saturating_add(pause_ms),
-            why,
+            reason,
         };
         Some(match end {
-            _ if is_replica_failure(job, end) => queue(services::pause_ms(job), why),
-            _ if is_last(job, end) => Next::Finish(end.outcome(), why),
-            AttemptEnd::TimedOut if goes_on(job) => queue(0, format!("{why}; it goes on")),
-            AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut => {
-                Next::Finish(end.outcome(), why)
+            _ if is_replica_failure(job, end) => retry(services::next_backoff_ms(job), reason),
+            _ if has_used_only_run(job, end) => NextAction::Finish(end.outcome(), reason),
+            AttemptEnd::TimedOut if resumes_after_limit(job) => {
+                retry(0, format!("{reason}; it goes on"))
             }
-            AttemptEnd::Failed { code, .. } if asks_again(job, *code) => {
+            AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut => {
+                NextAction::Finish(end.outcome(), reason)
+            }
+            AttemptEnd::Failed { code, .. } if requests_requeue(job, *code) => {
                 job.requeues += 1;
-                match grows.then(|| short_runs(job)) {
-                    None => queue(restart.backoff_ms, why),
-                    Some(times) if times >= MAX_SHORT_RUNS => Next::Hold(format!(
-                        "{why}; it did so {times} times in a row within its first seconds"
+                match detects_loops.then(|| count_short_runs(job)) {
+                    None => retry(restart.backoff_ms, reason),
+                    Some(times) if times >= MAX_SHORT_RUNS => NextAction::Hold(format!(
+                        "{reason}; it did so {times} times in a row within its first seconds"
                     )),
-                    Some(times) => queue(doubled(restart.backoff_ms, times.saturating_sub(1)), why),
+                    Some(times) => retry(
+                        exponential_ms(restart.backoff_ms, times.saturating_sub(1)),
+                        reason,
+                    ),
                 }
             }
-            _ if let Some(note) = not_charged(job, end) => queue(0, why + &note),
+            _ if let Some(suffix) = uncharged_reason(job, end) => retry(0, reason + &suffix),
             AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
                 if job.restarts < restart.max_restarts =>
             {
-                let pause_ms = restart_pause(job.restarts, restart.backoff_ms, restarts_at_once);
+                let pause_ms =
+                    restart_backoff_ms(job.restarts, restart.backoff_ms, restarts_at_once);
                 job.restarts += 1;
-                queue(pause_ms, why)
+                retry(pause_ms, reason)
             }
             AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } => {
                 let budget = match restart.max_restarts {
                     0 => String::new(),
                     n => format!("; all {n} restarts are used"),
                 };
-                Next::Finish(end.outcome(), format!("{why}{budget}"))
+                NextAction::Finish(end.outcome(), format!("{reason}{budget}"))
             }
             AttemptEnd::NotStarted { .. }
             | AttemptEnd::NodeLost { .. }
@@ -266,27 +283,27 @@ impl Transition<'_> {
                 let lost = !matches!(end, AttemptEnd::NotStarted { .. });
                 let pause_ms = match lost {
                     true => 0,
-                    false => doubled(START_FAULT_PAUSE_MS, job.start_faults),
+                    false => exponential_ms(START_FAULT_PAUSE_MS, job.start_faults),
                 };
                 job.start_faults = job.start_faults.saturating_add(u32::from(!lost));
-                // What it has saved may only be out of reach for now: that is not given up.
+                // The job's checkpoints may be only temporarily unreachable, so keep retrying.
                 if !lost && !job.checkpoints.is_empty() {
-                    return Some(queue(pause_ms, why));
+                    return Some(retry(pause_ms, reason));
                 }
                 job.node_faults = job.node_faults.saturating_add(1);
                 let times = match (job.start_faults, job.node_faults) {
                     (in_a_row, _) if in_a_row >= MAX_START_FAULTS => in_a_row,
-                    (_, in_all) if in_all > MAX_NODE_FAULTS => in_all,
-                    _ => return Some(queue(pause_ms, why)),
+                    (_, total) if total > MAX_NODE_FAULTS => total,
+                    _ => return Some(retry(pause_ms, reason)),
                 };
-                let why = format!("{why}; nodes failed it {times} times");
-                Next::Finish(end.outcome(), why)
+                let reason = format!("{reason}; nodes failed it {times} times");
+                NextAction::Finish(end.outcome(), reason)
             }
-            AttemptEnd::Evicted { .. } => queue(0, why),
+            AttemptEnd::Evicted { .. } => retry(0, reason),
         })
     }
 
-    fn queue_again(&mut self, id: JobId, not_before_ms: u64, why: &str) {
+    fn return_to_queue(&mut self, id: JobId, not_before_ms: u64, reason: &str) {
         let floor = self.state.epoch_floor;
         let next_spec = self.state.next_specs.remove(&id);
         let Some(job) = self.state.job_mut(id) else {
@@ -298,55 +315,64 @@ impl Transition<'_> {
         }
         let number = job.epoch.0.max(floor).saturating_add(1);
         let from = match job.checkpoints.first().map(|checkpoint| checkpoint.step) {
-            Some(step) => self.origin_text(id, step),
+            Some(step) => self.resume_text(id, step),
             None => "from the beginning".to_owned(),
         };
-        self.renew(id, false);
-        self.consider(id);
-        let text = format!("restarts as attempt {number} {from}: {why}");
+        self.resolve_job(id, false);
+        self.update_eligibility(id);
+        let text = format!("restarts as attempt {number} {from}: {reason}");
         self.job_event("job.restarting", id, &text);
     }
 
     /// Moves a job without an attempt from the state into the history.
-    pub(in crate::apply) fn finish(&mut self, id: JobId, outcome: Outcome, reason: String) {
-        self.drop_reservation(id);
+    pub(in crate::apply) fn finish_job(
+        &mut self,
+        id: JobId,
+        outcome: FinalOutcome,
+        reason: String,
+    ) {
+        self.drop_nomination(id);
         self.drop_orphan(id);
         let (kind, verb) = outcome.event();
         let text = format!("{verb}: {reason}");
         self.job_event(kind, id, &text);
-        self.tell_end(id, outcome, &text);
-        self.state.leave_pending(id);
+        self.notify_finished(id, outcome, &text);
+        self.state.remove_pending(id);
         let ledger = self.close_account(id);
         self.state.next_specs.remove(&id);
         let element = self.state.job(id).and_then(|job| job.element);
-        let element = element.filter(|_| self.state.cluster_version >= TERMS_SINCE);
-        self.of_array(id, |progress| {
+        let element = element.filter(|_| self.state.cluster_version >= QUEUE_LIMITS_SINCE);
+        self.update_parent_array(id, |progress| {
             progress.live = progress.live.saturating_sub(1);
-            progress.count(outcome, 1);
+            progress.count_ended(outcome, 1);
             if let Some(element) = element {
-                progress.note_failure(element.index, outcome);
+                progress.record_failure(element.index, outcome);
             }
         });
         self.leave_service(id, outcome, &reason);
-        self.state.leave_order(id);
+        self.state.unindex_job(id);
         let Some(job) = self.state.jobs.remove(&id) else {
             return;
         };
-        self.state.note_miss(id, id, outcome);
-        self.ended.push(id);
-        let mut places = self.state.places_of(id);
-        places.retain(|place| self.state.has_guarantees() && place.written_on.is_some());
-        places.iter_mut().for_each(|place| place.copied_to.clear());
-        self.forget_copies(id);
+        self.state.record_outcome(id, id, outcome);
+        self.dependents_due.push(id);
+        let mut locations = self.state.checkpoint_locations(id);
+        locations.retain(|location| self.state.has_guarantees() && location.written_on.is_some());
+        locations
+            .iter_mut()
+            .for_each(|location| location.copied_to.clear());
+        self.prune_checkpoint_copies(id);
         self.state.finished = self.state.finished.saturating_add(1);
         if let Some(count) = self.state.finished_by_class.get_mut(outcome_class(outcome)) {
             *count = count.saturating_add(1);
         }
-        let node_names = self.names_of(&job, &places);
+        let node_names = self.collect_node_names(&job, &locations);
         let mut job = Arc::unwrap_or_clone(job);
-        if let Some(own) = &mut job.batch {
-            self.state.pieces.release(own.parcel.take().as_deref());
-            own.signals = Vec::new();
+        if let Some(batch) = &mut job.batch {
+            self.state
+                .script_chunks
+                .release(batch.payload.take().as_deref());
+            batch.signals = Vec::new();
         }
         self.finished.push(FinishedJob {
             seq: self.state.finished,
@@ -356,30 +382,30 @@ impl Transition<'_> {
             ended_ms: self.state.time_ms,
             node_names,
             ledger,
-            places,
+            checkpoint_locations: locations,
         });
     }
 
-    fn names_of(
+    fn collect_node_names(
         &self,
         job: &Job,
-        places: &[berth_types::CheckpointPlaces],
+        locations: &[berth_types::CheckpointLocations],
     ) -> Vec<(NodeId, String)> {
         let mut nodes: Vec<NodeId> = job.past.iter().flat_map(|p| p.nodes.clone()).collect();
-        nodes.extend(places.iter().filter_map(|place| place.written_on));
+        nodes.extend(locations.iter().filter_map(|location| location.written_on));
         nodes.sort_unstable();
         nodes.dedup();
         let named = nodes.into_iter().map(|n| (n, self.node_name(n)));
         named.collect()
     }
 
-    /// The attempt's end, for people.
-    pub(super) fn why_ended(&self, id: JobId, end: &AttemptEnd) -> String {
+    /// Describes why an attempt ended.
+    pub(super) fn end_reason(&self, id: JobId, end: &AttemptEnd) -> String {
         let pods = self.state.job(id).filter(|job| job.spec.pods.is_some());
         let is_workload =
             |job: &Arc<Job>| job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
         match end {
-            _ if let Some(why) = pods.and_then(|job| job.owner_reason(end)) => why.to_owned(),
+            _ if let Some(reason) = pods.and_then(|job| job.owner_reason(end)) => reason.to_owned(),
             AttemptEnd::Cancelled if pods.is_some() => "pods were deleted".to_owned(),
             AttemptEnd::Completed if pods.is_some_and(is_workload) => {
                 "its pods exited 0 or were no longer needed".to_owned()
@@ -398,38 +424,38 @@ impl Transition<'_> {
                 }
             }
             AttemptEnd::Failed { rank, code, reason } => {
-                let on = self.on_node(id, *rank);
-                let said = said(reason);
+                let on = self.node_suffix(id, *rank);
+                let detail = reason_suffix(reason);
                 // Linux has 64 signals. Older masters write the reason as if it had more.
                 let is_older = self.state.cluster_version < crate::command::SETUP_SINCE;
                 match code {
-                    -1 => format!("task {rank} could not start{on}{said}"),
-                    &EXIT_REQUEUE => format!("task {rank} asked to be queued again{on}{said}"),
+                    -1 => format!("task {rank} could not start{on}{detail}"),
+                    &EXIT_REQUEUE => format!("task {rank} asked to be queued again{on}{detail}"),
                     code if *code > 128 && (*code <= 192 || is_older) => {
-                        format!("task {rank} was ended by signal {}{on}{said}", code - 128)
+                        format!("task {rank} was ended by signal {}{on}{detail}", code - 128)
                     }
-                    code => format!("task {rank} exited {code}{on}{said}"),
+                    code => format!("task {rank} exited {code}{on}{detail}"),
                 }
             }
             AttemptEnd::NodeLost { node } => format!("node {} was lost", self.node_name(*node)),
             AttemptEnd::NotStarted { reason } => {
-                format!("a node could not start it{}", said(reason))
+                format!("a node could not start it{}", reason_suffix(reason))
             }
-            AttemptEnd::Evicted { reason } => format!("evicted{}", said(reason)),
+            AttemptEnd::Evicted { reason } => format!("evicted{}", reason_suffix(reason)),
             AttemptEnd::Cancelled => "cancelled".to_owned(),
             AttemptEnd::GpuFault { node, gpu, reason } => {
                 format!(
                     "GPU {gpu} of node {} is out of service{}",
                     self.node_name(*node),
-                    said(reason)
+                    reason_suffix(reason)
                 )
             }
             AttemptEnd::TimedOut => "its time limit was reached".to_owned(),
-            AttemptEnd::Hung { reason } => format!("it hung{}", said(reason)),
+            AttemptEnd::Hung { reason } => format!("it hung{}", reason_suffix(reason)),
         }
     }
 
-    fn on_node(&self, id: JobId, rank: Rank) -> String {
+    fn node_suffix(&self, id: JobId, rank: Rank) -> String {
         let past = self.state.jobs.get(&id).and_then(|j| j.past.last());
         let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
         match past.and_then(|p| p.nodes.get(index)) {
@@ -439,21 +465,22 @@ impl Transition<'_> {
     }
 }
 
-/// True if a job may have another attempt after one that ends so.
+/// True if the job may have another attempt after one that ends with `end`.
 pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
         _ if is_replica_failure(job, end) => true,
-        _ if is_last(job, end) => false,
+        _ if has_used_only_run(job, end) => false,
         AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
-            if job.has_failed_warm() || job.is_unproven_after_change() =>
+            if job.has_failed_warm() || job.is_resume_unproven() =>
         {
             true
         }
-        AttemptEnd::TimedOut => goes_on(job),
+        AttemptEnd::TimedOut => resumes_after_limit(job),
         AttemptEnd::Completed | AttemptEnd::Cancelled => false,
         AttemptEnd::Failed { code, .. } => {
-            let requeue = asks_again(job, *code);
-            let has_shared = (job.attempt.as_ref()).is_some_and(|attempt| attempt.beside.is_some());
+            let requeue = requests_requeue(job, *code);
+            let has_shared =
+                (job.attempt.as_ref()).is_some_and(|attempt| attempt.shared_with.is_some());
             requeue || has_shared || job.restarts < job.spec.restart.max_restarts
         }
         AttemptEnd::Hung { .. } => job.restarts < job.spec.restart.max_restarts,
@@ -464,18 +491,18 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     }
 }
 
-/// True if an exit code asks for another attempt. Slurm gives this one no meaning.
-fn asks_again(job: &Job, code: i32) -> bool {
-    let is_heard = match job.kind() {
+/// True if the exit code requests another attempt. Slurm gives that code no meaning, so scripts must allow restarts.
+fn requests_requeue(job: &Job, code: i32) -> bool {
+    let is_honoured = match job.kind() {
         JobKind::Command | JobKind::Service => true,
         JobKind::Script | JobKind::Allocation => job.spec.restart.max_restarts > 0,
         JobKind::Pods => false,
     };
-    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_heard
+    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_honoured
 }
 
-/// True if a job that runs once has had its run.
-fn is_last(job: &Job, end: &AttemptEnd) -> bool {
+/// True if `end` finishes a job that runs only once.
+fn has_used_only_run(job: &Job, end: &AttemptEnd) -> bool {
     use AttemptEnd::{Evicted, GpuFault, NodeLost};
     job.spec.runs_once() && matches!(end, Evicted { .. } | GpuFault { .. } | NodeLost { .. })
 }
@@ -495,28 +522,29 @@ fn ended_after_signal(job: &Job, attempt: &Attempt) -> bool {
     })
 }
 
-/// True if a job is to go on after its time limit. One that has saved nothing since would only begin again.
-fn goes_on(job: &Job) -> bool {
-    let saved = job
+/// True if the job restarts after its time limit. That needs a checkpoint from this attempt, or it would only repeat
+/// the same work.
+fn resumes_after_limit(job: &Job) -> bool {
+    let has_checkpointed = job
         .checkpoints
         .first()
         .is_some_and(|c| c.epoch == job.epoch);
-    job.spec.restart.after_time_limit == Some(true) && saved
+    job.spec.restart.after_time_limit == Some(true) && has_checkpointed
 }
 
-fn said(reason: &str) -> String {
+fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() {
         return String::new();
     }
     format!(": {reason}")
 }
 
-/// `first` doubled so many times, up to 32 times `first`.
-fn doubled(first_ms: u64, times: u32) -> u64 {
+/// `first_ms` doubled `times` times, up to a factor of 32.
+fn exponential_ms(first_ms: u64, times: u32) -> u64 {
     first_ms.saturating_mul(1 << times.min(MAX_DOUBLINGS))
 }
 
-pub(super) fn remember(
+pub(super) fn push_past_attempt(
     job: &mut Job,
     attempt: &Attempt,
     end: AttemptEnd,
@@ -527,8 +555,8 @@ pub(super) fn remember(
     } else {
         Vec::new()
     };
-    if job.past.len() >= MAX_PAST {
-        let surplus = job.past.len() + 1 - MAX_PAST;
+    if job.past.len() >= MAX_PAST_ATTEMPTS {
+        let surplus = job.past.len() + 1 - MAX_PAST_ATTEMPTS;
         job.past.drain(..surplus);
     }
     job.past.reserve_exact(1);
@@ -540,13 +568,14 @@ pub(super) fn remember(
         nodes: attempt.tasks.iter().map(|t| t.placement.node).collect(),
         resumed_step: attempt.resumed_step,
         usage: attempt.usage.clone(),
-        beside: attempt.beside,
+        shared_with: attempt.shared_with,
         gpus,
-        workers: (attempt.generation.as_ref()).map_or(0, |own| own.members.len() as u32),
+        workers: (attempt.generation.as_ref())
+            .map_or(0, |generation| generation.members.len() as u32),
     });
 }
 
-/// Nothing where tasks have joined later: the ledger's count is taken then.
+/// The attempt's GPU time. Returns 0 if it regroups, since tasks may have joined late; the ledger's count is used then.
 fn attained_gpu_ms(attempt: &Attempt) -> u64 {
     if attempt.generation.is_some() {
         return 0;
@@ -561,25 +590,25 @@ fn attained_gpu_ms(attempt: &Attempt) -> u64 {
     })
 }
 
-/// Why a failure may be Berth's doing, if it may.
-fn not_charged(job: &mut Job, end: &AttemptEnd) -> Option<String> {
+/// If Berth may have caused the failure, returns the explanation for not charging it.
+fn uncharged_reason(job: &mut Job, end: &AttemptEnd) -> Option<String> {
     match end {
         AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.has_failed_warm() => Some(
             "; a failure after a warm start is not counted, and it starts cold from now on"
                 .to_owned(),
         ),
-        AttemptEnd::Failed { .. } if let Some(note) = shared(job) => Some(note),
-        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.is_unproven_after_change() => {
-            job.saving.as_mut()?.resumes_badly = true;
+        AttemptEnd::Failed { .. } if let Some(suffix) = gpu_sharing_reason(job) => Some(suffix),
+        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.is_resume_unproven() => {
+            job.checkpointing.as_mut()?.resumes_badly = true;
             Some("; Berth had restarted it, so this is not counted, and it is left alone from now on".to_owned())
         }
         _ => None,
     }
 }
 
-/// Words for a last attempt that had a neighbour on its GPUs.
-fn shared(job: &Job) -> Option<String> {
-    let other = job.past.last()?.beside?;
+/// The explanation for a job whose last attempt shared its GPUs.
+fn gpu_sharing_reason(job: &Job) -> Option<String> {
+    let other = job.past.last()?.shared_with?;
     Some(format!(
         "; it had shared its GPUs with job {other}, and gets its own now"
     ))

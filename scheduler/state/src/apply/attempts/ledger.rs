@@ -1,18 +1,18 @@
-//! The goodput ledger follows what happens to jobs: whoever changes a job's attempt says so to its account.
+//! Maintains the goodput ledger. Every transition that changes an attempt also updates its job's account.
 
 use std::sync::Arc;
 
-use berth_types::{AttemptPhase, JobId, Ledger};
+use berth_types::{AttemptPhase, GoodputLedger, JobId};
 
 use crate::apply::transition::Transition;
-use crate::ledger::{Account, Settled};
+use crate::ledger::{JobAccount, SettledTime};
 
 impl Transition<'_> {
-    /// Changes a job's account, if it has one, and books for the cluster what that settles.
-    pub(in crate::apply) fn account(
+    /// Applies `change` to a job's account, if it has one, and adds the settled time to the cluster's totals.
+    pub(in crate::apply) fn update_account(
         &mut self,
         id: JobId,
-        change: impl FnOnce(&mut Account, u64) -> Vec<Settled>,
+        change: impl FnOnce(&mut JobAccount, u64) -> Vec<SettledTime>,
     ) {
         let now = self.now();
         let Some(account) = self.state.accounts.get_mut(&id) else {
@@ -21,11 +21,11 @@ impl Transition<'_> {
         let settled = change(Arc::make_mut(account), now);
         if let Some(job) = self.state.jobs.get(&id) {
             let (queue, user) = (&job.spec.queue, &job.spec.user);
-            self.state.hours.book(now, queue, user, &settled);
+            self.state.hours.record(now, queue, user, &settled);
         }
     }
 
-    /// An attempt was placed: its time is accounted for from now on.
+    /// Starts accounting for an attempt that was just placed.
     pub(in crate::apply) fn open_account(&mut self, id: JobId) {
         let Some(attempt) = self
             .state
@@ -35,14 +35,14 @@ impl Transition<'_> {
         else {
             return;
         };
-        let (milligpu, step) = (attempt.held_milligpu(), attempt.resumed_step);
+        let (milligpu, step) = (attempt.allocated_milligpu(), attempt.resumed_step);
         if self.state.keeps_ledger() {
             self.state.accounts.entry(id).or_default();
-            self.account(id, |account, now| account.begin(now, milligpu, step));
+            self.update_account(id, |account, now| account.begin(now, milligpu, step));
         }
     }
 
-    /// Every master keeps a ledger now. It begins with what runs.
+    /// Opens accounts for all active jobs, when a new cluster version enables the ledger.
     pub(in crate::apply) fn open_accounts(&mut self) {
         let active: Vec<JobId> = self.state.active.iter().copied().collect();
         for id in active {
@@ -53,14 +53,14 @@ impl Transition<'_> {
                 .get(&id)
                 .and_then(|job| job.attempt.as_ref());
             if attempt.is_some_and(|attempt| attempt.phase != AttemptPhase::Starting) {
-                self.account(id, Account::on_running);
+                self.update_account(id, JobAccount::on_running);
             }
         }
     }
 
-    /// The job is over: what its attempts held, and for what.
-    pub(in crate::apply) fn close_account(&mut self, id: JobId) -> Option<Ledger> {
-        self.account(id, |account, _| account.close());
+    /// Closes a finished job's account, and returns its ledger.
+    pub(in crate::apply) fn close_account(&mut self, id: JobId) -> Option<GoodputLedger> {
+        self.update_account(id, |account, _| account.close());
         let account = self.state.accounts.remove(&id).unwrap_or_default();
         self.state.hours.finished.add(&account.ledger);
         (self.state.keeps_ledger()).then_some(account.ledger)

@@ -1,24 +1,25 @@
-//! GPUs kept for jobs whose evictions are under way.
+//! Nominated placements: resources set aside for a job while its victims are being evicted.
 //!
-//! A reservation counts in full on its nodes from the moment it is made, so while the evicted tasks still run a GPU can
-//! be used and reserved at once. Nothing else is placed there (free is what is neither used nor reserved), and once the
-//! evicted attempts are gone the reservation is covered exactly: an attempt that is being stopped never grows.
+//! A nomination counts in full on its nodes from the start, so a GPU can be both used and reserved while the victims
+//! still run. Nothing else is placed there, since only capacity that is neither used nor reserved is free. Once the
+//! victims are gone the nomination is certain to fit, because a stopping attempt never grows.
 
 use std::sync::Arc;
 
 use berth_types::{Epoch, JobId, NodeId};
 
-use crate::apply::transition::{Transition, short};
-use crate::command::{Eviction, Start};
-use crate::{Claim, Reservation, State, milligpu_of};
+use crate::apply::transition::{Transition, truncate_reason};
+use crate::command::{Eviction, JobStart};
+use crate::{NominatedPlacement, ResourceClaim, State, milligpu_of};
 
-/// Most reservations at a time; every attempt's end looks at all of them.
-pub const MAX_RESERVATIONS: usize = 1_024;
+/// Maximum number of concurrent nominations; the end of every attempt scans them all.
+pub const MAX_NOMINATIONS: usize = 1_024;
 
 impl State {
-    /// True if the job of a reservation may start on any free resources instead: it waits for pods, whose end is up to their kubelets.
-    pub fn may_bypass(&self, reservation: &Reservation) -> bool {
-        let mut victims = reservation
+    /// True if the nominated job may start on any free resources instead, because it waits for pods, whose termination
+    /// is up to their kubelets.
+    pub fn may_bypass(&self, nomination: &NominatedPlacement) -> bool {
+        let mut victims = nomination
             .waits_for
             .iter()
             .filter_map(|(id, _)| self.job(*id));
@@ -27,39 +28,39 @@ impl State {
 }
 
 impl Transition<'_> {
-    pub(in crate::apply) fn reserve(&mut self, start: &Start, evictions: &[Eviction]) {
-        let own = evictions.iter().find(|eviction| eviction.job == start.job);
-        let kept = own.map_or(0, |own| own.keeps.len());
+    pub(in crate::apply) fn nominate(&mut self, start: &JobStart, evictions: &[Eviction]) {
+        let self_eviction = evictions.iter().find(|eviction| eviction.job == start.job);
+        let kept = self_eviction.map_or(0, |eviction| eviction.keeps.len());
         if kept == start.placements.len() {
             return;
         }
         let vacates = |eviction: &&Eviction| {
             let job = self.state.job(eviction.job);
-            eviction.keeps.is_empty() || job.is_some_and(|job| job.has_outsiders())
+            eviction.keeps.is_empty() || job.is_some_and(|job| job.has_departing_tasks())
         };
-        let reservation = Arc::new(Reservation {
+        let nomination = Arc::new(NominatedPlacement {
             job: start.job,
             placements: start.placements[kept..].to_vec(),
             waits_for: (evictions.iter().filter(vacates).map(|e| (e.job, e.epoch))).collect(),
             since_ms: self.now(),
-            because: short(&start.because),
+            reason: truncate_reason(&start.reason),
             joins: kept > 0,
         });
         let state = &mut *self.state;
         let Some(job) = state.jobs.get(&start.job) else {
             return;
         };
-        for placement in &reservation.placements {
-            let claim = Claim::of(job, placement);
+        for placement in &nomination.placements {
+            let claim = ResourceClaim::new(job, placement);
             if let Some(node) = state.nodes.get_mut(&claim.node) {
                 Arc::make_mut(node).reserve(claim);
             }
         }
-        state.teams.touch(start.job);
-        state.queue_reserves(start.job, milligpu_of(&reservation.placements), 0);
-        state.reservations.insert(start.job, reservation);
+        state.teams.mark_dirty(start.job);
+        state.adjust_queue_nominated(start.job, milligpu_of(&nomination.placements), 0);
+        state.nominations.insert(start.job, nomination);
         if kept > 0 {
-            return self.join_reserved(start.job);
+            return self.join_nominated(start.job);
         }
         let text = format!(
             "has resources reserved until {} evicted attempts are gone",
@@ -68,76 +69,78 @@ impl Transition<'_> {
         self.job_event("job.reserved", start.job, &text);
     }
 
-    /// Lets go what is kept for a job, if anything is.
-    pub(in crate::apply) fn drop_reservation(&mut self, job: JobId) {
+    /// Releases a job's nominated placement, if it has one.
+    pub(in crate::apply) fn drop_nomination(&mut self, job: JobId) {
         let state = &mut *self.state;
-        let Some(reservation) = state.reservations.remove(&job) else {
+        let Some(nomination) = state.nominations.remove(&job) else {
             return;
         };
         let Some(job) = state.jobs.get(&job) else {
             return;
         };
         let id = job.id;
-        for placement in &reservation.placements {
-            let claim = Claim::of(job, placement);
+        for placement in &nomination.placements {
+            let claim = ResourceClaim::new(job, placement);
             if let Some(node) = state.nodes.get_mut(&claim.node) {
                 Arc::make_mut(node).unreserve(claim);
             }
         }
-        state.teams.touch(id);
-        state.queue_reserves(id, 0, milligpu_of(&reservation.placements));
+        state.teams.mark_dirty(id);
+        state.adjust_queue_nominated(id, 0, milligpu_of(&nomination.placements));
     }
 
-    /// A job starts only in the place that is kept for it, so it would wait for ever beside one of a size that it no longer asks for.
-    pub(in crate::apply) fn drop_misfit_reservation(&mut self, id: JobId) {
+    /// Drops a nomination whose size the job no longer requests. A job starts only on its nominated placement, so it
+    /// would otherwise wait for ever.
+    pub(in crate::apply) fn drop_outdated_nomination(&mut self, id: JobId) {
         let state = &*self.state;
-        let kept = state
-            .reservations
+        let nomination = state
+            .nominations
             .get(&id)
-            .filter(|kept| !kept.joins && state.has_guarantees());
-        if let Some((kept, job)) = kept.zip(state.job(id))
-            && crate::apply::plan::check_shape(id, state.next_spec(job), &kept.placements).is_err()
+            .filter(|nomination| !nomination.joins && state.has_guarantees());
+        if let Some((nomination, job)) = nomination.zip(state.job(id))
+            && crate::apply::plan::check_shape(id, state.next_spec(job), &nomination.placements)
+                .is_err()
         {
-            self.drop_reservation(id);
+            self.drop_nomination(id);
         }
     }
 
-    /// A node can no longer be counted on: the jobs that were to start there are planned anew.
-    pub(in crate::apply) fn drop_reservations_on(&mut self, node: NodeId) {
-        self.drop_reservations_for(|r| r.placements.iter().any(|p| p.node == node));
+    /// Drops all nominations that use a node, so that their jobs are planned again.
+    pub(in crate::apply) fn drop_nominations_on(&mut self, node: NodeId) {
+        self.drop_nominations_if(|n| n.placements.iter().any(|p| p.node == node));
     }
 
-    pub(in crate::apply) fn drop_reservations_for(
+    pub(in crate::apply) fn drop_nominations_if(
         &mut self,
-        concerned: impl Fn(&Reservation) -> bool,
+        predicate: impl Fn(&NominatedPlacement) -> bool,
     ) {
         let jobs: Vec<JobId> = self
             .state
-            .reservations
+            .nominations
             .values()
-            .filter(|r| concerned(r))
-            .map(|r| r.job)
+            .filter(|n| predicate(n))
+            .map(|n| n.job)
             .collect();
         for job in jobs {
-            self.drop_reservation(job);
+            self.drop_nomination(job);
         }
     }
 
-    /// An attempt is gone, or the tasks that it has let go are: reservations no longer wait for it.
-    pub(in crate::apply) fn vacated(&mut self, job: JobId, epoch: Epoch) {
-        let waits = |r: &Reservation| r.waits_for.contains(&(job, epoch));
+    /// Unblocks the nominations that waited for an attempt, or for the tasks that it has removed.
+    pub(in crate::apply) fn on_vacated(&mut self, job: JobId, epoch: Epoch) {
+        let waits = |n: &NominatedPlacement| n.waits_for.contains(&(job, epoch));
         let jobs: Vec<JobId> = self
             .state
-            .reservations
+            .nominations
             .values()
-            .filter(|r| waits(r))
-            .map(|r| r.job)
+            .filter(|n| waits(n))
+            .map(|n| n.job)
             .collect();
-        for reserved in jobs {
-            if let Some(reservation) = self.state.reservations.get_mut(&reserved) {
-                Arc::make_mut(reservation).waits_for.remove(&(job, epoch));
+        for preemptor in jobs {
+            if let Some(nomination) = self.state.nominations.get_mut(&preemptor) {
+                Arc::make_mut(nomination).waits_for.remove(&(job, epoch));
             }
-            self.join_reserved(reserved);
+            self.join_nominated(preemptor);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Attempts that began after the backup from which the cluster was restored.
+//! Orphans: attempts that began after the backup from which the cluster was restored.
 //!
-//! They run on and keep what they hold. Their job is held meanwhile, so that it does not start a second time. If the backup lacks the
-//! job, it gets a record with its name and owner, and ends with the attempt.
+//! An orphan keeps running with its resources. Its job is held meanwhile, so that it does not start twice. If the
+//! backup lacks the job, a stub with its name and owner is created, and finishes with the attempt.
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use berth_types::job::{MAX_NAME_LEN, MAX_WORKERS};
 use berth_types::node::MAX_GPUS;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId, Resources, TaskExit, TaskKey,
-    TaskPhase, TaskPlacement, TaskRecord,
+    AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId, TaskExit, TaskKey, TaskPhase,
+    TaskPlacement, TaskRecord, WorkerResources,
 };
 
-use super::completion::remember;
+use super::completion::push_past_attempt;
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, short};
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::RELEASE_0_5;
-use crate::{Hold, HoldCause, Job, Orphan, OrphanTask};
+use crate::{HoldCause, Job, JobHold, OrphanAttempt, OrphanTask};
 
-const ORPHANED: &str = "started after the backup from which the cluster was restored; it runs on, and can only be cancelled";
+const ORPHANED_REASON: &str = "started after the backup from which the cluster was restored; it runs on, and can only be cancelled";
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_orphans(
@@ -34,7 +34,7 @@ impl Transition<'_> {
             let TaskKey { job, epoch, rank } = task.key;
             if rank.0 < MAX_WORKERS
                 && self.state.may_be_orphan(job, epoch)
-                && self.adopt(task).is_some()
+                && self.adopt_orphan(task).is_some()
             {
                 self.add_orphan_task(node, task);
             }
@@ -42,20 +42,20 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Gives the task's job an orphan of its epoch, unless the job cannot have one.
-    fn adopt(&mut self, task: &TaskDescription) -> Option<()> {
+    /// Ensures that the task's job has an orphan record for this epoch; `None` if it cannot have one.
+    fn adopt_orphan(&mut self, task: &TaskDescription) -> Option<()> {
         let (id, now) = (task.key.job, self.now());
         let started_ms = Some(task.since_ms)
             .filter(|ms| *ms > 0)
             .unwrap_or(now)
             .min(now);
-        if self.state.is_to_come(id) {
-            self.make_out_of_turn(id).ok()?;
+        if self.state.is_uncreated_element(id) {
+            self.force_materialise(id).ok()?;
         } else if !self.state.was_issued(id) && self.state.jobs.len() < self.max_unfinished() {
             self.state.claim_id(id);
             self.state.jobs.insert(
                 id,
-                Arc::new(Job::new(id, Arc::new(spec_of(task)), started_ms)),
+                Arc::new(Job::new(id, Arc::new(stub_spec(task)), started_ms)),
             );
         }
         if self.state.job(id)?.epoch == task.key.epoch {
@@ -64,11 +64,11 @@ impl Transition<'_> {
         self.drop_orphan(id);
         self.give_up_attempt(id, format!("attempt {} has replaced it", task.key.epoch));
         self.state.job(id).filter(|job| job.attempt.is_none())?;
-        self.keep_back(
+        self.place_hold(
             id,
-            Hold {
+            JobHold {
                 cause: HoldCause::Orphaned,
-                text: ORPHANED.to_owned(),
+                text: ORPHANED_REASON.to_owned(),
             },
         );
         self.state.set_waits_for(id, Vec::new());
@@ -78,20 +78,20 @@ impl Transition<'_> {
         if task.allocation {
             job.skip_step_numbers();
         }
-        // Its port is unknown, so no gateway could reach it.
+        // An orphaned replica is stopped: its port is unknown, so no gateway could reach it.
         let end = job.replica.is_some().then(|| AttemptEnd::Evicted {
             reason: "the cluster was restored".to_owned(),
         });
-        let orphan = Orphan {
+        let orphan = OrphanAttempt {
             started_ms,
             stops: end.is_some(),
             end,
             allocation: task.allocation,
-            ..Orphan::default()
+            ..OrphanAttempt::default()
         };
         self.state.restored.orphans.insert(id, Arc::new(orphan));
-        self.job_event("job.orphaned", id, ORPHANED);
-        self.ended.push(id);
+        self.job_event("job.orphaned", id, ORPHANED_REASON);
+        self.dependents_due.push(id);
         Some(())
     }
 
@@ -108,24 +108,24 @@ impl Transition<'_> {
                 .chain(copies)
                 .map(|task| task.placement.node),
         );
-        self.stop(id, AttemptEnd::Evicted { reason });
+        self.stop_attempt(id, AttemptEnd::Evicted { reason });
         for node in nodes {
             self.lose_tasks(id, node);
         }
     }
 
     fn add_orphan_task(&mut self, node: NodeId, described: &TaskDescription) -> Option<()> {
-        let (key, offer) = (
+        let (key, node_spec) = (
             described.key,
             Arc::clone(&self.state.nodes.get(&node)?.spec),
         );
         // A GPU that the node lacks now may return while the task still uses it.
-        let indices = match self.state.cluster_version >= RELEASE_0_5 {
+        let gpu_count = match self.state.cluster_version >= RELEASE_0_5 {
             true => MAX_GPUS,
-            false => offer.gpus.len(),
+            false => node_spec.gpus.len(),
         };
         let gpus = (0u16..)
-            .take(indices)
+            .take(gpu_count)
             .filter(|gpu| described.gpus.contains(gpu));
         let gpus = gpus
             .map(|gpu| GpuShare {
@@ -149,29 +149,29 @@ impl Transition<'_> {
                     since_ms: orphan.started_ms,
                 },
             },
-            millicpu: described.millicpu.min(offer.millicpu),
-            mem_bytes: described.mem_bytes.min(offer.mem_bytes),
+            millicpu: described.millicpu.min(node_spec.millicpu),
+            mem_bytes: described.mem_bytes.min(node_spec.mem_bytes),
             independent: described.independent,
             ports: described.ports.clone(),
         };
         orphan.tasks.insert(key.rank, task.clone());
-        self.drop_reservations_on(node);
-        self.stop_starts_on(node, described);
+        self.drop_nominations_on(node);
+        self.stop_conflicting_starts(node, described);
         self.state.reserve_for_orphan(key, &task);
-        self.touched.insert(node);
+        self.touched_nodes.insert(node);
         let job = self
             .state
             .job_mut(key.job)
-            .filter(|job| job.spec.is_lost())?;
+            .filter(|job| job.spec.is_orphan_stub())?;
         let group = Arc::make_mut(&mut job.spec).groups.first_mut()?;
         group.max_workers = group.max_workers.max(key.rank.0 + 1);
         group.min_workers = group.max_workers;
         Some(())
     }
 
-    /// What the backup was about to start on an orphan's GPUs or ports is planned anew.
-    fn stop_starts_on(&mut self, node: NodeId, orphan: &TaskDescription) {
-        let has_its_port = |job: &Job| {
+    /// Requeues attempts from the backup that were about to start on an orphan's GPUs or ports.
+    fn stop_conflicting_starts(&mut self, node: NodeId, orphan: &TaskDescription) {
+        let has_port_conflict = |job: &Job| {
             self.state.nodes.get(&node).is_some_and(|node| {
                 orphan
                     .ports
@@ -179,7 +179,7 @@ impl Transition<'_> {
                     .any(|port| node.ports.get(port) == Some(&job.id))
             })
         };
-        let is_hit = |task: &TaskRecord| {
+        let has_gpu_conflict = |task: &TaskRecord| {
             task.phase == TaskPhase::Assigned
                 && task
                     .placement
@@ -194,18 +194,18 @@ impl Transition<'_> {
             .into_iter()
             .flat_map(|node| node.jobs.keys());
         let jobs = ids.filter_map(|id| self.state.job(*id));
-        let hit = jobs.filter(|job| {
+        let conflicting = jobs.filter(|job| {
             job.state() == berth_types::JobState::Starting
-                && (has_its_port(job) || self.state.tasks_on(job, node).any(is_hit))
+                && (has_port_conflict(job) || self.state.tasks_on(job, node).any(has_gpu_conflict))
         });
-        for id in Vec::from_iter(hit.map(|job| job.id)) {
+        for id in Vec::from_iter(conflicting.map(|job| job.id)) {
             let reason = "a task from after the backup has its GPUs or ports".to_owned();
-            self.stop(id, AttemptEnd::NotStarted { reason });
-            self.review(id);
+            self.stop_attempt(id, AttemptEnd::NotStarted { reason });
+            self.advance_attempt(id);
         }
     }
 
-    fn orphan_mut(&mut self, id: JobId) -> Option<&mut Orphan> {
+    fn orphan_mut(&mut self, id: JobId) -> Option<&mut OrphanAttempt> {
         self.state.restored.orphans.get_mut(&id).map(Arc::make_mut)
     }
 
@@ -222,11 +222,11 @@ impl Transition<'_> {
                 false => (code != 0).then(|| AttemptEnd::Failed {
                     rank,
                     code,
-                    reason: short(reason),
+                    reason: truncate_reason(reason),
                 }),
             };
             self.end_orphan_task(key, code, failure);
-            self.review_orphan(key.job);
+            self.advance_orphan(key.job);
         }
     }
 
@@ -255,14 +255,14 @@ impl Transition<'_> {
         node.unreserve(task.claim());
         node.orphans.remove(&key);
         node.orphan_ports.retain(|(_, holder)| *holder != key);
-        self.touched.insert(task.node());
+        self.touched_nodes.insert(task.node());
         Some(())
     }
 
     pub(in crate::apply) fn stop_orphan(&mut self, id: JobId, end: AttemptEnd) {
         if let Some(orphan) = self.orphan_mut(id).filter(|orphan| !orphan.stops) {
             (orphan.stops, orphan.end) = (true, Some(end));
-            self.review_orphan(id);
+            self.advance_orphan(id);
         }
     }
 
@@ -275,9 +275,9 @@ impl Transition<'_> {
             self.job_event(
                 "job.cancelling",
                 id,
-                &format!("is being cancelled{}", super::lifecycle::by(user)),
+                &format!("is being cancelled{}", super::lifecycle::by_user(user)),
             );
-            self.review_orphan(id);
+            self.advance_orphan(id);
         }
     }
 
@@ -288,16 +288,17 @@ impl Transition<'_> {
             if by_operator {
                 self.end_orphan_task(key, -1, Some(AttemptEnd::NodeLost { node }));
             }
-            self.review_orphan(key.job);
+            self.advance_orphan(key.job);
         }
     }
 
-    /// Once its tasks are gone, the job goes on as after any attempt.
-    fn review_orphan(&mut self, id: JobId) -> Option<()> {
+    /// Once an orphan's tasks are gone, finishes or requeues its job as after any attempt.
+    fn advance_orphan(&mut self, id: JobId) -> Option<()> {
         let orphan = Arc::clone(self.state.restored.orphans.get(&id)?);
         let mut live = orphan.tasks.values().filter(|task| task.is_live());
         if orphan.stops {
-            self.touched.extend(live.clone().map(OrphanTask::node));
+            self.touched_nodes
+                .extend(live.clone().map(OrphanTask::node));
         }
         let is_lost = |task: &OrphanTask| {
             self.state
@@ -313,22 +314,22 @@ impl Transition<'_> {
         self.drop_orphan(id);
         let job = self.state.job_mut(id)?;
         job.hold = None;
-        remember(job, &attempt, end.clone(), (now, true));
+        push_past_attempt(job, &attempt, end.clone(), (now, true));
         if end == AttemptEnd::Completed && !orphan.allocation {
-            self.finish(
+            self.finish_job(
                 id,
                 end.outcome(),
                 "every task that was found after the restore exited 0".to_owned(),
             );
-        } else if job.spec.is_lost() {
-            self.finish(id, end.outcome(), self.why_ended(id, &end));
+        } else if job.spec.is_orphan_stub() {
+            self.finish_job(id, end.outcome(), self.end_reason(id, &end));
         } else {
-            self.go_on(id, &end, false);
+            self.requeue_or_finish(id, &end, false);
         }
         Some(())
     }
 
-    /// Frees what a job's orphan holds, if it has one.
+    /// Removes a job's orphan, if it has one, and releases its resources.
     pub(super) fn drop_orphan(&mut self, job: JobId) -> Option<()> {
         let ranks = Vec::from_iter(self.state.restored.orphans.get(&job)?.tasks.keys().copied());
         let epoch = self.state.job(job)?.epoch;
@@ -337,24 +338,24 @@ impl Transition<'_> {
         }
         let now = self.now();
         if let Some(batch) = &mut self.state.job_mut(job)?.batch {
-            batch.close(now);
+            batch.end_steps(now);
         }
         self.state.restored.orphans.remove(&job).map(drop)
     }
 }
 
-/// All that is known of a job that the backup lacks.
-fn spec_of(task: &TaskDescription) -> JobSpec {
-    let name = |text: &str| match text {
+/// Builds a placeholder spec for a job that the backup lacks.
+fn stub_spec(task: &TaskDescription) -> JobSpec {
+    let sanitise = |text: &str| match text {
         "" => "(unknown)".to_owned(),
         _ => text[..text.floor_char_boundary(MAX_NAME_LEN)].replace(char::is_control, "_"),
     };
     let gpus = u16::try_from(task.gpus.len()).unwrap_or(u16::MAX);
-    let resources = Resources {
+    let resources = WorkerResources {
         milligpu: u32::from(gpus) * MILLI,
         millicpu: task.millicpu,
         mem_bytes: task.mem_bytes,
-        ..Resources::default()
+        ..WorkerResources::default()
     };
     let groups = vec![GroupSpec {
         resources,
@@ -362,8 +363,8 @@ fn spec_of(task: &TaskDescription) -> JobSpec {
         ..GroupSpec::default()
     }];
     let mut spec = JobSpec {
-        name: name(&task.job_name),
-        user: name(&task.user),
+        name: sanitise(&task.job_name),
+        user: sanitise(&task.user),
         groups,
         ..JobSpec::default()
     };

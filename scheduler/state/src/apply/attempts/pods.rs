@@ -1,29 +1,29 @@
-//! What a bridge says of pods. It has no say over other jobs.
+//! Applies a bridge's reports about pods. They cannot affect jobs without pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::job_rules::RELEASE_0_5;
 use berth_types::pods::{
-    PodNews, PodRef, PodReport, PodStep, PodStop, PodTakeover, Pods, StopKind,
+    JobPods, PodRef, PodReport, PodStop, PodStopKind, PodTakeover, PodTransition, PodUpdate,
 };
 use berth_types::{
-    AttemptEnd, AttemptPhase, JobId, NodeId, Outcome, TaskExit, TaskInventory, TaskKey, TaskPhase,
-    TaskPlacement,
+    AttemptEnd, AttemptPhase, FinalOutcome, JobId, NodeId, TaskExit, TaskInventory, TaskKey,
+    TaskPhase, TaskPlacement,
 };
 
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, short};
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::{Job, State};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_pods(&mut self, report: &PodReport) -> Result<(), Rejection> {
-        let kubelets = report.kubelets.iter().flat_map(|(_, own)| own);
-        if let Some(faults) = kubelets
-            .map(|own| own.faults())
-            .find(|faults| !faults.is_empty())
+        let kubelets = report.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
+        if let Some(errors) = kubelets
+            .map(|kubelet| kubelet.validate())
+            .find(|errors| !errors.is_empty())
         {
-            return Err(Rejection::BadNode(faults));
+            return Err(Rejection::BadNode(errors));
         }
         for (name, kubelet) in &report.kubelets {
             if let Some(id) = self.state.node_ids.get(name).copied() {
@@ -42,25 +42,24 @@ impl Transition<'_> {
         }
         for (id, result) in &report.owner_results {
             if self
-                .job_of_pods(*id)
+                .pod_job(*id)
                 .is_some_and(|job| result.replaces(job.owner_result()))
             {
                 self.amend_pods(*id, |pods| pods.owner_result = Some(*result));
-                self.review(*id);
+                self.advance_attempt(*id);
             }
         }
-        // Workers may be deleted because their launcher has ended.
-        let (left, others): (Vec<_>, Vec<_>) = report
-            .tasks
-            .iter()
-            .partition(|news| !matches!(news.step, PodStep::Runs | PodStep::Exited(_)));
-        for news in others.into_iter().chain(left) {
-            self.record_pod(news);
+        // Apply exits before deletions, since workers may be deleted because their launcher has ended.
+        let (deleted, others): (Vec<_>, Vec<_>) = report.tasks.iter().partition(|update| {
+            !matches!(update.step, PodTransition::Runs | PodTransition::Exited(_))
+        });
+        for update in others.into_iter().chain(deleted) {
+            self.record_pod(update);
         }
         Ok(())
     }
 
-    fn job_of_pods(&self, id: JobId) -> Option<&Job> {
+    fn pod_job(&self, id: JobId) -> Option<&Job> {
         let job = self.state.job(id)?;
         job.spec.pods.is_some().then_some(job)
     }
@@ -78,8 +77,8 @@ impl Transition<'_> {
         (!matches!(task.phase, TaskPhase::Ended { .. })).then_some((task.placement.node, pod))
     }
 
-    fn amend_pods(&mut self, id: JobId, change: impl Fn(&mut Pods)) {
-        if self.job_of_pods(id).is_some() {
+    fn amend_pods(&mut self, id: JobId, change: impl Fn(&mut JobPods)) {
+        if self.pod_job(id).is_some() {
             self.amend_spec(id, |spec| {
                 spec.pods.iter_mut().map(Arc::make_mut).for_each(&change)
             });
@@ -87,8 +86,8 @@ impl Transition<'_> {
     }
 
     fn take_over_task(&mut self, PodTakeover { key, before, pod }: &PodTakeover) {
-        let is_kept = pod.uid == *before;
-        let is_free = pod.is_valid() && (is_kept || !self.state.pods.contains_key(&pod.uid));
+        let is_same_pod = pod.uid == *before;
+        let is_free = pod.is_valid() && (is_same_pod || !self.state.pods.contains_key(&pod.uid));
         let Some((node, old)) = self
             .live_pod(*key)
             .filter(|(_, old)| is_free && old.uid == *before)
@@ -96,7 +95,7 @@ impl Transition<'_> {
             return;
         };
         let text = match (pod.is_vacant, old.is_vacant) {
-            _ if is_kept => format!("has lost pod {}, and keeps its placement", old.name),
+            _ if is_same_pod => format!("has lost pod {}, and keeps its placement", old.name),
             (true, _) => format!("lets pod {} go without starting it", old.name),
             (false, true) => format!("gives pod {} the placement that was kept", pod.name),
             (false, false) => format!("gives pod {} the placement of pod {}", pod.name, old.name),
@@ -107,7 +106,7 @@ impl Transition<'_> {
             is_late: true,
             ..pod.clone()
         };
-        self.set_phase(key.job, key.rank, |_| TaskPhase::Assigned);
+        self.set_task_phase(key.job, key.rank, |_| TaskPhase::Assigned);
         self.state.pods.remove(before);
         self.state.pods.insert(pod.uid.clone(), key.job);
         self.amend_pods(key.job, |pods| {
@@ -121,34 +120,35 @@ impl Transition<'_> {
     }
 
     fn stop_pods(&mut self, stop: &PodStop) {
-        let Some(job) = self
-            .job_of_pods(stop.job)
-            .filter(|job| job.epoch == stop.epoch)
-        else {
+        let Some(job) = self.pod_job(stop.job).filter(|job| job.epoch == stop.epoch) else {
             return;
         };
-        let (id, reason) = (job.id, short(&stop.reason));
-        match (stop.kind, job.attempt.as_ref().map(|own| &own.phase)) {
-            (StopKind::Withdraw, None) => self.finish(id, Outcome::Cancelled, reason),
-            (StopKind::Retry, Some(AttemptPhase::Starting)) if awaits_first_pod(job) => {
-                self.stop(id, AttemptEnd::NotStarted { reason });
+        let (id, reason) = (job.id, truncate_reason(&stop.reason));
+        match (
+            stop.kind,
+            job.attempt.as_ref().map(|attempt| &attempt.phase),
+        ) {
+            (PodStopKind::Withdraw, None) => self.finish_job(id, FinalOutcome::Cancelled, reason),
+            (PodStopKind::Retry, Some(AttemptPhase::Starting)) if awaits_first_pod(job) => {
+                self.stop_attempt(id, AttemptEnd::NotStarted { reason });
             }
-            (StopKind::Evict, Some(AttemptPhase::Starting | AttemptPhase::Running)) => {
+            (PodStopKind::Evict, Some(AttemptPhase::Starting | AttemptPhase::Running)) => {
                 self.job_event("job.evicted", id, &format!("is evicted: {reason}"));
-                self.stop(id, AttemptEnd::Evicted { reason });
+                self.stop_attempt(id, AttemptEnd::Evicted { reason });
             }
-            (StopKind::Resume, _) => self.resume_pods(id),
+            (PodStopKind::Resume, _) => self.resume_pods(id),
             _ => {}
         }
     }
 
-    /// A job starts without waiting for its victims. Only a bridge knows which of their evictions have not begun.
+    /// Lets the victims resume when their preemptor starts without waiting for them. Only a bridge knows which
+    /// evictions have not begun.
     pub(in crate::apply) fn release_victims(&mut self, preemptor: JobId) {
-        let reservation = self.state.reservations.get(&preemptor).cloned();
-        let reservation = reservation.filter(|_| self.state.cluster_version >= RELEASE_0_5);
-        for (victim, _) in reservation
+        let nomination = self.state.nominations.get(&preemptor).cloned();
+        let nomination = nomination.filter(|_| self.state.cluster_version >= RELEASE_0_5);
+        for (victim, _) in nomination
             .iter()
-            .flat_map(|reservation| &reservation.waits_for)
+            .flat_map(|nomination| &nomination.waits_for)
         {
             self.amend_pods(*victim, |pods| pods.may_resume = true);
         }
@@ -157,75 +157,73 @@ impl Transition<'_> {
     /// Cancels an eviction, unless there is another reason for it by now.
     fn resume_pods(&mut self, id: JobId) {
         let resumes = self
-            .job_of_pods(id)
+            .pod_job(id)
             .is_some_and(|job| can_resume(self.state, job));
         self.amend_pods(id, |pods| pods.may_resume = false);
         if resumes
             && let Some(job) = self.state.job_mut(id)
             && let Some(attempt) = &mut job.attempt
         {
-            attempt.phase = match job.tally.assigned {
+            attempt.phase = match job.task_counts.assigned {
                 0 => AttemptPhase::Running,
                 _ => AttemptPhase::Starting,
             };
-            self.touched
+            self.touched_nodes
                 .extend(attempt.tasks.iter().map(|task| task.placement.node));
-            self.state.teams.touch(id);
+            self.state.teams.mark_dirty(id);
             let text = "goes on: its preemptor has started elsewhere";
             self.job_event("job.released", id, text);
         }
     }
 
-    fn record_pod(&mut self, news: &PodNews) {
-        let (key, at_ms) = (news.key, news.at_ms.unwrap_or(self.now()));
+    fn record_pod(&mut self, update: &PodUpdate) {
+        let (key, at_ms) = (update.key, update.at_ms.unwrap_or(self.now()));
         let Some((node, _)) = self
             .live_pod(key)
-            .filter(|(_, pod)| news.uid.is_empty() || pod.uid == news.uid)
+            .filter(|(_, pod)| update.uid.is_empty() || pod.uid == update.uid)
         else {
             return;
         };
-        let has_owner_result = self
-            .job_of_pods(key.job)
-            .and_then(Job::owner_result)
-            .is_some();
-        match news.step {
-            PodStep::Runs => {
+        let has_owner_result = self.pod_job(key.job).and_then(Job::owner_result).is_some();
+        match update.step {
+            PodTransition::Runs => {
                 self.record_task(node, key, &TaskInventory::Running { since_ms: at_ms });
             }
-            PodStep::Exited(code) => {
+            PodTransition::Exited(code) => {
                 let exit = TaskExit {
                     code,
                     at_ms,
-                    reason: short(&news.reason),
+                    reason: truncate_reason(&update.reason),
                     node_fault: false,
                     usage: None,
                 };
                 self.record_task(node, key, &TaskInventory::Ended(exit));
-                self.forgive_deletions(key.job);
+                self.clear_deletion_failure(key.job);
             }
-            PodStep::Dismissed => self.end_task(key.job, key.rank, -1, at_ms),
-            PodStep::Left | PodStep::Aborted if has_owner_result => {
+            PodTransition::Dismissed => self.end_task(key.job, key.rank, -1, at_ms),
+            PodTransition::Left | PodTransition::Aborted if has_owner_result => {
                 self.end_task(key.job, key.rank, -1, at_ms)
             }
-            // That says nothing against the program or the node.
-            PodStep::Left | PodStep::Aborted => {
+            // A deletion is not a failure of the program or the node.
+            PodTransition::Left | PodTransition::Aborted => {
                 self.end_task(key.job, key.rank, -1, at_ms);
-                if news.step == PodStep::Aborted
-                    || !self.job_of_pods(key.job).is_some_and(has_done_group)
+                if update.step == PodTransition::Aborted
+                    || !self.pod_job(key.job).is_some_and(has_completed_role)
                 {
-                    self.attempt_failed(key.job, key.rank, AttemptEnd::Cancelled);
+                    self.fail_attempt(key.job, key.rank, AttemptEnd::Cancelled);
                 }
             }
         }
-        self.review(key.job);
+        self.advance_attempt(key.job);
     }
 
-    /// A driver deletes its executors before it ends.
-    fn forgive_deletions(&mut self, id: JobId) {
-        let is_done = self.job_of_pods(id).is_some_and(|job| {
+    /// Stops counting deleted pods as a failure once a role has completed, since a driver deletes its executors before
+    /// it exits.
+    fn clear_deletion_failure(&mut self, id: JobId) {
+        let is_done = self.pod_job(id).is_some_and(|job| {
             job.failure.as_deref() == Some(&AttemptEnd::Cancelled)
                 && job.spec.pods.iter().any(|pods| !pods.workload.is_empty())
-                && has_done_group(job)
+                && has_completed_role(job)
         });
         if is_done && let Some(job) = self.state.job_mut(id) {
             job.failure = None;
@@ -247,7 +245,7 @@ fn can_resume(state: &State, job: &Job) -> bool {
                     .any(|share| node.is_blocked(share.gpu))
         })
     };
-    let mut reservations = state.reservations.values();
+    let mut nominations = state.nominations.values();
     pods.may_resume
         && matches!(
             attempt.phase,
@@ -257,18 +255,18 @@ fn can_resume(state: &State, job: &Job) -> bool {
             TaskPhase::Ended { code, .. } => code == 0,
             _ => is_in_service(&task.placement),
         })
-        && !reservations.any(|other| other.waits_for.contains(&(job.id, job.epoch)))
+        && !nominations.any(|other| other.waits_for.contains(&(job.id, job.epoch)))
 }
 
 /// True while a pod that the job was submitted with has yet to start. Only a lagging bridge asks for a retry after that.
 fn awaits_first_pod(job: &Job) -> bool {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let mut all = tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members));
-    all.any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.is_late && !pod.is_vacant)
+    let mut members = tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members));
+    members.any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.is_late && !pod.is_vacant)
 }
 
 /// True if all pods of one role in a group have exited 0.
-fn has_done_group(job: &Job) -> bool {
+fn has_completed_role(job: &Job) -> bool {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     let mut are_done = BTreeMap::new();
     for (task, pod) in tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members)) {

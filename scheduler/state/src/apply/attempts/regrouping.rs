@@ -1,4 +1,4 @@
-//! An attempt changes its workers without ending.
+//! Resizes an attempt in place: workers join and leave without a restart.
 //!
 //! ```text
 //! a plan keeps some tasks --others leave-----------------------------------> forming --Settle--> training
@@ -6,7 +6,7 @@
 //! a member is lost --------enough are left---------------------------------> forming
 //!                  --------too few: a plan places more--> joining --Admit--> forming
 //! ```
-//! A generation forms only after the one before has settled. Whatever fails while one forms ends the attempt, and the next one starts
+//! A generation forms only after the one before has settled. Any failure while one forms ends the attempt, and the next one starts
 //! from the checkpoint. A newcomer that fails before it is a member costs nothing.
 
 use std::sync::Arc;
@@ -18,42 +18,44 @@ use berth_types::{
 
 use super::completion::{EXIT_REQUEUE, MAX_NODE_FAULTS};
 use crate::apply::Rejection;
-use crate::apply::plan::check_kept_places;
+use crate::apply::plan::check_nominated_tasks;
 use crate::apply::scale::workers_text;
-use crate::apply::transition::{Transition, short};
-use crate::command::{Eviction, RegroupOrder, RegroupStep, Start};
-use crate::{Claim, Job, Tally, milligpu_of};
+use crate::apply::transition::{Transition, truncate_reason};
+use crate::command::{Eviction, JobStart, RegroupCommand, RegroupStep};
+use crate::{Job, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
-    pub(in crate::apply) fn regroup(&mut self, order: &RegroupOrder) -> Result<(), Rejection> {
+    pub(in crate::apply) fn regroup(&mut self, order: &RegroupCommand) -> Result<(), Rejection> {
         let (id, epoch) = (order.job, order.epoch);
         let stale = Rejection::StaleEpoch { job: id, epoch };
-        let job = self.known_job(id)?;
+        let job = self.require_job(id)?;
         let is_current = (job.attempt.as_ref()).is_some_and(|attempt| {
             attempt.epoch == epoch && attempt.phase == AttemptPhase::Running
         });
-        let own = job.generation();
-        if !is_current || own.map_or(0, |own| own.number) != order.generation {
+        let current = job.generation();
+        if !is_current || current.map_or(0, |generation| generation.number) != order.generation {
             return Err(stale);
         }
-        match (&order.step, own) {
-            (RegroupStep::Open { survives }, None) if job.may_regroup() => self.open(id, *survives),
-            (RegroupStep::Admit(ready), Some(own))
-                if !own.is_forming && !ready.is_empty() && own.joining == *ready =>
-            {
-                self.admit(id);
+        match (&order.step, current) {
+            (RegroupStep::Open { survives }, None) if job.may_regroup() => {
+                self.open_generation(id, *survives)
             }
-            (RegroupStep::Settle { pause_ms }, Some(own)) if own.is_forming => {
+            (RegroupStep::Admit(ready), Some(current))
+                if !current.is_forming && !ready.is_empty() && current.joining == *ready =>
+            {
+                self.admit_newcomers(id);
+            }
+            (RegroupStep::Settle { pause_ms }, Some(current)) if current.is_forming => {
                 self.settle_generation(id, *pause_ms);
             }
-            (RegroupStep::GiveUp(why), Some(_)) => self.give_up_change(id, why),
+            (RegroupStep::GiveUp(reason), Some(_)) => self.abort_regroup(id, reason),
             _ => return Err(stale),
         }
-        self.review(id);
+        self.advance_attempt(id);
         Ok(())
     }
 
-    fn open(&mut self, id: JobId, survives: bool) {
+    fn open_generation(&mut self, id: JobId, survives: bool) {
         let since_ms = self.now();
         if let Some(attempt) = self.state.job_mut(id).and_then(|job| job.attempt.as_mut()) {
             attempt.generation = Some(Box::new(Generation {
@@ -70,29 +72,30 @@ impl Transition<'_> {
         }
     }
 
-    /// Changes a job's generation, and has all its nodes told.
-    fn change(&mut self, id: JobId, change: impl FnOnce(&mut Generation)) {
+    /// Applies `change` to a job's generation, and marks its nodes for new directives.
+    fn update_generation(&mut self, id: JobId, change: impl FnOnce(&mut Generation)) {
         let now = self.now();
         let Some(attempt) = self.state.job_mut(id).and_then(|job| job.attempt.as_mut()) else {
             return;
         };
-        if let Some(own) = &mut attempt.generation {
-            change(own);
-            own.since_ms = now;
+        if let Some(generation) = &mut attempt.generation {
+            change(generation);
+            generation.since_ms = now;
             let live = (attempt.tasks.iter()).filter(|task| !is_ended(task));
-            self.touched.extend(live.map(|task| task.placement.node));
+            self.touched_nodes
+                .extend(live.map(|task| task.placement.node));
         }
     }
 
-    /// A plan lets go the workers that it does not keep. The job asks for its new size from now on.
-    pub(in crate::apply) fn keep_only(&mut self, eviction: &Eviction, start: &Start) {
+    /// Removes the workers that a plan does not keep, and makes the job's next spec current.
+    pub(in crate::apply) fn resize_in_place(&mut self, eviction: &Eviction, start: &JobStart) {
         let id = eviction.job;
-        let before = self.state.job(id).and_then(|job| job.attempt.as_ref());
+        let old = self.state.job(id).and_then(|job| job.attempt.as_ref());
         let text = format!(
             "goes from {} to {} in place: {}",
-            before.map_or(0, |attempt| attempt.size()),
-            workers(start.placements.len()),
-            short(&eviction.reason)
+            old.map_or(0, |attempt| attempt.size()),
+            worker_count_text(start.placements.len()),
+            truncate_reason(&eviction.reason)
         );
         self.job_event("job.regrouping", id, &text);
         if let Some(spec) = self.state.next_specs.remove(&id)
@@ -100,35 +103,37 @@ impl Transition<'_> {
         {
             job.spec = spec;
         }
-        self.change(id, |own| {
+        self.update_generation(id, |generation| {
             let is_kept = |rank: &Rank| eviction.keeps.contains(rank);
-            own.joining.retain(is_kept);
-            (own.members, own.leaving) = own.members.iter().copied().partition(is_kept);
-            if !own.leaving.is_empty() {
-                form(own);
+            generation.joining.retain(is_kept);
+            (generation.members, generation.leaving) =
+                generation.members.iter().copied().partition(is_kept);
+            if !generation.leaving.is_empty() {
+                begin_forming(generation);
             }
         });
     }
 
-    /// Starts the tasks for which places were kept, now that those are free.
-    pub(in crate::apply) fn join_reserved(&mut self, id: JobId) {
-        let Some(reservation) = self.state.reservations.get(&id).cloned() else {
+    /// Starts the joining tasks of a nominated placement, once it is vacated.
+    pub(in crate::apply) fn join_nominated(&mut self, id: JobId) {
+        let Some(nomination) = self.state.nominations.get(&id).cloned() else {
             return;
         };
-        if !reservation.joins || !reservation.waits_for.is_empty() {
+        if !nomination.joins || !nomination.waits_for.is_empty() {
             return;
         }
         let job = self.state.job(id);
-        let holds = job
-            .is_some_and(|job| check_kept_places(self.state, job, &reservation.placements).is_ok());
-        self.drop_reservation(id);
-        if holds {
-            self.join(id, &reservation.placements);
-            self.state.review_loan(id);
+        let is_valid = job.is_some_and(|job| {
+            check_nominated_tasks(self.state, job, &nomination.placements).is_ok()
+        });
+        self.drop_nomination(id);
+        if is_valid {
+            self.add_joining_tasks(id, &nomination.placements);
+            self.state.update_borrowed(id);
         }
     }
 
-    fn join(&mut self, id: JobId, places: &[TaskPlacement]) {
+    fn add_joining_tasks(&mut self, id: JobId, placements: &[TaskPlacement]) {
         let now = self.now();
         let state = &mut *self.state;
         let Some(job) = state.jobs.get_mut(&id).map(Arc::make_mut) else {
@@ -139,13 +144,13 @@ impl Transition<'_> {
             .as_ref()
             .map_or(0, |attempt| attempt.tasks.len());
         let ranks = (u32::try_from(first).unwrap_or(u32::MAX)..).map(Rank);
-        let mut new = Vec::new();
-        for (place, rank) in places.iter().zip(ranks) {
+        let mut new_ranks = Vec::new();
+        for (planned, rank) in placements.iter().zip(ranks) {
             let placement = TaskPlacement {
                 rank,
-                ..place.clone()
+                ..planned.clone()
             };
-            let claim = Claim::of(job, &placement);
+            let claim = ResourceClaim::new(job, &placement);
             if let Some(node) = state.nodes.get_mut(&claim.node).map(Arc::make_mut) {
                 node.take_task(id, claim);
             }
@@ -153,35 +158,38 @@ impl Transition<'_> {
             if let Some(attempt) = &mut job.attempt {
                 attempt.tasks.push(TaskRecord { placement, phase });
             }
-            new.push(rank);
+            new_ranks.push(rank);
         }
-        job.tally = Tally::of(job);
-        let milligpu = milligpu_of(places);
-        state.queue_uses(id, milligpu, 0);
-        self.account(id, |account, now| account.join(now, milligpu));
-        self.change(id, |own| {
-            if own.joining.is_empty() {
-                own.joining_ms = now;
+        job.task_counts = TaskCounts::from_job(job);
+        let milligpu = milligpu_of(placements);
+        state.adjust_queue_usage(id, milligpu, 0);
+        self.update_account(id, |account, now| account.join(now, milligpu));
+        self.update_generation(id, |generation| {
+            if generation.joining.is_empty() {
+                generation.joining_ms = now;
             }
-            own.joining.extend(new);
+            generation.joining.extend(new_ranks);
         });
     }
 
-    fn admit(&mut self, id: JobId) {
-        let Some((job, own)) = self
+    fn admit_newcomers(&mut self, id: JobId) {
+        let Some((job, current)) = self
             .state
             .job(id)
             .and_then(|job| Some((job, job.generation()?)))
         else {
             return;
         };
-        let each = job.only_gang().map_or(0, |group| group.resources.milligpu);
-        let (from_ms, milligpu) = (own.joining_ms, u64::from(each) * own.joining.len() as u64);
-        self.account(id, |account, now| account.on_joined(now, from_ms, milligpu));
-        self.change(id, |own| {
-            own.newcomers = u32::try_from(own.joining.len()).unwrap_or(u32::MAX);
-            own.members.append(&mut own.joining);
-            form(own);
+        let per_worker = job.sole_gang().map_or(0, |group| group.resources.milligpu);
+        let (from_ms, milligpu) = (
+            current.joining_ms,
+            u64::from(per_worker) * current.joining.len() as u64,
+        );
+        self.update_account(id, |account, now| account.on_joined(now, from_ms, milligpu));
+        self.update_generation(id, |generation| {
+            generation.newcomers = u32::try_from(generation.joining.len()).unwrap_or(u32::MAX);
+            generation.members.append(&mut generation.joining);
+            begin_forming(generation);
         });
     }
 
@@ -189,89 +197,94 @@ impl Transition<'_> {
         let attempt = self.state.job(id).and_then(|job| job.attempt.as_ref());
         let is_final = attempt.is_some_and(|attempt| attempt.workers().any(is_ended));
         if is_final {
-            self.drop_joins(id);
+            self.drop_join_nomination(id);
         }
         let mut text = String::new();
-        self.change(id, |own| {
-            if own.loss.take().is_none() {
-                own.pause_ms = Some(pause_ms);
+        self.update_generation(id, |generation| {
+            if generation.loss.take().is_none() {
+                generation.pause_ms = Some(pause_ms);
             }
-            (own.is_forming, own.newcomers) = (false, 0);
-            own.leaving.clear();
+            (generation.is_forming, generation.newcomers) = (false, 0);
+            generation.leaving.clear();
             if is_final {
-                own.is_final = true;
-                own.joining.clear();
+                generation.is_final = true;
+                generation.joining.clear();
             }
             text = format!(
                 "trains with {} as generation {}, after a pause of {pause_ms} ms",
-                workers(own.members.len()),
-                own.number
+                worker_count_text(generation.members.len()),
+                generation.number
             );
         });
         if let Some(job) = self.state.job_mut(id) {
             job.failed_regroups = 0;
         }
         self.job_event("job.regrouped", id, &text);
-        self.account(id, |account, now| {
-            account.spend(now, now.saturating_sub(pause_ms), TimeClass::Startup)
+        self.update_account(id, |account, now| {
+            account.reclassify(now, now.saturating_sub(pause_ms), TimeClass::Startup)
         });
     }
 
-    fn give_up_change(&mut self, id: JobId, why: &str) {
-        let Some(own) = self.state.job(id).and_then(|job| job.generation()) else {
+    fn abort_regroup(&mut self, id: JobId, cause: &str) {
+        let Some(current) = self.state.job(id).and_then(|job| job.generation()) else {
             return;
         };
-        if own.is_forming || own.loss.is_some() {
-            let reason = format!("it could not regroup: {}", short(why));
-            self.restart_instead(id, AttemptEnd::Evicted { reason });
-        } else if !own.joining.is_empty() {
-            self.stop_growing(id, why);
+        if current.is_forming || current.loss.is_some() {
+            let reason = format!("it could not regroup: {}", truncate_reason(cause));
+            self.fall_back_to_restart(id, AttemptEnd::Evicted { reason });
+        } else if !current.joining.is_empty() {
+            self.stop_growing(id, cause);
         }
     }
 
     /// Ends an attempt in the middle of a change. If that began with a loss, the loss is the cause, and is charged once.
-    fn restart_instead(&mut self, id: JobId, end: AttemptEnd) {
+    fn fall_back_to_restart(&mut self, id: JobId, end: AttemptEnd) {
         let Some(job) = self.state.job_mut(id) else {
             return;
         };
-        let loss = job.generation().and_then(|own| own.loss.clone());
+        let loss = job
+            .generation()
+            .and_then(|generation| generation.loss.clone());
         match &loss {
-            Some(end) if is_own_failure(job, end) => job.restarts = job.restarts.saturating_sub(1),
+            Some(end) if is_job_failure(job, end) => job.restarts = job.restarts.saturating_sub(1),
             Some(_) => job.node_faults = job.node_faults.saturating_sub(1),
             None if matches!(end, AttemptEnd::NodeLost { .. }) => {}
             None => job.failed_regroups = job.failed_regroups.saturating_add(1),
         }
-        if job.only_restarts() {
+        if job.is_regroup_disabled() {
             let text = "restarts for every change from now on: two in a row have failed in place";
             self.job_event("job.not_regrouped", id, text);
         }
-        self.stop(id, loss.unwrap_or(end));
+        self.stop_attempt(id, loss.unwrap_or(end));
     }
 
-    fn stop_growing(&mut self, id: JobId, why: &str) {
-        self.drop_joins(id);
-        self.change(id, |own| {
-            own.joining.clear();
-            own.is_full = true;
+    fn stop_growing(&mut self, id: JobId, reason: &str) {
+        self.drop_join_nomination(id);
+        self.update_generation(id, |generation| {
+            generation.joining.clear();
+            generation.is_full = true;
         });
-        let text = format!("takes no more workers in place: {}", short(why));
+        let text = format!(
+            "takes no more workers in place: {}",
+            truncate_reason(reason)
+        );
         self.job_event("job.not_regrouped", id, &text);
     }
 
-    pub(in crate::apply) fn drop_joins(&mut self, id: JobId) {
+    pub(in crate::apply) fn drop_join_nomination(&mut self, id: JobId) {
         if self
             .state
-            .reservations
+            .nominations
             .get(&id)
-            .is_some_and(|kept| kept.joins)
+            .is_some_and(|nomination| nomination.joins)
         {
-            self.drop_reservation(id);
+            self.drop_nomination(id);
         }
     }
 
-    /// A task has ended badly. True if that is dealt with.
+    /// Tries to continue without a failed task. Returns false if the caller must handle the failure.
     pub(super) fn regroup_without(&mut self, id: JobId, rank: Rank, end: &AttemptEnd) -> bool {
-        let Some((job, own)) = self
+        let Some((job, current)) = self
             .state
             .job(id)
             .and_then(|job| Some((job, job.generation()?)))
@@ -282,49 +295,48 @@ impl Transition<'_> {
             .attempt
             .as_ref()
             .and_then(|attempt| attempt.tasks.get(rank.0 as usize));
-        if own.is_rid_of(rank) || (own.survives && own.leaving.contains(&rank)) {
+        if current.has_removed(rank) || (current.survives && current.leaving.contains(&rank)) {
             return true;
         }
         if !task.is_some_and(is_ended) {
             return false;
         }
-        let why = self.why_lost(job, rank, end);
-        if own.joining.contains(&rank) {
+        let reason = self.loss_reason(job, rank, end);
+        if current.joining.contains(&rank) {
             match end {
-                AttemptEnd::NodeLost { .. } => {
-                    self.change(id, |own| own.joining.retain(|r| *r != rank))
-                }
-                _ => self.stop_growing(id, &why),
+                AttemptEnd::NodeLost { .. } => self
+                    .update_generation(id, |generation| generation.joining.retain(|r| *r != rank)),
+                _ => self.stop_growing(id, &reason),
             }
             return true;
         }
-        if !can_lose(job, own, end) {
-            let is_changing = own.is_forming || own.loss.is_some();
+        if !can_survive_loss(job, current, end) {
+            let is_changing = current.is_forming || current.loss.is_some();
             if is_changing {
-                self.restart_instead(id, end.clone());
+                self.fall_back_to_restart(id, end.clone());
             }
             return is_changing;
         }
-        if own.loss.is_none() {
-            self.charge(id, end);
+        if current.loss.is_none() {
+            self.charge_member_loss(id, end);
         }
-        self.job_event("job.regrouping", id, &format!("goes on in place: {why}"));
-        self.change(id, |own| {
-            own.members.retain(|member| *member != rank);
-            own.loss.get_or_insert_with(|| end.clone());
+        self.job_event("job.regrouping", id, &format!("goes on in place: {reason}"));
+        self.update_generation(id, |generation| {
+            generation.members.retain(|member| *member != rank);
+            generation.loss.get_or_insert_with(|| end.clone());
         });
         true
     }
 
-    fn charge(&mut self, id: JobId, end: &AttemptEnd) {
+    fn charge_member_loss(&mut self, id: JobId, end: &AttemptEnd) {
         match self.state.job_mut(id) {
-            Some(job) if is_own_failure(job, end) => job.restarts += 1,
+            Some(job) if is_job_failure(job, end) => job.restarts += 1,
             Some(job) => job.node_faults += 1,
             None => {}
         }
     }
 
-    fn why_lost(&self, job: &Job, rank: Rank, end: &AttemptEnd) -> String {
+    fn loss_reason(&self, job: &Job, rank: Rank, end: &AttemptEnd) -> String {
         match end {
             AttemptEnd::NodeLost { node } => {
                 format!("task {rank} was lost with node {}", self.node_name(*node))
@@ -333,93 +345,102 @@ impl Transition<'_> {
                 format!("task {rank} exited {code}")
             }
             AttemptEnd::Failed { reason, .. } => format!("task {rank} has failed: {reason}"),
-            _ => self.why_ended(job.id, end),
+            _ => self.end_reason(job.id, end),
         }
     }
 
-    /// A task has exited 0.
-    pub(super) fn member_done(&mut self, id: JobId, rank: Rank) {
-        let Some((job, own)) = self
+    /// Handles a task of a regrouping attempt that has exited 0.
+    pub(super) fn on_member_completed(&mut self, id: JobId, rank: Rank) {
+        let Some((job, current)) = self
             .state
             .job(id)
             .and_then(|job| Some((job, job.generation()?)))
         else {
             return;
         };
-        if !runs(job) || own.is_final || own.position(rank).is_none() {
+        if !is_running(job) || current.is_final || current.position(rank).is_none() {
             return;
         }
-        let why = format!("task {rank} has ended before it has trained");
-        if own.joining.contains(&rank) {
-            return self.stop_growing(id, &why);
+        let reason = format!("task {rank} has ended before it has trained");
+        if current.joining.contains(&rank) {
+            return self.stop_growing(id, &reason);
         }
-        // A short rest of the training may be over before the generation is known to have settled.
-        if own.loss.is_some() {
-            return self.restart_instead(id, AttemptEnd::Evicted { reason: why });
+        // If few steps remain, training may finish before the generation is recorded as settled.
+        if current.loss.is_some() {
+            return self.fall_back_to_restart(id, AttemptEnd::Evicted { reason });
         }
-        let is_holder = own.holds_state(rank);
-        self.drop_joins(id);
-        self.change(id, |own| {
-            own.joining.clear();
+        let is_holder = current.holds_state(rank);
+        self.drop_join_nomination(id);
+        self.update_generation(id, |generation| {
+            generation.joining.clear();
             if is_holder {
-                own.members
-                    .truncate(own.members.len() - own.newcomers as usize);
-                (own.newcomers, own.is_forming, own.is_final) = (0, false, true);
-                own.leaving.clear();
+                generation
+                    .members
+                    .truncate(generation.members.len() - generation.newcomers as usize);
+                (
+                    generation.newcomers,
+                    generation.is_forming,
+                    generation.is_final,
+                ) = (0, false, true);
+                generation.leaving.clear();
             }
         });
     }
 
-    /// What follows from all that an entry has done to the attempt's tasks.
-    pub(super) fn review_generation(&mut self, id: JobId) {
-        let Some((job, own)) = self
+    /// After task changes, forms a new generation if enough members survived a loss, and releases vacated placements.
+    pub(super) fn advance_generation(&mut self, id: JobId) {
+        let Some((job, current)) = self
             .state
             .job(id)
             .and_then(|job| Some((job, job.generation()?)))
         else {
             return;
         };
-        if !runs(job) {
+        if !is_running(job) {
             return;
         }
-        let (epoch, has_vacated) = (job.epoch, !job.has_outsiders() && !job.is_asked_to_save());
-        let are_enough = job.trains_with(own.members.len());
-        if own.loss.is_some() && !own.is_forming && are_enough {
-            self.change(id, form);
+        let (epoch, has_vacated) = (
+            job.epoch,
+            !job.has_departing_tasks() && !job.is_checkpoint_requested(),
+        );
+        let are_enough = job.can_train_with(current.members.len());
+        if current.loss.is_some() && !current.is_forming && are_enough {
+            self.update_generation(id, begin_forming);
         }
         if has_vacated {
-            self.vacated(id, epoch);
+            self.on_vacated(id, epoch);
         }
     }
 }
 
-fn form(own: &mut Generation) {
-    own.number += 1;
-    own.is_forming = true;
+fn begin_forming(generation: &mut Generation) {
+    generation.number += 1;
+    generation.is_forming = true;
 }
 
-/// True if the others can go on without a member that has ended so.
-fn can_lose(job: &Job, own: &Generation, end: &AttemptEnd) -> bool {
-    let is_charged = own.loss.is_some();
+/// True if the other members can continue after one has ended with `end`.
+fn can_survive_loss(job: &Job, generation: &Generation, end: &AttemptEnd) -> bool {
+    let is_charged = generation.loss.is_some();
     let is_affordable = match end {
-        AttemptEnd::Failed { code, .. } if is_own_failure(job, end) => {
+        AttemptEnd::Failed { code, .. } if is_job_failure(job, end) => {
             *code != EXIT_REQUEUE && (is_charged || job.restarts < job.spec.restart.max_restarts)
         }
         _ => job.node_faults < MAX_NODE_FAULTS,
     };
-    let is_steady = !own.is_forming && !own.is_final && job.fencing.is_none();
-    is_affordable && is_steady && own.survives && own.members.len() > 1
+    let is_steady = !generation.is_forming && !generation.is_final && job.fencing.is_none();
+    is_affordable && is_steady && generation.survives && generation.members.len() > 1
 }
 
-/// True if the loss of a member counts towards `max_restarts`. One that started from a standby counts like a node's fault.
-fn is_own_failure(job: &Job, end: &AttemptEnd) -> bool {
+/// True if the loss of a member counts towards `max_restarts`. The failure of a member that started from a standby
+/// counts as a node fault.
+fn is_job_failure(job: &Job, end: &AttemptEnd) -> bool {
     let AttemptEnd::Failed { code, reason, .. } = end else {
         return false;
     };
     *code == EXIT_REQUEUE || !(job.has_failed_warm() && reason.contains(TaskExit::WARM_START))
 }
 
-fn runs(job: &Job) -> bool {
+fn is_running(job: &Job) -> bool {
     (job.attempt.as_ref()).is_some_and(|attempt| attempt.phase == AttemptPhase::Running)
 }
 
@@ -427,7 +448,7 @@ fn is_ended(task: &TaskRecord) -> bool {
     matches!(task.phase, TaskPhase::Ended { .. })
 }
 
-fn workers(count: usize) -> String {
+fn worker_count_text(count: usize) -> String {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     workers_text(&(count..=count))
 }

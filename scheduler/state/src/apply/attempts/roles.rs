@@ -1,18 +1,18 @@
-//! Roles become ready, and those that waited for them start.
+//! Records the readiness of roles, and starts the roles that waited for them.
 
-use berth_types::{AttemptEnd, AttemptPhase, JobId, Readiness, TaskKey, TaskPhase};
+use berth_types::{AttemptEnd, AttemptPhase, JobId, ProbeStatus, TaskKey, TaskPhase};
 
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, short};
+use crate::apply::transition::{Transition, truncate_reason};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_role_readiness(
         &mut self,
         key: TaskKey,
-        readiness: &Readiness,
+        readiness: &ProbeStatus,
     ) -> Result<(), Rejection> {
         let (id, epoch, rank) = (key.job, key.epoch, key.rank);
-        let job = self.known_job(id)?;
+        let job = self.require_job(id)?;
         let attempt = job
             .attempt
             .as_ref()
@@ -27,20 +27,20 @@ impl Transition<'_> {
         };
         let (index, name) = (task.placement.group, group.name.clone());
         let unready = match readiness {
-            Readiness::Dead(why) => {
-                let reason = short(&format!("group {name}: {why}"));
+            ProbeStatus::Dead(cause) => {
+                let reason = truncate_reason(&format!("group {name}: {cause}"));
                 self.job_event("job.hung", id, &format!("is stopped: {reason}"));
-                self.stop(id, AttemptEnd::Hung { reason });
-                self.review(id);
+                self.stop_attempt(id, AttemptEnd::Hung { reason });
+                self.advance_attempt(id);
                 return Ok(());
             }
-            _ if job.was_ready(rank) || !job.is_checked(rank) => return Ok(()),
-            Readiness::Ready(_) => None,
-            Readiness::NotReady(why) => Some(short(why)),
+            _ if job.was_ready(rank) || !job.is_probed(rank) => return Ok(()),
+            ProbeStatus::Ready(_) => None,
+            ProbeStatus::NotReady(reason) => Some(truncate_reason(reason)),
         };
         let is_ready = self.state.job_mut(id).is_some_and(|job| {
             job.readiness.insert(rank, unready);
-            job.unready(index).next().is_none()
+            job.unready_tasks(index).next().is_none()
         });
         if is_ready {
             self.job_event("job.role_ready", id, &format!("has its group {name} ready"));
@@ -49,8 +49,9 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// A task has exited with 0. Others may have waited for that, or for a readiness that will never come now.
-    pub(super) fn role_task_done(&mut self, key: TaskKey) {
+    /// Handles a task that has exited 0. Other roles may be waiting for its completion, or for a readiness that can no
+    /// longer come.
+    pub(super) fn on_role_task_completed(&mut self, key: TaskKey) {
         let TaskKey { job: id, rank, .. } = key;
         let Some(job) = self.state.job(id) else {
             return;
@@ -61,12 +62,12 @@ impl Transition<'_> {
         else {
             return;
         };
-        if job.is_checked(rank) && !job.was_ready(rank) {
+        if job.is_probed(rank) && !job.was_ready(rank) {
             let reason = format!(
                 "group {} exited 0 before it was ready; a server must stay in the foreground",
                 group.name
             );
-            self.attempt_failed(
+            self.fail_attempt(
                 id,
                 rank,
                 AttemptEnd::Failed {
@@ -75,7 +76,7 @@ impl Transition<'_> {
                     reason,
                 },
             );
-        } else if job.unready(task.placement.group).next().is_none() {
+        } else if job.unready_tasks(task.placement.group).next().is_none() {
             self.wake_waiting_roles(id);
         }
     }
@@ -86,7 +87,8 @@ impl Transition<'_> {
                 .tasks
                 .iter()
                 .filter(|task| task.phase == TaskPhase::Assigned);
-            self.touched.extend(waiting.map(|task| task.placement.node));
+            self.touched_nodes
+                .extend(waiting.map(|task| task.placement.node));
         }
     }
 }

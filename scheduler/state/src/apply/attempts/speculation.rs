@@ -1,7 +1,7 @@
-//! Copies of tasks of groups that are no gang.
+//! Speculative execution of independent (non-gang) tasks.
 //!
-//! One that takes long has a copy, and the first of both that exits 0 is the task's result. One that was lost with its node has
-//! a copy in its place, as often as that happens.
+//! A straggling task gets a copy, and whichever of the two exits 0 first provides the result. A task that is lost with
+//! its node is replaced by a copy, any number of times.
 //!
 //! ```text
 //! Race --original exits 0, attempt stops, copy stopped by order--> None (being stopped: its end changes nothing)
@@ -11,103 +11,119 @@
 //!                                   ^  `--copy fails------> the task has failed
 //! original is lost, copy starts-----'
 //! ```
-//! An attempt is over only when its copies are gone, too: what they hold is its job's.
+//! An attempt is over only when its copies are gone, too: their resources are allocated to its job.
 
 use std::sync::Arc;
 
 use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, JobId, LostNodeRule, NodeId, Rank, TaskExit, TaskInventory,
-    TaskKey, TaskPhase, TaskPlacement, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, JobId, LostNodePolicy, NodeId, Rank, TaskExit,
+    TaskInventory, TaskKey, TaskPhase, TaskPlacement, TaskRecord,
 };
 
-use super::tasks::REPLACED_SINCE;
-use crate::apply::plan::check_place;
-use crate::apply::transition::short;
+use super::tasks::TASK_REPLACEMENT_SINCE;
+use crate::apply::plan::check_extra_task;
+use crate::apply::transition::truncate_reason;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::{SpeculationChange, SpeculationOrder};
-use crate::{Claim, Job, Speculation, Stake, State};
+use crate::command::{SpeculationChange, SpeculationCommand};
+use crate::{CopyRole, Job, ResourceClaim, SpeculativeCopy, State};
 
 impl Transition<'_> {
     pub(in crate::apply) fn speculate(
         &mut self,
-        order: &SpeculationOrder,
+        order: &SpeculationCommand,
     ) -> Result<(), Rejection> {
-        let (job, epoch, because) = (order.job, order.epoch, &order.because);
-        let known = self.known_job(job)?;
-        let attempt = known.attempt.as_ref().filter(|a| a.epoch == epoch);
+        let (job, epoch, reason) = (order.job, order.epoch, &order.reason);
+        let record = self.require_job(job)?;
+        let attempt = record.attempt.as_ref().filter(|a| a.epoch == epoch);
         let attempt = attempt.ok_or(Rejection::StaleEpoch { job, epoch })?;
         match &order.change {
-            SpeculationChange::Start(place) => {
-                let rank = place.rank;
-                let stake = check_task(self.state, known, attempt, place)
-                    .map_err(|why| Rejection::NoSpeculation { job, rank, why })?;
-                check_place(self.state, known, place)?;
-                self.start_copy(job, place, stake, because);
+            SpeculationChange::JobStart(placement) => {
+                let rank = placement.rank;
+                let stake =
+                    check_speculation(self.state, record, attempt, placement).map_err(|cause| {
+                        Rejection::NoSpeculation {
+                            job,
+                            rank,
+                            why: cause,
+                        }
+                    })?;
+                check_extra_task(self.state, record, placement)?;
+                self.start_speculation(job, placement, stake, reason);
             }
             SpeculationChange::Stop(rank) => {
                 let copy = self.state.speculation(job, *rank);
-                if !copy.is_some_and(|copy| copy.is_live() && copy.stake == Stake::Race) {
-                    let (rank, why) = (*rank, "it has no copy that could be stopped");
-                    return Err(Rejection::NoSpeculation { job, rank, why });
+                if !copy.is_some_and(|copy| copy.is_live() && copy.role == CopyRole::Race) {
+                    let (rank, cause) = (*rank, "it has no copy that could be stopped");
+                    return Err(Rejection::NoSpeculation {
+                        job,
+                        rank,
+                        why: cause,
+                    });
                 }
-                self.call_off(job, *rank, &short(because));
+                self.cancel_speculation(job, *rank, &truncate_reason(reason));
             }
         }
         Ok(())
     }
 
-    fn start_copy(&mut self, job: JobId, place: &TaskPlacement, stake: Stake, because: &str) {
+    fn start_speculation(
+        &mut self,
+        job: JobId,
+        placement: &TaskPlacement,
+        stake: CopyRole,
+        reason: &str,
+    ) {
         let now = self.now();
-        let Some(known) = self.state.jobs.get(&job) else {
+        let Some(record) = self.state.jobs.get(&job) else {
             return;
         };
-        let claim = Claim::of(known, place);
-        let group = known.spec.groups.get(usize::from(place.group));
-        let wanted = group.map_or(0, |group| group.leased_ports() as usize);
+        let claim = ResourceClaim::new(record, placement);
+        let group = record.spec.groups.get(usize::from(placement.group));
+        let port_count = group.map_or(0, |group| group.leased_ports() as usize);
         let mut ports = Vec::new();
-        if let Some(node) = self.state.nodes.get_mut(&place.node).map(Arc::make_mut) {
+        if let Some(node) = self.state.nodes.get_mut(&placement.node).map(Arc::make_mut) {
             node.take_task(job, claim);
-            ports.extend(node.free_ports(0).take(wanted));
+            ports.extend(node.free_ports(0).take(port_count));
             node.ports.extend(ports.iter().map(|port| (*port, job)));
         }
-        let before = self
+        let previous = self
             .state
-            .speculation(job, place.rank)
+            .speculation(job, placement.rank)
             .filter(|_| self.state.cluster_version >= USAGE_SINCE);
-        let nodes_before = before.map_or_else(Vec::new, |copy| {
+        let nodes_before = previous.map_or_else(Vec::new, |copy| {
             [&copy.nodes_before[..], &[copy.task.placement.node]].concat()
         });
-        let copy = Speculation {
+        let copy = SpeculativeCopy {
             task: TaskRecord {
-                placement: place.clone(),
+                placement: placement.clone(),
                 phase: TaskPhase::Assigned,
             },
             since_ms: now,
-            stake,
+            role: stake,
             ports,
             nodes_before,
         };
-        (self.state.speculations).insert((job, place.rank), Arc::new(copy));
-        self.state.queue_uses(job, place.milligpu(), 0);
-        self.account(job, |account, now| account.join(now, place.milligpu()));
-        self.touched.insert(place.node);
-        let (rank, name) = (place.rank, self.node_name(place.node));
-        let because = short(because);
-        if stake == Stake::Alone {
+        (self.state.speculations).insert((job, placement.rank), Arc::new(copy));
+        self.state.adjust_queue_usage(job, placement.milligpu(), 0);
+        self.update_account(job, |account, now| account.join(now, placement.milligpu()));
+        self.touched_nodes.insert(placement.node);
+        let (rank, name) = (placement.rank, self.node_name(placement.node));
+        let reason = truncate_reason(reason);
+        if stake == CopyRole::Alone {
             if let Some(job) = self.state.job_mut(job) {
                 job.lost.remove(&rank);
             }
-            let text = format!("runs task {rank} on node {name} now: {because}");
+            let text = format!("runs task {rank} on node {name} now: {reason}");
             self.job_event("job.replaced", job, &text);
             return;
         }
-        let text = format!("runs task {rank} on node {name}, too: {because}");
+        let text = format!("runs task {rank} on node {name}, too: {reason}");
         self.job_event("job.copied", job, &text);
     }
 
-    /// What an agent says of a copy. True if this changed its record.
-    pub(in crate::apply) fn record_copy_of_task(
+    /// Applies an agent's report about a copy. Returns true if its record changed.
+    pub(in crate::apply) fn record_speculative_task(
         &mut self,
         key: TaskKey,
         phase: TaskPhase,
@@ -119,87 +135,90 @@ impl Transition<'_> {
             | (TaskPhase::Running { .. }, TaskInventory::Running { .. }) => false,
             (TaskPhase::Assigned, TaskInventory::Running { since_ms }) => {
                 let now = self.now();
-                if let Some(copy) = self.copy_mut(key.job, key.rank) {
+                if let Some(copy) = self.speculation_mut(key.job, key.rank) {
                     let since_ms = (*since_ms).max(copy.since_ms).min(now);
                     copy.task.phase = TaskPhase::Running { since_ms };
                 }
                 true
             }
             (TaskPhase::Assigned | TaskPhase::Running { .. }, TaskInventory::Ended(exit)) => {
-                self.end_copy(key.job, key.rank, exit, None);
+                self.end_speculation(key.job, key.rank, exit, None);
                 true
             }
         }
     }
 
-    /// The process of a copy is gone; `lost` is its node if that went with it.
-    fn end_copy(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
+    /// Handles the exit of a copy. `lost` is set if the copy was lost with its node.
+    fn end_speculation(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
         let now = self.now();
-        // One that its node stopped may have answered with 0: that is no success.
+        // A copy that its node stopped may exit 0, which is not a success.
         let code = match exit.code {
             0 if exit.node_fault => -1,
             code => code,
         };
-        let Some(copy) = self.copy_mut(job, rank).filter(|copy| copy.is_live()) else {
+        let Some(copy) = self
+            .speculation_mut(job, rank)
+            .filter(|copy| copy.is_live())
+        else {
             return;
         };
         let at_ms = exit.at_ms.max(copy.since_ms).min(now);
         copy.task.phase = TaskPhase::Ended { code, at_ms };
         let copy = copy.clone();
-        let place = &copy.task.placement;
-        if let Some(known) = self.state.jobs.get(&job) {
-            let claim = Claim::of(known, place);
-            if let Some(node) = self.state.nodes.get_mut(&place.node).map(Arc::make_mut) {
+        let placement = &copy.task.placement;
+        if let Some(record) = self.state.jobs.get(&job) {
+            let claim = ResourceClaim::new(record, placement);
+            if let Some(node) = self.state.nodes.get_mut(&placement.node).map(Arc::make_mut) {
                 node.free_task(job, claim);
                 copy.ports
                     .iter()
                     .for_each(|port| _ = node.ports.remove(port));
             }
         }
-        self.touched.insert(place.node);
-        self.state.queue_uses(job, 0, place.milligpu());
-        self.account(job, |account, now| {
-            account.release(now, at_ms, place.milligpu())
+        self.touched_nodes.insert(placement.node);
+        self.state.adjust_queue_usage(job, 0, placement.milligpu());
+        self.update_account(job, |account, now| {
+            account.release(now, at_ms, placement.milligpu())
         });
-        if !copy.has_won() && !self.took_over(job, rank, copy.since_ms) {
-            self.spent_twice(job, copy.since_ms, at_ms, place.milligpu());
+        if !copy.has_won() && !self.is_replacement(job, rank, copy.since_ms) {
+            self.account_duplicate_work(job, copy.since_ms, at_ms, placement.milligpu());
         }
-        let name = self.node_name(place.node);
-        let took = seconds(at_ms.saturating_sub(copy.since_ms));
-        match (copy.stake, code) {
-            (Stake::None, _) => {}
+        let name = self.node_name(placement.node);
+        let elapsed = seconds_text(at_ms.saturating_sub(copy.since_ms));
+        match (copy.role, code) {
+            (CopyRole::None, _) => {}
             (stake, 0) => {
                 let original = match stake {
-                    Stake::Race => "; the original is stopped",
-                    Stake::Alone | Stake::None => "",
+                    CopyRole::Race => "; the original is stopped",
+                    CopyRole::Alone | CopyRole::None => "",
                 };
                 let text = format!(
-                    "has the result of task {rank} from its copy on node {name}, after {took}{original}"
+                    "has the result of task {rank} from its copy on node {name}, after {elapsed}{original}"
                 );
                 self.job_event("job.copy_won", job, &text);
                 self.touch_original(job, rank);
             }
-            (Stake::Race, code) => {
+            (CopyRole::Race, code) => {
                 let text = format!(
                     "goes on with the original of task {rank}: its copy on node {name} ended with {code}{}",
-                    said(&exit.reason)
+                    reason_suffix(&exit.reason)
                 );
                 self.job_event("job.copy_over", job, &text);
             }
-            (Stake::Alone, code) => {
-                let reason = short(&exit.reason);
+            (CopyRole::Alone, code) => {
+                let reason = truncate_reason(&exit.reason);
                 let end = match lost {
                     Some(node) => AttemptEnd::NodeLost { node },
                     None if exit.node_fault => AttemptEnd::NotStarted { reason },
                     None => AttemptEnd::Failed { rank, code, reason },
                 };
-                self.attempt_failed(job, rank, end);
+                self.fail_attempt(job, rank, end);
             }
         }
     }
 
-    /// A node is gone with the copies that it ran.
-    pub(in crate::apply) fn lose_copies(&mut self, job: JobId, node: NodeId) {
+    /// Ends the job's copies on a lost node.
+    pub(in crate::apply) fn lose_speculations(&mut self, job: JobId, node: NodeId) {
         let exit = TaskExit {
             code: -1,
             at_ms: self.now(),
@@ -207,19 +226,19 @@ impl Transition<'_> {
             node_fault: true,
             usage: None,
         };
-        for rank in self.live_copies(job, |place| place.node == node) {
-            self.end_copy(job, rank, &exit, Some(node));
+        for rank in self.live_speculations(job, |placement| placement.node == node) {
+            self.end_speculation(job, rank, &exit, Some(node));
         }
     }
 
-    /// The original of a task is gone without a result. True if that changes nothing, because its copy has one or may still
-    /// get one.
-    pub(in crate::apply) fn is_up_to_copy(&mut self, job: JobId, rank: Rank) -> bool {
+    /// Handles an original task that ended without a result. Returns true if its copy has succeeded or still may, so
+    /// that the failure does not count.
+    pub(in crate::apply) fn defer_to_speculation(&mut self, job: JobId, rank: Rank) -> bool {
         let Some(copy) = self.state.speculation(job, rank) else {
             return false;
         };
         let (has_won, since_ms) = (copy.has_won(), copy.since_ms);
-        if !has_won && !copy.is_wanted() {
+        if !has_won && !copy.is_needed() {
             return false;
         }
         let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
@@ -228,11 +247,11 @@ impl Transition<'_> {
             && let TaskPhase::Ended { at_ms, .. } = task.phase
         {
             let milligpu = task.placement.milligpu();
-            self.spent_twice(job, since_ms, at_ms, milligpu);
+            self.account_duplicate_work(job, since_ms, at_ms, milligpu);
         }
         if !has_won {
-            if let Some(copy) = self.copy_mut(job, rank) {
-                copy.stake = Stake::Alone;
+            if let Some(copy) = self.speculation_mut(job, rank) {
+                copy.role = CopyRole::Alone;
             }
             let text = format!("has lost task {rank}, and goes on with its copy");
             self.job_event("job.copy_alone", job, &text);
@@ -240,158 +259,172 @@ impl Transition<'_> {
         true
     }
 
-    /// The original of a task has exited 0.
-    pub(in crate::apply) fn original_done(&mut self, job: JobId, rank: Rank) {
-        if (self.state.speculation(job, rank)).is_some_and(Speculation::has_won) {
-            // It was told to stop, and did so politely.
-            self.is_up_to_copy(job, rank);
+    /// Handles an original task that has exited 0.
+    pub(in crate::apply) fn on_original_completed(&mut self, job: JobId, rank: Rank) {
+        if (self.state.speculation(job, rank)).is_some_and(SpeculativeCopy::has_won) {
+            // The copy had already won, and the original exited cleanly when it was stopped.
+            self.defer_to_speculation(job, rank);
             return;
         }
-        if (self.state.speculation(job, rank)).is_some_and(Speculation::is_wanted) {
-            self.call_off(job, rank, "the original was first");
+        if (self.state.speculation(job, rank)).is_some_and(SpeculativeCopy::is_needed) {
+            self.cancel_speculation(job, rank, "the original was first");
         }
     }
 
-    /// The attempt stops, and its copies with it.
-    pub(in crate::apply) fn drop_copies(&mut self, job: JobId) {
-        for rank in self.live_copies(job, |_| true) {
-            if let Some(copy) = self.copy_mut(job, rank) {
-                copy.stake = Stake::None;
+    /// Stops all copies of an attempt that is stopping.
+    pub(in crate::apply) fn stop_speculations(&mut self, job: JobId) {
+        for rank in self.live_speculations(job, |_| true) {
+            if let Some(copy) = self.speculation_mut(job, rank) {
+                copy.role = CopyRole::None;
                 let node = copy.task.placement.node;
-                self.touched.insert(node);
+                self.touched_nodes.insert(node);
             }
         }
     }
 
-    /// Stops the copies of a job that sit on certain places.
-    pub(in crate::apply) fn call_off_copies(
+    /// Cancels the job's copies whose placements match `is_affected`.
+    pub(in crate::apply) fn cancel_speculations_if(
         &mut self,
         job: JobId,
-        why: &str,
-        sits: impl Fn(&TaskPlacement) -> bool,
+        reason: &str,
+        is_affected: impl Fn(&TaskPlacement) -> bool,
     ) {
-        for rank in self.live_copies(job, sits) {
-            if (self.state.speculation(job, rank)).is_some_and(Speculation::is_wanted) {
-                self.call_off(job, rank, why);
+        for rank in self.live_speculations(job, is_affected) {
+            if (self.state.speculation(job, rank)).is_some_and(SpeculativeCopy::is_needed) {
+                self.cancel_speculation(job, rank, reason);
             }
         }
     }
 
-    /// Has a copy stopped. If the original is gone already, the task ends without a result.
-    fn call_off(&mut self, job: JobId, rank: Rank, why: &str) {
+    /// Stops a copy. If the original is gone already, the task ends without a result.
+    fn cancel_speculation(&mut self, job: JobId, rank: Rank, cause: &str) {
         let now = self.now();
-        let Some(copy) = self.copy_mut(job, rank) else {
+        let Some(copy) = self.speculation_mut(job, rank) else {
             return;
         };
-        let stake = std::mem::replace(&mut copy.stake, Stake::None);
-        let (node, took) = (copy.task.placement.node, now.saturating_sub(copy.since_ms));
-        self.touched.insert(node);
-        let (name, took) = (self.node_name(node), seconds(took));
-        let text = format!("stops the copy of task {rank} on node {name} after {took}: {why}");
+        let stake = std::mem::replace(&mut copy.role, CopyRole::None);
+        let (node, elapsed) = (copy.task.placement.node, now.saturating_sub(copy.since_ms));
+        self.touched_nodes.insert(node);
+        let (name, elapsed) = (self.node_name(node), seconds_text(elapsed));
+        let text = format!("stops the copy of task {rank} on node {name} after {elapsed}: {cause}");
         self.job_event("job.copy_over", job, &text);
-        if stake == Stake::Alone {
-            let reason = why.to_owned();
-            self.attempt_failed(job, rank, AttemptEnd::Evicted { reason });
+        if stake == CopyRole::Alone {
+            let reason = cause.to_owned();
+            self.fail_attempt(job, rank, AttemptEnd::Evicted { reason });
         }
     }
 
-    fn live_copies(&self, job: JobId, sits: impl Fn(&TaskPlacement) -> bool) -> Vec<Rank> {
+    fn live_speculations(
+        &self,
+        job: JobId,
+        is_affected: impl Fn(&TaskPlacement) -> bool,
+    ) -> Vec<Rank> {
         let copies = self.state.speculations_of(job);
-        let there = copies.filter(|(_, copy)| copy.is_live() && sits(&copy.task.placement));
-        there.map(|(rank, _)| rank).collect()
+        let matching =
+            copies.filter(|(_, copy)| copy.is_live() && is_affected(&copy.task.placement));
+        matching.map(|(rank, _)| rank).collect()
     }
 
-    fn copy_mut(&mut self, job: JobId, rank: Rank) -> Option<&mut Speculation> {
+    fn speculation_mut(&mut self, job: JobId, rank: Rank) -> Option<&mut SpeculativeCopy> {
         (self.state.speculations.get_mut(&(job, rank))).map(Arc::make_mut)
     }
 
-    /// Of two copies of a task one has worked for nothing.
-    fn spent_twice(&mut self, job: JobId, from_ms: u64, to_ms: u64, milligpu: u64) {
-        self.account(job, |account, _| {
-            account.spent_twice(from_ms, to_ms, milligpu)
+    /// Accounts for the wasted work of whichever of original and copy lost.
+    fn account_duplicate_work(&mut self, job: JobId, from_ms: u64, to_ms: u64, milligpu: u64) {
+        self.update_account(job, |account, _| {
+            account.on_duplicated_work(from_ms, to_ms, milligpu)
         });
     }
 
-    fn original(&self, job: JobId, rank: Rank) -> Option<&TaskRecord> {
+    fn original_task(&self, job: JobId, rank: Rank) -> Option<&TaskRecord> {
         let attempt = self.state.job(job)?.attempt.as_ref()?;
         attempt.tasks.get(usize::try_from(rank.0).ok()?)
     }
 
     /// True if the original was gone before its copy began.
-    fn took_over(&self, job: JobId, rank: Rank, since_ms: u64) -> bool {
-        let phase = self.original(job, rank).map(|task| task.phase);
-        self.state.cluster_version >= REPLACED_SINCE
+    fn is_replacement(&self, job: JobId, rank: Rank, since_ms: u64) -> bool {
+        let phase = self.original_task(job, rank).map(|task| task.phase);
+        self.state.cluster_version >= TASK_REPLACEMENT_SINCE
             && matches!(phase, Some(TaskPhase::Ended { at_ms, .. }) if at_ms <= since_ms)
     }
 
     fn touch_original(&mut self, job: JobId, rank: Rank) {
-        let node = self.original(job, rank).map(|task| task.placement.node);
-        self.touched.extend(node);
+        let node = self
+            .original_task(job, rank)
+            .map(|task| task.placement.node);
+        self.touched_nodes.extend(node);
     }
 }
 
-/// What the copy of a task would be in it for on this node, if it may have one there.
-fn check_task(
+/// Checks that a task may have a copy on this placement, and returns whether the copy races or replaces the original.
+fn check_speculation(
     state: &State,
     job: &Job,
     attempt: &Attempt,
-    place: &TaskPlacement,
-) -> Result<Stake, &'static str> {
-    let holds = |holds: bool, why| if holds { Ok(()) } else { Err(why) };
-    let index = usize::try_from(place.rank.0).unwrap_or(usize::MAX);
+    placement: &TaskPlacement,
+) -> Result<CopyRole, &'static str> {
+    let require = |require: bool, reason| if require { Ok(()) } else { Err(reason) };
+    let index = usize::try_from(placement.rank.0).unwrap_or(usize::MAX);
     let task = attempt.tasks.get(index).ok_or("there is no such task")?;
-    let group = job.spec.groups.get(usize::from(place.group));
-    let is_free = group.is_some_and(|group| !group.gang);
-    let is_lost = job.lost.contains(&place.rank);
-    let asks = is_lost || job.spec.speculation == Some(true);
-    let may_double = job.spec.restart.on_lost_node == LostNodeRule::Restart;
-    holds(asks && may_double, "its job does not ask for copies")?;
-    holds(
-        is_free && task.placement.group == place.group,
+    let group = job.spec.groups.get(usize::from(placement.group));
+    let is_independent = group.is_some_and(|group| !group.gang);
+    let is_lost = job.lost.contains(&placement.rank);
+    let is_requested = is_lost || job.spec.speculation == Some(true);
+    let may_duplicate = job.spec.restart.on_lost_node == LostNodePolicy::Restart;
+    require(
+        is_requested && may_duplicate,
+        "its job does not ask for copies",
+    )?;
+    require(
+        is_independent && task.placement.group == placement.group,
         "it is of a gang",
     )?;
-    let runs = is_lost || matches!(task.phase, TaskPhase::Running { .. });
-    holds(
-        runs && attempt.phase == AttemptPhase::Running,
+    let is_running = is_lost || matches!(task.phase, TaskPhase::Running { .. });
+    require(
+        is_running && attempt.phase == AttemptPhase::Running,
         "it does not run",
     )?;
-    let copy = state.speculation(job.id, place.rank);
-    let first = copy.is_none_or(|copy| is_lost && !copy.is_live());
-    holds(first, "it has had a copy")?;
-    holds(
-        task.placement.node != place.node,
+    let copy = state.speculation(job.id, placement.rank);
+    let is_first = copy.is_none_or(|copy| is_lost && !copy.is_live());
+    require(is_first, "it has had a copy")?;
+    require(
+        task.placement.node != placement.node,
         "it is on that node itself",
     )?;
-    // An agent that was told to end this attempt does not start anything of it again.
+    // An agent that has a tombstone for this attempt starts no more of its tasks.
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
     let has_failed = |task: &TaskRecord| {
         let is_bad = matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0);
-        is_bad && task.placement.node == place.node
+        is_bad && task.placement.node == placement.node
     };
     let failed = attempt.tasks.iter().chain(copies).any(has_failed);
-    let was_there = copy.is_some_and(|copy| copy.nodes_before.contains(&place.node));
-    holds(
+    let was_there = copy.is_some_and(|copy| copy.nodes_before.contains(&placement.node));
+    require(
         !failed && !was_there,
         "a task of its attempt has failed on that node",
     )?;
     let ports = group.map_or(0, |group| group.leased_ports() as usize);
-    let node = state.nodes.get(&place.node);
+    let node = state.nodes.get(&placement.node);
     let has_ports =
         node.is_none_or(|node| node.free_ports(0).nth(ports.saturating_sub(1)).is_some());
-    holds(
+    require(
         ports == 0 || has_ports,
         "that node has not enough free ports",
     )?;
-    Ok(if is_lost { Stake::Alone } else { Stake::Race })
+    Ok(if is_lost {
+        CopyRole::Alone
+    } else {
+        CopyRole::Race
+    })
 }
 
-fn said(reason: &str) -> String {
+fn reason_suffix(reason: &str) -> String {
     match reason {
         "" => String::new(),
-        reason => format!(": {}", short(reason)),
+        reason => format!(": {}", truncate_reason(reason)),
     }
 }
 
-fn seconds(ms: u64) -> String {
+fn seconds_text(ms: u64) -> String {
     format!("{}.{} s", ms / 1000, ms % 1000 / 100)
 }

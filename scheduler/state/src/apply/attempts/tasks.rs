@@ -1,37 +1,37 @@
-//! What agents say of tasks.
+//! Applies agents' reports about tasks.
 //!
-//! Only the current attempt's tasks count, each on the node where it was placed, and an ended task stays ended: what an
-//! agent repeats, or says about a copy that was given up for lost, changes nothing.
+//! A report counts only for a task of the current attempt, from the node where it was placed. An ended task stays
+//! ended, so repeated reports and those about abandoned tasks have no effect.
 //!
-//! A task of a gang that fails stops its attempt. A failed task of a group that is no gang lets the others end by
-//! themselves; the first such failure is kept and becomes the attempt's end. Where such a task has a copy, see `speculation`.
+//! A failure in a gang stops the attempt. After an independent task fails, the others run to completion, and the first
+//! failure becomes the attempt's end. For tasks with a speculative copy, see `speculation`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::job_rules::RELEASE_0_5;
-use berth_types::unreleased::TERMS_SINCE;
+use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
-    AttemptEnd, AttemptPhase, JobId, LostNodeRule, NodeId, Rank, TaskExit, TaskInventory, TaskKey,
-    TaskPhase,
+    AttemptEnd, AttemptPhase, JobId, LostNodePolicy, NodeId, Rank, TaskExit, TaskInventory,
+    TaskKey, TaskPhase,
 };
 
 use super::completion::may_run_again;
 use super::fencing::lost_nodes;
-use super::lifecycle::is_to_run_again;
-use crate::apply::transition::short;
+use super::lifecycle::will_run_again;
+use crate::apply::transition::truncate_reason;
 use crate::apply::{Rejection, transition::Transition};
-use crate::ledger::Account;
-use crate::{Claim, Job, Speculation, State};
+use crate::ledger::JobAccount;
+use crate::{Job, ResourceClaim, SpeculativeCopy, State};
 
-/// A task that its node stopped while it was away counts as lost with it from this version of the cluster on; before, as one that
-/// the node could not start.
-const STOPPED_SINCE: u32 = 5;
-/// So long after its return a node may still end what it has stopped for its lease.
-const STOPS_MS: u64 = 10_000;
-/// Tasks of a group that is no gang run elsewhere once their nodes are lost from this version on; before, the whole attempt did,
-/// once it was over.
-pub(in crate::apply) const REPLACED_SINCE: u32 = 6;
+/// From this cluster version on, a task that its node stopped while out of contact counts as lost with the node, rather
+/// than as a failed start.
+const LEASE_STOP_SINCE: u32 = 5;
+/// How long after a node's return an exit may still be due to its expired lease.
+const LEASE_STOP_WINDOW_MS: u64 = 10_000;
+/// From this cluster version on, independent tasks on a lost node are replaced individually. Earlier versions restart
+/// the whole attempt after it ends.
+pub(in crate::apply) const TASK_REPLACEMENT_SINCE: u32 = 6;
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_tasks(
@@ -52,12 +52,12 @@ impl Transition<'_> {
             }
         }
         for job in changed {
-            self.review(job);
+            self.advance_attempt(job);
         }
         Ok(())
     }
 
-    /// True if this changed the task's record.
+    /// Applies one task's report. Returns true if its record changed.
     pub(super) fn record_task(
         &mut self,
         node: NodeId,
@@ -69,7 +69,7 @@ impl Transition<'_> {
         };
         let copy = self.state.speculation(key.job, key.rank);
         if copy.is_some_and(|copy| copy.task.placement.node == node) {
-            return self.record_copy_of_task(key, phase, inventory);
+            return self.record_speculative_task(key, phase, inventory);
         }
         match (phase, inventory) {
             (TaskPhase::Ended { .. }, _)
@@ -77,7 +77,7 @@ impl Transition<'_> {
             | (TaskPhase::Running { .. }, TaskInventory::Running { .. }) => false,
             (TaskPhase::Assigned, TaskInventory::Running { since_ms }) => {
                 let now = self.now();
-                self.set_phase(key.job, key.rank, |started_ms| TaskPhase::Running {
+                self.set_task_phase(key.job, key.rank, |started_ms| TaskPhase::Running {
                     since_ms: (*since_ms).max(started_ms).min(now),
                 });
                 // The signal before the time limit is timed anew for a role that has waited.
@@ -86,15 +86,16 @@ impl Transition<'_> {
                     .job(key.job)
                     .is_some_and(|job| job.spec.has_roles())
                 {
-                    self.touched.insert(node);
+                    self.touched_nodes.insert(node);
                 }
                 true
             }
             (TaskPhase::Assigned | TaskPhase::Running { .. }, TaskInventory::Ended(exit)) => {
                 let job = self.state.jobs.get(&key.job).map(AsRef::as_ref);
                 let lost = lost_nodes(job).first().copied();
-                let lost = lost.or_else(|| self.was_away(node, phase, exit).then_some(node));
-                // Whatever reads the task's record takes 0 for success.
+                let lost =
+                    lost.or_else(|| self.was_stopped_by_lease(node, phase, exit).then_some(node));
+                // Readers of the task's record treat code 0 as success.
                 let code = match exit.code {
                     0 if exit.node_fault && self.state.cluster_version >= RELEASE_0_5 => -1,
                     code => code,
@@ -103,53 +104,54 @@ impl Transition<'_> {
                 if key.rank.0 == 0 {
                     self.end_script(key.job, exit);
                 }
-                if let Some(used) = exit.usage {
+                if let Some(usage) = exit.usage {
                     let since_ms = match phase {
                         TaskPhase::Running { since_ms } => Some(since_ms),
                         _ => None,
                     };
-                    self.record_host_usage(key.job, key.rank, since_ms, used);
+                    self.record_host_usage(key.job, key.rank, since_ms, usage);
                 }
-                // A task that its node stopped may have answered with 0: that is no success.
+                // A task that its node stopped may exit 0, which is not a success.
                 if exit.code == 0 && !exit.node_fault {
-                    self.original_done(key.job, key.rank);
-                    self.member_done(key.job, key.rank);
-                    self.role_task_done(key);
-                    self.replica_task_done(key);
-                } else if !self.is_up_to_copy(key.job, key.rank) && !self.is_let_go(key) {
-                    self.task_failed(key.job, key.rank, exit, lost);
+                    self.on_original_completed(key.job, key.rank);
+                    self.on_member_completed(key.job, key.rank);
+                    self.on_role_task_completed(key);
+                    self.on_replica_task_done(key);
+                } else if !self.defer_to_speculation(key.job, key.rank) && !self.is_dismissed(key) {
+                    self.on_task_failed(key.job, key.rank, exit, lost);
                 }
                 true
             }
         }
     }
 
-    /// True if its attempt goes on without it, so that its end says nothing of the job or the node.
-    fn is_let_go(&self, key: TaskKey) -> bool {
-        let own = self.state.job(key.job).and_then(|job| job.generation());
+    /// True if the attempt no longer needs the task, so that its exit counts against neither the job nor the node.
+    fn is_dismissed(&self, key: TaskKey) -> bool {
+        let generation = self.state.job(key.job).and_then(|job| job.generation());
         let head = self
             .state
             .job(key.job)
             .and_then(|job| job.head_of(key.rank));
         head.is_some_and(|head| matches!(head.phase, TaskPhase::Ended { code: 0, .. }))
-            || own.is_some_and(|own| {
-                own.is_rid_of(key.rank) || (own.survives && own.leaving.contains(&key.rank))
+            || generation.is_some_and(|generation| {
+                generation.has_removed(key.rank)
+                    || (generation.survives && generation.leaving.contains(&key.rank))
             })
     }
 
-    /// True if a task ran before its node was lost, and the node has ended it for that. It may be back since.
-    fn was_away(&self, node: NodeId, phase: TaskPhase, exit: &TaskExit) -> bool {
+    /// True if the node stopped a running task because it had lost contact. The node may have returned since.
+    fn was_stopped_by_lease(&self, node: NodeId, phase: TaskPhase, exit: &TaskExit) -> bool {
         let TaskPhase::Running { since_ms } = phase else {
             return false;
         };
         let back_ms = self.state.nodes.get(&node).map_or(0, |node| node.since_ms);
         exit.node_fault
-            && self.state.cluster_version >= STOPPED_SINCE
+            && self.state.cluster_version >= LEASE_STOP_SINCE
             && since_ms < back_ms
-            && exit.at_ms <= back_ms.saturating_add(STOPS_MS)
+            && exit.at_ms <= back_ms.saturating_add(LEASE_STOP_WINDOW_MS)
     }
 
-    pub(super) fn set_phase(
+    pub(super) fn set_task_phase(
         &mut self,
         job: JobId,
         rank: Rank,
@@ -160,12 +162,12 @@ impl Transition<'_> {
         }
     }
 
-    /// Frees what a live task held. Its time is kept between the attempt's start and state time, because it comes from
-    /// the node's clock.
+    /// Ends a live task and releases its resources. `at_ms` comes from the node's clock, so it is clamped between the
+    /// attempt's start and state time.
     pub(in crate::apply) fn end_task(&mut self, job: JobId, rank: Rank, code: i32, at_ms: u64) {
         let now = self.now();
         let mut ended_ms = now;
-        self.set_phase(job, rank, |started_ms| {
+        self.set_task_phase(job, rank, |started_ms| {
             ended_ms = at_ms.max(started_ms).min(now);
             let at_ms = ended_ms;
             TaskPhase::Ended { code, at_ms }
@@ -178,28 +180,28 @@ impl Transition<'_> {
         let Some(task) = job.attempt.as_ref().and_then(|a| a.tasks.get(index)) else {
             return;
         };
-        let claim = Claim::of(job, &task.placement);
-        self.touched.insert(claim.node);
+        let claim = ResourceClaim::new(job, &task.placement);
+        self.touched_nodes.insert(claim.node);
         let (id, node, milligpu) = (job.id, claim.node, task.placement.milligpu());
-        let left = job.fencing.is_some() && state.tasks_on(job, node).next().is_some();
+        let has_more_tasks = job.fencing.is_some() && state.tasks_on(job, node).next().is_some();
         if let Some(node) = state.nodes.get_mut(&node) {
             Arc::make_mut(node).free_task(id, claim);
         }
-        state.queue_uses(id, 0, milligpu);
+        state.adjust_queue_usage(id, 0, milligpu);
         self.fit_to_kubelet(node);
-        self.account(id, |account, now| account.release(now, ended_ms, milligpu));
-        if !left {
-            self.no_longer_lost(id, node);
+        self.update_account(id, |account, now| account.release(now, ended_ms, milligpu));
+        if !has_more_tasks {
+            self.remove_awaited_node(id, node);
         }
     }
 
-    /// `lost` is a node that the job waits for: the failure follows from its loss.
-    fn task_failed(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
-        let reason = short(&exit.reason);
+    /// Attributes a task's failure to a cause. If `lost` is set, the cause is the loss of that node.
+    fn on_task_failed(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
+        let reason = truncate_reason(&exit.reason);
         let code = exit.code;
         let blamed = match lost {
             Some(_) => None,
-            None => self.blame(job, rank, exit),
+            None => self.blame_hardware(job, rank, exit),
         };
         let end = match lost {
             Some(node) => AttemptEnd::NodeLost { node },
@@ -208,45 +210,48 @@ impl Transition<'_> {
             None => AttemptEnd::Failed { rank, code, reason },
         };
         if matches!(end, AttemptEnd::Failed { .. }) {
-            self.note_warm_failure(job, exit);
+            self.record_warm_failure(job, exit);
         }
-        self.put_cause_first(job, &end, exit.at_ms);
-        self.attempt_failed(job, rank, end);
+        self.prefer_earliest_failure(job, &end, exit.at_ms);
+        self.fail_attempt(job, rank, end);
     }
 
-    /// Ranks fail within moments of the one that took them along, and their nodes may tell it sooner. The earliest failure counts.
-    fn put_cause_first(&mut self, id: JobId, end: &AttemptEnd, at_ms: u64) {
-        let is_new = self.state.cluster_version >= TERMS_SINCE;
-        let is_failure = is_new && matches!(end, AttemptEnd::Failed { .. });
+    /// Makes the earliest failure the attempt's cause. Other ranks fail moments after the first, and their reports may
+    /// arrive sooner.
+    fn prefer_earliest_failure(&mut self, id: JobId, end: &AttemptEnd, at_ms: u64) {
+        let is_enabled = self.state.cluster_version >= QUEUE_LIMITS_SINCE;
+        let is_failure = is_enabled && matches!(end, AttemptEnd::Failed { .. });
         let Some(job) = self.state.job(id).filter(|_| is_failure) else {
             return;
         };
         let Some(attempt) = &job.attempt else {
             return;
         };
-        let AttemptPhase::Stopping(told @ AttemptEnd::Failed { rank, .. }) = &attempt.phase else {
+        let AttemptPhase::Stopping(recorded @ AttemptEnd::Failed { rank, .. }) = &attempt.phase
+        else {
             return;
         };
         let task = attempt.tasks.get(rank.0 as usize).map(|task| task.phase);
         let is_earlier =
-            matches!(task, Some(TaskPhase::Ended { at_ms: told_ms, .. }) if at_ms < told_ms);
-        // An end for good has not waited for lost nodes, so it must stay one; and the other way round.
+            matches!(task, Some(TaskPhase::Ended { at_ms: first_ms, .. }) if at_ms < first_ms);
+        // A final failure did not wait for lost nodes, so the new cause must not change whether the job restarts.
         if is_earlier
-            && may_run_again(job, told) == may_run_again(job, end)
+            && may_run_again(job, recorded) == may_run_again(job, end)
             && let Some(attempt) = self.state.job_mut(id).and_then(|job| job.attempt.as_mut())
         {
             attempt.phase = AttemptPhase::Stopping(end.clone());
         }
     }
 
-    /// The attempt stops, or, if the task's group is no gang, remembers its first failure. An attempt that is being
-    /// stopped keeps its reason, with one exception: ranks fail when the node of another one dies, long before the node
-    /// is known as lost, and then the node is to blame and not the job.
-    pub(in crate::apply) fn attempt_failed(&mut self, job: JobId, rank: Rank, end: AttemptEnd) {
-        let Some(known) = self.state.jobs.get(&job) else {
+    /// Stops the attempt, or only records the first failure if the task is independent.
+    ///
+    /// An attempt that is already stopping keeps its cause, except for a node loss. Ranks fail long before a dead
+    /// peer's node is marked lost, and the job is not to blame for that.
+    pub(in crate::apply) fn fail_attempt(&mut self, job: JobId, rank: Rank, end: AttemptEnd) {
+        let Some(record) = self.state.jobs.get(&job) else {
             return;
         };
-        let stopping = known
+        let stopping = record
             .attempt
             .as_ref()
             .is_some_and(|a| matches!(a.phase, AttemptPhase::Stopping(_)));
@@ -256,17 +261,17 @@ impl Transition<'_> {
             }
             return;
         }
-        if in_gang(known, rank) {
+        if is_essential_task(record, rank) {
             if !self.regroup_without(job, rank, &end) {
-                match self.excuse(job, end) {
+                match self.excuse_checkpoint_failure(job, end) {
                     excused @ AttemptEnd::Evicted { .. } => self.stop_tasks(job, excused),
-                    end => self.stop(job, end),
+                    end => self.stop_attempt(job, end),
                 }
             }
             return;
         }
-        let may_move = known.spec.restart.on_lost_node == LostNodeRule::Restart
-            && self.state.cluster_version >= REPLACED_SINCE;
+        let may_move = record.spec.restart.on_lost_node == LostNodePolicy::Restart
+            && self.state.cluster_version >= TASK_REPLACEMENT_SINCE;
         let Some(job) = self.state.job_mut(job) else {
             return;
         };
@@ -277,14 +282,14 @@ impl Transition<'_> {
         }
     }
 
-    /// A node was lost under an attempt that stops because a rank failed. A `fence` or `wait` job that is out of restarts
-    /// stays failed: its end did not wait for the node to be fenced, so it must not run again.
+    /// Replaces a stopping attempt's task failure with a node loss. A `fence` or `wait` job that is out of restarts
+    /// stays failed: it did not wait for the node to be fenced, so it must not run again.
     fn blame_node(&mut self, id: JobId, end: AttemptEnd) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
         let may_move =
-            job.spec.restart.on_lost_node == LostNodeRule::Restart || is_to_run_again(job);
+            job.spec.restart.on_lost_node == LostNodePolicy::Restart || will_run_again(job);
         let attempt = self.state.job_mut(id).and_then(|j| j.attempt.as_mut());
         if let Some(attempt) = attempt
             && may_move
@@ -297,32 +302,32 @@ impl Transition<'_> {
         }
     }
 
-    /// What follows for the attempt from its tasks' phases.
-    pub(in crate::apply) fn review(&mut self, job: JobId) {
-        self.review_generation(job);
-        self.state.review_loan(job);
-        let known = self.state.jobs.get(&job);
-        if let Some(end) = known.and_then(|job| ended_with(self.state, job)) {
-            self.stop(job, end);
+    /// Advances the attempt's phase according to its tasks' phases, and completes it once all have ended.
+    pub(in crate::apply) fn advance_attempt(&mut self, job: JobId) {
+        self.advance_generation(job);
+        self.state.update_borrowed(job);
+        let record = self.state.jobs.get(&job);
+        if let Some(end) = record.and_then(|job| early_end(self.state, job)) {
+            self.stop_attempt(job, end);
         }
-        let Some(known) = self.state.jobs.get(&job) else {
+        let Some(record) = self.state.jobs.get(&job) else {
             return;
         };
-        let Some(attempt) = &known.attempt else {
+        let Some(attempt) = &record.attempt else {
             return;
         };
-        if known.tally.live() == 0 {
+        if record.task_counts.live() == 0 {
             let awaits_owner =
-                known.awaits_owner() && known.deadline_ms().is_none_or(|ms| self.now() < ms);
+                record.awaits_owner() && record.deadline_ms().is_none_or(|ms| self.now() < ms);
             if !self.state.has_live_copy(job) && !awaits_owner {
-                self.settle(job);
+                self.complete_attempt(job);
             }
-        } else if attempt.phase == AttemptPhase::Starting && known.tally.assigned == 0 {
-            self.now_running(job);
+        } else if attempt.phase == AttemptPhase::Starting && record.task_counts.assigned == 0 {
+            self.mark_running(job);
         }
     }
 
-    fn now_running(&mut self, job: JobId) {
+    fn mark_running(&mut self, job: JobId) {
         let Some(record) = self.state.job_mut(job) else {
             return;
         };
@@ -338,18 +343,18 @@ impl Transition<'_> {
             let attempt = (self.state.jobs.get(&job)).and_then(|job| job.attempt.as_ref());
             let tasks = attempt.into_iter().flat_map(|attempt| &attempt.tasks);
             let nodes: Vec<NodeId> = tasks.map(|task| task.placement.node).collect();
-            self.vouch(job, &nodes, true);
+            self.exonerate_job(job, &nodes, true);
         }
-        self.account(job, Account::on_running);
-        self.look_at_service(job);
+        self.update_account(job, JobAccount::on_running);
+        self.mark_service_due(job);
     }
 }
 
-/// How an attempt ends whose job ends with one of its groups, or with its first task, once that is over while others run.
-fn ended_with(state: &State, job: &Job) -> Option<AttemptEnd> {
+/// The attempt's end if its deciding group (or an allocation's first task) has ended while other tasks still run.
+fn early_end(state: &State, job: &Job) -> Option<AttemptEnd> {
     let attempt = job.attempt.as_ref()?;
-    let runs = job.tally.live() > 0 || state.has_live_copy(job.id);
-    if matches!(attempt.phase, AttemptPhase::Stopping(_)) || !runs {
+    let has_live_tasks = job.task_counts.live() > 0 || state.has_live_copy(job.id);
+    if matches!(attempt.phase, AttemptPhase::Stopping(_)) || !has_live_tasks {
         return None;
     }
     if !job.spec.tasks.allocation {
@@ -360,30 +365,30 @@ fn ended_with(state: &State, job: &Job) -> Option<AttemptEnd> {
         .then(|| job.failure().unwrap_or(AttemptEnd::Completed))
 }
 
-/// How the groups have ended with which its job ends. What became of the others does not matter then.
+/// The result of the groups that decide the job's end, once they have all ended. Other groups' results are ignored.
 pub(in crate::apply) fn end_of_group(state: &State, job: &Job) -> Option<AttemptEnd> {
     let tasks = &job.attempt.as_ref().filter(|_| job.ends_early())?.tasks;
-    let mut is_good = true;
+    let mut has_succeeded = true;
     for task in tasks
         .iter()
-        .filter(|task| job.ends_with(task.placement.rank))
+        .filter(|task| job.ends_with_task(task.placement.rank))
     {
         let TaskPhase::Ended { code, .. } = task.phase else {
             return None;
         };
         let copy = state.speculation(job.id, task.placement.rank);
-        if copy.is_some_and(Speculation::is_wanted) {
+        if copy.is_some_and(SpeculativeCopy::is_needed) {
             return None;
         }
-        is_good &= code == 0 || copy.is_some_and(Speculation::has_won);
+        has_succeeded &= code == 0 || copy.is_some_and(SpeculativeCopy::has_won);
     }
-    let failure = job.failure().filter(|_| !is_good);
+    let failure = job.failure().filter(|_| !has_succeeded);
     Some(failure.unwrap_or(AttemptEnd::Completed))
 }
 
 /// True if the attempt cannot go on without a task.
-fn in_gang(job: &Job, rank: Rank) -> bool {
-    // Other roles would not learn the address of a replacement, and a replacement would not wait for its turn.
+fn is_essential_task(job: &Job, rank: Rank) -> bool {
+    // Other roles would not learn the address of a replacement, and a replacement would not wait for the groups that it starts after.
     let is_needed = |group: &berth_types::GroupSpec| {
         group.gang
             || group.has_own_world()
@@ -391,7 +396,7 @@ fn in_gang(job: &Job, rank: Rank) -> bool {
             || job.spec.is_awaited(group)
             || job.awaited_by(group).is_some()
     };
-    // The controller of pods judges their failures.
+    // For pods, their controller decides what a failure means.
     job.spec.pods.is_none()
         && job
             .task_and_group(rank)

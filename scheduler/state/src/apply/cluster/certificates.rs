@@ -1,39 +1,38 @@
-//! Certificates are numbered here and signed outside: a join token counts as often as it may because the log counts it,
-//! and a revocation is known to every master because the log has it.
+//! Records issued and revoked certificates; signing happens outside the log. Going through the log enforces each join
+//! token's use limit, and makes revocations known to every master.
 
 use std::sync::Arc;
 
-use berth_types::{Grant, Identity, JoinToken, Role};
+use berth_types::{AccessRole, CertIdentity, CertificateGrant, JoinToken};
 use imbl::OrdMap;
 
 use crate::apply::transition::Transition;
 use crate::apply::{CommandResult, Rejection};
-use crate::{Certificate, Revocation, TokenUse};
+use crate::{CertificateRecord, Revocation, TokenUse};
 
-/// Longest life of a certificate: 30 days.
+/// Maximum lifetime of a certificate.
 pub const MAX_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
-/// Shortest life: a minute.
 const MIN_LIFETIME_MS: u64 = 60_000;
-/// How long a revocation is kept: no certificate lives longer, with a day for clocks that differ.
-pub const REVOKED_FOR_MS: u64 = MAX_LIFETIME_MS + 24 * 3_600_000;
-/// Most identities with a certificate: every node and as many people.
+/// How long a revocation is kept: the maximum lifetime, plus a day for clock skew.
+pub const REVOCATION_TTL_MS: u64 = MAX_LIFETIME_MS + 24 * 3_600_000;
+/// Maximum number of identities with a certificate: enough for every node and as many users.
 pub const MAX_CERTIFICATES: usize = 200_000;
-/// Most join tokens that are in use at once.
+/// Maximum number of join tokens in use at once.
 pub const MAX_TOKENS: usize = 10_000;
-/// Most identities on the list of revocations; each master keeps them at hand.
+/// Maximum number of revoked identities; each master keeps them in memory.
 pub const MAX_REVOCATIONS: usize = 100_000;
-/// What has expired is dropped so often at most, since it takes a look at every record.
+/// Minimum interval between prunings, since each one scans all records.
 const PRUNE_EVERY_MS: u64 = 3_600_000;
 
 impl Transition<'_> {
     pub(in crate::apply) fn issue_certificate(
         &mut self,
-        identity: &Identity,
+        identity: &CertIdentity,
         lifetime_ms: u64,
-        grant: &Grant,
+        grant: &CertificateGrant,
     ) -> Result<CommandResult, Rejection> {
-        if let Some(fault) = identity.fault() {
-            return Err(Rejection::BadIdentity(fault));
+        if let Some(error) = identity.validation_error() {
+            return Err(Rejection::BadIdentity(error));
         }
         let now = self.now();
         let records = &self.state.certificates;
@@ -44,11 +43,13 @@ impl Transition<'_> {
             return Err(full);
         }
         let token = match grant {
-            Grant::Token(token) => Some((token.id, self.token_use(identity, token)?)),
-            Grant::Renewal { serial } if records.is_revoked(identity, *serial) => {
+            CertificateGrant::Token(token) => {
+                Some((token.id, self.next_token_use(identity, token)?))
+            }
+            CertificateGrant::Renewal { serial } if records.is_revoked(identity, *serial) => {
                 return Err(Rejection::CertificateRevoked(identity.clone()));
             }
-            Grant::Renewal { .. } => None,
+            CertificateGrant::Renewal { .. } => None,
         };
         self.prune_certificates();
         let records = &mut self.state.certificates;
@@ -56,7 +57,7 @@ impl Transition<'_> {
             records.tokens.insert(id, used);
         }
         records.issued = records.issued.saturating_add(1);
-        let certificate = Certificate {
+        let certificate = CertificateRecord {
             serial: records.issued,
             issued_ms: now,
             expires_ms: now.saturating_add(lifetime_ms.clamp(MIN_LIFETIME_MS, MAX_LIFETIME_MS)),
@@ -64,11 +65,11 @@ impl Transition<'_> {
         records
             .newest
             .insert(Arc::new(identity.clone()), certificate);
-        let how = match grant {
-            Grant::Token(_) => "joins",
-            Grant::Renewal { .. } => "renews its certificate",
+        let verb = match grant {
+            CertificateGrant::Token(_) => "joins",
+            CertificateGrant::Renewal { .. } => "renews its certificate",
         };
-        let text = format!("{identity} {how}: certificate {}", certificate.serial);
+        let text = format!("{identity} {verb}: certificate {}", certificate.serial);
         self.event("certificate.issued", None, None, text);
         Ok(CommandResult::CertificateIssued {
             serial: certificate.serial,
@@ -78,44 +79,49 @@ impl Transition<'_> {
     }
 
     /// The token's record with one more use, or why there is none left.
-    fn token_use(&self, identity: &Identity, token: &JoinToken) -> Result<TokenUse, Rejection> {
+    fn next_token_use(
+        &self,
+        identity: &CertIdentity,
+        token: &JoinToken,
+    ) -> Result<TokenUse, Rejection> {
         let now = self.now();
         if token.expires_ms <= now {
             return Err(Rejection::TokenExpired);
         }
         let records = &self.state.certificates;
-        // The first use has said how many there are.
-        let known = records.tokens.get(&token.id).copied().unwrap_or(TokenUse {
+        // A token's first use fixes its limit.
+        let usage = records.tokens.get(&token.id).copied().unwrap_or(TokenUse {
             used: 0,
             uses: token.uses,
             expires_ms: token.expires_ms,
         });
-        if known.used >= known.uses {
+        if usage.used >= usage.uses {
             return Err(Rejection::TokenUsed);
         }
-        let held = records.newest.get(identity);
-        let good = |c: &Certificate| c.expires_ms > now && !records.is_revoked(identity, c.serial);
-        if !token.exact && held.is_some_and(good) {
+        let current = records.newest.get(identity);
+        let is_valid =
+            |c: &CertificateRecord| c.expires_ms > now && !records.is_revoked(identity, c.serial);
+        if !token.exact && current.is_some_and(is_valid) {
             return Err(Rejection::IdentityTaken(identity.clone()));
         }
-        if known.used == 0 && is_full(&records.tokens, MAX_TOKENS, |t| t.expires_ms > now) {
+        if usage.used == 0 && is_full(&records.tokens, MAX_TOKENS, |t| t.expires_ms > now) {
             return Err(Rejection::TooManyIdentities(MAX_TOKENS, "tokens in use"));
         }
         Ok(TokenUse {
-            used: known.used + 1,
-            expires_ms: known.expires_ms.max(token.expires_ms),
-            ..known
+            used: usage.used + 1,
+            expires_ms: usage.expires_ms.max(token.expires_ms),
+            ..usage
         })
     }
 
     pub(in crate::apply) fn revoke_certificates(
         &mut self,
-        identity: &Identity,
+        identity: &CertIdentity,
     ) -> Result<(), Rejection> {
-        if let Some(fault) = identity.fault() {
-            return Err(Rejection::BadIdentity(fault));
+        if let Some(error) = identity.validation_error() {
+            return Err(Rejection::BadIdentity(error));
         }
-        if identity.role == Role::Master {
+        if identity.role == AccessRole::Master {
             return Err(Rejection::MasterIrrevocable);
         }
         let now = self.now();
@@ -126,17 +132,19 @@ impl Transition<'_> {
             return Err(Rejection::TooManyIdentities(MAX_REVOCATIONS, "revocations"));
         }
         self.prune_certificates();
-        let until_ms = now.saturating_add(REVOKED_FOR_MS);
+        let until_ms = now.saturating_add(REVOCATION_TTL_MS);
         let records = &mut self.state.certificates;
         let through = records.issued;
         let revocation = Revocation { through, until_ms };
         records
             .revoked
             .insert(Arc::new(identity.clone()), revocation);
-        if self.state.keeps_requests() && matches!(identity.role, Role::Admin | Role::Submitter) {
-            let keys = self.state.keys_of(&identity.name);
+        if self.state.keeps_requests()
+            && matches!(identity.role, AccessRole::Admin | AccessRole::Submitter)
+        {
+            let keys = self.state.api_keys_of(&identity.name);
             for key in Vec::from_iter(keys.map(|key| (key.user.clone(), key.name.clone()))) {
-                self.state.keys.remove(&key);
+                self.state.api_keys.remove(&key);
             }
         }
         let text = format!("every certificate of {identity} so far is revoked");
@@ -144,7 +152,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Drops what is about certificates and tokens that no longer count by their own time.
+    /// Drops expired certificates, tokens and revocations.
     fn prune_certificates(&mut self) {
         let now = self.now();
         let keeps_nodes = self.state.cluster_version >= crate::command::REQUESTS_SINCE;
@@ -156,30 +164,36 @@ impl Transition<'_> {
             return;
         }
         records.pruned_ms = now;
-        // That of a known node stays, to tell why it is lost.
-        let is_kept = |who: &Identity| {
-            keeps_nodes && !full && who.role == Role::Node && nodes.contains_key(&who.name)
+        // A registered node's expired certificate is kept, to explain why the node is lost.
+        let is_kept = |identity: &CertIdentity| {
+            keeps_nodes
+                && !full
+                && identity.role == AccessRole::Node
+                && nodes.contains_key(&identity.name)
         };
-        drop_where(&mut records.newest, |who, c| {
-            c.expires_ms <= now && !is_kept(who)
+        drop_where(&mut records.newest, |identity, c| {
+            c.expires_ms <= now && !is_kept(identity)
         });
         drop_where(&mut records.tokens, |_, t| t.expires_ms <= now);
         drop_where(&mut records.revoked, |_, r| r.until_ms <= now);
     }
 }
 
-/// There is room for no other one, not even after those that are over are dropped.
-fn is_full<K: Ord, V>(map: &OrdMap<K, V>, most: usize, counts: impl Fn(&V) -> bool) -> bool {
-    map.len() >= most && map.values().filter(|value| counts(value)).count() >= most
+/// True if the map would be full even after pruning expired entries.
+fn is_full<K: Ord, V>(map: &OrdMap<K, V>, max: usize, is_live: impl Fn(&V) -> bool) -> bool {
+    map.len() >= max && map.values().filter(|value| is_live(value)).count() >= max
 }
 
-fn drop_where<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, over: impl Fn(&K, &V) -> bool) {
-    let gone: Vec<K> = map
+fn drop_where<K: Ord + Clone, V: Clone>(
+    map: &mut OrdMap<K, V>,
+    is_expired: impl Fn(&K, &V) -> bool,
+) {
+    let expired: Vec<K> = map
         .iter()
-        .filter(|(key, value)| over(key, value))
+        .filter(|(key, value)| is_expired(key, value))
         .map(|(key, _)| key.clone())
         .collect();
-    for key in gone {
+    for key in expired {
         map.remove(&key);
     }
 }

@@ -1,20 +1,23 @@
-//! The whole configuration is replaced, or nothing of it. Running jobs continue whatever it says.
+//! Replaces the site configuration atomically. Running jobs are never stopped by it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::slurm_env::USUAL_QOS;
-use berth_types::units::counted;
-use berth_types::{DEFAULT_QUEUE, Fault, JobId, Period, QueueConfig, Resource, SiteConfig, TeamId};
+use berth_types::slurm_env::DEFAULT_QOS;
+use berth_types::units::pluralise;
+use berth_types::{
+    CalendarPeriod, DEFAULT_QUEUE, JobId, QueueConfig, SiteConfig, TeamId, TrackedResource,
+    ValidationError,
+};
 
-use super::queues::{MAX_QUEUES, unless_usual};
+use super::queues::{MAX_QUEUES, unless_default};
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 use crate::resolve::{is_current, resolves_alike};
 use crate::{Queue, State, query};
 
-/// Most faults in an answer, which travels in headers.
-const MAX_FAULTS: usize = 8;
+/// Maximum number of errors in a rejection, which is sent in response headers.
+const MAX_ERRORS: usize = 8;
 
 impl Transition<'_> {
     pub(in crate::apply) fn apply_config(
@@ -22,7 +25,7 @@ impl Transition<'_> {
         config: &SiteConfig,
         revision: Option<u64>,
     ) -> Result<(), Rejection> {
-        let (before, mut config) = (query::config(self.state), config.clone());
+        let (before, mut config) = (query::site_config(self.state), config.clone());
         (config.queues)
             .retain(|name, queue| name != DEFAULT_QUEUE || *queue != QueueConfig::default());
         // A repeated call succeeds again.
@@ -35,15 +38,15 @@ impl Transition<'_> {
         if config.queues.len() > MAX_QUEUES {
             return Err(Rejection::TooManyQueues(MAX_QUEUES));
         }
-        let mut faults = [config.faults(), deletion_faults(self.state, &config)].concat();
-        if !faults.is_empty() {
-            faults.truncate(MAX_FAULTS);
-            return Err(Rejection::BadConfig(faults));
+        let mut errors = [config.validate(), deletion_errors(self.state, &config)].concat();
+        if !errors.is_empty() {
+            errors.truncate(MAX_ERRORS);
+            return Err(Rejection::BadConfig(errors));
         }
         let text = format!(
             "the configuration has {}, {} and {} QOS",
-            counted(config.queues.len(), "queue"),
-            counted(config.teams.len(), "team"),
+            pluralise(config.queues.len(), "queue"),
+            pluralise(config.teams.len(), "team"),
             config.qos.len()
         );
         self.state.update_charges();
@@ -58,18 +61,19 @@ impl Transition<'_> {
         let mut jobs = BTreeSet::from_iter(self.replace_queues(&before.queues, queues));
         self.state.replace_teams(config);
         let state = self.state.clone();
-        jobs.extend(
-            self.dependants(|spec| !unchanged.contains(&spec.team()) && !is_current(&state, spec)),
-        );
+        jobs.extend(self.prepare_to_resolve(|spec| {
+            !unchanged.contains(&spec.team()) && !is_current(&state, spec)
+        }));
         drop(state);
-        jobs.into_iter().for_each(|job| self.renew(job, false));
-        let counts_alike = self.state.teams.tree.counts_alike(&old_tree);
-        self.charge_anew(|team| !counts_alike || !unchanged.contains(&team));
+        jobs.into_iter()
+            .for_each(|job| self.resolve_job(job, false));
+        let counts_alike = self.state.teams.tree.charges_alike(&old_tree);
+        self.recharge_teams(|team| !counts_alike || !unchanged.contains(&team));
         self.event("config.applied", None, None, text);
         Ok(())
     }
 
-    /// Returns the jobs that are to be resolved anew.
+    /// Replaces all queues, and returns the jobs whose requests must be resolved again.
     fn replace_queues(
         &mut self,
         before: &BTreeMap<String, QueueConfig>,
@@ -79,58 +83,59 @@ impl Transition<'_> {
             return Vec::new();
         }
         let is_same = |name: &str| match (before.get(name), queues.get(name)) {
-            (Some(old), Some(new)) => Some(resolves_alike(&old.terms, &new.terms)),
+            (Some(old), Some(new)) => Some(resolves_alike(&old.limits, &new.limits)),
             (old, new) => old.or(new).map(|_| false),
         };
         let differs = |name: &str| is_same(name).or_else(|| is_same(DEFAULT_QUEUE)) == Some(false);
-        let jobs = self
-            .dependants(|spec| (0..spec.groups.len()).any(|group| differs(spec.names_of(group).1)));
+        let jobs = self.prepare_to_resolve(|spec| {
+            (0..spec.groups.len()).any(|group| differs(spec.name_and_queue(group).1))
+        });
         queues.entry(DEFAULT_QUEUE.to_owned()).or_default();
         let (old, now_ms) = (std::mem::take(&mut self.state.queues), self.now());
-        for (name, QueueConfig { rules, mut terms }) in queues {
-            (terms.fair_share_off, terms.fair_share) = (!terms.fair_share, false);
-            let known = old
+        for (name, QueueConfig { quota, mut limits }) in queues {
+            (limits.fair_share_off, limits.fair_share) = (!limits.fair_share, false);
+            let existing = old
                 .get(name.as_str())
                 .cloned()
                 .unwrap_or_else(|| Queue::new(now_ms));
-            let terms = unless_usual(terms);
+            let limits = unless_default(limits);
             (self.state.queues).insert(
                 name.into(),
                 Queue {
-                    rules,
-                    terms,
-                    ..known
+                    quota,
+                    limits,
+                    ..existing
                 },
             );
         }
         if old.keys().ne(self.state.queues.keys()) {
-            self.state.regroup_jobs();
+            self.state.reassign_queues();
         }
         for name in old.keys().map(AsRef::as_ref).chain([DEFAULT_QUEUE]) {
             if !self.state.queues.contains_key(name) || !self.state.has_fair_share(name) {
-                self.forget_shares(name);
+                self.clear_user_shares(name);
             }
         }
-        self.keep_within_limits();
+        self.apply_queue_limits();
         jobs
     }
 
-    /// A single queue has come, changed or gone.
+    /// Updates the team tree and charges after one queue was added, changed or deleted.
     pub(super) fn on_queue_changed(&mut self) {
         if self.state.keeps_requests() {
             self.state.derive_tree();
-            self.charge_anew(|_| true);
+            self.recharge_teams(|_| true);
         }
     }
 
-    /// After a change of the configuration. What is reserved for a job that may not start any more is let go.
-    fn charge_anew(&mut self, is_changed: impl Fn(TeamId) -> bool) {
+    /// Recomputes the charges of changed teams, and drops the nominations of jobs that may no longer start.
+    fn recharge_teams(&mut self, is_changed: impl Fn(TeamId) -> bool) {
         let now_ms = self.now();
         let State {
             teams,
             jobs,
             active,
-            reservations,
+            nominations,
             ..
         } = &mut *self.state;
         teams.revision += 1;
@@ -139,31 +144,32 @@ impl Transition<'_> {
         } else {
             for job in jobs.values().filter(|job| is_changed(job.spec.team())) {
                 if active.contains(&job.id)
-                    || reservations.contains_key(&job.id)
+                    || nominations.contains_key(&job.id)
                     || teams.charges.contains_key(&job.id)
                 {
-                    teams.touch(job.id);
+                    teams.mark_dirty(job.id);
                 }
                 teams.on_submitted(job.id);
             }
         }
         self.state.update_charges();
         let state = &*self.state;
-        let reserved = state.reservations.keys().filter_map(|job| state.job(*job));
-        let barred = reserved.filter(|job| {
-            state.suspension(&job.spec).is_some() && job.attempt.is_none()
-                || state.scopes(&job.spec).any(|(scope, limits)| {
-                    Resource::each(limits)
-                        .any(|(resource, limit)| state.teams.held(&scope).get(resource) > limit)
+        let nominated = state.nominations.keys().filter_map(|job| state.job(*job));
+        let blocked = nominated.filter(|job| {
+            state.suspension_reason(&job.spec).is_some() && job.attempt.is_none()
+                || state.limit_scopes(&job.spec).any(|(scope, limits)| {
+                    TrackedResource::entries(limits).any(|(resource, limit)| {
+                        state.teams.allocated(&scope).get(resource) > limit
+                    })
                 })
         });
-        for job in Vec::from_iter(barred.map(|job| job.id)) {
-            self.drop_reservation(job);
+        for job in Vec::from_iter(blocked.map(|job| job.id)) {
+            self.drop_nomination(job);
         }
     }
 }
 
-/// The teams for whose jobs nothing changes. A small change then does not hold up a busy master.
+/// The teams whose jobs are unaffected. Skipping them keeps a small change from stalling a busy master.
 fn unchanged_teams(state: &State, before: &SiteConfig, config: &SiteConfig) -> BTreeSet<TeamId> {
     if (&before.queues, &before.qos) != (&config.queues, &config.qos) {
         return BTreeSet::new();
@@ -173,8 +179,8 @@ fn unchanged_teams(state: &State, before: &SiteConfig, config: &SiteConfig) -> B
     unchanged.map(|(_, id)| *id).collect()
 }
 
-/// Teams and QOS that would be deleted under unfinished jobs.
-fn deletion_faults(state: &State, config: &SiteConfig) -> Vec<Fault> {
+/// Reports the teams and QOS that `config` would delete while they have unfinished jobs.
+fn deletion_errors(state: &State, config: &SiteConfig) -> Vec<ValidationError> {
     let (tree, before) = (&state.teams.tree, &state.teams.config);
     let teams = tree
         .ids
@@ -184,8 +190,8 @@ fn deletion_faults(state: &State, config: &SiteConfig) -> Vec<Fault> {
     let qos = before
         .qos
         .keys()
-        .filter(|name| *name != USUAL_QOS && !config.qos.contains_key(*name));
-    let (mut qos, mut faults) = (BTreeSet::from_iter(qos.map(String::as_str)), Vec::new());
+        .filter(|name| *name != DEFAULT_QOS && !config.qos.contains_key(*name));
+    let (mut qos, mut errors) = (BTreeSet::from_iter(qos.map(String::as_str)), Vec::new());
     for job in state.jobs.values() {
         if teams.is_empty() && qos.is_empty() {
             break;
@@ -196,23 +202,23 @@ fn deletion_faults(state: &State, config: &SiteConfig) -> Vec<Fault> {
                 .map(|team| format!("teams.{}", tree.name(team))),
             qos.take(job.spec.qos()).map(|name| format!("qos.{name}")),
         ];
-        faults.extend(fields.into_iter().flatten().map(|field| {
-            let what = format!(
+        errors.extend(fields.into_iter().flatten().map(|field| {
+            let problem = format!(
                 "cannot be deleted while it has jobs, such as {}",
                 job.label()
             );
-            Fault::new(
+            ValidationError::new(
                 field,
-                what,
+                problem,
                 "move or cancel them, or close it with a limit of 0 `submitted`",
             )
         }));
     }
-    faults
+    errors
 }
 
 impl State {
-    /// No job of a team that changes may be charged meanwhile.
+    /// Installs the new teams. The caller must have discharged the jobs of every team that changes.
     fn replace_teams(&mut self, config: SiteConfig) {
         let teams = &mut self.teams;
         let mut new = config
@@ -237,7 +243,7 @@ impl State {
     /// A new budget counts what was used earlier in its period. Any other keeps its count, even if teams below it have moved or gone.
     fn begin_budgets(&mut self, before: &SiteConfig) {
         let (teams, now_ms) = (&mut self.teams, self.time_ms);
-        let mut new: BTreeMap<Period, BTreeMap<TeamId, u64>> = BTreeMap::new();
+        let mut new: BTreeMap<CalendarPeriod, BTreeMap<TeamId, u64>> = BTreeMap::new();
         for (name, id) in &teams.tree.ids {
             let period = |config: &SiteConfig| Some(config.teams.get(name)?.budget?.period);
             if let Some(period) = period(&teams.config).filter(|new| Some(*new) != period(before)) {
@@ -245,7 +251,7 @@ impl State {
             }
         }
         for (period, mut spent) in new {
-            for (name, _, [gpu_time, _]) in teams.periods.rows(period.around(now_ms)) {
+            for (name, _, [gpu_time, _]) in teams.periods.rows(period.containing(now_ms)) {
                 for team in teams
                     .tree
                     .lineage(teams.tree.ids.get(name).copied().unwrap_or_default())

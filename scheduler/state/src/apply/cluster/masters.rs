@@ -1,12 +1,12 @@
-//! The cluster's identity, its masters' addresses and its version. Who votes is Raft's own record.
+//! Records the cluster's id and version, and its masters' addresses. Raft itself tracks which masters vote.
 
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 use berth_types::{MasterId, MasterInfo, NodeId};
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 use crate::command::RELEASE_0_5;
-use crate::records::eligibility::ORDER_SINCE;
+use crate::records::eligibility::DEPENDENCIES_SINCE;
 
 impl Transition<'_> {
     pub(in crate::apply) fn bootstrap(
@@ -27,7 +27,7 @@ impl Transition<'_> {
         }
         let text = format!(
             "cluster {cluster_id:016x} begins with {}",
-            counted(masters.len(), "master")
+            pluralise(masters.len(), "master")
         );
         self.event("cluster.bootstrapped", None, None, text);
         Ok(())
@@ -38,14 +38,14 @@ impl Transition<'_> {
         id: MasterId,
         info: Option<&MasterInfo>,
     ) -> Result<(), Rejection> {
-        let known = self.state.masters.get(&id);
+        let existing = self.state.masters.get(&id);
         match info {
-            Some(info) if known == Some(info) => {}
+            Some(info) if existing == Some(info) => {}
             Some(info) if id.0 == 0 || info.address.is_empty() => {
                 return Err(Rejection::BadMaster(id));
             }
             Some(info) => {
-                let (kind, verb) = match known {
+                let (kind, verb) = match existing {
                     None => ("master.added", "was added"),
                     Some(_) => ("master.moved", "moved"),
                 };
@@ -53,7 +53,7 @@ impl Transition<'_> {
                 let text = format!("master {id} {verb}, at {}", info.address);
                 self.event(kind, None, None, text);
             }
-            None if known.is_none() => return Err(Rejection::BadMaster(id)),
+            None if existing.is_none() => return Err(Rejection::BadMaster(id)),
             None => {
                 self.state.masters.remove(&id);
                 self.state.operations.on_master_removed(id);
@@ -77,29 +77,31 @@ impl Transition<'_> {
         }
         if version > self.state.cluster_version {
             let had_ledger = self.state.keeps_ledger();
-            let had_order = self.state.cluster_version >= ORDER_SINCE;
-            let is_new = self.state.cluster_version <= 1 || self.state.next_job <= 1;
-            if is_new && version >= RELEASE_0_5 {
+            let had_order = self.state.cluster_version >= DEPENDENCIES_SINCE;
+            let is_new_cluster = self.state.cluster_version <= 1 || self.state.next_job <= 1;
+            if is_new_cluster && version >= RELEASE_0_5 {
                 self.state.initial_version = version;
             }
             self.state.cluster_version = version;
-            if !had_order && version >= ORDER_SINCE {
-                self.state.misses_from = self.state.next_job;
+            if !had_order && version >= DEPENDENCIES_SINCE {
+                self.state.outcomes_known_from = self.state.next_job;
             }
             if !had_ledger && self.state.keeps_ledger() {
                 self.open_accounts();
             }
             for job in self.state.active.clone() {
-                self.state.review_loan(job);
+                self.state.update_borrowed(job);
             }
-            for (job, _) in self.state.reservations.clone() {
-                self.drop_misfit_reservation(job);
+            for (job, _) in self.state.nominations.clone() {
+                self.drop_outdated_nomination(job);
             }
             let text = format!("every master can apply version {version} now");
             self.event("cluster.version", None, None, text);
             let nodes = self.state.nodes.values().filter(|node| !node.lost);
-            let served: Vec<NodeId> = nodes.map(|node| node.id).collect();
-            served.into_iter().for_each(|node| self.begin_service(node));
+            let connected: Vec<NodeId> = nodes.map(|node| node.id).collect();
+            connected
+                .into_iter()
+                .for_each(|node| self.begin_uptime(node));
         }
         Ok(())
     }

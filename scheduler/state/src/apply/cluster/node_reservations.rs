@@ -1,67 +1,84 @@
-//! Reservations come and go. Like the rules of queues they hold for starts: what runs goes on.
+//! Creates, renews and deletes node reservations. Like queue limits, they affect only later starts, not running jobs.
 
 use std::sync::Arc;
 
-use berth_types::{Fault, Window};
+use berth_types::{NodeReservation, ValidationError};
 
 use crate::apply::transition::Transition;
 use crate::apply::{CommandResult, Rejection};
 
-/// Most reservations that are not over: the planner has a bit for each.
-pub const MAX_WINDOWS: usize = 64;
+/// Maximum number of unexpired reservations; the planner uses one bit for each.
+pub const MAX_NODE_RESERVATIONS: usize = 64;
 
 impl Transition<'_> {
-    pub(in crate::apply) fn set_window(&mut self, window: &Arc<Window>) -> Result<(), Rejection> {
+    pub(in crate::apply) fn set_node_reservation(
+        &mut self,
+        reservation: &Arc<NodeReservation>,
+    ) -> Result<(), Rejection> {
         let now = self.now();
-        let mut faults = window.faults();
-        let mut nodes = window.nodes.iter();
+        let mut errors = reservation.validate();
+        let mut nodes = reservation.nodes.iter();
         if let Some(name) = nodes.find(|name| !self.state.node_ids.contains_key(*name)) {
-            let what = format!("no node is called `{}`", name.escape_debug());
-            faults.push(Fault::new("nodes", what, "`berth nodes` lists them"));
+            let problem = format!("no node is called `{}`", name.escape_debug());
+            errors.push(ValidationError::new(
+                "nodes",
+                problem,
+                "`berth nodes` lists them",
+            ));
         }
-        if window.until_ms <= now {
-            faults.push(Fault::new("end", "has passed", "give a later one"));
+        if reservation.until_ms <= now {
+            errors.push(ValidationError::new(
+                "end",
+                "has passed",
+                "give a later one",
+            ));
         }
-        let others = self.state.windows.values();
-        let others =
-            Vec::from_iter(others.filter(|own| {
-                (own.until_ms > now || own.repeat_ms > 0) && own.name != window.name
-            }));
-        if others.len() >= MAX_WINDOWS {
-            let what = format!("there are {MAX_WINDOWS} reservations");
-            faults.push(Fault::new("name", what, "delete one first"));
+        let others = self.state.node_reservations.values();
+        let others = Vec::from_iter(others.filter(|other| {
+            (other.until_ms > now || other.repeat_ms > 0) && other.name != reservation.name
+        }));
+        if others.len() >= MAX_NODE_RESERVATIONS {
+            let problem = format!("there are {MAX_NODE_RESERVATIONS} reservations");
+            errors.push(ValidationError::new("name", problem, "delete one first"));
         }
-        if !faults.is_empty() {
-            return Err(Rejection::BadWindow(faults));
+        if !errors.is_empty() {
+            return Err(Rejection::BadReservation(errors));
         }
-        let all = others.into_iter().chain([window]);
-        let all = all.map(|own| (own.name.clone(), Arc::clone(own))).collect();
-        let jobs =
-            self.dependants(|spec| spec.booked(|booking| &booking.reservation) == window.name);
-        self.state.windows = all;
-        jobs.into_iter().for_each(|job| self.renew(job, false));
-        let text = format!("reservation {} is set", window.name);
+        let updated = others.into_iter().chain([reservation]);
+        let updated = updated
+            .map(|entry| (entry.name.clone(), Arc::clone(entry)))
+            .collect();
+        let jobs = self.prepare_to_resolve(|spec| {
+            spec.accounting_field(|accounting| &accounting.reservation) == reservation.name
+        });
+        self.state.node_reservations = updated;
+        jobs.into_iter()
+            .for_each(|job| self.resolve_job(job, false));
+        let text = format!("reservation {} is set", reservation.name);
         self.event("reservation.set", None, None, text);
         Ok(())
     }
 
-    pub(in crate::apply) fn renew_windows(&mut self) -> CommandResult {
+    pub(in crate::apply) fn renew_node_reservations(&mut self) -> CommandResult {
         let renewed = self
             .state
-            .windows
+            .node_reservations
             .values()
-            .filter_map(|window| window.renewed(self.now()));
-        for window in Vec::from_iter(renewed) {
+            .filter_map(|reservation| reservation.next_occurrence(self.now()));
+        for reservation in Vec::from_iter(renewed) {
             self.state
-                .windows
-                .insert(window.name.clone(), Arc::new(window));
+                .node_reservations
+                .insert(reservation.name.clone(), Arc::new(reservation));
         }
         CommandResult::Done
     }
 
-    pub(in crate::apply) fn delete_window(&mut self, name: &str) -> Result<(), Rejection> {
-        if self.state.windows.remove(name).is_none() {
-            return Err(Rejection::NoSuchWindow(name.to_owned()));
+    pub(in crate::apply) fn delete_node_reservation(
+        &mut self,
+        name: &str,
+    ) -> Result<(), Rejection> {
+        if self.state.node_reservations.remove(name).is_none() {
+            return Err(Rejection::NoSuchReservation(name.to_owned()));
         }
         let text = format!("reservation {name} is deleted");
         self.event("reservation.deleted", None, None, text);

@@ -26,15 +26,16 @@ impl Transition<'_> {
     }
 
     fn split_batch(&mut self, job: JobId, split: &BatchSplit) {
-        let all = &mut self.state.operations.splits;
-        let previous = all.remove(&job).and_then(|mut splits| splits.pop());
-        all.insert(job, previous.into_iter().chain([split.clone()]).collect());
+        let by_job = &mut self.state.operations.splits;
+        let previous = by_job.remove(&job).and_then(|mut splits| splits.pop());
+        by_job.insert(job, previous.into_iter().chain([split.clone()]).collect());
         for ended in Vec::from_iter(
-            all.keys()
+            by_job
+                .keys()
                 .copied()
                 .filter(|job| !self.state.active.contains(job)),
         ) {
-            all.remove(&ended);
+            by_job.remove(&ended);
         }
     }
 

@@ -1,57 +1,61 @@
-//! The rollout of the learned policy: another mode, another artifact, and the ways back.
+//! Changes the learned policy's mode and artifact, and handles rollbacks and demotions.
 //!
 //! ```text
-//! off -> shadow -> canary -> live    an operator says so, in any order; `RollBack` returns to what was before
-//!          ^---------'-------'       the leader's guard says so: it has done worse, or failed too often
+//! off -> shadow -> canary -> live    by an operator, in any order; `RollBack` restores the previous stage
+//!          ^---------'-------'       by the leader's guard, if the policy does worse or fails too often
 //! ```
 
 use std::sync::Arc;
 
 use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{
-    Fault, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyMode, PolicyStage, SHIPPED,
+    MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyMode, PolicyStage, SHIPPED_ARTIFACT,
+    ValidationError,
 };
 
-use crate::Rollout;
-use crate::apply::transition::{Transition, short};
+use crate::PolicyRollout;
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::apply::{CommandResult, Rejection};
-use crate::command::PolicyOrder;
+use crate::command::PolicyCommand;
 
-/// Most artifacts that are kept; the oldest one that does not decide goes first.
+/// Maximum number of stored artifacts. The oldest unused one is evicted first.
 pub const MAX_ARTIFACTS: usize = 8;
-/// Most stages that can be returned to.
+/// Maximum depth of the rollback history.
 pub const MAX_STAGES: usize = 8;
-/// Longest version of an artifact.
+/// Maximum length of an artifact's version string.
 const MAX_VERSION_BYTES: usize = 64;
-/// Longest recipe and table of results together.
+/// Maximum size of an artifact's model card: its recipe, results and hash.
 const MAX_CARD_BYTES: usize = 64 << 10;
 
 impl Transition<'_> {
-    pub(in crate::apply) fn change_policy(&mut self, order: &PolicyOrder) -> Result<(), Rejection> {
-        let PolicyOrder {
+    pub(in crate::apply) fn change_policy(
+        &mut self,
+        order: &PolicyCommand,
+    ) -> Result<(), Rejection> {
+        let PolicyCommand {
             change,
             reason,
             user,
         } = order;
-        let mut rollout = Rollout::clone(&self.state.rollout);
+        let mut rollout = PolicyRollout::clone(&self.state.rollout);
         let stage = match change {
             PolicyChange::Load(artifact) => {
-                let is_new = load(&mut rollout, artifact)?;
+                let is_new = load_artifact(&mut rollout, artifact)?;
                 self.state.rollout = Arc::new(rollout);
                 if is_new {
                     let text = format!(
                         "artifact {} is loaded{}",
                         artifact.version,
-                        by(user, reason)
+                        attribution(user, reason)
                     );
                     self.event("policy.loaded", None, None, text);
                 }
                 return Ok(());
             }
             PolicyChange::Mode(mode) => {
-                let faults = mode.faults();
-                if !faults.is_empty() {
-                    return Err(Rejection::BadPolicy(faults));
+                let errors = mode.validate();
+                if !errors.is_empty() {
+                    return Err(Rejection::BadPolicy(errors));
                 }
                 PolicyStage {
                     mode: mode.clone(),
@@ -59,7 +63,7 @@ impl Transition<'_> {
                 }
             }
             PolicyChange::Promote(version) => {
-                if !rollout.has(version) {
+                if !rollout.has_artifact(version) {
                     return Err(Rejection::NoSuchArtifact(version.clone()));
                 }
                 PolicyStage {
@@ -77,53 +81,56 @@ impl Transition<'_> {
                 return Ok(());
             }
             PolicyChange::RollBack => {
-                let stage = rollout.before.pop().ok_or(Rejection::NothingBefore)?;
-                self.enter(rollout, stage, "policy.changed", reason, user);
+                let stage = rollout.before.pop().ok_or(Rejection::NothingToRollBack)?;
+                self.enter_stage(rollout, stage, "policy.changed", reason, user);
                 return Ok(());
             }
         };
-        self.go_to(rollout, stage, reason, user);
+        self.push_stage(rollout, stage, reason, user);
         Ok(())
     }
 
-    /// So that a rollback returns to what holds now.
-    pub(super) fn go_to(
+    /// Enters `stage`, and saves the current stage for rollback.
+    pub(super) fn push_stage(
         &mut self,
-        mut rollout: Rollout,
+        mut rollout: PolicyRollout,
         stage: PolicyStage,
         reason: &str,
         user: &str,
     ) {
         if stage != rollout.stage {
-            // Where the configuration has switched it on, nobody has ever had it off.
+            // If the configuration enabled the policy from the start, there is no `off` stage to return to.
             let is_configured =
                 rollout.serial == 0 && user.is_empty() && self.state.cluster_version >= USAGE_SINCE;
             rollout
                 .before
                 .extend((!is_configured).then(|| rollout.stage.clone()));
-            let over = rollout.before.len().saturating_sub(MAX_STAGES);
-            rollout.before.drain(..over);
-            self.enter(rollout, stage, "policy.changed", reason, user);
+            let excess = rollout.before.len().saturating_sub(MAX_STAGES);
+            rollout.before.drain(..excess);
+            self.enter_stage(rollout, stage, "policy.changed", reason, user);
         } else if let Some(trial) = rollout.trial {
             self.drop_candidate(&trial.stage.artifact, reason, user);
         }
     }
 
-    pub(in crate::apply) fn record_notes(&mut self, notes: &[(String, Vec<u8>)]) -> CommandResult {
-        for (key, note) in notes {
-            self.state.notes.write(key, note);
+    pub(in crate::apply) fn record_learned_state(
+        &mut self,
+        entries: &[(String, Vec<u8>)],
+    ) -> CommandResult {
+        for (key, value) in entries {
+            self.state.learned_state.write(key, value);
         }
         CommandResult::Done
     }
 
-    /// The guard has found that the learned policy should decide no more. Whoever rolls back then does not return to what was
-    /// demoted.
+    /// Demotes the learned policy to shadow mode at the guard's request. Deciding stages are removed from the history,
+    /// so that a rollback cannot restore them.
     pub(in crate::apply) fn demote_policy(
         &mut self,
         serial: u64,
         reason: &str,
     ) -> Result<(), Rejection> {
-        let mut rollout = Rollout::clone(&self.state.rollout);
+        let mut rollout = PolicyRollout::clone(&self.state.rollout);
         if serial != rollout.serial || !rollout.stage.mode.decides() {
             return Err(Rejection::StaleDemotion);
         }
@@ -135,13 +142,13 @@ impl Transition<'_> {
         while rollout.before.last() == Some(&stage) {
             rollout.before.pop();
         }
-        self.enter(rollout, stage, "policy.demoted", reason, "");
+        self.enter_stage(rollout, stage, "policy.demoted", reason, "");
         Ok(())
     }
 
-    fn enter(
+    fn enter_stage(
         &mut self,
-        mut rollout: Rollout,
+        mut rollout: PolicyRollout,
         stage: PolicyStage,
         kind: &str,
         reason: &str,
@@ -157,86 +164,101 @@ impl Transition<'_> {
         let before = std::mem::replace(&mut rollout.stage, stage);
         rollout.serial = rollout.serial.saturating_add(1);
         rollout.since_ms = self.now();
-        (rollout.user, rollout.reason) = (short(user), short(reason));
+        (rollout.user, rollout.reason) = (truncate_reason(user), truncate_reason(reason));
         let text = format!(
             "the learned policy goes from {} to {}{}",
-            words(&before),
-            words(&rollout.stage),
-            by(user, reason)
+            stage_text(&before),
+            stage_text(&rollout.stage),
+            attribution(user, reason)
         );
         self.state.rollout = Arc::new(rollout);
         self.event(kind, None, None, text);
     }
 }
 
-/// True if it was not there yet.
-fn load(rollout: &mut Rollout, artifact: &PolicyArtifact) -> Result<bool, Rejection> {
-    let faults = faults(artifact);
-    if !faults.is_empty() {
-        return Err(Rejection::BadPolicy(faults));
+/// Stores an artifact. Returns false if it was already loaded.
+fn load_artifact(
+    rollout: &mut PolicyRollout,
+    artifact: &PolicyArtifact,
+) -> Result<bool, Rejection> {
+    let errors = validate_artifact(artifact);
+    if !errors.is_empty() {
+        return Err(Rejection::BadPolicy(errors));
     }
-    if let Some(known) = rollout.artifact(&artifact.version) {
-        return match **known == *artifact {
+    if let Some(existing) = rollout.artifact(&artifact.version) {
+        return match **existing == *artifact {
             true => Ok(false),
             false => Err(Rejection::ArtifactExists(artifact.version.clone())),
         };
     }
     if rollout.artifacts.len() >= MAX_ARTIFACTS {
-        let tried = rollout.trial.as_ref().map(|trial| &trial.stage.artifact);
+        let on_trial = rollout.trial.as_ref().map(|trial| &trial.stage.artifact);
         let is_used =
-            |version: &String| *version == rollout.stage.artifact || Some(version) == tried;
+            |version: &String| *version == rollout.stage.artifact || Some(version) == on_trial;
         let oldest = rollout.artifacts.iter().position(|a| !is_used(&a.version));
         if let Some(index) = oldest {
-            let gone = rollout.artifacts.remove(index);
+            let removed = rollout.artifacts.remove(index);
             rollout
                 .before
-                .retain(|stage| stage.artifact != gone.version);
+                .retain(|stage| stage.artifact != removed.version);
         }
     }
     rollout.artifacts.push(Arc::new(artifact.clone()));
     Ok(true)
 }
 
-fn faults(artifact: &PolicyArtifact) -> Vec<Fault> {
-    let mut faults = Vec::new();
+fn validate_artifact(artifact: &PolicyArtifact) -> Vec<ValidationError> {
+    let mut errors = Vec::new();
     let version = &artifact.version;
-    let is_word = version.chars().all(|c| c.is_ascii_graphic());
-    if version.is_empty() || version.len() > MAX_VERSION_BYTES || !is_word || version == SHIPPED {
+    let is_printable = version.chars().all(|c| c.is_ascii_graphic());
+    if version.is_empty()
+        || version.len() > MAX_VERSION_BYTES
+        || !is_printable
+        || version == SHIPPED_ARTIFACT
+    {
         let hint = format!(
-            "give it a version of at most {MAX_VERSION_BYTES} letters, digits and signs, other than `{SHIPPED}`"
+            "give it a version of at most {MAX_VERSION_BYTES} letters, digits and signs, other than `{SHIPPED_ARTIFACT}`"
         );
-        faults.push(Fault::new("load.version", format!("`{version}`"), hint));
+        errors.push(ValidationError::new(
+            "load.version",
+            format!("`{version}`"),
+            hint,
+        ));
     }
     let bytes = artifact.file.len();
     if bytes == 0 || bytes > MAX_ARTIFACT_BYTES {
         let hint = format!("an artifact must have 1 to {MAX_ARTIFACT_BYTES} bytes");
-        faults.push(Fault::new("load", format!("{bytes} bytes"), hint));
+        errors.push(ValidationError::new("load", format!("{bytes} bytes"), hint));
     }
     let card = artifact.recipe.len() + artifact.results.len() + artifact.sha256.len();
     if card > MAX_CARD_BYTES {
         let hint = format!("shorten its recipe and its results to {MAX_CARD_BYTES} bytes");
-        faults.push(Fault::new("load.results", format!("{card} bytes"), hint));
+        errors.push(ValidationError::new(
+            "load.results",
+            format!("{card} bytes"),
+            hint,
+        ));
     }
-    faults
+    errors
 }
 
-fn words(stage: &PolicyStage) -> String {
+fn stage_text(stage: &PolicyStage) -> String {
     match stage.mode {
         PolicyMode::Off => "off".to_owned(),
         _ => format!("{} with artifact {}", stage.mode, stage.artifact),
     }
 }
 
-pub(super) fn by(user: &str, reason: &str) -> String {
+pub(super) fn attribution(user: &str, reason: &str) -> String {
     let user = if user.is_empty() {
         String::new()
     } else {
-        format!(", by {}", short(user))
+        format!(", by {}", truncate_reason(user))
     };
     let reason = if reason.is_empty() {
         String::new()
     } else {
-        format!(": {}", short(reason))
+        format!(": {}", truncate_reason(reason))
     };
     user + &reason
 }

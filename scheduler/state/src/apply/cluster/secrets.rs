@@ -1,29 +1,30 @@
-//! Secrets, which the state has only sealed.
+//! Stores secrets and re-encrypts scripts. The state holds secrets only in encrypted form.
 
 use std::sync::Arc;
 
-use berth_types::secret::{SealedScript, variable_fault};
-use berth_types::{Fault, SealedSecret, SecretChange};
+use berth_types::secret::{SealedScript, variable_name_error};
+use berth_types::{SealedSecret, SecretChange, ValidationError};
 
 use crate::apply::{CommandResult, Rejection, transition::Transition};
 
-/// Most secrets of a cluster; bounds a master's memory.
+/// Maximum number of secrets per cluster; bounds a master's memory.
 pub const MAX_SECRETS: usize = 20_000;
-/// So that one user cannot take all of them.
-const MAX_OF_USER: usize = 100;
+/// Keeps one user from exhausting `MAX_SECRETS`.
+const MAX_SECRETS_PER_USER: usize = 100;
 
 impl Transition<'_> {
-    /// A script never changes, so only the end of its job can have come between.
+    /// Replaces a script with its re-encrypted form. Scripts are immutable, so the only possible race is with the end
+    /// of the job.
     pub(in crate::apply) fn reseal_script(&mut self, script: &SealedScript) -> CommandResult {
         let old = self
             .state
             .job(script.job)
-            .and_then(|job| job.batch.as_ref()?.parcel.clone());
+            .and_then(|job| job.batch.as_ref()?.payload.clone());
         if old.is_some() {
-            let new = self.state.pieces.store(&script.sealed);
-            self.state.pieces.release(old.as_deref());
+            let new = self.state.script_chunks.store(&script.sealed);
+            self.state.script_chunks.release(old.as_deref());
             if let Some(batch) = self.batch_mut(script.job) {
-                batch.parcel = Some(new);
+                batch.payload = Some(new);
             }
         }
         CommandResult::Done
@@ -33,14 +34,14 @@ impl Transition<'_> {
         &mut self,
         change: &SecretChange,
     ) -> Result<(), Rejection> {
-        if let Some(fault) = variable_fault("name", &change.name) {
-            return Err(Rejection::BadSecret(fault));
+        if let Some(error) = variable_name_error("name", &change.name) {
+            return Err(Rejection::BadSecret(error));
         }
         let key = (change.user.clone(), change.name.clone());
-        let known = self.state.secrets.get(&key);
-        let set_ms = match (&change.replaces, known) {
+        let existing = self.state.secrets.get(&key);
+        let set_ms = match (&change.replaces, existing) {
             (None, _) => self.now(),
-            (Some(old), Some(known)) if known.sealed == *old => known.set_ms,
+            (Some(old), Some(existing)) if existing.sealed == *old => existing.set_ms,
             (Some(_), _) => return Ok(()),
         };
         let Some(sealed) = change.sealed.clone() else {
@@ -48,13 +49,14 @@ impl Transition<'_> {
             return Ok(());
         };
         let is_full = self.state.secrets.len() >= MAX_SECRETS
-            || self.state.secrets_of(&change.user).count() >= MAX_OF_USER;
-        if known.is_none() && is_full {
-            let what =
-                format!("a user has at most {MAX_OF_USER} secrets, and a cluster {MAX_SECRETS}");
-            return Err(Rejection::BadSecret(Fault::new(
+            || self.state.secrets_of(&change.user).count() >= MAX_SECRETS_PER_USER;
+        if existing.is_none() && is_full {
+            let problem = format!(
+                "a user has at most {MAX_SECRETS_PER_USER} secrets, and a cluster {MAX_SECRETS}"
+            );
+            return Err(Rejection::BadSecret(ValidationError::new(
                 "name",
-                what,
+                problem,
                 "delete one with `berth secret delete`",
             )));
         }

@@ -1,30 +1,30 @@
-//! A candidate for the learned policy's weights goes to live by itself, while what decided before goes on.
+//! Trials, which promote candidate weights for the learned policy automatically while the current policy keeps running.
 //!
 //! ```text
-//! shadow -> canary -> live     the leader says so, once it has seen enough
-//!    '--------'--> dropped     its guard says so, or an operator rolls back or changes anything else
+//! shadow -> canary -> live     by the leader, once it has enough evidence
+//!    '--------'--> dropped     by the guard, or when an operator rolls back or changes anything else
 //! ```
 
 use std::sync::Arc;
 
-use berth_types::{Canary, PolicyMode, PolicyStage, PolicyTrial};
+use berth_types::{CanaryScope, PolicyMode, PolicyStage, PolicyTrial};
 
-use super::rollout::by;
-use crate::Rollout;
+use super::rollout::attribution;
+use crate::PolicyRollout;
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, short};
-use crate::command::PolicyOrder;
+use crate::apply::transition::{Transition, truncate_reason};
+use crate::command::PolicyCommand;
 
-/// Of all jobs, for a canary.
-const PERCENT: u8 = 25;
+/// The percentage of jobs in a trial's canary stage.
+const CANARY_PERCENT: u8 = 25;
 
 impl Transition<'_> {
     pub(super) fn begin_trial(
         &mut self,
         version: &str,
-        order: &PolicyOrder,
+        order: &PolicyCommand,
     ) -> Result<(), Rejection> {
-        if !self.state.rollout.has(version) {
+        if !self.state.rollout.has_artifact(version) {
             return Err(Rejection::NoSuchArtifact(version.to_owned()));
         }
         match self.state.rollout.trial.clone() {
@@ -32,7 +32,11 @@ impl Transition<'_> {
             Some(trial) => self.drop_candidate(&trial.stage.artifact, "there is a newer one", ""),
             None => {}
         }
-        self.put_on_trial(version, PolicyMode::Shadow, &by(&order.user, &order.reason));
+        self.put_on_trial(
+            version,
+            PolicyMode::Shadow,
+            &attribution(&order.user, &order.reason),
+        );
         Ok(())
     }
 
@@ -41,21 +45,22 @@ impl Transition<'_> {
         serial: u64,
         reason: &str,
     ) -> Result<(), Rejection> {
-        let mut rollout = Rollout::clone(&self.state.rollout);
+        let mut rollout = PolicyRollout::clone(&self.state.rollout);
         let trial = rollout.trial.take().filter(|_| serial == rollout.serial);
         let PolicyStage { mode, artifact } = trial.ok_or(Rejection::StaleDemotion)?.stage;
         if mode == PolicyMode::Shadow {
-            let canary = PolicyMode::Canary(Canary::Percent(PERCENT));
-            self.put_on_trial(&artifact, canary, &by("", reason));
+            let canary = PolicyMode::Canary(CanaryScope::Percent(CANARY_PERCENT));
+            self.put_on_trial(&artifact, canary, &attribution("", reason));
         } else {
             self.set_trial(None);
             let mode = PolicyMode::Live;
-            self.go_to(rollout, PolicyStage { mode, artifact }, reason, "");
+            self.push_stage(rollout, PolicyStage { mode, artifact }, reason, "");
         }
         Ok(())
     }
 
-    /// One that has lost in the twin was never loaded, and is only told of.
+    /// Ends the candidate's trial, if it has one. A candidate that lost in the simulator was never loaded, and only
+    /// gets an event.
     pub(super) fn drop_candidate(&mut self, version: &str, reason: &str, user: &str) {
         let trial = self.state.rollout.trial.as_ref();
         if trial.is_some_and(|trial| trial.stage.artifact == version) {
@@ -63,14 +68,14 @@ impl Transition<'_> {
         }
         let text = format!(
             "candidate {} is dropped{}",
-            short(version),
-            by(user, reason)
+            truncate_reason(version),
+            attribution(user, reason)
         );
         self.event("policy.dropped", None, None, text);
     }
 
-    fn put_on_trial(&mut self, version: &str, mode: PolicyMode, why: &str) {
-        let text = format!("candidate {version} goes to {mode}{why}");
+    fn put_on_trial(&mut self, version: &str, mode: PolicyMode, suffix: &str) {
+        let text = format!("candidate {version} goes to {mode}{suffix}");
         let artifact = version.to_owned();
         self.set_trial(Some(PolicyTrial {
             stage: PolicyStage { mode, artifact },

@@ -1,15 +1,15 @@
-//! Each group of a job carries what decides which nodes admit it, so that the planner looks at groups alone.
+//! Copies a job's node admission needs into each of its groups, so that the planner only has to look at groups.
 
 use std::sync::Arc;
 
-use berth_types::{JobId, JobSpec, Needs, NodeSpec, Setup};
+use berth_types::{AdmissionNeeds, JobEnvironment, JobId, JobSpec, NodeSpec};
 
 use crate::apply::transition::Transition;
 
 impl Transition<'_> {
-    /// A spec whose groups say what they need, without its parcel.
-    pub(in crate::apply) fn with_needs(&self, spec: &Arc<JobSpec>) -> Arc<JobSpec> {
-        let mut needs = Needs {
+    /// Returns the spec with each group's `needs` filled in, and without its script payload.
+    pub(in crate::apply) fn with_admission_needs(&self, spec: &Arc<JobSpec>) -> Arc<JobSpec> {
+        let mut needs = AdmissionNeeds {
             user: self
                 .state
                 .node_users
@@ -19,14 +19,14 @@ impl Transition<'_> {
             abilities: spec
                 .setup
                 .as_deref()
-                .map(Setup::abilities)
+                .map(JobEnvironment::required_capabilities)
                 .unwrap_or_default(),
-            ..Needs::default()
+            ..AdmissionNeeds::default()
         };
         needs.abilities.services = spec.service.is_some() || spec.has_roles();
         needs.abilities.scripts = spec.batch.is_some();
         let mut spec = spec
-            .without_parcel()
+            .without_payload()
             .map_or_else(|| Arc::clone(spec), Arc::new);
         if spec.groups.iter().any(|group| group.needs != needs) {
             for group in &mut Arc::make_mut(&mut spec).groups {
@@ -43,18 +43,19 @@ impl Transition<'_> {
         spec
     }
 
-    /// The first node that is kept for a user also takes the jobs that this user has submitted before.
-    pub(in crate::apply) fn note_node_users(&mut self, node: &NodeSpec) {
+    /// Records the users that a node is restricted to. For a user's first such node, updates their existing jobs so
+    /// that it accepts them.
+    pub(in crate::apply) fn record_node_users(&mut self, node: &NodeSpec) {
         for user in &node.admission.users {
             if !Arc::make_mut(&mut self.state.node_users).insert(user.clone()) {
                 continue;
             }
-            let own = self
+            let user_jobs = self
                 .state
                 .jobs
                 .values()
                 .filter(|job| job.spec.user == *user);
-            for job in own.map(|job| job.id).collect::<Vec<_>>() {
+            for job in user_jobs.map(|job| job.id).collect::<Vec<_>>() {
                 self.amend_spec(job, |spec| {
                     for group in &mut spec.groups {
                         group.needs.user.clone_from(user);
@@ -64,9 +65,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Changes what a job asks for, now and from its next attempt on.
+    /// Applies `change` to a job's current spec and to that of its next attempt.
     pub(in crate::apply) fn amend_spec(&mut self, id: JobId, change: impl Fn(&mut JobSpec)) {
-        self.state.leave_pending(id);
+        self.state.remove_pending(id);
         if let Some(next) = self.state.next_specs.get_mut(&id) {
             change(Arc::make_mut(next));
         }
@@ -75,7 +76,7 @@ impl Transition<'_> {
         };
         change(Arc::make_mut(&mut job.spec));
         if job.is_pending() {
-            self.state.join_pending(id);
+            self.state.add_pending(id);
         }
     }
 }

@@ -1,95 +1,104 @@
-//! Elements of arrays become jobs shortly before there is room for them, so that those that wait cost nothing.
+//! Job arrays. Elements are materialised as jobs only shortly before they can start, so that waiting elements cost
+//! nothing.
 
 use std::sync::Arc;
 
-use berth_types::array::READY_ELEMENTS;
-use berth_types::unreleased::AS_WRITTEN_SINCE;
-use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, JobSpec, Outcome, When};
+use berth_types::array::MAX_READY_ELEMENTS;
+use berth_types::unreleased::TEMPLATES_SINCE;
+use berth_types::{
+    ArrayElement, AttemptEnd, DependencyKind, FinalOutcome, IndexRanges, JobDependency, JobId,
+    JobSpec,
+};
 
 use crate::apply::attempts::completion::EXIT_REQUEUE;
-use crate::apply::attempts::lifecycle::by;
+use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::{Rejection, transition::Transition};
 use crate::records::eligibility::element_spec;
-use crate::{ArrayProgress, Job};
+use crate::{ArrayStatus, Job};
 
-/// More elements become jobs once so few are ready.
-const FEW: u32 = READY_ELEMENTS / 2;
+/// More elements are materialised when fewer than this many are ready.
+const REFILL_THRESHOLD: u32 = MAX_READY_ELEMENTS / 2;
 
 impl Transition<'_> {
-    /// A new array's progress.
-    pub(in crate::apply) fn begin_array(&self, job: &Job) -> Option<Box<ArrayProgress>> {
+    /// The initial progress record; `None` if the job is not an array.
+    pub(in crate::apply) fn new_array_progress(&self, job: &Job) -> Option<Box<ArrayStatus>> {
         let array = job.spec.array.as_ref()?;
-        let each = job
+        let per_element = job
             .spec
             .starts
             .after
             .iter()
-            .filter(|d| d.when == When::Each);
-        let indices = |d: &Dependency| {
+            .filter(|d| d.when == DependencyKind::Each);
+        let indices = |d: &JobDependency| {
             let other = self.state.jobs.get(&d.job)?;
             Some((d.job, other.spec.array.as_ref()?.indices.clone()))
         };
-        Some(Box::new(ArrayProgress {
+        Some(Box::new(ArrayStatus {
             left: array.len(),
             limit: array.limit,
-            each: each.filter_map(indices).collect(),
-            has_values: self.state.cluster_version >= AS_WRITTEN_SINCE,
-            ..ArrayProgress::default()
+            each: per_element.filter_map(indices).collect(),
+            has_values: self.state.cluster_version >= TEMPLATES_SINCE,
+            ..ArrayStatus::default()
         }))
     }
 
-    /// Makes jobs of an array's next elements, as far as they may start soon.
-    pub(in crate::apply) fn unfold(&mut self, id: JobId) {
+    /// Materialises an array's next elements, as many as may start soon.
+    pub(in crate::apply) fn expand_array(&mut self, id: JobId) {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
         };
         let Some(mut progress) = array.array.clone() else {
             return;
         };
-        let waits = !array.waits_for.is_empty()
+        let is_blocked = !array.waits_for.is_empty()
             || array.hold.is_some()
-            || array.spec.awaited_image().is_some();
-        if waits || progress.left == 0 {
+            || array.spec.unpinned_image().is_some();
+        if is_blocked || progress.left == 0 {
             return;
         }
         let held = self.held_elements(&array);
-        let ready = |progress: &ArrayProgress| {
+        let ready = |progress: &ArrayStatus| {
             progress
                 .live
                 .saturating_sub(progress.placed)
                 .saturating_sub(held)
         };
-        if ready(&progress) >= FEW {
+        if ready(&progress) >= REFILL_THRESHOLD {
             return;
         }
         let Some(spec) = &array.spec.array else {
             return;
         };
-        let of_element = element_spec(&array.spec);
-        let mut made = Vec::new();
-        let has_room = |progress: &ArrayProgress| {
-            ready(progress) < READY_ELEMENTS && progress.is_below_limit()
+        let shared_spec = element_spec(&array.spec);
+        let mut created = Vec::new();
+        let needs_more = |progress: &ArrayStatus| {
+            ready(progress) < MAX_READY_ELEMENTS && progress.is_below_limit()
         };
-        while progress.left > 0 && has_room(&progress) {
+        while progress.left > 0 && needs_more(&progress) {
             let position = progress.next;
             progress.next = progress.next.saturating_add(1);
             if progress.skipped.position(position).is_some() {
                 continue;
             }
-            let Some(index) = spec.indices.at(position) else {
+            let Some(index) = spec.indices.index_at(position) else {
                 break;
             };
-            made.push(self.make_element(&array, &of_element, &mut progress, (position, index)));
+            created.push(self.materialise_element(
+                &array,
+                &shared_spec,
+                &mut progress,
+                (position, index),
+            ));
         }
         if progress.next as usize >= spec.len() as usize {
-            progress.skipped = Indices::default();
+            progress.skipped = IndexRanges::default();
         }
         if let Some(array) = self.state.job_mut(id) {
             array.array = Some(progress);
         }
-        for (element, waits_for) in made {
+        for (element, waits_for) in created {
             self.state.set_waits_for(element, waits_for);
-            self.consider(element);
+            self.update_eligibility(element);
         }
     }
 
@@ -109,63 +118,63 @@ impl Transition<'_> {
         u32::try_from(held.count()).unwrap_or(u32::MAX)
     }
 
-    /// Returns its id, and what it is to wait for.
-    fn make_element(
+    /// Creates the job for one element. Returns its id and dependencies.
+    fn materialise_element(
         &mut self,
         array: &Job,
         spec: &Arc<JobSpec>,
-        progress: &mut ArrayProgress,
+        progress: &mut ArrayStatus,
         (position, index): (u32, u32),
-    ) -> (JobId, Vec<Dependency>) {
+    ) -> (JobId, Vec<JobDependency>) {
         progress.left -= 1;
         progress.live += 1;
         let id = array.element_at(position);
         let mut job = Job::new(id, Arc::clone(spec), array.submitted_ms);
-        job.element = Some(Element {
+        job.element = Some(ArrayElement {
             array: array.id,
             index,
         });
         job.not_before_ms = array.not_before_ms;
         job.unblocked_ms = array.unblocked_ms;
-        let whole = array.spec.array.as_ref();
-        let whole = whole.filter(|own| progress.has_values && !own.axes.is_empty());
-        job.parameters = whole.map(|own| Arc::new(own.values(index)));
+        let array_spec = array.spec.array.as_ref();
+        let array_spec = array_spec.filter(|array| progress.has_values && !array.axes.is_empty());
+        job.parameters = array_spec.map(|array| Arc::new(array.parameter_map(index)));
         if let Some(part) = array
             .spec
             .checkpoint
             .inherits
             .as_ref()
-            .and_then(|all| all.of_element(index))
+            .and_then(|inherits| inherits.for_element(index))
         {
             Arc::make_mut(&mut job.spec).checkpoint.inherits = Some(Arc::new(part));
-            self.inherit(&mut job);
+            self.inherit_checkpoints(&mut job);
         }
         self.state.teams.on_submitted(array.id);
         self.state.teams.on_submitted(id);
-        self.state.derive_order(&job);
+        self.state.index_job(&job);
         self.state.jobs.insert(id, Arc::new(job));
-        (id, waits_of(progress, index))
+        (id, element_dependencies(progress, index))
     }
 
-    /// Makes a job of an element out of its turn, because somebody wants something of it alone. It is held if its array is.
-    pub(super) fn summon(&mut self, id: JobId) -> Result<(), Rejection> {
+    /// Materialises an element out of order, because a request addresses it individually. It is held if its array is.
+    pub(super) fn materialise_on_demand(&mut self, id: JobId) -> Result<(), Rejection> {
         let (array, _) = self.state.array_of(id).ok_or(Rejection::NoSuchJob(id))?;
-        let waits = !array.waits_for.is_empty() || array.spec.awaited_image().is_some();
-        if waits
+        let is_blocked = !array.waits_for.is_empty() || array.spec.unpinned_image().is_some();
+        if is_blocked
             || array
                 .array
                 .as_ref()
                 .is_some_and(|progress| !progress.is_below_limit())
         {
-            return Err(Rejection::NotItsTurn(self.state.label(id)));
+            return Err(Rejection::ElementNotEligible(self.state.label(id)));
         }
-        self.make_out_of_turn(id)
+        self.force_materialise(id)
     }
 
-    /// Makes a job of an element, whatever its array waits for.
-    pub(in crate::apply) fn make_out_of_turn(&mut self, id: JobId) -> Result<(), Rejection> {
+    /// Materialises an element regardless of its array's dependencies and limit.
+    pub(in crate::apply) fn force_materialise(&mut self, id: JobId) -> Result<(), Rejection> {
         let found = self.state.array_of(id).and_then(|(array, position)| {
-            let index = array.spec.array.as_ref()?.indices.at(position)?;
+            let index = array.spec.array.as_ref()?.indices.index_at(position)?;
             Some((Arc::clone(array), array.array.clone()?, position, index))
         });
         let (array, mut progress, position, index) = found.ok_or(Rejection::NoSuchJob(id))?;
@@ -173,40 +182,41 @@ impl Transition<'_> {
             return Err(Rejection::QueueFull(self.max_unfinished()));
         }
         let spec = element_spec(&array.spec);
-        let (_, waits_for) = self.make_element(&array, &spec, &mut progress, (position, index));
+        let (_, waits_for) =
+            self.materialise_element(&array, &spec, &mut progress, (position, index));
         let mut skipped = Vec::from_iter(progress.skipped.iter().chain([position]));
         skipped.sort_unstable();
-        progress.skipped = Indices::of_numbers(skipped);
+        progress.skipped = IndexRanges::from_sorted(skipped);
         if let Some(array) = self.state.job_mut(array.id) {
             array.array = Some(progress);
         }
         self.state.set_waits_for(id, waits_for);
         if let Some(hold) = array.hold.clone() {
-            self.keep_back(id, *hold);
+            self.place_hold(id, *hold);
         }
         Ok(())
     }
 
-    /// An element has a place.
-    pub(in crate::apply) fn array_starts(&mut self, element: JobId) {
+    /// Updates the array of an element that was just placed.
+    pub(in crate::apply) fn on_element_started(&mut self, element: JobId) {
         let now = self.now();
-        self.of_array(element, |progress| progress.placed += 1);
-        let of = self.state.jobs.get(&element).and_then(|job| job.element);
-        let Some(array) = of.and_then(|of| self.state.job_mut(of.array)) else {
+        self.update_parent_array(element, |progress| progress.placed += 1);
+        let member = self.state.jobs.get(&element).and_then(|job| job.element);
+        let Some(array) = member.and_then(|member| self.state.job_mut(member.array)) else {
             return;
         };
         if array.first_started_ms.is_none() {
             array.first_started_ms = Some(now);
             let id = array.id;
-            self.ended.push(id);
+            self.dependents_due.push(id);
         }
     }
 
-    /// Changes the progress of the array that a job is an element of.
-    pub(in crate::apply) fn of_array(
+    /// Applies `change` to the progress of a job's array. Does nothing for a job that is not an element.
+    pub(in crate::apply) fn update_parent_array(
         &mut self,
         job: JobId,
-        change: impl FnOnce(&mut ArrayProgress),
+        change: impl FnOnce(&mut ArrayStatus),
     ) {
         let element = self.state.jobs.get(&job).and_then(|job| job.element);
         let Some(element) = element else {
@@ -219,29 +229,29 @@ impl Transition<'_> {
         }
     }
 
-    /// Elements of an array have ended or started: others may follow, or it is over.
-    pub(in crate::apply) fn review_array(&mut self, id: JobId) {
+    /// After elements have started or ended, materialises more or finishes the array.
+    pub(in crate::apply) fn advance_array(&mut self, id: JobId) {
         self.stop_after_failures(id);
-        self.unfold(id);
+        self.expand_array(id);
         self.wait_for_restarts(id);
-        let most = self
+        let spec = self
             .state
             .jobs
             .get(&id)
             .and_then(|job| job.spec.array.as_ref());
-        let most = most.map_or(0, |spec| spec.max_failures);
+        let max_failures = spec.map_or(0, |spec| spec.max_failures);
         let progress = self.state.jobs.get(&id).and_then(|job| job.array.as_ref());
-        let Some(progress) = progress.filter(|progress| progress.is_over()) else {
+        let Some(progress) = progress.filter(|progress| progress.is_finished()) else {
             return;
         };
-        let (outcome, mut told) = (progress.outcome(), progress.told());
-        if (1..=progress.failures()).contains(&most) {
-            told += &format!("; `max_failures` is {most}");
+        let (outcome, mut summary) = (progress.outcome(), progress.summary());
+        if (1..=progress.failures()).contains(&max_failures) {
+            summary += &format!("; `max_failures` is {max_failures}");
         }
-        self.finish(id, outcome, told);
+        self.finish_job(id, outcome, summary);
     }
 
-    /// While the elements that are being tried again may still reach `max_failures`, new ones wait for the first of them.
+    /// While retrying elements could still reach `max_failures`, makes unstarted elements wait for the first of them.
     fn wait_for_restarts(&mut self, id: JobId) {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
@@ -264,29 +274,29 @@ impl Transition<'_> {
                 |past| matches!(past.end, AttemptEnd::Failed { code, .. } if code != EXIT_REQUEUE),
             )
         };
-        let again: Vec<JobId> = elements()
+        let retrying: Vec<JobId> = elements()
             .filter(|(_, job)| has_failed(job))
             .map(|(id, _)| *id)
             .collect();
-        let may_reach = again.len() + progress.failures() as usize >= spec.max_failures as usize;
-        let Some(first) = again.first().filter(|_| may_reach) else {
+        let may_reach = retrying.len() + progress.failures() as usize >= spec.max_failures as usize;
+        let Some(first) = retrying.first().filter(|_| may_reach) else {
             return;
         };
-        let is_new = |job: &Job| job.epoch.0 == 0 && job.is_pending();
-        let new: Vec<JobId> = elements()
-            .filter(|(_, job)| is_new(job))
+        let is_unstarted = |job: &Job| job.epoch.0 == 0 && job.is_pending();
+        let unstarted: Vec<JobId> = elements()
+            .filter(|(_, job)| is_unstarted(job))
             .map(|(id, _)| *id)
             .collect();
-        for element in new {
-            self.drop_reservation(element);
-            self.state.leave_pending(element);
-            let (job, when) = (*first, When::Any);
+        for element in unstarted {
+            self.drop_nomination(element);
+            self.state.remove_pending(element);
+            let (job, when) = (*first, DependencyKind::Any);
             self.state
-                .set_waits_for(element, vec![Dependency { job, when }]);
+                .set_waits_for(element, vec![JobDependency { job, when }]);
         }
     }
 
-    /// With `max_failures`, elements that have never started do not. Those that have may finish.
+    /// Cancels unstarted elements once `max_failures` is reached. Started ones may finish.
     fn stop_after_failures(&mut self, id: JobId) {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
@@ -294,16 +304,16 @@ impl Transition<'_> {
         let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
             return;
         };
-        let waits = progress.left > 0 || progress.live > progress.placed;
-        if spec.max_failures == 0 || progress.failures() < spec.max_failures || !waits {
+        let has_unplaced = progress.left > 0 || progress.live > progress.placed;
+        if spec.max_failures == 0 || progress.failures() < spec.max_failures || !has_unplaced {
             return;
         }
         let first = array.element_at(0);
         let elements = self.state.jobs.range(first..=array.last_element());
-        let new = elements.filter(|(_, job)| job.epoch.0 == 0);
-        let new = new.map(|(id, _)| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX));
-        let new: Vec<u32> = new.collect();
-        if new.is_empty() && progress.left == 0 {
+        let unstarted = elements.filter(|(_, job)| job.epoch.0 == 0);
+        let unstarted = unstarted.map(|(id, _)| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX));
+        let unstarted: Vec<u32> = unstarted.collect();
+        if unstarted.is_empty() && progress.left == 0 {
             return;
         }
         let text = format!(
@@ -312,9 +322,11 @@ impl Transition<'_> {
             spec.max_failures
         );
         self.job_event("job.cancelling", id, &text);
-        let mut positions = self.cancel_live(&array, "", |at| new.binary_search(&at).is_ok());
+        let mut positions = self.cancel_materialised(&array, "", |position| {
+            unstarted.binary_search(&position).is_ok()
+        });
         positions.extend(progress.next..spec.len());
-        self.skip(id, positions);
+        self.skip_elements(id, positions);
     }
 
     /// Cancels all elements.
@@ -327,28 +339,28 @@ impl Transition<'_> {
         self.job_event(
             "job.cancelling",
             id,
-            &format!("is being cancelled{}", by(user)),
+            &format!("is being cancelled{}", by_user(user)),
         );
-        let own = self.state.job_mut(id).and_then(|job| job.array.as_mut());
-        if let Some(progress) = own {
+        let progress = self.state.job_mut(id).and_then(|job| job.array.as_mut());
+        if let Some(progress) = progress {
             progress.stops = true;
         }
-        let mut positions = self.cancel_live(&array, user, |_| true);
+        let mut positions = self.cancel_materialised(&array, user, |_| true);
         positions.extend(next..count);
-        self.skip(id, positions);
+        self.skip_elements(id, positions);
         self.arrays_due.insert(id);
     }
 
-    /// Cancels some elements.
+    /// Cancels the elements with these indices.
     pub(in crate::apply) fn cancel_elements(
         &mut self,
         id: JobId,
-        indices: &Indices,
+        indices: &IndexRanges,
         user: &str,
     ) -> Result<(), Rejection> {
-        let array = Arc::clone(self.known_job(id)?);
+        let array = Arc::clone(self.require_job(id)?);
         let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
-            return Err(Rejection::NoArray(id));
+            return Err(Rejection::NotAnArray(id));
         };
         let positions = indices
             .iter()
@@ -358,63 +370,69 @@ impl Transition<'_> {
             return Err(Rejection::NoSuchElement(id, indices.to_string()));
         }
         positions.sort_unstable();
-        let text = format!("elements {indices} are being cancelled{}", by(user));
+        let text = format!("elements {indices} are being cancelled{}", by_user(user));
         self.job_event("job.cancelling", id, &text);
-        let to_come = |position: &u32| *position >= progress.next;
-        let wanted = |position: u32| positions.binary_search(&position).is_ok();
-        let mut waiting = self.cancel_live(&array, user, wanted);
-        waiting.extend(positions.iter().copied().filter(to_come));
-        self.skip(id, waiting);
+        let is_unexpanded = |position: &u32| *position >= progress.next;
+        let is_selected = |position: u32| positions.binary_search(&position).is_ok();
+        let mut waiting = self.cancel_materialised(&array, user, is_selected);
+        waiting.extend(positions.iter().copied().filter(is_unexpanded));
+        self.skip_elements(id, waiting);
         self.arrays_due.insert(id);
         Ok(())
     }
 
-    /// Cancels elements that are jobs. Those that never had an attempt count as if they had yet to become jobs: returns where they
-    /// stand.
-    fn cancel_live(&mut self, array: &Job, user: &str, wanted: impl Fn(u32) -> bool) -> Vec<u32> {
+    /// Cancels the selected materialised elements. Those that never had an attempt are dematerialised instead, and
+    /// their positions are returned.
+    fn cancel_materialised(
+        &mut self,
+        array: &Job,
+        user: &str,
+        is_selected: impl Fn(u32) -> bool,
+    ) -> Vec<u32> {
         let first = array.element_at(0);
         let elements = self.state.jobs.range(first..=array.last_element());
         let position = |id: JobId| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX);
         let live: Vec<JobId> = elements
             .map(|(id, _)| *id)
-            .filter(|id| wanted(position(*id)))
+            .filter(|id| is_selected(position(*id)))
             .collect();
         let mut waiting = Vec::new();
         for element in live {
-            let is_new = (self.state.jobs.get(&element))
+            let is_unstarted = (self.state.jobs.get(&element))
                 .is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
             let skipped = array.array.as_ref().map(|progress| &progress.skipped);
-            let was_summoned = skipped.is_some_and(|own| own.position(position(element)).is_some());
-            if is_new && !was_summoned {
-                self.take_back(element);
+            let was_on_demand =
+                skipped.is_some_and(|skipped| skipped.position(position(element)).is_some());
+            if is_unstarted && !was_on_demand {
+                self.dematerialise(element);
                 waiting.push(position(element));
             } else {
-                // It is there, so nothing can be wrong with that.
+                // Cannot fail, since the job exists.
                 let _ = self.cancel_job(element, user);
             }
         }
         waiting
     }
 
-    /// An element that never had an attempt is a job no more.
-    fn take_back(&mut self, element: JobId) {
-        self.drop_reservation(element);
-        self.state.leave_pending(element);
-        self.of_array(element, |progress| {
+    /// Removes the job record of an element that never had an attempt.
+    fn dematerialise(&mut self, element: JobId) {
+        self.drop_nomination(element);
+        self.state.remove_pending(element);
+        self.update_parent_array(element, |progress| {
             progress.live = progress.live.saturating_sub(1);
             progress.left = progress.left.saturating_add(1);
         });
-        self.state.leave_order(element);
+        self.state.unindex_job(element);
         self.state.jobs.remove(&element);
-        self.forget_copies(element);
+        self.prune_checkpoint_copies(element);
     }
 
-    /// Elements that are no jobs never will be.
-    pub(in crate::apply) fn skip(&mut self, id: JobId, positions: Vec<u32>) {
+    /// Counts unmaterialised elements as cancelled, so that they never become jobs.
+    pub(in crate::apply) fn skip_elements(&mut self, id: JobId, positions: Vec<u32>) {
         let Some(array) = self.state.job_mut(id) else {
             return;
         };
-        let all_left = array.spec.array.as_ref().map(|spec| spec.len());
+        let total = array.spec.array.as_ref().map(|spec| spec.len());
         let Some(progress) = &mut array.array else {
             return;
         };
@@ -427,37 +445,38 @@ impl Transition<'_> {
         let mut skipped: Vec<u32> = progress.skipped.iter().chain(new.iter().copied()).collect();
         skipped.sort_unstable();
         progress.left = progress.left.saturating_sub(count);
-        progress.count(Outcome::Cancelled, count);
+        progress.count_ended(FinalOutcome::Cancelled, count);
         if progress.left == 0 {
-            progress.next = all_left.unwrap_or(progress.next);
-            progress.skipped = Indices::default();
+            progress.next = total.unwrap_or(progress.next);
+            progress.skipped = IndexRanges::default();
         } else {
-            progress.skipped = Indices::of_numbers(skipped);
+            progress.skipped = IndexRanges::from_sorted(skipped);
         }
         let (first, last) = (new.first().copied(), new.last().copied());
-        let runs = Indices::of_numbers(new);
+        let runs = IndexRanges::from_sorted(new);
         let ids: Vec<(JobId, JobId)> = (runs.ranges().iter())
             .map(|run| (array.element_at(run.first), array.element_at(run.last)))
             .collect();
         debug_assert!(first <= last, "they ascend");
-        self.state.never_jobs = self.state.never_jobs.saturating_add(count.into());
+        self.state.cancelled_elements = self.state.cancelled_elements.saturating_add(count.into());
         for (first, last) in ids {
-            self.state.note_miss(first, last, Outcome::Cancelled);
-            let followers = self.state.followers.range(first..=last);
-            let followers: Vec<JobId> = followers.map(|(id, _)| *id).collect();
-            self.ended.extend(followers);
+            self.state
+                .record_outcome(first, last, FinalOutcome::Cancelled);
+            let dependents = self.state.dependents.range(first..=last);
+            let dependents: Vec<JobId> = dependents.map(|(id, _)| *id).collect();
+            self.dependents_due.extend(dependents);
         }
     }
 }
 
-/// The elements that go before this one.
-fn waits_of(progress: &ArrayProgress, index: u32) -> Vec<Dependency> {
-    let before = progress.each.iter().filter_map(|(array, indices)| {
+/// The elements of other arrays that element `index` depends on through `each`.
+fn element_dependencies(progress: &ArrayStatus, index: u32) -> Vec<JobDependency> {
+    let dependencies = progress.each.iter().filter_map(|(array, indices)| {
         let position = indices.position(index)?;
-        Some(Dependency {
+        Some(JobDependency {
             job: JobId(array.0.saturating_add(1).saturating_add(position.into())),
-            when: When::Ok,
+            when: DependencyKind::Ok,
         })
     });
-    before.collect()
+    dependencies.collect()
 }

@@ -1,43 +1,43 @@
-//! What people want of a job that they have submitted.
+//! Dispatches users' changes to submitted jobs, and implements requeueing and admin holds.
 
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::stop::REQUEUED;
+use berth_types::stop::REQUEUED_PREFIX;
 use berth_types::{AdminChange, AttemptEnd, AttemptPhase, JobChange, JobId};
 
-use crate::apply::attempts::lifecycle::by;
-use crate::apply::transition::short;
+use crate::apply::attempts::lifecycle::by_user;
+use crate::apply::transition::truncate_reason;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::JobOrder;
-use crate::{Hold, HoldCause};
+use crate::command::JobCommand;
+use crate::{HoldCause, JobHold};
 
 impl Transition<'_> {
-    pub(in crate::apply) fn change_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
-        if self.state.cluster_version < RELEASE_0_3 || !self.state.is_to_come(order.job) {
-            return self.change_known_job(order);
+    pub(in crate::apply) fn change_job(&mut self, order: &JobCommand) -> Result<(), Rejection> {
+        if self.state.cluster_version < RELEASE_0_3 || !self.state.is_uncreated_element(order.job) {
+            return self.change_existing_job(order);
         }
-        // What is refused changes nothing.
-        let before = (self.state.clone(), self.arrays_due.clone());
-        let done = self
-            .summon(order.job)
-            .and_then(|()| self.change_known_job(order));
-        match done {
-            Ok(()) => self.consider(order.job),
-            Err(_) => (*self.state, self.arrays_due) = before,
+        // The element must be materialised first. Undo that if the change is rejected.
+        let snapshot = (self.state.clone(), self.arrays_due.clone());
+        let result = self
+            .materialise_on_demand(order.job)
+            .and_then(|()| self.change_existing_job(order));
+        match result {
+            Ok(()) => self.update_eligibility(order.job),
+            Err(_) => (*self.state, self.arrays_due) = snapshot,
         }
-        done
+        result
     }
 
-    fn change_known_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
+    fn change_existing_job(&mut self, order: &JobCommand) -> Result<(), Rejection> {
         let (job, user) = (order.job, order.user.as_str());
-        let is_of_step = matches!(
+        let is_step_change = matches!(
             order.change,
             JobChange::Step(_)
                 | JobChange::BeginStep(_)
                 | JobChange::EndStep(..)
                 | JobChange::Finish(..)
         );
-        if !is_of_step {
-            self.refuse_orphan(job)?;
+        if !is_step_change {
+            self.reject_if_orphan(job)?;
         }
         match &order.change {
             JobChange::Hold => self.hold_job(job, user),
@@ -45,14 +45,14 @@ impl Transition<'_> {
             JobChange::Requeue { hold } => self.requeue_job(job, *hold, user),
             JobChange::ByAdmin(change) => self.change_as_admin(job, *change, user),
             JobChange::Step(text) => {
-                self.known_job(job)?;
-                self.job_event("job.step", job, &short(text));
+                self.require_job(job)?;
+                self.job_event("job.step", job, &truncate_reason(text));
                 Ok(())
             }
             JobChange::CancelElements(indices) => self.cancel_elements(job, indices, user),
             JobChange::BeginStep(step) => self.begin_step(job, step),
             JobChange::EndStep(key, exit) => self.end_step(job, key, *exit),
-            JobChange::Finish(epoch, exit) => self.finish_held(job, *epoch, *exit),
+            JobChange::Finish(epoch, exit) => self.finish_allocation(job, *epoch, *exit),
             JobChange::Signal(signal, to) => self.signal_job(job, *signal, *to),
             change @ (JobChange::Update(_)
             | JobChange::Amend(_)
@@ -71,7 +71,7 @@ impl Transition<'_> {
         user: &str,
     ) -> Result<(), Rejection> {
         let is_for_owner =
-            self.known_job(id)?.spec.user == user || change == AdminChange::HoldForOwner;
+            self.require_job(id)?.spec.user == user || change == AdminChange::HoldForOwner;
         match change {
             AdminChange::Hold | AdminChange::HoldForOwner => self.hold_job(id, user)?,
             AdminChange::RequeueAndHold => self.requeue_job(id, true, user)?,
@@ -89,52 +89,52 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Too little is known of an orphan to change it.
-    pub(super) fn refuse_orphan(&self, id: JobId) -> Result<(), Rejection> {
+    /// Rejects changes to an orphan, of which too little is known.
+    pub(super) fn reject_if_orphan(&self, id: JobId) -> Result<(), Rejection> {
         match self.state.restored.orphans.contains_key(&id) {
             true => Err(Rejection::Orphaned(id)),
             false => Ok(()),
         }
     }
 
-    /// Stops a job and puts it back into the queue. One that waits stays there.
+    /// Stops a job and returns it to the queue. A pending job stays pending.
     fn requeue_job(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
-        let known = self.known_job(id)?;
-        if known.service.is_some() && !hold {
-            self.renew_replicas(id, user);
+        let record = self.require_job(id)?;
+        if record.service.is_some() && !hold {
+            self.replace_all_replicas(id, user);
             return Ok(());
         }
-        if known.array.is_some() && self.state.has_guarantees() {
+        if record.array.is_some() && self.state.has_guarantees() {
             return self.requeue_array(id, hold, user);
         }
-        let Some(attempt) = &known.attempt else {
+        let Some(attempt) = &record.attempt else {
             return if hold {
                 self.hold_job(id, user)
             } else {
                 Ok(())
             };
         };
-        if known.spec.runs_once() {
+        if record.spec.runs_once() {
             return Err(Rejection::RunsOnce(id));
         }
         let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-        let reason = format!("{REQUEUED}{}", by(user));
+        let reason = format!("{REQUEUED_PREFIX}{}", by_user(user));
         if hold && let Some(job) = self.state.job_mut(id) {
-            let text = format!("held{}", by(user));
+            let text = format!("held{}", by_user(user));
             let cause = HoldCause::User;
-            job.set_hold(Hold { cause, text });
+            job.set_hold(JobHold { cause, text });
         }
         if !is_stopping {
             self.job_event("job.requeued", id, &format!("is being {reason}"));
-            self.stop(id, AttemptEnd::Evicted { reason });
-            self.review(id);
+            self.stop_attempt(id, AttemptEnd::Evicted { reason });
+            self.advance_attempt(id);
         }
         Ok(())
     }
 
-    /// Requeues the elements that run. Orphans run on.
+    /// Requeues an array's running elements, except orphans.
     fn requeue_array(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
-        let array = self.known_job(id)?;
+        let array = self.require_job(id)?;
         let running = Vec::from_iter(self.state.active.range(id..=array.last_element()).copied());
         if array.spec.runs_once() && !running.is_empty() {
             return Err(Rejection::RunsOnce(id));
@@ -143,9 +143,9 @@ impl Transition<'_> {
             self.hold_job(id, user)?;
         }
         for element in running {
-            // One that is refused must not undo the answer for the others.
+            // One element's rejection must not fail the command, which has already changed others.
             let _ = self
-                .refuse_orphan(element)
+                .reject_if_orphan(element)
                 .and_then(|()| self.requeue_job(element, hold, user));
         }
         Ok(())

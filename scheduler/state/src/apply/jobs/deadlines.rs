@@ -1,20 +1,20 @@
-//! A job with a deadline ends by then, or does not start.
+//! Deadlines: a job either ends by its deadline or does not start.
 
 use std::sync::Arc;
 
-use berth_types::{JobId, JobUpdate, Outcome};
+use berth_types::{FinalOutcome, JobId, JobUpdate};
 
 use crate::apply::{Rejection, transition::Transition};
 
 impl Transition<'_> {
     /// Ends a waiting job that can no longer meet its deadline.
     pub(in crate::apply) fn miss_deadline(&mut self, id: JobId) -> Result<(), Rejection> {
-        if !self.known_job(id)?.is_too_late(self.now()) {
+        if !self.require_job(id)?.misses_deadline(self.now()) {
             return Err(Rejection::NotExpired(id));
         }
-        self.finish(
+        self.finish_job(
             id,
-            Outcome::Rejected,
+            FinalOutcome::Rejected,
             "it cannot end by its deadline".to_owned(),
         );
         Ok(())

@@ -1,106 +1,123 @@
-//! Jobs that come after others.
+//! Job dependencies.
 //!
-//! A job waits for what has yet to happen, and is looked at again when one of those that it waits for starts or ends. One that
-//! waits for what can never be ends or is held, as it says.
+//! A job keeps a list of its unmet dependencies, which is checked again when one of those jobs starts or ends. If a
+//! dependency can never be met, the job is cancelled or held, as its spec says.
 
 use std::collections::BTreeSet;
 
-use berth_types::{Dependency, JobId, JobSpec, Outcome, Unmet, When};
+use berth_types::{
+    DependencyKind, FinalOutcome, JobDependency, JobId, JobSpec, UnmetDependencyAction,
+};
 
 use crate::HoldCause;
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 
-/// Dependencies are all looked up unless there are more than this.
-const FEW: usize = 32;
+/// A job with more dependencies than this rechecks only those that changed.
+const FULL_SCAN_LIMIT: usize = 32;
 
-/// Whether what a job waits for has happened.
-enum Standing {
+enum DependencyStatus {
     Met,
-    Waits,
-    Never(String),
+    Pending,
+    Unsatisfiable(String),
 }
 
 impl Transition<'_> {
-    /// Every job that is named exists, and how it ended is known if it has.
+    /// Checks that every job depended on exists, and that its outcome is still known if that matters.
     pub(in crate::apply) fn check_dependencies(
         &self,
-        after: &[Dependency],
+        after: &[JobDependency],
     ) -> Result<(), Rejection> {
         for dependency in after {
             let id = dependency.job;
             if !self.state.was_issued(id) {
                 return Err(Rejection::NoSuchDependency(id));
             }
-            let is_over = !self.state.jobs.contains_key(&id) && !self.state.is_to_come(id);
-            if is_over && id.0 < self.state.misses_from && dependency.when != When::Any {
+            let is_over =
+                !self.state.jobs.contains_key(&id) && !self.state.is_uncreated_element(id);
+            if is_over
+                && id.0 < self.state.outcomes_known_from
+                && dependency.when != DependencyKind::Any
+            {
                 return Err(Rejection::OutcomeForgotten(id));
             }
         }
         Ok(())
     }
 
-    /// What a new job waits for.
-    pub(in crate::apply) fn dependencies_of(&self, spec: &JobSpec) -> Vec<Dependency> {
-        let each_of = |d: &Dependency| {
+    /// The initial dependencies of a new job.
+    pub(in crate::apply) fn dependencies_of(&self, spec: &JobSpec) -> Vec<JobDependency> {
+        let is_per_element = |d: &JobDependency| {
             let other = self.state.jobs.get(&d.job);
-            d.when == When::Each && other.is_some_and(|job| job.array.is_some())
+            d.when == DependencyKind::Each && other.is_some_and(|job| job.array.is_some())
         };
-        // Of those, the elements wait one by one.
-        let after = spec.starts.after.iter().filter(|d| !each_of(d)).copied();
-        let mut all: Vec<Dependency> = after.collect();
+        // `each` dependencies on arrays are attached to the elements instead.
+        let after = spec
+            .starts
+            .after
+            .iter()
+            .filter(|d| !is_per_element(d))
+            .copied();
+        let mut dependencies: Vec<JobDependency> = after.collect();
         if spec.starts.one_at_a_time {
             let key = (spec.user.clone(), spec.name.clone());
-            let before = self.state.singles.get(&key).and_then(|jobs| jobs.get_max());
-            all.extend(before.map(|job| Dependency {
+            let previous = self
+                .state
+                .singletons
+                .get(&key)
+                .and_then(|jobs| jobs.get_max());
+            dependencies.extend(previous.map(|job| JobDependency {
                 job: *job,
-                when: When::Any,
+                when: DependencyKind::Any,
             }));
         }
-        all
+        dependencies
     }
 
-    fn standing(&self, dependency: Dependency) -> Standing {
+    fn dependency_status(&self, dependency: JobDependency) -> DependencyStatus {
         let id = dependency.job;
         if let Some(job) = self.state.jobs.get(&id) {
             let has_started = job.first_started_ms.is_some();
             return match dependency.when {
-                When::Started if has_started => Standing::Met,
-                _ => Standing::Waits,
+                DependencyKind::Started if has_started => DependencyStatus::Met,
+                _ => DependencyStatus::Pending,
             };
         }
-        if self.state.is_to_come(id) {
-            return Standing::Waits;
+        if self.state.is_uncreated_element(id) {
+            return DependencyStatus::Pending;
         }
-        let miss = self.state.miss(id);
+        let failure = self.state.unsuccessful_outcome(id);
         let label = self.state.label(id);
-        match (dependency.when, miss) {
-            (When::Any | When::Started, _) | (When::Ok | When::Each, None) => Standing::Met,
+        match (dependency.when, failure) {
+            (DependencyKind::Any | DependencyKind::Started, _)
+            | (DependencyKind::Ok | DependencyKind::Each, None) => DependencyStatus::Met,
             (
-                When::Failed,
-                Some(Outcome::Failed { .. } | Outcome::NodeLost | Outcome::TimedOut),
-            ) => Standing::Met,
-            (When::Ok | When::Each, Some(outcome)) => Standing::Never(format!(
-                "job {label} {}, and this job depends on its success",
-                verb(outcome)
-            )),
-            (When::Failed, Some(outcome)) => Standing::Never(format!(
+                DependencyKind::Failed,
+                Some(FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::TimedOut),
+            ) => DependencyStatus::Met,
+            (DependencyKind::Ok | DependencyKind::Each, Some(outcome)) => {
+                DependencyStatus::Unsatisfiable(format!(
+                    "job {label} {}, and this job depends on its success",
+                    outcome_verb(outcome)
+                ))
+            }
+            (DependencyKind::Failed, Some(outcome)) => DependencyStatus::Unsatisfiable(format!(
                 "job {label} {}, and this job depends on its failure",
-                verb(outcome)
+                outcome_verb(outcome)
             )),
-            (When::Failed, None) => Standing::Never(format!(
+            (DependencyKind::Failed, None) => DependencyStatus::Unsatisfiable(format!(
                 "job {label} has succeeded, and this job depends on its failure"
             )),
         }
     }
 
-    /// Looks at an unfinished job without an attempt: it may start, still waits, or never will.
-    pub(in crate::apply) fn consider(&mut self, id: JobId) {
-        self.consider_after(id, None);
+    /// Rechecks a job without an attempt: it becomes eligible, keeps waiting, or can never start.
+    pub(in crate::apply) fn update_eligibility(&mut self, id: JobId) {
+        self.recheck_dependencies(id, None);
     }
 
-    /// With `changed`, the job gets another look for any other of its dependencies that has changed.
-    fn consider_after(&mut self, id: JobId, changed: Option<&BTreeSet<JobId>>) {
+    /// If `changed` is set, dependencies outside it may be skipped, since their own changes trigger another check.
+    fn recheck_dependencies(&mut self, id: JobId, changed: Option<&BTreeSet<JobId>>) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
@@ -108,45 +125,47 @@ impl Transition<'_> {
         if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
             return;
         }
-        let changed = changed.filter(|_| job.waits_for.len() > FEW);
+        let changed = changed.filter(|_| job.waits_for.len() > FULL_SCAN_LIMIT);
         let (one_of, delay_ms) = (job.spec.starts.one_of, job.spec.starts.delay_ms);
-        let (mut left, mut met, mut lost) = (Vec::new(), Vec::new(), None);
+        let (mut remaining, mut met, mut unmet) = (Vec::new(), Vec::new(), None);
         for dependency in job.waits_for.clone() {
             if changed.is_some_and(|changed| !changed.contains(&dependency.job)) {
-                left.push(dependency);
+                remaining.push(dependency);
                 continue;
             }
-            match self.standing(dependency) {
-                Standing::Met => met.push(dependency),
-                Standing::Waits => left.push(dependency),
-                Standing::Never(why) if one_of => lost = Some(why),
-                Standing::Never(why) => return self.never(id, &why),
+            match self.dependency_status(dependency) {
+                DependencyStatus::Met => met.push(dependency),
+                DependencyStatus::Pending => remaining.push(dependency),
+                DependencyStatus::Unsatisfiable(reason) if one_of => unmet = Some(reason),
+                DependencyStatus::Unsatisfiable(reason) => {
+                    return self.on_unsatisfiable(id, &reason);
+                }
             }
         }
         if one_of && !met.is_empty() {
-            left.clear();
-        } else if let Some(why) = lost.filter(|_| left.is_empty()) {
-            return self.never(id, &why);
+            remaining.clear();
+        } else if let Some(reason) = unmet.filter(|_| remaining.is_empty()) {
+            return self.on_unsatisfiable(id, &reason);
         }
         if delay_ms > 0 {
-            self.delay(id, &met, (one_of, delay_ms));
+            self.apply_start_delay(id, &met, (one_of, delay_ms));
         }
-        if left.is_empty() && !met.is_empty() {
-            self.note_unblocked(id);
+        if remaining.is_empty() && !met.is_empty() {
+            self.record_unblocked(id);
         }
-        self.state.set_waits_for(id, left);
+        self.state.set_waits_for(id, remaining);
         let job = self.state.jobs.get(&id);
         if job.is_some_and(|job| job.array.is_some()) {
             self.arrays_due.insert(id);
         } else if job.is_some_and(|job| job.service.is_some()) {
-            self.look_at_service(id);
+            self.mark_service_due(id);
         } else if job.is_some_and(|job| job.is_pending()) {
-            self.state.join_pending(id);
+            self.state.add_pending(id);
         }
     }
 
     /// Accounting counts a job as eligible from the end of its last hold or dependency.
-    pub(super) fn note_unblocked(&mut self, id: JobId) {
+    pub(super) fn record_unblocked(&mut self, id: JobId) {
         let now_ms = self.now();
         if self.state.keeps_requests()
             && let Some(job) = self.state.job_mut(id).filter(|job| job.epoch.0 == 0)
@@ -155,13 +174,21 @@ impl Transition<'_> {
         }
     }
 
-    /// A job that has ended counts as started now: the state keeps no times of those.
-    fn delay(&mut self, id: JobId, met: &[Dependency], (one_of, delay_ms): (bool, u64)) {
+    /// Delays the job until its `started` dependencies have run for `delay_ms`. A finished job counts as started now,
+    /// since the state no longer has its times.
+    fn apply_start_delay(
+        &mut self,
+        id: JobId,
+        met: &[JobDependency],
+        (one_of, delay_ms): (bool, u64),
+    ) {
         let due = met.iter().map(|dependency| {
             let other = self.state.jobs.get(&dependency.job);
             let started_ms = other.and_then(|job| job.first_started_ms);
             match dependency.when {
-                When::Started => started_ms.unwrap_or(self.now()).saturating_add(delay_ms),
+                DependencyKind::Started => {
+                    started_ms.unwrap_or(self.now()).saturating_add(delay_ms)
+                }
                 _ => 0,
             }
         });
@@ -171,42 +198,46 @@ impl Transition<'_> {
         }
     }
 
-    fn never(&mut self, id: JobId, why: &str) {
+    fn on_unsatisfiable(&mut self, id: JobId, reason: &str) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
         let is_array = job.array.is_some();
         match job.spec.starts.unmet {
-            Unmet::Hold => {
-                self.hold(id, HoldCause::Unmet, why);
+            UnmetDependencyAction::Hold => {
+                self.hold_and_notify(id, HoldCause::Unmet, reason);
             }
-            Unmet::End if is_array => {
-                self.job_event("job.unmet", id, &format!("will never start: {why}"));
+            UnmetDependencyAction::End if is_array => {
+                self.job_event("job.unmet", id, &format!("will never start: {reason}"));
                 self.cancel_array(id, "");
             }
-            Unmet::End => self.finish(id, Outcome::Cancelled, why.to_owned()),
+            UnmetDependencyAction::End => {
+                self.finish_job(id, FinalOutcome::Cancelled, reason.to_owned())
+            }
         }
     }
 
-    /// What follows from the starts and ends of jobs: those that wait for them, the next elements of arrays, and replicas.
-    pub(in crate::apply) fn follow(&mut self) {
+    /// Propagates job starts and ends to dependents, arrays and services, until nothing is left to do.
+    pub(in crate::apply) fn propagate_changes(&mut self) {
         loop {
-            if !self.ended.is_empty() && self.state.keeps_requests() {
-                // Each follower once, or a barrier between two stages of n jobs would take n³ lookups.
-                let changed = BTreeSet::from_iter(self.ended.drain(..));
-                let followers = changed.iter().filter_map(|id| self.state.followers.get(id));
-                for follower in BTreeSet::from_iter(followers.flatten().copied()) {
-                    self.consider_after(follower, Some(&changed));
+            if !self.dependents_due.is_empty() && self.state.keeps_requests() {
+                // Visit each dependent once, or a barrier between two stages of n jobs would take n³ lookups.
+                let changed = BTreeSet::from_iter(self.dependents_due.drain(..));
+                let dependents = changed
+                    .iter()
+                    .filter_map(|id| self.state.dependents.get(id));
+                for dependent in BTreeSet::from_iter(dependents.flatten().copied()) {
+                    self.recheck_dependencies(dependent, Some(&changed));
                 }
-            } else if let Some(id) = self.ended.pop() {
-                let followers = self.state.followers.get(&id).cloned();
-                for follower in followers.into_iter().flatten() {
-                    self.consider(follower);
+            } else if let Some(id) = self.dependents_due.pop() {
+                let dependents = self.state.dependents.get(&id).cloned();
+                for dependent in dependents.into_iter().flatten() {
+                    self.update_eligibility(dependent);
                 }
             } else if let Some(array) = self.arrays_due.pop_first() {
-                self.review_array(array);
+                self.advance_array(array);
             } else if let Some(name) = self.services_due.pop_first() {
-                self.review_services(&name);
+                self.reconcile_service(&name);
             } else {
                 return;
             }
@@ -214,12 +245,12 @@ impl Transition<'_> {
     }
 }
 
-fn verb(outcome: Outcome) -> &'static str {
+fn outcome_verb(outcome: FinalOutcome) -> &'static str {
     match outcome {
-        Outcome::Completed => "has succeeded",
-        Outcome::Failed { .. } | Outcome::NodeLost => "has failed",
-        Outcome::Cancelled => "was cancelled",
-        Outcome::TimedOut => "ran out of time",
-        Outcome::Rejected => "was rejected",
+        FinalOutcome::Completed => "has succeeded",
+        FinalOutcome::Failed { .. } | FinalOutcome::NodeLost => "has failed",
+        FinalOutcome::Cancelled => "was cancelled",
+        FinalOutcome::TimedOut => "ran out of time",
+        FinalOutcome::Rejected => "was rejected",
     }
 }

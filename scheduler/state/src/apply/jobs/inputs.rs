@@ -1,28 +1,31 @@
-//! Images that jobs wait for, and datasets that nodes have.
+//! Records the results of image imports, and the datasets that nodes have cached.
 
 use std::sync::Arc;
 
 use berth_types::job_inputs::{MAX_SOURCE_BYTES, MAX_STORED_DATASETS};
-use berth_types::{ImageSource, JobId, Outcome, SupplyNote};
+use berth_types::{FinalOutcome, ImageSource, InputUpdate, JobId};
 
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, short};
+use crate::apply::transition::{Transition, truncate_reason};
 
 impl Transition<'_> {
-    pub(in crate::apply) fn record_supply(&mut self, note: &SupplyNote) -> Result<(), Rejection> {
-        match note {
-            SupplyNote::Imported { job, result } => {
-                // Two leaders may each have had it imported. The first counts.
-                if self.known_job(*job)?.spec.awaited_image().is_some() {
+    pub(in crate::apply) fn record_input_update(
+        &mut self,
+        update: &InputUpdate,
+    ) -> Result<(), Rejection> {
+        match update {
+            InputUpdate::Imported { job, result } => {
+                // Successive leaders may both have imported the image. The first result wins.
+                if self.require_job(*job)?.spec.unpinned_image().is_some() {
                     match result {
                         Ok(pinned) if ImageSource::parse(pinned).is_some() => {
                             self.pin_image(*job, pinned)
                         }
-                        Ok(why) | Err(why) => self.fail_without_image(*job, why),
+                        Ok(reason) | Err(reason) => self.fail_without_image(*job, reason),
                     }
                 }
             }
-            SupplyNote::Datasets { node, sources } => {
+            InputUpdate::Datasets { node, sources } => {
                 let Some(node) = self.state.node_ids.get(node).copied() else {
                     return Ok(());
                 };
@@ -48,21 +51,21 @@ impl Transition<'_> {
         });
         self.state.importing.remove(&job);
         self.job_event("job.imported", job, "has its image");
-        self.consider(job);
+        self.update_eligibility(job);
     }
 
-    fn fail_without_image(&mut self, job: JobId, why: &str) {
+    fn fail_without_image(&mut self, job: JobId, reason: &str) {
         let array = self
             .state
             .jobs
             .get(&job)
             .and_then(|job| job.spec.array.as_ref());
         let elements = array.map_or(0, |array| array.len());
-        self.skip(job, (0..elements).collect());
-        self.finish(
+        self.skip_elements(job, (0..elements).collect());
+        self.finish_job(
             job,
-            Outcome::Failed { code: -1 },
-            short(&format!("its image cannot be pulled: {why}")),
+            FinalOutcome::Failed { code: -1 },
+            truncate_reason(&format!("its image cannot be pulled: {reason}")),
         );
     }
 }

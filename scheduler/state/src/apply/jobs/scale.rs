@@ -1,14 +1,14 @@
-//! A job is given another number of workers.
+//! Changes a job's number of workers.
 //!
-//! One that waits asks for it from now on. One that runs with a size that is no longer asked for goes on until the planner
-//! has found room for the new one: only then it is evicted, and its next attempt has the new size.
+//! A pending job requests the new size at once. A running job whose size no longer matches continues until the planner
+//! finds capacity for the new size. Only then is it evicted, and its next attempt has that size.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_types::{Attempt, JobId, JobSpec};
 
-use crate::apply::attempts::lifecycle::by;
+use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::{Rejection, transition::Transition};
 
 impl Transition<'_> {
@@ -19,16 +19,16 @@ impl Transition<'_> {
         workers: RangeInclusive<u32>,
         user: &str,
     ) -> Result<(), Rejection> {
-        self.refuse_orphan(job)?;
-        let known = self.known_job(job)?;
-        if known.spec.service.is_some() {
+        self.reject_if_orphan(job)?;
+        let record = self.require_job(job)?;
+        if record.spec.service.is_some() {
             return self.scale_service(job, workers, user);
         }
-        let before = self.state.next_spec(known);
-        let wanted = scaled(before, group, workers.clone(), self.state.cluster_version)?;
-        let is_unchanged = wanted == **before;
+        let old_spec = self.state.next_spec(record);
+        let new_spec = scaled_spec(old_spec, group, workers.clone(), self.state.cluster_version)?;
+        let is_unchanged = new_spec == **old_spec;
         if self.state.has_guarantees() {
-            for element in self.state.with_children(known).into_iter().skip(1) {
+            for element in self.state.with_children(record).into_iter().skip(1) {
                 // An orphan is refused, and keeps its size.
                 let _ = self.scale_job(element, group, workers.clone(), user);
             }
@@ -36,43 +36,43 @@ impl Transition<'_> {
         if is_unchanged {
             return Ok(());
         }
-        let attempt = self.known_job(job)?.attempt.as_deref();
-        let contradicts = attempt.is_some_and(|attempt| !has_size_of(attempt, &wanted));
-        let text = format!("is scaled to {}{}", workers_text(&workers), by(user));
+        let attempt = self.require_job(job)?.attempt.as_deref();
+        let needs_resize = attempt.is_some_and(|attempt| !size_matches(attempt, &new_spec));
+        let text = format!("is scaled to {}{}", workers_text(&workers), by_user(user));
         self.job_event("job.scaled", job, &text);
-        if contradicts {
-            self.state.next_specs.insert(job, Arc::new(wanted));
-            self.drop_misfit_reservation(job);
+        if needs_resize {
+            self.state.next_specs.insert(job, Arc::new(new_spec));
+            self.drop_outdated_nomination(job);
         } else {
-            self.change_spec(job, Arc::new(wanted));
+            self.change_spec(job, Arc::new(new_spec));
         }
         Ok(())
     }
 
-    /// The job asks for something else from now on. Its attempt, if there is one, must agree with that.
+    /// Makes `spec` the job's current spec. A running attempt must already match it.
     pub(in crate::apply) fn change_spec(&mut self, id: JobId, spec: Arc<JobSpec>) {
         self.state.next_specs.remove(&id);
-        // What was kept for it has the old size.
-        self.drop_reservation(id);
+        // Any nominated placement has the old size.
+        self.drop_nomination(id);
         let is_pending = self.state.jobs.get(&id).is_some_and(|job| job.is_pending());
         if is_pending {
-            self.state.leave_pending(id);
+            self.state.remove_pending(id);
         }
         if let Some(job) = self.state.job_mut(id) {
             job.spec = spec;
         }
         if is_pending {
-            self.state.join_pending(id);
+            self.state.add_pending(id);
         }
-        self.state.review_loan(id);
+        self.state.update_borrowed(id);
     }
 }
 
-/// A spec with another number of workers in one of its groups.
+/// Returns `spec` with a new worker range for one group.
 ///
 /// # Errors
-/// If it has no such group, or is not sound with that many.
-pub fn scaled(
+/// Fails if the group does not exist, or the resulting spec is invalid.
+pub fn scaled_spec(
     spec: &JobSpec,
     group: u16,
     workers: RangeInclusive<u32>,
@@ -83,15 +83,15 @@ pub fn scaled(
         return Err(Rejection::NoSuchGroup(group));
     };
     (changed.min_workers, changed.max_workers) = workers.into_inner();
-    let faults = scaled.faults_at(cluster_version);
-    if faults.is_empty() {
+    let errors = scaled.validate_for_version(cluster_version);
+    if errors.is_empty() {
         Ok(scaled)
     } else {
-        Err(Rejection::BadSpec(faults))
+        Err(Rejection::BadSpec(errors))
     }
 }
 
-/// Such as `4 workers` or `2 to 8 workers`.
+/// Formats a range, such as `4 workers` or `2 to 8 workers`.
 pub fn workers_text(workers: &RangeInclusive<u32>) -> String {
     match (workers.start(), workers.end()) {
         (1, 1) => "1 worker".to_owned(),
@@ -100,16 +100,16 @@ pub fn workers_text(workers: &RangeInclusive<u32>) -> String {
     }
 }
 
-/// What follows for a training from another number of workers.
-pub fn resized_text(before: usize, now: usize) -> String {
+/// Warns the user how a resize affects the global batch size.
+pub fn resized_text(before: usize, after: usize) -> String {
     format!(
-        "{now} instead of {before} workers; if the program sets its batch for each worker, the global batch becomes {now}/{before} \
+        "{after} instead of {before} workers; if the program sets its batch for each worker, the global batch becomes {after}/{before} \
          of what it was, and its learning rate and steps per epoch may no longer fit"
     )
 }
 
 /// True if each group has a size that the spec allows.
-fn has_size_of(attempt: &Attempt, spec: &JobSpec) -> bool {
+fn size_matches(attempt: &Attempt, spec: &JobSpec) -> bool {
     let mut groups = (0u16..).zip(&spec.groups);
     groups.all(|(index, group)| {
         let tasks = attempt.workers();

@@ -1,144 +1,150 @@
-//! Jobs come in.
+//! Validates and accepts job submissions.
 
 use std::sync::Arc;
 
-use berth_types::{Fault, JobId, JobSpec, Outcome, QueueTerms};
+use berth_types::{FinalOutcome, JobId, JobSpec, QueueLimits, ValidationError};
 
-use crate::apply::transition::short;
+use crate::apply::transition::truncate_reason;
 use crate::apply::{Rejection, transition::Transition};
-use crate::resolve::{is_plain_and_current, renewed, resolves_alike};
+use crate::resolve::{is_plain_and_current, renewed_spec, resolves_alike};
 use crate::{HoldCause, Job};
 
-/// Most unfinished jobs up to cluster version 16; bounds a master's memory.
+/// Maximum number of unfinished jobs up to cluster version 16; bounds a master's memory.
 pub const MAX_UNFINISHED: usize = 1_000_000;
-/// Later versions take so many more, so that a million can wait while a large cluster is full.
-const ROOM_FOR_RUNNING: usize = 200_000;
+/// Additional jobs that later versions accept, so that a million can be pending while a large cluster is full.
+const RUNNING_HEADROOM: usize = 200_000;
 
 impl Transition<'_> {
     pub(in crate::apply) fn max_unfinished(&self) -> usize {
         match self.state.keeps_requests() {
-            true => MAX_UNFINISHED + ROOM_FOR_RUNNING,
+            true => MAX_UNFINISHED + RUNNING_HEADROOM,
             false => MAX_UNFINISHED,
         }
     }
 
-    /// Accepts a job: its id, and whether this very submission had been accepted before.
+    /// Accepts a job. Returns its id, and whether the submission is a duplicate.
     pub(in crate::apply) fn submit_job(
         &mut self,
         key: u128,
         hash: u128,
         spec: &Arc<JobSpec>,
     ) -> Result<(JobId, bool), Rejection> {
-        if let Some(job) = self.known_key(key, hash)? {
+        if let Some(job) = self.look_up_key(key, hash)? {
             return Ok((job, true));
         }
-        let mut faults = spec.faults_at(self.state.cluster_version);
+        let mut errors = spec.validate_for_version(self.state.cluster_version);
         let mut pods = spec.pods.iter().flat_map(|pods| &pods.members);
         if let Some(job) = pods.find_map(|pod| self.state.pods.get(&pod.uid)) {
-            faults.push(Fault::new(
+            errors.push(ValidationError::new(
                 "pods",
                 format!("job {job} has one of them"),
                 "wait for its end",
             ));
         }
-        if !faults.is_empty() {
-            return Err(Rejection::BadSpec(faults));
+        if !errors.is_empty() {
+            return Err(Rejection::BadSpec(errors));
         }
         if self.state.jobs.len() >= self.max_unfinished() {
             return Err(Rejection::QueueFull(self.max_unfinished()));
         }
-        self.check_submitted([spec])?;
-        self.check_pieces(spec)?;
+        self.check_submit_limits([spec])?;
+        self.check_payload_pieces(spec)?;
         self.check_dependencies(&spec.starts.after)?;
         let id = JobId(self.state.next_job.max(1));
         self.remember_key(key, hash, id);
-        self.accept(id, spec);
+        self.create_job(id, spec);
         Ok((id, false))
     }
 
-    /// Checked here, since the leader cannot count the submissions that are on their way.
-    pub(super) fn check_submitted<'s>(
+    /// Enforces limits on submitted jobs. This happens here because the leader cannot count uncommitted submissions.
+    pub(super) fn check_submit_limits<'s>(
         &self,
         specs: impl IntoIterator<Item = &'s Arc<JobSpec>>,
     ) -> Result<(), Rejection> {
-        let fault = self.state.submission_fault(specs);
-        fault.map_or(Ok(()), |fault| {
-            Err(Rejection::TooManySubmitted(Box::new(fault)))
+        let error = self.state.submission_error(specs);
+        error.map_or(Ok(()), |error| {
+            Err(Rejection::TooManySubmitted(Box::new(error)))
         })
     }
 
-    /// The last job with a piece may have ended since the leader left the piece out.
-    pub(super) fn check_pieces(&self, spec: &JobSpec) -> Result<(), Rejection> {
-        let is_whole = spec
+    /// Checks that the script pieces that the leader omitted as duplicates are still stored. The last job that used one
+    /// may have ended since.
+    pub(super) fn check_payload_pieces(&self, spec: &JobSpec) -> Result<(), Rejection> {
+        let is_complete = spec
             .batch
             .as_ref()
-            .is_none_or(|batch| self.state.pieces.has_all(&batch.parcel));
-        is_whole.then_some(()).ok_or(Rejection::PieceGone)
+            .is_none_or(|batch| self.state.script_chunks.has_all(&batch.payload));
+        is_complete.then_some(()).ok_or(Rejection::ScriptChunkGone)
     }
 
-    /// Makes a job, with the next free id, of a spec that has passed every check.
-    pub(super) fn accept(&mut self, id: JobId, spec: &Arc<JobSpec>) {
-        self.state.next_job = spec.id_behind(id).0;
-        let mut job = Job::new(id, self.with_needs(spec), self.now());
-        // Its queue may have changed since the leader resolved it.
+    /// Creates a job from a fully validated spec. `id` must be the next free id.
+    pub(super) fn create_job(&mut self, id: JobId, spec: &Arc<JobSpec>) {
+        self.state.next_job = spec.next_free_id(id).0;
+        let mut job = Job::new(id, self.with_admission_needs(spec), self.now());
+        // The queue may have changed since the leader resolved the spec.
         let inherits = self
             .state
-            .terms_of(spec)
-            .is_some_and(|(_, terms)| !resolves_alike(terms, &QueueTerms::default()));
+            .limits_for(spec)
+            .is_some_and(|(_, limits)| !resolves_alike(limits, &QueueLimits::default()));
         if (spec.requested.is_some()
             || self.state.teams.is_active()
             || inherits && self.state.keeps_requests())
             && (inherits || !is_plain_and_current(self.state, spec))
-            && let Some(renewed) = renewed(self.state, &job, &job.spec, false)
+            && let Some(renewed) = renewed_spec(self.state, &job, &job.spec, false)
         {
             job.spec = Arc::new(renewed);
         }
-        if let Some(batch) = spec.batch.as_ref().filter(|own| !own.parcel.0.is_empty()) {
-            job.batch.get_or_insert_default().parcel = Some(self.state.pieces.store(&batch.parcel));
+        if let Some(batch) = spec
+            .batch
+            .as_ref()
+            .filter(|batch| !batch.payload.0.is_empty())
+        {
+            job.batch.get_or_insert_default().payload =
+                Some(self.state.script_chunks.store(&batch.payload));
         }
-        self.inherit(&mut job);
+        self.inherit_checkpoints(&mut job);
         self.state.share_spec(&mut job);
-        job.array = self.begin_array(&job);
+        job.array = self.new_array_progress(&job);
         self.init_service(&mut job);
         job.not_before_ms = spec.starts.begin_ms;
         let waits_for = self.dependencies_of(spec);
         let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();
         self.state.teams.on_submitted(id);
-        self.state.derive_order(&job);
+        self.state.index_job(&job);
         self.state.jobs.insert(id, Arc::new(job));
         let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
         self.job_event("job.submitted", id, &text);
-        // Most jobs are, and each look at the record is a walk through the tree of all jobs.
+        // Fast path: most jobs are ready, and each step below looks the job up in the tree of all jobs.
         if is_ready {
-            return self.state.join_pending(id);
+            return self.state.add_pending(id);
         }
         self.state.set_waits_for(id, waits_for);
-        if spec.awaited_image().is_some() {
+        if spec.unpinned_image().is_some() {
             self.job_event(crate::JobEvent::Importing.name(), id, "waits for its image");
         }
         if spec.starts.held {
-            self.hold(id, HoldCause::User, "held since it was submitted");
+            self.hold_and_notify(id, HoldCause::User, "held since it was submitted");
         }
-        self.consider(id);
+        self.update_eligibility(id);
     }
 
-    /// A job that wanted to start now or never could not.
+    /// Rejects a `start_now` job that could not start.
     pub(in crate::apply) fn reject_job(
         &mut self,
         job: JobId,
         reason: &str,
     ) -> Result<(), Rejection> {
-        let record = self.known_job(job)?;
+        let record = self.require_job(job)?;
         let never_started = record.epoch.0 == 0 && record.is_pending();
         if !record.spec.start_now || !never_started {
             return Err(Rejection::NotRejectable(job));
         }
-        self.finish(job, Outcome::Rejected, short(reason));
+        self.finish_job(job, FinalOutcome::Rejected, truncate_reason(reason));
         Ok(())
     }
 
-    /// An unfinished job, or what to say about its id.
-    pub(in crate::apply) fn known_job(&self, job: JobId) -> Result<&Arc<Job>, Rejection> {
+    /// Looks up an unfinished job. The rejection distinguishes unknown ids from finished jobs.
+    pub(in crate::apply) fn require_job(&self, job: JobId) -> Result<&Arc<Job>, Rejection> {
         self.state.jobs.get(&job).ok_or({
             if !self.state.was_issued(job) {
                 Rejection::NoSuchJob(job)

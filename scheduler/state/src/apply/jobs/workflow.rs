@@ -1,21 +1,21 @@
-//! Several jobs come in together. Everything is checked before the first of them exists.
+//! Accepts workflows. All jobs are validated before the first one is created.
 
 use std::sync::Arc;
 
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::workflow::Graph;
-use berth_types::{Dependency, Fault, JobId, JobSpec, When};
+use berth_types::workflow::WorkflowGraph;
+use berth_types::{DependencyKind, JobDependency, JobId, JobSpec, ValidationError};
 
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::WorkflowOrder;
+use crate::command::WorkflowSubmission;
 
 impl Transition<'_> {
-    /// Accepts all jobs or none: the smallest of their ids, and whether this very submission had been accepted before.
+    /// Accepts all jobs or none. Returns the smallest id, and whether the submission is a duplicate.
     pub(in crate::apply) fn submit_workflow(
         &mut self,
-        order: &WorkflowOrder,
+        order: &WorkflowSubmission,
     ) -> Result<(JobId, bool), Rejection> {
-        if let Some(first) = self.known_key(order.key, order.hash)? {
+        if let Some(first) = self.look_up_key(order.key, order.hash)? {
             return Ok((first, true));
         }
         let workflow = &order.workflow;
@@ -25,48 +25,49 @@ impl Transition<'_> {
         }
         let first = JobId(self.state.next_job.max(1));
         let ids = workflow.ids(&graph, first);
-        let linked = (graph.order.iter()).map(|index| self.linked(order, &graph, &ids, *index));
+        let linked =
+            (graph.order.iter()).map(|index| self.link_workflow_job(order, &graph, &ids, *index));
         let specs: Vec<Arc<JobSpec>> = linked.collect::<Result<_, _>>()?;
-        self.check_submitted(&specs)?;
+        self.check_submit_limits(&specs)?;
         self.remember_key(order.key, order.hash, first);
         for (index, spec) in graph.order.iter().zip(&specs) {
-            self.accept(ids[*index], spec);
-            self.follow();
+            self.create_job(ids[*index], spec);
+            self.propagate_changes();
         }
         Ok((first, false))
     }
 
-    /// A sound spec that has ids in the place of names.
-    fn linked(
+    /// Returns the validated spec of one job, with named dependencies resolved to ids.
+    fn link_workflow_job(
         &self,
-        order: &WorkflowOrder,
-        graph: &Graph,
+        order: &WorkflowSubmission,
+        graph: &WorkflowGraph,
         ids: &[JobId],
         index: usize,
     ) -> Result<Arc<JobSpec>, Rejection> {
         let workflow = &order.workflow;
-        let refused = |faults: Vec<Fault>| {
-            let faults = faults.into_iter();
-            Rejection::BadSpec(faults.map(|f| workflow.fault_of(index, f)).collect())
+        let reject = |errors: Vec<ValidationError>| {
+            let errors = errors.into_iter();
+            Rejection::BadSpec(errors.map(|f| workflow.qualify_error(index, f)).collect())
         };
         let job = &workflow.jobs[index];
         let mut spec = JobSpec::clone(&job.spec);
-        self.check_pieces(&spec)?;
-        // These name jobs that exist already, never one that is about to.
+        self.check_payload_pieces(&spec)?;
+        // Dependencies by id must refer to existing jobs, not to those of this workflow.
         self.check_dependencies(&spec.starts.after)?;
         let mut is_met = false;
-        for (after, meant) in job.after.iter().zip(&graph.meant[index]) {
+        for (after, target) in job.after.iter().zip(&graph.edges[index]) {
             let earlier = || order.earlier.get(&after.name).copied();
-            let Some(job) = meant.map(|index| ids[index]).or_else(earlier) else {
+            let Some(job) = target.map(|index| ids[index]).or_else(earlier) else {
                 return Err(Rejection::NoSuchName(after.name.clone()));
             };
             let when = after.when;
-            let dependency = Dependency { job, when };
-            // As under Slurm, where chains begin with any number, or with one from before the move.
+            let dependency = JobDependency { job, when };
+            // As in Slurm, tolerate unknown ids: chains often begin with a dummy id, or one from before the migration.
             let is_lenient = spec.batch.is_some()
                 && self.state.cluster_version >= RELEASE_0_3
-                && matches!(when, When::Any | When::Started);
-            match meant.map_or_else(|| self.check_dependencies(&[dependency]), |_| Ok(())) {
+                && matches!(when, DependencyKind::Any | DependencyKind::Started);
+            match target.map_or_else(|| self.check_dependencies(&[dependency]), |_| Ok(())) {
                 Ok(()) => spec.starts.after.push(dependency),
                 Err(_) if is_lenient => is_met = true,
                 Err(rejection) => return Err(rejection),
@@ -76,10 +77,10 @@ impl Transition<'_> {
             spec.starts.after.clear();
         }
         spec.starts.workflow = workflow.id(order.key);
-        let faults = spec.faults_at(self.state.cluster_version);
-        match faults.is_empty() {
+        let errors = spec.validate_for_version(self.state.cluster_version);
+        match errors.is_empty() {
             true => Ok(Arc::new(spec)),
-            false => Err(refused(faults)),
+            false => Err(reject(errors)),
         }
     }
 }

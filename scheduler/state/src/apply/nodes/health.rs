@@ -1,104 +1,104 @@
-//! Health: evidence is taken, GPUs and nodes go out of service and come back, and what ran there moves.
+//! Applies health evidence, moves GPUs and nodes out of and back into service, and migrates their jobs.
 //!
-//! What a fault means for the tasks there:
+//! The effect on running tasks:
 //!
 //! | what is out of service | its tasks |
 //! | --- | --- |
 //! | a GPU with a fatal error, or that is gone | their attempts stop at once and restart elsewhere, not charged |
-//! | a GPU that something else than a task occupies | there are none |
+//! | a GPU that a foreign process occupies | there are none |
 //! | a GPU that is suspected of failing, hangs, or was taken out by hand | move away at their next checkpoint, not charged |
-//! | a node that was taken out by hand, or that needs a hand | the same |
+//! | a node that was taken out by hand, or that needs an operator | move away at their next checkpoint, not charged |
 //! | a node that cools down because tasks fail there | may finish |
 
 use std::sync::Arc;
 
 use berth_types::{
-    AttemptEnd, AttemptPhase, Evidence, Finding, HealthOrder, HealthStage, JobId, NodeId, Rank,
-    TaskExit, TaskPhase, TaskPlacement,
+    AttemptEnd, AttemptPhase, HealthEvidence, HealthFinding, HealthOrder, HealthStage, JobId,
+    NodeId, Rank, TaskExit, TaskPhase, TaskPlacement,
 };
 
 use crate::Job;
 use crate::apply::Rejection;
 use crate::apply::attempts::completion::may_run_again;
-use crate::apply::attempts::lifecycle::is_to_run_again;
-use crate::apply::transition::{Transition, short};
+use crate::apply::attempts::lifecycle::will_run_again;
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::health::failures;
-use crate::health::failures::Failure;
-use crate::health::{Consequence, Health, cooling};
+use crate::health::failures::TaskFailure;
+use crate::health::{HealthEffect, HealthRecord, cooldown_policy};
 
-/// Points of one loss of contact: the seventh within hours takes the node out of service. Fewer can be a network's.
+/// Health points per loss of contact. The seventh within hours quarantines the node; fewer may be the network's fault.
 const LOSS_POINTS: u32 = 150;
-/// From this cluster version on, who returns something that is being tested waits for that test. Before, each order began
-/// another one, and whoever repeated it sooner than tests take kept the node out of service for ever.
-const ONE_TEST_SINCE: u32 = 5;
+/// From this cluster version on, returning hardware that is being tested keeps the running test. Earlier versions
+/// restart it, so rapidly repeated orders keep the node out of service for ever.
+const KEEP_RUNNING_TEST_SINCE: u32 = 5;
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_health(
         &mut self,
         node: NodeId,
-        findings: &[Finding],
+        findings: &[HealthFinding],
     ) -> Result<(), Rejection> {
         if !self.state.nodes.contains_key(&node) {
             return Err(Rejection::NoSuchNode(node));
         }
         for finding in findings {
-            if self.has_gpu(node, finding.gpu) {
-                self.take_evidence(node, finding.gpu, &finding.evidence);
+            if self.has_health_target(node, finding.gpu) {
+                self.apply_evidence(node, finding.gpu, &finding.evidence);
             }
         }
         Ok(())
     }
 
-    /// True of the node as a whole, too.
-    fn has_gpu(&self, node: NodeId, gpu: Option<u16>) -> bool {
-        let known = self.state.nodes.get(&node);
-        known.is_some_and(|n| gpu.is_none_or(|gpu| usize::from(gpu) < n.spec.gpus.len()))
+    /// True if the node exists and, if `gpu` is set, has that GPU.
+    fn has_health_target(&self, node: NodeId, gpu: Option<u16>) -> bool {
+        let record = self.state.nodes.get(&node);
+        record.is_some_and(|n| gpu.is_none_or(|gpu| usize::from(gpu) < n.spec.gpus.len()))
     }
 
-    fn take_evidence(&mut self, node: NodeId, gpu: Option<u16>, evidence: &Evidence) {
+    fn apply_evidence(&mut self, node: NodeId, gpu: Option<u16>, evidence: &HealthEvidence) {
         let now = self.now();
-        let was_usable = self.health_of(node, gpu).stage.is_usable();
+        let was_usable = self.health_mut(node, gpu).stage.is_usable();
         let version = self.state.cluster_version;
-        let record = self.health_of(node, gpu);
-        let consequence = record.take(evidence, cooling(gpu), now, version);
+        let record = self.health_mut(node, gpu);
+        let consequence = record.apply_evidence(evidence, cooldown_policy(gpu), now, version);
         match consequence {
-            Consequence::None => {}
-            Consequence::Changed(why) => self.health_changed(node, gpu, &why),
-            Consequence::Fatal(why) => {
+            HealthEffect::None => {}
+            HealthEffect::Changed(reason) => self.on_health_changed(node, gpu, &reason),
+            HealthEffect::Fatal(reason) => {
                 if was_usable {
-                    self.health_changed(node, gpu, &why);
+                    self.on_health_changed(node, gpu, &reason);
                 }
                 if let Some(gpu) = gpu {
                     if was_usable {
-                        self.note_breakdown(node);
+                        self.record_node_failure(node);
                     }
-                    self.gpu_failed(node, gpu, &why);
+                    self.on_gpu_failed(node, gpu, &reason);
                 }
             }
-            Consequence::Machine(why) => {
-                let machine = self.health_of(node, None);
-                machine.note(&why, now);
-                machine.quarantine_by_hand(&why, now);
-                self.health_changed(node, None, &why);
+            HealthEffect::Machine(reason) => {
+                let machine = self.health_mut(node, None);
+                machine.log_evidence(&reason, now);
+                machine.quarantine_by_hand(&reason, now);
+                self.on_health_changed(node, None, &reason);
             }
         }
     }
 
-    fn health_of(&mut self, node: NodeId, gpu: Option<u16>) -> &mut Health {
+    fn health_mut(&mut self, node: NodeId, gpu: Option<u16>) -> &mut HealthRecord {
         let health = self.state.health.get_or_default(node);
-        Arc::make_mut(health).of_mut(gpu)
+        Arc::make_mut(health).record_mut(gpu)
     }
 
-    /// Tells it, and keeps what is derived from it in step.
-    fn health_changed(&mut self, node: NodeId, gpu: Option<u16>, why: &str) {
-        let stage = self.health_of(node, gpu).stage;
+    /// Emits an event for a new health stage, and updates derived state.
+    fn on_health_changed(&mut self, node: NodeId, gpu: Option<u16>, reason: &str) {
+        let stage = self.health_mut(node, gpu).stage;
         if !stage.is_usable() {
-            self.drop_reservations_on(node);
+            self.drop_nominations_on(node);
         }
         self.state.refresh_health(node);
-        self.touched.insert(node);
-        self.look_at_services();
-        let what = match gpu {
+        self.touched_nodes.insert(node);
+        self.mark_all_services_due();
+        let subject = match gpu {
             Some(gpu) => format!("GPU {gpu} "),
             None => String::new(),
         };
@@ -114,12 +114,16 @@ impl Transition<'_> {
             (None, HealthStage::Quarantined) => "node.quarantined",
             (None, HealthStage::Testing) => "node.testing",
         };
-        let text = format!("{what}is {}: {}", stage.as_str(), short(why));
+        let text = format!(
+            "{subject}is {}: {}",
+            stage.as_str(),
+            truncate_reason(reason)
+        );
         self.node_event(kind, node, &text);
     }
 
-    /// What runs on a GPU has lost it.
-    fn gpu_failed(&mut self, node: NodeId, gpu: u16, why: &str) {
+    /// Stops the attempts and speculative copies that use a failed GPU.
+    fn on_gpu_failed(&mut self, node: NodeId, gpu: u16, reason: &str) {
         let Some(jobs) = self.state.nodes.get(&node).map(|n| n.jobs.clone()) else {
             return;
         };
@@ -127,26 +131,27 @@ impl Transition<'_> {
             let Some(job) = self.state.jobs.get(&id) else {
                 continue;
             };
-            let sits = |p: &TaskPlacement| p.node == node && uses(p, gpu);
-            if !holds(job, sits) || !self.state.knows_gpus(job, node) {
-                self.call_off_copies(id, "its GPU has failed", sits);
+            let is_affected = |p: &TaskPlacement| p.node == node && uses_gpu(p, gpu);
+            if !has_live_task(job, is_affected) || !self.state.has_exact_gpus(job, node) {
+                self.cancel_speculations_if(id, "its GPU has failed", is_affected);
                 continue;
             }
             let end = AttemptEnd::GpuFault {
                 node,
                 gpu,
-                reason: short(why),
+                reason: truncate_reason(reason),
             };
-            self.lose_gpu(id, end);
+            self.stop_for_gpu_fault(id, end);
         }
     }
 
-    /// The attempt stops. One that stops already because a task failed has failed through the GPU, if it may run again.
-    fn lose_gpu(&mut self, id: JobId, end: AttemptEnd) {
+    /// Stops the attempt. If it is already stopping for a task failure and may restart, the GPU fault becomes the cause
+    /// instead.
+    fn stop_for_gpu_fault(&mut self, id: JobId, end: AttemptEnd) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let again = is_to_run_again(job);
+        let restarts = will_run_again(job);
         match job.attempt.as_ref().map(|a| &a.phase) {
             Some(AttemptPhase::Starting | AttemptPhase::Running) => {
                 let AttemptEnd::GpuFault { node, gpu, reason } = &end else {
@@ -156,10 +161,10 @@ impl Transition<'_> {
                 let text =
                     format!("lost GPU {gpu} of node {name} ({reason}): it restarts elsewhere");
                 self.job_event("job.gpu_fault", id, &text);
-                self.stop(id, end);
-                self.review(id);
+                self.stop_attempt(id, end);
+                self.advance_attempt(id);
             }
-            Some(AttemptPhase::Stopping(AttemptEnd::Failed { .. })) if again => {
+            Some(AttemptPhase::Stopping(AttemptEnd::Failed { .. })) if restarts => {
                 if let Some(attempt) = self.state.job_mut(id).and_then(|j| j.attempt.as_mut()) {
                     attempt.phase = AttemptPhase::Stopping(end);
                 }
@@ -168,7 +173,7 @@ impl Transition<'_> {
         }
     }
 
-    pub(in crate::apply) fn order_health(
+    pub(in crate::apply) fn apply_health_order(
         &mut self,
         node: NodeId,
         gpu: Option<u16>,
@@ -177,94 +182,99 @@ impl Transition<'_> {
         if !self.state.nodes.contains_key(&node) {
             return Err(Rejection::NoSuchNode(node));
         }
-        if !self.has_gpu(node, gpu) {
+        if !self.has_health_target(node, gpu) {
             let gpu = gpu.unwrap_or_default();
             return Err(Rejection::NoSuchGpu { node, gpu });
         }
         let now = self.now();
         match order {
             HealthOrder::Quarantine { reason } => {
-                let reason = short(reason);
-                let health = self.health_of(node, gpu);
+                let reason = truncate_reason(reason);
+                let health = self.health_mut(node, gpu);
                 health.quarantine_by_hand(&reason, now);
-                let why = format!("taken out of service by hand: {reason}");
-                self.health_changed(node, gpu, &why);
+                let text = format!("taken out of service by hand: {reason}");
+                self.on_health_changed(node, gpu, &text);
             }
             HealthOrder::Return => {
-                let before = self.health_of(node, gpu).stage;
-                let keeps_test = self.state.cluster_version >= ONE_TEST_SINCE;
-                self.health_of(node, gpu).return_by_hand(keeps_test, now);
+                let before = self.health_mut(node, gpu).stage;
+                let keeps_test = self.state.cluster_version >= KEEP_RUNNING_TEST_SINCE;
+                self.health_mut(node, gpu).return_by_hand(keeps_test, now);
                 if gpu.is_none()
                     && let Some(health) = self.state.health.get_mut(&node)
                 {
                     Arc::make_mut(health).failures.clear();
                 }
-                if self.health_of(node, gpu).stage != before {
-                    self.health_changed(node, gpu, "returned by hand");
+                if self.health_mut(node, gpu).stage != before {
+                    self.on_health_changed(node, gpu, "returned by hand");
                 }
             }
         }
         Ok(())
     }
 
-    /// The leader's timer says that a record's time has come; state time decides.
+    /// Handles the leader's timer for a health record. Expiry is checked again against state time.
     pub(in crate::apply) fn review_health(
         &mut self,
         node: NodeId,
         gpu: Option<u16>,
     ) -> Result<(), Rejection> {
         let now = self.now();
-        let known = self.state.health.get(&node).and_then(|h| h.of(gpu));
-        let Some(known) = known else {
+        let record = self.state.health.get(&node).and_then(|h| h.record(gpu));
+        let Some(record) = record else {
             return Err(Rejection::NoSuchNode(node));
         };
-        let before = known.stage;
-        if self.health_of(node, gpu).review(now) {
-            // A test that is asked for again must reach the agent again.
-            self.touched.insert(node);
-            let health = self.health_of(node, gpu);
+        let before = record.stage;
+        if self.health_mut(node, gpu).review(now) {
+            // A repeated test request must be sent to the agent again.
+            self.touched_nodes.insert(node);
+            let health = self.health_mut(node, gpu);
             if health.stage != before {
-                let why = health.why().to_owned();
-                let why = why.split_once(": ").map_or("", |(_, why)| why);
-                self.health_changed(node, gpu, why);
+                let reason = health.reason().to_owned();
+                let reason = reason.split_once(": ").map_or("", |(_, reason)| reason);
+                self.on_health_changed(node, gpu, reason);
             }
         }
         Ok(())
     }
 
-    /// Each GPU's record follows it to its new index, or goes with it.
-    pub(in crate::apply) fn move_health(&mut self, node: NodeId, to: impl Fn(u16) -> Option<u16>) {
+    /// Moves each GPU's health record to its new index, and drops those of removed GPUs.
+    pub(in crate::apply) fn remap_gpu_health(
+        &mut self,
+        node: NodeId,
+        new_index: impl Fn(u16) -> Option<u16>,
+    ) {
         if let Some(health) = self.state.health.get_mut(&node) {
             let gpus = &mut Arc::make_mut(health).gpus;
             let records = std::mem::take(gpus).into_iter();
-            gpus.extend(records.filter_map(|(gpu, record)| Some((to(gpu)?, record))));
+            gpus.extend(records.filter_map(|(gpu, record)| Some((new_index(gpu)?, record))));
         }
         self.state.refresh_health(node);
     }
 
-    /// A node was lost: once may happen to any, again and again does not.
-    pub(in crate::apply) fn note_loss(&mut self, node: NodeId) {
+    /// Adds health points for a loss of contact. One loss is normal, but repeated ones are not.
+    pub(in crate::apply) fn penalise_node_loss(&mut self, node: NodeId) {
         let now = self.now();
-        let why = "lost contact again and again";
-        let machine = self.health_of(node, None);
-        machine.note("was lost", now);
+        let reason = "lost contact again and again";
+        let machine = self.health_mut(node, None);
+        machine.log_evidence("was lost", now);
         let before = machine.stage;
-        machine.weigh(LOSS_POINTS, why, cooling(None), now);
+        machine.add_points(LOSS_POINTS, reason, cooldown_policy(None), now);
         if machine.stage != before {
-            self.health_changed(node, None, why);
+            self.on_health_changed(node, None, reason);
         }
     }
 
-    /// A task failed by itself: what its GPUs say of it, if they are to blame. Else its node is watched.
-    pub(in crate::apply) fn blame(
+    /// Returns the attempt's end if one of a failed task's GPUs is to blame. Otherwise counts the failure against the
+    /// node.
+    pub(in crate::apply) fn blame_hardware(
         &mut self,
         job: JobId,
         rank: Rank,
         exit: &TaskExit,
     ) -> Option<AttemptEnd> {
         let now = self.now();
-        let known = self.state.jobs.get(&job)?;
-        let attempt = known.attempt.as_ref()?;
+        let failed = self.state.jobs.get(&job)?;
+        let attempt = failed.attempt.as_ref()?;
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return None;
         }
@@ -275,33 +285,34 @@ impl Transition<'_> {
             .state
             .health
             .get(&node)
-            .filter(|_| self.state.knows_gpus(known, node));
+            .filter(|_| self.state.has_exact_gpus(failed, node));
         let at_fault = placement.gpus.iter().find_map(|share| {
             let record = health?.gpus.get(&share.gpu)?;
-            // A task that found it occupied says nothing against the machine.
+            // A task that found its GPU occupied is no evidence against the node.
             let blamed = record.is_to_blame(now) || exit.node_fault && record.is_occupied();
-            blamed.then(|| (share.gpu, record.newest().to_owned()))
+            blamed.then(|| (share.gpu, record.latest_evidence().to_owned()))
         });
         if let Some((gpu, reason)) = at_fault {
             // A job that may run only once has not had its run.
-            let has_not_run = exit.node_fault && exit.code == -1 && known.spec.runs_once();
+            let has_not_run = exit.node_fault && exit.code == -1 && failed.spec.runs_once();
             if has_not_run && self.state.cluster_version >= crate::command::REQUESTS_SINCE {
                 return Some(AttemptEnd::NotStarted { reason });
             }
             return Some(AttemptEnd::GpuFault { node, gpu, reason });
         }
         if exit.code != crate::apply::EXIT_REQUEUE {
-            self.note_failure(job, node, exit.node_fault);
+            self.record_task_failure(job, node, exit.node_fault);
         }
         None
     }
 
-    fn note_failure(&mut self, job: JobId, node: NodeId, not_started: bool) {
+    fn record_task_failure(&mut self, job: JobId, node: NodeId, not_started: bool) {
         let now = self.now();
-        // A job that fails on several nodes is at fault itself. One that cannot be started is not.
-        let before = self.state.jobs.get(&job).map(|j| j.past.as_slice());
-        let mut elsewhere = false;
-        let nodes = before.unwrap_or_default().iter().flat_map(|p| &p.nodes);
+        // A job that fails on several nodes is itself to blame, so its failures there are withdrawn. That does not
+        // apply to failed starts.
+        let past = self.state.jobs.get(&job).map(|j| j.past.as_slice());
+        let mut failed_elsewhere = false;
+        let nodes = past.unwrap_or_default().iter().flat_map(|p| &p.nodes);
         let mut nodes: Vec<NodeId> = nodes.copied().filter(|other| *other != node).collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -309,76 +320,83 @@ impl Transition<'_> {
             let Some(health) = self.state.health.get_mut(&other) else {
                 continue;
             };
-            let is_it = |f: &Failure| f.job == job && !f.not_started;
-            if !not_started && health.failures.iter().any(is_it) {
-                elsewhere = true;
-                Arc::make_mut(health).failures.retain(|f| !is_it(f));
+            let is_same_job = |f: &TaskFailure| f.job == job && !f.not_started;
+            if !not_started && health.failures.iter().any(is_same_job) {
+                failed_elsewhere = true;
+                Arc::make_mut(health).failures.retain(|f| !is_same_job(f));
             }
         }
-        if elsewhere {
+        if failed_elsewhere {
             return;
         }
-        let is_told = self.state.cluster_version >= failures::SEVERAL_SINCE;
-        let known = self.state.jobs.get(&job).filter(|_| is_told);
-        let failure = Failure {
+        let is_detailed = self.state.cluster_version >= failures::SEVERAL_USERS_SINCE;
+        let record = self.state.jobs.get(&job).filter(|_| is_detailed);
+        let failure = TaskFailure {
             job,
             at_ms: now,
             not_started,
-            user: known.map_or(String::new(), |job| job.spec.user.clone()),
-            program: known.map_or(String::new(), |job| failures::program_of(&job.spec)),
-            sound: false,
+            user: record.map_or(String::new(), |job| job.spec.user.clone()),
+            program: record.map_or(String::new(), |job| failures::program_of(&job.spec)),
+            succeeded_elsewhere: false,
         };
         let health = self.state.health.get_or_default(node);
-        failures::note(&mut Arc::make_mut(health).failures, failure);
-        self.judge(node);
+        failures::record_failure(&mut Arc::make_mut(health).failures, failure);
+        self.quarantine_if_to_blame(node);
     }
 
-    /// Takes a node out of service if what failed there is its own fault.
-    fn judge(&mut self, node: NodeId) {
+    /// Quarantines a node if the recorded task failures point to it.
+    fn quarantine_if_to_blame(&mut self, node: NodeId) {
         let now = self.now();
-        let usable = self.health_of(node, None).stage.is_usable();
-        if let Some(jobs) = failures::blamed(self.state, node).filter(|_| usable) {
-            if self.state.cluster_version < failures::KEPT_SINCE {
+        let usable = self.health_mut(node, None).stage.is_usable();
+        if let Some(jobs) = failures::failures_blamed_on(self.state, node).filter(|_| usable) {
+            if self.state.cluster_version < failures::FAILURES_KEPT_SINCE {
                 let health = self.state.health.get_or_default(node);
                 Arc::make_mut(health).failures.clear();
             }
-            let why = failures::why(self.state, &jobs);
-            let machine = self.health_of(node, None);
-            machine.note(&why, now);
-            machine.quarantine(&why, cooling(None), now);
-            self.health_changed(node, None, &why);
+            let reason = failures::blame_reason(self.state, &jobs);
+            let machine = self.health_mut(node, None);
+            machine.log_evidence(&reason, now);
+            machine.quarantine(&reason, cooldown_policy(None), now);
+            self.on_health_changed(node, None, &reason);
         }
     }
 
-    /// A job ended well on these nodes, or at least `runs` there: where it failed before, or could not start, it was not at fault.
-    pub(in crate::apply) fn vouch(&mut self, job: JobId, nodes: &[NodeId], runs: bool) {
-        if self.state.cluster_version < failures::SEVERAL_SINCE {
+    /// Marks a job's earlier failures on other nodes as not its fault, because it has succeeded on `nodes`. With
+    /// `only_started` it has merely started there, which clears it only of failed starts.
+    pub(in crate::apply) fn exonerate_job(
+        &mut self,
+        job: JobId,
+        nodes: &[NodeId],
+        only_started: bool,
+    ) {
+        if self.state.cluster_version < failures::SEVERAL_USERS_SINCE {
             return;
         }
         let past = self.state.jobs.get(&job).map(|job| job.past.as_slice());
-        let before = past.unwrap_or_default().iter().flat_map(|past| &past.nodes);
-        let mut before: Vec<NodeId> = before.copied().filter(|n| !nodes.contains(n)).collect();
-        before.sort_unstable();
-        before.dedup();
-        for node in before {
+        let earlier = past.unwrap_or_default().iter().flat_map(|past| &past.nodes);
+        let mut earlier: Vec<NodeId> = earlier.copied().filter(|n| !nodes.contains(n)).collect();
+        earlier.sort_unstable();
+        earlier.dedup();
+        for node in earlier {
             let Some(health) = self.state.health.get_mut(&node) else {
                 continue;
             };
-            let is_it = |f: &Failure| f.job == job && (f.not_started || !runs);
-            let is_new = |failure: &Failure| is_it(failure) && !failure.sound;
+            let is_same_job = |f: &TaskFailure| f.job == job && (f.not_started || !only_started);
+            let is_new =
+                |failure: &TaskFailure| is_same_job(failure) && !failure.succeeded_elsewhere;
             if !health.failures.iter().any(is_new) {
                 continue;
             }
             let failures = Arc::make_mut(health).failures.iter_mut();
             failures
-                .filter(|failure| is_it(failure))
-                .for_each(|failure| failure.sound = true);
-            self.judge(node);
+                .filter(|failure| is_same_job(failure))
+                .for_each(|failure| failure.succeeded_elsewhere = true);
+            self.quarantine_if_to_blame(node);
         }
     }
 
-    /// An attempt ended well: whatever failed on its nodes before was not the nodes' fault.
-    pub(in crate::apply) fn clear_failures(&mut self, nodes: &[NodeId]) {
+    /// Forgets the failures on nodes where an attempt has just succeeded, since the nodes were not their cause.
+    pub(in crate::apply) fn clear_node_failures(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             if let Some(health) = self.state.health.get_mut(node)
                 && !health.failures.is_empty()
@@ -388,7 +406,7 @@ impl Transition<'_> {
         }
     }
 
-    /// A checkpoint was recorded: if the attempt uses something that is out of service, this is when it moves.
+    /// After a checkpoint, evicts an attempt that uses hardware that is out of service.
     pub(in crate::apply) fn move_at_checkpoint(&mut self, id: JobId) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
@@ -396,19 +414,19 @@ impl Transition<'_> {
         let Some(attempt) = &job.attempt else {
             return;
         };
-        let moves = matches!(
+        let can_move = matches!(
             attempt.phase,
             AttemptPhase::Starting | AttemptPhase::Running
         ) && job.fencing.is_none();
-        if !moves {
+        if !can_move {
             return;
         }
         let mut live = attempt
             .tasks
             .iter()
             .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-        let why = live.find_map(|task| self.state.must_leave(&task.placement));
-        let Some(reason) = why else {
+        let found = live.find_map(|task| self.state.evacuation_reason(&task.placement));
+        let Some(reason) = found else {
             return;
         };
         let end = AttemptEnd::Evicted {
@@ -419,18 +437,18 @@ impl Transition<'_> {
         }
         let text = format!("has saved a checkpoint and moves away: {reason}");
         self.job_event("job.drained", id, &text);
-        self.stop(id, end);
-        self.review(id);
+        self.stop_attempt(id, end);
+        self.advance_attempt(id);
     }
 }
 
-fn uses(placement: &TaskPlacement, gpu: u16) -> bool {
+fn uses_gpu(placement: &TaskPlacement, gpu: u16) -> bool {
     placement.gpus.iter().any(|share| share.gpu == gpu)
 }
 
-/// True if a live task of the job's attempt sits so.
-fn holds(job: &Job, sits: impl Fn(&TaskPlacement) -> bool) -> bool {
+/// True if the placement of any live task matches `is_affected`.
+fn has_live_task(job: &Job, is_affected: impl Fn(&TaskPlacement) -> bool) -> bool {
     let tasks = job.attempt.iter().flat_map(|a| &a.tasks);
     let mut live = tasks.filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-    live.any(|task| sits(&task.placement))
+    live.any(|task| is_affected(&task.placement))
 }

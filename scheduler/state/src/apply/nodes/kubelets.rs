@@ -1,32 +1,37 @@
-//! A node with a kubelet offers what both its agent and Kubernetes have to give.
+//! Applies kubelet status. A Kubernetes node offers only the resources that both its agent and Kubernetes make
+//! available.
 
 use std::sync::Arc;
 
-use berth_types::admission::ONLY_PODS;
-use berth_types::pods::Kubelet;
-use berth_types::{JobId, Layer, NodeId, NodeSpec, TaskPlacement};
+use berth_types::admission::PODS_ONLY_USER;
+use berth_types::pods::KubeletStatus;
+use berth_types::{JobId, NodeId, NodeSpec, TaskPlacement, TopologyLayer};
 
 use crate::apply::transition::Transition;
 
 impl Transition<'_> {
-    pub(in crate::apply) fn set_kubelet(&mut self, id: NodeId, kubelet: Option<&Kubelet>) {
+    pub(in crate::apply) fn set_kubelet(&mut self, id: NodeId, kubelet: Option<&KubeletStatus>) {
         let Some(node) = self.state.node_mut(id) else {
             return;
         };
         let before = std::mem::replace(&mut node.kubelet, kubelet.cloned().map(Arc::new));
-        let (before, is_in_pod) = (before.as_deref(), node.spec.admission.users == [ONLY_PODS]);
+        let (before, is_in_pod) = (
+            before.as_deref(),
+            node.spec.admission.users == [PODS_ONLY_USER],
+        );
         self.fit_to_kubelet(id);
         self.state.refresh_health(id);
-        self.drop_barred_reservations(id);
-        self.touched.insert(id);
-        let words = |own: Option<&Kubelet>| match own.map(|own| own.picks_gpus) {
-            Some(true) => "takes pods alone, since a device plugin hands out its GPUs",
-            Some(false) if is_in_pod => "takes only pods, since its agent runs in a pod",
-            Some(false) => "takes pods and plain jobs",
-            None => "takes no more pods",
-        };
+        self.drop_excluded_nominations(id);
+        self.touched_nodes.insert(id);
+        let admission_text =
+            |status: Option<&KubeletStatus>| match status.map(|status| status.picks_gpus) {
+                Some(true) => "takes pods alone, since a device plugin hands out its GPUs",
+                Some(false) if is_in_pod => "takes only pods, since its agent runs in a pod",
+                Some(false) => "takes pods and plain jobs",
+                None => "takes no more pods",
+            };
         let [was_cordoned, is_cordoned] =
-            [before, kubelet].map(|own| own.is_some_and(|own| own.is_cordoned));
+            [before, kubelet].map(|status| status.is_some_and(|status| status.is_cordoned));
         if was_cordoned != is_cordoned {
             let text = if is_cordoned {
                 "is cordoned in Kubernetes"
@@ -35,7 +40,8 @@ impl Transition<'_> {
             };
             self.node_event("node.changed", id, text);
         }
-        let [old, new] = [before, kubelet].map(|own| own.map_or("", |own| &own.rejection));
+        let [old, new] =
+            [before, kubelet].map(|status| status.map_or("", |status| &status.rejection));
         if new != old && !new.is_empty() {
             self.node_event(
                 "node.changed",
@@ -43,54 +49,66 @@ impl Transition<'_> {
                 &format!("gets no pods for a while, since its kubelet has not started {new}"),
             );
         }
-        if words(before) != words(kubelet) {
-            self.node_event("node.changed", id, words(kubelet));
+        if admission_text(before) != admission_text(kubelet) {
+            self.node_event("node.changed", id, admission_text(kubelet));
         }
     }
 
-    fn drop_barred_reservations(&mut self, id: NodeId) {
+    fn drop_excluded_nominations(&mut self, id: NodeId) {
         let state = &*self.state;
-        let is_barred = |job: &JobId, place: &TaskPlacement| {
-            let node = state.nodes.get(&id).filter(|_| place.node == id)?;
-            let group = state.job(*job)?.spec.groups.get(usize::from(place.group))?;
+        let is_excluded = |job: &JobId, placement: &TaskPlacement| {
+            let node = state.nodes.get(&id).filter(|_| placement.node == id)?;
+            let group = state
+                .job(*job)?
+                .spec
+                .groups
+                .get(usize::from(placement.group))?;
             Some(
                 node.is_cordoned()
-                    || node.spec.admission.refusal(&group.needs).is_some()
-                    || place.gpus.iter().any(|share| node.is_blocked(share.gpu)),
+                    || node.spec.admission.rejection_reason(&group.needs).is_some()
+                    || placement
+                        .gpus
+                        .iter()
+                        .any(|share| node.is_blocked(share.gpu)),
             )
         };
-        let barred = state.reservations.iter().filter(|(job, own)| {
-            own.placements
+        let excluded = state.nominations.iter().filter(|(job, nomination)| {
+            nomination
+                .placements
                 .iter()
-                .any(|place| is_barred(job, place) == Some(true))
+                .any(|placement| is_excluded(job, placement) == Some(true))
         });
-        for job in Vec::from_iter(barred.map(|(job, _)| *job)) {
-            self.drop_reservation(job);
+        for job in Vec::from_iter(excluded.map(|(job, _)| *job)) {
+            self.drop_nomination(job);
         }
     }
 
-    /// Nothing is evicted for a new DaemonSet: the offer shrinks as tasks end.
+    /// Derives the node's spec from its agent's spec and its kubelet. Nothing is evicted for a new DaemonSet; the
+    /// capacity shrinks as tasks end.
     pub(in crate::apply) fn fit_to_kubelet(&mut self, id: NodeId) {
         let node = self.state.nodes.get(&id);
-        let Some(node) = node.filter(|node| node.kubelet.is_some() || node.of_agent.is_some())
+        let Some(node) = node.filter(|node| node.kubelet.is_some() || node.agent_spec.is_some())
         else {
             return;
         };
-        let (before, offer) = (Arc::clone(&node.spec), Arc::clone(node.offer()));
-        let mut spec = NodeSpec::clone(&offer);
-        if let Some(own) = &node.kubelet {
+        let (before, agent_spec) = (Arc::clone(&node.spec), Arc::clone(node.registered_spec()));
+        let mut spec = NodeSpec::clone(&agent_spec);
+        if let Some(status) = &node.kubelet {
             spec.millicpu =
-                (spec.millicpu).min(own.millicpu.max(node.used_millicpu.min(before.millicpu)));
-            spec.mem_bytes =
-                (spec.mem_bytes).min(own.mem_bytes.max(node.used_mem_bytes.min(before.mem_bytes)));
-            spec.admission.only_pods = own.picks_gpus;
-            spec.admission.pod_selectors.clone_from(&own.selectors);
-            for layer in Layer::ALL
+                (spec.millicpu).min(status.millicpu.max(node.used_millicpu.min(before.millicpu)));
+            spec.mem_bytes = (spec.mem_bytes).min(
+                status
+                    .mem_bytes
+                    .max(node.used_mem_bytes.min(before.mem_bytes)),
+            );
+            spec.admission.only_pods = status.picks_gpus;
+            spec.admission.pod_selectors.clone_from(&status.selectors);
+            for layer in TopologyLayer::ALL
                 .into_iter()
-                .filter(|layer| offer.domain(*layer).is_none())
+                .filter(|layer| agent_spec.domain(*layer).is_none())
             {
-                match own.topology.get(layer.name()).cloned() {
-                    Some(domain) if layer == Layer::Rack => spec.rack = domain,
+                match status.topology.get(layer.name()).cloned() {
+                    Some(domain) if layer == TopologyLayer::Rack => spec.rack = domain,
                     domain => spec
                         .labels
                         .extend(domain.map(|domain| (layer.name().to_owned(), domain))),
@@ -103,7 +121,7 @@ impl Transition<'_> {
         self.state.remove_shape(&before);
         self.state.add_shape(&spec);
         if let Some(node) = self.state.node_mut(id) {
-            node.of_agent = (spec != *offer).then_some(offer);
+            node.agent_spec = (spec != *agent_spec).then_some(agent_spec);
             node.spec = Arc::new(spec);
         }
     }

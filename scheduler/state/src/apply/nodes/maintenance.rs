@@ -1,13 +1,15 @@
-//! Nodes shut down, reboot and are removed. See [`crate::reboot`] for the order of reboots.
+//! Shuts down, reboots and removes nodes. See [`crate::reboot`] for the order of reboots.
 
 use std::sync::Arc;
 
-use berth_types::{AttemptEnd, AttemptPhase, CheckpointKey, Fault, JobId, NodeChange, NodeId};
+use berth_types::{
+    AttemptEnd, AttemptPhase, CheckpointKey, JobId, NodeChange, NodeId, ValidationError,
+};
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
-use crate::command::{CopyNote, NodeOrder};
-use crate::reboot::{self, Reboot, Stage};
+use crate::command::{CheckpointCopyUpdate, NodeCommand};
+use crate::reboot::{self, NodeReboot, RebootStage};
 use crate::{Node, State};
 
 impl State {
@@ -24,38 +26,42 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// The leader repeats its steps until they are applied, so one that no longer fits changes nothing.
-    pub(in crate::apply) fn order_node(
+    /// Applies a maintenance order. The leader repeats orders until they are applied, so outdated ones are ignored.
+    pub(in crate::apply) fn apply_node_order(
         &mut self,
         id: NodeId,
-        order: NodeOrder,
+        order: NodeCommand,
     ) -> Result<(), Rejection> {
         let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
         let (is_ready, incarnation) = (node.is_idle() && !node.lost, node.incarnation);
         let reboot = self.state.reboots.get(&id).copied();
-        let has_room =
-            |own: &Reboot, counts| reboot::count(self.state, counts) < own.at_once as usize;
+        let is_below_limit = |current: &NodeReboot, counts| {
+            reboot::count_nodes(self.state, counts) < current.at_once as usize
+        };
         match (order, reboot) {
-            (NodeOrder::Change(NodeChange::Remove), _) => return self.remove_node(id),
-            (NodeOrder::Change(NodeChange::Reboot { at_once, evict }), _) => {
+            (NodeCommand::Change(NodeChange::Remove), _) => return self.remove_node(id),
+            (NodeCommand::Change(NodeChange::Reboot { at_once, evict }), _) => {
                 return self.request_reboot(id, at_once, evict);
             }
-            (NodeOrder::Change(NodeChange::CancelReboot), Some(_)) => {
+            (NodeCommand::Change(NodeChange::CancelReboot), Some(_)) => {
                 self.end_reboot(id, "node.reboot_cancelled", "is no longer to reboot");
             }
-            (NodeOrder::Vacate, _) => self.vacate(id),
-            (NodeOrder::DrainForReboot, Some(own))
-                if own.stage == Stage::Requested && has_room(&own, |s| s != Stage::Requested) =>
+            (NodeCommand::Vacate, _) => self.vacate_node(id),
+            (NodeCommand::DrainForReboot, Some(current))
+                if current.stage == RebootStage::Requested
+                    && is_below_limit(&current, |s| s != RebootStage::Requested) =>
             {
-                self.advance_reboot(id, own, Stage::Draining);
+                self.advance_reboot(id, current, RebootStage::Draining);
             }
-            (NodeOrder::BeginReboot, Some(own))
-                if !own.stage.is_rebooting() && is_ready && has_room(&own, Stage::is_rebooting) =>
+            (NodeCommand::BeginReboot, Some(current))
+                if !current.stage.is_rebooting()
+                    && is_ready
+                    && is_below_limit(&current, RebootStage::is_rebooting) =>
             {
-                self.advance_reboot(id, own, Stage::Rebooting(incarnation));
+                self.advance_reboot(id, current, RebootStage::Rebooting(incarnation));
                 self.node_event("node.rebooting", id, "is idle, and reboots");
             }
-            (NodeOrder::EndReboot, Some(own)) if matches!(own.stage, Stage::Rebooting(before) if before != incarnation) =>
+            (NodeCommand::EndReboot, Some(current)) if matches!(current.stage, RebootStage::Rebooting(before) if before != incarnation) =>
             {
                 self.end_reboot(id, "node.rebooted", "has rebooted, and is healthy");
             }
@@ -66,12 +72,12 @@ impl Transition<'_> {
 
     fn request_reboot(&mut self, id: NodeId, at_once: u32, evict: bool) -> Result<(), Rejection> {
         if at_once == 0 {
-            let fault = Fault::new("at_once", "0", "at least 1");
-            return Err(Rejection::BadNode(vec![fault]));
+            let error = ValidationError::new("at_once", "0", "at least 1");
+            return Err(Rejection::BadNode(vec![error]));
         }
-        let before = self.state.reboots.get(&id).map(|known| known.stage);
-        let stage = before.unwrap_or(Stage::Requested);
-        let reboot = Reboot {
+        let before = self.state.reboots.get(&id).map(|reboot| reboot.stage);
+        let stage = before.unwrap_or(RebootStage::Requested);
+        let reboot = NodeReboot {
             at_once,
             evict,
             stage,
@@ -83,13 +89,15 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// A drain that the node has for another reason stays.
-    fn advance_reboot(&mut self, id: NodeId, reboot: Reboot, stage: Stage) {
-        self.state.reboots.insert(id, Reboot { stage, ..reboot });
-        self.touched.insert(id);
+    /// Moves a reboot to `stage`, draining the node if needed. An existing drain for another reason is kept.
+    fn advance_reboot(&mut self, id: NodeId, reboot: NodeReboot, stage: RebootStage) {
+        self.state
+            .reboots
+            .insert(id, NodeReboot { stage, ..reboot });
+        self.touched_nodes.insert(id);
         let drain = self.state.nodes.get(&id).and_then(|n| n.drain.as_ref());
-        if stage != Stage::Requested {
-            let other = drain.filter(|drain| !reboot::is_its_drain(drain));
+        if stage != RebootStage::Requested {
+            let other = drain.filter(|drain| !reboot::is_reboot_drain(drain));
             let mut drain = other.cloned().unwrap_or_else(|| reboot.drain());
             drain.evict |= reboot.evict;
             self.change_drain(id, Some(drain));
@@ -100,23 +108,23 @@ impl Transition<'_> {
         self.state.reboots.remove(&id);
         self.node_event(kind, id, text);
         let drain = self.state.nodes.get(&id).and_then(|n| n.drain.as_ref());
-        if drain.is_some_and(reboot::is_its_drain) {
+        if drain.is_some_and(reboot::is_reboot_drain) {
             self.change_drain(id, None);
         }
     }
 
-    fn vacate(&mut self, id: NodeId) {
+    fn vacate_node(&mut self, id: NodeId) {
         let node = self.state.nodes.get(&id);
         let jobs = Vec::from_iter(node.into_iter().flat_map(|n| self.state.jobs_to_vacate(n)));
         let reason = format!("node {} is shutting down", self.node_name(id));
         for job in jobs {
-            self.call_off_copies(job, "its node is shutting down", |p| p.node == id);
-            let known = self.state.job(job);
-            if known.is_some_and(|known| self.state.tasks_on(known, id).next().is_some()) {
+            self.cancel_speculations_if(job, "its node is shutting down", |p| p.node == id);
+            let record = self.state.job(job);
+            if record.is_some_and(|record| self.state.tasks_on(record, id).next().is_some()) {
                 self.job_event("job.evicted", job, &format!("is evicted: {reason}"));
                 let reason = reason.clone();
-                self.stop(job, AttemptEnd::Evicted { reason });
-                self.review(job);
+                self.stop_attempt(job, AttemptEnd::Evicted { reason });
+                self.advance_attempt(job);
             }
         }
     }
@@ -130,10 +138,10 @@ impl Transition<'_> {
         if !node.is_idle() {
             return Err(Rejection::NodeHoldsTasks(spec.name.clone()));
         }
-        let copies = self.state.copies.iter();
+        let copies = self.state.checkpoint_copies.iter();
         let held = copies.filter(|(_, copies)| copies.holders().any(|holder| holder == id));
         for key in held.map(|(key, _)| *key).collect::<Vec<CheckpointKey>>() {
-            self.record_copy(id, &CopyNote::Lost(key))?;
+            self.record_checkpoint_copy(id, &CheckpointCopyUpdate::Lost(key))?;
         }
         self.node_event("node.removed", id, "is removed");
         let state = &mut *self.state;
@@ -142,10 +150,10 @@ impl Transition<'_> {
         state.node_ids.remove(&spec.name);
         state.removed_nodes.insert(id, spec.name.as_str().into());
         state.health.remove(&id);
-        state.services.remove(&id);
+        state.node_reliability.remove(&id);
         state.copy_stores.remove(&id);
         state.datasets.remove(&id);
-        state.away.nodes.remove(&id);
+        state.absences.nodes.remove(&id);
         state.reboots.remove(&id);
         self.resize_layouts();
         Ok(())

@@ -1,30 +1,30 @@
-//! Nodes come, change, are lost and return.
+//! Registers nodes, and handles their changes, loss, return and draining.
 //!
-//! Nothing is placed on a lost node, and the leader lets it register again only when nothing stale runs there. What it held of jobs is
-//! given up at once or waited for, see `fencing`.
+//! Nothing is placed on a lost node, and the leader lets it register again only when nothing stale runs there. Its
+//! tasks are abandoned at once or waited for; see `fencing`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::units::counted;
+use berth_types::units::pluralise;
 use berth_types::{
-    AttemptEnd, AttemptPhase, Drain, JobId, NodeId, NodeSpec, NodeState, TaskPlacement,
+    AttemptEnd, AttemptPhase, JobId, NodeDrain, NodeId, NodeSpec, NodeState, TaskPlacement,
 };
 
 use crate::apply::Rejection;
-use crate::apply::transition::{Transition, short};
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::REQUESTS_SINCE;
-use crate::reboot::{self, Stage};
-use crate::{Claim, Job, Node, State};
+use crate::reboot::{self, RebootStage};
+use crate::{Job, Node, ResourceClaim, State};
 
-/// Most nodes ever known; ids are never reused, so names that never return count too.
+/// Maximum number of nodes ever registered. Ids are never reused, so nodes that never return count too.
 pub const MAX_NODES: usize = 100_000;
 /// From this cluster version on, events name every GPU model of a node.
 const MODELS_SINCE: u32 = 5;
 
 impl Transition<'_> {
-    fn offer_text(&self, spec: &NodeSpec) -> String {
-        offer_text(spec, self.state.cluster_version >= MODELS_SINCE)
+    fn resources_text(&self, spec: &NodeSpec) -> String {
+        resources_text(spec, self.state.cluster_version >= MODELS_SINCE)
     }
 
     pub(in crate::apply) fn register_node(
@@ -32,53 +32,53 @@ impl Transition<'_> {
         spec: &Arc<NodeSpec>,
         incarnation: u64,
     ) -> Result<(), Rejection> {
-        let faults = spec.faults();
-        if !faults.is_empty() {
-            return Err(Rejection::BadNode(faults));
+        let errors = spec.validate();
+        if !errors.is_empty() {
+            return Err(Rejection::BadNode(errors));
         }
         match self.state.node_ids.get(&spec.name).copied() {
             Some(id) => {
-                self.node_returned(id, spec, incarnation);
+                self.reregister_node(id, spec, incarnation);
                 Ok(())
             }
-            None => self.new_node(spec, incarnation),
+            None => self.add_node(spec, incarnation),
         }
     }
 
-    fn new_node(&mut self, spec: &Arc<NodeSpec>, incarnation: u64) -> Result<(), Rejection> {
+    fn add_node(&mut self, spec: &Arc<NodeSpec>, incarnation: u64) -> Result<(), Rejection> {
         if self.state.nodes.len() + self.state.removed_nodes.len() >= MAX_NODES {
             return Err(Rejection::TooManyNodes(MAX_NODES));
         }
-        let id = NodeId(self.state.newest_node().saturating_add(1));
+        let id = NodeId(self.state.max_node_id().saturating_add(1));
         let mut node = Node::new(id, Arc::clone(spec), incarnation, self.now());
-        node.named = self.state.named.contains_key(&spec.name);
+        node.is_named = self.state.node_references.contains_key(&spec.name);
         self.state.nodes.insert(id, Arc::new(node));
         self.state.node_ids.insert(spec.name.clone(), id);
-        self.note_node_users(spec);
+        self.record_node_users(spec);
         self.state.add_shape(spec);
-        self.begin_service(id);
-        self.touched.insert(id);
-        let text = format!("joins: {}", self.offer_text(spec));
+        self.begin_uptime(id);
+        self.touched_nodes.insert(id);
+        let text = format!("joins: {}", self.resources_text(spec));
         self.node_event("node.registered", id, &text);
         self.resize_layouts();
         Ok(())
     }
 
-    /// A known node speaks: after a restart of its agent, a new leader, a loss of contact, or because it changed. Costs
-    /// next to nothing when nothing changed, because after a failover every node does so.
-    fn node_returned(&mut self, id: NodeId, spec: &Arc<NodeSpec>, incarnation: u64) {
+    /// Registers a known node again after an agent restart, a leader change, a loss of contact or a spec change. Must
+    /// be cheap if nothing changed, because every node does this after a failover.
+    fn reregister_node(&mut self, id: NodeId, spec: &Arc<NodeSpec>, incarnation: u64) {
         let now = self.now();
-        let Some(known) = self.state.nodes.get(&id) else {
+        let Some(existing) = self.state.nodes.get(&id) else {
             return;
         };
-        let (was_lost, restarted) = (known.lost, known.incarnation != incarnation);
-        let changed = known.offer() != spec;
-        let (lost_ms, was_fenced) = (known.since_ms, known.fenced);
+        let (was_lost, restarted) = (existing.lost, existing.incarnation != incarnation);
+        let changed = existing.registered_spec() != spec;
+        let (lost_ms, was_fenced) = (existing.since_ms, existing.fenced);
         if !was_lost && !restarted && !changed {
             return;
         }
-        let jobs: Vec<JobId> = known.jobs.keys().copied().collect();
-        self.touched.insert(id);
+        let jobs: Vec<JobId> = existing.jobs.keys().copied().collect();
+        self.touched_nodes.insert(id);
         if let Some(node) = self.state.node_mut(id) {
             node.incarnation = incarnation;
             node.fenced = false;
@@ -89,11 +89,11 @@ impl Transition<'_> {
             }
         }
         if was_lost {
-            self.note_return(id, lost_ms, was_fenced, !restarted);
-            self.begin_service(id);
+            self.record_node_return(id, lost_ms, was_fenced, !restarted);
+            self.begin_uptime(id);
             self.node_event(crate::NodeEvent::Returned.name(), id, "is back");
-        } else if restarted && spec.admission.users != [berth_types::admission::ONLY_PODS] {
-            self.note_breakdown(id);
+        } else if restarted && spec.admission.users != [berth_types::admission::PODS_ONLY_USER] {
+            self.record_node_failure(id);
             self.node_event(
                 crate::NodeEvent::Restarted.name(),
                 id,
@@ -101,7 +101,7 @@ impl Transition<'_> {
             );
         }
         for job in jobs {
-            // Pods do not end with a keeper.
+            // Pods survive a restart of the keeper.
             match restarted
                 && self
                     .state
@@ -113,16 +113,16 @@ impl Transition<'_> {
             }
         }
         if changed {
-            self.note_node_users(spec);
-            self.change_offer(id, spec);
+            self.record_node_users(spec);
+            self.change_node_spec(id, spec);
             self.fit_to_kubelet(id);
             self.resize_layouts();
         }
     }
 
-    /// Attempts that hold what the node no longer has are stopped, at the node's expense.
-    fn change_offer(&mut self, id: NodeId, spec: &Arc<NodeSpec>) {
-        self.drop_reservations_on(id);
+    /// Replaces a node's spec. Attempts that use resources that it no longer has are evicted, without charge.
+    fn change_node_spec(&mut self, id: NodeId, spec: &Arc<NodeSpec>) {
+        self.drop_nominations_on(id);
         let Some(old) = self.state.nodes.get(&id).map(|n| Arc::clone(&n.spec)) else {
             return;
         };
@@ -132,14 +132,15 @@ impl Transition<'_> {
             return;
         };
         node.spec = Arc::clone(spec);
-        node.of_agent = None;
+        node.agent_spec = None;
         node.trim_gpus();
-        let follows = self.state.cluster_version >= REQUESTS_SINCE;
-        self.move_health(id, |gpu| {
+        let tracks_uuids = self.state.cluster_version >= REQUESTS_SINCE;
+        self.remap_gpu_health(id, |gpu| {
             let uuid = &old.gpus.get(usize::from(gpu))?.uuid;
-            let mut now = (0u16..).zip(&spec.gpus);
-            let moved = now.find(|(_, own)| follows && !uuid.is_empty() && own.uuid == *uuid);
-            (same_device(&old, spec, gpu).then_some(gpu)).or(moved.map(|(index, _)| index))
+            let mut new_gpus = (0u16..).zip(&spec.gpus);
+            let moved =
+                new_gpus.find(|(_, info)| tracks_uuids && !uuid.is_empty() && info.uuid == *uuid);
+            (is_same_device(&old, spec, gpu).then_some(gpu)).or(moved.map(|(index, _)| index))
         });
         let Some(node) = self.state.node_mut(id) else {
             return;
@@ -147,37 +148,40 @@ impl Transition<'_> {
         let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
         let text = format!(
             "has changed its resources or settings: {}",
-            self.offer_text(spec)
+            self.resources_text(spec)
         );
         self.node_event("node.changed", id, &text);
         let (mut millicpu, mut mem_bytes) = (0u64, 0u64);
         let shrinks = spec.millicpu < old.millicpu || spec.mem_bytes < old.mem_bytes;
         for job in jobs {
-            let is_hit = |place: &TaskPlacement| {
-                let mut gpus = place.gpus.iter();
-                place.node == id
-                    && (shrinks || gpus.any(|share| !same_device(&old, spec, share.gpu)))
+            let is_affected = |placement: &TaskPlacement| {
+                let mut gpus = placement.gpus.iter();
+                placement.node == id
+                    && (shrinks || gpus.any(|share| !is_same_device(&old, spec, share.gpu)))
             };
-            self.call_off_copies(job, "its node has less to offer now", is_hit);
-            let known = self.state.jobs.get(&job);
-            let Some(held) = known.and_then(|job| held_on(self.state, job, id)) else {
+            self.cancel_speculations_if(job, "its node has less to offer now", is_affected);
+            let record = self.state.jobs.get(&job);
+            let Some(allocated) = record.and_then(|job| allocation_on(self.state, job, id)) else {
                 continue;
             };
-            let gone = held.gpus.iter().find(|gpu| !same_device(&old, spec, **gpu));
-            let fits = millicpu.saturating_add(held.millicpu) <= u64::from(spec.millicpu)
-                && mem_bytes.saturating_add(held.mem_bytes) <= spec.mem_bytes;
-            let what = match gone {
+            let gone = allocated
+                .gpus
+                .iter()
+                .find(|gpu| !is_same_device(&old, spec, **gpu));
+            let fits = millicpu.saturating_add(allocated.millicpu) <= u64::from(spec.millicpu)
+                && mem_bytes.saturating_add(allocated.mem_bytes) <= spec.mem_bytes;
+            let missing = match gone {
                 Some(gpu) => format!("GPU {gpu}"),
                 None if !fits => "some of the CPUs or memory".to_owned(),
                 None => {
-                    millicpu = millicpu.saturating_add(held.millicpu);
-                    mem_bytes = mem_bytes.saturating_add(held.mem_bytes);
+                    millicpu = millicpu.saturating_add(allocated.millicpu);
+                    mem_bytes = mem_bytes.saturating_add(allocated.mem_bytes);
                     continue;
                 }
             };
-            let reason = format!("node {} no longer has {what} that it used", spec.name);
+            let reason = format!("node {} no longer has {missing} that it used", spec.name);
             self.job_event("job.evicted", job, &format!("is evicted: {reason}"));
-            self.stop(job, AttemptEnd::Evicted { reason });
+            self.stop_attempt(job, AttemptEnd::Evicted { reason });
         }
     }
 
@@ -194,24 +198,24 @@ impl Transition<'_> {
         node.lost = true;
         node.fenced = false;
         node.since_ms = now;
-        node.reason = short(reason);
+        node.reason = truncate_reason(reason);
         let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
         // An operator may switch a drained node off as often as they like.
         let is_planned =
             node.drain_reason().is_some() && self.state.cluster_version >= REQUESTS_SINCE;
-        self.touched.insert(id);
-        let with = match jobs.len() {
+        self.touched_nodes.insert(id);
+        let jobs_text = match jobs.len() {
             0 => String::new(),
             1 => ", with tasks of 1 job".to_owned(),
             n => format!(", with tasks of {n} jobs"),
         };
-        let text = format!("is lost{with}: {}", short(reason));
+        let text = format!("is lost{jobs_text}: {}", truncate_reason(reason));
         self.node_event("node.lost", id, &text);
         if !is_planned {
-            self.note_loss(id);
+            self.penalise_node_loss(id);
         }
-        self.end_service(id);
-        self.drop_reservations_on(id);
+        self.end_uptime(id);
+        self.drop_nominations_on(id);
         for job in jobs {
             self.on_lost_node(job, id);
         }
@@ -221,26 +225,26 @@ impl Transition<'_> {
     pub(in crate::apply) fn set_drain(
         &mut self,
         id: NodeId,
-        drain: Option<&Drain>,
+        drain: Option<&NodeDrain>,
     ) -> Result<(), Rejection> {
         let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
-        let drain = drain.map(|d| Drain {
-            reason: short(&d.reason),
+        let drain = drain.map(|d| NodeDrain {
+            reason: truncate_reason(&d.reason),
             evict: d.evict,
         });
         let reboot = self.state.reboots.get(&id);
-        match reboot.filter(|own| drain.is_none() && own.stage != Stage::Requested) {
-            Some(_) if node.drain.as_ref().is_some_and(reboot::is_its_drain) => {
+        match reboot.filter(|reboot| drain.is_none() && reboot.stage != RebootStage::Requested) {
+            Some(_) if node.drain.as_ref().is_some_and(reboot::is_reboot_drain) => {
                 self.end_reboot(id, "node.reboot_cancelled", "is no longer to reboot");
             }
-            // The other reason is over, and the reboot is not.
-            Some(own) => self.change_drain(id, Some(own.drain())),
+            // The operator's drain has ended, but the reboot still needs one.
+            Some(reboot) => self.change_drain(id, Some(reboot.drain())),
             None => self.change_drain(id, drain),
         }
         Ok(())
     }
 
-    pub(super) fn change_drain(&mut self, id: NodeId, drain: Option<Drain>) {
+    pub(super) fn change_drain(&mut self, id: NodeId, drain: Option<NodeDrain>) {
         let now = self.now();
         let Some(node) = self.state.node_mut(id).filter(|node| node.drain != drain) else {
             return;
@@ -252,17 +256,17 @@ impl Transition<'_> {
         }
         match drain {
             Some(drain) => {
-                self.drop_reservations_on(id);
-                let how = match drain.evict {
+                self.drop_nominations_on(id);
+                let effect = match drain.evict {
                     true => "and its jobs are moved away",
                     false => "and its jobs may finish",
                 };
-                let text = format!("takes no new work {how}: {}", drain.reason);
+                let text = format!("takes no new work {effect}: {}", drain.reason);
                 self.node_event("node.drain", id, &text);
                 if drain.evict {
                     let jobs = self.state.nodes.get(&id).map(|n| n.jobs.clone());
                     for job in jobs.unwrap_or_default().into_keys() {
-                        self.call_off_copies(job, "its node drains", |p| p.node == id);
+                        self.cancel_speculations_if(job, "its node drains", |p| p.node == id);
                     }
                 }
             }
@@ -271,38 +275,41 @@ impl Transition<'_> {
     }
 }
 
-/// What a job's attempt holds on a node, if it is not being stopped already.
-struct Held {
+/// The resources that an attempt has on one node.
+struct NodeAllocation {
     gpus: Vec<u16>,
     millicpu: u64,
     mem_bytes: u64,
 }
 
-fn held_on(state: &State, job: &Job, node: NodeId) -> Option<Held> {
+/// Returns `None` if the job has no attempt, or the attempt is already stopping.
+fn allocation_on(state: &State, job: &Job, node: NodeId) -> Option<NodeAllocation> {
     let attempt = job.attempt.as_ref()?;
     if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
         return None;
     }
-    let mut held = Held {
+    let mut allocated = NodeAllocation {
         gpus: Vec::new(),
         millicpu: 0,
         mem_bytes: 0,
     };
     for task in state.tasks_on(job, node) {
-        let claim = Claim::of(job, &task.placement);
-        held.gpus.extend(claim.gpus.iter().map(|share| share.gpu));
-        held.millicpu = held.millicpu.saturating_add(u64::from(claim.millicpu));
-        held.mem_bytes = held.mem_bytes.saturating_add(claim.mem_bytes);
+        let claim = ResourceClaim::new(job, &task.placement);
+        allocated
+            .gpus
+            .extend(claim.gpus.iter().map(|share| share.gpu));
+        allocated.millicpu = allocated.millicpu.saturating_add(u64::from(claim.millicpu));
+        allocated.mem_bytes = allocated.mem_bytes.saturating_add(claim.mem_bytes);
     }
-    Some(held)
+    Some(allocated)
 }
 
-fn same_device(old: &NodeSpec, new: &NodeSpec, gpu: u16) -> bool {
+fn is_same_device(old: &NodeSpec, new: &NodeSpec, gpu: u16) -> bool {
     let uuid = |spec: &NodeSpec| spec.gpus.get(usize::from(gpu)).map(|g| g.uuid.clone());
     uuid(new).is_some() && uuid(old) == uuid(new)
 }
 
-fn offer_text(spec: &NodeSpec, names_models: bool) -> String {
+fn resources_text(spec: &NodeSpec, names_models: bool) -> String {
     let mut models: BTreeMap<&str, usize> = BTreeMap::new();
     for gpu in &spec.gpus {
         *models.entry(&gpu.model).or_default() += 1;
@@ -313,9 +320,9 @@ fn offer_text(spec: &NodeSpec, names_models: bool) -> String {
             let models: Vec<String> = models.iter().map(|(m, n)| format!("{n} {m}")).collect();
             format!("{} GPUs ({})", spec.gpus.len(), models.join(", "))
         }
-        Some(first) => format!("{} {}", counted(spec.gpus.len(), "GPU"), first.model),
+        Some(first) => format!("{} {}", pluralise(spec.gpus.len(), "GPU"), first.model),
     };
-    let cpus = counted(spec.millicpu / 1000, "CPU");
+    let cpus = pluralise(spec.millicpu / 1000, "CPU");
     let gib = spec.mem_bytes >> 30;
     let simulated = if spec.simulated_gpus && !spec.gpus.is_empty() {
         " (simulated)"

@@ -1,49 +1,50 @@
-//! What is counted of nodes, so that it is known how often they fail.
+//! Records nodes' uptime, failures and absences, from which failure rates are estimated.
 
 use berth_types::NodeId;
 
 use crate::apply::transition::Transition;
-use crate::checkpoint::failures::Service;
+use crate::checkpoint::failures::NodeReliability;
 
-/// Nodes are counted from this version of the cluster on.
-const COUNTED_SINCE: u32 = 3;
-/// How long they are away is counted from this one on.
+/// Uptime and failures are recorded from this cluster version on.
+const RELIABILITY_SINCE: u32 = 3;
+/// The durations of absences are recorded from this cluster version on.
 const ABSENCES_SINCE: u32 = 5;
 
 impl Transition<'_> {
-    /// A node is in contact from now on.
-    pub(in crate::apply) fn begin_service(&mut self, node: NodeId) {
+    /// Starts counting uptime for a node that has made contact.
+    pub(in crate::apply) fn begin_uptime(&mut self, node: NodeId) {
         let now = self.now();
-        self.count(node, |service| service.begin(now));
+        self.update_reliability(node, |stats| stats.mark_up(now));
     }
 
-    /// Contact is lost: what ran there is gone, which is a failure unless somebody emptied the node before.
-    pub(in crate::apply) fn end_service(&mut self, node: NodeId) {
+    /// Stops counting uptime for a lost node, and records a failure unless it was drained.
+    pub(in crate::apply) fn end_uptime(&mut self, node: NodeId) {
         let now = self.now();
-        self.note_breakdown(node);
-        self.count(node, |service| service.end(now));
+        self.record_node_failure(node);
+        self.update_reliability(node, |stats| stats.mark_down(now));
     }
 
-    /// Something happened that ends what runs on a node.
-    pub(in crate::apply) fn note_breakdown(&mut self, node: NodeId) {
-        let known = self.state.nodes.get(&node);
-        let is_planned = known.is_some_and(|known| known.drain_reason().is_some());
+    /// Counts an event that ended tasks on a node, unless the node was drained.
+    pub(in crate::apply) fn record_node_failure(&mut self, node: NodeId) {
+        let record = self.state.nodes.get(&node);
+        let is_planned = record.is_some_and(|record| record.drain_reason().is_some());
         if !is_planned {
-            self.count(node, |service| {
-                service.failures = service.failures.saturating_add(1);
+            self.update_reliability(node, |stats| {
+                stats.failures = stats.failures.saturating_add(1);
             });
         }
     }
 
-    /// A lost node is not expected back soon.
-    pub(in crate::apply) fn note_gone(&mut self, node: NodeId) {
+    /// Records that a lost node is not expected back soon.
+    pub(in crate::apply) fn record_node_gone(&mut self, node: NodeId) {
         if self.state.cluster_version >= ABSENCES_SINCE {
-            self.state.away.went(node);
+            self.state.absences.record_gone(node);
         }
     }
 
-    /// A node is back from being lost since `lost_ms`. `fenced` if it was given up meanwhile; `survived` if what it ran still runs.
-    pub(in crate::apply) fn note_return(
+    /// Records the return of a node that was lost at `lost_ms`. `fenced` means that it was given up meanwhile, and
+    /// `survived` that its tasks still run.
+    pub(in crate::apply) fn record_node_return(
         &mut self,
         node: NodeId,
         lost_ms: u64,
@@ -55,16 +56,16 @@ impl Transition<'_> {
         }
         let away_ms = self.now().saturating_sub(lost_ms);
         match (survived, fenced) {
-            (true, _) => self.state.away.came_back(node, away_ms, fenced),
-            (false, false) => self.state.away.went(node),
+            (true, _) => self.state.absences.record_return(node, away_ms, fenced),
+            (false, false) => self.state.absences.record_gone(node),
             (false, true) => {}
         }
     }
 
-    /// Masters that do not know of this must not apply less than the others.
-    fn count(&mut self, node: NodeId, change: impl FnOnce(&mut Service)) {
-        if self.state.cluster_version >= COUNTED_SINCE {
-            change(self.state.services.entry(node).or_default());
+    /// Applies `change` only once the cluster version allows it, so that older masters reach the same state.
+    fn update_reliability(&mut self, node: NodeId, change: impl FnOnce(&mut NodeReliability)) {
+        if self.state.cluster_version >= RELIABILITY_SINCE {
+            change(self.state.node_reliability.entry(node).or_default());
         }
     }
 }

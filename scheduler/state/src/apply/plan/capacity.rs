@@ -1,210 +1,217 @@
-//! Free room on nodes as a bundle sees it: what its evictions vacate is free for its starts, and each start takes room
-//! from the next.
+//! Tracks free capacity while a plan bundle is validated: its evictions free resources, and each start takes some.
 //!
-//! Whether a node suits is checked here without [`berth_types::suitability`], on purpose: this is what the log means.
+//! Node suitability is deliberately checked without [`berth_types::suitability`], because these rules define the
+//! meaning of the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{
-    GpuInfo, JobSpec, Layer, MILLI, NodeId, Resources, TaskPhase, TaskPlacement, Within,
+    GpuInfo, JobSpec, MILLI, NodeId, TaskPhase, TaskPlacement, TopologyLayer, TopologyScope,
+    WorkerResources,
 };
 
-use super::PlanFault;
-use crate::command::Start;
-use crate::teams::{Allocated, TeamRoom};
-use crate::{Claim, Job, Node, State, held_milligpu, milligpu_of};
+use super::PlanError;
+use crate::command::JobStart;
+use crate::teams::{ResourceTotals, TeamCapacity};
+use crate::{Job, Node, ResourceClaim, State, allocated_milligpu, milligpu_of};
 
-/// Amounts that become free and that are taken.
+/// The amounts of one resource that the bundle has freed and taken so far.
 #[derive(Clone, Copy, Debug, Default)]
-struct Change {
+struct ResourceDelta {
     freed: u64,
     taken: u64,
 }
 
 #[derive(Debug, Default)]
-struct Changes {
-    gpus: BTreeMap<u16, Change>,
-    millicpu: Change,
-    mem_bytes: Change,
-    counted: BTreeMap<String, Change>,
+struct NodeDelta {
+    gpus: BTreeMap<u16, ResourceDelta>,
+    millicpu: ResourceDelta,
+    mem_bytes: ResourceDelta,
+    counted: BTreeMap<String, ResourceDelta>,
     ports: BTreeSet<u16>,
 }
 
-pub(super) struct Room<'a> {
+pub(super) struct BundleCapacity<'a> {
     state: &'a State,
-    nodes: BTreeMap<NodeId, Changes>,
-    /// What queues hold, in thousandths of GPUs.
-    queues: BTreeMap<&'a str, Change>,
-    teams: TeamRoom<'a>,
+    nodes: BTreeMap<NodeId, NodeDelta>,
+    /// Changes to each queue's allocation, in thousandths of GPUs.
+    queues: BTreeMap<&'a str, ResourceDelta>,
+    teams: TeamCapacity<'a>,
 }
 
-impl<'a> Room<'a> {
+impl<'a> BundleCapacity<'a> {
     pub(super) fn new(state: &'a State) -> Self {
         Self {
             state,
             nodes: BTreeMap::new(),
             queues: BTreeMap::new(),
-            teams: TeamRoom::new(state, state.time_ms),
+            teams: TeamCapacity::new(state, state.time_ms),
         }
     }
 
-    /// What a job held no longer counts against the limits of its queue and team.
+    /// Stops counting a job's allocation against the limits of its queue and team.
     pub(super) fn free_queue(&mut self, job: &Job) {
-        self.teams.change_charge(job, false);
+        self.teams.adjust_charge(job, false);
         if let Some(queue) = self.state.queue_of(&job.spec) {
-            self.queues.entry(queue).or_default().freed += held_milligpu(job);
+            self.queues.entry(queue).or_default().freed += allocated_milligpu(job);
         }
     }
 
-    /// What is reserved for a pending job counts as free.
-    pub(super) fn free_reservation(&mut self, job: &Job) {
-        let Some(reservation) = self.state.reservations.get(&job.id) else {
+    /// Counts a pending job's nominated placement as free.
+    pub(super) fn free_nomination(&mut self, job: &Job) {
+        let Some(nomination) = self.state.nominations.get(&job.id) else {
             return;
         };
-        self.teams.change_charge(job, false);
+        self.teams.adjust_charge(job, false);
         if let Some(queue) = self.state.queue_of(&job.spec) {
-            self.queues.entry(queue).or_default().freed += milligpu_of(&reservation.placements);
+            self.queues.entry(queue).or_default().freed += milligpu_of(&nomination.placements);
         }
-        for placement in &reservation.placements {
-            self.free(Claim::of(job, placement));
+        for placement in &nomination.placements {
+            self.free(ResourceClaim::new(job, placement));
         }
     }
 
-    /// Takes so many thousandths of GPUs from what the job's queue may have. Of what reservations keep the same holds as in
-    /// [`take`](Self::take).
+    /// Charges GPUs against the limit of the job's queue. Nominations are treated as in [`take`](Self::take).
     pub(super) fn take_queue(
         &mut self,
         job: &Job,
-        wanted: u64,
-        kept: bool,
-    ) -> Result<(), PlanFault> {
+        milligpu: u64,
+        is_nominated: bool,
+    ) -> Result<(), PlanError> {
         let Some((name, queue)) =
             (self.state.queue_of(&job.spec)).and_then(|name| self.state.queues.get_key_value(name))
         else {
             return Ok(());
         };
-        let reserved = if kept { 0 } else { queue.reserved_milligpu };
+        let reserved = if is_nominated {
+            0
+        } else {
+            queue.nominated_milligpu
+        };
         let used = queue.used_milligpu.saturating_add(reserved);
-        let change = self.queues.entry(name).or_default();
-        match change.take(wanted, used, queue.rules.limit_milligpu) {
+        let delta = self.queues.entry(name).or_default();
+        match delta.take(milligpu, used, queue.quota.limit_milligpu) {
             true => Ok(()),
-            false => Err(PlanFault::QueueLimit(Arc::clone(name))),
+            false => Err(PlanError::QueueLimit(Arc::clone(name))),
         }
     }
 
-    /// Takes these placements from what the job's teams and QOS may have.
+    /// Charges the placements against the limits of the job's teams and QOS.
     pub(super) fn take_team(
         &mut self,
         job: &Job,
         placements: &[TaskPlacement],
-    ) -> Result<(), PlanFault> {
+    ) -> Result<(), PlanError> {
         if let Some((code, ..)) = self
             .state
-            .suspension(&job.spec)
+            .suspension_reason(&job.spec)
             .filter(|_| job.attempt.is_none())
         {
-            return Err(PlanFault::TeamLimit(job.id, code));
+            return Err(PlanError::TeamLimit(job.id, code));
         }
         if self.state.teams.is_active() {
-            let wanted = Allocated::placed(self.state, &job.spec, placements);
-            if let Some(excess) = self.teams.excess(job, &wanted) {
-                return Err(PlanFault::TeamLimit(job.id, excess.code()));
+            let requested = ResourceTotals::placed(self.state, &job.spec, placements);
+            if let Some(excess) = self.teams.excess(job, &requested) {
+                return Err(PlanError::TeamLimit(job.id, excess.code()));
             }
-            self.teams.change(&job.spec, wanted, true);
+            self.teams.adjust(&job.spec, requested, true);
         }
         Ok(())
     }
 
-    /// The job's teams and QOS may have one more task.
+    /// Checks that the job's teams and QOS allow one more task, for a speculative copy.
     pub(super) fn check_team_for_copy(
         &self,
         job: &Job,
         placement: &TaskPlacement,
-    ) -> Result<(), PlanFault> {
-        let mut wanted = Allocated::placed(self.state, &job.spec, [placement]);
-        wanted.jobs = 0;
-        let excess = self.teams.excess_of(&job.spec, &wanted);
+    ) -> Result<(), PlanError> {
+        let mut requested = ResourceTotals::placed(self.state, &job.spec, [placement]);
+        requested.jobs = 0;
+        let excess = self.teams.excess_if_added(&job.spec, &requested);
         excess.map_or(Ok(()), |excess| {
-            Err(PlanFault::TeamLimit(job.id, excess.code()))
+            Err(PlanError::TeamLimit(job.id, excess.code()))
         })
     }
 
-    /// What a task or a reservation held counts as free.
-    pub(super) fn free(&mut self, claim: Claim<'_>) {
-        let changes = self.nodes.entry(claim.node).or_default();
-        changes.millicpu.freed += u64::from(claim.millicpu);
-        changes.mem_bytes.freed = changes.mem_bytes.freed.saturating_add(claim.mem_bytes);
+    /// Counts the resources of a task or a nomination as free.
+    pub(super) fn free(&mut self, claim: ResourceClaim<'_>) {
+        let deltas = self.nodes.entry(claim.node).or_default();
+        deltas.millicpu.freed += u64::from(claim.millicpu);
+        deltas.mem_bytes.freed = deltas.mem_bytes.freed.saturating_add(claim.mem_bytes);
         for (name, amount) in claim.counted.as_map() {
-            let change = changes.counted.entry(name.clone()).or_default();
-            change.freed = change.freed.saturating_add(*amount);
+            let delta = deltas.counted.entry(name.clone()).or_default();
+            delta.freed = delta.freed.saturating_add(*amount);
         }
         for share in claim.gpus {
-            changes.gpus.entry(share.gpu).or_default().freed += u64::from(share.milligpu);
+            deltas.gpus.entry(share.gpu).or_default().freed += u64::from(share.milligpu);
         }
     }
 
-    /// The GPUs of a job that runs count as free for one that may start beside it.
-    pub(super) fn share(
+    /// Counts the GPUs of `host` as free for `guest`, if the two may share them.
+    pub(super) fn share_gpus(
         &mut self,
         guest: &Job,
         host: Option<&Arc<Job>>,
-        start: &Start,
-    ) -> Result<(), PlanFault> {
-        let host = host.filter(|host| self.state.may_start_beside(guest, host));
+        start: &JobStart,
+    ) -> Result<(), PlanError> {
+        let host = host.filter(|host| self.state.may_share_gpus(guest, host));
         let tasks = host
             .iter()
             .flat_map(|host| &host.attempt)
             .flat_map(|attempt| &attempt.tasks);
         if !tasks.map(|task| &task.placement).eq(&start.placements) {
-            return Err(PlanFault::MayNotShare(guest.id));
+            return Err(PlanError::MayNotShare(guest.id));
         }
         for placement in &start.placements {
-            self.free(Claim {
+            self.free(ResourceClaim {
                 millicpu: 0,
                 mem_bytes: 0,
                 counted: &NO_COUNTS,
-                ..Claim::of(guest, placement)
+                ..ResourceClaim::new(guest, placement)
             });
         }
         Ok(())
     }
 
-    /// The node exists, takes work, and is of the kind that the task asks for.
-    pub(super) fn check_node(&self, job: &Job, placement: &TaskPlacement) -> Result<(), PlanFault> {
+    /// Checks that the node exists, is schedulable and meets the task's constraints.
+    pub(super) fn check_node(&self, job: &Job, placement: &TaskPlacement) -> Result<(), PlanError> {
         let node = self.node(placement.node)?;
         if !node.is_schedulable() {
-            return Err(PlanFault::NodeUnavailable(node.id));
+            return Err(PlanError::NodeUnavailable(node.id));
         }
         let Some(group) = job.spec.groups.get(usize::from(placement.group)) else {
-            return Err(PlanFault::WrongRanks(job.id));
+            return Err(PlanError::WrongRanks(job.id));
         };
-        let has = |(key, value): (&String, &String)| node.spec.labels.get(key) == Some(value);
-        if !group.node_labels.iter().all(has) {
-            return Err(PlanFault::WrongLabels {
+        let has_label = |(key, value): (&String, &String)| node.spec.labels.get(key) == Some(value);
+        if !group.node_labels.iter().all(has_label) {
+            return Err(PlanError::WrongLabels {
                 job: job.id,
                 rank: placement.rank,
                 node: node.id,
             });
         }
-        let is_it = |name: &String| name == node.name();
-        let is_named = group.nodes.is_empty() || group.nodes.iter().any(is_it);
-        let is_left_out = !is_named || group.exclude_nodes.iter().any(is_it);
-        let is_other =
+        let names_node = |name: &String| name == node.name();
+        let is_named = group.nodes.is_empty() || group.nodes.iter().any(names_node);
+        let is_excluded = !is_named || group.exclude_nodes.iter().any(names_node);
+        let is_mismatch =
             group.layout.is_some() && group.constraints().mismatch(&*node.spec).is_some();
-        if is_left_out || is_other || node.spec.admission.refusal(&group.needs).is_some() {
+        if is_excluded
+            || is_mismatch
+            || node.spec.admission.rejection_reason(&group.needs).is_some()
+        {
             let (job, node) = (job.id, node.id);
-            return Err(PlanFault::WrongNode { job, node });
+            return Err(PlanError::WrongNode { job, node });
         }
         if !shares_match(&group.resources, placement) {
             let (job, rank) = (job.id, placement.rank);
-            return Err(PlanFault::WrongShares { job, rank });
+            return Err(PlanError::WrongShares { job, rank });
         }
         for share in &placement.gpus {
             let gpu = node.spec.gpus.get(usize::from(share.gpu));
-            if !gpu.is_some_and(|gpu| suits(&group.resources, gpu)) {
-                return Err(PlanFault::WrongGpu {
+            if !gpu.is_some_and(|gpu| is_gpu_suitable(&group.resources, gpu)) {
+                return Err(PlanError::WrongGpu {
                     job: job.id,
                     node: node.id,
                     gpu: share.gpu,
@@ -212,96 +219,101 @@ impl<'a> Room<'a> {
             }
             if node.is_blocked(share.gpu) {
                 let (node, gpu) = (node.id, share.gpu);
-                return Err(PlanFault::Quarantined { node, gpu });
+                return Err(PlanError::Quarantined { node, gpu });
             }
         }
         Ok(())
     }
 
-    /// Takes what the task needs, if it is there: if neither tasks nor reservations have it, or, for a job whose place is
-    /// kept, if no task has it. Its reservation was in line with all others when it was made, and what they keep may at
-    /// present be held by tasks that have yet to leave, so counting both would count places twice.
+    /// Takes a task's resources from those that neither tasks nor nominations hold.
+    ///
+    /// For a nominated job only tasks count. Its nomination was consistent with all others when it was made, and their
+    /// resources may still be held by stopping tasks, so counting both would count those resources twice.
     pub(super) fn take(
         &mut self,
         job: &Job,
         placement: &TaskPlacement,
-        kept: bool,
-    ) -> Result<(), PlanFault> {
+        is_nominated: bool,
+    ) -> Result<(), PlanError> {
         let node = Arc::clone(self.node(placement.node)?);
-        let claim = Claim::of(job, placement);
-        let changes = self.nodes.entry(node.id).or_default();
+        let claim = ResourceClaim::new(job, placement);
+        let deltas = self.nodes.entry(node.id).or_default();
         for share in claim.gpus {
             let gpu = share.gpu;
-            let known = node.gpus.get(usize::from(gpu)).copied().unwrap_or_default();
-            let reserved = if kept { 0 } else { u64::from(known.reserved) };
-            let used = u64::from(known.milligpu) + reserved;
-            let change = changes.gpus.entry(gpu).or_default();
-            if !change.take(u64::from(share.milligpu), used, u64::from(MILLI)) {
+            let gpu_use = node.gpus.get(usize::from(gpu)).copied().unwrap_or_default();
+            let reserved = if is_nominated {
+                0
+            } else {
+                u64::from(gpu_use.reserved)
+            };
+            let used = u64::from(gpu_use.milligpu) + reserved;
+            let delta = deltas.gpus.entry(gpu).or_default();
+            if !delta.take(u64::from(share.milligpu), used, u64::from(MILLI)) {
                 let node = node.id;
-                return Err(PlanFault::GpuBusy { node, gpu });
+                return Err(PlanError::GpuBusy { node, gpu });
             }
         }
-        let (reserved_millicpu, reserved_mem_bytes) = match kept {
+        let (reserved_millicpu, reserved_mem_bytes) = match is_nominated {
             true => (node.reserved_millicpu, node.reserved_mem_bytes),
             false => (0, 0),
         };
         let used = u64::from(node.used_millicpu.saturating_sub(reserved_millicpu));
-        let offered = u64::from(node.spec.millicpu);
-        if !(changes.millicpu).take(u64::from(claim.millicpu), used, offered) {
-            return Err(PlanFault::CpuShort(node.id));
+        let capacity = u64::from(node.spec.millicpu);
+        if !(deltas.millicpu).take(u64::from(claim.millicpu), used, capacity) {
+            return Err(PlanError::CpuShort(node.id));
         }
         let used = node.used_mem_bytes.saturating_sub(reserved_mem_bytes);
-        let offered = node.spec.mem_bytes;
-        if !changes.mem_bytes.take(claim.mem_bytes, used, offered) {
-            return Err(PlanFault::MemShort(node.id));
+        let capacity = node.spec.mem_bytes;
+        if !deltas.mem_bytes.take(claim.mem_bytes, used, capacity) {
+            return Err(PlanError::MemShort(node.id));
         }
         for (name, amount) in claim.counted.as_map() {
-            let reserved = if kept {
+            let reserved = if is_nominated {
                 node.reserved_counted.get(name)
             } else {
                 0
             };
             let used = node.used_counted.get(name).saturating_sub(reserved);
-            let change = changes.counted.entry(name.clone()).or_default();
-            if !change.take(*amount, used, node.spec.counted.get(name)) {
-                return Err(PlanFault::CountedShort(node.id));
+            let delta = deltas.counted.entry(name.clone()).or_default();
+            if !delta.take(*amount, used, node.spec.counted.get(name)) {
+                return Err(PlanError::CountedShort(node.id));
             }
         }
         Ok(())
     }
 
     /// Leases the gang's port on rank 0's node. A single task may do without one (port 0).
-    pub(super) fn take_port(&mut self, start: &Start) -> Result<(), PlanFault> {
+    pub(super) fn take_port(&mut self, start: &JobStart) -> Result<(), PlanError> {
         let port = start.master_port;
         if port == 0 && start.placements.len() == 1 {
             return Ok(());
         }
         let Some(first) = start.placements.first() else {
-            return Err(PlanFault::WrongRanks(start.job));
+            return Err(PlanError::WrongRanks(start.job));
         };
         let node = Arc::clone(self.node(first.node)?);
         let range_start = u32::from(node.spec.port_first);
         let range = range_start..range_start + u32::from(node.spec.port_count);
         let leased = node.is_port_leased(port);
-        let changes = self.nodes.entry(node.id).or_default();
-        if !range.contains(&u32::from(port)) || leased || !changes.ports.insert(port) {
+        let deltas = self.nodes.entry(node.id).or_default();
+        if !range.contains(&u32::from(port)) || leased || !deltas.ports.insert(port) {
             let node = node.id;
-            return Err(PlanFault::PortBusy { node, port });
+            return Err(PlanError::PortBusy { node, port });
         }
         Ok(())
     }
 
-    /// The tasks are as near each other as they must be.
-    pub(super) fn check_nearness(&self, spec: &JobSpec, start: &Start) -> Result<(), PlanFault> {
+    /// Checks that all tasks are in one topology domain, if `within` requires that.
+    pub(super) fn check_topology(&self, spec: &JobSpec, start: &JobStart) -> Result<(), PlanError> {
         let Some(within) = spec.groups.iter().filter_map(|group| group.within).min() else {
             return Ok(());
         };
         let layer = match within {
-            Within::Node => None,
-            Within::Nvlink => Some(Layer::Nvlink),
-            Within::Rack => Some(Layer::Rack),
-            Within::Pod => Some(Layer::Pod),
-            Within::Spine => Some(Layer::Spine),
+            TopologyScope::Node => None,
+            TopologyScope::Nvlink => Some(TopologyLayer::Nvlink),
+            TopologyScope::Rack => Some(TopologyLayer::Rack),
+            TopologyScope::Pod => Some(TopologyLayer::Pod),
+            TopologyScope::Spine => Some(TopologyLayer::Spine),
         };
         let mut first: Option<&Node> = None;
         for placement in &start.placements {
@@ -311,45 +323,45 @@ impl<'a> Room<'a> {
             let is_near = domain(first).is_some() && domain(first) == domain(node);
             if first.id != node.id && !is_near {
                 let (job, node) = (start.job, node.id);
-                return Err(PlanFault::WrongNode { job, node });
+                return Err(PlanError::WrongNode { job, node });
             }
         }
         Ok(())
     }
 
-    /// Each node has the ports that the job's tasks ask for, beside that of the gang.
-    pub(super) fn check_ports(&self, spec: &JobSpec, start: &Start) -> Result<(), PlanFault> {
-        let mut wanted: BTreeMap<NodeId, usize> = BTreeMap::new();
+    /// Checks that each node has the ports that the job's tasks request, in addition to the gang's port.
+    pub(super) fn check_ports(&self, spec: &JobSpec, start: &JobStart) -> Result<(), PlanError> {
+        let mut needed_by_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         for placement in &start.placements {
             let group = spec.groups.get(usize::from(placement.group));
             let ports = group.map_or(0, |group| group.leased_ports() as usize);
             if ports > 0 {
-                *wanted.entry(placement.node).or_default() += ports;
+                *needed_by_node.entry(placement.node).or_default() += ports;
             }
         }
-        for (id, wanted) in wanted {
+        for (id, needed) in needed_by_node {
             let node = self.node(id)?;
-            let taken = self.nodes.get(&id).map_or(0, |changes| changes.ports.len());
+            let taken = self.nodes.get(&id).map_or(0, |deltas| deltas.ports.len());
             let used = node.ports.len() + node.orphan_ports.len() + taken;
-            if used + wanted > usize::from(node.spec.port_count) {
-                return Err(PlanFault::PortsShort(id));
+            if used + needed > usize::from(node.spec.port_count) {
+                return Err(PlanError::PortsShort(id));
             }
         }
         Ok(())
     }
 
-    fn node(&self, node: NodeId) -> Result<&'a Arc<Node>, PlanFault> {
+    fn node(&self, node: NodeId) -> Result<&'a Arc<Node>, PlanError> {
         self.state
             .nodes
             .get(&node)
-            .ok_or(PlanFault::NoSuchNode(node))
+            .ok_or(PlanError::NoSuchNode(node))
     }
 }
 
-impl Change {
-    /// Takes `amount` if used - freed + taken + amount <= offered. Nothing always fits, even where reservations and what
-    /// has yet to leave their places are more than the node offers.
-    fn take(&mut self, amount: u64, used: u64, offered: u64) -> bool {
+impl ResourceDelta {
+    /// Takes `amount` if used - freed + taken + amount <= capacity. An amount of 0 always fits, even where nominations
+    /// and stopping tasks together exceed the capacity.
+    fn take(&mut self, amount: u64, used: u64, capacity: u64) -> bool {
         if amount == 0 {
             return true;
         }
@@ -357,7 +369,7 @@ impl Change {
             .saturating_sub(self.freed)
             .saturating_add(self.taken)
             .saturating_add(amount);
-        if used > offered {
+        if used > capacity {
             return false;
         }
         self.taken = self.taken.saturating_add(amount);
@@ -369,12 +381,12 @@ pub(super) fn is_ended(phase: TaskPhase) -> bool {
     matches!(phase, TaskPhase::Ended { .. })
 }
 
-/// Whole GPUs are taken whole; a fraction is a share of one GPU; in order of GPUs, none twice.
-fn shares_match(resources: &Resources, placement: &TaskPlacement) -> bool {
+/// True if the placement has exactly the requested GPUs, or the requested fraction of one, in ascending order.
+fn shares_match(resources: &WorkerResources, placement: &TaskPlacement) -> bool {
     let shares = &placement.gpus;
     let ordered = shares.windows(2).all(|pair| pair[0].gpu < pair[1].gpu);
-    let each = resources.milligpu.min(MILLI);
-    let sized = shares.iter().all(|share| share.milligpu == each);
+    let per_gpu = resources.milligpu.min(MILLI);
+    let sized = shares.iter().all(|share| share.milligpu == per_gpu);
     let count = usize::try_from(resources.devices()).unwrap_or(usize::MAX);
     ordered
         && sized
@@ -382,27 +394,27 @@ fn shares_match(resources: &Resources, placement: &TaskPlacement) -> bool {
         && placement.slice_milligpu == resources.slice_milligpu
 }
 
-/// The GPU is of an acceptable model and large enough.
-fn suits(resources: &Resources, gpu: &GpuInfo) -> bool {
+fn is_gpu_suitable(resources: &WorkerResources, gpu: &GpuInfo) -> bool {
     let types = &resources.gpu_types;
     // Only the planner keeps jobs without types off MIG instances: earlier masters accepted such plans.
-    let model = types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(&gpu.model));
-    model && gpu.mem_bytes >= resources.gpu_mem_bytes
+    let model_matches =
+        types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(&gpu.model));
+    model_matches && gpu.mem_bytes >= resources.gpu_mem_bytes
 }
 
-/// No node has more workers of a group than that allows.
-pub(super) fn check_spread(spec: &JobSpec, start: &Start) -> Result<(), PlanFault> {
+/// Checks each group's limit of workers per node.
+pub(super) fn check_spread(spec: &JobSpec, start: &JobStart) -> Result<(), PlanError> {
     let mut counts: BTreeMap<(u16, NodeId), u32> = BTreeMap::new();
     for placement in &start.placements {
         let group = spec.groups.get(usize::from(placement.group));
-        let Some(most @ 1..) = group.map(|group| group.resources.per_node) else {
+        let Some(per_node @ 1..) = group.map(|group| group.resources.per_node) else {
             continue;
         };
         let (job, node) = (start.job, placement.node);
         let count = counts.entry((placement.group, node)).or_default();
         *count += 1;
-        if *count > most {
-            return Err(PlanFault::WrongNode { job, node });
+        if *count > per_node {
+            return Err(PlanError::WrongNode { job, node });
         }
     }
     Ok(())

@@ -1,17 +1,18 @@
-//! A submission that changes only service-level settings adopts the running replicas.
+//! Moves running replicas between the versions of a service.
 //!
-//! One that changes nothing replaces them, since that is how people load code or weights that Berth cannot see.
+//! A submission that changes only service-level settings adopts the running replicas. A submission that changes nothing
+//! replaces them, since that is how people load code or weights that Berth cannot see.
 
 use std::sync::Arc;
 
-use berth_codec::Layout;
-use berth_types::{JobId, JobSpec, Outcome, ServiceSpec};
+use berth_codec::RecordLayout;
+use berth_types::{FinalOutcome, JobId, JobSpec, ServiceSpec};
 
 use super::coverage::{equivalent_count, inherited_count};
 use crate::apply::transition::Transition;
 use crate::codec::short_hash;
 use crate::command::RELEASE_0_5;
-use crate::{Job, ServiceProgress, State, replica_spec};
+use crate::{Job, ServiceStatus, State, replica_spec};
 
 /// A hash of the settings that can change without a restart. The fields are listed, so that a new one leaves stored hashes valid.
 fn settings_hash(spec: &JobSpec) -> Option<u128> {
@@ -27,17 +28,20 @@ fn settings_hash(spec: &JobSpec) -> Option<u128> {
         (service.start_timeout_ms, service.drain_ms, service.in_place),
         (submitted.priority, submitted.time_limit_ms),
     );
-    Some(short_hash(&berth_codec::to_vec(Layout::Growing, &settings)))
+    Some(short_hash(&berth_codec::to_vec(
+        RecordLayout::Growing,
+        &settings,
+    )))
 }
 
-/// The part of a service's spec that only new replicas can have.
+/// Returns the part of a service's spec that can change only by replacing the replicas.
 fn replica_template(service: &JobSpec) -> JobSpec {
     let mut spec = Arc::unwrap_or_clone(replica_spec(&service.as_submitted()));
     spec.queue.clone_from(&service.queue);
     (spec.priority, spec.notify) = (0, None);
-    let mut clearance = Arc::unwrap_or_clone(spec.clearance.unwrap_or_default());
-    clearance.is_unprivileged = false;
-    spec.clearance = Some(Arc::new(clearance));
+    let mut authorization = Arc::unwrap_or_clone(spec.authorization.unwrap_or_default());
+    authorization.is_unprivileged = false;
+    spec.authorization = Some(Arc::new(authorization));
     spec.service = spec.service.map(|service| {
         Arc::new(ServiceSpec {
             ready: service.ready.clone(),
@@ -83,7 +87,7 @@ pub(super) fn can_adopt(state: &State, old: &Job, new: &Job) -> bool {
 }
 
 impl Transition<'_> {
-    /// Gives a submitted job its [`ServiceProgress`], if it is a service.
+    /// Gives a submitted job its [`ServiceStatus`], if it is a service.
     pub(in crate::apply) fn init_service(&self, job: &mut Job) {
         job.service = job.spec.service.as_ref().map(|_| Box::default());
         let Some(service) = &mut job.service else {
@@ -97,7 +101,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Moves the replicas and the progress of `old` to `new`, which has just begun, and ends `old`.
+    /// Moves the replicas and the status of `old` to `new`, which has just begun, and ends `old`.
     pub(super) fn adopt_replicas(&mut self, old: &Job, new: &Job) {
         let Some(before) = old.service.as_deref() else {
             return;
@@ -106,18 +110,18 @@ impl Transition<'_> {
             self.amend_spec(*id, |spec| {
                 spec.service.clone_from(&new.spec.service);
                 spec.notify.clone_from(&new.spec.notify);
-                spec.clearance.clone_from(&new.spec.clearance);
-                spec.priority = new.spec.own_priority().saturating_add(spec.qos_priority());
+                spec.authorization.clone_from(&new.spec.authorization);
+                spec.priority = new.spec.base_priority().saturating_add(spec.qos_priority());
             });
-            if let Some(of) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
-                of.service = new.id;
+            if let Some(status) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
+                status.service = new.id;
             }
         }
         if let Some(service) = self.service_mut(new.id) {
-            *service = ServiceProgress {
+            *service = ServiceStatus {
                 begun: service.begun,
                 settings_hash: service.settings_hash,
-                wanted: inherited_count(&old.spec, before.wanted, &new.spec),
+                desired: inherited_count(&old.spec, before.desired, &new.spec),
                 ..before.clone()
             };
         }
@@ -127,34 +131,41 @@ impl Transition<'_> {
         if let Some(service) = self.service_mut(old.id) {
             service.replicas.clear();
         }
-        self.retire(old.id, new.id);
+        self.retire_version(old.id, new.id);
         let text = format!(
             "keeps the replicas of job {}: only service-level settings differ",
             old.id
         );
         self.job_event("service.begun", new.id, &text);
-        if before.is_proven() {
+        if before.has_been_ready() {
             self.begin_serving(new.id);
         }
     }
 
-    /// An update fails halfway. Its ready replicas go to `old`, and serve until that has replaced them one by one.
+    /// Hands the ready replicas of a half-finished, failed update to `old`. They serve until `old` has replaced them
+    /// one by one.
     pub(super) fn hand_back_replicas(&mut self, failed: &Job, old: &Job) {
-        let (Some(progress), Some(spec)) = (&failed.service, &failed.spec.service) else {
+        let (Some(failed_status), Some(spec)) = (&failed.service, &failed.spec.service) else {
             return;
         };
         // Otherwise the GPUs that the failed replicas leave may not suffice, and the rollback would never end.
-        let has_room = !spec.in_place
+        let has_capacity = !spec.in_place
             && equivalent_count(&failed.spec, 1, &old.spec)
                 == equivalent_count(&old.spec, 1, &failed.spec);
-        if self.state.cluster_version < RELEASE_0_5 || !progress.has_passed() || !has_room {
+        if self.state.cluster_version < RELEASE_0_5
+            || !failed_status.can_take_over()
+            || !has_capacity
+        {
             return;
         }
-        let ready = self.state.replicas_of(progress).filter(|job| job.serves());
+        let ready = self
+            .state
+            .replicas_of(failed_status)
+            .filter(|job| job.is_serving());
         let ready = Vec::from_iter(ready.map(|job| job.id));
         for id in &ready {
-            if let Some(of) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
-                (of.service, of.is_outdated) = (old.id, true);
+            if let Some(status) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
+                (status.service, status.is_outdated) = (old.id, true);
             }
         }
         if let Some(service) = self.service_mut(failed.id) {
@@ -166,10 +177,10 @@ impl Transition<'_> {
     }
 
     /// Ends a version that has no replicas left.
-    pub(super) fn retire(&mut self, old: JobId, new: JobId) {
+    pub(super) fn retire_version(&mut self, old: JobId, new: JobId) {
         self.stop_service(
             old,
-            Outcome::Completed,
+            FinalOutcome::Completed,
             format!("job {new} has replaced it"),
         );
     }

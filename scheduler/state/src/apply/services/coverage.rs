@@ -3,9 +3,9 @@
 use berth_types::JobSpec;
 
 /// The whole load, in fixed point.
-const WHOLE: u64 = 1 << 40;
+const FULL_LOAD: u64 = 1 << 40;
 /// More than all rounding errors together, and less than any difference between two replicas' shares.
-const ROUNDING: u64 = 1 << 16;
+const ROUNDING_MARGIN: u64 = 1 << 16;
 
 /// The share of a service's load that no replica covers yet. One of a version's `n` replicas covers `1 / n`.
 pub(super) struct UncoveredLoad {
@@ -15,9 +15,9 @@ pub(super) struct UncoveredLoad {
 }
 
 impl UncoveredLoad {
-    pub(super) fn whole(rounds_down: bool) -> Self {
+    pub(super) fn full(rounds_down: bool) -> Self {
         Self {
-            share: WHOLE,
+            share: FULL_LOAD,
             rounds_down,
         }
     }
@@ -25,17 +25,19 @@ impl UncoveredLoad {
     /// Subtracts `count` replicas of a version that needs `total` for the whole load.
     pub(super) fn cover(&mut self, count: usize, total: usize) {
         let covered = match total {
-            0 => WHOLE,
-            _ => (count as u64).saturating_mul(WHOLE).div_ceil(total as u64),
+            0 => FULL_LOAD,
+            _ => (count as u64)
+                .saturating_mul(FULL_LOAD)
+                .div_ceil(total as u64),
         };
         self.share = self.share.saturating_sub(covered);
     }
 
-    /// The replicas that cover the rest, of a version that needs `total` for the whole load.
-    pub(super) fn replicas(&self, total: usize) -> usize {
+    /// Returns how many replicas cover the remaining load, for a version that needs `total` for the whole load.
+    pub(super) fn replicas_needed(&self, total: usize) -> usize {
         match self.rounds_down {
-            true => ((self.share + ROUNDING) * total as u64 / WHOLE) as usize,
-            false => (self.share * total as u64).div_ceil(WHOLE) as usize,
+            true => ((self.share + ROUNDING_MARGIN) * total as u64 / FULL_LOAD) as usize,
+            false => (self.share * total as u64).div_ceil(FULL_LOAD) as usize,
         }
     }
 }

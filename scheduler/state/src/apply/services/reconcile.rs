@@ -1,4 +1,4 @@
-//! Which replicas the services of one name are to have.
+//! Reconciles the replicas of all versions of a service with their desired counts.
 //!
 //! ```text
 //! waits --may begin--> unproven --a replica is ready--> proven --a later one has all replicas--> completed
@@ -6,50 +6,54 @@
 //! ```
 //! A version that takes over under traffic is a canary at first: it counts as unproven until the leader has seen it answer requests.
 //!
-//! A ready replica is cancelled only while others that are ready cover what is wanted. So updates, drains and failing GPUs all start the
+//! A ready replica is cancelled only while others that are ready cover the load. So updates, drains and failing GPUs all start the
 //! successor first. Each version has its own replica count, and a replica covers its share of that.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{JobId, Outcome, ServiceName, ServiceSpec};
+use berth_types::{FinalOutcome, JobId, ServiceName, ServiceSpec};
 
 use super::adoption::can_adopt;
 use super::coverage::{UncoveredLoad, equivalent_count, inherited_count};
 use crate::apply::transition::Transition;
 use crate::command::RELEASE_0_5;
-use crate::{Job, ServiceProgress, State};
+use crate::{Job, ServiceStatus, State};
 
-/// In an update, one in so many replicas is started at a time.
-const SURGE: usize = 4;
+/// An update starts one in this many replicas at a time.
+const SURGE_DIVISOR: usize = 4;
 
-/// The replicas of one service that are not being cancelled, those first that had best be kept.
+/// The replicas of one version that are not being cancelled, ordered with those most worth keeping first.
 #[derive(Default)]
-struct Fleet {
+struct ReplicaSet {
     staying: Vec<Arc<Job>>,
     leaving: Vec<Arc<Job>>,
 }
 
-fn ready(replicas: &[Arc<Job>]) -> usize {
-    replicas.iter().filter(|replica| replica.serves()).count()
+fn count_ready(replicas: &[Arc<Job>]) -> usize {
+    replicas
+        .iter()
+        .filter(|replica| replica.is_serving())
+        .count()
 }
 
-/// Those of the `outgoing` replicas that the uncovered load does not need. `totals` has each version's count for the whole load.
-fn surplus(
+/// Returns the `outgoing` replicas that the uncovered load does not need. `totals` has each version's count for the
+/// whole load.
+fn surplus_replicas(
     mut outgoing: Vec<Arc<Job>>,
     mut uncovered: UncoveredLoad,
     totals: &BTreeMap<JobId, usize>,
 ) -> Vec<Arc<Job>> {
-    outgoing.sort_by_key(|job| (!job.serves(), job.fencing.is_none()));
+    outgoing.sort_by_key(|job| (!job.is_serving(), job.fencing.is_none()));
     outgoing.retain(|job| {
         let total = job
             .parent()
             .and_then(|version| totals.get(&version))
             .copied()
             .unwrap_or(0);
-        // One that is out of contact or unresponsive may be back sooner than its successor is ready.
-        let is_useful = job.serves() || job.fencing.is_some() || job.is_unresponsive();
-        let is_needed = is_useful && uncovered.replicas(total) > 0;
+        // A replica that is out of contact or unresponsive may be back before its successor is ready.
+        let is_useful = job.is_serving() || job.fencing.is_some() || job.is_unresponsive();
+        let is_needed = is_useful && uncovered.replicas_needed(total) > 0;
         if is_needed {
             uncovered.cover(1, total);
         }
@@ -58,101 +62,112 @@ fn surplus(
     outgoing
 }
 
-impl Fleet {
-    fn of(state: &State, service: &ServiceProgress) -> Self {
-        let all = state
+impl ReplicaSet {
+    fn new(state: &State, service: &ServiceStatus) -> Self {
+        let replicas = state
             .replicas_of(service)
             .filter(|job| !job.is_being_cancelled());
-        let mut all = Vec::from_iter(all.cloned());
-        all.sort_by_key(|job| (!job.serves(), job.attempt.is_none()));
-        let (leaving, staying) = all
+        let mut replicas = Vec::from_iter(replicas.cloned());
+        replicas.sort_by_key(|job| (!job.is_serving(), job.attempt.is_none()));
+        let (leaving, staying) = replicas
             .into_iter()
-            .partition(|job| state.why_to_leave(job).is_some());
+            .partition(|job| state.replacement_reason(job).is_some());
         Self { staying, leaving }
     }
 }
 
 impl Transition<'_> {
-    pub(in crate::apply) fn review_services(&mut self, name: &ServiceName) {
-        for id in self.state.served.get(name).cloned().into_iter().flatten() {
+    pub(in crate::apply) fn reconcile_service(&mut self, name: &ServiceName) {
+        for id in self.state.services.get(name).cloned().into_iter().flatten() {
             self.begin_or_end(id, name);
         }
-        let versions = self.state.versions(name).into_iter();
-        let versions = Vec::from_iter(versions.map(|(job, own)| (Arc::clone(job), own.clone())));
+        let versions = self.state.service_versions(name).into_iter();
+        let versions =
+            Vec::from_iter(versions.map(|(job, status)| (Arc::clone(job), status.clone())));
         let Some(((job, service), older)) = versions.split_last() else {
             return;
         };
-        let least = job
+        let min_replicas = job
             .spec
             .service
             .as_ref()
             .map_or(0, |spec| spec.min_replicas);
-        if service.wanted < least {
-            // It had released replicas for an update that has ended. The change brings another review.
-            return self.change_wanted(job.id, (service.wanted, least), "the update has ended");
+        if service.desired < min_replicas {
+            // The version released replicas for an update that has ended. This change triggers another reconciliation.
+            return self.change_desired(
+                job.id,
+                (service.desired, min_replicas),
+                "the update has ended",
+            );
         }
-        let before = older.iter().rev().find(|(_, own)| own.has_passed());
+        let previous = older
+            .iter()
+            .rev()
+            .find(|(_, status)| status.can_take_over());
         if service.failures > job.spec.restart.max_restarts
-            && (before.is_some() || !service.is_proven())
+            && (previous.is_some() || !service.has_been_ready())
         {
-            return self.fail_to_start(job, service, before.map(|(old, _)| &**old));
+            return self.fail_to_start(job, service, previous.map(|(old, _)| &**old));
         }
-        let fallback = before.filter(|_| !service.has_passed());
+        let fallback = previous.filter(|_| !service.can_take_over());
         let superseded = older
             .iter()
             .rev()
             .filter(|(old, _)| fallback.is_none_or(|(job, _)| job.id != old.id));
         let mut spare = self.superseded_replicas(superseded, job.id);
-        let (new, wanted) = (Fleet::of(self.state, service), service.wanted as usize);
-        let (new_ready, surge) = (ready(&new.staying), wanted.div_ceil(SURGE));
-        let target = match (service.has_passed(), fallback) {
+        let (new, desired) = (
+            ReplicaSet::new(self.state, service),
+            service.desired as usize,
+        );
+        let (new_ready, surge) = (count_ready(&new.staying), desired.div_ceil(SURGE_DIVISOR));
+        let target = match (service.can_take_over(), fallback) {
             (true, _) => (new_ready + surge)
-                .max(wanted.saturating_sub(ready(&spare)))
-                .min(wanted),
+                .max(desired.saturating_sub(count_ready(&spare)))
+                .min(desired),
             (false, Some(_)) => 1,
-            (false, None) => wanted.max(1),
+            (false, None) => desired.max(1),
         };
         let in_place = job.spec.service.as_ref().is_some_and(|spec| spec.in_place);
-        let is_update = before.is_some() || new.leaving.iter().any(|job| !job.is_unresponsive());
-        let makes_room = in_place && new_ready < target && is_update;
-        let stands_in = fallback.is_none() || in_place;
-        let relieved = if stands_in { new_ready } else { 0 };
+        let is_update = previous.is_some() || new.leaving.iter().any(|job| !job.is_unresponsive());
+        let frees_gpus = in_place && new_ready < target && is_update;
+        let covers_load = fallback.is_none() || in_place;
+        let covered = if covers_load { new_ready } else { 0 };
         let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
         // How many replicas of each version the whole load needs. Only the count of `scaled` follows the load.
         let (scaled, load) = fallback.unwrap_or(&versions[older.len()]);
-        let totals = BTreeMap::from_iter(versions.iter().map(|(version, progress)| {
+        let totals = BTreeMap::from_iter(versions.iter().map(|(version, status)| {
             let total = match keeps_counts {
-                true => equivalent_count(&scaled.spec, load.wanted, &version.spec)
-                    .min(load.wanted)
-                    .max(progress.wanted),
-                false => service.wanted,
+                true => equivalent_count(&scaled.spec, load.desired, &version.spec)
+                    .min(load.desired)
+                    .max(status.desired),
+                false => service.desired,
             };
             (version.id, total as usize)
         }));
-        let mut uncovered = UncoveredLoad::whole(makes_room);
-        uncovered.cover(relieved + usize::from(makes_room), wanted);
-        self.fit(job.id, &new.staying, target);
-        if let Some((old, own)) = fallback {
-            let (fleet, total) = (Fleet::of(self.state, own), totals[&old.id]);
-            self.fit(old.id, &fleet.staying, uncovered.replicas(total));
-            uncovered.cover(ready(&fleet.staying), total);
-            spare.extend(fleet.leaving);
+        let mut uncovered = UncoveredLoad::full(frees_gpus);
+        uncovered.cover(covered + usize::from(frees_gpus), desired);
+        self.scale_to(job.id, &new.staying, target);
+        if let Some((old, status)) = fallback {
+            let (replicas, total) = (ReplicaSet::new(self.state, status), totals[&old.id]);
+            self.scale_to(old.id, &replicas.staying, uncovered.replicas_needed(total));
+            uncovered.cover(count_ready(&replicas.staying), total);
+            spare.extend(replicas.leaving);
         }
         spare.extend(new.leaving);
-        self.cancel_replicas(&surplus(spare, uncovered, &totals));
+        self.cancel_replicas(&surplus_replicas(spare, uncovered, &totals));
     }
 
-    /// The remaining replicas of older versions. A version without any ends.
+    /// Returns the remaining replicas of older versions, and retires the versions that have none.
     fn superseded_replicas<'v>(
         &mut self,
-        versions: impl Iterator<Item = &'v (Arc<Job>, ServiceProgress)>,
+        versions: impl Iterator<Item = &'v (Arc<Job>, ServiceStatus)>,
         newest: JobId,
     ) -> Vec<Arc<Job>> {
         let mut replicas = Vec::new();
-        for (old, progress) in versions {
-            let Fleet { staying, leaving } = Fleet::of(self.state, progress);
+        for (old, status) in versions {
+            let ReplicaSet { staying, leaving } = ReplicaSet::new(self.state, status);
             if staying.is_empty() && leaving.is_empty() {
-                self.retire(old.id, newest);
+                self.retire_version(old.id, newest);
             }
             replicas.extend(staying.into_iter().chain(leaving));
         }
@@ -166,16 +181,16 @@ impl Transition<'_> {
         let (Some(spec), Some(service)) = (&job.spec.service, &job.service) else {
             return;
         };
-        if let Some((outcome, why)) = &service.end {
-            let left = self
+        if let Some((outcome, reason)) = &service.end {
+            let remaining = self
                 .state
                 .replicas_of(service)
                 .filter(|job| !job.is_being_cancelled());
-            self.cancel_replicas(&Vec::from_iter(left.cloned()));
+            self.cancel_replicas(&Vec::from_iter(remaining.cloned()));
             if service.replicas.is_empty() {
-                self.finish(id, *outcome, why.clone());
+                self.finish_job(id, *outcome, reason.clone());
             }
-        } else if service.begun.is_none() && job.may_begin() {
+        } else if service.begun.is_none() && job.is_unblocked() {
             self.begin_version(&job, spec, name);
         }
     }
@@ -184,26 +199,26 @@ impl Transition<'_> {
         let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
         if keeps_counts {
             // The queue's maximum time may have changed while the service waited.
-            self.renew(job.id, false);
+            self.resolve_job(job.id, false);
         }
-        let before = self
+        let previous = self
             .state
-            .versions(name)
+            .service_versions(name)
             .pop()
             .map(|(old, _)| Arc::clone(old));
-        let wanted = match self.state.scaled_version(name) {
-            Some((old, progress)) if keeps_counts => {
-                inherited_count(&old.spec, progress.wanted.max(1), &job.spec)
+        let desired = match self.state.scaled_version(name) {
+            Some((old, status)) if keeps_counts => {
+                inherited_count(&old.spec, status.desired.max(1), &job.spec)
             }
-            Some((_, progress)) => progress.wanted.max(1),
+            Some((_, status)) => status.desired.max(1),
             None => 1,
         };
         let begun = self.state.next_event;
         if let Some(service) = self.service_mut(job.id) {
             service.begun = Some(begun);
-            service.wanted = wanted.max(spec.min_replicas).min(spec.max_replicas);
+            service.desired = desired.max(spec.min_replicas).min(spec.max_replicas);
         }
-        let text = match before {
+        let text = match previous {
             Some(old) if can_adopt(self.state, &old, job) => return self.adopt_replicas(&old, job),
             Some(old) => format!("begins to take over from job {}", old.id),
             None => "begins".to_owned(),
@@ -212,42 +227,51 @@ impl Transition<'_> {
     }
 
     /// Ends the newest version of a service, if an earlier one can go on.
-    pub(super) fn roll_back(&mut self, id: JobId, name: &ServiceName, why: &str) {
-        let versions = self.state.versions(name);
+    pub(super) fn roll_back(&mut self, id: JobId, name: &ServiceName, reason: &str) {
+        let versions = self.state.service_versions(name);
         let Some(((job, service), older)) = versions.split_last() else {
             return;
         };
-        let before = older.iter().rev().find(|(_, own)| own.has_passed());
-        if let Some((before, _)) = before.filter(|_| job.id == id) {
-            self.give_up(id, service.wanted, Some(before.id), why.to_owned());
+        let previous = older
+            .iter()
+            .rev()
+            .find(|(_, status)| status.can_take_over());
+        if let Some((previous, _)) = previous.filter(|_| job.id == id) {
+            self.fail_version(id, service.desired, Some(previous.id), reason.to_owned());
         }
     }
 
-    fn fail_to_start(&mut self, job: &Job, service: &ServiceProgress, before: Option<&Job>) {
-        if let Some(old) = before {
+    fn fail_to_start(&mut self, job: &Job, service: &ServiceStatus, previous: Option<&Job>) {
+        if let Some(old) = previous {
             self.hand_back_replicas(job, old);
         }
-        let why = format!("its replicas do not get ready; {}", service.failure);
-        self.give_up(job.id, service.wanted, before.map(|old| old.id), why);
+        let reason = format!("its replicas do not get ready; {}", service.failure);
+        self.fail_version(job.id, service.desired, previous.map(|old| old.id), reason);
     }
 
-    fn give_up(&mut self, id: JobId, wanted: u32, before: Option<JobId>, mut why: String) {
-        if let Some(before) = before {
-            why = format!("rolled back to job {before}: {why}");
-            self.job_event("service.rolled_back", id, &format!("is {why}"));
+    fn fail_version(
+        &mut self,
+        id: JobId,
+        desired: u32,
+        previous: Option<JobId>,
+        mut reason: String,
+    ) {
+        if let Some(previous) = previous {
+            reason = format!("rolled back to job {previous}: {reason}");
+            self.job_event("service.rolled_back", id, &format!("is {reason}"));
             let range = self
                 .state
-                .job(before)
+                .job(previous)
                 .filter(|_| self.state.cluster_version < RELEASE_0_5)
                 .and_then(|job| job.spec.service.clone());
-            if let Some((range, own)) = range.zip(self.service_mut(before)) {
-                own.wanted = wanted.max(range.min_replicas).min(range.max_replicas);
+            if let Some((range, status)) = range.zip(self.service_mut(previous)) {
+                status.desired = desired.max(range.min_replicas).min(range.max_replicas);
             }
         }
-        self.stop_service(id, Outcome::Failed { code: 1 }, why);
+        self.stop_service(id, FinalOutcome::Failed { code: 1 }, reason);
     }
 
-    fn fit(&mut self, service: JobId, replicas: &[Arc<Job>], target: usize) {
+    fn scale_to(&mut self, service: JobId, replicas: &[Arc<Job>], target: usize) {
         match replicas.get(target..) {
             Some(surplus) => self.cancel_replicas(surplus),
             None => self.add_replicas(service, target - replicas.len()),
@@ -256,10 +280,14 @@ impl Transition<'_> {
 
     fn cancel_replicas(&mut self, replicas: &[Arc<Job>]) {
         for replica in replicas {
-            if let Some(of) = replica.replica.as_ref().filter(|of| of.is_unresponsive) {
-                self.count_restart(of.service, replica.id, "it failed its liveness probe");
+            if let Some(status) = replica
+                .replica
+                .as_ref()
+                .filter(|status| status.is_unresponsive)
+            {
+                self.count_restart(status.service, replica.id, "it failed its liveness probe");
             }
-            // It is there, so nothing can be wrong with that.
+            // The replica exists, so cancelling it cannot fail.
             let _ = self.cancel_job(replica.id, "its service");
         }
     }

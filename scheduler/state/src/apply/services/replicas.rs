@@ -1,39 +1,39 @@
-//! The life of one replica: it gets ready, fails, and is started again for as long as its service wants it.
+//! The lifecycle of one replica: it becomes ready, fails, and is restarted for as long as its service needs it.
 
 use std::sync::Arc;
 
 use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS, MAX_MODELS_BEFORE_17};
-use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, Outcome, Readiness, TaskKey};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, ProbeStatus, TaskKey};
 
 use crate::apply::Rejection;
 use crate::apply::attempts::tasks::end_of_group;
-use crate::apply::transition::{Transition, short};
+use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::{RELEASE_0_5, REQUESTS_SINCE};
-use crate::{Job, ReplicaOf, replica_spec};
+use crate::{Job, ReplicaStatus, replica_spec};
 
-/// After a run of this length, a failure is a first one again.
-const STEADY_MS: u64 = 600_000;
-const LONGEST_PAUSE_MS: u64 = 300_000;
+/// A run of this length resets the restart backoff.
+const STABLE_RUN_MS: u64 = 600_000;
+const MAX_BACKOFF_MS: u64 = 300_000;
 
-/// Before a replica that has failed starts again: nothing at first, then doubling.
-pub(in crate::apply) fn pause_ms(job: &mut Job) -> u64 {
+/// Counts a replica's failure, and returns the delay before its restart: none at first, then doubling.
+pub(in crate::apply) fn next_backoff_ms(job: &mut Job) -> u64 {
     let last = job.past.last();
-    let was_steady =
-        last.is_some_and(|past| past.ended_ms.saturating_sub(past.started_ms) >= STEADY_MS);
-    let was_ready = job.replica.as_ref().is_some_and(|of| of.was_ready);
-    let before = if was_steady && was_ready {
+    let was_stable =
+        last.is_some_and(|past| past.ended_ms.saturating_sub(past.started_ms) >= STABLE_RUN_MS);
+    let was_ready = job.replica.as_ref().is_some_and(|status| status.was_ready);
+    let failures = if was_stable && was_ready {
         0
     } else {
         job.short_runs
     };
-    (job.short_runs, job.restarts) = (before.saturating_add(1), job.restarts.saturating_add(1));
-    let times = before
+    (job.short_runs, job.restarts) = (failures.saturating_add(1), job.restarts.saturating_add(1));
+    let factor = failures
         .checked_sub(1)
         .map_or(0, |doublings| 1 << doublings.min(20));
     let backoff_ms = job.spec.restart.backoff_ms;
     backoff_ms
-        .saturating_mul(times)
-        .min(LONGEST_PAUSE_MS.max(backoff_ms))
+        .saturating_mul(factor)
+        .min(MAX_BACKOFF_MS.max(backoff_ms))
 }
 
 impl Transition<'_> {
@@ -46,19 +46,21 @@ impl Transition<'_> {
             let mut job = Job::new(JobId(self.state.next_job), Arc::clone(&spec), self.now());
             self.state.next_job = self.state.next_job.saturating_add(1);
             job.not_before_ms = service.not_before_ms;
-            job.replica = Some(Box::new(ReplicaOf {
+            job.replica = Some(Box::new(ReplicaStatus {
                 service: id,
-                ..ReplicaOf::default()
+                ..ReplicaStatus::default()
             }));
             let replica = job.id;
-            self.state.derive_order(&job);
+            self.state.index_job(&job);
             self.state.jobs.insert(replica, Arc::new(job));
-            self.state.join_pending(replica);
-            if let Some(own) = self.state.job_mut(id).and_then(|job| job.service.as_mut()) {
-                own.replicas.insert(replica);
-                own.last_replica = own
+            self.state.add_pending(replica);
+            if let Some(service_status) =
+                self.state.job_mut(id).and_then(|job| job.service.as_mut())
+            {
+                service_status.replicas.insert(replica);
+                service_status.last_replica = service_status
                     .last_replica
-                    .filter(|_| own.failures > 0)
+                    .filter(|_| service_status.failures > 0)
                     .or(Some(replica));
             }
             self.job_event(
@@ -73,44 +75,50 @@ impl Transition<'_> {
         &mut self,
         id: JobId,
         epoch: Epoch,
-        readiness: &Readiness,
+        readiness: &ProbeStatus,
     ) -> Result<(), Rejection> {
-        let job = Arc::clone(self.known_job(id)?);
+        let job = Arc::clone(self.require_job(id)?);
         let attempt = job
             .attempt
             .as_ref()
             .filter(|attempt| attempt.epoch == epoch);
         let attempt = attempt.ok_or(Rejection::StaleEpoch { job: id, epoch })?;
-        let before = job.replica.as_ref().ok_or(Rejection::NoService(id))?;
+        let before = job.replica.as_ref().ok_or(Rejection::NotAService(id))?;
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return Ok(());
         }
         let unready = match readiness {
-            Readiness::Ready(_) => None,
-            Readiness::NotReady(why) | Readiness::Dead(why) => Some(short(why)),
+            ProbeStatus::Ready(_) => None,
+            ProbeStatus::NotReady(reason) | ProbeStatus::Dead(reason) => {
+                Some(truncate_reason(reason))
+            }
         };
-        if let Some(of) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
-            of.was_ready |= unready.is_none();
-            of.is_unresponsive &= unready.is_some();
-            of.unready.clone_from(&unready);
+        if let Some(status) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
+            status.was_ready |= unready.is_none();
+            status.is_unresponsive &= unready.is_some();
+            status.unready.clone_from(&unready);
         }
-        self.look_at_service(id);
-        let passed = before.was_ready && before.unready.is_none();
+        self.mark_service_due(id);
+        let was_passing = before.was_ready && before.unready.is_none();
         match (readiness, unready) {
-            (Readiness::Ready(models), _) if !passed => {
+            (ProbeStatus::Ready(models), _) if !was_passing => {
                 let took_ms = self.now().saturating_sub(attempt.started_ms);
                 self.set_models(id, before.service, models);
-                self.got_ready(before.service, (!before.was_ready).then_some(took_ms));
+                self.on_replica_ready(before.service, (!before.was_ready).then_some(took_ms));
                 self.job_event("replica.ready", id, "is ready");
             }
-            (Readiness::Ready(models), _) => self.set_models(id, before.service, models),
-            (Readiness::NotReady(_), Some(why)) if passed => {
-                self.job_event("replica.not_ready", id, &format!("gets no requests: {why}"));
+            (ProbeStatus::Ready(models), _) => self.set_models(id, before.service, models),
+            (ProbeStatus::NotReady(_), Some(reason)) if was_passing => {
+                self.job_event(
+                    "replica.not_ready",
+                    id,
+                    &format!("gets no requests: {reason}"),
+                );
             }
-            (Readiness::Dead(_), Some(reason)) => {
+            (ProbeStatus::Dead(_), Some(reason)) => {
                 self.job_event("job.hung", id, &format!("is stopped: {reason}"));
-                self.stop(id, AttemptEnd::Hung { reason });
-                self.review(id);
+                self.stop_attempt(id, AttemptEnd::Hung { reason });
+                self.advance_attempt(id);
             }
             _ => {}
         }
@@ -118,22 +126,26 @@ impl Transition<'_> {
     }
 
     pub(super) fn record_unresponsive(&mut self, id: JobId, epoch: Epoch) -> Result<(), Rejection> {
-        let attempt = self.known_job(id)?.attempt.as_ref();
+        let attempt = self.require_job(id)?.attempt.as_ref();
         if !attempt
             .is_some_and(|attempt| attempt.epoch == epoch && attempt.phase == AttemptPhase::Running)
         {
             return Err(Rejection::StaleEpoch { job: id, epoch });
         }
-        let of = self.state.job_mut(id).and_then(|job| job.replica.as_mut());
-        let of = of.ok_or(Rejection::NoService(id))?;
-        of.is_unresponsive = of.unready.is_some();
-        self.look_at_service(id);
+        let status = self.state.job_mut(id).and_then(|job| job.replica.as_mut());
+        let status = status.ok_or(Rejection::NotAService(id))?;
+        status.is_unresponsive = status.unready.is_some();
+        self.mark_service_due(id);
         Ok(())
     }
 
-    /// A task has exited 0. If that ends a replica's server unasked, the attempt has failed: vLLM exits so when its engine dies.
-    pub(in crate::apply) fn replica_task_done(&mut self, TaskKey { job: id, rank, .. }: TaskKey) {
-        if self.state.served.is_empty() || self.state.cluster_version < RELEASE_0_5 {
+    /// Handles a task's exit with code 0. If that ends a replica's server unasked, the attempt has failed: vLLM exits 0
+    /// when its engine dies.
+    pub(in crate::apply) fn on_replica_task_done(
+        &mut self,
+        TaskKey { job: id, rank, .. }: TaskKey,
+    ) {
+        if self.state.services.is_empty() || self.state.cluster_version < RELEASE_0_5 {
             return;
         }
         if let Some(job) = self.state.job(id).filter(|job| job.replica.is_some())
@@ -144,7 +156,7 @@ impl Transition<'_> {
             && (rank.0 == 0 || end_of_group(self.state, job) == Some(AttemptEnd::Completed))
         {
             let reason = "a server must run until it is stopped".to_owned();
-            self.stop(
+            self.stop_attempt(
                 id,
                 AttemptEnd::Failed {
                     rank,
@@ -156,21 +168,21 @@ impl Transition<'_> {
     }
 
     /// Counts a replica's failure in its service, which outlives the replica.
-    pub(super) fn count_restart(&mut self, service: JobId, replica: JobId, why: &str) {
+    pub(super) fn count_restart(&mut self, service: JobId, replica: JobId, reason: &str) {
         if self.state.cluster_version >= RELEASE_0_5
             && let Some(job) = self.state.job_mut(service)
-            && let Some(progress) = &mut job.service
+            && let Some(status) = &mut job.service
         {
             job.restarts = job.restarts.saturating_add(1);
-            progress.last_restart_cause = short(&format!("replica {replica}: {why}"));
+            status.last_restart_cause = truncate_reason(&format!("replica {replica}: {reason}"));
         }
     }
 
-    fn got_ready(&mut self, id: JobId, took_ms: Option<u64>) {
+    fn on_replica_ready(&mut self, id: JobId, took_ms: Option<u64>) {
         let Some(service) = self.service_mut(id) else {
             return;
         };
-        let was_proven = service.is_proven();
+        let was_proven = service.has_been_ready();
         if let Some(took_ms) = took_ms {
             service.start_ms = Some(
                 service
@@ -184,12 +196,12 @@ impl Transition<'_> {
         }
     }
 
-    /// A service has its first ready replica: its time limit and its dependents start.
+    /// Records a service's first ready replica, which starts its time limit and releases its dependents.
     pub(super) fn begin_serving(&mut self, id: JobId) {
         let now = self.now();
         if let Some(job) = self.state.job_mut(id) {
             job.first_started_ms = Some(now);
-            self.ended.push(id);
+            self.dependents_due.push(id);
             self.job_event("service.ready", id, "serves");
         }
     }
@@ -198,77 +210,87 @@ impl Transition<'_> {
         if models.is_empty() {
             return;
         }
-        let is_by_replica = self.state.cluster_version >= REQUESTS_SINCE;
-        let most = match is_by_replica {
+        let is_per_replica = self.state.cluster_version >= REQUESTS_SINCE;
+        let max_models = match is_per_replica {
             true => MAX_MODELS,
             false => MAX_MODELS_BEFORE_17,
         };
         let valid = models.iter().filter(|model| model.len() <= MAX_MODEL_BYTES);
-        let valid = Vec::from_iter(valid.take(most).cloned());
-        if is_by_replica && valid.len() < models.len() {
+        let valid = Vec::from_iter(valid.take(max_models).cloned());
+        if is_per_replica && valid.len() < models.len() {
             let text = format!(
-                "lists models that get no requests by name: the limits are {most} names of {MAX_MODEL_BYTES} bytes"
+                "lists models that get no requests by name: the limits are {max_models} names of {MAX_MODEL_BYTES} bytes"
             );
             self.job_event("replica.models_left_out", replica, &text);
         }
-        let job = self.state.job_mut(replica).filter(|_| is_by_replica);
-        if let Some(of) = job.and_then(|job| job.replica.as_mut()) {
-            of.models.clone_from(&valid);
+        let job = self.state.job_mut(replica).filter(|_| is_per_replica);
+        if let Some(status) = job.and_then(|job| job.replica.as_mut()) {
+            status.models.clone_from(&valid);
         }
         if let Some(service) = self.service_mut(service) {
             service.models = valid;
         }
     }
 
-    /// An attempt is over. One that has failed before it was ready counts against its service.
-    pub(in crate::apply) fn replica_stopped(&mut self, id: JobId, end: &AttemptEnd, why: &str) {
-        let Some(of) = self.state.job(id).and_then(|job| job.replica.as_deref()) else {
+    /// Handles the end of a replica's attempt. A failure before it was ready counts against its service.
+    pub(in crate::apply) fn on_replica_stopped(
+        &mut self,
+        id: JobId,
+        end: &AttemptEnd,
+        reason: &str,
+    ) {
+        let Some(status) = self.state.job(id).and_then(|job| job.replica.as_deref()) else {
             return;
         };
         let failures = match end {
-            _ if of.was_ready => 0,
+            _ if status.was_ready => 0,
             AttemptEnd::Completed | AttemptEnd::Failed { .. } => 1,
-            // It has had all the time that a start gets.
+            // The replica has used up its start timeout.
             AttemptEnd::Hung { .. } => u32::MAX,
             _ => 0,
         };
-        let service = of.service;
-        self.count_failures(service, id, failures, why);
+        let service = status.service;
+        self.count_failures(service, id, failures, reason);
         if !matches!(end, AttemptEnd::Cancelled | AttemptEnd::Evicted { .. }) {
-            self.count_restart(service, id, why);
+            self.count_restart(service, id, reason);
         }
-        if let Some(of) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
-            of.is_unresponsive = false;
+        if let Some(status) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
+            status.is_unresponsive = false;
         }
     }
 
-    fn count_failures(&mut self, service: JobId, replica: JobId, failures: u32, why: &str) {
+    fn count_failures(&mut self, service: JobId, replica: JobId, failures: u32, reason: &str) {
         if let Some(service) = self.service_mut(service).filter(|_| failures > 0) {
             service.failures = service.failures.saturating_add(failures);
-            service.failure = short(&format!("replica {replica}: {why}"));
+            service.failure = truncate_reason(&format!("replica {replica}: {reason}"));
             service.last_replica = Some(replica);
         }
     }
 
-    /// A job is about to leave the state.
-    pub(in crate::apply) fn leave_service(&mut self, id: JobId, outcome: Outcome, why: &str) {
-        if self.state.served.is_empty() {
+    /// Detaches a job from its service, if it has one, before the job leaves the state.
+    pub(in crate::apply) fn leave_service(
+        &mut self,
+        id: JobId,
+        outcome: FinalOutcome,
+        reason: &str,
+    ) {
+        if self.state.services.is_empty() {
             return;
         }
-        self.look_at_service(id);
-        let Some(of) = self.state.job(id).and_then(|job| job.replica.as_deref()) else {
+        self.mark_service_due(id);
+        let Some(status) = self.state.job(id).and_then(|job| job.replica.as_deref()) else {
             return;
         };
-        let service = of.service;
+        let service = status.service;
         self.count_failures(
             service,
             id,
-            if outcome == Outcome::Cancelled {
+            if outcome == FinalOutcome::Cancelled {
                 0
             } else {
                 u32::MAX
             },
-            why,
+            reason,
         );
         if let Some(service) = self.service_mut(service) {
             service.replicas.remove(&id);

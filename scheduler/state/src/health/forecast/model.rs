@@ -1,64 +1,65 @@
-//! The parameters: what each clue weighs, and from which sum on a GPU is left.
+//! The failure forecast model: its features, their weights, and the threshold for taking a GPU out of service.
 //!
-//! A logistic model: the chance that a GPU breaks within a day is 1 / (1 + e^-s), where s is `BIAS` plus the weight of
-//! each clue times x / (x + half). So no clue can say more than its weight, however large it gets, and which ones spoke is
-//! plain to see.
+//! The model is logistic. The probability that a GPU fails within a day is 1 / (1 + e^-s), where s is the bias plus
+//! each feature's weight times x / (x + `half_saturation`). So no feature contributes more than its weight, and each
+//! contribution is easy to see.
 //!
-//! **Where the numbers come from.** `half` is from what is published: NVIDIA's DCGM warns from 8 PCIe replays a minute on,
-//! and takes NVLink checksum errors seriously at rates above 100 a second only (`dcgm_gpu_hardware_limits.h`). Weights, bias
-//! and threshold are printed by `berth-sim forecast fit`, which makes them from a seed to the bit; a test holds them equal.
-//! How good they are on GPUs that fail in other ways says `berth-sim forecast score`; docs/benchmarks.md has the figures.
+//! **Sources.** `half_saturation` follows published limits: NVIDIA's DCGM warns from 8 PCIe replays a minute, and takes
+//! NVLink checksum errors seriously only above 100 a second (`dcgm_gpu_hardware_limits.h`). `berth-sim forecast fit`
+//! prints the weights, bias and threshold, bit-exactly from a seed, and a test compares them. `berth-sim forecast
+//! score` evaluates them on GPUs that fail in other ways; docs/benchmarks.md has the results.
 
-use super::trend::{CLUES as COUNT, Clues};
+use super::trend::{FEATURE_COUNT as COUNT, ForecastFeatures};
 
-/// Something that speaks against a GPU.
+/// A warning sign that is an input of the model.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Clue {
-    /// What is counted, as it follows a number.
-    pub what: &'static str,
-    /// How much of it is half as bad as it gets.
-    pub half: f64,
+pub struct ForecastFeature {
+    /// The text that follows the value in a message.
+    pub description: &'static str,
+    /// The value at which the feature contributes half its weight.
+    pub half_saturation: f64,
 }
 
-const fn clue(what: &'static str, half: f64) -> Clue {
-    Clue { what, half }
+const fn feature(description: &'static str, half_saturation: f64) -> ForecastFeature {
+    ForecastFeature {
+        description,
+        half_saturation,
+    }
 }
 
-/// All clues.
-pub const CLUES: [Clue; COUNT] = [
-    clue("memory errors corrected within an hour", 100.0),
-    clue("half hours of a day with corrected memory errors", 6.0),
-    clue(
+pub const FEATURES: [ForecastFeature; COUNT] = [
+    feature("memory errors corrected within an hour", 100.0),
+    feature("half hours of a day with corrected memory errors", 6.0),
+    feature(
         "half hours of a day with ever more corrected memory errors",
         4.0,
     ),
-    clue("rows of memory replaced within a day", 1.0),
-    clue("PCIe packets sent again within an hour", 480.0),
-    clue("half hours of a day with PCIe packets sent again", 6.0),
-    clue("NVLink errors within an hour", 10_000.0),
-    clue("half hours of a day with NVLink errors", 6.0),
-    clue("errors announced within a day that are no program's", 1.0),
-    clue("°C more above its peers than usual", 5.0),
-    clue("% of an hour slowed down by hardware", 20.0),
-    clue("% slower than its peers", 10.0),
-    clue("ms longer to look at than its neighbours", 100.0),
+    feature("rows of memory replaced within a day", 1.0),
+    feature("PCIe packets sent again within an hour", 480.0),
+    feature("half hours of a day with PCIe packets sent again", 6.0),
+    feature("NVLink errors within an hour", 10_000.0),
+    feature("half hours of a day with NVLink errors", 6.0),
+    feature("errors announced within a day that are no program's", 1.0),
+    feature("°C more above its peers than usual", 5.0),
+    feature("% of an hour slowed down by hardware", 20.0),
+    feature("% slower than its peers", 10.0),
+    feature("ms longer to look at than its neighbours", 100.0),
 ];
 
-/// Weights, by clue.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Weights {
-    /// Without any clue.
+pub struct ForecastWeights {
+    /// The logit when all features are 0.
     pub bias: f64,
-    /// At most, by clue; never less than 0.
-    pub clues: [f64; COUNT],
-    /// A GPU is left from this sum on.
+    /// The maximum contribution of each feature; never negative.
+    pub features: [f64; COUNT],
+    /// The logit from which a GPU is forecast to fail.
     pub threshold: f64,
 }
 
 /// The weights that masters use, as `berth-sim forecast fit` prints them.
-pub const FITTED: Weights = Weights {
+pub const FITTED: ForecastWeights = ForecastWeights {
     bias: -9.542130191108068,
-    clues: [
+    features: [
         5.468975743970633,   // memory errors corrected within an hour
         0.0,                 // half hours of a day with corrected memory errors
         1.2947990748046492,  // half hours of a day with ever more corrected memory errors
@@ -76,21 +77,22 @@ pub const FITTED: Weights = Weights {
     threshold: -1.5544210389667208,
 };
 
-/// How bad each clue is, from 0 to less than 1.
-pub fn severities(clues: &Clues) -> Clues {
-    std::array::from_fn(|at| clues[at] / (clues[at] + CLUES[at].half))
+/// Maps each feature to a severity from 0 to less than 1.
+pub fn severities(features: &ForecastFeatures) -> ForecastFeatures {
+    std::array::from_fn(|index| {
+        features[index] / (features[index] + FEATURES[index].half_saturation)
+    })
 }
 
-impl Weights {
-    /// What the clues sum up to.
-    pub fn sum(&self, clues: &Clues) -> f64 {
-        let parts = self.parts(clues);
-        parts.iter().fold(self.bias, |sum, part| sum + part)
+impl ForecastWeights {
+    /// Returns the log-odds of a failure within a day.
+    pub fn logit(&self, features: &ForecastFeatures) -> f64 {
+        let contributions = self.contributions(features);
+        contributions.iter().fold(self.bias, |sum, part| sum + part)
     }
 
-    /// What each clue adds.
-    pub(super) fn parts(&self, clues: &Clues) -> [f64; COUNT] {
-        let severities = severities(clues);
-        std::array::from_fn(|at| self.clues[at] * severities[at])
+    pub(super) fn contributions(&self, features: &ForecastFeatures) -> [f64; COUNT] {
+        let severities = severities(features);
+        std::array::from_fn(|index| self.features[index] * severities[index])
     }
 }

@@ -1,163 +1,162 @@
-//! What is remembered of one GPU's readings: the same small amount, however long it is watched.
+//! Summarises one GPU's readings in constant space.
 //!
-//! Sums forget at a steady pace, by the time that passed and not by the number of readings. A new watcher knows nothing and
-//! takes a while to be sure of anything, which errs on the side of leaving a GPU alone.
+//! Sums decay exponentially with elapsed time, not with the number of readings. A new monitor starts from zero and
+//! needs time to reach a finding, which errs on the side of leaving a GPU alone.
 
 use berth_types::GpuDigest;
 
 use crate::health::monitor::HARDWARE_SLOWDOWN;
 
-/// What happened within about an hour, and within about a day.
+/// The time constant of short-term sums. Long-term sums use `DAY_MS`.
 const HOUR_MS: f64 = 3_600_000.0;
 const DAY_MS: f64 = 24.0 * HOUR_MS;
-/// Growth within this time counts as one spell, so that many errors at once are no trend.
-const SPELL_MS: u64 = 1_800_000;
+/// Increases within one bucket of this length count once, so that a burst of errors is not a trend.
+const BUCKET_MS: u64 = 1_800_000;
 
-/// How many things a forecast looks at.
-pub(super) const CLUES: usize = 13;
+pub(super) const FEATURE_COUNT: usize = 13;
 
-/// One number for each of [`CLUES`](super::model::CLUES), in its unit; 0 where nothing speaks against the GPU.
-pub type Clues = [f64; CLUES];
+/// One value for each of [`FEATURES`](super::model::FEATURES), in its unit; 0 means no sign of trouble.
+pub type ForecastFeatures = [f64; FEATURE_COUNT];
 
-/// The trend of one GPU.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Trend {
+pub(super) struct GpuTrend {
     at_ms: u64,
-    corrected: Growth,
-    rows: Growth,
-    replays: Growth,
-    links: Growth,
-    /// Degrees above its peers within an hour and within a day, once it had any: some places are always hotter.
-    hotter: Option<(f64, f64)>,
-    /// Percent below the clocks of its peers.
-    slower: f64,
-    /// Percent of the time in which hardware held its clocks down.
-    held_down: f64,
-    /// Milliseconds that a look takes longer than at the node's other GPUs: a busy host is no GPU's fault.
-    look_ms: f64,
+    corrected: CounterTrend,
+    rows: CounterTrend,
+    replays: CounterTrend,
+    links: CounterTrend,
+    /// Degrees above the GPU's peers, averaged over an hour and over a day, since some slots are always hotter. `None`
+    /// until it has had peers.
+    temp_excess_c: Option<(f64, f64)>,
+    /// The clock deficit against the GPU's peers.
+    slower_pct: f64,
+    /// The share of time under hardware slowdown.
+    throttled_pct: f64,
+    /// The polling time beyond that of the node's other GPUs, so that a busy host does not count against a GPU.
+    extra_poll_ms: f64,
 }
 
-/// How a counter grew.
+/// The recent increase of an error counter.
 #[derive(Clone, Copy, Debug, Default)]
-struct Growth {
+struct CounterTrend {
     last: Option<u64>,
     hour: f64,
     day: f64,
-    /// Spells with growth within a day, and the number of the last one.
-    spells: f64,
-    spell: u64,
+    /// The number of buckets with an increase within about a day.
+    active_buckets: f64,
+    last_bucket: u64,
 }
 
-/// What GPUs under the same load show at the moment.
+/// The current median readings of GPUs under the same load.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Peers {
+pub(super) struct PeerMedians {
     pub(super) temp_c: f64,
     pub(super) sm_mhz: f64,
 }
 
-impl Trend {
-    /// Takes a reading. `peers` are absent while it has none that do the same as it does; `usual_look_us` is what a look at
-    /// the node's other GPUs takes.
-    pub(super) fn take(
+impl GpuTrend {
+    /// Adds a reading. `peers` is `None` while no other GPU does the same work; `baseline_poll_us` is the polling time
+    /// of the node's other GPUs.
+    pub(super) fn observe(
         &mut self,
         digest: &GpuDigest,
-        peers: Option<Peers>,
-        usual_look_us: Option<f64>,
+        peers: Option<PeerMedians>,
+        baseline_poll_us: Option<f64>,
     ) {
-        let passed_ms = match self.at_ms {
+        let elapsed_ms = match self.at_ms {
             0 => 0.0,
             at_ms => digest.at_ms.saturating_sub(at_ms) as f64,
         };
         self.at_ms = digest.at_ms;
-        let spell = digest.at_ms / SPELL_MS;
-        for (growth, now) in [
+        let bucket = digest.at_ms / BUCKET_MS;
+        for (growth, value) in [
             (&mut self.corrected, digest.ecc_corrected),
             (&mut self.rows, digest.rows_replaced),
             (&mut self.replays, digest.pcie_replays),
             (&mut self.links, digest.nvlink_errors),
         ] {
-            growth.take(now, passed_ms, spell);
+            growth.observe(value, elapsed_ms, bucket);
         }
-        let in_an_hour = 1.0 - kept(passed_ms, HOUR_MS);
-        let near = |mean: &mut f64, now: f64, pace: f64| *mean += (now - *mean) * pace;
+        let hour_weight = 1.0 - decay_factor(elapsed_ms, HOUR_MS);
+        let smooth = |mean: &mut f64, value: f64, weight: f64| *mean += (value - *mean) * weight;
         if let (Some(peers), Some(temp_c), Some(mhz)) = (peers, digest.temp_c, digest.sm_mhz) {
             let above_c = temp_c as f64 - peers.temp_c;
-            let (hotter, usually) = self.hotter.get_or_insert((above_c, above_c));
-            near(hotter, above_c, in_an_hour);
-            near(usually, above_c, 1.0 - kept(passed_ms, DAY_MS));
-            let slower = 100.0 * (1.0 - mhz as f64 / peers.sm_mhz.max(1.0));
-            near(&mut self.slower, slower, in_an_hour);
+            let (hourly, daily) = self.temp_excess_c.get_or_insert((above_c, above_c));
+            smooth(hourly, above_c, hour_weight);
+            smooth(daily, above_c, 1.0 - decay_factor(elapsed_ms, DAY_MS));
+            let slower_pct = 100.0 * (1.0 - mhz as f64 / peers.sm_mhz.max(1.0));
+            smooth(&mut self.slower_pct, slower_pct, hour_weight);
         }
         if let Some(throttle) = digest.throttle {
-            let held_down = if throttle & HARDWARE_SLOWDOWN != 0 {
+            let throttled_pct = if throttle & HARDWARE_SLOWDOWN != 0 {
                 100.0
             } else {
                 0.0
             };
-            near(&mut self.held_down, held_down, in_an_hour);
+            smooth(&mut self.throttled_pct, throttled_pct, hour_weight);
         }
-        if let (Some(took_us), Some(usual_us)) = (digest.took_us, usual_look_us) {
-            let longer_ms = (took_us as f64 - usual_us) / 1_000.0;
-            near(&mut self.look_ms, longer_ms, in_an_hour);
+        if let (Some(took_us), Some(baseline_us)) = (digest.took_us, baseline_poll_us) {
+            let longer_ms = (took_us as f64 - baseline_us) / 1_000.0;
+            smooth(&mut self.extra_poll_ms, longer_ms, hour_weight);
         }
     }
 
-    /// What speaks against the GPU, with the errors that its driver announced within a day and that are not a program's.
-    pub(super) fn clues(&self, errors: usize) -> Clues {
+    /// Returns the model's inputs. `errors` counts the last day's XIDs that no application caused.
+    pub(super) fn features(&self, errors: usize) -> ForecastFeatures {
         let corrected = &self.corrected;
-        let clues = [
+        let features = [
             corrected.hour,
-            corrected.spells,
-            corrected.spells * corrected.rise(),
+            corrected.active_buckets,
+            corrected.active_buckets * corrected.rise(),
             self.rows.day,
             self.replays.hour,
-            self.replays.spells,
+            self.replays.active_buckets,
             self.links.hour,
-            self.links.spells,
+            self.links.active_buckets,
             errors as f64,
-            self.hotter
-                .map_or(0.0, |(hotter, usually)| hotter - usually),
-            self.held_down,
-            self.slower,
-            self.look_ms,
+            self.temp_excess_c
+                .map_or(0.0, |(hourly, daily)| hourly - daily),
+            self.throttled_pct,
+            self.slower_pct,
+            self.extra_poll_ms,
         ];
-        clues.map(|clue| clue.max(0.0))
+        features.map(|feature| feature.max(0.0))
     }
 
     /// Percent below the clocks of GPUs under the same load, within about an hour of such load.
     pub(super) fn slower_pct(&self) -> f64 {
-        self.slower
+        self.slower_pct
     }
 }
 
-impl Growth {
-    fn take(&mut self, now: Option<u64>, passed_ms: f64, spell: u64) {
-        // A counter that begins anew with its driver has not grown.
-        let grown = match (now, self.last) {
-            (Some(now), Some(last)) => now.saturating_sub(last) as f64,
+impl CounterTrend {
+    fn observe(&mut self, value: Option<u64>, elapsed_ms: f64, bucket: u64) {
+        // A counter that was reset with its driver has not increased.
+        let increase = match (value, self.last) {
+            (Some(value), Some(last)) => value.saturating_sub(last) as f64,
             _ => 0.0,
         };
-        self.last = now.or(self.last);
-        let a_day = kept(passed_ms, DAY_MS);
-        self.hour = self.hour * kept(passed_ms, HOUR_MS) + grown;
-        self.day = self.day * a_day + grown;
-        self.spells *= a_day;
-        if grown > 0.0 && spell != self.spell {
-            self.spells += 1.0;
-            self.spell = spell;
+        self.last = value.or(self.last);
+        let day_decay = decay_factor(elapsed_ms, DAY_MS);
+        self.hour = self.hour * decay_factor(elapsed_ms, HOUR_MS) + increase;
+        self.day = self.day * day_decay + increase;
+        self.active_buckets *= day_decay;
+        if increase > 0.0 && bucket != self.last_bucket {
+            self.active_buckets += 1.0;
+            self.last_bucket = bucket;
         }
     }
 
-    /// Part of the last hour's growth that is more than a usual hour of the day.
+    /// Returns the fraction of the last hour's increase that exceeds the day's hourly mean.
     fn rise(&self) -> f64 {
-        let usual = self.day * (HOUR_MS / DAY_MS);
-        ((self.hour - usual) / (self.hour + 1.0)).max(0.0)
+        let hourly_mean = self.day * (HOUR_MS / DAY_MS);
+        ((self.hour - hourly_mean) / (self.hour + 1.0)).max(0.0)
     }
 }
 
-/// What is left of a sum after some time: e to the power of -passed / pace, to the second order, so that it is the same to
-/// the bit on every machine.
-fn kept(passed_ms: f64, pace_ms: f64) -> f64 {
-    let x = passed_ms / pace_ms;
+/// Approximates exp(-elapsed / time constant) to the second order, so that the result is bit-identical on every
+/// machine.
+fn decay_factor(elapsed_ms: f64, time_constant_ms: f64) -> f64 {
+    let x = elapsed_ms / time_constant_ms;
     1.0 / (1.0 + x + 0.5 * x * x)
 }

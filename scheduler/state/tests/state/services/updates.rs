@@ -1,68 +1,69 @@
-//! The capacity of a service through updates, edits and failures, and its time limit.
+//! Tests of a service's capacity during updates, edits and failures, and of its time limit.
 
 use std::sync::Arc;
 
 use berth_state::command::REQUESTS_SINCE;
 use berth_state::{Command, query};
-use berth_types::{AttemptEnd, Check, JobId, JobSpec, QueueChange, ServiceSpec};
+use berth_types::{AttemptEnd, JobId, JobSpec, QueueChange, ServiceProbe, ServiceSpec};
 
-use super::{routed, step};
+use super::{next_replica_step, routed_replicas};
 use crate::make;
-use crate::script::Script;
+use crate::script::LifecycleScript;
 
-/// A service whose replicas have so many CPUs.
-fn chat(replicas: &str, cpus: u32, files_digest: u64) -> JobSpec {
+/// Returns the spec of a service with `cpus` CPUs per replica.
+fn chat_spec(replicas: &str, cpus: u32, files_digest: u64) -> JobSpec {
     let mut spec = make::job("chat", 1);
     (
         spec.groups[0].resources.milligpu,
         spec.groups[0].resources.millicpu,
     ) = (0, 1_000 * cpus);
-    spec.service = Some(super::spec(replicas, false));
-    settings(&mut spec).files_digest = Some(files_digest);
+    spec.service = Some(super::service_spec(replicas, false));
+    service_mut(&mut spec).files_digest = Some(files_digest);
     spec
 }
 
-fn settings(spec: &mut JobSpec) -> &mut ServiceSpec {
+fn service_mut(spec: &mut JobSpec) -> &mut ServiceSpec {
     Arc::make_mut(spec.service.as_mut().expect("a service"))
 }
 
-fn submit(script: &mut Script, spec: JobSpec) -> u64 {
+fn submit(script: &mut LifecycleScript, spec: JobSpec) -> u64 {
     let id = script.state.next_job;
     script.apply("submit", vec![make::submit(make::key(1_000_000, id), spec)]);
     id
 }
 
-/// Starts and stops replicas until none is left to. Returns each count of routed replicas that are older and newer than `update`.
-fn settle(script: &mut Script, update: u64) -> Vec<(usize, usize)> {
+/// Starts and stops replicas until the service is stable. Returns the successive counts of routed replicas as (older
+/// than job `update`, newer).
+fn settle(script: &mut LifecycleScript, update: u64) -> Vec<(usize, usize)> {
     let mut counts = Vec::new();
     loop {
-        let routed = routed(&script.state);
+        let routed = routed_replicas(&script.state);
         counts.push((
             routed.range(..update).count(),
             routed.range(update..).count(),
         ));
-        let Some(mut line) = step(&script.state, 0, false) else {
+        let Some(mut line) = next_replica_step(&script.state, 0, false) else {
             counts.dedup();
             return counts;
         };
         if line.starts_with("start") {
             line += &format!(" port={}", 20_100 + 2 * script.state.next_event);
         }
-        let printed = script.line(&line);
-        assert!(!printed.contains("refused"), "{printed}");
+        let output = script.run_line(&line);
+        assert!(!output.contains("refused"), "{output}");
     }
 }
 
-fn serving(spec: JobSpec) -> Script {
-    let mut script = Script::new();
-    script.line("node n0 services=yes cpu=64 ports=2000");
+fn start_service(spec: JobSpec) -> LifecycleScript {
+    let mut script = LifecycleScript::new();
+    script.run_line("node n0 services=yes cpu=64 ports=2000");
     submit(&mut script, spec);
     settle(&mut script, 0);
     script
 }
 
 #[test]
-fn old_replicas_go_only_as_new_ones_cover_their_share() {
+fn old_replicas_stop_only_as_new_ones_replace_their_capacity() {
     for (old, new, expected) in [
         (("4", 1), ("1", 4), &[(4, 0), (0, 1)][..]),
         (("5", 1), ("2", 1), &[(5, 0), (3, 1), (0, 2)]),
@@ -73,18 +74,18 @@ fn old_replicas_go_only_as_new_ones_cover_their_share() {
             &[(2, 0), (2, 1), (1, 2), (1, 3), (0, 4)],
         ),
     ] {
-        let mut script = serving(chat(old.0, old.1, 1));
-        let update = submit(&mut script, chat(new.0, new.1, 2));
+        let mut script = start_service(chat_spec(old.0, old.1, 1));
+        let update = submit(&mut script, chat_spec(new.0, new.1, 2));
         assert_eq!(settle(&mut script, update), expected, "{old:?} {new:?}");
         assert!(script.state.job(JobId(1)).is_none());
     }
 }
 
 #[test]
-fn cluster_version_17_keeps_its_rules() {
-    let mut script = serving(chat("4", 1, 1));
+fn cluster_version_17_keeps_old_update_behaviour() {
+    let mut script = start_service(chat_spec("4", 1, 1));
     script.state.cluster_version = REQUESTS_SINCE;
-    let update = submit(&mut script, chat("1", 1, 1));
+    let update = submit(&mut script, chat_spec("1", 1, 1));
     assert_eq!(
         script.state.jobs[&JobId(update)]
             .spec
@@ -95,70 +96,76 @@ fn cluster_version_17_keeps_its_rules() {
 }
 
 #[test]
-fn an_update_in_place_frees_a_large_replica_for_small_ones() {
-    let (mut script, mut small) = (serving(chat("1", 4, 1)), chat("4", 1, 1));
-    settings(&mut small).in_place = true;
+fn in_place_update_stops_large_replica_for_small_ones() {
+    let (mut script, mut small) = (start_service(chat_spec("1", 4, 1)), chat_spec("4", 1, 1));
+    service_mut(&mut small).in_place = true;
     submit(&mut script, small);
-    assert!(routed(&script.state).is_empty());
+    assert!(routed_replicas(&script.state).is_empty());
 }
 
 #[test]
-fn the_old_version_follows_the_load_and_outlives_one_that_never_starts() {
-    let mut script = serving(chat("1-6", 1, 1));
-    let update = submit(&mut script, chat("1-2", 4, 2));
-    script.line("want 1 5");
-    let wanted = |script: &Script, id| {
+fn old_version_keeps_scaling_and_survives_failed_update() {
+    let mut script = start_service(chat_spec("1-6", 1, 1));
+    let update = submit(&mut script, chat_spec("1-2", 4, 2));
+    script.run_line("want 1 5");
+    let desired = |script: &LifecycleScript, id| {
         script.state.jobs[&JobId(id)]
             .service
             .as_ref()
             .expect("a service")
-            .wanted
+            .desired
     };
-    assert_eq!((wanted(&script, 1), wanted(&script, update)), (5, 2));
-    let printed = script.line("repeat 1 start 4 n0: ; running 4 ; dead 4 ; exit 4 137");
-    assert!(printed.contains("rolled back"), "{printed}");
+    assert_eq!((desired(&script, 1), desired(&script, update)), (5, 2));
+    let output = script.run_line("repeat 1 start 4 n0: ; running 4 ; dead 4 ; exit 4 137");
+    assert!(output.contains("rolled back"), "{output}");
     settle(&mut script, 0);
-    assert_eq!(routed(&script.state).len(), 5);
+    assert_eq!(routed_replicas(&script.state).len(), 5);
 }
 
 #[test]
-fn an_update_that_fails_halfway_keeps_the_capacity() {
-    let mut script = serving(chat("4", 1, 1));
-    let update = submit(&mut script, chat("4", 1, 2));
+fn update_that_fails_halfway_preserves_capacity() {
+    let mut script = start_service(chat_spec("4", 1, 1));
+    let update = submit(&mut script, chat_spec("4", 1, 2));
     for (replica, port) in [(7, 21_800), (8, 21_810)] {
-        script.line(&format!(
+        script.run_line(&format!(
             "repeat 1 start {replica} n0: port={port} ; running {replica} ; ready {replica}"
         ));
     }
-    let printed = script.line("repeat 1 start 9 n0: ; running 9 ; dead 9 ; exit 9 137");
-    assert!(printed.contains("rolled back"), "{printed}");
+    let output = script.run_line("repeat 1 start 9 n0: ; running 9 ; dead 9 ; exit 9 137");
+    assert!(output.contains("rolled back"), "{output}");
     assert!(script.state.job(JobId(update)).is_none());
     assert_eq!(settle(&mut script, 10), [(4, 0), (3, 1), (2, 2)]);
-    assert_eq!(Vec::from_iter(routed(&script.state)), [2, 3, 10, 11]);
+    assert_eq!(
+        Vec::from_iter(routed_replicas(&script.state)),
+        [2, 3, 10, 11]
+    );
 }
 
 #[test]
-fn only_an_edit_of_service_level_settings_keeps_the_replicas() {
-    type Edit = fn(&mut JobSpec);
-    let edits: [(&str, Edit, (usize, usize)); 11] = [
+fn replicas_survive_only_service_level_edits() {
+    type SpecEdit = fn(&mut JobSpec);
+    let edits: [(&str, SpecEdit, (usize, usize)); 11] = [
         ("4", |_| (), (2, 2)),
         ("1", |_| (), (1, 0)),
         ("0-8", |_| (), (2, 0)),
-        ("2", |spec| settings(spec).within_ms = 5, (2, 0)),
+        ("2", |spec| service_mut(spec).within_ms = 5, (2, 0)),
         ("2", |spec| spec.priority = -3, (2, 0)),
         ("2", |spec| spec.time_limit_ms = 60_000, (2, 0)),
         ("2", |_| (), (0, 2)),
-        ("3", |spec| settings(spec).files_digest = Some(2), (0, 3)),
-        ("3", |spec| settings(spec).files_digest = None, (0, 3)),
+        ("3", |spec| service_mut(spec).files_digest = Some(2), (0, 3)),
+        ("3", |spec| service_mut(spec).files_digest = None, (0, 3)),
         (
             "3",
-            |spec| settings(spec).ready = Check::Http("/".into()),
+            |spec| service_mut(spec).ready = ServiceProbe::Http("/".into()),
             (0, 3),
         ),
         ("3", |spec| spec.groups[0].command.push("-v".into()), (0, 3)),
     ];
     for (row, (replicas, edit, expected)) in edits.into_iter().enumerate() {
-        let (mut script, mut spec) = (serving(chat("2", 1, 1)), chat(replicas, 1, 1));
+        let (mut script, mut spec) = (
+            start_service(chat_spec("2", 1, 1)),
+            chat_spec(replicas, 1, 1),
+        );
         edit(&mut spec);
         let update = submit(&mut script, spec.clone());
         assert_eq!(
@@ -177,16 +184,16 @@ fn only_an_edit_of_service_level_settings_keeps_the_replicas() {
 }
 
 #[test]
-fn a_server_that_exits_0_has_failed_and_its_service_remembers() {
-    let mut script = Script::new();
-    script.line("repeat 1 node n0 services=yes ; submit chat replicas=1 workers=2 backoff=0");
-    script.line("repeat 2 start 2 n0:0 n0:1 ; running 2 ; ready 2 ; exit 2 0 0 ; exit 2 143 1");
+fn replica_exit_code_0_is_recorded_as_failure() {
+    let mut script = LifecycleScript::new();
+    script.run_line("repeat 1 node n0 services=yes ; submit chat replicas=1 workers=2 backoff=0");
+    script.run_line("repeat 2 start 2 n0:0 n0:1 ; running 2 ; ready 2 ; exit 2 0 0 ; exit 2 143 1");
     let past = &script.state.jobs[&JobId(2)].past;
     assert!(
         matches!(past[1].end, AttemptEnd::Failed { code: 0, .. }),
         "{past:?}"
     );
-    script.line("repeat 1 start 2 n0:0 n0:1 ; running 2 ; ready 2 ; cancel 2 ; exit 2 0");
+    script.run_line("repeat 1 start 2 n0:0 n0:1 ; running 2 ; ready 2 ; cancel 2 ; exit 2 0");
     let view = query::job_view(&script.state, &script.state.jobs[&JobId(1)], None);
     let cause = view.service.expect("a service").last_restart_cause;
     assert_eq!(view.restarts, 2);
@@ -194,11 +201,11 @@ fn a_server_that_exits_0_has_failed_and_its_service_remembers() {
 }
 
 #[test]
-fn a_service_gets_the_maximum_time_of_its_queue_and_not_the_default() {
-    for (maximum_ms, own_ms, expected_ms) in
+fn service_gets_queue_max_time_limit_not_default() {
+    for (maximum_ms, requested_ms, expected_ms) in
         [(0, 0, 0), (90_000, 0, 90_000), (90_000, 70_000, 70_000)]
     {
-        let mut script = Script::new();
+        let mut script = LifecycleScript::new();
         let change = QueueChange {
             default_time_ms: Some(60_000),
             time_limit_ms: Some(maximum_ms),
@@ -214,8 +221,8 @@ fn a_service_gets_the_maximum_time_of_its_queue_and_not_the_default() {
         submit(
             &mut script,
             JobSpec {
-                time_limit_ms: own_ms,
-                ..chat("1", 1, 1)
+                time_limit_ms: requested_ms,
+                ..chat_spec("1", 1, 1)
             },
         );
         submit(&mut script, make::job("train", 1));

@@ -1,91 +1,88 @@
-//! What a training application is like: its epochs, the noise of its gradient, its speed by GPU model.
+//! Describes a training application: its epochs, its gradient noise and its speed on each GPU model.
 
 use std::sync::Arc;
 
 use berth_planner::goodput::{GradientNoise, LocalBatch};
 
-use super::fit_cache::Fits;
-use super::profile::Profile;
+use super::fit_cache::FitCache;
+use super::profile::ThroughputProfile;
 
-/// A training application.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Application {
-    /// Its name.
+pub struct TrainingApplication {
     pub name: String,
-    /// Progress at the end of each epoch, in updates at the first batch that are worth as much.
+    /// Cumulative progress at the end of each epoch, in equivalent updates at the initial batch size.
     pub epochs: Vec<f64>,
-    /// Statistics of the gradient by batch (ascending) and epoch.
+    /// Gradient statistics by batch size (ascending) and epoch.
     pub noise: Vec<(u32, Vec<GradientNoise>)>,
-    /// What a start costs after a change of placement, in milliseconds.
+    /// The true cost of a restart after a change of placement.
     pub restart_ms: u64,
-    /// What the scheduler believes that it costs.
-    pub believed_restart_ms: u64,
-    /// Its parameters and those of its optimizer.
+    /// The restart cost that the scheduler is told.
+    pub estimated_restart_ms: u64,
+    /// Size of the model's parameters and optimiser state.
     pub state_bytes: u64,
-    /// How much slower it is than its profile says.
+    /// Multiplier on the step times in `profiles`.
     pub slowdown: f64,
-    /// How fast it is, by GPU model.
-    pub profiles: Vec<Arc<Profile>>,
-    /// Models of its speed that were fitted before.
-    pub fits: Fits,
+    /// Measured step times, one profile per GPU model.
+    pub profiles: Vec<Arc<ThroughputProfile>>,
+    pub fit_cache: FitCache,
 }
 
-impl Application {
-    /// Batch that it begins with.
-    pub fn first_batch(&self) -> u32 {
+impl TrainingApplication {
+    /// The global batch size that training starts with.
+    pub fn initial_batch(&self) -> u32 {
         self.noise.first().map_or(1, |(batch, _)| *batch)
     }
 
-    /// Largest batch whose statistics are known.
-    pub fn most_batch(&self) -> u32 {
+    /// The largest batch size with known gradient statistics.
+    pub fn max_batch(&self) -> u32 {
         self.noise.last().map_or(1, |(batch, _)| *batch)
     }
 
     /// Index of the profile for a GPU model.
-    pub fn profile_of(&self, gpu_model: &str) -> Option<usize> {
+    pub fn profile_index(&self, gpu_model: &str) -> Option<usize> {
         self.profiles
             .iter()
             .position(|profile| *profile.gpu_model == *gpu_model)
     }
 
     /// Progress at which an epoch (from 0) begins.
-    pub fn begins(&self, epoch: usize) -> f64 {
+    pub fn epoch_start(&self, epoch: usize) -> f64 {
         epoch
             .checked_sub(1)
-            .and_then(|before| self.epochs.get(before))
+            .and_then(|previous| self.epochs.get(previous))
             .copied()
             .unwrap_or(0.0)
     }
 
-    /// Statistics of the gradient at a batch in an epoch: between those of the nearest batches.
+    /// Gradient statistics in `epoch`, interpolated between the nearest measured batch sizes.
     pub fn noise_at(&self, batch: f64, epoch: usize) -> Option<GradientNoise> {
-        let at = |(batch, epochs): &(u32, Vec<GradientNoise>)| {
+        let point = |(batch, epochs): &(u32, Vec<GradientNoise>)| {
             let last = epochs.len().checked_sub(1)?;
             Some((f64::from(*batch), epochs[epoch.min(last)]))
         };
         let above = self
             .noise
-            .partition_point(|(known, _)| f64::from(*known) < batch);
+            .partition_point(|(measured, _)| f64::from(*measured) < batch);
         let Some(high) = self.noise.get(above) else {
-            return self.noise.last().and_then(at).map(|(_, noise)| noise);
+            return self.noise.last().and_then(point).map(|(_, noise)| noise);
         };
-        let (x1, high) = at(high)?;
+        let (x1, high) = point(high)?;
         if x1 == batch || above == 0 {
             return Some(high);
         }
-        let (x0, low) = at(&self.noise[above - 1])?;
-        let share = (batch - x0) / (x1 - x0);
-        let between = |a: f64, b: f64| a + (b - a) * share;
+        let (x0, low) = point(&self.noise[above - 1])?;
+        let fraction = (batch - x0) / (x1 - x0);
+        let lerp = |a: f64, b: f64| a + (b - a) * fraction;
         Some(GradientNoise {
-            squared_norm: between(low.squared_norm, high.squared_norm),
-            variance: between(low.variance, high.variance),
+            squared_norm: lerp(low.squared_norm, high.squared_norm),
+            variance: lerp(low.variance, high.variance),
         })
     }
 
-    /// Progress per second: what an update is worth over how long it takes.
+    /// Progress per second: an update's statistical gain divided by its duration.
     pub fn goodput(&self, iteration_s: f64, workers: u32, batch: LocalBatch, epoch: usize) -> f64 {
         let global = batch.global(workers);
-        let scale = global / f64::from(self.first_batch());
+        let scale = global / f64::from(self.initial_batch());
         let gain = self
             .noise_at(global, epoch)
             .map_or(0.0, |noise| noise.gain(scale));
@@ -104,8 +101,8 @@ mod tests {
         }
     }
 
-    fn application() -> Application {
-        Application {
+    fn application() -> TrainingApplication {
+        TrainingApplication {
             name: "made up".into(),
             epochs: vec![10.0, 30.0],
             noise: vec![
@@ -113,12 +110,12 @@ mod tests {
                 (200, vec![noise(3.0), noise(4.0)]),
             ],
             slowdown: 2.0,
-            ..Application::default()
+            ..TrainingApplication::default()
         }
     }
 
     #[test]
-    fn noise_between_two_batches_lies_between_theirs() {
+    fn noise_is_interpolated_between_batch_sizes() {
         let application = application();
         assert_eq!(application.noise_at(150.0, 0), Some(noise(2.0)));
         assert_eq!(application.noise_at(100.0, 1), Some(noise(2.0)));
@@ -130,18 +127,18 @@ mod tests {
     fn epochs_begin_where_the_last_one_ended() {
         let application = application();
         assert_eq!(
-            [0, 1, 2].map(|epoch| application.begins(epoch)),
+            [0, 1, 2].map(|epoch| application.epoch_start(epoch)),
             [0.0, 10.0, 30.0]
         );
     }
 
     #[test]
-    fn goodput_is_the_worth_of_an_update_over_its_time() {
+    fn goodput_is_gain_per_iteration_time() {
         let batch = LocalBatch {
             samples: 100,
             accumulated: 0,
         };
-        // Gain (1 + 2) / (2 + 1) = 1 at the first batch; half a second, twice as slow.
+        // The gain is (1 + 2) / (2 + 1) = 1 at the initial batch size. An iteration takes 0.5 s times a slowdown of 2.
         assert!((application().goodput(0.5, 1, batch, 0) - 1.0).abs() < 1e-12);
     }
 }

@@ -1,27 +1,27 @@
-//! What the scheduler gets to know of an adaptive job: what it was seen to do, and how fast that makes it elsewhere.
+//! An adaptive job's choice of batch size, and the speed estimates that the scheduler gets for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::estimate::{Configuration, Speed};
+use berth_planner::estimate::{JobSpeed, WorkerConfiguration};
 use berth_planner::goodput::{
-    BatchLimits, GpuSpeedModel, GradientNoise, LocalBatch, Observation, Seen, SpeedModel,
-    ThroughputModel, best_batch, divide, fit,
+    BatchLimits, GpuSpeedModel, GradientNoise, LocalBatch, ObservedThroughput, SpeedModel,
+    StepObservation, ThroughputModel, best_batch, fit_throughput, split_batch,
 };
-use berth_types::{Ledger, TimeClass};
+use berth_types::{GoodputLedger, TimeClass};
 
-use super::application::Application;
-use super::model::{Adaptive, Knowledge, Tuning};
-use super::profile::Profile;
-use crate::workload_sim::behaviour::Held;
-use crate::workload_sim::isolated::Alone;
-use crate::workload_sim::trace::End;
+use super::application::TrainingApplication;
+use super::model::{AdaptiveModel, BatchTuning, SpeedKnowledge};
+use super::profile::ThroughputProfile;
+use crate::workload_sim::behaviour::SimAllocation;
+use crate::workload_sim::isolated::SoloRun;
+use crate::workload_sim::trace::RecordedEnd;
 
-/// Everything that the profile has.
-pub(super) fn all_of(profile: &Profile) -> Seen {
-    let mut latest: BTreeMap<(u32, u32, u32), Observation> = BTreeMap::new();
+/// Treats all of a profile's measurements as observed, and fits a model to them.
+pub(super) fn all_observations(profile: &ThroughputProfile) -> ObservedThroughput {
+    let mut latest: BTreeMap<(u32, u32, u32), StepObservation> = BTreeMap::new();
     for &(nodes, workers, samples, time) in &profile.measured {
-        let observation = Observation {
+        let observation = StepObservation {
             nodes,
             workers,
             samples,
@@ -30,44 +30,44 @@ pub(super) fn all_of(profile: &Profile) -> Seen {
         };
         latest.insert((nodes, workers, samples), observation);
     }
-    let observations: Vec<Observation> = latest.into_values().collect();
-    Seen {
-        fitted: fit(&observations),
+    let observations: Vec<StepObservation> = latest.into_values().collect();
+    ObservedThroughput {
+        fitted: fit_throughput(&observations),
         observations: Arc::new(observations),
     }
 }
 
-/// What is published of a job's speed.
+/// The speed model that an adaptive job publishes to the scheduler.
 #[derive(Debug)]
-pub(super) struct Estimate {
+pub(super) struct AdaptiveSpeedEstimate {
     learned: SpeedModel,
-    job: Adaptive,
+    job: AdaptiveModel,
     epoch: usize,
 }
 
-impl Estimate {
-    /// From what was seen, by GPU model and on any, when the gradient was last like this.
+impl AdaptiveSpeedEstimate {
+    /// Builds an estimate from the observations per GPU model, the pooled ones, and the latest gradient noise.
     pub(super) fn new(
-        job: &Adaptive,
-        by_model: &[Seen],
-        blind: &Seen,
+        job: &AdaptiveModel,
+        by_model: &[ObservedThroughput],
+        pooled: &ObservedThroughput,
         noise: Option<GradientNoise>,
         epoch: usize,
     ) -> Self {
         let profiles = job.application.profiles.iter();
         let models = profiles.zip(by_model);
-        let models = models.map(|(profile, seen)| learned_model(job, profile, seen));
+        let models = models.map(|(profile, observed)| learned_model(job, profile, observed));
         let first = job.application.profiles.first();
-        let blind = blind.fitted.zip(first.map(|profile| BatchLimits {
-            most: job.application.most_batch(),
+        let pooled = pooled.fitted.zip(first.map(|profile| BatchLimits {
+            max_global: job.application.max_batch(),
             ..scheduler_limits(job, profile)
         }));
         Self {
             learned: SpeedModel {
                 models: models.collect(),
-                blind,
+                any_gpu: pooled,
                 noise,
-                asked_batch: job.asked_batch,
+                requested_batch: job.requested_batch,
             },
             job: job.clone(),
             epoch,
@@ -75,23 +75,23 @@ impl Estimate {
     }
 }
 
-impl Speed for Estimate {
-    fn goodput(&self, configuration: &Configuration<'_>) -> Option<f64> {
+impl JobSpeed for AdaptiveSpeedEstimate {
+    fn goodput(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         match self.job.knowledge {
-            Knowledge::True => {
-                // Samples per second that count.
+            SpeedKnowledge::Oracle => {
+                // Convert to effective samples per second.
                 let progress = true_goodput(&self.job, self.epoch, configuration)?;
-                Some(progress * f64::from(self.job.application.first_batch()))
+                Some(progress * f64::from(self.job.application.initial_batch()))
             }
-            Knowledge::Learned | Knowledge::Seeded => self.learned.goodput(configuration),
+            SpeedKnowledge::Learned | SpeedKnowledge::Seeded => self.learned.goodput(configuration),
         }
     }
 
-    fn steps_per_s(&self, configuration: &Configuration<'_>) -> Option<f64> {
+    fn steps_per_s(&self, configuration: &WorkerConfiguration<'_>) -> Option<f64> {
         let application = &self.job.application;
-        let profile = &application.profiles[application.profile_of(configuration.gpu_model)?];
+        let profile = &application.profiles[application.profile_index(configuration.gpu_model)?];
         let placement = packed(profile.gpus_per_node, configuration.workers);
-        let batch = asked(&self.job, profile, &placement)?;
+        let batch = requested_batch(&self.job, profile, &placement)?;
         let time = profile.curve(&placement)?.at(batch.samples)?;
         let compute_s = time.step_s - time.synchronise_s;
         let iteration_s = time.step_s + f64::from(batch.accumulated) * compute_s;
@@ -100,11 +100,15 @@ impl Speed for Estimate {
 }
 
 /// Progress per second in an epoch at the best batch that the profile allows.
-fn true_goodput(job: &Adaptive, epoch: usize, configuration: &Configuration<'_>) -> Option<f64> {
+fn true_goodput(
+    job: &AdaptiveModel,
+    epoch: usize,
+    configuration: &WorkerConfiguration<'_>,
+) -> Option<f64> {
     let application = &job.application;
-    let profile = &application.profiles[application.profile_of(configuration.gpu_model)?];
+    let profile = &application.profiles[application.profile_index(configuration.gpu_model)?];
     let (nodes, workers) = (configuration.nodes.max(1), configuration.workers);
-    let placement = even(nodes, workers);
+    let placement = spread_evenly(nodes, workers);
     let curve = profile.curve(&placement)?;
     let goodput = |batch: LocalBatch| {
         let time = curve.at(batch.samples)?;
@@ -112,155 +116,167 @@ fn true_goodput(job: &Adaptive, epoch: usize, configuration: &Configuration<'_>)
         let iteration_s = time.step_s + f64::from(batch.accumulated) * compute_s;
         Some(application.goodput(iteration_s, workers, batch, epoch))
     };
-    if job.tuning == Tuning::Fixed {
-        return goodput(asked(job, profile, &placement)?);
+    if job.tuning == BatchTuning::Fixed {
+        return goodput(requested_batch(job, profile, &placement)?);
     }
     let limits = BatchLimits {
-        most: application.most_batch(),
-        local_most: profile.local_most_on(&placement)?,
+        max_global: application.max_batch(),
+        max_local: profile.max_batch_on(&placement)?,
         ..scheduler_limits(job, profile)
     };
-    let mut tried: Vec<LocalBatch> = batches(&limits, workers).collect();
-    tried.dedup();
-    let allowed = tried
+    let mut candidates: Vec<LocalBatch> = candidate_batches(&limits, workers).collect();
+    candidates.dedup();
+    let allowed = candidates
         .into_iter()
-        .filter(|batch| batch.global(workers) <= f64::from(limits.most));
+        .filter(|batch| batch.global(workers) <= f64::from(limits.max_global));
     allowed.filter_map(goodput).max_by(f64::total_cmp)
 }
 
-/// The job with its best configuration and batch in each epoch, and one start.
-pub(super) fn alone(job: &Adaptive, choices: &[Held]) -> Option<Alone> {
+/// Runs the job with its best allocation and batch size in each epoch, paying for only one start.
+pub(super) fn best_solo_run(job: &AdaptiveModel, choices: &[SimAllocation]) -> Option<SoloRun> {
     let application = &job.application;
-    let mut alone = Alone {
+    let mut solo = SoloRun {
         run_ms: application.restart_ms,
-        end: End::Completed,
-        ledger: Ledger::default(),
+        end: RecordedEnd::Completed,
+        ledger: GoodputLedger::default(),
         gpu_models: Vec::new(),
     };
     for epoch in 0..application.epochs.len() {
-        let speed = |held: &Held| {
-            let first = held.nodes.first()?;
-            let configuration = Configuration {
+        let speed = |allocation: &SimAllocation| {
+            let first = allocation.nodes.first()?;
+            let configuration = WorkerConfiguration {
                 gpu_model: &first.gpu_model,
-                nodes: held.nodes.len() as u32,
-                workers: held.workers.iter().sum(),
+                nodes: allocation.nodes.len() as u32,
+                workers: allocation.workers.iter().sum(),
             };
             true_goodput(job, epoch, &configuration)
         };
-        let known = choices.iter().filter_map(|held| Some((held, speed(held)?)));
-        let (held, goodput) = known.max_by(|a, b| a.1.total_cmp(&b.1))?;
-        let work = application.begins(epoch + 1) - application.begins(epoch);
+        let feasible = choices
+            .iter()
+            .filter_map(|allocation| Some((allocation, speed(allocation)?)));
+        let (allocation, goodput) = feasible.max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let work = application.epoch_start(epoch + 1) - application.epoch_start(epoch);
         if goodput <= 0.0 {
             return None;
         }
         let useful_ms = (work / goodput * 1000.0).ceil() as u64;
-        alone.run_ms += useful_ms;
-        alone.ledger[TimeClass::Productive] += held.milligpu * useful_ms;
+        solo.run_ms += useful_ms;
+        solo.ledger[TimeClass::Productive] += allocation.milligpu * useful_ms;
         if epoch == 0 {
-            alone.ledger[TimeClass::Startup] += held.milligpu * application.restart_ms;
+            solo.ledger[TimeClass::Startup] += allocation.milligpu * application.restart_ms;
         }
-        let model = held.nodes.first().map(|node| Arc::clone(&node.gpu_model));
-        alone
-            .gpu_models
-            .extend(model.filter(|model| !alone.gpu_models.contains(model)));
+        let model = allocation
+            .nodes
+            .first()
+            .map(|node| Arc::clone(&node.gpu_model));
+        solo.gpu_models
+            .extend(model.filter(|model| !solo.gpu_models.contains(model)));
     }
-    Some(alone)
+    Some(solo)
 }
 
-/// The batch that the job was submitted with, on this placement.
-pub(super) fn asked(job: &Adaptive, profile: &Profile, placement: &[u32]) -> Option<LocalBatch> {
+/// The submitted batch size, divided among the workers of `placement`.
+pub(super) fn requested_batch(
+    job: &AdaptiveModel,
+    profile: &ThroughputProfile,
+    placement: &[u32],
+) -> Option<LocalBatch> {
     let workers = placement.iter().sum::<u32>().max(1);
-    let most = profile.local_most_on(placement)?;
-    let first = job.application.first_batch();
-    let batch = divide(f64::from(job.asked_batch), workers, first, most);
-    Some(bounded(&job.application, profile, workers, batch))
+    let max_local = profile.max_batch_on(placement)?;
+    let initial = job.application.initial_batch();
+    let batch = split_batch(f64::from(job.requested_batch), workers, initial, max_local);
+    Some(clamp_batch(&job.application, profile, workers, batch))
 }
 
 /// The batch that the job chooses for itself on this placement.
-pub(super) fn tuned(
-    job: &Adaptive,
-    profile: &Profile,
+pub(super) fn tuned_batch(
+    job: &AdaptiveModel,
+    profile: &ThroughputProfile,
     placement: &[u32],
-    known: Option<(ThroughputModel, GradientNoise)>,
+    fitted: Option<(ThroughputModel, GradientNoise)>,
 ) -> Option<LocalBatch> {
     let application = &job.application;
     let workers = placement.iter().sum::<u32>().max(1);
     let nodes = placement.iter().filter(|&&gpus| gpus > 0).count() as u32;
     let limits = BatchLimits {
-        first: application.first_batch(),
-        most: application.most_batch(),
-        local_least: profile.local_least,
-        local_most: profile.local_most_on(placement)?,
+        initial: application.initial_batch(),
+        max_global: application.max_batch(),
+        min_local: profile.min_local_batch,
+        max_local: profile.max_batch_on(placement)?,
         fixed: false,
     };
-    let batch = match known {
+    let batch = match fitted {
         Some((model, noise)) => best_batch(&model, noise, &limits, nodes.max(1), workers).batch,
         None => {
             let global = limits
-                .first
-                .max(profile.local_least.saturating_mul(workers));
-            divide(f64::from(global), workers, limits.first, limits.local_most)
+                .initial
+                .max(profile.min_local_batch.saturating_mul(workers));
+            split_batch(f64::from(global), workers, limits.initial, limits.max_local)
         }
     };
-    Some(bounded(application, profile, workers, batch))
+    Some(clamp_batch(application, profile, workers, batch))
 }
 
-/// Within what memory and the statistics allow.
-fn bounded(
-    application: &Application,
-    profile: &Profile,
+/// Limits a batch to what fits in memory and has known gradient statistics.
+fn clamp_batch(
+    application: &TrainingApplication,
+    profile: &ThroughputProfile,
     workers: u32,
     batch: LocalBatch,
 ) -> LocalBatch {
-    let by_memory = profile.local_most_with(workers).unwrap_or(u32::MAX);
+    let by_memory = profile.max_batch_for_workers(workers).unwrap_or(u32::MAX);
     let count = workers.saturating_mul(batch.accumulated + 1);
-    let by_statistics = application.most_batch() / count.max(1);
+    let by_statistics = application.max_batch() / count.max(1);
     LocalBatch {
         samples: batch.samples.min(by_memory).min(by_statistics),
         ..batch
     }
 }
 
-/// What was learned of a job on one GPU model.
-pub(super) fn learned_model(job: &Adaptive, profile: &Profile, seen: &Seen) -> GpuSpeedModel {
+/// The speed model learned for a job on one GPU model.
+pub(super) fn learned_model(
+    job: &AdaptiveModel,
+    profile: &ThroughputProfile,
+    observed: &ObservedThroughput,
+) -> GpuSpeedModel {
     GpuSpeedModel {
         gpu_model: Arc::clone(&profile.gpu_model),
         gpus_per_node: profile.gpus_per_node,
         limits: scheduler_limits(job, profile),
-        single_gpu: profile.single_gpu(),
-        fitted: seen.fitted,
+        single_gpu: profile.single_gpu_throughput(),
+        fitted: observed.fitted,
     }
 }
 
-/// What the scheduler takes for the limits of a job's batch: what its user said, whatever the job finds out by itself.
-fn scheduler_limits(job: &Adaptive, profile: &Profile) -> BatchLimits {
+/// The batch limits that the scheduler assumes: those given by the user, whatever the job itself discovers.
+fn scheduler_limits(job: &AdaptiveModel, profile: &ThroughputProfile) -> BatchLimits {
     BatchLimits {
-        first: job.application.first_batch(),
-        most: job.asked_batch.max(job.application.first_batch()),
-        local_least: profile.local_least,
-        local_most: profile.local_most,
-        fixed: job.tuning == Tuning::Fixed,
+        initial: job.application.initial_batch(),
+        max_global: job.requested_batch.max(job.application.initial_batch()),
+        min_local: profile.min_local_batch,
+        max_local: profile.max_local_batch,
+        fixed: job.tuning == BatchTuning::Fixed,
     }
 }
 
-fn batches(limits: &BatchLimits, workers: u32) -> impl Iterator<Item = LocalBatch> {
-    const TRIED: u32 = 50;
+fn candidate_batches(limits: &BatchLimits, workers: u32) -> impl Iterator<Item = LocalBatch> {
+    const CANDIDATES: u32 = 50;
     let limits = *limits;
-    let least = f64::from(limits.first.max(limits.local_least.saturating_mul(workers)));
-    let most = f64::from(limits.most);
-    (0..TRIED).map(move |i| {
-        let share = f64::from(i) / f64::from(TRIED - 1);
-        divide(
-            least * (most / least).powf(share),
+    let min = f64::from(limits.initial.max(limits.min_local.saturating_mul(workers)));
+    let max = f64::from(limits.max_global);
+    (0..CANDIDATES).map(move |i| {
+        let fraction = f64::from(i) / f64::from(CANDIDATES - 1);
+        split_batch(
+            min * (max / min).powf(fraction),
             workers,
-            limits.first,
-            limits.local_most,
+            limits.initial,
+            limits.max_local,
         )
     })
 }
 
 /// Workers spread evenly over nodes.
-fn even(nodes: u32, workers: u32) -> Vec<u32> {
+fn spread_evenly(nodes: u32, workers: u32) -> Vec<u32> {
     let rest = workers % nodes;
     (0..nodes)
         .map(|node| workers / nodes + u32::from(node < rest))
@@ -269,9 +285,9 @@ fn even(nodes: u32, workers: u32) -> Vec<u32> {
 
 /// Workers on as few nodes as hold them.
 fn packed(gpus_per_node: u32, workers: u32) -> Vec<u32> {
-    let each = gpus_per_node.max(1);
-    let whole = std::iter::repeat_n(each, (workers / each) as usize);
-    whole
-        .chain((!workers.is_multiple_of(each)).then_some(workers % each))
+    let per_node = gpus_per_node.max(1);
+    let full_nodes = std::iter::repeat_n(per_node, (workers / per_node) as usize);
+    full_nodes
+        .chain((!workers.is_multiple_of(per_node)).then_some(workers % per_node))
         .collect()
 }

@@ -1,50 +1,49 @@
-//! Fits that were made before. Jobs of an application are seen in the same configurations again and again, over all runs of
-//! a workload, and a fit is by far the dearest thing that such a job does.
+//! Memoises throughput model fits. An application's jobs yield the same observations again and again across runs, and
+//! fitting is by far the most expensive part of simulating them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use berth_planner::goodput::{Observation, ThroughputModel, fit};
+use berth_planner::goodput::{StepObservation, ThroughputModel, fit_throughput};
 
-/// Most fits remembered; all are forgotten then.
-const MOST: usize = 100_000;
+/// The cache is cleared when it reaches this size.
+const MAX_ENTRIES: usize = 100_000;
 
-/// An observation to the bit.
-type Exact = (u32, u32, u32, u64, u64);
+/// An observation with its floats as bits, so that it can be ordered.
+type ObservationKey = (u32, u32, u32, u64, u64);
 
-/// Remembers what [`fit`] said; clones share it. Nothing depends on what it remembers but the time that it takes.
+/// Caches the results of [`fit_throughput`]. Clones share the cache, which affects only speed and never results.
 #[derive(Clone, Debug, Default)]
-pub struct Fits(Arc<Mutex<BTreeMap<Vec<Exact>, Option<ThroughputModel>>>>);
+pub struct FitCache(Arc<Mutex<BTreeMap<Vec<ObservationKey>, Option<ThroughputModel>>>>);
 
-impl Fits {
-    /// See [`fit`].
-    pub fn fit(&self, observations: &[Observation]) -> Option<ThroughputModel> {
-        let exact = |o: &Observation| {
+impl FitCache {
+    pub fn fit(&self, observations: &[StepObservation]) -> Option<ThroughputModel> {
+        let to_key = |o: &StepObservation| {
             let times = (o.step_s.to_bits(), o.synchronise_s.to_bits());
             (o.nodes, o.workers, o.samples, times.0, times.1)
         };
-        let key: Vec<Exact> = observations.iter().map(exact).collect();
-        let known = self
+        let key: Vec<ObservationKey> = observations.iter().map(to_key).collect();
+        let cached = self
             .0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .get(&key)
             .copied();
-        if let Some(known) = known {
-            return known;
+        if let Some(cached) = cached {
+            return cached;
         }
-        let fitted = fit(observations);
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MOST {
-            known.clear();
+        let fitted = fit_throughput(observations);
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache.len() >= MAX_ENTRIES {
+            cache.clear();
         }
-        known.insert(key, fitted);
+        cache.insert(key, fitted);
         fitted
     }
 }
 
-impl PartialEq for Fits {
-    /// All are equal: what one remembers is no part of what it is.
+impl PartialEq for FitCache {
+    /// Always true, so that cache contents do not affect comparisons of the cache's owner.
     fn eq(&self, _other: &Self) -> bool {
         true
     }

@@ -1,121 +1,126 @@
-//! What an adaptive job does: loads, trains epoch by epoch, tunes its batch, and is seen doing it.
+//! Simulates an adaptive job: it loads, trains epoch by epoch, tunes its batch size and reports observations.
 //!
-//! Source: the simulator of the Sia artifact (Jayaram Subramanya et al., SOSP 2023), whose rules of stepping it keeps:
-//! an epoch takes whole seconds; the batch is tuned after each epoch and each time the job is looked at; a start after a
-//! change of shape or GPU model costs a fixed time, during which GPUs are held; nothing is lost by an eviction.
+//! The stepping rules are those of the Sia artifact's simulator (Jayaram Subramanya et al., SOSP 2023): an epoch takes
+//! whole seconds; the batch size is tuned after each epoch and whenever the job is advanced; a change of shape or GPU
+//! model costs a fixed restart time, during which GPUs stay allocated; an eviction loses no work.
 //!
-//! Beyond it: a node that dies without notice throws the job back to the start of its epoch.
+//! One rule is added: a sudden node failure rolls the job back to the start of its epoch.
 
 use std::sync::Arc;
 
-use berth_planner::estimate::{Insight, Record, Speed};
-use berth_planner::goodput::{GradientNoise, LocalBatch, Observation, Seen};
-use berth_types::{Ledger, TimeClass};
+use berth_planner::estimate::{JobEstimate, JobSpeed, TrainingHistory};
+use berth_planner::goodput::{GradientNoise, LocalBatch, ObservedThroughput, StepObservation};
+use berth_types::{GoodputLedger, TimeClass};
 
-use super::estimate::{Estimate, all_of, asked, learned_model, tuned};
-use super::model::{Adaptive, Knowledge, Tuning};
-use super::profile::{Curve, Profile};
-use crate::workload_sim::behaviour::{Behaviour, Ended, Held, Stop};
-use crate::workload_sim::trace::End;
+use super::estimate::{
+    AdaptiveSpeedEstimate, all_observations, learned_model, requested_batch, tuned_batch,
+};
+use super::model::{AdaptiveModel, BatchTuning, SpeedKnowledge};
+use super::profile::{StepTimeCurve, ThroughputProfile};
+use crate::workload_sim::behaviour::{JobBehaviour, SimAllocation, SimJobExit, SimStopReason};
+use crate::workload_sim::trace::RecordedEnd;
 
-/// What the job runs on.
+/// A job's placement, with the step times that apply to it.
 #[derive(Clone, Debug)]
-struct Place {
+struct ProfiledPlacement {
     /// Index of the GPU model among the application's profiles.
     model: usize,
-    /// GPUs per node, in the order of nodes.
-    placement: Vec<u32>,
-    /// Its speed there; `None` if that is beyond what was measured, so that the job makes no progress.
-    curve: Option<Arc<Curve>>,
-    /// See [`Held::detour`].
-    detour: f64,
+    /// In node order.
+    gpus_per_node: Vec<u32>,
+    /// Step times on this placement. `None` if it is outside the measured range, in which case the job makes no
+    /// progress.
+    curve: Option<Arc<StepTimeCurve>>,
+    /// See [`SimAllocation::network_slowdown`].
+    network_slowdown: f64,
 }
 
-/// An adaptive job from its submission on.
+/// The state of an adaptive job across all its attempts.
 #[derive(Debug)]
 pub(super) struct AdaptiveJob {
-    job: Adaptive,
+    spec: AdaptiveModel,
     progress: f64,
     epoch: usize,
-    place: Option<Place>,
+    current: Option<ProfiledPlacement>,
     batch: LocalBatch,
-    /// Share of their speed that the GPUs run at.
-    share: f64,
+    /// Fraction of full speed at which the GPUs run.
+    speed_factor: f64,
     running: bool,
     ended: bool,
-    /// Up to when it was advanced.
+    /// The time up to which the job has been simulated.
     at_ms: u64,
-    /// What of the start is left.
+    /// Remaining start-up time.
     loading_ms: u64,
-    spent: Ledger,
-    /// Useful time since the epoch began, within this attempt.
+    spent: GoodputLedger,
+    /// Productive time in the current epoch and attempt.
     epoch_ms: u64,
     restarts: Option<u32>,
-    /// Largest batch of all workers that it ran.
-    most_batch: u32,
-    by_model: Vec<Seen>,
-    blind: Seen,
+    /// The largest global batch size used so far.
+    max_batch: u32,
+    by_model: Vec<ObservedThroughput>,
+    pooled: ObservedThroughput,
     noise: Option<GradientNoise>,
-    speed: Option<Arc<dyn Speed>>,
-    is_news: bool,
-    change: Option<berth_planner::estimate::Change>,
+    speed: Option<Arc<dyn JobSpeed>>,
+    estimate_changed: bool,
+    change: Option<berth_planner::estimate::ResizeCost>,
 }
 
 impl AdaptiveJob {
-    pub(super) fn new(job: Adaptive) -> Self {
-        let profiles = &job.application.profiles;
-        let by_model = match job.knowledge {
-            Knowledge::Seeded => profiles.iter().map(|p| all_of(p)).collect(),
-            Knowledge::Learned | Knowledge::True => vec![Seen::default(); profiles.len()],
+    pub(super) fn new(spec: AdaptiveModel) -> Self {
+        let profiles = &spec.application.profiles;
+        let by_model = match spec.knowledge {
+            SpeedKnowledge::Seeded => profiles.iter().map(|p| all_observations(p)).collect(),
+            SpeedKnowledge::Learned | SpeedKnowledge::Oracle => {
+                vec![ObservedThroughput::default(); profiles.len()]
+            }
         };
         Self {
             progress: 0.0,
             epoch: 0,
-            place: None,
+            current: None,
             batch: LocalBatch {
                 samples: 1,
                 accumulated: 0,
             },
-            share: 1.0,
+            speed_factor: 1.0,
             running: false,
             ended: false,
             at_ms: 0,
             loading_ms: 0,
-            spent: Ledger::default(),
+            spent: GoodputLedger::default(),
             epoch_ms: 0,
             restarts: None,
-            most_batch: 0,
+            max_batch: 0,
             by_model,
-            blind: Seen::default(),
+            pooled: ObservedThroughput::default(),
             noise: None,
             speed: None,
-            is_news: true,
-            job,
+            estimate_changed: true,
+            spec,
             change: None,
         }
     }
 
-    fn profile(&self, place: &Place) -> &Arc<Profile> {
-        &self.job.application.profiles[place.model]
+    fn profile(&self, current: &ProfiledPlacement) -> &Arc<ThroughputProfile> {
+        &self.spec.application.profiles[current.model]
     }
 
-    /// Chooses the batch for the present place.
-    fn tune(&mut self) {
-        let Some(place) = &self.place else {
+    /// Chooses the batch size for the current placement.
+    fn tune_batch(&mut self) {
+        let Some(current) = &self.current else {
             return;
         };
-        let profile = self.profile(place);
-        let seen = match self.job.tuning {
-            Tuning::Blind => &self.blind,
-            Tuning::PerModel | Tuning::Fixed => &self.by_model[place.model],
+        let profile = self.profile(current);
+        let observed = match self.spec.tuning {
+            BatchTuning::Pooled => &self.pooled,
+            BatchTuning::PerModel | BatchTuning::Fixed => &self.by_model[current.model],
         };
-        let batch = match self.job.tuning {
-            Tuning::Fixed => asked(&self.job, profile, &place.placement),
-            Tuning::PerModel | Tuning::Blind => tuned(
-                &self.job,
+        let batch = match self.spec.tuning {
+            BatchTuning::Fixed => requested_batch(&self.spec, profile, &current.gpus_per_node),
+            BatchTuning::PerModel | BatchTuning::Pooled => tuned_batch(
+                &self.spec,
                 profile,
-                &place.placement,
-                seen.fitted.zip(self.noise),
+                &current.gpus_per_node,
+                observed.fitted.zip(self.noise),
             ),
         };
         if let Some(batch) = batch {
@@ -123,55 +128,55 @@ impl AdaptiveJob {
         }
     }
 
-    /// Progress per second as things are, and what is seen of it; `None` if it is unknown or none.
-    fn goodput(&self) -> Option<(f64, Observation, GradientNoise)> {
-        let place = self.place.as_ref()?;
-        let mut time = place.curve.as_ref()?.at(self.batch.samples)?;
-        time.step_s += time.synchronise_s * (place.detour - 1.0);
-        time.synchronise_s *= place.detour;
-        let workers = place.placement.iter().sum();
+    /// The current progress per second, with what the job would observe. `None` if it makes no progress.
+    fn goodput(&self) -> Option<(f64, StepObservation, GradientNoise)> {
+        let current = self.current.as_ref()?;
+        let mut time = current.curve.as_ref()?.at(self.batch.samples)?;
+        time.step_s += time.synchronise_s * (current.network_slowdown - 1.0);
+        time.synchronise_s *= current.network_slowdown;
+        let workers = current.gpus_per_node.iter().sum();
         let compute_s = time.step_s - time.synchronise_s;
         let iteration_s = time.step_s + f64::from(self.batch.accumulated) * compute_s;
-        let application = &self.job.application;
+        let application = &self.spec.application;
         let noise = application.noise_at(self.batch.global(workers), self.epoch)?;
         let goodput = application.goodput(iteration_s, workers, self.batch, self.epoch);
-        let observation = Observation {
-            nodes: place.placement.len() as u32,
+        let observation = StepObservation {
+            nodes: current.gpus_per_node.len() as u32,
             workers,
             samples: self.batch.samples,
             step_s: time.step_s,
             synchronise_s: time.synchronise_s,
         };
-        let goodput = goodput * self.share;
+        let goodput = goodput * self.speed_factor;
         (goodput > 0.0).then_some((goodput, observation, noise))
     }
 
-    fn observe(&mut self, observation: Observation, noise: GradientNoise) {
+    fn observe(&mut self, observation: StepObservation, noise: GradientNoise) {
         let global = self.batch.global(observation.workers) as u32;
-        self.most_batch = self.most_batch.max(global);
-        let mut news = self.noise.replace(noise) != Some(noise);
-        if let Some(place) = &self.place {
-            let seen = match self.job.tuning {
-                Tuning::Blind => &mut self.blind,
-                Tuning::PerModel | Tuning::Fixed => &mut self.by_model[place.model],
+        self.max_batch = self.max_batch.max(global);
+        let mut changed = self.noise.replace(noise) != Some(noise);
+        if let Some(current) = &self.current {
+            let observed = match self.spec.tuning {
+                BatchTuning::Pooled => &mut self.pooled,
+                BatchTuning::PerModel | BatchTuning::Fixed => &mut self.by_model[current.model],
             };
-            let fits = &self.job.application.fits;
-            news |= seen.learn(observation, |seen| fits.fit(seen));
+            let fits = &self.spec.application.fit_cache;
+            changed |= observed.record(observation, |observed| fits.fit(observed));
         }
-        if news {
+        if changed {
             self.speed = None;
-            self.is_news = true;
+            self.estimate_changed = true;
         }
     }
 
-    /// Time to the end of the epoch at this goodput, in whole seconds; where that is none, one millisecond.
+    /// Time to the end of the epoch at `goodput`, rounded to whole seconds but at least 1 ms.
     fn epoch_left_ms(&self, goodput: f64) -> u64 {
-        let left = self.job.application.begins(self.epoch + 1) - self.progress;
+        let left = self.spec.application.epoch_start(self.epoch + 1) - self.progress;
         let seconds = (left / goodput).max(0.0).round_ties_even();
         ((seconds * 1000.0) as u64).max(1)
     }
 
-    /// Trains for some time after the start is over. True if it came to its end.
+    /// Trains for `left_ms`, after start-up. Returns whether the job has finished.
     fn train(&mut self, mut left_ms: u64) -> bool {
         while left_ms > 0 {
             let Some((goodput, observation, noise)) = self.goodput() else {
@@ -183,106 +188,108 @@ impl AdaptiveJob {
             let epoch_ms = self.epoch_left_ms(goodput);
             if left_ms < epoch_ms {
                 self.progress += goodput * left_ms as f64 / 1000.0;
-                self.work(left_ms);
+                self.add_productive_time(left_ms);
                 left_ms = 0;
             } else {
-                self.work(epoch_ms);
+                self.add_productive_time(epoch_ms);
                 left_ms -= epoch_ms;
                 self.epoch += 1;
                 self.epoch_ms = 0;
-                self.progress = self.job.application.begins(self.epoch);
-                if self.epoch >= self.job.application.epochs.len() {
+                self.progress = self.spec.application.epoch_start(self.epoch);
+                if self.epoch >= self.spec.application.epochs.len() {
                     self.spent[TimeClass::Idle] += left_ms;
                     return true;
                 }
             }
-            self.tune();
+            self.tune_batch();
         }
         false
     }
 
-    fn work(&mut self, ms: u64) {
-        self.is_news = true;
+    fn add_productive_time(&mut self, ms: u64) {
+        self.estimate_changed = true;
         self.at_ms += ms;
         self.epoch_ms += ms;
         self.spent[TimeClass::Productive] += ms;
     }
 
-    /// What it was seen to do.
-    fn record(&self) -> Record {
-        let application = &self.job.application;
-        let first = f64::from(application.first_batch());
+    /// The progress and observations that the job reports to the scheduler.
+    fn training_record(&self) -> TrainingHistory {
+        let application = &self.spec.application;
+        let initial_batch = f64::from(application.initial_batch());
         let models = application.profiles.iter().zip(&self.by_model);
-        let total = application.epochs.last().map(|total| total * first);
-        Record {
-            done: self.progress * first,
-            total: total.filter(|_| self.job.knowledge == Knowledge::True),
+        let total = application.epochs.last().map(|total| total * initial_batch);
+        TrainingHistory {
+            progress: self.progress * initial_batch,
+            total: total.filter(|_| self.spec.knowledge == SpeedKnowledge::Oracle),
             at_ms: self.at_ms,
             noise: self.noise,
             models: models
-                .map(|(profile, seen)| {
-                    let observations = Arc::clone(&seen.observations);
-                    (learned_model(&self.job, profile, seen), observations)
+                .map(|(profile, observed)| {
+                    let observations = Arc::clone(&observed.observations);
+                    (learned_model(&self.spec, profile, observed), observations)
                 })
                 .collect(),
-            most_batch: self.most_batch,
+            max_batch: self.max_batch,
         }
     }
 
-    /// Most workers worth trying next: twice the most that were seen, on any GPU model.
-    fn ramp(&self) -> u32 {
-        let profiles = self.job.application.profiles.iter();
-        let most = profiles.zip(&self.by_model).map(|(profile, seen)| {
-            let seen = seen.largest().max(self.blind.largest());
-            let by_batch = self.job.application.most_batch() / profile.local_least.max(1);
-            let ramp = match self.job.knowledge {
-                Knowledge::True => u32::MAX,
-                Knowledge::Learned | Knowledge::Seeded => seen.saturating_mul(2).max(1),
+    /// The most workers to try next: twice the largest count observed on any GPU model.
+    fn worker_limit(&self) -> u32 {
+        let profiles = self.spec.application.profiles.iter();
+        let limits = profiles.zip(&self.by_model).map(|(profile, observed)| {
+            let observed = observed.max_workers().max(self.pooled.max_workers());
+            let by_batch = self.spec.application.max_batch() / profile.min_local_batch.max(1);
+            let limit = match self.spec.knowledge {
+                SpeedKnowledge::Oracle => u32::MAX,
+                SpeedKnowledge::Learned | SpeedKnowledge::Seeded => {
+                    observed.saturating_mul(2).max(1)
+                }
             };
-            ramp.min(self.job.most_workers).min(by_batch)
+            limit.min(self.spec.max_workers).min(by_batch)
         });
-        most.max().unwrap_or(0)
+        limits.max().unwrap_or(0)
     }
 }
 
-impl Behaviour for AdaptiveJob {
-    fn on_start(&mut self, held: &Held, now_ms: u64) {
-        let application = &self.job.application;
-        let placement: Vec<u32> = held.gpus_per_node().collect();
-        // GPUs of several models train in step, so the slowest kind sets the pace.
-        let models = held.nodes.iter().filter(|node| node.gpus > 0);
-        let models = models.filter_map(|node| application.profile_of(&node.gpu_model));
-        let speed = |&model: &usize| application.profiles[model].single_gpu();
+impl JobBehaviour for AdaptiveJob {
+    fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
+        let application = &self.spec.application;
+        let gpus_per_node: Vec<u32> = allocation.gpus_per_node().collect();
+        // Training is synchronous, so the slowest GPU model sets the step rate.
+        let models = allocation.nodes.iter().filter(|node| node.gpus > 0);
+        let models = models.filter_map(|node| application.profile_index(&node.gpu_model));
+        let speed = |&model: &usize| application.profiles[model].single_gpu_throughput();
         let slowest = models.min_by(|a, b| speed(a).total_cmp(&speed(b)));
-        let place = slowest.map(|model| Place {
+        let next = slowest.map(|model| ProfiledPlacement {
             model,
-            curve: application.profiles[model].curve(&placement),
-            placement,
-            detour: held.detour,
+            curve: application.profiles[model].curve(&gpus_per_node),
+            gpus_per_node,
+            network_slowdown: allocation.network_slowdown,
         });
-        let same = |(old, new): (&Place, &Place)| {
-            (old.model, &old.placement, old.detour) == (new.model, &new.placement, new.detour)
+        let same = |(old, new): (&ProfiledPlacement, &ProfiledPlacement)| {
+            (old.model, &old.gpus_per_node, old.network_slowdown)
+                == (new.model, &new.gpus_per_node, new.network_slowdown)
         };
-        let stayed = self.place.as_ref().zip(place.as_ref()).is_some_and(same);
-        let moved_only = self.job.free_moves && stayed && self.at_ms == now_ms && !self.ended;
-        if !moved_only || self.restarts.is_none() {
-            self.place = place;
+        let stayed = self.current.as_ref().zip(next.as_ref()).is_some_and(same);
+        let is_free_move = self.spec.free_moves && stayed && self.at_ms == now_ms && !self.ended;
+        if !is_free_move || self.restarts.is_none() {
+            self.current = next;
             self.loading_ms = application.restart_ms;
             self.restarts = Some(self.restarts.map_or(0, |restarts| restarts + 1));
-            self.tune();
+            self.tune_batch();
         }
         self.running = true;
         self.at_ms = now_ms;
-        self.spent = Ledger::default();
+        self.spent = GoodputLedger::default();
         self.epoch_ms = 0;
-        self.is_news = true;
+        self.estimate_changed = true;
     }
 
-    fn on_succession(&mut self, succession: crate::workload_sim::Succession, now_ms: u64) {
+    fn on_handover(&mut self, handover: crate::workload_sim::AttemptHandover, now_ms: u64) {
         if self.loading_ms > 0 {
-            let change =
-                succession.change(self.loading_ms, self.job.application.state_bytes, now_ms);
-            (self.loading_ms, self.change) = (change.ms, Some(change));
+            let change = handover.cost(self.loading_ms, self.spec.application.state_bytes, now_ms);
+            (self.loading_ms, self.change) = (change.cost_ms, Some(change));
         }
     }
 
@@ -291,7 +298,7 @@ impl Behaviour for AdaptiveJob {
             return None;
         }
         let (goodput, ..) = self.goodput()?;
-        // The end of the epoch; but the end of the start is news, too.
+        // The job is due when start-up ends, which changes its estimate, and then at each epoch's end.
         let ms = match self.loading_ms {
             0 => self.epoch_left_ms(goodput),
             loading_ms => loading_ms,
@@ -299,7 +306,7 @@ impl Behaviour for AdaptiveJob {
         Some(self.at_ms + ms)
     }
 
-    fn advance(&mut self, now_ms: u64) -> Option<Ended> {
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
         if !self.running || self.ended {
             return None;
         }
@@ -307,56 +314,58 @@ impl Behaviour for AdaptiveJob {
         let loading_ms = self.loading_ms.min(left_ms);
         if loading_ms > 0 {
             self.loading_ms -= loading_ms;
-            self.is_news |= self.loading_ms == 0;
+            self.estimate_changed |= self.loading_ms == 0;
             self.spent[TimeClass::Startup] += loading_ms;
             self.at_ms += loading_ms;
         }
         self.ended = self.train(left_ms - loading_ms);
-        self.ended.then_some(Ended {
+        self.ended.then_some(SimJobExit {
             at_ms: self.at_ms,
-            end: End::Completed,
+            end: RecordedEnd::Completed,
         })
     }
 
-    fn on_stop(&mut self, now_ms: u64, why: Stop) -> Ledger {
+    fn on_stop(&mut self, now_ms: u64, reason: SimStopReason) -> GoodputLedger {
         self.running = false;
-        if why == Stop::NodeLost {
-            self.place = None;
-            self.progress = self.job.application.begins(self.epoch);
-            let (done, again) = (TimeClass::Productive, TimeClass::Rework);
-            self.spent.move_time(done, again, self.epoch_ms);
+        if reason == SimStopReason::NodeLost {
+            self.current = None;
+            self.progress = self.spec.application.epoch_start(self.epoch);
+            let (productive, rework) = (TimeClass::Productive, TimeClass::Rework);
+            self.spent.move_time(productive, rework, self.epoch_ms);
         }
         self.at_ms = now_ms;
-        self.is_news = true;
+        self.estimate_changed = true;
         std::mem::take(&mut self.spent)
     }
 
-    fn on_speed(&mut self, share: f64, _now_ms: u64) {
-        self.share = share;
+    fn on_speed(&mut self, speed_factor: f64, _now_ms: u64) {
+        self.speed_factor = speed_factor;
     }
 
-    fn insight(&mut self) -> Option<Arc<Insight>> {
-        if !std::mem::take(&mut self.is_news) {
+    fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
+        if !std::mem::take(&mut self.estimate_changed) {
             return None;
         }
-        let job = &self.job;
+        let spec = &self.spec;
         let speed = self.speed.get_or_insert_with(|| {
-            let (by_model, blind) = (&self.by_model, &self.blind);
-            Arc::new(Estimate::new(job, by_model, blind, self.noise, self.epoch))
+            let (by_model, pooled) = (&self.by_model, &self.pooled);
+            Arc::new(AdaptiveSpeedEstimate::new(
+                spec, by_model, pooled, self.noise, self.epoch,
+            ))
         });
         let speed = Some(Arc::clone(speed));
-        let record = self.record();
-        Some(Arc::new(Insight {
+        let training_record = self.training_record();
+        Some(Arc::new(JobEstimate {
             duration: None,
             speed,
-            restart_ms: self.job.application.believed_restart_ms,
-            saves: true,
-            resizes: true,
-            max_workers: self.ramp(),
+            restart_ms: self.spec.application.estimated_restart_ms,
+            checkpoints_on_stop: true,
+            is_resize_safe: true,
+            max_workers: self.worker_limit(),
             restarts: self.restarts.unwrap_or(0),
-            change: self.change,
-            starting: self.running && self.loading_ms > 0,
-            record: Some(Arc::new(record)),
+            last_resize: self.change,
+            is_starting: self.running && self.loading_ms > 0,
+            history: Some(Arc::new(training_record)),
         }))
     }
 }

@@ -1,7 +1,7 @@
 //! Adaptive-batch training jobs: goodput with the gradient noise scale, from measured profiles.
 //!
-//! An [`Application`] is data: epochs, gradient noise by batch, and a [`Profile`] for each GPU model. [`Adaptive`] is the
-//! [`Model`](super::Model) of a job that trains it. Start reading at `job.rs`.
+//! An [`TrainingApplication`] is data: epochs, gradient noise by batch, and a [`ThroughputProfile`] for each GPU model. [`AdaptiveModel`] is the
+//! [`JobModel`](super::JobModel) of a job that trains it. Start reading at `job.rs`.
 
 mod application;
 mod estimate;
@@ -13,7 +13,7 @@ mod profile;
 #[cfg(test)]
 mod tests;
 
-pub use application::Application;
-pub use fit_cache::Fits;
-pub use model::{Adaptive, Knowledge, Tuning};
-pub use profile::{Curve, Profile, StepTime, smallest_rotation};
+pub use application::TrainingApplication;
+pub use fit_cache::FitCache;
+pub use model::{AdaptiveModel, BatchTuning, SpeedKnowledge};
+pub use profile::{MeasuredStepTime, StepTimeCurve, ThroughputProfile, smallest_rotation};

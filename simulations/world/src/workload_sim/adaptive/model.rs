@@ -1,61 +1,57 @@
-//! The kinds of adaptive jobs: how they tune their batch, and what the scheduler knows of them.
+//! The configuration of an adaptive job: how it tunes its batch size, and what the scheduler knows of its speed.
 
 use std::sync::Arc;
 
-use super::application::Application;
-use super::estimate::alone;
+use super::application::TrainingApplication;
+use super::estimate::best_solo_run;
 use super::job::AdaptiveJob;
-use crate::workload_sim::behaviour::{Behaviour, Held, Model};
-use crate::workload_sim::isolated::Alone;
+use crate::workload_sim::behaviour::{JobBehaviour, JobModel, SimAllocation};
+use crate::workload_sim::isolated::SoloRun;
 use crate::workload_sim::trace::TraceJob;
 
-/// A training job that may change its batch with its GPUs.
+/// A training job that may adapt its batch size to its allocation.
 #[derive(Clone, Debug)]
-pub struct Adaptive {
-    /// What it trains.
-    pub application: Arc<Application>,
-    /// How it tunes its batch.
-    pub tuning: Tuning,
-    /// What the scheduler knows of its speed.
-    pub knowledge: Knowledge,
-    /// Batch of all workers that its user asked for.
-    pub asked_batch: u32,
-    /// Most workers that it may ever have.
-    pub most_workers: u32,
+pub struct AdaptiveModel {
+    pub application: Arc<TrainingApplication>,
+    pub tuning: BatchTuning,
+    pub knowledge: SpeedKnowledge,
+    /// The global batch size that the user asked for.
+    pub requested_batch: u32,
+    pub max_workers: u32,
     /// True if moving to other nodes in the same shape on the same GPU model costs nothing, as in published simulators.
     pub free_moves: bool,
 }
 
 /// How a job tunes its batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tuning {
-    /// By a model of its speed on the GPU model that it runs on.
+pub enum BatchTuning {
+    /// Uses a separate throughput model for each GPU model.
     #[default]
     PerModel,
-    /// By one model of its speed, whatever it runs on.
-    Blind,
-    /// Not at all: it is the one asked for.
+    /// Uses one throughput model for all GPU models.
+    Pooled,
+    /// Keeps the requested batch size.
     Fixed,
 }
 
 /// What the scheduler knows of a job's speed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Knowledge {
-    /// What the job was seen to do; it tries twice the workers that it has seen, and no more.
+pub enum SpeedKnowledge {
+    /// Only what was observed. The job may grow to at most twice its largest observed size.
     #[default]
     Learned,
-    /// A model that was fitted to everything measured beforehand; how noisy its gradient is remains to be seen.
+    /// A throughput model fitted to the whole profile in advance. Gradient noise must still be observed.
     Seeded,
-    /// Everything, from the start.
-    True,
+    /// The true speed in every configuration, from submission.
+    Oracle,
 }
 
-impl Model for Adaptive {
-    fn begin(&self, _job: &TraceJob) -> Box<dyn Behaviour> {
+impl JobModel for AdaptiveModel {
+    fn instantiate(&self, _job: &TraceJob) -> Box<dyn JobBehaviour> {
         Box::new(AdaptiveJob::new(self.clone()))
     }
 
-    fn alone(&self, _job: &TraceJob, choices: &[Held]) -> Option<Alone> {
-        alone(self, choices)
+    fn solo_run(&self, _job: &TraceJob, choices: &[SimAllocation]) -> Option<SoloRun> {
+        best_solo_run(self, choices)
     }
 }

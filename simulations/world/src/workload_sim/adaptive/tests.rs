@@ -1,96 +1,98 @@
-//! Stepping rules of adaptive jobs, on a made-up application whose figures come out even.
+//! Tests of the stepping rules of adaptive jobs, on a synthetic application with round numbers.
 
 use std::sync::Arc;
 
-use berth_planner::estimate::Configuration;
+use berth_planner::estimate::WorkerConfiguration;
 use berth_planner::goodput::GradientNoise;
-use berth_types::{JobSpec, Ledger, NodeId, TimeClass};
+use berth_types::{GoodputLedger, JobSpec, NodeId, TimeClass};
 
 use super::*;
-use crate::workload_sim::behaviour::{Behaviour, Held, HeldNode, Model, Stop};
-use crate::workload_sim::trace::{TraceJob, Truth};
+use crate::workload_sim::behaviour::{
+    AllocatedNode, JobBehaviour, JobModel, SimAllocation, SimStopReason,
+};
+use crate::workload_sim::trace::{JobTruth, TraceJob};
 
-/// Two epochs of 100 and 200; one worker makes 1 per second at the first batch (a step of half a second, twice as slow as
-/// the profile says), two workers of a node 2 per second.
-fn application() -> Arc<Application> {
+/// Two epochs of 100 and 200 units of progress. At the initial batch size, one worker makes 1 unit per second (0.5 s
+/// per step, times a slowdown of 2), and two workers on one node make 2.
+fn application() -> Arc<TrainingApplication> {
     let curve = |step_s: f64, synchronise_s: f64| {
-        let time = StepTime {
+        let time = MeasuredStepTime {
             step_s,
             synchronise_s,
         };
-        Arc::new(Curve::new(vec![(8, time), (64, time)]))
+        Arc::new(StepTimeCurve::new(vec![(8, time), (64, time)]))
     };
-    let profile = Profile {
+    let profile = ThroughputProfile {
         gpu_model: "t4".into(),
         gpus_per_node: 4,
-        nodes_most: 4,
-        local_least: 8,
-        local_most: 64,
+        max_nodes: 4,
+        min_local_batch: 8,
+        max_local_batch: 64,
         placements: [
             (vec![1], curve(0.5, 0.0)),
             (vec![2], curve(0.25, 0.05)),
             (vec![1, 1], curve(0.5, 0.3)),
         ]
         .into(),
-        ..Profile::default()
+        ..ThroughputProfile::default()
     };
-    // All signal, no noise: larger batches are worth nothing.
-    let clear = GradientNoise {
+    // Without gradient noise, larger batches gain nothing.
+    let noiseless = GradientNoise {
         squared_norm: 1.0,
         variance: 0.0,
     };
-    Arc::new(Application {
+    Arc::new(TrainingApplication {
         name: "made up".into(),
         epochs: vec![100.0, 300.0],
-        noise: vec![(16, vec![clear; 2]), (256, vec![clear; 2])],
+        noise: vec![(16, vec![noiseless; 2]), (256, vec![noiseless; 2])],
         restart_ms: 30_000,
-        believed_restart_ms: 20_000,
+        estimated_restart_ms: 20_000,
         slowdown: 2.0,
         profiles: vec![Arc::new(profile)],
-        ..Application::default()
+        ..TrainingApplication::default()
     })
 }
 
-fn adaptive() -> Adaptive {
-    Adaptive {
+fn adaptive() -> AdaptiveModel {
+    AdaptiveModel {
         application: application(),
-        tuning: Tuning::PerModel,
-        knowledge: Knowledge::Learned,
-        asked_batch: 64,
-        most_workers: 16,
+        tuning: BatchTuning::PerModel,
+        knowledge: SpeedKnowledge::Learned,
+        requested_batch: 64,
+        max_workers: 16,
         free_moves: true,
     }
 }
 
-fn begin(adaptive: Adaptive) -> Box<dyn Behaviour> {
-    let model: Arc<dyn Model> = Arc::new(adaptive);
+fn new_job(adaptive: AdaptiveModel) -> Box<dyn JobBehaviour> {
+    let model: Arc<dyn JobModel> = Arc::new(adaptive);
     let job = TraceJob {
         key: "one".into(),
         submit_ms: 0,
         spec: Arc::new(JobSpec::default()),
-        truth: Truth::Model(Arc::clone(&model)),
+        truth: JobTruth::Model(Arc::clone(&model)),
     };
-    model.begin(&job)
+    model.instantiate(&job)
 }
 
-fn held(nodes: &[(u32, u32)]) -> Held {
-    let node = |&(node, gpus): &(u32, u32)| HeldNode {
+fn allocation(nodes: &[(u32, u32)]) -> SimAllocation {
+    let node = |&(node, gpus): &(u32, u32)| AllocatedNode {
         node: NodeId(node),
         gpu_model: "t4".into(),
         speed: 1.0,
         workers: gpus,
         gpus,
     };
-    Held {
+    SimAllocation {
         workers: vec![nodes.iter().map(|node| node.1).sum()],
         nodes: nodes.iter().map(node).collect(),
         milligpu: nodes.iter().map(|node| u64::from(node.1) * 1000).sum(),
-        detour: 1.0,
+        network_slowdown: 1.0,
     }
 }
 
-fn spent(useful_ms: u64, restart_ms: u64, lost_ms: u64, idle_ms: u64) -> Ledger {
-    Ledger::from([
+fn ledger(useful_ms: u64, restart_ms: u64, lost_ms: u64, idle_ms: u64) -> GoodputLedger {
+    GoodputLedger::from([
         (TimeClass::Productive, useful_ms),
         (TimeClass::Startup, restart_ms),
         (TimeClass::Rework, lost_ms),
@@ -99,10 +101,10 @@ fn spent(useful_ms: u64, restart_ms: u64, lost_ms: u64, idle_ms: u64) -> Ledger 
 }
 
 #[test]
-fn a_job_loads_and_trains_to_its_end_inside_a_round() {
-    let mut job = begin(adaptive());
-    job.on_start(&held(&[(1, 1)]), 60_000);
-    assert!(job.insight().expect("news").starting);
+fn job_finishes_inside_a_fixed_round() {
+    let mut job = new_job(adaptive());
+    job.on_start(&allocation(&[(1, 1)]), 60_000);
+    assert!(job.take_estimate().expect("news").is_starting);
     for round in 2..=6 {
         assert_eq!(job.advance(round * 60_000), None);
     }
@@ -110,15 +112,15 @@ fn a_job_loads_and_trains_to_its_end_inside_a_round() {
     let ended = job.advance(420_000).expect("over");
     assert_eq!(ended.at_ms, 390_000);
     assert_eq!(
-        job.on_stop(420_000, Stop::Ended),
-        spent(300_000, 30_000, 0, 30_000)
+        job.on_stop(420_000, SimStopReason::Ended),
+        ledger(300_000, 30_000, 0, 30_000)
     );
 }
 
 #[test]
-fn event_by_event_it_ends_at_the_same_time() {
-    let mut job = begin(adaptive());
-    job.on_start(&held(&[(1, 1)]), 60_000);
+fn event_driven_job_finishes_at_the_same_time() {
+    let mut job = new_job(adaptive());
+    job.on_start(&allocation(&[(1, 1)]), 60_000);
     let mut due = Vec::new();
     let ended = loop {
         let at_ms = job.due_ms().expect("it goes on");
@@ -134,102 +136,110 @@ fn event_by_event_it_ends_at_the_same_time() {
 }
 
 #[test]
-fn another_shape_costs_a_start_and_another_node_does_not() {
-    let mut job = begin(adaptive());
-    job.on_start(&held(&[(1, 1)]), 0);
+fn reshaping_costs_a_restart_but_moving_does_not() {
+    let mut job = new_job(adaptive());
+    job.on_start(&allocation(&[(1, 1)]), 0);
     job.advance(60_000);
     assert_eq!(
-        job.on_stop(60_000, Stop::Evicted),
-        spent(30_000, 30_000, 0, 0)
+        job.on_stop(60_000, SimStopReason::Evicted),
+        ledger(30_000, 30_000, 0, 0)
     );
-    job.on_start(&held(&[(2, 1)]), 60_000);
-    let insight = job.insight().expect("news");
-    assert_eq!((insight.starting, insight.restarts), (false, 0));
+    job.on_start(&allocation(&[(2, 1)]), 60_000);
+    let estimate = job.take_estimate().expect("news");
+    assert_eq!((estimate.is_starting, estimate.restarts), (false, 0));
     job.advance(120_000);
-    assert_eq!(job.on_stop(120_000, Stop::Evicted), spent(60_000, 0, 0, 0));
-    job.on_start(&held(&[(2, 2)]), 120_000);
-    let insight = job.insight().expect("news");
-    assert_eq!((insight.starting, insight.restarts), (true, 1));
-    job.on_stop(120_000, Stop::Evicted);
-    job.on_start(&held(&[(2, 2)]), 180_000);
     assert_eq!(
-        job.insight().expect("news").restarts,
+        job.on_stop(120_000, SimStopReason::Evicted),
+        ledger(60_000, 0, 0, 0)
+    );
+    job.on_start(&allocation(&[(2, 2)]), 120_000);
+    let estimate = job.take_estimate().expect("news");
+    assert_eq!((estimate.is_starting, estimate.restarts), (true, 1));
+    job.on_stop(120_000, SimStopReason::Evicted);
+    job.on_start(&allocation(&[(2, 2)]), 180_000);
+    assert_eq!(
+        job.take_estimate().expect("news").restarts,
         2,
         "coming back costs a start"
     );
 }
 
 #[test]
-fn a_node_that_dies_throws_it_back_to_the_start_of_its_epoch() {
-    let mut job = begin(adaptive());
-    job.on_start(&held(&[(1, 1)]), 0);
+fn node_loss_rolls_back_to_epoch_start() {
+    let mut job = new_job(adaptive());
+    job.on_start(&allocation(&[(1, 1)]), 0);
     job.advance(180_000);
     // 150 s of training: the first epoch, and 50 s of the second.
     assert_eq!(
-        job.on_stop(180_000, Stop::NodeLost),
-        spent(100_000, 30_000, 50_000, 0)
+        job.on_stop(180_000, SimStopReason::NodeLost),
+        ledger(100_000, 30_000, 50_000, 0)
     );
-    job.on_start(&held(&[(1, 1)]), 180_000);
+    job.on_start(&allocation(&[(1, 1)]), 180_000);
     assert_eq!(job.due_ms(), Some(210_000));
     job.advance(210_000);
     assert_eq!(job.due_ms(), Some(410_000));
 }
 
 #[test]
-fn what_it_was_seen_to_do_is_published() {
-    let mut job = begin(adaptive());
-    let on = |nodes, workers| Configuration {
+fn observed_speed_is_published() {
+    let mut job = new_job(adaptive());
+    let configuration = |nodes, workers| WorkerConfiguration {
         gpu_model: "t4",
         nodes,
         workers,
     };
-    let goodput = |job: &mut Box<dyn Behaviour>, at: &Configuration<'_>| {
-        let insight = job.insight().expect("news");
+    let goodput = |job: &mut Box<dyn JobBehaviour>, configuration: &WorkerConfiguration<'_>| {
+        let estimate = job.take_estimate().expect("news");
         (
-            insight.max_workers,
-            insight.speed.as_ref().and_then(|speed| speed.goodput(at)),
+            estimate.max_workers,
+            estimate
+                .speed
+                .as_ref()
+                .and_then(|speed| speed.goodput(configuration)),
         )
     };
-    assert_eq!(goodput(&mut job, &on(1, 1)), (1, None));
-    job.on_start(&held(&[(1, 1)]), 0);
+    assert_eq!(goodput(&mut job, &configuration(1, 1)), (1, None));
+    job.on_start(&allocation(&[(1, 1)]), 0);
     job.advance(60_000);
-    let (most, one) = goodput(&mut job, &on(1, 1));
-    assert_eq!(most, 2);
+    let (max_workers, single_worker) = goodput(&mut job, &configuration(1, 1));
+    assert_eq!(max_workers, 2);
     // Sixteen samples in half a second, and no batch is better; the slowdown is not part of the profile.
-    assert!((one.expect("seen") / 32.0 - 1.0).abs() < 0.03);
+    assert!((single_worker.expect("seen") / 32.0 - 1.0).abs() < 0.03);
 }
 
 #[test]
-fn who_knows_everything_knows_it_before_the_start() {
-    let knowing = Adaptive {
-        knowledge: Knowledge::True,
+fn oracle_speed_is_known_before_the_start() {
+    let oracle = AdaptiveModel {
+        knowledge: SpeedKnowledge::Oracle,
         ..adaptive()
     };
-    let insight = begin(knowing).insight().expect("news");
-    let at = |nodes, workers| {
-        let speed = insight.speed.as_ref().expect("published");
-        speed.goodput(&Configuration {
+    let estimate = new_job(oracle).take_estimate().expect("news");
+    let goodput = |nodes, workers| {
+        let speed = estimate.speed.as_ref().expect("published");
+        speed.goodput(&WorkerConfiguration {
             gpu_model: "t4",
             nodes,
             workers,
         })
     };
-    assert!((at(1, 2).expect("measured") / at(1, 1).expect("measured") - 2.0).abs() < 1e-9);
-    assert_eq!(at(1, 1), at(2, 2));
-    assert_eq!(at(1, 3), None);
-    assert_eq!(insight.max_workers, 16);
+    assert!(
+        (goodput(1, 2).expect("measured") / goodput(1, 1).expect("measured") - 2.0).abs() < 1e-9
+    );
+    assert_eq!(goodput(1, 1), goodput(2, 2));
+    assert_eq!(goodput(1, 3), None);
+    assert_eq!(estimate.max_workers, 16);
 }
 
 #[test]
-fn a_fixed_batch_is_the_one_asked_for() {
-    let fixed = Adaptive {
-        tuning: Tuning::Fixed,
+fn fixed_tuning_uses_the_requested_batch() {
+    let fixed = AdaptiveModel {
+        tuning: BatchTuning::Fixed,
         ..adaptive()
     };
-    let insight = begin(fixed).insight().expect("news");
-    let speed = insight.speed.as_ref().expect("published");
-    // 64 samples of two workers are 32 each: a quarter of a second, twice as slow.
-    let steps = speed.steps_per_s(&Configuration {
+    let estimate = new_job(fixed).take_estimate().expect("news");
+    let speed = estimate.speed.as_ref().expect("published");
+    // Two workers take 32 samples each: 0.25 s per step, times a slowdown of 2.
+    let steps = speed.steps_per_s(&WorkerConfiguration {
         gpu_model: "t4",
         nodes: 1,
         workers: 2,

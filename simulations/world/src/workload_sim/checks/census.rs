@@ -1,46 +1,45 @@
-//! Every job that arrived waits, runs or is over; it ends once, and never runs again.
+//! Checks that every submitted job is pending, running or finished, and that it finishes once and never runs again.
 
 use std::collections::BTreeSet;
 
-use berth_state::apply::Applied;
+use berth_state::apply::ApplyOutput;
 use berth_types::JobId;
 
-use super::{Belief, Checked};
+use super::{EngineSnapshot, InvariantResult};
 
-/// Remembers who is over.
 #[derive(Debug, Default)]
-pub(super) struct Census {
-    over: BTreeSet<JobId>,
+pub(super) struct JobCensus {
+    ended: BTreeSet<JobId>,
 }
 
-impl Census {
-    pub(super) fn on_applied(&mut self, applied: &Applied) -> Checked {
+impl JobCensus {
+    pub(super) fn on_applied(&mut self, applied: &ApplyOutput) -> InvariantResult {
         for finished in &applied.finished {
             let id = finished.job.id;
-            if !self.over.insert(id) {
+            if !self.ended.insert(id) {
                 return Err(format!("CENSUS: job {id} is over for the second time"));
             }
         }
         Ok(())
     }
 
-    pub(super) fn check(&self, belief: &Belief<'_>) -> Checked {
-        let unfinished = belief.state.jobs.len();
-        let (arrived, over) = (belief.arrived, self.over.len());
-        if unfinished + over != arrived {
+    pub(super) fn check(&self, engine: &EngineSnapshot<'_>) -> InvariantResult {
+        let unfinished = engine.state.jobs.len();
+        let (arrived, ended) = (engine.arrived, self.ended.len());
+        if unfinished + ended != arrived {
             return Err(format!(
-                "CENSUS: {arrived} jobs arrived, {unfinished} are unfinished, {over} are over"
+                "CENSUS: {arrived} jobs arrived, {unfinished} are unfinished, {ended} are over"
             ));
         }
-        if over != belief.finished {
-            let counted = belief.finished;
+        if ended != engine.finished {
+            let counted = engine.finished;
             return Err(format!(
-                "CENSUS: {over} jobs are over, {counted} were counted"
+                "CENSUS: {ended} jobs are over, {counted} were counted"
             ));
         }
-        let active = belief.state.active.iter().copied();
-        let waiting = belief.state.pending.iter().map(|key| key.job);
-        if let Some(job) = active.chain(waiting).find(|job| self.over.contains(job)) {
+        let active = engine.state.active.iter().copied();
+        let waiting = engine.state.pending.iter().map(|key| key.job);
+        if let Some(job) = active.chain(waiting).find(|job| self.ended.contains(job)) {
             return Err(format!("CENSUS: job {job} is over and still there"));
         }
         Ok(())
@@ -50,59 +49,59 @@ impl Census {
 #[cfg(test)]
 mod tests {
     use berth_state::FinishedJob;
-    use berth_types::{Ledger, Outcome};
+    use berth_types::{FinalOutcome, GoodputLedger};
 
     use super::*;
-    use crate::workload_sim::checks::fixtures::{self, State, placed, state};
+    use crate::workload_sim::checks::fixtures::{self, State, add_running_job, state};
 
-    fn ends(job: u64) -> Applied {
-        Applied {
+    fn finishing(job: u64) -> ApplyOutput {
+        ApplyOutput {
             finished: vec![FinishedJob {
                 seq: job,
                 job: fixtures::job(job, 1),
-                outcome: Outcome::Completed,
+                outcome: FinalOutcome::Completed,
                 reason: String::new(),
                 ended_ms: 1,
                 node_names: Vec::new(),
                 ledger: None,
-                places: Vec::new(),
+                checkpoint_locations: Vec::new(),
             }],
-            ..Applied::default()
+            ..ApplyOutput::default()
         }
     }
 
-    fn belief(state: &State, arrived: usize, finished: usize) -> Belief<'_> {
-        Belief {
+    fn snapshot(state: &State, arrived: usize, finished: usize) -> EngineSnapshot<'_> {
+        EngineSnapshot {
             state,
             arrived,
             finished,
-            ledger: Ledger::default(),
-            open: Vec::new(),
+            ledger: GoodputLedger::default(),
+            running: Vec::new(),
         }
     }
 
     #[test]
-    fn who_is_lost_or_miscounted_is_seen() {
+    fn lost_or_miscounted_job_is_detected() {
         let mut state = state();
-        placed(&mut state, 1, &[(1, &[])]);
-        let mut census = Census::default();
-        census.on_applied(&ends(2)).unwrap();
-        assert_eq!(census.check(&belief(&state, 2, 1)), Ok(()));
-        let lost = census.check(&belief(&state, 3, 1)).unwrap_err();
+        add_running_job(&mut state, 1, &[(1, &[])]);
+        let mut census = JobCensus::default();
+        census.on_applied(&finishing(2)).unwrap();
+        assert_eq!(census.check(&snapshot(&state, 2, 1)), Ok(()));
+        let lost = census.check(&snapshot(&state, 3, 1)).unwrap_err();
         assert!(lost.contains("3 jobs arrived, 1 are unfinished, 1 are over"));
-        let miscounted = census.check(&belief(&state, 2, 2)).unwrap_err();
+        let miscounted = census.check(&snapshot(&state, 2, 2)).unwrap_err();
         assert!(miscounted.contains("2 were counted"));
     }
 
     #[test]
-    fn who_ends_twice_or_comes_back_is_seen() {
-        let mut census = Census::default();
-        census.on_applied(&ends(1)).unwrap();
-        let twice = census.on_applied(&ends(1)).unwrap_err();
+    fn job_that_ends_twice_or_returns_is_detected() {
+        let mut census = JobCensus::default();
+        census.on_applied(&finishing(1)).unwrap();
+        let twice = census.on_applied(&finishing(1)).unwrap_err();
         assert!(twice.contains("second time"));
         let mut state = state();
-        placed(&mut state, 1, &[(1, &[])]);
-        let back = census.check(&belief(&state, 2, 1)).unwrap_err();
-        assert!(back.contains("job 1 is over and still there"));
+        add_running_job(&mut state, 1, &[(1, &[])]);
+        let revived = census.check(&snapshot(&state, 2, 1)).unwrap_err();
+        assert!(revived.contains("job 1 is over and still there"));
     }
 }

@@ -1,41 +1,40 @@
-//! What was held, watched from outside, is exactly the sum of the ledger's classes.
+//! Checks that allocated GPU time exactly equals the sum of the ledger's classes.
 //!
-//! Two counts that share nothing: this one looks at the GPUs of the nodes at every instant and adds up what is in use
-//! over time; the ledger comes from what the jobs' behaviours say of their attempts.
+//! The two totals are independent: this one integrates the nodes' GPU allocation over time, while the ledger comes from
+//! the jobs' behaviours.
 
 use berth_state::State;
 
-use super::{Belief, Checked};
+use super::{EngineSnapshot, InvariantResult};
 
-/// Counts what is in use.
 #[derive(Debug, Default)]
-pub(super) struct Conservation {
+pub(super) struct GpuTimeChecker {
     now_ms: u64,
-    /// In use since `now_ms`, in thousandths of GPUs.
-    level: u64,
-    /// In use until `now_ms`, times milliseconds.
-    used: u128,
+    /// The allocation since `now_ms`.
+    milligpu: u64,
+    /// The allocation integrated up to `now_ms`.
+    milligpu_ms: u128,
 }
 
-impl Conservation {
+impl GpuTimeChecker {
     pub(super) fn on_time(&mut self, now_ms: u64) {
-        self.used += u128::from(self.level) * u128::from(now_ms - self.now_ms);
+        self.milligpu_ms += u128::from(self.milligpu) * u128::from(now_ms - self.now_ms);
         self.now_ms = now_ms;
     }
 
-    pub(super) fn check(&mut self, belief: &Belief<'_>) -> Checked {
-        self.level = in_use(belief.state);
-        let open = belief.open.iter().map(|&(since_ms, milligpu)| {
+    pub(super) fn check(&mut self, engine: &EngineSnapshot<'_>) -> InvariantResult {
+        self.milligpu = in_use(engine.state);
+        let running = engine.running.iter().map(|&(since_ms, milligpu)| {
             u128::from(milligpu) * u128::from(self.now_ms.saturating_sub(since_ms))
         });
-        let open: u128 = open.sum();
-        let told = u128::from(belief.ledger.held()) + open;
-        if told == self.used {
+        let running: u128 = running.sum();
+        let accounted = u128::from(engine.ledger.total()) + running;
+        if accounted == self.milligpu_ms {
             return Ok(());
         }
         Err(format!(
-            "CONSERVATION: {} milli-GPU-ms were in use, but jobs account for {told} ({:?}, and {open} still open)",
-            self.used, belief.ledger
+            "CONSERVATION: {} milli-GPU-ms were in use, but jobs account for {accounted} ({:?}, and {running} still open)",
+            self.milligpu_ms, engine.ledger
         ))
     }
 }
@@ -50,66 +49,74 @@ mod tests {
     use std::sync::Arc;
 
     use berth_state::{GpuUse, Node};
-    use berth_types::{Ledger, NodeId, NodeSpec, TimeClass};
+    use berth_types::{GoodputLedger, NodeId, NodeSpec, TimeClass};
 
     use super::*;
 
-    fn belief<'a>(state: &'a State, ledger: Ledger, open: &[(u64, u64)]) -> Belief<'a> {
-        Belief {
+    fn snapshot<'a>(
+        state: &'a State,
+        ledger: GoodputLedger,
+        running: &[(u64, u64)],
+    ) -> EngineSnapshot<'a> {
+        EngineSnapshot {
             state,
             arrived: 0,
             finished: 0,
             ledger,
-            open: open.to_vec(),
+            running: running.to_vec(),
         }
     }
 
-    /// One GPU is used by 600 thousandths from 10 to 20, and by 200 from 20 on.
-    fn watched(ledger: Ledger, open: &[(u64, u64)]) -> Checked {
+    /// Allocates 600 thousandths of a GPU from time 10 to 20, and 200 from 20 to 25.
+    fn check_scenario(ledger: GoodputLedger, running: &[(u64, u64)]) -> InvariantResult {
         let mut state = State::new();
         let mut node = Node::new(NodeId(1), Arc::new(NodeSpec::default()), 1, 0);
-        let mut conservation = Conservation::default();
-        let mut see = |conservation: &mut Conservation, now_ms, milligpu, ledger, open: &[_]| {
-            conservation.on_time(now_ms);
-            node.gpus = vec![GpuUse {
-                milligpu,
-                reserved: 500,
-                ..GpuUse::default()
-            }];
-            state.nodes.insert(node.id, Arc::new(node.clone()));
-            conservation.check(&belief(&state, ledger, open))
-        };
-        see(&mut conservation, 10, 600, Ledger::default(), &[])?;
-        see(
-            &mut conservation,
+        let mut checker = GpuTimeChecker::default();
+        let mut observe =
+            |checker: &mut GpuTimeChecker, now_ms, milligpu, ledger, running: &[_]| {
+                checker.on_time(now_ms);
+                node.gpus = vec![GpuUse {
+                    milligpu,
+                    reserved: 500,
+                    ..GpuUse::default()
+                }];
+                state.nodes.insert(node.id, Arc::new(node.clone()));
+                checker.check(&snapshot(&state, ledger, running))
+            };
+        observe(&mut checker, 10, 600, GoodputLedger::default(), &[])?;
+        observe(
+            &mut checker,
             20,
             200,
-            Ledger::from([(TimeClass::Productive, 6_000)]),
+            GoodputLedger::from([(TimeClass::Productive, 6_000)]),
             &[],
         )?;
-        see(&mut conservation, 25, 0, ledger, open)
+        observe(&mut checker, 25, 0, ledger, running)
     }
 
     #[test]
-    fn both_counts_agree_whatever_the_classes() {
-        let spread = Ledger::from([
+    fn totals_agree_regardless_of_time_class() {
+        let spread = GoodputLedger::from([
             (TimeClass::Productive, 5_000),
             (TimeClass::Startup, 700),
             (TimeClass::Rework, 200),
             (TimeClass::Checkpoint, 50),
             (TimeClass::Idle, 50),
         ]);
-        assert_eq!(watched(spread, &[(20, 200)]), Ok(()));
+        assert_eq!(check_scenario(spread, &[(20, 200)]), Ok(()));
     }
 
     #[test]
-    fn a_milli_gpu_millisecond_too_much_or_too_little_is_seen() {
+    fn off_by_one_gpu_time_is_detected() {
         for useful in [6_999, 7_001] {
-            let ledger = Ledger::from([(TimeClass::Productive, useful)]);
-            let verdict = watched(ledger, &[]);
-            assert!(verdict.unwrap_err().starts_with("CONSERVATION"));
+            let ledger = GoodputLedger::from([(TimeClass::Productive, useful)]);
+            let result = check_scenario(ledger, &[]);
+            assert!(result.unwrap_err().starts_with("CONSERVATION"));
         }
-        let late = watched(Ledger::from([(TimeClass::Productive, 6_000)]), &[(21, 200)]);
+        let late = check_scenario(
+            GoodputLedger::from([(TimeClass::Productive, 6_000)]),
+            &[(21, 200)],
+        );
         assert!(late.unwrap_err().contains("800 still open"));
     }
 }

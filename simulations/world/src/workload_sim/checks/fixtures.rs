@@ -1,4 +1,4 @@
-//! States to find faults in, made by hand because no command leads there.
+//! Hand-built states for testing the checkers, since no command produces an invalid state.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use berth_state::Job;
 pub(super) use berth_state::State;
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec,
-    Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
+    Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 
 /// Two nodes with two GPUs and four CPUs each.
@@ -33,7 +33,7 @@ pub(super) fn state() -> State {
     state
 }
 
-/// A gang of so many workers with one CPU each.
+/// A gang of `workers` workers with one CPU each.
 pub(super) fn job(id: u64, workers: u32) -> Job {
     let group = GroupSpec {
         name: "w".into(),
@@ -41,9 +41,9 @@ pub(super) fn job(id: u64, workers: u32) -> Job {
         min_workers: workers,
         max_workers: workers,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             millicpu: 1_000,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -55,8 +55,8 @@ pub(super) fn job(id: u64, workers: u32) -> Job {
     Job::new(JobId(id), Arc::new(spec), 0)
 }
 
-/// Puts a job there whose workers run on these nodes, with these shares of GPUs.
-pub(super) fn placed(state: &mut State, id: u64, tasks: &[(u32, &[(u16, u32)])]) {
+/// Adds a running job. Each task is given as its node and its `(GPU, thousandths)` shares.
+pub(super) fn add_running_job(state: &mut State, id: u64, tasks: &[(u32, &[(u16, u32)])]) {
     let mut job = job(id, tasks.len() as u32);
     let tasks = tasks
         .iter()
@@ -83,7 +83,7 @@ pub(super) fn placed(state: &mut State, id: u64, tasks: &[(u32, &[(u16, u32)])])
         placed_because: String::new(),
         ports: Vec::new(),
         usage: None,
-        beside: None,
+        shared_with: None,
         generation: None,
     }));
     state.active.insert(job.id);

@@ -1,12 +1,12 @@
-//! A gang is placed whole, and stays whole: between two instants a job holds all of its workers' places or none.
+//! Checks that gangs are placed whole and stay whole: between instants, a job has all of its workers or none.
 
 use berth_state::State;
 use berth_types::TaskPhase;
 
-use super::Checked;
+use super::InvariantResult;
 
-/// `open` is the number of attempts that the engine knows of.
-pub(super) fn check(state: &State, open: usize) -> Checked {
+/// `running` is the number of attempts that the engine knows of.
+pub(super) fn check(state: &State, running: usize) -> InvariantResult {
     let mut placed = 0;
     for (id, job) in &state.jobs {
         let Some(attempt) = &job.attempt else {
@@ -19,24 +19,24 @@ pub(super) fn check(state: &State, open: usize) -> Checked {
             let workers = tasks().count() as u64;
             let bounds = u64::from(group.min_workers)..=u64::from(group.max_workers);
             if !bounds.contains(&workers) {
-                let (name, least) = (&group.name, group.min_workers);
+                let (name, min) = (&group.name, group.min_workers);
                 return Err(format!(
-                    "GANG: job {id} has {workers} workers in group `{name}`, which takes at least {least}"
+                    "GANG: job {id} has {workers} workers in group `{name}`, which takes at least {min}"
                 ));
             }
-            let gone = tasks()
+            let ended = tasks()
                 .filter(|t| matches!(t.phase, TaskPhase::Ended { .. }))
                 .count();
-            if group.gang && gone > 0 {
+            if group.gang && ended > 0 {
                 return Err(format!(
-                    "GANG: {gone} of {workers} workers of job {id} are gone"
+                    "GANG: {ended} of {workers} workers of job {id} are gone"
                 ));
             }
         }
     }
-    if placed != open {
+    if placed != running {
         return Err(format!(
-            "GANG: {placed} jobs have an attempt, {open} are known to run"
+            "GANG: {placed} jobs have an attempt, {running} are known to run"
         ));
     }
     Ok(())
@@ -48,19 +48,19 @@ mod tests {
 
     use berth_types::{JobId, TaskPhase};
 
-    use crate::workload_sim::checks::fixtures::{State, placed, state};
+    use crate::workload_sim::checks::fixtures::{State, add_running_job, state};
 
-    fn verdict(open: usize, change: impl FnOnce(&mut State)) -> Result<(), String> {
+    fn check_after(running: usize, change: impl FnOnce(&mut State)) -> Result<(), String> {
         let mut state = state();
-        placed(&mut state, 1, &[(1, &[(0, 1_000)]), (2, &[(0, 1_000)])]);
+        add_running_job(&mut state, 1, &[(1, &[(0, 1_000)]), (2, &[(0, 1_000)])]);
         change(&mut state);
-        super::check(&state, open)
+        super::check(&state, running)
     }
 
     #[test]
-    fn a_worker_less_is_seen() {
-        assert_eq!(verdict(1, |_| {}), Ok(()));
-        let missing = verdict(1, |state| {
+    fn missing_worker_is_detected() {
+        assert_eq!(check_after(1, |_| {}), Ok(()));
+        let missing = check_after(1, |state| {
             let job = state.jobs.get_mut(&JobId(1)).map(Arc::make_mut).unwrap();
             job.attempt.as_mut().unwrap().tasks.pop();
         });
@@ -68,21 +68,22 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_is_gone_while_the_other_runs_is_seen() {
-        let torn = verdict(1, |state| {
+    fn partly_ended_gang_is_detected() {
+        let partial = check_after(1, |state| {
             let job = state.jobs.get_mut(&JobId(1)).map(Arc::make_mut).unwrap();
             job.attempt.as_mut().unwrap().tasks[1].phase = TaskPhase::Ended { code: 0, at_ms: 3 };
         });
         assert!(
-            torn.unwrap_err()
+            partial
+                .unwrap_err()
                 .contains("1 of 2 workers of job 1 are gone")
         );
     }
 
     #[test]
-    fn an_attempt_that_nobody_runs_is_seen() {
+    fn attempt_unknown_to_engine_is_detected() {
         assert!(
-            verdict(0, |_| {})
+            check_after(0, |_| {})
                 .unwrap_err()
                 .contains("0 are known to run")
         );

@@ -1,45 +1,60 @@
-//! Evictions at a checkpoint: a job saves on request at once, or lets the request run out and saves on its own schedule.
+//! Evictions at a checkpoint. A job either checkpoints at once on request, or lets the request time out and keeps to
+//! its own schedule.
 
 use berth_state::command::Command;
 use berth_types::{CheckpointRecord, JobId};
 
-use super::{Event, Run, TwinError, job_id};
-use crate::workload_sim::direct_log::index_of;
+use super::{SimEngine, WorkloadEvent, WorkloadSimError, job_id};
+use crate::workload_sim::direct_log::job_index;
 
-/// The time to save that masters give by default.
-const SAVE_MS: u64 = 30_000;
+/// The masters' default deadline for a requested checkpoint.
+const CHECKPOINT_TIMEOUT_MS: u64 = 30_000;
 
-impl Run<'_> {
-    /// A job hears of its eviction. True if it stops now.
-    pub(super) fn ask_to_save(&mut self, id: JobId, now_ms: u64, out: &mut Vec<Command>) -> bool {
-        let Some(job) = self.lane.state.job(id).filter(|job| job.is_asked_to_save()) else {
+impl SimEngine<'_> {
+    /// Notifies a job of its eviction. Returns whether it stops now.
+    pub(super) fn request_checkpoint(
+        &mut self,
+        id: JobId,
+        now_ms: u64,
+        commands: &mut Vec<Command>,
+    ) -> bool {
+        let Some(job) = self
+            .log
+            .state
+            .job(id)
+            .filter(|job| job.is_checkpoint_requested())
+        else {
             return true;
         };
-        let (index, entry) = (index_of(id), &self.entries[index_of(id)]);
-        if !self.insights.get(&id).is_some_and(|insight| insight.saves) {
-            self.calendar.at(
-                now_ms + SAVE_MS,
-                Event::MissesRequest {
+        let (index, entry) = (job_index(id), &self.jobs[job_index(id)]);
+        if !self
+            .estimates
+            .get(&id)
+            .is_some_and(|estimate| estimate.checkpoints_on_stop)
+        {
+            self.events.schedule_at(
+                now_ms + CHECKPOINT_TIMEOUT_MS,
+                WorkloadEvent::CheckpointTimeout {
                     job: index,
                     starts: entry.starts,
                 },
             );
-            self.await_own_save(index, now_ms);
+            self.schedule_periodic_checkpoint(index, now_ms);
             return false;
         }
-        let told = entry
+        let report = entry
             .behaviour
             .as_ref()
-            .and_then(|behaviour| behaviour.told(now_ms));
+            .and_then(|behaviour| behaviour.progress_report(now_ms));
         let record = CheckpointRecord {
             epoch: job.epoch,
-            step: told.map_or(now_ms, |told| told.step),
+            step: report.map_or(now_ms, |report| report.step),
             path: "/requested".to_owned(),
             bytes: 0,
             manifest_sha256: String::new(),
-            save_ms: told.map_or(0, |told| told.save_ms),
+            save_ms: report.map_or(0, |report| report.save_ms),
         };
-        out.push(Command::RecordCheckpoint {
+        commands.push(Command::RecordCheckpoint {
             job: id,
             record,
             trains_on: false,
@@ -47,21 +62,22 @@ impl Run<'_> {
         true
     }
 
-    /// The log is to hear of a job's next checkpoint when it is complete, and not only before the next round.
-    pub(super) fn await_own_save(&mut self, index: usize, now_ms: u64) {
-        let entry = &self.entries[index];
+    /// Schedules an event so that the job's next checkpoint is recorded when it completes, rather than before the next
+    /// round.
+    pub(super) fn schedule_periodic_checkpoint(&mut self, index: usize, now_ms: u64) {
+        let entry = &self.jobs[index];
         // A job that never ends must not keep the run going.
-        let ending = entry
+        let finite = entry
             .behaviour
             .as_ref()
             .filter(|behaviour| behaviour.due_ms().is_some());
-        if let Some(told) = ending
-            .and_then(|behaviour| behaviour.told(now_ms))
+        if let Some(report) = finite
+            .and_then(|behaviour| behaviour.progress_report(now_ms))
             .filter(|_| entry.attempt.is_some())
         {
-            self.calendar.at(
-                told.next_ms.max(now_ms + 1),
-                Event::SavesByItself {
+            self.events.schedule_at(
+                report.next_ms.max(now_ms + 1),
+                WorkloadEvent::PeriodicCheckpoint {
                     job: index,
                     starts: entry.starts,
                 },
@@ -69,19 +85,27 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn on_own_save(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        self.hear(now_ms)?;
-        self.want_round(now_ms);
-        self.await_own_save(index, now_ms);
+    pub(super) fn on_periodic_checkpoint(
+        &mut self,
+        index: usize,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        self.record_progress(now_ms)?;
+        self.request_round(now_ms);
+        self.schedule_periodic_checkpoint(index, now_ms);
         Ok(())
     }
 
-    pub(super) fn withdraw_eviction(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
+    pub(super) fn withdraw_eviction(
+        &mut self,
+        index: usize,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
         let Some(job) = self
-            .lane
+            .log
             .state
             .job(job_id(index))
-            .filter(|job| job.is_asked_to_save())
+            .filter(|job| job.is_checkpoint_requested())
         else {
             return Ok(());
         };
@@ -89,8 +113,8 @@ impl Run<'_> {
             job: job.id,
             epoch: job.epoch,
         };
-        self.lane.commit(now_ms, vec![command])?;
-        self.want_round(now_ms);
+        self.log.commit(now_ms, vec![command])?;
+        self.request_round(now_ms);
         Ok(())
     }
 }

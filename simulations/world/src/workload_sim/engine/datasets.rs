@@ -1,52 +1,53 @@
-//! The datasets that nodes keep, as an agent's store does: what was not used for longest goes.
+//! Simulates each node's dataset cache, with LRU eviction as in the agent.
 
 use std::collections::BTreeMap;
 
 use berth_state::command::Command;
-use berth_types::{JobSpec, NodeId, SupplyNote};
+use berth_types::{InputUpdate, JobSpec, NodeId};
 
-use super::{Run, TwinError};
-use crate::workload_sim::behaviour::Held;
+use super::{SimEngine, WorkloadSimError};
+use crate::workload_sim::behaviour::SimAllocation;
 
-/// By node, last used last: each source, and when its fetch is over.
-pub(super) type Stores = BTreeMap<NodeId, Vec<(String, u64)>>;
+/// Each node's cached sources and the times at which their fetches complete, least recently used first.
+pub(super) type DatasetCaches = BTreeMap<NodeId, Vec<(String, u64)>>;
 
-impl Run<'_> {
-    /// Has an attempt's nodes fetch what they lack. Returns how long the slowest takes.
+impl SimEngine<'_> {
+    /// Fetches the datasets missing on an attempt's nodes. Returns the slowest node's delay in milliseconds.
     pub(super) fn fetch_datasets(
         &mut self,
         spec: &JobSpec,
-        held: &Held,
+        allocation: &SimAllocation,
         now_ms: u64,
-    ) -> Result<u64, TwinError> {
-        let Some(datasets) = self.setting.datasets else {
+    ) -> Result<u64, WorkloadSimError> {
+        let Some(datasets) = self.settings.datasets else {
             return Ok(0);
         };
-        let (mut all_ms, mut commands) = (now_ms, Vec::new());
-        for node in held
+        let (mut all_ready_ms, mut commands) = (now_ms, Vec::new());
+        for node in allocation
             .nodes
             .iter()
-            .filter_map(|held| self.lane.state.nodes.get(&held.node))
+            .filter_map(|allocated| self.log.state.nodes.get(&allocated.node))
         {
-            let (store, mut ready_ms) = (self.stores.entry(node.id).or_default(), now_ms);
+            let (cache, mut ready_ms) = (self.dataset_caches.entry(node.id).or_default(), now_ms);
             for source in spec.dataset_sources() {
-                let known = store.iter().position(|(stored, _)| stored == source);
-                self.outcome.fetches += u64::from(known.is_none());
-                let over_ms = known.map_or(ready_ms + datasets.fetch_ms, |at| store.remove(at).1);
-                store.push((source.clone(), over_ms));
-                ready_ms = ready_ms.max(over_ms);
+                let cached = cache.iter().position(|(stored, _)| stored == source);
+                self.outcome.fetches += u64::from(cached.is_none());
+                let fetched_ms =
+                    cached.map_or(ready_ms + datasets.fetch_ms, |index| cache.remove(index).1);
+                cache.push((source.clone(), fetched_ms));
+                ready_ms = ready_ms.max(fetched_ms);
             }
-            store.drain(..store.len().saturating_sub(datasets.kept));
-            all_ms = all_ms.max(ready_ms);
-            let sources = store.iter().map(|(source, _)| source.clone()).collect();
-            commands.push(Command::RecordSupply(SupplyNote::Datasets {
+            cache.drain(..cache.len().saturating_sub(datasets.capacity));
+            all_ready_ms = all_ready_ms.max(ready_ms);
+            let sources = cache.iter().map(|(source, _)| source.clone()).collect();
+            commands.push(Command::RecordSupply(InputUpdate::Datasets {
                 node: node.name().to_owned(),
                 sources,
             }));
         }
-        if datasets.told {
-            self.lane.commit(now_ms, commands)?;
+        if datasets.is_reported {
+            self.log.commit(now_ms, commands)?;
         }
-        Ok(all_ms - now_ms)
+        Ok(all_ready_ms - now_ms)
     }
 }

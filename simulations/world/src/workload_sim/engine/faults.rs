@@ -1,110 +1,129 @@
-//! Nodes come, die and return; GPUs slow down; neighbours get in each other's way.
+//! Boots the cluster and applies faults: node failures and repairs, GPU slowdowns and failures, and interference
+//! between co-located jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::command::{Command, PolicyOrder};
+use berth_state::command::{Command, PolicyCommand};
 use berth_types::{JobId, MILLI, NodeId, PolicyChange, QueueChange};
 
-use super::pools::Power;
-use super::{Event, Run, TwinError, job_id};
-use crate::workload_sim::behaviour::Stop;
+use super::pools::PowerState;
+use super::{SimEngine, WorkloadEvent, WorkloadSimError, job_id};
+use crate::workload_sim::behaviour::SimStopReason;
 use crate::workload_sim::direct_log::{self, EXIT_STOPPED};
-use crate::workload_sim::faults::NodeFate;
-use crate::workload_sim::{family, warnings};
+use crate::workload_sim::faults::NodeFaultSchedule;
+use crate::workload_sim::{job_family, warnings};
 
-/// Fault events in a row while no job started or ended, after which the run is over if nothing else is to come: who still
-/// waits, waits for nothing.
+/// After this many consecutive fault events without a job starting or ending, and with nothing else scheduled, the run
+/// ends: the pending jobs would wait for ever.
 const MAX_IDLE_FAULTS: u32 = 1_000;
 
-/// Something that happens to a machine.
+/// A change in a node's or GPU's condition. `node` is an index into the cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Mishap {
-    /// It is in service (again).
-    Boots { node: usize, life: u32 },
-    /// It dies.
-    Dies { node: usize, life: u32 },
-    /// One of its GPUs gets slow.
-    Slows { node: usize, gpu: u16, for_ms: u64 },
-    /// And fast again.
-    Recovers { node: usize, gpu: u16 },
-    /// One of its GPUs breaks.
-    Breaks { node: usize, gpu: u16, for_ms: u64 },
-    /// And is mended.
-    Mended { node: usize, gpu: u16 },
+pub(super) enum FaultEvent {
+    /// A node enters or returns to service.
+    NodeBoots {
+        node: usize,
+        version: u32,
+    },
+    NodeFails {
+        node: usize,
+        version: u32,
+    },
+    GpuSlows {
+        node: usize,
+        gpu: u16,
+        duration_ms: u64,
+    },
+    GpuRecovers {
+        node: usize,
+        gpu: u16,
+    },
+    GpuFails {
+        node: usize,
+        gpu: u16,
+        duration_ms: u64,
+    },
+    GpuRepaired {
+        node: usize,
+        gpu: u16,
+    },
 }
 
-/// What is wrong at the moment.
 #[derive(Debug, Default)]
-pub(super) struct Trouble {
-    /// By index in the cluster.
-    fates: Vec<NodeFate>,
-    /// Registrations so far, which is a node's incarnation.
+pub(super) struct FaultState {
+    /// Each node's fault generator, by index in the cluster.
+    schedules: Vec<NodeFaultSchedule>,
+    /// Each node's number of registrations, which serves as its incarnation.
     incarnations: Vec<u64>,
-    /// Speed that is left, for those that are slow.
-    slow: BTreeMap<(NodeId, u16), f64>,
-    /// Jobs whose speed has to be looked at.
-    disturbed: BTreeSet<usize>,
-    /// True if speeds are looked at at all.
-    pub(super) disturbs: bool,
-    /// Since a job started or ended.
+    /// The speed factor of each degraded GPU.
+    slow_gpus: BTreeMap<(NodeId, u16), f64>,
+    /// Jobs whose speed must be recomputed.
+    stale_speeds: BTreeSet<usize>,
+    /// Whether anything in this run can change a job's speed.
+    pub(super) speeds_vary: bool,
+    /// Fault events since a job last started or ended.
     pub(super) idle_faults: u32,
 }
 
-impl Trouble {
-    /// The share of its speed that a GPU has.
+impl FaultState {
+    /// The fraction of its full speed at which a GPU runs.
     pub(super) fn speed(&self, node: NodeId, gpu: u16) -> f64 {
-        self.slow.get(&(node, gpu)).copied().unwrap_or(1.0)
+        self.slow_gpus.get(&(node, gpu)).copied().unwrap_or(1.0)
     }
 
-    /// True if nothing but trouble has been going on for long.
-    pub(super) fn has_been_all(&self) -> bool {
+    /// Whether nothing but faults has happened for a long time.
+    pub(super) fn is_stalled(&self) -> bool {
         self.idle_faults > MAX_IDLE_FAULTS
     }
 }
 
-impl Run<'_> {
-    /// Registers what is there at time 0 and puts everyone's fate into the calendar.
-    pub(super) fn power_on(&mut self) -> Result<(), TwinError> {
-        let setting = self.setting;
-        self.trouble.disturbs = setting.faults.disturb();
-        for (index, node) in setting.cluster.all_nodes().enumerate() {
-            let mut fate = NodeFate::new(setting.faults.of(&node.name), setting.seed, index)
-                .replaying(setting.faults.outages.get(&node.name));
-            let is_cold = fate.faults.cold;
-            let boots_ms = if is_cold { fate.boots_in_ms(0) } else { 0 };
-            self.trouble.fates.push(fate);
-            self.trouble.incarnations.push(0);
-            if index >= setting.cluster.nodes.len() {
+impl SimEngine<'_> {
+    /// Registers the initial nodes, schedules their first faults and applies the configuration.
+    pub(super) fn power_on(&mut self) -> Result<(), WorkloadSimError> {
+        let settings = self.settings;
+        self.faults.speeds_vary = settings.faults.affects_speed();
+        for (index, node) in settings.cluster.all_nodes().enumerate() {
+            let mut schedule =
+                NodeFaultSchedule::new(settings.faults.for_node(&node.name), settings.seed, index)
+                    .with_outages(settings.faults.outages.get(&node.name));
+            let is_cold = schedule.faults.cold;
+            let boots_ms = if is_cold { schedule.boots_in_ms(0) } else { 0 };
+            self.faults.schedules.push(schedule);
+            self.faults.incarnations.push(0);
+            if index >= settings.cluster.nodes.len() {
                 continue;
             }
             if is_cold {
-                self.pools.set(index, Power::Coming);
-                let life = self.pools.life(index);
-                let boots = Event::Mishap(Mishap::Boots { node: index, life });
-                self.calendar.at(boots_ms, boots);
+                self.pools.set_power(index, PowerState::Booting);
+                let version = self.pools.version(index);
+                let boots = WorkloadEvent::Fault(FaultEvent::NodeBoots {
+                    node: index,
+                    version,
+                });
+                self.events.schedule_at(boots_ms, boots);
             } else {
                 self.boot(index, 0)?;
             }
         }
-        if self.shows_all() {
-            self.calendar.at(0, Event::Reading);
+        if self.has_full_telemetry() {
+            self.events.schedule_at(0, WorkloadEvent::ReadTelemetry);
         }
         self.set_queues()?;
-        // What runs at the outset may be beyond today's limits.
-        if self.outset().is_none() {
+        // A warm start defers the site's limits, because its running jobs may exceed them.
+        if self.pending_warm_start().is_none() {
             self.set_site(0)?;
         }
         self.set_rollout()
     }
 
     pub(super) fn has_site(&self) -> bool {
-        self.setting.cluster.site.is_some() && self.lane.state.keeps_requests()
+        self.settings.cluster.site.is_some() && self.log.state.keeps_requests()
     }
 
-    /// Queues that are set already keep their rules and their sharing.
-    pub(super) fn set_site(&mut self, now_ms: u64) -> Result<(), TwinError> {
+    /// Applies the site configuration. Existing queues keep their quota and GPU sharing mode.
+    pub(super) fn set_site(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
         let Some(site) = self
-            .setting
+            .settings
             .cluster
             .site
             .as_ref()
@@ -112,20 +131,20 @@ impl Run<'_> {
         else {
             return Ok(());
         };
-        let mut site = crate::workload_sim::site::for_replay(site, &self.setting.trace);
-        for (name, known) in berth_state::query::config(&self.lane.state).queues {
-            let queue = site.queues.entry(name).or_insert_with(|| known.clone());
-            (queue.rules, queue.terms.share_gpus) = (known.rules, known.terms.share_gpus);
+        let mut site = crate::workload_sim::site::for_replay(site, &self.settings.trace);
+        for (name, existing) in berth_state::query::site_config(&self.log.state).queues {
+            let queue = site.queues.entry(name).or_insert_with(|| existing.clone());
+            (queue.quota, queue.limits.share_gpus) = (existing.quota, existing.limits.share_gpus);
         }
-        self.lane
+        self.log
             .commit(now_ms, vec![Command::ApplyConfig(site.into(), None)])
             .map(drop)
     }
 
-    fn set_rollout(&mut self) -> Result<(), TwinError> {
-        let changes = self.setting.rollout.iter();
+    fn set_rollout(&mut self) -> Result<(), WorkloadSimError> {
+        let changes = self.settings.rollout.iter();
         let command = |change: &PolicyChange| {
-            Command::ChangePolicy(PolicyOrder {
+            Command::ChangePolicy(PolicyCommand {
                 change: change.clone(),
                 reason: String::new(),
                 user: String::new(),
@@ -133,158 +152,185 @@ impl Run<'_> {
         };
         let commands: Vec<Command> = changes.map(command).collect();
         if !commands.is_empty() {
-            self.lane.commit(0, commands)?;
+            self.log.commit(0, commands)?;
         }
         Ok(())
     }
 
-    fn set_queues(&mut self) -> Result<(), TwinError> {
-        let queues = self.setting.cluster.queues.iter();
+    fn set_queues(&mut self) -> Result<(), WorkloadSimError> {
+        let queues = self.settings.cluster.queues.iter();
         let rules = queues.map(|(name, rules)| (name, QueueChange::from(*rules)));
-        let sharing = self.setting.share_gpus.iter().map(|(name, with)| {
+        let sharing = self.settings.share_gpus.iter().map(|(name, mode)| {
             (
                 name,
                 QueueChange {
-                    share_gpus: Some(*with),
+                    share_gpus: Some(*mode),
                     ..QueueChange::default()
                 },
             )
         });
-        let further = self
-            .setting
+        let extra = self
+            .settings
             .queue_settings
             .iter()
             .map(|(name, change)| (name, change.clone()));
-        let commands: Vec<Command> = (rules.chain(further).chain(sharing))
+        let commands: Vec<Command> = (rules.chain(extra).chain(sharing))
             .map(|(name, change)| Command::SetQueue {
                 name: name.clone(),
                 change,
             })
             .collect();
         if !commands.is_empty() {
-            self.lane.commit(0, commands)?;
+            self.log.commit(0, commands)?;
         }
         Ok(())
     }
 
-    pub(super) fn on_mishap(&mut self, mishap: Mishap, now_ms: u64) -> Result<(), TwinError> {
-        self.trouble.idle_faults += 1;
-        match mishap {
-            // It was given back meanwhile.
-            Mishap::Boots { node, life } | Mishap::Dies { node, life }
-                if !self.pools.is_live(node, life) =>
+    pub(super) fn on_fault(
+        &mut self,
+        event: FaultEvent,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        self.faults.idle_faults += 1;
+        match event {
+            // The node has been released since this event was scheduled.
+            FaultEvent::NodeBoots { node, version } | FaultEvent::NodeFails { node, version }
+                if !self.pools.is_current(node, version) =>
             {
                 Ok(())
             }
-            Mishap::Boots { node, .. } => {
+            FaultEvent::NodeBoots { node, .. } => {
                 self.boot(node, now_ms)?;
-                self.want_round(now_ms);
+                self.request_round(now_ms);
                 Ok(())
             }
-            Mishap::Dies { node, .. } => self.die(node, now_ms),
-            Mishap::Slows { node, gpu, for_ms } => {
-                let per_mille = self.trouble.fates[node].faults.degraded_per_mille;
+            FaultEvent::NodeFails { node, .. } => self.fail_node(node, now_ms),
+            FaultEvent::GpuSlows {
+                node,
+                gpu,
+                duration_ms,
+            } => {
+                let per_mille = self.faults.schedules[node].faults.degraded_per_mille;
                 self.set_gpu_speed(node, gpu, f64::from(per_mille) / 1_000.0, now_ms)?;
-                let recovers = Event::Mishap(Mishap::Recovers { node, gpu });
-                let until_ms = now_ms.saturating_add(for_ms);
-                self.calendar.at(until_ms, recovers);
-                self.outcome.warnings.slow.push(warnings::Trouble {
+                let recovers = WorkloadEvent::Fault(FaultEvent::GpuRecovers { node, gpu });
+                let until_ms = now_ms.saturating_add(duration_ms);
+                self.events.schedule_at(until_ms, recovers);
+                self.outcome.warnings.slowdowns.push(warnings::GpuIncident {
                     node,
                     gpu,
                     from_ms: now_ms,
                     until_ms,
                 });
-                self.next_slow_down(node, gpu, until_ms);
+                self.schedule_slowdown(node, gpu, until_ms);
                 Ok(())
             }
-            Mishap::Recovers { node, gpu } => self.set_gpu_speed(node, gpu, 1.0, now_ms),
-            Mishap::Breaks { node, gpu, for_ms } => {
-                let mended_ms = now_ms.saturating_add(for_ms);
-                let mended = Event::Mishap(Mishap::Mended { node, gpu });
-                self.calendar.at(mended_ms, mended);
-                self.next_break(node, gpu, mended_ms);
-                self.outcome.warnings.broken.push(warnings::Trouble {
+            FaultEvent::GpuRecovers { node, gpu } => self.set_gpu_speed(node, gpu, 1.0, now_ms),
+            FaultEvent::GpuFails {
+                node,
+                gpu,
+                duration_ms,
+            } => {
+                let repaired_ms = now_ms.saturating_add(duration_ms);
+                let repaired = WorkloadEvent::Fault(FaultEvent::GpuRepaired { node, gpu });
+                self.events.schedule_at(repaired_ms, repaired);
+                self.schedule_gpu_failure(node, gpu, repaired_ms);
+                self.outcome.warnings.failures.push(warnings::GpuIncident {
                     node,
                     gpu,
                     from_ms: now_ms,
-                    until_ms: mended_ms,
+                    until_ms: repaired_ms,
                 });
-                match self.machines.id(node) {
+                match self.nodes.id(node) {
                     Some(node) => self.break_gpu(node, gpu, now_ms),
                     None => Ok(()),
                 }
             }
-            Mishap::Mended { node, gpu } => {
-                if let Some(node) = self.machines.id(node) {
-                    self.mend_gpu(node, gpu);
+            FaultEvent::GpuRepaired { node, gpu } => {
+                if let Some(node) = self.nodes.id(node) {
+                    self.repair_gpu(node, gpu);
                 }
                 Ok(())
             }
         }
     }
 
-    fn boot(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        self.trouble.incarnations[index] += 1;
-        let incarnation = self.trouble.incarnations[index];
-        let cluster = &self.setting.cluster;
-        let touched =
-            self.machines
-                .register(cluster, index, incarnation, now_ms, &mut self.lane)?;
-        self.meter.look(&self.lane.state, &touched);
-        self.pools.set(index, Power::On);
-        if let Some(in_ms) = self.trouble.fates[index].fails_in_ms(now_ms) {
-            let life = self.pools.life(index);
-            let dies = Event::Mishap(Mishap::Dies { node: index, life });
-            self.calendar.at(now_ms.saturating_add(in_ms), dies);
+    fn boot(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
+        self.faults.incarnations[index] += 1;
+        let incarnation = self.faults.incarnations[index];
+        let cluster = &self.settings.cluster;
+        let touched = self
+            .nodes
+            .register(cluster, index, incarnation, now_ms, &mut self.log)?;
+        self.meter.update(&self.log.state, &touched);
+        self.pools.set_power(index, PowerState::On);
+        if let Some(in_ms) = self.faults.schedules[index].fails_in_ms(now_ms) {
+            let version = self.pools.version(index);
+            let fails = WorkloadEvent::Fault(FaultEvent::NodeFails {
+                node: index,
+                version,
+            });
+            self.events.schedule_at(now_ms.saturating_add(in_ms), fails);
         }
         if incarnation == 1 {
             let gpus = (cluster.node(index)).map_or(0, |node| node.gpus.len());
             for gpu in 0..u16::try_from(gpus).unwrap_or(u16::MAX) {
-                self.next_slow_down(index, gpu, now_ms);
-                self.next_break(index, gpu, now_ms);
+                self.schedule_slowdown(index, gpu, now_ms);
+                self.schedule_gpu_failure(index, gpu, now_ms);
             }
         }
         Ok(())
     }
 
-    fn next_slow_down(&mut self, node: usize, gpu: u16, from_ms: u64) {
-        if let Some((in_ms, for_ms)) = self.trouble.fates[node].degrades() {
-            let slows = Event::Mishap(Mishap::Slows { node, gpu, for_ms });
-            self.calendar.at(from_ms.saturating_add(in_ms), slows);
+    fn schedule_slowdown(&mut self, node: usize, gpu: u16, from_ms: u64) {
+        if let Some((in_ms, duration_ms)) = self.faults.schedules[node].next_slowdown() {
+            let slows = WorkloadEvent::Fault(FaultEvent::GpuSlows {
+                node,
+                gpu,
+                duration_ms,
+            });
+            self.events
+                .schedule_at(from_ms.saturating_add(in_ms), slows);
         }
     }
 
-    fn next_break(&mut self, node: usize, gpu: u16, from_ms: u64) {
-        if let Some((in_ms, for_ms)) = self.trouble.fates[node].breaks() {
-            let breaks = Event::Mishap(Mishap::Breaks { node, gpu, for_ms });
+    fn schedule_gpu_failure(&mut self, node: usize, gpu: u16, from_ms: u64) {
+        if let Some((in_ms, duration_ms)) = self.faults.schedules[node].next_gpu_failure() {
+            let breaks = WorkloadEvent::Fault(FaultEvent::GpuFails {
+                node,
+                gpu,
+                duration_ms,
+            });
             let at_ms = from_ms.saturating_add(in_ms);
-            self.calendar.at(at_ms, breaks);
-            self.wards.learn(node, gpu, at_ms);
+            self.events.schedule_at(at_ms, breaks);
+            self.sensors.set_next_failure(node, gpu, at_ms);
         }
     }
 
-    /// A machine loses power, and everything that ran on it is gone without notice. Whoever has a part of a gang there
-    /// loses the rest at the same instant; a job that is no gang does, too.
-    fn die(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        let fate = &mut self.trouble.fates[index];
-        let repair_ms = fate.repair_ms(now_ms);
-        let boots_ms = now_ms.saturating_add(fate.boots_in_ms(repair_ms));
-        self.pools.set(index, Power::Broken);
-        let life = self.pools.life(index);
-        let boots = Event::Mishap(Mishap::Boots { node: index, life });
-        self.calendar.at(boots_ms, boots);
-        let Some(node) = self.machines.id(index) else {
+    /// Cuts a node's power. Every job with a task on it loses its whole attempt at once and without notice, even if it
+    /// is not a gang.
+    fn fail_node(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
+        let schedule = &mut self.faults.schedules[index];
+        let repair_ms = schedule.repair_ms(now_ms);
+        let boots_ms = now_ms.saturating_add(schedule.boots_in_ms(repair_ms));
+        self.pools.set_power(index, PowerState::Broken);
+        let version = self.pools.version(index);
+        let boots = WorkloadEvent::Fault(FaultEvent::NodeBoots {
+            node: index,
+            version,
+        });
+        self.events.schedule_at(boots_ms, boots);
+        let Some(node) = self.nodes.id(index) else {
             return Ok(());
         };
         for job in self.jobs_on(node) {
-            let behaviour = &mut self.entries[job].behaviour;
+            let behaviour = &mut self.jobs[job].behaviour;
             if let Some(ended) = behaviour.as_mut().and_then(|b| b.advance(now_ms)) {
-                self.end(job, ended, now_ms)?;
+                self.end_job(job, ended, now_ms)?;
             }
         }
-        let hit = self.jobs_on(node);
-        for &job in &hit {
-            self.leave(job, now_ms, now_ms, Stop::NodeLost)?;
+        let victims = self.jobs_on(node);
+        for &job in &victims {
+            self.end_attempt(job, now_ms, now_ms, SimStopReason::NodeLost)?;
         }
         let lost = vec![
             Command::MarkNodeLost {
@@ -296,154 +342,156 @@ impl Run<'_> {
                 by_operator: true,
             },
         ];
-        let applied = self.lane.commit(now_ms, lost)?;
-        self.follow(&applied, now_ms, None)?;
-        let mut rest = Vec::new();
-        for &job in &hit {
-            let said = direct_log::exit(EXIT_STOPPED, now_ms);
-            self.lane.report(job_id(job), &said, &mut rest);
+        let applied = self.log.commit(now_ms, lost)?;
+        self.on_applied(&applied, now_ms, None)?;
+        let mut commands = Vec::new();
+        for &job in &victims {
+            let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
+            self.log.report_tasks(job_id(job), &exit, &mut commands);
         }
-        if !rest.is_empty() {
-            let applied = self.lane.commit(now_ms, rest)?;
-            self.follow(&applied, now_ms, None)?;
+        if !commands.is_empty() {
+            let applied = self.log.commit(now_ms, commands)?;
+            self.on_applied(&applied, now_ms, None)?;
         }
-        for job in hit {
-            self.publish(job);
+        for job in victims {
+            self.update_estimate(job);
         }
-        self.want_round(now_ms);
+        self.request_round(now_ms);
         Ok(())
     }
 
     pub(super) fn jobs_on(&self, node: NodeId) -> Vec<usize> {
-        let node = self.lane.state.nodes.get(&node);
+        let node = self.log.state.nodes.get(&node);
         let jobs = node.iter().flat_map(|node| node.jobs.keys());
-        jobs.map(|job| direct_log::index_of(*job)).collect()
+        jobs.map(|job| direct_log::job_index(*job)).collect()
     }
 
     fn set_gpu_speed(
         &mut self,
         index: usize,
         gpu: u16,
-        share: f64,
+        factor: f64,
         now_ms: u64,
-    ) -> Result<(), TwinError> {
-        let Some(node) = self.machines.id(index) else {
+    ) -> Result<(), WorkloadSimError> {
+        let Some(node) = self.nodes.id(index) else {
             return Ok(());
         };
-        if share == 1.0 {
-            self.trouble.slow.remove(&(node, gpu));
+        if factor == 1.0 {
+            self.faults.slow_gpus.remove(&(node, gpu));
         } else {
-            self.trouble.slow.insert((node, gpu), share);
+            self.faults.slow_gpus.insert((node, gpu), factor);
         }
         let jobs = self.jobs_on(node);
-        self.trouble.disturbed.extend(jobs);
-        self.read_speed(node, gpu, share, now_ms)
+        self.faults.stale_speeds.extend(jobs);
+        self.report_gpu_speed(node, gpu, factor, now_ms)
     }
 
-    /// Who shares these nodes may be faster or slower now.
-    pub(super) fn disturb(&mut self, nodes: &BTreeSet<NodeId>) {
+    /// Marks the jobs on `nodes`, whose co-located jobs may have changed, for a speed update.
+    pub(super) fn invalidate_speeds(&mut self, nodes: &BTreeSet<NodeId>) {
         if self.gauges.is_empty()
-            && (!self.trouble.disturbs || self.setting.faults.interference.is_off())
+            && (!self.faults.speeds_vary || self.settings.faults.interference.is_off())
         {
             return;
         }
         for &node in nodes {
             let jobs = self.jobs_on(node);
-            self.trouble.disturbed.extend(jobs);
+            self.faults.stale_speeds.extend(jobs);
         }
     }
 
-    /// An attempt begins: how fast it is.
-    pub(super) fn note_start(&mut self, index: usize) {
-        self.trouble.idle_faults = 0;
-        if self.trouble.disturbs {
-            self.trouble.disturbed.insert(index);
+    /// Resets the stall counter and marks the new attempt for a speed update.
+    pub(super) fn on_attempt_start(&mut self, index: usize) {
+        self.faults.idle_faults = 0;
+        if self.faults.speeds_vary {
+            self.faults.stale_speeds.insert(index);
         }
     }
 
-    /// Jobs whose surroundings changed go on at their new speed.
-    pub(super) fn settle_speeds(&mut self, now_ms: u64) -> Result<(), TwinError> {
-        while let Some(index) = self.trouble.disturbed.pop_first() {
-            self.regauge(index, now_ms)?;
-            let share = self.share(index);
-            let entry = &mut self.entries[index];
+    /// Recomputes the speed of the marked jobs, and reschedules those whose speed changed.
+    pub(super) fn update_speeds(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
+        while let Some(index) = self.faults.stale_speeds.pop_first() {
+            self.update_gauge(index, now_ms)?;
+            let factor = self.speed_factor(index);
+            let entry = &mut self.jobs[index];
             let (Some(attempt), Some(behaviour)) = (&mut entry.attempt, &mut entry.behaviour)
             else {
                 continue;
             };
-            if attempt.share == share {
+            if attempt.speed_factor == factor {
                 continue;
             }
-            attempt.share = share;
+            attempt.speed_factor = factor;
             if let Some(ended) = behaviour.advance(now_ms) {
-                self.end(index, ended, now_ms)?;
+                self.end_job(index, ended, now_ms)?;
                 continue;
             }
-            behaviour.on_speed(share, now_ms);
+            behaviour.on_speed(factor, now_ms);
             entry.version += 1;
-            self.publish(index);
-            self.schedule(index, now_ms)?;
+            self.update_estimate(index);
+            self.schedule_due(index, now_ms)?;
         }
         Ok(())
     }
 
-    /// The share of their speed that a job's GPUs run at.
-    fn share(&self, index: usize) -> f64 {
-        let faults = &self.setting.faults;
-        let starts = self.entries[index].starts;
-        let mut share = faults.straggle(self.setting.seed, index, starts);
-        let job = self.lane.state.job(job_id(index));
-        let Some(job) = job else { return share };
-        // With the model of the GPU that they share, of several the first.
+    /// The fraction of full speed at which a job runs, given stragglers, degraded GPUs and interference.
+    fn speed_factor(&self, index: usize) -> f64 {
+        let faults = &self.settings.faults;
+        let starts = self.jobs[index].starts;
+        let mut factor = faults.straggler_factor(self.settings.seed, index, starts);
+        let job = self.log.state.job(job_id(index));
+        let Some(job) = job else { return factor };
+        // Each co-located job, with the model of the first GPU that is shared with it.
         let mut neighbours: BTreeMap<JobId, &str> = BTreeMap::new();
         for task in job.attempt.iter().flat_map(|attempt| &attempt.tasks) {
             let node = task.placement.node;
-            for held in &task.placement.gpus {
-                if let Some(left) = self.trouble.slow.get(&(node, held.gpu)) {
-                    share = share.min(*left);
+            for share in &task.placement.gpus {
+                if let Some(gpu_speed) = self.faults.slow_gpus.get(&(node, share.gpu)) {
+                    factor = factor.min(*gpu_speed);
                 }
-                if held.milligpu < MILLI && !faults.interference.is_off() {
-                    let model = self.machines.model(node, held.gpu);
+                if share.milligpu < MILLI && !faults.interference.is_off() {
+                    let model = self.nodes.model(node, share.gpu);
                     let model = model.map_or("", |(model, _)| model);
-                    for other in self.others_on(node, held.gpu, job.id) {
+                    for other in self.other_jobs_on_gpu(node, share.gpu, job.id) {
                         neighbours.entry(other).or_insert(model);
                     }
                 }
             }
         }
-        if let Some(other) = self.lane.state.neighbour(job) {
+        if let Some(other) = self.log.state.sharing_partner(job) {
             let first = job.attempt.iter().flat_map(|attempt| attempt.tasks.first());
             let mut models = first.filter_map(|task| {
-                self.machines
+                self.nodes
                     .model(task.placement.node, task.placement.gpus.first()?.gpu)
             });
             neighbours.insert(other.id, models.next().map_or("", |(model, _)| model));
             if faults.interference.is_off() {
-                let needs = &self.setting.gpu_needs;
-                share *= needs.of(&job.spec).speed_beside(needs.of(&other.spec));
+                let needs = &self.settings.gpu_needs;
+                factor *= needs
+                    .for_job(&job.spec)
+                    .speed_beside(needs.for_job(&other.spec));
             }
         }
-        let family = family(&job.spec);
+        let family = job_family(&job.spec);
         for (id, gpu_model) in neighbours {
-            let Some(neighbour) = self.lane.state.job(id) else {
+            let Some(neighbour) = self.log.state.job(id) else {
                 continue;
             };
-            let neighbour = self::family(&neighbour.spec);
-            share *= (faults.interference).share(gpu_model, family, neighbour);
+            let neighbour = self::job_family(&neighbour.spec);
+            factor *= (faults.interference).speed_factor(gpu_model, family, neighbour);
         }
-        share
+        factor
     }
 
-    fn others_on(&self, node: NodeId, gpu: u16, except: JobId) -> Vec<JobId> {
-        let record = self.lane.state.nodes.get(&node);
+    fn other_jobs_on_gpu(&self, node: NodeId, gpu: u16, except: JobId) -> Vec<JobId> {
+        let record = self.log.state.nodes.get(&node);
         let jobs = record.iter().flat_map(|record| record.jobs.keys().copied());
-        let uses = |job: &JobId| {
-            let job = self.lane.state.job(*job);
+        let uses_gpu = |job: &JobId| {
+            let job = self.log.state.job(*job);
             let tasks = job.iter().flat_map(|job| job.attempt.iter());
             tasks.flat_map(|attempt| &attempt.tasks).any(|task| {
                 task.placement.node == node && task.placement.gpus.iter().any(|s| s.gpu == gpu)
             })
         };
-        jobs.filter(|job| *job != except && uses(job)).collect()
+        jobs.filter(|job| *job != except && uses_gpu(job)).collect()
     }
 }

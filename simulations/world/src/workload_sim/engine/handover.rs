@@ -1,56 +1,67 @@
-//! Whether an attempt follows on the one before at once, and how. In the twin every change is a new attempt, with a price of its own.
+//! Detects when an attempt immediately follows the previous one. The simulator models every resize or move as a new
+//! attempt with its own restart cost.
 
 use std::collections::BTreeSet;
 
 use berth_types::NodeId;
 
-use crate::workload_sim::behaviour::{Held, Stop};
-use crate::workload_sim::{Mechanism, Succession};
+use crate::workload_sim::behaviour::{SimAllocation, SimStopReason};
+use crate::workload_sim::{AttemptHandover, RestartMechanism};
 
-/// An attempt, for the one after it.
+/// What is remembered of an attempt to price the next one's start.
 #[derive(Debug)]
-pub(super) struct Before {
-    mechanism: Mechanism,
+pub(super) struct PreviousAttempt {
+    mechanism: RestartMechanism,
     nodes: BTreeSet<NodeId>,
     workers: u32,
     ended_ms: Option<u64>,
-    /// See [`Succession::has_time`].
-    pub(super) has_time: bool,
+    /// See [`AttemptHandover::can_overlap`].
+    pub(super) can_overlap: bool,
 }
 
-impl Before {
-    /// Nothing where all starts are cold.
-    pub(super) fn of(held: &Held, mechanism: Mechanism) -> Option<Box<Self>> {
-        (mechanism != Mechanism::Cold).then(|| {
+impl PreviousAttempt {
+    /// Returns `None` if all restarts are cold, since nothing needs remembering then.
+    pub(super) fn new(
+        allocation: &SimAllocation,
+        mechanism: RestartMechanism,
+    ) -> Option<Box<Self>> {
+        (mechanism != RestartMechanism::Cold).then(|| {
             Box::new(Self {
                 mechanism,
-                nodes: held.nodes.iter().map(|node| node.node).collect(),
-                workers: held.workers.iter().sum(),
+                nodes: allocation.nodes.iter().map(|node| node.node).collect(),
+                workers: allocation.workers.iter().sum(),
                 ended_ms: None,
-                has_time: false,
+                can_overlap: false,
             })
         })
     }
 
-    /// What the end means to the job: workers on other nodes keep its state if they can regroup.
-    pub(super) fn end(&mut self, why: Stop, now_ms: u64) -> Stop {
+    /// Records the attempt's end and returns the effective stop reason. A multi-node job that regroups in place loses
+    /// no state with a node.
+    pub(super) fn end(&mut self, reason: SimStopReason, now_ms: u64) -> SimStopReason {
         self.ended_ms = Some(now_ms);
-        match why {
-            Stop::NodeLost if self.mechanism == Mechanism::InPlace && self.nodes.len() > 1 => {
-                Stop::Evicted
+        match reason {
+            SimStopReason::NodeLost
+                if self.mechanism == RestartMechanism::InPlace && self.nodes.len() > 1 =>
+            {
+                SimStopReason::Evicted
             }
-            _ => why,
+            _ => reason,
         }
     }
 
-    pub(super) fn followed_by(&self, held: &Held, now_ms: u64) -> Option<Succession> {
-        let had = |node: &crate::workload_sim::HeldNode| self.nodes.contains(&node.node);
-        (self.ended_ms == Some(now_ms)).then(|| Succession {
+    pub(super) fn handover_to(
+        &self,
+        allocation: &SimAllocation,
+        now_ms: u64,
+    ) -> Option<AttemptHandover> {
+        let is_reused = |node: &crate::workload_sim::AllocatedNode| self.nodes.contains(&node.node);
+        (self.ended_ms == Some(now_ms)).then(|| AttemptHandover {
             mechanism: self.mechanism,
-            workers: (self.workers, held.workers.iter().sum()),
-            stays: held.nodes.iter().any(had),
-            spreads: !held.nodes.iter().all(had),
-            has_time: self.has_time,
+            workers: (self.workers, allocation.workers.iter().sum()),
+            keeps_nodes: allocation.nodes.iter().any(is_reused),
+            adds_nodes: !allocation.nodes.iter().all(is_reused),
+            can_overlap: self.can_overlap,
         })
     }
 }

@@ -1,221 +1,244 @@
-//! One instant: what ends, what arrives.
+//! Processes one instant of virtual time: due events, arrivals, and the starts and ends of attempts.
 
 use berth_planner::policy::Policy;
-use berth_state::apply::Applied;
+use berth_state::apply::ApplyOutput;
 use berth_state::command::Command;
 use berth_types::{JobId, TaskInventory};
 
-use super::handover::Before;
-use super::{Event, Run, Running, TwinError, job_id};
-use crate::workload_sim::behaviour::{Ended, Held, Stop};
+use super::handover::PreviousAttempt;
+use super::{RunningAttempt, SimEngine, WorkloadEvent, WorkloadSimError, job_id};
+use crate::workload_sim::behaviour::{SimAllocation, SimJobExit, SimStopReason};
 use crate::workload_sim::direct_log::{self, EXIT_STOPPED};
-use crate::workload_sim::settings::Rounds;
-use crate::workload_sim::trace::End;
+use crate::workload_sim::settings::RoundSchedule;
+use crate::workload_sim::trace::RecordedEnd;
 
 /// Exit code of a job that is recorded as failed.
 const EXIT_FAILED: i32 = 1;
 
-impl Run<'_> {
-    /// Everything that happens at `at_ms`.
-    pub(super) fn instant(&mut self, at_ms: u64, policy: &mut dyn Policy) -> Result<(), TwinError> {
+impl SimEngine<'_> {
+    /// Processes everything that happens at `at_ms`.
+    pub(super) fn run_instant(
+        &mut self,
+        at_ms: u64,
+        policy: &mut dyn Policy,
+    ) -> Result<(), WorkloadSimError> {
         self.meter.on_time(at_ms);
         self.pools.on_time(at_ms);
         if let Some(checks) = &mut self.checks {
             checks.on_time(at_ms);
         }
         let is_round = self.round_ms.is_some_and(|round_ms| round_ms <= at_ms);
-        if is_round && matches!(self.setting.rounds, Rounds::Every { .. }) {
+        if is_round && matches!(self.settings.rounds, RoundSchedule::Every { .. }) {
             self.advance_all(at_ms)?;
         }
-        while let Some(event) = self.calendar.pop(at_ms) {
+        while let Some(event) = self.events.pop(at_ms) {
             self.on_event(event, at_ms)?;
         }
-        let wants_packing = self.arrivals(at_ms)?;
-        if let Some(outset) = self.outset().filter(|outset| outset.at_ms <= at_ms) {
-            self.take_up(outset, at_ms)?;
+        let wants_packing = self.submit_arrivals(at_ms)?;
+        if let Some(start) = self
+            .pending_warm_start()
+            .filter(|start| start.at_ms <= at_ms)
+        {
+            self.apply_warm_start(start, at_ms)?;
         }
-        self.settle_speeds(at_ms)?;
-        self.review(at_ms)?;
+        self.update_speeds(at_ms)?;
+        self.review_health(at_ms)?;
         if self.round_ms.is_some_and(|round_ms| round_ms <= at_ms) {
-            self.rounds(at_ms, policy)?;
+            self.run_rounds(at_ms, policy)?;
         }
         if wants_packing {
             self.sample_packing();
         }
-        self.check(at_ms)
+        self.check_invariants(at_ms)
     }
 
-    fn on_event(&mut self, event: Event, now_ms: u64) -> Result<(), TwinError> {
+    fn on_event(&mut self, event: WorkloadEvent, now_ms: u64) -> Result<(), WorkloadSimError> {
         match event {
-            Event::Due { job, version } if self.entries[job].version == version => {
-                if self.is_stepped() {
+            WorkloadEvent::Due { job, version } if self.jobs[job].version == version => {
+                if self.has_fixed_rounds() {
                     return Ok(());
                 }
                 self.advance(job, now_ms)
             }
-            Event::Expires { job, starts } if self.is_current(job, starts) => match self.round_ms {
-                Some(round_ms) if self.is_stepped() && round_ms > now_ms => {
-                    self.calendar.at(round_ms, event);
-                    Ok(())
+            WorkloadEvent::Expires { job, starts } if self.is_current(job, starts) => {
+                match self.round_ms {
+                    Some(round_ms) if self.has_fixed_rounds() && round_ms > now_ms => {
+                        self.events.schedule_at(round_ms, event);
+                        Ok(())
+                    }
+                    _ => self.expire(job, now_ms),
                 }
-                _ => self.expire(job, now_ms),
-            },
-            Event::Saves { job, starts } if self.is_current(job, starts) => self.save(job, now_ms),
-            Event::SavesByItself { job, starts } if self.is_current(job, starts) => {
-                self.on_own_save(job, now_ms)
             }
-            Event::MissesRequest { job, starts } if self.is_current(job, starts) => {
+            WorkloadEvent::EvacuationCheckpoint { job, starts } if self.is_current(job, starts) => {
+                self.on_evacuation_checkpoint(job, now_ms)
+            }
+            WorkloadEvent::PeriodicCheckpoint { job, starts } if self.is_current(job, starts) => {
+                self.on_periodic_checkpoint(job, now_ms)
+            }
+            WorkloadEvent::CheckpointTimeout { job, starts } if self.is_current(job, starts) => {
                 self.withdraw_eviction(job, now_ms)
             }
-            Event::Due { .. }
-            | Event::Expires { .. }
-            | Event::Saves { .. }
-            | Event::SavesByItself { .. }
-            | Event::MissesRequest { .. } => Ok(()),
-            Event::Mishap(mishap) => self.on_mishap(mishap, now_ms),
-            Event::Reading => self.read_nodes(now_ms),
+            WorkloadEvent::Due { .. }
+            | WorkloadEvent::Expires { .. }
+            | WorkloadEvent::EvacuationCheckpoint { .. }
+            | WorkloadEvent::PeriodicCheckpoint { .. }
+            | WorkloadEvent::CheckpointTimeout { .. } => Ok(()),
+            WorkloadEvent::Fault(fault) => self.on_fault(fault, now_ms),
+            WorkloadEvent::ReadTelemetry => self.read_nodes(now_ms),
         }
     }
 
-    /// True if this is the attempt that the job has.
+    /// Whether the job's attempt number `starts` is still running.
     fn is_current(&self, job: usize, starts: u32) -> bool {
-        self.entries[job].attempt.is_some() && self.entries[job].starts == starts
+        self.jobs[job].attempt.is_some() && self.jobs[job].starts == starts
     }
 
     /// True if jobs are advanced at the ends of rounds only.
-    pub(super) fn is_stepped(&self) -> bool {
-        matches!(self.setting.rounds, Rounds::Every { .. })
+    pub(super) fn has_fixed_rounds(&self) -> bool {
+        matches!(self.settings.rounds, RoundSchedule::Every { .. })
     }
 
-    /// The end of a fixed round, for every running job.
-    fn advance_all(&mut self, now_ms: u64) -> Result<(), TwinError> {
-        let placed: Vec<usize> = self.placed.iter().copied().collect();
-        for index in placed {
+    /// Advances every running job to the end of a fixed round.
+    fn advance_all(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
+        let running: Vec<usize> = self.running.iter().copied().collect();
+        for index in running {
             self.advance(index, now_ms)?;
         }
         Ok(())
     }
 
-    pub(super) fn advance(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        let Some(behaviour) = &mut self.entries[index].behaviour else {
+    pub(super) fn advance(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
+        let Some(behaviour) = &mut self.jobs[index].behaviour else {
             return Ok(());
         };
         match behaviour.advance(now_ms) {
-            Some(ended) => self.end(index, ended, now_ms),
+            Some(ended) => self.end_job(index, ended, now_ms),
             None => {
-                self.publish(index);
-                self.schedule(index, now_ms)
+                self.update_estimate(index);
+                self.schedule_due(index, now_ms)
             }
         }
     }
 
-    /// Puts a job's next due time into the calendar.
-    pub(super) fn schedule(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        if self.is_stepped() {
+    /// Schedules a job's next `Due` event.
+    pub(super) fn schedule_due(
+        &mut self,
+        index: usize,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        if self.has_fixed_rounds() {
             return Ok(());
         }
-        let entry = &self.entries[index];
+        let entry = &self.jobs[index];
         if let Some(due_ms) = entry.behaviour.as_ref().and_then(|b| b.due_ms()) {
             if due_ms < now_ms {
-                return Err(TwinError::Behaviour {
+                return Err(WorkloadSimError::InconsistentModel {
                     at_ms: now_ms,
                     key: entry.outcome.key.clone(),
-                    what: format!("is due at {due_ms} ms, which is over"),
+                    detail: format!("is due at {due_ms} ms, which is over"),
                 });
             }
-            let event = Event::Due {
+            let event = WorkloadEvent::Due {
                 job: index,
                 version: entry.version,
             };
-            self.calendar.at(due_ms, event);
+            self.events.schedule_at(due_ms, event);
         }
         Ok(())
     }
 
-    /// A job came to its own end.
-    pub(super) fn end(&mut self, index: usize, ended: Ended, now_ms: u64) -> Result<(), TwinError> {
+    /// Records that a job has ended of its own accord.
+    pub(super) fn end_job(
+        &mut self,
+        index: usize,
+        ended: SimJobExit,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
         let job = job_id(index);
         let mut commands = Vec::new();
         let code = match ended.end {
-            End::Completed => 0,
-            End::Failed => EXIT_FAILED,
-            End::Cancelled => {
-                let user = self.setting.trace.jobs[index].spec.user.clone();
+            RecordedEnd::Completed => 0,
+            RecordedEnd::Failed => EXIT_FAILED,
+            RecordedEnd::Cancelled => {
+                let user = self.settings.trace.jobs[index].spec.user.clone();
                 commands.push(Command::CancelJob { job, user });
                 EXIT_STOPPED
             }
         };
-        let said = direct_log::exit(code, ended.at_ms);
-        self.lane.report(job, &said, &mut commands);
-        self.leave(index, now_ms, ended.at_ms, Stop::Ended)?;
-        let applied = self.lane.commit(now_ms, commands)?;
-        if ended.end == End::Failed {
-            self.lane.clear_of_failure(job, &applied.touched);
+        let exit = direct_log::exit_report(code, ended.at_ms);
+        self.log.report_tasks(job, &exit, &mut commands);
+        self.end_attempt(index, now_ms, ended.at_ms, SimStopReason::Ended)?;
+        let applied = self.log.commit(now_ms, commands)?;
+        if ended.end == RecordedEnd::Failed {
+            self.log.forget_failure(job, &applied.touched);
         }
-        self.follow(&applied, now_ms, Some(ended.at_ms))?;
-        self.publish(index);
-        self.want_round(now_ms);
+        self.on_applied(&applied, now_ms, Some(ended.at_ms))?;
+        self.update_estimate(index);
+        self.request_round(now_ms);
         Ok(())
     }
 
-    /// A job ran into its time limit.
-    fn expire(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        if let Some(behaviour) = &mut self.entries[index].behaviour
+    /// Stops a job that has reached its time limit.
+    fn expire(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
+        if let Some(behaviour) = &mut self.jobs[index].behaviour
             && let Some(ended) = behaviour.advance(now_ms)
         {
-            return self.end(index, ended, now_ms);
+            return self.end_job(index, ended, now_ms);
         }
         let job = job_id(index);
-        let Some(epoch) = self.lane.state.job(job).map(|job| job.epoch) else {
+        let Some(epoch) = self.log.state.job(job).map(|job| job.epoch) else {
             return Ok(());
         };
         let mut commands = vec![Command::ExpireAttempt { job, epoch }];
-        self.lane
-            .report(job, &direct_log::exit(EXIT_STOPPED, now_ms), &mut commands);
-        self.leave(index, now_ms, now_ms, Stop::TimedOut)?;
-        let applied = self.lane.commit(now_ms, commands)?;
-        self.follow(&applied, now_ms, None)?;
-        self.want_round(now_ms);
+        self.log.report_tasks(
+            job,
+            &direct_log::exit_report(EXIT_STOPPED, now_ms),
+            &mut commands,
+        );
+        self.end_attempt(index, now_ms, now_ms, SimStopReason::TimedOut)?;
+        let applied = self.log.commit(now_ms, commands)?;
+        self.on_applied(&applied, now_ms, None)?;
+        self.request_round(now_ms);
         Ok(())
     }
 
-    /// What follows from an entry: jobs that are over, nodes that are fuller or emptier.
-    pub(super) fn follow(
+    /// Updates the engine after a log entry: records finished jobs, and re-measures the nodes that it touched.
+    pub(super) fn on_applied(
         &mut self,
-        applied: &Applied,
+        applied: &ApplyOutput,
         now_ms: u64,
         ended_ms: Option<u64>,
-    ) -> Result<(), TwinError> {
+    ) -> Result<(), WorkloadSimError> {
         if let Some(checks) = &mut self.checks {
-            let verdict = checks.on_applied(applied);
-            verdict.map_err(|what| TwinError::Broken {
+            let result = checks.on_applied(applied);
+            result.map_err(|detail| WorkloadSimError::InvariantViolated {
                 at_ms: now_ms,
-                what,
+                detail,
             })?;
         }
         for finished in &applied.finished {
-            let index = direct_log::index_of(finished.job.id);
-            let entry = &mut self.entries[index];
+            let index = direct_log::job_index(finished.job.id);
+            let entry = &mut self.jobs[index];
             let behaviour = entry.behaviour.take();
-            entry.outcome.served = behaviour.and_then(|mut b| b.served(now_ms));
+            entry.outcome.requests = behaviour.and_then(|mut b| b.request_counts(now_ms));
             entry.outcome.outcome = Some(finished.outcome);
             entry.outcome.end_ms = Some(ended_ms.unwrap_or(now_ms));
-            self.insights.remove(&finished.job.id);
-            self.trouble.idle_faults = 0;
+            self.estimates.remove(&finished.job.id);
+            self.faults.idle_faults = 0;
             self.finished += 1;
             self.outcome.capacity = self.meter.capacity();
         }
         if !applied.finished.is_empty() {
-            self.outcome.nodes = self.pools.usage(&self.setting.cluster);
+            self.outcome.nodes = self.pools.usage(&self.settings.cluster);
         }
-        self.meter.look(&self.lane.state, &applied.touched);
-        self.disturb(&applied.touched);
+        self.meter.update(&self.log.state, &applied.touched);
+        self.invalidate_speeds(&applied.touched);
         Ok(())
     }
 
-    /// Jobs that arrive. True if some of them start now or never.
-    fn arrivals(&mut self, now_ms: u64) -> Result<bool, TwinError> {
-        let trace = &self.setting.trace;
+    /// Submits the jobs that have arrived by `now_ms`. Returns whether any is a `start_now` job.
+    fn submit_arrivals(&mut self, now_ms: u64) -> Result<bool, WorkloadSimError> {
+        let trace = &self.settings.trace;
         let from = self.arrived;
         let due = trace.jobs[from..]
             .iter()
@@ -223,26 +246,26 @@ impl Run<'_> {
         let commands: Vec<Command> = (due.zip(from..))
             .map(|(job, index)| {
                 let spec = crate::workload_sim::site::as_replayed(&job.spec, self.has_site());
-                direct_log::submit(index as u64, spec, now_ms)
+                direct_log::submit_command(index as u64, spec, now_ms)
             })
             .collect();
         if commands.is_empty() {
             return Ok(false);
         }
         self.arrived += commands.len();
-        self.trouble.idle_faults = 0;
-        let applied = match self.lane.commit(now_ms, commands) {
+        self.faults.idle_faults = 0;
+        let applied = match self.log.commit(now_ms, commands) {
             Ok(applied) => applied,
-            Err(TwinError::Refused { why, .. }) => {
-                // The first one that the state did not take.
-                let index = usize::try_from(self.lane.state.next_job).unwrap_or(usize::MAX);
+            Err(WorkloadSimError::Refused { reason, .. }) => {
+                // Find the first job that the state did not accept.
+                let index = usize::try_from(self.log.state.next_job).unwrap_or(usize::MAX);
                 let key = trace
                     .jobs
                     .get(index.wrapping_sub(1))
                     .map(|job| job.key.clone());
-                return Err(TwinError::Job {
+                return Err(WorkloadSimError::InvalidJob {
                     key: key.unwrap_or_default(),
-                    why,
+                    reason,
                 });
             }
             Err(other) => return Err(other),
@@ -250,121 +273,129 @@ impl Run<'_> {
         let mut wants_packing = false;
         for index in from..self.arrived {
             let job = &trace.jobs[index];
-            self.entries[index].behaviour = Some(job.begin(self.setting));
+            self.jobs[index].behaviour = Some(job.instantiate(self.settings));
             wants_packing |= job.spec.start_now;
-            self.arrived_milligpu += asked_milligpu(&job.spec.groups);
-            self.publish(index);
+            self.arrived_milligpu += requested_milligpu(&job.spec.groups);
+            self.update_estimate(index);
         }
-        self.follow(&applied, now_ms, None)?;
-        self.want_round(now_ms);
+        self.on_applied(&applied, now_ms, None)?;
+        self.request_round(now_ms);
         Ok(wants_packing)
     }
 
-    /// A round is due because something changed.
-    pub(super) fn want_round(&mut self, now_ms: u64) {
-        self.fruitless = 0;
-        if self.outset().is_some() {
+    /// Schedules a round in response to a change.
+    pub(super) fn request_round(&mut self, now_ms: u64) {
+        self.idle_rounds = 0;
+        if self.pending_warm_start().is_some() {
             return;
         }
-        let at_ms = match self.setting.rounds {
-            Rounds::OnEvent { coalesce_ms } => now_ms.saturating_add(coalesce_ms),
-            Rounds::Every { ms } => now_ms.div_ceil(ms).max(1).saturating_mul(ms),
+        let at_ms = match self.settings.rounds {
+            RoundSchedule::OnEvent { coalesce_ms } => now_ms.saturating_add(coalesce_ms),
+            RoundSchedule::Every { ms } => now_ms.div_ceil(ms).max(1).saturating_mul(ms),
         };
         let round_ms = self.round_ms.get_or_insert(at_ms);
         *round_ms = at_ms.min(*round_ms);
     }
 
-    /// An attempt begins.
-    pub(super) fn enter(&mut self, job: JobId, held: &Held, now_ms: u64) -> Result<(), TwinError> {
-        let index = direct_log::index_of(job);
-        let spec = &self.setting.trace.jobs[index].spec;
-        let own = self
-            .setting
+    pub(super) fn start_attempt(
+        &mut self,
+        job: JobId,
+        allocation: &SimAllocation,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        let index = direct_log::job_index(job);
+        let spec = &self.settings.trace.jobs[index].spec;
+        let adjusted = self
+            .settings
             .speeds
-            .applied(held, spec, self.setting.seed, index);
-        let held = own.as_ref().unwrap_or(held);
-        let fetch_ms = self.fetch_datasets(spec, held, now_ms)?;
-        let entry = &mut self.entries[index];
+            .adjust(allocation, spec, self.settings.seed, index);
+        let allocation = adjusted.as_ref().unwrap_or(allocation);
+        let fetch_ms = self.fetch_datasets(spec, allocation, now_ms)?;
+        let entry = &mut self.jobs[index];
         entry.version += 1;
         entry.starts += 1;
-        entry.attempt = Some(Running {
+        entry.attempt = Some(RunningAttempt {
             since_ms: now_ms,
-            milligpu: held.milligpu,
-            share: 1.0,
+            milligpu: allocation.milligpu,
+            speed_factor: 1.0,
         });
-        self.placed.insert(index);
+        self.running.insert(index);
         self.outcome.starts += 1;
         if entry.outcome.first_start_ms.is_some() {
             entry.outcome.restarts += 1;
         } else {
             entry.outcome.first_start_ms = Some(now_ms);
         }
-        for node in &held.nodes {
+        for node in &allocation.nodes {
             let models = &mut entry.outcome.gpu_models;
             if node.gpus > 0 && !models.contains(&node.gpu_model) {
                 models.push(node.gpu_model.clone());
             }
         }
         if spec.time_limit_ms > 0 {
-            let event = Event::Expires {
+            let event = WorkloadEvent::Expires {
                 job: index,
                 starts: entry.starts,
             };
             let at_ms = now_ms.saturating_add(spec.time_limit_ms);
-            self.calendar.at(at_ms, event);
+            self.events.schedule_at(at_ms, event);
         }
         if let Some(behaviour) = &mut entry.behaviour {
-            behaviour.on_start(held, now_ms);
-            let before =
-                std::mem::replace(&mut entry.before, Before::of(held, self.setting.mechanism));
-            if let Some(succession) = before.and_then(|before| before.followed_by(held, now_ms)) {
-                behaviour.on_succession(succession, now_ms);
+            behaviour.on_start(allocation, now_ms);
+            let previous = std::mem::replace(
+                &mut entry.previous,
+                PreviousAttempt::new(allocation, self.settings.mechanism),
+            );
+            if let Some(handover) =
+                previous.and_then(|previous| previous.handover_to(allocation, now_ms))
+            {
+                behaviour.on_handover(handover, now_ms);
             }
             behaviour.on_fetch(fetch_ms);
-            if behaviour.told(now_ms).is_some() {
-                self.telling.insert(index, now_ms);
+            if behaviour.progress_report(now_ms).is_some() {
+                self.next_report_ms.insert(index, now_ms);
             }
         }
         self.start_gauge(index, now_ms);
-        self.note_start(index);
+        self.on_attempt_start(index);
         if self
-            .lane
+            .log
             .state
             .job(job)
-            .is_some_and(|job| job.saves_on_own_schedule())
+            .is_some_and(|job| job.ignores_checkpoint_requests())
         {
-            self.await_own_save(index, now_ms);
+            self.schedule_periodic_checkpoint(index, now_ms);
         }
-        self.publish(index);
-        self.schedule(index, now_ms)
+        self.update_estimate(index);
+        self.schedule_due(index, now_ms)
     }
 
-    /// The evicted tasks of a job are gone.
-    pub(super) fn vacate(
+    /// Ends an evicted attempt, and appends its tasks' exit reports to `commands`.
+    pub(super) fn stop_evicted(
         &mut self,
         job: JobId,
         now_ms: u64,
-        out: &mut Vec<Command>,
-    ) -> Result<(), TwinError> {
-        let index = direct_log::index_of(job);
-        if let Some(behaviour) = &mut self.entries[index].behaviour {
+        commands: &mut Vec<Command>,
+    ) -> Result<(), WorkloadSimError> {
+        let index = direct_log::job_index(job);
+        if let Some(behaviour) = &mut self.jobs[index].behaviour {
             let _ = behaviour.advance(now_ms);
         }
-        let said = direct_log::exit(EXIT_STOPPED, now_ms);
-        self.lane.report(job, &said, out);
+        let exit = direct_log::exit_report(EXIT_STOPPED, now_ms);
+        self.log.report_tasks(job, &exit, commands);
         self.outcome.evictions += 1;
-        self.leave(index, now_ms, now_ms, Stop::Evicted)?;
-        self.publish(index);
+        self.end_attempt(index, now_ms, now_ms, SimStopReason::Evicted)?;
+        self.update_estimate(index);
         Ok(())
     }
 }
 
-/// What every task of a started job says.
-pub(super) fn running(now_ms: u64) -> TaskInventory {
+/// The status that every task of a started job reports.
+pub(super) fn running_report(now_ms: u64) -> TaskInventory {
     TaskInventory::Running { since_ms: now_ms }
 }
 
-fn asked_milligpu(groups: &[berth_types::GroupSpec]) -> u64 {
+fn requested_milligpu(groups: &[berth_types::GroupSpec]) -> u64 {
     (groups.iter())
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()

@@ -1,4 +1,4 @@
-//! The machines of a run, and how full they are.
+//! Tracks a run's nodes and their GPU occupancy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,27 +7,27 @@ use berth_state::command::Command;
 use berth_state::{Node, State};
 use berth_types::{GroupSpec, MILLI, NodeId, TaskPlacement};
 
-use super::TwinError;
-use crate::workload_sim::behaviour::{Held, HeldNode};
-use crate::workload_sim::direct_log::{self, Lane};
-use crate::workload_sim::fragmentation::Demand;
-use crate::workload_sim::series::{Level, Series};
-use crate::workload_sim::{Cluster, Trace};
+use super::WorkloadSimError;
+use crate::workload_sim::behaviour::{AllocatedNode, SimAllocation};
+use crate::workload_sim::direct_log::{self, DirectLog};
+use crate::workload_sim::fragmentation::RequestHistogram;
+use crate::workload_sim::series::{OccupancyLevel, OccupancySeries};
+use crate::workload_sim::{SimCluster, WorkloadTrace};
 
-/// The nodes, as the cluster describes them and as the state knows them.
+/// Maps between a node's index in the simulated cluster and its id in the state.
 #[derive(Debug)]
-pub(super) struct Machines {
-    /// Names and speeds of GPU models, by node of the cluster and GPU.
+pub(super) struct NodeDirectory {
+    /// GPU model names and speeds, by node index and GPU.
     models: Vec<Vec<(Arc<str>, f64)>>,
-    /// By node of the cluster, once it has registered.
+    /// Ids by node index. `None` until the node has registered.
     ids: Vec<Option<NodeId>>,
-    /// By node of the state, which counts them in the order in which they registered.
+    /// Node indices in id order, which is the order of first registration.
     indexes: Vec<usize>,
-    nothing: Arc<str>,
+    no_model: Arc<str>,
 }
 
-impl Machines {
-    pub(super) fn new(cluster: &Cluster) -> Self {
+impl NodeDirectory {
+    pub(super) fn new(cluster: &SimCluster) -> Self {
         let mut names: BTreeSet<Arc<str>> = BTreeSet::new();
         let mut intern = |model: &str| match names.get(model) {
             Some(name) => Arc::clone(name),
@@ -45,44 +45,44 @@ impl Machines {
             gpus.collect()
         });
         Self {
-            ids: vec![None; cluster.nodes.len() + cluster.later.len()],
+            ids: vec![None; cluster.nodes.len() + cluster.spare_nodes.len()],
             models: models.collect(),
             indexes: Vec::new(),
-            nothing: Arc::from(""),
+            no_model: Arc::from(""),
         }
     }
 
-    /// Registers a node of the cluster, for the first time or again. The nodes that changed.
+    /// Registers or re-registers a node. Returns the nodes that changed.
     pub(super) fn register(
         &mut self,
-        cluster: &Cluster,
+        cluster: &SimCluster,
         index: usize,
         incarnation: u64,
         now_ms: u64,
-        lane: &mut Lane,
-    ) -> Result<BTreeSet<NodeId>, TwinError> {
-        let known = lane.state.nodes.len();
+        log: &mut DirectLog,
+    ) -> Result<BTreeSet<NodeId>, WorkloadSimError> {
+        let count_before = log.state.nodes.len();
         let Some(spec) = cluster.node(index) else {
             return Ok(BTreeSet::new());
         };
         let command = Command::RegisterNode {
-            spec: direct_log::offer(spec),
+            spec: direct_log::with_defaults(spec),
             incarnation,
         };
-        let fault = |why| TwinError::Node {
+        let invalid = |reason| WorkloadSimError::InvalidNode {
             node: spec.name.clone(),
-            why,
+            reason,
         };
-        let applied = match lane.commit(now_ms, vec![command]) {
+        let applied = match log.commit(now_ms, vec![command]) {
             Ok(applied) => applied,
-            Err(TwinError::Refused { why, .. }) => return Err(fault(why)),
+            Err(WorkloadSimError::Refused { reason, .. }) => return Err(invalid(reason)),
             Err(other) => return Err(other),
         };
         if self.ids[index].is_none() {
-            if lane.state.nodes.len() == known {
-                return Err(fault("its name is there twice".to_owned()));
+            if log.state.nodes.len() == count_before {
+                return Err(invalid("its name is there twice".to_owned()));
             }
-            self.ids[index] = lane.state.nodes.get_max().map(|(id, _)| *id);
+            self.ids[index] = log.state.nodes.get_max().map(|(id, _)| *id);
             self.indexes.push(index);
         }
         Ok(applied.touched)
@@ -93,21 +93,21 @@ impl Machines {
         self.ids.get(index).copied().flatten()
     }
 
-    /// Index in the cluster of a node.
+    /// The index of a node in the simulated cluster.
     pub(super) fn index(&self, node: NodeId) -> usize {
-        let known = self.indexes.get(direct_log::node_index(node));
-        known.copied().unwrap_or(usize::MAX)
+        let index = self.indexes.get(direct_log::node_index(node));
+        index.copied().unwrap_or(usize::MAX)
     }
 
-    /// What an attempt with these tasks holds.
-    pub(super) fn held(
+    /// Describes the resources that these tasks occupy.
+    pub(super) fn allocation(
         &self,
-        cluster: &Cluster,
+        cluster: &SimCluster,
         groups: &[GroupSpec],
         tasks: &[TaskPlacement],
-    ) -> Held {
+    ) -> SimAllocation {
         let mut workers = vec![0; groups.len()];
-        let mut nodes: Vec<HeldNode> = Vec::new();
+        let mut nodes: Vec<AllocatedNode> = Vec::new();
         let mut milligpu = 0;
         let mut seen: BTreeSet<(NodeId, u16)> = BTreeSet::new();
         for task in tasks {
@@ -120,13 +120,13 @@ impl Machines {
                 .and_then(|share| self.model(task.node, share.gpu));
             let (model, speed) = match gpus {
                 Some((model, speed)) => (model, *speed),
-                None => (&self.nothing, 1.0),
+                None => (&self.no_model, 1.0),
             };
-            let known = (nodes
+            let slot = (nodes
                 .iter()
                 .rposition(|n| n.node == task.node && n.gpu_model == *model))
             .unwrap_or_else(|| {
-                nodes.push(HeldNode {
+                nodes.push(AllocatedNode {
                     node: task.node,
                     gpu_model: Arc::clone(model),
                     speed,
@@ -135,23 +135,23 @@ impl Machines {
                 });
                 nodes.len() - 1
             });
-            nodes[known].workers += 1;
+            nodes[slot].workers += 1;
             for share in &task.gpus {
                 milligpu += u64::from(share.milligpu);
                 let is_new = share.milligpu == MILLI || seen.insert((task.node, share.gpu));
-                nodes[known].gpus += u32::from(is_new);
+                nodes[slot].gpus += u32::from(is_new);
                 if let Some((_, speed)) = self.model(task.node, share.gpu) {
-                    nodes[known].speed = nodes[known].speed.min(*speed);
+                    nodes[slot].speed = nodes[slot].speed.min(*speed);
                 }
             }
         }
         nodes.sort_by(|a, b| (a.node, &a.gpu_model).cmp(&(b.node, &b.gpu_model)));
-        let seats: Vec<usize> = nodes.iter().map(|held| self.index(held.node)).collect();
-        Held {
+        let indexes: Vec<usize> = nodes.iter().map(|node| self.index(node.node)).collect();
+        SimAllocation {
             workers,
             nodes,
             milligpu,
-            detour: cluster.detour(&seats),
+            network_slowdown: cluster.network_slowdown(&indexes),
         }
     }
 
@@ -161,42 +161,42 @@ impl Machines {
     }
 }
 
-/// Keeps the level, and adds it up over time.
+/// Tracks the cluster's current occupancy and integrates it over time.
 #[derive(Debug)]
-pub(super) struct Meter {
-    demand: Demand,
-    /// By node: used, free and stranded.
+pub(super) struct OccupancyMeter {
+    demand: RequestHistogram,
+    /// Used, free and stranded GPU capacity, by node.
     nodes: Vec<(u64, u64, u64)>,
-    level: Level,
-    pub(super) series: Series,
+    level: OccupancyLevel,
+    pub(super) series: OccupancySeries,
 }
 
-impl Meter {
-    pub(super) fn new(trace: &Trace) -> Self {
-        let demand = Demand::of(trace);
+impl OccupancyMeter {
+    pub(super) fn new(trace: &WorkloadTrace) -> Self {
+        let demand = RequestHistogram::from_trace(trace);
         Self {
-            series: Series::scaled_by(demand.workers),
+            series: OccupancySeries::scaled_by(demand.workers),
             demand,
             nodes: Vec::new(),
-            level: Level::default(),
+            level: OccupancyLevel::default(),
         }
     }
 
-    /// Time passes.
+    /// Accumulates the current level up to `now_ms`.
     pub(super) fn on_time(&mut self, now_ms: u64) {
         self.series.on_time(now_ms, &self.level);
     }
 
-    /// Something changed on these nodes, or in the queue.
-    pub(super) fn look(&mut self, state: &State, touched: &BTreeSet<NodeId>) {
+    /// Re-measures the `touched` nodes and the job counts.
+    pub(super) fn update(&mut self, state: &State, touched: &BTreeSet<NodeId>) {
         for node in touched.iter().filter_map(|node| state.nodes.get(node)) {
-            self.look_at_node(node);
+            self.update_node(node);
         }
         self.level.waiting = state.pending.len() as u64;
-        self.level.placed = state.active.len() as u64;
+        self.level.running = state.active.len() as u64;
     }
 
-    fn look_at_node(&mut self, node: &Node) {
+    fn update_node(&mut self, node: &Node) {
         let index = direct_log::node_index(node.id);
         if self.nodes.len() <= index {
             self.nodes.resize(index + 1, (0, 0, 0));
@@ -204,20 +204,21 @@ impl Meter {
         let used: u64 = node.gpus.iter().map(|gpu| u64::from(gpu.milligpu)).sum();
         let (mut free, mut stranded) = (0, 0);
         if node.is_schedulable() {
-            let mut gpus = [0; 16];
-            let many: Vec<u32>;
-            let frees = node
+            // Avoid a heap allocation for nodes with up to 16 GPUs.
+            let mut inline = [0; 16];
+            let spilled: Vec<u32>;
+            let free_per_gpu = node
                 .gpus
                 .iter()
                 .map(|gpu| MILLI.saturating_sub(gpu.milligpu));
-            let free_gpus = if node.gpus.len() <= gpus.len() {
-                for (slot, free) in gpus.iter_mut().zip(frees) {
+            let free_gpus = if node.gpus.len() <= inline.len() {
+                for (slot, free) in inline.iter_mut().zip(free_per_gpu) {
                     *slot = free;
                 }
-                &gpus[..node.gpus.len()]
+                &inline[..node.gpus.len()]
             } else {
-                many = frees.collect();
-                &many[..]
+                spilled = free_per_gpu.collect();
+                &spilled[..]
             };
             free = free_gpus.iter().map(|&milli| u64::from(milli)).sum();
             stranded = self.demand.stranded(free_gpus);
@@ -233,7 +234,7 @@ impl Meter {
         self.level.used_milligpu
     }
 
-    /// In service so far, in thousandths of GPUs times milliseconds.
+    /// GPU capacity in service so far, in thousandths of GPUs times milliseconds.
     pub(super) fn capacity(&self) -> u64 {
         u64::try_from(self.series.capacity()).unwrap_or(u64::MAX)
     }

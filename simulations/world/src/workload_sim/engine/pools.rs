@@ -1,283 +1,286 @@
-//! Pools grow and shrink as plans say: nodes are asked for, denied or granted, boot, and are given back when idle.
+//! Resizes node pools as plans demand. Requested nodes are denied or granted, then boot, and are released when idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::policy::Pool;
+use berth_planner::policy::NodePool;
 use berth_state::command::Command;
 use berth_types::{NodeId, NodeSpec};
 
-use super::faults::Mishap;
-use super::{Event, Run, TwinError};
-use crate::rng::Dice;
-use crate::workload_sim::Cluster;
+use super::faults::FaultEvent;
+use super::{SimEngine, WorkloadEvent, WorkloadSimError};
+use crate::rng::SimRng;
+use crate::workload_sim::SimCluster;
 use crate::workload_sim::direct_log;
-use crate::workload_sim::faults::pool_dice;
-use crate::workload_sim::outcome::NodeUse;
+use crate::workload_sim::faults::pool_rng;
+use crate::workload_sim::outcome::PoolUsage;
 
-/// Milliseconds of an hour.
 const HOUR_MS: f64 = 3_600_000.0;
 
-/// Where a node is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Power {
-    /// Not asked for, or given back.
+pub(super) enum PowerState {
+    /// Not yet requested, or released.
     Off,
-    /// Granted; it boots.
-    Coming,
+    Booting,
     /// In service.
     On,
-    /// Dead; it will be repaired.
+    /// Failed, and awaiting repair.
     Broken,
 }
 
-/// A pool of the run.
 #[derive(Debug)]
-struct Stand {
-    /// Indexes of its nodes, ascending.
+struct SimPool {
+    /// Indices of the pool's nodes, ascending.
     members: Vec<usize>,
     template: Arc<NodeSpec>,
     target: Option<u32>,
     denied_until_ms: u64,
-    dice: Dice,
-    /// Nodes that are not off.
-    held: u32,
-    usage: NodeUse,
+    rng: SimRng,
+    /// Number of nodes that are not off.
+    provisioned: u32,
+    usage: PoolUsage,
 }
 
-/// All of them.
 #[derive(Debug)]
-pub(super) struct Pools {
-    stands: Vec<Stand>,
-    /// Nodes of no pool.
-    others: NodeUse,
-    /// By node: its pool.
+pub(super) struct SimPools {
+    states: Vec<SimPool>,
+    /// Usage of the nodes outside any pool.
+    unpooled: PoolUsage,
+    /// Each node's pool index.
     pool_of: Vec<Option<usize>>,
-    power: Vec<Power>,
-    /// By node: counts up with everything that makes what was to happen to it void.
-    lives: Vec<u32>,
-    /// Up to when the time that nodes were held is counted.
+    power: Vec<PowerState>,
+    /// Per-node counters, incremented to invalidate the node's scheduled events.
+    versions: Vec<u32>,
+    /// The time up to which node usage has been accumulated.
     counted_ms: Option<u64>,
     /// True if there is a pool whose size can change.
     pub(super) is_elastic: bool,
-    /// What policies are shown, until something changes.
-    shown: Option<Arc<[Pool]>>,
+    /// The snapshot given to policies, cleared on any change.
+    cached: Option<Arc<[NodePool]>>,
 }
 
-impl Pools {
-    pub(super) fn new(cluster: &Cluster, seed: u64) -> Self {
-        let all = cluster.nodes.len() + cluster.later.len();
+impl SimPools {
+    pub(super) fn new(cluster: &SimCluster, seed: u64) -> Self {
+        let node_count = cluster.nodes.len() + cluster.spare_nodes.len();
         let pool_of: Vec<_> = cluster.all_nodes().map(|n| cluster.pool_of(n)).collect();
-        let stands = cluster.pools.iter().enumerate().map(|(pool, rules)| {
-            let members: Vec<usize> = (0..all).filter(|&n| pool_of[n] == Some(pool)).collect();
+        let states = cluster.pools.iter().enumerate().map(|(pool, config)| {
+            let members: Vec<usize> = (0..node_count)
+                .filter(|&n| pool_of[n] == Some(pool))
+                .collect();
             let first = members.first().and_then(|&index| cluster.node(index));
-            let mut template = (*direct_log::offer(&first.cloned().unwrap_or_default())).clone();
+            let mut template =
+                (*direct_log::with_defaults(&first.cloned().unwrap_or_default())).clone();
             template.name.clear();
-            Stand {
+            SimPool {
                 members,
                 template: Arc::new(template),
                 target: None,
                 denied_until_ms: 0,
-                dice: pool_dice(seed, pool),
-                held: 0,
-                usage: NodeUse {
-                    pool: rules.name.clone(),
-                    ..NodeUse::default()
+                rng: pool_rng(seed, pool),
+                provisioned: 0,
+                usage: PoolUsage {
+                    pool: config.name.clone(),
+                    ..PoolUsage::default()
                 },
             }
         });
         let mut pools = Self {
-            stands: stands.collect(),
-            others: NodeUse::default(),
-            power: vec![Power::Off; all],
-            lives: vec![0; all],
+            states: states.collect(),
+            unpooled: PoolUsage::default(),
+            power: vec![PowerState::Off; node_count],
+            versions: vec![0; node_count],
             counted_ms: None,
             is_elastic: false,
-            shown: None,
+            cached: None,
             pool_of,
         };
-        for (stand, rules) in pools.stands.iter().zip(&cluster.pools) {
-            pools.is_elastic |= stand.members.len() > rules.min_nodes as usize;
+        for (state, config) in pools.states.iter().zip(&cluster.pools) {
+            pools.is_elastic |= state.members.len() > config.min_nodes as usize;
         }
         pools
     }
 
-    pub(super) fn set(&mut self, node: usize, power: Power) {
-        let was_held = self.power[node] != Power::Off;
-        let is_held = power != Power::Off;
+    pub(super) fn set_power(&mut self, node: usize, power: PowerState) {
+        let was_provisioned = self.power[node] != PowerState::Off;
+        let is_provisioned = power != PowerState::Off;
         self.power[node] = power;
-        self.shown = None;
-        let Some(stand) = self.pool_of[node].map(|pool| &mut self.stands[pool]) else {
-            self.others.most += u32::from(is_held && !was_held);
+        self.cached = None;
+        let Some(state) = self.pool_of[node].map(|pool| &mut self.states[pool]) else {
+            self.unpooled.peak_nodes += u32::from(is_provisioned && !was_provisioned);
             return;
         };
-        stand.held = stand.held + u32::from(is_held) - u32::from(was_held);
-        stand.usage.most = stand.usage.most.max(stand.held);
+        state.provisioned =
+            state.provisioned + u32::from(is_provisioned) - u32::from(was_provisioned);
+        state.usage.peak_nodes = state.usage.peak_nodes.max(state.provisioned);
     }
 
-    /// What is to happen to a node from now on carries this; what was to happen before is void.
-    pub(super) fn new_life(&mut self, node: usize) -> u32 {
-        self.lives[node] = self.lives[node].wrapping_add(1);
-        self.lives[node]
+    /// Invalidates a node's scheduled events, and returns the version for new ones.
+    pub(super) fn bump_version(&mut self, node: usize) -> u32 {
+        self.versions[node] = self.versions[node].wrapping_add(1);
+        self.versions[node]
     }
 
-    /// True if that has not become void.
-    pub(super) fn is_live(&self, node: usize, life: u32) -> bool {
-        self.lives[node] == life
+    /// Whether an event that carries `version` is still valid.
+    pub(super) fn is_current(&self, node: usize, version: u32) -> bool {
+        self.versions[node] == version
     }
 
-    pub(super) fn life(&self, node: usize) -> u32 {
-        self.lives[node]
+    pub(super) fn version(&self, node: usize) -> u32 {
+        self.versions[node]
     }
 
-    /// Time passes.
+    /// Accumulates node usage up to `now_ms`.
     pub(super) fn on_time(&mut self, now_ms: u64) {
-        let passed_ms = now_ms - self.counted_ms.replace(now_ms).unwrap_or(now_ms);
-        for stand in &mut self.stands {
-            stand.usage.held_ms += u64::from(stand.held) * passed_ms;
+        let elapsed_ms = now_ms - self.counted_ms.replace(now_ms).unwrap_or(now_ms);
+        for state in &mut self.states {
+            state.usage.node_ms += u64::from(state.provisioned) * elapsed_ms;
         }
-        self.others.held_ms += u64::from(self.others.most) * passed_ms;
+        self.unpooled.node_ms += u64::from(self.unpooled.peak_nodes) * elapsed_ms;
     }
 
-    /// What was held until now.
-    pub(super) fn usage(&self, cluster: &Cluster) -> Vec<NodeUse> {
-        let pools = self.stands.iter().zip(&cluster.pools);
-        let pools = pools.map(|(stand, rules)| NodeUse {
-            cost: stand.usage.held_ms as f64 / HOUR_MS * rules.price_per_hour,
-            ..stand.usage.clone()
+    /// Node time and cost so far by pool, followed by the unpooled nodes.
+    pub(super) fn usage(&self, cluster: &SimCluster) -> Vec<PoolUsage> {
+        let pools = self.states.iter().zip(&cluster.pools);
+        let pools = pools.map(|(state, config)| PoolUsage {
+            cost: state.usage.node_ms as f64 / HOUR_MS * config.price_per_hour,
+            ..state.usage.clone()
         });
-        let others = (self.others.most > 0).then(|| self.others.clone());
-        pools.chain(others).collect()
+        let unpooled = (self.unpooled.peak_nodes > 0).then(|| self.unpooled.clone());
+        pools.chain(unpooled).collect()
     }
 
-    /// What policies are shown.
-    pub(super) fn shown(&mut self, cluster: &Cluster) -> Arc<[Pool]> {
+    /// The pools as policies see them.
+    pub(super) fn snapshot(&mut self, cluster: &SimCluster) -> Arc<[NodePool]> {
         if !self.is_elastic {
             return Arc::default();
         }
-        let shown = self.shown.get_or_insert_with(|| {
-            let pools = self.stands.iter().zip(&cluster.pools);
-            let pools = pools.map(|(stand, rules)| {
+        let cached = self.cached.get_or_insert_with(|| {
+            let pools = self.states.iter().zip(&cluster.pools);
+            let pools = pools.map(|(state, config)| {
                 let in_state = |power| {
-                    let members = stand.members.iter();
+                    let members = state.members.iter();
                     members.filter(|&&node| self.power[node] == power).count() as u32
                 };
-                Pool {
-                    name: rules.name.clone(),
-                    node: Arc::clone(&stand.template),
-                    nodes: in_state(Power::On) + in_state(Power::Broken),
-                    coming: in_state(Power::Coming),
-                    min_nodes: rules.min_nodes.min(stand.members.len() as u32),
-                    max_nodes: stand.members.len() as u32,
-                    boot_ms: rules.boot_ms,
-                    price_per_hour: rules.price_per_hour,
-                    denied_until_ms: stand.denied_until_ms,
+                NodePool {
+                    name: config.name.clone(),
+                    node: Arc::clone(&state.template),
+                    nodes: in_state(PowerState::On) + in_state(PowerState::Broken),
+                    provisioning: in_state(PowerState::Booting),
+                    min_nodes: config.min_nodes.min(state.members.len() as u32),
+                    max_nodes: state.members.len() as u32,
+                    boot_ms: config.boot_ms,
+                    price_per_hour: config.price_per_hour,
+                    denied_until_ms: state.denied_until_ms,
                 }
             });
             pools.collect()
         });
-        Arc::clone(shown)
+        Arc::clone(cached)
     }
 }
 
-impl Run<'_> {
-    /// Sets targets, and does what can be done about those that are not met. True if anything changed. As on masters, one
-    /// above what there is holds, and one below it is heeded once.
+impl SimEngine<'_> {
+    /// Sets new target sizes and moves pools towards their targets. Returns whether anything changed. As on real
+    /// masters, a target above the current size persists, and one below it is applied once.
     pub(super) fn resize_pools(
         &mut self,
         targets: &BTreeMap<String, u32>,
         keep: &BTreeSet<NodeId>,
         now_ms: u64,
-    ) -> Result<bool, TwinError> {
+    ) -> Result<bool, WorkloadSimError> {
         if !self.pools.is_elastic {
             return Ok(false);
         }
-        for stand in &mut self.pools.stands {
-            if let Some(&target) = targets.get(&stand.usage.pool) {
-                stand.target = Some(target);
+        for state in &mut self.pools.states {
+            if let Some(&target) = targets.get(&state.usage.pool) {
+                state.target = Some(target);
             }
         }
         let mut changed = false;
-        for pool in 0..self.pools.stands.len() {
-            let stand = &self.pools.stands[pool];
-            let Some(target) = stand.target else { continue };
-            if stand.held < target {
+        for pool in 0..self.pools.states.len() {
+            let state = &self.pools.states[pool];
+            let Some(target) = state.target else { continue };
+            if state.provisioned < target {
                 changed |= self.grow(pool, target, now_ms);
-            } else if stand.held > target {
-                changed |= self.shrink(pool, stand.held - target, keep, now_ms)?;
-                self.pools.stands[pool].target = None;
+            } else if state.provisioned > target {
+                changed |= self.shrink(pool, state.provisioned - target, keep, now_ms)?;
+                self.pools.states[pool].target = None;
             }
         }
         Ok(changed)
     }
 
-    /// Asks for what is missing, until a request is denied.
+    /// Requests nodes until the pool reaches `target` or a request is denied.
     fn grow(&mut self, pool: usize, target: u32, now_ms: u64) -> bool {
-        let setting = self.setting;
-        let rules = &setting.cluster.pools[pool];
+        let settings = self.settings;
+        let config = &settings.cluster.pools[pool];
         let mut changed = false;
-        while self.pools.stands[pool].held < target {
-            let stand = &mut self.pools.stands[pool];
-            if now_ms < stand.denied_until_ms {
-                let at_ms = stand.denied_until_ms;
+        while self.pools.states[pool].provisioned < target {
+            let state = &mut self.pools.states[pool];
+            if now_ms < state.denied_until_ms {
+                let at_ms = state.denied_until_ms;
                 self.wake_at(Some(at_ms));
                 break;
             }
-            let is_denied = rules.quota_nodes.is_some_and(|quota| stand.held >= quota)
-                || stand.dice.chance(rules.denied_per_mille);
+            let is_denied = config
+                .quota_nodes
+                .is_some_and(|quota| state.provisioned >= quota)
+                || state.rng.chance(config.denied_per_mille);
             if is_denied {
-                stand.usage.denied += 1;
-                stand.denied_until_ms = now_ms.saturating_add(rules.retry_ms.max(1));
-                self.pools.shown = None;
+                state.usage.denied += 1;
+                state.denied_until_ms = now_ms.saturating_add(config.retry_ms.max(1));
+                self.pools.cached = None;
                 continue;
             }
-            let mut members = self.pools.stands[pool].members.iter().copied();
-            let Some(node) = members.find(|&node| self.pools.power[node] == Power::Off) else {
+            let mut members = self.pools.states[pool].members.iter().copied();
+            let Some(node) = members.find(|&node| self.pools.power[node] == PowerState::Off) else {
                 break;
             };
-            self.pools.stands[pool].usage.granted += 1;
-            self.pools.set(node, Power::Coming);
-            let life = self.pools.new_life(node);
-            let boots = Event::Mishap(Mishap::Boots { node, life });
-            let boots_ms = now_ms.saturating_add(rules.boot_ms);
-            self.calendar.at(boots_ms, boots);
+            self.pools.states[pool].usage.granted += 1;
+            self.pools.set_power(node, PowerState::Booting);
+            let version = self.pools.bump_version(node);
+            let boots = WorkloadEvent::Fault(FaultEvent::NodeBoots { node, version });
+            let boots_ms = now_ms.saturating_add(config.boot_ms);
+            self.events.schedule_at(boots_ms, boots);
             changed = true;
         }
         changed
     }
 
-    /// Gives nodes back: idle ones first, then those on their way, which somebody wanted a moment ago, then dead ones, the last of
-    /// the pool first. What runs a task, or is kept for one, stays.
+    /// Releases up to `count` nodes: idle ones, then booting ones (which were wanted a moment ago), then broken ones,
+    /// each from the end of the pool. Nodes that run a task or are reserved for one stay.
     fn shrink(
         &mut self,
         pool: usize,
-        most: u32,
+        count: u32,
         keep: &BTreeSet<NodeId>,
         now_ms: u64,
-    ) -> Result<bool, TwinError> {
-        let kept: BTreeSet<NodeId> = (self.lane.state.reservations.values())
-            .flat_map(|reservation| reservation.placements.iter().map(|p| p.node))
+    ) -> Result<bool, WorkloadSimError> {
+        let protected: BTreeSet<NodeId> = (self.log.state.nominations.values())
+            .flat_map(|nomination| nomination.placements.iter().map(|p| p.node))
             .chain(keep.iter().copied())
             .collect();
         let is_idle = |node: usize| {
-            let id = self.machines.id(node).filter(|id| !kept.contains(id));
-            let record = id.and_then(|id| self.lane.state.nodes.get(&id));
+            let id = self.nodes.id(node).filter(|id| !protected.contains(id));
+            let record = id.and_then(|id| self.log.state.nodes.get(&id));
             record.is_some_and(|record| record.jobs.is_empty())
         };
-        let (members, power_of) = (&self.pools.stands[pool].members, &self.pools.power);
-        let of = |power: Power| {
+        let (members, power_of) = (&self.pools.states[pool].members, &self.pools.power);
+        let in_state = |power: PowerState| {
             let members = members.iter().rev().copied();
             members.filter(move |&node| power_of[node] == power)
         };
-        let idle = of(Power::On).filter(|&node| is_idle(node));
-        let spare = idle.chain(of(Power::Coming)).chain(of(Power::Broken));
-        let spare: Vec<usize> = spare.take(most as usize).collect();
+        let idle = in_state(PowerState::On).filter(|&node| is_idle(node));
+        let spare = idle
+            .chain(in_state(PowerState::Booting))
+            .chain(in_state(PowerState::Broken));
+        let spare: Vec<usize> = spare.take(count as usize).collect();
         for &node in &spare {
-            let was_on = self.pools.power[node] == Power::On;
-            self.pools.set(node, Power::Off);
-            self.pools.new_life(node);
-            if let Some(node) = self.machines.id(node).filter(|_| was_on) {
-                let gone = vec![
+            let was_on = self.pools.power[node] == PowerState::On;
+            self.pools.set_power(node, PowerState::Off);
+            self.pools.bump_version(node);
+            if let Some(node) = self.nodes.id(node).filter(|_| was_on) {
+                let commands = vec![
                     Command::MarkNodeLost {
                         node,
                         reason: "its pool got smaller".to_owned(),
@@ -287,8 +290,8 @@ impl Run<'_> {
                         by_operator: true,
                     },
                 ];
-                let applied = self.lane.commit(now_ms, gone)?;
-                self.follow(&applied, now_ms, None)?;
+                let applied = self.log.commit(now_ms, commands)?;
+                self.on_applied(&applied, now_ms, None)?;
             }
         }
         Ok(!spare.is_empty())

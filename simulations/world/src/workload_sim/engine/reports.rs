@@ -1,60 +1,61 @@
-//! What jobs say of their progress and their checkpoints, as their agents would report it: the state then knows what an
-//! eviction would throw away.
+//! Records jobs' progress and checkpoints as their agents would report them, so that the state knows what an eviction
+//! would lose.
 
 use berth_state::command::Command;
-use berth_types::{AttemptPhase, CheckpointRecord, JobId, Progress};
+use berth_types::{AttemptPhase, CheckpointRecord, JobId, JobProgress};
 
-use super::{Run, TwinError, job_id};
+use super::{SimEngine, WorkloadSimError, job_id};
 
-impl Run<'_> {
-    /// Has jobs report what they train up to now, as they would on a live cluster all the time. In fixed rounds they just did.
-    pub(super) fn ask_jobs(&mut self, now_ms: u64) -> Result<(), TwinError> {
-        if self.is_stepped() {
+impl SimEngine<'_> {
+    /// Brings training records up to date, as continuous reporting would on a live cluster. With fixed rounds they
+    /// already are.
+    pub(super) fn refresh_training_records(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
+        if self.has_fixed_rounds() {
             return Ok(());
         }
-        for index in self.reporting.clone() {
-            // It is due at another time from now on.
-            self.entries[index].version += 1;
+        for index in self.training_jobs.clone() {
+            // Advancing reschedules the job, so invalidate its pending event.
+            self.jobs[index].version += 1;
             self.advance(index, now_ms)?;
         }
         Ok(())
     }
 
-    /// Takes down what jobs have reported since the last round.
-    pub(super) fn hear(&mut self, now_ms: u64) -> Result<(), TwinError> {
-        let (mut progress, mut commands, mut saved) = (Vec::new(), Vec::new(), Vec::new());
+    /// Commits the progress and checkpoints that jobs have reported since the last round.
+    pub(super) fn record_progress(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
+        let (mut progress, mut commands, mut checkpointed) = (Vec::new(), Vec::new(), Vec::new());
         for (&index, next_ms) in self
-            .telling
+            .next_report_ms
             .iter_mut()
             .filter(|(_, at_ms)| **at_ms <= now_ms)
         {
-            let behaviour = self.entries[index].behaviour.as_ref();
-            let (Some(told), Some(job)) = (
-                behaviour.and_then(|behaviour| behaviour.told(now_ms)),
-                self.lane.state.job(job_id(index)),
+            let behaviour = self.jobs[index].behaviour.as_ref();
+            let (Some(report), Some(job)) = (
+                behaviour.and_then(|behaviour| behaviour.progress_report(now_ms)),
+                self.log.state.job(job_id(index)),
             ) else {
                 continue;
             };
-            *next_ms = told.next_ms.max(now_ms + 1);
-            let newest = Progress {
-                step: told.step,
-                step_us: Some(told.step_us),
+            *next_ms = report.next_ms.max(now_ms + 1);
+            let newest = JobProgress {
+                step: report.step,
+                step_us: Some(report.step_us),
                 at_ms: now_ms,
-                ..Progress::default()
+                ..JobProgress::default()
             };
             progress.push((job.id, job.epoch, newest));
-            let known = job.checkpoints.first().map_or(0, |known| known.step);
-            if told.saved_step > known {
-                saved.push(job.id);
+            let recorded = job.checkpoints.first().map_or(0, |recorded| recorded.step);
+            if report.checkpoint_step > recorded {
+                checkpointed.push(job.id);
                 commands.push(Command::RecordCheckpoint {
                     job: job.id,
                     record: CheckpointRecord {
                         epoch: job.epoch,
-                        step: told.saved_step,
-                        path: format!("/{}", told.saved_step),
+                        step: report.checkpoint_step,
+                        path: format!("/{}", report.checkpoint_step),
                         bytes: 0,
                         manifest_sha256: String::new(),
-                        save_ms: told.save_ms,
+                        save_ms: report.save_ms,
                     },
                     trains_on: false,
                 });
@@ -64,28 +65,28 @@ impl Run<'_> {
             return Ok(());
         }
         commands.insert(0, Command::RecordProgress { progress });
-        let applied = self.lane.commit(now_ms, commands)?;
-        self.follow(&applied, now_ms, None)?;
-        self.move_away(&saved, now_ms)
+        let applied = self.log.commit(now_ms, commands)?;
+        self.on_applied(&applied, now_ms, None)?;
+        self.evict_checkpointed(&checkpointed, now_ms)
     }
 
-    /// Who had to leave a GPU at its next checkpoint does so now.
-    fn move_away(&mut self, saved: &[JobId], now_ms: u64) -> Result<(), TwinError> {
+    /// Stops the jobs whose eviction was waiting for this checkpoint.
+    fn evict_checkpointed(
+        &mut self,
+        checkpointed: &[JobId],
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
         let mut commands = Vec::new();
-        for &job in saved {
-            let attempt = self
-                .lane
-                .state
-                .job(job)
-                .and_then(|job| job.attempt.as_ref());
+        for &job in checkpointed {
+            let attempt = self.log.state.job(job).and_then(|job| job.attempt.as_ref());
             if attempt.is_some_and(|a| matches!(a.phase, AttemptPhase::Stopping(_))) {
-                self.vacate(job, now_ms, &mut commands)?;
+                self.stop_evicted(job, now_ms, &mut commands)?;
             }
         }
         if commands.is_empty() {
             return Ok(());
         }
-        let applied = self.lane.commit(now_ms, commands)?;
-        self.follow(&applied, now_ms, None)
+        let applied = self.log.commit(now_ms, commands)?;
+        self.on_applied(&applied, now_ms, None)
     }
 }

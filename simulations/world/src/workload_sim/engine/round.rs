@@ -1,107 +1,115 @@
-//! Planning rounds, and what a plan sets in motion.
+//! Runs scheduling rounds and applies their plans.
 
 use berth_planner::Plan;
-use berth_planner::policy::{Policy, Proposal, Verdict, View};
+use berth_planner::policy::{ClusterSnapshot, GuardVerdict, Policy, Proposal};
 use berth_state::command::Command;
 
-use super::instant::running;
-use super::{Run, TwinError};
-use crate::workload_sim::settings::{Guarantees, Rounds};
+use super::instant::running_report;
+use super::{SimEngine, WorkloadSimError};
+use crate::workload_sim::settings::{GuaranteeMode, RoundSchedule};
 
-/// Rounds at one instant of which each evicted something, before the next one has to wait for an event: two jobs that
-/// evict each other must not stop time.
-const MAX_EVICTING: u32 = 64;
-/// Fixed rounds in a row in which nothing changed and nothing is to come, after which the run is over.
-const MAX_FRUITLESS: u32 = 1_000;
+/// Limit on the evicting rounds in one instant, so that two jobs that evict each other cannot stop time. The next round
+/// then waits for an event.
+const MAX_EVICTING_ROUNDS: u32 = 64;
+/// The run ends after this many consecutive rounds that change nothing while no event is expected.
+const MAX_IDLE_ROUNDS: u32 = 1_000;
 
-impl Run<'_> {
-    /// The rounds of one instant.
-    pub(super) fn rounds(&mut self, now_ms: u64, policy: &mut dyn Policy) -> Result<(), TwinError> {
-        self.ask_jobs(now_ms)?;
+impl SimEngine<'_> {
+    /// Runs the scheduling rounds of one instant.
+    pub(super) fn run_rounds(
+        &mut self,
+        now_ms: u64,
+        policy: &mut dyn Policy,
+    ) -> Result<(), WorkloadSimError> {
+        self.refresh_training_records(now_ms)?;
         self.round_ms = None;
-        let mut evicting = 0;
+        let mut evicting_rounds = 0;
         loop {
             if !self.has_work(now_ms) {
-                if !self.lane.state.active.is_empty() {
+                if !self.log.state.active.is_empty() {
                     self.wake_at(self.wake_ms);
                 }
                 break;
             }
-            let ask = evicting < MAX_EVICTING;
-            self.read_gauges(now_ms)?;
-            self.hear(now_ms)?;
-            let mut plan = self.plan(now_ms, ask.then_some(&mut *policy))?;
-            let (evictions, cut) = (plan.stats.evictions, plan.stats.cut);
+            let use_policy = evicting_rounds < MAX_EVICTING_ROUNDS;
+            self.report_due_usage(now_ms)?;
+            self.record_progress(now_ms)?;
+            let mut plan = self.plan(now_ms, use_policy.then_some(&mut *policy))?;
+            let (evictions, truncated) = (plan.stats.evictions, plan.stats.truncated);
             self.wake_ms = plan.wake_ms;
             let targets = std::mem::take(&mut plan.pools);
             let keep = std::mem::take(&mut plan.keep_nodes);
-            self.heed_verdict(plan.verdict.take(), now_ms)?;
-            let mut changed = self.carry_out(plan, now_ms)?;
+            self.apply_verdict(plan.verdict.take(), now_ms)?;
+            let mut changed = self.apply_plan(plan, now_ms)?;
             changed |= self.resize_pools(&targets, &keep, now_ms)?;
             if changed {
-                self.fruitless = 0;
+                self.idle_rounds = 0;
             }
-            self.check(now_ms)?;
-            if let Rounds::Every { .. } = self.setting.rounds {
+            self.check_invariants(now_ms)?;
+            if let RoundSchedule::Every { .. } = self.settings.rounds {
                 if evictions > 0 {
-                    // The policy has had its say: what it reserved starts, nothing else.
+                    // The policy runs once per fixed round. This pass only starts the jobs that it nominated.
                     let plan = self.plan(now_ms, None)?;
-                    self.carry_out(plan, now_ms)?;
-                    self.check(now_ms)?;
+                    self.apply_plan(plan, now_ms)?;
+                    self.check_invariants(now_ms)?;
                 }
                 break;
             }
             if evictions > 0 {
-                evicting += 1;
-            } else if !cut || !ask || !changed {
+                evicting_rounds += 1;
+            } else if !truncated || !use_policy || !changed {
                 self.wake_at(self.wake_ms);
                 break;
             }
         }
-        self.next_fixed_round(now_ms);
+        self.schedule_fixed_round(now_ms);
         Ok(())
     }
 
-    /// What a leader does with it.
-    fn heed_verdict(
+    /// Counts the guard's verdict on the learned policy and commits any demotion, as a leader would.
+    fn apply_verdict(
         &mut self,
-        verdict: Option<Box<Verdict>>,
+        verdict: Option<Box<GuardVerdict>>,
         now_ms: u64,
-    ) -> Result<(), TwinError> {
+    ) -> Result<(), WorkloadSimError> {
         let Some(verdict) = verdict else {
             return Ok(());
         };
-        verdict.count(&mut self.outcome.learned);
-        if let Some(command) = verdict.command() {
-            self.lane.commit(now_ms, vec![command])?;
+        verdict.add_to(&mut self.outcome.learned);
+        if let Some(command) = verdict.demotion_command() {
+            self.log.commit(now_ms, vec![command])?;
             self.outcome.demotion = verdict.demotion.map(|reason| (now_ms, reason));
         }
         Ok(())
     }
 
-    /// As a leader sees it.
+    /// Whether a leader would run a round now.
     fn has_work(&self, now_ms: u64) -> bool {
-        let state = &self.lane.state;
+        let state = &self.log.state;
         let is_woken = || self.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms);
-        match self.setting.rounds {
+        match self.settings.rounds {
             // An idle cluster may have to shrink.
-            Rounds::OnEvent { .. } => {
+            RoundSchedule::OnEvent { .. } => {
                 self.pools.is_elastic
                     || !state.pending.is_empty()
-                    || !state.reservations.is_empty()
-                    || self.setting.limits.lends && !state.resizable.is_empty()
+                    || !state.nominations.is_empty()
+                    || self.settings.limits.lend_idle_gpus && !state.resizable.is_empty()
                     || !state.active.is_empty() && is_woken()
             }
-            Rounds::Every { .. } => !state.jobs.is_empty(),
+            RoundSchedule::Every { .. } => !state.jobs.is_empty(),
         }
     }
 
-    /// A round is due then. Not if that happens again and again, nothing comes of it, and nothing else is to come.
+    /// Schedules a round at `wake_ms`, unless too many have changed nothing and no other event is expected.
     pub(super) fn wake_at(&mut self, wake_ms: Option<u64>) {
         if let Some(wake_ms) = wake_ms {
-            let comes = self.arrived < self.entries.len() || self.will_change();
-            self.fruitless = if comes { 0 } else { self.fruitless + 1 };
-            if self.fruitless > MAX_FRUITLESS {
+            let expects_events = self.arrived < self.jobs.len() || self.has_due_job();
+            self.idle_rounds = if expects_events {
+                0
+            } else {
+                self.idle_rounds + 1
+            };
+            if self.idle_rounds > MAX_IDLE_ROUNDS {
                 return;
             }
             let round_ms = self.round_ms.get_or_insert(wake_ms);
@@ -109,45 +117,45 @@ impl Run<'_> {
         }
     }
 
-    /// While there are unfinished jobs, and something can still happen to them.
-    fn next_fixed_round(&mut self, now_ms: u64) {
-        let Rounds::Every { ms } = self.setting.rounds else {
+    /// Schedules the next fixed round, as long as unfinished jobs can still make progress.
+    fn schedule_fixed_round(&mut self, now_ms: u64) {
+        let RoundSchedule::Every { ms } = self.settings.rounds else {
             return;
         };
-        if self.lane.state.jobs.is_empty() {
+        if self.log.state.jobs.is_empty() {
             return;
         }
-        let comes = self.arrived < self.entries.len() || self.will_change();
-        if !comes {
-            if self.lane.state.pending.is_empty() {
+        let expects_events = self.arrived < self.jobs.len() || self.has_due_job();
+        if !expects_events {
+            if self.log.state.pending.is_empty() {
                 return;
             }
-            self.fruitless += 1;
-            if self.fruitless > MAX_FRUITLESS {
+            self.idle_rounds += 1;
+            if self.idle_rounds > MAX_IDLE_ROUNDS {
                 return;
             }
         }
         self.round_ms = Some(now_ms.saturating_add(ms));
     }
 
-    /// A plan for this moment: with the policy's proposal, or with nothing but what is reserved.
+    /// Plans one round. Without a policy, only nominated placements are started.
     fn plan(
         &mut self,
         now_ms: u64,
         policy: Option<&mut (dyn Policy + '_)>,
-    ) -> Result<Plan, TwinError> {
+    ) -> Result<Plan, WorkloadSimError> {
         self.outcome.rounds += 1;
         let round = self.outcome.rounds;
-        let view = View {
+        let view = ClusterSnapshot {
             round,
-            seed: self.setting.seed ^ round.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            seed: self.settings.seed ^ round.wrapping_mul(0x9e37_79b9_7f4a_7c15),
             now_ms,
-            state: self.lane.state.clone(),
-            insights: self.insights.clone(),
-            pools: self.pools.shown(&self.setting.cluster),
-            telemetry: self.ailing.telemetry.clone(),
+            state: self.log.state.clone(),
+            estimates: self.estimates.clone(),
+            pools: self.pools.snapshot(&self.settings.cluster),
+            telemetry: self.health.telemetry.clone(),
         };
-        let limits = &self.setting.limits;
+        let limits = &self.settings.limits;
         let plan = match policy {
             Some(policy) => {
                 self.outcome.decisions += 1;
@@ -155,17 +163,19 @@ impl Run<'_> {
             }
             None => self.planner.plan(&view, &Proposal::default(), limits),
         };
-        if self.setting.checks || self.setting.guarantees == Guarantees::Checked {
-            crate::guarantees::check(&view, &plan).map_err(|what| TwinError::Broken {
-                at_ms: now_ms,
-                what,
+        if self.settings.checks || self.settings.guarantees == GuaranteeMode::Checked {
+            crate::guarantees::check(&view, &plan).map_err(|detail| {
+                WorkloadSimError::InvariantViolated {
+                    at_ms: now_ms,
+                    detail,
+                }
             })?;
         }
         Ok(plan)
     }
 
-    /// True if it changed anything.
-    pub(super) fn carry_out(&mut self, plan: Plan, now_ms: u64) -> Result<bool, TwinError> {
+    /// Commits a plan and carries out its evictions and starts. Returns whether it changed anything.
+    pub(super) fn apply_plan(&mut self, plan: Plan, now_ms: u64) -> Result<bool, WorkloadSimError> {
         if plan.bundles.is_empty() && plan.rejects.is_empty() {
             return Ok(false);
         }
@@ -173,9 +183,10 @@ impl Run<'_> {
             .map(|(job, reason)| Command::RejectJob { job, reason })
             .collect();
         let rejects = commands.len();
-        commands.extend((!plan.moves.is_empty()).then_some(Command::MoveJobs(plan.moves)));
-        if !plan.turns.is_empty() {
-            commands.push(Command::RecordTurns(plan.turns));
+        commands
+            .extend((!plan.queue_moves.is_empty()).then_some(Command::MoveJobs(plan.queue_moves)));
+        if !plan.fifo_starts.is_empty() {
+            commands.push(Command::RecordTurns(plan.fifo_starts));
         }
         if !plan.backfill_windows.is_empty() {
             commands.push(Command::OpenBackfillWindows(
@@ -183,45 +194,49 @@ impl Run<'_> {
             ));
         }
         if !plan.bundles.is_empty() {
-            commands.push(self.lane.apply_plan(plan.bundles.clone()));
+            commands.push(self.log.plan_command(plan.bundles.clone()));
         }
-        let applied = self.lane.commit(now_ms, commands)?;
-        self.follow(&applied, now_ms, None)?;
+        let applied = self.log.commit(now_ms, commands)?;
+        self.on_applied(&applied, now_ms, None)?;
         let mut commands = Vec::with_capacity(plan.bundles.len() + rejects);
         for bundle in &plan.bundles {
-            let runs = |start: &berth_state::command::Start| {
-                bundle.evictions.iter().any(|own| own.job == start.job)
+            let is_restart = |start: &berth_state::command::JobStart| {
+                bundle
+                    .evictions
+                    .iter()
+                    .any(|eviction| eviction.job == start.job)
             };
-            let has_time = bundle.starts.iter().all(runs);
+            let can_overlap = bundle.starts.iter().all(is_restart);
             for eviction in &bundle.evictions {
-                if let Some(before) = &mut self.entries
-                    [crate::workload_sim::direct_log::index_of(eviction.job)]
-                .before
+                if let Some(previous) = &mut self.jobs
+                    [crate::workload_sim::direct_log::job_index(eviction.job)]
+                .previous
                 {
-                    before.has_time = has_time;
+                    previous.can_overlap = can_overlap;
                 }
-                if self.ask_to_save(eviction.job, now_ms, &mut commands) {
-                    self.vacate(eviction.job, now_ms, &mut commands)?;
+                if self.request_checkpoint(eviction.job, now_ms, &mut commands) {
+                    self.stop_evicted(eviction.job, now_ms, &mut commands)?;
                 }
             }
             if !bundle.evictions.is_empty() {
                 continue;
             }
             for start in &bundle.starts {
-                let groups = self.lane.state.job(start.job).map(|job| &job.spec.groups);
+                let groups = self.log.state.job(start.job).map(|job| &job.spec.groups);
                 let groups = groups.map_or(&[][..], Vec::as_slice);
-                let held = self
-                    .machines
-                    .held(&self.setting.cluster, groups, &start.placements);
-                self.lane.report(start.job, &running(now_ms), &mut commands);
-                self.enter(start.job, &held, now_ms)?;
+                let allocation =
+                    self.nodes
+                        .allocation(&self.settings.cluster, groups, &start.placements);
+                self.log
+                    .report_tasks(start.job, &running_report(now_ms), &mut commands);
+                self.start_attempt(start.job, &allocation, now_ms)?;
             }
         }
         if !commands.is_empty() {
-            let applied = self.lane.commit(now_ms, commands)?;
-            self.follow(&applied, now_ms, None)?;
+            let applied = self.log.commit(now_ms, commands)?;
+            self.on_applied(&applied, now_ms, None)?;
         }
-        self.settle_speeds(now_ms)?;
+        self.update_speeds(now_ms)?;
         Ok(true)
     }
 }

@@ -1,65 +1,69 @@
-//! What agents would tell of the GPUs of jobs that may share them, or whose speed depends on the model. No policy asks about the others,
-//! and a run is faster without.
+//! Simulates the agents' GPU usage reports, for jobs that may share GPUs or whose speed depends on the GPU model. No
+//! policy needs them for other jobs, and omitting them is faster.
 
 use std::sync::Arc;
 
 use berth_state::Job;
 use berth_state::command::Command;
-use berth_types::{Sharing, Usage, UsageReport};
+use berth_types::{GpuSharing, MeasuredUsage, UsageReport};
 
-use super::{Run, TwinError, job_id};
+use super::{SimEngine, WorkloadSimError, job_id};
 use crate::workload_sim::GpuNeed;
 
-/// Readings are told again after as long as nothing has changed, within these bounds.
-const EVERY_MS: (u64, u64) = (60_000, 1_800_000);
+/// Bounds on the reporting interval, which otherwise equals the time since the last change.
+const REPORT_INTERVAL_MS: (u64, u64) = (60_000, 1_800_000);
 
-/// Of a job that runs.
+/// Tracks a running job's GPU usage between reports.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Gauge {
+pub(super) struct UsageGauge {
     need: GpuNeed,
-    beside: Option<GpuNeed>,
+    colocated: Option<GpuNeed>,
     changed_ms: u64,
-    told_ms: u64,
+    reported_ms: u64,
 }
 
-impl Run<'_> {
+impl SimEngine<'_> {
     pub(super) fn start_gauge(&mut self, index: usize, now_ms: u64) {
-        let job = self.lane.state.job(job_id(index));
-        let is_read = |job: &&Arc<Job>| {
-            !self.setting.speeds.is_empty() || self.lane.state.sharing(job) != Sharing::Off
+        let job = self.log.state.job(job_id(index));
+        let is_tracked = |job: &&Arc<Job>| {
+            !self.settings.speeds.is_empty() || self.log.state.sharing_mode(job) != GpuSharing::Off
         };
-        if let Some(job) = job.filter(is_read) {
-            let need = self.setting.gpu_needs.of(&job.spec);
+        if let Some(job) = job.filter(is_tracked) {
+            let need = self.settings.gpu_needs.for_job(&job.spec);
             self.gauges.insert(
                 index,
-                Gauge {
+                UsageGauge {
                     need,
-                    beside: None,
+                    colocated: None,
                     changed_ms: now_ms,
-                    told_ms: now_ms,
+                    reported_ms: now_ms,
                 },
             );
-            self.trouble.disturbs = true;
+            self.faults.speeds_vary = true;
         }
     }
 
-    /// It may have got a neighbour, or lost one.
-    pub(super) fn regauge(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
-        let (state, Some(gauge)) = (&self.lane.state, self.gauges.get(&index).copied()) else {
+    /// Starts a new reporting period if the job has gained or lost a co-located job.
+    pub(super) fn update_gauge(
+        &mut self,
+        index: usize,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        let (state, Some(gauge)) = (&self.log.state, self.gauges.get(&index).copied()) else {
             return Ok(());
         };
         let neighbour = state
             .job(job_id(index))
-            .and_then(|job| state.neighbour(job));
-        let beside = neighbour.map(|other| self.setting.gpu_needs.of(&other.spec));
-        if beside != gauge.beside {
-            self.tell_usage(&[index], now_ms)?;
+            .and_then(|job| state.sharing_partner(job));
+        let colocated = neighbour.map(|other| self.settings.gpu_needs.for_job(&other.spec));
+        if colocated != gauge.colocated {
+            self.report_usage(&[index], now_ms)?;
             self.gauges.insert(
                 index,
-                Gauge {
-                    beside,
+                UsageGauge {
+                    colocated,
                     changed_ms: now_ms,
-                    told_ms: now_ms,
+                    reported_ms: now_ms,
                     ..gauge
                 },
             );
@@ -67,11 +71,13 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Of those that are due, which tell of their progress, too.
-    pub(super) fn read_gauges(&mut self, now_ms: u64) -> Result<(), TwinError> {
-        let is_due = |gauge: &Gauge| {
+    /// Reports the usage of the jobs that are due, and makes their progress reports due too.
+    pub(super) fn report_due_usage(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
+        let is_due = |gauge: &UsageGauge| {
             now_ms
-                >= gauge.told_ms + (gauge.told_ms - gauge.changed_ms).clamp(EVERY_MS.0, EVERY_MS.1)
+                >= gauge.reported_ms
+                    + (gauge.reported_ms - gauge.changed_ms)
+                        .clamp(REPORT_INTERVAL_MS.0, REPORT_INTERVAL_MS.1)
         };
         let due = Vec::from_iter(
             self.gauges
@@ -80,20 +86,24 @@ impl Run<'_> {
                 .map(|(index, _)| *index),
         );
         for index in &due {
-            self.telling
+            self.next_report_ms
                 .entry(*index)
                 .and_modify(|next_ms| *next_ms = now_ms);
         }
-        self.tell_usage(&due, now_ms)
+        self.report_usage(&due, now_ms)
     }
 
-    pub(super) fn tell_usage(&mut self, jobs: &[usize], now_ms: u64) -> Result<(), TwinError> {
-        let state = &self.lane.state;
+    pub(super) fn report_usage(
+        &mut self,
+        jobs: &[usize],
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        let state = &self.log.state;
         let report = |index: &usize| {
             let gauge = self
                 .gauges
                 .get_mut(index)
-                .filter(|gauge| gauge.told_ms < now_ms)?;
+                .filter(|gauge| gauge.reported_ms < now_ms)?;
             let job = state.job(job_id(*index))?;
             let attempt = job.attempt.as_ref()?;
             let first = &attempt.tasks.first()?.placement;
@@ -104,48 +114,49 @@ impl Run<'_> {
                 .gpus
                 .get(usize::from(first.gpus.first()?.gpu))?
                 .mem_bytes;
-            let needed_of = self.smallest_gpu_bytes.unwrap_or(mem_bytes);
+            let reference_bytes = self.smallest_gpu_bytes.unwrap_or(mem_bytes);
             let gpus = attempt.tasks.len() * first.gpus.len();
-            let read_ms = (now_ms - std::mem::replace(&mut gauge.told_ms, now_ms)) * gpus as u64;
-            let usage = Usage {
+            let read_ms =
+                (now_ms - std::mem::replace(&mut gauge.reported_ms, now_ms)) * gpus as u64;
+            let usage = MeasuredUsage {
                 busy_gpus: gpus as u32,
-                ..gauge.usage(read_ms, needed_of, mem_bytes)
+                ..gauge.usage(read_ms, reference_bytes, mem_bytes)
             };
             Some((job.id, job.epoch, UsageReport { usage, idle_ms: 0 }))
         };
         let reports = Vec::from_iter(jobs.iter().filter_map(report));
         if !reports.is_empty() {
-            self.lane
+            self.log
                 .commit(now_ms, vec![Command::RecordUsage(reports)])?;
         }
         Ok(())
     }
 }
 
-impl Gauge {
-    /// The job needs its share of `needed_of` bytes, and has GPUs of `total_bytes`.
-    fn usage(&self, read_ms: u64, needed_of: u64, total_bytes: u64) -> Usage {
-        let busy =
-            (self.need.utilisation + self.beside.map_or(0.0, |other| other.utilisation)).min(1.0);
+impl UsageGauge {
+    /// The usage over `read_ms`. The job needs its fraction of `reference_bytes`, on GPUs that have `total_bytes`.
+    fn usage(&self, read_ms: u64, reference_bytes: u64, total_bytes: u64) -> MeasuredUsage {
+        let busy = (self.need.utilisation + self.colocated.map_or(0.0, |other| other.utilisation))
+            .min(1.0);
         let (busy_ms, bytes) = (
             (read_ms as f64 * busy) as u64,
-            (needed_of as f64 * self.need.memory) as u64,
+            (reference_bytes as f64 * self.need.memory) as u64,
         );
-        let memory = Usage {
+        let memory = MeasuredUsage {
             gpu_mem_read_ms: read_ms,
             gpu_mem_mib_ms: (bytes >> 20) * read_ms,
             gpu_mem_peak_bytes: bytes,
             gpu_mem_total_bytes: total_bytes,
-            ..Usage::default()
+            ..MeasuredUsage::default()
         };
-        match self.beside {
-            None => Usage {
+        match self.colocated {
+            None => MeasuredUsage {
                 read_ms,
                 busy_ms,
                 peak_pct: (100.0 * busy) as u32,
                 ..memory
             },
-            Some(_) => Usage {
+            Some(_) => MeasuredUsage {
                 shared_read_ms: read_ms,
                 shared_busy_ms: busy_ms,
                 ..memory

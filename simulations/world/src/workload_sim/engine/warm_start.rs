@@ -1,25 +1,35 @@
-//! Taking up a cluster that is already at work: what runs is put where it runs, then planning begins.
+//! Starts a run from a cluster that is already busy: running jobs are put in their recorded placements before
+//! scheduling begins.
 
 use std::collections::BTreeSet;
 
-use berth_planner::policy::{Action, Backfill, Proposal, ProposedBundle, View};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, PolicyAction, Proposal, ProposedBundle,
+};
 use berth_state::command::Command;
-use berth_types::{Drain, NodeId};
+use berth_types::{NodeDrain, NodeId};
 
-use super::{Run, TwinError, job_id};
-use crate::workload_sim::settings::Outset;
+use super::{SimEngine, WorkloadSimError, job_id};
+use crate::workload_sim::settings::WarmStart;
 
-impl<'a> Run<'a> {
-    /// The outset that is still to come.
-    pub(super) fn outset(&self) -> Option<&'a Outset> {
-        self.setting.outset.as_ref().filter(|_| !self.is_taken_up)
+impl<'a> SimEngine<'a> {
+    /// The configured warm start, unless it has been applied.
+    pub(super) fn pending_warm_start(&self) -> Option<&'a WarmStart> {
+        self.settings
+            .warm_start
+            .as_ref()
+            .filter(|_| !self.has_warm_started)
     }
 
-    /// Places what runs, takes nodes out of service, and lets planning begin.
-    pub(super) fn take_up(&mut self, outset: &Outset, now_ms: u64) -> Result<(), TwinError> {
-        self.is_taken_up = true;
-        let bundles = outset.placed.iter().map(|(index, slots)| ProposedBundle {
-            actions: vec![Action::Start {
+    /// Places the running jobs, drains the listed nodes and requests the first round.
+    pub(super) fn apply_warm_start(
+        &mut self,
+        start: &WarmStart,
+        now_ms: u64,
+    ) -> Result<(), WorkloadSimError> {
+        self.has_warm_started = true;
+        let bundles = start.running.iter().map(|(index, slots)| ProposedBundle {
+            actions: vec![PolicyAction::Start {
                 job: job_id(*index),
                 workers: None,
                 slots: Some(slots.clone()),
@@ -29,28 +39,28 @@ impl<'a> Run<'a> {
         });
         let proposal = Proposal {
             bundles: bundles.collect(),
-            backfill: Backfill::Greedy,
+            backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
-        let view = View {
+        let view = ClusterSnapshot {
             round: 0,
-            seed: self.setting.seed,
+            seed: self.settings.seed,
             now_ms,
-            state: self.lane.state.clone(),
-            insights: self.insights.clone(),
-            pools: self.pools.shown(&self.setting.cluster),
+            state: self.log.state.clone(),
+            estimates: self.estimates.clone(),
+            pools: self.pools.snapshot(&self.settings.cluster),
             telemetry: Default::default(),
         };
         let limits = berth_planner::PlanLimits {
             max_starts: usize::MAX,
-            ..self.setting.limits.clone()
+            ..self.settings.limits.clone()
         };
         let plan = berth_planner::plan(&view, &proposal, &limits);
         drop(view);
-        self.carry_out(plan, now_ms)?;
+        self.apply_plan(plan, now_ms)?;
         self.set_site(now_ms)?;
-        let state = &self.lane.state;
-        let drained = outset
+        let state = &self.log.state;
+        let drained = start
             .drained
             .iter()
             .filter_map(|name| state.node_named(name));
@@ -58,18 +68,18 @@ impl<'a> Run<'a> {
         let commands: Vec<Command> = (drained.iter())
             .map(|&node| Command::SetDrain {
                 node,
-                drain: Some(Drain {
+                drain: Some(NodeDrain {
                     reason: "out of service from here on".to_owned(),
                     evict: false,
                 }),
             })
             .collect();
         if !commands.is_empty() {
-            let applied = self.lane.commit(now_ms, commands)?;
-            self.follow(&applied, now_ms, None)?;
-            self.meter.look(&self.lane.state, &drained);
+            let applied = self.log.commit(now_ms, commands)?;
+            self.on_applied(&applied, now_ms, None)?;
+            self.meter.update(&self.log.state, &drained);
         }
-        self.want_round(now_ms);
+        self.request_round(now_ms);
         Ok(())
     }
 }

@@ -1,24 +1,27 @@
-//! What published traces are like, and the distributions that meet it.
+//! Statistics of published traces, and distributions calibrated to match them.
 
-use crate::math::{exp, ln, normal_below, sqrt, unit};
-use crate::rng::Dice;
-use crate::workload_sim::End;
+use crate::math::{exp, ln, normal_cdf, sqrt, uniform};
+use crate::rng::SimRng;
+use crate::workload_sim::RecordedEnd;
 
-/// Steps of a bisection; more than a double can tell apart.
-const STEPS: u32 = 80;
+/// More than enough to exhaust an `f64`'s precision.
+const BISECTION_STEPS: u32 = 80;
 /// Share of jobs of the median size, which is the smallest or second-smallest there is.
-const OF_MEDIAN_SIZE: f64 = 0.55;
-/// Ends, in the order of the shares.
-const ENDS: [End; 3] = [End::Completed, End::Cancelled, End::Failed];
+const MEDIAN_SIZE_SHARE: f64 = 0.55;
+/// The outcomes, in the order of `count_shares` and `time_shares`.
+const ENDS: [RecordedEnd; 3] = [
+    RecordedEnd::Completed,
+    RecordedEnd::Cancelled,
+    RecordedEnd::Failed,
+];
 
-/// A published trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Published {
+pub enum PublishedTrace {
     /// SenseTime Helios, four clusters (SC 2021).
     Helios,
     /// Microsoft Philly (ATC 2019).
     Philly,
-    /// Alibaba PAI, gpu-v2020 (NSDI 2022): parts of a GPU.
+    /// Alibaba PAI, gpu-v2020 (NSDI 2022): fractional GPUs.
     Pai,
     /// Shanghai AI Lab Acme, cluster Seren (NSDI 2024): language models.
     Seren,
@@ -26,25 +29,22 @@ pub enum Published {
     Kalos,
 }
 
-/// What is published of its GPU jobs.
+/// Summary statistics of a trace's GPU jobs.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Likeness {
-    /// Mean duration, in seconds.
+pub struct PublishedStats {
     pub mean_run_s: f64,
-    /// Median duration.
     pub median_run_s: f64,
-    /// GPUs per job, in the mean.
+    /// Mean GPUs per job.
     pub mean_gpus: f64,
-    /// GPUs per job, median.
+    /// Median GPUs per job.
     pub median_gpus: f64,
     /// Shares of completed, cancelled and failed jobs by number.
     pub count_shares: [f64; 3],
-    /// The same by GPU time.
+    /// Shares of completed, cancelled and failed jobs by GPU time.
     pub time_shares: [f64; 3],
 }
 
-impl Published {
-    /// All of them.
+impl PublishedTrace {
     pub const ALL: [Self; 5] = [
         Self::Helios,
         Self::Philly,
@@ -53,10 +53,10 @@ impl Published {
         Self::Kalos,
     ];
 
-    /// What is published of it: `cluster_summary.csv` of Acme. PAI's ends are not; it is given Helios'.
-    pub fn likeness(self) -> Likeness {
-        let of = |mean_run_s, median_run_s, mean_gpus, median_gpus, count_shares, time_shares| {
-            Likeness {
+    /// The trace's row in Acme's `cluster_summary.csv`. PAI's outcome shares are not published, so Helios' are used.
+    pub fn stats(self) -> PublishedStats {
+        let row = |mean_run_s, median_run_s, mean_gpus, median_gpus, count_shares, time_shares| {
+            PublishedStats {
                 mean_run_s,
                 median_run_s,
                 mean_gpus,
@@ -67,8 +67,8 @@ impl Published {
         };
         let helios = ([0.624, 0.221, 0.155], [0.513, 0.394, 0.093]);
         match self {
-            Self::Helios => of(6_651.7, 206.0, 3.716, 1.0, helios.0, helios.1),
-            Self::Philly => of(
+            Self::Helios => row(6_651.7, 206.0, 3.716, 1.0, helios.0, helios.1),
+            Self::Philly => row(
                 18_006.1,
                 874.0,
                 1.928,
@@ -76,8 +76,8 @@ impl Published {
                 [0.604, 0.090, 0.306],
                 [0.321, 0.294, 0.385],
             ),
-            Self::Pai => of(4_787.1, 480.7, 0.683, 0.5, helios.0, helios.1),
-            Self::Seren => of(
+            Self::Pai => row(4_787.1, 480.7, 0.683, 0.5, helios.0, helios.1),
+            Self::Seren => row(
                 1_414.3,
                 122.0,
                 5.68,
@@ -85,7 +85,7 @@ impl Published {
                 [0.497, 0.075, 0.428],
                 [0.212, 0.664, 0.124],
             ),
-            Self::Kalos => of(
+            Self::Kalos => row(
                 1_259.7,
                 124.0,
                 26.77,
@@ -97,90 +97,95 @@ impl Published {
     }
 }
 
-/// Distributions that meet a likeness.
+/// Distributions of duration, size and outcome that match a trace's statistics.
 #[derive(Clone, Debug)]
-pub(super) struct Calibration {
-    likeness: Likeness,
-    /// Mean of the logarithm of a duration in milliseconds, and its deviation, before the end's factor.
+pub(super) struct CalibratedDistributions {
+    stats: PublishedStats,
+    /// Mean of the logarithm of a duration in milliseconds, before the outcome's factor.
     location: f64,
+    /// Standard deviation of the logarithm of a duration.
     deviation: f64,
-    /// How much longer than the mean jobs of each end run.
+    /// Each outcome's mean duration, relative to the overall mean.
     factors: [f64; 3],
-    /// Thousandths of GPUs with cumulated shares.
+    /// Job sizes in thousandths of GPUs, with their cumulative probabilities.
     sizes: Vec<(u32, f64)>,
 }
 
-impl Calibration {
-    pub(super) fn of(likeness: Likeness, max_milligpu: u32) -> Self {
-        let mut factors = likeness.time_shares;
-        for (factor, count) in factors.iter_mut().zip(likeness.count_shares) {
+impl CalibratedDistributions {
+    pub(super) fn fit(stats: PublishedStats, max_milligpu: u32) -> Self {
+        let mut factors = stats.time_shares;
+        for (factor, count) in factors.iter_mut().zip(stats.count_shares) {
             *factor /= count;
         }
-        let deviation = deviation(&likeness, &factors);
+        let deviation = fit_deviation(&stats, &factors);
         Self {
-            location: location(&likeness, deviation) + ln(1_000.0),
+            location: log_mean(&stats, deviation) + ln(1_000.0),
             deviation,
             factors,
-            sizes: sizes(&likeness, max_milligpu),
-            likeness,
+            sizes: fit_sizes(&stats, max_milligpu),
+            stats,
         }
     }
 
-    pub(super) fn end(&self, dice: &mut Dice) -> End {
-        let mut left = unit(dice) * self.likeness.count_shares.iter().sum::<f64>();
-        for (end, share) in ENDS.into_iter().zip(self.likeness.count_shares) {
-            left -= share;
-            if left < 0.0 {
+    pub(super) fn draw_end(&self, rng: &mut SimRng) -> RecordedEnd {
+        let mut remaining = uniform(rng) * self.stats.count_shares.iter().sum::<f64>();
+        for (end, share) in ENDS.into_iter().zip(self.stats.count_shares) {
+            remaining -= share;
+            if remaining < 0.0 {
                 return end;
             }
         }
-        End::Completed
+        RecordedEnd::Completed
     }
 
-    /// The duration that lies so many deviations from the typical one.
-    pub(super) fn run_ms(&self, end: End, deviations: f64) -> f64 {
-        let index = ENDS.iter().position(|known| *known == end).unwrap_or(0);
+    /// The duration that lies `deviations` standard deviations from the typical one.
+    pub(super) fn run_ms(&self, end: RecordedEnd, deviations: f64) -> f64 {
+        let index = ENDS.iter().position(|other| *other == end).unwrap_or(0);
         self.factors[index] * exp(self.location + self.deviation * deviations)
     }
 
-    pub(super) fn size(&self, dice: &mut Dice) -> u32 {
-        let at = unit(dice);
-        let found = self.sizes.iter().find(|(_, below)| at < *below);
+    pub(super) fn draw_size(&self, rng: &mut SimRng) -> u32 {
+        let quantile = uniform(rng);
+        let found = self
+            .sizes
+            .iter()
+            .find(|(_, cumulative)| quantile < *cumulative);
         found.or(self.sizes.last()).map_or(1_000, |(size, _)| *size)
     }
 }
 
-/// Mean of the logarithm, so that the mean comes out.
-fn location(likeness: &Likeness, deviation: f64) -> f64 {
-    ln(likeness.mean_run_s) - 0.5 * deviation * deviation
+/// The log-normal's location parameter that gives the published mean.
+fn log_mean(stats: &PublishedStats, deviation: f64) -> f64 {
+    ln(stats.mean_run_s) - 0.5 * deviation * deviation
 }
 
-/// The deviation of the logarithm at which the median of the mixture is the published one. A wider one with the same
-/// mean has a smaller median.
-fn deviation(likeness: &Likeness, factors: &[f64; 3]) -> f64 {
+/// Finds the log-normal's standard deviation that gives the mixture the published median. For a fixed mean, a wider
+/// distribution has a smaller median.
+fn fit_deviation(stats: &PublishedStats, factors: &[f64; 3]) -> f64 {
     let below_median = |deviation: f64| {
-        let location = location(likeness, deviation);
-        let shares = likeness.count_shares.iter().zip(factors);
+        let location = log_mean(stats, deviation);
+        let shares = stats.count_shares.iter().zip(factors);
         let below = shares.map(|(share, factor)| {
-            let x = ln(likeness.median_run_s / factor) - location;
-            share * normal_below(x / deviation)
+            let x = ln(stats.median_run_s / factor) - location;
+            share * normal_cdf(x / deviation)
         });
         below.sum::<f64>()
     };
     bisect(0.1, 6.0, |deviation| below_median(deviation) < 0.5)
 }
 
-/// Powers of two: the median size has its share, and the others fall off geometrically so that the mean comes out.
-fn sizes(likeness: &Likeness, max_milligpu: u32) -> Vec<(u32, f64)> {
-    let median = (likeness.median_gpus * 1_000.0).round() as u32;
+/// Fits a distribution over powers of two. The median size has a fixed share, and the rest fall off geometrically to
+/// match the published mean.
+fn fit_sizes(stats: &PublishedStats, max_milligpu: u32) -> Vec<(u32, f64)> {
+    let median = (stats.median_gpus * 1_000.0).round() as u32;
     let smallest = if median < 1_000 { 250 } else { 1_000 };
     let doubled = |size: &u32| size.checked_mul(2).filter(|size| *size <= max_milligpu);
-    let all: Vec<u32> = std::iter::successors(Some(smallest), doubled).collect();
+    let sizes: Vec<u32> = std::iter::successors(Some(smallest), doubled).collect();
     let weights = |ratio: f64| {
         let mut weight = 1.0;
         let mut others = 0.0;
         let mut weights = Vec::new();
-        for size in &all {
+        for size in &sizes {
             if *size == median {
                 weights.push(0.0);
                 continue;
@@ -190,40 +195,40 @@ fn sizes(likeness: &Likeness, max_milligpu: u32) -> Vec<(u32, f64)> {
             weight *= ratio;
         }
         let scale = if others > 0.0 {
-            (1.0 - OF_MEDIAN_SIZE) / others
+            (1.0 - MEDIAN_SIZE_SHARE) / others
         } else {
             0.0
         };
-        let shares = all
+        let shares = sizes
             .iter()
             .zip(weights)
             .map(|(size, weight)| match *size == median {
-                true => OF_MEDIAN_SIZE,
+                true => MEDIAN_SIZE_SHARE,
                 false => weight * scale,
             });
         shares.collect::<Vec<f64>>()
     };
     let mean = |ratio: f64| {
         let shares = weights(ratio);
-        let gpus = all
+        let gpus = sizes
             .iter()
             .zip(shares)
             .map(|(size, share)| f64::from(*size) / 1_000.0 * share);
         gpus.sum::<f64>()
     };
-    let ratio = bisect(0.001, 8.0, |ratio| mean(ratio) < likeness.mean_gpus);
-    let mut below = 0.0;
-    let shares = all.iter().zip(weights(ratio)).map(|(size, share)| {
-        below += share;
-        (*size, below)
+    let ratio = bisect(0.001, 8.0, |ratio| mean(ratio) < stats.mean_gpus);
+    let mut cumulative = 0.0;
+    let shares = sizes.iter().zip(weights(ratio)).map(|(size, share)| {
+        cumulative += share;
+        (*size, cumulative)
     });
     shares.collect()
 }
 
-/// Where `is_low` turns from true to false.
+/// Finds the point where `is_low` changes from true to false.
 fn bisect(low: f64, high: f64, is_low: impl Fn(f64) -> bool) -> f64 {
     let (mut low, mut high) = (low, high);
-    for _ in 0..STEPS {
+    for _ in 0..BISECTION_STEPS {
         let middle = 0.5 * (low + high);
         if is_low(middle) {
             low = middle;

@@ -1,192 +1,201 @@
-//! Fits the weights of forecasts: a logistic regression on GPUs of the world where ailments are `Gradual`.
+//! Fits the GPU failure forecast: a logistic regression on telemetry from `GradualDegradation`.
 //!
-//! Everything is drawn from seeds and computed with operations that are the same on every machine, so the weights are, too,
-//! to the bit. Weights are never below 0: a clue speaks against a GPU or not at all.
+//! All data is seeded and all arithmetic is portable, so the weights are bit-identical on every machine. Weights are
+//! non-negative: a feature can only raise a GPU's risk.
 
 use std::collections::BTreeMap;
 
-use berth_state::health::forecast::model::{CLUES, Weights, severities};
-use berth_state::health::forecast::{Clues, Trends};
-use berth_state::health::{Health, NodeHealth, Surroundings};
+use berth_state::health::forecast::model::{FEATURES, ForecastWeights, severities};
+use berth_state::health::forecast::{ForecastFeatures, GpuTrends};
+use berth_state::health::{GpuContext, HealthRecord, NodeHealth};
 use berth_types::{GpuInfo, HealthStage, JobId};
 
-use super::{Gradual, HOUR_MS, Lot, Nature, READ_MS};
+use super::{GpuTruth, GradualDegradation, HOUR_MS, READ_INTERVAL_MS, TelemetryModel};
 use crate::math::{exp, exponential, ln};
-use crate::rng::Dice;
+use crate::rng::SimRng;
 
-/// Where the GPUs to learn from, and those to set the threshold on, come from.
+/// Seeds of the training set, and of the set that the threshold is chosen on.
 const SEEDS: (u64, u64) = (1, 2);
-/// Nodes, their GPUs, and for how long each is watched.
+/// Number of nodes in each of the two sets.
 const NODES: u64 = 200;
-const GPUS: usize = 8;
-const WATCHED_MS: u64 = 60 * DAY_MS;
-/// Failures of a GPU in a year: here, so that there are enough to learn from, and in the field: 256 of the 419
-/// interruptions that Llama 3's training met in 54 days were those of its 16,384 GPUs and their memory (Meta, "The Llama 3
-/// Herd of Models", 2024, table 5).
-const FAILURES: f64 = 1.0;
-const FIELD_FAILURES: f64 = 0.106;
-/// Weights answer for a day. A forecast is right if the GPU breaks within a week, and early enough an hour before.
+const GPUS_PER_NODE: usize = 8;
+const SIMULATED_MS: u64 = 60 * DAY_MS;
+/// Failures per GPU-year in the simulation, inflated to give enough positive examples.
+const SIM_FAILURE_RATE: f64 = 1.0;
+/// Failures per GPU-year in the field. GPUs and their memory caused 256 of 419 interruptions in 54 days of training on
+/// 16,384 GPUs (Meta, "The Llama 3 Herd of Models", 2024, table 5).
+const FIELD_FAILURE_RATE: f64 = 0.106;
+/// The regression predicts a failure within a day.
 const DAY_MS: u64 = 24 * 3_600_000;
-const RIGHT_MS: u64 = 7 * DAY_MS;
-const EARLY_MS: u64 = 3_600_000;
-/// Of so many readings of GPUs that do not break soon, one is learned from, and counts for all. A prime, so that all GPUs of a
-/// node have their turn.
-const THINNED: u64 = 47;
-/// Share of the forecasts that shall be right in the field.
+/// A forecast counts as correct if the GPU fails between `MIN_LEAD_MS` and this much later.
+const MAX_LEAD_MS: u64 = 7 * DAY_MS;
+const MIN_LEAD_MS: u64 = 3_600_000;
+/// One in this many negative examples is kept, with a matching weight. It is prime, so that every GPU of a node is
+/// sampled.
+const NEGATIVE_STRIDE: u64 = 47;
+/// The target precision of forecasts in the field.
 const PRECISION: f64 = 0.9;
-/// Pulls weights that little speaks for to 0.
+/// Strength of the L2 penalty.
 const RIDGE: f64 = 1.0;
-/// Steps of Newton's method, and rounds over all weights in each: more than it takes.
-const STEPS: u32 = 25;
+/// Newton steps, and coordinate-descent sweeps per step. Both exceed what convergence needs.
+const NEWTON_STEPS: u32 = 25;
 const SWEEPS: u32 = 50;
-/// Weights of all clues, and after them the bias.
-const ALL: usize = CLUES.len() + 1;
-const BIAS: usize = CLUES.len();
-/// Errors that a record keeps.
-const XIDS: usize = 8;
-/// Mean hours of a node's jobs, and between two of them.
+/// Number of parameters: one weight per feature, followed by the bias.
+const PARAMS: usize = FEATURES.len() + 1;
+const BIAS: usize = FEATURES.len();
+/// Number of XIDs that a health record keeps.
+const MAX_XIDS: usize = 8;
+/// Mean duration of a job, and of the gap between jobs, in hours.
 const JOB_H: (f64, f64) = (8.0, 1.0);
 
-/// A reading of a GPU in service.
-struct Seen<'a> {
+/// The features of a GPU in service, with the time of its next failure.
+struct LabelledReading<'a> {
     gpu: u64,
     now_ms: u64,
     fails_ms: u64,
-    clues: &'a Clues,
+    features: &'a ForecastFeatures,
 }
 
-/// A reading to learn from.
-struct Row {
-    severities: Clues,
-    counts: f64,
-    breaks: f64,
+/// A weighted training example.
+struct RegressionRow {
+    severities: ForecastFeatures,
+    weight: f64,
+    label: f64,
 }
 
-/// Nodes that are watched in all.
-pub const WATCHED: u64 = 2 * NODES;
+/// Number of nodes simulated for both sets together.
+pub const TOTAL_NODES: u64 = 2 * NODES;
 
-/// Fits weights and threshold: those that masters use. `tell` hears how many of [`WATCHED`] nodes have been watched.
-pub fn fit(tell: &mut dyn FnMut(u64)) -> Weights {
+/// Fits the weights and threshold that masters use. `on_progress` receives how many of [`TOTAL_NODES`] are done.
+pub fn fit(on_progress: &mut dyn FnMut(u64)) -> ForecastWeights {
     let mut rows = Vec::new();
     let mut readings = 0;
-    watch(SEEDS.0, tell, &mut |seen| {
-        let breaks = seen.fails_ms - seen.now_ms <= DAY_MS;
+    simulate_fleet(SEEDS.0, on_progress, &mut |reading| {
+        let fails = reading.fails_ms - reading.now_ms <= DAY_MS;
         readings += 1;
-        if breaks || readings % THINNED == 0 {
-            rows.push(Row {
-                severities: severities(seen.clues),
-                counts: if breaks { 1.0 } else { THINNED as f64 },
-                breaks: if breaks { 1.0 } else { 0.0 },
+        if fails || readings % NEGATIVE_STRIDE == 0 {
+            rows.push(RegressionRow {
+                severities: severities(reading.features),
+                weight: if fails { 1.0 } else { NEGATIVE_STRIDE as f64 },
+                label: if fails { 1.0 } else { 0.0 },
             });
         }
     });
-    let mut weights = descend(&rows);
-    // There are fewer failures in the field (King and Zeng, "Logistic Regression in Rare Events Data", 2001, section 4.1).
-    weights.bias += ln(FIELD_FAILURES / FAILURES);
-    weights.threshold = threshold(&weights, &mut |nodes| tell(NODES + nodes));
+    let mut weights = fit_weights(&rows);
+    // Prior correction for the lower failure rate in the field (King and Zeng, "Logistic Regression in Rare Events
+    // Data", 2001, section 4.1).
+    weights.bias += ln(FIELD_FAILURE_RATE / SIM_FAILURE_RATE);
+    weights.threshold = fit_threshold(&weights, &mut |nodes| on_progress(NODES + nodes));
     weights
 }
 
-/// Newton's method on the penalised likelihood; each step solves its parabola one weight after the other, so that weights
-/// stay at or above 0 (Friedman, Hastie and Tibshirani, "Regularization Paths for Generalized Linear Models via Coordinate
-/// Descent", 2010, section 3).
-fn descend(rows: &[Row]) -> Weights {
-    let mut all = [0.0; ALL];
-    for _ in 0..STEPS {
-        let (slopes, curves) = parabola(rows, &all);
-        let start = all;
+/// Maximises the penalised likelihood by Newton's method. Each quadratic subproblem is solved by coordinate descent,
+/// which keeps weights non-negative (Friedman, Hastie and Tibshirani, "Regularization Paths for Generalized Linear
+/// Models via Coordinate Descent", 2010, section 3).
+fn fit_weights(rows: &[RegressionRow]) -> ForecastWeights {
+    let mut params = [0.0; PARAMS];
+    for _ in 0..NEWTON_STEPS {
+        let (gradient, hessian) = gradient_and_hessian(rows, &params);
+        let start = params;
         for _ in 0..SWEEPS {
-            for at in 0..ALL {
-                let moved: f64 = (0..ALL)
-                    .map(|to| curves[at][to] * (all[to] - start[to]))
+            for i in 0..PARAMS {
+                let moved: f64 = (0..PARAMS)
+                    .map(|j| hessian[i][j] * (params[j] - start[j]))
                     .sum();
-                let (ridge, least) = if at == BIAS {
+                let (ridge, lower_bound) = if i == BIAS {
                     (0.0, f64::MIN)
                 } else {
                     (RIDGE, 0.0)
                 };
-                let slope = slopes[at] - moved - ridge * all[at];
-                all[at] = (all[at] + slope / (curves[at][at] + ridge)).max(least);
+                let slope = gradient[i] - moved - ridge * params[i];
+                params[i] = (params[i] + slope / (hessian[i][i] + ridge)).max(lower_bound);
             }
         }
     }
-    Weights {
-        bias: all[BIAS],
-        clues: std::array::from_fn(|at| all[at]),
+    ForecastWeights {
+        bias: params[BIAS],
+        features: std::array::from_fn(|i| params[i]),
         threshold: 0.0,
     }
 }
 
-/// Slope and curvature of the likelihood in every weight, and the bias.
-fn parabola(rows: &[Row], all: &[f64; ALL]) -> ([f64; ALL], [[f64; ALL]; ALL]) {
-    let (mut slopes, mut curves) = ([0.0; ALL], [[0.0; ALL]; ALL]);
+/// The gradient and the negated Hessian of the log-likelihood.
+fn gradient_and_hessian(
+    rows: &[RegressionRow],
+    params: &[f64; PARAMS],
+) -> ([f64; PARAMS], [[f64; PARAMS]; PARAMS]) {
+    let (mut gradient, mut hessian) = ([0.0; PARAMS], [[0.0; PARAMS]; PARAMS]);
     for row in rows {
-        let part = |at: usize| if at == BIAS { 1.0 } else { row.severities[at] };
-        let sum: f64 = (0..ALL).map(|at| all[at] * part(at)).sum();
-        let chance = 1.0 / (1.0 + exp(-sum));
-        for (at, (slope, curve)) in slopes.iter_mut().zip(&mut curves).enumerate() {
-            *slope += row.counts * part(at) * (row.breaks - chance);
-            for (to, bend) in curve.iter_mut().enumerate() {
-                *bend += row.counts * chance * (1.0 - chance) * part(at) * part(to);
+        let input = |i: usize| if i == BIAS { 1.0 } else { row.severities[i] };
+        let logit: f64 = (0..PARAMS).map(|i| params[i] * input(i)).sum();
+        let p = 1.0 / (1.0 + exp(-logit));
+        for (i, (slope, hessian_row)) in gradient.iter_mut().zip(&mut hessian).enumerate() {
+            *slope += row.weight * input(i) * (row.label - p);
+            for (j, entry) in hessian_row.iter_mut().enumerate() {
+                *entry += row.weight * p * (1.0 - p) * input(i) * input(j);
             }
         }
     }
-    (slopes, curves)
+    (gradient, hessian)
 }
 
-/// The least sum from which on [`PRECISION`] of the forecasts are right in the field. One for each GPU that breaks, and one
-/// for each day of one that does not.
-fn threshold(weights: &Weights, tell: &mut dyn FnMut(u64)) -> f64 {
+/// The lowest score that achieves [`PRECISION`] at the field's failure rate. At most one forecast is counted per
+/// failure, and one per healthy GPU-day.
+fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) -> f64 {
     let mut highest: BTreeMap<(u64, bool, u64), f64> = BTreeMap::new();
-    watch(SEEDS.1, tell, &mut |seen| {
-        let left_ms = seen.fails_ms - seen.now_ms;
-        let key = match left_ms <= RIGHT_MS {
-            true if left_ms < EARLY_MS => return,
-            true => (seen.gpu, true, seen.fails_ms),
-            false => (seen.gpu, false, seen.now_ms / DAY_MS),
+    simulate_fleet(SEEDS.1, on_progress, &mut |reading| {
+        let left_ms = reading.fails_ms - reading.now_ms;
+        let key = match left_ms <= MAX_LEAD_MS {
+            true if left_ms < MIN_LEAD_MS => return,
+            true => (reading.gpu, true, reading.fails_ms),
+            false => (reading.gpu, false, reading.now_ms / DAY_MS),
         };
-        let sum = weights.sum(seen.clues);
-        let known = highest.entry(key).or_insert(sum);
-        *known = known.max(sum);
+        let score = weights.logit(reading.features);
+        let peak = highest.entry(key).or_insert(score);
+        *peak = peak.max(score);
     });
-    let mut all: Vec<(f64, bool)> = (highest.into_iter())
-        .map(|((_, breaks, _), sum)| (sum, breaks))
+    let mut ranked: Vec<(f64, bool)> = (highest.into_iter())
+        .map(|((_, fails, _), score)| (score, fails))
         .collect();
-    all.sort_by(|one, other| other.0.total_cmp(&one.0));
-    let (mut right, mut wrong, mut least) = (0.0, 0.0, f64::MAX);
-    for (sum, breaks) in all {
-        if breaks {
-            right += FIELD_FAILURES / FAILURES;
+    ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let (mut true_alarms, mut false_alarms, mut threshold) = (0.0, 0.0, f64::MAX);
+    for (score, fails) in ranked {
+        if fails {
+            true_alarms += FIELD_FAILURE_RATE / SIM_FAILURE_RATE;
         } else {
-            wrong += 1.0;
+            false_alarms += 1.0;
         }
-        if right >= PRECISION * (right + wrong) {
-            least = sum;
+        if true_alarms >= PRECISION * (true_alarms + false_alarms) {
+            threshold = score;
         }
     }
-    least
+    threshold
 }
 
-/// Shows every reading of GPUs in service, node by node.
-fn watch(seed: u64, tell: &mut dyn FnMut(u64), see: &mut dyn FnMut(Seen<'_>)) {
+/// Calls `visit` for every reading of a GPU in service, node by node.
+fn simulate_fleet(
+    seed: u64,
+    on_progress: &mut dyn FnMut(u64),
+    visit: &mut dyn FnMut(LabelledReading<'_>),
+) {
     for node in 0..NODES {
-        tell(node);
-        Ward::new(seed, node).watch(node, see);
+        on_progress(node);
+        AgeingNode::new(seed, node).simulate(node, visit);
     }
 }
 
-/// A node whose GPUs break and are replaced, and which works on one job after the other.
-struct Ward {
-    dice: Dice,
+/// A node that runs one job after another, and whose GPUs fail and are replaced.
+struct AgeingNode {
+    rng: SimRng,
     gpus: Vec<GpuInfo>,
     fails_ms: Vec<u64>,
     record: NodeHealth,
     job: u64,
-    at_work: bool,
+    is_busy: bool,
     until_ms: u64,
 }
 
-impl Ward {
+impl AgeingNode {
     fn new(seed: u64, node: u64) -> Self {
         let gpu = GpuInfo {
             uuid: String::new(),
@@ -195,89 +204,90 @@ impl Ward {
             nvlink_group: 0,
             numa: 0,
         };
-        let mut dice = Dice::new(seed, 0x32 << 40 | node);
-        let fails_ms = (0..GPUS).map(|_| life_ms(&mut dice)).collect();
+        let mut rng = SimRng::new(seed, 0x32 << 40 | node);
+        let fails_ms = (0..GPUS_PER_NODE)
+            .map(|_| draw_lifetime_ms(&mut rng))
+            .collect();
         Self {
-            dice,
-            gpus: vec![gpu; GPUS],
+            rng,
+            gpus: vec![gpu; GPUS_PER_NODE],
             fails_ms,
             record: NodeHealth::default(),
             job: 0,
-            at_work: false,
+            is_busy: false,
             until_ms: 0,
         }
     }
 
-    fn watch(mut self, node: u64, see: &mut dyn FnMut(Seen<'_>)) {
-        let mut nature = Gradual::new(self.dice.bits(), node, GPUS);
-        let mut trends = Trends::default();
-        let mut now_ms = READ_MS;
-        while now_ms < WATCHED_MS {
-            self.go_on(now_ms);
-            let job = self.at_work.then_some(self.job);
-            let lot = |fails_ms: &u64| Lot {
+    fn simulate(mut self, node: u64, visit: &mut dyn FnMut(LabelledReading<'_>)) {
+        let mut model = GradualDegradation::new(self.rng.bits(), node, GPUS_PER_NODE);
+        let mut trends = GpuTrends::default();
+        let mut now_ms = READ_INTERVAL_MS;
+        while now_ms < SIMULATED_MS {
+            self.advance(now_ms);
+            let job = self.is_busy.then_some(self.job);
+            let truth = |fails_ms: &u64| GpuTruth {
                 fails_ms: Some(*fails_ms),
                 job,
                 speed: 1.0,
             };
-            let lots: Vec<Lot> = self.fails_ms.iter().map(lot).collect();
-            let shown = nature.read(now_ms, &lots);
-            for (gpu, xid) in shown.xids {
+            let truths: Vec<GpuTruth> = self.fails_ms.iter().map(truth).collect();
+            let readings = model.read(now_ms, &truths);
+            for (gpu, xid) in readings.xids {
                 let xids = &mut self.record.gpus.entry(gpu).or_default().xids;
-                if xids.len() >= XIDS {
+                if xids.len() >= MAX_XIDS {
                     xids.remove(0);
                 }
                 xids.push((now_ms, xid));
             }
-            let used = (0..).zip(&lots).filter_map(|(gpu, lot)| {
-                let job = JobId(lot.job?);
+            let used = (0..).zip(&truths).filter_map(|(gpu, truth)| {
+                let job = JobId(truth.job?);
                 Some((gpu, [job].into()))
             });
-            let around = Surroundings {
+            let context = GpuContext {
                 record: Some(&self.record),
                 gpus: &self.gpus,
                 jobs: used.collect(),
             };
-            trends.take(&shown.digests, &around);
+            trends.observe(&readings.digests, &context);
             for (gpu, fails_ms) in (0..).zip(&self.fails_ms) {
-                if let Some(clues) = trends.clues(gpu, &around) {
-                    see(Seen {
-                        gpu: node * GPUS as u64 + u64::from(gpu),
+                if let Some(features) = trends.features(gpu, &context) {
+                    visit(LabelledReading {
+                        gpu: node * GPUS_PER_NODE as u64 + u64::from(gpu),
                         now_ms,
                         fails_ms: *fails_ms,
-                        clues: &clues,
+                        features: &features,
                     });
                 }
             }
-            now_ms += READ_MS;
+            now_ms += READ_INTERVAL_MS;
         }
     }
 
-    /// Jobs come and go; what breaks is replaced within the hour.
-    fn go_on(&mut self, now_ms: u64) {
+    /// Starts and ends jobs, and replaces failed GPUs within the hour.
+    fn advance(&mut self, now_ms: u64) {
         if now_ms >= self.until_ms {
-            self.at_work = !self.at_work;
+            self.is_busy = !self.is_busy;
             self.job += 1;
-            let mean_h = if self.at_work { JOB_H.0 } else { JOB_H.1 };
-            let hours = mean_h * exponential(&mut self.dice);
+            let mean_h = if self.is_busy { JOB_H.0 } else { JOB_H.1 };
+            let hours = mean_h * exponential(&mut self.rng);
             self.until_ms = now_ms + (hours * HOUR_MS) as u64;
         }
         for (gpu, fails_ms) in (0..).zip(&mut self.fails_ms) {
             let health = self.record.gpus.entry(gpu).or_default();
             if health.stage == HealthStage::Quarantined {
-                *health = Health::default();
+                *health = HealthRecord::default();
             }
             if now_ms >= *fails_ms {
-                // Out of service for this reading, so that its trend begins anew.
+                // Quarantine the GPU for one reading, which resets its trend.
                 health.stage = HealthStage::Quarantined;
-                *fails_ms = now_ms + life_ms(&mut self.dice);
+                *fails_ms = now_ms + draw_lifetime_ms(&mut self.rng);
             }
         }
     }
 }
 
-/// How long a GPU lasts.
-fn life_ms(dice: &mut Dice) -> u64 {
+fn draw_lifetime_ms(rng: &mut SimRng) -> u64 {
     const YEAR_MS: f64 = 365.25 * 24.0 * HOUR_MS;
-    (exponential(dice) * YEAR_MS / FAILURES) as u64 + READ_MS
+    (exponential(rng) * YEAR_MS / SIM_FAILURE_RATE) as u64 + READ_INTERVAL_MS
 }

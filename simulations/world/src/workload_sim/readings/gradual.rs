@@ -1,161 +1,177 @@
-//! A world in which GPUs get worse and worse until they break. Forecasts are fitted here.
+//! A telemetry model in which GPUs degrade steadily until they fail. Forecasts are fitted to it.
 
 use super::{
-    Ailment, CONTAINED, Counters, FULL_MHZ, Gauges, HOUR_MS, LINK, Lot, Nature, READ_MS, Shown,
+    ErrorCounters, FULL_MHZ, GpuDefect, GpuTruth, HOUR_MS, READ_INTERVAL_MS, SimGpuGauges,
+    SimReadings, TelemetryModel, XID_CONTAINED_ECC, XID_NVLINK,
 };
-use crate::math::{poisson, unit};
-use crate::rng::Dice;
+use crate::math::{poisson, uniform};
+use crate::rng::SimRng;
 
-/// In how many of 1000 cases a GPU breaks without a warning.
+/// Probability that a failure has no precursors.
 const SUDDEN_PER_MILLE: u32 = 400;
-/// From the first symptom to the failure, in hours.
+/// Range of the time from the first symptom to the failure, in hours.
 const LEAD_H: (f64, f64) = (6.0, 96.0);
-/// In how many of 1000 GPUs a cell of the memory is weak, and errors an hour from it. Harmless.
+/// Probability that a GPU has a harmless weak memory cell, and that cell's errors per hour.
 const WEAK_PER_MILLE: u32 = 30;
 const WEAK_ERRORS: f64 = 5.0;
-/// Harmless bursts a GPU and hour, and errors of one.
-const BURSTS: f64 = 2.0 / 8_766.0;
+/// Rate of harmless error bursts per GPU, and the mean number of errors in one.
+const BURSTS_PER_HOUR: f64 = 2.0 / 8_766.0;
 const BURST_ERRORS: f64 = 2_000.0;
-/// Degrees that places in a node differ by, at most.
-const PLACE_C: f64 = 6.0;
-/// Ailments a GPU and hour that get as bad as a part of the way to a failure, and then are over.
-const SCARES: f64 = 0.2 / 8_766.0;
-/// Warm hours of a whole node: how many of 1000 readings begin some, how many readings they last, and degrees.
+/// Maximum temperature difference between positions in a chassis.
+const MAX_SLOT_OFFSET_C: f64 = 6.0;
+/// Rate, per GPU, of defects that progress part of the way to a failure and then clear.
+const TRANSIENTS_PER_HOUR: f64 = 0.2 / 8_766.0;
+/// Warm spells of a whole node: their probability per reading, length in readings, and temperature rise.
 const WARM_PER_MILLE: u32 = 3;
 const WARM_READINGS: (u64, u64) = (4, 24);
 const WARM_C: f64 = 9.0;
 
-/// The GPUs of one node.
+/// Generates gradually degrading telemetry for one node's GPUs.
 #[derive(Debug)]
-pub(in crate::workload_sim) struct Gradual {
-    dice: Dice,
-    gpus: Vec<Gpu>,
+pub(in crate::workload_sim) struct GradualDegradation {
+    rng: SimRng,
+    gpus: Vec<GradualGpu>,
     warm_readings: u64,
 }
 
 #[derive(Debug)]
-struct Gpu {
-    counters: Counters,
+struct GradualGpu {
+    counters: ErrorCounters,
     is_weak: bool,
-    place_c: f64,
+    slot_offset_c: f64,
     fails_ms: Option<u64>,
-    ailment: Option<Course>,
+    episode: Option<DefectEpisode>,
 }
 
-/// What is wrong with a GPU, since when, and when it is over: it breaks then, or gets well.
+/// A defect that worsens until `until_ms`, when the GPU fails or recovers.
 #[derive(Clone, Copy, Debug)]
-struct Course {
-    ailment: Ailment,
+struct DefectEpisode {
+    defect: GpuDefect,
     since_ms: u64,
     until_ms: u64,
-    /// How bad it gets; 1 before a failure.
-    worst: f64,
+    /// 1 if the episode ends in a failure, and less otherwise.
+    peak_severity: f64,
 }
 
-impl Gradual {
+impl GradualDegradation {
     pub(in crate::workload_sim) fn new(seed: u64, node: u64, gpus: usize) -> Self {
-        let mut dice = Dice::new(seed, 0x30 << 40 | node);
-        let gpus = (0..gpus).map(|_| Gpu {
-            counters: Counters::default(),
-            is_weak: dice.chance(WEAK_PER_MILLE),
-            place_c: PLACE_C * unit(&mut dice),
+        let mut rng = SimRng::new(seed, 0x30 << 40 | node);
+        let gpus = (0..gpus).map(|_| GradualGpu {
+            counters: ErrorCounters::default(),
+            is_weak: rng.chance(WEAK_PER_MILLE),
+            slot_offset_c: MAX_SLOT_OFFSET_C * uniform(&mut rng),
             fails_ms: None,
-            ailment: None,
+            episode: None,
         });
         let gpus = gpus.collect();
         Self {
-            dice,
+            rng,
             gpus,
             warm_readings: 0,
         }
     }
 }
 
-impl Nature for Gradual {
-    fn read(&mut self, now_ms: u64, lots: &[Lot]) -> Shown {
-        let dice = &mut self.dice;
+impl TelemetryModel for GradualDegradation {
+    fn read(&mut self, now_ms: u64, truths: &[GpuTruth]) -> SimReadings {
+        let rng = &mut self.rng;
         self.warm_readings = match self.warm_readings {
-            0 if dice.chance(WARM_PER_MILLE) => dice.between(WARM_READINGS.0, WARM_READINGS.1),
+            0 if rng.chance(WARM_PER_MILLE) => rng.between(WARM_READINGS.0, WARM_READINGS.1),
             left => left.saturating_sub(1),
         };
         let warm_c = if self.warm_readings > 0 { WARM_C } else { 0.0 };
-        let mut shown = Shown::default();
-        for ((gpu, lot), index) in self.gpus.iter_mut().zip(lots).zip(0..) {
-            gpu.learn(dice, now_ms, lot);
-            let gauges = gpu.go_on(dice, now_ms, lot, warm_c);
-            let bad = gpu.badness(now_ms);
-            for (ailment, xid) in [(Ailment::Memory, CONTAINED), (Ailment::Link, LINK)] {
-                let announced = poisson(dice, 0.05 * bad(ailment));
-                shown.xids.extend((0..announced).map(|_| (index, xid)));
+        let mut readings = SimReadings::default();
+        for ((gpu, truth), index) in self.gpus.iter_mut().zip(truths).zip(0..) {
+            gpu.update_episode(rng, now_ms, truth);
+            let gauges = gpu.advance(rng, now_ms, truth, warm_c);
+            let severity = gpu.severity_at(now_ms);
+            for (defect, xid) in [
+                (GpuDefect::Memory, XID_CONTAINED_ECC),
+                (GpuDefect::Link, XID_NVLINK),
+            ] {
+                let count = poisson(rng, 0.05 * severity(defect));
+                readings.xids.extend((0..count).map(|_| (index, xid)));
             }
-            let digest = (gpu.counters).digest(index, now_ms, lot.job.is_some(), gauges);
-            shown.digests.push(digest);
+            let digest = (gpu.counters).digest(index, now_ms, truth.job.is_some(), gauges);
+            readings.digests.push(digest);
         }
-        shown
+        readings
     }
 }
 
-impl Gpu {
-    /// A new time to fail is another GPU's, or that of a mended one.
-    fn learn(&mut self, dice: &mut Dice, now_ms: u64, lot: &Lot) {
+impl GradualGpu {
+    /// Starts new defect episodes. A changed failure time means that the GPU was replaced or repaired.
+    fn update_episode(&mut self, rng: &mut SimRng, now_ms: u64, truth: &GpuTruth) {
         let hours = |hours: f64| (hours * HOUR_MS) as u64;
-        let lead_ms = |dice: &mut Dice| hours(LEAD_H.0 + unit(dice) * (LEAD_H.1 - LEAD_H.0));
-        if lot.fails_ms != self.fails_ms {
-            self.fails_ms = lot.fails_ms;
-            self.counters = Counters::default();
-            let announced = lot.fails_ms.filter(|_| !dice.chance(SUDDEN_PER_MILLE));
-            self.ailment = announced.map(|until_ms| Course {
-                ailment: Ailment::draw(dice),
-                since_ms: until_ms.saturating_sub(lead_ms(dice)),
+        let lead_ms = |rng: &mut SimRng| hours(LEAD_H.0 + uniform(rng) * (LEAD_H.1 - LEAD_H.0));
+        if truth.fails_ms != self.fails_ms {
+            self.fails_ms = truth.fails_ms;
+            self.counters = ErrorCounters::default();
+            let foreseeable = truth.fails_ms.filter(|_| !rng.chance(SUDDEN_PER_MILLE));
+            self.episode = foreseeable.map(|until_ms| DefectEpisode {
+                defect: GpuDefect::draw(rng),
+                since_ms: until_ms.saturating_sub(lead_ms(rng)),
                 until_ms,
-                worst: 1.0,
+                peak_severity: 1.0,
             });
         }
-        let is_over = self.ailment.is_none_or(|course| now_ms > course.until_ms);
-        if is_over && unit(dice) < SCARES * READ_MS as f64 / HOUR_MS {
-            self.ailment = Some(Course {
-                ailment: Ailment::draw(dice),
+        let is_over = self.episode.is_none_or(|episode| now_ms > episode.until_ms);
+        if is_over && uniform(rng) < TRANSIENTS_PER_HOUR * READ_INTERVAL_MS as f64 / HOUR_MS {
+            self.episode = Some(DefectEpisode {
+                defect: GpuDefect::draw(rng),
                 since_ms: now_ms,
-                until_ms: now_ms + lead_ms(dice) / 4,
-                worst: 0.5 * unit(dice),
+                until_ms: now_ms + lead_ms(rng) / 4,
+                peak_severity: 0.5 * uniform(rng),
             });
         }
     }
 
-    /// From 0 when an ailment begins to 1 when the GPU breaks.
-    fn badness(&self, now_ms: u64) -> impl Fn(Ailment) -> f64 + use<> {
-        let course = self.ailment.filter(|course| now_ms <= course.until_ms);
-        move |asked| match course {
-            Some(course) if course.ailment == asked => {
-                let whole = (course.until_ms - course.since_ms).max(1) as f64;
-                let part = now_ms.saturating_sub(course.since_ms) as f64 / whole;
-                course.worst * part * part
+    /// Each defect's severity, from 0 at its onset to 1 at the failure.
+    fn severity_at(&self, now_ms: u64) -> impl Fn(GpuDefect) -> f64 + use<> {
+        let episode = self.episode.filter(|episode| now_ms <= episode.until_ms);
+        move |defect| match episode {
+            Some(episode) if episode.defect == defect => {
+                let span_ms = (episode.until_ms - episode.since_ms).max(1) as f64;
+                let progress = now_ms.saturating_sub(episode.since_ms) as f64 / span_ms;
+                episode.peak_severity * progress * progress
             }
             _ => 0.0,
         }
     }
 
-    fn go_on(&mut self, dice: &mut Dice, now_ms: u64, lot: &Lot, warm_c: f64) -> Gauges {
-        let hours = READ_MS as f64 / HOUR_MS;
-        let bad = self.badness(now_ms);
+    fn advance(
+        &mut self,
+        rng: &mut SimRng,
+        now_ms: u64,
+        truth: &GpuTruth,
+        warm_c: f64,
+    ) -> SimGpuGauges {
+        let hours = READ_INTERVAL_MS as f64 / HOUR_MS;
+        let severity = self.severity_at(now_ms);
         let weak = if self.is_weak { WEAK_ERRORS } else { 0.0 };
         let counters = &mut self.counters;
-        counters.corrected += poisson(dice, hours * (weak + 600.0 * bad(Ailment::Memory)));
-        counters.rows += poisson(dice, hours * 0.3 * bad(Ailment::Memory));
-        counters.links += poisson(dice, hours * 200_000.0 * bad(Ailment::Link));
-        let at_work = lot.job.is_some();
-        let usual = if at_work { 0.5 } else { 0.0 };
-        counters.replays += poisson(dice, hours * (usual + 5_000.0 * bad(Ailment::Bus)));
-        if unit(dice) < hours * BURSTS {
-            counters.corrected += poisson(dice, BURST_ERRORS);
+        counters.ecc_corrected +=
+            poisson(rng, hours * (weak + 600.0 * severity(GpuDefect::Memory)));
+        counters.remapped_rows += poisson(rng, hours * 0.3 * severity(GpuDefect::Memory));
+        counters.nvlink_errors += poisson(rng, hours * 200_000.0 * severity(GpuDefect::Link));
+        let is_busy = truth.job.is_some();
+        let baseline = if is_busy { 0.5 } else { 0.0 };
+        counters.pcie_replays +=
+            poisson(rng, hours * (baseline + 5_000.0 * severity(GpuDefect::Bus)));
+        if uniform(rng) < hours * BURSTS_PER_HOUR {
+            counters.ecc_corrected += poisson(rng, BURST_ERRORS);
         }
-        let load_c = if at_work { 30.0 + self.place_c } else { 0.0 };
-        let noise = 2.0 * unit(dice) - 1.0;
-        let scatter = 1.0 + 0.02 * (unit(dice) - 0.5);
-        Gauges {
-            temp_c: 34.0 + load_c + warm_c + noise + 25.0 * bad(Ailment::Heat),
-            mhz: FULL_MHZ * lot.speed * scatter,
-            look_ms: 4.0 + noise + 500.0 * bad(Ailment::Firmware),
+        let load_c = if is_busy {
+            30.0 + self.slot_offset_c
+        } else {
+            0.0
+        };
+        let noise = 2.0 * uniform(rng) - 1.0;
+        let jitter = 1.0 + 0.02 * (uniform(rng) - 0.5);
+        SimGpuGauges {
+            temp_c: 34.0 + load_c + warm_c + noise + 25.0 * severity(GpuDefect::Heat),
+            mhz: FULL_MHZ * truth.speed * jitter,
+            poll_ms: 4.0 + noise + 500.0 * severity(GpuDefect::Firmware),
         }
     }
 }

@@ -1,21 +1,21 @@
-//! Made-up readings: what GPUs show while they work, age and break, for forecasts to go by.
+//! Synthetic telemetry of working, degrading and failing GPUs, for fitting and evaluating failure forecasts.
 //!
-//! There are two worlds that have nothing in common but their units. The weights of forecasts are fitted in one
-//! (`Gradual`) and have to prove themselves in the other (`Fitful`), as on GPUs that nobody has seen before.
+//! The two models share nothing but their units. Forecasts are fitted on `GradualDegradation` and evaluated on
+//! `BurstyDegradation`, which stands in for unseen hardware.
 //!
-//! | | gradual | fitful |
+//! | | gradual | bursty |
 //! | --- | --- | --- |
-//! | announced failures | 3 of 5 | 1 of 2 |
-//! | lead | 6 hours to 4 days, evenly | 2 hours to 2 weeks, evenly on a logarithmic scale |
-//! | on the way there | errors rise with the square of time | bad hours, which come ever more often |
-//! | in bad hours | Poisson | heavy tails |
-//! | one failing GPU has | one ailment | one, at times two |
-//! | harmless | single bursts; weak cells; warm aisles; ailments that stop half-way | ailments that heal; bursts with new jobs; places that are always hot; noisy risers; drivers that are loaded again |
+//! | failures with precursors | 3 of 5 | 1 of 2 |
+//! | lead time | 6 hours to 4 days, uniform | 2 hours to 2 weeks, log-uniform |
+//! | progression | errors rise with the square of time | ever more frequent bursts |
+//! | error counts | Poisson | heavy tails |
+//! | one failing GPU has | one defect | one, at times two |
+//! | harmless | single bursts; weak cells; warm aisles; defects that stop half-way | defects that heal; bursts with new jobs; hot slots; noisy risers; driver reloads |
 //!
-//! What they are made after: most memory errors that are not corrected come without a warning by corrected ones, and
+//! Sources: most uncorrected memory errors are not preceded by corrected ones, and
 //! corrected ones come in storms (Wu et al., "Removing Obstacles before Breaking Through the Memory Wall", ATC 2024); errors
 //! stay with few cards and follow heat and load (Nie et al., DSN 2018, on Titan); links that fail show checksum errors and
-//! retries first (Cui et al., "Characterizing GPU Resilience", 2025, on Delta). How often GPUs fail is the setting's to say.
+//! retries first (Cui et al., "Characterizing GPU Resilience", 2025, on Delta). The run's settings give the failure rate.
 
 mod bursty;
 pub mod fit;
@@ -25,53 +25,52 @@ use std::fmt::Debug;
 
 use berth_types::{GpuCondition, GpuDigest};
 
-use crate::rng::Dice;
-pub(super) use bursty::Fitful;
-pub(super) use gradual::Gradual;
+use crate::rng::SimRng;
+pub(super) use bursty::BurstyDegradation;
+pub(super) use gradual::GradualDegradation;
 
-/// Time between two readings of a node. Masters hear of their GPUs every five seconds; a trend takes hours.
-pub(super) const READ_MS: u64 = 1_800_000;
-/// Milliseconds in an hour.
+/// Interval between a node's readings. Real masters get one every five seconds, but trends take hours.
+pub(super) const READ_INTERVAL_MS: u64 = 1_800_000;
 pub(super) const HOUR_MS: f64 = 3_600_000.0;
-/// Clocks of a sound GPU at work.
+/// SM clock of a healthy GPU under load.
 pub(super) const FULL_MHZ: f64 = 1_980.0;
-/// Temperature from which a GPU slows itself down.
+/// Temperature at which a GPU throttles.
 const SLOWDOWN_C: f64 = 87.0;
 /// `nvmlClocksEventReasonHwThermalSlowdown`.
 const THERMAL_SLOWDOWN: u64 = 0x40;
-/// What drivers announce before it gets serious: a memory error that was contained, and trouble on an NVLink.
-const CONTAINED: u32 = 94;
-const LINK: u32 = 74;
+/// XIDs that can precede a failure: a contained memory error, and an NVLink error.
+const XID_CONTAINED_ECC: u32 = 94;
+const XID_NVLINK: u32 = 74;
 
-/// What happens to a GPU, whatever it shows of it.
+/// The ground truth about a GPU, which its telemetry may or may not reveal.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Lot {
-    /// When it breaks next.
+pub(super) struct GpuTruth {
+    /// The time of the GPU's next failure.
     pub(super) fails_ms: Option<u64>,
-    /// The job that has it.
+    /// The job that runs on the GPU.
     pub(super) job: Option<u64>,
-    /// Share of its speed that it has.
+    /// The fraction of full speed at which the GPU runs.
     pub(super) speed: f64,
 }
 
-/// What a node's GPUs showed.
+/// One sample of a node's GPU telemetry.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shown {
-    /// By GPU.
+pub(super) struct SimReadings {
+    /// One digest per GPU.
     pub(super) digests: Vec<GpuDigest>,
-    /// What the driver announced since the last reading, by GPU.
+    /// `(GPU, XID)` for each error raised since the last sample.
     pub(super) xids: Vec<(u16, u32)>,
 }
 
-/// The GPUs of one node.
-pub(super) trait Nature: Debug {
-    /// What they show at `now_ms`, with one lot for each.
-    fn read(&mut self, now_ms: u64, lots: &[Lot]) -> Shown;
+/// Generates the telemetry of one node's GPUs.
+pub(super) trait TelemetryModel: Debug {
+    /// Samples all GPUs at `now_ms`, given the ground truth for each.
+    fn read(&mut self, now_ms: u64, truths: &[GpuTruth]) -> SimReadings;
 }
 
-/// What can be wrong with a GPU before it breaks.
+/// The component that degrades before a GPU fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ailment {
+enum GpuDefect {
     Memory,
     Link,
     Bus,
@@ -79,55 +78,55 @@ enum Ailment {
     Firmware,
 }
 
-impl Ailment {
-    /// Of 20 announced failures: mostly memory, as in the training of Llama 3 (Meta, 2024, table 5).
-    fn draw(dice: &mut Dice) -> Self {
-        match dice.between(1, 20) {
-            1..=9 => Ailment::Memory,
-            10..=12 => Ailment::Link,
-            13..=15 => Ailment::Bus,
-            16..=18 => Ailment::Heat,
-            _ => Ailment::Firmware,
+impl GpuDefect {
+    /// Draws a defect. Memory is the most common, as in the training of Llama 3 (Meta, 2024, table 5).
+    fn draw(rng: &mut SimRng) -> Self {
+        match rng.between(1, 20) {
+            1..=9 => GpuDefect::Memory,
+            10..=12 => GpuDefect::Link,
+            13..=15 => GpuDefect::Bus,
+            16..=18 => GpuDefect::Heat,
+            _ => GpuDefect::Firmware,
         }
     }
 }
 
-/// Counters of one GPU, as its driver has them.
+/// A GPU's cumulative error counters, as its driver reports them.
 #[derive(Clone, Copy, Debug, Default)]
-struct Counters {
-    corrected: u64,
-    rows: u64,
-    replays: u64,
-    links: u64,
+struct ErrorCounters {
+    ecc_corrected: u64,
+    remapped_rows: u64,
+    pcie_replays: u64,
+    nvlink_errors: u64,
 }
 
-/// What a GPU shows at one moment beside its counters.
+/// A GPU's instantaneous readings.
 #[derive(Clone, Copy, Debug)]
-struct Gauges {
+struct SimGpuGauges {
     temp_c: f64,
     mhz: f64,
-    look_ms: f64,
+    poll_ms: f64,
 }
 
-impl Counters {
-    fn digest(&self, gpu: u16, now_ms: u64, at_work: bool, gauges: Gauges) -> GpuDigest {
-        let whole = |value: f64| Some(value.max(0.0) as u64);
+impl ErrorCounters {
+    fn digest(&self, gpu: u16, now_ms: u64, is_busy: bool, gauges: SimGpuGauges) -> GpuDigest {
+        let to_int = |value: f64| Some(value.max(0.0) as u64);
         let hot = gauges.temp_c >= SLOWDOWN_C;
         GpuDigest {
             gpu,
             at_ms: now_ms,
             condition: GpuCondition::Answering,
-            took_us: whole(1_000.0 * gauges.look_ms),
-            util_pct: Some(if at_work { 97 } else { 0 }),
-            temp_c: whole(gauges.temp_c),
-            slowdown_temp_c: whole(SLOWDOWN_C),
-            sm_mhz: whole(gauges.mhz),
-            max_sm_mhz: whole(FULL_MHZ),
+            took_us: to_int(1_000.0 * gauges.poll_ms),
+            util_pct: Some(if is_busy { 97 } else { 0 }),
+            temp_c: to_int(gauges.temp_c),
+            slowdown_temp_c: to_int(SLOWDOWN_C),
+            sm_mhz: to_int(gauges.mhz),
+            max_sm_mhz: to_int(FULL_MHZ),
             throttle: Some(if hot { THERMAL_SLOWDOWN } else { 0 }),
-            ecc_corrected: Some(self.corrected),
-            rows_replaced: Some(self.rows),
-            pcie_replays: Some(self.replays),
-            nvlink_errors: Some(self.links),
+            ecc_corrected: Some(self.ecc_corrected),
+            rows_replaced: Some(self.remapped_rows),
+            pcie_replays: Some(self.pcie_replays),
+            nvlink_errors: Some(self.nvlink_errors),
             ..GpuDigest::default()
         }
     }

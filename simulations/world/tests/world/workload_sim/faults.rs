@@ -1,89 +1,97 @@
-//! What goes wrong costs what it should.
+//! The cost of node failures, degraded GPUs, interference and stragglers.
 
-use berth_types::{LostNodeRule, TimeClass};
+use berth_types::{LostNodePolicy, TimeClass};
 use berth_world::workload_sim::{
-    Interference, Neighbours, NodeFaults, Overhead, Setting, Stragglers, TraceJob,
+    ColocationSpeeds, GpuInterference, JobOverhead, NodeFaultRates, SimSettings, StragglerConfig,
+    TraceJob,
 };
 
-use super::fixtures::{Queue, cluster, job, outcome, setting, times, with};
+use super::fixtures::{StrictFifo, cluster, job, run_sim, sim_config, times, with_spec};
 
-/// One job of `run_ms` on a first node that dies about every second, with a second one that never does.
-fn with_a_bad_node(run_ms: u64, rule: LostNodeRule, overhead: Overhead) -> Setting {
-    let rule = |spec: &mut berth_types::JobSpec| spec.restart.on_lost_node = rule;
-    let mut setting = setting(
+/// One job, a node that fails about every second, and a second node that never fails.
+fn flaky_node_config(run_ms: u64, rule: LostNodePolicy, overhead: JobOverhead) -> SimSettings {
+    let set_rule = |spec: &mut berth_types::JobSpec| spec.restart.on_lost_node = rule;
+    let mut config = sim_config(
         cluster(&[1, 2]),
-        vec![with(job("a", 0, 1_000, run_ms), rule)],
+        vec![with_spec(job("a", 0, 1_000, run_ms), set_rule)],
     );
-    let faults = NodeFaults {
+    let faults = NodeFaultRates {
         fails_every_ms: 1_000,
         repair_ms: 10,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
-    setting.faults.by_node.insert("n0".into(), faults);
-    setting.overheads.usual = overhead;
-    setting
+    config.faults.by_node.insert("n0".into(), faults);
+    config.overheads.default = overhead;
+    config
 }
 
 #[test]
-fn a_node_that_dies_costs_what_was_done_since_the_last_checkpoint() {
-    let overhead = Overhead {
+fn node_failure_loses_work_since_last_checkpoint() {
+    let overhead = JobOverhead {
         restart_ms: 30,
         checkpoint_every_ms: 100,
-        ..Overhead::default()
+        ..JobOverhead::default()
     };
     for rule in [
-        LostNodeRule::Restart,
-        LostNodeRule::Fence,
-        LostNodeRule::Wait,
+        LostNodePolicy::Restart,
+        LostNodePolicy::Fence,
+        LostNodePolicy::Wait,
     ] {
-        let outcome = outcome(&with_a_bad_node(20_000, rule, overhead), &mut Queue).unwrap();
-        let a = &outcome.jobs[0];
-        let lost_ms = a.ledger[TimeClass::Rework] / 1_000;
-        let restarts = u64::from(a.restarts);
+        let outcome = run_sim(&flaky_node_config(20_000, rule, overhead), &mut StrictFifo).unwrap();
+        let job = &outcome.jobs[0];
+        let lost_ms = job.ledger[TimeClass::Rework] / 1_000;
+        let restarts = u64::from(job.restarts);
         assert!(restarts > 0, "{rule:?}");
         assert!(
             lost_ms > 0 && lost_ms < 100 * restarts,
             "{lost_ms} ms in {restarts} restarts"
         );
-        assert_eq!(a.ledger[TimeClass::Startup], 1_000 * 30 * restarts);
-        assert_eq!(a.end_ms, Some(20_000 + 30 * restarts + lost_ms), "{rule:?}");
+        assert_eq!(job.ledger[TimeClass::Startup], 1_000 * 30 * restarts);
+        assert_eq!(
+            job.end_ms,
+            Some(20_000 + 30 * restarts + lost_ms),
+            "{rule:?}"
+        );
     }
 }
 
 #[test]
-fn who_saves_all_the_time_loses_nothing_and_pays_the_restarts() {
-    let overhead = Overhead {
+fn continuous_checkpointing_costs_only_restarts() {
+    let overhead = JobOverhead {
         restart_ms: 30,
-        ..Overhead::default()
+        ..JobOverhead::default()
     };
-    let setting = with_a_bad_node(20_000, LostNodeRule::Restart, overhead);
-    let outcome = outcome(&setting, &mut Queue).unwrap();
-    let a = &outcome.jobs[0];
+    let config = flaky_node_config(20_000, LostNodePolicy::Restart, overhead);
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
+    let job = &outcome.jobs[0];
     assert_eq!(
-        (a.ledger[TimeClass::Rework], a.ledger[TimeClass::Productive]),
+        (
+            job.ledger[TimeClass::Rework],
+            job.ledger[TimeClass::Productive]
+        ),
         (0, 1_000 * 20_000)
     );
-    assert_eq!(a.end_ms, Some(20_000 + 30 * u64::from(a.restarts)));
+    assert_eq!(job.end_ms, Some(20_000 + 30 * u64::from(job.restarts)));
 }
 
 #[test]
-fn nodes_that_are_not_there_yet_are_waited_for() {
-    let mut setting = setting(
+fn jobs_wait_for_booting_nodes() {
+    let mut config = sim_config(
         cluster(&[1, 1]),
         vec![job("a", 0, 1_000, 10), job("b", 0, 1_000, 10)],
     );
-    setting.faults.usual = NodeFaults {
+    config.faults.default = NodeFaultRates {
         cold: true,
         boot_ms: 500,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
-    let slow = NodeFaults {
+    let slow = NodeFaultRates {
         boot_ms: 800,
-        ..setting.faults.usual
+        ..config.faults.default
     };
-    setting.faults.by_node.insert("n0".into(), slow);
-    setting.timeline = true;
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    config.faults.by_node.insert("n0".into(), slow);
+    config.timeline = true;
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
         times(&outcome),
         [(Some(500), Some(510)), (Some(510), Some(520))]
@@ -93,20 +101,20 @@ fn nodes_that_are_not_there_yet_are_waited_for() {
 }
 
 #[test]
-fn a_slow_gpu_slows_the_whole_gang_for_as_long_as_it_is_slow() {
-    let gang = with(job("gang", 0, 1_000, 10_000), |spec| {
+fn degraded_gpu_slows_whole_gang_until_it_recovers() {
+    let gang = with_spec(job("gang", 0, 1_000, 10_000), |spec| {
         spec.groups[0].min_workers = 2;
         spec.groups[0].max_workers = 2;
     });
-    let mut setting = setting(cluster(&[1, 1]), vec![gang]);
-    let sick = NodeFaults {
+    let mut config = sim_config(cluster(&[1, 1]), vec![gang]);
+    let faults = NodeFaultRates {
         degrades_every_ms: 1_000,
         degraded_ms: 1_000,
         degraded_per_mille: 500,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
-    setting.faults.by_node.insert("n1".into(), sick);
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    config.faults.by_node.insert("n1".into(), faults);
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     let end_ms = outcome.jobs[0].end_ms.unwrap();
     assert!(
         (11_000..19_000).contains(&end_ms),
@@ -116,15 +124,15 @@ fn a_slow_gpu_slows_the_whole_gang_for_as_long_as_it_is_slow() {
 }
 
 #[test]
-fn each_gpu_of_a_node_fails_by_itself() {
-    let mut setting = setting(cluster(&[1, 16]), vec![job("a", 0, 1_000, 100_000)]);
-    let sick = NodeFaults {
+fn gpus_of_a_node_fail_independently() {
+    let mut config = sim_config(cluster(&[1, 16]), vec![job("a", 0, 1_000, 100_000)]);
+    let faults = NodeFaultRates {
         gpu_fails_every_ms: 1_000,
         gpu_repair_ms: 1_000,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
-    setting.faults.by_node.insert("n1".into(), sick);
-    let broken = outcome(&setting, &mut Queue).unwrap().warnings.broken;
+    config.faults.by_node.insert("n1".into(), faults);
+    let broken = run_sim(&config, &mut StrictFifo).unwrap().warnings.failures;
     assert!(
         (720..880).contains(&broken.len()),
         "each of 16 every 2 s for 100 s: {}",
@@ -133,32 +141,32 @@ fn each_gpu_of_a_node_fails_by_itself() {
 }
 
 #[test]
-fn neighbours_slow_each_other_while_they_are_together() {
+fn colocated_jobs_slow_each_other_while_they_overlap() {
     let jobs: Vec<TraceJob> = vec![job("a", 0, 500, 100), job("b", 40, 500, 100)];
-    let mut setting = setting(cluster(&[1]), jobs);
-    let half = Neighbours {
-        usual: 0.5,
-        ..Neighbours::default()
+    let mut config = sim_config(cluster(&[1]), jobs);
+    let half = ColocationSpeeds {
+        default: 0.5,
+        ..ColocationSpeeds::default()
     };
-    setting.faults.interference = Interference {
-        elsewhere: half.clone(),
-        ..Interference::default()
+    config.faults.interference = GpuInterference {
+        other_gpus: half.clone(),
+        ..GpuInterference::default()
     };
-    let together = outcome(&setting, &mut Queue).unwrap();
+    let together = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
         times(&together),
         [(Some(0), Some(160)), (Some(40), Some(200))]
     );
-    let beside = ("a".to_owned(), "b".to_owned());
+    let pair = ("a".to_owned(), "b".to_owned());
     let mut uneven = half;
-    uneven.beside.insert(beside, 0.25);
-    let interference = &mut setting.faults.interference;
+    uneven.by_pair.insert(pair, 0.25);
+    let interference = &mut config.faults.interference;
     (interference.by_gpu).insert("h100".to_owned(), uneven.clone());
-    let elsewhere = outcome(&setting, &mut Queue).unwrap();
+    let elsewhere = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(elsewhere, together, "these are no h100");
-    let interference = &mut setting.faults.interference;
+    let interference = &mut config.faults.interference;
     interference.by_gpu.insert("a100".to_owned(), uneven);
-    let uneven = outcome(&setting, &mut Queue).unwrap();
+    let uneven = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
         times(&uneven),
         [(Some(0), Some(240 + 10)), (Some(40), Some(240))],
@@ -167,24 +175,24 @@ fn neighbours_slow_each_other_while_they_are_together() {
 }
 
 #[test]
-fn a_slow_rank_slows_its_attempt() {
-    let mut setting = setting(cluster(&[1]), vec![job("a", 0, 1_000, 100)]);
-    setting.faults.stragglers = Stragglers {
+fn straggler_slows_its_attempt() {
+    let mut config = sim_config(cluster(&[1]), vec![job("a", 0, 1_000, 100)]);
+    config.faults.stragglers = StragglerConfig {
         per_mille: 1_000,
-        left_per_mille: 250,
+        speed_per_mille: 250,
     };
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(outcome.jobs[0].end_ms, Some(400));
 }
 
 #[test]
-fn who_waits_for_nothing_ends_the_run_though_nodes_come_and_go() {
-    let mut setting = setting(cluster(&[1]), vec![job("large", 0, 9_000, 10)]);
-    setting.faults.usual = NodeFaults {
+fn run_with_only_unschedulable_jobs_ends_despite_node_churn() {
+    let mut config = sim_config(cluster(&[1]), vec![job("large", 0, 9_000, 10)]);
+    config.faults.default = NodeFaultRates {
         fails_every_ms: 50,
         repair_ms: 50,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(outcome.unfinished, 1);
 }

@@ -1,16 +1,19 @@
-//! Small clusters, small traces, and policies with one idea each.
+//! Fixtures: small clusters, small traces and minimal policies.
 
 use std::sync::Arc;
 
-use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, View};
-use berth_types::{GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, Resources};
+use berth_planner::policy::{
+    BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,
+};
+use berth_types::{GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, WorkerResources};
 use berth_world::workload_sim::{
-    Cluster, End, Outcome, Rigid, Setting, Trace, TraceJob, Truth, TwinError, run, unwatched,
+    JobTruth, RecordedEnd, RecordedRun, SimCluster, SimOutcome, SimSettings, TraceJob,
+    WorkloadSimError, WorkloadTrace, ignore_progress, run,
 };
 use rand_chacha::ChaCha8Rng;
 
-/// Nodes with so many GPUs each.
-pub(crate) fn cluster(gpus: &[usize]) -> Cluster {
+/// A cluster with one node for each GPU count in `gpus`.
+pub(crate) fn cluster(gpus: &[usize]) -> SimCluster {
     let gpu = |index: usize| GpuInfo {
         uuid: format!("GPU-{index}"),
         model: "a100".into(),
@@ -18,21 +21,21 @@ pub(crate) fn cluster(gpus: &[usize]) -> Cluster {
         nvlink_group: 0,
         numa: 0,
     };
-    let node = |(number, &gpus): (usize, &usize)| NodeSpec {
-        name: format!("n{number}"),
+    let node = |(index, &gpus): (usize, &usize)| NodeSpec {
+        name: format!("n{index}"),
         millicpu: 64_000,
         mem_bytes: 256 << 30,
         gpus: (0..gpus).map(gpu).collect(),
         ..NodeSpec::default()
     };
-    Cluster {
+    SimCluster {
         name: "tiny".into(),
         nodes: gpus.iter().enumerate().map(node).collect(),
-        ..Cluster::default()
+        ..SimCluster::default()
     }
 }
 
-/// A job of one worker with so many thousandths of GPUs, submitted and running for so many milliseconds.
+/// A rigid job with one worker.
 pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> TraceJob {
     let group = GroupSpec {
         name: "w".into(),
@@ -40,9 +43,9 @@ pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> Trac
         min_workers: 1,
         max_workers: 1,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: Default::default(),
         ..GroupSpec::default()
@@ -56,63 +59,63 @@ pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> Trac
             groups: vec![group],
             ..JobSpec::default()
         }),
-        truth: Truth::Rigid(Rigid {
+        truth: JobTruth::Rigid(RecordedRun {
             run_ms,
-            end: End::Completed,
+            end: RecordedEnd::Completed,
         }),
     }
 }
 
-/// The same with a change to what is submitted.
-pub(crate) fn with(mut job: TraceJob, change: impl FnOnce(&mut JobSpec)) -> TraceJob {
+pub(crate) fn with_spec(mut job: TraceJob, change: impl FnOnce(&mut JobSpec)) -> TraceJob {
     change(Arc::make_mut(&mut job.spec));
     job
 }
 
-/// The same with another end.
-pub(crate) fn ending(mut job: TraceJob, end: End) -> TraceJob {
-    if let Truth::Rigid(rigid) = &mut job.truth {
+pub(crate) fn with_end(mut job: TraceJob, end: RecordedEnd) -> TraceJob {
+    if let JobTruth::Rigid(rigid) = &mut job.truth {
         rigid.end = end;
     }
     job
 }
 
-/// A setting with every check on.
-pub(crate) fn setting(cluster: Cluster, jobs: Vec<TraceJob>) -> Setting {
-    let trace = Trace {
+/// A configuration with all invariant checks enabled.
+pub(crate) fn sim_config(cluster: SimCluster, jobs: Vec<TraceJob>) -> SimSettings {
+    let trace = WorkloadTrace {
         name: "small".into(),
         jobs,
     };
-    let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.checks = true;
-    setting
+    let mut config = SimSettings::new(Arc::new(cluster), Arc::new(trace));
+    config.checks = true;
+    config
 }
 
-/// Runs it.
-pub(crate) fn outcome(setting: &Setting, policy: &mut dyn Policy) -> Result<Outcome, TwinError> {
-    run(setting, policy, &mut unwatched)
+pub(crate) fn run_sim(
+    config: &SimSettings,
+    policy: &mut dyn Policy,
+) -> Result<SimOutcome, WorkloadSimError> {
+    run(config, policy, &mut ignore_progress)
 }
 
 /// First start and end of each job.
-pub(crate) fn times(outcome: &Outcome) -> Vec<(Option<u64>, Option<u64>)> {
+pub(crate) fn times(outcome: &SimOutcome) -> Vec<(Option<u64>, Option<u64>)> {
     (outcome.jobs.iter())
         .map(|job| (job.first_start_ms, job.end_ms))
         .collect()
 }
 
-/// First come, first served; nothing overtakes.
-pub(crate) struct Queue;
+/// First come, first served, without backfill.
+pub(crate) struct StrictFifo;
 
-impl Policy for Queue {
+impl Policy for StrictFifo {
     fn name(&self) -> &str {
         "queue"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let pending = view.state.pending.iter();
         Proposal {
             bundles: pending.map(|key| ProposedBundle::start(key.job)).collect(),
-            backfill: Backfill::Strict,
+            backfill: BackfillMode::Strict,
             ..Proposal::default()
         }
     }
@@ -126,12 +129,12 @@ impl Policy for NewestFirst {
         "newest-first"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = Proposal {
-            backfill: Backfill::Greedy,
+            backfill: BackfillMode::Greedy,
             ..Proposal::default()
         };
-        let waiting = |job: &JobId| !view.state.reservations.contains_key(job);
+        let waiting = |job: &JobId| !view.state.nominations.contains_key(job);
         let newest = view
             .state
             .pending
@@ -146,7 +149,7 @@ impl Policy for NewestFirst {
         match oldest.filter(|oldest| *oldest < newest) {
             Some(oldest) => proposal.bundles.push(ProposedBundle {
                 actions: vec![
-                    Action::Stop(oldest),
+                    PolicyAction::Stop(oldest),
                     ProposedBundle::start(newest).actions.remove(0),
                 ],
                 score: 0.0,
@@ -158,30 +161,30 @@ impl Policy for NewestFirst {
     }
 }
 
-/// In order of priority; who does not fit takes the place of a less urgent job of the same size.
-pub(crate) struct Urgent;
+/// Starts jobs by priority. A job that does not fit preempts a lower-priority job of the same size.
+pub(crate) struct PriorityPreemption;
 
-impl Policy for Urgent {
+impl Policy for PriorityPreemption {
     fn name(&self) -> &str {
         "urgent"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let state = &view.state;
         let size = |job: &JobId| state.jobs[job].spec.groups[0].resources.milligpu;
         let mut victims: Vec<JobId> = state.active.iter().copied().collect();
         let mut bundles = Vec::new();
         for job in state.pending.iter().map(|key| key.job) {
-            if state.reservations.contains_key(&job) {
+            if state.nominations.contains_key(&job) {
                 continue;
             }
             bundles.push(ProposedBundle::start(job));
-            let less = |victim: &JobId| {
+            let is_preemptible = |victim: &JobId| {
                 state.jobs[victim].spec.priority < state.jobs[&job].spec.priority
                     && size(victim) == size(&job)
             };
-            if let Some(index) = victims.iter().position(less) {
-                let mut actions = vec![Action::Stop(victims.remove(index))];
+            if let Some(index) = victims.iter().position(is_preemptible) {
+                let mut actions = vec![PolicyAction::Stop(victims.remove(index))];
                 actions.extend(ProposedBundle::start(job).actions);
                 bundles.push(ProposedBundle {
                     actions,
@@ -192,7 +195,7 @@ impl Policy for Urgent {
         }
         Proposal {
             bundles,
-            backfill: Backfill::Greedy,
+            backfill: BackfillMode::Greedy,
             ..Proposal::default()
         }
     }

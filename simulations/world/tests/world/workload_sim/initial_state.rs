@@ -1,11 +1,11 @@
-//! A cluster that is already at work.
+//! Simulations that start with jobs already running.
 
 use berth_types::{GpuShare, MILLI, NodeId, Rank, TaskPlacement};
-use berth_world::workload_sim::Outset;
+use berth_world::workload_sim::WarmStart;
 
-use super::fixtures::{Queue, cluster, job, outcome, setting, times};
+use super::fixtures::{StrictFifo, cluster, job, run_sim, sim_config, times};
 
-fn on(node: u32) -> Vec<TaskPlacement> {
+fn placement_on(node: u32) -> Vec<TaskPlacement> {
     vec![TaskPlacement {
         rank: Rank(0),
         group: 0,
@@ -19,24 +19,24 @@ fn on(node: u32) -> Vec<TaskPlacement> {
 }
 
 #[test]
-fn what_runs_stays_where_it_is_and_the_rest_is_planned_from_then_on() {
+fn running_jobs_keep_their_placement_and_pending_jobs_follow() {
     let jobs = vec![
         job("waits", 10, 1_000, 5),
         job("runs", 20, 1_000, 70),
         job("runs too", 30, 1_000, 50),
         job("new", 120, 1_000, 5),
     ];
-    let mut setting = setting(cluster(&[1, 1]), jobs);
-    let outset = Outset {
+    let mut config = sim_config(cluster(&[1, 1]), jobs);
+    let initial = WarmStart {
         at_ms: 100,
-        placed: vec![(1, on(1)), (2, on(2))],
+        running: vec![(1, placement_on(1)), (2, placement_on(2))],
         drained: Vec::new(),
     };
-    setting.outset = Some(outset);
-    setting.timeline = true;
-    let found = outcome(&setting, &mut Queue).unwrap();
+    config.warm_start = Some(initial);
+    config.timeline = true;
+    let result = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
-        times(&found),
+        times(&result),
         [
             (Some(150), Some(155)),
             (Some(100), Some(170)),
@@ -44,26 +44,33 @@ fn what_runs_stays_where_it_is_and_the_rest_is_planned_from_then_on() {
             (Some(155), Some(160)),
         ]
     );
-    let placed = |job: usize| found.timeline.iter().find(|s| s.job == job).unwrap().node;
-    assert_eq!((placed(1), placed(2)), (0, 1));
+    let node_of = |job: usize| {
+        result
+            .timeline
+            .iter()
+            .find(|span| span.job == job)
+            .unwrap()
+            .node
+    };
+    assert_eq!((node_of(1), node_of(2)), (0, 1));
 }
 
 #[test]
-fn a_drained_node_finishes_what_it_has_and_takes_nothing_new() {
+fn drained_node_finishes_its_jobs_and_takes_no_new_ones() {
     let jobs = vec![
         job("waits", 10, 1_000, 5),
         job("runs", 20, 1_000, 70),
         job("runs too", 30, 1_000, 50),
     ];
-    let mut setting = setting(cluster(&[1, 1]), jobs);
-    setting.outset = Some(Outset {
+    let mut config = sim_config(cluster(&[1, 1]), jobs);
+    config.warm_start = Some(WarmStart {
         at_ms: 100,
-        placed: vec![(1, on(1)), (2, on(2))],
+        running: vec![(1, placement_on(1)), (2, placement_on(2))],
         drained: vec!["n1".to_owned()],
     });
-    let found = outcome(&setting, &mut Queue).unwrap();
+    let result = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
-        times(&found),
+        times(&result),
         [
             (Some(170), Some(175)),
             (Some(100), Some(170)),

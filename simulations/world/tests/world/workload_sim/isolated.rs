@@ -1,13 +1,14 @@
-//! Each job as if no other were there.
+//! The lower bound in which each job has the cluster to itself.
 
 use std::sync::Arc;
 
 use berth_types::TimeClass;
 use berth_world::workload_sim::{
-    Elastic, ElasticModel, End, GpuModel, Overhead, StepTime, Truth, alone,
+    ElasticModel, ElasticProfile, JobOverhead, JobTruth, RecordedEnd, SimGpuModel, StepTimeModel,
+    run_solo,
 };
 
-use super::fixtures::{cluster, job, setting, times, with};
+use super::fixtures::{cluster, job, sim_config, times, with_spec};
 
 #[test]
 fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
@@ -16,8 +17,8 @@ fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
     fast.iter_mut().for_each(|gpu| gpu.model = "h100".into());
     cluster
         .gpu_models
-        .insert("h100".into(), GpuModel { speed: 2.0 });
-    let slow_only = with(job("slow-only", 7, 1_000, 100), |spec| {
+        .insert("h100".into(), SimGpuModel { speed: 2.0 });
+    let slow_only = with_spec(job("slow-only", 7, 1_000, 100), |spec| {
         spec.groups[0].resources.gpu_types = vec!["A100".into()];
     });
     let jobs = vec![
@@ -27,7 +28,7 @@ fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
         job("too-large", 9, 3_000, 100),
         job("for-ever", 9, 1_000, u64::MAX),
     ];
-    let outcome = alone(&setting(cluster, jobs));
+    let outcome = run_solo(&sim_config(cluster, jobs));
     assert_eq!(
         times(&outcome),
         [
@@ -43,33 +44,33 @@ fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
         outcome.ledger()[TimeClass::Productive],
         2_000 * 50 + 1_000 * 50 + 1_000 * 100
     );
-    let figures = outcome.figures("alone", "tiny");
-    assert_eq!((figures.completed, figures.avg_queue_s), (3, 0.0));
+    let metrics = outcome.metrics("alone", "tiny");
+    assert_eq!((metrics.completed, metrics.avg_queue_s), (3, 0.0));
 }
 
 #[test]
-fn an_elastic_job_gets_as_many_workers_as_pay() {
-    // Two workers synchronise for nothing, further ones cost, and a second node costs more than it brings.
-    let steps = StepTime {
+fn elastic_job_gets_its_fastest_worker_count() {
+    // Two workers synchronise for free, further ones add cost, and a second node costs more than it gains.
+    let steps = StepTimeModel {
         compute_s: 1.0,
-        local_s: 0.0,
-        local_each_s: 0.5,
-        wide_s: 9.0,
-        wide_each_s: 9.0,
+        intra_node_s: 0.0,
+        intra_node_per_worker_s: 0.5,
+        inter_node_s: 9.0,
+        inter_node_per_worker_s: 9.0,
         overlap: 1.0,
     };
-    let model = ElasticModel(Arc::new(Elastic {
+    let model = ElasticModel(Arc::new(ElasticProfile {
         work_ms: 1_000,
-        end: End::Completed,
+        end: RecordedEnd::Completed,
         reference: "a100".into(),
         steps: [("a100".to_owned(), steps)].into(),
-        overhead: Overhead::default(),
+        overhead: JobOverhead::default(),
         is_known: false,
     }));
-    let mut elastic = with(job("grows", 3, 1_000, 1), |spec| {
+    let mut elastic = with_spec(job("grows", 3, 1_000, 1), |spec| {
         spec.groups[0].max_workers = 8;
     });
-    elastic.truth = Truth::Model(Arc::new(model));
-    let outcome = alone(&setting(cluster(&[4, 4]), vec![elastic]));
+    elastic.truth = JobTruth::Model(Arc::new(model));
+    let outcome = run_solo(&sim_config(cluster(&[4, 4]), vec![elastic]));
     assert_eq!(times(&outcome), [(Some(3), Some(503))]);
 }

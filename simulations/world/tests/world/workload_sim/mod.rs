@@ -1,4 +1,4 @@
-//! The twin: small workloads with known answers.
+//! Tests of the workload simulator, on small workloads with known results.
 
 mod faults;
 mod fixtures;

@@ -1,22 +1,26 @@
-//! The fast lane against the full one, which has replicas, logs, disks, networks and agents.
+//! Compares fast mode with full mode, which simulates replicas, logs, disks, the network and agents.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::policy::Policy;
-use berth_world::workload_sim::{Outcome, Overhead, Rounds, Setting, TraceJob, TwinError};
-use berth_world::{Latency, full_lane};
+use berth_world::workload_sim::{
+    JobOverhead, RoundSchedule, SimOutcome, SimSettings, TraceJob, WorkloadSimError,
+};
+use berth_world::{MaxLatencies, run_full_mode};
 
-use super::fixtures::{Queue, Urgent, cluster, job, outcome, setting, with};
+use super::fixtures::{
+    PriorityPreemption, StrictFifo, cluster, job, run_sim, sim_config, with_spec,
+};
 
-/// Jobs of all sizes that queue up. `stretch` makes their durations longer, `salt` just different.
-fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> Setting {
-    let drawn = |n: u64| -> TraceJob {
+/// Jobs of mixed sizes that form a queue. `stretch` scales their durations, and `salt` perturbs them.
+fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> SimSettings {
+    let make_job = |n: u64| -> TraceJob {
         let milligpu = [1_000, 2_000, 500, 1_000, 4_000, 250][(n * 7 % 6) as usize];
         let run_ms = stretch * (3_001 + n * 7_919 % 9_973) + (n + salt) * (n + salt) * 31 % 1_999;
         let key = format!("job-{n}");
-        let drawn = job(&key, n * pause_ms + n * n % 211, milligpu, run_ms);
-        with(drawn, |spec| {
+        let base = job(&key, n * pause_ms + n * n % 211, milligpu, run_ms);
+        with_spec(base, |spec| {
             spec.priority = [0, 0, 0, 5, 0, 2, 0][(n % 7) as usize];
             if n.is_multiple_of(5) && milligpu <= 1_000 {
                 spec.groups[0].min_workers = 3;
@@ -24,53 +28,53 @@ fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> Setting {
             }
         })
     };
-    setting(cluster(&[4, 4, 2]), (0..count).map(drawn).collect())
+    sim_config(cluster(&[4, 4, 2]), (0..count).map(make_job).collect())
 }
 
-/// Makes one worker of each gang: of a gang that ends masters hear task by task, and may plan in between, at the same
-/// millisecond.
-fn split_gangs(setting: &mut Setting) {
-    for job in &mut Arc::make_mut(&mut setting.trace).jobs {
-        *job = with(job.clone(), |spec| {
+/// Reduces each gang to one worker. Masters learn of a gang's end task by task, and may plan in between, within the
+/// same millisecond.
+fn shrink_gangs(config: &mut SimSettings) {
+    for job in &mut Arc::make_mut(&mut config.trace).jobs {
+        *job = with_spec(job.clone(), |spec| {
             (spec.groups[0].min_workers, spec.groups[0].max_workers) = (1, 1);
         });
     }
 }
 
-/// True if no two jobs arrive or end within one millisecond, and nobody arrives right after something else: masters let
-/// arrivals gather for 20 ms after a round in which nothing fitted, and look at their clock every 50 ms.
-fn has_an_order(outcome: &Outcome) -> bool {
+/// True if no two arrivals or ends share a millisecond, and no job arrives right after another event. Masters batch
+/// arrivals for 20 ms after a round in which nothing fitted, and tick every 50 ms.
+fn has_unambiguous_order(outcome: &SimOutcome) -> bool {
     let arrivals = outcome.jobs.iter().map(|job| (job.submit_ms, true));
     let ends = (outcome.jobs.iter()).filter_map(|job| Some((job.end_ms?, false)));
     let events: BTreeMap<u64, bool> = arrivals.chain(ends).collect();
     let times: Vec<(u64, bool)> = events.into_iter().collect();
-    let apart = |pair: &[(u64, bool)]| !pair[1].1 || pair[1].0 > pair[0].0 + 20 + 50;
-    times.len() == 2 * outcome.jobs.len() && times.windows(2).all(apart)
+    let are_apart = |pair: &[(u64, bool)]| !pair[1].1 || pair[1].0 > pair[0].0 + 20 + 50;
+    times.len() == 2 * outcome.jobs.len() && times.windows(2).all(are_apart)
 }
 
-type Maker = fn(u64) -> Box<dyn Policy>;
+type PolicyFactory = fn(u64) -> Box<dyn Policy>;
 
 #[test]
-fn without_latency_both_lanes_do_the_same() {
-    let policies: [(Maker, &str); 2] = [
-        (|_| Box::new(Queue), "queue"),
-        (|_| Box::new(Urgent), "urgent"),
+fn fast_and_full_mode_agree_without_latency() {
+    let policies: [(PolicyFactory, &str); 2] = [
+        (|_| Box::new(StrictFifo), "queue"),
+        (|_| Box::new(PriorityPreemption), "urgent"),
     ];
     for (policy, name) in policies {
         let mut runs = (0..1_000).map(|salt| {
-            let mut setting = workload(60, 1_009, 1, salt);
-            split_gangs(&mut setting);
-            setting.overheads.usual = Overhead::NEVER_SAVES;
-            let fast = outcome(&setting, policy(0).as_mut()).unwrap();
-            (setting, fast)
+            let mut config = workload(60, 1_009, 1, salt);
+            shrink_gangs(&mut config);
+            config.overheads.default = JobOverhead::NO_CHECKPOINTS;
+            let fast = run_sim(&config, policy(0).as_mut()).unwrap();
+            (config, fast)
         });
         let evicts = name == "urgent";
-        let (setting, fast) = runs
-            .find(|(_, fast)| has_an_order(fast) && (fast.evictions > 0) == evicts)
+        let (config, fast) = runs
+            .find(|(_, fast)| has_unambiguous_order(fast) && (fast.evictions > 0) == evicts)
             .expect("one of them has no two things at once");
         let waited = (fast.jobs.iter()).filter(|job| job.first_start_ms > Some(job.submit_ms));
         assert!(waited.count() > 10, "{name}: nobody waits");
-        let full = full_lane(&setting, 1, &Latency::default(), &policy).unwrap();
+        let full = run_full_mode(&config, 1, &MaxLatencies::default(), &policy).unwrap();
         for (job, (submit_ms, start_ms, end_ms)) in fast.jobs.iter().zip(&full.jobs) {
             let fast = (job.submit_ms, job.first_start_ms, job.end_ms);
             let full = (*submit_ms, Some(*start_ms), Some(*end_ms));
@@ -81,8 +85,8 @@ fn without_latency_both_lanes_do_the_same() {
 }
 
 #[test]
-fn another_decision_is_another_hash() {
-    let hash = |setting: &Setting| outcome(setting, &mut Queue).unwrap().hash;
+fn different_decisions_give_different_hashes() {
+    let hash = |config: &SimSettings| run_sim(config, &mut StrictFifo).unwrap().hash;
     let first = hash(&workload(12, 1_009, 1, 0));
     assert_eq!(first, hash(&workload(12, 1_009, 1, 0)));
     assert_ne!(first, hash(&workload(12, 1_009, 1, 1)), "other ends");
@@ -92,28 +96,33 @@ fn another_decision_is_another_hash() {
 }
 
 #[test]
-fn the_full_lane_refuses_what_it_does_not_do() {
-    let refused = |change: fn(&mut Setting)| {
-        let mut setting = workload(2, 1_009, 1, 0);
-        change(&mut setting);
-        let run = full_lane(&setting, 1, &Latency::default(), &|_| Box::new(Queue));
-        assert!(matches!(run, Err(TwinError::FullLane(_))), "{run:?}");
+fn full_mode_rejects_unsupported_configs() {
+    let assert_rejected = |change: fn(&mut SimSettings)| {
+        let mut config = workload(2, 1_009, 1, 0);
+        change(&mut config);
+        let run = run_full_mode(&config, 1, &MaxLatencies::default(), &|_| {
+            Box::new(StrictFifo)
+        });
+        assert!(
+            matches!(run, Err(WorkloadSimError::UnsupportedInFullMode(_))),
+            "{run:?}"
+        );
     };
-    refused(|setting| setting.rounds = Rounds::Every { ms: 60 });
-    refused(|setting| {
-        let trace = Arc::make_mut(&mut setting.trace);
+    assert_rejected(|config| config.rounds = RoundSchedule::Every { ms: 60 });
+    assert_rejected(|config| {
+        let trace = Arc::make_mut(&mut config.trace);
         trace.jobs[1] = job("endless", 2_000, 1_000, u64::MAX);
     });
-    refused(|setting| setting.faults.usual.fails_every_ms = 1_000);
-    refused(|setting| setting.overheads.usual.restart_ms = 1_000);
+    assert_rejected(|config| config.faults.default.fails_every_ms = 1_000);
+    assert_rejected(|config| config.overheads.default.restart_ms = 1_000);
 }
 
 mod full_size {
     use super::*;
 
     #[test]
-    fn with_latency_the_average_completion_time_differs_by_less_than_a_percent() {
-        let latency = Latency {
+    fn latency_changes_mean_completion_time_by_under_one_percent() {
+        let latency = MaxLatencies {
             network_ms: 2,
             flush_ms: 3,
             policy_ms: 2,
@@ -122,12 +131,12 @@ mod full_size {
         };
         let (mut fast_s, mut full_s) = (0.0, 0.0);
         for salt in 0..4 {
-            // Jobs of minutes, as short as real ones get.
-            let mut setting = workload(60, 40_009, 20, salt);
-            setting.seed = salt;
-            let fast = outcome(&setting, &mut Queue).unwrap();
-            let full = full_lane(&setting, 3, &latency, &|_| Box::new(Queue)).unwrap();
-            fast_s += fast.figures("", "").avg_jct_s;
+            // Jobs last minutes, like the shortest real ones.
+            let mut config = workload(60, 40_009, 20, salt);
+            config.seed = salt;
+            let fast = run_sim(&config, &mut StrictFifo).unwrap();
+            let full = run_full_mode(&config, 3, &latency, &|_| Box::new(StrictFifo)).unwrap();
+            fast_s += fast.metrics("", "").avg_jct_s;
             full_s += full.avg_jct_s();
         }
         assert!(

@@ -1,29 +1,29 @@
-//! Pools grow and shrink as plans say: after their delay, within their bounds, never under a job.
+//! Pools follow the planned size after their boot delay and within their bounds, and never release a busy node.
 
 use std::collections::BTreeMap;
 
-use berth_planner::policy::{POOL_LABEL, Policy, Proposal, Rest, View};
-use berth_world::workload_sim::{Cluster, NodeFaults, PoolRules, Setting, TraceJob};
+use berth_planner::policy::{ClusterSnapshot, POOL_LABEL, Policy, Proposal, RemainingJobs};
+use berth_world::workload_sim::{NodeFaultRates, SimCluster, SimPoolConfig, SimSettings, TraceJob};
 use rand_chacha::ChaCha8Rng;
 
-use super::fixtures::{cluster, job, outcome, setting, times};
+use super::fixtures::{cluster, job, run_sim, sim_config, times};
 
-/// In order, with the pool's size as it is told for a time.
-struct Sized(Vec<(u64, u32)>);
+/// Starts jobs in queue order, and sets the pool's size from a list of (time, size).
+struct ScriptedPool(Vec<(u64, u32)>);
 
-impl Policy for Sized {
+impl Policy for ScriptedPool {
     fn name(&self) -> &str {
         "sized"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+    fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let pool = &view.pools[0];
-        assert!(pool.nodes + pool.coming <= pool.max_nodes);
-        let begun = self.0.iter().rev().find(|(at_ms, _)| *at_ms <= view.now_ms);
+        assert!(pool.nodes + pool.provisioning <= pool.max_nodes);
+        let current = self.0.iter().rev().find(|(at_ms, _)| *at_ms <= view.now_ms);
         let next = self.0.iter().find(|(at_ms, _)| *at_ms > view.now_ms);
         Proposal {
-            rest: Rest::InTurn,
-            pools: begun
+            remaining: RemainingJobs::InQueueOrder,
+            pools: current
                 .map(|(_, size)| ("p".to_owned(), *size))
                 .into_iter()
                 .collect(),
@@ -33,14 +33,14 @@ impl Policy for Sized {
     }
 }
 
-/// One node of one GPU, and two that can come.
-fn pool(rules: PoolRules) -> Cluster {
+/// A pool of one-GPU nodes that can grow from one to three.
+fn pool(rules: SimPoolConfig) -> SimCluster {
     let mut cluster = cluster(&[1, 1, 1]);
     for node in &mut cluster.nodes {
         node.labels.insert(POOL_LABEL.to_owned(), "p".to_owned());
     }
-    cluster.later = cluster.nodes.split_off(1);
-    cluster.pools = vec![PoolRules {
+    cluster.spare_nodes = cluster.nodes.split_off(1);
+    cluster.pools = vec![SimPoolConfig {
         name: "p".to_owned(),
         boot_ms: 100,
         retry_ms: 40,
@@ -50,8 +50,8 @@ fn pool(rules: PoolRules) -> Cluster {
     cluster
 }
 
-fn of(rules: PoolRules, jobs: Vec<TraceJob>) -> Setting {
-    setting(pool(rules), jobs)
+fn pool_config(rules: SimPoolConfig, jobs: Vec<TraceJob>) -> SimSettings {
+    sim_config(pool(rules), jobs)
 }
 
 fn three_jobs() -> Vec<TraceJob> {
@@ -59,102 +59,113 @@ fn three_jobs() -> Vec<TraceJob> {
 }
 
 #[test]
-fn nodes_come_after_their_delay_and_cost_from_when_they_are_granted() {
-    let setting = of(PoolRules::default(), three_jobs());
-    let alone = outcome(&setting, &mut Sized(Vec::new())).unwrap();
-    assert_eq!(alone.jobs[2].end_ms, Some(3_000), "nobody asked for more");
-    assert_eq!((alone.nodes[0].held_ms, alone.nodes[0].granted), (3_000, 0));
-    let grown = outcome(&setting, &mut Sized(vec![(0, 2)])).unwrap();
+fn nodes_join_after_boot_delay_and_are_billed_from_grant() {
+    let config = pool_config(SimPoolConfig::default(), three_jobs());
+    let fixed = run_sim(&config, &mut ScriptedPool(Vec::new())).unwrap();
+    assert_eq!(fixed.jobs[2].end_ms, Some(3_000), "nobody asked for more");
+    assert_eq!((fixed.nodes[0].node_ms, fixed.nodes[0].granted), (3_000, 0));
+    let grown = run_sim(&config, &mut ScriptedPool(vec![(0, 2)])).unwrap();
     let start = |at_ms| (Some(at_ms), Some(at_ms + 1_000));
     assert_eq!(times(&grown), [start(0), start(100), start(1_000)]);
-    let used = &grown.nodes[0];
-    assert_eq!((used.held_ms, used.most, used.granted), (4_000, 2, 1));
-    assert_eq!(used.cost, 4.0, "at 3600 per hour");
-    let beyond = outcome(&setting, &mut Sized(vec![(0, 99)])).unwrap();
-    assert_eq!(times(&beyond), [start(0), start(100), start(100)]);
+    let usage = &grown.nodes[0];
+    assert_eq!(
+        (usage.node_ms, usage.peak_nodes, usage.granted),
+        (4_000, 2, 1)
+    );
+    assert_eq!(usage.cost, 4.0, "at 3600 per hour");
+    let capped = run_sim(&config, &mut ScriptedPool(vec![(0, 99)])).unwrap();
+    assert_eq!(times(&capped), [start(0), start(100), start(100)]);
 }
 
 #[test]
-fn a_pool_shrinks_when_nothing_runs_there() {
-    let setting = of(PoolRules::default(), three_jobs());
-    // The wish comes while all three run; each node goes when its job has ended.
-    let mut policy = Sized(vec![(0, 3), (500, 0)]);
-    let shrunk = outcome(&setting, &mut policy).unwrap();
+fn pool_releases_only_idle_nodes() {
+    let config = pool_config(SimPoolConfig::default(), three_jobs());
+    // The target drops while all three jobs run. Each node is released when its job ends.
+    let mut policy = ScriptedPool(vec![(0, 3), (500, 0)]);
+    let shrunk = run_sim(&config, &mut policy).unwrap();
     let start = |at_ms| (Some(at_ms), Some(at_ms + 1_000));
     assert_eq!(times(&shrunk), [start(0), start(100), start(100)]);
     assert_eq!(shrunk.evictions, 0);
-    let used = &shrunk.nodes[0];
-    assert_eq!((used.held_ms, used.granted), (1_000 + 2 * 1_100, 2));
-    // It does not go below its least size, and what was given back can come again.
-    let least = PoolRules {
+    let usage = &shrunk.nodes[0];
+    assert_eq!((usage.node_ms, usage.granted), (1_000 + 2 * 1_100, 2));
+    // The pool keeps its minimum size, and released nodes can be requested again.
+    let min_one = SimPoolConfig {
         min_nodes: 1,
-        ..PoolRules::default()
+        ..SimPoolConfig::default()
     };
     let mut jobs = three_jobs();
     jobs.push(job("d", 5_000, 1_000, 1_000));
     jobs.push(job("e", 5_000, 1_000, 1_000));
-    let again = outcome(
-        &of(least, jobs),
-        &mut Sized(vec![(0, 3), (500, 0), (5_000, 2)]),
+    let again = run_sim(
+        &pool_config(min_one, jobs),
+        &mut ScriptedPool(vec![(0, 3), (500, 0), (5_000, 2)]),
     );
     let again = again.unwrap();
     assert_eq!(times(&again)[3..], [start(5_000), start(5_100)]);
-    let used = &again.nodes[0];
-    assert_eq!((used.most, used.granted), (3, 3));
-    // The first one was idle first, so it went first.
-    assert_eq!(used.held_ms, 1_000 + 6_100 + 1_100 + 1_100);
+    let usage = &again.nodes[0];
+    assert_eq!((usage.peak_nodes, usage.granted), (3, 3));
+    // The first node became idle first, so it was released first.
+    assert_eq!(usage.node_ms, 1_000 + 6_100 + 1_100 + 1_100);
 }
 
 #[test]
-fn a_node_on_its_way_can_be_given_back() {
-    let setting = of(PoolRules::default(), three_jobs());
-    let outcome = outcome(&setting, &mut Sized(vec![(0, 3), (50, 1)])).unwrap();
+fn booting_node_can_be_released() {
+    let config = pool_config(SimPoolConfig::default(), three_jobs());
+    let outcome = run_sim(&config, &mut ScriptedPool(vec![(0, 3), (50, 1)])).unwrap();
     assert_eq!(outcome.jobs[2].end_ms, Some(3_000));
-    assert_eq!(outcome.nodes[0].held_ms, 3_000 + 2 * 50);
+    assert_eq!(outcome.nodes[0].node_ms, 3_000 + 2 * 50);
 }
 
 #[test]
-fn quota_and_chance_deny_and_are_asked_again() {
-    let quota = PoolRules {
+fn denied_node_requests_are_retried() {
+    let quota = SimPoolConfig {
         quota_nodes: Some(2),
-        ..PoolRules::default()
+        ..SimPoolConfig::default()
     };
-    let limited = outcome(&of(quota, three_jobs()), &mut Sized(vec![(0, 3)])).unwrap();
-    let used = &limited.nodes[0];
-    assert_eq!((used.most, used.granted), (2, 1));
-    assert!(used.denied > 10, "asked again every 40 ms: {}", used.denied);
-    let unlucky = PoolRules {
+    let limited = run_sim(
+        &pool_config(quota, three_jobs()),
+        &mut ScriptedPool(vec![(0, 3)]),
+    )
+    .unwrap();
+    let usage = &limited.nodes[0];
+    assert_eq!((usage.peak_nodes, usage.granted), (2, 1));
+    assert!(
+        usage.denied > 10,
+        "asked again every 40 ms: {}",
+        usage.denied
+    );
+    let often_denied = SimPoolConfig {
         denied_per_mille: 700,
-        ..PoolRules::default()
+        ..SimPoolConfig::default()
     };
     let mut granted_at = BTreeMap::new();
     for seed in 0..40 {
-        let mut setting = of(unlucky.clone(), three_jobs());
-        setting.seed = seed;
-        let first = outcome(&setting, &mut Sized(vec![(0, 2)])).unwrap();
-        let again = outcome(&setting, &mut Sized(vec![(0, 2)])).unwrap();
+        let mut config = pool_config(often_denied.clone(), three_jobs());
+        config.seed = seed;
+        let first = run_sim(&config, &mut ScriptedPool(vec![(0, 2)])).unwrap();
+        let again = run_sim(&config, &mut ScriptedPool(vec![(0, 2)])).unwrap();
         assert_eq!(first, again);
-        let begun_ms = first.jobs[1].first_start_ms.unwrap();
-        if begun_ms < 1_000 {
-            assert_eq!((begun_ms - 100) % 40, 0, "{begun_ms}");
+        let start_ms = first.jobs[1].first_start_ms.unwrap();
+        if start_ms < 1_000 {
+            assert_eq!((start_ms - 100) % 40, 0, "{start_ms}");
         }
-        *granted_at.entry(begun_ms).or_insert(0) += 1;
+        *granted_at.entry(start_ms).or_insert(0) += 1;
     }
     assert!(granted_at.len() > 3, "{granted_at:?}");
 }
 
 #[test]
-fn a_node_that_dies_keeps_its_place_in_the_pool() {
-    let mut setting = of(PoolRules::default(), three_jobs());
-    setting.faults.usual = NodeFaults {
+fn failed_node_still_counts_towards_pool_size() {
+    let mut config = pool_config(SimPoolConfig::default(), three_jobs());
+    config.faults.default = NodeFaultRates {
         fails_every_ms: 600,
         repair_ms: 50,
-        ..NodeFaults::default()
+        ..NodeFaultRates::default()
     };
     for seed in 0..20 {
-        setting.seed = seed;
-        let mut policy = Sized(vec![(0, 3), (700, 1), (1_500, 3), (2_000, 0)]);
-        let outcome = outcome(&setting, &mut policy).unwrap();
-        assert!(outcome.nodes[0].most <= 3);
+        config.seed = seed;
+        let mut policy = ScriptedPool(vec![(0, 3), (700, 1), (1_500, 3), (2_000, 0)]);
+        let outcome = run_sim(&config, &mut policy).unwrap();
+        assert!(outcome.nodes[0].peak_nodes <= 3);
     }
 }

@@ -1,23 +1,24 @@
-//! When the scheduler looks.
+//! The timing of scheduling rounds.
 
 use std::sync::Arc;
 
-use berth_planner::estimate::{Insight, Record};
-use berth_planner::policy::{Policy, Proposal, View};
-use berth_types::{Ledger, TimeClass};
+use berth_planner::estimate::{JobEstimate, TrainingHistory};
+use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
+use berth_types::{GoodputLedger, TimeClass};
 use berth_world::workload_sim::{
-    Behaviour, End, Ended, Held, Model, Rounds, Stop, TraceJob, Truth, TwinError,
+    JobBehaviour, JobModel, JobTruth, RecordedEnd, RoundSchedule, SimAllocation, SimJobExit,
+    SimStopReason, TraceJob, WorkloadSimError,
 };
 use rand_chacha::ChaCha8Rng;
 
-use super::fixtures::{NewestFirst, Queue, cluster, job, outcome, setting, times};
+use super::fixtures::{NewestFirst, StrictFifo, cluster, job, run_sim, sim_config, times};
 
 #[test]
-fn fixed_rounds_start_at_their_boundaries_and_hold_what_ended_inside() {
+fn fixed_rounds_start_jobs_and_free_gpus_only_at_boundaries() {
     let jobs = vec![job("a", 0, 1_000, 90), job("b", 60, 1_000, 10)];
-    let mut setting = setting(cluster(&[1]), jobs);
-    setting.rounds = Rounds::Every { ms: 60 };
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    let mut config = sim_config(cluster(&[1]), jobs);
+    config.rounds = RoundSchedule::Every { ms: 60 };
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
         times(&outcome),
         [(Some(60), Some(150)), (Some(180), Some(190))],
@@ -35,11 +36,11 @@ fn fixed_rounds_start_at_their_boundaries_and_hold_what_ended_inside() {
 }
 
 #[test]
-fn fixed_rounds_redeem_what_they_reserved_at_the_same_boundary() {
+fn fixed_rounds_start_nominated_jobs_at_the_same_boundary() {
     let jobs = vec![job("old", 0, 1_000, 100), job("new", 61, 1_000, 30)];
-    let mut setting = setting(cluster(&[1]), jobs);
-    setting.rounds = Rounds::Every { ms: 60 };
-    let outcome = outcome(&setting, &mut NewestFirst).unwrap();
+    let mut config = sim_config(cluster(&[1]), jobs);
+    config.rounds = RoundSchedule::Every { ms: 60 };
+    let outcome = run_sim(&config, &mut NewestFirst).unwrap();
     assert_eq!(
         times(&outcome),
         [(Some(60), Some(220)), (Some(120), Some(150))]
@@ -52,25 +53,25 @@ fn fixed_rounds_end_when_nothing_can_happen_any_more() {
         job("large", 0, 9_000, 10),
         job("endless", 0, 1_000, u64::MAX),
     ];
-    let mut setting = setting(cluster(&[1]), jobs);
-    setting.rounds = Rounds::Every { ms: 60 };
-    let outcome = outcome(&setting, &mut NewestFirst).unwrap();
+    let mut config = sim_config(cluster(&[1]), jobs);
+    config.rounds = RoundSchedule::Every { ms: 60 };
+    let outcome = run_sim(&config, &mut NewestFirst).unwrap();
     assert_eq!(outcome.unfinished, 2);
-    setting.rounds = Rounds::Every { ms: 0 };
-    let refused = super::fixtures::outcome(&setting, &mut Queue);
-    assert_eq!(refused, Err(TwinError::Round));
+    config.rounds = RoundSchedule::Every { ms: 0 };
+    let rejected = super::fixtures::run_sim(&config, &mut StrictFifo);
+    assert_eq!(rejected, Err(WorkloadSimError::ZeroRoundLength));
 }
 
 #[test]
-fn events_within_the_pause_share_a_round() {
+fn events_within_coalescing_delay_share_a_round() {
     let jobs = vec![
         job("a", 0, 1_000, 90),
         job("b", 7, 1_000, 10),
         job("c", 11, 1_000, 1),
     ];
-    let mut setting = setting(cluster(&[3]), jobs);
-    setting.rounds = Rounds::OnEvent { coalesce_ms: 10 };
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    let mut config = sim_config(cluster(&[3]), jobs);
+    config.rounds = RoundSchedule::OnEvent { coalesce_ms: 10 };
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(
         times(&outcome),
         [
@@ -82,112 +83,112 @@ fn events_within_the_pause_share_a_round() {
     assert_eq!(outcome.rounds, 2);
 }
 
-/// Starts what waits, and wants to be asked again every 20 seconds.
+/// Starts pending jobs, and asks to be woken every 20 seconds.
 #[derive(Default)]
-struct Restless {
-    asked_ms: Vec<u64>,
-    /// How far jobs had come by their own word each time.
-    heard: Vec<f64>,
+struct PeriodicPolicy {
+    called_ms: Vec<u64>,
+    /// The progress that jobs had reported at each call.
+    progress: Vec<f64>,
 }
 
-impl Policy for Restless {
+impl Policy for PeriodicPolicy {
     fn name(&self) -> &str {
         "restless"
     }
 
-    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
-        self.asked_ms.push(view.now_ms);
-        let records = (view.insights.values()).filter_map(|insight| insight.record.as_ref());
-        self.heard.extend(records.map(|record| record.done));
+    fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
+        self.called_ms.push(view.now_ms);
+        let records = (view.estimates.values()).filter_map(|estimate| estimate.history.as_ref());
+        self.progress.extend(records.map(|record| record.progress));
         Proposal {
             wake_ms: Some(view.now_ms + 20_000),
-            ..Queue.propose(view, rng)
+            ..StrictFifo.propose(view, rng)
         }
     }
 }
 
 #[test]
-fn a_policy_is_asked_again_when_it_said_though_nobody_waits() {
+fn policy_is_woken_on_request_without_pending_jobs() {
     let jobs = vec![job("a", 0, 1_000, 50_000), job("b", 200_000, 1_000, 10)];
-    let mut policy = Restless::default();
-    outcome(&setting(cluster(&[1]), jobs), &mut policy).unwrap();
+    let mut policy = PeriodicPolicy::default();
+    run_sim(&sim_config(cluster(&[1]), jobs), &mut policy).unwrap();
     assert_eq!(
-        policy.asked_ms,
+        policy.called_ms,
         [0, 20_000, 40_000, 200_000],
         "and not while there are no jobs"
     );
 }
 
-/// Trains for 70 seconds, and says how far it is whenever it is asked.
+/// Trains for 70 seconds, and reports its progress on request.
 #[derive(Clone, Copy, Debug, Default)]
-struct Talker {
+struct ReportingJob {
     started_ms: u64,
     now_ms: u64,
 }
 
-const TALKS_MS: u64 = 70_000;
+const TRAINING_MS: u64 = 70_000;
 
-impl Model for Talker {
-    fn begin(&self, _job: &TraceJob) -> Box<dyn Behaviour> {
+impl JobModel for ReportingJob {
+    fn instantiate(&self, _job: &TraceJob) -> Box<dyn JobBehaviour> {
         Box::new(*self)
     }
 }
 
-impl Behaviour for Talker {
-    fn on_start(&mut self, _held: &Held, now_ms: u64) {
+impl JobBehaviour for ReportingJob {
+    fn on_start(&mut self, _allocation: &SimAllocation, now_ms: u64) {
         (self.started_ms, self.now_ms) = (now_ms, now_ms);
     }
 
     fn due_ms(&self) -> Option<u64> {
-        Some(self.started_ms + TALKS_MS)
+        Some(self.started_ms + TRAINING_MS)
     }
 
-    fn advance(&mut self, now_ms: u64) -> Option<Ended> {
+    fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
         self.now_ms = now_ms;
-        let (at_ms, end) = (self.started_ms + TALKS_MS, End::Completed);
-        (at_ms <= now_ms).then_some(Ended { at_ms, end })
+        let (at_ms, end) = (self.started_ms + TRAINING_MS, RecordedEnd::Completed);
+        (at_ms <= now_ms).then_some(SimJobExit { at_ms, end })
     }
 
-    fn on_stop(&mut self, now_ms: u64, _why: Stop) -> Ledger {
-        Ledger::from([(TimeClass::Productive, now_ms - self.started_ms)])
+    fn on_stop(&mut self, now_ms: u64, _reason: SimStopReason) -> GoodputLedger {
+        GoodputLedger::from([(TimeClass::Productive, now_ms - self.started_ms)])
     }
 
-    fn insight(&mut self) -> Option<Arc<Insight>> {
-        let record = Record {
-            done: (self.now_ms - self.started_ms) as f64,
-            ..Record::default()
+    fn take_estimate(&mut self) -> Option<Arc<JobEstimate>> {
+        let record = TrainingHistory {
+            progress: (self.now_ms - self.started_ms) as f64,
+            ..TrainingHistory::default()
         };
-        Some(Arc::new(Insight {
-            record: Some(Arc::new(record)),
-            ..Insight::default()
+        Some(Arc::new(JobEstimate {
+            history: Some(Arc::new(record)),
+            ..JobEstimate::default()
         }))
     }
 }
 
 #[test]
-fn a_training_job_reports_up_to_each_round() {
-    let mut talker = job("a", 0, 1_000, 0);
-    talker.truth = Truth::Model(Arc::new(Talker::default()));
-    let mut policy = Restless::default();
-    let outcome = outcome(&setting(cluster(&[1]), vec![talker]), &mut policy).unwrap();
-    assert_eq!(times(&outcome), [(Some(0), Some(TALKS_MS))]);
-    assert_eq!(policy.heard, [0.0, 20e3, 40e3, 60e3]);
+fn training_job_reports_progress_at_each_round() {
+    let mut reporting = job("a", 0, 1_000, 0);
+    reporting.truth = JobTruth::Model(Arc::new(ReportingJob::default()));
+    let mut policy = PeriodicPolicy::default();
+    let outcome = run_sim(&sim_config(cluster(&[1]), vec![reporting]), &mut policy).unwrap();
+    assert_eq!(times(&outcome), [(Some(0), Some(TRAINING_MS))]);
+    assert_eq!(policy.progress, [0.0, 20e3, 40e3, 60e3]);
 }
 
 #[test]
-fn a_cut_run_counts_what_was_held_until_then() {
-    let mut setting = setting(
+fn truncated_run_counts_allocation_until_its_end() {
+    let mut config = sim_config(
         cluster(&[1]),
         vec![job("a", 0, 1_000, 90), job("b", 70, 1_000, 10)],
     );
-    setting.until_ms = Some(50);
-    let outcome = outcome(&setting, &mut Queue).unwrap();
+    config.until_ms = Some(50);
+    let outcome = run_sim(&config, &mut StrictFifo).unwrap();
     assert_eq!(outcome.unfinished, 2);
-    assert_eq!((outcome.end_ms, outcome.ledger().held()), (50, 1_000 * 50));
+    assert_eq!((outcome.end_ms, outcome.ledger().total()), (50, 1_000 * 50));
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_same_run() {
     let jobs = || {
         (0..40).map(|n| {
             job(
@@ -198,9 +199,9 @@ fn the_same_seed_gives_the_same_run() {
             )
         })
     };
-    let setting = setting(cluster(&[4, 2]), jobs().collect());
-    let first = outcome(&setting, &mut NewestFirst).unwrap();
-    assert_eq!(first, outcome(&setting, &mut NewestFirst).unwrap());
-    let other = outcome(&setting, &mut Queue).unwrap();
+    let config = sim_config(cluster(&[4, 2]), jobs().collect());
+    let first = run_sim(&config, &mut NewestFirst).unwrap();
+    assert_eq!(first, run_sim(&config, &mut NewestFirst).unwrap());
+    let other = run_sim(&config, &mut StrictFifo).unwrap();
     assert_ne!(first.hash, other.hash);
 }

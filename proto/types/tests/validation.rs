@@ -1,10 +1,10 @@
-//! Values that contradict themselves are told apart from sound ones, field by field.
+//! Tests that validation of job and node specs reports the right fields.
 
 use std::collections::BTreeMap;
 
 use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_ITEMS, MAX_TEXT_BYTES, MAX_WORKERS};
 use berth_types::node::{MAX_GPUS, MAX_MILLICPU};
-use berth_types::{GpuInfo, GroupSpec, JobSpec, LostNodeRule, NodeSpec, Resources};
+use berth_types::{GpuInfo, GroupSpec, JobSpec, LostNodePolicy, NodeSpec, WorkerResources};
 use proptest::prelude::*;
 
 fn group(name: &str) -> GroupSpec {
@@ -14,9 +14,9 @@ fn group(name: &str) -> GroupSpec {
         min_workers: 1,
         max_workers: 2,
         gang: true,
-        resources: Resources {
+        resources: WorkerResources {
             milligpu: 1000,
-            ..Resources::default()
+            ..WorkerResources::default()
         },
         node_labels: BTreeMap::new(),
         ..GroupSpec::default()
@@ -32,11 +32,11 @@ fn job() -> JobSpec {
     }
 }
 
-/// The fields at fault after a change to a sound job.
-fn fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
+/// Applies `change` to a valid job, and returns the fields that fail validation.
+fn invalid_fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
     let mut spec = job();
     change(&mut spec);
-    let mut fields: Vec<String> = spec.faults().into_iter().map(|f| f.field).collect();
+    let mut fields: Vec<String> = spec.validate().into_iter().map(|f| f.field).collect();
     fields.dedup();
     fields
 }
@@ -45,20 +45,29 @@ fn fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
 type Case = (&'static str, fn(&mut JobSpec));
 
 #[test]
-fn a_sound_job_has_no_fault() {
-    assert_eq!(job().faults(), []);
-    assert_eq!(fields(|s| s.groups[0].resources.milligpu = 500), [""; 0]);
-    assert_eq!(fields(|s| s.groups[0].resources.milligpu = 3000), [""; 0]);
-    assert_eq!(fields(|s| s.groups[0].max_workers = MAX_WORKERS), [""; 0]);
-    let copied = fields(|s| {
+fn valid_job_has_no_errors() {
+    assert_eq!(job().validate(), []);
+    assert_eq!(
+        invalid_fields(|s| s.groups[0].resources.milligpu = 500),
+        [""; 0]
+    );
+    assert_eq!(
+        invalid_fields(|s| s.groups[0].resources.milligpu = 3000),
+        [""; 0]
+    );
+    assert_eq!(
+        invalid_fields(|s| s.groups[0].max_workers = MAX_WORKERS),
+        [""; 0]
+    );
+    let speculative = invalid_fields(|s| {
         s.groups[0].gang = false;
         s.speculation = Some(true);
     });
-    assert_eq!(copied, [""; 0]);
+    assert_eq!(speculative, [""; 0]);
 }
 
 #[test]
-fn each_fault_names_its_field() {
+fn each_error_names_its_field() {
     let cases: &[Case] = &[
         ("name", |s| s.name.clear()),
         ("name", |s| s.name = "a/b".into()),
@@ -104,23 +113,23 @@ fn each_fault_names_its_field() {
         ("speculation", |s| s.speculation = Some(true)),
         ("speculation", |s| {
             s.groups[0].gang = false;
-            s.restart.on_lost_node = LostNodeRule::Wait;
+            s.restart.on_lost_node = LostNodePolicy::Wait;
             s.speculation = Some(true);
         }),
     ];
     for (field, change) in cases {
-        assert_eq!(fields(change), [*field]);
+        assert_eq!(invalid_fields(change), [*field]);
     }
 }
 
 #[test]
-fn every_fault_is_reported_at_once() {
-    let found = fields(|s| {
+fn all_errors_are_reported_at_once() {
+    let fields = invalid_fields(|s| {
         s.name.clear();
         s.groups[0].min_workers = 0;
         s.checkpoint.keep = 0;
     });
-    assert_eq!(found, ["name", "groups[0].min_workers", "checkpoint.keep"]);
+    assert_eq!(fields, ["name", "groups[0].min_workers", "checkpoint.keep"]);
 }
 
 fn node() -> NodeSpec {
@@ -145,7 +154,7 @@ fn node() -> NodeSpec {
 type NodeCase = (&'static str, fn(&mut NodeSpec));
 
 #[test]
-fn a_node_that_cannot_be_is_refused() {
+fn invalid_node_spec_is_rejected() {
     let cases: &[NodeCase] = &[
         ("name", |s| s.name.clear()),
         ("address", |s| s.address.clear()),
@@ -163,27 +172,27 @@ fn a_node_that_cannot_be_is_refused() {
         ("port_first", |s| s.port_first = 65_500),
         ("port_first", |s| s.port_first = 0),
     ];
-    assert_eq!(node().faults(), []);
+    assert_eq!(node().validate(), []);
     for (field, change) in cases {
         let mut spec = node();
         change(&mut spec);
-        let found: Vec<String> = spec.faults().into_iter().map(|f| f.field).collect();
-        assert_eq!(found, [*field]);
+        let fields: Vec<String> = spec.validate().into_iter().map(|f| f.field).collect();
+        assert_eq!(fields, [*field]);
     }
 }
 
 proptest! {
-    /// Whatever numbers a job says, it is judged without a panic, and what passes is bounded.
+    /// Validation never panics on arbitrary numbers, and accepted values are bounded.
     #[test]
-    fn numbers_are_judged(min in any::<u32>(), max in any::<u32>(), milligpu in any::<u32>(), n in 0usize..40) {
+    fn valid_numbers_are_bounded(min in any::<u32>(), max in any::<u32>(), milligpu in any::<u32>(), n in 0usize..40) {
         let mut spec = job();
         spec.groups = (0..n).map(|i| GroupSpec { min_workers: min, max_workers: max, ..group(&format!("g{i}")) }).collect();
         for group in &mut spec.groups {
             group.resources.milligpu = milligpu;
         }
-        let sound = spec.faults().is_empty();
+        let is_valid = spec.validate().is_empty();
         prop_assert!(spec.min_workers() >= min.min(n as u32));
-        if sound {
+        if is_valid {
             prop_assert!(n > 0 && min > 0 && min <= max);
             prop_assert!(u64::from(max) * n as u64 <= u64::from(MAX_WORKERS));
             prop_assert!(milligpu <= 1000 || milligpu % 1000 == 0);
@@ -192,10 +201,10 @@ proptest! {
 
     /// Names pass only if they can be shown on one line and used in a path.
     #[test]
-    fn names_are_judged(name in ".{0,140}") {
+    fn valid_names_are_safe_in_paths(name in ".{0,140}") {
         let mut spec = job();
         spec.name.clone_from(&name);
-        if spec.faults().is_empty() {
+        if spec.validate().is_empty() {
             prop_assert!(!name.is_empty() && name.len() <= 128);
             prop_assert!(!name.contains(|c: char| c.is_control() || c == '/'));
         }
